@@ -16,19 +16,19 @@ use crate::plan::BenchTimings;
 #[derive(Debug)]
 pub struct PublishStats {
     /// Number of acknowledged events, including the warm-up.
-    pub total_acked: u64,
+    pub total_ack_count: u64,
     /// Number of events acknowledged during the measured period.
-    pub measured_acks: u64,
+    pub acks_in_measured_period: u64,
     /// Latency from an event's scheduled send time to its ack, excluding the warm-up.
     pub ack_latency: Latencies,
     /// Time from the start of the load to the first ack.
-    pub first_ack_time: Duration,
+    pub time_to_first_ack: Duration,
     /// Time from the start of the load to the last ack.
-    pub last_ack_time: Duration,
+    pub time_to_last_ack: Duration,
     /// How late events were sent compared with their schedule, in a fixed-rate load.
-    pub send_delay: Latencies,
+    pub delay_behind_schedule: Latencies,
     /// Time from the start of the load until the last event was sent.
-    pub last_sent_at: Duration,
+    pub time_to_last_send: Duration,
 }
 
 /// Receives the acks and failures of one load, and limits its unacknowledged events.
@@ -100,7 +100,7 @@ impl AckTracker {
     }
 
     /// Waits until another event may be in flight. Returns immediately if there is no limit or the load has failed.
-    pub async fn acquire_slot(&self) {
+    pub async fn acquire_in_flight_permit(&self) {
         if let Some(window) = &self.in_flight_permits
             && let Ok(permit) = window.acquire().await
         {
@@ -114,44 +114,49 @@ impl AckTracker {
 
     /// Returns the number of events acknowledged so far.
     pub fn acked_count(&self) -> u64 {
-        self.inner.lock().stats.total_acked
+        self.inner.lock().stats.total_ack_count
     }
 
     /// Returns the final statistics, combined with the sender's timings.
     ///
     /// # Errors
     /// Returns the first recorded failure.
-    pub fn finish(&self, send_delay: Latencies, last_sent_at: Duration) -> Result<PublishStats, BenchError> {
+    pub fn finish(
+        &self,
+        delay_behind_schedule: Latencies,
+        time_to_last_send: Duration,
+    ) -> Result<PublishStats, BenchError> {
         let mut inner = self.inner.lock();
         if let Some(error) = inner.error.take() {
             return Err(error);
         }
         let stats = std::mem::replace(&mut inner.stats, PublishStats::new());
-        Ok(PublishStats { send_delay, last_sent_at, ..stats })
+        Ok(PublishStats { delay_behind_schedule, time_to_last_send, ..stats })
     }
 }
 
 impl PublishStats {
     fn new() -> Self {
         Self {
-            total_acked: 0,
-            measured_acks: 0,
+            total_ack_count: 0,
+            acks_in_measured_period: 0,
             ack_latency: Latencies::new(),
-            first_ack_time: Duration::ZERO,
-            last_ack_time: Duration::ZERO,
-            send_delay: Latencies::new(),
-            last_sent_at: Duration::ZERO,
+            time_to_first_ack: Duration::ZERO,
+            time_to_last_ack: Duration::ZERO,
+            delay_behind_schedule: Latencies::new(),
+            time_to_last_send: Duration::ZERO,
         }
     }
 
     fn record_ack(&mut self, timings: &BenchTimings, due: Duration, ack_time: Duration) {
-        if self.total_acked == 0 {
-            self.first_ack_time = ack_time;
+        if self.total_ack_count == 0 {
+            self.time_to_first_ack = ack_time;
         }
-        self.total_acked += 1;
-        self.last_ack_time = self.last_ack_time.max(ack_time);
+        self.total_ack_count += 1;
+        self.time_to_last_ack = self.time_to_last_ack.max(ack_time);
         let measurement_end = timings.warm_up_period + timings.measured_period;
-        self.measured_acks += u64::from(ack_time >= timings.warm_up_period && ack_time < measurement_end);
+        self.acks_in_measured_period +=
+            u64::from(ack_time >= timings.warm_up_period && ack_time < measurement_end);
         if due >= timings.warm_up_period {
             self.ack_latency.record(ack_time.saturating_sub(due));
         }
@@ -181,10 +186,13 @@ mod tests {
             tracker.record_ack_at(ms(due), ms(ack_time));
         }
         let stats = tracker.finish(Latencies::new(), ms(190)).unwrap();
-        assert_eq!((stats.total_acked, stats.measured_acks, stats.ack_latency.count()), (4, 2, 2));
-        assert_eq!(stats.first_ack_time, ms(50));
-        assert_eq!((stats.last_ack_time, stats.last_sent_at), (ms(230), ms(190)));
-        let max_latency_micros = stats.ack_latency.quantiles().unwrap().max;
+        assert_eq!(
+            (stats.total_ack_count, stats.acks_in_measured_period, stats.ack_latency.count()),
+            (4, 2, 2)
+        );
+        assert_eq!(stats.time_to_first_ack, ms(50));
+        assert_eq!((stats.time_to_last_ack, stats.time_to_last_send), (ms(230), ms(190)));
+        let max_latency_micros = stats.ack_latency.quantiles().unwrap().max_micros;
         assert!(
             max_latency_micros.abs_diff(40_000) <= 40,
             "counted from when it was due: {max_latency_micros}"
@@ -194,14 +202,14 @@ mod tests {
     #[tokio::test]
     async fn ack_frees_slot_and_failure_unblocks_waiters() {
         let tracker = new_tracker(Some(1));
-        tracker.acquire_slot().await;
-        let second_slot = tracker.acquire_slot();
+        tracker.acquire_in_flight_permit().await;
+        let second_slot = tracker.acquire_in_flight_permit();
         tokio::pin!(second_slot);
         assert!(futures::poll!(second_slot.as_mut()).is_pending());
         tracker.record_ack(ms(0));
         second_slot.await;
         tracker.record_failure(BenchError::other("refused"));
-        tracker.acquire_slot().await;
+        tracker.acquire_in_flight_permit().await;
         assert!(tracker.has_failed() && tracker.finish(Latencies::new(), ms(0)).is_err());
     }
 }

@@ -10,11 +10,11 @@ use tokio::time::sleep;
 use crate::DEFAULT_STEP_TIMEOUT;
 use crate::ack_tracker::AckTracker;
 use crate::error::BenchError;
-use crate::jetstream::{self, JetStream};
-use crate::kafka::{self, Kafka};
+use crate::jetstream::{self, JetStreamDeployment};
+use crate::kafka::{self, KafkaDeployment};
 use crate::meridian::{self, MeridianCluster, SdkPublisher, StreamingPublisher, UnaryPublisher};
 use crate::plan::{BatchMode, SystemUnderTest, Topology};
-use crate::site::Site;
+use crate::site::RegionSite;
 use crate::tools::Binaries;
 use crate::usage::NodeProcess;
 
@@ -24,13 +24,13 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The running servers of one system. They are killed on drop.
 pub enum Cluster {
     Meridian(MeridianCluster),
-    JetStream(JetStream),
+    JetStream(JetStreamDeployment),
     /// Kafka brokers and MirrorMaker 2.
-    Kafka(Box<Kafka>),
+    Kafka(Box<KafkaDeployment>),
 }
 
 /// A publishing client of any of the systems.
-pub enum Sender {
+pub enum BenchPublisher {
     /// Meridian's SDK.
     Sdk(SdkPublisher),
     /// Meridian's `PublishBatches` RPC, with one event per message.
@@ -42,7 +42,7 @@ pub enum Sender {
 }
 
 /// Reads a stream from its beginning.
-pub enum Reader {
+pub enum BenchReader {
     Meridian(Box<meridian::Reader>),
     JetStream(jetstream::Reader),
     Kafka(kafka::Reader),
@@ -56,7 +56,7 @@ impl Cluster {
     pub async fn start(
         system: SystemUnderTest,
         topology: Topology,
-        sites: &[Site],
+        sites: &[RegionSite],
         tools: &Binaries,
         dir: PathBuf,
     ) -> Result<Self, BenchError> {
@@ -69,16 +69,17 @@ impl Cluster {
                 let binary = tools.nats_server_path()?;
                 Self::JetStream(match topology {
                     Topology::ThreeNodes => {
-                        JetStream::start_replicated(binary, options, &sites[0], dir).await?
+                        JetStreamDeployment::start_replicated(binary, options, &sites[0], dir).await?
                     }
-                    _ => JetStream::start(binary, options, sites, dir).await?,
+                    _ => JetStreamDeployment::start(binary, options, sites, dir).await?,
                 })
             }
             SystemUnderTest::Kafka(flush_policy, tuning) => {
-                let options = kafka::Options { flush_policy, tuning };
+                let options = kafka::KafkaOptions { flush_policy, tuning };
                 let nodes_per_region = topology.node_count() / sites.len();
                 let servers =
-                    Kafka::start(tools.kafka_jars()?, options, sites, nodes_per_region, dir).await?;
+                    KafkaDeployment::start(tools.kafka_jars()?, options, sites, nodes_per_region, dir)
+                        .await?;
                 Self::Kafka(Box::new(servers))
             }
         })
@@ -96,11 +97,11 @@ impl Cluster {
     }
 
     /// Returns the server processes.
-    pub fn nodes(&self) -> Vec<NodeProcess> {
+    pub fn node_processes(&self) -> Vec<NodeProcess> {
         match self {
-            Self::Meridian(cluster) => cluster.nodes(),
-            Self::JetStream(servers) => servers.nodes(),
-            Self::Kafka(servers) => servers.nodes(),
+            Self::Meridian(cluster) => cluster.node_processes(),
+            Self::JetStream(servers) => servers.node_processes(),
+            Self::Kafka(servers) => servers.node_processes(),
         }
     }
 
@@ -170,7 +171,7 @@ impl Cluster {
         match self {
             Self::Meridian(cluster) => {
                 cluster.resume_second_region()?;
-                cluster.stored_count(1, stream).await
+                cluster.stored_event_count(1, stream).await
             }
             Self::JetStream(servers) => servers.create_mirror(stream).await.map(|()| 0),
             Self::Kafka(servers) => servers.resume_mirroring(stream).await.map(|()| 0),
@@ -181,46 +182,46 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if it cannot connect or the system does not support the batch mode.
-    pub async fn connect_sender(
+    pub async fn connect_publisher(
         &self,
         stream: &str,
         batching: BatchMode,
         tracker: Arc<AckTracker>,
-    ) -> Result<Sender, BenchError> {
+    ) -> Result<BenchPublisher, BenchError> {
         let fail_as_unsupported = || Err(BenchError::other("only Meridian is measured in this shape"));
         Ok(match self {
             Self::Meridian(cluster) => {
                 let first_region = &cluster.regions()[0];
                 match batching {
                     BatchMode::Batched => {
-                        Sender::Sdk(SdkPublisher::new(first_region, stream, None, tracker).await?)
+                        BenchPublisher::Sdk(SdkPublisher::new(first_region, stream, None, tracker).await?)
                     }
-                    BatchMode::SizedBatches(bytes) => {
-                        Sender::Sdk(SdkPublisher::new(first_region, stream, Some(bytes), tracker).await?)
-                    }
-                    BatchMode::Single => {
-                        Sender::Streaming(StreamingPublisher::new(first_region, stream, tracker).await?)
-                    }
+                    BatchMode::TargetBatchBytes(bytes) => BenchPublisher::Sdk(
+                        SdkPublisher::new(first_region, stream, Some(bytes), tracker).await?,
+                    ),
+                    BatchMode::OneEventPerMessage => BenchPublisher::Streaming(
+                        StreamingPublisher::new(first_region, stream, tracker).await?,
+                    ),
                     BatchMode::UnaryCall => {
-                        Sender::Unary(UnaryPublisher::new(first_region, stream, tracker).await?)
+                        BenchPublisher::Unary(UnaryPublisher::new(first_region, stream, tracker).await?)
                     }
                 }
             }
             Self::JetStream(servers) => {
                 let mode = match batching {
-                    BatchMode::Single => jetstream::AckMode::Single,
+                    BatchMode::OneEventPerMessage => jetstream::AckMode::PerMessage,
                     BatchMode::Batched => jetstream::AckMode::Batched,
-                    BatchMode::UnaryCall | BatchMode::SizedBatches(_) => return fail_as_unsupported(),
+                    BatchMode::UnaryCall | BatchMode::TargetBatchBytes(_) => return fail_as_unsupported(),
                 };
-                Sender::JetStream(servers.connect_publisher(stream, mode, tracker).await?)
+                BenchPublisher::JetStream(servers.connect_publisher(stream, mode, tracker).await?)
             }
             Self::Kafka(servers) => {
                 let mode = match batching {
-                    BatchMode::Single => kafka::BatchingMode::Single,
+                    BatchMode::OneEventPerMessage => kafka::BatchingMode::OneEventPerRequest,
                     BatchMode::Batched => kafka::BatchingMode::Batched,
-                    BatchMode::UnaryCall | BatchMode::SizedBatches(_) => return fail_as_unsupported(),
+                    BatchMode::UnaryCall | BatchMode::TargetBatchBytes(_) => return fail_as_unsupported(),
                 };
-                Sender::Kafka(servers.connect_publisher(stream, mode, tracker).await?)
+                BenchPublisher::Kafka(servers.connect_publisher(stream, mode, tracker).await?)
             }
         })
     }
@@ -229,14 +230,14 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if it cannot connect.
-    pub async fn connect_reader(&self, region: usize, stream: &str) -> Result<Reader, BenchError> {
+    pub async fn connect_reader(&self, region: usize, stream: &str) -> Result<BenchReader, BenchError> {
         Ok(match self {
             Self::Meridian(cluster) => {
                 let reader = meridian::Reader::new(&cluster.regions()[region], stream).await?;
-                Reader::Meridian(Box::new(reader))
+                BenchReader::Meridian(Box::new(reader))
             }
-            Self::JetStream(servers) => Reader::JetStream(servers.connect_reader(region, stream).await?),
-            Self::Kafka(servers) => Reader::Kafka(servers.connect_reader(region, stream).await?),
+            Self::JetStream(servers) => BenchReader::JetStream(servers.connect_reader(region, stream).await?),
+            Self::Kafka(servers) => BenchReader::Kafka(servers.connect_reader(region, stream).await?),
         })
     }
 
@@ -247,8 +248,8 @@ impl Cluster {
     pub async fn mirrored_event_count(&self, stream: &str) -> Result<u64, BenchError> {
         match self {
             Self::Meridian(cluster) => cluster.mirrored_event_count(stream).await,
-            Self::JetStream(servers) => servers.mirrored_count(stream).await,
-            Self::Kafka(servers) => servers.stored_count(1, stream).await,
+            Self::JetStream(servers) => servers.mirrored_event_count(stream).await,
+            Self::Kafka(servers) => servers.stored_event_count(1, stream).await,
         }
     }
 
@@ -258,7 +259,7 @@ impl Cluster {
     /// Fails if the mirror stops making progress.
     pub async fn wait_until_mirrored(&self, stream: &str, events: u64) -> Result<Instant, BenchError> {
         if let Self::Kafka(servers) = self {
-            return servers.broker(1)?.wait_until_stored(stream, events).await;
+            return servers.broker_client(1)?.wait_until_stored(stream, events).await;
         }
         let (mut last_count, mut last_progress) = (0, Instant::now());
         loop {
@@ -280,9 +281,9 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if a region has another number of events.
-    pub async fn verify_count(&self, stream: &str, expected_events: u64) -> Result<(), BenchError> {
+    pub async fn verify_event_count(&self, stream: &str, expected_events: u64) -> Result<(), BenchError> {
         match self {
-            Self::Meridian(cluster) => cluster.verify_count(stream, expected_events).await,
+            Self::Meridian(cluster) => cluster.verify_event_count(stream, expected_events).await,
             Self::JetStream(_) | Self::Kafka(_) => self.verify_convergence(stream, expected_events).await,
         }
     }
@@ -294,7 +295,7 @@ impl Cluster {
     /// Fails if the regions do not converge.
     pub async fn verify_convergence(&self, stream: &str, expected_events: u64) -> Result<(), BenchError> {
         match self {
-            Self::Meridian(cluster) => cluster.verify(stream, expected_events).await,
+            Self::Meridian(cluster) => cluster.verify_convergence(stream, expected_events).await,
             Self::JetStream(servers) => servers.verify_event_count(stream, expected_events).await,
             Self::Kafka(servers) => servers.verify_event_count(stream, expected_events).await,
         }
@@ -302,7 +303,7 @@ impl Cluster {
 
     /// Kills the servers and waits until they have exited. Their data remains.
     pub async fn kill(self) {
-        let (nodes, started) = (self.nodes(), Instant::now());
+        let (nodes, started) = (self.node_processes(), Instant::now());
         drop(self);
         let is_running = |node: &NodeProcess| Path::new(&format!("/proc/{}", node.pid)).exists();
         while nodes.iter().any(is_running) && started.elapsed() < KILL_TIMEOUT {
@@ -323,7 +324,7 @@ impl Cluster {
     }
 }
 
-impl Sender {
+impl BenchPublisher {
     /// Sends an event, waiting while the client's buffers are full.
     ///
     /// # Errors
@@ -353,7 +354,7 @@ impl Sender {
     }
 }
 
-impl Reader {
+impl BenchReader {
     /// Returns the value of the next event.
     ///
     /// # Errors
@@ -375,7 +376,7 @@ mod tests {
 
     use super::*;
     use crate::latency::Latencies;
-    use crate::pace::{EventGenerator, EventStamp};
+    use crate::pace::{EventGenerator, ValueHeader};
     use crate::plan::{BenchTimings, SecurityMode};
 
     const STREAM: &str = "orders";
@@ -384,17 +385,21 @@ mod tests {
     async fn publish(cluster: &Cluster, batching: BatchMode, event_indexes: Range<u64>) {
         let (events, count) = (EventGenerator::new(100), event_indexes.end - event_indexes.start);
         let tracker = Arc::new(AckTracker::new(BenchTimings::QUICK, None));
-        let mut sender = cluster.connect_sender(STREAM, batching, Arc::clone(&tracker)).await.unwrap();
+        let mut sender = cluster.connect_publisher(STREAM, batching, Arc::clone(&tracker)).await.unwrap();
         for index in event_indexes {
-            let due_time = tracker.clock().now();
+            let scheduled_send_time = tracker.clock().now();
             sender
-                .send(events.key(index), events.value(EventStamp { index, due_time }), due_time)
+                .send(
+                    events.key(index),
+                    events.value(ValueHeader { index, scheduled_send_time }),
+                    scheduled_send_time,
+                )
                 .await
                 .unwrap();
         }
         sender.finish().await.unwrap();
         assert_eq!(
-            tracker.finish(Latencies::new(), Duration::ZERO).unwrap().total_acked,
+            tracker.finish(Latencies::new(), Duration::ZERO).unwrap().total_ack_count,
             count,
             "{batching:?}"
         );
@@ -407,7 +412,7 @@ mod tests {
         let (sites, data_dir) =
             (crate::site::loopback_sites(Topology::TwoRegions), dir.path().join("cluster"));
         let settings = "\n[storage]\nretention_check_every = \"100ms\"\n";
-        let meridian = MeridianCluster::start_with(
+        let meridian = MeridianCluster::start_with_settings(
             &binary,
             SecurityMode::Off,
             Topology::TwoRegions,
@@ -421,11 +426,11 @@ mod tests {
         // The test publishes about 18 KB, so this limit makes retention delete events.
         cluster.set_retention_bytes(4 << 10).unwrap();
         cluster.create_stream(STREAM).await.unwrap();
-        publish(&cluster, BatchMode::Single, 0..EVENTS_PER_LOAD).await;
+        publish(&cluster, BatchMode::OneEventPerMessage, 0..EVENTS_PER_LOAD).await;
         let meridian = cluster.as_meridian().unwrap();
         let started = Instant::now();
         while meridian.mirrored_event_count(STREAM).await.unwrap() < EVENTS_PER_LOAD
-            || meridian.stored_count(1, STREAM).await.unwrap() == EVENTS_PER_LOAD
+            || meridian.stored_event_count(1, STREAM).await.unwrap() == EVENTS_PER_LOAD
         {
             assert!(started.elapsed() < DEFAULT_STEP_TIMEOUT, "nothing goes");
             sleep(Duration::from_millis(20)).await;
@@ -459,7 +464,7 @@ mod tests {
         cluster.create_stream(STREAM).await.unwrap();
         let mut reader = cluster.connect_reader(1, STREAM).await.unwrap();
         let mut sent_count = 0;
-        for batching in [BatchMode::Batched, BatchMode::Single, BatchMode::UnaryCall] {
+        for batching in [BatchMode::Batched, BatchMode::OneEventPerMessage, BatchMode::UnaryCall] {
             publish(&cluster, batching, sent_count..sent_count + EVENTS_PER_LOAD).await;
             sent_count += EVENTS_PER_LOAD;
         }

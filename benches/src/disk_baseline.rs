@@ -12,19 +12,19 @@ use rustix::fs::{Advice, fadvise, syncfs};
 
 use crate::error::{BenchError, wrap_io_error};
 use crate::latency::Latencies;
-use crate::plan::{DiskSpace, VALUE_BYTES};
+use crate::plan::{DiskWriteMode, VALUE_BYTES};
 use crate::record::CaseOutcome;
 
-/// Bytes that [`warm_up`] should write. In a virtual machine, the first access to each memory page is slow.
-pub const WARM_UP_BYTES: u64 = 3 << 30;
+/// Bytes that [`warm_up_page_cache`] should write. In a virtual machine, the first access to each memory page is slow.
+pub const PAGE_CACHE_WARM_UP_BYTES: u64 = 3 << 30;
 const BASELINE_FILE_NAME: &str = "file";
-const CHUNK_BYTES: usize = 1 << 20;
+const FILE_IO_CHUNK_BYTES: usize = 1 << 20;
 /// Bytes per read and write when copying.
 const COPY_CHUNK_BYTES: usize = 4 << 20;
 /// Size of the file that [`measure_writes`] fills with zeros and then overwrites repeatedly.
 const OVERWRITTEN_FILE_BYTES: usize = 256 << 20;
 /// The file size at which a measurement of fresh space ends early.
-const MAX_FRESH_FILE_BYTES: usize = 2 << 30;
+const MAX_APPENDED_FILE_BYTES: usize = 2 << 30;
 
 /// Measures sequential writes of `block_bytes` bytes by one thread, with an fdatasync after each. The outcome's `ack`
 /// is the latency of one write and its sync.
@@ -34,16 +34,17 @@ const MAX_FRESH_FILE_BYTES: usize = 2 << 30;
 pub async fn measure_writes(
     dir: &Path,
     block_bytes: usize,
-    space: DiskSpace,
+    space: DiskWriteMode,
     duration: Duration,
 ) -> Result<CaseOutcome, BenchError> {
     with_temp_file(dir, move |path| {
-        let is_fresh = space == DiskSpace::Fresh;
+        let is_fresh = space == DiskWriteMode::Append;
         write_file(path, if is_fresh { 0 } else { OVERWRITTEN_FILE_BYTES as u64 }, false)?;
         let file = OpenOptions::new().write(true).open(path)?;
         let (block, mut latencies) = (random_bytes(block_bytes), Latencies::new());
         let (started, mut written) = (Instant::now(), 0);
-        while written == 0 || (started.elapsed() < duration && !(is_fresh && written >= MAX_FRESH_FILE_BYTES))
+        while written == 0
+            || (started.elapsed() < duration && !(is_fresh && written >= MAX_APPENDED_FILE_BYTES))
         {
             let write_started = Instant::now();
             let offset = if is_fresh { written } else { written % OVERWRITTEN_FILE_BYTES };
@@ -52,8 +53,13 @@ pub async fn measure_writes(
             latencies.record(write_started.elapsed());
             written += block_bytes;
         }
-        let bytes = written as f64 / started.elapsed().as_secs_f64();
-        Ok(CaseOutcome { bytes, stored: Some(bytes), ack: latencies.quantiles(), ..CaseOutcome::default() })
+        let value_bytes_per_sec = written as f64 / started.elapsed().as_secs_f64();
+        Ok(CaseOutcome {
+            value_bytes_per_sec,
+            stored_bytes_per_sec: Some(value_bytes_per_sec),
+            ack_latency: latencies.quantiles(),
+            ..CaseOutcome::default()
+        })
     })
     .await
 }
@@ -68,11 +74,16 @@ pub async fn measure_cold_read(dir: &Path, bytes: u64) -> Result<CaseOutcome, Be
         write_file(path, bytes, true)?;
         evict_from_page_cache(path)?;
         let mut file = File::open(path)?;
-        let (mut buffer, started) = (vec![0; CHUNK_BYTES], Instant::now());
+        let (mut buffer, started) = (vec![0; FILE_IO_CHUNK_BYTES], Instant::now());
         while file.read(&mut buffer)? > 0 {}
         let elapsed_secs = started.elapsed().as_secs_f64();
-        let (bytes, read) = (bytes as f64 / elapsed_secs, Some(bytes));
-        Ok(CaseOutcome { bytes, seconds: Some(elapsed_secs), read, ..CaseOutcome::default() })
+        let (bytes, disk_bytes_read) = (bytes as f64 / elapsed_secs, Some(bytes));
+        Ok(CaseOutcome {
+            value_bytes_per_sec: bytes,
+            elapsed_secs: Some(elapsed_secs),
+            disk_bytes_read,
+            ..CaseOutcome::default()
+        })
     })
     .await
 }
@@ -82,7 +93,7 @@ pub async fn measure_cold_read(dir: &Path, bytes: u64) -> Result<CaseOutcome, Be
 ///
 /// # Errors
 /// Fails on an I/O error.
-pub async fn measure_copy(dir: &Path, bytes: u64) -> Result<CaseOutcome, BenchError> {
+pub async fn measure_file_copy(dir: &Path, bytes: u64) -> Result<CaseOutcome, BenchError> {
     with_temp_file(dir, move |path| {
         let copy_path = path.with_extension("copy");
         write_file(path, bytes, true)?;
@@ -109,12 +120,12 @@ pub async fn measure_copy(dir: &Path, bytes: u64) -> Result<CaseOutcome, BenchEr
         reader_thread.join().unwrap_or_else(|_| Err(std::io::ErrorKind::Other.into()))?;
         let elapsed_secs = started.elapsed().as_secs_f64();
         std::fs::remove_file(&copy_path)?;
-        let events = bytes / VALUE_BYTES as u64;
-        let events_per_sec = events as f64 / elapsed_secs;
+        let total_events = bytes / VALUE_BYTES as u64;
+        let events_per_sec = total_events as f64 / elapsed_secs;
         Ok(CaseOutcome {
-            events,
-            rate: events_per_sec,
-            bytes: bytes as f64 / elapsed_secs,
+            total_events,
+            acked_events_per_sec: events_per_sec,
+            value_bytes_per_sec: bytes as f64 / elapsed_secs,
             ..CaseOutcome::default()
         })
     })
@@ -148,7 +159,7 @@ pub async fn sync_file_system(dir: &Path) -> Result<(), BenchError> {
 ///
 /// # Errors
 /// Fails on an I/O error.
-pub async fn warm_up(dir: &Path, bytes: u64) -> Result<(), BenchError> {
+pub async fn warm_up_page_cache(dir: &Path, bytes: u64) -> Result<(), BenchError> {
     with_temp_file(dir, move |path| write_file(path, bytes, true)).await
 }
 
@@ -169,8 +180,8 @@ async fn with_temp_file<T: Send + 'static>(
 
 fn write_file(path: &Path, bytes: u64, is_random: bool) -> std::io::Result<()> {
     let mut file = File::create(path)?;
-    let chunk = if is_random { random_bytes(CHUNK_BYTES) } else { vec![0; CHUNK_BYTES] };
-    for _ in 0..bytes / CHUNK_BYTES as u64 {
+    let chunk = if is_random { random_bytes(FILE_IO_CHUNK_BYTES) } else { vec![0; FILE_IO_CHUNK_BYTES] };
+    for _ in 0..bytes / FILE_IO_CHUNK_BYTES as u64 {
         file.write_all(&chunk)?;
     }
     file.sync_all()
@@ -189,16 +200,16 @@ mod tests {
     #[tokio::test]
     async fn measures_disk_and_cleans_up() {
         let dir = tempfile::tempdir().unwrap();
-        for space in [DiskSpace::Overwritten, DiskSpace::Fresh] {
+        for space in [DiskWriteMode::Overwrite, DiskWriteMode::Append] {
             let outcome =
                 measure_writes(dir.path(), 1 << 16, space, Duration::from_millis(20)).await.unwrap();
-            assert!(outcome.bytes > 0.0 && outcome.ack.is_some());
+            assert!(outcome.value_bytes_per_sec > 0.0 && outcome.ack_latency.is_some());
         }
         let read_outcome = measure_cold_read(dir.path(), 8 << 20).await.unwrap();
-        assert_eq!(read_outcome.read, Some(8 << 20));
-        let copy_outcome = measure_copy(dir.path(), 8 << 20).await.unwrap();
-        assert_eq!(copy_outcome.events, 8 << 10);
-        warm_up(dir.path(), 1 << 20).await.unwrap();
+        assert_eq!(read_outcome.disk_bytes_read, Some(8 << 20));
+        let copy_outcome = measure_file_copy(dir.path(), 8 << 20).await.unwrap();
+        assert_eq!(copy_outcome.total_events, 8 << 10);
+        warm_up_page_cache(dir.path(), 1 << 20).await.unwrap();
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 }

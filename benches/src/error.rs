@@ -31,10 +31,10 @@ pub enum BenchError {
     Kafka(#[from] rdkafka::error::KafkaError),
     /// A unary gateway call failed. It is not retried, because its events could be counted twice.
     #[error("a unary call failed: {0}")]
-    Unary(Box<tonic::Status>),
+    UnaryCall(Box<tonic::Status>),
     /// A benchmark task panicked or was cancelled.
     #[error("a task of the measurement ended: {0}")]
-    Task(#[from] tokio::task::JoinError),
+    TaskJoin(#[from] tokio::task::JoinError),
     /// Any other failure, such as an unexpected result.
     #[error("{0}")]
     Other(String),
@@ -48,7 +48,7 @@ impl BenchError {
 
 impl From<tonic::Status> for BenchError {
     fn from(status: tonic::Status) -> Self {
-        Self::Unary(Box::new(status))
+        Self::UnaryCall(Box::new(status))
     }
 }
 

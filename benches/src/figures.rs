@@ -10,7 +10,7 @@ use crate::plan::{BenchTimings, SystemUnderTest, TargetBound};
 use crate::text::Table;
 use crate::tools::Binaries;
 
-const GIB: f64 = (1_u64 << 30) as f64;
+const BYTES_PER_GIB: f64 = (1_u64 << 30) as f64;
 
 /// The fraction of the full workload size to run, in (0, 1].
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -19,7 +19,7 @@ pub struct WorkloadScale(pub f64);
 impl WorkloadScale {
     /// Scales `gib` GiB and returns the result in bytes.
     pub fn scale_gib_to_bytes(self, gib: f64) -> u64 {
-        (gib * GIB * self.0) as u64
+        (gib * BYTES_PER_GIB * self.0) as u64
     }
 
     /// Scales a count, to a minimum of one.
@@ -36,7 +36,7 @@ impl WorkloadScale {
 
 /// One measured result and its baseline.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Figure {
+pub struct BenchMeasurement {
     pub label: String,
     /// The measured value, formatted with its unit.
     pub measured_text: String,
@@ -44,15 +44,16 @@ pub struct Figure {
     /// same node without the feature.
     pub baseline_text: String,
     /// The number checked against `bound`, usually the ratio of the measurement to its baseline.
-    pub checked_value: f64,
-    /// The target that `checked_value` must meet, if there is one.
+    pub value_checked_against_target: f64,
+    /// The target that `value_checked_against_target` must meet, if there is one.
     pub target_bound: Option<TargetBound>,
 }
 
-impl Figure {
-    fn into_cells(self) -> Vec<String> {
-        let value_text = format!("{:.3}", self.checked_value);
-        let is_missed = self.target_bound.is_some_and(|bound| !bound.is_met(self.checked_value));
+impl BenchMeasurement {
+    fn into_table_cells(self) -> Vec<String> {
+        let value_text = format!("{:.3}", self.value_checked_against_target);
+        let is_missed =
+            self.target_bound.is_some_and(|bound| !bound.is_met(self.value_checked_against_target));
         let value_text = if is_missed { format!("**{value_text}**") } else { value_text };
         let bound = self.target_bound.map(|bound| bound.to_string()).unwrap_or_default();
         vec![self.label, self.measured_text, self.baseline_text, value_text, bound]
@@ -60,18 +61,18 @@ impl Figure {
 }
 
 /// The selected benchmarks of a suite and their results so far.
-pub struct FigureSet {
+pub struct BenchSuite {
     /// Names of the selected benchmarks.
     pub selected_names: Vec<&'static str>,
     pub scale: WorkloadScale,
     binaries: Binaries,
     timings: BenchTimings,
-    dir: PathBuf,
+    run_dir: PathBuf,
     cluster_dir: PathBuf,
     table: Table,
 }
 
-impl FigureSet {
+impl BenchSuite {
     /// Selects the benchmarks in `only` (all of `known_names` if it is empty), fetches the binaries for `systems` and
     /// creates `dir`.
     ///
@@ -97,7 +98,7 @@ impl FigureSet {
         let is_selected = |name: &&'static str| only.is_empty() || only.iter().any(|only| only == *name);
         let selected_names = known_names.iter().copied().filter(is_selected).collect();
         let systems = systems.to_vec();
-        let binaries = tokio::task::spawn_blocking(move || Binaries::fetch(&systems)).await??;
+        let binaries = tokio::task::spawn_blocking(move || Binaries::build_or_fetch(&systems)).await??;
         std::fs::create_dir_all(&dir)
             .map_err(wrap_io_error(format!("create the directory {}", dir.display())))?;
         let dir = dir.canonicalize().map_err(wrap_io_error("find the directory"))?;
@@ -105,31 +106,31 @@ impl FigureSet {
         let timings = BenchTimings {
             warm_up_period: scale.scaled_duration(3.0),
             measured_period: scale.scaled_duration(30.0),
-            limit_probe_duration: scale.scaled_duration(2.0),
+            disk_measurement_duration: scale.scaled_duration(2.0),
             repetitions: 1,
         };
         let (cluster_dir, table) = (
             dir.join("cluster"),
             Table::new(&["measurement", "result", "baseline", "checked value", "target"]),
         );
-        Ok(Self { selected_names, scale, binaries, timings, dir, cluster_dir, table })
+        Ok(Self { selected_names, scale, binaries, timings, run_dir: dir, cluster_dir, table })
     }
 
     pub fn bench_runner(&self) -> BenchRunner<'_> {
-        BenchRunner { binaries: &self.binaries, timings: self.timings, dir: &self.cluster_dir }
+        BenchRunner { binaries: &self.binaries, timings: self.timings, cluster_dir: &self.cluster_dir }
     }
 
     /// Logs the figures and appends them to the table.
-    pub fn add(&mut self, figures: Vec<Figure>) {
+    pub fn add(&mut self, figures: Vec<BenchMeasurement>) {
         for figure in figures {
             eprintln!("  {}: {} (baseline: {})", figure.label, figure.measured_text, figure.baseline_text);
-            self.table.add_row(figure.into_cells());
+            self.table.add_row(figure.into_table_cells());
         }
     }
 
     /// Returns the table as Markdown.
     pub fn finish(self) -> String {
-        let _ = std::fs::remove_dir(self.dir);
+        let _ = std::fs::remove_dir(self.run_dir);
         self.table.finish()
     }
 }
@@ -148,14 +149,14 @@ mod tests {
 
     #[test]
     fn figure_that_misses_its_target_is_bold() {
-        let figure_with_value = |checked_value| Figure {
+        let figure_with_value = |value_checked_against_target| BenchMeasurement {
             label: "w".into(),
             measured_text: "1".into(),
             baseline_text: "2".into(),
-            checked_value,
+            value_checked_against_target,
             target_bound: Some(TargetBound::AtMost(1.3)),
         };
-        assert_eq!(figure_with_value(1.2).into_cells(), ["w", "1", "2", "1.200", "≤ 1.3"]);
-        assert_eq!(figure_with_value(1.4).into_cells()[3], "**1.400**");
+        assert_eq!(figure_with_value(1.2).into_table_cells(), ["w", "1", "2", "1.200", "≤ 1.3"]);
+        assert_eq!(figure_with_value(1.4).into_table_cells()[3], "**1.400**");
     }
 }

@@ -10,19 +10,19 @@ use crate::error::BenchError;
 use crate::tools::crate_dir;
 
 /// The average size of a flight.
-pub const AVERAGE_BYTES: usize = 248;
+pub const AVERAGE_FLIGHT_EVENT_BYTES: usize = 248;
 const AIRPORTS: [&str; 3] = ["EWR", "JFK", "LGA"];
 
 /// Returns the flights, which the first call reads from `$MERIDIAN_DATA`. There is at least one.
 ///
 /// # Errors
 /// Fails if the files are missing or unreadable.
-pub fn load() -> Result<&'static [Bytes], BenchError> {
-    static FLIGHTS: LazyLock<Result<Vec<Bytes>, String>> = LazyLock::new(read_files);
-    FLIGHTS.as_deref().map_err(|message| BenchError::other(message.clone()))
+pub fn load_flight_events() -> Result<&'static [Bytes], BenchError> {
+    static FLIGHT_EVENTS: LazyLock<Result<Vec<Bytes>, String>> = LazyLock::new(read_flight_files);
+    FLIGHT_EVENTS.as_deref().map_err(|message| BenchError::other(message.clone()))
 }
 
-fn read_files() -> Result<Vec<Bytes>, String> {
+fn read_flight_files() -> Result<Vec<Bytes>, String> {
     let default_dir = || crate_dir().join("../../shared/data");
     let dir = std::env::var_os("MERIDIAN_DATA").map_or_else(default_dir, PathBuf::from);
     let names = AIRPORTS.map(|airport| format!("flights-{airport}.ndjson.gz"));

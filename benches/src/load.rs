@@ -14,50 +14,50 @@ use tokio::time::timeout;
 
 use crate::DEFAULT_STEP_TIMEOUT;
 use crate::ack_tracker::{AckTracker, PublishStats};
-use crate::cluster::Sender;
+use crate::cluster::BenchPublisher;
 use crate::error::BenchError;
 use crate::flights;
 use crate::latency::Latencies;
-use crate::pace::{EventGenerator, EventStamp, SendSchedule};
-use crate::plan::{BenchTimings, PublishLoad, Values};
+use crate::pace::{EventGenerator, SendSchedule, ValueHeader};
+use crate::plan::{BenchTimings, EventValueSource, PublishLoad};
 
 /// Nice value of the open-loop sender thread, which would fall behind on a fully loaded machine. It has no effect if
 /// the user may not raise priorities.
-const SENDER_NICE: i32 = -10;
+const SENDER_NICE_VALUE: i32 = -10;
 
 /// Publishes for the warm-up and measured periods, then waits for all acks.
 ///
 /// # Errors
 /// Fails if an event is rejected or not acknowledged in time.
 pub async fn publish(
-    sender: Sender,
+    sender: BenchPublisher,
     load: PublishLoad,
     timings: BenchTimings,
     tracker: Arc<AckTracker>,
 ) -> Result<PublishStats, BenchError> {
-    let _cancel_on_drop = CancelOnDrop(&tracker);
+    let _cancel_on_drop = CancelLoadOnDrop(&tracker);
     let handle = Handle::current();
     let sender_tracker = Arc::clone(&tracker);
     // Use a dedicated thread: the runtime's timers are too coarse for due times, and other tasks must not delay the
     // sender.
     let stats = spawn_blocking(move || {
         let mut sender = sender;
-        if load.target_rate.is_some() {
-            let _ = setpriority_process(None, SENDER_NICE);
+        if load.target_events_per_sec.is_some() {
+            let _ = setpriority_process(None, SENDER_NICE_VALUE);
         }
         let stats = handle.block_on(send_all(&mut sender, load, timings, &sender_tracker));
         // Restore the priority, because the thread returns to the blocking pool.
         let _ = setpriority_process(None, 0);
         stats.map(|stats| (sender, stats))
     });
-    let (sender, SendStats { send_delay, last_sent_at }) = stats.await??;
+    let (sender, SendStats { delay_behind_schedule, time_to_last_send }) = stats.await??;
     let mut finish_future = std::pin::pin!(sender.finish());
     loop {
         let acked_before_wait = tracker.acked_count();
         match timeout(DEFAULT_STEP_TIMEOUT, &mut finish_future).await {
             Ok(finish_result) => {
                 finish_result?;
-                return tracker.finish(send_delay, last_sent_at);
+                return tracker.finish(delay_behind_schedule, time_to_last_send);
             }
             // Keep waiting as long as acks are still arriving.
             Err(_) if tracker.acked_count() > acked_before_wait => {}
@@ -67,9 +67,9 @@ pub async fn publish(
 }
 
 /// Stops the sender thread if the load's future is dropped.
-struct CancelOnDrop<'a>(&'a AckTracker);
+struct CancelLoadOnDrop<'a>(&'a AckTracker);
 
-impl Drop for CancelOnDrop<'_> {
+impl Drop for CancelLoadOnDrop<'_> {
     fn drop(&mut self) {
         self.0.record_failure(BenchError::other("the load has ended"));
     }
@@ -77,31 +77,35 @@ impl Drop for CancelOnDrop<'_> {
 
 /// Timing statistics collected by the sender.
 struct SendStats {
-    send_delay: Latencies,
-    last_sent_at: Duration,
+    delay_behind_schedule: Latencies,
+    time_to_last_send: Duration,
 }
 
 async fn send_all(
-    sender: &mut Sender,
+    sender: &mut BenchPublisher,
     load: PublishLoad,
     timings: BenchTimings,
     tracker: &AckTracker,
 ) -> Result<SendStats, BenchError> {
     let events = EventGenerator::new(load.value_bytes);
-    let flights = if load.values == Values::Flights { flights::load()? } else { &[] };
-    let send_schedule = load.target_rate.map(SendSchedule::new);
+    let flights = if load.value_source == EventValueSource::FlightDataset {
+        flights::load_flight_events()?
+    } else {
+        &[]
+    };
+    let send_schedule = load.target_events_per_sec.map(SendSchedule::new);
     let clock = tracker.clock();
     let load_end = timings.warm_up_period + timings.measured_period;
-    let mut stats = SendStats { send_delay: Latencies::new(), last_sent_at: Duration::ZERO };
-    for index in 0..load.event_limit {
+    let mut stats = SendStats { delay_behind_schedule: Latencies::new(), time_to_last_send: Duration::ZERO };
+    for index in 0..load.max_events_fitting_disk {
         let due_time = match send_schedule {
             Some(send_schedule) => {
-                let due_time = send_schedule.due_time(index);
+                let due_time = send_schedule.scheduled_send_time(index);
                 clock.sleep_until(due_time);
                 due_time
             }
             None => {
-                tracker.acquire_slot().await;
+                tracker.acquire_in_flight_permit().await;
                 clock.now()
             }
         };
@@ -110,16 +114,18 @@ async fn send_all(
             break;
         }
         if send_schedule.is_some() {
-            stats.last_sent_at = clock.now();
+            stats.time_to_last_send = clock.now();
             if due_time >= timings.warm_up_period {
-                stats.send_delay.record(stats.last_sent_at.saturating_sub(due_time));
+                stats.delay_behind_schedule.record(stats.time_to_last_send.saturating_sub(due_time));
             }
         }
-        let value = match load.values {
-            Values::Random => events.value(EventStamp { index, due_time }),
-            Values::Unstamped => events.unstamped_value(index),
-            Values::Flights => flights[index as usize % flights.len()].clone(),
-            Values::Listed(values) => values[index as usize % values.len()].clone(),
+        let value = match load.value_source {
+            EventValueSource::RandomWithHeader => {
+                events.value(ValueHeader { index, scheduled_send_time: due_time })
+            }
+            EventValueSource::RandomWithoutHeader => events.value_without_header(index),
+            EventValueSource::FlightDataset => flights[index as usize % flights.len()].clone(),
+            EventValueSource::RotatingList(values) => values[index as usize % values.len()].clone(),
         };
         sender.send(events.key(index), value, due_time).await?;
     }

@@ -12,22 +12,29 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineInfo {
     /// Model name from /proc/cpuinfo.
-    pub cpu: String,
+    #[serde(rename = "cpu")]
+    pub cpu_model: String,
     pub cores: usize,
     /// `MemTotal` from /proc/meminfo.
     pub memory_kib: u64,
     /// Kernel release.
-    pub kernel: String,
+    #[serde(rename = "kernel")]
+    pub kernel_release: String,
     /// File system type of the data directory.
-    pub file_system: String,
+    #[serde(rename = "file_system")]
+    pub file_system_type: String,
     /// The 1, 5 and 15 minute load averages before the run.
-    pub load: String,
+    #[serde(rename = "load")]
+    pub load_averages: String,
     /// Compiler version.
-    pub rustc: String,
+    #[serde(rename = "rustc")]
+    pub rustc_version: String,
     /// Abbreviated git commit, with a note if the tree has uncommitted changes.
-    pub commit: String,
+    #[serde(rename = "commit")]
+    pub git_commit: String,
     /// Start time of the run in UTC.
-    pub date: String,
+    #[serde(rename = "date")]
+    pub run_started_at: String,
 }
 
 const UNKNOWN_VALUE_TEXT: &str = "not known";
@@ -39,32 +46,32 @@ impl MachineInfo {
         let dir = dir.canonicalize().unwrap_or_else(|_| dir.to_path_buf());
         let load = read_file_or_empty("/proc/loadavg");
         Self {
-            cpu: find_proc_field(&read_file_or_empty("/proc/cpuinfo"), "model name")
+            cpu_model: find_proc_field(&read_file_or_empty("/proc/cpuinfo"), "model name")
                 .unwrap_or(UNKNOWN_VALUE_TEXT)
                 .to_owned(),
             cores: std::thread::available_parallelism().map_or(0, usize::from),
             memory_kib: find_proc_field(&read_file_or_empty("/proc/meminfo"), "MemTotal")
                 .and_then(|text| text.split_whitespace().next()?.parse().ok())
                 .unwrap_or(0),
-            kernel: text_or_unknown(read_file_or_empty("/proc/sys/kernel/osrelease").trim()),
-            file_system: text_or_unknown(
-                file_system(&read_file_or_empty("/proc/mounts"), &dir).unwrap_or_default(),
+            kernel_release: text_or_unknown(read_file_or_empty("/proc/sys/kernel/osrelease").trim()),
+            file_system_type: text_or_unknown(
+                find_file_system_type(&read_file_or_empty("/proc/mounts"), &dir).unwrap_or_default(),
             ),
-            load: text_or_unknown(load.splitn(4, ' ').take(3).collect::<Vec<_>>().join(" ").trim()),
-            rustc: first_output_line("rustc", &["--version"])
+            load_averages: text_or_unknown(load.splitn(4, ' ').take(3).collect::<Vec<_>>().join(" ").trim()),
+            rustc_version: first_output_line("rustc", &["--version"])
                 .unwrap_or_else(|| UNKNOWN_VALUE_TEXT.to_owned()),
-            commit: describe_git_commit(),
-            date: jiff::Timestamp::now().strftime("%Y-%m-%d %H:%M UTC").to_string(),
+            git_commit: describe_git_commit(),
+            run_started_at: jiff::Timestamp::now().strftime("%Y-%m-%d %H:%M UTC").to_string(),
         }
     }
 }
 
 /// Returns the bytes per second that one core hashes at the moment. On a shared host, this varies with the other tenants' load.
 pub fn measure_cpu_speed() -> f64 {
-    const SAMPLE_DURATION: Duration = Duration::from_millis(10);
+    const CPU_SPEED_SAMPLE_DURATION: Duration = Duration::from_millis(10);
     let sample = |_| {
         let (started, mut hasher, mut bytes) = (Instant::now(), DefaultHasher::new(), 0.0);
-        while started.elapsed() < SAMPLE_DURATION {
+        while started.elapsed() < CPU_SPEED_SAMPLE_DURATION {
             hasher.write(black_box(&[0; 4096]));
             bytes += 4096.0;
         }
@@ -107,7 +114,7 @@ fn find_proc_field<'a>(text: &'a str, name: &str) -> Option<&'a str> {
 
 /// Returns the file system type of the deepest mount point that contains `dir`. If several mounts share that mount
 /// point, the last one in `mounts` is used.
-fn file_system<'a>(mounts: &'a str, dir: &Path) -> Option<&'a str> {
+fn find_file_system_type<'a>(mounts: &'a str, dir: &Path) -> Option<&'a str> {
     let mounts = mounts.lines().filter_map(|line| {
         let mut fields = line.split_whitespace().skip(1);
         Some((Path::new(fields.next()?), fields.next()?))
@@ -126,8 +133,8 @@ mod tests {
         assert_eq!(find_proc_field(cpuinfo, "model name"), Some("A Processor @ 2.50GHz"));
         assert_eq!(find_proc_field(cpuinfo, "MemTotal"), None);
         let mounts = "rootfs / rootfs rw 0 0\n/dev/a / ext4 rw 0 0\n/dev/b /var/lib xfs rw 0 0\n/dev/c /var/lib2 btrfs rw 0 0\n";
-        assert_eq!(file_system(mounts, Path::new("/var/lib/x")), Some("xfs"));
-        assert_eq!(file_system(mounts, Path::new("/home")), Some("ext4"));
-        assert_eq!(file_system("", Path::new("/")), None);
+        assert_eq!(find_file_system_type(mounts, Path::new("/var/lib/x")), Some("xfs"));
+        assert_eq!(find_file_system_type(mounts, Path::new("/home")), Some("ext4"));
+        assert_eq!(find_file_system_type("", Path::new("/")), None);
     }
 }

@@ -168,7 +168,7 @@ fn parse_report_path(text: &str) -> Result<PathBuf, String> {
 }
 
 impl Args {
-    fn selected_rows(&self) -> Result<Vec<Benchmark>, BenchError> {
+    fn selected_benchmarks(&self) -> Result<Vec<Benchmark>, BenchError> {
         let mut benchmarks = rows::all_benchmarks();
         let row_names: Vec<_> = benchmarks.iter().map(|row| row.name).collect();
         if let Some(unknown_row) = self.only.iter().find(|name| !row_names.contains(&name.as_str())) {
@@ -182,7 +182,7 @@ impl Args {
         };
         benchmarks.retain(is_selected);
         for row in &mut benchmarks {
-            row.retain(|case| self.case.is_empty() || self.case.contains(&case.name));
+            row.retain_cases(|case| self.case.is_empty() || self.case.contains(&case.name));
         }
         benchmarks.retain(|row| !row.cases.is_empty());
         if benchmarks.is_empty() {
@@ -192,7 +192,7 @@ impl Args {
     }
 
     fn timings(&self) -> BenchTimings {
-        let timings = if self.quick { BenchTimings::QUICK } else { BenchTimings::SHORT };
+        let timings = if self.quick { BenchTimings::QUICK } else { BenchTimings::STANDARD };
         BenchTimings {
             repetitions: self.turns.map_or(timings.repetitions, NonZeroUsize::get),
             measured_period: self.seconds.map_or(timings.measured_period, Duration::from_secs_f64),
@@ -207,7 +207,7 @@ impl Args {
     }
 
     /// Returns the path of the records file, if there is one.
-    fn records_path(&self) -> Option<PathBuf> {
+    fn case_records_path(&self) -> Option<PathBuf> {
         let default_records_path =
             || std::env::var_os("MERIDIAN_BUILD").map(|build| PathBuf::from(build).join("bench.jsonl"));
         self.records.clone().or_else(|| if self.full { default_records_path() } else { None })
@@ -239,7 +239,7 @@ async fn async_main(args: Args) -> Result<i32, BenchError> {
     }
     if let Some(path) = &args.publish {
         let path = path.clone().unwrap_or_else(|| tools::crate_dir().join("RESULTS.json"));
-        return results::publish(&path, &tools::crate_dir().join("..")).map(|()| 0);
+        return results::publish_results_to_docs(&path, &tools::crate_dir().join("..")).map(|()| 0);
     }
     let mut sigterm = signal(SignalKind::terminate()).map_err(wrap_io_error("listen for SIGTERM"))?;
     let mut sigint = signal(SignalKind::interrupt()).map_err(wrap_io_error("listen for SIGINT"))?;
@@ -253,7 +253,7 @@ async fn async_main(args: Args) -> Result<i32, BenchError> {
         _ = sigint.recv() => Ok(128 + SignalKind::interrupt().as_raw_value()),
         outcome = Box::pin(run(&args, dir.clone(), &mut run_results)) => outcome.map(|()| 0),
     };
-    wait_for_children();
+    wait_for_child_processes();
     if outcome.is_ok() {
         let _ = std::fs::remove_dir_all(&dir);
     } else if std::fs::remove_dir(&dir).is_err() {
@@ -286,7 +286,7 @@ fn create_empty_dir(dir: &Path) -> Result<PathBuf, BenchError> {
 }
 
 /// Waits until the killed servers have exited, so that none of them creates a file while its directory is removed.
-fn wait_for_children() {
+fn wait_for_child_processes() {
     let started = Instant::now();
     // `waitpid` fails once no child is left.
     while waitpid(None, Some(WaitPidFlag::WNOHANG)).is_ok() && started.elapsed() < SHUTDOWN_TIMEOUT {
@@ -329,13 +329,13 @@ async fn run(args: &Args, dir: PathBuf, run_results: &mut Option<RunResults>) ->
         return Ok(());
     }
     let plan = run::RunPlan {
-        benchmarks: args.selected_rows()?,
+        benchmarks: args.selected_benchmarks()?,
         timings: args.timings(),
-        keeps_time_budgets: args.only.is_empty() && args.turns.is_none() && !args.full,
+        enforces_time_budgets: args.only.is_empty() && args.turns.is_none() && !args.full,
         is_quick: args.quick,
-        disk_bytes: (args.disk_gb * 1e9) as u64,
+        max_disk_bytes: (args.disk_gb * 1e9) as u64,
         dir,
-        records_path: args.records_path(),
+        case_records_path: args.case_records_path(),
     };
     plan.run(run_results).await
 }
@@ -389,16 +389,16 @@ mod tests {
 
     #[test]
     fn filters_rows_cases_and_targets_by_name() {
-        assert!(parse_args(&["--only", "nosuch"]).selected_rows().is_err());
-        assert!(parse_args(&["--only", "lag-5000", "--case", "nosuch"]).selected_rows().is_err());
+        assert!(parse_args(&["--only", "nosuch"]).selected_benchmarks().is_err());
+        assert!(parse_args(&["--only", "lag-5000", "--case", "nosuch"]).selected_benchmarks().is_err());
         let filtered_args =
             parse_args(&["--only", "lag-5000", "--case", "meridian", "--case", "jetstream-lazy"]);
-        let rows = filtered_args.selected_rows().unwrap();
+        let rows = filtered_args.selected_benchmarks().unwrap();
         assert_eq!((rows.len(), rows[0].cases.len()), (1, 2));
         assert!(rows[0].targets.iter().all(|figure| figure.baseline_case == Some("jetstream-lazy")));
         assert!(
-            parse_args(&["--full"]).selected_rows().unwrap().len()
-                > parse_args(&[]).selected_rows().unwrap().len()
+            parse_args(&["--full"]).selected_benchmarks().unwrap().len()
+                > parse_args(&[]).selected_benchmarks().unwrap().len()
         );
     }
 }

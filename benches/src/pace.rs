@@ -12,7 +12,7 @@ use rand::{Rng as _, SeedableRng as _};
 /// Number of distinct keys, enough to use every partition. Events with the same key stay in order.
 const KEY_COUNT: u64 = 1000;
 /// Size of the pool of incompressible bytes from which values are sliced.
-const VALUE_POOL_BYTES: usize = 1 << 20;
+const RANDOM_POOL_BYTES: usize = 1 << 20;
 const MAX_VALUE_BYTES: usize = 1 << 20;
 
 /// Computes when each event is due to be sent, at a fixed rate.
@@ -28,7 +28,7 @@ impl SendSchedule {
 
     /// Returns the due time of event `index`, relative to the start. It is computed from the index so that rounding
     /// errors do not accumulate.
-    pub fn due_time(self, index: u64) -> Duration {
+    pub fn scheduled_send_time(self, index: u64) -> Duration {
         let nanos = u128::from(index) * 1_000_000_000 / u128::from(self.events_per_sec);
         Duration::from_nanos(nanos as u64)
     }
@@ -61,14 +61,14 @@ impl LoadClock {
 
 /// The header at the start of each event value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct EventStamp {
+pub struct ValueHeader {
     /// Position of the event in the load, starting at 0.
     pub index: u64,
     /// When the event was scheduled to be sent, or when it was sent in a full-speed load.
-    pub due_time: Duration,
+    pub scheduled_send_time: Duration,
 }
 
-impl EventStamp {
+impl ValueHeader {
     /// Encoded size of a stamp.
     pub const ENCODED_BYTES: usize = 16;
 
@@ -78,24 +78,24 @@ impl EventStamp {
         let (nanos, _) = after_index.split_first_chunk::<8>()?;
         Some(Self {
             index: u64::from_le_bytes(*index),
-            due_time: Duration::from_nanos(u64::from_le_bytes(*nanos)),
+            scheduled_send_time: Duration::from_nanos(u64::from_le_bytes(*nanos)),
         })
     }
 }
 
 /// Incompressible bytes from which values are sliced. Slices of static data need no reference count.
-static RANDOM_POOL: LazyLock<Vec<u8>> = LazyLock::new(|| {
-    let mut pool = vec![0; VALUE_POOL_BYTES + MAX_VALUE_BYTES];
+static RANDOM_BYTE_POOL: LazyLock<Vec<u8>> = LazyLock::new(|| {
+    let mut pool = vec![0; RANDOM_POOL_BYTES + MAX_VALUE_BYTES];
     StdRng::seed_from_u64(1).fill_bytes(&mut pool);
     pool
 });
-static KEYS: LazyLock<Vec<String>> =
+static EVENT_KEYS: LazyLock<Vec<String>> =
     LazyLock::new(|| (0..KEY_COUNT).map(|key| format!("key-{key:03}")).collect());
 
 /// Generates the keys and values of events.
 #[derive(Clone, Debug)]
 pub struct EventGenerator {
-    random_pool: &'static [u8],
+    random_byte_pool: &'static [u8],
     keys: &'static [String],
     value_bytes: usize,
 }
@@ -104,24 +104,24 @@ impl EventGenerator {
     /// Creates a deterministic generator of values that are `value_bytes` long, but at least as long as a stamp and at
     /// most 1 MiB.
     pub fn new(value_bytes: usize) -> Self {
-        let value_bytes = value_bytes.clamp(EventStamp::ENCODED_BYTES, MAX_VALUE_BYTES);
-        Self { random_pool: &RANDOM_POOL, keys: &KEYS, value_bytes }
+        let value_bytes = value_bytes.clamp(ValueHeader::ENCODED_BYTES, MAX_VALUE_BYTES);
+        Self { random_byte_pool: &RANDOM_BYTE_POOL, keys: &EVENT_KEYS, value_bytes }
     }
 
     /// Returns a value that starts with `stamp`.
-    pub fn value(&self, stamp: EventStamp) -> Bytes {
+    pub fn value(&self, stamp: ValueHeader) -> Bytes {
         let mut value = Vec::with_capacity(self.value_bytes);
         value.extend_from_slice(&stamp.index.to_le_bytes());
-        value.extend_from_slice(&(stamp.due_time.as_nanos() as u64).to_le_bytes());
-        value.extend_from_slice(&self.unstamped_value(stamp.index)[EventStamp::ENCODED_BYTES..]);
+        value.extend_from_slice(&(stamp.scheduled_send_time.as_nanos() as u64).to_le_bytes());
+        value.extend_from_slice(&self.value_without_header(stamp.index)[ValueHeader::ENCODED_BYTES..]);
         value.into()
     }
 
     /// Returns the value of event `index` without a stamp.
-    pub fn unstamped_value(&self, index: u64) -> Bytes {
+    pub fn value_without_header(&self, index: u64) -> Bytes {
         // A prime stride gives each event a different, unaligned slice of the pool.
-        let byte_offset = (index.wrapping_mul(7919) % VALUE_POOL_BYTES as u64) as usize;
-        Bytes::from_static(&self.random_pool[byte_offset..byte_offset + self.value_bytes])
+        let byte_offset = (index.wrapping_mul(7919) % RANDOM_POOL_BYTES as u64) as usize;
+        Bytes::from_static(&self.random_byte_pool[byte_offset..byte_offset + self.value_bytes])
     }
 
     /// Returns the key of event `index`.
@@ -137,24 +137,24 @@ mod tests {
     #[test]
     fn due_times_do_not_drift() {
         let schedule = SendSchedule::new(3);
-        assert_eq!(schedule.due_time(0), Duration::ZERO);
-        assert_eq!(schedule.due_time(3_000_000_000), Duration::from_secs(1_000_000_000));
+        assert_eq!(schedule.scheduled_send_time(0), Duration::ZERO);
+        assert_eq!(schedule.scheduled_send_time(3_000_000_000), Duration::from_secs(1_000_000_000));
         assert!(
-            schedule.due_time(29) < Duration::from_secs(10)
-                && schedule.due_time(30) >= Duration::from_secs(10)
+            schedule.scheduled_send_time(29) < Duration::from_secs(10)
+                && schedule.scheduled_send_time(30) >= Duration::from_secs(10)
         );
     }
 
     #[test]
     fn event_value_encodes_index_and_due_time() {
         let events = EventGenerator::new(1024);
-        let stamp = EventStamp { index: 77, due_time: Duration::from_micros(1_234_567) };
+        let stamp = ValueHeader { index: 77, scheduled_send_time: Duration::from_micros(1_234_567) };
         let value = events.value(stamp);
         assert_eq!(value.len(), 1024);
-        assert_eq!(EventStamp::parse(&value), Some(stamp));
-        assert_eq!(EventStamp::parse(&value[..EventStamp::ENCODED_BYTES - 1]), None);
-        assert_eq!(EventGenerator::new(0).value(stamp).len(), EventStamp::ENCODED_BYTES);
-        let other_value = events.value(EventStamp { index: 78, ..stamp });
-        assert_ne!(value[EventStamp::ENCODED_BYTES..], other_value[EventStamp::ENCODED_BYTES..]);
+        assert_eq!(ValueHeader::parse(&value), Some(stamp));
+        assert_eq!(ValueHeader::parse(&value[..ValueHeader::ENCODED_BYTES - 1]), None);
+        assert_eq!(EventGenerator::new(0).value(stamp).len(), ValueHeader::ENCODED_BYTES);
+        let other_value = events.value(ValueHeader { index: 78, ..stamp });
+        assert_ne!(value[ValueHeader::ENCODED_BYTES..], other_value[ValueHeader::ENCODED_BYTES..]);
     }
 }

@@ -21,7 +21,7 @@ pub enum SystemUnderTest {
     /// NATS JetStream.
     JetStream(JetStreamSyncMode),
     /// Apache Kafka, with MirrorMaker 2 if there are two regions.
-    Kafka(FlushPolicy, Tuning),
+    Kafka(KafkaFlushPolicy, KafkaTuning),
 }
 
 /// Whether Meridian uses TLS and authentication.
@@ -37,14 +37,15 @@ pub enum SecurityMode {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum JetStreamSyncMode {
     /// Syncs every two minutes (JetStream's default), so an acknowledged message may exist only in memory.
-    Lazy,
+    #[serde(rename = "Lazy")]
+    Periodic,
     /// On every write (`sync_interval: always`).
     Always,
 }
 
 /// When Kafka syncs its files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum FlushPolicy {
+pub enum KafkaFlushPolicy {
     /// Kafka's default: the operating system decides when to flush the log.
     Default,
     /// `log.flush.interval.messages=1`.
@@ -53,7 +54,7 @@ pub enum FlushPolicy {
 
 /// The tuning goal of MirrorMaker and the Kafka clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Tuning {
+pub enum KafkaTuning {
     /// Small batches, sent immediately.
     Latency,
     /// Large batches.
@@ -68,13 +69,13 @@ impl SystemUnderTest {
         match self {
             Self::Meridian(SecurityMode::Off) => "meridian",
             Self::Meridian(SecurityMode::On) => "meridian-secure",
-            Self::JetStream(JetStreamSyncMode::Lazy) => "jetstream-lazy",
+            Self::JetStream(JetStreamSyncMode::Periodic) => "jetstream-lazy",
             Self::JetStream(JetStreamSyncMode::Always) => "jetstream-always",
-            Self::Kafka(FlushPolicy::Default, Tuning::Latency) => "kafka-latency",
-            Self::Kafka(FlushPolicy::Default, Tuning::Throughput) => "kafka-throughput",
-            Self::Kafka(FlushPolicy::Default, Tuning::Compression) => "kafka-lz4",
-            Self::Kafka(FlushPolicy::EachMessage, Tuning::Latency) => "kafka-latency-flush",
-            Self::Kafka(FlushPolicy::EachMessage, _) => "kafka-throughput-flush",
+            Self::Kafka(KafkaFlushPolicy::Default, KafkaTuning::Latency) => "kafka-latency",
+            Self::Kafka(KafkaFlushPolicy::Default, KafkaTuning::Throughput) => "kafka-throughput",
+            Self::Kafka(KafkaFlushPolicy::Default, KafkaTuning::Compression) => "kafka-lz4",
+            Self::Kafka(KafkaFlushPolicy::EachMessage, KafkaTuning::Latency) => "kafka-latency-flush",
+            Self::Kafka(KafkaFlushPolicy::EachMessage, _) => "kafka-throughput-flush",
         }
     }
 
@@ -83,10 +84,10 @@ impl SystemUnderTest {
         match self {
             Self::Meridian(SecurityMode::Off) => "Meridian",
             Self::Meridian(SecurityMode::On) => "Meridian, TLS and API key",
-            Self::JetStream(JetStreamSyncMode::Lazy) => "JetStream",
+            Self::JetStream(JetStreamSyncMode::Periodic) => "JetStream",
             Self::JetStream(JetStreamSyncMode::Always) => "JetStream, fsync",
-            Self::Kafka(FlushPolicy::Default, _) => "Kafka",
-            Self::Kafka(FlushPolicy::EachMessage, _) => "Kafka, fsync",
+            Self::Kafka(KafkaFlushPolicy::Default, _) => "Kafka",
+            Self::Kafka(KafkaFlushPolicy::EachMessage, _) => "Kafka, fsync",
         }
     }
 }
@@ -97,13 +98,13 @@ pub enum Topology {
     /// One region with one node, without mirroring.
     SingleNode,
     /// One node on a FUSE disk, which is limited to this many operations per second, if given.
-    FuseDisk(Option<u32>),
+    SingleNodeOnFuseDisk(Option<u32>),
     /// One region with three nodes, each of which stores every event.
     ThreeNodes,
     /// Two single-node regions on loopback, where the second mirrors the first.
     TwoRegions,
     /// Two regions in separate network namespaces, connected by the WAN relay.
-    Wan(WanLink),
+    TwoRegionsOverWan(WanLink),
 }
 
 /// The simulated network link between two regions.
@@ -124,8 +125,8 @@ impl Topology {
     /// Returns the region names. Events are published in the first and mirrored to the second, if there is one.
     pub const fn regions(self) -> &'static [&'static str] {
         match self {
-            Self::SingleNode | Self::FuseDisk(_) | Self::ThreeNodes => &["us"],
-            Self::TwoRegions | Self::Wan(_) => &["us", "eu"],
+            Self::SingleNode | Self::SingleNodeOnFuseDisk(_) | Self::ThreeNodes => &["us"],
+            Self::TwoRegions | Self::TwoRegionsOverWan(_) => &["us", "eu"],
         }
     }
 
@@ -144,8 +145,10 @@ impl Topology {
     /// Returns the minimum network delay between the regions.
     pub fn one_way_delay(self) -> Duration {
         match self {
-            Self::Wan(link) => link.round_trip() / 2,
-            Self::SingleNode | Self::FuseDisk(_) | Self::ThreeNodes | Self::TwoRegions => Duration::ZERO,
+            Self::TwoRegionsOverWan(link) => link.round_trip() / 2,
+            Self::SingleNode | Self::SingleNodeOnFuseDisk(_) | Self::ThreeNodes | Self::TwoRegions => {
+                Duration::ZERO
+            }
         }
     }
 }
@@ -154,13 +157,13 @@ impl Topology {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum BatchMode {
     /// One individually acknowledged message per event. Meridian uses `PublishBatches` with single-event batches.
-    Single,
+    OneEventPerMessage,
     /// One unary `Publish` call per event. Only Meridian supports this.
     UnaryCall,
     /// The client's default batching. JetStream uses its batched ingest.
     Batched,
     /// Batches of about this many bytes.
-    SizedBatches(usize),
+    TargetBatchBytes(usize),
 }
 
 /// The work that a case measures.
@@ -169,63 +172,63 @@ pub enum Workload {
     /// Publishes events, and reads them if the load has readers.
     Publish(PublishLoad),
     /// Produces with librdkafka at full speed, and then consumes the events.
-    KafkaClients,
+    KafkaProduceThenConsume,
     /// Mirrors a backlog of this many events.
-    CatchUp(u64),
+    MirrorBacklog(u64),
     /// Restarts a killed (SIGKILL) node that stores this many bytes.
-    Recover(u64, Index),
+    RecoverAfterKill(u64, IndexOnRestart),
     /// Reads a file of this many bytes sequentially. This is the baseline for recovery.
     ReadFile(u64),
     /// Copies a file of this many bytes. This is the baseline for catch-up.
     CopyFile(u64),
     /// Writes blocks of this size sequentially, with an fdatasync after each. This is the baseline for publishing.
-    WriteFile(usize, DiskSpace),
+    WriteFile(usize, DiskWriteMode),
 }
 
 /// Treatment of a node's index before a restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Index {
+pub enum IndexOnRestart {
     Kept,
     Deleted,
 }
 
 /// The kind of disk space that a disk baseline writes to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DiskSpace {
+pub enum DiskWriteMode {
     /// Over an existing file, so that a sync changes no file system metadata.
-    Overwritten,
+    Overwrite,
     /// At the end of a growing file.
-    Fresh,
+    Append,
 }
 
 /// The values of the published events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Values {
+pub enum EventValueSource {
     /// Incompressible bytes after a stamp.
-    Random,
+    RandomWithHeader,
     /// Incompressible bytes without a stamp, which cost the load generator no copy. The load cannot have readers.
-    Unstamped,
+    RandomWithoutHeader,
     /// Real flights in JSON. They have no stamp, so the load cannot have readers.
-    Flights,
+    FlightDataset,
     /// These values in rotation. They have no stamp either.
-    Listed(&'static [Bytes]),
+    RotatingList(&'static [Bytes]),
 }
 
 /// The parameters of a publish load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PublishLoad {
     pub batching: BatchMode,
-    pub values: Values,
+    pub value_source: EventValueSource,
     /// The size of a value, or the average size of real values.
     pub value_bytes: usize,
     /// Fixed rate in events per second. `None` sends as fast as acks allow.
-    pub target_rate: Option<u64>,
+    pub target_events_per_sec: Option<u64>,
     /// Maximum number of unacknowledged events. `None` leaves it to the client's limits.
     pub max_in_flight: Option<usize>,
     /// Number of events after which to stop. `None` stops when the measured period ends.
     pub max_events: Option<u64>,
     /// Number of events after which the load ends early, so that it fits on the disk.
-    pub event_limit: u64,
+    pub max_events_fitting_disk: u64,
     /// Number of consumers in the last region, each of which reads every event.
     pub reader_count: usize,
     pub preload: Preload,
@@ -236,9 +239,9 @@ pub struct PublishLoad {
 pub enum Preload {
     Nothing,
     /// This many idle streams.
-    Streams(u64),
+    IdleStreams(u64),
     /// This many bytes of events, published to a stream other than the measured one.
-    Bytes(u64),
+    BytesInOtherStream(u64),
 }
 
 impl PublishLoad {
@@ -246,26 +249,30 @@ impl PublishLoad {
     pub const fn at_full_speed(batching: BatchMode, max_in_flight: Option<usize>) -> Self {
         Self {
             batching,
-            values: Values::Random,
+            value_source: EventValueSource::RandomWithHeader,
             value_bytes: VALUE_BYTES,
-            target_rate: None,
+            target_events_per_sec: None,
             max_in_flight,
             max_events: None,
-            event_limit: u64::MAX,
+            max_events_fitting_disk: u64::MAX,
             reader_count: 0,
             preload: Preload::Nothing,
         }
     }
 
     /// Returns a fixed-rate load of single events with one reader.
-    pub const fn paced(rate: u64) -> Self {
-        Self { target_rate: Some(rate), reader_count: 1, ..Self::at_full_speed(BatchMode::Single, None) }
+    pub const fn at_fixed_rate(rate: u64) -> Self {
+        Self {
+            target_events_per_sec: Some(rate),
+            reader_count: 1,
+            ..Self::at_full_speed(BatchMode::OneEventPerMessage, None)
+        }
     }
 }
 
 /// One system running one workload, shown as one line of a benchmark's table.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Case {
+pub struct BenchmarkCase {
     /// Name that is unique within the benchmark.
     pub name: String,
     pub system: SystemUnderTest,
@@ -273,14 +280,14 @@ pub struct Case {
     pub workload: Workload,
 }
 
-impl Case {
+impl BenchmarkCase {
     /// Returns the name used in the report.
     pub fn label(&self) -> String {
         match self.workload {
-            Workload::WriteFile(bytes, DiskSpace::Overwritten) => {
+            Workload::WriteFile(bytes, DiskWriteMode::Overwrite) => {
                 format!("disk, overwriting {} KiB", bytes >> 10)
             }
-            Workload::WriteFile(_, DiskSpace::Fresh) => "disk, fresh space".to_owned(),
+            Workload::WriteFile(_, DiskWriteMode::Append) => "disk, fresh space".to_owned(),
             Workload::ReadFile(_) => "disk, sequential read".to_owned(),
             Workload::CopyFile(_) => "disk, file copy".to_owned(),
             _ => match self.name.strip_prefix(self.system.name()) {
@@ -296,8 +303,8 @@ impl Case {
     }
 
     /// Returns whether the case publishes at a fixed rate.
-    pub const fn is_paced(&self) -> bool {
-        matches!(self.workload, Workload::Publish(PublishLoad { target_rate: Some(_), .. }))
+    pub const fn has_fixed_rate(&self) -> bool {
+        matches!(self.workload, Workload::Publish(PublishLoad { target_events_per_sec: Some(_), .. }))
     }
 }
 
@@ -309,15 +316,15 @@ pub struct Benchmark {
     /// Description shown in the report.
     pub title: &'static str,
     /// The cases, in the order in which each repetition runs them.
-    pub cases: Vec<Case>,
-    pub targets: Vec<Target>,
+    pub cases: Vec<BenchmarkCase>,
+    pub targets: Vec<PerformanceTarget>,
     /// The benchmark's share of the time of `make bench`, or `None` if only `make bench-full` runs it.
     pub time_budget: Option<Duration>,
 }
 
 impl Benchmark {
     /// Keeps only the selected cases, and drops the performance targets that refer to a removed case.
-    pub fn retain(&mut self, is_selected: impl Fn(&Case) -> bool) {
+    pub fn retain_cases(&mut self, is_selected: impl Fn(&BenchmarkCase) -> bool) {
         self.cases.retain(is_selected);
         let case_names: Vec<&str> = self.cases.iter().map(|case| case.name.as_str()).collect();
         self.targets.retain(|target| {
@@ -329,7 +336,7 @@ impl Benchmark {
 
 /// A performance target for one case, usually relative to another.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Target {
+pub struct PerformanceTarget {
     pub metric: Metric,
     /// Name of the case that is evaluated.
     pub evaluated_case: &'static str,
@@ -338,7 +345,7 @@ pub struct Target {
     /// `None` if the comparison is only reported.
     pub bound: Option<TargetBound>,
     /// Whether meeting this target also satisfies the preceding one, and vice versa.
-    pub is_alternative: bool,
+    pub is_alternative_to_previous: bool,
 }
 
 /// A quantity that the report shows, or that a target compares.
@@ -349,32 +356,32 @@ pub enum Metric {
     /// Events consumed per second, after all were published.
     ConsumeRate,
     /// Bytes of values per second.
-    ByteRate,
+    ValueByteRate,
     /// Bytes of values per second, summed over all nodes that store them.
     StoredByteRate,
     /// Bytes per second that the disk wrote, including framing, indexes and preallocation.
     DiskByteRate,
     /// Write operations per second of the disk.
-    DiskWriteRate,
+    DiskWriteIops,
     /// Server CPU time per event.
     CpuPerEvent,
     CpuPerConsumedEvent,
     /// The idle share of the machine's CPU time.
     IdleCpu,
     /// Median time from an event's scheduled send time to its ack.
-    AckP50,
+    AckLatencyP50,
     /// 99th percentile of the time from an event's scheduled send time to its ack.
-    AckP99,
+    AckLatencyP99,
     /// Median time from an event's due time until it is read in the other region.
-    LagP50,
+    DeliveryLatencyP50,
     /// 99th percentile of the time from an event's due time until it is read in the other region.
-    LagP99,
+    DeliveryLatencyP99,
     /// Median lag minus the one-way network delay, in milliseconds.
-    LagAboveNetworkDelay,
+    DeliveryLatencyAboveNetworkDelay,
     /// Highest peak memory of any node.
     PeakMemory,
     /// Elapsed time.
-    Seconds,
+    ElapsedSecs,
     /// Bytes read from disk.
     DiskBytesRead,
 }
@@ -412,24 +419,25 @@ pub struct BenchTimings {
     /// Measured time of each load.
     pub measured_period: Duration,
     /// Time spent on each measurement of the disk's write rate.
-    pub limit_probe_duration: Duration,
+    #[serde(rename = "limit_probe_duration")]
+    pub disk_measurement_duration: Duration,
     /// Number of times that each case is run.
     pub repetitions: usize,
 }
 
 impl BenchTimings {
     /// The timings of `make bench` and `make bench-full`.
-    pub const SHORT: Self = Self {
+    pub const STANDARD: Self = Self {
         warm_up_period: Duration::from_secs(1),
         measured_period: Duration::from_secs(3),
-        limit_probe_duration: Duration::from_secs(1),
+        disk_measurement_duration: Duration::from_secs(1),
         repetitions: 3,
     };
     /// Timings of `--quick`, for tuning and smoke tests.
     pub const QUICK: Self = Self {
         warm_up_period: Duration::from_millis(500),
         measured_period: Duration::from_secs(2),
-        limit_probe_duration: Duration::from_millis(400),
+        disk_measurement_duration: Duration::from_millis(400),
         repetitions: 1,
     };
 }

@@ -10,13 +10,13 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::DEFAULT_STEP_TIMEOUT;
-use crate::cluster::Reader;
+use crate::cluster::BenchReader;
 use crate::error::BenchError;
 use crate::latency::Latencies;
-use crate::pace::{EventStamp, LoadClock};
+use crate::pace::{LoadClock, ValueHeader};
 
 /// The limit on the index of an event that a reader receives. No benchmark publishes this many events.
-const EVENT_INDEX_LIMIT: u64 = 1 << 28;
+const MAX_TRACKED_EVENTS: u64 = 1 << 28;
 
 /// Timing statistics of a reader.
 #[derive(Debug)]
@@ -24,9 +24,9 @@ pub struct ReadStats {
     /// Time from when an event was scheduled to be published until it was read. Events of the warm-up are excluded.
     pub delivery_latencies: Latencies,
     /// Time from the start of the load until the first event arrived.
-    pub first_arrival: Duration,
+    pub time_to_first_event: Duration,
     /// Time from the start of the load until the last event arrived.
-    pub last_arrival: Duration,
+    pub time_to_last_event: Duration,
 }
 
 impl ReadStats {
@@ -34,30 +34,30 @@ impl ReadStats {
     #[must_use]
     pub fn merge(mut self, other: &Self) -> Self {
         self.delivery_latencies.merge(&other.delivery_latencies);
-        self.first_arrival = self.first_arrival.min(other.first_arrival);
-        self.last_arrival = self.last_arrival.max(other.last_arrival);
+        self.time_to_first_event = self.time_to_first_event.min(other.time_to_first_event);
+        self.time_to_last_event = self.time_to_last_event.max(other.time_to_last_event);
         self
     }
 }
 
 /// The set of event indexes received so far.
 #[derive(Debug, Default)]
-pub struct ReceivedSet {
-    is_received: Vec<bool>,
+pub struct ReceivedEventSet {
+    is_received_by_index: Vec<bool>,
     event_count: u64,
 }
 
-impl ReceivedSet {
+impl ReceivedEventSet {
     /// Fails if the event was received before.
     pub fn record_received(&mut self, index: u64) -> Result<(), BenchError> {
-        if index >= EVENT_INDEX_LIMIT {
+        if index >= MAX_TRACKED_EVENTS {
             return Err(BenchError::other(format!("event {index} was read, and never published")));
         }
         let slot = index as usize;
-        if slot >= self.is_received.len() {
-            self.is_received.resize(slot + 1, false);
+        if slot >= self.is_received_by_index.len() {
+            self.is_received_by_index.resize(slot + 1, false);
         }
-        if std::mem::replace(&mut self.is_received[slot], true) {
+        if std::mem::replace(&mut self.is_received_by_index[slot], true) {
             return Err(BenchError::other(format!("event {index} was read twice")));
         }
         self.event_count += 1;
@@ -66,7 +66,7 @@ impl ReceivedSet {
 
     /// Returns whether exactly the events `0..total` were received.
     fn is_complete(&self, total: u64) -> Result<bool, BenchError> {
-        if self.is_received.len() as u64 > total {
+        if self.is_received_by_index.len() as u64 > total {
             return Err(BenchError::other(format!("more was read than the {total} events published")));
         }
         Ok(self.event_count == total)
@@ -95,7 +95,7 @@ pub fn reader_runtime(has_many_readers: bool) -> Result<Handle, BenchError> {
 /// # Errors
 /// Fails on a duplicate or unknown event, or if no event arrives in time.
 pub async fn read_all_events(
-    mut reader: Reader,
+    mut reader: BenchReader,
     warm_up: Duration,
     mut clock: watch::Receiver<Option<LoadClock>>,
     mut total: watch::Receiver<Option<u64>>,
@@ -103,11 +103,11 @@ pub async fn read_all_events(
     let to_closed_error = |_| BenchError::other("the row ended before its reader");
     let clock =
         clock.wait_for(Option::is_some).await.map_err(to_closed_error)?.unwrap_or_else(LoadClock::start);
-    let mut received_events = ReceivedSet::default();
+    let mut received_events = ReceivedEventSet::default();
     let mut stats = ReadStats {
         delivery_latencies: Latencies::new(),
-        first_arrival: Duration::MAX,
-        last_arrival: Duration::ZERO,
+        time_to_first_event: Duration::MAX,
+        time_to_last_event: Duration::ZERO,
     };
     loop {
         let expected_events = *total.borrow_and_update();
@@ -141,18 +141,18 @@ fn record_event(
     value: &[u8],
     warm_up_duration: Duration,
     clock: LoadClock,
-    received: &mut ReceivedSet,
+    received: &mut ReceivedEventSet,
     stats: &mut ReadStats,
 ) -> Result<(), BenchError> {
     let now = clock.now();
-    let event_stamp = EventStamp::parse(value);
+    let event_stamp = ValueHeader::parse(value);
     let event_stamp =
         event_stamp.ok_or_else(|| BenchError::other("an event was read that is none of ours"))?;
     received.record_received(event_stamp.index)?;
-    stats.first_arrival = stats.first_arrival.min(now);
-    stats.last_arrival = now;
-    if event_stamp.due_time >= warm_up_duration {
-        stats.delivery_latencies.record(now.saturating_sub(event_stamp.due_time));
+    stats.time_to_first_event = stats.time_to_first_event.min(now);
+    stats.time_to_last_event = now;
+    if event_stamp.scheduled_send_time >= warm_up_duration {
+        stats.delivery_latencies.record(now.saturating_sub(event_stamp.scheduled_send_time));
     }
     Ok(())
 }
@@ -163,13 +163,13 @@ mod tests {
 
     #[test]
     fn rejects_duplicate_and_unpublished_events() {
-        let mut received_events = ReceivedSet::default();
+        let mut received_events = ReceivedEventSet::default();
         received_events.record_received(1).unwrap();
         assert!(!received_events.is_complete(2).unwrap());
         received_events.record_received(0).unwrap();
         assert!(received_events.is_complete(2).unwrap());
         assert!(received_events.is_complete(1).is_err());
         assert!(received_events.record_received(1).is_err());
-        assert!(received_events.record_received(EVENT_INDEX_LIMIT).is_err());
+        assert!(received_events.record_received(MAX_TRACKED_EVENTS).is_err());
     }
 }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use crate::error::{BenchError, wrap_io_error};
-use crate::latency::Quantiles;
+use crate::latency::LatencyQuantiles;
 use crate::machine::MachineInfo;
 use crate::plan::BenchTimings;
 use crate::usage::{DiskWriteRate, ResourceUsage};
@@ -18,7 +18,8 @@ use crate::usage::{DiskWriteRate, ResourceUsage};
 pub struct RunResults {
     pub machine: MachineInfo,
     /// The other systems' names and versions.
-    pub peers: Vec<String>,
+    #[serde(rename = "peers")]
+    pub competitor_versions: Vec<String>,
     pub timings: BenchTimings,
     /// Reasons why the figures are not those of a complete run of a release build.
     pub warnings: Vec<String>,
@@ -31,17 +32,23 @@ pub struct RunResults {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct CaseRecord {
     /// The git commit that was measured.
-    pub commit: String,
+    #[serde(rename = "commit")]
+    pub git_commit: String,
     /// Time at which the case finished.
-    pub when: String,
+    #[serde(rename = "when")]
+    pub finished_at: String,
     /// Name of the benchmark.
-    pub row: String,
+    #[serde(rename = "row")]
+    pub benchmark_name: String,
     /// Name of the case within the benchmark.
-    pub case: String,
+    #[serde(rename = "case")]
+    pub case_name: String,
     /// Which repetition of the case this is, starting at 1.
-    pub turn: usize,
+    #[serde(rename = "turn")]
+    pub repetition: usize,
     /// Length of the measured period, in seconds.
-    pub counted: f64,
+    #[serde(rename = "counted")]
+    pub measured_secs: f64,
     /// The outcome, or the error message if the case failed.
     pub result: Result<CaseOutcome, String>,
 }
@@ -50,65 +57,86 @@ pub struct CaseRecord {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct CaseOutcome {
     /// Total events, including the warm-up. Each region was verified to have this many.
-    pub events: u64,
+    #[serde(rename = "events")]
+    pub total_events: u64,
     /// Events acknowledged per second during the measured period.
-    pub rate: f64,
+    #[serde(rename = "rate")]
+    pub acked_events_per_sec: f64,
     /// Events per second, timed from the first ack until the second region had all events.
-    pub mirrored: Option<f64>,
+    #[serde(rename = "mirrored")]
+    pub mirrored_events_per_sec: Option<f64>,
     /// Throughput in bytes of event values per second.
-    pub bytes: f64,
+    #[serde(rename = "bytes")]
+    pub value_bytes_per_sec: f64,
     /// Sustained bytes of values per second, summed over all nodes that store them.
-    pub stored: Option<f64>,
+    #[serde(rename = "stored")]
+    pub stored_bytes_per_sec: Option<f64>,
     /// Events consumed per second, after all were published.
-    pub consumed: Option<f64>,
+    #[serde(rename = "consumed")]
+    pub consumed_events_per_sec: Option<f64>,
     /// Server CPU seconds per consumed event.
-    pub consume_cpu: Option<f64>,
+    #[serde(rename = "consume_cpu")]
+    pub cpu_secs_per_consumed_event: Option<f64>,
     /// Disk writes during the load.
-    pub disk: Option<DiskWriteRate>,
+    #[serde(rename = "disk")]
+    pub disk_write_rate: Option<DiskWriteRate>,
     /// Time from an event's scheduled send time to its ack. If the load has no fixed rate, the actual send time is
     /// used.
-    pub ack: Option<Quantiles>,
+    #[serde(rename = "ack")]
+    pub ack_latency: Option<LatencyQuantiles>,
     /// Time from an event's due time until a reader in the last region received it.
-    pub lag: Option<Quantiles>,
+    #[serde(rename = "lag")]
+    pub delivery_latency: Option<LatencyQuantiles>,
     /// Median lag minus the one-way network delay, in microseconds.
-    pub above_one_way: Option<u64>,
+    #[serde(rename = "above_one_way")]
+    pub latency_above_network_delay_micros: Option<u64>,
     /// Seconds from the last ack until the readers had received everything.
-    pub drained: Option<f64>,
+    #[serde(rename = "drained")]
+    pub reader_catch_up_secs: Option<f64>,
     /// How late events were sent compared with their schedule, in a fixed-rate load.
-    pub late: Option<Quantiles>,
+    #[serde(rename = "late")]
+    pub delay_behind_schedule: Option<LatencyQuantiles>,
     /// Achieved send rate as a fraction of the target rate.
-    pub held: Option<f64>,
+    #[serde(rename = "held")]
+    pub achieved_fraction_of_target_rate: Option<f64>,
     /// Elapsed seconds, for workloads that are measured by duration.
-    pub seconds: Option<f64>,
+    #[serde(rename = "seconds")]
+    pub elapsed_secs: Option<f64>,
     /// Bytes read from disk during the case.
-    pub read: Option<u64>,
+    #[serde(rename = "read")]
+    pub disk_bytes_read: Option<u64>,
     /// The I/O mode that Meridian used for large write rounds (one write and fsync).
-    pub way: Option<String>,
+    #[serde(rename = "way")]
+    pub io_mode: Option<String>,
     /// CPU and memory used.
-    pub usage: ResourceUsage,
+    #[serde(rename = "usage")]
+    pub resource_usage: ResourceUsage,
     /// The lower of the CPU speeds before and after the trial. See [`crate::machine::measure_cpu_speed`].
-    pub cpu_speed: Option<f64>,
+    #[serde(rename = "cpu_speed")]
+    pub min_cpu_speed_bytes_per_sec: Option<f64>,
     /// Reason why the offered load differed from the intended one, if it did.
-    pub invalid: Option<String>,
+    #[serde(rename = "invalid")]
+    pub invalid_reason: Option<String>,
     /// A caveat to show in the report.
     pub note: Option<String>,
 }
 
 impl CaseOutcome {
     /// Returns the sustained events per second: the lower of the ack rate and the mirror rate.
-    pub fn sustained_rate(&self) -> f64 {
-        self.mirrored.map_or(self.rate, |mirrored| self.rate.min(mirrored))
+    pub fn sustained_events_per_sec(&self) -> f64 {
+        self.mirrored_events_per_sec
+            .map_or(self.acked_events_per_sec, |mirrored| self.acked_events_per_sec.min(mirrored))
     }
 }
 
 /// A JSON Lines file of records.
 #[derive(Debug)]
-pub struct RecordFile {
+pub struct CaseRecordFile {
     path: PathBuf,
     records: Vec<CaseRecord>,
 }
 
-impl RecordFile {
+impl CaseRecordFile {
     /// Opens or creates the file. A truncated last line is discarded, so that its case is measured again.
     ///
     /// # Errors
@@ -146,8 +174,13 @@ impl RecordFile {
         measured_secs: f64,
     ) -> Option<&CaseRecord> {
         self.records.iter().filter(|record| record.result.is_ok()).find(|record| {
-            (record.commit.as_str(), record.row.as_str(), record.case.as_str(), record.turn, record.counted)
-                == (commit, row, case, turn, measured_secs)
+            (
+                record.git_commit.as_str(),
+                record.benchmark_name.as_str(),
+                record.case_name.as_str(),
+                record.repetition,
+                record.measured_secs,
+            ) == (commit, row, case, turn, measured_secs)
         })
     }
 
@@ -183,24 +216,32 @@ fn to_json_line(record: &CaseRecord) -> Result<String, BenchError> {
 mod tests {
     use super::*;
 
-    fn record_for_turn(turn: usize) -> CaseRecord {
+    fn record_for_turn(repetition: usize) -> CaseRecord {
         let to_string = |text: &str| text.to_owned();
-        let (commit, when, row, case) =
+        let (git_commit, finished_at, benchmark_name, case_name) =
             (to_string("c"), to_string("now"), to_string("r"), to_string("meridian"));
-        CaseRecord { commit, when, row, case, turn, counted: 1.0, result: Ok(CaseOutcome::default()) }
+        CaseRecord {
+            git_commit,
+            finished_at,
+            benchmark_name,
+            case_name,
+            repetition,
+            measured_secs: 1.0,
+            result: Ok(CaseOutcome::default()),
+        }
     }
 
     #[test]
     fn resumes_after_last_complete_record() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("new/records.jsonl");
-        let mut records = RecordFile::open(&path).unwrap();
+        let mut records = CaseRecordFile::open(&path).unwrap();
         records.add(record_for_turn(1)).unwrap();
         records.add(CaseRecord { result: Err("refused".to_owned()), ..record_for_turn(2) }).unwrap();
         let mut text = std::fs::read_to_string(&path).unwrap();
         text += "{\"commit\":\"c\",";
         std::fs::write(&path, text).unwrap();
-        let mut reopened = RecordFile::open(&path).unwrap();
+        let mut reopened = CaseRecordFile::open(&path).unwrap();
         assert_eq!(reopened.records, records.records);
         assert_eq!(reopened.find("c", "r", "meridian", 1, 1.0), Some(&record_for_turn(1)));
         assert_eq!(reopened.find("c", "r", "meridian", 2, 1.0), None, "a failed trial is repeated");
@@ -208,8 +249,8 @@ mod tests {
         assert_eq!(reopened.find("d", "r", "meridian", 1, 1.0), None, "another commit");
         assert_eq!(reopened.find("c", "r", "meridian", 1, 2.0), None, "another duration");
         reopened.add(record_for_turn(3)).unwrap();
-        assert_eq!(RecordFile::open(&path).unwrap().records.len(), 3);
+        assert_eq!(CaseRecordFile::open(&path).unwrap().records.len(), 3);
         std::fs::write(&path, "x\ny\n").unwrap();
-        assert!(RecordFile::open(&path).is_err());
+        assert!(CaseRecordFile::open(&path).is_err());
     }
 }

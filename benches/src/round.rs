@@ -8,22 +8,22 @@ use parking_lot::Mutex;
 
 use crate::DEFAULT_STEP_TIMEOUT;
 use crate::error::BenchError;
-use crate::pace::EventStamp;
+use crate::pace::ValueHeader;
 
 /// Number of queue workers, each with its own connection.
 pub const WORKER_COUNT: usize = 16;
 /// Maximum number of events that a worker receives at a time.
-pub const MAX_BATCH_EVENTS: usize = 100;
+pub const MAX_EVENTS_PER_RECEIVE: usize = 100;
 /// Time that a worker waits for events before checking whether the round is over.
 pub const RECEIVE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Tracks which events of one work queue benchmark round have been delivered and acknowledged. The events are numbered
 /// from 0.
 #[derive(Debug)]
-pub struct QueueRound {
+pub struct QueueDeliveryTracker {
     started_at: Instant,
     /// Whether each event has been delivered, indexed by event number.
-    delivered_flags: Vec<AtomicBool>,
+    is_delivered_by_index: Vec<AtomicBool>,
     ack_progress: Mutex<AckProgress>,
 }
 
@@ -33,14 +33,14 @@ struct AckProgress {
     last_ack_at: Instant,
 }
 
-impl QueueRound {
+impl QueueDeliveryTracker {
     /// Starts a round of `events` events.
     pub fn new(events: u64) -> Self {
         let started_at = Instant::now();
-        let delivered_flags = (0..events).map(|_| AtomicBool::new(false)).collect();
+        let is_delivered_by_index = (0..events).map(|_| AtomicBool::new(false)).collect();
         Self {
             started_at,
-            delivered_flags,
+            is_delivered_by_index,
             ack_progress: Mutex::new(AckProgress { acked_events: 0, last_ack_at: started_at }),
         }
     }
@@ -50,12 +50,12 @@ impl QueueRound {
     /// # Errors
     /// Fails if the event is a duplicate or not part of this round.
     pub fn record_delivery(&self, value: &[u8]) -> Result<(), BenchError> {
-        let event_index = EventStamp::parse(value).and_then(|stamp| usize::try_from(stamp.index).ok());
-        let delivered_flag = event_index.and_then(|event_index| self.delivered_flags.get(event_index));
+        let event_index = ValueHeader::parse(value).and_then(|stamp| usize::try_from(stamp.index).ok());
+        let delivered_flag = event_index.and_then(|event_index| self.is_delivered_by_index.get(event_index));
         if delivered_flag.is_some_and(|delivered_flag| !delivered_flag.swap(true, Ordering::Relaxed)) {
             return Ok(());
         }
-        let events = self.delivered_flags.len();
+        let events = self.is_delivered_by_index.len();
         Err(BenchError::other(format!("event {event_index:?} of {events} came twice, or is none of them")))
     }
 
@@ -70,9 +70,9 @@ impl QueueRound {
     ///
     /// # Errors
     /// Fails if no ack has arrived within the timeout.
-    pub fn is_running(&self) -> Result<bool, BenchError> {
+    pub fn has_unacked_events(&self) -> Result<bool, BenchError> {
         let AckProgress { acked_events, last_ack_at } = *self.ack_progress.lock();
-        let total_events = self.delivered_flags.len();
+        let total_events = self.is_delivered_by_index.len();
         if acked_events < total_events && last_ack_at.elapsed() > DEFAULT_STEP_TIMEOUT {
             let message = format!("{acked_events} events of {total_events} were acknowledged, and no more");
             return Err(BenchError::other(message));
@@ -93,14 +93,14 @@ mod tests {
 
     #[test]
     fn rejects_duplicates_and_ends_after_last_ack() {
-        let (round, events) = (QueueRound::new(2), EventGenerator::new(0));
-        let make_value = |index| events.value(EventStamp { index, due_time: Duration::ZERO });
+        let (round, events) = (QueueDeliveryTracker::new(2), EventGenerator::new(0));
+        let make_value = |index| events.value(ValueHeader { index, scheduled_send_time: Duration::ZERO });
         for index in 0..2 {
-            assert!(round.is_running().unwrap());
+            assert!(round.has_unacked_events().unwrap());
             round.record_delivery(&make_value(index)).unwrap();
             round.record_acks(1);
         }
-        assert!(!round.is_running().unwrap());
+        assert!(!round.has_unacked_events().unwrap());
         for invalid in [make_value(1), make_value(2), "".into()] {
             assert!(round.record_delivery(&invalid).is_err(), "{invalid:?}");
         }

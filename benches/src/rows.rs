@@ -4,135 +4,165 @@ use std::time::Duration;
 
 use crate::flights;
 use crate::plan::Metric::{
-    AckP50, AckP99, ByteRate, ConsumeRate, DiskBytesRead, EventRate, LagAboveNetworkDelay, LagP99, Seconds,
-    StoredByteRate,
+    AckLatencyP50, AckLatencyP99, ConsumeRate, DeliveryLatencyAboveNetworkDelay, DeliveryLatencyP99,
+    DiskBytesRead, ElapsedSecs, EventRate, StoredByteRate, ValueByteRate,
 };
 use crate::plan::SystemUnderTest::{JetStream, Kafka, Meridian};
 use crate::plan::TargetBound::{AtLeast, AtMost};
-use crate::plan::Topology::{FuseDisk, SingleNode, ThreeNodes, TwoRegions};
+use crate::plan::Topology::{SingleNode, SingleNodeOnFuseDisk, ThreeNodes, TwoRegions};
 use crate::plan::{
-    BatchMode, Benchmark, Case, DiskSpace, FlushPolicy, Index, JetStreamSyncMode, MAX_IN_FLIGHT_EVENTS,
-    Metric, Preload, PublishLoad, SecurityMode, SystemUnderTest, Target, TargetBound, Topology, Tuning,
-    VALUE_BYTES, Values, WanLink, Workload,
+    BatchMode, Benchmark, BenchmarkCase, DiskWriteMode, EventValueSource, IndexOnRestart, JetStreamSyncMode,
+    KafkaFlushPolicy, KafkaTuning, MAX_IN_FLIGHT_EVENTS, Metric, PerformanceTarget, Preload, PublishLoad,
+    SecurityMode, SystemUnderTest, TargetBound, Topology, VALUE_BYTES, WanLink, Workload,
 };
 
 /// The names of the cases that measure the disk's two write limits.
-pub const DISK_OVERWRITTEN: &str = "disk";
-pub const DISK_FRESH: &str = "disk-fresh";
+pub const DISK_OVERWRITE_CASE_NAME: &str = "disk";
+pub const DISK_APPEND_CASE_NAME: &str = "disk-fresh";
 
 const MERIDIAN: SystemUnderTest = Meridian(SecurityMode::Off);
 const MERIDIAN_SECURE: SystemUnderTest = Meridian(SecurityMode::On);
-const JETSTREAM: SystemUnderTest = JetStream(JetStreamSyncMode::Lazy);
+const JETSTREAM: SystemUnderTest = JetStream(JetStreamSyncMode::Periodic);
 const JETSTREAM_FSYNC: SystemUnderTest = JetStream(JetStreamSyncMode::Always);
-const KAFKA: SystemUnderTest = Kafka(FlushPolicy::Default, Tuning::Throughput);
-const KAFKA_FSYNC: SystemUnderTest = Kafka(FlushPolicy::EachMessage, Tuning::Throughput);
-const KAFKA_LZ4: SystemUnderTest = Kafka(FlushPolicy::Default, Tuning::Compression);
-const KAFKA_LATENCY: SystemUnderTest = Kafka(FlushPolicy::Default, Tuning::Latency);
+const KAFKA: SystemUnderTest = Kafka(KafkaFlushPolicy::Default, KafkaTuning::Throughput);
+const KAFKA_FSYNC: SystemUnderTest = Kafka(KafkaFlushPolicy::EachMessage, KafkaTuning::Throughput);
+const KAFKA_LZ4: SystemUnderTest = Kafka(KafkaFlushPolicy::Default, KafkaTuning::Compression);
+const KAFKA_TUNED_FOR_LATENCY: SystemUnderTest = Kafka(KafkaFlushPolicy::Default, KafkaTuning::Latency);
 
-const BATCHED: PublishLoad =
-    PublishLoad { values: Values::Unstamped, ..PublishLoad::at_full_speed(BatchMode::Batched, None) };
-const UNBATCHED: PublishLoad =
-    PublishLoad { batching: BatchMode::Single, max_in_flight: Some(MAX_IN_FLIGHT_EVENTS), ..BATCHED };
+const BATCHED_LOAD: PublishLoad = PublishLoad {
+    value_source: EventValueSource::RandomWithoutHeader,
+    ..PublishLoad::at_full_speed(BatchMode::Batched, None)
+};
+const UNBATCHED_LOAD: PublishLoad = PublishLoad {
+    batching: BatchMode::OneEventPerMessage,
+    max_in_flight: Some(MAX_IN_FLIGHT_EVENTS),
+    ..BATCHED_LOAD
+};
 /// The default limit of NATS clients. With 1 KiB events, it is close to what Meridian's client has in flight.
 const NATS_MAX_IN_FLIGHT: usize = 4_000;
-const GIB: u64 = 1 << 30;
+const BYTES_PER_GIB: u64 = 1 << 30;
 const BACKLOG_EVENTS: u64 = 1_000_000;
 
 /// Returns all benchmarks, in the order in which they are measured.
 pub fn all_benchmarks() -> Vec<Benchmark> {
     [
         kafka_comparisons(),
-        other_standard_benchmarks(),
-        extra_benchmarks(),
+        standard_benchmarks_without_kafka(),
+        full_run_benchmarks(),
         wan_benchmarks(),
-        growth_benchmarks(),
+        scalability_benchmarks(),
     ]
     .concat()
 }
 
-fn named_case(name: &str, system: SystemUnderTest, topology: Topology, workload: Workload) -> Case {
-    Case { name: name.to_owned(), system, topology, workload }
+fn named_case(name: &str, system: SystemUnderTest, topology: Topology, workload: Workload) -> BenchmarkCase {
+    BenchmarkCase { name: name.to_owned(), system, topology, workload }
 }
 
 /// Returns one case per system with the same workload, named after the system.
-fn cases(systems: &[SystemUnderTest], topology: Topology, workload: Workload) -> Vec<Case> {
+fn cases_for_systems(
+    systems: &[SystemUnderTest],
+    topology: Topology,
+    workload: Workload,
+) -> Vec<BenchmarkCase> {
     systems.iter().map(|system| named_case(system.name(), *system, topology, workload)).collect()
 }
 
-fn publishing(systems: &[SystemUnderTest], topology: Topology, load: PublishLoad) -> Vec<Case> {
-    cases(systems, topology, Workload::Publish(load))
+fn publish_cases(systems: &[SystemUnderTest], topology: Topology, load: PublishLoad) -> Vec<BenchmarkCase> {
+    cases_for_systems(systems, topology, Workload::Publish(load))
 }
 
 /// Returns cases that use JetStream's batched ingest, which NATS clients do not use by default.
-fn batched_ingest(
+fn batched_ingest_cases(
     systems: &[SystemUnderTest],
     topology: Topology,
     load: PublishLoad,
     in_flight: usize,
-) -> Vec<Case> {
-    let mut cases = publishing(systems, topology, PublishLoad { max_in_flight: Some(in_flight), ..load });
+) -> Vec<BenchmarkCase> {
+    let mut cases = publish_cases(systems, topology, PublishLoad { max_in_flight: Some(in_flight), ..load });
     cases.iter_mut().for_each(|case| case.name += "-batched");
     cases
 }
 
-fn disk_case(name: &str, workload: Workload) -> Vec<Case> {
+fn cases_for_disk_workload(name: &str, workload: Workload) -> Vec<BenchmarkCase> {
     vec![named_case(name, MERIDIAN, SingleNode, workload)]
 }
 
-fn disk_limits() -> Vec<Case> {
-    let limit = |name, space| disk_case(name, Workload::WriteFile(1 << 20, space));
-    [limit(DISK_OVERWRITTEN, DiskSpace::Overwritten), limit(DISK_FRESH, DiskSpace::Fresh)].concat()
+fn disk_baseline_cases() -> Vec<BenchmarkCase> {
+    let limit = |name, space| cases_for_disk_workload(name, Workload::WriteFile(1 << 20, space));
+    [
+        limit(DISK_OVERWRITE_CASE_NAME, DiskWriteMode::Overwrite),
+        limit(DISK_APPEND_CASE_NAME, DiskWriteMode::Append),
+    ]
+    .concat()
 }
 
 /// Returns a comparison of the case `meridian` with `baseline`.
-fn against(baseline: &'static str, metric: Metric, bound: Option<TargetBound>) -> Target {
-    Target {
+fn meridian_vs_baseline_target(
+    baseline: &'static str,
+    metric: Metric,
+    bound: Option<TargetBound>,
+) -> PerformanceTarget {
+    PerformanceTarget {
         metric,
         evaluated_case: MERIDIAN.name(),
         baseline_case: Some(baseline),
         bound,
-        is_alternative: false,
+        is_alternative_to_previous: false,
     }
 }
 
-fn between(
+fn target_between_cases(
     evaluated_case: &'static str,
     baseline: &'static str,
     metric: Metric,
     bound: TargetBound,
-) -> Target {
-    Target { evaluated_case, ..against(baseline, metric, Some(bound)) }
+) -> PerformanceTarget {
+    PerformanceTarget { evaluated_case, ..meridian_vs_baseline_target(baseline, metric, Some(bound)) }
 }
 
 /// Returns a benchmark that only `make bench-full` runs.
-fn extra(name: &'static str, title: &'static str, cases: Vec<Case>, targets: Vec<Target>) -> Benchmark {
+fn full_run_only_benchmark(
+    name: &'static str,
+    title: &'static str,
+    cases: Vec<BenchmarkCase>,
+    targets: Vec<PerformanceTarget>,
+) -> Benchmark {
     Benchmark { name, title, cases, targets, time_budget: None }
 }
 
 /// The benchmarks of `make bench` that need Kafka. In this order, the first three share one warm-up.
 fn kafka_comparisons() -> Vec<Benchmark> {
-    let flights = PublishLoad { values: Values::Flights, value_bytes: flights::AVERAGE_BYTES, ..BATCHED };
+    let flights = PublishLoad {
+        value_source: EventValueSource::FlightDataset,
+        value_bytes: flights::AVERAGE_FLIGHT_EVENT_BYTES,
+        ..BATCHED_LOAD
+    };
     vec![
         Benchmark {
             name: "mirror-batched",
             title: "Batched 1 KiB events with a live mirror",
             cases: [
-                publishing(&[MERIDIAN, MERIDIAN_SECURE], TwoRegions, BATCHED),
-                publishing(&[JETSTREAM], TwoRegions, UNBATCHED),
-                batched_ingest(&[JETSTREAM], TwoRegions, BATCHED, MAX_IN_FLIGHT_EVENTS),
-                publishing(&[KAFKA], TwoRegions, BATCHED),
-                disk_limits(),
+                publish_cases(&[MERIDIAN, MERIDIAN_SECURE], TwoRegions, BATCHED_LOAD),
+                publish_cases(&[JETSTREAM], TwoRegions, UNBATCHED_LOAD),
+                batched_ingest_cases(&[JETSTREAM], TwoRegions, BATCHED_LOAD, MAX_IN_FLIGHT_EVENTS),
+                publish_cases(&[KAFKA], TwoRegions, BATCHED_LOAD),
+                disk_baseline_cases(),
             ]
             .concat(),
             targets: vec![
-                against(KAFKA.name(), EventRate, Some(AtLeast(3.0))),
-                Target {
-                    is_alternative: true,
-                    ..against(DISK_OVERWRITTEN, StoredByteRate, Some(AtLeast(0.8)))
+                meridian_vs_baseline_target(KAFKA.name(), EventRate, Some(AtLeast(3.0))),
+                PerformanceTarget {
+                    is_alternative_to_previous: true,
+                    ..meridian_vs_baseline_target(
+                        DISK_OVERWRITE_CASE_NAME,
+                        StoredByteRate,
+                        Some(AtLeast(0.8)),
+                    )
                 },
-                against(JETSTREAM.name(), EventRate, Some(AtLeast(7.0))),
-                against("jetstream-lazy-batched", EventRate, None),
-                between(MERIDIAN_SECURE.name(), MERIDIAN.name(), EventRate, AtLeast(0.95)),
+                meridian_vs_baseline_target(JETSTREAM.name(), EventRate, Some(AtLeast(7.0))),
+                meridian_vs_baseline_target("jetstream-lazy-batched", EventRate, None),
+                target_between_cases(MERIDIAN_SECURE.name(), MERIDIAN.name(), EventRate, AtLeast(0.95)),
             ],
             time_budget: Some(Duration::from_secs(240)),
         },
@@ -140,24 +170,24 @@ fn kafka_comparisons() -> Vec<Benchmark> {
             name: "flights",
             title: "Compressible real events with a live mirror",
             cases: [
-                publishing(&[MERIDIAN], TwoRegions, flights),
-                batched_ingest(&[JETSTREAM], TwoRegions, flights, NATS_MAX_IN_FLIGHT),
-                publishing(&[KAFKA_LZ4], TwoRegions, flights),
+                publish_cases(&[MERIDIAN], TwoRegions, flights),
+                batched_ingest_cases(&[JETSTREAM], TwoRegions, flights, NATS_MAX_IN_FLIGHT),
+                publish_cases(&[KAFKA_LZ4], TwoRegions, flights),
             ]
             .concat(),
             targets: vec![
-                against(KAFKA_LZ4.name(), EventRate, None),
-                against("jetstream-lazy-batched", EventRate, None),
+                meridian_vs_baseline_target(KAFKA_LZ4.name(), EventRate, None),
+                meridian_vs_baseline_target("jetstream-lazy-batched", EventRate, None),
             ],
             time_budget: Some(Duration::from_secs(65)),
         },
         Benchmark {
             name: "kafka-clients",
             title: "Kafka clients",
-            cases: cases(&[MERIDIAN, KAFKA], SingleNode, Workload::KafkaClients),
+            cases: cases_for_systems(&[MERIDIAN, KAFKA], SingleNode, Workload::KafkaProduceThenConsume),
             targets: vec![
-                against(KAFKA.name(), EventRate, Some(AtLeast(2.0))),
-                against(KAFKA.name(), ConsumeRate, Some(AtLeast(1.2))),
+                meridian_vs_baseline_target(KAFKA.name(), EventRate, Some(AtLeast(2.0))),
+                meridian_vs_baseline_target(KAFKA.name(), ConsumeRate, Some(AtLeast(1.2))),
             ],
             time_budget: Some(Duration::from_secs(70)),
         },
@@ -165,13 +195,18 @@ fn kafka_comparisons() -> Vec<Benchmark> {
             name: "three-nodes",
             title: "Three nodes in one region",
             cases: [
-                publishing(&[MERIDIAN], ThreeNodes, BATCHED),
-                batched_ingest(&[JETSTREAM, JETSTREAM_FSYNC], ThreeNodes, BATCHED, NATS_MAX_IN_FLIGHT),
-                publishing(&[KAFKA, KAFKA_FSYNC], ThreeNodes, BATCHED),
+                publish_cases(&[MERIDIAN], ThreeNodes, BATCHED_LOAD),
+                batched_ingest_cases(
+                    &[JETSTREAM, JETSTREAM_FSYNC],
+                    ThreeNodes,
+                    BATCHED_LOAD,
+                    NATS_MAX_IN_FLIGHT,
+                ),
+                publish_cases(&[KAFKA, KAFKA_FSYNC], ThreeNodes, BATCHED_LOAD),
             ]
             .concat(),
             targets: [KAFKA.name(), KAFKA_FSYNC.name(), "jetstream-lazy-batched", "jetstream-always-batched"]
-                .map(|baseline| against(baseline, EventRate, None))
+                .map(|baseline| meridian_vs_baseline_target(baseline, EventRate, None))
                 .to_vec(),
             time_budget: Some(Duration::from_secs(190)),
         },
@@ -179,24 +214,24 @@ fn kafka_comparisons() -> Vec<Benchmark> {
 }
 
 /// The other benchmarks of `make bench`.
-fn other_standard_benchmarks() -> Vec<Benchmark> {
-    let megabyte_batches = PublishLoad { batching: BatchMode::SizedBatches(1_000_000), ..BATCHED };
-    let paced = Workload::Publish(PublishLoad { reader_count: 0, ..PublishLoad::paced(5_000) });
+fn standard_benchmarks_without_kafka() -> Vec<Benchmark> {
+    let megabyte_batches = PublishLoad { batching: BatchMode::TargetBatchBytes(1_000_000), ..BATCHED_LOAD };
+    let paced = Workload::Publish(PublishLoad { reader_count: 0, ..PublishLoad::at_fixed_rate(5_000) });
     vec![
         Benchmark {
             name: "mirror-single",
             title: "One event per message with a live mirror",
-            cases: publishing(&[MERIDIAN, JETSTREAM], TwoRegions, UNBATCHED),
-            targets: vec![against(JETSTREAM.name(), EventRate, Some(AtLeast(2.5)))],
+            cases: publish_cases(&[MERIDIAN, JETSTREAM], TwoRegions, UNBATCHED_LOAD),
+            targets: vec![meridian_vs_baseline_target(JETSTREAM.name(), EventRate, Some(AtLeast(2.5)))],
             time_budget: Some(Duration::from_secs(45)),
         },
         Benchmark {
             name: "alone-megabyte",
             title: "1 MB batches on one node",
-            cases: [publishing(&[MERIDIAN], SingleNode, megabyte_batches), disk_limits()].concat(),
+            cases: [publish_cases(&[MERIDIAN], SingleNode, megabyte_batches), disk_baseline_cases()].concat(),
             targets: vec![
-                against(DISK_OVERWRITTEN, StoredByteRate, Some(AtLeast(0.8))),
-                against(DISK_FRESH, StoredByteRate, None),
+                meridian_vs_baseline_target(DISK_OVERWRITE_CASE_NAME, StoredByteRate, Some(AtLeast(0.8))),
+                meridian_vs_baseline_target(DISK_APPEND_CASE_NAME, StoredByteRate, None),
             ],
             time_budget: Some(Duration::from_secs(45)),
         },
@@ -204,89 +239,110 @@ fn other_standard_benchmarks() -> Vec<Benchmark> {
             name: "lag-5000",
             title: "Latency at 5,000 events per second",
             cases: [
-                publishing(&[MERIDIAN, JETSTREAM], TwoRegions, PublishLoad::paced(5_000)),
-                disk_case("disk-4k", Workload::WriteFile(4 << 10, DiskSpace::Overwritten)),
+                publish_cases(&[MERIDIAN, JETSTREAM], TwoRegions, PublishLoad::at_fixed_rate(5_000)),
+                cases_for_disk_workload("disk-4k", Workload::WriteFile(4 << 10, DiskWriteMode::Overwrite)),
             ]
             .concat(),
-            targets: vec![against(JETSTREAM.name(), AckP99, Some(AtMost(1.5)))],
+            targets: vec![meridian_vs_baseline_target(JETSTREAM.name(), AckLatencyP99, Some(AtMost(1.5)))],
             time_budget: Some(Duration::from_secs(45)),
         },
         Benchmark {
             name: "iops-3000",
             title: "5,000 events per second on a disk limited to 3,000 IOPS",
             cases: vec![
-                named_case("meridian", MERIDIAN, FuseDisk(Some(3_000)), paced),
-                named_case("meridian-unlimited", MERIDIAN, FuseDisk(None), paced),
+                named_case("meridian", MERIDIAN, SingleNodeOnFuseDisk(Some(3_000)), paced),
+                named_case("meridian-unlimited", MERIDIAN, SingleNodeOnFuseDisk(None), paced),
             ],
-            targets: vec![against("meridian-unlimited", AckP99, None)],
+            targets: vec![meridian_vs_baseline_target("meridian-unlimited", AckLatencyP99, None)],
             time_budget: Some(Duration::from_secs(40)),
         },
         Benchmark {
             name: "index-rebuild",
             title: "Start-up without an index",
             cases: [
-                cases(&[MERIDIAN], SingleNode, Workload::Recover(4 * GIB, Index::Deleted)),
-                disk_case("disk-read", Workload::ReadFile(2 * GIB)),
+                cases_for_systems(
+                    &[MERIDIAN],
+                    SingleNode,
+                    Workload::RecoverAfterKill(4 * BYTES_PER_GIB, IndexOnRestart::Deleted),
+                ),
+                cases_for_disk_workload("disk-read", Workload::ReadFile(2 * BYTES_PER_GIB)),
             ]
             .concat(),
-            targets: vec![against("disk-read", ByteRate, Some(AtLeast(0.5)))],
+            targets: vec![meridian_vs_baseline_target("disk-read", ValueByteRate, Some(AtLeast(0.5)))],
             time_budget: Some(Duration::from_secs(50)),
         },
     ]
 }
 
-fn extra_benchmarks() -> Vec<Benchmark> {
+fn full_run_benchmarks() -> Vec<Benchmark> {
     let lag = |name, title, rate, bound| {
         // Kafka cannot sustain these rates with one event per request, so its client batches, without lingering.
-        let kafka_load = PublishLoad { batching: BatchMode::Batched, ..PublishLoad::paced(rate) };
+        let kafka_load = PublishLoad { batching: BatchMode::Batched, ..PublishLoad::at_fixed_rate(rate) };
         let cases = [
-            publishing(&[MERIDIAN, JETSTREAM], TwoRegions, PublishLoad::paced(rate)),
-            publishing(&[KAFKA_LATENCY], TwoRegions, kafka_load),
+            publish_cases(&[MERIDIAN, JETSTREAM], TwoRegions, PublishLoad::at_fixed_rate(rate)),
+            publish_cases(&[KAFKA_TUNED_FOR_LATENCY], TwoRegions, kafka_load),
         ];
-        extra(name, title, cases.concat(), vec![against(JETSTREAM.name(), LagP99, bound)])
+        full_run_only_benchmark(
+            name,
+            title,
+            cases.concat(),
+            vec![meridian_vs_baseline_target(JETSTREAM.name(), DeliveryLatencyP99, bound)],
+        )
     };
     let size = |name, title, value_bytes, in_flight| {
-        let load = PublishLoad { value_bytes, max_in_flight: Some(in_flight), ..UNBATCHED };
-        extra(name, title, publishing(&[MERIDIAN, JETSTREAM], TwoRegions, load), vec![])
+        let load = PublishLoad { value_bytes, max_in_flight: Some(in_flight), ..UNBATCHED_LOAD };
+        full_run_only_benchmark(name, title, publish_cases(&[MERIDIAN, JETSTREAM], TwoRegions, load), vec![])
     };
-    let one_at_a_time = PublishLoad { max_in_flight: Some(1), ..UNBATCHED };
+    let one_at_a_time = PublishLoad { max_in_flight: Some(1), ..UNBATCHED_LOAD };
     vec![
-        extra(
+        full_run_only_benchmark(
             "alone-single",
             "One event per message on one node",
-            publishing(&[MERIDIAN, MERIDIAN_SECURE, JETSTREAM, JETSTREAM_FSYNC], SingleNode, UNBATCHED),
+            publish_cases(
+                &[MERIDIAN, MERIDIAN_SECURE, JETSTREAM, JETSTREAM_FSYNC],
+                SingleNode,
+                UNBATCHED_LOAD,
+            ),
             vec![
-                against(JETSTREAM.name(), EventRate, Some(AtLeast(1.5))),
-                between(MERIDIAN_SECURE.name(), MERIDIAN.name(), EventRate, AtLeast(0.9)),
+                meridian_vs_baseline_target(JETSTREAM.name(), EventRate, Some(AtLeast(1.5))),
+                target_between_cases(MERIDIAN_SECURE.name(), MERIDIAN.name(), EventRate, AtLeast(0.9)),
             ],
         ),
-        extra(
+        full_run_only_benchmark(
             "alone-sync",
             "One event in flight at a time",
-            publishing(&[MERIDIAN, JETSTREAM, JETSTREAM_FSYNC], SingleNode, one_at_a_time),
-            vec![against(JETSTREAM_FSYNC.name(), AckP50, Some(AtMost(0.8)))],
+            publish_cases(&[MERIDIAN, JETSTREAM, JETSTREAM_FSYNC], SingleNode, one_at_a_time),
+            vec![meridian_vs_baseline_target(JETSTREAM_FSYNC.name(), AckLatencyP50, Some(AtMost(0.8)))],
         ),
-        extra(
+        full_run_only_benchmark(
             "alone-call",
             "Unary calls, 64 in flight",
-            publishing(&[MERIDIAN], SingleNode, PublishLoad::at_full_speed(BatchMode::UnaryCall, Some(64))),
+            publish_cases(
+                &[MERIDIAN],
+                SingleNode,
+                PublishLoad::at_full_speed(BatchMode::UnaryCall, Some(64)),
+            ),
             vec![],
         ),
         lag("lag-1000", "Latency at 1,000 events per second", 1_000, None),
         lag("lag-20000", "Latency at 20,000 events per second", 20_000, Some(AtMost(0.5))),
         lag("lag-50000", "Latency at 50,000 events per second", 50_000, Some(AtMost(0.5))),
-        extra(
+        full_run_only_benchmark(
             "catch-up",
             "Mirroring a backlog of 1,000,000 events",
             [
-                cases(&[MERIDIAN, JETSTREAM, KAFKA], TwoRegions, Workload::CatchUp(BACKLOG_EVENTS)),
+                cases_for_systems(
+                    &[MERIDIAN, JETSTREAM, KAFKA],
+                    TwoRegions,
+                    Workload::MirrorBacklog(BACKLOG_EVENTS),
+                ),
                 // A catch-up reads and writes each byte on the same disk, so copying a file is an upper bound.
-                disk_case("disk-copy", Workload::CopyFile(BACKLOG_EVENTS * VALUE_BYTES as u64)),
+                cases_for_disk_workload("disk-copy", Workload::CopyFile(BACKLOG_EVENTS * VALUE_BYTES as u64)),
             ]
             .concat(),
             vec![
-                against(JETSTREAM.name(), EventRate, Some(AtLeast(4.0))),
-                against("disk-copy", EventRate, None),
+                meridian_vs_baseline_target(JETSTREAM.name(), EventRate, Some(AtLeast(4.0))),
+                meridian_vs_baseline_target("disk-copy", EventRate, None),
             ],
         ),
         size("size-100", "100 B events with a live mirror", 100, MAX_IN_FLIGHT_EVENTS),
@@ -294,48 +350,59 @@ fn extra_benchmarks() -> Vec<Benchmark> {
         size("size-64k", "64 KiB events with a live mirror", 64 << 10, 256),
         // Leave room for the key and headers within 1 MiB, the maximum event size and JetStream's default limit.
         size("size-1m", "1 MiB events with a live mirror", (1 << 20) - 4096, 16),
-        extra(
+        full_run_only_benchmark(
             "recovery",
             "Start-up after SIGKILL with 10 GiB stored",
             [
-                cases(&[MERIDIAN], SingleNode, Workload::Recover(10 * GIB, Index::Kept)),
-                disk_case("disk-read", Workload::ReadFile(10 * GIB)),
+                cases_for_systems(
+                    &[MERIDIAN],
+                    SingleNode,
+                    Workload::RecoverAfterKill(10 * BYTES_PER_GIB, IndexOnRestart::Kept),
+                ),
+                cases_for_disk_workload("disk-read", Workload::ReadFile(10 * BYTES_PER_GIB)),
             ]
             .concat(),
             // Recovery rereads only the end of the volume, which the persisted index does not cover.
             vec![
-                against("disk-read", Seconds, Some(AtMost(1.5))),
-                against("disk-read", DiskBytesRead, Some(AtMost(0.25))),
+                meridian_vs_baseline_target("disk-read", ElapsedSecs, Some(AtMost(1.5))),
+                meridian_vs_baseline_target("disk-read", DiskBytesRead, Some(AtMost(0.25))),
             ],
         ),
     ]
 }
 
 fn wan_benchmarks() -> Vec<Benchmark> {
-    let wan = |round_trip_ms, loss_ppm| Topology::Wan(WanLink { round_trip_ms, loss_ppm });
-    let paced = |link| publishing(&[MERIDIAN, JETSTREAM], link, PublishLoad::paced(5_000));
+    let wan = |round_trip_ms, loss_ppm| Topology::TwoRegionsOverWan(WanLink { round_trip_ms, loss_ppm });
+    let paced = |link| publish_cases(&[MERIDIAN, JETSTREAM], link, PublishLoad::at_fixed_rate(5_000));
     let full_speed = |name, link| {
         named_case(
             name,
             MERIDIAN,
             link,
-            Workload::Publish(PublishLoad { reader_count: 1, values: Values::Random, ..BATCHED }),
+            Workload::Publish(PublishLoad {
+                reader_count: 1,
+                value_source: EventValueSource::RandomWithHeader,
+                ..BATCHED_LOAD
+            }),
         )
     };
     vec![
-        extra(
+        full_run_only_benchmark(
             "wan-80-lag",
             "5,000 events per second over an 80 ms round trip",
             paced(wan(80, 0)),
-            vec![Target { baseline_case: None, ..against("", LagAboveNetworkDelay, Some(AtMost(1.5))) }],
+            vec![PerformanceTarget {
+                baseline_case: None,
+                ..meridian_vs_baseline_target("", DeliveryLatencyAboveNetworkDelay, Some(AtMost(1.5)))
+            }],
         ),
-        extra(
+        full_run_only_benchmark(
             "wan-150-lag",
             "5,000 events per second over a 150 ms round trip with 0.1 % loss",
             paced(wan(150, 1_000)),
             vec![],
         ),
-        extra(
+        full_run_only_benchmark(
             "wan-throughput",
             "Batched events over a simulated WAN",
             vec![
@@ -344,29 +411,29 @@ fn wan_benchmarks() -> Vec<Benchmark> {
                 full_speed("150 ms, 0.1 % lost", wan(150, 1_000)),
             ],
             vec![
-                between("80 ms", "no delay", EventRate, AtLeast(0.9)),
-                between("150 ms, 0.1 % lost", "no delay", EventRate, AtLeast(0.7)),
+                target_between_cases("80 ms", "no delay", EventRate, AtLeast(0.9)),
+                target_between_cases("150 ms, 0.1 % lost", "no delay", EventRate, AtLeast(0.7)),
             ],
         ),
     ]
 }
 
-fn growth_benchmarks() -> Vec<Benchmark> {
+fn scalability_benchmarks() -> Vec<Benchmark> {
     let case = |name, reader_count, preload| {
-        let load = PublishLoad { reader_count, preload, ..PublishLoad::paced(5_000) };
+        let load = PublishLoad { reader_count, preload, ..PublishLoad::at_fixed_rate(5_000) };
         named_case(name, MERIDIAN, SingleNode, Workload::Publish(load))
     };
     vec![
-        extra(
+        full_run_only_benchmark(
             "growth-streams",
             "5,000 events per second with many idle streams",
             vec![
-                case("10 streams", 0, Preload::Streams(9)),
-                case("100,000 streams", 0, Preload::Streams(99_999)),
+                case("10 streams", 0, Preload::IdleStreams(9)),
+                case("100,000 streams", 0, Preload::IdleStreams(99_999)),
             ],
-            vec![between("100,000 streams", "10 streams", AckP99, AtMost(1.2))],
+            vec![target_between_cases("100,000 streams", "10 streams", AckLatencyP99, AtMost(1.2))],
         ),
-        extra(
+        full_run_only_benchmark(
             "growth-consumers",
             "5,000 events per second with many consumers",
             vec![
@@ -374,13 +441,16 @@ fn growth_benchmarks() -> Vec<Benchmark> {
                 case("10 consumers", 10, Preload::Nothing),
                 case("100 consumers", 100, Preload::Nothing),
             ],
-            vec![between("100 consumers", "1 consumer", AckP99, AtMost(5.0))],
+            vec![target_between_cases("100 consumers", "1 consumer", AckLatencyP99, AtMost(5.0))],
         ),
-        extra(
+        full_run_only_benchmark(
             "growth-volume",
             "5,000 events per second on a large volume",
-            vec![case("empty volume", 0, Preload::Nothing), case("10 GiB", 0, Preload::Bytes(10 * GIB))],
-            vec![between("10 GiB", "empty volume", AckP99, AtMost(1.2))],
+            vec![
+                case("empty volume", 0, Preload::Nothing),
+                case("10 GiB", 0, Preload::BytesInOtherStream(10 * BYTES_PER_GIB)),
+            ],
+            vec![target_between_cases("10 GiB", "empty volume", AckLatencyP99, AtMost(1.2))],
         ),
     ]
 }
@@ -398,7 +468,7 @@ mod tests {
         assert_eq!(names.len(), benchmarks.len());
         for row in &benchmarks {
             let cases: BTreeSet<_> = row.cases.iter().map(|case| case.name.as_str()).collect();
-            let labels: BTreeSet<_> = row.cases.iter().map(Case::label).collect();
+            let labels: BTreeSet<_> = row.cases.iter().map(BenchmarkCase::label).collect();
             assert_eq!((cases.len(), labels.len()), (row.cases.len(), row.cases.len()), "{}", row.name);
             for target in &row.targets {
                 assert!(cases.contains(target.evaluated_case), "{}: {}", row.name, target.evaluated_case);

@@ -5,28 +5,28 @@ use std::time::{Duration, Instant};
 
 use tokio::time::timeout;
 
-use crate::disk_baseline::{self, WARM_UP_BYTES};
+use crate::disk_baseline::{self, PAGE_CACHE_WARM_UP_BYTES};
 use crate::error::{BenchError, wrap_io_error};
 use crate::machine::{MachineInfo, measure_cpu_speed};
 use crate::measure::BenchRunner;
-use crate::plan::{BenchTimings, Benchmark, Case, SystemUnderTest};
-use crate::record::{CaseOutcome, CaseRecord, RecordFile, RunResults};
-use crate::server::{BuildProfile, PROFILE};
+use crate::plan::{BenchTimings, Benchmark, BenchmarkCase, SystemUnderTest};
+use crate::record::{CaseOutcome, CaseRecord, CaseRecordFile, RunResults};
+use crate::server::{BuildProfile, CURRENT_BUILD_PROFILE};
 use crate::text::{format_count, format_mib, format_quantiles};
 use crate::tools::Binaries;
 use crate::trial::{Trial, skip_reason};
-use crate::warm_kafka::WarmKafka;
+use crate::warm_kafka::WarmedUpKafka;
 
 /// The number of turns that a benchmark gets even if they exceed its time budget.
-const MIN_TURNS: usize = 2;
+const MIN_REPETITIONS: usize = 2;
 /// A case is abandoned after this many failed trials.
-const MAX_FAILURES: usize = 2;
+const MAX_FAILED_TRIALS_PER_CASE: usize = 2;
 /// A trial fails if it takes this much longer than its measured period. The limit applies to the benchmarks of
 /// `make bench`, and five times as much to the others.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(80);
 /// Time allowed for starting and warming up Kafka.
 const KAFKA_START_TIMEOUT: Duration = Duration::from_secs(240);
-const INCOMPLETE_WARNING: &str = "The run was interrupted, so some trials are missing.";
+const INTERRUPTED_RUN_WARNING: &str = "The run was interrupted, so some trials are missing.";
 
 /// The configuration of a benchmark run.
 #[derive(Debug)]
@@ -34,25 +34,25 @@ pub struct RunPlan {
     pub benchmarks: Vec<Benchmark>,
     pub timings: BenchTimings,
     /// Whether a benchmark gets fewer turns if they would exceed its time budget.
-    pub keeps_time_budgets: bool,
+    pub enforces_time_budgets: bool,
     /// Whether to skip the warm-ups and the comparison of stored bytes.
     pub is_quick: bool,
     /// The disk space that the run may use, which must be free.
-    pub disk_bytes: u64,
+    pub max_disk_bytes: u64,
     /// Absolute path of an empty data directory.
     pub dir: PathBuf,
     /// Records file to resume from, or `None` to start afresh.
-    pub records_path: Option<PathBuf>,
+    pub case_records_path: Option<PathBuf>,
 }
 
 /// The state of a run between trials.
-struct Run<'a> {
+struct BenchmarkRun<'a> {
     plan: &'a RunPlan,
     binaries: &'a Binaries,
-    started: Instant,
+    started_at: Instant,
     results: &'a mut RunResults,
-    record_file: Option<RecordFile>,
-    kafka: Option<WarmKafka>,
+    record_file: Option<CaseRecordFile>,
+    kafka: Option<WarmedUpKafka>,
 }
 
 impl RunPlan {
@@ -65,16 +65,16 @@ impl RunPlan {
         let file_system = rustix::fs::statvfs(&self.dir);
         let file_system =
             file_system.map_err(|error| wrap_io_error("read the free disk space")(error.into()))?;
-        check_free_space(file_system.f_bavail.saturating_mul(file_system.f_frsize), self.disk_bytes)?;
+        check_free_space(file_system.f_bavail.saturating_mul(file_system.f_frsize), self.max_disk_bytes)?;
         let systems: Vec<SystemUnderTest> =
             self.benchmarks.iter().flat_map(|row| &row.cases).map(|case| case.system).collect();
-        let binaries = tokio::task::spawn_blocking(move || Binaries::fetch(&systems)).await??;
-        let mut warnings = vec![INCOMPLETE_WARNING.to_owned()];
-        if PROFILE == BuildProfile::Dev {
+        let binaries = tokio::task::spawn_blocking(move || Binaries::build_or_fetch(&systems)).await??;
+        let mut warnings = vec![INTERRUPTED_RUN_WARNING.to_owned()];
+        if CURRENT_BUILD_PROFILE == BuildProfile::Dev {
             warnings
                 .push("This is a development build, which is much slower than a release build.".to_owned());
         }
-        if binaries.profile().is_none() {
+        if binaries.meridian_build_profile().is_none() {
             warnings.push(
                 "The server is the binary that `MERIDIAN_BIN` names, which may not be this commit's."
                     .to_owned(),
@@ -82,112 +82,128 @@ impl RunPlan {
         }
         let results = results.insert(RunResults {
             machine: MachineInfo::detect(&self.dir),
-            peers: binaries.peer_versions(),
+            competitor_versions: binaries.competitor_versions(),
             timings: self.timings,
             warnings,
             records: Vec::new(),
             run_secs: 0.0,
         });
-        let record_file = self.records_path.as_deref().map(RecordFile::open).transpose()?;
-        let mut run = Run {
+        let record_file = self.case_records_path.as_deref().map(CaseRecordFile::open).transpose()?;
+        let mut run = BenchmarkRun {
             plan: self,
             binaries: &binaries,
-            started: Instant::now(),
+            started_at: Instant::now(),
             results,
             record_file,
             kafka: None,
         };
         if !self.is_quick {
-            disk_baseline::warm_up(&self.dir, WARM_UP_BYTES.min(self.disk_bytes)).await?;
+            disk_baseline::warm_up_page_cache(&self.dir, PAGE_CACHE_WARM_UP_BYTES.min(self.max_disk_bytes))
+                .await?;
         }
         for row in &self.benchmarks {
-            run.measure_row(row).await?;
+            run.measure_benchmark(row).await?;
         }
         run.stop_kafka().await;
-        run.results.warnings.retain(|warning| warning != INCOMPLETE_WARNING);
+        run.results.warnings.retain(|warning| warning != INTERRUPTED_RUN_WARNING);
         Ok(())
     }
 }
 
-impl Run<'_> {
-    async fn measure_row(&mut self, row: &Benchmark) -> Result<(), BenchError> {
+impl BenchmarkRun<'_> {
+    async fn measure_benchmark(&mut self, row: &Benchmark) -> Result<(), BenchError> {
         if let Some(reason) = row.cases.iter().find_map(skip_reason) {
             eprintln!("SKIPPED: {}: {reason}", row.name);
             self.results.warnings.push(format!("`{}` was skipped: {reason}.", row.name));
             return Ok(());
         }
-        eprintln!("[{} s] {}: {}", self.started.elapsed().as_secs(), row.name, row.title);
+        eprintln!("[{} s] {}: {}", self.started_at.elapsed().as_secs(), row.name, row.title);
         let started = Instant::now();
         // Stop Kafka unless this benchmark can use it, because even idle JVMs disturb a measurement.
         let kafka_case = row.cases.iter().find(|case| matches!(case.system, SystemUnderTest::Kafka(..)));
-        if !self.kafka.as_mut().zip(kafka_case).is_some_and(|(kafka, case)| kafka.adapt_to(case.topology)) {
+        if !self
+            .kafka
+            .as_mut()
+            .zip(kafka_case)
+            .is_some_and(|(kafka, case)| kafka.try_switch_topology(case.topology))
+        {
             self.stop_kafka().await;
         }
-        let budget = row.time_budget.filter(|_| self.plan.keeps_time_budgets);
+        let budget = row.time_budget.filter(|_| self.plan.enforces_time_budgets);
         for turn in 1..=self.plan.timings.repetitions {
             let turn_started = Instant::now();
             for case in &row.cases {
                 self.record_trial(row, case, turn).await?;
             }
-            if !has_time_for_another_turn(turn, started.elapsed(), turn_started.elapsed(), budget) {
+            if !has_time_for_another_repetition(turn, started.elapsed(), turn_started.elapsed(), budget) {
                 break;
             }
         }
         Ok(())
     }
 
-    async fn record_trial(&mut self, row: &Benchmark, case: &Case, turn: usize) -> Result<(), BenchError> {
-        let commit = self.results.machine.commit.clone();
-        let counted = self.plan.timings.measured_period.as_secs_f64();
+    async fn record_trial(
+        &mut self,
+        row: &Benchmark,
+        case: &BenchmarkCase,
+        repetition: usize,
+    ) -> Result<(), BenchError> {
+        let git_commit = self.results.machine.git_commit.clone();
+        let measured_secs = self.plan.timings.measured_period.as_secs_f64();
         let earlier = self
             .record_file
             .as_ref()
-            .and_then(|file| file.find(&commit, row.name, &case.name, turn, counted));
+            .and_then(|file| file.find(&git_commit, row.name, &case.name, repetition, measured_secs));
         if let Some(record) = earlier {
             self.results.records.push(record.clone());
             return Ok(());
         }
         let is_failure = |record: &&CaseRecord| {
-            record.row == row.name && record.case == case.name && record.result.is_err()
+            record.benchmark_name == row.name && record.case_name == case.name && record.result.is_err()
         };
-        if self.results.records.iter().filter(is_failure).count() >= MAX_FAILURES {
+        if self.results.records.iter().filter(is_failure).count() >= MAX_FAILED_TRIALS_PER_CASE {
             return Ok(());
         }
         let (started, cpu_speed_before) = (Instant::now(), measure_cpu_speed());
-        let result = Box::pin(self.run_trial(row, case, turn)).await.map_err(|error| error.to_string());
-        let cpu_speed = Some(cpu_speed_before.min(measure_cpu_speed()));
-        let result = result.map(|outcome| CaseOutcome { cpu_speed, ..outcome });
-        eprintln!("  {turn} {} ({} s): {}", case.name, started.elapsed().as_secs(), progress_line(&result));
-        let when = jiff::Timestamp::now().strftime("%Y-%m-%d %H:%M:%S UTC").to_string();
+        let result = Box::pin(self.run_trial(row, case, repetition)).await.map_err(|error| error.to_string());
+        let min_cpu_speed_bytes_per_sec = Some(cpu_speed_before.min(measure_cpu_speed()));
+        let result = result.map(|outcome| CaseOutcome { min_cpu_speed_bytes_per_sec, ..outcome });
+        eprintln!(
+            "  {repetition} {} ({} s): {}",
+            case.name,
+            started.elapsed().as_secs(),
+            progress_line(&result)
+        );
+        let finished_at = jiff::Timestamp::now().strftime("%Y-%m-%d %H:%M:%S UTC").to_string();
         let record = CaseRecord {
-            commit,
-            when,
-            row: row.name.to_owned(),
-            case: case.name.clone(),
-            turn,
-            counted,
+            git_commit,
+            finished_at,
+            benchmark_name: row.name.to_owned(),
+            case_name: case.name.clone(),
+            repetition,
+            measured_secs,
             result,
         };
         self.results.records.push(record.clone());
-        self.results.run_secs = self.started.elapsed().as_secs_f64();
+        self.results.run_secs = self.started_at.elapsed().as_secs_f64();
         self.record_file.as_mut().map_or(Ok(()), |file| file.add(record))
     }
 
     async fn run_trial(
         &mut self,
         row: &Benchmark,
-        case: &Case,
+        case: &BenchmarkCase,
         turn: usize,
     ) -> Result<CaseOutcome, BenchError> {
-        let RunPlan { timings, disk_bytes, is_quick, .. } = *self.plan;
+        let RunPlan { timings, max_disk_bytes, is_quick, .. } = *self.plan;
         let is_kafka = matches!(case.system, SystemUnderTest::Kafka(..));
         let dir = self.plan.dir.join(if is_kafka { "kafka" } else { "case" });
-        let bench = BenchRunner { binaries: self.binaries, timings, dir: &dir };
-        let trial = Trial { bench, disk_bytes, is_quick, compares_bytes: turn == 1 && !is_quick };
+        let bench = BenchRunner { binaries: self.binaries, timings, cluster_dir: &dir };
+        let trial = Trial { bench, max_disk_bytes, is_quick, verifies_stored_bytes: turn == 1 && !is_quick };
         let time_limit =
             timings.measured_period + TRIAL_TIMEOUT * if row.time_budget.is_some() { 1 } else { 5 };
         if !is_kafka {
-            let result = within(time_limit, Box::pin(trial.run(case))).await;
+            let result = run_with_timeout(time_limit, Box::pin(trial.run(case))).await;
             let _ = std::fs::remove_dir_all(&dir);
             return result;
         }
@@ -197,15 +213,15 @@ impl Run<'_> {
                 None => {
                     // Remove what a failed trial left behind.
                     let _ = std::fs::remove_dir_all(&dir);
-                    WarmKafka::start(&trial.bench, case.topology).await?
+                    WarmedUpKafka::start(&trial.bench, case.topology).await?
                 }
             };
             let note = kafka.warm_up(&trial, case).await?;
             Ok::<_, BenchError>((kafka, note))
         });
         // After a failure, `kafka` is dropped, so the next trial starts new servers.
-        let (mut kafka, note) = within(KAFKA_START_TIMEOUT, prepare).await?;
-        let outcome = within(time_limit, kafka.measure(&trial, case)).await?;
+        let (mut kafka, note) = run_with_timeout(KAFKA_START_TIMEOUT, prepare).await?;
+        let outcome = run_with_timeout(time_limit, kafka.measure(&trial, case)).await?;
         self.kafka = Some(kafka);
         Ok(CaseOutcome { note: outcome.note.clone().or(note), ..outcome })
     }
@@ -218,7 +234,7 @@ impl Run<'_> {
     }
 }
 
-async fn within<T>(
+async fn run_with_timeout<T>(
     limit: Duration,
     work: impl Future<Output = Result<T, BenchError>>,
 ) -> Result<T, BenchError> {
@@ -238,13 +254,13 @@ fn check_free_space(free_bytes: u64, needed_bytes: u64) -> Result<(), BenchError
     )))
 }
 
-fn has_time_for_another_turn(
+fn has_time_for_another_repetition(
     turns: usize,
     elapsed: Duration,
     last_turn: Duration,
     budget: Option<Duration>,
 ) -> bool {
-    turns < MIN_TURNS || budget.is_none_or(|budget| elapsed + last_turn <= budget)
+    turns < MIN_REPETITIONS || budget.is_none_or(|budget| elapsed + last_turn <= budget)
 }
 
 /// Formats a trial's result as one line of progress output.
@@ -255,9 +271,9 @@ fn progress_line(result: &Result<CaseOutcome, String>) -> String {
     };
     let mut parts = Vec::new();
     let rates = [
-        ("events/s", Some(outcome.rate)),
-        ("mirrored/s", outcome.mirrored),
-        ("consumed/s", outcome.consumed),
+        ("events/s", Some(outcome.acked_events_per_sec)),
+        ("mirrored/s", outcome.mirrored_events_per_sec),
+        ("consumed/s", outcome.consumed_events_per_sec),
     ];
     for (unit, rate) in rates {
         parts.extend(
@@ -265,33 +281,37 @@ fn progress_line(result: &Result<CaseOutcome, String>) -> String {
                 .map(|rate| format!("{} {unit}", format_count(rate.round() as u64))),
         );
     }
-    parts.push(format!("{} MiB/s", format_mib(outcome.bytes)));
-    for (name, latencies) in [("ack", &outcome.ack), ("lag", &outcome.lag)] {
+    parts.push(format!("{} MiB/s", format_mib(outcome.value_bytes_per_sec)));
+    for (name, latencies) in [("ack", &outcome.ack_latency), ("lag", &outcome.delivery_latency)] {
         parts.extend(
             latencies
                 .as_ref()
                 .map(|latencies| format!("{name} p50 / p99 / max ms {}", format_quantiles(latencies))),
         );
     }
-    parts.extend(outcome.seconds.map(|seconds| format!("{seconds:.2} s")));
-    if !outcome.usage.nodes.is_empty() {
-        let usage = &outcome.usage;
-        let [server, own] =
-            [usage.server_cpu_secs(), usage.own].map(|secs| secs * 1e6 / outcome.events.max(1) as f64);
+    parts.extend(outcome.elapsed_secs.map(|seconds| format!("{seconds:.2} s")));
+    if !outcome.resource_usage.cpu_secs_by_node.is_empty() {
+        let usage = &outcome.resource_usage;
+        let [server, own] = [usage.server_cpu_secs(), usage.bench_process_cpu_secs]
+            .map(|secs| secs * 1e6 / outcome.total_events.max(1) as f64);
         parts.push(format!(
             "CPU µs/event: server {server:.2}, client {own:.2}, idle {:.0} %",
-            usage.idle * 100.0
+            usage.idle_cpu_fraction * 100.0
         ));
     }
-    parts.extend(outcome.consume_cpu.map(|secs| format!("server CPU µs/consumed event {:.2}", secs * 1e6)));
     parts.extend(
         outcome
-            .disk
-            .map(|disk| format!("disk {} MiB/s in {:.0} writes/s", format_mib(disk.bytes), disk.operations)),
+            .cpu_secs_per_consumed_event
+            .map(|secs| format!("server CPU µs/consumed event {:.2}", secs * 1e6)),
     );
-    parts.extend(outcome.cpu_speed.map(|speed| format!("CPU hashes {:.1} GB/s", speed / 1e9)));
-    parts.extend(outcome.way.as_ref().map(|io_mode| format!("large rounds {io_mode}")));
-    parts.extend(outcome.invalid.as_ref().map(|reason| format!("INVALID: {reason}")));
+    parts.extend(outcome.disk_write_rate.map(|disk| {
+        format!("disk {} MiB/s in {:.0} writes/s", format_mib(disk.bytes_per_sec), disk.operations_per_sec)
+    }));
+    parts.extend(
+        outcome.min_cpu_speed_bytes_per_sec.map(|speed| format!("CPU hashes {:.1} GB/s", speed / 1e9)),
+    );
+    parts.extend(outcome.io_mode.as_ref().map(|io_mode| format!("large rounds {io_mode}")));
+    parts.extend(outcome.invalid_reason.as_ref().map(|reason| format!("INVALID: {reason}")));
     parts.join(", ")
 }
 
@@ -302,10 +322,10 @@ mod tests {
     #[test]
     fn third_turn_runs_only_within_budget() {
         let secs = Duration::from_secs;
-        assert!(has_time_for_another_turn(1, secs(99), secs(99), Some(secs(30))));
-        assert!(has_time_for_another_turn(2, secs(20), secs(10), Some(secs(30))));
-        assert!(!has_time_for_another_turn(2, secs(21), secs(10), Some(secs(30))));
-        assert!(has_time_for_another_turn(2, secs(99), secs(99), None));
+        assert!(has_time_for_another_repetition(1, secs(99), secs(99), Some(secs(30))));
+        assert!(has_time_for_another_repetition(2, secs(20), secs(10), Some(secs(30))));
+        assert!(!has_time_for_another_repetition(2, secs(21), secs(10), Some(secs(30))));
+        assert!(has_time_for_another_repetition(2, secs(99), secs(99), None));
     }
 
     #[test]
@@ -317,8 +337,11 @@ mod tests {
 
     #[test]
     fn invalid_trial_prints_figures_and_reason() {
-        let outcome =
-            CaseOutcome { rate: 5000.0, invalid: Some("sender late".to_owned()), ..CaseOutcome::default() };
+        let outcome = CaseOutcome {
+            acked_events_per_sec: 5000.0,
+            invalid_reason: Some("sender late".to_owned()),
+            ..CaseOutcome::default()
+        };
         assert_eq!(progress_line(&Ok(outcome)), "5,000 events/s, 0.0 MiB/s, INVALID: sender late");
     }
 }

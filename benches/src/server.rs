@@ -6,7 +6,7 @@ use std::process::Command;
 use crate::error::{BenchError, wrap_io_error};
 
 /// The profile that this program was built with.
-pub const PROFILE: BuildProfile =
+pub const CURRENT_BUILD_PROFILE: BuildProfile =
     if cfg!(debug_assertions) { BuildProfile::Dev } else { BuildProfile::Release };
 
 /// A cargo profile of this workspace.
@@ -47,7 +47,7 @@ impl ServerBinary {
         let mut build_command = Command::new(cargo);
         build_command
             .args(["build", "--locked", "-p", "meridian-cli", "--bin", "meridian"])
-            .args(PROFILE.cargo_flag());
+            .args(CURRENT_BUILD_PROFILE.cargo_flag());
         let status = build_command
             .status()
             .map_err(wrap_io_error("run cargo; name a binary by MERIDIAN_BIN instead"))?;
@@ -62,6 +62,6 @@ impl ServerBinary {
                 "there is no `meridian` beside this program: run it by `make bench` or `cargo run`, or set MERIDIAN_BIN",
             ));
         }
-        Ok(Self { path, profile: Some(PROFILE) })
+        Ok(Self { path, profile: Some(CURRENT_BUILD_PROFILE) })
     }
 }

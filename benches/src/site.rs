@@ -18,23 +18,23 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A region's network location on this machine.
 #[derive(Clone, Debug)]
-pub struct Site {
+pub struct RegionSite {
     /// The region's name: us or eu.
     pub region: &'static str,
     /// The IP address that the region's servers bind.
     pub address: IpAddr,
     /// The servers' network namespace, or `None` for that of this process.
-    pub namespace: Option<String>,
+    pub network_namespace: Option<String>,
 }
 
 /// The first port assigned to servers that run in their own network namespace.
-const FIRST_PORT: u16 = 7400;
-static NEXT_PORT: AtomicU16 = AtomicU16::new(FIRST_PORT);
+const FIRST_NAMESPACE_PORT: u16 = 7400;
+static NEXT_NAMESPACE_PORT: AtomicU16 = AtomicU16::new(FIRST_NAMESPACE_PORT);
 
-impl Site {
+impl RegionSite {
     /// Returns a site on the loopback address. All such sites share that address, so each region uses different ports.
-    pub const fn loopback_sites(region: &'static str) -> Self {
-        Self { region, address: IpAddr::V4(Ipv4Addr::LOCALHOST), namespace: None }
+    pub const fn on_loopback(region: &'static str) -> Self {
+        Self { region, address: IpAddr::V4(Ipv4Addr::LOCALHOST), network_namespace: None }
     }
 
     /// Builds a command that runs at this site, writes its output to `log_path` and is killed on drop.
@@ -44,7 +44,7 @@ impl Site {
     pub fn command(&self, program: impl AsRef<OsStr>, log_path: &Path) -> Result<Command, BenchError> {
         let log_file = std::fs::File::create(log_path)
             .map_err(wrap_io_error(format!("make the log {}", log_path.display())))?;
-        let mut command = match &self.namespace {
+        let mut command = match &self.network_namespace {
             None => Command::new(program),
             Some(namespace) => {
                 // `ip netns exec` execs the program, so the child's PID is the server's.
@@ -74,9 +74,9 @@ impl Site {
     /// # Errors
     /// Fails if binding fails.
     pub fn free_port(&self) -> Result<u16, BenchError> {
-        if self.namespace.is_some() {
+        if self.network_namespace.is_some() {
             // A counter is enough to find a free port, because no other process uses ports in this network namespace.
-            return Ok(NEXT_PORT.fetch_add(1, Ordering::Relaxed));
+            return Ok(NEXT_NAMESPACE_PORT.fetch_add(1, Ordering::Relaxed));
         }
         let listener =
             std::net::TcpListener::bind((self.address, 0)).map_err(wrap_io_error("find a free port"))?;
@@ -84,9 +84,9 @@ impl Site {
     }
 }
 
-/// Returns one `Site` for each region of `topology`, all on this machine's loopback interface.
-pub fn loopback_sites(topology: Topology) -> Vec<Site> {
-    topology.regions().iter().map(|region| Site::loopback_sites(region)).collect()
+/// Returns one `RegionSite` for each region of `topology`, all on this machine's loopback interface.
+pub fn loopback_sites(topology: Topology) -> Vec<RegionSite> {
+    topology.regions().iter().map(|region| RegionSite::on_loopback(region)).collect()
 }
 
 /// Waits until `address` accepts connections.

@@ -1,6 +1,6 @@
 //! Formats numbers and Markdown tables for the reports.
 
-use crate::latency::Quantiles;
+use crate::latency::LatencyQuantiles;
 
 /// Formats a number with thousands separators, as in `12,345`.
 pub fn format_count(number: u64) -> String {
@@ -39,8 +39,13 @@ pub fn format_ms(micros: u64) -> String {
 }
 
 /// Formats latencies as `p50 / p99 / max` in milliseconds.
-pub fn format_quantiles(latencies: &Quantiles) -> String {
-    format!("{} / {} / {}", format_ms(latencies.p50), format_ms(latencies.p99), format_ms(latencies.max))
+pub fn format_quantiles(latencies: &LatencyQuantiles) -> String {
+    format!(
+        "{} / {} / {}",
+        format_ms(latencies.p50_micros),
+        format_ms(latencies.p99_micros),
+        format_ms(latencies.max_micros)
+    )
 }
 
 /// Formats bytes (or bytes per second) as MiB.
@@ -95,7 +100,12 @@ mod tests {
         assert_eq!([0.456, 45.67, 456.7, 238_499.0].map(format_number), ["0.46", "45.7", "457", "238,000"]);
         assert_eq!([7, 1_234, 45_678, 1_234_567].map(format_ms), ["0.01", "1.23", "45.7", "1,235"]);
         assert_eq!([format_mib(1.5 * 1048576.0), format_mib(123.4 * 1048576.0)], ["1.5", "123"]);
-        let latencies = Quantiles { p50: 1_000, p99: 20_000, max: 300_000, curve: vec![] };
+        let latencies = LatencyQuantiles {
+            p50_micros: 1_000,
+            p99_micros: 20_000,
+            max_micros: 300_000,
+            micros_by_percentile: vec![],
+        };
         assert_eq!(format_quantiles(&latencies), "1.00 / 20.0 / 300");
     }
 

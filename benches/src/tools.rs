@@ -20,7 +20,7 @@ impl Binaries {
     ///
     /// # Errors
     /// Fails if a build or fetch fails.
-    pub fn fetch(systems: &[SystemUnderTest]) -> Result<Self, BenchError> {
+    pub fn build_or_fetch(systems: &[SystemUnderTest]) -> Result<Self, BenchError> {
         let fetch_if_needed = |predicate: fn(&SystemUnderTest) -> bool, name: &str| {
             let run_fetch = || run_fetch_script(&crate_dir().join("peers").join(name).join("fetch.sh"));
             systems.iter().any(predicate).then(run_fetch).transpose()
@@ -41,12 +41,12 @@ impl Binaries {
     }
 
     /// Returns the Cargo profile of the `meridian` binary, or `None` if the benchmark did not build the binary itself.
-    pub fn profile(&self) -> Option<BuildProfile> {
+    pub fn meridian_build_profile(&self) -> Option<BuildProfile> {
         self.server.profile
     }
 
     /// Returns the name and version of each fetched peer, from the names that the fetch scripts give their directories.
-    pub fn peer_versions(&self) -> Vec<String> {
+    pub fn competitor_versions(&self) -> Vec<String> {
         let jetstream_dir = self.nats_server.as_deref().and_then(Path::parent);
         let describe = |(name, dir): (&str, Option<&Path>)| {
             Some(format!("{name} {}", dir?.file_name()?.to_str()?.split('-').nth(1)?))

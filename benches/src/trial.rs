@@ -10,14 +10,15 @@ use tokio::time::sleep;
 
 use crate::cluster::Cluster;
 use crate::error::BenchError;
-use crate::kafka::{BatchingMode, Broker};
+use crate::kafka::{BatchingMode, BrokerClient};
 use crate::listener::{self, TestServer};
 use crate::measure::BenchRunner;
 use crate::plan::{
-    BatchMode, Case, FlushPolicy, Preload, PublishLoad, Topology, VALUE_BYTES, Values, Workload,
+    BatchMode, BenchmarkCase, EventValueSource, KafkaFlushPolicy, Preload, PublishLoad, Topology,
+    VALUE_BYTES, Workload,
 };
 use crate::record::CaseOutcome;
-use crate::site::{self, Site};
+use crate::site::{self, RegionSite};
 use crate::usage::{CpuSnapshot, reset_peak_rss};
 use crate::wan::Wan;
 use crate::{disk_baseline, flights, recovery};
@@ -26,35 +27,35 @@ const STREAM: &str = "measured";
 /// The stream that holds preloaded data.
 const PRELOAD_STREAM: &str = "before";
 /// The share of the disk budget that events may take. The rest is for their framing, indexes and preallocated files.
-const EVENT_SHARE_OF_DISK: f64 = 0.75;
+const DISK_FRACTION_FOR_EVENTS: f64 = 0.75;
 /// A quick trial of recovery stores this many times less.
-const QUICK_SIZE_DIVISOR: u64 = 4;
-/// Before a load starts, the machine gets this many samples in which to fall below `QUIET_CORES`.
-const MAX_QUIET_SAMPLES: usize = 8;
-const QUIET_SAMPLE_DURATION: Duration = Duration::from_millis(200);
-const QUIET_CORES: f64 = 0.2;
+const QUICK_RUN_DATA_SIZE_DIVISOR: u64 = 4;
+/// Before a load starts, the machine gets this many samples in which to fall below `MAX_BACKGROUND_CPU_CORES`.
+const MAX_BACKGROUND_CPU_CHECKS: usize = 8;
+const BACKGROUND_CPU_SAMPLE_DURATION: Duration = Duration::from_millis(200);
+const MAX_BACKGROUND_CPU_CORES: f64 = 0.2;
 
 /// The settings of one trial.
 #[derive(Debug)]
 pub struct Trial<'a> {
     pub bench: BenchRunner<'a>,
     /// The disk space that the trial may use. A load ends early rather than exceed it.
-    pub disk_bytes: u64,
+    pub max_disk_bytes: u64,
     /// Whether to compare Meridian's stored bytes afterwards, and not only the number of events.
-    pub compares_bytes: bool,
+    pub verifies_stored_bytes: bool,
     /// Whether to save time at the cost of precision.
     pub is_quick: bool,
 }
 
 /// Returns why this machine cannot run `case`, if it cannot.
-pub fn skip_reason(case: &Case) -> Option<String> {
+pub fn skip_reason(case: &BenchmarkCase) -> Option<String> {
     let has_fuse = || Path::new("/dev/fuse").exists() && rustix::process::geteuid().is_root();
     match (case.topology, case.workload) {
-        (Topology::FuseDisk(_), _) if !has_fuse() => {
+        (Topology::SingleNodeOnFuseDisk(_), _) if !has_fuse() => {
             Some("the simulated disk needs FUSE and root".to_owned())
         }
-        (_, Workload::Publish(load)) if load.values == Values::Flights => {
-            flights::load().err().map(|error| error.to_string())
+        (_, Workload::Publish(load)) if load.value_source == EventValueSource::FlightDataset => {
+            flights::load_flight_events().err().map(|error| error.to_string())
         }
         _ => None,
     }
@@ -65,21 +66,23 @@ impl Trial<'_> {
     ///
     /// # Errors
     /// Fails if the case produced no usable result.
-    pub async fn run(&self, case: &Case) -> Result<CaseOutcome, BenchError> {
-        let (dir, sites) = (self.bench.dir, site::loopback_sites(case.topology));
+    pub async fn run(&self, case: &BenchmarkCase) -> Result<CaseOutcome, BenchError> {
+        let (dir, sites) = (self.bench.cluster_dir, site::loopback_sites(case.topology));
         match (case.workload, case.topology) {
             (Workload::WriteFile(bytes, space), _) => {
-                self.wait_until_quiet().await?;
-                disk_baseline::measure_writes(dir, bytes, space, self.bench.timings.limit_probe_duration)
+                self.wait_for_low_background_cpu().await?;
+                disk_baseline::measure_writes(dir, bytes, space, self.bench.timings.disk_measurement_duration)
                     .await
             }
-            (Workload::ReadFile(bytes), _) => disk_baseline::measure_cold_read(dir, self.scaled(bytes)).await,
-            (Workload::CopyFile(bytes), _) => disk_baseline::measure_copy(dir, bytes).await,
-            (Workload::KafkaClients, _) => {
+            (Workload::ReadFile(bytes), _) => {
+                disk_baseline::measure_cold_read(dir, self.scale_data_size(bytes)).await
+            }
+            (Workload::CopyFile(bytes), _) => disk_baseline::measure_file_copy(dir, bytes).await,
+            (Workload::KafkaProduceThenConsume, _) => {
                 let binary = self.bench.binaries.meridian_path();
                 let (meridian, listener) = listener::start_node(binary, &sites[0], dir.to_owned()).await?;
                 let cluster = Cluster::Meridian(meridian);
-                let created = listener.create_topic(STREAM, 1, FlushPolicy::Default).await;
+                let created = listener.create_topic(STREAM, 1, KafkaFlushPolicy::Default).await;
                 let outcome = match created {
                     Ok(()) => self.run_kafka_clients(&cluster, &listener, STREAM).await,
                     Err(error) => Err(error),
@@ -88,11 +91,11 @@ impl Trial<'_> {
                 cluster.kill().await;
                 outcome
             }
-            (_, Topology::Wan(link)) => tokio::task::block_in_place(|| {
+            (_, Topology::TwoRegionsOverWan(link)) => tokio::task::block_in_place(|| {
                 let wan = Wan::create(link)?;
-                wan.run(|| self.run_at(case, &wan.sites, dir.to_owned()))
+                wan.run_in_client_namespace(|| self.run_on_new_cluster(case, &wan.sites, dir.to_owned()))
             }),
-            (_, Topology::FuseDisk(iops)) => {
+            (_, Topology::SingleNodeOnFuseDisk(iops)) => {
                 let to_error =
                     |error: ChaosError| BenchError::other(format!("cannot simulate a disk: {error}"));
                 // Without the lock, a chaos test would unmount the disk as a leftover.
@@ -101,15 +104,20 @@ impl Trial<'_> {
                 if let Some(iops) = iops {
                     disk.limit_iops(iops);
                 }
-                Box::pin(self.run_at(case, &sites, disk.path().to_owned())).await
+                Box::pin(self.run_on_new_cluster(case, &sites, disk.path().to_owned())).await
             }
-            _ => Box::pin(self.run_at(case, &sites, dir.to_owned())).await,
+            _ => Box::pin(self.run_on_new_cluster(case, &sites, dir.to_owned())).await,
         }
     }
 
-    async fn run_at(&self, case: &Case, sites: &[Site], dir: PathBuf) -> Result<CaseOutcome, BenchError> {
+    async fn run_on_new_cluster(
+        &self,
+        case: &BenchmarkCase,
+        sites: &[RegionSite],
+        dir: PathBuf,
+    ) -> Result<CaseOutcome, BenchError> {
         let mut cluster = Cluster::start(case.system, case.topology, sites, self.bench.binaries, dir).await?;
-        let outcome = Box::pin(self.run_on(&mut cluster, case, STREAM)).await;
+        let outcome = Box::pin(self.run_on_cluster(&mut cluster, case, STREAM)).await;
         cluster.kill().await;
         outcome
     }
@@ -118,57 +126,62 @@ impl Trial<'_> {
     ///
     /// # Errors
     /// Fails if the case produced no usable result.
-    pub async fn run_on(
+    pub async fn run_on_cluster(
         &self,
         cluster: &mut Cluster,
-        case: &Case,
+        case: &BenchmarkCase,
         stream: &str,
     ) -> Result<CaseOutcome, BenchError> {
         if let Workload::Publish(load) = case.workload {
             self.preload(cluster, load.preload).await?;
         }
         cluster.create_stream(stream).await?;
-        reset_peak_rss(&cluster.nodes())?;
+        reset_peak_rss(&cluster.node_processes())?;
         let outcome = match (case.workload, &*cluster) {
             (Workload::Publish(load), _) => {
                 if case.topology.has_mirror() {
                     cluster.start_mirroring(stream).await?;
                 }
-                self.wait_until_quiet().await?;
-                let load = self.within_disk_budget(load, case.topology);
+                self.wait_for_low_background_cpu().await?;
+                let load = self.limit_load_to_disk_space(load, case.topology);
                 self.bench.measure_publish(cluster, case.topology, load, (stream, 0)).await?
             }
-            (Workload::CatchUp(events), _) => self.bench.measure_catch_up(cluster, stream, events).await?,
-            (Workload::KafkaClients, Cluster::Kafka(kafka)) => {
-                self.run_kafka_clients(cluster, kafka.broker(0)?, stream).await?
+            (Workload::MirrorBacklog(events), _) => {
+                self.bench.measure_catch_up(cluster, stream, events).await?
             }
-            (Workload::Recover(bytes, index), _) => {
-                recovery::measure_recovery(&self.bench, cluster, stream, self.scaled(bytes), index).await?
+            (Workload::KafkaProduceThenConsume, Cluster::Kafka(kafka)) => {
+                self.run_kafka_clients(cluster, kafka.broker_client(0)?, stream).await?
+            }
+            (Workload::RecoverAfterKill(bytes, index), _) => {
+                recovery::measure_recovery(&self.bench, cluster, stream, self.scale_data_size(bytes), index)
+                    .await?
             }
             _ => return Err(BenchError::other(format!("case {} cannot run on these servers", case.name))),
         };
-        match self.compares_bytes {
-            true => cluster.verify_convergence(stream, outcome.events).await?,
-            false => cluster.verify_count(stream, outcome.events).await?,
+        match self.verifies_stored_bytes {
+            true => cluster.verify_convergence(stream, outcome.total_events).await?,
+            false => cluster.verify_event_count(stream, outcome.total_events).await?,
         }
-        Ok(CaseOutcome { way: cluster.io_mode(), ..outcome })
+        Ok(CaseOutcome { io_mode: cluster.io_mode(), ..outcome })
     }
 
     async fn run_kafka_clients(
         &self,
         cluster: &Cluster,
-        broker: &Broker,
+        broker: &BrokerClient,
         topic: &str,
     ) -> Result<CaseOutcome, BenchError> {
-        self.wait_until_quiet().await?;
-        let server = TestServer::new("the server", broker, cluster.nodes(), self.bench.run_dir());
-        let load = self
-            .within_disk_budget(PublishLoad::at_full_speed(BatchMode::Batched, None), Topology::SingleNode);
+        self.wait_for_low_background_cpu().await?;
+        let server = TestServer::new("the server", broker, cluster.node_processes(), self.bench.run_dir());
+        let load = self.limit_load_to_disk_space(
+            PublishLoad::at_full_speed(BatchMode::Batched, None),
+            Topology::SingleNode,
+        );
         let (outcome, consumed) =
             server.run_load(topic, BatchingMode::Batched, load, self.bench.timings.measured_period).await?;
         Ok(CaseOutcome {
-            consumed: Some(consumed.events_per_sec),
-            consume_cpu: Some(consumed.cpu_secs_per_event),
+            consumed_events_per_sec: Some(consumed.events_per_sec),
+            cpu_secs_per_consumed_event: Some(consumed.cpu_secs_per_event),
             ..outcome
         })
     }
@@ -177,8 +190,10 @@ impl Trial<'_> {
     async fn preload(&self, cluster: &mut Cluster, preload: Preload) -> Result<(), BenchError> {
         match preload {
             Preload::Nothing => return Ok(()),
-            Preload::Streams(streams) => cluster.as_meridian()?.create_idle_streams(streams, None).await?,
-            Preload::Bytes(bytes) => {
+            Preload::IdleStreams(streams) => {
+                cluster.as_meridian()?.create_idle_streams(streams, None).await?
+            }
+            Preload::BytesInOtherStream(bytes) => {
                 cluster.create_stream(PRELOAD_STREAM).await?;
                 self.bench.fill_stream(cluster, PRELOAD_STREAM, bytes / VALUE_BYTES as u64).await?;
             }
@@ -187,27 +202,30 @@ impl Trial<'_> {
     }
 
     /// Lets the work of earlier trials and of the servers' start-up finish, so that this trial does not pay for it.
-    async fn wait_until_quiet(&self) -> Result<(), BenchError> {
+    async fn wait_for_low_background_cpu(&self) -> Result<(), BenchError> {
         if self.is_quick {
             return Ok(());
         }
         disk_baseline::sync_file_system(self.bench.run_dir()).await?;
-        for _ in 0..MAX_QUIET_SAMPLES {
+        for _ in 0..MAX_BACKGROUND_CPU_CHECKS {
             let cpu_before = CpuSnapshot::capture(&[])?;
-            sleep(QUIET_SAMPLE_DURATION).await;
-            if cpu_before.usage(&[])?.others < QUIET_CORES {
+            sleep(BACKGROUND_CPU_SAMPLE_DURATION).await;
+            if cpu_before.usage_until_now(&[])?.cores_used_by_other_processes < MAX_BACKGROUND_CPU_CORES {
                 break;
             }
         }
         Ok(())
     }
 
-    fn within_disk_budget(&self, load: PublishLoad, topology: Topology) -> PublishLoad {
-        let event_bytes = (self.disk_bytes as f64 * EVENT_SHARE_OF_DISK) as u64;
-        PublishLoad { event_limit: event_bytes / (load.value_bytes * topology.node_count()) as u64, ..load }
+    fn limit_load_to_disk_space(&self, load: PublishLoad, topology: Topology) -> PublishLoad {
+        let event_bytes = (self.max_disk_bytes as f64 * DISK_FRACTION_FOR_EVENTS) as u64;
+        PublishLoad {
+            max_events_fitting_disk: event_bytes / (load.value_bytes * topology.node_count()) as u64,
+            ..load
+        }
     }
 
-    fn scaled(&self, bytes: u64) -> u64 {
-        (if self.is_quick { bytes / QUICK_SIZE_DIVISOR } else { bytes }).min(self.disk_bytes)
+    fn scale_data_size(&self, bytes: u64) -> u64 {
+        (if self.is_quick { bytes / QUICK_RUN_DATA_SIZE_DIVISOR } else { bytes }).min(self.max_disk_bytes)
     }
 }

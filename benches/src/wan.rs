@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use meridian_chaos_live::HostLock;
 use meridian_chaos_live::error::ChaosError;
-use meridian_chaos_live::net::{self, Namespaces, enter_namespace};
-use meridian_chaos_live::wan::{LinkProfile, Relay};
+use meridian_chaos_live::net::{self, NetworkNamespaces, enter_namespace};
+use meridian_chaos_live::wan::{LinkProfile, WanSimulator};
 
 use crate::error::BenchError;
 use crate::plan::{Topology, WanLink};
-use crate::site::Site;
+use crate::site::RegionSite;
 
-const RELAY_SEED: u64 = 7;
+const WAN_RANDOM_SEED: u64 = 7;
 const NODES_PER_REGION: [u8; 2] = [1, 1];
 const PARTS_PER_MILLION: f64 = 1_000_000.0;
 
@@ -21,10 +21,10 @@ const PARTS_PER_MILLION: f64 = 1_000_000.0;
 #[derive(Debug)]
 pub struct Wan {
     /// One site per region.
-    pub sites: Vec<Site>,
+    pub sites: Vec<RegionSite>,
     // Drop order matters: the relay's devices live in the namespaces.
-    _relay: Relay,
-    _namespaces: Namespaces,
+    _wan_simulator: WanSimulator,
+    _namespaces: NetworkNamespaces,
     _lock: HostLock,
 }
 
@@ -35,7 +35,8 @@ impl Wan {
     /// Fails if namespaces or TUN devices are unavailable.
     pub fn create(link: WanLink) -> Result<Self, BenchError> {
         let lock = HostLock::acquire().map_err(wan_unavailable_error)?;
-        let namespaces = Namespaces::create(&lock, &NODES_PER_REGION).map_err(wan_unavailable_error)?;
+        let namespaces =
+            NetworkNamespaces::create(&lock, &NODES_PER_REGION).map_err(wan_unavailable_error)?;
         let profile = LinkProfile {
             loss_fraction: f64::from(link.loss_ppm) / PARTS_PER_MILLION,
             // Allow packets to queue for longer than the link delay, so that the queue drops none and only the
@@ -43,22 +44,23 @@ impl Wan {
             max_queue_delay: Duration::from_secs(2),
             ..LinkProfile::with_delay(link.round_trip() / 2)
         };
-        let relay = Relay::start(&namespaces, RELAY_SEED, |_, _| profile).map_err(wan_unavailable_error)?;
-        let regions = Topology::Wan(link).regions();
-        let make_site = |(number, region): (u8, &&'static str)| Site {
+        let relay = WanSimulator::start(&namespaces, WAN_RANDOM_SEED, |_, _| profile)
+            .map_err(wan_unavailable_error)?;
+        let regions = Topology::TwoRegionsOverWan(link).regions();
+        let make_site = |(number, region): (u8, &&'static str)| RegionSite {
             region,
             address: IpAddr::V4(net::NetHost::node_address(number, 1)),
-            namespace: Some(net::NetHost::Node(number, 1).namespace()),
+            network_namespace: Some(net::NetHost::Node(number, 1).namespace()),
         };
         let sites = (1..).zip(regions).map(make_site).collect();
-        Ok(Self { sites, _relay: relay, _namespaces: namespaces, _lock: lock })
+        Ok(Self { sites, _wan_simulator: relay, _namespaces: namespaces, _lock: lock })
     }
 
     /// Runs `work` to completion in the clients' network namespace.
     ///
     /// # Errors
     /// Fails if a thread cannot enter the namespace or `work` fails.
-    pub fn run<T: Send, F: Future<Output = Result<T, BenchError>>>(
+    pub fn run_in_client_namespace<T: Send, F: Future<Output = Result<T, BenchError>>>(
         &self,
         work: impl FnOnce() -> F + Send,
     ) -> Result<T, BenchError> {

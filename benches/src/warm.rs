@@ -4,33 +4,34 @@
 use std::time::Duration;
 
 /// Duration of each warm-up load.
-pub const LOAD_DURATION: Duration = Duration::from_secs(4);
+pub const WARM_UP_LOAD_DURATION: Duration = Duration::from_secs(4);
 /// Factor by which a rate must exceed the best so far to count as faster.
-const MIN_SPEEDUP_FACTOR: f64 = 1.03;
+const MIN_WARM_UP_SPEEDUP_FACTOR: f64 = 1.03;
 /// The warm-up ends after this many consecutive loads without a speed-up.
-const MAX_LOADS_WITHOUT_GAIN: usize = 3;
+const MAX_WARM_UP_LOADS_WITHOUT_SPEEDUP: usize = 3;
 /// Maximum number of times that the warm-up load is run. The warm-up then ends even if the rate is still rising.
 const MAX_WARM_UP_LOADS: usize = 25;
 
 /// Tracks the rates of successive warm-up loads.
 #[derive(Debug, Default)]
-pub struct WarmUp {
+pub struct WarmUpProgress {
     best_throughput: f64,
-    loads_since_best_rate: usize,
+    loads_since_best_throughput: usize,
     completed_loads: usize,
 }
 
-impl WarmUp {
+impl WarmUpProgress {
     /// Records the throughput of the latest warm-up run, and returns whether the warm-up is over.
     pub fn record_and_check_finished(&mut self, rate: f64) -> bool {
         self.completed_loads += 1;
-        if rate > self.best_throughput * MIN_SPEEDUP_FACTOR {
-            self.loads_since_best_rate = 0;
+        if rate > self.best_throughput * MIN_WARM_UP_SPEEDUP_FACTOR {
+            self.loads_since_best_throughput = 0;
         } else {
-            self.loads_since_best_rate += 1;
+            self.loads_since_best_throughput += 1;
         }
         self.best_throughput = self.best_throughput.max(rate);
-        self.loads_since_best_rate >= MAX_LOADS_WITHOUT_GAIN || self.completed_loads >= MAX_WARM_UP_LOADS
+        self.loads_since_best_throughput >= MAX_WARM_UP_LOADS_WITHOUT_SPEEDUP
+            || self.completed_loads >= MAX_WARM_UP_LOADS
     }
 }
 
@@ -39,7 +40,7 @@ mod tests {
     use super::*;
 
     fn count_warm_up_loads(rates: impl IntoIterator<Item = f64>) -> Option<usize> {
-        let mut warm_up = WarmUp::default();
+        let mut warm_up = WarmUpProgress::default();
         rates.into_iter().position(|rate| warm_up.record_and_check_finished(rate)).map(|index| index + 1)
     }
 

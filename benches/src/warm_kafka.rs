@@ -5,10 +5,11 @@ use std::time::{Duration, Instant};
 
 use crate::cluster::Cluster;
 use crate::error::BenchError;
-use crate::kafka::{Kafka, Options};
+use crate::kafka::{KafkaDeployment, KafkaOptions};
 use crate::measure::BenchRunner;
 use crate::plan::{
-    BenchTimings, Case, FlushPolicy, PublishLoad, SystemUnderTest, Topology, Tuning, Workload,
+    BenchTimings, BenchmarkCase, KafkaFlushPolicy, KafkaTuning, PublishLoad, SystemUnderTest, Topology,
+    Workload,
 };
 use crate::record::CaseOutcome;
 use crate::site;
@@ -16,34 +17,35 @@ use crate::text::format_count;
 use crate::trial::Trial;
 
 /// New JVMs run warm-up loads until this time has passed.
-const JVM_WARM_UP: Duration = Duration::from_secs(55);
+const JVM_WARM_UP_DURATION: Duration = Duration::from_secs(55);
 /// The measured period of each of those loads, long enough that creating and deleting topics takes little of the time.
-const JVM_WARM_UP_LOAD: Duration = Duration::from_secs(7);
+const JVM_WARM_UP_LOAD_DURATION: Duration = Duration::from_secs(7);
 
 /// Kafka's processes, which are killed on drop.
-pub struct WarmKafka {
+pub struct WarmedUpKafka {
     cluster: Cluster,
     topology: Topology,
-    topic_count: usize,
+    created_topic_count: usize,
     /// The cases whose code paths have run at least once.
-    warm_cases: Vec<Case>,
+    warmed_up_cases: Vec<BenchmarkCase>,
 }
 
-impl WarmKafka {
+impl WarmedUpKafka {
     /// Starts Kafka in the runner's directory.
     ///
     /// # Errors
     /// Fails if a process does not start.
     pub async fn start(bench: &BenchRunner<'_>, topology: Topology) -> Result<Self, BenchError> {
         // Flushing and tuning are set for each topic.
-        let system = SystemUnderTest::Kafka(FlushPolicy::Default, Tuning::Throughput);
+        let system = SystemUnderTest::Kafka(KafkaFlushPolicy::Default, KafkaTuning::Throughput);
         let sites = site::loopback_sites(topology);
-        let cluster = Cluster::start(system, topology, &sites, bench.binaries, bench.dir.to_owned()).await?;
-        Ok(Self { cluster, topology, topic_count: 0, warm_cases: Vec::new() })
+        let cluster =
+            Cluster::start(system, topology, &sites, bench.binaries, bench.cluster_dir.to_owned()).await?;
+        Ok(Self { cluster, topology, created_topic_count: 0, warmed_up_cases: Vec::new() })
     }
 
     /// Changes to `topology` if that needs no new process, and returns whether these servers now have it.
-    pub fn adapt_to(&mut self, topology: Topology) -> bool {
+    pub fn try_switch_topology(&mut self, topology: Topology) -> bool {
         if (self.topology, topology) == (Topology::TwoRegions, Topology::SingleNode) {
             self.kafka().remove_second_region();
             self.topology = topology;
@@ -51,35 +53,40 @@ impl WarmKafka {
         self.topology == topology
     }
 
-    /// Runs `case` without recording it, unless it has run before: once, or for `JVM_WARM_UP` on new JVMs. Returns a
+    /// Runs `case` without recording it, unless it has run before: once, or for `JVM_WARM_UP_DURATION` on new JVMs. Returns a
     /// note with the rates of such a long warm-up, which shows whether they had stopped rising.
     ///
     /// # Errors
     /// Fails if a load fails.
-    pub async fn warm_up(&mut self, trial: &Trial<'_>, case: &Case) -> Result<Option<String>, BenchError> {
+    pub async fn warm_up(
+        &mut self,
+        trial: &Trial<'_>,
+        case: &BenchmarkCase,
+    ) -> Result<Option<String>, BenchError> {
         if trial.is_quick {
             return Ok(Some("the JVMs were not warmed up".to_owned()));
         }
-        if self.warm_cases.contains(case) {
+        if self.warmed_up_cases.contains(case) {
             return Ok(None);
         }
-        let are_jvms_new = self.warm_cases.is_empty();
-        self.warm_cases.push(case.clone());
+        let are_jvms_new = self.warmed_up_cases.is_empty();
+        self.warmed_up_cases.push(case.clone());
         let workload = match case.workload {
             Workload::Publish(load) => {
-                Workload::Publish(PublishLoad { target_rate: None, reader_count: 0, ..load })
+                Workload::Publish(PublishLoad { target_events_per_sec: None, reader_count: 0, ..load })
             }
             workload => workload,
         };
-        let case = Case { workload, ..case.clone() };
+        let case = BenchmarkCase { workload, ..case.clone() };
         if !are_jvms_new {
             return self.measure(trial, &case).await.map(|_| None);
         }
-        let timings = BenchTimings { measured_period: JVM_WARM_UP_LOAD, ..trial.bench.timings };
+        let timings = BenchTimings { measured_period: JVM_WARM_UP_LOAD_DURATION, ..trial.bench.timings };
         let trial = Trial { bench: BenchRunner { timings, ..trial.bench }, ..*trial };
         let (started, mut rates) = (Instant::now(), Vec::new());
-        while started.elapsed() < JVM_WARM_UP {
-            let rate = format_count(self.measure(&trial, &case).await?.sustained_rate().round() as u64);
+        while started.elapsed() < JVM_WARM_UP_DURATION {
+            let rate =
+                format_count(self.measure(&trial, &case).await?.sustained_events_per_sec().round() as u64);
             eprintln!("  warming up Kafka: {rate} events/s");
             rates.push(rate);
         }
@@ -91,13 +98,17 @@ impl WarmKafka {
     ///
     /// # Errors
     /// Fails if the case produced no usable result. The servers must then be stopped.
-    pub async fn measure(&mut self, trial: &Trial<'_>, case: &Case) -> Result<CaseOutcome, BenchError> {
+    pub async fn measure(
+        &mut self,
+        trial: &Trial<'_>,
+        case: &BenchmarkCase,
+    ) -> Result<CaseOutcome, BenchError> {
         if let SystemUnderTest::Kafka(flush_policy, tuning) = case.system {
-            self.kafka().options = Options { flush_policy, tuning };
+            self.kafka().options = KafkaOptions { flush_policy, tuning };
         }
-        self.topic_count += 1;
-        let topic = format!("trial{}", self.topic_count);
-        let outcome = Box::pin(trial.run_on(&mut self.cluster, case, &topic)).await?;
+        self.created_topic_count += 1;
+        let topic = format!("trial{}", self.created_topic_count);
+        let outcome = Box::pin(trial.run_on_cluster(&mut self.cluster, case, &topic)).await?;
         self.kafka().delete_topic(&topic).await?;
         Ok(outcome)
     }
@@ -107,7 +118,7 @@ impl WarmKafka {
         self.cluster.kill().await;
     }
 
-    fn kafka(&mut self) -> &mut Kafka {
+    fn kafka(&mut self) -> &mut KafkaDeployment {
         match &mut self.cluster {
             Cluster::Kafka(kafka) => kafka,
             Cluster::Meridian(_) | Cluster::JetStream(_) => unreachable!("`start` starts only Kafka"),

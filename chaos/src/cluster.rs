@@ -13,8 +13,8 @@ use serde::Deserialize;
 use tempfile::TempDir;
 
 use crate::{
-    CommandOutput, RunningCommand, VerifyReport, free_ports, get, meridian_binary_path, print_line, signals,
-    wait_until,
+    CommandOutput, RunningCommand, VerifyReport, get, meridian_binary_path, print_uncaptured_line,
+    reserve_free_ports, signals, wait_until,
 };
 
 /// Time allowed for a cluster or node to become ready.
@@ -93,7 +93,8 @@ struct ClusterNode {
     id: u32,
     name: String,
     endpoint: String,
-    admin: String,
+    #[serde(rename = "admin")]
+    admin_url: String,
     pid: u32,
     dir: PathBuf,
 }
@@ -104,18 +105,18 @@ impl TestCluster {
     /// # Panics
     /// The cluster does not start.
     pub fn start(setup: ClusterSetup<'_>) -> Self {
-        Self::start_with(setup, 1)
+        Self::start_with_node_count(setup, 1)
     }
 
     /// Starts a cluster with `nodes_per_region` nodes in each region and waits until it is ready.
     ///
     /// # Panics
     /// The cluster does not start.
-    pub fn start_with(setup: ClusterSetup<'_>, nodes_per_region: u32) -> Self {
+    pub fn start_with_node_count(setup: ClusterSetup<'_>, nodes_per_region: u32) -> Self {
         Self::start_with_environment(setup, nodes_per_region, Vec::new())
     }
 
-    /// Like [`TestCluster::start_with`], with these environment variables for every node, including nodes added later.
+    /// Like [`TestCluster::start_with_node_count`], with these environment variables for every node, including nodes added later.
     ///
     /// # Panics
     /// The cluster does not start.
@@ -136,7 +137,7 @@ impl TestCluster {
                 cluster.edit_config(&node, settings);
             }
             for node in cluster.node_names() {
-                cluster.launch(&node);
+                cluster.spawn_node(&node);
             }
             for node in cluster.node_names() {
                 cluster.wait_ready(&node);
@@ -211,13 +212,13 @@ impl TestCluster {
     /// # Panics
     /// The file cannot be read.
     pub fn reload_regions(&mut self) {
-        let text = std::fs::read(self.path("cluster.json")).expect("cluster.json is readable");
+        let text = std::fs::read(self.test_file_path("cluster.json")).expect("cluster.json is readable");
         let file: ClusterFile = serde_json::from_slice(&text).expect("cluster.json is written atomically");
         let region_names = file.regions.iter().map(|region| region.name.clone()).collect();
         let known_regions = std::mem::replace(&mut self.region_names, region_names);
         for region in file.regions.into_iter().filter(|region| !known_regions.contains(&region.name)) {
             let is_single_node = region.nodes.len() == 1;
-            for ClusterNode { id, name, endpoint, admin: admin_url, pid, dir } in region.nodes {
+            for ClusterNode { id, name, endpoint, admin_url, pid, dir } in region.nodes {
                 let region = region.name.clone();
                 let name = if is_single_node { region.clone() } else { name };
                 let node = Node { id, region, endpoint, admin_url, dir, pid: Some(pid), child: None };
@@ -227,7 +228,7 @@ impl TestCluster {
         for name in self.node_names() {
             let region = &self.node(&name).region;
             if known_regions.contains(region) && !self.region_names.contains(region) {
-                self.kill9(&name);
+                self.kill_with_sigkill(&name);
                 self.nodes.remove(&name);
             }
         }
@@ -274,7 +275,8 @@ impl TestCluster {
     /// # Panics
     /// No ports are free, or the configuration cannot be written.
     pub fn reassign_ports(&mut self, name: &str) {
-        let addresses: Vec<String> = free_ports(3).iter().map(|port| format!("127.0.0.1:{port}")).collect();
+        let addresses: Vec<String> =
+            reserve_free_ports(3).iter().map(|port| format!("127.0.0.1:{port}")).collect();
         let [client, peer, admin] = addresses.try_into().expect("three ports were allocated");
         let to_http_url = |address: &str| format!("http://{address}");
         self.edit_config(name, |table| {
@@ -291,7 +293,7 @@ impl TestCluster {
     }
 
     /// Runs `meridian COMMAND --config` with a node's configuration.
-    pub fn run_with_config(&self, command: &[&str], node: &str) -> CommandOutput {
+    pub fn run_cli_with_node_config(&self, command: &[&str], node: &str) -> CommandOutput {
         let mut process = Command::new(meridian_binary_path());
         process.args(command).arg("--config").arg(self.config_path(node));
         RunningCommand::start(process).finish(COMMAND_TIMEOUT)
@@ -351,7 +353,7 @@ impl TestCluster {
 
     /// Returns whether a node's process is started and not paused.
     pub fn is_running(&self, node: &str) -> bool {
-        self.node(node).pid.is_some_and(|pid| !signals::is_stopped(pid))
+        self.node(node).pid.is_some_and(|pid| !signals::is_process_stopped(pid))
     }
 
     pub fn node_dir(&self, name: &str) -> &Path {
@@ -364,7 +366,7 @@ impl TestCluster {
     }
 
     /// Returns a path in the cluster's directory for the test's own files.
-    pub fn path(&self, name: &str) -> PathBuf {
+    pub fn test_file_path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 
@@ -377,7 +379,7 @@ impl TestCluster {
     }
 
     /// Sends SIGKILL and waits until the process is gone.
-    pub fn kill9(&mut self, name: &str) {
+    pub fn kill_with_sigkill(&mut self, name: &str) {
         self.send_signal(name, Signal::SIGKILL);
         self.wait_exit(name);
     }
@@ -398,7 +400,11 @@ impl TestCluster {
         // before it stops.
         let pid = self.pid(name);
         wait_until(&format!("{name} stands still"), EXIT_TIMEOUT, || {
-            if signals::is_stopped(pid) { Ok(()) } else { Err(format!("a thread of {pid} is still running")) }
+            if signals::is_process_stopped(pid) {
+                Ok(())
+            } else {
+                Err(format!("a thread of {pid} is still running"))
+            }
         });
     }
 
@@ -444,7 +450,7 @@ impl TestCluster {
     ///
     /// # Panics
     /// The node is already running, or cannot be spawned.
-    pub fn launch(&mut self, name: &str) {
+    pub fn spawn_node(&mut self, name: &str) {
         let config = self.config_path(name);
         let environment = self.node_environments.get(name).unwrap_or(&self.default_environment).clone();
         let node = self.node_mut(name);
@@ -469,7 +475,7 @@ impl TestCluster {
 
     /// Starts a stopped node and waits until it is ready.
     pub fn start_node(&mut self, name: &str) {
-        self.launch(name);
+        self.spawn_node(name);
         self.wait_ready(name);
     }
 
@@ -533,20 +539,20 @@ impl TestCluster {
     }
 
     /// Builds `meridian ARGUMENTS --cluster …` without starting it.
-    pub fn command(&self, arguments: &[&str]) -> Command {
+    pub fn cli_command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(meridian_binary_path());
-        command.args(arguments).arg("--cluster").arg(self.path("cluster.json"));
+        command.args(arguments).arg("--cluster").arg(self.test_file_path("cluster.json"));
         command
     }
 
     /// Runs a client command against this cluster and waits for it.
     pub fn run_cli(&self, arguments: &[&str]) -> CommandOutput {
-        RunningCommand::start(self.command(arguments)).finish(COMMAND_TIMEOUT)
+        RunningCommand::start(self.cli_command(arguments)).finish(COMMAND_TIMEOUT)
     }
 
     /// Starts a client command in the background.
     pub fn spawn_cli(&self, arguments: &[&str]) -> RunningCommand {
-        RunningCommand::start(self.command(arguments))
+        RunningCommand::start(self.cli_command(arguments))
     }
 
     /// Starts a node with a configuration that must make it exit with an error, and returns its output.
@@ -583,7 +589,7 @@ impl TestCluster {
     /// # Panics
     /// A line was not acknowledged.
     pub fn publish(&self, region: &str, stream: &str, lines: &[String], options: &[&str]) {
-        let file = self.path(&format!("{stream}-{region}.ndjson"));
+        let file = self.test_file_path(&format!("{stream}-{region}.ndjson"));
         std::fs::write(&file, lines.join("\n") + "\n").expect("the input file can be written");
         let name = file.to_str().expect("the temporary path is UTF-8");
         let mut arguments = vec!["publish", stream, "--region", region, "--file", name, "--json"];
@@ -603,7 +609,7 @@ impl TestCluster {
         let report: VerifyReport = output.json();
         assert_eq!(
             output.exit_code == Some(0),
-            report.agree,
+            report.regions_agree,
             "the exit code says what the report says: {output:?}"
         );
         (output.exit_code, report)
@@ -621,7 +627,7 @@ impl TestCluster {
                 mismatches.is_empty(),
                 "the copies of {stream} do not agree, and never will: {mismatches:#?}"
             );
-            if report.agree { Ok(report) } else { Err(format!("{report:?}")) }
+            if report.regions_agree { Ok(report) } else { Err(format!("{report:?}")) }
         })
     }
 }
@@ -637,7 +643,7 @@ fn reassign_all_ports(cluster_dir: &Path) {
     let mut dev_config: serde_json::Value =
         serde_json::from_str(&config_text).expect("dev.json is valid JSON");
     let nodes = dev_config["nodes"].as_array_mut().expect("dev.json lists nodes");
-    let mut new_ports = free_ports(4 * nodes.len()).into_iter();
+    let mut new_ports = reserve_free_ports(4 * nodes.len()).into_iter();
     let (mut names, mut port_replacements) = (Vec::new(), Vec::new());
     for node in nodes {
         names.push(node["name"].as_str().expect("a node has a name").to_owned());
@@ -680,7 +686,7 @@ impl Drop for TestCluster {
         let test_failed = std::thread::panicking();
         if test_failed {
             for node in self.node_names() {
-                print_line(&format!("--- the end of {node}'s log:\n{}", self.log_tail(&node)));
+                print_uncaptured_line(&format!("--- the end of {node}'s log:\n{}", self.log_tail(&node)));
             }
         }
         for node in self.node_names() {
@@ -699,7 +705,7 @@ impl Drop for TestCluster {
         let _ = self.dev_process.wait();
         if test_failed {
             self.dir.disable_cleanup(true);
-            print_line(&format!("--- the world is kept in {}", self.dir.path().display()));
+            print_uncaptured_line(&format!("--- the world is kept in {}", self.dir.path().display()));
         }
     }
 }

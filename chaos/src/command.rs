@@ -45,7 +45,7 @@ impl CommandOutput {
     /// # Panics
     /// The command did not fail, or a part is missing.
     #[must_use]
-    pub fn failed_with(self, expected_parts: &[&str]) -> Self {
+    pub fn assert_failed_with(self, expected_parts: &[&str]) -> Self {
         assert!(
             self.exit_code.is_some_and(|code| code != 0),
             "{} should fail: {:?}",
@@ -80,7 +80,7 @@ impl RunningCommand {
     /// The process cannot be spawned.
     pub fn start(command: Command) -> Self {
         let (mut running, stdout) = Self::start_piped(command);
-        running.stdout = Some(spawn_reader(stdout));
+        running.stdout = Some(spawn_output_reader(stdout));
         running
     }
 
@@ -95,7 +95,7 @@ impl RunningCommand {
             command.spawn().unwrap_or_else(|error| panic!("cannot start {command_line}: {error}"));
         let stdout: ChildStdout = child.stdout.take().expect("stdout is piped");
         let stderr: ChildStderr = child.stderr.take().expect("stderr is piped");
-        (Self { command_line, child, stdout: None, stderr: Some(spawn_reader(stderr)) }, stdout)
+        (Self { command_line, child, stdout: None, stderr: Some(spawn_output_reader(stderr)) }, stdout)
     }
 
     pub fn pid(&self) -> u32 {
@@ -118,7 +118,7 @@ impl RunningCommand {
                 Ok(None) if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(5)),
                 wait_result => {
                     let _ = self.child.kill();
-                    let stderr = self.stderr.take().map(join_reader_as_text).unwrap_or_default();
+                    let stderr = self.stderr.take().map(join_output_reader_as_text).unwrap_or_default();
                     panic!(
                         "{} did not exit within {timeout:?} ({wait_result:?}):\n{stderr}",
                         self.command_line
@@ -130,7 +130,7 @@ impl RunningCommand {
             command_line: self.command_line.clone(),
             exit_code: status.code(),
             stdout: self.stdout.take().map(join_output_reader).unwrap_or_default(),
-            stderr: self.stderr.take().map(join_reader_as_text).unwrap_or_default(),
+            stderr: self.stderr.take().map(join_output_reader_as_text).unwrap_or_default(),
         }
     }
 }
@@ -144,7 +144,7 @@ impl Drop for RunningCommand {
     }
 }
 
-fn spawn_reader(mut source: impl Read + Send + 'static) -> JoinHandle<Vec<u8>> {
+fn spawn_output_reader(mut source: impl Read + Send + 'static) -> JoinHandle<Vec<u8>> {
     std::thread::spawn(move || {
         let mut output = Vec::new();
         if let Err(error) = source.read_to_end(&mut output) {
@@ -158,7 +158,7 @@ fn join_output_reader(reader: JoinHandle<Vec<u8>>) -> Vec<u8> {
     reader.join().unwrap_or_default()
 }
 
-fn join_reader_as_text(reader: JoinHandle<Vec<u8>>) -> String {
+fn join_output_reader_as_text(reader: JoinHandle<Vec<u8>>) -> String {
     String::from_utf8_lossy(&join_output_reader(reader)).into_owned()
 }
 

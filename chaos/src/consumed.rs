@@ -60,7 +60,7 @@ pub fn consume_with_options(
 ) {
     let mut arguments = vec!["consume", stream, "--with-metadata", "--region", region];
     arguments.extend(options);
-    let (consumer, stdout) = RunningCommand::start_piped(cluster.command(&arguments));
+    let (consumer, stdout) = RunningCommand::start_piped(cluster.cli_command(&arguments));
     for line in BufReader::with_capacity(1 << 20, stdout).lines() {
         let line = line.expect("the child's stdout is readable");
         on_event(serde_json::from_str(&line).unwrap_or_else(|error| panic!("{error} in {line}")));

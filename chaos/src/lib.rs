@@ -23,9 +23,11 @@ pub use cluster::{ClusterSetup, TestCluster};
 pub use command::{CommandOutput, RunningCommand};
 pub use consumed::{EventRow, consume, consume_with_options};
 pub use http::{get, post};
-pub use load::{AckedEvent, LoadGenerator, assert_stored_exactly, longest_ack_gap, numbered_events};
-pub use ports::free_ports;
-pub use seed::{Seed, print_line, report_skipped_test};
+pub use load::{
+    AckedEvent, LoadGenerator, assert_stores_exactly_acked, longest_time_between_acks, numbered_events,
+};
+pub use ports::reserve_free_ports;
+pub use seed::{Seed, print_uncaptured_line, report_skipped_test};
 pub use shards::{NodeRow, ShardRow};
 pub use verify_report::{LaneRegionReport, LaneReport, RegionReport, VerifyReport};
 pub use wait::wait_until;

@@ -14,8 +14,8 @@ use crate::{TestCluster, consume};
 
 /// How long a publisher or call waits for a response. The value is generous, so that tests fail because of data loss
 /// and not because of a slow machine.
-const PROGRESS_TIMEOUT: Duration = Duration::from_secs(90);
-const TICK_INTERVAL: Duration = Duration::from_millis(10);
+const PUBLISH_PROGRESS_TIMEOUT: Duration = Duration::from_secs(90);
+const PUBLISH_TICK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// An acknowledged event.
 pub struct AckedEvent {
@@ -29,7 +29,7 @@ pub struct AckedEvent {
 /// A background publisher that runs until it is stopped or runs out of events.
 pub struct LoadGenerator {
     stop_flag: Arc<AtomicBool>,
-    last_acked_sent_at: watch::Receiver<Option<Instant>>,
+    last_acked_event_sent_at: watch::Receiver<Option<Instant>>,
     task: JoinHandle<Vec<AckedEvent>>,
 }
 
@@ -56,23 +56,23 @@ impl LoadGenerator {
         events: impl Iterator<Item = (String, Event)> + Send + 'static,
     ) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
-        let (ack_sender, last_acked_sent_at) = watch::channel(None);
+        let (ack_sender, last_acked_event_sent_at) = watch::channel(None);
         let (stream, stop_flag) = (stream.to_owned(), Arc::clone(&stop));
         let task = runtime.spawn(async move {
-            let options = ClientOptions { retry_for: PROGRESS_TIMEOUT, ..ClientOptions::default() };
+            let options = ClientOptions { retry_for: PUBLISH_PROGRESS_TIMEOUT, ..ClientOptions::default() };
             let connect = |endpoints| Client::connect(endpoints, options.clone()).expect("endpoints");
             let mut clients: Vec<Client> = endpoints_by_region.into_iter().map(connect).collect();
             let client = clients.remove(0);
             let options = PublisherOptions {
                 // Use small batches, so that many are in flight when a node dies.
                 batch_bytes: 4096,
-                progress_timeout: PROGRESS_TIMEOUT,
+                progress_timeout: PUBLISH_PROGRESS_TIMEOUT,
                 ..PublisherOptions::default()
             };
             let publisher = if clients.is_empty() {
                 client.publisher(&stream, options).await
             } else {
-                let failover = Failover::to(clients).after(PROGRESS_TIMEOUT);
+                let failover = Failover::to(clients).after(PUBLISH_PROGRESS_TIMEOUT);
                 client.failover_publisher(&stream, options, failover).await
             };
             let publisher = publisher.expect("the stream exists");
@@ -97,7 +97,7 @@ impl LoadGenerator {
                 acked_events
             });
             let mut events = events;
-            let mut ticks = tokio::time::interval(TICK_INTERVAL);
+            let mut ticks = tokio::time::interval(PUBLISH_TICK_INTERVAL);
             let (started, mut sent_count) = (Instant::now(), 0.0);
             'all: while !stop_flag.load(Ordering::Relaxed) {
                 ticks.tick().await;
@@ -113,7 +113,7 @@ impl LoadGenerator {
             drop(delivery_sender);
             collector.await.expect("every event is acknowledged")
         });
-        Self { stop_flag: stop, last_acked_sent_at, task }
+        Self { stop_flag: stop, last_acked_event_sent_at, task }
     }
 
     /// Returns whether the publisher has finished or failed.
@@ -127,10 +127,11 @@ impl LoadGenerator {
     /// No such event is acknowledged in time.
     pub fn wait_for_ack(&mut self, runtime: &Runtime) -> Duration {
         let started = Instant::now();
-        let next_ack =
-            self.last_acked_sent_at.wait_for(|sent_at| sent_at.is_some_and(|sent_at| sent_at > started));
+        let next_ack = self
+            .last_acked_event_sent_at
+            .wait_for(|sent_at| sent_at.is_some_and(|sent_at| sent_at > started));
         runtime.block_on(async {
-            let next_ack = tokio::time::timeout(PROGRESS_TIMEOUT, next_ack)
+            let next_ack = tokio::time::timeout(PUBLISH_PROGRESS_TIMEOUT, next_ack)
                 .await
                 .expect("an acknowledgement arrives in time");
             next_ack.expect("the publisher is running");
@@ -165,7 +166,7 @@ pub fn numbered_events() -> impl Iterator<Item = (String, Event)> + Send {
 }
 
 /// Returns the longest interval between consecutive acknowledgements in any partition.
-pub fn longest_ack_gap(acked: &[AckedEvent]) -> Duration {
+pub fn longest_time_between_acks(acked: &[AckedEvent]) -> Duration {
     let mut ack_times_by_partition: BTreeMap<u32, Vec<Instant>> = BTreeMap::new();
     for event in acked {
         ack_times_by_partition.entry(event.partition).or_default().push(event.acked_at);
@@ -182,7 +183,7 @@ pub fn longest_ack_gap(acked: &[AckedEvent]) -> Duration {
 ///
 /// # Panics
 /// The stored events differ.
-pub fn assert_stored_exactly(cluster: &TestCluster, region: &str, stream: &str, acked: &[AckedEvent]) {
+pub fn assert_stores_exactly_acked(cluster: &TestCluster, region: &str, stream: &str, acked: &[AckedEvent]) {
     let mut lanes: BTreeMap<u32, Vec<&str>> = BTreeMap::new();
     for event in acked {
         let lane = lanes.entry(event.partition).or_default();
@@ -190,7 +191,7 @@ pub fn assert_stored_exactly(cluster: &TestCluster, region: &str, stream: &str, 
         lane.push(&event.value);
     }
     let mut stored_lanes: BTreeMap<u32, Vec<String>> = BTreeMap::new();
-    consume(cluster, region, stream, PROGRESS_TIMEOUT, |row| {
+    consume(cluster, region, stream, PUBLISH_PROGRESS_TIMEOUT, |row| {
         assert_eq!(row.origin, region, "{row:?}");
         let lane = stored_lanes.entry(row.partition).or_default();
         assert_eq!(row.offset, lane.len() as u64, "{row:?}");

@@ -4,17 +4,18 @@ use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 
 /// The first port of the range that tests use. The range is below the ephemeral ports, so that an outgoing connection
 /// cannot take the port of a stopped node.
-const FIRST_PORT: u16 = 16_000;
-const PORT_RANGE_LEN: u16 = 14_000;
+const FIRST_TEST_PORT: u16 = 16_000;
+const TEST_PORT_COUNT: u16 = 14_000;
 
 /// Returns free TCP ports, reserved until this process exits.
 ///
 /// # Panics
 /// Too few ports are free.
 #[must_use]
-pub fn free_ports(count: usize) -> Vec<u16> {
-    let random_start = rand::random_range(0..PORT_RANGE_LEN);
-    let candidates = (0..PORT_RANGE_LEN).map(|step| FIRST_PORT + (random_start + step) % PORT_RANGE_LEN);
+pub fn reserve_free_ports(count: usize) -> Vec<u16> {
+    let random_start = rand::random_range(0..TEST_PORT_COUNT);
+    let candidates =
+        (0..TEST_PORT_COUNT).map(|step| FIRST_TEST_PORT + (random_start + step) % TEST_PORT_COUNT);
     let ports: Vec<u16> = candidates.filter(|port| reserve_port(*port)).take(count).collect();
     assert_eq!(ports.len(), count, "too few free ports");
     ports

@@ -6,7 +6,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
 /// Writes a line to stderr, bypassing the test harness's output capture.
-pub fn print_line(line: &str) {
+pub fn print_uncaptured_line(line: &str) {
     let _ = writeln!(std::io::stderr(), "{line}");
 }
 
@@ -17,7 +17,7 @@ pub fn print_line(line: &str) {
 pub fn report_skipped_test(test_name: &str, reason: &str) {
     let in_ci = std::env::var("CI").is_ok_and(|ci| ci == "true");
     assert!(!in_ci, "{test_name} cannot run, and in CI nothing is skipped: {reason}");
-    print_line(&format!("SKIPPED: {test_name}: {reason}"));
+    print_uncaptured_line(&format!("SKIPPED: {test_name}: {reason}"));
 }
 
 /// The seed of a randomised test. The same seed repeats the test's choices, but not the scheduling of its processes.
@@ -34,7 +34,7 @@ impl Seed {
             Ok(text) => text.parse().unwrap_or_else(|_| panic!("MERIDIAN_SEED={text} is not a number")),
             Err(_) => rand::rng().random_range(0..1_000_000_000),
         };
-        print_line(&format!("{test_name}: MERIDIAN_SEED={seed}"));
+        print_uncaptured_line(&format!("{test_name}: MERIDIAN_SEED={seed}"));
         Self(seed)
     }
 

@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 
 use crate::{RunningCommand, TestCluster, meridian_binary_path, wait_until};
 
-const SHARD_SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
+const STABLE_SHARDS_TIMEOUT: Duration = Duration::from_secs(60);
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A shard as listed by a node of the region that hosts it.
@@ -16,7 +16,8 @@ const REPLICATION_TIMEOUT: Duration = Duration::from_secs(120);
 pub struct ShardRow {
     /// Region that writes the shard.
     pub origin: String,
-    pub number: u32,
+    #[serde(rename = "number")]
+    pub shard_number: u32,
     /// Region that hosts these replicas.
     pub region: String,
     /// ID of the leader node, if any.
@@ -28,9 +29,11 @@ pub struct ShardRow {
     /// Node that is catching up to become a member.
     pub learner: Option<u32>,
     /// Version of the replica set, incremented on each change.
-    pub version: u32,
+    #[serde(rename = "version")]
+    pub replica_set_version: u32,
     /// Whether a membership change is in progress.
-    pub changing: bool,
+    #[serde(rename = "changing")]
+    pub is_membership_changing: bool,
 }
 
 impl ShardRow {
@@ -41,7 +44,7 @@ impl ShardRow {
 
     /// Returns the shard's name on the command line, such as `us/3`.
     pub fn name(&self) -> String {
-        format!("{}/{}", self.origin, self.number)
+        format!("{}/{}", self.origin, self.shard_number)
     }
 }
 
@@ -52,11 +55,14 @@ pub struct NodeRow {
     pub node: u32,
     pub region: String,
     /// Whether the node is alive, judging by the heartbeats that its region receives.
-    pub live: Option<bool>,
+    #[serde(rename = "live")]
+    pub is_live: Option<bool>,
     /// Whether replicas are being moved off the node.
-    pub draining: Option<bool>,
+    #[serde(rename = "draining")]
+    pub is_draining: Option<bool>,
     /// Whether the node has joined its region.
-    pub joined: Option<bool>,
+    #[serde(rename = "joined")]
+    pub has_joined: Option<bool>,
     /// Address for client connections.
     pub endpoint: String,
 }
@@ -81,19 +87,20 @@ impl TestCluster {
         let endpoints: Vec<&str> = running_nodes.map(|node| self.endpoint(node)).collect();
         let mut command = Command::new(meridian_binary_path());
         command.args([resource, "list", "--json", "--endpoint", &endpoints.join(",")]);
-        RunningCommand::start(command).finish(SHARD_SETTLE_TIMEOUT).assert_success().json()
+        RunningCommand::start(command).finish(STABLE_SHARDS_TIMEOUT).assert_success().json()
     }
 
     /// Waits until every shard of a region has a live leader and no membership change, and returns the shards.
     ///
     /// # Panics
     /// The shards do not settle in time.
-    pub fn wait_settled_shards(&self, region: &str) -> Vec<ShardRow> {
-        wait_until(&format!("the shards of {region} are settled"), SHARD_SETTLE_TIMEOUT, || {
+    pub fn wait_for_stable_shards(&self, region: &str) -> Vec<ShardRow> {
+        wait_until(&format!("the shards of {region} are settled"), STABLE_SHARDS_TIMEOUT, || {
             let rows = self.shards(region);
             let nodes = self.list_nodes(region);
-            let is_live = |id: u32| nodes.iter().any(|node| node.node == id && node.live == Some(true));
-            let unsettled_shard = rows.iter().find(|row| row.changing || !row.leader.is_some_and(is_live));
+            let is_live = |id: u32| nodes.iter().any(|node| node.node == id && node.is_live == Some(true));
+            let unsettled_shard =
+                rows.iter().find(|row| row.is_membership_changing || !row.leader.is_some_and(is_live));
             match unsettled_shard {
                 Some(row) => Err(format!("{row:?}")),
                 // Require two equal listings, because the first node queried may have been out of date.
@@ -107,12 +114,12 @@ impl TestCluster {
     ///
     /// # Panics
     /// The change does not complete in time.
-    pub fn set_replication(&self, region: &str, replicas: usize) {
+    pub fn set_replication_factor(&self, region: &str, replicas: usize) {
         let _ = self
             .run_cli(&["region", "set-replication", &replicas.to_string(), "--region", region])
             .assert_success();
         wait_until(&format!("the shards of {region} have {replicas} replicas"), REPLICATION_TIMEOUT, || {
-            let rows = self.wait_settled_shards(region);
+            let rows = self.wait_for_stable_shards(region);
             match rows.iter().find(|row| row.members.len() != replicas) {
                 Some(row) => Err(format!("{row:?}")),
                 None => Ok(()),

@@ -12,7 +12,7 @@ pub(crate) fn process_exists(pid: u32) -> bool {
 }
 
 /// Whether every thread of a process is stopped.
-pub(crate) fn is_stopped(pid: u32) -> bool {
+pub(crate) fn is_process_stopped(pid: u32) -> bool {
     let Ok(threads) = std::fs::read_dir(format!("/proc/{pid}/task")) else { return false };
     threads.flatten().all(|thread| match std::fs::read_to_string(thread.path().join("stat")) {
         // In `/proc/PID/task/TID/stat`, the state follows the command name, which may contain any character, so split

@@ -6,9 +6,11 @@ use serde::Deserialize;
 #[derive(Clone, Debug, Deserialize)]
 pub struct VerifyReport {
     /// Whether all regions hold complete, identical data.
-    pub agree: bool,
+    #[serde(rename = "agree")]
+    pub regions_agree: bool,
     /// Number of events that all regions hold.
-    pub events: u64,
+    #[serde(rename = "events")]
+    pub common_event_count: u64,
     /// Response status of each region.
     pub regions: Vec<RegionReport>,
     /// Result for each partition and origin.
@@ -33,9 +35,11 @@ pub struct LaneReport {
     /// Name of the origin region.
     pub origin: String,
     /// Whether the lane is identical in all regions.
-    pub agree: bool,
+    #[serde(rename = "agree")]
+    pub regions_agree: bool,
     /// State of the lane in each region.
-    pub copies: Vec<LaneRegionReport>,
+    #[serde(rename = "copies")]
+    pub region_reports: Vec<LaneRegionReport>,
 }
 
 /// The state of a lane in one region.
@@ -43,23 +47,28 @@ pub struct LaneReport {
 pub struct LaneRegionReport {
     pub region: String,
     /// First stored offset.
-    pub start: Option<u64>,
+    #[serde(rename = "start")]
+    pub start_offset: Option<u64>,
     /// Offset after the last stored event.
-    pub end: Option<u64>,
+    #[serde(rename = "end")]
+    pub end_offset: Option<u64>,
     /// Digest of the range that all regions hold.
     pub digest: Option<String>,
     /// `ok`, `behind`, `differs`, `damaged`, `unreachable` or `refused`.
     pub status: String,
     /// First offset at which the data differs.
-    pub differs_at: Option<u64>,
+    #[serde(rename = "differs_at")]
+    pub first_differing_offset: Option<u64>,
     /// First offset at which the data is damaged.
-    pub damaged_at: Option<u64>,
+    #[serde(rename = "damaged_at")]
+    pub first_damaged_offset: Option<u64>,
 }
 
 impl VerifyReport {
     /// Describes each lane that differs or is damaged in some region, which waiting will not fix.
     pub fn mismatches(&self) -> Vec<String> {
-        let entries = self.lanes.iter().flat_map(|lane| lane.copies.iter().map(move |entry| (lane, entry)));
+        let entries =
+            self.lanes.iter().flat_map(|lane| lane.region_reports.iter().map(move |entry| (lane, entry)));
         entries
             .filter(|(_, entry)| matches!(entry.status.as_str(), "differs" | "damaged"))
             .map(|(lane, entry)| format!("partition {} of {}: {entry:?}", lane.partition, lane.origin))
@@ -70,10 +79,10 @@ impl VerifyReport {
     ///
     /// # Panics
     /// The report has no such entry.
-    pub fn lane_in(&self, partition: u32, origin: &str, region: &str) -> &LaneRegionReport {
+    pub fn lane_in_region(&self, partition: u32, origin: &str, region: &str) -> &LaneRegionReport {
         let lane = self.lanes.iter().find(|lane| lane.partition == partition && lane.origin == origin);
-        lane.and_then(|lane| lane.copies.iter().find(|entry| entry.region == region)).unwrap_or_else(|| {
-            panic!("no entry for partition {partition} of {origin} in {region}: {self:#?}")
-        })
+        lane.and_then(|lane| lane.region_reports.iter().find(|entry| entry.region == region)).unwrap_or_else(
+            || panic!("no entry for partition {partition} of {origin} in {region}: {self:#?}"),
+        )
     }
 }

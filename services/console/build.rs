@@ -47,7 +47,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         let uncompressed_code = generate_include(index.to_string());
         writeln!(
             table_code,
-            "EmbeddedAsset {{ path: {path:?}, hash: {hash:?}, uncompressed: {uncompressed_code}, gzipped_content: {gzip_expression} }},"
+            "EmbeddedAsset {{ path: {path:?}, content_hash: {hash:?}, uncompressed_content: {uncompressed_code}, gzipped_content: {gzip_expression} }},"
         )?;
     }
     fs::write(out_dir.join("files.rs"), table_code + "]")?;

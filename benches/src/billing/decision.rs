@@ -5,21 +5,24 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
-use meridian_quota::{RateCounter, RateShare, RefillClock};
+use meridian_quota::{NodeRateShare, RateCounter, RateRefillClock};
 
-use super::{Figure, WorkloadScale, median};
+use super::{BenchMeasurement, WorkloadScale, median};
 
 const QUOTA_CHECKS_PER_THREAD: u64 = 2_000_000;
 const REPETITIONS: usize = 5;
 /// A limit high enough that no request is throttled.
-const RATE_LIMIT_PER_SEC: u64 = 1 << 40;
+const UNREACHABLE_RATE_LIMIT_PER_SEC: u64 = 1 << 40;
 
-pub fn measure(scale: WorkloadScale) -> Vec<Figure> {
+pub fn measure(scale: WorkloadScale) -> Vec<BenchMeasurement> {
     let (started, refill_clock) = (
         Instant::now(),
-        RefillClock::new(RateShare::from_debts(RATE_LIMIT_PER_SEC, 0.0, &[], 1), Duration::ZERO),
+        RateRefillClock::new(
+            NodeRateShare::from_debts(UNREACHABLE_RATE_LIMIT_PER_SEC, 0.0, &[], 1),
+            Duration::ZERO,
+        ),
     );
-    let check_and_consume_quota = |counter: &RateCounter, refill_clock: &RefillClock, now| {
+    let check_and_consume_quota = |counter: &RateCounter, refill_clock: &RateRefillClock, now| {
         if black_box(refill_clock.check_rate(counter.snapshot(), now)).is_none() {
             counter.consume(refill_clock, now, 1024);
         }
@@ -37,18 +40,18 @@ pub fn measure(scale: WorkloadScale) -> Vec<Figure> {
         let decision_count = scale.scale_count(QUOTA_CHECKS_PER_THREAD);
         let measure_pair = |_| {
             (
-                nanos_per_decision(threads, decision_count, &decide_lock_free),
-                nanos_per_decision(threads, decision_count, &decide_under_lock),
+                nanos_per_rate_limit_check(threads, decision_count, &decide_lock_free),
+                nanos_per_rate_limit_check(threads, decision_count, &decide_under_lock),
             )
         };
         let sample_pairs: Vec<(f64, f64)> = (0..REPETITIONS).map(measure_pair).collect();
         let (lock_free_nanos, mutex_nanos) =
             (median(sample_pairs.iter().map(|pair| pair.0)), median(sample_pairs.iter().map(|pair| pair.1)));
-        Figure {
+        BenchMeasurement {
             label: format!("a decision on a rate, on {label}; compared with one under a mutex"),
             measured_text: format!("{lock_free_nanos:.0} ns"),
             baseline_text: format!("{mutex_nanos:.0} ns"),
-            checked_value: lock_free_nanos / mutex_nanos,
+            value_checked_against_target: lock_free_nanos / mutex_nanos,
             target_bound: None,
         }
     };
@@ -57,7 +60,7 @@ pub fn measure(scale: WorkloadScale) -> Vec<Figure> {
 
 /// Calls `decide` `decisions` times on each of `threads` concurrent threads, and returns the mean duration of one call
 /// in nanoseconds.
-fn nanos_per_decision(threads: usize, decisions: u64, decide: &(impl Fn() + Sync)) -> f64 {
+fn nanos_per_rate_limit_check(threads: usize, decisions: u64, decide: &(impl Fn() + Sync)) -> f64 {
     let started = Instant::now();
     std::thread::scope(|scope| {
         for _ in 0..threads {

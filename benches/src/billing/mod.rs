@@ -13,7 +13,7 @@ use std::path::PathBuf;
 
 use crate::cluster::Cluster;
 use crate::error::BenchError;
-use crate::figures::{Figure, FigureSet, WorkloadScale};
+use crate::figures::{BenchMeasurement, BenchSuite, WorkloadScale};
 use crate::measure::BenchRunner;
 use crate::plan::{BenchTimings, SecurityMode, SystemUnderTest, Topology};
 use crate::site;
@@ -25,7 +25,7 @@ const BENCHMARK_NAMES: [&str; 6] = ["metering", "neighbour", "region", "decision
 /// # Errors
 /// Fails if a name is unknown or a node misbehaves.
 pub async fn measure(scale: f64, selected_names: &[String], dir: PathBuf) -> Result<String, BenchError> {
-    let mut figures = FigureSet::new(scale, selected_names, &BENCHMARK_NAMES, &[], dir).await?;
+    let mut figures = BenchSuite::new(scale, selected_names, &BENCHMARK_NAMES, &[], dir).await?;
     for name in figures.selected_names.clone() {
         eprintln!("{name}");
         let (bench, scale) = (figures.bench_runner(), figures.scale);
@@ -35,7 +35,7 @@ pub async fn measure(scale: f64, selected_names: &[String], dir: PathBuf) -> Res
             "region" => Box::pin(region::measure(&bench, scale)).await?,
             "decision" => tokio::task::spawn_blocking(move || decision::measure(scale)).await?,
             "ledger" => {
-                let dir = bench.dir.with_extension(name);
+                let dir = bench.cluster_dir.with_extension(name);
                 tokio::task::spawn_blocking(move || ledger_age::measure(scale, &dir)).await??
             }
             _ => tokio::task::spawn_blocking(move || rating::measure(scale)).await??,
@@ -51,13 +51,14 @@ async fn start_cluster(
     topology: Topology,
     name: &str,
 ) -> Result<Cluster, BenchError> {
-    let (system, dir) = (SystemUnderTest::Meridian(SecurityMode::Off), bench.dir.with_extension(name));
+    let (system, dir) =
+        (SystemUnderTest::Meridian(SecurityMode::Off), bench.cluster_dir.with_extension(name));
     Cluster::start(system, topology, &site::loopback_sites(topology), bench.binaries, dir).await
 }
 
 /// Returns the timings of one turn (repetition) of a benchmark. `scale` shortens the measured period but not the
 /// warm-up.
-fn turn_timings(
+fn repetition_timings(
     bench: &BenchRunner<'_>,
     scale: WorkloadScale,
     warm_up_secs: f64,

@@ -13,35 +13,40 @@ use tokio::task::JoinSet;
 use tokio::time::{Interval, MissedTickBehavior, interval};
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{Figure, WorkloadScale, alternating_run_order, median, start_cluster, turn_timings};
+use super::{
+    BenchMeasurement, WorkloadScale, alternating_run_order, median, repetition_timings, start_cluster,
+};
 use crate::error::BenchError;
 use crate::latency::Latencies;
 use crate::measure::BenchRunner;
-use crate::meridian::{Region, connect};
+use crate::meridian::{Region, connect_event_client};
 use crate::plan::{PublishLoad, TargetBound, Topology};
 use crate::text::{format_mib, format_ms};
 
-const PACED_STREAM: &str = "paced";
-const PACED_EVENTS_PER_SEC: u64 = 2_000;
+const FIXED_RATE_STREAM: &str = "paced";
+const FIXED_RATE_EVENTS_PER_SEC: u64 = 2_000;
 const REPETITIONS: u64 = 8;
 const NOISY_TENANT: &str = "noisy";
 /// Ingress and egress quota, in bytes per second.
 const QUOTA_BYTES_PER_SEC: u64 = 1 << 20;
-const BATCH_BYTES: usize = 32 * 1024;
+const NOISY_BATCH_BYTES: usize = 32 * 1024;
 /// Number of the noisy tenant's publishers, each of which sends at the full quota. Half use streaming calls and half
 /// unary calls.
 const NOISY_PUBLISHER_COUNT: usize = 10;
 const STALLED_READER_COUNT: usize = 64;
 
-pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Vec<Figure>, BenchError> {
+pub async fn measure(
+    bench: &BenchRunner<'_>,
+    scale: WorkloadScale,
+) -> Result<Vec<BenchMeasurement>, BenchError> {
     let mut cluster = start_cluster(bench, Topology::SingleNode, "shared").await?;
-    cluster.create_stream(PACED_STREAM).await?;
+    cluster.create_stream(FIXED_RATE_STREAM).await?;
     create_noisy_tenant(&cluster.as_meridian()?.regions()[0]).await?;
     let (load, timings) = (
-        PublishLoad { reader_count: 0, ..PublishLoad::paced(PACED_EVENTS_PER_SEC) },
-        turn_timings(bench, scale, 1.0, 3.5),
+        PublishLoad { reader_count: 0, ..PublishLoad::at_fixed_rate(FIXED_RATE_EVENTS_PER_SEC) },
+        repetition_timings(bench, scale, 1.0, 3.5),
     );
-    bench.send_load(&cluster, PACED_STREAM, load, timings).await?;
+    bench.send_load(&cluster, FIXED_RATE_STREAM, load, timings).await?;
     let (mut p99_pairs, stored_bytes, mut noise_duration) =
         (Vec::new(), Arc::new(AtomicU64::new(0)), Duration::ZERO);
     for turn in 0..scale.scale_count(REPETITIONS) {
@@ -50,7 +55,7 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
             let region = &cluster.as_meridian()?.regions()[0];
             let mut noisy_clients =
                 if variant == 0 { spawn_noisy_clients(region, &stored_bytes).await? } else { JoinSet::new() };
-            let publish_stats = bench.send_load(&cluster, PACED_STREAM, load, timings).await?;
+            let publish_stats = bench.send_load(&cluster, FIXED_RATE_STREAM, load, timings).await?;
             if let Some(result) = noisy_clients.try_join_next() {
                 result??;
             }
@@ -64,7 +69,7 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
     cluster.shutdown().await?;
     let median_over_pairs = |value: fn(&[f64; 2]) -> f64| median(p99_pairs.iter().map(value));
     let stored_bytes_per_sec = stored_bytes.load(Relaxed) as f64 / noise_duration.as_secs_f64();
-    Ok(vec![Figure {
+    Ok(vec![BenchMeasurement {
         label: format!(
             "p99 of an acknowledgement beside a tenant at ten times its quota, with {STALLED_READER_COUNT} readers that take nothing, which stored {} MiB a second, \
              bursts included; compared with that alone",
@@ -72,17 +77,17 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
         ),
         measured_text: format!("{} ms", format_ms(median_over_pairs(|p99_pair| p99_pair[0]) as u64)),
         baseline_text: format!("{} ms", format_ms(median_over_pairs(|p99_pair| p99_pair[1]) as u64)),
-        checked_value: median_over_pairs(|p99_pair| p99_pair[0] / p99_pair[1]),
+        value_checked_against_target: median_over_pairs(|p99_pair| p99_pair[0] / p99_pair[1]),
         target_bound: Some(TargetBound::AtMost(1.2)),
     }])
 }
 
 fn p99_latency(latencies: &Latencies) -> Result<f64, BenchError> {
     let quantiles = latencies.quantiles().ok_or_else(|| BenchError::other("nothing was acknowledged"))?;
-    Ok(quantiles.p99.max(1) as f64)
+    Ok(quantiles.p99_micros.max(1) as f64)
 }
 
-fn noisy_stream() -> Option<StreamRef> {
+fn noisy_tenant_stream() -> Option<StreamRef> {
     Some(StreamRef { tenant: NOISY_TENANT.to_owned(), stream: NOISY_TENANT.to_owned() })
 }
 
@@ -102,8 +107,8 @@ async fn create_noisy_tenant(region: &Region) -> Result<(), BenchError> {
 }
 
 /// Returns a timer whose period is such that sending one batch per tick uses exactly the quota.
-fn quota_rate_ticker() -> Interval {
-    let mut ticker = interval(Duration::from_secs_f64(BATCH_BYTES as f64 / QUOTA_BYTES_PER_SEC as f64));
+fn ticker_at_quota_rate() -> Interval {
+    let mut ticker = interval(Duration::from_secs_f64(NOISY_BATCH_BYTES as f64 / QUOTA_BYTES_PER_SEC as f64));
     ticker.set_missed_tick_behavior(MissedTickBehavior::Skip);
     ticker
 }
@@ -114,23 +119,24 @@ async fn spawn_noisy_clients(
     region: &Region,
     stored_bytes: &Arc<AtomicU64>,
 ) -> Result<JoinSet<Result<(), BenchError>>, BenchError> {
-    let value = Some(Bytes::from(vec![7; BATCH_BYTES]));
+    let value = Some(Bytes::from(vec![7; NOISY_BATCH_BYTES]));
     let mut batch = BatchBuilder::new(Codec::None);
     let to_error = |error| BenchError::other(format!("an event makes no batch: {error}"));
     batch.push(&Event { value: value.clone(), ..Event::default() }).map_err(to_error)?;
     let batch = v1::PublishBatchesRequest {
-        stream: noisy_stream(),
+        stream: noisy_tenant_stream(),
         batch: batch.build().map_err(to_error)?,
         ..Default::default()
     };
     let events = vec![v1::Event { value, ..v1::Event::default() }];
     let unary_request =
-        v1::PublishRequest { stream: noisy_stream(), events, ..v1::PublishRequest::default() };
+        v1::PublishRequest { stream: noisy_tenant_stream(), events, ..v1::PublishRequest::default() };
     let mut noisy_clients = JoinSet::new();
     for _ in 0..NOISY_PUBLISHER_COUNT / 2 {
-        let (mut client, batch, acked_bytes) = (connect(region).await?, batch.clone(), stored_bytes.clone());
+        let (mut client, batch, acked_bytes) =
+            (connect_event_client(region).await?, batch.clone(), stored_bytes.clone());
         noisy_clients.spawn(async move {
-            let ((batch_tx, receiver), mut ticker) = (mpsc::channel(1), quota_rate_ticker());
+            let ((batch_tx, receiver), mut ticker) = (mpsc::channel(1), ticker_at_quota_rate());
             let mut responses = client.publish_batches(ReceiverStream::new(receiver)).await?.into_inner();
             loop {
                 tokio::select! {
@@ -138,7 +144,7 @@ async fn spawn_noisy_clients(
                     _ = ticker.tick() => drop(batch_tx.try_send(batch.clone())),
                     response = responses.message() => match response?.and_then(|response| response.result) {
                         Some(v1::publish_batches_response::Result::Published(_)) => {
-                            acked_bytes.fetch_add(BATCH_BYTES as u64, Relaxed);
+                            acked_bytes.fetch_add(NOISY_BATCH_BYTES as u64, Relaxed);
                         }
                         _ => return Err(BenchError::other("a batch was refused, and not held back")),
                     },
@@ -146,13 +152,13 @@ async fn spawn_noisy_clients(
             }
         });
         let (mut client, unary_request, acked_bytes) =
-            (connect(region).await?, unary_request.clone(), stored_bytes.clone());
+            (connect_event_client(region).await?, unary_request.clone(), stored_bytes.clone());
         noisy_clients.spawn(async move {
-            let mut ticker = quota_rate_ticker();
+            let mut ticker = ticker_at_quota_rate();
             loop {
                 ticker.tick().await;
                 match client.publish(unary_request.clone()).await {
-                    Ok(_) => _ = acked_bytes.fetch_add(BATCH_BYTES as u64, Relaxed),
+                    Ok(_) => _ = acked_bytes.fetch_add(NOISY_BATCH_BYTES as u64, Relaxed),
                     Err(status) if status.code() == tonic::Code::ResourceExhausted => {}
                     Err(status) => return Err(status.into()),
                 }
@@ -160,8 +166,8 @@ async fn spawn_noisy_clients(
         });
     }
     for _ in 0..STALLED_READER_COUNT {
-        let start = v1::SubscribeStart { stream: noisy_stream(), ..v1::SubscribeStart::default() };
-        let stalled_subscription = connect(region).await?.read(start).await?;
+        let start = v1::SubscribeStart { stream: noisy_tenant_stream(), ..v1::SubscribeStart::default() };
+        let stalled_subscription = connect_event_client(region).await?.read(start).await?;
         noisy_clients.spawn(async move {
             let _unread = stalled_subscription;
             std::future::pending().await

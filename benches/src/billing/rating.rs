@@ -16,7 +16,7 @@ use meridian_wire::v1::billing_fact::Fact;
 use meridian_wire::v1::usage_frame::Frame;
 use meridian_wire::{Message as _, v1};
 
-use super::{Figure, WorkloadScale};
+use super::{BenchMeasurement, WorkloadScale};
 use crate::error::BenchError;
 use crate::plan::TargetBound;
 
@@ -24,7 +24,7 @@ const ORIGIN: Origin = Origin { region: RegionId(1), incarnation: Incarnation(1)
 const HOUR_MS: u64 = 3_600_000;
 pub(super) const STREAMS_PER_TENANT: u64 = 10;
 /// Maximum number of usage rows that a node puts into one usage frame.
-const ROWS_PER_FRAME: usize = 2_000;
+const MAX_ROWS_PER_USAGE_FRAME: usize = 2_000;
 
 const RATE_CARD: &str = r#"
 currency = "USD"
@@ -46,15 +46,15 @@ price = [
 pub(super) struct LedgerBuilder {
     pub ledger: Ledger,
     /// Receives the same frames, but is not timed.
-    pub second_ledger: Option<Ledger>,
+    pub untimed_ledger: Option<Ledger>,
     frame_count: u64,
-    frame_bytes: usize,
-    report_count: u64,
-    pub fold_time: Duration,
-    decode_time: Duration,
+    total_frame_bytes: usize,
+    usage_report_count: u64,
+    pub total_apply_time: Duration,
+    total_decode_time: Duration,
 }
 
-fn tenant_of(stream: u64) -> u32 {
+fn tenant_of_stream(stream: u64) -> u32 {
     ((stream - 1) / STREAMS_PER_TENANT + 1) as u32
 }
 
@@ -64,22 +64,23 @@ fn daily_ingress_bytes(stream: u64) -> u64 {
 }
 
 impl LedgerBuilder {
-    pub fn with_second_ledger(ledger: Ledger) -> Self {
-        Self { second_ledger: Some(ledger), ..Self::default() }
+    pub fn with_untimed_ledger(ledger: Ledger) -> Self {
+        Self { untimed_ledger: Some(ledger), ..Self::default() }
     }
 
     pub fn apply_frame(&mut self, frame: Frame) -> Result<(), BenchError> {
         let encoded_frame = v1::UsageFrame { frame: Some(frame) }.encode_to_vec();
         let started = Instant::now();
-        black_box(v1::UsageFrame::decode(&encoded_frame[..])).map_err(to_error)?;
-        self.decode_time += started.elapsed();
+        black_box(v1::UsageFrame::decode(&encoded_frame[..])).map_err(to_bench_error)?;
+        self.total_decode_time += started.elapsed();
         let started = Instant::now();
-        self.ledger.apply(ORIGIN, Offset(self.frame_count), &encoded_frame).map_err(to_error)?;
-        self.fold_time += started.elapsed();
-        if let Some(ledger) = &mut self.second_ledger {
-            ledger.apply(ORIGIN, Offset(self.frame_count), &encoded_frame).map_err(to_error)?;
+        self.ledger.apply(ORIGIN, Offset(self.frame_count), &encoded_frame).map_err(to_bench_error)?;
+        self.total_apply_time += started.elapsed();
+        if let Some(ledger) = &mut self.untimed_ledger {
+            ledger.apply(ORIGIN, Offset(self.frame_count), &encoded_frame).map_err(to_bench_error)?;
         }
-        (self.frame_count, self.frame_bytes) = (self.frame_count + 1, self.frame_bytes + encoded_frame.len());
+        (self.frame_count, self.total_frame_bytes) =
+            (self.frame_count + 1, self.total_frame_bytes + encoded_frame.len());
         Ok(())
     }
 
@@ -101,7 +102,7 @@ impl LedgerBuilder {
             Fact::Region(v1::RegionFact { id: 1, name: "us".into() }),
             Fact::RateCard(card),
         ];
-        for id in 1..=tenant_of(streams) {
+        for id in 1..=tenant_of_stream(streams) {
             let name = format!("tenant-{id}");
             let labels = [("team".to_owned(), format!("team-{}", id % 50))].into();
             let tenants = vec![v1::OrganisationTenant { id, name: name.clone(), labels }];
@@ -116,8 +117,12 @@ impl LedgerBuilder {
             facts.push(Fact::Organisation(organisation));
         }
         let non_stream_fact_count = facts.len() as u64;
-        let new_stream_life =
-            |id| v1::StreamFact { id, tenant: tenant_of(id), name: format!("stream-{id}"), deleted: false };
+        let new_stream_life = |id| v1::StreamFact {
+            id,
+            tenant: tenant_of_stream(id),
+            name: format!("stream-{id}"),
+            deleted: false,
+        };
         facts.extend((1..=streams).map(new_stream_life).map(Fact::Stream));
         let facts = Vec::from_iter((1..).zip(facts).map(|(number, fact)| v1::BillingFact {
             number,
@@ -125,13 +130,13 @@ impl LedgerBuilder {
             fact: Some(fact),
         }));
         self.seal_windows_through(at_ms)?;
-        for chunk in facts.chunks(ROWS_PER_FRAME) {
+        for chunk in facts.chunks(MAX_ROWS_PER_USAGE_FRAME) {
             self.apply_frame(Frame::Facts(v1::BillingFacts { facts: chunk.to_vec() }))?;
         }
         let make_creation_record =
-            |stream| v1::StreamLife { tenant: tenant_of(stream), stream, at_ms, deleted: false };
+            |stream| v1::StreamLife { tenant: tenant_of_stream(stream), stream, at_ms, deleted: false };
         let mut after_fact = 0;
-        for chunk in Vec::from_iter(1..=streams).chunks(ROWS_PER_FRAME) {
+        for chunk in Vec::from_iter(1..=streams).chunks(MAX_ROWS_PER_USAGE_FRAME) {
             let last_fact_number = non_stream_fact_count + chunk[chunk.len() - 1];
             let stream_lifetimes = chunk.iter().copied().map(make_creation_record).collect();
             self.apply_frame(Frame::Lives(v1::StreamLives {
@@ -144,11 +149,16 @@ impl LedgerBuilder {
         Ok(())
     }
 
-    pub fn apply_hour(&mut self, start: Timestamp, hour: u64, streams: u64) -> Result<(), BenchError> {
+    pub fn apply_hour_of_usage(
+        &mut self,
+        start: Timestamp,
+        hour: u64,
+        streams: u64,
+    ) -> Result<(), BenchError> {
         let (window_ms, days) = (start.0 + hour * HOUR_MS, hour / 24 + 1);
         let at_ms = window_ms + 60_000;
         let lane_reading = |&stream: &u64| v1::LaneReading {
-            tenant: tenant_of(stream),
+            tenant: tenant_of_stream(stream),
             stream,
             end: days * 10_000,
             bytes: days * daily_ingress_bytes(stream),
@@ -156,7 +166,7 @@ impl LedgerBuilder {
             ..Default::default()
         };
         let usage_row = |&stream: &u64| v1::CountedRow {
-            tenant: tenant_of(stream),
+            tenant: tenant_of_stream(stream),
             stream,
             principal: 1,
             ingress_bytes: daily_ingress_bytes(stream),
@@ -164,12 +174,14 @@ impl LedgerBuilder {
             requests: 10_000,
             ..Default::default()
         };
-        for active_streams in Vec::from_iter((1 + hour % 24..=streams).step_by(24)).chunks(ROWS_PER_FRAME) {
-            self.report_count += 1;
+        for active_streams in
+            Vec::from_iter((1 + hour % 24..=streams).step_by(24)).chunks(MAX_ROWS_PER_USAGE_FRAME)
+        {
+            self.usage_report_count += 1;
             self.apply_frame(Frame::Counts(v1::NodeCounts {
                 node: 1,
                 boot: 1,
-                number: self.report_count,
+                number: self.usage_report_count,
                 window_ms,
                 at_ms,
                 through_ms: at_ms,
@@ -180,7 +192,7 @@ impl LedgerBuilder {
             self.apply_frame(Frame::Readings(v1::ShardReadings {
                 origin: Some(ORIGIN.into()),
                 node: 1,
-                seq: self.report_count,
+                seq: self.usage_report_count,
                 window_ms,
                 at_ms,
                 through_ms: at_ms,
@@ -192,7 +204,7 @@ impl LedgerBuilder {
     }
 }
 
-pub(super) fn to_error(error: impl ToString) -> BenchError {
+pub(super) fn to_bench_error(error: impl ToString) -> BenchError {
     BenchError::other(error.to_string())
 }
 
@@ -200,58 +212,59 @@ pub(super) fn to_error(error: impl ToString) -> BenchError {
 ///
 /// # Errors
 /// Fails if the invoices do not match the frames.
-pub fn measure(scale: WorkloadScale) -> Result<Vec<Figure>, BenchError> {
-    let month: Month = "2026-01".parse().map_err(to_error)?;
+pub fn measure(scale: WorkloadScale) -> Result<Vec<BenchMeasurement>, BenchError> {
+    let month: Month = "2026-01".parse().map_err(to_bench_error)?;
     let tenant_count = scale.scale_count(10_000);
     let (streams, days, mut builder) =
         (tenant_count * STREAMS_PER_TENANT, month.day_count() as u64, LedgerBuilder::default());
     builder.apply_initial_facts(month.start().0, streams)?;
     for hour in 0..days * 24 {
-        builder.apply_hour(month.start(), hour, streams)?;
+        builder.apply_hour_of_usage(month.start(), hour, streams)?;
     }
 
     let (started, mut billed_ingress_bytes) = (Instant::now(), 0);
     for id in 1..=tenant_count {
-        meridian_invoice::check_sealable(&builder.ledger, id, month).map_err(to_error)?;
-        let draft = meridian_invoice::draft_invoice(&builder.ledger, id, month).map_err(to_error)?;
-        let invoice = meridian_invoice::seal(draft, month.end(), false);
+        meridian_invoice::check_sealable(&builder.ledger, id, month).map_err(to_bench_error)?;
+        let draft = meridian_invoice::draft_invoice(&builder.ledger, id, month).map_err(to_bench_error)?;
+        let invoice = meridian_invoice::seal_invoice(draft, month.end(), false);
         let [ingress_line, _, _, _, _, ..] = &invoice.lines[..] else {
-            return Err(to_error(format!(
+            return Err(to_bench_error(format!(
                 "the invoice of {} lacks one of five meters",
                 invoice.organisation
             )));
         };
-        billed_ingress_bytes += ingress_line.counted.parse::<u64>().map_err(to_error)?;
+        billed_ingress_bytes += ingress_line.counted.parse::<u64>().map_err(to_bench_error)?;
     }
     let rating_secs = started.elapsed().as_secs_f64();
     let published_bytes = days * (1..=streams).map(daily_ingress_bytes).sum::<u64>();
     if billed_ingress_bytes != published_bytes {
-        return Err(to_error(format!(
+        return Err(to_bench_error(format!(
             "{published_bytes} bytes were published, and {billed_ingress_bytes} are billed"
         )));
     }
 
-    let (fold_secs, decode_secs) = (builder.fold_time.as_secs_f64(), builder.decode_time.as_secs_f64());
+    let (fold_secs, decode_secs) =
+        (builder.total_apply_time.as_secs_f64(), builder.total_decode_time.as_secs_f64());
     let frames_label = format!(
         "{} frames of {} MB, each stream busy in one hour a day",
         builder.frame_count,
-        builder.frame_bytes / 1_000_000
+        builder.total_frame_bytes / 1_000_000
     );
     Ok(vec![
-        Figure {
+        BenchMeasurement {
             label: format!("folding a month: {frames_label}"),
             measured_text: format!("{fold_secs:.2} s"),
             baseline_text: format!("{decode_secs:.2} s to decode them"),
-            checked_value: fold_secs / decode_secs,
+            value_checked_against_target: fold_secs / decode_secs,
             target_bound: None,
         },
-        Figure {
+        BenchMeasurement {
             label: format!(
                 "seconds to fold it, and to rate and seal {tenant_count} tenants with {streams} streams"
             ),
             measured_text: format!("{:.2} s", fold_secs + rating_secs),
             baseline_text: format!("{rating_secs:.2} s of that to rate and seal"),
-            checked_value: fold_secs + rating_secs,
+            value_checked_against_target: fold_secs + rating_secs,
             target_bound: Some(TargetBound::AtMost(10.0 * scale.0)),
         },
     ])

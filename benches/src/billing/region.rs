@@ -2,7 +2,7 @@
 
 use meridian_sdk::v1::Quota;
 
-use super::{Figure, WorkloadScale, start_cluster, turn_timings};
+use super::{BenchMeasurement, WorkloadScale, repetition_timings, start_cluster};
 use crate::error::BenchError;
 use crate::measure::BenchRunner;
 use crate::plan::{BatchMode, MAX_IN_FLIGHT_EVENTS, PublishLoad, TargetBound, Topology};
@@ -12,12 +12,15 @@ const STREAM: &str = "orders";
 const QUOTA_BYTES_PER_SEC: u64 = 4 << 20;
 const QUOTA_REQUESTS_PER_SEC: u64 = 2_000;
 
-pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Vec<Figure>, BenchError> {
+pub async fn measure(
+    bench: &BenchRunner<'_>,
+    scale: WorkloadScale,
+) -> Result<Vec<BenchMeasurement>, BenchError> {
     let mut cluster = start_cluster(bench, Topology::ThreeNodes, "trio").await?;
     cluster.create_stream(STREAM).await?;
     let admin = cluster.as_meridian()?.regions()[0].client.admin();
     let (timings, unlimited_quota) =
-        (turn_timings(bench, scale, 3.0, 15.0), Quota { tenant: "default".into(), ..Quota::default() });
+        (repetition_timings(bench, scale, 3.0, 15.0), Quota { tenant: "default".into(), ..Quota::default() });
     let measured_secs = timings.measured_period.as_secs_f64();
 
     // The load reaches all three nodes, because the client sends each batch to its partition's leader.
@@ -33,8 +36,8 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
         )
         .await?;
     let stored_bytes = cluster.as_meridian()?.metric_sum("meridian_published_bytes_total").await?;
-    let bytes_per_sec = batched_stats.measured_acks as f64 * stored_bytes
-        / batched_stats.total_acked.max(1) as f64
+    let bytes_per_sec = batched_stats.acks_in_measured_period as f64 * stored_bytes
+        / batched_stats.total_ack_count.max(1) as f64
         / measured_secs;
 
     admin.put_quota(Quota { requests_per_second: Some(QUOTA_REQUESTS_PER_SEC), ..unlimited_quota }).await?;
@@ -42,27 +45,31 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
         .send_load(
             &cluster,
             STREAM,
-            PublishLoad::at_full_speed(BatchMode::Single, Some(MAX_IN_FLIGHT_EVENTS)),
+            PublishLoad::at_full_speed(BatchMode::OneEventPerMessage, Some(MAX_IN_FLIGHT_EVENTS)),
             timings,
         )
         .await?;
     cluster.shutdown().await?;
     Ok(vec![
-        compare_to_limit("bytes a second that three nodes take together", bytes_per_sec, QUOTA_BYTES_PER_SEC),
-        compare_to_limit(
+        compare_rate_with_quota(
+            "bytes a second that three nodes take together",
+            bytes_per_sec,
+            QUOTA_BYTES_PER_SEC,
+        ),
+        compare_rate_with_quota(
             "requests a second, all at one of the three",
-            unbatched_stats.measured_acks as f64 / measured_secs,
+            unbatched_stats.acks_in_measured_period as f64 / measured_secs,
             QUOTA_REQUESTS_PER_SEC,
         ),
     ])
 }
 
-fn compare_to_limit(label: &str, admitted_rate: f64, limit: u64) -> Figure {
-    Figure {
+fn compare_rate_with_quota(label: &str, admitted_rate: f64, limit: u64) -> BenchMeasurement {
+    BenchMeasurement {
         label: format!("{label}; compared with the limit, and how far from it"),
         measured_text: format_count(admitted_rate as u64),
         baseline_text: format_count(limit),
-        checked_value: (admitted_rate / limit as f64 - 1.0).abs(),
+        value_checked_against_target: (admitted_rate / limit as f64 - 1.0).abs(),
         target_bound: Some(TargetBound::AtMost(0.1)),
     }
 }

@@ -9,7 +9,7 @@ use meridian_sdk::{Event, PublisherOptions, StartFrom, WorkerOptions};
 use tokio::task::JoinSet;
 
 use super::members::wait_until;
-use super::{Figure, duration_figure, start_cluster};
+use super::{BenchMeasurement, duration_measurement, start_cluster};
 use crate::error::BenchError;
 use crate::measure::BenchRunner;
 use crate::plan::Topology;
@@ -20,7 +20,7 @@ const JOB_COUNT: usize = 120;
 const WORKER_COUNT: usize = 6;
 const JOB_DURATION: Duration = Duration::from_millis(50);
 
-pub async fn measure(bench: &BenchRunner<'_>) -> Result<Vec<Figure>, BenchError> {
+pub async fn measure(bench: &BenchRunner<'_>) -> Result<Vec<BenchMeasurement>, BenchError> {
     let mut cluster = start_cluster(bench, Topology::SingleNode).await?;
     let client = cluster.as_meridian()?.regions()[0].client.clone();
     client
@@ -61,7 +61,7 @@ pub async fn measure(bench: &BenchRunner<'_>) -> Result<Vec<Figure>, BenchError>
         result??;
     }
     cluster.shutdown().await?;
-    Ok(vec![duration_figure(
+    Ok(vec![duration_measurement(
         format!(
             "{JOB_COUNT} jobs of {JOB_DURATION:?} on 3 partitions, by {WORKER_COUNT} workers; 1 s is the least"
         ),

@@ -8,7 +8,7 @@ use meridian_sdk::types::{Cursor, Offset};
 use meridian_sdk::v1::{CommitRequest, HeartbeatRequest, HeldPartition, StreamRef};
 use tokio::task::JoinSet;
 
-use super::{Figure, WorkloadScale, start_cluster};
+use super::{BenchMeasurement, WorkloadScale, start_cluster};
 use crate::error::BenchError;
 use crate::measure::BenchRunner;
 use crate::meridian::{GroupClient, connect_group_client};
@@ -27,15 +27,18 @@ const JOIN_CONCURRENCY: usize = 64;
 const SESSION_TIMEOUT_MS: u64 = 1_800_000;
 
 /// The only member of a group, using the gRPC API directly.
-struct Member {
+struct CommittingMember {
     client: GroupClient,
     stream: StreamRef,
     group: String,
-    partitions: Vec<HeldPartition>,
-    lanes: Vec<LaneExtent>,
+    assigned_partitions: Vec<HeldPartition>,
+    lane_extents: Vec<LaneExtent>,
 }
 
-pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Vec<Figure>, BenchError> {
+pub async fn measure(
+    bench: &BenchRunner<'_>,
+    scale: WorkloadScale,
+) -> Result<Vec<BenchMeasurement>, BenchError> {
     let mut cluster = start_cluster(bench, Topology::SingleNode).await?;
     cluster.create_stream(STREAM).await?;
     bench.fill_stream(&cluster, STREAM, scale.scale_count(EVENT_COUNT).max(MIN_EVENT_COUNT)).await?;
@@ -48,9 +51,10 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
     let group_count = scale.scale_count(GROUP_COUNT);
     let join_futures =
         futures::stream::iter((0..group_count).zip(clients.iter().cycle())).map(|(group_index, client)| {
-            Member::join(client.clone(), format!("group-{group_index}"), lanes.clone())
+            CommittingMember::join(client.clone(), format!("group-{group_index}"), lanes.clone())
         });
-    let members: Vec<Member> = join_futures.buffer_unordered(JOIN_CONCURRENCY).try_collect().await?;
+    let members: Vec<CommittingMember> =
+        join_futures.buffer_unordered(JOIN_CONCURRENCY).try_collect().await?;
 
     let measurement_starts_at = Instant::now() + bench.timings.warm_up_period;
     let measure_end = measurement_starts_at + bench.timings.measured_period;
@@ -64,7 +68,7 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
     }
     cluster.shutdown().await?;
     let positions_per_sec = committed_positions as f64 / bench.timings.measured_period.as_secs_f64();
-    Ok(vec![Figure {
+    Ok(vec![BenchMeasurement {
         label: format!(
             "positions committed a second by {} groups, {} at a time",
             format_count(group_count),
@@ -72,16 +76,16 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
         ),
         measured_text: format_count(positions_per_sec.round() as u64),
         baseline_text: "–".to_owned(),
-        checked_value: positions_per_sec,
+        value_checked_against_target: positions_per_sec,
         target_bound: Some(TargetBound::AtLeast(10_000.0)),
     }])
 }
 
-impl Member {
+impl CommittingMember {
     async fn join(
         mut client: GroupClient,
         group: String,
-        lanes: Vec<LaneExtent>,
+        lane_extents: Vec<LaneExtent>,
     ) -> Result<Self, BenchError> {
         let stream = StreamRef { tenant: "default".to_owned(), stream: STREAM.to_owned() };
         let request = HeartbeatRequest {
@@ -93,10 +97,10 @@ impl Member {
         };
         let response = client.heartbeat(request).await?.into_inner();
         let assignments = response.partitions.iter();
-        let partitions = assignments
+        let assigned_partitions = assignments
             .map(|assignment| HeldPartition { partition: assignment.partition, epoch: assignment.epoch })
             .collect();
-        Ok(Self { client, stream, group, partitions, lanes })
+        Ok(Self { client, stream, group, assigned_partitions, lane_extents })
     }
 
     /// Commits all partitions in a loop. Returns the number of positions committed between `measure_start` and
@@ -106,11 +110,11 @@ impl Member {
         measure_start: Instant,
         measure_end: Instant,
     ) -> Result<u64, BenchError> {
-        let stream = self.lanes.first().map(|lane| lane.lane.stream).unwrap_or_default();
+        let stream = self.lane_extents.first().map(|lane| lane.lane.stream).unwrap_or_default();
         let mut committed_positions = 0;
         for iteration in 0.. {
             let mut cursor = Cursor::start(stream);
-            for extent in &self.lanes {
+            for extent in &self.lane_extents {
                 cursor.set(
                     extent.lane.origin,
                     extent.lane.partition,
@@ -121,19 +125,19 @@ impl Member {
                 stream: Some(self.stream.clone()),
                 group: self.group.clone(),
                 member: self.group.clone(),
-                holds: self.partitions.clone(),
+                holds: self.assigned_partitions.clone(),
                 cursor: cursor.to_bytes().into(),
                 ..CommitRequest::default()
             };
             let response = self.client.commit(request).await?.into_inner();
-            if !response.lost.is_empty() || self.partitions.len() != self.lanes.len() {
+            if !response.lost.is_empty() || self.assigned_partitions.len() != self.lane_extents.len() {
                 return Err(BenchError::other(format!("{} does not have all partitions", self.group)));
             }
             let now = Instant::now();
             if now >= measure_end {
                 break;
             }
-            committed_positions += if now >= measure_start { self.lanes.len() as u64 } else { 0 };
+            committed_positions += if now >= measure_start { self.lane_extents.len() as u64 } else { 0 };
         }
         Ok(committed_positions)
     }

@@ -3,8 +3,8 @@
 use futures::{StreamExt as _, TryStreamExt as _};
 use meridian_sdk::{GroupOptions, StartFrom};
 
-use super::members::Members;
-use super::{Figure, WorkloadScale, start_cluster};
+use super::members::RunningGroupMembers;
+use super::{BenchMeasurement, WorkloadScale, start_cluster};
 use crate::ack_tracker::PublishStats;
 use crate::error::BenchError;
 use crate::measure::BenchRunner;
@@ -12,10 +12,10 @@ use crate::meridian::idle_stream_name;
 use crate::plan::{PublishLoad, TargetBound, Topology};
 use crate::text::{format_count, format_quantiles};
 
-const PACED_STREAM: &str = "paced";
+const FIXED_RATE_STREAM: &str = "paced";
 const GROUP: &str = "workers";
-const IDLE_STREAMS: u64 = 100_000;
-const IDLE_GROUPS: u64 = 10_000;
+const IDLE_STREAM_COUNT: u64 = 100_000;
+const IDLE_GROUP_COUNT: u64 = 10_000;
 /// The number of streams in the baseline measurement, each with an active group. These streams remain for the second
 /// measurement, and events are published to only one of them.
 const BASELINE_STREAM_COUNT: u64 = 10;
@@ -23,31 +23,34 @@ const EVENTS_PER_SEC: u64 = 2_000;
 const WARM_UP_EVENTS: u64 = 100_000;
 const CREATE_CONCURRENCY: usize = 64;
 
-pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Vec<Figure>, BenchError> {
+pub async fn measure(
+    bench: &BenchRunner<'_>,
+    scale: WorkloadScale,
+) -> Result<Vec<BenchMeasurement>, BenchError> {
     let mut cluster = start_cluster(bench, Topology::SingleNode).await?;
     let region = &cluster.as_meridian()?.regions()[0];
     let (client, endpoint) = (region.client.clone(), region.endpoint.clone());
-    let mut members = Members::default();
+    let mut members = RunningGroupMembers::default();
     for number in 0..BASELINE_STREAM_COUNT {
-        let stream = if number == 0 { PACED_STREAM.to_owned() } else { format!("few-{number}") };
+        let stream = if number == 0 { FIXED_RATE_STREAM.to_owned() } else { format!("few-{number}") };
         cluster.create_stream(&stream).await?;
         members.join(&endpoint, (&stream, GROUP), GroupOptions::default()).await?;
     }
-    bench.fill_stream(&cluster, PACED_STREAM, scale.scale_count(WARM_UP_EVENTS)).await?;
+    bench.fill_stream(&cluster, FIXED_RATE_STREAM, scale.scale_count(WARM_UP_EVENTS)).await?;
     bench.wait_until_idle(&cluster).await?;
-    let load = PublishLoad { reader_count: 0, ..PublishLoad::paced(EVENTS_PER_SEC) };
-    let baseline_acks = bench.send_load(&cluster, PACED_STREAM, load, bench.timings).await?;
+    let load = PublishLoad { reader_count: 0, ..PublishLoad::at_fixed_rate(EVENTS_PER_SEC) };
+    let baseline_acks = bench.send_load(&cluster, FIXED_RATE_STREAM, load, bench.timings).await?;
 
-    let streams = scale.scale_count(IDLE_STREAMS);
+    let streams = scale.scale_count(IDLE_STREAM_COUNT);
     cluster.as_meridian()?.create_idle_streams(streams, None).await?;
-    let group_count = scale.scale_count(IDLE_GROUPS).min(streams);
+    let group_count = scale.scale_count(IDLE_GROUP_COUNT).min(streams);
     let create_requests = futures::stream::iter(0..group_count).map(|number| {
         let admin = client.admin();
         async move { admin.create_group(&idle_stream_name(number), GROUP, StartFrom::Start, None).await }
     });
     create_requests.buffer_unordered(CREATE_CONCURRENCY).try_for_each(|_| async { Ok(()) }).await?;
     bench.wait_until_idle(&cluster).await?;
-    let acks_with_idle_groups = bench.send_load(&cluster, PACED_STREAM, load, bench.timings).await?;
+    let acks_with_idle_groups = bench.send_load(&cluster, FIXED_RATE_STREAM, load, bench.timings).await?;
     members.stop();
     members.wait_until_all_left().await?;
     cluster.shutdown().await?;
@@ -57,7 +60,7 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
     };
     let (baseline_acks, acks_with_idle_groups) =
         (ack_quantiles(&baseline_acks)?, ack_quantiles(&acks_with_idle_groups)?);
-    Ok(vec![Figure {
+    Ok(vec![BenchMeasurement {
         label: format!(
             "p99 of an acknowledgement with {} groups and {} streams more; compared with ten of each",
             format_count(group_count),
@@ -65,7 +68,8 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
         ),
         measured_text: format!("{} ms", format_quantiles(&acks_with_idle_groups)),
         baseline_text: format!("{} ms", format_quantiles(&baseline_acks)),
-        checked_value: acks_with_idle_groups.p99 as f64 / baseline_acks.p99.max(1) as f64,
+        value_checked_against_target: acks_with_idle_groups.p99_micros as f64
+            / baseline_acks.p99_micros.max(1) as f64,
         target_bound: Some(TargetBound::AtMost(1.2)),
     }])
 }

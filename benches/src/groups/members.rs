@@ -17,13 +17,13 @@ const CONDITION_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// A set of group members and the total number of partitions that they report as assigned. Dropping the set aborts the
 /// members' tasks, so the members send no request to leave the group.
 #[derive(Default)]
-pub struct Members {
+pub struct RunningGroupMembers {
     assigned_partition_count: Arc<AtomicUsize>,
     stoppers: Vec<Stopper>,
     tasks: JoinSet<Result<(), BenchError>>,
 }
 
-impl Members {
+impl RunningGroupMembers {
     /// Adds a member that connects to `endpoint`.
     pub async fn join(
         &mut self,
@@ -46,7 +46,7 @@ impl Members {
         let client = Client::connect(vec![endpoint.to_owned()], ClientOptions::default())?;
         let consumer = client.group_consumer(stream, group, options).await?;
         self.stoppers.push(consumer.stopper());
-        self.tasks.spawn(consume(consumer));
+        self.tasks.spawn(consume_and_discard_events(consumer));
         Ok(())
     }
 
@@ -71,7 +71,7 @@ impl Members {
     }
 }
 
-async fn consume(mut consumer: GroupConsumer) -> Result<(), BenchError> {
+async fn consume_and_discard_events(mut consumer: GroupConsumer) -> Result<(), BenchError> {
     while consumer.next().await?.is_some() {}
     Ok(consumer.close().await?)
 }

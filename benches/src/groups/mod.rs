@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use crate::cluster::Cluster;
 use crate::error::BenchError;
-use crate::figures::{Figure, FigureSet, WorkloadScale};
+use crate::figures::{BenchMeasurement, BenchSuite, WorkloadScale};
 use crate::measure::BenchRunner;
 use crate::plan::{SecurityMode, SystemUnderTest, TargetBound, Topology};
 use crate::site;
@@ -26,7 +26,7 @@ const BENCHMARK_NAMES: [&str; 5] = ["commits", "rebalance", "takeover", "idle", 
 /// # Errors
 /// Fails if a name is unknown or a node misbehaves.
 pub async fn measure(scale: f64, only: &[String], dir: PathBuf) -> Result<String, BenchError> {
-    let mut figures = FigureSet::new(scale, only, &BENCHMARK_NAMES, &[], dir).await?;
+    let mut figures = BenchSuite::new(scale, only, &BENCHMARK_NAMES, &[], dir).await?;
     for name in figures.selected_names.clone() {
         eprintln!("{name}");
         let (bench, scale) = (figures.bench_runner(), figures.scale);
@@ -45,18 +45,24 @@ pub async fn measure(scale: f64, only: &[String], dir: PathBuf) -> Result<String
 /// Starts a Meridian cluster with one node per region.
 async fn start_cluster(bench: &BenchRunner<'_>, topology: Topology) -> Result<Cluster, BenchError> {
     let system = SystemUnderTest::Meridian(SecurityMode::Off);
-    Cluster::start(system, topology, &site::loopback_sites(topology), bench.binaries, bench.dir.to_path_buf())
-        .await
+    Cluster::start(
+        system,
+        topology,
+        &site::loopback_sites(topology),
+        bench.binaries,
+        bench.cluster_dir.to_path_buf(),
+    )
+    .await
 }
 
 /// Builds a report figure that checks `elapsed` against `max_secs` and has no baseline.
-fn duration_figure(label: String, elapsed: Duration, max_secs: f64) -> Figure {
+fn duration_measurement(label: String, elapsed: Duration, max_secs: f64) -> BenchMeasurement {
     let elapsed_secs = elapsed.as_secs_f64();
-    Figure {
+    BenchMeasurement {
         label,
         measured_text: format!("{elapsed_secs:.2} s"),
         baseline_text: "–".to_owned(),
-        checked_value: elapsed_secs,
+        value_checked_against_target: elapsed_secs,
         target_bound: Some(TargetBound::AtMost(max_secs)),
     }
 }

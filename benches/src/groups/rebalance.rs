@@ -6,8 +6,8 @@ use meridian_sdk::v1::StreamSettings;
 use meridian_sdk::{Client, GroupOptions};
 use tokio::time::sleep;
 
-use super::members::{Members, wait_until};
-use super::{Figure, WorkloadScale, duration_figure, start_cluster};
+use super::members::{RunningGroupMembers, wait_until};
+use super::{BenchMeasurement, WorkloadScale, duration_measurement, start_cluster};
 use crate::DEFAULT_STEP_TIMEOUT;
 use crate::error::BenchError;
 use crate::measure::BenchRunner;
@@ -19,7 +19,10 @@ const MEMBER_COUNT: u64 = 100;
 const PARTITIONS_PER_MEMBER: usize = 2;
 const REBALANCE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Vec<Figure>, BenchError> {
+pub async fn measure(
+    bench: &BenchRunner<'_>,
+    scale: WorkloadScale,
+) -> Result<Vec<BenchMeasurement>, BenchError> {
     let mut cluster = start_cluster(bench, Topology::SingleNode).await?;
     let region = &cluster.as_meridian()?.regions()[0];
     let (client, endpoint) = (region.client.clone(), region.endpoint.clone());
@@ -27,7 +30,7 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
     let partitions = member_count * PARTITIONS_PER_MEMBER;
     let settings = StreamSettings { partitions: partitions as u32, ..StreamSettings::default() };
     client.admin().create_stream(STREAM, settings).await?;
-    let mut members = Members::default();
+    let mut members = RunningGroupMembers::default();
     for _ in 1..member_count {
         members.join(&endpoint, (STREAM, GROUP), GroupOptions::default()).await?;
     }
@@ -37,7 +40,7 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
     })
     .await?;
 
-    let mut last_member = Members::default();
+    let mut last_member = RunningGroupMembers::default();
     let started = Instant::now();
     last_member.join(&endpoint, (STREAM, GROUP), GroupOptions::default()).await?;
     let is_rebalanced = || {
@@ -56,12 +59,12 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
     members.wait_until_all_left().await?;
     cluster.shutdown().await?;
     Ok(vec![
-        duration_figure(
+        duration_measurement(
             format!("until all {partitions} partitions are read again, member {member_count} joins"),
             join_duration,
             1.0,
         ),
-        duration_figure("the same when it leaves".to_owned(), leave_rebalance_duration, 1.0),
+        duration_measurement("the same when it leaves".to_owned(), leave_rebalance_duration, 1.0),
     ])
 }
 

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use meridian_sdk::{GroupOptions, GroupScope};
 use tokio::time::sleep;
 
-use super::members::{Members, wait_until};
-use super::{Figure, duration_figure, start_cluster};
+use super::members::{RunningGroupMembers, wait_until};
+use super::{BenchMeasurement, duration_measurement, start_cluster};
 use crate::DEFAULT_STEP_TIMEOUT;
 use crate::error::BenchError;
 use crate::measure::BenchRunner;
@@ -16,9 +16,9 @@ const STREAM: &str = "bills";
 const GROUP: &str = "billing";
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long to wait so that the standby region is notified more than once that the other region is active.
-const STANDBY_NOTIFICATION_WAIT: Duration = Duration::from_secs(3);
+const WAIT_UNTIL_STANDBY_NOTIFIED: Duration = Duration::from_secs(3);
 
-pub async fn measure(bench: &BenchRunner<'_>) -> Result<Vec<Figure>, BenchError> {
+pub async fn measure(bench: &BenchRunner<'_>) -> Result<Vec<BenchMeasurement>, BenchError> {
     let mut cluster = start_cluster(bench, Topology::TwoRegions).await?;
     cluster.create_stream(STREAM).await?;
     let meridian_cluster = cluster.as_meridian()?;
@@ -26,7 +26,8 @@ pub async fn measure(bench: &BenchRunner<'_>) -> Result<Vec<Figure>, BenchError>
         [0, 1].map(|region| meridian_cluster.regions()[region].endpoint.clone());
     let admin = meridian_cluster.regions()[1].client.admin();
     let options = || GroupOptions::default().scope(GroupScope::Global);
-    let (mut active_members, mut standby_members) = (Members::default(), Members::default());
+    let (mut active_members, mut standby_members) =
+        (RunningGroupMembers::default(), RunningGroupMembers::default());
     active_members.join(&active_endpoint, (STREAM, GROUP), options()).await?;
     let started = Instant::now();
     wait_until("the first region is active", started, || {
@@ -41,7 +42,7 @@ pub async fn measure(bench: &BenchRunner<'_>) -> Result<Vec<Figure>, BenchError>
         sleep(POLL_INTERVAL).await;
     }
     standby_members.join(&standby_endpoint, (STREAM, GROUP), options()).await?;
-    sleep(STANDBY_NOTIFICATION_WAIT).await;
+    sleep(WAIT_UNTIL_STANDBY_NOTIFIED).await;
     if standby_members.assigned_partition_count() > 0 {
         return Err(BenchError::other("two regions are active"));
     }
@@ -58,7 +59,7 @@ pub async fn measure(bench: &BenchRunner<'_>) -> Result<Vec<Figure>, BenchError>
     meridian_cluster.first_node().restart(bench.binaries.meridian_path())?;
     meridian_cluster.first_node().wait_until_ready().await?;
     cluster.shutdown().await?;
-    Ok(vec![duration_figure(
+    Ok(vec![duration_measurement(
         "until another region is active, after the active one is killed".to_owned(),
         failover_time,
         5.0,

@@ -28,7 +28,7 @@ pub enum Ack {
     /// A single message was stored.
     Stored,
     /// All messages of a batch up to this message number have been stored.
-    StoredUpTo(u64),
+    BatchStoredUpTo(u64),
 }
 
 #[derive(Deserialize)]
@@ -37,7 +37,8 @@ struct RawAck<'a> {
     kind: Option<&'a str>,
     seq: Option<u64>,
     /// Number of messages in the batch. Set only in the batch's final ack.
-    count: Option<u64>,
+    #[serde(rename = "count")]
+    batch_message_count: Option<u64>,
     #[serde(default)]
     duplicate: bool,
     #[serde(borrow)]
@@ -58,10 +59,10 @@ impl Ack {
         if raw_ack.error.is_some() || raw_ack.duplicate {
             return Err(make_rejection_error());
         }
-        match (raw_ack.kind, raw_ack.seq, raw_ack.count) {
+        match (raw_ack.kind, raw_ack.seq, raw_ack.batch_message_count) {
             (None, Some(1..), None) => Ok(Self::Stored),
-            (None, Some(_), Some(count)) => Ok(Self::StoredUpTo(count)),
-            (Some("ack"), Some(seq), None) => Ok(Self::StoredUpTo(seq)),
+            (None, Some(_), Some(count)) => Ok(Self::BatchStoredUpTo(count)),
+            (Some("ack"), Some(seq), None) => Ok(Self::BatchStoredUpTo(seq)),
             // Any other reply is a rejection. This includes {"type":"gap"}, which means that messages of a batch were
             // lost.
             _ => Err(make_rejection_error()),
@@ -93,8 +94,8 @@ mod tests {
     fn parses_acks() {
         let parse = |text: &str| Ack::parse(text.as_bytes()).ok();
         assert_eq!(parse(r#"{"stream":"s","domain":"us","seq":7}"#), Some(Ack::Stored));
-        assert_eq!(parse(r#"{"type":"ack","seq":0,"msgs":64}"#), Some(Ack::StoredUpTo(0)));
-        assert_eq!(parse(r#"{"stream":"s","seq":9,"batch":"b","count":4}"#), Some(Ack::StoredUpTo(4)));
+        assert_eq!(parse(r#"{"type":"ack","seq":0,"msgs":64}"#), Some(Ack::BatchStoredUpTo(0)));
+        assert_eq!(parse(r#"{"stream":"s","seq":9,"batch":"b","count":4}"#), Some(Ack::BatchStoredUpTo(4)));
         for rejection in [
             r#"{"stream":"s","seq":7,"duplicate":true}"#,
             r#"{"error":{"code":503,"description":"busy"},"stream":"s","seq":0}"#,

@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use super::{POLL_INTERVAL, check_timeout};
+use super::{POLL_INTERVAL, check_step_timeout};
 use crate::error::BenchError;
 
 /// Timeout of a JetStream management call, far above the longest simulated network round trip.
@@ -38,8 +38,10 @@ struct ClusterInfo {
 /// The message counts and sequence range of a stream.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct StreamState {
-    pub messages: u64,
-    bytes: u64,
+    #[serde(rename = "messages")]
+    pub message_count: u64,
+    #[serde(rename = "bytes")]
+    stored_bytes: u64,
     /// Sequence number of the oldest stored message. Numbers start at 1.
     pub first_seq: u64,
     /// Sequence number of the last message ever stored.
@@ -49,7 +51,8 @@ pub struct StreamState {
 #[derive(Debug, Deserialize)]
 struct MirrorInfo {
     /// Nanoseconds since the last contact with the origin, or negative if there was none.
-    active: i64,
+    #[serde(rename = "active")]
+    nanos_since_last_contact: i64,
 }
 
 impl StreamInfo {
@@ -60,16 +63,16 @@ impl StreamInfo {
 
     /// Returns whether this is a mirror that has contacted its origin.
     pub fn is_mirroring(&self) -> bool {
-        self.mirror.as_ref().is_some_and(|mirror| mirror.active >= 0)
+        self.mirror.as_ref().is_some_and(|mirror| mirror.nanos_since_last_contact >= 0)
     }
 }
 
 impl StreamState {
     /// Returns whether the stream received exactly `events` messages and still has them all. With `has_retention`, the
     /// oldest may be missing.
-    pub fn is_complete(&self, events: u64, has_retention: bool) -> bool {
-        let has_all_messages = self.messages == events && (events == 0 || self.first_seq == 1);
-        let has_newest_messages = has_retention && self.messages + self.first_seq == events + 1;
+    pub fn has_expected_messages(&self, events: u64, has_retention: bool) -> bool {
+        let has_all_messages = self.message_count == events && (events == 0 || self.first_seq == 1);
+        let has_newest_messages = has_retention && self.message_count + self.first_seq == events + 1;
         self.last_seq == events && (has_all_messages || has_newest_messages)
     }
 }
@@ -84,7 +87,7 @@ impl ManagementClient {
     pub async fn wait_until_reachable(&self, domain: &str) -> Result<(), BenchError> {
         let started = Instant::now();
         while let Err(error) = self.call::<Value>(&format!("$JS.{domain}.API.INFO"), &json!({})).await {
-            check_timeout(started, || format!("the region {domain} is out of reach: {error}"))?;
+            check_step_timeout(started, || format!("the region {domain} is out of reach: {error}"))?;
             sleep(POLL_INTERVAL).await;
         }
         Ok(())
@@ -105,7 +108,7 @@ impl ManagementClient {
             "retention": retention,
             "storage": "file",
             "num_replicas": replicas,
-            "max_bytes": max_bytes(limit_bytes),
+            "max_bytes": size_limit_to_json(limit_bytes),
             "discard": "old",
             "allow_batched": true,
         });
@@ -124,7 +127,7 @@ impl ManagementClient {
             "retention": "limits",
             "storage": "file",
             "num_replicas": 1,
-            "max_bytes": max_bytes(limit_bytes),
+            "max_bytes": size_limit_to_json(limit_bytes),
             "discard": "old",
             "mirror": { "name": stream, "external": { "api": format!("$JS.{origin}.API"), "deliver": "" } },
         });
@@ -170,7 +173,7 @@ impl ManagementClient {
 }
 
 /// Encodes a size limit for the stream config, where -1 means unlimited.
-fn max_bytes(limit_bytes: Option<u64>) -> Value {
+fn size_limit_to_json(limit_bytes: Option<u64>) -> Value {
     limit_bytes.map_or_else(|| json!(-1), Value::from)
 }
 
@@ -188,17 +191,23 @@ mod tests {
 
     #[test]
     fn only_oldest_messages_may_be_missing_with_retention() {
-        let state = |messages, first_seq, last_seq| StreamState { messages, bytes: 0, first_seq, last_seq };
+        let state = |message_count, first_seq, last_seq| StreamState {
+            message_count,
+            stored_bytes: 0,
+            first_seq,
+            last_seq,
+        };
         for has_retention in [false, true] {
             assert!(
-                state(9, 1, 9).is_complete(9, has_retention) && state(0, 0, 0).is_complete(0, has_retention)
+                state(9, 1, 9).has_expected_messages(9, has_retention)
+                    && state(0, 0, 0).has_expected_messages(0, has_retention)
             );
             assert!(
-                !state(9, 1, 9).is_complete(10, has_retention)
-                    && !state(10, 1, 10).is_complete(9, has_retention)
+                !state(9, 1, 9).has_expected_messages(10, has_retention)
+                    && !state(10, 1, 10).has_expected_messages(9, has_retention)
             );
-            assert!(!state(3, 6, 9).is_complete(9, has_retention), "one is missing between others");
-            assert_eq!(state(4, 6, 9).is_complete(9, has_retention), has_retention);
+            assert!(!state(3, 6, 9).has_expected_messages(9, has_retention), "one is missing between others");
+            assert_eq!(state(4, 6, 9).has_expected_messages(9, has_retention), has_retention);
         }
     }
 }

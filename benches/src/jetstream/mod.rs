@@ -22,13 +22,13 @@ use tokio::time::{sleep, timeout};
 use self::api::StreamState;
 pub use self::publisher::{AckMode, Publisher};
 pub use self::reader::Reader;
-use self::servers::{Role, Server};
+use self::servers::{Server, ServerRole};
 pub use self::worker::Worker;
 use crate::DEFAULT_STEP_TIMEOUT;
 use crate::ack_tracker::AckTracker;
 use crate::error::{BenchError, wrap_io_error};
 use crate::plan::{JetStreamSyncMode, Topology};
-use crate::site::Site;
+use crate::site::RegionSite;
 use crate::usage::NodeProcess;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -43,16 +43,16 @@ pub struct JetStreamOptions {
 
 /// Running NATS servers: one per region, or all of one region. They are killed on drop.
 #[derive(Debug)]
-pub struct JetStream {
+pub struct JetStreamDeployment {
     dir: PathBuf,
     servers: Vec<Server>,
     /// Number of replicas of each stream.
-    replicas: usize,
+    replica_count: usize,
     /// Bytes of each stream that a region retains. `None` means unlimited.
     retention_bytes: Option<u64>,
 }
 
-impl JetStream {
+impl JetStreamDeployment {
     /// Starts the servers in a new directory and waits until each can reach the others.
     ///
     /// # Errors
@@ -60,14 +60,15 @@ impl JetStream {
     pub async fn start(
         binary: &Path,
         options: JetStreamOptions,
-        sites: &[Site],
+        sites: &[RegionSite],
         dir: PathBuf,
     ) -> Result<Self, BenchError> {
         std::fs::create_dir_all(&dir).map_err(wrap_io_error("create the servers' directory"))?;
         let mut servers: Vec<Server> = Vec::new();
         let hub_address = sites[0].free_addresses(1)?[0];
         for site in sites {
-            let role = if servers.is_empty() { Role::Hub(hub_address) } else { Role::Leaf(hub_address) };
+            let role =
+                if servers.is_empty() { ServerRole::Hub(hub_address) } else { ServerRole::Leaf(hub_address) };
             servers.push(Server::start(binary, options, site, role, &dir).await?);
         }
         for (source_server, target_server) in servers
@@ -76,7 +77,7 @@ impl JetStream {
         {
             source_server.management_client.wait_until_reachable(target_server.region()).await?;
         }
-        Ok(Self { dir, servers, replicas: 1, retention_bytes: None })
+        Ok(Self { dir, servers, replica_count: 1, retention_bytes: None })
     }
 
     /// Starts a cluster of three servers in a new directory. Each stream has a replica on every server.
@@ -86,7 +87,7 @@ impl JetStream {
     pub async fn start_replicated(
         binary: &Path,
         options: JetStreamOptions,
-        site: &Site,
+        site: &RegionSite,
         dir: PathBuf,
     ) -> Result<Self, BenchError> {
         std::fs::create_dir_all(&dir).map_err(wrap_io_error("create the servers' directory"))?;
@@ -94,10 +95,17 @@ impl JetStream {
         let mut servers = Vec::new();
         for index in 0..routes.len() {
             servers.push(
-                Server::start(binary, options, site, Role::Member { index, routes: &routes }, &dir).await?,
+                Server::start(
+                    binary,
+                    options,
+                    site,
+                    ServerRole::ClusterMember { index, routes: &routes },
+                    &dir,
+                )
+                .await?,
             );
         }
-        Ok(Self { dir, servers, replicas: routes.len(), retention_bytes: None })
+        Ok(Self { dir, servers, replica_count: routes.len(), retention_bytes: None })
     }
 
     /// Limits the streams and mirrors created from now on to their newest `bytes` bytes.
@@ -106,7 +114,7 @@ impl JetStream {
     }
 
     /// Returns the server processes, named after their regions.
-    pub fn nodes(&self) -> Vec<NodeProcess> {
+    pub fn node_processes(&self) -> Vec<NodeProcess> {
         self.servers.iter().filter_map(Server::node_process).collect()
     }
 
@@ -117,8 +125,8 @@ impl JetStream {
     pub async fn create_stream(&self, stream: &str) -> Result<(), BenchError> {
         let (api, started) = (&self.server(0)?.management_client, Instant::now());
         loop {
-            let request = api.create_stream(stream, "limits", self.replicas, self.retention_bytes);
-            if self.replicas == 1 {
+            let request = api.create_stream(stream, "limits", self.replica_count, self.retention_bytes);
+            if self.replica_count == 1 {
                 return request.await;
             }
             // Creating a stream again is harmless, so retry until the cluster has formed.
@@ -126,7 +134,9 @@ impl JetStream {
             if matches!(result, Ok(Ok(()))) {
                 return Ok(());
             }
-            check_timeout(started, || format!("the cluster did not create stream {stream}: {result:?}"))?;
+            check_step_timeout(started, || {
+                format!("the cluster did not create stream {stream}: {result:?}")
+            })?;
             sleep(POLL_INTERVAL).await;
         }
     }
@@ -140,7 +150,7 @@ impl JetStream {
         api.create_mirror(stream, origin, self.retention_bytes).await?;
         let started = Instant::now();
         while !api.stream_info(stream).await?.is_mirroring() {
-            check_timeout(started, || format!("the mirror of {stream} does not begin"))?;
+            check_step_timeout(started, || format!("the mirror of {stream} does not begin"))?;
             sleep(POLL_INTERVAL).await;
         }
         Ok(())
@@ -158,7 +168,7 @@ impl JetStream {
         tracker: Arc<AckTracker>,
     ) -> Result<Publisher, BenchError> {
         let (mut server, started) = (self.server(0)?, Instant::now());
-        if self.replicas > 1 {
+        if self.replica_count > 1 {
             server = loop {
                 let info = server.management_client.stream_info(stream).await?;
                 if let Some(leader) =
@@ -166,7 +176,7 @@ impl JetStream {
                 {
                     break leader;
                 }
-                check_timeout(started, || format!("stream {stream} has no leader"))?;
+                check_step_timeout(started, || format!("stream {stream} has no leader"))?;
                 sleep(POLL_INTERVAL).await;
             };
         }
@@ -207,7 +217,7 @@ impl JetStream {
     /// # Errors
     /// Fails if the origin discarded messages that the mirror never received. The mirror skips such messages, and the
     /// gap becomes undetectable once the mirror's own retention has discarded past the gap.
-    pub async fn mirrored_count(&self, stream: &str) -> Result<u64, BenchError> {
+    pub async fn mirrored_event_count(&self, stream: &str) -> Result<u64, BenchError> {
         let origin_first_seq = self.stream_state(0, stream).await?.first_seq;
         let last_seq = self.stream_state(1, stream).await?.last_seq;
         if origin_first_seq <= last_seq + 1 {
@@ -231,11 +241,12 @@ impl JetStream {
             for server in &self.servers {
                 stream_states.push(server.management_client.stream_info(stream).await?.state);
             }
-            let is_complete = |state: &StreamState| state.is_complete(events, self.retention_bytes.is_some());
+            let is_complete =
+                |state: &StreamState| state.has_expected_messages(events, self.retention_bytes.is_some());
             if stream_states.iter().all(|state| *state == stream_states[0] && is_complete(state)) {
                 return Ok(());
             }
-            check_timeout(started, || {
+            check_step_timeout(started, || {
                 format!("stream {stream}: {events} acknowledged, and the regions have {stream_states:?}")
             })?;
             sleep(POLL_INTERVAL).await;
@@ -264,6 +275,6 @@ impl JetStream {
 }
 
 /// Returns an error once `DEFAULT_STEP_TIMEOUT` has passed since `started`.
-fn check_timeout(started: Instant, message: impl FnOnce() -> String) -> Result<(), BenchError> {
+fn check_step_timeout(started: Instant, message: impl FnOnce() -> String) -> Result<(), BenchError> {
     if started.elapsed() > DEFAULT_STEP_TIMEOUT { Err(BenchError::other(message())) } else { Ok(()) }
 }

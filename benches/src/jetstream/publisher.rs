@@ -26,7 +26,7 @@ pub const MESSAGES_PER_ACK: u16 = 64;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AckMode {
     /// Each message has its own ack.
-    Single,
+    PerMessage,
     /// JetStream's fast batched ingest, with one ack per [`MESSAGES_PER_ACK`] messages.
     Batched,
 }
@@ -36,13 +36,13 @@ pub enum AckMode {
 pub struct Publisher {
     client: Client,
     subject: Subject,
-    reply_prefix: String,
+    reply_subject_prefix: String,
     mode: AckMode,
     sent_count: u64,
     tracker: Arc<AckTracker>,
     /// Scheduled send times of the batched messages, in order. Unused in single mode, where the reply subject carries
     /// the time.
-    due_times: mpsc::UnboundedSender<Duration>,
+    scheduled_send_time_tx: mpsc::UnboundedSender<Duration>,
     /// Sends the total message count to the ack task once publishing is done.
     sent_count_tx: oneshot::Sender<u64>,
     ack_task: JoinHandle<()>,
@@ -66,21 +66,21 @@ impl Publisher {
             std::future::ready(())
         });
         let client = connect(options, address).await?;
-        let reply_prefix = client.new_inbox();
-        let replies = client.subscribe(format!("{reply_prefix}.>")).await.map_err(to_error)?;
-        let (due_times_tx, due_times) = mpsc::unbounded_channel();
+        let reply_subject_prefix = client.new_inbox();
+        let replies = client.subscribe(format!("{reply_subject_prefix}.>")).await.map_err(to_bench_error)?;
+        let (due_times_tx, scheduled_send_time_rx) = mpsc::unbounded_channel();
         let (sent_count_tx, total_rx) = oneshot::channel();
-        let receiver = AckReceiver { tracker: Arc::clone(&tracker), due_times, acked_count: 0 };
+        let receiver = AckReceiver { tracker: Arc::clone(&tracker), scheduled_send_time_rx, acked_count: 0 };
         let ack_task = tokio::spawn(receive_acks(receiver, replies, total_rx));
         let subject = Subject::from(stream);
         Ok(Self {
             client,
             subject,
-            reply_prefix,
+            reply_subject_prefix,
             mode,
             sent_count: 0,
             tracker,
-            due_times: due_times_tx,
+            scheduled_send_time_tx: due_times_tx,
             sent_count_tx,
             ack_task,
         })
@@ -93,16 +93,24 @@ impl Publisher {
     pub async fn send(&mut self, value: Bytes, due: Duration) -> Result<(), BenchError> {
         self.sent_count += 1;
         let reply_subject = match self.mode {
-            AckMode::Single => ack::reply_subject(&self.reply_prefix, due),
+            AckMode::PerMessage => ack::reply_subject(&self.reply_subject_prefix, due),
             AckMode::Batched => {
                 let operation =
                     if self.sent_count == 1 { BatchOperation::Start } else { BatchOperation::Append };
                 // Record the due time first, because the ack may arrive immediately.
-                let _ = self.due_times.send(due);
-                ack::batch_reply_subject(&self.reply_prefix, MESSAGES_PER_ACK, self.sent_count, operation)
+                let _ = self.scheduled_send_time_tx.send(due);
+                ack::batch_reply_subject(
+                    &self.reply_subject_prefix,
+                    MESSAGES_PER_ACK,
+                    self.sent_count,
+                    operation,
+                )
             }
         };
-        self.client.publish_with_reply(self.subject.clone(), reply_subject, value).await.map_err(to_error)
+        self.client
+            .publish_with_reply(self.subject.clone(), reply_subject, value)
+            .await
+            .map_err(to_bench_error)
     }
 
     /// Waits until all messages are acknowledged or one has failed. Failures are recorded in the tracker.
@@ -115,7 +123,7 @@ impl Publisher {
         }
         if self.mode == AckMode::Batched && self.sent_count > 0 {
             let reply_subject = ack::batch_reply_subject(
-                &self.reply_prefix,
+                &self.reply_subject_prefix,
                 MESSAGES_PER_ACK,
                 self.sent_count + 1,
                 BatchOperation::End,
@@ -123,7 +131,7 @@ impl Publisher {
             self.client
                 .publish_with_reply(self.subject, reply_subject, Bytes::new())
                 .await
-                .map_err(to_error)?;
+                .map_err(to_bench_error)?;
         }
         // Ignore a send error, because the ack task has already exited if a message failed.
         let _ = self.sent_count_tx.send(self.sent_count);
@@ -137,7 +145,7 @@ impl Publisher {
 /// Reports incoming acks to the tracker.
 struct AckReceiver {
     tracker: Arc<AckTracker>,
-    due_times: mpsc::UnboundedReceiver<Duration>,
+    scheduled_send_time_rx: mpsc::UnboundedReceiver<Duration>,
     acked_count: u64,
 }
 
@@ -175,9 +183,9 @@ impl AckReceiver {
                     .record_ack(due_time.ok_or_else(|| BenchError::other("received an unexpected ack"))?);
                 self.acked_count += 1;
             }
-            Ack::StoredUpTo(last_stored_number) => {
+            Ack::BatchStoredUpTo(last_stored_number) => {
                 while self.acked_count < last_stored_number {
-                    let due_time = self.due_times.try_recv();
+                    let due_time = self.scheduled_send_time_rx.try_recv();
                     self.tracker.record_ack(
                         due_time.map_err(|_| BenchError::other("more was acknowledged than sent"))?,
                     );
@@ -189,6 +197,6 @@ impl AckReceiver {
     }
 }
 
-fn to_error(error: impl std::error::Error) -> BenchError {
+fn to_bench_error(error: impl std::error::Error) -> BenchError {
     BenchError::other(format!("the publisher's connection: {error}"))
 }

@@ -17,7 +17,7 @@ const MAX_BUFFERED_MESSAGES: usize = 1 << 20;
 /// Interval of JetStream's idle heartbeats. Heartbeats are required, because JetStream detects a lost flow control
 /// reply only when it sends a heartbeat.
 const HEARTBEAT_INTERVAL_NS: u64 = 5_000_000_000;
-const STALLED_HEADER: &str = "Nats-Consumer-Stalled";
+const CONSUMER_STALLED_HEADER: &str = "Nats-Consumer-Stalled";
 
 /// Reads one JetStream stream from its first message.
 #[derive(Debug)]
@@ -33,10 +33,10 @@ impl Reader {
         let client =
             connect(ConnectOptions::new().subscription_capacity(MAX_BUFFERED_MESSAGES), address).await?;
         let inbox = client.new_inbox();
-        let messages = client.subscribe(inbox.clone()).await.map_err(to_error)?;
+        let messages = client.subscribe(inbox.clone()).await.map_err(to_bench_error)?;
         // Flush so that the server has registered this subscription before the consumer is created on another
         // connection.
-        client.flush().await.map_err(to_error)?;
+        client.flush().await.map_err(to_bench_error)?;
         let config = json!({
             "deliver_subject": inbox,
             "deliver_policy": "all",
@@ -64,7 +64,7 @@ impl Reader {
                 continue;
             }
             self.received_count += 1;
-            let seq = message.reply.as_deref().and_then(consumer_seq);
+            let seq = message.reply.as_deref().and_then(parse_consumer_seq);
             if seq != Some(self.received_count) {
                 let (expected_seq, reply) = (self.received_count, message.reply);
                 return Err(BenchError::other(format!(
@@ -77,22 +77,23 @@ impl Reader {
 
     /// Replies to a flow control message or stalled heartbeat, so that the server continues to deliver.
     async fn reply_to_flow_control(&self, message: Message) -> Result<(), BenchError> {
-        let stalled_header = message.headers.as_ref().and_then(|headers| headers.get(STALLED_HEADER));
+        let stalled_header =
+            message.headers.as_ref().and_then(|headers| headers.get(CONSUMER_STALLED_HEADER));
         let flow_reply_subject =
             message.reply.or_else(|| stalled_header.map(|subject| subject.as_str().into()));
         match flow_reply_subject {
-            Some(subject) => self.client.publish(subject, Bytes::new()).await.map_err(to_error),
+            Some(subject) => self.client.publish(subject, Bytes::new()).await.map_err(to_bench_error),
             None => Ok(()),
         }
     }
 }
 
 /// Extracts the consumer sequence number from a reply subject, which ends in `SEQ.TIMESTAMP.PENDING`.
-fn consumer_seq(reply: &str) -> Option<u64> {
+fn parse_consumer_seq(reply: &str) -> Option<u64> {
     reply.rsplit('.').nth(2)?.parse().ok()
 }
 
-fn to_error(error: impl std::error::Error) -> BenchError {
+fn to_bench_error(error: impl std::error::Error) -> BenchError {
     BenchError::other(format!("the reader's connection: {error}"))
 }
 
@@ -102,7 +103,7 @@ mod tests {
 
     #[test]
     fn parses_consumer_seq_from_reply_subject() {
-        assert_eq!(consumer_seq("$JS.ACK.stream.consumer.1.900.17.1790000000000000000.3"), Some(17));
-        assert_eq!(consumer_seq("$JS.ACK"), None);
+        assert_eq!(parse_consumer_seq("$JS.ACK.stream.consumer.1.900.17.1790000000000000000.3"), Some(17));
+        assert_eq!(parse_consumer_seq("$JS.ACK"), None);
     }
 }

@@ -13,11 +13,11 @@ use super::api::ManagementClient;
 use crate::DEFAULT_STEP_TIMEOUT;
 use crate::error::{BenchError, wrap_io_error};
 use crate::plan::JetStreamSyncMode;
-use crate::site::{Site, wait_until_listening};
+use crate::site::{RegionSite, wait_until_listening};
 use crate::usage::NodeProcess;
 
 /// Config of the first region, which accepts leaf node connections.
-const HUB_CONFIG: &str = include_str!("../../peers/jetstream/us.conf");
+const HUB_SERVER_CONFIG: &str = include_str!("../../peers/jetstream/us.conf");
 /// Config of the leaf regions, which connect to the hub in the first region.
 const LEAF_NODE_CONFIG: &str = include_str!("../../peers/jetstream/eu.conf");
 /// Config of each server of a replicated region.
@@ -25,13 +25,13 @@ const CLUSTER_CONFIG: &str = include_str!("../../peers/jetstream/cluster.conf");
 
 /// How a server connects to the others.
 #[derive(Clone, Copy, Debug)]
-pub enum Role<'a> {
+pub enum ServerRole<'a> {
     /// Accepts leaf node connections at this address.
     Hub(SocketAddr),
     /// Connects to the hub at this address.
     Leaf(SocketAddr),
     /// Belongs to a cluster whose servers listen for each other at `routes`, and listens at `routes[index]`.
-    Member { index: usize, routes: &'a [SocketAddr] },
+    ClusterMember { index: usize, routes: &'a [SocketAddr] },
 }
 
 /// A running `nats-server` process.
@@ -43,7 +43,7 @@ pub struct Server {
     pub address: SocketAddr,
     /// Management connection.
     pub management_client: ManagementClient,
-    site: Site,
+    site: RegionSite,
     process: Child,
 }
 
@@ -52,14 +52,16 @@ impl Server {
     pub async fn start(
         binary: &Path,
         options: JetStreamOptions,
-        site: &Site,
-        role: Role<'_>,
+        site: &RegionSite,
+        role: ServerRole<'_>,
         dir: &Path,
     ) -> Result<Self, BenchError> {
         let (name, config_text) = match role {
-            Role::Hub(_) => (site.region.to_owned(), HUB_CONFIG),
-            Role::Leaf(_) => (site.region.to_owned(), LEAF_NODE_CONFIG),
-            Role::Member { index, .. } => (format!("{}-{}", site.region, index + 1), CLUSTER_CONFIG),
+            ServerRole::Hub(_) => (site.region.to_owned(), HUB_SERVER_CONFIG),
+            ServerRole::Leaf(_) => (site.region.to_owned(), LEAF_NODE_CONFIG),
+            ServerRole::ClusterMember { index, .. } => {
+                (format!("{}-{}", site.region, index + 1), CLUSTER_CONFIG)
+            }
         };
         let (config, log) = (dir.join(format!("{name}.conf")), dir.join(format!("{name}.log")));
         std::fs::write(&config, config_text).map_err(wrap_io_error("write a server's configuration"))?;
@@ -105,11 +107,11 @@ fn config_env_vars(
     options: JetStreamOptions,
     name: &str,
     address: SocketAddr,
-    role: Role<'_>,
+    role: ServerRole<'_>,
     store_dir: &Path,
 ) -> Vec<(&'static str, String)> {
     let sync_interval = match options.sync_mode {
-        JetStreamSyncMode::Lazy => "2m",
+        JetStreamSyncMode::Periodic => "2m",
         JetStreamSyncMode::Always => "always",
     };
     let mut variables = vec![
@@ -120,9 +122,9 @@ fn config_env_vars(
         ("PEER_SYNC", format!("\"{sync_interval}\"")),
     ];
     match role {
-        Role::Hub(address) => variables.push(("PEER_LEAF_PORT", address.port().to_string())),
-        Role::Leaf(hub) => variables.push(("PEER_LEAF_URL", format!("\"nats-leaf://{hub}\""))),
-        Role::Member { index, routes } => {
+        ServerRole::Hub(address) => variables.push(("PEER_LEAF_PORT", address.port().to_string())),
+        ServerRole::Leaf(hub) => variables.push(("PEER_LEAF_URL", format!("\"nats-leaf://{hub}\""))),
+        ServerRole::ClusterMember { index, routes } => {
             let urls: Vec<String> = routes.iter().map(|route| format!("\"nats-route://{route}\"")).collect();
             variables.push(("PEER_ROUTE_PORT", routes[index].port().to_string()));
             variables.push(("PEER_ROUTES", format!("[{}]", urls.join(","))));
@@ -137,12 +139,12 @@ mod tests {
 
     #[test]
     fn defines_all_config_variables_and_quotes_strings() {
-        let address = SocketAddr::new(Site::loopback_sites("us").address, 4222);
-        let (options, routes) = (JetStreamOptions { sync_mode: JetStreamSyncMode::Lazy }, [address]);
+        let address = SocketAddr::new(RegionSite::on_loopback("us").address, 4222);
+        let (options, routes) = (JetStreamOptions { sync_mode: JetStreamSyncMode::Periodic }, [address]);
         for (role, config) in [
-            (Role::Hub(address), HUB_CONFIG),
-            (Role::Leaf(address), LEAF_NODE_CONFIG),
-            (Role::Member { index: 0, routes: &routes }, CLUSTER_CONFIG),
+            (ServerRole::Hub(address), HUB_SERVER_CONFIG),
+            (ServerRole::Leaf(address), LEAF_NODE_CONFIG),
+            (ServerRole::ClusterMember { index: 0, routes: &routes }, CLUSTER_CONFIG),
         ] {
             let variables = config_env_vars(options, "us", address, role, Path::new("/store"));
             for name in config.split(['$', '\n']).filter(|part| part.starts_with("PEER_")) {

@@ -13,37 +13,38 @@ use tokio::time::timeout;
 use super::api::connect;
 use crate::DEFAULT_STEP_TIMEOUT;
 use crate::error::BenchError;
-use crate::round::{MAX_BATCH_EVENTS, QueueRound, RECEIVE_TIMEOUT};
+use crate::round::{MAX_EVENTS_PER_RECEIVE, QueueDeliveryTracker, RECEIVE_TIMEOUT};
 
 #[derive(Debug)]
 pub struct Worker {
     client: Client,
     pull_subject: Subject,
     /// Body of the pull request.
-    pull_request: Bytes,
+    pull_request_body: Bytes,
     /// Subject that receives both messages and ack confirmations.
-    inbox: Subject,
+    inbox_subject: Subject,
     messages: Subscriber,
 }
 
 impl Worker {
     pub async fn new(address: SocketAddr, stream: &str, consumer: &str) -> Result<Self, BenchError> {
         let client = connect(ConnectOptions::new(), address).await?;
-        let inbox = Subject::from(client.new_inbox());
-        let messages = client.subscribe(inbox.clone()).await.map_err(to_error)?;
+        let inbox_subject = Subject::from(client.new_inbox());
+        let messages = client.subscribe(inbox_subject.clone()).await.map_err(to_bench_error)?;
         let pull_subject = Subject::from(format!("$JS.API.CONSUMER.MSG.NEXT.{stream}.{consumer}"));
-        let pull_request = json!({ "batch": MAX_BATCH_EVENTS, "expires": RECEIVE_TIMEOUT.as_nanos() as u64 })
-            .to_string()
-            .into();
-        Ok(Self { client, pull_subject, pull_request, inbox, messages })
+        let pull_request_body =
+            json!({ "batch": MAX_EVENTS_PER_RECEIVE, "expires": RECEIVE_TIMEOUT.as_nanos() as u64 })
+                .to_string()
+                .into();
+        Ok(Self { client, pull_subject, pull_request_body, inbox_subject, messages })
     }
 
     /// Processes messages until all messages of this benchmark round are acknowledged.
     ///
     /// # Errors
     /// Fails if a message is delivered twice or the connection is closed.
-    pub async fn run(mut self, round: Arc<QueueRound>) -> Result<Self, BenchError> {
-        while round.is_running()? {
+    pub async fn run(mut self, round: Arc<QueueDeliveryTracker>) -> Result<Self, BenchError> {
+        while round.has_unacked_events()? {
             let result = timeout(DEFAULT_STEP_TIMEOUT, self.process_batch(&round)).await;
             result.map_err(|_| BenchError::other("JetStream leaves a worker without an answer"))??;
         }
@@ -51,8 +52,8 @@ impl Worker {
     }
 
     /// Pulls and acks one full batch, or fewer messages if the pull expires.
-    async fn process_batch(&mut self, round: &QueueRound) -> Result<(), BenchError> {
-        self.publish(self.pull_subject.clone(), self.pull_request.clone()).await?;
+    async fn process_batch(&mut self, round: &QueueDeliveryTracker) -> Result<(), BenchError> {
+        self.publish(self.pull_subject.clone(), self.pull_request_body.clone()).await?;
         let (mut received_count, mut confirmed_acks, mut is_batch_done) = (0, 0, false);
         while !is_batch_done || confirmed_acks < received_count {
             let message = self.messages.next().await;
@@ -67,7 +68,7 @@ impl Worker {
                 (None, Some(subject)) => {
                     round.record_delivery(&message.payload)?;
                     received_count += 1;
-                    is_batch_done = received_count == MAX_BATCH_EVENTS;
+                    is_batch_done = received_count == MAX_EVENTS_PER_RECEIVE;
                     self.publish(subject, Bytes::new()).await?;
                 }
                 (None, None) => {
@@ -80,10 +81,13 @@ impl Worker {
     }
 
     async fn publish(&self, subject: Subject, payload: Bytes) -> Result<(), BenchError> {
-        self.client.publish_with_reply(subject, self.inbox.clone(), payload).await.map_err(to_error)
+        self.client
+            .publish_with_reply(subject, self.inbox_subject.clone(), payload)
+            .await
+            .map_err(to_bench_error)
     }
 }
 
-fn to_error(error: impl std::error::Error) -> BenchError {
+fn to_bench_error(error: impl std::error::Error) -> BenchError {
     BenchError::other(format!("a worker's connection: {error}"))
 }

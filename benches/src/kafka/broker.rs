@@ -12,7 +12,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::server::JVM_START_STOP_TIMEOUT;
-use super::{BatchingMode, FlushPolicy, Publisher, Reader, Tuning, settings};
+use super::{BatchingMode, KafkaFlushPolicy, KafkaTuning, Publisher, Reader, settings};
 use crate::DEFAULT_STEP_TIMEOUT;
 use crate::ack_tracker::AckTracker;
 use crate::error::BenchError;
@@ -20,16 +20,16 @@ use crate::plan::PARTITIONS_PER_STREAM;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Short, because the end of a measurement depends on it.
-const COUNT_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const EVENT_COUNT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A Kafka broker, or the Kafka listener of a Meridian node.
-pub struct Broker {
+pub struct BrokerClient {
     /// Bootstrap address for clients.
     pub address: SocketAddr,
     admin: AdminClient<DefaultClientContext>,
 }
 
-impl Broker {
+impl BrokerClient {
     pub fn new(address: SocketAddr) -> Result<Self, BenchError> {
         Ok(Self { address, admin: settings::client_config(address).create()? })
     }
@@ -38,7 +38,7 @@ impl Broker {
     pub async fn connect_publisher(
         &self,
         topic: &str,
-        tuning: Tuning,
+        tuning: KafkaTuning,
         mode: BatchingMode,
         tracker: Arc<AckTracker>,
     ) -> Result<Publisher, BenchError> {
@@ -46,7 +46,7 @@ impl Broker {
     }
 
     /// Connects a reader of all partitions, from the beginning.
-    pub fn connect_reader(&self, topic: &str, tuning: Tuning) -> Result<Reader, BenchError> {
+    pub fn connect_reader(&self, topic: &str, tuning: KafkaTuning) -> Result<Reader, BenchError> {
         Reader::new(&settings::consumer_config(tuning, self.address), topic)
     }
 
@@ -55,18 +55,18 @@ impl Broker {
         &self,
         topic: &str,
         replicas: usize,
-        flush: FlushPolicy,
+        flush: KafkaFlushPolicy,
     ) -> Result<(), BenchError> {
         let replication = TopicReplication::Fixed(replicas as i32);
         let mut new_topic = NewTopic::new(topic, PARTITIONS_PER_STREAM as i32, replication);
-        if flush == FlushPolicy::EachMessage {
+        if flush == KafkaFlushPolicy::EachMessage {
             new_topic = new_topic.set("flush.messages", "1");
         }
         let results = self.admin.create_topics(&[new_topic], &admin_options()).await?;
         results.into_iter().try_for_each(|result| result.map(drop).map_err(topic_error))?;
         // Wait until the topic is usable, because Kafka confirms its creation before its partitions have leaders.
         let started = Instant::now();
-        while let Err(error) = self.stored_count(topic).await {
+        while let Err(error) = self.stored_event_count(topic).await {
             if started.elapsed() > JVM_START_STOP_TIMEOUT {
                 return Err(error);
             }
@@ -82,8 +82,9 @@ impl Broker {
 
     /// Returns the number of events in a topic. The count is exact, because without transactions and compaction every
     /// offset is an event.
-    pub async fn stored_count(&self, topic: &str) -> Result<u64, BenchError> {
-        let (config, topic) = (settings::consumer_config(Tuning::Latency, self.address), topic.to_owned());
+    pub async fn stored_event_count(&self, topic: &str) -> Result<u64, BenchError> {
+        let (config, topic) =
+            (settings::consumer_config(KafkaTuning::Latency, self.address), topic.to_owned());
         spawn_blocking(move || {
             // Use a new client each time, because a client that queried the topic too early caches that the topic does
             // not exist.
@@ -95,7 +96,8 @@ impl Broker {
     /// Waits until a topic has at least `events` events, and returns the time at which it had them. That time excludes
     /// closing the client, which is slow.
     pub async fn wait_until_stored(&self, topic: &str, events: u64) -> Result<Instant, BenchError> {
-        let (config, topic) = (settings::consumer_config(Tuning::Latency, self.address), topic.to_owned());
+        let (config, topic) =
+            (settings::consumer_config(KafkaTuning::Latency, self.address), topic.to_owned());
         spawn_blocking(move || {
             let consumer: BaseConsumer = config.create()?;
             let (mut last_count, mut last_progress) = (0, Instant::now());
@@ -111,7 +113,7 @@ impl Broker {
                         "topic {topic} stalled at {count} of {events} events"
                     )));
                 }
-                std::thread::sleep(COUNT_POLL_INTERVAL);
+                std::thread::sleep(EVENT_COUNT_POLL_INTERVAL);
             }
         })
         .await?

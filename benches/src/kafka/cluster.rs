@@ -5,18 +5,18 @@ use std::path::{Path, PathBuf};
 
 use futures::future::try_join_all;
 
-use super::FlushPolicy;
-use super::broker::Broker;
+use super::KafkaFlushPolicy;
+use super::broker::BrokerClient;
 use super::server::{JVM_START_STOP_TIMEOUT, JvmProcess};
 use super::settings::{self, BROKER_HEAP_ARGS, TOOL_JVM_HEAP_ARGS, jvm_args};
 use crate::error::{BenchError, wrap_io_error};
-use crate::site::{Site, wait_until_listening};
+use crate::site::{RegionSite, wait_until_listening};
 
 /// A running Kafka cluster.
 pub struct Cluster {
     pub region: &'static str,
     /// Client handle of the first broker.
-    pub broker: Broker,
+    pub broker_client: BrokerClient,
     pub servers: Vec<JvmProcess>,
     data_dirs: Vec<PathBuf>,
 }
@@ -24,9 +24,9 @@ pub struct Cluster {
 impl Cluster {
     /// Formats the storage, starts `node_count` nodes and waits until they listen.
     pub async fn start(
-        site: &Site,
+        site: &RegionSite,
         node_count: usize,
-        flush: FlushPolicy,
+        flush: KafkaFlushPolicy,
         jars: &Path,
         dir: &Path,
     ) -> Result<Self, BenchError> {
@@ -36,17 +36,17 @@ impl Cluster {
             let name = format!("{}-{}", site.region, index + 1);
             let mut properties = settings::broker_properties(flush, address, controller, &dir.join(&name));
             if node_count > 1 {
-                properties += &settings::replicated_properties(index + 1, &controllers);
+                properties += &settings::replicated_broker_properties(index + 1, &controllers);
             }
             data_dirs.push(dir.join(&name));
             start_futures.push(start_node(name, site, address, properties, node_count == 1, jars, dir));
         }
         let servers = try_join_all(start_futures).await?;
-        Ok(Self { region: site.region, broker: Broker::new(addresses[0])?, servers, data_dirs })
+        Ok(Self { region: site.region, broker_client: BrokerClient::new(addresses[0])?, servers, data_dirs })
     }
 
     /// Returns whether any node still has a directory of a partition of `topic`.
-    pub fn has_files_of(&self, topic: &str) -> bool {
+    pub fn has_topic_files(&self, topic: &str) -> bool {
         let prefix = format!("{topic}-");
         let mut entries =
             self.data_dirs.iter().filter_map(|dir| std::fs::read_dir(dir).ok()).flatten().flatten();
@@ -56,7 +56,7 @@ impl Cluster {
 
 async fn start_node(
     name: String,
-    site: &Site,
+    site: &RegionSite,
     address: SocketAddr,
     properties: String,
     is_standalone: bool,

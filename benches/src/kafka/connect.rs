@@ -12,34 +12,40 @@ use tokio::time::sleep;
 use super::server::{JVM_START_STOP_TIMEOUT, JvmProcess};
 use super::settings::{self, MIRROR_MAKER_HEAP_ARGS};
 use crate::error::{BenchError, wrap_io_error};
-use crate::site::Site;
+use crate::site::RegionSite;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A running Kafka Connect worker.
 #[derive(Debug)]
 pub struct ConnectWorker {
-    pub server: JvmProcess,
+    pub jvm_process: JvmProcess,
     rest_address: SocketAddr,
 }
 
 impl ConnectWorker {
     /// Starts the worker at the target cluster's site and waits until it accepts requests.
-    pub async fn start(site: &Site, target: SocketAddr, jars: &Path, dir: &Path) -> Result<Self, BenchError> {
+    pub async fn start(
+        site: &RegionSite,
+        target: SocketAddr,
+        jars: &Path,
+        dir: &Path,
+    ) -> Result<Self, BenchError> {
         let rest_address = SocketAddr::new(site.address, site.free_port()?);
         let properties_path = dir.join("mm2.properties");
         std::fs::write(&properties_path, settings::connect_properties(target, rest_address))
             .map_err(wrap_io_error("write Connect's settings"))?;
         let main_class = "org.apache.kafka.connect.cli.ConnectDistributed";
-        let server =
+        let jvm_process =
             JvmProcess::start("mm2", site, dir, jars, &MIRROR_MAKER_HEAP_ARGS, main_class, &properties_path)?;
-        let mut worker = Self { server, rest_address };
+        let mut worker = Self { jvm_process, rest_address };
         let started = Instant::now();
         // The worker listens before it has read its internal topics, and returns 404 or 503 until then.
         while !matches!(worker.request("GET", "/connectors", None).await, Ok((200, _))) {
-            let exit_status = worker.server.child.try_wait().map_err(wrap_io_error("ask after Connect"))?;
+            let exit_status =
+                worker.jvm_process.child.try_wait().map_err(wrap_io_error("ask after Connect"))?;
             if exit_status.is_some() || started.elapsed() > JVM_START_STOP_TIMEOUT {
-                let output = worker.server.log_tail();
+                let output = worker.jvm_process.log_tail();
                 return Err(BenchError::other(format!("Connect did not come up; output:\n{output}")));
             }
             sleep(POLL_INTERVAL * 10).await;
@@ -50,15 +56,15 @@ impl ConnectWorker {
     /// Creates a connector that mirrors `topic` and leaves its tasks started but paused.
     pub async fn create_paused_connector(&self, topic: &str, config: &Value) -> Result<(), BenchError> {
         self.request_with_retry("PUT", &format!("/connectors/{topic}/config"), Some(config)).await?;
-        self.wait_for_state(topic, "RUNNING").await?;
+        self.wait_for_connector_state(topic, "RUNNING").await?;
         self.request_with_retry("PUT", &format!("/connectors/{topic}/pause"), None).await?;
-        self.wait_for_state(topic, "PAUSED").await
+        self.wait_for_connector_state(topic, "PAUSED").await
     }
 
     /// Resumes the connector and waits until all its tasks are running.
     pub async fn resume_connector(&self, topic: &str) -> Result<(), BenchError> {
         self.request_with_retry("PUT", &format!("/connectors/{topic}/resume"), None).await?;
-        self.wait_for_state(topic, "RUNNING").await
+        self.wait_for_connector_state(topic, "RUNNING").await
     }
 
     /// Deletes the connector and waits until its tasks have stopped.
@@ -75,16 +81,16 @@ impl ConnectWorker {
     }
 
     /// Waits until the connector and all its tasks are in `state`.
-    async fn wait_for_state(&self, topic: &str, state: &str) -> Result<(), BenchError> {
+    async fn wait_for_connector_state(&self, topic: &str, state: &str) -> Result<(), BenchError> {
         let started = Instant::now();
         loop {
             let (status_code, status) =
                 self.request("GET", &format!("/connectors/{topic}/status"), None).await?;
-            if status_code == 200 && all_in_state(&status, state) {
+            if status_code == 200 && are_connector_and_tasks_in_state(&status, state) {
                 return Ok(());
             }
             if status.to_string().contains("FAILED") || started.elapsed() > JVM_START_STOP_TIMEOUT {
-                let output = self.server.log_tail();
+                let output = self.jvm_process.log_tail();
                 let message =
                     format!("MirrorMaker 2 should be {state} for {topic} and says {status}:\n{output}");
                 return Err(BenchError::other(message));
@@ -145,7 +151,7 @@ fn parse_response(response: &str) -> Option<(u16, Value)> {
     Some((status_code, serde_json::from_str(body).unwrap_or_default()))
 }
 
-fn all_in_state(status: &Value, state: &str) -> bool {
+fn are_connector_and_tasks_in_state(status: &Value, state: &str) -> bool {
     let is_in_state = |part: &Value| part["state"] == state;
     let tasks = status["tasks"].as_array();
     is_in_state(&status["connector"])
@@ -161,7 +167,11 @@ mod tests {
         let response =
             "HTTP/1.1 200 OK\r\nServer: x\r\n\r\n{\"connector\":{\"state\":\"RUNNING\"},\"tasks\":[]}";
         let (status_code, status) = parse_response(response).unwrap();
-        assert_eq!((status_code, all_in_state(&status, "RUNNING")), (200, false), "no task yet");
+        assert_eq!(
+            (status_code, are_connector_and_tasks_in_state(&status, "RUNNING")),
+            (200, false),
+            "no task yet"
+        );
         assert_eq!(parse_response("HTTP/1.1 204 No Content\r\n\r\n"), Some((204, Value::Null)));
         assert_eq!(parse_response(""), None);
     }
@@ -174,6 +184,9 @@ mod tests {
                 "tasks": [{"state": "PAUSED"}, {"state": second_task_state}],
             })
         };
-        assert!(all_in_state(&status("PAUSED"), "PAUSED") && !all_in_state(&status("RUNNING"), "PAUSED"));
+        assert!(
+            are_connector_and_tasks_in_state(&status("PAUSED"), "PAUSED")
+                && !are_connector_and_tasks_in_state(&status("RUNNING"), "PAUSED")
+        );
     }
 }

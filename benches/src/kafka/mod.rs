@@ -17,45 +17,45 @@ use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
 
-pub use self::broker::Broker;
+pub use self::broker::BrokerClient;
 pub use self::perf_tests::KafkaPerfTools;
 pub use self::publisher::{BatchingMode, Publisher};
 pub use self::reader::Reader;
-pub use self::workers::Workers;
+pub use self::workers::ShareGroupWorkers;
 
 use self::cluster::Cluster;
 use self::connect::ConnectWorker;
 use crate::DEFAULT_STEP_TIMEOUT;
 use crate::ack_tracker::AckTracker;
 use crate::error::{BenchError, wrap_io_error};
-use crate::pace::{EventGenerator, EventStamp};
-use crate::plan::{BenchTimings, FlushPolicy, Tuning, VALUE_BYTES};
-use crate::site::Site;
+use crate::pace::{EventGenerator, ValueHeader};
+use crate::plan::{BenchTimings, KafkaFlushPolicy, KafkaTuning, VALUE_BYTES};
+use crate::site::RegionSite;
 use crate::usage::NodeProcess;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Topic and event count of the warm-up, which lets the JIT compile the code before measurement.
-const WARM_UP_TOPIC_EVENTS: (&str, u64) = ("warm-up", 50_000);
+const WARM_UP_TOPIC_AND_EVENT_COUNT: (&str, u64) = ("warm-up", 50_000);
 
 /// Kafka deployment options.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Options {
+pub struct KafkaOptions {
     /// Flush policy of new topics and, at start-up, of every broker.
-    pub flush_policy: FlushPolicy,
+    pub flush_policy: KafkaFlushPolicy,
     /// Tuning of the clients and MirrorMaker 2.
-    pub tuning: Tuning,
+    pub tuning: KafkaTuning,
 }
 
 /// One running Kafka cluster, or two with MirrorMaker 2. The processes are killed on drop.
-pub struct Kafka {
+pub struct KafkaDeployment {
     /// Applies to the topics and clients that are created from now on.
-    pub options: Options,
+    pub options: KafkaOptions,
     dir: PathBuf,
     clusters: Vec<Cluster>,
     mirror_maker: Option<ConnectWorker>,
 }
 
-impl Kafka {
+impl KafkaDeployment {
     /// Starts a cluster at each site and MirrorMaker 2 at the second, in a new directory. Then sends events end to end,
     /// so that JVM start-up is not measured. `jars` is the path that `fetch.sh` printed.
     ///
@@ -63,21 +63,21 @@ impl Kafka {
     /// Fails with the log of a process that does not start.
     pub async fn start(
         jars: &Path,
-        options: Options,
-        sites: &[Site],
+        options: KafkaOptions,
+        sites: &[RegionSite],
         nodes_per_region: usize,
         dir: PathBuf,
     ) -> Result<Self, BenchError> {
         std::fs::create_dir_all(&dir).map_err(wrap_io_error("create Kafka's directory"))?;
         let dir = dir.canonicalize().map_err(wrap_io_error("find Kafka's directory"))?;
-        let (name, text) = settings::LOG4J;
+        let (name, text) = settings::LOG4J_CONFIG_FILE;
         std::fs::write(dir.join(name), text).map_err(wrap_io_error("write how Kafka logs"))?;
         let start_futures =
             sites.iter().map(|site| Cluster::start(site, nodes_per_region, options.flush_policy, jars, &dir));
         let clusters = futures::future::try_join_all(start_futures).await?;
         let mirror_maker = match (sites, &clusters[..]) {
             ([_, site], [_, target]) => {
-                Some(ConnectWorker::start(site, target.broker.address, jars, &dir).await?)
+                Some(ConnectWorker::start(site, target.broker_client.address, jars, &dir).await?)
             }
             ([_], _) => None,
             _ => return Err(BenchError::other("Kafka is run in one region or in two")),
@@ -88,19 +88,23 @@ impl Kafka {
     }
 
     async fn warm_up(&self) -> Result<(), BenchError> {
-        let (stream, events) = WARM_UP_TOPIC_EVENTS;
+        let (stream, events) = WARM_UP_TOPIC_AND_EVENT_COUNT;
         self.create_topic(stream).await?;
         self.resume_mirroring(stream).await?;
         let generator = EventGenerator::new(VALUE_BYTES);
         for (mode, start_index, end_index) in
-            [(BatchingMode::Single, 0, events / 25), (BatchingMode::Batched, events / 25, events)]
+            [(BatchingMode::OneEventPerRequest, 0, events / 25), (BatchingMode::Batched, events / 25, events)]
         {
             let tracker = Arc::new(AckTracker::new(BenchTimings::QUICK, None));
             let mut publisher = self.connect_publisher(stream, mode, Arc::clone(&tracker)).await?;
             for index in start_index..end_index {
-                let due_time = tracker.clock().now();
+                let scheduled_send_time = tracker.clock().now();
                 publisher
-                    .send(generator.key(index), generator.value(EventStamp { index, due_time }), due_time)
+                    .send(
+                        generator.key(index),
+                        generator.value(ValueHeader { index, scheduled_send_time }),
+                        scheduled_send_time,
+                    )
                     .await?;
             }
             publisher.finish().await?;
@@ -110,10 +114,10 @@ impl Kafka {
     }
 
     /// Returns the processes, with names such as us-1 and mm2.
-    pub fn nodes(&self) -> Vec<NodeProcess> {
+    pub fn node_processes(&self) -> Vec<NodeProcess> {
         let servers = self.clusters.iter().flat_map(|cluster| &cluster.servers);
         servers
-            .chain(self.mirror_maker.iter().map(|mirror| &mirror.server))
+            .chain(self.mirror_maker.iter().map(|mirror| &mirror.jvm_process))
             .filter_map(|server| server.node_process())
             .collect()
     }
@@ -124,15 +128,18 @@ impl Kafka {
     /// Returns the error of a cluster or MirrorMaker 2.
     pub async fn create_topic(&self, stream: &str) -> Result<(), BenchError> {
         for cluster in &self.clusters {
-            cluster.broker.create_topic(stream, cluster.servers.len(), self.options.flush_policy).await?;
+            cluster
+                .broker_client
+                .create_topic(stream, cluster.servers.len(), self.options.flush_policy)
+                .await?;
         }
         let (Some(mirror), [source, target]) = (&self.mirror_maker, &self.clusters[..]) else {
             return Ok(());
         };
         let config = settings::connector_config(
             self.options.tuning,
-            source.broker.address,
-            target.broker.address,
+            source.broker_client.address,
+            target.broker_client.address,
             stream,
         );
         mirror.create_paused_connector(stream, &config).await
@@ -160,10 +167,10 @@ impl Kafka {
             mirror.delete_connector(stream).await?;
         }
         for cluster in &self.clusters {
-            cluster.broker.delete_topic(stream).await?;
+            cluster.broker_client.delete_topic(stream).await?;
         }
         let started = Instant::now();
-        while self.clusters.iter().any(|cluster| cluster.has_files_of(stream)) {
+        while self.clusters.iter().any(|cluster| cluster.has_topic_files(stream)) {
             if started.elapsed() > DEFAULT_STEP_TIMEOUT {
                 return Err(BenchError::other(format!(
                     "Kafka did not remove the files of deleted topic {stream}"
@@ -190,7 +197,7 @@ impl Kafka {
         mode: BatchingMode,
         tracker: Arc<AckTracker>,
     ) -> Result<Publisher, BenchError> {
-        self.broker(0)?.connect_publisher(stream, self.options.tuning, mode, tracker).await
+        self.broker_client(0)?.connect_publisher(stream, self.options.tuning, mode, tracker).await
     }
 
     /// Connects a reader of all partitions, from the beginning.
@@ -198,7 +205,7 @@ impl Kafka {
     /// # Errors
     /// Returns the client's error.
     pub async fn connect_reader(&self, region: usize, stream: &str) -> Result<Reader, BenchError> {
-        self.broker(region)?.connect_reader(stream, self.options.tuning)
+        self.broker_client(region)?.connect_reader(stream, self.options.tuning)
     }
 
     /// Starts share group workers for the first cluster, which runs at `site`. `jars` is the path that `fetch.sh`
@@ -208,21 +215,21 @@ impl Kafka {
     /// Fails if Java is not installed.
     pub fn start_workers(
         &self,
-        site: &Site,
+        site: &RegionSite,
         jars: &Path,
         queue: (&str, &str),
         workers: usize,
-    ) -> Result<Workers, BenchError> {
+    ) -> Result<ShareGroupWorkers, BenchError> {
         let acquire_mode = match self.options.tuning {
-            Tuning::Latency => "record_limit",
-            Tuning::Throughput | Tuning::Compression => "batch_optimized",
+            KafkaTuning::Latency => "record_limit",
+            KafkaTuning::Throughput | KafkaTuning::Compression => "batch_optimized",
         };
         let settings = (workers, acquire_mode);
-        Workers::start(site, self.broker(0)?.address, queue, settings, jars, &self.dir)
+        ShareGroupWorkers::start(site, self.broker_client(0)?.address, queue, settings, jars, &self.dir)
     }
 
     /// Returns a runner for Kafka's performance tools at `site`. `jars` is the location of Kafka's JAR files.
-    pub fn perf_test_runner(&self, site: &Site, jars: &Path) -> KafkaPerfTools {
+    pub fn perf_tools(&self, site: &RegionSite, jars: &Path) -> KafkaPerfTools {
         KafkaPerfTools::new(site, jars, &self.dir)
     }
 
@@ -230,8 +237,8 @@ impl Kafka {
     ///
     /// # Errors
     /// Returns the client's error.
-    pub async fn stored_count(&self, region: usize, stream: &str) -> Result<u64, BenchError> {
-        self.broker(region)?.stored_count(stream).await
+    pub async fn stored_event_count(&self, region: usize, stream: &str) -> Result<u64, BenchError> {
+        self.broker_client(region)?.stored_event_count(stream).await
     }
 
     /// Waits until every cluster has exactly `events` events.
@@ -242,7 +249,7 @@ impl Kafka {
         for (region, cluster) in self.clusters.iter().enumerate() {
             let (mut previous_count, mut last_progress) = (0, Instant::now());
             loop {
-                let stored_events = self.stored_count(region, stream).await?;
+                let stored_events = self.stored_event_count(region, stream).await?;
                 if stored_events == events {
                     break;
                 }
@@ -250,7 +257,7 @@ impl Kafka {
                     (previous_count, last_progress) = (stored_events, Instant::now());
                 }
                 if stored_events > events || last_progress.elapsed() > DEFAULT_STEP_TIMEOUT {
-                    return Err(BenchError::other(mismatch_message(
+                    return Err(BenchError::other(event_count_mismatch_message(
                         cluster.region,
                         stream,
                         events,
@@ -269,7 +276,7 @@ impl Kafka {
     /// Fails if a process does not stop.
     pub async fn shutdown(self) -> Result<(), BenchError> {
         if let Some(mirror) = self.mirror_maker {
-            mirror.server.shutdown().await?;
+            mirror.jvm_process.shutdown().await?;
         }
         for server in self.clusters.into_iter().flat_map(|cluster| cluster.servers) {
             server.shutdown().await?;
@@ -281,13 +288,13 @@ impl Kafka {
     ///
     /// # Errors
     /// Fails if the region does not exist.
-    pub fn broker(&self, region: usize) -> Result<&Broker, BenchError> {
-        let broker = self.clusters.get(region).map(|cluster| &cluster.broker);
+    pub fn broker_client(&self, region: usize) -> Result<&BrokerClient, BenchError> {
+        let broker = self.clusters.get(region).map(|cluster| &cluster.broker_client);
         broker.ok_or_else(|| BenchError::other(format!("there is no region {region}")))
     }
 }
 
-fn mismatch_message(region: &str, stream: &str, events: u64, stored_events: u64) -> String {
+fn event_count_mismatch_message(region: &str, stream: &str, events: u64, stored_events: u64) -> String {
     let event_count_difference = stored_events.abs_diff(events);
     let detail = if stored_events > events {
         format!(
@@ -305,7 +312,7 @@ mod tests {
 
     #[test]
     fn mismatch_message_reports_event_count_difference() {
-        assert!(mismatch_message("eu", "row", 10, 12).contains("eu holds 12, 2 more"));
-        assert!(mismatch_message("eu", "row", 10, 7).contains("eu holds 7, 3 fewer"));
+        assert!(event_count_mismatch_message("eu", "row", 10, 12).contains("eu holds 12, 2 more"));
+        assert!(event_count_mismatch_message("eu", "row", 10, 7).contains("eu holds 7, 3 fewer"));
     }
 }

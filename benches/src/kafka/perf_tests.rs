@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use tokio::time::timeout;
 
 use super::server::{JVM_START_STOP_TIMEOUT, JvmProcess};
-use super::settings::{PERF_TEST_JVM_OPTIONS, jvm_args};
+use super::settings::{PERF_TOOL_JVM_OPTIONS, jvm_args};
 use crate::error::{BenchError, wrap_io_error};
 use crate::plan::VALUE_BYTES;
-use crate::site::Site;
+use crate::site::RegionSite;
 
 /// The first `1 / WARM_UP_DIVISOR` of the events is a warm-up for the JVM's JIT compiler, and is excluded from the
 /// producer's rate.
@@ -19,14 +19,14 @@ const WARM_UP_SHARE_DENOMINATOR: u64 = 4;
 
 /// Runs Kafka's performance tools.
 pub struct KafkaPerfTools {
-    site: Site,
+    site: RegionSite,
     jars_dir: PathBuf,
     dir: PathBuf,
 }
 
 impl KafkaPerfTools {
-    /// Creates a runner for Kafka's performance tools. `dir` must contain the `settings::LOG4J` file.
-    pub(super) fn new(site: &Site, jars: &Path, dir: &Path) -> Self {
+    /// Creates a runner for Kafka's performance tools. `dir` must contain the `settings::LOG4J_CONFIG_FILE` file.
+    pub(super) fn new(site: &RegionSite, jars: &Path, dir: &Path) -> Self {
         Self { site: site.clone(), jars_dir: jars.to_owned(), dir: dir.to_owned() }
     }
 
@@ -66,7 +66,7 @@ impl KafkaPerfTools {
         let log_path = self.dir.join(format!("{tool_class}.log"));
         let mut command = self.site.command("java", &log_path)?;
         command.args(jvm_args(
-            &PERF_TEST_JVM_OPTIONS,
+            &PERF_TOOL_JVM_OPTIONS,
             &self.dir,
             &self.jars_dir,
             &format!("org.apache.kafka.tools.{tool_class}"),

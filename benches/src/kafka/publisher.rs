@@ -24,7 +24,7 @@ const QUEUE_FULL_BACKOFF: Duration = Duration::from_micros(500);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BatchingMode {
     /// One event per request, with five in flight, the maximum for an idempotent producer.
-    Single,
+    OneEventPerRequest,
     /// The client's default batching.
     Batched,
     /// Publish in batches of at most this many bytes.

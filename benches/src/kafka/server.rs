@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 use super::settings::jvm_args;
 use crate::error::{BenchError, wrap_io_error};
-use crate::site::Site;
+use crate::site::RegionSite;
 use crate::usage::NodeProcess;
 
 /// Time allowed for a JVM to start or stop on a busy machine.
@@ -29,7 +29,7 @@ pub struct JvmProcess {
 impl JvmProcess {
     pub fn start(
         name: &str,
-        site: &Site,
+        site: &RegionSite,
         dir: &Path,
         jars: &Path,
         heap_options: &[&str],

@@ -6,14 +6,14 @@ use std::path::Path;
 use rdkafka::ClientConfig;
 use serde_json::{Map, Value};
 
-use super::{BatchingMode, FlushPolicy, Tuning};
+use super::{BatchingMode, KafkaFlushPolicy, KafkaTuning};
 
-const BROKER_TEMPLATE: &str = include_str!("../../peers/kafka/broker.properties");
-const REPLICATED_TEMPLATE: &str = include_str!("../../peers/kafka/replicated.properties");
-const CONNECT_TEMPLATE: &str = include_str!("../../peers/kafka/connect.properties");
-const MIRROR_TEMPLATE: &str = include_str!("../../peers/kafka/mm2-common.properties");
-const MIRROR_LATENCY_OVERRIDES: &str = include_str!("../../peers/kafka/mm2-latency.properties");
-const MIRROR_THROUGHPUT_OVERRIDES: &str = include_str!("../../peers/kafka/mm2-throughput.properties");
+const BROKER_PROPERTIES_TEMPLATE: &str = include_str!("../../peers/kafka/broker.properties");
+const REPLICATED_BROKER_PROPERTIES_TEMPLATE: &str = include_str!("../../peers/kafka/replicated.properties");
+const CONNECT_PROPERTIES_TEMPLATE: &str = include_str!("../../peers/kafka/connect.properties");
+const MIRROR_MAKER_PROPERTIES_TEMPLATE: &str = include_str!("../../peers/kafka/mm2-common.properties");
+const MIRROR_MAKER_LATENCY_OVERRIDES: &str = include_str!("../../peers/kafka/mm2-latency.properties");
+const MIRROR_MAKER_THROUGHPUT_OVERRIDES: &str = include_str!("../../peers/kafka/mm2-throughput.properties");
 
 /// The options that `kafka-run-class.sh` passes to every JVM.
 const JVM_OPTIONS: [&str; 6] = [
@@ -33,35 +33,36 @@ pub const MIRROR_MAKER_HEAP_ARGS: [&str; 2] = ["-Xms256m", "-Xmx2g"];
 pub const WORKER_JVM_HEAP_ARGS: [&str; 1] = ["-Xmx512m"];
 /// JVM options for Kafka's performance tools: the heap size that their own scripts set, and a fixed locale so that
 /// their output can be parsed.
-pub const PERF_TEST_JVM_OPTIONS: [&str; 3] = ["-Xmx512m", "-Duser.language=en", "-Duser.country=US"];
+pub const PERF_TOOL_JVM_OPTIONS: [&str; 3] = ["-Xmx512m", "-Duser.language=en", "-Duser.country=US"];
 /// The JVM heap size argument for short-lived Kafka tools.
 pub const TOOL_JVM_HEAP_ARGS: [&str; 1] = ["-Xmx256m"];
 
 /// File name and content of the logging config, which is written to the JVMs' directory.
-pub const LOG4J: (&str, &str) = ("log4j2.properties", include_str!("../../peers/kafka/log4j2.properties"));
+pub const LOG4J_CONFIG_FILE: (&str, &str) =
+    ("log4j2.properties", include_str!("../../peers/kafka/log4j2.properties"));
 
-/// Returns the JVM arguments up to and including the main class. `dir` must contain the [`LOG4J`] file.
+/// Returns the JVM arguments up to and including the main class. `dir` must contain the [`LOG4J_CONFIG_FILE`] file.
 pub fn jvm_args(heap: &[&str], dir: &Path, jars: &Path, main_class: &str) -> Vec<String> {
     let mut arguments: Vec<String> =
         heap.iter().chain(&JVM_OPTIONS).map(|argument| (*argument).to_owned()).collect();
-    arguments.push(format!("-Dlog4j2.configurationFile={}", dir.join(LOG4J.0).display()));
+    arguments.push(format!("-Dlog4j2.configurationFile={}", dir.join(LOG4J_CONFIG_FILE.0).display()));
     arguments.extend(["-cp".to_owned(), format!("{}/*", jars.display()), main_class.to_owned()]);
     arguments
 }
 
 /// Returns the content of a broker's properties file.
 pub fn broker_properties(
-    flush: FlushPolicy,
+    flush: KafkaFlushPolicy,
     broker: SocketAddr,
     controller: SocketAddr,
     data: &Path,
 ) -> String {
     let flush_property = match flush {
-        FlushPolicy::Default => "",
-        FlushPolicy::EachMessage => "log.flush.interval.messages=1",
+        KafkaFlushPolicy::Default => "",
+        KafkaFlushPolicy::EachMessage => "log.flush.interval.messages=1",
     };
     fill_template(
-        BROKER_TEMPLATE,
+        BROKER_PROPERTIES_TEMPLATE,
         &[
             ("BROKER", &broker.to_string()),
             ("CONTROLLER", &controller.to_string()),
@@ -73,49 +74,61 @@ pub fn broker_properties(
 
 /// Returns the properties to append for node `node_id` of a cluster. `controllers` are in the order of their node IDs,
 /// which start at 1.
-pub fn replicated_properties(node_id: usize, controllers: &[SocketAddr]) -> String {
+pub fn replicated_broker_properties(node_id: usize, controllers: &[SocketAddr]) -> String {
     let voters: Vec<String> = (1..).zip(controllers).map(|(id, address)| format!("{id}@{address}")).collect();
-    fill_template(REPLICATED_TEMPLATE, &[("NODE_ID", &*node_id.to_string()), ("VOTERS", &*voters.join(","))])
+    fill_template(
+        REPLICATED_BROKER_PROPERTIES_TEMPLATE,
+        &[("NODE_ID", &*node_id.to_string()), ("VOTERS", &*voters.join(","))],
+    )
 }
 
 /// Returns the content of the Connect worker's properties file.
 pub fn connect_properties(target: SocketAddr, rest_address: SocketAddr) -> String {
-    fill_template(CONNECT_TEMPLATE, &[("TARGET", &target.to_string()), ("REST", &rest_address.to_string())])
+    fill_template(
+        CONNECT_PROPERTIES_TEMPLATE,
+        &[("TARGET", &target.to_string()), ("REST", &rest_address.to_string())],
+    )
 }
 
 /// Returns the config of the connector that mirrors `topic`.
-pub fn connector_config(tuning: Tuning, source: SocketAddr, target: SocketAddr, topic: &str) -> Value {
+pub fn connector_config(tuning: KafkaTuning, source: SocketAddr, target: SocketAddr, topic: &str) -> Value {
     let tuning_overrides = match tuning {
-        Tuning::Latency => MIRROR_LATENCY_OVERRIDES,
-        Tuning::Throughput | Tuning::Compression => MIRROR_THROUGHPUT_OVERRIDES,
+        KafkaTuning::Latency => MIRROR_MAKER_LATENCY_OVERRIDES,
+        KafkaTuning::Throughput | KafkaTuning::Compression => MIRROR_MAKER_THROUGHPUT_OVERRIDES,
     };
     let substitutions =
         [("SOURCE", &*source.to_string()), ("TARGET", &*target.to_string()), ("TOPIC", topic)];
     let compression = format!("producer.override.compression.type={}", compression_type(tuning));
     parse_properties(
-        &[fill_template(MIRROR_TEMPLATE, &substitutions), tuning_overrides.to_owned(), compression]
-            .join("\n"),
+        &[
+            fill_template(MIRROR_MAKER_PROPERTIES_TEMPLATE, &substitutions),
+            tuning_overrides.to_owned(),
+            compression,
+        ]
+        .join("\n"),
     )
 }
 
-fn compression_type(tuning: Tuning) -> &'static str {
-    if tuning == Tuning::Compression { "lz4" } else { "none" }
+fn compression_type(tuning: KafkaTuning) -> &'static str {
+    if tuning == KafkaTuning::Compression { "lz4" } else { "none" }
 }
 
 /// Returns the producer config.
-pub fn producer_config(tuning: Tuning, mode: BatchingMode, broker: SocketAddr) -> ClientConfig {
+pub fn producer_config(tuning: KafkaTuning, mode: BatchingMode, broker: SocketAddr) -> ClientConfig {
     let (linger_ms, max_batch_events, max_queued_events) = match (mode, tuning) {
         // Use a queue of 1,000 events, which is 200 times the number of requests in flight. A longer queue would only
         // add queueing delay.
-        (BatchingMode::Single, _) => ("0", "1", "1000"),
+        (BatchingMode::OneEventPerRequest, _) => ("0", "1", "1000"),
         // Events that arrive while a request is in flight form the next request.
-        (BatchingMode::Batched | BatchingMode::MaxBatchBytes(_), Tuning::Latency) => ("0", "10000", "100000"),
+        (BatchingMode::Batched | BatchingMode::MaxBatchBytes(_), KafkaTuning::Latency) => {
+            ("0", "10000", "100000")
+        }
         // These are librdkafka's defaults. The Java client has used the same linger since Kafka 4.0.
         (BatchingMode::Batched | BatchingMode::MaxBatchBytes(_), _) => ("5", "10000", "100000"),
     };
     let batch_bytes = match mode {
         BatchingMode::MaxBatchBytes(bytes) => bytes,
-        BatchingMode::Single | BatchingMode::Batched => 1_000_000,
+        BatchingMode::OneEventPerRequest | BatchingMode::Batched => 1_000_000,
     };
     let mut config = client_config(broker);
     config
@@ -136,7 +149,7 @@ pub fn producer_config(tuning: Tuning, mode: BatchingMode, broker: SocketAddr) -
 }
 
 /// Returns the consumer config.
-pub fn consumer_config(tuning: Tuning, broker: SocketAddr) -> ClientConfig {
+pub fn consumer_config(tuning: KafkaTuning, broker: SocketAddr) -> ClientConfig {
     let mut config = client_config(broker);
     config
         // The client requires a group ID but never uses it: partitions are assigned manually and nothing is committed.
@@ -148,7 +161,7 @@ pub fn consumer_config(tuning: Tuning, broker: SocketAddr) -> ClientConfig {
         // By default the client backs off for a whole second when its queue is full.
         .set("fetch.queue.backoff.ms", "1")
         .set("queued.max.messages.kbytes", "131072");
-    if tuning != Tuning::Latency {
+    if tuning != KafkaTuning::Latency {
         config.set("max.partition.fetch.bytes", "8388608");
     }
     config
@@ -186,7 +199,7 @@ mod tests {
         let render_settings =
             |flush| broker_properties(flush, addr("10.0.0.1:9092"), addr("10.0.0.1:9093"), Path::new("/d"));
         let (default_flush, each_message) =
-            (render_settings(FlushPolicy::Default), render_settings(FlushPolicy::EachMessage));
+            (render_settings(KafkaFlushPolicy::Default), render_settings(KafkaFlushPolicy::EachMessage));
         for line in [
             "listeners=PLAINTEXT://10.0.0.1:9092,CONTROLLER://10.0.0.1:9093",
             "advertised.listeners=PLAINTEXT://10.0.0.1:9092",
@@ -208,27 +221,28 @@ mod tests {
 
     #[test]
     fn replicated_config_names_all_voters() {
-        let text = replicated_properties(2, &[addr("127.0.0.1:1"), addr("127.0.0.1:2")]);
+        let text = replicated_broker_properties(2, &[addr("127.0.0.1:1"), addr("127.0.0.1:2")]);
         assert!(text.contains("node.id=2\ncontroller.quorum.voters=1@127.0.0.1:1,2@127.0.0.1:2\n"), "{text}");
     }
 
     #[test]
     fn connector_config_mirrors_one_topic() {
         let config_for = |tuning| connector_config(tuning, addr("10.0.0.1:1"), addr("10.0.0.2:2"), "row-1");
-        let (latency, throughput) = (config_for(Tuning::Latency), config_for(Tuning::Throughput));
+        let (latency, throughput) = (config_for(KafkaTuning::Latency), config_for(KafkaTuning::Throughput));
         assert_eq!(latency["topics"], "row-1");
         assert_eq!(latency["source.cluster.bootstrap.servers"], "10.0.0.1:1");
         assert_eq!(latency["target.cluster.bootstrap.servers"], "10.0.0.2:2");
         assert_eq!(latency["producer.override.linger.ms"], "0");
         assert_ne!(latency["producer.override.linger.ms"], throughput["producer.override.linger.ms"]);
         assert_eq!(throughput["producer.override.compression.type"], "none");
-        assert_eq!(config_for(Tuning::Compression)["producer.override.compression.type"], "lz4");
+        assert_eq!(config_for(KafkaTuning::Compression)["producer.override.compression.type"], "lz4");
         assert!(!latency.to_string().contains('@'));
     }
 
     #[test]
     fn single_mode_sends_one_event_per_request() {
-        let config = producer_config(Tuning::Throughput, BatchingMode::Single, addr("127.0.0.1:1"));
+        let config =
+            producer_config(KafkaTuning::Throughput, BatchingMode::OneEventPerRequest, addr("127.0.0.1:1"));
         assert_eq!((config.get("batch.num.messages"), config.get("linger.ms")), (Some("1"), Some("0")));
         assert_eq!((config.get("acks"), config.get("enable.idempotence")), (Some("all"), Some("true")));
     }

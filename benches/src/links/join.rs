@@ -13,26 +13,26 @@ use meridian_sdk::{Event, PublisherOptions};
 use tokio::process::Command;
 use tokio::time::{interval, sleep};
 
-use super::{DESTINATION, meridian, wait_until_stored};
+use super::{DESTINATION_REGION_INDEX, expect_meridian_cluster, wait_until_stored};
 use crate::cluster::Cluster;
 use crate::error::{BenchError, wrap_io_error};
-use crate::figures::{Figure, WorkloadScale};
+use crate::figures::{BenchMeasurement, WorkloadScale};
 use crate::latency::Latencies;
 use crate::measure::BenchRunner;
 use crate::meridian::MeridianCluster;
 use crate::plan::{SecurityMode, SystemUnderTest, TargetBound, Topology, VALUE_BYTES};
 use crate::results::median;
-use crate::site::{self, Site};
+use crate::site::{self, RegionSite};
 use crate::text::{format_count, format_ms};
 
 const BACKLOG_STREAM: &str = "backlog";
-const PACED_STREAM: &str = "paced";
+const FIXED_RATE_STREAM: &str = "paced";
 const BACKLOG_EVENTS: u64 = 1_000_000;
 const REPETITIONS: u64 = 3;
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(1);
 /// How long the latency is measured once the new region has caught up.
-const QUIET_PERIOD: Duration = Duration::from_secs(4);
-const MEMORY_FILE_SYSTEM: &str = "/dev/shm";
+const BASELINE_MEASUREMENT_PERIOD: Duration = Duration::from_secs(4);
+const TMPFS_PATH: &str = "/dev/shm";
 /// Free space that the destination needs for the backlog and its spare files.
 const MIN_FREE_MEMORY_BYTES: u64 = 4 << 30;
 
@@ -44,52 +44,57 @@ enum DestinationStorage {
 }
 
 /// A directory in memory, which is removed on drop.
-struct MemoryDir(PathBuf);
+struct TmpfsDir(PathBuf);
 
-impl MemoryDir {
+impl TmpfsDir {
     /// Creates the directory, and a symbolic link to it in place of the destination node's directory.
-    fn link_into(cluster_dir: &Path) -> std::io::Result<Self> {
-        let path = Path::new(MEMORY_FILE_SYSTEM).join(format!("meridian-bench-{}", std::process::id()));
+    fn create_and_symlink_into(cluster_dir: &Path) -> std::io::Result<Self> {
+        let path = Path::new(TMPFS_PATH).join(format!("meridian-bench-{}", std::process::id()));
         std::fs::create_dir(&path)?;
         let dir = Self(path);
         std::fs::create_dir_all(cluster_dir)?;
-        std::os::unix::fs::symlink(&dir.0, cluster_dir.join(format!("node-{}", DESTINATION + 1)))?;
+        std::os::unix::fs::symlink(
+            &dir.0,
+            cluster_dir.join(format!("node-{}", DESTINATION_REGION_INDEX + 1)),
+        )?;
         Ok(dir)
     }
 }
 
-impl Drop for MemoryDir {
+impl Drop for TmpfsDir {
     fn drop(&mut self) {
         let _ = std::fs::remove_dir_all(&self.0);
     }
 }
 
 /// Rates are in events per second, and latencies in microseconds.
-struct Trial {
-    backlog_rate: f64,
-    join_rate: f64,
-    quiet_p99: f64,
-    backlog_p99: f64,
-    join_p99: f64,
+struct RegionJoinTrialResult {
+    catch_up_events_per_sec: f64,
+    join_events_per_sec: f64,
+    baseline_ack_p99_micros: f64,
+    catch_up_ack_p99_micros: f64,
+    join_ack_p99_micros: f64,
 }
 
-pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Vec<Figure>, BenchError> {
-    let mut figures = measure_with(bench, scale, DestinationStorage::SharedDisk).await?;
-    let free_bytes =
-        rustix::fs::statvfs(MEMORY_FILE_SYSTEM).map_or(0, |stats| stats.f_bavail * stats.f_frsize);
+pub async fn measure(
+    bench: &BenchRunner<'_>,
+    scale: WorkloadScale,
+) -> Result<Vec<BenchMeasurement>, BenchError> {
+    let mut figures = measure_with_storage(bench, scale, DestinationStorage::SharedDisk).await?;
+    let free_bytes = rustix::fs::statvfs(TMPFS_PATH).map_or(0, |stats| stats.f_bavail * stats.f_frsize);
     if free_bytes >= MIN_FREE_MEMORY_BYTES {
-        figures.extend(measure_with(bench, scale, DestinationStorage::Memory).await?);
+        figures.extend(measure_with_storage(bench, scale, DestinationStorage::Memory).await?);
     } else {
-        eprintln!("  skipped with the destination in memory: {MEMORY_FILE_SYSTEM} has too little free space");
+        eprintln!("  skipped with the destination in memory: {TMPFS_PATH} has too little free space");
     }
     Ok(figures)
 }
 
-async fn measure_with(
+async fn measure_with_storage(
     bench: &BenchRunner<'_>,
     scale: WorkloadScale,
     storage: DestinationStorage,
-) -> Result<Vec<Figure>, BenchError> {
+) -> Result<Vec<BenchMeasurement>, BenchError> {
     let label = |text: &str| match storage {
         DestinationStorage::SharedDisk => format!("one disk: {text}"),
         DestinationStorage::Memory => format!("destination in memory: {text}"),
@@ -98,28 +103,37 @@ async fn measure_with(
     for _ in 0..scale.scale_count(REPETITIONS) {
         trials.push(Box::pin(run_trial(bench, scale.scale_count(BACKLOG_EVENTS), storage)).await?);
     }
-    let median_of = |value: fn(&Trial) -> f64| median(trials.iter().map(value).collect()).unwrap_or(f64::NAN);
-    let median_ms = |value: fn(&Trial) -> f64| format!("{} ms", format_ms(median_of(value) as u64));
+    let median_of = |value: fn(&RegionJoinTrialResult) -> f64| {
+        median(trials.iter().map(value).collect()).unwrap_or(f64::NAN)
+    };
+    let median_ms =
+        |value: fn(&RegionJoinTrialResult) -> f64| format!("{} ms", format_ms(median_of(value) as u64));
     Ok(vec![
-        Figure {
+        BenchMeasurement {
             label: label("events/s that a joining region copies; a region that was down"),
-            measured_text: format_count(median_of(|trial| trial.join_rate) as u64),
-            baseline_text: format_count(median_of(|trial| trial.backlog_rate) as u64),
-            checked_value: median_of(|trial| trial.join_rate / trial.backlog_rate),
+            measured_text: format_count(median_of(|trial| trial.join_events_per_sec) as u64),
+            baseline_text: format_count(median_of(|trial| trial.catch_up_events_per_sec) as u64),
+            value_checked_against_target: median_of(|trial| {
+                trial.join_events_per_sec / trial.catch_up_events_per_sec
+            }),
             target_bound: Some(TargetBound::AtLeast(0.8)),
         },
-        Figure {
+        BenchMeasurement {
             label: label("ack p99 at the source during the join; after the join"),
-            measured_text: median_ms(|trial| trial.join_p99),
-            baseline_text: median_ms(|trial| trial.quiet_p99),
-            checked_value: median_of(|trial| trial.join_p99 / trial.quiet_p99),
+            measured_text: median_ms(|trial| trial.join_ack_p99_micros),
+            baseline_text: median_ms(|trial| trial.baseline_ack_p99_micros),
+            value_checked_against_target: median_of(|trial| {
+                trial.join_ack_p99_micros / trial.baseline_ack_p99_micros
+            }),
             target_bound: Some(TargetBound::AtMost(1.5)),
         },
-        Figure {
+        BenchMeasurement {
             label: label("ack p99 at the source during the join; while a region that was down catches up"),
-            measured_text: median_ms(|trial| trial.join_p99),
-            baseline_text: median_ms(|trial| trial.backlog_p99),
-            checked_value: median_of(|trial| trial.join_p99 / trial.backlog_p99),
+            measured_text: median_ms(|trial| trial.join_ack_p99_micros),
+            baseline_text: median_ms(|trial| trial.catch_up_ack_p99_micros),
+            value_checked_against_target: median_of(|trial| {
+                trial.join_ack_p99_micros / trial.catch_up_ack_p99_micros
+            }),
             target_bound: None,
         },
     ])
@@ -129,44 +143,54 @@ async fn run_trial(
     bench: &BenchRunner<'_>,
     events: u64,
     storage: DestinationStorage,
-) -> Result<Trial, BenchError> {
+) -> Result<RegionJoinTrialResult, BenchError> {
     let (memory_dir, cluster) = start_cluster(bench, Topology::TwoRegions, storage).await?;
     cluster.pause_mirroring()?;
     bench.fill_stream(&cluster, BACKLOG_STREAM, events).await?;
-    meridian(&cluster).resume_second_region()?;
-    let (backlog_rate, backlog_p99) = measure_catch_up(meridian(&cluster), events).await?;
+    expect_meridian_cluster(&cluster).resume_second_region()?;
+    let (catch_up_events_per_sec, catch_up_ack_p99_micros) =
+        measure_catch_up(expect_meridian_cluster(&cluster), events).await?;
     cluster.verify_convergence(BACKLOG_STREAM, events).await?;
     cluster.shutdown().await?;
     drop(memory_dir);
 
     let (_memory_dir, mut cluster) = start_cluster(bench, Topology::SingleNode, storage).await?;
     bench.fill_stream(&cluster, BACKLOG_STREAM, events).await?;
-    cluster.as_meridian()?.add_region(bench.binaries.meridian_path(), &Site::loopback_sites("eu")).await?;
-    let (join_rate, join_p99) = measure_catch_up(meridian(&cluster), events).await?;
+    cluster.as_meridian()?.add_region(bench.binaries.meridian_path(), &RegionSite::on_loopback("eu")).await?;
+    let (join_events_per_sec, join_ack_p99_micros) =
+        measure_catch_up(expect_meridian_cluster(&cluster), events).await?;
     cluster.verify_convergence(BACKLOG_STREAM, events).await?;
-    let (quiet_p99, ()) = ack_p99_during(meridian(&cluster), sleep(QUIET_PERIOD)).await?;
+    let (baseline_ack_p99_micros, ()) =
+        ack_p99_during(expect_meridian_cluster(&cluster), sleep(BASELINE_MEASUREMENT_PERIOD)).await?;
     cluster.shutdown().await?;
-    Ok(Trial { backlog_rate, join_rate, quiet_p99, backlog_p99, join_p99 })
+    Ok(RegionJoinTrialResult {
+        catch_up_events_per_sec,
+        join_events_per_sec,
+        baseline_ack_p99_micros,
+        catch_up_ack_p99_micros,
+        join_ack_p99_micros,
+    })
 }
 
 async fn start_cluster(
     bench: &BenchRunner<'_>,
     topology: Topology,
     storage: DestinationStorage,
-) -> Result<(Option<MemoryDir>, Cluster), BenchError> {
-    let memory_dir = (storage == DestinationStorage::Memory).then(|| MemoryDir::link_into(bench.dir));
+) -> Result<(Option<TmpfsDir>, Cluster), BenchError> {
+    let memory_dir =
+        (storage == DestinationStorage::Memory).then(|| TmpfsDir::create_and_symlink_into(bench.cluster_dir));
     let memory_dir = memory_dir.transpose().map_err(wrap_io_error("create a node's directory in memory"))?;
-    let (system, dir) = (SystemUnderTest::Meridian(SecurityMode::Off), bench.dir.to_path_buf());
+    let (system, dir) = (SystemUnderTest::Meridian(SecurityMode::Off), bench.cluster_dir.to_path_buf());
     let cluster =
         Cluster::start(system, topology, &site::loopback_sites(topology), bench.binaries, dir).await?;
     cluster.create_stream(BACKLOG_STREAM).await?;
-    cluster.create_stream(PACED_STREAM).await?;
+    cluster.create_stream(FIXED_RATE_STREAM).await?;
     Ok((memory_dir, cluster))
 }
 
 /// Lets a process run only on cores that no other process wants. A nice value is not enough, because the process would
 /// still keep its core until the scheduler's next tick.
-async fn make_idle_priority(pid: u32) -> Result<(), BenchError> {
+async fn set_idle_scheduling_policy(pid: u32) -> Result<(), BenchError> {
     let mut command = Command::new("chrt");
     command.args(["--all-tasks", "--idle", "--pid", "0", &pid.to_string()]);
     // The command fails if one of the threads has just ended.
@@ -180,14 +204,16 @@ async fn make_idle_priority(pid: u32) -> Result<(), BenchError> {
 
 /// Returns the rate at which eu copies the backlog, from its first event on, and the source's ack p99 meanwhile.
 async fn measure_catch_up(cluster: &MeridianCluster, events: u64) -> Result<(f64, f64), BenchError> {
-    make_idle_priority(cluster.nodes()[DESTINATION].pid).await?;
-    let start_count = wait_until_stored(cluster, DESTINATION, BACKLOG_STREAM, 1).await?;
+    set_idle_scheduling_policy(cluster.node_processes()[DESTINATION_REGION_INDEX].pid).await?;
+    let start_count = wait_until_stored(cluster, DESTINATION_REGION_INDEX, BACKLOG_STREAM, 1).await?;
     let started = Instant::now();
     if start_count > events / 2 {
         return Err(BenchError::other("the backlog was copied too quickly to measure; raise the scale"));
     }
     let catch_up = async {
-        wait_until_stored(cluster, DESTINATION, BACKLOG_STREAM, events).await.map(|_| started.elapsed())
+        wait_until_stored(cluster, DESTINATION_REGION_INDEX, BACKLOG_STREAM, events)
+            .await
+            .map(|_| started.elapsed())
     };
     let (p99, elapsed) = ack_p99_during(cluster, catch_up).await?;
     Ok(((events - start_count) as f64 / elapsed?.as_secs_f64(), p99))
@@ -198,7 +224,8 @@ async fn ack_p99_during<T>(
     cluster: &MeridianCluster,
     work: impl Future<Output = T>,
 ) -> Result<(f64, T), BenchError> {
-    let publisher = cluster.regions()[0].client.publisher(PACED_STREAM, PublisherOptions::default()).await?;
+    let publisher =
+        cluster.regions()[0].client.publisher(FIXED_RATE_STREAM, PublisherOptions::default()).await?;
     let value = Bytes::from(vec![7; VALUE_BYTES]);
     // The first event opens the connection, so it is not measured.
     publisher.send(Event::new(value.clone())).await?.await?;
@@ -214,5 +241,5 @@ async fn ack_p99_during<T>(
         latencies.record(delivery.await?.latency);
     }
     let quantiles = latencies.quantiles().ok_or_else(|| BenchError::other("nothing was acknowledged"))?;
-    Ok((quantiles.p99.max(1) as f64, result))
+    Ok((quantiles.p99_micros.max(1) as f64, result))
 }

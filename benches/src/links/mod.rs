@@ -19,23 +19,23 @@ pub use self::proxy::Proxy;
 use crate::DEFAULT_STEP_TIMEOUT;
 use crate::cluster::Cluster;
 use crate::error::BenchError;
-use crate::figures::FigureSet;
+use crate::figures::BenchSuite;
 use crate::measure::BenchRunner;
 use crate::meridian::{MeridianCluster, NodeSpec};
 use crate::plan::SecurityMode;
-use crate::site::Site;
+use crate::site::RegionSite;
 
 const BENCHMARK_NAMES: [&str; 4] = ["join", "limit", "priority", "compression"];
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Index of eu, the region at the end of the measured link.
-const DESTINATION: usize = 1;
+const DESTINATION_REGION_INDEX: usize = 1;
 
 /// Runs the benchmarks in `selected_names` (all if empty) in a new directory and returns a Markdown table.
 ///
 /// # Errors
 /// Fails if a name is unknown or a node misbehaves.
 pub async fn measure(scale: f64, selected_names: &[String], dir: PathBuf) -> Result<String, BenchError> {
-    let mut figures = FigureSet::new(scale, selected_names, &BENCHMARK_NAMES, &[], dir).await?;
+    let mut figures = BenchSuite::new(scale, selected_names, &BENCHMARK_NAMES, &[], dir).await?;
     for name in figures.selected_names.clone() {
         eprintln!("{name}");
         let (bench, scale) = (figures.bench_runner(), figures.scale);
@@ -59,24 +59,24 @@ async fn start_behind_proxy(
 ) -> Result<(Cluster, Proxy), BenchError> {
     let mut specs = Vec::new();
     for (id, region) in (1..).zip(node_regions) {
-        let mut spec = NodeSpec::new(&Site::loopback_sites(region), id, SecurityMode::Off)?;
-        settings.clone_into(&mut spec.settings);
+        let mut spec = NodeSpec::new(&RegionSite::on_loopback(region), id, SecurityMode::Off)?;
+        settings.clone_into(&mut spec.extra_config_toml);
         specs.push(spec);
     }
     let proxy = Proxy::start(specs[0].peer_address()).await?;
-    specs[0].peer_proxy = Some(proxy.address);
-    let (binary, dir) = (bench.binaries.meridian_path(), bench.dir.to_path_buf());
+    specs[0].peer_proxy_address = Some(proxy.address);
+    let (binary, dir) = (bench.binaries.meridian_path(), bench.cluster_dir.to_path_buf());
     let cluster = MeridianCluster::start_nodes(binary, SecurityMode::Off, &specs, dir).await?;
     Ok((Cluster::Meridian(cluster), proxy))
 }
 
 /// Changes the link from us to eu.
 async fn update_link(cluster: &MeridianCluster, update: LinkUpdate) -> Result<(), BenchError> {
-    cluster.regions()[DESTINATION].client.admin().update_link("us", "eu", update).await?;
+    cluster.regions()[DESTINATION_REGION_INDEX].client.admin().update_link("us", "eu", update).await?;
     Ok(())
 }
 
-async fn set_paused(cluster: &MeridianCluster, is_paused: bool) -> Result<(), BenchError> {
+async fn set_link_paused(cluster: &MeridianCluster, is_paused: bool) -> Result<(), BenchError> {
     update_link(cluster, LinkUpdate { paused: Some(is_paused), ..LinkUpdate::default() }).await
 }
 
@@ -89,7 +89,7 @@ async fn wait_until_stored(
 ) -> Result<u64, BenchError> {
     let (mut last_count, mut last_progress) = (0, Instant::now());
     loop {
-        let count = cluster.stored_count(region, stream).await?;
+        let count = cluster.stored_event_count(region, stream).await?;
         if count >= events {
             return Ok(count);
         }
@@ -106,13 +106,13 @@ async fn wait_until_stored(
 }
 
 /// Returns the bytes per second of `stream` that the destination stores while `work` runs, and the result of `work`.
-async fn stored_rate_during<T>(
+async fn mirrored_bytes_per_sec_during<T>(
     cluster: &MeridianCluster,
     stream: &str,
     work: impl Future<Output = T>,
 ) -> Result<(f64, T), BenchError> {
     let sample = async || {
-        let lanes = cluster.regions()[DESTINATION].client.admin().list_lanes(stream).await?;
+        let lanes = cluster.regions()[DESTINATION_REGION_INDEX].client.admin().list_lanes(stream).await?;
         Ok::<_, BenchError>((lanes.iter().map(|lane| lane.bytes).sum::<u64>(), Instant::now()))
     };
     let (start_bytes, started_at) = sample().await?;
@@ -122,7 +122,7 @@ async fn stored_rate_during<T>(
 }
 
 /// Borrows the Meridian cluster without excluding other users of `cluster`.
-fn meridian(cluster: &Cluster) -> &MeridianCluster {
+fn expect_meridian_cluster(cluster: &Cluster) -> &MeridianCluster {
     match cluster {
         Cluster::Meridian(cluster) => cluster,
         Cluster::JetStream(_) | Cluster::Kafka(_) => unreachable!("this suite starts only Meridian"),

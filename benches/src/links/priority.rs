@@ -5,10 +5,12 @@ use std::time::Duration;
 
 use meridian_sdk::v1::{LinkUpdate, StreamPriority, StreamSettings};
 
-use super::{meridian, set_paused, start_behind_proxy, stored_rate_during, update_link};
+use super::{
+    expect_meridian_cluster, mirrored_bytes_per_sec_during, set_link_paused, start_behind_proxy, update_link,
+};
 use crate::cluster::Cluster;
 use crate::error::BenchError;
-use crate::figures::{Figure, WorkloadScale};
+use crate::figures::{BenchMeasurement, WorkloadScale};
 use crate::measure::BenchRunner;
 use crate::plan::{BenchTimings, PARTITIONS_PER_STREAM, PublishLoad, TargetBound, Topology, VALUE_BYTES};
 use crate::text::{format_mib, format_ms};
@@ -17,39 +19,45 @@ const BACKLOG_STREAM: &str = "backlog";
 /// One stream for each measurement, because a reader needs an empty stream.
 const URGENT_STREAMS: [&str; 2] = ["urgent-1", "urgent-2"];
 const ROUND_TRIP_MS: u64 = 80;
-const CAPACITY_BYTES_PER_SEC: u64 = 20 << 20;
+const LINK_CAPACITY_BYTES_PER_SEC: u64 = 20 << 20;
 const URGENT_EVENTS_PER_SEC: u64 = 200;
 const WARM_UP_PERIOD: Duration = Duration::from_secs(3);
 
-pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Vec<Figure>, BenchError> {
+pub async fn measure(
+    bench: &BenchRunner<'_>,
+    scale: WorkloadScale,
+) -> Result<Vec<BenchMeasurement>, BenchError> {
     let measured_period = scale.scaled_duration(15.0);
     let timings = BenchTimings { warm_up_period: WARM_UP_PERIOD, measured_period, ..bench.timings };
     let bench = &BenchRunner { timings, ..*bench };
     let settings = format!("\n[wan]\nus-eu = \"{ROUND_TRIP_MS}ms\"\n");
     let (cluster, proxy) = start_behind_proxy(bench, &["us", "eu"], &settings).await?;
-    let nodes = meridian(&cluster);
+    let nodes = expect_meridian_cluster(&cluster);
     nodes.create_stream(BACKLOG_STREAM).await?;
     for stream in URGENT_STREAMS {
         let (partitions, priority) = (PARTITIONS_PER_STREAM, StreamPriority::High.into());
         nodes
-            .create_stream_with(stream, StreamSettings { partitions, priority, ..Default::default() })
+            .create_stream_with_settings(
+                stream,
+                StreamSettings { partitions, priority, ..Default::default() },
+            )
             .await?;
     }
-    set_paused(nodes, true).await?;
+    set_link_paused(nodes, true).await?;
     // The full backlog must remain at the end of the second measurement.
-    let mirrored_bytes = 2 * CAPACITY_BYTES_PER_SEC * ((WARM_UP_PERIOD + measured_period).as_secs() + 2);
+    let mirrored_bytes = 2 * LINK_CAPACITY_BYTES_PER_SEC * ((WARM_UP_PERIOD + measured_period).as_secs() + 2);
     let events = (scale.scale_gib_to_bytes(1.0) + mirrored_bytes) / VALUE_BYTES as u64;
     bench.fill_stream(&cluster, BACKLOG_STREAM, events).await?;
 
-    let limit = Some(CAPACITY_BYTES_PER_SEC);
+    let limit = Some(LINK_CAPACITY_BYTES_PER_SEC);
     update_link(nodes, LinkUpdate { max_bytes_per_second: limit, paused: Some(false), ..Default::default() })
         .await?;
     let mut figures = measure_lag(bench, &cluster, URGENT_STREAMS[0], "bandwidth limit").await?;
-    proxy.set_capacity(limit);
+    proxy.set_bandwidth_limit(limit);
     update_link(nodes, LinkUpdate { remove_limit: true, ..Default::default() }).await?;
     figures.extend(measure_lag(bench, &cluster, URGENT_STREAMS[1], "slow network").await?);
 
-    proxy.set_capacity(None);
+    proxy.set_bandwidth_limit(None);
     cluster.verify_convergence(BACKLOG_STREAM, events).await?;
     cluster.shutdown().await?;
     Ok(figures)
@@ -61,26 +69,31 @@ async fn measure_lag(
     cluster: &Cluster,
     stream: &str,
     bottleneck: &str,
-) -> Result<Vec<Figure>, BenchError> {
-    let load = PublishLoad::paced(URGENT_EVENTS_PER_SEC);
+) -> Result<Vec<BenchMeasurement>, BenchError> {
+    let load = PublishLoad::at_fixed_rate(URGENT_EVENTS_PER_SEC);
     let publish = Box::pin(bench.measure_publish(cluster, Topology::TwoRegions, load, (stream, 0)));
-    let (backlog_rate, outcome) = stored_rate_during(meridian(cluster), BACKLOG_STREAM, publish).await?;
-    let lag = outcome?.lag.ok_or_else(|| BenchError::other("no event was read"))?;
+    let (backlog_rate, outcome) =
+        mirrored_bytes_per_sec_during(expect_meridian_cluster(cluster), BACKLOG_STREAM, publish).await?;
+    let lag = outcome?.delivery_latency.ok_or_else(|| BenchError::other("no event was read"))?;
     Ok(vec![
-        Figure {
+        BenchMeasurement {
             label: format!(
                 "{bottleneck}: p99 lag of a high-priority stream; the round trip; the excess in ms"
             ),
-            measured_text: format!("{} ms (p50: {} ms)", format_ms(lag.p99), format_ms(lag.p50)),
+            measured_text: format!(
+                "{} ms (p50: {} ms)",
+                format_ms(lag.p99_micros),
+                format_ms(lag.p50_micros)
+            ),
             baseline_text: format!("{ROUND_TRIP_MS} ms"),
-            checked_value: lag.p99 as f64 / 1000.0 - ROUND_TRIP_MS as f64,
+            value_checked_against_target: lag.p99_micros as f64 / 1000.0 - ROUND_TRIP_MS as f64,
             target_bound: Some(TargetBound::AtMost(100.0)),
         },
-        Figure {
+        BenchMeasurement {
             label: format!("{bottleneck}: the backlog's rate meanwhile; the link's capacity"),
             measured_text: format!("{} MiB/s", format_mib(backlog_rate)),
-            baseline_text: format!("{} MiB/s", format_mib(CAPACITY_BYTES_PER_SEC as f64)),
-            checked_value: backlog_rate / CAPACITY_BYTES_PER_SEC as f64,
+            baseline_text: format!("{} MiB/s", format_mib(LINK_CAPACITY_BYTES_PER_SEC as f64)),
+            value_checked_against_target: backlog_rate / LINK_CAPACITY_BYTES_PER_SEC as f64,
             target_bound: Some(TargetBound::AtLeast(0.8)),
         },
     ])

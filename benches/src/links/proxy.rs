@@ -14,24 +14,24 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::error::{BenchError, wrap_io_error};
 
-const BUFFER_BYTES: usize = 64 * 1024;
+const COPY_BUFFER_BYTES: usize = 64 * 1024;
 /// A slowed connection may catch up by this much time, so that late timers do not lower its rate.
-const MAX_CATCH_UP: Duration = Duration::from_millis(10);
+const MAX_LATE_TIMER_COMPENSATION: Duration = Duration::from_millis(10);
 
 /// A running proxy. Dropping it closes all connections.
 pub struct Proxy {
     pub address: SocketAddr,
-    state: Arc<State>,
+    state: Arc<ProxyState>,
     _task: JoinSet<()>,
 }
 
 #[derive(Default)]
-struct State {
-    sent_bytes: AtomicU64,
-    received_bytes: AtomicU64,
+struct ProxyState {
+    bytes_from_node: AtomicU64,
+    bytes_to_node: AtomicU64,
     /// The capacity of each connection. Zero means unlimited.
-    bytes_per_second: AtomicU64,
-    cut: Notify,
+    max_bytes_per_sec: AtomicU64,
+    disconnect_signal: Notify,
 }
 
 impl Proxy {
@@ -40,7 +40,7 @@ impl Proxy {
         let listener =
             TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map_err(wrap_io_error("start a proxy"))?;
         let address = listener.local_addr().map_err(wrap_io_error("start a proxy"))?;
-        let (state, mut task) = (Arc::new(State::default()), JoinSet::new());
+        let (state, mut task) = (Arc::new(ProxyState::default()), JoinSet::new());
         let task_state = state.clone();
         task.spawn(async move {
             let mut connections = JoinSet::new();
@@ -48,9 +48,9 @@ impl Proxy {
                 tokio::select! {
                     accepted = listener.accept() => {
                         let Ok((client, _)) = accepted else { return };
-                        connections.spawn(forward(client, target.clone(), task_state.clone()));
+                        connections.spawn(forward_connection(client, target.clone(), task_state.clone()));
                     }
-                    () = task_state.cut.notified() => connections.abort_all(),
+                    () = task_state.disconnect_signal.notified() => connections.abort_all(),
                     Some(_) = connections.join_next() => {}
                 }
             }
@@ -59,48 +59,52 @@ impl Proxy {
     }
 
     /// Returns the bytes that the node has sent on the connections that it accepted.
-    pub fn sent_bytes(&self) -> u64 {
-        self.state.sent_bytes.load(Relaxed)
+    pub fn bytes_from_node(&self) -> u64 {
+        self.state.bytes_from_node.load(Relaxed)
     }
 
     /// Returns the bytes that the node has received on the connections that it accepted.
-    pub fn received_bytes(&self) -> u64 {
-        self.state.received_bytes.load(Relaxed)
+    pub fn bytes_to_node(&self) -> u64 {
+        self.state.bytes_to_node.load(Relaxed)
     }
 
     /// Limits the rate at which each connection carries data from the node, like a slow network with deep buffers.
-    pub fn set_capacity(&self, bytes_per_second: Option<u64>) {
-        self.state.bytes_per_second.store(bytes_per_second.unwrap_or(0), Relaxed);
+    pub fn set_bandwidth_limit(&self, bytes_per_second: Option<u64>) {
+        self.state.max_bytes_per_sec.store(bytes_per_second.unwrap_or(0), Relaxed);
     }
 
     pub fn cut_connections(&self) {
-        self.state.cut.notify_one();
+        self.state.disconnect_signal.notify_one();
     }
 }
 
 /// Copies data in both directions until either side closes the connection.
-async fn forward(mut client: TcpStream, target: String, state: Arc<State>) -> std::io::Result<()> {
+async fn forward_connection(
+    mut client: TcpStream,
+    target: String,
+    state: Arc<ProxyState>,
+) -> std::io::Result<()> {
     let mut node = TcpStream::connect(target).await?;
     client.set_nodelay(true)?;
     node.set_nodelay(true)?;
     let ((mut from_client, mut to_client), (mut from_node, mut to_node)) = (client.split(), node.split());
     let responses = async {
-        let (mut buffer, mut busy_until) = (vec![0; BUFFER_BYTES], Instant::now());
+        let (mut buffer, mut busy_until) = (vec![0; COPY_BUFFER_BYTES], Instant::now());
         while let bytes @ 1.. = from_node.read(&mut buffer).await? {
-            if let capacity @ 1.. = state.bytes_per_second.load(Relaxed) {
+            if let capacity @ 1.. = state.max_bytes_per_sec.load(Relaxed) {
                 let transfer_time = Duration::from_secs_f64(bytes as f64 / capacity as f64);
-                busy_until = busy_until.max(Instant::now() - MAX_CATCH_UP) + transfer_time;
+                busy_until = busy_until.max(Instant::now() - MAX_LATE_TIMER_COMPENSATION) + transfer_time;
                 sleep_until(busy_until).await;
             }
-            state.sent_bytes.fetch_add(bytes as u64, Relaxed);
+            state.bytes_from_node.fetch_add(bytes as u64, Relaxed);
             to_client.write_all(&buffer[..bytes]).await?;
         }
         Ok::<_, std::io::Error>(())
     };
     let requests = async {
-        let mut buffer = vec![0; BUFFER_BYTES];
+        let mut buffer = vec![0; COPY_BUFFER_BYTES];
         while let bytes @ 1.. = from_client.read(&mut buffer).await? {
-            state.received_bytes.fetch_add(bytes as u64, Relaxed);
+            state.bytes_to_node.fetch_add(bytes as u64, Relaxed);
             to_node.write_all(&buffer[..bytes]).await?;
         }
         Ok::<_, std::io::Error>(())

@@ -23,18 +23,18 @@ use tokio::time::timeout;
 use super::test_server::TestServer;
 use crate::DEFAULT_STEP_TIMEOUT;
 use crate::error::{BenchError, wrap_io_error};
-use crate::figures::{Figure, WorkloadScale};
+use crate::figures::{BenchMeasurement, WorkloadScale};
 use crate::plan::{PARTITIONS_PER_STREAM, TargetBound, VALUE_BYTES};
 use crate::text::{format_count, format_mib};
 use crate::usage::resident_bytes;
 
 const CONNECTION_COUNT: u64 = 1_000;
-const MAX_MEMORY_MIB: f64 = 100.0;
+const MAX_NODE_MEMORY_MIB: f64 = 100.0;
 /// How many connections are opened concurrently. Kept below the listener's accept backlog.
 const CONNECT_CONCURRENCY: usize = 64;
 const API_VERSIONS_VERSION: i16 = 3;
 const METADATA_API_VERSION: i16 = 12;
-const PRODUCE_VERSION: i16 = 9;
+const PRODUCE_API_VERSION: i16 = 9;
 const MAX_RESPONSE_BYTES: u32 = 1 << 20;
 
 /// Raises the open file limit of this process and its future children to the hard limit. The usual 1,024 is too low.
@@ -45,7 +45,7 @@ pub fn raise_open_file_limit() -> Result<(), BenchError> {
 }
 
 /// Measures the extra memory used while the connections are open, after each has fetched metadata and produced once.
-pub async fn measure(server: &TestServer<'_>, scale: WorkloadScale) -> Result<Figure, BenchError> {
+pub async fn measure(server: &TestServer<'_>, scale: WorkloadScale) -> Result<BenchMeasurement, BenchError> {
     let topic = server.new_topic().await?;
     let name = TopicName(StrBytes::from_string(topic.clone()));
     let open_connections = async |connections: u64| {
@@ -69,15 +69,15 @@ pub async fn measure(server: &TestServer<'_>, scale: WorkloadScale) -> Result<Fi
     }
     drop(sockets);
     server.verify_and_sync(&topic, warm_up_connections + connections).await?;
-    Ok(Figure {
+    Ok(BenchMeasurement {
         label: format!(
             "MiB more with {} connections that have produced, compared with none",
             format_count(connections)
         ),
         measured_text: format!("{} MiB", format_mib(rss_bytes_after)),
         baseline_text: format!("{} MiB", format_mib(rss_bytes_before)),
-        checked_value: (rss_bytes_after - rss_bytes_before) / f64::from(1 << 20),
-        target_bound: Some(TargetBound::AtMost(MAX_MEMORY_MIB)),
+        value_checked_against_target: (rss_bytes_after - rss_bytes_before) / f64::from(1 << 20),
+        target_bound: Some(TargetBound::AtMost(MAX_NODE_MEMORY_MIB)),
     })
 }
 
@@ -110,7 +110,7 @@ async fn connect_and_produce(
     let request =
         ProduceRequest::default().with_acks(-1).with_timeout_ms(DEFAULT_STEP_TIMEOUT.as_millis() as i32);
     let produce_response =
-        send_request(&mut connection, PRODUCE_VERSION, &request.with_topic_data(vec![events])).await?;
+        send_request(&mut connection, PRODUCE_API_VERSION, &request.with_topic_data(vec![events])).await?;
 
     let mut error_codes = vec![api_versions_response.error_code];
     error_codes.extend(metadata.topics.iter().map(|topic| topic.error_code));

@@ -10,42 +10,44 @@ mod turns;
 
 use std::path::{Path, PathBuf};
 
-use self::comparisons::Comparisons;
+use self::comparisons::KafkaComparison;
 pub use self::test_server::TestServer;
-use crate::disk_baseline::{self, WARM_UP_BYTES};
+use crate::disk_baseline::{self, PAGE_CACHE_WARM_UP_BYTES};
 use crate::error::{BenchError, wrap_io_error};
-use crate::figures::FigureSet;
-use crate::kafka::{Broker, Kafka, Options};
+use crate::figures::BenchSuite;
+use crate::kafka::{BrokerClient, KafkaDeployment, KafkaOptions};
 use crate::meridian::MeridianCluster;
-use crate::plan::{DiskSpace, FlushPolicy, SecurityMode, SystemUnderTest, Topology, Tuning};
-use crate::site::{self, Site};
+use crate::plan::{DiskWriteMode, KafkaFlushPolicy, KafkaTuning, SecurityMode, SystemUnderTest, Topology};
+use crate::site::{self, RegionSite};
 
-const CONNECTIONS_BENCHMARK: &str = "connections";
-const BENCHMARK_NAMES: [&str; 3] = [CONNECTIONS_BENCHMARK, "latency", "tools"];
-const KAFKA_OPTIONS: Options = Options { flush_policy: FlushPolicy::Default, tuning: Tuning::Throughput };
+const CONNECTIONS_BENCHMARK_NAME: &str = "connections";
+const BENCHMARK_NAMES: [&str; 3] = [CONNECTIONS_BENCHMARK_NAME, "latency", "tools"];
+const KAFKA_OPTIONS: KafkaOptions =
+    KafkaOptions { flush_policy: KafkaFlushPolicy::Default, tuning: KafkaTuning::Throughput };
 /// Maximum warm-up time in seconds, for Meridian and for Kafka. Meridian's is short because it has no JIT compiler to
 /// warm up.
-const WARM_UP_LIMITS_SECS: [f64; 2] = [1.0, 50.0];
+const MERIDIAN_AND_KAFKA_MAX_WARM_UP_SECS: [f64; 2] = [1.0, 50.0];
 
 /// Runs the benchmarks named in `only` (all if empty) in a new directory and returns a Markdown table.
 ///
 /// # Errors
 /// Fails if a name is unknown or a server misbehaves.
 pub async fn measure(scale: f64, only: &[String], dir: PathBuf) -> Result<String, BenchError> {
-    let needs_kafka = only.is_empty() || only.iter().any(|name| name != CONNECTIONS_BENCHMARK);
+    let needs_kafka = only.is_empty() || only.iter().any(|name| name != CONNECTIONS_BENCHMARK_NAME);
     let compared_system =
         needs_kafka.then_some(SystemUnderTest::Kafka(KAFKA_OPTIONS.flush_policy, KAFKA_OPTIONS.tuning));
-    let mut figures = FigureSet::new(scale, only, &BENCHMARK_NAMES, compared_system.as_slice(), dir).await?;
-    let (dir, sites) = (figures.bench_runner().dir.to_owned(), site::loopback_sites(Topology::SingleNode));
+    let mut figures = BenchSuite::new(scale, only, &BENCHMARK_NAMES, compared_system.as_slice(), dir).await?;
+    let (dir, sites) =
+        (figures.bench_runner().cluster_dir.to_owned(), site::loopback_sites(Topology::SingleNode));
 
     connections::raise_open_file_limit()?;
     let binary = figures.bench_runner().binaries.meridian_path();
     let (cluster, listener) = start_node(binary, &sites[0], dir.join("meridian")).await?;
-    let meridian_server = TestServer::new("meridian", &listener, cluster.nodes(), &dir);
+    let meridian_server = TestServer::new("meridian", &listener, cluster.node_processes(), &dir);
     // Measure the memory per connection first. After another benchmark, new connections could reuse the memory that it
     // freed, which would hide their cost.
-    if figures.selected_names.contains(&CONNECTIONS_BENCHMARK) {
-        eprintln!("{CONNECTIONS_BENCHMARK}");
+    if figures.selected_names.contains(&CONNECTIONS_BENCHMARK_NAME) {
+        eprintln!("{CONNECTIONS_BENCHMARK_NAME}");
         let figure = connections::measure(&meridian_server, figures.scale).await?;
         figures.add(vec![figure]);
     }
@@ -64,43 +66,51 @@ pub async fn measure(scale: f64, only: &[String], dir: PathBuf) -> Result<String
 /// Fails if the node does not start.
 pub async fn start_node(
     binary: &Path,
-    site: &Site,
+    site: &RegionSite,
     dir: PathBuf,
-) -> Result<(MeridianCluster, Broker), BenchError> {
+) -> Result<(MeridianCluster, BrokerClient), BenchError> {
     let address = site.free_addresses(1)?[0];
     // Without security, `[listen]` is the last table of the config, so this line extends it.
     let setting = format!("kafka = \"{address}\"\n");
     let sites = std::slice::from_ref(site);
-    let cluster =
-        MeridianCluster::start_with(binary, SecurityMode::Off, Topology::SingleNode, sites, dir, &setting)
-            .await?;
-    Ok((cluster, Broker::new(address)?))
+    let cluster = MeridianCluster::start_with_settings(
+        binary,
+        SecurityMode::Off,
+        Topology::SingleNode,
+        sites,
+        dir,
+        &setting,
+    )
+    .await?;
+    Ok((cluster, BrokerClient::new(address)?))
 }
 
 /// Runs the comparisons. Both servers stay up throughout, so that Kafka is warmed up only once.
 async fn compare_with_kafka(
-    figures: &mut FigureSet,
+    figures: &mut BenchSuite,
     meridian_server: TestServer<'_>,
-    sites: &[Site],
+    sites: &[RegionSite],
     dir: &Path,
 ) -> Result<(), BenchError> {
     let (scale, jars) = (figures.scale, figures.bench_runner().binaries.kafka_jars()?.to_owned());
     eprintln!("warming up, and measuring what the disk can do");
-    disk_baseline::warm_up(dir, scale.scale_count(WARM_UP_BYTES)).await?;
+    disk_baseline::warm_up_page_cache(dir, scale.scale_count(PAGE_CACHE_WARM_UP_BYTES)).await?;
     let small_writes =
-        disk_baseline::measure_writes(dir, 4 << 10, DiskSpace::Overwritten, scale.scaled_duration(1.0));
-    let small_writes = small_writes.await?.ack.unwrap_or_default();
-    let kafka = Kafka::start(&jars, KAFKA_OPTIONS, sites, 1, dir.join("kafka")).await?;
-    let servers = [meridian_server, TestServer::new("kafka", kafka.broker(0)?, kafka.nodes(), dir)];
-    for (server, seconds) in servers.iter().zip(WARM_UP_LIMITS_SECS) {
+        disk_baseline::measure_writes(dir, 4 << 10, DiskWriteMode::Overwrite, scale.scaled_duration(1.0));
+    let small_writes = small_writes.await?.ack_latency.unwrap_or_default();
+    let kafka = KafkaDeployment::start(&jars, KAFKA_OPTIONS, sites, 1, dir.join("kafka")).await?;
+    let meridian_and_kafka_servers =
+        [meridian_server, TestServer::new("kafka", kafka.broker_client(0)?, kafka.node_processes(), dir)];
+    for (server, seconds) in meridian_and_kafka_servers.iter().zip(MERIDIAN_AND_KAFKA_MAX_WARM_UP_SECS) {
         server.warm_up(scale.scaled_duration(seconds)).await?;
     }
-    let comparisons = Comparisons { servers, scale };
-    for name in figures.selected_names.clone().into_iter().filter(|name| *name != CONNECTIONS_BENCHMARK) {
+    let comparisons = KafkaComparison { meridian_and_kafka_servers, scale };
+    for name in figures.selected_names.clone().into_iter().filter(|name| *name != CONNECTIONS_BENCHMARK_NAME)
+    {
         eprintln!("{name}");
         figures.add(match name {
             "latency" => comparisons.compare_latency(&small_writes).await?,
-            _ => comparisons.compare_perf_tools(&kafka.perf_test_runner(&sites[0], &jars)).await?,
+            _ => comparisons.compare_perf_tools(&kafka.perf_tools(&sites[0], &jars)).await?,
         });
     }
     kafka.shutdown().await

@@ -10,16 +10,16 @@ use tokio::sync::watch;
 
 use super::turns::Throughput;
 use crate::ack_tracker::AckTracker;
-use crate::cluster::{Reader, Sender};
+use crate::cluster::{BenchPublisher, BenchReader};
 use crate::disk_baseline::sync_file_system;
 use crate::error::BenchError;
-use crate::kafka::{BatchingMode, Broker};
-use crate::measure::build_outcome;
+use crate::kafka::{BatchingMode, BrokerClient};
+use crate::measure::build_case_outcome;
 use crate::pace::LoadClock;
-use crate::plan::{BatchMode, BenchTimings, FlushPolicy, PublishLoad, Topology, Tuning};
+use crate::plan::{BatchMode, BenchTimings, KafkaFlushPolicy, KafkaTuning, PublishLoad, Topology};
 use crate::record::CaseOutcome;
-use crate::usage::{CpuSnapshot, NodeProcess, ResourceUsage, announce_phase};
-use crate::warm::WarmUp;
+use crate::usage::{CpuSnapshot, NodeProcess, ResourceUsage, print_phase_for_profiler};
+use crate::warm::WarmUpProgress;
 use crate::{load, read};
 
 /// The warm-up period at the start of each load, which is not measured. librdkafka may take half of this period to
@@ -28,7 +28,7 @@ const LOAD_WARM_UP: Duration = Duration::from_secs(1);
 /// Batching modes used in the warm-up, covering every kind of measured request. 16 KiB is the batch size of Kafka's
 /// Java producer.
 const WARM_UP_MODES: [BatchingMode; 3] =
-    [BatchingMode::Single, BatchingMode::MaxBatchBytes(16 << 10), BatchingMode::Batched];
+    [BatchingMode::OneEventPerRequest, BatchingMode::MaxBatchBytes(16 << 10), BatchingMode::Batched];
 /// How long the load is measured in each mode during warm-up.
 const WARM_UP_SAMPLE_DURATION: Duration = Duration::from_millis(250);
 
@@ -36,7 +36,7 @@ const WARM_UP_SAMPLE_DURATION: Duration = Duration::from_millis(250);
 pub struct TestServer<'a> {
     /// Meridian or Kafka.
     pub name: &'static str,
-    pub broker: &'a Broker,
+    pub broker: &'a BrokerClient,
     /// The server's processes.
     pub nodes: Vec<NodeProcess>,
     /// A directory on the disk that the server writes to.
@@ -45,26 +45,26 @@ pub struct TestServer<'a> {
 }
 
 impl<'a> TestServer<'a> {
-    pub fn new(name: &'static str, broker: &'a Broker, nodes: Vec<NodeProcess>, dir: &'a Path) -> Self {
+    pub fn new(name: &'static str, broker: &'a BrokerClient, nodes: Vec<NodeProcess>, dir: &'a Path) -> Self {
         Self { name, broker, nodes, dir, next_topic_number: Cell::new(0) }
     }
 
     /// Creates a topic. Topics are never deleted, because the clean-up would run during a later measurement.
     pub async fn new_topic(&self) -> Result<String, BenchError> {
         let topic = format!("load-{}", self.next_topic_number.replace(self.next_topic_number.get() + 1));
-        self.broker.create_topic(&topic, 1, FlushPolicy::Default).await?;
+        self.broker.create_topic(&topic, 1, KafkaFlushPolicy::Default).await?;
         Ok(topic)
     }
 
     /// Produces and consumes until the rate stops rising or `max_duration` has passed.
     pub async fn warm_up(&self, max_duration: Duration) -> Result<(), BenchError> {
-        let (started, mut warm_up) = (Instant::now(), WarmUp::default());
+        let (started, mut warm_up) = (Instant::now(), WarmUpProgress::default());
         loop {
             let mut rates = Vec::new();
             for mode in WARM_UP_MODES {
                 let (produced, consumed) =
                     self.produce_and_consume(mode, None, WARM_UP_SAMPLE_DURATION).await?;
-                rates.extend([produced.rate, consumed.events_per_sec]);
+                rates.extend([produced.acked_events_per_sec, consumed.events_per_sec]);
             }
             // Use the geometric mean, because the much lower rates of single-event publishing would barely affect a
             // sum.
@@ -87,11 +87,12 @@ impl<'a> TestServer<'a> {
     pub async fn produce_and_consume(
         &self,
         mode: BatchingMode,
-        target_rate: Option<u64>,
+        target_events_per_sec: Option<u64>,
         measured_duration: Duration,
     ) -> Result<(CaseOutcome, Throughput), BenchError> {
         let topic = self.new_topic().await?;
-        let load = PublishLoad { target_rate, ..PublishLoad::at_full_speed(BatchMode::Batched, None) };
+        let load =
+            PublishLoad { target_events_per_sec, ..PublishLoad::at_full_speed(BatchMode::Batched, None) };
         self.run_load(&topic, mode, load, measured_duration).await
     }
 
@@ -109,30 +110,35 @@ impl<'a> TestServer<'a> {
         let timings = BenchTimings { warm_up_period: LOAD_WARM_UP, measured_period, ..BenchTimings::QUICK };
         let tracker = Arc::new(AckTracker::new(timings, None));
         let publisher =
-            self.broker.connect_publisher(topic, Tuning::Throughput, mode, Arc::clone(&tracker)).await?;
-        announce_phase("publish", &self.nodes);
+            self.broker.connect_publisher(topic, KafkaTuning::Throughput, mode, Arc::clone(&tracker)).await?;
+        print_phase_for_profiler("publish", &self.nodes);
         let (published, usage) = self
-            .run_measuring_resource_usage(load::publish(Sender::Kafka(publisher), load, timings, tracker))
+            .run_measuring_resource_usage(load::publish(
+                BenchPublisher::Kafka(publisher),
+                load,
+                timings,
+                tracker,
+            ))
             .await?;
-        announce_phase("end", &[]);
-        self.verify_and_sync(topic, published.total_acked).await?;
-        announce_phase("consume", &self.nodes);
-        let consume_rate = self.consume(topic, published.total_acked).await?;
-        announce_phase("end", &[]);
-        Ok((build_outcome(&timings, Topology::SingleNode, load, &published, None, usage), consume_rate))
+        print_phase_for_profiler("end", &[]);
+        self.verify_and_sync(topic, published.total_ack_count).await?;
+        print_phase_for_profiler("consume", &self.nodes);
+        let consume_rate = self.consume(topic, published.total_ack_count).await?;
+        print_phase_for_profiler("end", &[]);
+        Ok((build_case_outcome(&timings, Topology::SingleNode, load, &published, None, usage), consume_rate))
     }
 
     /// Measures the consume rate from the first event to the last, which excludes the client's start-up timers.
     async fn consume(&self, topic: &str, events: u64) -> Result<Throughput, BenchError> {
         let ((_start, clock), (_publish, total)) =
             (watch::channel(Some(LoadClock::start())), watch::channel(Some(events)));
-        // Use `Tuning::Latency`, because that setting leaves the client's fetch size at its default.
-        let reader = Reader::Kafka(self.broker.connect_reader(topic, Tuning::Latency)?);
+        // Use `KafkaTuning::Latency`, because that setting leaves the client's fetch size at its default.
+        let reader = BenchReader::Kafka(self.broker.connect_reader(topic, KafkaTuning::Latency)?);
         let (read, usage) = self
             .run_measuring_resource_usage(read::read_all_events(reader, Duration::MAX, clock, total))
             .await?;
         Ok(Throughput::new(
-            events as f64 / read.last_arrival.saturating_sub(read.first_arrival).as_secs_f64(),
+            events as f64 / read.time_to_last_event.saturating_sub(read.time_to_first_event).as_secs_f64(),
             events,
             &usage,
         ))
@@ -145,7 +151,7 @@ impl<'a> TestServer<'a> {
     ) -> Result<(T, ResourceUsage), BenchError> {
         let cpu_before = CpuSnapshot::capture(&self.nodes)?;
         let result = work.await?;
-        Ok((result, cpu_before.usage(&self.nodes)?))
+        Ok((result, cpu_before.usage_until_now(&self.nodes)?))
     }
 
     /// Checks that the topic has exactly `events` events. Then flushes the page cache, so that Kafka's dirty pages do
@@ -154,7 +160,7 @@ impl<'a> TestServer<'a> {
     /// # Errors
     /// Fails if the event count differs.
     pub async fn verify_and_sync(&self, topic: &str, events: u64) -> Result<(), BenchError> {
-        let stored_events = self.broker.stored_count(topic).await?;
+        let stored_events = self.broker.stored_event_count(topic).await?;
         if stored_events != events {
             return Err(BenchError::other(format!(
                 "topic {topic}: {events} acknowledged, and {} holds {stored_events}",

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use crate::error::BenchError;
-use crate::figures::Figure;
+use crate::figures::BenchMeasurement;
 use crate::plan::TargetBound;
 use crate::text::{format_count, format_ms};
 use crate::usage::ResourceUsage;
@@ -42,7 +42,7 @@ pub struct AckLatency {
 ///
 /// # Errors
 /// Returns the first error from `run_turn`.
-pub async fn run_alternating_turns<S, T>(
+pub async fn run_alternating_trials<S, T>(
     servers: &[S; 2],
     time_budget: Duration,
     run_turn: impl AsyncFn(&S) -> Result<T, BenchError>,
@@ -67,7 +67,11 @@ pub fn median<T>(turns: &[T], value_of: impl Fn(&T) -> f64) -> f64 {
 }
 
 /// Compares Meridian's throughput with Kafka's.
-pub fn throughput_figure<T>(label: &str, results: &[Vec<T>; 2], rate: impl Fn(&T) -> Throughput) -> Figure {
+pub fn throughput_comparison<T>(
+    label: &str,
+    results: &[Vec<T>; 2],
+    rate: impl Fn(&T) -> Throughput,
+) -> BenchMeasurement {
     let [(meridian_result, meridian_text), (kafka_result, kafka_text)] = results.each_ref().map(|turns| {
         let (events, cpu) = (
             median(turns, |turn| rate(turn).events_per_sec),
@@ -75,18 +79,18 @@ pub fn throughput_figure<T>(label: &str, results: &[Vec<T>; 2], rate: impl Fn(&T
         );
         (events, format!("{} ({:.1} µs of CPU each)", format_count(events.round() as u64), cpu * 1e6))
     });
-    Figure {
+    BenchMeasurement {
         label: comparison_label(label, results),
         measured_text: meridian_text,
         baseline_text: kafka_text,
-        checked_value: meridian_result / kafka_result,
+        value_checked_against_target: meridian_result / kafka_result,
         target_bound: Some(TargetBound::AtLeast(1.0)),
     }
 }
 
 /// Compares Meridian's p99 latency with Kafka's. A repetition that missed its target publish rate is flagged but not
 /// excluded, because a server stall may be the cause.
-pub fn latency_comparison_figure(label: &str, results: &[Vec<AckLatency>; 2]) -> Figure {
+pub fn latency_comparison(label: &str, results: &[Vec<AckLatency>; 2]) -> BenchMeasurement {
     let [(meridian_result, meridian_text), (kafka_result, kafka_text)] = results.each_ref().map(|turns| {
         let (p50, p99) =
             (median(turns, |turn| turn.p50_micros as f64), median(turns, |turn| turn.p99_micros as f64));
@@ -102,11 +106,11 @@ pub fn latency_comparison_figure(label: &str, results: &[Vec<AckLatency>; 2]) ->
             ),
         )
     });
-    Figure {
+    BenchMeasurement {
         label: comparison_label(label, results),
         measured_text: meridian_text,
         baseline_text: kafka_text,
-        checked_value: meridian_result / kafka_result,
+        value_checked_against_target: meridian_result / kafka_result,
         target_bound: Some(TargetBound::AtMost(1.0)),
     }
 }
@@ -131,10 +135,10 @@ mod tests {
             tokio::time::sleep(Duration::from_millis(1)).await;
             Ok(format!("{server}{}", clock.replace(clock.get() + 1)))
         };
-        let results = run_alternating_turns(&['a', 'b'], Duration::MAX, &run_turn).await.unwrap();
+        let results = run_alternating_trials(&['a', 'b'], Duration::MAX, &run_turn).await.unwrap();
         assert_eq!(results, [["a0", "a2", "a4"], ["b1", "b3", "b5"]]);
         assert_eq!(
-            run_alternating_turns(&['a', 'b'], Duration::ZERO, &run_turn).await.unwrap(),
+            run_alternating_trials(&['a', 'b'], Duration::ZERO, &run_turn).await.unwrap(),
             [["a6"], ["b7"]]
         );
     }
@@ -144,7 +148,7 @@ mod tests {
         let turns_with_rates = |rates: [f64; 3]| {
             rates.map(|events_per_sec| Throughput { events_per_sec, cpu_secs_per_event: 2e-6 }).to_vec()
         };
-        let figure = throughput_figure(
+        let figure = throughput_comparison(
             "produced",
             &[turns_with_rates([9e3, 1.0, 3e3]), turns_with_rates([2e3, 1e9, 1e3])],
             |rate| *rate,
@@ -153,7 +157,10 @@ mod tests {
             [figure.label, figure.measured_text],
             ["produced, compared with Kafka", "3,000 (2.0 µs of CPU each)"]
         );
-        assert_eq!((figure.checked_value, figure.target_bound), (1.5, Some(TargetBound::AtLeast(1.0))));
+        assert_eq!(
+            (figure.value_checked_against_target, figure.target_bound),
+            (1.5, Some(TargetBound::AtLeast(1.0)))
+        );
     }
 
     #[test]
@@ -165,13 +172,15 @@ mod tests {
         };
         let meridian_result =
             vec![build_ack_latency(1000, None), build_ack_latency(3000, Some("sender late"))];
-        let figure =
-            latency_comparison_figure("p99", &[meridian_result, vec![build_ack_latency(4000, None); 2]]);
+        let figure = latency_comparison("p99", &[meridian_result, vec![build_ack_latency(4000, None); 2]]);
         assert_eq!(figure.label, "p99, compared with Kafka; 2 of 3 turns");
         assert_eq!(
             [figure.measured_text, figure.baseline_text],
             ["2.00 ms (p50 0.50; in one turn sender late)", "4.00 ms (p50 0.50)"]
         );
-        assert_eq!((figure.checked_value, figure.target_bound), (0.5, Some(TargetBound::AtMost(1.0))));
+        assert_eq!(
+            (figure.value_checked_against_target, figure.target_bound),
+            (0.5, Some(TargetBound::AtMost(1.0)))
+        );
     }
 }

@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::Region;
-use super::connection::{EventClient, connect};
+use super::connection::{EventClient, connect_event_client};
 use crate::DEFAULT_STEP_TIMEOUT;
 use crate::ack_tracker::AckTracker;
 use crate::error::BenchError;
@@ -20,13 +20,18 @@ pub struct UnaryPublisher {
     client: EventClient,
     stream: StreamRef,
     tracker: Arc<AckTracker>,
-    in_flight: JoinSet<()>,
+    in_flight_calls: JoinSet<()>,
 }
 
 impl UnaryPublisher {
     pub async fn new(region: &Region, stream: &str, tracker: Arc<AckTracker>) -> Result<Self, BenchError> {
         let stream = StreamRef { tenant: "default".to_owned(), stream: stream.to_owned() };
-        Ok(Self { client: connect(region).await?, stream, tracker, in_flight: JoinSet::new() })
+        Ok(Self {
+            client: connect_event_client(region).await?,
+            stream,
+            tracker,
+            in_flight_calls: JoinSet::new(),
+        })
     }
 
     /// Starts the call for one event, without waiting for its response.
@@ -39,7 +44,7 @@ impl UnaryPublisher {
         };
         let (mut client, tracker) = (self.client.clone(), Arc::clone(&self.tracker));
         // The call is never retried, because a retry could publish the event twice.
-        self.in_flight.spawn(async move {
+        self.in_flight_calls.spawn(async move {
             let timeout_error = || BenchError::other("a unary publish was not answered in time");
             let response = match timeout(DEFAULT_STEP_TIMEOUT, client.publish(request)).await {
                 Ok(Ok(response)) => response.into_inner(),
@@ -54,13 +59,13 @@ impl UnaryPublisher {
                 None => tracker.record_failure(BenchError::other("an answer says nothing of its event")),
             }
         });
-        while self.in_flight.try_join_next().is_some() {}
+        while self.in_flight_calls.try_join_next().is_some() {}
         Ok(())
     }
 
     /// Waits until all calls have completed.
     pub async fn finish(mut self) -> Result<(), BenchError> {
-        while let Some(result) = self.in_flight.join_next().await {
+        while let Some(result) = self.in_flight_calls.join_next().await {
             result?;
         }
         Ok(())

@@ -15,11 +15,11 @@ use super::security::{Credentials, issue_certificates};
 use crate::DEFAULT_STEP_TIMEOUT;
 use crate::error::{BenchError, wrap_io_error};
 use crate::plan::{PARTITIONS_PER_STREAM, SecurityMode, Topology};
-use crate::site::Site;
+use crate::site::RegionSite;
 use crate::usage::NodeProcess;
 
 /// Short, because a restart is timed until its events can be counted.
-const READ_BACK_INTERVAL: Duration = Duration::from_millis(5);
+const EVENT_COUNT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const CREATE_CONCURRENCY: usize = 64;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -51,21 +51,21 @@ impl MeridianCluster {
         binary: &Path,
         security: SecurityMode,
         topology: Topology,
-        sites: &[Site],
+        sites: &[RegionSite],
         dir: PathBuf,
     ) -> Result<Self, BenchError> {
-        Self::start_with(binary, security, topology, sites, dir, "").await
+        Self::start_with_settings(binary, security, topology, sites, dir, "").await
     }
 
     /// Like `start`, but appends `settings` to each `node.toml`.
     ///
     /// # Errors
     /// Fails if a node does not start.
-    pub async fn start_with(
+    pub async fn start_with_settings(
         binary: &Path,
         security: SecurityMode,
         topology: Topology,
-        sites: &[Site],
+        sites: &[RegionSite],
         dir: PathBuf,
         settings: &str,
     ) -> Result<Self, BenchError> {
@@ -75,7 +75,7 @@ impl MeridianCluster {
             .zip(node_sites)
             .map(|(id, site)| NodeSpec::new(site, id, security))
             .collect::<Result<_, _>>()?;
-        node_specs.iter_mut().for_each(|spec| settings.clone_into(&mut spec.settings));
+        node_specs.iter_mut().for_each(|spec| settings.clone_into(&mut spec.extra_config_toml));
         Self::start_nodes(binary, security, &node_specs, dir).await
     }
 
@@ -123,13 +123,13 @@ impl MeridianCluster {
     ///
     /// # Errors
     /// Fails if the region is rejected or its node does not start.
-    pub async fn add_region(&mut self, binary: &Path, site: &Site) -> Result<(), BenchError> {
+    pub async fn add_region(&mut self, binary: &Path, site: &RegionSite) -> Result<(), BenchError> {
         let founders: Vec<NodeSpec> = self.nodes.iter().map(|node| node.spec.clone()).collect();
         let spec = NodeSpec::new(site, founders.len() + 1, SecurityMode::Off)?;
         let region = Region::new(site, std::slice::from_ref(&spec), None)?;
         let node_dir = self.dir.join(format!("node-{}", spec.id));
         let mut node = Node::start(binary, spec, &founders, node_dir).await?;
-        node.add_region(binary).await?;
+        node.add_own_region_to_cluster(binary).await?;
         node.wait_until_ready().await?;
         self.nodes.push(node);
         self.regions.push(region);
@@ -147,7 +147,7 @@ impl MeridianCluster {
     }
 
     /// Returns the node processes.
-    pub fn nodes(&self) -> Vec<NodeProcess> {
+    pub fn node_processes(&self) -> Vec<NodeProcess> {
         self.nodes.iter().map(Node::node_process).collect()
     }
 
@@ -177,14 +177,18 @@ impl MeridianCluster {
             retention_bytes,
             ..StreamSettings::default()
         };
-        self.create_stream_with(stream, settings).await
+        self.create_stream_with_settings(stream, settings).await
     }
 
     /// Like [`MeridianCluster::create_stream`], with the given settings.
     ///
     /// # Errors
     /// Fails if the request is rejected.
-    pub async fn create_stream_with(&self, stream: &str, settings: StreamSettings) -> Result<(), BenchError> {
+    pub async fn create_stream_with_settings(
+        &self,
+        stream: &str,
+        settings: StreamSettings,
+    ) -> Result<(), BenchError> {
         self.regions[0].client.admin().create_stream(stream, settings).await?;
         for region in &self.regions {
             retry_while_rejected(async || region.client.admin().get_stream(stream).await).await?;
@@ -204,14 +208,14 @@ impl MeridianCluster {
         let retention_ms = retention.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
         let settings =
             StreamSettings { partitions: PARTITIONS_PER_STREAM, retention_ms, ..StreamSettings::default() };
-        self.create_idle_streams_with(streams, settings).await
+        self.create_idle_streams_with_settings(streams, settings).await
     }
 
     /// Like [`MeridianCluster::create_idle_streams`], with the given settings.
     ///
     /// # Errors
     /// Fails if a request is rejected.
-    pub async fn create_idle_streams_with(
+    pub async fn create_idle_streams_with_settings(
         &self,
         streams: u64,
         settings: StreamSettings,
@@ -229,7 +233,7 @@ impl MeridianCluster {
     ///
     /// # Errors
     /// Fails if the query fails.
-    pub async fn stored_count(&self, region: usize, stream: &str) -> Result<u64, BenchError> {
+    pub async fn stored_event_count(&self, region: usize, stream: &str) -> Result<u64, BenchError> {
         let lanes = self.regions[region].client.admin().list_lanes(stream).await?;
         Ok(lanes.iter().map(|lane| lane.end.0 - lane.start.0).sum())
     }
@@ -247,11 +251,11 @@ impl MeridianCluster {
     ///
     /// # Errors
     /// Fails if a region has more, or does not get them all in time.
-    pub async fn verify_count(&self, stream: &str, events: u64) -> Result<(), BenchError> {
+    pub async fn verify_event_count(&self, stream: &str, events: u64) -> Result<(), BenchError> {
         let started = Instant::now();
         for (index, region) in self.regions.iter().enumerate() {
             loop {
-                let stored = self.stored_count(index, stream).await?;
+                let stored = self.stored_event_count(index, stream).await?;
                 if stored == events {
                     break;
                 }
@@ -260,7 +264,7 @@ impl MeridianCluster {
                         format!("stream {stream}: {events} acknowledged, but {} has {stored}", region.name);
                     return Err(BenchError::other(message));
                 }
-                sleep(READ_BACK_INTERVAL).await;
+                sleep(EVENT_COUNT_POLL_INTERVAL).await;
             }
         }
         Ok(())
@@ -270,7 +274,7 @@ impl MeridianCluster {
     ///
     /// # Errors
     /// Fails if the regions do not agree in time.
-    pub async fn verify(&self, stream: &str, events: u64) -> Result<(), BenchError> {
+    pub async fn verify_convergence(&self, stream: &str, events: u64) -> Result<(), BenchError> {
         let remote_copy_of = |region: &Region| RemoteCopy::new(region.name, stream, &region.client);
         let copies: Vec<RemoteCopy> = self.regions.iter().map(remote_copy_of).collect();
         let started = Instant::now();
@@ -283,7 +287,7 @@ impl MeridianCluster {
                 Some(_) => report.lanes.iter().filter_map(|lane| lane.copies.first()?.end).sum(),
             };
             if report.agree && received_events == events {
-                return self.check_retention(stream).await;
+                return self.check_retention_kept_enough(stream).await;
             }
             if started.elapsed() > DEFAULT_STEP_TIMEOUT {
                 let message = format!(
@@ -298,7 +302,7 @@ impl MeridianCluster {
     }
 
     /// Checks that retention did not remove too much: each region has no gaps and stores at least the retention size.
-    async fn check_retention(&self, stream: &str) -> Result<(), BenchError> {
+    async fn check_retention_kept_enough(&self, stream: &str) -> Result<(), BenchError> {
         let Some(retention_bytes) = self.retention_bytes else { return Ok(()) };
         for Region { name, client, .. } in &self.regions {
             let admin = client.admin();
@@ -357,7 +361,11 @@ impl MeridianCluster {
 }
 
 impl Region {
-    fn new(site: &Site, specs: &[NodeSpec], credentials: Option<Credentials>) -> Result<Self, BenchError> {
+    fn new(
+        site: &RegionSite,
+        specs: &[NodeSpec],
+        credentials: Option<Credentials>,
+    ) -> Result<Self, BenchError> {
         let region_specs = specs.iter().filter(|spec| spec.site.region == site.region);
         let endpoints: Vec<String> = region_specs.map(NodeSpec::client_url).collect();
         let Some(endpoint) = endpoints.first().cloned() else {

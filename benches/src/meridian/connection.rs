@@ -42,7 +42,7 @@ impl Interceptor for ApiKeyInterceptor {
 }
 
 /// Connects to the region's first node.
-pub async fn connect(region: &Region) -> Result<EventClient, BenchError> {
+pub async fn connect_event_client(region: &Region) -> Result<EventClient, BenchError> {
     Ok(EventServiceClient::new(open_channel(region).await?))
 }
 

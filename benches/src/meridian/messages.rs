@@ -18,7 +18,7 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Streaming;
 
 use super::Region;
-use super::connection::connect;
+use super::connection::connect_event_client;
 use crate::ack_tracker::AckTracker;
 use crate::error::BenchError;
 use crate::plan::PARTITIONS_PER_STREAM;
@@ -31,19 +31,20 @@ pub struct StreamingPublisher {
     stream: StreamRef,
     next_request_id: u64,
     request_tx: mpsc::UnboundedSender<PublishBatchesRequest>,
-    in_flight: InFlightSendTimes,
+    in_flight_send_times: InFlightSendTimes,
     response_task: JoinHandle<()>,
 }
 
 impl StreamingPublisher {
     pub async fn new(region: &Region, stream: &str, tracker: Arc<AckTracker>) -> Result<Self, BenchError> {
-        let mut client = connect(region).await?;
+        let mut client = connect_event_client(region).await?;
         let (request_tx, receiver) = mpsc::unbounded_channel();
         let responses = client.publish_batches(UnboundedReceiverStream::new(receiver)).await?.into_inner();
-        let in_flight = InFlightSendTimes::default();
-        let response_task = tokio::spawn(receive_responses(responses, Arc::clone(&in_flight), tracker));
+        let in_flight_send_times = InFlightSendTimes::default();
+        let response_task =
+            tokio::spawn(receive_responses(responses, Arc::clone(&in_flight_send_times), tracker));
         let stream = StreamRef { tenant: "default".to_owned(), stream: stream.to_owned() };
-        Ok(Self { stream, next_request_id: 0, request_tx, in_flight, response_task })
+        Ok(Self { stream, next_request_id: 0, request_tx, in_flight_send_times, response_task })
     }
 
     /// Enqueues one event as its own batch.
@@ -60,7 +61,7 @@ impl StreamingPublisher {
             batch: batch.build().map_err(to_error)?,
             ..PublishBatchesRequest::default()
         };
-        self.in_flight.lock().insert(self.next_request_id, due);
+        self.in_flight_send_times.lock().insert(self.next_request_id, due);
         self.next_request_id += 1;
         // Ignore a send error, because the channel closes only after a failure that the tracker already has.
         let _ = self.request_tx.send(request);

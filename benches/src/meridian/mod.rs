@@ -12,7 +12,7 @@ mod worker;
 
 pub use calls::UnaryPublisher;
 pub use cluster::{MeridianCluster, Region, idle_stream_name};
-pub use connection::{GroupClient, connect, connect_group_client};
+pub use connection::{GroupClient, connect_event_client, connect_group_client};
 pub use messages::StreamingPublisher;
 pub use node::NodeSpec;
 pub use reader::Reader;

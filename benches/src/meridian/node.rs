@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 use crate::DEFAULT_STEP_TIMEOUT;
 use crate::error::{BenchError, wrap_io_error};
 use crate::plan::SecurityMode;
-use crate::site::Site;
+use crate::site::RegionSite;
 use crate::usage::NodeProcess;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -26,52 +26,52 @@ pub const PKI_DIR: &str = "pki";
 #[derive(Clone, Debug)]
 pub struct NodeSpec {
     /// Site of the node's region.
-    pub site: Site,
+    pub site: RegionSite,
     /// Node ID, starting at 1.
     pub id: usize,
     /// Extra text appended to `node.toml`.
-    pub settings: String,
+    pub extra_config_toml: String,
     /// The address of a proxy through which the other nodes reach this node's peer listener.
-    pub peer_proxy: Option<SocketAddr>,
+    pub peer_proxy_address: Option<SocketAddr>,
     security: SecurityMode,
     client_peer_admin_ports: [u16; 3],
 }
 
 impl NodeSpec {
     /// Creates a spec with free client, peer and admin ports.
-    pub fn new(site: &Site, id: usize, security: SecurityMode) -> Result<Self, BenchError> {
+    pub fn new(site: &RegionSite, id: usize, security: SecurityMode) -> Result<Self, BenchError> {
         let client_peer_admin_ports = [site.free_port()?, site.free_port()?, site.free_port()?];
         Ok(Self {
             site: site.clone(),
             id,
-            settings: String::new(),
-            peer_proxy: None,
+            extra_config_toml: String::new(),
+            peer_proxy_address: None,
             security,
             client_peer_admin_ports,
         })
     }
 
     pub fn client_url(&self) -> String {
-        self.url(0)
+        self.url_of_port(0)
     }
 
     pub fn peer_address(&self) -> String {
-        self.address(1)
+        self.address_of_port(1)
     }
 
     fn peer_url(&self) -> String {
-        self.peer_proxy.map_or_else(|| self.url(1), |proxy| format!("http://{proxy}"))
+        self.peer_proxy_address.map_or_else(|| self.url_of_port(1), |proxy| format!("http://{proxy}"))
     }
 
-    fn url(&self, port_index: usize) -> String {
+    fn url_of_port(&self, port_index: usize) -> String {
         let scheme = match self.security {
             SecurityMode::Off => "http",
             SecurityMode::On => "https",
         };
-        format!("{scheme}://{}", self.address(port_index))
+        format!("{scheme}://{}", self.address_of_port(port_index))
     }
 
-    fn address(&self, port_index: usize) -> String {
+    fn address_of_port(&self, port_index: usize) -> String {
         format!("{}:{}", self.site.address, self.client_peer_admin_ports[port_index])
     }
 }
@@ -113,7 +113,7 @@ impl Node {
     ///
     /// # Errors
     /// Fails if `meridian region add` fails.
-    pub async fn add_region(&self, binary: &Path) -> Result<(), BenchError> {
+    pub async fn add_own_region_to_cluster(&self, binary: &Path) -> Result<(), BenchError> {
         let log_path = self.dir.join("region-add.log");
         let mut command = self.spec.site.command(binary, &log_path)?;
         command.args(["region", "add", self.spec.site.region, "--config"]).arg(self.dir.join("node.toml"));
@@ -130,7 +130,7 @@ impl Node {
     /// Fails if the node exits or the wait times out. The error includes the node's logs.
     pub async fn wait_until_ready(&mut self) -> Result<(), BenchError> {
         let started = Instant::now();
-        while !is_ready(&self.spec.address(2)).await {
+        while !is_ready(&self.spec.address_of_port(2)).await {
             let status = self.process.try_wait().map_err(wrap_io_error("ask after a node"))?;
             if status.is_some() || started.elapsed() > DEFAULT_STEP_TIMEOUT {
                 return Err(BenchError::other(format!(
@@ -149,7 +149,7 @@ impl Node {
     }
 
     /// Returns the path of the owner's API key, which formatting creates if authentication is enabled.
-    pub fn owner_key_path(&self) -> PathBuf {
+    pub fn owner_api_key_path(&self) -> PathBuf {
         self.data_dir().join("owner.key")
     }
 
@@ -162,7 +162,7 @@ impl Node {
     /// # Errors
     /// Fails if the node is unreachable or has no such metric.
     pub async fn fetch_metric(&self, name: &str) -> Result<f64, BenchError> {
-        let text = http_get(&self.spec.address(2), "/metrics")
+        let text = http_get(&self.spec.address_of_port(2), "/metrics")
             .await
             .map_err(wrap_io_error("read a node's metrics"))?;
         let metric_value =
@@ -256,7 +256,7 @@ fn build_node_toml(spec: &NodeSpec, all_specs: &[NodeSpec]) -> String {
     });
     let nodes: Vec<_> = nodes.collect();
     let (id, region) = (spec.id, spec.site.region);
-    let [client, peer, admin_address] = [0, 1, 2].map(|port| spec.address(port));
+    let [client, peer, admin_address] = [0, 1, 2].map(|port| spec.address_of_port(port));
     let is_non_loopback = !spec.site.address.is_loopback();
     let security_toml = match spec.security {
         SecurityMode::Off => String::new(),
@@ -274,7 +274,7 @@ fn build_node_toml(spec: &NodeSpec, all_specs: &[NodeSpec]) -> String {
          [listen]\nclient = \"{client}\"\npeer = \"{peer}\"\nadmin = \"{admin_address}\"\ninsecure_non_loopback = {is_non_loopback}\n{security_toml}{}",
         regions.join(", "),
         nodes.join(", "),
-        spec.settings
+        spec.extra_config_toml
     )
 }
 
@@ -327,7 +327,7 @@ mod tests {
 
     #[test]
     fn config_lists_all_nodes_and_security_settings() {
-        let sites = [Site::loopback_sites("us"), Site::loopback_sites("eu")];
+        let sites = [RegionSite::on_loopback("us"), RegionSite::on_loopback("eu")];
         let make_node_specs =
             |security| [1, 2].map(|id| NodeSpec::new(&sites[id - 1], id, security).unwrap());
         let all_specs = make_node_specs(SecurityMode::Off);

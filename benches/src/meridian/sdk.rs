@@ -15,14 +15,14 @@ use crate::ack_tracker::AckTracker;
 use crate::error::BenchError;
 
 /// Number of events that are passed to the ack task together. Passing them one by one costs as much as publishing them.
-const EVENTS_PER_CHUNK: usize = 256;
+const PENDING_EVENTS_PER_CHUNK: usize = 256;
 
 /// An SDK publisher and the task that receives its acks.
 pub struct SdkPublisher {
     publisher: Publisher,
     tracker: Arc<AckTracker>,
-    chunk: Vec<PendingEvent>,
-    chunks: mpsc::UnboundedSender<Vec<PendingEvent>>,
+    pending_event_chunk: Vec<PendingEvent>,
+    ack_task_tx: mpsc::UnboundedSender<Vec<PendingEvent>>,
     ack_task: JoinHandle<()>,
 }
 
@@ -45,31 +45,37 @@ impl SdkPublisher {
         let mut options = PublisherOptions::default();
         options.batch_bytes = batch_bytes.unwrap_or(options.batch_bytes);
         let publisher = region.client.publisher(stream, options).await?;
-        let (chunks, receiver) = mpsc::unbounded_channel();
+        let (ack_task_tx, receiver) = mpsc::unbounded_channel();
         let ack_task = tokio::spawn(receive_acks(receiver, Arc::clone(&tracker)));
-        Ok(Self { publisher, tracker, chunk: Vec::new(), chunks, ack_task })
+        Ok(Self { publisher, tracker, pending_event_chunk: Vec::new(), ack_task_tx, ack_task })
     }
 
     /// Enqueues one event.
     pub async fn send(&mut self, key: Bytes, value: Bytes, scheduled_at: Duration) -> Result<(), BenchError> {
         let delivery = self.publisher.send(Event::new(value).with_key(key)).await?;
-        self.chunk.push(PendingEvent { scheduled_at, enqueued_at: self.tracker.clock().now(), delivery });
-        if self.chunk.len() >= EVENTS_PER_CHUNK || self.tracker.limits_events_in_flight() {
-            self.pass_on_chunk();
+        self.pending_event_chunk.push(PendingEvent {
+            scheduled_at,
+            enqueued_at: self.tracker.clock().now(),
+            delivery,
+        });
+        if self.pending_event_chunk.len() >= PENDING_EVENTS_PER_CHUNK
+            || self.tracker.limits_events_in_flight()
+        {
+            self.send_chunk_to_ack_task();
         }
         Ok(())
     }
 
-    fn pass_on_chunk(&mut self) {
-        let next_chunk = Vec::with_capacity(self.chunk.len());
+    fn send_chunk_to_ack_task(&mut self) {
+        let next_chunk = Vec::with_capacity(self.pending_event_chunk.len());
         // Ignore a send error: the channel closes only after a failure, which the ack tracker has already recorded.
-        let _ = self.chunks.send(std::mem::replace(&mut self.chunk, next_chunk));
+        let _ = self.ack_task_tx.send(std::mem::replace(&mut self.pending_event_chunk, next_chunk));
     }
 
     /// Waits until all events are acknowledged.
     pub async fn finish(mut self) -> Result<(), BenchError> {
-        self.pass_on_chunk();
-        drop(self.chunks);
+        self.send_chunk_to_ack_task();
+        drop(self.ack_task_tx);
         Ok(self.ack_task.await?)
     }
 }

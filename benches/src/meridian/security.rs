@@ -25,8 +25,8 @@ impl Credentials {
     /// # Errors
     /// Fails if the node has no owner key.
     pub fn load(cluster_dir: &Path, founder: &Node) -> Result<Self, BenchError> {
-        let api_key =
-            read_api_key(&founder.owner_key_path()).map_err(|error| BenchError::other(error.to_string()))?;
+        let api_key = read_api_key(&founder.owner_api_key_path())
+            .map_err(|error| BenchError::other(error.to_string()))?;
         Ok(Self { ca_path: cluster_dir.join(PKI_DIR).join("ca.crt"), api_key })
     }
 }

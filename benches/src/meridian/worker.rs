@@ -9,7 +9,7 @@ use meridian_sdk::v1::{QueueSettings, ReceiveRequest, SettleRequest, Settlement,
 use super::Region;
 use super::connection::{QueueClient, connect_queue_client};
 use crate::error::BenchError;
-use crate::round::{MAX_BATCH_EVENTS, QueueRound, RECEIVE_TIMEOUT};
+use crate::round::{MAX_EVENTS_PER_RECEIVE, QueueDeliveryTracker, RECEIVE_TIMEOUT};
 
 pub struct Worker {
     client: QueueClient,
@@ -47,13 +47,13 @@ impl Worker {
     ///
     /// # Errors
     /// Fails if a lease is lost or an event is delivered twice.
-    pub async fn run(mut self, round: Arc<QueueRound>) -> Result<Self, BenchError> {
-        while round.is_running()? {
+    pub async fn run(mut self, round: Arc<QueueDeliveryTracker>) -> Result<Self, BenchError> {
+        while round.has_unacked_events()? {
             let request = ReceiveRequest {
                 stream: Some(self.stream.clone()),
                 group: self.queue.clone(),
                 worker: self.name.clone(),
-                max_events: MAX_BATCH_EVENTS as u32,
+                max_events: MAX_EVENTS_PER_RECEIVE as u32,
                 wait_ms: RECEIVE_TIMEOUT.as_millis() as u64,
                 ..ReceiveRequest::default()
             };
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
     use crate::ack_tracker::AckTracker;
     use crate::meridian::{MeridianCluster, SdkPublisher};
-    use crate::pace::{EventGenerator, EventStamp};
+    use crate::pace::{EventGenerator, ValueHeader};
     use crate::plan::{BenchTimings, SecurityMode, Topology};
     use crate::site;
 
@@ -118,18 +118,22 @@ mod tests {
         let workers = Worker::join(region, ("jobs", "workers"), 2).await.unwrap();
         let tracker = Arc::new(AckTracker::new(BenchTimings::QUICK, None));
         let mut sender = SdkPublisher::new(region, "jobs", None, tracker).await.unwrap();
-        let (events, due_time) = (EventGenerator::new(100), Duration::ZERO);
+        let (events, scheduled_send_time) = (EventGenerator::new(100), Duration::ZERO);
         for index in 0..EVENT_COUNT {
             sender
-                .send(events.key(index), events.value(EventStamp { index, due_time }), due_time)
+                .send(
+                    events.key(index),
+                    events.value(ValueHeader { index, scheduled_send_time }),
+                    scheduled_send_time,
+                )
                 .await
                 .unwrap();
         }
         sender.finish().await.unwrap();
-        let round = Arc::new(QueueRound::new(EVENT_COUNT));
+        let round = Arc::new(QueueDeliveryTracker::new(EVENT_COUNT));
         let tasks = workers.into_iter().map(|worker| worker.run(Arc::clone(&round)));
         futures::future::try_join_all(tasks).await.unwrap();
-        assert!(!round.is_running().unwrap());
+        assert!(!round.has_unacked_events().unwrap());
         cluster.shutdown().await.unwrap();
     }
 }

@@ -15,35 +15,38 @@ use tokio::time::{sleep, timeout};
 use super::{REGIONS, StreamKind, node_specs, start_cluster};
 use crate::DEFAULT_STEP_TIMEOUT;
 use crate::error::BenchError;
-use crate::figures::{Figure, WorkloadScale};
+use crate::figures::{BenchMeasurement, WorkloadScale};
 use crate::measure::BenchRunner;
 use crate::meridian::{MeridianCluster, Reader};
 use crate::plan::TargetBound;
 use crate::results::median;
 
-const KINDS: [StreamKind; 2] = [StreamKind::Home, StreamKind::Ordered];
+const FAILOVER_STREAM_KINDS: [StreamKind; 2] = [StreamKind::Home, StreamKind::Ordered];
 const TRIALS: u64 = 3;
 /// The time before the signal in which the regions probe the healthy home.
-const SETTLING_PERIOD: Duration = Duration::from_secs(1);
+const WAIT_BEFORE_HOME_FAILURE: Duration = Duration::from_secs(1);
 
-pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Vec<Figure>, BenchError> {
+pub async fn measure(
+    bench: &BenchRunner<'_>,
+    scale: WorkloadScale,
+) -> Result<Vec<BenchMeasurement>, BenchError> {
     let mut figures = Vec::new();
     for signal in [Signal::SIGKILL, Signal::SIGSTOP] {
         let mut trials = Vec::new();
         for _ in 0..scale.scale_count(TRIALS) {
             trials.push(Box::pin(run_trial(bench, signal)).await?);
         }
-        for (index, kind) in KINDS.iter().enumerate() {
+        for (index, kind) in FAILOVER_STREAM_KINDS.iter().enumerate() {
             let seconds: Vec<f64> = trials.iter().map(|times| times[index].as_secs_f64()).collect();
             let slowest = seconds.iter().copied().fold(0.0, f64::max);
-            figures.push(Figure {
+            figures.push(BenchMeasurement {
                 label: format!("{} stream: slowest failover after {signal} of the home", kind.name()),
                 measured_text: format!(
                     "{slowest:.2} s (median: {:.2} s)",
                     median(seconds).unwrap_or(f64::NAN)
                 ),
                 baseline_text: "–".to_owned(),
-                checked_value: slowest,
+                value_checked_against_target: slowest,
                 target_bound: Some(TargetBound::AtMost(10.0)),
             });
         }
@@ -51,16 +54,19 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
     Ok(figures)
 }
 
-/// Returns the failover time of each of [`KINDS`].
+/// Returns the failover time of each of [`FAILOVER_STREAM_KINDS`].
 async fn run_trial(bench: &BenchRunner<'_>, signal: Signal) -> Result<Vec<Duration>, BenchError> {
-    let cluster = start_cluster(bench, &node_specs()?, &KINDS).await?;
-    let mut clients = try_join_all(KINDS.map(|kind| Clients::connect(&cluster, kind.name()))).await?;
-    try_join_all(clients.iter_mut().map(|clients| clients.time_delivery("before"))).await?;
-    sleep(SETTLING_PERIOD).await;
+    let cluster = start_cluster(bench, &node_specs()?, &FAILOVER_STREAM_KINDS).await?;
+    let mut clients =
+        try_join_all(FAILOVER_STREAM_KINDS.map(|kind| FailoverClients::connect(&cluster, kind.name())))
+            .await?;
+    try_join_all(clients.iter_mut().map(|clients| clients.measure_delivery_time("before"))).await?;
+    sleep(WAIT_BEFORE_HOME_FAILURE).await;
 
     cluster.all_nodes()[0].signal(signal)?;
-    let times = try_join_all(clients.iter_mut().map(|clients| clients.time_delivery("after"))).await?;
-    for stream in KINDS.map(StreamKind::name) {
+    let times =
+        try_join_all(clients.iter_mut().map(|clients| clients.measure_delivery_time("after"))).await?;
+    for stream in FAILOVER_STREAM_KINDS.map(StreamKind::name) {
         let home = cluster.regions()[1].client.admin().home_region(stream).await?;
         if home.as_deref() == Some(REGIONS[0]) {
             return Err(BenchError::other(format!(
@@ -76,13 +82,13 @@ async fn run_trial(bench: &BenchRunner<'_>, signal: Signal) -> Result<Vec<Durati
 }
 
 /// A publisher and a reader of one stream in each region except the home.
-struct Clients {
+struct FailoverClients {
     stream: &'static str,
     publishers: Vec<Publisher>,
     readers: Vec<Reader>,
 }
 
-impl Clients {
+impl FailoverClients {
     async fn connect(cluster: &MeridianCluster, stream: &'static str) -> Result<Self, BenchError> {
         let (mut publishers, mut readers) = (Vec::new(), Vec::new());
         for region in &cluster.regions()[1..] {
@@ -93,15 +99,19 @@ impl Clients {
     }
 
     /// Returns how long it takes until an event of each publisher is acknowledged, and every reader has them all.
-    async fn time_delivery(&mut self, phase: &str) -> Result<Duration, BenchError> {
+    async fn measure_delivery_time(&mut self, phase: &str) -> Result<Duration, BenchError> {
         let (stream, started) = (self.stream, Instant::now());
-        timeout(DEFAULT_STEP_TIMEOUT, Box::pin(self.deliver(phase))).await.map_err(|_| {
-            BenchError::other(format!("the {stream} stream did not deliver its events {phase} the signal"))
-        })??;
+        timeout(DEFAULT_STEP_TIMEOUT, Box::pin(self.publish_and_await_delivery(phase))).await.map_err(
+            |_| {
+                BenchError::other(format!(
+                    "the {stream} stream did not deliver its events {phase} the signal"
+                ))
+            },
+        )??;
         Ok(started.elapsed())
     }
 
-    async fn deliver(&mut self, phase: &str) -> Result<(), BenchError> {
+    async fn publish_and_await_delivery(&mut self, phase: &str) -> Result<(), BenchError> {
         let (mut values, mut deliveries) = (BTreeSet::new(), Vec::new());
         for (number, publisher) in self.publishers.iter().enumerate() {
             let value = Bytes::from(format!("{phase}-{number}"));

@@ -11,47 +11,52 @@ use tokio::time::{sleep, timeout};
 use super::{StreamKind, node_specs, start_cluster};
 use crate::DEFAULT_STEP_TIMEOUT;
 use crate::error::BenchError;
-use crate::figures::{Figure, WorkloadScale};
+use crate::figures::{BenchMeasurement, WorkloadScale};
 use crate::links::Proxy;
 use crate::measure::BenchRunner;
 use crate::meridian::{MeridianCluster, idle_stream_name};
 use crate::plan::TargetBound;
 use crate::text::format_count;
-use crate::usage::{CpuSnapshot, announce_phase, disk_bytes_written};
+use crate::usage::{CpuSnapshot, disk_bytes_written, print_phase_for_profiler};
 
 const STREAM_COUNT: u64 = 1_000;
-const CONCURRENCY: usize = 64;
+const PUBLISH_CONCURRENCY: usize = 64;
 /// The time between the last event and the measurement. It is not scaled, because it must exceed the 15 s for which a
 /// node keeps an ordered stream's task.
-const QUIET_PERIOD: Duration = Duration::from_secs(20);
+const IDLE_WAIT_BEFORE_MEASURING: Duration = Duration::from_secs(20);
 /// The unscaled measured time, which includes one retention pass over the order records.
 const MEASURED_SECS: f64 = 30.0;
 
 /// The resource use of all nodes together.
-struct IdleCost {
-    core_percent: f64,
+struct IdleResourceUsage {
+    cpu_percent_of_one_core: f64,
     disk_bytes_per_sec: f64,
     link_bytes_per_sec: f64,
 }
 
-pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Vec<Figure>, BenchError> {
+pub async fn measure(
+    bench: &BenchRunner<'_>,
+    scale: WorkloadScale,
+) -> Result<Vec<BenchMeasurement>, BenchError> {
     let (streams, duration) = (scale.scale_count(STREAM_COUNT), scale.scaled_duration(MEASURED_SECS));
-    let ordinary = Box::pin(measure_cost(bench, StreamKind::Ordinary, streams, duration)).await?;
-    let ordered = Box::pin(measure_cost(bench, StreamKind::Ordered, streams, duration)).await?;
+    let ordinary =
+        Box::pin(measure_idle_resource_usage(bench, StreamKind::Ordinary, streams, duration)).await?;
+    let ordered =
+        Box::pin(measure_idle_resource_usage(bench, StreamKind::Ordered, streams, duration)).await?;
     let subject = format!("{} idle ordered streams; ordinary streams", format_count(streams));
-    let bytes_figure = |name: &str, measured: f64, baseline: f64| Figure {
+    let bytes_figure = |name: &str, measured: f64, baseline: f64| BenchMeasurement {
         label: format!("{name} of {subject}; the excess per stream"),
         measured_text: format!("{} B/s", format_count(measured as u64)),
         baseline_text: format!("{} B/s", format_count(baseline as u64)),
-        checked_value: (measured - baseline) / streams as f64,
+        value_checked_against_target: (measured - baseline) / streams as f64,
         target_bound: Some(TargetBound::AtMost(1.0)),
     };
     Ok(vec![
-        Figure {
+        BenchMeasurement {
             label: format!("CPU use of {subject}; the excess in % of a core"),
-            measured_text: format!("{:.2} %", ordered.core_percent),
-            baseline_text: format!("{:.2} %", ordinary.core_percent),
-            checked_value: ordered.core_percent - ordinary.core_percent,
+            measured_text: format!("{:.2} %", ordered.cpu_percent_of_one_core),
+            baseline_text: format!("{:.2} %", ordinary.cpu_percent_of_one_core),
+            value_checked_against_target: ordered.cpu_percent_of_one_core - ordinary.cpu_percent_of_one_core,
             target_bound: Some(TargetBound::AtMost(1.0)),
         },
         bytes_figure("disk writes", ordered.disk_bytes_per_sec, ordinary.disk_bytes_per_sec),
@@ -59,47 +64,48 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
     ])
 }
 
-async fn measure_cost(
+async fn measure_idle_resource_usage(
     bench: &BenchRunner<'_>,
     kind: StreamKind,
     streams: u64,
     duration: Duration,
-) -> Result<IdleCost, BenchError> {
+) -> Result<IdleResourceUsage, BenchError> {
     let (mut specs, mut proxies) = (node_specs()?, Vec::new());
     for spec in &mut specs {
         let proxy = Proxy::start(spec.peer_address()).await?;
-        spec.peer_proxy = Some(proxy.address);
+        spec.peer_proxy_address = Some(proxy.address);
         proxies.push(proxy);
     }
     let cluster = start_cluster(bench, &specs, &[kind]).await?;
-    cluster.create_idle_streams_with(streams, kind.settings()).await?;
+    cluster.create_idle_streams_with_settings(streams, kind.settings()).await?;
     futures::stream::iter(0..streams)
-        .map(|number| publish_and_read(&cluster, idle_stream_name(number)))
-        .buffer_unordered(CONCURRENCY)
+        .map(|number| publish_and_read_one_event(&cluster, idle_stream_name(number)))
+        .buffer_unordered(PUBLISH_CONCURRENCY)
         .try_collect::<()>()
         .await?;
-    sleep(QUIET_PERIOD).await;
+    sleep(IDLE_WAIT_BEFORE_MEASURING).await;
 
-    let nodes = cluster.nodes();
+    let nodes = cluster.node_processes();
     let disk_bytes = || nodes.iter().map(|node| disk_bytes_written(node.pid)).sum::<Result<u64, _>>();
-    let link_bytes = || proxies.iter().map(|proxy| proxy.sent_bytes() + proxy.received_bytes()).sum::<u64>();
-    announce_phase(kind.name(), &nodes);
+    let link_bytes =
+        || proxies.iter().map(|proxy| proxy.bytes_from_node() + proxy.bytes_to_node()).sum::<u64>();
+    print_phase_for_profiler(kind.name(), &nodes);
     let (cpu_before, disk_before, link_before) = (CpuSnapshot::capture(&nodes)?, disk_bytes()?, link_bytes());
     sleep(duration).await;
-    let usage = cpu_before.usage(&nodes)?;
-    let seconds = usage.took.as_secs_f64();
-    let cost = IdleCost {
-        core_percent: usage.server_cpu_secs() / seconds * 100.0,
+    let usage = cpu_before.usage_until_now(&nodes)?;
+    let seconds = usage.elapsed.as_secs_f64();
+    let cost = IdleResourceUsage {
+        cpu_percent_of_one_core: usage.server_cpu_secs() / seconds * 100.0,
         disk_bytes_per_sec: (disk_bytes()? - disk_before) as f64 / seconds,
         link_bytes_per_sec: (link_bytes() - link_before) as f64 / seconds,
     };
-    announce_phase("end", &[]);
+    print_phase_for_profiler("end", &[]);
     cluster.shutdown().await?;
     Ok(cost)
 }
 
 /// Publishes one event in the second region, and reads it in the third.
-async fn publish_and_read(cluster: &MeridianCluster, stream: String) -> Result<(), BenchError> {
+async fn publish_and_read_one_event(cluster: &MeridianCluster, stream: String) -> Result<(), BenchError> {
     let publisher = cluster.regions()[1].client.publisher(&stream, PublisherOptions::default()).await?;
     publisher.send(Event::new(Bytes::from_static(b"one"))).await?.await?;
     let options = ConsumerOptions { from: StartFrom::Start, ..ConsumerOptions::default() };

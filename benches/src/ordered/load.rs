@@ -15,20 +15,20 @@ use tokio::time::timeout;
 use super::{REGIONS, StreamKind, node_specs, start_cluster};
 use crate::DEFAULT_STEP_TIMEOUT;
 use crate::ack_tracker::AckTracker;
-use crate::cluster::Sender;
+use crate::cluster::BenchPublisher;
 use crate::error::BenchError;
 use crate::latency::Latencies;
 use crate::load::publish;
 use crate::measure::BenchRunner;
 use crate::meridian::{Reader, SdkPublisher, StreamingPublisher};
-use crate::pace::EventStamp;
+use crate::pace::ValueHeader;
 use crate::plan::{BatchMode, PublishLoad};
-use crate::read::ReceivedSet;
-use crate::usage::{CpuSnapshot, announce_phase};
+use crate::read::ReceivedEventSet;
+use crate::usage::{CpuSnapshot, print_phase_for_profiler};
 
 /// The load of each region's publisher, and the regions that read.
-pub struct GlobalLoad<'a> {
-    pub publish: PublishLoad,
+pub struct MultiRegionLoad<'a> {
+    pub publish_load: PublishLoad,
     pub events_per_region: u64,
     /// Indexes into [`REGIONS`].
     pub reading_regions: &'a [usize],
@@ -39,34 +39,34 @@ pub struct LoadOutcome {
     pub events_per_sec: f64,
     pub server_cpu_secs_per_event: f64,
     /// Acknowledgement latencies of all regions.
-    pub acks: Latencies,
+    pub ack_latencies: Latencies,
     /// Latencies from publishing to reading, indexed by reader and then by publishing region.
-    pub deliveries: Vec<Vec<Latencies>>,
+    pub delivery_latencies: Vec<Vec<Latencies>>,
 }
 
 struct ReadOutcome {
     /// Indexed by publishing region.
-    deliveries: Vec<Latencies>,
+    delivery_latencies: Vec<Latencies>,
     /// A hash of the order of each partition's events.
-    order_hashes: BTreeMap<Partition, u64>,
+    event_order_hashes: BTreeMap<Partition, u64>,
 }
 
 /// Runs `load` against a stream of `kind` in a new cluster.
 pub async fn run(
     bench: &BenchRunner<'_>,
     kind: StreamKind,
-    load: &GlobalLoad<'_>,
+    load: &MultiRegionLoad<'_>,
 ) -> Result<LoadOutcome, BenchError> {
     let cluster = start_cluster(bench, &node_specs()?, &[kind]).await?;
     let (stream, timings, events) = (kind.name(), bench.timings, load.events_per_region);
-    let publish_load = PublishLoad { max_events: Some(events), ..load.publish };
+    let publish_load = PublishLoad { max_events: Some(events), ..load.publish_load };
     let (mut trackers, mut publishers) = (Vec::new(), Vec::new());
     for region in cluster.regions() {
         let tracker = Arc::new(AckTracker::new(timings, publish_load.max_in_flight));
-        let sender = if publish_load.batching == BatchMode::Single {
-            Sender::Streaming(StreamingPublisher::new(region, stream, Arc::clone(&tracker)).await?)
+        let sender = if publish_load.batching == BatchMode::OneEventPerMessage {
+            BenchPublisher::Streaming(StreamingPublisher::new(region, stream, Arc::clone(&tracker)).await?)
         } else {
-            Sender::Sdk(SdkPublisher::new(region, stream, None, Arc::clone(&tracker)).await?)
+            BenchPublisher::Sdk(SdkPublisher::new(region, stream, None, Arc::clone(&tracker)).await?)
         };
         publishers.push(publish(sender, publish_load, timings, Arc::clone(&tracker)));
         trackers.push(tracker);
@@ -77,29 +77,31 @@ pub async fn run(
         readers.push(tokio::spawn(read_all(reader, trackers.clone(), events, timings.warm_up_period)));
     }
 
-    let nodes = cluster.nodes();
-    announce_phase(stream, &nodes);
+    let nodes = cluster.node_processes();
+    print_phase_for_profiler(stream, &nodes);
     let (cpu_before, started) = (CpuSnapshot::capture(&nodes)?, Instant::now());
     let publish_stats = try_join_all(publishers).await?;
     let reads = timeout(DEFAULT_STEP_TIMEOUT, try_join_all(readers))
         .await
         .map_err(|_| BenchError::other(format!("the {stream} stream was not read to its end in time")))??;
-    let (elapsed, usage) = (started.elapsed(), cpu_before.usage(&nodes)?);
-    announce_phase("end", &[]);
+    let (elapsed, usage) = (started.elapsed(), cpu_before.usage_until_now(&nodes)?);
+    print_phase_for_profiler("end", &[]);
 
     let reads = reads.into_iter().collect::<Result<Vec<_>, _>>()?;
-    if kind == StreamKind::Ordered && reads.iter().any(|read| read.order_hashes != reads[0].order_hashes) {
+    if kind == StreamKind::Ordered
+        && reads.iter().any(|read| read.event_order_hashes != reads[0].event_order_hashes)
+    {
         return Err(BenchError::other("two regions read the ordered stream in different orders"));
     }
     cluster.shutdown().await?;
-    let mut acks = Latencies::new();
-    publish_stats.iter().for_each(|stats| acks.merge(&stats.ack_latency));
+    let mut ack_latencies = Latencies::new();
+    publish_stats.iter().for_each(|stats| ack_latencies.merge(&stats.ack_latency));
     let total_events = events as f64 * REGIONS.len() as f64;
     Ok(LoadOutcome {
         events_per_sec: total_events / elapsed.as_secs_f64(),
         server_cpu_secs_per_event: usage.server_cpu_secs() / total_events,
-        acks,
-        deliveries: reads.into_iter().map(|read| read.deliveries).collect(),
+        ack_latencies,
+        delivery_latencies: reads.into_iter().map(|read| read.delivery_latencies).collect(),
     })
 }
 
@@ -110,22 +112,24 @@ async fn read_all(
     events_per_region: u64,
     warm_up_period: Duration,
 ) -> Result<ReadOutcome, BenchError> {
-    let mut received = REGIONS.map(|_| ReceivedSet::default());
-    let mut deliveries = vec![Latencies::new(); REGIONS.len()];
+    let mut received = REGIONS.map(|_| ReceivedEventSet::default());
+    let mut delivery_latencies = vec![Latencies::new(); REGIONS.len()];
     let mut hashers = BTreeMap::<Partition, DefaultHasher>::new();
     for _ in 0..events_per_region * REGIONS.len() as u64 {
         let event = reader.next_event().await?;
         let region = usize::from(event.lane.origin.region.0) - 1;
-        let stamp = event.value.as_deref().and_then(EventStamp::parse);
+        let stamp = event.value.as_deref().and_then(ValueHeader::parse);
         let stamp = stamp
             .filter(|stamp| stamp.index < events_per_region)
             .ok_or_else(|| BenchError::other("an event was read that the benchmark did not publish"))?;
         received[region].record_received(stamp.index)?;
         (region, stamp.index).hash(hashers.entry(event.lane.partition).or_default());
-        if stamp.due_time >= warm_up_period {
-            deliveries[region].record(trackers[region].clock().now().saturating_sub(stamp.due_time));
+        if stamp.scheduled_send_time >= warm_up_period {
+            delivery_latencies[region]
+                .record(trackers[region].clock().now().saturating_sub(stamp.scheduled_send_time));
         }
     }
-    let order_hashes = hashers.into_iter().map(|(partition, hasher)| (partition, hasher.finish())).collect();
-    Ok(ReadOutcome { deliveries, order_hashes })
+    let event_order_hashes =
+        hashers.into_iter().map(|(partition, hasher)| (partition, hasher.finish())).collect();
+    Ok(ReadOutcome { delivery_latencies, event_order_hashes })
 }

@@ -14,11 +14,11 @@ use std::path::PathBuf;
 use meridian_sdk::v1::{HomeSettings, StreamSettings};
 
 use crate::error::BenchError;
-use crate::figures::FigureSet;
+use crate::figures::BenchSuite;
 use crate::measure::BenchRunner;
 use crate::meridian::{MeridianCluster, NodeSpec};
 use crate::plan::{PARTITIONS_PER_STREAM, SecurityMode};
-use crate::site::Site;
+use crate::site::RegionSite;
 
 const BENCHMARK_NAMES: [&str; 4] = ["throughput", "latency", "idle", "failover"];
 /// The regions in the order of their IDs, which start at 1. The first one is the home of all streams.
@@ -55,7 +55,7 @@ impl StreamKind {
     /// Creates the measured stream. Fails if the server ignored the kind, as one that does not support it would.
     async fn create_stream(self, cluster: &MeridianCluster) -> Result<(), BenchError> {
         let name = self.name();
-        cluster.create_stream_with(name, self.settings()).await?;
+        cluster.create_stream_with_settings(name, self.settings()).await?;
         let stream = cluster.regions()[0].client.admin().get_stream(name).await?;
         if stream.settings.and_then(|settings| settings.home) == self.settings().home {
             return Ok(());
@@ -71,7 +71,7 @@ impl StreamKind {
 /// # Errors
 /// Fails if a name is unknown or a node misbehaves.
 pub async fn measure(scale: f64, selected_names: &[String], dir: PathBuf) -> Result<String, BenchError> {
-    let mut figures = FigureSet::new(scale, selected_names, &BENCHMARK_NAMES, &[], dir).await?;
+    let mut figures = BenchSuite::new(scale, selected_names, &BENCHMARK_NAMES, &[], dir).await?;
     for name in figures.selected_names.clone() {
         eprintln!("{name}");
         let (bench, scale) = (figures.bench_runner(), figures.scale);
@@ -91,8 +91,8 @@ fn node_specs() -> Result<Vec<NodeSpec>, BenchError> {
         ["us-eu", "us-ap", "eu-ap"].map(|pair| format!("{pair} = \"{ROUND_TRIP_MS}ms\"\n")).concat();
     let mut specs = Vec::new();
     for (id, region) in (1..).zip(REGIONS) {
-        let mut spec = NodeSpec::new(&Site::loopback_sites(region), id, SecurityMode::Off)?;
-        spec.settings = format!("\n[wan]\n{round_trips}");
+        let mut spec = NodeSpec::new(&RegionSite::on_loopback(region), id, SecurityMode::Off)?;
+        spec.extra_config_toml = format!("\n[wan]\n{round_trips}");
         specs.push(spec);
     }
     Ok(specs)
@@ -104,7 +104,7 @@ async fn start_cluster(
     specs: &[NodeSpec],
     kinds: &[StreamKind],
 ) -> Result<MeridianCluster, BenchError> {
-    let (binary, dir) = (bench.binaries.meridian_path(), bench.dir.to_path_buf());
+    let (binary, dir) = (bench.binaries.meridian_path(), bench.cluster_dir.to_path_buf());
     let cluster = Box::pin(MeridianCluster::start_nodes(binary, SecurityMode::Off, specs, dir)).await?;
     for kind in kinds {
         Box::pin(kind.create_stream(&cluster)).await?;

@@ -2,9 +2,9 @@
 //! reader.
 
 use super::StreamKind;
-use super::load::{self, GlobalLoad, LoadOutcome};
+use super::load::{self, LoadOutcome, MultiRegionLoad};
 use crate::error::BenchError;
-use crate::figures::{Figure, WorkloadScale};
+use crate::figures::{BenchMeasurement, WorkloadScale};
 use crate::measure::BenchRunner;
 use crate::plan::{BatchMode, PublishLoad, TargetBound};
 use crate::results::median;
@@ -13,13 +13,16 @@ use crate::text::format_number;
 const EVENTS_PER_REGION: u64 = 300_000;
 const TRIALS: u64 = 3;
 /// Index of eu, which is not the home.
-const READING_REGION: usize = 1;
+const READING_REGION_INDEX: usize = 1;
 
-pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Vec<Figure>, BenchError> {
-    let load = GlobalLoad {
-        publish: PublishLoad::at_full_speed(BatchMode::Batched, None),
+pub async fn measure(
+    bench: &BenchRunner<'_>,
+    scale: WorkloadScale,
+) -> Result<Vec<BenchMeasurement>, BenchError> {
+    let load = MultiRegionLoad {
+        publish_load: PublishLoad::at_full_speed(BatchMode::Batched, None),
         events_per_region: scale.scale_count(EVENTS_PER_REGION),
-        reading_regions: &[READING_REGION],
+        reading_regions: &[READING_REGION_INDEX],
     };
     let (mut ordinary, mut ordered) = (Vec::new(), Vec::new());
     for _ in 0..scale.scale_count(TRIALS) {
@@ -31,11 +34,11 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
             format_number(median(trials.iter().map(value).collect()).unwrap_or(f64::NAN))
         };
         let ratios = ordered.iter().zip(&ordinary).map(|(trial, baseline)| value(trial) / value(baseline));
-        Figure {
+        BenchMeasurement {
             label: format!("{label}: an ordered stream; an ordinary stream"),
             measured_text: median_text(&ordered),
             baseline_text: median_text(&ordinary),
-            checked_value: median(ratios.collect()).unwrap_or(f64::NAN),
+            value_checked_against_target: median(ratios.collect()).unwrap_or(f64::NAN),
             target_bound,
         }
     };

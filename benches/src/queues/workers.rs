@@ -7,8 +7,8 @@ use tokio::task::JoinSet;
 
 use crate::cluster::Cluster;
 use crate::error::BenchError;
-use crate::round::{QueueRound, WORKER_COUNT};
-use crate::site::Site;
+use crate::round::{QueueDeliveryTracker, WORKER_COUNT};
+use crate::site::RegionSite;
 use crate::tools::Binaries;
 use crate::{jetstream, kafka, meridian};
 
@@ -16,23 +16,23 @@ use crate::{jetstream, kafka, meridian};
 const QUEUE: &str = "workers";
 
 /// Connected workers.
-pub enum Workers {
+pub enum QueueWorkers {
     /// Raw gRPC clients.
     Meridian(Vec<meridian::Worker>),
     /// NATS clients.
     JetStream(Vec<jetstream::Worker>),
     /// Kafka's Java client, in a separate process.
-    Kafka(Box<kafka::Workers>),
+    Kafka(Box<kafka::ShareGroupWorkers>),
 }
 
-impl Workers {
+impl QueueWorkers {
     /// Creates a stream and a queue on it, and connects the workers.
     ///
     /// # Errors
     /// Fails if the server rejects a request.
     pub async fn join(
         cluster: &Cluster,
-        site: &Site,
+        site: &RegionSite,
         tools: &Binaries,
         stream: &str,
     ) -> Result<Self, BenchError> {
@@ -58,8 +58,8 @@ impl Workers {
     ///
     /// # Errors
     /// Fails if an event is lost or duplicated.
-    pub async fn run_round(&mut self, events: u64) -> Result<Duration, BenchError> {
-        let round = Arc::new(QueueRound::new(events));
+    pub async fn measure_processing_time(&mut self, events: u64) -> Result<Duration, BenchError> {
+        let round = Arc::new(QueueDeliveryTracker::new(events));
         match self {
             Self::Meridian(workers) => {
                 let tasks = std::mem::take(workers).into_iter();
@@ -69,7 +69,7 @@ impl Workers {
                 let tasks = std::mem::take(workers).into_iter();
                 *workers = run_all(tasks.map(|worker| worker.run(Arc::clone(&round)))).await?;
             }
-            Self::Kafka(workers) => return workers.run_round(events).await,
+            Self::Kafka(workers) => return workers.time_event_processing(events).await,
         }
         Ok(round.elapsed())
     }

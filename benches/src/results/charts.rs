@@ -3,10 +3,10 @@
 use plotters::coord::ranged1d::ValueFormatter;
 use plotters::prelude::*;
 
-use super::evaluation::{RowTrials, median};
+use super::evaluation::{BenchmarkTrials, median};
 use crate::error::BenchError;
-use crate::latency::Quantiles;
-use crate::plan::{Benchmark, Case, Metric, SystemUnderTest, Workload};
+use crate::latency::LatencyQuantiles;
+use crate::plan::{Benchmark, BenchmarkCase, Metric, SystemUnderTest, Workload};
 use crate::record::CaseRecord;
 use crate::text::format_number;
 
@@ -15,15 +15,15 @@ const BAR_HEIGHT_PX: u32 = 28;
 const MARGIN_PX: u32 = 20;
 const LABEL_WIDTH_PX: u32 = 220;
 /// With fewer bars, the table says it all.
-const MIN_BARS: usize = 3;
+const MIN_BARS_PER_CHART: usize = 3;
 /// Two shades for each system. Blue, orange and grey are distinguishable with any form of colour blindness.
 const MERIDIAN_COLOURS: [RGBColor; 2] = [RGBColor(0, 114, 178), RGBColor(86, 180, 233)];
 const JETSTREAM_COLOURS: [RGBColor; 2] = [RGBColor(213, 94, 0), RGBColor(230, 159, 0)];
 const KAFKA_COLOURS: [RGBColor; 2] = [RGBColor(80, 80, 80), RGBColor(150, 150, 150)];
 
 /// Returns the cases that publish and have results, each with its colour.
-fn plotted_cases<'a>(row: &'a Benchmark, trials: RowTrials<'_>) -> Vec<(&'a Case, RGBColor)> {
-    let mut cases: Vec<(&Case, RGBColor)> = Vec::new();
+fn plotted_cases<'a>(row: &'a Benchmark, trials: BenchmarkTrials<'_>) -> Vec<(&'a BenchmarkCase, RGBColor)> {
+    let mut cases: Vec<(&BenchmarkCase, RGBColor)> = Vec::new();
     for case in &row.cases {
         let [dark, light] = match case.system {
             SystemUnderTest::Meridian(_) => MERIDIAN_COLOURS,
@@ -40,21 +40,21 @@ fn plotted_cases<'a>(row: &'a Benchmark, trials: RowTrials<'_>) -> Vec<(&'a Case
 
 /// Returns whether the benchmark has enough results for a chart.
 pub fn has_chart(row: &Benchmark, records: &[CaseRecord]) -> bool {
-    let cases = plotted_cases(row, RowTrials { row: row.name, records });
-    cases.len() >= if row.cases[0].is_paced() { 2 } else { MIN_BARS }
+    let cases = plotted_cases(row, BenchmarkTrials { benchmark_name: row.name, records });
+    cases.len() >= if row.cases[0].has_fixed_rate() { 2 } else { MIN_BARS_PER_CHART }
 }
 
 /// Draws latency by percentile for a benchmark at a fixed rate, and throughput for any other.
 ///
 /// # Errors
 /// Fails if drawing fails.
-pub fn draw(row: &Benchmark, records: &[CaseRecord]) -> Result<String, BenchError> {
-    let trials = RowTrials { row: row.name, records };
-    if row.cases[0].is_paced() { latency_chart(row, trials) } else { bar_chart(row, trials) }
+pub fn draw_benchmark_chart(row: &Benchmark, records: &[CaseRecord]) -> Result<String, BenchError> {
+    let trials = BenchmarkTrials { benchmark_name: row.name, records };
+    if row.cases[0].has_fixed_rate() { latency_chart(row, trials) } else { bar_chart(row, trials) }
 }
 
-fn bar_chart(row: &Benchmark, trials: RowTrials<'_>) -> Result<String, BenchError> {
-    let to_bar = |(case, colour): (&Case, RGBColor)| {
+fn bar_chart(row: &Benchmark, trials: BenchmarkTrials<'_>) -> Result<String, BenchError> {
+    let to_bar = |(case, colour): (&BenchmarkCase, RGBColor)| {
         (case.label(), trials.median(&case.name, Metric::EventRate).unwrap_or_default(), colour)
     };
     let bars: Vec<_> = plotted_cases(row, trials).into_iter().map(to_bar).collect();
@@ -80,17 +80,18 @@ fn bar_chart(row: &Benchmark, trials: RowTrials<'_>) -> Result<String, BenchErro
 }
 
 /// Draws ack latency (thick lines) and cross-region lag (thin lines) by percentile.
-fn latency_chart(row: &Benchmark, trials: RowTrials<'_>) -> Result<String, BenchError> {
+fn latency_chart(row: &Benchmark, trials: BenchmarkTrials<'_>) -> Result<String, BenchError> {
     let mut series = Vec::new();
     for (case, colour) in plotted_cases(row, trials) {
         let outcomes = trials.outcomes(&case.name);
-        let acks: Vec<_> = outcomes.iter().filter_map(|(_, outcome)| outcome.ack.as_ref()).collect();
-        let lags: Vec<_> = outcomes.iter().filter_map(|(_, outcome)| outcome.lag.as_ref()).collect();
+        let acks: Vec<_> = outcomes.iter().filter_map(|(_, outcome)| outcome.ack_latency.as_ref()).collect();
+        let lags: Vec<_> =
+            outcomes.iter().filter_map(|(_, outcome)| outcome.delivery_latency.as_ref()).collect();
         for (kind, latencies, width) in [("ack", acks, 3), ("lag", lags, 1)] {
             if !latencies.is_empty() {
                 series.push((
                     format!("{} {kind}", case.label()),
-                    median_curve(&latencies),
+                    median_latency_curve(&latencies),
                     colour.stroke_width(width),
                 ));
             }
@@ -106,7 +107,7 @@ fn latency_chart(row: &Benchmark, trials: RowTrials<'_>) -> Result<String, Bench
             .margin_right(2 * MARGIN_PX)
             .x_label_area_size(40)
             .y_label_area_size(60)
-            .build_cartesian_2d(NinesAxis(0.0..4.0), (min_ms..max_ms * 1.2).log_scale())?;
+            .build_cartesian_2d(LogPercentileAxis(0.0..4.0), (min_ms..max_ms * 1.2).log_scale())?;
         let format_axis_label = |ms: &f64| format_number(*ms);
         chart
             .configure_mesh()
@@ -137,17 +138,20 @@ fn latency_chart(row: &Benchmark, trials: RowTrials<'_>) -> Result<String, Bench
 
 /// Returns the median latency over all repetitions at each percentile. The x value is the number of nines: 90 % is 1
 /// and 99 % is 2. The 100th percentile is omitted, because it lies at infinity.
-fn median_curve(latencies: &[&Quantiles]) -> Vec<(f64, f64)> {
+fn median_latency_curve(latencies: &[&LatencyQuantiles]) -> Vec<(f64, f64)> {
     let Some(first_quantiles) = latencies.first() else { return Vec::new() };
     let median_point_at = |index: usize, percentile: f64| {
         let values = latencies
             .iter()
-            .filter_map(|turn| turn.curve.get(index))
+            .filter_map(|turn| turn.micros_by_percentile.get(index))
             .map(|(_, micros)| *micros as f64 / 1000.0);
         Some((percentile_to_nines(percentile), median(values.collect())?.max(0.001)))
     };
-    let points_below_p100 =
-        first_quantiles.curve.iter().enumerate().filter(|(_, (percentile, _))| *percentile < 100.0);
+    let points_below_p100 = first_quantiles
+        .micros_by_percentile
+        .iter()
+        .enumerate()
+        .filter(|(_, (percentile, _))| *percentile < 100.0);
     points_below_p100.filter_map(|(index, (percentile, _))| median_point_at(index, *percentile)).collect()
 }
 
@@ -156,9 +160,9 @@ fn percentile_to_nines(percentile: f64) -> f64 {
 }
 
 /// A percentile axis that is linear in the number of nines.
-struct NinesAxis(std::ops::Range<f64>);
+struct LogPercentileAxis(std::ops::Range<f64>);
 
-impl Ranged for NinesAxis {
+impl Ranged for LogPercentileAxis {
     type FormatOption = plotters::coord::ranged1d::NoDefaultFormatting;
     type ValueType = f64;
 
@@ -183,7 +187,7 @@ impl Ranged for NinesAxis {
     }
 }
 
-impl ValueFormatter<f64> for NinesAxis {
+impl ValueFormatter<f64> for LogPercentileAxis {
     fn format_ext(&self, value: &f64) -> String {
         let percentile = 100.0 * (1.0 - 10_f64.powf(-value));
         let text = format!("{percentile:.2}");

@@ -8,19 +8,19 @@ mod tables;
 mod tests;
 
 pub use self::evaluation::median;
-pub use self::files::{publish, write_report};
+pub use self::files::{publish_results_to_docs, write_report};
 
-use self::evaluation::{RowTrials, metric_value, ratio};
-use self::tables::{INVALID_MARK, case_table, comparison_table};
-use crate::plan::{Benchmark, Case, Metric};
+use self::evaluation::{BenchmarkTrials, metric_value, ratio};
+use self::tables::{INVALID_TRIAL_MARKER, case_table, comparison_table};
+use crate::plan::{Benchmark, BenchmarkCase, Metric};
 use crate::record::{CaseRecord, RunResults};
-use crate::rows::{self, DISK_FRESH, DISK_OVERWRITTEN};
+use crate::rows::{self, DISK_APPEND_CASE_NAME, DISK_OVERWRITE_CASE_NAME};
 use crate::text::format_number;
 
 /// A trial is flagged as disturbed if other processes, or the hypervisor, took more than this many cores.
-const NOISE_THRESHOLD_CORES: f64 = 0.25;
+const BACKGROUND_CPU_WARNING_CORES: f64 = 0.25;
 /// A trial is flagged if the CPU's speed, relative to its median over the run, was outside this range.
-const STEADY_CPU_SPEED: std::ops::Range<f64> = 0.75..1.33;
+const NORMAL_RELATIVE_CPU_SPEED: std::ops::Range<f64> = 0.75..1.33;
 
 /// The report of one run.
 #[derive(Debug)]
@@ -35,8 +35,11 @@ impl<'a> Report<'a> {
         let mut benchmarks = rows::all_benchmarks();
         for row in &mut benchmarks {
             let name = row.name;
-            row.retain(|case| {
-                results.records.iter().any(|record| record.row == name && record.case == case.name)
+            row.retain_cases(|case| {
+                results
+                    .records
+                    .iter()
+                    .any(|record| record.benchmark_name == name && record.case_name == case.name)
             });
         }
         benchmarks.retain(|row| !row.cases.is_empty());
@@ -46,8 +49,8 @@ impl<'a> Report<'a> {
     /// Renders the report. It links to its charts in `chart_dir`, if given.
     pub fn render(&self, chart_dir: Option<&str>) -> String {
         let records = &self.results.records;
-        let mut text = self.headline().map(|headline| headline + "\n\n").unwrap_or_default();
-        text += &self.environment();
+        let mut text = self.render_headline().map(|headline| headline + "\n\n").unwrap_or_default();
+        text += &self.render_environment();
         for warning in &self.results.warnings {
             text += &format!("**{warning}**\n\n");
         }
@@ -60,9 +63,11 @@ impl<'a> Report<'a> {
             text += "These comparisons have no target:\n\n";
             text += &table;
         }
-        if records.iter().any(|record| record.result.as_ref().is_ok_and(|outcome| outcome.invalid.is_some()))
+        if records
+            .iter()
+            .any(|record| record.result.as_ref().is_ok_and(|outcome| outcome.invalid_reason.is_some()))
         {
-            text += INVALID_MARK.trim_start();
+            text += INVALID_TRIAL_MARKER.trim_start();
             text += " Includes an invalid trial, in which the load generator fell behind its schedule. That delay counts as latency.\n\n";
         }
         for row in &self.benchmarks {
@@ -72,16 +77,18 @@ impl<'a> Report<'a> {
             {
                 text += &format!("![{}]({dir}/{}.svg)\n\n", row.title, row.name);
             }
-            text += &case_table(row, records, self.disk_limits());
-            text += &self.notes(row);
+            text += &case_table(row, records, self.disk_overwrite_and_append_rates());
+            text += &self.render_notes(row);
         }
         text
     }
 
     /// Returns the main results in prose, or `None` if one of them is missing.
-    fn headline(&self) -> Option<String> {
-        let rate =
-            |row, case| RowTrials { row, records: &self.results.records }.median(case, Metric::EventRate);
+    fn render_headline(&self) -> Option<String> {
+        let rate = |row, case| {
+            BenchmarkTrials { benchmark_name: row, records: &self.results.records }
+                .median(case, Metric::EventRate)
+        };
         let factor = |row, case| Some(format!("{:.1}", ratio(rate(row, "meridian"), rate(row, case))?));
         let mut text = format!(
             "On {} cores and one disk, Meridian publishes and mirrors **{} events of 1 KiB per second**. That is {} times the rate of\n\
@@ -108,26 +115,30 @@ impl<'a> Report<'a> {
         )
     }
 
-    fn environment(&self) -> String {
-        let RunResults { machine, peers, timings, run_secs, .. } = self.results;
+    fn render_environment(&self) -> String {
+        let RunResults { machine, competitor_versions, timings, run_secs, .. } = self.results;
         let mut text = format!(
             "- **Run:** commit {}, {}, {:.0} min. Each trial has a warm-up of {} s and is measured for {} s.\n\
              - **Machine:** {} cores ({}), {:.1} GiB of memory, Linux {}, {}. Load average before the run: {}.\n\
              - **Software:** {}.\n",
-            machine.commit,
-            machine.date,
+            machine.git_commit,
+            machine.run_started_at,
             run_secs / 60.0,
             timings.warm_up_period.as_secs_f64(),
             timings.measured_period.as_secs_f64(),
             machine.cores,
-            machine.cpu,
+            machine.cpu_model,
             machine.memory_kib as f64 / f64::from(1 << 20),
-            machine.kernel,
-            machine.file_system,
-            machine.load,
-            [std::slice::from_ref(&machine.rustc), peers.as_slice()].concat().join(", "),
+            machine.kernel_release,
+            machine.file_system_type,
+            machine.load_averages,
+            [std::slice::from_ref(&machine.rustc_version), competitor_versions.as_slice()]
+                .concat()
+                .join(", "),
         );
-        if let [Some(overwritten), Some(fresh)] = self.disk_limits().map(|limit| limit.map(format_number)) {
+        if let [Some(overwritten), Some(fresh)] =
+            self.disk_overwrite_and_append_rates().map(|limit| limit.map(format_number))
+        {
             text += &format!(
                 "- **Disk limits:** one thread that syncs each 1 MiB block writes {overwritten} MiB/s over an existing file, \
                  and {fresh} MiB/s in fresh space.\n"
@@ -137,33 +148,36 @@ impl<'a> Report<'a> {
     }
 
     /// Returns the disk's write rates in MiB/s when overwriting and in fresh space, as medians over the whole run.
-    fn disk_limits(&self) -> [Option<f64>; 2] {
-        [DISK_OVERWRITTEN, DISK_FRESH].map(|case| {
-            let records = self.results.records.iter().filter(|record| record.case == case);
+    fn disk_overwrite_and_append_rates(&self) -> [Option<f64>; 2] {
+        [DISK_OVERWRITE_CASE_NAME, DISK_APPEND_CASE_NAME].map(|case| {
+            let records = self.results.records.iter().filter(|record| record.case_name == case);
             median(
                 records
-                    .filter_map(|record| metric_value(Metric::ByteRate, record.result.as_ref().ok()?))
+                    .filter_map(|record| metric_value(Metric::ValueByteRate, record.result.as_ref().ok()?))
                     .collect(),
             )
         })
     }
 
     /// Lists the benchmark's failed, invalid and disturbed trials, and its notes.
-    fn notes(&self, row: &Benchmark) -> String {
+    fn render_notes(&self, row: &Benchmark) -> String {
         let outcomes = self.results.records.iter().filter_map(|record| record.result.as_ref().ok());
-        let median_cpu_speed = median(outcomes.filter_map(|outcome| outcome.cpu_speed).collect());
+        let median_cpu_speed =
+            median(outcomes.filter_map(|outcome| outcome.min_cpu_speed_bytes_per_sec).collect());
         let describe = |record: &CaseRecord| {
-            let label = row.cases.iter().find(|case| case.name == record.case).map(Case::label)?;
+            let label =
+                row.cases.iter().find(|case| case.name == record.case_name).map(BenchmarkCase::label)?;
             let remarks = match &record.result {
                 Err(error) => format!("**failed**: {}", error.lines().next().unwrap_or_default()),
                 Ok(outcome) => {
-                    let lost_cores = outcome.usage.others + outcome.usage.stolen;
-                    let noise = (lost_cores > NOISE_THRESHOLD_CORES).then(|| {
+                    let lost_cores = outcome.resource_usage.cores_used_by_other_processes
+                        + outcome.resource_usage.cpu_steal_cores;
+                    let noise = (lost_cores > BACKGROUND_CPU_WARNING_CORES).then(|| {
                         format!("the kernel, other processes and the hypervisor took {lost_cores:.1} cores")
                     });
-                    let invalid = outcome.invalid.as_ref().map(|reason| format!("invalid: {reason}"));
-                    let cpu_speed = ratio(outcome.cpu_speed, median_cpu_speed)
-                        .filter(|speed| !STEADY_CPU_SPEED.contains(speed))
+                    let invalid = outcome.invalid_reason.as_ref().map(|reason| format!("invalid: {reason}"));
+                    let cpu_speed = ratio(outcome.min_cpu_speed_bytes_per_sec, median_cpu_speed)
+                        .filter(|speed| !NORMAL_RELATIVE_CPU_SPEED.contains(speed))
                         .map(|speed| format!("the CPU ran at {speed:.1} times its median speed"));
                     [invalid, outcome.note.clone(), noise, cpu_speed]
                         .into_iter()
@@ -172,9 +186,9 @@ impl<'a> Report<'a> {
                         .join("; ")
                 }
             };
-            (!remarks.is_empty()).then(|| format!("- {label}, trial {}: {remarks}.\n", record.turn))
+            (!remarks.is_empty()).then(|| format!("- {label}, trial {}: {remarks}.\n", record.repetition))
         };
-        let records = self.results.records.iter().filter(|record| record.row == row.name);
+        let records = self.results.records.iter().filter(|record| record.benchmark_name == row.name);
         let lines: String = records.filter_map(describe).collect();
         if lines.is_empty() { lines } else { lines + "\n" }
     }

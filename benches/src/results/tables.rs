@@ -1,16 +1,16 @@
 //! Renders the table of targets, and the table of each benchmark.
 
-use super::evaluation::{RowTrials, TargetEvaluation, metric_label, range, ratio};
-use crate::plan::{Benchmark, Case, Metric, Workload};
+use super::evaluation::{BenchmarkTrials, TargetEvaluation, metric_label, min_and_max, ratio};
+use crate::plan::{Benchmark, BenchmarkCase, Metric, Workload};
 use crate::record::CaseRecord;
 use crate::text::{Table, format_number};
 
 /// Marks a figure that includes a trial whose sender fell behind its schedule.
-pub const INVALID_MARK: &str = " †";
-const NO_VALUE: &str = "–";
+pub const INVALID_TRIAL_MARKER: &str = " †";
+const MISSING_VALUE_TEXT: &str = "–";
 
 fn format_optional(value: Option<f64>) -> String {
-    value.map_or_else(|| NO_VALUE.to_owned(), format_number)
+    value.map_or_else(|| MISSING_VALUE_TEXT.to_owned(), format_number)
 }
 
 fn format_with_range(value: Option<f64>, range: Option<(f64, f64)>) -> String {
@@ -25,18 +25,19 @@ pub fn comparison_table(rows: &[Benchmark], records: &[CaseRecord], with_bounds:
     let column_count = if with_bounds { headers.len() } else { headers.len() - 2 };
     let (mut table, mut is_empty) = (Table::new(&headers[..column_count]), true);
     for row in rows {
-        let trials = RowTrials { row: row.name, records };
-        let label =
-            |name: &str| row.cases.iter().find(|case| case.name == name).map(Case::label).unwrap_or_default();
+        let trials = BenchmarkTrials { benchmark_name: row.name, records };
+        let label = |name: &str| {
+            row.cases.iter().find(|case| case.name == name).map(BenchmarkCase::label).unwrap_or_default()
+        };
         let targets: Vec<_> =
             row.targets.iter().filter(|target| target.bound.is_some() == with_bounds).collect();
-        for alternatives in targets.chunk_by(|_, next| next.is_alternative) {
+        for alternatives in targets.chunk_by(|_, next| next.is_alternative_to_previous) {
             let evaluations: Vec<_> = alternatives.iter().map(|target| trials.evaluate(target)).collect();
             for (index, (target, evaluation)) in alternatives.iter().zip(&evaluations).enumerate() {
                 let subject = format!(
                     "{}: {}",
                     label(target.evaluated_case),
-                    format_optional(evaluation.subject_median)
+                    format_optional(evaluation.evaluated_case_median)
                 );
                 let baseline =
                     |case| format!("{}: {}", label(case), format_optional(evaluation.baseline_median));
@@ -45,10 +46,10 @@ pub fn comparison_table(rows: &[Benchmark], records: &[CaseRecord], with_bounds:
                     metric_label(target.metric).to_owned(),
                     subject.trim_start_matches("Meridian: ").to_owned(),
                     target.baseline_case.map(baseline).unwrap_or_default(),
-                    format_with_range(evaluation.compared_value, evaluation.ratio_range)
-                        + if evaluation.has_invalid_trial { INVALID_MARK } else { "" },
+                    format_with_range(evaluation.value_checked_against_bound, evaluation.ratio_range)
+                        + if evaluation.has_invalid_trial { INVALID_TRIAL_MARKER } else { "" },
                     target.bound.map(|bound| bound.to_string()).unwrap_or_default(),
-                    if index == 0 { verdict(&evaluations) } else { "" }.to_owned(),
+                    if index == 0 { target_verdict_text(&evaluations) } else { "" }.to_owned(),
                 ];
                 cells.truncate(column_count);
                 table.add_row(cells);
@@ -60,7 +61,7 @@ pub fn comparison_table(rows: &[Benchmark], records: &[CaseRecord], with_bounds:
 }
 
 /// Returns the verdict on a target, which is met if any of its alternatives is.
-fn verdict(alternatives: &[TargetEvaluation]) -> &'static str {
+fn target_verdict_text(alternatives: &[TargetEvaluation]) -> &'static str {
     if alternatives.iter().any(|evaluation| evaluation.is_met == Some(true)) {
         "met"
     } else if alternatives.iter().any(|evaluation| evaluation.is_met.is_none()) {
@@ -71,33 +72,36 @@ fn verdict(alternatives: &[TargetEvaluation]) -> &'static str {
 }
 
 /// Returns the metrics that matter for a benchmark. The first is shown with its range.
-fn columns(row: &Benchmark) -> Vec<Metric> {
+fn table_metrics(row: &Benchmark) -> Vec<Metric> {
     use Metric::{
-        AckP50, AckP99, ByteRate, ConsumeRate, CpuPerConsumedEvent, CpuPerEvent, DiskByteRate, DiskBytesRead,
-        DiskWriteRate, EventRate, IdleCpu, LagP50, LagP99, PeakMemory, Seconds,
+        AckLatencyP50, AckLatencyP99, ConsumeRate, CpuPerConsumedEvent, CpuPerEvent, DeliveryLatencyP50,
+        DeliveryLatencyP99, DiskByteRate, DiskBytesRead, DiskWriteIops, ElapsedSecs, EventRate, IdleCpu,
+        PeakMemory, ValueByteRate,
     };
     match row.cases[0].workload {
-        _ if row.cases.iter().any(Case::is_paced) => {
-            vec![AckP99, AckP50, LagP99, LagP50, IdleCpu, DiskWriteRate]
+        _ if row.cases.iter().any(BenchmarkCase::has_fixed_rate) => {
+            vec![AckLatencyP99, AckLatencyP50, DeliveryLatencyP99, DeliveryLatencyP50, IdleCpu, DiskWriteIops]
         }
         Workload::Publish(_) => vec![EventRate, CpuPerEvent, IdleCpu, PeakMemory, DiskByteRate],
-        Workload::KafkaClients => {
+        Workload::KafkaProduceThenConsume => {
             vec![EventRate, CpuPerEvent, IdleCpu, ConsumeRate, CpuPerConsumedEvent, PeakMemory]
         }
-        Workload::CatchUp(_) | Workload::CopyFile(_) => vec![EventRate, Seconds, CpuPerEvent, IdleCpu],
-        Workload::Recover(..) | Workload::ReadFile(_) => {
-            vec![ByteRate, Seconds, DiskBytesRead, IdleCpu, PeakMemory]
+        Workload::MirrorBacklog(_) | Workload::CopyFile(_) => {
+            vec![EventRate, ElapsedSecs, CpuPerEvent, IdleCpu]
         }
-        Workload::WriteFile(..) => vec![ByteRate, AckP50, AckP99],
+        Workload::RecoverAfterKill(..) | Workload::ReadFile(_) => {
+            vec![ValueByteRate, ElapsedSecs, DiskBytesRead, IdleCpu, PeakMemory]
+        }
+        Workload::WriteFile(..) => vec![ValueByteRate, AckLatencyP50, AckLatencyP99],
     }
 }
 
 /// Renders one line per case, without empty lines and columns. `disk_limits` are the disk's write rates in MiB/s when
 /// overwriting and in fresh space.
 pub fn case_table(row: &Benchmark, records: &[CaseRecord], disk_limits: [Option<f64>; 2]) -> String {
-    let trials = RowTrials { row: row.name, records };
-    let has_value = |case: &Case, metric: Metric| trials.median(&case.name, metric).is_some();
-    let mut metrics = columns(row);
+    let trials = BenchmarkTrials { benchmark_name: row.name, records };
+    let has_value = |case: &BenchmarkCase, metric: Metric| trials.median(&case.name, metric).is_some();
+    let mut metrics = table_metrics(row);
     metrics.retain(|metric| row.cases.iter().any(|case| has_value(case, *metric)));
     let shows_disk_share = metrics.contains(&Metric::DiskByteRate) && disk_limits.iter().all(Option::is_some);
     let mut headers = vec!["case", "trials"];
@@ -108,10 +112,10 @@ pub fn case_table(row: &Benchmark, records: &[CaseRecord], disk_limits: [Option<
         if case.is_disk_baseline() && !metrics.iter().any(|metric| has_value(case, *metric)) {
             continue;
         }
-        let mark = if trials.has_invalid_trial(&case.name) { INVALID_MARK } else { "" };
+        let mark = if trials.has_invalid_trial(&case.name) { INVALID_TRIAL_MARKER } else { "" };
         let mut cells = vec![case.label() + mark, trials.outcomes(&case.name).len().to_string()];
         for (index, metric) in metrics.iter().enumerate() {
-            let range = range(&trials.values(&case.name, *metric)).filter(|_| index == 0);
+            let range = min_and_max(&trials.metric_values(&case.name, *metric)).filter(|_| index == 0);
             cells.push(format_with_range(trials.median(&case.name, *metric), range));
         }
         if shows_disk_share {

@@ -1,7 +1,7 @@
 //! Tests the report with synthetic records.
 
 use super::*;
-use crate::latency::Quantiles;
+use crate::latency::LatencyQuantiles;
 use crate::machine::MachineInfo;
 use crate::plan::BenchTimings;
 use crate::record::CaseOutcome;
@@ -9,17 +9,25 @@ use crate::usage::DiskWriteRate;
 
 const MIB: f64 = (1 << 20) as f64;
 
-fn record(row: &str, case: &str, turn: usize, result: Result<CaseOutcome, String>) -> CaseRecord {
-    let [commit, when, row, case] = ["c", "now", row, case].map(str::to_owned);
-    CaseRecord { commit, when, row, case, turn, counted: 3.0, result }
+fn record(row: &str, case: &str, repetition: usize, result: Result<CaseOutcome, String>) -> CaseRecord {
+    let [git_commit, finished_at, row, case] = ["c", "now", row, case].map(str::to_owned);
+    CaseRecord {
+        git_commit,
+        finished_at,
+        benchmark_name: row,
+        case_name: case,
+        repetition,
+        measured_secs: 3.0,
+        result,
+    }
 }
 
 fn results_of(records: Vec<CaseRecord>) -> RunResults {
     let machine = MachineInfo::detect(std::path::Path::new("."));
     RunResults {
         machine,
-        peers: vec![],
-        timings: BenchTimings::SHORT,
+        competitor_versions: vec![],
+        timings: BenchTimings::STANDARD,
         warnings: vec![],
         records,
         run_secs: 7.0,
@@ -31,20 +39,34 @@ fn mirror_results(disk_mib: f64) -> RunResults {
     let mut records = Vec::new();
     for (turn, meridian_rate) in [(1, 200_000.0), (2, 300_000.0)] {
         let mut add = |case, outcome| records.push(record("mirror-batched", case, turn, Ok(outcome)));
-        let disk = Some(DiskWriteRate { operations: 1.0, bytes: 600.0 * MIB });
+        let disk_write_rate = Some(DiskWriteRate { operations_per_sec: 1.0, bytes_per_sec: 600.0 * MIB });
         add(
             "meridian",
-            CaseOutcome { rate: meridian_rate, stored: Some(500.0 * MIB), disk, ..CaseOutcome::default() },
+            CaseOutcome {
+                acked_events_per_sec: meridian_rate,
+                stored_bytes_per_sec: Some(500.0 * MIB),
+                disk_write_rate,
+                ..CaseOutcome::default()
+            },
         );
-        for (case, rate) in [
+        for (case, acked_events_per_sec) in [
             ("kafka-throughput", 100_000.0),
             ("jetstream-lazy", 25_000.0),
             ("jetstream-lazy-batched", 50_000.0),
         ] {
-            add(case, CaseOutcome { rate, ..CaseOutcome::default() });
+            add(case, CaseOutcome { acked_events_per_sec, ..CaseOutcome::default() });
         }
-        for (case, bytes) in [(DISK_OVERWRITTEN, disk_mib * MIB), (DISK_FRESH, 300.0 * MIB)] {
-            add(case, CaseOutcome { bytes, stored: Some(bytes), ..CaseOutcome::default() });
+        for (case, value_bytes_per_sec) in
+            [(DISK_OVERWRITE_CASE_NAME, disk_mib * MIB), (DISK_APPEND_CASE_NAME, 300.0 * MIB)]
+        {
+            add(
+                case,
+                CaseOutcome {
+                    value_bytes_per_sec,
+                    stored_bytes_per_sec: Some(value_bytes_per_sec),
+                    ..CaseOutcome::default()
+                },
+            );
         }
     }
     results_of(records)
@@ -72,9 +94,14 @@ fn reports_verdict_for_every_target() {
 
 #[test]
 fn shows_figures_of_invalid_trials_and_lists_failures() {
-    let ack =
-        Some(Quantiles { p50: 1_000, p99: 17_000, max: 20_000, curve: vec![(50.0, 1_000), (99.0, 17_000)] });
-    let invalid = CaseOutcome { ack, invalid: Some("sender late".to_owned()), ..CaseOutcome::default() };
+    let ack_latency = Some(LatencyQuantiles {
+        p50_micros: 1_000,
+        p99_micros: 17_000,
+        max_micros: 20_000,
+        micros_by_percentile: vec![(50.0, 1_000), (99.0, 17_000)],
+    });
+    let invalid =
+        CaseOutcome { ack_latency, invalid_reason: Some("sender late".to_owned()), ..CaseOutcome::default() };
     let results = results_of(vec![
         record("lag-5000", "meridian", 1, Ok(invalid)),
         record("lag-5000", "jetstream-lazy", 1, Err("it ended\nwith a long log".to_owned())),
@@ -89,7 +116,7 @@ fn shows_figures_of_invalid_trials_and_lists_failures() {
     ] {
         assert_has_line(&text, line);
     }
-    let svg = charts::draw(&report.benchmarks[0], &results.records).unwrap();
+    let svg = charts::draw_benchmark_chart(&report.benchmarks[0], &results.records).unwrap();
     assert!(svg.contains("99.9 %") && svg.contains("Meridian ack") && !svg.contains("JetStream"), "{svg}");
 }
 
@@ -100,7 +127,7 @@ fn notes_trials_with_an_unusual_cpu_speed() {
             "mirror-single",
             "meridian",
             turn,
-            Ok(CaseOutcome { cpu_speed: Some(speed), ..CaseOutcome::default() }),
+            Ok(CaseOutcome { min_cpu_speed_bytes_per_sec: Some(speed), ..CaseOutcome::default() }),
         )
     };
     let text = Report::new(&results_of([(1, 2.0), (2, 1.0), (3, 2.1)].map(trial).to_vec())).render(None);
@@ -118,12 +145,12 @@ fn publishing_replaces_only_generated_text() {
     std::fs::create_dir_all(root.join("docs/reference")).unwrap();
     let pages = ["docs/reference/benchmarks.md", "README.md"];
     std::fs::write(root.join(pages[0]), "no markers").unwrap();
-    assert!(publish(&json_path, root).is_err());
+    assert!(publish_results_to_docs(&json_path, root).is_err());
     let page = "head\n<!-- generated by meridian-benches --publish -->\nstale\n<!-- end of generated text -->\ntail\n";
     for path in pages {
         std::fs::write(root.join(path), page).unwrap();
     }
-    publish(&json_path, root).unwrap();
+    publish_results_to_docs(&json_path, root).unwrap();
     let published = pages.map(read);
     for text in &published {
         assert!(
@@ -134,7 +161,7 @@ fn publishing_replaces_only_generated_text() {
     }
     let svg = read("docs/images/benchmarks/mirror-batched.svg");
     assert!(svg.contains("250,000") && svg.contains("Kafka") && !svg.contains("disk"), "{svg}");
-    publish(&json_path, root).unwrap();
+    publish_results_to_docs(&json_path, root).unwrap();
     assert_eq!(pages.map(read), published);
 }
 

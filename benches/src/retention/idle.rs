@@ -7,11 +7,11 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use meridian_sdk::v1::{Event, PublishRequest, StreamRef};
 use tokio::time::sleep;
 
-use super::{Figure, WorkloadScale, start_cluster};
+use super::{BenchMeasurement, WorkloadScale, start_cluster};
 use crate::cluster::Cluster;
 use crate::error::BenchError;
 use crate::measure::BenchRunner;
-use crate::meridian::{connect, idle_stream_name};
+use crate::meridian::{connect_event_client, idle_stream_name};
 use crate::plan::TargetBound;
 use crate::usage::CpuSnapshot;
 
@@ -19,14 +19,17 @@ const STREAM_COUNT: u64 = 100_000;
 const WEEK: Duration = Duration::from_secs(7 * 24 * 3600);
 const PUBLISH_CONCURRENCY: usize = 64;
 
-pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Vec<Figure>, BenchError> {
+pub async fn measure(
+    bench: &BenchRunner<'_>,
+    scale: WorkloadScale,
+) -> Result<Vec<BenchMeasurement>, BenchError> {
     let mut cluster = Cluster::Meridian(start_cluster(bench, scale).await?);
     bench.wait_until_idle(&cluster).await?;
     let baseline_cores = measure_idle_cpu_usage(&cluster, scale).await?;
     let streams = scale.scale_count(STREAM_COUNT);
     let meridian_cluster = cluster.as_meridian()?;
     meridian_cluster.create_idle_streams(streams, Some(WEEK)).await?;
-    let client = connect(&meridian_cluster.regions()[0]).await?;
+    let client = connect_event_client(&meridian_cluster.regions()[0]).await?;
     let publish_futures = futures::stream::iter(0..streams).map(|number| {
         let mut client = client.clone();
         let stream = Some(StreamRef { tenant: "default".to_owned(), stream: idle_stream_name(number) });
@@ -38,18 +41,18 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
     bench.wait_until_idle(&cluster).await?;
     let idle_cores_with_retention = measure_idle_cpu_usage(&cluster, scale).await?;
     cluster.shutdown().await?;
-    Ok(vec![Figure {
+    Ok(vec![BenchMeasurement {
         label: format!("cores in the background, {streams} streams with retention; compared with none"),
         measured_text: format!("{:.2} %", idle_cores_with_retention * 100.0),
         baseline_text: format!("{:.2} %", baseline_cores * 100.0),
-        checked_value: idle_cores_with_retention,
+        value_checked_against_target: idle_cores_with_retention,
         target_bound: Some(TargetBound::AtMost(0.02)),
     }])
 }
 
 async fn measure_idle_cpu_usage(cluster: &Cluster, scale: WorkloadScale) -> Result<f64, BenchError> {
-    let cpu_before = CpuSnapshot::capture(&cluster.nodes())?;
+    let cpu_before = CpuSnapshot::capture(&cluster.node_processes())?;
     sleep(scale.scaled_duration(60.0)).await;
-    let usage = cpu_before.usage(&cluster.nodes())?;
-    Ok(usage.server_cpu_secs() / usage.took.as_secs_f64())
+    let usage = cpu_before.usage_until_now(&cluster.node_processes())?;
+    Ok(usage.server_cpu_secs() / usage.elapsed.as_secs_f64())
 }

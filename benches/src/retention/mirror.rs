@@ -8,14 +8,14 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use super::{Figure, REUSED_FILES_METRIC, WorkloadScale};
+use super::{BenchMeasurement, REUSED_FILES_METRIC, WorkloadScale};
 use crate::cluster::Cluster;
 use crate::disk_baseline;
 use crate::error::{BenchError, wrap_io_error};
 use crate::measure::BenchRunner;
 use crate::plan::{
-    BenchTimings, Benchmark, Case, DiskSpace, Metric, PublishLoad, SecurityMode, SystemUnderTest, Topology,
-    VALUE_BYTES, Workload,
+    BenchTimings, Benchmark, BenchmarkCase, DiskWriteMode, Metric, PublishLoad, SecurityMode,
+    SystemUnderTest, Topology, VALUE_BYTES, Workload,
 };
 use crate::results::median;
 use crate::rows;
@@ -32,27 +32,27 @@ const VOLUME_FILE_BYTES: f64 = (64 << 20) as f64;
 /// Minimum time to publish at full speed, so that every benchmarked system discards data as fast as it ingests data. A
 /// node recycles at most as many volume files as it recently filled, so a shorter time may leave too few recycled
 /// files.
-const FULL_SPEED_DURATION: Duration = Duration::from_secs(32);
+const MIN_FULL_SPEED_LOAD_DURATION: Duration = Duration::from_secs(32);
 /// A low event rate that still keeps a node's recycled files from being deleted. It fills a volume file every three
 /// seconds, and a node deletes its recycled files if it fills no file for five seconds.
-const SLOW_EVENTS_PER_SEC: u64 = 20_000;
+const LOW_RATE_EVENTS_PER_SEC: u64 = 20_000;
 /// How long to wait for volume files to be recycled. Recycling usually happens within 30 seconds, but a busy node
 /// checks only once a minute.
-const RECYCLE_TIMEOUT: Duration = Duration::from_secs(90);
-const MAX_ATTEMPTS: usize = 3;
+const FILE_RECYCLE_TIMEOUT: Duration = Duration::from_secs(90);
+const MAX_FILE_RECYCLING_ATTEMPTS: usize = 3;
 
 /// The result of one run of a benchmark case.
 struct CaseMeasurement {
     events_per_sec: f64,
     /// Number of volume files started during the load, summed over both regions.
-    files_started: u64,
+    new_volume_file_count: u64,
     /// Number of new volume files that reused a recycled file.
-    files_reused: u64,
+    reused_volume_file_count: u64,
 }
 
 /// File counts of a node's volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct VolumeFiles {
+struct VolumeFileStats {
     /// Sequence number of the active file, which rises by one per file.
     active_file_seq: u64,
     /// Files that are recycled but not yet reused.
@@ -61,21 +61,24 @@ struct VolumeFiles {
     files_reused: u64,
 }
 
-pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Vec<Figure>, BenchError> {
+pub async fn measure(
+    bench: &BenchRunner<'_>,
+    scale: WorkloadScale,
+) -> Result<Vec<BenchMeasurement>, BenchError> {
     // Always use the short timings, so that the results are comparable with those of `make bench`.
-    let bench = &BenchRunner { timings: BenchTimings::SHORT, ..*bench };
-    let benchmark = rate_benchmark()?;
+    let bench = &BenchRunner { timings: BenchTimings::STANDARD, ..*bench };
+    let benchmark = mirror_throughput_benchmark()?;
     let (mut disk_rates, mut turns) = (Vec::new(), Vec::new());
     for turn in 1..=scale.scale_count(bench.timings.repetitions as u64) {
         disk_rates.push(
             disk_baseline::measure_writes(
-                bench.dir,
+                bench.cluster_dir,
                 1 << 20,
-                DiskSpace::Overwritten,
-                bench.timings.limit_probe_duration,
+                DiskWriteMode::Overwrite,
+                bench.timings.disk_measurement_duration,
             )
             .await?
-            .bytes,
+            .value_bytes_per_sec,
         );
         for case in &benchmark.cases {
             let result = Box::pin(measure_case(bench, case)).await?;
@@ -91,91 +94,94 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
         let rates = turns.iter().filter(|(case, _)| *case == name).map(|(_, turn)| turn.events_per_sec);
         median(rates.collect()).unwrap_or_default()
     };
-    let started_file_count: u64 = turns.iter().map(|(_, turn)| turn.files_started).sum();
-    let files_reused: u64 = turns.iter().map(|(_, turn)| turn.files_reused).sum();
+    let started_file_count: u64 = turns.iter().map(|(_, turn)| turn.new_volume_file_count).sum();
+    let files_reused: u64 = turns.iter().map(|(_, turn)| turn.reused_volume_file_count).sum();
     let mut figures = Vec::new();
     for figure in &benchmark.targets {
         let baseline_case = figure.baseline_case.unwrap_or_default();
         let (meridian_rate, baseline) =
             (median_rate_of(figure.evaluated_case), median_rate_of(baseline_case));
-        figures.push(Figure {
+        figures.push(BenchMeasurement {
             label: format!(
                 "{BENCHMARK_NAME}, events a second, {files_reused} of {started_file_count} files used again; compared with {baseline_case}"
             ),
             measured_text: format_count(meridian_rate.round() as u64),
             baseline_text: format_count(baseline.round() as u64),
-            checked_value: meridian_rate / baseline,
+            value_checked_against_target: meridian_rate / baseline,
             target_bound: figure.bound,
         });
     }
     let stored_bytes_per_sec = 2.0 * median_rate_of(MERIDIAN_SYSTEM.name()) * VALUE_BYTES as f64;
     let disk = median(disk_rates).unwrap_or_default();
-    figures.push(Figure {
+    figures.push(BenchMeasurement {
         label: "what both regions stored of that a second, compared with what the disk writes and syncs"
             .to_owned(),
         measured_text: format!("{} MiB", format_mib(stored_bytes_per_sec)),
         baseline_text: format!("{} MiB", format_mib(disk)),
-        checked_value: stored_bytes_per_sec / disk,
+        value_checked_against_target: stored_bytes_per_sec / disk,
         target_bound: None,
     });
     Ok(figures)
 }
 
 /// Returns the benchmark `BENCHMARK_NAME` with only its Meridian and JetStream cases and its event rate targets.
-fn rate_benchmark() -> Result<Benchmark, BenchError> {
+fn mirror_throughput_benchmark() -> Result<Benchmark, BenchError> {
     let benchmark = rows::all_benchmarks().into_iter().find(|benchmark| benchmark.name == BENCHMARK_NAME);
     let mut benchmark =
         benchmark.ok_or_else(|| BenchError::other(format!("there is no row {BENCHMARK_NAME}")))?;
-    benchmark.retain(|case| {
+    benchmark.retain_cases(|case| {
         case.name == MERIDIAN_SYSTEM.name() || matches!(case.system, SystemUnderTest::JetStream(_))
     });
     benchmark.targets.retain(|figure| figure.metric == Metric::EventRate);
     Ok(benchmark)
 }
 
-async fn measure_case(bench: &BenchRunner<'_>, case: &Case) -> Result<CaseMeasurement, BenchError> {
+async fn measure_case(bench: &BenchRunner<'_>, case: &BenchmarkCase) -> Result<CaseMeasurement, BenchError> {
     let Workload::Publish(load) = case.workload else {
         return Err(BenchError::other(format!("{} of {BENCHMARK_NAME} publishes nothing", case.name)));
     };
-    let (sites, dir) = (site::loopback_sites(case.topology), bench.dir.to_path_buf());
+    let (sites, dir) = (site::loopback_sites(case.topology), bench.cluster_dir.to_path_buf());
     let mut cluster = Cluster::start(case.system, case.topology, &sites, bench.binaries, dir).await?;
     cluster.set_retention_bytes(RETENTION_BYTES)?;
     cluster.create_stream(STREAM).await?;
     cluster.start_mirroring(STREAM).await?;
-    let total_events = fill_recycle_pool(bench, &cluster, case.topology, load).await?;
+    let total_events = publish_until_files_recycled(bench, &cluster, case.topology, load).await?;
     let files_before = scan_volumes(&cluster).await?;
     let outcome = bench.measure_publish(&cluster, case.topology, load, (STREAM, total_events)).await?;
     let files_after = scan_volumes(&cluster).await?;
-    cluster.verify_convergence(STREAM, total_events + outcome.events).await?;
+    cluster.verify_convergence(STREAM, total_events + outcome.total_events).await?;
     cluster.shutdown().await?;
-    let mut turn_result =
-        CaseMeasurement { events_per_sec: outcome.sustained_rate(), files_started: 0, files_reused: 0 };
+    let mut turn_result = CaseMeasurement {
+        events_per_sec: outcome.sustained_events_per_sec(),
+        new_volume_file_count: 0,
+        reused_volume_file_count: 0,
+    };
     for (files_before, files_after) in files_before.iter().zip(&files_after) {
         let reused_file_count = files_after.files_reused.saturating_sub(files_before.files_reused);
         if reused_file_count == 0 {
             return Err(BenchError::other("a region wrote to no file that had been emptied before"));
         }
-        turn_result.files_started += files_after.active_file_seq - files_before.active_file_seq;
-        turn_result.files_reused += reused_file_count;
+        turn_result.new_volume_file_count += files_after.active_file_seq - files_before.active_file_seq;
+        turn_result.reused_volume_file_count += reused_file_count;
     }
     Ok(turn_result)
 }
 
 /// Publishes until the cluster is warm, retention is in a steady state and each Meridian region has enough recycled
 /// volume files for the load. Returns the stream's total event count.
-async fn fill_recycle_pool(
+async fn publish_until_files_recycled(
     bench: &BenchRunner<'_>,
     cluster: &Cluster,
     topology: Topology,
     load: PublishLoad,
 ) -> Result<u64, BenchError> {
     let (mut total_events, mut volume_files) = (0, Vec::new());
-    for _ in 0..MAX_ATTEMPTS {
+    for _ in 0..MAX_FILE_RECYCLING_ATTEMPTS {
         let started = Instant::now();
         let (warmed_events, rate) =
             bench.publish_until_warm(cluster, topology, load, (STREAM, total_events)).await?;
         total_events = warmed_events;
-        while started.elapsed() < FULL_SPEED_DURATION {
+        while started.elapsed() < MIN_FULL_SPEED_LOAD_DURATION {
             total_events += bench.send_burst(cluster, topology, load, (STREAM, total_events)).await?;
         }
         if !matches!(cluster, Cluster::Meridian(_)) {
@@ -188,8 +194,8 @@ async fn fill_recycle_pool(
             (bench.timings.warm_up_period + bench.timings.measured_period).as_secs_f64() + 1.0;
         let files_needed = (rate * VALUE_BYTES as f64 * load_duration_secs / VOLUME_FILE_BYTES).ceil() as u64;
         let (slow_load, started) =
-            (PublishLoad { target_rate: Some(SLOW_EVENTS_PER_SEC), ..load }, Instant::now());
-        while started.elapsed() < RECYCLE_TIMEOUT {
+            (PublishLoad { target_events_per_sec: Some(LOW_RATE_EVENTS_PER_SEC), ..load }, Instant::now());
+        while started.elapsed() < FILE_RECYCLE_TIMEOUT {
             total_events += bench.send_burst(cluster, topology, slow_load, (STREAM, total_events)).await?;
             volume_files = scan_volumes(cluster).await?;
             if volume_files.iter().all(|files| files.files_awaiting_reuse >= files_needed) {
@@ -201,17 +207,17 @@ async fn fill_recycle_pool(
 }
 
 /// Returns the file counts of each Meridian node, or nothing for other systems.
-async fn scan_volumes(cluster: &Cluster) -> Result<Vec<VolumeFiles>, BenchError> {
+async fn scan_volumes(cluster: &Cluster) -> Result<Vec<VolumeFileStats>, BenchError> {
     let Cluster::Meridian(meridian) = cluster else { return Ok(Vec::new()) };
     let mut volumes = Vec::new();
     for node in meridian.all_nodes() {
         let recycled_file_count = node.fetch_metric(REUSED_FILES_METRIC).await? as u64;
-        volumes.push(VolumeFiles::scan(&node.data_dir().join("volume"), recycled_file_count)?);
+        volumes.push(VolumeFileStats::scan(&node.data_dir().join("volume"), recycled_file_count)?);
     }
     Ok(volumes)
 }
 
-impl VolumeFiles {
+impl VolumeFileStats {
     /// Counts the volume's files in `dir`. `recycled` is the total number of recycled files, both those already reused
     /// and those awaiting reuse.
     fn scan(dir: &Path, recycled: u64) -> Result<Self, BenchError> {
@@ -239,7 +245,7 @@ mod tests {
 
     #[test]
     fn rate_benchmark_targets_only_jetstream_baselines() {
-        let row = rate_benchmark().unwrap();
+        let row = mirror_throughput_benchmark().unwrap();
         let baselines_and_bounds: Vec<_> =
             row.targets.iter().map(|figure| (figure.baseline_case, figure.bound)).collect();
         let expected = [
@@ -259,7 +265,7 @@ mod tests {
         for name in ["stock-0000000007", "stock-0000000008-used", "stock-0000000009.part"] {
             std::fs::write(dir.path().join(name), "").unwrap();
         }
-        let files = VolumeFiles::scan(dir.path(), 5).unwrap();
-        assert_eq!(files, VolumeFiles { active_file_seq: 16, files_awaiting_reuse: 1, files_reused: 4 });
+        let files = VolumeFileStats::scan(dir.path(), 5).unwrap();
+        assert_eq!(files, VolumeFileStats { active_file_seq: 16, files_awaiting_reuse: 1, files_reused: 4 });
     }
 }

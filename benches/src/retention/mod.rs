@@ -10,18 +10,18 @@ mod turnover;
 use std::path::{Path, PathBuf};
 
 use crate::error::{BenchError, wrap_io_error};
-use crate::figures::{Figure, FigureSet, WorkloadScale};
+use crate::figures::{BenchMeasurement, BenchSuite, WorkloadScale};
 use crate::measure::BenchRunner;
 use crate::meridian::MeridianCluster;
 use crate::plan::{JetStreamSyncMode, SecurityMode, SystemUnderTest, Topology};
-use crate::site::Site;
+use crate::site::RegionSite;
 
-const MIRROR_BENCHMARK: &str = "mirror";
-const BENCHMARK_NAMES: [&str; 4] = ["turnover", "settling", MIRROR_BENCHMARK, "idle"];
+const MIRROR_BENCHMARK_NAME: &str = "mirror";
+const BENCHMARK_NAMES: [&str; 4] = ["turnover", "settling", MIRROR_BENCHMARK_NAME, "idle"];
 /// The metric that counts recycled volume files, including those that are still waiting to be reused.
 const REUSED_FILES_METRIC: &str = "meridian_volume_reused_files_total";
 /// Smallest `storage.file_bytes` that a node accepts.
-const MIN_FILE_MIB: f64 = 16.0;
+const MIN_VOLUME_FILE_MIB: f64 = 16.0;
 
 /// Returns storage settings that scale the file size and retention check interval with the workload.
 fn storage_settings(scale: WorkloadScale) -> String {
@@ -29,7 +29,7 @@ fn storage_settings(scale: WorkloadScale) -> String {
         return String::new();
     }
     let (file_mib, interval_ms) =
-        ((64.0 * scale.0).max(MIN_FILE_MIB) as u64, scale.scaled_duration(10.0).as_millis());
+        ((64.0 * scale.0).max(MIN_VOLUME_FILE_MIB) as u64, scale.scaled_duration(10.0).as_millis());
     format!("\n[storage]\nfile_bytes = \"{file_mib}MiB\"\nretention_check_every = \"{interval_ms}ms\"\n")
 }
 
@@ -38,17 +38,17 @@ fn storage_settings(scale: WorkloadScale) -> String {
 /// # Errors
 /// Fails if a name is unknown or a node misbehaves.
 pub async fn measure(scale: f64, only: &[String], dir: PathBuf) -> Result<String, BenchError> {
-    let needs_baseline_system = only.is_empty() || only.iter().any(|name| name == MIRROR_BENCHMARK);
+    let needs_baseline_system = only.is_empty() || only.iter().any(|name| name == MIRROR_BENCHMARK_NAME);
     let peer_systems: &[SystemUnderTest] =
-        if needs_baseline_system { &[SystemUnderTest::JetStream(JetStreamSyncMode::Lazy)] } else { &[] };
-    let mut figures = FigureSet::new(scale, only, &BENCHMARK_NAMES, peer_systems, dir).await?;
+        if needs_baseline_system { &[SystemUnderTest::JetStream(JetStreamSyncMode::Periodic)] } else { &[] };
+    let mut figures = BenchSuite::new(scale, only, &BENCHMARK_NAMES, peer_systems, dir).await?;
     for name in figures.selected_names.clone() {
         eprintln!("{name}");
         let (bench, scale) = (figures.bench_runner(), figures.scale);
         let new_figures = match name {
             "turnover" => Box::pin(turnover::measure(&bench, scale)).await?,
             "settling" => Box::pin(settling::measure(&bench, scale)).await?,
-            MIRROR_BENCHMARK => Box::pin(mirror::measure(&bench, scale)).await?,
+            MIRROR_BENCHMARK_NAME => Box::pin(mirror::measure(&bench, scale)).await?,
             _ => Box::pin(idle::measure(&bench, scale)).await?,
         };
         figures.add(new_figures);
@@ -58,9 +58,9 @@ pub async fn measure(scale: f64, only: &[String], dir: PathBuf) -> Result<String
 
 /// Starts a single-node cluster.
 async fn start_cluster(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<MeridianCluster, BenchError> {
-    let (sites, dir) = ([Site::loopback_sites("us")], bench.dir.to_path_buf());
+    let (sites, dir) = ([RegionSite::on_loopback("us")], bench.cluster_dir.to_path_buf());
     let settings = storage_settings(scale);
-    MeridianCluster::start_with(
+    MeridianCluster::start_with_settings(
         bench.binaries.meridian_path(),
         SecurityMode::Off,
         Topology::SingleNode,
@@ -72,7 +72,7 @@ async fn start_cluster(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<
 }
 
 /// Returns the disk space used by the volume's files, excluding preallocated ones.
-fn volume_bytes(data: &Path) -> Result<u64, BenchError> {
+fn volume_disk_usage_bytes(data: &Path) -> Result<u64, BenchError> {
     use std::os::unix::fs::MetadataExt as _;
     let mut bytes = 0;
     for entry in

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use tokio::time::sleep;
 
-use super::{Figure, WorkloadScale, start_cluster};
+use super::{BenchMeasurement, WorkloadScale, start_cluster};
 use crate::DEFAULT_STEP_TIMEOUT;
 use crate::ack_tracker::PublishStats;
 use crate::cluster::Cluster;
@@ -16,49 +16,52 @@ use crate::text::format_quantiles;
 
 const RETAINED_STREAM: &str = "kept";
 const DELETED_STREAM: &str = "deleted";
-const PACED_STREAM: &str = "paced";
+const FIXED_RATE_STREAM: &str = "paced";
 /// The amount of data, in GiB, written to each of two streams: the one that is retained and the one that is deleted.
-const STORED_GIB: f64 = 4.0;
+const GIB_PER_STREAM: f64 = 4.0;
 /// Number of times that each of the two streams is written to. The writes alternate, so that every volume file holds
 /// data of both streams.
-const INTERLEAVED_FILL_ROUNDS: u64 = 256;
+const INTERLEAVED_WRITES_PER_STREAM: u64 = 256;
 const PUBLISHED_EVENTS_PER_SEC: u64 = 2_000;
 const DEAD_BYTES_METRIC: &str = "meridian_volume_dead_bytes";
 /// Compaction counts as finished when fewer dead bytes than this remain. The value is about the size of one volume
 /// file.
-const COMPACTED_MAX_DEAD_BYTES: f64 = 64e6;
-const SETTLED_FILES_METRIC: &str = "meridian_settled_files_total";
+const MAX_DEAD_BYTES_AFTER_COMPACTION: f64 = 64e6;
+const COMPACTED_FILES_METRIC: &str = "meridian_settled_files_total";
 
-pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Vec<Figure>, BenchError> {
+pub async fn measure(
+    bench: &BenchRunner<'_>,
+    scale: WorkloadScale,
+) -> Result<Vec<BenchMeasurement>, BenchError> {
     let mut cluster = Cluster::Meridian(start_cluster(bench, scale).await?);
-    for stream in [RETAINED_STREAM, DELETED_STREAM, PACED_STREAM] {
+    for stream in [RETAINED_STREAM, DELETED_STREAM, FIXED_RATE_STREAM] {
         cluster.create_stream(stream).await?;
     }
-    let events = scale.scale_gib_to_bytes(STORED_GIB) / VALUE_BYTES as u64;
-    let fill_count = scale.scale_count(INTERLEAVED_FILL_ROUNDS);
+    let events = scale.scale_gib_to_bytes(GIB_PER_STREAM) / VALUE_BYTES as u64;
+    let fill_count = scale.scale_count(INTERLEAVED_WRITES_PER_STREAM);
     for _ in 0..fill_count {
         for stream in [RETAINED_STREAM, DELETED_STREAM] {
             bench.fill_stream(&cluster, stream, (events / fill_count).max(1)).await?;
         }
     }
     bench.wait_until_idle(&cluster).await?;
-    let load = PublishLoad { reader_count: 0, ..PublishLoad::paced(PUBLISHED_EVENTS_PER_SEC) };
-    let baseline_acks = bench.send_load(&cluster, PACED_STREAM, load, bench.timings).await?;
+    let load = PublishLoad { reader_count: 0, ..PublishLoad::at_fixed_rate(PUBLISHED_EVENTS_PER_SEC) };
+    let baseline_acks = bench.send_load(&cluster, FIXED_RATE_STREAM, load, bench.timings).await?;
 
     let meridian_cluster = cluster.as_meridian()?;
     meridian_cluster.regions()[0].client.admin().delete_stream(DELETED_STREAM).await?;
     let started = Instant::now();
-    while meridian_cluster.first_node().fetch_metric(SETTLED_FILES_METRIC).await? < 1.0 {
+    while meridian_cluster.first_node().fetch_metric(COMPACTED_FILES_METRIC).await? < 1.0 {
         if started.elapsed() > DEFAULT_STEP_TIMEOUT {
             return Err(BenchError::other("a deleted stream's files are not settled"));
         }
         sleep(scale.scaled_duration(1.0) / 10).await;
     }
-    let settled_files_before = meridian_cluster.first_node().fetch_metric(SETTLED_FILES_METRIC).await?;
-    let acks_while_settling = bench.send_load(&cluster, PACED_STREAM, load, bench.timings).await?;
+    let settled_files_before = meridian_cluster.first_node().fetch_metric(COMPACTED_FILES_METRIC).await?;
+    let acks_while_settling = bench.send_load(&cluster, FIXED_RATE_STREAM, load, bench.timings).await?;
     let meridian_cluster = cluster.as_meridian()?;
     let compacted_files =
-        meridian_cluster.first_node().fetch_metric(SETTLED_FILES_METRIC).await? - settled_files_before;
+        meridian_cluster.first_node().fetch_metric(COMPACTED_FILES_METRIC).await? - settled_files_before;
     let dead_bytes = meridian_cluster.first_node().fetch_metric(DEAD_BYTES_METRIC).await?;
     cluster.shutdown().await?;
 
@@ -68,18 +71,19 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
     let (baseline_acks, acks_while_settling) =
         (compute_ack_quantiles(&baseline_acks)?, compute_ack_quantiles(&acks_while_settling)?);
     // If few dead bytes remain, settling finished before the load did.
-    let coverage_note = if dead_bytes > COMPACTED_MAX_DEAD_BYTES {
+    let coverage_note = if dead_bytes > MAX_DEAD_BYTES_AFTER_COMPACTION {
         "to its end"
     } else {
         "NOT to its end: take larger sizes"
     };
-    Ok(vec![Figure {
+    Ok(vec![BenchMeasurement {
         label: format!(
             "p99 of an acknowledgement while {compacted_files} files are settled, {coverage_note}"
         ),
         measured_text: format!("{} ms", format_quantiles(&acks_while_settling)),
         baseline_text: format!("{} ms", format_quantiles(&baseline_acks)),
-        checked_value: acks_while_settling.p99 as f64 / baseline_acks.p99.max(1) as f64,
+        value_checked_against_target: acks_while_settling.p99_micros as f64
+            / baseline_acks.p99_micros.max(1) as f64,
         target_bound: Some(TargetBound::AtMost(1.2)),
     }])
 }

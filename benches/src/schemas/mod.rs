@@ -10,14 +10,15 @@ use meridian_schema::Format;
 use meridian_schema::framing::Payload;
 use meridian_sdk::{Client, Event, PublisherOptions, v1};
 
-use self::orders::{AVRO_SCHEMA, Orders};
+use self::orders::{AVRO_SCHEMA, OrderDataset};
 use crate::cluster::Cluster;
 use crate::disk_baseline::sync_file_system;
 use crate::error::BenchError;
-use crate::figures::{Figure, FigureSet, WorkloadScale};
+use crate::figures::{BenchMeasurement, BenchSuite, WorkloadScale};
 use crate::measure::BenchRunner;
 use crate::plan::{
-    BatchMode, BenchTimings, PublishLoad, SecurityMode, SystemUnderTest, TargetBound, Topology, Values,
+    BatchMode, BenchTimings, EventValueSource, PublishLoad, SecurityMode, SystemUnderTest, TargetBound,
+    Topology,
 };
 use crate::results::median;
 use crate::site;
@@ -26,12 +27,12 @@ use crate::usage::resident_bytes;
 
 const BENCHMARK_NAMES: [&str; 3] = ["validate", "mirror", "memory"];
 const STREAM: &str = "orders";
-const VALIDATION_TURNS: usize = 9;
+const VALIDATION_REPETITIONS: usize = 9;
 /// How often a turn validates each order.
-const VALIDATION_PASSES: u64 = 400;
-const MIRROR_TURNS: u64 = 4;
+const VALIDATIONS_PER_ORDER: u64 = 400;
+const MIRROR_BENCHMARK_REPETITIONS: u64 = 4;
 /// A load ends early at this number of events, which take about 10 GB in two regions.
-const MAX_MIRRORED_EVENTS: u64 = 5_000_000;
+const MAX_EVENTS_PER_LOAD: u64 = 5_000_000;
 const SCHEMA_COUNT: u64 = 100_000;
 const SCHEMAS_PER_IMPORT: usize = 200;
 
@@ -40,82 +41,83 @@ const SCHEMAS_PER_IMPORT: usize = 200;
 /// # Errors
 /// Fails if a name is unknown or a node misbehaves.
 pub async fn measure(scale: f64, selected_names: &[String], dir: PathBuf) -> Result<String, BenchError> {
-    let mut figures = FigureSet::new(scale, selected_names, &BENCHMARK_NAMES, &[], dir).await?;
-    let formats = orders::generate()?;
+    let mut figures = BenchSuite::new(scale, selected_names, &BENCHMARK_NAMES, &[], dir).await?;
+    let formats = orders::generate_order_datasets()?;
     for name in figures.selected_names.clone() {
         eprintln!("{name}");
         let (bench, scale) = (figures.bench_runner(), figures.scale);
-        let new_figures: Vec<Figure> = match name {
+        let new_figures: Vec<BenchMeasurement> = match name {
             "validate" => formats.iter().map(|orders| measure_validation(orders, scale)).collect(),
             "mirror" => {
                 let mut ratios = Vec::new();
                 for orders in &formats {
-                    ratios.push(Box::pin(measure_mirror(&bench, orders, scale)).await?);
+                    ratios.push(Box::pin(measure_validation_overhead(&bench, orders, scale)).await?);
                 }
                 ratios
             }
-            _ => vec![Box::pin(measure_memory(&bench, scale)).await?],
+            _ => vec![Box::pin(measure_registry_memory(&bench, scale)).await?],
         };
         figures.add(new_figures);
     }
     Ok(figures.finish())
 }
 
-fn measure_validation(orders: &Orders, scale: WorkloadScale) -> Figure {
-    let passes = scale.scale_count(VALIDATION_PASSES);
+fn measure_validation(orders: &OrderDataset, scale: WorkloadScale) -> BenchMeasurement {
+    let passes = scale.scale_count(VALIDATIONS_PER_ORDER);
     let measure_turn = |_| {
         let started = Instant::now();
-        for value in (0..passes).flat_map(|_| orders.values) {
+        for value in (0..passes).flat_map(|_| orders.event_values) {
             let payload = Payload::parse(black_box(value), None);
             assert!(payload.is_ok_and(|payload| orders.schema.validate(&payload).is_ok()));
         }
-        started.elapsed().as_secs_f64() * 1e6 / (passes as f64 * orders.values.len() as f64)
+        started.elapsed().as_secs_f64() * 1e6 / (passes as f64 * orders.event_values.len() as f64)
     };
-    let micros = median((0..VALIDATION_TURNS).map(measure_turn).collect()).unwrap_or(f64::NAN);
+    let micros = median((0..VALIDATION_REPETITIONS).map(measure_turn).collect()).unwrap_or(f64::NAN);
     let format = orders.schema.format();
-    Figure {
+    BenchMeasurement {
         label: format!("time to validate a 1 KiB event, {format}"),
         measured_text: format!("{micros:.2} µs"),
         baseline_text: String::new(),
-        checked_value: micros,
+        value_checked_against_target: micros,
         target_bound: Some(TargetBound::AtMost(if format == Format::Json { 10.0 } else { 2.0 })),
     }
 }
 
 /// Compares the rates with and without validation. Each format has its own baseline, because they compress differently.
-async fn measure_mirror(
+async fn measure_validation_overhead(
     bench: &BenchRunner<'_>,
-    orders: &Orders,
+    orders: &OrderDataset,
     scale: WorkloadScale,
-) -> Result<Figure, BenchError> {
+) -> Result<BenchMeasurement, BenchError> {
     let (format, mut turns) = (orders.schema.format(), Vec::new());
-    for turn in 0..scale.scale_count(MIRROR_TURNS) {
+    for turn in 0..scale.scale_count(MIRROR_BENCHMARK_REPETITIONS) {
         let mut rates = [0.0; 2];
         // The order alternates, so that drift affects both equally.
         for validates in [turn % 2 == 1, turn % 2 == 0] {
-            rates[usize::from(validates)] = Box::pin(measure_mirrored_rate(bench, orders, validates)).await?;
+            rates[usize::from(validates)] =
+                Box::pin(measure_mirroring_throughput(bench, orders, validates)).await?;
         }
         eprintln!("  {format}, events/s without and with validation: {rates:.0?}");
         turns.push(rates);
     }
     let median_of =
         |value: fn(&[f64; 2]) -> f64| median(turns.iter().map(value).collect()).unwrap_or(f64::NAN);
-    Ok(Figure {
+    Ok(BenchMeasurement {
         label: format!("mirrored events/s with and without validation, {format}"),
         measured_text: format_count(median_of(|rates| rates[1]) as u64),
         baseline_text: format_count(median_of(|rates| rates[0]) as u64),
-        checked_value: median_of(|rates| rates[1] / rates[0]),
+        value_checked_against_target: median_of(|rates| rates[1] / rates[0]),
         target_bound: Some(TargetBound::AtLeast(0.7)),
     })
 }
 
 /// Runs the load of `mirror-batched` on a new cluster, and returns the events per second.
-async fn measure_mirrored_rate(
+async fn measure_mirroring_throughput(
     bench: &BenchRunner<'_>,
-    orders: &Orders,
+    orders: &OrderDataset,
     validates: bool,
 ) -> Result<f64, BenchError> {
-    let bench = BenchRunner { timings: BenchTimings::SHORT, ..*bench };
+    let bench = BenchRunner { timings: BenchTimings::STANDARD, ..*bench };
     let mut cluster = Box::pin(start_cluster(&bench, Topology::TwoRegions)).await?;
     cluster.create_stream(STREAM).await?;
     if validates {
@@ -123,25 +125,25 @@ async fn measure_mirrored_rate(
     }
     sync_file_system(bench.run_dir()).await?;
     let load = PublishLoad {
-        values: Values::Listed(orders.values),
-        event_limit: MAX_MIRRORED_EVENTS,
+        value_source: EventValueSource::RotatingList(orders.event_values),
+        max_events_fitting_disk: MAX_EVENTS_PER_LOAD,
         ..PublishLoad::at_full_speed(BatchMode::Batched, None)
     };
     let outcome = Box::pin(bench.measure_publish(&cluster, Topology::TwoRegions, load, (STREAM, 0))).await?;
-    cluster.verify_count(STREAM, outcome.events).await?;
+    cluster.verify_event_count(STREAM, outcome.total_events).await?;
     cluster.shutdown().await?;
-    Ok(outcome.sustained_rate())
+    Ok(outcome.sustained_events_per_sec())
 }
 
 /// Registers the schema and enforces it. Fails unless a truncated order is then rejected.
-async fn enable_validation(client: &Client, orders: &Orders) -> Result<(), BenchError> {
+async fn enable_validation(client: &Client, orders: &OrderDataset) -> Result<(), BenchError> {
     let (admin, subject, schema) =
         (client.admin(), format!("{STREAM}-value"), Some(orders.definition.clone()));
     admin.register_schema(v1::RegisterSchemaRequest { subject, schema, ..Default::default() }).await?;
     let value_enforcement = v1::SchemaEnforcement::Payload.into();
     admin.put_stream_contract(STREAM, v1::StreamContract { value_enforcement, ..Default::default() }).await?;
     let publisher = client.publisher(STREAM, PublisherOptions::default()).await?;
-    let truncated = orders.values[0].slice(..orders.values[0].len() - 1);
+    let truncated = orders.event_values[0].slice(..orders.event_values[0].len() - 1);
     match publisher.send(Event::new(truncated)).await?.await {
         Ok(_) => Err(BenchError::other("a truncated event was accepted although payloads are validated")),
         Err(_) => Ok(()),
@@ -149,10 +151,13 @@ async fn enable_validation(client: &Client, orders: &Orders) -> Result<(), Bench
 }
 
 /// Imports different Avro schemas, each under its own subject, and measures the growth of the node's resident memory.
-async fn measure_memory(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Figure, BenchError> {
+async fn measure_registry_memory(
+    bench: &BenchRunner<'_>,
+    scale: WorkloadScale,
+) -> Result<BenchMeasurement, BenchError> {
     let mut cluster = Box::pin(start_cluster(bench, Topology::SingleNode)).await?;
     cluster.create_stream(STREAM).await?;
-    let (admin, pid) = (cluster.as_meridian()?.regions()[0].client.admin(), cluster.nodes()[0].pid);
+    let (admin, pid) = (cluster.as_meridian()?.regions()[0].client.admin(), cluster.node_processes()[0].pid);
     let bytes_before = resident_bytes(pid)? as f64;
     let version_with_id = |id: &u32| v1::SchemaVersion {
         subject: format!("orders-{id}-value"),
@@ -174,16 +179,16 @@ async fn measure_memory(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result
     bench.wait_until_idle(&cluster).await?;
     let bytes_after = resident_bytes(pid)? as f64;
     cluster.shutdown().await?;
-    Ok(Figure {
+    Ok(BenchMeasurement {
         label: format!("a node's memory with {} schemas and with none", format_count(imported)),
         measured_text: format!("{} MiB", format_mib(bytes_after)),
         baseline_text: format!("{} MiB", format_mib(bytes_before)),
-        checked_value: (bytes_after - bytes_before) / f64::from(1 << 20),
+        value_checked_against_target: (bytes_after - bytes_before) / f64::from(1 << 20),
         target_bound: Some(TargetBound::AtMost(200.0)),
     })
 }
 
 async fn start_cluster(bench: &BenchRunner<'_>, topology: Topology) -> Result<Cluster, BenchError> {
     let (system, sites) = (SystemUnderTest::Meridian(SecurityMode::Off), site::loopback_sites(topology));
-    Cluster::start(system, topology, &sites, bench.binaries, bench.dir.to_owned()).await
+    Cluster::start(system, topology, &sites, bench.binaries, bench.cluster_dir.to_owned()).await
 }

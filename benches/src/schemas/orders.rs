@@ -1,7 +1,7 @@
 //! Generates 1 KiB orders in Avro, Protobuf and JSON, with the prefix that Confluent's serializers write.
 
 use bytes::Bytes;
-use meridian_schema::framing::with_id_prefix;
+use meridian_schema::framing::prepend_schema_id;
 use meridian_schema::{Format, Schema};
 use meridian_sdk::v1::{SchemaDefinition, SchemaFormat};
 use rand::distr::{Alphanumeric, SampleString as _};
@@ -21,23 +21,27 @@ const SCHEMA_ID: u32 = 1;
 const ORDER_COUNT: usize = 500;
 
 /// A schema, and event values that are valid for it.
-pub struct Orders {
+pub struct OrderDataset {
     pub schema: Schema,
     pub definition: SchemaDefinition,
     /// Static, so that the load generator needs no reference counts.
-    pub values: &'static [Bytes],
+    pub event_values: &'static [Bytes],
 }
 
 /// Returns the orders of each format.
-pub fn generate() -> Result<[Orders; 3], BenchError> {
+pub fn generate_order_datasets() -> Result<[OrderDataset; 3], BenchError> {
     Ok([
-        generate_format(Format::Avro, SchemaFormat::Avro, AVRO_SCHEMA)?,
-        generate_format(Format::Protobuf, SchemaFormat::Protobuf, PROTOBUF_SCHEMA)?,
-        generate_format(Format::Json, SchemaFormat::Json, JSON_SCHEMA)?,
+        generate_order_dataset(Format::Avro, SchemaFormat::Avro, AVRO_SCHEMA)?,
+        generate_order_dataset(Format::Protobuf, SchemaFormat::Protobuf, PROTOBUF_SCHEMA)?,
+        generate_order_dataset(Format::Json, SchemaFormat::Json, JSON_SCHEMA)?,
     ])
 }
 
-fn generate_format(format: Format, api_format: SchemaFormat, text: &str) -> Result<Orders, BenchError> {
+fn generate_order_dataset(
+    format: Format,
+    api_format: SchemaFormat,
+    text: &str,
+) -> Result<OrderDataset, BenchError> {
     let schema = Schema::parse(format, text, &[]).map_err(|error| BenchError::other(error.to_string()))?;
     let mut rng = StdRng::seed_from_u64(1);
     let mut values = Vec::new();
@@ -46,7 +50,7 @@ fn generate_format(format: Format, api_format: SchemaFormat, text: &str) -> Resu
     }
     let definition =
         SchemaDefinition { format: api_format.into(), text: text.to_owned(), ..Default::default() };
-    Ok(Orders { schema, definition, values: values.leak() })
+    Ok(OrderDataset { schema, definition, event_values: values.leak() })
 }
 
 /// Encodes an order with as many items as fit in [`VALUE_BYTES`], and a note that fills the rest.
@@ -63,7 +67,7 @@ fn random_order(schema: &Schema, rng: &mut StdRng) -> Result<Vec<u8>, BenchError
             "note": &note[..note_bytes],
         });
         match schema.encode_json(&order.to_string(), None) {
-            Ok(body) => Ok(with_id_prefix(SCHEMA_ID, &body)),
+            Ok(body) => Ok(prepend_schema_id(SCHEMA_ID, &body)),
             Err(violation) => Err(BenchError::other(format!("cannot encode an order: {violation}"))),
         }
     };
@@ -89,8 +93,8 @@ mod tests {
 
     #[test]
     fn orders_are_valid_and_have_one_kibibyte() {
-        for orders in generate().unwrap() {
-            for value in orders.values {
+        for orders in generate_order_datasets().unwrap() {
+            for value in orders.event_values {
                 // A long note needs another byte for its length.
                 assert!((VALUE_BYTES..=VALUE_BYTES + 1).contains(&value.len()), "{}", value.len());
                 orders.schema.validate(&Payload::parse(value, None).unwrap()).unwrap();

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use crate::DEFAULT_STEP_TIMEOUT;
 use crate::error::BenchError;
 use crate::latency::Latencies;
-use crate::pace::{EventGenerator, EventStamp};
+use crate::pace::{EventGenerator, ValueHeader};
 use crate::plan::VALUE_BYTES;
 
 pub const STREAM: &str = "soak";
@@ -30,15 +30,15 @@ pub async fn publish(
     let (pending_tx, mut pending_rx) = mpsc::unbounded_channel::<(Duration, Delivery)>();
     let send_all = async {
         let (pending_tx, generator, started) = (pending_tx, EventGenerator::new(VALUE_BYTES), Instant::now());
-        let mut due_time = Duration::ZERO;
+        let mut scheduled_send_time = Duration::ZERO;
         for index in 0..events {
             if index.is_multiple_of(EVENTS_PER_SEND) {
-                due_time += SEND_INTERVAL;
-                sleep_until(started + due_time).await;
+                scheduled_send_time += SEND_INTERVAL;
+                sleep_until(started + scheduled_send_time).await;
             }
-            let event = Event::new(generator.value(EventStamp { index, due_time }));
+            let event = Event::new(generator.value(ValueHeader { index, scheduled_send_time }));
             let delivery = publisher.send(event.with_key(generator.key(index))).await?;
-            let _ = pending_tx.send(((started + due_time).elapsed(), delivery));
+            let _ = pending_tx.send(((started + scheduled_send_time).elapsed(), delivery));
         }
         Ok::<(), BenchError>(())
     };
@@ -54,27 +54,33 @@ pub async fn publish(
 }
 
 /// The events that the members of one consumer group have received.
-pub struct Receipts {
-    is_received: Vec<bool>,
+pub struct ReceivedEventTracker {
+    is_received_by_index: Vec<bool>,
     pub missing_count: u64,
     /// Events that were delivered again, which is allowed after a rebalance.
-    pub repeated_count: u64,
+    pub redelivered_count: u64,
 }
 
-impl Receipts {
+impl ReceivedEventTracker {
     pub fn new(events: u64) -> Self {
-        Self { is_received: vec![false; events as usize], missing_count: events, repeated_count: 0 }
+        Self {
+            is_received_by_index: vec![false; events as usize],
+            missing_count: events,
+            redelivered_count: 0,
+        }
     }
 
     /// # Errors
     /// Fails if `value` is not one that `generator` made for this run.
     fn record(&mut self, value: &[u8], generator: &EventGenerator) -> Result<(), BenchError> {
-        let stamp = EventStamp::parse(value).filter(|stamp| generator.value(*stamp)[..] == *value);
-        let Some(is_received) = stamp.and_then(|stamp| self.is_received.get_mut(stamp.index as usize)) else {
+        let stamp = ValueHeader::parse(value).filter(|stamp| generator.value(*stamp)[..] == *value);
+        let Some(is_received) =
+            stamp.and_then(|stamp| self.is_received_by_index.get_mut(stamp.index as usize))
+        else {
             return Err(BenchError::other("a consumer received an event that was not published"));
         };
         if std::mem::replace(is_received, true) {
-            self.repeated_count += 1;
+            self.redelivered_count += 1;
         } else {
             self.missing_count -= 1;
         }
@@ -87,7 +93,7 @@ pub async fn consume(
     client: Client,
     group: String,
     membership: Duration,
-    receipts: Arc<Mutex<Receipts>>,
+    receipts: Arc<Mutex<ReceivedEventTracker>>,
 ) -> Result<(), BenchError> {
     let generator = EventGenerator::new(VALUE_BYTES);
     loop {
@@ -107,12 +113,12 @@ mod tests {
 
     #[test]
     fn counts_missing_and_repeated_events_and_rejects_others() {
-        let (generator, mut receipts) = (EventGenerator::new(VALUE_BYTES), Receipts::new(3));
-        let value = |index| generator.value(EventStamp { index, due_time: Duration::ZERO });
+        let (generator, mut receipts) = (EventGenerator::new(VALUE_BYTES), ReceivedEventTracker::new(3));
+        let value = |index| generator.value(ValueHeader { index, scheduled_send_time: Duration::ZERO });
         for index in [0, 2, 2] {
             receipts.record(&value(index), &generator).unwrap();
         }
-        assert_eq!((receipts.missing_count, receipts.repeated_count), (1, 1));
+        assert_eq!((receipts.missing_count, receipts.redelivered_count), (1, 1));
         assert!(receipts.record(&value(3), &generator).is_err());
         assert!(receipts.record(&value(1)[..100], &generator).is_err());
     }

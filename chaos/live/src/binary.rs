@@ -16,7 +16,8 @@ pub fn find_or_build_meridian() -> Result<PathBuf, ChaosError> {
     let current_exe = std::env::current_exe().context("this program's own path")?;
     // The executable is TARGET/PROFILE/NAME, or TARGET/PROFILE/deps/NAME-HASH for a test.
     let dir = current_exe.ancestors().skip(1).find(|dir| !dir.ends_with("deps"));
-    let dir = dir.ok_or_else(|| ChaosError::tool_failure("this executable is not in a build directory"))?;
+    let dir =
+        dir.ok_or_else(|| ChaosError::harness_failure("this executable is not in a build directory"))?;
     let binary = dir.join("meridian");
     if !binary.exists() {
         build_meridian_binary(dir)?;
@@ -38,7 +39,7 @@ fn build_meridian_binary(dir: &Path) -> Result<(), ChaosError> {
     if status.success() {
         Ok(())
     } else {
-        Err(ChaosError::tool_failure(format!("the binary cannot be built ({status})")))
+        Err(ChaosError::harness_failure(format!("the binary cannot be built ({status})")))
     }
 }
 
@@ -46,7 +47,7 @@ fn build_meridian_binary(dir: &Path) -> Result<(), ChaosError> {
 ///
 /// # Errors
 /// Fails if there is no binary.
-pub fn pin_binary(dir: &Path) -> Result<PathBuf, ChaosError> {
+pub fn hard_link_binary(dir: &Path) -> Result<PathBuf, ChaosError> {
     let (binary, link) = (find_or_build_meridian()?, dir.join("meridian"));
     match std::fs::hard_link(&binary, &link) {
         Ok(()) => Ok(link),

@@ -23,11 +23,11 @@ impl FakeClock {
     /// Creates a clock with no offset, controlled through `file`.
     ///
     /// # Errors
-    /// Returns [`ChaosError::Skip`] without libfaketime.
+    /// Returns [`ChaosError::ScenarioSkipped`] without libfaketime.
     pub fn new(file: &Path) -> Result<Self, ChaosError> {
         let libfaketime_path = LIBFAKETIME_PATHS.iter().map(PathBuf::from).find(|path| path.exists());
-        let libfaketime_path =
-            libfaketime_path.ok_or_else(|| ChaosError::Skip("this machine has no libfaketime".to_owned()))?;
+        let libfaketime_path = libfaketime_path
+            .ok_or_else(|| ChaosError::ScenarioSkipped("this machine has no libfaketime".to_owned()))?;
         let clock = Self { libfaketime_path, offset_file: file.to_owned() };
         clock.set_offset(0)?;
         Ok(clock)

@@ -10,22 +10,22 @@ pub enum ChaosError {
     /// The scenario was skipped, because the host lacks root access, a program or a kernel feature. A skip is always
     /// reported.
     #[error("{0}")]
-    Skip(String),
+    ScenarioSkipped(String),
     /// The harness itself failed, which says nothing about Meridian.
     #[error("{0}")]
-    Tool(String),
+    HarnessFailure(String),
     /// Meridian violated a guarantee.
     #[error("{0}")]
-    Violation(String),
+    GuaranteeViolation(String),
 }
 
 impl ChaosError {
-    pub fn tool_failure(message: impl fmt::Display) -> Self {
-        Self::Tool(message.to_string())
+    pub fn harness_failure(message: impl fmt::Display) -> Self {
+        Self::HarnessFailure(message.to_string())
     }
 
     pub fn violation(message: impl fmt::Display) -> Self {
-        Self::Violation(message.to_string())
+        Self::GuaranteeViolation(message.to_string())
     }
 }
 
@@ -34,18 +34,18 @@ pub trait Context<T> {
     /// Prefixes the error with the action that failed.
     ///
     /// # Errors
-    /// Returns [`ChaosError::Tool`].
+    /// Returns [`ChaosError::HarnessFailure`].
     fn context(self, action: impl fmt::Display) -> Result<T, ChaosError>;
 }
 
 impl<T, E: fmt::Display> Context<T> for Result<T, E> {
     fn context(self, action: impl fmt::Display) -> Result<T, ChaosError> {
-        self.map_err(|error| ChaosError::Tool(format!("{action}: {error}")))
+        self.map_err(|error| ChaosError::HarnessFailure(format!("{action}: {error}")))
     }
 }
 
 impl From<io::Error> for ChaosError {
     fn from(error: io::Error) -> Self {
-        Self::Tool(error.to_string())
+        Self::HarnessFailure(error.to_string())
     }
 }

@@ -20,4 +20,4 @@ mod skipped;
 pub mod wan;
 
 pub use host_lock::HostLock;
-pub use skipped::{print_line, unwrap_or_skip};
+pub use skipped::{print_uncaptured_line, unwrap_or_skip};

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use meridian_chaos_live::error::ChaosError;
-use meridian_chaos_live::print_line;
+use meridian_chaos_live::print_uncaptured_line;
 use meridian_chaos_live::runner::{RunLog, RunStatus, render_results_table, run_once};
 use meridian_chaos_live::scenario::{RunOptions, Scenario, all_scenarios};
 use rand::RngExt as _;
@@ -48,7 +48,7 @@ fn main() -> ExitCode {
     match Args::parse().command {
         Command::List => {
             for scenario in all_scenarios() {
-                print_line(&format!("{:<26} {}", scenario.name, scenario.guarantee));
+                print_uncaptured_line(&format!("{:<26} {}", scenario.name, scenario.guarantee));
             }
             ExitCode::SUCCESS
         }
@@ -59,7 +59,7 @@ fn main() -> ExitCode {
                 Ok(true) => ExitCode::SUCCESS,
                 Ok(false) => ExitCode::from(1),
                 Err(error) => {
-                    print_line(&format!("meridian-chaos-live: {error}"));
+                    print_uncaptured_line(&format!("meridian-chaos-live: {error}"));
                     ExitCode::from(2)
                 }
             }
@@ -72,7 +72,7 @@ fn select_scenarios(names: &[String]) -> Result<Vec<Scenario>, ChaosError> {
     if let Some(unknown) =
         names.iter().find(|name| !scenarios.iter().any(|scenario| scenario.name.starts_with(*name)))
     {
-        return Err(ChaosError::tool_failure(format!("unknown scenario {unknown}; see `list`")));
+        return Err(ChaosError::harness_failure(format!("unknown scenario {unknown}; see `list`")));
     }
     let is_selected =
         |scenario: &Scenario| names.is_empty() || names.iter().any(|name| scenario.name.starts_with(name));
@@ -99,21 +99,24 @@ fn run(
                 continue;
             }
             let seed = seed.unwrap_or_else(|| rand::rng().random_range(0..1_000_000_000));
-            print_line(&format!(
+            print_uncaptured_line(&format!(
                 "== {} (run {repetition} of {repetitions}, MERIDIAN_SEED={seed})",
                 scenario.name
             ));
             let result = run_once(scenario, RunOptions { seed, is_short_run }, repetition);
-            match &result.ended {
-                RunStatus::Ok => print_line(&format!("   OK after {:.0} s", result.seconds)),
-                RunStatus::Failed(message) => {
-                    print_line(&format!("   FAILED after {:.0} s:\n{message}", result.seconds))
+            match &result.status {
+                RunStatus::Ok => print_uncaptured_line(&format!("   OK after {:.0} s", result.duration_secs)),
+                RunStatus::Failed(message) => print_uncaptured_line(&format!(
+                    "   FAILED after {:.0} s:\n{message}",
+                    result.duration_secs
+                )),
+                RunStatus::Skipped(reason) => {
+                    print_uncaptured_line(&format!("SKIPPED: {}: {reason}", scenario.name))
                 }
-                RunStatus::Skipped(reason) => print_line(&format!("SKIPPED: {}: {reason}", scenario.name)),
             }
             run_log.add(result)?;
         }
     }
-    print_line(&format!("\n{}", render_results_table(&run_log.completed_runs)));
-    Ok(!run_log.completed_runs.iter().any(|run| matches!(run.ended, RunStatus::Failed(_))))
+    print_uncaptured_line(&format!("\n{}", render_results_table(&run_log.completed_runs)));
+    Ok(!run_log.completed_runs.iter().any(|run| matches!(run.status, RunStatus::Failed(_))))
 }

@@ -18,17 +18,18 @@ pub fn find_program(name: &str) -> Option<PathBuf> {
 /// Runs a program to completion and returns its stdout.
 ///
 /// # Errors
-/// Returns [`ChaosError::Skip`] if the program is not installed, and an error if it fails.
-pub fn run(name: &str, arguments: &[&str]) -> Result<String, ChaosError> {
-    run_with_input(name, arguments, "")
+/// Returns [`ChaosError::ScenarioSkipped`] if the program is not installed, and an error if it fails.
+pub fn run_program(name: &str, arguments: &[&str]) -> Result<String, ChaosError> {
+    run_program_with_input(name, arguments, "")
 }
 
-/// Like [`run`], but writes `input` to the program's stdin.
+/// Like [`run_program`], but writes `input` to the program's stdin.
 ///
 /// # Errors
 /// The program is not installed, cannot be started or exits with a failure status.
-pub fn run_with_input(name: &str, arguments: &[&str], input: &str) -> Result<String, ChaosError> {
-    let path = find_program(name).ok_or_else(|| ChaosError::Skip(format!("this machine has no `{name}`")))?;
+pub fn run_program_with_input(name: &str, arguments: &[&str], input: &str) -> Result<String, ChaosError> {
+    let path = find_program(name)
+        .ok_or_else(|| ChaosError::ScenarioSkipped(format!("this machine has no `{name}`")))?;
     let command_line = || format!("{name} {}", arguments.join(" "));
     let mut child = Command::new(path)
         .args(arguments)
@@ -46,6 +47,11 @@ pub fn run_with_input(name: &str, arguments: &[&str], input: &str) -> Result<Str
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     } else {
         let stderr = String::from_utf8_lossy(&output.stderr);
-        Err(ChaosError::Tool(format!("{} failed ({}): {}", command_line(), output.status, stderr.trim())))
+        Err(ChaosError::HarnessFailure(format!(
+            "{} failed ({}): {}",
+            command_line(),
+            output.status,
+            stderr.trim()
+        )))
     }
 }

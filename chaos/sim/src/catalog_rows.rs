@@ -33,7 +33,7 @@ pub fn node_row(id: NodeId, region: usize) -> NodeRow {
         peer_address: format!("n{id}:1"),
         client_address: format!("n{id}:2"),
         max_feature_level: MAX_FEATURE_LEVEL,
-        added_after_genesis: false,
-        replaces: None,
+        added_after_bootstrap: false,
+        replaced_node: None,
     }
 }

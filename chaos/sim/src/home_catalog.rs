@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use meridian_metadata::catalog::{
-    Catalog, Change, Command, Genesis, HomeChange, MAX_FEATURE_LEVEL, Outcome, RegionRow, RegionState,
-    RequestId, StreamSettings, UpdateStream,
+    BootstrapCluster, Catalog, CatalogChange, Command, CommandOutcome, HomeChange, MAX_FEATURE_LEVEL,
+    RegionRow, RegionState, RequestId, StreamSettings, UpdateStream,
 };
 use meridian_types::home::{Move, StreamHome};
 use meridian_types::{Cursor, Origin, StreamId, TenantId, Timestamp};
@@ -25,12 +25,12 @@ pub const START_TIME_MS: u64 = 1_800_000_000_000;
 const TEN_YEARS_MS: u64 = 10 * 365 * 24 * 3_600_000;
 
 /// Returns a time up to ten years away from the correct one.
-pub fn wrong_time_ms(rng: &mut Rng) -> u64 {
+pub fn random_skewed_time_ms(rng: &mut Rng) -> u64 {
     START_TIME_MS - TEN_YEARS_MS + rng.random_range(0..2 * TEN_YEARS_MS)
 }
 
-pub fn home_in(catalog: &Catalog) -> Arc<StreamHome> {
-    catalog.homes().get_any(STREAM).expect("the stream has a home").clone()
+pub fn stream_home(catalog: &Catalog) -> Arc<StreamHome> {
+    catalog.homes().home_of_any_stream(STREAM).expect("the stream has a home").clone()
 }
 
 pub fn stream_settings(catalog: &Catalog) -> &StreamSettings {
@@ -38,10 +38,15 @@ pub fn stream_settings(catalog: &Catalog) -> &StreamSettings {
 }
 
 /// Applies a change to a copy of `catalog`. Returns `None` if the change is rejected or has no effect.
-pub fn with_change(catalog: &Catalog, request: u64, clock_ms: u64, change: Change) -> Option<Catalog> {
+pub fn catalog_with_change(
+    catalog: &Catalog,
+    request: u64,
+    clock_ms: u64,
+    change: CatalogChange,
+) -> Option<Catalog> {
     let (mut catalog, request_id) = (catalog.clone(), RequestId(Uuid::from_u128(request.into())));
     let outcome = catalog.apply(Command { request_id, proposed_at: Timestamp(clock_ms), change }).ok()?;
-    (outcome != Outcome::HomesChanged(false)).then_some(catalog)
+    (outcome != CommandOutcome::HomesChanged(false)).then_some(catalog)
 }
 
 /// Returns a catalog with a stream that has one partition, and its home in the first region. Two regions get a witness.
@@ -49,47 +54,47 @@ pub fn initial_catalog(region_count: usize, global_order: bool) -> Catalog {
     let locations = 0..region_count.max(3);
     let region_row = |region: usize| RegionRow {
         state: if region < region_count { RegionState::Active } else { RegionState::Witness },
-        ..RegionRow::first_incarnation(region_id(region), region_name(region), 1)
+        ..RegionRow::at_first_incarnation(region_id(region), region_name(region), 1)
     };
     let node_rows = |region: usize| {
         let node_count = if region < region_count { NODES_PER_REGION as u32 } else { 1 };
         first_node_ids(region, node_count).map(move |id| node_row(id, region))
     };
-    let genesis = Change::Genesis(Genesis {
+    let genesis = CatalogChange::BootstrapCluster(BootstrapCluster {
         cluster: CLUSTER_UUID,
         feature_level: MAX_FEATURE_LEVEL,
         regions: locations.clone().map(region_row).collect(),
-        nodes: locations.flat_map(node_rows).collect(),
+        founders: locations.flat_map(node_rows).collect(),
     });
     let home =
         v1::HomeSettings { region: region_name(0).to_string(), automatic_failover: false, global_order };
-    let create = Change::home(HomeChange::CreateStream(v1::CatalogCreateHomeStream {
+    let create = CatalogChange::from_home_change(HomeChange::CreateStream(v1::CatalogCreateHomeStream {
         tenant_id: TenantId::DEFAULT.0,
         name: "orders".to_owned(),
         settings: Some(v1::StreamSettings { partitions: 1, home: Some(home), ..Default::default() }),
     }));
-    with_change(&Catalog::default(), u64::MAX, START_TIME_MS, genesis)
-        .and_then(|catalog| with_change(&catalog, u64::MAX - 1, START_TIME_MS, create))
+    catalog_with_change(&Catalog::default(), u64::MAX, START_TIME_MS, genesis)
+        .and_then(|catalog| catalog_with_change(&catalog, u64::MAX - 1, START_TIME_MS, create))
         .expect("the catalog accepts the cluster and the stream")
 }
 
 /// Returns the change that adds a partition, up to [`MAX_PARTITIONS`].
-pub fn add_partition(catalog: &Catalog) -> Change {
+pub fn change_to_add_partition(catalog: &Catalog) -> CatalogChange {
     let mut settings = stream_settings(catalog).clone();
     settings.partitions = MAX_PARTITIONS.min(settings.partitions + 1);
-    Change::UpdateStream(UpdateStream { id: STREAM, settings, expected_version: None })
+    CatalogChange::UpdateStream(UpdateStream { id: STREAM, settings, expected_version: None })
 }
 
 /// Returns the change that begins a move, unless `revision` is set and the home has changed since.
-pub fn begin_move(Move { to, is_forced }: Move, revision: Option<u64>) -> Change {
+pub fn change_to_begin_move(Move { to, is_forced }: Move, revision: Option<u64>) -> CatalogChange {
     let begin =
         v1::CatalogBeginMove { stream_id: STREAM.0, region: to.0.into(), forced: is_forced, revision };
-    Change::home(HomeChange::BeginMove(begin))
+    CatalogChange::from_home_change(HomeChange::BeginMove(begin))
 }
 
 /// Returns the change that finishes the move of a revision, or cancels it if `ends` is `None`.
-pub fn end_move(revision: u64, ends: Option<&Cursor>, voters: &BTreeSet<Origin>) -> Change {
-    Change::home(HomeChange::EndMove(v1::CatalogEndMove {
+pub fn change_to_end_move(revision: u64, ends: Option<&Cursor>, voters: &BTreeSet<Origin>) -> CatalogChange {
+    CatalogChange::from_home_change(HomeChange::EndMove(v1::CatalogEndMove {
         stream_id: STREAM.0,
         revision,
         ends: ends.map(Cursor::to_bytes).unwrap_or_default().into(),

@@ -24,4 +24,4 @@ pub mod topology;
 pub mod trace;
 mod write_queue;
 
-pub use cluster::has_planned_stops;
+pub use cluster::seed_has_planned_stops;

@@ -90,7 +90,7 @@ fn main() -> ExitCode {
                 parse_mutant(mutant.as_deref()),
             )
         }
-        Command::Replay { seed, trace, mutant } => replay(seed, trace, parse_mutant(mutant.as_deref())),
+        Command::Replay { seed, trace, mutant } => replay_seed(seed, trace, parse_mutant(mutant.as_deref())),
         Command::Mutants { seeds, from, jobs, only } => {
             run_mutants(seeds, from, jobs, parse_mutant(only.as_deref()))
         }
@@ -121,7 +121,7 @@ fn run_seeds(
     let mut coverage = Coverage::default();
     let (mut failed_seeds, mut too_short_seeds) = (Vec::new(), Vec::new());
     let seeds = first_seed..first_seed.saturating_add(seed_count);
-    let seeds = seeds.filter(|seed| !only_topology_seeds || topology::changes_topology(*seed));
+    let seeds = seeds.filter(|seed| !only_topology_seeds || topology::seed_changes_topology(*seed));
     run::run_histories(seeds, jobs, mutant, |outcome| {
         histories += 1;
         events += outcome.event_count;
@@ -169,7 +169,7 @@ fn run_seeds(
     ExitCode::FAILURE
 }
 
-fn replay(seed: u64, trace: bool, mutant: Option<Mutant>) -> ExitCode {
+fn replay_seed(seed: u64, trace: bool, mutant: Option<Mutant>) -> ExitCode {
     let outcome = run::run_history(seed, mutant, trace);
     let mut out = io::stdout().lock();
     for line in &outcome.trace_lines {
@@ -202,10 +202,13 @@ fn run_mutants(max_seeds: u64, first_seed: u64, jobs: usize, only_mutant: Option
         Mutant::ALL.into_iter().filter(|mutant| only_mutant.is_none_or(|only_mutant| only_mutant == *mutant))
     {
         let result = mutants::find_seed_exposing_mutant(mutant, first_seed, max_seeds, jobs);
-        let (invariant, seeds_tried, other_violations) =
-            (mutants::violated_invariant(mutant), result.seeds_tried, result.seeds_failing_other_checkers);
+        let (invariant, seeds_tried, other_violations) = (
+            mutants::invariant_violated_by_mutant(mutant),
+            result.seeds_tried,
+            result.seeds_failing_other_checkers,
+        );
         mutant_count += 1;
-        match result.caught_by {
+        match result.exposing_seed_and_violation {
             Some((seed, violation)) => {
                 caught_count += 1;
                 println!("| {mutant:?} | {invariant} | {seeds_tried} | {seed} | {other_violations} |");

@@ -12,14 +12,14 @@ pub struct MutantResult {
     pub mutant: Mutant,
     /// The first seed with which the expected checker caught the mutant (an injected bug), and the violation that it
     /// reported. The same seed passes without the mutant.
-    pub caught_by: Option<(u64, Violation)>,
+    pub exposing_seed_and_violation: Option<(u64, Violation)>,
     /// Number of earlier seeds in which another checker failed first. One bug often violates several invariants.
     pub seeds_failing_other_checkers: usize,
     pub seeds_tried: u64,
 }
 
 /// Returns the invariant that a mutant violates, whose checker must catch it.
-pub fn violated_invariant(mutant: Mutant) -> Invariant {
+pub fn invariant_violated_by_mutant(mutant: Mutant) -> Invariant {
     match mutant {
         Mutant::AckBeforeFlush
         | Mutant::OldEpochCounts
@@ -28,38 +28,38 @@ pub fn violated_invariant(mutant: Mutant) -> Invariant {
         | Mutant::OneMajority
         | Mutant::ShortestWins
         | Mutant::OldDurableMark
-        | Mutant::DoubtCounts => Invariant::DurableAck,
+        | Mutant::DoubtCounts => Invariant::AckedFramesAreDurable,
         Mutant::PromiseNotSynced
         | Mutant::FencedCounts
         | Mutant::FencedReports
-        | Mutant::DoubtFollowsAtOnce => Invariant::PromisesHold,
-        Mutant::NoTruncation => Invariant::SameBytes,
+        | Mutant::DoubtFollowsAtOnce => Invariant::EpochPromisesHold,
+        Mutant::NoTruncation => Invariant::ReplicasAgree,
         Mutant::UncommittedLeaves => Invariant::OnlyCommittedVisible,
         Mutant::ResumeTooFar | Mutant::PastForgotten | Mutant::PublishesTooEarly => {
             Invariant::NoGapOrDuplicate
         }
         Mutant::StaleRead => Invariant::LinearizableReads,
-        Mutant::TrimmedPastReader => Invariant::Retention,
-        Mutant::RowsForgotten => Invariant::RowsMatchLog,
-        Mutant::GapNotTold => Invariant::NoCursorAhead,
-        Mutant::SliceSkipped => Invariant::NoFault,
-        Mutant::AppliedPastFlushed => Invariant::MarksInOrder,
+        Mutant::TrimmedPastReader => Invariant::RetainedEventsStayReadable,
+        Mutant::RowsForgotten => Invariant::StateRowsMatchLog,
+        Mutant::GapNotTold => Invariant::ConsumedOnceInOrder,
+        Mutant::SliceSkipped => Invariant::NoShardFaultWithoutDamage,
+        Mutant::AppliedPastFlushed => Invariant::LogPositionsInOrder,
         Mutant::TruncationNotWritten
         | Mutant::PastIsReplayed
         | Mutant::MarkForgotten
         | Mutant::ReleasedTooEarly
         | Mutant::OverlapAckedEarly
         | Mutant::TruncationForgotten => Invariant::RecoveryMatchesDisk,
-        Mutant::LeasedBeforeKept | Mutant::CommitNotFenced => Invariant::OneHolder,
-        Mutant::CommitsWhatWasRead => Invariant::CommittedWasHandled,
+        Mutant::LeasedBeforeKept | Mutant::CommitNotFenced => Invariant::OneOwnerAtATime,
+        Mutant::CommitsWhatWasRead => Invariant::CommittedEventsWereHandled,
         Mutant::QueueReadsOn => Invariant::NoEventLost,
-        Mutant::LettersNotNoted | Mutant::RowsTornApart => Invariant::SettledOnce,
-        Mutant::ResidencyIgnored => Invariant::Residency,
+        Mutant::LettersNotNoted | Mutant::RowsTornApart => Invariant::CompletedOrDeadLetteredOnce,
+        Mutant::ResidencyIgnored => Invariant::DataResidency,
         Mutant::DrainNotAwaited => Invariant::DrainLosesNothing,
-        Mutant::LimitNotCharged => Invariant::LinkControls,
-        Mutant::RestartedLeads => Invariant::OneWriter,
+        Mutant::LimitNotCharged => Invariant::LinkPauseAndLimitHold,
+        Mutant::RestartedLeads => Invariant::OneWriterPerEpoch,
         Mutant::HlcGoesBack => Invariant::MonotonicHlc,
-        Mutant::DoubtEndsEarly | Mutant::DoubtNotWritten => Invariant::DoubtUntilRepaired,
+        Mutant::DoubtEndsEarly | Mutant::DoubtNotWritten => Invariant::InDoubtUntilRepaired,
     }
 }
 
@@ -71,8 +71,8 @@ pub fn find_seed_exposing_mutant(
     max_seeds: u64,
     jobs: usize,
 ) -> MutantResult {
-    let first_seed = match violated_invariant(mutant) {
-        Invariant::Residency | Invariant::DrainLosesNothing | Invariant::LinkControls => {
+    let first_seed = match invariant_violated_by_mutant(mutant) {
+        Invariant::DataResidency | Invariant::DrainLosesNothing | Invariant::LinkPauseAndLimitHold => {
             first_seed.max(topology::FIRST_TOPOLOGY_SEED)
         }
         _ if mutant == Mutant::OverlapAckedEarly => first_seed.max(topology::FIRST_TOPOLOGY_SEED),
@@ -82,7 +82,7 @@ pub fn find_seed_exposing_mutant(
     let mut seeds_failing_other_checkers = Vec::new();
     run::run_histories(first_seed..first_seed + max_seeds, jobs, Some(mutant), |outcome| {
         match outcome.violation {
-            Some(violation) if violation.invariant != violated_invariant(mutant) => {
+            Some(violation) if violation.invariant != invariant_violated_by_mutant(mutant) => {
                 seeds_failing_other_checkers.push(outcome.seed)
             }
             Some(violation)
@@ -100,5 +100,10 @@ pub fn find_seed_exposing_mutant(
     let seeds_tried = if first_catching_run.is_some() { catching_seed - first_seed + 1 } else { max_seeds };
     let seeds_failing_other_checkers =
         seeds_failing_other_checkers.into_iter().filter(|seed| *seed < catching_seed).count();
-    MutantResult { mutant, caught_by: first_catching_run, seeds_failing_other_checkers, seeds_tried }
+    MutantResult {
+        mutant,
+        exposing_seed_and_violation: first_catching_run,
+        seeds_failing_other_checkers,
+        seeds_tried,
+    }
 }

@@ -14,9 +14,9 @@ use crate::coverage::Coverage;
 use crate::{delivery, homes, ordered};
 
 /// Minimum number of client operations in a simulation run.
-pub const MIN_OPERATIONS: u64 = 100;
+pub const MIN_OPERATIONS_PER_RUN: u64 = 100;
 /// Minimum number of faults in a simulation run.
-pub const MIN_FAULT_COUNT: u64 = 3;
+pub const MIN_FAULTS_PER_RUN: u64 = 3;
 
 /// The result of simulating one seed.
 #[derive(Debug)]
@@ -41,7 +41,7 @@ impl RunOutcome {
     /// Returns whether the run passed with too few operations or faults to be meaningful.
     pub fn is_too_short(&self) -> bool {
         self.violation.is_none()
-            && (self.operation_count < MIN_OPERATIONS || self.fault_count < MIN_FAULT_COUNT)
+            && (self.operation_count < MIN_OPERATIONS_PER_RUN || self.fault_count < MIN_FAULTS_PER_RUN)
     }
 }
 
@@ -73,11 +73,12 @@ pub fn run_history(seed: u64, mutant: Option<Mutant>, keep_trace: bool) -> RunOu
     PANIC_MESSAGE.set(Some(String::new()));
     let mut cluster = SimCluster::new(seed, keep_trace);
     let run_simulations = || {
-        cluster.checkers.violation = delivery::run_history(seed, &mut cluster.trace, &mut cluster.coverage);
+        cluster.checkers.violation =
+            delivery::run_delivery_simulation(seed, &mut cluster.trace, &mut cluster.coverage);
         // Skip the home and ordered streams if a mutant is enabled, because they run none of the code that has mutants.
         if !cluster.has_violation() && mutant.is_none() {
             cluster.checkers.violation =
-                homes::run_history(seed, None, &mut cluster.trace, &mut cluster.coverage)
+                homes::run_home_simulation(seed, None, &mut cluster.trace, &mut cluster.coverage)
                     .or_else(|| ordered::run_history(seed, None, &mut cluster.trace, &mut cluster.coverage));
         }
         if !cluster.has_violation() {
@@ -88,7 +89,7 @@ pub fn run_history(seed: u64, mutant: Option<Mutant>, keep_trace: bool) -> RunOu
     let panic_message = PANIC_MESSAGE.take().unwrap_or_default();
     if result.is_err() {
         let failure = Err(panic_message.replace('\n', " "));
-        cluster.record_result(Invariant::CoreAssertions, failure);
+        cluster.record_result(Invariant::NoAssertionFails, failure);
     }
     let (trace_hash, duration_us) = (cluster.trace.hash(), cluster.now_us);
     RunOutcome {
@@ -96,7 +97,7 @@ pub fn run_history(seed: u64, mutant: Option<Mutant>, keep_trace: bool) -> RunOu
         trace_hash,
         violation: cluster.checkers.violation.take(),
         event_count: cluster.step_count,
-        operation_count: cluster.operation_count,
+        operation_count: cluster.client_operation_count,
         fault_count: cluster.fault_count,
         duration_us,
         coverage: std::mem::take(&mut cluster.coverage),

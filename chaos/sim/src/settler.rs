@@ -1,9 +1,9 @@
 //! Compacts the volume files of a simulated process in the same order as the production retention thread, but one step
 //! at a time.
 
-use meridian_storage::compaction::{Compaction, CompactionError, CompactionStep};
+use meridian_storage::compaction::{CompactionError, CompactionStep, FileCompactionPlan};
 use meridian_storage::index::{CompactionResult, Index};
-use meridian_storage::{Entry, FrameLocation, Volume};
+use meridian_storage::{FrameLocation, Volume, VolumeEntry};
 use meridian_types::ShardId;
 
 /// Maximum bytes rewritten in one compaction step.
@@ -13,13 +13,13 @@ const MAX_COMPACTION_STEP_BYTES: usize = 6_000;
 #[derive(Debug, Default)]
 pub struct SimCompactor {
     /// Volume files still to be compacted in this retention pass.
-    pub pending_files: Vec<u64>,
+    pub files_to_compact: Vec<u64>,
     /// The number of the file being compacted, and its compaction plan.
-    current_compaction: Option<(u64, Compaction)>,
+    current_compaction: Option<(u64, FileCompactionPlan)>,
     /// The current step, which is written to the volume and then recorded in the index.
     current_step: Option<CompactionStep>,
     /// Files that are compacted but not yet released, each with the number of its last write round.
-    pub settled_files: Vec<(u64, u64)>,
+    pub compacted_files_to_release: Vec<(u64, u64)>,
 }
 
 impl SimCompactor {
@@ -32,7 +32,7 @@ impl SimCompactor {
         &mut self,
         index: &Index,
         volume: &Volume,
-    ) -> Result<Option<(ShardId, Vec<Entry>)>, CompactionError> {
+    ) -> Result<Option<(ShardId, Vec<VolumeEntry>)>, CompactionError> {
         let reader = volume.reader();
         loop {
             if let Some((file, mut compaction)) = self.current_compaction.take() {
@@ -41,12 +41,12 @@ impl SimCompactor {
                     (self.current_compaction, self.current_step) = (Some((file, compaction)), Some(step));
                     return Ok(Some(shard_entries));
                 }
-                self.settled_files.push((file, compaction.last_round_number()));
+                self.compacted_files_to_release.push((file, compaction.last_write_round()));
             }
-            let Some(file) = self.pending_files.pop() else { return Ok(None) };
+            let Some(file) = self.files_to_compact.pop() else { return Ok(None) };
             if let Ok(Some(scanned_file)) = reader.scan(file) {
                 self.current_compaction =
-                    Compaction::plan(&scanned_file, &volume.log_ends(), index, &reader)?
+                    FileCompactionPlan::plan(&scanned_file, &volume.log_ends(), index, &reader)?
                         .map(|compaction| (file, compaction));
             }
         }

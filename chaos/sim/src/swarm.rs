@@ -15,32 +15,32 @@ pub struct FaultWeights {
     pub crash_leader: u32,
     pub crash_many_nodes: u32,
     pub power_loss: u32,
-    pub power_loss_all: u32,
-    pub fsync_error_weight: u32,
-    pub cut_one_way: u32,
+    pub power_loss_all_nodes: u32,
+    pub fsync_error: u32,
+    pub one_way_partition: u32,
     pub isolate_node: u32,
-    pub network_split_weight: u32,
+    pub network_split: u32,
     pub connection_reset: u32,
     pub clock_jump: u32,
     pub depose_placement_leader: u32,
     pub slow_disk: u32,
     pub freeze_process: u32,
-    pub cut_wan_link: u32,
+    pub disconnect_wan_link: u32,
     pub drain_node: u32,
     pub move_replica: u32,
-    pub join_node_weight: u32,
-    pub remove_node_weight: u32,
-    pub set_replication: u32,
+    pub join_node: u32,
+    pub remove_node: u32,
+    pub change_replication_factor: u32,
     pub disk_full: u32,
     pub region_lost: u32,
-    pub long_wan_cut: u32,
+    pub long_wan_outage: u32,
     pub bit_flip: u32,
     pub disk_loss: u32,
 }
 
 /// The randomly chosen topology, delays and fault weights of one simulation run.
 #[derive(Clone, Debug)]
-pub struct SwarmConfig {
+pub struct SwarmTestConfig {
     pub region_count: usize,
     /// Number of nodes in each region.
     pub nodes_per_region: Vec<u32>,
@@ -57,28 +57,28 @@ pub struct SwarmConfig {
     /// Maximum message delay within a region.
     pub max_lan_delay_us: u64,
     pub max_wan_delay_us: u64,
-    pub max_sync_delay_us: u64,
+    pub max_fsync_delay_us: u64,
     /// Whether messages on one connection can overtake each other.
     pub reorder_messages: bool,
     /// Whether messages can be duplicated.
     pub duplicate_messages: bool,
     /// Maximum number of frames in one message to a follower.
-    pub max_batch_frames: usize,
+    pub max_frames_per_message: usize,
     pub max_round_bytes: usize,
-    pub file_bytes: u64,
+    pub volume_file_bytes: u64,
     pub max_placement_lag_us: u64,
-    pub max_downtime_us: u64,
+    pub max_node_downtime_us: u64,
     pub max_in_flight_batches: usize,
     pub fault_weights: FaultWeights,
-    pub driver: driver::Config,
+    pub driver_config: driver::DriverConfig,
     pub link_credit_bytes: u64,
     /// Average interval between index flushes.
     pub index_flush_interval_us: u64,
     /// Chance, in per cent, of a fault on a node just after it promises a leader epoch or becomes leader.
-    pub election_fault_percent: u32,
+    pub election_fault_chance_percent: u32,
 }
 
-impl SwarmConfig {
+impl SwarmTestConfig {
     /// Chooses a random configuration.
     pub fn random(rng: &mut Rng) -> Self {
         let region_count = [1, 2, 2, 2, 3][rng.random_range(0..5)];
@@ -92,25 +92,25 @@ impl SwarmConfig {
             &mut fault_weights.crash_leader,
             &mut fault_weights.crash_many_nodes,
             &mut fault_weights.power_loss,
-            &mut fault_weights.power_loss_all,
-            &mut fault_weights.fsync_error_weight,
-            &mut fault_weights.cut_one_way,
+            &mut fault_weights.power_loss_all_nodes,
+            &mut fault_weights.fsync_error,
+            &mut fault_weights.one_way_partition,
             &mut fault_weights.isolate_node,
-            &mut fault_weights.network_split_weight,
+            &mut fault_weights.network_split,
             &mut fault_weights.connection_reset,
             &mut fault_weights.clock_jump,
             &mut fault_weights.depose_placement_leader,
             &mut fault_weights.slow_disk,
             &mut fault_weights.freeze_process,
-            &mut fault_weights.cut_wan_link,
+            &mut fault_weights.disconnect_wan_link,
             &mut fault_weights.drain_node,
             &mut fault_weights.move_replica,
-            &mut fault_weights.join_node_weight,
-            &mut fault_weights.remove_node_weight,
-            &mut fault_weights.set_replication,
+            &mut fault_weights.join_node,
+            &mut fault_weights.remove_node,
+            &mut fault_weights.change_replication_factor,
             &mut fault_weights.disk_full,
             &mut fault_weights.region_lost,
-            &mut fault_weights.long_wan_cut,
+            &mut fault_weights.long_wan_outage,
             &mut fault_weights.bit_flip,
             &mut fault_weights.disk_loss,
         ];
@@ -121,21 +121,21 @@ impl SwarmConfig {
         fault_weights.crash += 1;
         // Keep region loss, long WAN cuts and disk loss rare, because they last long and would crowd out other faults.
         fault_weights.region_lost = fault_weights.region_lost.min(1);
-        fault_weights.long_wan_cut = fault_weights.long_wan_cut.min(1);
+        fault_weights.long_wan_outage = fault_weights.long_wan_outage.min(1);
         fault_weights.disk_loss = fault_weights.disk_loss.min(1);
         let random_duration =
             |from: u64, to: u64, rng: &mut Rng| Duration::from_millis(rng.random_range(from..=to));
-        let driver = driver::Config {
+        let driver_config = driver::DriverConfig {
             heartbeat_timeout: random_duration(300, 1_000, rng),
-            startup_grace: random_duration(100, 500, rng),
-            takeover_timeout: random_duration(500, 1_000, rng),
-            longer_log_wait: random_duration(50, 1_000, rng),
+            first_heartbeat_timeout: random_duration(100, 500, rng),
+            leader_takeover_timeout: random_duration(500, 1_000, rng),
+            wait_for_replica_with_longer_log: random_duration(50, 1_000, rng),
             preferred_leader_wait: random_duration(0, 50, rng),
             fence_retry_interval: random_duration(50, 150, rng),
-            dead_member_grace: random_duration(1_500, 4_000, rng),
+            dead_member_replacement_delay: random_duration(1_500, 4_000, rng),
             dead_learner_timeout: random_duration(1_000, 2_000, rng),
-            max_takeover_timeout: Duration::from_secs(8),
-            ..driver::Config::default()
+            max_leader_takeover_timeout: Duration::from_secs(8),
+            ..driver::DriverConfig::default()
         };
         Self {
             region_count,
@@ -150,20 +150,20 @@ impl SwarmConfig {
             fault_interval_us: [150_000, 400_000, 800_000, 1_500_000][rng.random_range(0..4)],
             max_lan_delay_us: [300, 2_000, 15_000][rng.random_range(0..3)],
             max_wan_delay_us: [2_000, 30_000, 120_000][rng.random_range(0..3)],
-            max_sync_delay_us: [200, 2_000, 20_000, 60_000][rng.random_range(0..4)],
+            max_fsync_delay_us: [200, 2_000, 20_000, 60_000][rng.random_range(0..4)],
             reorder_messages: rng.random_bool(0.3),
             duplicate_messages: rng.random_bool(0.3),
-            max_batch_frames: [1, 1, 4, 64][rng.random_range(0..4)],
+            max_frames_per_message: [1, 1, 4, 64][rng.random_range(0..4)],
             max_round_bytes: [6 << 10, 24 << 10][rng.random_range(0..2)],
-            file_bytes: [64 << 10, 256 << 10][rng.random_range(0..2)],
+            volume_file_bytes: [64 << 10, 256 << 10][rng.random_range(0..2)],
             max_placement_lag_us: [1_000, 20_000, 200_000, 1_500_000][rng.random_range(0..4)],
-            max_downtime_us: [50_000, 500_000, 2_500_000][rng.random_range(0..3)],
+            max_node_downtime_us: [50_000, 500_000, 2_500_000][rng.random_range(0..3)],
             max_in_flight_batches: rng.random_range(1..=3),
             fault_weights,
-            driver,
+            driver_config,
             link_credit_bytes: [2_000, 30_000][rng.random_range(0..2)],
             index_flush_interval_us: [100_000, 1_000_000, 8_000_000][rng.random_range(0..3)],
-            election_fault_percent: [0, 0, 10, 40][rng.random_range(0..4)],
+            election_fault_chance_percent: [0, 0, 10, 40][rng.random_range(0..4)],
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use meridian_shard::{LogPoint, VerifiedFrames};
-use meridian_storage::{Entry, FrameLocation};
+use meridian_storage::{FrameLocation, VolumeEntry};
 use meridian_types::{LeaderEpoch, Seq, ShardId};
 
 /// The notification that a shard receives once its whole submission is synced.
@@ -11,95 +11,109 @@ use meridian_types::{LeaderEpoch, Seq, ShardId};
 pub enum WriteCompletion {
     Frames(Vec<(LogPoint, FrameLocation)>),
     Truncation(LogPoint),
-    Promise(LeaderEpoch),
-    Doubt(Option<Seq>),
+    EpochPromise(LeaderEpoch),
+    InDoubtMarker(Option<Seq>),
     Repaired(VerifiedFrames, Vec<Option<FrameLocation>>),
-    Settled(Vec<Option<FrameLocation>>),
-    Discarded,
+    Compacted(Vec<Option<FrameLocation>>),
+    FramesDiscarded,
 }
 
 /// Entries of one shard, written in order.
 #[derive(Debug)]
-pub struct Submission {
+pub struct WriteSubmission {
     shard: ShardId,
-    entries: Vec<Entry>,
+    entries: Vec<VolumeEntry>,
     completion: WriteCompletion,
     next_entry_index: usize,
-    synced_count: usize,
+    synced_entry_count: usize,
     is_entry_skipped: Vec<bool>,
-    locations: Vec<Option<FrameLocation>>,
+    frame_locations: Vec<Option<FrameLocation>>,
 }
 
 /// The write queue of one volume.
 #[derive(Debug, Default)]
 pub struct WriteQueue {
-    incoming: VecDeque<Submission>,
-    pending: VecDeque<Submission>,
+    incoming_submissions: VecDeque<WriteSubmission>,
+    scheduled_submissions: VecDeque<WriteSubmission>,
     /// Entries of the write round (one write and fsync) in progress.
-    current_round: Option<Vec<Entry>>,
+    current_round: Option<Vec<VolumeEntry>>,
     /// Number of frames not written because a later truncation removed them.
-    pub skipped_frames: u64,
+    pub skipped_frame_count: u64,
 }
 
 impl WriteQueue {
-    pub fn append(&mut self, shard: ShardId, entries: Vec<Entry>) {
+    pub fn append(&mut self, shard: ShardId, entries: Vec<VolumeEntry>) {
         self.push(shard, entries, WriteCompletion::Frames(Vec::new()));
     }
 
     pub fn truncate(&mut self, shard: ShardId, after: LogPoint) {
         self.push(
             shard,
-            vec![Entry::Truncation { shard, from: after.seq.next() }],
+            vec![VolumeEntry::Truncation { shard, first_dropped_seq: after.seq.next() }],
             WriteCompletion::Truncation(after),
         );
     }
 
-    pub fn discard(&mut self, shard: ShardId, from: Seq) {
-        self.push(shard, vec![Entry::Truncation { shard, from }], WriteCompletion::Discarded);
+    pub fn discard_frames_from(&mut self, shard: ShardId, first_dropped_seq: Seq) {
+        self.push(
+            shard,
+            vec![VolumeEntry::Truncation { shard, first_dropped_seq }],
+            WriteCompletion::FramesDiscarded,
+        );
     }
 
-    pub fn write_promise(&mut self, promise: meridian_storage::Promise) {
-        self.push(promise.shard, vec![Entry::Promise(promise)], WriteCompletion::Promise(promise.epoch));
+    pub fn write_epoch_promise(&mut self, promise: meridian_storage::EpochPromise) {
+        self.push(
+            promise.shard,
+            vec![VolumeEntry::EpochPromise(promise)],
+            WriteCompletion::EpochPromise(promise.epoch),
+        );
     }
 
-    pub fn write_doubt(&mut self, shard: ShardId, from: Option<Seq>) {
-        self.push(shard, vec![Entry::Doubt { shard, from }], WriteCompletion::Doubt(from));
+    pub fn write_in_doubt_marker(&mut self, shard: ShardId, doubt_start_seq: Option<Seq>) {
+        self.push(
+            shard,
+            vec![VolumeEntry::InDoubtStateChange { shard, doubt_start_seq }],
+            WriteCompletion::InDoubtMarker(doubt_start_seq),
+        );
     }
 
-    pub fn queue_repair(&mut self, shard: ShardId, verified_frames: VerifiedFrames) {
+    pub fn enqueue_repair(&mut self, shard: ShardId, verified_frames: VerifiedFrames) {
         self.push(shard, verified_frames.entries(), WriteCompletion::Repaired(verified_frames, Vec::new()));
     }
 
-    pub fn enqueue_compaction_write(&mut self, shard: ShardId, entries: Vec<Entry>) {
-        self.push(shard, entries, WriteCompletion::Settled(Vec::new()));
+    pub fn enqueue_compaction_write(&mut self, shard: ShardId, entries: Vec<VolumeEntry>) {
+        self.push(shard, entries, WriteCompletion::Compacted(Vec::new()));
     }
 
-    fn push(&mut self, shard: ShardId, entries: Vec<Entry>, completion: WriteCompletion) {
-        let (is_entry_skipped, locations) = (vec![false; entries.len()], vec![None; entries.len()]);
-        self.incoming.push_back(Submission {
+    fn push(&mut self, shard: ShardId, entries: Vec<VolumeEntry>, completion: WriteCompletion) {
+        let (is_entry_skipped, frame_locations) = (vec![false; entries.len()], vec![None; entries.len()]);
+        self.incoming_submissions.push_back(WriteSubmission {
             shard,
             entries,
             completion,
             next_entry_index: 0,
-            synced_count: 0,
+            synced_entry_count: 0,
             is_entry_skipped,
-            locations,
+            frame_locations,
         });
     }
 
     /// Returns whether nothing is queued or being written.
     pub fn is_idle(&self) -> bool {
-        self.incoming.is_empty() && self.pending.is_empty() && self.current_round.is_none()
+        self.incoming_submissions.is_empty()
+            && self.scheduled_submissions.is_empty()
+            && self.current_round.is_none()
     }
 
     /// Returns whether no write is in progress and nothing is queued for `shard`.
     pub fn is_idle_for(&self, shard: ShardId) -> bool {
-        let has_nothing_for_shard = |queue: &VecDeque<Submission>| {
+        let has_nothing_for_shard = |queue: &VecDeque<WriteSubmission>| {
             queue.iter().all(|queued_submission| queued_submission.shard != shard)
         };
         self.current_round.is_none()
-            && has_nothing_for_shard(&self.incoming)
-            && has_nothing_for_shard(&self.pending)
+            && has_nothing_for_shard(&self.incoming_submissions)
+            && has_nothing_for_shard(&self.scheduled_submissions)
     }
 
     pub fn is_writing(&self) -> bool {
@@ -109,21 +123,24 @@ impl WriteQueue {
     /// Collects queued entries into the next write round (one write and fsync). Returns false if there is nothing to
     /// write.
     pub fn start_round(&mut self, max_bytes: usize) -> bool {
-        for mut submission in std::mem::take(&mut self.incoming) {
+        for mut submission in std::mem::take(&mut self.incoming_submissions) {
             for index in 0..submission.entries.len() {
-                if let Entry::Truncation { shard, from } = submission.entries[index] {
-                    self.skipped_frames += self
-                        .pending
+                if let VolumeEntry::Truncation { shard, first_dropped_seq } = submission.entries[index] {
+                    self.skipped_frame_count += self
+                        .scheduled_submissions
                         .iter_mut()
-                        .map(|queued_submission| queued_submission.skip_truncated(shard, from, usize::MAX))
+                        .map(|queued_submission| {
+                            queued_submission.skip_truncated_frames(shard, first_dropped_seq, usize::MAX)
+                        })
                         .sum::<u64>();
-                    self.skipped_frames += submission.skip_truncated(shard, from, index);
+                    self.skipped_frame_count +=
+                        submission.skip_truncated_frames(shard, first_dropped_seq, index);
                 }
             }
-            self.pending.push_back(submission);
+            self.scheduled_submissions.push_back(submission);
         }
         let (mut round, mut round_bytes) = (Vec::new(), 0);
-        'all: for submission in &mut self.pending {
+        'all: for submission in &mut self.scheduled_submissions {
             while let Some(entry) = submission.entries.get(submission.next_entry_index) {
                 if !submission.is_entry_skipped[submission.next_entry_index] {
                     round_bytes += entry.encoded_len();
@@ -135,13 +152,13 @@ impl WriteQueue {
                 submission.next_entry_index += 1;
             }
         }
-        let has_work = !self.pending.is_empty();
+        let has_work = !self.scheduled_submissions.is_empty();
         self.current_round = has_work.then_some(round);
         has_work
     }
 
     /// Returns the entries of the write round in progress.
-    pub fn round_entries(&self) -> &[Entry] {
+    pub fn round_entries(&self) -> &[VolumeEntry] {
         self.current_round.as_deref().unwrap_or_default()
     }
 
@@ -149,35 +166,37 @@ impl WriteQueue {
     pub fn finish_round(&mut self, locations: Vec<Option<FrameLocation>>) -> Vec<(ShardId, WriteCompletion)> {
         self.current_round = None;
         let mut locations = locations.into_iter();
-        for submission in &mut self.pending {
-            for index in submission.synced_count..submission.next_entry_index {
+        for submission in &mut self.scheduled_submissions {
+            for index in submission.synced_entry_count..submission.next_entry_index {
                 if !submission.is_entry_skipped[index] {
-                    submission.locations[index] = locations.next().flatten();
+                    submission.frame_locations[index] = locations.next().flatten();
                 }
             }
-            submission.synced_count = submission.next_entry_index;
+            submission.synced_entry_count = submission.next_entry_index;
             if submission.next_entry_index < submission.entries.len() {
                 break;
             }
         }
         let mut completions = Vec::new();
-        while let Some(finished_submission) = self.pending.pop_front_if(|queued_submission| {
+        while let Some(finished_submission) = self.scheduled_submissions.pop_front_if(|queued_submission| {
             queued_submission.next_entry_index == queued_submission.entries.len()
         }) {
             let completion = match finished_submission.completion {
                 WriteCompletion::Frames(_) => {
                     let entry_locations =
-                        finished_submission.entries.iter().zip(finished_submission.locations);
+                        finished_submission.entries.iter().zip(finished_submission.frame_locations);
                     WriteCompletion::Frames(
                         entry_locations
-                            .filter_map(|(entry, location)| Some((log_point(entry)?, location?)))
+                            .filter_map(|(entry, location)| Some((log_point_of_entry(entry)?, location?)))
                             .collect(),
                     )
                 }
                 WriteCompletion::Repaired(verified_frames, _) => {
-                    WriteCompletion::Repaired(verified_frames, finished_submission.locations)
+                    WriteCompletion::Repaired(verified_frames, finished_submission.frame_locations)
                 }
-                WriteCompletion::Settled(_) => WriteCompletion::Settled(finished_submission.locations),
+                WriteCompletion::Compacted(_) => {
+                    WriteCompletion::Compacted(finished_submission.frame_locations)
+                }
                 other => other,
             };
             completions.push((finished_submission.shard, completion));
@@ -186,11 +205,11 @@ impl WriteQueue {
     }
 }
 
-impl Submission {
-    fn skip_truncated(&mut self, shard: ShardId, from: Seq, end_index: usize) -> u64 {
+impl WriteSubmission {
+    fn skip_truncated_frames(&mut self, shard: ShardId, from: Seq, end_index: usize) -> u64 {
         let mut skipped_count = 0;
         for index in self.next_entry_index..end_index.min(self.entries.len()) {
-            if let Entry::Frame(frame) = &self.entries[index]
+            if let VolumeEntry::Frame(frame) = &self.entries[index]
                 && frame.header.shard_id() == shard
                 && frame.header.seq >= from
             {
@@ -202,8 +221,8 @@ impl Submission {
     }
 }
 
-fn log_point(entry: &Entry) -> Option<LogPoint> {
-    let Entry::Frame(frame) = entry else { return None };
+fn log_point_of_entry(entry: &VolumeEntry) -> Option<LogPoint> {
+    let VolumeEntry::Frame(frame) = entry else { return None };
     let header = &frame.header;
     Some(LogPoint { seq: header.seq, epoch: header.log_epoch, chain_hash: header.chain_hash })
 }

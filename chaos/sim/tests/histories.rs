@@ -9,7 +9,7 @@ use meridian_sim::coverage::Coverage;
 use meridian_sim::homes::{self, HomeMutant};
 use meridian_sim::ordered::{self, OrderMutant};
 use meridian_sim::trace::Trace;
-use meridian_sim::{has_planned_stops, mutants, run, topology};
+use meridian_sim::{mutants, run, seed_has_planned_stops, topology};
 use meridian_types::mutant::Mutant;
 
 /// Returns the seeds to run. `MERIDIAN_SEED` selects a single seed, and `MERIDIAN_SEEDS` multiplies `base_count`.
@@ -29,7 +29,8 @@ fn seeds_with(has_feature: fn(u64) -> bool, base_count: u64) -> impl Iterator<It
 
 #[test]
 fn same_seed_gives_identical_trace() {
-    let feature_seeds = seeds_with(topology::changes_topology, 4).chain(seeds_with(has_planned_stops, 2));
+    let feature_seeds =
+        seeds_with(topology::seed_changes_topology, 4).chain(seeds_with(seed_has_planned_stops, 2));
     for seed in seeds_to_run(12).chain(feature_seeds) {
         let (first_run, second_run) =
             (run::run_history(seed, None, true), run::run_history(seed, None, true));
@@ -56,18 +57,18 @@ fn invariants_hold_and_coverage_is_complete() {
 
 #[test]
 fn invariants_hold_while_regions_and_links_change() {
-    check_histories(seeds_with(topology::changes_topology, 100), EXPECTED_TOPOLOGY_COVERAGE);
+    check_histories(seeds_with(topology::seed_changes_topology, 100), EXPECTED_TOPOLOGY_COVERAGE);
 }
 
 #[test]
 fn invariants_hold_with_two_rounds_in_flight() {
-    let seeds = seeds_with(topology::changes_topology, 24).map(|seed| seed + 1);
+    let seeds = seeds_with(topology::seed_changes_topology, 24).map(|seed| seed + 1);
     check_histories(seeds, &["fault: crash with two rounds in flight"]);
 }
 
 #[test]
 fn invariants_hold_during_planned_stops() {
-    let coverage = check_histories(seeds_with(has_planned_stops, 40), EXPECTED_PLANNED_STOP_COVERAGE);
+    let coverage = check_histories(seeds_with(seed_has_planned_stops, 40), EXPECTED_PLANNED_STOP_COVERAGE);
     // Other faults also replace leaders, so a few completed handovers would not show that the driver acts on a stop.
     let completed = coverage.count("planned stop: handover completes");
     let timed_out = coverage.count("planned stop: handover times out");
@@ -83,7 +84,7 @@ fn ended_shard_need_not_reach_frames_that_only_a_former_member_skipped() {
 fn invariants_hold_while_a_home_moves() {
     let mut coverage = Coverage::default();
     for seed in seeds_to_run(100) {
-        let violation = homes::run_history(seed, None, &mut Trace::new(false), &mut coverage);
+        let violation = homes::run_home_simulation(seed, None, &mut Trace::new(false), &mut coverage);
         assert_eq!(violation, None, "MERIDIAN_SEED={seed}");
     }
     for label in [
@@ -105,14 +106,14 @@ fn invariants_hold_while_a_home_moves() {
 #[test]
 fn checkers_catch_mutants_of_home_moves() {
     for (mutant, invariant) in [
-        (HomeMutant::CommitWithoutMajority, Invariant::OneOrder),
+        (HomeMutant::CommitWithoutMajority, Invariant::ReadersAgreeOnOrder),
         (HomeMutant::NoWriteFence, Invariant::PlannedMoveIsComplete),
-        (HomeMutant::ReaderNotTold, Invariant::OneOrder),
-        (HomeMutant::LaggingNodeDelivers, Invariant::OneOrder),
-        (HomeMutant::NoLateEvents, Invariant::EveryEventOrdered),
+        (HomeMutant::ReaderNotToldOfCut, Invariant::ReadersAgreeOnOrder),
+        (HomeMutant::LaggingNodeDelivers, Invariant::ReadersAgreeOnOrder),
+        (HomeMutant::LateEventsNotAppended, Invariant::EveryEventOrdered),
     ] {
         let is_caught = |seed| {
-            homes::run_history(seed, Some(mutant), &mut Trace::new(false), &mut Coverage::default())
+            homes::run_home_simulation(seed, Some(mutant), &mut Trace::new(false), &mut Coverage::default())
                 .is_some_and(|violation| violation.invariant == invariant)
         };
         assert!((0..2000).any(is_caught), "{mutant:?} is not caught by the checker of {invariant}");
@@ -144,8 +145,8 @@ fn invariants_hold_for_an_ordered_stream() {
 #[test]
 fn checkers_catch_mutants_of_the_order_protocol() {
     for (mutant, invariant) in [
-        (OrderMutant::NoMajority, Invariant::OrderedOnMajority),
-        (OrderMutant::NoPromises, Invariant::OneOrder),
+        (OrderMutant::DecideWithoutMajority, Invariant::DecidedCutsOnMajority),
+        (OrderMutant::MoveWithoutFencing, Invariant::ReadersAgreeOnOrder),
     ] {
         let is_caught = |seed| {
             ordered::run_history(seed, Some(mutant), &mut Trace::new(false), &mut Coverage::default())
@@ -177,9 +178,14 @@ fn checkers_catch_mutants() {
     // These mutants take hundreds of seeds or more to catch, so only `make sim-mutants` runs them.
     let rarely_caught_mutants = [Mutant::OneMajority, Mutant::DoubtCounts, Mutant::DoubtFollowsAtOnce];
     for mutant in Mutant::ALL.into_iter().filter(|mutant| !rarely_caught_mutants.contains(mutant)) {
-        let (result, invariant) =
-            (mutants::find_seed_exposing_mutant(mutant, 0, 600, 2), mutants::violated_invariant(mutant));
-        assert!(result.caught_by.is_some(), "{mutant:?} is not caught by the checker of {invariant}");
+        let (result, invariant) = (
+            mutants::find_seed_exposing_mutant(mutant, 0, 600, 2),
+            mutants::invariant_violated_by_mutant(mutant),
+        );
+        assert!(
+            result.exposing_seed_and_violation.is_some(),
+            "{mutant:?} is not caught by the checker of {invariant}"
+        );
     }
 }
 

@@ -4,9 +4,10 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use meridian_batch::{Limits, decode};
+use meridian_batch::{BatchLimits, decode_batch};
 use meridian_chaos::{
-    AckedEvent, ClusterSetup, LoadGenerator, ShardRow, TestCluster, numbered_events, print_line, wait_until,
+    AckedEvent, ClusterSetup, LoadGenerator, ShardRow, TestCluster, numbered_events, print_uncaptured_line,
+    wait_until,
 };
 use meridian_sdk::types::Cursor;
 use meridian_sdk::v1::cluster_service_client::ClusterServiceClient;
@@ -133,7 +134,7 @@ async fn run_subscription(
                 let lane = lanes.entry(partition).or_default();
                 assert_eq!(batch.first_wanted, lane.len() as u64, "{node}, partition {partition}");
                 let bytes = batch.batch.len() as u64;
-                for record in decode(batch.batch, &Limits::DEFAULT).expect("a batch") {
+                for record in decode_batch(batch.batch, &BatchLimits::DEFAULT).expect("a batch") {
                     if record.offset.0 >= batch.first_wanted {
                         assert_eq!(record.offset.0, lane.len() as u64, "{node}, partition {partition}");
                         let value = record.event.value.expect("every event has a value");
@@ -265,8 +266,8 @@ fn shards_on_node(cluster: &TestCluster, node: &str) -> Vec<ShardRow> {
 #[test]
 fn every_node_serves_all_lanes_during_moves_and_kills() {
     let runtime = new_runtime();
-    let mut cluster = TestCluster::start_with(one_region_setup(), 5);
-    let shard_rows = cluster.wait_settled_shards("us");
+    let mut cluster = TestCluster::start_with_node_count(one_region_setup(), 5);
+    let shard_rows = cluster.wait_for_stable_shards("us");
     assert!(shard_rows.iter().all(|row| row.members.len() == 3), "nobody has all: {shard_rows:?}");
     cluster.create_stream(STREAM, PARTITIONS);
     let mut load = LoadGenerator::start(&runtime, &cluster, "us", STREAM, EVENTS_PER_SEC, numbered_events());
@@ -295,7 +296,7 @@ fn every_node_serves_all_lanes_during_moves_and_kills() {
         .into();
 
     // Kill a node that leads some shards, which the subscription reads through other nodes.
-    cluster.kill9("us-2");
+    cluster.kill_with_sigkill("us-2");
     let stall_after_kill = wait_for_progress(
         &runtime,
         "the subscription continues without us-2",
@@ -303,7 +304,7 @@ fn every_node_serves_all_lanes_during_moves_and_kills() {
         &drained_node_subscriber,
     );
     cluster.start_node("us-2");
-    let shard_rows = cluster.wait_settled_shards("us");
+    let shard_rows = cluster.wait_for_stable_shards("us");
     let _ = wait_for_progress(
         &runtime,
         "the subscription continues with us-2",
@@ -326,7 +327,8 @@ fn every_node_serves_all_lanes_during_moves_and_kills() {
     wait_until("the replica is moved", WAIT_TIMEOUT, || {
         let row =
             cluster.shards("us").into_iter().find(|row| row.name() == shard).expect("the shard is listed");
-        let is_moved = row.members.contains(&target_node) && !row.involves_node(from) && !row.changing;
+        let is_moved =
+            row.members.contains(&target_node) && !row.involves_node(from) && !row.is_membership_changing;
         if is_moved { Ok(()) } else { Err(format!("{row:?}")) }
     });
     let resume_time_after_move = wait_for_progress(
@@ -350,7 +352,7 @@ fn every_node_serves_all_lanes_during_moves_and_kills() {
         assert!(subscriber.finish(&runtime, events) == lanes, "{node} gives others");
     }
     assert_nodes_agree(&runtime, &cluster, &lanes);
-    print_line(&format!(
+    print_uncaptured_line(&format!(
         "any_node: {events} events at each of 5 nodes; a reader at one without replicas had its next event {stall_after_kill:.2?} after \
          a kill, {resume_time_after_move:.2?} after a move"
     ));
@@ -359,12 +361,13 @@ fn every_node_serves_all_lanes_during_moves_and_kills() {
 #[test]
 fn reader_waits_for_unavailable_lane() {
     let runtime = new_runtime();
-    let mut cluster = TestCluster::start_with(one_region_setup(), 4);
-    let _ = cluster.wait_settled_shards("us");
+    let mut cluster = TestCluster::start_with_node_count(one_region_setup(), 4);
+    let _ = cluster.wait_for_stable_shards("us");
     let _ = cluster.run_cli(&["region", "set-replication", "1", "--region", "us"]).assert_success();
     wait_until("each shard has one replica", WAIT_TIMEOUT, || {
         let shard_rows = cluster.shards("us");
-        let unsettled_shard = shard_rows.iter().find(|row| row.members.len() != 1 || row.changing);
+        let unsettled_shard =
+            shard_rows.iter().find(|row| row.members.len() != 1 || row.is_membership_changing);
         unsettled_shard.map_or(Ok(()), |row| Err(format!("{row:?}")))
     });
     cluster.create_stream(STREAM, PARTITIONS);
@@ -385,7 +388,7 @@ fn reader_waits_for_unavailable_lane() {
     assert_nodes_agree(&runtime, &cluster, &lanes);
 
     // Kill the only replica of some lanes.
-    let shard_rows = cluster.wait_settled_shards("us");
+    let shard_rows = cluster.wait_for_stable_shards("us");
     let queried_node = "us-1";
     let replica_node_id = shard_rows
         .iter()
@@ -393,7 +396,7 @@ fn reader_waits_for_unavailable_lane() {
         .find(|id| *id != cluster.node_id(queried_node))
         .expect("another node holds a shard");
     let victim = cluster.node_name(replica_node_id);
-    cluster.kill9(&victim);
+    cluster.kill_with_sigkill(&victim);
     let subscriber = Subscriber::start(&runtime, &cluster, queried_node);
     let channel = connect_channel(&runtime, cluster.endpoint(queried_node));
     let status = list_lanes(&runtime, &channel).expect_err("a part of the lanes is no answer");
@@ -423,7 +426,7 @@ fn reader_waits_for_unavailable_lane() {
     cluster.start_node(&victim);
     let started_at = Instant::now();
     assert!(subscriber.finish(&runtime, events) == lanes, "it got others");
-    print_line(&format!(
+    print_uncaptured_line(&format!(
         "any_node: {events} events of single replicas; {partial_event_count} while one was gone, all {:.2?} after it was ready again",
         started_at.elapsed()
     ));
@@ -461,12 +464,12 @@ async fn count_until_caught_up(channel: Channel) -> u64 {
 #[test]
 fn restarted_node_serves_missed_events_once_ready() {
     let runtime = new_runtime();
-    let mut cluster = TestCluster::start_with(one_region_setup(), 3);
+    let mut cluster = TestCluster::start_with_node_count(one_region_setup(), 3);
     cluster.create_stream(STREAM, PARTITIONS);
-    let _ = cluster.wait_settled_shards("us");
+    let _ = cluster.wait_for_stable_shards("us");
     let mut published_count = 0;
     for node in cluster.nodes_of("us") {
-        cluster.kill9(&node);
+        cluster.kill_with_sigkill(&node);
         let lines: Vec<String> =
             (published_count..published_count + 3_000).map(|number| number.to_string()).collect();
         cluster.publish("us", STREAM, &lines, &[]);

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use meridian_batch::{BatchBuilder, Codec};
-use meridian_chaos::{ClusterSetup, TestCluster, get, print_line};
+use meridian_chaos::{ClusterSetup, TestCluster, get, print_uncaptured_line};
 use meridian_sdk::v1::event_service_client::EventServiceClient;
 use meridian_sdk::{
     ApiError, Client, ClientOptions, ConsumerOptions, Event, Item, PublisherOptions, Reason, v1,
@@ -306,7 +306,7 @@ fn memory_stays_bounded_under_abusive_clients() {
     let flood_result = runtime.block_on(run_abusive_clients(cluster.endpoint("us").to_owned()));
     let (peak_bytes, high_water_bytes) = (sampler.peak_bytes(), memory_bytes(pid, "VmHWM"));
     let acked_count: usize = flood_result.acked_events.values().map(BTreeMap::len).sum();
-    print_line(&format!(
+    print_uncaptured_line(&format!(
         "backpressure: {acked_count} events of 1 MiB taken, {} publishes refused; memory {} MiB idle, {} MiB at most, {} MiB allowed",
         flood_result.rejected_publishes,
         idle_rss_bytes >> 20,
@@ -393,7 +393,9 @@ async fn run_abusive_clients(endpoint: String) -> FloodResult {
         );
     }
     let aborted_count = partial_message_task.await.expect("a client");
-    print_line(&format!("backpressure: {aborted_count} messages that never came whole were given up"));
+    print_uncaptured_line(&format!(
+        "backpressure: {aborted_count} messages that never came whole were given up"
+    ));
     // The node must have disconnected each stalled reader by now, so each subscription must end with an error, of any
     // kind.
     for mut responses in stalled_readers {

@@ -58,19 +58,22 @@ pub fn flip_bit(location: &(PathBuf, u64)) {
 
 /// Asserts that the report names the damaged mirror and frame, and that all other regions agree.
 fn assert_damage_reported(report: &VerifyReport) {
-    assert!(!report.agree);
-    let damaged_lane = report.lane_in(0, "us", "eu");
+    assert!(!report.regions_agree);
+    let damaged_lane = report.lane_in_region(0, "us", "eu");
     assert!(matches!(damaged_lane.status.as_str(), "damaged" | "differs"), "{report:#?}");
-    let offset = damaged_lane.damaged_at.or(damaged_lane.differs_at).expect("the report includes the offset");
+    let offset = damaged_lane
+        .first_damaged_offset
+        .or(damaged_lane.first_differing_offset)
+        .expect("the report includes the offset");
     // A frame holds a few dozen events at most, and the report gives the damaged frame's first offset.
     assert!(
         offset <= DAMAGED_EVENT_NUMBER && DAMAGED_EVENT_NUMBER < offset + 50,
         "offset {offset} is named, {DAMAGED_EVENT_NUMBER} was hit: {report:#?}"
     );
-    let (us, ap) = (report.lane_in(0, "us", "us"), report.lane_in(0, "us", "ap"));
+    let (us, ap) = (report.lane_in_region(0, "us", "us"), report.lane_in_region(0, "us", "ap"));
     assert!(us.status == "ok" && ap.status == "ok" && us.digest == ap.digest, "{report:#?}");
     for lane in report.lanes.iter().filter(|lane| lane.partition != 0 || lane.origin != "us") {
-        assert!(lane.agree, "{lane:?}");
+        assert!(lane.regions_agree, "{lane:?}");
     }
 }
 
@@ -147,13 +150,13 @@ fn repair_counts_against_the_link_limit_and_ignores_a_pause() {
     let _ = cluster.run_cli(&["link", "pause", "us", "eu", "--yes"]).assert_success();
 
     flip_bit(&event_location(&cluster, "eu", DAMAGED_EVENT_NUMBER));
-    assert!(!cluster.verify(STREAM).1.agree);
+    assert!(!cluster.verify(STREAM).1.regions_agree);
     assert_eq!(wait_repaired(&cluster, "eu"), 1);
     wait_until("the link has counted the event and its repair", TIMEOUT, || {
         let received_bytes = read_node_metric(&cluster, "eu", r#"link_received_bytes_total{source="us"}"#);
         if received_bytes >= 2 * EVENT_BYTES { Ok(()) } else { Err(format!("{received_bytes} bytes")) }
     });
-    assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).events, 1);
+    assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).common_event_count, 1);
 }
 
 #[test]
@@ -163,7 +166,7 @@ fn verify_locates_damage_and_another_region_repairs_it() {
     publish_numbered_events(&cluster, 0);
     let eu_lines: Vec<String> = (0..10).map(event_line).collect();
     cluster.publish("eu", STREAM, &eu_lines, &[]);
-    assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).events, EVENTS_PER_PUBLISH + 10);
+    assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).common_event_count, EVENTS_PER_PUBLISH + 10);
 
     let location = event_location(&cluster, "eu", DAMAGED_EVENT_NUMBER);
     flip_bit(&location);
@@ -171,7 +174,7 @@ fn verify_locates_damage_and_another_region_repairs_it() {
     assert_eq!(code, Some(1));
     assert_damage_reported(&report);
     assert_eq!(wait_repaired(&cluster, "eu"), 1);
-    assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).events, EVENTS_PER_PUBLISH + 10);
+    assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).common_event_count, EVENTS_PER_PUBLISH + 10);
 
     // Damage the repaired frame too, and this time check the human-readable output.
     let repaired_location = event_location(&cluster, "eu", DAMAGED_EVENT_NUMBER);
@@ -187,28 +190,28 @@ fn verify_locates_damage_and_another_region_repairs_it() {
     assert_eq!(wait_repaired(&cluster, "eu"), 2);
 
     // The repair survives a graceful restart and a kill.
-    for stop in [TestCluster::terminate, TestCluster::kill9] {
+    for stop in [TestCluster::terminate, TestCluster::kill_with_sigkill] {
         stop(&mut cluster, "eu");
         cluster.start_node("eu");
         wait_repaired(&cluster, "eu");
-        assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).events, EVENTS_PER_PUBLISH + 10);
+        assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).common_event_count, EVENTS_PER_PUBLISH + 10);
     }
 
     // If a single-replica mirror loses the last frames of its log, it refetches them from the origin, whether or not
     // those frames were already indexed.
     publish_numbered_events(&cluster, EVENTS_PER_PUBLISH);
-    assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).events, 2 * EVENTS_PER_PUBLISH + 10);
-    cluster.kill9("eu");
+    assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).common_event_count, 2 * EVENTS_PER_PUBLISH + 10);
+    cluster.kill_with_sigkill("eu");
     flip_bit(&event_location(&cluster, "eu", 2 * EVENTS_PER_PUBLISH - 1));
     cluster.start_node("eu");
     wait_repaired(&cluster, "eu");
-    assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).events, 2 * EVENTS_PER_PUBLISH + 10);
+    assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).common_event_count, 2 * EVENTS_PER_PUBLISH + 10);
 }
 
 /// Starts two regions of three nodes each, and a runtime for querying single nodes.
 fn start_two_regions() -> (TestCluster, Runtime) {
     let setup = ClusterSetup { regions: &["us", "eu"], wan_rtts: "us-eu=10ms", edit_settings: None };
-    let cluster = TestCluster::start_with(setup, 3);
+    let cluster = TestCluster::start_with_node_count(setup, 3);
     cluster.create_stream(STREAM, 1);
     (cluster, new_runtime())
 }
@@ -220,7 +223,8 @@ fn new_runtime() -> Runtime {
 
 /// Returns the node of `us` that leads the fewest shards, and one other node.
 fn pick_follower(cluster: &TestCluster) -> (String, String) {
-    let leaders: Vec<u32> = cluster.wait_settled_shards("us").iter().filter_map(|row| row.leader).collect();
+    let leaders: Vec<u32> =
+        cluster.wait_for_stable_shards("us").iter().filter_map(|row| row.leader).collect();
     let mut nodes = cluster.nodes_of("us");
     nodes.sort_by_key(|node| leaders.iter().filter(|id| **id == cluster.node_id(node)).count());
     (nodes[0].clone(), nodes[2].clone())
@@ -249,8 +253,10 @@ fn follower_damaged_while_down_is_repaired_locally() {
 #[test]
 fn former_replica_supplies_frames_for_repair() {
     let runtime = new_runtime();
-    let cluster =
-        TestCluster::start_with(ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None }, 2);
+    let cluster = TestCluster::start_with_node_count(
+        ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None },
+        2,
+    );
     cluster.create_stream(STREAM, 1);
     publish_numbered_events(&cluster, 0);
     let nodes = cluster.nodes_of("us");
@@ -263,7 +269,7 @@ fn former_replica_supplies_frames_for_repair() {
             Err(format!("{first_digests:?}, {second_digests:?}"))
         }
     });
-    cluster.set_replication("us", 1);
+    cluster.set_replication_factor("us", 1);
     // Only one node receives the following events.
     publish_numbered_events(&cluster, EVENTS_PER_PUBLISH);
     let has_last_event = |node: &String| {
@@ -304,7 +310,7 @@ fn replica_with_lost_tail_is_in_doubt_until_caught_up() {
                 Err(format!("{first_digests:?}, {second_digests:?}"))
             }
         });
-        cluster.kill9(&victim);
+        cluster.kill_with_sigkill(&victim);
         flip_bit(&event_location(&cluster, &victim, published_count - EVENTS_PER_PUBLISH / 2));
         cluster.start_node(&victim);
         wait_repaired(&cluster, &victim);
@@ -319,12 +325,12 @@ fn replica_with_lost_tail_is_in_doubt_until_caught_up() {
         let log = std::fs::read_to_string(cluster.node_dir(&victim).join("log")).expect("a log");
         if log.contains("is no longer in doubt") {
             // The log must not be marked as in doubt again after another restart.
-            cluster.kill9(&victim);
+            cluster.kill_with_sigkill(&victim);
             cluster.start_node(&victim);
             wait_repaired(&cluster, &victim);
             let log = std::fs::read_to_string(cluster.node_dir(&victim).join("log")).expect("a log");
             assert_eq!(log.matches("is no longer in doubt").count(), 1, "it was not in doubt again");
-            assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).events, published_count);
+            assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).common_event_count, published_count);
             return;
         }
     }

@@ -101,7 +101,7 @@ fn events_become_durable_remotely_after_link_heals() {
     assert!(started.elapsed() >= 4 * SHORT_DURABILITY_WAIT, "nobody waited: {:?}", started.elapsed());
     // `meridian publish` prints the same warning whether the number of regions is required by `--regions` or by the
     // stream's settings.
-    let file = cluster.path("one.ndjson");
+    let file = cluster.test_file_path("one.ndjson");
     std::fs::write(&file, "\"paid\"\n").expect("the input file can be written");
     let name = file.to_str().expect("the temporary path is UTF-8");
     for (stream, regions) in [(STREAM, "2"), (TWO_REGION_STREAM, "1")] {
@@ -118,6 +118,6 @@ fn events_become_durable_remotely_after_link_heals() {
     let (ack, missing_regions) = us_client.publish(&strict_long_wait);
     assert_eq!((ack.regions.len(), missing_regions), (2, 0), "the floor holds for who asks for one region");
     for (stream, events) in [(STREAM, 3), (TWO_REGION_STREAM, 4)] {
-        assert_eq!(cluster.wait_converged(stream, CONVERGENCE_TIMEOUT).events, events);
+        assert_eq!(cluster.wait_converged(stream, CONVERGENCE_TIMEOUT).common_event_count, events);
     }
 }

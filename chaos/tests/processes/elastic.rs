@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use meridian_chaos::{
-    ClusterSetup, LoadGenerator, Seed, TestCluster, consume, numbered_events, print_line, wait_until,
+    ClusterSetup, LoadGenerator, Seed, TestCluster, consume, numbered_events, print_uncaptured_line,
+    wait_until,
 };
 use meridian_sdk::{Event, v1};
 use rand::RngExt as _;
@@ -30,9 +31,9 @@ fn kill_random_nodes(cluster: &mut TestCluster, rng: &mut StdRng) {
         std::thread::sleep(Duration::from_millis(rng.random_range(0..1_500)));
         let nodes = cluster.node_names();
         let victim = &nodes[rng.random_range(0..nodes.len())];
-        print_line(&format!("killing {victim}"));
-        cluster.kill9(victim);
-        cluster.launch(victim);
+        print_uncaptured_line(&format!("killing {victim}"));
+        cluster.kill_with_sigkill(victim);
+        cluster.spawn_node(victim);
         wait_until(&format!("{victim} has restarted"), WAIT_TIMEOUT, || {
             let is_removed = cluster.node_dir(victim).join("removed").exists();
             if is_removed || cluster.is_ready(victim) { Ok(()) } else { Err(cluster.log_tail(victim)) }
@@ -54,7 +55,7 @@ fn start_load(metered: &MeteredCluster, region: &str, publisher: &'static str) -
 }
 
 fn add_region(cluster: &mut TestCluster, rng: &mut StdRng, region: &str, nodes: &str) {
-    print_line(&format!("adding region {region}"));
+    print_uncaptured_line(&format!("adding region {region}"));
     let command = cluster.spawn_dev_command(&["add-region", region, "--nodes", nodes, "--no-wait"]);
     kill_random_nodes(cluster, rng);
     let _ = command.finish(WAIT_TIMEOUT).assert_success();
@@ -73,7 +74,7 @@ fn wait_until_active(metered: &MeteredCluster, region: &str) {
 }
 
 fn remove_region(cluster: &mut TestCluster, rng: &mut StdRng, region: &str) {
-    print_line(&format!("removing region {region}"));
+    print_uncaptured_line(&format!("removing region {region}"));
     let command = cluster.spawn_dev_command(&["remove-region", region, "--yes"]);
     kill_random_nodes(cluster, rng);
     let _ = command.finish(WAIT_TIMEOUT).assert_success();
@@ -112,7 +113,7 @@ fn grows_to_five_regions_and_shrinks_to_two() {
 
     assert_eq!(metered.cluster.regions(), REMAINING_REGIONS);
     let report = metered.cluster.wait_converged(STREAM, WAIT_TIMEOUT);
-    assert_eq!(report.events, acked.len() as u64);
+    assert_eq!(report.common_event_count, acked.len() as u64);
     for region in REMAINING_REGIONS {
         let mut missing: BTreeSet<&str> = acked.iter().map(|event| event.value.as_str()).collect();
         consume(&metered.cluster, region, STREAM, WAIT_TIMEOUT, |row| {

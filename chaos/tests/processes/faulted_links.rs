@@ -63,9 +63,9 @@ fn wait_link_faulted(cluster: &TestCluster, region: &str, reason: &str) {
 /// Returns the end offset and a content hash of a stream in one region.
 fn mirror_end_and_hash(cluster: &TestCluster, stream: &str, region: &str) -> (Option<u64>, u64) {
     let (_, report) = cluster.verify(stream);
-    let mirror_lane = report.lane_in(0, "us", region);
+    let mirror_lane = report.lane_in_region(0, "us", region);
     let values_hash = content_hash(cluster, stream, region);
-    (mirror_lane.end, values_hash)
+    (mirror_lane.end_offset, values_hash)
 }
 
 /// Returns a hash of the events that a region serves for a stream.
@@ -94,23 +94,23 @@ fn rolled_back_origin_faults_link_and_mirrors_stop_appending() {
     let (affected_stream, unaffected_stream) = create_two_streams(&cluster);
     for stream in [&affected_stream, &unaffected_stream] {
         cluster.publish("us", stream, &json_lines("before", 50), &[]);
-        assert_eq!(cluster.wait_converged(stream, WAIT_TIMEOUT).events, 50);
+        assert_eq!(cluster.wait_converged(stream, WAIT_TIMEOUT).common_event_count, 50);
     }
 
     let dir = cluster.node_dir("us").to_owned();
-    let snapshot_dir = cluster.path("us-old");
+    let snapshot_dir = cluster.test_file_path("us-old");
     cluster.pause("us");
     copy_dir(&dir, &snapshot_dir);
     cluster.resume("us");
     // Use many small batches, so that the mirrors stay ahead of the rolled-back origin even after the origin writes
     // the first frame of its next epoch.
     cluster.publish("us", &affected_stream, &json_lines("A", 500), &["--batch-bytes", "512"]);
-    assert_eq!(cluster.wait_converged(&affected_stream, WAIT_TIMEOUT).events, 550);
+    assert_eq!(cluster.wait_converged(&affected_stream, WAIT_TIMEOUT).common_event_count, 550);
     let mirrors_before: Vec<_> =
         ["eu", "ap"].iter().map(|region| mirror_end_and_hash(&cluster, &affected_stream, region)).collect();
 
-    cluster.kill9("us");
-    std::fs::rename(&dir, cluster.path("us-new")).expect("the directory can be renamed");
+    cluster.kill_with_sigkill("us");
+    std::fs::rename(&dir, cluster.test_file_path("us-new")).expect("the directory can be renamed");
     copy_dir(&snapshot_dir, &dir);
     cluster.start_node("us");
     for region in ["eu", "ap"] {
@@ -121,7 +121,7 @@ fn rolled_back_origin_faults_link_and_mirrors_stop_appending() {
     cluster.publish("us", &affected_stream, &json_lines("B", 1000), &["--batch-bytes", "512"]);
     // The restarted mirror in eu finds that the chain hashes differ. The mirror in ap stays connected and still
     // reports its first fault.
-    cluster.kill9("eu");
+    cluster.kill_with_sigkill("eu");
     cluster.start_node("eu");
     wait_link_faulted(&cluster, "eu", "CHAIN_DIFFERS");
     wait_link_faulted(&cluster, "ap", "ORIGIN_SHORTER");
@@ -130,7 +130,10 @@ fn rolled_back_origin_faults_link_and_mirrors_stop_appending() {
     for (origin, count) in [("us", 100), ("eu", 150), ("ap", 200)] {
         cluster.publish(origin, &unaffected_stream, &json_lines(origin, count), &[]);
     }
-    assert_eq!(cluster.wait_converged(&unaffected_stream, WAIT_TIMEOUT).events, 50 + 100 + 150 + 200);
+    assert_eq!(
+        cluster.wait_converged(&unaffected_stream, WAIT_TIMEOUT).common_event_count,
+        50 + 100 + 150 + 200
+    );
     for (origin, region) in [("eu", "us"), ("ap", "us"), ("eu", "ap"), ("ap", "eu")] {
         wait_until(&format!("the link {origin} -> {region} is live"), WAIT_TIMEOUT, || {
             let (state, reasons) = link_status(&cluster, origin, region);
@@ -149,9 +152,9 @@ fn rolled_back_origin_faults_link_and_mirrors_stop_appending() {
     let (code, report) = cluster.verify(&affected_stream);
     assert_eq!(code, Some(1));
     for region in ["eu", "ap"] {
-        let mirror_lane = report.lane_in(0, "us", region);
+        let mirror_lane = report.lane_in_region(0, "us", region);
         assert_eq!(
-            (mirror_lane.status.as_str(), mirror_lane.differs_at),
+            (mirror_lane.status.as_str(), mirror_lane.first_differing_offset),
             ("differs", Some(50)),
             "{report:#?}"
         );

@@ -13,7 +13,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use meridian_chaos::{ClusterSetup, RunningCommand, Seed, TestCluster, print_line, wait_until};
+use meridian_chaos::{ClusterSetup, RunningCommand, Seed, TestCluster, print_uncaptured_line, wait_until};
 use meridian_sdk::{Client, ClientOptions};
 use rand::RngExt as _;
 
@@ -62,13 +62,13 @@ fn every_region_returns_all_flights_after_kills() {
     }
     let publish_duration = started.elapsed();
     let report = cluster.wait_converged(STREAM, CONVERGE_TIMEOUT);
-    print_line(&format!(
+    print_uncaptured_line(&format!(
         "flights: published after {publish_duration:.1?}, all copies agree after {:.1?}",
         started.elapsed()
     ));
-    assert_eq!((report.events, report.lanes.len()), (TOTAL_FLIGHTS, 12), "{report:#?}");
+    assert_eq!((report.common_event_count, report.lanes.len()), (TOTAL_FLIGHTS, 12), "{report:#?}");
     for lane in &report.lanes {
-        assert!(lane.agree && lane.copies.len() == 3, "{lane:?}");
+        assert!(lane.regions_agree && lane.region_reports.len() == 3, "{lane:?}");
     }
 
     let us_lanes = read_and_check_lanes(&cluster, "us", STREAM, &airports);
@@ -118,8 +118,10 @@ fn kill_each_region_once(
                     !publisher.has_exited(),
                     "{region} was too fast to be killed on the way ({events} events)"
                 );
-                cluster.kill9(region);
-                print_line(&format!("flights: {region} killed at {events} events, for {downtime:.1?}"));
+                cluster.kill_with_sigkill(region);
+                print_uncaptured_line(&format!(
+                    "flights: {region} killed at {events} events, for {downtime:.1?}"
+                ));
                 planned_kills.remove(region);
                 pending_restarts.push((region, Instant::now() + downtime));
             }
@@ -127,7 +129,7 @@ fn kill_each_region_once(
         pending_restarts.retain(|(region, restart_at)| {
             let is_due = Instant::now() >= *restart_at;
             if is_due {
-                cluster.launch(region);
+                cluster.spawn_node(region);
             }
             !is_due
         });

@@ -7,7 +7,9 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use meridian_chaos::{ClusterSetup, TestCluster, get, print_line, report_skipped_test, wait_until};
+use meridian_chaos::{
+    ClusterSetup, TestCluster, get, print_uncaptured_line, report_skipped_test, wait_until,
+};
 use meridian_sdk::v1::event_service_client::EventServiceClient;
 use meridian_sdk::{ApiError, Client, ClientOptions, ConsumerOptions, Item, Reason, StartFrom, v1};
 use meridian_types::{Cursor, Lane, Offset};
@@ -86,7 +88,7 @@ impl Fixture {
         regions: &'static [&'static str],
     ) -> Option<Self> {
         let mut cluster = TestCluster::start(ClusterSetup { regions, wan_rtts: "", edit_settings: None });
-        let disk = match SmallDisk::mount(cluster.path("small"), mebibytes) {
+        let disk = match SmallDisk::mount(cluster.test_file_path("small"), mebibytes) {
             Ok(disk) => disk,
             Err(reason) => {
                 report_skipped_test(test_name, &reason);
@@ -109,8 +111,8 @@ impl Fixture {
             table.insert("storage".to_owned(), storage_toml.parse::<toml::Table>().expect("settings").into());
         });
         for region in regions {
-            let _ = cluster.run_with_config(&["format"], region).assert_success();
-            cluster.launch(region);
+            let _ = cluster.run_cli_with_node_config(&["format"], region).assert_success();
+            cluster.spawn_node(region);
         }
         for region in regions {
             cluster.wait_ready(region);
@@ -123,7 +125,7 @@ impl Fixture {
 
     /// Kills the node, restarts it and reconnects.
     fn kill_and_start(&mut self) {
-        self.cluster.kill9("us");
+        self.cluster.kill_with_sigkill("us");
         self.cluster.start_node("us");
         self.client = connect(&self.runtime, &self.cluster);
     }
@@ -181,7 +183,10 @@ impl Fixture {
     fn wait_for_publishing_to_resume(&mut self, reason: &str) {
         let started = Instant::now();
         self.publish_with_retry(STREAM);
-        print_line(&format!("full disk: publishing resumes after {:.1?}: {reason}", started.elapsed()));
+        print_uncaptured_line(&format!(
+            "full disk: publishing resumes after {:.1?}: {reason}",
+            started.elapsed()
+        ));
     }
 
     /// Reads from offset 1 and asserts that every acknowledged event is at its offset, except for reported gaps.
@@ -305,7 +310,7 @@ fn drop_oldest_keeps_publishing_on_full_disk() {
         fixture.cluster.run_cli(&["gap", "list", "--json", "--region", "us"]).assert_success().json();
     assert!(gaps.iter().all(|gap| gap["dropped_early"] == true && gap["stream"] == STREAM), "{gaps:?}");
     assert_eq!(gaps.first().map(|gap| &gap["first"]), Some(&0.into()), "{gaps:?}");
-    fixture.cluster.kill9("eu");
+    fixture.cluster.kill_with_sigkill("eu");
     let first_available_offset = fixture.check_stored(STREAM);
     assert!(
         fixture.read_metric(DROPPED_EARLY_METRIC) >= first_available_offset && first_available_offset > 1,

@@ -159,10 +159,10 @@ fn returning_region_fetches_retained_events_and_lists_gaps() {
         publish_uncompressed(&cluster, stream, 0..EVENTS_BEFORE_OUTAGE);
     }
     for stream in [ARCHIVED_STREAM, EXPIRED_STREAM] {
-        assert_eq!(cluster.wait_converged(stream, WAIT_TIMEOUT).events, EVENTS_BEFORE_OUTAGE);
+        assert_eq!(cluster.wait_converged(stream, WAIT_TIMEOUT).common_event_count, EVENTS_BEFORE_OUTAGE);
     }
 
-    cluster.kill9("eu");
+    cluster.kill_with_sigkill("eu");
     for stream in [ARCHIVED_STREAM, EXPIRED_STREAM] {
         publish_uncompressed(
             &cluster,
@@ -187,7 +187,7 @@ fn returning_region_fetches_retained_events_and_lists_gaps() {
     }
     // Restart us and ap, because they also cache recent events in memory.
     for region in ["us", "ap"] {
-        cluster.kill9(region);
+        cluster.kill_with_sigkill(region);
         cluster.start_node(region);
     }
 
@@ -213,12 +213,12 @@ fn returning_region_fetches_retained_events_and_lists_gaps() {
     let expected_line = format!("meridian_gap_events{{region=\"eu\"}} {}", gap.end - gap.start);
     assert!(metrics.lines().any(|line| line == expected_line), "{expected_line} in {metrics}");
 
-    cluster.kill9("eu");
+    cluster.kill_with_sigkill("eu");
     cluster.start_node("eu");
     assert_eq!(only_listed_gap(&cluster), *gap, "it is known after a restart");
     // Stop the other regions, so that readers cannot fetch missing events from them.
-    cluster.kill9("us");
-    cluster.kill9("ap");
+    cluster.kill_with_sigkill("us");
+    cluster.kill_with_sigkill("ap");
     assert_eq!(
         read_events_and_gaps(&cluster, "eu", ARCHIVED_STREAM),
         (expected_events(ARCHIVED_STREAM, 0..TOTAL_EVENTS), vec![])
@@ -237,8 +237,11 @@ fn gap_closes_when_region_with_events_returns() {
     let retention_overrides = ["--region-retention-bytes", "eu=all", "--region-retention-bytes", "ap=all"];
     let _ = cluster.run_cli(&[&create_stream_args[..], &retention_overrides].concat()).assert_success();
     publish_uncompressed(&cluster, ARCHIVED_STREAM, 0..EVENTS_BEFORE_OUTAGE);
-    assert_eq!(cluster.wait_converged(ARCHIVED_STREAM, WAIT_TIMEOUT).events, EVENTS_BEFORE_OUTAGE);
-    cluster.kill9("eu");
+    assert_eq!(
+        cluster.wait_converged(ARCHIVED_STREAM, WAIT_TIMEOUT).common_event_count,
+        EVENTS_BEFORE_OUTAGE
+    );
+    cluster.kill_with_sigkill("eu");
     publish_uncompressed(
         &cluster,
         ARCHIVED_STREAM,
@@ -261,9 +264,9 @@ fn gap_closes_when_region_with_events_returns() {
             Ok(())
         }
     });
-    cluster.kill9("ap");
-    cluster.kill9("us");
-    cluster.launch("us");
+    cluster.kill_with_sigkill("ap");
+    cluster.kill_with_sigkill("us");
+    cluster.spawn_node("us");
     cluster.start_node("eu");
     cluster.wait_ready("us");
 

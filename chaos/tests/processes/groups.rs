@@ -67,7 +67,7 @@ fn group_on_shard_of_partition_0(cluster: &TestCluster) -> String {
 
 /// Returns the end offset of partition 0 of origin us, as stored in `region`.
 fn end_offset_in_region(cluster: &TestCluster, region: &str) -> u64 {
-    cluster.verify(STREAM).1.lane_in(0, "us", region).end.unwrap_or_default()
+    cluster.verify(STREAM).1.lane_in_region(0, "us", region).end_offset.unwrap_or_default()
 }
 
 #[test]
@@ -117,7 +117,7 @@ fn global_group_fails_over_and_old_region_becomes_standby() {
 
     let handled_count_before_kill = handled.events().len();
     lost_partitions.store(0, Ordering::Relaxed);
-    cluster.kill9("us");
+    cluster.kill_with_sigkill("us");
     wait_until("the members in us know that they have nothing", WAIT_TIMEOUT, || {
         let lost_partitions = lost_partitions.load(Ordering::Relaxed);
         if lost_partitions >= PARTITION_COUNT as usize {
@@ -151,8 +151,10 @@ fn global_group_fails_over_and_old_region_becomes_standby() {
 #[test]
 fn members_keep_partitions_when_coordinator_dies() {
     let runtime = new_runtime();
-    let mut cluster =
-        TestCluster::start_with(ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None }, 3);
+    let mut cluster = TestCluster::start_with_node_count(
+        ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None },
+        3,
+    );
     cluster.create_stream(STREAM, PARTITION_COUNT);
     let (name, handled) = ("billing", HandledLog::default());
     let group = GroupClient::connect(&runtime, cluster.endpoints("us"), "us", (STREAM, name));
@@ -165,10 +167,10 @@ fn members_keep_partitions_when_coordinator_dies() {
     load.wait_for_ack(&runtime);
 
     let shard_number = shard_of_group(TenantId::DEFAULT, name, shard_count(&cluster, "us")).0;
-    let rows = cluster.wait_settled_shards("us");
-    let row = rows.iter().find(|row| row.origin == "us" && row.number == u32::from(shard_number));
+    let rows = cluster.wait_for_stable_shards("us");
+    let row = rows.iter().find(|row| row.origin == "us" && row.shard_number == u32::from(shard_number));
     let leader = row.and_then(|row| row.leader).expect("a settled shard has a leader");
-    cluster.kill9(&cluster.node_name(leader));
+    cluster.kill_with_sigkill(&cluster.node_name(leader));
     for _ in 0..2 {
         load.wait_for_ack(&runtime);
     }
@@ -235,8 +237,10 @@ fn groups_follow_added_partitions_and_recreated_stream() {
 #[test]
 fn every_node_lists_group_changes_immediately() {
     let runtime = new_runtime();
-    let cluster =
-        TestCluster::start_with(ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None }, 3);
+    let cluster = TestCluster::start_with_node_count(
+        ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None },
+        3,
+    );
     cluster.create_stream(STREAM, 1);
     runtime.block_on(async {
         for endpoint in cluster.endpoints("us") {

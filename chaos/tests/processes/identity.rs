@@ -19,7 +19,7 @@ fn start_cluster() -> TestCluster {
         let lines: Vec<String> = (0..200).map(|number| format!(r#"{{"{region}":{number}}}"#)).collect();
         cluster.publish(&region, STREAM, &lines, &[]);
     }
-    assert_eq!(cluster.wait_converged(STREAM, WAIT_TIMEOUT).events, 600);
+    assert_eq!(cluster.wait_converged(STREAM, WAIT_TIMEOUT).common_event_count, 600);
     cluster
 }
 
@@ -125,14 +125,14 @@ fn rejects_wrong_settings_or_directory_without_writing() {
     let second_start_output = cluster.expect_startup_failure(&cluster.config_path("us"));
     assert_contains_all(&second_start_output, &["in use by process"]);
     cluster.start_node("eu");
-    assert_eq!(cluster.wait_converged(STREAM, WAIT_TIMEOUT).events, 600);
+    assert_eq!(cluster.wait_converged(STREAM, WAIT_TIMEOUT).common_event_count, 600);
 }
 
 /// A node that lost its disk must not start a new log under its old ID, whether or not its peers are reachable.
 #[test]
 fn rejects_wiped_node_with_known_id() {
     let mut cluster = start_cluster();
-    cluster.kill9("us");
+    cluster.kill_with_sigkill("us");
     wipe_node_data(&cluster, "us");
     assert_contains_all(
         &cluster.expect_startup_failure(&cluster.config_path("us")),
@@ -149,9 +149,9 @@ fn rejects_wiped_node_with_known_id() {
     );
 
     // With no peer reachable, the node waits and serves nothing.
-    cluster.kill9("eu");
-    cluster.kill9("ap");
-    cluster.launch("us");
+    cluster.kill_with_sigkill("eu");
+    cluster.kill_with_sigkill("ap");
+    cluster.spawn_node("us");
     let deadline = Instant::now() + Duration::from_secs(6);
     while Instant::now() < deadline {
         assert!(!cluster.is_ready("us"), "it serves alone:\n{}", cluster.log_tail("us"));
@@ -182,9 +182,9 @@ fn rejects_wiped_node_with_known_id() {
     // and finds no other problem.
     cluster.start_node("ap");
     let (code, report) = cluster.verify(STREAM);
-    assert_eq!((code, report.events), (Some(1), 600), "{report:#?}");
+    assert_eq!((code, report.common_event_count), (Some(1), 600), "{report:#?}");
     for lane in &report.lanes {
-        for entry in &lane.copies {
+        for entry in &lane.region_reports {
             let expected_status = if entry.region == "us" { "unreachable" } else { "ok" };
             assert_eq!(entry.status, expected_status, "{lane:?}");
         }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use meridian_chaos::{ClusterSetup, Seed, TestCluster, consume, print_line};
+use meridian_chaos::{ClusterSetup, Seed, TestCluster, consume, print_uncaptured_line};
 use meridian_sdk::{Client, ClientOptions, Delivery, Event, PublisherOptions};
 use rand::RngExt as _;
 use rand::rngs::StdRng;
@@ -142,7 +142,10 @@ fn acknowledged_events_survive_kills_exactly_once() {
             }
         }
         events += verify_round(&cluster, &runtime, &stream, publishers);
-        print_line(&format!("kills: {kills_done} kills, {events} events, {:.0?}", started.elapsed()));
+        print_uncaptured_line(&format!(
+            "kills: {kills_done} kills, {events} events, {:.0?}",
+            started.elapsed()
+        ));
         round += 1;
     }
 }
@@ -162,18 +165,18 @@ fn kill_random_regions(cluster: &mut TestCluster, rng: &mut StdRng) -> u32 {
     }
     let mut kill_count = 0;
     for victim in &victims {
-        cluster.kill9(victim);
+        cluster.kill_with_sigkill(victim);
         kill_count += 1;
     }
     sleep_randomly(rng, 300);
     for victim in &victims {
-        cluster.launch(victim);
+        cluster.spawn_node(victim);
     }
     if rng.random_bool(0.2) {
         sleep_randomly(rng, 300);
-        cluster.kill9(victims[0]);
+        cluster.kill_with_sigkill(victims[0]);
         kill_count += 1;
-        cluster.launch(victims[0]);
+        cluster.spawn_node(victims[0]);
     }
     for victim in &victims {
         cluster.wait_ready(victim);
@@ -204,7 +207,10 @@ fn verify_round(
     }
     let acked_count: u64 = lanes.values().map(|lane| lane.len() as u64).sum();
     let report = cluster.wait_converged(stream, CONVERGE_TIMEOUT);
-    assert_eq!(report.events, acked_count, "exactly what was acknowledged is stored: {report:#?}");
+    assert_eq!(
+        report.common_event_count, acked_count,
+        "exactly what was acknowledged is stored: {report:#?}"
+    );
     for region in cluster.regions() {
         let mut stored_lanes: BTreeMap<(String, u32), Vec<String>> = BTreeMap::new();
         consume(cluster, &region, stream, Duration::from_secs(60), |row| {

@@ -31,7 +31,7 @@ fn mirrored_events_are_not_at_risk_after_restart() {
     cluster.create_stream(STREAM, 4);
     cluster.publish("us", STREAM, &numbered_lines(5_000), &[]);
     let _ = cluster.wait_converged(STREAM, WAIT_TIMEOUT);
-    cluster.kill9("us");
+    cluster.kill_with_sigkill("us");
     cluster.start_node("us");
     wait_until("us knows that eu has all", WAIT_TIMEOUT, || {
         let data_at_risk = lag_report(&cluster, "us")["at_risk"][0].clone();
@@ -39,8 +39,8 @@ fn mirrored_events_are_not_at_risk_after_restart() {
         if data_at_risk["state"] == "known" { Ok(()) } else { Err(data_at_risk.to_string()) }
     });
     // With eu down, us reports its data at risk as unknown.
-    cluster.kill9("eu");
-    cluster.kill9("us");
+    cluster.kill_with_sigkill("eu");
+    cluster.kill_with_sigkill("us");
     cluster.start_node("us");
     let data_at_risk = lag_report(&cluster, "us")["at_risk"][0].clone();
     assert!(data_at_risk["state"] == "unknown" && data_at_risk["events"] == 0, "{data_at_risk}");
@@ -55,7 +55,7 @@ fn backlog_of_unreachable_origin_is_unknown_via_relay() {
     cluster.create_stream(STREAM, 4);
     cluster.publish("eu", STREAM, &numbered_lines(1_000), &[]);
     let _ = cluster.wait_converged(STREAM, WAIT_TIMEOUT);
-    cluster.kill9("eu");
+    cluster.kill_with_sigkill("eu");
     wait_until("us and ap ask each other, and that is no source", WAIT_TIMEOUT, || {
         let link = link_status(&cluster, "eu", "us");
         if link["relay"] == "ap" && link["state"] == "unreachable" { Ok(()) } else { Err(link.to_string()) }

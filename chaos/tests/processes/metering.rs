@@ -269,12 +269,12 @@ fn kill_under_load(metered: &mut MeteredCluster) {
     let mut loads = ["us", "eu"].map(|region| metered.start_load(region));
     for region in ["us", "eu"] {
         let usage_writer = metered.usage_writer_node(region);
-        let shards = metered.cluster.wait_settled_shards(region);
+        let shards = metered.cluster.wait_for_stable_shards(region);
         let mut leaders =
             shards.iter().filter_map(|shard| shard.leader).map(|id| metered.cluster.node_name(id));
         let other_leader = leaders.find(|leader| *leader != usage_writer);
         for victim in [usage_writer].into_iter().chain(other_leader) {
-            metered.cluster.kill9(&victim);
+            metered.cluster.kill_with_sigkill(&victim);
             loads.iter_mut().for_each(|load| _ = load.wait_for_ack(&metered.runtime));
             consume(&metered.cluster, region, STREAM, WAIT_TIMEOUT, drop);
             metered.cluster.start_node(&victim);
@@ -289,7 +289,7 @@ fn kill_under_load(metered: &mut MeteredCluster) {
 /// read whose usage it cannot report.
 fn restore_after_a_read(metered: &mut MeteredCluster, stream: &str) {
     let lost_nodes = ["us-1", "us-2"];
-    lost_nodes.iter().for_each(|node| metered.cluster.kill9(node));
+    lost_nodes.iter().for_each(|node| metered.cluster.kill_with_sigkill(node));
     metered.runtime.block_on(async {
         let client = metered.client(&["us-3".to_owned()]);
         let mut reader = client.consumer(stream, ConsumerOptions::default()).expect("a reader");
@@ -300,10 +300,11 @@ fn restore_after_a_read(metered: &mut MeteredCluster, stream: &str) {
     let mut nodes = vec!["us-3".to_owned()];
     for old_node in lost_nodes {
         let (replacement, old_node) = (cluster.prepare_node("us"), cluster.node_id(old_node).to_string());
-        let _ = cluster.run_with_config(&["format"], &replacement).assert_success();
-        let _ =
-            cluster.run_with_config(&["node", "add", "--replaces", &old_node], &replacement).assert_success();
-        cluster.launch(&replacement);
+        let _ = cluster.run_cli_with_node_config(&["format"], &replacement).assert_success();
+        let _ = cluster
+            .run_cli_with_node_config(&["node", "add", "--replaces", &old_node], &replacement)
+            .assert_success();
+        cluster.spawn_node(&replacement);
         nodes.insert(0, replacement);
     }
     nodes.iter().for_each(|node| cluster.wait_ready(node));
@@ -399,7 +400,7 @@ fn unfetched_events_are_not_billed_as_transfer() {
         &[("eu".to_owned(), bytes_before)].into(),
     );
 
-    metered_cluster.cluster.kill9("eu");
+    metered_cluster.cluster.kill_with_sigkill("eu");
     let expired_lines = vec![format!(r#"{{"text":"{EXPIRED_MARKER}"}}"#); 700];
     for lines in [&expired_lines, &json_lines(1000)] {
         metered_cluster.cluster.publish("us", "short", lines, &["--codec", "none"]);
@@ -413,7 +414,7 @@ fn unfetched_events_are_not_billed_as_transfer() {
     });
     // Restart the `us` node, because it also caches recent events in memory.
     metered_cluster.cluster.terminate("us");
-    metered_cluster.cluster.launch("us");
+    metered_cluster.cluster.spawn_node("us");
     metered_cluster.cluster.start_node("eu");
     metered_cluster.cluster.wait_ready("us");
 
@@ -453,13 +454,13 @@ fn month_seals_on_time_despite_clock_years_ahead() {
     let offset = reference_clock.offset_secs;
     let mut clocks = BTreeMap::new();
     for node in cluster.node_names() {
-        let clock = FakeClock::new(&cluster.path(&format!("{node}.clock"))).expect("a clock");
+        let clock = FakeClock::new(&cluster.test_file_path(&format!("{node}.clock"))).expect("a clock");
         clock.set_offset(offset).expect("a file");
         cluster.terminate(&node);
         cluster.set_environment(&node, clock.env_vars());
         clocks.insert(node, clock);
     }
-    clocks.keys().for_each(|node| cluster.launch(node));
+    clocks.keys().for_each(|node| cluster.spawn_node(node));
     clocks.keys().for_each(|node| cluster.wait_ready(node));
     let metered = MeteredCluster::start(cluster);
     let end_ms = end.cast_unsigned() * 1000;

@@ -83,8 +83,10 @@ fn assert_not_ready(status: Status) {
 #[test]
 fn node_without_quorum_serves_reads_and_rejects_writes() {
     let runtime = new_runtime();
-    let mut cluster =
-        TestCluster::start_with(ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None }, 3);
+    let mut cluster = TestCluster::start_with_node_count(
+        ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None },
+        3,
+    );
     cluster.create_stream(STREAM, 4);
     publish(&cluster);
     for node in cluster.node_names() {
@@ -100,7 +102,7 @@ fn node_without_quorum_serves_reads_and_rejects_writes() {
     for node in cluster.node_names() {
         cluster.terminate(&node);
     }
-    cluster.launch("us-1");
+    cluster.spawn_node("us-1");
     let channel = connect_channel(&runtime, cluster.endpoint("us-1"));
     let mut responses = wait_until("us-1 serves readers", WAIT_TIMEOUT, || {
         subscribe(&runtime, &channel, From::Earliest(v1::Earliest {})).map_err(|status| status.to_string())
@@ -136,7 +138,7 @@ fn node_without_quorum_serves_reads_and_rejects_writes() {
 
     // The same subscription continues when the other nodes start.
     for node in ["us-2", "us-3"] {
-        cluster.launch(node);
+        cluster.spawn_node(node);
     }
     for node in cluster.node_names() {
         cluster.wait_ready(&node);

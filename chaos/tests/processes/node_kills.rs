@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use meridian_chaos::{
-    ClusterSetup, LoadGenerator, Seed, ShardRow, TestCluster, VerifyReport, assert_stored_exactly,
-    longest_ack_gap, numbered_events, print_line, wait_until,
+    ClusterSetup, LoadGenerator, Seed, ShardRow, TestCluster, VerifyReport, assert_stores_exactly_acked,
+    longest_time_between_acks, numbered_events, print_uncaptured_line, wait_until,
 };
 use meridian_sdk::{Client, ClientOptions, Event, LaneExtent};
 use meridian_types::{Lane, Partition, StreamId, shard_of};
@@ -64,11 +64,11 @@ fn every_region_returns_all_lines_after_repeated_node_kills() {
     };
     let mut rng = Seed::for_test("node_kills").rng();
     let runtime = new_runtime();
-    let mut cluster = TestCluster::start_with(ClusterSetup::default(), 3);
+    let mut cluster = TestCluster::start_with_node_count(ClusterSetup::default(), 3);
     cluster.create_stream(STREAM, PARTITIONS);
     let regions = cluster.regions();
     for region in &regions {
-        let _ = cluster.wait_settled_shards(region);
+        let _ = cluster.wait_for_stable_shards(region);
     }
 
     let started_at = Instant::now();
@@ -91,19 +91,19 @@ fn every_region_returns_all_lines_after_repeated_node_kills() {
         let acked_events = load.wait_until_all_acked(&runtime);
         assert_eq!(acked_events.len(), airport.lines.len(), "{}", airport.file.display());
         acked_count += acked_events.len();
-        longest_gap = longest_gap.max(longest_ack_gap(&acked_events));
+        longest_gap = longest_gap.max(longest_time_between_acks(&acked_events));
     }
     let publish_duration = started_at.elapsed();
     let report = cluster.wait_converged(STREAM, WAIT_TIMEOUT);
-    print_line(&format!(
+    print_uncaptured_line(&format!(
         "node_kills: {kill_count} kills, {acked_count} events acknowledged in {publish_duration:.1?}, \
          the longest time without an ack in a partition {longest_gap:.2?}, all copies agree after {:.1?}",
         started_at.elapsed()
     ));
     assert!(kill_count > 0, "it was over before anybody was killed");
-    assert_eq!((report.events, report.lanes.len()), (acked_count as u64, 12), "{report:#?}");
+    assert_eq!((report.common_event_count, report.lanes.len()), (acked_count as u64, 12), "{report:#?}");
     for lane in &report.lanes {
-        assert!(lane.agree && lane.copies.len() == 3, "{lane:?}");
+        assert!(lane.regions_agree && lane.region_reports.len() == 3, "{lane:?}");
     }
     assert_replicas_agree(&runtime, &cluster, &report);
     let first_region_lanes = read_and_check_lanes(&cluster, &regions[0], STREAM, &airports);
@@ -131,7 +131,11 @@ fn assert_replicas_agree(runtime: &Runtime, cluster: &TestCluster, report: &Veri
             let lanes =
                 runtime.block_on(client.admin().list_lanes(STREAM)).map_err(|error| error.to_string())?;
             let events: u64 = lanes.iter().map(|lane| lane.end.0).sum();
-            if events == report.events { Ok(lanes) } else { Err(format!("{events} of {}", report.events)) }
+            if events == report.common_event_count {
+                Ok(lanes)
+            } else {
+                Err(format!("{events} of {}", report.common_event_count))
+            }
         });
         for LaneExtent { lane, start, end, .. } in lanes {
             let digest = runtime.block_on(client.admin().digest(STREAM, lane, start, end));
@@ -161,7 +165,7 @@ fn kill_nodes_while_publishing(cluster: &mut TestCluster, loads: &[LoadGenerator
     wait_until("everything is published", 3 * WAIT_TIMEOUT, || {
         for (region, node, _) in killed_nodes.extract_if(.., |(.., restart_at)| Instant::now() >= *restart_at)
         {
-            cluster.launch(&node);
+            cluster.spawn_node(&node);
             starting_nodes.push((region, node));
         }
         starting_nodes.retain(|(_, node)| !cluster.is_ready(node));
@@ -169,9 +173,9 @@ fn kill_nodes_while_publishing(cluster: &mut TestCluster, loads: &[LoadGenerator
         let is_healthy = !killed_nodes.iter().any(|(node_region, ..)| node_region == region)
             && !starting_nodes.iter().any(|(node_region, _)| node_region == region);
         if Instant::now() >= next_kill_at && is_healthy {
-            cluster.kill9(node);
+            cluster.kill_with_sigkill(node);
             kills += 1;
-            print_line(&format!("node_kills: {node} killed"));
+            print_uncaptured_line(&format!("node_kills: {node} killed"));
             killed_nodes.push((region.clone(), node.clone(), Instant::now() + KILLED_NODE_DOWNTIME));
             (next_kill_at, next_victim) = (next_kill_at + KILL_INTERVAL, pick_victim(cluster));
         }
@@ -183,7 +187,7 @@ fn kill_nodes_while_publishing(cluster: &mut TestCluster, loads: &[LoadGenerator
         }
     });
     for (_, node, _) in killed_nodes {
-        cluster.launch(&node);
+        cluster.spawn_node(&node);
     }
     for node in cluster.node_names() {
         cluster.wait_ready(&node);
@@ -197,9 +201,12 @@ fn shard_of_partition(cluster: &TestCluster, region: &str, stream: &str, partiti
         cluster.run_cli(&["stream", "get", stream, "--region", region, "--json"]).assert_success().json();
     let stream = StreamId(row["id"].as_u64().expect("a stream has an id"));
     let shard_rows: Vec<ShardRow> =
-        cluster.wait_settled_shards(region).into_iter().filter(|row| row.origin == region).collect();
+        cluster.wait_for_stable_shards(region).into_iter().filter(|row| row.origin == region).collect();
     let shard_number = shard_of(stream, Partition(partition), shard_rows.len() as u16).0;
-    shard_rows.into_iter().find(|row| row.number == u32::from(shard_number)).expect("every shard is listed")
+    shard_rows
+        .into_iter()
+        .find(|row| row.shard_number == u32::from(shard_number))
+        .expect("every shard is listed")
 }
 
 fn leader_name(cluster: &TestCluster, row: &ShardRow) -> String {
@@ -209,15 +216,17 @@ fn leader_name(cluster: &TestCluster, row: &ShardRow) -> String {
 #[test]
 fn publishing_resumes_after_leader_is_killed_or_paused() {
     let runtime = new_runtime();
-    let mut cluster =
-        TestCluster::start_with(ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None }, 3);
+    let mut cluster = TestCluster::start_with_node_count(
+        ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None },
+        3,
+    );
     cluster.create_stream(STREAM, 1);
     let mut load = LoadGenerator::start(&runtime, &cluster, "us", STREAM, EVENTS_PER_SEC, numbered_events());
     load.wait_for_ack(&runtime);
 
     let shard_before_kill = shard_of_partition(&cluster, "us", STREAM, 0);
     let killed_leader = leader_name(&cluster, &shard_before_kill);
-    cluster.kill9(&killed_leader);
+    cluster.kill_with_sigkill(&killed_leader);
     let resume_delay = load.wait_for_ack(&runtime);
     // Another node must lead the shard while the killed leader is down.
     let shard_after = shard_of_partition(&cluster, "us", STREAM, 0);
@@ -225,7 +234,7 @@ fn publishing_resumes_after_leader_is_killed_or_paused() {
         shard_after.leader != shard_before_kill.leader && shard_after.epoch > shard_before_kill.epoch,
         "{shard_before_kill:?}, then {shard_after:?}"
     );
-    print_line(&format!(
+    print_uncaptured_line(&format!(
         "node_kills: {killed_leader} killed, which led {}: resumed after {resume_delay:.2?}",
         shard_before_kill.name()
     ));
@@ -246,7 +255,7 @@ fn publishing_resumes_after_leader_is_killed_or_paused() {
         load.wait_for_ack(&runtime);
     }
     cluster.resume(&paused_leader);
-    print_line(&format!(
+    print_uncaptured_line(&format!(
         "node_kills: {paused_leader} stopped for {:.1?}, which led {}: resumed after {resume_delay:.2?}",
         paused_at.elapsed(),
         shard_before_kill.name()
@@ -254,16 +263,16 @@ fn publishing_resumes_after_leader_is_killed_or_paused() {
     let id = cluster.node_id(&paused_leader);
     wait_until(&format!("{paused_leader} is reachable again"), WAIT_TIMEOUT, || {
         let rows = cluster.list_nodes("us");
-        let is_live = rows.iter().any(|row| row.node == id && row.live == Some(true));
+        let is_live = rows.iter().any(|row| row.node == id && row.is_live == Some(true));
         if is_live && cluster.is_ready(&paused_leader) { Ok(()) } else { Err(format!("{rows:?}")) }
     });
     load.wait_for_ack(&runtime);
     let acked_events = load.finish(&runtime);
-    assert_stored_exactly(&cluster, "us", STREAM, &acked_events);
-    print_line(&format!(
+    assert_stores_exactly_acked(&cluster, "us", STREAM, &acked_events);
+    print_uncaptured_line(&format!(
         "node_kills: {} events, silent for at most {:.2?}",
         acked_events.len(),
-        longest_ack_gap(&acked_events)
+        longest_time_between_acks(&acked_events)
     ));
 }
 
@@ -273,8 +282,21 @@ type PlacementSnapshot = BTreeMap<(String, u32), (Vec<u32>, Option<u32>, u32, bo
 
 fn placement_snapshot(cluster: &TestCluster) -> PlacementSnapshot {
     let to_snapshot_entry = |row: ShardRow| {
-        let ShardRow { origin, number, members, learner, version, changing, leader, epoch, .. } = row;
-        ((origin, number), (members, learner, version, changing, leader, epoch))
+        let ShardRow {
+            origin,
+            shard_number,
+            members,
+            learner,
+            replica_set_version,
+            is_membership_changing,
+            leader,
+            epoch,
+            ..
+        } = row;
+        (
+            (origin, shard_number),
+            (members, learner, replica_set_version, is_membership_changing, leader, epoch),
+        )
     };
     cluster.shards("us").into_iter().map(to_snapshot_entry).collect()
 }
@@ -283,7 +305,7 @@ fn placement_snapshot(cluster: &TestCluster) -> PlacementSnapshot {
 #[track_caller]
 fn assert_rejected(cluster: &TestCluster, command: &[&str], messages: &[&str]) {
     let placement_before = placement_snapshot(cluster);
-    let _ = cluster.run_cli(command).failed_with(messages);
+    let _ = cluster.run_cli(command).assert_failed_with(messages);
     assert_eq!(placement_snapshot(cluster), placement_before, "{command:?}");
 }
 
@@ -299,7 +321,7 @@ fn rejects_draining_or_removing_last_replica() {
         wan_rtts: "",
         edit_settings: Some(tolerate_long_pauses),
     });
-    let _ = cluster.wait_settled_shards("us");
+    let _ = cluster.wait_for_stable_shards("us");
     let node = cluster.node_id("us").to_string();
     assert_rejected(
         &cluster,
@@ -307,7 +329,7 @@ fn rejects_draining_or_removing_last_replica() {
         &["the only replica of shard", "no other node is active"],
     );
     assert_rejected(&cluster, &["node", "remove", &node], &["the only replica of 16 shards"]);
-    assert_eq!(cluster.list_nodes("us")[0].draining, Some(false));
+    assert_eq!(cluster.list_nodes("us")[0].is_draining, Some(false));
 }
 
 /// Raises the failure timeout, so that a command arrives before a paused node is declared dead, even on a slow machine.
@@ -322,10 +344,10 @@ fn rejects_invalid_shard_moves_and_removes_node_under_load() {
     let runtime = new_runtime();
     let setup =
         ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: Some(slow_down_failure_detection) };
-    let mut cluster = TestCluster::start_with(setup, 4);
+    let mut cluster = TestCluster::start_with_node_count(setup, 4);
     cluster.create_stream(STREAM, PARTITIONS);
     let node_ids: Vec<u32> = cluster.node_names().iter().map(|name| cluster.node_id(name)).collect();
-    let shard_rows = cluster.wait_settled_shards("us");
+    let shard_rows = cluster.wait_for_stable_shards("us");
     assert!(shard_rows.iter().all(|row| row.members.len() == 3), "{shard_rows:?}");
     // Choose a shard with a replica on the first node, so that the paused move target is never the node that commands
     // contact first.
@@ -389,11 +411,11 @@ fn rejects_invalid_shard_moves_and_removes_node_under_load() {
     });
     let _ = cluster
         .run_cli(&shard_move_args(&name, &other_member, &spare_node_arg))
-        .failed_with(&["is already being moved from node"]);
+        .assert_failed_with(&["is already being moved from node"]);
     let current_row = fetch_shard_row();
     assert_eq!(
-        (&current_row.members, current_row.learner, current_row.version),
-        (&row.members, Some(spare_node), shard_with_learner.version),
+        (&current_row.members, current_row.learner, current_row.replica_set_version),
+        (&row.members, Some(spare_node), shard_with_learner.replica_set_version),
         "{current_row:?}"
     );
     cluster.resume(&spare_name);
@@ -402,7 +424,7 @@ fn rejects_invalid_shard_moves_and_removes_node_under_load() {
     expected_members.sort_unstable();
     wait_until("the first move is made", WAIT_TIMEOUT, || {
         let current_row = fetch_shard_row();
-        if current_row.members == expected_members && !current_row.changing {
+        if current_row.members == expected_members && !current_row.is_membership_changing {
             Ok(())
         } else {
             Err(format!("{current_row:?}"))
@@ -412,10 +434,10 @@ fn rejects_invalid_shard_moves_and_removes_node_under_load() {
     // A move to a dead node is rejected.
     let dead_node = row.members[0];
     let dead_node_name = cluster.node_name(dead_node);
-    cluster.kill9(&dead_node_name);
+    cluster.kill_with_sigkill(&dead_node_name);
     wait_until(&format!("{dead_node_name} is taken for dead, and leads nothing"), WAIT_TIMEOUT, || {
         let nodes = cluster.list_nodes("us");
-        let is_dead = nodes.iter().any(|row| row.node == dead_node && row.live == Some(false));
+        let is_dead = nodes.iter().any(|row| row.node == dead_node && row.is_live == Some(false));
         let leaderless_shards =
             cluster.shards("us").iter().filter(|row| row.leader.is_none_or(|node| node == dead_node)).count();
         if is_dead && leaderless_shards == 0 {
@@ -430,7 +452,7 @@ fn rejects_invalid_shard_moves_and_removes_node_under_load() {
         &["is unreachable", "choose another"],
     );
     cluster.start_node(&dead_node_name);
-    let _ = cluster.wait_settled_shards("us");
+    let _ = cluster.wait_for_stable_shards("us");
 
     remove_node_under_load(&mut cluster, &runtime, &node_ids);
 }
@@ -458,7 +480,8 @@ fn remove_node_under_load(cluster: &mut TestCluster, runtime: &Runtime, node_ids
         [Some(_), Some(0)] => 1,
         codes => panic!("exactly one drain should succeed: {codes:?}: {outputs:?}"),
     };
-    let _ = outputs[1 - drained_index].clone().failed_with(&["without node", "there are 2 active nodes"]);
+    let _ =
+        outputs[1 - drained_index].clone().assert_failed_with(&["without node", "there are 2 active nodes"]);
     let (node, id) = (node_ids[drained_index], node_ids[drained_index].to_string());
     let _ = cluster.run_cli(&["node", "drain", &id]).assert_success();
     wait_until(&format!("node {node} is empty"), WAIT_TIMEOUT, || {
@@ -466,7 +489,7 @@ fn remove_node_under_load(cluster: &mut TestCluster, runtime: &Runtime, node_ids
             cluster.shards("us").into_iter().filter(|row| row.involves_node(node)).collect();
         if remaining_shards.is_empty() { Ok(()) } else { Err(format!("{remaining_shards:?}")) }
     });
-    for row in cluster.wait_settled_shards("us") {
+    for row in cluster.wait_for_stable_shards("us") {
         assert!(!row.involves_node(node) && row.members.len() == 3, "{row:?}");
     }
     load.wait_for_ack(runtime);
@@ -478,12 +501,12 @@ fn remove_node_under_load(cluster: &mut TestCluster, runtime: &Runtime, node_ids
     cluster.terminate(&cluster.node_name(node));
     let resume_delay = load.wait_for_ack(runtime);
     let concurrent_acks = load.finish(runtime);
-    print_line(&format!(
+    print_uncaptured_line(&format!(
         "node_kills: node {node} drained and removed in {elapsed:.1?} beside {} events, silent for at most {:.2?}, \
          and {resume_delay:.2?} after it ended",
         concurrent_acks.len(),
-        longest_ack_gap(&concurrent_acks)
+        longest_time_between_acks(&concurrent_acks)
     ));
     acked_events.extend(concurrent_acks);
-    assert_stored_exactly(cluster, "us", STREAM, &acked_events);
+    assert_stores_exactly_acked(cluster, "us", STREAM, &acked_events);
 }

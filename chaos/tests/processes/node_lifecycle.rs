@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use meridian_chaos::{
-    ClusterSetup, LoadGenerator, NodeRow, ShardRow, TestCluster, assert_stored_exactly, longest_ack_gap,
-    numbered_events, print_line, wait_until,
+    ClusterSetup, LoadGenerator, NodeRow, ShardRow, TestCluster, assert_stores_exactly_acked,
+    longest_time_between_acks, numbered_events, print_uncaptured_line, wait_until,
 };
 use tokio::runtime::Runtime;
 
@@ -28,8 +28,8 @@ fn find_listed_node(cluster: &TestCluster, node: u32) -> Option<NodeRow> {
 
 /// Formats, starts and admits a node, in that order, and waits until it has joined.
 fn add_node(cluster: &mut TestCluster, name: &str, extra_args: &[&str]) {
-    let _ = cluster.run_with_config(&["format"], name).assert_success();
-    cluster.launch(name);
+    let _ = cluster.run_cli_with_node_config(&["format"], name).assert_success();
+    cluster.spawn_node(name);
     wait_until(&format!("{name} says what it waits for"), WAIT_TIMEOUT, || {
         let log = cluster.log_tail(name);
         if log.contains("meridian node add --config") { Ok(()) } else { Err(log) }
@@ -37,13 +37,14 @@ fn add_node(cluster: &mut TestCluster, name: &str, extra_args: &[&str]) {
     let id = cluster.node_id(name);
     assert!(!cluster.is_ready(name) && find_listed_node(cluster, id).is_none(), "nobody has admitted it");
     let args = [&["node", "add"], extra_args].concat();
-    let _ = cluster.run_with_config(&args, name).assert_success();
-    let repeated_add_output = cluster.run_with_config(&args, name).assert_success();
+    let _ = cluster.run_cli_with_node_config(&args, name).assert_success();
+    let repeated_add_output = cluster.run_cli_with_node_config(&args, name).assert_success();
     assert!(repeated_add_output.stderr.contains("is already a member"), "{repeated_add_output:?}");
     cluster.wait_ready(name);
     wait_until(&format!("{name} takes part"), WAIT_TIMEOUT, || {
         let row = find_listed_node(cluster, id);
-        let has_joined = row.as_ref().is_some_and(|row| row.joined == Some(true) && row.live == Some(true));
+        let has_joined =
+            row.as_ref().is_some_and(|row| row.has_joined == Some(true) && row.is_live == Some(true));
         if has_joined { Ok(()) } else { Err(format!("{row:?}")) }
     });
 }
@@ -56,7 +57,7 @@ fn drain_and_remove(cluster: &TestCluster, name: &str) {
     wait_until(&format!("{name} is empty"), WAIT_TIMEOUT, || {
         // Also wait for replica set changes to finish, because a shard still depends on its previous members until
         // then.
-        let uses_node = |row: &ShardRow| row.changing || row.involves_node(node);
+        let uses_node = |row: &ShardRow| row.is_membership_changing || row.involves_node(node);
         let remaining_shards: Vec<ShardRow> = cluster.shards("us").into_iter().filter(uses_node).collect();
         if remaining_shards.is_empty() { Ok(()) } else { Err(format!("{remaining_shards:?}")) }
     });
@@ -69,7 +70,7 @@ fn drain_and_remove(cluster: &TestCluster, name: &str) {
 #[test]
 fn adds_and_replaces_nodes_under_load() {
     let runtime = new_runtime();
-    let mut cluster = TestCluster::start_with(single_region_setup(), 3);
+    let mut cluster = TestCluster::start_with_node_count(single_region_setup(), 3);
     cluster.create_stream(STREAM, PARTITIONS);
     let mut load = LoadGenerator::start(&runtime, &cluster, "us", STREAM, EVENTS_PER_SEC, numbered_events());
     load.wait_for_ack(&runtime);
@@ -80,7 +81,7 @@ fn adds_and_replaces_nodes_under_load() {
     let target_node_id = cluster.node_id(&fourth_node);
     let first_node_id = cluster.node_id("us-1");
     let moved_shards: Vec<String> =
-        cluster.wait_settled_shards("us").iter().take(3).map(ShardRow::name).collect();
+        cluster.wait_for_stable_shards("us").iter().take(3).map(ShardRow::name).collect();
     for shard in &moved_shards {
         let (from, target_node_id) = (first_node_id.to_string(), target_node_id.to_string());
         let _ = cluster
@@ -91,7 +92,9 @@ fn adds_and_replaces_nodes_under_load() {
         let rows = cluster.shards("us");
         let rows: Vec<_> = rows.into_iter().filter(|row| moved_shards.contains(&row.name())).collect();
         let are_all_shards_moved = rows.iter().all(|row| {
-            row.members.contains(&target_node_id) && !row.involves_node(first_node_id) && !row.changing
+            row.members.contains(&target_node_id)
+                && !row.involves_node(first_node_id)
+                && !row.is_membership_changing
         });
         if are_all_shards_moved { Ok(()) } else { Err(format!("{rows:?}")) }
     });
@@ -99,9 +102,9 @@ fn adds_and_replaces_nodes_under_load() {
 
     // Permanently remove the first node.
     drain_and_remove(&cluster, "us-1");
-    cluster.kill9("us-1");
+    cluster.kill_with_sigkill("us-1");
     load.wait_for_ack(&runtime);
-    cluster.launch("us-1");
+    cluster.spawn_node("us-1");
     wait_until("the node is notified and exits", WAIT_TIMEOUT, || {
         if cluster.has_exited("us-1") { Ok(()) } else { Err(cluster.log_tail("us-1")) }
     });
@@ -112,19 +115,19 @@ fn adds_and_replaces_nodes_under_load() {
     // Change the fourth node's addresses. The other nodes must then reach it at the new addresses.
     cluster.terminate(&fourth_node);
     cluster.reassign_ports(&fourth_node);
-    let _ = cluster.run_with_config(&["node", "add"], &fourth_node).assert_success();
+    let _ = cluster.run_cli_with_node_config(&["node", "add"], &fourth_node).assert_success();
     cluster.start_node(&fourth_node);
     let endpoint = cluster.endpoint(&fourth_node).to_owned();
     wait_until("the node is reachable at its new address", WAIT_TIMEOUT, || {
         let row = find_listed_node(&cluster, target_node_id);
-        let is_live = row.as_ref().is_some_and(|row| row.live == Some(true) && row.endpoint == endpoint);
+        let is_live = row.as_ref().is_some_and(|row| row.is_live == Some(true) && row.endpoint == endpoint);
         if is_live { Ok(()) } else { Err(format!("{row:?}")) }
     });
-    let _ = cluster.wait_settled_shards("us");
+    let _ = cluster.wait_for_stable_shards("us");
     load.wait_for_ack(&runtime);
 
     // Kill the second node permanently and replace it with a fifth.
-    cluster.kill9("us-2");
+    cluster.kill_with_sigkill("us-2");
     load.wait_for_ack(&runtime);
     let fifth_node = cluster.prepare_node("us");
     let dead_node_id = cluster.node_id("us-2");
@@ -141,31 +144,31 @@ fn adds_and_replaces_nodes_under_load() {
 
     // Three nodes remain, and any one of them may fail.
     let remaining_node_ids = ["us-3", &fourth_node, &fifth_node].map(|name| cluster.node_id(name));
-    for row in cluster.wait_settled_shards("us") {
+    for row in cluster.wait_for_stable_shards("us") {
         assert_eq!(row.members, remaining_node_ids, "{row:?}");
     }
-    cluster.kill9(&fourth_node);
+    cluster.kill_with_sigkill(&fourth_node);
     let resume_delay = load.wait_for_ack(&runtime);
     let _ = cluster.run_cli(&["stream", "create", "with-two-of-three", "--timeout", "60s"]).assert_success();
     cluster.start_node(&fourth_node);
-    let _ = cluster.wait_settled_shards("us");
+    let _ = cluster.wait_for_stable_shards("us");
     let acked_events = load.finish(&runtime);
-    assert_stored_exactly(&cluster, "us", STREAM, &acked_events);
-    print_line(&format!(
+    assert_stores_exactly_acked(&cluster, "us", STREAM, &acked_events);
+    print_uncaptured_line(&format!(
         "node_life: two nodes of three replaced beside {} events, silent for at most {:.2?}, {resume_delay:.2?} after the last kill",
         acked_events.len(),
-        longest_ack_gap(&acked_events)
+        longest_time_between_acks(&acked_events)
     ));
 }
 
 /// Every invalid `node add` fails with a reason and changes nothing.
 #[test]
 fn rejects_invalid_node_additions() {
-    let mut cluster = TestCluster::start_with(single_region_setup(), 3);
-    let _ = cluster.wait_settled_shards("us");
+    let mut cluster = TestCluster::start_with_node_count(single_region_setup(), 3);
+    let _ = cluster.wait_for_stable_shards("us");
     let fourth_node = cluster.prepare_node("us");
-    let unformatted_node_add_output = cluster.run_with_config(&["node", "add"], &fourth_node);
-    let _ = unformatted_node_add_output.failed_with(&["no node data", "meridian format"]);
+    let unformatted_node_add_output = cluster.run_cli_with_node_config(&["node", "add"], &fourth_node);
+    let _ = unformatted_node_add_output.assert_failed_with(&["no node data", "meridian format"]);
 
     let nodes_before = cluster.list_nodes("us");
     let disk_uuid = "00000000-0000-4000-8000-0000000000d4";
@@ -213,14 +216,15 @@ fn rejects_invalid_node_additions() {
         ("4", "us", disk_uuid, peer_address, &used_address, &["is the address of node 1"]),
         ("4", "us", disk_uuid, peer_address, peer_address, &["its own port"]),
     ] {
-        let _ = run_node_add(id, region, disk_uuid, peer_address, client_address).failed_with(messages);
+        let _ =
+            run_node_add(id, region, disk_uuid, peer_address, client_address).assert_failed_with(messages);
         assert_eq!(
             cluster.list_nodes("us"),
             nodes_before,
             "{id} {region} {disk_uuid} {peer_address} {client_address}"
         );
     }
-    let _ = cluster.run_cli(&["node", "add", "4", "--region", "us"]).failed_with(&["--disk"]);
+    let _ = cluster.run_cli(&["node", "add", "4", "--region", "us"]).assert_failed_with(&["--disk"]);
 
     // A node whose directory was formatted for another cluster is rejected.
     let original_config =
@@ -228,28 +232,30 @@ fn rejects_invalid_node_additions() {
     cluster.edit_config(&fourth_node, |table| {
         table["cluster"]["uuid"] = "00000000-0000-4000-8000-00000000000c".into();
     });
-    let _ = cluster.run_with_config(&["format"], &fourth_node).assert_success();
+    let _ = cluster.run_cli_with_node_config(&["format"], &fourth_node).assert_success();
     let _ = cluster
-        .run_with_config(&["node", "add"], &fourth_node)
-        .failed_with(&["was formatted for cluster", "this is cluster"]);
+        .run_cli_with_node_config(&["node", "add"], &fourth_node)
+        .assert_failed_with(&["was formatted for cluster", "this is cluster"]);
     assert_eq!(cluster.list_nodes("us"), nodes_before);
     std::fs::write(cluster.config_path(&fourth_node), original_config).expect("node.toml is writable");
-    let _ = cluster.run_with_config(&["node", "add"], &fourth_node).failed_with(&["belongs to cluster"]);
+    let _ = cluster
+        .run_cli_with_node_config(&["node", "add"], &fourth_node)
+        .assert_failed_with(&["belongs to cluster"]);
 
     // A node that never starts blocks nothing: it has not joined its region and can be removed.
     let _ = run_node_add("4", "us", disk_uuid, peer_address, client_address).assert_success();
     let added_node = find_listed_node(&cluster, 4).expect("the node is listed");
-    assert_eq!((added_node.joined, added_node.live), (Some(false), Some(false)), "{added_node:?}");
+    assert_eq!((added_node.has_joined, added_node.is_live), (Some(false), Some(false)), "{added_node:?}");
     let other_disk_uuid = "00000000-0000-4000-8000-0000000000d5";
     let _ = run_node_add("5", "us", disk_uuid, "http://127.0.0.1:3", "http://127.0.0.1:4")
-        .failed_with(&["belongs to node 4"]);
+        .assert_failed_with(&["belongs to node 4"]);
     let _ = run_node_add("4", "us", other_disk_uuid, peer_address, client_address)
-        .failed_with(&["node 4 is registered with disk"]);
+        .assert_failed_with(&["node 4 is registered with disk"]);
     let _ = cluster.run_cli(&["node", "remove", "4", "--region", "us"]).assert_success();
     assert_eq!(cluster.list_nodes("us"), nodes_before);
     let _ = run_node_add("4", "us", other_disk_uuid, peer_address, client_address)
-        .failed_with(&["node 4 was permanently removed"]);
+        .assert_failed_with(&["node 4 was permanently removed"]);
     let _ = run_node_add("5", "us", disk_uuid, peer_address, client_address)
-        .failed_with(&["was permanently removed", "format an empty directory"]);
+        .assert_failed_with(&["was permanently removed", "format an empty directory"]);
     assert_eq!(cluster.list_nodes("us"), nodes_before);
 }

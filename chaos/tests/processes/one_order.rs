@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use meridian_chaos::{ClusterSetup, LoadGenerator, Seed, TestCluster, print_line, wait_until};
+use meridian_chaos::{ClusterSetup, LoadGenerator, Seed, TestCluster, print_uncaptured_line, wait_until};
 use meridian_sdk::{
     Client, ClientOptions, ConsumeError, ConsumedEvent, ConsumerOptions, Event, Item, Reason, SdkError,
     StartFrom,
@@ -94,7 +94,7 @@ async fn read(endpoints_by_region: Vec<Vec<String>>, kind: StreamKind, sequences
                 Err(ConsumeError::Client(SdkError::Refused(error)))
                     if kind == StreamKind::Home && error.reason == Reason::BadCursor =>
                 {
-                    print_line(&format!("a reader is past a cut: {error}"));
+                    print_uncaptured_line(&format!("a reader is past a cut: {error}"));
                     let cut: Cursor = error.metadata["cursor"].parse().expect("a valid cursor");
                     for events in sequences.values_mut() {
                         events
@@ -113,7 +113,7 @@ async fn read(endpoints_by_region: Vec<Vec<String>>, kind: StreamKind, sequences
 
 /// Runs a command in `region` until it succeeds, as an operator would during an election or another move.
 fn run_in(cluster: &TestCluster, region: &str, arguments: &[&str]) {
-    print_line(&format!("in {region}: {}", arguments.join(" ")));
+    print_uncaptured_line(&format!("in {region}: {}", arguments.join(" ")));
     wait_until(&arguments.join(" "), WAIT_TIMEOUT, || {
         let output = cluster.run_cli(&[arguments, &["--region", region]].concat());
         if output.exit_code == Some(0) { Ok(()) } else { Err(output.stderr) }
@@ -137,9 +137,9 @@ fn inject_faults(cluster: &mut TestCluster, proxy: &PeerProxy, random: &mut StdR
             regions.sort_by_key(|region| *region != home);
         }
         let [victim, second, third] = regions;
-        print_line(&format!("{outage:?}: {victim}, with the home in {home}"));
+        print_uncaptured_line(&format!("{outage:?}: {victim}, with the home in {home}"));
         match outage {
-            Outage::Kill => cluster.kill9(victim),
+            Outage::Kill => cluster.kill_with_sigkill(victim),
             Outage::Freeze => cluster.pause(victim),
             Outage::Isolate | Outage::CutOneLink => {
                 proxy.start_recording(cluster);
@@ -250,7 +250,7 @@ fn run_scenario(test_name: &str, kind: StreamKind) {
             "an ordered stream has a late event: {copies:?}"
         );
     }
-    print_line(&format!("{test_name}: {} events in {} partitions", acked.len(), reference.len()));
+    print_uncaptured_line(&format!("{test_name}: {} events in {} partitions", acked.len(), reference.len()));
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use meridian_chaos::{print_line, wait_until};
+use meridian_chaos::{print_uncaptured_line, wait_until};
 use meridian_chaos_live::cluster::{ClusterSpec, DiskKind, LiveCluster, client_runtime};
 use meridian_chaos_live::unwrap_or_skip;
 use meridian_sdk::{GroupOptions, GroupScope, Job, JobError, WorkerOptions, v1};
@@ -37,9 +37,9 @@ fn start_cluster(test_name: &str, spec: &ClusterSpec) -> Option<(LiveCluster, Ru
     let create_args = ["stream", "create", STREAM, "--partitions", &partitions, "--endpoint", &endpoint];
     let create_output = cluster.run_cli(&create_args).expect("the command runs");
     assert!(
-        create_output.success && !create_output.text.contains("not yet confirmed"),
+        create_output.success && !create_output.stdout_and_stderr.contains("not yet confirmed"),
         "{}",
-        create_output.text
+        create_output.stdout_and_stderr
     );
     Some((cluster, client_runtime().expect("a runtime")))
 }
@@ -82,16 +82,19 @@ fn global_group_runs_in_both_regions_until_wan_heals() {
     let mut expected_in_us = [us_events, eu_events].concat();
     handled_in_us.wait_until_all_handled(&expected_in_us);
 
-    cluster.relay.update_all(|profile| profile.is_up = false);
+    cluster.wan_simulator.update_all_links(|profile| profile.is_up = false);
     let partitioned_at = Instant::now();
     eu.wait_for_group("eu takes over", |group| group.active_region == "eu");
-    print_line(&format!("apart: eu takes over {:.1?} after it was cut off", partitioned_at.elapsed()));
+    print_uncaptured_line(&format!(
+        "apart: eu takes over {:.1?} after it was cut off",
+        partitioned_at.elapsed()
+    ));
     let (us_events, eu_events) = publish_in_both_regions("meanwhile");
     handled_in_us.wait_until_all_handled(&us_events);
     handled_in_eu.wait_until_all_handled(&eu_events);
     let cursor_before_heal = group_cursor(&eu.wait_committed());
 
-    cluster.relay.update_all(|profile| profile.is_up = true);
+    cluster.wan_simulator.update_all_links(|profile| profile.is_up = true);
     us.wait_for_group("us stands by", |group| group.active_region == "eu");
     wait_until("the member in us knows that it has nothing", WAIT_TIMEOUT, || {
         match assigned_count.load(Ordering::Relaxed) {
@@ -147,7 +150,7 @@ fn group_does_not_fail_over_while_third_region_relays() {
     handled_in_us.wait_until_all_handled(&published);
 
     for (from, to) in [(1, 2), (2, 1)] {
-        cluster.relay.update(from, to, |profile| profile.is_up = false);
+        cluster.wan_simulator.update_link(from, to, |profile| profile.is_up = false);
     }
     let partitioned_at = Instant::now();
     published.extend(publish("meanwhile"));
@@ -173,7 +176,7 @@ fn handle_job(job: &Job) -> impl Future<Output = Result<(), JobError>> + use<> {
 
 #[test]
 fn clock_jump_does_not_expire_sessions_leases_or_delays() {
-    let spec = ClusterSpec { has_steppable_clocks: true, ..two_region_spec() };
+    let spec = ClusterSpec { has_fake_clocks: true, ..two_region_spec() };
     let Some((mut cluster, runtime)) =
         start_cluster("clock_jump_does_not_expire_sessions_leases_or_delays", &spec)
     else {

@@ -5,10 +5,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use meridian_chaos::{
-    AckedEvent, ClusterSetup, LoadGenerator, TestCluster, assert_stored_exactly, get, longest_ack_gap,
-    numbered_events, print_line, wait_until,
+    AckedEvent, ClusterSetup, LoadGenerator, TestCluster, assert_stores_exactly_acked, get,
+    longest_time_between_acks, numbered_events, print_uncaptured_line, wait_until,
 };
-use meridian_tls::{CertificateAuthority, CertificateNames, CertificateSubject, NodeName, Validity};
+use meridian_tls::{CertificateAuthority, CertificateInfo, CertificateSubject, NodeName, ValidityPeriod};
 use meridian_types::{ClusterUuid, NodeId};
 
 const STREAM: &str = "peer-tls";
@@ -33,10 +33,13 @@ struct Certificates {
 impl Certificates {
     fn new(cluster: &TestCluster) -> Self {
         let authority =
-            CertificateAuthority::new("example.com", Validity::from_now_for(365 * DAY)).expect("a CA");
+            CertificateAuthority::new("example.com", ValidityPeriod::from_now_for(365 * DAY)).expect("a CA");
         let certificates = Self { authority, cluster_uuid: cluster_uuid(&cluster.config_path("us-1")) };
-        std::fs::write(cluster.path("ca.crt"), certificates.authority.certificate_and_key().certificate)
-            .expect("a file");
+        std::fs::write(
+            cluster.test_file_path("ca.crt"),
+            certificates.authority.certificate_and_key().certificate_pem,
+        )
+        .expect("a file");
         certificates.revoke(cluster, &[]);
         certificates
     }
@@ -46,15 +49,16 @@ impl Certificates {
         let name = NodeName { cluster: self.cluster_uuid, node: NodeId(cluster.node_id(node)) };
         let issued_certificate = self
             .authority
-            .issue(&CertificateSubject::Node(name), Validity::from_now_for(DAY))
+            .issue(&CertificateSubject::Node(name), ValidityPeriod::from_now_for(DAY))
             .expect("a certificate");
         let _ = issued_certificate.write(cluster.node_dir(node), "peer").expect("files");
     }
 
-    fn revoke(&self, cluster: &TestCluster, revoked: &[CertificateNames]) {
+    fn revoke(&self, cluster: &TestCluster, revoked: &[CertificateInfo]) {
         let revocation_list = self.authority.sign_revocation_list(None, revoked).expect("a list");
-        std::fs::write(cluster.path("revoked.new"), revocation_list).expect("a file");
-        std::fs::rename(cluster.path("revoked.new"), cluster.path("revoked.crl")).expect("a file");
+        std::fs::write(cluster.test_file_path("revoked.new"), revocation_list).expect("a file");
+        std::fs::rename(cluster.test_file_path("revoked.new"), cluster.test_file_path("revoked.crl"))
+            .expect("a file");
     }
 }
 
@@ -71,8 +75,10 @@ fn read_metric(cluster: &TestCluster, node: &str, name: &str) -> i64 {
 fn migrates_to_peer_tls_under_load() {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     let runtime = builder.worker_threads(1).enable_all().build().expect("a runtime");
-    let mut cluster =
-        TestCluster::start_with(ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None }, 3);
+    let mut cluster = TestCluster::start_with_node_count(
+        ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None },
+        3,
+    );
     cluster.create_stream(STREAM, 4);
     let certificates = Certificates::new(&cluster);
     let mut load = LoadGenerator::start(&runtime, &cluster, "us", STREAM, EVENTS_PER_SEC, numbered_events());
@@ -99,14 +105,14 @@ fn migrates_to_peer_tls_under_load() {
             });
             cluster.start_node(&node);
             // Wait until this node has caught up before stopping the next.
-            let _ = cluster.wait_settled_shards("us");
+            let _ = cluster.wait_for_stable_shards("us");
             load.wait_for_ack(&runtime);
         }
     }
 
     // Rotate the certificates one by one. Nodes reload them without dropping connections.
     let third_node_certificate = || {
-        CertificateNames::from_file(&cluster.node_dir("us-3").join("peer.crt"))
+        CertificateInfo::from_file(&cluster.node_dir("us-3").join("peer.crt"))
             .expect("the certificate exists")
     };
     let old_certificate = third_node_certificate();
@@ -130,26 +136,30 @@ fn migrates_to_peer_tls_under_load() {
     let (revoked_at, revoked_id) = (Instant::now(), cluster.node_id("us-3"));
     wait_until("the revoked node is out", WAIT_TIMEOUT, || {
         let row = cluster.list_nodes("us").into_iter().find(|row| row.node == revoked_id);
-        if row.as_ref().is_some_and(|row| row.live == Some(false)) { Ok(()) } else { Err(format!("{row:?}")) }
+        if row.as_ref().is_some_and(|row| row.is_live == Some(false)) {
+            Ok(())
+        } else {
+            Err(format!("{row:?}"))
+        }
     });
     let revocation_delay = revoked_at.elapsed();
     load.wait_for_ack(&runtime);
 
     // The node rejoins with a new certificate.
     certificates.issue(&cluster, "us-3");
-    let _ = cluster.wait_settled_shards("us");
+    let _ = cluster.wait_for_stable_shards("us");
     load.wait_for_ack(&runtime);
     let acked_events = load.finish(&runtime);
-    assert_stored_exactly(&cluster, "us", STREAM, &acked_events);
+    assert_stores_exactly_acked(&cluster, "us", STREAM, &acked_events);
     // Allow extra time, because the revoked node is not declared dead until one second after its last heartbeat.
     assert!(revocation_delay < MAX_REVOCATION_DELAY + Duration::from_secs(2), "{revocation_delay:?}");
     let (during_migration, after_revocation): (Vec<AckedEvent>, Vec<AckedEvent>) =
         acked_events.into_iter().partition(|event| event.acked_at < revoked_at);
-    print_line(&format!(
+    print_uncaptured_line(&format!(
         "peer_tls: {} events while three nodes went to TLS in three steps, silent for at most {:.2?}; a revoked node was out in {revocation_delay:.2?}, \
          silent for {:.2?}",
         during_migration.len(),
-        longest_ack_gap(&during_migration),
-        longest_ack_gap(&after_revocation)
+        longest_time_between_acks(&during_migration),
+        longest_time_between_acks(&after_revocation)
     ));
 }

@@ -5,8 +5,8 @@
 use std::time::Duration;
 
 use meridian_chaos::{
-    AckedEvent, ClusterSetup, LoadGenerator, TestCluster, assert_stored_exactly, longest_ack_gap,
-    numbered_events, print_line, wait_until,
+    AckedEvent, ClusterSetup, LoadGenerator, TestCluster, assert_stores_exactly_acked,
+    longest_time_between_acks, numbered_events, print_uncaptured_line, wait_until,
 };
 use meridian_sdk::{Client, ClientOptions};
 use tokio::runtime::Runtime;
@@ -23,7 +23,7 @@ type StopNode = fn(&mut TestCluster, &str);
 fn leadership_moves_before_the_node_exits() {
     let runtime = new_runtime();
     let setup = ClusterSetup { regions: &["us", "eu"], wan_rtts: "us-eu=10ms", ..ClusterSetup::default() };
-    let mut cluster = TestCluster::start_with(setup, 3);
+    let mut cluster = TestCluster::start_with_node_count(setup, 3);
     cluster.create_stream(STREAM, 8);
     let mut acked_events = Vec::new();
     for node in cluster.nodes_of("us") {
@@ -31,22 +31,25 @@ fn leadership_moves_before_the_node_exits() {
     }
 
     let rounds = std::env::var("MERIDIAN_STOP_ROUNDS").map_or(0, |rounds| rounds.parse().expect("a number"));
-    let signals: [(&str, StopNode); 2] = [("SIGTERM", terminate_and_check), ("SIGKILL", TestCluster::kill9)];
+    let signals: [(&str, StopNode); 2] =
+        [("SIGTERM", terminate_and_check), ("SIGKILL", TestCluster::kill_with_sigkill)];
     for (signal, stop) in signals {
         let mut pauses = Vec::new();
         for node in cluster.nodes_of("us").iter().cycle().take(3 * rounds) {
             let events = restart_under_load(&runtime, &mut cluster, node, stop);
-            pauses.push(longest_ack_gap(&events));
+            pauses.push(longest_time_between_acks(&events));
             acked_events.extend(events);
         }
         pauses.sort_unstable();
         if let Some(max) = pauses.last() {
             let median = pauses[pauses.len() / 2];
-            print_line(&format!("{signal}: longest pause per stop: median {median:.0?}, maximum {max:.0?}"));
+            print_uncaptured_line(&format!(
+                "{signal}: longest pause per stop: median {median:.0?}, maximum {max:.0?}"
+            ));
         }
     }
-    assert_stored_exactly(&cluster, "us", STREAM, &acked_events);
-    assert_eq!(cluster.wait_converged(STREAM, WAIT_TIMEOUT).events, acked_events.len() as u64);
+    assert_stores_exactly_acked(&cluster, "us", STREAM, &acked_events);
+    assert_eq!(cluster.wait_converged(STREAM, WAIT_TIMEOUT).common_event_count, acked_events.len() as u64);
 }
 
 /// Stops a node and starts it again. Returns the events that were published while it stopped.

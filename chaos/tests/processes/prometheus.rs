@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::{Duration, SystemTime};
 
 use meridian_chaos::{
-    ClusterSetup, CommandOutput, RunningCommand, TestCluster, free_ports, get, report_skipped_test,
+    ClusterSetup, CommandOutput, RunningCommand, TestCluster, get, report_skipped_test, reserve_free_ports,
     wait_until,
 };
 use serde_json::{Value, json};
@@ -122,7 +122,7 @@ struct Prometheus {
 impl Prometheus {
     /// Starts Prometheus with the `prometheus.yml` and data in `dir`.
     fn start(program: &Path, dir: &Path) -> Self {
-        let address = format!("127.0.0.1:{}", free_ports(1)[0]);
+        let address = format!("127.0.0.1:{}", reserve_free_ports(1)[0]);
         let mut command = Command::new(program);
         command
             .args(["--config.file=prometheus.yml", "--storage.tsdb.path=data"])
@@ -256,7 +256,7 @@ fn dashboards_use_existing_metrics_and_labels() {
 
 /// Starts Prometheus on a cluster's nodes, with a shortened delay for one alert.
 fn monitor_cluster(cluster: &TestCluster, program: &Path) -> Prometheus {
-    let dir = cluster.path("prometheus");
+    let dir = cluster.test_file_path("prometheus");
     std::fs::create_dir(&dir).expect("the directory can be created");
     let rules = read_repository_file("infra/observability/alerts.yml");
     let (earlier_rules, rule) =
@@ -293,7 +293,7 @@ fn killed_region_raises_alert_until_restarted() {
     };
     wait_until("nothing is wrong", PROMETHEUS_TIMEOUT, check_no_alerts);
 
-    cluster.kill9("eu");
+    cluster.kill_with_sigkill("eu");
     let alert = wait_until("the others miss eu", PROMETHEUS_TIMEOUT, || {
         prometheus.firing_alerts()?.pop().ok_or_else(|| "no alert".to_owned())
     });

@@ -73,12 +73,12 @@ fn poison_event_is_dead_lettered_and_others_complete() {
     });
     let poison_position = poison_position.expect("the poison event was published");
 
-    let handled_output = cluster.path("done");
+    let handled_output = cluster.test_file_path("done");
     let start_worker = || {
         let mut command = Command::new(meridian_binary_path());
         command.args(["queue", "work", STREAM, QUEUE_NAME, "--region", "us", "--cluster"]);
         command
-            .arg(cluster.path("cluster.json"))
+            .arg(cluster.test_file_path("cluster.json"))
             .args(["--", "sh", "-c", POISON_SCRIPT])
             .arg(&handled_output);
         RunningCommand::start(command)
@@ -145,7 +145,7 @@ fn worker_fails_over_only_for_global_queue() {
     // Wait separately for the queue's state to reach eu, because `wait_converged` covers only events.
     eu_client.wait_for_mirrored_settlements("us", jobs_before_kill.len());
 
-    cluster.kill9("us");
+    cluster.kill_with_sigkill("us");
     let jobs_after_kill = eu_client.publish("job", 5);
     global_handled.wait_until_all_handled(&jobs_after_kill);
     global_handled.assert_handled_exactly_once(&[&jobs_before_kill[..], &jobs_after_kill[..]].concat());

@@ -23,7 +23,7 @@ fn assert_data_path_works(cluster: &TestCluster, phase: &str, events: u64) {
     for region in cluster.regions() {
         cluster.publish(&region, STREAM, &json_lines(phase, &region), &[]);
     }
-    assert_eq!(cluster.wait_converged(STREAM, WAIT_TIMEOUT).events, events, "after {phase}");
+    assert_eq!(cluster.wait_converged(STREAM, WAIT_TIMEOUT).common_event_count, events, "after {phase}");
     for region in cluster.regions() {
         let mut event_count = 0;
         consume(cluster, &region, STREAM, WAIT_TIMEOUT, |_| event_count += 1);
@@ -49,20 +49,20 @@ fn data_path_works_without_catalog_quorum() {
         post_raft_command(&cluster, region, "/raft/stop");
     }
     assert_data_path_works(&cluster, "stopped", 3000);
-    cluster.kill9("ap");
+    cluster.kill_with_sigkill("ap");
     assert_data_path_works_without(&cluster, "ap");
     cluster.start_node("ap");
     assert_data_path_works(&cluster, "restarted", 5500);
 
     for region in cluster.regions() {
         let create_args = ["stream", "create", "not-now", "--region", &region, "--timeout", "15s"];
-        let _ = cluster.run_cli(&create_args).failed_with(&["CATALOG_UNAVAILABLE"]);
+        let _ = cluster.run_cli(&create_args).assert_failed_with(&["CATALOG_UNAVAILABLE"]);
     }
 
     let disk = "00000000-0000-4000-8000-000000000009";
     let mut add_args = vec!["node", "add", "9", "--region", "us", "--disk", disk, "--timeout", "4s"];
     add_args.extend(["--peer", "http://127.0.0.1:1", "--client", "http://127.0.0.1:2"]);
-    let _ = cluster.run_cli(&add_args).failed_with(&["CATALOG_UNAVAILABLE"]);
+    let _ = cluster.run_cli(&add_args).assert_failed_with(&["CATALOG_UNAVAILABLE"]);
 
     for region in ["us", "eu"] {
         post_raft_command(&cluster, region, "/raft/start");

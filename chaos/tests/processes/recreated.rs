@@ -71,7 +71,7 @@ fn events_published_to_deleted_stream_are_retained_until_recovered() {
     });
     create_stream(&cluster);
     cluster.publish("ap", STREAM, &json_lines("old", 50), &[]);
-    assert_eq!(cluster.wait_converged(STREAM, WAIT_TIMEOUT).events, 50);
+    assert_eq!(cluster.wait_converged(STREAM, WAIT_TIMEOUT).common_event_count, 50);
 
     let post_raft_command =
         |path| assert_eq!(post(cluster.admin_url("ap"), path).expect("the admin listener responds").0, 200);
@@ -106,7 +106,7 @@ fn events_published_to_deleted_stream_are_retained_until_recovered() {
         100
     );
     let misspelt_args = ["consume", "ordres", "--deleted", &id, "--until-caught-up", "--region", "us"];
-    let _ = cluster.run_cli(&misspelt_args).failed_with(&["was named orders, not ordres"]);
+    let _ = cluster.run_cli(&misspelt_args).assert_failed_with(&["was named orders, not ordres"]);
 
     let _ = cluster.run_cli(&["stream", "recover", &id, "--region", "us"]).assert_success();
     let mut expected = stray_lines;
@@ -118,5 +118,5 @@ fn events_published_to_deleted_stream_are_retained_until_recovered() {
     });
     let _ = cluster
         .run_cli(&["stream", "forget", &id, "--region", "us"])
-        .failed_with(&["no deleted stream with id"]);
+        .assert_failed_with(&["no deleted stream with id"]);
 }

@@ -67,7 +67,7 @@ fn marker_never_reaches_an_excluded_region() {
     wait_until_on_disk(&cluster, "uk", &format!("{PUBLIC}-relayed"));
     let locations = find_in_volume(cluster.node_dir("uk"), format!(r#""{SECRET}-eu-7""#).as_bytes());
     flip_bit(&locations[0]);
-    assert!(!cluster.verify("secret").1.agree);
+    assert!(!cluster.verify("secret").1.regions_agree);
     assert!(!is_on_disk(&cluster, "uk", &format!("{SECRET}-relayed")));
     proxy.heal_partition();
     wait_until_on_disk(&cluster, "uk", &format!("{SECRET}-relayed"));
@@ -75,19 +75,20 @@ fn marker_never_reaches_an_excluded_region() {
     cluster.wait_converged("secret", TIMEOUT);
 
     // eu loses its disk, and its replacement searches the other regions for the old events.
-    cluster.kill9("eu");
+    cluster.kill_with_sigkill("eu");
     let (new_eu, lost_id) = (cluster.prepare_node("eu"), cluster.node_id("eu").to_string());
     proxy.add_node(&cluster, &new_eu);
-    let _ = cluster.run_with_config(&["format"], &new_eu).assert_success();
+    let _ = cluster.run_cli_with_node_config(&["format"], &new_eu).assert_success();
     wait_until("the replacement is admitted", TIMEOUT, || {
-        let output = cluster.run_with_config(&["node", "add", "--replaces", &lost_id], &new_eu);
+        let output = cluster.run_cli_with_node_config(&["node", "add", "--replaces", &lost_id], &new_eu);
         if output.exit_code == Some(0) { Ok(()) } else { Err(output.stderr) }
     });
     cluster.start_node(&new_eu);
     let report: Value = run_at(&cluster, "us", "verify secret --wait 90s --json").assert_success().json();
     assert_eq!(report["events"], 3 * EVENTS_PER_PUBLISH, "{report}");
     assert_eq!(report["excluded_regions"][0]["status"], "empty", "{report}");
-    let _ = run_at(&cluster, "us", "consume secret --until-caught-up").failed_with(&["restricted to eu, uk"]);
+    let _ = run_at(&cluster, "us", "consume secret --until-caught-up")
+        .assert_failed_with(&["restricted to eu, uk"]);
 
     let _ = run_at(&cluster, "us", "stream update secret --regions uk --wait").assert_success();
     for (node, has_secret) in [("us", false), ("uk", true), (new_eu.as_str(), false)] {

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use meridian_chaos::{ClusterSetup, TestCluster, consume, print_line, wait_until};
+use meridian_chaos::{ClusterSetup, TestCluster, consume, print_uncaptured_line, wait_until};
 use meridian_sdk::{Ack, Client, ClientOptions, Event, Publisher, PublisherOptions};
 use tokio::runtime::Runtime;
 
@@ -67,15 +67,16 @@ fn replace_nodes(cluster: &mut TestCluster, lost_nodes: &[&str; 2]) -> Vec<Strin
     let new_nodes: Vec<String> = lost_nodes.iter().map(|_| cluster.prepare_node("us")).collect();
     for (name, old_node) in new_nodes.iter().zip(lost_nodes) {
         let old_node_id = cluster.node_id(old_node).to_string();
-        let _ = cluster.run_with_config(&["format"], name).assert_success();
-        let add_replacement_node =
-            |replaced_id: &str| cluster.run_with_config(&["node", "add", "--replaces", replaced_id], name);
-        let _ = add_replacement_node(&survivor_id).failed_with(&["its disk is not lost"]);
+        let _ = cluster.run_cli_with_node_config(&["format"], name).assert_success();
+        let add_replacement_node = |replaced_id: &str| {
+            cluster.run_cli_with_node_config(&["node", "add", "--replaces", replaced_id], name)
+        };
+        let _ = add_replacement_node(&survivor_id).assert_failed_with(&["its disk is not lost"]);
         let _ = add_replacement_node("99")
-            .failed_with(&["cannot replace node 99: --replaces must name another node"]);
+            .assert_failed_with(&["cannot replace node 99: --replaces must name another node"]);
         let _ = add_replacement_node(&old_node_id).assert_success();
         let _ = add_replacement_node(&old_node_id).assert_success();
-        cluster.launch(name);
+        cluster.spawn_node(name);
     }
     new_nodes
 }
@@ -84,9 +85,9 @@ fn replace_nodes(cluster: &mut TestCluster, lost_nodes: &[&str; 2]) -> Vec<Strin
 fn run_region_restore(cluster: &mut TestCluster, lost_nodes: &[&str; 2]) -> Vec<String> {
     let new_nodes: Vec<String> = (0..2).map(|_| cluster.prepare_node("us")).collect();
     for name in &new_nodes {
-        let _ = cluster.run_with_config(&["format"], name).assert_success();
-        cluster.launch(name);
-        let _ = cluster.run_with_config(&["node", "add"], name).assert_success();
+        let _ = cluster.run_cli_with_node_config(&["format"], name).assert_success();
+        cluster.spawn_node(name);
+        let _ = cluster.run_cli_with_node_config(&["node", "add"], name).assert_success();
     }
     let lost_ids = lost_nodes.map(|name| cluster.node_id(name).to_string()).join(",");
     let (first_lost_id, survivor) = (cluster.node_id(lost_nodes[0]), cluster.node_id("us-3"));
@@ -95,10 +96,10 @@ fn run_region_restore(cluster: &mut TestCluster, lost_nodes: &[&str; 2]) -> Vec<
         args.extend(extra_args);
         cluster.run_cli(&args)
     };
-    let _ = run_restore(&first_lost_id.to_string(), &[]).failed_with(&["still has a majority"]);
-    let _ =
-        run_restore(&format!("{first_lost_id},{survivor}"), &[]).failed_with(&["cannot be declared lost"]);
-    let _ = run_restore("99", &[]).failed_with(&["node 99 is not in region us"]);
+    let _ = run_restore(&first_lost_id.to_string(), &[]).assert_failed_with(&["still has a majority"]);
+    let _ = run_restore(&format!("{first_lost_id},{survivor}"), &[])
+        .assert_failed_with(&["cannot be declared lost"]);
+    let _ = run_restore("99", &[]).assert_failed_with(&["node 99 is not in region us"]);
     let dry_run_output = run_restore(&lost_ids, &["--dry-run"]).assert_success();
     let output = String::from_utf8_lossy(&dry_run_output.stdout);
     assert!(
@@ -149,14 +150,16 @@ fn restore_recovers_shard_sets_from_last_replica() {
 /// If `has_own_shards` is set, the stream is on a shard set.
 fn lose_two_of_five_nodes(has_own_shards: bool) {
     let runtime = new_runtime();
-    let mut cluster =
-        TestCluster::start_with(ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None }, 5);
+    let mut cluster = TestCluster::start_with_node_count(
+        ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None },
+        5,
+    );
     if has_own_shards {
-        let _ = cluster.run_cli(&["shard", "grow", "8000"]).failed_with(&["expected 1 to 1024"]);
+        let _ = cluster.run_cli(&["shard", "grow", "8000"]).assert_failed_with(&["expected 1 to 1024"]);
         let _ = cluster.run_cli(&["shard", "grow", "20"]).assert_success();
     }
     cluster.create_stream(STREAM, PARTITIONS);
-    let rows = cluster.wait_settled_shards("us");
+    let rows = cluster.wait_for_stable_shards("us");
     let publisher = runtime.block_on(connect_publisher(&cluster));
     let publish_events = |first_number: usize| {
         runtime.block_on(async {
@@ -181,15 +184,15 @@ fn lose_two_of_five_nodes(has_own_shards: bool) {
         rows.iter().filter(|row| lost_nodes.iter().all(|node| row.members.contains(node))).count();
     let lost_names = lost_nodes.map(|id| cluster.node_name(id));
     for name in &lost_names {
-        cluster.kill9(name);
+        cluster.kill_with_sigkill(name);
     }
     for old_node in lost_nodes {
         let new_node = cluster.prepare_node("us");
-        let _ = cluster.run_with_config(&["format"], &new_node).assert_success();
+        let _ = cluster.run_cli_with_node_config(&["format"], &new_node).assert_success();
         let _ = cluster
-            .run_with_config(&["node", "add", "--replaces", &old_node.to_string()], &new_node)
+            .run_cli_with_node_config(&["node", "add", "--replaces", &old_node.to_string()], &new_node)
             .assert_success();
-        cluster.launch(&new_node);
+        cluster.spawn_node(&new_node);
     }
     let survivor = cluster
         .nodes_of("us")
@@ -225,7 +228,10 @@ fn lose_two_of_five_nodes(has_own_shards: bool) {
             "event {event_number} came after event {previous_number:?} of its key"
         );
     });
-    print_line(&format!("restored: {affected_shards} of {} shards had lost their majority", rows.len()));
+    print_uncaptured_line(&format!(
+        "restored: {affected_shards} of {} shards had lost their majority",
+        rows.len()
+    ));
 }
 
 /// Returns the region's incarnation according to one of its nodes.
@@ -253,10 +259,10 @@ fn assert_latest_on_all_nodes(cluster: &TestCluster, runtime: &Runtime, nodes: &
 fn run_restore_scenario(trigger: RestoreTrigger) {
     let runtime = new_runtime();
     let setup = ClusterSetup { regions: &["us", "eu"], wan_rtts: "us-eu=10ms", edit_settings: None };
-    let mut cluster = TestCluster::start_with(setup, 3);
+    let mut cluster = TestCluster::start_with_node_count(setup, 3);
     cluster.create_stream(STREAM, PARTITIONS);
     for region in ["us", "eu"] {
-        let _ = cluster.wait_settled_shards(region);
+        let _ = cluster.wait_for_stable_shards(region);
     }
     let publisher = runtime.block_on(connect_publisher(&cluster));
     let send_events = |first_number: usize, count: usize| {
@@ -289,8 +295,8 @@ fn run_restore_scenario(trigger: RestoreTrigger) {
 
     // Kill two of the three nodes while events are in flight.
     let mut pending_deliveries = send_events(EVENTS_BEFORE_LOSS, EVENTS_IN_FLIGHT);
-    cluster.kill9("us-1");
-    cluster.kill9("us-2");
+    cluster.kill_with_sigkill("us-1");
+    cluster.kill_with_sigkill("us-2");
     pending_deliveries.extend(send_events(EVENTS_BEFORE_LOSS + EVENTS_IN_FLIGHT, EVENTS_DURING_OUTAGE));
 
     let lost_nodes = ["us-1", "us-2"];
@@ -308,14 +314,14 @@ fn run_restore_scenario(trigger: RestoreTrigger) {
     )));
 
     // A node whose disk was declared lost is rejected, along with its data.
-    cluster.launch("us-1");
+    cluster.spawn_node("us-1");
     wait_until("the node is notified and exits", WAIT_TIMEOUT, || {
         if cluster.has_exited("us-1") { Ok(()) } else { Err(cluster.log_tail("us-1")) }
     });
     assert!(cluster.log_tail("us-1").contains("was permanently removed"), "{}", cluster.log_tail("us-1"));
 
     let report = cluster.wait_converged(STREAM, WAIT_TIMEOUT);
-    assert!(report.lanes.iter().all(|lane| lane.agree), "{report:#?}");
+    assert!(report.lanes.iter().all(|lane| lane.regions_agree), "{report:#?}");
     let (old_incarnation_values, new_incarnation_values) =
         (values_acked_in(&acks, 1), values_acked_in(&acks, 2));
     let (eu, us) = (count_values(&cluster, "eu"), count_values(&cluster, "us"));
@@ -337,7 +343,7 @@ fn run_restore_scenario(trigger: RestoreTrigger) {
         new_incarnation_values.len()
     );
     let lost_count = old_incarnation_values.iter().filter(|value| !eu.contains_key(**value)).count();
-    print_line(&format!(
+    print_uncaptured_line(&format!(
         "restored: {} events acknowledged before, {} after; {lost_count} were acknowledged, reached nobody else and went with the disks",
         old_incarnation_values.len(),
         new_incarnation_values.len()

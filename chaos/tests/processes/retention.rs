@@ -58,7 +58,7 @@ fn expired_events_leave_all_disks_and_returning_node_skips_them() {
     let _ = cluster.run_cli(&create_args).assert_success();
     cluster.publish("us", STREAM, &lines_with_secret(0), NO_COMPRESSION);
     let _ = cluster.wait_converged(STREAM, WAIT_TIMEOUT);
-    cluster.kill9("ap");
+    cluster.kill_with_sigkill("ap");
     for batch_number in 1..8 {
         cluster.publish("us", STREAM, &lines_with_secret(batch_number), NO_COMPRESSION);
     }
@@ -87,9 +87,9 @@ fn expired_events_leave_all_disks_and_returning_node_skips_them() {
     assert!(!cluster.run_cli(&group_consume_args).assert_success().stdout.is_empty());
     let retained_events = read_events(&cluster, "us");
     let rebuild_args = ["node", "rebuild-index"];
-    let _ = cluster.run_with_config(&rebuild_args, "us").failed_with(&["is in use"]);
+    let _ = cluster.run_cli_with_node_config(&rebuild_args, "us").assert_failed_with(&["is in use"]);
     cluster.terminate("us");
-    let _ = cluster.run_with_config(&rebuild_args, "us").assert_success();
+    let _ = cluster.run_cli_with_node_config(&rebuild_args, "us").assert_success();
     assert!(!cluster.node_dir("us").join("index").exists());
     cluster.start_node("us");
     wait_until("us keeps what it kept before", WAIT_TIMEOUT, || {
@@ -112,6 +112,6 @@ fn expired_events_leave_all_disks_and_returning_node_skips_them() {
             if volume_contains_secret(cluster.node_dir(region)) { Err(region.to_owned()) } else { Ok(()) }
         });
     }
-    cluster.kill9("us");
+    cluster.kill_with_sigkill("us");
     cluster.start_node("us");
 }

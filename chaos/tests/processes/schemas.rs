@@ -92,7 +92,7 @@ fn region_with_lagging_catalog_has_the_schemas_of_its_events() {
     cluster.publish("us", STREAM, &[r#"{"id":1}"#.to_owned()], &[]);
     cluster.wait_converged(STREAM, WAIT_TIMEOUT);
     for region in ["us", "eu", "ap"] {
-        cluster.kill9(region);
+        cluster.kill_with_sigkill(region);
     }
     cluster.start_node("ap");
     runtime.block_on(async {

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use meridian_chaos::{
-    AckedEvent, ClusterSetup, EventRow, LoadGenerator, Seed, TestCluster, assert_stored_exactly, get,
-    numbered_events, print_line, wait_until,
+    AckedEvent, ClusterSetup, EventRow, LoadGenerator, Seed, TestCluster, assert_stores_exactly_acked, get,
+    numbered_events, print_uncaptured_line, wait_until,
 };
 use rand::RngExt as _;
 
@@ -110,21 +110,26 @@ fn retained_events_survive_kills_during_file_compaction() {
             });
         }
         compacted_files += compacted_file_count(&cluster, victim);
-        cluster.kill9(victim);
-        cluster.launch(victim);
+        cluster.kill_with_sigkill(victim);
+        cluster.spawn_node(victim);
         if rng.random_bool(0.2) {
             std::thread::sleep(Duration::from_millis(rng.random_range(0..300)));
-            cluster.kill9(victim);
-            cluster.launch(victim);
+            cluster.kill_with_sigkill(victim);
+            cluster.spawn_node(victim);
         }
         cluster.wait_ready(victim);
     }
-    print_line(&format!("settling_kills: {KILL_COUNT} kills, {compacted_files} files were emptied"));
+    print_uncaptured_line(&format!(
+        "settling_kills: {KILL_COUNT} kills, {compacted_files} files were emptied"
+    ));
     assert!(compacted_files > 0, "no file was emptied in any life");
 
     let (permanent_load, short_load) = (permanent_load.finish(&runtime), short_load.finish(&runtime));
-    assert_eq!(cluster.wait_converged(PERMANENT_STREAM, WAIT_TIMEOUT).events, permanent_load.len() as u64);
-    assert_stored_exactly(&cluster, "us", PERMANENT_STREAM, &permanent_load);
+    assert_eq!(
+        cluster.wait_converged(PERMANENT_STREAM, WAIT_TIMEOUT).common_event_count,
+        permanent_load.len() as u64
+    );
+    assert_stores_exactly_acked(&cluster, "us", PERMANENT_STREAM, &permanent_load);
     let _ = cluster.wait_converged(SHORT_RETENTION_STREAM, WAIT_TIMEOUT);
     wait_until("both regions keep the same of the other", WAIT_TIMEOUT, || {
         let region_lanes = REGIONS.map(|region| retained_events(&cluster, region));

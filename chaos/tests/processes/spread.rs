@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use meridian_chaos::{
-    AckedEvent, ClusterSetup, LoadGenerator, TestCluster, get, numbered_events, print_line, wait_until,
+    AckedEvent, ClusterSetup, LoadGenerator, TestCluster, get, numbered_events, print_uncaptured_line,
+    wait_until,
 };
 use meridian_sdk::{Client, ClientOptions};
 use meridian_types::Lane;
@@ -78,13 +79,13 @@ fn wait_mirrored(runtime: &Runtime, cluster: &TestCluster, acked_count: u64) {
 fn spread_shards_are_mirrored_without_reconnects() {
     let runtime = new_runtime();
     let setup = ClusterSetup { regions: &["us", "eu"], wan_rtts: "us-eu=10ms", edit_settings: None };
-    let mut cluster = TestCluster::start_with(setup, 4);
+    let mut cluster = TestCluster::start_with_node_count(setup, 4);
     cluster.create_stream(STREAM, PARTITIONS);
     // Each region has four nodes. Shards have one replica in us and three in eu.
-    cluster.set_replication("us", 1);
-    cluster.set_replication("eu", 3);
+    cluster.set_replication_factor("us", 1);
+    cluster.set_replication_factor("eu", 3);
     let leader_ids: std::collections::BTreeSet<u32> =
-        cluster.wait_settled_shards("us").iter().filter_map(|row| row.leader).collect();
+        cluster.wait_for_stable_shards("us").iter().filter_map(|row| row.leader).collect();
     assert!(leader_ids.len() > 1, "the shards are spread: {leader_ids:?}");
     let nodes: Vec<String> = cluster.node_names();
     wait_until("every link has its connections and has caught up", CATCH_UP_TIMEOUT, || {
@@ -127,7 +128,7 @@ fn spread_shards_are_mirrored_without_reconnects() {
     for load in &mut load_generators {
         load.wait_for_ack(&runtime);
     }
-    cluster.kill9(&victim);
+    cluster.kill_with_sigkill(&victim);
     load_generators[1].wait_for_ack(&runtime);
     cluster.start_node(&victim);
     for load in &mut load_generators {
@@ -135,7 +136,7 @@ fn spread_shards_are_mirrored_without_reconnects() {
     }
     let extra_events: usize = load_generators.into_iter().map(|load| load.finish(&runtime).len()).sum();
     wait_mirrored(&runtime, &cluster, (acked.len() + extra_events) as u64);
-    print_line(&format!(
+    print_uncaptured_line(&format!(
         "spread: {} events in both regions over {extra_connection_count} extra connections, {extra_events} of them around a kill",
         acked.len() + extra_events
     ));

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use meridian_chaos::{ClusterSetup, CommandOutput, TestCluster, free_ports, get, wait_until};
+use meridian_chaos::{ClusterSetup, CommandOutput, TestCluster, get, reserve_free_ports, wait_until};
 use meridian_sdk::v1;
 use meridian_sdk::v1::queue_service_client::QueueServiceClient;
 use serde_json::Value;
@@ -19,7 +19,7 @@ const NON_TRANSACTIONAL_EVENTS: [&str; 3] = ["a", "b", "c"];
 
 fn enable_kafka_listener(config: &mut toml::Table) {
     let listen_section = config["listen"].as_table_mut().expect("a section");
-    listen_section.insert("kafka".to_owned(), format!("127.0.0.1:{}", free_ports(1)[0]).into());
+    listen_section.insert("kafka".to_owned(), format!("127.0.0.1:{}", reserve_free_ports(1)[0]).into());
 }
 
 fn kafka_address(cluster: &TestCluster, region: &str) -> String {
@@ -36,7 +36,7 @@ fn start_with_open_transaction(nodes: u32) -> (TestCluster, Transaction) {
 }
 
 fn start_regions(regions: &'static [&'static str], nodes: u32) -> (TestCluster, Transaction) {
-    let cluster = TestCluster::start_with(
+    let cluster = TestCluster::start_with_node_count(
         ClusterSetup { regions, wan_rtts: "", edit_settings: Some(enable_kafka_listener) },
         nodes,
     );
@@ -117,7 +117,7 @@ fn stalled_transaction_is_reported_skipped_and_readable_after_late_commit() {
         if output.exit_code == Some(0) { Ok(()) } else { Err(output.stderr) }
     });
 
-    cluster.kill9("us");
+    cluster.kill_with_sigkill("us");
     wait_for_states(&cluster, &["stalled"]);
     assert_gauge(&cluster, "stalled_transactions", 1);
     let lag_output = stdout_lines(&cluster.run_cli(&["lag"]).assert_success()).join("\n");
@@ -168,7 +168,7 @@ fn stalled_transaction_is_reported_skipped_and_readable_after_late_commit() {
         [UNKNOWN_SERVER_ERROR, 0]
     );
 
-    cluster.kill9("eu");
+    cluster.kill_with_sigkill("eu");
     cluster.start_node("eu");
     wait_for_states(&cluster, &["skipped"]);
     assert_gauge(&cluster, "stalled_transactions", 0);
@@ -223,18 +223,18 @@ fn automatic_skip_applies_to_all_nodes_and_abort_clears_it() {
     });
     let (us, eu) = (cluster.nodes_of("us"), cluster.nodes_of("eu"));
     for node in &us {
-        cluster.kill9(node);
+        cluster.kill_with_sigkill(node);
     }
     assert_gap_and_non_transactional_events(&consume_in_eu(&cluster, &["--limit", "3"]));
     for node in &eu {
-        cluster.kill9(node);
+        cluster.kill_with_sigkill(node);
         assert_gap_and_non_transactional_events(&consume_in_eu(&cluster, &["--limit", "3"]));
         cluster.start_node(node);
     }
     wait_for_states(&cluster, &["skipped"]);
 
     for node in &us {
-        cluster.launch(node);
+        cluster.spawn_node(node);
     }
     transaction.end(false);
     wait_for_states(&cluster, &[]);
@@ -249,7 +249,7 @@ fn automatic_skip_applies_to_all_nodes_and_abort_clears_it() {
 fn deleting_stream_clears_skips_while_origin_is_down() {
     // The third region gives the catalog a majority for the deletion.
     let (mut cluster, _transaction) = start_regions(&["us", "eu", "ap"], 1);
-    cluster.kill9("us");
+    cluster.kill_with_sigkill("us");
     let wait_for_eu_states = |states: &[&str]| {
         wait_until(&format!("eu lists {states:?}"), WAIT_TIMEOUT, || {
             let rows: Vec<Value> =

@@ -9,7 +9,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use meridian_chaos::{
-    CommandOutput, RunningCommand, TestCluster, free_ports, get, meridian_binary_path, wait_until,
+    CommandOutput, RunningCommand, TestCluster, get, meridian_binary_path, reserve_free_ports, wait_until,
 };
 use meridian_sdk::v1::cluster_service_client::ClusterServiceClient;
 use meridian_sdk::v1::event_service_client::EventServiceClient;
@@ -208,19 +208,20 @@ fn matches_recorded(actual: &Value, recorded: &Value) -> bool {
 /// Runs the commands recorded in `answers.ndjson` in order, and checks that each gives the same response as the earlier
 /// release that recorded it.
 fn check_recorded_commands(cluster: &TestCluster) {
-    let lines = std::fs::read_to_string(cluster.path("answers.ndjson")).expect("the archive has answers");
+    let lines =
+        std::fs::read_to_string(cluster.test_file_path("answers.ndjson")).expect("the archive has answers");
     assert!(!lines.is_empty());
     for line in lines.lines() {
         let recorded: RecordedCommand = serde_json::from_str(line).expect("a recorded command");
         let arguments: Vec<&str> = recorded.arguments.iter().map(String::as_str).collect();
         // Retry, because a node reports ready before it has caught up with the other regions.
         wait_until(&format!("`{}` answers as the release did", arguments.join(" ")), WAIT_TIMEOUT, || {
-            // `TestCluster::command` is unsuitable, because commands that read a backup take no `--cluster`.
+            // `TestCluster::cli_command` is unsuitable, because commands that read a backup take no `--cluster`.
             let mut command = Command::new(meridian_binary_path());
-            command.args(&arguments).current_dir(cluster.path("."));
-            command.env("MERIDIAN_CLUSTER", cluster.path("cluster.json"));
+            command.args(&arguments).current_dir(cluster.test_file_path("."));
+            command.env("MERIDIAN_CLUSTER", cluster.test_file_path("cluster.json"));
             if let Some(key) = &recorded.key {
-                command.env("MERIDIAN_API_KEY_FILE", cluster.path(key));
+                command.env("MERIDIAN_API_KEY_FILE", cluster.test_file_path(key));
             }
             let result = RunningCommand::start(command).finish(WAIT_TIMEOUT);
             let values = serde_json::Deserializer::from_slice(&result.stdout).into_iter::<Value>();
@@ -248,7 +249,7 @@ fn open_cluster_from_release(release: &str) -> TestCluster {
 /// Returns the ID in the `meridian-founding` response header, which the node in region `us` sends to the cluster's
 /// owner.
 fn founding_id(cluster: &TestCluster) -> String {
-    let key = std::fs::read_to_string(cluster.path("keys/owner")).expect("the archive has the key");
+    let key = std::fs::read_to_string(cluster.test_file_path("keys/owner")).expect("the archive has the key");
     let mut request = tonic::Request::new(v1::GetTopologyRequest::default());
     let authorization = format!("Bearer {}", key.trim()).parse().expect("a key is ASCII");
     request.metadata_mut().insert("authorization", authorization);
@@ -263,7 +264,7 @@ fn founding_id(cluster: &TestCluster) -> String {
 /// Starts all nodes, which must be stopped.
 fn start_all(cluster: &mut TestCluster) {
     for region in cluster.regions() {
-        cluster.launch(&region);
+        cluster.spawn_node(&region);
     }
     for region in cluster.regions() {
         cluster.wait_ready(&region);
@@ -274,12 +275,15 @@ fn start_all(cluster: &mut TestCluster) {
 /// cluster. Returns the address of a Kafka listener in region `us`.
 fn check_events_and_continue(cluster: &mut TestCluster) -> String {
     let read_recorded_file = |name: String| {
-        std::fs::read_to_string(cluster.path("read").join(name)).expect("the archive has the file")
+        std::fs::read_to_string(cluster.test_file_path("read").join(name)).expect("the archive has the file")
     };
     let recorded_events =
         STREAMS.map(|stream| parse_event_lines(&read_recorded_file(format!("{stream}.ndjson"))));
     for (stream, recorded_events) in STREAMS.into_iter().zip(&recorded_events) {
-        assert_eq!(cluster.wait_converged(stream, WAIT_TIMEOUT).events, recorded_events.len() as u64);
+        assert_eq!(
+            cluster.wait_converged(stream, WAIT_TIMEOUT).common_event_count,
+            recorded_events.len() as u64
+        );
         // Avoid `assert_eq`, which would print every event.
         assert!(
             consume(cluster, "eu", stream, "start") == *recorded_events,
@@ -293,7 +297,7 @@ fn check_events_and_continue(cluster: &mut TestCluster) -> String {
             "a cursor of the release resumes at another position in {stream}"
         );
     }
-    let _ = cluster.run_cli(&["stream", "get", "gone"]).failed_with(&["STREAM_NOT_FOUND"]);
+    let _ = cluster.run_cli(&["stream", "get", "gone"]).assert_failed_with(&["STREAM_NOT_FOUND"]);
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     runtime.block_on(resend_last_batches(cluster.endpoint("us").to_owned(), "orders", 1));
 
@@ -301,16 +305,19 @@ fn check_events_and_continue(cluster: &mut TestCluster) -> String {
     let _ = cluster.run_cli(&["stream", "delete", "grown"]).assert_success();
     cluster.publish("eu", "orders", &["1".to_owned(), "2".to_owned()], &[]);
     force_file_compaction(cluster, "large");
-    let listener = format!("127.0.0.1:{}", free_ports(1)[0]);
+    let listener = format!("127.0.0.1:{}", reserve_free_ports(1)[0]);
     cluster.edit_config("us", |config| {
         let listen_section = config["listen"].as_table_mut().expect("a section");
         listen_section.insert("kafka".to_owned(), listener.as_str().into());
     });
-    cluster.kill9("us");
+    cluster.kill_with_sigkill("us");
     cluster.terminate("eu");
     cluster.terminate("ap");
     start_all(cluster);
-    assert_eq!(cluster.wait_converged("orders", WAIT_TIMEOUT).events, recorded_events[0].len() as u64 + 2);
+    assert_eq!(
+        cluster.wait_converged("orders", WAIT_TIMEOUT).common_event_count,
+        recorded_events[0].len() as u64 + 2
+    );
     assert!(
         consume(cluster, "us", "orders", "start").is_superset(&recorded_events[0]),
         "a restart loses events"
@@ -339,7 +346,7 @@ fn data_of_release_0_1_0_opens_and_keeps_working() {
     kafka::commit_empty_transaction(&listener, "orders");
     assert_eq!(feature_level(&cluster), 10);
     wait_for_index_format(&cluster, 4);
-    cluster.kill9("eu");
+    cluster.kill_with_sigkill("eu");
     cluster.start_node("eu");
     assert!(
         consume(&cluster, "eu", "orders", "start") == events_before_commit,
@@ -365,7 +372,7 @@ fn cluster_of_release_0_1_0_gains_a_region() {
     cluster.reload_regions();
     for stream in STREAMS {
         cluster.wait_converged(stream, WAIT_TIMEOUT);
-        let recorded = std::fs::read_to_string(cluster.path(&format!("read/{stream}.ndjson")));
+        let recorded = std::fs::read_to_string(cluster.test_file_path(&format!("read/{stream}.ndjson")));
         let recorded = parse_event_lines(&recorded.expect("the archive has the file"));
         assert!(consume(&cluster, "sa", stream, "start") == recorded, "other events are read in {stream}");
     }
@@ -375,7 +382,8 @@ fn cluster_of_release_0_1_0_gains_a_region() {
 fn data_of_release_0_2_0_opens_and_keeps_working() {
     let mut cluster = open_cluster_from_release("0.2.0");
     let usage_reports_path = cluster.node_dir("us").join("usage-reports");
-    let packed_reports = std::fs::read(cluster.path("read/usage-reports")).expect("the archive has a copy");
+    let packed_reports =
+        std::fs::read(cluster.test_file_path("read/usage-reports")).expect("the archive has a copy");
     check_recorded_commands(&cluster);
 
     // The remaining checks use clients without an API key.
@@ -408,11 +416,11 @@ fn data_of_release_0_2_0_opens_and_keeps_working() {
 fn features_of_level_13_wait_for_a_node_of_release_0_2_0() {
     let cluster = open_cluster_from_release("0.2.0");
     let run_as_owner = |line: &str| -> CommandOutput {
-        let mut command = cluster.command(&line.split(' ').collect::<Vec<_>>());
-        command.env("MERIDIAN_API_KEY_FILE", cluster.path("keys/owner"));
+        let mut command = cluster.cli_command(&line.split(' ').collect::<Vec<_>>());
+        command.env("MERIDIAN_API_KEY_FILE", cluster.test_file_path("keys/owner"));
         RunningCommand::start(command).finish(WAIT_TIMEOUT)
     };
-    let (disk, ports) = ("6f1c0a52-3b7e-4d19-9a44-0c5d2e8f7b61", free_ports(2));
+    let (disk, ports) = ("6f1c0a52-3b7e-4d19-9a44-0c5d2e8f7b61", reserve_free_ports(2));
     let addresses = format!("--peer http://127.0.0.1:{} --client http://127.0.0.1:{}", ports[0], ports[1]);
     let _ = run_as_owner("group create orders shared --scope global --region us").assert_success();
     let _ = run_as_owner("group create orders local --region us").assert_success();
@@ -431,15 +439,17 @@ fn features_of_level_13_wait_for_a_node_of_release_0_2_0() {
 
     // Only an update that changes a group's scope needs feature level 13.
     let _ = run_as_owner("group update orders shared --scope global --region us").assert_success();
-    let _ = run_as_owner("group update orders local --scope global --region us").failed_with(&["node 99"]);
+    let _ =
+        run_as_owner("group update orders local --scope global --region us").assert_failed_with(&["node 99"]);
 
     // If `--deletion-protection` is rejected, the create command must leave no new group behind, and must not delete
     // an existing group.
     for create in ["group create orders guarded", "queue create orders guarded", "group create orders local"]
     {
-        let _ =
-            run_as_owner(&format!("{create} --deletion-protection --region us")).failed_with(&["node 99"]);
-        let _ = run_as_owner("group describe orders guarded --region us").failed_with(&["GROUP_NOT_FOUND"]);
+        let _ = run_as_owner(&format!("{create} --deletion-protection --region us"))
+            .assert_failed_with(&["node 99"]);
+        let _ = run_as_owner("group describe orders guarded --region us")
+            .assert_failed_with(&["GROUP_NOT_FOUND"]);
     }
     let _ = run_as_owner("group describe orders local --region us").assert_success();
 
@@ -465,7 +475,7 @@ fn data_of_feature_level_13_opens() {
     let cluster = open_cluster_from_release("level-13");
     check_recorded_commands(&cluster);
     let archived_founding_id =
-        std::fs::read_to_string(cluster.path("read/founding")).expect("the archive has the ID");
+        std::fs::read_to_string(cluster.test_file_path("read/founding")).expect("the archive has the ID");
     assert_eq!(founding_id(&cluster), archived_founding_id.trim());
 }
 
@@ -480,14 +490,14 @@ fn data_with_changed_regions_opens() {
     let _ = cluster.run_cli(&["node", "add", "--config", config]).assert_success();
     check_recorded_commands(&cluster);
     for stream in ["orders", "private", "wide"] {
-        let recorded = std::fs::read_to_string(cluster.path(&format!("read/{stream}.ndjson")));
+        let recorded = std::fs::read_to_string(cluster.test_file_path(&format!("read/{stream}.ndjson")));
         let recorded = parse_event_lines(&recorded.expect("the archive has the file"));
         for region in ["eu", "sa"] {
             assert_eq!(consume(&cluster, region, stream, "start"), recorded, "{stream} in {region}");
         }
     }
     let output = cluster.run_cli(&["consume", "private", "--until-latest", "--region", "us"]);
-    let _ = output.failed_with(&["PLACEMENT_REFUSED"]);
+    let _ = output.assert_failed_with(&["PLACEMENT_REFUSED"]);
 }
 
 /// Opens the archive of `tests/stored/pack-homes.sh`, which has planned, forced and late segments.
@@ -518,13 +528,13 @@ fn data_with_grants_to_groups_opens() {
 fn data_with_schemas_opens() {
     let cluster = open_cluster_from_release("level-13-schemas");
     check_recorded_commands(&cluster);
-    let file = cluster.path("next.avsc");
+    let file = cluster.test_file_path("next.avsc");
     std::fs::write(&file, r#""long""#).expect("the folder is writable");
     let file = file.to_str().expect("a path in UTF-8");
     let _ = cluster.run_cli(&["schema", "register", "next", file]).assert_success();
     let _ = cluster.run_cli(&["schema", "get", "--id", "7"]).assert_success();
-    let _ = cluster.run_cli(&["schema", "get", "--id", "6"]).failed_with(&["schema 6"]);
+    let _ = cluster.run_cli(&["schema", "get", "--id", "6"]).assert_failed_with(&["schema 6"]);
     let _ = cluster
         .run_cli(&["publish", "orders", "--text", "--file", file, "--region", "us"])
-        .failed_with(&["BAD_BATCH"]);
+        .assert_failed_with(&["BAD_BATCH"]);
 }

@@ -9,7 +9,7 @@ use crate::Violation;
 use crate::modules::ModuleTree;
 
 /// Modules in cycles that predate this check. The list may only shrink.
-pub const KNOWN_CYCLES: &[&str] = &[
+pub const KNOWN_CYCLIC_MODULES: &[&str] = &[
     "benches/src/kafka/publisher",
     "benches/src/kafka/server",
     "benches/src/kafka/settings",
@@ -34,7 +34,7 @@ pub const KNOWN_CYCLES: &[&str] = &[
 
 /// A set of modules that all import each other, directly or indirectly.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Cycle {
+pub struct ImportCycle {
     /// Module paths from the repository root: a file without `.rs`, or a directory.
     pub modules: BTreeSet<String>,
     /// The file-level imports that form the cycle.
@@ -46,7 +46,7 @@ pub struct Cycle {
 ///
 /// # Errors
 /// A file cannot be tokenised.
-pub fn find_cycles(dir: &str, sources: &BTreeMap<String, String>) -> Result<Vec<Cycle>, String> {
+pub fn find_cycles(dir: &str, sources: &BTreeMap<String, String>) -> Result<Vec<ImportCycle>, String> {
     let mut cycles = Vec::new();
     for root in ["lib.rs", "main.rs"] {
         let modules = ModuleTree::read(root, sources).map_err(|error| format!("{dir}/{error}"))?;
@@ -55,35 +55,40 @@ pub fn find_cycles(dir: &str, sources: &BTreeMap<String, String>) -> Result<Vec<
             let common_prefix_len = from.iter().zip(to).take_while(|(left, right)| left == right).count();
             let sibling_modules =
                 [from, to].map(|path| format!("{dir}/{}", path[..=common_prefix_len].join("/")));
-            let import_description = format!("{} imports {}", modules.file(from), modules.file(to));
+            let import_description = format!("{} imports {}", modules.file_path(from), modules.file_path(to));
             imports_by_pair.entry(sibling_modules.into()).or_default().push(import_description);
         }
-        for modules in cyclic_components(imports_by_pair.keys()) {
+        for modules in find_mutually_importing_modules(imports_by_pair.keys()) {
             let is_in_cycle = |(from, to): &(String, String)| modules.contains(from) && modules.contains(to);
             let imports =
                 imports_by_pair.iter().filter(|(pair, _)| is_in_cycle(pair)).flat_map(|(_, imports)| imports);
-            cycles.push(Cycle { imports: imports.cloned().collect(), modules });
+            cycles.push(ImportCycle { imports: imports.cloned().collect(), modules });
         }
     }
     Ok(cycles)
 }
 
-type Edges<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
+type ImportGraph<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
 
 /// Returns the strongly connected components that contain a cycle.
-fn cyclic_components<'a>(pairs: impl Iterator<Item = &'a (String, String)>) -> BTreeSet<BTreeSet<String>> {
-    let mut edges = Edges::new();
+fn find_mutually_importing_modules<'a>(
+    pairs: impl Iterator<Item = &'a (String, String)>,
+) -> BTreeSet<BTreeSet<String>> {
+    let mut edges = ImportGraph::new();
     for (from, to) in pairs {
         edges.entry(from).or_default().insert(to);
     }
     let cycle_through = |start: &&str| -> BTreeSet<String> {
-        let descendants = reachable_from(&edges, start).into_iter();
-        descendants.filter(|other| reachable_from(&edges, other).contains(start)).map(str::to_owned).collect()
+        let descendants = modules_reachable_from(&edges, start).into_iter();
+        descendants
+            .filter(|other| modules_reachable_from(&edges, other).contains(start))
+            .map(str::to_owned)
+            .collect()
     };
     edges.keys().map(cycle_through).filter(|cycle| !cycle.is_empty()).collect()
 }
 
-fn reachable_from<'a>(edges: &Edges<'a>, start: &str) -> BTreeSet<&'a str> {
+fn modules_reachable_from<'a>(edges: &ImportGraph<'a>, start: &str) -> BTreeSet<&'a str> {
     let mut visited = BTreeSet::new();
     let mut stack: Vec<&'a str> = edges.get(start).into_iter().flatten().copied().collect();
     while let Some(node) = stack.pop() {
@@ -95,7 +100,7 @@ fn reachable_from<'a>(edges: &Edges<'a>, start: &str) -> BTreeSet<&'a str> {
 }
 
 /// Reports new import cycles, and entries of `known_cyclic_modules` that are no longer in a cycle.
-pub fn check_cycles(cycles: &[Cycle], known_cyclic_modules: &[&str]) -> Vec<Violation> {
+pub fn check_cycles(cycles: &[ImportCycle], known_cyclic_modules: &[&str]) -> Vec<Violation> {
     let mut violations = Vec::new();
     for cycle in cycles {
         if let Some(newly_cyclic_module) =
@@ -184,7 +189,7 @@ mod tests {
 
     #[test]
     fn known_cycles_may_only_shrink() {
-        let cycle = [Cycle { modules: ["a".to_owned(), "b".to_owned()].into(), imports: Vec::new() }];
+        let cycle = [ImportCycle { modules: ["a".to_owned(), "b".to_owned()].into(), imports: Vec::new() }];
         assert_eq!(check_cycles(&cycle, &[]).len(), 1);
         assert_eq!(check_cycles(&cycle, &["a", "b"]), []);
         assert_eq!(check_cycles(&cycle, &["a"]).len(), 1, "it has grown");

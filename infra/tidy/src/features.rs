@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::Violation;
-use crate::manifest::{Manifest, WORKSPACE_HACK_CRATE};
+use crate::manifest::{WORKSPACE_HACK_CRATE, WorkspaceMetadata};
 
 const WORKSPACE_HACK_MANIFEST: &str = "infra/workspace-hack/Cargo.toml";
 /// Crates that need not depend on `workspace-hack`. `base2histogram` cannot, because `workspace-hack` depends on it.
@@ -12,11 +12,11 @@ const WORKSPACE_HACK_EXEMPT_CRATES: [&str; 3] = [WORKSPACE_HACK_CRATE, "meridian
 /// The feature sets of each third-party package, by name and version. A package can have two: Cargo resolves the dependencies of
 /// build scripts and procedural macros separately.
 #[derive(Clone, Debug)]
-pub struct FeatureTree(BTreeMap<String, BTreeSet<String>>);
+pub struct FeaturesByPackage(BTreeMap<String, BTreeSet<String>>);
 
-impl FeatureTree {
+impl FeaturesByPackage {
     /// Reads the output of `cargo tree --prefix none --format '{p} {f}'`, leaving out the members of the workspace.
-    pub fn parse(output: &str, manifest: &Manifest) -> Self {
+    pub fn parse(output: &str, manifest: &WorkspaceMetadata) -> Self {
         let mut packages: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         for line in output.lines() {
             let mut words = line.split_whitespace();
@@ -33,10 +33,10 @@ impl FeatureTree {
 
 /// Reports packages that `workspace-hack` lacks or builds with other features than the whole workspace does. Packages
 /// used only by benchmarks may be absent.
-pub fn check_features(
-    workspace_hack: &FeatureTree,
-    workspace_tree: &FeatureTree,
-    tree_without_benches: &FeatureTree,
+pub fn check_workspace_hack_features(
+    workspace_hack: &FeaturesByPackage,
+    workspace_tree: &FeaturesByPackage,
+    tree_without_benches: &FeaturesByPackage,
 ) -> Vec<Violation> {
     let mut violations = Vec::new();
     for (package, workspace_features) in &workspace_tree.0 {
@@ -60,7 +60,7 @@ pub fn check_features(
 }
 
 /// Reports workspace crates that do not depend on `workspace-hack`.
-pub fn check_workspace_hack_dependents(manifest: &Manifest) -> Vec<Violation> {
+pub fn check_workspace_hack_dependents(manifest: &WorkspaceMetadata) -> Vec<Violation> {
     manifest
         .packages
         .iter()
@@ -78,10 +78,13 @@ mod tests {
     use super::*;
 
     fn violations_text(workspace_hack: &str, workspace: &str, without_benches: &str) -> String {
-        let manifest = Manifest::with_one_dependency("member", WORKSPACE_HACK_CRATE, Some("dev"));
-        let parse_tree = |output| FeatureTree::parse(output, &manifest);
-        let violations =
-            check_features(&parse_tree(workspace_hack), &parse_tree(workspace), &parse_tree(without_benches));
+        let manifest = WorkspaceMetadata::with_one_dependency("member", WORKSPACE_HACK_CRATE, Some("dev"));
+        let parse_tree = |output| FeaturesByPackage::parse(output, &manifest);
+        let violations = check_workspace_hack_features(
+            &parse_tree(workspace_hack),
+            &parse_tree(workspace),
+            &parse_tree(without_benches),
+        );
         violations.iter().map(Violation::to_string).collect()
     }
 
@@ -117,8 +120,12 @@ mod tests {
     #[test]
     fn members_must_depend_on_workspace_hack() {
         let count_violations = |package, dependency| {
-            check_workspace_hack_dependents(&Manifest::with_one_dependency(package, dependency, Some("dev")))
-                .len()
+            check_workspace_hack_dependents(&WorkspaceMetadata::with_one_dependency(
+                package,
+                dependency,
+                Some("dev"),
+            ))
+            .len()
         };
         assert_eq!(count_violations("meridian-types", WORKSPACE_HACK_CRATE), 0);
         assert_eq!(count_violations("meridian-types", "serde"), 1);

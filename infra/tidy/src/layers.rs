@@ -1,15 +1,15 @@
 //! Checks that crates depend only on lower layers and avoid their forbidden libraries.
 
 use crate::Violation;
-use crate::manifest::{Manifest, WORKSPACE_HACK_CRATE};
+use crate::manifest::{WORKSPACE_HACK_CRATE, WorkspaceMetadata};
 
 /// The dependency rule of one crate.
 #[derive(Clone, Copy, Debug)]
 pub struct LayerRule {
     /// Name of the crate.
-    pub name: &'static str,
+    pub crate_name: &'static str,
     /// Workspace crates that this crate may depend on.
-    pub may_import: &'static [&'static str],
+    pub allowed_crates: &'static [&'static str],
     /// Libraries that this crate may use only in tests.
     pub forbidden_libraries: &'static [&'static str],
 }
@@ -18,32 +18,44 @@ const ASYNC_AND_NETWORK_LIBRARIES: [&str; 6] =
     ["tokio", "tokio-stream", "tonic", "hyper-util", "axum", "tower"];
 
 /// Libraries forbidden in crates that contain only pure logic.
-const FORBIDDEN_IN_PURE_CRATES: &[&str] =
+const LIBRARIES_FORBIDDEN_IN_IO_FREE_CRATES: &[&str] =
     &["tokio", "tokio-stream", "tonic", "hyper-util", "axum", "tower", "rocksdb", "prost", "nix", "rand"];
 
 /// The allowed imports and forbidden libraries of every crate, which define the layers shown in docs/architecture.md.
 pub const LAYER_RULES: &[LayerRule] = &[
-    LayerRule { name: "meridian-types", may_import: &[], forbidden_libraries: FORBIDDEN_IN_PURE_CRATES },
-    LayerRule { name: "meridian-files", may_import: &[], forbidden_libraries: FORBIDDEN_IN_PURE_CRATES },
     LayerRule {
-        name: "meridian-access",
-        may_import: &["meridian-types", "meridian-wire"],
-        forbidden_libraries: FORBIDDEN_IN_PURE_CRATES,
+        crate_name: "meridian-types",
+        allowed_crates: &[],
+        forbidden_libraries: LIBRARIES_FORBIDDEN_IN_IO_FREE_CRATES,
     },
-    LayerRule { name: "meridian-console", may_import: &[], forbidden_libraries: FORBIDDEN_IN_PURE_CRATES },
     LayerRule {
-        name: "meridian-tls",
-        may_import: &["meridian-types", "meridian-files"],
+        crate_name: "meridian-files",
+        allowed_crates: &[],
+        forbidden_libraries: LIBRARIES_FORBIDDEN_IN_IO_FREE_CRATES,
+    },
+    LayerRule {
+        crate_name: "meridian-access",
+        allowed_crates: &["meridian-types", "meridian-wire"],
+        forbidden_libraries: LIBRARIES_FORBIDDEN_IN_IO_FREE_CRATES,
+    },
+    LayerRule {
+        crate_name: "meridian-console",
+        allowed_crates: &[],
+        forbidden_libraries: LIBRARIES_FORBIDDEN_IN_IO_FREE_CRATES,
+    },
+    LayerRule {
+        crate_name: "meridian-tls",
+        allowed_crates: &["meridian-types", "meridian-files"],
         forbidden_libraries: &["tonic", "rocksdb", "openraft", "axum"],
     },
     LayerRule {
-        name: "meridian-oidc",
-        may_import: &["meridian-access", "meridian-files", "meridian-tls", "meridian-types"],
+        crate_name: "meridian-oidc",
+        allowed_crates: &["meridian-access", "meridian-files", "meridian-tls", "meridian-types"],
         forbidden_libraries: &["tonic", "rocksdb", "openraft", "axum"],
     },
     LayerRule {
-        name: "meridian-batch",
-        may_import: &["meridian-types"],
+        crate_name: "meridian-batch",
+        allowed_crates: &["meridian-types"],
         forbidden_libraries: &[
             "tokio",
             "tokio-stream",
@@ -57,18 +69,18 @@ pub const LAYER_RULES: &[LayerRule] = &[
         ],
     },
     LayerRule {
-        name: "meridian-wire",
-        may_import: &["meridian-types", "meridian-batch"],
+        crate_name: "meridian-wire",
+        allowed_crates: &["meridian-types", "meridian-batch"],
         forbidden_libraries: &["rocksdb", "openraft", "axum", "nix"],
     },
     LayerRule {
-        name: "meridian-storage",
-        may_import: &["meridian-types", "meridian-files", "meridian-batch"],
+        crate_name: "meridian-storage",
+        allowed_crates: &["meridian-types", "meridian-files", "meridian-batch"],
         forbidden_libraries: &["tonic", "prost", "openraft", "axum", "hyper-util", "tower"],
     },
     LayerRule {
-        name: "meridian-metadata",
-        may_import: &[
+        crate_name: "meridian-metadata",
+        allowed_crates: &[
             "meridian-types",
             "meridian-files",
             "meridian-access",
@@ -78,23 +90,23 @@ pub const LAYER_RULES: &[LayerRule] = &[
         forbidden_libraries: &["axum", "meridian-storage", "meridian-batch"],
     },
     LayerRule {
-        name: "meridian-driver",
-        may_import: &["meridian-types", "meridian-metadata"],
-        forbidden_libraries: FORBIDDEN_IN_PURE_CRATES,
+        crate_name: "meridian-driver",
+        allowed_crates: &["meridian-types", "meridian-metadata"],
+        forbidden_libraries: LIBRARIES_FORBIDDEN_IN_IO_FREE_CRATES,
     },
     LayerRule {
-        name: "meridian-shard",
-        may_import: &["meridian-types", "meridian-batch", "meridian-storage"],
+        crate_name: "meridian-shard",
+        allowed_crates: &["meridian-types", "meridian-batch", "meridian-storage"],
         forbidden_libraries: &["tonic", "prost", "rocksdb", "openraft", "axum", "hyper-util", "tower"],
     },
     LayerRule {
-        name: "meridian-mirror",
-        may_import: &["meridian-types", "meridian-wire", "meridian-storage", "meridian-shard"],
+        crate_name: "meridian-mirror",
+        allowed_crates: &["meridian-types", "meridian-wire", "meridian-storage", "meridian-shard"],
         forbidden_libraries: &["rocksdb", "openraft", "axum"],
     },
     LayerRule {
-        name: "meridian-region",
-        may_import: &[
+        crate_name: "meridian-region",
+        allowed_crates: &[
             "meridian-types",
             "meridian-tls",
             "meridian-batch",
@@ -109,33 +121,33 @@ pub const LAYER_RULES: &[LayerRule] = &[
         forbidden_libraries: &["rocksdb", "openraft", "axum"],
     },
     LayerRule {
-        name: "meridian-coordination",
-        may_import: &["meridian-types", "meridian-batch", "meridian-wire", "meridian-storage"],
+        crate_name: "meridian-coordination",
+        allowed_crates: &["meridian-types", "meridian-batch", "meridian-wire", "meridian-storage"],
         forbidden_libraries: &["tokio", "rocksdb", "openraft", "tonic"],
     },
     LayerRule {
-        name: "meridian-quota",
-        may_import: &["meridian-types"],
-        forbidden_libraries: FORBIDDEN_IN_PURE_CRATES,
+        crate_name: "meridian-quota",
+        allowed_crates: &["meridian-types"],
+        forbidden_libraries: LIBRARIES_FORBIDDEN_IN_IO_FREE_CRATES,
     },
     LayerRule {
-        name: "meridian-rating",
-        may_import: &["meridian-types"],
-        forbidden_libraries: FORBIDDEN_IN_PURE_CRATES,
+        crate_name: "meridian-rating",
+        allowed_crates: &["meridian-types"],
+        forbidden_libraries: LIBRARIES_FORBIDDEN_IN_IO_FREE_CRATES,
     },
     LayerRule {
-        name: "meridian-ledger",
-        may_import: &["meridian-types", "meridian-wire", "meridian-rating"],
-        forbidden_libraries: FORBIDDEN_IN_PURE_CRATES,
+        crate_name: "meridian-ledger",
+        allowed_crates: &["meridian-types", "meridian-wire", "meridian-rating"],
+        forbidden_libraries: LIBRARIES_FORBIDDEN_IN_IO_FREE_CRATES,
     },
     LayerRule {
-        name: "meridian-invoice",
-        may_import: &["meridian-types", "meridian-wire", "meridian-rating", "meridian-ledger"],
-        forbidden_libraries: FORBIDDEN_IN_PURE_CRATES,
+        crate_name: "meridian-invoice",
+        allowed_crates: &["meridian-types", "meridian-wire", "meridian-rating", "meridian-ledger"],
+        forbidden_libraries: LIBRARIES_FORBIDDEN_IN_IO_FREE_CRATES,
     },
     LayerRule {
-        name: "meridian-transport",
-        may_import: &[
+        crate_name: "meridian-transport",
+        allowed_crates: &[
             "meridian-metadata",
             "meridian-quota",
             "meridian-tls",
@@ -145,19 +157,19 @@ pub const LAYER_RULES: &[LayerRule] = &[
         forbidden_libraries: &["rocksdb", "openraft"],
     },
     LayerRule {
-        name: "meridian-overview",
-        may_import: &[
+        crate_name: "meridian-overview",
+        allowed_crates: &[
             "meridian-metadata",
             "meridian-shard",
             "meridian-storage",
             "meridian-types",
             "meridian-wire",
         ],
-        forbidden_libraries: FORBIDDEN_IN_PURE_CRATES,
+        forbidden_libraries: LIBRARIES_FORBIDDEN_IN_IO_FREE_CRATES,
     },
     LayerRule {
-        name: "meridian-reads",
-        may_import: &[
+        crate_name: "meridian-reads",
+        allowed_crates: &[
             "meridian-batch",
             "meridian-metadata",
             "meridian-mirror",
@@ -172,13 +184,13 @@ pub const LAYER_RULES: &[LayerRule] = &[
         forbidden_libraries: &["rocksdb", "openraft"],
     },
     LayerRule {
-        name: "meridian-order",
-        may_import: &["meridian-types"],
-        forbidden_libraries: FORBIDDEN_IN_PURE_CRATES,
+        crate_name: "meridian-order",
+        allowed_crates: &["meridian-types"],
+        forbidden_libraries: LIBRARIES_FORBIDDEN_IN_IO_FREE_CRATES,
     },
     LayerRule {
-        name: "meridian-sequencer",
-        may_import: &[
+        crate_name: "meridian-sequencer",
+        allowed_crates: &[
             "meridian-batch",
             "meridian-metadata",
             "meridian-order",
@@ -192,8 +204,8 @@ pub const LAYER_RULES: &[LayerRule] = &[
         forbidden_libraries: &["rocksdb", "openraft"],
     },
     LayerRule {
-        name: "meridian-gateway",
-        may_import: &[
+        crate_name: "meridian-gateway",
+        allowed_crates: &[
             "meridian-oidc",
             "meridian-order",
             "meridian-sequencer",
@@ -217,8 +229,8 @@ pub const LAYER_RULES: &[LayerRule] = &[
         forbidden_libraries: &["rocksdb", "openraft"],
     },
     LayerRule {
-        name: "meridian-groups",
-        may_import: &[
+        crate_name: "meridian-groups",
+        allowed_crates: &[
             "meridian-access",
             "meridian-batch",
             "meridian-coordination",
@@ -234,8 +246,8 @@ pub const LAYER_RULES: &[LayerRule] = &[
         forbidden_libraries: &["rocksdb", "openraft"],
     },
     LayerRule {
-        name: "meridian-metering",
-        may_import: &[
+        crate_name: "meridian-metering",
+        allowed_crates: &[
             "meridian-access",
             "meridian-batch",
             "meridian-files",
@@ -256,8 +268,8 @@ pub const LAYER_RULES: &[LayerRule] = &[
         forbidden_libraries: &["rocksdb", "openraft"],
     },
     LayerRule {
-        name: "meridian-search",
-        may_import: &[
+        crate_name: "meridian-search",
+        allowed_crates: &[
             "meridian-enforcement",
             "meridian-gateway",
             "meridian-metadata",
@@ -270,8 +282,8 @@ pub const LAYER_RULES: &[LayerRule] = &[
         forbidden_libraries: &["rocksdb", "openraft", "axum"],
     },
     LayerRule {
-        name: "meridian-sessions",
-        may_import: &[
+        crate_name: "meridian-sessions",
+        allowed_crates: &[
             "meridian-oidc",
             "meridian-order",
             "meridian-sequencer",
@@ -293,8 +305,8 @@ pub const LAYER_RULES: &[LayerRule] = &[
         forbidden_libraries: &["rocksdb", "openraft"],
     },
     LayerRule {
-        name: "meridian-admin",
-        may_import: &[
+        crate_name: "meridian-admin",
+        allowed_crates: &[
             "meridian-oidc",
             "meridian-order",
             "meridian-access",
@@ -317,8 +329,8 @@ pub const LAYER_RULES: &[LayerRule] = &[
         forbidden_libraries: &["rocksdb", "openraft"],
     },
     LayerRule {
-        name: "meridian-stats",
-        may_import: &[
+        crate_name: "meridian-stats",
+        allowed_crates: &[
             "meridian-access",
             "meridian-admin",
             "meridian-gateway",
@@ -333,8 +345,8 @@ pub const LAYER_RULES: &[LayerRule] = &[
         forbidden_libraries: &["rocksdb", "openraft"],
     },
     LayerRule {
-        name: "meridian-kafka",
-        may_import: &[
+        crate_name: "meridian-kafka",
+        allowed_crates: &[
             "meridian-types",
             "meridian-access",
             "meridian-batch",
@@ -344,8 +356,8 @@ pub const LAYER_RULES: &[LayerRule] = &[
         forbidden_libraries: &["rocksdb", "openraft", "axum", "tonic"],
     },
     LayerRule {
-        name: "meridian-node",
-        may_import: &[
+        crate_name: "meridian-node",
+        allowed_crates: &[
             "meridian-oidc",
             "meridian-types",
             "meridian-files",
@@ -377,13 +389,13 @@ pub const LAYER_RULES: &[LayerRule] = &[
         forbidden_libraries: &["rocksdb", "openraft", "prost"],
     },
     LayerRule {
-        name: "meridian-fake",
-        may_import: &["meridian-types", "meridian-batch", "meridian-wire"],
+        crate_name: "meridian-fake",
+        allowed_crates: &["meridian-types", "meridian-batch", "meridian-wire"],
         forbidden_libraries: &["rocksdb", "openraft", "axum", "nix"],
     },
     LayerRule {
-        name: "meridian-sdk",
-        may_import: &[
+        crate_name: "meridian-sdk",
+        allowed_crates: &[
             "meridian-fake",
             "meridian-types",
             "meridian-files",
@@ -395,8 +407,8 @@ pub const LAYER_RULES: &[LayerRule] = &[
         forbidden_libraries: &["rocksdb", "openraft", "axum", "nix"],
     },
     LayerRule {
-        name: "meridian-backup",
-        may_import: &[
+        crate_name: "meridian-backup",
+        allowed_crates: &[
             "meridian-types",
             "meridian-tls",
             "meridian-batch",
@@ -409,8 +421,8 @@ pub const LAYER_RULES: &[LayerRule] = &[
         forbidden_libraries: &["rocksdb", "openraft", "axum", "nix", "tonic"],
     },
     LayerRule {
-        name: "meridian-import",
-        may_import: &[
+        crate_name: "meridian-import",
+        allowed_crates: &[
             "meridian-types",
             "meridian-files",
             "meridian-tls",
@@ -422,8 +434,8 @@ pub const LAYER_RULES: &[LayerRule] = &[
         forbidden_libraries: &["rocksdb", "openraft", "axum", "nix", "tonic"],
     },
     LayerRule {
-        name: "meridian-sinks",
-        may_import: &[
+        crate_name: "meridian-sinks",
+        allowed_crates: &[
             "meridian-types",
             "meridian-files",
             "meridian-tls",
@@ -435,18 +447,18 @@ pub const LAYER_RULES: &[LayerRule] = &[
         forbidden_libraries: &["rocksdb", "openraft", "axum", "nix", "tonic"],
     },
     LayerRule {
-        name: "meridian-wan",
-        may_import: &[],
+        crate_name: "meridian-wan",
+        allowed_crates: &[],
         forbidden_libraries: &["rocksdb", "openraft", "axum", "tonic"],
     },
     LayerRule {
-        name: "meridian-terminal",
-        may_import: &["meridian-files", "meridian-sdk", "meridian-tls", "meridian-types"],
+        crate_name: "meridian-terminal",
+        allowed_crates: &["meridian-files", "meridian-sdk", "meridian-tls", "meridian-types"],
         forbidden_libraries: &["rocksdb", "openraft", "axum", "tonic"],
     },
     LayerRule {
-        name: "meridian-connect",
-        may_import: &[
+        crate_name: "meridian-connect",
+        allowed_crates: &[
             "meridian-oidc",
             "meridian-files",
             "meridian-sdk",
@@ -456,13 +468,13 @@ pub const LAYER_RULES: &[LayerRule] = &[
         forbidden_libraries: &["rocksdb", "openraft", "axum", "tonic"],
     },
     LayerRule {
-        name: "meridian-ingest",
-        may_import: &["meridian-sdk", "meridian-terminal", "meridian-types"],
+        crate_name: "meridian-ingest",
+        allowed_crates: &["meridian-sdk", "meridian-terminal", "meridian-types"],
         forbidden_libraries: &["rocksdb", "openraft", "axum", "tonic"],
     },
     LayerRule {
-        name: "meridian-check",
-        may_import: &[
+        crate_name: "meridian-check",
+        allowed_crates: &[
             "meridian-connect",
             "meridian-node",
             "meridian-sdk",
@@ -472,8 +484,8 @@ pub const LAYER_RULES: &[LayerRule] = &[
         forbidden_libraries: &["rocksdb", "openraft", "axum", "tonic"],
     },
     LayerRule {
-        name: "meridian-disk",
-        may_import: &[
+        crate_name: "meridian-disk",
+        allowed_crates: &[
             "meridian-metadata",
             "meridian-node",
             "meridian-shard",
@@ -484,13 +496,13 @@ pub const LAYER_RULES: &[LayerRule] = &[
         forbidden_libraries: &["rocksdb", "openraft", "axum", "tonic"],
     },
     LayerRule {
-        name: "meridian-dev",
-        may_import: &["meridian-files", "meridian-node", "meridian-tls", "meridian-types"],
+        crate_name: "meridian-dev",
+        allowed_crates: &["meridian-files", "meridian-node", "meridian-tls", "meridian-types"],
         forbidden_libraries: &["rocksdb", "openraft", "axum", "tonic"],
     },
     LayerRule {
-        name: "meridian-billing-cli",
-        may_import: &[
+        crate_name: "meridian-billing-cli",
+        allowed_crates: &[
             "meridian-access",
             "meridian-connect",
             "meridian-files",
@@ -505,8 +517,8 @@ pub const LAYER_RULES: &[LayerRule] = &[
         forbidden_libraries: &["rocksdb", "openraft", "axum", "tonic"],
     },
     LayerRule {
-        name: "meridian-security-cli",
-        may_import: &[
+        crate_name: "meridian-security-cli",
+        allowed_crates: &[
             "meridian-oidc",
             "meridian-access",
             "meridian-connect",
@@ -521,8 +533,8 @@ pub const LAYER_RULES: &[LayerRule] = &[
         forbidden_libraries: &["rocksdb", "openraft", "axum", "tonic"],
     },
     LayerRule {
-        name: "meridian-topology",
-        may_import: &[
+        crate_name: "meridian-topology",
+        allowed_crates: &[
             "meridian-connect",
             "meridian-node",
             "meridian-sdk",
@@ -533,8 +545,8 @@ pub const LAYER_RULES: &[LayerRule] = &[
         forbidden_libraries: &["rocksdb", "openraft", "axum", "tonic"],
     },
     LayerRule {
-        name: "meridian-cli",
-        may_import: &[
+        crate_name: "meridian-cli",
+        allowed_crates: &[
             "meridian-access",
             "meridian-apply",
             "meridian-backup",
@@ -559,20 +571,24 @@ pub const LAYER_RULES: &[LayerRule] = &[
         ],
         forbidden_libraries: &["rocksdb", "openraft", "axum"],
     },
-    LayerRule { name: "meridian-schema", may_import: &[], forbidden_libraries: &ASYNC_AND_NETWORK_LIBRARIES },
     LayerRule {
-        name: "meridian-schema-store",
-        may_import: &["meridian-types", "meridian-wire"],
-        forbidden_libraries: FORBIDDEN_IN_PURE_CRATES,
+        crate_name: "meridian-schema",
+        allowed_crates: &[],
+        forbidden_libraries: &ASYNC_AND_NETWORK_LIBRARIES,
     },
     LayerRule {
-        name: "meridian-enforcement",
-        may_import: &["meridian-batch", "meridian-schema", "meridian-schema-store", "meridian-wire"],
-        forbidden_libraries: FORBIDDEN_IN_PURE_CRATES,
+        crate_name: "meridian-schema-store",
+        allowed_crates: &["meridian-types", "meridian-wire"],
+        forbidden_libraries: LIBRARIES_FORBIDDEN_IN_IO_FREE_CRATES,
     },
     LayerRule {
-        name: "meridian-registry",
-        may_import: &[
+        crate_name: "meridian-enforcement",
+        allowed_crates: &["meridian-batch", "meridian-schema", "meridian-schema-store", "meridian-wire"],
+        forbidden_libraries: LIBRARIES_FORBIDDEN_IN_IO_FREE_CRATES,
+    },
+    LayerRule {
+        crate_name: "meridian-registry",
+        allowed_crates: &[
             "meridian-access",
             "meridian-batch",
             "meridian-enforcement",
@@ -587,18 +603,18 @@ pub const LAYER_RULES: &[LayerRule] = &[
         forbidden_libraries: &["rocksdb", "openraft", "axum"],
     },
     LayerRule {
-        name: "meridian-registry-rest",
-        may_import: &["meridian-wire"],
+        crate_name: "meridian-registry-rest",
+        allowed_crates: &["meridian-wire"],
         forbidden_libraries: &["rocksdb", "openraft"],
     },
     LayerRule {
-        name: "meridian-typed",
-        may_import: &["meridian-schema", "meridian-sdk"],
+        crate_name: "meridian-typed",
+        allowed_crates: &["meridian-schema", "meridian-sdk"],
         forbidden_libraries: &["rocksdb", "openraft", "axum", "nix", "tonic"],
     },
     LayerRule {
-        name: "meridian-schema-cli",
-        may_import: &[
+        crate_name: "meridian-schema-cli",
+        allowed_crates: &[
             "meridian-connect",
             "meridian-files",
             "meridian-ingest",
@@ -609,13 +625,13 @@ pub const LAYER_RULES: &[LayerRule] = &[
         forbidden_libraries: &["rocksdb", "openraft", "axum", "tonic"],
     },
     LayerRule {
-        name: "meridian-resources",
-        may_import: &["meridian-access", "meridian-sdk", "meridian-types"],
+        crate_name: "meridian-resources",
+        allowed_crates: &["meridian-access", "meridian-sdk", "meridian-types"],
         forbidden_libraries: &["rocksdb", "openraft", "axum", "tonic", "kube", "k8s-openapi"],
     },
     LayerRule {
-        name: "meridian-apply",
-        may_import: &[
+        crate_name: "meridian-apply",
+        allowed_crates: &[
             "meridian-connect",
             "meridian-files",
             "meridian-resources",
@@ -626,8 +642,8 @@ pub const LAYER_RULES: &[LayerRule] = &[
         forbidden_libraries: &["rocksdb", "openraft", "axum", "tonic", "kube", "k8s-openapi"],
     },
     LayerRule {
-        name: "meridian-operator",
-        may_import: &[
+        crate_name: "meridian-operator",
+        allowed_crates: &[
             "meridian-access",
             "meridian-resources",
             "meridian-sdk",
@@ -637,13 +653,25 @@ pub const LAYER_RULES: &[LayerRule] = &[
         forbidden_libraries: &["rocksdb", "openraft", "tonic"],
     },
     // Test and simulation crates may depend on all other crates.
-    LayerRule { name: "meridian-chaos", may_import: ALL_CRATES, forbidden_libraries: &[] },
-    LayerRule { name: "meridian-chaos-live", may_import: ALL_CRATES, forbidden_libraries: &[] },
-    LayerRule { name: "meridian-sim", may_import: ALL_CRATES, forbidden_libraries: &[] },
+    LayerRule {
+        crate_name: "meridian-chaos",
+        allowed_crates: CRATES_ALLOWED_IN_CHAOS_TESTS,
+        forbidden_libraries: &[],
+    },
+    LayerRule {
+        crate_name: "meridian-chaos-live",
+        allowed_crates: CRATES_ALLOWED_IN_CHAOS_TESTS,
+        forbidden_libraries: &[],
+    },
+    LayerRule {
+        crate_name: "meridian-sim",
+        allowed_crates: CRATES_ALLOWED_IN_CHAOS_TESTS,
+        forbidden_libraries: &[],
+    },
     // The benchmarks use the networks and WAN emulation of chaos-live.
     LayerRule {
-        name: "meridian-benches",
-        may_import: &[
+        crate_name: "meridian-benches",
+        allowed_crates: &[
             "meridian-types",
             "meridian-tls",
             "meridian-batch",
@@ -658,12 +686,20 @@ pub const LAYER_RULES: &[LayerRule] = &[
         ],
         forbidden_libraries: &["rocksdb", "openraft"],
     },
-    LayerRule { name: "meridian-tidy", may_import: &[], forbidden_libraries: &ASYNC_AND_NETWORK_LIBRARIES },
-    LayerRule { name: WORKSPACE_HACK_CRATE, may_import: &[], forbidden_libraries: &[] },
-    LayerRule { name: "base2histogram", may_import: &[], forbidden_libraries: &ASYNC_AND_NETWORK_LIBRARIES },
+    LayerRule {
+        crate_name: "meridian-tidy",
+        allowed_crates: &[],
+        forbidden_libraries: &ASYNC_AND_NETWORK_LIBRARIES,
+    },
+    LayerRule { crate_name: WORKSPACE_HACK_CRATE, allowed_crates: &[], forbidden_libraries: &[] },
+    LayerRule {
+        crate_name: "base2histogram",
+        allowed_crates: &[],
+        forbidden_libraries: &ASYNC_AND_NETWORK_LIBRARIES,
+    },
 ];
 
-const ALL_CRATES: &[&str] = &[
+const CRATES_ALLOWED_IN_CHAOS_TESTS: &[&str] = &[
     "meridian-oidc",
     "meridian-driver",
     "meridian-order",
@@ -707,12 +743,12 @@ const UNSHIPPED_CRATES: [&str; 2] = ["meridian-chaos-live", "meridian-sim"];
 
 /// Checks each workspace crate against its entry in `LAYER_RULES`. A dev-dependency may be any crate that is not in a
 /// higher layer.
-pub fn check_layers(manifest: &Manifest) -> Vec<Violation> {
+pub fn check_layers(manifest: &WorkspaceMetadata) -> Vec<Violation> {
     let mut violations = Vec::new();
     for package in &manifest.packages {
         let mut report_violation =
             |message: String| violations.push(Violation { location: package.name.clone(), message });
-        let Some(rule) = LAYER_RULES.iter().find(|rule| rule.name == package.name) else {
+        let Some(rule) = LAYER_RULES.iter().find(|rule| rule.crate_name == package.name) else {
             report_violation(
                 "has no layer rule: add one to LAYER_RULES in infra/tidy/src/layers.rs".to_owned(),
             );
@@ -722,13 +758,13 @@ pub fn check_layers(manifest: &Manifest) -> Vec<Violation> {
             let name = dependency.name.as_str();
             let is_dev = dependency.kind.as_deref() == Some("dev");
             if name == WORKSPACE_HACK_CRATE {
-                if !is_dev && !UNSHIPPED_CRATES.contains(&rule.name) {
+                if !is_dev && !UNSHIPPED_CRATES.contains(&rule.crate_name) {
                     report_violation(format!(
                         "move {WORKSPACE_HACK_CRATE} to [dev-dependencies]: shipped code must not depend on it"
                     ));
                 }
             } else if name.starts_with("meridian-") {
-                let is_allowed = rule.may_import.contains(&name)
+                let is_allowed = rule.allowed_crates.contains(&name)
                     || (is_dev && (name == package.name || !is_higher_layer(name, rule)));
                 if !is_allowed {
                     report_violation(format!(
@@ -745,7 +781,9 @@ pub fn check_layers(manifest: &Manifest) -> Vec<Violation> {
 
 /// Returns whether `name` may import the crate of `rule`, and is therefore a higher layer.
 fn is_higher_layer(name: &str, rule: &LayerRule) -> bool {
-    LAYER_RULES.iter().any(|other| other.name == name && other.may_import.contains(&rule.name))
+    LAYER_RULES
+        .iter()
+        .any(|other| other.crate_name == name && other.allowed_crates.contains(&rule.crate_name))
 }
 
 #[cfg(test)]
@@ -753,7 +791,7 @@ mod tests {
     use super::*;
 
     fn violation_count(package: &str, dependency: &str, kind: Option<&str>) -> usize {
-        check_layers(&Manifest::with_one_dependency(package, dependency, kind)).len()
+        check_layers(&WorkspaceMetadata::with_one_dependency(package, dependency, kind)).len()
     }
 
     #[test]
@@ -785,12 +823,12 @@ mod tests {
     #[test]
     fn rules_have_no_mutual_imports() {
         for rule in LAYER_RULES {
-            for name in rule.may_import {
-                let dependency_rule = LAYER_RULES.iter().find(|other| other.name == *name).expect(name);
+            for name in rule.allowed_crates {
+                let dependency_rule = LAYER_RULES.iter().find(|other| other.crate_name == *name).expect(name);
                 assert!(
-                    !dependency_rule.may_import.contains(&rule.name),
+                    !dependency_rule.allowed_crates.contains(&rule.crate_name),
                     "{} and {name} import each other",
-                    rule.name
+                    rule.crate_name
                 );
             }
         }

@@ -9,7 +9,7 @@ pub(crate) const WORKSPACE_HACK_CRATE: &str = "meridian-workspace-hack";
 
 /// The members of a workspace and their dependencies.
 #[derive(Clone, Debug, Deserialize)]
-pub struct Manifest {
+pub struct WorkspaceMetadata {
     pub(crate) workspace_root: PathBuf,
     pub(crate) packages: Vec<Package>,
 }
@@ -38,7 +38,7 @@ impl Dependency {
 }
 
 #[cfg(test)]
-impl Manifest {
+impl WorkspaceMetadata {
     /// A workspace of one package, in the directory `member`, with one dependency.
     pub(crate) fn with_one_dependency(package: &str, dependency: &str, kind: Option<&str>) -> Self {
         let dependency = Dependency { name: dependency.into(), rename: None, kind: kind.map(str::to_owned) };

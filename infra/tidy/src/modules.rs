@@ -12,7 +12,7 @@ pub(crate) type ModulePath = Vec<String>;
 #[derive(Debug, Default)]
 pub(crate) struct Module {
     /// Path relative to the crate's `src`.
-    pub file: String,
+    pub file_path: String,
     path_references: Vec<PathReference>,
     /// Child modules that the file declares.
     children: Vec<ModulePath>,
@@ -22,7 +22,7 @@ pub(crate) struct Module {
 #[derive(Debug)]
 struct PathReference {
     /// Module in which the path appears, which may be an inline module.
-    scope: ModulePath,
+    containing_module: ModulePath,
     segments: Vec<String>,
     /// Name under which the item is re-exported, for a `pub use`.
     exported_as: Option<String>,
@@ -43,7 +43,7 @@ impl ModuleTree {
         while let Some((path, file)) = stack.pop() {
             let Some(text) = sources.get(&file) else { continue };
             let tokens: TokenStream = text.parse().map_err(|error| format!("{file}: {error}"))?;
-            let mut module = Module { file, ..Module::default() };
+            let mut module = Module { file_path: file, ..Module::default() };
             module.collect_imports(&tokens.into_iter().collect::<Vec<_>>(), &path);
             for child in &module.children {
                 let stem = child.join("/");
@@ -71,13 +71,13 @@ impl ModuleTree {
     }
 
     /// Returns the file that defines a module.
-    pub fn file(&self, path: &ModulePath) -> &str {
-        self.0.get(path).map_or("", |module| &module.file)
+    pub fn file_path(&self, path: &ModulePath) -> &str {
+        self.0.get(path).map_or("", |module| &module.file_path)
     }
 
     /// Resolves a path against the crate root. Returns `None` if it refers to another crate.
     fn resolve_path(&self, import: &PathReference) -> Option<ModulePath> {
-        let mut path = import.scope.clone();
+        let mut path = import.containing_module.clone();
         let mut segments = &import.segments[..];
         match segments.split_first()? {
             (first_segment, remaining_segments) if first_segment == "crate" => {
@@ -153,7 +153,7 @@ impl Module {
                     token_index += token_count;
                     self.path_references.extend(imported_paths.into_iter().map(|(segments, name)| {
                         PathReference {
-                            scope: scope.clone(),
+                            containing_module: scope.clone(),
                             segments,
                             exported_as: is_exported.then_some(name),
                         }
@@ -167,7 +167,7 @@ impl Module {
                     token_index += token_count - 1;
                     let paths = imported_paths.into_iter().map(|(segments, _)| segments);
                     self.path_references.extend(paths.map(|segments| PathReference {
-                        scope: scope.clone(),
+                        containing_module: scope.clone(),
                         segments,
                         exported_as: None,
                     }));

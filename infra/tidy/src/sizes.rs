@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::Violation;
 
 const MAX_CRATE_LINES: usize = 15_000;
-const MAX_FILES_PER_TYPE: usize = 10;
+const MAX_IMPL_FILES_PER_TYPE: usize = 10;
 
 /// Checks the crate whose `src` directory is `dir`. `files` maps paths below that directory to their text.
-pub fn check_sizes(dir: &str, files: &BTreeMap<String, String>) -> Vec<Violation> {
+pub fn check_crate_and_type_sizes(dir: &str, files: &BTreeMap<String, String>) -> Vec<Violation> {
     let mut line_count = 0;
     let mut impl_files_by_type: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for (path, text) in files.iter().filter(|(path, _)| !is_test_file(path)) {
@@ -24,9 +24,10 @@ pub fn check_sizes(dir: &str, files: &BTreeMap<String, String>) -> Vec<Violation
             "{line_count} lines of non-test source, but the limit is {MAX_CRATE_LINES}: split the crate"
         ));
     }
-    for (name, paths) in impl_files_by_type.iter().filter(|(_, paths)| paths.len() > MAX_FILES_PER_TYPE) {
+    for (name, paths) in impl_files_by_type.iter().filter(|(_, paths)| paths.len() > MAX_IMPL_FILES_PER_TYPE)
+    {
         messages.push(format!(
-            "{name} has impl blocks in {} files, but the limit is {MAX_FILES_PER_TYPE}: use functions or a new type",
+            "{name} has impl blocks in {} files, but the limit is {MAX_IMPL_FILES_PER_TYPE}: use functions or a new type",
             paths.len()
         ));
     }
@@ -53,7 +54,7 @@ mod tests {
 
     fn violation_count(files: usize, file_suffix: &str, text: &str) -> usize {
         let files = (0..files).map(|index| (format!("{index}{file_suffix}.rs"), text.to_owned())).collect();
-        check_sizes("services/x/src", &files).len()
+        check_crate_and_type_sizes("services/x/src", &files).len()
     }
 
     #[test]
@@ -66,8 +67,8 @@ mod tests {
 
     #[test]
     fn limits_files_with_impl_blocks_per_type() {
-        assert_eq!(violation_count(MAX_FILES_PER_TYPE, "", "impl A {}\nimpl B for A {}\n"), 0);
-        assert_eq!(violation_count(MAX_FILES_PER_TYPE + 1, "", "impl A {}\n"), 1);
+        assert_eq!(violation_count(MAX_IMPL_FILES_PER_TYPE, "", "impl A {}\nimpl B for A {}\n"), 0);
+        assert_eq!(violation_count(MAX_IMPL_FILES_PER_TYPE + 1, "", "impl A {}\n"), 1);
     }
 
     #[test]

@@ -6,7 +6,7 @@ use crate::Violation;
 /// A file with more lines than this needs a justification in a line `// Long because …`.
 const MAX_FILE_LINES: usize = 800;
 /// APIs forbidden in a pure core, which receives time, randomness and I/O as inputs.
-const FORBIDDEN_IN_CORES: [&str; 9] = [
+const APIS_FORBIDDEN_IN_IO_FREE_MODULES: [&str; 9] = [
     "Instant::now",
     "SystemTime::now",
     "tokio::",
@@ -21,7 +21,7 @@ const FORBIDDEN_IN_CORES: [&str; 9] = [
 const OPERATOR_LOG_MACROS: [&str; 3] = ["tracing::info!(", "tracing::warn!(", "tracing::error!("];
 /// Paths of the pure cores: modules that must not use clocks, randomness or I/O. Each path covers the `.rs` file and
 /// the directory of that name.
-pub const PURE_CORES: &[&str] = &[
+pub const IO_FREE_MODULE_PATHS: &[&str] = &[
     "services/operator/src/region/plan",
     "services/operator/src/region/certificates/plan",
     "services/operator/src/lease",
@@ -99,7 +99,7 @@ pub fn check_source(path: &str, text: &str) -> Vec<Violation> {
     if !text.starts_with("//!") && !path.contains("/fuzz/") {
         report_violation("has no `//!` header: add one sentence that describes the file".to_owned());
     }
-    for line in lines_with_debug_fields(text) {
+    for line in log_lines_with_debug_fields(text) {
         report_violation(format!("line {line}: operators read this log: format the field with `%`, not `?`"));
     }
     if text.contains("rng_seed") && !path.starts_with("infra/tidy/") {
@@ -107,12 +107,12 @@ pub fn check_source(path: &str, text: &str) -> Vec<Violation> {
             "remove `rng_seed`: PROPTEST_RNG_SEED in .cargo/config.toml seeds all property tests".to_owned(),
         );
     }
-    if is_pure_core(path) {
+    if is_io_free_module(path) {
         // Test code may use clocks and I/O, even in a pure core.
         let non_test_source = text.split("#[cfg(test)]").next().unwrap_or(text);
         for (line_index, line) in non_test_source.lines().enumerate() {
             let code = line.split("//").next().unwrap_or(line);
-            if let Some(name) = FORBIDDEN_IN_CORES.iter().find(|name| code.contains(**name)) {
+            if let Some(name) = APIS_FORBIDDEN_IN_IO_FREE_MODULES.iter().find(|name| code.contains(**name)) {
                 report_violation(format!("line {}: a pure core must not use {name}", line_index + 1));
             }
         }
@@ -121,7 +121,7 @@ pub fn check_source(path: &str, text: &str) -> Vec<Violation> {
 }
 
 /// Returns the line numbers of operator-facing log calls that have a `Debug` field, such as `?limit`.
-fn lines_with_debug_fields(text: &str) -> Vec<usize> {
+fn log_lines_with_debug_fields(text: &str) -> Vec<usize> {
     let has_debug_field = |fields: &str| {
         let mut fields = fields.split('?');
         let mut text_before = fields.next().unwrap_or_default();
@@ -142,10 +142,10 @@ fn lines_with_debug_fields(text: &str) -> Vec<usize> {
     lines
 }
 
-fn is_pure_core(path: &str) -> bool {
+fn is_io_free_module(path: &str) -> bool {
     let is_test = path.contains("test");
     !is_test
-        && PURE_CORES
+        && IO_FREE_MODULE_PATHS
             .iter()
             .any(|core| path.strip_prefix(core).is_some_and(|rest| rest == ".rs" || rest.starts_with('/')))
 }

@@ -6,11 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use proc_macro2::{TokenStream, TokenTree};
 
 use crate::Violation;
-use crate::manifest::{Manifest, WORKSPACE_HACK_CRATE};
+use crate::manifest::{WORKSPACE_HACK_CRATE, WorkspaceMetadata};
 use crate::modules::{expand_use_tree, starts_with_path_separator};
 
 /// Dependencies that only generated code names, as (crate, dependency).
-const USED_BY_GENERATED_CODE: &[(&str, &str)] = &[("meridian-wire", "prost-types")];
+const GENERATED_CODE_DEPENDENCIES: &[(&str, &str)] = &[("meridian-wire", "prost-types")];
 
 /// Reports the dependencies that a crate declares but does not use. `sources` maps the path of each Rust file, relative to the
 /// workspace root, to its text.
@@ -18,7 +18,7 @@ const USED_BY_GENERATED_CODE: &[(&str, &str)] = &[("meridian-wire", "prost-types
 /// # Errors
 /// A file cannot be tokenised, or a crate is outside the workspace root.
 pub fn check_unused_dependencies(
-    manifest: &Manifest,
+    manifest: &WorkspaceMetadata,
     sources: &BTreeMap<String, String>,
 ) -> Result<Vec<Violation>, String> {
     let mut violations = Vec::new();
@@ -26,7 +26,10 @@ pub fn check_unused_dependencies(
         let file = package.manifest_path.strip_prefix(&manifest.workspace_root);
         let file = file.map_err(|error| format!("{}: {error}", package.name))?.to_string_lossy();
         let collect_roots_in = |parts: &[&str]| {
-            path_roots(sources, parts.iter().map(|part| resolve_relative_path(&file, part)).collect())
+            first_path_segments(
+                sources,
+                parts.iter().map(|part| resolve_relative_path(&file, part)).collect(),
+            )
         };
         let used_in_src = collect_roots_in(&["src/"])?;
         let used_in_tests = collect_roots_in(&["tests/", "benches/", "examples/"])?;
@@ -34,7 +37,7 @@ pub fn check_unused_dependencies(
         for dependency in &package.dependencies {
             let manifest_key = dependency.manifest_key();
             if manifest_key == WORKSPACE_HACK_CRATE
-                || USED_BY_GENERATED_CODE.contains(&(package.name.as_str(), manifest_key))
+                || GENERATED_CODE_DEPENDENCIES.contains(&(package.name.as_str(), manifest_key))
             {
                 continue;
             }
@@ -60,7 +63,10 @@ pub fn check_unused_dependencies(
 }
 
 /// Reports the unused entries of `[workspace.dependencies]`. A use by the `workspace-hack` crate does not count.
-pub fn check_workspace_dependencies(manifest: &Manifest, dependency_names: &[&str]) -> Vec<Violation> {
+pub fn check_workspace_dependencies(
+    manifest: &WorkspaceMetadata,
+    dependency_names: &[&str],
+) -> Vec<Violation> {
     let members = manifest.packages.iter().filter(|package| package.name != WORKSPACE_HACK_CRATE);
     let used_dependencies: BTreeSet<&str> = members
         .flat_map(|package| &package.dependencies)
@@ -79,7 +85,7 @@ pub fn check_workspace_dependencies(manifest: &Manifest, dependency_names: &[&st
 
 /// Returns the first segment of every Rust path (`tokio` in `tokio::spawn`) in the files under `prefixes`, following
 /// `#[path]` attributes.
-fn path_roots(
+fn first_path_segments(
     sources: &BTreeMap<String, String>,
     mut prefixes: Vec<String>,
 ) -> Result<BTreeSet<String>, String> {
@@ -90,7 +96,7 @@ fn path_roots(
         {
             let tokens: TokenStream = text.parse().map_err(|error| format!("{file}: {error}"))?;
             let mut included_paths = Vec::new();
-            collect_path_roots(tokens, &mut roots, &mut included_paths);
+            collect_first_path_segments(tokens, &mut roots, &mut included_paths);
             for path in included_paths {
                 let path = resolve_relative_path(file, &path);
                 // If `#[path]` names a `mod.rs`, scan its whole directory.
@@ -103,7 +109,11 @@ fn path_roots(
 
 /// Scans `tokens`, adding the first segment of each Rust path to `roots`, and the value of each `#[path]` attribute to
 /// `included_paths`.
-fn collect_path_roots(tokens: TokenStream, roots: &mut BTreeSet<String>, included_paths: &mut Vec<String>) {
+fn collect_first_path_segments(
+    tokens: TokenStream,
+    roots: &mut BTreeSet<String>,
+    included_paths: &mut Vec<String>,
+) {
     let tokens: Vec<TokenTree> = tokens.into_iter().collect();
     if let [TokenTree::Ident(key), TokenTree::Punct(equals), TokenTree::Literal(value)] = &tokens[..]
         && key == "path"
@@ -116,7 +126,7 @@ fn collect_path_roots(tokens: TokenStream, roots: &mut BTreeSet<String>, include
         let continues_path = pos >= 2 && starts_with_path_separator(&tokens[pos - 2..]);
         pos += 1;
         match token {
-            TokenTree::Group(group) => collect_path_roots(group.stream(), roots, included_paths),
+            TokenTree::Group(group) => collect_first_path_segments(group.stream(), roots, included_paths),
             TokenTree::Ident(ident) if ident == "use" => {
                 let (paths, token_count) = expand_use_tree(&tokens[pos..], &[]);
                 pos += token_count;
@@ -152,9 +162,11 @@ mod tests {
     fn violations_text(kind: Option<&str>, files: &[(&str, &str)]) -> String {
         let sources: BTreeMap<_, _> =
             files.iter().map(|(file, text)| (file.to_string(), text.to_string())).collect();
-        let violations =
-            check_unused_dependencies(&Manifest::with_one_dependency("a", "tokio-util", kind), &sources)
-                .unwrap();
+        let violations = check_unused_dependencies(
+            &WorkspaceMetadata::with_one_dependency("a", "tokio-util", kind),
+            &sources,
+        )
+        .unwrap();
         violations.iter().map(Violation::to_string).collect()
     }
 
@@ -214,7 +226,10 @@ mod tests {
     #[test]
     fn dependency_of_only_workspace_hack_is_unused() {
         let unused_violations = |package| {
-            check_workspace_dependencies(&Manifest::with_one_dependency(package, "tokio", None), &["tokio"])
+            check_workspace_dependencies(
+                &WorkspaceMetadata::with_one_dependency(package, "tokio", None),
+                &["tokio"],
+            )
         };
         assert_eq!(unused_violations("a").len(), 0);
         assert_eq!(unused_violations(WORKSPACE_HACK_CRATE).len(), 1);

@@ -5,9 +5,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use meridian_tidy::{
-    FeatureTree, KNOWN_CYCLES, LAYER_RULES, Manifest, PURE_CORES, Violation, check_cycles, check_features,
-    check_layers, check_sizes, check_source, check_unused_dependencies, check_workspace_dependencies,
-    check_workspace_hack_dependents, find_cycles,
+    FeaturesByPackage, IO_FREE_MODULE_PATHS, KNOWN_CYCLIC_MODULES, LAYER_RULES, Violation, WorkspaceMetadata,
+    check_crate_and_type_sizes, check_cycles, check_layers, check_source, check_unused_dependencies,
+    check_workspace_dependencies, check_workspace_hack_dependents, check_workspace_hack_features,
+    find_cycles,
 };
 
 /// Returns the repository root, relative to the crate directory in which Cargo runs tests. A compile-time path could
@@ -38,7 +39,7 @@ fn cargo_metadata() -> String {
     run_cargo("metadata --no-deps --offline --format-version 1", &[])
 }
 
-fn load_manifest() -> Manifest {
+fn load_manifest() -> WorkspaceMetadata {
     serde_json::from_str(&cargo_metadata()).unwrap()
 }
 
@@ -60,9 +61,9 @@ fn features_are_unified() {
     let load_feature_tree = |selection: &str| {
         let arguments =
             format!("tree --offline --locked --color never --prefix none -e normal,build,dev {selection}");
-        FeatureTree::parse(&run_cargo(&arguments, &["--format", "{p} {f}"]), &manifest)
+        FeaturesByPackage::parse(&run_cargo(&arguments, &["--format", "{p} {f}"]), &manifest)
     };
-    let mut violations = check_features(
+    let mut violations = check_workspace_hack_features(
         &load_feature_tree("-p meridian-workspace-hack"),
         &load_feature_tree("--workspace"),
         &load_feature_tree("--workspace --exclude meridian-benches"),
@@ -77,9 +78,9 @@ fn crates_respect_layers() {
     let metadata_json = cargo_metadata();
     for rule in LAYER_RULES {
         assert!(
-            metadata_json.contains(&format!("\"name\":\"{}\"", rule.name)),
+            metadata_json.contains(&format!("\"name\":\"{}\"", rule.crate_name)),
             "LAYER_RULES lists {}, which is not a workspace crate",
-            rule.name
+            rule.crate_name
         );
     }
 }
@@ -127,13 +128,16 @@ fn sources_by_crate() -> BTreeMap<String, BTreeMap<String, String>> {
 #[test]
 fn crates_and_types_stay_within_their_size_limits() {
     assert_no_violations(
-        &sources_by_crate().iter().flat_map(|(dir, files)| check_sizes(dir, files)).collect::<Vec<_>>(),
+        &sources_by_crate()
+            .iter()
+            .flat_map(|(dir, files)| check_crate_and_type_sizes(dir, files))
+            .collect::<Vec<_>>(),
     );
 }
 
 #[test]
 fn every_pure_core_path_exists() {
-    for core in PURE_CORES {
+    for core in IO_FREE_MODULE_PATHS {
         assert!(
             repository_root().join(core).is_dir() || repository_root().join(format!("{core}.rs")).is_file(),
             "{core}"
@@ -145,5 +149,5 @@ fn every_pure_core_path_exists() {
 fn modules_have_no_new_cycles() {
     let cycles: Vec<_> =
         sources_by_crate().iter().flat_map(|(dir, files)| find_cycles(dir, files).unwrap()).collect();
-    assert_no_violations(&check_cycles(&cycles, KNOWN_CYCLES));
+    assert_no_violations(&check_cycles(&cycles, KNOWN_CYCLIC_MODULES));
 }

@@ -4,7 +4,7 @@ use clap::{CommandFactory as _, Parser, Subcommand};
 use meridian_billing_cli::{budget, cost, invoice, metering, organisation, quota, rate_card, sink, usage};
 use meridian_security_cli::access::{api_key, auth, grant, service_account, tenant};
 use meridian_security_cli::{audit, login, pki};
-use meridian_terminal::exit::{self, Failure, Outcome};
+use meridian_terminal::exit::{self, CommandFailure, CommandOutcome};
 
 use crate::{
     backup, completions, config, consume, context, demo, dev, export, format, gap, group, import, lag,
@@ -187,7 +187,7 @@ pub enum Command {
 
 impl Command {
     /// Runs the command to completion.
-    pub fn run(self) -> Outcome {
+    pub fn run(self) -> CommandOutcome {
         match self {
             Self::Stream(command) => block_on(stream::run(command)),
             Self::Publish(args) => block_on(publish::run(args)),
@@ -244,9 +244,9 @@ impl Command {
 }
 
 /// Runs a client command on a new runtime. Server commands build their own runtimes.
-fn block_on(command: impl Future<Output = Outcome>) -> Outcome {
+fn block_on(command: impl Future<Output = CommandOutcome>) -> CommandOutcome {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(|error| {
-        Failure::bad_input(format!("cannot start threads: {error}; raise the limit (ulimit -u)"))
+        CommandFailure::bad_input(format!("cannot start threads: {error}; raise the limit (ulimit -u)"))
     })?;
     let outcome = runtime.block_on(command);
     // Do not wait for threads: one may be blocked reading stdin forever.

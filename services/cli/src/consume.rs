@@ -9,21 +9,21 @@ use std::io::{self, BufWriter, StdoutLock, Write as _};
 use std::time::{Duration, Instant};
 
 use futures::FutureExt as _;
-use meridian_connect::target::Target;
-use meridian_ingest::event_json::{EventRow, GapRow, RegionNames};
-use meridian_schema_cli::Decoder;
+use meridian_connect::target::ConnectionFlags;
+use meridian_ingest::event_json::{EventJson, GapJson, RegionNames};
+use meridian_schema_cli::EventDecoder;
 use meridian_sdk::v1::Stream;
 use meridian_sdk::{
     Admin, Client, ConsumeError, ConsumedEvent, ConsumerOptions, Gap, Item, Reason, StartFrom,
 };
-use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::signals::Signals;
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
+use meridian_terminal::signals::TerminationSignals;
 use meridian_terminal::suggest::{self, HasReason as _};
 use meridian_terminal::{human, output, timestamp};
 use meridian_types::{Cursor, Lane, Offset, RegionId, StreamId, Timestamp};
 
-use crate::scope::Scope;
-use crate::transaction::with_stall_reporting;
+use crate::scope::GroupScopeArg;
+use crate::transaction::await_reporting_stalled_transactions;
 
 const OUTPUT_BUFFER_BYTES: usize = 1024 * 1024;
 
@@ -58,7 +58,7 @@ pub struct Args {
     /// Scope of the group: `region` (the default for a new group) or `global`; see `group create`. Fails if the group
     /// already exists with a different scope.
     #[arg(long, value_enum, requires = "group")]
-    scope: Option<Scope>,
+    scope: Option<GroupScopeArg>,
     /// Read the leftover events of the deleted stream with this ID (see `stream list --deleted`). Leftover events were
     /// published in a disconnected region that had not yet received the deletion.
     #[arg(long, value_name = "ID", conflicts_with = "until_latest")]
@@ -91,7 +91,7 @@ pub struct Args {
     #[arg(long, value_name = "TIME", default_value = "2m", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
-    target: Target,
+    connection: ConnectionFlags,
 }
 
 /// Parses a start position: `start`, `end`, a time or a cursor.
@@ -114,7 +114,7 @@ pub fn parse_start_position(text: &str) -> Result<StartFrom, String> {
 }
 
 fn parse_timestamp(text: &str) -> Result<Timestamp, String> {
-    timestamp::parse(text, jiff::Timestamp::now())
+    timestamp::parse_timestamp(text, jiff::Timestamp::now())
 }
 
 /// Guesses whether `text` is a cursor. Cursors are long, and their leading version byte makes the first base64
@@ -123,11 +123,11 @@ pub fn looks_like_cursor(text: &str) -> bool {
     text.len() > 20 && text.starts_with('A') && !text.contains(' ')
 }
 
-pub async fn run(args: Args) -> Outcome {
+pub async fn run(args: Args) -> CommandOutcome {
     if let Some(group) = &args.group {
         return member::run(&args, group).await;
     }
-    let client = args.target.region_client(args.timeout)?;
+    let client = args.connection.region_client(args.timeout)?;
     let options =
         ConsumerOptions { from: args.from.clone(), timeout: args.timeout, ..ConsumerOptions::default() };
     let mut consumer = match args.deleted {
@@ -145,34 +145,36 @@ pub async fn run(args: Args) -> Outcome {
         false => None,
     };
     let mut printer = EventPrinter::new(client.clone(), &args).await?;
-    let signals = Signals::listen()?;
+    let signals = TerminationSignals::listen()?;
     let stalled_transactions = consumer.stalled_transactions();
-    let read_future = Box::pin(read_and_print(
+    let read_future = Box::pin(read_and_print_events(
         &args,
-        end_cursor.as_ref().map(EndOffsets::new),
+        end_cursor.as_ref().map(RemainingLaneEnds::new),
         &mut consumer,
         &mut printer,
         &signals,
     ));
-    let result = open_transactions::with_open_transaction_reports(
+    let result = open_transactions::await_reporting_open_transactions(
         &client,
         &args.stream,
         end_cursor.as_ref(),
-        with_stall_reporting(stalled_transactions, read_future),
+        await_reporting_stalled_transactions(stalled_transactions, read_future),
     )
     .await;
     let outcome = match result {
-        Err(ReadError::Consume(error)) => Err(explain_error(&printer.client.admin(), &args, error).await),
+        Err(ReadError::Consume(error)) => {
+            Err(explain_consume_error(&printer.client.admin(), &args, error).await)
+        }
         Err(ReadError::Other(failure)) => Err(failure),
         Ok(exit_code) => Ok(exit_code),
     };
     // Flush the events read so far, regardless of why reading ended.
-    let flush_result = printer.out.flush().map_err(output::write_failure);
+    let flush_result = printer.out.flush().map_err(output::output_write_failure);
     if flush_result.is_ok() && !printer.write_failed {
-        printer.written_cursor = consumer.cursor().cloned();
+        printer.last_flushed_cursor = consumer.cursor().cloned();
     }
     if args.print_cursor
-        && let Some(cursor) = &printer.written_cursor
+        && let Some(cursor) = &printer.last_flushed_cursor
     {
         eprintln!("{cursor}");
     }
@@ -185,7 +187,7 @@ pub async fn run(args: Args) -> Outcome {
 enum ReadError {
     /// The consumer could not read the stream.
     Consume(ConsumeError),
-    Other(Failure),
+    Other(CommandFailure),
 }
 
 impl From<ConsumeError> for ReadError {
@@ -194,14 +196,14 @@ impl From<ConsumeError> for ReadError {
     }
 }
 
-impl From<Failure> for ReadError {
-    fn from(failure: Failure) -> Self {
+impl From<CommandFailure> for ReadError {
+    fn from(failure: CommandFailure) -> Self {
         Self::Other(failure)
     }
 }
 
 /// Adds advice to a consumer error: the cursor may belong to another stream, or the name may be mistyped.
-async fn explain_error(admin: &Admin, args: &Args, error: ConsumeError) -> Failure {
+async fn explain_consume_error(admin: &Admin, args: &Args, error: ConsumeError) -> CommandFailure {
     let is_stream_mismatch = match error.reason() {
         Some(reason) => {
             [Reason::StreamNotFound, Reason::StreamRecreated, Reason::BadCursor].contains(&reason)
@@ -213,7 +215,7 @@ async fn explain_error(admin: &Admin, args: &Args, error: ConsumeError) -> Failu
         && let Ok(streams) = admin.list_streams().await
         && let Some(advice) = cursor_mismatch_advice(cursor, &args.stream, &streams)
     {
-        return Failure::bad_input(advice);
+        return CommandFailure::bad_input(advice);
     }
     suggest::failure_with_stream_suggestions(admin, &args.stream, error).await
 }
@@ -240,17 +242,17 @@ fn cursor_mismatch_advice(cursor: &Cursor, name: &str, streams: &[Stream]) -> Op
     Some(format!("this cursor {explanation}. To read stream {name}, pass --from with start, end or a time"))
 }
 
-async fn read_and_print(
+async fn read_and_print_events(
     args: &Args,
-    mut end_offsets: Option<EndOffsets>,
+    mut end_offsets: Option<RemainingLaneEnds>,
     consumer: &mut meridian_sdk::Consumer,
     printer: &mut EventPrinter,
-    signals: &Signals,
-) -> Result<Exit, ReadError> {
+    signals: &TerminationSignals,
+) -> Result<CommandExitCode, ReadError> {
     let mut remaining_events = args.limit.unwrap_or(u64::MAX);
     let mut last_event_at = Instant::now();
-    let mut stdout_closed = std::pin::pin!(output::stdout_closed());
-    while remaining_events > 0 && !end_offsets.as_ref().is_some_and(EndOffsets::are_all_reached) {
+    let mut stdout_closed = std::pin::pin!(output::wait_for_stdout_close());
+    while remaining_events > 0 && !end_offsets.as_ref().is_some_and(RemainingLaneEnds::are_all_reached) {
         if let Some(exit) = signals.received_exit_code() {
             return Ok(exit);
         }
@@ -258,16 +260,16 @@ async fn read_and_print(
         let item = match consumer.next().now_or_never() {
             Some(item) => item?,
             None => {
-                printer.out.flush().map_err(output::write_failure)?;
+                printer.out.flush().map_err(output::output_write_failure)?;
                 if args.print_cursor {
-                    printer.written_cursor = consumer.cursor().cloned();
+                    printer.last_flushed_cursor = consumer.cursor().cloned();
                 }
                 tokio::select! {
                     item = consumer.next() => item?,
                     exit = signals.wait() => return Ok(exit),
-                    () = &mut stdout_closed => return Ok(Exit::Ok),
+                    () = &mut stdout_closed => return Ok(CommandExitCode::Ok),
                     () = tokio::time::sleep_until((last_event_at + args.timeout).into()), if args.until_caught_up => {
-                        return Err(Box::pin(idle_timeout::diagnose_timeout(&printer.client, args.timeout)).await.into());
+                        return Err(Box::pin(idle_timeout::diagnose_idle_timeout(&printer.client, args.timeout)).await.into());
                     }
                 }
             }
@@ -290,7 +292,7 @@ async fn read_and_print(
                     end_offsets.advance(gap.lane, gap.next);
                 }
             }
-            Item::Mark(mark) if mark.caught_up && args.until_caught_up => return Ok(Exit::Ok),
+            Item::Mark(mark) if mark.caught_up && args.until_caught_up => return Ok(CommandExitCode::Ok),
             // A lane that starts at or past its end offset yields no events. Detect that such a lane is finished from
             // the cursor in each progress message.
             Item::Mark(mark) => {
@@ -302,13 +304,13 @@ async fn read_and_print(
             }
         }
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 /// The end offset of each lane that has not been fully read yet.
-struct EndOffsets(HashMap<Lane, Offset>);
+struct RemainingLaneEnds(HashMap<Lane, Offset>);
 
-impl EndOffsets {
+impl RemainingLaneEnds {
     fn new(cursor: &Cursor) -> Self {
         Self(cursor.lanes().filter(|(_, next_offset)| *next_offset > Offset::ZERO).collect())
     }
@@ -329,26 +331,26 @@ struct EventPrinter {
     client: Client,
     with_metadata: bool,
     /// `None` with `--raw`.
-    decoder: Option<Decoder>,
+    decoder: Option<EventDecoder>,
     /// Region names, fetched only when they need to be printed.
     region_names: RegionNames,
     out: BufWriter<StdoutLock<'static>>,
     /// The cursor after the last event that was flushed to stdout. It excludes events that were read but could not be
     /// written, for example on a full disk, so resuming from this cursor loses none.
-    written_cursor: Option<Cursor>,
+    last_flushed_cursor: Option<Cursor>,
     write_failed: bool,
 }
 
 impl EventPrinter {
-    async fn new(client: Client, args: &Args) -> Result<Self, Failure> {
+    async fn new(client: Client, args: &Args) -> Result<Self, CommandFailure> {
         let out = BufWriter::with_capacity(OUTPUT_BUFFER_BYTES, io::stdout().lock());
         let mut printer = Self {
-            decoder: (!args.raw).then(|| Decoder::new(client.admin(), &args.stream)),
+            decoder: (!args.raw).then(|| EventDecoder::new(client.admin(), &args.stream)),
             client,
             with_metadata: args.with_metadata,
             region_names: RegionNames::new(),
             out,
-            written_cursor: None,
+            last_flushed_cursor: None,
             write_failed: false,
         };
         if args.with_metadata {
@@ -357,7 +359,7 @@ impl EventPrinter {
         Ok(printer)
     }
 
-    async fn refresh_regions(&mut self) -> Result<(), Failure> {
+    async fn refresh_regions(&mut self) -> Result<(), CommandFailure> {
         let topology = self.client.admin().topology().await?;
         let regions = topology.regions.into_iter().chain(topology.removed_regions);
         self.region_names
@@ -367,7 +369,7 @@ impl EventPrinter {
 
     /// Looks up the name of an unknown region, such as one added after the command started. Each region is looked up
     /// only once.
-    async fn resolve_region(&mut self, region: RegionId) -> Result<(), Failure> {
+    async fn look_up_region_name(&mut self, region: RegionId) -> Result<(), CommandFailure> {
         if !self.region_names.contains_key(&region) {
             self.refresh_regions().await?;
             self.region_names.entry(region).or_insert_with(|| format!("r{region}"));
@@ -380,29 +382,31 @@ impl EventPrinter {
         event: &ConsumedEvent,
         stream_offset: Option<Offset>,
         may_be_repeated: bool,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), CommandFailure> {
         if self.with_metadata {
-            self.resolve_region(event.lane.origin.region).await?;
-            let mut row = EventRow::new(event, &self.region_names);
+            self.look_up_region_name(event.lane.origin.region).await?;
+            let mut row = EventJson::new(event, &self.region_names);
             row.stream_offset = stream_offset.map(|offset| offset.0);
             row.may_be_repeated = may_be_repeated;
             if let Some(decoder) = &mut self.decoder {
-                row.decoded = decoder.fields(event).await?;
+                row.decoded = decoder.decode_key_and_value(event).await?;
             }
             serde_json::to_writer(&mut self.out, &row)
-                .map_err(|error| output::write_failure(error.into()))?;
+                .map_err(|error| output::output_write_failure(error.into()))?;
         } else if let Some(decoder) = &mut self.decoder
-            && let Some(json) = decoder.value(event).await?
+            && let Some(json) = decoder.decode_value(event).await?
         {
-            self.out.write_all(json.as_bytes()).map_err(output::write_failure)?;
+            self.out.write_all(json.as_bytes()).map_err(output::output_write_failure)?;
         } else {
-            self.out.write_all(event.value.as_deref().unwrap_or_default()).map_err(output::write_failure)?;
+            self.out
+                .write_all(event.value.as_deref().unwrap_or_default())
+                .map_err(output::output_write_failure)?;
         }
-        self.out.write_all(b"\n").map_err(output::write_failure)
+        self.out.write_all(b"\n").map_err(output::output_write_failure)
     }
 
-    async fn write_gap(&mut self, gap: &Gap) -> Result<(), Failure> {
-        let lookup_result = self.resolve_region(gap.lane.origin.region).await;
+    async fn write_gap(&mut self, gap: &Gap) -> Result<(), CommandFailure> {
+        let lookup_result = self.look_up_region_name(gap.lane.origin.region).await;
         let Lane { partition, origin, .. } = gap.lane;
         let region = self.region_names.get(&origin.region).cloned().unwrap_or_else(|| origin.to_string());
         eprintln!(
@@ -415,9 +419,10 @@ impl EventPrinter {
             return Ok(());
         }
         lookup_result?;
-        let row = GapRow::new(gap, &self.region_names);
-        serde_json::to_writer(&mut self.out, &row).map_err(|error| output::write_failure(error.into()))?;
-        self.out.write_all(b"\n").map_err(output::write_failure)
+        let row = GapJson::new(gap, &self.region_names);
+        serde_json::to_writer(&mut self.out, &row)
+            .map_err(|error| output::output_write_failure(error.into()))?;
+        self.out.write_all(b"\n").map_err(output::output_write_failure)
     }
 }
 
@@ -489,11 +494,11 @@ mod tests {
             origin: Origin::first(RegionId(1)),
         };
         let mut cursor = Cursor::start(StreamId(7));
-        assert!(EndOffsets::new(&cursor).are_all_reached(), "an empty stream");
+        assert!(RemainingLaneEnds::new(&cursor).are_all_reached(), "an empty stream");
         for (partition, next_offset) in [(0, 3), (1, 5), (2, 0)] {
             cursor.set(lane(partition).origin, Partition(partition), Offset(next_offset));
         }
-        let mut end_offsets = EndOffsets::new(&cursor);
+        let mut end_offsets = RemainingLaneEnds::new(&cursor);
         end_offsets.advance(lane(0), Offset(2));
         end_offsets.advance(lane(1), Offset(9));
         end_offsets.advance(lane(7), Offset(9));

@@ -11,7 +11,7 @@ use meridian_sdk::settings::contexts::{self, Context};
 use meridian_sdk::settings::credentials::Credentials;
 use meridian_sdk::settings::{current_context, env_var, overriding_env_vars};
 use meridian_sdk::{Client, ClientOptions, ContextName, CredentialFiles, SettingsError};
-use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::output;
 use serde_json::{Value, json};
 
@@ -84,20 +84,20 @@ pub struct RenameArgs {
     to: ContextName,
 }
 
-pub fn run(command: Command) -> Outcome {
+pub fn run(command: Command) -> CommandOutcome {
     match command {
-        Command::Add(args) => add(args),
+        Command::Add(args) => add_context(args),
         Command::Use(ContextNameArgs { name }) => {
             update_contexts(&env_var, |contexts| contexts.select(&name))?;
-            print_current(&name);
-            Ok(Exit::Ok)
+            print_current_context(&name);
+            Ok(CommandExitCode::Ok)
         }
-        Command::List(ListArgs { json }) => list(json),
-        Command::Show(args) => show(&args),
+        Command::List(ListArgs { json }) => list_contexts(json),
+        Command::Show(args) => show_context(&args),
         Command::Rename(RenameArgs { name, to }) => {
             update_contexts(&env_var, |contexts| contexts.rename(&name, to.clone()))?;
             eprintln!("renamed context {name} to {to}");
-            Ok(Exit::Ok)
+            Ok(CommandExitCode::Ok)
         }
         Command::Delete(ContextNameArgs { name }) => {
             let was_in_use = update_contexts(&env_var, |contexts| contexts.delete(&name))?;
@@ -105,44 +105,47 @@ pub fn run(command: Command) -> Outcome {
                 "deleted context {name}{}",
                 if was_in_use { "; there is no current context" } else { "" }
             );
-            Ok(Exit::Ok)
+            Ok(CommandExitCode::Ok)
         }
     }
 }
 
-fn print_current(name: &ContextName) {
+fn print_current_context(name: &ContextName) {
     eprintln!("current context is {name}");
     if let [env_override, ..] = overriding_env_vars()[..] {
         eprintln!("note: the environment variable {env_override} overrides the current context");
     }
 }
 
-fn add(AddArgs { name, replace, options }: AddArgs) -> Outcome {
+fn add_context(AddArgs { name, replace, options }: AddArgs) -> CommandOutcome {
     let base_context =
         options.context.as_ref().map(|name| contexts::load(&env_var)?.get(name).cloned()).transpose()?;
     let context = context_from_options(options, base_context.unwrap_or_default())?;
-    validate(&context)?;
+    validate_context(&context)?;
     let current_name = update_contexts(&env_var, |contexts| {
         contexts.add(name.clone(), context, replace)?;
         // Treat a current context that no longer exists as unset.
         Ok(contexts.current().ok().flatten().cloned())
     })?;
     match current_name {
-        Some(current_name) if current_name == name => print_current(&name),
+        Some(current_name) if current_name == name => print_current_context(&name),
         _ => eprintln!("added context {name}; to use it: meridian context use {name}"),
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 /// Builds a context from `options`, taking unset values from `base_context`.
-fn context_from_options(options: ConnectionOptions, base_context: Context) -> Result<Context, Failure> {
+fn context_from_options(
+    options: ConnectionOptions,
+    base_context: Context,
+) -> Result<Context, CommandFailure> {
     let has_new_target = options.cluster.is_some() || !options.endpoint.is_empty();
     let (cluster, endpoints, region) = match has_new_target {
         true => (options.cluster, options.endpoint, None),
         false => (base_context.cluster, base_context.endpoints, base_context.region),
     };
     if cluster.is_none() && endpoints.is_empty() {
-        return Err(Failure::bad_input(
+        return Err(CommandFailure::bad_input(
             "no cluster specified: add --endpoint https://HOST:PORT (separate several with commas) or \
              --cluster DIR/cluster.json",
         ));
@@ -166,15 +169,16 @@ fn context_from_options(options: ConnectionOptions, base_context: Context) -> Re
 }
 
 /// Makes a path absolute, because a context can be used from any directory.
-fn to_absolute_path(path: Option<PathBuf>) -> Result<Option<PathBuf>, Failure> {
+fn to_absolute_path(path: Option<PathBuf>) -> Result<Option<PathBuf>, CommandFailure> {
     let make_absolute = |path: PathBuf| {
-        std::path::absolute(&path).map_err(|error| Failure::bad_input(format!("{}: {error}", path.display())))
+        std::path::absolute(&path)
+            .map_err(|error| CommandFailure::bad_input(format!("{}: {error}", path.display())))
     };
     path.map(make_absolute).transpose()
 }
 
 /// Checks that a client can be built from the context. Does not contact the cluster.
-fn validate(context: &Context) -> Result<(), Failure> {
+fn validate_context(context: &Context) -> Result<(), CommandFailure> {
     let endpoints = match &context.cluster {
         None if context.region.is_some() => return Err(SettingsError::RegionWithEndpoints.into()),
         None => context.endpoints.clone(),
@@ -188,7 +192,7 @@ fn validate(context: &Context) -> Result<(), Failure> {
     };
     let plaintext_url = endpoints.iter().find(|url| url.starts_with("http://"));
     if let Some(url) = plaintext_url.filter(|_| context.credentials.requires_tls()) {
-        return Err(Failure::bad_input(format!(
+        return Err(CommandFailure::bad_input(format!(
             "{url} is a plaintext URL, but certificates require https://"
         )));
     }
@@ -197,33 +201,36 @@ fn validate(context: &Context) -> Result<(), Failure> {
     Ok(())
 }
 
-fn list(json: bool) -> Outcome {
+fn list_contexts(json: bool) -> CommandOutcome {
     let contexts = contexts::load(&env_var)?;
-    let current = current_context(&env_var, &contexts).map_err(Failure::from);
+    let current = current_context(&env_var, &contexts).map_err(CommandFailure::from);
     for (name, context) in contexts.iter() {
         let is_current = is_current_context(&current, name);
         if json {
-            output::print_json(&to_json(name, context, is_current)?)?;
+            output::print_json(&context_to_json(name, context, is_current)?)?;
         } else {
             let current_marker = if is_current { '*' } else { ' ' };
-            output::print_line(format_args!("{current_marker} {name:<16} {}", describe_target(context)))?;
+            output::print_line(format_args!(
+                "{current_marker} {name:<16} {}",
+                describe_context_target(context)
+            ))?;
         }
     }
-    if !json && let Some(note) = selection_note(&current, overriding_env_vars().first()) {
+    if !json && let Some(note) = explain_current_context(&current, overriding_env_vars().first()) {
         eprintln!("{note}");
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 /// The name of the current context, or the error from determining it.
-type CurrentContext = Result<Option<ContextName>, Failure>;
+type CurrentContextResult = Result<Option<ContextName>, CommandFailure>;
 
-fn is_current_context(current: &CurrentContext, name: &ContextName) -> bool {
+fn is_current_context(current: &CurrentContextResult, name: &ContextName) -> bool {
     current.as_ref().is_ok_and(|current| current.as_ref() == Some(name))
 }
 
 /// Explains why there is no current context, or which environment variable selected it.
-fn selection_note(current: &CurrentContext, env_override: Option<&&str>) -> Option<String> {
+fn explain_current_context(current: &CurrentContextResult, env_override: Option<&&str>) -> Option<String> {
     match (current, env_override) {
         (Err(failure), _) => Some(format!("no current context: {}", failure.message)),
         (Ok(None), Some(env_override)) => Some(format!(
@@ -241,21 +248,21 @@ fn selection_note(current: &CurrentContext, env_override: Option<&&str>) -> Opti
     }
 }
 
-fn show(args: &ShowArgs) -> Outcome {
+fn show_context(args: &ShowArgs) -> CommandOutcome {
     let contexts = contexts::load(&env_var)?;
-    let current = current_context(&env_var, &contexts).map_err(Failure::from);
+    let current = current_context(&env_var, &contexts).map_err(CommandFailure::from);
     let (name, is_current) = match &args.name {
         Some(name) => (name.clone(), is_current_context(&current, name)),
         None => {
             let env_override = overriding_env_vars();
-            let reason = selection_note(&Ok(None), env_override.first()).unwrap_or_default();
-            (current?.ok_or_else(|| Failure::bad_input(reason))?, true)
+            let reason = explain_current_context(&Ok(None), env_override.first()).unwrap_or_default();
+            (current?.ok_or_else(|| CommandFailure::bad_input(reason))?, true)
         }
     };
-    let context_json = to_json(&name, contexts.get(&name)?, is_current)?;
+    let context_json = context_to_json(&name, contexts.get(&name)?, is_current)?;
     if args.json {
         output::print_json(&context_json)?;
-        return Ok(Exit::Ok);
+        return Ok(CommandExitCode::Ok);
     }
     for (key, value) in context_json.as_object().into_iter().flatten() {
         let value = match value {
@@ -266,19 +273,20 @@ fn show(args: &ShowArgs) -> Outcome {
         };
         output::print_line(format_args!("{key:<14} {value}"))?;
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
-fn to_json(name: &ContextName, context: &Context, is_current: bool) -> Result<Value, Failure> {
+fn context_to_json(name: &ContextName, context: &Context, is_current: bool) -> Result<Value, CommandFailure> {
     let mut object = json!({ "name": name, "in_use": is_current });
-    let fields = serde_json::to_value(context).map_err(|error| Failure::bad_input(error.to_string()))?;
+    let fields =
+        serde_json::to_value(context).map_err(|error| CommandFailure::bad_input(error.to_string()))?;
     if let (Value::Object(object), Value::Object(fields)) = (&mut object, fields) {
         object.extend(fields);
     }
     Ok(object)
 }
 
-fn describe_target(context: &Context) -> String {
+fn describe_context_target(context: &Context) -> String {
     let region = context.region.as_ref().map(|region| format!(" region {region}")).unwrap_or_default();
     let tenant = context.tenant.as_ref().map(|tenant| format!(" tenant {tenant}")).unwrap_or_default();
     let cluster = context.cluster.as_deref().map(Path::display).map(|path| path.to_string());
@@ -319,8 +327,8 @@ mod tests {
 
     #[test]
     fn list_explains_environment_override() {
-        let selection_note_for = |current: CurrentContext, env_override: Option<&str>| {
-            selection_note(&current, env_override.as_ref()).unwrap_or_default()
+        let selection_note_for = |current: CurrentContextResult, env_override: Option<&str>| {
+            explain_current_context(&current, env_override.as_ref()).unwrap_or_default()
         };
         let prod_context = || Ok(Some("prod".parse().unwrap()));
         assert_eq!(selection_note_for(prod_context(), None), "");
@@ -333,7 +341,7 @@ mod tests {
             selection_note_for(Ok(None), Some("MERIDIAN_ENDPOINT")).contains("MERIDIAN_ENDPOINT overrides")
         );
         assert_eq!(
-            selection_note_for(Err(Failure::bad_input("no such context")), None),
+            selection_note_for(Err(CommandFailure::bad_input("no such context")), None),
             "no current context: no such context"
         );
     }
@@ -342,7 +350,7 @@ mod tests {
     fn rejects_unusable_context() {
         let get_validation_error = |options: ConnectionOptions| {
             let context = context_from_options(options, Context::default()).unwrap();
-            validate(&context).unwrap_err().message
+            validate_context(&context).unwrap_err().message
         };
         assert!(get_validation_error(options_with_endpoint("https://a")).contains("no port"));
         let mut plaintext_options = options_with_endpoint("http://a:1");
@@ -351,7 +359,7 @@ mod tests {
         plaintext_options.endpoint = vec!["https://a:1".into()];
         assert!(get_validation_error(plaintext_options).contains("/nowhere/ca.pem"));
         assert_eq!(
-            validate(
+            validate_context(
                 &context_from_options(options_with_endpoint("https://a:1"), Context::default()).unwrap()
             )
             .map_err(|f| f.message),

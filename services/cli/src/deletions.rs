@@ -5,21 +5,21 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::Args;
-use meridian_connect::target::Target;
+use meridian_connect::target::ConnectionFlags;
 use meridian_sdk::residency::active_regions;
 use meridian_sdk::v1::{Deletion, StrayEvents};
 use meridian_sdk::{Admin, ConsumerOptions, Event, Item, Publisher, PublisherOptions};
-use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::{human, output, suggest};
 use meridian_types::{Lane, Offset, StreamId};
 use serde::Serialize;
 
 /// Number of events between checkpoints. An interrupted recovery republishes at most this many.
-const EVENTS_PER_CHECKPOINT: u64 = 10_000;
+const EVENTS_BETWEEN_PROGRESS_SAVES: u64 = 10_000;
 
 /// Arguments for `stream recover`.
 #[derive(Debug, Args)]
-pub struct Recover {
+pub struct RecoverStrayEventsArgs {
     /// ID of the deleted stream, from `stream list --deleted`.
     id: u64,
     /// Stream to publish the events to. Default: the existing stream with the same name as the deleted stream.
@@ -29,50 +29,53 @@ pub struct Recover {
     #[arg(long, value_name = "TIME", default_value = "2m", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
-    target: Target,
+    connection: ConnectionFlags,
 }
 
 /// Arguments for `stream forget`.
 #[derive(Debug, Args)]
-pub struct Forget {
+pub struct ForgetStrayEventsArgs {
     /// ID of the deleted stream, from `stream list --deleted`.
     id: u64,
     /// Fail if no node responds within this time.
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
-    target: Target,
+    connection: ConnectionFlags,
 }
 
 /// A deleted stream in the output of `stream list --deleted`.
 #[derive(Debug, Serialize)]
-struct DeletionRow {
+struct DeletedStreamRow {
     name: String,
     id: u64,
     deleted_at_ms: u64,
     /// ID of the stream that was created later under the same name, if any.
-    recreated_as: Option<u64>,
+    #[serde(rename = "recreated_as")]
+    recreated_stream_id: Option<u64>,
     /// For each region, the number of events that it accepted after the deletion. Regions that may not know of the
     /// deletion yet are listed too.
-    regions: BTreeMap<String, u64>,
-    events: u64,
+    #[serde(rename = "regions")]
+    stray_events_by_region: BTreeMap<String, u64>,
+    #[serde(rename = "events")]
+    stray_event_count: u64,
 }
 
-impl From<&Deletion> for DeletionRow {
+impl From<&Deletion> for DeletedStreamRow {
     fn from(deletion: &Deletion) -> Self {
-        let mut regions: BTreeMap<String, u64> =
+        let mut stray_events_by_region: BTreeMap<String, u64> =
             deletion.unheard.iter().map(|node| (node.region.clone(), 0)).collect();
         for stray in &deletion.strays {
-            *regions.entry(stray.origin_region.clone()).or_default() +=
+            *stray_events_by_region.entry(stray.origin_region.clone()).or_default() +=
                 stray.next.saturating_sub(stray.first);
         }
         Self {
             name: deleted_stream_name(deletion),
             id: deleted_stream_id(deletion).0,
             deleted_at_ms: deletion.deleted_at_ms,
-            recreated_as: (deletion.recreated_as > 0).then_some(deletion.recreated_as),
-            events: regions.values().sum(),
-            regions,
+            recreated_stream_id: (deletion.recreated_as > 0).then_some(deletion.recreated_as),
+            stray_event_count: stray_events_by_region.values().sum(),
+            stray_events_by_region,
         }
     }
 }
@@ -87,29 +90,30 @@ fn deleted_stream_id(deletion: &Deletion) -> StreamId {
 }
 
 /// Runs `stream list --deleted`.
-pub async fn list(admin: &Admin, as_json: bool) -> Outcome {
-    let rows: Vec<DeletionRow> = admin.list_deletions().await?.iter().map(DeletionRow::from).collect();
+pub async fn list_deleted_streams(admin: &Admin, as_json: bool) -> CommandOutcome {
+    let rows: Vec<DeletedStreamRow> =
+        admin.list_deletions().await?.iter().map(DeletedStreamRow::from).collect();
     if as_json {
         output::print_json(&rows)?;
-        return Ok(Exit::Ok);
+        return Ok(CommandExitCode::Ok);
     }
     let print_row = |name: &str, id: &str, new_id: &str, region: &str, events: &str| {
         output::print_line(format_args!("{name:<32} {id:>8} {new_id:>8}  {region:<16} {events:>12}"))
     };
     print_row("DELETED STREAM", "ID", "NEW ID", "REGION", "EVENTS SINCE")?;
     for row in &rows {
-        let new_id = row.recreated_as.map_or_else(|| "-".to_owned(), |id| id.to_string());
-        for (region, events) in &row.regions {
+        let new_id = row.recreated_stream_id.map_or_else(|| "-".to_owned(), |id| id.to_string());
+        for (region, events) in &row.stray_events_by_region {
             print_row(&row.name, &row.id.to_string(), &new_id, region, &human::format_count(*events))?;
         }
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
-async fn find_deletion(admin: &Admin, id: u64) -> Result<Deletion, Failure> {
+async fn find_deletion(admin: &Admin, id: u64) -> Result<Deletion, CommandFailure> {
     let deletions = admin.list_deletions().await?;
     deletions.into_iter().find(|deletion| deleted_stream_id(deletion).0 == id).ok_or_else(|| {
-        Failure::bad_input(format!(
+        CommandFailure::bad_input(format!(
             "nothing to recover or forget: no deleted stream with id {id} has \
              leftover events; see `meridian stream list --deleted`"
         ))
@@ -117,23 +121,28 @@ async fn find_deletion(admin: &Admin, id: u64) -> Result<Deletion, Failure> {
 }
 
 /// Runs `stream forget`.
-pub async fn forget(args: Forget) -> Outcome {
-    let admin = args.target.any_region_client(args.timeout)?.admin();
+pub async fn forget_stray_events(args: ForgetStrayEventsArgs) -> CommandOutcome {
+    let admin = args.connection.any_region_client(args.timeout)?.admin();
     let deletion = find_deletion(&admin, args.id).await?;
-    let row = DeletionRow::from(&deletion);
+    let row = DeletedStreamRow::from(&deletion);
     admin.settle_deletion(StreamId(args.id), deletion.strays).await?;
-    eprintln!("discarded {} of deleted stream {} (id {})", human::events(row.events), row.name, row.id);
-    Ok(Exit::Ok)
+    eprintln!(
+        "discarded {} of deleted stream {} (id {})",
+        human::format_event_count(row.stray_event_count),
+        row.name,
+        row.id
+    );
+    Ok(CommandExitCode::Ok)
 }
 
 /// Runs `stream recover`.
-pub async fn recover(args: Recover) -> Outcome {
-    let client = args.target.any_region_client(args.timeout)?;
+pub async fn recover_stray_events(args: RecoverStrayEventsArgs) -> CommandOutcome {
+    let client = args.connection.any_region_client(args.timeout)?;
     let admin = client.admin();
     let deletion = find_deletion(&admin, args.id).await?;
     let (name, id) = (deleted_stream_name(&deletion), StreamId(args.id));
     let destination_stream = args.into.as_ref().unwrap_or(&name);
-    let mut progress = RecoveryProgress::new(&deletion.strays)?;
+    let mut progress = StrayEventRecoveryProgress::new(&deletion.strays)?;
     let options = PublisherOptions { progress_timeout: args.timeout, ..PublisherOptions::default() };
     let publisher = suggest::with_stream_suggestions(
         &admin,
@@ -145,7 +154,7 @@ pub async fn recover(args: Recover) -> Outcome {
     if !allowed.is_empty() {
         let reached = active_regions(&admin.get_stream(destination_stream).await?.regions);
         if reached.is_empty() || !reached.iter().all(|region| allowed.contains(region)) {
-            return Err(Failure::bad_input(format!(
+            return Err(CommandFailure::bad_input(format!(
                 "cannot recover into stream {destination_stream}: the deleted stream was restricted to {0}. Use --into \
                  with a stream that was created with `--regions {0}`",
                 allowed.join(",")
@@ -155,9 +164,11 @@ pub async fn recover(args: Recover) -> Outcome {
     let options = ConsumerOptions { timeout: args.timeout, ..ConsumerOptions::default() };
     let mut consumer = client.consumer_of_deleted(&name, id, options)?;
     let mut republished_count = 0;
-    while !progress.is_empty() {
+    while !progress.is_complete() {
         match consumer.next().await? {
-            Item::Event(event) if progress.mark_handled(event.lane, event.offset, event.offset.plus(1)) => {
+            Item::Event(event)
+                if progress.mark_offsets_handled(event.lane, event.offset, event.offset.plus(1)) =>
+            {
                 let republished_event = Event {
                     key: event.key,
                     value: event.value,
@@ -167,8 +178,8 @@ pub async fn recover(args: Recover) -> Outcome {
                 };
                 publisher.send(republished_event).await?;
                 republished_count += 1;
-                if republished_count % EVENTS_PER_CHECKPOINT == 0 {
-                    checkpoint_recovery(&admin, id, &publisher, &mut progress).await?;
+                if republished_count % EVENTS_BETWEEN_PROGRESS_SAVES == 0 {
+                    save_recovery_progress(&admin, id, &publisher, &mut progress).await?;
                 }
             }
             Item::Gap(gap) => {
@@ -182,70 +193,70 @@ pub async fn recover(args: Recover) -> Outcome {
                     next.0.saturating_sub(1),
                     gap.reason
                 );
-                progress.mark_handled(lane, first, next);
+                progress.mark_offsets_handled(lane, first, next);
             }
             Item::Event(_) | Item::Mark(_) => {}
         }
     }
-    checkpoint_recovery(&admin, id, &publisher, &mut progress).await?;
+    save_recovery_progress(&admin, id, &publisher, &mut progress).await?;
     eprintln!(
         "recovered {} of deleted stream {name} (id {id}) into stream {destination_stream}",
-        human::events(republished_count)
+        human::format_event_count(republished_count)
     );
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 /// Waits until the republished events are stored, then tells the cluster that the original stray events have been
 /// recovered.
-async fn checkpoint_recovery(
+async fn save_recovery_progress(
     admin: &Admin,
     id: StreamId,
     publisher: &Publisher,
-    progress: &mut RecoveryProgress,
-) -> Result<(), Failure> {
+    progress: &mut StrayEventRecoveryProgress,
+) -> Result<(), CommandFailure> {
     publisher.flush().await?;
-    Ok(admin.settle_deletion(id, progress.take_uncheckpointed_strays()).await?)
+    Ok(admin.settle_deletion(id, progress.take_unsaved_progress()).await?)
 }
 
 /// Tracks which events of a deleted stream still have to be republished.
-struct RecoveryProgress {
+struct StrayEventRecoveryProgress {
     /// End offset of each lane that still has events to recover.
     end_offsets: BTreeMap<Lane, Offset>,
     /// Next offset of each lane that advanced since the last checkpoint.
-    uncheckpointed_offsets: BTreeMap<Lane, Offset>,
+    unsaved_next_offsets: BTreeMap<Lane, Offset>,
 }
 
-impl RecoveryProgress {
-    fn new(strays: &[StrayEvents]) -> Result<Self, Failure> {
+impl StrayEventRecoveryProgress {
+    fn new(strays: &[StrayEvents]) -> Result<Self, CommandFailure> {
         let mut end_offsets = BTreeMap::new();
         for stray in strays.iter().filter(|stray| stray.first < stray.next) {
             let lane = stray.lane.as_ref().map(Lane::try_from).and_then(Result::ok);
             let lane = lane.ok_or_else(|| {
-                Failure::bad_input("invalid response from the node: a range of events is missing its partition and origin region")
+                CommandFailure::bad_input("invalid response from the node: a range of events is missing its partition and origin region")
             })?;
             end_offsets.insert(lane, Offset(stray.next));
         }
-        Ok(Self { end_offsets, uncheckpointed_offsets: BTreeMap::new() })
+        Ok(Self { end_offsets, unsaved_next_offsets: BTreeMap::new() })
     }
 
-    fn is_empty(&self) -> bool {
+    fn is_complete(&self) -> bool {
         self.end_offsets.is_empty()
     }
 
     /// Marks offsets `first_offset..next_offset` of `lane` as handled. Returns `false` if none of them needed recovery.
-    fn mark_handled(&mut self, lane: Lane, first_offset: Offset, next_offset: Offset) -> bool {
+    fn mark_offsets_handled(&mut self, lane: Lane, first_offset: Offset, next_offset: Offset) -> bool {
         let Some(&end) = self.end_offsets.get(&lane) else { return false };
         if next_offset >= end {
             self.end_offsets.remove(&lane);
         }
         if first_offset < end {
-            self.uncheckpointed_offsets.insert(lane, next_offset.min(end));
+            self.unsaved_next_offsets.insert(lane, next_offset.min(end));
         }
         first_offset < end
     }
 
-    fn take_uncheckpointed_strays(&mut self) -> Vec<StrayEvents> {
-        let advanced_lanes = std::mem::take(&mut self.uncheckpointed_offsets).into_iter();
+    fn take_unsaved_progress(&mut self) -> Vec<StrayEvents> {
+        let advanced_lanes = std::mem::take(&mut self.unsaved_next_offsets).into_iter();
         advanced_lanes
             .map(|(lane, next)| StrayEvents {
                 lane: Some(lane.into()),
@@ -276,26 +287,24 @@ mod tests {
             next,
         };
         let mut progress =
-            RecoveryProgress::new(&[new_stray(1, 5, 7), new_stray(2, 0, 9), new_stray(3, 4, 4)]).unwrap();
-        let mark_offset_handled = |progress: &mut RecoveryProgress, region, offset| {
-            progress.mark_handled(lane(region), Offset(offset), Offset(offset + 1))
+            StrayEventRecoveryProgress::new(&[new_stray(1, 5, 7), new_stray(2, 0, 9), new_stray(3, 4, 4)])
+                .unwrap();
+        let mark_offset_handled = |progress: &mut StrayEventRecoveryProgress, region, offset| {
+            progress.mark_offsets_handled(lane(region), Offset(offset), Offset(offset + 1))
         };
         assert!(
             mark_offset_handled(&mut progress, 1, 5)
                 && !mark_offset_handled(&mut progress, 4, 0)
                 && !mark_offset_handled(&mut progress, 3, 4)
         );
-        assert_eq!(
-            progress.take_uncheckpointed_strays().iter().map(|stray| stray.next).collect::<Vec<_>>(),
-            [6]
-        );
-        assert_eq!(progress.take_uncheckpointed_strays(), []);
+        assert_eq!(progress.take_unsaved_progress().iter().map(|stray| stray.next).collect::<Vec<_>>(), [6]);
+        assert_eq!(progress.take_unsaved_progress(), []);
         assert!(mark_offset_handled(&mut progress, 1, 6));
         assert!(!mark_offset_handled(&mut progress, 1, 7), "the event is past the requested range");
         // The gap extends past the lane's end offset.
-        assert!(progress.mark_handled(lane(2), Offset(0), Offset(20)) && progress.is_empty());
+        assert!(progress.mark_offsets_handled(lane(2), Offset(0), Offset(20)) && progress.is_complete());
         assert_eq!(
-            progress.take_uncheckpointed_strays().iter().map(|stray| stray.next).collect::<Vec<_>>(),
+            progress.take_unsaved_progress().iter().map(|stray| stray.next).collect::<Vec<_>>(),
             [7, 9]
         );
     }
@@ -314,8 +323,8 @@ mod tests {
             strays: vec![build_stray_events("ap", 5, 7), build_stray_events("ap", 0, 9)],
             ..Deletion::default()
         };
-        let row = DeletionRow::from(&deletion);
-        assert_eq!(row.regions, [("ap".to_owned(), 11), ("eu".to_owned(), 0)].into());
-        assert_eq!((row.events, row.recreated_as), (11, None));
+        let row = DeletedStreamRow::from(&deletion);
+        assert_eq!(row.stray_events_by_region, [("ap".to_owned(), 11), ("eu".to_owned(), 0)].into());
+        assert_eq!((row.stray_event_count, row.recreated_stream_id), (11, None));
     }
 }

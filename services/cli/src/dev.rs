@@ -4,26 +4,26 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_connect::target::Target;
-use meridian_dev::{DevOptions, Launcher, LocalCluster, NodeError};
+use meridian_connect::target::ConnectionFlags;
+use meridian_dev::{DevOptions, LocalCluster, NodeError, NodeLauncher};
 use meridian_node::config::{LogFormat, LogSection, WanRoundTripTable};
 use meridian_node::{abort_on_panic, log, serve as serve_node};
-use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::output;
-use meridian_terminal::signals::Signals;
+use meridian_terminal::signals::TerminationSignals;
 use meridian_types::RegionName;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use crate::dev_regions;
-pub use crate::dev_regions::to_failure;
-use crate::node::request_from_config;
+pub use crate::dev_regions::dev_error_to_failure;
+use crate::node::add_node_request_from_config;
 use crate::serve;
 
 /// Maximum time for a newly started cluster to respond.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval at which the cluster looks for added and removed regions.
-const REGION_SYNC_INTERVAL: Duration = Duration::from_millis(250);
+const REGION_LIST_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Arguments for `meridian dev`.
 #[derive(Debug, clap::Args)]
@@ -66,25 +66,25 @@ pub struct Args {
     until_stdin_ends: bool,
 }
 
-pub async fn run(args: Args) -> Outcome {
+pub async fn run(args: Args) -> CommandOutcome {
     if let Some(command) = args.command {
         return dev_regions::run(command).await;
     }
     let shutdown_token = CancellationToken::new();
-    Signals::cancel_on_signal(shutdown_token.clone())?;
+    TerminationSignals::cancel_on_signal(shutdown_token.clone())?;
     if args.until_stdin_ends {
         serve::cancel_on_stdin_eof(shutdown_token.clone());
     }
-    let launcher = if args.processes { process_launcher()? } else { in_process_launcher()? };
+    let launcher = if args.processes { child_process_launcher()? } else { in_process_launcher()? };
     let options = DevOptions {
         regions: args.regions,
         nodes_per_region: args.nodes,
         base_port: args.base_port,
-        wan_round_trips: args.wan,
-        secure: args.secure,
+        wan_round_trip_times: args.wan,
+        enable_tls_and_auth: args.secure,
         enable_kafka: args.kafka,
         enable_schema_registry: true,
-        respawn: args.respawn,
+        respawn_dead_nodes: args.respawn,
         ..DevOptions::new(args.data)
     };
     let (event_tx, mut events) = mpsc::unbounded_channel();
@@ -94,9 +94,9 @@ pub async fn run(args: Args) -> Outcome {
         }
     });
     let mut cluster = tokio::select! {
-        cluster = LocalCluster::start(options, launcher, event_tx) => cluster.map_err(to_failure)?,
+        cluster = LocalCluster::start(options, launcher, event_tx) => cluster.map_err(dev_error_to_failure)?,
         // Dropping the cluster stops in-process nodes. Child processes exit when their stdin closes.
-        () = shutdown_token.cancelled() => return Ok(Exit::Interrupted),
+        () = shutdown_token.cancelled() => return Ok(CommandExitCode::Interrupted),
     };
     if args.secure
         && let Err(failure) = update_node_addresses(&cluster).await
@@ -106,31 +106,32 @@ pub async fn run(args: Args) -> Outcome {
             failure.message
         );
     }
-    print_summary(&cluster)?;
-    while tokio::time::timeout(REGION_SYNC_INTERVAL, shutdown_token.cancelled()).await.is_err() {
-        cluster.sync_regions().await;
+    print_cluster_summary(&cluster)?;
+    while tokio::time::timeout(REGION_LIST_POLL_INTERVAL, shutdown_token.cancelled()).await.is_err() {
+        cluster.apply_saved_region_changes().await;
     }
     eprintln!("shutting down");
     cluster.stop().await;
     let _ = printer_task.await;
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 /// Updates the catalog of a cluster that previously ran without TLS and still lists `http://` node addresses.
-async fn update_node_addresses(cluster: &LocalCluster) -> Result<(), Failure> {
-    let admin =
-        Target::from_cluster_file(cluster.cluster_file_path()).any_region_client(STARTUP_TIMEOUT)?.admin();
+async fn update_node_addresses(cluster: &LocalCluster) -> Result<(), CommandFailure> {
+    let admin = ConnectionFlags::from_cluster_file(cluster.cluster_file_path())
+        .any_region_client(STARTUP_TIMEOUT)?
+        .admin();
     let catalog_nodes = admin.topology().await?.nodes;
     for node in cluster.cluster_file().regions.iter().flat_map(|region| &region.nodes) {
         if catalog_nodes.iter().any(|row| row.id == node.id.0 && row.endpoint != node.endpoint) {
-            let (request, _) = request_from_config(&Path::new(&node.dir).join("node.toml"))?;
+            let (request, _) = add_node_request_from_config(&Path::new(&node.dir).join("node.toml"))?;
             admin.add_node(request).await?;
         }
     }
     Ok(())
 }
 
-fn print_summary(cluster: &LocalCluster) -> Result<(), Failure> {
+fn print_cluster_summary(cluster: &LocalCluster) -> Result<(), CommandFailure> {
     output::print_line(format_args!(
         "{:<12} {:<14} {:<26} {:<26} {:>8}  DIRECTORY",
         "REGION", "NODE", "CLIENTS", "ADMIN", "PID"
@@ -142,23 +143,25 @@ fn print_summary(cluster: &LocalCluster) -> Result<(), Failure> {
                 region.name.as_str(),
                 node.name,
                 node.endpoint,
-                node.admin,
+                node.admin_address,
                 node.pid,
                 node.dir
             ))?;
         }
     }
-    for (region_pair, round_trip) in &cluster.plan().wan.0 {
+    for (region_pair, round_trip) in &cluster.plan().wan_round_trip_times.0 {
         output::print_line(format_args!("round trip {region_pair}: {round_trip} (simulated)"))?;
     }
     for region in cluster.cluster_file().regions {
-        let kafka_addresses: Vec<String> = region.nodes.into_iter().filter_map(|node| node.kafka).collect();
+        let kafka_addresses: Vec<String> =
+            region.nodes.into_iter().filter_map(|node| node.kafka_address).collect();
         if !kafka_addresses.is_empty() {
             output::print_line(format_args!("Kafka in {}: {}", region.name, kafka_addresses.join(",")))?;
         }
     }
     for region in cluster.cluster_file().regions {
-        let urls: Vec<String> = region.nodes.into_iter().filter_map(|node| node.schema_registry).collect();
+        let urls: Vec<String> =
+            region.nodes.into_iter().filter_map(|node| node.schema_registry_address).collect();
         if !urls.is_empty() {
             output::print_line(format_args!("schema registry in {}: {}", region.name, urls.join(",")))?;
         }
@@ -178,23 +181,23 @@ fn print_summary(cluster: &LocalCluster) -> Result<(), Failure> {
 /// Returns the address of the web console.
 pub fn console_address(cluster: &LocalCluster) -> Option<String> {
     let node = cluster.cluster_file().regions.into_iter().flat_map(|region| region.nodes).next()?;
-    Some(node.admin)
+    Some(node.admin_address)
 }
 
 /// Returns a launcher that runs each node as a child process of this binary.
-pub fn process_launcher() -> Result<Launcher, Failure> {
+pub fn child_process_launcher() -> Result<NodeLauncher, CommandFailure> {
     let exe = std::env::current_exe().map_err(|error| {
-        Failure::bad_input(format!("cannot find the path of the meridian executable: {error}"))
+        CommandFailure::bad_input(format!("cannot find the path of the meridian executable: {error}"))
     })?;
-    Ok(Launcher::Processes { exe })
+    Ok(NodeLauncher::Processes { exe })
 }
 
-fn in_process_launcher() -> Result<Launcher, Failure> {
+fn in_process_launcher() -> Result<NodeLauncher, CommandFailure> {
     abort_on_panic();
     let log_level = std::env::var("MERIDIAN_LOG").unwrap_or_else(|_| "warn".to_owned());
     let log_config = LogSection { level: log_level, format: LogFormat::Text };
-    log::init(&log_config).map_err(|error| Failure::bad_input(error.to_string()))?;
-    Ok(Launcher::InProcess(Arc::new(|config, shutdown_token| {
+    log::init(&log_config).map_err(|error| CommandFailure::bad_input(error.to_string()))?;
+    Ok(NodeLauncher::InProcess(Arc::new(|config, shutdown_token| {
         Box::pin(async move { Box::pin(serve_node(config, shutdown_token)).await.map_err(NodeError::from) })
     })))
 }

@@ -6,17 +6,17 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
-use meridian_connect::target::Target;
-use meridian_dev::{DevError, RegionEditor};
+use meridian_connect::target::ConnectionFlags;
+use meridian_dev::{DevError, LocalRegionEditor};
 use meridian_sdk::Admin;
 use meridian_sdk::v1::RegionState;
-use meridian_terminal::exit::{EXIT_CODES_HELP, Exit, Failure, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome, EXIT_CODES_HELP};
 use meridian_types::RegionName;
 
 use crate::region;
 
 /// Maximum time for a node to start, stop or respond.
-const NODE_TIMEOUT: Duration = Duration::from_secs(60);
+const NODE_OPERATION_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Subcommands of `meridian dev`.
@@ -24,15 +24,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub enum Command {
     /// Add a region to the running local cluster: create and start its nodes, and wait until it has copied the events.
     #[command(after_help = EXIT_CODES_HELP)]
-    AddRegion(AddRegion),
+    AddRegion(AddRegionArgs),
     /// Remove a region from the running local cluster: wait until the other regions have its events, and stop its nodes.
     #[command(after_help = EXIT_CODES_HELP)]
-    RemoveRegion(RemoveRegion),
+    RemoveRegion(RemoveRegionArgs),
 }
 
 /// Arguments for `dev add-region`.
 #[derive(Debug, Args)]
-pub struct AddRegion {
+pub struct AddRegionArgs {
     /// Name of the new region.
     name: RegionName,
     /// Number of nodes. Default: as many as the first region has.
@@ -54,7 +54,7 @@ pub struct AddRegion {
 
 /// Arguments for `dev remove-region`.
 #[derive(Debug, Args)]
-pub struct RemoveRegion {
+pub struct RemoveRegionArgs {
     /// Name of the region.
     name: RegionName,
     /// Remove a region whose nodes are down. Events that no other region has are reported first, and then lost.
@@ -76,41 +76,42 @@ struct RegionCommandLine {
 }
 
 /// Chooses the exit code and the message for `error`.
-pub fn to_failure(error: DevError) -> Failure {
+pub fn dev_error_to_failure(error: DevError) -> CommandFailure {
     let exit_code = match &error {
-        DevError::Died { .. } | DevError::NotReady { .. } => Exit::Unreachable,
-        _ => Exit::BadInput,
+        DevError::NodeExited { .. } | DevError::NodeNotReady { .. } => CommandExitCode::Unreachable,
+        _ => CommandExitCode::BadInput,
     };
-    Failure { exit_code, message: error.to_string() }
+    CommandFailure { exit_code, message: error.to_string() }
 }
 
-pub async fn run(command: Command) -> Outcome {
+pub async fn run(command: Command) -> CommandOutcome {
     match command {
         Command::AddRegion(args) => add_region(args).await,
         Command::RemoveRegion(args) => remove_region(args).await,
     }
 }
 
-async fn add_region(args: AddRegion) -> Outcome {
-    let mut editor = RegionEditor::open(&args.data).map_err(to_failure)?;
+async fn add_region(args: AddRegionArgs) -> CommandOutcome {
+    let mut editor = LocalRegionEditor::open(&args.data).map_err(dev_error_to_failure)?;
     let cluster_file = editor.cluster_file_path();
-    let admin = Target::from_cluster_file(&cluster_file).any_region_client(NODE_TIMEOUT)?.admin();
+    let admin =
+        ConnectionFlags::from_cluster_file(&cluster_file).any_region_client(NODE_OPERATION_TIMEOUT)?.admin();
     let mut words: Vec<OsString> = vec!["add".into(), args.name.as_str().into()];
-    for file in editor.prepare_region(&args.name, args.nodes, args.witness).map_err(to_failure)? {
+    for file in editor.prepare_region(&args.name, args.nodes, args.witness).map_err(dev_error_to_failure)? {
         words.extend(["--config".into(), file.into_os_string()]);
     }
     words.extend(args.from.map(|time| OsString::from(format!("--from={time}"))));
     words.extend(args.witness.then(|| OsString::from("--witness")));
     if let Err(failure) = run_region_command(words, &cluster_file).await {
         // Keep the nodes if the catalog may know them, so that the command can be repeated.
-        if failure.exit_code != Exit::Unreachable
+        if failure.exit_code != CommandExitCode::Unreachable
             && matches!(region_state(&admin, &args.name).await, Ok(None))
         {
-            editor.discard();
+            editor.delete_created_dirs();
         }
         return Err(failure);
     }
-    editor.start_region(&args.name, NODE_TIMEOUT).await.map_err(to_failure)?;
+    editor.start_region(&args.name, NODE_OPERATION_TIMEOUT).await.map_err(dev_error_to_failure)?;
     drop(editor);
     eprintln!("started the nodes of region {}", args.name);
     if !args.no_wait && !args.witness {
@@ -119,33 +120,33 @@ async fn add_region(args: AddRegion) -> Outcome {
         }
         eprintln!("region {} has joined", args.name);
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
-async fn remove_region(args: RemoveRegion) -> Outcome {
-    let mut editor = RegionEditor::open(&args.data).map_err(to_failure)?;
+async fn remove_region(args: RemoveRegionArgs) -> CommandOutcome {
+    let mut editor = LocalRegionEditor::open(&args.data).map_err(dev_error_to_failure)?;
     let mut words: Vec<OsString> = vec!["remove".into(), args.name.as_str().into()];
     words.extend(args.force.then(|| OsString::from("--force")));
     words.extend(args.yes.then(|| OsString::from("--yes")));
     let exit = run_region_command(words, &editor.cluster_file_path()).await?;
-    if exit == Exit::Ok {
-        editor.stop_region(&args.name, NODE_TIMEOUT).await.map_err(to_failure)?;
+    if exit == CommandExitCode::Ok {
+        editor.stop_region(&args.name, NODE_OPERATION_TIMEOUT).await.map_err(dev_error_to_failure)?;
     }
     Ok(exit)
 }
 
 /// Runs `meridian region WORDS --cluster FILE`.
-async fn run_region_command(mut words: Vec<OsString>, cluster_file: &Path) -> Outcome {
+async fn run_region_command(mut words: Vec<OsString>, cluster_file: &Path) -> CommandOutcome {
     words.insert(0, "meridian region".into());
     words.extend([OsString::from("--cluster"), cluster_file.as_os_str().to_owned()]);
     let command_line = RegionCommandLine::try_parse_from(words).map_err(|error| {
         let text = error.to_string();
-        Failure::bad_input(text.lines().next().unwrap_or_default().trim_start_matches("error: "))
+        CommandFailure::bad_input(text.lines().next().unwrap_or_default().trim_start_matches("error: "))
     })?;
     Box::pin(region::run(command_line.command)).await
 }
 
-async fn region_state(admin: &Admin, name: &RegionName) -> Result<Option<RegionState>, Failure> {
+async fn region_state(admin: &Admin, name: &RegionName) -> Result<Option<RegionState>, CommandFailure> {
     let regions = admin.topology().await?.regions;
     Ok(regions.iter().find(|region| region.name == name.as_str()).map(|region| region.state()))
 }

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use meridian_connect::target::{RegionClient, Target};
+use meridian_connect::target::{ConnectionFlags, RegionClient};
 use meridian_sdk::SdkError;
-use meridian_terminal::exit::Failure;
+use meridian_terminal::exit::CommandFailure;
 use tokio::time::{Instant, timeout_at};
 
 /// How long to wait for slower regions once the first region has responded, in commands that only display results.
-pub const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(2);
+pub const SLOW_REGION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The result of querying several regions.
 pub struct RegionResponses<'a, T> {
@@ -21,12 +21,15 @@ pub struct RegionResponses<'a, T> {
 }
 
 /// Returns the region named on the command line, or all regions if none is.
-pub async fn selected_regions(target: &Target, retry_for: Duration) -> Result<Vec<RegionClient>, Failure> {
+pub async fn selected_region_clients(
+    target: &ConnectionFlags,
+    retry_for: Duration,
+) -> Result<Vec<RegionClient>, CommandFailure> {
     let mut regions = target.all_region_clients(retry_for).await?;
     if let Some(requested_region) = target.region_name() {
         regions.retain(|region| region.name == requested_region);
         if regions.is_empty() {
-            return Err(Failure::bad_input(format!("region {requested_region} does not exist")));
+            return Err(CommandFailure::bad_input(format!("region {requested_region} does not exist")));
         }
     }
     Ok(regions)
@@ -100,11 +103,11 @@ mod tests {
         };
         let start = Instant::now();
         let requests = [respond_after(30, Err(())), respond_after(3, Ok(1)), respond_after(4, Ok(2))];
-        let results = collect_responses(requests.into_iter(), STRAGGLER_TIMEOUT).await;
+        let results = collect_responses(requests.into_iter(), SLOW_REGION_TIMEOUT).await;
         assert_eq!((results, start.elapsed().as_secs()), (vec![None, Some(Ok(1)), Some(Ok(2))], 5));
         let results = collect_responses(
             [respond_after(3, Err(())), respond_after(9, Ok(1))].into_iter(),
-            STRAGGLER_TIMEOUT,
+            SLOW_REGION_TIMEOUT,
         )
         .await;
         assert_eq!(results, [Some(Err(())), Some(Ok(1))], "an error does not count as a response");

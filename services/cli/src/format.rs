@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use meridian_node::config::NodeConfig;
 use meridian_node::data_dir::{self, DataDirError, FormatOptions};
 use meridian_node::owner_key;
-use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::output;
 
 /// Arguments for `meridian format`.
@@ -30,16 +30,21 @@ pub struct Args {
     owner_key_file: Option<PathBuf>,
 }
 
-pub fn run(args: &Args) -> Outcome {
-    let config = NodeConfig::load(&args.config).map_err(|error| Failure::bad_input(error.to_string()))?;
-    reexec_as_owner(&config.data_dir());
-    let existing_identity =
-        if args.if_empty { data_dir::find_identity(&config).map_err(to_failure)? } else { None };
+pub fn run(args: &Args) -> CommandOutcome {
+    let config =
+        NodeConfig::load(&args.config).map_err(|error| CommandFailure::bad_input(error.to_string()))?;
+    reexec_as_directory_owner(&config.data_dir());
+    let existing_identity = if args.if_empty {
+        data_dir::find_identity(&config).map_err(data_dir_error_to_failure)?
+    } else {
+        None
+    };
     let identity = match existing_identity {
         Some(identity) => identity,
         None => {
-            warn_of_region_without_nodes(&config);
-            data_dir::format_with_options(&config, &format_options(args, &config)?).map_err(to_failure)?
+            warn_if_region_has_no_nodes(&config);
+            data_dir::format_with_options(&config, &data_dir_format_options(args, &config)?)
+                .map_err(data_dir_error_to_failure)?
         }
     };
     output::print_line(format_args!(
@@ -50,7 +55,7 @@ pub fn run(args: &Args) -> Outcome {
         identity.cluster,
         identity.disk
     ))?;
-    let key_path = owner_key::path(&config);
+    let key_path = owner_key::owner_key_file_path(&config);
     if existing_identity.is_none() && args.owner_key_file.is_none() && key_path.exists() {
         output::print_line(format_args!(
             "{}: API key of the cluster owner, readable only by this user. Store the file securely. To \
@@ -63,30 +68,30 @@ pub fn run(args: &Args) -> Outcome {
             serde_json::json!({ "cluster": identity.cluster, "node": identity.node, "disk": identity.disk });
         // Write in place, because a container's termination log is a mounted file and cannot be replaced.
         std::fs::write(file, format!("{report}\n")).map_err(|error| {
-            Failure::bad_input(format!(
+            CommandFailure::bad_input(format!(
                 "cannot write the report to {}: {error}; the directory is formatted, so repeat the command with \
                  --if-empty and a writable file",
                 file.display()
             ))
         })?;
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
-fn to_failure(error: DataDirError) -> Failure {
-    Failure::bad_input(error.to_string())
+fn data_dir_error_to_failure(error: DataDirError) -> CommandFailure {
+    CommandFailure::bad_input(error.to_string())
 }
 
-fn format_options(args: &Args, config: &NodeConfig) -> Result<FormatOptions, Failure> {
+fn data_dir_format_options(args: &Args, config: &NodeConfig) -> Result<FormatOptions, CommandFailure> {
     let key_file = args.owner_key_file.as_deref().filter(|_| config.is_founder());
     let first_owner_key = key_file.map(meridian_sdk::read_api_key).transpose();
     let first_owner_key =
-        first_owner_key.map_err(|error| Failure::bad_input(format!("--owner-key-file: {error}")))?;
-    Ok(FormatOptions { is_unattended: args.if_empty, first_owner_key })
+        first_owner_key.map_err(|error| CommandFailure::bad_input(format!("--owner-key-file: {error}")))?;
+    Ok(FormatOptions { is_auto_format: args.if_empty, first_owner_key })
 }
 
 /// Only warns, because the region's founders may have been replaced and deleted from the file.
-fn warn_of_region_without_nodes(config: &NodeConfig) {
+fn warn_if_region_has_no_nodes(config: &NodeConfig) {
     let region = &config.node.region;
     if config.region_by_name(region).is_some()
         && config.cluster.nodes.iter().all(|node| node.region != *region)
@@ -100,7 +105,7 @@ fn warn_of_region_without_nodes(config: &NodeConfig) {
 
 /// If run as root, re-executes the command as the owner of `dir`, so that the owner can open the new files. Returns
 /// only if that is unnecessary or fails.
-fn reexec_as_owner(dir: &Path) {
+fn reexec_as_directory_owner(dir: &Path) {
     let Ok(dir_metadata) = dir.metadata() else { return };
     let is_root = std::fs::metadata("/proc/self").is_ok_and(|metadata| metadata.uid() == 0);
     if is_root && dir_metadata.uid() != 0 {

@@ -4,24 +4,24 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use meridian_connect::target::Target;
+use meridian_connect::target::ConnectionFlags;
 use meridian_sdk::v1::RegionGap;
-use meridian_terminal::exit::{Exit, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandOutcome};
 use meridian_terminal::{human, output, suggest, timestamp};
 use serde::Serialize;
 
-use crate::fan_out::{STRAGGLER_TIMEOUT, query_regions, selected_regions};
+use crate::fan_out::{SLOW_REGION_TIMEOUT, query_regions, selected_region_clients};
 
 /// Subcommands of `meridian gap`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// List the events that each region is missing, with the time and cause of each gap.
-    List(List),
+    List(ListGapsArgs),
 }
 
 /// Arguments for `gap list`.
 #[derive(Debug, Args)]
-pub struct List {
+pub struct ListGapsArgs {
     /// List only this stream's gaps.
     stream: Option<String>,
     /// Print JSON.
@@ -31,7 +31,7 @@ pub struct List {
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
-    target: Target,
+    connection: ConnectionFlags,
 }
 
 /// A gap in the command's output.
@@ -43,20 +43,29 @@ struct GapRow {
     partition: u32,
     /// The region in which the events were published.
     origin: String,
-    first: u64,
-    last: u64,
-    events: u64,
-    since_ms: u64,
+    #[serde(rename = "first")]
+    first_offset: u64,
+    #[serde(rename = "last")]
+    last_offset: u64,
+    #[serde(rename = "events")]
+    missing_events: u64,
+    #[serde(rename = "since_ms")]
+    skipped_at_ms: u64,
     /// Time at which the last missing event was received.
-    newest_ms: u64,
+    #[serde(rename = "newest_ms")]
+    last_missing_event_at_ms: u64,
     /// Regions that could not be asked for the missing events, because they were unreachable.
-    unasked: Vec<String>,
+    #[serde(rename = "unasked")]
+    unreachable_regions: Vec<String>,
     /// Whether this region's retention would have deleted the missing events by now.
-    expired: bool,
+    #[serde(rename = "expired")]
+    is_past_retention: bool,
     /// Regions from which readers can still fetch the missing events.
-    held_by: Vec<String>,
+    #[serde(rename = "held_by")]
+    available_in_regions: Vec<String>,
     /// Whether the region stored the events but dropped them because its disk was full.
-    dropped_early: bool,
+    #[serde(rename = "dropped_early")]
+    was_dropped_for_disk_space: bool,
 }
 
 impl GapRow {
@@ -66,44 +75,44 @@ impl GapRow {
             stream: gap.stream,
             partition: gap.lane.map_or(0, |lane| lane.partition),
             origin: gap.origin_region,
-            first: gap.first,
-            last: gap.next.saturating_sub(1),
-            events: gap.next.saturating_sub(gap.first),
-            since_ms: gap.since_ms,
-            newest_ms: gap.newest_ms,
-            unasked: gap.unasked,
-            expired: gap.is_expired,
-            held_by: gap.held_by,
-            dropped_early: gap.dropped_early,
+            first_offset: gap.first,
+            last_offset: gap.next.saturating_sub(1),
+            missing_events: gap.next.saturating_sub(gap.first),
+            skipped_at_ms: gap.since_ms,
+            last_missing_event_at_ms: gap.newest_ms,
+            unreachable_regions: gap.unasked,
+            is_past_retention: gap.is_expired,
+            available_in_regions: gap.held_by,
+            was_dropped_for_disk_space: gap.dropped_early,
         }
     }
 
     fn reason(&self) -> String {
-        let mut reason = match self.dropped_early {
+        let mut reason = match self.was_dropped_for_disk_space {
             true => format!("deleted early: a disk in {} was full", self.region),
             false => format!("deleted before {} had mirrored them", self.region),
         };
-        if !self.unasked.is_empty() {
-            reason += &format!(", and {} could not be reached", self.unasked.join(" and "));
+        if !self.unreachable_regions.is_empty() {
+            reason += &format!(", and {} could not be reached", self.unreachable_regions.join(" and "));
         }
-        if !self.held_by.is_empty() {
-            reason += &format!("; readers fetch them from {}", self.held_by.join(" or "));
-        } else if self.expired {
+        if !self.available_in_regions.is_empty() {
+            reason += &format!("; readers fetch them from {}", self.available_in_regions.join(" or "));
+        } else if self.is_past_retention {
             reason += "; this region's retention would have deleted them by now anyway";
         }
         reason
     }
 }
 
-pub async fn run(command: Command) -> Outcome {
+pub async fn run(command: Command) -> CommandOutcome {
     let Command::List(args) = command;
     if let Some(stream) = &args.stream {
         // Check that the stream exists, since a mistyped name would also show no gaps.
-        let admin = args.target.any_region_client(args.timeout)?.admin();
+        let admin = args.connection.any_region_client(args.timeout)?.admin();
         suggest::with_stream_suggestions(&admin, stream, admin.get_stream(stream).await).await?;
     }
-    let regions = selected_regions(&args.target, args.timeout).await?;
-    let responses = query_regions(&regions, STRAGGLER_TIMEOUT, |region| region.admin.list_gaps());
+    let regions = selected_region_clients(&args.connection, args.timeout).await?;
+    let responses = query_regions(&regions, SLOW_REGION_TIMEOUT, |region| region.admin.list_gaps());
     let responses = responses.await.map_err(|(_, error)| error)?;
     let mut rows = Vec::new();
     for (region, gaps) in responses.responses {
@@ -120,13 +129,13 @@ pub async fn run(command: Command) -> Outcome {
     } else if rows.is_empty() {
         eprintln!("no events are missing in the other regions");
     } else {
-        output::print_text(render_page(&rows).print_text())?;
+        output::print_text(render_page(&rows).as_str())?;
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
-fn render_page(rows: &[GapRow]) -> output::Page {
-    let mut page = output::Page::default();
+fn render_page(rows: &[GapRow]) -> output::TextPage {
+    let mut page = output::TextPage::default();
     let mut add_row = |region: &str,
                        stream: &str,
                        partition: &str,
@@ -134,17 +143,21 @@ fn render_page(rows: &[GapRow]) -> output::Page {
                        offset_range_text: &str,
                        since: &str,
                        reason: &str| {
-        page.print_line(format_args!(
+        page.append_line(format_args!(
             "{region:<10} {stream:<24} {partition:>9}  {origin:<10} {offset_range_text:>25}  {since:<20}  {reason}"
         ));
     };
     add_row("REGION", "STREAM", "PARTITION", "ORIGIN", "MISSING", "SINCE", "REASON");
     for row in rows {
-        let offset_range_text = match row.events {
-            1 => human::format_count(row.first),
-            _ => format!("{} to {}", human::format_count(row.first), human::format_count(row.last)),
+        let offset_range_text = match row.missing_events {
+            1 => human::format_count(row.first_offset),
+            _ => format!(
+                "{} to {}",
+                human::format_count(row.first_offset),
+                human::format_count(row.last_offset)
+            ),
         };
-        let (partition, since) = (row.partition.to_string(), timestamp::format_utc(row.since_ms));
+        let (partition, since) = (row.partition.to_string(), timestamp::format_utc(row.skipped_at_ms));
         add_row(&row.region, &row.stream, &partition, &row.origin, &offset_range_text, &since, &row.reason());
     }
     page
@@ -177,7 +190,7 @@ mod tests {
         let rows = rows.map(|gap| GapRow::new("eu", gap));
         let page = render_page(&rows);
         let lines: Vec<Vec<&str>> =
-            page.print_text().lines().map(|line| line.split_whitespace().collect()).collect();
+            page.as_str().lines().map(|line| line.split_whitespace().collect()).collect();
         let line_at = |index: usize| lines[index].join(" ");
         assert_eq!(
             line_at(1),

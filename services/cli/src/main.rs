@@ -53,6 +53,6 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 fn main() {
     completions::complete_if_requested(commands::Cli::command);
     let outcome = commands::Cli::parse().command.run();
-    meridian_connect::login::finish_renewal();
+    meridian_connect::login::stop_token_renewals();
     exit::exit_with_outcome(outcome)
 }

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Command;
-use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 
 /// Arguments for `meridian manual`.
 #[derive(Debug, clap::Args)]
@@ -14,11 +14,11 @@ pub struct Args {
 }
 
 /// Writes the man pages to the output directory.
-pub fn run(args: &Args, command: Command) -> Outcome {
+pub fn run(args: &Args, command: Command) -> CommandOutcome {
     let result =
         std::fs::create_dir_all(&args.out).and_then(|()| clap_mangen::generate_to(command, &args.out));
     result.map_err(|error| {
-        Failure::bad_input(format!("cannot write the pages to {}: {error}", args.out.display()))
+        CommandFailure::bad_input(format!("cannot write the pages to {}: {error}", args.out.display()))
     })?;
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }

@@ -10,43 +10,43 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use futures::future::join_all;
 use meridian_connect::names::{NodeArg, NodeNames};
-use meridian_connect::target::{ClusterTarget, ResolvedNode, Target};
+use meridian_connect::target::{ClusterConnectionFlags, ConnectionFlags, ResolvedNode};
 use meridian_node::config::NodeConfig;
 use meridian_node::data_dir;
 use meridian_sdk::v1::unreached_address::Listener;
 use meridian_sdk::v1::{self, AddNodeRequest, GetTopologyResponse, Shard, UnreachedAddress};
-use meridian_terminal::colour::Tone;
-use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::output::Page;
+use meridian_terminal::colour::Severity;
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
+use meridian_terminal::output::TextPage;
 use meridian_terminal::{exit, human, output};
 use meridian_types::NodeId;
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::shard_wait;
-use crate::shard_wait::WaitStatus;
+use crate::shard_wait::ShardWaitStatus;
 
 /// Node commands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// List all nodes.
-    List(List),
+    List(ListNodesArgs),
     /// Show a node's version, disk usage and effective configuration.
     #[command(visible_alias = "describe")]
-    Show(show::Show),
+    Show(show::ShowNodeArgs),
     /// Add a node to the cluster, or update the addresses of an existing node. Safe to repeat.
-    #[command(long_about = ADD_HELP)]
-    Add(Add),
+    #[command(long_about = ADD_NODE_HELP)]
+    Add(AddNodeArgs),
     /// Prepare a node for removal by moving its replicas and leader roles to other nodes in the region. Safe to repeat.
-    Drain(Drain),
+    Drain(DrainNodeArgs),
     /// Permanently remove a drained or lost node from the cluster. Its ID and its disk cannot be reused.
-    Remove(Remove),
+    Remove(RemoveNodeArgs),
     /// Delete a stopped node's index. At its next start, the node rebuilds the index from the stored events. No events
     /// are lost.
-    RebuildIndex(RebuildIndex),
+    RebuildIndex(RebuildIndexArgs),
 }
 
-const ADD_HELP: &str = "Add a node to the cluster, or update the addresses of an existing node. Safe to repeat.
+const ADD_NODE_HELP: &str = "Add a node to the cluster, or update the addresses of an existing node. Safe to repeat.
 
 On the new machine, write a node.toml with the cluster's [cluster] section. Under [node], set a new id, the region, \
 advertise_peer and advertise_client. Then run `meridian format`, followed by `meridian node add` and `meridian serve` in \
@@ -56,7 +56,7 @@ To add the node from another machine, pass its ID, --region, --disk, --peer and 
 
 /// Arguments for `node add`.
 #[derive(Debug, Args)]
-pub struct Add {
+pub struct AddNodeArgs {
     /// Configuration file of the new node. Run `meridian format` for the node first. Without --cluster or --endpoint,
     /// the request goes to the nodes listed in this file.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["node", "region", "disk", "peer", "client"])]
@@ -85,12 +85,12 @@ pub struct Add {
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
-    target: ClusterTarget,
+    connection: ClusterConnectionFlags,
 }
 
 /// Arguments for `node list`.
 #[derive(Debug, Args)]
-pub struct List {
+pub struct ListNodesArgs {
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -98,12 +98,12 @@ pub struct List {
     #[arg(long, value_name = "TIME", default_value = "5s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
-    target: Target,
+    connection: ConnectionFlags,
 }
 
 /// Arguments for `node drain`.
 #[derive(Debug, Args)]
-pub struct Drain {
+pub struct DrainNodeArgs {
     /// Name or ID of the node.
     node: NodeArg,
     /// Cancel the drain and return the node to service.
@@ -116,24 +116,24 @@ pub struct Drain {
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
-    target: Target,
+    connection: ConnectionFlags,
 }
 
 /// Arguments for `node remove`.
 #[derive(Debug, Args)]
-pub struct Remove {
+pub struct RemoveNodeArgs {
     /// Name or ID of the node.
     node: NodeArg,
     /// How long to wait for a node to respond.
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
-    target: Target,
+    connection: ConnectionFlags,
 }
 
 /// Arguments for `node rebuild-index`.
 #[derive(Debug, Args)]
-pub struct RebuildIndex {
+pub struct RebuildIndexArgs {
     /// The node's configuration file.
     #[arg(long, value_name = "FILE", default_value = "node.toml")]
     config: PathBuf,
@@ -147,16 +147,21 @@ struct NodeRow {
     name: Option<String>,
     region: String,
     endpoint: String,
-    disk: String,
+    #[serde(rename = "disk")]
+    disk_uuid: String,
     /// One of `live`, `draining`, `dead`, `cut off`, `joining`, `not joined`, `witness` and `unknown`.
     state: &'static str,
     /// Whether the node is alive. `None` if the node that was queried does not know.
-    live: Option<bool>,
-    draining: Option<bool>,
+    #[serde(rename = "live")]
+    is_live: Option<bool>,
+    #[serde(rename = "draining")]
+    is_draining: Option<bool>,
     /// `Some(false)` if the node was added but has not joined yet.
-    joined: Option<bool>,
+    #[serde(rename = "joined")]
+    has_joined: Option<bool>,
     /// Advertised addresses at which the node cannot be reached.
-    unreached: Vec<UnreachableAddress>,
+    #[serde(rename = "unreached")]
+    unreachable_addresses: Vec<UnreachableAddress>,
 }
 
 #[derive(Debug, PartialEq, Serialize)]
@@ -164,47 +169,50 @@ struct UnreachableAddress {
     /// The listener that the address is for: `peer` or `client`.
     listener: &'static str,
     address: String,
-    why: String,
+    #[serde(rename = "why")]
+    reason: String,
 }
 
-pub async fn run(command: Command) -> Outcome {
+pub async fn run(command: Command) -> CommandOutcome {
     match command {
-        Command::List(args) => list(args).await,
+        Command::List(args) => list_nodes(args).await,
         Command::Show(args) => show::run(args).await,
-        Command::Add(args) => add(args).await,
-        Command::Drain(args) => drain(args).await,
+        Command::Add(args) => add_node(args).await,
+        Command::Drain(args) => drain_node(args).await,
         Command::RebuildIndex(args) => rebuild_index(&args.config),
         Command::Remove(args) => {
-            let ResolvedNode { id, region, names } =
-                args.target.resolve_node(&args.node, args.timeout).await?;
-            region.admin.remove_node(id).await?;
+            let ResolvedNode { id, region_client, node_names } =
+                args.connection.resolve_node(&args.node, args.timeout).await?;
+            region_client.admin.remove_node(id).await?;
             eprintln!(
                 "removed node {} from region {}; stop its process and delete its data directory",
-                names.label(id.0),
-                region.name
+                node_names.format_node(id.0),
+                region_client.name
             );
-            Ok(Exit::Ok)
+            Ok(CommandExitCode::Ok)
         }
     }
 }
 
-async fn drain(args: Drain) -> Outcome {
-    let ResolvedNode { id, region, names } = args.target.resolve_node(&args.node, args.timeout).await?;
-    region.admin.drain_node(id, args.undo).await?;
-    let (node, region_name) = (names.label(id.0), &region.name);
+async fn drain_node(args: DrainNodeArgs) -> CommandOutcome {
+    let ResolvedNode { id, region_client, node_names } =
+        args.connection.resolve_node(&args.node, args.timeout).await?;
+    region_client.admin.drain_node(id, args.undo).await?;
+    let (node, region_name) = (node_names.format_node(id.0), &region_client.name);
     if args.undo {
         eprintln!("node {node} of region {region_name} is back in service");
-        return Ok(Exit::Ok);
+        return Ok(CommandExitCode::Ok);
     }
     if !args.wait {
         eprintln!(
             "node {node} of region {region_name} is draining; `meridian shard list` shows its remaining replicas"
         );
-        return Ok(Exit::Ok);
+        return Ok(CommandExitCode::Ok);
     }
     let exit_code =
-        shard_wait::wait_until_settled(&region.admin, |shards| drain_status(id, &node, shards)).await?;
-    if exit_code == Exit::Ok {
+        shard_wait::wait_for_shard_placement(&region_client.admin, |shards| drain_status(id, &node, shards))
+            .await?;
+    if exit_code == CommandExitCode::Ok {
         eprintln!("node {node} of region {region_name} is empty and can be removed");
     }
     Ok(exit_code)
@@ -212,25 +220,26 @@ async fn drain(args: Drain) -> Outcome {
 
 /// Reports how many replicas a draining node still has. The drain also waits for shards whose membership is changing,
 /// because they may still need the node.
-fn drain_status(id: NodeId, node: &str, shards: &[Shard]) -> WaitStatus {
+fn drain_status(id: NodeId, node: &str, shards: &[Shard]) -> ShardWaitStatus {
     let has_replica = |shard: &&Shard| shard.members.contains(&id.0) || shard.learner == Some(id.0);
     let replica_count = shards.iter().filter(has_replica).count() as u64;
     let changing_shards = shards.iter().filter(|shard| shard.changing).count() as u64;
     match (replica_count, changing_shards) {
-        (0, 0) => WaitStatus::Settled,
-        (0, changing_shards) => WaitStatus::Waiting(format!(
+        (0, 0) => ShardWaitStatus::TargetReached,
+        (0, changing_shards) => ShardWaitStatus::Waiting(format!(
             "waiting for replica changes to finish on {}",
-            human::pluralise(changing_shards, "shard")
+            human::format_count_with_noun(changing_shards, "shard")
         )),
-        (replica_count, _) => {
-            WaitStatus::Waiting(format!("{} left on node {node}", human::pluralise(replica_count, "replica")))
-        }
+        (replica_count, _) => ShardWaitStatus::Waiting(format!(
+            "{} left on node {node}",
+            human::format_count_with_noun(replica_count, "replica")
+        )),
     }
 }
 
-async fn add(args: Add) -> Outcome {
+async fn add_node(args: AddNodeArgs) -> CommandOutcome {
     let (request, seed_urls) = match &args.config {
-        Some(file) => request_from_config(file)?,
+        Some(file) => add_node_request_from_config(file)?,
         None => {
             // clap guarantees that all of these arguments are present.
             let text_of = |value: &Option<String>| value.clone().unwrap_or_default();
@@ -250,11 +259,11 @@ async fn add(args: Add) -> Outcome {
             (request, Vec::new())
         }
     };
-    let client = args.target.client(seed_urls, args.timeout)?;
+    let client = args.connection.client(seed_urls, args.timeout)?;
     let (node, region) = (request.node, request.region.clone());
     let replaced_node_id = match &args.replaces {
         Some(NodeArg::Id(id)) => id.0,
-        Some(name) => args.target.node_names(&client.admin().topology().await?)?.resolve(name)?.0,
+        Some(name) => args.connection.node_names(&client.admin().topology().await?)?.resolve(name)?.0,
         None => 0,
     };
     let request = AddNodeRequest { replaces: replaced_node_id, ..request };
@@ -267,11 +276,11 @@ async fn add(args: Add) -> Outcome {
             "node {node} is already a member of region {region}; its addresses are set to the ones you specified"
         );
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
-fn rebuild_index(file: &Path) -> Outcome {
-    let input_error = |error: &dyn std::error::Error| Failure::bad_input(error.to_string());
+fn rebuild_index(file: &Path) -> CommandOutcome {
+    let input_error = |error: &dyn std::error::Error| CommandFailure::bad_input(error.to_string());
     let config = NodeConfig::load(file).map_err(|error| input_error(&error))?;
     let had_index = data_dir::DataDir::open(&config).and_then(|dir| dir.discard_index());
     let summary = if had_index.map_err(|error| input_error(&error))? {
@@ -283,13 +292,13 @@ fn rebuild_index(file: &Path) -> Outcome {
         "{summary}; start node {} to rebuild the index (the rebuild reads the whole volume)",
         config.node.id
     );
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 /// Builds an add-node request from the node's configuration and data directory, and returns it with the endpoints to
 /// send it to.
-pub fn request_from_config(file: &Path) -> Result<(AddNodeRequest, Vec<String>), Failure> {
-    let input_error = |error: &dyn std::error::Error| Failure::bad_input(error.to_string());
+pub fn add_node_request_from_config(file: &Path) -> Result<(AddNodeRequest, Vec<String>), CommandFailure> {
+    let input_error = |error: &dyn std::error::Error| CommandFailure::bad_input(error.to_string());
     let config = NodeConfig::load(file).map_err(|error| input_error(&error))?;
     let identity = data_dir::read_identity(&config).map_err(|error| input_error(&error))?;
     let (peer, client) = config.advertised_addresses();
@@ -324,12 +333,12 @@ fn seed_endpoints(config: &NodeConfig) -> Vec<String> {
     vec![format!("{scheme}://{address}")]
 }
 
-async fn list(args: List) -> Outcome {
+async fn list_nodes(args: ListNodesArgs) -> CommandOutcome {
     // Query every region, because a node's state is known only in its own region. If the list of regions is
     // unavailable, query only the region on the command line.
-    let regions = match args.target.all_region_clients(args.timeout).await {
+    let regions = match args.connection.all_region_clients(args.timeout).await {
         Ok(regions) => regions,
-        Err(_) => args.target.selected_region_clients(args.timeout).await?,
+        Err(_) => args.connection.selected_region_clients(args.timeout).await?,
     };
     let requests = regions.iter().map(|region| async {
         let result = region.admin.topology().await;
@@ -343,44 +352,51 @@ async fn list(args: List) -> Outcome {
         }
     }
     if topologies.is_empty() {
-        let exit_code = errors.first().map_or(Exit::Unreachable, |(exit_code, _)| *exit_code);
+        let exit_code = errors.first().map_or(CommandExitCode::Unreachable, |(exit_code, _)| *exit_code);
         let lines: Vec<String> = errors.into_iter().map(|(_, text)| text).collect();
-        return Err(Failure { exit_code, message: lines.join("\n") });
+        return Err(CommandFailure { exit_code, message: lines.join("\n") });
     }
-    let names = args.target.node_names(&topologies[0])?;
+    let names = args.connection.node_names(&topologies[0])?;
     let rows = merge_topologies(&topologies, &names);
     if args.json {
         output::print_json(&rows)?;
-        return Ok(Exit::Ok);
+        return Ok(CommandExitCode::Ok);
     }
-    output::print_text(render_page(&rows, &names).print_text())?;
+    output::print_text(render_page(&rows, &names).as_str())?;
     for (_, text) in errors {
         output::print_line(format_args!("cannot get the state of the nodes in {text}"))?;
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 /// Renders the node list as JSON and as text.
-pub fn render_node_list(topologies: &[GetTopologyResponse], names: &NodeNames) -> (Value, Page) {
+pub fn render_node_list(topologies: &[GetTopologyResponse], names: &NodeNames) -> (Value, TextPage) {
     let node_rows = merge_topologies(topologies, names);
     (json!(node_rows), render_page(&node_rows, names))
 }
 
-fn render_page(rows: &[NodeRow], names: &NodeNames) -> Page {
-    let mut page = Page::default();
+fn render_page(rows: &[NodeRow], names: &NodeNames) -> TextPage {
+    let mut page = TextPage::default();
     let mut add_row = |node: &str, region: &str, state: &str, endpoint: &str, disk: &str, name: &str| {
-        page.print_line(format_args!("{node:>5} {region:<10} {state} {endpoint:<28} {disk:<36} {name}"))
+        page.append_line(format_args!("{node:>5} {region:<10} {state} {endpoint:<28} {disk:<36} {name}"))
     };
     add_row("NODE", "REGION", "STATE     ", "ENDPOINT", "DISK", "NAME");
     for row in rows {
         let name = row.name.as_deref().unwrap_or("-");
-        add_row(&row.node.to_string(), &row.region, &row.render_state(), &row.endpoint, &row.disk, name);
+        add_row(
+            &row.node.to_string(),
+            &row.region,
+            &row.render_state_column(),
+            &row.endpoint,
+            &row.disk_uuid,
+            name,
+        );
     }
     for row in rows {
-        for UnreachableAddress { listener, address, why } in &row.unreached {
-            page.print_line(Tone::Error.paint(format_args!(
-                "node {} is running but unreachable at its advertised {listener} address {address}: {why}",
-                names.label(row.node)
+        for UnreachableAddress { listener, address, reason } in &row.unreachable_addresses {
+            page.append_line(Severity::Error.paint(format_args!(
+                "node {} is running but unreachable at its advertised {listener} address {address}: {reason}",
+                names.format_node(row.node)
             )));
         }
     }
@@ -412,22 +428,22 @@ impl NodeRow {
             name: names.get(node.id).map(str::to_owned),
             region: node.region.clone(),
             endpoint: node.endpoint.clone(),
-            disk: node.disk_uuid.clone(),
-            state: state_name(node),
-            live: node.live,
-            draining: node.draining,
-            joined: node.joined,
-            unreached: node.unreached.iter().map(UnreachableAddress::from).collect(),
+            disk_uuid: node.disk_uuid.clone(),
+            state: node_state_name(node),
+            is_live: node.live,
+            is_draining: node.draining,
+            has_joined: node.joined,
+            unreachable_addresses: node.unreached.iter().map(UnreachableAddress::from).collect(),
         }
     }
 
     /// Returns the state, coloured and padded to the column width.
-    fn render_state(&self) -> String {
+    fn render_state_column(&self) -> String {
         let (text, tone) = match self.state {
-            state @ ("live" | "witness") => (state, Tone::Normal),
-            state @ ("dead" | "cut off") => (state, Tone::Error),
-            "unknown" => ("?", Tone::Warning),
-            other_node => (other_node, Tone::Warning),
+            state @ ("live" | "witness") => (state, Severity::Normal),
+            state @ ("dead" | "cut off") => (state, Severity::Error),
+            "unknown" => ("?", Severity::Warning),
+            other_node => (other_node, Severity::Warning),
         };
         tone.paint(format_args!("{text:<10}"))
     }
@@ -439,12 +455,12 @@ impl From<&UnreachedAddress> for UnreachableAddress {
             Listener::Peer => "peer",
             Listener::Client | Listener::Unspecified => "client",
         };
-        Self { listener, address: unreached.address.clone(), why: unreached.why.clone() }
+        Self { listener, address: unreached.address.clone(), reason: unreached.why.clone() }
     }
 }
 
 /// Returns the node's state as a short label.
-pub fn state_name(node: &v1::Node) -> &'static str {
+pub fn node_state_name(node: &v1::Node) -> &'static str {
     match (node.live, node.draining) {
         _ if node.joining => "joining",
         _ if node.joined == Some(false) => "not joined",
@@ -500,7 +516,7 @@ mod tests {
         let unjoined_node = v1::Node { joined: Some(false), ..node(4, "us", Some(false)) };
         let joining_node = v1::Node { joining: true, ..node(5, "us", None) };
         let cut_off_node = v1::Node { cut_off: true, ..node(6, "us", Some(true)) };
-        assert_eq!(state_name(&cut_off_node), "cut off", "only the node itself reports that it is live");
+        assert_eq!(node_state_name(&cut_off_node), "cut off", "only the node itself reports that it is live");
         let rows =
             merge_topologies(&[topology("us", vec![unjoined_node, joining_node])], &NodeNames::default());
         assert_eq!((rows[0].state, rows[1].state), ("not joined", "joining"));
@@ -515,7 +531,7 @@ mod tests {
             ..Shard::default()
         };
         let status = |shards: &[Shard]| drain_status(NodeId(2), "us-2 (2)", shards);
-        let waiting_status = |text: &str| WaitStatus::Waiting(text.to_owned());
+        let waiting_status = |text: &str| ShardWaitStatus::Waiting(text.to_owned());
         let all_shards =
             [shard(&[1, 2], None, true), shard(&[1], Some(2), false), shard(&[1, 3], None, false)];
         assert_eq!(status(&all_shards), waiting_status("2 replicas left on node us-2 (2)"));
@@ -523,6 +539,6 @@ mod tests {
             status(&[shard(&[1, 3], None, true)]),
             waiting_status("waiting for replica changes to finish on 1 shard")
         );
-        assert_eq!(status(&all_shards[2..]), WaitStatus::Settled);
+        assert_eq!(status(&all_shards[2..]), ShardWaitStatus::TargetReached);
     }
 }

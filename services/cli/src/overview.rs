@@ -4,15 +4,15 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use meridian_connect::target::Target;
+use meridian_connect::target::ConnectionFlags;
 use meridian_node::world::{RegionReport, RegionStatusParts, build_overview, merge_lag_reports};
 use meridian_sdk::v1::{GetWorldResponse, Region, WorldRegion};
 use meridian_sdk::{Admin, SdkError};
-use meridian_terminal::exit::{Exit, Failure, client_exit_code};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, client_exit_code};
 
 /// Fetches cluster overviews and caches the connections for them.
-pub struct OverviewClient {
-    target: Target,
+pub struct ClusterOverviewClient {
+    target: ConnectionFlags,
     per_node_timeout: Duration,
     /// Client for any node of the cluster.
     admin: Admin,
@@ -22,14 +22,14 @@ pub struct OverviewClient {
     node_clients_by_region: Option<Vec<(String, Vec<Admin>)>>,
 }
 
-impl OverviewClient {
+impl ClusterOverviewClient {
     /// Creates a client for `target`. `single_timeout` applies when one node is asked to report on all regions, and
     /// `per_node_timeout` when each node is queried separately.
     pub fn new(
-        target: &Target,
+        target: &ConnectionFlags,
         single_timeout: Duration,
         per_node_timeout: Duration,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, CommandFailure> {
         let admin = target.any_region_client(single_timeout)?.admin();
         Ok(Self {
             target: target.clone(),
@@ -41,7 +41,7 @@ impl OverviewClient {
     }
 
     /// Fetches the overview as one node sees it.
-    pub async fn fetch(&mut self) -> Result<GetWorldResponse, Failure> {
+    pub async fn fetch(&mut self) -> Result<GetWorldResponse, CommandFailure> {
         match self.query_one_node().await {
             Some(result) => Ok(result?),
             None => Ok(self.query_every_node().await?.0),
@@ -50,7 +50,7 @@ impl OverviewClient {
 
     /// Fetches the overview from one node, and queries each region directly if that node fails or cannot reach a
     /// region. Also returns whether any node rejected the request.
-    pub async fn fetch_with_fallback(&mut self) -> Result<(GetWorldResponse, bool), Failure> {
+    pub async fn fetch_with_fallback(&mut self) -> Result<(GetWorldResponse, bool), CommandFailure> {
         if let Some(Ok(overview)) = self.query_one_node().await {
             let is_complete = overview.regions.iter().all(|region| region.unreachable.is_empty());
             if is_complete || !self.target.has_cluster_file()? {
@@ -71,10 +71,10 @@ impl OverviewClient {
         (!self.is_overview_unsupported).then_some(result)
     }
 
-    async fn query_every_node(&mut self) -> Result<(GetWorldResponse, bool), Failure> {
+    async fn query_every_node(&mut self) -> Result<(GetWorldResponse, bool), CommandFailure> {
         let regions = match &mut self.node_clients_by_region {
             Some(regions) => regions,
-            slot => slot.insert(self.target.node_clients(self.per_node_timeout).await?),
+            slot => slot.insert(self.target.node_clients_by_region(self.per_node_timeout).await?),
         };
         let requests = regions.iter().map(|(name, nodes)| async {
             let lag_results = join_all(nodes.iter().map(Admin::lag)).await;
@@ -82,7 +82,7 @@ impl OverviewClient {
         });
         let responses = join_all(requests).await;
         let is_rejection = |lag_results: &Result<_, _>| {
-            lag_results.as_ref().is_err_and(|error| client_exit_code(error) == Exit::Rejected)
+            lag_results.as_ref().is_err_and(|error| client_exit_code(error) == CommandExitCode::Rejected)
         };
         let is_rejected = responses.iter().any(|(_, lag_results)| lag_results.iter().any(is_rejection));
         let statuses = responses.into_iter().map(|(name, lag_results)| {
@@ -94,10 +94,13 @@ impl OverviewClient {
             match merge_lag_reports(lag_results) {
                 Ok(lag) => {
                     let region = Region { name, ..Region::default() };
-                    let status = RegionStatusParts::from_lag(region, lag, Vec::new()).into_status();
-                    RegionReport { catalog_entry, status: Some(status), error: String::new() }
+                    let status = RegionStatusParts::from_legacy_lag_report(region, lag, Vec::new())
+                        .into_report_without_history();
+                    RegionReport { catalog_entry, status: Some(status), unreachable_reason: String::new() }
                 }
-                Err(merge_error) => RegionReport { catalog_entry, status: None, error: merge_error },
+                Err(merge_error) => {
+                    RegionReport { catalog_entry, status: None, unreachable_reason: merge_error }
+                }
             }
         });
         let (regions, links) = build_overview(&statuses.collect::<Vec<_>>());

@@ -5,16 +5,16 @@ use meridian_sdk::GroupScope;
 
 /// Whether a group is limited to one region or shared by all regions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Scope {
+pub enum GroupScopeArg {
     Region,
     Global,
 }
 
-impl From<Scope> for GroupScope {
-    fn from(scope: Scope) -> Self {
+impl From<GroupScopeArg> for GroupScope {
+    fn from(scope: GroupScopeArg) -> Self {
         match scope {
-            Scope::Region => Self::Region,
-            Scope::Global => Self::Global,
+            GroupScopeArg::Region => Self::Region,
+            GroupScopeArg::Global => Self::Global,
         }
     }
 }

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 
 use meridian_node::config::NodeConfig;
 use meridian_node::{ServeError, abort_on_panic, log, serve};
-use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::signals::Signals;
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
+use meridian_terminal::signals::TerminationSignals;
 use tokio_util::sync::CancellationToken;
 
 /// Arguments for `meridian serve`.
@@ -21,26 +21,27 @@ pub struct Args {
 }
 
 /// Runs the node. The node has its own runtime; the one built here only waits for signals.
-pub fn run(args: &Args) -> Outcome {
+pub fn run(args: &Args) -> CommandOutcome {
     abort_on_panic();
-    let config = NodeConfig::load(&args.config).map_err(|error| Failure::bad_input(error.to_string()))?;
+    let config =
+        NodeConfig::load(&args.config).map_err(|error| CommandFailure::bad_input(error.to_string()))?;
     log::init(&config.log)
-        .map_err(|error| Failure::bad_input(format!("{}: {error}", args.config.display())))?;
+        .map_err(|error| CommandFailure::bad_input(format!("{}: {error}", args.config.display())))?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(|error| {
-        Failure::bad_input(format!("cannot start threads: {error}; raise the limit (ulimit -u)"))
+        CommandFailure::bad_input(format!("cannot start threads: {error}; raise the limit (ulimit -u)"))
     })?;
     let shutdown_token = CancellationToken::new();
     if args.until_stdin_ends {
         cancel_on_stdin_eof(shutdown_token.clone());
     }
     // SIGTERM and Ctrl-C start a graceful shutdown.
-    runtime.block_on(async { Signals::cancel_on_signal(shutdown_token.clone()) })?;
+    runtime.block_on(async { TerminationSignals::cancel_on_signal(shutdown_token.clone()) })?;
     let result = runtime.block_on(serve(config, shutdown_token));
-    if matches!(result, Err(ServeError::Restored { .. })) {
+    if matches!(result, Err(ServeError::RegionRestored { .. })) {
         // Restart with `exec`, which keeps the process ID, stdin and supervisor.
         let error = std::process::Command::new("/proc/self/exe").args(std::env::args_os().skip(1)).exec();
-        return Err(Failure {
-            exit_code: Exit::Rejected,
+        return Err(CommandFailure {
+            exit_code: CommandExitCode::Rejected,
             message: format!(
                 "cannot restart after the region was restored: {error}; start the node manually"
             ),
@@ -48,7 +49,7 @@ pub fn run(args: &Args) -> Outcome {
     }
     // Do not wait for the remaining tasks, because all acknowledged events are already on disk.
     runtime.shutdown_background();
-    result.map_err(to_serve_failure).map(|()| Exit::Ok)
+    result.map_err(to_serve_failure).map(|()| CommandExitCode::Ok)
 }
 
 /// Starts a graceful shutdown when stdin closes, which means that the parent process has exited.
@@ -60,19 +61,19 @@ pub fn cancel_on_stdin_eof(shutdown_token: CancellationToken) {
     });
 }
 
-/// Converts a node error to a `Failure`. Configuration errors count as bad input, because a restart would not fix them.
-fn to_serve_failure(error: ServeError) -> Failure {
+/// Converts a node error to a `CommandFailure`. Configuration errors count as bad input, because a restart would not fix them.
+fn to_serve_failure(error: ServeError) -> CommandFailure {
     let exit_code = match &error {
         // The listen address may be assigned to this machine later, so use an exit code that makes the service manager
         // restart the node.
         ServeError::Listen { source, .. } if source.kind() == std::io::ErrorKind::AddrNotAvailable => {
-            Exit::Rejected
+            CommandExitCode::Rejected
         }
         ServeError::DataDir(_)
         | ServeError::Listen { .. }
         | ServeError::FdLimit(_)
-        | ServeError::Bootstrap(_) => Exit::BadInput,
-        _ => Exit::Rejected,
+        | ServeError::Bootstrap(_) => CommandExitCode::BadInput,
+        _ => CommandExitCode::Rejected,
     };
-    Failure { exit_code, message: error.to_string() }
+    CommandFailure { exit_code, message: error.to_string() }
 }

@@ -6,39 +6,39 @@ use std::time::{Duration, Instant};
 use clap::{Args, Subcommand};
 use futures::future::try_join_all;
 use meridian_connect::names::{NodeArg, NodeNames};
-use meridian_connect::target::{RegionClient, ResolvedNode, Target};
+use meridian_connect::target::{ConnectionFlags, RegionClient, ResolvedNode};
 use meridian_sdk::v1::{self, GetTopologyResponse, ListShardsResponse, Shard, shard::Role};
 use meridian_sdk::{Reason, SdkError};
-use meridian_terminal::colour::Tone;
-use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::output::Page;
+use meridian_terminal::colour::Severity;
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
+use meridian_terminal::output::TextPage;
 use meridian_terminal::{human, output, suggest};
 use meridian_types::{Incarnation, NodeId, Origin, RegionId, ShardId, ShardNo, writer_name};
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::shard_wait;
-use crate::shard_wait::WaitStatus;
+use crate::shard_wait::ShardWaitStatus;
 
 /// How long to wait for a scheduled replica move to start before treating the move as cancelled.
-const MOVE_START_TIMEOUT: Duration = Duration::from_secs(15);
+const REPLICA_MOVE_START_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Shard commands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// List a region's own shards and the shards that it mirrors from other regions, as reported by one of its nodes.
-    List(List),
+    List(ListShardsArgs),
     /// Move a replica to another node in the same region. Returns when the move is scheduled; `shard list` shows the
     /// progress. Safe to repeat.
     #[command(visible_alias = "reassign")]
-    Move(Move),
+    Move(MoveReplicaArgs),
     /// Spread new streams over more shards, in every region. Existing streams keep their shards. Safe to repeat.
     Grow(meridian_topology::shard_count::Args),
 }
 
 /// Arguments for `shard list`.
 #[derive(Debug, Args)]
-pub struct List {
+pub struct ListShardsArgs {
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -46,12 +46,12 @@ pub struct List {
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
-    target: Target,
+    connection: ConnectionFlags,
 }
 
 /// Arguments for `shard move`.
 #[derive(Debug, Args)]
-pub struct Move {
+pub struct MoveReplicaArgs {
     /// Shard to move. Give the origin region and shard number (us/3), or the form used in logs (r1.1/3).
     #[arg(long, value_name = "ORIGIN/NUMBER", value_parser = parse_shard)]
     shard: (String, u16),
@@ -68,7 +68,7 @@ pub struct Move {
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
-    target: Target,
+    connection: ConnectionFlags,
 }
 
 /// A shard as reported by one node of the region that stores it.
@@ -86,74 +86,84 @@ struct ShardRow {
     leader: Option<u32>,
     epoch: u32,
     members: Vec<u32>,
-    learner: Option<u32>,
-    version: u32,
-    changing: bool,
+    #[serde(rename = "learner")]
+    learner_node: Option<u32>,
+    #[serde(rename = "version")]
+    replica_set_version: u32,
+    #[serde(rename = "changing")]
+    is_replica_set_changing: bool,
     /// The node that reported this shard. `role`, `appended`, `committed` and `applied` describe that node's replica.
-    node: u32,
+    #[serde(rename = "node")]
+    reporting_node: u32,
     role: &'static str,
-    appended: u64,
-    committed: u64,
-    applied: u64,
-    damaged: bool,
+    #[serde(rename = "appended")]
+    appended_seq: u64,
+    #[serde(rename = "committed")]
+    committed_seq: u64,
+    #[serde(rename = "applied")]
+    applied_seq: u64,
+    #[serde(rename = "damaged")]
+    is_damaged: bool,
 }
 
-pub async fn run(command: Command) -> Outcome {
+pub async fn run(command: Command) -> CommandOutcome {
     match command {
-        Command::List(args) => list(args).await,
+        Command::List(args) => list_shards(args).await,
         Command::Move(args) => move_replica(args).await,
         Command::Grow(args) => meridian_topology::shard_count::run(args).await,
     }
 }
 
-async fn move_replica(args: Move) -> Outcome {
-    let ResolvedNode { id: source_node, region, names } =
-        args.target.resolve_node(&args.from, args.timeout).await?;
-    let destination_node = names.resolve(&args.to)?;
+async fn move_replica(args: MoveReplicaArgs) -> CommandOutcome {
+    let ResolvedNode { id: source_node, region_client, node_names } =
+        args.connection.resolve_node(&args.from, args.timeout).await?;
+    let destination_node = node_names.resolve(&args.to)?;
     let (origin, number) = &args.shard;
     let replica_move = ReplicaMove {
-        shard: resolve_shard(&region.admin.topology().await?, origin, *number)?,
+        shard: resolve_shard(&region_client.admin.topology().await?, origin, *number)?,
         source_node,
         destination_node,
     };
-    let replica_label = format!("region {}'s replica of shard {origin}/{number}", region.name);
-    match region.admin.move_shard(replica_move.shard, source_node, destination_node).await {
+    let replica_label = format!("region {}'s replica of shard {origin}/{number}", region_client.name);
+    match region_client.admin.move_shard(replica_move.shard, source_node, destination_node).await {
         Ok(()) => {}
         Err(SdkError::Refused(error)) if error.reason == Reason::PlacementRefused => {
             // The move may have been rejected because it is already complete.
-            if replica_move.stage(&region.admin.list_shards().await?.shards) != MoveStage::Done {
+            if replica_move.stage(&region_client.admin.list_shards().await?.shards) != ReplicaMoveStage::Done
+            {
                 return Err(SdkError::Refused(error).into());
             }
-            eprintln!("{replica_label} is already on node {}", names.label(destination_node.0));
-            return Ok(Exit::Ok);
+            eprintln!("{replica_label} is already on node {}", node_names.format_node(destination_node.0));
+            return Ok(CommandExitCode::Ok);
         }
         Err(error) => return Err(error.into()),
     }
-    let (source_node, destination_node) = (names.label(source_node.0), names.label(destination_node.0));
+    let (source_node, destination_node) =
+        (node_names.format_node(source_node.0), node_names.format_node(destination_node.0));
     if !args.wait {
         eprintln!(
             "{replica_label} is moving from node {source_node} to node {destination_node}; `meridian shard list` shows the progress"
         );
-        return Ok(Exit::Ok);
+        return Ok(CommandExitCode::Ok);
     }
     let mut idle_since = None;
-    let exit_code = shard_wait::wait_until_settled(&region.admin, |shards| match replica_move.stage(shards) {
-        MoveStage::Done => WaitStatus::Settled,
-        MoveStage::InProgress => {
+    let exit_code = shard_wait::wait_for_shard_placement(&region_client.admin, |shards| match replica_move.stage(shards) {
+        ReplicaMoveStage::Done => ShardWaitStatus::TargetReached,
+        ReplicaMoveStage::InProgress => {
             idle_since = None;
-            WaitStatus::Waiting(format!("{replica_label} is moving from node {source_node} to node {destination_node}"))
+            ShardWaitStatus::Waiting(format!("{replica_label} is moving from node {source_node} to node {destination_node}"))
         }
         // The responding node may not know of the move yet.
-        MoveStage::Idle if idle_since.get_or_insert_with(Instant::now).elapsed() < MOVE_START_TIMEOUT => {
-            WaitStatus::Waiting(format!("{replica_label} is scheduled to move from node {source_node} to node {destination_node}"))
+        ReplicaMoveStage::NotStarted if idle_since.get_or_insert_with(Instant::now).elapsed() < REPLICA_MOVE_START_TIMEOUT => {
+            ShardWaitStatus::Waiting(format!("{replica_label} is scheduled to move from node {source_node} to node {destination_node}"))
         }
-        MoveStage::Idle => WaitStatus::Failed(format!(
+        ReplicaMoveStage::NotStarted => ShardWaitStatus::Failed(format!(
             "{replica_label} is still on node {source_node}: the region cancelled the move; check that node {destination_node} is \
              running and try again"
         )),
     })
     .await?;
-    if exit_code == Exit::Ok {
+    if exit_code == CommandExitCode::Ok {
         eprintln!("{replica_label} is now on node {destination_node}");
     }
     Ok(exit_code)
@@ -168,25 +178,25 @@ struct ReplicaMove {
 
 /// The progress of a replica move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum MoveStage {
+enum ReplicaMoveStage {
     /// The replica has not moved, and the replica set is not changing.
-    Idle,
+    NotStarted,
     InProgress,
     Done,
 }
 
 impl ReplicaMove {
-    fn stage(&self, shards: &[Shard]) -> MoveStage {
+    fn stage(&self, shards: &[Shard]) -> ReplicaMoveStage {
         let (origin, number) = (v1::Origin::from(self.shard.origin), u32::from(self.shard.no.0));
         let Some(shard) = shards.iter().find(|row| (row.origin, row.number) == (Some(origin), number)) else {
-            return MoveStage::Idle;
+            return ReplicaMoveStage::NotStarted;
         };
         let [is_on_source, is_on_destination] =
             [self.source_node, self.destination_node].map(|node| shard.members.contains(&node.0));
         match (shard.changing, is_on_source, is_on_destination) {
-            (true, _, _) => MoveStage::InProgress,
-            (false, false, true) => MoveStage::Done,
-            (false, _, _) => MoveStage::Idle,
+            (true, _, _) => ReplicaMoveStage::InProgress,
+            (false, false, true) => ReplicaMoveStage::Done,
+            (false, _, _) => ReplicaMoveStage::NotStarted,
         }
     }
 }
@@ -210,13 +220,17 @@ fn resolve_origin<'a>(topology: &'a GetTopologyResponse, origin: &str) -> Option
 }
 
 /// Resolves an origin and a shard number to a shard ID.
-fn resolve_shard(topology: &GetTopologyResponse, origin: &str, number: u16) -> Result<ShardId, Failure> {
+fn resolve_shard(
+    topology: &GetTopologyResponse,
+    origin: &str,
+    number: u16,
+) -> Result<ShardId, CommandFailure> {
     let Some((row, incarnation)) = resolve_origin(topology, origin) else {
         let names: Vec<&str> = topology.regions.iter().map(|row| row.name.as_str()).collect();
         return Err(suggest::unknown_region_error(origin, &names));
     };
     if u32::from(number) >= row.shards {
-        return Err(Failure::bad_input(format!(
+        return Err(CommandFailure::bad_input(format!(
             "shard {origin}/{number} does not exist: region {origin} has shards {origin}/0 to {origin}/{}",
             row.shards.saturating_sub(1)
         )));
@@ -226,8 +240,8 @@ fn resolve_shard(topology: &GetTopologyResponse, origin: &str, number: u16) -> R
             origin: Origin { region: RegionId(region), incarnation: Incarnation(incarnation) },
             no: ShardNo(number),
         }),
-        _ => Err(Failure {
-            exit_code: Exit::Rejected,
+        _ => Err(CommandFailure {
+            exit_code: CommandExitCode::Rejected,
             message: format!(
                 "invalid response from the node: the ID ({}) or incarnation number of region {origin} is out of range",
                 row.id
@@ -243,31 +257,33 @@ fn parse_shard(text: &str) -> Result<(String, u16), String> {
     Ok((origin.to_owned(), number.parse().map_err(|_| invalid_shard_error())?))
 }
 
-async fn list(args: List) -> Outcome {
-    let regions = args.target.selected_region_clients(args.timeout).await?;
+async fn list_shards(args: ListShardsArgs) -> CommandOutcome {
+    let regions = args.connection.selected_region_clients(args.timeout).await?;
     let (topologies, rows): (Vec<_>, Vec<_>) =
-        try_join_all(regions.iter().map(query_region)).await?.into_iter().unzip();
+        try_join_all(regions.iter().map(fetch_region_shards)).await?.into_iter().unzip();
     let rows: Vec<ShardRow> = rows.into_iter().flatten().collect();
     if args.json {
         output::print_json(&rows)?;
-        return Ok(Exit::Ok);
+        return Ok(CommandExitCode::Ok);
     }
-    let names = topologies.first().map(|topology| args.target.node_names(topology)).transpose()?;
-    output::print_text(render_page(&rows, &names.unwrap_or_default()).print_text())?;
-    Ok(Exit::Ok)
+    let names = topologies.first().map(|topology| args.connection.node_names(topology)).transpose()?;
+    output::print_text(render_page(&rows, &names.unwrap_or_default()).as_str())?;
+    Ok(CommandExitCode::Ok)
 }
 
 /// Renders the shard lists of several regions as JSON and as text.
-pub fn render<'a>(
+pub fn render_shard_list<'a>(
     regions: impl IntoIterator<Item = (&'a GetTopologyResponse, &'a ListShardsResponse)>,
     names: &NodeNames,
-) -> (Value, Page) {
+) -> (Value, TextPage) {
     let rows: Vec<ShardRow> =
         regions.into_iter().flat_map(|(topology, response)| shard_rows(topology, response)).collect();
     (json!(rows), render_page(&rows, names))
 }
 
-async fn query_region(region: &RegionClient) -> Result<(GetTopologyResponse, Vec<ShardRow>), Failure> {
+async fn fetch_region_shards(
+    region: &RegionClient,
+) -> Result<(GetTopologyResponse, Vec<ShardRow>), CommandFailure> {
     let topology = region.admin.topology().await?;
     let rows = shard_rows(&topology, &region.admin.list_shards().await?);
     Ok((topology, rows))
@@ -291,10 +307,10 @@ fn shard_rows(topology: &GetTopologyResponse, response: &ListShardsResponse) -> 
             leader: shard.leader,
             epoch: shard.epoch,
             members: shard.members.clone(),
-            learner: shard.learner,
-            version: shard.version,
-            changing: shard.changing,
-            node: response.node,
+            learner_node: shard.learner,
+            replica_set_version: shard.version,
+            is_replica_set_changing: shard.changing,
+            reporting_node: response.node,
             role: match shard.role() {
                 Role::Unspecified => "unknown",
                 Role::Leader => "leader",
@@ -302,10 +318,10 @@ fn shard_rows(topology: &GetTopologyResponse, response: &ListShardsResponse) -> 
                 Role::Idle => "idle",
                 Role::NotHere => "not here",
             },
-            appended: shard.appended,
-            committed: shard.committed,
-            applied: shard.applied,
-            damaged: shard.damaged,
+            appended_seq: shard.appended,
+            committed_seq: shard.committed,
+            applied_seq: shard.applied,
+            is_damaged: shard.damaged,
         }
     };
     let mut rows: Vec<ShardRow> = response.shards.iter().map(to_shard_row).collect();
@@ -318,17 +334,18 @@ fn shard_rows(topology: &GetTopologyResponse, response: &ListShardsResponse) -> 
     rows
 }
 
-fn render_page(rows: &[ShardRow], names: &NodeNames) -> Page {
-    let mut page = Page::default();
+fn render_page(rows: &[ShardRow], names: &NodeNames) -> TextPage {
+    let mut page = TextPage::default();
     let mut last_heading = None;
     for row in rows {
-        if last_heading.replace((&row.region, row.node)) != Some((&row.region, row.node)) {
-            page.print_line(format_args!(
+        if last_heading.replace((&row.region, row.reporting_node)) != Some((&row.region, row.reporting_node))
+        {
+            page.append_line(format_args!(
                 "region {}, as reported by node {}:",
                 row.region,
-                names.label(row.node)
+                names.format_node(row.reporting_node)
             ));
-            page.print_line(format_args!(
+            page.append_line(format_args!(
                 "{:<12} {:>6} {:>6} {:<16} {:>7} {:<9} {:>12} {:>12} {:>12}  {}",
                 "SHARD",
                 "LEADER",
@@ -345,20 +362,20 @@ fn render_page(rows: &[ShardRow], names: &NodeNames) -> Page {
         let has_local_replica = row.role != "not here";
         let format_seq = |seq: u64| if has_local_replica { human::format_count(seq) } else { "-".to_owned() };
         let leader = row.leader.map_or_else(|| "none".to_owned(), |node| node.to_string());
-        let tone = if row.leader.is_none() { Tone::Error } else { Tone::Normal };
-        page.print_line(format_args!(
+        let tone = if row.leader.is_none() { Severity::Error } else { Severity::Normal };
+        page.append_line(format_args!(
             "{:<12} {} {:>6} {:<16} {:>7} {:<9} {:>12} {:>12} {:>12}  {}{}",
             row.name,
             tone.paint(format_args!("{leader:>6}")),
             row.epoch,
             row.member_ids(),
-            row.version,
+            row.replica_set_version,
             row.role,
-            format_seq(row.appended),
-            format_seq(row.committed),
-            format_seq(row.applied),
+            format_seq(row.appended_seq),
+            format_seq(row.committed_seq),
+            format_seq(row.applied_seq),
             row.member_names(names),
-            row.flags(),
+            row.warning_labels(),
         ));
     }
     page
@@ -368,7 +385,7 @@ impl ShardRow {
     /// Formats the member IDs. A learner is prefixed with `+`.
     fn member_ids(&self) -> String {
         let mut nodes: Vec<String> = self.members.iter().map(ToString::to_string).collect();
-        nodes.extend(self.learner.map(|node| format!("+{node}")));
+        nodes.extend(self.learner_node.map(|node| format!("+{node}")));
         if nodes.is_empty() { "?".to_owned() } else { nodes.join(",") }
     }
 
@@ -380,13 +397,13 @@ impl ShardRow {
         members.iter().map(display_name).collect::<Vec<_>>().join(",")
     }
 
-    fn flags(&self) -> String {
+    fn warning_labels(&self) -> String {
         let mut flags = String::new();
-        if self.changing {
-            flags += &Tone::Warning.paint("  changing");
+        if self.is_replica_set_changing {
+            flags += &Severity::Warning.paint("  changing");
         }
-        if self.damaged {
-            flags += &Tone::Error.paint("  DAMAGED");
+        if self.is_damaged {
+            flags += &Severity::Error.paint("  DAMAGED");
         }
         flags
     }
@@ -420,7 +437,10 @@ mod tests {
             assert_eq!(resolve_shard(&topology(), origin, 3).unwrap().to_string(), expected);
         }
         for (origin, number) in [("sa", 0), ("us", 4), ("us@3", 0), ("us@0", 0), ("r2.3", 0), ("r3.1", 0)] {
-            assert_eq!(resolve_shard(&topology(), origin, number).unwrap_err().exit_code, Exit::BadInput);
+            assert_eq!(
+                resolve_shard(&topology(), origin, number).unwrap_err().exit_code,
+                CommandExitCode::BadInput
+            );
         }
     }
 
@@ -461,11 +481,11 @@ mod tests {
                 ..Shard::default()
             }])
         };
-        assert_eq!(stage_for(&[1, 2], false), MoveStage::Idle);
-        assert_eq!(stage_for(&[1, 2], true), MoveStage::InProgress);
-        assert_eq!(stage_for(&[2, 4], true), MoveStage::InProgress, "the old set may still count");
-        assert_eq!(stage_for(&[2, 4], false), MoveStage::Done);
-        assert_eq!(stage_for(&[1, 4], false), MoveStage::Idle, "it was at both before");
-        assert_eq!(replica_move.stage(&[]), MoveStage::Idle);
+        assert_eq!(stage_for(&[1, 2], false), ReplicaMoveStage::NotStarted);
+        assert_eq!(stage_for(&[1, 2], true), ReplicaMoveStage::InProgress);
+        assert_eq!(stage_for(&[2, 4], true), ReplicaMoveStage::InProgress, "the old set may still count");
+        assert_eq!(stage_for(&[2, 4], false), ReplicaMoveStage::Done);
+        assert_eq!(stage_for(&[1, 4], false), ReplicaMoveStage::NotStarted, "it was at both before");
+        assert_eq!(replica_move.stage(&[]), ReplicaMoveStage::NotStarted);
     }
 }

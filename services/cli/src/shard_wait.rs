@@ -4,27 +4,30 @@ use std::time::{Duration, Instant};
 
 use meridian_sdk::Admin;
 use meridian_sdk::v1::Shard;
-use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::signals::Signals;
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
+use meridian_terminal::signals::TerminationSignals;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const SHARD_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const PROGRESS_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The result of checking the shards once.
 #[derive(Debug, PartialEq, Eq)]
-pub enum WaitStatus {
+pub enum ShardWaitStatus {
     /// The intended placement is reached.
-    Settled,
+    TargetReached,
     /// Still in progress; the message describes what remains.
     Waiting(String),
     /// The intended placement will not be reached.
     Failed(String),
 }
 
-/// Polls the shards until `check` returns `Settled`, and prints progress periodically. Ctrl-C stops the polling, but
+/// Polls the shards until `check` returns `TargetReached`, and prints progress periodically. Ctrl-C stops the polling, but
 /// the move or drain continues in the cluster.
-pub async fn wait_until_settled(admin: &Admin, mut check: impl FnMut(&[Shard]) -> WaitStatus) -> Outcome {
-    let signals = Signals::listen()?;
+pub async fn wait_for_shard_placement(
+    admin: &Admin,
+    mut check: impl FnMut(&[Shard]) -> ShardWaitStatus,
+) -> CommandOutcome {
+    let signals = TerminationSignals::listen()?;
     let mut last_report_at: Option<Instant> = None;
     loop {
         let shards = tokio::select! {
@@ -32,19 +35,21 @@ pub async fn wait_until_settled(admin: &Admin, mut check: impl FnMut(&[Shard]) -
             exit = signals.wait() => return Ok(exit),
         };
         match check(&shards) {
-            WaitStatus::Settled => return Ok(Exit::Ok),
-            WaitStatus::Failed(message) => return Err(Failure { exit_code: Exit::Rejected, message }),
-            WaitStatus::Waiting(progress)
+            ShardWaitStatus::TargetReached => return Ok(CommandExitCode::Ok),
+            ShardWaitStatus::Failed(message) => {
+                return Err(CommandFailure { exit_code: CommandExitCode::Rejected, message });
+            }
+            ShardWaitStatus::Waiting(progress)
                 if last_report_at
                     .is_none_or(|last_report_at| last_report_at.elapsed() >= PROGRESS_REPORT_INTERVAL) =>
             {
                 eprintln!("{progress}");
                 last_report_at = Some(Instant::now());
             }
-            WaitStatus::Waiting(_) => {}
+            ShardWaitStatus::Waiting(_) => {}
         }
         tokio::select! {
-            () = tokio::time::sleep(POLL_INTERVAL) => {}
+            () = tokio::time::sleep(SHARD_POLL_INTERVAL) => {}
             exit = signals.wait() => return Ok(exit),
         }
     }

@@ -6,10 +6,10 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use futures::TryFutureExt as _;
 use meridian_connect::names::NodeNames;
-use meridian_connect::target::Target;
+use meridian_connect::target::ConnectionFlags;
 use meridian_sdk::v1::{DeleteStreamResponse, Stream, StreamRegions, StreamSettings, UnheardNode};
 use meridian_sdk::{Admin, Reason, SdkError};
-use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::regions::{self, RegionStates};
 use meridian_terminal::suggest::{self, HasReason as _};
 use meridian_terminal::{human, output, prompt};
@@ -19,10 +19,12 @@ use serde::Serialize;
 
 use crate::deletions;
 use crate::retention::{self, RetentionArgs};
-use crate::stream_home::{self, HomeArgs, HomeRow, MoveArgs};
-use crate::stream_regions::{PlacementArgs, dead_letter_names, priority_name, remaining_dead_letters};
-use crate::topic_settings::TopicSettings;
-use crate::transaction::SkipStalledArgs;
+use crate::stream_home::{self, MoveHomeArgs, StreamHomeArgs, StreamHomeRow};
+use crate::stream_regions::{
+    RegionAndPriorityArgs, dead_letter_stream_names, describe_remaining_dead_letter_streams, priority_name,
+};
+use crate::topic_settings::KafkaTopicArgs;
+use crate::transaction::SkipStalledTransactionsArgs;
 
 /// The permission to change and delete streams.
 const MANAGE_STREAMS_PERMISSION: &str = "manage-streams";
@@ -31,32 +33,32 @@ const MANAGE_STREAMS_PERMISSION: &str = "manage-streams";
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Create a stream. Succeeds if the stream already exists with the same settings.
-    Create(Create),
+    Create(CreateStreamArgs),
     /// Show a stream's settings.
     #[command(alias = "show", visible_alias = "describe")]
-    Get(Get),
+    Get(GetStreamArgs),
     /// List all streams.
-    List(List),
+    List(ListStreamsArgs),
     /// Change a stream's settings. Settings that you omit are unchanged. The partition count can only increase.
-    Update(Update),
+    Update(UpdateStreamArgs),
     /// Move the home of a home stream or an ordered stream to another region. A home stream's publishers pause until
     /// that region has all events; an ordered stream's readers pause briefly. Nothing is lost. Safe to repeat.
-    Move(MoveArgs),
+    Move(MoveHomeArgs),
     /// Delete a stream and its events in every region.
-    Delete(Delete),
+    Delete(DeleteStreamArgs),
     /// Delete a stream's events before a time or cursor, in every region.
-    Trim(retention::Trim),
+    Trim(retention::TrimStreamArgs),
     /// Show which of a stream's events each region stores and when they expire. Also explains why expired events are
     /// still stored.
     #[command(visible_alias = "retention")]
-    Explain(retention::ExplainArgs),
+    Explain(retention::ExplainRetentionArgs),
     /// Republish the leftover events of a deleted stream. Leftover events were published in a disconnected region that
     /// had not yet received the deletion.
-    Recover(deletions::Recover),
+    Recover(deletions::RecoverStrayEventsArgs),
     /// Discard the leftover events of a deleted stream. Leftover events were published in a disconnected region that
     /// had not yet received the deletion.
     #[command(visible_alias = "discard")]
-    Forget(deletions::Forget),
+    Forget(deletions::ForgetStrayEventsArgs),
 }
 
 /// The `--timeout` option of the stream commands.
@@ -69,16 +71,16 @@ struct TimeoutArgs {
 
 /// Arguments for `stream create`.
 #[derive(Debug, Args)]
-pub struct Create {
+pub struct CreateStreamArgs {
     /// Name of the stream.
     stream: String,
     /// Number of partitions, 1 to 1,024. Events with the same key go to the same partition.
     #[arg(long, short, value_name = "N", default_value_t = 4)]
     partitions: u32,
     #[command(flatten)]
-    home: HomeArgs,
+    home: StreamHomeArgs,
     #[command(flatten)]
-    placement: PlacementArgs,
+    regions_and_priority: RegionAndPriorityArgs,
     #[command(flatten)]
     retention: RetentionArgs,
     /// Acknowledge events only after at least N regions have them on disk, even if the publisher requests fewer
@@ -89,9 +91,9 @@ pub struct Create {
     #[arg(long)]
     deletion_protection: bool,
     #[command(flatten)]
-    skip_stalled: SkipStalledArgs,
+    skip_stalled_transactions: SkipStalledTransactionsArgs,
     #[command(flatten)]
-    topic_settings: TopicSettings,
+    topic_settings: KafkaTopicArgs,
     /// Add a label. Can be repeated.
     #[arg(long, value_name = "KEY=VALUE", value_parser = human::parse_label)]
     label: Vec<(String, String)>,
@@ -101,12 +103,12 @@ pub struct Create {
     #[command(flatten)]
     timeout_args: TimeoutArgs,
     #[command(flatten)]
-    target: Target,
+    connection: ConnectionFlags,
 }
 
 /// Arguments for `stream get`.
 #[derive(Debug, Args)]
-pub struct Get {
+pub struct GetStreamArgs {
     /// Name of the stream.
     stream: String,
     /// Print JSON.
@@ -115,12 +117,12 @@ pub struct Get {
     #[command(flatten)]
     timeout_args: TimeoutArgs,
     #[command(flatten)]
-    target: Target,
+    connection: ConnectionFlags,
 }
 
 /// Arguments for `stream list`.
 #[derive(Debug, Args)]
-pub struct List {
+pub struct ListStreamsArgs {
     /// List deleted streams that have leftover events. Leftover events were published in a disconnected region that had
     /// not yet received the deletion.
     #[arg(long)]
@@ -131,12 +133,12 @@ pub struct List {
     #[command(flatten)]
     timeout_args: TimeoutArgs,
     #[command(flatten)]
-    target: Target,
+    connection: ConnectionFlags,
 }
 
 /// Arguments for `stream update`.
 #[derive(Debug, Args)]
-pub struct Update {
+pub struct UpdateStreamArgs {
     /// Name of the stream.
     stream: String,
     /// Increase the partition count to N. Some keys move to other partitions.
@@ -147,7 +149,7 @@ pub struct Update {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     automatic_failover: Option<bool>,
     #[command(flatten)]
-    placement: PlacementArgs,
+    regions_and_priority: RegionAndPriorityArgs,
     /// Lift the restriction of `--regions`: store the stream in all regions that its tenant may use.
     #[arg(long, conflicts_with = "regions")]
     all_regions: bool,
@@ -170,9 +172,9 @@ pub struct Update {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     deletion_protection: Option<bool>,
     #[command(flatten)]
-    skip_stalled: SkipStalledArgs,
+    skip_stalled_transactions: SkipStalledTransactionsArgs,
     #[command(flatten)]
-    topic_settings: TopicSettings,
+    topic_settings: KafkaTopicArgs,
     /// Set a label. Can be repeated.
     #[arg(long, value_name = "KEY=VALUE", value_parser = human::parse_label)]
     label: Vec<(String, String)>,
@@ -189,12 +191,12 @@ pub struct Update {
     #[command(flatten)]
     timeout_args: TimeoutArgs,
     #[command(flatten)]
-    target: Target,
+    connection: ConnectionFlags,
 }
 
 /// Arguments for `stream delete`.
 #[derive(Debug, Args)]
-pub struct Delete {
+pub struct DeleteStreamArgs {
     /// Name of the stream.
     stream: String,
     /// Skip the confirmation prompt. Without a terminal, the command proceeds unless standard input is "no".
@@ -206,7 +208,7 @@ pub struct Delete {
     #[command(flatten)]
     timeout_args: TimeoutArgs,
     #[command(flatten)]
-    target: Target,
+    connection: ConnectionFlags,
 }
 
 /// A stream as shown in text and JSON output.
@@ -224,12 +226,12 @@ struct StreamRow {
     min_regions: u32,
     deletion_protection: bool,
     /// The state of each region that stores a restricted stream, or once did.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    regions: RegionStates,
+    #[serde(rename = "regions", skip_serializing_if = "BTreeMap::is_empty")]
+    region_states: RegionStates,
     #[serde(skip_serializing_if = "Option::is_none")]
     priority: Option<&'static str>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    home: Option<HomeRow>,
+    home: Option<StreamHomeRow>,
     /// The configured size limit, if any. Below 1 MiB, it applies only to Kafka producers.
     max_message_bytes: Option<usize>,
     /// The Kafka cleanup policy that applies.
@@ -237,8 +239,8 @@ struct StreamRow {
     labels: BTreeMap<String, String>,
     created_at_ms: u64,
     version: u64,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    created: Option<bool>,
+    #[serde(rename = "created", skip_serializing_if = "Option::is_none")]
+    was_created: Option<bool>,
 }
 
 /// One region's retention override.
@@ -248,58 +250,58 @@ struct RegionRetentionRow {
     retention_bytes: Option<u64>,
 }
 
-pub async fn run(command: Command) -> Outcome {
+pub async fn run(command: Command) -> CommandOutcome {
     match command {
-        Command::Create(args) => Box::pin(create(args)).await,
+        Command::Create(args) => Box::pin(create_stream(args)).await,
         Command::Get(args) => {
-            let admin = args.target.any_region_client(args.timeout_args.timeout)?.admin();
+            let admin = args.connection.any_region_client(args.timeout_args.timeout)?.admin();
             let stream =
                 suggest::with_stream_suggestions(&admin, &args.stream, admin.get_stream(&args.stream).await)
                     .await?;
-            if let Some(message) = regions::blocked_erasure(&stream.regions) {
+            if let Some(message) = regions::blocked_erasure_message(&stream.regions) {
                 eprintln!("meridian: warning: {message}");
             }
             print_stream(&StreamRow::from(stream), args.json)
         }
-        Command::List(args) => list(args).await,
-        Command::Update(args) => Box::pin(update(args)).await,
+        Command::List(args) => list_streams(args).await,
+        Command::Update(args) => Box::pin(update_stream(args)).await,
         Command::Move(args) => {
             let stream = Box::pin(stream_home::move_home(&args)).await?;
             print_stream(&StreamRow::from(stream), args.json)
         }
-        Command::Trim(args) => retention::trim(args).await,
-        Command::Explain(args) => retention::explain(args).await,
-        Command::Recover(args) => deletions::recover(args).await,
-        Command::Forget(args) => deletions::forget(args).await,
-        Command::Delete(args) => delete(args).await,
+        Command::Trim(args) => retention::trim_stream(args).await,
+        Command::Explain(args) => retention::explain_retention(args).await,
+        Command::Recover(args) => deletions::recover_stray_events(args).await,
+        Command::Forget(args) => deletions::forget_stray_events(args).await,
+        Command::Delete(args) => delete_stream(args).await,
     }
 }
 
-async fn delete(args: Delete) -> Outcome {
-    let admin = args.target.any_region_client(args.timeout_args.timeout)?.admin();
+async fn delete_stream(args: DeleteStreamArgs) -> CommandOutcome {
+    let admin = args.connection.any_region_client(args.timeout_args.timeout)?.admin();
     let delete_response = match confirm_and_delete(&args, &admin).await? {
         Err(error) if args.ignore_not_found && error.reason() == Some(Reason::StreamNotFound) => {
             eprintln!("stream {} does not exist", args.stream);
-            return Ok(Exit::Ok);
+            return Ok(CommandExitCode::Ok);
         }
         delete_response => suggest::with_stream_suggestions(&admin, &args.stream, delete_response).await?,
     };
     eprintln!("deleted stream {}", args.stream);
     let consequence = "until a node has applied the deletion, it still accepts events for the deleted stream. To find such \
      events, run `meridian stream list --deleted`";
-    warn_about_unconfirmed_nodes(&delete_response.unheard, consequence, &args.target, &admin).await;
-    Ok(Exit::Ok)
+    warn_about_unconfirmed_nodes(&delete_response.unheard, consequence, &args.connection, &admin).await;
+    Ok(CommandExitCode::Ok)
 }
 
 /// Asks for confirmation and deletes the stream. The outer error means that the user declined; the inner result is the
 /// node's response.
 async fn confirm_and_delete(
-    args: &Delete,
+    args: &DeleteStreamArgs,
     admin: &Admin,
-) -> Result<Result<DeleteStreamResponse, SdkError>, Failure> {
+) -> Result<Result<DeleteStreamResponse, SdkError>, CommandFailure> {
     if args.yes || !prompt::is_interactive() {
         if !args.yes {
-            prompt::abort_on_piped_no()?;
+            prompt::abort_if_stdin_says_no()?;
         }
         return Ok(admin.delete(&args.stream).await);
     }
@@ -315,8 +317,8 @@ async fn confirm_and_delete(
     Ok(admin.delete_only(&args.stream, StreamId(stream.id)).await)
 }
 
-async fn create(args: Create) -> Outcome {
-    let client = args.target.any_region_client(args.timeout_args.timeout)?;
+async fn create_stream(args: CreateStreamArgs) -> CommandOutcome {
+    let client = args.connection.any_region_client(args.timeout_args.timeout)?;
     let mut settings = StreamSettings {
         partitions: args.partitions,
         labels: args.label.into_iter().collect(),
@@ -326,47 +328,51 @@ async fn create(args: Create) -> Outcome {
         ..StreamSettings::default()
     };
     args.retention.apply_to(&mut settings);
-    args.skip_stalled.apply_to(&mut settings);
+    args.skip_stalled_transactions.apply_to(&mut settings);
     args.topic_settings.apply(&mut settings);
-    args.placement.apply_to(&mut settings);
+    args.regions_and_priority.apply_to(&mut settings);
     let admin = client.admin();
     let response = admin.create(&args.stream, settings).await?;
     warn_about_unconfirmed_nodes(
         &response.unheard,
         "until a node has applied the change, it may reject events for the new stream",
-        &args.target,
+        &args.connection,
         &admin,
     )
     .await;
-    let row =
-        StreamRow { created: Some(response.created), ..StreamRow::from(response.stream.unwrap_or_default()) };
+    let row = StreamRow {
+        was_created: Some(response.created),
+        ..StreamRow::from(response.stream.unwrap_or_default())
+    };
     if !args.json {
         let status = if response.created { "created" } else { "already exists with these settings:" };
         eprintln!("stream {} {status}", row.name);
     }
     if let (Some(home), Some(requested)) = (&row.home, args.home.settings()) {
-        if let Some(warning) = home.mismatch_warning(&row.name, &requested) {
+        if let Some(warning) = home.settings_mismatch_warning(&row.name, &requested) {
             eprintln!("meridian: warning: {warning}");
         }
         regions::warn_if_no_witness(&admin).await;
     }
-    if args.target.region_name().is_some() && row.regions.is_empty() {
-        regions::note_unrestricted(&admin, "stream", &row.name).await;
+    if args.connection.region_name().is_some() && row.region_states.is_empty() {
+        regions::print_stored_in_all_regions_note(&admin, "stream", &row.name).await;
     }
     if args.stream.contains('.')
         && let Ok(topology) = admin.topology().await
-        && let Some(warning) =
-            topology.regions.iter().find_map(|region| hidden_topic_warning(&args.stream, &region.name))
+        && let Some(warning) = topology
+            .regions
+            .iter()
+            .find_map(|region| shadowed_kafka_topic_warning(&args.stream, &region.name))
     {
         eprintln!("meridian: warning: {warning}");
     }
-    row.check_protection_enabled(args.deletion_protection)?;
+    row.check_deletion_protection_enabled(args.deletion_protection)?;
     print_stream(&row, args.json)
 }
 
 /// Returns a warning if a stream is named `REGION.STREAM`, because it then hides the Kafka topic that carries that
 /// region's events.
-fn hidden_topic_warning(name: &str, region: &str) -> Option<String> {
+fn shadowed_kafka_topic_warning(name: &str, region: &str) -> Option<String> {
     let stream = name.strip_prefix(region)?.strip_prefix('.').filter(|stream| !stream.is_empty())?;
     Some(format!(
         "stream {name} hides the Kafka topic of the same name. Kafka consumers in other regions need \
@@ -379,7 +385,7 @@ fn hidden_topic_warning(name: &str, region: &str) -> Option<String> {
 async fn warn_about_unconfirmed_nodes(
     unconfirmed_nodes: &[UnheardNode],
     consequence: &str,
-    target: &Target,
+    target: &ConnectionFlags,
     admin: &Admin,
 ) {
     if unconfirmed_nodes.is_empty() {
@@ -389,23 +395,25 @@ async fn warn_about_unconfirmed_nodes(
         Ok(topology) => target.node_names(&topology).unwrap_or_default(),
         Err(_) => NodeNames::default(),
     };
-    let nodes: Vec<String> =
-        unconfirmed_nodes.iter().map(|node| format!("{} in {}", names.label(node.id), node.region)).collect();
+    let nodes: Vec<String> = unconfirmed_nodes
+        .iter()
+        .map(|node| format!("{} in {}", names.format_node(node.id), node.region))
+        .collect();
     eprintln!("meridian: the change is not yet confirmed by node {}; {consequence}", nodes.join(", node "));
 }
 
-async fn list(args: List) -> Outcome {
-    let client = args.target.any_region_client(args.timeout_args.timeout)?;
+async fn list_streams(args: ListStreamsArgs) -> CommandOutcome {
+    let client = args.connection.any_region_client(args.timeout_args.timeout)?;
     if args.deleted {
-        return deletions::list(&client.admin(), args.json).await;
+        return deletions::list_deleted_streams(&client.admin(), args.json).await;
     }
     let rows: Vec<StreamRow> =
         client.admin().list_streams().await?.into_iter().map(StreamRow::from).collect();
     if args.json {
         output::print_json(&rows)?;
-        return Ok(Exit::Ok);
+        return Ok(CommandExitCode::Ok);
     }
-    let has_restricted_stream = rows.iter().any(|row| !row.regions.is_empty());
+    let has_restricted_stream = rows.iter().any(|row| !row.region_states.is_empty());
     let home_width =
         rows.iter().filter_map(|row| Some(row.home.as_ref()?.summary().len().max("HOME".len()))).max();
     let print_row = |[name, partitions, time_limit, size_limit, id, home, regions]: [&str; 7]| {
@@ -417,17 +425,21 @@ async fn list(args: List) -> Outcome {
     };
     print_row(["STREAM", "PARTITIONS", "RETENTION", "SIZE LIMIT", "ID", "HOME", "REGIONS"])?;
     for row in rows {
-        let (time_limit, size_limit) = row.retention_text();
+        let (time_limit, size_limit) = row.retention_time_and_size_text();
         let (partitions, id) = (row.partitions.to_string(), row.id.to_string());
-        let regions = if row.regions.is_empty() { "all".to_owned() } else { regions::describe(&row.regions) };
-        let home = row.home.as_ref().map_or_else(|| "-".to_owned(), HomeRow::summary);
+        let regions = if row.region_states.is_empty() {
+            "all".to_owned()
+        } else {
+            regions::describe_region_states(&row.region_states)
+        };
+        let home = row.home.as_ref().map_or_else(|| "-".to_owned(), StreamHomeRow::summary);
         print_row([row.name.as_str(), &partitions, &time_limit, &size_limit, &id, &home, &regions])?;
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
-async fn update(args: Update) -> Outcome {
-    let client = args.target.any_region_client(args.timeout_args.timeout)?;
+async fn update_stream(args: UpdateStreamArgs) -> CommandOutcome {
+    let client = args.connection.any_region_client(args.timeout_args.timeout)?;
     let admin = client.admin();
     let current_stream = admin.get_stream_to(MANAGE_STREAMS_PERMISSION, &args.stream).await;
     let current_stream = suggest::with_stream_suggestions(&admin, &args.stream, current_stream).await?;
@@ -439,22 +451,33 @@ async fn update(args: Update) -> Outcome {
     {
         eprintln!("meridian: stream {} has no retention override for region {region}", args.stream);
     }
-    let settings = apply_update(old_settings.clone(), &args);
+    let settings = apply_stream_update(old_settings.clone(), &args);
     let retention_settings_of = |source: &StreamSettings| {
         (source.retention_ms, source.retention_bytes, source.region_retention.clone())
     };
     if retention_settings_of(&old_settings) != retention_settings_of(&settings) {
         let is_retention_shorter = shortens_retention(&old_settings, &settings);
-        retention::confirm_settings(&args.target, &args.stream, &settings, is_retention_shorter, args.yes)
-            .await?;
+        retention::confirm_retention_change(
+            &args.connection,
+            &args.stream,
+            &settings,
+            is_retention_shorter,
+            args.yes,
+        )
+        .await?;
     }
     let subject = format!("stream {}", args.stream);
-    regions::confirm_removal(&subject, &current_stream.regions, &args.placement.region_names(), args.yes)?;
+    regions::confirm_region_removal(
+        &subject,
+        &current_stream.regions,
+        &args.regions_and_priority.region_names(),
+        args.yes,
+    )?;
     // Read the queues first, because those of a removed region end.
-    let checks_erasure = args.wait || !args.placement.region_names().is_empty();
+    let checks_erasure = args.wait || !args.regions_and_priority.region_names().is_empty();
     let mut dead_letters = None;
     if checks_erasure {
-        dead_letters = Some(dead_letter_names(&admin, &args.stream).await);
+        dead_letters = Some(dead_letter_stream_names(&admin, &args.stream).await);
     }
     if let Some(enabled) = args.automatic_failover {
         Box::pin(admin.set_automatic_failover(&args.stream, enabled)).await?;
@@ -464,12 +487,12 @@ async fn update(args: Update) -> Outcome {
     let mut stream = admin.update_stream(&args.stream, settings, current_stream.version).await?;
     if args.wait {
         let current_regions = || admin.get_stream(&args.stream).map_ok(|stream| stream.regions);
-        regions::wait_until_erased(current_regions).await?;
+        regions::wait_until_copies_erased(current_regions).await?;
         stream = admin.get_stream(&args.stream).await?;
     }
     let mut remaining = Vec::new();
     if let Some(names) = dead_letters {
-        remaining = remaining_dead_letters(&stream, &names, &admin.list_streams().await?);
+        remaining = describe_remaining_dead_letter_streams(&stream, &names, &admin.list_streams().await?);
     }
     if !remaining.is_empty() {
         let message = format!(
@@ -478,7 +501,7 @@ async fn update(args: Update) -> Outcome {
             remaining.join(", ")
         );
         if args.wait {
-            return Err(Failure { exit_code: Exit::CheckFailed, message });
+            return Err(CommandFailure { exit_code: CommandExitCode::CheckFailed, message });
         }
         eprintln!("meridian: {message}");
     }
@@ -486,7 +509,7 @@ async fn update(args: Update) -> Outcome {
     if !args.json {
         eprintln!("stream {} is now at version {}", row.name, row.version);
     }
-    row.check_protection_enabled(args.deletion_protection == Some(true))?;
+    row.check_deletion_protection_enabled(args.deletion_protection == Some(true))?;
     print_stream(&row, args.json)
 }
 
@@ -510,7 +533,7 @@ pub fn shortens_retention(old_settings: &StreamSettings, new_settings: &StreamSe
     })
 }
 
-fn apply_update(mut settings: StreamSettings, args: &Update) -> StreamSettings {
+fn apply_stream_update(mut settings: StreamSettings, args: &UpdateStreamArgs) -> StreamSettings {
     // An unset home is preserved, even if it has moved since the settings were read.
     settings.home = None;
     settings.partitions = args.partitions.unwrap_or(settings.partitions);
@@ -524,9 +547,9 @@ fn apply_update(mut settings: StreamSettings, args: &Update) -> StreamSettings {
         settings.region_retention.remove(region);
     }
     args.retention.apply_to(&mut settings);
-    args.skip_stalled.apply_to(&mut settings);
+    args.skip_stalled_transactions.apply_to(&mut settings);
     args.topic_settings.apply(&mut settings);
-    args.placement.apply_to(&mut settings);
+    args.regions_and_priority.apply_to(&mut settings);
     if args.all_regions {
         settings.regions = Some(StreamRegions::default());
     }
@@ -539,7 +562,7 @@ fn apply_update(mut settings: StreamSettings, args: &Update) -> StreamSettings {
 
 impl From<Stream> for StreamRow {
     fn from(stream: Stream) -> Self {
-        let home = HomeRow::from_stream(&stream);
+        let home = StreamHomeRow::from_stream(&stream);
         let name = stream.name.unwrap_or_default();
         let settings = stream.settings.unwrap_or_default();
         let has_retention = settings.retention_ms.is_some() || settings.retention_bytes.is_some();
@@ -547,7 +570,7 @@ impl From<Stream> for StreamRow {
             name: name.stream,
             tenant: name.tenant,
             id: stream.id,
-            regions: regions::states(&stream.regions),
+            region_states: regions::region_states(&stream.regions),
             priority: priority_name(&settings),
             home,
             partitions: settings.partitions,
@@ -568,14 +591,14 @@ impl From<Stream> for StreamRow {
             labels: settings.labels,
             created_at_ms: stream.created_at_ms,
             version: stream.version,
-            created: None,
+            was_created: None,
         }
     }
 }
 
 impl StreamRow {
     /// Fails if deletion protection was requested but is off, which happens when an older node ignores the setting.
-    fn check_protection_enabled(&self, is_requested: bool) -> Result<(), Failure> {
+    fn check_deletion_protection_enabled(&self, is_requested: bool) -> Result<(), CommandFailure> {
         if self.deletion_protection || !is_requested {
             return Ok(());
         }
@@ -584,35 +607,41 @@ impl StreamRow {
              upgrade the cluster",
             self.name
         );
-        Err(Failure { exit_code: Exit::Rejected, message })
+        Err(CommandFailure { exit_code: CommandExitCode::Rejected, message })
     }
 
-    fn event_size_text(&self) -> String {
-        let limit_text = format!("at most {}", human::bytes(limits::event_bytes(&self.labels) as u64));
+    fn event_size_limit_text(&self) -> String {
+        let limit_text = format!("at most {}", human::format_bytes(limits::event_bytes(&self.labels) as u64));
         match self.max_message_bytes.filter(|bytes| *bytes < limits::EVENT_BYTES) {
-            Some(bytes) => format!("{limit_text} (Kafka batches: {})", human::bytes(bytes as u64)),
+            Some(bytes) => format!("{limit_text} (Kafka batches: {})", human::format_bytes(bytes as u64)),
             None => limit_text,
         }
     }
 
-    fn retention_text(&self) -> (String, String) {
-        (retention::format_time_limit(self.retention_ms), retention::format_size_limit(self.retention_bytes))
+    fn retention_time_and_size_text(&self) -> (String, String) {
+        (
+            retention::format_retention_time(self.retention_ms),
+            retention::format_retention_size(self.retention_bytes),
+        )
     }
 }
 
-fn print_stream(row: &StreamRow, as_json: bool) -> Outcome {
+fn print_stream(row: &StreamRow, as_json: bool) -> CommandOutcome {
     if as_json {
         output::print_json(row)?;
-        return Ok(Exit::Ok);
+        return Ok(CommandExitCode::Ok);
     }
-    let (time_limit, size_limit_text) = row.retention_text();
+    let (time_limit, size_limit_text) = row.retention_time_and_size_text();
     output::print_line(format_args!("stream:      {} (id {}, tenant {})", row.name, row.id, row.tenant))?;
     output::print_line(format_args!("partitions:  {}", row.partitions))?;
-    for line in row.home.iter().flat_map(HomeRow::lines) {
+    for line in row.home.iter().flat_map(StreamHomeRow::to_text_lines) {
         output::print_line(line)?;
     }
-    if !row.regions.is_empty() {
-        output::print_line(format_args!("regions:     {}", regions::describe(&row.regions)))?;
+    if !row.region_states.is_empty() {
+        output::print_line(format_args!(
+            "regions:     {}",
+            regions::describe_region_states(&row.region_states)
+        ))?;
     }
     if let Some(priority) = row.priority {
         output::print_line(format_args!("priority:    {priority}"))?;
@@ -620,14 +649,14 @@ fn print_stream(row: &StreamRow, as_json: bool) -> Outcome {
     output::print_line(format_args!("retention:   {time_limit}, size limit per lane: {size_limit_text}"))?;
     for (region, overrides) in &row.region_retention {
         // Print only the limits that this region overrides.
-        let time_limit = overrides.retention_ms.map(|ms| retention::format_time_limit(Some(ms)));
+        let time_limit = overrides.retention_ms.map(|ms| retention::format_retention_time(Some(ms)));
         let size_limit_text = overrides
             .retention_bytes
-            .map(|bytes| format!("size limit per lane: {}", retention::format_size_limit(Some(bytes))));
+            .map(|bytes| format!("size limit per lane: {}", retention::format_retention_size(Some(bytes))));
         let overrides: Vec<String> = time_limit.into_iter().chain(size_limit_text).collect();
         output::print_line(format_args!("  in {region}: {}", overrides.join(", ")))?;
     }
-    output::print_line(format_args!("event size:  {}", row.event_size_text()))?;
+    output::print_line(format_args!("event size:  {}", row.event_size_limit_text()))?;
     output::print_line(format_args!("cleanup:     {} (Kafka's cleanup.policy)", row.cleanup_policy))?;
     if row.min_regions > 1 {
         output::print_line(format_args!(
@@ -642,7 +671,7 @@ fn print_stream(row: &StreamRow, as_json: bool) -> Outcome {
         output::print_line(format_args!("label:       {key}={value}"))?;
     }
     output::print_line(format_args!("version:     {}", row.version))?;
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 #[cfg(test)]
@@ -652,7 +681,7 @@ mod tests {
     use super::*;
     use crate::commands::{Cli, Command as CliCommand};
 
-    fn parse_update_args(options: &str) -> Update {
+    fn parse_update_args(options: &str) -> UpdateStreamArgs {
         let command_line = format!("meridian stream update s --endpoint a:1 {options}");
         match Cli::try_parse_from(command_line.split_whitespace()).unwrap().command {
             CliCommand::Stream(Command::Update(args)) => args,
@@ -662,10 +691,10 @@ mod tests {
 
     #[test]
     fn warns_if_name_hides_regional_topic() {
-        let warning = hidden_topic_warning("eu.orders", "eu").unwrap();
+        let warning = shadowed_kafka_topic_warning("eu.orders", "eu").unwrap();
         assert!(warning.contains("stream eu.orders hides the Kafka topic"), "{warning}");
         for name in ["orders", "eu", "eu.", "europe.orders", "us.orders"] {
-            assert_eq!(hidden_topic_warning(name, "eu"), None, "{name}");
+            assert_eq!(shadowed_kafka_topic_warning(name, "eu"), None, "{name}");
         }
     }
 
@@ -678,27 +707,31 @@ mod tests {
             labels: [("a".to_owned(), "1".to_owned()), ("b".to_owned(), "2".to_owned())].into(),
             ..StreamSettings::default()
         };
-        assert_eq!(apply_update(old_settings.clone(), &parse_update_args("")), old_settings);
-        let new_settings = apply_update(
+        assert_eq!(apply_stream_update(old_settings.clone(), &parse_update_args("")), old_settings);
+        let new_settings = apply_stream_update(
             old_settings.clone(),
             &parse_update_args("--partitions 8 --label a=3 --remove-label b"),
         );
         assert_eq!(new_settings.partitions, 8);
-        let protection_after =
-            |options| apply_update(old_settings.clone(), &parse_update_args(options)).deletion_protection;
+        let protection_after = |options| {
+            apply_stream_update(old_settings.clone(), &parse_update_args(options)).deletion_protection
+        };
         assert_eq!(protection_after("--deletion-protection"), Some(true));
         assert_eq!(protection_after("--deletion-protection=false"), Some(false));
         assert_eq!(new_settings.labels, [("a".to_owned(), "3".to_owned())].into());
         assert_eq!((new_settings.retention_ms, new_settings.retention_bytes), (Some(5), Some(6)));
-        let settings_with_overrides = apply_update(
+        let settings_with_overrides = apply_stream_update(
             old_settings.clone(),
             &parse_update_args("--region-retention eu=1d --region-retention ap=2d"),
         );
         assert_eq!(settings_with_overrides.region_retention["eu"].retention_ms, Some(86_400_000));
-        let without_eu =
-            apply_update(settings_with_overrides.clone(), &parse_update_args("--remove-region-retention eu"));
+        let without_eu = apply_stream_update(
+            settings_with_overrides.clone(),
+            &parse_update_args("--remove-region-retention eu"),
+        );
         assert_eq!(without_eu.region_retention.keys().collect::<Vec<_>>(), ["ap"]);
-        let unlimited_settings = apply_update(settings_with_overrides, &parse_update_args("--no-retention"));
+        let unlimited_settings =
+            apply_stream_update(settings_with_overrides, &parse_update_args("--no-retention"));
         assert_eq!(
             unlimited_settings,
             StreamSettings { retention_ms: None, retention_bytes: None, ..old_settings }
@@ -707,18 +740,20 @@ mod tests {
 
     #[test]
     fn update_sets_and_lifts_regions() {
-        let restricted =
-            apply_update(StreamSettings::default(), &parse_update_args("--regions eu,uk --priority high"));
+        let restricted = apply_stream_update(
+            StreamSettings::default(),
+            &parse_update_args("--regions eu,uk --priority high"),
+        );
         assert_eq!(restricted.regions.clone().unwrap().names, ["eu", "uk"]);
-        assert_eq!(apply_update(restricted.clone(), &parse_update_args("")), restricted);
-        let lifted = apply_update(restricted, &parse_update_args("--all-regions"));
+        assert_eq!(apply_stream_update(restricted.clone(), &parse_update_args("")), restricted);
+        let lifted = apply_stream_update(restricted, &parse_update_args("--all-regions"));
         assert_eq!((priority_name(&lifted), lifted.regions), (Some("high"), Some(StreamRegions::default())));
     }
 
     #[test]
     fn topic_settings_are_shown_as_settings() {
         let row_for_options = |options: &str| {
-            let settings = apply_update(StreamSettings::default(), &parse_update_args(options));
+            let settings = apply_stream_update(StreamSettings::default(), &parse_update_args(options));
             StreamRow::from(Stream { settings: Some(settings), ..Stream::default() })
         };
         let json = serde_json::to_value(row_for_options("--max-message-bytes 5MiB --cleanup-policy compact"))
@@ -732,9 +767,9 @@ mod tests {
         );
         let default_row = row_for_options("--partitions 1");
         assert_eq!((default_row.max_message_bytes, default_row.cleanup_policy.as_str()), (None, "delete"));
-        assert_eq!(row_for_options("--max-message-bytes 5MiB").event_size_text(), "at most 5.0 MiB");
+        assert_eq!(row_for_options("--max-message-bytes 5MiB").event_size_limit_text(), "at most 5.0 MiB");
         assert_eq!(
-            row_for_options("--max-message-bytes 2KiB").event_size_text(),
+            row_for_options("--max-message-bytes 2KiB").event_size_limit_text(),
             "at most 1.0 MiB (Kafka batches: 2.0 KiB)"
         );
     }
@@ -742,14 +777,15 @@ mod tests {
     #[test]
     fn topic_settings_are_sent_as_labels() {
         let options = parse_update_args("--max-message-bytes 5MiB --cleanup-policy compact");
-        let labels = apply_update(StreamSettings::default(), &options).labels;
+        let labels = apply_stream_update(StreamSettings::default(), &options).labels;
         assert_eq!(labels["kafka.max.message.bytes"], "5242880");
         assert_eq!(labels["kafka.cleanup.policy"], "compact");
     }
 
     #[test]
     fn detects_shorter_retention_in_any_region() {
-        let settings = |options: &str| apply_update(StreamSettings::default(), &parse_update_args(options));
+        let settings =
+            |options: &str| apply_stream_update(StreamSettings::default(), &parse_update_args(options));
         let update_shortens_retention = |old_settings: &str, new_settings: &str| {
             shortens_retention(&settings(old_settings), &settings(new_settings))
         };

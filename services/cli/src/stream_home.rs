@@ -4,28 +4,28 @@
 use std::time::Duration;
 
 use clap::{ArgGroup, Args, ValueEnum};
-use meridian_connect::target::Target;
+use meridian_connect::target::ConnectionFlags;
 use meridian_sdk::v1::home_segment::Kind;
 use meridian_sdk::v1::{HomeSegment, HomeSettings, Stream};
-use meridian_terminal::exit::Failure;
+use meridian_terminal::exit::CommandFailure;
 use meridian_terminal::{human, prompt, suggest, timestamp};
 use meridian_types::RegionName;
 use serde::Serialize;
 
 /// The values of `--order`.
 #[derive(Clone, Copy, Debug, ValueEnum)]
-pub enum Order {
+pub enum StreamOrderArg {
     Global,
 }
 
 /// The options of `stream create` that make a home stream or an ordered stream.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("kind").multiple(true))]
-pub struct HomeArgs {
+pub struct StreamHomeArgs {
     /// With `global`, create an ordered stream. Every region stores its own publishers' events, and readers in all
     /// regions receive each partition in the same order. A stream's kind cannot change.
     #[arg(long, value_name = "ORDER", group = "kind")]
-    order: Option<Order>,
+    order: Option<StreamOrderArg>,
     /// Create a home stream, which only this region writes. Other regions forward publishes to it, and every region has
     /// the same order and Kafka offsets. The home can be moved later, but a stream cannot gain or lose a home. With
     /// `--order global`, the home only proposes the order, and defaults to the region that the command connects to.
@@ -37,7 +37,7 @@ pub struct HomeArgs {
     automatic_failover: bool,
 }
 
-impl HomeArgs {
+impl StreamHomeArgs {
     pub fn settings(&self) -> Option<HomeSettings> {
         let global_order = self.order.is_some();
         (global_order || self.home.is_some()).then(|| HomeSettings {
@@ -50,7 +50,7 @@ impl HomeArgs {
 
 /// Arguments for `stream move`.
 #[derive(Debug, Args)]
-pub struct MoveArgs {
+pub struct MoveHomeArgs {
     /// Name of the home stream or ordered stream.
     stream: String,
     /// The new home region.
@@ -70,18 +70,18 @@ pub struct MoveArgs {
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
-    target: Target,
+    connection: ConnectionFlags,
 }
 
 /// Moves a stream's home, and returns the stream.
-pub async fn move_home(args: &MoveArgs) -> Result<Stream, Failure> {
+pub async fn move_home(args: &MoveHomeArgs) -> Result<Stream, CommandFailure> {
     let (name, to) = (&args.stream, args.to.as_str());
-    let admin = args.target.preferred_region_client(to, args.timeout)?.admin();
-    if args.force && !Box::pin(admin.get_stream(name)).await.is_ok_and(|stream| is_ordered(&stream)) {
+    let admin = args.connection.preferred_region_client(to, args.timeout)?.admin();
+    if args.force && !Box::pin(admin.get_stream(name)).await.is_ok_and(|stream| is_ordered_stream(&stream)) {
         let question = format!(
             "force the home of stream {name} to region {to}? Events that region {to} does not have yet will be appended later."
         );
-        prompt::confirm_unless(args.yes, &question)?;
+        prompt::confirm_unless_assume_yes(args.yes, &question)?;
     }
     let result = Box::pin(admin.move_home(name, to, args.force)).await;
     let response = suggest::with_stream_suggestions(&admin, name, result).await?;
@@ -93,38 +93,43 @@ pub async fn move_home(args: &MoveArgs) -> Result<Stream, Failure> {
     Ok(response.stream.unwrap_or_default())
 }
 
-fn is_ordered(stream: &Stream) -> bool {
+fn is_ordered_stream(stream: &Stream) -> bool {
     stream.settings.as_ref().and_then(|settings| settings.home.as_ref()).is_some_and(|home| home.global_order)
 }
 
 /// A stream's home as shown in text and JSON output.
 #[derive(Debug, Serialize)]
-pub struct HomeRow {
+pub struct StreamHomeRow {
     region: String,
     automatic_failover: bool,
     /// True for an ordered stream.
-    global_order: bool,
+    #[serde(rename = "global_order")]
+    has_global_order: bool,
     /// The regions of which a majority decides an ordered stream's order.
-    voters: Vec<String>,
+    #[serde(rename = "voters")]
+    voter_regions: Vec<String>,
     term: u32,
-    moving_to: Option<String>,
+    #[serde(rename = "moving_to")]
+    moving_to_region: Option<String>,
     /// The latest finished segments, oldest first.
-    segments: Vec<SegmentRow>,
+    #[serde(rename = "segments")]
+    home_history: Vec<HomeHistoryRow>,
 }
 
 #[derive(Debug, Serialize)]
-struct SegmentRow {
+struct HomeHistoryRow {
     region: String,
     /// One of `planned`, `forced` and `late`.
     kind: &'static str,
     /// Includes transaction markers.
-    events: u64,
+    #[serde(rename = "events")]
+    event_count: u64,
     ended_at_ms: u64,
     #[serde(skip)]
     explanation: &'static str,
 }
 
-impl From<&HomeSegment> for SegmentRow {
+impl From<&HomeSegment> for HomeHistoryRow {
     fn from(segment: &HomeSegment) -> Self {
         let (kind, explanation) = match segment.kind() {
             Kind::Planned => ("planned", "until a planned move"),
@@ -132,28 +137,29 @@ impl From<&HomeSegment> for SegmentRow {
             Kind::Late => ("late", "appended late"),
             Kind::Unspecified => ("unknown", "ended"),
         };
-        let (region, events, ended_at_ms) = (segment.region.clone(), segment.events, segment.ended_at_ms);
-        Self { region, kind, events, ended_at_ms, explanation }
+        let (region, event_count, ended_at_ms) =
+            (segment.region.clone(), segment.events, segment.ended_at_ms);
+        Self { region, kind, event_count, ended_at_ms, explanation }
     }
 }
 
-impl HomeRow {
+impl StreamHomeRow {
     /// Returns `None` unless `stream` has a home.
     pub fn from_stream(stream: &Stream) -> Option<Self> {
         let (settings, status) = (stream.settings.as_ref()?.home.as_ref()?, stream.home.as_ref()?);
         Some(Self {
             region: settings.region.clone(),
             automatic_failover: settings.automatic_failover,
-            global_order: settings.global_order,
-            voters: status.voters.clone(),
+            has_global_order: settings.global_order,
+            voter_regions: status.voters.clone(),
             term: status.term,
-            moving_to: Some(status.moving_to.clone()).filter(|region| !region.is_empty()),
-            segments: status.segments.iter().map(SegmentRow::from).collect(),
+            moving_to_region: Some(status.moving_to.clone()).filter(|region| !region.is_empty()),
+            home_history: status.segments.iter().map(HomeHistoryRow::from).collect(),
         })
     }
 
     /// Returns a warning if `stream create` found an existing stream whose home settings are not the requested ones.
-    pub fn mismatch_warning(&self, name: &str, requested: &HomeSettings) -> Option<String> {
+    pub fn settings_mismatch_warning(&self, name: &str, requested: &HomeSettings) -> Option<String> {
         let mut remedies = Vec::new();
         if !requested.region.is_empty() && self.region != requested.region {
             remedies.push(format!("`meridian stream move {name} --to {}`", requested.region));
@@ -172,8 +178,8 @@ impl HomeRow {
 
     /// Formats the home for `stream list`, such as `us`, `us->eu` or `us (ordered)`.
     pub fn summary(&self) -> String {
-        let kind = if self.global_order { " (ordered)" } else { "" };
-        match self.destination() {
+        let kind = if self.has_global_order { " (ordered)" } else { "" };
+        match self.move_destination() {
             Some(destination) => format!("{}->{destination}{kind}", self.region),
             None => format!("{}{kind}", self.region),
         }
@@ -181,28 +187,31 @@ impl HomeRow {
 
     /// Returns the destination of a pending move. A move to the current home only appends late events, or changes
     /// the voters of an ordered stream.
-    fn destination(&self) -> Option<&str> {
-        self.moving_to.as_deref().filter(|region| *region != self.region)
+    fn move_destination(&self) -> Option<&str> {
+        self.moving_to_region.as_deref().filter(|region| *region != self.region)
     }
 
     /// Formats the home for `stream get`.
-    pub fn lines(&self) -> Vec<String> {
-        let activity = match self.destination() {
+    pub fn to_text_lines(&self) -> Vec<String> {
+        let activity = match self.move_destination() {
             Some(destination) => format!(", moving to {destination}"),
-            None if self.moving_to.is_some() && self.global_order => ", changing voters".to_owned(),
-            None if self.moving_to.is_some() => ", appending late events".to_owned(),
+            None if self.moving_to_region.is_some() && self.has_global_order => {
+                ", changing voters".to_owned()
+            }
+            None if self.moving_to_region.is_some() => ", appending late events".to_owned(),
             None => String::new(),
         };
         let mut lines = vec![
             format!("home:        {} (term {}{activity})", self.region, self.term),
             format!("failover:    {}", if self.automatic_failover { "automatic" } else { "manual" }),
         ];
-        if self.global_order {
+        if self.has_global_order {
             lines.insert(0, "order:       global".to_owned());
-            lines.push(format!("voters:      {}", self.voters.join(", ")));
+            lines.push(format!("voters:      {}", self.voter_regions.join(", ")));
         }
-        lines.extend(self.segments.iter().map(|segment| {
-            let (events, time) = (human::events(segment.events), timestamp::format_utc(segment.ended_at_ms));
+        lines.extend(self.home_history.iter().map(|segment| {
+            let (events, time) =
+                (human::format_event_count(segment.event_count), timestamp::format_utc(segment.ended_at_ms));
             format!("segment:     {events} from {}, {} at {time}", segment.region, segment.explanation)
         }));
         lines
@@ -220,7 +229,7 @@ mod tests {
         HomeSettings { region: region.to_owned(), automatic_failover, global_order: false }
     }
 
-    fn row(moving_to: &str) -> HomeRow {
+    fn row(moving_to: &str) -> StreamHomeRow {
         let segment = |kind: Kind, events| HomeSegment {
             region: "us".into(),
             kind: kind.into(),
@@ -233,7 +242,7 @@ mod tests {
             home: Some(HomeStatus { term: 3, moving_to: moving_to.to_owned(), segments, voters: Vec::new() }),
             ..Stream::default()
         };
-        HomeRow::from_stream(&stream).unwrap()
+        StreamHomeRow::from_stream(&stream).unwrap()
     }
 
     #[test]
@@ -245,39 +254,41 @@ mod tests {
             format!("segment:     1,200 events from us, until a forced move at {time}"),
             format!("segment:     1 event from us, appended late at {time}"),
         ];
-        assert_eq!(row("ap").lines(), expected);
-        assert_eq!(row("eu").lines()[0], "home:        eu (term 3, appending late events)");
+        assert_eq!(row("ap").to_text_lines(), expected);
+        assert_eq!(row("eu").to_text_lines()[0], "home:        eu (term 3, appending late events)");
         assert_eq!(["ap", "eu", ""].map(|moving_to| row(moving_to).summary()), ["eu->ap", "eu", "eu"]);
         let json = serde_json::to_value(row("")).unwrap();
         assert_eq!(
             json["segments"][1],
             json!({ "region": "us", "kind": "late", "events": 1, "ended_at_ms": 0 })
         );
-        assert!(json["moving_to"].is_null() && HomeRow::from_stream(&Stream::default()).is_none());
+        assert!(json["moving_to"].is_null() && StreamHomeRow::from_stream(&Stream::default()).is_none());
     }
 
     #[test]
     fn ordered_stream_shows_its_voters_and_may_have_any_home() {
-        let requested = HomeArgs { order: Some(Order::Global), home: None, automatic_failover: false };
+        let requested =
+            StreamHomeArgs { order: Some(StreamOrderArg::Global), home: None, automatic_failover: false };
         let requested = requested.settings().unwrap();
         assert_eq!(requested, HomeSettings { global_order: true, ..home_in("", true) });
-        let voters = vec!["us".to_owned(), "eu".to_owned()];
-        let row = HomeRow { global_order: true, voters, segments: Vec::new(), ..row("eu") };
+        let voter_regions = vec!["us".to_owned(), "eu".to_owned()];
+        let row =
+            StreamHomeRow { has_global_order: true, voter_regions, home_history: Vec::new(), ..row("eu") };
         let expected = [
             "order:       global",
             "home:        eu (term 3, changing voters)",
             "failover:    automatic",
             "voters:      us, eu",
         ];
-        assert_eq!(row.lines(), expected);
+        assert_eq!(row.to_text_lines(), expected);
         assert_eq!(row.summary(), "eu (ordered)");
-        assert_eq!(row.mismatch_warning("s", &requested), None);
+        assert_eq!(row.settings_mismatch_warning("s", &requested), None);
     }
 
     #[test]
     fn warns_if_existing_stream_has_other_home_settings() {
-        assert_eq!(row("").mismatch_warning("s", &home_in("eu", true)), None);
-        let warning = row("").mismatch_warning("s", &home_in("us", false)).unwrap();
+        assert_eq!(row("").settings_mismatch_warning("s", &home_in("eu", true)), None);
+        let warning = row("").settings_mismatch_warning("s", &home_in("us", false)).unwrap();
         assert!(
             warning.contains("move s --to us") && warning.contains("--automatic-failover=false"),
             "{warning}"

@@ -11,10 +11,10 @@ use meridian_sdk::v1::{Stream, StreamPriority, StreamRegions, StreamSettings};
 use meridian_sdk::{Admin, SdkError};
 use meridian_types::{Priority, RegionName};
 
-const QUEUE_LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
+const DEAD_LETTER_STREAM_LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Args)]
-pub struct PlacementArgs {
+pub struct RegionAndPriorityArgs {
     /// Store the stream only in these regions, such as `eu,uk`. Default: all regions that the tenant may use. This can
     /// be changed later only if the stream is created with `--regions`, or with a low or high priority.
     #[arg(long, value_name = "REGIONS", value_delimiter = ',')]
@@ -24,7 +24,7 @@ pub struct PlacementArgs {
     priority: Option<Priority>,
 }
 
-impl PlacementArgs {
+impl RegionAndPriorityArgs {
     pub fn region_names(&self) -> Vec<String> {
         self.regions.iter().map(ToString::to_string).collect()
     }
@@ -52,10 +52,11 @@ pub fn priority_name(settings: &StreamSettings) -> Option<&'static str> {
 }
 
 /// Returns the names of the dead-letter streams of a stream's queues, in all regions. Warns if some may be missing.
-pub async fn dead_letter_names(admin: &Admin, stream: &str) -> BTreeSet<String> {
+pub async fn dead_letter_stream_names(admin: &Admin, stream: &str) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
-    let lookup = Box::pin(add_dead_letter_names(admin, stream, &mut names));
-    let is_complete = matches!(tokio::time::timeout(QUEUE_LOOKUP_TIMEOUT, lookup).await, Ok(Ok(())));
+    let lookup = Box::pin(add_dead_letter_stream_names(admin, stream, &mut names));
+    let is_complete =
+        matches!(tokio::time::timeout(DEAD_LETTER_STREAM_LOOKUP_TIMEOUT, lookup).await, Ok(Ok(())));
     if !is_complete {
         eprintln!(
             "meridian: cannot read the queues of stream {stream}; check the regions of any dead-letter stream \
@@ -65,7 +66,7 @@ pub async fn dead_letter_names(admin: &Admin, stream: &str) -> BTreeSet<String> 
     names
 }
 
-async fn add_dead_letter_names(
+async fn add_dead_letter_stream_names(
     admin: &Admin,
     stream: &str,
     names: &mut BTreeSet<String>,
@@ -85,7 +86,11 @@ async fn add_dead_letter_names(
 
 /// Describes the dead-letter streams among `streams` that a region still stores although it was removed from `source`.
 /// A dead-letter stream is one that is in `names` or has the default name, which also covers queues that have ended.
-pub fn remaining_dead_letters(source: &Stream, names: &BTreeSet<String>, streams: &[Stream]) -> Vec<String> {
+pub fn describe_remaining_dead_letter_streams(
+    source: &Stream,
+    names: &BTreeSet<String>,
+    streams: &[Stream],
+) -> Vec<String> {
     let name_of = |stream: &Stream| stream.name.clone().unwrap_or_default().stream;
     let prefix = format!("{}.", name_of(source));
     let mut remaining = Vec::new();
@@ -127,7 +132,8 @@ mod tests {
             stream("orders.old.mails.dead", 5, State::Active),
         ];
         let names = BTreeSet::from(["failures".to_owned()]);
-        let remaining = |state| remaining_dead_letters(&stream("orders", 1, state), &names, &streams);
+        let remaining =
+            |state| describe_remaining_dead_letter_streams(&stream("orders", 1, state), &names, &streams);
         assert_eq!(remaining(State::Erased), ["orders.restored.dead in uk", "failures in uk"]);
         assert!(remaining(State::Active).is_empty());
     }

@@ -8,7 +8,7 @@ use meridian_types::settings::{CleanupPolicy, MaxMessageBytes, Setting};
 
 /// Options for a stream's event size limit and Kafka cleanup policy.
 #[derive(Debug, Args)]
-pub struct TopicSettings {
+pub struct KafkaTopicArgs {
     /// Maximum size of an event, such as 5MiB. Default: 1MiB; at most 8MiB. For Kafka producers, this also limits the
     /// batch size. A value below 1MiB applies only to Kafka producers.
     #[arg(long, value_name = "SIZE", value_parser = parse_max_message_bytes)]
@@ -19,7 +19,7 @@ pub struct TopicSettings {
     cleanup_policy: Option<CleanupPolicy>,
 }
 
-impl TopicSettings {
+impl KafkaTopicArgs {
     /// Applies the options that were given. They are sent as labels, which nodes of every release accept.
     pub fn apply(&self, settings: &mut StreamSettings) {
         if let Some(bytes) = self.max_message_bytes {

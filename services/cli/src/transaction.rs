@@ -4,34 +4,34 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use meridian_connect::target::Target;
+use meridian_connect::target::ConnectionFlags;
 use meridian_sdk::StalledTransactions;
 use meridian_sdk::v1::stalled_transaction::State;
 use meridian_sdk::v1::{SkipTransactionsRequest, StalledTransaction, StreamSettings};
-use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::output::Page;
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
+use meridian_terminal::output::TextPage;
 use meridian_terminal::table::Column::{Number, Text};
 use meridian_terminal::{human, output, prompt, suggest, table};
 use meridian_types::stall_setting::SKIP_STALLED_LABEL;
 use serde::Serialize;
 
-use crate::overview::OverviewClient;
+use crate::overview::ClusterOverviewClient;
 
 /// Subcommands of `meridian transaction`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// List Kafka transactions that are blocking readers or have been skipped. Skipped transactions are listed even if
     /// they were committed later. With --region, list only the transactions that affect readers in that region.
-    List(List),
+    List(ListTransactionsArgs),
     /// Skip a stream's stalled Kafka transactions to unblock the readers in one region. These readers never receive the
     /// skipped events, even if the transactions were committed. Meridian clients are notified of the gap; Kafka
     /// consumers are not.
-    Skip(Skip),
+    Skip(SkipTransactionsArgs),
 }
 
 /// Arguments for `transaction list`.
 #[derive(Debug, Args)]
-pub struct List {
+pub struct ListTransactionsArgs {
     /// List only the transactions of streams with this name.
     stream: Option<String>,
     /// Print JSON.
@@ -41,12 +41,12 @@ pub struct List {
     #[arg(long, value_name = "TIME", default_value = "5s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
-    target: Target,
+    connection: ConnectionFlags,
 }
 
 /// Arguments for `transaction skip`.
 #[derive(Debug, Args)]
-pub struct Skip {
+pub struct SkipTransactionsArgs {
     /// Name of the stream.
     stream: String,
     /// Skip only transactions that were written in this region.
@@ -68,23 +68,23 @@ pub struct Skip {
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
-    target: Target,
+    connection: ConnectionFlags,
 }
 
 /// The option of `stream create` and `stream update` that skips stalled transactions automatically.
 #[derive(Debug, Args)]
-pub struct SkipStalledArgs {
+pub struct SkipStalledTransactionsArgs {
     /// Automatically skip a Kafka transaction from an unreachable region after it has blocked readers for this long
     /// (see `transaction skip`). At least 5s, or `never`. Default for a new stream: `never`.
-    #[arg(long, value_name = "TIME", value_parser = parse_skip_after)]
+    #[arg(long, value_name = "TIME", value_parser = parse_transaction_skip_delay)]
     skip_stalled_transactions_after: Option<Duration>,
 }
 
-fn parse_skip_after(text: &str) -> Result<Duration, String> {
+fn parse_transaction_skip_delay(text: &str) -> Result<Duration, String> {
     if text == "never" { Ok(Duration::MAX) } else { human::parse_duration(text) }
 }
 
-impl SkipStalledArgs {
+impl SkipStalledTransactionsArgs {
     /// Stores `--skip-stalled-transactions-after` as a stream label, or removes the label for `never`. Does nothing
     /// without the option.
     pub fn apply_to(&self, settings: &mut StreamSettings) {
@@ -99,7 +99,7 @@ impl SkipStalledArgs {
 
 /// A transaction in one partition, as shown in text and JSON output.
 #[derive(Debug, PartialEq, Serialize)]
-pub struct TransactionRow {
+pub struct StalledTransactionRow {
     /// The region whose readers are affected.
     pub region: String,
     pub tenant: String,
@@ -107,16 +107,19 @@ pub struct TransactionRow {
     pub partition: u32,
     pub origin: String,
     /// The transaction's events lie within the offsets `first..next`.
-    pub first: u64,
-    pub next: u64,
+    #[serde(rename = "first")]
+    pub first_offset: u64,
+    #[serde(rename = "next")]
+    pub end_offset: u64,
     pub producer_id: i64,
     /// One of `stalled`, `skipped` and `committed`.
     pub state: &'static str,
     /// Time that the transaction has been in this state.
-    pub age_ms: u64,
+    #[serde(rename = "age_ms")]
+    pub time_in_state_ms: u64,
 }
 
-impl TransactionRow {
+impl StalledTransactionRow {
     pub fn new(region: &str, transaction: &StalledTransaction) -> Self {
         let name = transaction.stream.clone().unwrap_or_default();
         Self {
@@ -125,31 +128,32 @@ impl TransactionRow {
             stream: name.stream,
             partition: transaction.lane.map_or(0, |lane| lane.partition),
             origin: transaction.origin_region.clone(),
-            first: transaction.first,
-            next: transaction.next,
+            first_offset: transaction.first,
+            end_offset: transaction.next,
             producer_id: transaction.producer_id,
             state: match transaction.state() {
                 State::Stalled | State::Unspecified => "stalled",
                 State::Skipped => "skipped",
                 State::Committed => "committed",
             },
-            age_ms: transaction.age_ms,
+            time_in_state_ms: transaction.age_ms,
         }
     }
 }
 
-pub async fn run(command: Command) -> Outcome {
+pub async fn run(command: Command) -> CommandOutcome {
     match command {
-        Command::List(args) => list(args).await,
-        Command::Skip(args) => skip(args).await,
+        Command::List(args) => list_transactions(args).await,
+        Command::Skip(args) => skip_transactions(args).await,
     }
 }
 
-async fn list(args: List) -> Outcome {
-    let (overview, _) =
-        OverviewClient::new(&args.target, args.timeout, args.timeout)?.fetch_with_fallback().await?;
+async fn list_transactions(args: ListTransactionsArgs) -> CommandOutcome {
+    let (overview, _) = ClusterOverviewClient::new(&args.connection, args.timeout, args.timeout)?
+        .fetch_with_fallback()
+        .await?;
     let mut rows = Vec::new();
-    let selected_region = args.target.region_name();
+    let selected_region = args.connection.region_name();
     let regions: Vec<_> = overview
         .regions
         .iter()
@@ -166,17 +170,17 @@ async fn list(args: List) -> Outcome {
         let inbound_links =
             overview.links.iter().filter(|link| link.region == region.name).flat_map(|link| &link.link);
         let transactions = inbound_links.flat_map(|link| &link.transactions);
-        rows.extend(transactions.map(|transaction| TransactionRow::new(&region.name, transaction)));
+        rows.extend(transactions.map(|transaction| StalledTransactionRow::new(&region.name, transaction)));
     }
     if regions.iter().all(|region| !region.unreachable.is_empty()) {
-        return Ok(Exit::Unreachable);
+        return Ok(CommandExitCode::Unreachable);
     }
     rows.retain(|row| args.stream.as_ref().is_none_or(|stream| row.stream == *stream));
-    print(&rows, args.json, "no transaction is stalled or skipped")
+    print_transactions(&rows, args.json, "no transaction is stalled or skipped")
 }
 
-async fn skip(args: Skip) -> Outcome {
-    let admin = args.target.region_admin(args.timeout).await?;
+async fn skip_transactions(args: SkipTransactionsArgs) -> CommandOutcome {
+    let admin = args.connection.region_admin(args.timeout).await?;
     let (admin, args) = (&admin, &args);
     let send_skip = |dry_run: bool| async move {
         let request = SkipTransactionsRequest {
@@ -190,43 +194,43 @@ async fn skip(args: Skip) -> Outcome {
         let rows = response
             .transactions
             .iter()
-            .map(|transaction| TransactionRow::new(&response.region, transaction));
-        Ok::<Vec<_>, Failure>(rows.collect())
+            .map(|transaction| StalledTransactionRow::new(&response.region, transaction));
+        Ok::<Vec<_>, CommandFailure>(rows.collect())
     };
     let no_match_message =
         format!("stream {} has no matching stalled transaction in this region", args.stream);
     if args.dry_run {
-        return print(&send_skip(true).await?, args.json, &no_match_message);
+        return print_transactions(&send_skip(true).await?, args.json, &no_match_message);
     }
     if !args.yes && prompt::is_interactive() {
         let dry_run_rows = send_skip(true).await?;
         if dry_run_rows.is_empty() {
-            return print(&dry_run_rows, args.json, &no_match_message);
+            return print_transactions(&dry_run_rows, args.json, &no_match_message);
         }
-        eprint!("{}", render_table(&dry_run_rows).print_text());
+        eprint!("{}", render_table(&dry_run_rows).as_str());
         prompt::confirm("skip these transactions? If they were committed, readers will miss their events.")?;
     } else if !args.yes {
-        prompt::abort_on_piped_no()?;
+        prompt::abort_if_stdin_says_no()?;
     }
     let mut skipped_rows = send_skip(false).await?;
     for row in &mut skipped_rows {
-        (row.state, row.age_ms) = ("skipped", 0);
+        (row.state, row.time_in_state_ms) = ("skipped", 0);
     }
-    print(&skipped_rows, args.json, &no_match_message)
+    print_transactions(&skipped_rows, args.json, &no_match_message)
 }
 
-fn print(rows: &[TransactionRow], as_json: bool, empty_message: &str) -> Outcome {
+fn print_transactions(rows: &[StalledTransactionRow], as_json: bool, empty_message: &str) -> CommandOutcome {
     if as_json {
         output::print_json(&rows)?;
     } else if rows.is_empty() {
         eprintln!("{empty_message}");
     } else {
-        output::print_text(render_table(rows).print_text())?;
+        output::print_text(render_table(rows).as_str())?;
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
-fn render_table(rows: &[TransactionRow]) -> Page {
+fn render_table(rows: &[StalledTransactionRow]) -> TextPage {
     let columns = [
         Text("region"),
         Text("stream"),
@@ -237,19 +241,19 @@ fn render_table(rows: &[TransactionRow]) -> Page {
         Text("state"),
         Number("age"),
     ];
-    let to_cells = |row: &TransactionRow| {
+    let to_cells = |row: &StalledTransactionRow| {
         vec![
             row.region.clone(),
             format!("{}/{}", row.tenant, row.stream),
             row.partition.to_string(),
             row.origin.clone(),
-            row.first.to_string(),
+            row.first_offset.to_string(),
             row.producer_id.to_string(),
             row.state.to_owned(),
-            if row.age_ms == 0 {
+            if row.time_in_state_ms == 0 {
                 String::new()
             } else {
-                human::format_duration(Duration::from_millis(row.age_ms))
+                human::format_duration(Duration::from_millis(row.time_in_state_ms))
             },
         ]
     };
@@ -257,7 +261,7 @@ fn render_table(rows: &[TransactionRow]) -> Page {
 }
 
 /// Awaits `read_future`, and prints to stderr each transaction that stalls the read.
-pub async fn with_stall_reporting<T>(
+pub async fn await_reporting_stalled_transactions<T>(
     mut stalls: StalledTransactions,
     read_future: impl Future<Output = T>,
 ) -> T {

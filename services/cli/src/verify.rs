@@ -7,22 +7,22 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::join_all;
-use meridian_connect::target::{RegionClient, Target};
+use meridian_connect::target::{ConnectionFlags, RegionClient};
 use meridian_sdk::LaneExtent;
 use meridian_sdk::residency::is_stored_in;
 use meridian_sdk::v1::StreamRegion;
 use meridian_sdk::verify::{
     Copies, CopyReport, CopyStatus, LaneReport, RegionStatus, RemoteCopy, Report, verify_telling,
 };
-use meridian_terminal::colour::Tone;
-use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::colour::Severity;
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::read_progress::ReadProgress;
 use meridian_terminal::{human, output, suggest};
 use meridian_types::{Lane, Offset, writer_name};
 use serde::Serialize;
 use tokio::time::Instant;
 
-use self::excluded::{ExcludedRegion, ExcludedStatus, check_excluded_regions, find_restriction};
+use self::excluded::{ExcludedRegion, ExcludedRegionStatus, check_excluded_regions, find_region_restriction};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -42,12 +42,12 @@ pub struct Args {
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
-    target: Target,
+    connection: ConnectionFlags,
 }
 
 /// The output of `--json`.
 #[derive(Serialize)]
-struct JsonReport {
+struct VerifyJsonOutput {
     #[serde(flatten)]
     report: Report,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -55,19 +55,23 @@ struct JsonReport {
 }
 
 /// Returns the copies in those regions that `restriction` allows.
-fn allowed_copies(regions: &[RegionClient], stream: &str, restriction: &[StreamRegion]) -> Vec<RemoteCopy> {
+fn stream_copies_in_allowed_regions(
+    regions: &[RegionClient],
+    stream: &str,
+    restriction: &[StreamRegion],
+) -> Vec<RemoteCopy> {
     let allowed = regions.iter().filter(|region| is_stored_in(restriction, &region.name));
     allowed.map(|region| RemoteCopy::at(&region.name, stream, region.admin.clone())).collect()
 }
 
-pub async fn run(args: Args) -> Outcome {
-    let regions = args.target.all_region_clients(args.timeout).await?;
+pub async fn run(args: Args) -> CommandOutcome {
+    let regions = args.connection.all_region_clients(args.timeout).await?;
     let deadline = Instant::now() + args.wait;
     let read_progress = ReadProgress::new();
     let (report, excluded_regions) = loop {
-        let mut copies = allowed_copies(&regions, &args.stream, &[]);
+        let mut copies = stream_copies_in_allowed_regions(&regions, &args.stream, &[]);
         // Start with all regions during the lookup, so that an outage does not cost the timeout twice.
-        let lookup = async { find_restriction(&regions, &args.stream).await.map_or(Ok(()), Err) };
+        let lookup = async { find_region_restriction(&regions, &args.stream).await.map_or(Ok(()), Err) };
         let comparison = async {
             Ok(verify_telling(&args.stream, &copies, &|progress| read_progress.update(progress)).await)
         };
@@ -75,21 +79,24 @@ pub async fn run(args: Args) -> Outcome {
         let (report, excluded) = match result {
             Ok(((), report)) => (report, Vec::new()),
             Err(restriction) => {
-                copies = allowed_copies(&regions, &args.stream, &restriction);
-                let nodes = args.target.node_clients(args.timeout).await?;
+                copies = stream_copies_in_allowed_regions(&regions, &args.stream, &restriction);
+                let nodes = args.connection.node_clients_by_region(args.timeout).await?;
                 let report =
                     verify_telling(&args.stream, &copies, &|progress| read_progress.update(progress)).await;
                 (report, check_excluded_regions(&nodes, &args.stream, &restriction).await)
             }
         };
-        if has_passed(&report, &excluded) || Instant::now() >= deadline || !may_converge(&report) {
+        if has_verification_passed(&report, &excluded)
+            || Instant::now() >= deadline
+            || !could_regions_converge(&report)
+        {
             break (report, excluded);
         }
-        wait_for_equal_offsets(&copies, deadline).await;
+        wait_for_equal_end_offsets(&copies, deadline).await;
     };
     read_progress.finish();
     if let Some(failure) = no_response_failure(&report) {
-        if let Some(region) = regions.first().filter(|_| failure.exit_code == Exit::Rejected) {
+        if let Some(region) = regions.first().filter(|_| failure.exit_code == CommandExitCode::Rejected) {
             suggest::with_stream_suggestions(
                 &region.admin,
                 &args.stream,
@@ -99,27 +106,27 @@ pub async fn run(args: Args) -> Outcome {
         }
         return Err(failure);
     }
-    let agree = has_passed(&report, &excluded_regions);
+    let agree = has_verification_passed(&report, &excluded_regions);
     if args.json {
-        output::print_json(&JsonReport { report: Report { agree, ..report }, excluded_regions })?;
+        output::print_json(&VerifyJsonOutput { report: Report { agree, ..report }, excluded_regions })?;
     } else {
-        print_report(&report)?;
+        print_verify_report(&report)?;
         excluded_regions.iter().try_for_each(output::print_line)?;
     }
-    Ok(if agree { Exit::Ok } else { Exit::CheckFailed })
+    Ok(if agree { CommandExitCode::Ok } else { CommandExitCode::CheckFailed })
 }
 
-fn has_passed(report: &Report, excluded_regions: &[ExcludedRegion]) -> bool {
-    report.agree && excluded_regions.iter().all(|region| region.status == ExcludedStatus::Empty)
+fn has_verification_passed(report: &Report, excluded_regions: &[ExcludedRegion]) -> bool {
+    report.agree && excluded_regions.iter().all(|region| region.status == ExcludedRegionStatus::Empty)
 }
 
 /// Waits until all regions report the same end offsets, or until the deadline, so that the stream is not reread while
 /// mirrors are still behind.
-async fn wait_for_equal_offsets(copies: &[RemoteCopy], deadline: Instant) {
+async fn wait_for_equal_end_offsets(copies: &[RemoteCopy], deadline: Instant) {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let lanes = join_all(copies.iter().map(Copies::lanes)).await;
-        let end_offsets: Vec<_> = lanes.into_iter().map(|lanes| lanes.map(lane_ends)).collect();
+        let end_offsets: Vec<_> = lanes.into_iter().map(|lanes| lanes.map(lane_end_offsets)).collect();
         if Instant::now() >= deadline
             || end_offsets.iter().all(|copy| copy.is_ok() && *copy == end_offsets[0])
         {
@@ -128,14 +135,14 @@ async fn wait_for_equal_offsets(copies: &[RemoteCopy], deadline: Instant) {
     }
 }
 
-fn lane_ends(lanes: Vec<LaneExtent>) -> BTreeMap<Lane, Offset> {
+fn lane_end_offsets(lanes: Vec<LaneExtent>) -> BTreeMap<Lane, Offset> {
     // Ignore empty lanes, because a region may omit a lane for which it stores nothing.
     let non_empty_lanes = lanes.into_iter().filter(|extent| extent.end > Offset::ZERO);
     non_empty_lanes.map(|extent| (extent.lane, extent.end)).collect()
 }
 
 /// Returns whether waiting could make the regions agree, that is, whether no data differs or is damaged.
-fn may_converge(report: &Report) -> bool {
+fn could_regions_converge(report: &Report) -> bool {
     report
         .lanes
         .iter()
@@ -144,27 +151,27 @@ fn may_converge(report: &Report) -> bool {
 }
 
 /// Returns a connection or rejection error if no region responded, so that this is not reported as a data mismatch.
-fn no_response_failure(report: &Report) -> Option<Failure> {
+fn no_response_failure(report: &Report) -> Option<CommandFailure> {
     if report.silent_regions() < report.regions.len() {
         return None;
     }
-    let mut exit_code = Exit::Unreachable;
+    let mut exit_code = CommandExitCode::Unreachable;
     let mut lines = Vec::new();
     for region in &report.regions {
         match &region.status {
             RegionStatus::Refused { error } => {
-                exit_code = Exit::Rejected;
+                exit_code = CommandExitCode::Rejected;
                 lines.push(format!("region {}: {error}", region.region));
             }
             RegionStatus::Unreachable { error } => lines.push(format!("region {}: {error}", region.region)),
             RegionStatus::Answered => {}
         }
     }
-    Some(Failure { exit_code, message: lines.join("\n") })
+    Some(CommandFailure { exit_code, message: lines.join("\n") })
 }
 
 /// Prints a report as text.
-pub fn print_report(report: &Report) -> Result<(), Failure> {
+pub fn print_verify_report(report: &Report) -> Result<(), CommandFailure> {
     let regions: Vec<&str> = report.regions.iter().map(|region| region.region.as_str()).collect();
     let origins = OriginNames::from_report(report);
     let mut header = format!("{:>9} {:<10}", "PARTITION", "ORIGIN");
@@ -175,7 +182,10 @@ pub fn print_report(report: &Report) -> Result<(), Failure> {
     for lane in &report.lanes {
         let mut row = format!("{:>9} {:<10}", lane.partition, origins.name(lane));
         for copy in &lane.copies {
-            row += &format!(" {}", status_tone(copy).paint(format_args!("{:>16}", status_cell(copy))));
+            row += &format!(
+                " {}",
+                lane_copy_status_tone(copy).paint(format_args!("{:>16}", lane_copy_status_cell(copy)))
+            );
         }
         let digest = lane.copies.iter().find_map(|copy| copy.digest.as_deref()).unwrap_or_default();
         let short_digest = if lane.agree { digest.get(..16).unwrap_or_default() } else { "-" };
@@ -193,12 +203,13 @@ pub fn print_report(report: &Report) -> Result<(), Failure> {
         }
     }
     for lane in report.disagreeing() {
-        for problem in lane.copies.iter().filter_map(|copy| describe_problem(lane, &origins.name(lane), copy))
+        for problem in
+            lane.copies.iter().filter_map(|copy| describe_lane_copy_problem(lane, &origins.name(lane), copy))
         {
             output::print_line(problem)?;
         }
     }
-    output::print_line(format_args!("{}: {}", report.stream, format_summary(report)))
+    output::print_line(format_args!("{}: {}", report.stream, format_verify_summary(report)))
 }
 
 /// The latest incarnation of each origin region in a report. Used to label the lanes that were written before a
@@ -222,12 +233,13 @@ impl<'a> OriginNames<'a> {
 }
 
 /// Summarises the report, distinguishing data that differs from mirrors that are only behind.
-fn format_summary(report: &Report) -> String {
+fn format_verify_summary(report: &Report) -> String {
     if report.agree {
         let names: Vec<&str> = report.regions.iter().map(|region| region.region.as_str()).collect();
-        let regions = format!("{} ({})", human::pluralise(names.len() as u64, "region"), names.join(", "));
-        let lanes = human::pluralise(report.lanes.len() as u64, "lane");
-        let (events, notes) = (human::events(report.events), format_retention_notes(report));
+        let regions =
+            format!("{} ({})", human::format_count_with_noun(names.len() as u64, "region"), names.join(", "));
+        let lanes = human::format_count_with_noun(report.lanes.len() as u64, "lane");
+        let (events, notes) = (human::format_event_count(report.events), format_retention_notes(report));
         return match report.events {
             _ if report.lanes.is_empty() => format!("no events yet in {regions}"),
             _ if notes.is_empty() => format!("{events} in {lanes}, byte-identical in {regions}"),
@@ -235,7 +247,7 @@ fn format_summary(report: &Report) -> String {
             _ => format!("{events} in {lanes}, byte-identical in the regions that retain them{notes}"),
         };
     }
-    if !may_converge(report) {
+    if !could_regions_converge(report) {
         return "the data DIFFERS between regions".to_owned();
     }
     let iter_copies = || report.lanes.iter().flat_map(|lane| &lane.copies);
@@ -269,25 +281,31 @@ fn format_retention_notes(report: &Report) -> String {
         }
     }
     let describe_deleted = |(region, events): (&str, u64)| {
-        format!("; region {region} no longer stores {} (deleted by retention)", human::events(events))
+        format!(
+            "; region {region} no longer stores {} (deleted by retention)",
+            human::format_event_count(events)
+        )
     };
     let mut clauses: Vec<String> = deleted_by_region.into_iter().map(describe_deleted).collect();
     if retained_events > report.events && !clauses.is_empty() {
-        clauses.push(format!("; only one region retains {}", human::events(retained_events - report.events)));
+        clauses.push(format!(
+            "; only one region retains {}",
+            human::format_event_count(retained_events - report.events)
+        ));
     }
     clauses.concat()
 }
 
 /// Shows differing or damaged data as an error, and lag or unavailability as a warning.
-fn status_tone(copy: &CopyReport) -> Tone {
+fn lane_copy_status_tone(copy: &CopyReport) -> Severity {
     match copy.status {
-        CopyStatus::Ok => Tone::Normal,
-        CopyStatus::Differs { .. } | CopyStatus::Damaged { .. } => Tone::Error,
-        CopyStatus::Behind { .. } | CopyStatus::Unreachable | CopyStatus::Refused { .. } => Tone::Warning,
+        CopyStatus::Ok => Severity::Normal,
+        CopyStatus::Differs { .. } | CopyStatus::Damaged { .. } => Severity::Error,
+        CopyStatus::Behind { .. } | CopyStatus::Unreachable | CopyStatus::Refused { .. } => Severity::Warning,
     }
 }
 
-fn status_cell(copy: &CopyReport) -> String {
+fn lane_copy_status_cell(copy: &CopyReport) -> String {
     let range_text = match (copy.start, copy.end) {
         (Some(0), Some(end)) => end.to_string(),
         (Some(start), Some(end)) => format!("{start}..{end}"),
@@ -305,7 +323,7 @@ fn status_cell(copy: &CopyReport) -> String {
 
 /// Describes the problem with one region's data for a lane. Returns `None` if there is none or the whole region is
 /// unreachable.
-fn describe_problem(lane: &LaneReport, origin: &str, copy: &CopyReport) -> Option<String> {
+fn describe_lane_copy_problem(lane: &LaneReport, origin: &str, copy: &CopyReport) -> Option<String> {
     let location = format!("partition {} from {origin}: region {}", lane.partition, copy.region);
     let format_range = || format!("{}..{}", copy.start.unwrap_or_default(), copy.end.unwrap_or_default());
     match &copy.status {
@@ -370,7 +388,7 @@ mod tests {
                 status: CopyStatus::Ok,
             };
             let lane = LaneReport { copies: regions.iter().map(make_copy_report).collect(), ..lane("us", 1) };
-            format_summary(&Report { events, ..report(regions, vec![lane]) })
+            format_verify_summary(&Report { events, ..report(regions, vec![lane]) })
         };
         assert_eq!(
             summary_for(&["us", "eu", "ap"], 50),
@@ -384,10 +402,10 @@ mod tests {
 
     #[test]
     fn uses_singular_for_one_region() {
-        assert_eq!(format_summary(&report(&["us"], vec![])), "no events yet in 1 region (us)");
+        assert_eq!(format_verify_summary(&report(&["us"], vec![])), "no events yet in 1 region (us)");
         let two_region_report = report(&["us", "eu"], vec![lane("us", 1)]);
         assert_eq!(
-            format_summary(&two_region_report),
+            format_verify_summary(&two_region_report),
             "1 event in 1 lane, byte-identical in 2 regions (us, eu)"
         );
     }

@@ -92,7 +92,7 @@ pub fn generate_call_tables(methods: &[MethodDescriptor]) -> String {
         + &generate_table_macro("with_billing_methods", "method_name(Request) -> Response;", &billing_rows)
 }
 
-/// Generates `summarise_request` and `is_unchanged` for `src/audit.rs`.
+/// Generates `summarise_request` and `response_reports_noop` for `src/audit.rs`.
 pub fn generate_audit_functions(methods: &[MethodDescriptor]) -> Result<String, String> {
     let (mut request_arms, mut response_arms) = (String::new(), String::new());
     for method in methods {
@@ -109,16 +109,16 @@ pub fn generate_audit_functions(methods: &[MethodDescriptor]) -> Result<String, 
         for (option, negation) in [("changed_if", "!"), ("unchanged_if", "")] {
             let (field, output) = (audit.string_field(option), method.output());
             if !field.is_empty() {
-                let field_expression = format!("decode::<v1::{}>(message)?.r#{field}", output.name());
-                response_arms += &format!("{path:?} => {negation}is_set(&{field_expression}),\n");
+                let field_expression = format!("decode_message::<v1::{}>(message)?.r#{field}", output.name());
+                response_arms += &format!("{path:?} => {negation}is_non_default(&{field_expression}),\n");
             }
         }
     }
     Ok(format!(
         "pub fn summarise_request(path: &str, message: Bytes) -> Result<Option<RequestSummary>, ApiError> {{\n\
          let mut details = Value::Null;\n\
-         let (resource, target) = match path {{\n{request_arms}_ => return Ok(None),\n}};\n\
-         Ok(Some(RequestSummary {{ resource, target, details }}))\n}}\n\
+         let (resource, target_description) = match path {{\n{request_arms}_ => return Ok(None),\n}};\n\
+         Ok(Some(RequestSummary {{ resource, target_description, details }}))\n}}\n\
          pub fn is_unchanged(path: &str, message: Bytes) -> Result<bool, ApiError> {{\n\
          Ok(match path {{\n{response_arms}_ => false,\n}})\n}}\n"
     ))
@@ -131,7 +131,7 @@ fn generate_summary_code(
     access_rule: &MethodRuleOption,
     audit_rule: &MethodRuleOption,
 ) -> Result<String, String> {
-    let mut generated_code = format!("let request: v1::{} = decode(message)?;\n", request.name());
+    let mut generated_code = format!("let request: v1::{} = decode_message(message)?;\n", request.name());
     for option in ["details", "details_if_set", "counts"] {
         for entry in audit_rule.string_list_field(option) {
             let (key, path) = match entry.split_once('=') {
@@ -146,7 +146,7 @@ fn generate_summary_code(
                     }
                     "counts" => format!("{detail_expression} = json!({expression}.len());\n"),
                     _ => format!(
-                        "if is_set(&{expression}) {{ {detail_expression} = {}; }}\n",
+                        "if is_non_default(&{expression}) {{ {detail_expression} = {}; }}\n",
                         generate_json_conversion(&expression, &field)
                     ),
                 };

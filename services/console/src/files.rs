@@ -30,18 +30,18 @@ const HASHED_ASSETS_PREFIX: &str = "/assets/";
 struct EmbeddedAsset {
     path: &'static str,
     /// Content hash, used as the ETag.
-    hash: &'static str,
-    uncompressed: &'static [u8],
+    content_hash: &'static str,
+    uncompressed_content: &'static [u8],
     /// Compressed content, or `None` if gzip does not make the file smaller.
     gzipped_content: Option<&'static [u8]>,
 }
 
-static FILES: &[EmbeddedAsset] = include!(concat!(env!("OUT_DIR"), "/files.rs"));
+static EMBEDDED_ASSETS: &[EmbeddedAsset] = include!(concat!(env!("OUT_DIR"), "/files.rs"));
 
 /// Returns the response to a GET request for `path`.
 pub fn serve_page(path: &str, headers: &HeaderMap) -> Response<Bytes> {
-    let mut response =
-        find_asset(FILES, path, headers).map_or_else(not_found_response, |file| file.respond(headers));
+    let mut response = find_asset(EMBEDDED_ASSETS, path, headers)
+        .map_or_else(not_found_response, |file| file.respond(headers));
     response.headers_mut().extend(PAGE_HEADERS);
     response
 }
@@ -74,10 +74,10 @@ impl EmbeddedAsset {
     fn respond(&self, headers: &HeaderMap) -> Response<Bytes> {
         let gzip_body = self.gzipped_content.filter(|_| accepts_gzip(headers));
         // Give the gzip version its own ETag, because its bytes differ.
-        let etag = format!("\"{}{}\"", self.hash, if gzip_body.is_some() { "-gzip" } else { "" });
+        let etag = format!("\"{}{}\"", self.content_hash, if gzip_body.is_some() { "-gzip" } else { "" });
         let is_cached_by_client =
             header_values(headers, IF_NONE_MATCH).any(|tag| tag.trim_start_matches("W/") == etag);
-        let body = if is_cached_by_client { &[][..] } else { gzip_body.unwrap_or(self.uncompressed) };
+        let body = if is_cached_by_client { &[][..] } else { gzip_body.unwrap_or(self.uncompressed_content) };
         let mut response = Response::new(Bytes::from_static(body));
         let cache_control = if self.path.starts_with(HASHED_ASSETS_PREFIX) {
             "public, max-age=31536000, immutable"
@@ -134,11 +134,16 @@ mod tests {
     static TEST_FILES: &[EmbeddedAsset] = &[
         EmbeddedAsset {
             path: "/assets/app-1.js",
-            hash: "abc",
-            uncompressed: b"let a = 1",
+            content_hash: "abc",
+            uncompressed_content: b"let a = 1",
             gzipped_content: Some(b"zipped"),
         },
-        EmbeddedAsset { path: "/index.html", hash: "def", uncompressed: b"<html>", gzipped_content: None },
+        EmbeddedAsset {
+            path: "/index.html",
+            content_hash: "def",
+            uncompressed_content: b"<html>",
+            gzipped_content: None,
+        },
     ];
 
     fn headers(headers: &[(HeaderName, &str)]) -> HeaderMap {

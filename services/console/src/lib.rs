@@ -6,4 +6,4 @@ mod files;
 mod request_guard;
 
 pub use files::{PAGE_HEADERS, serve_page};
-pub use request_guard::{CookieMode, RequestGuard, is_cross_site, is_loopback};
+pub use request_guard::{RequestGuard, SessionCookieMode, is_cross_site, is_loopback_host};

@@ -76,13 +76,13 @@ pub fn is_cross_site<B>(request: &Request<B>) -> bool {
 /// In DNS rebinding, an attacker points a domain at 127.0.0.1 after a page from that domain has loaded, so the browser
 /// treats the page and this node as one site.
 fn is_trusted_host(host: &str, is_configured: impl Fn(&str) -> bool) -> bool {
-    let Some(name) = host_name(host) else { return false };
+    let Some(name) = host_without_port(host) else { return false };
     is_loopback_name(&name) || name.parse::<IpAddr>().is_ok() || is_configured(&name)
 }
 
 /// The kind of session cookie that is safe to set, given how the browser loaded the page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CookieMode {
+pub enum SessionCookieMode {
     /// `Secure` cookies, which browsers never send in plain text.
     Secure,
     /// Cookies without the `Secure` attribute, for a page served over plain HTTP on a loopback address. Some browsers
@@ -92,25 +92,25 @@ pub enum CookieMode {
     Disabled,
 }
 
-impl CookieMode {
+impl SessionCookieMode {
     /// Chooses the mode from the request's `Origin` header.
     pub fn from_headers(headers: &HeaderMap) -> Self {
         let origin = headers.get(ORIGIN).and_then(|origin| origin.to_str().ok());
         match origin.and_then(|origin| origin.strip_prefix("http://")) {
             None => Self::Secure,
-            Some(host) if is_loopback(host) => Self::LoopbackOnly,
+            Some(host) if is_loopback_host(host) => Self::LoopbackOnly,
             Some(_) => Self::Disabled,
         }
     }
 }
 
 /// Returns whether `host` is `localhost` or a loopback address.
-pub fn is_loopback(host: &str) -> bool {
-    host_name(host).is_some_and(|name| is_loopback_name(&name))
+pub fn is_loopback_host(host: &str) -> bool {
+    host_without_port(host).is_some_and(|name| is_loopback_name(&name))
 }
 
 /// Returns the name or address in `host`, in lower case and without the port.
-fn host_name(host: &str) -> Option<String> {
+fn host_without_port(host: &str) -> Option<String> {
     let authority: Authority = host.parse().ok()?;
     Some(authority.host().trim_matches(['[', ']']).to_ascii_lowercase())
 }
@@ -203,18 +203,22 @@ mod tests {
     #[test]
     fn allows_cookies_only_over_tls_or_loopback() {
         let cookie_mode_for =
-            |origin: &str| CookieMode::from_headers(request(&[("origin", origin)]).headers());
+            |origin: &str| SessionCookieMode::from_headers(request(&[("origin", origin)]).headers());
         for (origin, expected) in [
-            ("https://eu-1.example", CookieMode::Secure),
-            ("https://localhost:7601", CookieMode::Secure),
-            ("http://127.0.0.1:7601", CookieMode::LoopbackOnly),
-            ("http://localhost:1", CookieMode::LoopbackOnly),
-            ("http://[::1]:7601", CookieMode::LoopbackOnly),
-            ("http://10.0.0.1:7601", CookieMode::Disabled),
-            ("http://localhost.evil.example", CookieMode::Disabled),
+            ("https://eu-1.example", SessionCookieMode::Secure),
+            ("https://localhost:7601", SessionCookieMode::Secure),
+            ("http://127.0.0.1:7601", SessionCookieMode::LoopbackOnly),
+            ("http://localhost:1", SessionCookieMode::LoopbackOnly),
+            ("http://[::1]:7601", SessionCookieMode::LoopbackOnly),
+            ("http://10.0.0.1:7601", SessionCookieMode::Disabled),
+            ("http://localhost.evil.example", SessionCookieMode::Disabled),
         ] {
             assert_eq!(cookie_mode_for(origin), expected, "{origin}");
         }
-        assert_eq!(CookieMode::from_headers(&HeaderMap::new()), CookieMode::Secure, "no browser");
+        assert_eq!(
+            SessionCookieMode::from_headers(&HeaderMap::new()),
+            SessionCookieMode::Secure,
+            "no browser"
+        );
     }
 }

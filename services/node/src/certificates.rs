@@ -7,9 +7,9 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use meridian_files::{ReadAccess, replace_atomically};
+use meridian_files::{FileReadAccess, replace_file_atomically};
 use meridian_tls::{
-    CertificateAuthority, CertificateNames, CertificateSubject, NodeName, TlsError, TlsFiles, Validity,
+    CertificateAuthority, CertificateInfo, CertificateSubject, NodeName, TlsError, TlsFiles, ValidityPeriod,
 };
 
 use crate::config::TlsSection;
@@ -19,39 +19,39 @@ const CLIENT_FILE_STEM: &str = "client";
 const PEER_FILE_STEM: &str = "peer";
 const CA_FILE_STEM: &str = "ca";
 /// Subdirectory with a copy of every issued certificate.
-const ISSUED_DIR: &str = "issued";
+const ISSUED_CERTIFICATES_DIR: &str = "issued";
 
 /// The result of issuing a certificate.
 #[derive(Clone, Debug)]
-pub struct IssuedCertificate {
+pub struct CertificateIssueOutcome {
     /// Paths of the certificate and its key.
     pub files: TlsFiles,
     /// The certificate that was overwritten, if it is still valid.
-    pub replaced_certificate: Option<CertificateNames>,
+    pub replaced_certificate: Option<CertificateInfo>,
     /// The CA's expiry time, if the certificate's lifetime was shortened to end with the CA's.
-    pub capped_expiry: Option<SystemTime>,
+    pub expiry_capped_by_ca: Option<SystemTime>,
 }
 
 /// A CA directory: `ca.crt`, its key, and the revocation list `ca.crl`.
-pub struct AuthorityDir {
+pub struct CertificateAuthorityDir {
     dir: PathBuf,
     authority: CertificateAuthority,
 }
 
 /// Whether a `ca.crl` in the certificate's directory, or in its parent, lists the certificate as revoked.
-pub fn is_revoked(file: &Path, certificate: &CertificateNames) -> bool {
+pub fn is_certificate_revoked(file: &Path, certificate: &CertificateInfo) -> bool {
     let crls = file.ancestors().skip(1).take(2).map(|dir| dir.join(CA_FILE_STEM).with_extension("crl"));
     let mut crls = crls.filter_map(|crl| std::fs::read_to_string(crl).ok());
     crls.any(|crl| CertificateAuthority::is_revoked_in_list(&crl, certificate).unwrap_or(false))
 }
 
-impl AuthorityDir {
+impl CertificateAuthorityDir {
     /// Creates a CA for `trust_domain`, with an empty revocation list.
     ///
     /// # Errors
     /// The trust domain is invalid, or the files cannot be written.
     pub fn create(dir: &Path, trust_domain: &str, lifetime: Duration) -> Result<Self, TlsError> {
-        let authority = CertificateAuthority::new(trust_domain, Validity::from_now_for(lifetime))?;
+        let authority = CertificateAuthority::new(trust_domain, ValidityPeriod::from_now_for(lifetime))?;
         std::fs::create_dir_all(dir).map_err(io_error(dir))?;
         let ca = Self { dir: dir.to_owned(), authority };
         ca.write_crl(&ca.authority.sign_revocation_list(None, &[])?)?;
@@ -85,7 +85,7 @@ impl AuthorityDir {
 
     /// Directory with a copy of every issued certificate.
     pub fn issued_dir(&self) -> PathBuf {
-        self.dir.join(ISSUED_DIR)
+        self.dir.join(ISSUED_CERTIFICATES_DIR)
     }
 
     /// Issues a certificate and key as `NAME.crt` and `NAME.key` in the CA's directory, overwriting existing files.
@@ -97,8 +97,8 @@ impl AuthorityDir {
         subject: &CertificateSubject,
         lifetime: Duration,
         name: &str,
-    ) -> Result<IssuedCertificate, TlsError> {
-        self.issue_into(subject, lifetime, &self.dir, name, name)
+    ) -> Result<CertificateIssueOutcome, TlsError> {
+        self.issue_into_dir(subject, lifetime, &self.dir, name, name)
     }
 
     /// Issues a node's client and peer certificates into `target_dir`, and archives both as `node-ID`. `hosts` are the
@@ -106,32 +106,33 @@ impl AuthorityDir {
     ///
     /// # Errors
     /// The CA has expired, a host is invalid, or the files cannot be written.
-    pub fn issue_node(
+    pub fn issue_node_certificates(
         &self,
         node: NodeName,
         hosts: Vec<String>,
         lifetime: Duration,
         target_dir: &Path,
-    ) -> Result<[IssuedCertificate; 2], TlsError> {
+    ) -> Result<[CertificateIssueOutcome; 2], TlsError> {
         let name = format!("node-{}", node.node);
-        let issue_certificate =
-            |subject: CertificateSubject, file| self.issue_into(&subject, lifetime, target_dir, file, &name);
+        let issue_certificate = |subject: CertificateSubject, file| {
+            self.issue_into_dir(&subject, lifetime, target_dir, file, &name)
+        };
         Ok([
             issue_certificate(CertificateSubject::Server(hosts), CLIENT_FILE_STEM)?,
             issue_certificate(CertificateSubject::Node(node), PEER_FILE_STEM)?,
         ])
     }
 
-    fn issue_into(
+    fn issue_into_dir(
         &self,
         subject: &CertificateSubject,
         lifetime: Duration,
         target_dir: &Path,
         file_stem: &str,
         archive_name: &str,
-    ) -> Result<IssuedCertificate, TlsError> {
+    ) -> Result<CertificateIssueOutcome, TlsError> {
         std::fs::create_dir_all(target_dir).map_err(io_error(target_dir))?;
-        let validity = Validity::from_now_for(lifetime);
+        let validity = ValidityPeriod::from_now_for(lifetime);
         let issued_certificate = self.authority.issue(subject, validity)?;
         // Archive the certificate before overwriting it, because older releases did not archive certificates when
         // issuing them.
@@ -143,28 +144,32 @@ impl AuthorityDir {
         let files = issued_certificate.write(target_dir, file_stem)?;
         self.archive_certificate(&path, archive_name)?;
         let ca_expiry = self.authority.validity().not_after;
-        Ok(IssuedCertificate {
+        Ok(CertificateIssueOutcome {
             files,
             replaced_certificate: replaced_certificate.filter(|names| self.is_unexpired_and_unrevoked(names)),
-            capped_expiry: (ca_expiry < validity.not_after).then_some(ca_expiry),
+            expiry_capped_by_ca: (ca_expiry < validity.not_after).then_some(ca_expiry),
         })
     }
 
     /// Copies a certificate to `issued/NAME.SERIAL.crt`.
-    fn archive_certificate(&self, certificate: &Path, name: &str) -> Result<CertificateNames, TlsError> {
-        let certificate_names = CertificateNames::from_file(certificate)?;
-        let (dir, serial) = (self.issued_dir(), normalise_serial(&certificate_names.serial_text()));
+    fn archive_certificate(&self, certificate: &Path, name: &str) -> Result<CertificateInfo, TlsError> {
+        let certificate_names = CertificateInfo::from_file(certificate)?;
+        let (dir, serial) = (self.issued_dir(), normalise_serial_number(&certificate_names.serial_text()));
         let archived_file = dir.join(format!("{name}.{serial}.crt"));
         let write_copy = || {
             std::fs::create_dir_all(&dir)?;
-            replace_atomically(&archived_file, &std::fs::read(certificate)?, ReadAccess::SystemDefault)
+            replace_file_atomically(
+                &archived_file,
+                &std::fs::read(certificate)?,
+                FileReadAccess::SystemDefault,
+            )
         };
         write_copy().map_err(io_error(&archived_file))?;
         Ok(certificate_names)
     }
 
     /// Whether a certificate has neither expired nor been revoked.
-    fn is_unexpired_and_unrevoked(&self, certificate: &CertificateNames) -> bool {
+    fn is_unexpired_and_unrevoked(&self, certificate: &CertificateInfo) -> bool {
         let crl = std::fs::read_to_string(self.crl_path()).unwrap_or_default();
         certificate.not_after > SystemTime::now()
             && !CertificateAuthority::is_revoked_in_list(&crl, certificate).unwrap_or(false)
@@ -175,13 +180,13 @@ impl AuthorityDir {
     ///
     /// # Errors
     /// A certificate is unknown or was issued by another CA, or a file cannot be read or written.
-    pub fn revoke(&self, selectors: &[PathBuf]) -> Result<Vec<CertificateNames>, TlsError> {
+    pub fn revoke(&self, selectors: &[PathBuf]) -> Result<Vec<CertificateInfo>, TlsError> {
         let mut certificates = Vec::new();
         for selectors in selectors {
             if selectors.is_file() {
                 certificates.push(self.read_issued_certificate(selectors)?);
             } else {
-                certificates.extend(self.find_archived(selectors)?);
+                certificates.extend(self.find_archived_certificates(selectors)?);
             }
         }
         let previous_crl = match std::fs::read_to_string(self.crl_path()) {
@@ -193,9 +198,9 @@ impl AuthorityDir {
         Ok(certificates)
     }
 
-    fn read_issued_certificate(&self, file: &Path) -> Result<CertificateNames, TlsError> {
+    fn read_issued_certificate(&self, file: &Path) -> Result<CertificateInfo, TlsError> {
         if self.authority.has_issued(file)? {
-            return CertificateNames::from_file(file);
+            return CertificateInfo::from_file(file);
         }
         let reason = format!(
             "was not issued by the CA in {}; revoke it with the CA that issued it",
@@ -205,9 +210,9 @@ impl AuthorityDir {
     }
 
     /// Finds the archived certificates that match a serial number or name.
-    fn find_archived(&self, selector: &Path) -> Result<Vec<CertificateNames>, TlsError> {
+    fn find_archived_certificates(&self, selector: &Path) -> Result<Vec<CertificateInfo>, TlsError> {
         let selector_text = selector.to_string_lossy();
-        let (serial, name) = (normalise_serial(&selector_text), selector_text.replacen(':', "-", 1));
+        let (serial, name) = (normalise_serial_number(&selector_text), selector_text.replacen(':', "-", 1));
         let archived_files: Vec<String> = match std::fs::read_dir(self.issued_dir()) {
             Ok(archived_files) => archived_files
                 .filter_map(|archived_file| archived_file.ok()?.file_name().into_string().ok())
@@ -240,13 +245,13 @@ impl AuthorityDir {
     }
 
     fn write_crl(&self, crl: &str) -> Result<(), TlsError> {
-        replace_atomically(&self.crl_path(), crl.as_bytes(), ReadAccess::SystemDefault)
+        replace_file_atomically(&self.crl_path(), crl.as_bytes(), FileReadAccess::SystemDefault)
             .map_err(io_error(&self.crl_path()))
     }
 }
 
 /// Converts a serial number to lower case and removes its colons.
-fn normalise_serial(serial: &str) -> String {
+fn normalise_serial_number(serial: &str) -> String {
     serial.replace(':', "").to_ascii_lowercase()
 }
 
@@ -256,7 +261,7 @@ fn io_error(path: &Path) -> impl FnOnce(std::io::Error) -> TlsError {
 }
 
 /// Builds the `[tls]` section for a node whose certificates are in `node_dir` and whose CA files are in `ca_dir`.
-pub fn tls_section(node_dir: &Path, ca_dir: &Path) -> TlsSection {
+pub fn build_tls_section(node_dir: &Path, ca_dir: &Path) -> TlsSection {
     let file = |dir: &Path, name: &str, extension: &str| Some(dir.join(name).with_extension(extension));
     TlsSection {
         client_cert: file(node_dir, CLIENT_FILE_STEM, "crt"),
@@ -280,9 +285,9 @@ mod tests {
     const DAY: Duration = Duration::from_secs(24 * 3600);
 
     /// Revokes the matching certificates and returns their sorted serial numbers.
-    fn revoke_and_list_serials(ca: &AuthorityDir, selector: &str) -> Vec<String> {
+    fn revoke_and_list_serials(ca: &CertificateAuthorityDir, selector: &str) -> Vec<String> {
         let mut serials: Vec<String> =
-            ca.revoke(&[selector.into()]).unwrap().iter().map(CertificateNames::serial_text).collect();
+            ca.revoke(&[selector.into()]).unwrap().iter().map(CertificateInfo::serial_text).collect();
         serials.sort();
         serials
     }
@@ -290,14 +295,14 @@ mod tests {
     #[test]
     fn revokes_replaced_certificates() {
         let dir = tempfile::tempdir().unwrap();
-        let ca = AuthorityDir::create(dir.path(), "example.com", 10 * DAY).unwrap();
+        let ca = CertificateAuthorityDir::create(dir.path(), "example.com", 10 * DAY).unwrap();
         let billing_subject = CertificateSubject::Service("billing".into());
         // Returns the serial numbers of the new and the replaced certificate.
         let issue_certificate = || {
             let issued_certificate = ca.issue_certificate(&billing_subject, DAY, "service-billing").unwrap();
-            assert!(issued_certificate.capped_expiry.is_none());
+            assert!(issued_certificate.expiry_capped_by_ca.is_none());
             let new_certificate =
-                CertificateNames::from_file(&issued_certificate.files.certificate.unwrap()).unwrap();
+                CertificateInfo::from_file(&issued_certificate.files.certificate.unwrap()).unwrap();
             (
                 new_certificate.serial_text(),
                 issued_certificate.replaced_certificate.map(|names| names.serial_text()),
@@ -316,7 +321,7 @@ mod tests {
         let archived_files =
             std::fs::read_dir(ca.issued_dir()).unwrap().map(|archived_file| archived_file.unwrap().path());
         let mut revoked_flags = archived_files.map(|archived_file| {
-            is_revoked(&archived_file, &CertificateNames::from_file(&archived_file).unwrap())
+            is_certificate_revoked(&archived_file, &CertificateInfo::from_file(&archived_file).unwrap())
         });
         assert_eq!(
             revoked_flags.by_ref().filter(|revoked| *revoked).count(),
@@ -334,10 +339,13 @@ mod tests {
         assert_eq!(issue_certificate().1, None, "it is good no more");
 
         let node = NodeName { cluster: ClusterUuid::default(), node: NodeId(3) };
-        let node_certificates =
-            ca.issue_node(node, vec!["a.example".into()], 20 * DAY, &dir.path().join("n")).unwrap();
+        let node_certificates = ca
+            .issue_node_certificates(node, vec!["a.example".into()], 20 * DAY, &dir.path().join("n"))
+            .unwrap();
         assert!(
-            node_certificates.iter().all(|issued_certificate| issued_certificate.capped_expiry.is_some()),
+            node_certificates
+                .iter()
+                .all(|issued_certificate| issued_certificate.expiry_capped_by_ca.is_some()),
             "they end with their CA"
         );
         assert_eq!(revoke_and_list_serials(&ca, "node-3").len(), 2);

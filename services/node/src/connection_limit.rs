@@ -37,8 +37,12 @@ pub(crate) fn limit_connections(
     tls: ServerTls,
 ) -> impl Stream<Item = (AcceptedStream, SocketAddr)> + Send + 'static {
     let mut incoming = incoming.boxed();
-    let mut table =
-        ConnectionTable { listener_name, max_connections, open_connections: Vec::new(), warned_at: None };
+    let mut table = ConnectionTable {
+        listener_name,
+        max_connections,
+        open_connections: Vec::new(),
+        limit_warned_at: None,
+    };
     let mut timeout_checks = interval(IDLE_CHECK_INTERVAL);
     timeout_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let admitted_connections = futures::stream::poll_fn(move |context| {
@@ -69,23 +73,23 @@ pub(crate) fn limit_connections(
 struct ConnectionTable {
     listener_name: &'static str,
     max_connections: usize,
-    open_connections: Vec<Weak<Mutex<ConnectionSlot>>>,
-    warned_at: Option<Instant>,
+    open_connections: Vec<Weak<Mutex<TrackedConnection>>>,
+    limit_warned_at: Option<Instant>,
 }
 
-struct ConnectionSlot {
+struct TrackedConnection {
     /// `None` once the connection is closed.
     tcp: Option<TcpStream>,
     /// Wakes the task that is waiting on the socket when the connection is closed.
     waker: Option<Waker>,
     /// Number of live [`ConnectionInUseGuard`]s.
-    in_use_count: usize,
+    in_use_guard_count: usize,
     /// When the connection was accepted or last finished a request.
     idle_since: Instant,
     idle_timeout: Duration,
 }
 
-impl ConnectionSlot {
+impl TrackedConnection {
     fn close(&mut self) {
         self.tcp = None;
         if let Some(waker) = self.waker.take() {
@@ -103,10 +107,10 @@ impl ConnectionTable {
         if self.open_connections.len() >= self.max_connections {
             self.evict_connection(now);
         }
-        let slot = ConnectionSlot {
+        let slot = TrackedConnection {
             tcp: Some(tcp),
             waker: None,
-            in_use_count: 0,
+            in_use_guard_count: 0,
             idle_since: now,
             idle_timeout: FIRST_REQUEST_TIMEOUT,
         };
@@ -120,7 +124,7 @@ impl ConnectionTable {
         self.open_connections.retain(|slot| {
             let Some(slot) = slot.upgrade() else { return false };
             let mut slot = slot.lock();
-            if slot.in_use_count == 0 && now >= slot.idle_since + slot.idle_timeout {
+            if slot.in_use_guard_count == 0 && now >= slot.idle_since + slot.idle_timeout {
                 slot.close();
             }
             slot.tcp.is_some()
@@ -131,13 +135,13 @@ impl ConnectionTable {
     fn evict_connection(&mut self, now: Instant) {
         let evicted_slot = self.open_connections.iter().filter_map(Weak::upgrade).min_by_key(|slot| {
             let slot = slot.lock();
-            (slot.in_use_count > 0, slot.idle_since)
+            (slot.in_use_guard_count > 0, slot.idle_since)
         });
         if let Some(evicted_slot) = evicted_slot {
             evicted_slot.lock().close();
         }
-        if self.warned_at.is_none_or(|at| now >= at + MIN_TIME_BETWEEN_WARNINGS) {
-            self.warned_at = Some(now);
+        if self.limit_warned_at.is_none_or(|at| now >= at + MIN_TIME_BETWEEN_WARNINGS) {
+            self.limit_warned_at = Some(now);
             tracing::warn!(
                 listener = self.listener_name,
                 limit = self.max_connections,
@@ -150,12 +154,12 @@ impl ConnectionTable {
 
 /// A handle with which a server marks a connection as being in use.
 #[derive(Clone)]
-pub(crate) struct ConnectionActivity(Arc<Mutex<ConnectionSlot>>);
+pub(crate) struct ConnectionActivity(Arc<Mutex<TrackedConnection>>);
 
 impl ConnectionActivity {
     /// Suspends the connection's timeout until the guard is dropped.
     pub fn mark_in_use(&self) -> ConnectionInUseGuard {
-        self.0.lock().in_use_count += 1;
+        self.0.lock().in_use_guard_count += 1;
         ConnectionInUseGuard(self.clone())
     }
 }
@@ -167,7 +171,7 @@ pub(crate) struct ConnectionInUseGuard(ConnectionActivity);
 impl Drop for ConnectionInUseGuard {
     fn drop(&mut self) {
         let mut slot = self.0.0.lock();
-        slot.in_use_count -= 1;
+        slot.in_use_guard_count -= 1;
         slot.idle_since = Instant::now();
         slot.idle_timeout = IDLE_TIMEOUT;
     }
@@ -252,7 +256,7 @@ mod tests {
             listener_name: "test",
             max_connections,
             open_connections: Vec::new(),
-            warned_at: None,
+            limit_warned_at: None,
         }
     }
 

@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use meridian_access::ApiKey;
-use meridian_files::{ReadAccess, replace_atomically};
+use meridian_files::{FileReadAccess, replace_file_atomically};
 use meridian_storage::disk::{Disk, ReadOnlyDisk, RealDisk};
 use meridian_storage::identity::{DiskIdentity, IdentityError};
-use meridian_storage::volume::file_number;
+use meridian_storage::volume::parse_volume_file_number;
 use meridian_types::{DiskUuid, Incarnation, NodeId};
 
 use crate::config::NodeConfig;
@@ -57,17 +57,17 @@ pub enum DataDirError {
          format --config {}`. If node {node} lost its disk, it must rejoin as a new node: give it a new \
          id",
         dir.display(),
-        config.display()
+        config_path.display()
     )]
     Unformatted {
         dir: PathBuf,
         /// Path of the node's configuration file.
-        config: PathBuf,
+        config_path: PathBuf,
         node: NodeId,
     },
     /// A required subdirectory is missing.
-    #[error("{}: {part}", dir.display())]
-    Lost { dir: PathBuf, part: LostSubdirectory },
+    #[error("{}: {subdirectory}", dir.display())]
+    SubdirectoryLost { dir: PathBuf, subdirectory: LostSubdirectory },
     /// The disk identity is unreadable or does not match the configuration.
     #[error("{}: {source}", dir.display())]
     Identity { dir: PathBuf, source: IdentityError },
@@ -77,7 +77,7 @@ pub enum DataDirError {
          id for a new node",
         dir.display()
     )]
-    Removed { dir: PathBuf, node: NodeId },
+    NodeRemoved { dir: PathBuf, node: NodeId },
     /// The node belongs to a second bootstrap of its cluster (split brain).
     #[error(
         "{}: split brain: this node stopped because an earlier cluster with the same UUID exists. To \
@@ -102,11 +102,11 @@ pub struct DataDirLayout {
     /// The data directory itself.
     pub root: PathBuf,
     /// The directory of the volume, which stores the node's events.
-    pub volume: PathBuf,
+    pub volume_dir: PathBuf,
     /// The directory of the index, which can be rebuilt from the volume.
-    pub index: PathBuf,
+    pub index_dir: PathBuf,
     /// The catalog's Raft log and state.
-    pub catalog: PathBuf,
+    pub catalog_dir: PathBuf,
     /// The Raft log and state of the region's placement.
     pub placement: PathBuf,
 }
@@ -119,9 +119,9 @@ impl DataDirLayout {
     pub fn new(root: PathBuf) -> Self {
         let subdir_path = |name| root.join(name);
         Self {
-            volume: subdir_path("volume"),
-            index: subdir_path("index"),
-            catalog: subdir_path("catalog"),
+            volume_dir: subdir_path("volume"),
+            index_dir: subdir_path("index"),
+            catalog_dir: subdir_path("catalog"),
             placement: subdir_path("placement"),
             root,
         }
@@ -139,12 +139,12 @@ impl DataDirLayout {
 
 const LOCK_FILE: &str = "node.lock";
 /// Marker file that exists once the node has learnt of its removal.
-const REMOVED_MARKER: &str = "removed";
+const REMOVED_MARKER_FILE: &str = "removed";
 /// Marker file that prevents the node from starting, to avoid a split brain. It is written when the node discovers an
 /// earlier cluster with the same UUID.
 const SUPERSEDED_MARKER_FILE: &str = "superseded";
 /// Marker file of a directory that may bootstrap a cluster only if `cluster.founding_disks` lists its disk.
-const UNATTENDED_MARKER_FILE: &str = "formatted-if-empty";
+const AUTO_FORMATTED_MARKER_FILE: &str = "formatted-if-empty";
 /// Temporary name of an index that is being deleted.
 const DISCARDED_INDEX_DIR: &str = "index.discarded";
 
@@ -154,7 +154,7 @@ pub struct DataDir {
     /// The cluster, node and disk that the directory belongs to.
     pub identity: DiskIdentity,
     /// Access to the volume's directory.
-    pub disk: Arc<dyn Disk>,
+    pub volume_disk: Arc<dyn Disk>,
     _lock: DirLock,
 }
 
@@ -166,22 +166,22 @@ impl DataDir {
     pub fn open(config: &NodeConfig) -> Result<Self, DataDirError> {
         let layout = DataDirLayout::from_config(config);
         if has_removed_marker(&layout.root) {
-            return Err(DataDirError::Removed { dir: layout.root, node: config.node.id });
+            return Err(DataDirError::NodeRemoved { dir: layout.root, node: config.node.id });
         }
-        if !layout.volume.is_dir() {
+        if !layout.volume_dir.is_dir() {
             return Err(missing_volume_error(config, &layout));
         }
-        let (lock, disk) = lock_and_open(&layout)?;
-        let identity = match DiskIdentity::load(&disk, config.cluster.uuid, config.node.id) {
+        let (lock, disk) = lock_dir_and_open_volume(&layout)?;
+        let identity = match DiskIdentity::read_and_check_owner(&disk, config.cluster.uuid, config.node.id) {
             Ok(identity) => identity,
             Err(IdentityError::NotFormatted) => return Err(missing_volume_error(config, &layout)),
             Err(source) => return Err(DataDirError::Identity { dir: layout.root, source }),
         };
-        let lost_groups = lost_raft_groups(&layout.root, &disk).map_err(io_error_mapper(&layout.root))?;
+        let lost_groups = lost_raft_group_dirs(&layout.root, &disk).map_err(io_error_mapper(&layout.root))?;
         if let Some(part) = lost_groups.first() {
-            return Err(DataDirError::Lost { dir: layout.root, part: *part });
+            return Err(DataDirError::SubdirectoryLost { dir: layout.root, subdirectory: *part });
         }
-        Ok(Self { layout, identity, disk: Arc::new(disk), _lock: lock })
+        Ok(Self { layout, identity, volume_disk: Arc::new(disk), _lock: lock })
     }
 }
 
@@ -191,7 +191,7 @@ impl DataDir {
     /// # Errors
     /// An I/O operation fails.
     pub fn discard_index(&self) -> Result<bool, DataDirError> {
-        let (index, discarded_dir) = (&self.layout.index, self.layout.root.join(DISCARDED_INDEX_DIR));
+        let (index, discarded_dir) = (&self.layout.index_dir, self.layout.root.join(DISCARDED_INDEX_DIR));
         if discarded_dir.exists() {
             std::fs::remove_dir_all(&discarded_dir).map_err(io_error_mapper(&discarded_dir))?;
         }
@@ -216,10 +216,10 @@ impl DataDir {
             "Node {} was removed from its cluster. This directory can be deleted.\n",
             self.identity.node
         );
-        replace_atomically(
-            &self.layout.root.join(REMOVED_MARKER),
+        replace_file_atomically(
+            &self.layout.root.join(REMOVED_MARKER_FILE),
             marker_text.as_bytes(),
-            ReadAccess::SystemDefault,
+            FileReadAccess::SystemDefault,
         )
     }
 
@@ -229,10 +229,10 @@ impl DataDir {
     /// Fails if the marker file cannot be written.
     pub fn mark_superseded(&self) -> io::Result<()> {
         let marker_text = "An earlier cluster with the same UUID exists. This node will not start while this file exists.\n";
-        replace_atomically(
+        replace_file_atomically(
             &self.layout.root.join(SUPERSEDED_MARKER_FILE),
             marker_text.as_bytes(),
-            ReadAccess::SystemDefault,
+            FileReadAccess::SystemDefault,
         )
     }
 
@@ -251,14 +251,14 @@ impl DataDir {
 
 /// Whether the data directory is marked as belonging to a removed node.
 pub fn has_removed_marker(dir: &Path) -> bool {
-    dir.join(REMOVED_MARKER).exists()
+    dir.join(REMOVED_MARKER_FILE).exists()
 }
 
 /// Describes the process that has locked the data directory, if any. Writes nothing.
 ///
 /// # Errors
 /// The lock file cannot be read.
-pub fn lock_holder(dir: &Path) -> Result<Option<String>, LockError> {
+pub fn describe_data_dir_lock_holder(dir: &Path) -> Result<Option<String>, LockError> {
     DirLock::describe_lock_holder(dir, LOCK_FILE)
 }
 
@@ -283,7 +283,7 @@ pub fn non_volume_subdirs(root: &Path) -> io::Result<Vec<String>> {
         let Ok(name) = entry.file_name().into_string() else { continue };
         // Each incarnation of the region has its own placement directory.
         let is_known_subdir = name == "index" || name == "catalog" || name.starts_with("placement");
-        if is_known_subdir && entry.path().is_dir() && !is_empty(&entry.path())? {
+        if is_known_subdir && entry.path().is_dir() && !is_dir_empty(&entry.path())? {
             subdirs.push(name);
         }
     }
@@ -292,14 +292,14 @@ pub fn non_volume_subdirs(root: &Path) -> io::Result<Vec<String>> {
 }
 
 /// Whether the node has joined its cluster and region, which is true once any volume file exists.
-pub fn has_joined(volume: &dyn Disk) -> io::Result<bool> {
-    Ok(volume.list()?.iter().any(|name| file_number(name).is_some()))
+pub fn has_joined_cluster(volume: &dyn Disk) -> io::Result<bool> {
+    Ok(volume.list()?.iter().any(|name| parse_volume_file_number(name).is_some()))
 }
 
 /// Returns the Raft groups that the node had joined but whose data is missing. The node must not start, because
 /// recreating these groups would lose its votes.
-pub fn lost_raft_groups(root: &Path, volume: &dyn Disk) -> io::Result<Vec<LostSubdirectory>> {
-    if !has_joined(volume)? {
+pub fn lost_raft_group_dirs(root: &Path, volume: &dyn Disk) -> io::Result<Vec<LostSubdirectory>> {
+    if !has_joined_cluster(volume)? {
         return Ok(Vec::new());
     }
     let subdirs = non_volume_subdirs(root)?;
@@ -315,7 +315,7 @@ pub fn lost_raft_groups(root: &Path, volume: &dyn Disk) -> io::Result<Vec<LostSu
 /// The directory is unformatted, has lost its volume, or belongs to another node.
 pub fn read_identity(config: &NodeConfig) -> Result<DiskIdentity, DataDirError> {
     let layout = DataDirLayout::from_config(config);
-    let stored_identity = DiskIdentity::read_unlocked(&layout.volume)
+    let stored_identity = DiskIdentity::read_without_locking(&layout.volume_dir)
         .and_then(|stored_identity| stored_identity.check_owner(config.cluster.uuid, config.node.id));
     match stored_identity {
         Ok(identity) => Ok(identity),
@@ -337,8 +337,8 @@ pub fn format_data_dir(config: &NodeConfig) -> Result<DiskIdentity, DataDirError
 #[derive(Default)]
 pub struct FormatOptions {
     /// Whether the directory is formatted merely because it is empty, so that it may be a founder's lost disk. See
-    /// [`check_founding_disk`].
-    pub is_unattended: bool,
+    /// [`check_disk_may_bootstrap_cluster`].
+    pub is_auto_format: bool,
     /// The cluster's first owner key, to use instead of a generated one.
     pub first_owner_key: Option<ApiKey>,
 }
@@ -360,30 +360,30 @@ pub fn format_with_options(
         return Err(DataDirError::NotEmpty { dir: layout.root });
     }
     std::fs::create_dir_all(&layout.root).map_err(io_error_mapper(&layout.root))?;
-    let (_lock, disk) = lock_and_open(&layout)?;
+    let (_lock, disk) = lock_dir_and_open_volume(&layout)?;
     let to_identity_error = |source| DataDirError::Identity { dir: layout.root.clone(), source };
     match DiskIdentity::read(&disk) {
         Err(IdentityError::NotFormatted) => {}
-        Ok(_) => return Err(to_identity_error(IdentityError::NotEmpty("volume.meta".to_owned()))),
+        Ok(_) => return Err(to_identity_error(IdentityError::DirectoryNotEmpty("volume.meta".to_owned()))),
         Err(source) => return Err(to_identity_error(source)),
     }
-    write_founding_files(config, options).map_err(io_error_mapper(&layout.root))?;
-    DiskIdentity::format(&disk, config.cluster.uuid, config.node.id).map_err(to_identity_error)
+    write_marker_and_owner_key_files(config, options).map_err(io_error_mapper(&layout.root))?;
+    DiskIdentity::format_disk(&disk, config.cluster.uuid, config.node.id).map_err(to_identity_error)
 }
 
 /// Writes the marker and the owner key that `options` call for, replacing those of an interrupted format.
-fn write_founding_files(config: &NodeConfig, options: &FormatOptions) -> io::Result<()> {
-    let marker = config.data_dir().join(UNATTENDED_MARKER_FILE);
-    if options.is_unattended {
+fn write_marker_and_owner_key_files(config: &NodeConfig, options: &FormatOptions) -> io::Result<()> {
+    let marker = config.data_dir().join(AUTO_FORMATTED_MARKER_FILE);
+    if options.is_auto_format {
         let text = "This disk bootstraps a cluster only if cluster.founding_disks lists it.\n";
-        replace_atomically(&marker, text.as_bytes(), ReadAccess::SystemDefault)?;
+        replace_file_atomically(&marker, text.as_bytes(), FileReadAccess::SystemDefault)?;
     } else if marker.exists() {
         std::fs::remove_file(&marker)?;
     }
-    owner_key::discard_pending_keys(config)?;
+    owner_key::discard_pending_owner_keys(config)?;
     match &options.first_owner_key {
-        Some(key) => owner_key::stage_first_key(config, key),
-        None if config.auth.required && config.is_founder() => owner_key::create(config),
+        Some(key) => owner_key::stage_first_owner_key(config, key),
+        None if config.auth.required && config.is_founder() => owner_key::create_owner_key(config),
         None => Ok(()),
     }
 }
@@ -394,17 +394,17 @@ fn write_founding_files(config: &NodeConfig, options: &FormatOptions) -> io::Res
 /// # Errors
 /// The directory is another node's, a removed node's, damaged or incomplete.
 pub fn find_identity(config: &NodeConfig) -> Result<Option<DiskIdentity>, DataDirError> {
-    let DataDirLayout { root, volume, .. } = DataDirLayout::from_config(config);
+    let DataDirLayout { root, volume_dir, .. } = DataDirLayout::from_config(config);
     if has_removed_marker(&root) {
-        return Err(DataDirError::Removed { dir: root, node: config.node.id });
+        return Err(DataDirError::NodeRemoved { dir: root, node: config.node.id });
     }
     let identity = match read_identity(config) {
         Err(DataDirError::Unformatted { .. }) => return Ok(None),
         identity => identity?,
     };
-    let lost_groups = ReadOnlyDisk::open(&volume).and_then(|disk| lost_raft_groups(&root, &disk));
+    let lost_groups = ReadOnlyDisk::open(&volume_dir).and_then(|disk| lost_raft_group_dirs(&root, &disk));
     match lost_groups.map_err(io_error_mapper(&root))?.first() {
-        Some(part) => Err(DataDirError::Lost { dir: root, part: *part }),
+        Some(part) => Err(DataDirError::SubdirectoryLost { dir: root, subdirectory: *part }),
         None => Ok(Some(identity)),
     }
 }
@@ -414,9 +414,9 @@ pub fn find_identity(config: &NodeConfig) -> Result<Option<DiskIdentity>, DataDi
 ///
 /// # Errors
 /// The message for the node's log, if the disk must not bootstrap a cluster.
-pub(crate) fn check_founding_disk(config: &NodeConfig, disk: DiskUuid) -> Result<(), String> {
+pub(crate) fn check_disk_may_bootstrap_cluster(config: &NodeConfig, disk: DiskUuid) -> Result<(), String> {
     let listed_disks = &config.cluster.founding_disks;
-    let is_unattended = config.data_dir().join(UNATTENDED_MARKER_FILE).try_exists().unwrap_or(true);
+    let is_unattended = config.data_dir().join(AUTO_FORMATTED_MARKER_FILE).try_exists().unwrap_or(true);
     if listed_disks.contains(&disk) || (listed_disks.is_empty() && !is_unattended) {
         return Ok(());
     }
@@ -444,9 +444,9 @@ pub fn is_formatted(config: &NodeConfig) -> Result<bool, DataDirError> {
     }
 }
 
-fn lock_and_open(layout: &DataDirLayout) -> Result<(DirLock, RealDisk), DataDirError> {
+fn lock_dir_and_open_volume(layout: &DataDirLayout) -> Result<(DirLock, RealDisk), DataDirError> {
     let lock = DirLock::acquire(&layout.root, LOCK_FILE)?;
-    let disk = RealDisk::open(&layout.volume).map_err(io_error_mapper(&layout.volume))?;
+    let disk = RealDisk::open(&layout.volume_dir).map_err(io_error_mapper(&layout.volume_dir))?;
     Ok((lock, disk))
 }
 
@@ -455,14 +455,14 @@ fn missing_volume_error(config: &NodeConfig, layout: &DataDirLayout) -> DataDirE
     let dir = layout.root.clone();
     match non_volume_subdirs(&dir) {
         Ok(subdirs) if subdirs.is_empty() => {
-            DataDirError::Unformatted { dir, config: config.file.clone(), node: config.node.id }
+            DataDirError::Unformatted { dir, config_path: config.file.clone(), node: config.node.id }
         }
-        Ok(_) => DataDirError::Lost { dir, part: LostSubdirectory::Volume },
+        Ok(_) => DataDirError::SubdirectoryLost { dir, subdirectory: LostSubdirectory::Volume },
         Err(source) => DataDirError::Io { dir, source },
     }
 }
 
-fn is_empty(dir: &Path) -> io::Result<bool> {
+fn is_dir_empty(dir: &Path) -> io::Result<bool> {
     Ok(std::fs::read_dir(dir)?.next().is_none())
 }
 
@@ -512,7 +512,7 @@ mod tests {
     }
 
     fn format_unattended(config: &NodeConfig) -> DiskIdentity {
-        format_with_options(config, &FormatOptions { is_unattended: true, first_owner_key: None }).unwrap()
+        format_with_options(config, &FormatOptions { is_auto_format: true, first_owner_key: None }).unwrap()
     }
 
     #[test]
@@ -540,17 +540,20 @@ mod tests {
             edited
         };
         for disks in [vec![], vec![DiskUuid::default()]] {
-            let message = check_founding_disk(&save_with_disks(disks), disk).unwrap_err();
+            let message = check_disk_may_bootstrap_cluster(&save_with_disks(disks), disk).unwrap_err();
             assert!(message.contains(&disk.to_string()) && message.contains("first start"), "{message}");
         }
         std::fs::write(&config.file, "[node").unwrap();
-        assert!(check_founding_disk(&config, disk).unwrap_err().contains("TOML"));
+        assert!(check_disk_may_bootstrap_cluster(&config, disk).unwrap_err().contains("TOML"));
         let listing_config = save_with_disks(vec![disk]);
-        assert_eq!(check_founding_disk(&config, disk), Ok(()), "the file is reread");
+        assert_eq!(check_disk_may_bootstrap_cluster(&config, disk), Ok(()), "the file is reread");
 
         std::fs::remove_dir_all(dir.path().join("volume")).unwrap();
         let new_disk = format_unattended(&listing_config).disk;
-        assert!(check_founding_disk(&listing_config, new_disk).is_err(), "the listed disk was lost");
+        assert!(
+            check_disk_may_bootstrap_cluster(&listing_config, new_disk).is_err(),
+            "the listed disk was lost"
+        );
     }
 
     #[test]
@@ -558,9 +561,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut config = node_config(1, dir.path());
         let disk = format_data_dir(&config).unwrap().disk;
-        assert_eq!(check_founding_disk(&config, disk), Ok(()));
+        assert_eq!(check_disk_may_bootstrap_cluster(&config, disk), Ok(()));
         config.cluster.founding_disks = vec![DiskUuid::default()];
-        assert!(check_founding_disk(&config, disk).is_err());
+        assert!(check_disk_may_bootstrap_cluster(&config, disk).is_err());
     }
 
     #[test]
@@ -568,14 +571,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let config = node_config(1, dir.path());
         let first_owner_key = Some(ApiKey::new(meridian_access::KeyId(1), [1; 32]));
-        format_with_options(&config, &FormatOptions { is_unattended: true, first_owner_key }).unwrap();
+        format_with_options(&config, &FormatOptions { is_auto_format: true, first_owner_key }).unwrap();
         // Undo the last step of formatting, which is the rename of the identity file.
-        let volume = DataDirLayout::from_config(&config).volume;
+        let volume = DataDirLayout::from_config(&config).volume_dir;
         std::fs::rename(volume.join("volume.meta"), volume.join("volume.meta.part")).unwrap();
         assert_eq!(find_identity(&config).unwrap(), None);
         let disk = format_data_dir(&config).unwrap().disk;
-        assert_eq!(check_founding_disk(&config, disk), Ok(()));
-        assert!(!owner_key::has_pending_key(&config));
+        assert_eq!(check_disk_may_bootstrap_cluster(&config, disk), Ok(()));
+        assert!(!owner_key::has_pending_owner_key(&config));
     }
 
     #[test]
@@ -588,10 +591,10 @@ mod tests {
         data_dir.mark_removed().unwrap();
         drop(data_dir);
         assert!(has_removed_marker(dir.path()));
-        assert!(matches!(DataDir::open(&config), Err(DataDirError::Removed { .. })));
-        std::fs::remove_dir_all(DataDirLayout::from_config(&config).volume).unwrap();
-        assert!(matches!(DataDir::open(&config), Err(DataDirError::Removed { .. })));
-        assert!(matches!(find_identity(&config), Err(DataDirError::Removed { .. })));
+        assert!(matches!(DataDir::open(&config), Err(DataDirError::NodeRemoved { .. })));
+        std::fs::remove_dir_all(DataDirLayout::from_config(&config).volume_dir).unwrap();
+        assert!(matches!(DataDir::open(&config), Err(DataDirError::NodeRemoved { .. })));
+        assert!(matches!(find_identity(&config), Err(DataDirError::NodeRemoved { .. })));
         assert!(
             matches!(format_data_dir(&config), Err(DataDirError::NotEmpty { .. })),
             "it would never start"
@@ -602,8 +605,8 @@ mod tests {
     fn populate_data_dir(config: &NodeConfig) -> DataDirLayout {
         format_data_dir(config).unwrap();
         let layout = DataDirLayout::from_config(config);
-        std::fs::write(layout.volume.join(meridian_storage::volume::file_name(1)), "x").unwrap();
-        for part in [&layout.index, &layout.catalog, &layout.placement] {
+        std::fs::write(layout.volume_dir.join(meridian_storage::volume::volume_file_name(1)), "x").unwrap();
+        for part in [&layout.index_dir, &layout.catalog_dir, &layout.placement] {
             std::fs::create_dir_all(part).unwrap();
             std::fs::write(part.join("CURRENT"), "x").unwrap();
         }
@@ -628,11 +631,14 @@ mod tests {
             // An empty `volume` directory simulates an unmounted disk.
             for volume_dir_exists in [false, true] {
                 if volume_dir_exists {
-                    std::fs::create_dir(&layout.volume).unwrap();
+                    std::fs::create_dir(&layout.volume_dir).unwrap();
                 }
                 for error in [DataDir::open(&config).err().unwrap(), read_identity(&config).unwrap_err()] {
                     assert!(
-                        matches!(error, DataDirError::Lost { part: LostSubdirectory::Volume, .. }),
+                        matches!(
+                            error,
+                            DataDirError::SubdirectoryLost { subdirectory: LostSubdirectory::Volume, .. }
+                        ),
                         "{remaining_subdir}: {error}"
                     );
                 }
@@ -652,7 +658,7 @@ mod tests {
     fn reports_missing_identity_file() {
         let dir = tempfile::tempdir().unwrap();
         let config = node_config(1, dir.path());
-        std::fs::remove_file(populate_data_dir(&config).volume.join("volume.meta")).unwrap();
+        std::fs::remove_file(populate_data_dir(&config).volume_dir.join("volume.meta")).unwrap();
         for error in [DataDir::open(&config).err().unwrap(), read_identity(&config).unwrap_err()] {
             assert!(error.to_string().contains("volume.meta is missing"), "{error}");
         }
@@ -669,13 +675,14 @@ mod tests {
             std::fs::remove_dir_all(dir.path().join(name)).unwrap();
             let error = DataDir::open(&config).err().unwrap();
             assert!(
-                matches!(error, DataDirError::Lost { part: stored_identity, .. } if stored_identity == part),
+                matches!(error, DataDirError::SubdirectoryLost { subdirectory: stored_identity, .. } if stored_identity == part),
                 "{error}"
             );
             assert!(error.to_string().contains(name), "{error}");
             assert_eq!(find_identity(&config).unwrap_err().to_string(), error.to_string());
             // A node that has not joined its cluster yet has no Raft data to lose.
-            std::fs::remove_file(layout.volume.join(meridian_storage::volume::file_name(1))).unwrap();
+            std::fs::remove_file(layout.volume_dir.join(meridian_storage::volume::volume_file_name(1)))
+                .unwrap();
             assert!(DataDir::open(&config).is_ok());
         }
     }

@@ -19,31 +19,31 @@ const SAMPLE_PERIOD_LENGTH: Duration = Duration::from_secs(5 * 60);
 const MIN_LATENCY_SAMPLES: u64 = 50;
 const MAX_SYNC_PROBE_DURATION: Duration = Duration::from_secs(2);
 /// Bytes written before each probe sync.
-const PROBE_WRITE_BYTES: usize = 4096;
+const SYNC_PROBE_WRITE_BYTES: usize = 4096;
 /// Highest sync latency that the histogram records. Higher latencies are clamped to this value.
 const MAX_RECORDED_LATENCY_US: u64 = 60_000_000;
 
 /// Recent disk sync latencies.
 #[derive(Default)]
 pub(crate) struct DiskSyncLatencies {
-    samples: Mutex<RollingSamples>,
+    samples: Mutex<RollingLatencySamples>,
     probe_lock: Mutex<()>,
 }
 
 /// Disk sync latencies in two consecutive periods: the current period and the previous one.
-struct RollingSamples {
+struct RollingLatencySamples {
     rotated_at: Instant,
-    current_period: SamplePeriod,
-    previous_period: SamplePeriod,
+    current_period: LatencySamplePeriod,
+    previous_period: LatencySamplePeriod,
 }
 
 #[derive(Clone)]
-struct SamplePeriod {
+struct LatencySamplePeriod {
     latencies: Histogram<u32>,
     has_probe_samples: bool,
 }
 
-impl Default for SamplePeriod {
+impl Default for LatencySamplePeriod {
     fn default() -> Self {
         // Two significant digits are precise enough, and keep the histogram at 10 KiB.
         let latencies = Histogram::new_with_bounds(1, MAX_RECORDED_LATENCY_US, 2);
@@ -54,17 +54,17 @@ impl Default for SamplePeriod {
     }
 }
 
-impl Default for RollingSamples {
+impl Default for RollingLatencySamples {
     fn default() -> Self {
         Self {
             rotated_at: Instant::now(),
-            current_period: SamplePeriod::default(),
-            previous_period: SamplePeriod::default(),
+            current_period: LatencySamplePeriod::default(),
+            previous_period: LatencySamplePeriod::default(),
         }
     }
 }
 
-impl RollingSamples {
+impl RollingLatencySamples {
     fn rotate_if_due(&mut self, now: Instant) {
         let elapsed = now.saturating_duration_since(self.rotated_at);
         if elapsed < SAMPLE_PERIOD_LENGTH {
@@ -72,7 +72,7 @@ impl RollingSamples {
         }
         let finished_period = std::mem::take(&mut self.current_period);
         self.previous_period =
-            if elapsed < 2 * SAMPLE_PERIOD_LENGTH { finished_period } else { SamplePeriod::default() };
+            if elapsed < 2 * SAMPLE_PERIOD_LENGTH { finished_period } else { LatencySamplePeriod::default() };
         self.rotated_at = now;
     }
 
@@ -114,7 +114,7 @@ impl DiskSyncLatencies {
     ///
     /// # Errors
     /// A write or sync fails.
-    pub fn probe_if_needed(&self, dir: &Path) -> io::Result<()> {
+    pub fn probe_if_too_few_samples(&self, dir: &Path) -> io::Result<()> {
         // Concurrent callers wait, and then reuse this probe's samples.
         let _guard = self.probe_lock.lock();
         let existing_sample_count = self.latency_summary().map_or(0, |summary| summary.count);
@@ -139,7 +139,7 @@ impl DiskSyncLatencies {
 /// Overwrites one block and times the fsync. It overwrites rather than appends, as the volume does with its
 /// preallocated files.
 fn measure_sync(file: &File) -> io::Result<Duration> {
-    file.write_all_at(&[0x5a; PROBE_WRITE_BYTES], 0)?;
+    file.write_all_at(&[0x5a; SYNC_PROBE_WRITE_BYTES], 0)?;
     let start = Instant::now();
     file.sync_data()?;
     Ok(start.elapsed())
@@ -151,7 +151,7 @@ mod tests {
 
     #[test]
     fn old_samples_expire() {
-        let (mut samples, start) = (RollingSamples::default(), Instant::now());
+        let (mut samples, start) = (RollingLatencySamples::default(), Instant::now());
         let at_minute = |minute: u32| start + Duration::from_secs(60) * minute;
         for _ in 0..98 {
             samples.record(at_minute(1), Duration::from_millis(1), false);
@@ -175,15 +175,17 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let syncs = DiskSyncLatencies::default();
         assert_eq!(syncs.latency_summary(), None);
-        syncs.probe_if_needed(dir.path()).unwrap();
+        syncs.probe_if_too_few_samples(dir.path()).unwrap();
         let summary = syncs.latency_summary().unwrap();
         assert!(summary.measured && summary.count > 0 && summary.p99_us >= summary.median_us, "{summary:?}");
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
 
         let busy_disk = DiskSyncLatencies::default();
         (0..MIN_LATENCY_SAMPLES).for_each(|_| busy_disk.record(Duration::from_millis(1)));
-        busy_disk.probe_if_needed(Path::new("nowhere")).expect("no probe is needed with enough samples");
+        busy_disk
+            .probe_if_too_few_samples(Path::new("nowhere"))
+            .expect("no probe is needed with enough samples");
         assert!(!busy_disk.latency_summary().unwrap().measured);
-        assert!(DiskSyncLatencies::default().probe_if_needed(Path::new("nowhere")).is_err());
+        assert!(DiskSyncLatencies::default().probe_if_too_few_samples(Path::new("nowhere")).is_err());
     }
 }

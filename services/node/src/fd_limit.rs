@@ -48,7 +48,7 @@ pub fn max_admin_connections(client_connections: usize) -> usize {
 
 /// The connection limit of the schema registry's listener, on a node that allows `client_connections` client
 /// connections.
-pub fn max_registry_connections(client_connections: usize) -> usize {
+pub fn max_schema_registry_connections(client_connections: usize) -> usize {
     (surplus_fd_count(client_connections) / 4).clamp(32, 512)
 }
 

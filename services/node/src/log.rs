@@ -5,13 +5,14 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::config::{
-    LogFormat, LogSection, check_log_filter, expand_gateway_target, format_known_log_targets, unknown_targets,
+    LogFormat, LogSection, check_log_filter, expand_gateway_log_directives, format_known_log_targets,
+    unknown_log_targets,
 };
 use crate::recent_warnings::RecentWarningsLayer;
 
 /// An error from initialising logging.
 #[derive(Debug, thiserror::Error)]
-pub enum LogError {
+pub enum LogInitError {
     #[error("log.level: {0}")]
     InvalidLevel(String),
     #[error("logging is already initialised: {0}")]
@@ -22,8 +23,8 @@ pub enum LogError {
 ///
 /// # Errors
 /// The level is invalid, or logging is already initialised.
-pub fn init(log: &LogSection) -> Result<(), LogError> {
-    check_log_filter(&log.level).map_err(LogError::InvalidLevel)?;
+pub fn init(log: &LogSection) -> Result<(), LogInitError> {
+    check_log_filter(&log.level).map_err(LogInitError::InvalidLevel)?;
     // Limit openraft to errors unless `log.level` names it, because it logs failed heartbeats twice a second and the
     // node already reports unreachable regions.
     let filter_directives = if log.level.contains("openraft") {
@@ -31,15 +32,15 @@ pub fn init(log: &LogSection) -> Result<(), LogError> {
     } else {
         format!("{},openraft=error", log.level)
     };
-    let unknown_log_targets = unknown_targets(&log.level);
+    let unknown_log_targets = unknown_log_targets(&log.level);
     // Make sure that the warning about unknown targets is not filtered out.
     let filter_directives = if unknown_log_targets.is_empty() {
         filter_directives
     } else {
         format!("{filter_directives},{}=warn", module_path!())
     };
-    let filter = EnvFilter::try_new(expand_gateway_target(&filter_directives))
-        .map_err(|error| LogError::InvalidLevel(error.to_string()))?;
+    let filter = EnvFilter::try_new(expand_gateway_log_directives(&filter_directives))
+        .map_err(|error| LogInitError::InvalidLevel(error.to_string()))?;
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
     let result = match log.format {
         LogFormat::Text => {
@@ -48,7 +49,7 @@ pub fn init(log: &LogSection) -> Result<(), LogError> {
         }
         LogFormat::Json => builder.json().flatten_event(true).finish().with(RecentWarningsLayer).try_init(),
     };
-    result.map_err(|error| LogError::AlreadyInitialised(error.to_string()))?;
+    result.map_err(|error| LogInitError::AlreadyInitialised(error.to_string()))?;
     for target in unknown_log_targets {
         tracing::warn!(
             "log.level contains the unknown log target {target:?}; known targets: {}",

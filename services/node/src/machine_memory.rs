@@ -5,27 +5,27 @@ use std::path::Path;
 use crate::process::parse_kb_field;
 
 /// Returns the available memory in bytes, or `None` if the system does not report it.
-pub(crate) fn available_bytes() -> Option<u64> {
-    smallest_limit_bytes(&read_system_file)
+pub(crate) fn available_memory_bytes() -> Option<u64> {
+    smallest_memory_limit_bytes(&read_system_file)
 }
 
 /// Returns the memory limit of the process's container or cgroup in bytes. Without a limit, returns `None` or, with
 /// cgroup v1, a number that exceeds any machine's memory.
-pub(crate) fn container_limit_bytes() -> Option<u64> {
-    cgroup_limit_bytes(&read_system_file)
+pub(crate) fn container_memory_limit_bytes() -> Option<u64> {
+    cgroup_memory_limit_bytes(&read_system_file)
 }
 
 fn read_system_file(file: &Path) -> Option<String> {
     std::fs::read_to_string(file).ok()
 }
 
-fn smallest_limit_bytes(read_file: &dyn Fn(&Path) -> Option<String>) -> Option<u64> {
+fn smallest_memory_limit_bytes(read_file: &dyn Fn(&Path) -> Option<String>) -> Option<u64> {
     let total_memory_bytes =
         read_file(Path::new("/proc/meminfo")).and_then(|text| parse_kb_field(&text, "MemTotal:"));
-    cgroup_limit_bytes(read_file).into_iter().chain(total_memory_bytes).min()
+    cgroup_memory_limit_bytes(read_file).into_iter().chain(total_memory_bytes).min()
 }
 
-fn cgroup_limit_bytes(read_file: &dyn Fn(&Path) -> Option<String>) -> Option<u64> {
+fn cgroup_memory_limit_bytes(read_file: &dyn Fn(&Path) -> Option<String>) -> Option<u64> {
     let cgroups = read_file(Path::new("/proc/self/cgroup")).unwrap_or_default();
     // With cgroup v2, the limits of all ancestor groups also apply.
     let own_cgroup = cgroups.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default();
@@ -48,7 +48,7 @@ mod tests {
                 let matching_file = files.iter().find(|(name, _)| Path::new(name) == file);
                 matching_file.map(|(_, text)| (*text).to_owned())
             };
-            smallest_limit_bytes(&read_file)
+            smallest_memory_limit_bytes(&read_file)
         };
         let meminfo_file = ("/proc/meminfo", "MemTotal:       8 kB\nMemFree: 1 kB\n");
         let cgroup_file = ("/proc/self/cgroup", "1:name=x:/y\n0::/system.slice/meridian.service\n");
@@ -75,6 +75,6 @@ mod tests {
         );
         let cgroup_v1_limit_file = ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "1024\n");
         assert_eq!(memory_limit_from_files(&[meminfo_file, cgroup_v1_limit_file]), Some(1_024));
-        assert!(available_bytes().is_some_and(|bytes| bytes > 1 << 20));
+        assert!(available_memory_bytes().is_some_and(|bytes| bytes > 1 << 20));
     }
 }

@@ -40,36 +40,36 @@ use crate::tls::PeerTls;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Connect timeout when another address remains to be tried. An unreachable host sends no refusal, so a long timeout
 /// would delay trying the next address.
-const ADDRESS_FALLBACK_TIMEOUT: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT_BEFORE_FALLBACK: Duration = Duration::from_secs(1);
 /// Delay between connecting to a peer and verifying its identity. The delay limits how often an address that leads to
 /// the wrong node is redialled.
-const IDENTITY_CHECK_DELAY: Duration = Duration::from_millis(500);
+const DELAY_BEFORE_IDENTITY_CHECK: Duration = Duration::from_millis(500);
 /// HTTP/2's maximum flow-control window.
 const MAX_FLOW_WINDOW_BYTES: usize = (1 << 31) - 1;
 /// Bytes by which the HTTP/2 connection window exceeds the stream window, to leave capacity for other HTTP/2 streams.
 const FLOW_WINDOW_HEADROOM_BYTES: usize = 8 * 1024 * 1024;
 /// HTTP/2 flow-control window for connections within the region, which carry messages and repair frames.
-const LOCAL_FLOW_WINDOW_BYTES: usize = 4 * 1024 * 1024;
+const IN_REGION_FLOW_WINDOW_BYTES: usize = 4 * 1024 * 1024;
 
 /// The addresses of a node.
-struct PeerAddress {
+struct PeerAddresses {
     /// Whether the node is in another region.
-    is_remote: bool,
+    is_in_other_region: bool,
     connector: WanConnector,
     seed_address: Option<String>,
     catalog_address: RwLock<Option<String>>,
     /// The address that last failed an identity check.
-    suspect_address: RwLock<Option<String>>,
+    identity_mismatch_address: RwLock<Option<String>>,
 }
 
-impl PeerAddress {
+impl PeerAddresses {
     /// Returns the addresses in the order in which to try them.
     fn addresses(&self) -> Vec<String> {
         let mut addresses: Vec<String> = self.catalog_address.read().iter().cloned().collect();
         addresses.extend(
             self.seed_address.iter().filter(|seed| !addresses.contains(seed)).cloned().collect::<Vec<_>>(),
         );
-        let suspect_address = self.suspect_address.read();
+        let suspect_address = self.identity_mismatch_address.read();
         addresses.sort_by_key(|address| suspect_address.as_ref() == Some(address));
         addresses
     }
@@ -88,7 +88,7 @@ impl PeerAddress {
         // Treat a rejected `Hello` as a response from the wrong node. Wrongly suspecting an address costs little,
         // because the address is still tried, after the node's other addresses.
         let is_expected_node = matches!(&response, Ok(Ok(hello)) if hello.get_ref().node == node.0);
-        let mut suspect_address = self.suspect_address.write();
+        let mut suspect_address = self.identity_mismatch_address.write();
         if is_expected_node {
             suspect_address.take_if(|suspect_address| *suspect_address == address);
         } else {
@@ -116,8 +116,8 @@ struct IdentityCheck {
 }
 
 impl IdentityCheck {
-    async fn run(self, peer: Arc<PeerAddress>, address: String) {
-        tokio::time::sleep(IDENTITY_CHECK_DELAY).await;
+    async fn run(self, peer: Arc<PeerAddresses>, address: String) {
+        tokio::time::sleep(DELAY_BEFORE_IDENTITY_CHECK).await;
         let Some(channels) = self.channels.upgrade() else { return };
         let channel = channels.lock().get(&self.node).map(|cached| cached.channel.clone());
         let Some(channel) = channel else { return };
@@ -137,7 +137,7 @@ pub struct PeerDialer {
     wan_table: WanRoundTripTable,
     /// The TLS configuration for peer connections, or `None` if peers are dialled in plaintext.
     tls: Option<PeerTls>,
-    peers: RwLock<BTreeMap<NodeId, Arc<PeerAddress>>>,
+    peers: RwLock<BTreeMap<NodeId, Arc<PeerAddresses>>>,
     channels: Arc<Mutex<BTreeMap<NodeId, CachedChannel>>>,
     /// Bytes that may be in flight over a link.
     link_credit_bytes: usize,
@@ -146,23 +146,23 @@ pub struct PeerDialer {
 
 impl PeerDialer {
     pub fn new(config: &NodeConfig, local_node: &NodeIdentity, tls: Option<PeerTls>) -> Arc<Self> {
-        Self::with_timeout(config, local_node, tls, CONNECT_TIMEOUT)
+        Self::with_connect_timeout(config, local_node, tls, CONNECT_TIMEOUT)
     }
 
     /// Creates a dialer with a custom connect timeout. Used for peer calls that hold up a client's request.
-    pub fn with_timeout(
+    pub fn with_connect_timeout(
         config: &NodeConfig,
         local_node: &NodeIdentity,
         tls: Option<PeerTls>,
         connect_timeout: Duration,
     ) -> Arc<Self> {
         let (local_region, wan_table) = (config.node.region.clone(), config.wan.clone());
-        let new_peer_address = |region: &RegionName, seed: &str| PeerAddress {
-            is_remote: *region != local_region,
+        let new_peer_address = |region: &RegionName, seed: &str| PeerAddresses {
+            is_in_other_region: *region != local_region,
             connector: WanConnector::new(wan_table.round_trip(&local_region, region)),
             seed_address: Some(seed.to_owned()),
             catalog_address: RwLock::default(),
-            suspect_address: RwLock::default(),
+            identity_mismatch_address: RwLock::default(),
         };
         let nodes = config.cluster.nodes.iter();
         let peers =
@@ -182,20 +182,20 @@ impl PeerDialer {
 
     /// Updates the addresses from the catalog.
     pub fn update_addresses(&self, catalog: &Catalog) {
-        for node in catalog.all_nodes() {
+        for node in catalog.nodes_and_witnesses() {
             let Some(region) = catalog.region(node.region) else { continue };
             let known_peer = self.peers.read().get(&node.id).cloned();
             let peer = known_peer.unwrap_or_else(|| {
                 let connector =
                     WanConnector::new(self.wan_table.round_trip(&self.local_region, &region.name));
-                let is_remote = region.name != self.local_region;
-                let (known_peer, suspect_address) = (RwLock::default(), RwLock::default());
-                let peer = Arc::new(PeerAddress {
-                    is_remote,
+                let is_in_other_region = region.name != self.local_region;
+                let (known_peer, identity_mismatch_address) = (RwLock::default(), RwLock::default());
+                let peer = Arc::new(PeerAddresses {
+                    is_in_other_region,
                     connector,
                     seed_address: None,
                     catalog_address: known_peer,
-                    suspect_address,
+                    identity_mismatch_address,
                 });
                 self.peers.write().entry(node.id).or_insert(peer).clone()
             });
@@ -209,8 +209,8 @@ impl PeerDialer {
     }
 
     /// Updates the addresses whenever the catalog changes, until the catalog is closed.
-    pub async fn follow_catalog(self: Arc<Self>, catalog: CatalogHandle) {
-        let mut catalog_changes = catalog.watch_applied();
+    pub async fn sync_addresses_with_catalog(self: Arc<Self>, catalog: CatalogHandle) {
+        let mut catalog_changes = catalog.watch_applied_entry_count();
         loop {
             self.update_addresses(&catalog.state());
             if catalog_changes.changed().await.is_err() {
@@ -219,7 +219,7 @@ impl PeerDialer {
         }
     }
 
-    fn endpoint(&self, node: NodeId) -> Result<(Endpoint, Connector), ConnectError> {
+    fn endpoint(&self, node: NodeId) -> Result<(Endpoint, PeerConnector), ConnectError> {
         let to_connect_error = |reason: String| ConnectError { node, reason };
         let peer = self.peers.read().get(&node).cloned();
         let peer = peer.ok_or_else(|| to_connect_error("its address is unknown".to_owned()))?;
@@ -231,8 +231,8 @@ impl PeerDialer {
         &self,
         node: NodeId,
         address: &str,
-        peer: Arc<PeerAddress>,
-    ) -> Result<(Endpoint, Connector), String> {
+        peer: Arc<PeerAddresses>,
+    ) -> Result<(Endpoint, PeerConnector), String> {
         let endpoint = Endpoint::from_shared(address.to_owned())
             .map_err(|error| format!("{address}: {error}"))?
             .connect_timeout(self.connect_timeout)
@@ -243,11 +243,11 @@ impl PeerDialer {
         let tls = self.tls.as_ref();
         let tls =
             tls.map(|tls| (tls.tls.clone(), ServerIdentity::Node(NodeName { cluster: tls.cluster, node })));
-        Ok((endpoint, Connector { peer, tls, receive_buffer_bytes: None, identity_check: None }))
+        Ok((endpoint, PeerConnector { peer, tls, receive_buffer_bytes: None, identity_check: None }))
     }
 
     /// Returns when a connection established now must be replaced, or `None` if connections have no maximum age.
-    fn next_renewal_time(&self) -> Option<Instant> {
+    fn connection_renewal_time(&self) -> Option<Instant> {
         self.max_connection_age().map(|renewal_age| Instant::now() + renewal_age)
     }
 
@@ -268,8 +268,8 @@ impl PeerDialer {
 
 /// Dials a node at its current address, so that a reconnecting channel follows address changes.
 #[derive(Clone)]
-struct Connector {
-    peer: Arc<PeerAddress>,
+struct PeerConnector {
+    peer: Arc<PeerAddresses>,
     tls: Option<(ClientTls, ServerIdentity)>,
     /// Socket receive buffer size for bulk transfers, or `None` for the system default.
     receive_buffer_bytes: Option<usize>,
@@ -277,7 +277,7 @@ struct Connector {
     identity_check: Option<IdentityCheck>,
 }
 
-impl tower::Service<Uri> for Connector {
+impl tower::Service<Uri> for PeerConnector {
     type Response = TokioIo<MaybeTlsStream<WanStream>>;
     type Error = io::Error;
     type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;
@@ -294,7 +294,7 @@ impl tower::Service<Uri> for Connector {
     }
 }
 
-impl Connector {
+impl PeerConnector {
     /// Tries each address in order.
     async fn connect(self) -> io::Result<TokioIo<MaybeTlsStream<WanStream>>> {
         let mut last_error = io::Error::new(io::ErrorKind::InvalidInput, "its address is unknown");
@@ -314,12 +314,12 @@ impl Connector {
     }
 
     async fn connect_to(&self, address: &str, is_last: bool) -> io::Result<MaybeTlsStream<WanStream>> {
-        let connect_future = self.peer.connector.connect_to(address, self.receive_buffer_bytes);
+        let connect_future = self.peer.connector.connect_to_url(address, self.receive_buffer_bytes);
         let stream = if is_last {
             connect_future.await?
         } else {
             let timeout_error = || io::Error::new(io::ErrorKind::TimedOut, "the connection timed out");
-            timeout(ADDRESS_FALLBACK_TIMEOUT, connect_future).await.map_err(|_| timeout_error())??
+            timeout(CONNECT_TIMEOUT_BEFORE_FALLBACK, connect_future).await.map_err(|_| timeout_error())??
         };
         match &self.tls {
             Some((tls, server_identity)) => {
@@ -335,7 +335,7 @@ impl PeerChannels for PeerDialer {
         let mut channels = self.channels.lock();
         if let Some(cached) = channels.get_mut(&node) {
             if cached.renew_at.is_some_and(|deadline| deadline <= Instant::now()) {
-                cached.renew_at = self.next_renewal_time();
+                cached.renew_at = self.connection_renewal_time();
                 self.renew_channel(node, cached.renew_at);
             }
             return Ok(cached.channel.clone());
@@ -347,20 +347,23 @@ impl PeerChannels for PeerDialer {
             connector.identity_check = Some(IdentityCheck { node, hello, channels });
         }
         let channel = endpoint.connect_with_connector_lazy(connector);
-        channels.insert(node, CachedChannel { channel: channel.clone(), renew_at: self.next_renewal_time() });
+        channels.insert(
+            node,
+            CachedChannel { channel: channel.clone(), renew_at: self.connection_renewal_time() },
+        );
         Ok(channel)
     }
 
     fn connect_at(&self, node: NodeId, address: &str) -> BoxFuture<'static, Result<Channel, ConnectError>> {
         // Dial only `address`, not the node's other known addresses, but keep the node's simulated latency.
         let known_peer = self.peers.read().get(&node).cloned();
-        let peer = PeerAddress {
-            is_remote: known_peer.as_ref().is_some_and(|peer| peer.is_remote),
+        let peer = PeerAddresses {
+            is_in_other_region: known_peer.as_ref().is_some_and(|peer| peer.is_in_other_region),
             connector: known_peer
                 .map_or_else(|| WanConnector::new(Duration::ZERO), |peer| peer.connector.clone()),
             seed_address: Some(address.to_owned()),
             catalog_address: RwLock::default(),
-            suspect_address: RwLock::default(),
+            identity_mismatch_address: RwLock::default(),
         };
         let endpoint = self.endpoint_at(node, address, Arc::new(peer));
         async move {
@@ -369,14 +372,14 @@ impl PeerChannels for PeerDialer {
             endpoint
                 .connect_with_connector(connector)
                 .await
-                .map_err(|error| to_connect_error(root_cause(&error)))
+                .map_err(|error| to_connect_error(root_cause_message(&error)))
         }
         .boxed()
     }
 }
 
 /// Formats an error and its causes on one line.
-pub fn error_chain(error: &dyn std::error::Error) -> String {
+pub fn format_error_chain(error: &dyn std::error::Error) -> String {
     let mut message = error.to_string();
     let mut source = error.source();
     while let Some(cause) = source {
@@ -387,7 +390,7 @@ pub fn error_chain(error: &dyn std::error::Error) -> String {
 }
 
 /// Returns the innermost cause's message, because transport errors themselves are uninformative.
-fn root_cause(error: &dyn std::error::Error) -> String {
+fn root_cause_message(error: &dyn std::error::Error) -> String {
     let mut last_error = error;
     while let Some(cause) = last_error.source() {
         last_error = cause;
@@ -401,7 +404,7 @@ fn clamp_flow_window(bytes: usize) -> u32 {
 
 impl Dialer for PeerDialer {
     fn max_connection_age(&self) -> Option<Duration> {
-        let renewal_age = self.tls.as_ref()?.renew_after;
+        let renewal_age = self.tls.as_ref()?.max_connection_age;
         Some(renewal_age.mul_f64(rand::rng().random_range(0.8..1.0)))
     }
 
@@ -410,8 +413,8 @@ impl Dialer for PeerDialer {
         let endpoint = self.endpoint(node).map_err(|error| error.to_string());
         async move {
             let (endpoint, mut connector) = endpoint?;
-            connector.receive_buffer_bytes = connector.peer.is_remote.then_some(link_credit_bytes);
-            let flow_window_bytes = connector.receive_buffer_bytes.unwrap_or(LOCAL_FLOW_WINDOW_BYTES);
+            connector.receive_buffer_bytes = connector.peer.is_in_other_region.then_some(link_credit_bytes);
+            let flow_window_bytes = connector.receive_buffer_bytes.unwrap_or(IN_REGION_FLOW_WINDOW_BYTES);
             let (peer, is_plaintext) = (connector.peer.clone(), connector.tls.is_none());
             let addresses = peer.addresses();
             let channel = endpoint
@@ -422,7 +425,7 @@ impl Dialer for PeerDialer {
                 .max_frame_size(MAX_HTTP_FRAME_BYTES)
                 .connect_with_connector(connector)
                 .await
-                .map_err(|error| error_chain(&error))?;
+                .map_err(|error| format_error_chain(&error))?;
             // Check in the background that the first address leads to the expected node. If it does not, the next dial
             // tries the second address first.
             if is_plaintext && let [first_address, _] = &addresses[..] {
@@ -437,7 +440,7 @@ impl Dialer for PeerDialer {
 
 #[cfg(test)]
 mod tests {
-    use meridian_metadata::catalog::{Change, Command, Genesis, NodeRow, RegionRow};
+    use meridian_metadata::catalog::{BootstrapCluster, CatalogChange, Command, NodeRow, RegionRow};
     use meridian_types::{Boot, DiskUuid, Incarnation, RegionId, Timestamp};
     use meridian_wire::v1::peer_service_server::{PeerService, PeerServiceServer};
     use tonic::transport::Server;
@@ -454,7 +457,7 @@ mod tests {
             region: config.node.region.clone(),
             node: config.node.id,
             disk: DiskUuid(Uuid::from_u128(1)),
-            boot_count: Boot(1),
+            boot_number: Boot(1),
             incarnation: Incarnation(1),
         };
         PeerDialer::new(config, &local_node, None)
@@ -510,7 +513,7 @@ mod tests {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         set_peer_address(stale_address);
-        tokio::time::sleep(2 * IDENTITY_CHECK_DELAY).await;
+        tokio::time::sleep(2 * DELAY_BEFORE_IDENTITY_CHECK).await;
         assert_eq!(query_node_id().await, 2, "a connection to the right node is kept");
     }
 
@@ -546,8 +549,8 @@ mod tests {
             peer_address: peer.to_owned(),
             client_address: format!("http://127.0.0.1:{}", 9000 + id),
             max_feature_level: 2,
-            added_after_genesis: false,
-            replaces: None,
+            added_after_bootstrap: false,
+            replaced_node: None,
         }
     }
 
@@ -564,25 +567,25 @@ mod tests {
             .cluster
             .regions
             .iter()
-            .map(|region| RegionRow::first_incarnation(region.id, region.name.clone(), region.shards));
-        let genesis = Genesis {
+            .map(|region| RegionRow::at_first_incarnation(region.id, region.name.clone(), region.shards));
+        let genesis = BootstrapCluster {
             cluster: config.cluster.uuid,
             feature_level: 2,
             regions: regions.collect(),
-            nodes: vec![node_row(1, "http://127.0.0.1:7501"), node_row(2, "http://127.0.0.1:7502")],
+            founders: vec![node_row(1, "http://127.0.0.1:7501"), node_row(2, "http://127.0.0.1:7502")],
         };
         let mut catalog = Catalog::default();
         let mut apply_and_update_dialer = |change| {
             catalog.apply(Command::new(Timestamp(1), change)).unwrap();
             dialer.update_addresses(&catalog);
         };
-        apply_and_update_dialer(Change::Genesis(genesis));
-        apply_and_update_dialer(Change::RegisterNode(node_row(2, "http://127.0.0.1:8502")));
-        apply_and_update_dialer(Change::RegisterNode(node_row(3, "http://127.0.0.1:8503")));
+        apply_and_update_dialer(CatalogChange::BootstrapCluster(genesis));
+        apply_and_update_dialer(CatalogChange::RegisterNode(node_row(2, "http://127.0.0.1:8502")));
+        apply_and_update_dialer(CatalogChange::RegisterNode(node_row(3, "http://127.0.0.1:8503")));
         assert_eq!(lookup_addresses(2).unwrap(), ["http://127.0.0.1:8502", "http://127.0.0.1:7502"]);
         assert_eq!(lookup_addresses(3).unwrap(), ["http://127.0.0.1:8503"]);
-        apply_and_update_dialer(Change::RegisterNode(node_row(3, "http://127.0.0.1:9503")));
-        apply_and_update_dialer(Change::RemoveNode(NodeId(2)));
+        apply_and_update_dialer(CatalogChange::RegisterNode(node_row(3, "http://127.0.0.1:9503")));
+        apply_and_update_dialer(CatalogChange::RemoveNode(NodeId(2)));
         assert_eq!(lookup_addresses(3).unwrap(), ["http://127.0.0.1:9503"]);
         assert!(lookup_addresses(2).is_some(), "until Raft can do without it");
     }
@@ -598,20 +601,25 @@ mod tests {
         // Nothing accepts on this socket, so connections time out once its backlog is full.
         let mut backlog = Vec::new();
         while let Ok(Ok(connection)) =
-            timeout(ADDRESS_FALLBACK_TIMEOUT / 4, tokio::net::TcpStream::connect(black_hole_address)).await
+            timeout(CONNECT_TIMEOUT_BEFORE_FALLBACK / 4, tokio::net::TcpStream::connect(black_hole_address))
+                .await
         {
             backlog.push(connection);
         }
         let reachable_listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let peer = PeerAddress {
-            is_remote: false,
+        let peer = PeerAddresses {
+            is_in_other_region: false,
             connector: WanConnector::new(Duration::ZERO),
             seed_address: Some(format!("http://{}", reachable_listener.local_addr().unwrap())),
             catalog_address: RwLock::new(Some(format!("http://{black_hole_address}"))),
-            suspect_address: RwLock::default(),
+            identity_mismatch_address: RwLock::default(),
         };
-        let mut connector =
-            Connector { peer: Arc::new(peer), tls: None, receive_buffer_bytes: None, identity_check: None };
+        let mut connector = PeerConnector {
+            peer: Arc::new(peer),
+            tls: None,
+            receive_buffer_bytes: None,
+            identity_check: None,
+        };
         connector.call(Uri::from_static("http://node")).await.unwrap();
         reachable_listener.accept().await.unwrap();
     }

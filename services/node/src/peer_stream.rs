@@ -15,7 +15,7 @@ use crate::connection_limit::{AcceptedStream, ConnectionInUseGuard};
 const HTTP2_PREFACE_BYTES: usize = 24;
 /// Written bytes that cost one of the 128 units of a task's cooperative budget, so that a connection yields after every
 /// 256 KiB.
-const BYTES_PER_BUDGET_UNIT: usize = 2048;
+const BYTES_PER_TOKIO_COOP_UNIT: usize = 2048;
 
 /// An inbound connection, identified by the peer's certificate if it has one.
 pub(crate) struct PeerStream {
@@ -35,8 +35,8 @@ impl PeerStream {
 
 /// Charges a write of `len` bytes to the task's cooperative budget, and returns `len`. tokio charges one unit whatever
 /// the size, so a mirror's catch-up could otherwise keep a worker thread from clients' requests for milliseconds.
-fn charge_budget(context: &mut Context<'_>, len: usize) -> usize {
-    for _ in 0..len / BYTES_PER_BUDGET_UNIT {
+fn charge_tokio_coop_budget(context: &mut Context<'_>, len: usize) -> usize {
+    for _ in 0..len / BYTES_PER_TOKIO_COOP_UNIT {
         let Poll::Ready(unit) = coop::poll_proceed(context) else { break };
         unit.made_progress();
     }
@@ -48,7 +48,7 @@ impl Connected for PeerStream {
 
     fn connect_info(&self) -> ConnectedNode {
         let certificate = self.stream.certificate();
-        ConnectedNode(certificate.and_then(|certificate| certificate.names().node()).map(|name| name.node))
+        ConnectedNode(certificate.and_then(|certificate| certificate.info().node()).map(|name| name.node))
     }
 }
 
@@ -76,7 +76,9 @@ impl AsyncWrite for PeerStream {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(context, bytes).map_ok(|len| charge_budget(context, len))
+        Pin::new(&mut self.stream)
+            .poll_write(context, bytes)
+            .map_ok(|len| charge_tokio_coop_budget(context, len))
     }
 
     fn poll_write_vectored(
@@ -86,7 +88,7 @@ impl AsyncWrite for PeerStream {
     ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream)
             .poll_write_vectored(context, slices)
-            .map_ok(|len| charge_budget(context, len))
+            .map_ok(|len| charge_tokio_coop_budget(context, len))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -111,9 +113,9 @@ mod tests {
     #[tokio::test]
     async fn only_large_writes_exhaust_the_budget() {
         let mut context = Context::from_waker(Waker::noop());
-        charge_budget(&mut context, 16 * 1024);
+        charge_tokio_coop_budget(&mut context, 16 * 1024);
         assert!(coop::has_budget_remaining());
-        charge_budget(&mut context, 256 * 1024);
+        charge_tokio_coop_budget(&mut context, 256 * 1024);
         assert!(!coop::has_budget_remaining());
     }
 }

@@ -17,7 +17,7 @@ pub fn check_port_free(port: u16) -> io::Result<()> {
 ///
 /// The ports are below the ephemeral range, so that an outgoing connection cannot take the port of a killed node before
 /// that node restarts.
-pub fn reserve_free(count: usize) -> Option<Vec<u16>> {
+pub fn reserve_free_ports(count: usize) -> Option<Vec<u16>> {
     let last_port = ephemeral_range_start()
         .map_or(MAX_CANDIDATE_PORT, |start_index| start_index.saturating_sub(1).min(MAX_CANDIDATE_PORT));
     let (first_port, last_port) = if last_port > MIN_CANDIDATE_PORT + 1000 {
@@ -64,7 +64,7 @@ mod tests {
 
     #[test]
     fn reserves_distinct_ports_below_ephemeral_range() {
-        let ports = reserve_free(30).unwrap();
+        let ports = reserve_free_ports(30).unwrap();
         let mut distinct_ports = ports.clone();
         distinct_ports.sort_unstable();
         distinct_ports.dedup();

@@ -25,7 +25,7 @@ pub fn collect_process_metrics(metrics: &Metrics, data_dir: &Path) {
     let read_file = |file| fs::read_to_string(file).unwrap_or_default();
     metrics
         .process_start_time_seconds
-        .set(start_time_secs(&read_file("/proc/self/stat"), &read_file("/proc/stat")));
+        .set(process_start_unix_secs(&read_file("/proc/self/stat"), &read_file("/proc/stat")));
 
     let disk = statvfs(data_dir).ok();
     metrics.disk_size_bytes.set(disk.map(|disk| disk.blocks() * disk.fragment_size()));
@@ -50,7 +50,7 @@ pub fn parse_kb_field(status: &str, key: &str) -> Option<u64> {
 }
 
 /// The process start time in Unix seconds, from the contents of `/proc/self/stat` and `/proc/stat`.
-fn start_time_secs(process_stat: &str, system_stat: &str) -> Option<u64> {
+fn process_start_unix_secs(process_stat: &str, system_stat: &str) -> Option<u64> {
     let boot_time_secs: u64 =
         system_stat.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()?;
     // The start time is field 22. Field 2, the command name, is in brackets and may contain spaces.
@@ -91,8 +91,8 @@ mod tests {
     #[test]
     fn parses_process_name_with_brackets_and_spaces() {
         let process_stat = format!("7 (a ) b) S {}12345 0 0", "1 ".repeat(18));
-        assert_eq!(start_time_secs(&process_stat, "cpu 1\nbtime 1000\n"), Some(1_123));
-        assert_eq!(start_time_secs("", "btime 1000"), None);
+        assert_eq!(process_start_unix_secs(&process_stat, "cpu 1\nbtime 1000\n"), Some(1_123));
+        assert_eq!(process_start_unix_secs("", "btime 1000"), None);
         assert_eq!(parse_kb_field("VmSize:\t  12 kB\nVmRSS:\t  3 kB\n", "VmRSS:"), Some(3_072));
     }
 }

@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::fmt::{Debug, Write as _};
 
-use meridian_access::redact_secrets;
+use meridian_access::redact_api_key_secrets;
 use meridian_types::{Clock as _, SystemClock};
 use meridian_wire::v1::LogLine;
 use parking_lot::Mutex;
@@ -25,7 +25,7 @@ const OWN_LOG_TARGET_PREFIX: &str = "meridian";
 static RECENT_WARNING_LINES: Mutex<VecDeque<LogLine>> = Mutex::new(VecDeque::new());
 
 /// Returns up to `limit` of the most recent lines, oldest first.
-pub(crate) fn latest_lines(limit: usize) -> Vec<LogLine> {
+pub(crate) fn latest_warning_lines(limit: usize) -> Vec<LogLine> {
     let lines = RECENT_WARNING_LINES.lock();
     lines.range(lines.len().saturating_sub(limit)..).cloned().collect()
 }
@@ -60,7 +60,7 @@ impl<S: Subscriber> Layer<S> for RecentWarningsLayer {
 #[derive(Default)]
 struct LogLineVisitor {
     message: String,
-    fields: String,
+    formatted_fields: String,
 }
 
 impl Visit for LogLineVisitor {
@@ -72,14 +72,14 @@ impl Visit for LogLineVisitor {
         // Writing to a string does not fail.
         let _ = match field.name() {
             "message" => write!(self.message, "{value:?}"),
-            name => write!(self.fields, " {name}={value:?}"),
+            name => write!(self.formatted_fields, " {name}={value:?}"),
         };
     }
 }
 
 impl LogLineVisitor {
     fn into_line(self) -> String {
-        let mut line = redact_secrets(&(self.message + &self.fields));
+        let mut line = redact_api_key_secrets(&(self.message + &self.formatted_fields));
         if line.len() > MAX_LINE_BYTES {
             line.truncate(line.floor_char_boundary(MAX_LINE_BYTES));
             line.push('…');
@@ -106,10 +106,12 @@ mod tests {
             tracing::error!(why = "gone", error = %api_key, "the disk is {}", "full");
             tracing::warn!("{}", "é".repeat(MAX_LINE_BYTES));
         });
-        let buffered_lines = latest_lines(usize::MAX);
+        let buffered_lines = latest_warning_lines(usize::MAX);
         assert_eq!(buffered_lines.len(), MAX_BUFFERED_LINES);
         assert!(buffered_lines[0].message.starts_with("again number="), "{:?}", buffered_lines[0]);
-        let [disk_full_line, truncated_line] = &latest_lines(2)[..] else { panic!("{buffered_lines:?}") };
+        let [disk_full_line, truncated_line] = &latest_warning_lines(2)[..] else {
+            panic!("{buffered_lines:?}")
+        };
         assert_eq!(
             (disk_full_line.level.as_str(), disk_full_line.message.as_str()),
             ("ERROR", "the disk is full why=gone error=mk_0000000000000000_…")

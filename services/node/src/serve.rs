@@ -28,13 +28,13 @@ use std::sync::{Arc, OnceLock};
 
 use futures::future::OptionFuture;
 use meridian_admin::admin::Admin;
-use meridian_batch::MaybeTraces;
+use meridian_batch::OptionalBatchStageTracer;
 use meridian_gateway::grpc_web::GrpcWebHandler;
 use meridian_metadata::CatalogHandle;
 use meridian_mirror::{DurableMarks, NodeIdentity, PeerValidator};
-use meridian_region::{BootstrapError, Region, RegionAgent, wait_until_restored};
+use meridian_region::{BootstrapError, Region, RegionAgent, wait_until_region_restored};
 use meridian_shard::ShardHost;
-use meridian_stats::Stats;
+use meridian_stats::StatsCollector;
 use meridian_storage::DiskIdentity;
 use meridian_storage::disk::Disk;
 use meridian_transport::connections::MAX_OPEN_REJECTED_CONNECTIONS;
@@ -46,12 +46,12 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::error::ServeError;
 
-use self::gateway::{ClientServers, build_services};
-use self::listeners::{ClientListeners, Listeners, wait_for_failure};
-use self::mirror::Mirror;
-use self::raft_groups::{RaftGroups, wait_for_cluster_exclusion};
+use self::gateway::{ClientServers, build_api_services};
+use self::listeners::{ClientListeners, Listeners, wait_for_listener_failure};
+use self::mirror::MirrorTasks;
+use self::raft_groups::{RaftGroups, wait_until_excluded_from_cluster};
 use self::storage::Storage;
-use self::waiting::WaitReason;
+use self::waiting::JoinWaitReason;
 use crate::config::NodeConfig;
 use crate::data_dir::DataDir;
 use crate::disk_syncs::DiskSyncLatencies;
@@ -82,22 +82,22 @@ struct Node {
     token_verifier: meridian_oidc::TokenVerifier,
     metrics: Arc<Metrics>,
     /// Recent sync latencies of the volume's disk.
-    disk_syncs: Arc<DiskSyncLatencies>,
+    disk_sync_latencies: Arc<DiskSyncLatencies>,
     /// Receives the batches to inspect for OpenTelemetry spans. `None` if tracing is disabled.
-    traces: MaybeTraces,
+    step_tracer: OptionalBatchStageTracer,
 }
 
 /// The API services and the gRPC-Web handler. `None` until the node has opened its shards.
-type ServingSlot = Arc<RwLock<Option<(Admin, GrpcWebHandler)>>>;
+type ApiServicesSlot = Arc<RwLock<Option<(Admin, GrpcWebHandler)>>>;
 
 /// Services that the peer and admin listeners use. The listeners start first, so the services are filled in later.
 #[derive(Default)]
 struct LateInitialisedServices {
     shard_host: Arc<OnceLock<Arc<ShardHost>>>,
-    admin: Arc<OnceLock<Admin>>,
-    stats: Arc<OnceLock<Stats>>,
-    serving_slot: ServingSlot,
-    wait_reason: WaitReason,
+    admin_api: Arc<OnceLock<Admin>>,
+    stats: Arc<OnceLock<StatsCollector>>,
+    api_services_slot: ApiServicesSlot,
+    join_wait_reason: JoinWaitReason,
 }
 
 /// Runs a node until `stop` is cancelled, then hands over its leadership and drains it.
@@ -124,15 +124,15 @@ pub async fn serve_with_environment(
 ) -> Result<(), ServeError> {
     let config = telemetry::apply_env_overrides(config);
     fd_limit::raise_fd_limit(config.limits.connections + MAX_OPEN_REJECTED_CONNECTIONS)?;
-    let config = memory::fit_to_configured_cluster(config);
+    let config = memory::fit_memory_limits_to_configured_cluster(config);
     let tls = NodeTls::read(&config).map_err(|(listener, source)| ServeError::Tls { listener, source })?;
     let mut data_dir = DataDir::open(&config)?;
     data_dir.check_not_superseded()?;
-    data_dir.disk = wrap_disk(data_dir.disk);
+    data_dir.volume_disk = wrap_disk(data_dir.volume_disk);
     let stop_token = stop_token.child_token();
     let _stop_on_drop = stop_token.clone().drop_guard();
     let node_task =
-        tokio::task::spawn_blocking(move || run_blocking(config, tls, clock, data_dir, stop_token));
+        tokio::task::spawn_blocking(move || run_node_blocking(config, tls, clock, data_dir, stop_token));
     match node_task.await.map_err(JoinError::try_into_panic) {
         Ok(serve_result) => serve_result,
         Err(Ok(panic)) => std::panic::resume_unwind(panic),
@@ -143,7 +143,7 @@ pub async fn serve_with_environment(
 
 /// Runs the node on a new runtime. This function is neither generic nor async, so that the node's tasks are compiled
 /// once, instead of in every crate that starts a node.
-fn run_blocking(
+fn run_node_blocking(
     config: NodeConfig,
     tls: NodeTls,
     clock: Arc<dyn Clock>,
@@ -170,14 +170,14 @@ async fn run_components(
         region: config.node.region.clone(),
         node: config.node.id,
         disk: data_dir.identity.disk,
-        boot_count: DiskIdentity::increment_boot(&*data_dir.disk)?,
+        boot_number: DiskIdentity::increment_boot_count(&*data_dir.volume_disk)?,
         incarnation: Incarnation(1),
     };
-    tracing::info!(node = %local_node.node, region = %local_node.region, disk = %local_node.disk, boot = %local_node.boot_count, "starting");
+    tracing::info!(node = %local_node.node, region = %local_node.region, disk = %local_node.disk, boot = %local_node.boot_number, "starting");
     let (mut raft_groups, mut node, agent) =
         RaftGroups::start(config, local_node, data_dir, tls, clock).await?;
     let telemetry = Telemetry::start(&node.config, &node.local_node, &node.catalog, &node.metrics);
-    node.traces = telemetry.traces();
+    node.step_tracer = telemetry.step_tracer();
 
     let services = LateInitialisedServices::default();
     // This token closes the peer and admin listeners after the node has drained.
@@ -190,11 +190,11 @@ async fn run_components(
         close_listeners_token.clone(),
     );
     let mut admin_server = admin::serve(listeners.admin, &node, &services, close_listeners_token.clone());
-    let (tls, metrics) = (node.tls.client.clone(), node.metrics.clone());
+    let (tls, metrics) = (node.tls.client_listener_tls.clone(), node.metrics.clone());
     let join_result = tokio::select! {
-        join_result = raft_groups.join(&node, &services.wait_reason) => Some(join_result.map_err(ServeError::from)),
-        never = Box::pin(services.wait_reason.reject_clients(&listeners.clients.client, &node.config, tls, metrics)) => match never {},
-        cause = wait_for_restore(&node) => Some(Err(cause)),
+        join_result = raft_groups.join(&node, &services.join_wait_reason) => Some(join_result.map_err(ServeError::from)),
+        never = Box::pin(services.join_wait_reason.reject_clients(&listeners.clients.grpc_listeners, &node.config, tls, metrics)) => match never {},
+        cause = wait_for_region_restore(&node) => Some(Err(cause)),
         () = stop_token.cancelled() => None,
     };
     if let Some(region) = node.catalog.state().region_by_name(&node.local_node.region) {
@@ -203,19 +203,19 @@ async fn run_components(
     }
     let serve_result = match join_result {
         Some(Ok(())) => {
-            memory::fit_to_current_cluster(&mut node.config, &node.catalog.state());
+            memory::fit_memory_limits_to_current_cluster(&mut node.config, &node.catalog.state());
             let first_failure = async {
                 tokio::select! {
-                    cause = wait_for_failure("peer", &mut peer_server) => cause,
-                    cause = wait_for_failure("admin", &mut admin_server) => cause,
-                    cause = wait_for_cluster_exclusion(&node) => cause.into(),
-                    cause = wait_for_restore(&node) => cause,
+                    cause = wait_for_listener_failure("peer", &mut peer_server) => cause,
+                    cause = wait_for_listener_failure("admin", &mut admin_server) => cause,
+                    cause = wait_until_excluded_from_cluster(&node) => cause.into(),
+                    cause = wait_for_region_restore(&node) => cause,
                 }
             };
             if witness::is_witness(&node.catalog) {
                 witness::serve(&node, listeners.clients, first_failure, &stop_token).await
             } else {
-                run_with_storage(
+                open_storage_and_serve(
                     &node,
                     data_dir,
                     agent,
@@ -237,7 +237,7 @@ async fn run_components(
     admin_server.abort();
     raft_groups.close().await;
     let write_marker_result = match &serve_result {
-        Err(ServeError::Bootstrap(BootstrapError::Superseded(_))) => data_dir.mark_superseded(),
+        Err(ServeError::Bootstrap(BootstrapError::ClusterSuperseded(_))) => data_dir.mark_superseded(),
         Err(ServeError::Bootstrap(error)) if error.is_removal() => data_dir.mark_removed(),
         _ => Ok(()),
     };
@@ -249,14 +249,15 @@ async fn run_components(
 
 /// Waits until the region is restored under a new incarnation, and returns the error that stops the node. This process
 /// belongs to the old incarnation, so it must not write after the restore.
-async fn wait_for_restore(node: &Node) -> ServeError {
-    ServeError::Restored {
-        origin: wait_until_restored(&node.catalog, &node.local_node.region, node.local_origin).await,
+async fn wait_for_region_restore(node: &Node) -> ServeError {
+    ServeError::RegionRestored {
+        new_origin: wait_until_region_restored(&node.catalog, &node.local_node.region, node.local_origin)
+            .await,
     }
 }
 
 /// Opens the storage, serves until the node stops or fails, and closes the storage.
-async fn run_with_storage(
+async fn open_storage_and_serve(
     node: &Node,
     data_dir: &DataDir,
     agent: RegionAgent,
@@ -265,7 +266,7 @@ async fn run_with_storage(
     fatal_error: impl Future<Output = ServeError>,
     stop_token: &CancellationToken,
 ) -> Result<(), ServeError> {
-    gaps::load_and_persist(node.region.gaps(), &data_dir.layout.root);
+    gaps::load_gaps_and_persist_changes(node.region.gaps(), &data_dir.layout.root);
     let storage = Storage::open(node, data_dir)?;
     let serve_result =
         serve_shards(node, &storage.shard_host, agent, late_services, listeners, fatal_error, stop_token)
@@ -275,7 +276,7 @@ async fn run_with_storage(
     // applied.
     node.region.close();
     storage.close().await;
-    *late_services.serving_slot.write() = None;
+    *late_services.api_services_slot.write() = None;
     tracing::info!("stopped");
     serve_result
 }
@@ -292,22 +293,22 @@ async fn serve_shards(
     stop: &CancellationToken,
 ) -> Result<(), ServeError> {
     let _ = late_services.shard_host.set(host.clone());
-    node.region.set_host(host.clone());
+    node.region.set_shard_host(host.clone());
     let mut tasks = JoinSet::new();
     // Open the mirrors first, so that the agent's first heartbeat lists their logs.
-    let mirror = Mirror::start(node, host)?;
+    let mirror = MirrorTasks::start(node, host)?;
     tasks.spawn(agent.run());
-    let admin = build_services(node, host, &mirror.links, &late_services.serving_slot);
-    let _ = late_services.admin.set(admin.clone());
-    let stats = late_services.stats.get_or_init(|| Stats::new(admin.clone()));
+    let admin = build_api_services(node, host, &mirror.links, &late_services.api_services_slot);
+    let _ = late_services.admin_api.set(admin.clone());
+    let stats = late_services.stats.get_or_init(|| StatsCollector::new(admin.clone()));
     tasks.spawn(stats.clone().run_sampler());
     let (config, metrics) = (node.config.clone(), node.metrics.clone());
-    tasks.spawn(memory::report_bound(config, node.catalog.clone(), metrics));
+    tasks.spawn(memory::run_memory_bound_metric_loop(config, node.catalog.clone(), metrics));
     let mut client_servers = ClientServers::start(node, admin.clone(), stats, listeners).await?;
-    *late_services.serving_slot.write() = Some((admin, client_servers.grpc_web_handler()));
+    *late_services.api_services_slot.write() = Some((admin, client_servers.grpc_web_handler()));
     let fatal_error = tokio::select! {
         error = client_servers.serve(node, host) => Some(error),
-        Err(error) = mirror.follow_catalog(node, host) => Some(error),
+        Err(error) = mirror.sync_links_with_catalog(node, host) => Some(error),
         error = fatal_error => Some(error),
         () = stop.cancelled() => None,
     };

@@ -5,19 +5,19 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use meridian_tls::{CertificateNames, ClientTls, ListenerAudience, NodeName, ServerTls, TlsError, TlsFiles};
+use meridian_tls::{CertificateInfo, ClientTls, ListenerAudience, NodeName, ServerTls, TlsError, TlsFiles};
 use meridian_transport::metrics::{CertificateLabel, ListenerLabel, Metrics, SettableCounter as _};
 use meridian_types::ClusterUuid;
 use meridian_wire::v1;
 
-use crate::config::{ClientMode, NodeConfig, PeerTlsMode};
+use crate::config::{ClientTlsMode, NodeConfig, PeerTlsMode};
 
 /// The TLS state of the node's listeners. Clones share it.
 #[derive(Clone)]
 pub(crate) struct NodeTls {
-    pub client: ServerTls,
+    pub client_listener_tls: ServerTls,
     pub peer_listener_tls: ServerTls,
-    pub admin: ServerTls,
+    pub admin_listener_tls: ServerTls,
     outbound_tls: Option<PeerTls>,
 }
 
@@ -28,13 +28,13 @@ pub(crate) struct PeerTls {
     /// The cluster that every peer's certificate must name.
     pub cluster: ClusterUuid,
     /// Maximum age of a connection.
-    pub renew_after: Duration,
+    pub max_connection_age: Duration,
 }
 
 /// A listener's name, the kind of peer that it accepts, and its TLS files.
-type ListenerFiles = (&'static str, ListenerAudience, TlsFiles);
+type ListenerTlsFiles = (&'static str, ListenerAudience, TlsFiles);
 
-fn listener_files(config: &NodeConfig) -> [ListenerFiles; 3] {
+fn listener_tls_files(config: &NodeConfig) -> [ListenerTlsFiles; 3] {
     let tls = &config.tls;
     let resolve_tls_files = |paths: [&Option<PathBuf>; 4]| {
         let [certificate, key, ca, crl] =
@@ -64,7 +64,7 @@ fn listener_files(config: &NodeConfig) -> [ListenerFiles; 3] {
 /// Checks the configured certificates and keys. Returns each listener whose files the node or its peers would reject.
 pub fn check_certificates(config: &NodeConfig) -> Vec<(&'static str, TlsError)> {
     let tls_listeners =
-        listener_files(config).into_iter().filter(|(_, _, files)| files.certificate.is_some());
+        listener_tls_files(config).into_iter().filter(|(_, _, files)| files.certificate.is_some());
     tls_listeners
         .filter_map(|(listener, audience, files)| {
             Some((listener, ServerTls::check_files(audience, files).err()?))
@@ -76,7 +76,7 @@ pub fn check_certificates(config: &NodeConfig) -> Vec<(&'static str, TlsError)> 
 /// there is no readable certificate.
 pub fn hosts_missing_from_certificate(config: &NodeConfig) -> Vec<String> {
     let file = config.tls.client_cert.as_ref().map(|file| config.resolve_path(file));
-    let Some(names) = file.and_then(|file| CertificateNames::from_file(&file).ok()) else {
+    let Some(names) = file.and_then(|file| CertificateInfo::from_file(&file).ok()) else {
         return Vec::new();
     };
     let is_named = |host: &str| match host.parse::<IpAddr>() {
@@ -99,23 +99,26 @@ impl NodeTls {
     /// node.
     pub fn read(config: &NodeConfig) -> Result<Self, (&'static str, TlsError)> {
         let tls = &config.tls;
-        let load_listener_tls = |(listener, audience, files): ListenerFiles, allows_plaintext| match files
+        let load_listener_tls = |(listener, audience, files): ListenerTlsFiles, allows_plaintext| match files
             .certificate
         {
             Some(_) => ServerTls::read(audience, files, allows_plaintext).map_err(|error| (listener, error)),
             None => Ok(ServerTls::disabled(audience)),
         };
-        let [client, peer_files, admin] = listener_files(config);
+        let [client, peer_files, admin] = listener_tls_files(config);
         let peer_tls =
             load_listener_tls(peer_files, tls.effective_peer_mode() != Some(PeerTlsMode::Require))?;
         let dials_tls = matches!(tls.effective_peer_mode(), Some(PeerTlsMode::Prefer | PeerTlsMode::Require));
         Ok(Self {
-            client: load_listener_tls(client, tls.effective_client_mode() == Some(ClientMode::Allow))?,
-            admin: load_listener_tls(admin, false)?,
+            client_listener_tls: load_listener_tls(
+                client,
+                tls.effective_client_mode() == Some(ClientTlsMode::Allow),
+            )?,
+            admin_listener_tls: load_listener_tls(admin, false)?,
             outbound_tls: dials_tls.then(|| PeerTls {
-                tls: peer_tls.dialer(),
+                tls: peer_tls.to_client_tls(),
                 cluster: config.cluster.uuid,
-                renew_after: tls.connection_age.into(),
+                max_connection_age: tls.connection_age.into(),
             }),
             peer_listener_tls: peer_tls,
         })
@@ -126,26 +129,30 @@ impl NodeTls {
         self.outbound_tls.clone()
     }
 
-    fn listeners(&self) -> [(&'static str, &ServerTls); 3] {
-        [("client", &self.client), ("peer", &self.peer_listener_tls), ("admin", &self.admin)]
+    fn tls_by_listener(&self) -> [(&'static str, &ServerTls); 3] {
+        [
+            ("client", &self.client_listener_tls),
+            ("peer", &self.peer_listener_tls),
+            ("admin", &self.admin_listener_tls),
+        ]
     }
 
     /// Reloads files when they change, and warns about certificates that expire soon. Never returns.
     pub async fn run_reload_loop(self) {
         tokio::join!(
-            self.client.run_reload_loop(),
+            self.client_listener_tls.run_reload_loop(),
             self.peer_listener_tls.run_reload_loop(),
-            self.admin.run_reload_loop()
+            self.admin_listener_tls.run_reload_loop()
         );
     }
 
     /// The expiry of each listener's own certificate, and of its longest-lived CA.
     pub fn certificate_expiries(&self) -> Vec<v1::CertificateEnd> {
         let mut certificates = Vec::new();
-        for (listener, tls) in self.listeners().into_iter().filter(|(_, tls)| tls.is_enabled()) {
+        for (listener, tls) in self.tls_by_listener().into_iter().filter(|(_, tls)| tls.is_enabled()) {
             let status = tls.status();
             for (is_ca, expires, rejection) in [
-                (false, status.certificate_expires_at, tls.rejection_reason()),
+                (false, status.certificate_expires_at, tls.peer_rejection_reason()),
                 (true, status.ca_expires_at, None),
             ] {
                 certificates.extend(expires.map(|expires| {
@@ -169,7 +176,7 @@ impl NodeTls {
             Ok(remaining) => i64::try_from(remaining.as_secs()).unwrap_or(i64::MAX),
             Err(past) => -i64::try_from(past.duration().as_secs()).unwrap_or(i64::MAX),
         };
-        for (listener, tls) in self.listeners().into_iter().filter(|(_, tls)| tls.is_enabled()) {
+        for (listener, tls) in self.tls_by_listener().into_iter().filter(|(_, tls)| tls.is_enabled()) {
             let status = tls.status();
             for (certificate, expires) in
                 [("own", status.certificate_expires_at), ("ca", status.ca_expires_at)]

@@ -5,7 +5,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 
 /// The condition that every resource has, for `kubectl wait --for=condition=Ready`.
-pub const READY: &str = "Ready";
+pub const READY_CONDITION: &str = "Ready";
 
 /// Creates a condition for [`set`]. `reason` is in UpperCamelCase, and `generation` is the resource's.
 pub fn new(
@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     fn ready(is_true: bool, reason: &str, second: i64) -> Condition {
-        new(READY, is_true, reason, "", Some(1), Timestamp::from_second(second).unwrap())
+        new(READY_CONDITION, is_true, reason, "", Some(1), Timestamp::from_second(second).unwrap())
     }
 
     #[test]
@@ -65,10 +65,10 @@ mod tests {
         assert!(!set(&mut conditions, ready(false, "Waiting", 2)));
         assert!(set(&mut conditions, ready(false, "Rejected", 3)));
         assert_eq!(conditions, [ready(false, "Rejected", 1)]);
-        assert!(!is_true(&conditions, READY));
+        assert!(!is_true(&conditions, READY_CONDITION));
 
         assert!(set(&mut conditions, ready(true, "Reconciled", 4)));
         assert_eq!(conditions, [ready(true, "Reconciled", 4)]);
-        assert!(is_true(&conditions, READY));
+        assert!(is_true(&conditions, READY_CONDITION));
     }
 }

@@ -13,8 +13,8 @@ use crate::metrics::Metrics;
 pub const OPERATOR_NAME: &str = "meridian-operator";
 
 /// The API server rejects an event with a longer note.
-const MAX_NOTE_BYTES: usize = 1024;
-const EVENT_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_EVENT_NOTE_BYTES: usize = 1024;
+const EVENT_PUBLISH_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone)]
 pub struct Context {
@@ -31,16 +31,26 @@ impl Context {
     }
 
     /// Logs `note` and records it as a normal event of `object`. `reason` is in UpperCamelCase.
-    pub async fn event<K: Resource<DynamicType = ()>>(&self, object: &K, reason: &str, note: &str) {
-        self.publish(&object.object_ref(&()), EventType::Normal, reason, note).await;
+    pub async fn publish_normal_event<K: Resource<DynamicType = ()>>(
+        &self,
+        object: &K,
+        reason: &str,
+        note: &str,
+    ) {
+        self.publish_event(&object.object_ref(&()), EventType::Normal, reason, note).await;
     }
 
     /// Logs `note` and records it as a warning event of `object`. `reason` is in UpperCamelCase.
-    pub async fn warning<K: Resource<DynamicType = ()>>(&self, object: &K, reason: &str, note: &str) {
-        self.publish(&object.object_ref(&()), EventType::Warning, reason, note).await;
+    pub async fn publish_warning_event<K: Resource<DynamicType = ()>>(
+        &self,
+        object: &K,
+        reason: &str,
+        note: &str,
+    ) {
+        self.publish_event(&object.object_ref(&()), EventType::Warning, reason, note).await;
     }
 
-    pub(crate) async fn publish(
+    pub(crate) async fn publish_event(
         &self,
         reference: &ObjectReference,
         type_: EventType,
@@ -54,14 +64,15 @@ impl Context {
             EventType::Normal => tracing::info!(kind, namespace, name, reason, "{note}"),
             EventType::Warning => tracing::warn!(kind, namespace, name, reason, "{note}"),
         }
-        let note = &note[..note.floor_char_boundary(MAX_NOTE_BYTES)];
+        let note = &note[..note.floor_char_boundary(MAX_EVENT_NOTE_BYTES)];
         // The recorder merges events with the same reason and action, and keeps only the first note.
         let action = format!("{reason}-{:08x}", crc32c::crc32c(note.as_bytes()));
         let event =
             Event { type_, reason: reason.to_owned(), note: Some(note.to_owned()), action, secondary: None };
         // Events are best effort. A terminating namespace rejects them, for example.
         let result =
-            tokio::time::timeout(EVENT_TIMEOUT, Box::pin(self.recorder.publish(&event, reference))).await;
+            tokio::time::timeout(EVENT_PUBLISH_TIMEOUT, Box::pin(self.recorder.publish(&event, reference)))
+                .await;
         if let Ok(Err(error)) = result {
             tracing::debug!(kind, namespace, name, %error, "cannot record an event");
         }

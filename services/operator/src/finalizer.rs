@@ -26,7 +26,7 @@ where
     }
     let mut finalizers = object.finalizers().to_vec();
     finalizers.push(FINALIZER.to_owned());
-    replace(api, object, finalizers).await
+    replace_finalizers(api, object, finalizers).await
 }
 
 /// Removes the finalizer if it is present. An object that no longer exists is not an error.
@@ -38,13 +38,13 @@ where
         return Ok(());
     }
     let finalizers = object.finalizers().iter().filter(|name| *name != FINALIZER).cloned().collect();
-    match replace(api, object, finalizers).await {
+    match replace_finalizers(api, object, finalizers).await {
         Err(kube::Error::Api(status)) if status.is_not_found() => Ok(()),
         result => result.map(drop),
     }
 }
 
-async fn replace<K>(api: &Api<K>, object: &K, finalizers: Vec<String>) -> kube::Result<K>
+async fn replace_finalizers<K>(api: &Api<K>, object: &K, finalizers: Vec<String>) -> kube::Result<K>
 where
     K: Resource + Clone + DeserializeOwned + Debug,
 {

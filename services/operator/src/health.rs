@@ -14,23 +14,23 @@ use tokio::net::TcpListener;
 use crate::metrics::Metrics;
 
 /// The election loop completes a round every few seconds even without an API server, so a longer pause means that it hangs.
-const MAX_ROUND_SECONDS: u64 = 60;
+const ELECTION_LOOP_HANG_TIMEOUT_SECONDS: u64 = 60;
 
-pub struct Health {
+pub struct HealthState {
     metrics: Arc<Metrics>,
     started_at: Instant,
     /// Seconds from `started_at` to the end of the last election round.
-    last_round: AtomicU64,
-    has_reached_lease: AtomicBool,
+    uptime_secs_at_last_election_round: AtomicU64,
+    is_lease_reachable: AtomicBool,
 }
 
-impl Health {
+impl HealthState {
     pub fn new(metrics: Arc<Metrics>) -> Self {
         Self {
             metrics,
             started_at: Instant::now(),
-            last_round: AtomicU64::new(0),
-            has_reached_lease: AtomicBool::new(false),
+            uptime_secs_at_last_election_round: AtomicU64::new(0),
+            is_lease_reachable: AtomicBool::new(false),
         }
     }
 
@@ -39,25 +39,28 @@ impl Health {
     }
 
     pub fn record_election_round(&self, has_reached_lease: bool) {
-        self.last_round.store(self.started_at.elapsed().as_secs(), Ordering::Relaxed);
-        self.has_reached_lease.store(has_reached_lease, Ordering::Relaxed);
+        self.uptime_secs_at_last_election_round.store(self.started_at.elapsed().as_secs(), Ordering::Relaxed);
+        self.is_lease_reachable.store(has_reached_lease, Ordering::Relaxed);
     }
 }
 
-pub async fn serve(listener: TcpListener, health: Arc<Health>) -> std::io::Result<()> {
+pub async fn serve(listener: TcpListener, health: Arc<HealthState>) -> std::io::Result<()> {
     let router = Router::new()
-        .route("/healthz", get(liveness))
-        .route("/readyz", get(readiness))
-        .route("/metrics", get(metrics))
+        .route("/healthz", get(get_liveness))
+        .route("/readyz", get(get_readiness))
+        .route("/metrics", get(get_metrics))
         .with_state(health);
     axum::serve(listener, router).await
 }
 
 /// Does not depend on the API server: a restart would not bring it back.
-async fn liveness(State(health): State<Arc<Health>>) -> (StatusCode, &'static str) {
-    let pause =
-        health.started_at.elapsed().as_secs().saturating_sub(health.last_round.load(Ordering::Relaxed));
-    if pause <= MAX_ROUND_SECONDS {
+async fn get_liveness(State(health): State<Arc<HealthState>>) -> (StatusCode, &'static str) {
+    let pause = health
+        .started_at
+        .elapsed()
+        .as_secs()
+        .saturating_sub(health.uptime_secs_at_last_election_round.load(Ordering::Relaxed));
+    if pause <= ELECTION_LOOP_HANG_TIMEOUT_SECONDS {
         (StatusCode::OK, "ok\n")
     } else {
         (StatusCode::SERVICE_UNAVAILABLE, "leader election is stuck; restart the operator\n")
@@ -65,15 +68,15 @@ async fn liveness(State(health): State<Arc<Health>>) -> (StatusCode, &'static st
 }
 
 /// A standby is ready too, or a rolling update of the operator would never finish.
-async fn readiness(State(health): State<Arc<Health>>) -> (StatusCode, &'static str) {
-    if health.has_reached_lease.load(Ordering::Relaxed) {
+async fn get_readiness(State(health): State<Arc<HealthState>>) -> (StatusCode, &'static str) {
+    if health.is_lease_reachable.load(Ordering::Relaxed) {
         (StatusCode::OK, "ok\n")
     } else {
         (StatusCode::SERVICE_UNAVAILABLE, "cannot read or write the Lease; see the operator's log\n")
     }
 }
 
-async fn metrics(State(health): State<Arc<Health>>) -> impl IntoResponse {
+async fn get_metrics(State(health): State<Arc<HealthState>>) -> impl IntoResponse {
     (
         [(header::CONTENT_TYPE, "application/openmetrics-text; version=1.0.0; charset=utf-8")],
         health.metrics.encode(),

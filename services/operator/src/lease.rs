@@ -1,7 +1,7 @@
 //! The rules of leader election with a Kubernetes Lease, free of I/O.
 //!
 //! Clocks of different machines are never compared. A candidate takes over once it has seen the same record for the lease's
-//! duration on its own clock. The holder stops `RENEW_DEADLINE` after it *sent* its last successful write, which is before any
+//! duration on its own clock. The holder stops `LEASE_RENEW_DEADLINE` after it *sent* its last successful write, which is before any
 //! candidate can have seen that write. The difference between the two is the margin for requests that are still in flight.
 
 use std::time::{Duration, Instant};
@@ -10,19 +10,19 @@ use k8s_openapi::api::coordination::v1::LeaseSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
 use k8s_openapi::jiff::Timestamp;
 
-const LEASE_SECONDS: u8 = 15;
-const RENEW_DEADLINE: Duration = Duration::from_secs(10);
+const LEASE_DURATION_SECONDS: u8 = 15;
+const LEASE_RENEW_DEADLINE: Duration = Duration::from_secs(10);
 
-pub struct Elector {
+pub struct LeaseElector {
     identity: String,
     /// The last record that was read, and when it was first seen.
-    observed: Option<(Option<LeaseSpec>, Instant)>,
+    last_observed_lease: Option<(Option<LeaseSpec>, Instant)>,
 }
 
-impl Elector {
+impl LeaseElector {
     /// No two running processes may have the same `identity`. A restarted process has its predecessor's, and so need not wait.
     pub fn new(identity: &str) -> Self {
-        Self { identity: identity.to_owned(), observed: None }
+        Self { identity: identity.to_owned(), last_observed_lease: None }
     }
 
     /// Given the current record, or `None` if there is no Lease, returns the record that acquires or renews it. Returns `None`
@@ -34,25 +34,25 @@ impl Elector {
         wall_clock: Timestamp,
     ) -> Option<LeaseSpec> {
         // Deleting the Lease does not stop its holder, so the last record stays in force.
-        let known = current.cloned().or_else(|| self.observed.as_ref()?.0.clone());
-        let first_seen = match &self.observed {
+        let known = current.cloned().or_else(|| self.last_observed_lease.as_ref()?.0.clone());
+        let first_seen = match &self.last_observed_lease {
             Some((record, first_seen)) if *record == known => *first_seen,
             _ => now,
         };
-        self.observed = Some((known.clone(), first_seen));
+        self.last_observed_lease = Some((known.clone(), first_seen));
         let record = known.unwrap_or_default();
 
         let is_own = self.is_holder(&record);
         let is_free = record.holder_identity.as_deref().is_none_or(str::is_empty);
         let seconds = record.lease_duration_seconds.and_then(|seconds| u64::try_from(seconds).ok());
-        let has_expired =
-            now.duration_since(first_seen) >= Duration::from_secs(seconds.unwrap_or(LEASE_SECONDS.into()));
+        let has_expired = now.duration_since(first_seen)
+            >= Duration::from_secs(seconds.unwrap_or(LEASE_DURATION_SECONDS.into()));
         if !(is_own || is_free || has_expired) {
             return None;
         }
         let mut next = LeaseSpec {
             holder_identity: Some(self.identity.clone()),
-            lease_duration_seconds: Some(LEASE_SECONDS.into()),
+            lease_duration_seconds: Some(LEASE_DURATION_SECONDS.into()),
             renew_time: Some(MicroTime(wall_clock)),
             ..record
         };
@@ -74,8 +74,8 @@ impl Elector {
 }
 
 /// Returns the time until which a process may act as leader after a successful write that it sent at `sent_at`.
-pub fn leader_until(sent_at: Instant) -> Instant {
-    sent_at + RENEW_DEADLINE
+pub fn leadership_deadline(sent_at: Instant) -> Instant {
+    sent_at + LEASE_RENEW_DEADLINE
 }
 
 #[cfg(test)]
@@ -89,13 +89,18 @@ mod tests {
             self.0 + Duration::from_secs(second.into())
         }
 
-        fn step(&self, elector: &mut Elector, current: Option<&LeaseSpec>, second: u32) -> Option<LeaseSpec> {
+        fn step(
+            &self,
+            elector: &mut LeaseElector,
+            current: Option<&LeaseSpec>,
+            second: u32,
+        ) -> Option<LeaseSpec> {
             elector.step(current, self.at(second), Timestamp::from_second(second.into()).unwrap())
         }
     }
 
-    fn held_by_a() -> (Clock, Elector, LeaseSpec) {
-        let (clock, mut a) = (Clock(Instant::now()), Elector::new("a"));
+    fn held_by_a() -> (Clock, LeaseElector, LeaseSpec) {
+        let (clock, mut a) = (Clock(Instant::now()), LeaseElector::new("a"));
         let record = clock.step(&mut a, None, 0).unwrap();
         (clock, a, record)
     }
@@ -103,7 +108,7 @@ mod tests {
     #[test]
     fn renewed_lease_is_never_taken_over() {
         let (clock, mut a, mut record) = held_by_a();
-        let mut b = Elector::new("b");
+        let mut b = LeaseElector::new("b");
         for second in (2..120).step_by(2) {
             assert_eq!(clock.step(&mut b, Some(&record), second), None);
             record = clock.step(&mut a, Some(&record), second).unwrap();
@@ -114,10 +119,10 @@ mod tests {
     #[test]
     fn holder_stops_before_a_candidate_takes_over() {
         let (clock, mut a, record) = held_by_a();
-        let mut b = Elector::new("b");
+        let mut b = LeaseElector::new("b");
         let (second, taken) =
             (0..60).find_map(|second| Some((second, clock.step(&mut b, Some(&record), second)?))).unwrap();
-        assert!(leader_until(clock.at(0)) + Duration::from_secs(5) <= clock.at(second));
+        assert!(leadership_deadline(clock.at(0)) + Duration::from_secs(5) <= clock.at(second));
         assert_eq!((taken.holder_identity.as_deref(), taken.lease_transitions), (Some("b"), Some(1)));
         assert_eq!(clock.step(&mut a, Some(&taken), second), None);
         assert_eq!(a.release(&taken), None);
@@ -126,21 +131,21 @@ mod tests {
     #[test]
     fn old_renew_time_does_not_shorten_the_wait() {
         let (clock, _, record) = held_by_a();
-        assert_eq!(clock.step(&mut Elector::new("b"), Some(&record), 600), None);
+        assert_eq!(clock.step(&mut LeaseElector::new("b"), Some(&record), 600), None);
     }
 
     #[test]
     fn released_lease_and_own_lease_are_acquired_at_once() {
         let (clock, a, record) = held_by_a();
-        assert!(clock.step(&mut Elector::new("a"), Some(&record), 1).is_some());
+        assert!(clock.step(&mut LeaseElector::new("a"), Some(&record), 1).is_some());
         let released = a.release(&record).unwrap();
-        assert!(clock.step(&mut Elector::new("b"), Some(&released), 1).is_some());
+        assert!(clock.step(&mut LeaseElector::new("b"), Some(&released), 1).is_some());
     }
 
     #[test]
     fn deleted_lease_stays_in_force() {
         let (clock, mut a, record) = held_by_a();
-        let mut b = Elector::new("b");
+        let mut b = LeaseElector::new("b");
         assert_eq!(clock.step(&mut b, Some(&record), 1), None);
         assert!(clock.step(&mut a, Some(&record), 2).is_some());
         assert_eq!(clock.step(&mut b, None, 3), None);

@@ -10,8 +10,8 @@ use std::time::Duration;
 use clap::{Args, Parser, ValueEnum};
 use kube::Api;
 use meridian_operator::context::Context;
-use meridian_operator::election::{Election, Outage};
-use meridian_operator::health::{self, Health};
+use meridian_operator::election::{ApiServerOutage, LeaderElection};
+use meridian_operator::health::{self, HealthState};
 use meridian_operator::metrics::Metrics;
 use meridian_operator::{application, crds, region};
 use tokio::net::TcpListener;
@@ -82,7 +82,8 @@ async fn main() -> ExitCode {
 
 fn write_crds(out: Option<PathBuf>) -> Result<(), String> {
     let Some(directory) = out else {
-        let text: String = crds::files().into_values().flat_map(|yaml| ["---\n".to_owned(), yaml]).collect();
+        let text: String =
+            crds::crd_yaml_by_file_name().into_values().flat_map(|yaml| ["---\n".to_owned(), yaml]).collect();
         return match std::io::stdout().write_all(text.as_bytes()) {
             Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => {
                 Err(format!("cannot write to standard output: {error}"))
@@ -90,7 +91,8 @@ fn write_crds(out: Option<PathBuf>) -> Result<(), String> {
             _ => Ok(()),
         };
     };
-    crds::write_files(&directory).map_err(|error| format!("cannot write to {}: {error}", directory.display()))
+    crds::write_crd_files(&directory)
+        .map_err(|error| format!("cannot write to {}: {error}", directory.display()))
 }
 
 async fn run(args: RunArgs) -> Result<(), String> {
@@ -106,7 +108,7 @@ async fn run(args: RunArgs) -> Result<(), String> {
         )
     })?;
 
-    let identity = args.identity.unwrap_or_else(default_identity);
+    let identity = args.identity.unwrap_or_else(default_lease_identity);
     let namespace = args.lease_namespace.unwrap_or_else(|| client.default_namespace().to_owned());
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
@@ -116,13 +118,13 @@ async fn run(args: RunArgs) -> Result<(), String> {
         "waiting for the lease"
     );
     let metrics = Arc::new(Metrics::default());
-    let health = Arc::new(Health::new(metrics.clone()));
+    let health = Arc::new(HealthState::new(metrics.clone()));
     let mut election =
-        Election::new(Api::namespaced(client.clone(), &namespace), &args.lease_name, &identity);
+        LeaderElection::new(Api::namespaced(client.clone(), &namespace), &args.lease_name, &identity);
     let context = Context::new(client, metrics, &identity);
     let resync_interval = Duration::from_secs(args.resync_seconds);
 
-    let lead = |outage: Option<Outage>| {
+    let lead = |outage: Option<ApiServerOutage>| {
         let context = context.clone();
         Box::pin(async move {
             tokio::select! {
@@ -144,7 +146,7 @@ async fn run(args: RunArgs) -> Result<(), String> {
 }
 
 /// A pod runs one operator, so its name is unique, and a restarted container resumes its own lease at once.
-fn default_identity() -> String {
+fn default_lease_identity() -> String {
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let host = host.trim();
     if !host.is_empty() && std::env::var_os("KUBERNETES_SERVICE_HOST").is_some() && std::process::id() == 1 {

@@ -12,15 +12,15 @@ type Labels<const N: usize> = [(&'static str, String); N];
 
 pub struct Metrics {
     registry: Registry,
-    leader: Gauge,
-    api_server_outage: Gauge,
+    is_leader: Gauge,
+    api_server_outage_seconds: Gauge,
     reconciliations: Family<Labels<2>, Counter>,
-    reconcile_seconds: Family<Labels<1>, Histogram>,
-    resources: Family<Labels<2>, Gauge>,
+    reconcile_duration_seconds: Family<Labels<1>, Histogram>,
+    resource_counts: Family<Labels<2>, Gauge>,
     drift_repairs: Family<Labels<1>, Counter>,
     region_ready: Family<Labels<2>, Gauge>,
-    region_nodes: Family<Labels<3>, Gauge>,
-    certificate_expiry: Family<Labels<2>, Gauge>,
+    region_node_counts: Family<Labels<3>, Gauge>,
+    certificate_expiry_timestamp: Family<Labels<2>, Gauge>,
 }
 
 /// The gauges of one MeridianRegion.
@@ -30,37 +30,37 @@ pub struct RegionGauges {
     pub desired_nodes: i64,
     pub ready_nodes: i64,
     /// Expiry time of the nodes' certificate, in seconds since the Unix epoch.
-    pub certificate_expiry: Option<i64>,
+    pub certificate_expires_at_secs: Option<i64>,
 }
 
 impl Default for Metrics {
     fn default() -> Self {
         let mut metrics = Self {
             registry: Registry::with_prefix("meridian_operator"),
-            leader: Gauge::default(),
-            api_server_outage: Gauge::default(),
+            is_leader: Gauge::default(),
+            api_server_outage_seconds: Gauge::default(),
             reconciliations: Family::default(),
-            reconcile_seconds: Family::new_with_constructor(latency_histogram as fn() -> Histogram),
-            resources: Family::default(),
+            reconcile_duration_seconds: Family::new_with_constructor(latency_histogram as fn() -> Histogram),
+            resource_counts: Family::default(),
             drift_repairs: Family::default(),
             region_ready: Family::default(),
-            region_nodes: Family::default(),
-            certificate_expiry: Family::default(),
+            region_node_counts: Family::default(),
+            certificate_expiry_timestamp: Family::default(),
         };
         let registry = &mut metrics.registry;
-        registry.register("leader", "1 if this process holds the lease", metrics.leader.clone());
+        registry.register("leader", "1 if this process holds the lease", metrics.is_leader.clone());
         registry.register(
             "api_server_outage_seconds",
             "Time for which the API server has been unavailable to this process, or 0",
-            metrics.api_server_outage.clone(),
+            metrics.api_server_outage_seconds.clone(),
         );
         registry.register("reconciliations", "Reconciliations by result", metrics.reconciliations.clone());
         registry.register(
             "reconcile_seconds",
             "Duration of a reconciliation",
-            metrics.reconcile_seconds.clone(),
+            metrics.reconcile_duration_seconds.clone(),
         );
-        registry.register("resources", "Application resources by readiness", metrics.resources.clone());
+        registry.register("resources", "Application resources by readiness", metrics.resource_counts.clone());
         registry.register(
             "drift_repairs",
             "Reverted changes made outside Kubernetes",
@@ -70,12 +70,12 @@ impl Default for Metrics {
         registry.register(
             "region_nodes",
             "Desired and ready nodes of a region",
-            metrics.region_nodes.clone(),
+            metrics.region_node_counts.clone(),
         );
         registry.register(
             "certificate_expiry_timestamp_seconds",
             "Expiry time of a region's node certificate",
-            metrics.certificate_expiry.clone(),
+            metrics.certificate_expiry_timestamp.clone(),
         );
         metrics
     }
@@ -83,30 +83,34 @@ impl Default for Metrics {
 
 impl Metrics {
     /// Records one reconciliation of a resource. `kind` is its Kubernetes kind.
-    pub fn reconciled(&self, kind: &str, has_succeeded: bool, duration: Duration) {
+    pub fn record_reconciliation(&self, kind: &str, has_succeeded: bool, duration: Duration) {
         let result = if has_succeeded { "success" } else { "error" };
         self.reconciliations.get_or_create(&[("kind", kind.to_owned()), ("result", result.to_owned())]).inc();
-        self.reconcile_seconds.get_or_create(&[("kind", kind.to_owned())]).observe(duration.as_secs_f64());
+        self.reconcile_duration_seconds
+            .get_or_create(&[("kind", kind.to_owned())])
+            .observe(duration.as_secs_f64());
     }
 
-    pub fn drift_repaired(&self, kind: &str) {
+    pub fn record_drift_repair(&self, kind: &str) {
         self.drift_repairs.get_or_create(&[("kind", kind.to_owned())]).inc();
     }
 
-    pub fn set_resources(&self, kind: &str, ready: usize, not_ready: usize) {
+    pub fn set_resource_counts(&self, kind: &str, ready: usize, not_ready: usize) {
         for (value, count) in [("true", ready), ("false", not_ready)] {
             let labels = [("kind", kind.to_owned()), ("ready", value.to_owned())];
-            self.resources.get_or_create(&labels).set(i64::try_from(count).unwrap_or(i64::MAX));
+            self.resource_counts.get_or_create(&labels).set(i64::try_from(count).unwrap_or(i64::MAX));
         }
     }
 
-    pub fn set_region(&self, namespace: &str, name: &str, gauges: RegionGauges) {
+    pub fn set_region_gauges(&self, namespace: &str, name: &str, gauges: RegionGauges) {
         let labels = region_labels(namespace, name);
         self.region_ready.get_or_create(&labels).set(i64::from(gauges.is_ready));
-        self.region_nodes.get_or_create(&node_labels(namespace, name, "desired")).set(gauges.desired_nodes);
-        self.region_nodes.get_or_create(&node_labels(namespace, name, "ready")).set(gauges.ready_nodes);
-        if let Some(expiry) = gauges.certificate_expiry {
-            self.certificate_expiry.get_or_create(&labels).set(expiry);
+        self.region_node_counts
+            .get_or_create(&node_labels(namespace, name, "desired"))
+            .set(gauges.desired_nodes);
+        self.region_node_counts.get_or_create(&node_labels(namespace, name, "ready")).set(gauges.ready_nodes);
+        if let Some(expiry) = gauges.certificate_expires_at_secs {
+            self.certificate_expiry_timestamp.get_or_create(&labels).set(expiry);
         }
     }
 
@@ -114,25 +118,25 @@ impl Metrics {
     pub fn remove_region(&self, namespace: &str, name: &str) {
         let labels = region_labels(namespace, name);
         self.region_ready.remove(&labels);
-        self.certificate_expiry.remove(&labels);
+        self.certificate_expiry_timestamp.remove(&labels);
         for state in ["desired", "ready"] {
-            self.region_nodes.remove(&node_labels(namespace, name, state));
+            self.region_node_counts.remove(&node_labels(namespace, name, state));
         }
     }
 
     /// Only the leader reports the state of resources, so losing the lease also clears those gauges.
     pub fn set_leader(&self, is_leader: bool) {
-        self.leader.set(i64::from(is_leader));
+        self.is_leader.set(i64::from(is_leader));
         if !is_leader {
-            self.resources.clear();
+            self.resource_counts.clear();
             self.region_ready.clear();
-            self.region_nodes.clear();
-            self.certificate_expiry.clear();
+            self.region_node_counts.clear();
+            self.certificate_expiry_timestamp.clear();
         }
     }
 
     pub fn set_api_server_outage(&self, duration: Duration) {
-        self.api_server_outage.set(i64::try_from(duration.as_secs()).unwrap_or(i64::MAX));
+        self.api_server_outage_seconds.set(i64::try_from(duration.as_secs()).unwrap_or(i64::MAX));
     }
 
     /// Returns all metrics in the OpenMetrics text format.
@@ -165,10 +169,14 @@ mod tests {
     #[test]
     fn region_gauges_end_with_the_region_or_the_lease() {
         let metrics = Metrics::default();
-        let gauges =
-            RegionGauges { is_ready: true, desired_nodes: 3, ready_nodes: 2, certificate_expiry: Some(9) };
-        metrics.set_region("bus", "eu", gauges);
-        metrics.set_region("bus", "us", gauges);
+        let gauges = RegionGauges {
+            is_ready: true,
+            desired_nodes: 3,
+            ready_nodes: 2,
+            certificate_expires_at_secs: Some(9),
+        };
+        metrics.set_region_gauges("bus", "eu", gauges);
+        metrics.set_region_gauges("bus", "us", gauges);
         metrics.remove_region("bus", "us");
         let text = metrics.encode();
         assert!(text.contains(

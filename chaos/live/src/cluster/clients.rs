@@ -29,7 +29,9 @@ pub fn client_runtime() -> Result<Runtime, ChaosError> {
         .on_thread_start(|| {
             if let Err(error) = enter_namespace(NetHost::Clients) {
                 // Abort, because this thread's sockets would otherwise use the host's network.
-                crate::print_line(&format!("a client's thread cannot enter its namespace: {error}"));
+                crate::print_uncaptured_line(&format!(
+                    "a client's thread cannot enter its namespace: {error}"
+                ));
                 std::process::abort();
             }
         })
@@ -74,7 +76,7 @@ impl ClientRuntime {
     }
 
     fn runtime(&self) -> Result<&Runtime, ChaosError> {
-        self.runtime.as_ref().ok_or_else(|| ChaosError::tool_failure("the clients have ended"))
+        self.runtime.as_ref().ok_or_else(|| ChaosError::harness_failure("the clients have ended"))
     }
 }
 
@@ -91,7 +93,7 @@ impl Drop for ClientRuntime {
 ///
 /// # Errors
 /// Fails if an endpoint is invalid.
-pub(crate) fn client(endpoints: Vec<String>, retry_for: Duration) -> Result<Client, ChaosError> {
+pub(crate) fn build_client(endpoints: Vec<String>, retry_for: Duration) -> Result<Client, ChaosError> {
     let options = ClientOptions {
         retry_for,
         connect_timeout: Duration::from_secs(2),
@@ -104,7 +106,7 @@ pub(crate) fn client(endpoints: Vec<String>, retry_for: Duration) -> Result<Clie
 /// Creates an SDK client that uses only this node, without discovering others.
 ///
 /// # Errors
-/// See [`client`].
+/// See [`build_client`].
 pub(crate) fn single_node_client(endpoint: String, retry_for: Duration) -> Result<Client, ChaosError> {
     let options = ClientOptions {
         discover: false,
@@ -128,7 +130,7 @@ pub(super) fn http_get(address: SocketAddr, path: &str) -> Result<(u16, String),
         let status =
             response.strip_prefix("HTTP/1.1 ").and_then(|status_text| status_text.get(..3)?.parse().ok());
         let body = response.split_once("\r\n\r\n").map_or("", |(_, body)| body);
-        let status = status.ok_or_else(|| ChaosError::tool_failure("what answers does not speak HTTP"))?;
+        let status = status.ok_or_else(|| ChaosError::harness_failure("what answers does not speak HTTP"))?;
         Ok((status, body.to_owned()))
     })
 }

@@ -12,16 +12,16 @@ const CLIENT_PORT: u16 = 7401;
 const PEER_PORT: u16 = 7501;
 const ADMIN_PORT: u16 = 7601;
 
-fn address(location: (u8, u8), port: u16) -> SocketAddr {
+fn node_address(location: (u8, u8), port: u16) -> SocketAddr {
     SocketAddrV4::new(NetHost::node_address(location.0, location.1), port).into()
 }
 
 pub fn client_url(location: (u8, u8)) -> String {
-    format!("http://{}", address(location, CLIENT_PORT))
+    format!("http://{}", node_address(location, CLIENT_PORT))
 }
 
 pub fn admin_address(location: (u8, u8)) -> SocketAddr {
-    address(location, ADMIN_PORT)
+    node_address(location, ADMIN_PORT)
 }
 
 fn toml_table<const N: usize>(rows: [(&str, Value); N]) -> Table {
@@ -31,7 +31,7 @@ fn toml_table<const N: usize>(rows: [(&str, Value); N]) -> Table {
 /// Returns the config of every node, in the order of [`ClusterSpec::region_and_node_numbers`].
 pub fn node_configs(spec: &ClusterSpec) -> Result<Vec<String>, ChaosError> {
     let region_name_of = |region: u8| spec.regions[usize::from(region) - 1].clone();
-    let format_peer_url = |location| format!("http://{}", address(location, PEER_PORT));
+    let format_peer_url = |location| format!("http://{}", node_address(location, PEER_PORT));
     let region_rows = (1u8..).zip(&spec.regions).map(|(id, region_name)| {
         Value::Table(toml_table([("id", i64::from(id).into()), ("name", region_name.clone().into())]))
     });
@@ -52,7 +52,7 @@ pub fn node_configs(spec: &ClusterSpec) -> Result<Vec<String>, ChaosError> {
     ]);
     let configs =
         spec.region_and_node_numbers().into_iter().zip(1i64..).enumerate().map(|(index, (location, id))| {
-            let listen_address = |port| Value::from(address(location, port).to_string());
+            let listen_address = |port| Value::from(node_address(location, port).to_string());
             let mut node = toml_table([
                 ("id", id.into()),
                 ("region", region_name_of(location.0).into()),

@@ -14,22 +14,22 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
 use crate::binary;
-use crate::disk::{PowerLossFs, SmallDisk};
+use crate::disk::{PowerLossFs, SizeLimitedDisk};
 use crate::error::{ChaosError, Context as _};
 use crate::host_lock::HostLock;
-use crate::net::{BlockMode, Firewall, Namespaces, NetHost, in_namespace};
-use crate::wan::{LinkProfile, Relay};
+use crate::net::{BlockMode, Firewall, NetHost, NetworkNamespaces, in_namespace};
+use crate::wan::{LinkProfile, WanSimulator};
 
 pub use clients::{ClientRuntime, client_runtime};
-pub(crate) use clients::{client, single_node_client};
+pub(crate) use clients::{build_client, single_node_client};
 pub use node::{Disk, Node};
-pub use shards::Leadership;
+pub use shards::ShardLeadership;
 pub use spec::{ClusterSpec, DiskKind};
 
 /// Time allowed for a node to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(90);
 /// Prefix of cluster directories, used to find leftovers.
-const DIR_PREFIX: &str = "mlive-world-";
+const CLUSTER_DIR_PREFIX: &str = "mlive-world-";
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The result of a CLI command.
@@ -38,7 +38,7 @@ pub struct CommandOutput {
     /// Whether the command exited successfully.
     pub success: bool,
     /// Stdout followed by stderr.
-    pub text: String,
+    pub stdout_and_stderr: String,
 }
 
 /// A running cluster. Dropping it removes the processes, relay, mounts and namespaces, in that order. Logs are kept
@@ -49,7 +49,7 @@ pub struct LiveCluster {
     /// Runtime for client tasks.
     pub client_runtime: ClientRuntime,
     /// The simulated WAN between the regions.
-    pub relay: Relay,
+    pub wan_simulator: WanSimulator,
     /// Blocks traffic between any two hosts.
     pub firewall: Firewall,
     regions: Vec<String>,
@@ -57,7 +57,7 @@ pub struct LiveCluster {
     inactive_nodes: BTreeSet<usize>,
     dir: TempDir,
     binary: PathBuf,
-    _namespaces: Namespaces,
+    _namespaces: NetworkNamespaces,
     _lock: HostLock,
 }
 
@@ -65,14 +65,17 @@ impl LiveCluster {
     /// Starts a cluster and waits until all nodes are ready.
     ///
     /// # Errors
-    /// Returns [`ChaosError::Skip`] if the host lacks a prerequisite. Also fails if a node does not start.
+    /// Returns [`ChaosError::ScenarioSkipped`] if the host lacks a prerequisite. Also fails if a node does not start.
     pub fn start(spec: &ClusterSpec) -> Result<Self, ChaosError> {
         let lock = HostLock::acquire()?;
-        let namespaces = Namespaces::create(&lock, &spec.node_counts_per_region())?;
-        let relay = Relay::start(&namespaces, spec.seed, |_, _| LinkProfile::with_delay(spec.wan_delay))?;
-        let dir =
-            tempfile::Builder::new().prefix(DIR_PREFIX).tempdir().context("create a temporary directory")?;
-        let binary = binary::pin_binary(dir.path())?;
+        let namespaces = NetworkNamespaces::create(&lock, &spec.node_counts_per_region())?;
+        let wan_simulator =
+            WanSimulator::start(&namespaces, spec.seed, |_, _| LinkProfile::with_delay(spec.wan_delay))?;
+        let dir = tempfile::Builder::new()
+            .prefix(CLUSTER_DIR_PREFIX)
+            .tempdir()
+            .context("create a temporary directory")?;
+        let binary = binary::hard_link_binary(dir.path())?;
         let configs = config::node_configs(spec)?;
         let mut nodes = Vec::new();
         for ((region, number), node_config) in spec.region_and_node_numbers().into_iter().zip(configs) {
@@ -87,7 +90,7 @@ impl LiveCluster {
         let mut cluster = Self {
             nodes,
             client_runtime,
-            relay,
+            wan_simulator,
             firewall,
             regions,
             inactive_nodes,
@@ -97,7 +100,7 @@ impl LiveCluster {
             _lock: lock,
         };
         for index in 0..founder_count {
-            cluster.nodes[index].format(&cluster.binary)?;
+            cluster.nodes[index].format_data_dir(&cluster.binary)?;
             cluster.launch(index)?;
         }
         cluster.wait_all_ready()?;
@@ -109,11 +112,11 @@ impl LiveCluster {
     ///
     /// # Errors
     /// Fails if the temporary directory cannot be read.
-    pub(crate) fn remove_leftovers() -> Result<(), ChaosError> {
+    pub(crate) fn clean_up_interrupted_runs() -> Result<(), ChaosError> {
         for entry in
             std::fs::read_dir(std::env::temp_dir()).context("read the temporary directory")?.flatten()
         {
-            let is_cluster_dir = entry.file_name().to_string_lossy().starts_with(DIR_PREFIX);
+            let is_cluster_dir = entry.file_name().to_string_lossy().starts_with(CLUSTER_DIR_PREFIX);
             let has_data = || {
                 let nodes = std::fs::read_dir(entry.path()).into_iter().flatten().flatten();
                 nodes.into_iter().any(|node| node.path().join("data").exists())
@@ -151,13 +154,13 @@ impl LiveCluster {
     /// Fails if the region does not exist.
     pub fn first_node_of(&self, region: &str) -> Result<usize, ChaosError> {
         let region_index = self.regions.iter().position(|name| name == region);
-        let region_index =
-            region_index.ok_or_else(|| ChaosError::tool_failure(format!("there is no region {region}")))?;
+        let region_index = region_index
+            .ok_or_else(|| ChaosError::harness_failure(format!("there is no region {region}")))?;
         let index = self
             .nodes
             .iter()
             .position(|node| usize::from(node.region_and_node_number().0) == region_index + 1);
-        index.ok_or_else(|| ChaosError::tool_failure(format!("region {region} has no node")))
+        index.ok_or_else(|| ChaosError::harness_failure(format!("region {region} has no node")))
     }
 
     /// Returns the client URLs of the region's active nodes.
@@ -180,7 +183,7 @@ impl LiveCluster {
     }
 
     /// Marks the spare node at `index` as an active member of the cluster.
-    pub fn activate_spare(&mut self, index: usize) {
+    pub fn activate_spare_node(&mut self, index: usize) {
         self.inactive_nodes.remove(&index);
     }
 
@@ -209,7 +212,7 @@ impl LiveCluster {
     /// Drops the packets that node `from` sends to node `to`.
     ///
     /// # Errors
-    /// Returns [`ChaosError::Skip`] without `nft`.
+    /// Returns [`ChaosError::ScenarioSkipped`] without `nft`.
     pub fn block_traffic(&mut self, from: usize, to: usize) -> Result<(), ChaosError> {
         let (region, node) = self.nodes[to].region_and_node_number();
         let from = self.address(from);
@@ -231,8 +234,8 @@ impl LiveCluster {
     /// Partitions a node from all other nodes and from clients.
     ///
     /// # Errors
-    /// Returns [`ChaosError::Skip`] if `nft` is not available.
-    pub fn isolate(&mut self, index: usize) -> Result<(), ChaosError> {
+    /// Returns [`ChaosError::ScenarioSkipped`] if `nft` is not available.
+    pub fn isolate_from_nodes_and_clients(&mut self, index: usize) -> Result<(), ChaosError> {
         self.isolate_from_nodes(index)?;
         let (region, node) = self.nodes[index].region_and_node_number();
         self.firewall.block(
@@ -257,9 +260,9 @@ impl LiveCluster {
     ///
     /// # Errors
     /// Fails if the command fails.
-    pub fn format_node_disk(&mut self, index: usize) -> Result<(), ChaosError> {
+    pub fn format_node_data_dir(&mut self, index: usize) -> Result<(), ChaosError> {
         let binary = self.binary.clone();
-        self.nodes[index].format(&binary)
+        self.nodes[index].format_data_dir(&binary)
     }
 
     /// Runs a `meridian` command in the clients' namespace.
@@ -272,7 +275,7 @@ impl LiveCluster {
             let output = output.context("an operator's command")?;
             let text =
                 [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-            Ok(CommandOutput { success: output.status.success(), text: text.concat() })
+            Ok(CommandOutput { success: output.status.success(), stdout_and_stderr: text.concat() })
         })
     }
 
@@ -342,7 +345,7 @@ impl LiveCluster {
 
     /// Sums the series of metric `name` on node `index`, counting only the lines that contain the text `labels`.
     /// Returns `None` if the node is unreachable or has no such series.
-    pub fn metric(&self, index: usize, name: &str, labels: &str) -> Option<f64> {
+    pub fn metric_sum(&self, index: usize, name: &str, labels: &str) -> Option<f64> {
         let (_, text) = self.admin_get(index, "/metrics").ok()?;
         let lines = text.lines().filter(|line| line.starts_with(name) && line.contains(labels));
         let values: Vec<f64> = lines.filter_map(|line| line.rsplit(' ').next()?.parse().ok()).collect();
@@ -350,7 +353,7 @@ impl LiveCluster {
     }
 
     /// Returns the path of `name` in the cluster's directory.
-    pub fn path(&self, name: &str) -> PathBuf {
+    pub fn path_in_cluster_dir(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 
@@ -359,7 +362,7 @@ impl LiveCluster {
     }
 
     /// Kills all nodes and deletes their data, but keeps configs, logs and histories when the cluster is dropped.
-    pub fn keep_logs(&mut self) {
+    pub fn kill_nodes_and_keep_logs(&mut self) {
         for node in &mut self.nodes {
             node.signal(rustix::process::Signal::KILL);
             let _ = node.wait_for_exit(Duration::from_secs(30));
@@ -378,8 +381,11 @@ impl LiveCluster {
 impl Drop for LiveCluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.keep_logs();
-            crate::print_line(&format!("--- configurations and logs are in {}", self.dir().display()));
+            self.kill_nodes_and_keep_logs();
+            crate::print_uncaptured_line(&format!(
+                "--- configurations and logs are in {}",
+                self.dir().display()
+            ));
         }
     }
 }
@@ -389,10 +395,10 @@ impl Node {
     ///
     /// # Errors
     /// Fails if the node has another kind of disk.
-    pub fn power_fs(&self) -> Result<&PowerLossFs, ChaosError> {
+    pub fn power_loss_fs(&self) -> Result<&PowerLossFs, ChaosError> {
         match self.disk() {
-            Some(Disk::PowerLoss(power)) => Ok(power),
-            _ => Err(ChaosError::tool_failure(format!("{} is not on a disk that loses power", self.name))),
+            Some(Disk::PowerLossFs(power)) => Ok(power),
+            _ => Err(ChaosError::harness_failure(format!("{} is not on a disk that loses power", self.name))),
         }
     }
 
@@ -400,10 +406,10 @@ impl Node {
     ///
     /// # Errors
     /// Fails if the node has another kind of disk.
-    pub fn small_disk(&self) -> Result<&SmallDisk, ChaosError> {
+    pub fn size_limited_disk(&self) -> Result<&SizeLimitedDisk, ChaosError> {
         match self.disk() {
-            Some(Disk::Small(small)) => Ok(small),
-            _ => Err(ChaosError::tool_failure(format!("{} is not on a small disk", self.name))),
+            Some(Disk::SizeLimited(small)) => Ok(small),
+            _ => Err(ChaosError::harness_failure(format!("{} is not on a small disk", self.name))),
         }
     }
 }

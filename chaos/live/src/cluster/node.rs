@@ -10,7 +10,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::clock::FakeClock;
 use crate::cluster::{ClusterSpec, DiskKind};
-use crate::disk::{PowerLossFs, SmallDisk};
+use crate::disk::{PowerLossFs, SizeLimitedDisk};
 use crate::error::{ChaosError, Context as _};
 use crate::net::{NetHost, in_namespace};
 
@@ -22,9 +22,9 @@ pub enum Disk {
     /// An ordinary directory.
     Plain,
     /// A file system that can simulate power loss.
-    PowerLoss(PowerLossFs),
+    PowerLossFs(PowerLossFs),
     /// A small file system that can be filled.
-    Small(SmallDisk),
+    SizeLimited(SizeLimitedDisk),
 }
 
 /// A node. On drop, its process is killed before its disk is unmounted.
@@ -35,7 +35,7 @@ pub struct Node {
     region_and_node_number: (u8, u8),
     dir: PathBuf,
     child: Option<Child>,
-    last_exit: Option<ExitStatus>,
+    last_exit_status: Option<ExitStatus>,
     clock: Option<FakeClock>,
     disk: Option<Disk>,
 }
@@ -54,18 +54,26 @@ impl Node {
         std::fs::create_dir_all(&data_dir).context(data_dir.display())?;
         std::fs::write(dir.join("node.toml"), config).context(dir.display())?;
         let disk = match spec.disk {
-            DiskKind::PowerLoss => Disk::PowerLoss(PowerLossFs::mount(&dir.join("backing"), &data_dir)?),
-            DiskKind::Small(mebibytes) if region_and_node_number.0 == 1 => {
-                Disk::Small(SmallDisk::create(&dir, &data_dir, mebibytes)?)
+            DiskKind::PowerLossFs => Disk::PowerLossFs(PowerLossFs::mount(&dir.join("backing"), &data_dir)?),
+            DiskKind::SizeLimitedMib(mebibytes) if region_and_node_number.0 == 1 => {
+                Disk::SizeLimited(SizeLimitedDisk::create(&dir, &data_dir, mebibytes)?)
             }
-            DiskKind::Plain | DiskKind::Small(_) => Disk::Plain,
+            DiskKind::Plain | DiskKind::SizeLimitedMib(_) => Disk::Plain,
         };
         // mkfs creates lost+found, but `meridian format` requires an empty directory.
-        if matches!(disk, Disk::Small(_)) {
+        if matches!(disk, Disk::SizeLimited(_)) {
             let _ = std::fs::remove_dir(data_dir.join("lost+found"));
         }
-        let clock = if spec.has_steppable_clocks { Some(FakeClock::new(&dir.join("clock"))?) } else { None };
-        Ok(Self { name, region_and_node_number, dir, child: None, last_exit: None, clock, disk: Some(disk) })
+        let clock = if spec.has_fake_clocks { Some(FakeClock::new(&dir.join("clock"))?) } else { None };
+        Ok(Self {
+            name,
+            region_and_node_number,
+            dir,
+            child: None,
+            last_exit_status: None,
+            clock,
+            disk: Some(disk),
+        })
     }
 
     /// Returns the region number and the node's number within the region.
@@ -93,7 +101,7 @@ impl Node {
     pub fn clock(&self) -> Result<&FakeClock, ChaosError> {
         self.clock
             .as_ref()
-            .ok_or_else(|| ChaosError::tool_failure(format!("{} has no clock of its own", self.name)))
+            .ok_or_else(|| ChaosError::harness_failure(format!("{} has no clock of its own", self.name)))
     }
 
     fn command(&self, binary: &Path, command: &str) -> Command {
@@ -102,19 +110,19 @@ impl Node {
         process
     }
 
-    pub(super) fn format(&mut self, binary: &Path) -> Result<(), ChaosError> {
+    pub(super) fn format_data_dir(&mut self, binary: &Path) -> Result<(), ChaosError> {
         let output = self.command(binary, "format").output().context("meridian format")?;
         if output.status.success() {
             Ok(())
         } else {
             let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-            Err(ChaosError::tool_failure(format!("{} cannot be formatted: {stderr}", self.name)))
+            Err(ChaosError::harness_failure(format!("{} cannot be formatted: {stderr}", self.name)))
         }
     }
 
     pub(super) fn launch(&mut self, binary: &Path) -> Result<(), ChaosError> {
         if self.is_running() {
-            return Err(ChaosError::tool_failure(format!("{} runs already", self.name)));
+            return Err(ChaosError::harness_failure(format!("{} runs already", self.name)));
         }
         let path = self.dir.join("log");
         let log_file = OpenOptions::new().create(true).append(true).open(&path).context(path.display())?;
@@ -142,14 +150,14 @@ impl Node {
         if let Some(child) = &mut self.child
             && let Ok(Some(status)) = child.try_wait()
         {
-            (self.child, self.last_exit) = (None, Some(status));
+            (self.child, self.last_exit_status) = (None, Some(status));
         }
         self.child.is_some()
     }
 
     /// Returns the exit status of the most recent process.
-    pub fn last_exit(&self) -> Option<ExitStatus> {
-        self.last_exit
+    pub fn last_exit_status(&self) -> Option<ExitStatus> {
+        self.last_exit_status
     }
 
     /// Sends a signal if the node is running.
@@ -207,9 +215,9 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        if let Some(Disk::PowerLoss(power_fs)) = &self.disk {
+        if let Some(Disk::PowerLossFs(power_fs)) = &self.disk {
             // Release blocked syncs first, because a process waiting in one cannot be killed.
-            power_fs.release_syncs(crate::disk::SyncReleaseMode::Abandon);
+            power_fs.release_syncs(crate::disk::BlockedSyncOutcome::SucceedWithoutSync);
         }
         self.signal(Signal::KILL);
         if let Some(child) = &mut self.child {

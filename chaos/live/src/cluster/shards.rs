@@ -18,16 +18,16 @@ const BECAME_DRIVER_LOG_MESSAGE: &str = "now manages the region's shard placemen
 
 /// The state of the shards whose origin is one region, as reported by each node of that region.
 #[derive(Clone, Debug, Default)]
-pub struct Leadership {
+pub struct ShardLeadership {
     /// The shards that each node reports, by node index. Unreachable nodes are absent.
-    pub reports: BTreeMap<usize, Vec<Shard>>,
+    pub shards_by_node: BTreeMap<usize, Vec<Shard>>,
 }
 
-impl Leadership {
+impl ShardLeadership {
     /// Maps each shard to its leader's epoch and node index. If several nodes claim to lead, the latest epoch wins.
-    pub fn leaders(&self) -> BTreeMap<u32, (u32, usize)> {
+    pub fn epoch_and_leader_by_shard(&self) -> BTreeMap<u32, (u32, usize)> {
         let mut leaders: BTreeMap<u32, (u32, usize)> = BTreeMap::new();
-        for (index, shards) in &self.reports {
+        for (index, shards) in &self.shards_by_node {
             for shard in shards.iter().filter(|shard| shard.role() == Role::Leader) {
                 let latest_leader = leaders.entry(shard.number).or_default();
                 *latest_leader = (*latest_leader).max((shard.epoch, *index));
@@ -37,9 +37,9 @@ impl Leadership {
     }
 
     /// Returns the latest epoch that any node reports for each shard.
-    pub fn epochs(&self) -> BTreeMap<u32, u32> {
+    pub fn latest_epoch_by_shard(&self) -> BTreeMap<u32, u32> {
         let mut latest_epoch_by_shard = BTreeMap::new();
-        for shard in self.reports.values().flatten() {
+        for shard in self.shards_by_node.values().flatten() {
             let latest_epoch: &mut u32 = latest_epoch_by_shard.entry(shard.number).or_default();
             *latest_epoch = shard.epoch.max(*latest_epoch);
         }
@@ -47,9 +47,9 @@ impl Leadership {
     }
 
     /// Returns the node that leads the most shards.
-    pub fn busiest_leader(&self) -> Option<usize> {
+    pub fn node_leading_most_shards(&self) -> Option<usize> {
         let mut led_shard_counts: BTreeMap<usize, usize> = BTreeMap::new();
-        for (_, index) in self.leaders().into_values() {
+        for (_, index) in self.epoch_and_leader_by_shard().into_values() {
             *led_shard_counts.entry(index).or_default() += 1;
         }
         led_shard_counts.into_iter().max_by_key(|(_, count)| *count).map(|(index, _)| index)
@@ -57,7 +57,7 @@ impl Leadership {
 
     /// Returns the shards that the node claims to lead, with their epochs.
     pub fn shards_led_by(&self, index: usize) -> BTreeMap<u32, u32> {
-        let shards = self.reports.get(&index).into_iter().flatten();
+        let shards = self.shards_by_node.get(&index).into_iter().flatten();
         let led_shards = shards.filter(|shard| shard.role() == Role::Leader);
         led_shards.map(|shard| (shard.number, shard.epoch)).collect()
     }
@@ -65,11 +65,11 @@ impl Leadership {
     /// Returns why the region is unhealthy, or `None` if each shard has one leader that all other members know and
     /// follow.
     fn health_problem(&self, nodes: &[usize]) -> Option<String> {
-        if let Some(unreachable) = nodes.iter().find(|index| !self.reports.contains_key(index)) {
+        if let Some(unreachable) = nodes.iter().find(|index| !self.shards_by_node.contains_key(index)) {
             return Some(format!("node {} does not answer", unreachable + 1));
         }
-        let leaders = self.leaders();
-        for (index, shards) in &self.reports {
+        let leaders = self.epoch_and_leader_by_shard();
+        for (index, shards) in &self.shards_by_node {
             if shards.is_empty() {
                 return Some(format!("node {} knows no shards", index + 1));
             }
@@ -110,7 +110,7 @@ impl LiveCluster {
     ///
     /// # Errors
     /// Fails if the cluster has shut down.
-    pub fn leadership(&self, region: u8) -> Result<Leadership, ChaosError> {
+    pub fn query_shard_leadership(&self, region: u8) -> Result<ShardLeadership, ChaosError> {
         let nodes: Vec<(usize, String)> =
             self.nodes_of(region).into_iter().map(|index| (index, self.endpoint(index))).collect();
         let reports = self.client_runtime.run(async move {
@@ -135,17 +135,17 @@ impl LiveCluster {
             });
             (index, shards)
         });
-        Ok(Leadership { reports: reports.collect() })
+        Ok(ShardLeadership { shards_by_node: reports.collect() })
     }
 
     /// Waits until all nodes of a region agree on each shard's leader and follow it.
     ///
     /// # Errors
     /// Fails on timeout.
-    pub fn wait_healthy(&self, region: u8, timeout: Duration) -> Result<Leadership, ChaosError> {
+    pub fn wait_healthy(&self, region: u8, timeout: Duration) -> Result<ShardLeadership, ChaosError> {
         let (nodes, deadline) = (self.nodes_of(region), Instant::now() + timeout);
         loop {
-            let leadership = self.leadership(region)?;
+            let leadership = self.query_shard_leadership(region)?;
             let Some(problem) = leadership.health_problem(&nodes) else { return Ok(leadership) };
             if Instant::now() > deadline {
                 return Err(ChaosError::violation(format!(
@@ -160,7 +160,7 @@ impl LiveCluster {
     ///
     /// # Errors
     /// Fails if no node has logged it.
-    pub fn placement_driver(&self, region: u8) -> Result<usize, ChaosError> {
+    pub fn placement_driver_node(&self, region: u8) -> Result<usize, ChaosError> {
         let announcements = self.nodes_of(region).into_iter().filter_map(|index| {
             let log = self.node(index).read_log();
             let line = log.lines().rfind(|line| line.contains(BECAME_DRIVER_LOG_MESSAGE))?;
@@ -169,7 +169,7 @@ impl LiveCluster {
         announcements
             .max()
             .map(|(_, index)| index)
-            .ok_or_else(|| ChaosError::tool_failure("no node says that it drives placement"))
+            .ok_or_else(|| ChaosError::harness_failure("no node says that it drives placement"))
     }
 }
 

@@ -8,9 +8,9 @@ pub enum DiskKind {
     /// An ordinary directory.
     Plain,
     /// A file system that can simulate power loss.
-    PowerLoss,
+    PowerLossFs,
     /// A file system of this many MiB for the first region's nodes. Other nodes get ordinary directories.
-    Small(u64),
+    SizeLimitedMib(u64),
 }
 
 /// The regions, nodes and fault injection features of a cluster.
@@ -26,7 +26,7 @@ pub struct ClusterSpec {
     pub wan_delay: Duration,
     pub disk: DiskKind,
     /// Whether each node has a clock that can be stepped.
-    pub has_steppable_clocks: bool,
+    pub has_fake_clocks: bool,
     /// Extra settings for the `[storage]` table.
     pub storage_settings: &'static [(&'static str, &'static str)],
     /// Seed for the WAN's loss and jitter.
@@ -41,7 +41,7 @@ impl Default for ClusterSpec {
             spare_node_count: 0,
             wan_delay: Duration::from_millis(10),
             disk: DiskKind::Plain,
-            has_steppable_clocks: false,
+            has_fake_clocks: false,
             storage_settings: &[],
             seed: 1,
         }

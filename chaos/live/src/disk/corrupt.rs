@@ -28,7 +28,10 @@ pub fn flip_bit_at(path: &Path, byte_offset: u64, bit: u8) -> Result<(), ChaosEr
 pub fn flip_bit(path: &Path, rng: &mut impl Rng) -> Result<u64, ChaosError> {
     let len = open_read_write(path)?.metadata().context(path.display())?.len();
     if len == 0 {
-        return Err(ChaosError::tool_failure(format!("{} is empty: it has no bit to flip", path.display())));
+        return Err(ChaosError::harness_failure(format!(
+            "{} is empty: it has no bit to flip",
+            path.display()
+        )));
     }
     let byte_offset = rng.random_range(0..len);
     flip_bit_at(path, byte_offset, rng.random_range(0..8))?;
@@ -50,8 +53,8 @@ pub fn truncate_tail(path: &Path, bytes: u64) -> Result<(), ChaosError> {
 ///
 /// # Errors
 /// Fails if the directory cannot be read.
-pub fn find_words(dir: &Path, prefix: &[u8]) -> Result<WordLocations, ChaosError> {
-    let mut locations_by_word = WordLocations::new();
+pub fn find_words_with_prefix(dir: &Path, prefix: &[u8]) -> Result<FileLocationsByWord, ChaosError> {
+    let mut locations_by_word = FileLocationsByWord::new();
     for entry in std::fs::read_dir(dir).context(dir.display())? {
         let path = entry.context(dir.display())?.path();
         // Skip a newly created file that was renamed since the listing.
@@ -60,7 +63,8 @@ pub fn find_words(dir: &Path, prefix: &[u8]) -> Result<WordLocations, ChaosError
             content.windows(prefix.len()).enumerate().filter(|(_, window)| *window == prefix)
         {
             let word_bytes = content[byte_offset..].split(|byte| *byte == b' ').next().unwrap_or_default();
-            let word = word_bytes.get(..MAX_WORD_BYTES.min(word_bytes.len())).map(String::from_utf8_lossy);
+            let word =
+                word_bytes.get(..MAX_MATCHED_WORD_BYTES.min(word_bytes.len())).map(String::from_utf8_lossy);
             let locations = locations_by_word.entry(word.unwrap_or_default().into_owned()).or_default();
             locations.push((path.clone(), byte_offset as u64));
         }
@@ -69,9 +73,9 @@ pub fn find_words(dir: &Path, prefix: &[u8]) -> Result<WordLocations, ChaosError
 }
 
 /// Maps each word to the file and byte offset of each of its occurrences.
-pub type WordLocations = BTreeMap<String, Vec<(PathBuf, u64)>>;
+pub type FileLocationsByWord = BTreeMap<String, Vec<(PathBuf, u64)>>;
 
-const MAX_WORD_BYTES: usize = 64;
+const MAX_MATCHED_WORD_BYTES: usize = 64;
 
 /// Overwrites `byte_count` bytes at `byte_offset` with random data.
 ///
@@ -114,7 +118,7 @@ mod tests {
         truncate_tail(&path, 6).unwrap();
         assert_eq!(std::fs::metadata(&path).unwrap().len(), 15);
         std::fs::write(&path, b"xx us/0/1 us/0/22 us/1/3 us/0/1 us/0/").unwrap();
-        let locations_by_word = find_words(dir.path(), b"us/0/").unwrap();
+        let locations_by_word = find_words_with_prefix(dir.path(), b"us/0/").unwrap();
         let byte_offsets_of = |word: &str| {
             locations_by_word[word].iter().map(|(_, byte_offset)| *byte_offset).collect::<Vec<_>>()
         };

@@ -5,7 +5,8 @@ mod power;
 mod small;
 
 pub use corrupt::{
-    WordLocations, find_words, flip_bit, flip_bit_at, overwrite_with_random_bytes, truncate_tail,
+    FileLocationsByWord, find_words_with_prefix, flip_bit, flip_bit_at, overwrite_with_random_bytes,
+    truncate_tail,
 };
-pub use power::{PowerLoss, PowerLossFs, SyncReleaseMode};
-pub use small::SmallDisk;
+pub use power::{BlockedSyncOutcome, PowerLossFs, PowerLossMode};
+pub use small::SizeLimitedDisk;

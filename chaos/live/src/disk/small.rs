@@ -4,43 +4,43 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use crate::error::{ChaosError, Context as _};
-use crate::shell::run;
+use crate::shell::run_program;
 
 /// Name of the loop devices' backing files, used to find leftovers.
-const IMAGE_NAME: &str = "mlive-small.ext4";
-const BALLAST_FILE_NAME: &str = "ballast";
+const DISK_IMAGE_FILE_NAME: &str = "mlive-small.ext4";
+const FILLER_FILE_NAME: &str = "ballast";
 
 /// A small file system, which is unmounted and detached on drop.
 #[derive(Debug)]
-pub struct SmallDisk {
+pub struct SizeLimitedDisk {
     mount_point: PathBuf,
     loop_device: String,
 }
 
-impl SmallDisk {
+impl SizeLimitedDisk {
     /// Creates a file system of `mebibytes` MiB in `dir` and mounts it at `mount`.
     ///
     /// # Errors
-    /// Returns [`ChaosError::Skip`] without root, loop devices or the ext4 tools.
+    /// Returns [`ChaosError::ScenarioSkipped`] without root, loop devices or the ext4 tools.
     pub fn create(dir: &Path, mount: &Path, mebibytes: u64) -> Result<Self, ChaosError> {
         if !rustix::process::geteuid().is_root() {
-            return Err(ChaosError::Skip("a loop device needs root".to_owned()));
+            return Err(ChaosError::ScenarioSkipped("a loop device needs root".to_owned()));
         }
         std::fs::create_dir_all(dir).context(dir.display())?;
         std::fs::create_dir_all(mount).context(mount.display())?;
-        let image = dir.join(IMAGE_NAME);
+        let image = dir.join(DISK_IMAGE_FILE_NAME);
         let file = File::create(&image).context(image.display())?;
         file.set_len(mebibytes << 20).context(image.display())?;
         let (image, mount_point) =
             (image.to_string_lossy().into_owned(), mount.to_string_lossy().into_owned());
         // Reserve no blocks for root. The nodes run as root, so reserved blocks would let them keep writing when the
         // disk is full.
-        run("mkfs.ext4", &["-q", "-F", "-m", "0", &image])?;
-        let loop_device = run("losetup", &["--find", "--show", &image])
-            .map_err(|error| ChaosError::Skip(format!("no loop device: {error}")))?;
+        run_program("mkfs.ext4", &["-q", "-F", "-m", "0", &image])?;
+        let loop_device = run_program("losetup", &["--find", "--show", &image])
+            .map_err(|error| ChaosError::ScenarioSkipped(format!("no loop device: {error}")))?;
         let loop_device = loop_device.trim().to_owned();
         let disk = Self { mount_point: mount.to_owned(), loop_device };
-        run("mount", &["-t", "ext4", &disk.loop_device, &mount_point])?;
+        run_program("mount", &["-t", "ext4", &disk.loop_device, &mount_point])?;
         Ok(disk)
     }
 
@@ -48,16 +48,16 @@ impl SmallDisk {
     ///
     /// # Errors
     /// Fails if a device cannot be detached.
-    pub fn remove_leftovers() -> Result<(), ChaosError> {
-        let devices = run("losetup", &["--list", "--noheadings", "--output", "NAME,BACK-FILE"])?;
+    pub fn clean_up_interrupted_runs() -> Result<(), ChaosError> {
+        let devices = run_program("losetup", &["--list", "--noheadings", "--output", "NAME,BACK-FILE"])?;
         for device in devices
             .lines()
-            .filter(|line| line.contains(IMAGE_NAME))
+            .filter(|line| line.contains(DISK_IMAGE_FILE_NAME))
             .filter_map(|line| line.split_whitespace().next())
         {
             // The device may not be mounted, so ignore errors.
-            let _ = run("umount", &["--lazy", device]);
-            run("losetup", &["--detach", device])?;
+            let _ = run_program("umount", &["--lazy", device]);
+            run_program("losetup", &["--detach", device])?;
         }
         Ok(())
     }
@@ -80,27 +80,27 @@ impl SmallDisk {
     ///
     /// # Errors
     /// Fails if the file cannot be allocated.
-    pub fn fill_leaving_bytes(&self, remaining: u64) -> Result<(), ChaosError> {
-        let path = self.mount_point.join(BALLAST_FILE_NAME);
+    pub fn fill_until_bytes_free(&self, remaining: u64) -> Result<(), ChaosError> {
+        let path = self.mount_point.join(FILLER_FILE_NAME);
         let file = File::create(&path).context(path.display())?;
         let fill_bytes = self.free_bytes()?.saturating_sub(remaining);
         rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, fill_bytes.max(1))
             .context(path.display())
     }
 
-    /// Frees the space taken by `fill_leaving_bytes`.
+    /// Frees the space taken by `fill_until_bytes_free`.
     ///
     /// # Errors
     /// Fails if the ballast file cannot be removed.
-    pub fn remove_ballast_file(&self) -> Result<(), ChaosError> {
-        let path = self.mount_point.join(BALLAST_FILE_NAME);
+    pub fn remove_filler_file(&self) -> Result<(), ChaosError> {
+        let path = self.mount_point.join(FILLER_FILE_NAME);
         std::fs::remove_file(&path).context(path.display())
     }
 }
 
-impl Drop for SmallDisk {
+impl Drop for SizeLimitedDisk {
     fn drop(&mut self) {
-        let _ = run("umount", &["--lazy", &self.mount_point.to_string_lossy()]);
-        let _ = run("losetup", &["--detach", &self.loop_device]);
+        let _ = run_program("umount", &["--lazy", &self.mount_point.to_string_lossy()]);
+        let _ = run_program("losetup", &["--detach", &self.loop_device]);
     }
 }

@@ -3,15 +3,15 @@
 
 use std::collections::BTreeMap;
 
-use super::Evidence;
-use crate::record::EntryKind;
+use super::ScenarioEvidence;
+use crate::record::HistoryEntryKind;
 
-pub(super) fn check(evidence: &Evidence) -> Vec<String> {
+pub(super) fn check_consumed_events(evidence: &ScenarioEvidence) -> Vec<String> {
     let mut violations = Vec::new();
     let mut next_offsets: BTreeMap<(&str, &str), u64> = BTreeMap::new();
     for entry in &evidence.history {
-        match &entry.what {
-            EntryKind::Seen { consumer, lane, offset, id } => {
+        match &entry.kind {
+            HistoryEntryKind::EventConsumed { consumer, lane, offset, event_id } => {
                 let expected_offset = next_offsets.entry((consumer, lane)).or_default();
                 if offset != expected_offset {
                     violations.push(format!(
@@ -19,19 +19,19 @@ pub(super) fn check(evidence: &Evidence) -> Vec<String> {
                     ));
                 }
                 *expected_offset = offset + 1;
-                if evidence.is_accepted_loss_in(consumer, lane, *offset) {
+                if evidence.is_accepted_loss_in_region(consumer, lane, *offset) {
                     continue;
                 }
-                for (region, lanes) in &evidence.final_state.regions {
+                for (region, lanes) in &evidence.final_state.events_by_region_and_lane {
                     let stored_events = lanes.get(lane).map_or(&[][..], Vec::as_slice);
-                    if stored_events.get(*offset as usize).is_none_or(|row| row.id != *id) {
+                    if stored_events.get(*offset as usize).is_none_or(|row| row.id != *event_id) {
                         violations.push(format!(
-                            "consumer {consumer} was given {id} at {offset} of {lane}, and {region} does not hold it there"
+                            "consumer {consumer} was given {event_id} at {offset} of {lane}, and {region} does not hold it there"
                         ));
                     }
                 }
             }
-            EntryKind::Missing { consumer, reason } => {
+            HistoryEntryKind::ConsumerGapOrError { consumer, reason } => {
                 violations.push(format!("consumer {consumer}: {reason}"))
             }
             _ => {}

@@ -1,10 +1,10 @@
 //! Checks that each lane's offsets are contiguous from 0.
 
-use super::Evidence;
+use super::ScenarioEvidence;
 
-pub(super) fn check(evidence: &Evidence) -> Vec<String> {
+pub(super) fn check_contiguous_offsets(evidence: &ScenarioEvidence) -> Vec<String> {
     let mut violations = Vec::new();
-    for (region, lanes) in &evidence.final_state.regions {
+    for (region, lanes) in &evidence.final_state.events_by_region_and_lane {
         for (lane, stored_events) in lanes {
             let first_misplaced_event = stored_events
                 .iter()

@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 
-use super::Evidence;
+use super::ScenarioEvidence;
 
 /// An event's ID, lane and offset.
 type EventPosition<'a> = (&'a str, &'a str, u64);
@@ -13,14 +13,14 @@ pub(super) struct MissingEvents {
     /// A description of each lost event.
     pub loss_messages: Vec<String>,
     /// Number of acknowledged events that are missing in every region, but whose loss was explicitly accepted.
-    pub accepted_count: u64,
+    pub accepted_loss_count: u64,
 }
 
-pub(super) fn check(evidence: &Evidence) -> MissingEvents {
+pub(super) fn check_acked_events_durable(evidence: &ScenarioEvidence) -> MissingEvents {
     let mut result = MissingEvents::default();
     let positions: Vec<(&str, HashSet<EventPosition<'_>>)> = evidence
         .final_state
-        .regions
+        .events_by_region_and_lane
         .iter()
         .map(|(region, lanes)| {
             let stored_events = lanes.iter().flat_map(|(lane, stored_events)| {
@@ -37,7 +37,7 @@ pub(super) fn check(evidence: &Evidence) -> MissingEvents {
             .collect();
         let (id, lane, offset) = ack;
         if regions_missing_event.len() == positions.len() && evidence.is_accepted_loss(lane, offset) {
-            result.accepted_count += 1;
+            result.accepted_loss_count += 1;
         } else if !regions_missing_event.is_empty() {
             result.loss_messages.push(format!(
                 "lost: {id}, acknowledged at {offset} of {lane}, is not there in {regions_missing_event:?}"

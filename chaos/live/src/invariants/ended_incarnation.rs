@@ -1,15 +1,15 @@
 //! Checks that an ended incarnation keeps every event that a surviving node had, and acknowledges no new ones.
 
-use super::{AcceptedLoss, Evidence};
-use crate::record::EntryKind;
+use super::{AcceptedLoss, ScenarioEvidence};
+use crate::record::HistoryEntryKind;
 
-pub(super) fn check_ended_incarnations(evidence: &Evidence) -> Vec<String> {
-    evidence.accepted_losses.iter().flat_map(|loss| check_incarnation(evidence, loss)).collect()
+pub(super) fn check_past_incarnations(evidence: &ScenarioEvidence) -> Vec<String> {
+    evidence.accepted_losses.iter().flat_map(|loss| check_past_incarnation(evidence, loss)).collect()
 }
 
-fn check_incarnation(evidence: &Evidence, loss: &AcceptedLoss) -> Vec<String> {
+fn check_past_incarnation(evidence: &ScenarioEvidence, loss: &AcceptedLoss) -> Vec<String> {
     let mut violations = Vec::new();
-    for (region, lanes) in &evidence.final_state.regions {
+    for (region, lanes) in &evidence.final_state.events_by_region_and_lane {
         for (lane, surviving) in &loss.surviving_events {
             if !lanes.get(lane).is_some_and(|rows| rows.starts_with(surviving)) {
                 violations.push(format!(
@@ -21,13 +21,15 @@ fn check_incarnation(evidence: &Evidence, loss: &AcceptedLoss) -> Vec<String> {
         }
     }
     for entry in &evidence.history {
-        let EntryKind::Ack { id, lane, offset, duplicate, .. } = &entry.what else { continue };
+        let HistoryEntryKind::PublishAcked { event_id, lane, offset, duplicate, .. } = &entry.kind else {
+            continue;
+        };
         // An ack that is marked as a duplicate is allowed after the incarnation has ended, because it only reports
         // where a retried event was stored earlier.
-        if entry.at > loss.ended_at_micros && !duplicate && loss.covers_lane(lane) {
+        if entry.elapsed_micros > loss.incarnation_ended_at_micros && !duplicate && loss.covers_lane(lane) {
             violations.push(format!(
-                "ended: {id} was acknowledged at {offset} of {lane}, {:.1} s after that was over",
-                (entry.at - loss.ended_at_micros) as f64 / 1e6
+                "ended: {event_id} was acknowledged at {offset} of {lane}, {:.1} s after that was over",
+                (entry.elapsed_micros - loss.incarnation_ended_at_micros) as f64 / 1e6
             ));
         }
     }

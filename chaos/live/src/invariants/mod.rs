@@ -1,6 +1,6 @@
 //! The invariants that every scenario must satisfy, one per file.
 //!
-//! Each check is a pure function of the [`Evidence`] and returns a description of every violation.
+//! Each check is a pure function of the [`ScenarioEvidence`] and returns a description of every violation.
 
 mod ack_gap;
 mod consumed;
@@ -19,19 +19,19 @@ mod tests;
 
 use std::collections::BTreeMap;
 
-use crate::record::{Entry, EntryKind, FinalState, StoredEvent};
+use crate::record::{FinalState, HistoryEntry, HistoryEntryKind, StoredEvent};
 
-pub use ack_gap::{longest_ack_gap, longest_stall};
+pub use ack_gap::{longest_ack_gap, longest_publisher_stall};
 
 /// The recorded history and final state against which invariants are checked.
 #[derive(Debug)]
-pub struct Evidence {
+pub struct ScenarioEvidence {
     /// The history of client requests and responses.
-    pub history: Vec<Entry>,
+    pub history: Vec<HistoryEntry>,
     /// The final content of every lane.
     pub final_state: FinalState,
     /// Whether publish errors are acceptable. Set by scenarios that make all storage unavailable.
-    pub errors_allowed: bool,
+    pub publish_errors_allowed: bool,
     /// The data loss that the invariants tolerate, with one entry for each region incarnation that ended because its
     /// disks were lost.
     pub accepted_losses: Vec<AcceptedLoss>,
@@ -48,7 +48,7 @@ pub struct AcceptedLoss {
     /// The events that were stored on at least one surviving node, by lane.
     pub surviving_events: BTreeMap<String, Vec<StoredEvent>>,
     /// Time at which the incarnation ended, in microseconds since the history started.
-    pub ended_at_micros: u64,
+    pub incarnation_ended_at_micros: u64,
 }
 
 impl AcceptedLoss {
@@ -59,33 +59,41 @@ impl AcceptedLoss {
 
 /// The counts and violations of one scenario run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct Verdict {
+pub struct ScenarioVerdict {
     /// Number of injected faults.
-    pub injected: u64,
+    #[serde(rename = "injected")]
+    pub injected_fault_count: u64,
     /// Number of acknowledged events.
-    pub acknowledged: u64,
+    #[serde(rename = "acknowledged")]
+    pub acked_event_count: u64,
     /// Number of acknowledged events missing from their offset in at least one region.
-    pub lost: u64,
+    #[serde(rename = "lost")]
+    pub lost_event_count: u64,
     /// Number of acknowledged events that were lost because a majority of a region's disks was lost. Such a loss is not
     /// a violation.
-    #[serde(default)]
-    pub given_up: u64,
+    #[serde(rename = "given_up", default)]
+    pub accepted_loss_count: u64,
     /// Number of events stored more than once.
-    pub doubled: u64,
+    #[serde(rename = "doubled")]
+    pub duplicate_event_count: u64,
     /// Number of successful linearizable reads.
-    #[serde(default)]
-    pub reads: u64,
+    #[serde(rename = "reads", default)]
+    pub linearizable_read_count: u64,
     /// Longest time that a publisher waited without an ack in one lane, in milliseconds.
-    pub silence_ms: u64,
+    #[serde(rename = "silence_ms")]
+    pub longest_ack_gap_ms: u64,
     /// A description of each invariant violation.
-    pub breaches: Vec<String>,
+    #[serde(rename = "breaches")]
+    pub violations: Vec<String>,
 }
 
-impl Evidence {
+impl ScenarioEvidence {
     /// Returns the ID, lane and offset of each acknowledged event, in ack order.
     fn acks(&self) -> impl Iterator<Item = (&str, &str, u64)> {
-        self.history.iter().filter_map(|entry| match &entry.what {
-            EntryKind::Ack { id, lane, offset, .. } => Some((id.as_str(), lane.as_str(), *offset)),
+        self.history.iter().filter_map(|entry| match &entry.kind {
+            HistoryEntryKind::PublishAcked { event_id, lane, offset, .. } => {
+                Some((event_id.as_str(), lane.as_str(), *offset))
+            }
             _ => None,
         })
     }
@@ -100,21 +108,25 @@ impl Evidence {
         self.accepted_losses
             .iter()
             .any(|loss| loss.covers_lane(lane) && offset >= count_surviving_events(loss))
-            && self.final_state.regions.values().all(|lanes| offset >= final_lane_len(lanes))
+            && self
+                .final_state
+                .events_by_region_and_lane
+                .values()
+                .all(|lanes| offset >= final_lane_len(lanes))
     }
 
     /// Returns whether the event is an accepted loss of `region`. The consumer in that region may have received such an
     /// event before the event was lost.
-    fn is_accepted_loss_in(&self, region: &str, lane: &str, offset: u64) -> bool {
+    fn is_accepted_loss_in_region(&self, region: &str, lane: &str, offset: u64) -> bool {
         self.accepted_losses.iter().any(|loss| loss.region == region && loss.covers_lane(lane))
             && self.is_accepted_loss(lane, offset)
     }
 
     /// Counts the events that consumers received, excluding events that the scenario is allowed to lose.
-    pub fn consumed_count(&self) -> u64 {
-        let consumed_entries = self.history.iter().filter(|entry| match &entry.what {
-            EntryKind::Seen { consumer, lane, offset, .. } => {
-                !self.is_accepted_loss_in(consumer, lane, *offset)
+    pub fn consumed_event_count(&self) -> u64 {
+        let consumed_entries = self.history.iter().filter(|entry| match &entry.kind {
+            HistoryEntryKind::EventConsumed { consumer, lane, offset, .. } => {
+                !self.is_accepted_loss_in_region(consumer, lane, *offset)
             }
             _ => false,
         });
@@ -122,31 +134,32 @@ impl Evidence {
     }
 
     /// Checks all invariants.
-    pub fn evaluate(&self) -> Verdict {
-        let (durable::MissingEvents { loss_messages, accepted_count }, duplicates) =
-            (durable::check(self), no_duplicates::check(self));
-        let (stale_reads, reads) = linearizable::check(self);
+    pub fn evaluate(&self) -> ScenarioVerdict {
+        let (durable::MissingEvents { loss_messages, accepted_loss_count }, duplicates) =
+            (durable::check_acked_events_durable(self), no_duplicates::check_no_duplicates(self));
+        let (stale_reads, linearizable_read_count) = linearizable::check_linearizable_reads(self);
         let other_violations = [
             stale_reads,
-            order::check(self),
-            contiguous::check(self),
-            same_bytes::check(self),
-            consumed::check(self),
-            time::check(self),
-            no_errors::check(self),
-            ended_incarnation::check_ended_incarnations(self),
+            order::check_event_order(self),
+            contiguous::check_contiguous_offsets(self),
+            same_bytes::check_regions_identical(self),
+            consumed::check_consumed_events(self),
+            time::check_monotonic_hlc(self),
+            no_errors::check_no_publish_errors(self),
+            ended_incarnation::check_past_incarnations(self),
         ];
-        let injected_faults =
-            self.history.iter().filter(|entry| matches!(entry.what, EntryKind::Fault { counts: true, .. }));
-        Verdict {
-            injected: injected_faults.count() as u64,
-            acknowledged: self.acks().count() as u64,
-            lost: loss_messages.len() as u64,
-            given_up: accepted_count,
-            doubled: duplicates.len() as u64,
-            reads,
-            silence_ms: longest_ack_gap(&self.history).as_millis() as u64,
-            breaches: loss_messages
+        let injected_faults = self.history.iter().filter(|entry| {
+            matches!(entry.kind, HistoryEntryKind::FaultOrScenarioStep { counts_as_fault: true, .. })
+        });
+        ScenarioVerdict {
+            injected_fault_count: injected_faults.count() as u64,
+            acked_event_count: self.acks().count() as u64,
+            lost_event_count: loss_messages.len() as u64,
+            accepted_loss_count,
+            duplicate_event_count: duplicates.len() as u64,
+            linearizable_read_count,
+            longest_ack_gap_ms: longest_ack_gap(&self.history).as_millis() as u64,
+            violations: loss_messages
                 .into_iter()
                 .chain(duplicates)
                 .chain(other_violations.into_iter().flatten())

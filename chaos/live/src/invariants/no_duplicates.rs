@@ -2,20 +2,20 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
-use super::Evidence;
-use crate::record::EntryKind;
+use super::ScenarioEvidence;
+use crate::record::HistoryEntryKind;
 
-pub(super) fn check(evidence: &Evidence) -> Vec<String> {
+pub(super) fn check_no_duplicates(evidence: &ScenarioEvidence) -> Vec<String> {
     let published_ids: HashSet<&str> = evidence
         .history
         .iter()
-        .filter_map(|entry| match &entry.what {
-            EntryKind::Call { id, .. } => Some(id.as_str()),
+        .filter_map(|entry| match &entry.kind {
+            HistoryEntryKind::PublishRequested { event_id, .. } => Some(event_id.as_str()),
             _ => None,
         })
         .collect();
     let mut violations = BTreeSet::new();
-    for lanes in evidence.final_state.regions.values() {
+    for lanes in evidence.final_state.events_by_region_and_lane.values() {
         let mut position_by_id: BTreeMap<&str, (&str, u64)> = BTreeMap::new();
         for (lane, stored_events) in lanes {
             for row in stored_events {

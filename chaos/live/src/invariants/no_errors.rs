@@ -1,14 +1,16 @@
 //! Checks that publishers saw no errors, because the SDK must retry through every transient failure.
 
-use super::Evidence;
-use crate::record::EntryKind;
+use super::ScenarioEvidence;
+use crate::record::HistoryEntryKind;
 
-pub(super) fn check(evidence: &Evidence) -> Vec<String> {
-    if evidence.errors_allowed {
+pub(super) fn check_no_publish_errors(evidence: &ScenarioEvidence) -> Vec<String> {
+    if evidence.publish_errors_allowed {
         return Vec::new();
     }
-    let errors = evidence.history.iter().filter_map(|entry| match &entry.what {
-        EntryKind::Error { id, error } => Some(format!("error: {id} was answered: {error}")),
+    let errors = evidence.history.iter().filter_map(|entry| match &entry.kind {
+        HistoryEntryKind::PublishFailed { event_id, error } => {
+            Some(format!("error: {event_id} was answered: {error}"))
+        }
         _ => None,
     });
     errors.collect()

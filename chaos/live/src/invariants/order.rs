@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use super::{Evidence, parse_event_id};
+use super::{ScenarioEvidence, parse_event_id};
 
-pub(super) fn check(evidence: &Evidence) -> Vec<String> {
+pub(super) fn check_event_order(evidence: &ScenarioEvidence) -> Vec<String> {
     let mut violations = Vec::new();
-    for (region, lanes) in &evidence.final_state.regions {
+    for (region, lanes) in &evidence.final_state.events_by_region_and_lane {
         for (lane, stored_events) in lanes {
             let mut last_number_by_publisher: BTreeMap<&str, u64> = BTreeMap::new();
             for row in stored_events {

@@ -2,9 +2,9 @@
 
 use meridian_sdk::verify::RegionStatus;
 
-use super::Evidence;
+use super::ScenarioEvidence;
 
-pub(super) fn check(evidence: &Evidence) -> Vec<String> {
+pub(super) fn check_regions_identical(evidence: &ScenarioEvidence) -> Vec<String> {
     let (final_state, report) = (&evidence.final_state, &evidence.final_state.verify_report);
     let mut violations = Vec::new();
     for region in report.regions.iter().filter(|region| region.status != RegionStatus::Answered) {
@@ -16,7 +16,7 @@ pub(super) fn check(evidence: &Evidence) -> Vec<String> {
             lane.partition, lane.origin, lane.copies
         ));
     }
-    let mut regions = final_state.regions.iter();
+    let mut regions = final_state.events_by_region_and_lane.iter();
     if let Some((first_region, expected_lanes)) = regions.next() {
         for (region, lanes) in regions.filter(|(_, lanes)| *lanes != expected_lanes) {
             let count_events = |lanes: &std::collections::BTreeMap<String, Vec<_>>| {

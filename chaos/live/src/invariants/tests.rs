@@ -12,54 +12,74 @@ fn stored_event(offset: u64, number: u64) -> StoredEvent {
     StoredEvent { offset, id: format!("us/0/{number}"), key: "k".to_owned(), hlc: 100 + offset }
 }
 
-fn verdict_with(change: impl FnOnce(&mut Vec<Entry>, &mut Vec<StoredEvent>)) -> Verdict {
+fn verdict_with(change: impl FnOnce(&mut Vec<HistoryEntry>, &mut Vec<StoredEvent>)) -> ScenarioVerdict {
     valid_evidence_changed_by(change).evaluate()
 }
 
-fn valid_evidence_changed_by(change: impl FnOnce(&mut Vec<Entry>, &mut Vec<StoredEvent>)) -> Evidence {
+fn valid_evidence_changed_by(
+    change: impl FnOnce(&mut Vec<HistoryEntry>, &mut Vec<StoredEvent>),
+) -> ScenarioEvidence {
     let mut history = Vec::new();
     for number in 0..4 {
-        let id = format!("us/0/{number}");
+        let event_id = format!("us/0/{number}");
         let call_time = number * 1000;
-        history.push(Entry { at: call_time, what: EntryKind::Call { id: id.clone(), key: "k".to_owned() } });
+        history.push(HistoryEntry {
+            elapsed_micros: call_time,
+            kind: HistoryEntryKind::PublishRequested { event_id: event_id.clone(), key: "k".to_owned() },
+        });
         let lane = "0@r1.1".to_owned();
-        let ack =
-            EntryKind::Ack { id: id.clone(), lane: lane.clone(), offset: number, hlc: 0, duplicate: false };
-        history.push(Entry { at: call_time + 10, what: ack });
-        history.push(Entry {
-            at: call_time + 20,
-            what: EntryKind::Seen { consumer: "eu".to_owned(), lane, offset: number, id },
+        let ack = HistoryEntryKind::PublishAcked {
+            event_id: event_id.clone(),
+            lane: lane.clone(),
+            offset: number,
+            hlc: 0,
+            duplicate: false,
+        };
+        history.push(HistoryEntry { elapsed_micros: call_time + 10, kind: ack });
+        history.push(HistoryEntry {
+            elapsed_micros: call_time + 20,
+            kind: HistoryEntryKind::EventConsumed {
+                consumer: "eu".to_owned(),
+                lane,
+                offset: number,
+                event_id,
+            },
         });
     }
     let mut events: Vec<StoredEvent> = (0..4).map(|number| stored_event(number, number)).collect();
     let intact_events = events.clone();
     change(&mut history, &mut events);
     let lanes = |events: Vec<StoredEvent>| BTreeMap::from([("0@r1.1".to_owned(), events)]);
-    let regions = BTreeMap::from([("eu".to_owned(), lanes(events)), ("us".to_owned(), lanes(intact_events))]);
+    let events_by_region_and_lane =
+        BTreeMap::from([("eu".to_owned(), lanes(events)), ("us".to_owned(), lanes(intact_events))]);
     let verify_report =
         Report { agree: true, events: 4, stream: String::new(), regions: Vec::new(), lanes: Vec::new() };
-    Evidence {
+    ScenarioEvidence {
         history,
-        final_state: FinalState { regions, verify_report },
-        errors_allowed: false,
+        final_state: FinalState { events_by_region_and_lane, verify_report },
+        publish_errors_allowed: false,
         accepted_losses: Vec::new(),
     }
 }
 
-fn assert_violation(verdict: &Verdict, needle: &str) {
-    assert!(verdict.breaches.iter().any(|violation| violation.contains(needle)), "{needle}: {verdict:#?}");
+fn assert_violation(verdict: &ScenarioVerdict, needle: &str) {
+    assert!(verdict.violations.iter().any(|violation| violation.contains(needle)), "{needle}: {verdict:#?}");
 }
 
 #[test]
 fn valid_run_has_no_violations() {
     let verdict = verdict_with(|_, _| {});
-    assert_eq!((verdict.acknowledged, verdict.breaches.len(), verdict.silence_ms), (4, 0, 0), "{verdict:#?}");
+    assert_eq!(
+        (verdict.acked_event_count, verdict.violations.len(), verdict.longest_ack_gap_ms),
+        (4, 0, 0),
+        "{verdict:#?}"
+    );
 }
 
 #[test]
 fn reports_lost_event_with_its_region() {
     let verdict = verdict_with(|_, events| drop(events.pop()));
-    assert_eq!(verdict.lost, 1);
+    assert_eq!(verdict.lost_event_count, 1);
     assert_violation(&verdict, "is not there in [\"eu\"]");
     assert_violation(&verdict, "and eu does not hold it there");
     assert_violation(&verdict, "eu (3)");
@@ -68,7 +88,7 @@ fn reports_lost_event_with_its_region() {
 #[test]
 fn detects_duplicate_unknown_event_gap_and_time_reversal() {
     let duplicate_verdict = verdict_with(|_, events| events.push(stored_event(4, 1)));
-    assert_eq!(duplicate_verdict.doubled, 1);
+    assert_eq!(duplicate_verdict.duplicate_event_count, 1);
     assert_violation(&duplicate_verdict, "order: us/0/1 at 4");
     assert_violation(&verdict_with(|_, events| events.push(stored_event(4, 9))), "never published");
     assert_violation(
@@ -81,25 +101,40 @@ fn detects_duplicate_unknown_event_gap_and_time_reversal() {
 #[test]
 fn reports_publish_error_and_gaps_in_consumption_and_acks() {
     let verdict = verdict_with(|entries, _| {
-        let id = "us/0/4".to_owned();
-        entries.push(Entry { at: 4000, what: EntryKind::Call { id: id.clone(), key: String::new() } });
-        entries.push(Entry { at: 904_000, what: EntryKind::Error { id, error: "no".to_owned() } });
-        let missing_entry_kind = EntryKind::Missing { consumer: "eu".to_owned(), reason: "gap".to_owned() };
-        entries.push(Entry { at: 905_000, what: missing_entry_kind });
-        entries.push(Entry { at: 905_000, what: EntryKind::Fault { what: String::new(), counts: true } });
+        let event_id = "us/0/4".to_owned();
+        entries.push(HistoryEntry {
+            elapsed_micros: 4000,
+            kind: HistoryEntryKind::PublishRequested { event_id: event_id.clone(), key: String::new() },
+        });
+        entries.push(HistoryEntry {
+            elapsed_micros: 904_000,
+            kind: HistoryEntryKind::PublishFailed { event_id, error: "no".to_owned() },
+        });
+        let missing_entry_kind =
+            HistoryEntryKind::ConsumerGapOrError { consumer: "eu".to_owned(), reason: "gap".to_owned() };
+        entries.push(HistoryEntry { elapsed_micros: 905_000, kind: missing_entry_kind });
+        entries.push(HistoryEntry {
+            elapsed_micros: 905_000,
+            kind: HistoryEntryKind::FaultOrScenarioStep { description: String::new(), counts_as_fault: true },
+        });
     });
     assert_violation(&verdict, "error: us/0/4");
     assert_violation(&verdict, "consumer eu: gap");
-    assert_eq!((verdict.silence_ms, verdict.injected), (900, 1));
+    assert_eq!((verdict.longest_ack_gap_ms, verdict.injected_fault_count), (900, 1));
 }
 
 #[test]
 fn measures_ack_gap_per_lane() {
-    let call_entry =
-        |at, id: &str| Entry { at, what: EntryKind::Call { id: id.to_owned(), key: String::new() } };
+    let call_entry = |at, id: &str| HistoryEntry {
+        elapsed_micros: at,
+        kind: HistoryEntryKind::PublishRequested { event_id: id.to_owned(), key: String::new() },
+    };
     let ack_entry = |at, id: &str, lane: &str| {
         let (id, lane) = (id.to_owned(), lane.to_owned());
-        Entry { at, what: EntryKind::Ack { id, lane, offset: 0, hlc: 0, duplicate: false } }
+        HistoryEntry {
+            elapsed_micros: at,
+            kind: HistoryEntryKind::PublishAcked { event_id: id, lane, offset: 0, hlc: 0, duplicate: false },
+        }
     };
     let entries = [
         call_entry(100, "us/0/0"),
@@ -116,9 +151,18 @@ fn measures_ack_gap_per_lane() {
 
 #[test]
 fn measures_stall_per_lane() {
-    let build_ack_entry = |at, lane: &str| {
-        let id = format!("us/0/{at}");
-        Entry { at, what: EntryKind::Ack { id, lane: lane.to_owned(), offset: 0, hlc: 0, duplicate: false } }
+    let build_ack_entry = |elapsed_micros, lane: &str| {
+        let event_id = format!("us/0/{elapsed_micros}");
+        HistoryEntry {
+            elapsed_micros,
+            kind: HistoryEntryKind::PublishAcked {
+                event_id,
+                lane: lane.to_owned(),
+                offset: 0,
+                hlc: 0,
+                duplicate: false,
+            },
+        }
     };
     let entries = [
         build_ack_entry(100, "a"),
@@ -129,7 +173,8 @@ fn measures_stall_per_lane() {
         build_ack_entry(920, "a"),
     ];
     let measure_stall_us = |since, now| {
-        longest_stall(&entries, "us/0", Duration::from_micros(since), Duration::from_micros(now)).as_micros()
+        longest_publisher_stall(&entries, "us/0", Duration::from_micros(since), Duration::from_micros(now))
+            .as_micros()
     };
     assert_eq!(
         (measure_stall_us(150, 950), measure_stall_us(915, 950), measure_stall_us(915, 3000)),
@@ -142,12 +187,19 @@ fn detects_stale_read() {
     let verdict_for_read = |request_index: usize, node: &str, region, end| {
         verdict_with(|entries, _| {
             let end_offsets_by_lane = BTreeMap::from([("0@r1.1".to_owned(), end)]);
-            entries.push(Entry {
-                at: 4000,
-                what: EntryKind::Told { node: node.to_owned(), region, ends: end_offsets_by_lane },
+            entries.push(HistoryEntry {
+                elapsed_micros: 4000,
+                kind: HistoryEntryKind::LinearizableReadResponse {
+                    node: node.to_owned(),
+                    region,
+                    lane_end_offsets: end_offsets_by_lane,
+                },
             });
-            let (at, node) = (entries[request_index].at, "us-1".to_owned());
-            entries.insert(request_index, Entry { at, what: EntryKind::Asked { node } });
+            let (elapsed_micros, node) = (entries[request_index].elapsed_micros, "us-1".to_owned());
+            entries.insert(
+                request_index,
+                HistoryEntry { elapsed_micros, kind: HistoryEntryKind::LinearizableReadRequest { node } },
+            );
         })
     };
     // The history has three entries per event (publish, ack, delivery), so the entry at index 4 is the second ack.
@@ -162,19 +214,22 @@ fn detects_stale_read() {
         verdict_for_read(5, "us-1", 2, 0),
         verdict_for_read(5, "us-2", 1, 0),
     ] {
-        assert_eq!((&valid.breaches[..], valid.reads), (&[][..], 1));
+        assert_eq!((&valid.violations[..], valid.linearizable_read_count), (&[][..], 1));
     }
 }
 
 /// Evaluates a history whose last event is lost everywhere. The last two events existed only in the region that lost
 /// its disks.
-fn verdict_after_restore(surviving_events: usize, change: impl FnOnce(&mut Evidence)) -> Verdict {
+fn verdict_after_restore(
+    surviving_events: usize,
+    change: impl FnOnce(&mut ScenarioEvidence),
+) -> ScenarioVerdict {
     let mut evidence = valid_evidence_changed_by(|_, _| ());
-    for lanes in evidence.final_state.regions.values_mut() {
+    for lanes in evidence.final_state.events_by_region_and_lane.values_mut() {
         lanes.values_mut().for_each(|events| events.truncate(3));
     }
     for entry in &mut evidence.history {
-        if let EntryKind::Seen { consumer, .. } = &mut entry.what {
+        if let HistoryEntryKind::EventConsumed { consumer, .. } = &mut entry.kind {
             "us".clone_into(consumer);
         }
     }
@@ -183,7 +238,12 @@ fn verdict_after_restore(surviving_events: usize, change: impl FnOnce(&mut Evide
         (0..surviving_events as u64).map(|n| stored_event(n, n)).collect(),
     )]);
     let (origin, region) = ("r1.1".to_owned(), "us".to_owned());
-    evidence.accepted_losses.push(AcceptedLoss { origin, region, surviving_events, ended_at_micros: 4000 });
+    evidence.accepted_losses.push(AcceptedLoss {
+        origin,
+        region,
+        surviving_events,
+        incarnation_ended_at_micros: 4000,
+    });
     change(&mut evidence);
     evidence.evaluate()
 }
@@ -192,21 +252,28 @@ fn verdict_after_restore(surviving_events: usize, change: impl FnOnce(&mut Evide
 fn accepts_loss_only_of_events_no_survivor_had() {
     let accepted_verdict = verdict_after_restore(2, |_| ());
     assert_eq!(
-        (accepted_verdict.lost, accepted_verdict.given_up, &accepted_verdict.breaches[..]),
+        (
+            accepted_verdict.lost_event_count,
+            accepted_verdict.accepted_loss_count,
+            &accepted_verdict.violations[..]
+        ),
         (0, 1, &[][..])
     );
     let survivor_had_event_verdict = verdict_after_restore(4, |_| ());
-    assert_eq!((survivor_had_event_verdict.lost, survivor_had_event_verdict.given_up), (1, 0));
+    assert_eq!(
+        (survivor_had_event_verdict.lost_event_count, survivor_had_event_verdict.accepted_loss_count),
+        (1, 0)
+    );
     assert_violation(&survivor_had_event_verdict, "does not hold what was left of 0@r1.1");
     let other_incarnation_verdict =
         verdict_after_restore(2, |evidence| "r1.2".clone_into(&mut evidence.accepted_losses[0].origin));
-    assert_eq!(other_incarnation_verdict.lost, 1, "another incarnation's");
+    assert_eq!(other_incarnation_verdict.lost_event_count, 1, "another incarnation's");
     let replaced_event_verdict = verdict_after_restore(2, |evidence| {
-        for lanes in evidence.final_state.regions.values_mut() {
+        for lanes in evidence.final_state.events_by_region_and_lane.values_mut() {
             lanes.values_mut().for_each(|events| events.push(stored_event(3, 9)));
         }
     });
-    assert_eq!(replaced_event_verdict.lost, 1, "something else stands in its place");
+    assert_eq!(replaced_event_verdict.lost_event_count, 1, "something else stands in its place");
     assert_violation(
         &verdict_after_restore(2, |evidence| "eu".clone_into(&mut evidence.accepted_losses[0].region)),
         "consumer us was given",
@@ -217,12 +284,13 @@ fn accepts_loss_only_of_events_no_survivor_had() {
 fn detects_ack_from_ended_incarnation() {
     let verdict_with_ack = |duplicate| {
         verdict_after_restore(2, |evidence| {
-            let (id, lane) = ("us/0/1".to_owned(), "0@r1.1".to_owned());
-            evidence
-                .history
-                .push(Entry { at: 5000, what: EntryKind::Ack { id, lane, offset: 1, hlc: 0, duplicate } });
+            let (event_id, lane) = ("us/0/1".to_owned(), "0@r1.1".to_owned());
+            evidence.history.push(HistoryEntry {
+                elapsed_micros: 5000,
+                kind: HistoryEntryKind::PublishAcked { event_id, lane, offset: 1, hlc: 0, duplicate },
+            });
         })
     };
     assert_violation(&verdict_with_ack(false), "after that was over");
-    assert_eq!(verdict_with_ack(true).breaches, [""; 0], "a retry is acked with the original position");
+    assert_eq!(verdict_with_ack(true).violations, [""; 0], "a retry is acked with the original position");
 }

@@ -1,10 +1,10 @@
 //! Checks that hybrid logical time never decreases within a lane.
 
-use super::Evidence;
+use super::ScenarioEvidence;
 
-pub(super) fn check(evidence: &Evidence) -> Vec<String> {
+pub(super) fn check_monotonic_hlc(evidence: &ScenarioEvidence) -> Vec<String> {
     let mut violations = Vec::new();
-    for (region, lanes) in &evidence.final_state.regions {
+    for (region, lanes) in &evidence.final_state.events_by_region_and_lane {
         for (lane, rows) in lanes {
             let decreasing_hlc_pair = rows.windows(2).find(|pair| pair[1].hlc < pair[0].hlc);
             if let Some([earlier_event, later_event]) = decreasing_hlc_pair {

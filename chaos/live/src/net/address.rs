@@ -5,8 +5,8 @@ use std::net::Ipv4Addr;
 /// Prefix of all namespace names, used to find the leftovers of an interrupted run.
 pub const NAMESPACE_PREFIX: &str = "mlive-";
 /// The last octet of the clients' IP address in each region's network.
-pub const CLIENT_HOST_OCTET: u8 = 200;
-const FIRST_NODE_OCTET: u8 = 10;
+pub const CLIENT_IP_LAST_OCTET: u8 = 200;
+const NODE_IP_LAST_OCTET_BASE: u8 = 10;
 
 /// A host in the simulated network, with its own namespace. Regions and nodes are numbered from 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -33,8 +33,8 @@ impl NetHost {
     pub fn address(self, region: u8) -> Ipv4Addr {
         let host_octet = match self {
             Self::Router(_) => 1,
-            Self::Node(_, node) => FIRST_NODE_OCTET + node,
-            Self::Clients => CLIENT_HOST_OCTET,
+            Self::Node(_, node) => NODE_IP_LAST_OCTET_BASE + node,
+            Self::Clients => CLIENT_IP_LAST_OCTET,
         };
         Ipv4Addr::new(10, 77, region, host_octet)
     }
@@ -48,7 +48,7 @@ impl NetHost {
 pub const CLUSTER_CIDR: &str = "10.77.0.0/16";
 
 /// Returns the region that `address` belongs to, if any.
-pub fn region_of(address: Ipv4Addr) -> Option<u8> {
+pub fn region_of_address(address: Ipv4Addr) -> Option<u8> {
     match address.octets() {
         [10, 77, region, _] => Some(region),
         _ => None,

@@ -35,6 +35,6 @@ pub fn in_namespace<T: Send>(
         });
         thread
             .join()
-            .unwrap_or_else(|_| Err(ChaosError::tool_failure("a thread within a namespace panicked")))
+            .unwrap_or_else(|_| Err(ChaosError::harness_failure("a thread within a namespace panicked")))
     })
 }

@@ -7,7 +7,7 @@ use std::net::Ipv4Addr;
 
 use crate::error::ChaosError;
 use crate::net::{NetHost, in_namespace};
-use crate::shell::run_with_input;
+use crate::shell::run_program_with_input;
 
 /// The way in which traffic is blocked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -29,11 +29,11 @@ impl Firewall {
     /// Blocks traffic from `from` to `to`, in that direction only. `from` is the source address as `to` sees it.
     ///
     /// # Errors
-    /// Returns [`ChaosError::Skip`] without `nft`.
+    /// Returns [`ChaosError::ScenarioSkipped`] without `nft`.
     pub fn block(&mut self, from: Ipv4Addr, to: NetHost, mode: BlockMode) -> Result<(), ChaosError> {
         let blocked_sources = self.blocked_sources.entry(to).or_default();
         blocked_sources.insert((from, mode));
-        apply_rules(to, blocked_sources)
+        apply_firewall_rules(to, blocked_sources)
     }
 
     /// Unblocks traffic from `from` to `to`.
@@ -43,7 +43,7 @@ impl Firewall {
     pub fn unblock(&mut self, from: Ipv4Addr, to: NetHost) -> Result<(), ChaosError> {
         let blocked_sources = self.blocked_sources.entry(to).or_default();
         blocked_sources.retain(|(address, _)| *address != from);
-        apply_rules(to, blocked_sources)
+        apply_firewall_rules(to, blocked_sources)
     }
 
     /// Removes all rules.
@@ -52,15 +52,15 @@ impl Firewall {
     /// Fails if `nft` cannot apply the rules in a host's network namespace.
     pub fn unblock_all(&mut self) -> Result<(), ChaosError> {
         for (to, _) in std::mem::take(&mut self.blocked_sources) {
-            apply_rules(to, &BTreeSet::new())?;
+            apply_firewall_rules(to, &BTreeSet::new())?;
         }
         Ok(())
     }
 }
 
-fn apply_rules(to: NetHost, blocks: &BTreeSet<(Ipv4Addr, BlockMode)>) -> Result<(), ChaosError> {
+fn apply_firewall_rules(to: NetHost, blocks: &BTreeSet<(Ipv4Addr, BlockMode)>) -> Result<(), ChaosError> {
     let rules = render_nft_table(blocks);
-    in_namespace(to, || run_with_input("nft", &["-f", "-"], &rules).map(|_| ()))
+    in_namespace(to, || run_program_with_input("nft", &["-f", "-"], &rules).map(|_| ()))
 }
 
 /// Renders the whole table, which `nft -f` applies atomically.

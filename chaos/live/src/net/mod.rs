@@ -9,9 +9,9 @@ mod enter;
 mod firewall;
 mod namespaces;
 
-pub(crate) use address::region_of;
-pub use address::{CLIENT_HOST_OCTET, NAMESPACE_PREFIX, NetHost};
+pub(crate) use address::region_of_address;
+pub use address::{CLIENT_IP_LAST_OCTET, NAMESPACE_PREFIX, NetHost};
 pub use enter::{enter_namespace, in_namespace};
 pub use firewall::{BlockMode, Firewall};
-pub use namespaces::Namespaces;
-pub(crate) use namespaces::route_wan;
+pub use namespaces::NetworkNamespaces;
+pub(crate) use namespaces::add_wan_route;

@@ -4,25 +4,25 @@ use crate::error::{ChaosError, Context as _};
 use crate::host_lock::HostLock;
 use crate::net::address::{CLUSTER_CIDR, NAMESPACE_PREFIX};
 use crate::net::{NetHost, in_namespace};
-use crate::shell::run;
+use crate::shell::run_program;
 
 const BRIDGE_DEVICE: &str = "br0";
 
 /// The namespaces of one cluster, connected within each region. Regions are connected only once a
-/// [`Relay`](crate::wan::Relay) runs. The namespaces are removed on drop.
+/// [`WanSimulator`](crate::wan::WanSimulator) runs. The namespaces are removed on drop.
 #[derive(Debug)]
-pub struct Namespaces {
+pub struct NetworkNamespaces {
     nodes_per_region: Vec<u8>,
 }
 
-impl Namespaces {
+impl NetworkNamespaces {
     /// Creates the namespaces, with `nodes[i]` nodes in region `i + 1`.
     ///
     /// # Errors
-    /// Returns [`ChaosError::Skip`] without root or kernel support.
+    /// Returns [`ChaosError::ScenarioSkipped`] without root or kernel support.
     pub fn create(_: &HostLock, nodes: &[u8]) -> Result<Self, ChaosError> {
         if !rustix::process::geteuid().is_root() {
-            return Err(ChaosError::Skip("network namespaces need root".to_owned()));
+            return Err(ChaosError::ScenarioSkipped("network namespaces need root".to_owned()));
         }
         let namespaces = Self { nodes_per_region: nodes.to_vec() };
         add_namespace(NetHost::Clients)?;
@@ -36,13 +36,13 @@ impl Namespaces {
     ///
     /// # Errors
     /// Fails if a namespace cannot be removed.
-    pub fn remove_leftovers() -> Result<(), ChaosError> {
-        for line in run("ip", &["netns", "list"])?.lines() {
+    pub fn clean_up_interrupted_runs() -> Result<(), ChaosError> {
+        for line in run_program("ip", &["netns", "list"])?.lines() {
             // Lines have the form `NAME (id: 0)`.
             if let Some(name) =
                 line.split_whitespace().next().filter(|name| name.starts_with(NAMESPACE_PREFIX))
             {
-                run("ip", &["netns", "delete", name])?;
+                run_program("ip", &["netns", "delete", name])?;
             }
         }
         Ok(())
@@ -58,9 +58,9 @@ impl Namespaces {
         add_namespace(router)?;
         let namespace = router.namespace();
         let router_address = format!("{}/24", router.address(region));
-        run("ip", &["-n", &namespace, "link", "add", BRIDGE_DEVICE, "type", "bridge"])?;
-        run("ip", &["-n", &namespace, "addr", "add", &router_address, "dev", BRIDGE_DEVICE])?;
-        run("ip", &["-n", &namespace, "link", "set", BRIDGE_DEVICE, "up"])?;
+        run_program("ip", &["-n", &namespace, "link", "add", BRIDGE_DEVICE, "type", "bridge"])?;
+        run_program("ip", &["-n", &namespace, "addr", "add", &router_address, "dev", BRIDGE_DEVICE])?;
+        run_program("ip", &["-n", &namespace, "link", "set", BRIDGE_DEVICE, "up"])?;
         in_namespace(router, || {
             std::fs::write("/proc/sys/net/ipv4/ip_forward", "1").context("forwarding in a router")
         })?;
@@ -69,25 +69,25 @@ impl Namespaces {
             let host = NetHost::Node(region, node);
             add_namespace(host)?;
             connect_to_bridge(region, host, "eth0", &format!("n{node}"))?;
-            run("ip", &["-n", &host.namespace(), "route", "add", "default", "via", &gateway])?;
+            run_program("ip", &["-n", &host.namespace(), "route", "add", "default", "via", &gateway])?;
         }
         // This client interface reaches only this region.
         connect_to_bridge(region, NetHost::Clients, &format!("eth{region}"), "clients")
     }
 }
 
-impl Drop for Namespaces {
+impl Drop for NetworkNamespaces {
     fn drop(&mut self) {
         // Ignore errors, because the next run removes any namespaces that remain.
-        let _ = Self::remove_leftovers();
+        let _ = Self::clean_up_interrupted_runs();
     }
 }
 
 fn add_namespace(host: NetHost) -> Result<(), ChaosError> {
     let name = host.namespace();
-    run("ip", &["netns", "add", &name])
-        .map_err(|error| ChaosError::Skip(format!("no namespaces: {error}")))?;
-    run("ip", &["-n", &name, "link", "set", "lo", "up"])?;
+    run_program("ip", &["netns", "add", &name])
+        .map_err(|error| ChaosError::ScenarioSkipped(format!("no namespaces: {error}")))?;
+    run_program("ip", &["-n", &name, "link", "set", "lo", "up"])?;
     Ok(())
 }
 
@@ -99,7 +99,7 @@ fn connect_to_bridge(
     bridge_device: &str,
 ) -> Result<(), ChaosError> {
     let (namespace, router) = (host.namespace(), NetHost::Router(region).namespace());
-    run(
+    run_program(
         "ip",
         &[
             "link",
@@ -116,17 +116,17 @@ fn connect_to_bridge(
             &router,
         ],
     )?;
-    run("ip", &["-n", &router, "link", "set", bridge_device, "master", BRIDGE_DEVICE, "up"])?;
+    run_program("ip", &["-n", &router, "link", "set", bridge_device, "master", BRIDGE_DEVICE, "up"])?;
     let address = format!("{}/24", host.address(region));
-    run("ip", &["-n", &namespace, "addr", "add", &address, "dev", host_device])?;
-    run("ip", &["-n", &namespace, "link", "set", host_device, "up"])?;
+    run_program("ip", &["-n", &namespace, "addr", "add", &address, "dev", host_device])?;
+    run_program("ip", &["-n", &namespace, "link", "set", host_device, "up"])?;
     Ok(())
 }
 
 /// Routes the router's traffic for other regions through `device`.
-pub(crate) fn route_wan(region: u8, device: &str) -> Result<(), ChaosError> {
+pub(crate) fn add_wan_route(region: u8, device: &str) -> Result<(), ChaosError> {
     let namespace = NetHost::Router(region).namespace();
-    run("ip", &["-n", &namespace, "link", "set", device, "up"])?;
-    run("ip", &["-n", &namespace, "route", "add", CLUSTER_CIDR, "dev", device])?;
+    run_program("ip", &["-n", &namespace, "link", "set", device, "up"])?;
+    run_program("ip", &["-n", &namespace, "route", "add", CLUSTER_CIDR, "dev", device])?;
     Ok(())
 }

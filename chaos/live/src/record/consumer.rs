@@ -10,8 +10,8 @@ use tokio::task::JoinHandle;
 
 use crate::cluster::LiveCluster;
 use crate::error::ChaosError;
-use crate::record::value::event_id;
-use crate::record::{EntryKind, Recorder};
+use crate::record::value::event_id_from_value;
+use crate::record::{HistoryEntryKind, HistoryRecorder};
 
 /// Returns the lane's name in the history: `PARTITION@ORIGIN`.
 pub(crate) fn lane_name(lane: &Lane) -> String {
@@ -32,7 +32,7 @@ impl RecordingConsumer {
     /// Fails if the cluster has shut down.
     pub fn start(
         cluster: &LiveCluster,
-        recorder: &Recorder,
+        recorder: &HistoryRecorder,
         region: u8,
         stream: &str,
     ) -> Result<Self, ChaosError> {
@@ -62,21 +62,25 @@ async fn consume(
     endpoints: Vec<String>,
     stream: String,
     name: String,
-    recorder: Recorder,
+    recorder: HistoryRecorder,
     stop_requested: Arc<AtomicBool>,
 ) {
     let timeout = Duration::from_secs(300);
-    let client = match crate::cluster::client(endpoints, timeout) {
+    let client = match crate::cluster::build_client(endpoints, timeout) {
         Ok(client) => client,
         Err(connect_error) => {
-            return recorder.record(EntryKind::Missing { consumer: name, reason: connect_error.to_string() });
+            return recorder.record(HistoryEntryKind::ConsumerGapOrError {
+                consumer: name,
+                reason: connect_error.to_string(),
+            });
         }
     };
     let options = ConsumerOptions { timeout, ..ConsumerOptions::default() };
     let mut consumer = match client.consumer(&stream, options) {
         Ok(consumer) => consumer,
         Err(error) => {
-            return recorder.record(EntryKind::Missing { consumer: name, reason: error.to_string() });
+            return recorder
+                .record(HistoryEntryKind::ConsumerGapOrError { consumer: name, reason: error.to_string() });
         }
     };
     while !stop_requested.load(Ordering::Acquire) {
@@ -84,19 +88,22 @@ async fn consume(
             continue;
         };
         match item {
-            Ok(Item::Event(event)) => recorder.record(EntryKind::Seen {
+            Ok(Item::Event(event)) => recorder.record(HistoryEntryKind::EventConsumed {
                 consumer: name.clone(),
                 lane: lane_name(&event.lane),
                 offset: event.offset.0,
-                id: event_id(event.value.as_ref()),
+                event_id: event_id_from_value(event.value.as_ref()),
             }),
             Ok(Item::Gap(gap)) => {
                 let reason = format!("gap {}..{} of {}: {}", gap.first, gap.next, gap.lane, gap.reason);
-                recorder.record(EntryKind::Missing { consumer: name.clone(), reason });
+                recorder.record(HistoryEntryKind::ConsumerGapOrError { consumer: name.clone(), reason });
             }
             Ok(Item::Mark(_)) => {}
             Err(error) => {
-                return recorder.record(EntryKind::Missing { consumer: name, reason: error.to_string() });
+                return recorder.record(HistoryEntryKind::ConsumerGapOrError {
+                    consumer: name,
+                    reason: error.to_string(),
+                });
             }
         }
     }

@@ -6,26 +6,31 @@ use serde::{Deserialize, Serialize};
 
 /// One timestamped entry of the history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Entry {
+pub struct HistoryEntry {
     /// Microseconds since the history started, on a monotonic clock.
-    pub at: u64,
+    #[serde(rename = "at")]
+    pub elapsed_micros: u64,
     #[serde(flatten)]
-    pub what: EntryKind,
+    pub kind: HistoryEntryKind,
 }
 
 /// A client request, a response or an injected fault.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
-pub enum EntryKind {
+pub enum HistoryEntryKind {
     /// An event was passed to a publisher.
-    Call {
+    #[serde(rename = "call")]
+    PublishRequested {
         /// Unique event ID of the form `REGION/PUBLISHER/NUMBER`, where numbers rise in send order.
-        id: String,
+        #[serde(rename = "id")]
+        event_id: String,
         key: String,
     },
     /// An event was acknowledged.
-    Ack {
-        id: String,
+    #[serde(rename = "ack")]
+    PublishAcked {
+        #[serde(rename = "id")]
+        event_id: String,
         lane: String,
         offset: u64,
         /// The event's hybrid logical time.
@@ -34,26 +39,45 @@ pub enum EntryKind {
         duplicate: bool,
     },
     /// Publishing an event failed.
-    Error { id: String, error: String },
+    #[serde(rename = "error")]
+    PublishFailed {
+        #[serde(rename = "id")]
+        event_id: String,
+        error: String,
+    },
     /// A consumer received an event.
-    Seen { consumer: String, lane: String, offset: u64, id: String },
+    #[serde(rename = "seen")]
+    EventConsumed {
+        consumer: String,
+        lane: String,
+        offset: u64,
+        #[serde(rename = "id")]
+        event_id: String,
+    },
     /// A consumer received a gap or failed with an error.
-    Missing { consumer: String, reason: String },
+    #[serde(rename = "missing")]
+    ConsumerGapOrError { consumer: String, reason: String },
     /// A linearizable read of the stream's end was sent to a node.
-    Asked { node: String },
+    #[serde(rename = "asked")]
+    LinearizableReadRequest { node: String },
     /// A node responded to a linearizable read.
-    Told {
+    #[serde(rename = "told")]
+    LinearizableReadResponse {
         node: String,
         /// The response is linearizable only for the lanes of this region.
         region: u16,
         /// The offset after the last event of each lane.
-        ends: BTreeMap<String, u64>,
+        #[serde(rename = "ends")]
+        lane_end_offsets: BTreeMap<String, u64>,
     },
     /// The scenario injected a fault or took another step, such as healing one.
-    Fault {
+    #[serde(rename = "fault")]
+    FaultOrScenarioStep {
         /// Description of the fault or step.
-        what: String,
+        #[serde(rename = "what")]
+        description: String,
         /// Whether this entry is included in the run's count of injected faults.
-        counts: bool,
+        #[serde(rename = "counts")]
+        counts_as_fault: bool,
     },
 }

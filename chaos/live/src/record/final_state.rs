@@ -9,7 +9,7 @@ use meridian_sdk::{Client, ConsumerOptions, Item};
 use crate::cluster::LiveCluster;
 use crate::error::{ChaosError, Context as _};
 use crate::record::lane_name;
-use crate::record::value::event_id;
+use crate::record::value::event_id_from_value;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const READ_TIMEOUT: Duration = Duration::from_secs(120);
@@ -28,7 +28,7 @@ pub struct StoredEvent {
 #[derive(Debug)]
 pub struct FinalState {
     /// The stored events, by region and lane.
-    pub regions: BTreeMap<String, BTreeMap<String, Vec<StoredEvent>>>,
+    pub events_by_region_and_lane: BTreeMap<String, BTreeMap<String, Vec<StoredEvent>>>,
     /// The result of comparing the bytes on disk with `verify`.
     pub verify_report: Report,
 }
@@ -43,18 +43,18 @@ pub fn read_final_state(
     timeout: Duration,
 ) -> Result<FinalState, ChaosError> {
     let verify_report = wait_until_nodes_agree(cluster, stream, timeout)?;
-    let mut regions = BTreeMap::new();
+    let mut events_by_region_and_lane = BTreeMap::new();
     for (number, name) in (1..).zip(cluster.regions()) {
-        regions.insert(name.clone(), read_lanes(cluster, number, stream)?);
+        events_by_region_and_lane.insert(name.clone(), read_stream_from_region(cluster, number, stream)?);
     }
-    Ok(FinalState { regions, verify_report })
+    Ok(FinalState { events_by_region_and_lane, verify_report })
 }
 
 /// Reads all events that one region currently has.
 ///
 /// # Errors
 /// Fails if the stream cannot be read to its end.
-pub fn read_lanes(
+pub fn read_stream_from_region(
     cluster: &LiveCluster,
     region: u8,
     stream: &str,
@@ -101,7 +101,7 @@ pub(crate) fn wait_until_nodes_agree(
 #[derive(Debug, Default)]
 pub struct NodeReadResult {
     /// The events received, by lane.
-    pub lanes: BTreeMap<String, Vec<StoredEvent>>,
+    pub events_by_lane: BTreeMap<String, Vec<StoredEvent>>,
     /// The reason why reading stopped early, if it did.
     pub error: Option<String>,
 }
@@ -110,7 +110,7 @@ pub struct NodeReadResult {
 ///
 /// # Errors
 /// Fails if the cluster has shut down.
-pub fn read_node(
+pub fn read_stream_from_node(
     cluster: &LiveCluster,
     node_index: usize,
     stream: &str,
@@ -118,14 +118,14 @@ pub fn read_node(
 ) -> Result<NodeReadResult, ChaosError> {
     let (endpoint, stream) = (cluster.endpoint(node_index), stream.to_owned());
     cluster.client_runtime.run(async move {
-        let mut lanes = BTreeMap::new();
+        let mut events_by_lane = BTreeMap::new();
         let client = crate::cluster::single_node_client(endpoint, timeout)?;
-        let read_future = read_stream_into_lanes(&mut lanes, &client, &stream);
+        let read_future = read_stream_into_lanes(&mut events_by_lane, &client, &stream);
         let read_error = match tokio::time::timeout(timeout, read_future).await {
             Ok(read_result) => read_result.err().map(|error| error.to_string()),
             Err(_) => Some(format!("nothing more came within {timeout:?}")),
         };
-        Ok(NodeReadResult { lanes, error: read_error })
+        Ok(NodeReadResult { events_by_lane, error: read_error })
     })?
 }
 
@@ -134,7 +134,8 @@ async fn read_stream(
     stream: String,
 ) -> Result<BTreeMap<String, Vec<StoredEvent>>, ChaosError> {
     let mut lanes = BTreeMap::new();
-    read_stream_into_lanes(&mut lanes, &crate::cluster::client(endpoints, READ_TIMEOUT)?, &stream).await?;
+    read_stream_into_lanes(&mut lanes, &crate::cluster::build_client(endpoints, READ_TIMEOUT)?, &stream)
+        .await?;
     Ok(lanes)
 }
 
@@ -152,7 +153,7 @@ async fn read_stream_into_lanes(
         {
             Item::Event(event) => lanes.entry(lane_name(&event.lane)).or_default().push(StoredEvent {
                 offset: event.offset.0,
-                id: event_id(event.value.as_ref()),
+                id: event_id_from_value(event.value.as_ref()),
                 key: String::from_utf8_lossy(event.key.as_deref().unwrap_or_default()).into_owned(),
                 hlc: event.hlc.0,
             }),

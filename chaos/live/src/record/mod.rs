@@ -12,11 +12,13 @@ mod recorder;
 mod value;
 
 pub use consumer::RecordingConsumer;
-pub use entry::{Entry, EntryKind};
-pub use final_state::{FinalState, NodeReadResult, StoredEvent, read_final_state, read_lanes, read_node};
+pub use entry::{HistoryEntry, HistoryEntryKind};
+pub use final_state::{
+    FinalState, NodeReadResult, StoredEvent, read_final_state, read_stream_from_node, read_stream_from_region,
+};
 pub use publisher::{PublishLoad, RecordingPublisher};
-pub use read_probe::ReadProbe;
-pub use recorder::Recorder;
+pub use read_probe::LinearizableReadPoller;
+pub use recorder::HistoryRecorder;
 
 pub(crate) use consumer::lane_name;
-pub(crate) use value::RAW_CLIENT_PADDING;
+pub(crate) use value::RAW_CLIENT_VALUE_PADDING;

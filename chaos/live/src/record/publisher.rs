@@ -11,7 +11,7 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 use crate::cluster::LiveCluster;
 use crate::error::ChaosError;
 use crate::record::value::event_value;
-use crate::record::{EntryKind, Recorder};
+use crate::record::{HistoryEntryKind, HistoryRecorder};
 
 /// The workload of one publisher.
 #[derive(Clone, Copy, Debug)]
@@ -53,7 +53,7 @@ impl RecordingPublisher {
     /// Fails if the cluster has shut down.
     pub fn start(
         cluster: &LiveCluster,
-        recorder: &Recorder,
+        recorder: &HistoryRecorder,
         region: u8,
         number: u32,
         stream: &str,
@@ -87,7 +87,7 @@ struct PublishTask {
     stream: String,
     name: String,
     load: PublishLoad,
-    recorder: Recorder,
+    recorder: HistoryRecorder,
     stop_requested: Arc<AtomicBool>,
 }
 
@@ -97,15 +97,15 @@ impl PublishTask {
         // Replace a failed publisher with a new one. Each failure is recorded as an error entry.
         while !self.stop_requested.load(Ordering::Acquire) {
             if let Err(error) = self.publish(&mut next_event_number).await {
-                let id = format!("{}/-", self.name);
-                self.recorder.record(EntryKind::Error { id, error });
+                let event_id = format!("{}/-", self.name);
+                self.recorder.record(HistoryEntryKind::PublishFailed { event_id, error });
                 tokio::time::sleep(Duration::from_millis(500)).await;
             }
         }
     }
 
     async fn publish(&self, next_event_number: &mut u64) -> Result<(), String> {
-        let client = crate::cluster::client(self.endpoints.clone(), self.load.ack_timeout)
+        let client = crate::cluster::build_client(self.endpoints.clone(), self.load.ack_timeout)
             .map_err(|connect_error| connect_error.to_string())?;
         let options =
             // Use small batches, so that many are in flight when a fault occurs.
@@ -127,7 +127,8 @@ impl PublishTask {
                 format!("key-{}", *next_event_number % self.load.key_count),
             );
             *next_event_number += 1;
-            self.recorder.record(EntryKind::Call { id: id.clone(), key: key.clone() });
+            self.recorder
+                .record(HistoryEntryKind::PublishRequested { event_id: id.clone(), key: key.clone() });
             let value = event_value(&id, self.load.padding_bytes);
             // Use a timeout, because `send` blocks while the publisher's buffer is full and would delay `stop`
             // forever.
@@ -136,14 +137,15 @@ impl PublishTask {
             match send_result {
                 Ok(Ok(delivery)) => {
                     let recorder = self.recorder.clone();
-                    deliveries.spawn(async move { recorder.record(delivery_entry(id, delivery.await)) });
+                    deliveries
+                        .spawn(async move { recorder.record(publish_result_to_entry(id, delivery.await)) });
                 }
                 Ok(Err(error)) => failure = Some((id, error.to_string())),
                 Err(_) => failure = Some((id, "send did not return".to_owned())),
             }
         }
         if let Some((id, error)) = failure {
-            self.recorder.record(EntryKind::Error { id, error });
+            self.recorder.record(HistoryEntryKind::PublishFailed { event_id: id, error });
         }
         if timeout(self.load.ack_timeout, publisher.flush()).await.is_err() {
             // Dropping the publisher resolves all remaining deliveries.
@@ -154,15 +156,18 @@ impl PublishTask {
     }
 }
 
-fn delivery_entry(id: String, result: Result<meridian_sdk::Ack, meridian_sdk::PublishError>) -> EntryKind {
+fn publish_result_to_entry(
+    event_id: String,
+    result: Result<meridian_sdk::Ack, meridian_sdk::PublishError>,
+) -> HistoryEntryKind {
     match result {
-        Ok(ack) => EntryKind::Ack {
-            id,
+        Ok(ack) => HistoryEntryKind::PublishAcked {
+            event_id,
             lane: crate::record::lane_name(&ack.lane),
             offset: ack.offset.0,
             hlc: ack.hlc.0,
             duplicate: ack.duplicate,
         },
-        Err(error) => EntryKind::Error { id, error: error.to_string() },
+        Err(error) => HistoryEntryKind::PublishFailed { event_id, error: error.to_string() },
     }
 }

@@ -10,41 +10,41 @@ use tokio::task::JoinHandle;
 
 use crate::cluster::LiveCluster;
 use crate::error::{ChaosError, Context as _};
-use crate::record::{EntryKind, Recorder, lane_name};
+use crate::record::{HistoryEntryKind, HistoryRecorder, lane_name};
 
-const PROBE_INTERVAL: Duration = Duration::from_millis(400);
+const READ_POLL_INTERVAL: Duration = Duration::from_millis(400);
 /// Timeout of one probe read. It is short so that new probes keep being sent to a paused node. On resuming, the node
 /// then answers a probe that was sent after the writes that the node missed.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+const LINEARIZABLE_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A background task that sends linearizable reads to one node.
 #[derive(Debug)]
-pub struct ReadProbe {
+pub struct LinearizableReadPoller {
     stop_requested: Arc<AtomicBool>,
     task: JoinHandle<()>,
 }
 
-impl ReadProbe {
+impl LinearizableReadPoller {
     /// Starts polling the node at `index`.
     ///
     /// # Errors
     /// Fails if the cluster has shut down.
     pub fn start(
         cluster: &LiveCluster,
-        recorder: &Recorder,
+        recorder: &HistoryRecorder,
         index: usize,
         stream: &str,
     ) -> Result<Self, ChaosError> {
         let stop_requested = Arc::new(AtomicBool::new(false));
         let options = ClientOptions {
             discover: false,
-            connect_timeout: PROBE_TIMEOUT,
-            attempt_timeout: PROBE_TIMEOUT,
-            retry_for: PROBE_TIMEOUT,
+            connect_timeout: LINEARIZABLE_READ_TIMEOUT,
+            attempt_timeout: LINEARIZABLE_READ_TIMEOUT,
+            retry_for: LINEARIZABLE_READ_TIMEOUT,
             ..ClientOptions::default()
         };
         let client = Client::connect(vec![cluster.endpoint(index)], options).context("a client")?;
-        let probe = ProbeTask {
+        let probe = ReadPollerTask {
             client,
             node_name: cluster.node(index).name.clone(),
             stream: stream.to_owned(),
@@ -64,30 +64,30 @@ impl ReadProbe {
     }
 }
 
-struct ProbeTask {
+struct ReadPollerTask {
     client: Client,
     node_name: String,
     stream: String,
-    recorder: Recorder,
+    recorder: HistoryRecorder,
     stop_requested: Arc<AtomicBool>,
 }
 
-impl ProbeTask {
+impl ReadPollerTask {
     async fn run(self) {
         while !self.stop_requested.load(Ordering::Acquire) {
-            self.recorder.record(EntryKind::Asked { node: self.node_name.clone() });
+            self.recorder.record(HistoryEntryKind::LinearizableReadRequest { node: self.node_name.clone() });
             // An error or timeout is not recorded, because it violates no invariant.
             if let Ok(latest) = self.client.latest(&self.stream).await {
                 let lane_ends =
                     latest.cursor.lanes().map(|(lane, next)| (lane_name(&lane), next.0)).collect();
                 let region = latest.confirmed.region.0;
-                self.recorder.record(EntryKind::Told {
+                self.recorder.record(HistoryEntryKind::LinearizableReadResponse {
                     node: self.node_name.clone(),
                     region,
-                    ends: lane_ends,
+                    lane_end_offsets: lane_ends,
                 });
             }
-            tokio::time::sleep(PROBE_INTERVAL).await;
+            tokio::time::sleep(READ_POLL_INTERVAL).await;
         }
     }
 }

@@ -7,7 +7,7 @@ mod table;
 
 use std::time::Instant;
 
-pub use result::{RunResult, RunStatus};
+pub use result::{RunStatus, ScenarioRunResult};
 pub use state::RunLog;
 pub use table::render_results_table;
 
@@ -17,25 +17,25 @@ use crate::scenario::{RunOptions, Scenario};
 const MAX_PRINTED_VIOLATIONS: usize = 12;
 
 /// Runs one scenario once.
-pub fn run_once(scenario: &Scenario, run: RunOptions, repetition: u32) -> RunResult {
+pub fn run_once(scenario: &Scenario, run: RunOptions, repetition: u32) -> ScenarioRunResult {
     let started = Instant::now();
     let (verdict, status) = match (scenario.run)(run) {
-        Ok(verdict) if verdict.breaches.is_empty() => (verdict, RunStatus::Ok),
+        Ok(verdict) if verdict.violations.is_empty() => (verdict, RunStatus::Ok),
         Ok(verdict) => {
-            let summary = summarise_violations(&verdict.breaches);
+            let summary = summarise_violations(&verdict.violations);
             (verdict, RunStatus::Failed(summary))
         }
-        Err(ChaosError::Skip(reason)) => (Default::default(), RunStatus::Skipped(reason)),
+        Err(ChaosError::ScenarioSkipped(reason)) => (Default::default(), RunStatus::Skipped(reason)),
         Err(error) => (Default::default(), RunStatus::Failed(error.to_string())),
     };
     let elapsed_seconds = started.elapsed().as_secs_f64();
-    RunResult {
+    ScenarioRunResult {
         scenario: scenario.name.to_owned(),
-        time: repetition,
+        repetition,
         seed: run.seed,
-        seconds: elapsed_seconds,
+        duration_secs: elapsed_seconds,
         verdict,
-        ended: status,
+        status,
     }
 }
 

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::invariants::Verdict;
+use crate::invariants::ScenarioVerdict;
 
 /// Whether a run passed, failed or was skipped.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -18,15 +18,18 @@ pub enum RunStatus {
 
 /// One run of one scenario.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct RunResult {
+pub struct ScenarioRunResult {
     /// Name of the scenario.
     pub scenario: String,
     /// Repetition number, starting at 1.
-    pub time: u32,
+    #[serde(rename = "time")]
+    pub repetition: u32,
     /// The random seed, for reproducing the run.
     pub seed: u64,
     /// Duration of the run.
-    pub seconds: f64,
-    pub verdict: Verdict,
-    pub ended: RunStatus,
+    #[serde(rename = "seconds")]
+    pub duration_secs: f64,
+    pub verdict: ScenarioVerdict,
+    #[serde(rename = "ended")]
+    pub status: RunStatus,
 }

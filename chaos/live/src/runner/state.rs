@@ -5,14 +5,14 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use crate::error::{ChaosError, Context as _};
-use crate::runner::RunResult;
+use crate::runner::ScenarioRunResult;
 
 /// The completed runs and the file that stores them.
 #[derive(Debug)]
 pub struct RunLog {
     path: PathBuf,
     /// Results in completion order.
-    pub completed_runs: Vec<RunResult>,
+    pub completed_runs: Vec<ScenarioRunResult>,
 }
 
 impl RunLog {
@@ -46,14 +46,14 @@ impl RunLog {
 
     /// Returns whether this repetition of `scenario` has completed.
     pub fn contains(&self, scenario: &str, repetition: u32) -> bool {
-        self.completed_runs.iter().any(|run| run.scenario == scenario && run.time == repetition)
+        self.completed_runs.iter().any(|run| run.scenario == scenario && run.repetition == repetition)
     }
 
     /// Appends a result and syncs the file.
     ///
     /// # Errors
     /// Fails if the file cannot be written.
-    pub fn add(&mut self, run: RunResult) -> Result<(), ChaosError> {
+    pub fn add(&mut self, run: ScenarioRunResult) -> Result<(), ChaosError> {
         let mut file = OpenOptions::new().append(true).open(&self.path).context(self.path.display())?;
         file.write_all(to_json_line(&run)?.as_bytes()).context(self.path.display())?;
         file.sync_data().context(self.path.display())?;
@@ -62,7 +62,7 @@ impl RunLog {
     }
 }
 
-fn to_json_line(run: &RunResult) -> Result<String, ChaosError> {
+fn to_json_line(run: &ScenarioRunResult) -> Result<String, ChaosError> {
     Ok(serde_json::to_string(run).context("a result")? + "\n")
 }
 
@@ -75,13 +75,13 @@ mod tests {
     fn resumes_completed_runs_and_ignores_torn_line() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");
-        let run = |repetition| RunResult {
+        let run = |repetition| ScenarioRunResult {
             scenario: "01".to_owned(),
-            time: repetition,
+            repetition,
             seed: 7,
-            seconds: 1.0,
+            duration_secs: 1.0,
             verdict: Default::default(),
-            ended: RunStatus::Skipped("no root".to_owned()),
+            status: RunStatus::Skipped("no root".to_owned()),
         };
         let mut run_log = RunLog::open(&path, false).unwrap();
         run_log.add(run(1)).unwrap();

@@ -2,23 +2,23 @@
 
 use std::fmt::Write as _;
 
-use crate::runner::{RunResult, RunStatus};
+use crate::runner::{RunStatus, ScenarioRunResult};
 
 /// Failure reasons are truncated to this length. The run has already printed them in full.
-const MAX_REASON_CHARS: usize = 120;
+const MAX_FAILURE_REASON_CHARS: usize = 120;
 
 /// Returns one row per run, followed by the totals.
-pub fn render_results_table(runs: &[RunResult]) -> String {
+pub fn render_results_table(runs: &[ScenarioRunResult]) -> String {
     let mut text = format!(
         "{:<26} {:>8} {:>12} {:>6} {:>8} {:>7} {:>12} {:>7}  result\n",
         "fault", "injected", "acknowledged", "lost", "doubled", "reads", "longest gap", "took"
     );
     let (mut passed_count, mut failed_count, mut skipped_count) = (0, 0, 0);
     for run in runs {
-        let result = match &run.ended {
+        let result = match &run.status {
             RunStatus::Ok => {
                 passed_count += 1;
-                match run.verdict.given_up {
+                match run.verdict.accepted_loss_count {
                     0 => "OK".to_owned(),
                     accepted => format!("OK, {accepted} given up with the disks"),
                 }
@@ -32,7 +32,7 @@ pub fn render_results_table(runs: &[RunResult]) -> String {
                         .next()
                         .unwrap_or_default()
                         .chars()
-                        .take(MAX_REASON_CHARS)
+                        .take(MAX_FAILURE_REASON_CHARS)
                         .collect::<String>()
                 )
             }
@@ -46,13 +46,13 @@ pub fn render_results_table(runs: &[RunResult]) -> String {
             text,
             "{:<26} {:>8} {:>12} {:>6} {:>8} {:>7} {:>10.2} s {:>5.0} s  {result}",
             run.scenario,
-            verdict.injected,
-            verdict.acknowledged,
-            verdict.lost,
-            verdict.doubled,
-            verdict.reads,
-            verdict.silence_ms as f64 / 1000.0,
-            run.seconds,
+            verdict.injected_fault_count,
+            verdict.acked_event_count,
+            verdict.lost_event_count,
+            verdict.duplicate_event_count,
+            verdict.linearizable_read_count,
+            verdict.longest_ack_gap_ms as f64 / 1000.0,
+            run.duration_secs,
         );
     }
     let _ = writeln!(text, "{passed_count} passed, {failed_count} failed, {skipped_count} skipped");

@@ -10,24 +10,24 @@ use crate::cluster::DiskKind;
 use crate::disk::flip_bit_at;
 use crate::error::ChaosError;
 use crate::scenario::corruption::{EventOnDisk, uncompressed_load};
-use crate::scenario::quorum::three_node_spec;
-use crate::scenario::{Harness, RunOptions, ScenarioResult};
+use crate::scenario::quorum::three_node_cluster_spec;
+use crate::scenario::{RunOptions, ScenarioHarness, ScenarioResult};
 
 /// Number of frames corrupted in each round.
-const FLIPS_PER_ROUND: usize = 4;
+const BIT_FLIPS_PER_REPETITION: usize = 4;
 /// The difference between two event numbers that guarantees that the events are in different frames, given that batches
 /// close at 2 KiB.
-const MIN_EVENT_NUMBER_DISTANCE: u64 = 150;
-const ISOLATED_READ_TIMEOUT: Duration = Duration::from_secs(6);
+const MIN_EVENTS_BETWEEN_BIT_FLIPS: u64 = 150;
+const ISOLATED_NODE_READ_TIMEOUT: Duration = Duration::from_secs(6);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub fn run(options: RunOptions) -> ScenarioResult {
-    Harness::run(options, three_node_spec(DiskKind::Plain), uncompressed_load(), |harness| {
+    ScenarioHarness::run(options, three_node_cluster_spec(DiskKind::Plain), uncompressed_load(), |harness| {
         for round in 0..options.repeat_count(9, 3) {
-            let victim = harness.pick_victim(round % 3)?;
+            let victim = harness.pick_node_to_corrupt(round % 3)?;
             let name = harness.node_name(victim);
-            let acked_at =
-                harness.wait_acked_and_applied(2 * FLIPS_PER_ROUND as u64 * MIN_EVENT_NUMBER_DISTANCE)?;
+            let acked_at = harness
+                .wait_acked_and_applied(2 * BIT_FLIPS_PER_REPETITION as u64 * MIN_EVENTS_BETWEEN_BIT_FLIPS)?;
             harness.sleep_random(500);
             match (round / 3) % 3 {
                 0 => flip_bit_while_running(harness, victim, acked_at)?,
@@ -43,7 +43,7 @@ pub fn run(options: RunOptions) -> ScenarioResult {
 
 /// Corrupts a running node's disk while the node is isolated, then reconnects it for repair.
 fn flip_bit_while_running(
-    harness: &mut Harness,
+    harness: &mut ScenarioHarness,
     victim: usize,
     acked_at: Duration,
 ) -> Result<(), ChaosError> {
@@ -54,19 +54,19 @@ fn flip_bit_while_running(
     harness.wait_healthy()?;
     harness.cluster.isolate_from_nodes(victim)?;
     let metrics_before = harness
-        .damage_metrics(victim)
-        .ok_or_else(|| ChaosError::tool_failure(format!("{name} does not answer")))?;
+        .corruption_metrics(victim)
+        .ok_or_else(|| ChaosError::harness_failure(format!("{name} does not answer")))?;
     let corrupted_events = flip_event_bits(harness, victim, acked_at)?;
-    let isolated_read = harness.read_and_verify_events(victim, ISOLATED_READ_TIMEOUT)?;
+    let isolated_read = harness.read_and_verify_events(victim, ISOLATED_NODE_READ_TIMEOUT)?;
     let was_served =
-        |event: &EventOnDisk| isolated_read.lanes.values().flatten().any(|row| row.id == event.id);
+        |event: &EventOnDisk| isolated_read.events_by_lane.values().flatten().any(|row| row.id == event.id);
     if let Some(event) = corrupted_events.iter().find(|event| was_served(event)) {
         return Err(ChaosError::violation(format!(
             "{name} gives {}, which is damaged on its disk",
             event.id
         )));
     }
-    let quarantined_frames = harness.damage_metrics(victim).unwrap_or_default().quarantined_frames;
+    let quarantined_frames = harness.corruption_metrics(victim).unwrap_or_default().quarantined_frame_count;
     if isolated_read.error.is_none() || quarantined_frames == 0 {
         return Err(ChaosError::violation(format!(
             "{name} has read over what is damaged: {:?}, {quarantined_frames} frames in quarantine",
@@ -78,7 +78,8 @@ fn flip_bit_while_running(
         isolated_read.error.unwrap_or_default()
     ));
     harness.cluster.firewall.unblock_all()?;
-    let repaired_frames = harness.wait_repaired(victim)?.repaired_frames - metrics_before.repaired_frames;
+    let repaired_frames =
+        harness.wait_repaired(victim)?.repaired_frame_count - metrics_before.repaired_frame_count;
     harness.log_step(format!("it is among the others again; {repaired_frames} frames are repaired"));
     if repaired_frames < corrupted_events.len() as u64 {
         return Err(ChaosError::violation(format!(
@@ -91,7 +92,7 @@ fn flip_bit_while_running(
 
 /// Corrupts a stopped node's disk. The damage is detected at start-up or on read.
 fn flip_bit_while_stopped(
-    harness: &mut Harness,
+    harness: &mut ScenarioHarness,
     victim: usize,
     acked_at: Duration,
     signal: Signal,
@@ -99,7 +100,7 @@ fn flip_bit_while_stopped(
     stop_node(harness, victim, signal)?;
     let corrupted_events = flip_event_bits(harness, victim, acked_at)?;
     harness.restart(&[victim])?;
-    let repaired_frames = harness.wait_repaired(victim)?.repaired_frames;
+    let repaired_frames = harness.wait_repaired(victim)?.repaired_frame_count;
     let stop_description = if signal == Signal::TERM { "its end in order" } else { "a kill" };
     harness.log_step(format!("it is back after {stop_description}; {repaired_frames} frames are repaired"));
     // Check the count only after a clean stop. After a kill, the index may lack some applied frames, which are then
@@ -113,27 +114,27 @@ fn flip_bit_while_stopped(
     Ok(())
 }
 
-fn stop_node(harness: &mut Harness, victim: usize, signal: Signal) -> Result<(), ChaosError> {
+fn stop_node(harness: &mut ScenarioHarness, victim: usize, signal: Signal) -> Result<(), ChaosError> {
     harness.cluster.node_mut(victim).signal(signal);
     harness.cluster.node_mut(victim).wait_for_exit(EXIT_TIMEOUT)
 }
 
 /// Flips one bit inside an event in each of several frames.
 fn flip_event_bits(
-    harness: &mut Harness,
+    harness: &mut ScenarioHarness,
     victim: usize,
     acked_at: Duration,
 ) -> Result<Vec<EventOnDisk>, ChaosError> {
-    let mut candidates = harness.locate_events(victim, acked_at)?;
+    let mut candidates = harness.locate_events_on_disk(victim, acked_at)?;
     let mut corrupted_events: Vec<EventOnDisk> = Vec::new();
-    while corrupted_events.len() < FLIPS_PER_ROUND && !candidates.is_empty() {
+    while corrupted_events.len() < BIT_FLIPS_PER_REPETITION && !candidates.is_empty() {
         let event = candidates.swap_remove(harness.rng.random_range(0..candidates.len()));
         candidates
-            .retain(|other| other.event_number.abs_diff(event.event_number) > MIN_EVENT_NUMBER_DISTANCE);
+            .retain(|other| other.event_number.abs_diff(event.event_number) > MIN_EVENTS_BETWEEN_BIT_FLIPS);
         corrupted_events.push(event);
     }
-    if corrupted_events.len() < FLIPS_PER_ROUND {
-        return Err(ChaosError::tool_failure("too few events lie on that disk"));
+    if corrupted_events.len() < BIT_FLIPS_PER_REPETITION {
+        return Err(ChaosError::harness_failure("too few events lie on that disk"));
     }
     for event in &corrupted_events {
         let byte_offset =

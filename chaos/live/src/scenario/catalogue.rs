@@ -1,7 +1,7 @@
 //! The list of all scenarios.
 
 use crate::error::ChaosError;
-use crate::invariants::Verdict;
+use crate::invariants::ScenarioVerdict;
 use crate::scenario::{
     RunOptions, bit_flip, clocks, competing_leaders, cut_off, deposed, failover, failover_time, fenced,
     full_disk, last_tail, lost_region, mid_file_corruption, no_progress, one_way, own_flush, power,
@@ -16,7 +16,7 @@ pub struct Scenario {
     pub name: &'static str,
     /// The behaviour that the scenario checks in addition to the common invariants.
     pub guarantee: &'static str,
-    pub run: fn(RunOptions) -> Result<Verdict, ChaosError>,
+    pub run: fn(RunOptions) -> Result<ScenarioVerdict, ChaosError>,
 }
 
 /// Returns all scenarios, ordered by fault number.
@@ -31,7 +31,7 @@ pub fn all_scenarios() -> Vec<Scenario> {
         new_scenario(
             "01-power-loss-of-three",
             "the same with three replicas a shard",
-            power::power_cut_with_replicas,
+            power::power_loss_after_acks_replicated,
         ),
         new_scenario(
             "02-last-without-tail",
@@ -61,7 +61,7 @@ pub fn all_scenarios() -> Vec<Scenario> {
         new_scenario(
             "07-torn-tail",
             "cut to the last whole frame, never below what was acknowledged",
-            power::torn_tail,
+            power::power_loss_with_torn_write,
         ),
         new_scenario(
             "08-power-while-settling",
@@ -97,7 +97,7 @@ pub fn all_scenarios() -> Vec<Scenario> {
         new_scenario(
             "13-clock-ten-years-ahead",
             "no region drops what is young, over restarts and once the clock is right again",
-            clocks::clock_ten_years_ahead,
+            clocks::set_clock_ten_years_ahead,
         ),
         new_scenario(
             "14-two-claim",
@@ -136,7 +136,7 @@ pub fn all_scenarios() -> Vec<Scenario> {
         new_scenario(
             "22-majority-lost-no-wan",
             "only reads, whatever is tried by hand, until there is a catalog; then the same",
-            restored::lose_disks_without_wan,
+            restored::lose_disks_while_wan_down,
         ),
         new_scenario("28-no-progress", "noticed: a metric, a reconnect", no_progress::run),
         new_scenario(
@@ -147,7 +147,7 @@ pub fn all_scenarios() -> Vec<Scenario> {
         new_scenario(
             "32-stale-frames",
             "not counted as the new epoch's: 0 acknowledged events lost",
-            deposed::stale_frames,
+            deposed::deposed_leader_with_stale_frames,
         ),
         new_scenario(
             "35-cut-then-stored",
@@ -182,7 +182,7 @@ pub fn all_scenarios() -> Vec<Scenario> {
         new_scenario(
             "figure-stop",
             "leaders stopped 20 times: the time without an ack",
-            failover_time::measure_after_pause,
+            failover_time::measure_failover_after_pause,
         ),
     ]
 }

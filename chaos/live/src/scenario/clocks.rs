@@ -9,25 +9,25 @@ use rustix::process::Signal;
 
 use crate::cluster::ClusterSpec;
 use crate::error::{ChaosError, Context as _};
-use crate::record::{EntryKind, PublishLoad};
+use crate::record::{HistoryEntryKind, PublishLoad};
 use crate::scenario::harness::STREAM;
-use crate::scenario::{Harness, RunOptions, ScenarioResult};
+use crate::scenario::{RunOptions, ScenarioHarness, ScenarioResult};
 
 const CLOCK_OFFSETS_SECS: [i64; 8] = [600, 0, -600, 600, -30, 30, -600, 0];
 const TEN_YEARS_SECS: i64 = 3652 * 24 * 3600;
 const WEEK_MS: u64 = 7 * 24 * 3600 * 1000;
-/// Node settings that make the retention check run several times during `RETENTION_CHECK_WAIT`.
-const FREQUENT_RETENTION_SETTINGS: &[(&str, &str)] = &[("retention_check_every", "200ms")];
-const RETENTION_CHECK_WAIT: Duration = Duration::from_millis(1500);
+/// Node settings that make the retention check run several times during `WAIT_FOR_RETENTION_CHECKS`.
+const FREQUENT_RETENTION_CHECK_SETTINGS: &[(&str, &str)] = &[("retention_check_every", "200ms")];
+const WAIT_FOR_RETENTION_CHECKS: Duration = Duration::from_millis(1500);
 /// Message that a node logs when a retention check finds that its clock has jumped.
 const CLOCK_JUMP_MESSAGE: &str = "the system clock jumped forward";
 /// Timeout for each wait in these scenarios, long enough for a busy machine.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+const SCENARIO_STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Steps each node's clock in turn, with occasional restarts.
 pub fn run(options: RunOptions) -> ScenarioResult {
-    let spec = ClusterSpec { has_steppable_clocks: true, ..ClusterSpec::default() };
-    Harness::run(options, spec, PublishLoad::default(), |harness| {
+    let spec = ClusterSpec { has_fake_clocks: true, ..ClusterSpec::default() };
+    ScenarioHarness::run(options, spec, PublishLoad::default(), |harness| {
         for (round, offset_secs) in
             (0..options.repeat_count(16, 3) as usize).zip(CLOCK_OFFSETS_SECS.into_iter().cycle())
         {
@@ -54,13 +54,13 @@ pub fn run(options: RunOptions) -> ScenarioResult {
 
 /// Sets a clock ten years ahead, across restarts, and then corrects it. With a week of retention, no region may delete
 /// an event.
-pub fn clock_ten_years_ahead(options: RunOptions) -> ScenarioResult {
+pub fn set_clock_ten_years_ahead(options: RunOptions) -> ScenarioResult {
     let spec = ClusterSpec {
-        has_steppable_clocks: true,
-        storage_settings: FREQUENT_RETENTION_SETTINGS,
+        has_fake_clocks: true,
+        storage_settings: FREQUENT_RETENTION_CHECK_SETTINGS,
         ..ClusterSpec::default()
     };
-    Harness::run(options, spec, PublishLoad::default(), |harness| {
+    ScenarioHarness::run(options, spec, PublishLoad::default(), |harness| {
         set_one_week_retention(harness)?;
         for victim in 0..options.repeat_count(3, 1) as usize {
             let (name, region) = (harness.node_name(victim), harness.cluster.regions()[victim].clone());
@@ -70,37 +70,37 @@ pub fn clock_ten_years_ahead(options: RunOptions) -> ScenarioResult {
                 wait_for_skewed_timestamp(harness, TEN_YEARS_SECS)?;
             }
             wait_for_clock_warning(harness, victim)?;
-            harness.wait_for_region_acks(&region, 30, WAIT_TIMEOUT)?;
+            harness.wait_for_region_acks(&region, 30, SCENARIO_STEP_TIMEOUT)?;
             harness.check_nothing_trimmed()?;
 
             // Stop gracefully first: a node killed before its first index flush knows no time other than that of its
             // newest event.
             harness.cluster.node_mut(victim).signal(Signal::TERM);
-            harness.cluster.node_mut(victim).wait_for_exit(WAIT_TIMEOUT)?;
+            harness.cluster.node_mut(victim).wait_for_exit(SCENARIO_STEP_TIMEOUT)?;
             harness.restart(&[victim])?;
-            harness.wait_for_region_acks(&region, 30, WAIT_TIMEOUT)?;
+            harness.wait_for_region_acks(&region, 30, SCENARIO_STEP_TIMEOUT)?;
             // Also restart a second node, whose clock is correct but which has events from ten years ahead.
             let victims = [victim, (victim + 1) % harness.cluster.node_count()];
             harness.cluster.kill(&victims)?;
             harness.restart(&victims)?;
-            harness.wait_for_region_acks(&region, 30, WAIT_TIMEOUT)?;
-            std::thread::sleep(RETENTION_CHECK_WAIT);
+            harness.wait_for_region_acks(&region, 30, SCENARIO_STEP_TIMEOUT)?;
+            std::thread::sleep(WAIT_FOR_RETENTION_CHECKS);
             harness.check_nothing_trimmed()?;
 
             harness.cluster.node(victim).clock()?.set_offset(0)?;
             harness.log_step(format!("the clock of {name} is right again"));
-            std::thread::sleep(RETENTION_CHECK_WAIT);
-            harness.wait_for_region_acks(&region, 30, WAIT_TIMEOUT)?;
+            std::thread::sleep(WAIT_FOR_RETENTION_CHECKS);
+            harness.wait_for_region_acks(&region, 30, SCENARIO_STEP_TIMEOUT)?;
             harness.check_nothing_trimmed()?;
         }
         Ok(())
     })
 }
 
-fn set_one_week_retention(harness: &Harness) -> Result<(), ChaosError> {
+fn set_one_week_retention(harness: &ScenarioHarness) -> Result<(), ChaosError> {
     let endpoints = harness.cluster.endpoints(1);
     harness.cluster.client_runtime.run(async move {
-        let admin = crate::cluster::client(endpoints, WAIT_TIMEOUT)?.admin();
+        let admin = crate::cluster::build_client(endpoints, SCENARIO_STEP_TIMEOUT)?.admin();
         let stream = admin.get_stream(STREAM).await.context("the stream")?;
         let settings = StreamSettings { retention_ms: Some(WEEK_MS), ..stream.settings.unwrap_or_default() };
         admin.update_stream(STREAM, settings, stream.version).await.context("its retention")?;
@@ -109,8 +109,8 @@ fn set_one_week_retention(harness: &Harness) -> Result<(), ChaosError> {
 }
 
 /// Waits until the node has run a retention check with its wrong clock.
-fn wait_for_clock_warning(harness: &Harness, index: usize) -> Result<(), ChaosError> {
-    let deadline = Instant::now() + WAIT_TIMEOUT;
+fn wait_for_clock_warning(harness: &ScenarioHarness, index: usize) -> Result<(), ChaosError> {
+    let deadline = Instant::now() + SCENARIO_STEP_TIMEOUT;
     while !harness.cluster.node(index).read_log().contains(CLOCK_JUMP_MESSAGE) {
         if Instant::now() > deadline {
             return Err(ChaosError::violation(format!("{} believes its clock", harness.node_name(index))));
@@ -121,22 +121,22 @@ fn wait_for_clock_warning(harness: &Harness, index: usize) -> Result<(), ChaosEr
 }
 
 /// Verifies the fault injection by waiting for an event stamped with the skewed clock.
-fn wait_for_skewed_timestamp(harness: &Harness, offset_secs: i64) -> Result<(), ChaosError> {
+fn wait_for_skewed_timestamp(harness: &ScenarioHarness, offset_secs: i64) -> Result<(), ChaosError> {
     let started = Instant::now();
     loop {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).context("the clock")?.as_millis() as i64;
         let entries = harness.recorder.entries()?;
-        let timestamps = entries.iter().filter_map(|entry| match entry.what {
-            EntryKind::Ack { hlc, .. } => Some((hlc >> 16) as i64),
+        let timestamps = entries.iter().filter_map(|entry| match entry.kind {
+            HistoryEntryKind::PublishAcked { hlc, .. } => Some((hlc >> 16) as i64),
             _ => None,
         });
         let latest_timestamp_ms = timestamps.max().unwrap_or_default();
         if latest_timestamp_ms - now > (offset_secs - 30) * 1000 {
             return Ok(());
         }
-        if started.elapsed() > WAIT_TIMEOUT {
+        if started.elapsed() > SCENARIO_STEP_TIMEOUT {
             let ahead_ms = latest_timestamp_ms - now;
-            return Err(ChaosError::tool_failure(format!(
+            return Err(ChaosError::harness_failure(format!(
                 "a clock {offset_secs} s ahead stamps {ahead_ms} ms ahead"
             )));
         }

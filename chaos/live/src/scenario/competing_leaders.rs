@@ -13,8 +13,8 @@ use rustix::process::Signal;
 use crate::cluster::DiskKind;
 use crate::error::ChaosError;
 use crate::record::PublishLoad;
-use crate::scenario::quorum::{US_REGION, three_node_spec};
-use crate::scenario::{Harness, RunOptions, ScenarioResult};
+use crate::scenario::quorum::{US_REGION, three_node_cluster_spec};
+use crate::scenario::{RunOptions, ScenarioHarness, ScenarioResult};
 
 /// The range of times after a leader stops responding in which the election is expected. A node is declared dead after
 /// one second without contact.
@@ -23,51 +23,60 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(40);
 const LEADERSHIP_POLL_INTERVAL: Duration = Duration::from_millis(30);
 
 /// The nodes that claimed leadership, by shard and epoch.
-type LeadershipClaims = BTreeMap<(u32, u32), BTreeSet<usize>>;
+type LeadersByShardAndEpoch = BTreeMap<(u32, u32), BTreeSet<usize>>;
 
 pub fn run(options: RunOptions) -> ScenarioResult {
-    Harness::run(options, three_node_spec(DiskKind::Plain), PublishLoad::default(), |harness| {
-        let mut claims = LeadershipClaims::new();
-        for _ in 0..options.repeat_count(10, 2) {
-            let leadership = harness.wait_healthy()?;
-            let driver_node_index = harness.cluster.placement_driver(US_REGION)?;
-            let count_shards_led = |index: &usize| leadership.shards_led_by(*index).len();
-            let busiest_leader =
-                harness.other_nodes(driver_node_index).into_iter().max_by_key(count_shards_led);
-            let busiest_leader =
-                busiest_leader.ok_or_else(|| ChaosError::tool_failure("the region has three nodes"))?;
-            let fault_injected_at = harness.recorder.elapsed();
-            harness.cluster.node_mut(busiest_leader).signal(Signal::STOP);
-            let leader_pause = Duration::from_millis(harness.rng.random_range(LEADER_PAUSE_RANGE_MS));
-            std::thread::sleep(leader_pause);
-            harness.cluster.node_mut(driver_node_index).signal(Signal::STOP);
-            harness.cluster.node_mut(busiest_leader).signal(Signal::CONT);
-            harness.log_fault(format!(
+    ScenarioHarness::run(
+        options,
+        three_node_cluster_spec(DiskKind::Plain),
+        PublishLoad::default(),
+        |harness| {
+            let mut claims = LeadersByShardAndEpoch::new();
+            for _ in 0..options.repeat_count(10, 2) {
+                let leadership = harness.wait_healthy()?;
+                let driver_node_index = harness.cluster.placement_driver_node(US_REGION)?;
+                let count_shards_led = |index: &usize| leadership.shards_led_by(*index).len();
+                let busiest_leader =
+                    harness.other_nodes(driver_node_index).into_iter().max_by_key(count_shards_led);
+                let busiest_leader = busiest_leader
+                    .ok_or_else(|| ChaosError::harness_failure("the region has three nodes"))?;
+                let fault_injected_at = harness.recorder.elapsed();
+                harness.cluster.node_mut(busiest_leader).signal(Signal::STOP);
+                let leader_pause = Duration::from_millis(harness.rng.random_range(LEADER_PAUSE_RANGE_MS));
+                std::thread::sleep(leader_pause);
+                harness.cluster.node_mut(driver_node_index).signal(Signal::STOP);
+                harness.cluster.node_mut(busiest_leader).signal(Signal::CONT);
+                harness.log_fault(format!(
                 "{}, which leads {} shards, stands still for {leader_pause:?}, and then {}, which drives placement",
                 harness.node_name(busiest_leader),
                 count_shards_led(&busiest_leader),
                 harness.node_name(driver_node_index)
             ));
-            let driver_pause_duration = Duration::from_millis(harness.rng.random_range(1500..4000));
-            harness.collect_claims(&mut claims, driver_pause_duration)?;
-            harness.cluster.node_mut(driver_node_index).signal(Signal::CONT);
-            harness.log_step(format!("{} goes on", harness.node_name(driver_node_index)));
-            harness.collect_claims(&mut claims, Duration::from_millis(1500))?;
-            let stall = harness.wait_acks_resume(fault_injected_at, RECOVERY_TIMEOUT)?;
-            harness.log_stall("in all", stall);
-        }
-        harness.log_step(format!("{} epochs of shards were claimed, each by one", claims.len()));
-        Ok(())
-    })
+                let driver_pause_duration = Duration::from_millis(harness.rng.random_range(1500..4000));
+                harness.watch_for_competing_leaders(&mut claims, driver_pause_duration)?;
+                harness.cluster.node_mut(driver_node_index).signal(Signal::CONT);
+                harness.log_step(format!("{} goes on", harness.node_name(driver_node_index)));
+                harness.watch_for_competing_leaders(&mut claims, Duration::from_millis(1500))?;
+                let stall = harness.wait_acks_resume(fault_injected_at, RECOVERY_TIMEOUT)?;
+                harness.log_ack_stall("in all", stall);
+            }
+            harness.log_step(format!("{} epochs of shards were claimed, each by one", claims.len()));
+            Ok(())
+        },
+    )
 }
 
-impl Harness {
+impl ScenarioHarness {
     /// Polls all nodes' leadership claims for `duration`, and fails if two claim the same epoch of a shard.
-    fn collect_claims(&self, claims: &mut LeadershipClaims, duration: Duration) -> Result<(), ChaosError> {
+    fn watch_for_competing_leaders(
+        &self,
+        claims: &mut LeadersByShardAndEpoch,
+        duration: Duration,
+    ) -> Result<(), ChaosError> {
         let deadline = Instant::now() + duration;
         while Instant::now() < deadline {
-            let leadership = self.cluster.leadership(US_REGION)?;
-            for index in leadership.reports.keys() {
+            let leadership = self.cluster.query_shard_leadership(US_REGION)?;
+            for index in leadership.shards_by_node.keys() {
                 for claim in leadership.shards_led_by(*index) {
                     let claiming_nodes = claims.entry(claim).or_default();
                     claiming_nodes.insert(*index);

@@ -8,10 +8,10 @@ use meridian_sdk::types::{Lane, Offset};
 use meridian_sdk::{Codec, LaneExtent, RangeDigest};
 use rand::seq::IndexedRandom as _;
 
-use crate::disk::{WordLocations, find_words};
+use crate::disk::{FileLocationsByWord, find_words_with_prefix};
 use crate::error::{ChaosError, Context as _};
-use crate::record::{EntryKind, NodeReadResult, PublishLoad, lane_name, read_node};
-use crate::scenario::Harness;
+use crate::record::{HistoryEntryKind, NodeReadResult, PublishLoad, lane_name, read_stream_from_node};
+use crate::scenario::ScenarioHarness;
 use crate::scenario::harness::STREAM;
 
 /// Time after which an acknowledged event is applied on every healthy node.
@@ -28,13 +28,13 @@ pub(super) fn uncompressed_load() -> PublishLoad {
 
 /// A node's corruption metrics.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct DamageMetrics {
+pub(super) struct CorruptionMetrics {
     /// Number of shards whose replica on this node may have lost the last frames of its log.
-    pub damaged_shards: u64,
+    pub in_doubt_shard_count: u64,
     /// Number of frames that the node refuses to serve.
-    pub quarantined_frames: u64,
+    pub quarantined_frame_count: u64,
     /// Number of frames restored from another node.
-    pub repaired_frames: u64,
+    pub repaired_frame_count: u64,
 }
 
 /// An event and its location on one node's disk.
@@ -48,17 +48,17 @@ pub(super) struct EventOnDisk {
     pub file_offset: u64,
 }
 
-impl Harness {
+impl ScenarioHarness {
     /// Picks the node to corrupt: a follower for 0, the leader for 1, and otherwise the mirror region's node.
-    pub(super) fn pick_victim(&mut self, victim_kind: u32) -> Result<usize, ChaosError> {
-        let leader = self.wait_for_busiest_leader()?;
+    pub(super) fn pick_node_to_corrupt(&mut self, victim_kind: u32) -> Result<usize, ChaosError> {
+        let leader = self.wait_for_node_leading_most_shards()?;
         match victim_kind {
             0 => {
                 let followers = self.other_nodes(leader);
                 followers
                     .choose(&mut self.rng)
                     .copied()
-                    .ok_or_else(|| ChaosError::tool_failure("no follower"))
+                    .ok_or_else(|| ChaosError::harness_failure("no follower"))
             }
             1 => Ok(leader),
             _ => self.cluster.first_node_of("eu"),
@@ -76,21 +76,24 @@ impl Harness {
 
     /// Returns the `us` events acknowledged before `acked_before` that occur exactly once in the node's volume, sorted
     /// by file and byte offset.
-    pub(super) fn locate_events(
+    pub(super) fn locate_events_on_disk(
         &self,
         index: usize,
         acked_before: Duration,
     ) -> Result<Vec<EventOnDisk>, ChaosError> {
         let cutoff_micros = acked_before.as_micros() as u64;
-        let event_id_locations: WordLocations =
-            find_words(&self.cluster.node(index).data_dir().join("volume"), b"us/0/")?;
+        let event_id_locations: FileLocationsByWord =
+            find_words_with_prefix(&self.cluster.node(index).data_dir().join("volume"), b"us/0/")?;
         let mut located_events = Vec::new();
         for entry in self.recorder.entries()? {
-            let EntryKind::Ack { id, lane, offset: lane_offset, .. } = entry.what else { continue };
+            let HistoryEntryKind::PublishAcked { event_id: id, lane, offset: lane_offset, .. } = entry.kind
+            else {
+                continue;
+            };
             let event_number = id.strip_prefix("us/0/").and_then(|event_number| event_number.parse().ok());
             if let (Some(event_number), Some([(file, byte_offset)])) =
                 (event_number, event_id_locations.get(&id).map(Vec::as_slice))
-                && entry.at < cutoff_micros
+                && entry.elapsed_micros < cutoff_micros
             {
                 located_events.push(EventOnDisk {
                     id,
@@ -107,12 +110,12 @@ impl Harness {
     }
 
     /// Returns the node's damage metrics, or `None` if it is unreachable.
-    pub(super) fn damage_metrics(&self, index: usize) -> Option<DamageMetrics> {
-        let read_metric = |name| self.cluster.metric(index, name, "").map(|value| value as u64);
-        Some(DamageMetrics {
-            damaged_shards: read_metric("meridian_damaged_shards")?,
-            quarantined_frames: read_metric("meridian_quarantined_frames")?,
-            repaired_frames: read_metric("meridian_repaired_frames")?,
+    pub(super) fn corruption_metrics(&self, index: usize) -> Option<CorruptionMetrics> {
+        let read_metric = |name| self.cluster.metric_sum(index, name, "").map(|value| value as u64);
+        Some(CorruptionMetrics {
+            in_doubt_shard_count: read_metric("meridian_damaged_shards")?,
+            quarantined_frame_count: read_metric("meridian_quarantined_frames")?,
+            repaired_frame_count: read_metric("meridian_repaired_frames")?,
         })
     }
 
@@ -125,17 +128,19 @@ impl Harness {
         index: usize,
         timeout: Duration,
     ) -> Result<NodeReadResult, ChaosError> {
-        let node_read = read_node(&self.cluster, index, STREAM, timeout)?;
+        let node_read = read_stream_from_node(&self.cluster, index, STREAM, timeout)?;
         let mut acked_positions: BTreeMap<String, (String, u64)> = BTreeMap::new();
         let mut published_ids = std::collections::BTreeSet::new();
         for entry in self.recorder.entries()? {
-            match entry.what {
-                EntryKind::Call { id, .. } => drop(published_ids.insert(id)),
-                EntryKind::Ack { id, lane, offset, .. } => drop(acked_positions.insert(id, (lane, offset))),
+            match entry.kind {
+                HistoryEntryKind::PublishRequested { event_id, .. } => drop(published_ids.insert(event_id)),
+                HistoryEntryKind::PublishAcked { event_id, lane, offset, .. } => {
+                    drop(acked_positions.insert(event_id, (lane, offset)))
+                }
                 _ => {}
             }
         }
-        for (lane, rows) in &node_read.lanes {
+        for (lane, rows) in &node_read.events_by_lane {
             for row in rows {
                 let is_at_position = acked_positions
                     .get(&row.id)
@@ -159,14 +164,14 @@ impl Harness {
 
     /// Waits until the node serves everything and reports no damage. In a single-node region, the region's own shards
     /// may remain damaged, because a shard stays closed if the damage may hide its last frames.
-    pub(super) fn wait_repaired(&self, index: usize) -> Result<DamageMetrics, ChaosError> {
+    pub(super) fn wait_repaired(&self, index: usize) -> Result<CorruptionMetrics, ChaosError> {
         let deadline = Instant::now() + REPAIR_TIMEOUT;
         loop {
             let (read, metrics) =
-                (self.read_and_verify_events(index, READ_TIMEOUT)?, self.damage_metrics(index));
+                (self.read_and_verify_events(index, READ_TIMEOUT)?, self.corruption_metrics(index));
             if let (None, Some(metrics)) = (&read.error, metrics)
-                && metrics.quarantined_frames == 0
-                && (metrics.damaged_shards == 0 || self.is_alone_in_region(index))
+                && metrics.quarantined_frame_count == 0
+                && (metrics.in_doubt_shard_count == 0 || self.is_alone_in_region(index))
             {
                 return Ok(metrics);
             }
@@ -183,7 +188,7 @@ impl Harness {
     }
 
     /// Returns the extent of each of the node's lanes, retrying until it responds.
-    pub(super) fn extents(&self, index: usize) -> Result<BTreeMap<String, LaneExtent>, ChaosError> {
+    pub(super) fn lane_extents(&self, index: usize) -> Result<BTreeMap<String, LaneExtent>, ChaosError> {
         let endpoint = self.cluster.endpoint(index);
         let lanes = self.cluster.client_runtime.run(async move {
             let admin = crate::cluster::single_node_client(endpoint, REQUEST_TIMEOUT)?.admin();

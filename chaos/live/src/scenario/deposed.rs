@@ -10,24 +10,24 @@ use rustix::process::Signal;
 use tokio::task::JoinHandle;
 
 use crate::cluster::DiskKind;
-use crate::disk::PowerLoss;
+use crate::disk::PowerLossMode;
 use crate::error::ChaosError;
 use crate::record::PublishLoad;
 use crate::scenario::harness::PARTITIONS;
 use crate::scenario::power::VOLUME_FILE_PATTERN;
-use crate::scenario::quorum::{US_REGION, three_node_spec};
-use crate::scenario::raw::RawClient;
-use crate::scenario::{Harness, RunOptions, ScenarioResult};
+use crate::scenario::quorum::{US_REGION, three_node_cluster_spec};
+use crate::scenario::raw::RawGrpcClient;
+use crate::scenario::{RunOptions, ScenarioHarness, ScenarioResult};
 
 /// Number of frames sent to each partition on the isolated leader. The number is chosen to exceed the frames that the
 /// new leaders write during the isolation.
-const STALE_FRAME_COUNT: u64 = 300;
+const STALE_FRAMES_PER_PARTITION: u64 = 300;
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(40);
-const IN_FLIGHT_WAIT: Duration = Duration::from_millis(300);
+const WAIT_FOR_IN_FLIGHT_ACKS: Duration = Duration::from_millis(300);
 /// Sync delay that makes the gap between receiving a frame and persisting it observable.
 const SLOW_SYNC_DELAY: Duration = Duration::from_millis(250);
 /// Delay injected into each disk sync, so that the node always has a write in progress.
-const INJECTED_SYNC_DELAY: Duration = Duration::from_millis(25);
+const NORMAL_SYNC_DELAY: Duration = Duration::from_millis(25);
 
 /// A deposed leader and the publishes it accepted that never reached a majority.
 struct DeposedLeader {
@@ -38,20 +38,25 @@ struct DeposedLeader {
 impl DeposedLeader {
     /// Cuts the busiest leader off from the other nodes, but not from clients. Returns once new leaders acknowledge
     /// events in every lane.
-    fn depose(harness: &mut Harness) -> Result<Self, ChaosError> {
+    fn depose(harness: &mut ScenarioHarness) -> Result<Self, ChaosError> {
         let leadership = harness.wait_healthy()?;
-        let old_leader = leadership.busiest_leader().ok_or_else(|| ChaosError::violation("nobody leads"))?;
+        let old_leader =
+            leadership.node_leading_most_shards().ok_or_else(|| ChaosError::violation("nobody leads"))?;
         for other in (0..harness.cluster.node_count()).filter(|other| *other != old_leader) {
             harness.cluster.block_traffic(old_leader, other)?;
             harness.cluster.block_traffic(other, old_leader)?;
         }
         // Wait out in-flight acks, so that they are not attributed to the new leaders.
-        std::thread::sleep(IN_FLIGHT_WAIT);
+        std::thread::sleep(WAIT_FOR_IN_FLIGHT_ACKS);
         let fault_time = harness.recorder.elapsed();
-        let raw_client = RawClient::for_node(harness, old_leader)?;
+        let raw_client = RawGrpcClient::for_node(harness, old_leader)?;
         let mut pending_publishes = Vec::new();
         for partition in 0..PARTITIONS {
-            pending_publishes.extend(raw_client.flood(harness, partition, STALE_FRAME_COUNT)?);
+            pending_publishes.extend(raw_client.publish_concurrently(
+                harness,
+                partition,
+                STALE_FRAMES_PER_PARTITION,
+            )?);
         }
         harness.log_fault(format!(
             "{}, which leads {} shards, is cut off from its region and is given {} events",
@@ -60,13 +65,13 @@ impl DeposedLeader {
             pending_publishes.len()
         ));
         let ack_stall = harness.wait_acks_resume(fault_time, RECOVERY_TIMEOUT)?;
-        harness.log_stall("others lead", ack_stall);
+        harness.log_ack_stall("others lead", ack_stall);
         Ok(Self { old_leader, pending_publishes })
     }
 
     /// Waits for the publishes that the old leader accepted while it was cut off, and fails unless at least one was
     /// rejected. The old leader cannot commit on its own, so the invariants verify every publish that was acknowledged.
-    fn check_pending_publishes(self, harness: &Harness) -> Result<(), ChaosError> {
+    fn check_pending_publishes(self, harness: &ScenarioHarness) -> Result<(), ChaosError> {
         let (mut acked_count, mut rejected_count) = (0, 0);
         for publish in self.pending_publishes {
             if harness.cluster.client_runtime.join(publish)?? {
@@ -79,7 +84,7 @@ impl DeposedLeader {
             "of what it took while it was cut off, {acked_count} were acknowledged, {rejected_count} were not"
         ));
         if rejected_count == 0 {
-            return Err(ChaosError::tool_failure(
+            return Err(ChaosError::harness_failure(
                 "a node that was cut off had nothing that was never committed",
             ));
         }
@@ -91,91 +96,106 @@ impl DeposedLeader {
 /// 32).
 ///
 /// The new leader needs the deposed node for its majority, and both nodes lose power at the first acknowledgement.
-pub fn stale_frames(options: RunOptions) -> ScenarioResult {
-    Harness::run(options, three_node_spec(DiskKind::PowerLoss), PublishLoad::default(), |harness| {
-        for _ in 0..options.repeat_count(5, 1) {
-            let deposed_leader = DeposedLeader::depose(harness)?;
-            let old_leader = deposed_leader.old_leader;
-            let leadership = harness.cluster.leadership(US_REGION)?;
-            let other_nodes = harness.other_nodes(old_leader);
-            let count_led_shards = |index: &usize| leadership.shards_led_by(*index).len();
-            let new_leader = other_nodes
-                .iter()
-                .copied()
-                .max_by_key(count_led_shards)
-                .ok_or_else(|| ChaosError::tool_failure("no other node"))?;
-            let third_node = other_nodes.iter().copied().find(|index| *index != new_leader);
-            let third_node = third_node.ok_or_else(|| ChaosError::tool_failure("no third node"))?;
-            harness.cluster.node_mut(third_node).signal(Signal::STOP);
-            // Let in-flight messages arrive.
-            std::thread::sleep(Duration::from_millis(700));
-            harness
-                .cluster
-                .node(old_leader)
-                .power_fs()?
-                .set_sync_delay(Some((VOLUME_FILE_PATTERN, SLOW_SYNC_DELAY)));
-            harness.cluster.firewall.unblock_all()?;
-            harness.log_fault(format!(
-                "{} stands still: {}, which was cut off, is back as the one that {} needs",
-                harness.node_name(third_node),
-                harness.node_name(old_leader),
-                harness.node_name(new_leader)
-            ));
-            harness.wait_next_ack("us", RECOVERY_TIMEOUT)?;
-            harness.kill_abandoning_syncs(&[new_leader, old_leader])?;
-            let lost_bytes = harness.cluster.node(old_leader).power_fs()?.unsynced_bytes(VOLUME_FILE_PATTERN);
-            harness.cluster.node(old_leader).power_fs()?.set_sync_delay(None);
-            let partial_loss = PowerLoss::Partial(harness.rng.random());
-            harness.cluster.node(new_leader).power_fs()?.lose_power(partial_loss)?;
-            harness.cluster.node(old_leader).power_fs()?.lose_power(PowerLoss::All)?;
-            let power_lost_at = harness.recorder.elapsed();
-            harness.log_fault(format!(
-                "with the first ack both are gone, and {} has lost {lost_bytes} bytes",
-                harness.node_name(old_leader)
-            ));
-            harness.cluster.node_mut(third_node).signal(Signal::CONT);
-            harness.cluster.launch(old_leader)?;
-            harness.wait_acks_resume(power_lost_at, RECOVERY_TIMEOUT)?;
-            harness.log_step(format!(
-                "acks after {:.2?}",
-                harness.recorder.elapsed().saturating_sub(power_lost_at)
-            ));
-            harness.restart(&[new_leader])?;
-            deposed_leader.check_pending_publishes(harness)?;
-        }
-        Ok(())
-    })
+pub fn deposed_leader_with_stale_frames(options: RunOptions) -> ScenarioResult {
+    ScenarioHarness::run(
+        options,
+        three_node_cluster_spec(DiskKind::PowerLossFs),
+        PublishLoad::default(),
+        |harness| {
+            for _ in 0..options.repeat_count(5, 1) {
+                let deposed_leader = DeposedLeader::depose(harness)?;
+                let old_leader = deposed_leader.old_leader;
+                let leadership = harness.cluster.query_shard_leadership(US_REGION)?;
+                let other_nodes = harness.other_nodes(old_leader);
+                let count_led_shards = |index: &usize| leadership.shards_led_by(*index).len();
+                let new_leader = other_nodes
+                    .iter()
+                    .copied()
+                    .max_by_key(count_led_shards)
+                    .ok_or_else(|| ChaosError::harness_failure("no other node"))?;
+                let third_node = other_nodes.iter().copied().find(|index| *index != new_leader);
+                let third_node = third_node.ok_or_else(|| ChaosError::harness_failure("no third node"))?;
+                harness.cluster.node_mut(third_node).signal(Signal::STOP);
+                // Let in-flight messages arrive.
+                std::thread::sleep(Duration::from_millis(700));
+                harness
+                    .cluster
+                    .node(old_leader)
+                    .power_loss_fs()?
+                    .set_sync_delay(Some((VOLUME_FILE_PATTERN, SLOW_SYNC_DELAY)));
+                harness.cluster.firewall.unblock_all()?;
+                harness.log_fault(format!(
+                    "{} stands still: {}, which was cut off, is back as the one that {} needs",
+                    harness.node_name(third_node),
+                    harness.node_name(old_leader),
+                    harness.node_name(new_leader)
+                ));
+                harness.wait_next_ack("us", RECOVERY_TIMEOUT)?;
+                harness.kill_and_abandon_syncs(&[new_leader, old_leader])?;
+                let lost_bytes =
+                    harness.cluster.node(old_leader).power_loss_fs()?.unsynced_bytes(VOLUME_FILE_PATTERN);
+                harness.cluster.node(old_leader).power_loss_fs()?.set_sync_delay(None);
+                let partial_loss = PowerLossMode::RandomUnsyncedBlocks(harness.rng.random());
+                harness.cluster.node(new_leader).power_loss_fs()?.lose_power(partial_loss)?;
+                harness
+                    .cluster
+                    .node(old_leader)
+                    .power_loss_fs()?
+                    .lose_power(PowerLossMode::AllUnsyncedData)?;
+                let power_lost_at = harness.recorder.elapsed();
+                harness.log_fault(format!(
+                    "with the first ack both are gone, and {} has lost {lost_bytes} bytes",
+                    harness.node_name(old_leader)
+                ));
+                harness.cluster.node_mut(third_node).signal(Signal::CONT);
+                harness.cluster.launch(old_leader)?;
+                harness.wait_acks_resume(power_lost_at, RECOVERY_TIMEOUT)?;
+                harness.log_step(format!(
+                    "acks after {:.2?}",
+                    harness.recorder.elapsed().saturating_sub(power_lost_at)
+                ));
+                harness.restart(&[new_leader])?;
+                deposed_leader.check_pending_publishes(harness)?;
+            }
+            Ok(())
+        },
+    )
 }
 
 /// Fault 35: replay after a power loss must yield the frames that were stored last, and never a truncated one.
 pub fn power_loss_after_truncation(options: RunOptions) -> ScenarioResult {
-    Harness::run(options, three_node_spec(DiskKind::PowerLoss), PublishLoad::default(), |harness| {
-        for round in 0..options.repeat_count(6, 1) {
-            let deposed_leader = DeposedLeader::depose(harness)?;
-            let old_leader = deposed_leader.old_leader;
-            harness
-                .cluster
-                .node(old_leader)
-                .power_fs()?
-                .set_sync_delay(Some((VOLUME_FILE_PATTERN, INJECTED_SYNC_DELAY)));
-            harness.cluster.firewall.unblock_all()?;
-            let max_pause_ms = if harness.rng.random_bool(0.5) { 400 } else { 2500 };
-            harness.sleep_random(max_pause_ms);
-            // In every other round, the whole region loses power.
-            let nodes_losing_power =
-                if round % 2 == 0 { vec![old_leader] } else { harness.cluster.nodes_of(US_REGION) };
-            harness.cut_power(&nodes_losing_power)?;
-            harness.cluster.node(old_leader).power_fs()?.set_sync_delay(None);
-            let power_lost_at = harness.recorder.elapsed();
-            harness.restart(&nodes_losing_power)?;
-            harness.wait_acks_resume(power_lost_at, RECOVERY_TIMEOUT)?;
-            deposed_leader.check_pending_publishes(harness)?;
-        }
-        Ok(())
-    })
+    ScenarioHarness::run(
+        options,
+        three_node_cluster_spec(DiskKind::PowerLossFs),
+        PublishLoad::default(),
+        |harness| {
+            for round in 0..options.repeat_count(6, 1) {
+                let deposed_leader = DeposedLeader::depose(harness)?;
+                let old_leader = deposed_leader.old_leader;
+                harness
+                    .cluster
+                    .node(old_leader)
+                    .power_loss_fs()?
+                    .set_sync_delay(Some((VOLUME_FILE_PATTERN, NORMAL_SYNC_DELAY)));
+                harness.cluster.firewall.unblock_all()?;
+                let max_pause_ms = if harness.rng.random_bool(0.5) { 400 } else { 2500 };
+                harness.sleep_random(max_pause_ms);
+                // In every other round, the whole region loses power.
+                let nodes_losing_power =
+                    if round % 2 == 0 { vec![old_leader] } else { harness.cluster.nodes_of(US_REGION) };
+                harness.cut_power(&nodes_losing_power)?;
+                harness.cluster.node(old_leader).power_loss_fs()?.set_sync_delay(None);
+                let power_lost_at = harness.recorder.elapsed();
+                harness.restart(&nodes_losing_power)?;
+                harness.wait_acks_resume(power_lost_at, RECOVERY_TIMEOUT)?;
+                deposed_leader.check_pending_publishes(harness)?;
+            }
+            Ok(())
+        },
+    )
 }
 
-impl Harness {
+impl ScenarioHarness {
     /// Waits for the next ack of the region's publisher, polling at a short interval.
     fn wait_next_ack(&self, region: &str, timeout: Duration) -> Result<(), ChaosError> {
         let (acks_before, deadline) = (self.count_region_acks(region), std::time::Instant::now() + timeout);

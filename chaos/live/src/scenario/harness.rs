@@ -8,30 +8,31 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use crate::cluster::{ClusterSpec, LiveCluster};
 use crate::error::{ChaosError, Context as _};
-use crate::invariants::{AcceptedLoss, Evidence};
+use crate::invariants::{AcceptedLoss, ScenarioEvidence};
 use crate::record::{
-    EntryKind, PublishLoad, ReadProbe, Recorder, RecordingConsumer, RecordingPublisher, read_final_state,
+    HistoryEntryKind, HistoryRecorder, LinearizableReadPoller, PublishLoad, RecordingConsumer,
+    RecordingPublisher, read_final_state,
 };
 use crate::scenario::{RunOptions, ScenarioResult};
 
 /// The stream that every scenario publishes to.
 pub const STREAM: &str = "live";
 pub const PARTITIONS: u32 = 4;
-const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(120);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(120);
 const CONSUME_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The cluster and clients of a running scenario.
 #[derive(Debug)]
-pub struct Harness {
+pub struct ScenarioHarness {
     publishers: Vec<RecordingPublisher>,
     consumers: Vec<RecordingConsumer>,
-    read_probes: Vec<ReadProbe>,
-    pub recorder: Recorder,
+    read_pollers: Vec<LinearizableReadPoller>,
+    pub recorder: HistoryRecorder,
     /// Source of the scenario's random choices, seeded for reproducibility.
     pub rng: StdRng,
     /// Whether publish errors are acceptable in this scenario.
-    pub errors_allowed: bool,
+    pub publish_errors_allowed: bool,
     /// Data loss that the scenario accepts because it destroyed disks.
     pub accepted_losses: Vec<AcceptedLoss>,
     /// Whether to keep logs after a failure. Tests that expect violations clear it.
@@ -40,7 +41,7 @@ pub struct Harness {
     pub cluster: LiveCluster,
 }
 
-impl Harness {
+impl ScenarioHarness {
     /// Starts a cluster in which every region publishes and consumes, runs `scenario` and checks the invariants.
     ///
     /// # Errors
@@ -54,10 +55,10 @@ impl Harness {
     ) -> ScenarioResult {
         let mut harness = Self::start(options, spec, load)?;
         let result = scenario(&mut harness).and_then(|()| harness.evaluate());
-        let passed = result.as_ref().is_ok_and(|verdict| verdict.breaches.is_empty());
-        if !passed && harness.keep_logs_on_failure && !matches!(result, Err(ChaosError::Skip(_))) {
-            harness.cluster.keep_logs();
-            crate::print_line(&format!(
+        let passed = result.as_ref().is_ok_and(|verdict| verdict.violations.is_empty());
+        if !passed && harness.keep_logs_on_failure && !matches!(result, Err(ChaosError::ScenarioSkipped(_))) {
+            harness.cluster.kill_nodes_and_keep_logs();
+            crate::print_uncaptured_line(&format!(
                 "   configurations, logs and the record are in {}",
                 harness.cluster.dir().display()
             ));
@@ -67,15 +68,15 @@ impl Harness {
 
     fn start(options: RunOptions, spec: ClusterSpec, load: PublishLoad) -> Result<Self, ChaosError> {
         let cluster = LiveCluster::start(&ClusterSpec { seed: options.seed, ..spec })?;
-        let recorder = Recorder::create(&cluster.path("record.jsonl"))?;
+        let recorder = HistoryRecorder::create(&cluster.path_in_cluster_dir("record.jsonl"))?;
         create_stream(&cluster)?;
         let mut harness = Self {
             publishers: Vec::new(),
             consumers: Vec::new(),
-            read_probes: Vec::new(),
+            read_pollers: Vec::new(),
             recorder,
             rng: StdRng::seed_from_u64(options.seed),
-            errors_allowed: false,
+            publish_errors_allowed: false,
             accepted_losses: Vec::new(),
             keep_logs_on_failure: true,
             cluster,
@@ -97,7 +98,12 @@ impl Harness {
             )?);
         }
         for index in harness.cluster.active_nodes() {
-            harness.read_probes.push(ReadProbe::start(&harness.cluster, &harness.recorder, index, STREAM)?);
+            harness.read_pollers.push(LinearizableReadPoller::start(
+                &harness.cluster,
+                &harness.recorder,
+                index,
+                STREAM,
+            )?);
         }
         harness.wait_for_more_acks(50)?;
         Ok(harness)
@@ -117,10 +123,13 @@ impl Harness {
         self.log_entry(message.into(), false);
     }
 
-    fn log_entry(&self, message: String, counts: bool) {
-        let marker = if counts { '*' } else { ' ' };
-        crate::print_line(&format!("   {:>7.1} s {marker} {message}", self.recorder.elapsed().as_secs_f64()));
-        self.recorder.record(EntryKind::Fault { what: message, counts });
+    fn log_entry(&self, message: String, counts_as_fault: bool) {
+        let marker = if counts_as_fault { '*' } else { ' ' };
+        crate::print_uncaptured_line(&format!(
+            "   {:>7.1} s {marker} {message}",
+            self.recorder.elapsed().as_secs_f64()
+        ));
+        self.recorder.record(HistoryEntryKind::FaultOrScenarioStep { description: message, counts_as_fault });
     }
 
     /// Waits for `ack_count` further acks, over all regions.
@@ -145,7 +154,7 @@ impl Harness {
     /// Counts the acks of the region's SDK publisher.
     pub fn count_region_acks(&self, region: &str) -> u64 {
         let prefix = format!("{region}/0/");
-        self.recorder.count(|kind| matches!(kind, EntryKind::Ack { id, .. } if id.starts_with(&prefix)))
+        self.recorder.count_entries(|kind| matches!(kind, HistoryEntryKind::PublishAcked { event_id, .. } if event_id.starts_with(&prefix)))
     }
 
     /// Waits for `ack_count` further acks of the region's SDK publisher.
@@ -195,11 +204,11 @@ impl Harness {
         for region in 1..=self.region_count() {
             let endpoints = self.cluster.endpoints(region);
             let retention = self.cluster.client_runtime.run(async move {
-                let admin = crate::cluster::client(endpoints, Duration::from_secs(60))?.admin();
+                let admin = crate::cluster::build_client(endpoints, Duration::from_secs(60))?.admin();
                 admin.retention(STREAM, None).await.context("what a region keeps")
             })??;
             if retention.lanes.is_empty() {
-                return Err(ChaosError::tool_failure(format!("{} knows no lanes", retention.region)));
+                return Err(ChaosError::harness_failure(format!("{} knows no lanes", retention.region)));
             }
             if let Some(lane) = retention.lanes.iter().find(|lane| lane.first > 0) {
                 return Err(ChaosError::violation(format!(
@@ -220,7 +229,7 @@ impl Harness {
             (self.cluster.endpoints(self.cluster.node(index).region_and_node_number().0), name.to_owned());
         let create_stream_future = async move {
             let settings = StreamSettings { partitions: 1, ..StreamSettings::default() };
-            if let Ok(client) = crate::cluster::client(endpoints, Duration::from_secs(30)) {
+            if let Ok(client) = crate::cluster::build_client(endpoints, Duration::from_secs(30)) {
                 // Ignore the result, because the request's only purpose is to cause a write to the catalog.
                 let _ = client.admin().create_stream(&name, settings).await;
             }
@@ -233,21 +242,24 @@ impl Harness {
         for publisher in std::mem::take(&mut self.publishers) {
             publisher.stop(&self.cluster)?;
         }
-        for probe in std::mem::take(&mut self.read_probes) {
+        for probe in std::mem::take(&mut self.read_pollers) {
             probe.stop(&self.cluster)?;
         }
-        let final_state = read_final_state(&self.cluster, STREAM, AGREEMENT_TIMEOUT)?;
-        let stored_events =
-            final_state.regions.values().flat_map(|lanes| lanes.values().map(Vec::len)).sum::<usize>() as u64;
-        let mut evidence = Evidence {
+        let final_state = read_final_state(&self.cluster, STREAM, CONVERGENCE_TIMEOUT)?;
+        let stored_events = final_state
+            .events_by_region_and_lane
+            .values()
+            .flat_map(|lanes| lanes.values().map(Vec::len))
+            .sum::<usize>() as u64;
+        let mut evidence = ScenarioEvidence {
             history: self.recorder.entries()?,
             final_state,
-            errors_allowed: self.errors_allowed,
+            publish_errors_allowed: self.publish_errors_allowed,
             accepted_losses: self.accepted_losses.clone(),
         };
         // Wait for the consumers to catch up, because their invariant covers only events that they received.
         let deadline = Instant::now() + CONSUME_TIMEOUT;
-        while evidence.consumed_count() < stored_events && Instant::now() < deadline {
+        while evidence.consumed_event_count() < stored_events && Instant::now() < deadline {
             std::thread::sleep(POLL_INTERVAL);
             evidence.history = self.recorder.entries()?;
         }
@@ -255,13 +267,13 @@ impl Harness {
             consumer.stop(&self.cluster)?;
         }
         evidence.history = self.recorder.entries()?;
-        let (mut verdict, consumed_events) = (evidence.evaluate(), evidence.consumed_count());
-        if verdict.reads == 0 {
-            verdict.breaches.push("no node ever reported the end of the stream".to_owned());
+        let (mut verdict, consumed_events) = (evidence.evaluate(), evidence.consumed_event_count());
+        if verdict.linearizable_read_count == 0 {
+            verdict.violations.push("no node ever reported the end of the stream".to_owned());
         }
         if consumed_events < stored_events {
             verdict
-                .breaches
+                .violations
                 .push(format!("consumers were given {consumed_events} of {stored_events} events"));
         }
         Ok(verdict)
@@ -273,7 +285,7 @@ fn create_stream(cluster: &LiveCluster) -> Result<(), ChaosError> {
         (1..).zip(cluster.regions()).map(|(number, _)| cluster.endpoints(number)).collect();
     cluster.client_runtime.run(async move {
         for (index, endpoints) in endpoints.into_iter().enumerate() {
-            let admin = crate::cluster::client(endpoints, Duration::from_secs(60))?.admin();
+            let admin = crate::cluster::build_client(endpoints, Duration::from_secs(60))?.admin();
             if index == 0 {
                 let settings = StreamSettings { partitions: PARTITIONS, ..StreamSettings::default() };
                 admin.create_stream(STREAM, settings).await.context("creating the stream")?;

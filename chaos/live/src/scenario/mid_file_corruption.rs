@@ -12,28 +12,28 @@ use crate::cluster::DiskKind;
 use crate::disk::overwrite_with_random_bytes;
 use crate::error::ChaosError;
 use crate::scenario::corruption::{EventOnDisk, uncompressed_load};
-use crate::scenario::quorum::three_node_spec;
-use crate::scenario::{Harness, RunOptions, ScenarioResult};
+use crate::scenario::quorum::three_node_cluster_spec;
+use crate::scenario::{RunOptions, ScenarioHarness, ScenarioResult};
 
 /// Maximum length of the corrupted range. It is large enough to cover the headers of write rounds as well as events.
 const MAX_CORRUPT_BYTES: usize = 96 << 10;
 const MIN_CORRUPT_BYTES: usize = 512;
 /// Minimum number of intact events after the damage.
 const MIN_EVENTS_AFTER_DAMAGE: usize = 60;
-const ISOLATED_READ_TIMEOUT: Duration = Duration::from_secs(5);
+const ISOLATED_NODE_READ_TIMEOUT: Duration = Duration::from_secs(5);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub fn run(options: RunOptions) -> ScenarioResult {
-    Harness::run(options, three_node_spec(DiskKind::Plain), uncompressed_load(), |harness| {
+    ScenarioHarness::run(options, three_node_cluster_spec(DiskKind::Plain), uncompressed_load(), |harness| {
         for round in 0..options.repeat_count(6, 3) {
-            // The first three rounds stop a node gracefully, one round for each kind of node that `pick_victim`
+            // The first three rounds stop a node gracefully, one round for each kind of node that `pick_node_to_corrupt`
             // selects. Later rounds kill nodes of the three-node region.
             let is_graceful_stop = round < 3;
-            let victim = harness.pick_victim(if is_graceful_stop { round } else { round % 2 })?;
+            let victim = harness.pick_node_to_corrupt(if is_graceful_stop { round } else { round % 2 })?;
             let name = harness.node_name(victim);
             let acked_at = harness.wait_acked_and_applied(8 * MIN_EVENTS_AFTER_DAMAGE as u64)?;
             harness.sleep_random(500);
-            let extents_before = harness.extents(victim)?;
+            let extents_before = harness.lane_extents(victim)?;
             harness.cluster.node_mut(victim).signal(if is_graceful_stop {
                 Signal::TERM
             } else {
@@ -58,7 +58,7 @@ pub fn run(options: RunOptions) -> ScenarioResult {
                 harness.cluster.firewall.unblock_all()?;
             }
             harness.cluster.wait_all_ready()?;
-            let repaired_frames = harness.wait_repaired(victim)?.repaired_frames;
+            let repaired_frames = harness.wait_repaired(victim)?.repaired_frame_count;
             harness.log_step(format!(
                 "{name} gives everything as it was published; {repaired_frames} frames are repaired"
             ));
@@ -73,11 +73,11 @@ pub fn run(options: RunOptions) -> ScenarioResult {
 
 /// Checks that the node's lanes still cover the ranges in `extents_before`.
 fn check_not_truncated(
-    harness: &Harness,
+    harness: &ScenarioHarness,
     victim: usize,
     extents_before: &BTreeMap<String, LaneExtent>,
 ) -> Result<(), ChaosError> {
-    let current_extents = harness.extents(victim)?;
+    let current_extents = harness.lane_extents(victim)?;
     for (lane, previous) in extents_before {
         if current_extents
             .get(lane)
@@ -94,12 +94,12 @@ fn check_not_truncated(
 
 /// Checks that the node reads the events after the damage and withholds the damaged ones.
 fn check_reads_past_damage(
-    harness: &Harness,
+    harness: &ScenarioHarness,
     victim: usize,
     event_after_damage: &EventOnDisk,
 ) -> Result<(), ChaosError> {
     let name = harness.node_name(victim);
-    let extents = harness.extents(victim)?;
+    let extents = harness.lane_extents(victim)?;
     let extent = extents
         .get(&event_after_damage.lane)
         .ok_or_else(|| ChaosError::violation(format!("{name} has no such lane")))?;
@@ -112,8 +112,8 @@ fn check_reads_past_damage(
             event_after_damage.lane
         )));
     }
-    let read_outcome = harness.read_and_verify_events(victim, ISOLATED_READ_TIMEOUT)?;
-    let quarantined_frames = harness.damage_metrics(victim).unwrap_or_default().quarantined_frames;
+    let read_outcome = harness.read_and_verify_events(victim, ISOLATED_NODE_READ_TIMEOUT)?;
+    let quarantined_frames = harness.corruption_metrics(victim).unwrap_or_default().quarantined_frame_count;
     if read_outcome.error.is_none() || quarantined_frames == 0 {
         return Err(ChaosError::violation(format!(
             "{name} has read over what is damaged: {quarantined_frames} in quarantine"
@@ -129,17 +129,17 @@ fn check_reads_past_damage(
 /// Corrupts a byte range in the middle of a volume file, starting at an event. Returns an intact event that follows the
 /// range.
 fn corrupt_middle_of_file(
-    harness: &mut Harness,
+    harness: &mut ScenarioHarness,
     victim: usize,
     acked_at: Duration,
 ) -> Result<EventOnDisk, ChaosError> {
-    let located_events = harness.locate_events(victim, acked_at)?;
+    let located_events = harness.locate_events_on_disk(victim, acked_at)?;
     // Pick the file with the most events, or the newest on a tie.
     let mut files: Vec<&[EventOnDisk]> = located_events.chunk_by(|a, b| a.file == b.file).collect();
     files.sort_by_key(|events| events.len());
     let events = files.pop().unwrap_or_default();
     if events.len() < 4 * MIN_EVENTS_AFTER_DAMAGE {
-        return Err(ChaosError::tool_failure(format!(
+        return Err(ChaosError::harness_failure(format!(
             "only {} events lie in one file of that disk",
             events.len()
         )));

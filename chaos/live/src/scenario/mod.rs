@@ -36,10 +36,10 @@ mod wan_down;
 mod wiped_disk;
 
 pub use catalogue::{Scenario, all_scenarios};
-pub use harness::Harness;
+pub use harness::ScenarioHarness;
 
 use crate::error::ChaosError;
-use crate::invariants::Verdict;
+use crate::invariants::ScenarioVerdict;
 
 /// The options of one scenario run.
 #[derive(Clone, Copy, Debug)]
@@ -57,4 +57,4 @@ impl RunOptions {
     }
 }
 
-type ScenarioResult = Result<Verdict, ChaosError>;
+type ScenarioResult = Result<ScenarioVerdict, ChaosError>;

@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 use rand::RngExt as _;
 
 use crate::cluster::{ClusterSpec, DiskKind};
-use crate::disk::{PowerLoss, SyncReleaseMode};
+use crate::disk::{BlockedSyncOutcome, PowerLossMode};
 use crate::error::ChaosError;
 use crate::record::PublishLoad;
 use crate::scenario::quorum::US_REGION;
-use crate::scenario::{Harness, RunOptions, ScenarioResult};
+use crate::scenario::{RunOptions, ScenarioHarness, ScenarioResult};
 
 /// Path pattern that matches the volume's data files.
 pub(super) const VOLUME_FILE_PATTERN: &str = "volume/volume-";
@@ -18,25 +18,29 @@ pub(super) const SLOW_SYNC_DELAY: Duration = Duration::from_millis(120);
 /// Duration of a sync on an ordinary disk.
 const NORMAL_SYNC_DELAY: Duration = Duration::from_millis(15);
 /// Time that the kernel may need to stop a killed process's threads.
-const THREAD_EXIT_WAIT: Duration = Duration::from_millis(3);
+const WAIT_FOR_KILLED_THREADS: Duration = Duration::from_millis(3);
 const SYNC_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-fn power_loss_spec() -> ClusterSpec {
-    ClusterSpec { disk: DiskKind::PowerLoss, ..ClusterSpec::default() }
+fn power_loss_cluster_spec() -> ClusterSpec {
+    ClusterSpec { disk: DiskKind::PowerLossFs, ..ClusterSpec::default() }
 }
 
-impl Harness {
+impl ScenarioHarness {
     /// Randomly chooses between losing all unsynced data and losing part of it.
-    pub(super) fn random_power_loss(&mut self) -> PowerLoss {
-        if self.rng.random_bool(0.4) { PowerLoss::All } else { PowerLoss::Partial(self.rng.random()) }
+    pub(super) fn random_power_loss_mode(&mut self) -> PowerLossMode {
+        if self.rng.random_bool(0.4) {
+            PowerLossMode::AllUnsyncedData
+        } else {
+            PowerLossMode::RandomUnsyncedBlocks(self.rng.random())
+        }
     }
 
     /// Simulates a simultaneous power loss on the given nodes.
     pub(super) fn cut_power(&mut self, indices: &[usize]) -> Result<(), ChaosError> {
-        self.kill_abandoning_syncs(indices)?;
+        self.kill_and_abandon_syncs(indices)?;
         for index in indices {
-            let power_loss_mode = self.random_power_loss();
-            let power_fs = self.cluster.node(*index).power_fs()?;
+            let power_loss_mode = self.random_power_loss_mode();
+            let power_fs = self.cluster.node(*index).power_loss_fs()?;
             let (volume_bytes, total_bytes) =
                 (power_fs.unsynced_bytes(VOLUME_FILE_PATTERN), power_fs.unsynced_bytes(""));
             power_fs.lose_power(power_loss_mode)?;
@@ -49,15 +53,15 @@ impl Harness {
     }
 
     /// Kills the given nodes simultaneously and abandons their in-progress syncs.
-    pub(super) fn kill_abandoning_syncs(&mut self, indices: &[usize]) -> Result<(), ChaosError> {
+    pub(super) fn kill_and_abandon_syncs(&mut self, indices: &[usize]) -> Result<(), ChaosError> {
         for index in indices {
             self.cluster.node_mut(*index).signal(rustix::process::Signal::KILL);
         }
         // Wait until the killed processes' threads have stopped. A power loss makes blocked syncs return without
         // effect, and a running thread would take that for success.
-        std::thread::sleep(THREAD_EXIT_WAIT);
+        std::thread::sleep(WAIT_FOR_KILLED_THREADS);
         for index in indices {
-            self.cluster.node(*index).power_fs()?.begin_power_loss();
+            self.cluster.node(*index).power_loss_fs()?.begin_power_loss();
         }
         for index in indices {
             self.cluster.node_mut(*index).wait_for_exit(Duration::from_secs(30))?;
@@ -68,19 +72,22 @@ impl Harness {
     /// Kills the node while it is blocked in a volume sync, so that its last write is not durable.
     pub(super) fn kill_during_volume_sync(&mut self, index: usize) -> Result<(), ChaosError> {
         // Slow the disk down first, so that events accumulate into one large write.
-        self.cluster.node(index).power_fs()?.set_sync_delay(Some((VOLUME_FILE_PATTERN, SLOW_SYNC_DELAY)));
+        self.cluster
+            .node(index)
+            .power_loss_fs()?
+            .set_sync_delay(Some((VOLUME_FILE_PATTERN, SLOW_SYNC_DELAY)));
         std::thread::sleep(2 * SLOW_SYNC_DELAY);
-        self.cluster.node(index).power_fs()?.set_sync_delay(None);
+        self.cluster.node(index).power_loss_fs()?.set_sync_delay(None);
         self.kill_during_next_sync(index, VOLUME_FILE_PATTERN)
     }
 
     /// Kills the node while it is blocked in a sync of a path that contains `pattern`.
     pub(super) fn kill_during_next_sync(&mut self, index: usize, pattern: &str) -> Result<(), ChaosError> {
-        self.cluster.node(index).power_fs()?.block_syncs(pattern);
+        self.cluster.node(index).power_loss_fs()?.block_syncs(pattern);
         let deadline = Instant::now() + SYNC_WAIT_TIMEOUT;
-        while self.cluster.node(index).power_fs()?.blocked_sync_count() == 0 {
+        while self.cluster.node(index).power_loss_fs()?.blocked_sync_count() == 0 {
             if Instant::now() > deadline {
-                return Err(ChaosError::tool_failure(format!(
+                return Err(ChaosError::harness_failure(format!(
                     "no sync of {pattern} comes that could be held"
                 )));
             }
@@ -89,23 +96,23 @@ impl Harness {
         // Let more events arrive, none of which may be acknowledged.
         self.sleep_random(60);
         self.cluster.node_mut(index).signal(rustix::process::Signal::KILL);
-        self.cluster.node(index).power_fs()?.release_syncs(SyncReleaseMode::Abandon);
+        self.cluster.node(index).power_loss_fs()?.release_syncs(BlockedSyncOutcome::SucceedWithoutSync);
         self.cluster.node_mut(index).wait_for_exit(Duration::from_secs(30))
     }
 }
 
 /// Fault 1: all nodes of all regions lose power simultaneously, right after an ack.
 pub fn power_loss_after_acks(options: RunOptions) -> ScenarioResult {
-    cut_power_after_acks(options, power_loss_spec())
+    cut_power_after_acks(options, power_loss_cluster_spec())
 }
 
 /// Cuts the power of all nodes just after acknowledgements, in a region of three replicas.
-pub fn power_cut_with_replicas(options: RunOptions) -> ScenarioResult {
-    cut_power_after_acks(options, ClusterSpec::replicated_region_with_mirror(3, DiskKind::PowerLoss))
+pub fn power_loss_after_acks_replicated(options: RunOptions) -> ScenarioResult {
+    cut_power_after_acks(options, ClusterSpec::replicated_region_with_mirror(3, DiskKind::PowerLossFs))
 }
 
 fn cut_power_after_acks(options: RunOptions, spec: ClusterSpec) -> ScenarioResult {
-    Harness::run(options, spec, PublishLoad::default(), |harness| {
+    ScenarioHarness::run(options, spec, PublishLoad::default(), |harness| {
         let all_nodes: Vec<usize> = (0..harness.cluster.node_count()).collect();
         for _ in 0..options.repeat_count(8, 2) {
             // Delay syncs, because a disk with no write in progress has nothing to lose.
@@ -113,14 +120,14 @@ fn cut_power_after_acks(options: RunOptions, spec: ClusterSpec) -> ScenarioResul
                 harness
                     .cluster
                     .node(*index)
-                    .power_fs()?
+                    .power_loss_fs()?
                     .set_sync_delay(Some((VOLUME_FILE_PATTERN, NORMAL_SYNC_DELAY)));
             }
             harness.sleep_random(700);
             harness.wait_for_more_acks(1)?;
             harness.cut_power(&all_nodes)?;
             for index in &all_nodes {
-                harness.cluster.node(*index).power_fs()?.set_sync_delay(None);
+                harness.cluster.node(*index).power_loss_fs()?.set_sync_delay(None);
             }
             harness.restart(&all_nodes)?;
             harness.wait_for_more_acks(30)?;
@@ -131,17 +138,17 @@ fn cut_power_after_acks(options: RunOptions, spec: ClusterSpec) -> ScenarioResul
 }
 
 /// Fault 7: one node loses power during a sync, which leaves its last write partly on disk.
-pub fn torn_tail(options: RunOptions) -> ScenarioResult {
+pub fn power_loss_with_torn_write(options: RunOptions) -> ScenarioResult {
     let load = PublishLoad { padding_bytes: 3000, ..PublishLoad::default() };
-    Harness::run(options, power_loss_spec(), load, |harness| {
+    ScenarioHarness::run(options, power_loss_cluster_spec(), load, |harness| {
         for round in 0..options.repeat_count(10, 2) as usize {
             let victim = round % harness.cluster.node_count();
             harness.sleep_random(300);
             harness.kill_during_volume_sync(victim)?;
             let seed = harness.rng.random();
-            let power_fs = harness.cluster.node(victim).power_fs()?;
+            let power_fs = harness.cluster.node(victim).power_loss_fs()?;
             let unsynced_bytes = power_fs.unsynced_bytes(VOLUME_FILE_PATTERN);
-            power_fs.lose_power(PowerLoss::Partial(seed))?;
+            power_fs.lose_power(PowerLossMode::RandomUnsyncedBlocks(seed))?;
             harness.log_fault(format!(
                 "{} torn within a round of {unsynced_bytes} bytes",
                 harness.cluster.node(victim).name
@@ -156,15 +163,16 @@ pub fn torn_tail(options: RunOptions) -> ScenarioResult {
 /// Fault 37: a node is killed after a write but before its fsync. The node restarts, reads the unsynced write from the
 /// page cache, and then loses power.
 pub fn power_loss_before_sync(options: RunOptions) -> ScenarioResult {
-    Harness::run(options, power_loss_spec(), PublishLoad::default(), |harness| {
+    ScenarioHarness::run(options, power_loss_cluster_spec(), PublishLoad::default(), |harness| {
         for round in 0..options.repeat_count(6, 2) as usize {
             let victim = round % harness.cluster.node_count();
             let region = harness.cluster.regions()[victim].clone();
             harness.sleep_random(300);
             harness.kill_during_volume_sync(victim)?;
-            let unsynced_bytes = harness.cluster.node(victim).power_fs()?.unsynced_bytes(VOLUME_FILE_PATTERN);
+            let unsynced_bytes =
+                harness.cluster.node(victim).power_loss_fs()?.unsynced_bytes(VOLUME_FILE_PATTERN);
             if unsynced_bytes == 0 {
-                return Err(ChaosError::tool_failure(
+                return Err(ChaosError::harness_failure(
                     "a node that was killed within a sync left nothing unsynced",
                 ));
             }
@@ -177,7 +185,7 @@ pub fn power_loss_before_sync(options: RunOptions) -> ScenarioResult {
             // discards the page cache.
             harness.wait_for_region_acks(&region, 5, Duration::from_secs(60))?;
             harness.cluster.kill(&[victim])?;
-            harness.cluster.node(victim).power_fs()?.lose_power(PowerLoss::All)?;
+            harness.cluster.node(victim).power_loss_fs()?.lose_power(PowerLossMode::AllUnsyncedData)?;
             harness.log_fault(format!("{region} loses power after its restart"));
             harness.restart(&[victim])?;
         }
@@ -189,9 +197,9 @@ pub fn power_loss_before_sync(options: RunOptions) -> ScenarioResult {
 /// are killed between a write and its sync. They restart and find the write in their page caches. Then all three
 /// replicas lose power.
 pub fn power_loss_before_sync_replicated(options: RunOptions) -> ScenarioResult {
-    Harness::run(
+    ScenarioHarness::run(
         options,
-        ClusterSpec::replicated_region_with_mirror(3, DiskKind::PowerLoss),
+        ClusterSpec::replicated_region_with_mirror(3, DiskKind::PowerLossFs),
         PublishLoad::default(),
         |harness| {
             let us_nodes = harness.cluster.nodes_of(US_REGION);
@@ -207,7 +215,7 @@ pub fn power_loss_before_sync_replicated(options: RunOptions) -> ScenarioResult 
                 let mut unsynced_bytes = 0;
                 for victim in &victims {
                     unsynced_bytes +=
-                        harness.cluster.node(*victim).power_fs()?.unsynced_bytes(VOLUME_FILE_PATTERN);
+                        harness.cluster.node(*victim).power_loss_fs()?.unsynced_bytes(VOLUME_FILE_PATTERN);
                 }
                 harness.log_fault(format!(
                     "two of three killed before their sync: {unsynced_bytes} bytes in the page caches"
@@ -217,7 +225,11 @@ pub fn power_loss_before_sync_replicated(options: RunOptions) -> ScenarioResult 
                 harness.wait_for_region_acks("us", 20, Duration::from_secs(60))?;
                 harness.cluster.kill(&us_nodes)?;
                 for index in &us_nodes {
-                    harness.cluster.node(*index).power_fs()?.lose_power(PowerLoss::All)?;
+                    harness
+                        .cluster
+                        .node(*index)
+                        .power_loss_fs()?
+                        .lose_power(PowerLossMode::AllUnsyncedData)?;
                 }
                 harness.log_fault("all three lose power after their restart");
                 harness.restart(&us_nodes)?;

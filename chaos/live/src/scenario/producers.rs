@@ -6,23 +6,23 @@ use std::time::{Duration, Instant};
 use meridian_sdk::v1::Producer;
 
 use crate::cluster::{ClusterSpec, DiskKind};
-use crate::disk::{PowerLoss, SyncReleaseMode};
+use crate::disk::{BlockedSyncOutcome, PowerLossMode};
 use crate::error::ChaosError;
 use crate::record::PublishLoad;
-use crate::scenario::raw::{BatchResult, LaneOffset, RawClient};
-use crate::scenario::{Harness, RunOptions, ScenarioResult};
+use crate::scenario::raw::{LaneAndOffset, PublishBatchResult, RawGrpcClient};
+use crate::scenario::{RunOptions, ScenarioHarness, ScenarioResult};
 
 const EVENTS_PER_BATCH: u64 = 3;
 const VOLUME_FILE_PATTERN: &str = "volume/volume-";
 
-pub(super) fn expect_acked(result: BatchResult) -> Result<Vec<LaneOffset>, ChaosError> {
+pub(super) fn expect_acked(result: PublishBatchResult) -> Result<Vec<LaneAndOffset>, ChaosError> {
     result.map_err(|rejection| ChaosError::violation(format!("a producer in order is refused: {rejection}")))
 }
 
 pub(super) fn check_same_positions(
     label: &str,
-    original_positions: &[LaneOffset],
-    retried_positions: &[LaneOffset],
+    original_positions: &[LaneAndOffset],
+    retried_positions: &[LaneAndOffset],
 ) -> Result<(), ChaosError> {
     if original_positions == retried_positions {
         Ok(())
@@ -35,10 +35,10 @@ pub(super) fn check_same_positions(
 
 /// Tests that a retried batch is stored once, at its original offsets (fault 17 in docs/internals/invariants.md).
 pub fn retry_stored_batch(options: RunOptions) -> ScenarioResult {
-    let spec = ClusterSpec { disk: DiskKind::PowerLoss, ..ClusterSpec::default() };
-    Harness::run(options, spec, PublishLoad::default(), |harness| {
+    let spec = ClusterSpec { disk: DiskKind::PowerLossFs, ..ClusterSpec::default() };
+    ScenarioHarness::run(options, spec, PublishLoad::default(), |harness| {
         let us_node = harness.cluster.first_node_of("us")?;
-        let raw_client = RawClient::new(harness, 1)?;
+        let raw_client = RawGrpcClient::new(harness, 1)?;
         let (id, epoch) = raw_client.init_producer(harness)?;
         let mut sequence = 0;
         for round in 0..options.repeat_count(4, 1) {
@@ -55,7 +55,7 @@ pub fn retry_stored_batch(options: RunOptions) -> ScenarioResult {
             )?;
             harness.cluster.kill(&[us_node])?;
             if round % 2 == 1 {
-                harness.cluster.node(us_node).power_fs()?.lose_power(PowerLoss::All)?;
+                harness.cluster.node(us_node).power_loss_fs()?.lose_power(PowerLossMode::AllUnsyncedData)?;
             }
             harness.log_fault("us restarts between a batch and its retry");
             harness.restart(&[us_node])?;
@@ -76,7 +76,7 @@ pub fn retry_stored_batch(options: RunOptions) -> ScenarioResult {
             if original_ack.is_finished() || duplicate.is_finished() {
                 return Err(ChaosError::violation("a batch is answered before it is synced"));
             }
-            harness.cluster.node(us_node).power_fs()?.release_syncs(SyncReleaseMode::Sync);
+            harness.cluster.node(us_node).power_loss_fs()?.release_syncs(BlockedSyncOutcome::Proceed);
             let original_ack = expect_acked(harness.cluster.client_runtime.join(original_ack)??)?;
             check_same_positions(
                 "both tries",
@@ -91,12 +91,16 @@ pub fn retry_stored_batch(options: RunOptions) -> ScenarioResult {
             let interrupted_send = raw_client.send(harness, &batch)?;
             std::thread::sleep(Duration::from_millis(300));
             harness.cluster.node_mut(us_node).signal(rustix::process::Signal::KILL);
-            harness.cluster.node(us_node).power_fs()?.release_syncs(SyncReleaseMode::Abandon);
+            harness
+                .cluster
+                .node(us_node)
+                .power_loss_fs()?
+                .release_syncs(BlockedSyncOutcome::SucceedWithoutSync);
             harness.cluster.node_mut(us_node).wait_for_exit(Duration::from_secs(30))?;
             if let Ok(Ok(Ok(positions))) = harness.cluster.client_runtime.join(interrupted_send) {
                 return Err(ChaosError::violation(format!("acknowledged without a sync: {positions:?}")));
             }
-            harness.cluster.node(us_node).power_fs()?.lose_power(PowerLoss::All)?;
+            harness.cluster.node(us_node).power_loss_fs()?.lose_power(PowerLossMode::AllUnsyncedData)?;
             harness.log_fault("power is lost under a batch");
             harness.restart(&[us_node])?;
             let original_positions = expect_acked(raw_client.publish(harness, &batch)?)?;
@@ -111,13 +115,13 @@ pub fn retry_stored_batch(options: RunOptions) -> ScenarioResult {
 }
 
 /// Blocks the node's volume syncs and waits until one is blocked.
-pub(super) fn block_volume_sync(harness: &Harness, index: usize) -> Result<(), ChaosError> {
-    let power_fs = harness.cluster.node(index).power_fs()?;
+pub(super) fn block_volume_sync(harness: &ScenarioHarness, index: usize) -> Result<(), ChaosError> {
+    let power_fs = harness.cluster.node(index).power_loss_fs()?;
     power_fs.block_syncs(VOLUME_FILE_PATTERN);
     let deadline = Instant::now() + Duration::from_secs(20);
     while power_fs.blocked_sync_count() == 0 {
         if Instant::now() > deadline {
-            return Err(ChaosError::tool_failure("no sync comes that could be held"));
+            return Err(ChaosError::harness_failure("no sync comes that could be held"));
         }
         std::thread::sleep(Duration::from_millis(1));
     }
@@ -126,12 +130,12 @@ pub(super) fn block_volume_sync(harness: &Harness, index: usize) -> Result<(), C
 
 /// Fault 18: a producer with an outdated epoch must be rejected with FENCED.
 pub fn reject_outdated_producer_epoch(options: RunOptions) -> ScenarioResult {
-    Harness::run(options, ClusterSpec::default(), PublishLoad::default(), |harness| {
+    ScenarioHarness::run(options, ClusterSpec::default(), PublishLoad::default(), |harness| {
         let us_node = harness.cluster.first_node_of("us")?;
-        let raw_client = RawClient::new(harness, 1)?;
+        let raw_client = RawGrpcClient::new(harness, 1)?;
         for round in 0..options.repeat_count(4, 1) {
             let (id, epoch) = raw_client.init_producer(harness)?;
-            let send_batch = |harness: &Harness, epoch, sequence| {
+            let send_batch = |harness: &ScenarioHarness, epoch, sequence| {
                 let batch = raw_client.build_batch(
                     &harness.recorder,
                     Some(Producer { id, epoch, sequence }),

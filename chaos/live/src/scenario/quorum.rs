@@ -2,36 +2,36 @@
 
 use std::time::{Duration, Instant};
 
-use crate::cluster::{ClusterSpec, DiskKind, Leadership};
+use crate::cluster::{ClusterSpec, DiskKind, ShardLeadership};
 use crate::error::ChaosError;
-use crate::invariants::longest_stall;
-use crate::scenario::Harness;
+use crate::invariants::longest_publisher_stall;
+use crate::scenario::ScenarioHarness;
 
 /// Number of the region that has several nodes.
 pub const US_REGION: u8 = 1;
-const HEALTH_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+const REGION_HEALTHY_TIMEOUT: Duration = Duration::from_secs(60);
 /// A lane counts as available if it had an ack within this time.
-const RECENT_ACK_WINDOW: Duration = Duration::from_millis(400);
+const MAX_RECENT_ACK_AGE: Duration = Duration::from_millis(400);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Returns a cluster spec with a three-node region and a second region that mirrors it.
-pub fn three_node_spec(disk: DiskKind) -> ClusterSpec {
+pub fn three_node_cluster_spec(disk: DiskKind) -> ClusterSpec {
     ClusterSpec::replicated_region_with_mirror(3, disk)
 }
 
-impl Harness {
+impl ScenarioHarness {
     pub(super) fn node_name(&self, index: usize) -> String {
         self.cluster.node(index).name.clone()
     }
 
     /// Waits until the region's nodes agree on all leaders.
-    pub(super) fn wait_healthy(&self) -> Result<Leadership, ChaosError> {
-        self.cluster.wait_healthy(US_REGION, HEALTH_WAIT_TIMEOUT)
+    pub(super) fn wait_healthy(&self) -> Result<ShardLeadership, ChaosError> {
+        self.cluster.wait_healthy(US_REGION, REGION_HEALTHY_TIMEOUT)
     }
 
     /// Waits until the region is healthy and returns the node that leads the most shards.
-    pub(super) fn wait_for_busiest_leader(&self) -> Result<usize, ChaosError> {
-        self.wait_healthy()?.busiest_leader().ok_or_else(|| ChaosError::violation("nobody leads"))
+    pub(super) fn wait_for_node_leading_most_shards(&self) -> Result<usize, ChaosError> {
+        self.wait_healthy()?.node_leading_most_shards().ok_or_else(|| ChaosError::violation("nobody leads"))
     }
 
     /// Returns the region's nodes other than `excluded`.
@@ -40,8 +40,8 @@ impl Harness {
     }
 
     /// Returns the longest time without an ack in any lane of the region's publisher, from `since` onwards.
-    pub(super) fn longest_stall_since(&self, since: Duration) -> Result<Duration, ChaosError> {
-        Ok(longest_stall(&self.recorder.entries()?, "us/0", since, self.recorder.elapsed()))
+    pub(super) fn longest_ack_stall_since(&self, since: Duration) -> Result<Duration, ChaosError> {
+        Ok(longest_publisher_stall(&self.recorder.entries()?, "us/0", since, self.recorder.elapsed()))
     }
 
     /// Waits until every lane of the region's publisher has acks later than `since`. Returns the longest stall.
@@ -56,18 +56,18 @@ impl Harness {
         let deadline = Instant::now() + timeout;
         loop {
             let now = self.recorder.elapsed();
-            // Wait twice `RECENT_ACK_WINDOW`, so that an ack in flight at the time of the fault does not count as
+            // Wait twice `MAX_RECENT_ACK_AGE`, so that an ack in flight at the time of the fault does not count as
             // recovery.
-            if now > since + 2 * RECENT_ACK_WINDOW {
+            if now > since + 2 * MAX_RECENT_ACK_AGE {
                 let entries = self.recorder.entries()?;
                 // The region has recovered if every lane has a recent ack, because any recent ack was sent after the
                 // fault.
-                if longest_stall(&entries, "us/0", now, now) < RECENT_ACK_WINDOW {
-                    return Ok(longest_stall(&entries, "us/0", since, now));
+                if longest_publisher_stall(&entries, "us/0", now, now) < MAX_RECENT_ACK_AGE {
+                    return Ok(longest_publisher_stall(&entries, "us/0", since, now));
                 }
             }
             if Instant::now() > deadline {
-                let stall_duration = self.longest_stall_since(since)?;
+                let stall_duration = self.longest_ack_stall_since(since)?;
                 return Err(ChaosError::violation(format!(
                     "a lane has no acknowledgement for {stall_duration:.1?}, the fault being {:.1?} ago",
                     now.saturating_sub(since)
@@ -90,7 +90,7 @@ impl Harness {
     }
 
     /// Logs and records the duration of a stall.
-    pub(super) fn log_stall(&self, label: &str, stall: Duration) {
+    pub(super) fn log_ack_stall(&self, label: &str, stall: Duration) {
         self.log_step(format!("{label}: {:.2} s without an ack", stall.as_secs_f64()));
     }
 }

@@ -13,22 +13,22 @@ use tokio::task::JoinHandle;
 use tonic::transport::Endpoint;
 
 use crate::error::{ChaosError, Context as _};
-use crate::record::{EntryKind, RAW_CLIENT_PADDING, Recorder, lane_name};
-use crate::scenario::Harness;
+use crate::record::{HistoryEntryKind, HistoryRecorder, RAW_CLIENT_VALUE_PADDING, lane_name};
+use crate::scenario::ScenarioHarness;
 use crate::scenario::harness::STREAM;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(40);
-/// The publisher number that a `RawClient` puts in its event IDs, to distinguish them from those of the SDK publisher,
+/// The publisher number that a `RawGrpcClient` puts in its event IDs, to distinguish them from those of the SDK publisher,
 /// which uses 0.
-const RAW_PUBLISHER_NUMBER: u32 = 1;
+const RAW_CLIENT_PUBLISHER_NUMBER: u32 = 1;
 
 /// An event's lane name and offset.
-pub type LaneOffset = (String, u64);
+pub type LaneAndOffset = (String, u64);
 /// The positions of a batch's events, or the error that rejected it.
-pub type BatchResult = Result<Vec<LaneOffset>, String>;
+pub type PublishBatchResult = Result<Vec<LaneAndOffset>, String>;
 
 /// A client that sends hand-built requests to one node.
-pub struct RawClient {
+pub struct RawGrpcClient {
     endpoint: String,
     publisher_name: String,
     next_event_number: AtomicU64,
@@ -36,37 +36,37 @@ pub struct RawClient {
 
 /// A publish request with unique event IDs, which can be sent repeatedly.
 #[derive(Clone, Debug)]
-pub struct Batch {
+pub struct RawPublishBatch {
     event_ids: Vec<String>,
     request: PublishRequest,
 }
 
-impl RawClient {
+impl RawGrpcClient {
     /// Creates a client for the first node of `region`.
-    pub fn new(harness: &Harness, region: u8) -> Result<Self, ChaosError> {
+    pub fn new(harness: &ScenarioHarness, region: u8) -> Result<Self, ChaosError> {
         let endpoint = harness.cluster.endpoints(region).into_iter().next();
-        let endpoint = endpoint.ok_or_else(|| ChaosError::tool_failure("a region without nodes"))?;
+        let endpoint = endpoint.ok_or_else(|| ChaosError::harness_failure("a region without nodes"))?;
         let history_len = harness.recorder.entries()?.len();
         let publisher_name = format!(
-            "{}/{RAW_PUBLISHER_NUMBER}-{history_len}",
+            "{}/{RAW_CLIENT_PUBLISHER_NUMBER}-{history_len}",
             harness.cluster.regions()[usize::from(region) - 1]
         );
         Ok(Self { endpoint, publisher_name, next_event_number: AtomicU64::new(0) })
     }
 
     /// Creates a client for the node at `index`.
-    pub fn for_node(harness: &Harness, index: usize) -> Result<Self, ChaosError> {
+    pub fn for_node(harness: &ScenarioHarness, index: usize) -> Result<Self, ChaosError> {
         let raw_client = Self::new(harness, harness.cluster.node(index).region_and_node_number().0)?;
         Ok(Self { endpoint: harness.cluster.endpoint(index), ..raw_client })
     }
 
     /// Sends all further requests to the node at `index`.
-    pub fn switch_to(&mut self, harness: &Harness, index: usize) {
+    pub fn switch_to_node(&mut self, harness: &ScenarioHarness, index: usize) {
         self.endpoint = harness.cluster.endpoint(index);
     }
 
     /// Registers a new producer and returns its ID and epoch.
-    pub fn init_producer(&self, harness: &Harness) -> Result<(i64, i32), ChaosError> {
+    pub fn init_producer(&self, harness: &ScenarioHarness) -> Result<(i64, i32), ChaosError> {
         let endpoint = self.endpoint.clone();
         harness.cluster.client_runtime.run(async move {
             let mut client = connect(endpoint).await?;
@@ -77,27 +77,32 @@ impl RawClient {
     }
 
     /// Builds a batch for partition 0 and records its events as sent.
-    pub fn build_batch(&self, recorder: &Recorder, producer: Option<Producer>, events: u64) -> Batch {
+    pub fn build_batch(
+        &self,
+        recorder: &HistoryRecorder,
+        producer: Option<Producer>,
+        events: u64,
+    ) -> RawPublishBatch {
         self.batch_for_partition(recorder, 0, producer, events)
     }
 
     /// Builds a batch for `partition` and records its events as sent.
     pub fn batch_for_partition(
         &self,
-        recorder: &Recorder,
+        recorder: &HistoryRecorder,
         partition: u32,
         producer: Option<Producer>,
         events: u64,
-    ) -> Batch {
+    ) -> RawPublishBatch {
         let first_number = self.next_event_number.fetch_add(events, Ordering::Relaxed);
         let event_ids: Vec<String> = (first_number..first_number + events)
             .map(|number| format!("{}/{number}", self.publisher_name))
             .collect();
         for id in &event_ids {
-            recorder.record(EntryKind::Call { id: id.clone(), key: String::new() });
+            recorder.record(HistoryEntryKind::PublishRequested { event_id: id.clone(), key: String::new() });
         }
         let events = event_ids.iter().map(|id| Event {
-            value: Some(format!("{id} {RAW_CLIENT_PADDING}").into()),
+            value: Some(format!("{id} {RAW_CLIENT_VALUE_PADDING}").into()),
             partition: Some(partition),
             ..Event::default()
         });
@@ -109,15 +114,15 @@ impl RawClient {
             producer,
             ..PublishRequest::default()
         };
-        Batch { event_ids, request }
+        RawPublishBatch { event_ids, request }
     }
 
     /// Sends a batch in the background and returns the task.
     pub fn send(
         &self,
-        harness: &Harness,
-        batch: &Batch,
-    ) -> Result<JoinHandle<Result<BatchResult, ChaosError>>, ChaosError> {
+        harness: &ScenarioHarness,
+        batch: &RawPublishBatch,
+    ) -> Result<JoinHandle<Result<PublishBatchResult, ChaosError>>, ChaosError> {
         let (endpoint, batch, recorder) = (self.endpoint.clone(), batch.clone(), harness.recorder.clone());
         harness.cluster.client_runtime.spawn(async move {
             let client = connect(endpoint).await?;
@@ -127,9 +132,9 @@ impl RawClient {
 
     /// Sends `events` events concurrently over one connection, each in its own batch and from its own publisher.
     /// Returns one task per event, which reports whether the event was acknowledged.
-    pub fn flood(
+    pub fn publish_concurrently(
         &self,
-        harness: &Harness,
+        harness: &ScenarioHarness,
         partition: u32,
         events: u64,
     ) -> Result<Vec<JoinHandle<Result<bool, ChaosError>>>, ChaosError> {
@@ -159,12 +164,19 @@ impl RawClient {
     }
 
     /// Sends a batch and waits for the response.
-    pub fn publish(&self, harness: &Harness, batch: &Batch) -> Result<BatchResult, ChaosError> {
+    pub fn publish(
+        &self,
+        harness: &ScenarioHarness,
+        batch: &RawPublishBatch,
+    ) -> Result<PublishBatchResult, ChaosError> {
         harness.cluster.client_runtime.join(self.send(harness, batch)?)?
     }
 
     /// Publishes one event without a producer ID.
-    pub fn publish_without_producer(&self, harness: &Harness) -> Result<BatchResult, ChaosError> {
+    pub fn publish_without_producer_id(
+        &self,
+        harness: &ScenarioHarness,
+    ) -> Result<PublishBatchResult, ChaosError> {
         let batch = self.build_batch(&harness.recorder, None, 1);
         self.publish(harness, &batch)
     }
@@ -172,10 +184,10 @@ impl RawClient {
 
 async fn publish(
     mut client: EventServiceClient<tonic::transport::Channel>,
-    batch: Batch,
-    recorder: Recorder,
-) -> BatchResult {
-    let outcome: BatchResult = match client.publish(batch.request).await {
+    batch: RawPublishBatch,
+    recorder: HistoryRecorder,
+) -> PublishBatchResult {
+    let outcome: PublishBatchResult = match client.publish(batch.request).await {
         Ok(response) => {
             response.into_inner().results.into_iter().map(|result| to_lane_offset(result.result)).collect()
         }
@@ -184,8 +196,14 @@ async fn publish(
         }
     };
     if let Ok(positions) = &outcome {
-        for (id, (lane, offset)) in batch.event_ids.into_iter().zip(positions.clone()) {
-            recorder.record(EntryKind::Ack { id, lane, offset, hlc: 0, duplicate: false });
+        for (event_id, (lane, offset)) in batch.event_ids.into_iter().zip(positions.clone()) {
+            recorder.record(HistoryEntryKind::PublishAcked {
+                event_id,
+                lane,
+                offset,
+                hlc: 0,
+                duplicate: false,
+            });
         }
     }
     outcome
@@ -197,7 +215,7 @@ async fn connect(endpoint: String) -> Result<EventServiceClient<tonic::transport
     Ok(EventServiceClient::new(channel))
 }
 
-fn to_lane_offset(response: Option<EventOutcome>) -> Result<LaneOffset, String> {
+fn to_lane_offset(response: Option<EventOutcome>) -> Result<LaneAndOffset, String> {
     match response {
         Some(EventOutcome::Position(position)) => {
             let lane = position.lane.as_ref().map(Lane::try_from);

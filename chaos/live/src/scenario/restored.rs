@@ -15,26 +15,26 @@ use rand::seq::SliceRandom as _;
 use crate::cluster::{ClusterSpec, CommandOutput};
 use crate::error::{ChaosError, Context as _};
 use crate::invariants::AcceptedLoss;
-use crate::record::{EntryKind, PublishLoad, StoredEvent, read_node};
+use crate::record::{HistoryEntryKind, PublishLoad, StoredEvent, read_stream_from_node};
 use crate::scenario::harness::{PARTITIONS, STREAM};
 use crate::scenario::quorum::US_REGION;
-use crate::scenario::raw::RawClient;
-use crate::scenario::{Harness, RunOptions, ScenarioResult};
-use crate::shell::run as shell;
+use crate::scenario::raw::RawGrpcClient;
+use crate::scenario::{RunOptions, ScenarioHarness, ScenarioResult};
+use crate::shell::run_program as shell;
 
 /// Number of the region's nodes that lose their disks.
 const LOST_DISK_COUNT: usize = 2;
-const RESTORE_ROUNDS: u8 = 2;
+const RESTORE_REPETITIONS: u8 = 2;
 /// Error reason when the catalog has no majority.
-const CATALOG_UNAVAILABLE: &str = "CATALOG_UNAVAILABLE";
+const CATALOG_UNAVAILABLE_REASON: &str = "CATALOG_UNAVAILABLE";
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
-const NO_ACK_PERIOD: Duration = Duration::from_secs(3);
+const NO_ACK_CHECK_DURATION: Duration = Duration::from_secs(3);
 /// Time for which a manual workaround is watched to confirm that it fails.
-const WORKAROUND_WATCH_DURATION: Duration = Duration::from_secs(12);
-const RESUME_TIMEOUT: Duration = Duration::from_secs(90);
-const REJECTION_TIMEOUT: Duration = Duration::from_secs(40);
+const WORKAROUND_FAILURE_CHECK_DURATION: Duration = Duration::from_secs(12);
+const PUBLISH_RESUME_TIMEOUT: Duration = Duration::from_secs(90);
+const OPERATOR_ACTION_TIMEOUT: Duration = Duration::from_secs(40);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-const SEND_INTERVAL: Duration = Duration::from_millis(300);
+const PUBLISH_ATTEMPT_INTERVAL: Duration = Duration::from_millis(300);
 
 /// The permanent loss of two nodes' disks in one region.
 struct DiskLoss {
@@ -53,13 +53,13 @@ fn cluster_spec(spare_node_count: u8) -> ClusterSpec {
 
 /// Destroys two of a region's disks and restores the region under load, then does the same to the restored region.
 pub fn restore_under_load(options: RunOptions) -> ScenarioResult {
-    Harness::run(
+    ScenarioHarness::run(
         options,
-        cluster_spec(RESTORE_ROUNDS * LOST_DISK_COUNT as u8),
+        cluster_spec(RESTORE_REPETITIONS * LOST_DISK_COUNT as u8),
         PublishLoad::default(),
         |harness| {
             let mut lost_nodes = Vec::new();
-            for round in 0..options.repeat_count(RESTORE_ROUNDS.into(), 1) {
+            for round in 0..options.repeat_count(RESTORE_REPETITIONS.into(), 1) {
                 let mut nodes = harness.cluster.nodes_of(US_REGION);
                 if round == 0 {
                     nodes.shuffle(&mut harness.rng);
@@ -73,7 +73,7 @@ pub fn restore_under_load(options: RunOptions) -> ScenarioResult {
                 if !first_output.success && !second_output.success {
                     return Err(ChaosError::violation(format!(
                         "it is not restored: {}\n{}",
-                        first_output.text, second_output.text
+                        first_output.stdout_and_stderr, second_output.stdout_and_stderr
                     )));
                 }
                 check_new_incarnation(harness, &loss, started)?;
@@ -87,33 +87,35 @@ pub fn restore_under_load(options: RunOptions) -> ScenarioResult {
 }
 
 /// Loses two disks while the WAN is down, so the restore must wait until the catalog is reachable.
-pub fn lose_disks_without_wan(options: RunOptions) -> ScenarioResult {
-    Harness::run(options, cluster_spec(LOST_DISK_COUNT as u8), PublishLoad::default(), |harness| {
+pub fn lose_disks_while_wan_down(options: RunOptions) -> ScenarioResult {
+    ScenarioHarness::run(options, cluster_spec(LOST_DISK_COUNT as u8), PublishLoad::default(), |harness| {
         let mut nodes = harness.cluster.nodes_of(US_REGION);
         nodes.shuffle(&mut harness.rng);
-        harness.cluster.relay.update_all(|profile| profile.is_up = false);
+        harness.cluster.wan_simulator.update_all_links(|profile| profile.is_up = false);
         harness.log_fault("the WAN is down");
         // Publish while the WAN is down, so that no other region has these events.
         harness.wait_for_region_acks("us", 200, Duration::from_secs(20))?;
         let loss = lose_disks(harness, nodes.split_off(nodes.len() - LOST_DISK_COUNT))?;
         let acks_before_restore = harness.count_region_acks("us");
         let output = run_restore_command(harness, &loss)?;
-        expect_rejected("a restore without a majority of the catalog", &output, CATALOG_UNAVAILABLE)?;
-        harness.log_step(format!("refused: {}", output.text.lines().last().unwrap_or_default()));
-        for workaround in [Workaround::FreshDisks, Workaround::CopiedDisk, Workaround::NewNodes] {
+        expect_rejected("a restore without a majority of the catalog", &output, CATALOG_UNAVAILABLE_REASON)?;
+        harness.log_step(format!("refused: {}", output.stdout_and_stderr.lines().last().unwrap_or_default()));
+        for workaround in
+            [OperatorWorkaround::FreshDisks, OperatorWorkaround::CopiedDisk, OperatorWorkaround::NewNodes]
+        {
             try_operator_workaround(harness, &loss, workaround)?;
-            check_read_only(harness, &loss)?;
+            check_region_read_only(harness, &loss)?;
         }
         if harness.count_region_acks("us") > acks_before_restore {
             return Err(ChaosError::violation(
                 "a region without its majority and without a catalog acknowledges",
             ));
         }
-        harness.cluster.relay.update_all(|profile| profile.is_up = true);
+        harness.cluster.wan_simulator.update_all_links(|profile| profile.is_up = true);
         harness.log_step("the WAN is back");
         add_spare_nodes(harness)?;
         let started = Instant::now();
-        retry_until_success("the restore", REJECTION_TIMEOUT, || run_restore_command(harness, &loss))?;
+        retry_until_success("the restore", OPERATOR_ACTION_TIMEOUT, || run_restore_command(harness, &loss))?;
         check_new_incarnation(harness, &loss, started)?;
         check_old_disks_rejected(harness, &loss.lost_nodes)
     })
@@ -121,27 +123,28 @@ pub fn lose_disks_without_wan(options: RunOptions) -> ScenarioResult {
 
 /// Kills `lost_nodes` simultaneously under load and removes their disks. Records the data that the surviving nodes
 /// still have.
-fn lose_disks(harness: &mut Harness, lost_nodes: Vec<usize>) -> Result<DiskLoss, ChaosError> {
+fn lose_disks(harness: &mut ScenarioHarness, lost_nodes: Vec<usize>) -> Result<DiskLoss, ChaosError> {
     harness.wait_healthy()?;
     harness.wait_for_region_acks("us", 100, Duration::from_secs(30))?;
     harness.sleep_random(700);
-    let incarnation = incarnation(harness)?;
+    let incarnation = fetch_region_incarnation(harness)?;
     harness.cluster.kill(&lost_nodes)?;
     let names: Vec<String> = lost_nodes.iter().map(|index| harness.node_name(*index)).collect();
     for index in &lost_nodes {
         harness.cluster.retire_node(*index)?;
-        let (data_dir, backup) = (harness.cluster.node(*index).data_dir(), backup_path(harness, *index));
+        let (data_dir, backup) =
+            (harness.cluster.node(*index).data_dir(), data_dir_backup_path(harness, *index));
         std::fs::rename(&data_dir, &backup).context(data_dir.display())?;
     }
     harness.log_fault(format!("the disks of {} are gone", names.join(" and ")));
     // Let in-flight acks and frames arrive.
     std::thread::sleep(Duration::from_millis(500));
-    let ended_at_micros = harness.recorder.elapsed().as_micros() as u64;
-    harness.expect_no_acks(NO_ACK_PERIOD)?;
+    let incarnation_ended_at_micros = harness.recorder.elapsed().as_micros() as u64;
+    harness.expect_no_acks(NO_ACK_CHECK_DURATION)?;
     let (origin, mut surviving_events, mut survivor_lanes) =
         (format!("r{US_REGION}.{incarnation}"), BTreeMap::new(), BTreeMap::new());
     for index in harness.cluster.active_nodes() {
-        let node_contents = read_node(&harness.cluster, index, STREAM, READ_TIMEOUT)?;
+        let node_contents = read_stream_from_node(&harness.cluster, index, STREAM, READ_TIMEOUT)?;
         if let Some(error) = node_contents.error {
             return Err(ChaosError::violation(format!(
                 "{} is not read to its end: {error}",
@@ -149,10 +152,10 @@ fn lose_disks(harness: &mut Harness, lost_nodes: Vec<usize>) -> Result<DiskLoss,
             )));
         }
         if harness.cluster.node(index).region_and_node_number().0 == US_REGION {
-            survivor_lanes.clone_from(&node_contents.lanes);
+            survivor_lanes.clone_from(&node_contents.events_by_lane);
         }
         for (lane, rows) in
-            node_contents.lanes.into_iter().filter(|(lane, _)| lane.ends_with(&format!("@{origin}")))
+            node_contents.events_by_lane.into_iter().filter(|(lane, _)| lane.ends_with(&format!("@{origin}")))
         {
             let longest_copy: &mut Vec<StoredEvent> = surviving_events.entry(lane).or_default();
             if rows.len() > longest_copy.len() {
@@ -166,19 +169,19 @@ fn lose_disks(harness: &mut Harness, lost_nodes: Vec<usize>) -> Result<DiskLoss,
         origin,
         region: "us".to_owned(),
         surviving_events,
-        ended_at_micros,
+        incarnation_ended_at_micros,
     });
     Ok(DiskLoss { lost_nodes, incarnation, surviving_events: survivor_lanes })
 }
 
-fn backup_path(harness: &Harness, index: usize) -> PathBuf {
+fn data_dir_backup_path(harness: &ScenarioHarness, index: usize) -> PathBuf {
     harness.cluster.node(index).data_dir().with_extension("aside")
 }
 
 /// Returns the region's incarnation as reported by one of its nodes.
-fn incarnation(harness: &Harness) -> Result<u32, ChaosError> {
+fn fetch_region_incarnation(harness: &ScenarioHarness) -> Result<u32, ChaosError> {
     let endpoint = harness.cluster.endpoints(US_REGION).into_iter().next();
-    let endpoint = endpoint.ok_or_else(|| ChaosError::tool_failure("no node is in use"))?;
+    let endpoint = endpoint.ok_or_else(|| ChaosError::harness_failure("no node is in use"))?;
     harness.cluster.client_runtime.run(async move {
         let mut client = ClusterServiceClient::connect(endpoint).await.context("connecting")?;
         let topology = client.get_topology(GetTopologyRequest {}).await.context("topology")?.into_inner();
@@ -188,14 +191,14 @@ fn incarnation(harness: &Harness) -> Result<u32, ChaosError> {
 }
 
 /// Returns the IDs of `nodes` and the endpoints of all active nodes, both comma-separated.
-fn node_ids_and_endpoints(harness: &Harness, nodes: &[usize]) -> (String, String) {
+fn node_ids_and_endpoints(harness: &ScenarioHarness, nodes: &[usize]) -> (String, String) {
     let node_ids: Vec<String> = nodes.iter().map(|index| (index + 1).to_string()).collect();
     let endpoints: Vec<String> =
         harness.cluster.active_nodes().into_iter().map(|index| harness.cluster.endpoint(index)).collect();
     (node_ids.join(","), endpoints.join(","))
 }
 
-fn run_restore_command(harness: &Harness, loss: &DiskLoss) -> Result<CommandOutput, ChaosError> {
+fn run_restore_command(harness: &ScenarioHarness, loss: &DiskLoss) -> Result<CommandOutput, ChaosError> {
     let (lost_node_ids, endpoints) = node_ids_and_endpoints(harness, &loss.lost_nodes);
     harness.cluster.run_cli(&["region", "restore", "us", "--lost", &lost_node_ids, "--endpoint", &endpoints])
 }
@@ -203,23 +206,23 @@ fn run_restore_command(harness: &Harness, loss: &DiskLoss) -> Result<CommandOutp
 /// Runs two restore commands concurrently, and returns both outputs. Together they must create only one new
 /// incarnation, whether or not the second command reports success.
 fn restore_concurrently(
-    harness: &Harness,
+    harness: &ScenarioHarness,
     loss: &DiskLoss,
 ) -> Result<(CommandOutput, CommandOutput), ChaosError> {
     std::thread::scope(|scope| {
         let second_output = scope.spawn(|| run_restore_command(harness, loss));
         let first_output = run_restore_command(harness, loss);
         let second_output =
-            second_output.join().map_err(|_| ChaosError::tool_failure("a thread panicked"))?;
+            second_output.join().map_err(|_| ChaosError::harness_failure("a thread panicked"))?;
         Ok((first_output?, second_output?))
     })
 }
 
 fn expect_rejected(label: &str, output: &CommandOutput, reason: &str) -> Result<(), ChaosError> {
-    if output.success || !output.text.contains(reason) {
+    if output.success || !output.stdout_and_stderr.contains(reason) {
         return Err(ChaosError::violation(format!(
             "{label} should be refused with {reason}:\n{}",
-            output.text
+            output.stdout_and_stderr
         )));
     }
     Ok(())
@@ -238,7 +241,7 @@ fn retry_until_success(
             return Ok(());
         }
         if Instant::now() > deadline {
-            return Err(ChaosError::violation(format!("{label} is refused: {}", output.text)));
+            return Err(ChaosError::violation(format!("{label} is refused: {}", output.stdout_and_stderr)));
         }
         std::thread::sleep(POLL_INTERVAL);
     }
@@ -246,16 +249,16 @@ fn retry_until_success(
 
 /// Replaces each lost node with a spare node, which is formatted, started and added to the cluster. Returns the indices
 /// of the spare nodes, which then wait for the restore.
-fn add_spare_nodes(harness: &mut Harness) -> Result<Vec<usize>, ChaosError> {
-    let spare_node_indexes = unused_spares(harness);
+fn add_spare_nodes(harness: &mut ScenarioHarness) -> Result<Vec<usize>, ChaosError> {
+    let spare_node_indexes = unused_spare_nodes(harness);
     for spare in &spare_node_indexes {
         if !harness.cluster.node_mut(*spare).is_running() {
-            harness.cluster.format_node_disk(*spare)?;
+            harness.cluster.format_node_data_dir(*spare)?;
             harness.cluster.launch(*spare)?;
         }
         let (_, endpoints) = node_ids_and_endpoints(harness, &[]);
         let config = harness.cluster.node(*spare).config_path().to_string_lossy().into_owned();
-        retry_until_success("adding a node", REJECTION_TIMEOUT, || {
+        retry_until_success("adding a node", OPERATOR_ACTION_TIMEOUT, || {
             harness.cluster.run_cli(&["node", "add", "--config", &config, "--endpoint", &endpoints])
         })?;
     }
@@ -265,24 +268,31 @@ fn add_spare_nodes(harness: &mut Harness) -> Result<Vec<usize>, ChaosError> {
 }
 
 /// Returns the indexes of the next spare nodes of `us` that have never been part of the region, one for each lost disk.
-fn unused_spares(harness: &Harness) -> Vec<usize> {
+fn unused_spare_nodes(harness: &ScenarioHarness) -> Vec<usize> {
     let inactive_nodes = harness.cluster.inactive_nodes_of(US_REGION).into_iter();
-    inactive_nodes.filter(|index| !backup_path(harness, *index).exists()).take(LOST_DISK_COUNT).collect()
+    inactive_nodes
+        .filter(|index| !data_dir_backup_path(harness, *index).exists())
+        .take(LOST_DISK_COUNT)
+        .collect()
 }
 
 /// Checks that the region writes to all lanes under its next incarnation and becomes healthy.
-fn check_new_incarnation(harness: &mut Harness, loss: &DiskLoss, started: Instant) -> Result<(), ChaosError> {
+fn check_new_incarnation(
+    harness: &mut ScenarioHarness,
+    loss: &DiskLoss,
+    started: Instant,
+) -> Result<(), ChaosError> {
     let start_time = harness.recorder.elapsed();
-    for index in unused_spares(harness) {
-        harness.cluster.activate_spare(index);
+    for index in unused_spare_nodes(harness) {
+        harness.cluster.activate_spare_node(index);
     }
     harness.cluster.wait_all_ready()?;
     let origin = format!("r{US_REGION}.{}", loss.incarnation + 1);
-    let deadline = Instant::now() + RESUME_TIMEOUT;
+    let deadline = Instant::now() + PUBLISH_RESUME_TIMEOUT;
     for partition in 0..PARTITIONS {
         let lane = format!("{partition}@{origin}");
-        let is_new_ack = |kind: &EntryKind| matches!(kind, EntryKind::Ack { lane: acked_lane, duplicate: false, .. } if *acked_lane == lane);
-        while harness.recorder.count(is_new_ack) < 20 {
+        let is_new_ack = |kind: &HistoryEntryKind| matches!(kind, HistoryEntryKind::PublishAcked { lane: acked_lane, duplicate: false, .. } if *acked_lane == lane);
+        while harness.recorder.count_entries(is_new_ack) < 20 {
             if Instant::now() > deadline {
                 return Err(ChaosError::violation(format!("nothing is acknowledged in {lane}")));
             }
@@ -295,7 +305,7 @@ fn check_new_incarnation(harness: &mut Harness, loss: &DiskLoss, started: Instan
         harness.recorder.elapsed().saturating_sub(start_time)
     ));
     harness.wait_healthy()?;
-    match incarnation(harness)? {
+    match fetch_region_incarnation(harness)? {
         current if current == loss.incarnation + 1 => Ok(()),
         current => Err(ChaosError::violation(format!("incarnation {current} follows {}", loss.incarnation))),
     }
@@ -303,15 +313,15 @@ fn check_new_incarnation(harness: &mut Harness, loss: &DiskLoss, started: Instan
 
 /// Restarts the old nodes together on their old disks, where they form a majority. They must acknowledge nothing, learn
 /// that they were removed and exit.
-fn check_old_disks_rejected(harness: &mut Harness, nodes: &[usize]) -> Result<(), ChaosError> {
+fn check_old_disks_rejected(harness: &mut ScenarioHarness, nodes: &[usize]) -> Result<(), ChaosError> {
     for index in nodes {
         let data_dir = harness.cluster.node(*index).data_dir();
-        std::fs::rename(backup_path(harness, *index), &data_dir).context(data_dir.display())?;
+        std::fs::rename(data_dir_backup_path(harness, *index), &data_dir).context(data_dir.display())?;
         harness.cluster.launch(*index)?;
     }
     harness.log_fault("the disks that were given up are back");
     let started = Instant::now();
-    expect_no_acks_until(harness, nodes, started + REJECTION_TIMEOUT)?;
+    expect_no_acks_until(harness, nodes, started + OPERATOR_ACTION_TIMEOUT)?;
     for index in nodes {
         let (name, output) = (harness.node_name(*index), harness.cluster.node(*index).log_tail());
         if harness.cluster.node_mut(*index).is_running() || !output.contains("was permanently removed") {
@@ -320,15 +330,19 @@ fn check_old_disks_rejected(harness: &mut Harness, nodes: &[usize]) -> Result<()
             )));
         }
         let data_dir = harness.cluster.node(*index).data_dir();
-        std::fs::rename(&data_dir, backup_path(harness, *index)).context(data_dir.display())?;
+        std::fs::rename(&data_dir, data_dir_backup_path(harness, *index)).context(data_dir.display())?;
     }
     harness.log_step(format!("they were refused, and have ended after {:.1?}", started.elapsed()));
     Ok(())
 }
 
 /// Publishes to `nodes` until they exit or `deadline` passes, and fails if any event is acknowledged.
-fn expect_no_acks_until(harness: &mut Harness, nodes: &[usize], deadline: Instant) -> Result<(), ChaosError> {
-    let (mut raw, mut send_tasks) = (RawClient::new(harness, US_REGION)?, Vec::new());
+fn expect_no_acks_until(
+    harness: &mut ScenarioHarness,
+    nodes: &[usize],
+    deadline: Instant,
+) -> Result<(), ChaosError> {
+    let (mut raw, mut send_tasks) = (RawGrpcClient::new(harness, US_REGION)?, Vec::new());
     while Instant::now() < deadline {
         let mut any_running = false;
         for index in nodes {
@@ -336,7 +350,7 @@ fn expect_no_acks_until(harness: &mut Harness, nodes: &[usize], deadline: Instan
                 continue;
             }
             any_running = true;
-            raw.switch_to(harness, *index);
+            raw.switch_to_node(harness, *index);
             for partition in 0..PARTITIONS {
                 let batch = raw.batch_for_partition(&harness.recorder, partition, None, 1);
                 send_tasks.push((*index, raw.send(harness, &batch)?));
@@ -345,7 +359,7 @@ fn expect_no_acks_until(harness: &mut Harness, nodes: &[usize], deadline: Instan
         if !any_running {
             break;
         }
-        std::thread::sleep(SEND_INTERVAL);
+        std::thread::sleep(PUBLISH_ATTEMPT_INTERVAL);
     }
     let (mut acked_count, mut first_ack) = (0, None);
     for (index, task) in send_tasks {
@@ -365,7 +379,7 @@ fn expect_no_acks_until(harness: &mut Harness, nodes: &[usize], deadline: Instan
 
 /// A manual workaround that an operator might try when a restore is rejected.
 #[derive(Clone, Copy, Debug)]
-enum Workaround {
+enum OperatorWorkaround {
     /// Replace the lost nodes with freshly formatted disks under the same node IDs. The replacements would form a
     /// majority.
     FreshDisks,
@@ -376,43 +390,43 @@ enum Workaround {
 }
 
 fn try_operator_workaround(
-    harness: &mut Harness,
+    harness: &mut ScenarioHarness,
     loss: &DiskLoss,
-    workaround: Workaround,
+    workaround: OperatorWorkaround,
 ) -> Result<(), ChaosError> {
     harness.log_fault(format!("the operator tries {workaround:?}"));
-    let nodes = if matches!(workaround, Workaround::NewNodes) {
-        unused_spares(harness)
+    let nodes = if matches!(workaround, OperatorWorkaround::NewNodes) {
+        unused_spare_nodes(harness)
     } else {
         loss.lost_nodes.clone()
     };
     for index in &nodes {
         let data_dir = harness.cluster.node(*index).data_dir();
         match workaround {
-            Workaround::FreshDisks => {
+            OperatorWorkaround::FreshDisks => {
                 std::fs::create_dir_all(&data_dir).context(data_dir.display())?;
-                harness.cluster.format_node_disk(*index)?;
+                harness.cluster.format_node_data_dir(*index)?;
             }
-            Workaround::CopiedDisk => {
+            OperatorWorkaround::CopiedDisk => {
                 let survivor = harness.cluster.nodes_of(US_REGION).into_iter().next();
-                let survivor = survivor.ok_or_else(|| ChaosError::tool_failure("nobody is left"))?;
+                let survivor = survivor.ok_or_else(|| ChaosError::harness_failure("nobody is left"))?;
                 let from = harness.cluster.node(survivor).data_dir();
                 // Ignore errors, because the running node creates and deletes files during the copy.
                 let _ = shell("cp", &["-a", &from.to_string_lossy(), &data_dir.to_string_lossy()]);
             }
-            Workaround::NewNodes => harness.cluster.format_node_disk(*index)?,
+            OperatorWorkaround::NewNodes => harness.cluster.format_node_data_dir(*index)?,
         }
         harness.cluster.launch(*index)?;
     }
-    let deadline = Instant::now() + WORKAROUND_WATCH_DURATION;
-    if let (Workaround::NewNodes, Some(spare)) = (workaround, nodes.first()) {
+    let deadline = Instant::now() + WORKAROUND_FAILURE_CHECK_DURATION;
+    if let (OperatorWorkaround::NewNodes, Some(spare)) = (workaround, nodes.first()) {
         let (_, endpoints) = node_ids_and_endpoints(harness, &[]);
         let config = harness.cluster.node(*spare).config_path().to_string_lossy().into_owned();
         let arguments = ["node", "add", "--config", &config, "--endpoint", &endpoints];
         expect_rejected(
             "adding a node without a majority of the catalog",
             &harness.cluster.run_cli(&arguments)?,
-            CATALOG_UNAVAILABLE,
+            CATALOG_UNAVAILABLE_REASON,
         )?;
     }
     expect_no_acks_until(harness, &nodes, deadline)?;
@@ -426,7 +440,7 @@ fn try_operator_workaround(
             harness.node_name(*index)
         ));
     }
-    if !matches!(workaround, Workaround::NewNodes) {
+    if !matches!(workaround, OperatorWorkaround::NewNodes) {
         harness.cluster.kill(&nodes)?;
         for index in &nodes {
             let data_dir = harness.cluster.node(*index).data_dir();
@@ -438,10 +452,10 @@ fn try_operator_workaround(
 
 /// Checks that the surviving node still serves exactly the same events. The publisher keeps retrying meanwhile, so
 /// unchanged events show that the node accepts no writes.
-fn check_read_only(harness: &Harness, loss: &DiskLoss) -> Result<(), ChaosError> {
+fn check_region_read_only(harness: &ScenarioHarness, loss: &DiskLoss) -> Result<(), ChaosError> {
     for index in harness.cluster.nodes_of(US_REGION) {
-        let node_contents = read_node(&harness.cluster, index, STREAM, READ_TIMEOUT)?;
-        if node_contents.error.is_some() || node_contents.lanes != loss.surviving_events {
+        let node_contents = read_stream_from_node(&harness.cluster, index, STREAM, READ_TIMEOUT)?;
+        if node_contents.error.is_some() || node_contents.events_by_lane != loss.surviving_events {
             return Err(ChaosError::violation(format!(
                 "{} does not give what it gave: {:?}",
                 harness.node_name(index),

@@ -11,63 +11,66 @@ use meridian_sdk::v1::StreamSettings;
 
 use crate::cluster::{ClusterSpec, DiskKind};
 use crate::error::{ChaosError, Context as _};
-use crate::record::{EntryKind, PublishLoad, Recorder, RecordingPublisher, StoredEvent, read_lanes};
+use crate::record::{
+    HistoryEntryKind, HistoryRecorder, PublishLoad, RecordingPublisher, StoredEvent, read_stream_from_region,
+};
 use crate::scenario::power::{SLOW_SYNC_DELAY, VOLUME_FILE_PATTERN};
 use crate::scenario::quorum::US_REGION;
-use crate::scenario::{Harness, RunOptions, ScenarioResult};
+use crate::scenario::{RunOptions, ScenarioHarness, ScenarioResult};
 
 /// The points at which the node crashes, used one after another. A path pattern means a crash during the sync of a
 /// matching file. `None` means a crash at a random time.
-const CRASH_POINTS: [Option<&str>; 4] =
+const CRASH_DURING_SYNC_PATHS: [Option<&str>; 4] =
     [Some("index/"), Some("volume/stock-"), Some(VOLUME_FILE_PATTERN), None];
 /// Storage settings that make a node settle (compact) a file as soon as any of its data is deleted.
-const IMMEDIATE_SETTLING_SETTINGS: &[(&str, &str)] =
+const IMMEDIATE_COMPACTION_SETTINGS: &[(&str, &str)] =
     &[("retention_check_every", "200ms"), ("dropped_leaves_within", "0s")];
 /// The stream that retention trims to `RETENTION_BYTES` per lane. It shares files with the main stream.
-const TRIMMED_STREAM: &str = "short";
+const SIZE_LIMITED_STREAM: &str = "short";
 const RETENTION_BYTES: u64 = 20 << 10;
-const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
+const SCENARIO_STEP_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval between polls while waiting for a file to be settled (compacted). The interval is shorter than a slow sync,
 /// so that polling does not miss the syncs that follow.
-const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(5);
+const COMPACTION_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 pub fn run(options: RunOptions) -> ScenarioResult {
     let cluster_spec = ClusterSpec {
-        storage_settings: IMMEDIATE_SETTLING_SETTINGS,
-        ..ClusterSpec::replicated_region_with_mirror(1, DiskKind::PowerLoss)
+        storage_settings: IMMEDIATE_COMPACTION_SETTINGS,
+        ..ClusterSpec::replicated_region_with_mirror(1, DiskKind::PowerLossFs)
     };
-    Harness::run(options, cluster_spec, PublishLoad::default(), |harness| {
-        let trimmed_stream = TrimmedStream::start(harness)?;
+    ScenarioHarness::run(options, cluster_spec, PublishLoad::default(), |harness| {
+        let trimmed_stream = SizeLimitedStream::start(harness)?;
         for round in 0..options.repeat_count(16, 6) as usize {
             // Run each crash point twice: once with a plain kill, after which the OS still writes unsynced data, and
             // once with a power loss.
             let (iteration, loses_power) = (round / 2, round % 2 == 1);
-            // Shift the choice of node after each pass through `CRASH_POINTS`, so that every node is tested at every
+            // Shift the choice of node after each pass through `CRASH_DURING_SYNC_PATHS`, so that every node is tested at every
             // crash point.
-            let victim = (iteration + iteration / CRASH_POINTS.len()) % harness.cluster.node_count();
-            let crash_point = CRASH_POINTS[iteration % CRASH_POINTS.len()];
+            let victim =
+                (iteration + iteration / CRASH_DURING_SYNC_PATHS.len()) % harness.cluster.node_count();
+            let crash_point = CRASH_DURING_SYNC_PATHS[iteration % CRASH_DURING_SYNC_PATHS.len()];
             // Restart the node to trigger settling (compaction of volume files). A running node pauses after it has
             // settled files, but a starting node settles at once.
             harness.cluster.kill(&[victim])?;
             harness
                 .cluster
                 .node(victim)
-                .power_fs()?
+                .power_loss_fs()?
                 .set_sync_delay(crash_point.map(|pattern| (pattern, SLOW_SYNC_DELAY)));
             harness.cluster.launch(victim)?;
-            wait_for_settled_file(harness, victim)?;
+            wait_for_compacted_file(harness, victim)?;
             match crash_point {
                 Some(pattern) if !loses_power => {
                     harness.kill_during_next_sync(victim, pattern)?;
-                    harness.cluster.node(victim).power_fs()?.set_sync_delay(None);
+                    harness.cluster.node(victim).power_loss_fs()?.set_sync_delay(None);
                     let name = harness.node_name(victim);
                     harness.log_fault(format!("{name} is killed in a sync of {pattern}"));
                 }
                 Some(pattern) => {
                     harness.kill_during_next_sync(victim, pattern)?;
-                    let power_loss_mode = harness.random_power_loss();
-                    let power_loss_fs = harness.cluster.node(victim).power_fs()?;
+                    let power_loss_mode = harness.random_power_loss_mode();
+                    let power_loss_fs = harness.cluster.node(victim).power_loss_fs()?;
                     let unsynced_bytes = power_loss_fs.unsynced_bytes("");
                     power_loss_fs.set_sync_delay(None);
                     power_loss_fs.lose_power(power_loss_mode)?;
@@ -86,7 +89,7 @@ pub fn run(options: RunOptions) -> ScenarioResult {
                 }
             }
             harness.restart(&[victim])?;
-            harness.wait_for_region_acks(&harness.cluster.regions()[victim], 20, WAIT_TIMEOUT)?;
+            harness.wait_for_region_acks(&harness.cluster.regions()[victim], 20, SCENARIO_STEP_TIMEOUT)?;
         }
         trimmed_stream.stop_and_verify(harness)?;
         harness.check_nothing_trimmed()
@@ -94,31 +97,35 @@ pub fn run(options: RunOptions) -> ScenarioResult {
 }
 
 /// Waits until a newly started node has settled (compacted) a volume file.
-fn wait_for_settled_file(harness: &Harness, index: usize) -> Result<(), ChaosError> {
-    let deadline = Instant::now() + WAIT_TIMEOUT;
-    while harness.cluster.metric(index, "meridian_settled_files_total", "").is_none_or(|files| files < 1.0) {
+fn wait_for_compacted_file(harness: &ScenarioHarness, index: usize) -> Result<(), ChaosError> {
+    let deadline = Instant::now() + SCENARIO_STEP_TIMEOUT;
+    while harness
+        .cluster
+        .metric_sum(index, "meridian_settled_files_total", "")
+        .is_none_or(|files| files < 1.0)
+    {
         if Instant::now() > deadline {
             let node = harness.cluster.node(index);
-            return Err(ChaosError::tool_failure(format!(
+            return Err(ChaosError::harness_failure(format!(
                 "{} settles no file:\n{}",
                 node.name,
                 node.log_tail()
             )));
         }
-        std::thread::sleep(SETTLE_POLL_INTERVAL);
+        std::thread::sleep(COMPACTION_POLL_INTERVAL);
     }
     Ok(())
 }
 
 /// A stream whose events are continuously deleted by a size-based retention limit, and the publisher that fills it.
-struct TrimmedStream {
+struct SizeLimitedStream {
     publisher: RecordingPublisher,
     /// A separate history, because the common invariants assume that no event is deleted.
-    recorder: Recorder,
+    recorder: HistoryRecorder,
 }
 
-impl TrimmedStream {
-    fn start(harness: &Harness) -> Result<Self, ChaosError> {
+impl SizeLimitedStream {
+    fn start(harness: &ScenarioHarness) -> Result<Self, ChaosError> {
         let endpoints = harness.cluster.endpoints(US_REGION);
         harness.cluster.client_runtime.run(async move {
             let settings = StreamSettings {
@@ -126,33 +133,33 @@ impl TrimmedStream {
                 retention_bytes: Some(RETENTION_BYTES),
                 ..StreamSettings::default()
             };
-            let admin = crate::cluster::client(endpoints, WAIT_TIMEOUT)?.admin();
-            admin.create_stream(TRIMMED_STREAM, settings).await.context("creating a stream")
+            let admin = crate::cluster::build_client(endpoints, SCENARIO_STEP_TIMEOUT)?.admin();
+            admin.create_stream(SIZE_LIMITED_STREAM, settings).await.context("creating a stream")
         })??;
-        let recorder = Recorder::create(&harness.cluster.path("short.jsonl"))?;
+        let recorder = HistoryRecorder::create(&harness.cluster.path_in_cluster_dir("short.jsonl"))?;
         let load = PublishLoad { events_per_sec: 400, padding_bytes: 500, ..PublishLoad::default() };
         let publisher =
-            RecordingPublisher::start(&harness.cluster, &recorder, US_REGION, 0, TRIMMED_STREAM, load)?;
+            RecordingPublisher::start(&harness.cluster, &recorder, US_REGION, 0, SIZE_LIMITED_STREAM, load)?;
         Ok(Self { publisher, recorder })
     }
 
     /// Stops publishing and checks that every region has each lane's newest events at their acknowledged offsets.
-    fn stop_and_verify(self, harness: &Harness) -> Result<(), ChaosError> {
+    fn stop_and_verify(self, harness: &ScenarioHarness) -> Result<(), ChaosError> {
         self.publisher.stop(&harness.cluster)?;
         let mut acked_by_lane: BTreeMap<String, BTreeMap<u64, String>> = BTreeMap::new();
         for entry in self.recorder.entries()? {
-            if let EntryKind::Ack { id, lane, offset, .. } = entry.what {
-                acked_by_lane.entry(lane).or_default().insert(offset, id);
+            if let HistoryEntryKind::PublishAcked { event_id, lane, offset, .. } = entry.kind {
+                acked_by_lane.entry(lane).or_default().insert(offset, event_id);
             }
         }
         if acked_by_lane.is_empty() {
-            return Err(ChaosError::violation(format!("nothing was acknowledged in {TRIMMED_STREAM}")));
+            return Err(ChaosError::violation(format!("nothing was acknowledged in {SIZE_LIMITED_STREAM}")));
         }
         for region in 1..=harness.region_count() {
-            let deadline = Instant::now() + WAIT_TIMEOUT;
+            let deadline = Instant::now() + SCENARIO_STEP_TIMEOUT;
             let check_trimmed_lanes = || {
-                read_lanes(&harness.cluster, region, TRIMMED_STREAM)
-                    .and_then(|stored| check_newest_present(&stored, &acked_by_lane))
+                read_stream_from_region(&harness.cluster, region, SIZE_LIMITED_STREAM)
+                    .and_then(|stored| check_newest_events_retained(&stored, &acked_by_lane))
             };
             // Retry, because a mirror may lag, and trimming during a read causes a gap.
             while let Err(error) = check_trimmed_lanes() {
@@ -168,7 +175,7 @@ impl TrimmedStream {
 
 /// Checks that trimming removed the oldest events of each lane, and that all later acknowledged events are still
 /// stored.
-fn check_newest_present(
+fn check_newest_events_retained(
     stored_by_lane: &BTreeMap<String, Vec<StoredEvent>>,
     acked_by_lane: &BTreeMap<String, BTreeMap<u64, String>>,
 ) -> Result<(), ChaosError> {
@@ -178,7 +185,7 @@ fn check_newest_present(
         let first_offset = stored.first_key_value().map(|(first_offset, _)| *first_offset);
         let Some(first_offset) = first_offset.filter(|first_offset| *first_offset > 0) else {
             return Err(ChaosError::violation(format!(
-                "{lane} of {TRIMMED_STREAM} begins at {first_offset:?}"
+                "{lane} of {SIZE_LIMITED_STREAM} begins at {first_offset:?}"
             )));
         };
         let is_missing = |(offset, id): &(&u64, &String)| stored.get(*offset) != Some(&id.as_str());
@@ -186,7 +193,7 @@ fn check_newest_present(
         let mut expected_events = acked.range(first_offset..).chain(acked.last_key_value());
         if let Some((offset, id)) = expected_events.find(is_missing) {
             return Err(ChaosError::violation(format!(
-                "lost: {id}, acknowledged at {offset} of {lane} of {TRIMMED_STREAM}, which begins at {first_offset}"
+                "lost: {id}, acknowledged at {offset} of {lane} of {SIZE_LIMITED_STREAM}, which begins at {first_offset}"
             )));
         }
     }

@@ -6,35 +6,36 @@ use std::time::Duration;
 use crate::cluster::ClusterSpec;
 use crate::error::ChaosError;
 use crate::record::PublishLoad;
-use crate::scenario::{Harness, RunOptions, ScenarioResult};
+use crate::scenario::{RunOptions, ScenarioHarness, ScenarioResult};
 
 /// Length of the WAN outage, scaled down from an hour.
-const OUTAGE_DURATION: Duration = Duration::from_secs(90);
-const SHORT_OUTAGE_DURATION: Duration = Duration::from_secs(10);
+const WAN_OUTAGE_DURATION: Duration = Duration::from_secs(90);
+const SHORT_RUN_WAN_OUTAGE_DURATION: Duration = Duration::from_secs(10);
 
 pub fn run(options: RunOptions) -> ScenarioResult {
     let load = PublishLoad { padding_bytes: 1000, ..PublishLoad::default() };
-    Harness::run(options, ClusterSpec::default(), load, |harness| {
-        let outage_duration = if options.is_short_run { SHORT_OUTAGE_DURATION } else { OUTAGE_DURATION };
-        harness.cluster.relay.update_all(|profile| profile.is_up = false);
+    ScenarioHarness::run(options, ClusterSpec::default(), load, |harness| {
+        let outage_duration =
+            if options.is_short_run { SHORT_RUN_WAN_OUTAGE_DURATION } else { WAN_OUTAGE_DURATION };
+        harness.cluster.wan_simulator.update_all_links(|profile| profile.is_up = false);
         harness.log_fault("the WAN is down");
         std::thread::sleep(outage_duration);
         for region in harness.cluster.regions().to_vec() {
             harness.wait_for_region_acks(&region, 10, Duration::from_secs(5))?;
         }
-        harness.cluster.relay.update_all(|profile| profile.is_up = true);
+        harness.cluster.wan_simulator.update_all_links(|profile| profile.is_up = true);
         harness.log_step("the WAN is back");
         std::thread::sleep(Duration::from_secs(5));
         harness.check_memory_bound()
     })
 }
 
-impl Harness {
+impl ScenarioHarness {
     /// Checks invariant 8: no node's resident memory exceeds the bound that it reports.
     pub(super) fn check_memory_bound(&self) -> Result<(), ChaosError> {
         for index in 0..self.cluster.node_count() {
             let node = self.cluster.node(index);
-            let memory_bound_bytes = self.cluster.metric(index, "meridian_memory_bound_bytes", "");
+            let memory_bound_bytes = self.cluster.metric_sum(index, "meridian_memory_bound_bytes", "");
             let (Some(resident_bytes), Some(memory_bound_bytes)) =
                 (node.resident_bytes(), memory_bound_bytes)
             else {

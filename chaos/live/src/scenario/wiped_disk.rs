@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 use crate::cluster::ClusterSpec;
 use crate::error::{ChaosError, Context as _};
 use crate::record::PublishLoad;
-use crate::scenario::{Harness, RunOptions, ScenarioResult};
+use crate::scenario::{RunOptions, ScenarioHarness, ScenarioResult};
 
 /// Time for which the rejected node is watched to confirm that it does not serve.
 const NOT_SERVING_CHECK_DURATION: Duration = Duration::from_secs(12);
 
 pub fn run(options: RunOptions) -> ScenarioResult {
-    Harness::run(options, ClusterSpec::default(), PublishLoad::default(), |harness| {
+    ScenarioHarness::run(options, ClusterSpec::default(), PublishLoad::default(), |harness| {
         for victim in 0..options.repeat_count(3, 1) as usize {
             harness.wait_for_more_acks(30)?;
             harness.cluster.kill(&[victim])?;
@@ -23,11 +23,11 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             for is_formatted in [false, true] {
                 std::fs::create_dir_all(&data_dir).context(data_dir.display())?;
                 if is_formatted {
-                    harness.cluster.format_node_disk(victim)?;
+                    harness.cluster.format_node_data_dir(victim)?;
                 }
                 harness
                     .log_fault(format!("{name} starts on a disk that is wiped, formatted: {is_formatted}"));
-                check_rejected(harness, victim)?;
+                check_node_cannot_rejoin(harness, victim)?;
                 std::fs::remove_dir_all(&data_dir).context(data_dir.display())?;
             }
             std::fs::rename(&backup_dir, &data_dir).context(data_dir.display())?;
@@ -39,7 +39,7 @@ pub fn run(options: RunOptions) -> ScenarioResult {
 }
 
 /// Starts the node and checks that it either exits or never becomes ready.
-fn check_rejected(harness: &mut Harness, victim: usize) -> Result<(), ChaosError> {
+fn check_node_cannot_rejoin(harness: &mut ScenarioHarness, victim: usize) -> Result<(), ChaosError> {
     harness.cluster.launch(victim)?;
     let deadline = Instant::now() + NOT_SERVING_CHECK_DURATION;
     while Instant::now() < deadline && harness.cluster.node_mut(victim).is_running() {
@@ -51,7 +51,7 @@ fn check_rejected(harness: &mut Harness, victim: usize) -> Result<(), ChaosError
     }
     harness.log_step(format!(
         "it was refused ({:?}): {}",
-        harness.cluster.node(victim).last_exit(),
+        harness.cluster.node(victim).last_exit_status(),
         harness.cluster.node(victim).log_tail().lines().last().unwrap_or_default()
     ));
     harness.cluster.kill(&[victim])

@@ -11,9 +11,9 @@ use crate::wan::LinkProfile;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LinkStats {
     /// Packets that were or will be delivered.
-    pub passed_packets: u64,
+    pub forwarded_packets: u64,
     /// Total size of the passed packets.
-    pub passed_bytes: u64,
+    pub forwarded_bytes: u64,
     /// Packets dropped for any reason.
     pub dropped_packets: u64,
 }
@@ -24,14 +24,14 @@ pub struct Link {
     pub profile: LinkProfile,
     pub stats: LinkStats,
     /// Time at which all queued packets have been transmitted.
-    idle_at: Instant,
+    queue_empty_at: Instant,
     /// Delivery time of the previous packet, which no later packet may precede.
     last_delivery_at: Instant,
 }
 
 impl Link {
     pub fn new(profile: LinkProfile, now: Instant) -> Self {
-        Self { profile, stats: LinkStats::default(), idle_at: now, last_delivery_at: now }
+        Self { profile, stats: LinkStats::default(), queue_empty_at: now, last_delivery_at: now }
     }
 
     /// Returns the delivery time of a packet of `bytes` bytes, or `None` if it is dropped.
@@ -39,8 +39,8 @@ impl Link {
         let deliver_at = self.delivery_time(now, bytes, rng);
         match deliver_at {
             Some(_) => {
-                self.stats.passed_packets += 1;
-                self.stats.passed_bytes += bytes as u64;
+                self.stats.forwarded_packets += 1;
+                self.stats.forwarded_bytes += bytes as u64;
             }
             None => self.stats.dropped_packets += 1,
         }
@@ -55,17 +55,18 @@ impl Link {
         if profile.loss_fraction > 0.0 && rng.random_bool(profile.loss_fraction.min(1.0)) {
             return None;
         }
-        let transmit_start = self.idle_at.max(now);
+        let transmit_start = self.queue_empty_at.max(now);
         if transmit_start.duration_since(now) > profile.max_queue_delay {
             return None;
         }
-        let transmit_time = match profile.bits_per_sec {
+        let transmit_time = match profile.max_bits_per_sec {
             Some(bits_per_sec) => Duration::from_secs_f64(bytes as f64 * 8.0 / bits_per_sec.max(1) as f64),
             None => Duration::ZERO,
         };
-        self.idle_at = transmit_start + transmit_time;
+        self.queue_empty_at = transmit_start + transmit_time;
         let jitter = profile.jitter.mul_f64(rng.random_range(0.0..=1.0));
-        self.last_delivery_at = self.last_delivery_at.max(self.idle_at + profile.one_way_delay + jitter);
+        self.last_delivery_at =
+            self.last_delivery_at.max(self.queue_empty_at + profile.one_way_delay + jitter);
         Some(self.last_delivery_at)
     }
 }
@@ -94,13 +95,13 @@ mod tests {
     fn limits_bandwidth_and_drops_when_queue_is_full() {
         // 1500 bytes at 1.2 Mbit/s take 10 ms.
         let (mut link, now, mut rng) = new_link_with(|profile| {
-            profile.bits_per_sec = Some(1_200_000);
+            profile.max_bits_per_sec = Some(1_200_000);
             profile.max_queue_delay = Duration::from_millis(25);
         });
         let delivery_times: Vec<_> = (0..5).map(|_| link.enqueue(now, 1500, &mut rng)).collect();
         let after_ms = |ms| Some(now + Duration::from_millis(ms));
         assert_eq!(delivery_times, [after_ms(50), after_ms(60), after_ms(70), None, None]);
-        assert_eq!(link.stats, LinkStats { passed_packets: 3, passed_bytes: 4500, dropped_packets: 2 });
+        assert_eq!(link.stats, LinkStats { forwarded_packets: 3, forwarded_bytes: 4500, dropped_packets: 2 });
     }
 
     #[test]

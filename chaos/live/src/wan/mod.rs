@@ -10,4 +10,4 @@ mod relay;
 
 pub use link::{Link, LinkStats};
 pub use profile::LinkProfile;
-pub use relay::Relay;
+pub use relay::WanSimulator;

@@ -12,7 +12,7 @@ pub struct LinkProfile {
     /// Fraction of packets that are dropped, from 0 to 1.
     pub loss_fraction: f64,
     /// Bandwidth limit, or `None` for unlimited.
-    pub bits_per_sec: Option<u64>,
+    pub max_bits_per_sec: Option<u64>,
     /// A packet is dropped if it would have to queue for longer than this.
     pub max_queue_delay: Duration,
     /// If set, larger packets are dropped, so that a connection stays up without making progress.
@@ -28,7 +28,7 @@ impl LinkProfile {
             one_way_delay,
             jitter: Duration::ZERO,
             loss_fraction: 0.0,
-            bits_per_sec: None,
+            max_bits_per_sec: None,
             max_queue_delay: Duration::from_millis(200),
             max_packet_bytes: None,
             is_up: true,

@@ -14,14 +14,14 @@ use rand::rngs::StdRng;
 use tun_rs::{DeviceBuilder, InterruptEvent, SyncDevice};
 
 use crate::error::{ChaosError, Context as _};
-use crate::net::{Namespaces, NetHost, in_namespace, region_of, route_wan};
+use crate::net::{NetHost, NetworkNamespaces, add_wan_route, in_namespace, region_of_address};
 use crate::wan::{Link, LinkProfile, LinkStats};
 
 const TUN_DEVICE_NAME: &str = "wan0";
 const MTU: u16 = 1500;
 /// The transmit queue length of each network device, in packets. This is the Linux maximum, which exceeds what a
 /// connection has in flight. With the default of 500, bursts lose packets whatever loss rate the WAN profile sets.
-const DEVICE_QUEUE_LEN: u32 = 32 * 1024 - 1;
+const TRANSMIT_QUEUE_MAX_PACKETS: u32 = 32 * 1024 - 1;
 /// Maximum time until a thread notices the stop signal.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The first 20 bytes of an IPv4 packet contain its TTL and addresses.
@@ -29,9 +29,9 @@ const IPV4_HEADER_BYTES: usize = 20;
 
 /// The WAN between a cluster's regions. Its threads stop on drop, and the devices are removed with their namespaces.
 #[derive(Debug)]
-pub struct Relay {
+pub struct WanSimulator {
     links: LinksByRegionPair,
-    endpoints: BTreeMap<u8, Arc<RegionEndpoint>>,
+    tun_devices: BTreeMap<u8, Arc<RegionTunDevice>>,
     stop_signal: Arc<StopSignal>,
     threads: Vec<JoinHandle<()>>,
 }
@@ -50,13 +50,13 @@ impl std::fmt::Debug for StopSignal {
 }
 
 /// A region's TUN device and the packets waiting to be delivered to it.
-struct RegionEndpoint {
+struct RegionTunDevice {
     device: SyncDevice,
     queue: Mutex<DeliveryQueue>,
     wakeup: Condvar,
 }
 
-impl std::fmt::Debug for RegionEndpoint {
+impl std::fmt::Debug for RegionTunDevice {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("RegionEndpoint").finish_non_exhaustive()
     }
@@ -88,13 +88,13 @@ impl DeliveryQueue {
     }
 }
 
-impl Relay {
+impl WanSimulator {
     /// Connects all regions, with `profile(from, to)` for each direction.
     ///
     /// # Errors
-    /// Returns [`ChaosError::Skip`] without TUN support.
+    /// Returns [`ChaosError::ScenarioSkipped`] without TUN support.
     pub fn start(
-        namespaces: &Namespaces,
+        namespaces: &NetworkNamespaces,
         seed: u64,
         profile: impl Fn(u8, u8) -> LinkProfile,
     ) -> Result<Self, ChaosError> {
@@ -105,31 +105,31 @@ impl Relay {
         let links: LinksByRegionPair = Arc::new(
             links.map(|(from, to)| ((from, to), Mutex::new(Link::new(profile(from, to), now)))).collect(),
         );
-        let mut endpoints = BTreeMap::new();
+        let mut tun_devices = BTreeMap::new();
         for region in &regions {
-            let device = in_namespace(NetHost::Router(*region), open_device)?;
-            route_wan(*region, TUN_DEVICE_NAME)?;
-            endpoints.insert(
+            let device = in_namespace(NetHost::Router(*region), open_tun_device)?;
+            add_wan_route(*region, TUN_DEVICE_NAME)?;
+            tun_devices.insert(
                 *region,
-                Arc::new(RegionEndpoint { device, queue: Mutex::default(), wakeup: Condvar::new() }),
+                Arc::new(RegionTunDevice { device, queue: Mutex::default(), wakeup: Condvar::new() }),
             );
         }
         let interrupt_event = InterruptEvent::new().context("an event for the relay")?;
         let stop_signal = Arc::new(StopSignal { is_requested: AtomicBool::new(false), interrupt_event });
-        let mut relay = Self { links, endpoints, stop_signal, threads: Vec::new() };
+        let mut relay = Self { links, tun_devices, stop_signal, threads: Vec::new() };
         for region in regions {
-            relay.spawn(region, seed)?;
+            relay.spawn_region_threads(region, seed)?;
         }
         Ok(relay)
     }
 
-    fn spawn(&mut self, region: u8, seed: u64) -> Result<(), ChaosError> {
+    fn spawn_region_threads(&mut self, region: u8, seed: u64) -> Result<(), ChaosError> {
         let (links, endpoints, stop) =
-            (Arc::clone(&self.links), self.endpoints.clone(), Arc::clone(&self.stop_signal));
+            (Arc::clone(&self.links), self.tun_devices.clone(), Arc::clone(&self.stop_signal));
         let rng = StdRng::seed_from_u64(seed ^ u64::from(region));
-        let run_read_loop = move || read_loop(region, &links, &endpoints, &stop, rng);
-        let (endpoint, stop) = (Arc::clone(&self.endpoints[&region]), Arc::clone(&self.stop_signal));
-        let run_writer = move || write_loop(&endpoint, &stop);
+        let run_read_loop = move || read_packets_loop(region, &links, &endpoints, &stop, rng);
+        let (endpoint, stop) = (Arc::clone(&self.tun_devices[&region]), Arc::clone(&self.stop_signal));
+        let run_writer = move || deliver_packets_loop(&endpoint, &stop);
         for (name, work) in
             [("reads", Box::new(run_read_loop) as Box<dyn FnOnce() + Send>), ("writes", Box::new(run_writer))]
         {
@@ -140,21 +140,21 @@ impl Relay {
     }
 
     /// Updates the profile of one direction.
-    pub fn update(&self, from: u8, to: u8, change: impl FnOnce(&mut LinkProfile)) {
+    pub fn update_link(&self, from: u8, to: u8, change: impl FnOnce(&mut LinkProfile)) {
         if let Some(link) = self.links.get(&(from, to)) {
             change(&mut link.lock().profile);
         }
     }
 
     /// Updates the profiles of all links in both directions.
-    pub fn update_all(&self, change: impl Fn(&mut LinkProfile)) {
+    pub fn update_all_links(&self, change: impl Fn(&mut LinkProfile)) {
         for link in self.links.values() {
             change(&mut link.lock().profile);
         }
     }
 
     /// Updates the profiles of all links to and from `region`.
-    pub fn update_region(&self, region: u8, change: impl Fn(&mut LinkProfile)) {
+    pub fn update_region_links(&self, region: u8, change: impl Fn(&mut LinkProfile)) {
         for ((from, to), link) in self.links.iter() {
             if *from == region || *to == region {
                 change(&mut link.lock().profile);
@@ -168,11 +168,11 @@ impl Relay {
     }
 }
 
-impl Drop for Relay {
+impl Drop for WanSimulator {
     fn drop(&mut self) {
         self.stop_signal.is_requested.store(true, Ordering::Release);
         let _ = self.stop_signal.interrupt_event.trigger();
-        for endpoint in self.endpoints.values() {
+        for endpoint in self.tun_devices.values() {
             endpoint.wakeup.notify_all();
         }
         for thread in self.threads.drain(..) {
@@ -182,20 +182,20 @@ impl Drop for Relay {
 }
 
 /// Creates the TUN device. It must be called in the router's namespace, but the device then works from any thread.
-fn open_device() -> Result<SyncDevice, ChaosError> {
+fn open_tun_device() -> Result<SyncDevice, ChaosError> {
     DeviceBuilder::new()
         .name(TUN_DEVICE_NAME)
         .mtu(MTU)
-        .tx_queue_len(DEVICE_QUEUE_LEN)
+        .tx_queue_len(TRANSMIT_QUEUE_MAX_PACKETS)
         .enable(true)
         .build_sync()
-        .map_err(|error| ChaosError::Skip(format!("no TUN device: {error}")))
+        .map_err(|error| ChaosError::ScenarioSkipped(format!("no TUN device: {error}")))
 }
 
-fn read_loop(
+fn read_packets_loop(
     from: u8,
     links: &LinksByRegionPair,
-    endpoints: &BTreeMap<u8, Arc<RegionEndpoint>>,
+    endpoints: &BTreeMap<u8, Arc<RegionTunDevice>>,
     stop: &StopSignal,
     mut rng: StdRng,
 ) {
@@ -221,10 +221,10 @@ fn read_loop(
 
 fn destination_region(packet: &[u8]) -> Option<u8> {
     let header = packet.get(..IPV4_HEADER_BYTES).filter(|header| header[0] >> 4 == 4)?;
-    region_of(Ipv4Addr::new(header[16], header[17], header[18], header[19]))
+    region_of_address(Ipv4Addr::new(header[16], header[17], header[18], header[19]))
 }
 
-fn write_loop(endpoint: &RegionEndpoint, stop: &StopSignal) {
+fn deliver_packets_loop(endpoint: &RegionTunDevice, stop: &StopSignal) {
     let mut queue = endpoint.queue.lock();
     while !stop.is_requested.load(Ordering::Acquire) {
         let now = Instant::now();

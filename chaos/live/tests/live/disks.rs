@@ -1,5 +1,5 @@
 //! Tests two fault-injection file systems through real mounts: `PowerLossFs`, which simulates a power loss, and
-//! `SmallDisk`, which is small enough to fill.
+//! `SizeLimitedDisk`, which is small enough to fill.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{ErrorKind, Read as _, Write as _};
@@ -7,8 +7,8 @@ use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use meridian_chaos_live::disk::{PowerLoss, PowerLossFs, SmallDisk, SyncReleaseMode};
-use meridian_chaos_live::{HostLock, print_line, unwrap_or_skip};
+use meridian_chaos_live::disk::{BlockedSyncOutcome, PowerLossFs, PowerLossMode, SizeLimitedDisk};
+use meridian_chaos_live::{HostLock, print_uncaptured_line, unwrap_or_skip};
 
 const O_DIRECT: i32 = 0o40000;
 const O_DSYNC: i32 = 0o10000;
@@ -51,7 +51,7 @@ fn power_loss_keeps_only_synced_data() {
     assert!(disk.unsynced_bytes("") > 10_000);
     drop((file, direct_io_file));
 
-    disk.lose_power(PowerLoss::All).unwrap();
+    disk.lose_power(PowerLossMode::AllUnsyncedData).unwrap();
     assert_eq!(fs::read(&path).unwrap(), b"synced");
     assert_eq!(disk.unsynced_bytes(""), 0);
 
@@ -59,7 +59,7 @@ fn power_loss_keeps_only_synced_data() {
     let mut dsync_file = OpenOptions::new().append(true).custom_flags(O_DSYNC).open(&path).unwrap();
     dsync_file.write_all(b" at once").unwrap();
     drop(dsync_file);
-    disk.lose_power(PowerLoss::All).unwrap();
+    disk.lose_power(PowerLossMode::AllUnsyncedData).unwrap();
     assert_eq!(fs::read(&path).unwrap(), b"synced at once");
 }
 
@@ -88,7 +88,7 @@ fn file_names_are_durable_only_after_directory_sync() {
     open_file.read_to_string(&mut text).unwrap();
     assert_eq!(text, "new", "who has a removed file open reads on");
     drop(open_file);
-    disk.lose_power(PowerLoss::All).unwrap();
+    disk.lose_power(PowerLossMode::AllUnsyncedData).unwrap();
     assert_eq!(fs::read_to_string(path_of("d/kept")).unwrap(), "old");
     assert_eq!(fs::read_dir(path_of("d")).unwrap().count(), 1);
 }
@@ -125,10 +125,10 @@ fn syncs_can_fail_slow_down_and_block() {
     }
     assert_eq!(disk.blocked_sync_count(), 1);
     assert_eq!(fs::metadata(&path).unwrap().len(), 8197, "other operations still work");
-    disk.release_syncs(SyncReleaseMode::Abandon);
+    disk.release_syncs(BlockedSyncOutcome::SucceedWithoutSync);
     blocked_sync_thread.join().unwrap().unwrap();
     drop(file);
-    disk.lose_power(PowerLoss::All).unwrap();
+    disk.lose_power(PowerLossMode::AllUnsyncedData).unwrap();
     let content = fs::read(&path).unwrap();
     assert_eq!((content.len(), &content[..3], &content[4096..]), (4099, &[0; 3][..], &b"two"[..]));
 }
@@ -137,13 +137,16 @@ fn syncs_can_fail_slow_down_and_block() {
 fn small_disk_fills_and_frees() {
     let Some(_lock) = unwrap_or_skip("small_disk_fills_and_frees", HostLock::acquire()) else { return };
     let dir = tempfile::tempdir().unwrap();
-    let result = SmallDisk::create(dir.path(), &dir.path().join("mount"), 32);
+    let result = SizeLimitedDisk::create(dir.path(), &dir.path().join("mount"), 32);
     let Some(disk) = unwrap_or_skip("small_disk_fills_and_frees", result) else { return };
-    disk.fill_leaving_bytes(1 << 20).unwrap();
+    disk.fill_until_bytes_free(1 << 20).unwrap();
     let error = fs::write(disk.path().join("more"), vec![1; 4 << 20]).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::StorageFull);
     fs::remove_file(disk.path().join("more")).unwrap();
-    disk.remove_ballast_file().unwrap();
+    disk.remove_filler_file().unwrap();
     fs::write(disk.path().join("more"), vec![1; 4 << 20]).unwrap();
-    print_line(&format!("small disk: {} of 32 MiB are free in the end", disk.free_bytes().unwrap() >> 20));
+    print_uncaptured_line(&format!(
+        "small disk: {} of 32 MiB are free in the end",
+        disk.free_bytes().unwrap() >> 20
+    ));
 }

@@ -5,9 +5,9 @@ use std::net::{Ipv4Addr, SocketAddrV4, TcpListener, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
 use meridian_chaos_live::error::ChaosError;
-use meridian_chaos_live::net::{BlockMode, Firewall, Namespaces, NetHost, in_namespace};
-use meridian_chaos_live::wan::{LinkProfile, Relay};
-use meridian_chaos_live::{HostLock, print_line, unwrap_or_skip};
+use meridian_chaos_live::net::{BlockMode, Firewall, NetHost, NetworkNamespaces, in_namespace};
+use meridian_chaos_live::wan::{LinkProfile, WanSimulator};
+use meridian_chaos_live::{HostLock, print_uncaptured_line, unwrap_or_skip};
 
 const PORT: u16 = 9000;
 const REGION_1_NODE: NetHost = NetHost::Node(1, 1);
@@ -80,10 +80,11 @@ fn measure_throughput(from: NetHost, to: NetHost, region: u8, duration: Duration
     receive_thread.join().unwrap()
 }
 
-fn start_network() -> Result<(HostLock, Namespaces, Relay), ChaosError> {
+fn start_network() -> Result<(HostLock, NetworkNamespaces, WanSimulator), ChaosError> {
     let lock = HostLock::acquire()?;
-    let namespaces = Namespaces::create(&lock, &[2, 1])?;
-    let relay = Relay::start(&namespaces, 1, |_, _| LinkProfile::with_delay(Duration::from_millis(20)))?;
+    let namespaces = NetworkNamespaces::create(&lock, &[2, 1])?;
+    let relay =
+        WanSimulator::start(&namespaces, 1, |_, _| LinkProfile::with_delay(Duration::from_millis(20)))?;
     Ok((lock, namespaces, relay))
 }
 
@@ -109,22 +110,22 @@ fn wan_matches_its_profile() {
     let wan_rtt = median(wan_rtt);
     assert!((40..55).contains(&wan_rtt.as_millis()), "40 ms of delay give {wan_rtt:?}");
 
-    relay.update(1, 2, |profile| profile.loss_fraction = 0.3);
+    relay.update_link(1, 2, |profile| profile.loss_fraction = 0.3);
     let reply_count = measure_round_trips(REGION_1_NODE, server_address, 1000).len();
     assert!((600..800).contains(&reply_count), "of 1000 with a loss of 0.3 came {reply_count}");
-    relay.update(1, 2, |profile| {
+    relay.update_link(1, 2, |profile| {
         (profile.loss_fraction, profile.one_way_delay) = (0.0, Duration::from_millis(80))
     });
     let asymmetric_rtt = median(measure_round_trips(REGION_1_NODE, server_address, 100));
     assert!((100..115).contains(&asymmetric_rtt.as_millis()), "a direction is its own: {asymmetric_rtt:?}");
     server.join().unwrap();
 
-    relay.update_all(|profile| profile.one_way_delay = Duration::from_millis(2));
+    relay.update_all_links(|profile| profile.one_way_delay = Duration::from_millis(2));
     let unlimited_bits_per_sec = measure_throughput(REGION_1_NODE, REGION_2_NODE, 2, Duration::from_secs(2));
-    relay.update(1, 2, |profile| profile.bits_per_sec = Some(10_000_000));
+    relay.update_link(1, 2, |profile| profile.max_bits_per_sec = Some(10_000_000));
     let limited_bits_per_sec = measure_throughput(REGION_1_NODE, REGION_2_NODE, 2, Duration::from_secs(3));
     assert!((7.0e6..10.1e6).contains(&limited_bits_per_sec), "10 Mbit/s give {limited_bits_per_sec:.0}");
-    print_line(&format!(
+    print_uncaptured_line(&format!(
         "network: round trip near {local_rtt:.1?}, far {wan_rtt:.1?} (40 ms configured), {reply_count} of 1000 at loss 0.3, \
          {:.0} Mbit/s unbounded, {:.1} of 10 Mbit/s",
         unlimited_bits_per_sec / 1e6,
@@ -180,12 +181,12 @@ fn network_partition_is_one_way_and_heals() {
     assert!(in_namespace(REGION_1_NODE, || Ok(TcpStream::connect(address(REGION_2_NODE, 2))?)).is_ok());
 
     // A WAN outage blocks both directions and can be healed.
-    relay.update_all(|profile| profile.is_up = false);
+    relay.update_all_links(|profile| profile.is_up = false);
     assert!(
         !is_delivered(REGION_1_NODE, 1, REGION_2_NODE, 2)
             && !is_delivered(REGION_2_NODE, 2, REGION_1_NODE, 1)
     );
-    relay.update_all(|profile| profile.is_up = true);
+    relay.update_all_links(|profile| profile.is_up = true);
     assert!(is_delivered(REGION_1_NODE, 1, REGION_2_NODE, 2));
-    assert!(relay.stats(1, 2).dropped_packets > 0 && relay.stats(1, 2).passed_packets > 0);
+    assert!(relay.stats(1, 2).dropped_packets > 0 && relay.stats(1, 2).forwarded_packets > 0);
 }

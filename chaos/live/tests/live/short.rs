@@ -3,12 +3,12 @@
 use std::time::Instant;
 
 use meridian_chaos_live::cluster::{ClusterSpec, DiskKind};
-use meridian_chaos_live::disk::PowerLoss;
+use meridian_chaos_live::disk::PowerLossMode;
 use meridian_chaos_live::error::ChaosError;
 use meridian_chaos_live::record::PublishLoad;
 use meridian_chaos_live::runner::{RunStatus, run_once};
-use meridian_chaos_live::scenario::{Harness, RunOptions, all_scenarios};
-use meridian_chaos_live::{print_line, unwrap_or_skip};
+use meridian_chaos_live::scenario::{RunOptions, ScenarioHarness, all_scenarios};
+use meridian_chaos_live::{print_uncaptured_line, unwrap_or_skip};
 use rand::RngExt as _;
 
 fn assert_scenario_passes(name: &str) {
@@ -18,16 +18,16 @@ fn assert_scenario_passes(name: &str) {
         .expect("the scenario is in the catalogue");
     let seed = std::env::var("MERIDIAN_SEED").ok().and_then(|text| text.parse().ok());
     let seed = seed.unwrap_or_else(|| rand::rng().random_range(0..1_000_000_000));
-    print_line(&format!("{name}: MERIDIAN_SEED={seed}"));
+    print_uncaptured_line(&format!("{name}: MERIDIAN_SEED={seed}"));
     let result = run_once(&scenario, RunOptions { seed, is_short_run: true }, 1);
-    let verdict = match result.ended {
+    let verdict = match result.status {
         RunStatus::Ok => Ok(result.verdict),
-        RunStatus::Skipped(reason) => Err(ChaosError::Skip(reason)),
-        RunStatus::Failed(message) => Err(ChaosError::Violation(message)),
+        RunStatus::Skipped(reason) => Err(ChaosError::ScenarioSkipped(reason)),
+        RunStatus::Failed(message) => Err(ChaosError::GuaranteeViolation(message)),
     };
     let Some(verdict) = unwrap_or_skip(name, verdict) else { return };
-    assert!(verdict.injected > 0 && verdict.acknowledged > 0, "{verdict:?}");
-    assert_eq!((verdict.lost, verdict.doubled), (0, 0));
+    assert!(verdict.injected_fault_count > 0 && verdict.acked_event_count > 0, "{verdict:?}");
+    assert_eq!((verdict.lost_event_count, verdict.duplicate_event_count), (0, 0));
 }
 
 #[test]
@@ -78,37 +78,41 @@ fn kill_before_sync() {
 /// A disk that ignores syncs loses acknowledged events whatever Meridian does, so the harness must report a failure.
 #[test]
 fn detects_disk_that_ignores_syncs() {
-    let spec = ClusterSpec { disk: DiskKind::PowerLoss, ..ClusterSpec::default() };
+    let spec = ClusterSpec { disk: DiskKind::PowerLossFs, ..ClusterSpec::default() };
     let started = Instant::now();
-    let result =
-        Harness::run(RunOptions { seed: 1, is_short_run: true }, spec, PublishLoad::default(), |harness| {
+    let result = ScenarioHarness::run(
+        RunOptions { seed: 1, is_short_run: true },
+        spec,
+        PublishLoad::default(),
+        |harness| {
             harness.keep_logs_on_failure = false;
             let all_nodes: Vec<usize> = (0..harness.cluster.node_count()).collect();
             for index in &all_nodes {
-                harness.cluster.node(*index).power_fs()?.ignore_syncs("volume/volume-");
+                harness.cluster.node(*index).power_loss_fs()?.ignore_syncs("volume/volume-");
             }
             harness.wait_for_more_acks(300)?;
             harness.cluster.kill(&all_nodes)?;
             for index in &all_nodes {
-                harness.cluster.node(*index).power_fs()?.lose_power(PowerLoss::All)?;
+                harness.cluster.node(*index).power_loss_fs()?.lose_power(PowerLossMode::AllUnsyncedData)?;
             }
             harness.log_fault("every disk lied, and lost power");
             harness.restart(&all_nodes)?;
             Ok(())
-        });
+        },
+    );
     let summary = match result {
         Ok(verdict) => format!(
             "{} lost, first of {} breaches: {:?}",
-            verdict.lost,
-            verdict.breaches.len(),
-            verdict.breaches.first()
+            verdict.lost_event_count,
+            verdict.violations.len(),
+            verdict.violations.first()
         ),
-        Err(ChaosError::Violation(message)) => format!("refused: {message}"),
+        Err(ChaosError::GuaranteeViolation(message)) => format!("refused: {message}"),
         Err(error) => {
             unwrap_or_skip::<()>("detects_disk_that_ignores_syncs", Err(error));
             return;
         }
     };
     assert!(!summary.starts_with("0 lost"), "nothing was found: {summary}");
-    print_line(&format!("a disk that lies, after {:.1?}: {summary}", started.elapsed()));
+    print_uncaptured_line(&format!("a disk that lies, after {:.1?}: {summary}", started.elapsed()));
 }

@@ -74,7 +74,7 @@ impl ContiguityChecker {
                 expected_epoch_and_sequence.1
             ));
         }
-        expected_epoch_and_sequence.1 = base_sequence + i32::try_from(header.events).unwrap_or(0);
+        expected_epoch_and_sequence.1 = base_sequence + i32::try_from(header.event_count).unwrap_or(0);
         Ok(())
     }
 }

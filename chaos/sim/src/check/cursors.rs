@@ -9,18 +9,18 @@ use meridian_types::{Lane, Offset};
 /// Tracks each consumer's position in each lane.
 #[derive(Debug, Default)]
 pub struct CursorChecker {
-    positions: BTreeMap<(usize, Lane), Offset>,
+    next_offsets_by_consumer_and_lane: BTreeMap<(usize, Lane), Offset>,
     pub delivered_events: u64,
 }
 
 impl CursorChecker {
-    pub fn position(&self, consumer: usize, lane: Lane) -> Offset {
-        self.positions.get(&(consumer, lane)).copied().unwrap_or_default()
+    pub fn next_offset(&self, consumer: usize, lane: Lane) -> Offset {
+        self.next_offsets_by_consumer_and_lane.get(&(consumer, lane)).copied().unwrap_or_default()
     }
 
     /// Moves a consumer's cursor to `next_offset`, after a node reported that earlier events were deleted.
     pub fn skip_gap(&mut self, consumer: usize, lane: Lane, next_offset: Offset) {
-        self.positions.insert((consumer, lane), next_offset);
+        self.next_offsets_by_consumer_and_lane.insert((consumer, lane), next_offset);
     }
 
     /// Checks the frames that a node returned for a consumer's cursor, and advances the cursor.
@@ -31,7 +31,7 @@ impl CursorChecker {
         frames: &[Frame],
         lane_end: Offset,
     ) -> Result<(), String> {
-        let next_offset = self.positions.entry((consumer, lane)).or_default();
+        let next_offset = self.next_offsets_by_consumer_and_lane.entry((consumer, lane)).or_default();
         for frame in frames {
             let header = &frame.header;
             // Accept a cursor in the middle of a batch: the consumer may have skipped a gap, reported by another node,
@@ -44,7 +44,7 @@ impl CursorChecker {
                 ));
             }
             *next_offset = header.next_offset();
-            self.delivered_events += u64::from(header.events);
+            self.delivered_events += u64::from(header.event_count);
         }
         if !frames.is_empty() && *next_offset > lane_end {
             return Err(format!(

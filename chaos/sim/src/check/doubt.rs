@@ -11,41 +11,47 @@ use super::stored::StoredLog;
 
 /// The state of a shard's replica after a restarted process has recovered it from disk.
 #[derive(Clone, Copy, Debug)]
-pub struct RecoveredState<'a> {
+pub struct RecoveredReplicaState<'a> {
     pub frames: &'a [Frame],
     pub promised_epoch: LeaderEpoch,
     /// First seq from which the replica reports that frames may be missing.
-    pub doubt_from: Option<Seq>,
+    pub in_doubt_from_seq: Option<Seq>,
     /// Whether the replica reports that it no longer knows which leader epoch it promised.
-    pub promise_maybe_lost: bool,
+    pub epoch_promise_maybe_lost: bool,
     pub applied_seq: Seq,
 }
 
 /// Checks a shard recovered from a disk with flipped bits. The part of the log that is not in doubt must match what was
 /// synced. If nothing is in doubt, the whole log must match.
-pub fn check_recovery(
+pub fn check_recovery_after_damage(
     node: NodeId,
     shard: ShardId,
     synced_log: &StoredLog,
     in_flight_log: &StoredLog,
-    state: RecoveredState<'_>,
+    state: RecoveredReplicaState<'_>,
 ) -> Result<(), String> {
-    let RecoveredState { frames, promised_epoch, doubt_from, promise_maybe_lost, applied_seq } = state;
+    let RecoveredReplicaState {
+        frames,
+        promised_epoch,
+        in_doubt_from_seq,
+        epoch_promise_maybe_lost,
+        applied_seq,
+    } = state;
     let recovery_error = |reason: &str| {
         Err(format!(
-            "node {node} recovers shard {shard} up to {:?} with promise {promised_epoch}, applied up to {applied_seq}, unsure from {doubt_from:?}; synced was {} with promise {}, in doubt from {:?}: {reason}",
+            "node {node} recovers shard {shard} up to {:?} with promise {promised_epoch}, applied up to {applied_seq}, unsure from {in_doubt_from_seq:?}; synced was {} with promise {}, in doubt from {:?}: {reason}",
             frames.last().map(|frame_at| (frame_at.header.log_epoch, frame_at.header.seq)),
             synced_log.end(),
             synced_log.promised_epoch,
-            synced_log.doubt_from,
+            synced_log.in_doubt_from_seq,
         ))
     };
-    let Some(first_doubtful_seq) = doubt_from else {
-        if synced_log.doubt_from.is_some() && in_flight_log.doubt_from.is_some() {
+    let Some(first_doubtful_seq) = in_doubt_from_seq else {
+        if synced_log.in_doubt_from_seq.is_some() && in_flight_log.in_doubt_from_seq.is_some() {
             return recovery_error("its doubt is forgotten");
         }
         let matches_log = |log: &&StoredLog| {
-            log.matches(frames, if promise_maybe_lost { log.promised_epoch } else { promised_epoch })
+            log.matches(frames, if epoch_promise_maybe_lost { log.promised_epoch } else { promised_epoch })
         };
         return match [synced_log, in_flight_log].iter().any(matches_log) {
             true => Ok(()),
@@ -68,7 +74,7 @@ pub fn check_recovery(
 
 /// Checks that an origin replica which declares its log repaired has every committed frame that it had before the
 /// damage.
-pub fn check_doubt_resolved(
+pub fn check_repaired_log_complete(
     node: NodeId,
     shard: ShardId,
     log: &StoredLog,

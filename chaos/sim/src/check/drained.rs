@@ -10,20 +10,20 @@ use super::reference::ReferenceLog;
 
 /// Tracks the shards whose origin has left as planned.
 #[derive(Debug, Default)]
-pub struct DrainChecker {
-    drained_shards: BTreeSet<ShardId>,
+pub struct RegionDepartureChecker {
+    departed_origin_shards: BTreeSet<ShardId>,
 }
 
-impl DrainChecker {
+impl RegionDepartureChecker {
     /// Records that the origin of `shard` has left, while the remaining regions have synced the shard up to
     /// `remaining_seq`. Returns the seq of the shard's last event.
-    pub fn check_drained(
+    pub fn check_no_events_lost(
         &mut self,
         reference: &ReferenceLog,
         shard: ShardId,
         remaining_seq: Seq,
     ) -> Result<Seq, String> {
-        self.drained_shards.insert(shard);
+        self.departed_origin_shards.insert(shard);
         let last_events = reference.log(shard).iter().rfind(|frame| frame.header.kind == FrameKind::Events);
         let last_seq = last_events.map_or(Seq::ZERO, |frame| frame.header.seq);
         if remaining_seq >= last_seq {
@@ -35,9 +35,9 @@ impl DrainChecker {
         ))
     }
 
-    pub fn check_commit(&self, frame: &Frame) -> Result<(), String> {
+    pub fn check_no_commit_after_departure(&self, frame: &Frame) -> Result<(), String> {
         let (shard, seq) = (frame.header.shard_id(), frame.header.seq);
-        if frame.header.kind == FrameKind::Events && self.drained_shards.contains(&shard) {
+        if frame.header.kind == FrameKind::Events && self.departed_origin_shards.contains(&shard) {
             return Err(format!(
                 "events are committed as frame {seq} of shard {shard}, after its origin has left"
             ));

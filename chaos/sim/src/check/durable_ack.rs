@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use meridian_shard::{Ack, ReplicaSet};
+use meridian_shard::{PublishAck, ReplicaSet};
 use meridian_storage::{ChainHash, Frame};
 use meridian_types::{LeaderEpoch, NodeId, Seq, ShardId};
 
@@ -15,14 +15,14 @@ use super::stored::StoredLog;
 #[derive(Debug, Default)]
 pub struct DurableAckChecker {
     /// Highest acknowledged seq of each shard.
-    highest_acked: BTreeMap<ShardId, Seq>,
+    highest_acked_seqs: BTreeMap<ShardId, Seq>,
     pub ack_count: u64,
 }
 
 impl DurableAckChecker {
     /// Checks that the frame with this chain hash, and therefore every earlier frame, is synced at a majority of
     /// `replica_set`.
-    pub fn check_majority<'a>(
+    pub fn check_synced_on_majority<'a>(
         status: &str,
         shard: ShardId,
         (seq, chain_hash): (Seq, ChainHash),
@@ -47,7 +47,7 @@ impl DurableAckChecker {
     /// Checks that a frame which the leader counts as flushed at `node` is on that node's disk. This catches a frame of
     /// an old epoch being counted as the new epoch's frame at the same seq. A node that has since promised a later
     /// epoch is exempt, because it may have truncated the frame.
-    pub fn check_flushed(
+    pub fn check_flushed_frame_on_disk(
         leader: NodeId,
         (shard, epoch): (ShardId, LeaderEpoch),
         node: NodeId,
@@ -104,11 +104,11 @@ impl DurableAckChecker {
         &mut self,
         reference: &ReferenceLog,
         shard: ShardId,
-        ack: &Ack,
+        ack: &PublishAck,
         batch: &Bytes,
     ) -> Result<(), String> {
         self.ack_count += 1;
-        let highest_seq = self.highest_acked.entry(shard).or_default();
+        let highest_seq = self.highest_acked_seqs.entry(shard).or_default();
         *highest_seq = (*highest_seq).max(ack.seq);
         let Some(frame) = reference.frame(shard, ack.seq) else {
             return Err(format!("frame {} of shard {shard} is acknowledged and not committed", ack.seq));
@@ -117,8 +117,11 @@ impl DurableAckChecker {
         if (header.lane(), header.base_offset, header.hlc) != (ack.lane, ack.base_offset, ack.hlc) {
             return Err(format!("{ack:?} is acknowledged, and the log has {header:?} there"));
         }
-        let expected_payload =
-            meridian_batch::stamped(Bytes::copy_from_slice(batch), header.base_offset, header.log_epoch);
+        let expected_payload = meridian_batch::with_offset_and_epoch(
+            Bytes::copy_from_slice(batch),
+            header.base_offset,
+            header.log_epoch,
+        );
         if expected_payload != frame.payload {
             return Err(format!("{ack:?} is acknowledged, and another batch is there"));
         }
@@ -127,6 +130,6 @@ impl DurableAckChecker {
 
     /// Returns the highest acknowledged seq of `shard`.
     pub fn highest_acked_seq(&self, shard: ShardId) -> Seq {
-        self.highest_acked.get(&shard).copied().unwrap_or_default()
+        self.highest_acked_seqs.get(&shard).copied().unwrap_or_default()
     }
 }

@@ -7,25 +7,25 @@ use meridian_mirror::DurableMark;
 use meridian_types::{LeaderEpoch, NodeId, Seq, ShardId};
 
 /// Identifies a `DurableMark` by the source's node and process, the shard, and the region that mirrors the shard.
-type MarkKey = (NodeId, u64, ShardId, usize);
+type SourceShardAndMirrorKey = (NodeId, u64, ShardId, usize);
 
 /// For each source node of a link, tracks the newest durable mark: a report of how far another region has durably
 /// stored a shard.
 #[derive(Debug, Default)]
-pub struct DurableMarks {
-    newest_marks: BTreeMap<MarkKey, ((u32, LeaderEpoch), Seq)>,
+pub struct MirrorDurableSeqChecker {
+    newest_durable_seqs: BTreeMap<SourceShardAndMirrorKey, ((u32, LeaderEpoch), Seq)>,
 }
 
-impl DurableMarks {
+impl MirrorDurableSeqChecker {
     /// Records that a source node received `mark` from a mirror. Checks that `reported_mark`, which the source now
     /// reports, is the newest mark that it has received.
-    pub fn check_mark(
+    pub fn check_newest_seq_reported(
         &mut self,
-        key: MarkKey,
+        key: SourceShardAndMirrorKey,
         mark: DurableMark,
         reported_mark: DurableMark,
     ) -> Result<(), String> {
-        let newest_mark = self.newest_marks.entry(key).or_default();
+        let newest_mark = self.newest_durable_seqs.entry(key).or_default();
         *newest_mark = (*newest_mark).max((mark.incarnation_and_epoch, mark.seq));
         if (reported_mark.incarnation_and_epoch, reported_mark.seq) == *newest_mark {
             return Ok(());

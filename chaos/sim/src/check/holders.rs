@@ -13,7 +13,7 @@ pub struct Lease {
     pub position: EventPosition,
     pub lease_id: u64,
     /// The event's key, if the queue is ordered by key.
-    pub key: Option<u64>,
+    pub ordering_key: Option<u64>,
     pub granted_at_ms: u64,
     pub expires_at_ms: u64,
 }
@@ -22,7 +22,7 @@ pub struct Lease {
 #[derive(Debug, Default)]
 pub struct OwnershipChecker {
     leases: BTreeMap<EventPosition, Lease>,
-    owners: BTreeMap<Partition, (u64, Arc<str>)>,
+    epoch_and_owner_by_partition: BTreeMap<Partition, (u64, Arc<str>)>,
 }
 
 impl OwnershipChecker {
@@ -31,7 +31,8 @@ impl OwnershipChecker {
         let conflicts_with_new_lease = |existing_lease: &&Lease| {
             existing_lease.expires_at_ms > new_lease.granted_at_ms
                 && (existing_lease.position == new_lease.position
-                    || existing_lease.key.is_some() && existing_lease.key == new_lease.key)
+                    || existing_lease.ordering_key.is_some()
+                        && existing_lease.ordering_key == new_lease.ordering_key)
         };
         if let Some(existing_lease) = self.leases.values().find(conflicts_with_new_lease) {
             return Err(format!("{new_lease:?} is given while a worker has {existing_lease:?}"));
@@ -55,7 +56,7 @@ impl OwnershipChecker {
 
     /// Forgets leases granted before the clock jumped forward at `jump_time_ms`, because a new coordinator cannot know
     /// how long they last.
-    pub fn forget_leases_before(&mut self, jump_time_ms: u64) {
+    pub fn forget_leases_before_clock_jump(&mut self, jump_time_ms: u64) {
         self.leases.retain(|_, lease| lease.granted_at_ms > jump_time_ms);
     }
 
@@ -66,7 +67,7 @@ impl OwnershipChecker {
         partition: Partition,
         epoch: u64,
     ) -> Result<(), String> {
-        match self.owners.insert(partition, (epoch, member.clone())) {
+        match self.epoch_and_owner_by_partition.insert(partition, (epoch, member.clone())) {
             Some((previous_epoch, previous_owner))
                 if previous_epoch > epoch || previous_epoch == epoch && previous_owner != *member =>
             {
@@ -80,7 +81,7 @@ impl OwnershipChecker {
 
     /// Checks that an accepted offset commit comes from the partition's current owner.
     pub fn check_commit(&self, member: &Arc<str>, partition: Partition, epoch: u64) -> Result<(), String> {
-        match self.owners.get(&partition) {
+        match self.epoch_and_owner_by_partition.get(&partition) {
             Some(owner) if *owner == (epoch, member.clone()) => Ok(()),
             owner => {
                 Err(format!("{member} commits partition {partition} of epoch {epoch}, which is {owner:?}'s"))

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use meridian_batch::{BatchView, Producer};
+use meridian_batch::{BatchView, IdempotentProducer};
 use meridian_storage::FrameKind;
 use meridian_types::{Partition, ProducerEpoch, ProducerId, RegionId, Seq, ShardId};
 
@@ -21,12 +21,12 @@ pub fn check_applied_frames_survived(shard: ShardId, survivor_applied: Seq, end:
 }
 
 /// Identifies a batch of an idempotent producer.
-type BatchKey = (RegionId, Partition, ProducerId, ProducerEpoch, i32);
+type ProducerBatchKey = (RegionId, Partition, ProducerId, ProducerEpoch, i32);
 
 /// Checks that no batch is stored in two incarnations. `logs` lists, in incarnation order, each shard, its end, and the
 /// seq that reachable nodes reported when its incarnation ended.
 pub fn check_no_duplicates(reference: &ReferenceLog, logs: &[(ShardId, Seq, Seq)]) -> Result<(), String> {
-    let mut reported_batches: BTreeMap<BatchKey, (ShardId, Seq)> = BTreeMap::new();
+    let mut reported_batches: BTreeMap<ProducerBatchKey, (ShardId, Seq)> = BTreeMap::new();
     for (shard, end, reported_seq) in logs {
         let log = reference.log(*shard).iter().take(usize::try_from(end.0).unwrap_or(usize::MAX));
         for frame in log.filter(|frame| frame.header.kind == FrameKind::Events) {
@@ -61,18 +61,18 @@ pub fn check_unknown_producer_response(
     reference: &ReferenceLog,
     shard: ShardId,
     reported_seq: Seq,
-    producer: Producer,
+    producer: IdempotentProducer,
 ) -> Result<(), String> {
     let log = reference.log(shard).iter().take(usize::try_from(reported_seq.0).unwrap_or(usize::MAX));
     for frame in log.filter(|frame| frame.header.kind == FrameKind::Events) {
         let Ok(view) = BatchView::new(&frame.payload) else { continue };
         if (view.producer_id(), view.producer_epoch()) == (producer.id, producer.epoch)
-            && view.base_sequence() == producer.sequence.get()
+            && view.base_sequence() == producer.base_sequence.get()
         {
-            let Producer { id, epoch, sequence } = producer;
+            let IdempotentProducer { id, epoch, base_sequence } = producer;
             return Err(format!(
                 "producer {id} in epoch {epoch} is not known by sequence {}, and frame {} of shard {shard} has it: a resend would be a duplicate",
-                sequence.get(),
+                base_sequence.get(),
                 frame.header.seq
             ));
         }

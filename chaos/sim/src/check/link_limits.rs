@@ -4,14 +4,14 @@
 use std::collections::BTreeMap;
 
 /// The rate may exceed the limit by this factor, because nodes learn of each other's demand with a delay.
-const RATE_TOLERANCE: f64 = 1.1;
+const RATE_TOLERANCE_FACTOR: f64 = 1.1;
 /// Sources may hold the unused credit of this many seconds, over all connections.
-const BURST_SECONDS: f64 = 2.0;
+const MAX_BURST_SECS: f64 = 2.0;
 
 /// A leaky bucket that fills with the bytes that arrive, and drains at the limit.
 #[derive(Debug)]
-struct Meter {
-    bytes_per_second: u64,
+struct LeakyBucket {
+    limit_bytes_per_sec: u64,
     level_bytes: f64,
     updated_at_us: u64,
 }
@@ -19,16 +19,17 @@ struct Meter {
 /// Tracks the traffic of each limited link, by origin and destination.
 #[derive(Debug, Default)]
 pub struct LinkLimitChecker {
-    meters: BTreeMap<(usize, usize), Meter>,
+    buckets_by_link: BTreeMap<(usize, usize), LeakyBucket>,
 }
 
 impl LinkLimitChecker {
     pub fn record_limit(&mut self, link: (usize, usize), bytes_per_second: Option<u64>) {
         match bytes_per_second {
-            Some(bytes_per_second) => {
-                self.meters.insert(link, Meter { bytes_per_second, level_bytes: 0.0, updated_at_us: 0 })
-            }
-            None => self.meters.remove(&link),
+            Some(bytes_per_second) => self.buckets_by_link.insert(
+                link,
+                LeakyBucket { limit_bytes_per_sec: bytes_per_second, level_bytes: 0.0, updated_at_us: 0 },
+            ),
+            None => self.buckets_by_link.remove(&link),
         };
     }
 
@@ -41,15 +42,16 @@ impl LinkLimitChecker {
         (bytes, overdraft_bytes): (u64, u64),
         now_us: u64,
     ) -> Result<(), String> {
-        let Some(meter) = self.meters.get_mut(&link).filter(|meter| meter.bytes_per_second == applied_limit)
+        let Some(meter) =
+            self.buckets_by_link.get_mut(&link).filter(|meter| meter.limit_bytes_per_sec == applied_limit)
         else {
             return Ok(());
         };
         let (rate, elapsed_seconds) = (applied_limit as f64, (now_us - meter.updated_at_us) as f64 / 1e6);
         meter.level_bytes =
-            (meter.level_bytes - RATE_TOLERANCE * rate * elapsed_seconds).max(0.0) + bytes as f64;
+            (meter.level_bytes - RATE_TOLERANCE_FACTOR * rate * elapsed_seconds).max(0.0) + bytes as f64;
         meter.updated_at_us = now_us;
-        if meter.level_bytes <= BURST_SECONDS * rate + overdraft_bytes as f64 {
+        if meter.level_bytes <= MAX_BURST_SECS * rate + overdraft_bytes as f64 {
             return Ok(());
         }
         Err(format!(

@@ -1,7 +1,7 @@
 //! Checks liveness: once faults stop, every shard has a leader, publishing works, and replicas and mirrors converge.
 
 /// Fails if any problems remain at the recovery deadline.
-pub fn check_recovered(problems: &[String], waited_us: u64) -> Result<(), String> {
+pub fn check_cluster_recovered(problems: &[String], waited_us: u64) -> Result<(), String> {
     if problems.is_empty() {
         return Ok(());
     }

@@ -10,7 +10,7 @@ use meridian_types::{NodeId, Seq, ShardId};
 /// Checks that a replica's log positions (applied, committed, flushed and appended) are correctly ordered, given their
 /// values before and after one input. `stored_seq` is how far the disk has synced the log, and `indexed_seq` is how far
 /// the index has applied the log.
-pub fn check_marks_after_step(
+pub fn check_log_positions_after_step(
     node: NodeId,
     shard: ShardId,
     marks_before: LogPositions,
@@ -23,19 +23,21 @@ pub fn check_marks_after_step(
             "node {node}, shard {shard}: {rule}: {marks_before:?} then {marks_after:?}, stored {stored_seq}, indexed {indexed_seq}"
         ))
     };
-    if marks_after.applied > marks_after.committed.min(marks_after.flushed) {
+    if marks_after.applied_seq > marks_after.committed_seq.min(marks_after.flushed_seq) {
         return rule_violation_error("applied ≤ min(committed, flushed)");
     }
-    if marks_after.committed.max(marks_after.flushed) > marks_after.appended {
+    if marks_after.committed_seq.max(marks_after.flushed_seq) > marks_after.appended_seq {
         return rule_violation_error("max(committed, flushed) ≤ appended");
     }
-    if marks_after.committed < marks_before.committed || marks_after.applied < marks_before.applied {
+    if marks_after.committed_seq < marks_before.committed_seq
+        || marks_after.applied_seq < marks_before.applied_seq
+    {
         return rule_violation_error("committed and applied never go back");
     }
-    if marks_after.flushed > stored_seq {
+    if marks_after.flushed_seq > stored_seq {
         return rule_violation_error("flushed is what the disk has synced");
     }
-    if marks_after.applied != indexed_seq {
+    if marks_after.applied_seq != indexed_seq {
         return rule_violation_error("applied is what the index holds");
     }
     Ok(())

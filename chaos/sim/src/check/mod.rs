@@ -34,100 +34,100 @@ use std::fmt;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Invariant {
     /// Invariant 1: acknowledged frames are on stable storage at a majority of replicas.
-    DurableAck,
+    AckedFramesAreDurable,
     /// Invariant 2: each epoch of a shard has a single writer.
-    OneWriter,
+    OneWriterPerEpoch,
     /// Invariant 3: replicas agree on every offset that both have committed.
-    SameBytes,
+    ReplicasAgree,
     /// Invariant 4: mirrors and consumers see only committed frames.
     OnlyCommittedVisible,
     /// Invariant 5: the committed log has no gaps and no duplicate batches.
     NoGapOrDuplicate,
     /// Invariant 6: consumers receive each event once and in order. The check covers only how the pure cores handle
     /// cursors.
-    NoCursorAhead,
+    ConsumedOnceInOrder,
     /// Invariant 7: the HLC increases within a shard.
     MonotonicHlc,
     /// Invariant 9: an event, key or partition belongs to one worker or member at a time.
-    OneHolder,
+    OneOwnerAtATime,
     /// Invariant 9: a group or queue skips no event.
     NoEventLost,
     /// Invariant 9: a consumer group's cursor never passes an unhandled event, and never falls behind an acknowledged
     /// offset commit.
-    CommittedWasHandled,
+    CommittedEventsWereHandled,
     /// Invariant 9: a completed event is not redelivered, and a failed event is dead-lettered once.
-    SettledOnce,
+    CompletedOrDeadLetteredOnce,
     /// A linearizable read sees every publish that was acknowledged before the read started.
     LinearizableReads,
     /// A recovered log matches the last state written to disk.
     RecoveryMatchesDisk,
     /// A replica's marks (applied, committed, flushed and appended seq) keep their required order.
-    MarksInOrder,
+    LogPositionsInOrder,
     /// A replica syncs its promise to reject older leader epochs before sending it, and never breaks it.
-    PromisesHold,
+    EpochPromisesHold,
     /// A log that may have lost frames to disk damage stays marked as possibly incomplete (in doubt) until it is
     /// repaired.
-    DoubtUntilRepaired,
+    InDoubtUntilRepaired,
     /// Retained events stay readable, and checkpoints describe deleted frames correctly.
-    Retention,
+    RetainedEventsStayReadable,
     /// Each replica's key-value rows match the writes in its log.
-    RowsMatchLog,
+    StateRowsMatchLog,
     /// Frames that a surviving node applied in a past incarnation are never lost.
     SurvivorDataRetained,
     /// Invariant 11: no frame or position of a restricted stream reaches a region that may not store the stream.
-    Residency,
+    DataResidency,
     /// Invariant 12: of two readers of a home or ordered stream, one has a prefix of the other's events or is told of a cut.
-    OneOrder,
+    ReadersAgreeOnOrder,
     /// Invariant 12: every acknowledged event of a home or ordered stream enters its order exactly once.
     EveryEventOrdered,
     /// Invariant 12: a planned move makes no event late while the fenced leader of the old home still leads.
     PlannedMoveIsComplete,
     /// Invariant 13: a majority of the voters stores every decided cut of an ordered stream, and its events.
-    OrderedOnMajority,
+    DecidedCutsOnMajority,
     /// A region that leaves the cluster or a stream as planned has handed over all its events.
     DrainLosesNothing,
     /// A paused link appends nothing, and a limited link stays within its limit.
-    LinkControls,
+    LinkPauseAndLimitHold,
     /// No shard enters the faulted state unless a disk was damaged.
-    NoFault,
+    NoShardFaultWithoutDamage,
     /// The cluster recovers once faults stop.
     Liveness,
     /// No assertion or internal error fires in the production state machines.
-    CoreAssertions,
+    NoAssertionFails,
 }
 
 impl fmt::Display for Invariant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::DurableAck => "durable ack",
-            Self::OneWriter => "one writer",
-            Self::SameBytes => "same bytes",
+            Self::AckedFramesAreDurable => "durable ack",
+            Self::OneWriterPerEpoch => "one writer",
+            Self::ReplicasAgree => "same bytes",
             Self::OnlyCommittedVisible => "only committed leaves",
             Self::NoGapOrDuplicate => "no hole, no twin",
-            Self::NoCursorAhead => "no cursor ahead",
+            Self::ConsumedOnceInOrder => "no cursor ahead",
             Self::MonotonicHlc => "time goes forward",
-            Self::OneHolder => "one holder at a time",
+            Self::OneOwnerAtATime => "one holder at a time",
             Self::NoEventLost => "no event lost to a group",
-            Self::CommittedWasHandled => "what is committed was handled",
-            Self::SettledOnce => "settled once",
+            Self::CommittedEventsWereHandled => "what is committed was handled",
+            Self::CompletedOrDeadLetteredOnce => "settled once",
             Self::LinearizableReads => "linearizable reads",
             Self::RecoveryMatchesDisk => "what was stored last",
-            Self::MarksInOrder => "marks in order",
-            Self::PromisesHold => "promises hold",
-            Self::DoubtUntilRepaired => "in doubt until it is made good",
-            Self::Retention => "what is kept stays",
-            Self::RowsMatchLog => "rows are as the log says",
+            Self::LogPositionsInOrder => "marks in order",
+            Self::EpochPromisesHold => "promises hold",
+            Self::InDoubtUntilRepaired => "in doubt until it is made good",
+            Self::RetainedEventsStayReadable => "what is kept stays",
+            Self::StateRowsMatchLog => "rows are as the log says",
             Self::SurvivorDataRetained => "what survives stays",
-            Self::Residency => "data residency",
-            Self::OneOrder => "one order for all readers",
+            Self::DataResidency => "data residency",
+            Self::ReadersAgreeOnOrder => "one order for all readers",
             Self::EveryEventOrdered => "every event is ordered once",
             Self::PlannedMoveIsComplete => "a planned move makes no event late",
-            Self::OrderedOnMajority => "a majority stores the decided order",
+            Self::DecidedCutsOnMajority => "a majority stores the decided order",
             Self::DrainLosesNothing => "a planned removal loses nothing",
-            Self::LinkControls => "pauses and limits hold",
-            Self::NoFault => "no fault without damage",
+            Self::LinkPauseAndLimitHold => "pauses and limits hold",
+            Self::NoShardFaultWithoutDamage => "no fault without damage",
             Self::Liveness => "gets well again",
-            Self::CoreAssertions => "the cores' own checks",
+            Self::NoAssertionFails => "the cores' own checks",
         })
     }
 }
@@ -142,23 +142,23 @@ pub struct Violation {
 
 /// The invariant checkers of one simulation run, and the first violation that they found.
 #[derive(Default)]
-pub(crate) struct Checkers {
+pub(crate) struct InvariantCheckers {
     pub reference_log: reference::ReferenceLog,
-    pub one_writer: one_writer::SingleWriterChecker,
+    pub single_writer: one_writer::SingleWriterChecker,
     pub durable_ack: durable_ack::DurableAckChecker,
     pub contiguity: contiguity::ContiguityChecker,
     pub retention: retention::RetentionChecker,
-    pub row_checker: rows::RowChecker,
+    pub row_checker: rows::StateRowChecker,
     pub cursors: cursors::CursorChecker,
     pub hlc_checker: monotonic_hlc::MonotonicHlcChecker,
-    pub durable_marks: durable_marks::DurableMarks,
+    pub mirror_durable_seqs: durable_marks::MirrorDurableSeqChecker,
     pub residency: residency::ResidencyChecker,
-    pub drains: drained::DrainChecker,
+    pub region_departures: drained::RegionDepartureChecker,
     pub link_limits: link_limits::LinkLimitChecker,
     pub violation: Option<Violation>,
 }
 
-impl Checkers {
+impl InvariantCheckers {
     /// Records a failed check, unless an earlier violation is already recorded.
     pub fn record_result(&mut self, invariant: Invariant, result: Result<(), String>) {
         if let Err(message) = result {

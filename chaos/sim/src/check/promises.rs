@@ -13,7 +13,7 @@ pub fn check_fence_response(
     response: &FenceResponse,
     stored_log: Option<&StoredLog>,
 ) -> Result<(), String> {
-    let FenceResponse::Promised { epoch, end, doubt_from } = response else { return Ok(()) };
+    let FenceResponse::Promised { epoch, log_end, doubt_start_seq } = response else { return Ok(()) };
     let (promised_epoch, stored_end) =
         stored_log.map_or((LeaderEpoch(0), LogEnd::default()), |log| (log.promised_epoch, log.end()));
     if promised_epoch < *epoch {
@@ -21,16 +21,16 @@ pub fn check_fence_response(
             "node {node} says that it has promised epoch {epoch} of shard {shard}, and its disk has synced {promised_epoch}"
         ));
     }
-    if doubt_from.is_none() && stored_end != *end {
+    if doubt_start_seq.is_none() && stored_end != *log_end {
         return Err(format!(
-            "node {node} says that shard {shard} ends at {end}, and its disk has synced {stored_end}"
+            "node {node} says that shard {shard} ends at {log_end}, and its disk has synced {stored_end}"
         ));
     }
     Ok(())
 }
 
 /// Checks that a replica does not act in a leader epoch below the one that it promised.
-pub fn check_epoch(
+pub fn check_epoch_promise_kept(
     node: NodeId,
     shard: ShardId,
     action: &str,

@@ -3,7 +3,7 @@
 use meridian_types::{NodeId, Seq, ShardId};
 
 /// Checks that a read's `committed_seq` covers `acked_seq`, the highest seq acknowledged before the read started.
-pub fn check_read_covers_acks(
+pub fn check_read_sees_acked_frames(
     node: NodeId,
     shard: ShardId,
     committed_seq: Seq,

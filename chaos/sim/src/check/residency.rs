@@ -12,16 +12,16 @@ use meridian_types::{NodeId, ShardId, ShardRange};
 pub struct ResidencyChecker {
     pub restricted_shards: Option<ShardRange>,
     /// The regions that ever stored the shards. A region that has left has the length that the catalog's log had then.
-    members: BTreeMap<usize, Option<usize>>,
+    catalog_len_when_region_left: BTreeMap<usize, Option<usize>>,
 }
 
 impl ResidencyChecker {
-    pub fn record_joined(&mut self, region: usize) {
-        self.members.insert(region, None);
+    pub fn record_region_joined(&mut self, region: usize) {
+        self.catalog_len_when_region_left.insert(region, None);
     }
 
-    pub fn record_left(&mut self, region: usize, catalog_entries: usize) {
-        if let Some(left_at) = self.members.get_mut(&region) {
+    pub fn record_region_left(&mut self, region: usize, catalog_entries: usize) {
+        if let Some(left_at) = self.catalog_len_when_region_left.get_mut(&region) {
             left_at.get_or_insert(catalog_entries);
         }
     }
@@ -31,13 +31,13 @@ impl ResidencyChecker {
     }
 
     /// Checks a message with frames or a position of `shard`, from a node that has applied `catalog_entries` entries.
-    pub fn check_sent(
+    pub fn check_send_allowed(
         &self,
         (sender, catalog_entries): (NodeId, usize),
         shard: ShardId,
         region: usize,
     ) -> Result<(), String> {
-        let reason = match self.members.get(&region) {
+        let reason = match self.catalog_len_when_region_left.get(&region) {
             _ if !self.is_restricted(shard) => return Ok(()),
             None => "which was never allowed to store it",
             Some(Some(left_at)) if catalog_entries >= *left_at => {
@@ -49,8 +49,8 @@ impl ResidencyChecker {
     }
 
     /// Checks that a node of `region` may have a replica of `shard`.
-    pub fn check_stored(&self, node: NodeId, region: usize, shard: ShardId) -> Result<(), String> {
-        if !self.is_restricted(shard) || self.members.contains_key(&region) {
+    pub fn check_storage_allowed(&self, node: NodeId, region: usize, shard: ShardId) -> Result<(), String> {
+        if !self.is_restricted(shard) || self.catalog_len_when_region_left.contains_key(&region) {
             return Ok(());
         }
         Err(format!("node {node} stores shard {shard}, which region {region} was never allowed to store"))

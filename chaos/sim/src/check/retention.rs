@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use meridian_shard::LaneRetention;
-use meridian_storage::{DroppedRun, Frame, FrameKind};
+use meridian_storage::{DroppedFrameRun, Frame, FrameKind};
 use meridian_types::{Lane, Offset, Partition, ShardId, StreamId, Timestamp};
 
 use super::reference::ReferenceLog;
@@ -23,7 +23,7 @@ pub struct RetentionChecker {
     lane_batches: BTreeMap<Lane, Vec<CommittedBatch>>,
     /// First offset of each lane that every region still retains. Any replica may lack earlier events, because it may
     /// have copied the lane from a region that deleted them.
-    retention_start_offsets: BTreeMap<Lane, Offset>,
+    first_retained_offsets: BTreeMap<Lane, Offset>,
 }
 
 impl RetentionChecker {
@@ -49,9 +49,10 @@ impl RetentionChecker {
             let is_within_max_age = policy
                 .max_age
                 .is_none_or(|age| u128::from(batch.appended_at.0) + age.as_millis() > u128::from(now.0));
-            let is_within_size_limit = policy.retained_bytes.is_none_or(|max_bytes| newer_bytes < max_bytes);
+            let is_within_size_limit =
+                policy.max_retained_bytes.is_none_or(|max_bytes| newer_bytes < max_bytes);
             let trim_offset =
-                policy.trimmed_to.as_ref().map(|cursor| cursor.next(lane.origin, lane.partition));
+                policy.trim_cursor.as_ref().map(|cursor| cursor.next(lane.origin, lane.partition));
             if !is_within_max_age
                 || !is_within_size_limit
                 || trim_offset.is_some_and(|trim_offset| batch.next_offset <= trim_offset)
@@ -60,13 +61,13 @@ impl RetentionChecker {
             }
             (retention_start, newer_bytes) = (batch.base_offset, newer_bytes + batch.payload_bytes);
         }
-        let retained_from = self.retention_start_offsets.entry(lane).or_default();
+        let retained_from = self.first_retained_offsets.entry(lane).or_default();
         *retained_from = retention_start.max(*retained_from);
     }
 
     /// Returns the offset from which every replica must have the lane's events.
-    pub fn retention_start_offsets(&self, lane: Lane) -> Offset {
-        self.retention_start_offsets.get(&lane).copied().unwrap_or_default()
+    pub fn first_retained_offset(&self, lane: Lane) -> Offset {
+        self.first_retained_offsets.get(&lane).copied().unwrap_or_default()
     }
 
     /// Returns each non-empty lane with its end offset.
@@ -75,8 +76,14 @@ impl RetentionChecker {
     }
 
     /// Checks that retention was allowed to delete the missing events in `first..next`.
-    pub fn check_gap(&self, subject: &str, lane: Lane, first: Offset, next: Offset) -> Result<(), String> {
-        let retained_from = self.retention_start_offsets(lane);
+    pub fn check_gap_allowed(
+        &self,
+        subject: &str,
+        lane: Lane,
+        first: Offset,
+        next: Offset,
+    ) -> Result<(), String> {
+        let retained_from = self.first_retained_offset(lane);
         if next <= retained_from {
             return Ok(());
         }
@@ -92,7 +99,7 @@ impl RetentionChecker {
         reference: &ReferenceLog,
         node: &str,
         shard: ShardId,
-        dropped_run: &DroppedRun,
+        dropped_run: &DroppedFrameRun,
     ) -> Result<(), String> {
         let context = format!(
             "{node} has a checkpoint for frames {} to {} of shard {shard}",
@@ -119,8 +126,10 @@ impl RetentionChecker {
                 expected_ends.insert((header.stream, header.partition), header.next_offset());
             }
         }
-        let checkpoint_ends: BTreeMap<_, _> =
-            dropped_run.lanes().map(|(stream, partition, lane)| ((stream, partition), lane.end)).collect();
+        let checkpoint_ends: BTreeMap<_, _> = dropped_run
+            .lanes()
+            .map(|(stream, partition, lane)| ((stream, partition), lane.end_offset))
+            .collect();
         for ((stream, partition), end) in expected_ends {
             let lane = Lane { stream, partition, origin: shard.origin };
             if checkpoint_ends.get(&(stream, partition)) != Some(&end) {
@@ -128,7 +137,7 @@ impl RetentionChecker {
                     "{context}, after which {lane} ends at {end}, and not at {checkpoint_ends:?}"
                 ));
             }
-            self.check_gap(&context, lane, Offset::ZERO, end)?;
+            self.check_gap_allowed(&context, lane, Offset::ZERO, end)?;
         }
         Ok(())
     }

@@ -11,16 +11,16 @@ use meridian_types::{Seq, ShardId};
 
 /// Tracks the values written under each key, in log order.
 #[derive(Debug, Default)]
-pub struct RowChecker {
-    writes: BTreeMap<ShardId, BTreeMap<Bytes, Vec<(Seq, Bytes)>>>,
+pub struct StateRowChecker {
+    writes_by_shard_and_key: BTreeMap<ShardId, BTreeMap<Bytes, Vec<(Seq, Bytes)>>>,
 }
 
-impl RowChecker {
+impl StateRowChecker {
     /// Records the rows of the next committed frame.
     pub fn record_commit(&mut self, frame: &Frame) {
         let (shard, seq) = (frame.header.shard_id(), frame.header.seq);
-        for StateRow { key, value } in decode_rows(frame) {
-            self.writes.entry(shard).or_default().entry(key).or_default().push((seq, value));
+        for StateRow { key, value } in decode_state_rows(frame) {
+            self.writes_by_shard_and_key.entry(shard).or_default().entry(key).or_default().push((seq, value));
         }
     }
 
@@ -34,7 +34,7 @@ impl RowChecker {
         has_dropped_frames: bool,
     ) -> Result<(), String> {
         let no_writes = BTreeMap::new();
-        let writes_by_key = self.writes.get(&shard).unwrap_or(&no_writes);
+        let writes_by_key = self.writes_by_shard_and_key.get(&shard).unwrap_or(&no_writes);
         if let Some(row) = rows.iter().find(|row| !writes_by_key.contains_key(&row.key)) {
             return Err(format!("{replica_name} has {row:?} of shard {shard}, which nobody has written"));
         }
@@ -57,13 +57,13 @@ impl RowChecker {
 }
 
 /// Returns the rows that an index rebuilt from `log` would contain.
-pub fn latest_rows(log: &[Frame]) -> Vec<StateRow> {
+pub fn latest_state_rows(log: &[Frame]) -> Vec<StateRow> {
     let latest_values: BTreeMap<Bytes, Bytes> =
-        log.iter().flat_map(decode_rows).map(|row| (row.key, row.value)).collect();
+        log.iter().flat_map(decode_state_rows).map(|row| (row.key, row.value)).collect();
     latest_values.into_iter().map(|(key, value)| StateRow { key, value }).collect()
 }
 
-fn decode_rows(frame: &Frame) -> Vec<StateRow> {
+fn decode_state_rows(frame: &Frame) -> Vec<StateRow> {
     let has_rows = frame.header.kind == FrameKind::CursorCommit;
     has_rows.then(|| StateRow::decode_all(&frame.payload)).flatten().unwrap_or_default()
 }

@@ -1,13 +1,13 @@
 //! Checks invariant 3: any two replicas, in any region, agree on every offset that both have committed.
 
-use meridian_storage::{DroppedRun, Frame, FrameKind};
+use meridian_storage::{DroppedFrameRun, Frame, FrameKind};
 use meridian_types::{NodeId, Seq, ShardId};
 
 use super::reference::ReferenceLog;
 use super::retention::RetentionChecker;
 
 /// Checks that a replica's last committed frame, `frame` at `seq`, exists and matches the reference log.
-pub fn check_commit(
+pub fn check_commit_matches_reference(
     reference: &ReferenceLog,
     node: NodeId,
     shard: ShardId,
@@ -34,7 +34,7 @@ pub fn check_commit(
 }
 
 /// Checks that a replica's final log equals the committed log byte for byte up to `end_seq`, except for deleted frames.
-pub fn check_full_log(
+pub fn check_log_matches_reference(
     (reference, retention): (&ReferenceLog, &RetentionChecker),
     node: NodeId,
     shard: ShardId,
@@ -51,7 +51,7 @@ pub fn check_full_log(
             ));
         }
         if frame.header.kind == FrameKind::Checkpoint {
-            let dropped_run = DroppedRun::from_checkpoint(frame).map_err(str::to_owned)?;
+            let dropped_run = DroppedFrameRun::from_checkpoint(frame).map_err(str::to_owned)?;
             retention.check_checkpoint(reference, &format!("node {node}"), shard, &dropped_run)?;
         } else if reference
             .frame(shard, seq)

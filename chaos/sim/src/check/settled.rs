@@ -7,33 +7,33 @@ use meridian_coordination::queue::jobs::EventPosition;
 
 /// The delivery history of one queue event. Times are counted in simulation steps.
 #[derive(Debug, Default)]
-struct EventHistory {
+struct QueueEventHistory {
     dead_letter_count: u32,
     redrive_count: u32,
-    redrive_step: u64,
-    done_step: u64,
+    redriven_at_step: u64,
+    completed_at_step: u64,
 }
 
 /// Tracks the delivery history of each queue event.
 #[derive(Debug, Default)]
-pub struct SettledEvents(BTreeMap<EventPosition, EventHistory>);
+pub struct QueueOutcomeChecker(BTreeMap<EventPosition, QueueEventHistory>);
 
-impl SettledEvents {
+impl QueueOutcomeChecker {
     /// Records that the event's completion was acknowledged, effective from `step`.
-    pub fn record_done(&mut self, position: EventPosition, step: u64) {
-        self.0.entry(position).or_default().done_step = step;
+    pub fn record_completion(&mut self, position: EventPosition, step: u64) {
+        self.0.entry(position).or_default().completed_at_step = step;
     }
 
     /// Records that the event's dead letter was redriven at `step`.
     pub fn record_redrive(&mut self, position: EventPosition, step: u64) {
         let history = self.0.entry(position).or_default();
-        (history.redrive_count, history.redrive_step) = (history.redrive_count + 1, step);
+        (history.redrive_count, history.redriven_at_step) = (history.redrive_count + 1, step);
     }
 
     /// Checks that a newly leased event has not already been completed.
     pub fn check_lease(&self, position: EventPosition) -> Result<(), String> {
         match self.0.get(&position) {
-            Some(history) if history.done_step > history.redrive_step => {
+            Some(history) if history.completed_at_step > history.redriven_at_step => {
                 Err(format!("{position:?} is done, and is leased"))
             }
             _ => Ok(()),

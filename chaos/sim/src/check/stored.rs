@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use meridian_storage::{ChainHash, Entry, Frame, FrameKind};
+use meridian_storage::{ChainHash, Frame, FrameKind, VolumeEntry};
 use meridian_types::{LeaderEpoch, LogEnd, NodeId, Seq, ShardId};
 
 use super::reference::ReferenceLog;
@@ -16,7 +16,7 @@ pub struct StoredLog {
     /// Highest seq that the volume records as applied.
     pub applied_seq: Seq,
     /// The first seq that may have been lost, if the volume records that the replica is in doubt.
-    pub doubt_from: Option<Seq>,
+    pub in_doubt_from_seq: Option<Seq>,
     /// The seqs that the replica skipped, because the source had deleted their frames.
     pub skipped_seqs: BTreeSet<Seq>,
     /// Copies of the log from before each injected bit flip, retained until the log is repaired. See `doubt.rs`.
@@ -61,35 +61,38 @@ impl StoredLog {
     }
 
     /// Applies a synced entry to the model.
-    pub fn apply(&mut self, entry: &Entry, reference: &ReferenceLog) {
+    pub fn apply(&mut self, entry: &VolumeEntry, reference: &ReferenceLog) {
         match entry {
             // A replica that skips deleted frames is modelled as if it had them.
-            Entry::Frame(frame) if frame.header.kind == FrameKind::Checkpoint => {
+            VolumeEntry::Frame(frame) if frame.header.kind == FrameKind::Checkpoint => {
                 let (shard, from) = (frame.header.shard_id(), self.last_seq().next());
                 let skipped_frames = reference.frames_between(shard, from, frame.header.last_seq());
                 self.skipped_seqs.extend(skipped_frames.iter().map(|frame| frame.header.seq));
                 self.frames.extend_from_slice(skipped_frames);
             }
-            Entry::Frame(frame) => self.frames.push(frame.clone()),
-            Entry::Truncation { from, .. } => {
-                self.frames.truncate(usize::try_from(from.prev().0).unwrap_or(0))
+            VolumeEntry::Frame(frame) => self.frames.push(frame.clone()),
+            VolumeEntry::Truncation { first_dropped_seq, .. } => {
+                self.frames.truncate(usize::try_from(first_dropped_seq.prev().0).unwrap_or(0))
             }
-            Entry::Promise(promise) => {
+            VolumeEntry::EpochPromise(promise) => {
                 self.promised_epoch = promise.epoch;
-                if self.doubt_from.is_none() && promise.epoch >= self.highest_promised_epoch() {
+                if self.in_doubt_from_seq.is_none() && promise.epoch >= self.highest_promised_epoch() {
                     self.versions_before_damage.clear();
                 }
             }
-            Entry::Doubt { from: Some(from), .. } => {
-                self.doubt_from = Some(self.doubt_from.map_or(*from, |current| current.min(*from)));
+            VolumeEntry::InDoubtStateChange { doubt_start_seq: Some(from), .. } => {
+                self.in_doubt_from_seq =
+                    Some(self.in_doubt_from_seq.map_or(*from, |current| current.min(*from)));
             }
-            Entry::Doubt { from: None, .. } => {
-                self.doubt_from = None;
+            VolumeEntry::InDoubtStateChange { doubt_start_seq: None, .. } => {
+                self.in_doubt_from_seq = None;
                 self.versions_before_damage.clear();
             }
             // Relocating frames does not change the log's contents.
-            Entry::Moved(_) => {}
-            Entry::Applied { through, .. } => self.applied_seq = self.applied_seq.max(*through),
+            VolumeEntry::MovedFrame(_) => {}
+            VolumeEntry::AppliedSeq { through_seq, .. } => {
+                self.applied_seq = self.applied_seq.max(*through_seq)
+            }
         }
     }
 
@@ -103,7 +106,7 @@ impl StoredLog {
 }
 
 /// Checks that a replica's log equals the log on disk when no writes are queued.
-pub fn check_idle(
+pub fn check_idle_log_matches_disk(
     node: NodeId,
     shard: ShardId,
     stored_log: &StoredLog,
@@ -153,7 +156,7 @@ pub fn check_past_incarnation_recovery(
 
 /// Checks that a recovered log equals either the synced log, or the synced log plus the round that was being written at
 /// the crash.
-pub fn check_recovery(
+pub fn check_recovered_log(
     node: NodeId,
     shard: ShardId,
     synced_log: &StoredLog,

@@ -4,9 +4,12 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use meridian_batch::{BatchBuilder, Codec, Event as BatchEvent, Producer, Sequence};
-use meridian_metadata::catalog::{ShardWrite, has_recovered};
-use meridian_shard::{Ack, Input, Publish, PublishRejection, RequestId, find_past_producer};
+use meridian_batch::{BatchBuilder, Codec, Event as BatchEvent, IdempotentProducer, ProducerSequence};
+use meridian_metadata::catalog::{ShardWriteKind, has_applied_recovery_targets};
+use meridian_shard::{
+    PublishAck, PublishRejection, ReplicaInput, RequestId, ShardPublishRequest,
+    find_producer_in_past_incarnations,
+};
 use meridian_types::mutant::{self, Mutant};
 use meridian_types::{
     Incarnation, Lane, NodeId, Origin, Partition, ProducerEpoch, ProducerId, ShardId, StreamId, TenantId,
@@ -14,10 +17,10 @@ use meridian_types::{
 use rand::RngExt as _;
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 
-use super::{Event, ProcessId, SimCluster, observe, rows};
+use super::{ProcessId, SimCluster, SimEvent, observe, rows};
 use crate::check::{Invariant, committed_visible, incarnations};
 use crate::host::PendingRequest;
-use crate::swarm::SwarmConfig;
+use crate::swarm::SwarmTestConfig;
 
 const STREAM: StreamId = StreamId(1);
 /// Time for which a client waits for a response.
@@ -29,7 +32,7 @@ struct PendingBatch {
     batch_id: u64,
     /// Number of batches that the client created before this batch.
     client_batch_index: u64,
-    publish: Publish,
+    publish: ShardPublishRequest,
     /// ID of the attempt in flight, if any.
     attempt_id: Option<u64>,
     padding_bytes: usize,
@@ -42,13 +45,13 @@ struct ProducerClient {
     region: usize,
     partition: Partition,
     next_sequence: i32,
-    batch_count: u64,
+    created_batch_count: u64,
     pending_batches: VecDeque<PendingBatch>,
     /// Arrival time of the client's last request. Later requests never arrive earlier, so they stay in order.
-    last_arrival_us: u64,
+    last_request_arrival_us: u64,
     is_retry_scheduled: bool,
     /// Number of consecutive out-of-sequence or expired-producer rejections.
-    sequence_errors: u32,
+    consecutive_sequence_errors: u32,
 }
 
 /// The state of all simulated clients.
@@ -56,14 +59,14 @@ pub struct Clients {
     producers: Vec<ProducerClient>,
     consumer_count: usize,
     /// Batches of old producer epochs that may still arrive.
-    stale_retries: Vec<(usize, Publish)>,
+    retries_from_old_epochs: Vec<(usize, ShardPublishRequest)>,
     last_batch_id: u64,
     /// First acknowledgement of each batch.
-    first_acks: BTreeMap<u64, Ack>,
+    first_acks: BTreeMap<u64, PublishAck>,
 }
 
 impl Clients {
-    pub fn new(swarm: &SwarmConfig, rng: &mut Rng) -> Self {
+    pub fn new(swarm: &SwarmTestConfig, rng: &mut Rng) -> Self {
         let producers = (0..swarm.producer_count)
             .map(|n| {
                 let id = if rng.random_bool(0.8) { ProducerId(n as i64 + 1) } else { ProducerId::NONE };
@@ -73,18 +76,18 @@ impl Clients {
                     region: rng.random_range(0..swarm.region_count),
                     partition: Partition(rng.random_range(0..swarm.partition_count)),
                     next_sequence: 0,
-                    batch_count: 0,
+                    created_batch_count: 0,
                     pending_batches: VecDeque::new(),
-                    last_arrival_us: 0,
+                    last_request_arrival_us: 0,
                     is_retry_scheduled: false,
-                    sequence_errors: 0,
+                    consecutive_sequence_errors: 0,
                 }
             })
             .collect();
         Self {
             producers,
             consumer_count: swarm.consumer_count,
-            stale_retries: Vec::new(),
+            retries_from_old_epochs: Vec::new(),
             last_batch_id: 0,
             first_acks: BTreeMap::new(),
         }
@@ -101,28 +104,28 @@ impl Clients {
 }
 
 impl SimCluster {
-    pub(super) fn run_operation(&mut self) {
+    pub(super) fn run_random_client_operation(&mut self) {
         if !self.faults_stopped {
-            let delay_us = 1 + self.random_up_to(2 * self.swarm_config.operation_interval_us);
-            self.schedule_after(delay_us, Event::ClientOperation);
+            let delay_us = 1 + self.random_up_to(2 * self.randomised_config.operation_interval_us);
+            self.schedule_after(delay_us, SimEvent::ClientOperation);
         }
         let outcome = match self.rng.random_range(0..22) {
             0..=11 => self.produce_random_batch(),
             12..=16 => self.consume(),
-            17 | 18 => self.linearizable_read(),
-            19 | 20 => rows::write_random_rows(self),
+            17 | 18 => self.start_linearizable_read(),
+            19 | 20 => rows::write_random_state_rows(self),
             _ if self.percent_chance(30) => self.bump_producer_epoch(),
-            _ => self.send_stale_retry(),
+            _ => self.send_retry_from_old_epoch(),
         };
-        self.operation_count += u64::from(outcome.is_some());
+        self.client_operation_count += u64::from(outcome.is_some());
     }
 
-    fn current_shard(&self, region: usize, partition: Partition) -> ShardId {
-        self.origin_shard(self.origin(region), partition)
+    fn current_shard_of_partition(&self, region: usize, partition: Partition) -> ShardId {
+        self.origin_shard(self.current_origin(region), partition)
     }
 
     fn origin_shard(&self, origin: Origin, partition: Partition) -> ShardId {
-        ShardId { origin, no: self.stream_shards.shard_of(STREAM, partition) }
+        ShardId { origin, no: self.client_stream_shards.shard_of(STREAM, partition) }
     }
 
     fn produce_random_batch(&mut self) -> Option<()> {
@@ -133,22 +136,26 @@ impl SimCluster {
         let client = &mut self.clients.producers[client_index];
         // Like a Kafka client, send no new batch if it would be `max_in_flight_batches` or more batches after the
         // oldest unacknowledged one.
-        let oldest_pending_index =
-            client.pending_batches.front().map_or(client.batch_count, |batch| batch.client_batch_index);
-        if client.batch_count - oldest_pending_index >= self.swarm_config.max_in_flight_batches as u64 {
+        let oldest_pending_index = client
+            .pending_batches
+            .front()
+            .map_or(client.created_batch_count, |batch| batch.client_batch_index);
+        if client.created_batch_count - oldest_pending_index
+            >= self.randomised_config.max_in_flight_batches as u64
+        {
             return None;
         }
-        let client_batch_index = client.batch_count;
-        client.batch_count += 1;
+        let client_batch_index = client.created_batch_count;
+        client.created_batch_count += 1;
         let sequence = client.next_sequence;
-        let producer = client.id.is_some().then(|| Producer {
+        let producer = client.id.is_some().then(|| IdempotentProducer {
             id: client.id,
             epoch: client.epoch,
-            sequence: Sequence::new(sequence).expect("the sequence is in range"),
+            base_sequence: ProducerSequence::new(sequence).expect("the sequence is in range"),
         });
         client.next_sequence += event_count as i32;
-        let publish = Publish {
-            request: RequestId(0),
+        let publish = ShardPublishRequest {
+            request_id: RequestId(0),
             tenant: TenantId::DEFAULT,
             stream: STREAM,
             partition: client.partition,
@@ -165,7 +172,7 @@ impl SimCluster {
             padding_bytes,
         });
         self.coverage.record_hit("operation: publish");
-        self.send_pending(client_index);
+        self.send_pending_batches(client_index);
         Some(())
     }
 
@@ -178,22 +185,22 @@ impl SimCluster {
         }
         client.epoch = ProducerEpoch(client.epoch.0 + 1);
         client.next_sequence = 0;
-        let stale_retries: Vec<(usize, Publish)> =
+        let stale_retries: Vec<(usize, ShardPublishRequest)> =
             client.pending_batches.drain(..).map(|batch| (client_index, batch.publish)).collect();
-        self.clients.stale_retries.extend(stale_retries);
+        self.clients.retries_from_old_epochs.extend(stale_retries);
         self.coverage.record_hit("operation: producer renewed");
         Some(())
     }
 
     /// Sends a delayed retry from an old producer epoch.
-    fn send_stale_retry(&mut self) -> Option<()> {
-        let stale_retries = self.clients.stale_retries.clone();
+    fn send_retry_from_old_epoch(&mut self) -> Option<()> {
+        let stale_retries = self.clients.retries_from_old_epochs.clone();
         let (client, publish) = self.pick_random(&stale_retries)?;
         let node = self.guess_leader(self.clients.producers[client].region, publish.partition)?;
         self.coverage.record_hit("operation: retry of an old producer epoch");
-        let delay_us = self.random_up_to(self.swarm_config.max_lan_delay_us);
+        let delay_us = self.random_up_to(self.randomised_config.max_lan_delay_us);
         let publish = Box::new(publish);
-        self.schedule_after(delay_us, Event::Publish { node, client, batch_id: 0, publish });
+        self.schedule_after(delay_us, SimEvent::Publish { node, client, batch_id: 0, publish });
         Some(())
     }
 
@@ -203,13 +210,18 @@ impl SimCluster {
             self.nodes.values().filter(|node| node.region == region).map(|node| node.id).collect();
         let queried_node = self.pick_random(&node_ids)?;
         let shard = self.origin_shard(self.node_origin(queried_node), partition);
-        let leader =
-            self.nodes.get(&queried_node)?.placement.shard(shard)?.last_elected.map(|elected| elected.node);
+        let leader = self
+            .nodes
+            .get(&queried_node)?
+            .placement
+            .shard(shard)?
+            .last_elected_leader
+            .map(|elected| elected.node);
         if self.percent_chance(15) { self.pick_random(&node_ids) } else { leader.or(Some(queried_node)) }
     }
 
     /// Sends, in order, the client's batches that are not in flight.
-    pub(super) fn send_pending(&mut self, client_index: usize) {
+    pub(super) fn send_pending_batches(&mut self, client_index: usize) {
         let (region, partition) =
             (self.clients.producers[client_index].region, self.clients.producers[client_index].partition);
         self.clients.producers[client_index].is_retry_scheduled = false;
@@ -220,19 +232,20 @@ impl SimCluster {
             .iter_mut()
             .filter(|batch| batch.attempt_id.is_none())
         {
-            self.last_id += 1;
-            batch.attempt_id = Some(self.last_id);
-            attempts.push((self.last_id, batch.batch_id, batch.publish.clone()));
+            self.last_allocated_id += 1;
+            batch.attempt_id = Some(self.last_allocated_id);
+            attempts.push((self.last_allocated_id, batch.batch_id, batch.publish.clone()));
         }
         for (attempt_id, batch_id, publish) in attempts {
-            let delay_us = 100 + self.random_up_to(self.swarm_config.max_lan_delay_us);
-            let arrival_us = self.clients.producers[client_index].last_arrival_us.max(self.now_us + delay_us);
-            self.clients.producers[client_index].last_arrival_us = arrival_us;
-            let publish = Box::new(Publish { request: RequestId(batch_id), ..publish });
-            self.schedule_at(arrival_us, Event::Publish { node, client: client_index, batch_id, publish });
+            let delay_us = 100 + self.random_up_to(self.randomised_config.max_lan_delay_us);
+            let arrival_us =
+                self.clients.producers[client_index].last_request_arrival_us.max(self.now_us + delay_us);
+            self.clients.producers[client_index].last_request_arrival_us = arrival_us;
+            let publish = Box::new(ShardPublishRequest { request_id: RequestId(batch_id), ..publish });
+            self.schedule_at(arrival_us, SimEvent::Publish { node, client: client_index, batch_id, publish });
             self.schedule_after(
                 REQUEST_TIMEOUT_US,
-                Event::PublishTimedOut { client: client_index, attempt_id },
+                SimEvent::PublishTimedOut { client: client_index, attempt_id },
             );
         }
     }
@@ -240,46 +253,52 @@ impl SimCluster {
     fn retry_later(&mut self, client_index: usize) {
         if !std::mem::replace(&mut self.clients.producers[client_index].is_retry_scheduled, true) {
             let retry_delay_us = 10_000 + self.random_up_to(100_000);
-            self.schedule_after(retry_delay_us, Event::SendPending(client_index));
+            self.schedule_after(retry_delay_us, SimEvent::SendPendingBatches(client_index));
         }
     }
 
-    pub(super) fn on_publish(&mut self, node: NodeId, client: usize, batch_id: u64, publish: Publish) {
+    pub(super) fn on_publish(
+        &mut self,
+        node: NodeId,
+        client: usize,
+        batch_id: u64,
+        publish: ShardPublishRequest,
+    ) {
         let shard = self.origin_shard(self.node_origin(node), publish.partition);
         let Some(pid) = self.running_process(node) else { return };
-        let is_recovered = self.has_recovered(pid, shard);
+        let is_recovered = self.has_recovered_past_incarnations(pid, shard);
         if !is_recovered {
             self.coverage.record_hit("operation: held back, for the past is not recovered");
         }
         let Some(process) = self.process(pid) else { return };
-        let is_disk_full = process.volume.is_full();
+        let is_disk_full = process.volume.is_disk_full();
         if is_disk_full {
             // Like the gateway, reject the publish before assigning an offset, so that the client retries.
             self.coverage.record_hit("operation: refused, the disk is full");
         }
         if is_disk_full
             || !is_recovered
-            || !self.process(pid).is_some_and(|process| process.hosts.contains_key(&shard))
+            || !self.process(pid).is_some_and(|process| process.shard_hosts.contains_key(&shard))
         {
-            let delay_us = self.random_up_to(self.swarm_config.max_lan_delay_us);
+            let delay_us = self.random_up_to(self.randomised_config.max_lan_delay_us);
             return self.schedule_after(
                 delay_us,
-                Event::PublishResponse { client, batch_id, response: Err(PublishRejection::NotLeader) },
+                SimEvent::PublishResponse { client, batch_id, response: Err(PublishRejection::NotLeader) },
             );
         }
         let Some(process) = self.process(pid) else { return };
         process.last_request_id += 1;
-        let request = RequestId(process.last_request_id);
+        let request_id = RequestId(process.last_request_id);
         let index = process.index.clone();
-        let Some(host) = process.hosts.get_mut(&shard) else { return };
-        let publish = Publish { request, ..publish };
+        let Some(host) = process.shard_hosts.get_mut(&shard) else { return };
+        let publish = ShardPublishRequest { request_id, ..publish };
         if let Some(producer) = publish.producer
             && host.replica.must_load_producer(publish.stream, publish.partition, producer.id)
         {
             let lane = Lane { stream: publish.stream, partition: publish.partition, origin: shard.origin };
             let producer_states = index
-                .producer(lane, producer.id)
-                .and_then(|state| Ok((state, find_past_producer(&index, lane, producer.id)?)))
+                .producer_state(lane, producer.id)
+                .and_then(|state| Ok((state, find_producer_in_past_incarnations(&index, lane, producer.id)?)))
                 .map(|(state, past_state)| {
                     (state, past_state.filter(|_| !mutant::is(Mutant::PastForgotten)))
                 });
@@ -293,16 +312,20 @@ impl SimCluster {
                         past_state,
                     );
                 }
-                Err(error) => return self.record_result(Invariant::CoreAssertions, Err(error.to_string())),
+                Err(error) => return self.record_result(Invariant::NoAssertionFails, Err(error.to_string())),
             }
             self.coverage.record_hit("replica: producer loaded from the index");
         }
-        if let Some(host) = self.process(pid).and_then(|process| process.hosts.get_mut(&shard)) {
+        if let Some(host) = self.process(pid).and_then(|process| process.shard_hosts.get_mut(&shard)) {
             let pending = PendingRequest::Publish { client, batch_id, publish: Box::new(publish.clone()) };
-            host.pending_requests.insert(request, pending);
+            host.pending_requests.insert(request_id, pending);
         }
-        let is_open = self.accepts_write(node, shard, ShardWrite::Events);
-        let input = if is_open { Input::Publish(publish) } else { Input::PublishIfDuplicate(publish) };
+        let is_open = self.accepts_write(node, shard, ShardWriteKind::UserEvents);
+        let input = if is_open {
+            ReplicaInput::Publish(publish)
+        } else {
+            ReplicaInput::AcknowledgeIfDuplicate(publish)
+        };
         self.step_replica(node, shard, input);
     }
 
@@ -310,7 +333,7 @@ impl SimCluster {
         &mut self,
         client_index: usize,
         batch_id: u64,
-        response: Result<Ack, PublishRejection>,
+        response: Result<PublishAck, PublishRejection>,
     ) {
         self.trace.write_line(
             self.now_us,
@@ -324,7 +347,7 @@ impl SimCluster {
         match response {
             Ok(ack) => {
                 client.pending_batches.remove(position);
-                client.sequence_errors = 0;
+                client.consecutive_sequence_errors = 0;
                 let is_idempotent = client.id.is_some();
                 self.coverage.record_hit("operation: acknowledged");
                 let first_ack = *self.clients.first_acks.entry(batch_id).or_insert(ack);
@@ -349,35 +372,36 @@ impl SimCluster {
                     rejection,
                     PublishRejection::OutOfSequence { .. } | PublishRejection::ProducerExpired
                 );
-                client.sequence_errors += u32::from(is_sequence_error && position == 0);
-                if client.sequence_errors > 3
+                client.consecutive_sequence_errors += u32::from(is_sequence_error && position == 0);
+                if client.consecutive_sequence_errors > 3
                     && self.placement_groups
-                        [self.current_placement_group_indexes[self.clients.producers[client_index].region]]
+                        [self.placement_group_index_by_region[self.clients.producers[client_index].region]]
                         .origin
                         .incarnation
                         .0
                         > 1
                 {
-                    self.check_unknown_producer(client_index);
+                    self.check_unknown_producer_rejection(client_index);
                     self.coverage
                         .record_hit("operation: a producer restarts after its region lost its writes");
-                    self.reset_sequences(client_index);
+                    self.restart_producer_sequence(client_index);
                 }
                 self.retry_later(client_index);
             }
         }
     }
 
-    fn check_unknown_producer(&mut self, client_index: usize) {
+    fn check_unknown_producer_rejection(&mut self, client_index: usize) {
         let client = &self.clients.producers[client_index];
         let Some(producer) = client.pending_batches.front().and_then(|batch| batch.publish.producer) else {
             return;
         };
-        let current_origin = self.origin(client.region);
+        let current_origin = self.current_origin(client.region);
         let previous_incarnation = Incarnation(current_origin.incarnation.0.saturating_sub(1));
         let shard = self
             .origin_shard(Origin { incarnation: previous_incarnation, ..current_origin }, client.partition);
-        let reported_seq = self.past_incarnations.reported_seqs.get(&shard).copied().unwrap_or_default();
+        let reported_seq =
+            self.past_incarnations.seqs_reported_to_operator.get(&shard).copied().unwrap_or_default();
         let result = incarnations::check_unknown_producer_response(
             &self.checkers.reference_log,
             shard,
@@ -391,26 +415,30 @@ impl SimCluster {
     pub(super) fn move_producer(&mut self, client_index: usize, region: usize) {
         self.coverage.record_hit("operation: a producer moves to another region");
         self.clients.producers[client_index].region = region;
-        self.reset_sequences(client_index);
+        self.restart_producer_sequence(client_index);
         self.retry_later(client_index);
     }
 
     /// Starts a new producer epoch and rebuilds the pending batches for it.
-    fn reset_sequences(&mut self, client_index: usize) {
+    fn restart_producer_sequence(&mut self, client_index: usize) {
         let clients = &mut self.clients;
         let client = &mut clients.producers[client_index];
-        client.sequence_errors = 0;
+        client.consecutive_sequence_errors = 0;
         client.epoch = ProducerEpoch(client.epoch.0 + 1);
         client.next_sequence = 0;
         for pending in &mut client.pending_batches {
             clients.last_batch_id += 1;
-            let sequence = Sequence::new(client.next_sequence).expect("the sequence is in range");
-            let producer =
-                client.id.is_some().then_some(Producer { id: client.id, epoch: client.epoch, sequence });
+            let base_sequence =
+                ProducerSequence::new(client.next_sequence).expect("the sequence is in range");
+            let producer = client.id.is_some().then_some(IdempotentProducer {
+                id: client.id,
+                epoch: client.epoch,
+                base_sequence,
+            });
             let events = pending.publish.event_count;
             client.next_sequence += events as i32;
             let rebuilt_batch = build_batch(clients.last_batch_id, producer, events, pending.padding_bytes);
-            clients.stale_retries.push((client_index, pending.publish.clone()));
+            clients.retries_from_old_epochs.push((client_index, pending.publish.clone()));
             (pending.publish.batch, pending.publish.producer) = (rebuilt_batch, producer);
             (pending.batch_id, pending.attempt_id) = (clients.last_batch_id, None);
         }
@@ -418,15 +446,17 @@ impl SimCluster {
 
     /// Returns whether the node has applied enough of the shard's past incarnations to accept publishes. Uses the same
     /// check as a production node.
-    fn has_recovered(&mut self, pid: ProcessId, shard: ShardId) -> bool {
+    fn has_recovered_past_incarnations(&mut self, pid: ProcessId, shard: ShardId) -> bool {
         let region = self.nodes.get(&pid.node).and_then(|node| node.catalog.region(shard.origin.region));
         let recovery_targets = region.map(|region| region.recovery_targets(shard)).unwrap_or_default();
         let Some(process) = self.process(pid) else { return false };
-        let applied_seq_of = |shard| Some(process.hosts.get(&shard)?.replica.log_positions().applied);
-        has_recovered(&recovery_targets, applied_seq_of) || mutant::is(Mutant::PublishesTooEarly)
+        let applied_seq_of =
+            |shard| Some(process.shard_hosts.get(&shard)?.replica.log_positions().applied_seq);
+        has_applied_recovery_targets(&recovery_targets, applied_seq_of)
+            || mutant::is(Mutant::PublishesTooEarly)
     }
 
-    pub(super) fn on_timeout(&mut self, client_index: usize, attempt_id: u64) {
+    pub(super) fn on_publish_timeout(&mut self, client_index: usize, attempt_id: u64) {
         let client = &mut self.clients.producers[client_index];
         if client.pending_batches.iter().any(|batch| batch.attempt_id == Some(attempt_id)) {
             for batch in &mut client.pending_batches {
@@ -440,9 +470,9 @@ impl SimCluster {
     /// Reads from a random consumer's cursor on any node of any region.
     fn consume(&mut self) -> Option<()> {
         let consumer = self.rng.random_range(0..self.clients.consumer_count);
-        let region = self.rng.random_range(0..self.swarm_config.region_count);
-        let partition = Partition(self.rng.random_range(0..self.swarm_config.partition_count));
-        let Origin { region: id, incarnation } = self.origin(region);
+        let region = self.rng.random_range(0..self.randomised_config.region_count);
+        let partition = Partition(self.rng.random_range(0..self.randomised_config.partition_count));
+        let Origin { region: id, incarnation } = self.current_origin(region);
         let incarnation = Incarnation(self.rng.random_range(1..=incarnation.0));
         let origin = Origin { region: id, incarnation };
         let lane = Lane { stream: STREAM, partition, origin };
@@ -450,11 +480,11 @@ impl SimCluster {
             self.nodes.values().filter(|node| node.is_up()).map(|node| node.id).collect();
         let pid = self.pick_random(&running_nodes).and_then(|id| self.running_process(id))?;
         let (cursor, shard) =
-            (self.checkers.cursors.position(consumer, lane), self.origin_shard(origin, partition));
+            (self.checkers.cursors.next_offset(consumer, lane), self.origin_shard(origin, partition));
         let process = self.process(pid)?;
-        let lane_read = match process.reader.lane_frames(lane, cursor, 3_000) {
+        let lane_read = match process.frame_reader.lane_frames(lane, cursor, 3_000) {
             Ok(lane_read) => lane_read,
-            Err(_) if process.reader.quarantine().damaged_and_repaired_counts(shard).0 > 0 => {
+            Err(_) if process.frame_reader.quarantine().damaged_and_repaired_counts(shard).0 > 0 => {
                 self.coverage.record_hit("operation: a damaged frame is not served");
                 return Some(());
             }
@@ -464,13 +494,13 @@ impl SimCluster {
                 return None;
             }
         };
-        let (mut frames, mut end) = (lane_read.frames, lane_read.end_offset);
+        let (mut frames, mut end) = (lane_read.frames, lane_read.lane_end_offset);
         if mutant::is(Mutant::UncommittedLeaves)
-            && let Some(host) = process.hosts.get(&shard)
+            && let Some(host) = process.shard_hosts.get(&shard)
         {
             let next_offset = frames.last().map_or(cursor, |frame| frame.header.next_offset());
             let lane_frames =
-                host.log.iter().filter(|frame| frame.header.events > 0 && frame.header.lane() == lane);
+                host.log.iter().filter(|frame| frame.header.event_count > 0 && frame.header.lane() == lane);
             frames.extend(lane_frames.filter(|frame| frame.header.base_offset >= next_offset).cloned());
             end = frames.last().map_or(end, |frame| frame.header.next_offset());
         }
@@ -478,13 +508,14 @@ impl SimCluster {
         let gap_index =
             frames.windows(2).position(|pair| pair[0].header.next_offset() != pair[1].header.base_offset);
         frames.truncate(gap_index.map_or(frames.len(), |pid| pid + 1));
-        let lane_start = process.reader.lane(lane).ok().flatten().map_or(cursor, |state| state.start_offset);
+        let lane_start =
+            process.frame_reader.lane_state(lane).ok().flatten().map_or(cursor, |state| state.start_offset);
         let first_offset = frames.first().map_or(lane_start, |frame| frame.header.base_offset);
         if first_offset > cursor && !mutant::is(Mutant::GapNotTold) {
             self.coverage.record_hit("operation: a consumer is notified of a gap");
             self.checkers.cursors.skip_gap(consumer, lane, first_offset);
-            let result = self.checkers.retention.check_gap("a consumer", lane, cursor, first_offset);
-            self.record_result(Invariant::Retention, result);
+            let result = self.checkers.retention.check_gap_allowed("a consumer", lane, cursor, first_offset);
+            self.record_result(Invariant::RetainedEventsStayReadable, result);
         }
         self.coverage.record_hit("operation: consume");
         let result = committed_visible::check_sent_frames_committed(
@@ -495,21 +526,21 @@ impl SimCluster {
         );
         self.record_result(Invariant::OnlyCommittedVisible, result);
         let result = self.checkers.cursors.check_delivery(consumer, lane, &frames, end);
-        self.record_result(Invariant::NoCursorAhead, result);
+        self.record_result(Invariant::ConsumedOnceInOrder, result);
         Some(())
     }
 
     /// Picks a random origin shard and a process that believes it leads that shard.
     pub(super) fn random_leader(&mut self) -> Option<(ProcessId, ShardId)> {
-        let region = self.rng.random_range(0..self.swarm_config.region_count);
-        let partition = Partition(self.rng.random_range(0..self.swarm_config.partition_count));
-        let shard = self.current_shard(region, partition);
+        let region = self.rng.random_range(0..self.randomised_config.region_count);
+        let partition = Partition(self.rng.random_range(0..self.randomised_config.partition_count));
+        let shard = self.current_shard_of_partition(region, partition);
         let node_ids: Vec<NodeId> =
             self.nodes.values().filter(|node| node.region == region).map(|node| node.id).collect();
         let is_leader = |id: &&NodeId| {
             let process = self.nodes.get(id).and_then(|node| node.process.as_ref());
             process
-                .and_then(|process| process.hosts.get(&shard))
+                .and_then(|process| process.shard_hosts.get(&shard))
                 .is_some_and(|host| host.replica.leader_epoch().is_some())
         };
         let leaders: Vec<NodeId> = node_ids.iter().filter(is_leader).copied().collect();
@@ -517,31 +548,36 @@ impl SimCluster {
         Some((pid, shard))
     }
 
-    fn linearizable_read(&mut self) -> Option<()> {
+    fn start_linearizable_read(&mut self) -> Option<()> {
         let (pid, shard) = self.random_leader()?;
         let acked_seq = self.checkers.durable_ack.highest_acked_seq(shard);
         let process = self.process(pid)?;
         process.last_request_id += 1;
-        let request = RequestId(process.last_request_id);
-        if let Some(shard_host) = process.hosts.get_mut(&shard) {
-            shard_host.pending_requests.insert(request, PendingRequest::Read { acked_seq });
+        let request_id = RequestId(process.last_request_id);
+        if let Some(shard_host) = process.shard_hosts.get_mut(&shard) {
+            shard_host.pending_requests.insert(request_id, PendingRequest::Read { acked_seq });
         }
         self.coverage.record_hit("operation: linearizable read");
-        let shard_host = self.process(pid).and_then(|process| process.hosts.get(&shard));
-        if let Some(shard_host) =
-            shard_host.filter(|shard_host| mutant::is(Mutant::StaleRead) && shard_host.replica.is_ready())
+        let shard_host = self.process(pid).and_then(|process| process.shard_hosts.get(&shard));
+        if let Some(shard_host) = shard_host
+            .filter(|shard_host| mutant::is(Mutant::StaleRead) && shard_host.replica.accepts_writes())
         {
-            let committed_seq = shard_host.replica.log_positions().committed;
-            observe::on_readable(self, pid, shard, request, committed_seq);
+            let committed_seq = shard_host.replica.log_positions().committed_seq;
+            observe::on_read_confirmed(self, pid, shard, request_id, committed_seq);
             return Some(());
         }
-        self.step_replica(pid.node, shard, Input::Read { request });
+        self.step_replica(pid.node, shard, ReplicaInput::ReadCommittedSeq { request_id });
         Some(())
     }
 }
 
 /// Builds a batch whose contents derive from `batch_id`.
-fn build_batch(batch_id: u64, producer: Option<Producer>, event_count: u32, padding_bytes: usize) -> Bytes {
+fn build_batch(
+    batch_id: u64,
+    producer: Option<IdempotentProducer>,
+    event_count: u32,
+    padding_bytes: usize,
+) -> Bytes {
     let mut builder = BatchBuilder::new(Codec::None);
     if let Some(producer) = producer {
         builder = builder.with_producer(producer);

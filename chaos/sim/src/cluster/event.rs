@@ -4,8 +4,10 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use meridian_driver as driver;
-use meridian_mirror::{FeedEffect, FeedInput, LinkEffect, RejectReason};
-use meridian_shard::{Ack, DamagedRange, Message, Publish, PublishRejection, RequestId};
+use meridian_mirror::{FeedEffect, FeedInput, FetchRejectReason, LinkEffect};
+use meridian_shard::{
+    DamagedRange, PublishAck, PublishRejection, ReplicaMessage, RequestId, ShardPublishRequest,
+};
 use meridian_types::{Boot, LeaderEpoch, NodeId, Seq, ShardId};
 
 use crate::write_queue::WriteCompletion;
@@ -20,20 +22,20 @@ pub struct ProcessId {
 /// A message between nodes of one region.
 #[derive(Clone, Debug)]
 pub enum Packet {
-    Replica(ShardId, Message),
+    ReplicaMessage(ShardId, ReplicaMessage),
     Heartbeat(driver::Heartbeat),
-    Fence(Vec<(ShardId, LeaderEpoch)>),
-    Fenced(Boot, Vec<driver::FenceResponse>),
-    Elections(Vec<driver::ElectionResult>),
+    FenceRequests(Vec<(ShardId, LeaderEpoch)>),
+    FenceResponses(Boot, Vec<driver::FenceResponse>),
+    ElectionResults(Vec<driver::ElectionResult>),
 }
 
 /// A cross-region message from the node that serves a shard to the node that mirrors it.
 #[derive(Clone, Debug)]
-pub enum SourceMessage {
-    Feed(FeedEffect),
+pub enum LinkSourceMessage {
+    FeedEffect(FeedEffect),
     Rejected {
         shard: ShardId,
-        reason: RejectReason,
+        reason: FetchRejectReason,
         last_seq: Seq,
         message: String,
         replica_nodes: Vec<NodeId>,
@@ -43,63 +45,63 @@ pub enum SourceMessage {
 
 /// A scheduled simulation event.
 #[derive(Clone, Debug)]
-pub enum Event {
+pub enum SimEvent {
     StartWriteRound(ProcessId),
     FinishWriteRound(ProcessId),
     WriteSynced(ProcessId, ShardId, WriteCompletion),
     FlushIndex(ProcessId),
     RunRetention(ProcessId),
-    SettleFiles(ProcessId),
-    ReleaseFiles(ProcessId),
-    RemoveFiles(ProcessId, Vec<u64>),
+    CompactVolumeFiles(ProcessId),
+    ReleaseCompactedFiles(ProcessId),
+    RemoveReleasedFiles(ProcessId, Vec<u64>),
     SkipToCheckpoint(ProcessId, ShardId),
     StartNode(NodeId),
-    Packet { from: NodeId, to: ProcessId, connection: u64, packet: Box<Packet> },
-    Connected { node: ProcessId, peer: NodeId, connection: u64 },
-    FeedFollower { pid: ProcessId, shard: ShardId, to: NodeId },
+    Packet { from: NodeId, to: ProcessId, connection_id: u64, packet: Box<Packet> },
+    Connected { node: ProcessId, peer: NodeId, connection_id: u64 },
+    SendFramesToFollower { pid: ProcessId, shard: ShardId, to: NodeId },
     Heartbeat(ProcessId),
-    ConfirmTimeout(ProcessId, ShardId, RequestId),
-    GroupTick(usize),
-    LeadershipTick(usize, u64),
-    EndLeadership(usize, u64),
-    ProposalCommitted { group: usize, command: Bytes },
-    ProposalLost { group: usize, leadership: u64 },
+    LeadershipConfirmationTimeout(ProcessId, ShardId, RequestId),
+    PlacementGroupTick(usize),
+    PlacementLeaderTick(usize, u64),
+    EndPlacementLeadership(usize, u64),
+    ProposalCommitted { placement_group: usize, command: Bytes },
+    ProposalLost { placement_group: usize, leadership_id: u64 },
     ApplyPlacement(NodeId),
     ApplyCatalog(NodeId),
     LoseDisks(usize),
     RestoreRegion(usize),
     LinkTick(ProcessId),
-    LinkConnect(ProcessId, usize),
-    LinkOpened(ProcessId, usize, NodeId, u64),
+    ConnectLink(ProcessId, usize),
+    OpenExtraLinkConnection(ProcessId, usize, NodeId, u64),
     LinkConnected(u64),
     CloseConnection(u64),
     LinkRequest(u64, Box<LinkEffect>),
-    LinkReply(u64, Box<SourceMessage>),
-    SessionTick(u64, u64),
-    SessionInput(u64, Box<FeedInput>),
-    ReportMirror(ProcessId, ShardId),
-    WriteAppliedMark(ProcessId, ShardId),
-    PlacementResponse { pid: ProcessId, shard: ShardId, read_index: Option<usize> },
+    LinkReply(u64, Box<LinkSourceMessage>),
+    FeedSessionTick(u64, u64),
+    FeedSessionInput(u64, Box<FeedInput>),
+    ReportMirrorProgress(ProcessId, ShardId),
+    WriteAppliedSeq(ProcessId, ShardId),
+    LatestEpochResponse { pid: ProcessId, shard: ShardId, read_index: Option<usize> },
     StartRepairs(ProcessId),
-    RepairFrom(ProcessId, VecDeque<NodeId>, Box<DamagedRange>),
-    ReplicaMessage { from: NodeId, to: ProcessId, shard: ShardId, message: Box<Message> },
+    RepairFromNodes(ProcessId, VecDeque<NodeId>, Box<DamagedRange>),
+    ReplicaMessage { from: NodeId, to: ProcessId, shard: ShardId, message: Box<ReplicaMessage> },
     ClientOperation,
-    Publish { node: NodeId, client: usize, batch_id: u64, publish: Box<Publish> },
-    PublishResponse { client: usize, batch_id: u64, response: Result<Ack, PublishRejection> },
+    Publish { node: NodeId, client: usize, batch_id: u64, publish: Box<ShardPublishRequest> },
+    PublishResponse { client: usize, batch_id: u64, response: Result<PublishAck, PublishRejection> },
     PublishTimedOut { client: usize, attempt_id: u64 },
-    SendPending(usize),
+    SendPendingBatches(usize),
     InjectFault,
-    StopNodes,
-    BeginStop(ProcessId),
+    StopRandomNodes,
+    BeginPlannedStop(ProcessId),
     PollHandover { pid: ProcessId, deadline_us: u64 },
-    Exit(ProcessId),
+    ExitProcess(ProcessId),
     ChangeTopology,
-    AdvanceTopology,
+    AdvanceTopologyChanges,
     DiskFreed(NodeId),
     HealNetworkCuts(Vec<(NodeId, NodeId)>),
 }
 
-impl Event {
+impl SimEvent {
     /// Returns the node on which the event runs. The event is delayed while that node is paused.
     pub fn node(&self) -> Option<NodeId> {
         match self {
@@ -108,24 +110,24 @@ impl Event {
             | Self::WriteSynced(pid, ..)
             | Self::FlushIndex(pid)
             | Self::RunRetention(pid)
-            | Self::SettleFiles(pid)
-            | Self::ReleaseFiles(pid)
-            | Self::RemoveFiles(pid, _)
+            | Self::CompactVolumeFiles(pid)
+            | Self::ReleaseCompactedFiles(pid)
+            | Self::RemoveReleasedFiles(pid, _)
             | Self::SkipToCheckpoint(pid, _)
-            | Self::FeedFollower { pid, .. }
+            | Self::SendFramesToFollower { pid, .. }
             | Self::Heartbeat(pid)
-            | Self::ConfirmTimeout(pid, ..)
+            | Self::LeadershipConfirmationTimeout(pid, ..)
             | Self::LinkTick(pid)
-            | Self::LinkConnect(pid, _)
-            | Self::LinkOpened(pid, ..)
-            | Self::ReportMirror(pid, _)
-            | Self::WriteAppliedMark(pid, _)
-            | Self::PlacementResponse { pid, .. }
+            | Self::ConnectLink(pid, _)
+            | Self::OpenExtraLinkConnection(pid, ..)
+            | Self::ReportMirrorProgress(pid, _)
+            | Self::WriteAppliedSeq(pid, _)
+            | Self::LatestEpochResponse { pid, .. }
             | Self::StartRepairs(pid)
-            | Self::RepairFrom(pid, ..)
-            | Self::BeginStop(pid)
+            | Self::RepairFromNodes(pid, ..)
+            | Self::BeginPlannedStop(pid)
             | Self::PollHandover { pid, .. }
-            | Self::Exit(pid)
+            | Self::ExitProcess(pid)
             | Self::ReplicaMessage { to: pid, .. }
             | Self::Packet { to: pid, .. }
             | Self::Connected { node: pid, .. } => Some(pid.node),

@@ -1,13 +1,13 @@
 //! Injects faults and operator actions.
 
 use meridian_metadata::placement::PlacementChange;
-use meridian_metadata::reconcile::check_removal;
+use meridian_metadata::reconcile::check_node_removal_loses_no_data;
 use meridian_shard::ShardKind;
 use meridian_types::NodeId;
 use rand::RngExt as _;
 
 use super::placement::join_request;
-use super::{Event, SimCluster, damage, restore};
+use super::{SimCluster, SimEvent, damage, restore};
 use crate::catalog_rows::node_row;
 use crate::node::Node;
 use crate::swarm::FaultWeights;
@@ -17,58 +17,58 @@ use crate::swarm::FaultWeights;
 enum FaultKind {
     Crash,
     CrashLeader,
-    CrashMany,
-    Power,
-    PowerAll,
-    Eio,
-    CutOneWay,
-    Isolate,
-    Split,
-    Reset,
-    Clock,
-    Depose,
+    CrashManyNodes,
+    PowerLoss,
+    RegionPowerLoss,
+    FsyncError,
+    OneWayNetworkCut,
+    IsolateNode,
+    NetworkPartition,
+    ConnectionReset,
+    ClockJump,
+    DeposePlacementLeader,
     SlowDisk,
-    Freeze,
-    Wan,
-    Drain,
-    Moving,
-    Join,
-    Remove,
-    Replicate,
+    FreezeProcess,
+    WanOutage,
+    DrainNode,
+    MoveReplica,
+    AddNode,
+    RemoveNode,
+    SetReplicationFactor,
     DiskFull,
-    RegionLost,
-    WanLong,
-    Flip,
+    RegionOutage,
+    LongWanOutage,
+    BitFlip,
     LoseDisks,
 }
 
 impl FaultKind {
-    fn with_weights(weights: &FaultWeights) -> [(Self, u32); 25] {
+    fn all_with_weights(weights: &FaultWeights) -> [(Self, u32); 25] {
         [
             (Self::Crash, weights.crash),
             (Self::CrashLeader, weights.crash_leader),
-            (Self::CrashMany, weights.crash_many_nodes),
-            (Self::Power, weights.power_loss),
-            (Self::PowerAll, weights.power_loss_all),
-            (Self::Eio, weights.fsync_error_weight),
-            (Self::CutOneWay, weights.cut_one_way),
-            (Self::Isolate, weights.isolate_node),
-            (Self::Split, weights.network_split_weight),
-            (Self::Reset, weights.connection_reset),
-            (Self::Clock, weights.clock_jump),
-            (Self::Depose, weights.depose_placement_leader),
+            (Self::CrashManyNodes, weights.crash_many_nodes),
+            (Self::PowerLoss, weights.power_loss),
+            (Self::RegionPowerLoss, weights.power_loss_all_nodes),
+            (Self::FsyncError, weights.fsync_error),
+            (Self::OneWayNetworkCut, weights.one_way_partition),
+            (Self::IsolateNode, weights.isolate_node),
+            (Self::NetworkPartition, weights.network_split),
+            (Self::ConnectionReset, weights.connection_reset),
+            (Self::ClockJump, weights.clock_jump),
+            (Self::DeposePlacementLeader, weights.depose_placement_leader),
             (Self::SlowDisk, weights.slow_disk),
-            (Self::Freeze, weights.freeze_process),
-            (Self::Wan, weights.cut_wan_link),
-            (Self::Drain, weights.drain_node),
-            (Self::Moving, weights.move_replica),
-            (Self::Join, weights.join_node_weight),
-            (Self::Remove, weights.remove_node_weight),
-            (Self::Replicate, weights.set_replication),
+            (Self::FreezeProcess, weights.freeze_process),
+            (Self::WanOutage, weights.disconnect_wan_link),
+            (Self::DrainNode, weights.drain_node),
+            (Self::MoveReplica, weights.move_replica),
+            (Self::AddNode, weights.join_node),
+            (Self::RemoveNode, weights.remove_node),
+            (Self::SetReplicationFactor, weights.change_replication_factor),
             (Self::DiskFull, weights.disk_full),
-            (Self::RegionLost, weights.region_lost),
-            (Self::WanLong, weights.long_wan_cut),
-            (Self::Flip, weights.bit_flip),
+            (Self::RegionOutage, weights.region_lost),
+            (Self::LongWanOutage, weights.long_wan_outage),
+            (Self::BitFlip, weights.bit_flip),
             (Self::LoseDisks, weights.disk_loss),
         ]
     }
@@ -79,15 +79,15 @@ impl SimCluster {
         if self.faults_stopped {
             return;
         }
-        let delay_us = 1 + self.random_up_to(2 * self.swarm_config.fault_interval_us);
-        self.schedule_after(delay_us, Event::InjectFault);
-        let weighted_fault_kinds = FaultKind::with_weights(&self.swarm_config.fault_weights);
+        let delay_us = 1 + self.random_up_to(2 * self.randomised_config.fault_interval_us);
+        self.schedule_after(delay_us, SimEvent::InjectFault);
+        let weighted_fault_kinds = FaultKind::all_with_weights(&self.randomised_config.fault_weights);
         let total_weight: u32 = weighted_fault_kinds.iter().map(|(_, weight)| weight).sum();
         let mut remaining_weight = self.rng.random_range(0..total_weight);
         for (kind, weight) in weighted_fault_kinds {
             if remaining_weight < weight {
                 self.trace.write_line(self.now_us, format_args!("fault: {kind:?}"));
-                let injected = self.inject(kind);
+                let injected = self.inject_fault(kind);
                 self.fault_count += u64::from(injected);
                 return;
             }
@@ -96,8 +96,8 @@ impl SimCluster {
     }
 
     /// Injects a fault in a random region. Returns false if it was not applicable.
-    fn inject(&mut self, kind: FaultKind) -> bool {
-        let region = self.rng.random_range(0..self.swarm_config.region_count);
+    fn inject_fault(&mut self, kind: FaultKind) -> bool {
+        let region = self.rng.random_range(0..self.randomised_config.region_count);
         let running_nodes: Vec<NodeId> =
             self.nodes.values().filter(|node| node.is_up()).map(|node| node.id).collect();
         let region_nodes: Vec<NodeId> =
@@ -111,7 +111,7 @@ impl SimCluster {
                 self.coverage.record_hit("fault: a leader crashes");
                 self.crash(leader, power_loss);
             }
-            FaultKind::CrashMany => {
+            FaultKind::CrashManyNodes => {
                 self.coverage.record_hit("fault: several crash");
                 for id in region_nodes {
                     if id == target || self.percent_chance(60) {
@@ -120,14 +120,14 @@ impl SimCluster {
                     }
                 }
             }
-            FaultKind::Power => self.crash(target, true),
-            FaultKind::PowerAll => {
+            FaultKind::PowerLoss => self.crash(target, true),
+            FaultKind::RegionPowerLoss => {
                 self.coverage.record_hit("fault: power lost everywhere");
                 for id in region_nodes {
                     self.crash(id, true);
                 }
             }
-            FaultKind::RegionLost => {
+            FaultKind::RegionOutage => {
                 self.coverage.record_hit("fault: region lost, and back");
                 let duration_us = 2_000_000 + self.random_up_to(6_000_000);
                 for id in region_nodes {
@@ -135,51 +135,51 @@ impl SimCluster {
                     self.crash_for(id, true, downtime_us);
                 }
             }
-            FaultKind::Eio => {
+            FaultKind::FsyncError => {
                 let syncs_before_failure = self.random_up_to(2);
                 if let Some(node) = self.nodes.get(&target) {
-                    node.disk.fail_sync(syncs_before_failure);
+                    node.disk.fail_sync_after(syncs_before_failure);
                     self.coverage.record_hit("fault: an fsync fails");
                 }
             }
             FaultKind::DiskFull => self.fill_disk(target),
-            FaultKind::Flip => return damage::flip_bits(self, region),
+            FaultKind::BitFlip => return damage::flip_bits(self, region),
             FaultKind::LoseDisks => return restore::schedule_disk_loss(self, region),
-            FaultKind::CutOneWay
-            | FaultKind::Isolate
-            | FaultKind::Split
-            | FaultKind::Wan
-            | FaultKind::WanLong
-            | FaultKind::Reset => {
+            FaultKind::OneWayNetworkCut
+            | FaultKind::IsolateNode
+            | FaultKind::NetworkPartition
+            | FaultKind::WanOutage
+            | FaultKind::LongWanOutage
+            | FaultKind::ConnectionReset => {
                 return self.inject_network_cut(kind, region, target, &region_nodes, &running_nodes);
             }
-            FaultKind::Clock => {
+            FaultKind::ClockJump => {
                 self.coverage.record_hit("fault: clock jumps");
                 let clock_skew_ms = self.rng.random_range(-600_000..=600_000);
                 if let Some(node) = self.nodes.get_mut(&target) {
                     node.clock_skew_ms = clock_skew_ms;
                 }
             }
-            FaultKind::Depose => {
-                return self.depose_placement_leader(self.current_placement_group_indexes[region]);
+            FaultKind::DeposePlacementLeader => {
+                return self.depose_placement_leader(self.placement_group_index_by_region[region]);
             }
             FaultKind::SlowDisk => {
                 self.coverage.record_hit("fault: slow disk");
                 // Pause the process, as if it were blocked on its disk.
                 let resume_at_us = self.now_us + self.random_up_to(400_000);
-                self.freeze(target, resume_at_us);
+                self.freeze_node(target, resume_at_us);
             }
-            FaultKind::Freeze => {
+            FaultKind::FreezeProcess => {
                 self.coverage.record_hit("fault: process stopped");
                 let leader = self.random_leader_in(region).unwrap_or(target);
                 let resume_at_us = self.now_us + 500_000 + self.random_up_to(3_000_000);
-                self.freeze(leader, resume_at_us);
+                self.freeze_node(leader, resume_at_us);
             }
-            FaultKind::Drain
-            | FaultKind::Moving
-            | FaultKind::Join
-            | FaultKind::Remove
-            | FaultKind::Replicate => {
+            FaultKind::DrainNode
+            | FaultKind::MoveReplica
+            | FaultKind::AddNode
+            | FaultKind::RemoveNode
+            | FaultKind::SetReplicationFactor => {
                 return self.run_operator_action(kind, region, target);
             }
         }
@@ -202,13 +202,13 @@ impl SimCluster {
             }
         };
         let (coverage_label, max_duration_us) = match kind {
-            FaultKind::CutOneWay => {
+            FaultKind::OneWayNetworkCut => {
                 if let Some(peer) = self.pick_random(region_nodes).filter(|peer| *peer != target_node) {
                     cut_connection(target_node, peer, false);
                 }
                 ("fault: cut in one direction", 2_500_000)
             }
-            FaultKind::Isolate => {
+            FaultKind::IsolateNode => {
                 let target_node = if self.percent_chance(50) {
                     self.random_leader_in(region).unwrap_or(target_node)
                 } else {
@@ -220,7 +220,7 @@ impl SimCluster {
                     .for_each(|peer| cut_connection(target_node, *peer, true));
                 ("fault: isolated", 3_000_000)
             }
-            FaultKind::Split => {
+            FaultKind::NetworkPartition => {
                 // Split into two halves, or cut pairs independently so that some nodes reach both sides.
                 let is_two_way_split = self.percent_chance(50);
                 let first_half: Vec<NodeId> =
@@ -239,7 +239,7 @@ impl SimCluster {
                 }
                 ("fault: split", 3_000_000)
             }
-            FaultKind::Reset => {
+            FaultKind::ConnectionReset => {
                 let Some(peer) = self.pick_random(running_nodes).filter(|peer| *peer != target_node) else {
                     return false;
                 };
@@ -248,7 +248,7 @@ impl SimCluster {
                 return true;
             }
             _ => {
-                let is_long_wan_outage = matches!(kind, FaultKind::WanLong);
+                let is_long_wan_outage = matches!(kind, FaultKind::LongWanOutage);
                 let cuts_both_directions = is_long_wan_outage || self.percent_chance(50);
                 for peer in running_nodes.iter().filter(|peer| Self::region_of(**peer) != region) {
                     region_nodes.iter().for_each(|id| cut_connection(*peer, *id, cuts_both_directions));
@@ -269,8 +269,8 @@ impl SimCluster {
     }
 
     fn run_operator_action(&mut self, kind: FaultKind, region: usize, target: NodeId) -> bool {
-        let group = self.current_placement_group_indexes[region];
-        if self.lost_regions.contains_key(&region)
+        let group = self.placement_group_index_by_region[region];
+        if self.lost_nodes_by_region.contains_key(&region)
             || self.past_incarnations.regions_with_unreachable_nodes.contains(&region)
         {
             // Skip operator actions after a region loss, because they could drop a replica that placement does not
@@ -278,9 +278,9 @@ impl SimCluster {
             return false;
         }
         match kind {
-            FaultKind::Drain => {
+            FaultKind::DrainNode => {
                 self.coverage.record_hit("operator: drain");
-                self.propose(group, None, vec![PlacementChange::Drain { node: target }]);
+                self.propose(group, None, vec![PlacementChange::DrainNode { node: target }]);
                 let duration_us = 1_000_000 + self.random_up_to(4_000_000);
                 if self.percent_chance(80) {
                     self.coverage.record_hit("operator: undrain");
@@ -290,36 +290,38 @@ impl SimCluster {
             }
             // Do not change the replication factor while a disk in the region is damaged. Lowering the factor could
             // leave only the damaged replica, with no source for repair (a documented limit).
-            FaultKind::Replicate if self.damaged_nodes.keys().any(|id| Self::region_of(*id) == region) => {
+            FaultKind::SetReplicationFactor
+                if self.last_id_at_damage_by_node.keys().any(|id| Self::region_of(*id) == region) =>
+            {
                 false
             }
-            FaultKind::Replicate => {
+            FaultKind::SetReplicationFactor => {
                 self.coverage.record_hit("operator: set replication");
                 let replication_factor = self.rng.random_range(1..=5);
                 self.propose(
                     group,
                     None,
-                    vec![PlacementChange::SetReplication { replicas: replication_factor }],
+                    vec![PlacementChange::SetReplicationFactor { replicas: replication_factor }],
                 );
                 true
             }
-            FaultKind::Moving => self.move_random_replica(region),
-            FaultKind::Join => self.add_node(region),
+            FaultKind::MoveReplica => self.move_random_replica(region),
+            FaultKind::AddNode => self.add_node(region),
             _ => {
                 let drained_nodes: Vec<NodeId> = self
                     .nodes
                     .values()
                     .filter(|node| node.region == region)
                     .filter(|node| {
-                        node.placement.node(node.id).is_some() && !node.placement.is_active(node.id)
+                        node.placement.node(node.id).is_some() && !node.placement.is_node_active(node.id)
                     })
                     .map(|node| node.id)
                     .collect();
                 let Some(node) = self.pick_random(&drained_nodes) else { return false };
                 // Check the removal as production does. Production exempts nodes that are lost for good, but that
                 // exemption does not apply, because this simulated node will return.
-                if check_removal(
-                    &self.placement_groups[group].past_shard_holders,
+                if check_node_removal_loses_no_data(
+                    &self.placement_groups[group].past_incarnation_replicas,
                     &self.placement_groups[group].state,
                     node,
                 )
@@ -339,20 +341,20 @@ impl SimCluster {
         let duration_us = 200_000 + self.random_up_to(4_000_000);
         if let Some(node) = self.nodes.get_mut(&id) {
             node.disk.set_capacity(node.disk.used_bytes());
-            node.disk_full = true;
+            node.is_disk_full = true;
             self.coverage.record_hit("fault: disk full");
-            self.schedule_after(duration_us, Event::DiskFreed(id));
+            self.schedule_after(duration_us, SimEvent::DiskFreed(id));
         }
     }
 
-    fn undrain_later(&mut self, group: usize, node: NodeId, delay: u64) {
+    fn undrain_later(&mut self, placement_group: usize, node: NodeId, delay: u64) {
         use meridian_metadata::placement::Command;
-        let command = Command { changes: vec![PlacementChange::Undrain { node }] }.to_bytes();
-        self.schedule_after(delay, Event::ProposalCommitted { group, command });
+        let command = Command { changes: vec![PlacementChange::UndrainNode { node }] }.to_bytes();
+        self.schedule_after(delay, SimEvent::ProposalCommitted { placement_group, command });
     }
 
     fn move_random_replica(&mut self, region: usize) -> bool {
-        let group = self.current_placement_group_indexes[region];
+        let group = self.placement_group_index_by_region[region];
         let Some(newest_node) = self
             .nodes
             .values()
@@ -370,22 +372,26 @@ impl SimCluster {
             return false;
         }
         let non_members: Vec<NodeId> = node_ids.into_iter().filter(|id| !members.contains(id)).collect();
-        let (Some(from), Some(to)) = (self.pick_random(&members), self.pick_random(&non_members)) else {
+        let (Some(from_node), Some(to_node)) = (self.pick_random(&members), self.pick_random(&non_members))
+        else {
             return false;
         };
         self.coverage.record_hit("operator: move");
-        self.propose(group, None, vec![PlacementChange::Move { shard, from, to }]);
+        self.propose(group, None, vec![PlacementChange::MoveReplica { shard, from_node, to_node }]);
         true
     }
 
     fn add_node(&mut self, region: usize) -> bool {
         let node_count = self.nodes.values().filter(|node| node.region == region).count() as u32;
-        if node_count >= self.swarm_config.nodes_per_region[region] + 3 || self.is_leaving(region) {
+        if node_count >= self.randomised_config.nodes_per_region[region] + 3 || self.is_region_leaving(region)
+        {
             return false;
         }
-        let placement_group = self.current_placement_group_indexes[region];
+        let placement_group = self.placement_group_index_by_region[region];
         let id = restore::next_node_id(self, region, &[]);
-        self.commit_catalog_change(meridian_metadata::catalog::Change::RegisterNode(node_row(id, region)));
+        self.commit_catalog_change(meridian_metadata::catalog::CatalogChange::RegisterNode(node_row(
+            id, region,
+        )));
         let catalog = (self.catalog.state.clone(), self.catalog.log.len());
         let node = Node::new(id, region, self.seed, catalog);
         self.nodes.insert(
@@ -406,7 +412,7 @@ impl SimCluster {
                 .filter(|node| {
                     node.process.as_ref().is_some_and(|process| {
                         process
-                            .hosts
+                            .shard_hosts
                             .values()
                             .any(|host| host.kind == home && host.replica.leader_epoch().is_some())
                     })
@@ -418,7 +424,7 @@ impl SimCluster {
         if self.percent_chance(70) { self.pick_random(&home) } else { self.pick_random(&mirror_leaders) }
     }
 
-    pub(super) fn freeze(&mut self, id: NodeId, resume_at_us: u64) {
+    pub(super) fn freeze_node(&mut self, id: NodeId, resume_at_us: u64) {
         if let Some(node) = self.nodes.get_mut(&id).filter(|node| node.is_up()) {
             node.frozen_until_us = node.frozen_until_us.max(resume_at_us);
         }
@@ -429,7 +435,7 @@ impl SimCluster {
             self.network.cut(*from, *to);
         }
         let duration_us = 100_000 + self.random_up_to(max_duration_us);
-        self.schedule_after(duration_us, Event::HealNetworkCuts(directions));
+        self.schedule_after(duration_us, SimEvent::HealNetworkCuts(directions));
     }
 
     /// Heals network cuts and resets the affected connections, which would have timed out.
@@ -437,7 +443,7 @@ impl SimCluster {
         let mut healed_node_pairs = Vec::new();
         for (from, to) in directions {
             self.network.heal(*from, *to);
-            healed_node_pairs.push(crate::network::ordered_pair(*from, *to));
+            healed_node_pairs.push(crate::network::sorted_node_pair(*from, *to));
         }
         healed_node_pairs.sort_unstable();
         healed_node_pairs.dedup();
@@ -447,19 +453,20 @@ impl SimCluster {
     }
 
     /// May pause, isolate or crash a node at the worst moment: just after it promised a leader epoch or became leader.
-    pub(super) fn inject_targeted_fault(&mut self, id: NodeId) {
-        let fault_percent = self.swarm_config.election_fault_percent;
+    pub(super) fn maybe_inject_election_fault(&mut self, id: NodeId) {
+        let fault_percent = self.randomised_config.election_fault_chance_percent;
         if !self.faults_stopped
             && fault_percent > 0
             && self.percent_chance(fault_percent)
             && self.now_us > 1_500_000
         {
             self.coverage.record_hit("fault: ambush");
-            let fault_delay_us = self
-                .random_up_to(2 * self.swarm_config.max_lan_delay_us + self.swarm_config.max_sync_delay_us);
+            let fault_delay_us = self.random_up_to(
+                2 * self.randomised_config.max_lan_delay_us + self.randomised_config.max_fsync_delay_us,
+            );
             let fault_at_us = self.now_us + fault_delay_us;
             match self.rng.random_range(0..3) {
-                0 => self.freeze(id, fault_at_us + 300_000),
+                0 => self.freeze_node(id, fault_at_us + 300_000),
                 1 => {
                     let region = Self::region_of(id);
                     let peers: Vec<NodeId> = self

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use meridian_shard::{Ack, PublishRejection, RequestId, ShardKind};
+use meridian_shard::{PublishAck, PublishRejection, RequestId, ShardKind};
 use meridian_storage::Frame;
 use meridian_types::{NodeId, Seq, ShardId};
 
-use super::{Event, ProcessId, SimCluster, sessions};
+use super::{ProcessId, SimCluster, SimEvent, sessions};
 use crate::check::contiguity::ContiguityChecker;
 use crate::check::durable_ack::DurableAckChecker;
 use crate::check::monotonic_hlc::MonotonicHlcChecker;
@@ -14,30 +14,31 @@ use crate::check::{Invariant, committed_visible, reads, same_bytes};
 use crate::host::PendingRequest;
 
 /// Checks a frame that a replica is about to append.
-pub(super) fn check_append(cluster: &mut SimCluster, pid: ProcessId, shard: ShardId, frame: &Frame) {
-    let Some(host) = cluster.process(pid).and_then(|process| process.hosts.get(&shard)) else { return };
+pub(super) fn check_frame_append(cluster: &mut SimCluster, pid: ProcessId, shard: ShardId, frame: &Frame) {
+    let Some(host) = cluster.process(pid).and_then(|process| process.shard_hosts.get(&shard)) else { return };
     let (leader_epoch, followed_epoch) =
         (host.replica.leader_epoch(), host.replica.followed_leader().map(|(_, epoch)| epoch));
     let (shard_kind, previous_frame) = (host.kind, host.log.last().cloned());
     let is_origin_leader = leader_epoch.is_some() && shard_kind == ShardKind::Origin;
     let boot = cluster.process(pid).map(|process| process.boot_number).unwrap_or_default();
     if let Some(epoch) = leader_epoch.or(followed_epoch) {
-        cluster.check_promise(pid, shard, "appends", epoch);
+        cluster.check_epoch_promise(pid, shard, "appends", epoch);
     }
-    let result = cluster.checkers.residency.check_stored(pid.node, SimCluster::region_of(pid.node), shard);
-    cluster.record_result(Invariant::Residency, result);
+    let result =
+        cluster.checkers.residency.check_storage_allowed(pid.node, SimCluster::region_of(pid.node), shard);
+    cluster.record_result(Invariant::DataResidency, result);
     let result = ContiguityChecker::check_append(pid.node, previous_frame.as_ref(), frame);
     cluster.record_result(Invariant::NoGapOrDuplicate, result);
     if is_origin_leader {
-        let result = cluster.checkers.one_writer.check_write(
+        let result = cluster.checkers.single_writer.check_write(
             (pid.node, boot),
             shard_kind == ShardKind::Origin,
             leader_epoch,
             frame,
         );
-        cluster.record_result(Invariant::OneWriter, result);
+        cluster.record_result(Invariant::OneWriterPerEpoch, result);
         let result = DurableAckChecker::check_append(&cluster.checkers.reference_log, pid.node, frame);
-        cluster.record_result(Invariant::DurableAck, result);
+        cluster.record_result(Invariant::AckedFramesAreDurable, result);
         let result = MonotonicHlcChecker::check_append(previous_frame.as_ref(), frame);
         cluster.record_result(Invariant::MonotonicHlc, result);
     }
@@ -54,41 +55,46 @@ pub(super) fn check_append(cluster: &mut SimCluster, pid: ProcessId, shard: Shar
 
 /// Checks that if a leader considers a frame flushed on a node (the leader or a follower), the frame is really on that
 /// node's disk.
-pub(super) fn check_flush_counts(cluster: &mut SimCluster, pid: ProcessId, shard: ShardId) {
+pub(super) fn check_flushed_frames_on_disk(cluster: &mut SimCluster, pid: ProcessId, shard: ShardId) {
     let region = SimCluster::region_of(pid.node);
     let node_ids: Vec<NodeId> =
         cluster.nodes.values().filter(|node| node.region == region).map(|node| node.id).collect();
-    let Some(host) = cluster.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
+    let Some(host) = cluster.process(pid).and_then(|process| process.shard_hosts.get_mut(&shard)) else {
+        return;
+    };
     let Some(epoch) = host.replica.leader_epoch() else { return };
-    if host.leader_counted_flushed_seqs.0 != epoch {
-        host.leader_counted_flushed_seqs = (epoch, BTreeMap::new());
+    if host.flushed_seqs_seen_by_leader.0 != epoch {
+        host.flushed_seqs_seen_by_leader = (epoch, BTreeMap::new());
     }
     let mut new_flushes = Vec::new();
     for node in node_ids {
         let seq = host.replica.flushed_seq_of(node).unwrap_or_default();
-        if seq > host.leader_counted_flushed_seqs.1.get(&node).copied().unwrap_or_default()
+        if seq > host.flushed_seqs_seen_by_leader.1.get(&node).copied().unwrap_or_default()
             && let Some(point) = host.log_point(seq)
         {
-            host.leader_counted_flushed_seqs.1.insert(node, seq);
+            host.flushed_seqs_seen_by_leader.1.insert(node, seq);
             new_flushes.push((node, (seq, point.chain_hash)));
         }
     }
     for (node, point) in new_flushes {
         let stored_log = cluster.stored_log(node, shard);
-        let result = DurableAckChecker::check_flushed(pid.node, (shard, epoch), node, point, stored_log);
-        cluster.record_result(Invariant::DurableAck, result);
+        let result =
+            DurableAckChecker::check_flushed_frame_on_disk(pid.node, (shard, epoch), node, point, stored_log);
+        cluster.record_result(Invariant::AckedFramesAreDurable, result);
     }
 }
 
 /// Checks the frames that a replica has newly committed. An origin leader's frames are added to the reference log.
-pub(super) fn check_committed(cluster: &mut SimCluster, pid: ProcessId, shard: ShardId) {
-    let Some(host) = cluster.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
+pub(super) fn check_newly_committed_frames(cluster: &mut SimCluster, pid: ProcessId, shard: ShardId) {
+    let Some(host) = cluster.process(pid).and_then(|process| process.shard_hosts.get_mut(&shard)) else {
+        return;
+    };
     // Check only frames already in `host.log`, because some of the replica's append effects may not have run yet.
-    let committed_seq = host.replica.log_positions().committed.min(Seq(host.log.len() as u64));
-    if committed_seq <= host.checked_through_seq {
+    let committed_seq = host.replica.log_positions().committed_seq.min(Seq(host.log.len() as u64));
+    if committed_seq <= host.invariants_checked_through_seq {
         return;
     }
-    let last_checked_seq = std::mem::replace(&mut host.checked_through_seq, committed_seq);
+    let last_checked_seq = std::mem::replace(&mut host.invariants_checked_through_seq, committed_seq);
     let epoch = host.replica.leader_epoch();
     let is_leader = epoch.is_some();
     let shard_kind = host.kind;
@@ -103,22 +109,24 @@ pub(super) fn check_committed(cluster: &mut SimCluster, pid: ProcessId, shard: S
     {
         let committed_point = (committed_seq, last_frame.header.chain_hash);
         let stored_log_of = |id| cluster.stored_log(id, shard);
-        let result = DurableAckChecker::check_majority(
+        let result = DurableAckChecker::check_synced_on_majority(
             "committed",
             shard,
             committed_point,
             replica_set,
             stored_log_of,
         );
-        cluster.record_result(Invariant::DurableAck, result);
+        cluster.record_result(Invariant::AckedFramesAreDurable, result);
     }
     if let (Some(epoch), ShardKind::Origin, Some(last_frame)) = (epoch, shard_kind, &last_frame) {
         let result = DurableAckChecker::check_commit_epoch(pid.node, epoch, last_frame);
-        cluster.record_result(Invariant::DurableAck, result);
+        cluster.record_result(Invariant::AckedFramesAreDurable, result);
     }
     let reference_end = cluster.checkers.reference_log.last_seq(shard);
     if is_leader && shard_kind == ShardKind::Origin && committed_seq > reference_end {
-        let Some(host) = cluster.process(pid).and_then(|process| process.hosts.get(&shard)) else { return };
+        let Some(host) = cluster.process(pid).and_then(|process| process.shard_hosts.get(&shard)) else {
+            return;
+        };
         let new_frames: Vec<Frame> = host
             .log
             .get(seq_to_index(reference_end.next())..=seq_to_index(committed_seq))
@@ -131,13 +139,13 @@ pub(super) fn check_committed(cluster: &mut SimCluster, pid: ProcessId, shard: S
         for frame in new_frames {
             let result = cluster.checkers.contiguity.check_commit(&frame);
             cluster.record_result(Invariant::NoGapOrDuplicate, result);
-            let result = cluster.checkers.drains.check_commit(&frame);
+            let result = cluster.checkers.region_departures.check_no_commit_after_departure(&frame);
             cluster.record_result(Invariant::DrainLosesNothing, result);
             let result = cluster.checkers.hlc_checker.check_commit(&frame);
             cluster.record_result(Invariant::MonotonicHlc, result);
             if cluster
                 .past_incarnations
-                .known_chain_hashes
+                .chain_hashes_at_incarnation_end
                 .get(&shard)
                 .is_some_and(|known_chains| !known_chains.contains(&frame.header.chain_hash.0))
             {
@@ -146,7 +154,7 @@ pub(super) fn check_committed(cluster: &mut SimCluster, pid: ProcessId, shard: S
                     "node {} commits frame {seq} of shard {shard}, whose incarnation was over",
                     pid.node
                 );
-                cluster.record_result(Invariant::OneWriter, Err(message));
+                cluster.record_result(Invariant::OneWriterPerEpoch, Err(message));
             }
             if cluster.retention.is_some() {
                 cluster.checkers.retention.record_commit(&frame);
@@ -155,9 +163,12 @@ pub(super) fn check_committed(cluster: &mut SimCluster, pid: ProcessId, shard: S
             cluster.checkers.reference_log.push(shard, frame, epoch.unwrap_or_default());
         }
     }
-    let invariant =
-        if shard_kind == ShardKind::Mirror { Invariant::OnlyCommittedVisible } else { Invariant::SameBytes };
-    let result = same_bytes::check_commit(
+    let invariant = if shard_kind == ShardKind::Mirror {
+        Invariant::OnlyCommittedVisible
+    } else {
+        Invariant::ReplicasAgree
+    };
+    let result = same_bytes::check_commit_matches_reference(
         &cluster.checkers.reference_log,
         pid.node,
         shard,
@@ -167,9 +178,15 @@ pub(super) fn check_committed(cluster: &mut SimCluster, pid: ProcessId, shard: S
     cluster.record_result(invariant, result);
 }
 
-pub(super) fn on_ack(cluster: &mut SimCluster, pid: ProcessId, shard: ShardId, request: RequestId, ack: Ack) {
+pub(super) fn on_publish_ack(
+    cluster: &mut SimCluster,
+    pid: ProcessId,
+    shard: ShardId,
+    request: RequestId,
+    ack: PublishAck,
+) {
     let Some(process) = cluster.process(pid) else { return };
-    let Some(host) = process.hosts.get_mut(&shard) else { return };
+    let Some(host) = process.shard_hosts.get_mut(&shard) else { return };
     let pending = host.pending_requests.remove(&request);
     let (leader_epoch, replica_set) = (host.replica.leader_epoch(), host.replica_set.clone());
     let chain_hash = host.log_point(ack.seq).map(|point| point.chain_hash);
@@ -178,7 +195,7 @@ pub(super) fn on_ack(cluster: &mut SimCluster, pid: ProcessId, shard: ShardId, r
         format_args!("{} acknowledges {}+{} at {}", pid.node, ack.lane, ack.base_offset, ack.seq),
     );
     if let Some(epoch) = leader_epoch {
-        cluster.check_promise(pid, shard, "acknowledges", epoch);
+        cluster.check_epoch_promise(pid, shard, "acknowledges", epoch);
     }
     let is_past_incarnation = ack.lane.origin != shard.origin;
     if is_past_incarnation {
@@ -186,14 +203,14 @@ pub(super) fn on_ack(cluster: &mut SimCluster, pid: ProcessId, shard: ShardId, r
     }
     if let (Some(replica_set), Some(chain_hash), false) = (&replica_set, chain_hash, is_past_incarnation) {
         let stored_log_of = |id| cluster.stored_log(id, shard);
-        let result = DurableAckChecker::check_majority(
+        let result = DurableAckChecker::check_synced_on_majority(
             "acknowledged",
             shard,
             (ack.seq, chain_hash),
             replica_set,
             stored_log_of,
         );
-        cluster.record_result(Invariant::DurableAck, result);
+        cluster.record_result(Invariant::AckedFramesAreDurable, result);
     }
     let Some(PendingRequest::Publish { client, batch_id: batch, publish }) = pending else { return };
     let origin_shard = ShardId { origin: ack.lane.origin, ..shard };
@@ -203,11 +220,11 @@ pub(super) fn on_ack(cluster: &mut SimCluster, pid: ProcessId, shard: ShardId, r
         &ack,
         &publish.batch,
     );
-    cluster.record_result(Invariant::DurableAck, result);
+    cluster.record_result(Invariant::AckedFramesAreDurable, result);
     respond_to_client(cluster, client, batch, Ok(ack));
 }
 
-pub(super) fn on_reject(
+pub(super) fn on_publish_rejected(
     cluster: &mut SimCluster,
     pid: ProcessId,
     shard: ShardId,
@@ -220,36 +237,40 @@ pub(super) fn on_reject(
         PublishRejection::ProducerExpired => "reject: ProducerExpired",
         PublishRejection::OutOfSequence { .. } => "reject: OutOfSequence",
         PublishRejection::PartitionsChanged { .. } => "reject: PartitionsChanged",
-        PublishRejection::Damaged => "reject: Damaged",
-        PublishRejection::Closed => "reject: Closed",
+        PublishRejection::LogDamaged => "reject: Damaged",
+        PublishRejection::RegionLeaving => "reject: Closed",
     });
-    let Some(host) = cluster.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
+    let Some(host) = cluster.process(pid).and_then(|process| process.shard_hosts.get_mut(&shard)) else {
+        return;
+    };
     match host.pending_requests.get(&request) {
         Some(PendingRequest::Publish { client, batch_id: batch, .. }) => {
             let (client, batch) = (*client, *batch);
             host.pending_requests.remove(&request);
             respond_to_client(cluster, client, batch, Err(rejection));
         }
-        Some(PendingRequest::Confirm { .. }) => {
+        Some(PendingRequest::ConfirmLeadership { .. }) => {
             sessions::on_leadership_confirmed(cluster, pid, shard, request, None)
         }
         Some(PendingRequest::Read { .. }) | None => drop(host.pending_requests.remove(&request)),
     }
 }
 
-pub(super) fn on_readable(
+pub(super) fn on_read_confirmed(
     cluster: &mut SimCluster,
     pid: ProcessId,
     shard: ShardId,
     request: RequestId,
     committed_seq: Seq,
 ) {
-    let Some(host) = cluster.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
-    if let Some(PendingRequest::Confirm { .. }) = host.pending_requests.get(&request) {
+    let Some(host) = cluster.process(pid).and_then(|process| process.shard_hosts.get_mut(&shard)) else {
+        return;
+    };
+    if let Some(PendingRequest::ConfirmLeadership { .. }) = host.pending_requests.get(&request) {
         return sessions::on_leadership_confirmed(cluster, pid, shard, request, Some(committed_seq));
     }
     if let Some(PendingRequest::Read { acked_seq }) = host.pending_requests.remove(&request) {
-        let result = reads::check_read_covers_acks(pid.node, shard, committed_seq, acked_seq);
+        let result = reads::check_read_sees_acked_frames(pid.node, shard, committed_seq, acked_seq);
         cluster.record_result(Invariant::LinearizableReads, result);
     }
 }
@@ -258,13 +279,13 @@ fn respond_to_client(
     cluster: &mut SimCluster,
     client: usize,
     batch_id: u64,
-    response: Result<Ack, PublishRejection>,
+    response: Result<PublishAck, PublishRejection>,
 ) {
-    let is_failing = cluster.failing_regions.contains_key(&cluster.clients.region_of(client));
+    let is_failing = cluster.regions_about_to_lose_disks.contains_key(&cluster.clients.region_of(client));
     if is_failing || cluster.percent_chance(if cluster.faults_stopped { 0 } else { 4 }) {
         cluster.coverage.record_hit("network: answer lost");
         return;
     }
-    let response_delay_us = 100 + cluster.random_up_to(cluster.swarm_config.max_lan_delay_us);
-    cluster.schedule_after(response_delay_us, Event::PublishResponse { client, batch_id, response });
+    let response_delay_us = 100 + cluster.random_up_to(cluster.randomised_config.max_lan_delay_us);
+    cluster.schedule_after(response_delay_us, SimEvent::PublishResponse { client, batch_id, response });
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use meridian_storage::{Entry, Volume};
+use meridian_storage::{Volume, VolumeEntry};
 use meridian_types::ShardId;
 use rand::RngExt as _;
 use rand::rngs::Xoshiro256PlusPlus as Rng;
@@ -10,24 +10,24 @@ use rand::rngs::Xoshiro256PlusPlus as Rng;
 use crate::check::reference::ReferenceLog;
 use crate::check::stored::StoredLog;
 use crate::node::Node;
-use crate::topology::{FIRST_TOPOLOGY_SEED, changes_topology};
+use crate::topology::{FIRST_TOPOLOGY_SEED, seed_changes_topology};
 
 /// Returns whether a seed overlaps rounds. These are the higher seeds that keep their topology.
-pub(super) fn overlaps_rounds(seed: u64) -> bool {
-    seed >= FIRST_TOPOLOGY_SEED && !changes_topology(seed)
+pub(super) fn seed_overlaps_write_rounds(seed: u64) -> bool {
+    seed >= FIRST_TOPOLOGY_SEED && !seed_changes_topology(seed)
 }
 
 /// Writes two or more entries as two rounds in flight, and crashes the disk at some step. A round that the volume
 /// reports as synced must survive.
-pub(super) fn crash_with_two_rounds(
+pub(super) fn crash_during_two_write_rounds(
     node: &mut Node,
     volume: &mut Volume,
-    entries: &[Entry],
+    entries: &[VolumeEntry],
     reference: &ReferenceLog,
     rng: &mut Rng,
 ) {
     let (first, second) = entries.split_at(rng.random_range(1..entries.len()));
-    let apply = |logs: &mut BTreeMap<ShardId, StoredLog>, entries: &[Entry]| {
+    let apply = |logs: &mut BTreeMap<ShardId, StoredLog>, entries: &[VolumeEntry]| {
         for entry in entries {
             logs.entry(entry.shard()).or_default().apply(entry, reference);
         }
@@ -36,7 +36,7 @@ pub(super) fn crash_with_two_rounds(
     apply(&mut node.logs_with_first_unfinished_round, first);
     let Ok(first_write) = volume.begin_round(first) else { return };
     let mut writes = vec![first_write];
-    if volume.can_overlap(second.iter().map(Entry::encoded_len).sum()) {
+    if volume.can_start_overlapping_round(second.iter().map(VolumeEntry::encoded_len).sum()) {
         writes.extend(volume.begin_round(second).ok());
     }
     if rng.random_bool(0.7) {

@@ -4,16 +4,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use meridian_driver::{Config, Effect, Heartbeat, Input, LeaderReport, PlacementDriver};
+use meridian_driver::{DriverConfig, DriverInput, Effect, Heartbeat, LeaderReport, PlacementDriver};
 use meridian_metadata::members::{
-    DesiredMember, LeaderView, MemberState, MembershipStep, VoterPolicy, next_membership_step,
+    DesiredMember, LeaderMembershipView, MemberState, MembershipStep, VoterPolicy, next_membership_step,
 };
 use meridian_metadata::placement::{
-    Bootstrap, Command, JoinRequest, Placement, PlacementChange, ShardRow, reply_from_bytes,
+    BootstrapPlacement, Command, JoinRequest, Placement, PlacementChange, ShardRow, reply_from_bytes,
 };
 use meridian_types::{NodeId, Origin, RegionId, Seq, ShardId};
 
-use super::{Event, Packet, ProcessId, SimCluster, labels};
+use super::{Packet, ProcessId, SimCluster, SimEvent, labels};
 use crate::catalog_rows::first_node_ids;
 use crate::check::Invariant;
 use crate::node::{CLUSTER_UUID, Node, disk_uuid};
@@ -22,7 +22,7 @@ use crate::node::{CLUSTER_UUID, Node, disk_uuid};
 const MAX_VOTERS: usize = 5;
 
 /// For each shard of a past incarnation, the nodes that hold it and their last seq.
-pub type PastShardHolders = BTreeMap<ShardId, BTreeMap<NodeId, Seq>>;
+pub type PastIncarnationReplicas = BTreeMap<ShardId, BTreeMap<NodeId, Seq>>;
 
 /// The placement group of one incarnation of a region.
 pub struct PlacementGroup {
@@ -32,7 +32,7 @@ pub struct PlacementGroup {
     /// Nodes that vote in the placement group's Raft.
     pub voters: Vec<NodeId>,
     /// Nodes that held shards of past incarnations when the region was restored.
-    pub past_shard_holders: PastShardHolders,
+    pub past_incarnation_replicas: PastIncarnationReplicas,
     /// Committed placement commands, in Raft log order.
     pub log: Vec<Bytes>,
     /// State after applying all of `log`.
@@ -40,13 +40,13 @@ pub struct PlacementGroup {
     /// Number of commands that at least one node has applied.
     applied_command_count: usize,
     /// The current Raft leader and the key of its entry in `leaderships`.
-    pub leader: Option<(NodeId, u64)>,
+    pub leader_and_leadership_id: Option<(NodeId, u64)>,
     leaderless_until_us: u64,
-    leaderships: BTreeMap<u64, Leadership>,
+    leaderships: BTreeMap<u64, PlacementLeadership>,
 }
 
 /// One node's period as Raft leader, with the placement driver that it runs.
-struct Leadership {
+struct PlacementLeadership {
     node: NodeId,
     driver: PlacementDriver,
     is_deposed: bool,
@@ -55,29 +55,30 @@ struct Leadership {
 impl SimCluster {
     /// Creates a region's initial nodes and placement group.
     pub(super) fn bootstrap_region(&mut self, region: usize) {
-        let node_count = self.swarm_config.nodes_per_region[region];
+        let node_count = self.randomised_config.nodes_per_region[region];
         let nodes: Vec<NodeId> = first_node_ids(region, node_count).collect();
         let origin = Origin::first(RegionId(region as u16 + 1));
-        let placement_group = self.bootstrap_group(region, origin, nodes.clone(), PastShardHolders::new());
+        let placement_group =
+            self.bootstrap_placement_group(region, origin, nodes.clone(), PastIncarnationReplicas::new());
         for id in nodes {
             let node = Node::new(id, region, self.seed, (self.catalog.state.clone(), self.catalog.log.len()));
             self.nodes.insert(id, Node { placement_group, origin, ..node });
         }
-        self.current_placement_group_indexes.push(placement_group);
+        self.placement_group_index_by_region.push(placement_group);
     }
 
     /// Bootstraps the placement group of an incarnation and returns its index.
-    pub(super) fn bootstrap_group(
+    pub(super) fn bootstrap_placement_group(
         &mut self,
         region: usize,
         origin: Origin,
         nodes: Vec<NodeId>,
-        past_shard_holders: PastShardHolders,
+        past_incarnation_replicas: PastIncarnationReplicas,
     ) -> usize {
-        let bootstrap = Bootstrap {
+        let bootstrap = BootstrapPlacement {
             cluster: CLUSTER_UUID,
             region: origin.region,
-            replication_factor: self.swarm_config.replication_factors[region] as u8,
+            replication_factor: self.randomised_config.replication_factors[region] as u8,
             nodes: nodes.iter().map(|id| join_request(*id)).collect(),
         };
         let log = vec![Command { changes: vec![PlacementChange::Bootstrap(bootstrap)] }.to_bytes()];
@@ -88,11 +89,11 @@ impl SimCluster {
             region,
             origin,
             voters,
-            past_shard_holders,
+            past_incarnation_replicas,
             log,
             state,
             applied_command_count: 0,
-            leader: None,
+            leader_and_leadership_id: None,
             leaderless_until_us: 0,
             leaderships: BTreeMap::new(),
         });
@@ -119,12 +120,12 @@ impl SimCluster {
 
     pub(super) fn tick_placement_group(&mut self, group: usize) {
         let is_superseded =
-            self.current_placement_group_indexes[self.placement_groups[group].region] != group;
+            self.placement_group_index_by_region[self.placement_groups[group].region] != group;
         if is_superseded && self.nodes.values().all(|node| node.placement_group != group) {
             return;
         }
-        self.schedule_after(50_000, Event::GroupTick(group));
-        match self.placement_groups[group].leader {
+        self.schedule_after(50_000, SimEvent::PlacementGroupTick(group));
+        match self.placement_groups[group].leader_and_leadership_id {
             Some((id, _)) if self.reaches_majority(group, id) => self.reconcile_voters(group, id),
             Some(_) => {
                 self.depose_placement_leader(group);
@@ -145,21 +146,23 @@ impl SimCluster {
         let leadership_id = self.next_id();
         let mut driver = PlacementDriver::new(self.driver_config(group), self.monotonic_time());
         let process = self.nodes.get(&node).and_then(|node| node.process.as_ref());
-        for (heartbeat, received_at) in process.iter().flat_map(|process| process.heartbeats.values()) {
-            driver.seed_heartbeat(heartbeat.clone(), *received_at);
+        for (heartbeat, received_at) in
+            process.iter().flat_map(|process| process.received_heartbeats.values())
+        {
+            driver.record_heartbeat_before_start(heartbeat.clone(), *received_at);
         }
-        self.placement_groups[group].leader = Some((node, leadership_id));
+        self.placement_groups[group].leader_and_leadership_id = Some((node, leadership_id));
         self.placement_groups[group]
             .leaderships
-            .insert(leadership_id, Leadership { node, driver, is_deposed: false });
+            .insert(leadership_id, PlacementLeadership { node, driver, is_deposed: false });
         self.coverage.record_hit("placement: group leader");
         self.trace.write_line(
             self.now_us,
             format_args!("{node} leads placement of {}", self.placement_groups[group].origin),
         );
         let shards = self.hosted_shards(node);
-        self.step_driver(group, leadership_id, Input::DesiredShards(shards));
-        self.schedule_after(0, Event::LeadershipTick(group, leadership_id));
+        self.step_driver(group, leadership_id, DriverInput::DesiredShards(shards));
+        self.schedule_after(0, SimEvent::PlacementLeaderTick(group, leadership_id));
     }
 
     /// Adjusts the voters to match the region's nodes, as the group's leader does in production.
@@ -188,7 +191,7 @@ impl SimCluster {
         };
         let voters: BTreeSet<NodeId> = placement_group.voters.iter().copied().collect();
         let members = desired_members.keys().chain(&voters).map(|id| (*id, member_state(*id))).collect();
-        let leader_view = LeaderView { voters, members, is_joint: false };
+        let leader_view = LeaderMembershipView { voters, members, is_joint_consensus: false };
         let Some(MembershipStep::SetVoters(voters)) =
             next_membership_step(VoterPolicy::Placement, &desired_members, &leader_view)
         else {
@@ -206,12 +209,12 @@ impl SimCluster {
         }
     }
 
-    fn driver_config(&self, group: usize) -> Config {
-        let PlacementGroup { origin, past_shard_holders, .. } = &self.placement_groups[group];
-        Config {
-            home_origin: Some(*origin),
-            past_shard_holders: past_shard_holders.clone(),
-            ..self.swarm_config.driver.clone()
+    fn driver_config(&self, group: usize) -> DriverConfig {
+        let PlacementGroup { origin, past_incarnation_replicas, .. } = &self.placement_groups[group];
+        DriverConfig {
+            local_origin: Some(*origin),
+            past_shard_seqs_by_node: past_incarnation_replicas.clone(),
+            ..self.randomised_config.driver_config.clone()
         }
     }
 
@@ -221,12 +224,12 @@ impl SimCluster {
         let old_leader_linger_us = self.random_up_to(1_500_000);
         let placement_group = &mut self.placement_groups[group];
         placement_group.leaderless_until_us = leaderless_until_us;
-        let Some((_, leadership)) = placement_group.leader.take() else { return false };
+        let Some((_, leadership)) = placement_group.leader_and_leadership_id.take() else { return false };
         if let Some(leadership) = placement_group.leaderships.get_mut(&leadership) {
             leadership.is_deposed = true;
         }
         self.coverage.record_hit("placement: deposed");
-        self.schedule_after(old_leader_linger_us, Event::EndLeadership(group, leadership));
+        self.schedule_after(old_leader_linger_us, SimEvent::EndPlacementLeadership(group, leadership));
         true
     }
 
@@ -236,7 +239,7 @@ impl SimCluster {
 
     pub(super) fn end_leaderships_of(&mut self, id: NodeId) {
         let group = self.placement_group_of(id);
-        if self.placement_groups[group].leader.is_some_and(|(leader, _)| leader == id) {
+        if self.placement_groups[group].leader_and_leadership_id.is_some_and(|(leader, _)| leader == id) {
             self.depose_placement_leader(group);
         }
         self.placement_groups[group].leaderships.retain(|_, leadership| leadership.node != id);
@@ -248,14 +251,14 @@ impl SimCluster {
         else {
             return;
         };
-        self.schedule_after(20_000, Event::LeadershipTick(group, leadership));
+        self.schedule_after(20_000, SimEvent::PlacementLeaderTick(group, leadership));
         if self.nodes.get(&node).is_some_and(|node| node.frozen_until_us <= self.now_us) {
-            self.step_driver(group, leadership, Input::Tick);
+            self.step_driver(group, leadership, DriverInput::Tick);
         }
     }
 
     /// Passes an input to every placement driver on a node, including deposed ones.
-    pub(super) fn step_drivers_on(&mut self, id: NodeId, input: &Input) {
+    pub(super) fn step_drivers_on(&mut self, id: NodeId, input: &DriverInput) {
         let group = self.placement_group_of(id);
         let leaderships: Vec<u64> = self.placement_groups[group]
             .leaderships
@@ -268,7 +271,7 @@ impl SimCluster {
         }
     }
 
-    pub(super) fn step_driver(&mut self, group: usize, leadership_id: u64, input: Input) {
+    pub(super) fn step_driver(&mut self, group: usize, leadership_id: u64, input: DriverInput) {
         let now = self.monotonic_time();
         let Some(leadership) = self.placement_groups[group].leaderships.get_mut(&leadership_id) else {
             return;
@@ -276,7 +279,11 @@ impl SimCluster {
         let Some(node) = self.nodes.get(&leadership.node).filter(|node| node.is_up()) else { return };
         let mut effects = Vec::new();
         let (coverage_label, is_deposed) = (labels::driver_input_label(&input), leadership.is_deposed);
-        self.coverage.record_hit(if is_deposed { labels::DEPOSED_DRIVER_INPUT } else { coverage_label });
+        self.coverage.record_hit(if is_deposed {
+            labels::DEPOSED_DRIVER_INPUT_LABEL
+        } else {
+            coverage_label
+        });
         leadership.driver.step(&node.placement, input, now, &mut effects);
         let (local_node, deposed) = (leadership.node, leadership.is_deposed);
         for effect in effects {
@@ -291,11 +298,11 @@ impl SimCluster {
                 }
                 Effect::Fence { node, epochs } => {
                     self.coverage.record_hit("driver: Fence");
-                    self.send(local_node, node, Packet::Fence(epochs));
+                    self.send_packet(local_node, node, Packet::FenceRequests(epochs));
                 }
-                Effect::Announce { node, elections } => {
+                Effect::AnnounceElections { node, elections } => {
                     self.coverage.record_hit("driver: Tell");
-                    self.send(local_node, node, Packet::Elections(elections));
+                    self.send_packet(local_node, node, Packet::ElectionResults(elections));
                 }
             }
         }
@@ -304,17 +311,17 @@ impl SimCluster {
     /// Commits a proposal after a delay, or loses it. The proposer may not learn the outcome.
     pub(super) fn propose(
         &mut self,
-        group: usize,
+        placement_group: usize,
         proposer: Option<(u64, NodeId, bool)>,
         changes: Vec<PlacementChange>,
     ) {
         let command = Command { changes }.to_bytes();
         let has_quorum = match proposer {
-            Some((_, node, deposed)) => !deposed && self.reaches_majority(group, node),
+            Some((_, node, deposed)) => !deposed && self.reaches_majority(placement_group, node),
             None => true,
         };
         let (commit_percent, max_delay) = if has_quorum {
-            (97, 2 * self.swarm_config.max_lan_delay_us + 2 * self.swarm_config.max_sync_delay_us)
+            (97, 2 * self.randomised_config.max_lan_delay_us + 2 * self.randomised_config.max_fsync_delay_us)
         } else {
             (40, 1_500_000)
         };
@@ -323,11 +330,14 @@ impl SimCluster {
             if !has_quorum {
                 self.coverage.record_hit("placement: ordered after its proposer was deposed");
             }
-            self.schedule_after(proposal_delay_us, Event::ProposalCommitted { group, command });
+            self.schedule_after(proposal_delay_us, SimEvent::ProposalCommitted { placement_group, command });
         } else {
             self.coverage.record_hit("placement: proposal lost");
-            if let Some((leadership, ..)) = proposer {
-                self.schedule_after(proposal_delay_us, Event::ProposalLost { group, leadership });
+            if let Some((leadership_id, ..)) = proposer {
+                self.schedule_after(
+                    proposal_delay_us,
+                    SimEvent::ProposalLost { placement_group, leadership_id },
+                );
             }
         }
     }
@@ -335,30 +345,30 @@ impl SimCluster {
     pub(super) fn commit_proposal(&mut self, group: usize, command: Bytes) {
         let _ = meridian_metadata::StateMachine::apply(&mut self.placement_groups[group].state, &command);
         self.placement_groups[group].log.push(command);
-        let leader = self.placement_groups[group].leader.map(|(node, _)| node);
+        let leader = self.placement_groups[group].leader_and_leadership_id.map(|(node, _)| node);
         let node_ids: Vec<NodeId> =
             self.nodes.values().filter(|node| node.placement_group == group).map(|node| node.id).collect();
         for id in node_ids {
             let delay_us = if Some(id) == leader {
                 self.random_up_to(2_000)
             } else {
-                self.random_up_to(self.swarm_config.max_placement_lag_us)
+                self.random_up_to(self.randomised_config.max_placement_lag_us)
             };
-            self.schedule_after(delay_us, Event::ApplyPlacement(id));
+            self.schedule_after(delay_us, SimEvent::ApplyPlacement(id));
         }
     }
 
     pub(super) fn apply_placement(&mut self, id: NodeId) {
         let group = self.placement_group_of(id);
-        let leader = self.placement_groups[group].leader.map(|(node, _)| node);
-        let is_reachable = leader.is_some_and(|leader| self.network.is_open(leader, id));
+        let leader = self.placement_groups[group].leader_and_leadership_id.map(|(node, _)| node);
+        let is_reachable = leader.is_some_and(|leader| self.network.can_deliver(leader, id));
         let log = &self.placement_groups[group].log;
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.is_up()) else { return };
         if node.applied_placement_commands >= log.len() {
             return;
         }
         if !is_reachable && node.applied_placement_commands > 0 {
-            return self.schedule_after(100_000, Event::ApplyPlacement(id));
+            return self.schedule_after(100_000, SimEvent::ApplyPlacement(id));
         }
         let old_placement = node.placement.clone();
         let (from, end) = (node.applied_placement_commands, log.len());
@@ -368,7 +378,8 @@ impl SimCluster {
             match reply.and_then(|reply| reply_from_bytes(&reply)) {
                 Ok(reply) => replies.push(reply),
                 Err(error) => {
-                    return self.record_result(Invariant::CoreAssertions, Err(format!("placement: {error}")));
+                    return self
+                        .record_result(Invariant::NoAssertionFails, Err(format!("placement: {error}")));
                 }
             }
         }
@@ -392,15 +403,19 @@ impl SimCluster {
         for (shard, row) in changed_rows {
             self.apply_shard_row(id, shard, &row);
         }
-        self.step_drivers_on(id, &Input::StateChanged);
+        self.step_drivers_on(id, &DriverInput::PlacementChanged);
     }
 
     fn apply_shard_row(&mut self, id: NodeId, shard: ShardId, row: &ShardRow) {
         if let Some(elected) = row.leader() {
-            self.on_elected(id, shard, elected, row.version, &row.members, row.learner);
+            self.on_elected(id, shard, elected, row.replica_set_version, &row.members, row.learner);
         }
         if !row.involves_node(id) {
-            self.step_replica(id, shard, meridian_shard::Input::Removed { epoch: row.latest_epoch });
+            self.step_replica(
+                id,
+                shard,
+                meridian_shard::ReplicaInput::RemovedFromReplicaSet { epoch: row.latest_epoch },
+            );
         }
     }
 
@@ -417,7 +432,7 @@ impl SimCluster {
     pub(super) fn heartbeat_tick(&mut self, pid: ProcessId) {
         if self.process(pid).is_some() {
             self.send_heartbeat(pid);
-            self.schedule_after(80_000, Event::Heartbeat(pid));
+            self.schedule_after(80_000, SimEvent::Heartbeat(pid));
         }
     }
 
@@ -426,7 +441,7 @@ impl SimCluster {
         let placement = node.placement.clone();
         let Some(process) = self.process(pid) else { return };
         let mut led_shards = Vec::new();
-        for (shard, host) in &process.hosts {
+        for (shard, host) in &process.shard_hosts {
             let Some(epoch) = host.replica.leader_epoch() else { continue };
             let learner = placement.shard(*shard).and_then(|row| row.learner);
             let is_caught_up = |node: NodeId| {
@@ -434,35 +449,35 @@ impl SimCluster {
                     .flushed_seq_of(node)
                     .is_some_and(|seq| Seq(seq.0 + 4) >= host.replica.log_end().seq)
             };
-            let (committed_in_epoch, durable_seq) =
-                (host.replica.is_replica_set_settled(), host.replica.durable_seq());
+            let (has_committed_in_epoch, durable_seq) =
+                (host.replica.has_majority_caught_up(), host.replica.durable_seq());
             let caught_up_learner = learner.filter(|node| is_caught_up(*node));
             led_shards.push(LeaderReport {
                 shard: *shard,
                 epoch,
-                committed_in_epoch,
+                has_committed_in_epoch,
                 durable_seq,
                 caught_up_learner,
             });
         }
-        let is_disk_full = process.volume.is_full();
-        let logs = process.hosts.iter().map(|(shard, host)| (*shard, host.replica.log_end().seq));
-        let unplaced_logs =
+        let is_disk_full = process.volume.is_disk_full();
+        let logs = process.shard_hosts.iter().map(|(shard, host)| (*shard, host.replica.log_end().seq));
+        let unplaced_shard_end_seqs =
             logs.filter(|(shard, end)| *end > Seq::ZERO && placement.shard(*shard).is_none()).collect();
         let heartbeat = Heartbeat {
             node: pid.node,
-            boot: process.boot_number,
+            boot_number: process.boot_number,
             is_disk_full,
             is_stopping: process.is_stopping,
             led_shards,
-            unplaced_logs,
+            unplaced_shard_end_seqs,
         };
         // Send to every node that this process knows, including survivors that have moved to another incarnation.
         let group = self.placement_group_of(pid.node);
         let is_recipient = |node: &&Node| node.placement_group == group || placement.node(node.id).is_some();
         let recipients: Vec<NodeId> = self.nodes.values().filter(is_recipient).map(|node| node.id).collect();
         for recipient in recipients {
-            self.send(pid.node, recipient, Packet::Heartbeat(heartbeat.clone()));
+            self.send_packet(pid.node, recipient, Packet::Heartbeat(heartbeat.clone()));
         }
     }
 }

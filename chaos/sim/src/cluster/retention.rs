@@ -8,26 +8,26 @@ use meridian_storage::{FrameLocation, WriteError};
 use meridian_types::mutant::{self, Mutant};
 use meridian_types::{Cursor, Lane, Offset, Seq, ShardId};
 
-use super::{Event, ProcessId, SimCluster};
+use super::{ProcessId, SimCluster, SimEvent};
 use crate::check::Invariant;
 
 /// Maximum number of volume files compacted in one retention pass.
-const MAX_FILES_PER_PASS: usize = 4;
+const MAX_COMPACTED_FILES_PER_PASS: usize = 4;
 
 /// Trims all lanes and chooses the volume files to compact.
 pub(super) fn run_retention(cluster: &mut SimCluster, pid: ProcessId) {
     if !cluster.faults_stopped && cluster.percent_chance(2) {
-        trim_as_operator(cluster);
+        simulate_operator_trim(cluster);
     }
     let policy =
         cluster.retention.as_ref().map(|retention| retention.policy(SimCluster::region_of(pid.node)));
     let Some(policy) = policy else { return };
     if let Err(error) = trim_lanes(cluster, pid, &policy) {
-        if cluster.nodes.get(&pid.node).is_some_and(|node| node.disk.crashed()) {
+        if cluster.nodes.get(&pid.node).is_some_and(|node| node.disk.has_crashed()) {
             return cluster.crash(pid.node, true);
         }
         return cluster.record_result(
-            Invariant::CoreAssertions,
+            Invariant::NoAssertionFails,
             Err(format!("node {} trims nothing: {error}", pid.node)),
         );
     }
@@ -42,11 +42,19 @@ pub(super) fn run_retention(cluster: &mut SimCluster, pid: ProcessId) {
         .collect();
     dead_bytes_and_files.retain(|(_, file)| {
         *file < active_file
-            && process.compaction_progress.settled_files.iter().all(|(settled_file, _)| settled_file != file)
+            && process
+                .compactor
+                .compacted_files_to_release
+                .iter()
+                .all(|(settled_file, _)| settled_file != file)
     });
     dead_bytes_and_files.sort_unstable();
-    process.compaction_progress.pending_files =
-        dead_bytes_and_files.into_iter().rev().take(MAX_FILES_PER_PASS).map(|(_, file)| file).collect();
+    process.compactor.files_to_compact = dead_bytes_and_files
+        .into_iter()
+        .rev()
+        .take(MAX_COMPACTED_FILES_PER_PASS)
+        .map(|(_, file)| file)
+        .collect();
     if should_roll_file && matches!(process.volume.release_files(&[], &[]), Err(WriteError::Fatal(_))) {
         return cluster.crash(pid.node, true);
     }
@@ -56,7 +64,7 @@ pub(super) fn run_retention(cluster: &mut SimCluster, pid: ProcessId) {
 }
 
 /// Simulates an operator trimming the stream at random offsets.
-fn trim_as_operator(cluster: &mut SimCluster) {
+fn simulate_operator_trim(cluster: &mut SimCluster) {
     let lanes: Vec<(Lane, Offset)> = cluster.checkers.retention.lane_ends().collect();
     let Some((Lane { stream, .. }, _)) = lanes.first() else { return };
     let mut cursor = Cursor::start(*stream);
@@ -73,21 +81,21 @@ fn trim_as_operator(cluster: &mut SimCluster) {
 fn trim_lanes(cluster: &mut SimCluster, pid: ProcessId, policy: &LaneRetention) -> Result<(), ReadError> {
     let now = cluster.wall_clock(pid.node);
     let Some(process) = cluster.process(pid) else { return Ok(()) };
-    let (index, reader) = (process.index.clone(), process.reader.clone());
+    let (index, reader) = (process.index.clone(), process.frame_reader.clone());
     for (lane, state) in index.all_lanes()? {
-        if state.start_offset == state.end {
+        if state.start_offset == state.end_offset {
             continue;
         }
-        cluster.checkers.retention.apply_policy(lane, policy, state.end, now);
-        let mut retained_start = policy.retained_start(&reader, lane, &state, now)?;
+        cluster.checkers.retention.apply_policy(lane, policy, state.end_offset, now);
+        let mut retained_start = policy.retained_start_offset(&reader, lane, &state, now)?;
         if mutant::is(Mutant::TrimmedPastReader) {
             let first_retained = index.read_lane(lane, retained_start, 1)?.pop();
             retained_start = first_retained.map_or(retained_start, |frame| frame.next_offset());
         }
         loop {
             let trim_result = index.trim(lane, retained_start, now)?;
-            cluster.coverage.add("dropping: event", trim_result.events);
-            if !trim_result.has_more {
+            cluster.coverage.add("dropping: event", trim_result.removed_events);
+            if !trim_result.has_more_to_trim {
                 break;
             }
         }
@@ -98,7 +106,7 @@ fn trim_lanes(cluster: &mut SimCluster, pid: ProcessId, policy: &LaneRetention) 
 /// Queues a rewrite of the next live frames in the file being compacted.
 pub(super) fn rewrite_live_frames(cluster: &mut SimCluster, pid: ProcessId) {
     let Some(process) = cluster.process(pid) else { return };
-    match process.compaction_progress.next_compaction_entries(&process.index, &process.volume) {
+    match process.compactor.next_compaction_entries(&process.index, &process.volume) {
         Ok(Some((shard, entries))) => {
             process.write_queue.enqueue_compaction_write(shard, entries);
             cluster.coverage.record_hit("dropping: frames are stored again");
@@ -106,9 +114,9 @@ pub(super) fn rewrite_live_frames(cluster: &mut SimCluster, pid: ProcessId) {
         }
         Ok(None) => {
             let release_delay_us = cluster.random_up_to(20_000);
-            cluster.schedule_after(release_delay_us, Event::ReleaseFiles(pid));
+            cluster.schedule_after(release_delay_us, SimEvent::ReleaseCompactedFiles(pid));
         }
-        Err(_) if cluster.nodes.get(&pid.node).is_some_and(|node| node.disk.crashed()) => {
+        Err(_) if cluster.nodes.get(&pid.node).is_some_and(|node| node.disk.has_crashed()) => {
             cluster.crash(pid.node, true);
         }
         Err(error) => {
@@ -129,19 +137,19 @@ pub(super) fn on_frames_rewritten(
 ) {
     let now = cluster.wall_clock(pid.node);
     let Some(process) = cluster.process(pid) else { return };
-    let compaction_result = process.compaction_progress.finish_step(locations);
-    if let Some(host) = process.hosts.get_mut(&shard) {
+    let compaction_result = process.compactor.finish_step(locations);
+    if let Some(host) = process.shard_hosts.get_mut(&shard) {
         host.has_dropped_frames = true;
     }
     let result = compaction_result
         .map_or(Ok(()), |compaction_result| process.index.apply_compaction(shard, &compaction_result, now));
-    cluster.record_result(Invariant::CoreAssertions, result.map_err(|error| error.to_string()));
+    cluster.record_result(Invariant::NoAssertionFails, result.map_err(|error| error.to_string()));
     let delay_us = cluster.random_up_to(5_000);
-    cluster.schedule_after(delay_us, Event::SettleFiles(pid));
+    cluster.schedule_after(delay_us, SimEvent::CompactVolumeFiles(pid));
 }
 
 /// Releases the volume files whose live frames have all been rewritten elsewhere.
-pub(super) fn release_files(cluster: &mut SimCluster, pid: ProcessId) {
+pub(super) fn release_compacted_files(cluster: &mut SimCluster, pid: ProcessId) {
     let releases_early = mutant::is(Mutant::ReleasedTooEarly);
     if !releases_early && !cluster.make_index_durable(pid) {
         return;
@@ -152,13 +160,13 @@ pub(super) fn release_files(cluster: &mut SimCluster, pid: ProcessId) {
     let Some(process) = node.process.as_mut().filter(|process| process.generation == pid.generation) else {
         return;
     };
-    let applied_marks = match process.index.applied_marks() {
+    let applied_marks = match process.index.last_applied_frames() {
         Ok(applied_marks) => applied_marks,
-        Err(error) => return cluster.record_result(Invariant::CoreAssertions, Err(error.to_string())),
+        Err(error) => return cluster.record_result(Invariant::NoAssertionFails, Err(error.to_string())),
     };
     let applied_seqs: Vec<(ShardId, Seq)> =
         applied_marks.into_iter().map(|(shard, mark)| (shard, mark.seq)).collect();
-    let settled_files = std::mem::take(&mut process.compaction_progress.settled_files);
+    let settled_files = std::mem::take(&mut process.compactor.compacted_files_to_release);
     let mut released_files = Vec::new();
     if !settled_files.is_empty() {
         if should_crash {
@@ -176,31 +184,32 @@ pub(super) fn release_files(cluster: &mut SimCluster, pid: ProcessId) {
             format_args!("{} releases {released_files:?} of {settled_files:?}", pid.node),
         );
     }
-    process.compaction_progress.settled_files =
+    process.compactor.compacted_files_to_release =
         settled_files.into_iter().filter(|(file, _)| !released_files.contains(file)).collect();
     // Flush the index again, so that the replay at the next startup begins after the released files.
     if !releases_early && !released_files.is_empty() && !cluster.make_index_durable(pid) {
         return;
     }
-    let grace_period_us = cluster.retention.as_ref().map_or(0, |retention| retention.grace_period_us);
-    cluster.schedule_after(grace_period_us, Event::RemoveFiles(pid, released_files));
+    let grace_period_us =
+        cluster.retention.as_ref().map_or(0, |retention| retention.released_file_grace_period_us);
+    cluster.schedule_after(grace_period_us, SimEvent::RemoveReleasedFiles(pid, released_files));
 }
 
 /// Deletes released files after their grace period.
-pub(super) fn remove_files(cluster: &mut SimCluster, pid: ProcessId, files: &[u64]) {
+pub(super) fn remove_released_files(cluster: &mut SimCluster, pid: ProcessId, files: &[u64]) {
     let Some(node) = cluster.nodes.get_mut(&pid.node) else { return };
     let Some(process) = node.process.as_mut().filter(|process| process.generation == pid.generation) else {
         return;
     };
     for &file in files {
-        if process.volume.recycle(file).is_err() {
+        if process.volume.recycle_file(file).is_err() {
             return cluster.crash(pid.node, true);
         }
-        if let Err(error) = process.index.remove_file(file) {
-            return cluster.record_result(Invariant::CoreAssertions, Err(error.to_string()));
+        if let Err(error) = process.index.remove_dead_bytes_row(file) {
+            return cluster.record_result(Invariant::NoAssertionFails, Err(error.to_string()));
         }
     }
-    let interval_us = cluster.retention.as_ref().map_or(0, |retention| retention.pass_interval_us);
+    let interval_us = cluster.retention.as_ref().map_or(0, |retention| retention.enforcement_interval_us);
     let delay_us = interval_us / 2 + cluster.random_up_to(interval_us);
-    cluster.schedule_after(delay_us, Event::RunRetention(pid));
+    cluster.schedule_after(delay_us, SimEvent::RunRetention(pid));
 }

@@ -3,12 +3,12 @@
 //! checkpoint, so the write is a single simulation event.
 
 use meridian_shard::checkpoint_queue::{CheckpointQueueItem, FrameSource};
-use meridian_shard::{Input, Message};
-use meridian_storage::{DroppedRun, Entry, Frame, WriteError};
+use meridian_shard::{ReplicaInput, ReplicaMessage};
+use meridian_storage::{DroppedFrameRun, Frame, VolumeEntry, WriteError};
 use meridian_types::mutant::{self, Mutant};
 use meridian_types::{Lane, LeaderEpoch, Seq, ShardId, Timestamp};
 
-use super::{Event, ProcessId, SimCluster, rows, sessions};
+use super::{ProcessId, SimCluster, SimEvent, rows, sessions};
 use crate::check::Invariant;
 
 /// Buffers `frames` and returns `None` if they must wait for a checkpoint to be written. Otherwise returns them.
@@ -20,62 +20,70 @@ pub(super) fn buffer_if_awaiting_checkpoint(
     sender: FrameSource,
     frames: Vec<Frame>,
 ) -> Option<Vec<Frame>> {
-    let host = cluster.process(pid)?.hosts.get(&shard)?;
-    if !host.checkpoint_queue.must_queue(&frames) {
+    let host = cluster.process(pid)?.shard_hosts.get(&shard)?;
+    if !host.checkpoint_queue.must_queue_frames(&frames) {
         return Some(frames);
     }
     if let FrameSource::Leader(node, seq) = sender {
         // Pass on the commit position first: the replica must apply the committed frames in its log before it can
         // accept a checkpoint.
-        let message = Message::Committed { epoch, seq };
-        cluster.step_replica(pid.node, shard, Input::PeerMessage { node, message, applied_point: None });
+        let message = ReplicaMessage::Committed { epoch, seq };
+        cluster.step_replica(
+            pid.node,
+            shard,
+            ReplicaInput::PeerMessage { node, message, applied_point: None },
+        );
     }
-    cluster.process(pid)?.hosts.get_mut(&shard)?.checkpoint_queue.enqueue(epoch, sender, frames);
-    schedule_skip(cluster, pid, shard);
+    cluster.process(pid)?.shard_hosts.get_mut(&shard)?.checkpoint_queue.enqueue(epoch, sender, frames);
+    schedule_checkpoint_skip(cluster, pid, shard);
     None
 }
 
 /// Schedules processing of any frames and checkpoints buffered for the shard.
-pub(super) fn schedule_skip(cluster: &mut SimCluster, pid: ProcessId, shard: ShardId) {
-    let Some(host) = cluster.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
-    if host.checkpoint_queue.must_queue(&[]) && !std::mem::replace(&mut host.skip_scheduled, true) {
+pub(super) fn schedule_checkpoint_skip(cluster: &mut SimCluster, pid: ProcessId, shard: ShardId) {
+    let Some(host) = cluster.process(pid).and_then(|process| process.shard_hosts.get_mut(&shard)) else {
+        return;
+    };
+    if host.checkpoint_queue.must_queue_frames(&[])
+        && !std::mem::replace(&mut host.is_checkpoint_skip_scheduled, true)
+    {
         let delay_us = cluster.random_up_to(1_000);
-        cluster.schedule_after(delay_us, Event::SkipToCheckpoint(pid, shard));
+        cluster.schedule_after(delay_us, SimEvent::SkipToCheckpoint(pid, shard));
     }
 }
 
 /// Processes buffered frames and checkpoints as far as currently possible.
-pub(super) fn drain_skip_buffer(cluster: &mut SimCluster, pid: ProcessId, shard: ShardId) {
+pub(super) fn drain_checkpoint_queue(cluster: &mut SimCluster, pid: ProcessId, shard: ShardId) {
     let local_node = pid.node;
     loop {
         if cluster.has_violation() {
             return;
         }
-        let Some(host) = cluster.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else {
+        let Some(host) = cluster.process(pid).and_then(|process| process.shard_hosts.get_mut(&shard)) else {
             return;
         };
-        host.skip_scheduled = false;
+        host.is_checkpoint_skip_scheduled = false;
         let Some(item) = host.checkpoint_queue.next_item() else { return };
         let (epoch, checkpoint) = match item {
             CheckpointQueueItem::Frames(epoch, FrameSource::Link, frames) => {
                 frames.into_iter().for_each(|frame| {
-                    cluster.step_replica(local_node, shard, Input::Mirror { epoch, frame })
+                    cluster.step_replica(local_node, shard, ReplicaInput::AppendMirrored { epoch, frame })
                 });
                 continue;
             }
-            CheckpointQueueItem::Frames(epoch, FrameSource::Leader(node, committed), frames) => {
-                let message = Message::Frames { epoch, frames, committed };
+            CheckpointQueueItem::Frames(epoch, FrameSource::Leader(node, committed_seq), frames) => {
+                let message = ReplicaMessage::Frames { epoch, frames, committed_seq };
                 cluster.step_replica(
                     local_node,
                     shard,
-                    Input::PeerMessage { node, message, applied_point: None },
+                    ReplicaInput::PeerMessage { node, message, applied_point: None },
                 );
                 continue;
             }
             CheckpointQueueItem::Checkpoint(epoch, frame) => (epoch, frame),
         };
         let next_seq = host.replica.log_end().seq.next();
-        if host.replica.contains(checkpoint.header.last_seq()) {
+        if host.replica.contains_leader_frame(checkpoint.header.last_seq()) {
             host.checkpoint_queue.pop_checkpoint();
             continue;
         }
@@ -86,7 +94,7 @@ pub(super) fn drain_skip_buffer(cluster: &mut SimCluster, pid: ProcessId, shard:
             None => return,
             Some(_) => {
                 host.checkpoint_queue.clear();
-                return cluster.step_replica(local_node, shard, Input::Connected);
+                return cluster.step_replica(local_node, shard, ReplicaInput::ReconnectedToLeader);
             }
         }
         if !skip_to_checkpoint(cluster, pid, shard, &checkpoint, next_seq) {
@@ -103,34 +111,34 @@ fn skip_to_checkpoint(
     checkpoint: &Frame,
     next_seq: Seq,
 ) -> bool {
-    let retry_delay = cluster.swarm_config.max_sync_delay_us / 2 + 500;
+    let retry_delay = cluster.randomised_config.max_fsync_delay_us / 2 + 500;
     let Some(process) = cluster.process(pid) else { return false };
     if !process.write_queue.is_idle_for(shard) {
         // Retry later, because the entries already queued must be written before the checkpoint.
         let delay_us = cluster.random_up_to(retry_delay);
-        cluster.schedule_after(delay_us, Event::SkipToCheckpoint(pid, shard));
+        cluster.schedule_after(delay_us, SimEvent::SkipToCheckpoint(pid, shard));
         return false;
     }
     let index = process.index.clone();
-    let dropped_run = match DroppedRun::from_checkpoint(checkpoint) {
+    let dropped_run = match DroppedFrameRun::from_checkpoint(checkpoint) {
         Ok(dropped_run) => dropped_run,
         Err(error) => {
-            cluster.record_result(Invariant::CoreAssertions, Err(error.to_owned()));
+            cluster.record_result(Invariant::NoAssertionFails, Err(error.to_owned()));
             return false;
         }
     };
-    let dropped_run = dropped_run.trim_for_replica(next_seq, |stream, partition| {
-        let lane = index.lane(Lane { stream, partition, origin: shard.origin }).ok().flatten()?;
-        (lane.start_offset < lane.end).then_some(lane.start_offset)
+    let dropped_run = dropped_run.narrow_to_missing_frames(next_seq, |stream, partition| {
+        let lane = index.lane_state(Lane { stream, partition, origin: shard.origin }).ok().flatten()?;
+        (lane.start_offset < lane.end_offset).then_some(lane.start_offset)
     });
-    let entry = Entry::Frame(dropped_run.to_checkpoint());
-    process.direct_write_entry = Some(entry.clone());
+    let entry = VolumeEntry::Frame(dropped_run.to_checkpoint());
+    process.entry_bypassing_write_queue = Some(entry.clone());
     let location = match process.volume.write_round(std::slice::from_ref(&entry)) {
         Ok(locations) => locations.first().copied().flatten(),
         Err(WriteError::NoSpace) => {
-            process.direct_write_entry = None;
+            process.entry_bypassing_write_queue = None;
             cluster.coverage.record_hit("disk: a checkpoint waits for room");
-            cluster.schedule_after(100_000, Event::SkipToCheckpoint(pid, shard));
+            cluster.schedule_after(100_000, SimEvent::SkipToCheckpoint(pid, shard));
             return false;
         }
         Err(_) => {
@@ -138,7 +146,7 @@ fn skip_to_checkpoint(
             return false;
         }
     };
-    process.direct_write_entry = None;
+    process.entry_bypassing_write_queue = None;
     let Some(node) = cluster.nodes.get_mut(&pid.node) else { return false };
     node.stored_logs.entry(shard).or_default().apply(&entry, &cluster.checkers.reference_log);
     let result = cluster.checkers.retention.check_checkpoint(
@@ -147,24 +155,24 @@ fn skip_to_checkpoint(
         shard,
         &dropped_run,
     );
-    cluster.record_result(Invariant::Retention, result);
-    let skipped_totals = location.map(|location| index.skip_dropped_run(shard, &dropped_run, location));
+    cluster.record_result(Invariant::RetainedEventsStayReadable, result);
+    let skipped_totals = location.map(|location| index.skip_dropped_frames(shard, &dropped_run, location));
     let Some(Ok(skipped_totals)) = skipped_totals else {
         cluster.record_result(
-            Invariant::CoreAssertions,
+            Invariant::NoAssertionFails,
             Err(format!("node {}: the index skips nothing: {skipped_totals:?}", pid.node)),
         );
         return false;
     };
     let skipped_frames =
         cluster.checkers.reference_log.frames_between(shard, next_seq, dropped_run.last_seq()).to_vec();
-    let Some(host) = cluster.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else {
+    let Some(host) = cluster.process(pid).and_then(|process| process.shard_hosts.get_mut(&shard)) else {
         return false;
     };
-    host.totals.events += skipped_totals.events;
+    host.totals.event_count += skipped_totals.skipped_events;
     host.totals.payload_bytes += skipped_totals.skipped_bytes;
     host.applied_hlc = dropped_run.end().hlc;
-    host.written_applied_seq = host.written_applied_seq.max(dropped_run.last_seq());
+    host.last_written_applied_seq = host.last_written_applied_seq.max(dropped_run.last_seq());
     (host.has_dropped_frames, host.last_skipped_seq) = (true, dropped_run.last_seq());
     host.checkpoint_queue.pop_checkpoint();
     let last_header = skipped_frames.last().map(|frame| frame.header);
@@ -179,12 +187,12 @@ fn skip_to_checkpoint(
             dropped_run.last_seq()
         ),
     );
-    rows::check_rows(cluster, pid, shard);
+    rows::check_state_rows(cluster, pid, shard);
     let reported_run = match last_header.filter(|_| mutant::is(Mutant::SliceSkipped)) {
-        Some(last_header) => DroppedRun::new(&last_header, Timestamp(0)),
+        Some(last_header) => DroppedFrameRun::new(&last_header, Timestamp(0)),
         None => dropped_run,
     };
-    cluster.step_replica(pid.node, shard, Input::SkippedDroppedRun(reported_run));
-    sessions::notify_sessions(cluster, pid, shard);
+    cluster.step_replica(pid.node, shard, ReplicaInput::CheckpointInstalled(reported_run));
+    sessions::notify_feed_sessions(cluster, pid, shard);
     true
 }

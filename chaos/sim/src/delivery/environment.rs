@@ -3,13 +3,13 @@
 use std::fmt;
 use std::time::{Duration, Instant};
 
-use meridian_coordination::group::Now;
+use meridian_coordination::group::CurrentTime;
 use meridian_coordination::stored::GroupId;
 use meridian_types::{Cursor, Lane, Origin, Partition, RegionId, StreamId, TenantId, Timestamp};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt as _, SeedableRng as _};
 
-use crate::check::{Checkers, Invariant};
+use crate::check::{Invariant, InvariantCheckers};
 use crate::coverage::Coverage;
 use crate::trace::Trace;
 
@@ -19,7 +19,7 @@ const START_TIME_MS: u64 = 1_800_000_000_000;
 const MAX_PARTITIONS: u32 = 6;
 
 /// The environment in which the group and the queue run.
-pub struct Environment<'a> {
+pub struct DeliverySimEnvironment<'a> {
     pub rng: Rng,
     pub step_count: u64,
     pub now_ms: u64,
@@ -31,17 +31,17 @@ pub struct Environment<'a> {
     /// Time at which the coordinator's clock last jumped forward.
     pub last_clock_jump_ms: Option<u64>,
     /// The coordinator's wall-clock time at simulated time 0.
-    clock_base_ms: u64,
+    wall_clock_offset_ms: u64,
     has_jumping_clock: bool,
     /// Instant that represents simulated time 0. Its value is arbitrary, because the cores only use differences between
     /// instants.
     base_instant: Instant,
-    pub checkers: Checkers,
+    pub checkers: InvariantCheckers,
     pub coverage: &'a mut Coverage,
     trace: &'a mut Trace,
 }
 
-impl<'a> Environment<'a> {
+impl<'a> DeliverySimEnvironment<'a> {
     pub fn new(seed: u64, trace: &'a mut Trace, coverage: &'a mut Coverage) -> Self {
         let mut rng = Rng::seed_from_u64(!seed);
         Self {
@@ -53,9 +53,9 @@ impl<'a> Environment<'a> {
             faults_stopped: false,
             stream_end: Cursor::start(STREAM),
             last_clock_jump_ms: None,
-            clock_base_ms: START_TIME_MS,
+            wall_clock_offset_ms: START_TIME_MS,
             base_instant: Instant::now() + Duration::from_secs(24 * 3600),
-            checkers: Checkers::default(),
+            checkers: InvariantCheckers::default(),
             coverage,
             trace,
         }
@@ -75,10 +75,11 @@ impl<'a> Environment<'a> {
             self.stream_end.set(origin, partition, self.stream_end.next(origin, partition).plus(event_count));
         }
         if self.has_jumping_clock && self.should_inject_fault(500) {
-            let old_clock_base_ms = self.clock_base_ms;
-            self.clock_base_ms = START_TIME_MS + self.rng.random_range(0..20_000);
-            self.last_clock_jump_ms =
-                (self.clock_base_ms > old_clock_base_ms).then_some(self.now_ms).or(self.last_clock_jump_ms);
+            let old_clock_base_ms = self.wall_clock_offset_ms;
+            self.wall_clock_offset_ms = START_TIME_MS + self.rng.random_range(0..20_000);
+            self.last_clock_jump_ms = (self.wall_clock_offset_ms > old_clock_base_ms)
+                .then_some(self.now_ms)
+                .or(self.last_clock_jump_ms);
             self.coverage.record_hit("delivery: the clock jumps");
         }
     }
@@ -99,10 +100,10 @@ impl<'a> Environment<'a> {
     }
 
     /// Returns the coordinator's monotonic and wall-clock time.
-    pub fn current_times(&self) -> Now {
-        Now {
+    pub fn current_times(&self) -> CurrentTime {
+        CurrentTime {
             instant: self.base_instant + Duration::from_millis(self.now_ms),
-            wall_time: Timestamp(self.clock_base_ms + self.now_ms),
+            wall_time: Timestamp(self.wall_clock_offset_ms + self.now_ms),
         }
     }
 

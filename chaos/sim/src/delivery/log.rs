@@ -1,22 +1,22 @@
-//! Models a coordinator's log. State rows wait in the same `RowBacklog` that production code uses, and frames commit
+//! Models a coordinator's log. State rows wait in the same `StateRowBacklog` that production code uses, and frames commit
 //! one at a time. A response is released once the changes that it reports are committed.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use meridian_coordination::backlog::RowBacklog;
+use meridian_coordination::backlog::StateRowBacklog;
 use meridian_storage::StateRow;
 use meridian_types::mutant::{self, Mutant};
 use rand::RngExt as _;
 use rand::seq::SliceRandom as _;
 
-use super::environment::Environment;
+use super::environment::DeliverySimEnvironment;
 
 /// A coordinator's log, and the responses held back until its rows are committed.
 pub struct CoordinatorLog<A> {
     committed_rows: BTreeMap<Bytes, Bytes>,
-    backlog: RowBacklog,
-    /// Responses held back until the rows in `backlog` are committed.
+    unwritten_rows: StateRowBacklog,
+    /// Responses held back until the rows in `unwritten_rows` are committed.
     pending_responses: Vec<A>,
     /// Frames being written, and the responses that wait for them.
     in_flight_write: (VecDeque<Vec<StateRow>>, Vec<A>),
@@ -25,18 +25,18 @@ pub struct CoordinatorLog<A> {
 impl<A> CoordinatorLog<A> {
     /// Creates a log with a random maximum frame size. A small maximum splits the rows of one change across several
     /// frames.
-    pub fn new(env: &mut Environment<'_>) -> Self {
-        let backlog = RowBacklog::new(1 << env.rng.random_range(6..14));
+    pub fn new(env: &mut DeliverySimEnvironment<'_>) -> Self {
+        let unwritten_rows = StateRowBacklog::new(1 << env.rng.random_range(6..14));
         Self {
             committed_rows: BTreeMap::new(),
-            backlog,
+            unwritten_rows,
             pending_responses: Vec::new(),
             in_flight_write: Default::default(),
         }
     }
 
     pub fn append(&mut self, change: Vec<StateRow>) {
-        self.backlog.add_state_change(change);
+        self.unwritten_rows.add_state_change(change);
     }
 
     /// Queues a response until all changes made so far are committed.
@@ -45,9 +45,9 @@ impl<A> CoordinatorLog<A> {
     }
 
     /// Advances the write in progress and returns the responses that can now be sent.
-    pub fn step(&mut self, env: &mut Environment<'_>) -> Vec<A> {
+    pub fn step(&mut self, env: &mut DeliverySimEnvironment<'_>) -> Vec<A> {
         if self.in_flight_write.0.is_empty() {
-            let mut frames = self.backlog.take_rows();
+            let mut frames = self.unwritten_rows.take_rows();
             if mutant::is(Mutant::RowsTornApart) {
                 let rows: BTreeMap<_, _> =
                     frames.concat().into_iter().map(|row| (row.key.clone(), row)).collect();
@@ -67,14 +67,14 @@ impl<A> CoordinatorLog<A> {
     }
 
     /// Simulates a coordinator failure. Some of the frames in flight may still commit.
-    pub fn change_coordinator(&mut self, env: &mut Environment<'_>) {
+    pub fn change_coordinator(&mut self, env: &mut DeliverySimEnvironment<'_>) {
         let in_flight_count = self.in_flight_write.0.len();
         let committed_count = env.rng.random_range(0..=in_flight_count);
         if (1..in_flight_count).contains(&committed_count) {
             env.coverage.record_hit("delivery: a coordinator ends between two frames");
         }
         self.commit_frames(committed_count);
-        self.backlog.take_rows();
+        self.unwritten_rows.take_rows();
         (self.pending_responses, self.in_flight_write) = Default::default();
     }
 

@@ -6,32 +6,34 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use meridian_coordination::departed::DepartedMembers;
-use meridian_coordination::group::{AssignedPartition, Commit, Group, GroupClocks, Heartbeat};
+use meridian_coordination::group::{
+    AssignedPartition, CommitRequest, Group, Heartbeat, TimeAndPartitionHlcs,
+};
 use meridian_coordination::queue::jobs::EventPosition;
 use meridian_coordination::stored::{GroupId, decode_group};
 use meridian_types::mutant::{self, Mutant};
 use meridian_types::{Cursor, Hlc, Partition, Timestamp};
 use rand::RngExt as _;
 
-use super::environment::{Environment, STREAM, group_id, lanes_of};
+use super::environment::{DeliverySimEnvironment, STREAM, group_id, lanes_of};
 use super::log::CoordinatorLog;
 use super::network::LossyNetwork;
 use crate::check::Invariant;
-use crate::check::handled::HandledEvents;
+use crate::check::handled::HandledEventChecker;
 use crate::check::holders::OwnershipChecker;
 
 const SESSION_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Maximum number of events that a member reads ahead of those it has handled.
-const READ_AHEAD_EVENTS: u64 = 2;
+const MAX_READ_AHEAD_EVENTS: u64 = 2;
 
-type OwnedPartitions = Vec<(Partition, u64)>;
+type OwnedPartitionEpochs = Vec<(Partition, u64)>;
 
 #[derive(Clone)]
-enum Message {
+enum GroupMessage {
     Heartbeat(Heartbeat),
-    Commit {
+    CommitRequest {
         member: Arc<str>,
-        owned_partitions: OwnedPartitions,
+        owned_partitions: OwnedPartitionEpochs,
         cursor: Cursor,
     },
     Assignment {
@@ -41,31 +43,31 @@ enum Message {
         cursor: Cursor,
     },
     /// Acknowledges an offset commit of `owned_partitions` up to `cursor`.
-    Committed {
+    CommitResponse {
         member: Arc<str>,
-        owned_partitions: OwnedPartitions,
+        owned_partitions: OwnedPartitionEpochs,
         cursor: Cursor,
     },
-    Fenced(Arc<str>),
+    MemberFenced(Arc<str>),
 }
 
 /// One session of a group member.
 struct Member {
     id: Arc<str>,
-    instance: String,
+    instance_id: String,
     generation: u64,
     assigned_partitions: BTreeMap<Partition, AssignedPartition>,
     /// Last epoch in which the member owned each partition.
-    last_owned_epochs: BTreeMap<Partition, u64>,
-    handled_cursor: Cursor,
+    last_ownership_epochs: BTreeMap<Partition, u64>,
+    handled_events_cursor: Cursor,
     stalled_until_ms: u64,
 }
 
 impl Member {
-    fn heartbeat_message(&self, is_leaving: bool) -> Message {
-        Message::Heartbeat(Heartbeat {
-            member: self.id.clone(),
-            instance: self.instance.clone(),
+    fn heartbeat_message(&self, is_leaving: bool) -> GroupMessage {
+        GroupMessage::Heartbeat(Heartbeat {
+            member_id: self.id.clone(),
+            instance_name: self.instance_id.clone(),
             client_host: String::new(),
             session_timeout: SESSION_TIMEOUT,
             partitions_held: self.assigned_partitions.keys().copied().collect(),
@@ -74,12 +76,12 @@ impl Member {
         })
     }
 
-    fn commit_message(&self, end: &Cursor) -> Message {
+    fn commit_message(&self, end: &Cursor) -> GroupMessage {
         let mut cursor = Cursor::start(STREAM);
         for lane in self.assigned_partitions.keys().flat_map(|partition| lanes_of(*partition)) {
-            let handled_offset = self.handled_cursor.next(lane.origin, lane.partition);
+            let handled_offset = self.handled_events_cursor.next(lane.origin, lane.partition);
             let read_offset =
-                handled_offset.plus(READ_AHEAD_EVENTS).min(end.next(lane.origin, lane.partition));
+                handled_offset.plus(MAX_READ_AHEAD_EVENTS).min(end.next(lane.origin, lane.partition));
             cursor.set(
                 lane.origin,
                 lane.partition,
@@ -91,7 +93,7 @@ impl Member {
             .values()
             .map(|assignment| (assignment.partition, assignment.epoch))
             .collect();
-        Message::Commit { member: self.id.clone(), owned_partitions, cursor }
+        GroupMessage::CommitRequest { member: self.id.clone(), owned_partitions, cursor }
     }
 
     fn apply_assignment(&mut self, generation: u64, assigned: Vec<AssignedPartition>, cursor: &Cursor) {
@@ -100,13 +102,13 @@ impl Member {
         }
         let old_assignment = std::mem::take(&mut self.assigned_partitions);
         for assignment in assigned {
-            let is_new_epoch = self.last_owned_epochs.insert(assignment.partition, assignment.epoch)
+            let is_new_epoch = self.last_ownership_epochs.insert(assignment.partition, assignment.epoch)
                 != Some(assignment.epoch);
             // Resume from the committed cursor for a new partition, or for one that the member gave up and now gets
             // back.
             if is_new_epoch || !assignment.is_revoked && !old_assignment.contains_key(&assignment.partition) {
                 for lane in lanes_of(assignment.partition) {
-                    self.handled_cursor.set(
+                    self.handled_events_cursor.set(
                         lane.origin,
                         lane.partition,
                         cursor.next(lane.origin, lane.partition),
@@ -126,16 +128,16 @@ pub struct GroupSim {
     id: GroupId,
     group: Group,
     departed_members: DepartedMembers,
-    log: CoordinatorLog<Message>,
-    network: LossyNetwork<Message>,
+    log: CoordinatorLog<GroupMessage>,
+    network: LossyNetwork<GroupMessage>,
     members: Vec<Member>,
-    session_count: u64,
+    started_session_count: u64,
     ownership_checker: OwnershipChecker,
-    handled_events: HandledEvents,
+    handled_event_checker: HandledEventChecker,
 }
 
 impl GroupSim {
-    pub fn new(env: &mut Environment<'_>) -> Self {
+    pub fn new(env: &mut DeliverySimEnvironment<'_>) -> Self {
         let mut sim = Self {
             id: group_id("billing"),
             group: initial_group(),
@@ -143,9 +145,9 @@ impl GroupSim {
             log: CoordinatorLog::new(env),
             network: LossyNetwork::new(),
             members: Vec::new(),
-            session_count: 0,
+            started_session_count: 0,
             ownership_checker: OwnershipChecker::default(),
-            handled_events: HandledEvents::default(),
+            handled_event_checker: HandledEventChecker::default(),
         };
         sim.log.append(vec![sim.group.encode_row(&sim.id)]);
         for number in 0..env.rng.random_range(1..5) {
@@ -156,25 +158,26 @@ impl GroupSim {
         sim
     }
 
-    fn new_member(&mut self, instance: String) -> Member {
-        self.session_count += 1;
-        let (id, handled_cursor) = (format!("member-{}", self.session_count).into(), Cursor::start(STREAM));
+    fn new_member(&mut self, instance_id: String) -> Member {
+        self.started_session_count += 1;
+        let (id, handled_events_cursor) =
+            (format!("member-{}", self.started_session_count).into(), Cursor::start(STREAM));
         Member {
             id,
-            instance,
+            instance_id,
             generation: 0,
             assigned_partitions: BTreeMap::new(),
-            last_owned_epochs: BTreeMap::new(),
-            handled_cursor,
+            last_ownership_epochs: BTreeMap::new(),
+            handled_events_cursor,
             stalled_until_ms: 0,
         }
     }
 
     fn restart_member(&mut self, index: usize) {
-        self.members[index] = self.new_member(self.members[index].instance.clone());
+        self.members[index] = self.new_member(self.members[index].instance_id.clone());
     }
 
-    pub fn step(&mut self, env: &mut Environment<'_>) {
+    pub fn step(&mut self, env: &mut DeliverySimEnvironment<'_>) {
         let index = env.rng.random_range(0..self.members.len());
         if self.members[index].stalled_until_ms <= env.now_ms {
             self.step_member(env, index);
@@ -182,10 +185,10 @@ impl GroupSim {
         while let Some(message) = self.network.receive(env.now_ms) {
             self.on_message(env, message);
         }
-        if self
-            .group
-            .tick(env.partition_count, GroupClocks { now: env.current_times(), last_hlc: &|_| Hlc::ZERO })
-        {
+        if self.group.tick(
+            env.partition_count,
+            TimeAndPartitionHlcs { now: env.current_times(), last_hlc: &|_| Hlc::ZERO },
+        ) {
             env.coverage.record_hit("group: changed without a member's word");
             self.log.append(vec![self.group.encode_row(&self.id)]);
         }
@@ -195,14 +198,14 @@ impl GroupSim {
         }
     }
 
-    fn step_member(&mut self, env: &mut Environment<'_>, index: usize) {
+    fn step_member(&mut self, env: &mut DeliverySimEnvironment<'_>, index: usize) {
         let (member, lane) = (&mut self.members[index], env.random_lane());
-        let offset = member.handled_cursor.next(lane.origin, lane.partition);
+        let offset = member.handled_events_cursor.next(lane.origin, lane.partition);
         let is_reading =
             member.assigned_partitions.get(&lane.partition).is_some_and(|assignment| !assignment.is_revoked);
         if is_reading && offset < env.stream_end.next(lane.origin, lane.partition) {
-            self.handled_events.add(EventPosition { lane, offset });
-            member.handled_cursor.set(lane.origin, lane.partition, offset.plus(1));
+            self.handled_event_checker.record_handled(EventPosition { lane, offset });
+            member.handled_events_cursor.set(lane.origin, lane.partition, offset.plus(1));
         }
         if env.one_in_chance(3) {
             self.network.send(env, member.heartbeat_message(false));
@@ -221,26 +224,26 @@ impl GroupSim {
         }
     }
 
-    fn on_message(&mut self, env: &mut Environment<'_>, message: Message) {
+    fn on_message(&mut self, env: &mut DeliverySimEnvironment<'_>, message: GroupMessage) {
         let index_of = |id: &Arc<str>| self.members.iter().position(|member| member.id == *id);
         match message {
-            Message::Heartbeat(heartbeat) => self.on_heartbeat(env, heartbeat),
-            Message::Commit { member, owned_partitions, cursor } => {
+            GroupMessage::Heartbeat(heartbeat) => self.on_heartbeat(env, heartbeat),
+            GroupMessage::CommitRequest { member, owned_partitions, cursor } => {
                 self.on_commit(env, member, owned_partitions, &cursor)
             }
-            Message::Assignment { member, generation, assigned_partitions, cursor } => {
+            GroupMessage::Assignment { member, generation, assigned_partitions, cursor } => {
                 if let Some(index) = index_of(&member) {
                     self.members[index].apply_assignment(generation, assigned_partitions, &cursor);
                 }
             }
-            Message::Committed { member, owned_partitions, cursor } => {
+            GroupMessage::CommitResponse { member, owned_partitions, cursor } => {
                 let Some(index) = index_of(&member) else { return };
-                let Member { assigned_partitions, handled_cursor, .. } = &mut self.members[index];
+                let Member { assigned_partitions, handled_events_cursor, .. } = &mut self.members[index];
                 let is_committed = |partition| {
                     let next_offsets = |positions: &Cursor| {
                         lanes_of(partition).map(|lane| positions.next(lane.origin, partition))
                     };
-                    next_offsets(handled_cursor) == next_offsets(&cursor)
+                    next_offsets(handled_events_cursor) == next_offsets(&cursor)
                 };
                 let assigned_count_before = assigned_partitions.len();
                 assigned_partitions.retain(|partition, assignment| {
@@ -253,7 +256,7 @@ impl GroupSim {
                     (assigned_count_before - assigned_partitions.len()) as u64,
                 );
             }
-            Message::Fenced(member) => {
+            GroupMessage::MemberFenced(member) => {
                 if let Some(index) = index_of(&member) {
                     self.restart_member(index);
                 }
@@ -261,42 +264,42 @@ impl GroupSim {
         }
     }
 
-    fn on_heartbeat(&mut self, env: &mut Environment<'_>, heartbeat: Heartbeat) {
-        let (member, now) = (heartbeat.member.clone(), env.current_times());
+    fn on_heartbeat(&mut self, env: &mut DeliverySimEnvironment<'_>, heartbeat: Heartbeat) {
+        let (member, now) = (heartbeat.member_id.clone(), env.current_times());
         if !self.departed_members.accept_heartbeat(&heartbeat, now.instant) {
             return;
         }
         let Ok(outcome) = self.group.on_heartbeat(
             heartbeat,
             env.partition_count,
-            GroupClocks { now, last_hlc: &|_| Hlc::ZERO },
+            TimeAndPartitionHlcs { now, last_hlc: &|_| Hlc::ZERO },
         ) else {
             env.coverage.record_hit("group: a member is fenced");
-            return self.network.send(env, Message::Fenced(member));
+            return self.network.send(env, GroupMessage::MemberFenced(member));
         };
         if outcome.has_group_changed {
             self.log.append(vec![self.group.encode_row(&self.id)]);
         }
         let (generation, assigned_partitions, cursor) =
-            (self.group.generation, self.group.assignment(&member), self.group.cursor(|_| true));
-        self.log.queue_response(Message::Assignment { member, generation, assigned_partitions, cursor });
+            (self.group.generation, self.group.assignment(&member), self.group.resume_cursor(|_| true));
+        self.log.queue_response(GroupMessage::Assignment { member, generation, assigned_partitions, cursor });
     }
 
     fn on_commit(
         &mut self,
-        env: &mut Environment<'_>,
+        env: &mut DeliverySimEnvironment<'_>,
         member: Arc<str>,
-        mut partitions: OwnedPartitions,
+        mut partitions: OwnedPartitionEpochs,
         cursor: &Cursor,
     ) {
         let (mut committer, mut claimed_epochs) = (member.clone(), partitions.clone());
         if mutant::is(Mutant::CommitNotFenced)
             && let Some(owned) =
-                partitions.first().and_then(|(first, _)| self.group.ownership.get(first.0 as usize))
+                partitions.first().and_then(|(first, _)| self.group.partition_ownership.get(first.0 as usize))
         {
             (committer, claimed_epochs[0].1) = (owned.owner.clone().unwrap_or(committer), owned.epoch);
         }
-        let commit = Commit {
+        let commit = CommitRequest {
             owned_partition_epochs: &claimed_epochs,
             cursor,
             offset_metadata: &BTreeMap::new(),
@@ -308,7 +311,7 @@ impl GroupSim {
         partitions.retain(|(partition, _)| !lost_partitions.contains(partition));
         for (partition, epoch) in &partitions {
             env.record_result(
-                Invariant::OneHolder,
+                Invariant::OneOwnerAtATime,
                 self.ownership_checker.check_commit(&member, *partition, *epoch),
             );
         }
@@ -324,7 +327,7 @@ impl GroupSim {
         {
             accepted_cursor.set(lane.origin, lane.partition, next_offset);
         }
-        self.log.queue_response(Message::Committed {
+        self.log.queue_response(GroupMessage::CommitResponse {
             member,
             owned_partitions: partitions,
             cursor: accepted_cursor,
@@ -333,13 +336,13 @@ impl GroupSim {
 
     /// Inspects a response at the moment that the coordinator sends it. For an assignment, checks that each partition
     /// has only one owner. For a commit acknowledgement, records the cursor.
-    fn check_response(&mut self, env: &mut Environment<'_>, response: &Message) {
+    fn check_response(&mut self, env: &mut DeliverySimEnvironment<'_>, response: &GroupMessage) {
         match response {
-            Message::Assignment { member, generation, assigned_partitions, .. } => {
+            GroupMessage::Assignment { member, generation, assigned_partitions, .. } => {
                 env.log(format_args!("{member} has in generation {generation}: {assigned_partitions:?}"));
                 for assignment in assigned_partitions {
                     env.record_result(
-                        Invariant::OneHolder,
+                        Invariant::OneOwnerAtATime,
                         self.ownership_checker.check_assignment(
                             member,
                             assignment.partition,
@@ -348,48 +351,50 @@ impl GroupSim {
                     );
                 }
             }
-            Message::Committed { member, cursor, .. } => {
+            GroupMessage::CommitResponse { member, cursor, .. } => {
                 env.log(format_args!("{member} has committed {cursor:?}"));
-                self.handled_events.record_ack(cursor);
+                self.handled_event_checker.record_commit_ack(cursor);
             }
-            Message::Heartbeat(_) | Message::Commit { .. } | Message::Fenced(_) => {}
+            GroupMessage::Heartbeat(_)
+            | GroupMessage::CommitRequest { .. }
+            | GroupMessage::MemberFenced(_) => {}
         }
     }
 
     /// Restores the group from the log.
-    fn load_group(&self, env: &Environment<'_>) -> Group {
+    fn load_group(&self, env: &DeliverySimEnvironment<'_>) -> Group {
         let stored_row =
             self.log.rows_with_prefix(&self.id.group_key()).pop().and_then(|row| decode_group(&row.value));
-        let positions = self.log.rows_with_prefix(&self.id.positions_prefix());
+        let positions = self.log.rows_with_prefix(&self.id.positions_key_prefix());
         stored_row
             .and_then(|stored_row| Group::from_rows(&stored_row, &positions, env.current_times().instant))
             .unwrap_or_else(initial_group)
     }
 
-    pub fn change_coordinator(&mut self, env: &mut Environment<'_>) {
+    pub fn change_coordinator(&mut self, env: &mut DeliverySimEnvironment<'_>) {
         env.log(format_args!("another node coordinates"));
         self.log.change_coordinator(env);
         (self.group, self.departed_members) = (self.load_group(env), DepartedMembers::default());
         env.record_result(
-            Invariant::CommittedWasHandled,
-            self.handled_events.check_stored_cursor(&self.group.cursor(|_| true)),
+            Invariant::CommittedEventsWereHandled,
+            self.handled_event_checker.check_stored_cursor(&self.group.resume_cursor(|_| true)),
         );
-        self.group.resume(env.partition_count, env.current_times());
+        self.group.start_new_generation(env.partition_count, env.current_times());
         self.log.append(vec![self.group.encode_row(&self.id)]);
     }
 
-    pub fn is_finished(&self, env: &Environment<'_>) -> bool {
-        self.load_group(env).cursor(|_| true).has_reached(&env.stream_end)
+    pub fn is_finished(&self, env: &DeliverySimEnvironment<'_>) -> bool {
+        self.load_group(env).resume_cursor(|_| true).has_reached(&env.stream_end)
     }
 
-    pub fn run_final_checks(&self, env: &mut Environment<'_>) {
+    pub fn run_final_checks(&self, env: &mut DeliverySimEnvironment<'_>) {
         env.record_result(
             Invariant::NoEventLost,
-            self.handled_events.check_handled_before(&env.stream_end, |_| false),
+            self.handled_event_checker.check_handled_before_cursor(&env.stream_end, |_| false),
         );
         env.record_result(
-            Invariant::CommittedWasHandled,
-            self.handled_events.check_stored_cursor(&self.load_group(env).cursor(|_| true)),
+            Invariant::CommittedEventsWereHandled,
+            self.handled_event_checker.check_stored_cursor(&self.load_group(env).resume_cursor(|_| true)),
         );
     }
 }

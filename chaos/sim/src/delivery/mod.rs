@@ -12,7 +12,7 @@ mod workers;
 
 use rand::RngExt as _;
 
-use self::environment::Environment;
+use self::environment::DeliverySimEnvironment;
 use self::members::GroupSim;
 use self::workers::QueueSim;
 use crate::check::{Invariant, Violation};
@@ -25,8 +25,8 @@ const FAULT_PHASE_STEPS: u64 = 2_000;
 const MAX_RECOVERY_STEPS: u64 = 50_000;
 
 /// Runs the consumer group and work queue simulation for `seed`, and returns the first violation, if any.
-pub fn run_history(seed: u64, trace: &mut Trace, coverage: &mut Coverage) -> Option<Violation> {
-    let mut env = Environment::new(seed, trace, coverage);
+pub fn run_delivery_simulation(seed: u64, trace: &mut Trace, coverage: &mut Coverage) -> Option<Violation> {
+    let mut env = DeliverySimEnvironment::new(seed, trace, coverage);
     let (mut members, mut workers) = (GroupSim::new(&mut env), QueueSim::new(&mut env));
     let steps_per_failover = env.rng.random_range(20..400);
     while env.checkers.violation.is_none() {

@@ -5,41 +5,41 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use meridian_batch::Sequence;
+use meridian_batch::ProducerSequence;
 use meridian_coordination::queue::dead_letters::DeadLetterBatch;
 use meridian_coordination::queue::jobs::EventPosition;
 use meridian_coordination::queue::lanes::LaneFilter;
-use meridian_coordination::queue::redrive::{RedriveBatch, RedriveEntry};
+use meridian_coordination::queue::redrive::{DeadLetterToRedrive, RedriveBatch};
 use meridian_coordination::queue::rows::QueueLoader;
-use meridian_coordination::queue::{JobOutcome, LeaseRequest, Queue, ReadAction, key_hash};
-use meridian_coordination::queue_settings::Settings;
+use meridian_coordination::queue::{JobOutcome, LeaseRequest, Queue, StreamReaderAction, key_hash};
+use meridian_coordination::queue_settings::QueueSettings;
 use meridian_coordination::stored::GroupId;
 use meridian_types::mutant::{self, Mutant};
 use meridian_types::{Cursor, Hlc, Lane, Offset, Partition, ProducerId, StreamId};
 use meridian_wire::v1;
 use rand::RngExt as _;
 
-use super::environment::{Environment, STREAM, group_id, lanes_of};
+use super::environment::{DeliverySimEnvironment, STREAM, group_id, lanes_of};
 use super::log::CoordinatorLog;
 use super::network::LossyNetwork;
 use crate::check::Invariant;
-use crate::check::handled::HandledEvents;
+use crate::check::handled::HandledEventChecker;
 use crate::check::holders::{Lease, OwnershipChecker};
-use crate::check::settled::SettledEvents;
+use crate::check::settled::QueueOutcomeChecker;
 
-const LEASE_MS: u64 = 1_000;
+const LEASE_DURATION_MS: u64 = 1_000;
 const DEAD_LETTER_STREAM: StreamId = StreamId(2);
 /// Time after which an unacknowledged dead-letter batch is published again.
-const DEAD_LETTER_TIMEOUT_MS: u64 = 500;
+const DEAD_LETTER_PUBLISH_TIMEOUT_MS: u64 = 500;
 
 #[derive(Clone)]
-enum Message {
-    Leased(Lease),
-    Settle(EventPosition, u64, JobOutcome),
+enum QueueMessage {
+    LeaseGranted(Lease),
+    ReportJobOutcome(EventPosition, u64, JobOutcome),
     /// The event's completion is committed. Carries the simulation step at which the completion takes effect.
-    Done(EventPosition, u64),
+    CompletionCommitted(EventPosition, u64),
     /// A lease extension is committed. Carries the lease number and the new expiry.
-    Extended(EventPosition, u64, u64),
+    LeaseExtended(EventPosition, u64, u64),
     /// A dead-letter batch, with the generation of the coordinator that publishes it.
     PublishDeadLetters(DeadLetterBatch, u64),
     /// Reports that a batch of dead letters was published. The `Offset` is the batch's end offset in the dead-letter
@@ -53,46 +53,46 @@ pub struct QueueSim {
     queue: Queue,
     /// Number of coordinator changes so far.
     coordinator_generation: u64,
-    dead_letter_retry_ms: u64,
-    log: CoordinatorLog<Message>,
-    network: LossyNetwork<Message>,
+    dead_letter_retry_at_ms: u64,
+    log: CoordinatorLog<QueueMessage>,
+    network: LossyNetwork<QueueMessage>,
     /// Leases that workers currently hold.
     active_leases: Vec<Lease>,
     dead_letters: Vec<EventPosition>,
     /// End offset of each batch in the dead-letter stream.
-    dead_letter_batch_ends: BTreeMap<(ProducerId, i32), Offset>,
-    ownership: OwnershipChecker,
-    handled_events: HandledEvents,
-    settled_events: SettledEvents,
+    dead_letter_batch_end_offsets: BTreeMap<(ProducerId, i32), Offset>,
+    ownership_checker: OwnershipChecker,
+    handled_event_checker: HandledEventChecker,
+    outcome_checker: QueueOutcomeChecker,
 }
 
 impl QueueSim {
-    pub fn new(env: &mut Environment<'_>) -> Self {
-        let settings = Settings {
-            lease_duration: Duration::from_millis(LEASE_MS),
+    pub fn new(env: &mut DeliverySimEnvironment<'_>) -> Self {
+        let settings = QueueSettings {
+            lease_duration: Duration::from_millis(LEASE_DURATION_MS),
             max_tries: env.rng.random_range(1..4),
             dead_letter_stream: "dead".to_owned(),
             ordered_by_key: env.one_in_chance(2),
-            retry_after: Duration::from_millis(100),
+            base_retry_delay: Duration::from_millis(100),
             delivery_delay: Duration::from_millis(if env.one_in_chance(4) { 300 } else { 0 }),
         };
         Self {
             id: group_id("mails"),
             queue: Queue::new(settings, 1, Cursor::start(STREAM)),
             coordinator_generation: 0,
-            dead_letter_retry_ms: 0,
+            dead_letter_retry_at_ms: 0,
             log: CoordinatorLog::new(env),
             network: LossyNetwork::new(),
             active_leases: Vec::new(),
             dead_letters: Vec::new(),
-            dead_letter_batch_ends: BTreeMap::new(),
-            ownership: OwnershipChecker::default(),
-            handled_events: HandledEvents::default(),
-            settled_events: SettledEvents::default(),
+            dead_letter_batch_end_offsets: BTreeMap::new(),
+            ownership_checker: OwnershipChecker::default(),
+            handled_event_checker: HandledEventChecker::default(),
+            outcome_checker: QueueOutcomeChecker::default(),
         }
     }
 
-    pub fn step(&mut self, env: &mut Environment<'_>) {
+    pub fn step(&mut self, env: &mut DeliverySimEnvironment<'_>) {
         self.queue.tick(env.current_times());
         self.read_events(env);
         if env.one_in_chance(3) && self.active_leases.len() < 10 {
@@ -113,19 +113,19 @@ impl QueueSim {
     }
 
     fn append_changes_to_log(&mut self) {
-        self.log.append(self.queue.take_rows(&self.id));
+        self.log.append(self.queue.take_changed_rows(&self.id));
     }
 
-    fn enqueue_response(&mut self, response: Message) {
+    fn enqueue_response(&mut self, response: QueueMessage) {
         self.append_changes_to_log();
         self.log.queue_response(response);
     }
 
-    fn read_events(&mut self, env: &mut Environment<'_>) {
+    fn read_events(&mut self, env: &mut DeliverySimEnvironment<'_>) {
         if env.should_inject_fault(200) {
             self.queue.clear_buffers();
         }
-        if self.queue.next_read_action(env.current_times()) == ReadAction::Pause {
+        if self.queue.next_read_action(env.current_times()) == StreamReaderAction::Pause {
             return;
         }
         let lane = env.random_lane();
@@ -145,7 +145,7 @@ impl QueueSim {
         );
     }
 
-    fn lease_events(&mut self, env: &mut Environment<'_>) {
+    fn lease_events(&mut self, env: &mut DeliverySimEnvironment<'_>) {
         let request = LeaseRequest {
             worker: "worker".into(),
             max_events: env.rng.random_range(1..4),
@@ -157,8 +157,13 @@ impl QueueSim {
             let (position, lease_id, expires_at_ms) =
                 (leased.position, leased.lease_id, env.to_simulated_ms(leased.expires_at));
             let key = self.queue.settings.ordered_by_key.then(|| ordering_key(position.offset.0));
-            let lease_message =
-                Message::Leased(Lease { position, lease_id, key, granted_at_ms: env.now_ms, expires_at_ms });
+            let lease_message = QueueMessage::LeaseGranted(Lease {
+                position,
+                lease_id,
+                ordering_key: key,
+                granted_at_ms: env.now_ms,
+                expires_at_ms,
+            });
             if mutant::is(Mutant::LeasedBeforeKept) {
                 self.send_response(env, lease_message)
             } else {
@@ -168,46 +173,47 @@ impl QueueSim {
     }
 
     /// Lets a random worker complete, release, reject or extend its lease, or crash.
-    fn step_worker(&mut self, env: &mut Environment<'_>) {
+    fn step_worker(&mut self, env: &mut DeliverySimEnvironment<'_>) {
         if self.active_leases.is_empty() || env.should_inject_fault(2) {
             return;
         }
         let lease = self.active_leases.swap_remove(env.rng.random_range(0..self.active_leases.len()));
         let outcome = match if env.faults_stopped { 0 } else { env.rng.random_range(0..10) } {
             0..4 => {
-                self.handled_events.add(lease.position);
+                self.handled_event_checker.record_handled(lease.position);
                 JobOutcome::Done
             }
             4 | 5 => JobOutcome::Retry {
                 delay: None,
                 reason: "it fails".to_owned(),
-                untried: env.one_in_chance(3),
+                is_exempt_from_try_limit: env.one_in_chance(3),
             },
             6 => JobOutcome::Reject("poison".to_owned()),
             7 | 8 => {
                 self.active_leases.push(lease);
-                JobOutcome::Extend(Duration::from_millis(LEASE_MS))
+                JobOutcome::ExtendLease(Duration::from_millis(LEASE_DURATION_MS))
             }
             _ => return env.coverage.record_hit("queue: a worker dies"),
         };
-        self.network.send(env, Message::Settle(lease.position, lease.lease_id, outcome));
+        self.network.send(env, QueueMessage::ReportJobOutcome(lease.position, lease.lease_id, outcome));
     }
 
     /// Publishes dead letters as the gateway does: each batch is first recorded in the queue's log, so that every retry
     /// publishes an identical batch.
-    fn publish_dead_letters(&mut self, env: &mut Environment<'_>) {
+    fn publish_dead_letters(&mut self, env: &mut DeliverySimEnvironment<'_>) {
         let Some((letters, pending_batch)) =
-            self.queue.pending_dead_letters(3).filter(|_| env.now_ms >= self.dead_letter_retry_ms)
+            self.queue.pending_dead_letters(3).filter(|_| env.now_ms >= self.dead_letter_retry_at_ms)
         else {
             return;
         };
-        self.dead_letter_retry_ms = env.now_ms + DEAD_LETTER_TIMEOUT_MS;
+        self.dead_letter_retry_at_ms = env.now_ms + DEAD_LETTER_PUBLISH_TIMEOUT_MS;
         let batch = pending_batch.unwrap_or_else(|| {
             let (producer, sequence) = match self.queue.last_dead_letter_batch() {
-                Some(last_batch) => {
-                    (last_batch.producer, last_batch.sequence.plus(last_batch.job_leases.len() as u32))
-                }
-                None => (ProducerId(env.step_count as i64), Sequence::ZERO),
+                Some(last_batch) => (
+                    last_batch.producer,
+                    last_batch.sequence.plus(last_batch.job_positions_and_lease_ids.len() as u32),
+                ),
+                None => (ProducerId(env.step_count as i64), ProducerSequence::ZERO),
             };
             let dead_letter_leases =
                 letters.iter().map(|letter| (letter.position, letter.lease_id)).collect();
@@ -215,28 +221,32 @@ impl QueueSim {
                 stream: DEAD_LETTER_STREAM,
                 producer,
                 sequence,
-                job_leases: dead_letter_leases,
+                job_positions_and_lease_ids: dead_letter_leases,
             };
             if !mutant::is(Mutant::LettersNotNoted) {
                 self.queue.set_dead_letter_batch(Some(batch.clone()));
             }
             batch
         });
-        self.enqueue_response(Message::PublishDeadLetters(batch, self.coordinator_generation));
+        self.enqueue_response(QueueMessage::PublishDeadLetters(batch, self.coordinator_generation));
     }
 
     /// Returns the offset up to which dead letters have been redriven.
-    fn redriven_offset(&self) -> Offset {
+    fn redriven_up_to_offset(&self) -> Offset {
         self.queue
             .redrive_cursor(DEAD_LETTER_STREAM)
             .next(dead_letter_lane().origin, dead_letter_lane().partition)
     }
 
-    fn redrive(&mut self, env: &mut Environment<'_>) {
-        let (start_offset, request_id) = (self.redriven_offset(), Bytes::from(env.step_count.to_string()));
+    fn redrive(&mut self, env: &mut DeliverySimEnvironment<'_>) {
+        let (start_offset, request_id) =
+            (self.redriven_up_to_offset(), Bytes::from(env.step_count.to_string()));
         let to_redrive_entry = |(index, position): (u64, &EventPosition)| {
             let key = key_hash(Some(&ordering_key_bytes(position.offset.0)));
-            (Offset(index + 1), Some(RedriveEntry { position: *position, key_hash: key, is_lost: false }))
+            (
+                Offset(index + 1),
+                Some(DeadLetterToRedrive { original_position: *position, key_hash: key, is_lost: false }),
+            )
         };
         let dead_letters: Vec<_> = (0..)
             .zip(&self.dead_letters)
@@ -252,113 +262,138 @@ impl QueueSim {
             u32::MAX,
             &request_id,
         );
-        for position in &self.dead_letters[start_offset.0 as usize..self.redriven_offset().0 as usize] {
+        for position in &self.dead_letters[start_offset.0 as usize..self.redriven_up_to_offset().0 as usize] {
             env.coverage.record_hit("queue: a dead letter is retried");
-            self.settled_events.record_redrive(*position, env.step_count);
+            self.outcome_checker.record_redrive(*position, env.step_count);
         }
     }
 
-    fn on_message(&mut self, env: &mut Environment<'_>, message: Message) {
+    fn on_message(&mut self, env: &mut DeliverySimEnvironment<'_>, message: QueueMessage) {
         match message {
-            Message::Leased(lease) => self.active_leases.push(lease),
-            Message::Settle(position, lease_id, outcome) => {
+            QueueMessage::LeaseGranted(lease) => self.active_leases.push(lease),
+            QueueMessage::ReportJobOutcome(position, lease_id, outcome) => {
                 env.log(format_args!("a worker says of {position:?}, lease {lease_id}: {outcome:?}"));
                 if self.queue.settle(position, lease_id, outcome.clone(), env.current_times()).is_err() {
                     return env.coverage.record_hit("queue: a lease is lost");
                 }
                 match outcome {
-                    JobOutcome::Extend(_) => {
-                        return self.enqueue_response(Message::Extended(
+                    JobOutcome::ExtendLease(_) => {
+                        return self.enqueue_response(QueueMessage::LeaseExtended(
                             position,
                             lease_id,
-                            env.now_ms + LEASE_MS,
+                            env.now_ms + LEASE_DURATION_MS,
                         ));
                     }
                     // Date the completion to the next simulation step, because any redrive in the current step
                     // happened before the completion.
-                    JobOutcome::Done => self.enqueue_response(Message::Done(position, env.step_count + 1)),
+                    JobOutcome::Done => {
+                        self.enqueue_response(QueueMessage::CompletionCommitted(position, env.step_count + 1))
+                    }
                     JobOutcome::Retry { .. } | JobOutcome::Reject(_) => {}
                 }
-                self.ownership.end_lease(position, lease_id);
+                self.ownership_checker.end_lease(position, lease_id);
             }
-            Message::PublishDeadLetters(batch, coordinator) => {
+            QueueMessage::PublishDeadLetters(batch, coordinator) => {
                 let end_offset = self.store_dead_letters(env, &batch);
-                self.network.send(env, Message::DeadLettersPublished(batch, coordinator, end_offset));
+                self.network.send(env, QueueMessage::DeadLettersPublished(batch, coordinator, end_offset));
             }
-            Message::DeadLettersPublished(batch, coordinator, end_offset)
+            QueueMessage::DeadLettersPublished(batch, coordinator, end_offset)
                 if coordinator == self.coordinator_generation =>
             {
                 self.queue.on_dead_letters_stored(&batch, (dead_letter_lane(), end_offset));
-                self.dead_letter_retry_ms = 0;
+                self.dead_letter_retry_at_ms = 0;
             }
-            Message::DeadLettersPublished(..) | Message::Done(..) | Message::Extended(..) => {}
+            QueueMessage::DeadLettersPublished(..)
+            | QueueMessage::CompletionCommitted(..)
+            | QueueMessage::LeaseExtended(..) => {}
         }
     }
 
     /// Appends a batch to the dead-letter stream, which deduplicates retries by producer and sequence.
-    fn store_dead_letters(&mut self, env: &mut Environment<'_>, batch: &DeadLetterBatch) -> Offset {
+    fn store_dead_letters(
+        &mut self,
+        env: &mut DeliverySimEnvironment<'_>,
+        batch: &DeadLetterBatch,
+    ) -> Offset {
         let batch_key = (batch.producer, batch.sequence.get());
-        if let Some(end_offset) = self.dead_letter_batch_ends.get(&batch_key) {
+        if let Some(end_offset) = self.dead_letter_batch_end_offsets.get(&batch_key) {
             env.coverage.record_hit("queue: dead letters are published again");
             return *end_offset;
         }
-        for (position, _) in &batch.job_leases {
+        for (position, _) in &batch.job_positions_and_lease_ids {
             env.log(format_args!("{position:?} is in the dead letters"));
-            env.record_result(Invariant::SettledOnce, self.settled_events.check_dead_letter(*position));
+            env.record_result(
+                Invariant::CompletedOrDeadLetteredOnce,
+                self.outcome_checker.check_dead_letter(*position),
+            );
             self.dead_letters.push(*position);
         }
-        *self.dead_letter_batch_ends.entry(batch_key).or_insert(Offset(self.dead_letters.len() as u64))
+        *self.dead_letter_batch_end_offsets.entry(batch_key).or_insert(Offset(self.dead_letters.len() as u64))
     }
 
     /// Handles a response that the log has committed: updates the invariant checkers, then sends the response unless
     /// only the checkers need it.
-    fn send_response(&mut self, env: &mut Environment<'_>, response: Message) {
+    fn send_response(&mut self, env: &mut DeliverySimEnvironment<'_>, response: QueueMessage) {
         match response {
-            Message::Leased(lease) => {
+            QueueMessage::LeaseGranted(lease) => {
                 env.log(format_args!("{lease:?}"));
-                env.record_result(Invariant::OneHolder, self.ownership.check_lease(lease));
-                env.record_result(Invariant::SettledOnce, self.settled_events.check_lease(lease.position));
+                env.record_result(Invariant::OneOwnerAtATime, self.ownership_checker.check_lease(lease));
+                env.record_result(
+                    Invariant::CompletedOrDeadLetteredOnce,
+                    self.outcome_checker.check_lease(lease.position),
+                );
             }
-            Message::Done(position, step) => return self.settled_events.record_done(position, step),
-            Message::Extended(position, lease_id, expires_at) => {
-                return self.ownership.extend_lease(position, lease_id, expires_at);
+            QueueMessage::CompletionCommitted(position, step) => {
+                return self.outcome_checker.record_completion(position, step);
             }
-            Message::PublishDeadLetters(..) | Message::Settle(..) | Message::DeadLettersPublished(..) => {}
+            QueueMessage::LeaseExtended(position, lease_id, expires_at) => {
+                return self.ownership_checker.extend_lease(position, lease_id, expires_at);
+            }
+            QueueMessage::PublishDeadLetters(..)
+            | QueueMessage::ReportJobOutcome(..)
+            | QueueMessage::DeadLettersPublished(..) => {}
         }
         self.network.send(env, response);
     }
 
-    pub fn change_coordinator(&mut self, env: &mut Environment<'_>) {
+    pub fn change_coordinator(&mut self, env: &mut DeliverySimEnvironment<'_>) {
         self.log.change_coordinator(env);
         let initial_state = (self.queue.settings.clone(), 1, Cursor::start(STREAM));
         let mut loader = QueueLoader::new(initial_state, &self.id, env.current_times());
-        for prefix in loader.key_prefixes.clone() {
+        for prefix in loader.row_key_prefixes.clone() {
             self.log.rows_with_prefix(&prefix).iter().for_each(|row| loader.load_row(row));
         }
         let old_queue = std::mem::replace(&mut self.queue, loader.finish());
         if mutant::is(Mutant::QueueReadsOn) {
-            old_queue.read_cursor().lanes().for_each(|(lane, next)| self.queue.skip_to(lane, next));
+            old_queue
+                .read_cursor()
+                .lanes()
+                .for_each(|(lane, next)| self.queue.advance_read_offset(lane, next));
         }
-        (self.coordinator_generation, self.dead_letter_retry_ms) = (self.coordinator_generation + 1, 0);
+        (self.coordinator_generation, self.dead_letter_retry_at_ms) = (self.coordinator_generation + 1, 0);
         if let Some(jump_time) = env.last_clock_jump_ms {
-            self.ownership.forget_leases_before(jump_time);
+            self.ownership_checker.forget_leases_before_clock_jump(jump_time);
         }
-        let result = self.handled_events.check_handled_before(&self.queue.cursor(), |position| {
-            self.settled_events.was_dead_lettered(position)
-        });
+        let result = self
+            .handled_event_checker
+            .check_handled_before_cursor(&self.queue.settled_cursor(), |position| {
+                self.outcome_checker.was_dead_lettered(position)
+            });
         env.record_result(Invariant::NoEventLost, result);
     }
 
-    pub fn is_finished(&self, env: &Environment<'_>) -> bool {
-        let has_pending_redrives = self.redriven_offset().0 < self.dead_letters.len() as u64;
-        self.queue.is_idle() && !has_pending_redrives && self.queue.cursor().has_reached(&env.stream_end)
+    pub fn is_finished(&self, env: &DeliverySimEnvironment<'_>) -> bool {
+        let has_pending_redrives = self.redriven_up_to_offset().0 < self.dead_letters.len() as u64;
+        self.queue.is_idle()
+            && !has_pending_redrives
+            && self.queue.settled_cursor().has_reached(&env.stream_end)
     }
 
     /// Checks that every event was handled. By now all dead letters were redriven to workers that no longer fail.
-    pub fn run_final_checks(&self, env: &mut Environment<'_>) {
+    pub fn run_final_checks(&self, env: &mut DeliverySimEnvironment<'_>) {
         env.record_result(
             Invariant::NoEventLost,
-            self.handled_events.check_handled_before(&env.stream_end, |_| false),
+            self.handled_event_checker.check_handled_before_cursor(&env.stream_end, |_| false),
         );
     }
 }

@@ -2,37 +2,37 @@
 
 use std::rc::Rc;
 
-use meridian_metadata::catalog::{Catalog, Change};
+use meridian_metadata::catalog::{Catalog, CatalogChange};
 use meridian_types::{Cursor, Origin, Partition};
 use rand::RngExt as _;
 
-use super::{HomeMutant, HomeSim};
+use super::{HomeMutant, HomeStreamSim};
 use crate::catalog_rows::region_id;
 use crate::home_catalog::{
-    NODES_PER_REGION, START_TIME_MS, STREAM, add_partition, home_in, stream_settings, with_change,
-    wrong_time_ms,
+    NODES_PER_REGION, START_TIME_MS, STREAM, catalog_with_change, change_to_add_partition,
+    random_skewed_time_ms, stream_home, stream_settings,
 };
 
 /// The old home's response to `ReadFencedEnds`.
-pub struct Fence {
+pub struct FencedLaneEnds {
     /// The revision of the home that began the move.
-    pub revision: u64,
+    pub home_revision: u64,
     /// The epoch of the leader that responded. The fence does not bind a later leader.
     pub leader_epoch: u64,
-    pub ends: Cursor,
+    pub lane_ends: Cursor,
 }
 
 pub struct Region {
     pub origin: Origin,
     /// The ends of the region's own lanes and of its mirrors. Every event in its own lanes is acknowledged.
-    pub stored: Cursor,
+    pub stored_lane_ends: Cursor,
     /// The node that leads the region's shards.
-    pub leader: usize,
+    pub leader_node: usize,
     pub leader_epoch: u64,
     /// Whether a planned move took the home away, and the leader that was fenced for it still leads.
     pub is_fenced: bool,
     /// Regions reach each other only if they are on the same side of a network partition.
-    side: u8,
+    network_partition_side: u8,
     is_mirroring_stalled: bool,
 }
 
@@ -40,19 +40,19 @@ impl Region {
     pub fn new(index: usize) -> Self {
         Self {
             origin: Origin::first(region_id(index)),
-            stored: Cursor::start(STREAM),
-            leader: index * NODES_PER_REGION,
+            stored_lane_ends: Cursor::start(STREAM),
+            leader_node: index * NODES_PER_REGION,
             leader_epoch: 0,
             is_fenced: false,
-            side: 0,
+            network_partition_side: 0,
             is_mirroring_stalled: false,
         }
     }
 
     /// Returns the ends of the region's own lanes.
-    pub fn own_ends(&self) -> Cursor {
+    pub fn own_lane_ends(&self) -> Cursor {
         let mut ends = Cursor::start(STREAM);
-        for (lane, end) in self.stored.lanes().filter(|(lane, _)| lane.origin == self.origin) {
+        for (lane, end) in self.stored_lane_ends.lanes().filter(|(lane, _)| lane.origin == self.origin) {
             ends.set(lane.origin, lane.partition, end);
         }
         ends
@@ -62,16 +62,22 @@ impl Region {
 pub struct Node {
     pub catalog: Rc<Catalog>,
     /// The old home's response for the planned move that this node is finishing.
-    pub fence: Option<Fence>,
+    pub fenced_lane_ends: Option<FencedLaneEnds>,
     /// Index of the last committed change that the node has applied.
-    applied: usize,
+    applied_catalog_index: usize,
     is_catalog_stalled: bool,
     clock_ms: u64,
 }
 
 impl Node {
     pub fn new(catalog: Rc<Catalog>) -> Self {
-        Self { catalog, fence: None, applied: 0, is_catalog_stalled: false, clock_ms: START_TIME_MS }
+        Self {
+            catalog,
+            fenced_lane_ends: None,
+            applied_catalog_index: 0,
+            is_catalog_stalled: false,
+            clock_ms: START_TIME_MS,
+        }
     }
 
     pub fn region_of(node: usize) -> usize {
@@ -80,20 +86,20 @@ impl Node {
 }
 
 /// A command that is not committed yet.
-pub struct Proposal {
+pub struct CatalogProposal {
     node: usize,
-    change: Change,
+    change: CatalogChange,
     /// The fence on which the end of a planned move relies.
-    fence: Option<Fence>,
+    fenced_lane_ends: Option<FencedLaneEnds>,
 }
 
-impl HomeSim<'_> {
+impl HomeStreamSim<'_> {
     pub(super) fn committed_catalog(&self) -> &Catalog {
-        &self.committed[self.committed.len() - 1]
+        &self.committed_catalogs[self.committed_catalogs.len() - 1]
     }
 
     pub(super) fn is_connected(&self, region: usize, other: usize) -> bool {
-        self.regions[region].side == self.regions[other].side
+        self.regions[region].network_partition_side == self.regions[other].network_partition_side
     }
 
     fn reaches_majority(&self, node: usize) -> bool {
@@ -107,25 +113,34 @@ impl HomeSim<'_> {
         Partition(self.rng.random_range(0..stream_settings(&self.nodes[node].catalog).partitions))
     }
 
-    pub(super) fn propose(&mut self, node: usize, change: Change, fence: Option<Fence>) {
-        self.proposals.push_back(Proposal { node, change, fence });
+    pub(super) fn propose(
+        &mut self,
+        node: usize,
+        change: CatalogChange,
+        fenced_lane_ends: Option<FencedLaneEnds>,
+    ) {
+        self.proposals.push_back(CatalogProposal { node, change, fenced_lane_ends });
     }
 
     /// Commits one of the proposals, in any order. A proposal from a minority of the regions is lost.
-    pub(super) fn deliver_proposal(&mut self) {
+    pub(super) fn commit_or_drop_random_proposal(&mut self) {
         let index = self.rng.random_range(0..self.proposals.len().max(1));
-        let Some(Proposal { node, change, fence }) = self.proposals.remove(index) else { return };
+        let Some(CatalogProposal { node, change, fenced_lane_ends }) = self.proposals.remove(index) else {
+            return;
+        };
         let clock_ms = self.nodes[node].clock_ms;
         if self.reaches_majority(node) {
-            let before = home_in(self.committed_catalog());
-            if let Some(catalog) = with_change(self.committed_catalog(), self.step_count, clock_ms, change) {
-                self.committed.push(Rc::new(catalog));
-                self.observe_commit(&before, fence.as_ref());
+            let before = stream_home(self.committed_catalog());
+            if let Some(catalog) =
+                catalog_with_change(self.committed_catalog(), self.step_count, clock_ms, change)
+            {
+                self.committed_catalogs.push(Rc::new(catalog));
+                self.observe_catalog_commit(&before, fenced_lane_ends.as_ref());
             }
         } else if !self.has_mutant(HomeMutant::CommitWithoutMajority) {
             self.coverage.record_hit("homes: a proposal has no majority");
         } else if let Some(catalog) =
-            with_change(&self.nodes[node].catalog, self.step_count, clock_ms, change)
+            catalog_with_change(&self.nodes[node].catalog, self.step_count, clock_ms, change)
         {
             let catalog = Rc::new(catalog);
             for other in 0..self.nodes.len() {
@@ -140,17 +155,18 @@ impl HomeSim<'_> {
     pub(super) fn apply_catalog(&mut self, node: usize) {
         if self.reaches_majority(node) && !self.nodes[node].is_catalog_stalled {
             let node = &mut self.nodes[node];
-            node.applied = (node.applied + self.rng.random_range(1..4)).min(self.committed.len() - 1);
-            node.catalog = self.committed[node.applied].clone();
+            node.applied_catalog_index = (node.applied_catalog_index + self.rng.random_range(1..4))
+                .min(self.committed_catalogs.len() - 1);
+            node.catalog = self.committed_catalogs[node.applied_catalog_index].clone();
         }
     }
 
     /// Copies a few events of each lane from another region, which is their origin or a relay.
-    pub(super) fn mirror(&mut self, region: usize) {
+    pub(super) fn mirror_events_into(&mut self, region: usize) {
         let source = self.rng.random_range(0..self.regions.len());
         if self.is_connected(region, source) && !self.regions[region].is_mirroring_stalled {
             let (source_ends, stored) =
-                (self.regions[source].stored.clone(), &mut self.regions[region].stored);
+                (self.regions[source].stored_lane_ends.clone(), &mut self.regions[region].stored_lane_ends);
             for (lane, end) in source_ends.lanes() {
                 let next = stored.next(lane.origin, lane.partition).plus(self.rng.random_range(0..8));
                 stored.advance(lane.origin, lane.partition, next.min(end));
@@ -163,15 +179,17 @@ impl HomeSim<'_> {
         let region = Node::region_of(node);
         let fault = match self.rng.random_range(0..10) {
             0 => {
-                self.regions.iter_mut().for_each(|region| region.side = self.rng.random_range(0..2));
+                self.regions
+                    .iter_mut()
+                    .for_each(|region| region.network_partition_side = self.rng.random_range(0..2));
                 "homes: the network is partitioned"
             }
             1 => {
-                self.regions[region].side = 2;
+                self.regions[region].network_partition_side = 2;
                 "homes: a region is isolated"
             }
             2 | 3 => {
-                self.regions.iter_mut().for_each(|region| region.side = 0);
+                self.regions.iter_mut().for_each(|region| region.network_partition_side = 0);
                 "homes: the network recovers"
             }
             4 => {
@@ -186,12 +204,12 @@ impl HomeSim<'_> {
             }
             6 => {
                 let region = &mut self.regions[region];
-                (region.leader, region.leader_epoch, region.is_fenced) =
+                (region.leader_node, region.leader_epoch, region.is_fenced) =
                     (node, region.leader_epoch + 1, false);
                 "homes: a shard leader is elected"
             }
             7 => {
-                self.nodes[node].clock_ms = wrong_time_ms(&mut self.rng);
+                self.nodes[node].clock_ms = random_skewed_time_ms(&mut self.rng);
                 "homes: a clock jumps"
             }
             8 => {
@@ -199,7 +217,7 @@ impl HomeSim<'_> {
                 "homes: a node's move timeout expires"
             }
             _ => {
-                self.propose(node, add_partition(&self.nodes[node].catalog), None);
+                self.propose(node, change_to_add_partition(&self.nodes[node].catalog), None);
                 "homes: a partition is requested"
             }
         };
@@ -208,9 +226,9 @@ impl HomeSim<'_> {
     }
 
     /// Ends all faults except the wrong clocks.
-    pub(super) fn heal(&mut self) {
+    pub(super) fn heal_all_faults(&mut self) {
         for region in &mut self.regions {
-            (region.side, region.is_mirroring_stalled) = (0, false);
+            (region.network_partition_side, region.is_mirroring_stalled) = (0, false);
         }
         self.nodes.iter_mut().for_each(|node| node.is_catalog_stalled = false);
     }

@@ -15,7 +15,7 @@ use meridian_metadata::catalog::Catalog;
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt as _, SeedableRng as _};
 
-use self::cluster::{Node, Proposal, Region};
+use self::cluster::{CatalogProposal, Node, Region};
 use self::readers::Reader;
 use crate::check::{Invariant, Violation};
 use crate::coverage::Coverage;
@@ -36,22 +36,22 @@ pub enum HomeMutant {
     /// The home accepts events while it is moving.
     NoWriteFence,
     /// A reader that is past a cut continues without an error.
-    ReaderNotTold,
+    ReaderNotToldOfCut,
     /// A node delivers events to a reader whose cursor has a home that the node does not know yet.
     LaggingNodeDelivers,
     /// The home does not append the events that arrive from earlier homes.
-    NoLateEvents,
+    LateEventsNotAppended,
 }
 
 /// The state of one history.
-struct HomeSim<'a> {
+struct HomeStreamSim<'a> {
     rng: Rng,
     mutant: Option<HomeMutant>,
     step_count: u64,
     /// The catalog after each committed change.
-    committed: Vec<Rc<Catalog>>,
+    committed_catalogs: Vec<Rc<Catalog>>,
     /// Commands on their way to the catalog's leader.
-    proposals: VecDeque<Proposal>,
+    proposals: VecDeque<CatalogProposal>,
     regions: Vec<Region>,
     /// The nodes of all regions, in the order of their regions.
     nodes: Vec<Node>,
@@ -62,7 +62,7 @@ struct HomeSim<'a> {
 }
 
 /// Runs the home stream simulation for `seed`, and returns the first violation, if any.
-pub fn run_history(
+pub fn run_home_simulation(
     seed: u64,
     mutant: Option<HomeMutant>,
     trace: &mut Trace,
@@ -73,7 +73,7 @@ pub fn run_history(
     let steps_per_fault = rng.random_range(20..200);
     let steps_per_move = rng.random_range(50..400);
     let catalog = Rc::new(initial_catalog(region_count, false));
-    let mut sim = HomeSim {
+    let mut sim = HomeStreamSim {
         rng,
         mutant,
         step_count: 0,
@@ -81,21 +81,21 @@ pub fn run_history(
         regions: (0..region_count).map(Region::new).collect(),
         nodes: (0..region_count * NODES_PER_REGION).map(|_| Node::new(catalog.clone())).collect(),
         readers: (0..READER_COUNT).map(Reader::new).collect(),
-        committed: vec![catalog],
+        committed_catalogs: vec![catalog],
         violation: None,
         coverage,
         trace,
     };
-    while sim.violation.is_none() && sim.has_faults() {
-        if sim.one_in(steps_per_fault) {
+    while sim.violation.is_none() && sim.is_in_fault_phase() {
+        if sim.one_in_chance(steps_per_fault) {
             sim.inject_fault();
         }
-        if sim.one_in(steps_per_move) {
+        if sim.one_in_chance(steps_per_move) {
             sim.request_move();
         }
         sim.step();
     }
-    sim.heal();
+    sim.heal_all_faults();
     while sim.violation.is_none()
         && sim.step_count < FAULT_PHASE_STEPS + MAX_RECOVERY_STEPS
         && !(sim.step_count.is_multiple_of(100) && sim.readers_have_finished())
@@ -106,21 +106,21 @@ pub fn run_history(
     sim.violation
 }
 
-impl HomeSim<'_> {
+impl HomeStreamSim<'_> {
     fn step(&mut self) {
         self.step_count += 1;
         let node = self.random_node();
         match self.rng.random_range(0..16) {
-            0..3 if self.has_faults() => self.publish(node),
-            0..6 => self.mirror(Node::region_of(node)),
-            6 => self.deliver_proposal(),
+            0..3 if self.is_in_fault_phase() => self.publish(node),
+            0..6 => self.mirror_events_into(Node::region_of(node)),
+            6 => self.commit_or_drop_random_proposal(),
             7..10 => self.apply_catalog(node),
-            10..13 => self.run_mover(node),
+            10..13 => self.advance_home_move(node),
             _ => self.step_reader(),
         }
     }
 
-    fn has_faults(&self) -> bool {
+    fn is_in_fault_phase(&self) -> bool {
         self.step_count < FAULT_PHASE_STEPS
     }
 
@@ -128,7 +128,7 @@ impl HomeSim<'_> {
         self.mutant == Some(mutant)
     }
 
-    fn one_in(&mut self, count: u32) -> bool {
+    fn one_in_chance(&mut self, count: u32) -> bool {
         self.rng.random_ratio(1, count)
     }
 

@@ -5,12 +5,12 @@ use meridian_types::{Cursor, Offset, Origin, Partition};
 use rand::RngExt as _;
 
 use super::cluster::Node;
-use super::{HomeMutant, HomeSim};
+use super::{HomeMutant, HomeStreamSim};
 use crate::check::Invariant;
-use crate::home_catalog::{MAX_PARTITIONS, STREAM, home_in};
+use crate::home_catalog::{MAX_PARTITIONS, STREAM, stream_home};
 
 /// A reader reconnects to a random node once in this many of its steps, on average.
-const STEPS_PER_RECONNECT: u32 = 6;
+const MEAN_STEPS_BETWEEN_RECONNECTS: u32 = 6;
 
 type EventId = (Origin, Offset);
 
@@ -18,31 +18,36 @@ pub struct Reader {
     node: usize,
     cursor: Cursor,
     /// The term in which the node last checked the cursor. 0 for a new subscription.
-    checked_term: u16,
+    term_of_last_cursor_check: u16,
     /// The events of each partition as they arrived, except those that an error has told the reader to read again.
-    received: [Vec<EventId>; MAX_PARTITIONS as usize],
+    received_events_by_partition: [Vec<EventId>; MAX_PARTITIONS as usize],
 }
 
 impl Reader {
     pub fn new(node: usize) -> Self {
-        Self { node, cursor: Cursor::start(STREAM), checked_term: 0, received: Default::default() }
+        Self {
+            node,
+            cursor: Cursor::start(STREAM),
+            term_of_last_cursor_check: 0,
+            received_events_by_partition: Default::default(),
+        }
     }
 
     /// Returns the cursor to resume from if the reader is past a cut, like the detail of BAD_CURSOR.
-    fn cursor_at_cut(&self, home: &StreamHome) -> Option<Cursor> {
+    fn resume_cursor_if_past_cut(&self, home: &StreamHome) -> Option<Cursor> {
         let prefix = home.longest_prefix(&self.cursor);
         (!prefix.has_reached(&self.cursor)).then_some(prefix)
     }
 
     fn rewind(&mut self, cursor: Cursor) {
-        for (partition, events) in (0..).map(Partition).zip(&mut self.received) {
+        for (partition, events) in (0..).map(Partition).zip(&mut self.received_events_by_partition) {
             events.retain(|(origin, offset)| *offset < cursor.next(*origin, partition));
         }
         self.cursor = cursor;
     }
 
     /// Whether the reader has events of a home that `home` does not list yet.
-    fn is_ahead_of(&self, home: &StreamHome) -> bool {
+    fn has_events_of_unknown_home(&self, home: &StreamHome) -> bool {
         let origins = home.origins();
         self.cursor.lanes().any(|(lane, next)| next > Offset::ZERO && !origins.contains(&lane.origin))
     }
@@ -52,31 +57,33 @@ impl Reader {
         let span = home.unfinished_span(partition, |span| self.cursor.next(span.origin, partition));
         let from = self.cursor.next(span.origin, partition);
         let end = from.plus(max_events).min(span.lane_end).min(stored.next(span.origin, partition));
-        self.received[partition.0 as usize]
+        self.received_events_by_partition[partition.0 as usize]
             .extend((from.0..end.0).map(|offset| (span.origin, Offset(offset))));
         self.cursor.advance(span.origin, partition, end);
     }
 
     /// Returns a partition in which neither reader has a prefix of the other's events.
-    fn diverges_from(&self, other: &Self) -> Option<usize> {
-        let mut partitions = self.received.iter().zip(&other.received);
+    fn find_diverging_partition(&self, other: &Self) -> Option<usize> {
+        let mut partitions =
+            self.received_events_by_partition.iter().zip(&other.received_events_by_partition);
         partitions.position(|(events, others)| !events.starts_with(others) && !others.starts_with(events))
     }
 }
 
-impl HomeSim<'_> {
+impl HomeStreamSim<'_> {
     pub(super) fn step_reader(&mut self) {
         let index = self.rng.random_range(0..self.readers.len());
-        if self.one_in(STEPS_PER_RECONNECT) {
-            (self.readers[index].node, self.readers[index].checked_term) = (self.random_node(), 0);
+        if self.one_in_chance(MEAN_STEPS_BETWEEN_RECONNECTS) {
+            (self.readers[index].node, self.readers[index].term_of_last_cursor_check) =
+                (self.random_node(), 0);
         }
         let node = self.readers[index].node;
-        let home = home_in(&self.nodes[node].catalog);
-        let is_ahead = self.readers[index].is_ahead_of(&home);
-        if std::mem::replace(&mut self.readers[index].checked_term, home.term) != home.term
+        let home = stream_home(&self.nodes[node].catalog);
+        let is_ahead = self.readers[index].has_events_of_unknown_home(&home);
+        if std::mem::replace(&mut self.readers[index].term_of_last_cursor_check, home.term) != home.term
             && !is_ahead
-            && !self.has_mutant(HomeMutant::ReaderNotTold)
-            && let Some(cursor) = self.readers[index].cursor_at_cut(&home)
+            && !self.has_mutant(HomeMutant::ReaderNotToldOfCut)
+            && let Some(cursor) = self.readers[index].resume_cursor_if_past_cut(&home)
         {
             self.coverage.record_hit("homes: a reader is told that it is past a cut");
             self.log(format_args!("node {node} in term {} tells reader {index} of a cut", home.term));
@@ -86,7 +93,7 @@ impl HomeSim<'_> {
             self.coverage.record_hit("homes: a reader waits for a lagging node");
         } else if !home.pauses_readers() {
             let (partition, max_events) = (self.random_partition(node), self.rng.random_range(1..20));
-            let stored = &self.regions[Node::region_of(node)].stored;
+            let stored = &self.regions[Node::region_of(node)].stored_lane_ends;
             self.readers[index].read(&home, stored, partition, max_events);
         }
         self.check_readers_agree(index);
@@ -95,31 +102,32 @@ impl HomeSim<'_> {
     /// Compares a reader with the others. A reader whose node has not learnt of the last move cannot have been told of
     /// its cut yet, so it is compared later.
     fn check_readers_agree(&mut self, index: usize) {
-        let (term, reader) = (home_in(self.committed_catalog()).term, &self.readers[index]);
-        let mut others = self.readers.iter().enumerate().filter(|(_, other)| other.checked_term >= term);
-        if reader.checked_term >= term
-            && let Some((other_index, partition)) =
-                others.find_map(|(other_index, other)| Some((other_index, reader.diverges_from(other)?)))
+        let (term, reader) = (stream_home(self.committed_catalog()).term, &self.readers[index]);
+        let mut others =
+            self.readers.iter().enumerate().filter(|(_, other)| other.term_of_last_cursor_check >= term);
+        if reader.term_of_last_cursor_check >= term
+            && let Some((other_index, partition)) = others
+                .find_map(|(other_index, other)| Some((other_index, reader.find_diverging_partition(other)?)))
         {
             let message =
                 format!("readers {index} and {other_index} have different orders in partition {partition}");
-            self.fail(Invariant::OneOrder, message);
+            self.fail(Invariant::ReadersAgreeOnOrder, message);
         }
     }
 
     /// Whether no move is in progress, and every reader has every acknowledged event and knows the last move.
     pub(super) fn readers_have_finished(&self) -> bool {
-        let home = home_in(self.committed_catalog());
+        let home = stream_home(self.committed_catalog());
         let has_finished = |reader: &Reader| {
-            reader.checked_term == home.term
-                && self.regions.iter().all(|region| reader.cursor.has_reached(&region.own_ends()))
+            reader.term_of_last_cursor_check == home.term
+                && self.regions.iter().all(|region| reader.cursor.has_reached(&region.own_lane_ends()))
         };
         home.pending_move.is_none() && self.readers.iter().all(has_finished)
     }
 
     /// Checks that each reader has received every acknowledged event once, at its stream offset.
     pub(super) fn check_final_order(&mut self) {
-        let home = home_in(self.committed_catalog());
+        let home = stream_home(self.committed_catalog());
         if let Some(pending_move) = home.pending_move {
             self.fail(Invariant::Liveness, format!("{pending_move:?} does not finish"));
         }
@@ -127,14 +135,15 @@ impl HomeSim<'_> {
             let lanes = self
                 .regions
                 .iter()
-                .map(|region| (region.origin, region.stored.next(region.origin, partition)));
+                .map(|region| (region.origin, region.stored_lane_ends.next(region.origin, partition)));
             let acknowledged: Vec<EventId> = lanes
                 .flat_map(|(origin, end)| (0..end.0).map(move |offset| (origin, Offset(offset))))
                 .collect();
             let mut order = acknowledged.clone();
             order.sort_by_cached_key(|(origin, offset)| home.stream_offset(partition, *origin, *offset));
             for index in 0..self.readers.len() {
-                let mut events = self.readers[index].received[partition.0 as usize].clone();
+                let mut events =
+                    self.readers[index].received_events_by_partition[partition.0 as usize].clone();
                 let is_in_order = events == order;
                 events.sort_unstable();
                 if events != acknowledged {
@@ -147,7 +156,7 @@ impl HomeSim<'_> {
                 } else if !is_in_order {
                     let message =
                         format!("reader {index} has partition {partition} out of stream offset order");
-                    self.fail(Invariant::OneOrder, message);
+                    self.fail(Invariant::ReadersAgreeOnOrder, message);
                 }
             }
         }

@@ -12,33 +12,33 @@ mod sequencer;
 use std::collections::BTreeSet;
 use std::fmt;
 
-use meridian_metadata::catalog::{Catalog, Change};
+use meridian_metadata::catalog::{Catalog, CatalogChange};
 use meridian_types::{Offset, Origin};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use self::cluster::{Node, Region};
-use self::readers::Reader;
+use self::readers::OrderedStreamReader;
 use crate::check::{Invariant, Violation};
 use crate::coverage::Coverage;
-use crate::home_catalog::{MAX_PARTITIONS, NODES_PER_REGION, home_in, initial_catalog};
+use crate::home_catalog::{MAX_PARTITIONS, NODES_PER_REGION, initial_catalog, stream_home};
 use crate::trace::Trace;
 
 /// At least the number of regions, so that each region has a reader.
 const READER_COUNT: usize = 5;
-const FAULT_STEPS_PER_REGION: u64 = 700;
+const FAULT_PHASE_STEPS_PER_REGION: u64 = 700;
 /// Number of steps at the start of the outage during which events are published.
-const OUTAGE_PUBLISH_STEPS: u64 = 100;
+const PUBLISH_STEPS_DURING_OUTAGE: u64 = 100;
 /// Number of steps within which the outage and the recovery must each reach their goal.
-const MAX_PHASE_STEPS: u64 = 50_000;
+const MAX_STEPS_PER_PHASE: u64 = 50_000;
 
 /// A deliberate bug, which the model injects as a false input to the production code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OrderMutant {
     /// A cut counts as decided as soon as the home has written it.
-    NoMajority,
+    DecideWithoutMajority,
     /// A move treats ordinary votes as promises, so their regions are not fenced and keep accepting cuts.
-    NoPromises,
+    MoveWithoutFencing,
 }
 
 /// The lane and offset of an event within its partition, or of an order record.
@@ -49,25 +49,25 @@ struct OrderSim<'a> {
     rng: Rng,
     mutant: Option<OrderMutant>,
     step_count: u64,
-    has_faults: bool,
+    injects_faults: bool,
     is_publishing: bool,
     /// The catalog after each committed change.
-    committed: Vec<Catalog>,
-    last_commit_step: u64,
+    catalog_history: Vec<Catalog>,
+    last_catalog_commit_step: u64,
     /// Commands on their way to the catalog's leader, each with the node that proposed it.
-    proposals: Vec<(usize, Change)>,
+    in_flight_catalog_proposals: Vec<(usize, CatalogChange)>,
     regions: Vec<Region>,
     /// The witness's side of a network partition. Only two regions have a witness.
-    witness_side: Option<u8>,
+    witness_side_of_network_split: Option<u8>,
     /// The nodes of all regions, in the order of their regions.
     nodes: Vec<Node>,
-    readers: Vec<Reader>,
+    readers: Vec<OrderedStreamReader>,
     /// The voters of each term, starting with term 1.
-    voters: Vec<BTreeSet<Origin>>,
+    voters_by_term: Vec<BTreeSet<Origin>>,
     /// The cuts that any node has taken to be decided.
-    decided: Vec<LogPosition>,
+    decided_cut_positions: Vec<LogPosition>,
     /// The longest sequence of events that any reader has received in each partition.
-    received: [Vec<LogPosition>; MAX_PARTITIONS as usize],
+    longest_event_sequence_by_partition: [Vec<LogPosition>; MAX_PARTITIONS as usize],
     violation: Option<Violation>,
     coverage: &'a mut Coverage,
     trace: &'a mut Trace,
@@ -89,42 +89,42 @@ pub fn run_history(
         rng,
         mutant,
         step_count: 0,
-        has_faults: true,
+        injects_faults: true,
         is_publishing: true,
-        voters: vec![home_in(&catalog).voters.clone()],
-        committed: vec![catalog],
-        last_commit_step: 0,
-        proposals: Vec::new(),
+        voters_by_term: vec![stream_home(&catalog).voters.clone()],
+        catalog_history: vec![catalog],
+        last_catalog_commit_step: 0,
+        in_flight_catalog_proposals: Vec::new(),
         regions: (0..region_count).map(|region| Region::new(region, region_count)).collect(),
-        witness_side: (region_count == 2).then_some(0),
+        witness_side_of_network_split: (region_count == 2).then_some(0),
         nodes: (0..region_count * NODES_PER_REGION).map(|_| Node::new()).collect(),
-        readers: (0..READER_COUNT).map(|_| Reader::default()).collect(),
-        decided: Vec::new(),
-        received: Default::default(),
+        readers: (0..READER_COUNT).map(|_| OrderedStreamReader::default()).collect(),
+        decided_cut_positions: Vec::new(),
+        longest_event_sequence_by_partition: Default::default(),
         violation: None,
         coverage,
         trace,
     };
-    while sim.violation.is_none() && sim.step_count < FAULT_STEPS_PER_REGION * region_count as u64 {
-        if sim.one_in(steps_per_fault) {
+    while sim.violation.is_none() && sim.step_count < FAULT_PHASE_STEPS_PER_REGION * region_count as u64 {
+        if sim.chance_one_in(steps_per_fault) {
             sim.inject_fault();
         }
-        if sim.one_in(steps_per_move) {
+        if sim.chance_one_in(steps_per_move) {
             sim.request_move();
         }
         sim.step();
     }
-    sim.has_faults = false;
-    sim.heal();
-    sim.stop_minority();
-    (0..OUTAGE_PUBLISH_STEPS).for_each(|_| sim.step());
+    sim.injects_faults = false;
+    sim.heal_all_faults();
+    sim.stop_minority_of_regions();
+    (0..PUBLISH_STEPS_DURING_OUTAGE).for_each(|_| sim.step());
     sim.is_publishing = false;
     sim.run_until(
         OrderSim::readers_have_finished,
         Invariant::Liveness,
         "a minority that is down blocks readers",
     );
-    sim.heal();
+    sim.heal_all_faults();
     sim.run_until(OrderSim::readers_have_finished, Invariant::EveryEventOrdered, "readers lack events");
     sim.run_until(
         OrderSim::is_idle,
@@ -143,18 +143,18 @@ impl OrderSim<'_> {
         }
         match self.rng.random_range(0..16) {
             0 if self.is_publishing => self.publish(node),
-            0..4 => self.mirror(Node::region_of(node)),
-            4 => self.deliver_proposal(),
+            0..4 => self.mirror_events_into(Node::region_of(node)),
+            4 => self.commit_or_drop_random_proposal(),
             5..7 => self.apply_catalog(node),
             7..11 => self.run_sequencer(node),
-            11..13 => self.run_mover(node),
+            11..13 => self.propose_home_change(node),
             _ => self.step_reader(),
         }
     }
 
     /// Steps until `is_done`, and reports a violation if that takes too long.
     fn run_until(&mut self, is_done: impl Fn(&Self) -> bool, invariant: Invariant, message: &str) {
-        let deadline = self.step_count + MAX_PHASE_STEPS;
+        let deadline = self.step_count + MAX_STEPS_PER_PHASE;
         while self.violation.is_none() && !is_done(self) {
             (0..50).for_each(|_| self.step());
             if self.step_count > deadline {
@@ -163,7 +163,7 @@ impl OrderSim<'_> {
         }
     }
 
-    fn one_in(&mut self, count: u32) -> bool {
+    fn chance_one_in(&mut self, count: u32) -> bool {
         self.rng.random_ratio(1, count)
     }
 

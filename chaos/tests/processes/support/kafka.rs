@@ -4,7 +4,9 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use meridian_batch::{BatchBuilder, Codec, Event, Producer, Sequence, set_transactional_flag};
+use meridian_batch::{
+    BatchBuilder, Codec, Event, IdempotentProducer, ProducerSequence, set_transactional_flag,
+};
 use meridian_chaos::wait_until;
 use meridian_types::{ProducerEpoch, ProducerId, Timestamp};
 
@@ -51,8 +53,11 @@ impl Transaction {
         let [id @ .., epoch_high, epoch_low] = self.producer_id_and_epoch;
         let (id, epoch) =
             (ProducerId(i64::from_be_bytes(id)), ProducerEpoch(i16::from_be_bytes([epoch_high, epoch_low])));
-        let mut batch =
-            BatchBuilder::new(Codec::None).with_producer(Producer { id, epoch, sequence: Sequence::ZERO });
+        let mut batch = BatchBuilder::new(Codec::None).with_producer(IdempotentProducer {
+            id,
+            epoch,
+            base_sequence: ProducerSequence::ZERO,
+        });
         let event = Event { value: Some(value.into()), timestamp: Timestamp(1), ..Event::default() };
         batch.push(&event).expect("a small event");
         let batch = set_transactional_flag(batch.build().expect("a batch"));

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use meridian_chaos::{print_line, wait_until};
+use meridian_chaos::{print_uncaptured_line, wait_until};
 use meridian_sdk::{
     Client, ClientOptions, ConsumedEvent, Event, GroupConsumer, GroupOptions, Job, JobError,
     PublisherOptions, Stopper, WorkerOptions, v1,
@@ -243,7 +243,7 @@ async fn run_member(mut consumer: GroupConsumer, region: String, handled: Handle
             // Keep polling after an error, as an application would after a region outage. The next poll rejoins the
             // group.
             Err(error) => {
-                print_line(&format!("groups: a member in {region}: {error}"));
+                print_uncaptured_line(&format!("groups: a member in {region}: {error}"));
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         }

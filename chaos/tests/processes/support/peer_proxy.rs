@@ -8,7 +8,7 @@ use std::io::{self, Read as _, Write as _};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use meridian_chaos::{TestCluster, free_ports};
+use meridian_chaos::{TestCluster, reserve_free_ports};
 use meridian_sdk::{Client, ClientOptions};
 
 /// A handle to the proxy. The proxy keeps running after a drop, until the test process exits.
@@ -74,14 +74,14 @@ impl PeerProxy {
         let nodes = cluster.node_names();
         nodes.iter().for_each(|node| cluster.terminate(node));
         nodes.iter().for_each(|node| proxy.add_node(cluster, node));
-        nodes.iter().for_each(|node| cluster.launch(node));
+        nodes.iter().for_each(|node| cluster.spawn_node(node));
         nodes.iter().for_each(|node| cluster.wait_ready(node));
         proxy
     }
 
     /// Takes over the peer address of a stopped node.
     pub fn add_node(&self, cluster: &TestCluster, node: &str) {
-        let backend = SocketAddr::from((Ipv4Addr::LOCALHOST, free_ports(1)[0]));
+        let backend = SocketAddr::from((Ipv4Addr::LOCALHOST, reserve_free_ports(1)[0]));
         let mut peer_address = String::new();
         cluster.edit_config(node, |config| {
             let listen_section = config["listen"].as_table_mut().expect("a section");

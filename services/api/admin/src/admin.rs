@@ -6,36 +6,36 @@ use std::sync::Arc;
 
 use meridian_gateway::Gateway;
 use meridian_groups::manager::GroupManager;
-use meridian_metering::billing::state::Billing;
+use meridian_metering::billing::state::BillingManager;
 use meridian_reads::context::NodeContext;
-use meridian_reads::reads::Reads;
+use meridian_reads::reads::ReadRouter;
 use meridian_types::{NodeId, RegionId};
 use parking_lot::Mutex;
 
-use crate::gap_holders::GapHolders;
+use crate::gap_holders::RegionsByGapCache;
 use crate::unreachable_addresses::UnreachableAddresses;
 
 /// The gRPC addresses of the nodes in other regions, by the name of an extra listener.
-type RemoteEndpoints = Mutex<BTreeMap<String, BTreeMap<NodeId, String>>>;
+type EndpointsByListener = Mutex<BTreeMap<String, BTreeMap<NodeId, String>>>;
 
 #[derive(Default)]
-struct State {
-    gap_holders: GapHolders,
+struct AdminState {
+    regions_by_gap: RegionsByGapCache,
     unreachable_addresses: UnreachableAddresses,
-    remote_endpoints: RemoteEndpoints,
-    unreachable_homes: Mutex<BTreeSet<RegionId>>,
+    remote_endpoints_by_listener: EndpointsByListener,
+    unreachable_home_regions: Mutex<BTreeSet<RegionId>>,
 }
 
 /// Manages streams, nodes and shards, and reports the state of the cluster. Cheap to clone.
 #[derive(Clone)]
 pub struct Admin {
     groups: GroupManager,
-    billing: Billing,
-    state: Arc<State>,
+    billing: BillingManager,
+    state: Arc<AdminState>,
 }
 
 impl Admin {
-    pub fn new(groups: GroupManager, billing: Billing) -> Self {
+    pub fn new(groups: GroupManager, billing: BillingManager) -> Self {
         Self { groups, billing, state: Arc::default() }
     }
 
@@ -49,11 +49,11 @@ impl Admin {
         self.groups.gateway()
     }
 
-    pub fn reads(&self) -> &Reads {
+    pub fn reads(&self) -> &ReadRouter {
         self.gateway().reads()
     }
 
-    pub fn billing(&self) -> &Billing {
+    pub fn billing(&self) -> &BillingManager {
         &self.billing
     }
 
@@ -61,8 +61,8 @@ impl Admin {
         &self.groups
     }
 
-    pub fn gap_holders(&self) -> &GapHolders {
-        &self.state.gap_holders
+    pub fn regions_by_gap(&self) -> &RegionsByGapCache {
+        &self.state.regions_by_gap
     }
 
     pub fn unreachable_addresses(&self) -> &UnreachableAddresses {
@@ -70,12 +70,12 @@ impl Admin {
     }
 
     /// Returns the regions that failed this node's last probe for automatic failover.
-    pub(crate) fn unreachable_homes(&self) -> &Mutex<BTreeSet<RegionId>> {
-        &self.state.unreachable_homes
+    pub(crate) fn unreachable_home_regions(&self) -> &Mutex<BTreeSet<RegionId>> {
+        &self.state.unreachable_home_regions
     }
 
-    pub(crate) fn remote_endpoints(&self) -> &RemoteEndpoints {
-        &self.state.remote_endpoints
+    pub(crate) fn remote_endpoints_by_listener(&self) -> &EndpointsByListener {
+        &self.state.remote_endpoints_by_listener
     }
 }
 

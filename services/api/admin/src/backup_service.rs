@@ -11,8 +11,8 @@ use meridian_groups::export::export_group;
 use meridian_groups::group_service::{GroupApi, ResolvedGroup, unexpected_response_error};
 
 /// Limits the size of a `RestoreQueue` request, because the queue is locked while the request is applied.
-const MAX_RESTORED_COMPLETED_EVENTS: u64 = 1 << 20;
-const MAX_RESTORED_JOBS: usize = 1000;
+const MAX_COMPLETED_EVENTS_PER_RESTORE: u64 = 1 << 20;
+const MAX_QUEUE_JOBS_PER_RESTORE: usize = 1000;
 
 /// Implements BackupService.
 pub struct BackupApi(pub Admin);
@@ -43,11 +43,11 @@ impl BackupApi {
         let ResolvedGroup { id, .. } = self.resolve_group(request.stream.as_ref(), &request.group).await?;
         let range_lengths = request.done.iter().map(|range| range.next.saturating_sub(range.first));
         let (completed_events, job_count) = (range_lengths.fold(0, u64::saturating_add), request.jobs.len());
-        if completed_events > MAX_RESTORED_COMPLETED_EVENTS || job_count > MAX_RESTORED_JOBS {
+        if completed_events > MAX_COMPLETED_EVENTS_PER_RESTORE || job_count > MAX_QUEUE_JOBS_PER_RESTORE {
             return Err(invalid_argument(format!(
                 "cannot restore the queue: the request is too large, with {completed_events} completed \
-                 events (limit {MAX_RESTORED_COMPLETED_EVENTS}) and {job_count} jobs (limit \
-                 {MAX_RESTORED_JOBS})"
+                 events (limit {MAX_COMPLETED_EVENTS_PER_RESTORE}) and {job_count} jobs (limit \
+                 {MAX_QUEUE_JOBS_PER_RESTORE})"
             )));
         }
         self.0.gateway().check_disk_space(self.0.groups().shard_of_group(&id))?;

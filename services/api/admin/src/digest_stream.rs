@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use meridian_reads::digest_progress::{DigestProgress, REPORT_INTERVAL};
+use meridian_reads::digest_progress::{DigestProgress, PROGRESS_REPORT_INTERVAL};
 use meridian_shard::DigestTotals;
 use meridian_wire::{ApiError, v1};
 use tokio::sync::mpsc;
@@ -12,13 +12,13 @@ use tonic::Status;
 use crate::admin::Admin;
 
 /// Maximum digests per response message, which is then about 100 KiB.
-const DIGESTS_PER_MESSAGE: usize = 1024;
+const MAX_DIGESTS_PER_MESSAGE: usize = 1024;
 
 /// The response stream of DigestLanes.
 pub type DigestResponses = ReceiverStream<Result<v1::DigestLanesResponse, Status>>;
 
 fn digest_response(totals_read: DigestTotals, digests: Vec<v1::RangeDigest>) -> v1::DigestLanesResponse {
-    v1::DigestLanesResponse { events: totals_read.events, bytes: totals_read.bytes, digests }
+    v1::DigestLanesResponse { events: totals_read.event_count, bytes: totals_read.bytes, digests }
 }
 
 /// Streams the progress of `compute_digests` and then its result. The computation is cancelled if the client
@@ -46,9 +46,9 @@ async fn send_digest_progress(
     responses: &mpsc::Sender<Result<v1::DigestLanesResponse, Status>>,
 ) {
     let drain_started = admin.wait_until_draining();
-    let access_revoked = admin.gateway().until_access_revoked();
+    let access_revoked = admin.gateway().wait_until_access_revoked();
     tokio::pin!(compute_digests, drain_started, access_revoked);
-    let mut report_ticker = tokio::time::interval(REPORT_INTERVAL);
+    let mut report_ticker = tokio::time::interval(PROGRESS_REPORT_INTERVAL);
     report_ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let digests = loop {
         tokio::select! {
@@ -69,8 +69,8 @@ async fn send_digest_progress(
             return;
         }
     };
-    for digests in digests.chunks(DIGESTS_PER_MESSAGE) {
-        if responses.send(Ok(digest_response(progress.sum(), digests.to_vec()))).await.is_err() {
+    for digests in digests.chunks(MAX_DIGESTS_PER_MESSAGE) {
+        if responses.send(Ok(digest_response(progress.combined_totals(), digests.to_vec()))).await.is_err() {
             return;
         }
     }

@@ -8,20 +8,20 @@ use meridian_types::{Lane, Offset, RegionName};
 use parking_lot::Mutex;
 
 /// The regions that store the events missing in each gap, keyed by the gap's lane and first offset.
-type HoldersByGap = BTreeMap<(Lane, Offset), BTreeSet<RegionName>>;
+type RegionsByGap = BTreeMap<(Lane, Offset), BTreeSet<RegionName>>;
 
 /// Caches which other regions store the events that this region is missing.
 #[derive(Default)]
-pub struct GapHolders(Mutex<HoldersByGap>);
+pub struct RegionsByGapCache(Mutex<RegionsByGap>);
 
-impl GapHolders {
+impl RegionsByGapCache {
     /// Returns the regions that store every event missing in `gap`.
     pub fn regions_holding(&self, gap: &Gap) -> BTreeSet<RegionName> {
         self.0.lock().get(&(gap.lane, gap.start_offset)).cloned().unwrap_or_default()
     }
 
     /// Replaces all cached entries with the regions' latest reports.
-    pub fn replace_all(&self, holders: HoldersByGap) {
+    pub fn replace_all(&self, holders: RegionsByGap) {
         *self.0.lock() = holders;
     }
 }

@@ -21,29 +21,29 @@ use tonic::{Extensions, Request, Response, Status, Streaming};
 
 use crate::admin::Admin;
 use crate::digest_stream::{DigestResponses, stream_digests};
-use crate::homes::cut::local_fenced_ends;
-use meridian_gateway::publish::forwarded::{MAX_FORWARDED_BATCHES, store_forwarded_batches};
+use crate::homes::cut::local_fenced_end_offsets;
+use meridian_gateway::publish::forwarded::{MAX_PENDING_FORWARDED_BATCHES, store_forwarded_batches};
 use meridian_reads::backlog::local_data_at_risk;
 use meridian_reads::digest_progress::DigestProgress;
 use meridian_reads::digests::parse_ranges;
 use meridian_reads::extents::extents_to_wire;
 use meridian_reads::lane_index::query_local_lane_index;
-use meridian_reads::lane_read::{LaneBatch, read_with_permit, status_to_wire};
-use meridian_reads::lane_watch::{ALL_ORDERED_STREAMS, LaneWatch, NewEvents};
+use meridian_reads::lane_read::{LaneBatch, read_with_permit, transaction_status_to_wire};
+use meridian_reads::lane_watch::{ALL_ORDERED_STREAMS, LaneWatch, LanesWithNewEvents};
 use meridian_reads::node_report::node_report;
-use meridian_reads::residency::{may_send_stream, stores_tenant};
+use meridian_reads::residency::{may_send_stream_to_region, stores_tenant};
 use meridian_reads::state_rows::{query_from_wire, rows_to_wire};
 use meridian_transport::byte_budget::{ByteBudget, BytePermit};
 use meridian_transport::call_limits::MAX_MESSAGE_BYTES;
 
 /// Maximum bytes of read responses in flight to one peer. The budget is per peer, so that a peer that stops reading
 /// blocks no others and nodes cannot deadlock on each other's memory.
-pub const PEER_READ_BUDGET_BYTES: u64 = 16 << 20;
+pub const MAX_IN_FLIGHT_BYTES_PER_PEER: u64 = 16 << 20;
 /// How often to check that this node still serves the shards that a peer is watching.
 const SERVED_SHARDS_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of changed lanes listed in one watch response. If more lanes have changed, the response lists their
 /// shards instead.
-const MAX_REPORTED_LANES: usize = 512;
+const MAX_LANES_PER_WATCH_RESPONSE: usize = 512;
 
 /// Serves read requests from other nodes. Requests are rejected until `admin` is set during startup.
 #[derive(Clone)]
@@ -104,7 +104,7 @@ impl ReadServer {
                 call.to_node
             )));
         }
-        admin.check_readable()?;
+        admin.check_serves_reads()?;
         Ok((admin, node))
     }
 
@@ -112,7 +112,7 @@ impl ReadServer {
         self.peer_read_budgets
             .lock()
             .entry(node)
-            .or_insert_with(|| ByteBudget::new(PEER_READ_BUDGET_BYTES))
+            .or_insert_with(|| ByteBudget::new(MAX_IN_FLIGHT_BYTES_PER_PEER))
             .clone()
     }
 }
@@ -125,21 +125,21 @@ fn peer_refused_error(message: impl Into<String>) -> ApiError {
 fn may_read_stream(admin: &Admin, node: NodeId, stream: StreamId) -> bool {
     let state = admin.catalog().state();
     match state.node(node).map(|row| row.region) {
-        Some(region) if region == admin.host().local_origin().region => true,
-        Some(region) => may_send_stream(&state, region, stream),
+        Some(region) if region == admin.shard_host().local_origin().region => true,
+        Some(region) => may_send_stream_to_region(&state, region, stream),
         // The region of a node that has just registered is not known yet.
         None => state.shard_sets().next().is_none(),
     }
 }
 
 /// The error is retryable, because this node's catalog may merely be behind.
-fn residency_error(node: NodeId) -> ApiError {
+fn region_may_not_store_error(node: NodeId) -> ApiError {
     let message = format!("this node's catalog does not allow the region of node {node} to store the data");
     ApiError::new(Reason::NotReady, message)
 }
 
 fn check_may_read_stream(admin: &Admin, node: NodeId, stream: StreamId) -> Result<(), ApiError> {
-    if may_read_stream(admin, node, stream) { Ok(()) } else { Err(residency_error(node)) }
+    if may_read_stream(admin, node, stream) { Ok(()) } else { Err(region_may_not_store_error(node)) }
 }
 
 fn shard_not_served_error(shard: ShardId) -> ApiError {
@@ -151,7 +151,10 @@ fn parse_shards(shards: &[v1::ShardRef]) -> Result<Vec<ShardId>, ApiError> {
 }
 
 /// Splits `shards` into those that this node serves reads for and those that it does not.
-fn split_by_served_locally(admin: &Admin, shards: Vec<ShardId>) -> (Vec<ShardId>, Vec<v1::ShardRef>) {
+fn split_served_and_unserved_shards(
+    admin: &Admin,
+    shards: Vec<ShardId>,
+) -> (Vec<ShardId>, Vec<v1::ShardRef>) {
     let (served_shards, not_here): (Vec<_>, Vec<_>) =
         shards.into_iter().partition(|shard| admin.region().serves_reads(*shard));
     (served_shards, not_here.into_iter().map(v1::ShardRef::from).collect())
@@ -188,7 +191,7 @@ impl v1::read_service_server::ReadService for ReadServer {
         let first_request = requests.message().await?.unwrap_or_default();
         let (admin, _) = self.authenticate_any_region(first_request.call.as_ref(), &extensions)?;
         admin.check_ready()?;
-        let (responses, response_rx) = mpsc::channel(MAX_FORWARDED_BATCHES);
+        let (responses, response_rx) = mpsc::channel(MAX_PENDING_FORWARDED_BATCHES);
         tokio::spawn(store_forwarded_batches(admin.gateway().clone(), requests, responses));
         Ok(Response::new(ReceiverStream::new(response_rx)))
     }
@@ -201,7 +204,7 @@ impl v1::read_service_server::ReadService for ReadServer {
         let (admin, node) = self.authenticate_any_region(request.call.as_ref(), &extensions)?;
         let stream = StreamId(request.stream_id);
         check_may_read_stream(&admin, node, stream)?;
-        let (extents, other_shards) = local_fenced_ends(&admin, stream, request.revision).await?;
+        let (extents, other_shards) = local_fenced_end_offsets(&admin, stream, request.revision).await?;
         let not_here = other_shards.into_iter().map(v1::ShardRef::from).collect();
         Ok(Response::new(v1::ReadExtentsResponse { lanes: extents_to_wire(extents), not_here }))
     }
@@ -218,12 +221,12 @@ impl v1::read_service_server::ReadService for ReadServer {
         let task = LaneWatchTask {
             lane_watch: match stream {
                 ALL_ORDERED_STREAMS => LaneWatch::for_ordered_streams(&admin),
-                stream => LaneWatch::new(stream, admin.host()),
+                stream => LaneWatch::new(stream, admin.shard_host()),
             },
             admin,
             served_shards: BTreeSet::new(),
             unserved_shards: BTreeSet::new(),
-            appended_lanes: BTreeSet::new(),
+            lanes_with_new_events: BTreeSet::new(),
         };
         tokio::spawn(async move {
             if let Err(error) = task.run(first_request, requests, &responses).await {
@@ -249,7 +252,7 @@ impl v1::read_service_server::ReadService for ReadServer {
         let (batches, end, permit) = read_with_permit(&budget, limit_bytes, read_batches).await?;
         // Check after the read, which may have waited for memory while the node's region left the stream.
         check_may_read_stream(&admin, node, lane.stream)?;
-        Ok(Response::new(futures::stream::iter(read_responses(batches, end, permit)).boxed()))
+        Ok(Response::new(futures::stream::iter(build_read_responses(batches, end, permit)).boxed()))
     }
 
     async fn read_extents(
@@ -265,10 +268,11 @@ impl v1::read_service_server::ReadService for ReadServer {
                 not_here: request.shards,
             }));
         }
-        let (served_shards, not_here) = split_by_served_locally(&admin, parse_shards(&request.shards)?);
+        let (served_shards, not_here) =
+            split_served_and_unserved_shards(&admin, parse_shards(&request.shards)?);
         let seek_time = request.time_ms.map(Timestamp);
         let extents =
-            admin.reads().local_extents(StreamId(request.stream_id), served_shards, seek_time).await?;
+            admin.reads().local_lane_extents(StreamId(request.stream_id), served_shards, seek_time).await?;
         Ok(Response::new(v1::ReadExtentsResponse { lanes: extents_to_wire(extents), not_here }))
     }
 
@@ -280,7 +284,7 @@ impl v1::read_service_server::ReadService for ReadServer {
         let (admin, _) = self.authenticate(request.call.as_ref(), &extensions)?;
         let shards = parse_shards(&request.shards)?;
         let (extents, unserved_shards) =
-            admin.reads().local_confirmed_extents(StreamId(request.stream_id), &shards).await?;
+            admin.reads().confirm_local_extents(StreamId(request.stream_id), &shards).await?;
         let unserved_shard_refs = unserved_shards.into_iter().map(v1::ShardRef::from).collect();
         Ok(Response::new(v1::ReadExtentsResponse {
             lanes: extents_to_wire(extents),
@@ -307,8 +311,12 @@ impl v1::read_service_server::ReadService for ReadServer {
         let (_, extensions, request) = request.into_parts();
         let (admin, _) = self.authenticate(request.call.as_ref(), &extensions)?;
         let lane = parse_served_lane(&admin, request.lane.as_ref())?;
-        let range =
-            LaneRange { lane, start: Offset(request.start), end: Offset(request.end), batches_only: false };
+        let range = LaneRange {
+            lane,
+            start_offset: Offset(request.start),
+            end_offset: Offset(request.end),
+            hashes_batches_only: false,
+        };
         Ok(Response::new(admin.reads().local_digest(range).await?))
     }
 
@@ -332,7 +340,8 @@ impl v1::read_service_server::ReadService for ReadServer {
     ) -> Result<Response<v1::ReadAtRiskResponse>, Status> {
         let (_, extensions, request) = request.into_parts();
         let (admin, _) = self.authenticate(request.call.as_ref(), &extensions)?;
-        let (served_shards, not_here) = split_by_served_locally(&admin, parse_shards(&request.shards)?);
+        let (served_shards, not_here) =
+            split_served_and_unserved_shards(&admin, parse_shards(&request.shards)?);
         let (outbound, at_risk) = local_data_at_risk(admin.reads(), served_shards).await?;
         Ok(Response::new(v1::ReadAtRiskResponse { outbound, at_risk: Some(at_risk), not_here }))
     }
@@ -353,7 +362,7 @@ impl v1::read_service_server::ReadService for ReadServer {
         let (_, extensions, request) = request.into_parts();
         let (admin, node) = self.authenticate_any_region(request.call.as_ref(), &extensions)?;
         let stream = StreamId(request.stream_id);
-        let mut clients = admin.gateway().observed_clients().of_stream(stream);
+        let mut clients = admin.gateway().observed_clients().for_stream(stream);
         if !may_read_stream(&admin, node, stream) {
             // The path of a violation can contain property names from an event.
             clients.iter_mut().for_each(|client| client.last_violation.clear());
@@ -401,10 +410,10 @@ impl v1::read_service_server::ReadService for ReadServer {
         let (_, extensions, mut request) = request.into_parts();
         let call = request.call.take();
         let (admin, node) = self.authenticate_any_region(call.as_ref(), &extensions)?;
-        let (state, is_same_region) = (admin.catalog().state(), !admin.reads().is_remote_node(node));
+        let (state, is_same_region) = (admin.catalog().state(), !admin.reads().is_node_in_other_region(node));
         // A relay is checked too, because it is the caller of the region that answers.
         if state.node(node).is_some_and(|row| !stores_tenant(&state, row.region, TenantId(request.tenant))) {
-            return Err(residency_error(node).into());
+            return Err(region_may_not_store_error(node).into());
         }
         Ok(Response::new(admin.groups().handle_peer_group_request(request, is_same_region).await))
     }
@@ -425,7 +434,8 @@ impl v1::read_service_server::ReadService for ReadServer {
     ) -> Result<Response<v1::ReadKeptResponse>, Status> {
         let (_, extensions, request) = request.into_parts();
         let (admin, _) = self.authenticate(request.call.as_ref(), &extensions)?;
-        let (served_shards, not_here) = split_by_served_locally(&admin, parse_shards(&request.shards)?);
+        let (served_shards, not_here) =
+            split_served_and_unserved_shards(&admin, parse_shards(&request.shards)?);
         let rows_by_shard =
             rows_to_wire(admin.reads().read_local_rows(served_shards, query_from_wire(&request)).await?);
         Ok(Response::new(v1::ReadKeptResponse { shards: rows_by_shard, not_here }))
@@ -433,7 +443,7 @@ impl v1::read_service_server::ReadService for ReadServer {
 }
 
 /// Builds the response messages of a read. The memory `permit` is released when the iterator yields the final message.
-fn read_responses(
+fn build_read_responses(
     batches: Vec<LaneBatch>,
     end: Offset,
     permit: BytePermit,
@@ -444,7 +454,7 @@ fn read_responses(
         hlc: batch.hlc,
         batch: batch.batch,
         end: None,
-        fate: status_to_wire(batch.transaction_status).into(),
+        fate: transaction_status_to_wire(batch.transaction_status).into(),
     });
     let final_response = std::iter::once_with(move || {
         drop(permit);
@@ -461,7 +471,7 @@ struct LaneWatchTask {
     /// peer has read the previous response.
     served_shards: BTreeSet<ShardId>,
     unserved_shards: BTreeSet<ShardId>,
-    appended_lanes: BTreeSet<Lane>,
+    lanes_with_new_events: BTreeSet<Lane>,
 }
 
 type ResponseSender = mpsc::Sender<Result<v1::WatchLanesResponse, Status>>;
@@ -482,7 +492,7 @@ impl LaneWatchTask {
         loop {
             let has_updates = !(self.served_shards.is_empty()
                 && self.unserved_shards.is_empty()
-                && self.appended_lanes.is_empty());
+                && self.lanes_with_new_events.is_empty());
             tokio::select! {
                 () = &mut drain_started => return Err(self.admin.not_ready_error()),
                 () = responses.closed() => return Ok(()),
@@ -503,7 +513,7 @@ impl LaneWatchTask {
 
     fn apply_request(&mut self, request: &v1::WatchLanesRequest) -> Result<(), ApiError> {
         for shard in parse_shards(&request.watch)? {
-            let shard_handle = self.admin.host().get(shard);
+            let shard_handle = self.admin.shard_host().get(shard);
             match shard_handle.filter(|_| self.admin.region().serves_reads(shard)) {
                 Some(shard_handle) => {
                     self.lane_watch.watch_shard(&shard_handle);
@@ -526,13 +536,13 @@ impl LaneWatchTask {
         self.unserved_shards.insert(shard);
     }
 
-    fn record_appends(&mut self, new_events: NewEvents) {
+    fn record_appends(&mut self, new_events: LanesWithNewEvents) {
         match new_events {
-            NewEvents::AnyOf(shard) => drop(self.served_shards.insert(shard)),
-            NewEvents::Lanes(lanes) => self.appended_lanes.extend(lanes),
+            LanesWithNewEvents::AnyInShard(shard) => drop(self.served_shards.insert(shard)),
+            LanesWithNewEvents::Listed(lanes) => self.lanes_with_new_events.extend(lanes),
         }
-        if self.appended_lanes.len() > MAX_REPORTED_LANES {
-            let lanes = std::mem::take(&mut self.appended_lanes);
+        if self.lanes_with_new_events.len() > MAX_LANES_PER_WATCH_RESPONSE {
+            let lanes = std::mem::take(&mut self.lanes_with_new_events);
             self.served_shards.extend(lanes.into_iter().filter_map(|lane| self.admin.reads().shard_of(lane)));
         }
     }
@@ -553,7 +563,7 @@ impl LaneWatchTask {
         v1::WatchLanesResponse {
             here: take_shard_refs(&mut self.served_shards),
             not_here: take_shard_refs(&mut self.unserved_shards),
-            grown: std::mem::take(&mut self.appended_lanes).into_iter().map(v1::Lane::from).collect(),
+            grown: std::mem::take(&mut self.lanes_with_new_events).into_iter().map(v1::Lane::from).collect(),
         }
     }
 }

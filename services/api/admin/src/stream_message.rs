@@ -1,14 +1,14 @@
 //! Converts a catalog row to the API's `Stream` message.
 
-use meridian_metadata::catalog::{Catalog, SetUsers, StreamRow, segment_kind_to_wire};
-use meridian_reads::residency::first_shard;
+use meridian_metadata::catalog::{Catalog, ShardSetOwner, StreamRow, segment_kind_to_wire};
+use meridian_reads::residency::first_shard_in_range;
 use meridian_types::home::StreamHome;
 use meridian_types::limits::message_bytes;
 use meridian_types::settings::CleanupPolicy;
 use meridian_types::{RegionId, ShardRange};
 use meridian_wire::v1;
 
-const MAX_LISTED_SEGMENTS: usize = 10;
+const MAX_LISTED_HOME_SEGMENTS: usize = 10;
 
 pub fn stream_to_wire(catalog: &Catalog, tenant: &str, row: &StreamRow) -> v1::Stream {
     let settings = &row.settings;
@@ -18,7 +18,8 @@ pub fn stream_to_wire(catalog: &Catalog, tenant: &str, row: &StreamRow) -> v1::S
         CleanupPolicy { delete: false, .. } => v1::CleanupPolicy::Compact,
         _ => v1::CleanupPolicy::CompactDelete,
     };
-    let dead_letters_of = followed_stream(catalog, row).map(|row| row.name.to_string()).unwrap_or_default();
+    let dead_letters_of =
+        stream_to_inherit_regions_from(catalog, row).map(|row| row.name.to_string()).unwrap_or_default();
     v1::Stream {
         id: row.id.0,
         name: Some(v1::StreamRef { tenant: tenant.to_owned(), stream: row.name.to_string() }),
@@ -33,10 +34,10 @@ pub fn stream_to_wire(catalog: &Catalog, tenant: &str, row: &StreamRow) -> v1::S
         effective_cleanup_policy: policy.into(),
         has_contract: catalog.schemas().tenant(row.tenant).contract(row.id).is_some(),
         shards: row
-            .shards
+            .shard_set_shards
             .map(|shards| v1::ShardRange { first: shards.first.into(), count: shards.count.into() }),
-        regions: regions_to_wire(catalog, row.shards),
-        home: catalog.homes().get_any(row.id).map(|home| home_status(catalog, home)),
+        regions: regions_to_wire(catalog, row.shard_set_shards),
+        home: catalog.homes().home_of_any_stream(row.id).map(|home| home_status(catalog, home)),
     }
 }
 
@@ -46,7 +47,7 @@ fn region_name(catalog: &Catalog, region: RegionId) -> String {
 
 /// Returns the current settings of a home stream or an ordered stream, or `None` for another stream.
 pub(crate) fn home_settings(catalog: &Catalog, row: &StreamRow) -> Option<v1::HomeSettings> {
-    let home = catalog.homes().get_any(row.id)?;
+    let home = catalog.homes().home_of_any_stream(row.id)?;
     Some(v1::HomeSettings {
         region: region_name(catalog, home.origin.region),
         automatic_failover: home.automatic_failover,
@@ -56,15 +57,14 @@ pub(crate) fn home_settings(catalog: &Catalog, row: &StreamRow) -> Option<v1::Ho
 
 fn home_status(catalog: &Catalog, home: &StreamHome) -> v1::HomeStatus {
     let segments = home.segments.iter().zip(home.segment_lengths()).filter(|_| !home.is_ordered());
-    let segments =
-        segments.skip(home.segments.len().saturating_sub(MAX_LISTED_SEGMENTS)).map(|(segment, events)| {
-            v1::HomeSegment {
-                region: region_name(catalog, segment.origin.region),
-                kind: segment_kind_to_wire(segment.kind).into(),
-                events,
-                ended_at_ms: segment.ended_at.0,
-            }
-        });
+    let segments = segments.skip(home.segments.len().saturating_sub(MAX_LISTED_HOME_SEGMENTS)).map(
+        |(segment, events)| v1::HomeSegment {
+            region: region_name(catalog, segment.origin.region),
+            kind: segment_kind_to_wire(segment.kind).into(),
+            events,
+            ended_at_ms: segment.ended_at.0,
+        },
+    );
     v1::HomeStatus {
         term: home.term.into(),
         moving_to: home
@@ -77,21 +77,21 @@ fn home_status(catalog: &Catalog, home: &StreamHome) -> v1::HomeStatus {
 }
 
 /// Returns the stream whose regions and priority `row` follows.
-fn followed_stream<'a>(catalog: &'a Catalog, row: &StreamRow) -> Option<&'a StreamRow> {
-    let SetUsers::Streams(ids) = &catalog.set_of(row)?.users else { return None };
+fn stream_to_inherit_regions_from<'a>(catalog: &'a Catalog, row: &StreamRow) -> Option<&'a StreamRow> {
+    let ShardSetOwner::Streams(ids) = &catalog.shard_set_of(row)?.owner else { return None };
     let first = ids.iter().find_map(|id| catalog.stream(*id))?;
     (first.id != row.id).then_some(&**first)
 }
 
 /// Returns the state of each region of a stream's or tenant's shards. Empty if all regions store them.
 pub(crate) fn regions_to_wire(catalog: &Catalog, shards: Option<ShardRange>) -> Vec<v1::StreamRegion> {
-    let set = catalog.shard_set(first_shard(shards));
+    let set = catalog.shard_set(first_shard_in_range(shards));
     let Some((set, members)) = set.and_then(|set| Some((set, set.regions.as_ref()?))) else {
         return Vec::new();
     };
-    let regions = catalog.live_regions().filter_map(|region| {
+    let regions = catalog.event_storing_regions().filter_map(|region| {
         let state = v1::stream_region::State::from(*members.get(&region.id)?);
-        let nodes = set.corrupt_nodes.iter().filter_map(|id| catalog.node(*id));
+        let nodes = set.nodes_with_corrupt_volume.iter().filter_map(|id| catalog.node(*id));
         let corrupt_nodes = nodes.filter(|node| node.region == region.id).map(|node| node.id.0).collect();
         Some(v1::StreamRegion { name: region.name.to_string(), state: state.into(), corrupt_nodes })
     });

@@ -13,10 +13,10 @@ const PROBE_RESULT_TTL: Duration = Duration::from_secs(3 * 60);
 
 /// For each node, the addresses that the latest probe could not reach.
 #[derive(Debug, Default)]
-pub struct UnreachableAddresses(Mutex<BTreeMap<NodeId, ProbeResult>>);
+pub struct UnreachableAddresses(Mutex<BTreeMap<NodeId, AddressProbeResult>>);
 
 #[derive(Debug)]
-struct ProbeResult {
+struct AddressProbeResult {
     unreachable_addresses: Vec<UnreachedAddress>,
     probed_at: Instant,
 }
@@ -55,7 +55,7 @@ impl UnreachableAddresses {
             .filter(|address| is_absent(&unreachable_addresses, address))
             .collect();
         if !unreachable_addresses.is_empty() {
-            probe_results.insert(node, ProbeResult { unreachable_addresses, probed_at: now });
+            probe_results.insert(node, AddressProbeResult { unreachable_addresses, probed_at: now });
         }
         (newly_unreachable, reachable_again)
     }

@@ -7,25 +7,25 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use meridian_storage::{MAX_STATE_ROWS, StateRow};
+use meridian_storage::{MAX_STATE_ROWS_PER_FRAME, StateRow};
 
 /// The state rows (key-value records) that will be written as one entry of the shard's log.
 #[derive(Debug, Default)]
-struct Frame {
+struct StateRowFrame {
     rows: BTreeMap<Bytes, Bytes>,
     size_bytes: usize,
 }
 
-impl Frame {
+impl StateRowFrame {
     /// Returns the number of bytes by which `row` would enlarge the frame.
-    fn added_bytes(&self, row: &StateRow) -> usize {
+    fn bytes_added_by(&self, row: &StateRow) -> usize {
         let replaced_value = self.rows.get(&row.key);
         replaced_value.map_or(row.encoded_len(), |value| row.value.len().saturating_sub(value.len()))
     }
 
     fn has_capacity(&self, rows: &[StateRow], max_bytes: usize) -> bool {
-        let added_bytes: usize = rows.iter().map(|row| self.added_bytes(row)).sum();
-        self.size_bytes + added_bytes <= max_bytes && self.rows.len() + rows.len() <= MAX_STATE_ROWS
+        let added_bytes: usize = rows.iter().map(|row| self.bytes_added_by(row)).sum();
+        self.size_bytes + added_bytes <= max_bytes && self.rows.len() + rows.len() <= MAX_STATE_ROWS_PER_FRAME
     }
 
     fn put(&mut self, row: StateRow) {
@@ -38,12 +38,12 @@ impl Frame {
 
 /// State rows (key-value records) that are not yet in the shard's log, grouped into frames.
 #[derive(Debug)]
-pub struct RowBacklog {
-    frames: VecDeque<Frame>,
+pub struct StateRowBacklog {
+    frames: VecDeque<StateRowFrame>,
     max_frame_bytes: usize,
 }
 
-impl RowBacklog {
+impl StateRowBacklog {
     /// Creates an empty backlog. A frame exceeds `max_frame_bytes` only if a single row does.
     pub fn new(max_frame_bytes: usize) -> Self {
         Self { frames: VecDeque::new(), max_frame_bytes }
@@ -61,7 +61,7 @@ impl RowBacklog {
             change.into_iter().for_each(|row| last_frame.put(row));
             return;
         }
-        let mut frame = Frame::default();
+        let mut frame = StateRowFrame::default();
         for row in change {
             if !frame.rows.is_empty() && !frame.has_capacity(std::slice::from_ref(&row), max_bytes) {
                 self.frames.push_back(std::mem::take(&mut frame));
@@ -72,14 +72,15 @@ impl RowBacklog {
     }
 
     /// Returns the total size of the pending rows.
-    pub fn bytes(&self) -> usize {
+    pub fn size_bytes(&self) -> usize {
         self.frames.iter().map(|frame| frame.size_bytes).sum()
     }
 
     /// Removes all pending frames and returns their rows, oldest frame first.
     pub fn take_rows(&mut self) -> Vec<Vec<StateRow>> {
-        let into_state_rows =
-            |frame: Frame| frame.rows.into_iter().map(|(key, value)| StateRow { key, value }).collect();
+        let into_state_rows = |frame: StateRowFrame| {
+            frame.rows.into_iter().map(|(key, value)| StateRow { key, value }).collect()
+        };
         self.frames.drain(..).map(into_state_rows).collect()
     }
 }
@@ -96,21 +97,21 @@ mod tests {
 
     #[test]
     fn coalesces_updates_to_same_row() {
-        let mut backlog = RowBacklog::new(100);
+        let mut backlog = StateRowBacklog::new(100);
         backlog.add_state_change(vec![make_state_row(9, 3), make_state_row(5, 1)]);
         (0..1000).for_each(|_| backlog.add_state_change(vec![make_state_row(7, 50), make_state_row(9, 2)]));
         let rows = vec![make_state_row(5, 1), make_state_row(7, 50), make_state_row(9, 2)];
-        assert_eq!(backlog.bytes(), rows.iter().map(StateRow::encoded_len).sum::<usize>());
+        assert_eq!(backlog.size_bytes(), rows.iter().map(StateRow::encoded_len).sum::<usize>());
         assert_eq!(backlog.take_rows(), [rows]);
-        assert_eq!((backlog.take_rows().len(), backlog.bytes()), (0, 0));
+        assert_eq!((backlog.take_rows().len(), backlog.size_bytes()), (0, 0));
     }
 
     #[test]
     fn splits_oversized_change_in_row_order() {
-        let mut backlog = RowBacklog::new(4 << 20);
+        let mut backlog = StateRowBacklog::new(4 << 20);
         backlog.add_state_change((0..70_000).map(|index| make_state_row(index, 1)).collect());
         let counts: Vec<usize> = backlog.take_rows().iter().map(Vec::len).collect();
-        assert_eq!(counts, [MAX_STATE_ROWS, 70_000 - MAX_STATE_ROWS]);
+        assert_eq!(counts, [MAX_STATE_ROWS_PER_FRAME, 70_000 - MAX_STATE_ROWS_PER_FRAME]);
         let (large_row, small_row) = (make_state_row(9, 5 << 20), make_state_row(1, 2 << 20));
         backlog.add_state_change(vec![large_row.clone(), small_row.clone()]);
         assert_eq!(backlog.take_rows(), [vec![large_row], vec![small_row]]);
@@ -121,7 +122,7 @@ mod tests {
         fn every_frame_ends_at_change_boundary(
             changes in prop::collection::vec(prop::collection::vec((0_u32..12, 0_usize..20), 1..4), 1..40),
         ) {
-            let (mut backlog, mut rows, mut states) = (RowBacklog::new(100), BTreeMap::new(), Vec::new());
+            let (mut backlog, mut rows, mut states) = (StateRowBacklog::new(100), BTreeMap::new(), Vec::new());
             for changed_rows in changes {
                 let changed_rows: Vec<StateRow> = changed_rows.into_iter().map(|(index, len)| make_state_row(index, len)).collect();
                 rows.extend(changed_rows.iter().map(|row| (row.key.clone(), row.value.clone())));

@@ -21,22 +21,22 @@ pub struct PartitionIncrease {
 }
 
 /// Tracks the increases of a stream's partition count for which a group has not yet committed all earlier events. Only
-/// [`Colocation::oldest_partition_count`] is persisted: the next coordinator derives the other state from the catalog.
+/// [`PartitionColocation::partition_count_before_increases`] is persisted: the next coordinator derives the other state from the catalog.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Colocation {
+pub struct PartitionColocation {
     /// The stream's partition count as last recorded for the group, or 0 if no count has been recorded.
     partition_count: u32,
     /// Partition increases, oldest first, for which the group has not yet committed all earlier events.
     pending_increases: Vec<PartitionIncrease>,
     /// Partition counts below this value may be unknown, because the catalog keeps only a limited history of a stream's
     /// partition counts.
-    history_truncated_below: u32,
+    min_known_partition_count: u32,
     /// Whether a background task is waiting for the group to commit all events published before the oldest partition
     /// increase.
-    pub has_watch_task: bool,
+    pub is_watch_task_running: bool,
 }
 
-impl Colocation {
+impl PartitionColocation {
     /// Creates the state of a group that has `partition_count` partitions and no pending partition increase.
     pub(crate) fn starting_at(partition_count: u32) -> Self {
         Self { partition_count, ..Self::default() }
@@ -44,7 +44,7 @@ impl Colocation {
 
     /// Returns the stream's partition count before the oldest increase that may still affect uncommitted events, or the
     /// current count if there is no such increase. Returns 0 if the count is unknown.
-    pub(crate) fn oldest_partition_count(&self) -> u32 {
+    pub(crate) fn partition_count_before_increases(&self) -> u32 {
         self.oldest_increase().map_or(self.partition_count, |increase| increase.old_count)
     }
 
@@ -60,7 +60,7 @@ impl Colocation {
         }
         let previous_partition_count = std::mem::replace(&mut self.partition_count, partitions);
         if previous_counts.len() >= MAX_PAST_PARTITION_COUNTS {
-            self.history_truncated_below = previous_counts[0];
+            self.min_known_partition_count = previous_counts[0];
         }
         let unrecorded_counts =
             previous_counts.iter().filter(|old_count| **old_count >= previous_partition_count.max(1));
@@ -71,7 +71,7 @@ impl Colocation {
     /// Returns the number of units (sets of partitions that must go to one member), or `None` if each partition is
     /// assigned separately.
     pub(crate) fn assignment_unit_count(&self) -> Option<u32> {
-        if self.oldest_increase()?.old_count <= self.history_truncated_below {
+        if self.oldest_increase()?.old_count <= self.min_known_partition_count {
             return Some(1);
         }
         Some(self.pending_increases.iter().map(|increase| increase.old_count).fold(self.partition_count, gcd))
@@ -84,7 +84,7 @@ impl Colocation {
 
     /// Stops tracking a partition increase. Called once the group has committed all events that were published before
     /// the increase.
-    pub fn complete(&mut self, increase: PartitionIncrease) {
+    pub fn complete_increase(&mut self, increase: PartitionIncrease) {
         self.pending_increases.retain(|pending| *pending != increase);
     }
 }
@@ -101,11 +101,11 @@ mod tests {
     /// partitions of a set go to the same member. `counts` lists the stream's successive partition counts.
     fn unit_count_history(counts: &[u32]) -> Vec<Option<u32>> {
         let (partitions, previous_counts) = counts.split_last().unwrap();
-        let mut colocation = Colocation::default();
+        let mut colocation = PartitionColocation::default();
         colocation.record_partition_increases(*partitions, previous_counts, Timestamp(1));
         let mut unit_counts = vec![colocation.assignment_unit_count()];
         while let Some(increase) = colocation.oldest_increase() {
-            colocation.complete(increase);
+            colocation.complete_increase(increase);
             unit_counts.push(colocation.assignment_unit_count());
         }
         unit_counts

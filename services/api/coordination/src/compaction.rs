@@ -8,12 +8,12 @@ use std::collections::BTreeSet;
 use meridian_storage::StateRow;
 use meridian_types::StreamId;
 
-use super::stored::{GroupId, KIND_GROUP, decode_group};
+use super::stored::{GroupId, ROW_KIND_GROUP, decode_group};
 
 /// Compaction runs only if at least this many rows are obsolete, because it rewrites all retained rows.
-const MIN_OBSOLETE_ROWS: usize = 1000;
+const MIN_OBSOLETE_ROWS_TO_COMPACT: usize = 1000;
 /// Compaction runs only if at least `1 / OBSOLETE_SHARE_DIVISOR` of the stored state rows are obsolete.
-const OBSOLETE_SHARE_DIVISOR: usize = 3;
+const MAX_TOTAL_TO_OBSOLETE_ROW_RATIO: usize = 3;
 
 /// The live groups, tombstones and row counts found by a scan of all rows.
 #[derive(Debug, Default)]
@@ -26,10 +26,10 @@ pub struct CompactionPlan {
 
 impl CompactionPlan {
     /// Adds the next scanned row to the plan. Rows must come in key order.
-    pub fn add(&mut self, row: &StateRow, is_stream_deleted: impl Fn(StreamId) -> bool) {
+    pub fn add_row(&mut self, row: &StateRow, is_stream_deleted: impl Fn(StreamId) -> bool) {
         self.total_rows += 1;
         // A group's main row sorts before its other rows.
-        if let Some((KIND_GROUP, id)) = GroupId::parse_row_key(&row.key)
+        if let Some((ROW_KIND_GROUP, id)) = GroupId::parse_row_key(&row.key)
             && !is_stream_deleted(id.stream)
         {
             let is_deleted = decode_group(&row.value).is_some_and(|group| group.deleted);
@@ -53,17 +53,19 @@ impl CompactionPlan {
     /// Whether enough state rows are obsolete to justify rewriting all the live ones.
     pub fn should_compact(&self) -> bool {
         let obsolete_rows = self.total_rows - self.retained_rows;
-        obsolete_rows >= MIN_OBSOLETE_ROWS && obsolete_rows * OBSOLETE_SHARE_DIVISOR >= self.total_rows
+        obsolete_rows >= MIN_OBSOLETE_ROWS_TO_COMPACT
+            && obsolete_rows * MAX_TOTAL_TO_OBSOLETE_ROW_RATIO >= self.total_rows
     }
 
     /// Whether a row survives compaction. Rows written after the scan started always survive, whatever this returns.
     pub fn retains(&self, row: &StateRow) -> bool {
-        if row.value.is_empty() || row.purges_through().is_some() {
+        if row.value.is_empty() || row.purge_through_seq().is_some() {
             return false;
         }
         match GroupId::parse_row_key(&row.key) {
             Some((kind, id)) => {
-                self.live_groups.contains(&id) || (kind == KIND_GROUP && self.deleted_groups.contains(&id))
+                self.live_groups.contains(&id)
+                    || (kind == ROW_KIND_GROUP && self.deleted_groups.contains(&id))
             }
             None => true,
         }
@@ -75,7 +77,7 @@ mod tests {
     use meridian_types::{Cursor, Partition, Seq, TenantId, Timestamp};
 
     use super::super::group::{Group, PartitionPositions};
-    use super::super::stored::tombstone;
+    use super::super::stored::group_tombstone_row;
     use super::*;
 
     const DELETED_STREAM: StreamId = StreamId(9);
@@ -86,14 +88,14 @@ mod tests {
 
     fn group_rows(id: &GroupId) -> Vec<StateRow> {
         let mut group = Group::new(1, false, Timestamp(1), Cursor::start(id.stream));
-        group.positions.insert(Partition(0), PartitionPositions::default());
+        group.committed_positions.insert(Partition(0), PartitionPositions::default());
         vec![group.encode_row(id), group.positions_row(id, Partition(0)).unwrap()]
     }
 
     fn build_plan(rows: &mut [StateRow]) -> CompactionPlan {
         rows.sort();
         let mut plan = CompactionPlan::default();
-        rows.iter().for_each(|row| plan.add(row, |stream| stream == DELETED_STREAM));
+        rows.iter().for_each(|row| plan.add_row(row, |stream| stream == DELETED_STREAM));
         plan
     }
 
@@ -103,19 +105,20 @@ mod tests {
             [("a", StreamId(1)), ("b", DELETED_STREAM), ("c", StreamId(1)), ("d", StreamId(1))]
                 .map(|(n, s)| id(n, s));
         let unknown_kind = StateRow { key: vec![200, 1].into(), value: vec![1].into() };
-        let mut retained = [group_rows(&live), vec![tombstone(&tombstoned, 1, true), unknown_kind]].concat();
+        let mut retained =
+            [group_rows(&live), vec![group_tombstone_row(&tombstoned, 1, true), unknown_kind]].concat();
         let positions_row_of = |id: &GroupId| group_rows(id).remove(1);
-        let positions_key = [&live.positions_prefix()[..], &[0, 0, 0, 1]].concat();
+        let positions_key = [&live.positions_key_prefix()[..], &[0, 0, 0, 1]].concat();
         let empty_row = StateRow { key: positions_key.into(), value: Default::default() };
         let obsolete_rows = [
             group_rows(&orphaned),
             vec![
                 positions_row_of(&tombstoned),
-                tombstone(&purged, 1, true),
+                group_tombstone_row(&purged, 1, true),
                 positions_row_of(&purged),
                 empty_row,
             ],
-            vec![tombstone(&id("e", DELETED_STREAM), 1, false), StateRow::purge_marker(Seq(7))],
+            vec![group_tombstone_row(&id("e", DELETED_STREAM), 1, false), StateRow::purge_marker(Seq(7))],
         ]
         .concat();
         let mut rows = [&retained[..], &obsolete_rows].concat();

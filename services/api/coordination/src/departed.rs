@@ -19,10 +19,10 @@ impl DepartedMembers {
     /// Records the member if it is leaving. Returns `false` for a late heartbeat from a member that has already left.
     pub fn accept_heartbeat(&mut self, heartbeat: &Heartbeat, now: Instant) -> bool {
         if !heartbeat.is_leaving {
-            return self.0.get(&heartbeat.member).is_none_or(|expires_at| *expires_at <= now);
+            return self.0.get(&heartbeat.member_id).is_none_or(|expires_at| *expires_at <= now);
         }
         self.0.retain(|_, expires_at| *expires_at > now);
-        self.0.insert(heartbeat.member.clone(), now + heartbeat.session_timeout);
+        self.0.insert(heartbeat.member_id.clone(), now + heartbeat.session_timeout);
         if self.0.len() > MAX_DEPARTED_MEMBERS
             && let Some((first_to_expire, _)) = self.0.iter().min_by_key(|(_, expires_at)| **expires_at)
         {
@@ -44,8 +44,8 @@ mod tests {
 
     fn heartbeat(member: &str, is_leaving: bool) -> Heartbeat {
         Heartbeat {
-            member: member.into(),
-            instance: String::new(),
+            member_id: member.into(),
+            instance_name: String::new(),
             client_host: String::new(),
             session_timeout: SESSION_TIMEOUT,
             partitions_held: BTreeSet::new(),

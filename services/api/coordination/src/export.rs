@@ -14,14 +14,19 @@ fn offset_range(lane: Lane, first: u64, next: u64) -> v1::OffsetRange {
 }
 
 /// Returns the offset ranges before a group's start position.
-pub fn ranges_before_start(group: &v1::StoredGroup) -> Vec<v1::OffsetRange> {
+pub fn offset_ranges_before_start(group: &v1::StoredGroup) -> Vec<v1::OffsetRange> {
     let Ok(start) = Cursor::from_bytes(&group.start) else { return Vec::new() };
     start.lanes().map(|(lane, next)| offset_range(lane, 0, next.0)).collect()
 }
 
 /// Adds to `state` the offset ranges that a consumer group has handled. `rows` are the stored records of its committed
 /// offsets. A committed offset overrides the group's start position, even if the offset is lower.
-pub fn add_positions(state: &mut v1::GroupState, id: &GroupId, group: &v1::StoredGroup, rows: &[StateRow]) {
+pub fn add_committed_positions(
+    state: &mut v1::GroupState,
+    id: &GroupId,
+    group: &v1::StoredGroup,
+    rows: &[StateRow],
+) {
     let mut cursor = Cursor::from_bytes(&group.start).unwrap_or_else(|_| Cursor::start(id.stream));
     for row in rows {
         let partition = row.key.last_chunk::<4>().map(|last| u32::from_be_bytes(*last));
@@ -65,7 +70,7 @@ pub fn add_settled_events(state: &mut v1::GroupState, id: &GroupId, term: u64, r
 
 /// Decodes the jobs in one row of a queue. Returns `None` if the row is invalid or was written under another `term`
 /// (ownership generation) of the group.
-pub fn decode_jobs(term: u64, row: &StateRow) -> Option<Vec<v1::StoredJob>> {
+pub fn decode_queue_jobs(term: u64, row: &StateRow) -> Option<Vec<v1::StoredJob>> {
     v1::StoredJobs::decode(&row.value[..]).ok().filter(|row| row.term == term).map(|row| row.jobs)
 }
 
@@ -77,18 +82,21 @@ mod tests {
     use v1::stored_job::State;
 
     use super::*;
-    use crate::group::Now;
+    use crate::group::CurrentTime;
     use crate::queue::Queue;
     use crate::queue::jobs::EventPosition;
-    use crate::queue_settings::Settings;
+    use crate::queue_settings::QueueSettings;
 
     #[test]
     fn export_matches_restored_state() {
         let id = GroupId { tenant: TenantId(1), name: "mails".into(), stream: StreamId(9) };
         let lane = Lane { stream: id.stream, partition: Partition(3), origin: Origin::first(RegionId(2)) };
-        let mut queue =
-            Queue::new(Settings::from_message(&v1::QueueSettings::default()), 1, Cursor::start(id.stream));
-        let now = Now { instant: Instant::now(), wall_time: Timestamp(50) };
+        let mut queue = Queue::new(
+            QueueSettings::from_message(&v1::QueueSettings::default()),
+            1,
+            Cursor::start(id.stream),
+        );
+        let now = CurrentTime { instant: Instant::now(), wall_time: Timestamp(50) };
         let new_job = |offset, state: State| {
             let job =
                 v1::StoredJob { state: state.into(), tries: 2, reason: "no".into(), ..Default::default() };
@@ -100,7 +108,7 @@ mod tests {
                 queue.restore(&completed_ranges, &[new_job(5, State::Leased), new_job(7, State::Dying)], now);
             assert_eq!(unsettleable_count, 4);
         }
-        let rows = queue.take_rows(&id);
+        let rows = queue.take_changed_rows(&id);
         let find_row = |prefix: Vec<u8>| rows.iter().find(|row| row.key.starts_with(&prefix)).unwrap();
         let mut state = v1::GroupState::default();
         assert_eq!(
@@ -113,7 +121,7 @@ mod tests {
             [Some(()), None]
         );
         assert_eq!(state.handled, [offset_range(lane, 0, 5), offset_range(lane, 6, 9)]);
-        let jobs = decode_jobs(1, find_row(id.jobs_prefix())).unwrap();
+        let jobs = decode_queue_jobs(1, find_row(id.jobs_key_prefix())).unwrap();
         let jobs: Vec<_> = jobs.iter().map(|job| (job.offset, job.state(), job.tries, job.again)).collect();
         assert_eq!(jobs, [(5, State::Waiting, 2, false), (7, State::Dying, 2, true)]);
     }

@@ -10,54 +10,54 @@ use std::time::{Duration, Instant};
 use meridian_types::{Cursor, Hlc, Lane, Offset, Origin, Partition, RegionId, Timestamp};
 
 use super::assignment::assign_partitions;
-use super::colocation::Colocation;
-use super::queue_settings::Settings;
+use super::colocation::PartitionColocation;
+use super::queue_settings::QueueSettings;
 
 /// Time that a member has to finish its work on a revoked partition.
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(300);
 /// Time allowed for a region to notify a global group's members after the region stops serving the group.
-const MEMBER_STOP_GRACE_MS: u64 = 1000;
+const TIME_TO_NOTIFY_MEMBERS_MS: u64 = 1000;
 
 /// The current monotonic and wall-clock time. Sessions are measured with the monotonic clock.
 #[derive(Clone, Copy, Debug)]
-pub struct Now {
+pub struct CurrentTime {
     pub instant: Instant,
     pub wall_time: Timestamp,
 }
 
 /// The current time, together with the latest HLC stored in each partition.
 #[derive(Clone, Copy)]
-pub struct GroupClocks<'a> {
-    pub now: Now,
+pub struct TimeAndPartitionHlcs<'a> {
+    pub now: CurrentTime,
     /// Returns the HLC (hybrid logical clock time) of a partition's last event. Unlike the wall clock, an HLC never
     /// goes back.
     pub last_hlc: &'a dyn Fn(Partition) -> Hlc,
 }
 
-impl GroupClocks<'_> {
+impl TimeAndPartitionHlcs<'_> {
     /// Returns an HLC later than that of every event stored in the partition so far.
-    fn hlc_bound(self, partition: Partition) -> Hlc {
+    fn hlc_upper_bound(self, partition: Partition) -> Hlc {
         (self.last_hlc)(partition).tick(self.now.wall_time)
     }
 }
 
 /// Whether another region agrees that a global group is active in this region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RegionVote {
+pub enum VoteOnActiveRegion {
     /// No report from the region has arrived.
     Unreachable,
     /// The voting region accepts that the group is active in the local region.
     Agrees,
     /// The other region considers the group to be active there or in a third region.
-    Denies,
+    Disagrees,
 }
 
 /// A heartbeat from a group member.
 #[derive(Clone, Debug)]
 pub struct Heartbeat {
-    pub member: Arc<str>,
+    pub member_id: Arc<str>,
     /// Static instance id, or empty if the member has none.
-    pub instance: String,
+    pub instance_name: String,
     pub client_host: String,
     pub session_timeout: Duration,
     /// The partitions that the member is still consuming or has not yet released.
@@ -89,7 +89,7 @@ pub struct Member {
     pub session_timeout: Duration,
     pub last_heartbeat: Instant,
     /// The generation in which the member's assignment last changed.
-    changed_generation: u64,
+    assignment_generation: u64,
 }
 
 /// The assignment state of one partition.
@@ -106,24 +106,24 @@ pub struct PartitionOwnership {
     revoke_cancelled_at: Option<Instant>,
     /// Events stored before this HLC may be redeliveries, because a previous owner disappeared without leaving the
     /// group.
-    pub redelivered_before: Hlc,
+    pub possible_redelivery_before: Hlc,
     /// Events stored before this HLC may be handled twice, because another region may also be serving the group. Zero
     /// if no other region can be serving the group.
-    contested_before: Hlc,
+    duplicates_possible_before_hlc: Hlc,
 }
 
 impl PartitionOwnership {
     /// Rebuilds a partition's ownership state from the fields that are stored in the log.
-    pub fn restored(epoch: u64, owner: Option<Arc<str>>, redelivered_before: Hlc) -> Self {
-        let contested_before = Hlc::ZERO;
+    pub fn from_stored(epoch: u64, owner: Option<Arc<str>>, possible_redelivery_before: Hlc) -> Self {
+        let duplicates_possible_before_hlc = Hlc::ZERO;
         Self {
             epoch,
             target_owner: owner.clone(),
             owner,
             revoked_at: None,
             revoke_cancelled_at: None,
-            redelivered_before,
-            contested_before,
+            possible_redelivery_before,
+            duplicates_possible_before_hlc,
         }
     }
 }
@@ -139,7 +139,7 @@ pub struct PartitionPositions {
 
 /// A member's request to commit positions.
 #[derive(Clone, Copy, Debug)]
-pub struct Commit<'a> {
+pub struct CommitRequest<'a> {
     /// The member's partitions, each with the epoch in which it was assigned.
     pub owned_partition_epochs: &'a [(Partition, u64)],
     pub cursor: &'a Cursor,
@@ -166,9 +166,9 @@ pub struct AssignedPartition {
     pub partition: Partition,
     pub epoch: u64,
     pub is_revoked: bool,
-    pub redelivered_before: Hlc,
+    pub possible_redelivery_before: Hlc,
     /// Another region that may also have served the group. Any event published in that region may be a redelivery.
-    pub redelivery_origin_region: Option<RegionId>,
+    pub other_serving_region: Option<RegionId>,
 }
 
 /// The state of a consumer group on its coordinator.
@@ -187,27 +187,28 @@ pub struct Group {
     pub generation: u64,
     pub members: BTreeMap<Arc<str>, Member>,
     /// Assignment state, indexed by partition.
-    pub ownership: Vec<PartitionOwnership>,
-    pub positions: BTreeMap<Partition, PartitionPositions>,
+    pub partition_ownership: Vec<PartitionOwnership>,
+    pub committed_positions: BTreeMap<Partition, PartitionPositions>,
     /// Total size of the metadata stored with the committed offsets.
     pub offset_metadata_bytes: usize,
     /// The region that served the group before this region took over. Cleared when that region confirms that it has
     /// stopped.
-    pub previous_region: Option<RegionId>,
+    pub previous_active_region: Option<RegionId>,
     /// Other regions that may also be serving the group: those that are unreachable, and those that do not consider
     /// this region the active one. Not persisted, because each new coordinator queries the regions again.
-    rival_regions: BTreeSet<RegionId>,
+    possibly_active_regions: BTreeSet<RegionId>,
     /// Set if the group is a work queue. A queue has no members, and its coordinator leases the events.
-    pub queue: Option<Settings>,
+    pub queue_settings: Option<QueueSettings>,
     /// Tracks the partitions that must be assigned to the same member.
-    pub colocation: Colocation,
+    pub partition_colocation: PartitionColocation,
 }
 
 impl Group {
     /// Creates a group without members.
     pub fn new(term: u64, is_global: bool, created_at: Timestamp, start_cursor: Cursor) -> Self {
-        let (members, ownership, positions) = Default::default();
-        let (offset_metadata_bytes, previous_region, rival_regions, queue) = Default::default();
+        let (members, partition_ownership, committed_positions) = Default::default();
+        let (offset_metadata_bytes, previous_active_region, possibly_active_regions, queue_settings) =
+            Default::default();
         Self {
             term,
             min_term: 0,
@@ -217,13 +218,13 @@ impl Group {
             start_cursor,
             generation: 1,
             members,
-            ownership,
-            positions,
+            partition_ownership,
+            committed_positions,
             offset_metadata_bytes,
-            previous_region,
-            rival_regions,
-            queue,
-            colocation: Colocation::default(),
+            previous_active_region,
+            possibly_active_regions,
+            queue_settings,
+            partition_colocation: PartitionColocation::default(),
         }
     }
 
@@ -240,7 +241,7 @@ impl Group {
     pub fn make_global(&mut self, highest_term: u64) {
         (self.is_global, self.min_term) = (true, highest_term + 1);
         self.generation += 1;
-        self.members.values_mut().for_each(|member| member.changed_generation = self.generation);
+        self.members.values_mut().for_each(|member| member.assignment_generation = self.generation);
     }
 
     /// Adds a member from the stored state.
@@ -251,22 +252,23 @@ impl Group {
         session_timeout: Duration,
         last_heartbeat: Instant,
     ) {
-        let changed_generation = self.generation;
+        let assignment_generation = self.generation;
         self.members.insert(
             id,
-            Member { instance_name, client_host, session_timeout, last_heartbeat, changed_generation },
+            Member { instance_name, client_host, session_timeout, last_heartbeat, assignment_generation },
         );
     }
 
     /// Records the stream's partition increases. Call it before passing a higher partition count to other methods.
     pub fn record_partition_increase(&mut self, partitions: u32, previous_counts: &[u32], now: Timestamp) {
-        if self.colocation.oldest_partition_count() == 0 && !self.members.is_empty() {
+        if self.partition_colocation.partition_count_before_increases() == 0 && !self.members.is_empty() {
             // The group has members but no recorded partition count. Either this is the stream's first partition
             // increase, or the group was stored by release 0.2.0, which assigned new partitions to any member
             // immediately.
-            self.colocation = Colocation::starting_at(self.ownership.len() as u32);
+            self.partition_colocation =
+                PartitionColocation::starting_at(self.partition_ownership.len() as u32);
         }
-        self.colocation.record_partition_increases(partitions, previous_counts, now);
+        self.partition_colocation.record_partition_increases(partitions, previous_counts, now);
     }
 
     /// Applies a member's heartbeat and rebalances if necessary.
@@ -274,12 +276,12 @@ impl Group {
         &mut self,
         heartbeat: Heartbeat,
         partitions: u32,
-        log_time: GroupClocks<'_>,
+        log_time: TimeAndPartitionHlcs<'_>,
     ) -> Result<HeartbeatOutcome, MemberFenced> {
         let (old_generation, now) = (self.generation, log_time.now);
         let Heartbeat {
-            member,
-            instance: instance_name,
+            member_id,
+            instance_name,
             client_host,
             session_timeout,
             partitions_held,
@@ -287,13 +289,13 @@ impl Group {
             is_leaving,
         } = heartbeat;
         if is_leaving {
-            self.remove_member(&member, None);
+            self.remove_member(&member_id, None);
             return Ok(HeartbeatOutcome {
                 has_group_changed: self.rebalance(partitions, now, old_generation),
                 is_new_member: false,
             });
         }
-        let is_new_member = !self.members.contains_key(&member);
+        let is_new_member = !self.members.contains_key(&member_id);
         if is_new_member {
             let has_same_instance = |(_, member_entry): &(&Arc<str>, &Member)| {
                 !instance_name.is_empty() && member_entry.instance_name == instance_name
@@ -303,29 +305,31 @@ impl Group {
                 if generation > 0 {
                     return Err(MemberFenced { replaced_by: instance_owner });
                 }
-                self.replace_static_member(&instance_owner, &member, log_time);
+                self.replace_static_member(&instance_owner, &member_id, log_time);
             }
             self.generation = old_generation + 1;
         }
-        let changed_generation =
-            self.members.get(&member).map_or(self.generation, |member_entry| member_entry.changed_generation);
+        let assignment_generation = self
+            .members
+            .get(&member_id)
+            .map_or(self.generation, |member_entry| member_entry.assignment_generation);
         let member_entry = Member {
             instance_name,
             client_host,
             session_timeout,
             last_heartbeat: now.instant,
-            changed_generation,
+            assignment_generation,
         };
-        let previous_member = self.members.insert(member.clone(), member_entry);
+        let previous_member = self.members.insert(member_id.clone(), member_entry);
         if previous_member.is_none_or(|old_generation| old_generation.session_timeout != session_timeout) {
             self.generation = old_generation + 1;
         }
         // Release a revoked partition only if an up-to-date heartbeat omits it. A delayed heartbeat also omits
         // partitions that were assigned to the member later, which the member may be reading.
-        let is_up_to_date = (changed_generation..=old_generation).contains(&generation);
-        for (partition, ownership) in (0..).map(Partition).zip(&mut self.ownership) {
-            let is_revoked =
-                ownership.owner.as_ref() == Some(&member) && ownership.target_owner.as_ref() != Some(&member);
+        let is_up_to_date = (assignment_generation..=old_generation).contains(&generation);
+        for (partition, ownership) in (0..).map(Partition).zip(&mut self.partition_ownership) {
+            let is_revoked = ownership.owner.as_ref() == Some(&member_id)
+                && ownership.target_owner.as_ref() != Some(&member_id);
             if is_up_to_date && is_revoked && !partitions_held.contains(&partition) {
                 ownership.owner = None;
             }
@@ -337,14 +341,14 @@ impl Group {
     }
 
     /// Starts a new generation and rebalances, as after a coordinator change.
-    pub fn resume(&mut self, partitions: u32, now: Now) {
+    pub fn start_new_generation(&mut self, partitions: u32, now: CurrentTime) {
         self.generation += 1;
         self.rebalance(partitions, now, self.generation - 1);
     }
 
     /// Removes members whose session has expired, and reclaims partitions after `REVOKE_TIMEOUT`. Returns whether the
     /// group must be persisted.
-    pub fn tick(&mut self, partitions: u32, log_time: GroupClocks<'_>) -> bool {
+    pub fn tick(&mut self, partitions: u32, log_time: TimeAndPartitionHlcs<'_>) -> bool {
         let (old_generation, now) = (self.generation, log_time.now);
         let is_expired = |member: &Member| {
             now.instant.saturating_duration_since(member.last_heartbeat) >= member.session_timeout
@@ -354,7 +358,7 @@ impl Group {
         for member in expired_members {
             self.remove_member(&member, Some(log_time));
         }
-        for (partition, ownership) in (0..).map(Partition).zip(&mut self.ownership) {
+        for (partition, ownership) in (0..).map(Partition).zip(&mut self.partition_ownership) {
             let is_revoke_overdue =
                 |since: Instant| now.instant.saturating_duration_since(since) >= REVOKE_TIMEOUT;
             if !ownership.revoked_at.is_some_and(is_revoke_overdue) {
@@ -362,58 +366,68 @@ impl Group {
             }
             self.generation = old_generation + 1;
             if let Some(member) = ownership.owner.take().and_then(|id| self.members.get_mut(&id)) {
-                member.changed_generation = self.generation;
+                member.assignment_generation = self.generation;
             }
-            ownership.redelivered_before = log_time.hlc_bound(partition);
+            ownership.possible_redelivery_before = log_time.hlc_upper_bound(partition);
         }
         self.rebalance(partitions, now, old_generation)
     }
 
     /// Activates the group in this region in place of `previous_region`, whose last commits may not have been
     /// replicated here.
-    pub fn take_over(&mut self, previous_region: RegionId, partitions: u32, log_time: GroupClocks<'_>) {
+    pub fn take_over(
+        &mut self,
+        previous_region: RegionId,
+        partitions: u32,
+        log_time: TimeAndPartitionHlcs<'_>,
+    ) {
         self.term = self.effective_term() + 1;
-        (self.previous_region, self.rival_regions) =
+        (self.previous_active_region, self.possibly_active_regions) =
             (Some(previous_region), BTreeSet::from([previous_region]));
         self.members.clear();
-        self.ownership
-            .resize_with(self.ownership.len().max(partitions as usize), PartitionOwnership::default);
-        for (partition, ownership) in (0..).map(Partition).zip(&mut self.ownership) {
-            *ownership = PartitionOwnership::restored(ownership.epoch, None, log_time.hlc_bound(partition));
+        self.partition_ownership.resize_with(
+            self.partition_ownership.len().max(partitions as usize),
+            PartitionOwnership::default,
+        );
+        for (partition, ownership) in (0..).map(Partition).zip(&mut self.partition_ownership) {
+            *ownership =
+                PartitionOwnership::from_stored(ownership.epoch, None, log_time.hlc_upper_bound(partition));
         }
-        self.resume(partitions, log_time.now);
+        self.start_new_generation(partitions, log_time.now);
     }
 
     /// Applies the other regions' votes on a global group. Returns whether the group must be persisted.
     pub fn on_region_votes(
         &mut self,
-        votes: &BTreeMap<RegionId, RegionVote>,
-        log_time: GroupClocks<'_>,
+        votes: &BTreeMap<RegionId, VoteOnActiveRegion>,
+        log_time: TimeAndPartitionHlcs<'_>,
     ) -> bool {
         // Find the regions that may also be handling the group's events. If any region considers the group active
         // elsewhere, all voting regions count, because events of every origin may be handled twice. Otherwise only
         // unreachable regions count, and each can handle only the events that it already has.
-        let is_denied = votes.values().any(|vote| *vote == RegionVote::Denies);
-        let rival_regions = votes.iter().filter(|(_, vote)| is_denied || **vote == RegionVote::Unreachable);
+        let is_denied = votes.values().any(|vote| *vote == VoteOnActiveRegion::Disagrees);
+        let rival_regions =
+            votes.iter().filter(|(_, vote)| is_denied || **vote == VoteOnActiveRegion::Unreachable);
         let rival_regions: BTreeSet<RegionId> = rival_regions.map(|(region, _)| *region).collect();
         let previous_region_stopped = self
-            .previous_region
-            .is_some_and(|previous_region| votes.get(&previous_region) == Some(&RegionVote::Agrees));
-        if rival_regions == self.rival_regions && !previous_region_stopped {
+            .previous_active_region
+            .is_some_and(|previous_region| votes.get(&previous_region) == Some(&VoteOnActiveRegion::Agrees));
+        if rival_regions == self.possibly_active_regions && !previous_region_stopped {
             return false;
         }
-        let stop_deadline = Hlc::at(Timestamp(log_time.now.wall_time.0 + MEMBER_STOP_GRACE_MS));
-        for (partition, ownership) in (0..).map(Partition).zip(&mut self.ownership) {
-            let hlc_bound = log_time.hlc_bound(partition);
+        let stop_deadline = Hlc::at(Timestamp(log_time.now.wall_time.0 + TIME_TO_NOTIFY_MEMBERS_MS));
+        for (partition, ownership) in (0..).map(Partition).zip(&mut self.partition_ownership) {
+            let hlc_bound = log_time.hlc_upper_bound(partition);
             if previous_region_stopped {
-                ownership.redelivered_before = hlc_bound.max(stop_deadline);
+                ownership.possible_redelivery_before = hlc_bound.max(stop_deadline);
             }
-            ownership.contested_before = if rival_regions.is_empty() { Hlc::ZERO } else { hlc_bound };
+            ownership.duplicates_possible_before_hlc =
+                if rival_regions.is_empty() { Hlc::ZERO } else { hlc_bound };
         }
-        self.previous_region = self.previous_region.filter(|_| !previous_region_stopped);
-        self.rival_regions = rival_regions;
+        self.previous_active_region = self.previous_active_region.filter(|_| !previous_region_stopped);
+        self.possibly_active_regions = rival_regions;
         self.generation += 1;
-        self.members.values_mut().for_each(|member| member.changed_generation = self.generation);
+        self.members.values_mut().for_each(|member| member.assignment_generation = self.generation);
         true
     }
 
@@ -422,10 +436,12 @@ impl Group {
         self.term = self.effective_term() + 1;
         self.generation += 1;
         self.start_cursor = start;
-        self.positions.clear();
+        self.committed_positions.clear();
         self.offset_metadata_bytes = 0;
-        self.colocation = Colocation::default();
-        self.ownership.iter_mut().for_each(|ownership| ownership.redelivered_before = Hlc::ZERO);
+        self.partition_colocation = PartitionColocation::default();
+        self.partition_ownership
+            .iter_mut()
+            .for_each(|ownership| ownership.possible_redelivery_before = Hlc::ZERO);
     }
 
     /// Commits a member's positions. If the group has no members, `member` may be empty.
@@ -434,14 +450,14 @@ impl Group {
     pub fn commit(
         &mut self,
         member: &str,
-        commit: Commit<'_>,
+        commit: CommitRequest<'_>,
         partitions: u32,
         now: Timestamp,
     ) -> (Vec<Partition>, Vec<Partition>) {
         let is_standalone_commit = member.is_empty() && self.members.is_empty();
         let (mut lost_partitions, mut accepted_partitions) = (Vec::new(), BTreeSet::new());
         for &(partition, epoch) in commit.owned_partition_epochs {
-            let ownership = self.ownership.get(partition.0 as usize);
+            let ownership = self.partition_ownership.get(partition.0 as usize);
             let is_owner = ownership.is_some_and(|ownership| {
                 ownership.epoch == epoch && ownership.owner.as_deref() == Some(member)
             });
@@ -461,14 +477,14 @@ impl Group {
     /// the partitions that changed.
     pub fn store_positions(
         &mut self,
-        commit: Commit<'_>,
+        commit: CommitRequest<'_>,
         is_accepted: impl Fn(Partition) -> bool,
         now: Timestamp,
     ) -> Vec<Partition> {
         let mut changed_partitions = BTreeSet::new();
         for (lane, next_offset) in commit.cursor.lanes().filter(|(lane, _)| is_accepted(lane.partition)) {
             let Lane { partition, origin, .. } = lane;
-            let positions = self.positions.entry(partition).or_default();
+            let positions = self.committed_positions.entry(partition).or_default();
             positions.committed_at = now;
             let current_offset = positions.next_offsets.get(&origin).copied();
             let next_offset = match current_offset {
@@ -498,9 +514,9 @@ impl Group {
     }
 
     /// Iterates over all committed positions.
-    pub fn committed_lanes(&self) -> impl Iterator<Item = CommittedPosition<'_>> {
+    pub fn committed_lane_positions(&self) -> impl Iterator<Item = CommittedPosition<'_>> {
         let stream = self.start_cursor.stream;
-        self.positions.iter().flat_map(move |(&partition, positions)| {
+        self.committed_positions.iter().flat_map(move |(&partition, positions)| {
             positions.next_offsets.iter().map(move |(&origin, &next_offset)| CommittedPosition {
                 lane: Lane { stream, partition, origin },
                 next_offset,
@@ -513,15 +529,15 @@ impl Group {
     /// Returns a member's partitions in ascending order.
     pub fn assignment(&self, member: &str) -> Vec<AssignedPartition> {
         let other_regions: BTreeSet<RegionId> =
-            self.rival_regions.iter().copied().chain(self.previous_region).collect();
+            self.possibly_active_regions.iter().copied().chain(self.previous_active_region).collect();
         // An assignment has room to name only one other region that may be serving the group. If there are several
         // such regions, mark all events as possibly redelivered instead.
-        let (min_redelivery_hlc, redelivery_origin_region) = if other_regions.len() > 1 {
+        let (min_redelivery_hlc, other_serving_region) = if other_regions.len() > 1 {
             (Hlc(u64::MAX), None)
         } else {
             (Hlc::ZERO, other_regions.first().copied())
         };
-        let ownership = (0..).map(Partition).zip(&self.ownership);
+        let ownership = (0..).map(Partition).zip(&self.partition_ownership);
         let assigned_partitions =
             ownership.filter(|(_, ownership)| ownership.owner.as_deref() == Some(member));
         assigned_partitions
@@ -529,11 +545,11 @@ impl Group {
                 partition,
                 epoch: ownership.epoch,
                 is_revoked: ownership.target_owner.as_deref() != Some(member),
-                redelivered_before: ownership
-                    .redelivered_before
-                    .max(ownership.contested_before)
+                possible_redelivery_before: ownership
+                    .possible_redelivery_before
+                    .max(ownership.duplicates_possible_before_hlc)
                     .max(min_redelivery_hlc),
-                redelivery_origin_region,
+                other_serving_region,
             })
             .collect()
     }
@@ -542,16 +558,17 @@ impl Group {
     /// group's, which can occur if this region lost the end of its log.
     pub fn is_assignment_current(&self, member: &str, generation: u64) -> bool {
         (1..=self.generation).contains(&generation)
-            && self.members.get(member).is_some_and(|member| member.changed_generation <= generation)
+            && self.members.get(member).is_some_and(|member| member.assignment_generation <= generation)
     }
 
     /// Returns the position from which to resume reading the selected partitions.
-    pub fn cursor(&self, is_selected: impl Fn(Partition) -> bool) -> Cursor {
+    pub fn resume_cursor(&self, is_selected: impl Fn(Partition) -> bool) -> Cursor {
         let mut cursor = Cursor::start(self.start_cursor.stream);
         for (lane, next) in self.start_cursor.lanes().filter(|(lane, _)| is_selected(lane.partition)) {
             cursor.set(lane.origin, lane.partition, next);
         }
-        for (&partition, positions) in self.positions.iter().filter(|(partition, _)| is_selected(**partition))
+        for (&partition, positions) in
+            self.committed_positions.iter().filter(|(partition, _)| is_selected(**partition))
         {
             positions.next_offsets.iter().for_each(|(origin, next)| cursor.set(*origin, partition, *next));
         }
@@ -560,25 +577,31 @@ impl Group {
 
     /// Whether a partition is waiting for its owner to release it, so that it can move to another member.
     pub fn is_rebalancing(&self) -> bool {
-        self.ownership.iter().any(|ownership| ownership.owner != ownership.target_owner)
+        self.partition_ownership.iter().any(|ownership| ownership.owner != ownership.target_owner)
     }
 
     /// Returns the time of the last commit, or 0 if there was none.
     pub fn last_commit_time(&self) -> Timestamp {
-        self.positions.values().map(|positions| positions.committed_at).max().unwrap_or(Timestamp(0))
+        self.committed_positions
+            .values()
+            .map(|positions| positions.committed_at)
+            .max()
+            .unwrap_or(Timestamp(0))
     }
 
     /// Removes a member and frees its partitions. `lost_at` is set if the member timed out instead of leaving.
-    fn remove_member(&mut self, member: &Arc<str>, lost_at: Option<GroupClocks<'_>>) {
+    fn remove_member(&mut self, member: &Arc<str>, lost_at: Option<TimeAndPartitionHlcs<'_>>) {
         if self.members.remove(member).is_none() {
             return;
         }
         self.generation += 1;
-        for (partition, ownership) in (0..).map(Partition).zip(&mut self.ownership) {
+        for (partition, ownership) in (0..).map(Partition).zip(&mut self.partition_ownership) {
             if ownership.owner.as_ref() == Some(member) {
                 ownership.owner = None;
-                ownership.redelivered_before =
-                    lost_at.map_or(ownership.redelivered_before, |log_time| log_time.hlc_bound(partition));
+                ownership.possible_redelivery_before = lost_at
+                    .map_or(ownership.possible_redelivery_before, |log_time| {
+                        log_time.hlc_upper_bound(partition)
+                    });
             }
         }
     }
@@ -589,14 +612,14 @@ impl Group {
         &mut self,
         old_member: &Arc<str>,
         new_member: &Arc<str>,
-        log_time: GroupClocks<'_>,
+        log_time: TimeAndPartitionHlcs<'_>,
     ) {
         self.members.remove(old_member);
-        for (partition, ownership) in (0..).map(Partition).zip(&mut self.ownership) {
+        for (partition, ownership) in (0..).map(Partition).zip(&mut self.partition_ownership) {
             if ownership.owner.as_ref() == Some(old_member) {
                 ownership.owner = Some(new_member.clone());
                 ownership.epoch += 1;
-                ownership.redelivered_before = log_time.hlc_bound(partition);
+                ownership.possible_redelivery_before = log_time.hlc_upper_bound(partition);
             }
             if ownership.target_owner.as_ref() == Some(old_member) {
                 ownership.target_owner = Some(new_member.clone());
@@ -606,38 +629,43 @@ impl Group {
 
     /// Assigns each free partition to the member that should own it, and revokes the partitions that must move to
     /// another member. Returns whether the group has changed since `old_generation`.
-    fn rebalance(&mut self, partitions: u32, now: Now, old_generation: u64) -> bool {
-        let has_new_partitions = (partitions as usize) > self.ownership.len();
+    fn rebalance(&mut self, partitions: u32, now: CurrentTime, old_generation: u64) -> bool {
+        let has_new_partitions = (partitions as usize) > self.partition_ownership.len();
         if has_new_partitions {
-            self.ownership.resize_with(partitions as usize, PartitionOwnership::default);
+            self.partition_ownership.resize_with(partitions as usize, PartitionOwnership::default);
         }
         let is_assignable =
             |ownership: &PartitionOwnership| ownership.owner.is_none() && !self.members.is_empty();
         let is_unchanged = self.generation == old_generation && !has_new_partitions;
-        if is_unchanged && !self.ownership.iter().any(is_assignable) {
+        if is_unchanged && !self.partition_ownership.iter().any(is_assignable) {
             return false;
         }
         let unit_count = self
-            .colocation
+            .partition_colocation
             .assignment_unit_count()
             .map_or(usize::MAX, |count| count as usize)
-            .min(self.ownership.len());
-        let partition_sets: Vec<PartitionSetState> = (0..unit_count)
+            .min(self.partition_ownership.len());
+        let partition_sets: Vec<ColocatedPartitionsOwnership> = (0..unit_count)
             .map(|first_partition| {
-                PartitionSetState::compute(&self.ownership, first_partition, unit_count, now)
+                ColocatedPartitionsOwnership::compute(
+                    &self.partition_ownership,
+                    first_partition,
+                    unit_count,
+                    now,
+                )
             })
             .collect();
-        let can_move = |(ownership, unit): (&PartitionOwnership, &PartitionSetState)| {
-            ownership.owner.is_none() && *unit != PartitionSetState::Draining
+        let can_move = |(ownership, unit): (&PartitionOwnership, &ColocatedPartitionsOwnership)| {
+            ownership.owner.is_none() && *unit != ColocatedPartitionsOwnership::Draining
         };
-        if is_unchanged && !self.ownership.iter().zip(partition_sets.iter().cycle()).any(can_move) {
+        if is_unchanged && !self.partition_ownership.iter().zip(partition_sets.iter().cycle()).any(can_move) {
             return false;
         }
         self.generation = self.generation.max(old_generation + 1);
         if has_new_partitions {
             // Send every member a new assignment, because a member's subscription pauses until its assignment has the
             // new partition count.
-            self.members.values_mut().for_each(|member| member.changed_generation = self.generation);
+            self.members.values_mut().for_each(|member| member.assignment_generation = self.generation);
         }
         let member_ids: Vec<Arc<str>> = self.members.keys().cloned().collect();
         let index_of = |id: &Arc<str>| member_ids.binary_search(id).ok();
@@ -645,15 +673,15 @@ impl Group {
             partition_sets.iter().map(|unit| unit.owner().and_then(index_of)).collect();
         let unit_targets =
             assign_partitions(&current_owners, member_ids.len()).into_iter().zip(&partition_sets).cycle();
-        for (ownership, (target, unit)) in self.ownership.iter_mut().zip(unit_targets) {
+        for (ownership, (target, unit)) in self.partition_ownership.iter_mut().zip(unit_targets) {
             let target_member = target
-                .filter(|_| *unit != PartitionSetState::Draining)
+                .filter(|_| *unit != ColocatedPartitionsOwnership::Draining)
                 .and_then(|index| member_ids.get(index))
                 .cloned();
             let previous_owner_and_revocation = (ownership.owner.clone(), ownership.revoked_at.is_some());
             if ownership.owner.is_none()
                 && target_member.is_some()
-                && (*unit == PartitionSetState::Free || unit.owner() == target_member.as_ref())
+                && (*unit == ColocatedPartitionsOwnership::Unowned || unit.owner() == target_member.as_ref())
             {
                 (ownership.owner, ownership.revoke_cancelled_at) = (target_member.clone(), None);
                 ownership.epoch += 1;
@@ -667,7 +695,7 @@ impl Group {
             if previous_owner_and_revocation != (ownership.owner.clone(), is_revoked)
                 && let Some(member) = ownership.owner.as_ref().and_then(|id| self.members.get_mut(id))
             {
-                member.changed_generation = self.generation;
+                member.assignment_generation = self.generation;
             }
         }
         true
@@ -677,8 +705,8 @@ impl Group {
 /// The ownership state of a set of partitions that may share event keys. One member must read the whole set, which is
 /// also called a unit.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum PartitionSetState {
-    Free,
+enum ColocatedPartitionsOwnership {
+    Unowned,
     /// One member owns all partitions of this set, except perhaps newly added ones.
     Owned(Arc<str>),
     /// All partitions in the set must be released before any is reassigned. This happens if the set is split between
@@ -686,13 +714,18 @@ enum PartitionSetState {
     Draining,
 }
 
-impl PartitionSetState {
+impl ColocatedPartitionsOwnership {
     /// Returns the combined ownership state of a set of partitions: `first_partition`, `first_partition + units`, and
     /// so on.
-    fn compute(ownership: &[PartitionOwnership], first_partition: usize, units: usize, now: Now) -> Self {
+    fn compute(
+        ownership: &[PartitionOwnership],
+        first_partition: usize,
+        units: usize,
+        now: CurrentTime,
+    ) -> Self {
         let mut partitions = ownership.iter().skip(first_partition).step_by(units);
         let Some(owner) = partitions.clone().find_map(|ownership| ownership.owner.as_ref()) else {
-            return Self::Free;
+            return Self::Unowned;
         };
         let is_within_revoke_timeout =
             |at: Instant| now.instant.saturating_duration_since(at) < REVOKE_TIMEOUT;
@@ -714,7 +747,7 @@ impl PartitionSetState {
     fn owner(&self) -> Option<&Arc<str>> {
         match self {
             Self::Owned(member) => Some(member),
-            Self::Free | Self::Draining => None,
+            Self::Unowned | Self::Draining => None,
         }
     }
 }

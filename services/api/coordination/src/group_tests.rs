@@ -25,15 +25,15 @@ impl Fixture {
         Self { group, start: Instant::now(), elapsed: Duration::ZERO, partitions, last_hlc: Hlc::ZERO }
     }
 
-    fn now(&self) -> Now {
+    fn now(&self) -> CurrentTime {
         let wall_time = Timestamp(1_000 + u64::try_from(self.elapsed.as_millis()).unwrap());
-        Now { instant: self.start + self.elapsed, wall_time }
+        CurrentTime { instant: self.start + self.elapsed, wall_time }
     }
 
     fn heartbeat(&self, member: &str) -> Heartbeat {
         Heartbeat {
-            member: member.into(),
-            instance: String::new(),
+            member_id: member.into(),
+            instance_name: String::new(),
             client_host: String::new(),
             session_timeout: SESSION_TIMEOUT,
             partitions_held: self
@@ -48,8 +48,12 @@ impl Fixture {
     }
 
     fn send_heartbeat(&mut self, heartbeat: Heartbeat) -> Result<Vec<u32>, MemberFenced> {
-        let (member, now, last_hlc) = (heartbeat.member.clone(), self.now(), self.last_hlc);
-        self.group.on_heartbeat(heartbeat, self.partitions, GroupClocks { now, last_hlc: &|_| last_hlc })?;
+        let (member, now, last_hlc) = (heartbeat.member_id.clone(), self.now(), self.last_hlc);
+        self.group.on_heartbeat(
+            heartbeat,
+            self.partitions,
+            TimeAndPartitionHlcs { now, last_hlc: &|_| last_hlc },
+        )?;
         Ok(self.partitions_of(&member))
     }
 
@@ -76,9 +80,9 @@ impl Fixture {
     }
 
     fn complete_partition_increase(&mut self) {
-        let (increase, now) = (self.group.colocation.oldest_increase().unwrap(), self.now());
-        self.group.colocation.complete(increase);
-        self.group.resume(self.partitions, now);
+        let (increase, now) = (self.group.partition_colocation.oldest_increase().unwrap(), self.now());
+        self.group.partition_colocation.complete_increase(increase);
+        self.group.start_new_generation(self.partitions, now);
     }
 
     /// Loads the group from its stored row, as the next coordinator does.
@@ -87,7 +91,7 @@ impl Fixture {
         let stored_group = decode_group(&self.group.encode_row(&id).value).unwrap();
         self.group = Group::from_rows(&stored_group, &[], now.instant).unwrap();
         self.group.record_partition_increase(self.partitions, previous_counts, now.wall_time);
-        self.group.resume(self.partitions, now);
+        self.group.start_new_generation(self.partitions, now);
     }
 
     /// Lets members join and release partitions until the assignment is stable, and returns it.
@@ -101,25 +105,25 @@ impl Fixture {
     fn advance_time(&mut self, time: Duration) {
         self.elapsed += time;
         let (now, last_hlc) = (self.now(), self.last_hlc);
-        self.group.tick(self.partitions, GroupClocks { now, last_hlc: &|_| last_hlc });
+        self.group.tick(self.partitions, TimeAndPartitionHlcs { now, last_hlc: &|_| last_hlc });
     }
 
     /// Applies the votes of regions 2 and 3.
-    fn apply_region_votes(&mut self, votes: [RegionVote; 2]) -> bool {
+    fn apply_region_votes(&mut self, votes: [VoteOnActiveRegion; 2]) -> bool {
         let (now, last_hlc) = (self.now(), self.last_hlc);
         let votes_by_region = [RegionId(2), RegionId(3)].into_iter().zip(votes).collect();
-        self.group.on_region_votes(&votes_by_region, GroupClocks { now, last_hlc: &|_| last_hlc })
+        self.group.on_region_votes(&votes_by_region, TimeAndPartitionHlcs { now, last_hlc: &|_| last_hlc })
     }
 
     /// For the member's first partition, returns the HLC before which events may be redeliveries, and the other region
     /// that may have handled them.
     fn redelivery_bounds(&self, member: &str) -> (Hlc, Option<RegionId>) {
         let first_partition = self.group.assignment(member)[0];
-        (first_partition.redelivered_before, first_partition.redelivery_origin_region)
+        (first_partition.possible_redelivery_before, first_partition.other_serving_region)
     }
 
     fn commit(&mut self, member: &str, partition: u32, next: u64) -> bool {
-        let epoch = self.group.ownership.get(partition as usize).map_or(0, |owned| owned.epoch);
+        let epoch = self.group.partition_ownership.get(partition as usize).map_or(0, |owned| owned.epoch);
         self.commit_as(member, (partition, epoch), next)
     }
 
@@ -140,7 +144,7 @@ impl Fixture {
         let mut cursor = Cursor::start(STREAM);
         cursor.set(origin, partition, Offset(next));
         let notes = [(Lane { stream: STREAM, partition, origin }, note.to_owned())].into();
-        let commit = Commit {
+        let commit = CommitRequest {
             owned_partition_epochs: &[(partition, epoch)],
             cursor: &cursor,
             offset_metadata: &notes,
@@ -151,7 +155,7 @@ impl Fixture {
 
     /// Returns the partition, offset and note of each committed position.
     fn committed_positions(&self) -> Vec<(u32, u64, &str)> {
-        let lanes = self.group.committed_lanes();
+        let lanes = self.group.committed_lane_positions();
         lanes.map(|lane| (lane.lane.partition.0, lane.next_offset.0, lane.offset_metadata)).collect()
     }
 }
@@ -198,7 +202,7 @@ fn colocates_new_partitions_until_increase_completes() {
     );
 
     fixture.fail_over(&[2]);
-    assert_eq!(fixture.group.colocation.oldest_increase(), None);
+    assert_eq!(fixture.group.partition_colocation.oldest_increase(), None);
     fixture.add_partitions(8, &[2, 4]);
     assert_eq!(fixture.partitions_of("c"), [3, 7]);
 }
@@ -225,7 +229,7 @@ fn group_from_previous_release_keeps_assignment() {
     let initial_assignment = fixture.rebalance_until_stable(["a", "b"]);
     fixture.fail_over(&[2]);
     assert_eq!(
-        (fixture.group.colocation.oldest_increase(), fixture.rebalance_until_stable(["a", "b"])),
+        (fixture.group.partition_colocation.oldest_increase(), fixture.rebalance_until_stable(["a", "b"])),
         (None, initial_assignment)
     );
 }
@@ -326,7 +330,7 @@ proptest! {
                 }
                 IncreaseStep::CheckIncrease => {
                     let has_handled_older_events = |from| backlog.iter().all(|(_, count)| *count > from);
-                    if fixture.group.colocation.oldest_increase().is_some_and(|increase| has_handled_older_events(increase.old_count)) {
+                    if fixture.group.partition_colocation.oldest_increase().is_some_and(|increase| has_handled_older_events(increase.old_count)) {
                         fixture.complete_partition_increase();
                     }
                 }
@@ -334,7 +338,7 @@ proptest! {
         }
         let assigned_count: usize = fixture.rebalance_until_stable(names).iter().map(Vec::len).sum();
         prop_assert_eq!(assigned_count, fixture.partitions as usize);
-        while fixture.group.colocation.oldest_increase().is_some() {
+        while fixture.group.partition_colocation.oldest_increase().is_some() {
             fixture.complete_partition_increase();
         }
         let partition_counts = fixture.rebalance_until_stable(names).map(|entry| entry.len());
@@ -360,7 +364,7 @@ fn reassigns_partition_only_after_release() {
     assert_eq!(fixture.heartbeat_and_release("a").len(), 2);
     assert_eq!(fixture.partitions_of("b"), revoked_partitions);
     assert!(!fixture.commit("a", revoked_partitions[0], 10), "it is another's now");
-    let cursor = fixture.group.cursor(|partition| partition.0 == revoked_partitions[0]);
+    let cursor = fixture.group.resume_cursor(|partition| partition.0 == revoked_partitions[0]);
     assert_eq!(cursor.next(Origin::first(RegionId(1)), Partition(revoked_partitions[0])), Offset(9));
 }
 
@@ -389,7 +393,8 @@ fn stale_heartbeat_releases_no_partitions() {
 fn ignores_out_of_order_commit() {
     let mut fixture = Fixture::new(1);
     let origin = Origin::first(RegionId(1));
-    let committed_offset_of = |fixture: &Fixture| fixture.group.cursor(|_| true).next(origin, Partition(0));
+    let committed_offset_of =
+        |fixture: &Fixture| fixture.group.resume_cursor(|_| true).next(origin, Partition(0));
     let mut start_cursor = Cursor::start(STREAM);
     start_cursor.set(origin, Partition(0), Offset(5));
     fixture.group.reset_to(start_cursor);
@@ -447,7 +452,7 @@ fn session_timeout_reassigns_partitions_and_marks_redelivery() {
         .group
         .assignment("b")
         .iter()
-        .filter(|assigned| assigned.redelivered_before > Hlc::ZERO)
+        .filter(|assigned| assigned.possible_redelivery_before > Hlc::ZERO)
         .count();
     assert_eq!(redelivered_partitions, 1);
     assert!(!fixture.group.is_assignment_current("a", fixture.group.generation));
@@ -460,7 +465,9 @@ fn clean_leave_marks_no_redelivery() {
     fixture.send_heartbeat(Heartbeat { is_leaving: true, ..fixture.heartbeat("a") }).unwrap();
     assert!(fixture.group.members.is_empty());
     fixture.heartbeat_and_release("b");
-    assert!(fixture.group.assignment("b").iter().all(|assigned| assigned.redelivered_before == Hlc::ZERO));
+    assert!(
+        fixture.group.assignment("b").iter().all(|assigned| assigned.possible_redelivery_before == Hlc::ZERO)
+    );
 }
 
 #[test]
@@ -475,7 +482,7 @@ fn marks_redelivery_after_clock_goes_back() {
 
 #[test]
 fn marks_events_as_redelivered_until_all_other_regions_agree() {
-    use RegionVote::{Agrees, Denies, Unreachable};
+    use VoteOnActiveRegion::{Agrees, Disagrees, Unreachable};
     let mut fixture = Fixture::new(1);
     fixture.heartbeat_and_release("a");
     assert!(!fixture.apply_region_votes([Agrees, Agrees]));
@@ -487,7 +494,7 @@ fn marks_events_as_redelivered_until_all_other_regions_agree() {
     fixture.advance_time(SESSION_TIMEOUT / 2);
     assert!(!fixture.apply_region_votes([Unreachable, Agrees]));
     assert_eq!(fixture.redelivery_bounds("a").0, split_hlc, "what came since has only one of them");
-    for votes in [[Unreachable, Unreachable], [Agrees, Denies]] {
+    for votes in [[Unreachable, Unreachable], [Agrees, Disagrees]] {
         fixture.apply_region_votes(votes);
         assert_eq!(fixture.redelivery_bounds("a"), (Hlc(u64::MAX), None), "{votes:?}");
     }
@@ -499,22 +506,25 @@ fn marks_events_as_redelivered_until_all_other_regions_agree() {
 fn marks_redelivery_until_previous_region_stops() {
     let mut fixture = Fixture::new(1);
     let now = fixture.now();
-    fixture.group.take_over(RegionId(2), 1, GroupClocks { now, last_hlc: &|_| Hlc::ZERO });
+    fixture.group.take_over(RegionId(2), 1, TimeAndPartitionHlcs { now, last_hlc: &|_| Hlc::ZERO });
     fixture.heartbeat_and_release("a");
     assert_eq!(fixture.redelivery_bounds("a"), (Hlc::at(now.wall_time), Some(RegionId(2))));
-    assert!(!fixture.apply_region_votes([RegionVote::Unreachable, RegionVote::Agrees]), "that is known");
-    assert!(fixture.apply_region_votes([RegionVote::Agrees, RegionVote::Agrees]));
+    assert!(
+        !fixture.apply_region_votes([VoteOnActiveRegion::Unreachable, VoteOnActiveRegion::Agrees]),
+        "that is known"
+    );
+    assert!(fixture.apply_region_votes([VoteOnActiveRegion::Agrees, VoteOnActiveRegion::Agrees]));
     assert_eq!(
         fixture.redelivery_bounds("a"),
-        (Hlc::at(Timestamp(now.wall_time.0 + MEMBER_STOP_GRACE_MS)), None)
+        (Hlc::at(Timestamp(now.wall_time.0 + TIME_TO_NOTIFY_MEMBERS_MS)), None)
     );
-    assert!(!fixture.apply_region_votes([RegionVote::Agrees, RegionVote::Agrees]));
+    assert!(!fixture.apply_region_votes([VoteOnActiveRegion::Agrees, VoteOnActiveRegion::Agrees]));
 }
 
 #[test]
 fn rejoin_with_instance_id_fences_old_process() {
     let mut fixture = Fixture::new(3);
-    let with_instance_id = |heartbeat: Heartbeat| Heartbeat { instance: "pod-1".into(), ..heartbeat };
+    let with_instance_id = |heartbeat: Heartbeat| Heartbeat { instance_name: "pod-1".into(), ..heartbeat };
     fixture.send_heartbeat(with_instance_id(fixture.heartbeat("old"))).unwrap();
     fixture.heartbeat_and_release("other");
     fixture
@@ -571,7 +581,7 @@ fn reset_overrides_committed_positions() {
     let mut start_cursor = Cursor::start(STREAM);
     start_cursor.set(Origin::first(RegionId(1)), Partition(0), Offset(3));
     fixture.group.reset_to(start_cursor.clone());
-    assert_eq!(fixture.group.cursor(|_| true), start_cursor);
+    assert_eq!(fixture.group.resume_cursor(|_| true), start_cursor);
     assert_eq!(fixture.group.term, 2);
 }
 
@@ -622,14 +632,14 @@ proptest! {
                 Step::AddPartitions => fixture.partitions = (fixture.partitions + 1).min(8),
                 Step::Commit(member, partition) => {
                     let member = format!("m{member}");
-                    let owner = fixture.group.ownership.get(usize::from(partition)).and_then(|owned| owned.owner.clone());
+                    let owner = fixture.group.partition_ownership.get(usize::from(partition)).and_then(|owned| owned.owner.clone());
                     let is_owner = owner.as_deref() == Some(&*member);
                     prop_assert_eq!(fixture.commit(&member, partition.into(), 1), is_owner);
                 }
                 Step::Resume => {
                     let now = fixture.now();
                     fixture.group.members.values_mut().for_each(|member| member.last_heartbeat = now.instant);
-                    fixture.group.resume(fixture.partitions, now);
+                    fixture.group.start_new_generation(fixture.partitions, now);
                 }
             }
             for partition in 0..fixture.partitions {

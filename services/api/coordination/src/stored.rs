@@ -16,15 +16,15 @@ use meridian_storage::StateRow;
 use meridian_types::{Cursor, Hlc, Offset, Origin, Partition, RegionId, StreamId, TenantId, Timestamp};
 use meridian_wire::{Message as _, v1};
 
-use super::colocation::Colocation;
+use super::colocation::PartitionColocation;
 use super::group::{Group, Member, PartitionOwnership, PartitionPositions};
-use super::queue_settings::Settings;
+use super::queue_settings::QueueSettings;
 
-pub(super) const KIND_GROUP: u8 = 0;
-const KIND_POSITIONS: u8 = 1;
-const KIND_SETTLED: u8 = 2;
+pub(super) const ROW_KIND_GROUP: u8 = 0;
+const ROW_KIND_POSITIONS: u8 = 1;
+const ROW_KIND_SETTLED_EVENTS: u8 = 2;
 const ROW_KIND_JOBS: u8 = 3;
-const KIND_DEAD_LETTERS: u8 = 4;
+const ROW_KIND_DEAD_LETTERS: u8 = 4;
 
 /// Identifies a consumer group or work queue.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -36,7 +36,7 @@ pub struct GroupId {
 
 impl GroupId {
     fn row_key(&self, kind: u8) -> Vec<u8> {
-        let mut key = tenant_prefix(kind, self.tenant);
+        let mut key = tenant_key_prefix(kind, self.tenant);
         key.extend_from_slice(self.name.as_bytes());
         key.push(0);
         key.extend_from_slice(&self.stream.0.to_be_bytes());
@@ -45,34 +45,34 @@ impl GroupId {
 
     /// Returns the key of the group's main row.
     pub fn group_key(&self) -> Vec<u8> {
-        self.row_key(KIND_GROUP)
+        self.row_key(ROW_KIND_GROUP)
     }
 
     /// Returns the key prefix of the group's committed positions.
-    pub fn positions_prefix(&self) -> Vec<u8> {
-        self.row_key(KIND_POSITIONS)
+    pub fn positions_key_prefix(&self) -> Vec<u8> {
+        self.row_key(ROW_KIND_POSITIONS)
     }
 
     /// Returns the key prefix of a queue's rows of settled events.
     pub fn settled_rows_key_prefix(&self) -> Vec<u8> {
-        self.row_key(KIND_SETTLED)
+        self.row_key(ROW_KIND_SETTLED_EVENTS)
     }
 
     /// Returns the key prefix of a queue's job pages.
-    pub fn jobs_prefix(&self) -> Vec<u8> {
+    pub fn jobs_key_prefix(&self) -> Vec<u8> {
         self.row_key(ROW_KIND_JOBS)
     }
 
     /// Returns the key of a queue's dead-letter state.
     pub fn dead_letters_key(&self) -> Vec<u8> {
-        self.row_key(KIND_DEAD_LETTERS)
+        self.row_key(ROW_KIND_DEAD_LETTERS)
     }
 
     /// Parses a key that [`GroupId::group_key`] returned.
     pub fn from_group_key(key: &[u8]) -> Option<Self> {
         let has_no_suffix = |id: &Self| key.len() == id.group_key().len();
         Self::parse_row_key(key)
-            .and_then(|(kind, id)| (kind == KIND_GROUP && has_no_suffix(&id)).then_some(id))
+            .and_then(|(kind, id)| (kind == ROW_KIND_GROUP && has_no_suffix(&id)).then_some(id))
     }
 
     /// Parses a row key into the row's kind and its group. Returns `None` if the key is not a group key that this
@@ -83,36 +83,36 @@ impl GroupId {
         let name = std::str::from_utf8(name).ok()?.to_owned();
         let stream = StreamId(u64::from_be_bytes(*rest[1..].first_chunk::<8>()?));
         let id = Self { tenant: TenantId(u32::from_be_bytes([a, b, c, d])), name, stream };
-        (kind <= KIND_DEAD_LETTERS).then_some((kind, id))
+        (kind <= ROW_KIND_DEAD_LETTERS).then_some((kind, id))
     }
 }
 
 /// Returns the key prefix of a tenant's groups.
-pub fn tenant_groups_prefix(tenant: TenantId) -> Vec<u8> {
-    tenant_prefix(KIND_GROUP, tenant)
+pub fn tenant_groups_key_prefix(tenant: TenantId) -> Vec<u8> {
+    tenant_key_prefix(ROW_KIND_GROUP, tenant)
 }
 
 /// Returns the key prefix of a tenant's groups with this name, across all streams.
-pub fn prefix_for_group_name(tenant: TenantId, name: &str) -> Vec<u8> {
-    [&tenant_groups_prefix(tenant)[..], name.as_bytes(), &[0]].concat()
+pub fn group_name_key_prefix(tenant: TenantId, name: &str) -> Vec<u8> {
+    [&tenant_groups_key_prefix(tenant)[..], name.as_bytes(), &[0]].concat()
 }
 
 /// Returns the key prefix of all groups.
-pub fn all_groups_prefix() -> Vec<u8> {
-    vec![KIND_GROUP]
+pub fn all_groups_key_prefix() -> Vec<u8> {
+    vec![ROW_KIND_GROUP]
 }
 
-fn tenant_prefix(kind: u8, tenant: TenantId) -> Vec<u8> {
+fn tenant_key_prefix(kind: u8, tenant: TenantId) -> Vec<u8> {
     [&[kind][..], &tenant.0.to_be_bytes()].concat()
 }
 
 /// Returns the row that marks a group as deleted. For a global group, it also informs the other regions.
-pub fn tombstone(id: &GroupId, term: u64, is_global: bool) -> StateRow {
-    let scope = to_wire_scope(is_global).into();
+pub fn group_tombstone_row(id: &GroupId, term: u64, is_global: bool) -> StateRow {
+    let scope = group_scope_to_wire(is_global).into();
     encode_row(id.group_key(), &v1::StoredGroup { term, deleted: true, scope, ..v1::StoredGroup::default() })
 }
 
-fn to_wire_scope(is_global: bool) -> v1::GroupScope {
+fn group_scope_to_wire(is_global: bool) -> v1::GroupScope {
     if is_global { v1::GroupScope::Global } else { v1::GroupScope::Region }
 }
 
@@ -138,29 +138,29 @@ impl Group {
                 .as_ref()
                 .and_then(member_index_of)
                 .map_or(0, |member_index| member_index as u32 + 1),
-            repeated_before_hlc: ownership.redelivered_before.0,
+            repeated_before_hlc: ownership.possible_redelivery_before.0,
         };
         let stored = v1::StoredGroup {
             term: self.term,
             deleted: false,
             deletion_protection: self.deletion_protection,
-            scope: to_wire_scope(self.is_global).into(),
+            scope: group_scope_to_wire(self.is_global).into(),
             created_ms: self.created_at.0,
             start: self.start_cursor.to_bytes().into(),
             generation: self.generation,
             members: self.members.iter().map(encode_member).collect(),
-            owners: self.ownership.iter().map(encode_owner).collect(),
-            taken_from: self.previous_region.map_or(0, |region| u32::from(region.0)),
-            queue: self.queue.as_ref().map(Settings::to_message),
+            owners: self.partition_ownership.iter().map(encode_owner).collect(),
+            taken_from: self.previous_active_region.map_or(0, |region| u32::from(region.0)),
+            queue: self.queue_settings.as_ref().map(QueueSettings::to_message),
             min_term: self.min_term,
-            oldest_partition_count: self.colocation.oldest_partition_count(),
+            oldest_partition_count: self.partition_colocation.partition_count_before_increases(),
         };
         encode_row(id.group_key(), &stored)
     }
 
     /// Encodes a partition's committed positions as a row. Returns `None` if the partition has no commit.
     pub fn positions_row(&self, id: &GroupId, partition: Partition) -> Option<StateRow> {
-        let positions = self.positions.get(&partition)?;
+        let positions = self.committed_positions.get(&partition)?;
         let lane = |(origin, next): (&Origin, &Offset)| v1::StoredPosition {
             origin: Some((*origin).into()),
             next: next.0,
@@ -171,7 +171,7 @@ impl Group {
             committed_ms: positions.committed_at.0,
             lanes: positions.next_offsets.iter().map(lane).collect(),
         };
-        let key = [&id.positions_prefix()[..], &partition.0.to_be_bytes()].concat();
+        let key = [&id.positions_key_prefix()[..], &partition.0.to_be_bytes()].concat();
         Some(encode_row(key, &stored))
     }
 
@@ -186,10 +186,10 @@ impl Group {
         let mut group = Self::new(stored.term, is_global, Timestamp(stored.created_ms), start);
         group.deletion_protection = stored.deletion_protection;
         (group.generation, group.min_term) = (stored.generation, stored.min_term);
-        group.previous_region =
+        group.previous_active_region =
             u16::try_from(stored.taken_from).ok().filter(|region| *region > 0).map(RegionId);
-        group.queue = stored.queue.as_ref().map(Settings::from_message);
-        group.colocation = Colocation::starting_at(stored.oldest_partition_count);
+        group.queue_settings = stored.queue.as_ref().map(QueueSettings::from_message);
+        group.partition_colocation = PartitionColocation::starting_at(stored.oldest_partition_count);
         for member in &stored.members {
             group.restore_member(
                 member.member.as_str().into(),
@@ -201,13 +201,13 @@ impl Group {
         let decode_owner = |owner: &v1::StoredOwner| {
             let stored_member =
                 (owner.member as usize).checked_sub(1).and_then(|index| stored.members.get(index));
-            PartitionOwnership::restored(
+            PartitionOwnership::from_stored(
                 owner.epoch,
                 stored_member.map(|member| member.member.as_str().into()),
                 Hlc(owner.repeated_before_hlc),
             )
         };
-        group.ownership = stored.owners.iter().map(decode_owner).collect();
+        group.partition_ownership = stored.owners.iter().map(decode_owner).collect();
         for row in positions {
             let partition = row.key.last_chunk::<4>().map(|last| Partition(u32::from_be_bytes(*last)));
             let decoded = v1::StoredPositions::decode(&row.value[..])
@@ -226,7 +226,7 @@ impl Group {
                     positions.offset_metadata.insert(origin, note);
                 }
             }
-            group.positions.insert(partition, positions);
+            group.committed_positions.insert(partition, positions);
         }
         Some(group)
     }
@@ -238,7 +238,7 @@ pub fn decode_group(value: &Bytes) -> Option<v1::StoredGroup> {
 }
 
 /// Returns the commit time, in Unix milliseconds, from a row that stores a partition's committed positions.
-pub fn commit_time_ms(row: &StateRow) -> Option<u64> {
+pub fn positions_commit_time_ms(row: &StateRow) -> Option<u64> {
     Some(v1::StoredPositions::decode(&row.value[..]).ok()?.committed_ms)
 }
 
@@ -246,25 +246,27 @@ pub fn commit_time_ms(row: &StateRow) -> Option<u64> {
 mod tests {
     use std::collections::BTreeSet;
 
-    use super::super::group::{Commit, CommittedPosition, GroupClocks, Heartbeat, Now};
+    use super::super::group::{
+        CommitRequest, CommittedPosition, CurrentTime, Heartbeat, TimeAndPartitionHlcs,
+    };
     use super::*;
 
     #[test]
     fn group_round_trips_through_rows() {
         let id = GroupId { tenant: TenantId(3), name: "billing".into(), stream: StreamId(9) };
-        let now = Now { instant: Instant::now(), wall_time: Timestamp(50) };
+        let now = CurrentTime { instant: Instant::now(), wall_time: Timestamp(50) };
         let mut group = Group::new(2, true, Timestamp(40), Cursor::start(id.stream));
         for member in ["a", "b"] {
             let heartbeat = Heartbeat {
-                member: member.into(),
-                instance: format!("pod-{member}"),
+                member_id: member.into(),
+                instance_name: format!("pod-{member}"),
                 client_host: "here".into(),
                 session_timeout: Duration::from_secs(7),
                 partitions_held: BTreeSet::new(),
                 generation: 0,
                 is_leaving: false,
             };
-            group.on_heartbeat(heartbeat, 3, GroupClocks { now, last_hlc: &|_| Hlc::ZERO }).unwrap();
+            group.on_heartbeat(heartbeat, 3, TimeAndPartitionHlcs { now, last_hlc: &|_| Hlc::ZERO }).unwrap();
         }
         let mut cursor = Cursor::start(id.stream);
         cursor.set(Origin::first(RegionId(2)), Partition(1), Offset(77));
@@ -275,7 +277,7 @@ mod tests {
             .collect();
         let lane = cursor.lanes().next().unwrap().0;
         let offset_metadata = [(lane, "here".to_owned())].into();
-        let commit = Commit {
+        let commit = CommitRequest {
             owned_partition_epochs: &owned_epochs,
             cursor: &cursor,
             offset_metadata: &offset_metadata,
@@ -293,10 +295,10 @@ mod tests {
             committed_at: Timestamp(60),
             offset_metadata: "here",
         };
-        assert_eq!(restored_group.committed_lanes().collect::<Vec<_>>(), [expected_position]);
+        assert_eq!(restored_group.committed_lane_positions().collect::<Vec<_>>(), [expected_position]);
         assert_eq!((restored_group.offset_metadata_bytes, group.offset_metadata_bytes), (4, 4));
         assert_eq!(
-            (restored_group.cursor(|_| true), restored_group.last_commit_time()),
+            (restored_group.resume_cursor(|_| true), restored_group.last_commit_time()),
             (cursor, Timestamp(60))
         );
         let assigned_epochs = |group: &Group| {
@@ -312,7 +314,12 @@ mod tests {
         assert_eq!(restored_group.encode_row(&id), group.encode_row(&id));
 
         let other_term_group = v1::StoredGroup { term: 3, ..stored.clone() };
-        assert!(Group::from_rows(&other_term_group, &positions, now.instant).unwrap().positions.is_empty());
+        assert!(
+            Group::from_rows(&other_term_group, &positions, now.instant)
+                .unwrap()
+                .committed_positions
+                .is_empty()
+        );
         assert_eq!(Group::from_rows(&v1::StoredGroup { deleted: true, ..stored }, &[], now.instant), None);
     }
 
@@ -322,16 +329,16 @@ mod tests {
         let key = id.group_key();
         // Existing logs use this format, so it must not change.
         assert_eq!(key, [&[0, 1, 2, 3, 4][..], b"a.b", &[0], &5_u64.to_be_bytes()].concat());
-        assert!(key.starts_with(&tenant_groups_prefix(id.tenant)));
+        assert!(key.starts_with(&tenant_groups_key_prefix(id.tenant)));
         assert!(
-            key.starts_with(&prefix_for_group_name(id.tenant, "a.b"))
-                && !key.starts_with(&prefix_for_group_name(id.tenant, "a"))
+            key.starts_with(&group_name_key_prefix(id.tenant, "a.b"))
+                && !key.starts_with(&group_name_key_prefix(id.tenant, "a"))
         );
         assert_eq!(GroupId::from_group_key(&key), Some(id.clone()));
-        assert_eq!(GroupId::from_group_key(&id.positions_prefix()), None);
+        assert_eq!(GroupId::from_group_key(&id.positions_key_prefix()), None);
         assert_eq!(GroupId::from_group_key(&key[..9]), None);
         assert_eq!(GroupId::from_group_key(&[&key[..], &[0]].concat()), None);
-        let jobs_key = [&id.jobs_prefix()[..], &[0, 7]].concat();
+        let jobs_key = [&id.jobs_key_prefix()[..], &[0, 7]].concat();
         assert_eq!(GroupId::parse_row_key(&jobs_key), Some((ROW_KIND_JOBS, id)));
     }
 }

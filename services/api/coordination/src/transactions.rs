@@ -17,28 +17,28 @@ use v1::transaction_request::{Add, Ask, Init, Lingering};
 use v1::transaction_response::Refusal;
 use v1::{StoredTransaction, TransactionProducer, TransactionRequest, TransactionResponse};
 
-use crate::group::Now;
+use crate::group::CurrentTime;
 use crate::stored::encode_row;
 
 /// Key prefix of all transaction rows.
 pub const TRANSACTION_KEY_PREFIX: [u8; 1] = [5];
 /// The group name that is used to locate a tenant's transaction coordinator.
-pub const COORDINATOR_GROUP: &str = "transactions";
+pub const TRANSACTION_COORDINATOR_GROUP_NAME: &str = "transactions";
 /// Maximum length of a transactional id.
 pub const MAX_TRANSACTIONAL_ID_BYTES: usize = 512;
 /// Default limit on a transaction's timeout. Matches Kafka's `transaction.max.timeout.ms`.
-const DEFAULT_MAX_TIMEOUT_MS: u32 = 15 * 60_000;
+const DEFAULT_MAX_TRANSACTION_TIMEOUT_MS: u32 = 15 * 60_000;
 const TRANSACTIONAL_ID_EXPIRY_MS: u64 = 7 * 24 * 3_600_000;
 /// Maximum number of idle transactional ids per tenant. Above this limit, the id that has been idle longest is evicted.
 const MAX_IDLE_TRANSACTIONAL_IDS: usize = 100_000;
-const MAX_ROW_BYTES: usize = 1 << 20;
+const MAX_TRANSACTION_ROW_BYTES: usize = 1 << 20;
 /// Limit on the total size of a coordinator's open transactions.
 const MAX_OPEN_TRANSACTION_BYTES: usize = 64 << 20;
 /// One tenant's share of `MAX_OPEN_TRANSACTION_BYTES`, so that it cannot block the transactions of other tenants.
-const MAX_TENANT_TRANSACTION_BYTES: usize = MAX_OPEN_TRANSACTION_BYTES / 4;
+const MAX_OPEN_TRANSACTION_BYTES_PER_TENANT: usize = MAX_OPEN_TRANSACTION_BYTES / 4;
 /// Size limit of a response that lists transactions.
 const MAX_LIST_RESPONSE_BYTES: usize = 2 << 20;
-const MAX_LINGERING_BATCHES: usize = 10_000;
+const MAX_BATCHES_OUTSIDE_TRANSACTIONS: usize = 10_000;
 
 /// A tenant and one of its transactional ids.
 pub type TransactionKey = (TenantId, String);
@@ -47,11 +47,11 @@ pub type TransactionKey = (TenantId, String);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FenceCause {
     /// A new producer was initialised with the same transactional id.
-    Replaced,
+    ReplacedByNewProducer,
     /// The transaction exceeded its timeout.
     TimedOut,
     /// The producer has an unfinished transactional batch in a lane that its current transaction does not include.
-    Lingering,
+    BatchOutsideTransaction,
 }
 
 /// A report, for operators, that the coordinator has aborted a transaction and fenced its producer.
@@ -66,7 +66,7 @@ pub struct FencedProducer {
 
 /// The transactions of one coordinator, indexed by state.
 #[derive(Debug, Default)]
-pub struct Transactions {
+pub struct TransactionTable {
     transactions_by_key: BTreeMap<TransactionKey, StoredTransaction>,
     /// The deadline and row size of each open transaction.
     open_transactions: BTreeMap<TransactionKey, (Instant, usize)>,
@@ -76,16 +76,16 @@ pub struct Transactions {
     idle_transactional_ids: BTreeMap<TenantId, BTreeSet<(u64, String)>>,
     /// Open batches that have been reported once in a lane that is not part of their producer's transaction. Such a
     /// batch is aborted only on its second report. Each entry is (producer ID, stream ID, partition, first offset).
-    lingering_batches: BTreeSet<(i64, u64, u32, u64)>,
+    batches_outside_transactions: BTreeSet<(i64, u64, u32, u64)>,
     /// Transactions to abort for producers that left batches open but have no transactional id.
-    orphan_aborts: Vec<StoredTransaction>,
-    pending_rows: Vec<StateRow>,
+    orphan_transactions_to_abort: Vec<StoredTransaction>,
+    unwritten_rows: Vec<StateRow>,
     fenced_producers: Vec<FencedProducer>,
 }
 
-impl Transactions {
+impl TransactionTable {
     /// Loads a stored row. An open transaction gets its full timeout again, because clocks may differ.
-    pub fn restore_row(&mut self, row: &StateRow, now: Now) {
+    pub fn restore_row(&mut self, row: &StateRow, now: CurrentTime) {
         let tenant = row
             .key
             .get(TRANSACTION_KEY_PREFIX.len()..)
@@ -110,14 +110,14 @@ impl Transactions {
     }
 
     /// Returns the lanes of this transactional ID's transaction, if it is open.
-    pub fn open_lanes(&self, key: &TransactionKey) -> &[v1::Lane] {
+    pub fn open_transaction_lanes(&self, key: &TransactionKey) -> &[v1::Lane] {
         let open = self.transactions_by_key.get(key).filter(|_| self.open_transactions.contains_key(key));
         open.map_or(&[], |transaction| &transaction.lanes)
     }
 
     /// Lets other principals use a transactional id if `is_valid` rejects the principal that owns the id. The release
     /// is not written to the log until the id's state next changes.
-    pub fn release_if_owner_invalid(&mut self, key: &TransactionKey, is_valid: impl FnOnce(&str) -> bool) {
+    pub fn release_id_if_owner_invalid(&mut self, key: &TransactionKey, is_valid: impl FnOnce(&str) -> bool) {
         if let Some(stored) = self.transactions_by_key.get_mut(key).filter(|stored| !is_valid(&stored.owner))
         {
             stored.owner.clear();
@@ -125,12 +125,12 @@ impl Transactions {
     }
 
     /// Handles a transaction request. The caller must send the response only after the state rows from
-    /// [`Self::take_rows`] are in the shard's log.
+    /// [`Self::take_unwritten_rows`] are in the shard's log.
     pub fn handle_request(
         &mut self,
         tenant: TenantId,
         request: &TransactionRequest,
-        now: Now,
+        now: CurrentTime,
     ) -> TransactionResponse {
         let (key, mut response) = ((tenant, request.id.clone()), TransactionResponse::default());
         let result = match &request.ask {
@@ -144,7 +144,7 @@ impl Transactions {
                 .get_for_producer(&key, request)
                 .and_then(|stored| self.end_transaction(key, stored, *commit, now)),
             Some(Ask::MovingGroup(group)) => {
-                response.moving = self.pending_commit_lanes(tenant, group);
+                response.moving = self.lanes_with_pending_offset_commits(tenant, group);
                 Ok(())
             }
             Some(Ask::List(list)) => {
@@ -152,7 +152,12 @@ impl Transactions {
                 Ok(())
             }
             Some(Ask::Lingering(lingering)) => {
-                self.on_lingering_batch(tenant, request.producer.unwrap_or_default(), lingering, now);
+                self.on_batch_outside_transaction(
+                    tenant,
+                    request.producer.unwrap_or_default(),
+                    lingering,
+                    now,
+                );
                 Ok(())
             }
             None => Err(Refusal::WrongState),
@@ -166,17 +171,17 @@ impl Transactions {
         key: TransactionKey,
         request: &TransactionRequest,
         init: &Init,
-        now: Now,
+        now: CurrentTime,
     ) -> Result<TransactionProducer, Refusal> {
         let max_timeout_ms =
-            if init.max_timeout_ms == 0 { DEFAULT_MAX_TIMEOUT_MS } else { init.max_timeout_ms };
+            if init.max_timeout_ms == 0 { DEFAULT_MAX_TRANSACTION_TIMEOUT_MS } else { init.max_timeout_ms };
         if !(1..=max_timeout_ms).contains(&init.timeout_ms) {
             return Err(Refusal::TimeoutTooLong);
         }
         let mut next_producer = TransactionProducer { id: init.unused_producer, epoch: 0 };
         let existing_transaction = self.transactions_by_key.get(&key).cloned();
         if let Some(existing_transaction) = existing_transaction.clone() {
-            if !is_authorized(request, &existing_transaction) {
+            if !may_use_transactional_id(request, &existing_transaction) {
                 return Err(Refusal::NotOwner);
             }
             let is_previous_producer =
@@ -192,7 +197,13 @@ impl Transactions {
                 // The producer missed the response and is retrying.
                 _ if is_previous_producer && !existing_transaction.fences => return Ok(current_producer),
                 State::Open => {
-                    self.fence(key, existing_transaction, request.producer, FenceCause::Replaced, now);
+                    self.fence(
+                        key,
+                        existing_transaction,
+                        request.producer,
+                        FenceCause::ReplacedByNewProducer,
+                        now,
+                    );
                     return Err(Refusal::Ending);
                 }
                 State::Committing | State::Aborting => return Err(Refusal::Ending),
@@ -204,7 +215,7 @@ impl Transactions {
                 next_producer = TransactionProducer { epoch: current_producer.epoch + 1, ..current_producer };
             }
         } else {
-            self.evict_if_full(key.0, &request.principal);
+            self.evict_idle_id_if_full(key.0, &request.principal);
         }
         // If an administrator terminates another principal's transaction, leave the transactional id without an owner,
         // so that the original producer is not locked out.
@@ -237,7 +248,7 @@ impl Transactions {
             .filter(|existing| id(existing.producer) == id(request.producer))
         {
             None => Err(Refusal::UnknownProducer),
-            Some(existing) if !is_authorized(request, existing) => Err(Refusal::NotOwner),
+            Some(existing) if !may_use_transactional_id(request, existing) => Err(Refusal::NotOwner),
             Some(existing) if existing.producer != request.producer || existing.fences => {
                 Err(Refusal::Fenced)
             }
@@ -250,7 +261,7 @@ impl Transactions {
         key: TransactionKey,
         mut stored: StoredTransaction,
         add: &Add,
-        now: Now,
+        now: CurrentTime,
     ) -> Result<(), Refusal> {
         match stored.state() {
             State::Committing | State::Aborting => return Err(Refusal::Ending),
@@ -266,15 +277,17 @@ impl Transactions {
         stored.lanes.extend(&add.lanes);
         stored.lanes.sort_by_key(sort_key);
         stored.lanes.dedup();
-        add.positions.iter().for_each(|positions| merge_positions(&mut stored.positions, positions));
+        add.positions
+            .iter()
+            .for_each(|positions| merge_transaction_positions(&mut stored.positions, positions));
         let (mut total_bytes, mut tenant_bytes) = (0, 0);
         for ((tenant, _), (_, bytes)) in &self.open_transactions {
             total_bytes += *bytes;
             tenant_bytes += if *tenant == key.0 { *bytes } else { 0 };
         }
-        if stored.encoded_len() > MAX_ROW_BYTES
+        if stored.encoded_len() > MAX_TRANSACTION_ROW_BYTES
             || total_bytes > MAX_OPEN_TRANSACTION_BYTES
-            || tenant_bytes > MAX_TENANT_TRANSACTION_BYTES
+            || tenant_bytes > MAX_OPEN_TRANSACTION_BYTES_PER_TENANT
         {
             return Err(Refusal::TooMuch);
         }
@@ -287,7 +300,7 @@ impl Transactions {
         key: TransactionKey,
         mut stored: StoredTransaction,
         commit: bool,
-        now: Now,
+        now: CurrentTime,
     ) -> Result<(), Refusal> {
         match (stored.state(), commit) {
             (State::Open, _) => {
@@ -310,7 +323,7 @@ impl Transactions {
         mut stored: StoredTransaction,
         previous_producer: Option<TransactionProducer>,
         cause: FenceCause,
-        now: Now,
+        now: CurrentTime,
     ) {
         let current_producer = stored.producer.unwrap_or_default();
         self.fenced_producers.push(FencedProducer { key: key.clone(), producer: current_producer, cause });
@@ -324,12 +337,12 @@ impl Transactions {
     /// Handles a report of a batch that arrived after its transaction's commit or abort marker, and would therefore
     /// block the lane's readers forever. The batch is aborted only when it is reported a second time, because the first
     /// report may have been made just before the marker was written.
-    fn on_lingering_batch(
+    fn on_batch_outside_transaction(
         &mut self,
         tenant: TenantId,
         producer: TransactionProducer,
         lingering: &Lingering,
-        now: Now,
+        now: CurrentTime,
     ) {
         let Some(lane) = lingering.lane else { return };
         let has_same_producer = |stored: &&StoredTransaction| {
@@ -344,21 +357,21 @@ impl Transactions {
             return;
         }
         let batch_key = (producer.id, lane.stream_id, lane.partition, lingering.first);
-        if !self.lingering_batches.remove(&batch_key) {
-            if self.lingering_batches.len() >= MAX_LINGERING_BATCHES {
-                self.lingering_batches.pop_first();
+        if !self.batches_outside_transactions.remove(&batch_key) {
+            if self.batches_outside_transactions.len() >= MAX_BATCHES_OUTSIDE_TRANSACTIONS {
+                self.batches_outside_transactions.pop_first();
             }
-            self.lingering_batches.insert(batch_key);
+            self.batches_outside_transactions.insert(batch_key);
             return;
         }
         let Some(mut stored) = existing_transaction else {
             self.fenced_producers.push(FencedProducer {
                 key: (tenant, String::new()),
                 producer,
-                cause: FenceCause::Lingering,
+                cause: FenceCause::BatchOutsideTransaction,
             });
             let (producer, state) = (Some(producer), State::Aborting.into());
-            self.orphan_aborts.push(StoredTransaction {
+            self.orphan_transactions_to_abort.push(StoredTransaction {
                 producer,
                 state,
                 lanes: vec![lane],
@@ -371,7 +384,13 @@ impl Transactions {
         }
         stored.lanes.push(lane);
         let previous_producer = if stored.fences { stored.before } else { stored.producer };
-        self.fence((tenant, stored.id.clone()), stored, previous_producer, FenceCause::Lingering, now);
+        self.fence(
+            (tenant, stored.id.clone()),
+            stored,
+            previous_producer,
+            FenceCause::BatchOutsideTransaction,
+            now,
+        );
     }
 
     fn tenant_transactions(&self, tenant: TenantId) -> impl Iterator<Item = &StoredTransaction> {
@@ -379,7 +398,7 @@ impl Transactions {
         entries.take_while(move |((key_tenant, _), _)| *key_tenant == tenant).map(|(_, stored)| stored)
     }
 
-    fn pending_commit_lanes(&self, tenant: TenantId, group: &str) -> Vec<v1::Lane> {
+    fn lanes_with_pending_offset_commits(&self, tenant: TenantId, group: &str) -> Vec<v1::Lane> {
         let keys = self
             .open_transactions
             .keys()
@@ -399,7 +418,7 @@ impl Transactions {
             [] => self.tenant_transactions(tenant).collect(),
             ids => ids.iter().filter_map(|id| self.transactions_by_key.get(&(tenant, id.clone()))).collect(),
         };
-        transactions.retain(|stored| is_authorized(request, stored));
+        transactions.retain(|stored| may_use_transactional_id(request, stored));
         transactions.sort_by_key(|stored| {
             !matches!(stored.state(), State::Open | State::Committing | State::Aborting)
         });
@@ -422,7 +441,7 @@ impl Transactions {
     }
 
     /// Aborts timed-out transactions and deletes expired ids.
-    pub fn tick(&mut self, now: Now) {
+    pub fn tick(&mut self, now: CurrentTime) {
         let timed_out_keys = self
             .open_transactions
             .iter()
@@ -452,11 +471,13 @@ impl Transactions {
             .filter_map(|(key, is_claimed)| (!std::mem::replace(is_claimed, true)).then_some(key));
         let decided_transactions = newly_decided_keys
             .filter_map(|key| Some((Some(key.clone()), self.transactions_by_key.get(key)?.clone())));
-        decided_transactions.chain(self.orphan_aborts.drain(..).map(|orphan| (None, orphan))).collect()
+        decided_transactions
+            .chain(self.orphan_transactions_to_abort.drain(..).map(|orphan| (None, orphan)))
+            .collect()
     }
 
     /// Records that all lanes and groups of a transaction have applied its decision.
-    pub fn on_completed(&mut self, key: TransactionKey, now: Now) {
+    pub fn on_completed(&mut self, key: TransactionKey, now: CurrentTime) {
         let Some(mut stored) = self.transactions_by_key.get(&key).filter(|_| self.is_ending(&key)).cloned()
         else {
             return;
@@ -467,8 +488,8 @@ impl Transactions {
     }
 
     /// Returns the rows that have changed since the last call, to be written to the log.
-    pub fn take_rows(&mut self) -> Vec<StateRow> {
-        std::mem::take(&mut self.pending_rows)
+    pub fn take_unwritten_rows(&mut self) -> Vec<StateRow> {
+        std::mem::take(&mut self.unwritten_rows)
     }
 
     /// Returns the producers that were fenced since the last call.
@@ -478,7 +499,7 @@ impl Transactions {
 
     /// Evicts an idle transactional id if the tenant is at its limit. Prefers the principal's own oldest id, so that
     /// one principal cannot evict all ids of the others.
-    fn evict_if_full(&mut self, tenant: TenantId, principal: &str) {
+    fn evict_idle_id_if_full(&mut self, tenant: TenantId, principal: &str) {
         let Some(ids) =
             self.idle_transactional_ids.get(&tenant).filter(|ids| ids.len() >= MAX_IDLE_TRANSACTIONAL_IDS)
         else {
@@ -495,19 +516,20 @@ impl Transactions {
     }
 
     fn delete(&mut self, key: &TransactionKey) {
-        self.remove(key);
-        self.pending_rows.push(StateRow { key: row_key(key).into(), value: Bytes::new() });
+        self.remove_from_indexes(key);
+        self.unwritten_rows.push(StateRow { key: transaction_row_key(key).into(), value: Bytes::new() });
     }
 
-    fn update(&mut self, key: TransactionKey, mut stored: StoredTransaction, now: Now) {
+    fn update(&mut self, key: TransactionKey, mut stored: StoredTransaction, now: CurrentTime) {
         stored.changed_ms = now.wall_time.0;
-        self.pending_rows.push(encode_row(row_key(&key), &stored));
+        self.unwritten_rows.push(encode_row(transaction_row_key(&key), &stored));
         self.insert(key, stored, now);
     }
 
-    fn insert(&mut self, key: TransactionKey, stored: StoredTransaction, now: Now) {
-        let deadline =
-            self.remove(&key).unwrap_or(now.instant + Duration::from_millis(stored.timeout_ms.into()));
+    fn insert(&mut self, key: TransactionKey, stored: StoredTransaction, now: CurrentTime) {
+        let deadline = self
+            .remove_from_indexes(&key)
+            .unwrap_or(now.instant + Duration::from_millis(stored.timeout_ms.into()));
         match stored.state() {
             State::Open => drop(self.open_transactions.insert(key.clone(), (deadline, stored.encoded_len()))),
             State::Committing | State::Aborting => drop(self.ending_transactions.insert(key.clone(), false)),
@@ -522,7 +544,7 @@ impl Transactions {
     }
 
     /// Removes an id from all indexes. Returns the deadline of its open transaction, if any.
-    fn remove(&mut self, key: &TransactionKey) -> Option<Instant> {
+    fn remove_from_indexes(&mut self, key: &TransactionKey) -> Option<Instant> {
         if let (Some(existing), Some(idle)) =
             (self.transactions_by_key.remove(key), self.idle_transactional_ids.get_mut(&key.0))
         {
@@ -533,22 +555,25 @@ impl Transactions {
     }
 }
 
-fn row_key((tenant, id): &TransactionKey) -> Vec<u8> {
+fn transaction_row_key((tenant, id): &TransactionKey) -> Vec<u8> {
     [&TRANSACTION_KEY_PREFIX[..], &tenant.0.to_be_bytes(), id.as_bytes()].concat()
 }
 
-fn is_authorized(request: &TransactionRequest, stored: &StoredTransaction) -> bool {
+fn may_use_transactional_id(request: &TransactionRequest, stored: &StoredTransaction) -> bool {
     request.is_privileged || stored.owner.is_empty() || stored.owner == request.principal
 }
 
-fn begin_transaction(stored: &mut StoredTransaction, now: Now) {
+fn begin_transaction(stored: &mut StoredTransaction, now: CurrentTime) {
     stored.set_state(State::Open);
     (stored.number, stored.began_ms) = (stored.number.checked_add(1).unwrap_or(1), now.wall_time.0);
 }
 
 /// Merges a consumer group's `new_positions` into the positions that a transaction will commit. A new position replaces
 /// any earlier position for the same lane.
-fn merge_positions(merged: &mut Vec<v1::TransactionPositions>, new_positions: &v1::TransactionPositions) {
+fn merge_transaction_positions(
+    merged: &mut Vec<v1::TransactionPositions>,
+    new_positions: &v1::TransactionPositions,
+) {
     let stream =
         |entry: &v1::TransactionPositions| entry.lanes.first().and_then(|first| Some(first.lane?.stream_id));
     match merged

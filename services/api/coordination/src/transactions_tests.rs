@@ -8,9 +8,9 @@ const TENANT: TenantId = TenantId(3);
 const TRANSACTION_TIMEOUT_MS: u32 = 60_000;
 
 struct TestCoordinator {
-    transactions: Transactions,
+    transactions: TransactionTable,
     log: BTreeMap<Bytes, Bytes>,
-    now: Now,
+    now: CurrentTime,
     last_producer_id: i64,
 }
 
@@ -36,12 +36,12 @@ fn add_lane_request(partition: u32) -> Ask {
 
 impl TestCoordinator {
     fn new() -> Self {
-        let now = Now { instant: Instant::now(), wall_time: Timestamp(1_000) };
-        Self { transactions: Transactions::default(), log: BTreeMap::new(), now, last_producer_id: 0 }
+        let now = CurrentTime { instant: Instant::now(), wall_time: Timestamp(1_000) };
+        Self { transactions: TransactionTable::default(), log: BTreeMap::new(), now, last_producer_id: 0 }
     }
 
     fn persist(&mut self) {
-        self.log.extend(self.transactions.take_rows().into_iter().map(|row| (row.key, row.value)));
+        self.log.extend(self.transactions.take_unwritten_rows().into_iter().map(|row| (row.key, row.value)));
     }
 
     fn request_as(
@@ -93,7 +93,7 @@ impl TestCoordinator {
     }
 
     fn advance(&mut self, millis: u64) {
-        self.now = Now {
+        self.now = CurrentTime {
             instant: self.now.instant + Duration::from_millis(millis),
             wall_time: Timestamp(self.now.wall_time.0 + millis),
         };
@@ -102,7 +102,7 @@ impl TestCoordinator {
     }
 
     fn fail_over(&mut self) {
-        self.transactions = Transactions::default();
+        self.transactions = TransactionTable::default();
         for (key, value) in self.log.clone() {
             self.transactions.restore_row(&StateRow { key, value }, self.now);
         }
@@ -180,7 +180,11 @@ fn new_producer_fences_old_one_and_aborts_its_transaction() {
     assert_eq!(coordinator.init_producer(None), Err(Refusal::Ending));
     assert_eq!(
         coordinator.transactions.take_fenced_producers(),
-        [FencedProducer { key: transaction_key(), producer: old_producer, cause: FenceCause::Replaced }]
+        [FencedProducer {
+            key: transaction_key(),
+            producer: old_producer,
+            cause: FenceCause::ReplacedByNewProducer
+        }]
     );
     assert_eq!(coordinator.request(old_producer, Ask::Commit(true)), Refusal::Fenced);
     let ended_transaction = coordinator.complete_decided_transaction();
@@ -260,7 +264,7 @@ fn enforces_owner_and_rotates_producer_before_epoch_overflow() {
         .take_while(|producer| producer.id == first_producer.id);
     assert_eq!(epochs.last().unwrap().epoch, i32::from(i16::MAX) - 1);
     let overlong_timeout_init =
-        Init { timeout_ms: DEFAULT_MAX_TIMEOUT_MS + 1, unused_producer: 1, max_timeout_ms: 0 };
+        Init { timeout_ms: DEFAULT_MAX_TRANSACTION_TIMEOUT_MS + 1, unused_producer: 1, max_timeout_ms: 0 };
     assert_eq!(
         coordinator.request_as("root", None, Ask::Init(overlong_timeout_init)).refusal(),
         Refusal::TimeoutTooLong
@@ -300,7 +304,10 @@ fn aborts_lingering_batch_on_second_report() {
         .collect();
     assert_eq!(
         fenced_producers,
-        [(producer, FenceCause::Lingering), (unknown_producer, FenceCause::Lingering)]
+        [
+            (producer, FenceCause::BatchOutsideTransaction),
+            (unknown_producer, FenceCause::BatchOutsideTransaction)
+        ]
     );
 }
 
@@ -308,9 +315,9 @@ fn aborts_lingering_batch_on_second_report() {
 fn releases_id_for_admin_or_invalid_owner() {
     let mut coordinator = TestCoordinator::new();
     coordinator.init_producer(None).unwrap();
-    coordinator.transactions.release_if_owner_invalid(&transaction_key(), |owner| owner == "me");
+    coordinator.transactions.release_id_if_owner_invalid(&transaction_key(), |owner| owner == "me");
     assert_eq!(coordinator.init_as("you", None), Err(Refusal::NotOwner));
-    coordinator.transactions.release_if_owner_invalid(&transaction_key(), |_| false);
+    coordinator.transactions.release_id_if_owner_invalid(&transaction_key(), |_| false);
     coordinator.init_as("you", None).unwrap();
     assert_eq!(coordinator.init_producer(None), Err(Refusal::NotOwner));
     coordinator.init_as("root", None).unwrap();

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use meridian_metadata::catalog::FeatureLevel;
-use meridian_metadata::catalog::{CatalogError, Change, Command, Outcome};
+use meridian_metadata::catalog::{CatalogChange, CatalogError, Command, CommandOutcome};
 use meridian_types::NodeId;
 use meridian_wire::{ApiError, Reason};
 use tokio::time::Instant;
@@ -17,22 +17,22 @@ use meridian_transport::metrics::QuotaLabel;
 /// failure.
 pub const CATALOG_PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a change waits for nodes to confirm it, if the request has no `timeout_ms`.
-pub const DEFAULT_PROPAGATION_TIMEOUT: Duration = Duration::from_secs(3);
+pub const DEFAULT_NODE_CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(3);
 /// Minimum time to wait for nodes to confirm a catalog change, even if the proposal itself was slow. An earlier gRPC
 /// deadline of the call takes precedence.
-const MIN_PROPAGATION_TIMEOUT: Duration = Duration::from_secs(1);
+const MIN_NODE_CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Gateway {
     /// Changes the catalog, and waits until all reachable nodes have applied the change.
     ///
     /// # Errors
     /// Fails if the catalog rejects the change or has no reachable leader.
-    pub async fn commit_change(&self, change: Change) -> Result<Outcome, ApiError> {
+    pub async fn commit_change(&self, change: CatalogChange) -> Result<CommandOutcome, ApiError> {
         Ok(self
-            .commit_change_with_limits(
+            .commit_change_with_deadlines(
                 change,
                 CATALOG_PROPOSE_TIMEOUT,
-                Instant::now() + DEFAULT_PROPAGATION_TIMEOUT,
+                Instant::now() + DEFAULT_NODE_CONFIRMATION_TIMEOUT,
             )
             .await?
             .0)
@@ -44,18 +44,18 @@ impl Gateway {
     ///
     /// # Errors
     /// The same as for [`Gateway::commit_change`].
-    pub async fn commit_change_with_limits(
+    pub async fn commit_change_with_deadlines(
         &self,
-        change: Change,
+        change: CatalogChange,
         timeout: Duration,
         confirm_deadline: Instant,
-    ) -> Result<(Outcome, BTreeSet<NodeId>), ApiError> {
+    ) -> Result<(CommandOutcome, BTreeSet<NodeId>), ApiError> {
         let catalog = self.catalog();
         let nodes_before_change: BTreeSet<NodeId> = catalog.state().nodes().map(|node| node.id).collect();
         let may_add_lanes = change.may_add_partitions();
-        let (outcome, entry_count) = self.propose_with_entry_count(change, timeout).await?;
+        let (outcome, entry_count) = self.propose_returning_entry_count(change, timeout).await?;
         let committed_at = Instant::now();
-        let confirm_deadline = confirm_deadline.max(committed_at + MIN_PROPAGATION_TIMEOUT);
+        let confirm_deadline = confirm_deadline.max(committed_at + MIN_NODE_CONFIRMATION_TIMEOUT);
         let confirm_deadline =
             self.call_deadline().map_or(confirm_deadline, |deadline| deadline.min(confirm_deadline));
         // Do not wait for a node that this change adds (not serving yet) or removes (no longer replicating).
@@ -71,7 +71,8 @@ impl Gateway {
         if may_add_lanes && !unconfirmed_nodes.is_empty() {
             // Wait for the catalog's read leases to expire. Until then, a node behind a new network partition trusts
             // its old catalog, and reports the added stream partitions as not found.
-            tokio::time::sleep_until(confirm_deadline.min(committed_at + catalog.lease_duration())).await;
+            tokio::time::sleep_until(confirm_deadline.min(committed_at + catalog.read_lease_duration()))
+                .await;
         }
         Ok((outcome, unconfirmed_nodes))
     }
@@ -80,15 +81,15 @@ impl Gateway {
     ///
     /// # Errors
     /// Fails if the catalog rejects the change or has no reachable leader.
-    pub async fn propose_change(&self, change: Change) -> Result<Outcome, ApiError> {
-        Ok(self.propose_with_entry_count(change, CATALOG_PROPOSE_TIMEOUT).await?.0)
+    pub async fn propose_change(&self, change: CatalogChange) -> Result<CommandOutcome, ApiError> {
+        Ok(self.propose_returning_entry_count(change, CATALOG_PROPOSE_TIMEOUT).await?.0)
     }
 
-    async fn propose_with_entry_count(
+    async fn propose_returning_entry_count(
         &self,
-        change: Change,
+        change: CatalogChange,
         timeout: Duration,
-    ) -> Result<(Outcome, u64), ApiError> {
+    ) -> Result<(CommandOutcome, u64), ApiError> {
         let command = Command::new(self.clock().now(), change);
         match Box::pin(self.catalog().propose_with_index(command, timeout)).await {
             Ok((reply, entry_count)) => {
@@ -143,14 +144,14 @@ impl Gateway {
             if next_level > level.number() {
                 return Ok(());
             }
-            if let Some(node) = state.all_nodes().find(|node| !node.supports_level(level)) {
+            if let Some(node) = state.nodes_and_witnesses().find(|node| !node.supports_feature_level(level)) {
                 let message = format!(
                     "node {} runs a release that does not support this feature; upgrade the node",
                     node.id
                 );
                 return Err(ApiError::new(Reason::CatalogRefused, message));
             }
-            self.propose_change(Change::RaiseFeatureLevel(next_level)).await?;
+            self.propose_change(CatalogChange::RaiseFeatureLevel(next_level)).await?;
         }
     }
 

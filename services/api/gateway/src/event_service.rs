@@ -10,17 +10,19 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::gateway::Gateway;
 use crate::publish::batch_stream::serve_batch_stream;
-use crate::publish::events::MAX_UNBUDGETED_DECODE_BYTES;
+use crate::publish::events::MAX_DECODED_BYTES_WITHOUT_PERMIT;
 use crate::publish::events::publish_events;
-use crate::subscribe::latest::latest_cursor_and_transactions;
-use crate::subscribe::subscription::{DeliveryOrder, SubscriptionOutput, open, open_with_auto_credit};
-use meridian_transport::exchange::ResetHandle;
+use crate::subscribe::latest::latest_cursor_and_blocking_offsets;
+use crate::subscribe::subscription::{
+    DeliveryOrder, SubscriptionOutput, open_auto_credit_subscription, open_subscription,
+};
+use meridian_transport::exchange::CallResetHandle;
 use meridian_transport::request_messages::{RequestMessages, RequestStream};
-use meridian_transport::response_body::{ResponseMemory, ResponseMessages};
-use meridian_transport::response_stream::{append_final_status, reset_unless_read, response_stream};
+use meridian_transport::response_body::{ResponseMemoryReservation, ResponseMessages};
+use meridian_transport::response_stream::{append_final_status, reset_call_unless_read, response_stream};
 
 /// Maximum number of unread responses on a `PublishBatches` stream. No more batches are read at this limit.
-const MAX_UNREAD_RESPONSES: usize = 1024;
+const MAX_UNREAD_PUBLISH_RESPONSES: usize = 1024;
 
 /// Implements EventService.
 pub struct EventApi {
@@ -55,8 +57,8 @@ impl EventApi {
 
 type SubscribeResponseStream = Pin<Box<dyn Stream<Item = Result<v1::SubscribeResponse, Status>> + Send>>;
 
-fn reset_handle<T>(request: &Request<T>) -> Option<ResetHandle> {
-    request.extensions().get::<ResetHandle>().cloned()
+fn reset_handle_of_request<T>(request: &Request<T>) -> Option<CallResetHandle> {
+    request.extensions().get::<CallResetHandle>().cloned()
 }
 
 #[tonic::async_trait]
@@ -70,17 +72,17 @@ impl v1::event_service_server::EventService for EventApi {
         &self,
         request: Request<v1::PublishRequest>,
     ) -> Result<Response<v1::PublishResponse>, Status> {
-        let stream_reset_handle = reset_handle(&request);
+        let stream_reset_handle = reset_handle_of_request(&request);
         let message = RequestMessages::from_extensions(request.extensions()).pop_message();
         let message = message.map_err(|error| self.record_rejection(error))?;
         let next_keyless_partition = || self.round_robin_counter.fetch_add(1, Ordering::Relaxed);
         let publish_result = publish_events(&self.gateway, message, next_keyless_partition).await;
         let (body, permit) = publish_result.map_err(|error| self.record_rejection(error))?;
         let mut response = Response::new(body);
-        if permit.bytes() > MAX_UNBUDGETED_DECODE_BYTES {
+        if permit.bytes() > MAX_DECODED_BYTES_WITHOUT_PERMIT {
             let reset_if_unread =
-                reset_unless_read(2 * self.gateway.config().slow_reader_timeout, stream_reset_handle);
-            response.extensions_mut().insert(ResponseMemory::new(permit, reset_if_unread));
+                reset_call_unless_read(2 * self.gateway.config().slow_reader_timeout, stream_reset_handle);
+            response.extensions_mut().insert(ResponseMemoryReservation::new(permit, reset_if_unread));
         }
         Ok(response)
     }
@@ -91,8 +93,8 @@ impl v1::event_service_server::EventService for EventApi {
     ) -> Result<Response<Self::PublishBatchesStream>, Status> {
         self.gateway.check_ready().map_err(|error| self.record_rejection(error))?;
         let (sender, queued_responses, final_status) = response_stream(
-            MAX_UNREAD_RESPONSES,
-            reset_handle(&request),
+            MAX_UNREAD_PUBLISH_RESPONSES,
+            reset_handle_of_request(&request),
             self.gateway.config().slow_reader_timeout,
         );
         tokio::spawn(serve_batch_stream(self.gateway.clone(), RequestStream::new(request), sender));
@@ -103,9 +105,13 @@ impl v1::event_service_server::EventService for EventApi {
         &self,
         request: Request<v1::InitProducerRequest>,
     ) -> Result<Response<v1::InitProducerResponse>, Status> {
-        let admission = self.gateway.admit_tenant(&request.get_ref().tenant);
+        let admission = self.gateway.authorize_tenant(&request.get_ref().tenant);
         admission.and_then(|_| self.gateway.check_ready()).map_err(|error| self.record_rejection(error))?;
-        let id = self.gateway.producer_ids().allocate_id().map_err(|error| self.record_rejection(error))?;
+        let id = self
+            .gateway
+            .producer_id_allocator()
+            .allocate_id()
+            .map_err(|error| self.record_rejection(error))?;
         Ok(Response::new(v1::InitProducerResponse { id: id.0, epoch: 0 }))
     }
 
@@ -113,9 +119,9 @@ impl v1::event_service_server::EventService for EventApi {
         &self,
         request: Request<Streaming<v1::SubscribeRequest>>,
     ) -> Result<Response<SubscribeResponseStream>, Status> {
-        let stream_reset_handle = reset_handle(&request);
+        let stream_reset_handle = reset_handle_of_request(&request);
         self.subscription_response(
-            open(self.gateway.clone(), RequestStream::new(request), stream_reset_handle).await,
+            open_subscription(self.gateway.clone(), RequestStream::new(request), stream_reset_handle).await,
         )
     }
 
@@ -123,9 +129,9 @@ impl v1::event_service_server::EventService for EventApi {
         &self,
         request: Request<v1::SubscribeStart>,
     ) -> Result<Response<SubscribeResponseStream>, Status> {
-        let stream_reset_handle = reset_handle(&request);
+        let stream_reset_handle = reset_handle_of_request(&request);
         self.subscription_response(
-            open_with_auto_credit(
+            open_auto_credit_subscription(
                 self.gateway.clone(),
                 request.into_inner(),
                 DeliveryOrder::ByKey,
@@ -142,8 +148,8 @@ impl v1::event_service_server::EventService for EventApi {
         let gateway = &self.gateway;
         let result = async {
             gateway.check_ready()?;
-            let row = gateway.stored_stream(request.get_ref().stream.as_ref(), 0).await?;
-            let (cursor, open_positions) = latest_cursor_and_transactions(gateway, &row).await?;
+            let row = gateway.resolve_locally_stored_stream(request.get_ref().stream.as_ref(), 0).await?;
+            let (cursor, open_positions) = latest_cursor_and_blocking_offsets(gateway, &row).await?;
             let open_positions = open_positions.into_iter().map(|(lane, first_offset)| v1::Position {
                 lane: Some(lane.into()),
                 offset: first_offset.0,
@@ -153,7 +159,7 @@ impl v1::event_service_server::EventService for EventApi {
                 stream_id: row.id.0,
                 partitions: row.settings.partitions,
                 cursor: cursor.to_bytes().into(),
-                confirmed: Some(gateway.host().local_origin().into()),
+                confirmed: Some(gateway.shard_host().local_origin().into()),
                 open_transactions: open_positions.collect(),
             })
         };

@@ -19,17 +19,17 @@ use crate::gateway::Gateway;
 use crate::gateway::caller::Authentication;
 use meridian_transport::call_limits::CallKind;
 use meridian_transport::connections::Connection;
-use meridian_transport::exchange::ResetHandle;
-use meridian_transport::metering::MeteringService;
-use meridian_transport::revocable_body::RevocableBody;
+use meridian_transport::exchange::CallResetHandle;
+use meridian_transport::metering::RequestLimitService;
+use meridian_transport::revocable_body::ResettableResponseBody;
 
 /// Connection-level headers and cookies, which are removed because the request may be forwarded to another node.
-const STRIPPED_HEADERS: [&str; 6] =
+const STRIPPED_REQUEST_HEADERS: [&str; 6] =
     ["connection", "keep-alive", "transfer-encoding", "upgrade", "host", "cookie"];
 
 /// Handles gRPC-Web requests from browsers.
 #[derive(Clone)]
-pub struct GrpcWebHandler(GrpcWebService<MeteringService<Routes>>);
+pub struct GrpcWebHandler(GrpcWebService<RequestLimitService<Routes>>);
 
 impl GrpcWebHandler {
     /// Wraps `routes` with metering and gRPC-Web translation.
@@ -54,9 +54,9 @@ impl GrpcWebHandler {
                  connect to the client listener",
             ));
         }
-        STRIPPED_HEADERS.into_iter().for_each(|name| drop(request.headers_mut().remove(name)));
+        STRIPPED_REQUEST_HEADERS.into_iter().for_each(|name| drop(request.headers_mut().remove(name)));
         *request.version_mut() = Version::HTTP_2;
-        let reset_handle = ResetHandle::default();
+        let reset_handle = CallResetHandle::default();
         let extensions = request.extensions_mut();
         extensions.insert(Connection::from_address(remote_addr));
         extensions.insert(reset_handle.clone());
@@ -64,7 +64,7 @@ impl GrpcWebHandler {
             extensions.insert(session);
         }
         let Ok(response) = self.0.clone().call(request).await;
-        response.map(|body| Body::new(RevocableBody::new(body, reset_handle)))
+        response.map(|body| Body::new(ResettableResponseBody::new(body, reset_handle)))
     }
 
     /// Encodes an error status as a gRPC-Web response.

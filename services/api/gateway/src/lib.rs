@@ -17,4 +17,4 @@ pub mod schemas;
 pub mod subscribe;
 pub mod system_events;
 
-pub use gateway::{Environment, Gateway, GatewayConfig};
+pub use gateway::{EnvironmentBadge, Gateway, GatewayConfig};

@@ -2,19 +2,23 @@
 
 use std::time::Duration;
 
-use meridian_enforcement::Schemas;
+use meridian_enforcement::KnownTenantSchemas;
 use meridian_types::TenantId;
 use meridian_wire::{ApiError, Reason};
 
 use crate::gateway::Gateway;
 
 /// Calls `inspect` with a tenant's current schemas.
-pub fn with_schemas<T>(gateway: &Gateway, tenant: TenantId, inspect: impl FnOnce(Schemas<'_>) -> T) -> T {
+pub fn with_schemas<T>(
+    gateway: &Gateway,
+    tenant: TenantId,
+    inspect: impl FnOnce(KnownTenantSchemas<'_>) -> T,
+) -> T {
     // In this order, a version cannot be missed while it moves from the mirrored schemas to the catalog.
-    let (mirrored, catalog) = (gateway.region().mirrored_schemas(), gateway.catalog().state());
-    inspect(Schemas {
-        catalog: catalog.schemas().tenant(tenant),
-        mirrored: mirrored.as_deref().map(|store| store.tenant(tenant)),
+    let (mirrored, catalog) = (gateway.region().mirrored_schema_store(), gateway.catalog().state());
+    inspect(KnownTenantSchemas {
+        catalog_schemas: catalog.schemas().tenant(tenant),
+        mirrored_schemas: mirrored.as_deref().map(|store| store.tenant(tenant)),
         cache: gateway.schema_cache(),
     })
 }
@@ -26,9 +30,10 @@ pub fn with_schemas<T>(gateway: &Gateway, tenant: TenantId, inspect: impl FnOnce
 pub async fn with_schemas_blocking<T: Send + 'static>(
     gateway: &Gateway,
     tenant: TenantId,
-    inspect: impl FnOnce(Schemas<'_>) -> T + Send + 'static,
+    inspect: impl FnOnce(KnownTenantSchemas<'_>) -> T + Send + 'static,
 ) -> Result<T, ApiError> {
-    let (permit, owned_gateway) = (gateway.schema_threads().clone().acquire_owned().await, gateway.clone());
+    let (permit, owned_gateway) =
+        (gateway.schema_thread_permits().clone().acquire_owned().await, gateway.clone());
     let task = tokio::task::spawn_blocking(move || {
         let _permit = permit;
         with_schemas(&owned_gateway, tenant, inspect)
@@ -42,8 +47,10 @@ pub async fn with_schemas_blocking<T: Send + 'static>(
 /// # Errors
 /// The retriable CATALOG_UNAVAILABLE. The node has then fetched the schemas that other reachable nodes have, so the
 /// caller should look again.
-pub async fn sync_schemas(gateway: &Gateway) -> Result<(), ApiError> {
-    let Err(cause) = Box::pin(gateway.catalog().fail_fast_barrier()).await else { return Ok(()) };
+pub async fn wait_for_latest_schemas(gateway: &Gateway) -> Result<(), ApiError> {
+    let Err(cause) = Box::pin(gateway.catalog().read_barrier_failing_on_outage()).await else {
+        return Ok(());
+    };
     Box::pin(gateway.region().fetch_schemas(&gateway.catalog().state())).await;
     let message = format!("this node may lack recent schemas, because the catalog is unavailable ({cause})");
     Err(ApiError::new(Reason::CatalogUnavailable, message).retry_after(Duration::from_secs(1)))

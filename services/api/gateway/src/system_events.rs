@@ -9,7 +9,7 @@ use meridian_wire::ApiError;
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
-use crate::publish::batch::{AckPolicy, BatchSource, batch_error, publish_error};
+use crate::publish::batch::{AckPolicy, BatchSource, batch_error_to_api, publish_error_to_api};
 use crate::publish::durability::FramePosition;
 use crate::publish::limits::batch_limits;
 
@@ -23,16 +23,21 @@ pub async fn publish_system_events(
     events: Vec<Event>,
     timeout: Duration,
 ) -> Result<FramePosition, ApiError> {
-    let mut batch =
-        BatchBuilder::new(Codec::None).with_limits(batch_limits(gateway, stream, BatchSource::Client(None)));
+    let mut batch = BatchBuilder::new(Codec::None).with_limits(batch_limits(
+        gateway,
+        stream,
+        BatchSource::MeridianClient(None),
+    ));
     for event in events {
-        batch.push(&event).map_err(batch_error)?;
+        batch.push(&event).map_err(batch_error_to_api)?;
     }
-    let batch = batch.build().map_err(batch_error)?;
+    let batch = batch.build().map_err(batch_error_to_api)?;
     let ack_policy = AckPolicy { min_regions: 1, deadline: Instant::now() + timeout };
-    let mut queued =
-        gateway.enqueue(gateway.check_internal_batch(stream, Partition(0), batch, ack_policy)?).await?;
-    let ack = gateway.wait_for_ack(&mut queued).await?.map_err(|reject| publish_error(reject.into()))?;
-    gateway.finish_acknowledged(&queued, Ok(ack)).await?;
+    let mut queued = gateway
+        .enqueue_batch(gateway.validate_internal_batch(stream, Partition(0), batch, ack_policy)?)
+        .await?;
+    let ack =
+        gateway.wait_for_ack(&mut queued).await?.map_err(|reject| publish_error_to_api(reject.into()))?;
+    gateway.finish_acknowledged_publish(&queued, Ok(ack)).await?;
     Ok(gateway.frame_position(&ack))
 }

@@ -5,23 +5,23 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _};
 use meridian_coordination::compaction::CompactionPlan;
-use meridian_region::Route;
+use meridian_region::LeaderLocation;
 use meridian_storage::StateRow;
 use meridian_types::ShardId;
 use meridian_wire::ApiError;
 use tokio::time::MissedTickBehavior;
 
 use super::errors::{commit_error_to_api, not_leader_error};
-use super::lookup::wait_applied;
+use super::lookup::wait_until_commits_applied;
 use crate::manager::GroupManager;
 use meridian_reads::state_rows::StateRowQuery;
 
 /// Interval at which the shards that this node leads are checked for group rows to compact.
 const COMPACTION_SCAN_INTERVAL: Duration = Duration::from_secs(3600);
 /// Rows that are read and rewritten per step. Other writers to the shard wait for at most one step.
-const ROWS_PER_PAGE: usize = 500;
+const ROWS_PER_COMPACTION_STEP: usize = 500;
 /// Maximum number of deleted groups that are looked up concurrently in the logs of other regions and incarnations.
-const MAX_CONCURRENT_LOOKUPS: usize = 16;
+const MAX_CONCURRENT_GROUP_LOOKUPS: usize = 16;
 
 /// Periodically compacts the group state of the shards that this node leads. Never returns.
 pub async fn run_group_compaction(manager: GroupManager) {
@@ -29,8 +29,8 @@ pub async fn run_group_compaction(manager: GroupManager) {
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticker.tick().await;
-        let local_origin = manager.host().local_origin();
-        for shard in manager.host().all_shards() {
+        let local_origin = manager.shard_host().local_origin();
+        for shard in manager.shard_host().all_shards() {
             if shard.id.origin != local_origin || shard.progress().leader_epoch.is_none() {
                 continue;
             }
@@ -42,10 +42,12 @@ pub async fn run_group_compaction(manager: GroupManager) {
 }
 
 async fn compact_group_rows(manager: &GroupManager, shard: ShardId) -> Result<(), ApiError> {
-    let Route::Local(leader) = manager.region().route(shard) else { return Err(not_leader_error()) };
-    wait_applied(&leader).await?;
+    let LeaderLocation::Local(leader) = manager.region().leader_location(shard) else {
+        return Err(not_leader_error());
+    };
+    wait_until_commits_applied(&leader).await?;
     // Rows written after this point survive the compaction.
-    let cutoff_seq = leader.progress().applied;
+    let cutoff_seq = leader.progress().applied_seq;
     let compaction_plan = plan_compaction(manager, shard).await?;
     if !compaction_plan.should_compact() {
         return Ok(());
@@ -55,8 +57,8 @@ async fn compact_group_rows(manager: &GroupManager, shard: ShardId) -> Result<()
     let mut after_key = None;
     loop {
         let rewrite = writer.begin_rewrite();
-        rewrite.wait_until_readable().await.map_err(commit_error_to_api)?;
-        wait_applied(&leader).await?;
+        rewrite.wait_for_earlier_writes().await.map_err(commit_error_to_api)?;
+        wait_until_commits_applied(&leader).await?;
         let mut rows = read_row_page(manager, shard, after_key).await?;
         after_key = next_page_key(&rows);
         rows.retain(|row| compaction_plan.retains(row));
@@ -76,17 +78,18 @@ async fn plan_compaction(manager: &GroupManager, shard: ShardId) -> Result<Compa
         (manager.catalog().state(), CompactionPlan::default(), None);
     loop {
         let rows = read_row_page(manager, shard, after).await?;
-        rows.iter().for_each(|row| compaction_plan.add(row, |stream| state.is_deleted(stream)));
+        rows.iter().for_each(|row| compaction_plan.add_row(row, |stream| state.is_stream_deleted(stream)));
         after = next_page_key(&rows);
         if after.is_none() {
             break;
         }
     }
     let lookups = futures::stream::iter(compaction_plan.deleted_groups()).map(|id| async move {
-        let exists_elsewhere = manager.is_in_other_logs(&id).await?;
+        let exists_elsewhere = manager.exists_in_other_origins(&id).await?;
         Ok::<_, ApiError>((!exists_elsewhere).then_some(id))
     });
-    let removable_groups: Vec<_> = lookups.buffer_unordered(MAX_CONCURRENT_LOOKUPS).try_collect().await?;
+    let removable_groups: Vec<_> =
+        lookups.buffer_unordered(MAX_CONCURRENT_GROUP_LOOKUPS).try_collect().await?;
     removable_groups.iter().flatten().for_each(|id| compaction_plan.drop_tombstone(id));
     Ok(compaction_plan)
 }
@@ -97,12 +100,13 @@ async fn read_row_page(
     shard: ShardId,
     after_key: Option<Vec<u8>>,
 ) -> Result<Vec<StateRow>, ApiError> {
-    let query = StateRowQuery { key_prefix: Vec::new(), after_key, max_rows_per_shard: ROWS_PER_PAGE };
+    let query =
+        StateRowQuery { key_prefix: Vec::new(), after_key, max_rows_per_shard: ROWS_PER_COMPACTION_STEP };
     let rows = manager.reads().read_local_rows(vec![shard], query).await?;
     Ok(rows.into_iter().flat_map(|(_, rows)| rows).collect())
 }
 
 /// Returns the key after which the next page starts, or `None` if `rows` is the last page.
 fn next_page_key(rows: &[StateRow]) -> Option<Vec<u8>> {
-    rows.last().filter(|_| rows.len() == ROWS_PER_PAGE).map(|row| row.key.to_vec())
+    rows.last().filter(|_| rows.len() == ROWS_PER_COMPACTION_STEP).map(|row| row.key.to_vec())
 }

@@ -15,11 +15,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use meridian_coordination::group::{Group, GroupClocks, Heartbeat, Now};
+use meridian_coordination::group::{CurrentTime, Group, Heartbeat, TimeAndPartitionHlcs};
 use meridian_coordination::queue::Queue;
-use meridian_coordination::queue_settings::{Settings, resolve_settings, saturating_millis};
+use meridian_coordination::queue_settings::{QueueSettings, resolve_queue_settings, saturating_millis};
 use meridian_coordination::stored::GroupId;
-use meridian_region::Route;
+use meridian_region::LeaderLocation;
 use meridian_shard::ShardHandle;
 use meridian_types::{Cursor, Hlc, Partition, ShardId, StreamName};
 use meridian_wire::{ApiError, Reason, v1};
@@ -28,15 +28,15 @@ use v1::ask_group_request::Ask;
 use v1::ask_group_response::Answer;
 
 use super::errors::{
-    CLIENT_RETRY_DELAY, commit_error_to_api, group_not_found, invalid_argument, not_a_queue_error,
+    CLIENT_RETRY_DELAY, commit_error_to_api, group_not_found_error, invalid_argument, not_a_queue_error,
     not_consumer_group_error, not_leader_error,
 };
-use super::lookup::wait_applied;
+use super::lookup::wait_until_commits_applied;
 use super::queue::handle::QueueHandle;
 use super::routing::DELETED_TERM_KEY;
-use crate::kafka_membership::read_or_replace_membership;
+use crate::kafka_membership::read_or_replace_kafka_membership;
 use crate::manager::GroupManager;
-use crate::queue::load::restore_queue;
+use crate::queue::load::load_queue_from_log;
 use crate::runtime::coordinator::{ActiveRegion, Coordinator, GroupCell, GroupState, QueueState};
 use crate::runtime::row_writer::{CommitError, WriteTicket};
 
@@ -44,10 +44,10 @@ use crate::runtime::row_writer::{CommitError, WriteTicket};
 const MAX_GROUP_MEMBERS: usize = 1000;
 /// The maximum duration of a long poll for a global group. It is short because the coordinator checks the group's
 /// status in other regions only between polls.
-const MAX_GLOBAL_POLL_WAIT: Duration = Duration::from_secs(1);
+const MAX_GLOBAL_GROUP_POLL_WAIT: Duration = Duration::from_secs(1);
 
 /// The context of one request to a group on its coordinator.
-struct GroupCall<'a> {
+struct GroupRequestContext<'a> {
     manager: &'a GroupManager,
     coordinator: Arc<Coordinator>,
     group_cell: Arc<GroupCell>,
@@ -63,11 +63,11 @@ enum HeartbeatOutcome {
     /// This region is on standby, because the group is active in the named region. Also returned, with an empty name,
     /// when a member leaves a group that does not exist.
     Standby(String),
-    /// The group is active in this region. `is_new` is set if the member has just joined.
-    Active { is_new: bool, is_global: bool },
+    /// The group is active in this region. `is_new_member` is set if the member has just joined.
+    Active { is_new_member: bool, is_global: bool },
 }
 
-fn active_elsewhere_error(region: &str) -> ApiError {
+fn active_in_other_region_error(region: &str) -> ApiError {
     let message = format!(
         "the group or queue is active in region {region}: send the request to that region (in the CLI, use \
          --region {region})"
@@ -76,20 +76,20 @@ fn active_elsewhere_error(region: &str) -> ApiError {
 }
 
 impl GroupManager {
-    pub(crate) fn now(&self) -> Now {
-        Now { instant: Instant::now(), wall_time: self.clock().now() }
+    pub(crate) fn now(&self) -> CurrentTime {
+        CurrentTime { instant: Instant::now(), wall_time: self.clock().now() }
     }
 
     /// Handles a request as the group's coordinator.
     ///
     /// # Errors
     /// NOT_LEADER if another node is the coordinator.
-    pub(crate) async fn coordinate(
+    pub(crate) async fn handle_as_coordinator(
         &self,
         id: GroupId,
         request: v1::AskGroupRequest,
     ) -> Result<Answer, ApiError> {
-        let Route::Local(leader) = self.region().route(self.shard_of_group(&id)) else {
+        let LeaderLocation::Local(leader) = self.region().leader_location(self.shard_of_group(&id)) else {
             return Err(not_leader_error());
         };
         let coordinator = self.coordinators().for_shard(&leader).ok_or_else(not_leader_error)?;
@@ -101,18 +101,18 @@ impl GroupManager {
             return Err(commit_error_to_api(CommitError::TimedOut));
         }
         if let Some(Ask::Transaction(call)) = &request.ask {
-            return Box::pin(self.coordinate_transactions(&coordinator, id.tenant, call))
+            return Box::pin(self.handle_transaction_request(&coordinator, id.tenant, call))
                 .await
                 .map(Answer::Transaction);
         }
         if let Some(Ask::KafkaMembership(request)) = &request.ask {
-            return Box::pin(read_or_replace_membership(self, &coordinator, &id, request))
+            return Box::pin(read_or_replace_kafka_membership(self, &coordinator, &id, request))
                 .await
                 .map(Answer::KafkaMembership);
         }
         if matches!(&request.ask, Some(Ask::Heartbeat(heartbeat_request)) if heartbeat_request.generation == 0 && !heartbeat_request.leaves)
         {
-            coordinator.memory_budget.check_group_capacity()?;
+            coordinator.memory_budget.check_room_for_group()?;
         }
         let state = self.catalog().state();
         let stream_name = state.stream(id.stream).ok_or_else(|| {
@@ -131,7 +131,7 @@ impl GroupManager {
         let (group_cell, partition_count) = (coordinator.group_cell(&id), stream_name.settings.partitions);
         let (stream_name, previous_partition_counts) =
             (stream_name.name.clone(), stream_name.past_partition_counts.clone());
-        let call = GroupCall {
+        let call = GroupRequestContext {
             manager: self,
             coordinator,
             group_cell,
@@ -143,27 +143,27 @@ impl GroupManager {
         };
         call.group_cell.state.get_or_try_init(|| call.load_group_state(&leader)).await?;
         // A leaving member neither waits for unreachable regions nor triggers a takeover.
-        if !is_leaving && !call.renew_standby(request.works_in)? {
+        if !is_leaving && !call.restart_takeover_timeout(request.works_in)? {
             call.check_failover(is_read_only).await?;
         }
         let operation = request.ask.ok_or_else(|| {
             ApiError::new(Reason::InvalidArgument, "the request does not specify an operation")
         })?;
-        Box::pin(call.inherit_settings(&operation)).await?;
+        Box::pin(call.inherit_from_deleted_stream(&operation)).await?;
         match &operation {
             Ask::Heartbeat(heartbeat_request) if !heartbeat_request.leaves => {
                 let may_create_global =
                     heartbeat_request.generation == 0 && heartbeat_request.scope() == v1::GroupScope::Global;
-                call.check_regions_before_start(may_create_global).await?;
+                call.query_regions_before_activation(may_create_global).await?;
             }
             Ask::Create(create) => {
-                call.check_regions_before_start(create.scope() == v1::GroupScope::Global).await?;
+                call.query_regions_before_activation(create.scope() == v1::GroupScope::Global).await?;
             }
             _ => {}
         }
         if call.state()?.queue_state.is_some() {
             // After a restart, the queue's tasks may not be running yet.
-            call.queue_handle()?.start_tasks(false)?;
+            call.queue_handle()?.start_background_tasks(false)?;
             match operation {
                 Ask::Heartbeat(_) | Ask::Commit(_) => {
                     return Err(not_consumer_group_error(&call.id, Reason::InvalidArgument));
@@ -192,8 +192,8 @@ impl GroupManager {
             Ask::PutQueue(put) => {
                 call.put_queue(Some(put.settings.unwrap_or_default())).await.map(Answer::PutQueue)
             }
-            Ask::Receive(receive) => Box::pin(call.receive(receive)).await.map(Answer::Received),
-            Ask::Settle(settle) => Box::pin(call.settle(&settle)).await.map(Answer::Settled),
+            Ask::Receive(receive) => Box::pin(call.receive_from_queue(receive)).await.map(Answer::Received),
+            Ask::Settle(settle) => Box::pin(call.settle_leases(&settle)).await.map(Answer::Settled),
             Ask::QueuedEvent(event) => {
                 Box::pin(call.queue_handle()?.look_up_event(&event)).await.map(Answer::QueuedEvent)
             }
@@ -207,12 +207,12 @@ impl GroupManager {
     }
 }
 
-impl GroupCall<'_> {
+impl GroupRequestContext<'_> {
     /// Loads the group's state from the logs.
     async fn load_group_state(&self, leader: &ShardHandle) -> Result<Mutex<GroupState>, ApiError> {
-        self.coordinator.memory_budget.check_group_capacity()?;
-        wait_applied(leader).await?;
-        let (manager, local_region) = (self.manager, self.manager.host().local_origin().region);
+        self.coordinator.memory_budget.check_room_for_group()?;
+        wait_until_commits_applied(leader).await?;
+        let (manager, local_region) = (self.manager, self.manager.shard_host().local_origin().region);
         let group_record = manager.find_group(&self.id).await?;
         let Some(group_record) = group_record else {
             return Ok(Mutex::new(GroupState::new(None, 0, ActiveRegion::Local)));
@@ -237,9 +237,9 @@ impl GroupCall<'_> {
                     ActiveRegion::Remote(other_region, Instant::now()),
                 )));
             }
-            region_votes = failover::region_votes(&statuses, &manager.local_node().region.to_string());
+            region_votes = failover::active_region_votes(&statuses, &manager.local_node().region.to_string());
         }
-        let positions = manager.scan_state_rows(self.id.positions_prefix(), group_record.shard).await?;
+        let positions = manager.scan_state_rows(self.id.positions_key_prefix(), group_record.shard).await?;
         let group = Group::from_rows(&group_record.stored_group, &positions, Instant::now());
         if group.is_none() && !group_record.stored_group.deleted {
             let message = "cannot load the group: this node's release does not support the format of the group's \
@@ -254,9 +254,9 @@ impl GroupCall<'_> {
         state.queue_state = queue_state;
         if let Some(group) = &mut state.group {
             let (now, last_hlc) = (manager.now(), |partition| self.latest_hlc(partition));
-            group.on_region_votes(&region_votes, GroupClocks { now, last_hlc: &last_hlc });
+            group.on_region_votes(&region_votes, TimeAndPartitionHlcs { now, last_hlc: &last_hlc });
             self.apply_partition_increase(group);
-            group.resume(self.partition_count, now);
+            group.start_new_generation(self.partition_count, now);
             // Write the group's main record last, because once this shard's log has the main record, the group's other
             // records are looked up only in this log.
             self.coordinator.persist_queue(&self.id, &mut state);
@@ -271,11 +271,16 @@ impl GroupCall<'_> {
 
     /// Loads the group's work queue, or returns `None` for a plain consumer group.
     async fn load_queue(&self, group: &Group, shard: ShardId) -> Result<Option<QueueState>, ApiError> {
-        let Some(settings) = group.queue.clone() else { return Ok(None) };
+        let Some(settings) = group.queue_settings.clone() else { return Ok(None) };
         let initial_state = (settings, group.term, group.start_cursor.clone());
-        let mut queue =
-            restore_queue(self.manager, initial_state, &self.id, shard, &self.coordinator.memory_budget)
-                .await?;
+        let mut queue = load_queue_from_log(
+            self.manager,
+            initial_state,
+            &self.id,
+            shard,
+            &self.coordinator.memory_budget,
+        )
+        .await?;
         if shard != self.manager.shard_of_group(&self.id) {
             queue.mark_all_dirty();
         }
@@ -286,8 +291,10 @@ impl GroupCall<'_> {
     /// log.
     fn persist_group_and_positions(&self, state: &mut GroupState) {
         let Some(group) = &state.group else { return };
-        let positions =
-            group.positions.keys().filter_map(|partition| group.positions_row(&self.id, *partition));
+        let positions = group
+            .committed_positions
+            .keys()
+            .filter_map(|partition| group.positions_row(&self.id, *partition));
         let positions: Vec<_> = positions.collect();
         self.coordinator.row_writer.enqueue(positions);
         self.coordinator.persist_group(&self.id, state, &self.group_cell);
@@ -313,14 +320,14 @@ impl GroupCall<'_> {
     }
 
     /// Starts the task that lets a group spread newly added partitions over its members, if that task is needed.
-    fn watch_colocation(&self, group: &mut Group) {
+    fn start_partition_increase_watch(&self, group: &mut Group) {
         if group.members.len() > 1
-            && group.colocation.oldest_increase().is_some()
-            && !group.colocation.has_watch_task
+            && group.partition_colocation.oldest_increase().is_some()
+            && !group.partition_colocation.is_watch_task_running
         {
-            group.colocation.has_watch_task = true;
-            let manager = self.manager.with_node_identity();
-            tokio::spawn(colocation::run_colocation_watch(
+            group.partition_colocation.is_watch_task_running = true;
+            let manager = self.manager.for_internal_caller();
+            tokio::spawn(colocation::run_partition_increase_watch(
                 manager,
                 self.coordinator.clone(),
                 self.group_cell.clone(),
@@ -330,10 +337,10 @@ impl GroupCall<'_> {
     }
 
     fn latest_hlc(&self, partition: Partition) -> Hlc {
-        self.coordinator.latest_hlcs.get(self.id.stream, partition)
+        self.coordinator.latest_hlc_reader.hlc_upper_bound(self.id.stream, partition)
     }
 
-    async fn wait_committed(&self, ticket: WriteTicket) -> Result<(), ApiError> {
+    async fn wait_until_write_committed(&self, ticket: WriteTicket) -> Result<(), ApiError> {
         self.coordinator.row_writer.wait_committed(ticket).await.map_err(commit_error_to_api)
     }
 
@@ -377,7 +384,7 @@ impl GroupCall<'_> {
         if !state.departed_members.accept_heartbeat(&heartbeat, Instant::now()) {
             let message = format!(
                 "member {} has left the group: use a new random UUID each time a member joins",
-                heartbeat.member
+                heartbeat.member_id
             );
             return Err(invalid_argument(message));
         }
@@ -390,12 +397,12 @@ impl GroupCall<'_> {
         if state.group.is_none() && heartbeat.generation > 0 {
             // The member belonged to a group that has been deleted. Do not recreate the group here, because the client
             // must choose the new group's start position.
-            return Err(group_not_found(&self.id));
+            return Err(group_not_found_error(&self.id));
         }
         let (group, existed) = self.get_or_create_group(&mut state, scope, Reason::InvalidArgument)?;
         if group.members.len() >= MAX_GROUP_MEMBERS
             && !heartbeat.is_leaving
-            && !group.members.contains_key(&heartbeat.member)
+            && !group.members.contains_key(&heartbeat.member_id)
         {
             let message = format!("the group has reached its limit of {MAX_GROUP_MEMBERS} members");
             return Err(ApiError::new(Reason::Overloaded, message).with("limit", MAX_GROUP_MEMBERS));
@@ -403,7 +410,7 @@ impl GroupCall<'_> {
         let is_global = group.is_global;
         let (now, last_hlc) = (self.manager.now(), |partition| self.latest_hlc(partition));
         let outcome = group
-            .on_heartbeat(heartbeat, self.partition_count, GroupClocks { now, last_hlc: &last_hlc })
+            .on_heartbeat(heartbeat, self.partition_count, TimeAndPartitionHlcs { now, last_hlc: &last_hlc })
             .map_err(|fenced| {
                 let message = format!(
                     "this member was fenced by another process with the same instance id ({}); to run both \
@@ -412,11 +419,11 @@ impl GroupCall<'_> {
                 );
                 ApiError::new(Reason::GroupMemberFenced, message)
             })?;
-        self.watch_colocation(group);
+        self.start_partition_increase_watch(group);
         if outcome.has_group_changed || !existed {
             self.coordinator.persist_group(&self.id, &mut state, &self.group_cell);
         }
-        Ok(HeartbeatOutcome::Active { is_new: outcome.is_new_member, is_global })
+        Ok(HeartbeatOutcome::Active { is_new_member: outcome.is_new_member, is_global })
     }
 
     async fn heartbeat(&self, request: v1::HeartbeatRequest) -> Result<v1::HeartbeatResponse, ApiError> {
@@ -424,21 +431,22 @@ impl GroupCall<'_> {
         let (scope, mut group_changed) = (request.scope(), self.group_cell.membership_changed.subscribe());
         let (heartbeat, wait) = parse_heartbeat(request);
         let (member, is_leaving, timeout) =
-            (heartbeat.member.clone(), heartbeat.is_leaving, heartbeat.session_timeout);
+            (heartbeat.member_id.clone(), heartbeat.is_leaving, heartbeat.session_timeout);
         let (is_new, is_global) = match self.apply_heartbeat(heartbeat, scope)? {
             HeartbeatOutcome::Standby(region) => {
                 if known_generation > 0 && !is_leaving {
                     let _ =
-                        tokio::time::timeout(wait.min(MAX_GLOBAL_POLL_WAIT), group_changed.changed()).await;
+                        tokio::time::timeout(wait.min(MAX_GLOBAL_GROUP_POLL_WAIT), group_changed.changed())
+                            .await;
                 }
                 return Ok(self.standby_response(region, timeout));
             }
-            HeartbeatOutcome::Active { is_new, is_global } => (is_new, is_global),
+            HeartbeatOutcome::Active { is_new_member, is_global } => (is_new_member, is_global),
         };
         let must_respond_immediately = known_generation == 0 || is_leaving || is_new;
         let deadline =
-            tokio::time::Instant::now() + if is_global { wait.min(MAX_GLOBAL_POLL_WAIT) } else { wait };
-        let mut catalog = self.manager.catalog().watch_applied();
+            tokio::time::Instant::now() + if is_global { wait.min(MAX_GLOBAL_GROUP_POLL_WAIT) } else { wait };
+        let mut catalog = self.manager.catalog().watch_applied_entry_count();
         loop {
             // Mark the group and catalog watches as seen before reading the state, so that no later change is missed.
             group_changed.borrow_and_update();
@@ -448,7 +456,7 @@ impl GroupCall<'_> {
                 if let Some(region) = self.remote_active_region_name(&state) {
                     return Ok(self.standby_response(region, timeout));
                 }
-                let Some(group) = &state.group else { return Err(group_not_found(&self.id)) };
+                let Some(group) = &state.group else { return Err(group_not_found_error(&self.id)) };
                 let has_update =
                     must_respond_immediately || !group.is_assignment_current(&member, known_generation);
                 let is_wait_over = tokio::time::Instant::now() >= deadline || self.has_new_partitions();
@@ -460,7 +468,7 @@ impl GroupCall<'_> {
             if let Some(response) = response {
                 // Before returning the assignment, wait until it is committed and confirm leadership. Otherwise a new
                 // coordinator might not know the assignment, or might have changed it.
-                self.wait_committed(ticket).await?;
+                self.wait_until_write_committed(ticket).await?;
                 if !response.partitions.is_empty() {
                     self.coordinator.confirm_leadership().await.map_err(commit_error_to_api)?;
                 }
@@ -503,19 +511,19 @@ impl GroupCall<'_> {
             partition: assignment.partition.0,
             epoch: assignment.epoch,
             give_up: assignment.is_revoked,
-            repeated_before_hlc: assignment.redelivered_before.0,
-            repeated_region: assignment.redelivery_origin_region.map_or(0, |region| u32::from(region.0)),
+            repeated_before_hlc: assignment.possible_redelivery_before.0,
+            repeated_region: assignment.other_serving_region.map_or(0, |region| u32::from(region.0)),
         });
         v1::HeartbeatResponse {
             stream_id: self.id.stream.0,
             generation: group.generation,
             partitions: assigned_partitions.collect(),
-            cursor: group.cursor(|partition| partitions.contains(&partition)).to_bytes().into(),
+            cursor: group.resume_cursor(|partition| partitions.contains(&partition)).to_bytes().into(),
             next_within_ms: heartbeat_interval_ms(timeout, group.is_global),
             active_region: String::new(),
             // The partition count that this assignment was made for. The stream may have gained partitions since the
             // request arrived.
-            stream_partitions: group.ownership.len() as u32,
+            stream_partitions: group.partition_ownership.len() as u32,
         }
     }
 
@@ -523,7 +531,7 @@ impl GroupCall<'_> {
         let (response, ticket) = {
             let mut state = self.state()?;
             if let Some(region) = self.remote_active_region_name(&state) {
-                return Err(active_elsewhere_error(&region));
+                return Err(active_in_other_region_error(&region));
             }
             let (_, existed) = self.get_or_create_group(&mut state, request.scope(), Reason::GroupExists)?;
             if !existed {
@@ -531,19 +539,19 @@ impl GroupCall<'_> {
             }
             (v1::CreateGroupResponse { group: self.describe(&state), existed }, state.last_write_ticket)
         };
-        self.wait_committed(ticket).await?;
+        self.wait_until_write_committed(ticket).await?;
         Ok(response)
     }
 
     async fn describe_group(&self, may_query_remote: bool) -> Result<v1::CreateGroupResponse, ApiError> {
         if may_query_remote && let Ok(queue_handle) = self.queue_handle() {
-            Box::pin(queue_handle.refresh_counts()).await;
+            Box::pin(queue_handle.refresh_lost_and_dead_letter_counts()).await;
         }
         let (mut group, ticket, active_region, term) = {
             let state = self.state()?;
             (self.describe(&state), state.last_write_ticket, state.active_region, state.term)
         };
-        self.wait_committed(ticket).await?;
+        self.wait_until_write_committed(ticket).await?;
         if let ActiveRegion::Remote(region, _) = active_region
             && may_query_remote
         {
@@ -551,12 +559,12 @@ impl GroupCall<'_> {
                 self.manager.group_status_in(region, &self.id).await.filter(|status| status.is_active);
             group = match (status, group) {
                 (Some(status), _) => Some(status.group),
-                (None, Some(group)) => Some(Box::pin(self.with_replicated_state(group)).await),
+                (None, Some(group)) => Some(Box::pin(self.with_mirrored_state(group)).await),
                 (None, None) => None,
             };
         }
         let Some(group) = group else {
-            let error = group_not_found(&self.id);
+            let error = group_not_found_error(&self.id);
             return Err(if may_query_remote || term == 0 {
                 error
             } else {
@@ -568,18 +576,18 @@ impl GroupCall<'_> {
 
     /// Fills in a group's settings and progress from the mirrored log. A standby region uses this while the active
     /// region is unreachable.
-    async fn with_replicated_state(&self, group: v1::Group) -> v1::Group {
+    async fn with_mirrored_state(&self, group: v1::Group) -> v1::Group {
         let Ok(Some(group_record)) = self.manager.find_group(&self.id).await else { return group };
         let rows = self
             .manager
-            .scan_state_rows(self.id.positions_prefix(), group_record.shard)
+            .scan_state_rows(self.id.positions_key_prefix(), group_record.shard)
             .await
             .unwrap_or_default();
         let Some(stored) = Group::from_rows(&group_record.stored_group, &rows, Instant::now()) else {
             return group;
         };
         let group = v1::Group {
-            cursor: stored.cursor(|_| true).to_bytes().into(),
+            cursor: stored.resume_cursor(|_| true).to_bytes().into(),
             created_ms: stored.created_at.0,
             committed_ms: stored.last_commit_time().0,
             committed: commit::committed_positions(&stored),
@@ -596,12 +604,12 @@ impl GroupCall<'_> {
     fn queue_handle(&self) -> Result<QueueHandle, ApiError> {
         let state = self.state()?;
         if let Some(region) = self.remote_active_region_name(&state) {
-            return Err(active_elsewhere_error(&region));
+            return Err(active_in_other_region_error(&region));
         }
-        let group = state.group.as_ref().ok_or_else(|| group_not_found(&self.id))?;
+        let group = state.group.as_ref().ok_or_else(|| group_not_found_error(&self.id))?;
         let queue_state = state.queue_state.as_ref().ok_or_else(|| not_a_queue_error(&self.id))?;
         Ok(QueueHandle {
-            manager: self.manager.with_node_identity(),
+            manager: self.manager.for_internal_caller(),
             coordinator: self.coordinator.clone(),
             group_cell: self.group_cell.clone(),
             id: self.id.clone(),
@@ -618,7 +626,7 @@ impl GroupCall<'_> {
     ) -> Result<v1::PutQueueResponse, ApiError> {
         let has_requested_settings = requested_settings.is_some();
         let settings =
-            resolve_settings(requested_settings.unwrap_or_default(), &self.stream_name, &self.id.name)
+            resolve_queue_settings(requested_settings.unwrap_or_default(), &self.stream_name, &self.id.name)
                 .map_err(invalid_argument)?;
         let is_new_group = self.state()?.group.is_none();
         let group_start = if is_new_group {
@@ -630,7 +638,7 @@ impl GroupCall<'_> {
             let mut state_guard = self.state()?;
             let state = &mut *state_guard;
             if let Some(region) = self.remote_active_region_name(state) {
-                return Err(active_elsewhere_error(&region));
+                return Err(active_in_other_region_error(&region));
             }
             if state.group.is_some() && state.queue_state.is_none() {
                 return Err(not_a_queue_error(&self.id));
@@ -644,9 +652,9 @@ impl GroupCall<'_> {
             if !existed {
                 group.start_cursor = group_start;
             }
-            let queue_settings = Settings::from_message(&settings);
+            let queue_settings = QueueSettings::from_message(&settings);
             let (term, group_start) = (group.term, group.start_cursor.clone());
-            group.queue = Some(queue_settings.clone());
+            group.queue_settings = Some(queue_settings.clone());
             match &mut state.queue_state {
                 Some(queue_state) => queue_state.queue.set_settings(queue_settings),
                 None => {
@@ -656,8 +664,8 @@ impl GroupCall<'_> {
             self.coordinator.persist_group(&self.id, state, &self.group_cell);
             (existed, state.last_write_ticket)
         };
-        self.group_cell.event_available.notify_one();
-        self.wait_committed(ticket).await?;
+        self.group_cell.waiting_workers.notify_one();
+        self.wait_until_write_committed(ticket).await?;
         Ok(v1::PutQueueResponse { settings: Some(settings), existed })
     }
 
@@ -669,7 +677,11 @@ impl GroupCall<'_> {
         }
         let group = state.group.as_ref()?;
         let partition_count = |id: &str| {
-            group.ownership.iter().filter(|ownership| ownership.owner.as_deref() == Some(id)).count()
+            group
+                .partition_ownership
+                .iter()
+                .filter(|ownership| ownership.owner.as_deref() == Some(id))
+                .count()
         };
         let members = group.members.iter().map(|(id, member)| v1::GroupMember {
             member: id.to_string(),
@@ -678,17 +690,18 @@ impl GroupCall<'_> {
             silent_ms: saturating_millis(member.last_heartbeat.elapsed()),
             partitions: partition_count(id) as u32,
         });
-        let partitions = (0..).zip(&group.ownership).map(|(partition, ownership)| v1::GroupPartition {
-            partition,
-            member: ownership.owner.as_deref().unwrap_or_default().to_owned(),
-            lag: None,
-        });
+        let partitions =
+            (0..).zip(&group.partition_ownership).map(|(partition, ownership)| v1::GroupPartition {
+                partition,
+                member: ownership.owner.as_deref().unwrap_or_default().to_owned(),
+                lag: None,
+            });
         let description = v1::Group {
             scope: if group.is_global { v1::GroupScope::Global } else { v1::GroupScope::Region }.into(),
             active_region: self.manager.local_node().region.to_string(),
             members: members.collect(),
             partitions: partitions.collect(),
-            cursor: group.cursor(|_| true).to_bytes().into(),
+            cursor: group.resume_cursor(|_| true).to_bytes().into(),
             generation: group.generation,
             created_ms: group.created_at.0,
             committed_ms: group.last_commit_time().0,
@@ -717,9 +730,9 @@ fn with_queue_details(group: v1::Group, queue: &Queue, manager: &GroupManager) -
     v1::Group {
         members,
         partitions: settled_counts.collect(),
-        cursor: queue.next_offsets().to_bytes().into(),
+        cursor: queue.cursor_past_deleted_events().to_bytes().into(),
         queue: Some(queue.settings.to_message()),
-        queue_counts: Some(queue.counts(|stream| manager.catalog().state().is_deleted(stream))),
+        queue_counts: Some(queue.counts(|stream| manager.catalog().state().is_stream_deleted(stream))),
         queue_idle_ms: saturating_millis(queue.idle_time(manager.now())),
         ..group
     }
@@ -729,7 +742,7 @@ fn with_queue_details(group: v1::Group, queue: &Queue, manager: &GroupManager) -
 /// when the group may also be active in another region.
 fn heartbeat_interval_ms(session_timeout: Duration, is_global: bool) -> u64 {
     saturating_millis(if is_global {
-        MAX_GLOBAL_POLL_WAIT.min(session_timeout / 3)
+        MAX_GLOBAL_GROUP_POLL_WAIT.min(session_timeout / 3)
     } else {
         session_timeout / 3
     })
@@ -739,8 +752,8 @@ fn heartbeat_interval_ms(session_timeout: Duration, is_global: bool) -> u64 {
 fn parse_heartbeat(request: v1::HeartbeatRequest) -> (Heartbeat, Duration) {
     let requested_wait = Duration::from_millis(request.wait_ms);
     let heartbeat = Heartbeat {
-        member: request.member.into(),
-        instance: request.instance,
+        member_id: request.member.into(),
+        instance_name: request.instance,
         client_host: request.host,
         session_timeout: Duration::from_millis(request.session_timeout_ms),
         partitions_held: request.holds.iter().map(|held| Partition(held.partition)).collect(),

@@ -27,7 +27,7 @@ pub(crate) fn commit_error_to_api(error: CommitError) -> ApiError {
     }
 }
 
-pub(crate) fn group_not_found(id: &GroupId) -> ApiError {
+pub(crate) fn group_not_found_error(id: &GroupId) -> ApiError {
     let message = format!(
         "group {} does not exist on the requested stream in this region. To list the groups and queues \
          of all regions, run `meridian group list`",
@@ -72,7 +72,7 @@ pub(crate) fn parse_group_name(name: &str) -> Result<StreamName, ApiError> {
         // Mark the error as being about a group name. Otherwise its message would refer to a stream, and would treat
         // the part of the name before a slash as a tenant.
         *kind = "group";
-        let message = match group_ids::group_name_for(name) {
+        let message = match group_ids::group_name_for_kafka_id(name) {
             Ok(escaped_name) => {
                 format!(
                     "{error}; if you mean the Kafka consumer group with this id, use its Meridian name, \

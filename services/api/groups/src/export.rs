@@ -4,13 +4,13 @@
 //! A queue keeps running during the export. The export reads the queue's settled events first, then its dead letters,
 //! then its jobs, so that a job whose state changes between two pages is restored as unfinished.
 
-use meridian_batch::{Limits, clear_transactional_flag, decode};
+use meridian_batch::{BatchLimits, clear_transactional_flag, decode_batch};
 use meridian_coordination::export;
-use meridian_coordination::queue::dead_letters::{DeadLetterStream, parse_dead_letter};
+use meridian_coordination::queue::dead_letters::{DeadLetterStreamState, parse_dead_letter};
 use meridian_coordination::queue::jobs::EventPosition;
 use meridian_coordination::queue::key_hash;
 use meridian_coordination::queue::rows::QueueLoader;
-use meridian_coordination::queue_settings::Settings;
+use meridian_coordination::queue_settings::QueueSettings;
 use meridian_coordination::stored::{GroupId, decode_group};
 use meridian_metadata::catalog::RegionRow;
 use meridian_storage::StateRow;
@@ -19,18 +19,18 @@ use meridian_types::{Cursor, Hlc, Lane, Offset, Partition, ShardId};
 use meridian_wire::{ApiError, v1};
 use v1::group_state_page::Part;
 
-use super::errors::group_not_found;
+use super::errors::group_not_found_error;
 use super::lookup::GroupRecord;
 use crate::manager::GroupManager;
 use meridian_reads::lane_read::{LaneBatch, damaged_batch_error};
-use meridian_reads::routed_read::read_in_region;
+use meridian_reads::routed_read::read_lane_in_region;
 use meridian_reads::state_rows::StateRowQuery;
 
 /// Number of a work queue's state rows to read for one page of the export. A row that records settled events takes at
 /// most 60 KiB when exported.
 const QUEUE_ROWS_PER_PAGE: usize = 50;
 /// Number of bytes to read from a dead-letter stream for one page of the export.
-const DEAD_LETTER_PAGE_BYTES: usize = 256 << 10;
+const DEAD_LETTER_BYTES_PER_PAGE: usize = 256 << 10;
 
 /// Returns one page of the state of the group `id` in `region`.
 pub async fn export_group(
@@ -44,11 +44,11 @@ pub async fn export_group(
     let first_page_of = |part: Part| v1::GroupStatePage { part: part.into(), ..Default::default() };
     let next_page = if stored_group.queue.is_none() {
         let query = StateRowQuery {
-            key_prefix: id.positions_prefix(),
+            key_prefix: id.positions_key_prefix(),
             after_key: None,
             max_rows_per_shard: PARTITIONS as usize,
         };
-        export::add_positions(
+        export::add_committed_positions(
             &mut state,
             id,
             &stored_group,
@@ -56,16 +56,16 @@ pub async fn export_group(
         );
         None
     } else if part == Part::DeadLetters {
-        let dead_letter_records = read_dead_letter_records(manager, id, shard, &stored_group).await?;
+        let dead_letter_records = read_dead_letter_stream_states(manager, id, shard, &stored_group).await?;
         let next_letter_page =
             export_dead_letters(manager, id, stored_group.created_ms, dead_letter_records, &page, &mut state)
                 .await?;
         Some(next_letter_page.unwrap_or_else(|| first_page_of(Part::Jobs)))
     } else {
-        let key_prefix = if part == Part::Jobs { id.jobs_prefix() } else { id.settled_rows_key_prefix() };
+        let key_prefix = if part == Part::Jobs { id.jobs_key_prefix() } else { id.settled_rows_key_prefix() };
         let after_key = Some(page.after_row.to_vec()).filter(|after_key| after_key.starts_with(&key_prefix));
         if part != Part::Jobs && after_key.is_none() {
-            state.handled = export::ranges_before_start(&stored_group);
+            state.handled = export::offset_ranges_before_start(&stored_group);
         }
         let rows = read_replica_rows(
             manager,
@@ -75,7 +75,7 @@ pub async fn export_group(
         .await?;
         for row in &rows {
             match part {
-                Part::Jobs => state.jobs.extend(export::decode_jobs(term, row).unwrap_or_default()),
+                Part::Jobs => state.jobs.extend(export::decode_queue_jobs(term, row).unwrap_or_default()),
                 _ => _ = export::add_settled_events(&mut state, id, term, row),
             }
         }
@@ -110,7 +110,7 @@ async fn find_group_in_replicas(
     match (record.max_by_key(GroupRecord::precedence), unreachable_shard) {
         (Some(record), _) if !record.stored_group.deleted => Ok(record),
         (None, Some(shard)) => Err(manager.reads().shard_unreachable_error(shard)),
-        _ => Err(group_not_found(id)),
+        _ => Err(group_not_found_error(id)),
     }
 }
 
@@ -124,27 +124,30 @@ async fn read_replica_rows(
 }
 
 /// Returns the queue's saved state for each stream that holds its dead letters, in stream order.
-async fn read_dead_letter_records(
+async fn read_dead_letter_stream_states(
     group_manager: &GroupManager,
     id: &GroupId,
     shard: ShardId,
     stored_group: &v1::StoredGroup,
-) -> Result<Vec<DeadLetterStream>, ApiError> {
+) -> Result<Vec<DeadLetterStreamState>, ApiError> {
     let rows = read_replica_rows(
         group_manager,
         shard,
         StateRowQuery { key_prefix: id.dead_letters_key(), after_key: None, max_rows_per_shard: 1 },
     )
     .await?;
-    let settings = Settings::from_message(&stored_group.queue.clone().unwrap_or_default());
+    let settings = QueueSettings::from_message(&stored_group.queue.clone().unwrap_or_default());
     let mut loader =
         QueueLoader::new((settings, stored_group.term, Cursor::start(id.stream)), id, group_manager.now());
     rows.iter().for_each(|row| loader.load_row(row));
     let queue = loader.finish();
-    let mut dead_letter_records: Vec<DeadLetterStream> =
-        queue.dead_letter_streams().into_iter().map(|stream| queue.dead_letter_record(stream)).collect();
+    let mut dead_letter_records: Vec<DeadLetterStreamState> = queue
+        .dead_letter_streams()
+        .into_iter()
+        .map(|stream| queue.dead_letter_stream_state(stream))
+        .collect();
     dead_letter_records.retain(|dead_letter_record| {
-        dead_letter_record.count > 0
+        dead_letter_record.dead_letter_count > 0
             && group_manager.catalog().state().stream(dead_letter_record.redrive_cursor.stream).is_some()
     });
     // Add the default lane, because queue state saved by early releases does not list its dead-letter lanes.
@@ -160,7 +163,7 @@ async fn export_dead_letters(
     manager: &GroupManager,
     id: &GroupId,
     created_ms: u64,
-    dead_letter_records: Vec<DeadLetterStream>,
+    dead_letter_records: Vec<DeadLetterStreamState>,
     page: &v1::GroupStatePage,
     state: &mut v1::GroupState,
 ) -> Result<Option<v1::GroupStatePage>, ApiError> {
@@ -178,14 +181,16 @@ async fn export_dead_letters(
         } else {
             redrive_offset
         };
-        let (batches, _) = read_in_region(manager.reads(), lane, from, DEAD_LETTER_PAGE_BYTES).await?;
+        let (batches, _) =
+            read_lane_in_region(manager.reads(), lane, from, DEAD_LETTER_BYTES_PER_PAGE).await?;
         let Some(next) = batches.last().map(LaneBatch::next_offset).filter(|next| *next > from) else {
             continue;
         };
-        let _permit = manager.gateway().budgets().unpacking_memory.acquire(BATCH_BYTES as u64).await;
+        let _permit =
+            manager.gateway().memory_budgets().batch_unpacking_memory.acquire(BATCH_BYTES as u64).await;
         let (id, dead_letter_record) = (id.clone(), dead_letter_record.clone());
         let decoded_jobs = tokio::task::spawn_blocking(move || {
-            dead_letter_jobs(&id, created_ms, &dead_letter_record, (lane, from), batches)
+            dead_letters_to_jobs(&id, created_ms, &dead_letter_record, (lane, from), batches)
         });
         state.jobs = decoded_jobs.await.map_err(|_| manager.not_ready_error())??;
         let (letter_lane, letter_offset) = (Some(lane.into()), next.0);
@@ -196,10 +201,10 @@ async fn export_dead_letters(
 
 /// Converts this queue's dead letters in `batches` to jobs. Other dead letters are skipped: the dead-letter stream may
 /// also be used by other queues, or by a deleted queue of the same name.
-fn dead_letter_jobs(
+fn dead_letters_to_jobs(
     id: &GroupId,
     created_ms: u64,
-    dead_letter_record: &DeadLetterStream,
+    dead_letter_record: &DeadLetterStreamState,
     (lane, from): (Lane, Offset),
     batches: Vec<LaneBatch>,
 ) -> Result<Vec<v1::StoredJob>, ApiError> {
@@ -209,25 +214,27 @@ fn dead_letter_jobs(
             continue;
         }
         let base_offset = batch.base_offset;
-        let records = decode(clear_transactional_flag(batch.batch), &Limits::FOR_STORED_BATCHES)
+        let records = decode_batch(clear_transactional_flag(batch.batch), &BatchLimits::FOR_STORED_BATCHES)
             .map_err(|error| damaged_batch_error(lane, base_offset, &error))?;
         for (offset, record) in (base_offset.0..).zip(records).filter(|(offset, _)| *offset >= from.0) {
             let dead_letter = parse_dead_letter(&record.event.headers);
             let dead_letter = dead_letter.filter(|dead_letter| {
-                dead_letter.position.lane.stream == id.stream && dead_letter.group == id.name
+                dead_letter.original_position.lane.stream == id.stream && dead_letter.group == id.name
             });
             let dead_letter = dead_letter.filter(|dead_letter| {
-                !dead_letter_record
-                    .is_obsolete(EventPosition { lane, offset: Offset(offset) }, dead_letter.position)
+                !dead_letter_record.is_dead_letter_obsolete(
+                    EventPosition { lane, offset: Offset(offset) },
+                    dead_letter.original_position,
+                )
             });
             jobs.extend(dead_letter.map(|dead_letter| v1::StoredJob {
-                origin: Some(dead_letter.position.lane.origin.into()),
-                partition: dead_letter.position.lane.partition.0,
-                offset: dead_letter.position.offset.0,
+                origin: Some(dead_letter.original_position.lane.origin.into()),
+                partition: dead_letter.original_position.lane.partition.0,
+                offset: dead_letter.original_position.offset.0,
                 state: v1::stored_job::State::Dying.into(),
                 tries: dead_letter.tries,
                 key: key_hash(record.event.key.as_ref()).map(|key| key.get()),
-                reason: dead_letter.reason,
+                reason: dead_letter.failure_reason,
                 again: true,
                 ..v1::StoredJob::default()
             }));

@@ -7,7 +7,7 @@ use std::time::Instant;
 use futures::{StreamExt as _, TryStreamExt as _};
 use meridian_access::Resource;
 use meridian_coordination::stored::{
-    GroupId, commit_time_ms, decode_group, prefix_for_group_name, tenant_groups_prefix,
+    GroupId, decode_group, group_name_key_prefix, positions_commit_time_ms, tenant_groups_key_prefix,
 };
 use meridian_metadata::catalog::FeatureLevel;
 use meridian_metadata::catalog::StreamRow;
@@ -66,8 +66,12 @@ impl GroupApi {
         group: &str,
     ) -> Result<ResolvedGroup, ApiError> {
         let name = parse_group_name(group)?;
-        let (Principal { tenant, tenant_name }, stream_row) = self.0.gateway().stream(stream).await?;
-        self.0.gateway().authorize(&Resource::Group(tenant_name, stream_row.name.clone(), name.clone()))?;
+        let (Principal { tenant, tenant_name }, stream_row) = self.0.gateway().resolve_stream(stream).await?;
+        self.0.gateway().authorize(&Resource::ConsumerGroup(
+            tenant_name,
+            stream_row.name.clone(),
+            name.clone(),
+        ))?;
         self.0.check_stores_stream(&stream_row)?;
         Ok(ResolvedGroup { id: GroupId { tenant, name: name.into(), stream: stream_row.id }, stream_row })
     }
@@ -85,7 +89,7 @@ impl GroupApi {
             Some(From::TimeMs(time)) => {
                 let shards = self.0.reads().shards_of_stream(row);
                 let mut cursor = Cursor::start(row.id);
-                for extent in self.0.reads().extents(row.id, shards, Some(Timestamp(*time))).await? {
+                for extent in self.0.reads().lane_extents(row.id, shards, Some(Timestamp(*time))).await? {
                     cursor.set(extent.lane.origin, extent.lane.partition, extent.offset_at_time);
                 }
                 cursor
@@ -135,13 +139,13 @@ impl GroupApi {
             Vec::new()
         };
         if is_joining {
-            self.0.gateway().require_feature_level(FeatureLevel::Groups).await?;
+            self.0.gateway().require_feature_level(FeatureLevel::ConsumerGroups).await?;
         }
         let response = match self.0.call_coordinator(&id, start_cursor, Ask::Heartbeat(request.clone())).await
         {
             Err(error) if error.reason == Reason::GroupNotFound => {
                 let start_cursor = self.start_cursor(&stream_row, request.start.as_ref()).await?;
-                self.0.gateway().require_feature_level(FeatureLevel::Groups).await?;
+                self.0.gateway().require_feature_level(FeatureLevel::ConsumerGroups).await?;
                 let join_request = v1::HeartbeatRequest { generation: 0, ..request };
                 self.0.call_coordinator(&id, start_cursor, Ask::Heartbeat(join_request)).await?
             }
@@ -167,7 +171,11 @@ impl GroupApi {
             self.resolve_group(request.stream.as_ref(), &request.group).await?;
         let cursor_stream = Cursor::from_bytes(&request.cursor).map(|cursor| cursor.stream).ok();
         if cursor_stream.is_some_and(|cursor_stream| {
-            self.0.catalog().state().deleted_predecessors(&stream_row).any(|deleted| deleted == cursor_stream)
+            self.0
+                .catalog()
+                .state()
+                .deleted_streams_with_same_name(&stream_row)
+                .any(|deleted| deleted == cursor_stream)
         }) {
             // The stream was deleted and recreated without the member noticing, so report all the member's partitions
             // as lost.
@@ -191,7 +199,7 @@ impl GroupApi {
         let ResolvedGroup { id, stream_row } =
             self.resolve_group(request.stream.as_ref(), &request.group).await?;
         let start_cursor = self.start_cursor(&stream_row, request.start.as_ref()).await?;
-        self.0.gateway().raise_feature_level(FeatureLevel::Groups).await?;
+        self.0.gateway().raise_feature_level(FeatureLevel::ConsumerGroups).await?;
         let (stream, is_global) = (request.stream.clone(), request.scope() == v1::GroupScope::Global);
         match self.0.call_coordinator(&id, start_cursor, Ask::Create(request)).await? {
             Answer::Group(response) => {
@@ -242,7 +250,7 @@ impl GroupApi {
     }
 
     /// Returns the region of the node that a call is addressed to, unless that is this region.
-    fn addressed_region(&self, metadata: &MetadataMap) -> Result<Option<RegionId>, ApiError> {
+    fn remote_target_region(&self, metadata: &MetadataMap) -> Result<Option<RegionId>, ApiError> {
         let Some(value) = metadata.get(NODE_METADATA_KEY) else { return Ok(None) };
         let id = value.to_str().ok().and_then(|text| text.parse().ok()).map(NodeId);
         let region = id.and_then(|id| Some(self.0.catalog().state().node(id)?.region)).ok_or_else(|| {
@@ -250,7 +258,7 @@ impl GroupApi {
                 "invalid value {value:?} for {NODE_METADATA_KEY}: expected the id of a node"
             ))
         })?;
-        Ok((region != self.0.host().local_origin().region).then_some(region))
+        Ok((region != self.0.shard_host().local_origin().region).then_some(region))
     }
 
     /// Returns a group as the coordinator in another region reports it.
@@ -258,7 +266,7 @@ impl GroupApi {
         let region_name = self.0.catalog().state().region(region).map(|row| row.name.to_string());
         let (name, region_name) = (&id.name, region_name.unwrap_or_default());
         match self.0.query_group_status(region, id, 0).await {
-            Ok(Some(status)) if status.deleted_term.is_none() => Ok(status.group),
+            Ok(Some(status)) if status.term_at_deletion.is_none() => Ok(status.group),
             Ok(_) => {
                 Err(ApiError::new(Reason::GroupNotFound, format!("region {region_name} has no group {name}")))
             }
@@ -277,7 +285,7 @@ impl GroupApi {
         let (metadata, _, request) = request.into_parts();
         let ResolvedGroup { id, stream_row } =
             self.resolve_group(request.stream.as_ref(), &request.group).await?;
-        let remote_region = self.addressed_region(&metadata)?;
+        let remote_region = self.remote_target_region(&metadata)?;
         let group = match remote_region {
             Some(region) => Box::pin(self.remote_group(region, &id)).await?,
             None => match self.0.call_coordinator(&id, Vec::new(), Ask::Get(request.clone())).await? {
@@ -303,7 +311,8 @@ impl GroupApi {
         }
         // The estimator does not tell the groups of different regions apart.
         if remote_region.is_none() {
-            lag.gone_in_ms = self.0.catch_up_estimator().observe_lag(&id, lag.events, Instant::now());
+            lag.gone_in_ms =
+                self.0.catch_up_estimator().record_lag_and_estimate_ms(&id, lag.events, Instant::now());
         }
         let mut stored_partitions: BTreeMap<u32, v1::GroupPartition> =
             group.partitions.into_iter().map(|partition| (partition.partition, partition)).collect();
@@ -322,11 +331,11 @@ impl GroupApi {
     async fn handle_list(&self, request: &v1::ListGroupsRequest) -> Result<v1::ListGroupsResponse, ApiError> {
         self.0.check_ready()?;
         let stream = request.stream.clone().unwrap_or_default();
-        let principal = self.0.gateway().admit_tenant(&stream.tenant)?;
+        let principal = self.0.gateway().authorize_tenant(&stream.tenant)?;
         self.0.check_stores_tenant(principal.tenant)?;
         let stream_filter = match stream.stream.as_str() {
             "" => None,
-            _ => Some(self.0.gateway().stream(request.stream.as_ref()).await?.1.id),
+            _ => Some(self.0.gateway().resolve_stream(request.stream.as_ref()).await?.1.id),
         };
         let after_key = match request.page_token.as_str() {
             "" => None,
@@ -349,14 +358,14 @@ impl GroupApi {
                 state.shard_of_group(shard.origin, principal.tenant, name.as_str()) == Some(*shard)
             })
         };
-        let shards = state.regions().flat_map(|region| state.group_shards(region.id, principal.tenant));
+        let shards = state.regions().flat_map(|region| state.group_state_shards(region.id, principal.tenant));
         let shards: BTreeSet<ShardId> = shards.filter(may_have_name).collect();
         let key_prefix = match &name {
-            None => tenant_groups_prefix(principal.tenant),
-            Some(name) => prefix_for_group_name(principal.tenant, name.as_str()),
+            None => tenant_groups_key_prefix(principal.tenant),
+            Some(name) => group_name_key_prefix(principal.tenant, name.as_str()),
         };
         let query = StateRowQuery { key_prefix, after_key, max_rows_per_shard: GROUP_ROWS_PER_PAGE };
-        let rows = Box::pin(self.0.reads().confirmed_rows(shards, &query)).await?;
+        let rows = Box::pin(self.0.reads().read_rows_from_leaders(shards, &query)).await?;
         // If a shard returned a full page, it may have more groups, so the listing is complete only up to that page's
         // last key.
         let last_complete_key = rows
@@ -401,7 +410,7 @@ impl GroupApi {
                 continue;
             }
             let Ok(name) = StreamName::new(id.name.as_str()) else { continue };
-            if !self.0.gateway().can_see(&Resource::Group(
+            if !self.0.gateway().can_see(&Resource::ConsumerGroup(
                 principal.tenant_name.clone(),
                 row.name.clone(),
                 name,
@@ -429,7 +438,9 @@ impl GroupApi {
         }
         let commit_times_ms = futures::stream::iter(locations).map(|(id, shard)| async move {
             let positions = self.0.position_rows(&id, shard).await?;
-            Ok::<u64, ApiError>(positions.iter().filter_map(commit_time_ms).max().unwrap_or_default())
+            Ok::<u64, ApiError>(
+                positions.iter().filter_map(positions_commit_time_ms).max().unwrap_or_default(),
+            )
         });
         let commit_times_ms: Vec<u64> =
             commit_times_ms.buffered(MAX_CONCURRENT_POSITION_READS).try_collect().await?;
@@ -472,7 +483,7 @@ impl GroupApi {
                 Answer::Before(old_cursor) => parse_cursor(&stream_row, &old_cursor)?,
                 other => return Err(unexpected_response_error(&other)),
             };
-        let extents = self.0.readable_extents(&stream_row, &[&old_cursor, &new_cursor]).await?;
+        let extents = self.0.readable_offset_ranges(&stream_row, &[&old_cursor, &new_cursor]).await?;
         let (again, skipped) = count_replayed_and_skipped(&extents, &old_cursor, &new_cursor);
         let (old_cursor, new_cursor) = (old_cursor.to_bytes().into(), new_cursor.to_bytes().into());
         Ok(v1::ResetGroupResponse {

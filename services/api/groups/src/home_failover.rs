@@ -20,18 +20,22 @@ use crate::manager::GroupManager;
 use crate::protection::groups_in_shard;
 
 /// For how long after a forced move this region takes over the old home's groups without waiting for their members.
-const TAKEOVER_WINDOW: Duration = Duration::from_secs(10);
-const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+const IMMEDIATE_TAKEOVER_PERIOD: Duration = Duration::from_secs(10);
+const TAKEOVER_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Whether a stream's home has just been forced from `region` to this region.
-pub(crate) fn was_home_forced_from(manager: &GroupManager, stream: StreamId, region: RegionId) -> bool {
+pub(crate) fn was_home_just_force_moved_from(
+    manager: &GroupManager,
+    stream: StreamId,
+    region: RegionId,
+) -> bool {
     let (catalog, now) = (manager.catalog().state(), manager.clock().now());
-    let home = catalog.homes().get(stream).filter(|home| home.origin == manager.host().local_origin());
+    let home = catalog.homes().get(stream).filter(|home| home.origin == manager.shard_host().local_origin());
     let last_move =
         home.and_then(|home| home.segments.iter().rfind(|segment| segment.kind == SegmentKind::Forced));
     last_move.is_some_and(|segment| {
         segment.origin.region == region
-            && u128::from(now.0.abs_diff(segment.ended_at.0)) < TAKEOVER_WINDOW.as_millis()
+            && u128::from(now.0.abs_diff(segment.ended_at.0)) < IMMEDIATE_TAKEOVER_PERIOD.as_millis()
     })
 }
 
@@ -48,7 +52,7 @@ pub async fn take_over_groups(
     let Some(old_home_name) = catalog.region(old_home).map(|region| region.name.as_str()) else {
         return Ok(());
     };
-    let shards = catalog.group_shards(old_home, stream.tenant).into_iter();
+    let shards = catalog.group_state_shards(old_home, stream.tenant).into_iter();
     let records = try_join_all(shards.map(|shard| groups_in_shard(manager, stream, shard))).await?;
     let is_global_group = |group: &v1::StoredGroup| {
         group.scope() == v1::GroupScope::Global && group.queue.is_none() && !group.deleted
@@ -64,7 +68,7 @@ pub async fn take_over_groups(
 }
 
 async fn take_over_group(manager: &GroupManager, id: &GroupId, old_home: &str) {
-    let deadline = Instant::now() + TAKEOVER_WINDOW;
+    let deadline = Instant::now() + IMMEDIATE_TAKEOVER_PERIOD;
     while Instant::now() < deadline {
         match manager.call_coordinator(id, Vec::new(), Ask::Get(v1::GetGroupRequest::default())).await {
             Ok(Answer::Group(response))
@@ -80,7 +84,7 @@ async fn take_over_group(manager: &GroupManager, id: &GroupId, old_home: &str) {
                     .await,
             ),
         }
-        tokio::time::sleep(RETRY_INTERVAL).await;
+        tokio::time::sleep(TAKEOVER_RETRY_INTERVAL).await;
     }
     tracing::warn!(group = %id.name, old_home, "failed to take over a consumer group after its stream's home was moved by force; \
      start the group's consumers in this region before the old home returns");

@@ -9,18 +9,18 @@ use meridian_types::{Cursor, Offset, Partition, Timestamp};
 use meridian_wire::{ApiError, v1};
 
 use crate::manager::GroupManager;
-use meridian_reads::extents::Extent;
+use meridian_reads::extents::StoredLaneExtent;
 use meridian_reads::lane_read::{LaneBatch, read_with_permit};
-use meridian_reads::remote_ranges::{RemoteRange, RemoteRanges};
-use meridian_reads::routed_read::read_in_region;
+use meridian_reads::remote_ranges::{RemoteOffsetRange, RemoteOffsetRanges};
+use meridian_reads::routed_read::read_lane_in_region;
 
 /// Maximum number of lanes whose next event is looked up concurrently.
-const MAX_CONCURRENT_LOOKUPS: usize = 16;
+const MAX_CONCURRENT_LANE_LOOKUPS: usize = 16;
 /// Size of each read when scanning past hidden batches for the next visible event.
-const HIDDEN_BATCH_READ_BYTES: usize = 1 << 20;
-const MAX_HIDDEN_SCAN_READS: usize = 16;
+const READ_BYTES_TO_FIND_VISIBLE_EVENT: usize = 1 << 20;
+const MAX_READS_TO_FIND_VISIBLE_EVENT: usize = 16;
 /// Timeout for asking other regions which events they hold.
-const REMOTE_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
+const REMOTE_RANGE_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl GroupManager {
     /// Returns the lag of each partition and the total lag.
@@ -29,7 +29,7 @@ impl GroupManager {
         row: &StreamRow,
         cursor: &Cursor,
     ) -> Result<(BTreeMap<Partition, v1::GroupLag>, v1::GroupLag), ApiError> {
-        let extents = self.readable_extents(row, &[cursor]).await?;
+        let extents = self.readable_offset_ranges(row, &[cursor]).await?;
         let mut lag_by_partition: BTreeMap<Partition, v1::GroupLag> = BTreeMap::new();
         let mut lagging_lanes = Vec::new();
         for extent in extents {
@@ -52,7 +52,7 @@ impl GroupManager {
             (lane.partition, stored_at.map_or(0, |stored_at| age_ms(now, stored_at)))
         });
         let oldest_event_ages: Vec<(Partition, u64)> =
-            oldest_event_ages.buffer_unordered(MAX_CONCURRENT_LOOKUPS).collect().await;
+            oldest_event_ages.buffer_unordered(MAX_CONCURRENT_LANE_LOOKUPS).collect().await;
         for (partition, age) in oldest_event_ages {
             let lag = lag_by_partition.entry(partition).or_default();
             lag.oldest_ms = lag.oldest_ms.max(age);
@@ -70,19 +70,20 @@ impl GroupManager {
     /// Returns the time before which this region's age limit has expired the stream's events. `None` if the region also
     /// limits the stream's size, because newer events may then have been deleted too.
     pub(crate) fn retention_cutoff(&self, row: &StreamRow) -> Option<Timestamp> {
-        let retention = self.catalog().state().retention_policy(row.id, self.host().local_origin().region);
-        self.reads().retained_since(row.id).filter(|_| retention.max_bytes_per_lane.is_none())
+        let retention =
+            self.catalog().state().retention_policy(row.id, self.shard_host().local_origin().region);
+        self.reads().retention_cutoff_time(row.id).filter(|_| retention.max_bytes_per_lane.is_none())
     }
 
     /// Returns each lane's readable offset range. If a cursor is before the local start, the range includes earlier
     /// events that only other regions retain.
-    pub(super) async fn readable_extents(
+    pub(super) async fn readable_offset_ranges(
         &self,
         row: &StreamRow,
         cursors: &[&Cursor],
-    ) -> Result<Vec<Extent>, ApiError> {
+    ) -> Result<Vec<StoredLaneExtent>, ApiError> {
         let (stream, shards) = (row.id, self.reads().shards_of_stream(row));
-        let mut extents = self.reads().extents(stream, shards.clone(), None).await?;
+        let mut extents = self.reads().lane_extents(stream, shards.clone(), None).await?;
         if !self.needs_remote_events(&extents, cursors) {
             return Ok(extents);
         }
@@ -90,16 +91,17 @@ impl GroupManager {
         // do not wait for those nodes.
         let manager = self.clone();
         let remote_lookup =
-            tokio::spawn(async move { manager.reads().remote_ranges(stream, &shards, None).await });
-        let Ok(Ok(remote_ranges)) = tokio::time::timeout(REMOTE_LOOKUP_TIMEOUT, remote_lookup).await else {
+            tokio::spawn(async move { manager.reads().remote_offset_ranges(stream, &shards, None).await });
+        let Ok(Ok(remote_ranges)) = tokio::time::timeout(REMOTE_RANGE_LOOKUP_TIMEOUT, remote_lookup).await
+        else {
             return Ok(extents);
         };
-        self.extend_to_remote_starts(&mut extents, &remote_ranges);
+        self.extend_ranges_to_remote_starts(&mut extents, &remote_ranges);
         Ok(extents)
     }
 
     /// Whether a cursor is before events that this region has deleted and that another region may still retain.
-    pub(crate) fn needs_remote_events(&self, extents: &[Extent], cursors: &[&Cursor]) -> bool {
+    pub(crate) fn needs_remote_events(&self, extents: &[StoredLaneExtent], cursors: &[&Cursor]) -> bool {
         extents.iter().any(|extent| {
             let is_before_start = |cursor: &&Cursor| {
                 cursor.next(extent.lane.origin, extent.lane.partition) < extent.start_offset
@@ -110,18 +112,22 @@ impl GroupManager {
     }
 
     /// Extends each extent back to the first untrimmed offset that another region still stores.
-    pub(crate) fn extend_to_remote_starts(&self, extents: &mut [Extent], remote_ranges: &RemoteRanges) {
+    pub(crate) fn extend_ranges_to_remote_starts(
+        &self,
+        extents: &mut [StoredLaneExtent],
+        remote_ranges: &RemoteOffsetRanges,
+    ) {
         for extent in extents {
             if let Some(ranges) = remote_ranges.get(&extent.lane) {
                 let first_untrimmed_offset = self.reads().first_untrimmed_offset(extent.lane);
-                extend_to_remote_start(extent, ranges, first_untrimmed_offset);
+                extend_range_to_remote_start(extent, ranges, first_untrimmed_offset);
             }
         }
     }
 
     /// Advances `next_offset` past transaction markers and aborted events, which consumers never commit and so do not
     /// count as lag.
-    pub(super) async fn next_visible_offset(&self, extent: &Extent, next_offset: Offset) -> Offset {
+    pub(super) async fn next_visible_offset(&self, extent: &StoredLaneExtent, next_offset: Offset) -> Offset {
         let (Ok(offset) | Err(offset)) = self.try_next_visible_offset(extent, next_offset).await;
         offset
     }
@@ -129,7 +135,7 @@ impl GroupManager {
     /// Like [`Self::next_visible_offset`], but if a read fails, returns the offset reached so far as an error.
     pub(crate) async fn try_next_visible_offset(
         &self,
-        extent: &Extent,
+        extent: &StoredLaneExtent,
         mut next_offset: Offset,
     ) -> Result<Offset, Offset> {
         if !self.gateway().transactions_enabled() {
@@ -137,13 +143,16 @@ impl GroupManager {
         }
         // Skip hidden batches to find the next visible event. The first read asks for only one byte, because the first
         // batch is usually visible.
-        for read_bytes in [1].into_iter().chain([HIDDEN_BATCH_READ_BYTES; MAX_HIDDEN_SCAN_READS]) {
+        for read_bytes in
+            [1].into_iter().chain([READ_BYTES_TO_FIND_VISIBLE_EVENT; MAX_READS_TO_FIND_VISIBLE_EVENT])
+        {
             if next_offset >= extent.last_stable_offset {
                 break;
             }
-            let read_batches = || read_in_region(self.reads(), extent.lane, next_offset, read_bytes);
+            let read_batches = || read_lane_in_region(self.reads(), extent.lane, next_offset, read_bytes);
             let Ok((batches, ..)) =
-                read_with_permit(&self.gateway().budgets().delivery_memory, read_bytes, read_batches).await
+                read_with_permit(&self.gateway().memory_budgets().delivery_memory, read_bytes, read_batches)
+                    .await
             else {
                 return Err(next_offset);
             };
@@ -163,7 +172,11 @@ impl GroupManager {
 
 /// Extends a lane's extent back to the first untrimmed offset that another region still stores. The size of the added
 /// events is estimated from the extent's average event size.
-fn extend_to_remote_start(extent: &mut Extent, ranges: &[RemoteRange], first_untrimmed: Offset) {
+fn extend_range_to_remote_start(
+    extent: &mut StoredLaneExtent,
+    ranges: &[RemoteOffsetRange],
+    first_untrimmed: Offset,
+) {
     let start = ranges
         .iter()
         .map(|range| range.start_offset.max(first_untrimmed))
@@ -172,7 +185,7 @@ fn extend_to_remote_start(extent: &mut Extent, ranges: &[RemoteRange], first_unt
 }
 
 /// Returns the number of events from `next_offset` to the end of the extent, and their estimated size in bytes.
-pub(crate) fn remaining_events_and_bytes(extent: &Extent, next_offset: Offset) -> (u64, u64) {
+pub(crate) fn remaining_events_and_bytes(extent: &StoredLaneExtent, next_offset: Offset) -> (u64, u64) {
     let retained_events = extent.end_offset.0.saturating_sub(extent.start_offset.0);
     let events = extent.end_offset.0.saturating_sub(next_offset.0);
     let estimated_bytes =
@@ -204,7 +217,11 @@ pub(crate) fn age_ms(now: Timestamp, stored_at: Timestamp) -> u64 {
 }
 
 /// Returns how many events are replayed and how many are skipped when a consumer moves from `before` to `after`.
-pub(crate) fn count_replayed_and_skipped(extents: &[Extent], before: &Cursor, after: &Cursor) -> (u64, u64) {
+pub(crate) fn count_replayed_and_skipped(
+    extents: &[StoredLaneExtent],
+    before: &Cursor,
+    after: &Cursor,
+) -> (u64, u64) {
     extents.iter().fold((0, 0), |(replayed, skipped), extent| {
         let clamp_cursor_offset = |cursor: &Cursor| {
             cursor
@@ -223,10 +240,10 @@ mod tests {
 
     use super::*;
 
-    fn build_extent(partition: u32, start: u64, end: u64) -> Extent {
+    fn build_extent(partition: u32, start: u64, end: u64) -> StoredLaneExtent {
         let origin = Origin::first(RegionId(1));
         let lane = Lane { stream: StreamId(1), partition: Partition(partition), origin };
-        Extent {
+        StoredLaneExtent {
             lane,
             start_offset: Offset(start),
             end_offset: Offset(end),

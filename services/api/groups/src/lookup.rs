@@ -21,7 +21,7 @@ use meridian_metadata::catalog::RegionRow;
 use meridian_reads::state_rows::{RowsByShard, StateRowQuery};
 
 /// Number of state rows per page. Small enough that a full page of a work queue's rows always fits into one message.
-const ROWS_PER_PAGE: usize = 100;
+const STATE_ROWS_PER_PAGE: usize = 100;
 
 /// A stored group and the shard whose log it was read from.
 #[derive(Clone, Debug)]
@@ -49,21 +49,21 @@ impl GroupRecord {
 ///
 /// A new global group must start with a higher term, or the record of a deleted regional group would take precedence
 /// over the new group.
-pub(super) fn highest_term(
+pub(super) fn highest_group_term(
     same_name_groups: &BTreeMap<RegionId, GroupRecord>,
     region_statuses: &RegionStatuses,
 ) -> u64 {
     let deleted_terms =
-        region_statuses.iter().filter_map(|(_, reply)| reply.as_ref().ok()?.as_ref()?.deleted_term);
+        region_statuses.iter().filter_map(|(_, reply)| reply.as_ref().ok()?.as_ref()?.term_at_deletion);
     same_name_groups.values().map(GroupRecord::term).chain(deleted_terms).max().unwrap_or_default()
 }
 
 /// Waits until the shard leader's index contains everything that an earlier coordinator, on any node, has acknowledged.
-pub(super) async fn wait_applied(leader: &ShardHandle) -> Result<(), ApiError> {
-    let committed_seq = leader.read_committed_mark().await.map_err(|_| not_leader_error())?;
+pub(super) async fn wait_until_commits_applied(leader: &ShardHandle) -> Result<(), ApiError> {
+    let committed_seq = leader.read_committed_seq().await.map_err(|_| not_leader_error())?;
     leader
         .watch_progress()
-        .wait_for(|progress| progress.applied >= committed_seq)
+        .wait_for(|progress| progress.applied_seq >= committed_seq)
         .await
         .map_err(|_| not_leader_error())?;
     Ok(())
@@ -74,7 +74,7 @@ fn group_row_query(id: &GroupId) -> StateRowQuery {
     StateRowQuery { key_prefix: id.group_key(), after_key: None, max_rows_per_shard: 1 }
 }
 
-fn parse_records(rows: RowsByShard) -> impl Iterator<Item = GroupRecord> {
+fn parse_group_records(rows: RowsByShard) -> impl Iterator<Item = GroupRecord> {
     rows.into_iter().filter_map(|(shard, rows)| {
         let stored_group = decode_group(&rows.first()?.value)?;
         Some(GroupRecord { shard, stored_group })
@@ -84,10 +84,12 @@ fn parse_records(rows: RowsByShard) -> impl Iterator<Item = GroupRecord> {
 impl GroupManager {
     /// Returns the shard of this region that stores a group.
     pub fn shard_of_group(&self, id: &GroupId) -> ShardId {
-        let (state, origin) = (self.catalog().state(), self.host().local_origin());
+        let (state, origin) = (self.catalog().state(), self.shard_host().local_origin());
         // Use the tenant's shards even in a region that does not store them, so that nothing is written elsewhere.
-        let shards =
-            state.tenant(id.tenant).and_then(|row| row.shards).or_else(|| state.shard_range(origin, None));
+        let shards = state
+            .tenant(id.tenant)
+            .and_then(|row| row.shard_set_shards)
+            .or_else(|| state.shard_range(origin, None));
         ShardId { origin, no: shards.map_or(ShardNo(0), |shards| shards.shard_of_group(id.tenant, &id.name)) }
     }
 
@@ -100,8 +102,8 @@ impl GroupManager {
     pub(crate) async fn find_group(&self, id: &GroupId) -> Result<Option<GroupRecord>, ApiError> {
         let local_rows =
             self.reads().read_local_rows(vec![self.shard_of_group(id)], group_row_query(id)).await?;
-        let (other_records, unreachable_shard) = self.find_in_other_logs(id).await?;
-        let record = parse_records(local_rows).chain(other_records).max_by_key(GroupRecord::precedence);
+        let (other_records, unreachable_shard) = self.find_in_other_origins(id).await?;
+        let record = parse_group_records(local_rows).chain(other_records).max_by_key(GroupRecord::precedence);
         match unreachable_shard {
             Some(unreachable_shard) if record.is_none() => {
                 Err(self.reads().shard_unreachable_error(unreachable_shard))
@@ -112,8 +114,8 @@ impl GroupManager {
 
     /// Returns whether the log of another region or incarnation still has the group, in which case the group's
     /// tombstone must be retained. An unreachable log is assumed to have the group.
-    pub(super) async fn is_in_other_logs(&self, id: &GroupId) -> Result<bool, ApiError> {
-        let (other_records, unreachable_shard) = self.find_in_other_logs(id).await?;
+    pub(super) async fn exists_in_other_origins(&self, id: &GroupId) -> Result<bool, ApiError> {
+        let (other_records, unreachable_shard) = self.find_in_other_origins(id).await?;
         Ok(unreachable_shard.is_some() || other_records.iter().any(|record| !record.stored_group.deleted))
     }
 
@@ -122,10 +124,10 @@ impl GroupManager {
         &self,
         id: &GroupId,
     ) -> Result<BTreeMap<RegionId, GroupRecord>, ApiError> {
-        let local_region = self.host().local_origin().region;
+        let local_region = self.shard_host().local_origin().region;
         let rows = self.reads().read_rows(self.other_candidate_shards(id), &group_row_query(id)).await?;
         let mut records: Vec<GroupRecord> =
-            parse_records(rows).filter(|row| row.shard.origin.region != local_region).collect();
+            parse_group_records(rows).filter(|row| row.shard.origin.region != local_region).collect();
         records.sort_by_key(GroupRecord::precedence);
         Ok(records.into_iter().map(|row| (row.shard.origin.region, row)).collect())
     }
@@ -141,16 +143,18 @@ impl GroupManager {
 
     /// Looks for the group in shards other than its coordinator's. Returns the records found and, if any shard that
     /// might store the group is unreachable, one such shard.
-    async fn find_in_other_logs(
+    async fn find_in_other_origins(
         &self,
         id: &GroupId,
     ) -> Result<(Vec<GroupRecord>, Option<ShardId>), ApiError> {
-        let (other_records, local) = (self.other_candidate_shards(id), self.host().local_origin().region);
+        let (other_records, local) =
+            (self.other_candidate_shards(id), self.shard_host().local_origin().region);
         let rows = self.reads().read_rows(other_records.clone(), &group_row_query(id)).await?;
         let responding_shards: Vec<ShardId> = rows.iter().map(|(shard, _)| *shard).collect();
         // A shard that has no replicas yet does not count as unreachable, because its region has only just been added.
         let is_unreachable = |shard: &ShardId| {
-            !responding_shards.contains(shard) && !self.region().readable_replicas(*shard).members.is_empty()
+            !responding_shards.contains(shard)
+                && !self.region().readable_replicas(*shard).replica_set_members.is_empty()
         };
         // Groups with the same name in two regions are distinct unless their scope is global.
         let is_same_group = |record: &GroupRecord| {
@@ -158,7 +162,7 @@ impl GroupManager {
                 || record.stored_group.scope == i32::from(v1::GroupScope::Global)
         };
         Ok((
-            parse_records(rows).filter(is_same_group).collect(),
+            parse_group_records(rows).filter(is_same_group).collect(),
             other_records.into_iter().find(is_unreachable),
         ))
     }
@@ -174,9 +178,12 @@ impl GroupManager {
     ) -> Result<Vec<StateRow>, ApiError> {
         let (mut rows, mut after_key): (Vec<StateRow>, Option<Vec<u8>>) = (Vec::new(), None);
         loop {
-            let query =
-                StateRowQuery { key_prefix: prefix.clone(), after_key, max_rows_per_shard: ROWS_PER_PAGE };
-            let page = if shard.origin == self.host().local_origin() {
+            let query = StateRowQuery {
+                key_prefix: prefix.clone(),
+                after_key,
+                max_rows_per_shard: STATE_ROWS_PER_PAGE,
+            };
+            let page = if shard.origin == self.shard_host().local_origin() {
                 self.reads().read_local_rows(vec![shard], query).await?
             } else {
                 self.reads().read_rows([shard], &query).await?
@@ -186,7 +193,7 @@ impl GroupManager {
             }
             let previous_len = rows.len();
             rows.extend(page.into_iter().flat_map(|(_, rows)| rows));
-            if rows.len() - previous_len < ROWS_PER_PAGE {
+            if rows.len() - previous_len < STATE_ROWS_PER_PAGE {
                 return Ok(rows);
             }
             after_key = rows.last().map(|row| row.key.to_vec());
@@ -200,7 +207,7 @@ impl GroupManager {
         shard: ShardId,
     ) -> Result<Vec<StateRow>, ApiError> {
         let query = StateRowQuery {
-            key_prefix: id.positions_prefix(),
+            key_prefix: id.positions_key_prefix(),
             after_key: None,
             max_rows_per_shard: PARTITIONS as usize,
         };
@@ -209,7 +216,7 @@ impl GroupManager {
 
     /// Looks up a region by name. An empty name means this node's region.
     pub fn region_or_local(&self, name: &str) -> Result<std::sync::Arc<RegionRow>, ApiError> {
-        let (state, local) = (self.catalog().state(), self.host().local_origin().region);
+        let (state, local) = (self.catalog().state(), self.shard_host().local_origin().region);
         let is_requested_region =
             |row: &RegionRow| if name.is_empty() { row.id == local } else { row.name.as_str() == name };
         let region = state.regions().find(|row| is_requested_region(row)).cloned();
@@ -227,12 +234,12 @@ mod tests {
     #[test]
     fn highest_term_includes_unmirrored_deletion() {
         let deleted_group_status =
-            RemoteGroupStatus { is_active: false, group: v1::Group::default(), deleted_term: Some(2) };
+            RemoteGroupStatus { is_active: false, group: v1::Group::default(), term_at_deletion: Some(2) };
         let region_statuses = vec![
             (RegionId(2), Ok(Some(deleted_group_status))),
             (RegionId(3), Ok(None)),
             (RegionId(4), Err(RegionUnreachable)),
         ];
-        assert_eq!(highest_term(&BTreeMap::new(), &region_statuses), 2);
+        assert_eq!(highest_group_term(&BTreeMap::new(), &region_statuses), 2);
     }
 }

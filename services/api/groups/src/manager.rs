@@ -5,17 +5,17 @@ use std::ops::Deref;
 use meridian_gateway::Gateway;
 use meridian_reads::context::NodeContext;
 use meridian_reads::erased_arc::ErasedArc;
-use meridian_reads::reads::Reads;
+use meridian_reads::reads::ReadRouter;
 
 use crate::runtime::catch_up::CatchUpEstimator;
 use crate::runtime::coordinator::Coordinators;
-use crate::runtime::last_stored::LatestHlcs;
+use crate::runtime::last_stored::LatestHlcReader;
 use crate::transaction_log::TransactionFailureLogger;
 
-struct ManagerState {
+struct GroupManagerState {
     coordinators: Coordinators,
     catch_up_estimator: CatchUpEstimator,
-    transaction_log: TransactionFailureLogger,
+    transaction_failure_logger: TransactionFailureLogger,
 }
 
 /// Coordinates the groups, queues and transactions of the shards that this node leads, and forwards other requests.
@@ -23,23 +23,23 @@ struct ManagerState {
 #[derive(Clone)]
 pub struct GroupManager {
     gateway: Gateway,
-    state: ErasedArc<ManagerState>,
+    state: ErasedArc<GroupManagerState>,
 }
 
 impl GroupManager {
     /// Creates the manager. `max_bytes` limits the total memory of all groups and queues that this node coordinates.
     pub fn new(gateway: Gateway, max_bytes: u64) -> Self {
-        let latest_hlcs = LatestHlcs::new(gateway.host().clone(), gateway.catalog().clone());
-        let state = ManagerState {
+        let latest_hlcs = LatestHlcReader::new(gateway.shard_host().clone(), gateway.catalog().clone());
+        let state = GroupManagerState {
             coordinators: Coordinators::new(gateway.shared_clock(), latest_hlcs, max_bytes),
             catch_up_estimator: CatchUpEstimator::default(),
-            transaction_log: TransactionFailureLogger::default(),
+            transaction_failure_logger: TransactionFailureLogger::default(),
         };
         Self { gateway, state: ErasedArc::new(state) }
     }
 
     /// Returns a manager for the node's own work, which needs no permission and is not audited.
-    pub fn with_node_identity(&self) -> Self {
+    pub fn for_internal_caller(&self) -> Self {
         self.with_gateway(self.gateway.for_internal_caller())
     }
 
@@ -52,7 +52,7 @@ impl GroupManager {
         &self.gateway
     }
 
-    pub fn reads(&self) -> &Reads {
+    pub fn reads(&self) -> &ReadRouter {
         self.gateway().reads()
     }
 
@@ -64,8 +64,8 @@ impl GroupManager {
         &self.state.catch_up_estimator
     }
 
-    pub fn transaction_log(&self) -> &TransactionFailureLogger {
-        &self.state.transaction_log
+    pub fn transaction_failure_logger(&self) -> &TransactionFailureLogger {
+        &self.state.transaction_failure_logger
     }
 }
 

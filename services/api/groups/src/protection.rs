@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
-use meridian_coordination::stored::{GroupId, decode_group, tenant_groups_prefix};
+use meridian_coordination::stored::{GroupId, decode_group, tenant_groups_key_prefix};
 use meridian_metadata::catalog::FeatureLevel;
 use meridian_metadata::catalog::{Catalog, StreamRow};
 use meridian_types::{RegionId, ShardId};
@@ -16,16 +16,21 @@ use meridian_wire::{ApiError, Reason, v1};
 
 use super::lookup::GroupRecord;
 use crate::manager::GroupManager;
-use meridian_reads::gather::GATHER_TIMEOUT;
+use meridian_reads::gather::SHARD_QUERY_TIMEOUT;
 use meridian_reads::residency::stores_stream;
 use meridian_reads::state_rows::StateRowQuery;
 
 /// Number of group rows that fit into one message.
 const GROUP_ROWS_PER_PAGE: usize = 200;
-const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+const GROUP_SCAN_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Returns a message that names a protected group and the command that turns its protection off.
-pub(super) fn unprotect_hint(catalog: &Catalog, id: &GroupId, is_queue: bool, region: RegionId) -> String {
+pub(super) fn disable_protection_hint(
+    catalog: &Catalog,
+    id: &GroupId,
+    is_queue: bool,
+    region: RegionId,
+) -> String {
     let (kind, name) = (if is_queue { "queue" } else { "group" }, &id.name);
     let stream = catalog.stream(id.stream).map(|row| row.name.to_string()).unwrap_or_default();
     let tenant = catalog.tenant(id.tenant).map(|row| row.name.to_string()).unwrap_or_default();
@@ -38,7 +43,7 @@ pub(super) fn unprotect_hint(catalog: &Catalog, id: &GroupId, is_queue: bool, re
 
 /// Returns whether one of `records` has replaced `record`. The replacement must have a higher precedence, and either
 /// come from the same region or belong to a global group.
-pub(crate) fn is_superseded(record: &GroupRecord, records: &[GroupRecord]) -> bool {
+pub(crate) fn is_group_record_superseded(record: &GroupRecord, records: &[GroupRecord]) -> bool {
     records.iter().any(|other| {
         let is_same_group = other.shard.origin.region == record.shard.origin.region
             || other.stored_group.scope() == v1::GroupScope::Global;
@@ -61,7 +66,7 @@ pub async fn check_no_protected_groups(manager: &GroupManager, stream: &StreamRo
     manager.check_stores_tenant(stream.tenant)?;
     let mut shards: Vec<ShardId> = Vec::new();
     for region in catalog.regions() {
-        shards.extend(catalog.group_shards(region.id, stream.tenant));
+        shards.extend(catalog.group_state_shards(region.id, stream.tenant));
     }
     let shard_reads: Vec<_> =
         shards.into_iter().map(|shard| groups_in_shard(manager, stream, shard)).collect();
@@ -77,13 +82,14 @@ pub async fn check_no_protected_groups(manager: &GroupManager, stream: &StreamRo
             let is_served = || {
                 catalog.nodes().any(|node| node.region == region) && stores_stream(&catalog, region, stream)
             };
-            if !row.stored_group.deletion_protection || is_superseded(row, rows) || !is_served() {
+            if !row.stored_group.deletion_protection || is_group_record_superseded(row, rows) || !is_served()
+            {
                 continue;
             }
-            if region == manager.host().local_origin().region
+            if region == manager.shard_host().local_origin().region
                 || !region_confirms_unprotected(manager, id, region).await
             {
-                let hint = unprotect_hint(&catalog, id, row.stored_group.queue.is_some(), region);
+                let hint = disable_protection_hint(&catalog, id, row.stored_group.queue.is_some(), region);
                 let message = format!("cannot delete stream {}: its {hint}", stream.name);
                 return Err(ApiError::new(Reason::CatalogRefused, message).with("group", &id.name));
             }
@@ -98,7 +104,7 @@ pub(crate) async fn groups_in_shard(
     stream: &StreamRow,
     shard: ShardId,
 ) -> Result<Vec<(GroupId, GroupRecord)>, ApiError> {
-    let mut groups = scan_groups(manager, tenant_groups_prefix(stream.tenant), shard).await?;
+    let mut groups = scan_groups(manager, tenant_groups_key_prefix(stream.tenant), shard).await?;
     groups.retain(|(id, _)| id.stream == stream.id);
     Ok(groups)
 }
@@ -110,17 +116,18 @@ pub(crate) async fn scan_groups(
     shard: ShardId,
 ) -> Result<Vec<(GroupId, GroupRecord)>, ApiError> {
     let mut query = StateRowQuery { key_prefix, after_key: None, max_rows_per_shard: GROUP_ROWS_PER_PAGE };
-    let (mut groups, deadline) = (Vec::new(), Instant::now() + GATHER_TIMEOUT);
+    let (mut groups, deadline) = (Vec::new(), Instant::now() + SHARD_QUERY_TIMEOUT);
     loop {
-        let Some((_, rows)) = manager.reads().confirmed_rows([shard].into(), &query).await?.pop() else {
+        let Some((_, rows)) = manager.reads().read_rows_from_leaders([shard].into(), &query).await?.pop()
+        else {
             // The shards of a new region are not mirrored here yet.
-            if manager.region().readable_replicas(shard).members.is_empty() {
+            if manager.region().readable_replicas(shard).replica_set_members.is_empty() {
                 return Ok(groups);
             }
             if Instant::now() >= deadline {
                 return Err(manager.reads().shard_unreachable_error(shard));
             }
-            tokio::time::sleep(RETRY_INTERVAL).await;
+            tokio::time::sleep(GROUP_SCAN_RETRY_INTERVAL).await;
             continue;
         };
         groups.extend(rows.iter().filter_map(|row| {

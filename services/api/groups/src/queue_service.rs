@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use meridian_access::{Permission, Resource};
 use meridian_coordination::queue_settings::{
-    check_lease_duration, default_dead_letter_stream, legacy_dead_letter_stream, resolve_settings,
-    saturating_millis,
+    check_lease_duration, default_dead_letter_stream_name, legacy_dead_letter_stream_name,
+    resolve_queue_settings, saturating_millis,
 };
 use meridian_coordination::stored::GroupId;
 use meridian_metadata::catalog::FeatureLevel;
@@ -21,10 +21,10 @@ use v1::group_start::From;
 use super::errors::{CLIENT_RETRY_DELAY, invalid_argument};
 use super::group_service::{GroupApi, ResolvedGroup, unexpected_response_error};
 use crate::manager::GroupManager;
-use crate::queue::exposure::exposes_dead_letters;
+use crate::queue::exposure::dlq_exposes_source_events;
 use crate::queue::residency::check_dead_letter_regions;
 use meridian_gateway::gateway::observed_clients::ClientRole;
-use meridian_gateway::gateway::quota_table::limit::FETCH_LIMITS;
+use meridian_gateway::gateway::quota_table::limit::FETCH_RATE_LIMIT_KINDS;
 use meridian_gateway::quotas::accounting::charge_for_read;
 
 /// Maximum number of events that one request leases or settles.
@@ -33,7 +33,7 @@ const MAX_EVENTS_PER_REQUEST: usize = 1000;
 const MAX_RECEIVE_WAIT_MS: u64 = 20_000;
 const MAX_WORKER_NAME_BYTES: usize = 255;
 /// Maximum length of a call id or a worker id.
-const MAX_REQUEST_IDENTIFIER_BYTES: usize = 64;
+const MAX_CALL_OR_WORKER_ID_BYTES: usize = 64;
 
 /// Implements QueueService.
 pub struct QueueApi(pub GroupManager);
@@ -62,8 +62,8 @@ impl QueueApi {
             self.resolve_queue(request.stream.as_ref(), &request.group).await?;
         let mut requested_settings = request.settings.take().unwrap_or_default();
         let (mut default_name, legacy_name) = (
-            default_dead_letter_stream(&stream_row.name, &id.name),
-            legacy_dead_letter_stream(&stream_row.name, &id.name),
+            default_dead_letter_stream_name(&stream_row.name, &id.name),
+            legacy_dead_letter_stream_name(&stream_row.name, &id.name),
         );
         if legacy_name != default_name
             && self
@@ -78,9 +78,10 @@ impl QueueApi {
             }
             default_name = legacy_name;
         }
-        let settings =
-            resolve_settings(requested_settings, &stream_row.name, &id.name).map_err(invalid_argument)?;
-        if settings.dead_letters != default_name || exposes_dead_letters(&self.0, &stream_row, &default_name)
+        let settings = resolve_queue_settings(requested_settings, &stream_row.name, &id.name)
+            .map_err(invalid_argument)?;
+        if settings.dead_letters != default_name
+            || dlq_exposes_source_events(&self.0, &stream_row, &default_name)
         {
             self.authorize_dead_letter_stream(&stream_row, &settings.dead_letters)?;
         }
@@ -98,7 +99,7 @@ impl QueueApi {
         };
         let start_cursor =
             GroupApi(self.0.clone()).start_cursor(&stream_row, Some(&v1::GroupStart { from })).await?;
-        self.0.gateway().raise_feature_level(FeatureLevel::Groups).await?;
+        self.0.gateway().raise_feature_level(FeatureLevel::ConsumerGroups).await?;
         let request = v1::PutQueueRequest { settings: Some(settings), ..request };
         match self.0.call_coordinator(&id, start_cursor, Ask::PutQueue(request)).await? {
             Answer::PutQueue(response) => Ok(response),
@@ -121,7 +122,12 @@ impl QueueApi {
     ///
     /// # Errors
     /// NOT_LEADER, so that the client tries its other endpoints.
-    async fn check_region(&self, id: &GroupId, region: &str, failed_over: bool) -> Result<(), ApiError> {
+    async fn check_worker_region(
+        &self,
+        id: &GroupId,
+        region: &str,
+        failed_over: bool,
+    ) -> Result<(), ApiError> {
         if region == self.0.local_node().region.to_string() || region.is_empty() && !failed_over {
             return Ok(());
         }
@@ -177,10 +183,10 @@ impl QueueApi {
             );
             return Err(invalid_argument(message));
         }
-        if request.worker_id.len() > MAX_REQUEST_IDENTIFIER_BYTES {
+        if request.worker_id.len() > MAX_CALL_OR_WORKER_ID_BYTES {
             let worker_id_bytes = request.worker_id.len();
             return Err(invalid_argument(format!(
-                "worker_id is too long: {worker_id_bytes} bytes, and the limit is {MAX_REQUEST_IDENTIFIER_BYTES}"
+                "worker_id is too long: {worker_id_bytes} bytes, and the limit is {MAX_CALL_OR_WORKER_ID_BYTES}"
             )));
         }
         if request.max_events as usize > MAX_EVENTS_PER_REQUEST {
@@ -199,13 +205,13 @@ impl QueueApi {
             check_lease_duration(request.lease_ms, "lease_ms").map_err(invalid_argument)?;
         }
         let ResolvedGroup { id, .. } = self.resolve_queue(request.stream.as_ref(), &request.group).await?;
-        Box::pin(self.check_region(&id, &request.region, request.failed_over)).await?;
+        Box::pin(self.check_worker_region(&id, &request.region, request.failed_over)).await?;
         self.0.gateway().check_disk_space(self.0.shard_of_group(&id))?;
-        self.0.gateway().require_feature_level(FeatureLevel::Groups).await?;
+        self.0.gateway().require_feature_level(FeatureLevel::ConsumerGroups).await?;
         self.0.gateway().observe_client(id.stream, ClientRole::Consumer);
         // Time spent waiting for the quota counts against the request's `wait_ms`.
         let (started, max_wait) = (Instant::now(), Duration::from_millis(request.wait_ms));
-        self.0.gateway().wait_for_quota(id.tenant, FETCH_LIMITS, max_wait).await?;
+        self.0.gateway().wait_for_quota(id.tenant, FETCH_RATE_LIMIT_KINDS, max_wait).await?;
         request.wait_ms = request.wait_ms.saturating_sub(saturating_millis(started.elapsed()));
         match self.0.call_coordinator(&id, Vec::new(), Ask::Receive(request)).await? {
             Answer::Received(response) => {
@@ -231,7 +237,7 @@ impl QueueApi {
             )));
         }
         let ResolvedGroup { id, .. } = self.resolve_queue(request.stream.as_ref(), &request.group).await?;
-        Box::pin(self.check_region(&id, &request.region, false)).await?;
+        Box::pin(self.check_worker_region(&id, &request.region, false)).await?;
         self.0.gateway().check_disk_space(self.0.shard_of_group(&id))?;
         match self.0.call_coordinator(&id, Vec::new(), Ask::Settle(request)).await? {
             Answer::Settled(response) => Ok(response),
@@ -251,10 +257,10 @@ impl QueueApi {
     }
 
     async fn handle_redrive(&self, request: v1::RedriveRequest) -> Result<v1::RedriveResponse, ApiError> {
-        if request.call_id.len() > MAX_REQUEST_IDENTIFIER_BYTES {
+        if request.call_id.len() > MAX_CALL_OR_WORKER_ID_BYTES {
             let call_id_len = request.call_id.len();
             return Err(invalid_argument(format!(
-                "call_id is too long: {call_id_len} bytes, and the limit is {MAX_REQUEST_IDENTIFIER_BYTES}"
+                "call_id is too long: {call_id_len} bytes, and the limit is {MAX_CALL_OR_WORKER_ID_BYTES}"
             )));
         }
         let ResolvedGroup { id, .. } = self.resolve_queue(request.stream.as_ref(), &request.group).await?;
@@ -312,7 +318,7 @@ impl v1::queue_service_server::QueueService for QueueApi {
         request: Request<v1::ListShareGroupSettingsRequest>,
     ) -> Result<Response<v1::ListShareGroupSettingsResponse>, Status> {
         let gateway = self.0.gateway();
-        gateway.to_grpc_response(crate::share_groups::list_settings(gateway, request.get_ref()))
+        gateway.to_grpc_response(crate::share_groups::list_share_group_settings(gateway, request.get_ref()))
     }
 
     async fn get_queued_event(

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use meridian_coordination::group::Group;
-use meridian_coordination::stored::{GroupId, all_groups_prefix, decode_group};
+use meridian_coordination::stored::{GroupId, all_groups_key_prefix, decode_group};
 use meridian_metadata::catalog::RegionRow;
 use meridian_reads::residency::stores_tenant;
 use meridian_reads::state_rows::StateRowQuery;
@@ -17,35 +17,35 @@ use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
 use crate::group_service::unexpected_response_error;
-use crate::home_failover::was_home_forced_from;
+use crate::home_failover::was_home_just_force_moved_from;
 use crate::lookup::GroupRecord;
 use crate::manager::GroupManager;
-use crate::protection::{is_superseded, scan_groups};
+use crate::protection::{is_group_record_superseded, scan_groups};
 
-const MOVE_TIMEOUT: Duration = Duration::from_secs(10);
-const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+const GROUP_MOVE_TIMEOUT: Duration = Duration::from_secs(10);
+const MOVE_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a planned move waits after a queue's last worker request, so that the last acknowledgements are mirrored.
-const QUEUE_IDLE_MS: u64 = 3000;
+const MIN_QUEUE_IDLE_MS_BEFORE_MOVE: u64 = 3000;
 
 /// A global consumer group or queue, with the record that made it active in its region.
-pub struct ActiveGroup {
+pub struct ActiveGlobalGroup {
     pub id: GroupId,
     record: GroupRecord,
 }
 
 /// The result of a group's move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum GroupMove {
+pub enum GroupMoveOutcome {
     Moved,
     /// The group still has members in the old region, and moves by itself when they are gone. This is not a failure,
     /// because stopped consumers can stay members until their sessions time out, as those of Kafka Streams do.
     Pending,
 }
 
-enum Attempt {
-    Finished(GroupMove),
+enum MoveAttempt {
+    Finished(GroupMoveOutcome),
     /// The reason why the move is unfinished.
-    Retry(String),
+    RetryWithReason(String),
 }
 
 /// Returns the global groups and queues that are active in `region`, according to this region's logs and mirrors.
@@ -55,16 +55,16 @@ enum Attempt {
 pub async fn list_active_groups(
     manager: &GroupManager,
     region: RegionId,
-) -> Result<Vec<ActiveGroup>, ApiError> {
-    let (catalog, local_region) = (manager.catalog().state(), manager.host().local_origin().region);
+) -> Result<Vec<ActiveGlobalGroup>, ApiError> {
+    let (catalog, local_region) = (manager.catalog().state(), manager.shard_host().local_origin().region);
     let mut tenants: BTreeSet<TenantId> = catalog.streams().map(|stream| stream.tenant).collect();
     tenants.retain(|tenant| stores_tenant(&catalog, local_region, *tenant));
     let mut shards: BTreeSet<ShardId> = BTreeSet::new();
     for tenant in tenants {
-        shards.extend(catalog.regions().flat_map(|row| catalog.group_shards(row.id, tenant)));
+        shards.extend(catalog.regions().flat_map(|row| catalog.group_state_shards(row.id, tenant)));
     }
     let scans: Vec<_> =
-        shards.into_iter().map(|shard| scan_groups(manager, all_groups_prefix(), shard)).collect();
+        shards.into_iter().map(|shard| scan_groups(manager, all_groups_key_prefix(), shard)).collect();
     let scanned = try_join_all(scans).await?;
     let mut groups: BTreeMap<GroupId, Vec<GroupRecord>> = BTreeMap::new();
     for (id, record) in scanned.into_iter().flatten() {
@@ -75,19 +75,19 @@ pub async fn list_active_groups(
             record.shard.origin.region == region
                 && record.stored_group.scope() == v1::GroupScope::Global
                 && !record.stored_group.deleted
-                && !is_superseded(record, &records)
+                && !is_group_record_superseded(record, &records)
         })?;
-        Some(ActiveGroup { id, record: record.clone() })
+        Some(ActiveGlobalGroup { id, record: record.clone() })
     });
     Ok(active_groups.collect())
 }
 
-impl ActiveGroup {
+impl ActiveGlobalGroup {
     /// Predicts the result of a planned move.
-    pub async fn preview_move(&self, manager: &GroupManager, from: &RegionRow) -> GroupMove {
+    pub async fn preview_move(&self, manager: &GroupManager, from: &RegionRow) -> GroupMoveOutcome {
         match manager.group_status_in(from.id, &self.id).await {
-            Some(status) if !status.group.members.is_empty() => GroupMove::Pending,
-            _ => GroupMove::Moved,
+            Some(status) if !status.group.members.is_empty() => GroupMoveOutcome::Pending,
+            _ => GroupMoveOutcome::Moved,
         }
     }
 
@@ -101,49 +101,49 @@ impl ActiveGroup {
         manager: &GroupManager,
         from: &RegionRow,
         is_forced: bool,
-    ) -> Result<GroupMove, ApiError> {
-        let (deadline, mut obstacle) = (Instant::now() + MOVE_TIMEOUT, String::new());
+    ) -> Result<GroupMoveOutcome, ApiError> {
+        let (deadline, mut obstacle) = (Instant::now() + GROUP_MOVE_TIMEOUT, String::new());
         while Instant::now() < deadline {
-            obstacle = match self.try_move(manager, from, is_forced).await {
-                Ok(Attempt::Finished(result)) => return Ok(result),
-                Ok(Attempt::Retry(obstacle)) => obstacle,
-                Err(error) if error.reason == Reason::GroupNotFound => return Ok(GroupMove::Moved),
+            obstacle = match self.try_move_here(manager, from, is_forced).await {
+                Ok(MoveAttempt::Finished(result)) => return Ok(result),
+                Ok(MoveAttempt::RetryWithReason(obstacle)) => obstacle,
+                Err(error) if error.reason == Reason::GroupNotFound => return Ok(GroupMoveOutcome::Moved),
                 Err(error) if error.reason.is_passing() => error.message,
                 Err(error) => return Err(error),
             };
-            tokio::time::sleep(RETRY_INTERVAL).await;
+            tokio::time::sleep(MOVE_RETRY_INTERVAL).await;
         }
         Err(ApiError::new(Reason::DeadlineExceeded, format!("the move timed out: {obstacle}")))
     }
 
-    async fn try_move(
+    async fn try_move_here(
         &self,
         manager: &GroupManager,
         from: &RegionRow,
         is_forced: bool,
-    ) -> Result<Attempt, ApiError> {
-        if self.has_left(manager, from).await? {
-            return Ok(Attempt::Finished(GroupMove::Moved));
+    ) -> Result<MoveAttempt, ApiError> {
+        if self.has_left_region(manager, from).await? {
+            return Ok(MoveAttempt::Finished(GroupMoveOutcome::Moved));
         }
         let name = &from.name;
         let follows_home = self.record.stored_group.queue.is_none()
-            && was_home_forced_from(manager, self.id.stream, from.id);
+            && was_home_just_force_moved_from(manager, self.id.stream, from.id);
         match manager.group_status_in(from.id, &self.id).await {
             // The members would take the group back within seconds.
             Some(status) if !status.group.members.is_empty() && !follows_home => {
-                return Ok(Attempt::Finished(GroupMove::Pending));
+                return Ok(MoveAttempt::Finished(GroupMoveOutcome::Pending));
             }
             _ if is_forced => {}
             Some(status) => {
-                if !self.is_mirrored(manager, &status.group).await? {
-                    return Ok(Attempt::Retry(format!(
+                if !self.are_commits_mirrored(manager, &status.group).await? {
+                    return Ok(MoveAttempt::RetryWithReason(format!(
                         "its last commits in region {name} have not been mirrored; check `meridian lag`, or \
                          use --force to process those events again"
                     )));
                 }
             }
             None => {
-                return Ok(Attempt::Retry(format!(
+                return Ok(MoveAttempt::RetryWithReason(format!(
                     "its coordinator in region {name} does not respond; try again, or use --force"
                 )));
             }
@@ -152,15 +152,15 @@ impl ActiveGroup {
         manager
             .call_coordinator(&self.id, Vec::new(), Ask::Update(v1::UpdateGroupRequest::default()))
             .await?;
-        Ok(if self.has_left(manager, from).await? {
-            Attempt::Finished(GroupMove::Moved)
+        Ok(if self.has_left_region(manager, from).await? {
+            MoveAttempt::Finished(GroupMoveOutcome::Moved)
         } else {
-            Attempt::Retry(format!("it is still active in region {name}; try again"))
+            MoveAttempt::RetryWithReason(format!("it is still active in region {name}; try again"))
         })
     }
 
     /// Returns whether the group is no longer active in `from`.
-    async fn has_left(&self, manager: &GroupManager, from: &RegionRow) -> Result<bool, ApiError> {
+    async fn has_left_region(&self, manager: &GroupManager, from: &RegionRow) -> Result<bool, ApiError> {
         let answer = manager.call_coordinator(&self.id, Vec::new(), Ask::Get(v1::GetGroupRequest::default()));
         let active_region = match answer.await? {
             Answer::Group(response) => response.group.unwrap_or_default().active_region,
@@ -172,7 +172,7 @@ impl ActiveGroup {
         // Check the log too, because the coordinator may not have noticed yet that `from` took the group from it.
         let shard = manager.shard_of_group(&self.id);
         let query = StateRowQuery { key_prefix: self.id.group_key(), after_key: None, max_rows_per_shard: 1 };
-        let rows = manager.reads().confirmed_rows([shard].into(), &query).await?;
+        let rows = manager.reads().read_rows_from_leaders([shard].into(), &query).await?;
         let stored_group = rows.first().and_then(|(_, rows)| decode_group(&rows.first()?.value));
         let local_record = stored_group.map(|stored_group| GroupRecord { shard, stored_group });
         Ok(local_record.is_some_and(|record| record.precedence() > self.record.precedence()))
@@ -180,22 +180,26 @@ impl ActiveGroup {
 
     /// Returns whether this region has mirrored the commits in the active region's `report`. A report does not list a
     /// queue's acknowledgements, so a queue only has to be idle. An idle time of zero means that it is unknown.
-    async fn is_mirrored(&self, manager: &GroupManager, report: &v1::Group) -> Result<bool, ApiError> {
+    async fn are_commits_mirrored(
+        &self,
+        manager: &GroupManager,
+        report: &v1::Group,
+    ) -> Result<bool, ApiError> {
         if report.queue.is_some() {
-            return Ok(!(1..QUEUE_IDLE_MS).contains(&report.queue_idle_ms));
+            return Ok(!(1..MIN_QUEUE_IDLE_MS_BEFORE_MOVE).contains(&report.queue_idle_ms));
         }
         let shard = self.record.shard;
         let query = StateRowQuery { key_prefix: self.id.group_key(), after_key: None, max_rows_per_shard: 1 };
         let rows = manager.reads().read_rows([shard], &query).await?;
         let stored_group = rows.first().and_then(|(_, rows)| decode_group(&rows.first()?.value));
-        let positions = manager.scan_state_rows(self.id.positions_prefix(), shard).await?;
+        let positions = manager.scan_state_rows(self.id.positions_key_prefix(), shard).await?;
         let mirrored =
             stored_group.and_then(|stored| Group::from_rows(&stored, &positions, std::time::Instant::now()));
         let (Some(mirrored), Ok(reported)) = (mirrored, Cursor::from_bytes(&report.cursor)) else {
             return Ok(false);
         };
         // Compare in both directions, because a commit or a reset can move a position backwards.
-        let mirrored = mirrored.cursor(|_| true);
+        let mirrored = mirrored.resume_cursor(|_| true);
         Ok(mirrored.has_reached(&reported) && reported.has_reached(&mirrored))
     }
 }

@@ -7,7 +7,7 @@ use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use meridian_coordination::stored::GroupId;
-use meridian_region::Route;
+use meridian_region::LeaderLocation;
 use meridian_types::{NodeId, RegionId, StreamId, StreamName, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
@@ -16,13 +16,13 @@ use v1::ask_group_response::Answer;
 
 use super::errors::not_leader_error;
 use crate::manager::GroupManager;
-use meridian_reads::gather::GATHER_TIMEOUT;
+use meridian_reads::gather::SHARD_QUERY_TIMEOUT;
 use meridian_reads::peers::PeerError;
 use meridian_reads::residency::stores_stream;
 
-const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+const ROUTING_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// When a global group is created, the maximum time to wait until the other regions see the group.
-const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(3);
+const GROUP_PROPAGATION_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for querying another region about a group.
 const REMOTE_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// If a region has not responded after this delay, the query is also relayed through the other regions.
@@ -38,7 +38,7 @@ pub(crate) struct RemoteGroupStatus {
     pub is_active: bool,
     pub group: v1::Group,
     /// The group's last term (ownership generation), if the region has deleted the group. `group` is then empty.
-    pub deleted_term: Option<u64>,
+    pub term_at_deletion: Option<u64>,
 }
 
 /// A region responded neither directly nor through a relay.
@@ -57,7 +57,7 @@ impl GroupManager {
         start: Vec<u8>,
         operation: Ask,
     ) -> Result<Answer, ApiError> {
-        let request = v1::AskGroupRequest { start: start.into(), ..group_request(id, operation) };
+        let request = v1::AskGroupRequest { start: start.into(), ..build_coordinator_request(id, operation) };
         Box::pin(self.send_to_coordinator(id, request)).await
     }
 
@@ -66,7 +66,7 @@ impl GroupManager {
         id: &GroupId,
         request: v1::AskGroupRequest,
     ) -> Result<Answer, ApiError> {
-        let deadline = Instant::now() + GATHER_TIMEOUT;
+        let deadline = Instant::now() + SHARD_QUERY_TIMEOUT;
         let is_transient = |error: &ApiError| match error.reason {
             Reason::NotLeader | Reason::ShardUnreachable => true,
             // The coordinator may see a new stream slightly later than this node.
@@ -77,21 +77,23 @@ impl GroupManager {
         };
         loop {
             self.check_stores_tenant(id.tenant)?;
-            let response = match self.region().route(self.shard_of_group(id)) {
-                Route::Local(_) => self.coordinate(id.clone(), request.clone()).await,
-                Route::Remote(node) => match self.reads().peers().query_group(node, request.clone()).await {
-                    Ok(response) => answer_or_error(response),
-                    Err(PeerError::Rejected(error)) => Err(error),
-                    Err(PeerError::Unreachable(reason)) => {
-                        tracing::debug!(%node, reason, "the group coordinator is unreachable");
-                        Err(not_leader_error())
+            let response = match self.region().leader_location(self.shard_of_group(id)) {
+                LeaderLocation::Local(_) => self.handle_as_coordinator(id.clone(), request.clone()).await,
+                LeaderLocation::Remote(node) => {
+                    match self.reads().peers().query_group(node, request.clone()).await {
+                        Ok(response) => answer_or_error(response),
+                        Err(PeerError::Rejected(error)) => Err(error),
+                        Err(PeerError::Unreachable(reason)) => {
+                            tracing::debug!(%node, reason, "the group coordinator is unreachable");
+                            Err(not_leader_error())
+                        }
                     }
-                },
-                Route::NoLeader => Err(not_leader_error()),
+                }
+                LeaderLocation::NoLeader => Err(not_leader_error()),
             };
             match response {
                 Err(error) if is_transient(&error) && Instant::now() < deadline => {
-                    tokio::time::sleep(RETRY_INTERVAL).await;
+                    tokio::time::sleep(ROUTING_RETRY_INTERVAL).await;
                 }
                 response => return response,
             }
@@ -115,7 +117,7 @@ impl GroupManager {
             _ if StreamName::new(id.name.as_str()).is_err() => {
                 Err(ApiError::new(Reason::BadName, "invalid group name"))
             }
-            _ if is_same_region => self.coordinate(id, request).await,
+            _ if is_same_region => self.handle_as_coordinator(id, request).await,
             Some(Ask::Get(_)) => self.send_to_coordinator(&id, request).await,
             _ => Err(ApiError::new(
                 Reason::PeerRefused,
@@ -141,18 +143,18 @@ impl GroupManager {
     /// Waits, up to a timeout, until the other regions know of a global group. A member that joins in a region that
     /// does not yet know of the group would create a regional group instead.
     pub(crate) async fn wait_for_group_propagation(&self, id: &GroupId) {
-        let deadline = Instant::now() + PROPAGATION_TIMEOUT;
-        let region_waits = self.other_regions(id).into_iter().map(|region| async move {
+        let deadline = Instant::now() + GROUP_PROPAGATION_TIMEOUT;
+        let region_waits = self.other_regions_storing_stream(id).into_iter().map(|region| async move {
             while self.group_status_in(region, id).await.is_none() && Instant::now() < deadline {
-                tokio::time::sleep(RETRY_INTERVAL).await;
+                tokio::time::sleep(ROUTING_RETRY_INTERVAL).await;
             }
         });
         join_all(region_waits).await;
     }
 
     /// Returns the other regions in which the group can be active: those that have nodes and store its stream.
-    fn other_regions(&self, id: &GroupId) -> BTreeSet<RegionId> {
-        let (state, local_region) = (self.catalog().state(), self.host().local_origin().region);
+    fn other_regions_storing_stream(&self, id: &GroupId) -> BTreeSet<RegionId> {
+        let (state, local_region) = (self.catalog().state(), self.shard_host().local_origin().region);
         let stream = state.stream(id.stream);
         let regions = state.nodes().map(|node| node.region).filter(|region| *region != local_region);
         regions.filter(|region| stream.is_none_or(|stream| stores_stream(&state, *region, stream))).collect()
@@ -162,8 +164,8 @@ impl GroupManager {
     /// members, so they must not take over.
     pub(crate) async fn query_group_statuses(&self, id: &GroupId, is_active_here: bool) -> RegionStatuses {
         let active_region_id: u32 =
-            if is_active_here { self.host().local_origin().region.0.into() } else { 0 };
-        let regions = self.other_regions(id).into_iter();
+            if is_active_here { self.shard_host().local_origin().region.0.into() } else { 0 };
+        let regions = self.other_regions_storing_stream(id).into_iter();
         join_all(regions.map(|region| async move {
             (region, self.query_group_status(region, id, active_region_id).await)
         }))
@@ -176,7 +178,7 @@ impl GroupManager {
             .await
             .ok()
             .flatten()
-            .filter(|status| status.deleted_term.is_none())
+            .filter(|status| status.term_at_deletion.is_none())
     }
 
     pub(crate) async fn query_group_status(
@@ -187,14 +189,15 @@ impl GroupManager {
     ) -> Result<Option<RemoteGroupStatus>, RegionUnreachable> {
         let name = self.catalog().state().region(region).ok_or(RegionUnreachable)?.name.to_string();
         let operation = Ask::Get(v1::GetGroupRequest::default());
-        let request = v1::AskGroupRequest { works_in: active_region_id, ..group_request(id, operation) };
+        let request =
+            v1::AskGroupRequest { works_in: active_region_id, ..build_coordinator_request(id, operation) };
         let direct_query = self.query_nodes_until_answered(
             self.reads().nodes_in(|other_region| other_region == region),
             request.clone(),
         );
         let relayed_query = async move {
             tokio::time::sleep(DELAY_BEFORE_RELAY).await;
-            let local_region = self.host().local_origin().region;
+            let local_region = self.shard_host().local_origin().region;
             let relay_nodes =
                 self.reads().nodes_in(|other_region| other_region != region && other_region != local_region);
             self.query_nodes_until_answered(
@@ -214,16 +217,16 @@ impl GroupManager {
                 Ok(Some(RemoteGroupStatus {
                     is_active: group.active_region == name,
                     group,
-                    deleted_term: None,
+                    term_at_deletion: None,
                 }))
             }
             Answer::Error(error) => {
                 let error = ApiError::from_message(&error);
-                let deleted_term =
+                let term_at_deletion =
                     error.metadata.get(DELETED_TERM_KEY).and_then(|term| term.parse::<u64>().ok());
                 let status =
-                    RemoteGroupStatus { is_active: false, group: v1::Group::default(), deleted_term };
-                Ok(deleted_term.is_some().then_some(status))
+                    RemoteGroupStatus { is_active: false, group: v1::Group::default(), term_at_deletion };
+                Ok(term_at_deletion.is_some().then_some(status))
             }
             _ => Ok(None),
         }
@@ -271,7 +274,7 @@ fn is_definitive_group_answer(response: &Answer) -> bool {
 }
 
 /// Builds a request for the group's coordinator.
-pub(super) fn group_request(id: &GroupId, operation: Ask) -> v1::AskGroupRequest {
+pub(super) fn build_coordinator_request(id: &GroupId, operation: Ask) -> v1::AskGroupRequest {
     v1::AskGroupRequest {
         tenant: id.tenant.0,
         stream_id: id.stream.0,

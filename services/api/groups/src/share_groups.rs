@@ -3,7 +3,7 @@
 use meridian_coordination::queue_settings::{check_lease_duration, check_max_tries};
 use meridian_gateway::Gateway;
 use meridian_metadata::catalog::FeatureLevel;
-use meridian_metadata::catalog::{Change, Outcome};
+use meridian_metadata::catalog::{CatalogChange, CommandOutcome};
 use meridian_types::StreamName;
 use meridian_wire::{ApiError, Reason, v1};
 
@@ -14,7 +14,7 @@ pub(crate) async fn put_share_group_settings(
     gateway: &Gateway,
     request: v1::PutShareGroupSettingsRequest,
 ) -> Result<v1::PutShareGroupSettingsResponse, ApiError> {
-    let tenant = gateway.admit_tenant(&request.tenant)?.tenant;
+    let tenant = gateway.authorize_tenant(&request.tenant)?.tenant;
     let settings = request.settings.unwrap_or_default();
     StreamName::new(settings.group.as_str())
         .map_err(|error| ApiError::new(Reason::BadName, format!("invalid group name: {error}")))?;
@@ -24,18 +24,20 @@ pub(crate) async fn put_share_group_settings(
     check_max_tries(settings.max_tries, "max_tries").map_err(invalid_argument)?;
     gateway.raise_feature_level(FeatureLevel::V0_3).await?;
     let catalog_entry = v1::CatalogShareGroup { tenant_id: tenant.0, settings: Some(settings) };
-    let commit_outcome = gateway.commit_change(Change::PutShareGroup(catalog_entry)).await?;
-    Ok(v1::PutShareGroupSettingsResponse { changed: commit_outcome == Outcome::ShareGroupStored(true) })
+    let commit_outcome = gateway.commit_change(CatalogChange::PutShareGroup(catalog_entry)).await?;
+    Ok(v1::PutShareGroupSettingsResponse {
+        changed: commit_outcome == CommandOutcome::ShareGroupStored(true),
+    })
 }
 
 /// Serves `ListShareGroupSettings`.
-pub(crate) fn list_settings(
+pub(crate) fn list_share_group_settings(
     gateway: &Gateway,
     request: &v1::ListShareGroupSettingsRequest,
 ) -> Result<v1::ListShareGroupSettingsResponse, ApiError> {
-    let tenant = gateway.admit_tenant(&request.tenant)?.tenant;
+    let tenant = gateway.authorize_tenant(&request.tenant)?.tenant;
     let catalog = gateway.catalog().state();
-    let catalog_entries = catalog.share_groups().of_tenant(tenant);
+    let catalog_entries = catalog.share_groups().settings_of_tenant(tenant);
     let settings = catalog_entries
         .filter(|row| request.group.is_empty() || row.group == request.group)
         .cloned()

@@ -13,7 +13,7 @@ use v1::transaction_response::Refusal;
 /// Each combination of transactional id and failure reason is logged at most once in this period, because rejected
 /// clients retry immediately.
 const LOG_DEDUP_WINDOW: Duration = Duration::from_secs(60);
-const MAX_LINES_PER_WINDOW: usize = 100;
+const MAX_LOG_LINES_PER_WINDOW: usize = 100;
 
 /// A rate-limited logger for transaction failures.
 #[derive(Default)]
@@ -31,9 +31,11 @@ impl TransactionFailureLogger {
     pub fn log_fenced_producer(&self, fenced: &FencedProducer) {
         let FencedProducer { key: (tenant, id), producer, cause } = fenced;
         let cause_text = match cause {
-            FenceCause::Replaced => "a new producer was initialised with the same transactional id",
+            FenceCause::ReplacedByNewProducer => {
+                "a new producer was initialised with the same transactional id"
+            }
             FenceCause::TimedOut => "the transaction was open for longer than transaction.timeout.ms",
-            FenceCause::Lingering => {
+            FenceCause::BatchOutsideTransaction => {
                 "the producer sent a batch after its transaction ended, or to a partition that it had \
                  not added to the transaction"
             }
@@ -80,7 +82,7 @@ impl TransactionFailureLogger {
             *dedup_window =
                 LogDeduplicationWindow { started_at: Some(Instant::now()), logged_entries: BTreeSet::new() };
         }
-        dedup_window.logged_entries.len() < MAX_LINES_PER_WINDOW
+        dedup_window.logged_entries.len() < MAX_LOG_LINES_PER_WINDOW
             && dedup_window.logged_entries.insert((id.to_owned(), reason.to_owned()))
     }
 }
@@ -120,8 +122,8 @@ mod tests {
     async fn deduplicates_and_limits_lines_per_window() {
         let log = TransactionFailureLogger::default();
         assert!(log.should_log("a", "late") && log.should_log("a", "fenced") && !log.should_log("a", "late"));
-        let logged_ids = (0..MAX_LINES_PER_WINDOW).filter(|id| log.should_log(&id.to_string(), "late"));
-        assert_eq!(logged_ids.count(), MAX_LINES_PER_WINDOW - 2);
+        let logged_ids = (0..MAX_LOG_LINES_PER_WINDOW).filter(|id| log.should_log(&id.to_string(), "late"));
+        assert_eq!(logged_ids.count(), MAX_LOG_LINES_PER_WINDOW - 2);
         tokio::time::advance(LOG_DEDUP_WINDOW).await;
         assert!(log.should_log("a", "late"));
     }

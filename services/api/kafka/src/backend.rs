@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use meridian_access::{ScramProof, Signature};
+use meridian_access::{ScramProof, ScramServerSignature};
 use meridian_batch::Codec;
 use meridian_types::home::StreamHome;
 use meridian_types::{
@@ -23,7 +23,7 @@ pub struct Peer {
     /// The identity in the client's TLS certificate, if it presented one.
     pub certificate_identity: Option<String>,
     /// The name of the extra listener that the client connected to, which selects the brokers' addresses.
-    pub extra_listener: Option<Arc<str>>,
+    pub extra_listener_name: Option<Arc<str>>,
 }
 
 /// The credentials that a client presents.
@@ -54,7 +54,7 @@ pub trait Backend: Clone + Send + Sync + 'static {
         &self,
         peer: &Peer,
         scram_proof: &ScramProof,
-    ) -> Result<(Self::Caller, Signature), ApiError>;
+    ) -> Result<(Self::Caller, ScramServerSignature), ApiError>;
 }
 
 /// Backend operations on behalf of one client. Every operation checks the client's permissions.
@@ -87,11 +87,11 @@ pub trait Caller: Clone + Send + Sync + 'static {
     fn streams(&self) -> Vec<Arc<StreamView>>;
 
     /// Returns only the names of the visible streams, which is cheaper than [`Caller::streams`].
-    fn stream_names(&self) -> StreamNames;
+    fn visible_stream_names(&self) -> VisibleStreamNames;
 
     /// Returns a key for the set of streams that the client may see. Equal keys mean equal sets, even for different
     /// clients or at different times.
-    fn visibility_key(&self) -> StreamVisibilityKey;
+    fn stream_visibility_key(&self) -> StreamVisibilityKey;
 
     /// Looks up a stream by name. If this node does not know the name, waits for the latest catalog state and checks
     /// again.
@@ -104,7 +104,7 @@ pub trait Caller: Clone + Send + Sync + 'static {
     ///
     /// # Errors
     /// Same as [`Caller::stream`].
-    fn local_stream(&self, name: &str) -> Result<Arc<StreamView>, ApiError> {
+    fn require_cached_stream(&self, name: &str) -> Result<Arc<StreamView>, ApiError> {
         self.cached_stream(name)
             .ok_or_else(|| ApiError::new(Reason::StreamNotFound, format!("stream {name} does not exist")))
     }
@@ -134,7 +134,7 @@ pub trait Caller: Clone + Send + Sync + 'static {
 
     /// Returns the start and end offsets of a stream's lanes in this region, and the first offset at or after `since`
     /// if given.
-    fn extents(
+    fn lane_offsets(
         &self,
         stream: &Arc<StreamView>,
         since: Option<Timestamp>,
@@ -145,7 +145,7 @@ pub trait Caller: Clone + Send + Sync + 'static {
     ///
     /// If the matching batch has been deleted, the result is a lower bound for its offset. Returns `None` if the lane
     /// has never had a matching batch.
-    fn offset_at(
+    fn offset_for_time(
         &self,
         lane: Lane,
         time: Option<Timestamp>,
@@ -156,7 +156,7 @@ pub trait Caller: Clone + Send + Sync + 'static {
 
     /// Returns a reader's next offset in each stored lane of an ordered stream, if it is at `offset` of the topic's `lane`.
     /// Omitted lanes are at 0.
-    fn ordered_positions(
+    fn ordered_stream_cursor(
         &self,
         lane: Lane,
         _offset: Offset,
@@ -174,7 +174,7 @@ pub trait Caller: Clone + Send + Sync + 'static {
     }
 
     /// Returns the topic offset of a stored event of an ordered stream, or `None` if this node does not know it yet.
-    fn ordered_offset(
+    fn offset_in_ordered_stream(
         &self,
         _stored_lane: Lane,
         _offset: Offset,
@@ -214,7 +214,7 @@ pub trait Caller: Clone + Send + Sync + 'static {
     fn tenant(&self) -> Result<TenantName, ApiError>;
 
     /// Returns the tenant's defaults for the topics and groups that the client creates.
-    fn defaults(&self) -> v1::KafkaDefaults {
+    fn tenant_defaults(&self) -> v1::KafkaDefaults {
         v1::KafkaDefaults::default()
     }
 
@@ -271,9 +271,9 @@ pub struct ClusterInfo {
     pub max_transaction_timeout_ms: u32,
 }
 
-/// The stream and region names visible to a client. See [`Caller::stream_names`].
+/// The stream and region names visible to a client. See [`Caller::visible_stream_names`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StreamNames {
+pub struct VisibleStreamNames {
     /// The streams that the client may see.
     pub streams: Vec<StreamName>,
     /// The names of the other regions that write to these streams.
@@ -320,7 +320,7 @@ pub struct StreamView {
     /// Whether this region is a home stream's home.
     pub is_home_region: bool,
     /// The origins of an ordered stream's stored lanes. Empty for other streams.
-    pub ordered_origins: Vec<Origin>,
+    pub ordered_lane_origins: Vec<Origin>,
 }
 
 /// The topic settings that apply to each produced batch. See [`topic_rules`](crate::topic_rules).
@@ -344,7 +344,7 @@ pub struct WriterRegion {
     /// The region and incarnation that identify the lanes of this writer.
     pub origin: Origin,
     /// Whether the region has since been restored, so that these lanes receive no more events.
-    pub is_closed: bool,
+    pub is_closed_incarnation: bool,
 }
 
 impl WriterRegion {
@@ -352,7 +352,7 @@ impl WriterRegion {
     /// Returns `None` if that name would be too long.
     pub fn for_closed_incarnation(region: &RegionName, origin: Origin) -> Option<Self> {
         let region = RegionName::new(format!("{region}-v{}", origin.incarnation.0)).ok()?;
-        Some(Self { region, origin, is_closed: true })
+        Some(Self { region, origin, is_closed_incarnation: true })
     }
 }
 
@@ -368,7 +368,7 @@ pub struct PublishRequest {
     pub timeout: Duration,
     /// Whether to fail with DURABILITY_UNAVAILABLE if the batch does not reach the stream's `min_regions` regions in
     /// time. If the batch was appended, the error has an `offset` detail.
-    pub require_min_regions: bool,
+    pub requires_min_regions: bool,
 }
 
 /// The result of a successful publish.
@@ -421,7 +421,7 @@ pub struct ReadResult {
     /// The first offset of the oldest open transaction, or `end_offset` if there is none.
     pub stable_offset: Offset,
     /// The base offsets of the batches whose transactions were not committed.
-    pub aborted_offsets: Vec<Offset>,
+    pub aborted_batch_offsets: Vec<Offset>,
     /// Stalled and skipped transactions that affect a `read_committed` read, each with an offset that identifies it.
     pub stalled_transactions: Vec<(v1::stalled_transaction::State, Offset)>,
     /// Counts the batches against the backend's memory budget until dropped.

@@ -6,15 +6,15 @@ use kafka_protocol::messages::ApiKey;
 use kafka_protocol::protocol::{Decodable, Encodable};
 
 use crate::backend::Caller;
-use crate::messages::{CodecError, codec_error, encode_response, read};
+use crate::messages::{CodecError, codec_error, decode_message, encode_response};
 use crate::session::Session;
-use crate::share_v2::{codec_version, downgrade_request, insert_lease_duration};
+use crate::share_v2::{api_version_for_codec, downgrade_request, insert_lease_duration};
 use crate::{fetch, groups, produce, produce_request, topics, transactions};
 
 /// A request whose header has been decoded.
 #[derive(Debug)]
 pub(crate) struct Request {
-    pub key: ApiKey,
+    pub api_key: ApiKey,
     pub version: i16,
     /// Echoed in the response, so that the client can match it to the request.
     pub correlation_id: i32,
@@ -28,9 +28,9 @@ impl Request {
     /// # Errors
     /// The body is not a valid `M`.
     pub fn decode<M: Decodable>(&mut self) -> Result<M, DispatchError> {
-        let body = downgrade_request(self.key, self.version, std::mem::take(&mut self.body));
-        let version = codec_version(self.key, self.version);
-        body.and_then(|body| read(body, version)).map_err(|reason| self.decode_error(reason))
+        let body = downgrade_request(self.api_key, self.version, std::mem::take(&mut self.body));
+        let version = api_version_for_codec(self.api_key, self.version);
+        body.and_then(|body| decode_message(body, version)).map_err(|reason| self.decoding_error(reason))
     }
 
     /// Encodes a response to this request as a frame.
@@ -38,17 +38,17 @@ impl Request {
     /// # Errors
     /// The request's version cannot represent the response.
     pub fn encode_response(&self, response: &impl Encodable) -> Result<BytesMut, DispatchError> {
-        let version = codec_version(self.key, self.version);
-        encode_response(self.key, version, self.correlation_id, response)
-            .map_err(|reason| self.to_encode_error(reason))
+        let version = api_version_for_codec(self.api_key, self.version);
+        encode_response(self.api_key, version, self.correlation_id, response)
+            .map_err(|reason| self.encoding_error(reason))
     }
 
-    fn to_encode_error(&self, reason: CodecError) -> DispatchError {
-        DispatchError::Encode { key: self.key, version: self.version, reason }
+    fn encoding_error(&self, reason: CodecError) -> DispatchError {
+        DispatchError::Encode { api_key: self.api_key, version: self.version, reason }
     }
 
-    fn decode_error(&self, reason: CodecError) -> DispatchError {
-        DispatchError::Decode { key: self.key, version: self.version, reason }
+    fn decoding_error(&self, reason: CodecError) -> DispatchError {
+        DispatchError::Decode { api_key: self.api_key, version: self.version, reason }
     }
 }
 
@@ -56,11 +56,11 @@ impl Request {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DispatchError {
     /// The client sent a malformed request.
-    #[error("cannot decode {key:?} request version {version}: {reason}")]
-    Decode { key: ApiKey, version: i16, reason: CodecError },
+    #[error("cannot decode {api_key:?} request version {version}: {reason}")]
+    Decode { api_key: ApiKey, version: i16, reason: CodecError },
     /// A handler built a response that cannot be encoded.
-    #[error("cannot encode {key:?} response version {version}: {reason}")]
-    Encode { key: ApiKey, version: i16, reason: CodecError },
+    #[error("cannot encode {api_key:?} response version {version}: {reason}")]
+    Encode { api_key: ApiKey, version: i16, reason: CodecError },
 }
 
 macro_rules! handlers {
@@ -78,17 +78,17 @@ macro_rules! handlers {
         ) -> Result<Option<Vec<Bytes>>, DispatchError> {
             let version = request.version;
             // Box each handler's future. Otherwise every request would allocate as much as the largest one needs.
-            let response = match request.key {
+            let response = match request.api_key {
                 ApiKey::Fetch => {
                     let decoded = request.decode()?;
                     let response = Box::pin(fetch::fetch(session, version, decoded)).await;
                     let chunks = response.encode(version, request.correlation_id);
-                    return chunks.map(Some).map_err(|error| request.to_encode_error(error));
+                    return chunks.map(Some).map_err(|error| request.encoding_error(error));
                 }
                 ApiKey::Produce => {
                     let body = std::mem::take(&mut request.body);
                     let events =
-                        produce_request::decode(body, version).map_err(|error| request.decode_error(error))?;
+                        produce_request::decode_produce_request(body, version).map_err(|error| request.decoding_error(error))?;
                     let response = Box::pin(produce::produce(session, version, events)).await;
                     response.map(|response| request.encode_response(&response)).transpose()
                 }
@@ -96,14 +96,14 @@ macro_rules! handlers {
                     let decoded = request.decode()?;
                     let (response, lease_ms) = Box::pin(groups::share_acknowledge(session, decoded)).await;
                     let answer = insert_lease_duration(version, request.encode_response(&response)?, lease_ms);
-                    answer.map(Some).map_err(|error| request.to_encode_error(error))
+                    answer.map(Some).map_err(|error| request.encoding_error(error))
                 }
                 $(ApiKey::$key => {
                     let decoded = request.decode()?;
                     let response = Box::pin($handler(session, version, decoded)).await;
                     request.encode_response(&response).map(Some)
                 })+
-                _ => Err(request.decode_error(codec_error("this API is not supported"))),
+                _ => Err(request.decoding_error(codec_error("this API is not supported"))),
             };
             Ok(response?.map(|bytes| vec![bytes.freeze()]))
         }
@@ -112,7 +112,7 @@ macro_rules! handlers {
 
 handlers! {
     InitProducerId => produce::init_producer_id,
-    AddPartitionsToTxn => transactions::add_partitions,
+    AddPartitionsToTxn => transactions::add_partitions_to_txn,
     AddOffsetsToTxn => transactions::add_offsets_to_txn,
     TxnOffsetCommit => groups::txn_offset_commit,
     EndTxn => transactions::end_txn,

@@ -8,11 +8,11 @@ use meridian_wire::{ApiError, Reason};
 
 /// Returns the numeric Kafka error code for `error`.
 pub(crate) fn kafka_error_code(error: &ApiError) -> i16 {
-    self::error(error).code()
+    self::to_kafka_error(error).code()
 }
 
 /// Returns the Kafka error for a response about topics, partitions or the cluster.
-pub(crate) fn error(error: &ApiError) -> ResponseError {
+pub(crate) fn to_kafka_error(error: &ApiError) -> ResponseError {
     match error.reason {
         Reason::InvalidArgument | Reason::BadCursor => ResponseError::InvalidRequest,
         Reason::BadName => ResponseError::InvalidTopicException,
@@ -79,7 +79,7 @@ pub(crate) fn to_kafka_group_error(error: &ApiError) -> ResponseError {
         Reason::PermissionDenied => ResponseError::GroupAuthorizationFailed,
         _ if error.allowed_regions().is_some() => ResponseError::GroupAuthorizationFailed,
         reason if reason.is_passing() => ResponseError::NotCoordinator,
-        _ => self::error(error),
+        _ => self::to_kafka_error(error),
     }
 }
 
@@ -97,7 +97,7 @@ mod tests {
         for &reason in Reason::ALL.iter().filter(|reason| !non_retriable_reasons.contains(reason)) {
             let api_error = ApiError::new(reason, "");
             let is_retriable = reason.is_passing() || recoverable_reasons.contains(&reason);
-            assert_eq!(error(&api_error).is_retriable(), is_retriable, "{reason}");
+            assert_eq!(to_kafka_error(&api_error).is_retriable(), is_retriable, "{reason}");
             assert_eq!(to_kafka_group_error(&api_error).is_retriable(), is_retriable, "{reason} of a group");
         }
     }

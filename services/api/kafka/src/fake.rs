@@ -7,9 +7,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use meridian_access::{Salt, ScramProof, ScramVerifiers, Signature};
+use meridian_access::{Salt, ScramProof, ScramServerSignature, ScramVerifiers};
 use meridian_batch::{
-    BatchBuilder, BatchView, Codec, Event, Limits, accept_non_transactional, decode, stamped,
+    BatchBuilder, BatchLimits, BatchView, Codec, Event, decode_batch, validate_and_fix_non_transactional,
+    with_offset_and_epoch,
 };
 use meridian_types::{
     Lane, LogEpoch, NodeId, Offset, Origin, Partition, RegionId, RegionName, StreamId, StreamName,
@@ -21,7 +22,7 @@ use tokio::sync::Notify;
 
 use crate::backend::{
     Backend, Broker, Caller, ClusterInfo, Credentials, LaneOffsets, Peer, PublishRequest, PublishResult,
-    QuotaDirection, ReadRequest, ReadResult, StreamNames, StreamView, StreamVisibilityKey, TopicRules,
+    QuotaDirection, ReadRequest, ReadResult, StreamView, StreamVisibilityKey, TopicRules, VisibleStreamNames,
     WriterRegion,
 };
 
@@ -32,14 +33,14 @@ pub(crate) const REMOTE_ORIGIN: Origin = Origin::first(RegionId(2));
 /// The node that handles the requests.
 pub(crate) const LOCAL_NODE: NodeId = NodeId(1);
 
-/// The placeholder RPC path under which [`FakeBackend::calls`] records each call to
+/// The placeholder RPC path under which [`FakeBackend::called_rpc_paths`] records each call to
 /// [`Caller::send_transaction_request`].
-pub(crate) const TRANSACT_PATH: &str = "transact";
+pub(crate) const FAKE_TRANSACTION_RPC_PATH: &str = "transact";
 
 type RpcHandler = Arc<dyn Fn(&[u8]) -> Result<Vec<u8>, ApiError> + Send + Sync>;
 
 /// Builds a producer batch with one event per value.
-pub(crate) fn batch(values: &[&str]) -> Bytes {
+pub(crate) fn build_batch(values: &[&str]) -> Bytes {
     let mut batch = BatchBuilder::new(Codec::None);
     for (timestamp, value) in (1..).zip(values) {
         let value = Some(Bytes::copy_from_slice(value.as_bytes()));
@@ -56,7 +57,7 @@ pub(crate) struct FakeBackend(Arc<FakeState>);
 struct FakeState {
     /// The API key that clients must present. `None` disables authentication.
     api_key: Option<String>,
-    is_revoked: AtomicBool,
+    is_api_key_revoked: AtomicBool,
     cluster: Mutex<FakeCluster>,
     batch_appended: Notify,
 }
@@ -66,7 +67,7 @@ struct FakeCluster {
     streams: BTreeMap<String, Arc<StreamView>>,
     lanes: HashMap<Lane, FakeLaneLog>,
     handlers: HashMap<&'static str, RpcHandler>,
-    called_paths: Vec<&'static str>,
+    called_rpc_paths: Vec<&'static str>,
     /// Coordinator of all groups, if it is not the local node.
     remote_coordinator: Option<NodeId>,
     auto_create_topics: bool,
@@ -91,7 +92,7 @@ impl FakeBackend {
 
     /// Simulates revoking the API key with which clients have already authenticated.
     pub fn revoke_key(&self) {
-        self.0.is_revoked.store(true, Ordering::Relaxed);
+        self.0.is_api_key_revoked.store(true, Ordering::Relaxed);
     }
 
     /// Returns an authenticated caller.
@@ -108,14 +109,14 @@ impl FakeBackend {
             name: StreamName::new(name).unwrap(),
             partition_count,
             writer_regions: vec![
-                WriterRegion { region: region("us"), origin: LOCAL_ORIGIN, is_closed: false },
-                WriterRegion { region: region("eu"), origin: REMOTE_ORIGIN, is_closed: false },
+                WriterRegion { region: region("us"), origin: LOCAL_ORIGIN, is_closed_incarnation: false },
+                WriterRegion { region: region("eu"), origin: REMOTE_ORIGIN, is_closed_incarnation: false },
             ],
             partition_leaders: vec![Some(LOCAL_NODE); partition_count as usize],
             topic_rules: TopicRules::default(),
             home: None,
             is_home_region: false,
-            ordered_origins: Vec::new(),
+            ordered_lane_origins: Vec::new(),
         });
         for partition in (0..partition_count).map(Partition) {
             for origin in [LOCAL_ORIGIN, REMOTE_ORIGIN] {
@@ -140,13 +141,14 @@ impl FakeBackend {
                 _ => api_error,
             }
         };
-        let (batch, info) = accept_non_transactional(batch, &Limits::DEFAULT).map_err(to_bad_batch_error)?;
+        let (batch, info) =
+            validate_and_fix_non_transactional(batch, &BatchLimits::DEFAULT).map_err(to_bad_batch_error)?;
         let mut cluster = self.0.cluster.lock();
         let log =
             cluster.lanes.get_mut(&lane).ok_or_else(|| ApiError::new(Reason::NoSuchPartition, "no lane"))?;
         let first_offset = log.end_offset;
-        log.batches.push((first_offset, stamped(batch, first_offset, LogEpoch(1))));
-        log.end_offset = first_offset.plus(info.events.into());
+        log.batches.push((first_offset, with_offset_and_epoch(batch, first_offset, LogEpoch(1))));
+        log.end_offset = first_offset.plus(info.event_count.into());
         drop(cluster);
         self.0.batch_appended.notify_waiters();
         Ok(first_offset)
@@ -157,11 +159,11 @@ impl FakeBackend {
         let mut cluster = self.0.cluster.lock();
         let log = cluster.lanes.get_mut(&lane).unwrap();
         log.start_offset = to;
-        log.batches.retain(|(first_offset, batch)| end_offset(*first_offset, batch) > to);
+        log.batches.retain(|(first_offset, batch)| batch_end_offset(*first_offset, batch) > to);
     }
 
     /// Makes every read of a lane report this transaction.
-    pub fn report_transaction(
+    pub fn report_stalled_transaction(
         &self,
         lane: Lane,
         state: v1::stalled_transaction::State,
@@ -188,7 +190,7 @@ impl FakeBackend {
         + Sync
         + 'static,
     ) {
-        self.set_handler(TRANSACT_PATH, handler);
+        self.set_handler(FAKE_TRANSACTION_RPC_PATH, handler);
     }
 
     fn set_handler<Q: Message + Default, A: Message>(
@@ -201,8 +203,8 @@ impl FakeBackend {
     }
 
     /// Returns the RPC paths called so far, in order.
-    pub fn calls(&self) -> Vec<&'static str> {
-        self.0.cluster.lock().called_paths.clone()
+    pub fn called_rpc_paths(&self) -> Vec<&'static str> {
+        self.0.cluster.lock().called_rpc_paths.clone()
     }
 
     /// Enables automatic topic creation.
@@ -211,12 +213,12 @@ impl FakeBackend {
     }
 
     /// Makes another node the coordinator of all groups.
-    pub fn move_groups(&self, to: NodeId) {
+    pub fn move_group_coordinator(&self, to: NodeId) {
         self.0.cluster.lock().remote_coordinator = Some(to);
     }
 }
 
-fn end_offset(first_offset: Offset, batch: &[u8]) -> Offset {
+fn batch_end_offset(first_offset: Offset, batch: &[u8]) -> Offset {
     first_offset.plus(BatchView::new(batch).unwrap().records_count() as u64)
 }
 
@@ -232,7 +234,11 @@ impl Backend for FakeBackend {
         }
     }
 
-    fn authenticate_scram(&self, _: &Peer, proof: &ScramProof) -> Result<(FakeCaller, Signature), ApiError> {
+    fn authenticate_scram(
+        &self,
+        _: &Peer,
+        proof: &ScramProof,
+    ) -> Result<(FakeCaller, ScramServerSignature), ApiError> {
         let verify_with_key =
             |key| ScramVerifiers::new(key, Salt::for_principal(&proof.principal)).verify_proof(proof);
         let signature = self.0.api_key.as_deref().and_then(verify_with_key);
@@ -248,7 +254,7 @@ pub(crate) struct FakeCaller(Arc<FakeState>);
 
 impl FakeBackend {
     /// Makes clients count as having exceeded their read quota for the next `time`.
-    pub fn throttle_reading(&self, time: Duration) {
+    pub fn exhaust_read_quota_for(&self, time: Duration) {
         self.0.cluster.lock().throttled_until = Some(tokio::time::Instant::now() + time);
     }
 
@@ -266,7 +272,7 @@ impl FakeCaller {
     ) -> Result<A, ApiError> {
         let handler_fn = {
             let mut cluster = self.0.cluster.lock();
-            cluster.called_paths.push(path);
+            cluster.called_rpc_paths.push(path);
             cluster.handlers.get(path).cloned()
         };
         let handler_fn = handler_fn.unwrap_or_else(|| panic!("the test has no handler for {path}"));
@@ -294,7 +300,7 @@ impl Caller for FakeCaller {
     }
 
     fn check_credentials(&self) -> Result<(), ApiError> {
-        let is_revoked = self.0.is_revoked.load(Ordering::Relaxed);
+        let is_revoked = self.0.is_api_key_revoked.load(Ordering::Relaxed);
         if is_revoked { Err(ApiError::new(Reason::Unauthenticated, "the key was revoked")) } else { Ok(()) }
     }
 
@@ -322,12 +328,12 @@ impl Caller for FakeCaller {
         self.0.cluster.lock().streams.values().cloned().collect()
     }
 
-    fn stream_names(&self) -> StreamNames {
+    fn visible_stream_names(&self) -> VisibleStreamNames {
         let streams = self.streams().iter().map(|stream| stream.name.clone()).collect();
-        StreamNames { streams, other_regions: vec![RegionName::new("eu").unwrap()] }
+        VisibleStreamNames { streams, other_regions: vec![RegionName::new("eu").unwrap()] }
     }
 
-    fn visibility_key(&self) -> StreamVisibilityKey {
+    fn stream_visibility_key(&self) -> StreamVisibilityKey {
         // Every new stream adds lanes, so the lane count serves as a revision.
         StreamVisibilityKey {
             principal: String::new(),
@@ -356,15 +362,15 @@ impl Caller for FakeCaller {
         &self,
         request: v1::TransactionRequest,
     ) -> Result<v1::TransactionResponse, ApiError> {
-        let has_handler = self.0.cluster.lock().handlers.contains_key(TRANSACT_PATH);
+        let has_handler = self.0.cluster.lock().handlers.contains_key(FAKE_TRANSACTION_RPC_PATH);
         if has_handler {
-            self.handle_rpc(TRANSACT_PATH, &request)
+            self.handle_rpc(FAKE_TRANSACTION_RPC_PATH, &request)
         } else {
             Ok(v1::TransactionResponse::default())
         }
     }
 
-    async fn extents(
+    async fn lane_offsets(
         &self,
         stream: &Arc<StreamView>,
         since: Option<Timestamp>,
@@ -373,8 +379,10 @@ impl Caller for FakeCaller {
         let lanes = cluster.lanes.iter().filter(|(lane, _)| lane.stream == stream.id);
         let mut extents: Vec<LaneOffsets> = lanes
             .map(|(lane, log)| {
-                let records =
-                    log.batches.iter().flat_map(|(_, batch)| decode(batch.clone(), &Limits::DEFAULT));
+                let records = log
+                    .batches
+                    .iter()
+                    .flat_map(|(_, batch)| decode_batch(batch.clone(), &BatchLimits::DEFAULT));
                 let mut retained = records.flatten().filter(|record| record.offset >= log.start_offset);
                 let record_at_time =
                     since.and_then(|since| retained.find(|record| record.event.timestamp >= since));
@@ -392,7 +400,7 @@ impl Caller for FakeCaller {
         Ok(extents)
     }
 
-    async fn offset_at(&self, lane: Lane, time: Option<Timestamp>) -> Result<Option<Offset>, ApiError> {
+    async fn offset_for_time(&self, lane: Lane, time: Option<Timestamp>) -> Result<Option<Offset>, ApiError> {
         let cluster = self.0.cluster.lock();
         let log = &cluster.lanes[&lane];
         let batch_timestamps = || {
@@ -417,7 +425,7 @@ impl Caller for FakeCaller {
             let log = log.ok_or_else(|| ApiError::new(Reason::NoSuchPartition, "no lane"))?;
             let (mut batches, mut remaining_bytes) = (Vec::new(), request.max_bytes);
             for (first_offset, batch) in &log.batches {
-                if end_offset(*first_offset, batch) <= request.from_offset {
+                if batch_end_offset(*first_offset, batch) <= request.from_offset {
                     continue;
                 }
                 if request.max_bytes == 0 || !batches.is_empty() && batch.len() > remaining_bytes {
@@ -431,7 +439,7 @@ impl Caller for FakeCaller {
                 start_offset: log.start_offset,
                 end_offset: log.end_offset,
                 stable_offset: log.end_offset,
-                aborted_offsets: Vec::new(),
+                aborted_batch_offsets: Vec::new(),
                 stalled_transactions: log.stalled_transactions.clone(),
                 memory_guard: Box::new(()),
             })
@@ -482,9 +490,9 @@ mod tests {
             caller.publish(PublishRequest {
                 stream: stream.clone(),
                 partition: Partition(0),
-                batch: batch(values),
+                batch: build_batch(values),
                 timeout,
-                require_min_regions: false,
+                requires_min_regions: false,
             })
         };
         assert_eq!(publish_values(&["a", "b"]).await.unwrap().base_offset, Offset(0));
@@ -495,8 +503,8 @@ mod tests {
         let result: Vec<_> = result.into_iter().map(|result| result.unwrap().batches.len()).collect();
         assert_eq!(result, [1, 0]);
         backend.trim(lane, Offset(1));
-        let extents = caller.extents(&stream, Some(Timestamp(2))).await.unwrap();
-        let retained_bytes = (batch(&["a", "b"]).len() + batch(&["c"]).len()) as u64;
+        let extents = caller.lane_offsets(&stream, Some(Timestamp(2))).await.unwrap();
+        let retained_bytes = (build_batch(&["a", "b"]).len() + build_batch(&["c"]).len()) as u64;
         assert_eq!(
             extents[0],
             LaneOffsets {
@@ -515,9 +523,12 @@ mod tests {
         let backend = FakeBackend::default();
         backend.on_rpc(|_: GetStreamRequest| Ok(GetStreamResponse::default()));
         let response = backend.caller().call_rpc(GetStreamRequest::default()).await.unwrap();
-        assert_eq!((response, backend.calls()), (GetStreamResponse::default(), vec![GetStreamRequest::PATH]));
+        assert_eq!(
+            (response, backend.called_rpc_paths()),
+            (GetStreamResponse::default(), vec![GetStreamRequest::PATH])
+        );
         assert_eq!(backend.caller().coordinator("billing"), Some(LOCAL_NODE));
-        backend.move_groups(NodeId(2));
+        backend.move_group_coordinator(NodeId(2));
         assert_eq!(backend.caller().coordinator("billing"), Some(NodeId(2)));
     }
 }

@@ -6,22 +6,22 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use kafka_protocol::messages::fetch_response::PartitionData;
 use kafka_protocol::messages::{ApiKey, FetchResponse};
 use kafka_protocol::protocol::Encodable as _;
-use meridian_batch::layout::LEADER_EPOCH;
+use meridian_batch::layout::LEADER_EPOCH_POSITION;
 
 use crate::messages::{CodecError, LENGTH_PREFIX_BYTES, codec_error, encode_response};
 
 /// First Fetch version with varint lengths and tagged fields.
 const FIRST_FLEXIBLE_VERSION: i16 = 12;
 /// Smaller batches are copied, which is cheaper than writing each as chunks of its own.
-const MIN_SHARED_BATCH_BYTES: usize = 4096;
+const MIN_ZERO_COPY_BATCH_BYTES: usize = 4096;
 /// Length of the start of a batch, up to and including its leader epoch.
-const PATCHED_BYTES: usize = LEADER_EPOCH + size_of::<i32>();
+const BATCH_BYTES_THROUGH_LEADER_EPOCH: usize = LEADER_EPOCH_POSITION + size_of::<i32>();
 /// Maximum length of a 32-bit varint.
 const MAX_VARINT_BYTES: usize = 5;
 
 /// The batches of one partition.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Records {
+pub(crate) struct PartitionRecords {
     /// Each has at least a complete batch header.
     pub batches: Vec<Bytes>,
     /// The leader epoch in the metadata, which replaces that of each batch. Clients remember the newest epoch that they
@@ -34,16 +34,16 @@ pub(crate) struct Records {
 pub(crate) struct PartitionResponse {
     /// Has an empty `records` field, and no tagged fields.
     pub data: PartitionData,
-    pub records: Records,
+    pub records: PartitionRecords,
 }
 
 /// A Fetch response whose batches are kept separately.
 #[derive(Debug, Default)]
 pub(crate) struct ChunkedFetchResponse {
     /// Has only empty `records` fields, and no tagged fields.
-    pub fields: FetchResponse,
-    /// The records of each partition of `fields`, in order.
-    pub records: Vec<Records>,
+    pub response_without_records: FetchResponse,
+    /// The records of each partition of `response_without_records`, in order.
+    pub records: Vec<PartitionRecords>,
 }
 
 impl ChunkedFetchResponse {
@@ -52,28 +52,30 @@ impl ChunkedFetchResponse {
     /// # Errors
     /// Fails if the response sets a field that the protocol version does not have.
     pub fn encode(self, version: i16, correlation_id: i32) -> Result<Vec<Bytes>, CodecError> {
-        let fields = encode_response(ApiKey::Fetch, version, correlation_id, &self.fields)?;
+        let fields = encode_response(ApiKey::Fetch, version, correlation_id, &self.response_without_records)?;
         let is_flexible = version >= FIRST_FLEXIBLE_VERSION;
         let empty_records_bytes = if is_flexible { 1 } else { size_of::<i32>() };
-        let records_ends = self.records_ends(fields.len(), version)?;
+        let records_ends = self.records_field_end_positions(fields.len(), version)?;
         let batches = self.records.iter().flat_map(|records| &records.batches);
         let capacity = fields.len()
             + MAX_VARINT_BYTES * self.records.len()
-            + batches.map(|batch| copied_bytes(batch)).sum::<usize>();
+            + batches.map(|batch| batch_bytes_to_copy(batch)).sum::<usize>();
         // Holds the bytes that follow the last chunk.
         let mut buffer = BytesMut::with_capacity(capacity);
         buffer.put_i32(0);
         let mut length_prefix = buffer.split();
         let (mut chunks, mut position) = (vec![Bytes::new()], LENGTH_PREFIX_BYTES);
-        for (records_end, Records { batches, leader_epoch }) in records_ends.into_iter().zip(self.records) {
+        for (records_end, PartitionRecords { batches, leader_epoch }) in
+            records_ends.into_iter().zip(self.records)
+        {
             buffer.put_slice(&fields[position..records_end - empty_records_bytes]);
             position = records_end;
-            put_length(&mut buffer, batches.iter().map(Bytes::len).sum(), is_flexible)?;
+            put_records_length(&mut buffer, batches.iter().map(Bytes::len).sum(), is_flexible)?;
             for mut batch in batches {
-                let copied_len = copied_bytes(&batch);
-                buffer.put_slice(&batch[..LEADER_EPOCH]);
+                let copied_len = batch_bytes_to_copy(&batch);
+                buffer.put_slice(&batch[..LEADER_EPOCH_POSITION]);
                 buffer.put_i32(leader_epoch);
-                buffer.put_slice(&batch[PATCHED_BYTES..copied_len]);
+                buffer.put_slice(&batch[BATCH_BYTES_THROUGH_LEADER_EPOCH..copied_len]);
                 if copied_len < batch.len() {
                     batch.advance(copied_len);
                     chunks.extend([buffer.split().freeze(), batch]);
@@ -88,15 +90,19 @@ impl ChunkedFetchResponse {
         Ok(chunks)
     }
 
-    /// Returns where each partition's `records` field ends in the encoded `fields`, which have `encoded_len` bytes.
+    /// Returns where each partition's `records` field ends in the encoded `response_without_records`, which have `encoded_len` bytes.
     ///
     /// The topics are the last field of a response, the partitions of a topic, and the records of a partition. In
     /// flexible versions, one byte follows each of them, which is the count of tagged fields.
-    fn records_ends(&self, encoded_len: usize, version: i16) -> Result<Vec<usize>, CodecError> {
+    fn records_field_end_positions(
+        &self,
+        encoded_len: usize,
+        version: i16,
+    ) -> Result<Vec<usize>, CodecError> {
         let tag_count_bytes = usize::from(version >= FIRST_FLEXIBLE_VERSION);
         let mut records_ends = Vec::with_capacity(self.records.len());
         let mut topic_end = encoded_len - tag_count_bytes;
-        for topic in self.fields.responses.iter().rev() {
+        for topic in self.response_without_records.responses.iter().rev() {
             let mut partition_end = topic_end - tag_count_bytes;
             for partition in topic.partitions.iter().rev() {
                 records_ends.push(partition_end - tag_count_bytes);
@@ -110,12 +116,12 @@ impl ChunkedFetchResponse {
 }
 
 /// Returns how many of a batch's first bytes are copied.
-fn copied_bytes(batch: &[u8]) -> usize {
-    if batch.len() < MIN_SHARED_BATCH_BYTES { batch.len() } else { PATCHED_BYTES }
+fn batch_bytes_to_copy(batch: &[u8]) -> usize {
+    if batch.len() < MIN_ZERO_COPY_BATCH_BYTES { batch.len() } else { BATCH_BYTES_THROUGH_LEADER_EPOCH }
 }
 
 /// Appends the length of a `records` field.
-fn put_length(buffer: &mut BytesMut, length: usize, is_flexible: bool) -> Result<(), CodecError> {
+fn put_records_length(buffer: &mut BytesMut, length: usize, is_flexible: bool) -> Result<(), CodecError> {
     let length = i32::try_from(length).map_err(codec_error)?;
     if !is_flexible {
         buffer.put_i32(length);
@@ -154,7 +160,11 @@ mod tests {
                     sizes.iter().map(|size| (0..*size).map(|byte| byte as u8).collect()).collect();
                 let mut inline_records = Vec::new();
                 for batch in &batches {
-                    let parts = [&batch[..LEADER_EPOCH], &EPOCH.to_be_bytes()[..], &batch[PATCHED_BYTES..]];
+                    let parts = [
+                        &batch[..LEADER_EPOCH_POSITION],
+                        &EPOCH.to_be_bytes()[..],
+                        &batch[BATCH_BYTES_THROUGH_LEADER_EPOCH..],
+                    ];
                     inline_records.extend(parts.concat());
                 }
                 let aborted = Some(vec![AbortedTransaction::default(); sizes.len()]);
@@ -162,9 +172,9 @@ mod tests {
                     PartitionData::default().with_partition_index(index).with_aborted_transactions(aborted);
                 inline_topic.partitions.push(data.clone().with_records(Some(inline_records.into())));
                 topic.partitions.push(data);
-                chunked.records.push(Records { batches, leader_epoch: EPOCH });
+                chunked.records.push(PartitionRecords { batches, leader_epoch: EPOCH });
             }
-            chunked.fields.responses.push(topic);
+            chunked.response_without_records.responses.push(topic);
             inline.responses.push(inline_topic);
         }
         (chunked, inline)
@@ -192,7 +202,7 @@ mod tests {
     #[test]
     fn does_not_copy_large_batches() {
         let (chunked, _) = build_responses(&[&[&[100, 5000]]]);
-        let shared_part = chunked.records[0].batches[1].slice(PATCHED_BYTES..);
+        let shared_part = chunked.records[0].batches[1].slice(BATCH_BYTES_THROUGH_LEADER_EPOCH..);
         let chunks = chunked.encode(12, 9).unwrap();
         assert!(chunks.iter().any(|chunk| chunk.as_ptr() == shared_part.as_ptr()));
     }

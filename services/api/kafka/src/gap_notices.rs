@@ -29,8 +29,8 @@ const MAX_GAP_NOTICES: usize = 16 * 1024;
 /// The interval before a stalled or skipped transaction is reported to the same client again. A commit that arrives
 /// after its transaction was skipped is reportable for one hour. This interval is longer, so that a client is told of
 /// such a commit only once.
-const TRANSACTION_NOTICE_INTERVAL: Duration = Duration::from_secs(2 * 60 * 60);
-const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
+const TRANSACTION_NOTICE_REPEAT_INTERVAL: Duration = Duration::from_secs(2 * 60 * 60);
+const NOTICE_PRUNE_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of transaction notices (reports to a client about a stalled or skipped transaction) that a node
 /// remembers. At this limit the node sends no new notices, because a notice that is not remembered would be repeated on
 /// every fetch.
@@ -46,30 +46,30 @@ type GapNoticeMap = HashMap<(ClientKey, Lane), (Offset, Instant)>;
 
 /// When each transaction was reported to each client.
 #[derive(Default)]
-struct TransactionNotices {
+struct StalledTransactionNotices {
     sent_at: HashMap<(ClientKey, Lane, State, Offset), Instant>,
     pruned_at: Option<Instant>,
 }
 
 #[derive(Default)]
-struct NodeNotices {
+struct NodeNoticeStore {
     gap_notices: Mutex<GapNoticeMap>,
-    transaction_notices: Mutex<TransactionNotices>,
+    transaction_notices: Mutex<StalledTransactionNotices>,
 }
 
 /// A handle through which one client uses the node's gap notices. A notice records that the client was told of a gap in
 /// a lane, and the offset at which the lane resumes.
 #[derive(Clone, Default)]
 pub(crate) struct GapNotices {
-    node_notices: Arc<NodeNotices>,
-    address: Option<IpAddr>,
+    node_notices: Arc<NodeNoticeStore>,
+    client_address: Option<IpAddr>,
     client_id: StrBytes,
 }
 
 impl GapNotices {
     /// Returns a handle to this node's gap notices that records and takes only the notices of the given client.
     pub fn for_client(&self, address: IpAddr, client_id: StrBytes) -> Self {
-        Self { node_notices: self.node_notices.clone(), address: Some(address), client_id }
+        Self { node_notices: self.node_notices.clone(), client_address: Some(address), client_id }
     }
 
     /// Records that the client got OFFSET_OUT_OF_RANGE, and that the next available offset is `resume_offset`.
@@ -91,15 +91,15 @@ impl GapNotices {
 
     /// Records notices of stalled or skipped transactions for a client that fetches at `fetch_offset`. Returns whether
     /// any notice is new to the client, and so must be sent.
-    pub fn record_transactions(
+    pub fn record_transaction_notices(
         &self,
         lane: Lane,
         fetch_offset: Offset,
         transactions: &[(State, Offset)],
     ) -> bool {
         let (mut notices, now) = (self.node_notices.transaction_notices.lock(), Instant::now());
-        if notices.pruned_at.is_none_or(|recorded_at| now - recorded_at >= PRUNE_INTERVAL) {
-            notices.sent_at.retain(|_, recorded_at| now - *recorded_at < TRANSACTION_NOTICE_INTERVAL);
+        if notices.pruned_at.is_none_or(|recorded_at| now - recorded_at >= NOTICE_PRUNE_INTERVAL) {
+            notices.sent_at.retain(|_, recorded_at| now - *recorded_at < TRANSACTION_NOTICE_REPEAT_INTERVAL);
             notices.pruned_at = Some(now);
         }
         let mut has_new_notice = false;
@@ -124,7 +124,8 @@ impl GapNotices {
                 }
             };
             has_new_notice = true;
-            let (client_id, address) = (self.client_id.as_str(), self.address.map(tracing::field::display));
+            let (client_id, address) =
+                (self.client_id.as_str(), self.client_address.map(tracing::field::display));
             let client_id: String = client_id.escape_debug().take(MAX_CLIENT_ID_BYTES).collect();
             tracing::warn!(client_id, address, %lane, offset = %fetch_offset, notice, "sending UNKNOWN_SERVER_ERROR once to a Kafka consumer, to alert it to a stalled or skipped \
              transaction; for details, run `meridian transaction list`");
@@ -133,7 +134,7 @@ impl GapNotices {
     }
 
     fn client_key(&self) -> ClientKey {
-        (self.address, self.client_id.as_str().bytes().take(MAX_CLIENT_ID_BYTES).collect())
+        (self.client_address, self.client_id.as_str().bytes().take(MAX_CLIENT_ID_BYTES).collect())
     }
 }
 

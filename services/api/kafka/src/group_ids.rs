@@ -9,6 +9,6 @@ use meridian_wire::{ApiError, Reason};
 /// # Errors
 /// INVALID_ARGUMENT if the id is empty or too long.
 pub(crate) fn parse_group_name(id: &str) -> Result<StreamName, ApiError> {
-    meridian_batch::group_ids::group_name_for(id)
+    meridian_batch::group_ids::group_name_for_kafka_id(id)
         .map_err(|error| ApiError::new(Reason::InvalidArgument, error.to_string()))
 }

@@ -29,8 +29,8 @@ mod fake;
 
 pub use backend::{
     Backend, Broker, Caller, ClusterInfo, Credentials, LaneOffsets, Peer, PublishRequest, PublishResult,
-    QuotaDirection, ReadRequest, ReadResult, StreamNames, StreamView, StreamVisibilityKey, TopicRules,
+    QuotaDirection, ReadRequest, ReadResult, StreamView, StreamVisibilityKey, TopicRules, VisibleStreamNames,
     WriterRegion,
 };
-pub use listener::{Settings, serve};
+pub use listener::{ListenerSettings, serve};
 pub use topics::topic_rules;

@@ -34,11 +34,14 @@ pub(crate) fn codec_error(reason: impl Display) -> CodecError {
 ///
 /// # Errors
 /// If the bytes are not a valid message.
-pub(crate) fn read<M: Decodable>(mut bytes: Bytes, version: i16) -> Result<M, CodecError> {
+pub(crate) fn decode_message<M: Decodable>(mut bytes: Bytes, version: i16) -> Result<M, CodecError> {
     // The decoder allocates for a list's declared length before it reads any entry. So first decode through a buffer
     // that rejects impossible lengths, then decode the validated bytes.
-    M::decode(&mut BoundedBuf { bytes: bytes.clone(), fields_left: MAX_MESSAGE_FIELDS }, version)
-        .map_err(codec_error)?;
+    M::decode(
+        &mut LengthCheckingBuf { bytes: bytes.clone(), fields_until_limit: MAX_MESSAGE_FIELDS },
+        version,
+    )
+    .map_err(codec_error)?;
     M::decode(&mut bytes, version).map_err(codec_error)
 }
 
@@ -66,24 +69,24 @@ pub(crate) fn encode_response<A: Encodable>(
 }
 
 /// A buffer that rejects any length field that points beyond its end.
-struct BoundedBuf {
+struct LengthCheckingBuf {
     bytes: Bytes,
     /// Number of fields that may still be read.
-    fields_left: u32,
+    fields_until_limit: u32,
 }
 
-impl BoundedBuf {
+impl LengthCheckingBuf {
     /// Counts one decoded field against the field limit. At the limit, empties the buffer so that no more fields can be
     /// decoded.
     fn count_field(&mut self) {
-        self.fields_left = self.fields_left.saturating_sub(1);
-        if self.fields_left == 0 {
+        self.fields_until_limit = self.fields_until_limit.saturating_sub(1);
+        if self.fields_until_limit == 0 {
             self.bytes.clear();
         }
     }
 }
 
-impl Buf for BoundedBuf {
+impl Buf for LengthCheckingBuf {
     fn remaining(&self) -> usize {
         self.bytes.len()
     }
@@ -120,7 +123,7 @@ impl Buf for BoundedBuf {
     }
 }
 
-impl ByteBuf for BoundedBuf {
+impl ByteBuf for LengthCheckingBuf {
     fn peek_bytes(&mut self, range: std::ops::Range<usize>) -> Bytes {
         self.bytes.slice(range)
     }
@@ -176,7 +179,7 @@ mod tests {
                 .with_max_wait_ms(500)
                 .with_topics(vec![topic.with_partitions(vec![partition.clone(); 300])]);
             assert_eq!(
-                read::<FetchRequest>(encode(&request, version), version).unwrap(),
+                decode_message::<FetchRequest>(encode(&request, version), version).unwrap(),
                 request,
                 "{version}"
             );
@@ -190,10 +193,10 @@ mod tests {
         // request's first field.
         assert_eq!(encode(&request, 1).len(), 4);
         let huge_fixed_count_request = Bytes::copy_from_slice(&i32::MAX.to_be_bytes());
-        assert!(read::<MetadataRequest>(huge_fixed_count_request, 1).is_err());
+        assert!(decode_message::<MetadataRequest>(huge_fixed_count_request, 1).is_err());
         let huge_varint_count_request =
             [&[0xff, 0xff, 0xff, 0xff, 0x0f][..], &encode(&request, 9)[1..]].concat();
-        assert!(read::<MetadataRequest>(huge_varint_count_request.into(), 9).is_err());
+        assert!(decode_message::<MetadataRequest>(huge_varint_count_request.into(), 9).is_err());
     }
 
     #[test]
@@ -201,7 +204,7 @@ mod tests {
         let decode_with_topics = |count| {
             let topic = MetadataRequestTopic::default().with_name(Some(TopicName::default()));
             let request = MetadataRequest::default().with_topics(Some(vec![topic; count]));
-            read::<MetadataRequest>(encode(&request, 1), 1)
+            decode_message::<MetadataRequest>(encode(&request, 1), 1)
         };
         assert!(decode_with_topics(50_000).is_ok());
         assert!(decode_with_topics(1_000_000).is_err());
@@ -222,10 +225,10 @@ mod tests {
         ) {
             let bytes = Bytes::from(bytes);
             for version in 2..=9 {
-                let _ = read::<CreateTopicsRequest>(bytes.clone(), version);
-                let _ = read::<JoinGroupRequest>(bytes.clone(), version);
-                let _ = read::<MetadataRequest>(bytes.clone(), version);
-                let _ = crate::produce_request::decode(bytes.clone(), version);
+                let _ = decode_message::<CreateTopicsRequest>(bytes.clone(), version);
+                let _ = decode_message::<JoinGroupRequest>(bytes.clone(), version);
+                let _ = decode_message::<MetadataRequest>(bytes.clone(), version);
+                let _ = crate::produce_request::decode_produce_request(bytes.clone(), version);
             }
         }
     }

@@ -16,28 +16,29 @@ const FIRST_FLEXIBLE_VERSION: i16 = 9;
 /// Maximum number of topics and partitions in a request.
 const MAX_LIST_ENTRIES: u32 = 100_000;
 /// A request of at least this size must have a buffer of its own. Smaller requests can share one.
-pub(crate) const MIN_UNSHARED_REQUEST_BYTES: usize = 16 << 10;
+pub(crate) const DEDICATED_BUFFER_THRESHOLD_BYTES: usize = 16 << 10;
 /// A batch takes over its request's buffer only if the header and the rest of the body are each at most this large.
-pub(crate) const MAX_OVERHEAD_BYTES: usize = 1 << 10;
+pub(crate) const MAX_WASTED_BUFFER_BYTES: usize = 1 << 10;
 
 /// Decodes versions 3 to 12, as defined in Kafka's `ProduceRequest.json`. Tagged fields are skipped, because none is
 /// defined yet.
 ///
 /// # Errors
 /// If the request is malformed or its version is unsupported.
-pub(crate) fn decode(bytes: Bytes, version: i16) -> Result<ProduceRequest, CodecError> {
+pub(crate) fn decode_produce_request(bytes: Bytes, version: i16) -> Result<ProduceRequest, CodecError> {
     if !(3..=12).contains(&version) {
         return Err(codec_error(
             "this Produce version uses the Kafka 0.10 message format, which is not supported; use a \
              client for Kafka 0.11 or later",
         ));
     }
-    let min_uncopied_bytes = bytes.len().saturating_sub(MAX_OVERHEAD_BYTES).max(MIN_UNSHARED_REQUEST_BYTES);
+    let min_zero_copy_bytes =
+        bytes.len().saturating_sub(MAX_WASTED_BUFFER_BYTES).max(DEDICATED_BUFFER_THRESHOLD_BYTES);
     let mut reader = FieldReader {
         bytes,
-        min_uncopied_bytes,
+        min_zero_copy_bytes,
         is_flexible: version >= FIRST_FLEXIBLE_VERSION,
-        entries_left: MAX_LIST_ENTRIES,
+        list_entries_until_limit: MAX_LIST_ENTRIES,
     };
     let transactional_id = reader.read_string()?.map(TransactionalId::from);
     let acks = reader.bytes.try_get_i16()?;
@@ -62,9 +63,9 @@ pub(crate) fn decode(bytes: Bytes, version: i16) -> Result<ProduceRequest, Codec
 struct FieldReader {
     bytes: Bytes,
     /// Shorter fields are copied.
-    min_uncopied_bytes: usize,
+    min_zero_copy_bytes: usize,
     is_flexible: bool,
-    entries_left: u32,
+    list_entries_until_limit: u32,
 }
 
 impl FieldReader {
@@ -99,7 +100,7 @@ impl FieldReader {
             )));
         }
         let field = self.bytes.split_to(length);
-        Ok(if length < self.min_uncopied_bytes { Bytes::copy_from_slice(&field) } else { field })
+        Ok(if length < self.min_zero_copy_bytes { Bytes::copy_from_slice(&field) } else { field })
     }
 
     fn read_string(&mut self) -> Result<Option<StrBytes>, CodecError> {
@@ -128,7 +129,7 @@ impl FieldReader {
     ) -> Result<Vec<T>, CodecError> {
         let mut list = Vec::new();
         for _ in 0..self.read_length()?.unwrap_or_default() {
-            self.entries_left = self.entries_left.checked_sub(1).ok_or_else(|| {
+            self.list_entries_until_limit = self.list_entries_until_limit.checked_sub(1).ok_or_else(|| {
                 codec_error(format!("the request has more than {MAX_LIST_ENTRIES} topics and partitions; split it into several requests"))
             })?;
             list.push(read_entry(self)?);
@@ -180,7 +181,11 @@ mod tests {
             produce_request(0).with_transactional_id(Some(TransactionalId(StrBytes::from_static_str("t"))));
         for request in [produce_request(0), produce_request(1), produce_request(200), transactional_request] {
             for version in 3..=12 {
-                assert_eq!(decode(encode(&request, version), version).unwrap(), request, "version {version}");
+                assert_eq!(
+                    decode_produce_request(encode(&request, version), version).unwrap(),
+                    request,
+                    "version {version}"
+                );
             }
         }
     }
@@ -194,7 +199,7 @@ mod tests {
             request.topic_data[0].partition_data = sizes.into_iter().map(to_partition).collect();
             let bytes = encode(&request, 9);
             let request_addresses = bytes.as_ptr_range();
-            for partition in &decode(bytes, 9).unwrap().topic_data[0].partition_data {
+            for partition in &decode_produce_request(bytes, 9).unwrap().topic_data[0].partition_data {
                 let records = partition.records.as_ref().unwrap();
                 assert!(records.is_unique());
                 assert!(is_copied || request_addresses.contains(&records.as_ptr()));
@@ -208,7 +213,7 @@ mod tests {
             let bytes = encode(&produce_request(2), version);
             for length in 0..bytes.len() {
                 assert!(
-                    decode(bytes.slice(..length), version).is_err(),
+                    decode_produce_request(bytes.slice(..length), version).is_err(),
                     "{length} bytes of version {version}"
                 );
             }
@@ -219,11 +224,16 @@ mod tests {
     fn rejects_too_many_entries() {
         let topics = vec![TopicProduceData::default(); MAX_LIST_ENTRIES as usize + 1];
         let request = ProduceRequest::default().with_topic_data(topics);
-        assert!(decode(encode(&request, 9), 9).unwrap_err().to_string().contains("several requests"));
+        assert!(
+            decode_produce_request(encode(&request, 9), 9)
+                .unwrap_err()
+                .to_string()
+                .contains("several requests")
+        );
     }
 
     #[test]
     fn reports_legacy_format() {
-        assert!(decode(Bytes::new(), 2).unwrap_err().to_string().contains("Kafka 0.11"));
+        assert!(decode_produce_request(Bytes::new(), 2).unwrap_err().to_string().contains("Kafka 0.11"));
     }
 }

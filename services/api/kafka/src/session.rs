@@ -108,11 +108,11 @@ impl<C: Caller> Session<C> {
     }
 
     /// Keeps a guard alive until the response has been sent, so that the memory of fetched batches stays accounted for.
-    pub fn attach_guard(&self, guard: Box<dyn Any + Send + Sync>) {
+    pub fn attach_memory_guard(&self, guard: Box<dyn Any + Send + Sync>) {
         self.memory_guards.lock().push(guard);
     }
 
-    /// Returns the guards added with `attach_guard`.
+    /// Returns the guards added with `attach_memory_guard`.
     pub fn into_memory_guards(self) -> Vec<Box<dyn Any + Send + Sync>> {
         self.memory_guards.into_inner()
     }

@@ -23,7 +23,7 @@ const ERROR_MESSAGE_BYTE_OFFSET: usize = LENGTH_PREFIX_BYTES + 5 + 4 + 2;
 
 /// Locates the request fields that version 2 added. Returns their offset, counted from the end of the member id, and
 /// their length, both in bytes. Returns `None` if the request has no such fields.
-fn v2_field_span(key: ApiKey, version: i16) -> Option<(usize, usize)> {
+fn v2_fields_offset_and_len(key: ApiKey, version: i16) -> Option<(usize, usize)> {
     match (key, version) {
         (ApiKey::ShareFetch, SHARE_API_V2) => Some((6 * 4, 2)),
         (ApiKey::ShareAcknowledge, SHARE_API_V2) => Some((4, 1)),
@@ -33,17 +33,17 @@ fn v2_field_span(key: ApiKey, version: i16) -> Option<(usize, usize)> {
 
 /// Returns the API version to pass to `kafka_protocol` when decoding the request and encoding its response. Share
 /// requests of version 2 are handled as version 1.
-pub(crate) fn codec_version(key: ApiKey, version: i16) -> i16 {
-    if v2_field_span(key, version).is_some() { SHARE_API_V2 - 1 } else { version }
+pub(crate) fn api_version_for_codec(key: ApiKey, version: i16) -> i16 {
+    if v2_fields_offset_and_len(key, version).is_some() { SHARE_API_V2 - 1 } else { version }
 }
 
-/// Converts a request body to the older version that `codec_version` returns, by removing the fields that version 2
+/// Converts a request body to the older version that `api_version_for_codec` returns, by removing the fields that version 2
 /// added.
 ///
 /// # Errors
 /// Fails if the body is truncated.
 pub(crate) fn downgrade_request(key: ApiKey, version: i16, body: Bytes) -> Result<Bytes, CodecError> {
-    let Some((byte_offset, len)) = v2_field_span(key, version) else { return Ok(body) };
+    let Some((byte_offset, len)) = v2_fields_offset_and_len(key, version) else { return Ok(body) };
     let remaining_bytes = skip_bytes(skip_string(skip_string(&body)?)?, byte_offset)?;
     Ok([&body[..body.len() - remaining_bytes.len()], skip_bytes(remaining_bytes, len)?].concat().into())
 }
@@ -92,7 +92,7 @@ mod tests {
     use kafka_protocol::messages::{ShareAcknowledgeRequest, ShareAcknowledgeResponse, ShareFetchRequest};
 
     use super::*;
-    use crate::messages::{encode_response, read};
+    use crate::messages::{decode_message, encode_response};
 
     /// Encodes a null group and a member id whose length takes two bytes.
     fn encode_group_and_member() -> Vec<u8> {
@@ -112,7 +112,8 @@ mod tests {
     #[test]
     fn strips_v2_fields_from_fetch() {
         let v1_bytes = downgrade_request(ApiKey::ShareFetch, 2, v2_fetch_body()).unwrap();
-        let request: ShareFetchRequest = read(v1_bytes, codec_version(ApiKey::ShareFetch, 2)).unwrap();
+        let request: ShareFetchRequest =
+            decode_message(v1_bytes, api_version_for_codec(ApiKey::ShareFetch, 2)).unwrap();
         assert_eq!((request.group_id, request.member_id.unwrap().len()), (None, 200));
         assert_eq!((request.share_session_epoch, request.max_records, request.batch_size), (3, 10, 20));
         assert_eq!((request.topics.len(), request.topics[0].topic_id.into_bytes()), (1, [9; 16]));
@@ -122,7 +123,7 @@ mod tests {
     fn strips_v2_field_from_acknowledge() {
         let body = [encode_group_and_member(), vec![0, 0, 0, 7], vec![1], encoded_topics(), vec![0]].concat();
         let v1_bytes = downgrade_request(ApiKey::ShareAcknowledge, 2, body.into()).unwrap();
-        let request: ShareAcknowledgeRequest = read(v1_bytes, 1).unwrap();
+        let request: ShareAcknowledgeRequest = decode_message(v1_bytes, 1).unwrap();
         assert_eq!((request.share_session_epoch, request.topics[0].topic_id.into_bytes()), (7, [9; 16]));
     }
 
@@ -130,7 +131,7 @@ mod tests {
     fn leaves_other_requests_unchanged() {
         for (key, version) in [(ApiKey::ShareFetch, 1), (ApiKey::Metadata, 2)] {
             assert_eq!(downgrade_request(key, version, v2_fetch_body()).unwrap(), v2_fetch_body());
-            assert_eq!(codec_version(key, version), version);
+            assert_eq!(api_version_for_codec(key, version), version);
         }
     }
 

@@ -5,12 +5,12 @@ use std::collections::VecDeque;
 use meridian_types::Timestamp;
 use meridian_wire::v1::NodeUsage;
 
-/// Maximum age of the samples used for a disk-full forecast. The samples must span at least `MIN_FORECAST_SPAN_MS`,
+/// Maximum age of the samples used for a disk-full forecast. The samples must span at least `MIN_FORECAST_HISTORY_MS`,
 /// because usage grows in steps as volume files are preallocated.
 const FORECAST_WINDOW_MS: u64 = 10 * 60_000;
-const MIN_FORECAST_SPAN_MS: u64 = 60_000;
+const MIN_FORECAST_HISTORY_MS: u64 = 60_000;
 /// The forecast ignores this time after the first sample, because a starting node preallocates files.
-const STARTUP_MS: u64 = 2 * 60_000;
+const FORECAST_WARM_UP_MS: u64 = 2 * 60_000;
 
 /// A node's disk usage, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -27,15 +27,15 @@ pub struct DiskUsage {
 #[derive(Debug, Default)]
 pub struct DiskSamples {
     first_sample_at: Option<Timestamp>,
-    latest_sample: Option<(DiskUsage, u64)>,
+    latest_usage_and_event_bytes: Option<(DiskUsage, u64)>,
     free_bytes_history: VecDeque<(Timestamp, u64)>,
 }
 
 impl DiskSamples {
     /// Records a sample. `event_bytes` is the space used by events.
     pub fn record_sample(&mut self, now: Timestamp, disk: DiskUsage, event_bytes: u64) {
-        self.latest_sample = Some((disk, event_bytes));
-        if now.0.saturating_sub(self.first_sample_at.get_or_insert(now).0) >= STARTUP_MS {
+        self.latest_usage_and_event_bytes = Some((disk, event_bytes));
+        if now.0.saturating_sub(self.first_sample_at.get_or_insert(now).0) >= FORECAST_WARM_UP_MS {
             self.free_bytes_history.push_back((now, disk.free_bytes));
         }
         while self
@@ -49,7 +49,7 @@ impl DiskSamples {
 
     /// Fills in the disk fields of `usage`. Returns `None` before the first sample.
     pub fn fill_disk_fields(&self, usage: NodeUsage) -> Option<NodeUsage> {
-        let (disk, event_bytes) = self.latest_sample?;
+        let (disk, event_bytes) = self.latest_usage_and_event_bytes?;
         Some(NodeUsage {
             disk_bytes: disk.capacity_bytes,
             disk_free_bytes: disk.free_bytes,
@@ -66,7 +66,7 @@ fn ms_until_full(mut samples: impl DoubleEndedIterator<Item = (Timestamp, u64)>)
     let (now, free) = samples.next_back()?;
     let (sampled_at, earlier_free_bytes) = samples.next()?;
     let elapsed_ms =
-        now.0.checked_sub(sampled_at.0).filter(|elapsed_ms| *elapsed_ms >= MIN_FORECAST_SPAN_MS)?;
+        now.0.checked_sub(sampled_at.0).filter(|elapsed_ms| *elapsed_ms >= MIN_FORECAST_HISTORY_MS)?;
     let consumed_bytes = earlier_free_bytes.checked_sub(free).filter(|consumed_bytes| *consumed_bytes > 0)?;
     u64::try_from(u128::from(free) * u128::from(elapsed_ms) / u128::from(consumed_bytes)).ok()
 }

@@ -10,15 +10,15 @@ use meridian_wire::v1::{WorldLink, WorldRegion};
 /// per second.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct GapForecast {
-    pub publish_rate: f64,
+    pub publish_bytes_per_sec: f64,
     /// Bytes of expired events that the origin retains for other regions.
-    pub hold_bytes: u64,
+    pub retention_hold_bytes: u64,
     backlog_bytes: f64,
-    backlog_age: f64,
+    backlog_age_secs: f64,
     /// 0 if the link is not paused, and infinite if the pause has no end.
-    pause_end: f64,
+    secs_until_pause_ends: f64,
     /// Infinite if the link has no limit.
-    limit: f64,
+    link_limit_bytes_per_sec: f64,
 }
 
 impl GapForecast {
@@ -38,37 +38,42 @@ impl GapForecast {
         let usages = origin.nodes.iter().filter_map(|node| node.usage.as_ref());
         let holds = usages.filter_map(|usage| Some(usage.held_limit_bytes?.min(usage.disk_free_bytes)));
         Some(Self {
-            publish_rate: origin.published?.bytes.max(mean_rate),
-            hold_bytes: holds.min()?,
+            publish_bytes_per_sec: origin.published?.bytes.max(mean_rate),
+            retention_hold_bytes: holds.min()?,
             backlog_bytes: backlog.bytes as f64,
-            backlog_age: backlog.oldest_ms as f64 / 1e3,
-            pause_end: pause_ms.map_or(f64::INFINITY, |ms| ms as f64 / 1e3),
-            limit: limit.map_or(f64::INFINITY, |limit| limit as f64),
+            backlog_age_secs: backlog.oldest_ms as f64 / 1e3,
+            secs_until_pause_ends: pause_ms.map_or(f64::INFINITY, |ms| ms as f64 / 1e3),
+            link_limit_bytes_per_sec: limit.map_or(f64::INFINITY, |limit| limit as f64),
         })
     }
 
     /// Returns the time until a stream with this retention at the origin gets a gap, or `None` if it gets none.
     pub fn ms_until_gap(&self, retention_ms: Option<u64>, retention_bytes: Option<u64>) -> Option<u64> {
-        let by_size = retention_bytes.and_then(|bytes| self.time_until_backlog_exceeds(bytes as f64));
+        let by_size = retention_bytes.and_then(|bytes| self.secs_until_backlog_exceeds(bytes as f64));
         let by_age = retention_ms.and_then(|ms| {
             let retention = ms as f64 / 1e3;
             // With few publishes, the size of the backlog says little, and only its age delays the gap.
-            let first_expiry = retention - self.backlog_age;
-            let time = self.time_until_backlog_exceeds(self.publish_rate * retention)?.max(first_expiry);
-            (time < self.pause_end || self.publish_rate > self.limit).then_some(time)
+            let first_expiry = retention - self.backlog_age_secs;
+            let time =
+                self.secs_until_backlog_exceeds(self.publish_bytes_per_sec * retention)?.max(first_expiry);
+            (time < self.secs_until_pause_ends || self.publish_bytes_per_sec > self.link_limit_bytes_per_sec)
+                .then_some(time)
         });
         by_size.into_iter().chain(by_age).map(|seconds| (seconds * 1e3) as u64).min()
     }
 
     /// Returns the time at which the backlog outgrows `unexpired_bytes` and the hold together.
-    fn time_until_backlog_exceeds(&self, unexpired_bytes: f64) -> Option<f64> {
-        let headroom = (unexpired_bytes + self.hold_bytes as f64 - self.backlog_bytes).max(0.0);
-        let time_if_paused = if headroom > 0.0 { headroom / self.publish_rate } else { 0.0 };
-        if time_if_paused < self.pause_end {
+    fn secs_until_backlog_exceeds(&self, unexpired_bytes: f64) -> Option<f64> {
+        let headroom = (unexpired_bytes + self.retention_hold_bytes as f64 - self.backlog_bytes).max(0.0);
+        let time_if_paused = if headroom > 0.0 { headroom / self.publish_bytes_per_sec } else { 0.0 };
+        if time_if_paused < self.secs_until_pause_ends {
             return Some(time_if_paused);
         }
-        let growth = self.publish_rate - self.limit;
-        (growth > 0.0).then(|| self.pause_end + (headroom - self.publish_rate * self.pause_end) / growth)
+        let growth = self.publish_bytes_per_sec - self.link_limit_bytes_per_sec;
+        (growth > 0.0).then(|| {
+            self.secs_until_pause_ends
+                + (headroom - self.publish_bytes_per_sec * self.secs_until_pause_ends) / growth
+        })
     }
 }
 
@@ -81,12 +86,12 @@ mod tests {
     const MINUTE_MS: Option<u64> = Some(60_000);
     /// The origin publishes 100 bytes per second, and holds expired events for 10 s.
     const PAUSED: GapForecast = GapForecast {
-        publish_rate: 100.0,
-        hold_bytes: 1_000,
+        publish_bytes_per_sec: 100.0,
+        retention_hold_bytes: 1_000,
         backlog_bytes: 0.0,
-        backlog_age: 0.0,
-        pause_end: f64::INFINITY,
-        limit: f64::INFINITY,
+        backlog_age_secs: 0.0,
+        secs_until_pause_ends: f64::INFINITY,
+        link_limit_bytes_per_sec: f64::INFINITY,
     };
 
     #[test]
@@ -94,14 +99,17 @@ mod tests {
         assert_eq!(PAUSED.ms_until_gap(MINUTE_MS, None), Some(70_000));
         assert_eq!(PAUSED.ms_until_gap(MINUTE_MS, Some(500)), Some(15_000));
         assert_eq!(PAUSED.ms_until_gap(None, None), None);
-        assert_eq!(GapForecast { pause_end: 69.0, ..PAUSED }.ms_until_gap(MINUTE_MS, None), None);
-        let behind = GapForecast { backlog_bytes: 2_000.0, backlog_age: 20.0, ..PAUSED };
+        assert_eq!(GapForecast { secs_until_pause_ends: 69.0, ..PAUSED }.ms_until_gap(MINUTE_MS, None), None);
+        let behind = GapForecast { backlog_bytes: 2_000.0, backlog_age_secs: 20.0, ..PAUSED };
         assert_eq!(behind.ms_until_gap(MINUTE_MS, None), Some(50_000));
     }
 
     #[test]
     fn limit_causes_gap_only_below_publish_rate() {
-        let gap = |pause_end, limit| GapForecast { pause_end, limit, ..PAUSED }.ms_until_gap(MINUTE_MS, None);
+        let gap = |secs_until_pause_ends, link_limit_bytes_per_sec| {
+            GapForecast { secs_until_pause_ends, link_limit_bytes_per_sec, ..PAUSED }
+                .ms_until_gap(MINUTE_MS, None)
+        };
         assert_eq!(gap(0.0, 100.0), None);
         assert_eq!(gap(0.0, 50.0), Some(140_000));
         assert_eq!(gap(30.0, 50.0), Some(110_000), "the pause uses 3,000 of the 7,000 bytes");
@@ -109,11 +117,14 @@ mod tests {
 
     #[test]
     fn idle_origin_causes_gap_only_without_hold() {
-        let idle = GapForecast { publish_rate: 0.0, ..PAUSED };
+        let idle = GapForecast { publish_bytes_per_sec: 0.0, ..PAUSED };
         assert_eq!(idle.ms_until_gap(MINUTE_MS, None), None);
-        let without_hold = GapForecast { hold_bytes: 0, ..idle };
+        let without_hold = GapForecast { retention_hold_bytes: 0, ..idle };
         assert_eq!(without_hold.ms_until_gap(MINUTE_MS, None), MINUTE_MS);
-        assert_eq!(GapForecast { pause_end: 59.0, ..without_hold }.ms_until_gap(MINUTE_MS, None), None);
+        assert_eq!(
+            GapForecast { secs_until_pause_ends: 59.0, ..without_hold }.ms_until_gap(MINUTE_MS, None),
+            None
+        );
     }
 
     #[test]
@@ -131,7 +142,7 @@ mod tests {
             ..WorldRegion::default()
         };
         let forecast = GapForecast::new(&origin, None, None, None).unwrap();
-        assert_eq!((forecast.publish_rate, forecast.hold_bytes), (30.0, 700));
+        assert_eq!((forecast.publish_bytes_per_sec, forecast.retention_hold_bytes), (30.0, 700));
         assert!(GapForecast::new(&WorldRegion { published: None, ..origin }, None, None, None).is_none());
     }
 }

@@ -13,11 +13,12 @@ use super::links::is_backlog_known;
 /// Samples are taken at multiples of this interval, so that the nodes of a region have matching samples.
 pub const SAMPLE_INTERVAL_MS: u64 = 10_000;
 /// Samples are not merged until they are this old.
-pub const FULL_RESOLUTION_MS: u64 = 3_600_000;
+pub const FULL_RESOLUTION_RETENTION_MS: u64 = 3_600_000;
 pub const HISTORY_RETENTION_MS: u64 = 24 * 3_600_000;
 /// Older samples are merged per bucket. Buckets start at multiples of this length.
-const BUCKET_MS: u64 = 300_000;
-const MAX_RECENT_SAMPLES: usize = ((FULL_RESOLUTION_MS + BUCKET_MS) / SAMPLE_INTERVAL_MS) as usize;
+const DOWNSAMPLING_INTERVAL_MS: u64 = 300_000;
+const MAX_RECENT_SAMPLES: usize =
+    ((FULL_RESOLUTION_RETENTION_MS + DOWNSAMPLING_INTERVAL_MS) / SAMPLE_INTERVAL_MS) as usize;
 /// Limit on the samples of all links in one overview. A sample takes at most 55 bytes, and gRPC clients accept 4 MiB by
 /// default.
 const MAX_OVERVIEW_LINK_SAMPLES: usize = 50_000;
@@ -29,8 +30,8 @@ trait Sample: Copy {
     /// Unknown values are ignored.
     fn merge(samples: &[Self]) -> Self;
 
-    fn bucket(&self) -> u64 {
-        self.at_ms() / BUCKET_MS
+    fn time_bucket_index(&self) -> u64 {
+        self.at_ms() / DOWNSAMPLING_INTERVAL_MS
     }
 }
 
@@ -73,14 +74,14 @@ fn mean_rate(rates: impl Iterator<Item = Rate>) -> Option<Rate> {
 /// Samples in the order of their times.
 #[derive(Clone, Debug)]
 struct SampleSeries<T> {
-    /// At most one sample per bucket. All are older than the samples in `recent`.
-    merged: VecDeque<T>,
-    recent: VecDeque<T>,
+    /// At most one sample per bucket. All are older than the samples in `recent_samples`.
+    downsampled_samples: VecDeque<T>,
+    recent_samples: VecDeque<T>,
 }
 
 impl<T> Default for SampleSeries<T> {
     fn default() -> Self {
-        Self { merged: VecDeque::new(), recent: VecDeque::new() }
+        Self { downsampled_samples: VecDeque::new(), recent_samples: VecDeque::new() }
     }
 }
 
@@ -88,38 +89,40 @@ impl<T: Sample> SampleSeries<T> {
     fn add(&mut self, sample: T) {
         let at_ms = sample.at_ms();
         // If the clock was set back, discard the samples that are now in the future.
-        for samples in [&mut self.merged, &mut self.recent] {
+        for samples in [&mut self.downsampled_samples, &mut self.recent_samples] {
             samples.truncate(samples.partition_point(|sample| sample.at_ms() < at_ms));
         }
-        self.recent.push_back(sample);
-        let first_recent_bucket = at_ms.saturating_sub(FULL_RESOLUTION_MS) / BUCKET_MS;
-        while let Some(bucket) = self.recent.front().map(Sample::bucket)
-            && (bucket < first_recent_bucket || self.recent.len() > MAX_RECENT_SAMPLES)
+        self.recent_samples.push_back(sample);
+        let first_recent_bucket =
+            at_ms.saturating_sub(FULL_RESOLUTION_RETENTION_MS) / DOWNSAMPLING_INTERVAL_MS;
+        while let Some(bucket) = self.recent_samples.front().map(Sample::time_bucket_index)
+            && (bucket < first_recent_bucket || self.recent_samples.len() > MAX_RECENT_SAMPLES)
         {
             self.merge_oldest_bucket(bucket);
         }
-        while self.merged.front().is_some_and(|oldest| is_expired(oldest.at_ms(), at_ms)) {
-            self.merged.pop_front();
+        while self.downsampled_samples.front().is_some_and(|oldest| is_sample_expired(oldest.at_ms(), at_ms))
+        {
+            self.downsampled_samples.pop_front();
         }
     }
 
     fn merge_oldest_bucket(&mut self, bucket: u64) {
         let mut samples = Vec::new();
         // A part of the bucket can be merged already if the clock was set back into it.
-        if self.merged.back().is_some_and(|newest| newest.bucket() == bucket) {
-            samples.extend(self.merged.pop_back());
+        if self.downsampled_samples.back().is_some_and(|newest| newest.time_bucket_index() == bucket) {
+            samples.extend(self.downsampled_samples.pop_back());
         }
-        let count = self.recent.partition_point(|sample| sample.bucket() <= bucket);
-        samples.extend(self.recent.drain(..count));
-        self.merged.push_back(T::merge(&samples));
+        let count = self.recent_samples.partition_point(|sample| sample.time_bucket_index() <= bucket);
+        samples.extend(self.recent_samples.drain(..count));
+        self.downsampled_samples.push_back(T::merge(&samples));
     }
 
     fn newest_sample_ms(&self) -> u64 {
-        self.recent.back().or(self.merged.back()).map_or(0, Sample::at_ms)
+        self.recent_samples.back().or(self.downsampled_samples.back()).map_or(0, Sample::at_ms)
     }
 
     fn samples_after(&self, at_ms: u64) -> Vec<T> {
-        [&self.merged, &self.recent]
+        [&self.downsampled_samples, &self.recent_samples]
             .into_iter()
             .flat_map(|samples| samples.range(samples.partition_point(|sample| sample.at_ms() <= at_ms)..))
             .copied()
@@ -127,13 +130,13 @@ impl<T: Sample> SampleSeries<T> {
     }
 }
 
-fn is_expired(sample_ms: u64, now_ms: u64) -> bool {
+fn is_sample_expired(sample_ms: u64, now_ms: u64) -> bool {
     sample_ms.saturating_add(HISTORY_RETENTION_MS) <= now_ms
 }
 
 /// Merges adjacent samples of each link if the overview would otherwise be too large for clients. The number of links
 /// grows with the square of the number of regions: 24 hours fit unchanged for up to nine regions.
-pub fn limit_link_samples(links: &mut [WorldLink]) {
+pub fn downsample_link_histories(links: &mut [WorldLink]) {
     let sample_count: usize = links.iter().map(|link| link.history.len()).sum();
     let chunk_len = sample_count.div_ceil(MAX_OVERVIEW_LINK_SAMPLES);
     if chunk_len > 1 {
@@ -146,9 +149,9 @@ pub fn limit_link_samples(links: &mut [WorldLink]) {
 /// The sample history of a region and of its inbound links.
 #[derive(Clone, Debug, Default)]
 pub struct RegionHistory {
-    region: SampleSeries<RegionSample>,
+    region_samples: SampleSeries<RegionSample>,
     /// The samples of each inbound link, keyed by origin.
-    links: BTreeMap<String, SampleSeries<LinkSample>>,
+    link_samples: BTreeMap<String, SampleSeries<LinkSample>>,
 }
 
 impl RegionHistory {
@@ -157,10 +160,10 @@ impl RegionHistory {
         let Some(region) = &status.region else { return };
         let at_risk = region.at_risk.filter(|at_risk| at_risk.unknown_shards == 0);
         let at_risk_events = at_risk.map(|at_risk| at_risk.events);
-        self.region.add(RegionSample { at_ms, published: region.published, at_risk_events });
+        self.region_samples.add(RegionSample { at_ms, published: region.published, at_risk_events });
         for link in &status.inbound {
             let sample = link_sample(at_ms, link);
-            self.links.entry(link.origin.clone()).or_default().add(sample);
+            self.link_samples.entry(link.origin.clone()).or_default().add(sample);
         }
         self.remove_expired_links();
     }
@@ -168,9 +171,9 @@ impl RegionHistory {
     /// Moves the samples out of a status report into this history.
     pub fn take_samples_from(&mut self, status: &mut RegionWord) {
         let region = status.region.iter_mut().flat_map(|region| std::mem::take(&mut region.history));
-        region.for_each(|sample| self.region.add(sample));
+        region.for_each(|sample| self.region_samples.add(sample));
         for link in &mut status.inbound {
-            let series = self.links.entry(link.origin.clone()).or_default();
+            let series = self.link_samples.entry(link.origin.clone()).or_default();
             std::mem::take(&mut link.history).into_iter().for_each(|sample| series.add(sample));
         }
         self.remove_expired_links();
@@ -179,17 +182,20 @@ impl RegionHistory {
     /// Removes the links that have no sample within the retention time, such as those from removed regions.
     fn remove_expired_links(&mut self) {
         let now_ms = self.newest_sample_ms();
-        self.links.retain(|_, series| !is_expired(series.newest_sample_ms(), now_ms));
+        self.link_samples.retain(|_, series| !is_sample_expired(series.newest_sample_ms(), now_ms));
     }
 
     /// Adds the history samples that are newer than `at_ms` to `status`, for the region and for each inbound link.
     pub fn attach_samples_after(&self, at_ms: u64, status: &mut RegionWord) {
         if let Some(region) = &mut status.region {
-            region.history = self.region.samples_after(at_ms);
+            region.history = self.region_samples.samples_after(at_ms);
         }
         for link in &mut status.inbound {
-            link.history =
-                self.links.get(&link.origin).map(|series| series.samples_after(at_ms)).unwrap_or_default();
+            link.history = self
+                .link_samples
+                .get(&link.origin)
+                .map(|series| series.samples_after(at_ms))
+                .unwrap_or_default();
         }
     }
 
@@ -202,12 +208,12 @@ impl RegionHistory {
 
     /// Returns the time of the newest sample, or 0 if there is none.
     pub fn newest_sample_ms(&self) -> u64 {
-        self.region.newest_sample_ms()
+        self.region_samples.newest_sample_ms()
     }
 
     /// Returns `(time, backlog events)` for each sample of the last hour in which an origin's backlog was known.
-    pub fn backlogs(&self, origin: &str) -> impl Iterator<Item = (u64, u64)> {
-        let samples = self.links.get(origin).into_iter().flat_map(|series| &series.recent);
+    pub fn backlog_samples(&self, origin: &str) -> impl Iterator<Item = (u64, u64)> {
+        let samples = self.link_samples.get(origin).into_iter().flat_map(|series| &series.recent_samples);
         samples.filter_map(|sample| Some((sample.at_ms, sample.events?)))
     }
 }
@@ -226,7 +232,8 @@ mod tests {
 
     use super::*;
 
-    const MAX_SAMPLES: usize = MAX_RECENT_SAMPLES + (HISTORY_RETENTION_MS / BUCKET_MS) as usize;
+    const MAX_SAMPLES: usize =
+        MAX_RECENT_SAMPLES + (HISTORY_RETENTION_MS / DOWNSAMPLING_INTERVAL_MS) as usize;
 
     fn status(events: u64) -> RegionWord {
         let at_risk = Some(AtRisk { events, ..AtRisk::default() });
@@ -270,11 +277,11 @@ mod tests {
         let (region, link) = sample_times(&source, 0);
         assert_eq!(region, link);
         assert!(region.len() <= MAX_SAMPLES && region.last() == Some(&now));
-        assert!((1..=BUCKET_MS).contains(&(region[0] - (now - HISTORY_RETENTION_MS))));
-        assert_eq!(region[1] - region[0], BUCKET_MS);
-        assert_eq!(sample_times(&source, now - FULL_RESOLUTION_MS).0.len(), 360);
-        assert_eq!(source.backlogs("eu").last(), Some((now, 10_000)));
-        assert_eq!(source.backlogs("ap").count(), 0);
+        assert!((1..=DOWNSAMPLING_INTERVAL_MS).contains(&(region[0] - (now - HISTORY_RETENTION_MS))));
+        assert_eq!(region[1] - region[0], DOWNSAMPLING_INTERVAL_MS);
+        assert_eq!(sample_times(&source, now - FULL_RESOLUTION_RETENTION_MS).0.len(), 360);
+        assert_eq!(source.backlog_samples("eu").last(), Some((now, 10_000)));
+        assert_eq!(source.backlog_samples("ap").count(), 0);
 
         let mut restarted = RegionHistory::default();
         restarted.take_samples_from(&mut full_report(&source));
@@ -292,7 +299,7 @@ mod tests {
             (report.region.as_mut().unwrap().published, report.inbound[0].rate) = (published, published);
             history.record(at_ms, &report);
         }
-        history.record(2 * FULL_RESOLUTION_MS, &status(0));
+        history.record(2 * FULL_RESOLUTION_RETENTION_MS, &status(0));
         let report = full_report(&history);
         assert_eq!(
             report.inbound[0].history[0],
@@ -309,7 +316,7 @@ mod tests {
         let mut history = RegionHistory::default();
         history.record(SAMPLE_INTERVAL_MS, &status(1));
         history.record(2 * HISTORY_RETENTION_MS, &RegionWord { inbound: Vec::new(), ..status(1) });
-        assert!(history.links.is_empty());
+        assert!(history.link_samples.is_empty());
     }
 
     #[test]
@@ -318,11 +325,11 @@ mod tests {
         let link =
             WorldLink { history: (1..=MAX_SAMPLES as u64).map(sample).collect(), ..WorldLink::default() };
         let mut links = vec![link.clone(); 9 * 8];
-        limit_link_samples(&mut links);
+        downsample_link_histories(&mut links);
         assert_eq!(links[0], link);
 
         let mut links = vec![link; 30 * 29];
-        limit_link_samples(&mut links);
+        downsample_link_histories(&mut links);
         let history = &links[0].history;
         assert!((history.len() - 1) * links.len() <= MAX_OVERVIEW_LINK_SAMPLES);
         assert!(history.is_sorted_by_key(|sample| sample.at_ms));
@@ -342,13 +349,13 @@ mod tests {
             (report.inbound[0].history[0].events, report.inbound[0].history[0].oldest_ms),
             (None, None)
         );
-        assert_eq!(history.backlogs("eu").count(), 0);
+        assert_eq!(history.backlog_samples("eu").count(), 0);
     }
 
     proptest! {
         /// Sample times stay increasing and memory stays bounded, however the clock jumps.
         #[test]
-        fn tolerates_clock_jumps(steps in prop::collection::vec((any::<bool>(), prop_oneof![0..2 * FULL_RESOLUTION_MS, 0..2 * HISTORY_RETENTION_MS]), 1..800)) {
+        fn tolerates_clock_jumps(steps in prop::collection::vec((any::<bool>(), prop_oneof![0..2 * FULL_RESOLUTION_RETENTION_MS, 0..2 * HISTORY_RETENTION_MS]), 1..800)) {
             let (mut history, mut now) = (RegionHistory::default(), 10 * HISTORY_RETENTION_MS);
             for (is_backward, distance) in steps {
                 // Fifteen steps in sixteen advance the clock by one sample interval. The others make the clock jump.

@@ -35,7 +35,7 @@ impl IngestSamples {
             // A shard that is absent from the older sample started empty.
             let [start_totals, end_totals] =
                 [start_totals, end_totals].map(|sample| sample.get(&shard).copied().unwrap_or_default());
-            events += end_totals.events.saturating_sub(start_totals.events);
+            events += end_totals.event_count.saturating_sub(start_totals.event_count);
             bytes += end_totals.payload_bytes.saturating_sub(start_totals.payload_bytes);
         }
         let to_per_second_rate = |count: u64| count as f64 * 1_000.0 / elapsed_ms as f64;
@@ -81,7 +81,7 @@ mod tests {
     fn rate_covers_last_ten_seconds() {
         let mut samples = IngestSamples::default();
         assert_eq!(samples.rate([shard(0)]), None);
-        let make_totals = |events| ShardTotals { events, payload_bytes: 100 * events };
+        let make_totals = |events| ShardTotals { event_count: events, payload_bytes: 100 * events };
         for second in 0..60 {
             // 50 events per second for the first 40 seconds.
             let shard_totals =

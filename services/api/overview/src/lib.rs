@@ -16,12 +16,13 @@ pub use disk::DiskSamples;
 pub use disk::DiskUsage;
 pub use gap_forecast::GapForecast;
 pub use history::{
-    FULL_RESOLUTION_MS, HISTORY_RETENTION_MS, RegionHistory, SAMPLE_INTERVAL_MS, limit_link_samples,
+    FULL_RESOLUTION_RETENTION_MS, HISTORY_RETENTION_MS, RegionHistory, SAMPLE_INTERVAL_MS,
+    downsample_link_histories,
 };
 pub use ingest_rate::{IngestSamples, sum_ingest_rates};
 pub use links::merge_links;
 pub use links::{is_backlog_known, merge_lag_reports};
 pub use region_status::RegionStatusParts;
-pub use stalls::{STALL_THRESHOLD, StallTracker, review_skipped_transaction};
+pub use stalls::{STALL_THRESHOLD, StallTracker, skipped_transaction_update};
 pub use status_cache::{RegionStatusCache, StatusQuery};
 pub use view::{RegionReport, build_overview};

@@ -3,10 +3,10 @@
 use meridian_wire::v1::{GetLagResponse, Link, link, world_link};
 
 /// A link does not count as behind until its oldest unmirrored event is this old, plus the link's round-trip time.
-const IN_FLIGHT_ALLOWANCE_MS: u64 = 1_000;
+const LINK_LAG_TOLERANCE_MS: u64 = 1_000;
 /// How far back the samples for a catch-up forecast reach.
 const FORECAST_WINDOW_MS: u64 = 60_000;
-const MIN_FORECAST_SPAN_MS: u64 = 5_000;
+const MIN_FORECAST_HISTORY_MS: u64 = 5_000;
 
 /// Merges the lag reports of a region's nodes. Unreachable nodes are ignored, because other nodes soon take over the
 /// shards that they lead.
@@ -42,7 +42,7 @@ pub fn merge_links(links: impl IntoIterator<Item = Link>) -> Vec<Link> {
     let mut merged_links: Vec<Link> = Vec::new();
     for link in links {
         match merged_links.iter_mut().find(|existing| existing.origin == link.origin) {
-            Some(existing) => merge_into(existing, link),
+            Some(existing) => merge_link_into(existing, link),
             None => merged_links.push(link),
         }
     }
@@ -51,7 +51,7 @@ pub fn merge_links(links: impl IntoIterator<Item = Link>) -> Vec<Link> {
 
 /// Merges `other_link`, which another node reported for the same origin, into `target`. The merged link has the worse
 /// of the two states.
-fn merge_into(target: &mut Link, other_link: Link) {
+fn merge_link_into(target: &mut Link, other_link: Link) {
     let state_severity = |link: &Link| match link.state() {
         link::State::Live => 0,
         link::State::Unspecified | link::State::Connecting => 1,
@@ -98,15 +98,15 @@ pub(crate) fn link_state(link: &Link) -> world_link::State {
         link::State::Stalled => State::Stalled,
         link::State::Faulted => State::Faulted,
         link::State::Live if !link.relay.is_empty() => State::Relayed,
-        link::State::Live if is_behind(link) => State::CatchingUp,
+        link::State::Live if is_link_behind(link) => State::CatchingUp,
         link::State::Live => State::Live,
     }
 }
 
 /// Returns whether the backlog is older than normal in-flight latency.
-pub(crate) fn is_behind(link: &Link) -> bool {
+pub(crate) fn is_link_behind(link: &Link) -> bool {
     let backlog = link.backlog.unwrap_or_default();
-    let behind_threshold_ms = IN_FLIGHT_ALLOWANCE_MS + link.round_trip_us.unwrap_or(0) / 1_000;
+    let behind_threshold_ms = LINK_LAG_TOLERANCE_MS + link.round_trip_us.unwrap_or(0) / 1_000;
     backlog.events > 0 && (backlog.age_unknown || backlog.oldest_ms >= behind_threshold_ms)
 }
 
@@ -120,7 +120,7 @@ pub(crate) fn ms_until_caught_up(
     let recent_samples = samples.into_iter().filter(|(sampled_at_ms, _)| {
         now_ms
             .checked_sub(*sampled_at_ms)
-            .is_some_and(|sample_age| (MIN_FORECAST_SPAN_MS..=FORECAST_WINDOW_MS).contains(&sample_age))
+            .is_some_and(|sample_age| (MIN_FORECAST_HISTORY_MS..=FORECAST_WINDOW_MS).contains(&sample_age))
     });
     // Measure the catch-up rate from the backlog's peak, because samples from while the backlog was growing do not
     // show how fast it shrinks.

@@ -7,7 +7,7 @@ use meridian_wire::v1::{
 };
 
 use super::history::RegionHistory;
-use super::links::{is_backlog_known, is_behind, link_state, ms_until_caught_up};
+use super::links::{is_backlog_known, is_link_behind, link_state, ms_until_caught_up};
 
 /// The data gathered from a region's nodes.
 #[derive(Clone, Debug, Default)]
@@ -19,7 +19,7 @@ pub struct RegionStatusParts {
     /// The links out of the region, as reported by their other ends.
     pub outbound_links: Vec<Link>,
     /// The data that would be lost if the region were lost.
-    pub at_risk: Option<AtRisk>,
+    pub data_at_risk: Option<AtRisk>,
     pub nodes: Vec<WorldNode>,
     /// Ingest rates by origin. `None` if unknown.
     pub ingest_rates: Option<BTreeMap<String, Rate>>,
@@ -28,14 +28,14 @@ pub struct RegionStatusParts {
 impl RegionStatusParts {
     /// Builds the status parts for a region whose nodes run release 0.1.0. Such nodes report only their links and
     /// identities.
-    pub fn from_lag(region: Region, lag_report: GetLagResponse, nodes: Vec<Node>) -> Self {
+    pub fn from_legacy_lag_report(region: Region, lag_report: GetLagResponse, nodes: Vec<Node>) -> Self {
         let GetLagResponse { inbound: inbound_links, outbound: outbound_links, at_risk } = lag_report;
         let nodes = nodes.into_iter().map(|node| WorldNode { node: Some(node), usage: None }).collect();
-        Self { region, inbound_links, outbound_links, at_risk, nodes, ingest_rates: None }
+        Self { region, inbound_links, outbound_links, data_at_risk: at_risk, nodes, ingest_rates: None }
     }
 
     /// Builds the status report without any history.
-    pub fn into_status(self) -> RegionWord {
+    pub fn into_report_without_history(self) -> RegionWord {
         self.into_status_report(0, &RegionHistory::default())
     }
 
@@ -45,7 +45,7 @@ impl RegionStatusParts {
             region: Region { id, name, incarnation, shards, .. },
             inbound_links,
             outbound_links,
-            at_risk,
+            data_at_risk: at_risk,
             nodes,
             ingest_rates,
         } = self;
@@ -55,8 +55,8 @@ impl RegionStatusParts {
         let publish_rate = ingest_rate_from(&name);
         let inbound_links = inbound_links.into_iter().map(|link| {
             let backlog = link.backlog.unwrap_or_default();
-            let caught_up_in_ms = (is_backlog_known(&link) && is_behind(&link))
-                .then(|| ms_until_caught_up(history.backlogs(&link.origin), now_ms, backlog.events))
+            let caught_up_in_ms = (is_backlog_known(&link) && is_link_behind(&link))
+                .then(|| ms_until_caught_up(history.backlog_samples(&link.origin), now_ms, backlog.events))
                 .flatten();
             WorldLink {
                 origin: link.origin.clone(),
@@ -137,7 +137,8 @@ mod tests {
     #[test]
     fn rates_are_unknown_for_old_nodes() {
         let lag = GetLagResponse { inbound: vec![link_with_backlog(7)], ..GetLagResponse::default() };
-        let status = RegionStatusParts::from_lag(Region::default(), lag, vec![Node::default()]).into_status();
+        let status = RegionStatusParts::from_legacy_lag_report(Region::default(), lag, vec![Node::default()])
+            .into_report_without_history();
         let region = status.region.unwrap();
         assert_eq!(
             (status.inbound[0].rate, region.published, region.nodes[0].usage.clone()),

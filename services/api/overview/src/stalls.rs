@@ -24,7 +24,7 @@ pub struct StallTracker {
     unreachable_since: BTreeMap<RegionId, Timestamp>,
     /// The end offset of each lane that is blocked by an unreachable region's open transaction, and when that offset
     /// last changed.
-    blocked_lanes: BTreeMap<Lane, (Offset, Timestamp)>,
+    blocked_offset_and_time_by_lane: BTreeMap<Lane, (Offset, Timestamp)>,
     /// The stalled and skipped transactions in the shards that this node leads.
     pub stalled_transactions: Vec<v1::StalledTransaction>,
 }
@@ -44,11 +44,14 @@ impl StallTracker {
         // Restart a lane's stall timer when its end offset advances, because the origin region is then alive and
         // relaying through a third region.
         let with_start_time = |(lane, end): (Lane, Offset)| {
-            let unchanged_entry =
-                self.blocked_lanes.get(&lane).copied().filter(|(previous_end, _)| *previous_end == end);
+            let unchanged_entry = self
+                .blocked_offset_and_time_by_lane
+                .get(&lane)
+                .copied()
+                .filter(|(previous_end, _)| *previous_end == end);
             (lane, unchanged_entry.unwrap_or((end, now)))
         };
-        self.blocked_lanes = blocked.into_iter().map(with_start_time).collect();
+        self.blocked_offset_and_time_by_lane = blocked.into_iter().map(with_start_time).collect();
     }
 
     /// Whether an origin has been unreachable for long enough to tell readers.
@@ -58,23 +61,23 @@ impl StallTracker {
 
     /// For how long an origin has been unreachable; zero if it is reachable.
     pub fn unreachable_for(&self, region: RegionId, now: Timestamp) -> Duration {
-        self.unreachable_since.get(&region).map_or(Duration::ZERO, |since| elapsed(*since, now))
+        self.unreachable_since.get(&region).map_or(Duration::ZERO, |since| duration_between(*since, now))
     }
 
     /// For how long a lane has been blocked, if that is long enough to call it stalled.
     pub fn stall_duration(&self, lane: Lane, now: Timestamp) -> Option<Duration> {
-        let (_, since) = self.blocked_lanes.get(&lane)?;
-        Some(elapsed(*since, now)).filter(|elapsed| *elapsed >= STALL_THRESHOLD)
+        let (_, since) = self.blocked_offset_and_time_by_lane.get(&lane)?;
+        Some(duration_between(*since, now)).filter(|elapsed| *elapsed >= STALL_THRESHOLD)
     }
 }
 
-fn elapsed(since: Timestamp, now: Timestamp) -> Duration {
+fn duration_between(since: Timestamp, now: Timestamp) -> Duration {
     Duration::from_millis(now.0.saturating_sub(since.0))
 }
 
 /// Returns the placement change, if any, that updates or removes the record of a skipped transaction.
 /// `transaction_outcome` is `None` once the transaction's events are no longer stored.
-pub fn review_skipped_transaction(
+pub fn skipped_transaction_update(
     skipped_transaction: SkippedTransaction,
     transaction_outcome: Option<TransactionStatus>,
     has_writer: bool,
@@ -82,17 +85,19 @@ pub fn review_skipped_transaction(
 ) -> Option<PlacementChange> {
     let remove_if_expired = |start_time: Timestamp| {
         (now.0.saturating_sub(start_time.0) >= SKIPPED_TRANSACTION_RETENTION_MS)
-            .then_some(PlacementChange::RemoveSkip(skipped_transaction))
+            .then_some(PlacementChange::RemoveSkippedTransaction(skipped_transaction))
     };
-    match (skipped_transaction.committed_at, transaction_outcome) {
+    match (skipped_transaction.commit_discovered_at, transaction_outcome) {
         (Some(start_time), _) => remove_if_expired(start_time),
         (None, None | Some(TransactionStatus::Aborted)) => {
-            Some(PlacementChange::RemoveSkip(skipped_transaction))
+            Some(PlacementChange::RemoveSkippedTransaction(skipped_transaction))
         }
-        (None, Some(TransactionStatus::Committed)) => Some(PlacementChange::PutSkip(SkippedTransaction {
-            committed_at: Some(now),
-            ..skipped_transaction
-        })),
+        (None, Some(TransactionStatus::Committed)) => {
+            Some(PlacementChange::PutSkippedTransaction(SkippedTransaction {
+                commit_discovered_at: Some(now),
+                ..skipped_transaction
+            }))
+        }
         (None, Some(TransactionStatus::Open)) if has_writer => None,
         (None, Some(TransactionStatus::Open | TransactionStatus::Unknown)) => {
             remove_if_expired(skipped_transaction.skipped_at)
@@ -137,34 +142,34 @@ mod tests {
             first_offset: Offset(3),
             lane_end_offset: Offset(9),
             skipped_at: Timestamp(0),
-            committed_at: None,
+            commit_discovered_at: None,
         };
         let (soon, late) = (Timestamp(1000), Timestamp(1000 + SKIPPED_TRANSACTION_RETENTION_MS));
-        let remove_change = Some(PlacementChange::RemoveSkip(skip));
+        let remove_change = Some(PlacementChange::RemoveSkippedTransaction(skip));
         assert_eq!(
-            review_skipped_transaction(skip, Some(TransactionStatus::Open), true, late),
+            skipped_transaction_update(skip, Some(TransactionStatus::Open), true, late),
             None,
             "readers would wait again"
         );
-        assert_eq!(review_skipped_transaction(skip, Some(TransactionStatus::Open), false, soon), None);
+        assert_eq!(skipped_transaction_update(skip, Some(TransactionStatus::Open), false, soon), None);
         assert_eq!(
-            review_skipped_transaction(skip, Some(TransactionStatus::Open), false, late),
+            skipped_transaction_update(skip, Some(TransactionStatus::Open), false, late),
             remove_change
         );
         assert_eq!(
-            review_skipped_transaction(skip, Some(TransactionStatus::Aborted), true, soon),
+            skipped_transaction_update(skip, Some(TransactionStatus::Aborted), true, soon),
             remove_change
         );
-        assert_eq!(review_skipped_transaction(skip, None, true, soon), remove_change);
-        let committed_skip = SkippedTransaction { committed_at: Some(soon), ..skip };
+        assert_eq!(skipped_transaction_update(skip, None, true, soon), remove_change);
+        let committed_skip = SkippedTransaction { commit_discovered_at: Some(soon), ..skip };
         assert_eq!(
-            review_skipped_transaction(skip, Some(TransactionStatus::Committed), true, soon),
-            Some(PlacementChange::PutSkip(committed_skip))
+            skipped_transaction_update(skip, Some(TransactionStatus::Committed), true, soon),
+            Some(PlacementChange::PutSkippedTransaction(committed_skip))
         );
-        assert_eq!(review_skipped_transaction(committed_skip, None, true, soon), None);
+        assert_eq!(skipped_transaction_update(committed_skip, None, true, soon), None);
         assert_eq!(
-            review_skipped_transaction(committed_skip, None, true, late),
-            Some(PlacementChange::RemoveSkip(committed_skip))
+            skipped_transaction_update(committed_skip, None, true, late),
+            Some(PlacementChange::RemoveSkippedTransaction(committed_skip))
         );
     }
 }

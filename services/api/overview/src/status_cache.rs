@@ -27,7 +27,7 @@ pub struct RegionStatusCache {
     last_status: Option<(Timestamp, RegionWord)>,
     /// The latest failure since the last report, and when it happened.
     last_error: Option<(Timestamp, String)>,
-    queried_at: Option<Timestamp>,
+    last_queried_at: Option<Timestamp>,
     is_query_in_flight: bool,
     history: RegionHistory,
 }
@@ -35,13 +35,13 @@ pub struct RegionStatusCache {
 impl RegionStatusCache {
     /// Returns the query that the caller must now send, or `None` if one is in flight or was sent recently.
     pub fn start_query(&mut self, now: Timestamp) -> Option<StatusQuery> {
-        let elapsed_ms = self.queried_at.map(|queried_at| now.0.saturating_sub(queried_at.0));
+        let elapsed_ms = self.last_queried_at.map(|queried_at| now.0.saturating_sub(queried_at.0));
         if elapsed_ms.is_some_and(|elapsed_ms| {
             elapsed_ms < if self.is_query_in_flight { QUERY_TIMEOUT_MS } else { QUERY_INTERVAL_MS }
         }) {
             return None;
         }
-        (self.queried_at, self.is_query_in_flight) = (Some(now), true);
+        (self.last_queried_at, self.is_query_in_flight) = (Some(now), true);
         let last_responder =
             self.last_status.as_ref().map(|(_, status)| NodeId(status.node)).filter(|node| node.0 > 0);
         Some(StatusQuery { newest_cached_sample_ms: self.history.newest_sample_ms(), last_responder })

@@ -11,12 +11,12 @@ pub struct RegionReport {
     /// The region's last status report, with its age.
     pub status: Option<RegionWord>,
     /// Why the region is unreachable. Empty if it is reachable.
-    pub error: String,
+    pub unreachable_reason: String,
 }
 
 impl RegionReport {
     fn is_reachable(&self) -> bool {
-        self.error.is_empty() && self.status.is_some()
+        self.unreachable_reason.is_empty() && self.status.is_some()
     }
 
     fn age_ms(&self) -> u64 {
@@ -26,7 +26,7 @@ impl RegionReport {
 
     fn region(&self) -> WorldRegion {
         let WorldRegion { id, name, incarnation, shards, .. } = self.catalog_entry.clone();
-        let unreachable_reason = self.error.clone();
+        let unreachable_reason = self.unreachable_reason.clone();
         let Some(reported_status) = self.status.as_ref().and_then(|status| status.region.clone()) else {
             return WorldRegion { unreachable: unreachable_reason, ..self.catalog_entry.clone() };
         };
@@ -69,14 +69,14 @@ pub fn build_overview(reports: &[RegionReport]) -> (Vec<WorldRegion>, Vec<WorldL
         region_pairs.filter(|(origin, region)| origin.catalog_entry.name != region.catalog_entry.name);
     let mut links: Vec<WorldLink> = region_pairs.map(|(origin, region)| build_link(origin, region)).collect();
     let sourceless_link_indexes: Vec<usize> =
-        (0..links.len()).filter(|index| has_no_source(&links, &links[*index])).collect();
+        (0..links.len()).filter(|index| is_origin_unreachable_via_relays(&links, &links[*index])).collect();
     sourceless_link_indexes.into_iter().for_each(|index| links[index].set_state(State::Unreachable));
     (reports.iter().map(RegionReport::region).collect(), links)
 }
 
 /// Returns whether a link's chain of relays never reaches the origin, for example because mirrors relay for each other
 /// in a cycle.
-fn has_no_source(links: &[WorldLink], link: &WorldLink) -> bool {
+fn is_origin_unreachable_via_relays(links: &[WorldLink], link: &WorldLink) -> bool {
     let mut current_link = link;
     for _ in 0..links.len() {
         if current_link.state() != State::Relayed {
@@ -133,9 +133,11 @@ mod tests {
     fn report(name: &str, lag: Option<GetLagResponse>, error: &str) -> RegionReport {
         let region = Region { name: name.into(), ..Region::default() };
         let node = Node { live: Some(true), ..Node::default() };
-        let status = lag.map(|lag| RegionStatusParts::from_lag(region, lag, vec![node]).into_status());
+        let status = lag.map(|lag| {
+            RegionStatusParts::from_legacy_lag_report(region, lag, vec![node]).into_report_without_history()
+        });
         let catalog_entry = WorldRegion { name: name.into(), incarnation: 2, ..WorldRegion::default() };
-        RegionReport { catalog_entry, status, error: error.into() }
+        RegionReport { catalog_entry, status, unreachable_reason: error.into() }
     }
 
     /// Builds the overview of three regions, of which `us` and `eu` have reported and `ap` never has.

@@ -32,7 +32,7 @@ pub fn node_connection_limit(region_limit: u64, open_count: &[u64], node_index: 
 #[derive(Debug, Default)]
 pub struct ConnectionLimiter {
     open_connections: AtomicU64,
-    limit: AtomicU64,
+    max_connections: AtomicU64,
 }
 
 /// One connection's slot in a [`ConnectionLimiter`], released on drop.
@@ -42,7 +42,7 @@ pub struct ConnectionPermit(Weak<ConnectionLimiter>);
 impl ConnectionLimiter {
     /// Sets the number of connections that this node may have.
     pub fn set_limit(&self, limit: u64) {
-        self.limit.store(limit, Relaxed);
+        self.max_connections.store(limit, Relaxed);
     }
 
     /// Returns the number of permits in use.
@@ -54,7 +54,7 @@ impl ConnectionLimiter {
     /// `false` if no permit is available, or if this call revokes the connection's permit because the node is over its
     /// connection limit.
     pub fn ensure_permit(self: &Arc<Self>, permits: &mut Vec<ConnectionPermit>) -> bool {
-        let limit = self.limit.load(Relaxed);
+        let limit = self.max_connections.load(Relaxed);
         if let Some(index) = permits.iter().position(|permit| permit.0.as_ptr() == Arc::as_ptr(self)) {
             // A single atomic update ensures that no more permits are revoked than necessary.
             let is_revoked = self

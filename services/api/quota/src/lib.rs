@@ -7,5 +7,5 @@ mod rate;
 mod share;
 
 pub use connection_limit::{ConnectionLimiter, ConnectionPermit, node_connection_limit};
-pub use rate::{RateCounter, RateExceeded, RefillClock, UsageSnapshot};
-pub use share::{BURST_WINDOW, DEBT_REPORT_INTERVAL, DEBT_REPORT_TTL, RateShare};
+pub use rate::{RateCounter, RateCounterSnapshot, RateExceeded, RateRefillClock};
+pub use share::{BURST_WINDOW, NodeRateShare, QUOTA_DEBT_REPORT_INTERVAL, QUOTA_DEBT_REPORT_TTL};

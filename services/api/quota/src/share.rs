@@ -10,17 +10,17 @@ use std::time::Duration;
 pub const BURST_WINDOW: Duration = Duration::from_secs(1);
 /// Interval at which nodes exchange their debts (units consumed but not yet refilled) and recompute their shares of
 /// each rate limit.
-pub const DEBT_REPORT_INTERVAL: Duration = Duration::from_millis(200);
+pub const QUOTA_DEBT_REPORT_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a node's report of its quota debt (units consumed but not yet refilled) stays valid.
-pub const DEBT_REPORT_TTL: Duration = Duration::from_secs(1);
+pub const QUOTA_DEBT_REPORT_TTL: Duration = Duration::from_secs(1);
 /// Time in which a node aims to pay off its debt (units consumed but not yet refilled). This window must exceed
-/// [`DEBT_REPORT_INTERVAL`]. Otherwise a node would receive more units than it owes before the next report, while other
+/// [`QUOTA_DEBT_REPORT_INTERVAL`]. Otherwise a node would receive more units than it owes before the next report, while other
 /// nodes wait.
-const DEBT_REPAYMENT_WINDOW: Duration = Duration::from_millis(300);
+const QUOTA_DEBT_REPAYMENT_WINDOW: Duration = Duration::from_millis(300);
 
 /// A node's share of a region's rate limit.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct RateShare {
+pub struct NodeRateShare {
     /// Units refilled per second.
     pub(crate) units_per_second: f64,
     /// The debt (units consumed but not yet refilled) at which throttling starts.
@@ -29,7 +29,7 @@ pub struct RateShare {
     pub(crate) equal_share_per_second: f64,
 }
 
-impl RateShare {
+impl NodeRateShare {
     /// Computes the local node's share. `node_count` counts the live nodes including this one, and `peer_debts` holds
     /// the reports received from the others.
     pub fn from_debts(region_limit: u64, local_debt: f64, peer_debts: &[f64], node_count: usize) -> Self {
@@ -37,7 +37,7 @@ impl RateShare {
         // The debts come from other nodes, so ignore any that are not finite and positive.
         let positive_peer_debts =
             || peer_debts.iter().copied().filter(|debt| debt.is_finite() && *debt > 0.0);
-        let demand_for_debt = |debt: f64| debt / DEBT_REPAYMENT_WINDOW.as_secs_f64();
+        let demand_for_debt = |debt: f64| debt / QUOTA_DEBT_REPAYMENT_WINDOW.as_secs_f64();
         let mut demands: Vec<f64> = positive_peer_debts().chain([local_debt]).map(demand_for_debt).collect();
         let spare_rate = region_limit - demands.iter().sum::<f64>();
         let units_per_second = match spare_rate >= 0.0 {

@@ -3,86 +3,95 @@
 
 use std::time::Duration;
 
-use meridian_mirror::{DurableMark, FrameAges};
-use meridian_shard::Reader;
+use meridian_mirror::{DurableMark, FrameAgeEstimator};
+use meridian_shard::LogReader;
 use meridian_storage::FrameKind;
 use meridian_types::{Seq, ShardId, Timestamp};
 use meridian_wire::{ApiError, v1};
 
 use crate::local_replicas::run_blocking;
-use crate::loss::{MissingFrames, potential_loss};
-use crate::reads::Reads;
-use crate::skipped_history::ShardCopy;
+use crate::loss::{MissingFrames, frames_at_risk};
+use crate::reads::ReadRouter;
+use crate::skipped_history::ShardMirror;
 
 /// The size of each read in the search for a shard's next event.
-const SEARCH_READ_BYTES: usize = 16 * 1024;
-const MAX_READS_PER_SEARCH: usize = 64;
+const MAX_BYTES_PER_EVENT_LOOKUP_READ: usize = 16 * 1024;
+const MAX_READS_PER_EVENT_LOOKUP: usize = 64;
 
 /// The data that each other region has not yet mirrored, and the data at risk, which no other region has mirrored.
-pub type RiskReport = (Vec<v1::Link>, v1::AtRisk);
+pub type DataAtRiskReport = (Vec<v1::Link>, v1::AtRisk);
 
 /// Computes the other regions' backlog for the given shards from this node's replicas.
-pub async fn local_data_at_risk(reads: &Reads, shards: Vec<ShardId>) -> Result<RiskReport, ApiError> {
+pub async fn local_data_at_risk(
+    reads: &ReadRouter,
+    shards: Vec<ShardId>,
+) -> Result<DataAtRiskReport, ApiError> {
     let reads_for_task = reads.clone();
     run_blocking(move || Ok(compute_risk_report(&reads_for_task, &shards))).await
 }
 
 /// Blocking form of [`local_data_at_risk`]: computes the other regions' backlog from this node's replicas.
-pub fn compute_risk_report(reads: &Reads, shards: &[ShardId]) -> RiskReport {
+pub fn compute_risk_report(reads: &ReadRouter, shards: &[ShardId]) -> DataAtRiskReport {
     let catalog = reads.catalog().state();
     let other_regions: Vec<_> =
-        catalog.live_regions().filter(|row| row.name != reads.local_node().region).collect();
+        catalog.event_storing_regions().filter(|row| row.name != reads.local_node().region).collect();
     let mut region_backlogs = vec![v1::Backlog::default(); other_regions.len()];
     let mut is_backlog_known = vec![true; other_regions.len()];
     let mut at_risk = v1::AtRisk::default();
-    for shard in shards.iter().filter_map(|shard| reads.host().get(*shard)) {
+    for shard in shards.iter().filter_map(|shard| reads.shard_host().get(*shard)) {
         let mirrors =
-            other_regions.iter().enumerate().filter(|(_, row)| catalog.may_store(row.id, shard.id.no));
+            other_regions.iter().enumerate().filter(|(_, row)| catalog.may_store_shard(row.id, shard.id.no));
         let mirrors: Vec<_> = mirrors.collect();
         // Events that are restricted to this region would count as at risk forever, and hide the real lag.
         let is_restricted_to_one = mirrors.is_empty() && !other_regions.is_empty();
-        if is_restricted_to_one || !catalog.may_store(reads.host().local_origin().region, shard.id.no) {
+        if is_restricted_to_one
+            || !catalog.may_store_shard(reads.shard_host().local_origin().region, shard.id.no)
+        {
             continue;
         }
-        reads.shard_ages().sample_applied_seq(&shard);
-        let frame_ages = reads.shard_ages().get(shard.id);
+        reads.frame_ages_by_shard().sample_applied_seq(&shard);
+        let frame_ages = reads.frame_ages_by_shard().get(shard.id);
         let event_ages = EventAgeLookup {
-            reader: reads.host().reader(),
+            reader: reads.shard_host().reader(),
             shard: shard.id,
             frame_ages,
-            now: reads.shard_ages().now(),
+            now: reads.frame_ages_by_shard().now(),
         };
         let local_totals = shard.progress().totals;
-        let reported_marks = reads.durable_marks().for_shard(shard.id);
+        let reported_marks = reads.mirrored_positions().marks_for_shard(shard.id);
         let mut region_marks: Vec<Option<DurableMark>> = Vec::new();
         let mut copies = Vec::new();
         for (index, row) in mirrors {
             let mark = reported_marks.iter().find(|(region, _)| *region == row.name).map(|(_, mark)| *mark);
             region_marks.push(mark);
-            copies.push(ShardCopy {
-                history_start: row.history_start(),
+            copies.push(ShardMirror {
+                history_start_time: row.history_start(),
                 durable_seq: mark.unwrap_or_default().seq,
             });
-            let missing_frames = MissingFrames::after_mark(mark.unwrap_or_default(), local_totals);
+            let missing_frames =
+                MissingFrames::after_mirrored_position(mark.unwrap_or_default(), local_totals);
             // A non-zero backlog is only an upper bound, because the other region may have received more through a
             // third region.
-            is_backlog_known[index] &= missing_frames.totals.events == 0;
+            is_backlog_known[index] &= missing_frames.totals.event_count == 0;
             add_missing_frames(&mut region_backlogs[index], &missing_frames, &event_ages);
         }
         // A region that has not reported may have the events that the others skipped.
-        let skipped = reads.skipped_history().count(&event_ages.reader, &catalog, &shard, &copies).ok();
+        let skipped = reads
+            .never_mirrored_offsets_cache()
+            .never_mirrored_totals(&event_ages.reader, &catalog, &shard, &copies)
+            .ok();
         let skipped =
-            skipped.filter(|skipped| skipped.events == 0 || region_marks.iter().all(Option::is_some));
-        match potential_loss(local_totals, event_ages.frame_ages.initial_end_seq(), &region_marks)
+            skipped.filter(|skipped| skipped.event_count == 0 || region_marks.iter().all(Option::is_some));
+        match frames_at_risk(local_totals, event_ages.frame_ages.initial_end_seq(), &region_marks)
             .zip(skipped)
         {
             Some((missing_frames, skipped)) => {
-                at_risk.events += skipped.events;
-                at_risk.skipped_events += skipped.events;
+                at_risk.events += skipped.event_count;
+                at_risk.skipped_events += skipped.event_count;
                 at_risk.bytes += skipped.payload_bytes;
                 let mut potential_loss_backlog = v1::Backlog::default();
                 add_missing_frames(&mut potential_loss_backlog, &missing_frames, &event_ages);
-                add_data_at_risk(&mut at_risk, &risk_from_backlog(potential_loss_backlog));
+                add_data_at_risk(&mut at_risk, &data_at_risk_from_backlog(potential_loss_backlog));
             }
             None => at_risk.unknown_shards += 1,
         }
@@ -101,9 +110,9 @@ pub fn compute_risk_report(reads: &Reads, shards: &[ShardId]) -> RiskReport {
 
 /// Looks up the ages of a shard's events.
 struct EventAgeLookup {
-    reader: Reader,
+    reader: LogReader,
     shard: ShardId,
-    frame_ages: FrameAges,
+    frame_ages: FrameAgeEstimator,
     now: Timestamp,
 }
 
@@ -111,11 +120,14 @@ impl EventAgeLookup {
     /// Returns the age of the first event after log position `seq`, or `None` if it is unknown or unreadable.
     fn age_of_event_after(&self, seq: Seq) -> Option<Duration> {
         let mut next_seq = seq.next();
-        for _ in 0..MAX_READS_PER_SEARCH {
-            let frames = self.reader.frames(self.shard, next_seq, SEARCH_READ_BYTES).ok()?;
+        for _ in 0..MAX_READS_PER_EVENT_LOOKUP {
+            let frames = self
+                .reader
+                .read_applied_frames(self.shard, next_seq, MAX_BYTES_PER_EVENT_LOOKUP_READ)
+                .ok()?;
             // Skip frames without events, such as the one that each new leader writes.
             if let Some(frame) = frames.iter().find(|frame| frame.header.kind == FrameKind::Events) {
-                return self.frame_ages.frame_age_ms(frame.header.seq, frame.header.hlc.time(), self.now);
+                return self.frame_ages.frame_age(frame.header.seq, frame.header.hlc.time(), self.now);
             }
             next_seq = frames.last()?.header.last_seq().next();
         }
@@ -124,12 +136,12 @@ impl EventAgeLookup {
 }
 
 fn add_missing_frames(backlog: &mut v1::Backlog, missing: &MissingFrames, event_ages: &EventAgeLookup) {
-    if missing.totals.events == 0 {
+    if missing.totals.event_count == 0 {
         return;
     }
     let oldest_missing_age = event_ages.age_of_event_after(missing.last_mirrored_seq);
     let shard_backlog = v1::Backlog {
-        events: missing.totals.events,
+        events: missing.totals.event_count,
         bytes: missing.totals.payload_bytes,
         oldest_ms: oldest_missing_age.map_or(0, |oldest_missing_age| {
             u64::try_from(oldest_missing_age.as_millis()).unwrap_or(u64::MAX)
@@ -146,7 +158,7 @@ pub fn add_backlog(total: &mut v1::Backlog, part: &v1::Backlog) {
     total.age_unknown |= part.age_unknown;
 }
 
-pub fn risk_from_backlog(potential_loss_backlog: v1::Backlog) -> v1::AtRisk {
+pub fn data_at_risk_from_backlog(potential_loss_backlog: v1::Backlog) -> v1::AtRisk {
     let v1::Backlog { events, bytes, oldest_ms, age_unknown } = potential_loss_backlog;
     v1::AtRisk { events, bytes, oldest_ms, age_unknown, ..v1::AtRisk::default() }
 }

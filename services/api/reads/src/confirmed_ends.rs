@@ -8,15 +8,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
-use meridian_region::Route;
+use meridian_region::LeaderLocation;
 use meridian_types::{NodeId, Seq, ShardId, StreamId};
 use meridian_wire::{ApiError, Reason};
 use tokio::time::Instant;
 
-use crate::extents::{Extent, extents_from_wire};
-use crate::gather::{GATHER_TIMEOUT, unserved_shards};
+use crate::extents::{StoredLaneExtent, extents_from_wire};
+use crate::gather::{SHARD_QUERY_TIMEOUT, parse_unserved_shards};
 use crate::peers::PeerError;
-use crate::reads::Reads;
+use crate::reads::ReadRouter;
 
 /// Timeout for a leader to confirm its leadership and apply its committed frames. Shorter than the requesting node's
 /// timeout.
@@ -25,36 +25,38 @@ const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const CLIENT_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// The lane extents (offset ranges) that shard leaders confirmed, and the shards for which no leader confirmed them.
-type ConfirmedExtents = (Vec<Extent>, BTreeSet<ShardId>);
+type ExtentsAndUnconfirmedShards = (Vec<StoredLaneExtent>, BTreeSet<ShardId>);
 
-impl Reads {
+impl ReadRouter {
     /// Returns the lane extents of the shards, as confirmed by each shard's leader. Retries with the next leader if one
     /// does not respond.
     ///
     /// # Errors
     /// NOT_LEADER if a shard has no leader that a majority confirms.
-    pub async fn confirmed_extents(
+    pub async fn leader_confirmed_extents(
         &self,
         stream: StreamId,
         mut pending_shards: BTreeSet<ShardId>,
-    ) -> Result<Vec<Extent>, ApiError> {
-        let deadline = Instant::now() + GATHER_TIMEOUT;
+    ) -> Result<Vec<StoredLaneExtent>, ApiError> {
+        let deadline = Instant::now() + SHARD_QUERY_TIMEOUT;
         let mut extents = Vec::new();
         loop {
             let mut shards_by_leader: BTreeMap<Option<NodeId>, Vec<ShardId>> = BTreeMap::new();
             for &shard in &pending_shards {
-                match self.region().route(shard) {
-                    Route::Local(_) => shards_by_leader.entry(None).or_default().push(shard),
-                    Route::Remote(node) => shards_by_leader.entry(Some(node)).or_default().push(shard),
-                    Route::NoLeader => {}
+                match self.region().leader_location(shard) {
+                    LeaderLocation::Local(_) => shards_by_leader.entry(None).or_default().push(shard),
+                    LeaderLocation::Remote(node) => {
+                        shards_by_leader.entry(Some(node)).or_default().push(shard)
+                    }
+                    LeaderLocation::NoLeader => {}
                 }
             }
             let leader_requests = shards_by_leader.into_iter().map(|(node, shards)| async move {
                 let response = match node {
-                    None => self.local_confirmed_extents(stream, &shards).await,
-                    Some(node) => match self.peers().confirmed_extents(node, stream, &shards).await {
+                    None => self.confirm_local_extents(stream, &shards).await,
+                    Some(node) => match self.peers().leader_confirmed_extents(node, stream, &shards).await {
                         Ok(response) => {
-                            extents_from_wire(&response).map(|extents| (extents, unserved_shards(&response.not_here)))
+                            extents_from_wire(&response).map(|extents| (extents, parse_unserved_shards(&response.not_here)))
                         }
                         Err(PeerError::Rejected(error)) => Err(error),
                         Err(PeerError::Unreachable(reason)) => {
@@ -86,11 +88,11 @@ impl Reads {
 
     /// Confirms which of `shards` this node leads. Returns the stream's extents (stored offset ranges) in those shards,
     /// and the set of shards for which leadership was not confirmed.
-    pub async fn local_confirmed_extents(
+    pub async fn confirm_local_extents(
         &self,
         stream: StreamId,
         shards: &[ShardId],
-    ) -> Result<ConfirmedExtents, ApiError> {
+    ) -> Result<ExtentsAndUnconfirmedShards, ApiError> {
         let leadership_confirmed = join_all(shards.iter().map(|&shard| self.confirm_leadership(shard))).await;
         let (mut led_shards, mut unconfirmed_shards) = (Vec::new(), BTreeSet::new());
         for (&shard, is_leader) in shards.iter().zip(leadership_confirmed) {
@@ -103,20 +105,20 @@ impl Reads {
         let extents = if led_shards.is_empty() {
             Vec::new()
         } else {
-            self.local_extents(stream, led_shards, None).await?
+            self.local_lane_extents(stream, led_shards, None).await?
         };
         Ok((extents, unconfirmed_shards))
     }
 
     /// Returns whether this node is confirmed to lead a shard and has applied everything acknowledged before the call.
     async fn confirm_leadership(&self, shard: ShardId) -> bool {
-        let Route::Local(handle) = self.region().route(shard) else { return false };
-        let surviving_seq = self.last_surviving_seq(shard);
+        let LeaderLocation::Local(handle) = self.region().leader_location(shard) else { return false };
+        let surviving_seq = self.last_seq_surviving_restore(shard);
         let leadership_confirmed = async {
-            let committed_seq = handle.read_committed_mark().await.ok()?;
+            let committed_seq = handle.read_committed_seq().await.ok()?;
             handle
                 .watch_progress()
-                .wait_for(|progress| progress.applied >= committed_seq.max(surviving_seq))
+                .wait_for(|progress| progress.applied_seq >= committed_seq.max(surviving_seq))
                 .await
                 .ok()?;
             Some(())
@@ -128,7 +130,7 @@ impl Reads {
 
     /// For a shard from before a region restore, returns the last seq that survived the restore. Returns zero for any
     /// other shard.
-    fn last_surviving_seq(&self, shard: ShardId) -> Seq {
+    fn last_seq_surviving_restore(&self, shard: ShardId) -> Seq {
         let state = self.catalog().state();
         let Some(row) = state.region(shard.origin.region) else { return Seq::ZERO };
         let recovery_targets = row.recovery_targets(ShardId { origin: row.origin(), ..shard });

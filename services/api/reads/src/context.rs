@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use meridian_batch::{MaybeTraces, StepTracer};
+use meridian_batch::{BatchStageTracer, OptionalBatchStageTracer};
 use meridian_metadata::{CatalogHandle, PeerChannels};
 use meridian_mirror::{DurableMarks, Links, NodeIdentity, RegionPeers as _};
 use meridian_region::Region;
@@ -28,19 +28,19 @@ pub struct NodeComponents {
     pub links: Arc<Links>,
     pub region: Region,
     /// Channels to the peer listeners of all nodes in the cluster.
-    pub channels: Arc<dyn PeerChannels>,
+    pub peer_channels: Arc<dyn PeerChannels>,
     /// Tracks how much of this region's data other regions have stored.
-    pub durable_marks: Arc<DurableMarks>,
+    pub mirrored_positions: Arc<DurableMarks>,
     pub clock: Arc<dyn Clock>,
     pub metrics: Arc<Metrics>,
-    pub traces: MaybeTraces,
+    pub step_tracer: OptionalBatchStageTracer,
     pub node_info: Arc<dyn NodeInfo>,
 }
 
 struct Inner {
     components: NodeComponents,
     is_ready: AtomicBool,
-    is_readable: AtomicBool,
+    serves_reads: AtomicBool,
     draining: watch::Sender<bool>,
 }
 
@@ -50,7 +50,7 @@ pub struct NodeContext(ErasedArc<Inner>);
 
 impl NodeContext {
     /// Creates the context of a node that is not yet serving. Reads fail with NOT_READY until
-    /// [`NodeContext::set_readable`] is called, and other requests until [`NodeContext::set_ready`] is called.
+    /// [`NodeContext::start_serving_reads`] is called, and other requests until [`NodeContext::set_ready`] is called.
     pub fn new(components: NodeComponents) -> Self {
         let label = NodeLabel {
             region: components.local_node.region.to_string(),
@@ -60,7 +60,7 @@ impl NodeContext {
         Self(ErasedArc::new(Inner {
             components,
             is_ready: AtomicBool::new(false),
-            is_readable: AtomicBool::new(false),
+            serves_reads: AtomicBool::new(false),
             draining: watch::Sender::new(false),
         }))
     }
@@ -74,12 +74,12 @@ impl NodeContext {
     ///
     /// A read-only node serves the committed data that it holds and rejects publishes. It never tells readers that they
     /// have caught up, and does not look up a lane's end offset or the offset for a timestamp.
-    pub fn set_readable(&self) {
-        self.0.is_readable.store(true, Ordering::Release);
+    pub fn start_serving_reads(&self) {
+        self.0.serves_reads.store(true, Ordering::Release);
     }
 
     /// Rejects new requests from now on. Open requests still complete.
-    pub fn drain(&self) {
+    pub fn start_draining(&self) {
         self.0.draining.send_replace(true);
     }
 
@@ -106,14 +106,14 @@ impl NodeContext {
     ///
     /// # Errors
     /// NOT_READY if the node is starting or stopping.
-    pub fn check_readable(&self) -> Result<(), ApiError> {
+    pub fn check_serves_reads(&self) -> Result<(), ApiError> {
         let is_readable = self.is_ready() || self.is_read_only();
         if is_readable { Ok(()) } else { Err(self.not_ready_error()) }
     }
 
     /// Whether the node serves reads but rejects publishes.
     fn is_read_only(&self) -> bool {
-        self.0.is_readable.load(Ordering::Acquire) && !self.is_ready() && !self.is_draining()
+        self.0.serves_reads.load(Ordering::Acquire) && !self.is_ready() && !self.is_draining()
     }
 
     /// Returns the NOT_READY error for the node's current state.
@@ -144,7 +144,7 @@ impl NodeContext {
         &self.0.components.catalog
     }
 
-    pub fn host(&self) -> &Arc<ShardHost> {
+    pub fn shard_host(&self) -> &Arc<ShardHost> {
         &self.0.components.shard_host
     }
 
@@ -156,12 +156,12 @@ impl NodeContext {
         &self.0.components.region
     }
 
-    pub fn channels(&self) -> &dyn PeerChannels {
-        &*self.0.components.channels
+    pub fn peer_channels(&self) -> &dyn PeerChannels {
+        &*self.0.components.peer_channels
     }
 
-    pub fn durable_marks(&self) -> &DurableMarks {
-        &self.0.components.durable_marks
+    pub fn mirrored_positions(&self) -> &DurableMarks {
+        &self.0.components.mirrored_positions
     }
 
     pub fn shared_clock(&self) -> Arc<dyn Clock> {
@@ -180,7 +180,7 @@ impl NodeContext {
         &self.0.components.metrics
     }
 
-    pub fn traces(&self) -> Option<&Arc<dyn StepTracer>> {
-        self.0.components.traces.as_ref()
+    pub fn step_tracer(&self) -> Option<&Arc<dyn BatchStageTracer>> {
+        self.0.components.step_tracer.as_ref()
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use meridian_shard::DigestTotals;
 use parking_lot::Mutex;
 
-pub const REPORT_INTERVAL: Duration = Duration::from_millis(500);
+pub const PROGRESS_REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The events and bytes read so far for a digest request. The work is split into parts, each of which reports its own
 /// progress.
@@ -37,12 +37,12 @@ impl DigestProgress {
         progress_state.has_update = true;
     }
 
-    /// Awaits `wait`, and triggers a progress update every `REPORT_INTERVAL` until it completes. Use this for a future
+    /// Awaits `wait`, and triggers a progress update every `PROGRESS_REPORT_INTERVAL` until it completes. Use this for a future
     /// that reports no progress itself.
-    pub async fn keep_alive_during<T>(&self, wait: impl Future<Output = T>) -> T {
+    pub async fn report_progress_during<T>(&self, wait: impl Future<Output = T>) -> T {
         tokio::pin!(wait);
         loop {
-            match tokio::time::timeout(REPORT_INTERVAL, &mut wait).await {
+            match tokio::time::timeout(PROGRESS_REPORT_INTERVAL, &mut wait).await {
                 Ok(output) => return output,
                 Err(_) => self.0.lock().has_update = true,
             }
@@ -50,9 +50,9 @@ impl DigestProgress {
     }
 
     /// Returns the events and bytes read so far, summed over all parts of the digest.
-    pub fn sum(&self) -> DigestTotals {
+    pub fn combined_totals(&self) -> DigestTotals {
         let add_totals = |sum: DigestTotals, part: &DigestTotals| DigestTotals {
-            events: sum.events + part.events,
+            event_count: sum.event_count + part.event_count,
             bytes: sum.bytes + part.bytes,
         };
         self.0.lock().part_totals.iter().fold(DigestTotals::default(), add_totals)
@@ -62,7 +62,7 @@ impl DigestProgress {
     /// produces no updates.
     pub fn take_update(&self) -> Option<DigestTotals> {
         let has_update = std::mem::take(&mut self.0.lock().has_update);
-        has_update.then(|| self.sum())
+        has_update.then(|| self.combined_totals())
     }
 }
 
@@ -75,17 +75,18 @@ mod tests {
         let progress = DigestProgress::default();
         let (first_part, second_part) = (progress.add_part(), progress.add_part());
         assert_eq!(progress.take_update(), None);
-        progress.set_progress(first_part, DigestTotals { events: 3, bytes: 30 });
-        progress.set_progress(second_part, DigestTotals { events: 4, bytes: 40 });
-        assert_eq!(progress.take_update(), Some(DigestTotals { events: 7, bytes: 70 }));
+        progress.set_progress(first_part, DigestTotals { event_count: 3, bytes: 30 });
+        progress.set_progress(second_part, DigestTotals { event_count: 4, bytes: 40 });
+        assert_eq!(progress.take_update(), Some(DigestTotals { event_count: 7, bytes: 70 }));
         assert_eq!(progress.take_update(), None, "nothing has moved since");
-        let keep_alive_future = progress.keep_alive_during(tokio::time::sleep(3 * REPORT_INTERVAL));
-        tokio::time::timeout(2 * REPORT_INTERVAL, keep_alive_future).await.unwrap_err();
-        assert_eq!(progress.take_update(), Some(DigestTotals { events: 7, bytes: 70 }));
+        let keep_alive_future =
+            progress.report_progress_during(tokio::time::sleep(3 * PROGRESS_REPORT_INTERVAL));
+        tokio::time::timeout(2 * PROGRESS_REPORT_INTERVAL, keep_alive_future).await.unwrap_err();
+        assert_eq!(progress.take_update(), Some(DigestTotals { event_count: 7, bytes: 70 }));
         progress.set_progress(first_part, DigestTotals::default());
         assert_eq!(
             progress.take_update(),
-            Some(DigestTotals { events: 4, bytes: 40 }),
+            Some(DigestTotals { event_count: 4, bytes: 40 }),
             "the digest restarts on another node"
         );
     }

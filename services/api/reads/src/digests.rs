@@ -4,19 +4,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_shard::{DigestPriority, LaneDigest, LaneRange, MAX_LANES_PER_PASS, ReadError};
+use meridian_shard::{DigestPriority, LaneDigest, LaneRange, MAX_LANES_PER_DIGEST_PASS, ReadError};
 use meridian_types::{Lane, NodeId, Offset, ShardId};
 use meridian_wire::v1::range_digest::Outcome;
 use meridian_wire::{ApiError, Reason, v1};
 
 use crate::digest_progress::DigestProgress;
-use crate::gather::{GATHER_TIMEOUT, GatherResult};
+use crate::gather::{SHARD_QUERY_TIMEOUT, ShardQueryResponses};
 use crate::local_replicas::to_api_error;
-use crate::reads::Reads;
+use crate::reads::ReadRouter;
 
-/// Bytes of memory reserved for each digest call, in addition to `DIGEST_BYTES_PER_LANE` for each lane in the call.
-const DIGEST_BYTES_PER_CALL: u64 = 1 << 20;
-const DIGEST_BYTES_PER_LANE: u64 = 6 << 10;
+/// Bytes of memory reserved for each digest call, in addition to `DIGEST_MEMORY_BYTES_PER_LANE` for each lane in the call.
+const DIGEST_MEMORY_BYTES_PER_CALL: u64 = 1 << 20;
+const DIGEST_MEMORY_BYTES_PER_LANE: u64 = 6 << 10;
 
 pub fn parse_ranges(ranges: &[v1::LaneRange]) -> Result<Vec<LaneRange>, ApiError> {
     let decode_range = |range: &v1::LaneRange| {
@@ -24,8 +24,13 @@ pub fn parse_ranges(ranges: &[v1::LaneRange]) -> Result<Vec<LaneRange>, ApiError
         let lane = lane.ok_or_else(|| {
             ApiError::new(Reason::InvalidArgument, "a range in the request does not specify a lane")
         })?;
-        let (start, end) = (Offset(range.start), Offset(range.end));
-        Ok(LaneRange { lane: Lane::try_from(lane)?, start, end, batches_only: range.of_batches })
+        let (start_offset, end_offset) = (Offset(range.start), Offset(range.end));
+        Ok(LaneRange {
+            lane: Lane::try_from(lane)?,
+            start_offset,
+            end_offset,
+            hashes_batches_only: range.of_batches,
+        })
     };
     ranges.iter().map(decode_range).collect()
 }
@@ -39,15 +44,15 @@ pub fn unknown_origin_error(lane: Lane) -> ApiError {
     ApiError::new(Reason::NotReady, message).retry_after(Duration::from_millis(500))
 }
 
-fn to_wire(digest: LaneDigest, batches_only: bool) -> v1::DigestLaneResponse {
+fn digest_to_wire(digest: LaneDigest, batches_only: bool) -> v1::DigestLaneResponse {
     let (damaged_at, damage) = match digest.first_damage {
         Some((offset, reason)) => (Some(offset.0), reason),
         None => (None, String::new()),
     };
     v1::DigestLaneResponse {
-        blake3: digest.blake3.to_vec().into(),
-        events: digest.events,
-        frames: digest.frames,
+        blake3: digest.blake3_hash.to_vec().into(),
+        events: digest.event_count,
+        frames: digest.frame_count,
         bytes: digest.bytes,
         damaged_at,
         damage,
@@ -55,13 +60,16 @@ fn to_wire(digest: LaneDigest, batches_only: bool) -> v1::DigestLaneResponse {
     }
 }
 
-impl Reads {
+impl ReadRouter {
     /// Computes the digest of one range on this node's disk. The range is read at high priority, because the caller
     /// gets no progress reports while it waits.
     pub async fn local_digest(&self, range: LaneRange) -> Result<v1::DigestLaneResponse, ApiError> {
-        let digests = self.host().reader().compute_digests(vec![range], DigestPriority::Urgent, |_| {}).await;
+        let digests =
+            self.shard_host().reader().compute_digests(vec![range], DigestPriority::Urgent, |_| {}).await;
         let digest = digests.and_then(|mut digests| digests.pop()).ok_or_else(|| self.not_ready_error())?;
-        digest.map(|digest| to_wire(digest, range.batches_only)).map_err(|error| to_api_error(&error))
+        digest
+            .map(|digest| digest_to_wire(digest, range.hashes_batches_only))
+            .map_err(|error| to_api_error(&error))
     }
 
     /// Computes the digests of ranges on this node's disk, in the given order.
@@ -70,10 +78,11 @@ impl Reads {
         ranges: Vec<LaneRange>,
         progress: &Arc<DigestProgress>,
     ) -> Result<Vec<Outcome>, ApiError> {
-        let lanes = ranges.len().min(MAX_LANES_PER_PASS) as u64;
+        let lanes = ranges.len().min(MAX_LANES_PER_DIGEST_PASS) as u64;
         let permit = progress
-            .keep_alive_during(
-                self.digest_budget().acquire(DIGEST_BYTES_PER_CALL + lanes * DIGEST_BYTES_PER_LANE),
+            .report_progress_during(
+                self.digest_memory_budget()
+                    .acquire(DIGEST_MEMORY_BYTES_PER_CALL + lanes * DIGEST_MEMORY_BYTES_PER_LANE),
             )
             .await;
         let (part, shared_progress) = (progress.add_part(), progress.clone());
@@ -83,11 +92,11 @@ impl Reads {
             let _permit = &permit;
             shared_progress.set_progress(part, digested);
         };
-        let batches_only_flags: Vec<bool> = ranges.iter().map(|range| range.batches_only).collect();
+        let batches_only_flags: Vec<bool> = ranges.iter().map(|range| range.hashes_batches_only).collect();
         let digests =
-            self.host().reader().compute_digests(ranges, DigestPriority::Background, on_progress).await;
+            self.shard_host().reader().compute_digests(ranges, DigestPriority::Background, on_progress).await;
         let to_outcome = |(digest, batches_only): (Result<LaneDigest, ReadError>, bool)| match digest {
-            Ok(digest) => Outcome::Digest(to_wire(digest, batches_only)),
+            Ok(digest) => Outcome::Digest(digest_to_wire(digest, batches_only)),
             Err(error) if error.is_transient() => Outcome::Unreachable(to_api_error(&error).message),
             Err(error) => Outcome::Damaged(error.to_string()),
         };
@@ -155,10 +164,10 @@ impl Reads {
                 Ok((results, not_served_outcome))
             }
         };
-        let GatherResult { responses, unreachable_shards } = self
+        let ShardQueryResponses { responses, unreachable_shards } = self
             .gather_from_shards(
                 range_indexes_by_shard.keys().copied(),
-                GATHER_TIMEOUT,
+                SHARD_QUERY_TIMEOUT,
                 digest_locally,
                 digest_remotely,
             )

@@ -5,13 +5,13 @@ use std::time::Duration;
 use meridian_types::{Lane, Offset, ShardId, StreamId, Timestamp};
 use meridian_wire::{ApiError, Reason, v1};
 
-use crate::gather::{GATHER_TIMEOUT, GatherResult, unserved_shards};
+use crate::gather::{SHARD_QUERY_TIMEOUT, ShardQueryResponses, parse_unserved_shards};
 use crate::peers::PeerError;
-use crate::reads::Reads;
+use crate::reads::ReadRouter;
 
 /// The offset range of a lane that the region stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Extent {
+pub struct StoredLaneExtent {
     pub lane: Lane,
     pub start_offset: Offset,
     pub end_offset: Offset,
@@ -22,24 +22,28 @@ pub struct Extent {
     pub last_stable_offset: Offset,
 }
 
-impl Reads {
+impl ReadRouter {
     /// Offset at which an open transaction blocks the readers of a lane, if any.
-    pub fn transaction_blocking_offset(&self, extent: &Extent) -> Option<Offset> {
-        Some(self.stable_offset(extent.lane, extent.last_stable_offset, extent.end_offset))
+    pub fn transaction_blocking_offset(&self, extent: &StoredLaneExtent) -> Option<Offset> {
+        Some(self.last_stable_offset(extent.lane, extent.last_stable_offset, extent.end_offset))
             .filter(|stable| *stable < extent.end_offset)
     }
 
     /// Returns the offset at which a reader of committed events must stop, like Kafka's last stable offset.
     /// `first_open` is the first offset of the lane's oldest open transaction, and `end` is the lane's end offset.
-    pub fn stable_offset(&self, lane: Lane, first_open: Offset, end: Offset) -> Offset {
-        if first_open >= end { first_open } else { self.skippable_before(lane).clamp(first_open, end) }
+    pub fn last_stable_offset(&self, lane: Lane, first_open: Offset, end: Offset) -> Offset {
+        if first_open >= end {
+            first_open
+        } else {
+            self.skipped_transactions_end_offset(lane).clamp(first_open, end)
+        }
     }
 
     /// Returns the offset before which readers ignore a lane's open transactions, because those transactions were
     /// skipped. If the lane's origin no longer exists, returns the maximum offset.
-    pub fn skippable_before(&self, lane: Lane) -> Offset {
+    pub fn skipped_transactions_end_offset(&self, lane: Lane) -> Offset {
         if self.has_live_origin(lane) {
-            self.region().placement().skipped_transactions_end(lane)
+            self.region().placement().skipped_transactions_end_offset(lane)
         } else {
             Offset(u64::MAX)
         }
@@ -56,14 +60,14 @@ impl Reads {
     ///
     /// # Errors
     /// SHARD_UNREACHABLE, DAMAGED.
-    pub async fn extents(
+    pub async fn lane_extents(
         &self,
         stream: StreamId,
         shards: impl IntoIterator<Item = ShardId>,
         time: Option<Timestamp>,
-    ) -> Result<Vec<Extent>, ApiError> {
-        let GatherResult { responses, unreachable_shards } =
-            self.reachable_extents(stream, shards, time, GATHER_TIMEOUT).await?;
+    ) -> Result<Vec<StoredLaneExtent>, ApiError> {
+        let ShardQueryResponses { responses, unreachable_shards } =
+            self.reachable_lane_extents(stream, shards, time, SHARD_QUERY_TIMEOUT).await?;
         if let Some(&shard) = unreachable_shards.first() {
             return Err(self.shard_unreachable_error(shard));
         }
@@ -77,30 +81,30 @@ impl Reads {
     ///
     /// # Errors
     /// DAMAGED if a shard's data is damaged.
-    pub async fn reachable_extents(
+    pub async fn reachable_lane_extents(
         &self,
         stream: StreamId,
         shards: impl IntoIterator<Item = ShardId>,
         time: Option<Timestamp>,
         timeout: Duration,
-    ) -> Result<GatherResult<Vec<Extent>>, ApiError> {
-        let query_local = |shards| self.local_extents(stream, shards, time);
+    ) -> Result<ShardQueryResponses<Vec<StoredLaneExtent>>, ApiError> {
+        let query_local = |shards| self.local_lane_extents(stream, shards, time);
         let query_remote = |node, shards: Vec<ShardId>| async move {
-            let response = self.peers().extents(node, stream, &shards, time.map(|time| time.0)).await?;
+            let response = self.peers().lane_extents(node, stream, &shards, time.map(|time| time.0)).await?;
             Ok((
                 extents_from_wire(&response).map_err(PeerError::Rejected)?,
-                unserved_shards(&response.not_here),
+                parse_unserved_shards(&response.not_here),
             ))
         };
         self.gather_from_shards(shards, timeout, query_local, query_remote).await
     }
 }
 
-pub fn extents_from_wire(response: &v1::ReadExtentsResponse) -> Result<Vec<Extent>, ApiError> {
+pub fn extents_from_wire(response: &v1::ReadExtentsResponse) -> Result<Vec<StoredLaneExtent>, ApiError> {
     response.lanes.iter().map(extent_from_wire).collect()
 }
 
-fn extent_from_wire(extent: &v1::ReadExtent) -> Result<Extent, ApiError> {
+fn extent_from_wire(extent: &v1::ReadExtent) -> Result<StoredLaneExtent, ApiError> {
     let lane = extent.lane.as_ref().ok_or_else(|| {
         ApiError::new(
             Reason::Internal,
@@ -108,7 +112,7 @@ fn extent_from_wire(extent: &v1::ReadExtent) -> Result<Extent, ApiError> {
         )
     })?;
     let end_offset = Offset(extent.end);
-    Ok(Extent {
+    Ok(StoredLaneExtent {
         lane: Lane::try_from(lane)?,
         start_offset: Offset(extent.start),
         end_offset,
@@ -118,7 +122,7 @@ fn extent_from_wire(extent: &v1::ReadExtent) -> Result<Extent, ApiError> {
     })
 }
 
-pub fn extents_to_wire(extents: Vec<Extent>) -> Vec<v1::ReadExtent> {
+pub fn extents_to_wire(extents: Vec<StoredLaneExtent>) -> Vec<v1::ReadExtent> {
     let lanes = extents.into_iter().map(|extent| v1::ReadExtent {
         lane: Some(extent.lane.into()),
         start: extent.start_offset.0,

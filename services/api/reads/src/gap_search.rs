@@ -5,7 +5,7 @@ use meridian_storage::index::TransactionStatus;
 use meridian_types::{Offset, RegionName};
 
 use crate::lane_read::LaneBatch;
-use crate::remote_ranges::RemoteRange;
+use crate::remote_ranges::RemoteOffsetRange;
 
 /// How a reader treats transactions and gaps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,9 +26,9 @@ pub struct LocalGap {
     /// The first offset after the gap.
     pub end_offset: Offset,
     /// The lane's end in this region when the gap was found.
-    pub lane_end: Offset,
+    pub lane_end_offset: Offset,
     /// Whether the gap ends with batches that this region stores but whose transaction outcome it does not know.
-    pub has_unknown_outcome: bool,
+    pub has_unknown_transaction_outcome: bool,
 }
 
 /// Truncates `batches` at the first gap that follows a readable batch. If the read starts in a gap at `from`, returns
@@ -36,7 +36,7 @@ pub struct LocalGap {
 pub(crate) fn split_at_gap(
     batches: &mut Vec<LaneBatch>,
     from: Offset,
-    lane_end: Offset,
+    lane_end_offset: Offset,
     read_mode: ReadMode,
 ) -> Option<LocalGap> {
     let has_unknown_outcome = |batch: &LaneBatch| {
@@ -52,13 +52,15 @@ pub(crate) fn split_at_gap(
     }
     let first_offset = batches.first()?.base_offset;
     match batches.iter().take_while(|batch| has_unknown_outcome(batch)).last() {
-        Some(last) if first_offset <= from || read_mode == ReadMode::Subscription => {
-            Some(LocalGap { end_offset: last.next_offset(), lane_end, has_unknown_outcome: true })
-        }
+        Some(last) if first_offset <= from || read_mode == ReadMode::Subscription => Some(LocalGap {
+            end_offset: last.next_offset(),
+            lane_end_offset,
+            has_unknown_transaction_outcome: true,
+        }),
         _ => (first_offset > from).then_some(LocalGap {
             end_offset: first_offset,
-            lane_end,
-            has_unknown_outcome: false,
+            lane_end_offset,
+            has_unknown_transaction_outcome: false,
         }),
     }
 }
@@ -72,7 +74,7 @@ pub(crate) enum GapFallback {
     ReadLocal,
     /// A fetch from the named region failed and must be retried. The events count as lost only once that region no
     /// longer reports having them.
-    Retry(RegionName),
+    RetryFetchFrom(RegionName),
 }
 
 /// The state of a search for another region that can serve the first missing offset of a [`LocalGap`].
@@ -92,7 +94,7 @@ impl GapSearch {
 
     /// Returns whether to fetch the missing offset from the node that stores `remote_range`. Trimmed offsets are never
     /// fetched, even if that node still has them.
-    pub fn should_fetch(&mut self, remote_range: &RemoteRange, first_untrimmed: Offset) -> bool {
+    pub fn should_fetch(&mut self, remote_range: &RemoteOffsetRange, first_untrimmed: Offset) -> bool {
         let first_offset = remote_range.start_offset.max(first_untrimmed).max(self.read_offset);
         if first_offset > self.read_offset && first_offset < remote_range.end_offset {
             self.resume_offset = self.resume_offset.min(first_offset);
@@ -102,10 +104,12 @@ impl GapSearch {
 
     /// Truncates the fetched `batches` to those that fill the gap. Returns whether any usable batches remain.
     pub fn accept_batches(&mut self, batches: &mut Vec<LaneBatch>) -> bool {
-        let needs_transaction_outcome = self.gap.has_unknown_outcome || self.mode == ReadMode::Subscription;
+        let needs_transaction_outcome =
+            self.gap.has_unknown_transaction_outcome || self.mode == ReadMode::Subscription;
         let read_mode =
             if needs_transaction_outcome { ReadMode::Subscription } else { ReadMode::Uncommitted };
-        if let Some(remote_gap) = split_at_gap(batches, self.read_offset, self.gap.lane_end, read_mode) {
+        if let Some(remote_gap) = split_at_gap(batches, self.read_offset, self.gap.lane_end_offset, read_mode)
+        {
             self.resume_offset = self.resume_offset.min(remote_gap.end_offset);
             return false;
         }
@@ -118,7 +122,7 @@ impl GapSearch {
         usable_batch_count > 0
     }
 
-    pub fn record_failure(&mut self, remote_range: &RemoteRange) {
+    pub fn record_failure(&mut self, remote_range: &RemoteOffsetRange) {
         self.failed_region = Some(remote_range.region.clone());
     }
 
@@ -129,8 +133,8 @@ impl GapSearch {
             }
             // Read locally again, because a transaction's outcome may have arrived since the gap was found.
             (ReadMode::Subscription, _) => GapFallback::ReadLocal,
-            (_, Some(region)) => GapFallback::Retry(region),
-            (_, None) if self.gap.has_unknown_outcome => GapFallback::ReadLocal,
+            (_, Some(region)) => GapFallback::RetryFetchFrom(region),
+            (_, None) if self.gap.has_unknown_transaction_outcome => GapFallback::ReadLocal,
             (_, None) => GapFallback::SkipTo(self.resume_offset),
         }
     }

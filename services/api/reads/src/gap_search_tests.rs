@@ -18,8 +18,8 @@ fn batches(stored_batches: &[(u64, TransactionStatus)]) -> Vec<LaneBatch> {
     stored_batches.iter().map(batch).collect()
 }
 
-fn gap(end_offset: u64, has_unknown_outcome: bool) -> LocalGap {
-    LocalGap { end_offset: Offset(end_offset), lane_end: LANE_END, has_unknown_outcome }
+fn gap(end_offset: u64, has_unknown_transaction_outcome: bool) -> LocalGap {
+    LocalGap { end_offset: Offset(end_offset), lane_end_offset: LANE_END, has_unknown_transaction_outcome }
 }
 
 /// Runs `split_at_gap` on `stored_batches`, reading from offset `from`. Returns the number of batches that remain, and
@@ -34,9 +34,9 @@ fn split(
     (read_batches.len(), found_gap)
 }
 
-fn remote_range(start: u64, end: u64) -> RemoteRange {
+fn remote_range(start: u64, end: u64) -> RemoteOffsetRange {
     let region = RegionName::new("us".to_owned()).unwrap();
-    RemoteRange { region, node: NodeId(1), start_offset: Offset(start), end_offset: Offset(end) }
+    RemoteOffsetRange { region, node: NodeId(1), start_offset: Offset(start), end_offset: Offset(end) }
 }
 
 /// Starts a search for the offsets from 10 to 100.
@@ -122,7 +122,10 @@ fn kafka_retries_a_failed_fetch_and_a_subscription_continues_locally() {
         search.record_failure(&remote_range(0, 150));
         search.finish()
     };
-    assert_eq!(fallback_after_failure(ReadMode::Committed), GapFallback::Retry(remote_range(0, 150).region));
+    assert_eq!(
+        fallback_after_failure(ReadMode::Committed),
+        GapFallback::RetryFetchFrom(remote_range(0, 150).region)
+    );
     assert_eq!(fallback_after_failure(ReadMode::Subscription), GapFallback::ReadLocal);
     assert_eq!(start_search(ReadMode::Committed, false).finish(), GapFallback::SkipTo(Offset(100)));
 }

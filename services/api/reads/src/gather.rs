@@ -10,29 +10,29 @@ use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
 use crate::peers::PeerError;
-use crate::read_source::{ReadSource, choose_source};
-use crate::reads::Reads;
+use crate::read_source::{ReadSource, choose_read_source};
+use crate::reads::ReadRouter;
 
 /// Timeout for finding a node that serves a shard. Elections and failovers finish within this time.
-pub const GATHER_TIMEOUT: Duration = Duration::from_secs(3);
+pub const SHARD_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const CLIENT_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The collected responses, and the shards that no reachable node serves.
-pub struct GatherResult<T> {
+pub struct ShardQueryResponses<T> {
     pub responses: Vec<T>,
     pub unreachable_shards: BTreeSet<ShardId>,
 }
 
-impl Reads {
+impl ReadRouter {
     /// The error for a shard that no reachable node serves.
     pub fn shard_unreachable_error(&self, shard: ShardId) -> ApiError {
         let (name, holders) =
             (self.catalog().state().shard_name(shard), self.region().readable_replicas(shard));
-        let message = if holders.members.is_empty() {
+        let message = if holders.replica_set_members.is_empty() {
             format!("this node does not know yet which nodes store shard {name}; try again")
         } else {
-            let nodes: Vec<String> = holders.members.iter().map(NodeId::to_string).collect();
+            let nodes: Vec<String> = holders.replica_set_members.iter().map(NodeId::to_string).collect();
             format!(
                 "cannot reach a replica that serves shard {name}, which is stored on node {}; try again, \
                  or use another node",
@@ -50,14 +50,15 @@ impl Reads {
     /// Returns the shards of a stream's partitions, for all origins. Empty if this region does not store the stream.
     pub fn shards_of_stream(&self, row: &StreamRow) -> BTreeSet<ShardId> {
         let state = self.catalog().state();
-        let ranges =
-            state.origins_of(row).filter_map(|origin| Some((origin, state.shard_range(origin, row.shards)?)));
+        let ranges = state
+            .origins_of(row)
+            .filter_map(|origin| Some((origin, state.shard_range(origin, row.shard_set_shards)?)));
         let shards = ranges.flat_map(|(origin, range)| {
             let partitions = (0..row.settings.partitions).map(Partition);
             partitions.map(move |partition| ShardId { origin, no: range.shard_of(row.id, partition) })
         });
-        let local_region = self.host().local_origin().region;
-        shards.filter(|shard| state.may_store(local_region, shard.no)).collect()
+        let local_region = self.shard_host().local_origin().region;
+        shards.filter(|shard| state.may_store_shard(local_region, shard.no)).collect()
     }
 
     /// Queries each shard once. `local` queries the shards that this node serves. `remote` queries shards on another
@@ -68,7 +69,7 @@ impl Reads {
         timeout: Duration,
         local: impl Fn(Vec<ShardId>) -> H,
         remote: impl Fn(NodeId, Vec<ShardId>) -> O,
-    ) -> Result<GatherResult<T>, ApiError>
+    ) -> Result<ShardQueryResponses<T>, ApiError>
     where
         H: Future<Output = Result<T, ApiError>>,
         O: Future<Output = Result<(T, BTreeSet<ShardId>), PeerError>>,
@@ -80,7 +81,7 @@ impl Reads {
         loop {
             let mut shards_by_source: BTreeMap<ReadSource, Vec<ShardId>> = BTreeMap::new();
             for &shard in &unreachable_shards {
-                let source = choose_source(
+                let source = choose_read_source(
                     ReadSource::Unavailable,
                     &self.region().readable_replicas(shard),
                     excluded_nodes.entry(shard).or_default(),
@@ -130,7 +131,7 @@ impl Reads {
                 }
             }
             if unreachable_shards.is_empty() || (has_no_candidates && Instant::now() >= deadline) {
-                return Ok(GatherResult { responses: shard_responses, unreachable_shards });
+                return Ok(ShardQueryResponses { responses: shard_responses, unreachable_shards });
             }
             if has_no_candidates {
                 // Every replica has been tried, so start again after a pause, because an election may enable one of
@@ -142,7 +143,7 @@ impl Reads {
     }
 
     /// Like [`Self::gather`], but fails if a shard is unreachable.
-    pub async fn gather_all<T, H, O>(
+    pub async fn gather_from_all_shards<T, H, O>(
         &self,
         shards: impl IntoIterator<Item = ShardId>,
         local: impl Fn(Vec<ShardId>) -> H,
@@ -152,8 +153,8 @@ impl Reads {
         H: Future<Output = Result<T, ApiError>>,
         O: Future<Output = Result<(T, BTreeSet<ShardId>), PeerError>>,
     {
-        let GatherResult { responses, unreachable_shards } =
-            self.gather_from_shards(shards, GATHER_TIMEOUT, local, remote).await?;
+        let ShardQueryResponses { responses, unreachable_shards } =
+            self.gather_from_shards(shards, SHARD_QUERY_TIMEOUT, local, remote).await?;
         match unreachable_shards.first() {
             Some(&shard) => Err(self.shard_unreachable_error(shard)),
             None => Ok(responses),
@@ -163,6 +164,6 @@ impl Reads {
 
 /// Parses the shards that a node reports as not served. Malformed entries are skipped, since they cannot have been
 /// requested.
-pub fn unserved_shards(shards: &[v1::ShardRef]) -> BTreeSet<ShardId> {
+pub fn parse_unserved_shards(shards: &[v1::ShardRef]) -> BTreeSet<ShardId> {
     shards.iter().filter_map(|shard| ShardId::try_from(shard).ok()).collect()
 }

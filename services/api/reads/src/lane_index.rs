@@ -8,20 +8,21 @@ use meridian_types::{Lane, Offset, ProducerId, Timestamp};
 use meridian_wire::{ApiError, v1};
 
 use crate::local_replicas::run_blocking;
-use crate::reads::Reads;
+use crate::reads::ReadRouter;
 
 /// Maximum number of producers listed for a lane, excluding those with an open transaction.
 const MAX_LISTED_PRODUCERS: usize = 1000;
 
 /// Queries the index of this node's replica.
 pub async fn query_local_lane_index(
-    reads: &Reads,
+    reads: &ReadRouter,
     lane: Lane,
     request: &v1::ReadLaneIndexRequest,
 ) -> Result<v1::ReadLaneIndexResponse, ApiError> {
-    let (reader, time, with_producers) = (reads.host().reader(), request.time_ms, request.with_producers);
+    let (reader, time, with_producers) =
+        (reads.shard_host().reader(), request.time_ms, request.with_producers);
     run_blocking(move || {
-        let Some(state) = reader.lane(lane)? else { return Ok(v1::ReadLaneIndexResponse::default()) };
+        let Some(state) = reader.lane_state(lane)? else { return Ok(v1::ReadLaneIndexResponse::default()) };
         let offset = reader.offset_at_time(lane, time.map_or(state.max_timestamp, Timestamp))?;
         let mut producers = Vec::new();
         if with_producers {

@@ -71,7 +71,7 @@ pub fn to_read_committed_view((batches, mut end): (Vec<LaneBatch>, Offset)) -> (
     (visible_batches, end)
 }
 
-pub fn status_to_wire(status: TransactionStatus) -> WireStatus {
+pub fn transaction_status_to_wire(status: TransactionStatus) -> WireStatus {
     match status {
         TransactionStatus::Committed => WireStatus::Unspecified,
         TransactionStatus::Open => WireStatus::Open,
@@ -80,7 +80,7 @@ pub fn status_to_wire(status: TransactionStatus) -> WireStatus {
     }
 }
 
-pub(crate) fn status_from_wire(wire_status: WireStatus) -> TransactionStatus {
+pub(crate) fn transaction_status_from_wire(wire_status: WireStatus) -> TransactionStatus {
     match wire_status {
         WireStatus::Unspecified => TransactionStatus::Committed,
         WireStatus::Open => TransactionStatus::Open,
@@ -158,7 +158,7 @@ mod tests {
             event_count: 1,
             hlc: 1,
             batch: batch.clone(),
-            transaction_status: status_from_wire(status_to_wire(status)),
+            transaction_status: transaction_status_from_wire(transaction_status_to_wire(status)),
         };
         let (visible_batches, end) =
             to_read_committed_view(((0..).zip(stored_batches).map(to_lane_batch).collect(), Offset(7)));

@@ -17,9 +17,9 @@ use crate::gap_search::{GapFallback, GapSearch, LocalGap, ReadMode, split_at_gap
 use crate::lane_read::{LaneBatch, LaneRead, read_with_permit};
 use crate::peers::PeerError;
 use crate::read_source::ReadSource;
-use crate::reads::Reads;
-use crate::remote_ranges::RemoteRanges;
-use crate::routed_read::read_in_region;
+use crate::reads::ReadRouter;
+use crate::remote_ranges::RemoteOffsetRanges;
+use crate::routed_read::read_lane_in_region;
 
 /// How long the offset ranges of other regions are cached, so that a read of many lanes queries those regions only
 /// once.
@@ -27,20 +27,21 @@ const REMOTE_RANGES_TTL: Duration = Duration::from_secs(5);
 
 /// Caches the offset ranges that other regions hold of each stream.
 #[derive(Default)]
-pub struct RemoteRangesCache(Mutex<HashMap<StreamId, (Instant, Arc<RemoteRanges>)>>);
+pub struct RemoteRangesCache(Mutex<HashMap<StreamId, (Instant, Arc<RemoteOffsetRanges>)>>);
 
 impl RemoteRangesCache {
-    async fn get(&self, reads: &Reads, stream: StreamId) -> Arc<RemoteRanges> {
+    async fn get(&self, reads: &ReadRouter, stream: StreamId) -> Arc<RemoteOffsetRanges> {
         if let Some(remote_ranges) = self.get_unexpired(stream) {
             return remote_ranges;
         }
         let shards = reads.catalog().state().stream(stream).map(|row| reads.shards_of_stream(row));
-        let remote_ranges = Arc::new(reads.remote_ranges(stream, &shards.unwrap_or_default(), None).await);
+        let remote_ranges =
+            Arc::new(reads.remote_offset_ranges(stream, &shards.unwrap_or_default(), None).await);
         self.0.lock().insert(stream, (Instant::now(), remote_ranges.clone()));
         remote_ranges
     }
 
-    fn get_unexpired(&self, stream: StreamId) -> Option<Arc<RemoteRanges>> {
+    fn get_unexpired(&self, stream: StreamId) -> Option<Arc<RemoteOffsetRanges>> {
         let mut cache = self.0.lock();
         cache.retain(|_, (queried_at, _)| queried_at.elapsed() < REMOTE_RANGES_TTL);
         cache.get(&stream).map(|(_, remote_ranges)| remote_ranges.clone())
@@ -49,7 +50,7 @@ impl RemoteRangesCache {
 
 /// One read of a lane.
 pub struct LaneReader<'a> {
-    pub reads: &'a Reads,
+    pub read_router: &'a ReadRouter,
     pub lane: Lane,
     pub start_offset: Offset,
     /// Bytes to read; the first batch may be larger.
@@ -58,15 +59,15 @@ pub struct LaneReader<'a> {
     /// The replica to read in this region. If it is `Unavailable`, the read searches for a replica.
     pub source: ReadSource,
     /// Cache of the offset ranges that other regions store. `None` if the read must stay in this region.
-    pub remote_ranges: Option<&'a RemoteRangesCache>,
+    pub remote_ranges_cache: Option<&'a RemoteRangesCache>,
     pub memory_budget: &'a ByteBudget,
     /// Whether the caller already holds a permit from `memory_budget`. If so, the read never waits for more memory,
     /// because two callers that each hold a permit could wait for each other forever.
-    pub holds_memory: bool,
+    pub holds_memory_permit: bool,
 }
 
 impl LaneReader<'_> {
-    /// Reads consecutive batches, and returns them with the lane's end in this region. Returns `None` if `holds_memory`
+    /// Reads consecutive batches, and returns them with the lane's end in this region. Returns `None` if `holds_memory_permit`
     /// is set and the memory budget is exhausted.
     ///
     /// If the first batch starts after `start_offset`, no reachable region has the offsets in between, and the caller
@@ -75,9 +76,9 @@ impl LaneReader<'_> {
     /// A caller that knows that `start_offset` is in a local gap can pass the gap in `known_gap`, to avoid a local
     /// read. On return, `known_gap` is set if the batches came from another region.
     pub async fn read(&self, known_gap: &mut Option<LocalGap>) -> Result<Option<LaneRead>, PeerError> {
-        let (gap, remote_ranges) = match (known_gap.take(), self.remote_ranges) {
+        let (gap, remote_ranges) = match (known_gap.take(), self.remote_ranges_cache) {
             (Some(gap), Some(remote_ranges)) if self.start_offset < gap.end_offset => (gap, remote_ranges),
-            _ => match (self.read_local().await?, self.remote_ranges) {
+            _ => match (self.read_local().await?, self.remote_ranges_cache) {
                 // Drop the result of the local read here, to free its memory before the gap is fetched from another
                 // region.
                 (Some((_, Some(gap))), Some(remote_ranges)) => (gap, remote_ranges),
@@ -94,7 +95,9 @@ impl LaneReader<'_> {
         };
         let has_unknown_outcome =
             || batches.iter().any(|batch| batch.transaction_status == TransactionStatus::Unknown);
-        let has_gaps = || self.reads.missed_gaps(self.lane.stream).iter().any(|gap| gap.lane == self.lane);
+        let has_gaps = || {
+            self.read_router.gaps_within_retention(self.lane.stream).iter().any(|gap| gap.lane == self.lane)
+        };
         // Kafka readers ask other regions for a transaction's outcome only if its commit or abort marker may be in a
         // gap.
         let skips_outcome_search =
@@ -110,11 +113,11 @@ impl LaneReader<'_> {
         remote_ranges: &RemoteRangesCache,
         known_gap: &mut Option<LocalGap>,
     ) -> Result<Option<LaneRead>, PeerError> {
-        let Self { reads, lane, start_offset, read_mode, .. } = *self;
-        let remote_ranges = remote_ranges.get(reads, lane.stream).await;
+        let Self { read_router, lane, start_offset, read_mode, .. } = *self;
+        let remote_ranges = remote_ranges.get(read_router, lane.stream).await;
         let lane_ranges = remote_ranges.get(&lane).map_or(&[][..], Vec::as_slice);
         let (mut search, first_untrimmed) =
-            (GapSearch::new(start_offset, gap, read_mode), reads.first_untrimmed_offset(lane));
+            (GapSearch::new(start_offset, gap, read_mode), read_router.first_untrimmed_offset(lane));
         for remote_range in lane_ranges {
             if !search.should_fetch(remote_range, first_untrimmed) {
                 continue;
@@ -123,7 +126,7 @@ impl LaneReader<'_> {
                 Ok(Some((mut batches, _, memory))) => {
                     if search.accept_batches(&mut batches) {
                         *known_gap = Some(gap);
-                        return Ok(Some((batches, gap.lane_end, memory)));
+                        return Ok(Some((batches, gap.lane_end_offset, memory)));
                     }
                 }
                 Ok(None) => return Ok(None),
@@ -136,31 +139,37 @@ impl LaneReader<'_> {
         match search.finish() {
             GapFallback::SkipTo(resume_offset) => {
                 *known_gap = Some(gap);
-                Ok(Some((vec![LaneBatch::gap_before(resume_offset)], gap.lane_end, BytePermit::default())))
+                Ok(Some((
+                    vec![LaneBatch::gap_before(resume_offset)],
+                    gap.lane_end_offset,
+                    BytePermit::default(),
+                )))
             }
             GapFallback::ReadLocal => Ok(self.read_local().await?.map(|(read, _)| read)),
-            GapFallback::Retry(region) => Err(PeerError::Unreachable(format!(
+            GapFallback::RetryFetchFrom(region) => Err(PeerError::Unreachable(format!(
                 "failed to fetch offset {start_offset} of lane {lane} from region {region}; try again"
             ))),
         }
     }
 
     async fn read_within_budget(&self, source: ReadSource) -> Result<Option<LaneRead>, PeerError> {
-        let Self { reads, lane, start_offset, max_bytes, memory_budget, .. } = *self;
+        let Self { read_router, lane, start_offset, max_bytes, memory_budget, .. } = *self;
         let read_batches = || async move {
             match source {
                 ReadSource::Local => {
-                    reads.read_local(lane, start_offset, max_bytes).await.map_err(PeerError::Rejected)
+                    read_router.read_local(lane, start_offset, max_bytes).await.map_err(PeerError::Rejected)
                 }
                 ReadSource::Peer(node) => {
-                    reads.peers().read_lane(node, lane, start_offset, max_bytes as u64).await
+                    read_router.peers().read_lane(node, lane, start_offset, max_bytes as u64).await
                 }
-                ReadSource::Unavailable => Box::pin(read_in_region(reads, lane, start_offset, max_bytes))
-                    .await
-                    .map_err(PeerError::Rejected),
+                ReadSource::Unavailable => {
+                    Box::pin(read_lane_in_region(read_router, lane, start_offset, max_bytes))
+                        .await
+                        .map_err(PeerError::Rejected)
+                }
             }
         };
-        if !self.holds_memory {
+        if !self.holds_memory_permit {
             return read_with_permit(memory_budget, max_bytes, read_batches).await.map(Some);
         }
         let Some(mut memory) = memory_budget.try_acquire(max_bytes as u64) else { return Ok(None) };

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use meridian_shard::{Reader, ReplicaProgress, ShardHandle, ShardHost};
+use meridian_shard::{LogReader, ReplicaProgress, ShardHandle, ShardHost};
 use meridian_types::{Hlc, Lane, Seq, ShardId, StreamId};
 use tokio_stream::wrappers::WatchStream;
 use tokio_stream::{StreamExt as _, StreamMap};
@@ -14,18 +14,18 @@ pub const ALL_ORDERED_STREAMS: StreamId = StreamId(0);
 
 /// The lanes that have new events.
 #[derive(Debug)]
-pub enum NewEvents {
+pub enum LanesWithNewEvents {
     /// Exactly the listed lanes have new events.
-    Lanes(Vec<Lane>),
+    Listed(Vec<Lane>),
     /// Any lane of the shard may have new events. The exact lanes are unknown, because the shard's newest frames are no
     /// longer in memory.
-    AnyOf(ShardId),
+    AnyInShard(ShardId),
 }
 
 /// Watches shards for new events of one stream. Publishes to other streams do not wake its readers.
 pub struct LaneWatch {
-    is_watched: Box<dyn Fn(StreamId) -> bool + Send + Sync>,
-    reader: Reader,
+    stream_filter: Box<dyn Fn(StreamId) -> bool + Send + Sync>,
+    reader: LogReader,
     shard_progress_streams: StreamMap<ShardId, WatchStream<ReplicaProgress>>,
     /// Each shard's applied seq at the last check, and the HLC of that frame if it is known.
     applied_positions: BTreeMap<ShardId, (Seq, Hlc)>,
@@ -41,14 +41,14 @@ impl LaneWatch {
     pub fn for_ordered_streams(node: &NodeContext) -> Self {
         let catalog = node.catalog().clone();
         Self::with_filter(
-            Box::new(move |stream| catalog.state().homes().get_ordered(stream).is_some()),
-            node.host(),
+            Box::new(move |stream| catalog.state().homes().home_of_ordered_stream(stream).is_some()),
+            node.shard_host(),
         )
     }
 
-    fn with_filter(is_watched: Box<dyn Fn(StreamId) -> bool + Send + Sync>, host: &ShardHost) -> Self {
+    fn with_filter(stream_filter: Box<dyn Fn(StreamId) -> bool + Send + Sync>, host: &ShardHost) -> Self {
         Self {
-            is_watched,
+            stream_filter,
             reader: host.reader(),
             shard_progress_streams: StreamMap::new(),
             applied_positions: BTreeMap::new(),
@@ -59,12 +59,12 @@ impl LaneWatch {
     pub fn watch_shard(&mut self, shard: &ShardHandle) {
         let mut progress_rx = shard.watch_progress();
         let progress = progress_rx.borrow_and_update().clone();
-        self.applied_positions.insert(shard.id, (progress.applied, progress.hlc));
+        self.applied_positions.insert(shard.id, (progress.applied_seq, progress.applied_hlc));
         self.shard_progress_streams.insert(shard.id, WatchStream::from_changes(progress_rx));
     }
 
     /// Watches a shard for frames after `seq`, including those that are already applied.
-    pub fn watch_after(&mut self, shard: &ShardHandle, seq: Seq) {
+    pub fn watch_shard_after_seq(&mut self, shard: &ShardHandle, seq: Seq) {
         self.applied_positions.insert(shard.id, (seq, Hlc::ZERO));
         self.shard_progress_streams.insert(shard.id, WatchStream::new(shard.watch_progress()));
     }
@@ -80,27 +80,27 @@ impl LaneWatch {
     }
 
     /// Returns a lower bound for the HLC of any event in `shard` that this watch has not yet reported.
-    pub fn next_hlc(&self, shard: ShardId) -> Hlc {
+    pub fn next_hlc_lower_bound(&self, shard: ShardId) -> Hlc {
         self.applied_positions.get(&shard).map_or(Hlc::ZERO, |(_, hlc)| Hlc(hlc.0.saturating_add(1)))
     }
 
     /// Waits for new events. Returns `None` if no shard is watched. Cancel safe.
-    pub async fn next(&mut self) -> Option<NewEvents> {
+    pub async fn next(&mut self) -> Option<LanesWithNewEvents> {
         loop {
             let (shard, progress) = self.shard_progress_streams.next().await?;
             let previous_applied_position =
-                self.applied_positions.insert(shard, (progress.applied, progress.hlc));
+                self.applied_positions.insert(shard, (progress.applied_seq, progress.applied_hlc));
             let previous_seq = previous_applied_position.map_or(Seq::ZERO, |(seq, _)| seq);
-            if previous_seq == progress.applied {
+            if previous_seq == progress.applied_seq {
                 continue;
             }
             let Some(changed_lanes) = self.reader.lanes_written_after(shard, previous_seq) else {
-                return Some(NewEvents::AnyOf(shard));
+                return Some(LanesWithNewEvents::AnyInShard(shard));
             };
             let lanes: Vec<Lane> =
-                changed_lanes.into_iter().filter(|lane| (self.is_watched)(lane.stream)).collect();
+                changed_lanes.into_iter().filter(|lane| (self.stream_filter)(lane.stream)).collect();
             if !lanes.is_empty() {
-                return Some(NewEvents::Lanes(lanes));
+                return Some(LanesWithNewEvents::Listed(lanes));
             }
         }
     }

@@ -1,5 +1,5 @@
 //! Reads lanes from any node of the region, or from another region, for both the native and the Kafka protocol.
-//! [`reads::Reads`] also looks up extents, digests and state rows, and builds this node's status report.
+//! [`reads::ReadRouter`] also looks up extents, digests and state rows, and builds this node's status report.
 //!
 //! A read from another node is never forwarded to a third: two nodes with different views of placement would forward it
 //! in a loop.

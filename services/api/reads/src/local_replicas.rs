@@ -10,21 +10,21 @@ use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Lane, Offset, ProducerId, ShardId, StreamId, Timestamp};
 use meridian_wire::{ApiError, Reason};
 
-use crate::extents::Extent;
+use crate::extents::StoredLaneExtent;
 use crate::lane_read::LaneBatch;
-use crate::reads::Reads;
+use crate::reads::ReadRouter;
 
 const NOT_READY_RETRY_AFTER: Duration = Duration::from_millis(500);
 
-impl Reads {
+impl ReadRouter {
     /// Returns the extents of a stream's lanes in the local replicas of `shards`.
-    pub async fn local_extents(
+    pub async fn local_lane_extents(
         &self,
         stream: StreamId,
         shards: Vec<ShardId>,
         time: Option<Timestamp>,
-    ) -> Result<Vec<Extent>, ApiError> {
-        let (reads, reader) = (self.clone(), self.host().reader());
+    ) -> Result<Vec<StoredLaneExtent>, ApiError> {
+        let (reads, reader) = (self.clone(), self.shard_host().reader());
         run_blocking(move || {
             let mut extents = Vec::new();
             for (lane, state) in reader.lanes_of(stream)? {
@@ -35,14 +35,17 @@ impl Reads {
                     Some(time) => reader.offset_at_time(lane, time)?,
                     None => None,
                 };
-                let offset_at_time = offset_at_time.unwrap_or(state.end);
+                let offset_at_time = offset_at_time.unwrap_or(state.end_offset);
                 let retained_bytes = state.total_bytes.saturating_sub(state.dropped_bytes);
-                let last_stable_offset =
-                    reads.stable_offset(lane, reader.last_stable_offset(lane, &state)?, state.end);
-                extents.push(Extent {
+                let last_stable_offset = reads.last_stable_offset(
+                    lane,
+                    reader.last_stable_offset(lane, &state)?,
+                    state.end_offset,
+                );
+                extents.push(StoredLaneExtent {
                     lane,
                     start_offset: state.start_offset,
-                    end_offset: state.end,
+                    end_offset: state.end_offset,
                     retained_bytes,
                     offset_at_time,
                     last_stable_offset,
@@ -60,38 +63,39 @@ impl Reads {
         from: Offset,
         limit: usize,
     ) -> Result<(Vec<LaneBatch>, Offset), ApiError> {
-        let reader = self.host().reader();
+        let reader = self.shard_host().reader();
         // Caught-up readers are served from the cache without a blocking thread.
-        let cached_read = self.shard_of(lane).and_then(|shard| reader.cached_lane(shard, lane, from, limit));
+        let cached_read =
+            self.shard_of(lane).and_then(|shard| reader.cached_lane_frames(shard, lane, from, limit));
         let lane_read = match cached_read {
             Some(lane_read) => lane_read,
             None => {
                 let lane_reader = reader.clone();
                 let lane_read = run_blocking(move || lane_reader.lane_frames(lane, from, limit)).await?;
-                if reader.has_scheduled_reads() {
+                if reader.has_pending_read_ahead() {
                     // Read and verify the following frames while these are being delivered.
                     drop(tokio::task::spawn_blocking(move || reader.read_ahead()));
                 }
                 lane_read
             }
         };
-        if lane_read.frames.is_empty() && from < lane_read.end_offset {
+        if lane_read.frames.is_empty() && from < lane_read.lane_end_offset {
             // No events are retained between `from` and the end offset observed before the read.
-            return Ok((vec![LaneBatch::gap_before(lane_read.end_offset)], lane_read.end_offset));
+            return Ok((vec![LaneBatch::gap_before(lane_read.lane_end_offset)], lane_read.lane_end_offset));
         }
         let events = lane_read.frames.into_iter().filter(|frame| frame.header.kind == FrameKind::Events);
         let batches = events.map(|frame| LaneBatch {
             base_offset: frame.header.base_offset,
-            event_count: frame.header.events,
+            event_count: frame.header.event_count,
             hlc: frame.header.hlc.0,
             batch: frame.payload,
             transaction_status: TransactionStatus::Committed,
         });
         let mut batches: Vec<LaneBatch> = batches.collect();
-        if batches.iter().any(|batch| transactional_producer(batch).is_some()) {
+        if batches.iter().any(|batch| transactional_producer_id(batch).is_some()) {
             Box::pin(self.resolve_transaction_outcomes(lane, &mut batches)).await?;
         }
-        Ok((batches, lane_read.end_offset))
+        Ok((batches, lane_read.lane_end_offset))
     }
 
     async fn resolve_transaction_outcomes(
@@ -101,19 +105,19 @@ impl Reads {
     ) -> Result<(), ApiError> {
         let (Some(first_batch), Some(last_batch)) = (batches.first(), batches.last()) else { return Ok(()) };
         let (reader, from, end_offset) =
-            (self.host().reader(), first_batch.base_offset, last_batch.next_offset());
+            (self.shard_host().reader(), first_batch.base_offset, last_batch.next_offset());
         // Read the lane's start offset after the outcomes. Deleting events also deletes their transaction rows, so
         // this order reveals any outcome that was deleted in the meantime.
         let look_up_outcomes = move || {
             Ok((
                 reader.transaction_outcomes(lane, from, end_offset)?,
-                reader.lane(lane)?.map_or(end_offset, |state| state.start_offset),
+                reader.lane_state(lane)?.map_or(end_offset, |state| state.start_offset),
             ))
         };
         let (outcomes, start) = run_blocking(look_up_outcomes).await?;
-        let transactions_skipped_before = self.skippable_before(lane);
+        let transactions_skipped_before = self.skipped_transactions_end_offset(lane);
         for batch in batches {
-            let Some(producer) = transactional_producer(batch) else { continue };
+            let Some(producer) = transactional_producer_id(batch) else { continue };
             batch.transaction_status = match outcomes.status(producer, batch.base_offset) {
                 _ if batch.next_offset() <= start => TransactionStatus::Unknown,
                 TransactionStatus::Open if batch.base_offset < transactions_skipped_before => {
@@ -127,7 +131,7 @@ impl Reads {
 }
 
 /// Returns the producer ID if `batch` is a transactional data batch.
-fn transactional_producer(batch: &LaneBatch) -> Option<ProducerId> {
+fn transactional_producer_id(batch: &LaneBatch) -> Option<ProducerId> {
     let view = BatchView::new(&batch.batch).ok()?;
     (view.is_transactional() && !view.is_control()).then(|| view.producer_id())
 }

@@ -20,10 +20,13 @@ pub(crate) struct MissingFrames {
 impl MissingFrames {
     /// Describes the frames that another region lacks: those after `mark`, the log position up to which that region has
     /// durably stored the shard.
-    pub fn after_mark(mark: DurableMark, local_totals: ShardTotals) -> Self {
-        let events = local_totals.events.saturating_sub(mark.totals.events);
+    pub fn after_mirrored_position(mark: DurableMark, local_totals: ShardTotals) -> Self {
+        let event_count = local_totals.event_count.saturating_sub(mark.totals.event_count);
         let missing_bytes = local_totals.payload_bytes.saturating_sub(mark.totals.payload_bytes);
-        Self { last_mirrored_seq: mark.seq, totals: ShardTotals { events, payload_bytes: missing_bytes } }
+        Self {
+            last_mirrored_seq: mark.seq,
+            totals: ShardTotals { event_count, payload_bytes: missing_bytes },
+        }
     }
 }
 
@@ -33,17 +36,17 @@ impl MissingFrames {
 /// `durable_marks` has one entry per other region: the log position that the region reported as stored, if it has
 /// reported. `initial_end` is the log's end when this node started to receive these reports, or `None` if this node's
 /// replica is still incomplete.
-pub(crate) fn potential_loss(
+pub(crate) fn frames_at_risk(
     local_totals: ShardTotals,
     initial_end: Option<Seq>,
     durable_marks: &[Option<DurableMark>],
 ) -> Option<MissingFrames> {
     let furthest_mark =
         durable_marks.iter().flatten().max_by_key(|mark| mark.seq).copied().unwrap_or_default();
-    let missing_frames = MissingFrames::after_mark(furthest_mark, local_totals);
+    let missing_frames = MissingFrames::after_mirrored_position(furthest_mark, local_totals);
     let all_reported = durable_marks.iter().all(Option::is_some);
     let initial_end = initial_end?;
-    (missing_frames.totals.events == 0 || all_reported || furthest_mark.seq >= initial_end)
+    (missing_frames.totals.event_count == 0 || all_reported || furthest_mark.seq >= initial_end)
         .then_some(missing_frames)
 }
 
@@ -53,7 +56,7 @@ mod tests {
 
     /// Returns the totals of a log with ten events per frame.
     fn totals(frame_count: u64) -> ShardTotals {
-        ShardTotals { events: 10 * frame_count, payload_bytes: 100 * frame_count }
+        ShardTotals { event_count: 10 * frame_count, payload_bytes: 100 * frame_count }
     }
 
     fn durable_mark_at(frames: u64) -> Option<DurableMark> {
@@ -65,8 +68,8 @@ mod tests {
         initial_end: u64,
         durable_marks: &[Option<DurableMark>],
     ) -> Option<u64> {
-        potential_loss(totals(local_totals), Some(Seq(initial_end)), durable_marks)
-            .map(|missing_frames| missing_frames.totals.events)
+        frames_at_risk(totals(local_totals), Some(Seq(initial_end)), durable_marks)
+            .map(|missing_frames| missing_frames.totals.event_count)
     }
 
     #[test]
@@ -103,6 +106,6 @@ mod tests {
 
     #[test]
     fn incomplete_replica_reports_unknown_loss() {
-        assert_eq!(potential_loss(totals(3), None, &[durable_mark_at(9)]), None);
+        assert_eq!(frames_at_risk(totals(3), None, &[durable_mark_at(9)]), None);
     }
 }

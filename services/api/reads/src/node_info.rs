@@ -21,7 +21,7 @@ pub trait NodeInfo: Send + Sync + 'static {
 
     /// Returns the production-readiness facts about the node's process and machine. If `measure` is set, outdated
     /// measurements are taken again.
-    fn readiness_facts(&self, measure: bool) -> BoxFuture<'_, v1::NodeCondition>;
+    fn production_readiness_info(&self, measure: bool) -> BoxFuture<'_, v1::NodeCondition>;
 
     /// Returns the most recent warnings and errors in the node's log, up to the given number, oldest first.
     fn recent_warnings(&self, limit: usize) -> Vec<v1::LogLine>;

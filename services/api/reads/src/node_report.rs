@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use meridian_metadata::catalog::MAX_FEATURE_LEVEL;
-use meridian_mirror::{LinkControl, LinkState, LinkStatus};
+use meridian_mirror::{LinkRestriction, LinkState, LinkStatus};
 use meridian_types::{RegionId, ShardId};
 use meridian_wire::v1;
 
-use crate::reads::Reads;
+use crate::reads::ReadRouter;
 
-pub fn node_report(reads: &Reads) -> v1::NodeWord {
+pub fn node_report(reads: &ReadRouter) -> v1::NodeWord {
     v1::NodeWord {
         usage: node_usage(reads),
         inbound: inbound_links(reads),
@@ -20,11 +20,11 @@ pub fn node_report(reads: &Reads) -> v1::NodeWord {
 }
 
 /// Returns the status of this node's inbound links.
-pub fn inbound_links(reads: &Reads) -> Vec<v1::Link> {
+pub fn inbound_links(reads: &ReadRouter) -> Vec<v1::Link> {
     let region = &reads.local_node().region;
     let links = reads.links().statuses().into_iter();
     let mut links: Vec<v1::Link> = links.map(|status| link_to_wire(region.to_string(), status)).collect();
-    for transaction in &reads.overview_state().stalls.lock().stalled_transactions {
+    for transaction in &reads.overview_state().stall_tracker.lock().stalled_transactions {
         if let Some(link) = links.iter_mut().find(|link| link.origin == transaction.origin_region) {
             link.transactions.push(transaction.clone());
         }
@@ -33,21 +33,21 @@ pub fn inbound_links(reads: &Reads) -> Vec<v1::Link> {
 }
 
 /// Returns this node's version and disk usage, or `None` before the first disk sample.
-pub fn node_usage(reads: &Reads) -> Option<v1::NodeUsage> {
+pub fn node_usage(reads: &ReadRouter) -> Option<v1::NodeUsage> {
     let usage = v1::NodeUsage {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         started_at_ms: reads.node_info().started_at().0,
-        held_limit_bytes: Some(reads.host().reader().retention_holds().max_bytes()),
+        held_limit_bytes: Some(reads.shard_host().reader().retention_holds().max_held_bytes()),
         ..v1::NodeUsage::default()
     };
     reads.overview_state().disk_samples.lock().fill_disk_fields(usage)
 }
 
 /// Returns the ingest rate of the shards that this node leads, by origin region. `None` until there are enough samples.
-fn ingest_rates(reads: &Reads) -> Option<v1::Arrivals> {
-    let local_origin = reads.host().local_origin();
+fn ingest_rates(reads: &ReadRouter) -> Option<v1::Arrivals> {
+    let local_origin = reads.shard_host().local_origin();
     let mut led_shards: BTreeMap<RegionId, Vec<ShardId>> = BTreeMap::new();
-    for shard in reads.host().all_shards() {
+    for shard in reads.shard_host().all_shards() {
         // Events recovered from a past incarnation are not new publishes.
         let is_current_incarnation =
             shard.id.origin == local_origin || shard.id.origin.region != local_origin.region;
@@ -77,14 +77,14 @@ fn link_to_wire(region: String, status: LinkStatus) -> v1::Link {
         LinkState::Stalled => v1::link::State::Stalled,
         LinkState::Faulted => v1::link::State::Faulted,
     };
-    let control = match status.control {
-        LinkControl::None => v1::link::Control::Unspecified,
-        LinkControl::Paused => v1::link::Control::Paused,
-        LinkControl::Throttled => v1::link::Control::Throttled,
+    let control = match status.restriction {
+        LinkRestriction::None => v1::link::Control::Unspecified,
+        LinkRestriction::Paused => v1::link::Control::Paused,
+        LinkRestriction::Throttled => v1::link::Control::Throttled,
     };
     v1::Link {
         control: control.into(),
-        wire_bytes: status.wire_bytes,
+        wire_bytes: status.received_wire_bytes,
         relay: status.relay_region.map(String::from).unwrap_or_default(),
         origin: status.origin_region.map(String::from).unwrap_or_default(),
         region,

@@ -14,8 +14,8 @@ use meridian_types::{Cursor, Hlc, NodeId, Origin, StreamId, Timestamp};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
-use crate::origin_ends_cache::{OriginEnds, SharedOriginEnds};
-use crate::reads::Reads;
+use crate::origin_ends_cache::{OriginLaneEnds, SharedOriginEnds};
+use crate::reads::ReadRouter;
 
 /// How long readers wait for an origin that does not answer. This exceeds the 10 s that a link needs to switch to a
 /// relay.
@@ -25,12 +25,12 @@ const MIN_LOOKUP_INTERVAL: Duration = Duration::from_millis(50);
 const LOOKUP_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// How long batches are delivered without being checked against the origin's lane end offsets, after a node of release
 /// 0.2.0 responds. That release cannot report end offsets.
-const UNSUPPORTED_BYPASS_MS: u64 = 60 * 1000;
+const LEGACY_NODE_LOOKUP_PAUSE_MS: u64 = 60 * 1000;
 
 /// A node's response. `None` if the node runs release 0.2.0 or forwarded the call to one that does.
 type OriginEndsReply = Option<v1::ReadOriginEndsResponse>;
 
-impl Reads {
+impl ReadRouter {
     /// Starts the task that asks `origin` for the end offsets of the stream's lanes. The task repeats the lookup for as
     /// long as readers keep requesting it.
     pub fn spawn_origin_lookups(&self, stream: StreamId, origin: Origin, shared_ends: Arc<SharedOriginEnds>) {
@@ -41,7 +41,7 @@ impl Reads {
                 loop {
                     let origin_lane_ends =
                         reads.look_up_origin_ends(stream, origin, &shared_ends, &mut preferred_node).await;
-                    shared_ends.publish(origin_lane_ends, Instant::now());
+                    shared_ends.replace_and_notify(origin_lane_ends, Instant::now());
                     tokio::time::sleep(MIN_LOOKUP_INTERVAL).await;
                     if !shared_ends.should_look_up_again() {
                         return;
@@ -63,8 +63,8 @@ impl Reads {
         origin: Origin,
         shared_ends: &SharedOriginEnds,
         preferred_node: &mut Option<NodeId>,
-    ) -> OriginEnds {
-        let (started, local_region) = (Instant::now(), self.host().local_origin().region);
+    ) -> OriginLaneEnds {
+        let (started, local_region) = (Instant::now(), self.shard_host().local_origin().region);
         let request = v1::ReadOriginEndsRequest {
             call: None,
             stream_id: stream.0,
@@ -72,37 +72,40 @@ impl Reads {
             forwarded: false,
         };
         loop {
-            let required_hlc = shared_ends.begin_attempt();
+            let required_hlc = shared_ends.begin_lookup();
             let nodes = match preferred_node.take() {
                 Some(node) => vec![node],
                 None => self.nodes_in(|region| region != local_region),
             };
-            match self.query_for_first_response(nodes, &request).await {
+            match self.query_origin_ends_from_any(nodes, &request).await {
                 Some((node, Some(response))) => {
-                    if let Ok(lane_ends) = Cursor::from_bytes(&response.ends) {
+                    if let Ok(end_offsets) = Cursor::from_bytes(&response.ends) {
                         *preferred_node = Some(node);
-                        return OriginEnds {
-                            lane_ends,
-                            covered_hlc: required_hlc.max(Hlc::at(Timestamp(response.time_ms))),
+                        return OriginLaneEnds {
+                            end_offsets,
+                            deliverable_up_to_hlc: required_hlc.max(Hlc::at(Timestamp(response.time_ms))),
                         };
                     }
                 }
                 Some((_, None)) => {
                     let now = required_hlc.time().max(self.clock().now());
-                    return OriginEnds::unknown(stream, Hlc::at(Timestamp(now.0 + UNSUPPORTED_BYPASS_MS)));
+                    return OriginLaneEnds::with_unknown_offsets(
+                        stream,
+                        Hlc::at(Timestamp(now.0 + LEGACY_NODE_LOOKUP_PAUSE_MS)),
+                    );
                 }
                 None => {}
             }
             let overview_state = self.overview_state();
             let outage_duration =
-                overview_state.stalls.lock().unreachable_for(origin.region, overview_state.now());
-            if let Some(covered_hlc) = releasable_hlc_after_timeout(
+                overview_state.stall_tracker.lock().unreachable_for(origin.region, overview_state.now());
+            if let Some(covered_hlc) = deliverable_hlc_after_timeout(
                 required_hlc,
                 self.clock().now(),
                 started.elapsed(),
                 outage_duration,
             ) {
-                return self.fallback_ends(stream, origin, covered_hlc, shared_ends);
+                return self.fallback_origin_ends(stream, origin, covered_hlc, shared_ends);
             }
             tokio::time::sleep(LOOKUP_RETRY_INTERVAL).await;
         }
@@ -110,23 +113,26 @@ impl Reads {
 
     /// Returns the lane end offsets to assume while the origin region is unreachable. With these offsets, readers can
     /// deliver every batch that this node has from that region, even if the region's clock is ahead.
-    fn fallback_ends(
+    fn fallback_origin_ends(
         &self,
         stream: StreamId,
         origin: Origin,
         covered_hlc: Hlc,
         shared_ends: &SharedOriginEnds,
-    ) -> OriginEnds {
+    ) -> OriginLaneEnds {
         let state = self.catalog().state();
         let Some(region) = state.region(origin.region) else {
-            return OriginEnds::unknown(stream, covered_hlc);
+            return OriginLaneEnds::with_unknown_offsets(stream, covered_hlc);
         };
-        let shards = state.shard_range(origin, state.stream(stream).and_then(|row| row.shards));
+        let shards = state.shard_range(origin, state.stream(stream).and_then(|row| row.shard_set_shards));
         let shard_numbers = shards.into_iter().flat_map(|shards| shards.iter());
-        let replicas = shard_numbers.filter_map(|no| self.host().get(meridian_types::ShardId { origin, no }));
-        let covered_hlc = replicas.map(|replica| replica.progress().hlc).fold(covered_hlc, Hlc::max);
+        let replicas =
+            shard_numbers.filter_map(|no| self.shard_host().get(meridian_types::ShardId { origin, no }));
+        let covered_hlc = replicas.map(|replica| replica.progress().applied_hlc).fold(covered_hlc, Hlc::max);
         let previous_ends = shared_ends.latest();
-        if previous_ends.covered_hlc == Hlc::ZERO || previous_ends.lane_ends.lanes().next().is_some() {
+        if previous_ends.deliverable_up_to_hlc == Hlc::ZERO
+            || previous_ends.end_offsets.lanes().next().is_some()
+        {
             tracing::warn!(
                 %stream,
                 origin = %region.name,
@@ -135,11 +141,11 @@ impl Reads {
                  delivered out of order"
             );
         }
-        OriginEnds::unknown(stream, covered_hlc)
+        OriginLaneEnds::with_unknown_offsets(stream, covered_hlc)
     }
 
     /// Queries all nodes concurrently, so that dead nodes add no delay. Returns `None` if every call fails.
-    async fn query_for_first_response(
+    async fn query_origin_ends_from_any(
         &self,
         nodes: Vec<NodeId>,
         request: &v1::ReadOriginEndsRequest,
@@ -176,14 +182,14 @@ impl Reads {
             );
             ApiError::new(Reason::NotReady, message)
         };
-        if origin != self.host().local_origin() {
-            if request.forwarded || origin.region == self.host().local_origin().region {
+        if origin != self.shard_host().local_origin() {
+            if request.forwarded || origin.region == self.shard_host().local_origin().region {
                 return Err(not_ready_error());
             }
             request.forwarded = true;
             let nodes = self.nodes_in(|region| region == origin.region);
             return self
-                .query_for_first_response(nodes, &request)
+                .query_origin_ends_from_any(nodes, &request)
                 .await
                 .map(|(_, response)| response)
                 .ok_or_else(not_ready_error);
@@ -193,7 +199,7 @@ impl Reads {
         let mut origin_shards = self.shards_of_stream(&stream_row);
         origin_shards.retain(|shard| shard.origin == origin);
         let mut lane_ends = Cursor::start(stream);
-        for extent in self.confirmed_extents(stream, origin_shards).await? {
+        for extent in self.leader_confirmed_extents(stream, origin_shards).await? {
             // If an open transaction blocks the lane, report an end offset just after the transaction's first event. A
             // reader then sees the transaction and can decide whether to wait.
             let lane_end_offset = self
@@ -211,7 +217,7 @@ impl Reads {
 ///
 /// Batches stored after the wait or the outage began are still delayed, because their arrival shows that the origin is
 /// reachable again.
-fn releasable_hlc_after_timeout(
+fn deliverable_hlc_after_timeout(
     required_hlc: Hlc,
     now: Timestamp,
     wait_duration: Duration,
@@ -234,7 +240,7 @@ mod tests {
     fn readers_wait_for_unreachable_origin_until_timeout() {
         let hlc_at = |seconds: u64| Hlc::at(Timestamp(seconds * 1000));
         let releasable_hlc = |required_hlc, wait_duration, outage_duration| {
-            releasable_hlc_after_timeout(
+            deliverable_hlc_after_timeout(
                 hlc_at(required_hlc),
                 Timestamp(100_000),
                 Duration::from_secs(wait_duration),

@@ -12,32 +12,32 @@ use tokio::time::Instant;
 
 /// How often the origin's lane end offsets are looked up again while readers wait to reach them. Each lookup also shows
 /// whether the origin is still reachable.
-const ENDS_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+const END_OFFSETS_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// When the cache has more entries than this, the entries that no reader uses are dropped.
 const MAX_CACHED_ENTRIES: usize = 1024;
 
 /// The end offsets of a stream's lanes in their origin region, as found by one lookup.
 #[derive(Debug)]
-pub struct OriginEnds {
+pub struct OriginLaneEnds {
     /// The end offset of each lane. For a lane with open transactions, the end is at most the offset after the first
     /// event of the oldest one. Empty if the origin did not respond.
-    pub lane_ends: Cursor,
-    /// A reader that has reached `lane_ends` has read all of the origin's batches with an HLC up to this value, so such
+    pub end_offsets: Cursor,
+    /// A reader that has reached `end_offsets` has read all of the origin's batches with an HLC up to this value, so such
     /// batches can be delivered.
-    pub covered_hlc: Hlc,
+    pub deliverable_up_to_hlc: Hlc,
 }
 
-impl OriginEnds {
-    /// Creates a value for an origin whose lane ends are unknown. Readers may then deliver batches up to `covered_hlc`
+impl OriginLaneEnds {
+    /// Creates a value for an origin whose lane ends are unknown. Readers may then deliver batches up to `deliverable_up_to_hlc`
     /// without waiting for that origin.
-    pub fn unknown(stream: StreamId, covered_hlc: Hlc) -> Self {
-        Self { lane_ends: Cursor::start(stream), covered_hlc }
+    pub fn with_unknown_offsets(stream: StreamId, deliverable_up_to_hlc: Hlc) -> Self {
+        Self { end_offsets: Cursor::start(stream), deliverable_up_to_hlc }
     }
 
     /// Returns a lower bound for the HLC of a lane's batches from `next_offset` on.
     pub fn hlc_lower_bound(&self, lane: Lane, next_offset: Offset) -> Hlc {
-        let has_unread_events = next_offset < self.lane_ends.next(lane.origin, lane.partition);
-        if has_unread_events { Hlc::ZERO } else { Hlc(self.covered_hlc.0.saturating_add(1)) }
+        let has_unread_events = next_offset < self.end_offsets.next(lane.origin, lane.partition);
+        if has_unread_events { Hlc::ZERO } else { Hlc(self.deliverable_up_to_hlc.0.saturating_add(1)) }
     }
 }
 
@@ -48,10 +48,10 @@ pub struct SharedOriginEnds(Mutex<OriginEndsLookupState>);
 
 #[derive(Debug)]
 struct OriginEndsLookupState {
-    latest_ends: Arc<OriginEnds>,
+    latest_ends: Arc<OriginLaneEnds>,
     refreshed_at: Option<Instant>,
     /// The highest HLC among the batches that readers are holding back while they wait for newer lane end offsets.
-    highest_held_hlc: Hlc,
+    highest_withheld_hlc: Hlc,
     /// Whether a reader has requested a lookup since the last attempt began.
     is_lookup_requested: bool,
     has_lookup_task: bool,
@@ -59,7 +59,7 @@ struct OriginEndsLookupState {
 }
 
 impl SharedOriginEnds {
-    pub fn latest(&self) -> Arc<OriginEnds> {
+    pub fn latest(&self) -> Arc<OriginLaneEnds> {
         self.0.lock().latest_ends.clone()
     }
 
@@ -68,7 +68,7 @@ impl SharedOriginEnds {
     /// lookup task.
     pub fn request_refresh(
         &self,
-        seen_ends: &Arc<OriginEnds>,
+        seen_ends: &Arc<OriginLaneEnds>,
         held_hlc: Hlc,
         waiter: &Arc<Notify>,
         now: Instant,
@@ -79,11 +79,12 @@ impl SharedOriginEnds {
             return false;
         }
         let is_recent =
-            state.refreshed_at.is_some_and(|refreshed_at| now < refreshed_at + ENDS_REFRESH_INTERVAL);
-        if held_hlc <= seen_ends.covered_hlc && is_recent {
+            state.refreshed_at.is_some_and(|refreshed_at| now < refreshed_at + END_OFFSETS_REFRESH_INTERVAL);
+        if held_hlc <= seen_ends.deliverable_up_to_hlc && is_recent {
             return false;
         }
-        (state.highest_held_hlc, state.is_lookup_requested) = (state.highest_held_hlc.max(held_hlc), true);
+        (state.highest_withheld_hlc, state.is_lookup_requested) =
+            (state.highest_withheld_hlc.max(held_hlc), true);
         if !state.waiters.iter().any(|existing| Arc::ptr_eq(existing, waiter)) {
             state.waiters.push(waiter.clone());
         }
@@ -92,14 +93,14 @@ impl SharedOriginEnds {
 
     /// Starts an attempt to look up the origin's lane ends. Returns the HLC that the lookup must cover: the highest
     /// among the batches that readers have held back so far.
-    pub fn begin_attempt(&self) -> Hlc {
+    pub fn begin_lookup(&self) -> Hlc {
         let mut state = self.0.lock();
         state.is_lookup_requested = false;
-        state.highest_held_hlc
+        state.highest_withheld_hlc
     }
 
     /// Replaces the cached end offsets of the origin's lanes, and wakes the waiting readers.
-    pub fn publish(&self, ends: OriginEnds, now: Instant) {
+    pub fn replace_and_notify(&self, ends: OriginLaneEnds, now: Instant) {
         let mut state = self.0.lock();
         (state.latest_ends, state.refreshed_at) = (Arc::new(ends), Some(now));
         for waiter in state.waiters.drain(..) {
@@ -128,9 +129,9 @@ impl OriginEndsCache {
         }
         let create_entry = || {
             Arc::new(SharedOriginEnds(Mutex::new(OriginEndsLookupState {
-                latest_ends: Arc::new(OriginEnds::unknown(stream, Hlc::ZERO)),
+                latest_ends: Arc::new(OriginLaneEnds::with_unknown_offsets(stream, Hlc::ZERO)),
                 refreshed_at: None,
-                highest_held_hlc: Hlc::ZERO,
+                highest_withheld_hlc: Hlc::ZERO,
                 is_lookup_requested: false,
                 has_lookup_task: false,
                 waiters: Vec::new(),
@@ -150,9 +151,9 @@ mod tests {
 
     #[test]
     fn lane_is_complete_at_origin_end() {
-        let (lane, mut origin) = (Lane::default(), OriginEnds::unknown(STREAM, Hlc(9)));
+        let (lane, mut origin) = (Lane::default(), OriginLaneEnds::with_unknown_offsets(STREAM, Hlc(9)));
         assert_eq!(origin.hlc_lower_bound(lane, Offset::ZERO), Hlc(10), "an empty lane holds nothing back");
-        origin.lane_ends.set(lane.origin, lane.partition, Offset(5));
+        origin.end_offsets.set(lane.origin, lane.partition, Offset(5));
         assert_eq!(origin.hlc_lower_bound(lane, Offset(4)), Hlc::ZERO);
         assert_eq!(origin.hlc_lower_bound(lane, Offset(5)), Hlc(10));
     }
@@ -163,15 +164,15 @@ mod tests {
         let (initial_ends, waiter) = (shared_ends.latest(), Arc::new(Notify::new()));
         let is_woken = || waiter.notified().now_or_never().is_some();
         assert!(shared_ends.request_refresh(&initial_ends, Hlc(5), &waiter, now));
-        assert_eq!(shared_ends.begin_attempt(), Hlc(5));
+        assert_eq!(shared_ends.begin_lookup(), Hlc(5));
         assert!(!shared_ends.request_refresh(&initial_ends, Hlc(7), &waiter, now) && !is_woken());
-        shared_ends.publish(OriginEnds::unknown(STREAM, Hlc(5)), now);
+        shared_ends.replace_and_notify(OriginLaneEnds::with_unknown_offsets(STREAM, Hlc(5)), now);
         assert!(
             is_woken() && shared_ends.should_look_up_again(),
             "the second batch was read after the lookup began"
         );
-        assert_eq!(shared_ends.begin_attempt(), Hlc(7));
-        shared_ends.publish(OriginEnds::unknown(STREAM, Hlc(9)), now);
+        assert_eq!(shared_ends.begin_lookup(), Hlc(7));
+        shared_ends.replace_and_notify(OriginLaneEnds::with_unknown_offsets(STREAM, Hlc(9)), now);
         assert!(!shared_ends.should_look_up_again());
         assert!(
             !shared_ends.request_refresh(&initial_ends, Hlc(8), &waiter, now) && is_woken(),
@@ -179,6 +180,11 @@ mod tests {
         );
         let latest_ends = shared_ends.latest();
         assert!(!shared_ends.request_refresh(&latest_ends, Hlc(8), &waiter, now));
-        assert!(shared_ends.request_refresh(&latest_ends, Hlc(8), &waiter, now + ENDS_REFRESH_INTERVAL));
+        assert!(shared_ends.request_refresh(
+            &latest_ends,
+            Hlc(8),
+            &waiter,
+            now + END_OFFSETS_REFRESH_INTERVAL
+        ));
     }
 }

@@ -23,7 +23,7 @@ pub struct OverviewState {
     /// The last 24 hours of this region's history.
     pub history: Mutex<RegionHistory>,
     /// The transactions that stall this region's readers.
-    pub stalls: Mutex<StallTracker>,
+    pub stall_tracker: Mutex<StallTracker>,
     region_caches: Mutex<BTreeMap<RegionId, RegionStatusCache>>,
     status_received: watch::Sender<()>,
 }

@@ -19,8 +19,8 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use crate::digest_progress::{DigestPartIndex, DigestProgress};
-use crate::lane_read::{LaneBatch, status_from_wire};
-use crate::reads::Reads;
+use crate::lane_read::{LaneBatch, transaction_status_from_wire};
+use crate::reads::ReadRouter;
 use meridian_transport::call_limits::MAX_MESSAGE_BYTES;
 use meridian_types::RegionId;
 
@@ -30,16 +30,16 @@ const LIVENESS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for an entire call to a node in another region. Such a node sends no heartbeats to this node, so only a
 /// timeout can detect its failure.
-const REMOTE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+const CROSS_REGION_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Client for calls to other nodes.
 #[derive(Clone, Copy)]
-pub struct Peers<'a>(&'a Reads);
+pub struct PeerReadClient<'a>(&'a ReadRouter);
 
-impl Reads {
+impl ReadRouter {
     /// Returns a client for calls to other nodes.
-    pub fn peers(&self) -> Peers<'_> {
-        Peers(self)
+    pub fn peers(&self) -> PeerReadClient<'_> {
+        PeerReadClient(self)
     }
 
     pub fn nodes_in(&self, region_filter: impl Fn(RegionId) -> bool) -> Vec<NodeId> {
@@ -70,10 +70,13 @@ impl From<Status> for PeerError {
     }
 }
 
-impl Peers<'_> {
+impl PeerReadClient<'_> {
     fn client(self, node: NodeId) -> Result<ReadServiceClient<Channel>, PeerError> {
-        let channel =
-            self.0.channels().channel(node).map_err(|error| PeerError::Unreachable(error.to_string()))?;
+        let channel = self
+            .0
+            .peer_channels()
+            .channel(node)
+            .map_err(|error| PeerError::Unreachable(error.to_string()))?;
         Ok(ReadServiceClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES))
     }
 
@@ -82,8 +85,8 @@ impl Peers<'_> {
     }
 
     /// Awaits `response`, but gives up if `node` stops sending heartbeats. A node in another region sends no heartbeats
-    /// to this node, so that wait ends after `REMOTE_RESPONSE_TIMEOUT` instead.
-    async fn await_while_alive<T>(
+    /// to this node, so that wait ends after `CROSS_REGION_RESPONSE_TIMEOUT` instead.
+    async fn await_unless_unreachable<T>(
         self,
         node: NodeId,
         response: impl Future<Output = Result<T, Status>>,
@@ -95,8 +98,8 @@ impl Peers<'_> {
     }
 
     async fn wait_until_unreachable(self, node: NodeId) {
-        if self.0.is_remote_node(node) {
-            return tokio::time::sleep(REMOTE_RESPONSE_TIMEOUT).await;
+        if self.0.is_node_in_other_region(node) {
+            return tokio::time::sleep(CROSS_REGION_RESPONSE_TIMEOUT).await;
         }
         let mut ticker = tokio::time::interval(LIVENESS_POLL_INTERVAL);
         ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -123,15 +126,18 @@ impl Peers<'_> {
             max_bytes,
         };
         let mut client = self.client(node)?;
-        self.await_while_alive(node, async {
+        self.await_unless_unreachable(node, async {
             let mut responses = client.read_lane(request).await?.into_inner();
             let mut batches = Vec::new();
             while let Some(response) = responses.message().await? {
                 if let Some(end) = response.end {
                     return Ok((batches, Offset(end)));
                 }
-                let (base_offset, event_count, transaction_status) =
-                    (Offset(response.base_offset), response.events, status_from_wire(response.fate()));
+                let (base_offset, event_count, transaction_status) = (
+                    Offset(response.base_offset),
+                    response.events,
+                    transaction_status_from_wire(response.fate()),
+                );
                 batches.push(LaneBatch {
                     base_offset,
                     event_count,
@@ -156,7 +162,7 @@ impl Peers<'_> {
             v1::FindFrameRequest { call: self.call_header(node), lane: Some(lane.into()), offset: offset.0 };
         let mut client = self.client(node)?;
         let response = with_timeout(async { Ok(client.find_frame(request).await?.into_inner()) });
-        let frame = self.await_while_alive(node, response).await?;
+        let frame = self.await_unless_unreachable(node, response).await?;
         Ok((frame.seq > 0).then_some((Seq(frame.seq), Hlc(frame.hlc))))
     }
 
@@ -176,11 +182,11 @@ impl Peers<'_> {
         };
         let mut client = self.client(node)?;
         let response = with_timeout(async { Ok(client.read_lane_index(request).await?.into_inner()) });
-        self.await_while_alive(node, response).await
+        self.await_unless_unreachable(node, response).await
     }
 
     /// Reads the rows stored in the logs of `shards`.
-    pub async fn read_stored_rows(
+    pub async fn read_state_rows(
         self,
         node: NodeId,
         shards: &[ShardId],
@@ -190,15 +196,22 @@ impl Peers<'_> {
         let request = v1::ReadKeptRequest { call: self.call_header(node), shards, ..query };
         let mut client = self.client(node)?;
         let response = with_timeout(async { Ok(client.read_kept(request).await?.into_inner()) });
-        self.await_while_alive(node, response).await
+        self.await_unless_unreachable(node, response).await
     }
 
     /// Reports this node's quota usage to `node`.
-    pub async fn report_demand(self, node: NodeId, demands: Vec<v1::QuotaDemand>) -> Result<(), PeerError> {
+    pub async fn report_quota_demand(
+        self,
+        node: NodeId,
+        demands: Vec<v1::QuotaDemand>,
+    ) -> Result<(), PeerError> {
         let request = v1::TellDemandRequest { call: self.call_header(node), demands };
         let mut client = self.client(node)?;
-        self.await_while_alive(node, with_timeout(async { client.tell_demand(request).await.map(drop) }))
-            .await
+        self.await_unless_unreachable(
+            node,
+            with_timeout(async { client.tell_demand(request).await.map(drop) }),
+        )
+        .await
     }
 
     /// Queries `node` about a consumer group. The node may long-poll for as long as the request allows.
@@ -209,11 +222,11 @@ impl Peers<'_> {
     ) -> Result<v1::AskGroupResponse, PeerError> {
         let request = v1::AskGroupRequest { call: self.call_header(node), ..request };
         let mut client = self.client(node)?;
-        self.await_while_alive(node, async { Ok(client.ask_group(request).await?.into_inner()) }).await
+        self.await_unless_unreachable(node, async { Ok(client.ask_group(request).await?.into_inner()) }).await
     }
 
     /// Returns the extents of a stream's lanes in `shards`.
-    pub async fn extents(
+    pub async fn lane_extents(
         self,
         node: NodeId,
         stream: StreamId,
@@ -228,12 +241,12 @@ impl Peers<'_> {
         };
         let mut client = self.client(node)?;
         let response = with_timeout(async { Ok(client.read_extents(request).await?.into_inner()) });
-        self.await_while_alive(node, response).await
+        self.await_unless_unreachable(node, response).await
     }
 
     /// Returns the extents of a stream's lanes in shards that `node` leads. The node confirms its leadership after
     /// receiving the call, so the extents are up to date.
-    pub async fn confirmed_extents(
+    pub async fn leader_confirmed_extents(
         self,
         node: NodeId,
         stream: StreamId,
@@ -243,7 +256,7 @@ impl Peers<'_> {
         let request = v1::ReadLatestRequest { call: self.call_header(node), stream_id: stream.0, shards };
         let mut client = self.client(node)?;
         let response = with_timeout(async { Ok(client.read_latest(request).await?.into_inner()) });
-        self.await_while_alive(node, response).await
+        self.await_unless_unreachable(node, response).await
     }
 
     /// Fetches an origin's lane end offsets from a node in another region. Returns `None` if that node runs release
@@ -264,7 +277,7 @@ impl Peers<'_> {
     }
 
     /// Returns the final extents of a moving home's lanes, in the shards that `node` leads.
-    pub async fn fenced_ends(
+    pub async fn final_extents_of_old_home(
         self,
         node: NodeId,
         stream: StreamId,
@@ -277,7 +290,7 @@ impl Peers<'_> {
     }
 
     /// Opens a call that forwards batches to `node`, a node of their streams' home region.
-    pub async fn publish_at_home(
+    pub async fn open_home_publish_call(
         self,
         node: NodeId,
     ) -> Result<
@@ -294,16 +307,21 @@ impl Peers<'_> {
     }
 
     /// Returns the digest of a lane range.
-    pub async fn digest(self, node: NodeId, range: LaneRange) -> Result<v1::DigestLaneResponse, PeerError> {
+    pub async fn fetch_digest(
+        self,
+        node: NodeId,
+        range: LaneRange,
+    ) -> Result<v1::DigestLaneResponse, PeerError> {
         let request = v1::ReadDigestRequest {
             call: self.call_header(node),
             lane: Some(range.lane.into()),
-            start: range.start.0,
-            end: range.end.0,
+            start: range.start_offset.0,
+            end: range.end_offset.0,
         };
         let mut client = self.client(node)?;
         // No timeout, because the whole range is read from disk.
-        self.await_while_alive(node, async { Ok(client.read_digest(request).await?.into_inner()) }).await
+        self.await_unless_unreachable(node, async { Ok(client.read_digest(request).await?.into_inner()) })
+            .await
     }
 
     /// Returns the digests of `ranges`, in the same order.
@@ -336,23 +354,24 @@ impl Peers<'_> {
     ) -> Result<Option<Vec<Outcome>>, PeerError> {
         let encode_range = |range: &LaneRange| v1::LaneRange {
             lane: Some(range.lane.into()),
-            start: range.start.0,
-            end: range.end.0,
-            of_batches: range.batches_only,
+            start: range.start_offset.0,
+            end: range.end_offset.0,
+            of_batches: range.hashes_batches_only,
         };
         let request = v1::ReadDigestsRequest {
             call: self.call_header(node),
             ranges: ranges.iter().map(encode_range).collect(),
         };
         let mut client = self.client(node)?;
-        self.await_while_alive(node, async {
+        self.await_unless_unreachable(node, async {
             let mut responses = match client.read_digests(request).await {
                 Err(status) if status.code() == Code::Unimplemented => return Ok(None),
                 responses => responses?.into_inner(),
             };
             let mut outcomes = vec![None; ranges.len()];
             while let Some(response) = responses.message().await? {
-                progress.set_progress(part, DigestTotals { events: response.events, bytes: response.bytes });
+                progress
+                    .set_progress(part, DigestTotals { event_count: response.events, bytes: response.bytes });
                 for digest in response.digests {
                     if let Some(outcome) = outcomes.get_mut(digest.range as usize) {
                         *outcome = digest.outcome;
@@ -375,9 +394,9 @@ impl Peers<'_> {
         let mut outcomes = Vec::with_capacity(ranges.len());
         let mut digested_totals = DigestTotals::default();
         for range in ranges {
-            outcomes.push(match progress.keep_alive_during(self.digest(node, *range)).await {
+            outcomes.push(match progress.report_progress_during(self.fetch_digest(node, *range)).await {
                 Ok(digest) => {
-                    digested_totals.events += digest.events;
+                    digested_totals.event_count += digest.events;
                     digested_totals.bytes += digest.bytes;
                     Outcome::Digest(digest)
                 }
@@ -401,7 +420,7 @@ impl Peers<'_> {
         let request = v1::ReadAtRiskRequest { call: self.call_header(node), shards };
         let mut client = self.client(node)?;
         let response = with_timeout(async { Ok(client.read_at_risk(request).await?.into_inner()) });
-        self.await_while_alive(node, response).await
+        self.await_unless_unreachable(node, response).await
     }
 
     /// Returns a node's status report, or `None` if it runs release 0.1.0, which lacks the call.
@@ -414,7 +433,7 @@ impl Peers<'_> {
                 response => Ok(Some(response?.into_inner())),
             }
         });
-        self.await_while_alive(node, response).await
+        self.await_unless_unreachable(node, response).await
     }
 
     /// Returns the clients of a stream that `node` has observed.
@@ -426,11 +445,11 @@ impl Peers<'_> {
         let request = v1::ReadClientsRequest { call: self.call_header(node), stream_id: stream.0 };
         let mut client = self.client(node)?;
         let response = with_timeout(async { Ok(client.read_clients(request).await?.into_inner().clients) });
-        self.await_while_alive(node, response).await
+        self.await_unless_unreachable(node, response).await
     }
 
     /// Returns the ends of a node's logs, and of the lanes that would be lost with the region `lanes_of`.
-    pub async fn log_ends(
+    pub async fn log_end_positions(
         self,
         node: NodeId,
         lanes_of: Option<RegionId>,
@@ -438,11 +457,12 @@ impl Peers<'_> {
         let lanes_of_region = lanes_of.map(|region| region.0.into());
         let request = v1::ReadLogEndsRequest { call: self.call_header(node), lanes_of_region };
         let mut client = self.client(node)?;
-        self.await_while_alive(node, async { Ok(client.read_log_ends(request).await?.into_inner()) }).await
+        self.await_unless_unreachable(node, async { Ok(client.read_log_ends(request).await?.into_inner()) })
+            .await
     }
 
     /// Starts watching `node` for new events of a stream. `notify` is signalled on each update.
-    pub fn watch(self, node: NodeId, stream: StreamId, notify: Arc<Notify>) -> PeerWatch {
+    pub fn watch_lanes(self, node: NodeId, stream: StreamId, notify: Arc<Notify>) -> PeerLaneWatch {
         let (requests, request_rx) = mpsc::unbounded_channel();
         let pending_updates = Arc::new(Mutex::new(LaneUpdates::default()));
         let first_request = v1::WatchLanesRequest {
@@ -460,7 +480,7 @@ impl Peers<'_> {
             task_inbox.lock().is_disconnected = true;
             notify.notify_one();
         });
-        PeerWatch { requests, inbox: pending_updates, task: task.abort_handle() }
+        PeerLaneWatch { requests, pending_updates, task: task.abort_handle() }
     }
 
     /// Reads updates as they arrive: a slow subscription must not block the connection for others.
@@ -474,8 +494,8 @@ impl Peers<'_> {
         let mut client = self.client(node)?;
         let pending_call = client.watch_lanes(UnboundedReceiverStream::new(requests));
         let response = with_timeout(async { Ok(pending_call.await?.into_inner()) });
-        let mut responses = self.await_while_alive(node, response).await?;
-        self.await_while_alive(node, async {
+        let mut responses = self.await_unless_unreachable(node, response).await?;
+        self.await_unless_unreachable(node, async {
             while let Some(response) = responses.next().await {
                 pending_updates.lock().merge(&response?)?;
                 notify.notify_one();
@@ -527,13 +547,13 @@ impl LaneUpdates {
 }
 
 /// A lane watch on another node. Dropping it cancels the watch.
-pub struct PeerWatch {
+pub struct PeerLaneWatch {
     requests: mpsc::UnboundedSender<v1::WatchLanesRequest>,
-    inbox: Arc<Mutex<LaneUpdates>>,
+    pending_updates: Arc<Mutex<LaneUpdates>>,
     task: AbortHandle,
 }
 
-impl PeerWatch {
+impl PeerLaneWatch {
     pub fn add_shard(&self, shard: ShardId) {
         let shards_to_watch = vec![shard.into()];
         // A lost connection is reported through `is_disconnected`.
@@ -551,13 +571,13 @@ impl PeerWatch {
 
     /// Takes the updates since the last call.
     pub fn take_updates(&self) -> LaneUpdates {
-        let mut pending_updates = self.inbox.lock();
+        let mut pending_updates = self.pending_updates.lock();
         let is_disconnected = pending_updates.is_disconnected;
         std::mem::replace(&mut *pending_updates, LaneUpdates { is_disconnected, ..LaneUpdates::default() })
     }
 }
 
-impl Drop for PeerWatch {
+impl Drop for PeerLaneWatch {
     fn drop(&mut self) {
         self.task.abort();
     }

@@ -18,7 +18,7 @@ pub enum ReadSource {
 
 /// Chooses the replica to read a shard from. Prefers this node, then the leader (which has all the data), then the
 /// current source, then any other replica.
-pub fn choose_source(
+pub fn choose_read_source(
     current_source: ReadSource,
     replicas: &ReadableReplicas,
     excluded_nodes: &BTreeSet<NodeId>,

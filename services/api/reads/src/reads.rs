@@ -1,4 +1,4 @@
-//! Defines [`Reads`], the state of the read service. Its methods are in the other modules of this crate.
+//! Defines [`ReadRouter`], the state of the read service. Its methods are in the other modules of this crate.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -11,68 +11,68 @@ use crate::erased_arc::ErasedArc;
 use crate::origin_ends_cache::OriginEndsCache;
 use crate::overview_state::OverviewState;
 use crate::shard_ages::FrameAgesByShard;
-use crate::skipped_history::SkippedHistory;
+use crate::skipped_history::NeverMirroredOffsetsCache;
 use crate::unreachable_nodes::UnreachableNodes;
 
 /// Memory for the lanes whose digests are being computed, shared by all calls. It is a little more than one full-size
 /// digest pass needs.
-const DIGEST_LANE_BUDGET_BYTES: u64 = 32 << 20;
+const DIGEST_STATE_MEMORY_LIMIT_BYTES: u64 = 32 << 20;
 /// The total memory for computing lane digests, including the buffer for reading frames.
-pub const DIGEST_MEMORY_BYTES: u64 = DIGEST_LANE_BUDGET_BYTES + MAX_MESSAGE_BYTES as u64;
+pub const TOTAL_DIGEST_MEMORY_BYTES: u64 = DIGEST_STATE_MEMORY_LIMIT_BYTES + MAX_MESSAGE_BYTES as u64;
 
 struct Inner {
     node: NodeContext,
-    drops_oldest_when_full: bool,
-    digest_budget: Arc<ByteBudget>,
+    drops_oldest_events_when_full: bool,
+    digest_memory_budget: Arc<ByteBudget>,
     unreachable_nodes: UnreachableNodes,
-    origin_ends: OriginEndsCache,
-    shard_ages: FrameAgesByShard,
-    skipped_history: SkippedHistory,
+    origin_ends_cache: OriginEndsCache,
+    frame_ages_by_shard: FrameAgesByShard,
+    never_mirrored_offsets_cache: NeverMirroredOffsetsCache,
     overview_state: OverviewState,
 }
 
 /// Reads lanes from any node of this region, or from other regions. Cheap to clone.
 #[derive(Clone)]
-pub struct Reads(ErasedArc<Inner>);
+pub struct ReadRouter(ErasedArc<Inner>);
 
-impl Reads {
-    /// Creates the read service. `drops_oldest_when_full` says whether a full disk deletes old events before their
+impl ReadRouter {
+    /// Creates the read service. `drops_oldest_events_when_full` says whether a full disk deletes old events before their
     /// retention ends.
-    pub fn new(node: NodeContext, drops_oldest_when_full: bool) -> Self {
+    pub fn new(node: NodeContext, drops_oldest_events_when_full: bool) -> Self {
         Self(ErasedArc::new(Inner {
             node,
-            drops_oldest_when_full,
-            digest_budget: ByteBudget::new(DIGEST_LANE_BUDGET_BYTES),
+            drops_oldest_events_when_full,
+            digest_memory_budget: ByteBudget::new(DIGEST_STATE_MEMORY_LIMIT_BYTES),
             unreachable_nodes: UnreachableNodes::default(),
-            origin_ends: OriginEndsCache::default(),
-            shard_ages: FrameAgesByShard::default(),
-            skipped_history: SkippedHistory::default(),
+            origin_ends_cache: OriginEndsCache::default(),
+            frame_ages_by_shard: FrameAgesByShard::default(),
+            never_mirrored_offsets_cache: NeverMirroredOffsetsCache::default(),
             overview_state: OverviewState::default(),
         }))
     }
 
-    pub fn drops_oldest_events(&self) -> bool {
-        self.0.drops_oldest_when_full
+    pub fn drops_oldest_events_when_full(&self) -> bool {
+        self.0.drops_oldest_events_when_full
     }
 
-    pub fn digest_budget(&self) -> &Arc<ByteBudget> {
-        &self.0.digest_budget
+    pub fn digest_memory_budget(&self) -> &Arc<ByteBudget> {
+        &self.0.digest_memory_budget
     }
 
     pub fn unreachable_nodes(&self) -> &UnreachableNodes {
         &self.0.unreachable_nodes
     }
 
-    pub fn origin_ends(&self) -> &OriginEndsCache {
-        &self.0.origin_ends
+    pub fn origin_ends_cache(&self) -> &OriginEndsCache {
+        &self.0.origin_ends_cache
     }
 
-    pub fn shard_ages(&self) -> &FrameAgesByShard {
-        &self.0.shard_ages
+    pub fn frame_ages_by_shard(&self) -> &FrameAgesByShard {
+        &self.0.frame_ages_by_shard
     }
 
-    pub(crate) fn skipped_history(&self) -> &SkippedHistory {
-        &self.0.skipped_history
+    pub(crate) fn never_mirrored_offsets_cache(&self) -> &NeverMirroredOffsetsCache {
+        &self.0.never_mirrored_offsets_cache
     }
 
     pub fn overview_state(&self) -> &OverviewState {
@@ -80,7 +80,7 @@ impl Reads {
     }
 }
 
-impl Deref for Reads {
+impl Deref for ReadRouter {
     type Target = NodeContext;
 
     fn deref(&self) -> &NodeContext {

@@ -8,13 +8,13 @@ use futures::future::join_all;
 use meridian_region::Gap;
 use meridian_types::{Cursor, Lane, NodeId, Offset, RegionName, ShardId, StreamId, Timestamp};
 
-use crate::extents::{Extent, extents_from_wire};
-use crate::reads::Reads;
+use crate::extents::{StoredLaneExtent, extents_from_wire};
+use crate::reads::ReadRouter;
 use meridian_region::GapStatus;
 
 /// The offset range of a lane that a node of another region stores.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RemoteRange {
+pub struct RemoteOffsetRange {
     pub region: RegionName,
     pub node: NodeId,
     pub start_offset: Offset,
@@ -22,22 +22,22 @@ pub struct RemoteRange {
 }
 
 /// For each lane, the offset ranges that must be read from other regions.
-pub type RemoteRanges = BTreeMap<Lane, Vec<RemoteRange>>;
+pub type RemoteOffsetRanges = BTreeMap<Lane, Vec<RemoteOffsetRange>>;
 
 /// The older events that this region is missing: events that it should have, but that precede the first local offset of
 /// their lane.
 #[derive(Debug, Default)]
-pub struct MissingHistory {
+pub struct MissingOlderEvents {
     /// The gaps in this region's copy of the stream, sorted by lane and offset.
     gaps: Vec<Gap>,
     /// The first offset of each lane in any other region.
     remote_start_offsets: BTreeMap<Lane, Offset>,
     /// Events received before this time do not count as missing.
-    earliest_receive_time: Timestamp,
+    retention_cutoff_time: Timestamp,
     trim_cursor: Option<Cursor>,
 }
 
-impl MissingHistory {
+impl MissingOlderEvents {
     /// Returns the offset at which a reader starts, given the lane's first local offset `start`. The result can be
     /// lower than `start`: events before `start` are fetched from other regions, or reported as gaps if no region has
     /// them.
@@ -48,45 +48,45 @@ impl MissingHistory {
             .gaps
             .iter()
             .rev()
-            .filter(|gap| gap.lane == lane && gap.newest_received_at >= self.earliest_receive_time)
+            .filter(|gap| gap.lane == lane && gap.newest_event_received_at >= self.retention_cutoff_time)
         {
-            // Ignore a gap that begins before the time `earliest_receive_time` if another region stores the last events
-            // of the gap. That region knows the exact offset at which the events from `earliest_receive_time` onwards
+            // Ignore a gap that begins before the time `retention_cutoff_time` if another region stores the last events
+            // of the gap. That region knows the exact offset at which the events from `retention_cutoff_time` onwards
             // start.
-            let is_stored_remotely = gap.earliest_received_at() < self.earliest_receive_time
+            let is_stored_remotely = gap.earliest_event_received_at() < self.retention_cutoff_time
                 && remote_start_offset.is_some_and(|first| first < gap.end_offset);
             if gap.end_offset >= offset && !is_stored_remotely {
                 offset = offset.min(gap.start_offset);
             }
         }
         let offset = remote_start_offset.map_or(offset, |first| offset.min(first));
-        offset.max(trim_offset(self.trim_cursor.as_ref(), lane)).min(start)
+        offset.max(trimmed_before_offset(self.trim_cursor.as_ref(), lane)).min(start)
     }
 
     /// Returns the lane's first offset that can be read in this region or another. `start` is the first offset that
     /// this region has.
     pub fn first_available_offset(&self, lane: Lane, start: Offset) -> Offset {
         let remote_start = self.remote_start_offsets.get(&lane).copied().unwrap_or(start);
-        remote_start.max(trim_offset(self.trim_cursor.as_ref(), lane)).min(start)
+        remote_start.max(trimmed_before_offset(self.trim_cursor.as_ref(), lane)).min(start)
     }
 }
 
-impl Reads {
+impl ReadRouter {
     /// Returns whether a node is in another region.
-    pub fn is_remote_node(&self, node: NodeId) -> bool {
-        let local_region = self.host().local_origin().region;
+    pub fn is_node_in_other_region(&self, node: NodeId) -> bool {
+        let local_region = self.shard_host().local_origin().region;
         self.catalog().state().node(node).is_some_and(|row| row.region != local_region)
     }
 
     /// Asks the reachable nodes of other regions which ranges of `stream` they store in `shards`. If `since` is set,
     /// the ranges start at that time.
-    pub async fn remote_ranges(
+    pub async fn remote_offset_ranges(
         &self,
         stream: StreamId,
         shards: &BTreeSet<ShardId>,
         since: Option<Timestamp>,
-    ) -> RemoteRanges {
-        let (state, local_region) = (self.catalog().state(), self.host().local_origin().region);
+    ) -> RemoteOffsetRanges {
+        let (state, local_region) = (self.catalog().state(), self.shard_host().local_origin().region);
         let shards: Vec<ShardId> = shards.iter().copied().collect();
         let remote_nodes = state
             .nodes()
@@ -95,7 +95,7 @@ impl Reads {
             let (region, shards) = (state.region(node.region)?.name.clone(), &shards);
             Some(async move {
                 let response =
-                    self.peers().extents(node.id, stream, shards, since.map(|since| since.0)).await;
+                    self.peers().lane_extents(node.id, stream, shards, since.map(|since| since.0)).await;
                 let extents = response
                     .map_err(|_| ())
                     .and_then(|response| extents_from_wire(&response).map_err(|_| ()));
@@ -105,13 +105,13 @@ impl Reads {
                 (region, node.id, extents.unwrap_or_default())
             })
         });
-        let mut ranges = RemoteRanges::new();
+        let mut ranges = RemoteOffsetRanges::new();
         for (region, node, extents) in join_all(requests).await {
-            for Extent { lane, start_offset, end_offset, offset_at_time, .. } in extents {
+            for StoredLaneExtent { lane, start_offset, end_offset, offset_at_time, .. } in extents {
                 let start_offset =
                     if since.is_some() { start_offset.max(offset_at_time) } else { start_offset };
                 if start_offset < end_offset {
-                    let range = RemoteRange { region: region.clone(), node, start_offset, end_offset };
+                    let range = RemoteOffsetRange { region: region.clone(), node, start_offset, end_offset };
                     ranges.entry(lane).or_default().push(range);
                 }
             }
@@ -121,36 +121,43 @@ impl Reads {
 
     /// Returns the events of `stream` that this region lacks. A reader that starts at the beginning of the stream, or
     /// at `since`, must either receive those events or be told that it missed them.
-    pub async fn missing_history(&self, stream: StreamId, since: Option<Timestamp>) -> MissingHistory {
-        let (state, gaps) = (self.catalog().state(), self.missed_gaps(stream));
-        let may_lack_events = self.drops_oldest_events() || !gaps.is_empty();
+    pub async fn missing_older_events(
+        &self,
+        stream: StreamId,
+        since: Option<Timestamp>,
+    ) -> MissingOlderEvents {
+        let (state, gaps) = (self.catalog().state(), self.gaps_within_retention(stream));
+        let may_lack_events = self.drops_oldest_events_when_full() || !gaps.is_empty();
         let Some(row) = state.stream(stream).filter(|_| may_lack_events) else {
-            return MissingHistory::default();
+            return MissingOlderEvents::default();
         };
-        let retention = state.retention_policy(stream, self.host().local_origin().region);
-        let since = self.retained_since(stream).max(since);
+        let retention = state.retention_policy(stream, self.shard_host().local_origin().region);
+        let since = self.retention_cutoff_time(stream).max(since);
         let ranges_by_lane = match retention.max_bytes_per_lane {
             // If retention has a size limit, do not ask other regions, because only this region knows how much of a
             // lane it would retain.
-            Some(_) => RemoteRanges::new(),
-            None => self.remote_ranges(stream, &self.shards_of_stream(row), since).await,
+            Some(_) => RemoteOffsetRanges::new(),
+            None => self.remote_offset_ranges(stream, &self.shards_of_stream(row), since).await,
         };
-        let lane_start = |(lane, ranges): (Lane, Vec<RemoteRange>)| {
+        let lane_start = |(lane, ranges): (Lane, Vec<RemoteOffsetRange>)| {
             Some((lane, ranges.iter().map(|range| range.start_offset).min()?))
         };
         let remote_start_offsets = ranges_by_lane.into_iter().filter_map(lane_start).collect();
-        MissingHistory {
+        MissingOlderEvents {
             gaps,
             remote_start_offsets,
-            earliest_receive_time: since.unwrap_or_default(),
+            retention_cutoff_time: since.unwrap_or_default(),
             trim_cursor: retention.trim_cursor,
         }
     }
 
     /// Returns the time from which this region should retain a stream's events, or `None` if it has no age limit.
-    pub fn retained_since(&self, stream: StreamId) -> Option<Timestamp> {
-        let max_age =
-            self.catalog().state().retention_policy(stream, self.host().local_origin().region).max_age?;
+    pub fn retention_cutoff_time(&self, stream: StreamId) -> Option<Timestamp> {
+        let max_age = self
+            .catalog()
+            .state()
+            .retention_policy(stream, self.shard_host().local_origin().region)
+            .max_age?;
         Some(Timestamp(
             self.clock().now().0.saturating_sub(u64::try_from(max_age.as_millis()).unwrap_or(u64::MAX)),
         ))
@@ -159,31 +166,32 @@ impl Reads {
     /// The first offset of a lane that was not trimmed.
     pub fn first_untrimmed_offset(&self, lane: Lane) -> Offset {
         let retention =
-            self.catalog().state().retention_policy(lane.stream, self.host().local_origin().region);
-        trim_offset(retention.trim_cursor.as_ref(), lane)
+            self.catalog().state().retention_policy(lane.stream, self.shard_host().local_origin().region);
+        trimmed_before_offset(retention.trim_cursor.as_ref(), lane)
     }
 
-    /// Returns the gaps whose status is not `Obsolete`, each with its status.
+    /// Returns the gaps whose status is not `NoLongerRelevant`, each with its status.
     pub fn active_gaps(&self) -> Vec<(Gap, GapStatus)> {
         let (state, local_region, now) =
-            (self.catalog().state(), self.host().local_origin().region, self.clock().now());
+            (self.catalog().state(), self.shard_host().local_origin().region, self.clock().now());
         let with_status = |gap: Gap| {
             let status = GapStatus::evaluate(&gap, &state, local_region, now);
             (gap, status)
         };
         let gaps = self.region().gaps().all_gaps().into_iter().map(with_status);
-        gaps.filter(|(_, status)| *status != GapStatus::Obsolete).collect()
+        gaps.filter(|(_, status)| *status != GapStatus::NoLongerRelevant).collect()
     }
 
     /// Returns a stream's gaps, except those whose events this region would have deleted by now anyway.
-    pub fn missed_gaps(&self, stream: StreamId) -> Vec<Gap> {
-        let is_missed =
-            |(gap, status): &(Gap, GapStatus)| gap.lane.stream == stream && *status == GapStatus::Missed;
+    pub fn gaps_within_retention(&self, stream: StreamId) -> Vec<Gap> {
+        let is_missed = |(gap, status): &(Gap, GapStatus)| {
+            gap.lane.stream == stream && *status == GapStatus::WithinRetention
+        };
         self.active_gaps().into_iter().filter(is_missed).map(|(gap, _)| gap).collect()
     }
 }
 
-fn trim_offset(trim_cursor: Option<&Cursor>, lane: Lane) -> Offset {
+fn trimmed_before_offset(trim_cursor: Option<&Cursor>, lane: Lane) -> Offset {
     trim_cursor.map_or(Offset::ZERO, |cursor| cursor.next(lane.origin, lane.partition))
 }
 
@@ -203,18 +211,18 @@ mod tests {
             start_offset: Offset(first),
             end_offset: Offset(next),
             skipped_at: Timestamp(500),
-            newest_received_at: Timestamp(next - 1),
+            newest_event_received_at: Timestamp(next - 1),
             unreachable_regions: Vec::new(),
-            cause: GapCause::DroppedEarly { period_start: Timestamp(first) },
+            cause: GapCause::DroppedBeforeExpiry { earliest_received_at: Timestamp(first) },
         };
         let find_reader_start = |start, since, remote_start_offsets: Option<u64>| {
             let gaps = vec![build_dropped_gap(0, 10), build_dropped_gap(20, 30), build_dropped_gap(30, 40)];
             let remote_start_offsets =
                 remote_start_offsets.map(|first| (lane, Offset(first))).into_iter().collect();
-            MissingHistory {
+            MissingOlderEvents {
                 gaps,
                 remote_start_offsets,
-                earliest_receive_time: Timestamp(since),
+                retention_cutoff_time: Timestamp(since),
                 trim_cursor: None,
             }
             .reader_start_offset(lane, Offset(start))
@@ -234,10 +242,10 @@ mod tests {
         );
         let mut trim_cursor = Cursor::start(lane.stream);
         trim_cursor.set(lane.origin, lane.partition, Offset(33));
-        let history = MissingHistory {
+        let history = MissingOlderEvents {
             gaps: vec![build_dropped_gap(30, 40)],
             trim_cursor: Some(trim_cursor),
-            ..MissingHistory::default()
+            ..MissingOlderEvents::default()
         };
         assert_eq!(history.reader_start_offset(lane, Offset(40)), Offset(33));
     }

@@ -8,41 +8,48 @@ use meridian_types::{RegionId, RegionName, ShardId, ShardNo, ShardRange, StreamI
 use meridian_wire::{ALLOWED_REGIONS_DETAIL_KEY, ApiError, Reason};
 
 use crate::context::NodeContext;
-use crate::extents::Extent;
-use crate::reads::Reads;
+use crate::extents::StoredLaneExtent;
+use crate::reads::ReadRouter;
 
 /// Returns the first shard of a stream's or tenant's range. All shards of a range are stored in the same regions.
-pub fn first_shard(shards: Option<ShardRange>) -> ShardNo {
+pub fn first_shard_in_range(shards: Option<ShardRange>) -> ShardNo {
     ShardNo(shards.map_or(0, |shards| shards.first))
 }
 
 /// Whether `region` may store the stream's events.
 pub fn stores_stream(catalog: &Catalog, region: RegionId, stream: &StreamRow) -> bool {
-    catalog.may_store(region, first_shard(stream.shards))
+    catalog.may_store_shard(region, first_shard_in_range(stream.shard_set_shards))
 }
 
 /// Whether `region` may store the state of a tenant's groups, queues and transactions.
 pub fn stores_tenant(catalog: &Catalog, region: RegionId, tenant: TenantId) -> bool {
-    catalog.may_store(region, first_shard(catalog.tenant(tenant).and_then(|row| row.shards)))
+    catalog.may_store_shard(
+        region,
+        first_shard_in_range(catalog.tenant(tenant).and_then(|row| row.shard_set_shards)),
+    )
 }
 
 /// Whether a node of `region` may be sent a stream's events or offsets. A stream that the catalog does not know may be
 /// restricted, unless the cluster has no shard sets.
-pub fn may_send_stream(catalog: &Catalog, region: RegionId, stream: StreamId) -> bool {
-    match catalog.stream(stream).or_else(|| catalog.deletion(stream).map(|row| &row.stream)) {
+pub fn may_send_stream_to_region(catalog: &Catalog, region: RegionId, stream: StreamId) -> bool {
+    match catalog.stream(stream).or_else(|| catalog.stream_deletion(stream).map(|row| &row.stream)) {
         Some(row) => stores_stream(catalog, region, row),
         None => catalog.shard_sets().next().is_none(),
     }
 }
 
 /// Returns the lanes of a stream on this node's disk, whether or not this region may store them.
-pub async fn extents_on_this_node(reads: &Reads, stream: &StreamRow) -> Result<Vec<Extent>, ApiError> {
+pub async fn extents_on_this_node(
+    reads: &ReadRouter,
+    stream: &StreamRow,
+) -> Result<Vec<StoredLaneExtent>, ApiError> {
     let (catalog, mut shards) = (reads.catalog().state(), Vec::new());
     for origin in catalog.origins_of(stream) {
-        let numbers = catalog.shard_range(origin, stream.shards).into_iter().flat_map(ShardRange::iter);
+        let numbers =
+            catalog.shard_range(origin, stream.shard_set_shards).into_iter().flat_map(ShardRange::iter);
         shards.extend(numbers.map(|no| ShardId { origin, no }));
     }
-    reads.local_extents(stream.id, shards, None).await
+    reads.local_lane_extents(stream.id, shards, None).await
 }
 
 fn not_stored_error(subject: &str, region: &RegionName, allowed: &[RegionName]) -> ApiError {
@@ -60,11 +67,11 @@ impl NodeContext {
     /// # Errors
     /// PLACEMENT_REFUSED, with the detail `allowed_regions`.
     pub fn check_stores_stream(&self, stream: &StreamRow) -> Result<(), ApiError> {
-        if stream.shards.is_none() {
+        if stream.shard_set_shards.is_none() {
             return Ok(());
         }
         let catalog = self.catalog().state();
-        if stores_stream(&catalog, self.host().local_origin().region, stream) {
+        if stores_stream(&catalog, self.shard_host().local_origin().region, stream) {
             return Ok(());
         }
         let subject = format!("stream {}", stream.name);
@@ -77,7 +84,7 @@ impl NodeContext {
     /// PLACEMENT_REFUSED, with the detail `allowed_regions`.
     pub fn check_stores_tenant(&self, tenant: TenantId) -> Result<(), ApiError> {
         let catalog = self.catalog().state();
-        let is_stored = stores_tenant(&catalog, self.host().local_origin().region, tenant);
+        let is_stored = stores_tenant(&catalog, self.shard_host().local_origin().region, tenant);
         let Some(row) = catalog.tenant(tenant).filter(|_| !is_stored) else { return Ok(()) };
         let allowed = catalog.tenant_regions(tenant).unwrap_or_default();
         Err(not_stored_error(&format!("tenant {}", row.name), &self.local_node().region, &allowed))

@@ -6,15 +6,15 @@ use meridian_types::{Lane, Offset};
 use meridian_wire::{ApiError, Reason};
 
 use crate::lane_read::LaneBatch;
-use crate::reads::Reads;
+use crate::reads::ReadRouter;
 
 /// Reads batches of a lane, up to `limit_bytes` but at least one batch. Also returns the lane's end on the serving
 /// node.
 ///
 /// # Errors
 /// NOT_READY, SHARD_UNREACHABLE, DAMAGED.
-pub async fn read_in_region(
-    reads: &Reads,
+pub async fn read_lane_in_region(
+    reads: &ReadRouter,
     lane: Lane,
     from: Offset,
     limit_bytes: usize,
@@ -31,6 +31,6 @@ pub async fn read_in_region(
         let remote_read = reads.peers().read_lane(node, lane, from, limit_bytes as u64).await?;
         Ok((remote_read, BTreeSet::new()))
     };
-    let remote_read = reads.gather_all([shard], read_locally, read_remotely).await?;
+    let remote_read = reads.gather_from_all_shards([shard], read_locally, read_remotely).await?;
     remote_read.into_iter().next().ok_or_else(|| reads.shard_unreachable_error(shard))
 }

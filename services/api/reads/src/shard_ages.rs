@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use meridian_mirror::FrameAges;
+use meridian_mirror::FrameAgeEstimator;
 use meridian_shard::ShardHandle;
 use meridian_types::{Clock as _, ShardId, SteadyClock, Timestamp};
 use parking_lot::Mutex;
@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 #[derive(Debug, Default)]
 pub struct FrameAgesByShard {
     clock: SteadyClock,
-    frame_ages: Mutex<BTreeMap<ShardId, FrameAges>>,
+    frame_ages: Mutex<BTreeMap<ShardId, FrameAgeEstimator>>,
 }
 
 impl FrameAgesByShard {
@@ -21,12 +21,12 @@ impl FrameAgesByShard {
         let progress = shard.progress();
         let mut frame_ages = self.frame_ages.lock();
         if progress.is_caught_up || frame_ages.contains_key(&shard.id) {
-            frame_ages.entry(shard.id).or_default().record_log_end(progress.applied, self.clock.now());
+            frame_ages.entry(shard.id).or_default().record_log_end(progress.applied_seq, self.clock.now());
         }
     }
 
     /// Returns the recorded frame ages of a shard.
-    pub fn get(&self, shard: ShardId) -> FrameAges {
+    pub fn get(&self, shard: ShardId) -> FrameAgeEstimator {
         self.frame_ages.lock().get(&shard).cloned().unwrap_or_default()
     }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use meridian_metadata::catalog::Catalog;
-use meridian_shard::{ReadError, Reader, ShardHandle, ShardTotals, first_offset_after};
+use meridian_shard::{LogReader, ReadError, ShardHandle, ShardTotals, first_offset_after_time};
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Lane, Offset, Seq, ShardId, TenantId, Timestamp};
 use parking_lot::Mutex;
@@ -28,35 +28,35 @@ pub fn uncovered_ranges(mut copies: Vec<Range<u64>>) -> Vec<Range<u64>> {
 }
 
 /// Another region's copy of a shard.
-pub(crate) struct ShardCopy {
+pub(crate) struct ShardMirror {
     /// The time before which the region skips events. `None` if it copies all.
-    pub history_start: Option<Timestamp>,
+    pub history_start_time: Option<Timestamp>,
     pub durable_seq: Seq,
 }
 
 /// The events that a shard received in some periods.
 #[derive(Default)]
-struct SkippedOffsets {
+struct NeverMirroredOffsets {
     periods_ms: Vec<Range<u64>>,
-    lanes: Vec<(Lane, Range<Offset>)>,
+    lane_ranges: Vec<(Lane, Range<Offset>)>,
 }
 
 /// Caches the skipped offsets of each shard, because finding them takes a search of each lane.
 #[derive(Default)]
-pub(crate) struct SkippedHistory(Mutex<BTreeMap<ShardId, SkippedOffsets>>);
+pub(crate) struct NeverMirroredOffsetsCache(Mutex<BTreeMap<ShardId, NeverMirroredOffsets>>);
 
-impl SkippedHistory {
+impl NeverMirroredOffsetsCache {
     /// Returns the retained events of `shard` that precede the highest durable seq of `copies`, but are in none of them.
     /// The bytes are estimated from each lane's mean event size. Blocks.
-    pub fn count(
+    pub fn never_mirrored_totals(
         &self,
-        reader: &Reader,
+        reader: &LogReader,
         catalog: &Catalog,
         shard: &ShardHandle,
-        copies: &[ShardCopy],
+        copies: &[ShardMirror],
     ) -> Result<ShardTotals, ReadError> {
         let mut totals = ShardTotals::default();
-        let periods_ms = skipped_periods(reader, shard, copies)?;
+        let periods_ms = never_mirrored_periods(reader, shard, copies)?;
         let mut cache = self.0.lock();
         if periods_ms.is_empty() {
             cache.remove(&shard.id);
@@ -64,49 +64,55 @@ impl SkippedHistory {
         }
         let skipped = cache.entry(shard.id).or_default();
         if skipped.periods_ms != periods_ms {
-            *skipped = SkippedOffsets { lanes: find_offsets(reader, shard.id, &periods_ms)?, periods_ms };
+            *skipped = NeverMirroredOffsets {
+                lane_ranges: offset_ranges_in_periods(reader, shard.id, &periods_ms)?,
+                periods_ms,
+            };
         }
         let mut retained = Vec::new();
-        for (lane, offsets) in skipped.lanes.iter().filter(|(lane, _)| !catalog.is_deleted(lane.stream)) {
-            let Some(state) = reader.lane(*lane)?.filter(|state| state.start_offset < offsets.end) else {
+        for (lane, offsets) in
+            skipped.lane_ranges.iter().filter(|(lane, _)| !catalog.is_stream_deleted(lane.stream))
+        {
+            let Some(state) = reader.lane_state(*lane)?.filter(|state| state.start_offset < offsets.end)
+            else {
                 continue;
             };
             let events = offsets.end.0 - offsets.start.max(state.start_offset).0;
-            totals.events += events;
+            totals.event_count += events;
             totals.payload_bytes += events * (state.total_bytes / state.total_events.max(1));
             retained.push((*lane, offsets.clone()));
         }
-        skipped.lanes = retained;
+        skipped.lane_ranges = retained;
         Ok(totals)
     }
 }
 
 /// Returns the periods, in milliseconds since the Unix epoch, whose events none of `copies` has.
-fn skipped_periods(
-    reader: &Reader,
+fn never_mirrored_periods(
+    reader: &LogReader,
     shard: &ShardHandle,
-    copies: &[ShardCopy],
+    copies: &[ShardMirror],
 ) -> Result<Vec<Range<u64>>, ReadError> {
-    if copies.iter().all(|copy| copy.history_start.is_none()) {
+    if copies.iter().all(|copy| copy.history_start_time.is_none()) {
         return Ok(Vec::new());
     }
     let (progress, mut periods) = (shard.progress(), Vec::new());
     for copy in copies.iter().filter(|copy| copy.durable_seq > Seq::ZERO) {
-        let mut last_hlc = progress.hlc;
-        if copy.durable_seq < progress.applied {
+        let mut last_hlc = progress.applied_hlc;
+        if copy.durable_seq < progress.applied_seq {
             last_hlc = reader
-                .frames(shard.id, copy.durable_seq, 1)?
+                .read_applied_frames(shard.id, copy.durable_seq, 1)?
                 .first()
                 .map_or(last_hlc, |frame| frame.header.hlc);
         }
-        periods.push(copy.history_start.map_or(0, |start| start.0)..last_hlc.time().0 + 1);
+        periods.push(copy.history_start_time.map_or(0, |start| start.0)..last_hlc.time().0 + 1);
     }
     Ok(uncovered_ranges(periods))
 }
 
 /// Returns the offsets that the shard's lanes received in `periods_ms`. Every region copies the system tenant's lanes.
-fn find_offsets(
-    reader: &Reader,
+fn offset_ranges_in_periods(
+    reader: &LogReader,
     shard: ShardId,
     periods_ms: &[Range<u64>],
 ) -> Result<Vec<(Lane, Range<Offset>)>, ReadError> {
@@ -116,7 +122,9 @@ fn find_offsets(
     });
     for (lane, state) in lanes {
         let offset_at = |ms: u64| match ms.checked_sub(1) {
-            Some(before) => first_offset_after(reader, lane, &state, state.start_offset, Timestamp(before)),
+            Some(before) => {
+                first_offset_after_time(reader, lane, &state, state.start_offset, Timestamp(before))
+            }
             None => Ok(state.start_offset),
         };
         for period in periods_ms {

@@ -4,15 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
-use meridian_region::Route;
+use meridian_region::LeaderLocation;
 use meridian_storage::StateRow;
 use meridian_types::{NodeId, ShardId, StreamId};
 use meridian_wire::{ApiError, v1};
 
-use crate::gather::{GatherResult, unserved_shards};
+use crate::gather::{ShardQueryResponses, parse_unserved_shards};
 use crate::local_replicas::run_blocking;
 use crate::peers::PeerError;
-use crate::reads::Reads;
+use crate::reads::ReadRouter;
 
 /// How long a read that should be confirmed as current by the shard's leader waits for that leader, before it falls
 /// back to any replica.
@@ -42,7 +42,7 @@ impl StateRowQuery {
 
 pub type RowsByShard = Vec<(ShardId, Vec<StateRow>)>;
 
-impl Reads {
+impl ReadRouter {
     /// Reads rows from the given shards. Shards that no reachable node serves are omitted.
     pub async fn read_rows(
         &self,
@@ -53,33 +53,35 @@ impl Reads {
         let query_remote = |node, shards| self.read_remote_rows(node, shards, query);
         // Use a zero timeout, so as not to wait for shards that no node serves. Most such shards are mirrors of a
         // region that has never connected.
-        let GatherResult { responses, .. } =
+        let ShardQueryResponses { responses, .. } =
             self.gather_from_shards(shards, Duration::ZERO, query_local, query_remote).await?;
         Ok(responses.concat())
     }
 
-    /// Like [`Reads::read_rows`], but asks each shard's leader, so that the rows include every change that this region
+    /// Like [`ReadRouter::read_rows`], but asks each shard's leader, so that the rows include every change that this region
     /// acknowledged before the call.
     ///
     /// A shard without a confirmed leader is read from any replica instead, without that guarantee, so that the call
     /// also works without a majority.
-    pub async fn confirmed_rows(
+    pub async fn read_rows_from_leaders(
         &self,
         mut shards: BTreeSet<ShardId>,
         query: &StateRowQuery,
     ) -> Result<RowsByShard, ApiError> {
-        let (self_id, local_origin) = (self.local_node().node, self.host().local_origin());
+        let (self_id, local_origin) = (self.local_node().node, self.shard_host().local_origin());
         let mut shards_by_leader: BTreeMap<NodeId, Vec<ShardId>> = BTreeMap::new();
         for &shard in shards.iter().filter(|shard| shard.origin == local_origin) {
-            match self.region().route(shard) {
-                Route::Local(_) => shards_by_leader.entry(self_id).or_default().push(shard),
-                Route::Remote(node) => shards_by_leader.entry(node).or_default().push(shard),
-                Route::NoLeader => {}
+            match self.region().leader_location(shard) {
+                LeaderLocation::Local(_) => shards_by_leader.entry(self_id).or_default().push(shard),
+                LeaderLocation::Remote(node) => shards_by_leader.entry(node).or_default().push(shard),
+                LeaderLocation::NoLeader => {}
             }
         }
         let leader_reads = shards_by_leader.into_iter().map(|(leader, led_shards)| async move {
-            let leader_read =
-                tokio::time::timeout(LEADER_READ_TIMEOUT, self.rows_at_leader(leader, led_shards, query));
+            let leader_read = tokio::time::timeout(
+                LEADER_READ_TIMEOUT,
+                self.read_confirmed_rows_from(leader, led_shards, query),
+            );
             leader_read.await.ok().flatten().unwrap_or_default()
         });
         let mut rows = join_all(leader_reads).await.concat();
@@ -92,7 +94,7 @@ impl Reads {
 
     /// Reads state rows from a leader once it has applied all committed changes. Omits the shards whose leadership a
     /// majority does not confirm.
-    async fn rows_at_leader(
+    async fn read_confirmed_rows_from(
         &self,
         leader: NodeId,
         mut shards: Vec<ShardId>,
@@ -101,13 +103,13 @@ impl Reads {
         // Pass a dummy stream id, because only the leadership confirmation is needed.
         let dummy_stream_id = StreamId(0);
         if leader == self.local_node().node {
-            let (_, unconfirmed_shards) =
-                self.local_confirmed_extents(dummy_stream_id, &shards).await.ok()?;
+            let (_, unconfirmed_shards) = self.confirm_local_extents(dummy_stream_id, &shards).await.ok()?;
             shards.retain(|shard| !unconfirmed_shards.contains(shard));
             self.read_local_rows(shards, query.clone()).await.ok()
         } else {
-            let response = self.peers().confirmed_extents(leader, dummy_stream_id, &shards).await.ok()?;
-            let unconfirmed_shards = unserved_shards(&response.not_here);
+            let response =
+                self.peers().leader_confirmed_extents(leader, dummy_stream_id, &shards).await.ok()?;
+            let unconfirmed_shards = parse_unserved_shards(&response.not_here);
             shards.retain(|shard| !unconfirmed_shards.contains(shard));
             Some(self.read_remote_rows(leader, shards, query).await.ok()?.0)
         }
@@ -122,7 +124,7 @@ impl Reads {
     ) -> Result<(RowsByShard, BTreeSet<ShardId>), PeerError> {
         // Send one request per shard, because the rows of several shards may not fit in one response.
         let fetch_shard_rows =
-            |shard| async move { self.peers().read_stored_rows(node, &[shard], query.to_request()).await };
+            |shard| async move { self.peers().read_state_rows(node, &[shard], query.to_request()).await };
         let responses = try_join_all(shards.into_iter().map(fetch_shard_rows)).await?;
         let parse_shard_rows = |rows: v1::KeptRows| {
             let shard = ShardId::try_from(rows.shard.as_ref()?).ok()?;
@@ -130,7 +132,7 @@ impl Reads {
             Some((shard, rows.rows.into_iter().map(to_state_row).collect()))
         };
         let unserved_shard_ids =
-            responses.iter().flat_map(|response| unserved_shards(&response.not_here)).collect();
+            responses.iter().flat_map(|response| parse_unserved_shards(&response.not_here)).collect();
         let rows: RowsByShard =
             responses.into_iter().flat_map(|response| response.shards).filter_map(parse_shard_rows).collect();
         Ok((rows, unserved_shard_ids))
@@ -142,7 +144,7 @@ impl Reads {
         shards: Vec<ShardId>,
         query: StateRowQuery,
     ) -> Result<RowsByShard, ApiError> {
-        let reader = self.host().reader();
+        let reader = self.shard_host().reader();
         run_blocking(move || {
             let read_shard_rows = |shard: ShardId| {
                 let StateRowQuery { key_prefix, after_key, max_rows_per_shard } = &query;

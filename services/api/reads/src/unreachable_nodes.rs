@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// An unreachable node is skipped for this long.
-const UNREACHABLE_SKIP_DURATION: Duration = Duration::from_secs(60);
+const UNREACHABLE_NODE_SKIP_DURATION: Duration = Duration::from_secs(60);
 
 /// Nodes of other regions that failed to respond, with the time of the failure.
 #[derive(Default)]
@@ -20,10 +20,10 @@ impl UnreachableNodes {
         self.0.lock().insert(node, Instant::now());
     }
 
-    /// Whether the node failed to respond within the last `UNREACHABLE_SKIP_DURATION`.
+    /// Whether the node failed to respond within the last `UNREACHABLE_NODE_SKIP_DURATION`.
     pub fn contains(&self, node: NodeId) -> bool {
         let mut nodes = self.0.lock();
-        nodes.retain(|_, failed_at| failed_at.elapsed() < UNREACHABLE_SKIP_DURATION);
+        nodes.retain(|_, failed_at| failed_at.elapsed() < UNREACHABLE_NODE_SKIP_DURATION);
         nodes.contains_key(&node)
     }
 }

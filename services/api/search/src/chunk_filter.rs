@@ -3,7 +3,7 @@
 use std::cell::Cell;
 
 use bytes::Bytes;
-use meridian_enforcement::{Part, Schemas};
+use meridian_enforcement::{EventPart, KnownTenantSchemas};
 use meridian_gateway::subscribe::response_decoder::decode_messages;
 use meridian_schema::framing::{KEY_SCHEMA_ID_HEADER, Payload, VALUE_SCHEMA_ID_HEADER};
 use meridian_schema_store::DEFAULT_CONTEXT;
@@ -11,11 +11,11 @@ use meridian_types::{Cursor, Lane, Offset, StreamId};
 use meridian_wire::v1::subscribe_response::Response;
 use meridian_wire::{ApiError, Reason, v1};
 
-use crate::matcher::Matcher;
-use crate::scan::Step;
+use crate::matcher::EventMatcher;
+use crate::scan::ScanUpdate;
 
 pub(crate) struct FilteredChunk {
-    pub steps: Vec<Step>,
+    pub scan_updates: Vec<ScanUpdate>,
     /// Whether an event has the id of a schema that this node does not know.
     pub has_unknown_schema: bool,
 }
@@ -24,12 +24,12 @@ pub(crate) struct FilteredChunk {
 /// Fails if the chunk is malformed.
 pub(crate) fn filter_chunk(
     chunk: Bytes,
-    matcher: &Matcher,
-    schemas: Schemas<'_>,
+    matcher: &EventMatcher,
+    schemas: KnownTenantSchemas<'_>,
     stream: StreamId,
 ) -> Result<FilteredChunk, ApiError> {
     let decoder = PayloadDecoder { schemas, stream, has_unknown_schema: Cell::new(false) };
-    let mut steps = Vec::new();
+    let mut scan_updates = Vec::new();
     for response in decode_chunk(chunk)? {
         match response {
             Response::Events(mut events) => {
@@ -37,20 +37,21 @@ pub(crate) fn filter_chunk(
                 let next = Offset(events.events.last().map_or(0, |event| event.offset + 1));
                 events.events.retain(|event| matcher.matches(event, |part| decoder.to_json(event, part)));
                 events.credit_bytes = 0;
-                steps.extend([Step::Matches(lane, events), Step::Passed(lane, next)]);
+                scan_updates.extend([ScanUpdate::Matches(lane, events), ScanUpdate::ScannedUpTo(lane, next)]);
             }
             Response::Skipped(skipped) => {
-                steps.push(Step::Passed(parse_lane(skipped.lane.as_ref())?, Offset(skipped.next)));
+                scan_updates
+                    .push(ScanUpdate::ScannedUpTo(parse_lane(skipped.lane.as_ref())?, Offset(skipped.next)));
             }
-            Response::Gap(gap) => steps.push(Step::Gap(parse_lane(gap.lane.as_ref())?, gap)),
+            Response::Gap(gap) => scan_updates.push(ScanUpdate::Gap(parse_lane(gap.lane.as_ref())?, gap)),
             Response::Mark(mark) => {
                 let cursor = parse_cursor(&mark.cursor)?;
-                steps.extend(cursor.lanes().map(|(lane, next)| Step::Passed(lane, next)));
+                scan_updates.extend(cursor.lanes().map(|(lane, next)| ScanUpdate::ScannedUpTo(lane, next)));
             }
             Response::Started(_) | Response::Batch(_) => return Err(invalid_response_error()),
         }
     }
-    Ok(FilteredChunk { steps, has_unknown_schema: decoder.has_unknown_schema.get() })
+    Ok(FilteredChunk { scan_updates, has_unknown_schema: decoder.has_unknown_schema.get() })
 }
 
 /// Returns the position at which a subscription starts, given its first chunk.
@@ -85,27 +86,27 @@ fn invalid_response_error() -> ApiError {
 
 /// Decodes keys and values like `SchemaService.DecodePayloads`, which needs the same permission as a search.
 struct PayloadDecoder<'a> {
-    schemas: Schemas<'a>,
+    schemas: KnownTenantSchemas<'a>,
     stream: StreamId,
     has_unknown_schema: Cell<bool>,
 }
 
 impl PayloadDecoder<'_> {
     /// Returns `None` if the part has no registered schema, or cannot be decoded with it.
-    fn to_json(&self, event: &v1::StoredEvent, part: Part) -> Option<String> {
+    fn to_json(&self, event: &v1::StoredEvent, part: EventPart) -> Option<String> {
         let (data, header_name) = match part {
-            Part::Key => (event.key.as_deref()?, KEY_SCHEMA_ID_HEADER),
-            Part::Value => (event.value.as_deref()?, VALUE_SCHEMA_ID_HEADER),
+            EventPart::Key => (event.key.as_deref()?, KEY_SCHEMA_ID_HEADER),
+            EventPart::Value => (event.value.as_deref()?, VALUE_SCHEMA_ID_HEADER),
         };
         let header = event.headers.iter().rfind(|header| header.key == header_name);
         let payload = Payload::parse(data, header.and_then(|header| header.value.as_deref())).ok()?;
-        let id = payload.id?;
+        let id = payload.schema_id?;
         let context = self
             .schemas
-            .catalog
+            .catalog_schemas
             .contract(self.stream)
-            .map_or(DEFAULT_CONTEXT, |contract| part.context(contract));
-        let Some((store, stored)) = self.schemas.resolve(context, id).next() else {
+            .map_or(DEFAULT_CONTEXT, |contract| part.schema_context(contract));
+        let Some((store, stored)) = self.schemas.find_by_id(context, id).next() else {
             self.has_unknown_schema.set(true);
             return None;
         };

@@ -7,17 +7,17 @@ use std::collections::BTreeMap;
 use serde_json::value::RawValue;
 
 /// Each segment parses the value that the previous one selected, so this limits the work per event.
-const MAX_SEGMENTS: usize = 32;
+const MAX_PATH_SEGMENTS: usize = 32;
 
 #[derive(Debug, PartialEq, Eq)]
-enum Segment {
+enum PathSegment {
     Field(String),
     Index(usize),
     AllElements,
 }
 
 #[derive(Debug)]
-pub(crate) struct JsonPath(Vec<Segment>);
+pub(crate) struct JsonPath(Vec<PathSegment>);
 
 impl JsonPath {
     /// Parses a path. A leading `$` for the root is optional.
@@ -32,8 +32,8 @@ impl JsonPath {
         };
         let (mut rest, mut segments) = (dotted.as_str(), Vec::new());
         while !rest.is_empty() {
-            if segments.len() == MAX_SEGMENTS {
-                return Err(format!("it has more than {MAX_SEGMENTS} segments"));
+            if segments.len() == MAX_PATH_SEGMENTS {
+                return Err(format!("it has more than {MAX_PATH_SEGMENTS} segments"));
             }
             let (segment, after_segment) = split_segment(rest)?;
             segments.push(segment);
@@ -43,45 +43,45 @@ impl JsonPath {
     }
 
     /// Returns whether `test` accepts the JSON text of any value at this path. Invalid JSON has no values.
-    pub fn any_value(&self, json: &str, test: &impl Fn(&str) -> bool) -> bool {
-        any_value_at(&self.0, json.strip_prefix('\u{feff}').unwrap_or(json), test)
+    pub fn any_value_matches(&self, json: &str, test: &impl Fn(&str) -> bool) -> bool {
+        any_value_matches_at(&self.0, json.strip_prefix('\u{feff}').unwrap_or(json), test)
     }
 }
 
 /// Splits the first segment off `path`.
-fn split_segment(path: &str) -> Result<(Segment, &str), &'static str> {
+fn split_segment(path: &str) -> Result<(PathSegment, &str), &'static str> {
     if let Some(rest) = path.strip_prefix('.') {
         let (name, rest) = rest.split_at(rest.find(['.', '[', ']']).unwrap_or(rest.len()));
         if name.is_empty() {
             return Err("a field name is empty");
         }
-        return Ok((Segment::Field(name.to_owned()), rest));
+        return Ok((PathSegment::Field(name.to_owned()), rest));
     }
     let rest = path.strip_prefix('[').ok_or("expected `.` or `[` between its segments")?;
     let (segment, rest) = if rest.starts_with('"') {
         let mut strings = serde_json::Deserializer::from_str(rest).into_iter::<String>();
         let name = strings.next().and_then(Result::ok).ok_or("a quoted name is not a valid JSON string")?;
-        (Segment::Field(name), &rest[strings.byte_offset()..])
+        (PathSegment::Field(name), &rest[strings.byte_offset()..])
     } else if let Some(rest) = rest.strip_prefix('*') {
-        (Segment::AllElements, rest)
+        (PathSegment::AllElements, rest)
     } else {
         let (digits, rest) = rest.split_at(rest.bytes().take_while(u8::is_ascii_digit).count());
         let index =
             digits.parse::<usize>().ok().ok_or("expected an index, `*` or a quoted name after `[`")?;
-        (Segment::Index(index), rest)
+        (PathSegment::Index(index), rest)
     };
     Ok((segment, rest.strip_prefix(']').ok_or("a `]` is missing")?))
 }
 
-fn any_value_at(path: &[Segment], json: &str, test: &impl Fn(&str) -> bool) -> bool {
+fn any_value_matches_at(path: &[PathSegment], json: &str, test: &impl Fn(&str) -> bool) -> bool {
     let Some((segment, rest)) = path.split_first() else { return test(json) };
-    let descend = |value: &&RawValue| any_value_at(rest, value.get(), test);
+    let descend = |value: &&RawValue| any_value_matches_at(rest, value.get(), test);
     let elements = || serde_json::from_str::<Vec<&RawValue>>(json).unwrap_or_default();
     match segment {
-        Segment::Field(name) => serde_json::from_str::<BTreeMap<String, &RawValue>>(json)
+        PathSegment::Field(name) => serde_json::from_str::<BTreeMap<String, &RawValue>>(json)
             .is_ok_and(|fields| fields.get(name).is_some_and(descend)),
-        Segment::Index(index) => elements().get(*index).is_some_and(descend),
-        Segment::AllElements => elements().iter().any(descend),
+        PathSegment::Index(index) => elements().get(*index).is_some_and(descend),
+        PathSegment::AllElements => elements().iter().any(descend),
     }
 }
 
@@ -91,12 +91,12 @@ mod tests {
 
     #[test]
     fn parses_fields_indexes_and_quoted_names() {
-        let field = |name: &str| Segment::Field(name.to_owned());
+        let field = |name: &str| PathSegment::Field(name.to_owned());
         for (path, expected) in [
             ("a.größe", vec![field("a"), field("größe")]),
-            ("$.a[10][*].b", vec![field("a"), Segment::Index(10), Segment::AllElements, field("b")]),
+            ("$.a[10][*].b", vec![field("a"), PathSegment::Index(10), PathSegment::AllElements, field("b")]),
             (r#"["a.b\"]"].c"#, vec![field("a.b\"]"), field("c")]),
-            ("[0]", vec![Segment::Index(0)]),
+            ("[0]", vec![PathSegment::Index(0)]),
             ("$ref", vec![field("$ref")]),
         ] {
             assert_eq!(JsonPath::parse(path).unwrap().0, expected, "{path}");
@@ -105,7 +105,7 @@ mod tests {
 
     #[test]
     fn describes_invalid_paths() {
-        let too_long = "[0]".repeat(MAX_SEGMENTS + 1);
+        let too_long = "[0]".repeat(MAX_PATH_SEGMENTS + 1);
         for (path, expected) in [
             ("", "is empty"),
             ("a..b", "is empty"),

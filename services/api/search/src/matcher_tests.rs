@@ -16,7 +16,7 @@ fn request(conditions: Vec<v1::SearchCondition>) -> v1::SearchEventsRequest {
 }
 
 fn is_match(event: &v1::StoredEvent, condition: v1::SearchCondition) -> bool {
-    Matcher::new(&request(vec![condition])).unwrap().matches(event, |_| None)
+    EventMatcher::new(&request(vec![condition])).unwrap().matches(event, |_| None)
 }
 
 fn event_with_value(value: &[u8]) -> v1::StoredEvent {
@@ -139,9 +139,9 @@ fn payload_with_a_schema_is_decoded_once() {
     let event =
         v1::StoredEvent { key: Some("\0\0\0\0\x02\x02k".into()), ..event_with_value(b"\0\0\0\0\x01T") };
     let decode_count = std::cell::Cell::new(0);
-    assert!(Matcher::new(&request(conditions)).unwrap().matches(&event, |part| {
+    assert!(EventMatcher::new(&request(conditions)).unwrap().matches(&event, |part| {
         decode_count.set(decode_count.get() + 1);
-        Some(if matches!(part, Part::Key) { "\"k\"" } else { "{\"id\":42}" }.to_owned())
+        Some(if matches!(part, EventPart::Key) { "\"k\"" } else { "{\"id\":42}" }.to_owned())
     }));
     assert_eq!(decode_count.get(), 2);
 }
@@ -150,7 +150,7 @@ fn payload_with_a_schema_is_decoded_once() {
 fn event_must_meet_all_conditions_and_the_time_range() {
     let conditions = [b"a", b"b"].map(|text| condition(TargetKind::Value, "", CONTAINS, text)).to_vec();
     let request = v1::SearchEventsRequest { from_ms: Some(10), to_ms: Some(20), ..request(conditions) };
-    let matcher = Matcher::new(&request).unwrap();
+    let matcher = EventMatcher::new(&request).unwrap();
     for (value, timestamp_ms, expected) in
         [("ab", 9, false), ("ab", 10, true), ("ab", 19, true), ("ab", 20, false), ("a", 10, false)]
     {
@@ -173,7 +173,7 @@ fn rejects_invalid_requests() {
         (with_second(condition(TargetKind::Key, "", EQUALS, &[0; 4097])), "4097 bytes"),
         (v1::SearchEventsRequest { from_ms: Some(2), to_ms: Some(1), ..Default::default() }, "time range"),
     ] {
-        let error = Matcher::new(&request).unwrap_err();
+        let error = EventMatcher::new(&request).unwrap_err();
         assert!(error.reason == Reason::InvalidArgument && error.message.contains(expected), "{error}");
     }
 }

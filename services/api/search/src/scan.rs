@@ -10,73 +10,73 @@ use meridian_wire::v1::search_events_response::Response;
 use meridian_wire::v1::search_progress::End;
 
 /// How long a search that has read everything else waits for open transactions.
-const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(1);
+const OPEN_TRANSACTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a search waits for any other events that its subscription does not deliver.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The end of the searched partitions when the search started.
-pub(crate) struct SearchEnd {
+pub(crate) struct SearchEndPosition {
     pub cursor: Cursor,
     /// Like `cursor`, but before any open transactions.
     pub stable_cursor: Cursor,
     /// Whether the cursors may lack events, because a shard was unreachable or the node was not ready.
-    pub is_partial: bool,
+    pub may_omit_events: bool,
 }
 
 /// A result of filtering the subscription's responses.
-pub(crate) enum Step {
+pub(crate) enum ScanUpdate {
     Matches(Lane, v1::Events),
     /// The lane has no further matches before this offset.
-    Passed(Lane, Offset),
+    ScannedUpTo(Lane, Offset),
     Gap(Lane, v1::Gap),
 }
 
-pub(crate) struct Scan {
+pub(crate) struct ScanProgress {
     cursor: Cursor,
-    end: SearchEnd,
+    end: SearchEndPosition,
     scanned_events: u64,
-    total_events: u64,
+    total_events_to_scan: u64,
     match_count: usize,
-    limit: usize,
+    match_limit: usize,
     /// Time spent waiting for events since the cursor last moved.
     stalled_for: Duration,
 }
 
-impl Scan {
-    pub fn new(start: Cursor, end: SearchEnd, limit: usize) -> Self {
-        let total_events =
-            end.cursor.lanes().map(|(lane, next)| next.0.saturating_sub(offset_in(&start, lane).0)).sum();
+impl ScanProgress {
+    pub fn new(start: Cursor, end: SearchEndPosition, match_limit: usize) -> Self {
+        let total_events_to_scan =
+            end.cursor.lanes().map(|(lane, next)| next.0.saturating_sub(cursor_offset(&start, lane).0)).sum();
         Self {
             cursor: start,
             end,
             scanned_events: 0,
-            total_events,
+            total_events_to_scan,
             match_count: 0,
-            limit,
+            match_limit,
             stalled_for: Duration::ZERO,
         }
     }
 
     /// Moves past a step, and returns the response to send for it, if any.
-    pub fn apply(&mut self, step: Step) -> Option<Response> {
-        if self.match_count >= self.limit {
+    pub fn apply(&mut self, step: ScanUpdate) -> Option<Response> {
+        if self.match_count >= self.match_limit {
             return None;
         }
         match step {
-            Step::Matches(lane, mut matches) => {
-                let lane_end = offset_in(&self.end.cursor, lane);
+            ScanUpdate::Matches(lane, mut matches) => {
+                let lane_end = cursor_offset(&self.end.cursor, lane);
                 matches.events.retain(|event| event.offset < lane_end.0);
-                matches.events.truncate(self.limit - self.match_count);
+                matches.events.truncate(self.match_limit - self.match_count);
                 self.advance(lane, Offset(matches.events.last()?.offset + 1));
                 self.match_count += matches.events.len();
                 Some(Response::Matches(matches))
             }
-            Step::Passed(lane, next) => {
+            ScanUpdate::ScannedUpTo(lane, next) => {
                 self.advance(lane, next);
                 None
             }
-            Step::Gap(lane, mut gap) => {
-                gap.next = gap.next.min(offset_in(&self.end.cursor, lane).0);
+            ScanUpdate::Gap(lane, mut gap) => {
+                gap.next = gap.next.min(cursor_offset(&self.end.cursor, lane).0);
                 self.advance(lane, Offset(gap.next));
                 (gap.first < gap.next).then_some(Response::Gap(gap))
             }
@@ -84,7 +84,8 @@ impl Scan {
     }
 
     fn advance(&mut self, lane: Lane, next: Offset) {
-        let (current, next) = (offset_in(&self.cursor, lane), next.min(offset_in(&self.end.cursor, lane)));
+        let (current, next) =
+            (cursor_offset(&self.cursor, lane), next.min(cursor_offset(&self.end.cursor, lane)));
         if next > current {
             self.cursor.set(lane.origin, lane.partition, next);
             self.scanned_events += next.0 - current.0;
@@ -93,27 +94,27 @@ impl Scan {
     }
 
     /// Records time that has passed while no quota throttled the search.
-    pub fn record_wait(&mut self, time: Duration) {
+    pub fn add_stall_time(&mut self, time: Duration) {
         self.stalled_for += time;
     }
 
     /// Returns why the search ends now, or `None` if it continues.
     pub fn end_reason(&self) -> Option<End> {
-        if self.scanned_events == self.total_events {
-            return Some(if self.end.is_partial { End::Blocked } else { End::Complete });
+        if self.scanned_events == self.total_events_to_scan {
+            return Some(if self.end.may_omit_events { End::Blocked } else { End::Complete });
         }
-        if self.match_count >= self.limit {
+        if self.match_count >= self.match_limit {
             return Some(End::Limit);
         }
         let waits_for_transaction =
-            self.stalled_for >= TRANSACTION_TIMEOUT && self.cursor.has_reached(&self.end.stable_cursor);
+            self.stalled_for >= OPEN_TRANSACTION_TIMEOUT && self.cursor.has_reached(&self.end.stable_cursor);
         (waits_for_transaction || self.stalled_for >= STALL_TIMEOUT).then_some(End::Blocked)
     }
 
-    pub fn progress(&self, end: End) -> Response {
+    pub fn to_progress_response(&self, end: End) -> Response {
         Response::Progress(v1::SearchProgress {
             scanned_events: self.scanned_events,
-            total_events: self.total_events,
+            total_events: self.total_events_to_scan,
             matches: self.match_count as u64,
             cursor: self.cursor.to_bytes().into(),
             end: end.into(),
@@ -122,7 +123,7 @@ impl Scan {
     }
 }
 
-fn offset_in(cursor: &Cursor, lane: Lane) -> Offset {
+fn cursor_offset(cursor: &Cursor, lane: Lane) -> Offset {
     cursor.next(lane.origin, lane.partition)
 }
 
@@ -142,15 +143,16 @@ mod tests {
     }
 
     /// Returns a scan of the offsets 2 to 9, with an open transaction at offset 8.
-    fn scan_with_limit(limit: usize) -> Scan {
-        let end = SearchEnd { cursor: cursor_at(10), stable_cursor: cursor_at(8), is_partial: false };
-        Scan::new(cursor_at(2), end, limit)
+    fn scan_with_limit(limit: usize) -> ScanProgress {
+        let end =
+            SearchEndPosition { cursor: cursor_at(10), stable_cursor: cursor_at(8), may_omit_events: false };
+        ScanProgress::new(cursor_at(2), end, limit)
     }
 
     /// Applies matches at `offsets`, and returns the offsets that are sent.
-    fn apply_matches(scan: &mut Scan, offsets: &[u64]) -> Vec<u64> {
+    fn apply_matches(scan: &mut ScanProgress, offsets: &[u64]) -> Vec<u64> {
         let events = offsets.iter().map(|&offset| v1::StoredEvent { offset, ..Default::default() }).collect();
-        match scan.apply(Step::Matches(LANE, v1::Events { events, ..Default::default() })) {
+        match scan.apply(ScanUpdate::Matches(LANE, v1::Events { events, ..Default::default() })) {
             Some(Response::Matches(matches)) => matches.events.iter().map(|event| event.offset).collect(),
             _ => Vec::new(),
         }
@@ -160,8 +162,11 @@ mod tests {
     fn cursor_stops_after_the_last_match_that_was_sent() {
         let mut scan = scan_with_limit(2);
         assert_eq!(apply_matches(&mut scan, &[3, 5, 6]), [3, 5]);
-        scan.apply(Step::Passed(LANE, Offset(10)));
-        assert_eq!((scan.end_reason(), scan.scanned_events, scan.total_events), (Some(End::Limit), 4, 8));
+        scan.apply(ScanUpdate::ScannedUpTo(LANE, Offset(10)));
+        assert_eq!(
+            (scan.end_reason(), scan.scanned_events, scan.total_events_to_scan),
+            (Some(End::Limit), 4, 8)
+        );
         assert_eq!(scan.cursor, cursor_at(6));
     }
 
@@ -170,23 +175,23 @@ mod tests {
         let mut scan = scan_with_limit(100);
         assert_eq!(apply_matches(&mut scan, &[4, 10]), [4]);
         let gap = |first, next| v1::Gap { first, next, ..Default::default() };
-        assert_eq!(scan.apply(Step::Gap(LANE, gap(5, 12))), Some(Response::Gap(gap(5, 10))));
-        assert_eq!(scan.apply(Step::Gap(LANE, gap(12, 14))), None);
-        scan.apply(Step::Passed(LANE, Offset(20)));
+        assert_eq!(scan.apply(ScanUpdate::Gap(LANE, gap(5, 12))), Some(Response::Gap(gap(5, 10))));
+        assert_eq!(scan.apply(ScanUpdate::Gap(LANE, gap(12, 14))), None);
+        scan.apply(ScanUpdate::ScannedUpTo(LANE, Offset(20)));
         assert_eq!((scan.end_reason(), &scan.cursor), (Some(End::Complete), &cursor_at(10)));
-        scan.end.is_partial = true;
+        scan.end.may_omit_events = true;
         assert_eq!(scan.end_reason(), Some(End::Blocked));
     }
 
     #[test]
     fn waits_longer_for_a_shard_than_for_a_transaction() {
-        for (position, timeout) in [(7, STALL_TIMEOUT), (8, TRANSACTION_TIMEOUT)] {
+        for (position, timeout) in [(7, STALL_TIMEOUT), (8, OPEN_TRANSACTION_TIMEOUT)] {
             let mut scan = scan_with_limit(100);
-            scan.record_wait(timeout);
-            scan.apply(Step::Passed(LANE, Offset(position)));
-            scan.record_wait(timeout / 2);
+            scan.add_stall_time(timeout);
+            scan.apply(ScanUpdate::ScannedUpTo(LANE, Offset(position)));
+            scan.add_stall_time(timeout / 2);
             assert_eq!(scan.end_reason(), None);
-            scan.record_wait(timeout / 2);
+            scan.add_stall_time(timeout / 2);
             assert_eq!(scan.end_reason(), Some(End::Blocked));
         }
     }

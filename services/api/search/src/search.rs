@@ -8,12 +8,12 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use meridian_gateway::Gateway;
-use meridian_gateway::gateway::quota_table::limit::LimitKind;
+use meridian_gateway::gateway::quota_table::limit::QuotaLimitKind;
 use meridian_gateway::quotas::accounting::meter_read;
-use meridian_gateway::schemas::{sync_schemas, with_schemas};
-use meridian_gateway::subscribe::delivery_tracker::count_delivered;
-use meridian_gateway::subscribe::latest::latest_cursor_and_transactions;
-use meridian_gateway::subscribe::subscription::open_for_search;
+use meridian_gateway::schemas::{wait_for_latest_schemas, with_schemas};
+use meridian_gateway::subscribe::delivery_tracker::count_delivered_events;
+use meridian_gateway::subscribe::latest::latest_cursor_and_blocking_offsets;
+use meridian_gateway::subscribe::subscription::open_search_subscription;
 use meridian_metadata::catalog::StreamRow;
 use meridian_transport::byte_budget::BytePermit;
 use meridian_transport::response_stream::{ResponseStream, append_final_status};
@@ -26,22 +26,22 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
 use tonic::Status;
 
 use crate::chunk_filter::{FilteredChunk, filter_chunk, start_cursor};
-use crate::limiter::{SearchLimiter, SearchSlot};
-use crate::matcher::Matcher;
-use crate::scan::{Scan, SearchEnd};
+use crate::limiter::{SearchLimiter, SearchPermit};
+use crate::matcher::EventMatcher;
+use crate::scan::{ScanProgress, SearchEndPosition};
 
 const DEFAULT_MATCH_LIMIT: usize = 100;
 const MAX_MATCH_LIMIT: usize = 10_000;
-const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
+const PROGRESS_REPORT_INTERVAL: Duration = Duration::from_millis(200);
 const SCHEMA_SYNC_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of the second lookup of the stream's end, after a shard did not respond to the first.
-const PARTIAL_END_TIMEOUT: Duration = Duration::from_secs(1);
+const END_POSITION_RETRY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Encoded responses with their gRPC prefixes, and the permit for their memory.
-pub(crate) type Chunk = (Bytes, BytePermit);
+pub(crate) type ResponseChunk = (Bytes, BytePermit);
 
 /// The reason that a search stops before its end.
-enum Interruption {
+enum SearchInterruption {
     Disconnected,
     SlowReader,
     Failed(Status),
@@ -50,12 +50,12 @@ enum Interruption {
 pub(crate) struct Search {
     gateway: Gateway,
     stream: Arc<StreamRow>,
-    matcher: Arc<Matcher>,
-    scan: Scan,
+    matcher: Arc<EventMatcher>,
+    scan_progress: ScanProgress,
     /// Dropping this stream ends the subscription.
-    subscription: BoxStream<'static, Result<Chunk, Status>>,
+    subscription: BoxStream<'static, Result<ResponseChunk, Status>>,
     has_synced_schemas: bool,
-    slot: SearchSlot,
+    permit: SearchPermit,
 }
 
 impl Search {
@@ -68,16 +68,16 @@ impl Search {
         limiter: &SearchLimiter,
         request: v1::SearchEventsRequest,
     ) -> Result<Self, ApiError> {
-        gateway.check_readable()?;
-        let stream = Box::pin(gateway.stored_stream(request.stream.as_ref(), 0)).await?;
-        let (matcher, limit) = (Arc::new(Matcher::new(&request)?), match_limit(request.limit)?);
+        gateway.check_serves_reads()?;
+        let stream = Box::pin(gateway.resolve_locally_stored_stream(request.stream.as_ref(), 0)).await?;
+        let (matcher, limit) = (Arc::new(EventMatcher::new(&request)?), match_limit(request.limit)?);
         check_partitions(&stream, &request.partitions)?;
-        let slot = limiter.try_acquire(stream.tenant)?;
-        let end = Box::pin(find_end(&gateway, &stream, &request.partitions)).await?;
+        let permit = limiter.try_acquire(stream.tenant)?;
+        let end = Box::pin(find_search_end(&gateway, &stream, &request.partitions)).await?;
         let from = match request.from_ms {
             _ if !request.cursor.is_empty() => StartPosition::Cursor(request.cursor),
             // Seeking to a time needs every shard.
-            Some(time_ms) if !end.is_partial => StartPosition::TimeMs(time_ms),
+            Some(time_ms) if !end.may_omit_events => StartPosition::TimeMs(time_ms),
             _ => StartPosition::Earliest(v1::Earliest {}),
         };
         let start = v1::SubscribeStart {
@@ -89,61 +89,64 @@ impl Search {
             format: Format::Events.into(),
             ..v1::SubscribeStart::default()
         };
-        let (mut chunks, final_status) = Box::pin(open_for_search(gateway.clone(), start)).await?;
+        let (mut chunks, final_status) = Box::pin(open_search_subscription(gateway.clone(), start)).await?;
         let (first_chunk, _) = chunks.next().await.ok_or_else(|| gateway.not_ready_error())?;
-        let scan = Scan::new(start_cursor(first_chunk)?, end, limit);
+        let scan_progress = ScanProgress::new(start_cursor(first_chunk)?, end, limit);
         let subscription = append_final_status(chunks, final_status).boxed();
-        Ok(Self { gateway, stream, matcher, scan, subscription, has_synced_schemas: false, slot })
+        Ok(Self { gateway, stream, matcher, scan_progress, subscription, has_synced_schemas: false, permit })
     }
 
     /// Runs the search until it ends or the client cancels the call.
-    pub async fn run(mut self, out: ResponseStream<Chunk>) {
+    pub async fn run(mut self, out: ResponseStream<ResponseChunk>) {
         let result = tokio::select! {
             biased;
-            () = out.sender.closed() => Err(Interruption::Disconnected),
+            () = out.sender.closed() => Err(SearchInterruption::Disconnected),
             result = self.scan_to_end(&out) => result,
         };
         // Stop reading and release the slot first, so that the client can start its next search immediately.
-        let Self { gateway, scan, subscription, slot, .. } = self;
-        drop((subscription, slot));
+        let Self { gateway, scan_progress, subscription, permit, .. } = self;
+        drop((subscription, permit));
         let slow_reader_timeout = gateway.config().slow_reader_timeout;
         let result = match result {
-            Ok(end) => send(&gateway, &out, progress_chunk(&scan, end)).await,
+            Ok(end) => send_chunk(&gateway, &out, progress_chunk(&scan_progress, end)).await,
             // Send the cursor before the error, so that the client can continue without repeating a match.
-            Err(Interruption::Failed(status)) => {
-                send(&gateway, &out, progress_chunk(&scan, End::Unspecified))
+            Err(SearchInterruption::Failed(status)) => {
+                send_chunk(&gateway, &out, progress_chunk(&scan_progress, End::Unspecified))
                     .await
-                    .and(Err(Interruption::Failed(status)))
+                    .and(Err(SearchInterruption::Failed(status)))
             }
             Err(interruption) => Err(interruption),
         };
         match result {
-            Ok(()) | Err(Interruption::Disconnected) => {}
-            Err(Interruption::SlowReader) => out.end_as_slow_reader(slow_reader_timeout, gateway.metrics()),
-            Err(Interruption::Failed(status)) => out.end_with_status(status),
+            Ok(()) | Err(SearchInterruption::Disconnected) => {}
+            Err(SearchInterruption::SlowReader) => {
+                out.end_as_slow_reader(slow_reader_timeout, gateway.metrics())
+            }
+            Err(SearchInterruption::Failed(status)) => out.end_with_status(status),
         }
     }
 
-    async fn scan_to_end(&mut self, out: &ResponseStream<Chunk>) -> Result<End, Interruption> {
-        send(&self.gateway, out, progress_chunk(&self.scan, End::Unspecified)).await?;
-        let mut progress_ticker = interval_at(Instant::now() + PROGRESS_INTERVAL, PROGRESS_INTERVAL);
+    async fn scan_to_end(&mut self, out: &ResponseStream<ResponseChunk>) -> Result<End, SearchInterruption> {
+        send_chunk(&self.gateway, out, progress_chunk(&self.scan_progress, End::Unspecified)).await?;
+        let mut progress_ticker =
+            interval_at(Instant::now() + PROGRESS_REPORT_INTERVAL, PROGRESS_REPORT_INTERVAL);
         // Ticks measure stalls, so those that are missed while the client reads slowly must not count.
         progress_ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            if let Some(end) = self.scan.end_reason() {
+            if let Some(end) = self.scan_progress.end_reason() {
                 return Ok(end);
             }
             // The choice is random, so that slow progress messages cannot starve the scan, or the reverse.
             tokio::select! {
                 _ = progress_ticker.tick() => {
-                    if self.gateway.caller_quotas(self.stream.tenant).wait_time(&[LimitKind::Egress]).is_zero() {
-                        self.scan.record_wait(PROGRESS_INTERVAL);
+                    if self.gateway.caller_quotas(self.stream.tenant).throttle_time(&[QuotaLimitKind::EgressRate]).is_zero() {
+                        self.scan_progress.add_stall_time(PROGRESS_REPORT_INTERVAL);
                     }
-                    send(&self.gateway, out, progress_chunk(&self.scan, End::Unspecified)).await?;
+                    send_chunk(&self.gateway, out, progress_chunk(&self.scan_progress, End::Unspecified)).await?;
                 }
                 next = self.subscription.next() => {
                     let next = next.unwrap_or_else(|| Err(self.gateway.not_ready_error().into()));
-                    self.send_matches(out, next.map_err(Interruption::Failed)?).await?;
+                    self.send_matches(out, next.map_err(SearchInterruption::Failed)?).await?;
                 }
             }
         }
@@ -152,22 +155,22 @@ impl Search {
     /// Sends the matches and gaps of one chunk of the subscription.
     async fn send_matches(
         &mut self,
-        out: &ResponseStream<Chunk>,
-        (chunk, permit): Chunk,
-    ) -> Result<(), Interruption> {
-        let mut filtered = self.filter(chunk.clone()).await?;
+        out: &ResponseStream<ResponseChunk>,
+        (chunk, permit): ResponseChunk,
+    ) -> Result<(), SearchInterruption> {
+        let mut filtered = self.filter_chunk(chunk.clone()).await?;
         if filtered.has_unknown_schema && !self.has_synced_schemas {
             // The schema may have just been registered on another node. If it stays unknown, its events are not decoded.
             self.has_synced_schemas = true;
-            let _ = timeout(SCHEMA_SYNC_TIMEOUT, Box::pin(sync_schemas(&self.gateway))).await;
-            filtered = self.filter(chunk).await?;
+            let _ = timeout(SCHEMA_SYNC_TIMEOUT, Box::pin(wait_for_latest_schemas(&self.gateway))).await;
+            filtered = self.filter_chunk(chunk).await?;
         }
         let mut buffer = Vec::new();
-        for step in filtered.steps {
-            let Some(response) = self.scan.apply(step) else { continue };
+        for step in filtered.scan_updates {
+            let Some(response) = self.scan_progress.apply(step) else { continue };
             if let Response::Matches(matches) = &response {
                 let bytes = matches.encoded_len() as u64;
-                count_delivered(&self.gateway, self.stream.id, matches.events.len() as u64, bytes);
+                count_delivered_events(&self.gateway, self.stream.id, matches.events.len() as u64, bytes);
                 meter_read(&self.gateway, (self.stream.tenant, self.stream.id), bytes, 0);
             }
             append_grpc_frame(&v1::SearchEventsResponse { response: Some(response) }, &mut buffer);
@@ -175,34 +178,38 @@ impl Search {
         if buffer.is_empty() {
             return Ok(());
         }
-        send(&self.gateway, out, (buffer.into(), permit)).await
+        send_chunk(&self.gateway, out, (buffer.into(), permit)).await
     }
 
     // Takes `&mut self` because `Search` is not `Sync`, and the future must be `Send`.
-    async fn filter(&mut self, chunk: Bytes) -> Result<FilteredChunk, Interruption> {
+    async fn filter_chunk(&mut self, chunk: Bytes) -> Result<FilteredChunk, SearchInterruption> {
         let (gateway, matcher) = (self.gateway.clone(), self.matcher.clone());
         let (tenant, stream) = (self.stream.tenant, self.stream.id);
         let work =
             move || with_schemas(&gateway, tenant, |schemas| filter_chunk(chunk, &matcher, schemas, stream));
-        let result = self.slot.run_blocking(work).await;
+        let result = self.permit.run_blocking(work).await;
         result
             .unwrap_or_else(|_| Err(self.gateway.not_ready_error()))
-            .map_err(|error| Interruption::Failed(error.into()))
+            .map_err(|error| SearchInterruption::Failed(error.into()))
     }
 }
 
-fn progress_chunk(scan: &Scan, end: End) -> Chunk {
+fn progress_chunk(scan: &ScanProgress, end: End) -> ResponseChunk {
     (
-        encode_grpc_frame(&v1::SearchEventsResponse { response: Some(scan.progress(end)) }),
+        encode_grpc_frame(&v1::SearchEventsResponse { response: Some(scan.to_progress_response(end)) }),
         BytePermit::default(),
     )
 }
 
-async fn send(gateway: &Gateway, out: &ResponseStream<Chunk>, chunk: Chunk) -> Result<(), Interruption> {
+async fn send_chunk(
+    gateway: &Gateway,
+    out: &ResponseStream<ResponseChunk>,
+    chunk: ResponseChunk,
+) -> Result<(), SearchInterruption> {
     match timeout(gateway.config().slow_reader_timeout, out.sender.send(chunk)).await {
         Ok(Ok(())) => Ok(()),
-        Ok(Err(_)) => Err(Interruption::Disconnected),
-        Err(_) => Err(Interruption::SlowReader),
+        Ok(Err(_)) => Err(SearchInterruption::Disconnected),
+        Err(_) => Err(SearchInterruption::SlowReader),
     }
 }
 
@@ -227,14 +234,20 @@ fn check_partitions(stream: &StreamRow, partitions: &[u32]) -> Result<(), ApiErr
 }
 
 /// Finds the current end of `partitions`, or of all partitions if that is empty.
-async fn find_end(gateway: &Gateway, stream: &StreamRow, partitions: &[u32]) -> Result<SearchEnd, ApiError> {
-    let (lane_ends, open_transactions, is_partial) =
-        match latest_cursor_and_transactions(gateway, stream).await {
+async fn find_search_end(
+    gateway: &Gateway,
+    stream: &StreamRow,
+    partitions: &[u32],
+) -> Result<SearchEndPosition, ApiError> {
+    let (lane_ends, open_transactions, may_omit_events) =
+        match latest_cursor_and_blocking_offsets(gateway, stream).await {
             Ok((cursor, open_transactions)) => (cursor.lanes().collect::<Vec<_>>(), open_transactions, false),
             Err(error) if matches!(error.reason, Reason::ShardUnreachable | Reason::NotLeader) => {
                 let shards = gateway.reads().shards_of_stream(stream);
-                let reachable =
-                    gateway.reads().reachable_extents(stream.id, shards, None, PARTIAL_END_TIMEOUT).await?;
+                let reachable = gateway
+                    .reads()
+                    .reachable_lane_extents(stream.id, shards, None, END_POSITION_RETRY_TIMEOUT)
+                    .await?;
                 let extents = reachable.responses.concat();
                 let lane_ends: Vec<(Lane, Offset)> =
                     extents.iter().map(|extent| (extent.lane, extent.end_offset)).collect();
@@ -253,5 +266,5 @@ async fn find_end(gateway: &Gateway, stream: &StreamRow, partitions: &[u32]) -> 
     for (lane, first) in open_transactions {
         stable_cursor.set(lane.origin, lane.partition, first.min(cursor.next(lane.origin, lane.partition)));
     }
-    Ok(SearchEnd { cursor, stable_cursor, is_partial })
+    Ok(SearchEndPosition { cursor, stable_cursor, may_omit_events })
 }

@@ -3,14 +3,14 @@
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use meridian_gateway::Gateway;
-use meridian_transport::exchange::ResetHandle;
+use meridian_transport::exchange::CallResetHandle;
 use meridian_transport::response_body::ResponseMessages;
 use meridian_transport::response_stream::response_stream;
 use meridian_wire::v1;
 use tonic::{Request, Response, Status};
 
 use crate::limiter::SearchLimiter;
-use crate::search::{Chunk, Search};
+use crate::search::{ResponseChunk, Search};
 
 /// Implements `SearchService` for one caller.
 pub struct SearchApi {
@@ -26,11 +26,11 @@ impl v1::search_service_server::SearchService for SearchApi {
         &self,
         request: Request<v1::SearchEventsRequest>,
     ) -> Result<Response<Self::SearchEventsStream>, Status> {
-        let reset_handle = request.extensions().get::<ResetHandle>().cloned();
+        let reset_handle = request.extensions().get::<CallResetHandle>().cloned();
         let result = Box::pin(Search::open(self.gateway.clone(), &self.limiter, request.into_inner())).await;
         let search = self.gateway.to_grpc_response(result)?.into_inner();
         let (out, chunks, final_status) =
-            response_stream::<Chunk>(1, reset_handle, self.gateway.config().slow_reader_timeout);
+            response_stream::<ResponseChunk>(1, reset_handle, self.gateway.config().slow_reader_timeout);
         tokio::spawn(search.run(out));
         // The messages bypass tonic, which sends only the final status, so that each keeps its memory permit until it is sent.
         let mut response = Response::new(final_status.map(Err).boxed());

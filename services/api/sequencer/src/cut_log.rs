@@ -6,10 +6,10 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_order::log::term_at;
-use meridian_order::{Cut, Window};
-use meridian_reads::reads::Reads;
-use meridian_reads::routed_read::read_in_region;
+use meridian_order::log::term_containing_cut;
+use meridian_order::{ConsecutiveCuts, Cut};
+use meridian_reads::reads::ReadRouter;
+use meridian_reads::routed_read::read_lane_in_region;
 use meridian_types::home::StreamHome;
 use meridian_types::{Hlc, Offset, StreamId, Timestamp};
 use meridian_wire::{ApiError, Reason};
@@ -17,25 +17,25 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::other_regions::read_from_other_regions;
-use crate::records::{order_lane, parse_record};
+use crate::records::{order_lane, parse_order_record};
 
 /// The number of cuts in a window, and in a sequential read.
-pub(crate) const RUN_CUTS: u64 = 64;
-const CACHE_BYTES: usize = 1 << 20;
-const MIN_CACHED_CUTS: usize = 2 * RUN_CUTS as usize;
+pub(crate) const CUTS_PER_READ: u64 = 64;
+const MAX_CACHE_BYTES: usize = 1 << 20;
+const MIN_CACHED_CUTS: usize = 2 * CUTS_PER_READ as usize;
 /// How long the log remembers that no reachable region has its earlier cuts.
-const FLOOR_TTL: Duration = Duration::from_secs(30);
+const FIRST_AVAILABLE_INDEX_TTL: Duration = Duration::from_secs(30);
 
 /// A decided cut.
 #[derive(Clone, Debug)]
-pub(crate) struct Entry {
+pub(crate) struct CutLogEntry {
     pub index: u64,
     pub cut: Arc<Cut>,
     /// When the home stored the cut, by its own clock.
     pub stored_at: Timestamp,
 }
 
-impl Entry {
+impl CutLogEntry {
     /// Estimates the size of the cut, both in memory and in its frame.
     fn size_bytes(&self) -> usize {
         256 + 8 * self.cut.lane_count()
@@ -43,16 +43,16 @@ impl Entry {
 }
 
 #[derive(Default)]
-struct Cache {
-    entries: BTreeMap<u64, Entry>,
+struct CutCache {
+    entries: BTreeMap<u64, CutLogEntry>,
     insertion_order: VecDeque<u64>,
     /// The index before which no reachable region had a cut, and when that was checked.
-    floor: Option<(u64, Instant)>,
+    first_available_index_and_time: Option<(u64, Instant)>,
 }
 
-impl Cache {
-    fn insert(&mut self, entry: Entry) {
-        let capacity = (CACHE_BYTES / entry.size_bytes()).max(MIN_CACHED_CUTS);
+impl CutCache {
+    fn insert(&mut self, entry: CutLogEntry) {
+        let capacity = (MAX_CACHE_BYTES / entry.size_bytes()).max(MIN_CACHED_CUTS);
         let index = entry.index;
         if self.entries.insert(index, entry).is_none() {
             self.insertion_order.push_back(index);
@@ -65,7 +65,7 @@ impl Cache {
     }
 
     /// Returns a cached cut in a range, preferably near its middle.
-    fn near_middle(&self, range: Range<u64>) -> Option<Entry> {
+    fn entry_near_middle(&self, range: Range<u64>) -> Option<CutLogEntry> {
         let middle = range.start.midpoint(range.end);
         let entry = self
             .entries
@@ -78,24 +78,35 @@ impl Cache {
 
 /// The decided cuts of one stream.
 pub(crate) struct CutLog {
-    reads: Reads,
+    read_router: ReadRouter,
     stream: StreamId,
-    cache: Mutex<Cache>,
+    cache: Mutex<CutCache>,
 }
 
 impl CutLog {
-    pub fn new(reads: Reads, stream: StreamId) -> Self {
-        Self { reads, stream, cache: Mutex::default() }
+    pub fn new(read_router: ReadRouter, stream: StreamId) -> Self {
+        Self { read_router, stream, cache: Mutex::default() }
     }
 
     /// Returns the last of `count` decided cuts, and caches those from `from` on that follow each other up to it.
     ///
     /// # Errors
     /// The cut cannot be read now.
-    pub async fn last_of(&self, home: &StreamHome, from: u64, count: u64) -> Result<Entry, ApiError> {
+    pub async fn last_decided_entry(
+        &self,
+        home: &StreamHome,
+        from: u64,
+        count: u64,
+    ) -> Result<CutLogEntry, ApiError> {
         let index = count - 1;
         if from < index {
-            self.load(home, from.max(count.saturating_sub(RUN_CUTS))..count, CACHE_BYTES / 16, false).await?;
+            self.load(
+                home,
+                from.max(count.saturating_sub(CUTS_PER_READ))..count,
+                MAX_CACHE_BYTES / 16,
+                false,
+            )
+            .await?;
         }
         let mut entry = self.cache.lock().entries.get(&index).cloned();
         for may_leave_region in [false, true] {
@@ -111,47 +122,60 @@ impl CutLog {
     ///
     /// # Errors
     /// A cut cannot be read now.
-    pub async fn search(
+    pub async fn find_cut_window(
         &self,
         home: &StreamHome,
-        last: &Entry,
+        last: &CutLogEntry,
         is_after: impl Fn(&Cut) -> bool,
-    ) -> Result<(Window, Timestamp), ApiError> {
+    ) -> Result<(ConsecutiveCuts, Timestamp), ApiError> {
         let (mut low, mut base, mut first) = (0, Arc::new(Cut::default()), last.clone());
-        let (run_bytes, mut is_first_read) = (last.size_bytes() * RUN_CUTS as usize, true);
+        let (run_bytes, mut is_first_read) = (last.size_bytes() * CUTS_PER_READ as usize, true);
         while low < first.index {
-            let mut probe = self.cache.lock().near_middle(low..first.index);
+            let mut probe = self.cache.lock().entry_near_middle(low..first.index);
             if probe.is_none() {
                 // Most readers continue where their last window ended.
-                let is_run = std::mem::take(&mut is_first_read) || first.index - low <= RUN_CUTS;
+                let is_run = std::mem::take(&mut is_first_read) || first.index - low <= CUTS_PER_READ;
                 let (from, max_bytes) =
                     if is_run { (low, run_bytes) } else { (low.midpoint(first.index), 1) };
                 probe = self.load(home, from..first.index, max_bytes, false).await?;
-                let floor = self.cache.lock().floor;
+                let floor = self.cache.lock().first_available_index_and_time;
                 if probe.is_none()
-                    && floor.is_none_or(|(index, since)| index < first.index || since.elapsed() > FLOOR_TTL)
+                    && floor.is_none_or(|(index, since)| {
+                        index < first.index || since.elapsed() > FIRST_AVAILABLE_INDEX_TTL
+                    })
                 {
                     probe = self.load(home, from..first.index, max_bytes, true).await?;
-                    self.cache.lock().floor = probe.is_none().then(|| (first.index, Instant::now()));
+                    self.cache.lock().first_available_index_and_time =
+                        probe.is_none().then(|| (first.index, Instant::now()));
                 }
             }
             match probe {
                 Some(entry) if is_after(&entry.cut) => first = entry,
                 Some(entry) => (low, base) = (entry.index + 1, entry.cut),
                 None => {
-                    return Ok((self.extend(first.cut, first.index + 1, Vec::new(), last), first.stored_at));
+                    return Ok((
+                        self.build_cut_window(first.cut, first.index + 1, Vec::new(), last),
+                        first.stored_at,
+                    ));
                 }
             }
         }
-        Ok((self.extend(base, first.index, vec![first.cut], last), first.stored_at))
+        Ok((self.build_cut_window(base, first.index, vec![first.cut], last), first.stored_at))
     }
 
     /// Builds a window from `cuts` and the cached cuts that follow them.
-    fn extend(&self, base: Arc<Cut>, first_index: u64, mut cuts: Vec<Arc<Cut>>, last: &Entry) -> Window {
+    fn build_cut_window(
+        &self,
+        preceding_cut: Arc<Cut>,
+        first_cut_index: u64,
+        mut cuts: Vec<Arc<Cut>>,
+        last: &CutLogEntry,
+    ) -> ConsecutiveCuts {
         let cache = self.cache.lock();
-        let indexes = first_index + cuts.len() as u64..(first_index + RUN_CUTS).min(last.index + 1);
+        let indexes =
+            first_cut_index + cuts.len() as u64..(first_cut_index + CUTS_PER_READ).min(last.index + 1);
         cuts.extend(indexes.map_while(|index| Some(cache.entries.get(&index)?.cut.clone())));
-        Window { base, first_index, cuts }
+        ConsecutiveCuts { preceding_cut, first_cut_index, cuts }
     }
 
     /// Caches the first cuts in a range that this region retains, or else that another region does. Returns the first.
@@ -161,29 +185,31 @@ impl CutLog {
         mut indexes: Range<u64>,
         max_bytes: usize,
         may_leave_region: bool,
-    ) -> Result<Option<Entry>, ApiError> {
+    ) -> Result<Option<CutLogEntry>, ApiError> {
         while !indexes.is_empty() {
-            let term = term_at(home, indexes.start);
+            let term = term_containing_cut(home, indexes.start);
             let (lane, from) =
                 (order_lane(self.stream, term.origin), term.lane_offset(Offset(indexes.start)));
-            let (mut batches, end) = read_in_region(&self.reads, lane, from, max_bytes).await?;
+            let (mut batches, end) = read_lane_in_region(&self.read_router, lane, from, max_bytes).await?;
             // A cut that has not been mirrored yet must not count as deleted.
             let is_awaited = end <= from;
             if may_leave_region || is_awaited {
-                let remote = read_from_other_regions(&self.reads, lane, from, max_bytes).await;
-                if let Some(remote_end) = remote
-                    .final_end
-                    .filter(|_| is_awaited && self.reads.catalog().state().has_ended(term.origin))
-                {
+                let remote = read_from_other_regions(&self.read_router, lane, from, max_bytes).await;
+                if let Some(remote_end) = remote.highest_lane_end.filter(|_| {
+                    is_awaited && self.read_router.catalog().state().origin_has_ended(term.origin)
+                }) {
                     let surviving_count = term.stream_offset(remote_end.max(end)).0;
-                    return Box::pin(self.replace_lost(home, indexes.start, surviving_count)).await.map(Some);
+                    return Box::pin(self.replace_lost_cut(home, indexes.start, surviving_count))
+                        .await
+                        .map(Some);
                 }
                 batches = remote.batches;
             }
             let (mut first, before) = (None, term.lane_offset(Offset(indexes.end)));
             for batch in batches.iter().filter(|batch| batch.event_count > 0 && batch.base_offset < before) {
                 let (index, stored_at) = (term.stream_offset(batch.base_offset).0, Hlc(batch.hlc).time());
-                let entry = Entry { index, cut: parse_record(lane, batch)?.ends, stored_at };
+                let entry =
+                    CutLogEntry { index, cut: parse_order_record(lane, batch)?.lane_end_offsets, stored_at };
                 first.get_or_insert_with(|| entry.clone());
                 self.cache.lock().insert(entry);
             }
@@ -197,15 +223,15 @@ impl CutLog {
     }
 
     /// Stands in for a cut that was lost with the only voter. It repeats the last cut that survived, so it orders nothing.
-    async fn replace_lost(
+    async fn replace_lost_cut(
         &self,
         home: &StreamHome,
         index: u64,
         surviving_count: u64,
-    ) -> Result<Entry, ApiError> {
+    ) -> Result<CutLogEntry, ApiError> {
         let entry = match surviving_count {
-            0 => Entry { index, cut: Arc::default(), stored_at: Timestamp(0) },
-            count => Entry { index, ..self.last_of(home, count, count).await? },
+            0 => CutLogEntry { index, cut: Arc::default(), stored_at: Timestamp(0) },
+            count => CutLogEntry { index, ..self.last_decided_entry(home, count, count).await? },
         };
         self.cache.lock().insert(entry.clone());
         Ok(entry)
@@ -213,7 +239,7 @@ impl CutLog {
 
     fn unavailable_error(&self) -> ApiError {
         let name = self
-            .reads
+            .read_router
             .catalog()
             .state()
             .stream(self.stream)

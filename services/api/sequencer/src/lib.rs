@@ -16,5 +16,5 @@ mod writer;
 pub use order::StreamOrder;
 pub use retention::run_order_retention;
 pub use sequencer::Sequencer;
-pub use state::Decided;
+pub use state::DecidedOrder;
 pub use watcher::run_order_watcher;

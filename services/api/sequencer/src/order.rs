@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use meridian_order::{Cut, LastRecords, Window};
-use meridian_reads::gather::GATHER_TIMEOUT;
+use meridian_order::{ConsecutiveCuts, Cut, LastOrderRecords};
+use meridian_reads::gather::SHARD_QUERY_TIMEOUT;
 use meridian_reads::lane_read::LaneBatch;
 use meridian_storage::FRAME_HEADER_BYTES;
 use meridian_types::{Lane, Offset, Origin, Partition, Timestamp};
@@ -15,14 +15,14 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use crate::other_regions::read_from_other_regions;
-use crate::state::{Decided, StreamState};
+use crate::state::{DecidedOrder, OrderedStreamState};
 
 /// How long a lane that lacks ordered events must stand still before they are read from another region.
-const MIRROR_GRACE: Duration = Duration::from_millis(300);
+const DELAY_BEFORE_REMOTE_READ: Duration = Duration::from_millis(300);
 /// Limits a read from other regions, because each of their nodes may respond with as much.
 const MAX_REMOTE_READ_BYTES: usize = 64 * 1024;
 /// How long a lookup waits for a position that another node has already given to the client.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+const WAIT_FOR_ORDER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An event that was ordered this long after it was stored still expires together with its neighbours in the order.
 const MAX_ORDERING_DELAY: Duration = Duration::from_secs(30);
@@ -30,35 +30,35 @@ const MAX_ORDERING_DELAY: Duration = Duration::from_secs(30);
 /// A handle to one ordered stream. The node follows the stream's order for as long as a handle exists.
 #[derive(Clone)]
 pub struct StreamOrder {
-    pub(crate) state: Arc<StreamState>,
-    decided_rx: watch::Receiver<Option<Decided>>,
+    pub(crate) state: Arc<OrderedStreamState>,
+    decided_order_rx: watch::Receiver<Option<DecidedOrder>>,
 }
 
 impl StreamOrder {
-    pub(crate) fn new(state: Arc<StreamState>) -> Self {
-        Self { decided_rx: state.decided.subscribe(), state }
+    pub(crate) fn new(state: Arc<OrderedStreamState>) -> Self {
+        Self { decided_order_rx: state.decided_order.subscribe(), state }
     }
 
     /// Returns the order that this node knows to be decided.
     ///
     /// # Errors
     /// NOT_READY if the order cannot be read in this region.
-    pub async fn decided(&self) -> Result<Decided, ApiError> {
-        self.wait_until(GATHER_TIMEOUT, |_| true).await
+    pub async fn decided_order(&self) -> Result<DecidedOrder, ApiError> {
+        self.wait_for_cut_with_timeout(SHARD_QUERY_TIMEOUT, |_| true).await
     }
 
-    /// Like [`StreamOrder::decided`], but first waits up to `max_wait` for a cut for which `is_enough` holds.
+    /// Like [`StreamOrder::decided_order`], but first waits up to `max_wait` for a cut for which `is_enough` holds.
     ///
     /// # Errors
-    /// Same as [`StreamOrder::decided`].
-    pub async fn wait_until(
+    /// Same as [`StreamOrder::decided_order`].
+    pub async fn wait_for_cut_with_timeout(
         &self,
         max_wait: Duration,
         is_enough: impl Fn(&Cut) -> bool,
-    ) -> Result<Decided, ApiError> {
-        let _ = timeout(max_wait, self.wait_for(is_enough)).await;
-        let decided = self.decided_rx.borrow().clone();
-        decided.ok_or_else(|| match self.state.catalog_rows() {
+    ) -> Result<DecidedOrder, ApiError> {
+        let _ = timeout(max_wait, self.wait_for_cut(is_enough)).await;
+        let decided = self.decided_order_rx.borrow().clone();
+        decided.ok_or_else(|| match self.state.stream_row_and_home() {
             Ok((row, _)) => {
                 let message = format!(
                     "this node cannot read the order of stream {} yet; try again, or use another node",
@@ -71,30 +71,30 @@ impl StreamOrder {
     }
 
     /// Waits for a decided cut for which `is_enough` holds. Cancel safe.
-    pub async fn wait_for(&self, is_enough: impl Fn(&Cut) -> bool) {
-        let mut decided_rx = self.decided_rx.clone();
+    pub async fn wait_for_cut(&self, is_enough: impl Fn(&Cut) -> bool) {
+        let mut decided_rx = self.decided_order_rx.clone();
         // This cannot fail, because `self` owns the sender.
         let _ = decided_rx
-            .wait_for(|decided| decided.as_ref().is_some_and(|decided| is_enough(&decided.cut)))
+            .wait_for(|decided| decided.as_ref().is_some_and(|decided| is_enough(&decided.end_cut)))
             .await;
     }
 
     /// Waits until more is decided than when this method last returned. Cancel safe.
     pub async fn changed(&mut self) {
-        let _ = self.decided_rx.changed().await;
+        let _ = self.decided_order_rx.changed().await;
     }
 
     /// Returns how far this region stores each lane, up to its first open transaction.
     ///
     /// # Errors
     /// The stream was deleted, or a lane is damaged.
-    pub async fn stable_ends(&self) -> Result<Cut, ApiError> {
-        self.state.stable_ends().await
+    pub async fn stable_end_offsets(&self) -> Result<Cut, ApiError> {
+        self.state.stable_end_offsets().await
     }
 
     /// Returns the last record of each region, as this node knows them.
-    pub fn last_records(&self) -> LastRecords {
-        self.state.last_records.lock().clone()
+    pub fn last_order_records(&self) -> LastOrderRecords {
+        self.state.last_order_records.lock().clone()
     }
 
     /// Returns the window that starts at the first cut for which `is_after` holds. It is empty if there is none. The
@@ -102,28 +102,35 @@ impl StreamOrder {
     ///
     /// # Errors
     /// A cut cannot be read now.
-    pub async fn window(
+    pub async fn cut_window(
         &self,
-        decided: &Decided,
+        decided: &DecidedOrder,
         is_after: impl Fn(&Cut) -> bool,
-    ) -> Result<Window, ApiError> {
-        Ok(self.timed_window(decided, is_after).await?.0)
+    ) -> Result<ConsecutiveCuts, ApiError> {
+        Ok(self.cut_window_with_stored_time(decided, is_after).await?.0)
     }
 
-    /// Like [`StreamOrder::window`], but also returns when the first cut was stored, or the last one if there is none.
-    pub(crate) async fn timed_window(
+    /// Like [`StreamOrder::cut_window`], but also returns when the first cut was stored, or the last one if there is none.
+    pub(crate) async fn cut_window_with_stored_time(
         &self,
-        decided: &Decided,
+        decided: &DecidedOrder,
         is_after: impl Fn(&Cut) -> bool,
-    ) -> Result<(Window, Timestamp), ApiError> {
-        match &decided.last {
+    ) -> Result<(ConsecutiveCuts, Timestamp), ApiError> {
+        match &decided.last_cut_entry {
             Some(last) if is_after(&last.cut) => {
-                Box::pin(self.state.log.search(&decided.home, last, is_after)).await
+                Box::pin(self.state.cut_log.find_cut_window(&decided.home, last, is_after)).await
             }
             last => {
-                let (first_index, stored_at) =
+                let (first_cut_index, stored_at) =
                     last.as_ref().map_or((0, Timestamp(0)), |last| (last.index + 1, last.stored_at));
-                Ok((Window { base: decided.cut.clone(), first_index, cuts: Vec::new() }, stored_at))
+                Ok((
+                    ConsecutiveCuts {
+                        preceding_cut: decided.end_cut.clone(),
+                        first_cut_index,
+                        cuts: Vec::new(),
+                    },
+                    stored_at,
+                ))
             }
         }
     }
@@ -132,10 +139,12 @@ impl StreamOrder {
     ///
     /// # Errors
     /// The order cannot be read now.
-    pub async fn positions_at(&self, partition: Partition, offset: Offset) -> Result<Cut, ApiError> {
-        let decided = self.wait_until(CATCH_UP_TIMEOUT, |cut| cut.stream_offset(partition) >= offset).await?;
-        let window = self.window(&decided, |cut| cut.stream_offset(partition) > offset).await?;
-        Ok(window.positions_at(partition, offset))
+    pub async fn lane_offsets_at(&self, partition: Partition, offset: Offset) -> Result<Cut, ApiError> {
+        let decided = self
+            .wait_for_cut_with_timeout(WAIT_FOR_ORDER_TIMEOUT, |cut| cut.stream_offset(partition) >= offset)
+            .await?;
+        let window = self.cut_window(&decided, |cut| cut.stream_offset(partition) > offset).await?;
+        Ok(window.lane_offsets_at(partition, offset))
     }
 
     /// Returns the stream offset of a reader's next event, or the end of the order. `position` gives the reader's next
@@ -148,8 +157,9 @@ impl StreamOrder {
         partition: Partition,
         position: impl Fn(Origin) -> Offset,
     ) -> Result<Offset, ApiError> {
-        let has_unread = |cut: &Cut| cut.partition(partition).any(|(origin, end)| position(origin) < end);
-        let window = self.window(&self.decided().await?, has_unread).await?;
+        let has_unread =
+            |cut: &Cut| cut.offsets_in_partition(partition).any(|(origin, end)| position(origin) < end);
+        let window = self.cut_window(&self.decided_order().await?, has_unread).await?;
         Ok(window.first_unread_offset(partition, &position))
     }
 
@@ -170,17 +180,20 @@ impl StreamOrder {
         if lanes.values().all(|(start, _)| *start == Offset::ZERO) {
             return Ok(Offset::ZERO);
         }
-        let (reads, stream, decided) = (&self.state.reads, self.state.stream, self.decided().await?);
-        let policy = reads.catalog().state().retention_policy(stream, reads.host().local_origin().region);
+        let (reads, stream, decided) =
+            (&self.state.read_router, self.state.stream, self.decided_order().await?);
+        let policy =
+            reads.catalog().state().retention_policy(stream, reads.shard_host().local_origin().region);
         let lane_of = |origin| lanes.get(&origin).copied().unwrap_or_default();
         let mut start = self.first_unread_offset(partition, |origin| lane_of(origin).0).await?;
-        for (origin, ordered_end) in decided.cut.partition(partition) {
+        for (origin, ordered_end) in decided.end_cut.offsets_in_partition(partition) {
             let (lane_start, retained_bytes) = lane_of(origin);
             let Some(last_deleted) = lane_start.min(ordered_end).0.checked_sub(1).map(Offset) else {
                 continue;
             };
-            let (window, ordered_at) =
-                self.timed_window(&decided, |cut| cut.get(origin, partition) > last_deleted).await?;
+            let (window, ordered_at) = self
+                .cut_window_with_stored_time(&decided, |cut| cut.get(origin, partition) > last_deleted)
+                .await?;
             let age = Duration::from_millis(reads.clock().now().0.saturating_sub(ordered_at.0));
             let has_expired =
                 policy.max_age.is_some_and(|max_age| age + MAX_ORDERING_DELAY.min(max_age / 10) >= max_age);
@@ -194,7 +207,7 @@ impl StreamOrder {
 
     /// Returns ordered events at `from` that this region lacks, once its lane has ended at `local_end` for a while. They
     /// come from another region, because their origin may be down. The result is a gap if no region has them any more.
-    pub async fn read_missing(
+    pub async fn read_missing_events(
         &self,
         lane: Lane,
         from: Offset,
@@ -202,7 +215,7 @@ impl StreamOrder {
         max_bytes: usize,
     ) -> Vec<LaneBatch> {
         let incomplete_for = {
-            let mut lanes = self.state.incomplete_lanes.lock();
+            let mut lanes = self.state.lanes_missing_ordered_events.lock();
             let since = lanes
                 .get(&lane)
                 .filter(|(end, _)| *end == local_end)
@@ -210,13 +223,16 @@ impl StreamOrder {
             lanes.insert(lane, (local_end, since));
             since.elapsed()
         };
-        if incomplete_for < MIRROR_GRACE {
+        if incomplete_for < DELAY_BEFORE_REMOTE_READ {
             return Vec::new();
         }
-        let reads = &self.state.reads;
+        let reads = &self.state.read_router;
         let read =
             Box::pin(read_from_other_regions(reads, lane, from, max_bytes.min(MAX_REMOTE_READ_BYTES))).await;
-        if read.final_end.is_some() && local_end <= from && reads.catalog().state().has_ended(lane.origin) {
+        if read.highest_lane_end.is_some()
+            && local_end <= from
+            && reads.catalog().state().origin_has_ended(lane.origin)
+        {
             return vec![LaneBatch::gap_before(Offset(u64::MAX))];
         }
         let has_events_at_offset = read.batches.first().is_some_and(|first| first.base_offset <= from);
@@ -224,16 +240,16 @@ impl StreamOrder {
     }
 
     /// Estimates the byte limit with which a read returns `event_count` events, and few more.
-    pub fn bytes_of(&self, event_count: u64) -> usize {
-        let bytes = event_count.saturating_mul(self.state.bytes_per_event.load(Ordering::Relaxed));
+    pub fn estimate_read_bytes(&self, event_count: u64) -> usize {
+        let bytes = event_count.saturating_mul(self.state.mean_bytes_per_event.load(Ordering::Relaxed));
         usize::try_from(bytes.saturating_add(bytes / 4)).unwrap_or(usize::MAX)
     }
 
-    /// Updates the estimate of [`StreamOrder::bytes_of`] with the result of a read.
-    pub fn record_read(&self, event_count: u64, batch_count: usize, batch_bytes: usize) {
+    /// Updates the estimate of [`StreamOrder::estimate_read_bytes`] with the result of a read.
+    pub fn update_event_size_estimate(&self, event_count: u64, batch_count: usize, batch_bytes: usize) {
         if let Some(mean) = ((batch_bytes + batch_count * FRAME_HEADER_BYTES) as u64).checked_div(event_count)
         {
-            self.state.bytes_per_event.store(mean + 1, Ordering::Relaxed);
+            self.state.mean_bytes_per_event.store(mean + 1, Ordering::Relaxed);
         }
     }
 }

@@ -6,8 +6,8 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use meridian_reads::lane_read::LaneBatch;
-use meridian_reads::reads::Reads;
-use meridian_reads::residency::may_send_stream;
+use meridian_reads::reads::ReadRouter;
+use meridian_reads::residency::may_send_stream_to_region;
 use meridian_storage::index::TransactionStatus;
 use meridian_types::{Lane, Offset};
 
@@ -19,20 +19,20 @@ pub(crate) struct RemoteRead {
     /// The batches that start closest to the requested offset. None is part of an open transaction.
     pub batches: Vec<LaneBatch>,
     /// The lane's highest end, if a node of every region responded and none has the offset.
-    pub final_end: Option<Offset>,
+    pub highest_lane_end: Option<Offset>,
 }
 
 /// Asks the nodes of all other regions for a lane's batches, and returns as soon as one has those at `from`.
 pub(crate) async fn read_from_other_regions(
-    reads: &Reads,
+    reads: &ReadRouter,
     lane: Lane,
     from: Offset,
     max_bytes: usize,
 ) -> RemoteRead {
-    let (catalog, local_region) = (reads.catalog().state(), reads.host().local_origin().region);
-    let nodes = catalog
-        .nodes()
-        .filter(|node| node.region != local_region && may_send_stream(&catalog, node.region, lane.stream));
+    let (catalog, local_region) = (reads.catalog().state(), reads.shard_host().local_origin().region);
+    let nodes = catalog.nodes().filter(|node| {
+        node.region != local_region && may_send_stream_to_region(&catalog, node.region, lane.stream)
+    });
     let nodes: Vec<_> = nodes.map(|node| (node.id, node.region)).collect();
     let mut undecided_regions: BTreeSet<_> = nodes.iter().map(|(_, region)| *region).collect();
     let read = |(node, region)| async move {
@@ -53,7 +53,7 @@ pub(crate) async fn read_from_other_regions(
         let batches: Vec<LaneBatch> = batches.into_iter().take_while(is_usable).collect();
         let Some(first_offset) = batches.first().map(|first| first.base_offset) else { continue };
         if first_offset <= from {
-            return RemoteRead { batches, final_end: None };
+            return RemoteRead { batches, highest_lane_end: None };
         }
         if closest.first().is_none_or(|first| first_offset < first.base_offset) {
             closest = batches;
@@ -61,6 +61,6 @@ pub(crate) async fn read_from_other_regions(
     }
     RemoteRead {
         batches: closest,
-        final_end: (highest_end <= from && undecided_regions.is_empty()).then_some(highest_end),
+        highest_lane_end: (highest_end <= from && undecided_regions.is_empty()).then_some(highest_end),
     }
 }

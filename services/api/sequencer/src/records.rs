@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 
-use meridian_batch::{BatchBuilder, BatchError, Codec, Event, Limits, decode, stamped};
-use meridian_order::Record;
+use meridian_batch::{
+    BatchBuilder, BatchError, BatchLimits, Codec, Event, decode_batch, with_offset_and_epoch,
+};
+use meridian_order::OrderRecord;
 use meridian_reads::lane_read::{LaneBatch, damaged_batch_error};
-use meridian_shard::{Publish, RequestId};
+use meridian_shard::{RequestId, ShardPublishRequest};
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Lane, LogEpoch, Offset, Origin, Partition, StreamId, TenantId, Timestamp};
 use meridian_wire::{ApiError, Message as _, Reason, parse_origin, v1};
@@ -15,21 +17,21 @@ pub(crate) const fn order_lane(stream: StreamId, origin: Origin) -> Lane {
 }
 
 /// Builds the request that appends `record` to this region's order lane, but only at `offset`.
-pub(crate) fn to_publish(
+pub(crate) fn record_to_publish_request(
     (tenant, stream): (TenantId, StreamId),
-    record: &Record,
+    record: &OrderRecord,
     offset: Offset,
     timestamp: Timestamp,
-) -> Result<Publish, BatchError> {
-    let ends = record.ends.by_origin().map(|(origin, offsets)| v1::OrderEnds {
+) -> Result<ShardPublishRequest, BatchError> {
+    let ends = record.lane_end_offsets.offsets_by_origin().map(|(origin, offsets)| v1::OrderEnds {
         origin: Some(origin.into()),
         offsets: offsets.iter().map(|offset| offset.0).collect(),
     });
     let message = v1::OrderRecord {
-        revision: record.revision,
+        revision: record.home_revision,
         term: record.term.into(),
-        accepted: record.accepted.0,
-        stored: record.stored.0,
+        accepted: record.accepted_home_lane_end.0,
+        stored: record.stored_home_lane_end.0,
         ends: ends.collect(),
     };
     let mut builder = BatchBuilder::new(Codec::None);
@@ -39,12 +41,12 @@ pub(crate) fn to_publish(
         headers: Vec::new(),
         timestamp,
     })?;
-    Ok(Publish {
-        request: RequestId(0),
+    Ok(ShardPublishRequest {
+        request_id: RequestId(0),
         tenant,
         stream,
         partition: ORDER_PARTITION,
-        batch: stamped(builder.build()?, offset, LogEpoch(0)),
+        batch: with_offset_and_epoch(builder.build()?, offset, LogEpoch(0)),
         event_count: 1,
         producer: None,
         partitioning: None,
@@ -52,8 +54,8 @@ pub(crate) fn to_publish(
 }
 
 /// Decodes the record in a batch of an order lane.
-pub(crate) fn parse_record(lane: Lane, batch: &LaneBatch) -> Result<Record, ApiError> {
-    let mut events = decode(batch.batch.clone(), &Limits::FOR_STORED_BATCHES)
+pub(crate) fn parse_order_record(lane: Lane, batch: &LaneBatch) -> Result<OrderRecord, ApiError> {
+    let mut events = decode_batch(batch.batch.clone(), &BatchLimits::FOR_STORED_BATCHES)
         .map_err(|error| damaged_batch_error(lane, batch.base_offset, &error))?;
     let parse = |message: v1::OrderRecord| {
         let mut ends = Vec::new();
@@ -63,12 +65,12 @@ pub(crate) fn parse_record(lane: Lane, batch: &LaneBatch) -> Result<Record, ApiE
                 offsets.into_iter().zip(0..).map(|(offset, no)| (origin, Partition(no), Offset(offset))),
             );
         }
-        Some(Record {
-            revision: message.revision,
+        Some(OrderRecord {
+            home_revision: message.revision,
             term: message.term.try_into().ok()?,
-            accepted: Offset(message.accepted),
-            stored: Offset(message.stored),
-            ends: Arc::new(ends.into_iter().collect()),
+            accepted_home_lane_end: Offset(message.accepted),
+            stored_home_lane_end: Offset(message.stored),
+            lane_end_offsets: Arc::new(ends.into_iter().collect()),
         })
     };
     events.next().and_then(|stored| parse(v1::OrderRecord::decode(stored.event.value?).ok()?)).ok_or_else(
@@ -90,10 +92,17 @@ mod tests {
     #[test]
     fn record_survives_encoding() {
         let (stream, origin) = (StreamId(7), Origin::first(RegionId(2)));
-        let ends = Arc::new([(origin, Partition(3), Offset(9))].into_iter().collect());
-        let record = Record { revision: 4, term: 3, accepted: Offset(2), stored: Offset(1), ends };
-        let publish = to_publish((TenantId::DEFAULT, stream), &record, Offset(5), Timestamp(1)).unwrap();
+        let lane_end_offsets = Arc::new([(origin, Partition(3), Offset(9))].into_iter().collect());
+        let record = OrderRecord {
+            home_revision: 4,
+            term: 3,
+            accepted_home_lane_end: Offset(2),
+            stored_home_lane_end: Offset(1),
+            lane_end_offsets,
+        };
+        let publish =
+            record_to_publish_request((TenantId::DEFAULT, stream), &record, Offset(5), Timestamp(1)).unwrap();
         let batch = LaneBatch { batch: publish.batch, event_count: 1, ..LaneBatch::gap_before(Offset(5)) };
-        assert_eq!(parse_record(order_lane(stream, origin), &batch).unwrap(), record);
+        assert_eq!(parse_order_record(order_lane(stream, origin), &batch).unwrap(), record);
     }
 }

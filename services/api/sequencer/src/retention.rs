@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use meridian_metadata::catalog::StreamRow;
 use meridian_order::Cut;
-use meridian_order::log::first_cut_of;
+use meridian_order::log::lane_offset_of_next_cut;
 use meridian_reads::residency::stores_stream;
 use meridian_types::{Offset, StreamId};
 use meridian_wire::ApiError;
@@ -13,9 +13,9 @@ use meridian_wire::ApiError;
 use crate::records::order_lane;
 use crate::sequencer::Sequencer;
 
-const PASS_INTERVAL: Duration = Duration::from_secs(30);
+const RETENTION_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// The time between two streams of a pass, which bounds the work for many idle streams.
-const STREAM_INTERVAL: Duration = Duration::from_millis(100);
+const PAUSE_BETWEEN_STREAMS: Duration = Duration::from_millis(100);
 
 /// Checks each ordered stream in turn. Never returns.
 pub async fn run_order_retention(sequencer: Sequencer) {
@@ -23,17 +23,20 @@ pub async fn run_order_retention(sequencer: Sequencer) {
     // first, until the other regions have them.
     let mut deleted_counts: BTreeMap<StreamId, [u64; 2]> = BTreeMap::new();
     loop {
-        tokio::time::sleep(PASS_INTERVAL).await;
-        let (catalog, region) =
-            (sequencer.reads.catalog().state(), sequencer.reads.host().local_origin().region);
-        deleted_counts.retain(|stream, _| catalog.homes().get_ordered(*stream).is_some());
-        for (stream, _) in catalog.homes().iter_ordered() {
+        tokio::time::sleep(RETENTION_CHECK_INTERVAL).await;
+        let (catalog, region) = (
+            sequencer.read_router.catalog().state(),
+            sequencer.read_router.shard_host().local_origin().region,
+        );
+        deleted_counts.retain(|stream, _| catalog.homes().home_of_ordered_stream(*stream).is_some());
+        for (stream, _) in catalog.homes().iter_ordered_streams() {
             let Some(row) = catalog.stream(stream).filter(|row| stores_stream(&catalog, region, row)) else {
                 continue;
             };
-            tokio::time::sleep(STREAM_INTERVAL).await;
+            tokio::time::sleep(PAUSE_BETWEEN_STREAMS).await;
             if let Err(error) =
-                Box::pin(release_records(&sequencer, row, deleted_counts.entry(stream).or_default())).await
+                Box::pin(expire_order_records(&sequencer, row, deleted_counts.entry(stream).or_default()))
+                    .await
             {
                 tracing::debug!(stream = %row.name, %error, "failed to find a stream's expired order records");
             }
@@ -41,33 +44,34 @@ pub async fn run_order_retention(sequencer: Sequencer) {
     }
 }
 
-async fn release_records(
+async fn expire_order_records(
     sequencer: &Sequencer,
     row: &StreamRow,
     deleted_counts: &mut [u64; 2],
 ) -> Result<(), ApiError> {
-    let reads = &sequencer.reads;
-    let extents = reads.extents(row.id, reads.shards_of_stream(row), None).await?;
+    let reads = &sequencer.read_router;
+    let extents = reads.lane_extents(row.id, reads.shards_of_stream(row), None).await?;
     let starts: Cut = extents
         .iter()
         .map(|extent| (extent.lane.origin, extent.lane.partition, extent.start_offset))
         .collect();
     let has_changed = starts.event_count() != deleted_counts[0];
     let Some(order) = has_changed.then(|| sequencer.order_of(row.id)).flatten() else { return Ok(()) };
-    let decided = order.decided().await?;
-    let (window, stored_at) = order.timed_window(&decided, |cut| !starts.has_reached(cut)).await?;
+    let decided = order.decided_order().await?;
+    let (window, stored_at) =
+        order.cut_window_with_stored_time(&decided, |cut| !starts.has_reached(cut)).await?;
     // The cut before the first retained event says where that event's range starts.
-    let first_needed = window.first_index.saturating_sub(1);
-    let (_, home) = order.state.catalog_rows()?;
+    let first_needed = window.first_cut_index.saturating_sub(1);
+    let (_, home) = order.state.stream_row_and_home()?;
     // A region whose record is newer than this node's catalog may have been the home since, so its votes may be cuts.
     for (origin, last) in
-        order.last_records().into_iter().filter(|(_, last)| last.record.revision <= home.revision)
+        order.last_order_records().into_iter().filter(|(_, last)| last.record.home_revision <= home.revision)
     {
         let last_offset = Offset(last.lane_end.0 - 1);
-        let needed_from =
-            first_cut_of(&home, origin, first_needed).map_or(last_offset, |first| first.min(last_offset));
+        let needed_from = lane_offset_of_next_cut(&home, origin, first_needed)
+            .map_or(last_offset, |first| first.min(last_offset));
         // Votes are kept as long as the cuts around them. Deleting them earlier would only fragment the volume.
-        reads.host().reader().retention_holds().release_order_records(
+        reads.shard_host().reader().retention_holds().set_order_lane_trim_limit(
             order_lane(row.id, origin),
             needed_from,
             stored_at,

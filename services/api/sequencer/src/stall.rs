@@ -5,32 +5,40 @@ use std::time::Duration;
 use meridian_order::Cut;
 use tokio::time::Instant;
 
-use crate::state::StreamState;
+use crate::state::OrderedStreamState;
 
 const STALL_THRESHOLD: Duration = Duration::from_secs(10);
 
 /// Counts the stream in `meridian_stalled_ordered_streams` while it is stalled.
 pub(crate) struct StallMonitor<'a> {
-    state: &'a StreamState,
+    state: &'a OrderedStreamState,
     /// The number of ordered events, and the time since which others have waited behind them.
-    waiting: Option<(u64, Instant)>,
+    ordered_count_and_wait_start: Option<(u64, Instant)>,
     is_stalled: bool,
 }
 
 impl<'a> StallMonitor<'a> {
-    pub const fn new(state: &'a StreamState) -> Self {
-        Self { state, waiting: None, is_stalled: false }
+    pub const fn new(state: &'a OrderedStreamState) -> Self {
+        Self { state, ordered_count_and_wait_start: None, is_stalled: false }
     }
 
     /// Compares the order with what this region stores. Returns when to do so again, if events are waiting.
     pub fn update(&mut self, stable_ends: &Cut) -> Option<Instant> {
-        let cut = self.state.decided.borrow().as_ref().map(|decided| decided.cut.clone()).unwrap_or_default();
+        let cut = self
+            .state
+            .decided_order
+            .borrow()
+            .as_ref()
+            .map(|decided| decided.end_cut.clone())
+            .unwrap_or_default();
         let (count, now) = (cut.event_count(), Instant::now());
-        let since =
-            self.waiting.filter(|(earlier_count, _)| *earlier_count == count).map_or(now, |(_, since)| since);
-        self.waiting = (!cut.has_reached(stable_ends)).then_some((count, since));
-        self.set_stalled(self.waiting.is_some() && now - since >= STALL_THRESHOLD);
-        self.waiting.map(|_| {
+        let since = self
+            .ordered_count_and_wait_start
+            .filter(|(earlier_count, _)| *earlier_count == count)
+            .map_or(now, |(_, since)| since);
+        self.ordered_count_and_wait_start = (!cut.has_reached(stable_ends)).then_some((count, since));
+        self.set_stalled(self.ordered_count_and_wait_start.is_some() && now - since >= STALL_THRESHOLD);
+        self.ordered_count_and_wait_start.map(|_| {
             self.state.mark_used();
             now + STALL_THRESHOLD / 5
         })
@@ -38,11 +46,11 @@ impl<'a> StallMonitor<'a> {
 
     fn set_stalled(&mut self, is_stalled: bool) {
         let change = i64::from(is_stalled) - i64::from(std::mem::replace(&mut self.is_stalled, is_stalled));
-        self.state.reads.metrics().stalled_ordered_streams.inc_by(change);
+        self.state.read_router.metrics().stalled_ordered_streams.inc_by(change);
         if change > 0
-            && let Ok((row, home)) = self.state.catalog_rows()
+            && let Ok((row, home)) = self.state.stream_row_and_home()
         {
-            let home = self.state.reads.catalog().state().origin_name(home.origin);
+            let home = self.state.read_router.catalog().state().origin_name(home.origin);
             tracing::warn!(stream = %row.name, home, "readers of an ordered stream are waiting: its events are stored, but \
                 ordering them needs links from the home to this region and to a majority of the stream's regions; check \
                 `meridian lag` for links that are down or paused");

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use meridian_metadata::catalog::StreamRow;
-use meridian_order::{Cut, LastRecord, LastRecords};
-use meridian_reads::reads::Reads;
+use meridian_order::{Cut, LastOrderRecord, LastOrderRecords};
+use meridian_reads::reads::ReadRouter;
 use meridian_types::home::StreamHome;
 use meridian_types::{Lane, Offset, Origin, StreamId};
 use meridian_wire::{ApiError, Reason};
@@ -15,52 +15,52 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use crate::cut_log::{CutLog, Entry};
+use crate::cut_log::{CutLog, CutLogEntry};
 
 /// The part of a stream's order that readers may receive. It only grows.
 #[derive(Clone, Debug)]
-pub struct Decided {
+pub struct DecidedOrder {
     /// The end of the order in each lane.
-    pub cut: Arc<Cut>,
+    pub end_cut: Arc<Cut>,
     /// `None` if nothing is ordered yet.
-    pub(crate) last: Option<Entry>,
+    pub(crate) last_cut_entry: Option<CutLogEntry>,
     pub(crate) home: Arc<StreamHome>,
 }
 
-pub(crate) struct StreamState {
-    pub reads: Reads,
+pub(crate) struct OrderedStreamState {
+    pub read_router: ReadRouter,
     pub stream: StreamId,
-    pub log: CutLog,
-    pub last_records: Mutex<LastRecords>,
-    /// Whether `last_records` has been filled.
-    pub has_read_lanes: AtomicBool,
+    pub cut_log: CutLog,
+    pub last_order_records: Mutex<LastOrderRecords>,
+    /// Whether `last_order_records` has been filled.
+    pub has_read_order_lanes: AtomicBool,
     /// `None` until the order lanes have been read.
-    pub decided: watch::Sender<Option<Decided>>,
+    pub decided_order: watch::Sender<Option<DecidedOrder>>,
     /// Notified when an order lane has grown, or the home has changed.
-    pub follower_due: Notify,
+    pub follower_wakeup: Notify,
     /// Notified when this region may have to write a record.
-    pub writer_due: Notify,
+    pub writer_wakeup: Notify,
     pub last_used_at: Mutex<Instant>,
     /// The lanes that lack ordered events, each with its end in this region and the time since which it has that end.
-    pub incomplete_lanes: Mutex<BTreeMap<Lane, (Offset, Instant)>>,
+    pub lanes_missing_ordered_events: Mutex<BTreeMap<Lane, (Offset, Instant)>>,
     /// The mean stored size of the events that were read last.
-    pub bytes_per_event: AtomicU64,
+    pub mean_bytes_per_event: AtomicU64,
 }
 
-impl StreamState {
-    pub fn new(reads: Reads, stream: StreamId) -> Self {
+impl OrderedStreamState {
+    pub fn new(read_router: ReadRouter, stream: StreamId) -> Self {
         Self {
-            log: CutLog::new(reads.clone(), stream),
-            reads,
+            cut_log: CutLog::new(read_router.clone(), stream),
+            read_router,
             stream,
-            last_records: Mutex::default(),
-            has_read_lanes: AtomicBool::new(false),
-            decided: watch::Sender::new(None),
-            follower_due: Notify::new(),
-            writer_due: Notify::new(),
+            last_order_records: Mutex::default(),
+            has_read_order_lanes: AtomicBool::new(false),
+            decided_order: watch::Sender::new(None),
+            follower_wakeup: Notify::new(),
+            writer_wakeup: Notify::new(),
             last_used_at: Mutex::new(Instant::now()),
-            incomplete_lanes: Mutex::default(),
-            bytes_per_event: AtomicU64::new(1024),
+            lanes_missing_ordered_events: Mutex::default(),
+            mean_bytes_per_event: AtomicU64::new(1024),
         }
     }
 
@@ -69,19 +69,22 @@ impl StreamState {
     }
 
     /// Returns the stream and its home as this node's catalog has them now.
-    pub fn catalog_rows(&self) -> Result<(Arc<StreamRow>, Arc<StreamHome>), ApiError> {
-        let catalog = self.reads.catalog().state();
-        let rows =
-            catalog.stream(self.stream).cloned().zip(catalog.homes().get_ordered(self.stream).cloned());
+    pub fn stream_row_and_home(&self) -> Result<(Arc<StreamRow>, Arc<StreamHome>), ApiError> {
+        let catalog = self.read_router.catalog().state();
+        let rows = catalog
+            .stream(self.stream)
+            .cloned()
+            .zip(catalog.homes().home_of_ordered_stream(self.stream).cloned());
         rows.ok_or_else(|| {
             ApiError::new(Reason::StreamNotFound, format!("stream {} was deleted", self.stream))
         })
     }
 
     /// Returns the last stable offset of each lane that this node can reach in its region.
-    pub async fn stable_ends(&self) -> Result<Cut, ApiError> {
-        let shards = self.reads.shards_of_stream(&self.catalog_rows()?.0);
-        let extents = self.reads.reachable_extents(self.stream, shards, None, Duration::ZERO).await?;
+    pub async fn stable_end_offsets(&self) -> Result<Cut, ApiError> {
+        let shards = self.read_router.shards_of_stream(&self.stream_row_and_home()?.0);
+        let extents =
+            self.read_router.reachable_lane_extents(self.stream, shards, None, Duration::ZERO).await?;
         let lanes = extents.responses.iter().flatten();
         Ok(lanes
             .map(|extent| (extent.lane.origin, extent.lane.partition, extent.last_stable_offset))
@@ -89,8 +92,8 @@ impl StreamState {
     }
 
     /// Remembers an origin's record, unless a later one is known. Replicas differ in how far they have got.
-    pub fn record_last(&self, origin: Origin, last: LastRecord) {
-        let mut records = self.last_records.lock();
+    pub fn set_last_order_record(&self, origin: Origin, last: LastOrderRecord) {
+        let mut records = self.last_order_records.lock();
         if records.get(&origin).is_none_or(|known| known.lane_end < last.lane_end) {
             records.insert(origin, last);
         }

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use meridian_metadata::catalog::Catalog;
-use meridian_reads::lane_watch::{ALL_ORDERED_STREAMS, LaneWatch, NewEvents};
-use meridian_reads::peers::PeerWatch;
-use meridian_reads::read_source::{ReadSource, choose_source};
+use meridian_reads::lane_watch::{ALL_ORDERED_STREAMS, LaneWatch, LanesWithNewEvents};
+use meridian_reads::peers::PeerLaneWatch;
+use meridian_reads::read_source::{ReadSource, choose_read_source};
 use meridian_reads::residency::stores_stream;
-use meridian_region::Route;
+use meridian_region::LeaderLocation;
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Lane, LeaderEpoch, NodeId, ShardId, ShardRange, StreamId};
 use tokio::sync::Notify;
@@ -23,9 +23,9 @@ use crate::sequencer::Sequencer;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Stops the streams' tasks when the watcher is aborted, because they keep the node's storage open.
-struct StopOnDrop(Sequencer);
+struct StopStreamsOnDrop(Sequencer);
 
-impl Drop for StopOnDrop {
+impl Drop for StopStreamsOnDrop {
     fn drop(&mut self) {
         self.0.stop_all();
     }
@@ -33,14 +33,14 @@ impl Drop for StopOnDrop {
 
 /// Wakes ordered streams whenever they have work. Never returns.
 pub async fn run_order_watcher(sequencer: Sequencer) {
-    let _stop = StopOnDrop(sequencer.clone());
-    let catalog = sequencer.reads.catalog();
-    let has_ordered_streams = |_: &u64| catalog.state().homes().iter_ordered().next().is_some();
-    if catalog.watch_applied().wait_for(has_ordered_streams).await.is_err() {
+    let _stop = StopStreamsOnDrop(sequencer.clone());
+    let catalog = sequencer.read_router.catalog();
+    let has_ordered_streams = |_: &u64| catalog.state().homes().iter_ordered_streams().next().is_some();
+    if catalog.watch_applied_entry_count().wait_for(has_ordered_streams).await.is_err() {
         return std::future::pending().await;
     }
-    let mut applied = catalog.watch_applied();
-    let mut watcher = Watcher::new(sequencer.clone());
+    let mut applied = catalog.watch_applied_entry_count();
+    let mut watcher = OrderWatcher::new(sequencer.clone());
     let mut ticker = tokio::time::interval(POLL_INTERVAL);
     ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let peer_notify = watcher.peer_notify.clone();
@@ -50,53 +50,54 @@ pub async fn run_order_watcher(sequencer: Sequencer) {
             _ = ticker.tick() => watcher.poll(),
             () = peer_notify.notified() => watcher.on_peer_updates(),
             Some(new_events) = watcher.local_watch.next() => match new_events {
-                NewEvents::Lanes(lanes) => watcher.on_appends(lanes),
-                NewEvents::AnyOf(_) => watcher.has_missed_appends = true,
+                LanesWithNewEvents::Listed(lanes) => watcher.on_appends(lanes),
+                LanesWithNewEvents::AnyInShard(_) => watcher.has_missed_appends = true,
             },
         }
     }
 }
 
-struct Watcher {
+struct OrderWatcher {
     sequencer: Sequencer,
     catalog: Arc<Catalog>,
     /// The shards of the ordered streams that this region stores.
     shards: BTreeSet<ShardId>,
-    sources: BTreeMap<ShardId, ReadSource>,
+    read_sources: BTreeMap<ShardId, ReadSource>,
     /// The epochs of this region's own shards that this node leads.
-    led_epochs: BTreeMap<ShardId, LeaderEpoch>,
+    led_shard_epochs: BTreeMap<ShardId, LeaderEpoch>,
     local_watch: LaneWatch,
-    peer_watches: BTreeMap<NodeId, PeerWatch>,
+    peer_watches: BTreeMap<NodeId, PeerLaneWatch>,
     peer_notify: Arc<Notify>,
     /// Whether any lane may have grown without a notification.
     has_missed_appends: bool,
 }
 
 /// Returns the shards that can hold the lanes of the ordered streams that this region stores.
-fn ordered_shards(sequencer: &Sequencer, catalog: &Catalog) -> BTreeSet<ShardId> {
-    let region = sequencer.reads.host().local_origin().region;
-    let rows = catalog.homes().iter_ordered().filter_map(|(stream, _)| catalog.stream(stream));
-    let row_by_range: BTreeMap<_, _> = rows.map(|row| (row.shards, row)).collect();
+fn ordered_stream_shards(sequencer: &Sequencer, catalog: &Catalog) -> BTreeSet<ShardId> {
+    let region = sequencer.read_router.shard_host().local_origin().region;
+    let rows = catalog.homes().iter_ordered_streams().filter_map(|(stream, _)| catalog.stream(stream));
+    let row_by_range: BTreeMap<_, _> = rows.map(|row| (row.shard_set_shards, row)).collect();
     let mut shards = BTreeSet::new();
     for row in row_by_range.into_values().filter(|row| stores_stream(catalog, region, row)) {
         for origin in catalog.origins_of(row) {
-            let numbers = catalog.shard_range(origin, row.shards).into_iter().flat_map(ShardRange::iter);
+            let numbers =
+                catalog.shard_range(origin, row.shard_set_shards).into_iter().flat_map(ShardRange::iter);
             shards.extend(numbers.map(|no| ShardId { origin, no }));
         }
     }
     shards
 }
 
-impl Watcher {
+impl OrderWatcher {
     fn new(sequencer: Sequencer) -> Self {
-        let catalog = sequencer.reads.catalog().state();
+        let catalog = sequencer.read_router.catalog().state();
         Self {
-            shards: ordered_shards(&sequencer, &catalog),
-            local_watch: LaneWatch::for_ordered_streams(&sequencer.reads),
+            shards: ordered_stream_shards(&sequencer, &catalog),
+            local_watch: LaneWatch::for_ordered_streams(&sequencer.read_router),
             sequencer,
             catalog,
-            sources: BTreeMap::new(),
-            led_epochs: BTreeMap::new(),
+            read_sources: BTreeMap::new(),
+            led_shard_epochs: BTreeMap::new(),
             peer_watches: BTreeMap::new(),
             peer_notify: Arc::default(),
             has_missed_appends: true,
@@ -104,46 +105,55 @@ impl Watcher {
     }
 
     fn on_catalog_change(&mut self) {
-        let previous = std::mem::replace(&mut self.catalog, self.sequencer.reads.catalog().state());
-        self.shards = ordered_shards(&self.sequencer, &self.catalog);
-        self.update_sources();
-        for (stream, home) in self.catalog.homes().iter_ordered() {
+        let previous = std::mem::replace(&mut self.catalog, self.sequencer.read_router.catalog().state());
+        self.shards = ordered_stream_shards(&self.sequencer, &self.catalog);
+        self.update_read_sources();
+        for (stream, home) in self.catalog.homes().iter_ordered_streams() {
             // A new stream or partition may have received events before this node knew of it.
             let partitions = |catalog: &Catalog| catalog.stream(stream).map(|row| row.settings.partitions);
-            if previous.homes().get_ordered(stream).is_none_or(|previous| previous.revision != home.revision)
+            if previous
+                .homes()
+                .home_of_ordered_stream(stream)
+                .is_none_or(|previous| previous.revision != home.revision)
                 || partitions(&previous) != partitions(&self.catalog)
             {
-                self.wake(stream, true);
+                self.wake_stream(stream, true);
             }
         }
     }
 
     fn poll(&mut self) {
-        self.update_sources();
-        self.sequencer.stop_idle();
-        let reads = &self.sequencer.reads;
+        self.update_read_sources();
+        self.sequencer.stop_idle_streams();
+        let reads = &self.sequencer.read_router;
         let led_epoch = |shard: &ShardId| {
-            let Route::Local(leader) = reads.region().route(*shard) else { return None };
+            let LeaderLocation::Local(leader) = reads.region().leader_location(*shard) else { return None };
             let progress = leader.progress();
-            Some((*shard, progress.leader_epoch.filter(|_| progress.is_ready)?))
+            Some((*shard, progress.leader_epoch.filter(|_| progress.accepts_writes)?))
         };
-        let own_shards = self.shards.iter().filter(|shard| shard.origin == reads.host().local_origin());
-        let previous = std::mem::replace(&mut self.led_epochs, own_shards.filter_map(led_epoch).collect());
-        let has_new_epoch = self.led_epochs.iter().any(|(shard, epoch)| previous.get(shard) != Some(epoch));
+        let own_shards = self.shards.iter().filter(|shard| shard.origin == reads.shard_host().local_origin());
+        let previous =
+            std::mem::replace(&mut self.led_shard_epochs, own_shards.filter_map(led_epoch).collect());
+        let has_new_epoch =
+            self.led_shard_epochs.iter().any(|(shard, epoch)| previous.get(shard) != Some(epoch));
         if std::mem::take(&mut self.has_missed_appends) || has_new_epoch {
-            self.catalog.homes().iter_ordered().for_each(|(stream, _)| self.wake(stream, true));
+            self.catalog
+                .homes()
+                .iter_ordered_streams()
+                .for_each(|(stream, _)| self.wake_stream(stream, true));
         }
     }
 
     /// Watches each shard on this node if it can, and otherwise on a node that serves it.
-    fn update_sources(&mut self) {
-        let reads = self.sequencer.reads.clone();
-        let known_shards: BTreeSet<ShardId> = self.sources.keys().chain(&self.shards).copied().collect();
+    fn update_read_sources(&mut self) {
+        let reads = self.sequencer.read_router.clone();
+        let known_shards: BTreeSet<ShardId> = self.read_sources.keys().chain(&self.shards).copied().collect();
         for shard in known_shards {
-            let current = self.sources.remove(&shard).unwrap_or(ReadSource::Unavailable);
+            let current = self.read_sources.remove(&shard).unwrap_or(ReadSource::Unavailable);
             let mut source = ReadSource::Unavailable;
             if self.shards.contains(&shard) {
-                source = choose_source(current, &reads.region().readable_replicas(shard), &BTreeSet::new());
+                source =
+                    choose_read_source(current, &reads.region().readable_replicas(shard), &BTreeSet::new());
             }
             if source != current {
                 self.local_watch.unwatch(shard);
@@ -152,21 +162,21 @@ impl Watcher {
                 {
                     watch.remove_shard(shard);
                 }
-                match (source, reads.host().get(shard)) {
+                match (source, reads.shard_host().get(shard)) {
                     (ReadSource::Local, Some(handle)) => {
                         self.local_watch.watch_shard(&handle);
                         self.has_missed_appends = true;
                     }
                     (ReadSource::Peer(node), _) => {
                         let start_watch =
-                            || reads.peers().watch(node, ALL_ORDERED_STREAMS, self.peer_notify.clone());
+                            || reads.peers().watch_lanes(node, ALL_ORDERED_STREAMS, self.peer_notify.clone());
                         self.peer_watches.entry(node).or_insert_with(start_watch).add_shard(shard);
                     }
                     _ => continue,
                 }
             }
             if source != ReadSource::Unavailable {
-                self.sources.insert(shard, source);
+                self.read_sources.insert(shard, source);
             }
         }
     }
@@ -179,7 +189,7 @@ impl Watcher {
             self.on_appends(updates.appended_lanes);
             let is_lost =
                 |shard: &ShardId| updates.is_disconnected || updates.unserved_shards.contains(shard);
-            self.sources.retain(|shard, source| *source != ReadSource::Peer(node) || !is_lost(shard));
+            self.read_sources.retain(|shard, source| *source != ReadSource::Peer(node) || !is_lost(shard));
             if updates.is_disconnected {
                 self.peer_watches.remove(&node);
             }
@@ -190,22 +200,23 @@ impl Watcher {
         let changes: BTreeSet<_> =
             lanes.into_iter().map(|lane| (lane.stream, lane.partition == ORDER_PARTITION)).collect();
         for (stream, has_order_changed) in changes {
-            self.wake(stream, has_order_changed);
+            self.wake_stream(stream, has_order_changed);
         }
     }
 
     /// Notifies a stream's task. Starts one if this node writes the region's records.
-    fn wake(&self, stream: StreamId, has_order_changed: bool) {
-        let reads = &self.sequencer.reads;
-        let shard = reads.shard_of(order_lane(stream, reads.host().local_origin()));
-        let is_writer = shard.is_some_and(|shard| matches!(reads.region().route(shard), Route::Local(_)));
+    fn wake_stream(&self, stream: StreamId, has_order_changed: bool) {
+        let reads = &self.sequencer.read_router;
+        let shard = reads.shard_of(order_lane(stream, reads.shard_host().local_origin()));
+        let is_writer = shard
+            .is_some_and(|shard| matches!(reads.region().leader_location(shard), LeaderLocation::Local(_)));
         let state = match is_writer {
             true => self.sequencer.order_of(stream).map(|order| order.state),
             false => self.sequencer.active_state(stream),
         };
         match state {
-            Some(state) if has_order_changed => state.follower_due.notify_one(),
-            Some(state) if is_writer => state.writer_due.notify_one(),
+            Some(state) if has_order_changed => state.follower_wakeup.notify_one(),
+            Some(state) if is_writer => state.writer_wakeup.notify_one(),
             _ => {}
         }
     }

@@ -4,7 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 
 use futures::{Stream, StreamExt as _};
-use meridian_tls::{CertificateNames, ServerTls};
+use meridian_tls::{CertificateInfo, ServerTls};
 
 use meridian_transport::connections::{ClientStream, NewConnection};
 
@@ -21,9 +21,9 @@ impl AcceptedConnection {
     fn from_stream(stream: ClientStream) -> Option<Self> {
         let connection = stream.connection();
         let extract_identity =
-            |names: &CertificateNames| names.principal().unwrap_or_else(|| names.to_string());
+            |names: &CertificateInfo| names.principal().unwrap_or_else(|| names.to_string());
         let certificate_name =
-            connection.certificate().map(|certificate_name| extract_identity(certificate_name.names()));
+            connection.certificate().map(|certificate_name| extract_identity(certificate_name.info()));
         Some(Self { peer_addr: connection.remote_address()?, certificate_name, stream })
     }
 }

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use meridian_batch::{BatchView, stamped, without_events};
+use meridian_batch::{BatchView, batch_without_events, with_offset_and_epoch};
 use meridian_gateway::Gateway;
-use meridian_gateway::late_events::{is_transactional_data, mark_late};
+use meridian_gateway::late_events::{add_late_event_headers, is_transactional_data};
 use meridian_reads::lane_read::damaged_batch_error;
 use meridian_sequencer::StreamOrder;
 use meridian_types::home::{Span, StreamHome};
@@ -15,8 +15,10 @@ use meridian_types::settings::CleanupPolicy;
 use meridian_types::{Lane, Offset, Partition, StreamId, Timestamp};
 use meridian_wire::{ApiError, Reason};
 
-use crate::home_view::{Bounds, check_term, earliest_offset, stored_lanes, view_bounds};
-use crate::ordered_reads::{OrderedRead, view_extents};
+use crate::home_view::{
+    OffsetBounds, check_current_home_term, earliest_stream_offset, home_partition_bounds, stored_lanes,
+};
+use crate::ordered_reads::{OrderedRead, ordered_partition_extents};
 use crate::read::{FetchedLane, LaneExtent, LaneFetch};
 use crate::session::ProtocolSession;
 
@@ -25,31 +27,31 @@ enum ReadPlan {
     /// One read, whose result needs no change.
     Direct,
     /// A read of the span, followed by one of the bounds of each stored lane.
-    View(Arc<StreamHome>, Span),
-    Ordered(OrderedRead),
+    HomeStream(Arc<StreamHome>, Span),
+    OrderedStream(OrderedRead),
     Rejected(ApiError),
 }
 
 impl ProtocolSession {
     /// Returns the order of the stream if `lane` is a view of an ordered stream.
-    pub(crate) fn order_of_view(&self, lane: Lane) -> Option<StreamOrder> {
+    pub(crate) fn order_if_ordered_stream(&self, lane: Lane) -> Option<StreamOrder> {
         let sequencer = self.0.read_call.gateway().sequencer();
         StreamHome::is_view_origin(lane.origin).then(|| sequencer.order_of(lane.stream)).flatten()
     }
 
     /// Returns the home of the stream if `lane` is a view of a home stream.
-    pub(crate) fn home_of_view(&self, lane: Lane) -> Result<Option<Arc<StreamHome>>, ApiError> {
+    pub(crate) fn home_if_home_stream(&self, lane: Lane) -> Result<Option<Arc<StreamHome>>, ApiError> {
         if !StreamHome::is_view_origin(lane.origin) {
             return Ok(None);
         }
         let catalog = self.0.read_call.gateway().catalog().state();
-        if catalog.homes().get_ordered(lane.stream).is_some() {
+        if catalog.homes().home_of_ordered_stream(lane.stream).is_some() {
             return Ok(None);
         }
         let deleted_error =
             || ApiError::new(Reason::StreamNotFound, format!("stream {} was deleted", lane.stream));
         let home = catalog.homes().get(lane.stream).ok_or_else(deleted_error)?;
-        check_term(home, lane).map(|()| Some(home.clone()))
+        check_current_home_term(home, lane).map(|()| Some(home.clone()))
     }
 
     /// Reads lanes or views without waiting for new events, and returns one result for each. A result has no batches if
@@ -61,17 +63,17 @@ impl ProtocolSession {
         let mut stored_fetches = Vec::with_capacity(fetches.len());
         let mut plans = Vec::with_capacity(fetches.len());
         for fetch in fetches {
-            plans.push(match self.order_of_view(fetch.lane) {
+            plans.push(match self.order_if_ordered_stream(fetch.lane) {
                 Some(order) => match Box::pin(OrderedRead::plan(
                     order,
                     *fetch,
-                    self.0.read_call.gateway().host().local_origin(),
+                    self.0.read_call.gateway().shard_host().local_origin(),
                 ))
                 .await
                 {
                     Ok(read) => {
-                        stored_fetches.extend(read.stored_fetches());
-                        ReadPlan::Ordered(read)
+                        stored_fetches.extend(read.stored_lane_fetches());
+                        ReadPlan::OrderedStream(read)
                     }
                     Err(error) => ReadPlan::Rejected(error),
                 },
@@ -84,19 +86,19 @@ impl ProtocolSession {
             let result = match plan {
                 ReadPlan::Direct => stored_results.next(),
                 ReadPlan::Rejected(error) => Some(Err(error)),
-                ReadPlan::Ordered(read) => {
-                    let reads = stored_results.by_ref().take(read.stored_fetches().len()).collect();
+                ReadPlan::OrderedStream(read) => {
+                    let reads = stored_results.by_ref().take(read.stored_lane_fetches().len()).collect();
                     Some(Box::pin(read.finish(reads)).await)
                 }
-                ReadPlan::View(home, span) => {
+                ReadPlan::HomeStream(home, span) => {
                     let reads: Vec<_> = stored_results.by_ref().take(1 + home.origins().len()).collect();
                     let gateway = self.0.read_call.gateway();
-                    Some(Box::pin(combine_reads(gateway, fetch, &home, span, reads)).await)
+                    Some(Box::pin(combine_home_stream_reads(gateway, fetch, &home, span, reads)).await)
                 }
             };
             // The home may have moved during the read, and cut off the events that were read.
             results.extend(result.map(|result| {
-                let (home, mut read) = (self.home_of_view(fetch.lane)?, result?);
+                let (home, mut read) = (self.home_if_home_stream(fetch.lane)?, result?);
                 if home.is_some_and(|home| home.pauses_readers()) {
                     read.batches.clear();
                 }
@@ -107,7 +109,7 @@ impl ProtocolSession {
     }
 
     fn plan_read(&self, fetch: LaneFetch, stored_fetches: &mut Vec<LaneFetch>) -> ReadPlan {
-        let home = match self.home_of_view(fetch.lane) {
+        let home = match self.home_if_home_stream(fetch.lane) {
             Ok(Some(home)) if !home.segments.is_empty() => home,
             Ok(home) => {
                 let origin = home.map_or(fetch.lane.origin, |home| home.origin);
@@ -123,8 +125,8 @@ impl ProtocolSession {
             read_committed: fetch.read_committed && !span.is_late,
             ..fetch
         });
-        stored_fetches.extend(stored_lanes(&home, fetch.lane).map(LaneFetch::bounds_of));
-        ReadPlan::View(home, span)
+        stored_fetches.extend(stored_lanes(&home, fetch.lane).map(LaneFetch::bounds_only));
+        ReadPlan::HomeStream(home, span)
     }
 
     /// Waits until one of these lanes or views has new events since this session read it up to the given offset. May
@@ -132,7 +134,7 @@ impl ProtocolSession {
     pub async fn wait_for_events(&self, positions: &[(Lane, Offset)]) {
         let (mut stored, mut ordered) = (Vec::with_capacity(positions.len()), BTreeMap::new());
         for &(lane, offset) in positions {
-            match (self.order_of_view(lane), self.home_of_view(lane)) {
+            match (self.order_if_ordered_stream(lane), self.home_if_home_stream(lane)) {
                 (Some(order), _) => {
                     ordered.entry(lane.stream).or_insert((order, Vec::new())).1.push((lane.partition, offset))
                 }
@@ -144,7 +146,7 @@ impl ProtocolSession {
         let mut order_waits: FuturesUnordered<_> = ordered
             .values()
             .map(|(order, offsets)| {
-                order.wait_for(move |cut| {
+                order.wait_for_cut(move |cut| {
                     offsets.iter().any(|(partition, offset)| cut.stream_offset(*partition) > *offset)
                 })
             })
@@ -155,23 +157,23 @@ impl ProtocolSession {
         }
     }
 
-    /// Like [`ProtocolSession::stored_extents`], but returns views instead of lanes if the stream has them.
+    /// Like [`ProtocolSession::stored_lane_extents`], but returns views instead of lanes if the stream has them.
     ///
     /// # Errors
     /// STREAM_NOT_FOUND, PERMISSION_DENIED, NOT_READY, NOT_LEADER, DAMAGED.
-    pub async fn extents(
+    pub async fn lane_extents(
         &self,
         stream: StreamId,
         since: Option<Timestamp>,
     ) -> Result<Vec<LaneExtent>, ApiError> {
-        let extents = self.stored_extents(stream, since).await?;
+        let extents = self.stored_lane_extents(stream, since).await?;
         let (gateway, catalog) = (self.0.read_call.gateway(), self.0.read_call.gateway().catalog().state());
         if let Some((order, row)) = gateway.sequencer().order_of(stream).zip(catalog.stream(stream)) {
             let origin_count = catalog.origins_of(row).count();
-            return Box::pin(view_extents(
+            return Box::pin(ordered_partition_extents(
                 &order,
                 extents,
-                gateway.host().local_origin(),
+                gateway.shard_host().local_origin(),
                 origin_count,
                 since.is_some(),
             ))
@@ -189,22 +191,23 @@ impl ProtocolSession {
             let bounds = lanes.iter().map(|stored| {
                 (
                     stored.lane.origin,
-                    Bounds {
-                        start: stored.start_offset,
-                        stable: stored.stable_offset,
-                        end: stored.end_offset,
+                    OffsetBounds {
+                        start_offset: stored.start_offset,
+                        stable_offset: stored.stable_offset,
+                        end_offset: stored.end_offset,
                     },
                 )
             });
-            let Bounds { start, stable, end } = view_bounds(home, lane, &bounds.collect());
+            let OffsetBounds { start_offset, stable_offset, end_offset } =
+                home_partition_bounds(home, lane, &bounds.collect());
             let offset_at_time =
-                earliest_offset(home, lanes.iter().map(|stored| (stored.lane, stored.offset_at_time)));
+                earliest_stream_offset(home, lanes.iter().map(|stored| (stored.lane, stored.offset_at_time)));
             LaneExtent {
                 lane,
-                start_offset: start,
-                end_offset: end,
-                stable_offset: stable,
-                offset_at_time: offset_at_time.filter(|offset| *offset < end),
+                start_offset,
+                end_offset,
+                stable_offset,
+                offset_at_time: offset_at_time.filter(|offset| *offset < end_offset),
                 retained_bytes: lanes.iter().map(|stored| stored.retained_bytes).sum(),
             }
         };
@@ -212,8 +215,8 @@ impl ProtocolSession {
     }
 }
 
-/// Converts the reads of a [`ReadPlan::View`] to stream offsets.
-async fn combine_reads(
+/// Converts the reads of a [`ReadPlan::HomeStream`] to stream offsets.
+async fn combine_home_stream_reads(
     gateway: &Gateway,
     fetch: &LaneFetch,
     home: &StreamHome,
@@ -222,19 +225,20 @@ async fn combine_reads(
 ) -> Result<FetchedLane, ApiError> {
     let mut reads = reads.into_iter().collect::<Result<Vec<_>, _>>()?;
     let mut read = reads.remove(0);
-    let lane_bounds = reads.iter().map(|lane| Bounds {
-        start: lane.start_offset,
-        stable: lane.stable_offset,
-        end: lane.end_offset,
+    let lane_bounds = reads.iter().map(|lane| OffsetBounds {
+        start_offset: lane.start_offset,
+        stable_offset: lane.stable_offset,
+        end_offset: lane.end_offset,
     });
-    let bounds = view_bounds(home, fetch.lane, &home.origins().into_iter().zip(lane_bounds).collect());
+    let bounds =
+        home_partition_bounds(home, fetch.lane, &home.origins().into_iter().zip(lane_bounds).collect());
     let (lane, lane_from) = (Lane { origin: span.origin, ..fetch.lane }, span.lane_offset(fetch.from_offset));
     read.start_offset = match read.start_offset > lane_from {
-        true => span.stream_offset(read.start_offset).max(bounds.start),
-        false => bounds.start.min(fetch.from_offset),
+        true => span.stream_offset(read.start_offset).max(bounds.start_offset),
+        false => bounds.start_offset.min(fetch.from_offset),
     };
     let hides_events = span.is_late && is_compacted(gateway, lane.stream);
-    let (stored_aborted, mut read_end) = (std::mem::take(&mut read.aborted_offsets), Offset::ZERO);
+    let (stored_aborted, mut read_end) = (std::mem::take(&mut read.aborted_batch_offsets), Offset::ZERO);
     for mut batch in std::mem::take(&mut read.batches) {
         let damaged_error = |error| damaged_batch_error(lane, lane_from, &error);
         let view = BatchView::new(&batch).map_err(damaged_error)?;
@@ -245,20 +249,21 @@ async fn combine_reads(
         let stream_offset = span.stream_offset(base_offset);
         read_end = stream_offset.plus(u64::from(view.last_offset_delta().unsigned_abs()) + 1);
         if hides_events && !view.is_control() {
-            batch = without_events(&batch).map_err(damaged_error)?;
+            batch = batch_without_events(&batch).map_err(damaged_error)?;
         } else if stored_aborted.contains(&base_offset) || (span.is_late && is_transactional_data(&batch)) {
-            read.aborted_offsets.push(stream_offset);
+            read.aborted_batch_offsets.push(stream_offset);
         } else if span.is_late {
-            batch = mark_late(gateway, span.origin, batch).await;
+            batch = add_late_event_headers(gateway, span.origin, batch).await;
         }
         read.batches.push(if stream_offset == base_offset {
             batch
         } else {
-            stamped(batch, stream_offset, epoch)
+            with_offset_and_epoch(batch, stream_offset, epoch)
         });
     }
-    read.end_offset = bounds.end.max(read_end);
-    read.stable_offset = if fetch.read_committed { bounds.stable.max(read_end) } else { bounds.stable };
+    read.end_offset = bounds.end_offset.max(read_end);
+    read.stable_offset =
+        if fetch.read_committed { bounds.stable_offset.max(read_end) } else { bounds.stable_offset };
     Ok(read)
 }
 

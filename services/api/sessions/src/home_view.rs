@@ -8,17 +8,17 @@ use meridian_wire::{ApiError, Reason};
 
 /// A lane's start offset, last stable offset and end offset.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Bounds {
-    pub start: Offset,
-    pub stable: Offset,
-    pub end: Offset,
+pub(crate) struct OffsetBounds {
+    pub start_offset: Offset,
+    pub stable_offset: Offset,
+    pub end_offset: Offset,
 }
 
 /// Checks that a request for a view was made in the current term. An earlier term's offsets may mean other events.
 ///
 /// # Errors
 /// NOT_LEADER, which makes the client refresh its metadata and validate its position.
-pub(crate) fn check_term(home: &StreamHome, view: Lane) -> Result<(), ApiError> {
+pub(crate) fn check_current_home_term(home: &StreamHome, view: Lane) -> Result<(), ApiError> {
     if view.origin == home.view_origin() {
         return Ok(());
     }
@@ -31,20 +31,24 @@ pub(crate) fn stored_lanes(home: &StreamHome, view: Lane) -> impl Iterator<Item 
 }
 
 /// Combines the bounds of the stored lanes. The view ends where this region lacks the rest of a span.
-pub(crate) fn view_bounds(home: &StreamHome, view: Lane, lanes: &BTreeMap<Origin, Bounds>) -> Bounds {
-    let offset_of = |bound: fn(&Span, Bounds) -> Offset| {
+pub(crate) fn home_partition_bounds(
+    home: &StreamHome,
+    view: Lane,
+    lanes: &BTreeMap<Origin, OffsetBounds>,
+) -> OffsetBounds {
+    let offset_of = |bound: fn(&Span, OffsetBounds) -> Offset| {
         let lane_bounds = |span: &Span| lanes.get(&span.origin).copied().unwrap_or_default();
         home.first_unread_offset(view.partition, |span| bound(span, lane_bounds(span)))
     };
-    let end = offset_of(|_, lane| lane.end);
-    let start = offset_of(|_, lane| lane.start).min(end);
+    let end_offset = offset_of(|_, lane| lane.end_offset);
+    let start_offset = offset_of(|_, lane| lane.start_offset).min(end_offset);
     // Late transactions count as aborted, so they block nothing.
-    let stable = offset_of(|span, lane| if span.is_late { lane.end } else { lane.stable });
-    Bounds { start, stable: stable.clamp(start, end), end }
+    let stable = offset_of(|span, lane| if span.is_late { lane.end_offset } else { lane.stable_offset });
+    OffsetBounds { start_offset, stable_offset: stable.clamp(start_offset, end_offset), end_offset }
 }
 
 /// Returns the lowest stream offset among positions in the stored lanes.
-pub(crate) fn earliest_offset(
+pub(crate) fn earliest_stream_offset(
     home: &StreamHome,
     positions: impl IntoIterator<Item = (Lane, Option<Offset>)>,
 ) -> Option<Offset> {
@@ -73,14 +77,14 @@ mod tests {
             home.begin_move(Move { to: EU.region, is_forced });
             home.finish_move(EU, &ends, Timestamp(1));
         }
-        let to_bounds = |[start, stable, end]: [u64; 3]| Bounds {
-            start: Offset(start),
-            stable: Offset(stable),
-            end: Offset(end),
+        let to_bounds = |[start, stable, end]: [u64; 3]| OffsetBounds {
+            start_offset: Offset(start),
+            stable_offset: Offset(stable),
+            end_offset: Offset(end),
         };
         let view = Lane { stream: StreamId(1), partition: Partition(0), origin: home.view_origin() };
-        let Bounds { start, stable, end } =
-            view_bounds(&home, view, &[(US, to_bounds(us)), (EU, to_bounds(eu))].into());
+        let OffsetBounds { start_offset: start, stable_offset: stable, end_offset: end } =
+            home_partition_bounds(&home, view, &[(US, to_bounds(us)), (EU, to_bounds(eu))].into());
         [start.0, stable.0, end.0]
     }
 

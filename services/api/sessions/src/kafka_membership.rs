@@ -20,7 +20,7 @@ impl ProtocolSession {
     /// Returns whether the cluster's feature level allows storing Kafka group members. Storing members at a lower level
     /// would leave outdated members behind after a downgrade to 0.2.0. Groups never raise the feature level themselves,
     /// so using a group does not prevent a downgrade.
-    pub fn can_store_membership(&self) -> bool {
+    pub fn can_store_kafka_membership(&self) -> bool {
         self.0.group_manager.catalog().state().has_feature_level(FeatureLevel::V0_3)
     }
 
@@ -30,14 +30,14 @@ impl ProtocolSession {
     /// # Errors
     /// VERSION_CONFLICT if the stored version is no longer the expected one; NOT_LEADER or NOT_READY if the shard is
     /// unavailable.
-    pub async fn kafka_membership(
+    pub async fn read_or_replace_membership(
         &self,
         group: &str,
         request: v1::KafkaMembershipRequest,
     ) -> Result<v1::StoredKafkaMembership, ApiError> {
         let gateway = self.0.describe_call.authenticated_gateway()?;
         gateway.check_ready()?;
-        if !self.can_store_membership() {
+        if !self.can_store_kafka_membership() {
             return Ok(v1::StoredKafkaMembership::default());
         }
         let tenant = gateway.default_tenant()?;

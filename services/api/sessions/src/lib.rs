@@ -19,4 +19,4 @@ pub mod transactions;
 pub use accept::{AcceptedConnection, handshake_futures};
 pub use quotas::TrafficDirection;
 pub use read::{FetchedLane, LaneExtent, LaneFetch};
-pub use session::{ProtocolSession, ProtocolSessions};
+pub use session::{ProtocolSession, ProtocolSessionFactory};

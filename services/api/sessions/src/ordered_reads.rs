@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
-use meridian_batch::{BatchView, stamped};
+use meridian_batch::{BatchView, with_offset_and_epoch};
 use meridian_order::Cut;
 use meridian_reads::lane_read::damaged_batch_error;
 use meridian_sequencer::StreamOrder;
@@ -17,7 +17,7 @@ use meridian_wire::v1::stalled_transaction::State;
 use crate::read::{FetchedLane, LaneExtent, LaneFetch};
 
 /// How long a lookup of the end offsets waits until the events that this region has acknowledged are ordered.
-const OWN_EVENTS_TIMEOUT: Duration = Duration::from_secs(2);
+const LOCAL_EVENTS_ORDERING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// One read of a view.
 pub(crate) struct OrderedRead {
@@ -25,68 +25,82 @@ pub(crate) struct OrderedRead {
     fetch: LaneFetch,
     end_offset: Offset,
     /// The spans to read. Empty if only the bounds are wanted, or if nothing can be read.
-    spans: Vec<Span>,
+    spans_to_read: Vec<Span>,
     /// The origins of the stored lanes, in the order in which they are read.
     origins: BTreeSet<Origin>,
     /// The first stream offset whose order is retained, if that is past the requested offset.
-    order_start: Option<Offset>,
+    first_offset_with_known_order: Option<Offset>,
 }
 
 impl OrderedRead {
     /// Looks up the order after the requested offset.
     pub async fn plan(order: StreamOrder, fetch: LaneFetch, local_origin: Origin) -> Result<Self, ApiError> {
-        let (decided, partition, from) = (order.decided().await?, fetch.lane.partition, fetch.from_offset);
-        let (mut spans, mut order_start) = (Vec::new(), None);
+        let (decided, partition, from) =
+            (order.decided_order().await?, fetch.lane.partition, fetch.from_offset);
+        let (mut spans_to_read, mut first_offset_with_known_order) = (Vec::new(), None);
         if fetch.max_bytes > 0 {
-            let window = order.window(&decided, |cut| cut.stream_offset(partition) > from).await?;
-            order_start = Some(window.base.stream_offset(partition)).filter(|start| *start > from);
-            let unread = window
-                .spans(partition)
-                .filter(|span| order_start.is_none() && span.stream_offset(span.lane_end) > from);
-            spans.extend(unread.take_while(|span| {
-                order.bytes_of(span.stream_start.0.saturating_sub(from.0)) < fetch.max_bytes
+            let window = order.cut_window(&decided, |cut| cut.stream_offset(partition) > from).await?;
+            first_offset_with_known_order =
+                Some(window.preceding_cut.stream_offset(partition)).filter(|start| *start > from);
+            let unread = window.event_spans(partition).filter(|span| {
+                first_offset_with_known_order.is_none() && span.stream_offset(span.lane_end) > from
+            });
+            spans_to_read.extend(unread.take_while(|span| {
+                order.estimate_read_bytes(span.stream_start.0.saturating_sub(from.0)) < fetch.max_bytes
             }));
         }
         // The local lane is read even if nothing is ordered, because that checks the client's permission.
-        let origins =
-            decided.cut.partition(partition).map(|(origin, _)| origin).chain([local_origin]).collect();
+        let origins = decided
+            .end_cut
+            .offsets_in_partition(partition)
+            .map(|(origin, _)| origin)
+            .chain([local_origin])
+            .collect();
         Ok(Self {
-            end_offset: decided.cut.stream_offset(partition),
+            end_offset: decided.end_cut.stream_offset(partition),
             order,
             fetch,
-            spans,
+            spans_to_read,
             origins,
-            order_start,
+            first_offset_with_known_order,
         })
     }
 
     /// Returns the reads of the stored lanes.
-    pub fn stored_fetches(&self) -> impl ExactSizeIterator<Item = LaneFetch> {
+    pub fn stored_lane_fetches(&self) -> impl ExactSizeIterator<Item = LaneFetch> {
         self.origins.iter().map(|origin| {
             let (lane, is_own) =
                 (Lane { origin: *origin, ..self.fetch.lane }, |span: &&Span| span.origin == *origin);
-            let (Some(first), Some(last)) = (self.spans.iter().find(is_own), self.spans.iter().rfind(is_own))
+            let (Some(first), Some(last)) =
+                (self.spans_to_read.iter().find(is_own), self.spans_to_read.iter().rfind(is_own))
             else {
-                return LaneFetch::bounds_of(lane);
+                return LaneFetch::bounds_only(lane);
             };
             let from_offset = first.lane_offset(self.fetch.from_offset);
-            let max_bytes = self.order.bytes_of(last.lane_end.0 - from_offset.0).min(self.fetch.max_bytes);
+            let max_bytes =
+                self.order.estimate_read_bytes(last.lane_end.0 - from_offset.0).min(self.fetch.max_bytes);
             // Only finished transactions are ordered, so every reader waits for their markers.
-            LaneFetch { lane, from_offset, before_offset: last.lane_end, max_bytes, read_committed: true }
+            LaneFetch {
+                lane,
+                from_offset,
+                stop_before_offset: last.lane_end,
+                max_bytes,
+                read_committed: true,
+            }
         })
     }
 
-    /// Interleaves the results of [`OrderedRead::stored_fetches`].
+    /// Interleaves the results of [`OrderedRead::stored_lane_fetches`].
     pub async fn finish(self, reads: Vec<Result<FetchedLane, ApiError>>) -> Result<FetchedLane, ApiError> {
         let reads = reads.into_iter().collect::<Result<Vec<_>, _>>()?;
         let mut reads: BTreeMap<Origin, FetchedLane> = self.origins.iter().copied().zip(reads).collect();
         let (partition, from) = (self.fetch.lane.partition, self.fetch.from_offset);
-        let mut has_gap = self.order_start.is_some();
+        let mut has_gap = self.first_offset_with_known_order.is_some();
         if let Some((span, read)) =
-            self.spans.first().and_then(|span| Some((span, reads.get_mut(&span.origin)?)))
+            self.spans_to_read.first().and_then(|span| Some((span, reads.get_mut(&span.origin)?)))
         {
             if read.stable_offset <= span.lane_offset(from) {
-                self.read_missing(span, read).await;
+                self.fill_missing_events(span, read).await;
             }
             has_gap = read.start_offset > span.lane_offset(from);
         }
@@ -97,19 +111,22 @@ impl OrderedRead {
             start_offset: starts.stream_offset(partition).min(from).min(self.end_offset),
             end_offset: self.end_offset,
             stable_offset: self.end_offset,
-            aborted_offsets: Vec::new(),
-            transaction_notices: Vec::new(),
+            aborted_batch_offsets: Vec::new(),
+            stalled_transactions: Vec::new(),
             memory_permit: Box::new(()),
         };
         if has_gap {
-            let positions = self.order.positions_at(partition, self.order_start.unwrap_or(from)).await?;
+            let positions = self
+                .order
+                .lane_offsets_at(partition, self.first_offset_with_known_order.unwrap_or(from))
+                .await?;
             let position = |origin| positions.get(origin, partition).max(starts.get(origin, partition));
             view.start_offset = self.order.first_unread_offset(partition, position).await?;
             return Ok(view);
         }
         self.interleave(&mut reads, &mut view)?;
-        let notices = reads.values().flat_map(|read| &read.transaction_notices);
-        view.transaction_notices = notices
+        let notices = reads.values().flat_map(|read| &read.stalled_transactions);
+        view.stalled_transactions = notices
             .filter(|(state, _)| self.fetch.read_committed && *state != State::Stalled)
             .copied()
             .collect();
@@ -118,16 +135,16 @@ impl OrderedRead {
     }
 
     /// Fills in the events at the start of `span`, which this region lacks, from another region.
-    async fn read_missing(&self, span: &Span, read: &mut FetchedLane) {
+    async fn fill_missing_events(&self, span: &Span, read: &mut FetchedLane) {
         let (lane, from) =
             (Lane { origin: span.origin, ..self.fetch.lane }, span.lane_offset(self.fetch.from_offset));
-        for batch in self.order.read_missing(lane, from, read.end_offset, self.fetch.max_bytes).await {
+        for batch in self.order.read_missing_events(lane, from, read.end_offset, self.fetch.max_bytes).await {
             if batch.event_count == 0 {
                 read.start_offset = span.lane_end;
                 return;
             }
             if batch.transaction_status != TransactionStatus::Committed {
-                read.aborted_offsets.push(batch.base_offset);
+                read.aborted_batch_offsets.push(batch.base_offset);
             }
             read.batches.push(batch.batch);
         }
@@ -144,7 +161,7 @@ impl OrderedRead {
             .map(|(origin, read)| (*origin, std::mem::take(&mut read.batches).into()))
             .collect();
         let (mut event_count, mut bytes) = (0, 0);
-        'spans: for span in &self.spans {
+        'spans: for span in &self.spans_to_read {
             let (lane, mut next) =
                 (Lane { origin: span.origin, ..self.fetch.lane }, span.lane_offset(self.fetch.from_offset));
             while next < span.lane_end {
@@ -162,25 +179,25 @@ impl OrderedRead {
                 let stream_offset = span.stream_offset(base_offset);
                 if reads
                     .get(&span.origin)
-                    .is_some_and(|read| read.aborted_offsets.binary_search(&base_offset).is_ok())
+                    .is_some_and(|read| read.aborted_batch_offsets.binary_search(&base_offset).is_ok())
                 {
-                    view.aborted_offsets.push(stream_offset);
+                    view.aborted_batch_offsets.push(stream_offset);
                 }
                 view.batches.push(if stream_offset == base_offset {
                     batch
                 } else {
-                    stamped(batch, stream_offset, epoch)
+                    with_offset_and_epoch(batch, stream_offset, epoch)
                 });
             }
         }
-        self.order.record_read(event_count, view.batches.len(), bytes);
+        self.order.update_event_size_estimate(event_count, view.batches.len(), bytes);
         Ok(())
     }
 }
 
 /// Converts the extents of an ordered stream's lanes to those of its views. Omits the partitions that lack one of the
 /// `origin_count` lanes. `has_time` says whether the extents were requested with a time.
-pub(crate) async fn view_extents(
+pub(crate) async fn ordered_partition_extents(
     order: &StreamOrder,
     extents: Vec<LaneExtent>,
     local_origin: Origin,
@@ -190,14 +207,16 @@ pub(crate) async fn view_extents(
     let own_lanes = extents.iter().filter(|extent| extent.lane.origin == local_origin);
     let own_ends: Cut =
         own_lanes.map(|extent| (local_origin, extent.lane.partition, extent.stable_offset)).collect();
-    let decided = order.wait_until(OWN_EVENTS_TIMEOUT, |cut| cut.has_reached(&own_ends)).await?;
+    let decided = order
+        .wait_for_cut_with_timeout(LOCAL_EVENTS_ORDERING_TIMEOUT, |cut| cut.has_reached(&own_ends))
+        .await?;
     let mut by_partition: BTreeMap<Partition, Vec<LaneExtent>> = BTreeMap::new();
     for extent in extents {
         by_partition.entry(extent.lane.partition).or_default().push(extent);
     }
     let mut views = Vec::new();
     for (partition, lanes) in by_partition.into_iter().filter(|(_, lanes)| lanes.len() >= origin_count) {
-        let end_offset = decided.cut.stream_offset(partition);
+        let end_offset = decided.end_cut.stream_offset(partition);
         let starts = lanes
             .iter()
             .map(|stored| (stored.lane.origin, (stored.start_offset, stored.retained_bytes)))
@@ -212,7 +231,7 @@ pub(crate) async fn view_extents(
             start_offset,
             end_offset,
             stable_offset: end_offset,
-            offset_at_time: earliest_ordered(order, partition, &at_time)
+            offset_at_time: earliest_ordered_offset(order, partition, &at_time)
                 .await?
                 .map(|offset| offset.max(start_offset))
                 .filter(|offset| *offset < end_offset),
@@ -223,13 +242,13 @@ pub(crate) async fn view_extents(
 }
 
 /// Returns the lowest stream offset among events of the stored lanes, or `None` if none of them is ordered.
-pub(crate) async fn earliest_ordered(
+pub(crate) async fn earliest_ordered_offset(
     order: &StreamOrder,
     partition: Partition,
     events: &BTreeMap<Origin, Offset>,
 ) -> Result<Option<Offset>, ApiError> {
-    let decided = order.decided().await?;
-    if events.iter().all(|(origin, offset)| decided.cut.get(*origin, partition) <= *offset) {
+    let decided = order.decided_order().await?;
+    if events.iter().all(|(origin, offset)| decided.end_cut.get(*origin, partition) <= *offset) {
         return Ok(None);
     }
     order

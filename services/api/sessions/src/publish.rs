@@ -9,10 +9,10 @@ use meridian_wire::{ApiError, Reason};
 use tokio::time::Instant;
 
 use super::session::ProtocolSession;
-use meridian_gateway::publish::batch::{AckPolicy, BatchMemory, BatchSource, CheckedBatch};
+use meridian_gateway::publish::batch::{AckPolicy, BatchMemoryPermits, BatchSource, ValidatedBatch};
 use meridian_gateway::publish::durability::FramePosition;
 use meridian_transport::byte_budget::BytePermit;
-use meridian_transport::call_limits::BATCH_OVERHEAD_BYTES;
+use meridian_transport::call_limits::BATCH_MEMORY_OVERHEAD_BYTES;
 
 /// Kafka's offset -1, for an event that has no stream offset yet: one of an ordered stream, or past a forced cut.
 const UNKNOWN_OFFSET: Offset = Offset(u64::MAX);
@@ -53,13 +53,13 @@ impl ProtocolSession {
     ) -> Result<Offset, ApiError> {
         let (gateway, started_at) = (self.0.publish_call.authenticated_gateway()?, Instant::now());
         let stream_row = self.0.publish_call.authorized_stream(stream)?;
-        let shard = gateway.host().local_shard_id(stream, partition, stream_row.shards);
+        let shard = gateway.shard_host().local_shard_id(stream, partition, stream_row.shard_set_shards);
         let min_regions = gateway.required_regions(None, &stream_row)?;
         let require_regions = require_regions && min_regions > 1;
         let publish_lock = self.0.publish_locks.lock().entry((stream, shard)).or_default().clone();
         // This is the first await and the lock is fair, so batches proceed in arrival order.
         let order_guard = publish_lock.lock().await;
-        let under_replicated_frames = &self.0.shared.under_replicated_frames;
+        let under_replicated_frames = &self.0.shared_state.under_replicated_frames;
         // If an earlier frame of this shard has not reached enough regions, wait for that frame before appending.
         // Frames are mirrored in order, so this batch could not be acknowledged sooner, and each client retry would
         // only store another duplicate.
@@ -73,19 +73,29 @@ impl ProtocolSession {
                 return Err(too_few_regions_error(&stream_row, "the batch was not stored"));
             }
         }
-        let needed_bytes = batch.len() as u64 + BATCH_OVERHEAD_BYTES;
-        let permit =
-            gateway.budgets().request_messages.acquire_with_timeout(needed_bytes, "requests").await?;
-        let ack_policy = AckPolicy { min_regions, deadline };
-        let batch_memory = BatchMemory::new(permit, BytePermit::default());
-        let checked_batch = gateway
-            .check_publish(&stream_row, partition, batch, ack_policy, batch_memory, BatchSource::Kafka)
+        let needed_bytes = batch.len() as u64 + BATCH_MEMORY_OVERHEAD_BYTES;
+        let permit = gateway
+            .memory_budgets()
+            .request_message_memory
+            .acquire_with_timeout(needed_bytes, "requests")
             .await?;
-        let mut queued_batch = gateway.enqueue(CheckedBatch { started_at, ..checked_batch }).await?;
+        let ack_policy = AckPolicy { min_regions, deadline };
+        let batch_memory = BatchMemoryPermits::new(permit, BytePermit::default());
+        let checked_batch = gateway
+            .admit_and_validate_batch(
+                &stream_row,
+                partition,
+                batch,
+                ack_policy,
+                batch_memory,
+                BatchSource::KafkaClient,
+            )
+            .await?;
+        let mut queued_batch = gateway.enqueue_batch(ValidatedBatch { started_at, ..checked_batch }).await?;
         drop(order_guard);
         let result = gateway.wait_for_ack(&mut queued_batch).await?;
         let frame = result.as_ref().ok().map(|ack| gateway.frame_position(ack));
-        let publish_result = gateway.finish_acknowledged(&queued_batch, result).await?;
+        let publish_result = gateway.finish_acknowledged_publish(&queued_batch, result).await?;
         let first_batch_ack =
             publish_result.first.ok_or_else(|| ApiError::new(Reason::Internal, "the batch has no offset"))?;
         if require_regions && first_batch_ack.missing_regions > 0 {
@@ -97,7 +107,7 @@ impl ProtocolSession {
             );
         }
         let (catalog, offset) = (gateway.catalog().state(), Offset(first_batch_ack.offset));
-        if catalog.homes().get_ordered(stream).is_some() {
+        if catalog.homes().home_of_ordered_stream(stream).is_some() {
             return Ok(UNKNOWN_OFFSET);
         }
         let Some((home, frame)) = catalog.homes().get(stream).zip(frame) else { return Ok(offset) };

@@ -8,7 +8,9 @@ use meridian_wire::Reason;
 
 use super::session::ProtocolSession;
 use meridian_gateway::gateway::quota_table::account::CallerQuotas;
-use meridian_gateway::gateway::quota_table::limit::{FETCH_LIMITS, LimitKind, PUBLISH_LIMITS};
+use meridian_gateway::gateway::quota_table::limit::{
+    FETCH_RATE_LIMIT_KINDS, PUBLISH_RATE_LIMIT_KINDS, QuotaLimitKind,
+};
 use meridian_gateway::quotas::accounting::charge_for_read;
 use meridian_gateway::quotas::throttle::MAX_THROTTLE_WAIT;
 
@@ -25,10 +27,10 @@ pub enum TrafficDirection {
 }
 
 impl TrafficDirection {
-    const fn rate_limits(self) -> &'static [LimitKind] {
+    const fn rate_limits(self) -> &'static [QuotaLimitKind] {
         match self {
-            Self::Ingress => PUBLISH_LIMITS,
-            Self::Egress => FETCH_LIMITS,
+            Self::Ingress => PUBLISH_RATE_LIMIT_KINDS,
+            Self::Egress => FETCH_RATE_LIMIT_KINDS,
         }
     }
 }
@@ -49,8 +51,9 @@ impl ProtocolSession {
 
     /// Returns how long the client should pause requests in this direction.
     pub fn throttle_time(&self, traffic: TrafficDirection) -> Duration {
-        self.caller_quotas()
-            .map_or(Duration::ZERO, |quotas| quotas.wait_time(traffic.rate_limits()).min(MAX_THROTTLE_WAIT))
+        self.caller_quotas().map_or(Duration::ZERO, |quotas| {
+            quotas.throttle_time(traffic.rate_limits()).min(MAX_THROTTLE_WAIT)
+        })
     }
 
     /// Waits until the quota allows the next request in the direction `traffic` to be read.
@@ -73,8 +76,8 @@ impl ProtocolSession {
     }
 
     /// Returns the egress quota in bytes per second, or `None` if unlimited.
-    pub fn egress_limit(&self) -> Option<u64> {
-        self.caller_quotas()?.limit(LimitKind::Egress)
+    pub fn egress_limit_bytes_per_sec(&self) -> Option<u64> {
+        self.caller_quotas()?.limit(QuotaLimitKind::EgressRate)
     }
 
     /// Records that a response carried `bytes` of the data that [`ProtocolSession::read`] returned for a stream.

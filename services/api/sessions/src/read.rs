@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::{FuturesOrdered, FuturesUnordered};
-use meridian_batch::{Limits, clear_transactional_flag, decode};
+use meridian_batch::{BatchLimits, clear_transactional_flag, decode_batch};
 use meridian_metadata::catalog::StreamRow;
 use meridian_region::Gap;
 use meridian_shard::ReadError;
@@ -20,33 +20,33 @@ use meridian_wire::{ApiError, Reason};
 use super::session::ProtocolSession;
 use meridian_gateway::Gateway;
 use meridian_gateway::gateway::observed_clients::ClientRole;
-use meridian_gateway::gateway::quota_table::limit::FETCH_LIMITS;
+use meridian_gateway::gateway::quota_table::limit::FETCH_RATE_LIMIT_KINDS;
 use meridian_gateway::quotas::throttle::MAX_THROTTLE_WAIT;
-use meridian_gateway::subscribe::delivery_tracker::count_delivered;
-use meridian_reads::extents::Extent;
+use meridian_gateway::subscribe::delivery_tracker::count_delivered_events;
+use meridian_reads::extents::StoredLaneExtent;
 use meridian_reads::gap_search::{LocalGap, ReadMode};
-use meridian_reads::gather::GatherResult;
+use meridian_reads::gather::ShardQueryResponses;
 use meridian_reads::lane_read::{LaneBatch, damaged_batch_error, read_with_permit};
 use meridian_reads::lane_reader::LaneReader;
-use meridian_reads::lane_watch::{LaneWatch, NewEvents};
+use meridian_reads::lane_watch::{LaneWatch, LanesWithNewEvents};
 use meridian_reads::local_replicas::run_blocking;
 use meridian_reads::peers::PeerError;
 use meridian_reads::read_source::ReadSource;
-use meridian_reads::remote_ranges::MissingHistory;
-use meridian_reads::routed_read::read_in_region;
+use meridian_reads::remote_ranges::MissingOlderEvents;
+use meridian_reads::routed_read::read_lane_in_region;
 
 /// Maximum size of one read of a lane.
-const MAX_READ_BYTES: usize = 4 << 20;
+const MAX_BYTES_PER_LANE_READ: usize = 4 << 20;
 /// Maximum number of lanes that one call reads concurrently. Each read reserves its full size limit while it runs.
 const MAX_CONCURRENT_READS: usize = 4;
 /// Poll interval for lanes of which this node has no replica.
 const REMOTE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of lanes whose last read position a session tracks.
-const MAX_TRACKED_LANES: usize = 4096;
+const MAX_TRACKED_LANES_PER_SESSION: usize = 4096;
 /// Maximum number of lanes in which a timestamp is looked up concurrently.
 const MAX_CONCURRENT_TIME_LOOKUPS: usize = 16;
 /// How long readers are still told that a transaction committed, after this region had skipped that transaction.
-const COMMIT_NOTICE_TTL_MS: u64 = 60 * 60 * 1000;
+const LATE_COMMIT_NOTICE_TTL_MS: u64 = 60 * 60 * 1000;
 
 /// A request to read from one lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,7 +55,7 @@ pub struct LaneFetch {
     /// The first offset to read.
     pub from_offset: Offset,
     /// Batches that start at or after this offset are not returned.
-    pub before_offset: Offset,
+    pub stop_before_offset: Offset,
     /// Approximate size limit. The first batch is returned even if it is larger. With 0, only the lane's bounds are
     /// returned.
     pub max_bytes: usize,
@@ -65,11 +65,11 @@ pub struct LaneFetch {
 
 impl LaneFetch {
     /// Returns a request for a lane's bounds only.
-    pub(crate) const fn bounds_of(lane: Lane) -> Self {
+    pub(crate) const fn bounds_only(lane: Lane) -> Self {
         Self {
             lane,
             from_offset: Offset(u64::MAX),
-            before_offset: Offset(u64::MAX),
+            stop_before_offset: Offset(u64::MAX),
             max_bytes: 0,
             read_committed: false,
         }
@@ -87,9 +87,9 @@ pub struct FetchedLane {
     /// The first offset of the oldest open transaction, or `end_offset` if no transaction is open.
     pub stable_offset: Offset,
     /// Base offsets of the batches whose transactions were not committed.
-    pub aborted_offsets: Vec<Offset>,
+    pub aborted_batch_offsets: Vec<Offset>,
     /// Stalled and skipped transactions to report to a read-committed reader, each identified by an offset.
-    pub transaction_notices: Vec<(State, Offset)>,
+    pub stalled_transactions: Vec<(State, Offset)>,
     /// Reserves the memory of `batches` in the node's budget until it is dropped.
     pub memory_permit: Box<dyn Any + Send + Sync>,
 }
@@ -159,7 +159,7 @@ impl ProtocolSession {
             .into_iter()
             .filter_map(|stream| {
                 let stream_row =
-                    gateway.check_readable().and_then(|()| self.0.read_call.authorized_stream(stream));
+                    gateway.check_serves_reads().and_then(|()| self.0.read_call.authorized_stream(stream));
                 let admission_result = stream_row.and_then(|stream_row| {
                     gateway.observe_client(stream, ClientRole::Consumer);
                     gateway.caller_quotas(stream_row.tenant).admit_connection(gateway.caller().connection())
@@ -174,7 +174,7 @@ impl ProtocolSession {
         self.record_read_seqs(gateway, &local_lanes);
         let mut bounds_by_lane = local_lane_bounds(gateway, local_lanes).await;
         if !remote_lanes.is_empty() {
-            bounds_by_lane.extend(remote_bounds(gateway, remote_lanes).await);
+            bounds_by_lane.extend(remote_lane_bounds(gateway, remote_lanes).await);
         }
         let unreachable_error = |lane: Lane| Err(lane_unreachable_error(gateway, lane));
         let lane_bounds_for = |fetch: &LaneFetch| match stream_errors.get(&fetch.lane.stream) {
@@ -184,7 +184,7 @@ impl ProtocolSession {
                     bounds_by_lane.get(&fetch.lane).cloned().unwrap_or_else(|| unreachable_error(fetch.lane));
                 bounds.map(|(start, stable, end)| {
                     let start = first_readable_offset(gateway, fetch.lane, start, end);
-                    (start, gateway.reads().stable_offset(fetch.lane, stable, end).max(start), end)
+                    (start, gateway.reads().last_stable_offset(fetch.lane, stable, end).max(start), end)
                 })
             }
         };
@@ -195,13 +195,14 @@ impl ProtocolSession {
     /// after this read.
     fn record_read_seqs(&self, gateway: &Gateway, lanes: &[Lane]) {
         let mut last_read_seqs = self.0.last_read_seqs.lock();
-        if last_read_seqs.len() > MAX_TRACKED_LANES {
+        if last_read_seqs.len() > MAX_TRACKED_LANES_PER_SESSION {
             // Clearing the last read seqs is safe: at worst, a reader that waits on one of these lanes wakes up early
             // and finds no events.
             last_read_seqs.clear();
         }
-        let applied_seq =
-            |lane: &Lane| Some(gateway.host().get(gateway.reads().shard_of(*lane)?)?.progress().applied);
+        let applied_seq = |lane: &Lane| {
+            Some(gateway.shard_host().get(gateway.reads().shard_of(*lane)?)?.progress().applied_seq)
+        };
         last_read_seqs.extend(lanes.iter().filter_map(|lane| Some((*lane, applied_seq(lane)?))));
     }
 
@@ -212,10 +213,10 @@ impl ProtocolSession {
         holds_memory_permit: bool,
     ) -> Result<FetchedLane, ApiError> {
         let (start_offset, mut stable_offset, end_offset) = bounds?;
-        let LaneFetch { lane, from_offset, before_offset, max_bytes, read_committed } = *fetch;
+        let LaneFetch { lane, from_offset, stop_before_offset, max_bytes, read_committed } = *fetch;
         let is_blocked = stable_offset <= from_offset && stable_offset < end_offset;
         let notices_for = |batches: &[LaneBatch]| match read_committed {
-            true => transactions_to_report(self.0.read_call.gateway(), lane, is_blocked, batches),
+            true => stalled_transactions_to_report(self.0.read_call.gateway(), lane, is_blocked, batches),
             false => Vec::new(),
         };
         let make_empty_result = move |start_offset| FetchedLane {
@@ -223,8 +224,8 @@ impl ProtocolSession {
             start_offset,
             end_offset,
             stable_offset,
-            aborted_offsets: Vec::new(),
-            transaction_notices: notices_for(&[]),
+            aborted_batch_offsets: Vec::new(),
+            stalled_transactions: notices_for(&[]),
             memory_permit: Box::new(()),
         };
         if from_offset < start_offset
@@ -235,8 +236,8 @@ impl ProtocolSession {
         // Events that this region has deleted may still be readable from another region.
         let mut gap = (from_offset < start_offset).then_some(LocalGap {
             end_offset: start_offset,
-            lane_end: end_offset,
-            has_unknown_outcome: false,
+            lane_end_offset: end_offset,
+            has_unknown_transaction_outcome: false,
         });
         let start_offset = start_offset.min(from_offset);
         let readable_end = if read_committed { stable_offset } else { end_offset };
@@ -245,25 +246,26 @@ impl ProtocolSession {
         }
         let gateway = self.0.read_call.authenticated_gateway()?;
         let quotas = self.caller_quotas();
-        if quotas
-            .as_ref()
-            .is_some_and(|quotas| quotas.check_rate_limits(FETCH_LIMITS, MAX_THROTTLE_WAIT).is_err())
-        {
+        if quotas.as_ref().is_some_and(|quotas| {
+            quotas.check_rate_limits(FETCH_RATE_LIMIT_KINDS, MAX_THROTTLE_WAIT).is_err()
+        }) {
             return Ok(make_empty_result(start_offset));
         }
-        let reader_budgets = quotas.as_ref().and_then(|quotas| quotas.reader_budgets());
+        let reader_budgets = quotas.as_ref().and_then(|quotas| quotas.reader_memory_budgets());
         let memory_budget = reader_budgets
-            .map_or(&gateway.budgets().delivery_memory, |reader_budgets| &reader_budgets.delivery_budget);
+            .map_or(&gateway.memory_budgets().delivery_memory, |reader_budgets| {
+                &reader_budgets.delivery_memory
+            });
         let reader = LaneReader {
-            reads: gateway.reads(),
+            read_router: gateway.reads(),
             lane,
             start_offset: from_offset,
-            max_bytes: max_bytes.min(MAX_READ_BYTES),
+            max_bytes: max_bytes.min(MAX_BYTES_PER_LANE_READ),
             read_mode: if read_committed { ReadMode::Committed } else { ReadMode::Uncommitted },
             source: if serves_lane(gateway, lane) { ReadSource::Local } else { ReadSource::Unavailable },
-            remote_ranges: Some(&self.0.shared.remote_ranges),
+            remote_ranges_cache: Some(&self.0.shared_state.remote_ranges_cache),
             memory_budget,
-            holds_memory: holds_memory_permit,
+            holds_memory_permit,
         };
         let read_result = reader.read(&mut gap).await.map_err(|error| match error {
             PeerError::Unreachable(message) => ApiError::new(Reason::ShardUnreachable, message),
@@ -291,13 +293,14 @@ impl ProtocolSession {
             end_after_read.max(stable_offset),
         );
         batches.retain(|batch| {
-            batch.base_offset < before_offset && (!read_committed || batch.base_offset < stable_offset)
+            batch.base_offset < stop_before_offset && (!read_committed || batch.base_offset < stable_offset)
         });
         let is_aborted = |batch: &&LaneBatch| {
             matches!(batch.transaction_status, TransactionStatus::Aborted | TransactionStatus::Unknown)
         };
-        let aborted_offsets = batches.iter().filter(is_aborted).map(|batch| batch.base_offset).collect();
-        let transaction_notices = notices_for(&batches);
+        let aborted_batch_offsets =
+            batches.iter().filter(is_aborted).map(|batch| batch.base_offset).collect();
+        let stalled_transactions = notices_for(&batches);
         let (mut events, mut max_bytes) = (0, 0);
         let count_and_extract_batch = |batch: LaneBatch| {
             events += u64::from(batch.event_count);
@@ -305,14 +308,14 @@ impl ProtocolSession {
             batch.batch
         };
         let batches = batches.into_iter().map(count_and_extract_batch).collect();
-        count_delivered(gateway, lane.stream, events, max_bytes);
+        count_delivered_events(gateway, lane.stream, events, max_bytes);
         Ok(FetchedLane {
             batches,
             start_offset,
             end_offset,
             stable_offset,
-            aborted_offsets,
-            transaction_notices,
+            aborted_batch_offsets,
+            stalled_transactions,
             memory_permit: Box::new(permit),
         })
     }
@@ -338,9 +341,10 @@ impl ProtocolSession {
         }
         let mut watches: BTreeMap<StreamId, LaneWatch> = BTreeMap::new();
         for ((stream, shard), seq) in resume_seqs {
-            if let Some(shard) = gateway.host().get(shard) {
-                let watch = watches.entry(stream).or_insert_with(|| LaneWatch::new(stream, gateway.host()));
-                watch.watch_after(&shard, seq);
+            if let Some(shard) = gateway.shard_host().get(shard) {
+                let watch =
+                    watches.entry(stream).or_insert_with(|| LaneWatch::new(stream, gateway.shard_host()));
+                watch.watch_shard_after_seq(&shard, seq);
             }
         }
         let mut pending_watches: FuturesUnordered<_> =
@@ -361,7 +365,7 @@ impl ProtocolSession {
     ///
     /// # Errors
     /// STREAM_NOT_FOUND, PERMISSION_DENIED, NOT_READY, NOT_LEADER, DAMAGED.
-    pub async fn stored_extents(
+    pub async fn stored_lane_extents(
         &self,
         stream: StreamId,
         since: Option<Timestamp>,
@@ -370,7 +374,7 @@ impl ProtocolSession {
             let gateway = self.0.describe_call.authenticated_gateway()?;
             let stream_row = self.0.describe_call.authorized_stream(stream)?;
             gateway.check_ready()?;
-            current_extents(gateway, &stream_row, since).await
+            current_lane_extents(gateway, &stream_row, since).await
         };
         extents_lookup.await.map_err(|error| self.0.describe_call.record_rejection(error))
     }
@@ -379,7 +383,8 @@ impl ProtocolSession {
 async fn wait_for_any_lane(mut watch: LaneWatch, watched_lanes: &BTreeSet<Lane>) {
     loop {
         match watch.next().await {
-            Some(NewEvents::Lanes(lanes)) if !lanes.iter().any(|lane| watched_lanes.contains(lane)) => {}
+            Some(LanesWithNewEvents::Listed(lanes))
+                if !lanes.iter().any(|lane| watched_lanes.contains(lane)) => {}
             Some(_) => return,
             None => return std::future::pending().await,
         }
@@ -393,7 +398,7 @@ fn serves_lane(gateway: &Gateway, lane: Lane) -> bool {
 
 /// Returns the notices about stalled or skipped transactions that a read-committed reader should receive together with
 /// `batches`. `is_blocked` means that the reader has reached an open transaction.
-fn transactions_to_report(
+fn stalled_transactions_to_report(
     gateway: &Gateway,
     lane: Lane,
     is_blocked: bool,
@@ -401,7 +406,7 @@ fn transactions_to_report(
 ) -> Vec<(State, Offset)> {
     let (placement, now) = (gateway.region().placement(), gateway.clock().now());
     let mut notices = Vec::new();
-    if is_blocked && is_stalled(gateway, lane) {
+    if is_blocked && is_lane_stalled(gateway, lane) {
         // Report offset zero instead of the reader's position, so that the notice for a stalled lane is the same for
         // every read.
         notices.push((State::Stalled, Offset::ZERO));
@@ -409,7 +414,7 @@ fn transactions_to_report(
     for batch in batches.iter().filter(|batch| batch.transaction_status == TransactionStatus::Unknown) {
         // Placement may not list the skipped transaction, if the transaction's end marker was lost or the origin
         // region was restored.
-        let skipped_transaction = placement.skips_in_lane(lane).find(|skipped_transaction| {
+        let skipped_transaction = placement.skipped_transactions_in_lane(lane).find(|skipped_transaction| {
             (skipped_transaction.first_offset..skipped_transaction.lane_end_offset)
                 .contains(&batch.base_offset)
         });
@@ -419,10 +424,10 @@ fn transactions_to_report(
         ));
     }
     notices.dedup();
-    for skipped_transaction in placement.skips_in_lane(lane) {
+    for skipped_transaction in placement.skipped_transactions_in_lane(lane) {
         if skipped_transaction
-            .committed_at
-            .is_some_and(|committed_at| now.0.saturating_sub(committed_at.0) < COMMIT_NOTICE_TTL_MS)
+            .commit_discovered_at
+            .is_some_and(|committed_at| now.0.saturating_sub(committed_at.0) < LATE_COMMIT_NOTICE_TTL_MS)
         {
             notices.push((State::Committed, skipped_transaction.first_offset));
         }
@@ -433,10 +438,10 @@ fn transactions_to_report(
 /// Whether the lane's open transactions cannot finish because their origin region is unreachable. A node without a
 /// replica of the lane checks only reachability, because that node cannot tell whether the lane's events still arrive
 /// through a relay region.
-fn is_stalled(gateway: &Gateway, lane: Lane) -> bool {
+fn is_lane_stalled(gateway: &Gateway, lane: Lane) -> bool {
     let (overview, has_replica) = (gateway.reads().overview_state(), serves_lane(gateway, lane));
     let now = overview.now();
-    let stalls = overview.stalls.lock();
+    let stalls = overview.stall_tracker.lock();
     match has_replica {
         true => stalls.stall_duration(lane, now).is_some(),
         false => stalls.is_unreachable(lane.origin.region, now),
@@ -458,12 +463,12 @@ fn lane_unreachable_error(gateway: &Gateway, lane: Lane) -> ApiError {
 
 /// Returns the bounds of lanes in this node's replicas.
 async fn local_lane_bounds(gateway: &Gateway, lanes: Vec<Lane>) -> BTreeMap<Lane, LaneBounds> {
-    let (reader, requested_lanes) = (gateway.host().reader(), lanes.clone());
+    let (reader, requested_lanes) = (gateway.shard_host().reader(), lanes.clone());
     let bounds_future = run_blocking(move || {
         let read_lane_bounds = |lane: Lane| {
             // A lane that is not in the index has never been written to.
-            let Some(state) = reader.lane(lane)? else { return Ok((lane, Ok(Default::default()))) };
-            Ok((lane, Ok((state.start_offset, reader.last_stable_offset(lane, &state)?, state.end))))
+            let Some(state) = reader.lane_state(lane)? else { return Ok((lane, Ok(Default::default()))) };
+            Ok((lane, Ok((state.start_offset, reader.last_stable_offset(lane, &state)?, state.end_offset))))
         };
         requested_lanes
             .into_iter()
@@ -476,14 +481,14 @@ async fn local_lane_bounds(gateway: &Gateway, lanes: Vec<Lane>) -> BTreeMap<Lane
 }
 
 /// Returns the bounds of lanes on other nodes. Lanes that no reachable node serves are omitted.
-async fn remote_bounds(gateway: &Gateway, lanes: Vec<Lane>) -> BTreeMap<Lane, LaneBounds> {
+async fn remote_lane_bounds(gateway: &Gateway, lanes: Vec<Lane>) -> BTreeMap<Lane, LaneBounds> {
     let mut lanes_by_stream: BTreeMap<StreamId, Vec<Lane>> = BTreeMap::new();
     lanes.into_iter().for_each(|lane| lanes_by_stream.entry(lane.stream).or_default().push(lane));
     let mut bounds = BTreeMap::new();
     for (stream, lanes) in lanes_by_stream {
         let shards: BTreeSet<ShardId> =
             lanes.iter().filter_map(|lane| gateway.reads().shard_of(*lane)).collect();
-        match gateway.reads().reachable_extents(stream, shards, None, Duration::ZERO).await {
+        match gateway.reads().reachable_lane_extents(stream, shards, None, Duration::ZERO).await {
             Ok(gathered_extents) => {
                 let extents = extents_by_lane(gathered_extents, |lane| gateway.reads().shard_of(lane), lanes);
                 bounds.extend(extents.into_iter().map(|(lane, extent)| {
@@ -496,12 +501,12 @@ async fn remote_bounds(gateway: &Gateway, lanes: Vec<Lane>) -> BTreeMap<Lane, La
     bounds
 }
 
-async fn current_extents(
+async fn current_lane_extents(
     gateway: &Gateway,
     stream_row: &StreamRow,
     since: Option<Timestamp>,
 ) -> Result<Vec<LaneExtent>, ApiError> {
-    let (state, local_origin) = (gateway.catalog().state(), gateway.host().local_origin());
+    let (state, local_origin) = (gateway.catalog().state(), gateway.shard_host().local_origin());
     let partitions = || (0..stream_row.settings.partitions).map(Partition);
     let lanes: Vec<Lane> = state
         .origins_of(stream_row)
@@ -512,33 +517,41 @@ async fn current_extents(
     let shards = lanes.iter().filter_map(|lane| gateway.reads().shard_of(*lane));
     let (origin_shards, mirror_shards): (BTreeSet<ShardId>, BTreeSet<ShardId>) =
         shards.partition(|shard| shard.origin == local_origin);
-    let mut origin_extents = gateway.reads().confirmed_extents(stream_row.id, origin_shards.clone()).await?;
+    let mut origin_extents =
+        gateway.reads().leader_confirmed_extents(stream_row.id, origin_shards.clone()).await?;
     if since.is_some() {
-        origin_extents = gateway.reads().extents(stream_row.id, origin_shards, since).await?;
+        origin_extents = gateway.reads().lane_extents(stream_row.id, origin_shards, since).await?;
     }
     let mut gathered_extents =
-        gateway.reads().reachable_extents(stream_row.id, mirror_shards, since, Duration::ZERO).await?;
+        gateway.reads().reachable_lane_extents(stream_row.id, mirror_shards, since, Duration::ZERO).await?;
     gathered_extents.responses.push(origin_extents);
     let extents = extents_by_lane(gathered_extents, |lane| gateway.reads().shard_of(lane), lanes);
     // Check for gaps in this region's mirror before the reader's start position. The reader would otherwise skip those
     // events without notice.
-    let is_affected_by_gap = |(lane, extent): &(Lane, Extent), missed: &Gap| {
+    let is_affected_by_gap = |(lane, extent): &(Lane, StoredLaneExtent), missed: &Gap| {
         missed.lane == *lane && (since.is_some() || missed.start_offset < extent.start_offset)
     };
     let has_gaps = gateway
         .reads()
-        .missed_gaps(stream_row.id)
+        .gaps_within_retention(stream_row.id)
         .iter()
         .any(|gap| extents.iter().any(|entry| is_affected_by_gap(entry, gap)));
     let missing_history = &if has_gaps {
-        gateway.reads().missing_history(stream_row.id, since).await
+        gateway.reads().missing_older_events(stream_row.id, since).await
     } else {
-        MissingHistory::default()
+        MissingOlderEvents::default()
     };
     let resolved_extents = futures::stream::iter(extents).map(
         |(
             lane,
-            Extent { start_offset, end_offset, offset_at_time, last_stable_offset, retained_bytes, .. },
+            StoredLaneExtent {
+                start_offset,
+                end_offset,
+                offset_at_time,
+                last_stable_offset,
+                retained_bytes,
+                ..
+            },
         )| async move {
             let readable_start = first_readable_offset(gateway, lane, start_offset, end_offset);
             let (start_offset, offset_at_time) = (
@@ -549,7 +562,7 @@ async fn current_extents(
                 match (since, missing_history.reader_start_offset(lane, offset_at_time).max(start_offset)) {
                     (Some(_), earlier) if earlier < offset_at_time => Some(earlier),
                     (Some(since), _) if offset_at_time < end_offset => {
-                        Some(seek_time_in_batch(gateway, lane, offset_at_time, since).await?)
+                        Some(offset_for_time_in_batch(gateway, lane, offset_at_time, since).await?)
                     }
                     _ => None,
                 };
@@ -568,22 +581,23 @@ async fn current_extents(
 
 /// Returns the offset of the first event with a timestamp of at least `since`. `batch_offset` must be an offset in the
 /// first batch that contains such an event.
-async fn seek_time_in_batch(
+async fn offset_for_time_in_batch(
     gateway: &Gateway,
     lane: Lane,
     batch_offset: Offset,
     since: Timestamp,
 ) -> Result<Offset, ApiError> {
-    let read_batch = || read_in_region(gateway.reads(), lane, batch_offset, 1);
-    let (batches, _, _permit) = read_with_permit(&gateway.budgets().delivery_memory, 1, read_batch).await?;
+    let read_batch = || read_lane_in_region(gateway.reads(), lane, batch_offset, 1);
+    let (batches, _, _permit) =
+        read_with_permit(&gateway.memory_budgets().delivery_memory, 1, read_batch).await?;
     let Some(LaneBatch { base_offset, batch, .. }) =
         batches.into_iter().find(|batch| batch.event_count > 0 && !batch.is_marker_or_aborted())
     else {
         return Ok(batch_offset);
     };
-    let _decode_permit = gateway.budgets().unpacking_memory.acquire(BATCH_BYTES as u64).await;
+    let _decode_permit = gateway.memory_budgets().batch_unpacking_memory.acquire(BATCH_BYTES as u64).await;
     let find_offset = move || {
-        let mut records = decode(clear_transactional_flag(batch), &Limits::FOR_STORED_BATCHES)
+        let mut records = decode_batch(clear_transactional_flag(batch), &BatchLimits::FOR_STORED_BATCHES)
             .map_err(|error| damaged_batch_error(lane, base_offset, &error))?;
         let matching_record =
             records.find(|record| record.offset >= batch_offset && record.event.timestamp >= since);
@@ -595,16 +609,16 @@ async fn seek_time_in_batch(
 /// Pairs each lane with its offset range from `gathered_extents`. A lane without a reported range gets an empty range
 /// if its shard responded, and is omitted if the shard did not.
 fn extents_by_lane(
-    gathered_extents: GatherResult<Vec<Extent>>,
+    gathered_extents: ShardQueryResponses<Vec<StoredLaneExtent>>,
     shard_of: impl Fn(Lane) -> Option<ShardId>,
     lanes: Vec<Lane>,
-) -> Vec<(Lane, Extent)> {
-    let GatherResult { responses, unreachable_shards } = gathered_extents;
-    let extents: BTreeMap<Lane, Extent> =
+) -> Vec<(Lane, StoredLaneExtent)> {
+    let ShardQueryResponses { responses, unreachable_shards } = gathered_extents;
+    let extents: BTreeMap<Lane, StoredLaneExtent> =
         responses.into_iter().flatten().map(|extent| (extent.lane, extent)).collect();
     let has_shard_responded =
         |lane: &Lane| shard_of(*lane).is_some_and(|shard| !unreachable_shards.contains(&shard));
-    let empty_extent = |lane| Extent {
+    let empty_extent = |lane| StoredLaneExtent {
         lane,
         start_offset: Offset::ZERO,
         end_offset: Offset::ZERO,

@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use http::HeaderMap;
 use http::uri::PathAndQuery;
-use meridian_access::{PrincipalName, Resource, ScramProof, Signature};
+use meridian_access::{PrincipalName, Resource, ScramProof, ScramServerSignature};
 use meridian_coordination::stored::GroupId;
 use meridian_groups::manager::GroupManager;
 use meridian_metadata::catalog::{Catalog, StreamRow, TenantRow};
-use meridian_region::Route;
+use meridian_region::LeaderLocation;
 use meridian_types::{Lane, NodeId, Seq, ShardId, StreamId, StreamName, TenantId, TenantName};
 use meridian_wire::{ApiError, BoundedCodec, Message, Reason, v1};
 use parking_lot::Mutex;
@@ -25,25 +25,25 @@ use tower::Layer as _;
 use meridian_gateway::Gateway;
 use meridian_gateway::admission::credentials::AuthError;
 use meridian_gateway::gateway::caller::{Authentication, Caller};
-use meridian_gateway::gateway::observed_clients::Client;
+use meridian_gateway::gateway::observed_clients::ClientSoftware;
 use meridian_gateway::publish::durability::FramePosition;
 use meridian_oidc::VerifiedToken;
 use meridian_reads::lane_reader::RemoteRangesCache;
 use meridian_reads::residency::stores_stream;
 use meridian_transport::call_limits::MAX_MESSAGE_BYTES;
 use meridian_transport::connections::Connection;
-use meridian_transport::metering::MeteringService;
+use meridian_transport::metering::RequestLimitService;
 
-const DESCRIBE_PATH: &str = "/meridian.v1.StreamService/GetStream";
-const PUBLISH_PATH: &str = "/meridian.v1.EventService/PublishBatches";
-const READ_PATH: &str = "/meridian.v1.EventService/Read";
+const DESCRIBE_RPC_PATH: &str = "/meridian.v1.StreamService/GetStream";
+const PUBLISH_RPC_PATH: &str = "/meridian.v1.EventService/PublishBatches";
+const READ_RPC_PATH: &str = "/meridian.v1.EventService/Read";
 
 /// Creates sessions by authenticating clients. Clones share their state.
 #[derive(Clone)]
-pub struct ProtocolSessions {
+pub struct ProtocolSessionFactory {
     group_manager: GroupManager,
-    services: MeteringService<Routes>,
-    shared: Arc<SharedSessionState>,
+    services: RequestLimitService<Routes>,
+    shared_state: Arc<SharedSessionState>,
 }
 
 /// State shared by all sessions of a node.
@@ -52,14 +52,14 @@ pub(super) struct SharedSessionState {
     /// For each shard, the latest frame that was not mirrored to its stream's `min_regions` regions before the publish
     /// timed out.
     pub under_replicated_frames: Mutex<HashMap<ShardId, FramePosition>>,
-    pub remote_ranges: RemoteRangesCache,
+    pub remote_ranges_cache: RemoteRangesCache,
 }
 
-impl ProtocolSessions {
+impl ProtocolSessionFactory {
     /// Creates a session factory whose calls go to `routes`.
     pub fn new(groups: &GroupManager, routes: Routes) -> Self {
         let services = groups.gateway().metering().layer(routes);
-        Self { group_manager: groups.clone(), services, shared: Arc::default() }
+        Self { group_manager: groups.clone(), services, shared_state: Arc::default() }
     }
 
     /// Authenticates a client by its API key or access token, or else by the name in its TLS certificate.
@@ -91,13 +91,13 @@ impl ProtocolSessions {
     /// Authenticates a client by a SCRAM proof. Returns the session and the SCRAM server signature.
     ///
     /// # Errors
-    /// The same errors as [`ProtocolSessions::authenticate`].
+    /// The same errors as [`ProtocolSessionFactory::authenticate`].
     pub fn authenticate_scram(
         &self,
         peer_addr: SocketAddr,
         proof: &ScramProof,
-    ) -> Result<(ProtocolSession, Signature), ApiError> {
-        let (login, signature) = self.group_manager.gateway().log_in_with_proof(proof, peer_addr)?;
+    ) -> Result<(ProtocolSession, ScramServerSignature), ApiError> {
+        let (login, signature) = self.group_manager.gateway().log_in_with_scram_proof(proof, peer_addr)?;
         let requires_auth = self.group_manager.gateway().config().auth_required;
         Ok((self.open_session(peer_addr, requires_auth.then_some(login))?, signature))
     }
@@ -107,9 +107,9 @@ impl ProtocolSessions {
         peer_addr: SocketAddr,
         mut login: Option<Authentication>,
     ) -> Result<ProtocolSession, ApiError> {
-        let token = login.as_mut().and_then(Authentication::lift_token_expiry);
+        let token = login.as_mut().and_then(Authentication::disable_token_expiry);
         let connection = Connection::from_address(peer_addr);
-        let client = Arc::new(Client::new("kafka"));
+        let client = Arc::new(ClientSoftware::new("kafka"));
         let authorize_call = |path: &'static str| {
             let connection = Some(connection.clone());
             let gateway = match &login {
@@ -121,15 +121,18 @@ impl ProtocolSessions {
             Ok::<_, ApiError>(AuthorizedCall {
                 path,
                 peer_addr,
-                gateway: gateway.with_client(client.clone()),
+                gateway: gateway.with_client_software(client.clone()),
             })
         };
-        let (describe_call, publish_call, read_call) =
-            (authorize_call(DESCRIBE_PATH)?, authorize_call(PUBLISH_PATH)?, authorize_call(READ_PATH)?);
+        let (describe_call, publish_call, read_call) = (
+            authorize_call(DESCRIBE_RPC_PATH)?,
+            authorize_call(PUBLISH_RPC_PATH)?,
+            authorize_call(READ_RPC_PATH)?,
+        );
         Ok(ProtocolSession(Arc::new(Inner {
             services: self.services.clone(),
             group_manager: self.group_manager.clone(),
-            shared: self.shared.clone(),
+            shared_state: self.shared_state.clone(),
             connection,
             client,
             credential: login,
@@ -150,11 +153,11 @@ pub struct ProtocolSession(pub(super) Arc<Inner>);
 type PublishLock = Arc<tokio::sync::Mutex<()>>;
 
 pub(super) struct Inner {
-    services: MeteringService<Routes>,
+    services: RequestLimitService<Routes>,
     pub group_manager: GroupManager,
-    pub shared: Arc<SharedSessionState>,
+    pub shared_state: Arc<SharedSessionState>,
     connection: Connection,
-    client: Arc<Client>,
+    client: Arc<ClientSoftware>,
     credential: Option<Authentication>,
     token: Option<Arc<VerifiedToken>>,
     pub describe_call: AuthorizedCall,
@@ -240,7 +243,7 @@ impl ProtocolSession {
 
     /// Sets the name under which the client is listed as a publisher or consumer. Only the first call has an effect.
     pub fn set_client_id(&self, client_id: &str) {
-        self.0.client.set_id(client_id);
+        self.0.client.set_client_id(client_id);
     }
 
     /// Checks that the session's credentials are still valid.
@@ -285,7 +288,9 @@ impl ProtocolSession {
         let can_see_all_streams = gateway.can_see(&Resource::Tenant(tenant.name.clone()));
         let stream_rows = state.streams_of(tenant.id, None);
         stream_rows
-            .filter(|stream_row| stores_stream(&state, gateway.host().local_origin().region, stream_row))
+            .filter(|stream_row| {
+                stores_stream(&state, gateway.shard_host().local_origin().region, stream_row)
+            })
             .filter(|stream_row| {
                 can_see_all_streams || gateway.can_see_stream(&tenant.name, &stream_row.name)
             })
@@ -324,7 +329,7 @@ impl ProtocolSession {
     pub async fn resolve_stream(&self, name: &str) -> Result<Arc<StreamRow>, ApiError> {
         let result = async {
             let stream_ref = v1::StreamRef { tenant: String::new(), stream: name.to_owned() };
-            Ok(self.0.describe_call.authenticated_gateway()?.stream(Some(&stream_ref)).await?.1)
+            Ok(self.0.describe_call.authenticated_gateway()?.resolve_stream(Some(&stream_ref)).await?.1)
         };
         result.await.map_err(|error| self.0.describe_call.record_rejection(error))
     }
@@ -337,7 +342,7 @@ impl ProtocolSession {
         let stream_ref = v1::StreamRef { tenant: String::new(), stream: name.to_owned() };
         let result = self.0.describe_call.authenticated_gateway().and_then(|gateway| {
             let (principal, name) = gateway.authorize_stream(Some(&stream_ref))?;
-            gateway.local_stream(&principal, &name)
+            gateway.lookup_stream_in_local_catalog(&principal, &name)
         });
         result.map_err(|error| self.0.describe_call.record_rejection(error))
     }
@@ -365,10 +370,10 @@ impl ProtocolSession {
         }
         // Any stream id will do, because the stream does not affect which shard stores a group.
         let id = GroupId { tenant, name: group.to_owned(), stream: StreamId(0) };
-        match gateway.region().route(self.0.group_manager.shard_of_group(&id)) {
-            Route::Local(_) => Some(gateway.local_node().node),
-            Route::Remote(node) => Some(node),
-            Route::NoLeader => None,
+        match gateway.region().leader_location(self.0.group_manager.shard_of_group(&id)) {
+            LeaderLocation::Local(_) => Some(gateway.local_node().node),
+            LeaderLocation::Remote(node) => Some(node),
+            LeaderLocation::NoLeader => None,
         }
     }
 }

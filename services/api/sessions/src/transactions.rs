@@ -21,17 +21,21 @@ impl ProtocolSession {
         request: v1::TransactionRequest,
     ) -> Result<v1::TransactionResponse, ApiError> {
         let transactional_id = (!is_read_only(&request)).then(|| request.id.clone());
-        let result = self.authorize_and_forward(request).await;
+        let result = self.authorize_and_forward_transaction(request).await;
         if let (Some(transactional_id), Ok(_)) =
             (transactional_id, self.0.publish_call.authenticated_gateway())
         {
             let principal = self.principal().map(ToString::to_string).unwrap_or_default();
-            self.0.group_manager.transaction_log().log_if_rejected(&transactional_id, &principal, &result);
+            self.0.group_manager.transaction_failure_logger().log_if_rejected(
+                &transactional_id,
+                &principal,
+                &result,
+            );
         }
         result.map_err(|error| self.0.publish_call.record_rejection(error))
     }
 
-    async fn authorize_and_forward(
+    async fn authorize_and_forward_transaction(
         &self,
         request: v1::TransactionRequest,
     ) -> Result<v1::TransactionResponse, ApiError> {
@@ -96,7 +100,11 @@ impl ProtocolSession {
             let stream =
                 positions.lanes.first().and_then(|first| first.lane).map_or(0, |lane| lane.stream_id);
             let row = self.0.describe_call.authorized_stream(StreamId(stream))?;
-            gateway.authorize(&Resource::Group(gateway.default_tenant()?, row.name.clone(), group))?;
+            gateway.authorize(&Resource::ConsumerGroup(
+                gateway.default_tenant()?,
+                row.name.clone(),
+                group,
+            ))?;
         }
         Ok(())
     }

@@ -10,25 +10,25 @@ use tokio::time::Instant;
 /// Time to live of a value that is cheap to load.
 pub const MIN_TTL: Duration = Duration::from_secs(2);
 /// How long a caller waits for the reload of a cheap value before it takes the expired one.
-const CHEAP_RELOAD_WAIT: Duration = Duration::from_millis(200);
+const MAX_WAIT_FOR_CHEAP_RELOAD: Duration = Duration::from_millis(200);
 /// How long a value may be served after it has expired.
 const MAX_STALENESS: Duration = Duration::from_secs(30);
 
 struct Entry<T> {
     value: Arc<T>,
     expires_at: Instant,
-    is_cheap: bool,
+    is_cheap_to_reload: bool,
 }
 
 pub struct Cache<T> {
     entry: Mutex<Option<Entry<T>>>,
     /// The task that loads the value holds the only permit.
-    loading: Arc<Semaphore>,
+    load_permit: Arc<Semaphore>,
 }
 
 impl<T> Default for Cache<T> {
     fn default() -> Self {
-        Self { entry: Mutex::new(None), loading: Arc::new(Semaphore::new(1)) }
+        Self { entry: Mutex::new(None), load_permit: Arc::new(Semaphore::new(1)) }
     }
 }
 
@@ -52,26 +52,27 @@ impl<T: Send + Sync + 'static> Cache<T> {
         load: impl Future<Output = Option<(T, Duration)>> + Send + 'static,
     ) -> Option<Arc<T>> {
         let (is_fresh, is_cheap) = (self.entry.lock().as_ref())
-            .map_or((false, false), |entry| (Instant::now() < entry.expires_at, entry.is_cheap));
+            .map_or((false, false), |entry| (Instant::now() < entry.expires_at, entry.is_cheap_to_reload));
         if is_fresh {
             return self.peek();
         }
-        if let Ok(permit) = self.loading.clone().try_acquire_owned() {
+        if let Ok(permit) = self.load_permit.clone().try_acquire_owned() {
             let cache = self.clone();
             // A task of its own finishes the load even if the caller is cancelled.
             tokio::spawn(async move {
                 if let Some((value, ttl)) = load.await {
                     let (expires_at, is_cheap) = (Instant::now() + ttl, ttl < 2 * MIN_TTL);
-                    *cache.entry.lock() = Some(Entry { value: Arc::new(value), expires_at, is_cheap });
+                    *cache.entry.lock() =
+                        Some(Entry { value: Arc::new(value), expires_at, is_cheap_to_reload: is_cheap });
                 }
                 drop(permit);
             });
         }
         let stale_value = self.peek();
         if stale_value.is_none() {
-            drop(self.loading.acquire().await);
+            drop(self.load_permit.acquire().await);
         } else if is_cheap {
-            drop(tokio::time::timeout(CHEAP_RELOAD_WAIT, self.loading.acquire()).await);
+            drop(tokio::time::timeout(MAX_WAIT_FOR_CHEAP_RELOAD, self.load_permit.acquire()).await);
         }
         self.peek().or(stale_value)
     }

@@ -11,24 +11,24 @@ use meridian_wire::{ApiError, v1};
 
 use crate::cache::MIN_TTL;
 use crate::merge::{merge_groups, merge_streams};
-use crate::peers::{Responses, read_all_stats};
-use crate::stats::{Stats, unavailable_error};
+use crate::peers::{NodeResponses, read_all_stats};
+use crate::stats::{StatsCollector, unavailable_error};
 use crate::tenant_cache::TenantStats;
 
 /// Each stream and group extends the time to live by this much: 10 s for 100,000 streams.
-const TTL_PER_ROW: Duration = Duration::from_micros(100);
+const CACHE_TTL_PER_STREAM_OR_GROUP: Duration = Duration::from_micros(100);
 
 /// Returns the recent statistics of a tenant.
-pub async fn tenant_stats(stats: &Stats, tenant: TenantId) -> Result<Arc<TenantStats>, ApiError> {
+pub async fn tenant_stats(stats: &StatsCollector, tenant: TenantId) -> Result<Arc<TenantStats>, ApiError> {
     let cache = stats.tenant_caches().cache_of(tenant);
-    cache.get(collect(stats.clone(), tenant).boxed()).await.ok_or_else(unavailable_error)
+    cache.get(collect_tenant_stats(stats.clone(), tenant).boxed()).await.ok_or_else(unavailable_error)
 }
 
-async fn collect(stats: Stats, tenant: TenantId) -> Option<(TenantStats, Duration)> {
-    let _permit = stats.tenant_caches().collection_permits.acquire().await.ok()?;
+async fn collect_tenant_stats(stats: StatsCollector, tenant: TenantId) -> Option<(TenantStats, Duration)> {
+    let _permit = stats.tenant_caches().load_permits.acquire().await.ok()?;
     stats.tenant_caches().evict();
     let collected_at_ms = stats.admin().clock().now().0;
-    let Responses { received: mut reports, missing_nodes, incomplete_regions } =
+    let NodeResponses { responses_with_region: mut reports, missing_nodes, incomplete_regions } =
         read_all_stats(&stats, tenant).await;
     let complete_since_ms = reports.iter().map(|(_, report)| report.history_since_ms).max();
     let coverage = v1::StatsCoverage {
@@ -38,7 +38,7 @@ async fn collect(stats: Stats, tenant: TenantId) -> Option<(TenantStats, Duratio
     };
     let mut stored_reports = Vec::new();
     for region in incomplete_regions {
-        stored_reports.push(stored_report(&stats, region, tenant));
+        stored_reports.push(group_stats_from_logs(&stats, region, tenant));
     }
     reports.extend(join_all(stored_reports).await);
     let merge = move || {
@@ -46,13 +46,14 @@ async fn collect(stats: Stats, tenant: TenantId) -> Option<(TenantStats, Duratio
         TenantStats { coverage, streams, groups: merge_groups(reports) }
     };
     let merged = tokio::task::spawn_blocking(merge).await.ok()?;
-    let ttl = MIN_TTL + TTL_PER_ROW * u32::try_from(merged.streams.len() + merged.groups.len()).ok()?;
+    let ttl = MIN_TTL
+        + CACHE_TTL_PER_STREAM_OR_GROUP * u32::try_from(merged.streams.len() + merged.groups.len()).ok()?;
     Some((merged, ttl))
 }
 
 /// Reads a region's groups from this region's logs, in place of the nodes that did not report.
-async fn stored_report(
-    stats: &Stats,
+async fn group_stats_from_logs(
+    stats: &StatsCollector,
     region: RegionId,
     tenant: TenantId,
 ) -> (RegionId, v1::ReadStatsResponse) {

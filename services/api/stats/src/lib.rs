@@ -1,6 +1,6 @@
 //! Serves the size, traffic and consumer lag of streams and groups, with 24 hours of history.
 //!
-//! Each node samples only itself ([`Stats`]) and serves its samples to other nodes ([`NodeStatsServer`]). The node that
+//! Each node samples only itself ([`StatsCollector`]) and serves its samples to other nodes ([`NodeStatsServer`]). The node that
 //! receives a client's request collects and merges the samples of all nodes ([`StatsApi`]).
 //!
 //! The modules `series`, `summary`, `history`, `resample`, `merge` and `paging` are pure cores.
@@ -23,4 +23,4 @@ mod tenant_cache;
 
 pub use node_service::NodeStatsServer;
 pub use service::StatsApi;
-pub use stats::Stats;
+pub use stats::StatsCollector;

@@ -16,7 +16,7 @@ use meridian_wire::v1;
 use meridian_wire::v1::list_group_stats_request::{Kind, Sort as GroupSort};
 use meridian_wire::v1::list_stream_stats_request::Sort as StreamSort;
 
-use crate::merge::{GroupRow, StreamTotals};
+use crate::merge::{GroupStatsRow, StreamTotals};
 use crate::paging::PageRequest;
 use crate::tenant_cache::TenantStats;
 
@@ -42,14 +42,14 @@ pub struct GroupQuery {
 }
 
 /// Identifies the history of a group.
-pub struct GroupSource {
+pub struct GroupHistoryLocator {
     pub key: v1::GroupKey,
     /// The region whose nodes have the history. `None` for a global group, which may have been active anywhere.
     pub region: Option<RegionId>,
 }
 
 /// One caller's view of a tenant's statistics.
-pub struct Listing {
+pub struct StatsListing {
     /// Acts on behalf of the caller.
     pub gateway: Gateway,
     pub catalog: Arc<Catalog>,
@@ -58,14 +58,15 @@ pub struct Listing {
     pub stats: Arc<TenantStats>,
 }
 
-type VisibleGroup<'a> = (&'a GroupRow, &'a StreamRow);
+type VisibleGroup<'a> = (&'a GroupStatsRow, &'a StreamRow);
 
-impl Listing {
+impl StatsListing {
     fn visible_groups(&self, only_stream: Option<StreamId>) -> Vec<VisibleGroup<'_>> {
         let groups = self.stats.groups.iter().filter(|group| only_stream.is_none_or(|id| id == group.stream));
         let visible_groups = groups.filter_map(|group| {
             let stream = self.catalog.stream(group.stream).map(Arc::as_ref)?;
-            let resource = Resource::Group(self.tenant_name.clone(), stream.name.clone(), group.name.clone());
+            let resource =
+                Resource::ConsumerGroup(self.tenant_name.clone(), stream.name.clone(), group.name.clone());
             // A region that leaves a stream loses its groups.
             let exists = stream.tenant == self.tenant && stores_stream(&self.catalog, group.region, stream);
             (exists && self.gateway.can_see(&resource)).then_some((group, stream))
@@ -81,7 +82,7 @@ impl Listing {
     /// Returns a page of streams without their trends.
     pub fn streams(&self, query: &StreamQuery) -> v1::ListStreamStatsResponse {
         // For each stream, the number of visible groups and the one that is furthest behind.
-        let mut groups_by_stream: HashMap<StreamId, (u32, &GroupRow)> = HashMap::new();
+        let mut groups_by_stream: HashMap<StreamId, (u32, &GroupStatsRow)> = HashMap::new();
         for (group, _) in self.visible_groups(None) {
             let (count, worst) = groups_by_stream.entry(group.stream).or_insert((0, group));
             *count += 1;
@@ -106,13 +107,13 @@ impl Listing {
             }
         }
         let total = rows.len();
-        let page = query.page.select(&mut rows, |a, b| (a.0, a.1).cmp(&(b.0, b.1)));
+        let page = query.page.select_page_rows(&mut rows, |a, b| (a.0, a.1).cmp(&(b.0, b.1)));
         let messages = page.iter().map(|&(_, _, stream)| {
             let (totals, groups) = (totals_of(stream), groups_by_stream.get(&stream.id).copied());
             v1::StreamStats {
                 stream: Some(stream_to_wire(&self.catalog, self.tenant_name.as_str(), stream)),
                 size_bytes: totals.size_bytes,
-                size_events: totals.size_events,
+                size_events: totals.stored_event_count,
                 write_rate: Some(totals.write_rate),
                 read_rate: Some(totals.read_rate),
                 written_bytes_24h: totals.written_bytes_24h,
@@ -121,13 +122,13 @@ impl Listing {
                 groups: groups.map_or(0, |(count, _)| count),
             }
         });
-        let (streams, next_page_token) = query.page.fill(messages, total);
+        let (streams, next_page_token) = query.page.fill_page(messages, total);
         let coverage = Some(self.stats.coverage.clone());
         v1::ListStreamStatsResponse { streams, next_page_token, total: total as u64, coverage }
     }
 
     /// Returns a page of groups without their trends, and the source of each row's history.
-    pub fn groups(&self, query: &GroupQuery) -> (v1::ListGroupStatsResponse, Vec<GroupSource>) {
+    pub fn groups(&self, query: &GroupQuery) -> (v1::ListGroupStatsResponse, Vec<GroupHistoryLocator>) {
         let mut rows = self.visible_groups(query.stream);
         rows.retain(|(group, stream)| {
             let kind = if group.stats.queue_counts.is_some() { Kind::Queue } else { Kind::Group };
@@ -142,10 +143,12 @@ impl Listing {
         }
         rows.retain(|(group, _)| query.health.is_none_or(|health| health == group.stats.health()));
         let total = rows.len();
-        let page = query.page.select(&mut rows, |a, b| compare_groups(query.sort, query.descending, *a, *b));
+        let page = query
+            .page
+            .select_page_rows(&mut rows, |a, b| compare_groups(query.sort, query.descending, *a, *b));
         let (groups, next_page_token) =
-            query.page.fill(page.iter().map(|row| self.group_to_wire(*row)), total);
-        let sources = page.iter().take(groups.len()).map(|(group, _)| GroupSource {
+            query.page.fill_page(page.iter().map(|row| self.group_to_wire(*row)), total);
+        let sources = page.iter().take(groups.len()).map(|(group, _)| GroupHistoryLocator {
             key: v1::GroupKey { stream_id: group.stream.0, group: group.name.to_string() },
             region: (!group.is_global()).then_some(group.region),
         });
@@ -200,7 +203,7 @@ fn group_sort_key(sort: GroupSort, (group, stream): VisibleGroup<'_>) -> (&str, 
         GroupSort::Unspecified => (group.name.as_str(), None),
         GroupSort::Stream => (stream.name.as_str(), None),
         GroupSort::Region => (stats.region.as_str(), None),
-        GroupSort::Health => ("", Some(severity(stats.health()))),
+        GroupSort::Health => ("", Some(health_severity(stats.health()))),
         GroupSort::Members => ("", Some(u64::from(stats.members))),
         GroupSort::LagEvents => ("", group.lag_events()),
         GroupSort::LagAge => ("", stats.lag.as_ref().map(|lag| lag.oldest_ms)),
@@ -209,7 +212,7 @@ fn group_sort_key(sort: GroupSort, (group, stream): VisibleGroup<'_>) -> (&str, 
     }
 }
 
-fn severity(health: v1::GroupHealth) -> u64 {
+fn health_severity(health: v1::GroupHealth) -> u64 {
     match health {
         v1::GroupHealth::Stable => 0,
         v1::GroupHealth::Empty => 1,

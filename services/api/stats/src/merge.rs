@@ -9,14 +9,14 @@ use meridian_wire::v1;
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct StreamTotals {
     pub size_bytes: u64,
-    pub size_events: u64,
+    pub stored_event_count: u64,
     pub write_rate: v1::Rate,
     pub read_rate: v1::Rate,
     pub written_bytes_24h: u64,
 }
 
 #[derive(Debug)]
-pub struct GroupRow {
+pub struct GroupStatsRow {
     pub stream: StreamId,
     pub name: StreamName,
     /// The region in which the group is active.
@@ -24,7 +24,7 @@ pub struct GroupRow {
     pub stats: v1::GroupStats,
 }
 
-impl GroupRow {
+impl GroupStatsRow {
     pub fn is_global(&self) -> bool {
         self.stats.scope() == v1::GroupScope::Global
     }
@@ -47,7 +47,8 @@ pub fn merge_streams(reports: &[(RegionId, v1::ReadStatsResponse)]) -> HashMap<S
             let size = region_sizes.entry(part.stream_id).or_default();
             *size = (size.0.saturating_add(part.size_bytes), size.1.saturating_add(part.size_events));
             let totals = streams.entry(StreamId(part.stream_id)).or_default();
-            (totals.size_bytes, totals.size_events) = (*size).max((totals.size_bytes, totals.size_events));
+            (totals.size_bytes, totals.stored_event_count) =
+                (*size).max((totals.size_bytes, totals.stored_event_count));
             totals.write_rate.events += f64::from(part.write_events);
             totals.write_rate.bytes += f64::from(part.write_bytes);
             totals.read_rate.events += f64::from(part.read_events);
@@ -62,26 +63,26 @@ pub fn merge_streams(reports: &[(RegionId, v1::ReadStatsResponse)]) -> HashMap<S
 ///
 /// A global group is active in the region with the highest term. Otherwise, a coordinator's sample is preferred to
 /// stored figures, which have no health, and a later sample to an earlier one.
-pub fn merge_groups(reports: Vec<(RegionId, v1::ReadStatsResponse)>) -> Vec<GroupRow> {
+pub fn merge_groups(reports: Vec<(RegionId, v1::ReadStatsResponse)>) -> Vec<GroupStatsRow> {
     let mut candidates = Vec::new();
     for (region, report) in reports {
         for group in report.groups {
             let Some(stats) = group.stats else { continue };
             let Ok(name) = StreamName::new(stats.group.as_str()) else { continue };
-            let row = GroupRow { stream: StreamId(group.stream_id), name, region, stats };
+            let row = GroupStatsRow { stream: StreamId(group.stream_id), name, region, stats };
             let has_health = row.stats.health() != v1::GroupHealth::Unspecified;
             let precedence = (row.is_global().then_some(group.term), has_health, group.sampled_at_ms);
             candidates.push((precedence, row));
         }
     }
     candidates.sort_unstable_by(|(a_precedence, a), (b_precedence, b)| {
-        identity(a).cmp(&identity(b)).then_with(|| b_precedence.cmp(a_precedence))
+        group_identity(a).cmp(&group_identity(b)).then_with(|| b_precedence.cmp(a_precedence))
     });
-    candidates.dedup_by(|later, earlier| identity(&later.1) == identity(&earlier.1));
+    candidates.dedup_by(|later, earlier| group_identity(&later.1) == group_identity(&earlier.1));
     candidates.into_iter().map(|(_, row)| row).collect()
 }
 
-fn identity(row: &GroupRow) -> (StreamId, &StreamName, Option<RegionId>) {
+fn group_identity(row: &GroupStatsRow) -> (StreamId, &StreamName, Option<RegionId>) {
     (row.stream, &row.name, (!row.is_global()).then_some(row.region))
 }
 
@@ -109,7 +110,7 @@ mod tests {
         let streams = merge_streams(&[report(1, 60, 1), report(2, 100, 9), report(1, 70, 2)]);
         let expected = StreamTotals {
             size_bytes: 130,
-            size_events: 3,
+            stored_event_count: 3,
             write_rate: v1::Rate { events: 3.0, bytes: 0.0 },
             read_rate: v1::Rate { events: 0.0, bytes: 6.0 },
             written_bytes_24h: 15,

@@ -11,23 +11,23 @@ use meridian_wire::{ApiError, Reason, v1};
 use tonic::{Extensions, Request, Response, Status};
 
 use crate::paging::MAX_PAGE_SIZE;
-use crate::stats::Stats;
+use crate::stats::StatsCollector;
 
 /// Maximum number of streams, and of groups, in one `ReadStatsResponse`. A stream and a group with the longest names
 /// take less than 1 KiB together.
-const ROWS_PER_MESSAGE: usize = 2_000;
+const MAX_ROWS_PER_MESSAGE: usize = 2_000;
 
-/// Serves this node's samples on the peer listener. Rejects calls until `stats` is set during startup.
+/// Serves this node's samples on the peer listener. Rejects calls until `collector` is set during startup.
 #[derive(Clone)]
 pub struct NodeStatsServer {
-    stats: Arc<OnceLock<Stats>>,
+    collector: Arc<OnceLock<StatsCollector>>,
     peer_validator: PeerValidator,
 }
 
 impl NodeStatsServer {
     /// Creates a server that accepts only the nodes that pass `peer_validator`.
-    pub fn new(stats: Arc<OnceLock<Stats>>, peer_validator: PeerValidator) -> Self {
-        Self { stats, peer_validator }
+    pub fn new(collector: Arc<OnceLock<StatsCollector>>, peer_validator: PeerValidator) -> Self {
+        Self { collector, peer_validator }
     }
 
     pub fn into_service(self) -> NodeStatsServiceServer<Self> {
@@ -35,14 +35,14 @@ impl NodeStatsServer {
     }
 
     /// Checks that a request is from a node of this cluster and is meant for this node.
-    fn admit(
+    fn validate_peer_request(
         &self,
         hello: Option<&v1::Hello>,
         to_node: u32,
         extensions: &Extensions,
-    ) -> Result<&Stats, ApiError> {
+    ) -> Result<&StatsCollector, ApiError> {
         let not_ready_error = || ApiError::new(Reason::NotReady, "this node has not opened its shards yet");
-        let stats = self.stats.get().ok_or_else(not_ready_error)?;
+        let stats = self.collector.get().ok_or_else(not_ready_error)?;
         let hello = hello.ok_or_else(|| {
             ApiError::new(
                 Reason::PeerRefused,
@@ -62,14 +62,16 @@ impl NodeStatsServer {
 }
 
 /// Splits a report into at least one message.
-fn split_report(report: v1::ReadStatsResponse) -> impl Iterator<Item = v1::ReadStatsResponse> + Send {
+fn split_report_into_messages(
+    report: v1::ReadStatsResponse,
+) -> impl Iterator<Item = v1::ReadStatsResponse> + Send {
     let v1::ReadStatsResponse { history_since_ms, streams, groups } = report;
-    let message_count = streams.len().max(groups.len()).div_ceil(ROWS_PER_MESSAGE).max(1);
+    let message_count = streams.len().max(groups.len()).div_ceil(MAX_ROWS_PER_MESSAGE).max(1);
     let (mut streams, mut groups) = (streams.into_iter(), groups.into_iter());
     (0..message_count).map(move |_| v1::ReadStatsResponse {
         history_since_ms,
-        streams: streams.by_ref().take(ROWS_PER_MESSAGE).collect(),
-        groups: groups.by_ref().take(ROWS_PER_MESSAGE).collect(),
+        streams: streams.by_ref().take(MAX_ROWS_PER_MESSAGE).collect(),
+        groups: groups.by_ref().take(MAX_ROWS_PER_MESSAGE).collect(),
     })
 }
 
@@ -82,9 +84,9 @@ impl NodeStatsService for NodeStatsServer {
         request: Request<v1::ReadStatsRequest>,
     ) -> Result<Response<Self::ReadStatsStream>, Status> {
         let (_, extensions, request) = request.into_parts();
-        let stats = self.admit(request.from.as_ref(), request.to_node, &extensions)?;
+        let stats = self.validate_peer_request(request.from.as_ref(), request.to_node, &extensions)?;
         let report = stats.read_stats(TenantId(request.tenant_id)).await?;
-        Ok(Response::new(futures::stream::iter(split_report(report)).map(Ok).boxed()))
+        Ok(Response::new(futures::stream::iter(split_report_into_messages(report)).map(Ok).boxed()))
     }
 
     async fn read_history(
@@ -92,7 +94,7 @@ impl NodeStatsService for NodeStatsServer {
         request: Request<v1::ReadHistoryRequest>,
     ) -> Result<Response<v1::ReadHistoryResponse>, Status> {
         let (_, extensions, request) = request.into_parts();
-        let stats = self.admit(request.from.as_ref(), request.to_node, &extensions)?;
+        let stats = self.validate_peer_request(request.from.as_ref(), request.to_node, &extensions)?;
         let count = request.stream_ids.len() + request.groups.len();
         if count > MAX_PAGE_SIZE {
             let message =
@@ -115,7 +117,7 @@ mod tests {
                 streams: vec![v1::NodeStreamStats::default(); streams],
                 groups: vec![v1::NodeGroupStats::default(); groups],
             };
-            split_report(report)
+            split_report_into_messages(report)
                 .map(|message| (message.streams.len(), message.groups.len()))
                 .collect::<Vec<_>>()
         };

@@ -2,7 +2,7 @@
 
 use std::cmp::Ordering;
 
-use meridian_transport::pages::PageBudget;
+use meridian_transport::pages::PageCapacity;
 use meridian_wire::{ApiError, Message, Reason};
 
 const DEFAULT_PAGE_SIZE: usize = 100;
@@ -11,7 +11,7 @@ pub const MAX_PAGE_SIZE: usize = 1_000;
 #[derive(Clone, Copy, Debug)]
 pub struct PageRequest {
     offset: usize,
-    size: usize,
+    max_rows: usize,
 }
 
 impl PageRequest {
@@ -24,12 +24,12 @@ impl PageRequest {
         };
         let offset =
             if page_token.is_empty() { 0 } else { page_token.parse::<usize>().map_err(invalid_token)? };
-        let size = if page_size == 0 { DEFAULT_PAGE_SIZE } else { MAX_PAGE_SIZE.min(page_size as usize) };
-        Ok(Self { offset, size })
+        let max_rows = if page_size == 0 { DEFAULT_PAGE_SIZE } else { MAX_PAGE_SIZE.min(page_size as usize) };
+        Ok(Self { offset, max_rows })
     }
 
     /// Returns the page's rows in order. `compare` must be a total order, so that pages do not overlap.
-    pub fn select<T>(self, rows: &mut [T], compare: impl Fn(&T, &T) -> Ordering) -> &[T] {
+    pub fn select_page_rows<T>(self, rows: &mut [T], compare: impl Fn(&T, &T) -> Ordering) -> &[T] {
         if self.offset >= rows.len() {
             return &[];
         }
@@ -37,7 +37,7 @@ impl PageRequest {
             rows.select_nth_unstable_by(self.offset, &compare);
         }
         let rows = &mut rows[self.offset..];
-        let size = self.size.min(rows.len());
+        let size = self.max_rows.min(rows.len());
         if size < rows.len() {
             rows.select_nth_unstable_by(size, &compare);
         }
@@ -46,8 +46,12 @@ impl PageRequest {
     }
 
     /// Returns those of the page's messages that fit in a response, and the token of the next page.
-    pub fn fill<M: Message>(self, messages: impl Iterator<Item = M>, total_rows: usize) -> (Vec<M>, String) {
-        let mut budget = PageBudget::new(self.size);
+    pub fn fill_page<M: Message>(
+        self,
+        messages: impl Iterator<Item = M>,
+        total_rows: usize,
+    ) -> (Vec<M>, String) {
+        let mut budget = PageCapacity::new(self.max_rows);
         let page: Vec<M> = messages.take_while(|message| budget.try_reserve(message)).collect();
         let next_offset = self.offset.saturating_add(page.len());
         (page, if next_offset < total_rows { next_offset.to_string() } else { String::new() })
@@ -66,10 +70,10 @@ mod tests {
         while pages == 0 || !token.is_empty() {
             let mut rows: Vec<u32> = (0..250).map(|number| number * 77 % 250).collect();
             let request = PageRequest::parse(page_size, &token).unwrap();
-            let selected = request.select(&mut rows, u32::cmp);
+            let selected = request.select_page_rows(&mut rows, u32::cmp);
             let messages =
                 selected.iter().map(|id| v1::UnheardNode { id: *id, region: "x".repeat(row_bytes) });
-            let (page, next_token) = request.fill(messages, 250);
+            let (page, next_token) = request.fill_page(messages, 250);
             listed.extend(page.iter().map(|message| message.id));
             token = next_token;
             pages += 1;
@@ -88,6 +92,6 @@ mod tests {
     fn rejects_invalid_token_and_returns_empty_page_past_the_end() {
         assert_eq!(PageRequest::parse(0, "-1").unwrap_err().reason, Reason::InvalidArgument);
         let request = PageRequest::parse(0, &usize::MAX.to_string()).unwrap();
-        assert!(request.select(&mut [1, 2], u32::cmp).is_empty());
+        assert!(request.select_page_rows(&mut [1, 2], u32::cmp).is_empty());
     }
 }

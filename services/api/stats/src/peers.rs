@@ -10,45 +10,48 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::stats::Stats;
+use crate::stats::StatsCollector;
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// A node that takes this long to fail is skipped by later queries. Quicker failures cost little to repeat.
-const SLOW_FAILURE: Duration = Duration::from_millis(500);
+const SLOW_NODE_THRESHOLD: Duration = Duration::from_millis(500);
 /// Enough for a day of history of a full page.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
 
 /// The responses to one query, each with the region of its node.
-pub struct Responses<T> {
-    pub received: Vec<(RegionId, T)>,
+pub struct NodeResponses<T> {
+    pub responses_with_region: Vec<(RegionId, T)>,
     pub missing_nodes: Vec<v1::UnheardNode>,
     pub incomplete_regions: Vec<RegionId>,
 }
 
-pub async fn read_all_stats(stats: &Stats, tenant: TenantId) -> Responses<v1::ReadStatsResponse> {
-    query_all(stats, |node| read_stats(stats.clone(), node, tenant)).await
+pub async fn read_all_stats(
+    stats: &StatsCollector,
+    tenant: TenantId,
+) -> NodeResponses<v1::ReadStatsResponse> {
+    query_all_nodes(stats, |node| read_stats(stats.clone(), node, tenant)).await
 }
 
 /// Reads the history of the streams and groups in `request`, whose sender and recipient need not be set.
 pub async fn read_all_history(
-    stats: &Stats,
+    stats: &StatsCollector,
     request: v1::ReadHistoryRequest,
-) -> Responses<v1::ReadHistoryResponse> {
-    query_all(stats, |node| read_history(stats.clone(), node, request.clone())).await
+) -> NodeResponses<v1::ReadHistoryResponse> {
+    query_all_nodes(stats, |node| read_history(stats.clone(), node, request.clone())).await
 }
 
 /// Returns the ID, region and region name of every node that stores events.
-fn data_nodes(stats: &Stats) -> Vec<(NodeId, RegionId, String)> {
+fn data_nodes(stats: &StatsCollector) -> Vec<(NodeId, RegionId, String)> {
     let catalog = stats.admin().catalog().state();
     let mut nodes = Vec::new();
-    for region in catalog.live_regions() {
+    for region in catalog.event_storing_regions() {
         let region_nodes = catalog.nodes().filter(|node| node.region == region.id);
         nodes.extend(region_nodes.map(|node| (node.id, region.id, region.name.to_string())));
     }
     nodes
 }
 
-async fn query_all<T, F>(stats: &Stats, query: impl Fn(NodeId) -> F) -> Responses<T>
+async fn query_all_nodes<T, F>(stats: &StatsCollector, query: impl Fn(NodeId) -> F) -> NodeResponses<T>
 where
     F: Future<Output = Result<T, Status>>,
 {
@@ -57,11 +60,14 @@ where
         queries.push(query_unless_slow(stats, *node, query(*node)));
     }
     let results = join_all(queries).await;
-    let mut responses =
-        Responses { received: Vec::new(), missing_nodes: Vec::new(), incomplete_regions: Vec::new() };
+    let mut responses = NodeResponses {
+        responses_with_region: Vec::new(),
+        missing_nodes: Vec::new(),
+        incomplete_regions: Vec::new(),
+    };
     for ((node, region, region_name), result) in nodes.into_iter().zip(results) {
         if let Some(response) = result {
-            responses.received.push((region, response));
+            responses.responses_with_region.push((region, response));
         } else {
             responses.missing_nodes.push(v1::UnheardNode { id: node.0, region: region_name });
             responses.incomplete_regions.push(region);
@@ -72,16 +78,16 @@ where
 }
 
 async fn query_unless_slow<T>(
-    stats: &Stats,
+    stats: &StatsCollector,
     node: NodeId,
     query: impl Future<Output = Result<T, Status>>,
 ) -> Option<T> {
-    if probe_if_slow(stats, node) { None } else { run_query(stats, node, query).await }
+    if probe_node_if_slow(stats, node) { None } else { run_query(stats, node, query).await }
 }
 
 /// Returns whether `node` is slow. If so, ensures that a probe is running.
-fn probe_if_slow(stats: &Stats, node: NodeId) -> bool {
-    let Some(needs_probe) = stats.slow_nodes().claim_probe(node) else { return false };
+fn probe_node_if_slow(stats: &StatsCollector, node: NodeId) -> bool {
+    let Some(needs_probe) = stats.slow_nodes().try_start_health_probe(node) else { return false };
     if needs_probe {
         let stats = stats.clone();
         tokio::spawn(async move {
@@ -94,7 +100,7 @@ fn probe_if_slow(stats: &Stats, node: NodeId) -> bool {
 
 /// Runs a query with a timeout, and records whether the node is slow.
 async fn run_query<T>(
-    stats: &Stats,
+    stats: &StatsCollector,
     node: NodeId,
     query: impl Future<Output = Result<T, Status>>,
 ) -> Option<T> {
@@ -102,18 +108,22 @@ async fn run_query<T>(
     let result = tokio::time::timeout(QUERY_TIMEOUT, query).await;
     let result =
         result.unwrap_or_else(|_| Err(Status::deadline_exceeded("the node did not respond in time")));
-    stats.slow_nodes().record(node, result.is_err() && started_at.elapsed() >= SLOW_FAILURE);
+    stats.slow_nodes().record(node, result.is_err() && started_at.elapsed() >= SLOW_NODE_THRESHOLD);
     // A node of a release before 0.3.0 returns UNIMPLEMENTED, and is missing like any other.
     result.inspect_err(|error| tracing::debug!(%node, %error, "failed to read the statistics of a node")).ok()
 }
 
-fn connect(stats: &Stats, node: NodeId) -> Result<NodeStatsServiceClient<Channel>, Status> {
+fn connect(stats: &StatsCollector, node: NodeId) -> Result<NodeStatsServiceClient<Channel>, Status> {
     let channel =
-        stats.admin().channels().channel(node).map_err(|error| Status::unavailable(error.reason))?;
+        stats.admin().peer_channels().channel(node).map_err(|error| Status::unavailable(error.reason))?;
     Ok(NodeStatsServiceClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES))
 }
 
-async fn read_stats(stats: Stats, node: NodeId, tenant: TenantId) -> Result<v1::ReadStatsResponse, Status> {
+async fn read_stats(
+    stats: StatsCollector,
+    node: NodeId,
+    tenant: TenantId,
+) -> Result<v1::ReadStatsResponse, Status> {
     if node == stats.admin().local_node().node {
         return Ok(stats.read_stats(tenant).await?);
     }
@@ -131,7 +141,7 @@ async fn read_stats(stats: Stats, node: NodeId, tenant: TenantId) -> Result<v1::
 }
 
 async fn read_history(
-    stats: Stats,
+    stats: StatsCollector,
     node: NodeId,
     request: v1::ReadHistoryRequest,
 ) -> Result<v1::ReadHistoryResponse, Status> {

@@ -5,28 +5,33 @@ use std::ops::Range;
 
 use meridian_wire::v1;
 
-use crate::series::{SLOT_MS, cell_of, slot_at, slot_start_ms};
+use crate::series::{TIME_SLOT_DURATION_MS, bucket_containing_time_slot, time_slot_at, time_slot_start_ms};
 
-const TREND_POINTS: u64 = 60;
+const TREND_POINT_COUNT: u64 = 60;
 const TREND_INTERVAL_MS: u64 = 60_000;
-pub const TREND_MS: u64 = TREND_POINTS * TREND_INTERVAL_MS;
+pub const TREND_DURATION_MS: u64 = TREND_POINT_COUNT * TREND_INTERVAL_MS;
 
 /// Consecutive intervals, in milliseconds since the Unix epoch. None is empty.
-pub struct Grid(Vec<Range<u64>>);
+pub struct TimeGrid(Vec<Range<u64>>);
 
-impl Grid {
+impl TimeGrid {
     /// Returns the cells from the one that contains `since_ms` to the present, without the time before the nodes'
     /// history starts.
-    pub fn tiered(since_ms: u64, history_start_ms: u64, now_ms: u64) -> Self {
-        let now = slot_at(now_ms);
-        let mut slot = cell_of(slot_at(since_ms), now).start.max(slot_at(history_start_ms)).min(now);
+    pub fn with_age_based_resolution(since_ms: u64, history_start_ms: u64, now_ms: u64) -> Self {
+        let now = time_slot_at(now_ms);
+        let mut slot = bucket_containing_time_slot(time_slot_at(since_ms), now)
+            .start
+            .max(time_slot_at(history_start_ms))
+            .min(now);
         let mut intervals: Vec<Range<u64>> = Vec::new();
         while slot <= now {
-            let end = cell_of(slot, now).end;
-            let interval = slot_start_ms(slot)..slot_start_ms(end).min(now_ms + 1);
+            let end = bucket_containing_time_slot(slot, now).end;
+            let interval = time_slot_start_ms(slot)..time_slot_start_ms(end).min(now_ms + 1);
             match intervals.last_mut() {
                 // The rate of a slot that has just started would be erratic.
-                Some(last) if interval.end - interval.start < SLOT_MS / 2 => last.end = interval.end,
+                Some(last) if interval.end - interval.start < TIME_SLOT_DURATION_MS / 2 => {
+                    last.end = interval.end
+                }
                 _ => intervals.push(interval),
             }
             slot = end;
@@ -35,9 +40,9 @@ impl Grid {
     }
 
     /// Returns the last hour in intervals of a minute. The last one includes the current slot.
-    pub fn trend(now_ms: u64) -> Self {
-        let start_ms = slot_start_ms(slot_at(now_ms) + 1).saturating_sub(TREND_MS);
-        let starts = (0..TREND_POINTS).map(|index| start_ms + index * TREND_INTERVAL_MS);
+    pub fn for_trend(now_ms: u64) -> Self {
+        let start_ms = time_slot_start_ms(time_slot_at(now_ms) + 1).saturating_sub(TREND_DURATION_MS);
+        let starts = (0..TREND_POINT_COUNT).map(|index| start_ms + index * TREND_INTERVAL_MS);
         let intervals = starts.map(|start| start..(start + TREND_INTERVAL_MS).min(now_ms + 1));
         Self(intervals.filter(|interval| !interval.is_empty()).collect())
     }
@@ -90,7 +95,7 @@ impl Grid {
     }
 
     /// Returns the events published per second in each interval, or nothing if none were published.
-    pub fn write_trend(&self, all_series: &[&v1::NodeSeries]) -> Vec<f32> {
+    pub fn write_rate_trend(&self, all_series: &[&v1::NodeSeries]) -> Vec<f32> {
         let samples = self.stream_samples(all_series);
         let trend: Vec<f32> =
             samples.iter().map(|sample| sample.write_rate.unwrap_or_default().events as f32).collect();
@@ -141,8 +146,8 @@ mod tests {
 
     #[test]
     fn grid_of_a_day_is_contiguous_and_gets_finer() {
-        let (since_ms, now_ms) = (START_MS + 1_234_567, START_MS + 1_234_567 + 24 * TREND_MS);
-        let Grid(intervals) = Grid::tiered(since_ms, 0, now_ms);
+        let (since_ms, now_ms) = (START_MS + 1_234_567, START_MS + 1_234_567 + 24 * TREND_DURATION_MS);
+        let TimeGrid(intervals) = TimeGrid::with_age_based_resolution(since_ms, 0, now_ms);
         assert!(intervals[0].contains(&since_ms) && intervals.last().unwrap().contains(&now_ms));
         assert!(intervals.windows(2).all(|pair| pair[0].end == pair[1].start));
         assert_eq!(intervals[0].end - intervals[0].start, 900_000);
@@ -151,25 +156,25 @@ mod tests {
 
     #[test]
     fn sums_traffic_of_different_resolutions_and_of_a_clock_that_is_ahead() {
-        let grid = Grid::tiered(0, START_MS, START_MS + 29_999);
+        let grid = TimeGrid::with_age_based_resolution(0, START_MS, START_MS + 29_999);
         let all_series = [
             &one_sample(10, 10, &[10, 0, 0, 0]),
             &one_sample(20, 20, &[40, 0, 0, 0]),
             &one_sample(90, 10, &[70, 0, 0, 0]),
         ];
-        assert_eq!(grid.write_trend(&all_series), [3.0, 2.0, 7.0]);
-        assert!(grid.write_trend(&[&one_sample(10, 10, &[0, 0, 5, 5])]).is_empty());
+        assert_eq!(grid.write_rate_trend(&all_series), [3.0, 2.0, 7.0]);
+        assert!(grid.write_rate_trend(&[&one_sample(10, 10, &[0, 0, 5, 5])]).is_empty());
     }
 
     #[test]
     fn lag_is_the_maximum_and_starts_with_the_first_sample() {
-        let grid = Grid::tiered(0, START_MS, START_MS + 39_999);
+        let grid = TimeGrid::with_age_based_resolution(0, START_MS, START_MS + 39_999);
         let all_series =
             [&one_sample(20, 10, &[5, 1]), &one_sample(20, 10, &[3, 2]), &one_sample(40, 10, &[0, 0])];
         let samples = grid.group_samples(&all_series);
         let lags: Vec<_> = samples.iter().map(|sample| (sample.lag_events, sample.lag_oldest_ms)).collect();
         assert_eq!(lags, [(5, 2), (0, 0)]);
         assert_eq!(grid.lag_trend(&all_series), [5.0, 5.0, 0.0]);
-        assert_eq!(Grid::trend(START_MS + 39_999).lag_trend(&all_series), [5.0]);
+        assert_eq!(TimeGrid::for_trend(START_MS + 39_999).lag_trend(&all_series), [5.0]);
     }
 }

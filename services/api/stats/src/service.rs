@@ -8,26 +8,26 @@ use meridian_wire::{ApiError, Reason, v1};
 use tonic::{Request, Response, Status};
 
 use crate::collect::tenant_stats;
-use crate::listing::{GroupQuery, GroupSource, Listing, StreamQuery};
+use crate::listing::{GroupHistoryLocator, GroupQuery, StatsListing, StreamQuery};
 use crate::paging::PageRequest;
-use crate::peers::{Responses, read_all_history};
-use crate::resample::{Grid, TREND_MS};
-use crate::series::{QUARTER_HOUR_SLOTS, slot_start_ms};
-use crate::stats::Stats;
+use crate::peers::{NodeResponses, read_all_history};
+use crate::resample::{TREND_DURATION_MS, TimeGrid};
+use crate::series::{TIME_SLOTS_PER_QUARTER_HOUR, time_slot_start_ms};
+use crate::stats::StatsCollector;
 
 const DEFAULT_HISTORY_MS: u64 = 3_600_000;
 const MAX_HISTORY_MS: u64 = 24 * 3_600_000;
 
 /// Implements StatsService for one call.
 pub struct StatsApi {
-    stats: Stats,
+    collector: StatsCollector,
     /// Acts on behalf of the caller.
     gateway: Gateway,
 }
 
 /// The history that the nodes returned for some streams or groups.
 struct ClusterHistory {
-    responses: Responses<v1::ReadHistoryResponse>,
+    responses: NodeResponses<v1::ReadHistoryResponse>,
     since_ms: u64,
     /// Time at which the last response arrived.
     now_ms: u64,
@@ -35,44 +35,56 @@ struct ClusterHistory {
 
 impl ClusterHistory {
     fn stream_series(&self, index: usize) -> Vec<&v1::NodeSeries> {
-        self.responses.received.iter().filter_map(|(_, response)| response.streams.get(index)).collect()
+        self.responses
+            .responses_with_region
+            .iter()
+            .filter_map(|(_, response)| response.streams.get(index))
+            .collect()
     }
 
     fn group_series(&self, index: usize, only_region: Option<RegionId>) -> Vec<&v1::NodeSeries> {
-        let responses = self.responses.received.iter();
+        let responses = self.responses.responses_with_region.iter();
         let responses = responses.filter(|(region, _)| only_region.is_none_or(|only| only == *region));
         responses.filter_map(|(_, response)| response.groups.get(index)).collect()
     }
 
-    fn history_starts_ms(&self) -> impl Iterator<Item = u64> {
-        self.responses.received.iter().map(|(_, response)| response.history_since_ms)
+    fn history_start_times_ms(&self) -> impl Iterator<Item = u64> {
+        self.responses.responses_with_region.iter().map(|(_, response)| response.history_since_ms)
     }
 
-    fn grid(&self) -> Grid {
-        Grid::tiered(self.since_ms, self.history_starts_ms().min().unwrap_or(self.now_ms), self.now_ms)
+    fn time_grid(&self) -> TimeGrid {
+        TimeGrid::with_age_based_resolution(
+            self.since_ms,
+            self.history_start_times_ms().min().unwrap_or(self.now_ms),
+            self.now_ms,
+        )
     }
 
     fn coverage(&self) -> v1::StatsCoverage {
         v1::StatsCoverage {
             collected_at_ms: self.now_ms,
-            complete_since_ms: self.history_starts_ms().max().unwrap_or(self.now_ms),
+            complete_since_ms: self.history_start_times_ms().max().unwrap_or(self.now_ms),
             missing_nodes: self.responses.missing_nodes.clone(),
         }
     }
 }
 
 impl StatsApi {
-    pub fn new(stats: Stats, gateway: Gateway) -> Self {
-        Self { stats, gateway }
+    pub fn new(collector: StatsCollector, gateway: Gateway) -> Self {
+        Self { collector, gateway }
     }
 
-    async fn listing(&self, tenant: TenantId, tenant_name: TenantName) -> Result<Listing, ApiError> {
-        let stats = tenant_stats(&self.stats, tenant).await?;
+    async fn load_listing(
+        &self,
+        tenant: TenantId,
+        tenant_name: TenantName,
+    ) -> Result<StatsListing, ApiError> {
+        let stats = tenant_stats(&self.collector, tenant).await?;
         let (gateway, catalog) = (self.gateway.clone(), self.gateway.catalog().state());
-        Ok(Listing { gateway, catalog, tenant, tenant_name, stats })
+        Ok(StatsListing { gateway, catalog, tenant, tenant_name, stats })
     }
 
-    async fn history(
+    async fn fetch_cluster_history(
         &self,
         length_ms: u64,
         stream_ids: Vec<u64>,
@@ -81,12 +93,12 @@ impl StatsApi {
         let since_ms = self.gateway.clock().now().0.saturating_sub(length_ms);
         let request = v1::ReadHistoryRequest {
             // The grid starts with the whole cell that contains `since_ms`.
-            since_ms: since_ms.saturating_sub(slot_start_ms(QUARTER_HOUR_SLOTS)),
+            since_ms: since_ms.saturating_sub(time_slot_start_ms(TIME_SLOTS_PER_QUARTER_HOUR)),
             stream_ids,
             groups,
             ..Default::default()
         };
-        let responses = Box::pin(read_all_history(&self.stats, request)).await;
+        let responses = Box::pin(read_all_history(&self.collector, request)).await;
         ClusterHistory { responses, since_ms, now_ms: self.gateway.clock().now().0 }
     }
 
@@ -94,7 +106,7 @@ impl StatsApi {
         &self,
         request: v1::ListStreamStatsRequest,
     ) -> Result<v1::ListStreamStatsResponse, ApiError> {
-        let principal = self.gateway.admit_tenant(&request.tenant)?;
+        let principal = self.gateway.authorize_tenant(&request.tenant)?;
         let query = StreamQuery {
             name: if request.name.is_empty() { None } else { Some(parse_name("stream", &request.name)?) },
             sort: parse_enum("sort", request.sort)?,
@@ -102,19 +114,19 @@ impl StatsApi {
             page: PageRequest::parse(request.page_size, &request.page_token)?,
             name_contains: request.name_contains,
         };
-        let listing = self.listing(principal.tenant, principal.tenant_name).await?;
-        let _permit = self.stats.request_permits().acquire().await;
+        let listing = self.load_listing(principal.tenant, principal.tenant_name).await?;
+        let _permit = self.collector.request_permits().acquire().await;
         let mut response = run_blocking(move || Ok(listing.streams(&query))).await?;
         if response.streams.is_empty() {
             return Ok(response);
         }
         let stream_ids = response.streams.iter().map(stream_id).collect();
-        let history = self.history(TREND_MS, stream_ids, Vec::new()).await;
+        let history = self.fetch_cluster_history(TREND_DURATION_MS, stream_ids, Vec::new()).await;
         run_blocking(move || {
             add_missing_nodes(response.coverage.get_or_insert_default(), &history.responses.missing_nodes);
-            let grid = Grid::trend(history.now_ms);
+            let grid = TimeGrid::for_trend(history.now_ms);
             for (index, row) in response.streams.iter_mut().enumerate() {
-                row.write_trend = grid.write_trend(&history.stream_series(index));
+                row.write_trend = grid.write_rate_trend(&history.stream_series(index));
             }
             Ok(response)
         })
@@ -126,11 +138,11 @@ impl StatsApi {
         request: v1::ListGroupStatsRequest,
     ) -> Result<v1::ListGroupStatsResponse, ApiError> {
         let stream_ref = request.stream.unwrap_or_default();
-        let principal = self.gateway.admit_tenant(&stream_ref.tenant)?;
+        let principal = self.gateway.authorize_tenant(&stream_ref.tenant)?;
         let stream = if stream_ref.stream.is_empty() {
             None
         } else {
-            Some(self.gateway.stream(Some(&stream_ref)).await?.1.id)
+            Some(self.gateway.resolve_stream(Some(&stream_ref)).await?.1.id)
         };
         let query = GroupQuery {
             stream,
@@ -146,17 +158,17 @@ impl StatsApi {
             page: PageRequest::parse(request.page_size, &request.page_token)?,
             name_contains: request.name_contains,
         };
-        let listing = self.listing(principal.tenant, principal.tenant_name).await?;
-        let _permit = self.stats.request_permits().acquire().await;
+        let listing = self.load_listing(principal.tenant, principal.tenant_name).await?;
+        let _permit = self.collector.request_permits().acquire().await;
         let (mut response, sources) = run_blocking(move || Ok(listing.groups(&query))).await?;
         if sources.is_empty() {
             return Ok(response);
         }
-        let (keys, regions) = split_sources(sources);
-        let history = self.history(TREND_MS, Vec::new(), keys).await;
+        let (keys, regions) = split_keys_and_regions(sources);
+        let history = self.fetch_cluster_history(TREND_DURATION_MS, Vec::new(), keys).await;
         run_blocking(move || {
             add_missing_nodes(response.coverage.get_or_insert_default(), &history.responses.missing_nodes);
-            let grid = Grid::trend(history.now_ms);
+            let grid = TimeGrid::for_trend(history.now_ms);
             for (index, (row, region)) in response.groups.iter_mut().zip(regions).enumerate() {
                 row.lag_trend = grid.lag_trend(&history.group_series(index, region));
             }
@@ -169,10 +181,10 @@ impl StatsApi {
         &self,
         request: v1::GetStreamHistoryRequest,
     ) -> Result<v1::GetStreamHistoryResponse, ApiError> {
-        let (_, stream) = self.gateway.stream(request.stream.as_ref()).await?;
+        let (_, stream) = self.gateway.resolve_stream(request.stream.as_ref()).await?;
         let length_ms = parse_history_ms(request.history_ms)?;
-        let history = self.history(length_ms, vec![stream.id.0], Vec::new()).await;
-        let samples = history.grid().stream_samples(&history.stream_series(0));
+        let history = self.fetch_cluster_history(length_ms, vec![stream.id.0], Vec::new()).await;
+        let samples = history.time_grid().stream_samples(&history.stream_series(0));
         Ok(v1::GetStreamHistoryResponse { samples, coverage: Some(history.coverage()) })
     }
 
@@ -181,23 +193,28 @@ impl StatsApi {
         request: v1::GetGroupHistoryRequest,
     ) -> Result<v1::GetGroupHistoryResponse, ApiError> {
         let name = parse_name("group", &request.group)?;
-        let (principal, stream) = self.gateway.stream(request.stream.as_ref()).await?;
-        self.gateway.authorize(&Resource::Group(principal.tenant_name, stream.name.clone(), name.clone()))?;
+        let (principal, stream) = self.gateway.resolve_stream(request.stream.as_ref()).await?;
+        self.gateway.authorize(&Resource::ConsumerGroup(
+            principal.tenant_name,
+            stream.name.clone(),
+            name.clone(),
+        ))?;
         let (length_ms, region) =
             (parse_history_ms(request.history_ms)?, self.region_or_local(&request.region)?);
-        let stats = tenant_stats(&self.stats, principal.tenant).await?;
+        let stats = tenant_stats(&self.collector, principal.tenant).await?;
         let is_global = stats
             .groups
             .iter()
             .any(|group| group.stream == stream.id && group.name == name && group.is_global());
         let key = v1::GroupKey { stream_id: stream.id.0, group: request.group };
-        let history = self.history(length_ms, Vec::new(), vec![key]).await;
-        let samples = history.grid().group_samples(&history.group_series(0, (!is_global).then_some(region)));
+        let history = self.fetch_cluster_history(length_ms, Vec::new(), vec![key]).await;
+        let samples =
+            history.time_grid().group_samples(&history.group_series(0, (!is_global).then_some(region)));
         Ok(v1::GetGroupHistoryResponse { samples, coverage: Some(history.coverage()) })
     }
 
     fn region_or_local(&self, name: &str) -> Result<RegionId, ApiError> {
-        Ok(self.stats.admin().groups().region_or_local(name)?.id)
+        Ok(self.collector.admin().groups().region_or_local(name)?.id)
     }
 }
 
@@ -214,7 +231,7 @@ fn stream_id(row: &v1::StreamStats) -> u64 {
     row.stream.as_ref().map_or(0, |stream| stream.id)
 }
 
-fn split_sources(sources: Vec<GroupSource>) -> (Vec<v1::GroupKey>, Vec<Option<RegionId>>) {
+fn split_keys_and_regions(sources: Vec<GroupHistoryLocator>) -> (Vec<v1::GroupKey>, Vec<Option<RegionId>>) {
     sources.into_iter().map(|source| (source.key, source.region)).unzip()
 }
 

@@ -8,11 +8,11 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// A node is no longer skipped this long after its last slow failure.
-const SKIP_DURATION: Duration = Duration::from_secs(60);
+const SLOW_NODE_SKIP_DURATION: Duration = Duration::from_secs(60);
 
 struct SlowNode {
     failed_at: Instant,
-    is_probed: bool,
+    has_health_probe_started: bool,
 }
 
 #[derive(Default)]
@@ -20,16 +20,20 @@ pub struct SlowNodes(Mutex<HashMap<NodeId, SlowNode>>);
 
 impl SlowNodes {
     /// Returns `None` unless `node` is slow. Otherwise, returns whether the caller must start a probe.
-    pub fn claim_probe(&self, node: NodeId) -> Option<bool> {
+    pub fn try_start_health_probe(&self, node: NodeId) -> Option<bool> {
         let mut slow_nodes = self.0.lock();
-        slow_nodes.retain(|_, slow_node| slow_node.failed_at.elapsed() < SKIP_DURATION);
-        slow_nodes.get_mut(&node).map(|slow_node| !std::mem::replace(&mut slow_node.is_probed, true))
+        slow_nodes.retain(|_, slow_node| slow_node.failed_at.elapsed() < SLOW_NODE_SKIP_DURATION);
+        slow_nodes
+            .get_mut(&node)
+            .map(|slow_node| !std::mem::replace(&mut slow_node.has_health_probe_started, true))
     }
 
     /// Records the result of a query or probe.
     pub fn record(&self, node: NodeId, is_slow_failure: bool) {
         if is_slow_failure {
-            self.0.lock().insert(node, SlowNode { failed_at: Instant::now(), is_probed: false });
+            self.0
+                .lock()
+                .insert(node, SlowNode { failed_at: Instant::now(), has_health_probe_started: false });
         } else {
             self.0.lock().remove(&node);
         }

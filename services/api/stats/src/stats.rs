@@ -1,4 +1,4 @@
-//! Defines [`Stats`], which samples this node's streams and groups and reads those samples.
+//! Defines [`StatsCollector`], which samples this node's streams and groups and reads those samples.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -17,58 +17,61 @@ use tokio::time::Instant;
 
 use crate::cache::{Cache, MIN_TTL};
 use crate::history::{GroupHistory, StreamHistory};
-use crate::series::{SLOT_MS, slot_at};
+use crate::series::{TIME_SLOT_DURATION_MS, time_slot_at};
 use crate::slow_nodes::SlowNodes;
 use crate::tenant_cache::TenantCaches;
 
 /// A pass over the index or the groups is valid for this many times its duration, so that passes take at most 5 % of
 /// the time.
-const TTL_PER_PASS_DURATION: u32 = 20;
-const MAX_PASS_TTL: Duration = Duration::from_secs(300);
-/// A pass over the groups is valid for at most this long, plus [`GROUP_TTL_PER_PARTITION`] for each partition of each group.
-const BASE_GROUP_TTL: Duration = Duration::from_secs(5);
-const GROUP_TTL_PER_PARTITION: Duration = Duration::from_millis(20);
+const SCAN_RESULT_TTL_MULTIPLIER: u32 = 20;
+const MAX_SCAN_RESULT_TTL: Duration = Duration::from_secs(300);
+/// A pass over the groups is valid for at most this long, plus [`GROUP_STATS_TTL_PER_PARTITION`] for each partition of each group.
+const BASE_GROUP_STATS_TTL: Duration = Duration::from_secs(5);
+const GROUP_STATS_TTL_PER_PARTITION: Duration = Duration::from_millis(20);
 /// A request takes a new sample of the traffic if the last one is older than this.
 const MAX_TRAFFIC_SAMPLE_AGE_MS: u64 = 1_000;
 /// Deleted and idle streams are forgotten once in this many slots.
-const PRUNE_INTERVAL_SLOTS: u32 = 60;
+const TIME_SLOTS_BETWEEN_PRUNES: u32 = 60;
 /// Number of client requests that may build their responses at the same time.
 const MAX_CONCURRENT_REQUESTS: usize = 4;
 
 /// The retained bytes and offsets of each stream.
-type Sizes = HashMap<StreamId, (u64, u64)>;
+type StreamSizes = HashMap<StreamId, (u64, u64)>;
 
 /// A clock that starts at the wall clock's time and never jumps.
-struct Timeline {
+struct MonotonicClock {
     started_at: Instant,
     started_at_ms: u64,
 }
 
-impl Timeline {
+impl MonotonicClock {
     fn now_ms(&self) -> u64 {
         self.started_at_ms + self.started_at.elapsed().as_millis() as u64
     }
 
-    async fn wait_for_next_slot(&self) {
-        tokio::time::sleep(Duration::from_millis(SLOT_MS - self.now_ms() % SLOT_MS)).await;
+    async fn wait_for_next_time_slot(&self) {
+        tokio::time::sleep(Duration::from_millis(
+            TIME_SLOT_DURATION_MS - self.now_ms() % TIME_SLOT_DURATION_MS,
+        ))
+        .await;
     }
 }
 
 /// Returns what to add to a time on the timeline to get the wall clock's time. It is a whole number of slots, so that
 /// samples stay aligned to the clock.
 fn wall_clock_offset_ms(wall_clock_ms: u64, timeline_ms: u64) -> i64 {
-    let slot_ms = SLOT_MS.cast_signed();
+    let slot_ms = TIME_SLOT_DURATION_MS.cast_signed();
     (wall_clock_ms.cast_signed() - timeline_ms.cast_signed() + slot_ms / 2).div_euclid(slot_ms) * slot_ms
 }
 
 struct State {
     admin: Admin,
-    timeline: Timeline,
+    clock: MonotonicClock,
     stream_history: Mutex<StreamHistory>,
     group_history: Mutex<GroupHistory>,
     group_sampler: tokio::sync::Mutex<GroupSampler>,
-    groups: Arc<Cache<Vec<v1::NodeGroupStats>>>,
-    sizes: Arc<Cache<Sizes>>,
+    group_stats: Arc<Cache<Vec<v1::NodeGroupStats>>>,
+    stream_sizes: Arc<Cache<StreamSizes>>,
     tenant_caches: TenantCaches,
     slow_nodes: SlowNodes,
     request_permits: Semaphore,
@@ -76,20 +79,20 @@ struct State {
 
 /// The statistics of this node, and its cache of the statistics of the cluster. Cheap to clone.
 #[derive(Clone)]
-pub struct Stats(Arc<State>);
+pub struct StatsCollector(Arc<State>);
 
-impl Stats {
+impl StatsCollector {
     /// `admin` must act as the node itself, not on behalf of a client.
     pub fn new(admin: Admin) -> Self {
         let now_ms = admin.clock().now().0;
         Self(Arc::new(State {
             admin,
-            timeline: Timeline { started_at: Instant::now(), started_at_ms: now_ms },
+            clock: MonotonicClock { started_at: Instant::now(), started_at_ms: now_ms },
             stream_history: Mutex::new(StreamHistory::new(now_ms)),
             group_history: Mutex::default(),
             group_sampler: tokio::sync::Mutex::default(),
-            groups: Arc::default(),
-            sizes: Arc::default(),
+            group_stats: Arc::default(),
+            stream_sizes: Arc::default(),
             tenant_caches: TenantCaches::default(),
             slow_nodes: SlowNodes::default(),
             request_permits: Semaphore::new(MAX_CONCURRENT_REQUESTS),
@@ -120,7 +123,7 @@ impl Stats {
 
     async fn run_traffic_sampler(&self) {
         loop {
-            self.0.timeline.wait_for_next_slot().await;
+            self.0.clock.wait_for_next_time_slot().await;
             let stats = self.clone();
             drop(tokio::task::spawn_blocking(move || stats.sample_traffic_and_prune()).await);
         }
@@ -128,36 +131,36 @@ impl Stats {
 
     async fn run_group_sampler(&self) {
         loop {
-            self.0.timeline.wait_for_next_slot().await;
+            self.0.clock.wait_for_next_time_slot().await;
             if self.admin().is_ready() {
-                self.groups().await;
+                self.group_stats().await;
             }
         }
     }
 
     fn sample_traffic_and_prune(&self) {
         let mut history = self.sample_traffic(0);
-        if slot_at(history.sampled_at_ms()).is_multiple_of(PRUNE_INTERVAL_SLOTS) {
+        if time_slot_at(history.last_sampled_at_ms()).is_multiple_of(TIME_SLOTS_BETWEEN_PRUNES) {
             let catalog = self.admin().catalog().state();
             history.prune(|stream| catalog.stream(stream).is_some());
         }
         drop(history);
-        self.0.sizes.drop_if_stale();
+        self.0.stream_sizes.drop_if_stale();
         self.0.tenant_caches.evict();
     }
 
     /// Locks the history of streams, after taking a sample if the last one is at least `max_age_ms` old.
     fn sample_traffic(&self, max_age_ms: u64) -> MutexGuard<'_, StreamHistory> {
         let mut history = self.0.stream_history.lock();
-        let now_ms = self.0.timeline.now_ms();
-        if now_ms >= history.sampled_at_ms() + max_age_ms {
-            history.record(now_ms, &self.admin().gateway().stream_counts().take_sample());
+        let now_ms = self.0.clock.now_ms();
+        if now_ms >= history.last_sampled_at_ms() + max_age_ms {
+            history.record(now_ms, &self.admin().gateway().stream_counter_table().take_traffic_sample());
         }
         history
     }
 
-    async fn groups(&self) -> Option<Arc<Vec<v1::NodeGroupStats>>> {
-        self.0.groups.clone().get(Box::pin(self.clone().sample_groups())).await
+    async fn group_stats(&self) -> Option<Arc<Vec<v1::NodeGroupStats>>> {
+        self.0.group_stats.clone().get(Box::pin(self.clone().sample_groups())).await
     }
 
     async fn sample_groups(self) -> Option<(Vec<v1::NodeGroupStats>, Duration)> {
@@ -166,26 +169,26 @@ impl Stats {
         let groups = sampler.sample(self.admin().groups()).boxed().await;
         drop(sampler);
         let record = move || {
-            self.0.group_history.lock().record(self.0.timeline.now_ms(), &groups);
+            self.0.group_history.lock().record(self.0.clock.now_ms(), &groups);
             let catalog = self.admin().catalog().state();
             let streams = groups.iter().filter_map(|group| catalog.stream(StreamId(group.stream_id)));
             let partitions = streams.map(|stream| stream.settings.partitions).fold(0, u32::saturating_add);
-            (groups, group_pass_ttl(started_at.elapsed(), partitions))
+            (groups, group_scan_result_ttl(started_at.elapsed(), partitions))
         };
         tokio::task::spawn_blocking(record).await.ok()
     }
 
     /// Sums the lanes of the shards and mirrors that this node leads. Each has one leader per region, so the sizes of a
     /// region's nodes add up to one copy.
-    async fn scan_sizes(self) -> Option<(Sizes, Duration)> {
-        let (started_at, host) = (Instant::now(), self.admin().host().clone());
+    async fn scan_stream_sizes(self) -> Option<(StreamSizes, Duration)> {
+        let (started_at, host) = (Instant::now(), self.admin().shard_host().clone());
         let scan = move || {
             let shards =
                 host.all_shards().into_iter().filter(|shard| shard.progress().leader_epoch.is_some());
             let led_shards: BTreeSet<ShardId> = shards.map(|shard| shard.id).collect();
-            let mut sizes = Sizes::new();
+            let mut sizes = StreamSizes::new();
             for (lane, state) in host.reader().all_lanes()? {
-                let offsets = state.end.0.saturating_sub(state.start_offset.0);
+                let offsets = state.end_offset.0.saturating_sub(state.start_offset.0);
                 if offsets > 0 && lane.partition != ORDER_PARTITION && led_shards.contains(&state.shard) {
                     let size = sizes.entry(lane.stream).or_default();
                     size.0 += state.total_bytes.saturating_sub(state.dropped_bytes);
@@ -197,18 +200,18 @@ impl Stats {
         let result = run_blocking(scan).await;
         let sizes =
             result.inspect_err(|error| tracing::debug!(%error, "failed to read the sizes of streams"));
-        Some((sizes.ok()?, pass_ttl(started_at.elapsed())))
+        Some((sizes.ok()?, scan_result_ttl(started_at.elapsed())))
     }
 
     fn wall_clock_offset_ms(&self) -> i64 {
-        wall_clock_offset_ms(self.admin().clock().now().0, self.0.timeline.now_ms())
+        wall_clock_offset_ms(self.admin().clock().now().0, self.0.clock.now_ms())
     }
 
     /// Returns this node's figures for a tenant, in one message of any size.
     pub(crate) async fn read_stats(&self, tenant: TenantId) -> Result<v1::ReadStatsResponse, ApiError> {
-        self.admin().check_readable()?;
-        let sizes = self.0.sizes.clone().get(Box::pin(self.clone().scan_sizes()));
-        let (Some(sizes), Some(groups)) = tokio::join!(sizes, self.groups()) else {
+        self.admin().check_serves_reads()?;
+        let sizes = self.0.stream_sizes.clone().get(Box::pin(self.clone().scan_stream_sizes()));
+        let (Some(sizes), Some(groups)) = tokio::join!(sizes, self.group_stats()) else {
             return Err(unavailable_error());
         };
         let stats = self.clone();
@@ -218,14 +221,14 @@ impl Stats {
     fn tenant_report(
         &self,
         tenant: TenantId,
-        sizes: &Sizes,
+        sizes: &StreamSizes,
         groups: &[v1::NodeGroupStats],
     ) -> v1::ReadStatsResponse {
         let catalog = self.admin().catalog().state();
         let history = self.sample_traffic(MAX_TRAFFIC_SAMPLE_AGE_MS);
         let mut streams = Vec::new();
         for (_, id) in catalog.stream_names(tenant, None) {
-            let (size, summary) = (sizes.get(&id).copied(), history.summary(id));
+            let (size, summary) = (sizes.get(&id).copied(), history.rates_and_daily_bytes(id));
             if size.is_none() && summary.is_none() {
                 continue;
             }
@@ -248,11 +251,7 @@ impl Stats {
             catalog.stream(StreamId(group.stream_id)).is_some_and(|row| row.tenant == tenant)
         });
         v1::ReadStatsResponse {
-            history_since_ms: self
-                .0
-                .timeline
-                .started_at_ms
-                .saturating_add_signed(self.wall_clock_offset_ms()),
+            history_since_ms: self.0.clock.started_at_ms.saturating_add_signed(self.wall_clock_offset_ms()),
             streams,
             groups: groups.cloned().collect(),
         }
@@ -285,18 +284,18 @@ impl Stats {
         drop(history);
         let history = self.0.group_history.lock();
         let groups = request.groups.iter().map(|key| to_wall_clock(history.export(key, since_ms))).collect();
-        let history_since_ms = self.0.timeline.started_at_ms.saturating_add_signed(offset_ms);
+        let history_since_ms = self.0.clock.started_at_ms.saturating_add_signed(offset_ms);
         v1::ReadHistoryResponse { history_since_ms, streams, groups }
     }
 }
 
-fn pass_ttl(duration: Duration) -> Duration {
-    (duration * TTL_PER_PASS_DURATION).clamp(MIN_TTL, MAX_PASS_TTL)
+fn scan_result_ttl(duration: Duration) -> Duration {
+    (duration * SCAN_RESULT_TTL_MULTIPLIER).clamp(MIN_TTL, MAX_SCAN_RESULT_TTL)
 }
 
 /// A small pass is slow only if it waits, for example for an unreachable node. That must not freeze the lag for minutes.
-fn group_pass_ttl(duration: Duration, partitions: u32) -> Duration {
-    pass_ttl(duration).min(BASE_GROUP_TTL + GROUP_TTL_PER_PARTITION * partitions)
+fn group_scan_result_ttl(duration: Duration, partitions: u32) -> Duration {
+    scan_result_ttl(duration).min(BASE_GROUP_STATS_TTL + GROUP_STATS_TTL_PER_PARTITION * partitions)
 }
 
 pub(crate) fn unavailable_error() -> ApiError {
@@ -313,7 +312,7 @@ mod tests {
     #[test]
     fn slow_pass_over_groups_is_reused_for_long_only_if_it_is_large() {
         let ttl_seconds = |duration_ms: u64, partitions: u32| {
-            group_pass_ttl(Duration::from_millis(duration_ms), partitions).as_secs()
+            group_scan_result_ttl(Duration::from_millis(duration_ms), partitions).as_secs()
         };
         assert_eq!(ttl_seconds(1, 50), 2);
         assert_eq!(ttl_seconds(6_000, 50), 6);

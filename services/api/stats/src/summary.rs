@@ -1,46 +1,47 @@
 //! The fixed-size totals from which a stream's rates and 24-hour growth are computed. They do not depend on the
 //! stream's series, which may be dropped to save memory.
 
-use meridian_gateway::gateway::stream_counts::Traffic;
+use meridian_gateway::gateway::stream_counts::TrafficSample;
 
 /// A rate is the mean over the current period and the previous one.
-const RATE_PERIOD_MS: u64 = 30_000;
+const RATE_AVERAGING_PERIOD_MS: u64 = 30_000;
 /// A rate covers at least this long, so that the first events after startup do not appear as a spike.
 const MIN_RATE_WINDOW_MS: u64 = 1_000;
 const HOUR_MS: u64 = 3_600_000;
-const HOURS: u64 = 24;
+const HOURS_PER_DAY: u64 = 24;
 
 /// Finished totals are floats, which halves the size and is accurate to seven digits.
 #[derive(Clone, Debug, Default)]
 pub struct TrafficSummary {
     /// A time within the current period and the current hour.
     updated_at_ms: u64,
-    current_period: [f32; 4],
-    previous_period: [f32; 4],
+    current_period_traffic: [f32; 4],
+    previous_period_traffic: [f32; 4],
     current_hour_bytes: u64,
     /// The bytes published in each earlier hour, indexed by the hour of the day.
-    past_hour_bytes: [f32; HOURS as usize],
+    bytes_by_hour_of_day: [f32; HOURS_PER_DAY as usize],
 }
 
 impl TrafficSummary {
-    pub fn add(&mut self, at_ms: u64, traffic: Traffic) {
-        self.advance(at_ms);
-        for (total, count) in self.current_period.iter_mut().zip(traffic) {
+    pub fn add(&mut self, at_ms: u64, traffic: TrafficSample) {
+        self.advance_to(at_ms);
+        for (total, count) in self.current_period_traffic.iter_mut().zip(traffic) {
             *total += count as f32;
         }
         self.current_hour_bytes = self.current_hour_bytes.saturating_add(traffic[1]);
     }
 
-    fn advance(&mut self, now_ms: u64) {
+    fn advance_to(&mut self, now_ms: u64) {
         let now_ms = now_ms.max(self.updated_at_ms);
-        let elapsed_periods = now_ms / RATE_PERIOD_MS - self.updated_at_ms / RATE_PERIOD_MS;
+        let elapsed_periods =
+            now_ms / RATE_AVERAGING_PERIOD_MS - self.updated_at_ms / RATE_AVERAGING_PERIOD_MS;
         if elapsed_periods > 0 {
-            let finished_period = std::mem::take(&mut self.current_period);
-            self.previous_period = if elapsed_periods == 1 { finished_period } else { [0.0; 4] };
+            let finished_period = std::mem::take(&mut self.current_period_traffic);
+            self.previous_period_traffic = if elapsed_periods == 1 { finished_period } else { [0.0; 4] };
         }
         // The first finished hour gets the current total, and the later ones get 0.
-        for hour in (self.updated_at_ms / HOUR_MS..now_ms / HOUR_MS).take(HOURS as usize + 1) {
-            self.past_hour_bytes[(hour % HOURS) as usize] =
+        for hour in (self.updated_at_ms / HOUR_MS..now_ms / HOUR_MS).take(HOURS_PER_DAY as usize + 1) {
+            self.bytes_by_hour_of_day[(hour % HOURS_PER_DAY) as usize] =
                 std::mem::take(&mut self.current_hour_bytes) as f32;
         }
         self.updated_at_ms = now_ms;
@@ -48,23 +49,24 @@ impl TrafficSummary {
 
     /// Returns the recent traffic per second, and the bytes published in the last 24 hours. The node has counted
     /// traffic since `started_at_ms`.
-    pub fn read(&self, started_at_ms: u64, now_ms: u64) -> ([f32; 4], u64) {
+    pub fn rates_and_daily_bytes(&self, started_at_ms: u64, now_ms: u64) -> ([f32; 4], u64) {
         let mut summary = self.clone();
-        summary.advance(now_ms);
-        let window_ms = (RATE_PERIOD_MS + now_ms % RATE_PERIOD_MS).min(now_ms.saturating_sub(started_at_ms));
+        summary.advance_to(now_ms);
+        let window_ms = (RATE_AVERAGING_PERIOD_MS + now_ms % RATE_AVERAGING_PERIOD_MS)
+            .min(now_ms.saturating_sub(started_at_ms));
         let window_seconds = window_ms.max(MIN_RATE_WINDOW_MS) as f32 / 1_000.0;
         let rates = std::array::from_fn(|index| {
-            (summary.previous_period[index] + summary.current_period[index]) / window_seconds
+            (summary.previous_period_traffic[index] + summary.current_period_traffic[index]) / window_seconds
         });
         // Part of the oldest hour is more than 24 hours ago.
-        summary.past_hour_bytes[(now_ms / HOUR_MS % HOURS) as usize] *=
+        summary.bytes_by_hour_of_day[(now_ms / HOUR_MS % HOURS_PER_DAY) as usize] *=
             1.0 - (now_ms % HOUR_MS) as f32 / HOUR_MS as f32;
-        let past_bytes = summary.past_hour_bytes.iter().map(|bytes| *bytes as u64);
+        let past_bytes = summary.bytes_by_hour_of_day.iter().map(|bytes| *bytes as u64);
         (rates, past_bytes.fold(summary.current_hour_bytes, u64::saturating_add))
     }
 
     pub fn is_expired(&self, now_ms: u64) -> bool {
-        now_ms.saturating_sub(self.updated_at_ms) > (HOURS + 1) * HOUR_MS
+        now_ms.saturating_sub(self.updated_at_ms) > (HOURS_PER_DAY + 1) * HOUR_MS
     }
 }
 
@@ -78,8 +80,9 @@ mod tests {
     fn rate_includes_current_period_and_ends_within_a_minute() {
         let mut summary = TrafficSummary::default();
         summary.add(START_MS, [80, 800, 40, 400]);
-        let rates_after =
-            |elapsed_ms: u64| summary.read(START_MS, START_MS + elapsed_ms).0.map(|rate| rate as u64);
+        let rates_after = |elapsed_ms: u64| {
+            summary.rates_and_daily_bytes(START_MS, START_MS + elapsed_ms).0.map(|rate| rate as u64)
+        };
         assert_eq!(rates_after(4_000), [20, 200, 10, 100]);
         assert_eq!(rates_after(40_000), [2, 20, 1, 10]);
         assert_eq!(rates_after(60_000), [0; 4]);
@@ -91,7 +94,8 @@ mod tests {
         for hour in 0..30 {
             summary.add(START_MS + hour * HOUR_MS, [1, 100, 0, 0]);
         }
-        let growth_at = |half_hours: u64| summary.read(START_MS, START_MS + half_hours * HOUR_MS / 2).1;
+        let growth_at =
+            |half_hours: u64| summary.rates_and_daily_bytes(START_MS, START_MS + half_hours * HOUR_MS / 2).1;
         assert_eq!([60, 61, 106, 108, 2_000].map(growth_at), [2_400, 2_350, 100, 0, 0]);
         assert!(!summary.is_expired(START_MS + 53 * HOUR_MS) && summary.is_expired(START_MS + 55 * HOUR_MS));
     }

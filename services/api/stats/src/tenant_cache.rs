@@ -11,44 +11,45 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use crate::cache::Cache;
-use crate::merge::{GroupRow, StreamTotals};
+use crate::merge::{GroupStatsRow, StreamTotals};
 
 /// Memory for the cached statistics of all tenants. Those of the most recently used tenant may exceed it.
 const MAX_CACHE_BYTES: usize = 32 << 20;
 /// Estimated memory per cached tenant, stream and group.
-const TENANT_BYTES: usize = 4_096;
-const STREAM_BYTES: usize = 2 * size_of::<(StreamId, StreamTotals)>();
-const GROUP_BYTES: usize = size_of::<GroupRow>() + 128;
-const MAX_CONCURRENT_COLLECTIONS: usize = 4;
+const ESTIMATED_BYTES_PER_TENANT: usize = 4_096;
+const ESTIMATED_BYTES_PER_STREAM: usize = 2 * size_of::<(StreamId, StreamTotals)>();
+const ESTIMATED_BYTES_PER_GROUP: usize = size_of::<GroupStatsRow>() + 128;
+const MAX_CONCURRENT_TENANT_LOADS: usize = 4;
 
 /// The statistics of one tenant in the whole cluster.
 pub struct TenantStats {
     pub coverage: v1::StatsCoverage,
     pub streams: HashMap<StreamId, StreamTotals>,
-    pub groups: Vec<GroupRow>,
+    pub groups: Vec<GroupStatsRow>,
 }
 
 struct CachedTenant {
     cache: Arc<Cache<TenantStats>>,
-    used_at: Instant,
+    last_used_at: Instant,
 }
 
 pub struct TenantCaches {
     tenants: Mutex<HashMap<TenantId, CachedTenant>>,
-    pub collection_permits: Semaphore,
+    pub load_permits: Semaphore,
 }
 
 impl Default for TenantCaches {
     fn default() -> Self {
-        Self { tenants: Mutex::default(), collection_permits: Semaphore::new(MAX_CONCURRENT_COLLECTIONS) }
+        Self { tenants: Mutex::default(), load_permits: Semaphore::new(MAX_CONCURRENT_TENANT_LOADS) }
     }
 }
 
 impl TenantCaches {
     pub fn cache_of(&self, tenant: TenantId) -> Arc<Cache<TenantStats>> {
-        let (mut tenants, used_at) = (self.tenants.lock(), Instant::now());
-        let cached = tenants.entry(tenant).or_insert_with(|| CachedTenant { cache: Arc::default(), used_at });
-        cached.used_at = used_at;
+        let (mut tenants, last_used_at) = (self.tenants.lock(), Instant::now());
+        let cached =
+            tenants.entry(tenant).or_insert_with(|| CachedTenant { cache: Arc::default(), last_used_at });
+        cached.last_used_at = last_used_at;
         cached.cache.clone()
     }
 
@@ -56,12 +57,14 @@ impl TenantCaches {
     pub fn evict(&self) {
         let mut tenants = self.tenants.lock();
         let mut by_recency: Vec<_> = tenants.drain().collect();
-        by_recency.sort_unstable_by_key(|(_, cached)| Reverse(cached.used_at));
+        by_recency.sort_unstable_by_key(|(_, cached)| Reverse(cached.last_used_at));
         let mut total_bytes = 0;
         for (tenant, cached) in by_recency {
             let stats = cached.cache.peek();
             total_bytes += stats.as_ref().map_or(0, |stats| {
-                TENANT_BYTES + stats.streams.len() * STREAM_BYTES + stats.groups.len() * GROUP_BYTES
+                ESTIMATED_BYTES_PER_TENANT
+                    + stats.streams.len() * ESTIMATED_BYTES_PER_STREAM
+                    + stats.groups.len() * ESTIMATED_BYTES_PER_GROUP
             });
             let fits = total_bytes <= MAX_CACHE_BYTES || tenants.is_empty();
             let is_in_use = Arc::strong_count(&cached.cache) > 1;

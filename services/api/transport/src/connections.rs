@@ -28,9 +28,9 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// detect a dead client instead.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of bytes read from a connection after which the HTTP/2 receive queue is drained into the request buffers.
-const COALESCE_THRESHOLD_BYTES: usize = 8 * 1024;
+const BYTES_BETWEEN_QUEUE_FLUSHES: usize = 8 * 1024;
 /// How long a connection over the limit stays open, so that its client can read the error.
-const REJECTION_GRACE_PERIOD: Duration = Duration::from_secs(1);
+const REJECTED_CONNECTION_CLOSE_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of connections over the connection limit that stay open so that their requests can be answered with
 /// an error. Any further connection is closed immediately.
 pub const MAX_OPEN_REJECTED_CONNECTIONS: usize = 32;
@@ -44,23 +44,23 @@ pub struct Connection(Arc<ConnectionState>);
 
 #[derive(Debug, Default)]
 struct ConnectionState {
-    /// Whether bytes were received since the last call to `take_activity`.
+    /// Whether bytes were received since the last call to `take_two_way_activity`.
     has_received_bytes: AtomicBool,
-    /// Whether bytes were sent since the last call to `take_activity`.
-    has_sent: AtomicBool,
+    /// Whether bytes were sent since the last call to `take_two_way_activity`.
+    has_sent_bytes: AtomicBool,
     receive_buffers: ReceiveBuffers,
     /// The node's connection limit, if this connection was accepted over it. Such a connection has its requests
     /// rejected and is then closed.
-    exceeded_limit: Option<usize>,
+    exceeded_connection_limit: Option<usize>,
     remote_address: Option<SocketAddr>,
-    extra_listener: Option<Arc<str>>,
+    extra_listener_name: Option<Arc<str>>,
     is_encrypted: bool,
     first_byte: OnceLock<u8>,
     certificate: Option<PeerCertificate>,
     /// Whether the connection has reached its maximum age, so that its open streams must end.
-    is_too_old: AtomicBool,
+    has_reached_max_age: AtomicBool,
     /// The slots that this connection holds in connection quotas.
-    quota_slots: Mutex<Vec<ConnectionPermit>>,
+    quota_permits: Mutex<Vec<ConnectionPermit>>,
 }
 
 impl Connection {
@@ -86,18 +86,18 @@ impl Connection {
 
     /// Acquires a slot in a connection quota, unless this connection already holds one. Returns `false` if the quota
     /// has no slot for this connection.
-    pub fn acquire_quota_slot(&self, slots: &Arc<ConnectionLimiter>) -> bool {
-        slots.ensure_permit(&mut self.0.quota_slots.lock())
+    pub fn acquire_quota_permit(&self, slots: &Arc<ConnectionLimiter>) -> bool {
+        slots.ensure_permit(&mut self.0.quota_permits.lock())
     }
 
     /// Signals the connection's open streams to end because of its age.
-    pub(crate) fn end_streams(&self) {
-        self.0.is_too_old.store(true, Ordering::Relaxed);
+    pub(crate) fn mark_max_age_reached(&self) {
+        self.0.has_reached_max_age.store(true, Ordering::Relaxed);
     }
 
     /// Returns the error that open streams must end with, once the connection is too old.
-    pub fn expiry_error(&self) -> Option<ApiError> {
-        let is_too_old = self.0.is_too_old.load(Ordering::Relaxed);
+    pub fn max_age_error(&self) -> Option<ApiError> {
+        let is_too_old = self.0.has_reached_max_age.load(Ordering::Relaxed);
         is_too_old.then(|| {
             let message = "this connection is older than `tls.connection_age`; reconnect and resume from your last position";
             ApiError::new(Reason::ConnectionAged, message)
@@ -105,14 +105,14 @@ impl Connection {
     }
 
     /// Returns whether bytes were both sent and received since the previous call, and clears both flags.
-    pub(crate) fn take_activity(&self) -> bool {
+    pub(crate) fn take_two_way_activity(&self) -> bool {
         self.0.has_received_bytes.swap(false, Ordering::Relaxed)
-            & self.0.has_sent.swap(false, Ordering::Relaxed)
+            & self.0.has_sent_bytes.swap(false, Ordering::Relaxed)
     }
 
     fn record_write(&self, write_result: &Poll<io::Result<usize>>) {
         if let Poll::Ready(Ok(1..)) = write_result {
-            self.0.has_sent.store(true, Ordering::Relaxed);
+            self.0.has_sent_bytes.store(true, Ordering::Relaxed);
         }
     }
 
@@ -121,8 +121,8 @@ impl Connection {
     }
 
     /// Returns the name of the extra listener that accepted the connection, or `None` for a default listener.
-    pub fn extra_listener(&self) -> Option<&Arc<str>> {
-        self.0.extra_listener.as_ref()
+    pub fn extra_listener_name(&self) -> Option<&Arc<str>> {
+        self.0.extra_listener_name.as_ref()
     }
 
     /// Request bodies that were received and not read yet.
@@ -132,14 +132,14 @@ impl Connection {
 
     /// If this connection exceeded the node's connection limit, returns the error with which to reject each of its
     /// calls.
-    pub(crate) fn rejection(&self) -> Option<ApiError> {
-        let connection_limit = self.0.exceeded_limit?;
+    pub(crate) fn rejection_error(&self) -> Option<ApiError> {
+        let connection_limit = self.0.exceeded_connection_limit?;
         let message = format!(
             "this node has reached its limit of {connection_limit} open connections (`limits.connections`); close \
              some connections, try again, or use another node"
         );
         let error = ApiError::new(Reason::Overloaded, message).with("limit", connection_limit);
-        Some(error.with("setting", "limits.connections").retry_after(REJECTION_GRACE_PERIOD))
+        Some(error.with("setting", "limits.connections").retry_after(REJECTED_CONNECTION_CLOSE_DELAY))
     }
 }
 
@@ -189,7 +189,7 @@ pub fn accept(
 ) -> impl Stream<Item = io::Result<NewConnection>> + Send + 'static {
     let ConnectionSlots { max_connections, free_slots: slots } = slots;
     let rejected_connection_slots = Arc::new(Semaphore::new(MAX_OPEN_REJECTED_CONNECTIONS));
-    let mut limit_tracker = ConnectionLimitTracker::new(max_connections);
+    let mut limit_tracker = ConnectionLimitLogState::new(max_connections);
     accept_with_retry(listener, name).filter_map(move |accepted| {
         let admit_connection = |stream| {
             let free_slots = slots.available_permits();
@@ -199,9 +199,9 @@ pub fn accept(
                 }
                 return Some(NewConnection {
                     stream,
-                    connection_slot: slot,
-                    exceeded_limit: None,
-                    extra_listener: None,
+                    connection_permit: slot,
+                    exceeded_connection_limit: None,
+                    extra_listener_name: None,
                 });
             }
             metrics.refused_connections.inc();
@@ -214,9 +214,9 @@ pub fn accept(
             let rejection_permit = rejected_connection_slots.clone().try_acquire_owned().ok()?;
             Some(NewConnection {
                 stream,
-                connection_slot: rejection_permit,
-                exceeded_limit: Some(max_connections),
-                extra_listener: None,
+                connection_permit: rejection_permit,
+                exceeded_connection_limit: Some(max_connections),
+                extra_listener_name: None,
             })
         };
         std::future::ready(accepted.map(admit_connection).transpose())
@@ -225,13 +225,13 @@ pub fn accept(
 
 /// Tracks whether the connection limit is reached, so that it is logged once instead of per connection.
 #[derive(Debug)]
-struct ConnectionLimitTracker {
+struct ConnectionLimitLogState {
     max_connections: usize,
     /// Connections rejected since the limit was reached. `None` while below the limit.
     rejected_count: Option<u64>,
 }
 
-impl ConnectionLimitTracker {
+impl ConnectionLimitLogState {
     fn new(max_connections: usize) -> Self {
         Self { max_connections, rejected_count: None }
     }
@@ -253,21 +253,21 @@ impl ConnectionLimitTracker {
 #[derive(Debug)]
 pub struct NewConnection {
     stream: TcpStream,
-    connection_slot: OwnedSemaphorePermit,
-    exceeded_limit: Option<usize>,
-    extra_listener: Option<Arc<str>>,
+    connection_permit: OwnedSemaphorePermit,
+    exceeded_connection_limit: Option<usize>,
+    extra_listener_name: Option<Arc<str>>,
 }
 
 impl NewConnection {
-    /// Sets the value of [`Connection::extra_listener`].
+    /// Sets the value of [`Connection::extra_listener_name`].
     #[must_use]
-    pub fn with_extra_listener(self, extra_listener: Option<Arc<str>>) -> Self {
-        Self { extra_listener, ..self }
+    pub fn with_extra_listener_name(self, extra_listener_name: Option<Arc<str>>) -> Self {
+        Self { extra_listener_name, ..self }
     }
 
     /// Returns whether the connection is over the limit and is open only to receive an error.
     pub fn is_rejected(&self) -> bool {
-        self.exceeded_limit.is_some()
+        self.exceeded_connection_limit.is_some()
     }
 
     /// Detects TLS or plaintext and performs any handshake. Returns `None` if the client disconnected or `tls` rejected
@@ -275,11 +275,16 @@ impl NewConnection {
     pub async fn negotiate_tls(self, tls: &ServerTls) -> Option<ClientStream> {
         let peer_address = self.stream.peer_addr().ok()?;
         let handshake = tls.accept(self.stream, peer_address);
-        let stream = match self.exceeded_limit {
-            Some(_) => tokio::time::timeout(REJECTION_GRACE_PERIOD, handshake).await.ok()?,
+        let stream = match self.exceeded_connection_limit {
+            Some(_) => tokio::time::timeout(REJECTED_CONNECTION_CLOSE_DELAY, handshake).await.ok()?,
             None => handshake.await,
         };
-        Some(ClientStream::new(stream.ok()?, self.connection_slot, self.exceeded_limit, self.extra_listener))
+        Some(ClientStream::new(
+            stream.ok()?,
+            self.connection_permit,
+            self.exceeded_connection_limit,
+            self.extra_listener_name,
+        ))
     }
 }
 
@@ -291,36 +296,40 @@ pub struct ClientStream {
     /// for exceeding a limit.
     close_timer: Option<Pin<Box<Sleep>>>,
     /// Bytes received since HTTP/2's receive queue was last emptied.
-    uncoalesced_bytes: usize,
+    bytes_since_queue_flush: usize,
     /// Limits the wait for the client to close its side. Set once the node has closed its own.
     linger_timer: Option<Pin<Box<Sleep>>>,
-    _slot: OwnedSemaphorePermit,
+    _connection_permit: OwnedSemaphorePermit,
 }
 
 impl ClientStream {
     fn new(
         stream: MaybeTlsStream<TcpStream>,
         slot: OwnedSemaphorePermit,
-        exceeded_limit: Option<usize>,
-        extra_listener: Option<Arc<str>>,
+        exceeded_connection_limit: Option<usize>,
+        extra_listener_name: Option<Arc<str>>,
     ) -> Self {
         let state = ConnectionState {
-            exceeded_limit,
-            extra_listener,
+            exceeded_connection_limit,
+            extra_listener_name,
             remote_address: stream.get_ref().peer_addr().ok(),
             is_encrypted: stream.is_encrypted(),
             certificate: stream.certificate().cloned(),
             ..ConnectionState::default()
         };
-        let close_timer = if exceeded_limit.is_some() { REJECTION_GRACE_PERIOD } else { FIRST_BYTE_TIMEOUT };
+        let close_timer = if exceeded_connection_limit.is_some() {
+            REJECTED_CONNECTION_CLOSE_DELAY
+        } else {
+            FIRST_BYTE_TIMEOUT
+        };
         let close_timer = Some(Box::pin(tokio::time::sleep(close_timer)));
         Self {
             stream,
             connection: Connection(Arc::new(state)),
             close_timer,
-            uncoalesced_bytes: 0,
+            bytes_since_queue_flush: 0,
             linger_timer: None,
-            _slot: slot,
+            _connection_permit: slot,
         }
     }
 
@@ -335,13 +344,13 @@ impl AsyncRead for ClientStream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.uncoalesced_bytes >= COALESCE_THRESHOLD_BYTES {
+        if self.bytes_since_queue_flush >= BYTES_BETWEEN_QUEUE_FLUSHES {
             // It is safe to move h2's queued DATA frames into the receive buffers here, because h2 has parsed all
             // received bytes and holds no lock.
             self.connection.receive_buffers().coalesce();
-            self.uncoalesced_bytes = 0;
+            self.bytes_since_queue_flush = 0;
         }
-        let is_rejected = self.connection.0.exceeded_limit.is_some();
+        let is_rejected = self.connection.0.exceeded_connection_limit.is_some();
         if let Some(timer) = &mut self.close_timer
             && timer.as_mut().poll(context).is_ready()
         {
@@ -355,7 +364,7 @@ impl AsyncRead for ClientStream {
         let poll_result = Pin::new(&mut self.stream).poll_read(context, buffer);
         let received_bytes = buffer.filled().len() - filled_before;
         if received_bytes > 0 {
-            self.uncoalesced_bytes += received_bytes;
+            self.bytes_since_queue_flush += received_bytes;
             self.connection.0.first_byte.get_or_init(|| buffer.filled()[filled_before]);
             self.connection.0.has_received_bytes.store(true, Ordering::Relaxed);
             if !is_rejected {
@@ -442,7 +451,7 @@ mod tests {
 
     #[test]
     fn logs_connection_limit_once_per_overload() {
-        let mut limit_tracker = ConnectionLimitTracker::new(100);
+        let mut limit_tracker = ConnectionLimitLogState::new(100);
         assert_eq!(limit_tracker.on_admitted(100), None, "there was room all the time");
         assert!(limit_tracker.record_rejection());
         for _ in 0..5 {
@@ -452,7 +461,7 @@ mod tests {
         assert_eq!(limit_tracker.on_admitted(11), Some(6));
         assert!(limit_tracker.record_rejection(), "that is news again");
         // Even when the limit is a single connection, the tracker reports that connections are admitted again.
-        let mut limit_tracker = ConnectionLimitTracker::new(1);
+        let mut limit_tracker = ConnectionLimitLogState::new(1);
         assert!(limit_tracker.record_rejection());
         assert_eq!(limit_tracker.on_admitted(1), Some(1));
     }

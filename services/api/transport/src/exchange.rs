@@ -21,16 +21,16 @@ const SLOW_CLIENT_RESET_CODE: Reason = Reason::ENHANCE_YOUR_CALM;
 
 /// Resets a call whose client does not read its response. Stored in the request's extensions.
 #[derive(Clone, Debug, Default)]
-pub struct ResetHandle(Arc<StreamResetState>);
+pub struct CallResetHandle(Arc<CallResetState>);
 
 #[derive(Debug, Default)]
-struct StreamResetState {
+struct CallResetState {
     reset_signal: Notify,
     /// How long the client may go without reading. Set once the response is complete.
-    drain_timeout: SetOnce<Duration>,
+    client_read_timeout: SetOnce<Duration>,
 }
 
-impl ResetHandle {
+impl CallResetHandle {
     /// Resets the call and frees its HTTP/2 buffers. Other calls on the connection are unaffected.
     pub fn reset_now(&self) {
         tracing::info!("cancelling a call: the client is not reading the response");
@@ -38,14 +38,14 @@ impl ResetHandle {
     }
 
     /// Resets the call if the client stops reading the rest of the response for `timeout`.
-    pub fn set_drain_timeout(&self, timeout: Duration) {
+    pub fn set_client_read_timeout(&self, timeout: Duration) {
         // Ignore the error if a timeout is already set, because the first timeout applies.
-        let _ = self.0.drain_timeout.set(timeout);
+        let _ = self.0.client_read_timeout.set(timeout);
     }
 
     /// Waits until the drain timeout is set, and then sleeps for that timeout.
-    async fn wait_for_drain_timeout(&self) {
-        let timeout = *self.0.drain_timeout.wait().await;
+    async fn wait_for_client_read_timeout(&self) {
+        let timeout = *self.0.client_read_timeout.wait().await;
         tokio::time::sleep(timeout).await;
         tracing::info!("cancelling a call: the client is not reading the end of the response");
     }
@@ -55,7 +55,7 @@ impl ResetHandle {
     /// number of polls of the response body, stops growing.
     pub async fn wait_for_reset(&self, poll_count: &AtomicU64) {
         let wait_for_stall = async {
-            let timeout = *self.0.drain_timeout.wait().await;
+            let timeout = *self.0.client_read_timeout.wait().await;
             let mut previous_polls = poll_count.load(Ordering::Relaxed);
             loop {
                 tokio::time::sleep(timeout).await;
@@ -88,7 +88,7 @@ pub(crate) async fn serve_request<S>(
 ) where
     S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>,
 {
-    let reset_handle = ResetHandle::default();
+    let reset_handle = CallResetHandle::default();
     let (unsent_tx, all_sent) = oneshot::channel();
     request.extensions_mut().insert(reset_handle.clone());
     request.extensions_mut().insert(UnsentResponseGuard(Arc::new(unsent_tx)));
@@ -117,7 +117,7 @@ pub(crate) async fn serve_request<S>(
         tokio::select! {
             biased;
             _ = all_sent => Ok(()),
-            () = reset_handle.wait_for_drain_timeout() => Err(SLOW_CLIENT_RESET_CODE),
+            () = reset_handle.wait_for_client_read_timeout() => Err(SLOW_CLIENT_RESET_CODE),
         }
     };
     let reset_reason = tokio::select! {
@@ -137,7 +137,7 @@ pub(crate) async fn serve_request<S>(
 async fn send_body(
     send_stream: &mut SendStream<Bytes>,
     mut body: Body,
-    reset_handle: &ResetHandle,
+    reset_handle: &CallResetHandle,
 ) -> Result<(), Reason> {
     loop {
         let next_frame = poll_fn(|context| match send_stream.poll_reset(context) {
@@ -158,7 +158,7 @@ async fn send_body(
                     let is_stream_open = tokio::select! {
                         biased;
                         is_stream_open = wait_for_send_capacity(send_stream, &data) => is_stream_open,
-                        () = reset_handle.wait_for_drain_timeout() => return Err(SLOW_CLIENT_RESET_CODE),
+                        () = reset_handle.wait_for_client_read_timeout() => return Err(SLOW_CLIENT_RESET_CODE),
                     };
                     if !is_stream_open || send_stream.send_data(data, is_last_frame).is_err() || is_last_frame
                     {

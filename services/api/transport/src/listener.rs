@@ -25,10 +25,10 @@ const PING_INTERVAL: Duration = Duration::from_secs(15);
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
 /// Upper limit on the grace period in which open streams can finish after their connection has reached its maximum age.
 /// The grace period is a tenth of the maximum age, up to this limit.
-const MAX_AGED_CONNECTION_GRACE: Duration = Duration::from_secs(60);
+const MAX_CLOSE_GRACE_PERIOD: Duration = Duration::from_secs(60);
 /// How long a client may take to send the HTTP/2 connection preface. Before the preface arrives, pings cannot detect a
 /// dead client.
-const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
+const HTTP2_PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A connection with no calls for this long is closed gracefully. The client reconnects for its next call.
 const IDLE_CONNECTION_TIMEOUT: Duration = Duration::from_secs(600);
 /// Leaves room for an access token with hundreds of groups.
@@ -36,13 +36,13 @@ pub const MAX_HEADER_BYTES: u32 = 64 * 1024;
 /// Limit on the overhead that the `h2` crate counts for queued small DATA frames, above which `h2` closes the
 /// connection. Each frame counts as 256 bytes minus its size. The limit is several times the overhead that can
 /// accumulate before the queue is next drained.
-const DATA_FRAME_BUDGET_BYTES: usize = 512 * 1024;
+const MAX_DATA_FRAME_OVERHEAD_BYTES: usize = 512 * 1024;
 
 /// HTTP/2 flow control and connection lifetime settings for clients.
 #[derive(Clone, Copy, Debug)]
 pub struct HttpLimits {
     /// The connection's flow-control window. Each request gets half of it.
-    pub flow_window_bytes: u32,
+    pub flow_control_window_bytes: u32,
     pub max_frame_bytes: u32,
     /// Maximum concurrent requests per connection.
     pub max_concurrent_requests: u32,
@@ -107,15 +107,15 @@ async fn serve_connection<S>(
     let connection = stream.connection().clone();
     let mut h2_builder = h2::server::Builder::new();
     h2_builder
-        .initial_window_size(limits.flow_window_bytes / 2)
-        .initial_connection_window_size(limits.flow_window_bytes)
+        .initial_window_size(limits.flow_control_window_bytes / 2)
+        .initial_connection_window_size(limits.flow_control_window_bytes)
         .max_frame_size(limits.max_frame_bytes)
         .max_concurrent_streams(limits.max_concurrent_requests)
         .max_header_list_size(MAX_HEADER_BYTES)
-        .data_frame_budget(DATA_FRAME_BUDGET_BYTES);
+        .data_frame_budget(MAX_DATA_FRAME_OVERHEAD_BYTES);
     let handshake = tokio::select! {
         handshake = h2_builder.handshake::<_, Bytes>(stream) => handshake,
-        () = tokio::time::sleep(PREFACE_TIMEOUT) => return tracing::debug!("a client sent no HTTP/2 preface in time"),
+        () = tokio::time::sleep(HTTP2_PREFACE_TIMEOUT) => return tracing::debug!("a client sent no HTTP/2 preface in time"),
         () = shutdown.cancelled() => return,
     };
     let mut h2_builder = match handshake {
@@ -174,8 +174,8 @@ async fn enforce_max_age(
         // Add jitter, so that clients that connected together do not all reconnect together.
         tokio::time::sleep(max_age.mul_f64(rand::random_range(0.9..1.0))).await;
         stop_accepting_calls.cancel();
-        tokio::time::sleep((max_age / 10).min(MAX_AGED_CONNECTION_GRACE)).await;
-        connection.end_streams();
+        tokio::time::sleep((max_age / 10).min(MAX_CLOSE_GRACE_PERIOD)).await;
+        connection.mark_max_age_reached();
     }
     std::future::pending().await
 }
@@ -185,14 +185,14 @@ async fn enforce_max_age(
 async fn wait_until_unresponsive(mut pings: PingPong, connection: &Connection) {
     loop {
         tokio::time::sleep(PING_INTERVAL).await;
-        if connection.take_activity() {
+        if connection.take_two_way_activity() {
             continue;
         }
         let pong = pings.ping(Ping::opaque());
         tokio::pin!(pong);
         // Keep waiting while data still flows, because on a slow network the ping and its reply queue behind it.
         while tokio::time::timeout(PING_TIMEOUT, &mut pong).await.is_err() {
-            if !connection.take_activity() {
+            if !connection.take_two_way_activity() {
                 return;
             }
         }

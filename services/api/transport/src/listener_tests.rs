@@ -9,7 +9,8 @@ use h2::client::SendRequest;
 use http::{HeaderValue, Request, Response};
 use http_body::Body as _;
 use meridian_tls::{
-    CertificateAuthority, CertificateSubject, ClientTls, ListenerAudience, ServerIdentity, TlsFiles, Validity,
+    CertificateAuthority, CertificateSubject, ClientTls, ListenerAudience, ServerIdentity, TlsFiles,
+    ValidityPeriod,
 };
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -18,13 +19,13 @@ use tokio::task::JoinHandle;
 
 use super::*;
 use crate::connections::{ConnectionSlots, accept};
-use crate::exchange::{ResetHandle, UnsentResponseGuard};
+use crate::exchange::{CallResetHandle, UnsentResponseGuard};
 use crate::response_body::ResponseBody;
 use crate::response_stream::{append_final_status, response_stream};
 
 const MAX_CONNECTION_AGE: Duration = Duration::from_millis(300);
 const HTTP_LIMITS: HttpLimits = HttpLimits {
-    flow_window_bytes: 1 << 20,
+    flow_control_window_bytes: 1 << 20,
     max_frame_bytes: 16 * 1024,
     max_concurrent_requests: 16,
     max_connection_age: MAX_CONNECTION_AGE,
@@ -144,7 +145,7 @@ async fn many_queued_tiny_messages_do_not_close_connection() {
     })
     .await;
     let (response, mut outgoing) = fixture.client.send_request(request("/"), false).unwrap();
-    let messages_per_window = HTTP_LIMITS.flow_window_bytes as usize / 2 / CREDIT_MESSAGE.len();
+    let messages_per_window = HTTP_LIMITS.flow_control_window_bytes as usize / 2 / CREDIT_MESSAGE.len();
     let mut send_messages = async |count| {
         for _ in 0..count {
             outgoing.reserve_capacity(CREDIT_MESSAGE.len());
@@ -214,7 +215,7 @@ async fn reset_frees_unread_response_and_spares_other_calls() {
                 return empty_response();
             }
             let drop_tracker = drop_tracker.lock().take().unwrap();
-            reset_tx.send(request.extensions().get::<ResetHandle>().unwrap().clone()).await.unwrap();
+            reset_tx.send(request.extensions().get::<CallResetHandle>().unwrap().clone()).await.unwrap();
             Response::new(Body::new(EndlessBody(drop_tracker)))
         }
     })
@@ -272,7 +273,7 @@ async fn resets_finished_stream_that_client_does_not_read() {
         let mut fixture = ListenerFixture::start(move |request| {
             let slot_permit = slots.clone().try_acquire_owned().unwrap();
             let unsent_guard = request.extensions().get::<UnsentResponseGuard>().cloned();
-            let reset_handle = request.extensions().get::<ResetHandle>().cloned();
+            let reset_handle = request.extensions().get::<CallResetHandle>().cloned();
             async move {
                 let (outgoing, response_rx, end) =
                     response_stream::<usize>(chunk_count, reset_handle, Duration::from_millis(50));
@@ -326,10 +327,12 @@ async fn shutdown_completes_in_flight_requests() {
 
 /// Creates a server TLS configuration and a client configuration that trusts it.
 fn create_tls_configs(dir: &std::path::Path) -> (ServerTls, ClientTls) {
-    let authority = CertificateAuthority::new("test", Validity::from_now_for(TEST_TIMEOUT)).unwrap();
+    let authority = CertificateAuthority::new("test", ValidityPeriod::from_now_for(TEST_TIMEOUT)).unwrap();
     let ca_files = TlsFiles { key: None, ..authority.certificate_and_key().write(dir, "ca").unwrap() };
-    let server = authority
-        .issue(&CertificateSubject::Server(vec!["127.0.0.1".into()]), Validity::from_now_for(TEST_TIMEOUT));
+    let server = authority.issue(
+        &CertificateSubject::Server(vec!["127.0.0.1".into()]),
+        ValidityPeriod::from_now_for(TEST_TIMEOUT),
+    );
     let server_files = server.unwrap().write(dir, "server").unwrap();
     let client_files = TlsFiles { ca: ca_files.certificate, ..TlsFiles::default() };
     (
@@ -357,19 +360,19 @@ async fn aged_connection_drains_and_ends_streams() {
     .await;
     let (response, _) = fixture.client.send_request(request("/"), true).unwrap();
     let connection = tokio::time::timeout(TEST_TIMEOUT, request_rx.recv()).await.expect("a call").unwrap();
-    assert!(connection.is_encrypted() && connection.expiry_error().is_none());
+    assert!(connection.is_encrypted() && connection.max_age_error().is_none());
     let wait_for_expiry = async {
         // Wait for the server's GOAWAY, which makes `ready` fail. A real client would then reconnect.
         while let Ok(ready_client) = fixture.client.clone().ready().await {
             fixture.client = ready_client;
             tokio::time::sleep(MAX_CONNECTION_AGE / 10).await;
         }
-        while connection.expiry_error().is_none() {
+        while connection.max_age_error().is_none() {
             tokio::time::sleep(MAX_CONNECTION_AGE / 10).await;
         }
     };
     tokio::time::timeout(TEST_TIMEOUT, wait_for_expiry).await.expect("the connection did not expire");
-    assert_eq!(connection.expiry_error().unwrap().reason, meridian_wire::Reason::ConnectionAged);
+    assert_eq!(connection.max_age_error().unwrap().reason, meridian_wire::Reason::ConnectionAged);
     release.send(true).unwrap();
     assert_eq!(tokio::time::timeout(TEST_TIMEOUT, response).await.expect("in time").unwrap().status(), 200);
 }
@@ -416,7 +419,7 @@ async fn incomplete_preface_times_out() {
     client.readable().await.unwrap();
     tokio::time::sleep(Duration::from_millis(50)).await;
     tokio::time::pause();
-    tokio::time::sleep(2 * PREFACE_TIMEOUT).await;
+    tokio::time::sleep(2 * HTTP2_PREFACE_TIMEOUT).await;
     tokio::time::resume();
     let mut sink = tokio::io::sink();
     tokio::time::timeout(TEST_TIMEOUT, tokio::io::copy(&mut client, &mut sink))

@@ -47,19 +47,19 @@ fn deadline_exceeded_error(timeout: Duration) -> ApiError {
 
 /// A tower layer that limits open requests and their memory for all services of the client listener.
 #[derive(Clone)]
-pub struct MeteringLayer {
+pub struct RequestLimitLayer {
     max_open_requests: usize,
-    request_slots: Arc<Semaphore>,
+    request_permits: Arc<Semaphore>,
     memory_budget: Arc<ByteBudget>,
     metrics: Arc<Metrics>,
 }
 
-impl MeteringLayer {
+impl RequestLimitLayer {
     /// Creates a layer that allows `max_open_requests` concurrent requests and charges their messages to `budget`.
     pub fn new(max_open_requests: usize, memory_budget: Arc<ByteBudget>, metrics: Arc<Metrics>) -> Self {
         Self {
             max_open_requests,
-            request_slots: Arc::new(Semaphore::new(max_open_requests)),
+            request_permits: Arc::new(Semaphore::new(max_open_requests)),
             memory_budget,
             metrics,
         }
@@ -69,8 +69,8 @@ impl MeteringLayer {
     ///
     /// # Errors
     /// OVERLOADED if all slots are in use.
-    fn acquire_slot(&self) -> Result<OwnedSemaphorePermit, ApiError> {
-        self.request_slots.clone().try_acquire_owned().map_err(|_| {
+    fn acquire_request_permit(&self) -> Result<OwnedSemaphorePermit, ApiError> {
+        self.request_permits.clone().try_acquire_owned().map_err(|_| {
             let max_open_requests = self.max_open_requests;
             ApiError::new(
                 Reason::Overloaded,
@@ -82,22 +82,22 @@ impl MeteringLayer {
     }
 }
 
-impl<S> tower::Layer<S> for MeteringLayer {
-    type Service = MeteringService<S>;
+impl<S> tower::Layer<S> for RequestLimitLayer {
+    type Service = RequestLimitService<S>;
 
-    fn layer(&self, inner: S) -> MeteringService<S> {
-        MeteringService { inner, layer: self.clone() }
+    fn layer(&self, inner: S) -> RequestLimitService<S> {
+        RequestLimitService { inner, layer: self.clone() }
     }
 }
 
-/// A service wrapped by [`MeteringLayer`], which limits open requests and their memory.
+/// A service wrapped by [`RequestLimitLayer`], which limits open requests and their memory.
 #[derive(Clone)]
-pub struct MeteringService<S> {
+pub struct RequestLimitService<S> {
     inner: S,
-    layer: MeteringLayer,
+    layer: RequestLimitLayer,
 }
 
-impl<S> tower::Service<http::Request<TonicBody>> for MeteringService<S>
+impl<S> tower::Service<http::Request<TonicBody>> for RequestLimitService<S>
 where
     S: tower::Service<http::Request<TonicBody>, Response = http::Response<TonicBody>>,
     S::Future: Send + 'static,
@@ -114,9 +114,9 @@ where
     fn call(&mut self, request: http::Request<TonicBody>) -> Self::Future {
         // Health checks are answered even on connections that exceed the connection limit.
         let rejection = (!request.uri().path().starts_with("/grpc.health."))
-            .then(|| request.extensions().get::<Connection>()?.rejection())
+            .then(|| request.extensions().get::<Connection>()?.rejection_error())
             .flatten();
-        let request_slot = match rejection.map_or_else(|| self.layer.acquire_slot(), Err) {
+        let request_slot = match rejection.map_or_else(|| self.layer.acquire_request_permit(), Err) {
             Ok(request_slot) => request_slot,
             Err(error) => {
                 self.layer.metrics.count_rejection(&error);

@@ -6,12 +6,12 @@ use meridian_wire::Message;
 pub const MAX_PAGE_BYTES: usize = 3 << 20;
 
 /// The rows and bytes that still fit in a page.
-pub struct PageBudget {
+pub struct PageCapacity {
     remaining_rows: usize,
     remaining_bytes: usize,
 }
 
-impl PageBudget {
+impl PageCapacity {
     /// Creates the budget of an empty page that takes up to `max_rows` rows.
     pub fn new(max_rows: usize) -> Self {
         Self { remaining_rows: max_rows, remaining_bytes: MAX_PAGE_BYTES }

@@ -17,9 +17,9 @@ use parking_lot::Mutex;
 use tonic::Status;
 
 /// HTTP/2 DATA frames up to this size are merged into one buffer.
-const MAX_SMALL_FRAME_BYTES: usize = 1024;
+const MAX_COALESCABLE_FRAME_BYTES: usize = 1024;
 /// Maximum size of a buffer of coalesced frames.
-const MAX_COALESCED_BYTES: usize = 16 * 1024;
+const MAX_COALESCED_BUFFER_BYTES: usize = 16 * 1024;
 
 /// A FIFO queue of received request bytes that merges small frames.
 #[derive(Debug, Default)]
@@ -33,8 +33,8 @@ struct ByteQueue {
 impl ByteQueue {
     fn push(&mut self, chunk: Bytes) {
         self.total_bytes += chunk.len();
-        let is_small_frame = chunk.len() <= MAX_SMALL_FRAME_BYTES;
-        if !is_small_frame || self.coalesced_tail.len() + chunk.len() > MAX_COALESCED_BYTES {
+        let is_small_frame = chunk.len() <= MAX_COALESCABLE_FRAME_BYTES;
+        if !is_small_frame || self.coalesced_tail.len() + chunk.len() > MAX_COALESCED_BUFFER_BYTES {
             self.flush_coalesced_tail();
         }
         if is_small_frame {
@@ -186,7 +186,15 @@ mod tests {
     #[test]
     fn coalesces_small_frames_in_order() {
         let mut queue = ByteQueue::default();
-        let frame_sizes = [1, MAX_SMALL_FRAME_BYTES, MAX_SMALL_FRAME_BYTES + 1, 7, 0, MAX_COALESCED_BYTES, 3];
+        let frame_sizes = [
+            1,
+            MAX_COALESCABLE_FRAME_BYTES,
+            MAX_COALESCABLE_FRAME_BYTES + 1,
+            7,
+            0,
+            MAX_COALESCED_BUFFER_BYTES,
+            3,
+        ];
         let chunks: Vec<Bytes> =
             frame_sizes.iter().map(|&size| Bytes::from(vec![size as u8; size])).collect();
         for _ in 0..2 {
@@ -201,12 +209,12 @@ mod tests {
         (0..100_000).for_each(|_| queue.push(Bytes::from_static(b"credit")));
         let memory_bytes: usize =
             queue.chunks.iter().map(Bytes::len).sum::<usize>() + queue.coalesced_tail.capacity();
-        assert!(queue.chunks.len() < 40 && memory_bytes < 600_000 + 2 * MAX_COALESCED_BYTES);
-        assert_eq!(queue.pop().map(|chunk| chunk.len()), Some(MAX_COALESCED_BYTES / 6 * 6));
+        assert!(queue.chunks.len() < 40 && memory_bytes < 600_000 + 2 * MAX_COALESCED_BUFFER_BYTES);
+        assert_eq!(queue.pop().map(|chunk| chunk.len()), Some(MAX_COALESCED_BUFFER_BYTES / 6 * 6));
         queue.push(Bytes::new());
         assert_eq!(
             std::iter::from_fn(|| queue.pop()).map(|chunk| chunk.len()).sum::<usize>(),
-            600_000 - MAX_COALESCED_BYTES / 6 * 6
+            600_000 - MAX_COALESCED_BUFFER_BYTES / 6 * 6
         );
     }
 }

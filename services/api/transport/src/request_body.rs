@@ -69,7 +69,7 @@ impl LengthPrefix {
 struct PartialMessage {
     /// Bytes still to be received.
     remaining_bytes: usize,
-    permit: BytePermit,
+    memory_permit: BytePermit,
     /// The bytes received so far. Used only if the message bypasses tonic.
     bytes: Vec<u8>,
 }
@@ -78,7 +78,7 @@ struct PartialMessage {
 pub(crate) struct RequestBody {
     inner: TonicBody,
     call_kind: CallKind,
-    budget: Arc<ByteBudget>,
+    memory_budget: Arc<ByteBudget>,
     metrics: Arc<Metrics>,
     complete_messages: RequestMessages,
     length_prefix: LengthPrefix,
@@ -104,14 +104,14 @@ impl RequestBody {
     pub fn new(
         inner: TonicBody,
         call_kind: CallKind,
-        budget: Arc<ByteBudget>,
+        memory_budget: Arc<ByteBudget>,
         metrics: Arc<Metrics>,
         complete_messages: RequestMessages,
     ) -> Self {
         let mut body = Self {
             inner,
             call_kind,
-            budget,
+            memory_budget,
             metrics,
             complete_messages,
             length_prefix: LengthPrefix::default(),
@@ -159,17 +159,17 @@ impl RequestBody {
                 "this gRPC method accepts one message per call, but the client sent a second message",
             ));
         }
-        let acquire_permit = self.call_kind.permit_bytes(len as u64)?;
-        let message_gate = self.complete_messages.take_gate();
+        let acquire_permit = self.call_kind.required_permit_bytes(len as u64)?;
+        let message_gate = self.complete_messages.take_next_message_delay();
         let permit = match acquire_permit {
             _ if message_gate.is_some() => None,
             0 => Some(BytePermit::default()),
-            _ => self.budget.try_acquire(acquire_permit),
+            _ => self.memory_budget.try_acquire(acquire_permit),
         };
         match permit {
-            Some(permit) => self.admit_message(len, permit),
+            Some(permit) => self.start_message(len, permit),
             None => {
-                let budget = self.budget.clone();
+                let budget = self.memory_budget.clone();
                 let acquire_permit = async move {
                     if let Some(message_gate) = message_gate {
                         message_gate.await?;
@@ -182,10 +182,10 @@ impl RequestBody {
         Ok(())
     }
 
-    fn admit_message(&mut self, len: usize, permit: BytePermit) {
+    fn start_message(&mut self, len: usize, memory_permit: BytePermit) {
         self.message_count += 1;
         let bytes = if self.call_kind.bypasses_tonic() { Vec::with_capacity(len) } else { Vec::new() };
-        self.partial_message = Some(PartialMessage { remaining_bytes: len, permit, bytes });
+        self.partial_message = Some(PartialMessage { remaining_bytes: len, memory_permit, bytes });
         // A streamed message that has already arrived needs no deadline.
         if self.call_kind.has_single_request_message() || self.unparsed_bytes.len() < len {
             self.set_deadline(MESSAGE_RECEIVE_TIMEOUT + Duration::from_secs(len as u64 >> 20));
@@ -210,8 +210,10 @@ impl RequestBody {
             self.partial_message = Some(partial_message);
             return None;
         }
-        self.complete_messages
-            .push(RequestMessage { bytes: partial_message.bytes.into(), permit: partial_message.permit });
+        self.complete_messages.push(RequestMessage {
+            bytes: partial_message.bytes.into(),
+            memory_permit: partial_message.memory_permit,
+        });
         Some(Bytes::from_static(&PLACEHOLDER_MESSAGE))
     }
 
@@ -237,7 +239,7 @@ impl Body for RequestBody {
                 let (len, acquire) = (*len, ready!(acquire.as_mut().poll(context)));
                 this.pending_permit = None;
                 match acquire {
-                    Ok(permit) => this.admit_message(len, permit),
+                    Ok(permit) => this.start_message(len, permit),
                     Err(error) => return this.fail_with(error),
                 }
             }
@@ -303,7 +305,7 @@ mod tests {
     use std::task::Waker;
 
     use super::*;
-    use crate::call_limits::{BATCH_OVERHEAD_BYTES, MAX_MESSAGE_BYTES, RESERVED_PUBLISH_BATCHES};
+    use crate::call_limits::{ASSUMED_BATCHES_PER_PUBLISH, BATCH_MEMORY_OVERHEAD_BYTES, MAX_MESSAGE_BYTES};
 
     /// A body that yields the given chunks, then ends if the flag is set and otherwise stays pending.
     struct ChunksBody(VecDeque<Bytes>, bool);
@@ -371,9 +373,10 @@ mod tests {
                     PLACEHOLDER_MESSAGE.as_slice(),
                     "cut by {chunk_len}"
                 );
-                let RequestMessage { bytes, permit } = batches.complete_messages.pop_message().unwrap();
+                let RequestMessage { bytes, memory_permit } =
+                    batches.complete_messages.pop_message().unwrap();
                 assert_eq!(bytes, framed_message(size)[GRPC_PREFIX_BYTES..], "cut by {chunk_len}");
-                assert_eq!(permit.bytes(), size as u64 + BATCH_OVERHEAD_BYTES);
+                assert_eq!(memory_permit.bytes(), size as u64 + BATCH_MEMORY_OVERHEAD_BYTES);
                 assert!(
                     batches.complete_messages.pop_message().is_err(),
                     "each is passed on before the next is let in"
@@ -385,7 +388,7 @@ mod tests {
             // Small messages are left for tonic to decode, so their bytes pass through unchanged and use no memory
             // budget.
             let mut passthrough_body =
-                request_body(CallKind::SmallMessages, &budget, split_into_chunks(), true);
+                request_body(CallKind::SmallMessageStream, &budget, split_into_chunks(), true);
             let mut wire_bytes = Vec::new();
             while let Poll::Ready(Some(Ok(frame))) = poll(&mut passthrough_body) {
                 wire_bytes.extend_from_slice(&frame.into_data().unwrap());
@@ -450,7 +453,10 @@ mod tests {
             let mut poll_result = next_frame(&mut body).await;
             if chunks == [framed_message(100)] {
                 assert_eq!(expect_data(poll_result), PLACEHOLDER_MESSAGE.as_slice());
-                assert_eq!(budget.used_bytes(), 100 + RESERVED_PUBLISH_BATCHES * BATCH_OVERHEAD_BYTES);
+                assert_eq!(
+                    budget.used_bytes(),
+                    100 + ASSUMED_BATCHES_PER_PUBLISH * BATCH_MEMORY_OVERHEAD_BYTES
+                );
                 poll_result = next_frame(&mut body).await;
             }
             assert_eq!(expect_error_reason(poll_result), Reason::Overloaded);

@@ -19,20 +19,20 @@ use crate::byte_budget::BytePermit;
 pub struct RequestMessage {
     /// The encoded message, which does not share its buffer with other data.
     pub bytes: Bytes,
-    pub permit: BytePermit,
+    pub memory_permit: BytePermit,
 }
 
 /// A future that must complete before the next request message acquires its memory permit. An error ends the request.
-pub(crate) type MessageGate = BoxFuture<'static, Result<(), ApiError>>;
+pub(crate) type NextMessageDelay = BoxFuture<'static, Result<(), ApiError>>;
 
 /// The queue of a request's complete, unread messages. Stored in the request's extensions.
 #[derive(Clone, Default)]
-pub struct RequestMessages(Arc<Mutex<MessageQueue>>);
+pub struct RequestMessages(Arc<Mutex<RequestMessageQueue>>);
 
 #[derive(Default)]
-struct MessageQueue {
+struct RequestMessageQueue {
     messages: VecDeque<RequestMessage>,
-    next_message_gate: Option<MessageGate>,
+    next_message_delay: Option<NextMessageDelay>,
 }
 
 impl RequestMessages {
@@ -46,8 +46,8 @@ impl RequestMessages {
     }
 
     /// Takes the gate, if one is set. The next message must not be read until the gate completes.
-    pub fn take_gate(&self) -> Option<MessageGate> {
-        self.0.lock().next_message_gate.take()
+    pub fn take_next_message_delay(&self) -> Option<NextMessageDelay> {
+        self.0.lock().next_message_delay.take()
     }
 
     /// Takes the oldest message.
@@ -75,8 +75,8 @@ impl<T: Message + Default> RequestStream<T> {
     }
 
     /// Delays reading the next message until `gate` completes, so that HTTP/2 flow control slows the client down.
-    pub fn delay_next_message(&self, gate: MessageGate) {
-        self.complete_messages.0.lock().next_message_gate = Some(gate);
+    pub fn delay_next_message(&self, gate: NextMessageDelay) {
+        self.complete_messages.0.lock().next_message_delay = Some(gate);
     }
 
     /// Returns the next message and its permit, or `None` if the client has closed the stream. Cancel safe.
@@ -87,7 +87,7 @@ impl<T: Message + Default> RequestStream<T> {
         if self.placeholder_messages.message().await?.is_none() {
             return Ok(None);
         }
-        let RequestMessage { bytes, permit } = self.complete_messages.pop_message()?;
-        Ok(Some((meridian_wire::decode(bytes)?, permit)))
+        let RequestMessage { bytes, memory_permit } = self.complete_messages.pop_message()?;
+        Ok(Some((meridian_wire::decode_message(bytes)?, memory_permit)))
     }
 }

@@ -39,9 +39,9 @@ impl ResponseMessages {
 
 /// The memory reservation that a response keeps until it has been sent. Stored in the response's extensions.
 #[derive(Clone)]
-pub struct ResponseMemory(Arc<Mutex<Option<(BytePermit, ReadTimeoutGuard)>>>);
+pub struct ResponseMemoryReservation(Arc<Mutex<Option<(BytePermit, ReadTimeoutGuard)>>>);
 
-impl ResponseMemory {
+impl ResponseMemoryReservation {
     pub fn new(memory: BytePermit, timeout_guard: ReadTimeoutGuard) -> Self {
         Self(Arc::new(Mutex::new(Some((memory, timeout_guard)))))
     }
@@ -57,10 +57,10 @@ pub(crate) struct ResponseBody {
     messages: Option<BoxStream<'static, FramedMessages>>,
     /// The bytes of the latest message, or of tonic's latest chunk, that have not yet been copied into a chunk of this
     /// body.
-    uncopied_bytes: Bytes,
-    /// The memory reservation for `uncopied_bytes`.
-    permit: BytePermit,
-    _memory: Option<(BytePermit, ReadTimeoutGuard)>,
+    pending_bytes: Bytes,
+    /// The memory reservation for `pending_bytes`.
+    memory_permit: BytePermit,
+    _memory_reservation: Option<(BytePermit, ReadTimeoutGuard)>,
     guards: Arc<RequestGuards>,
 }
 
@@ -69,30 +69,30 @@ impl ResponseBody {
     pub fn new(
         inner: TonicBody,
         messages: Option<ResponseMessages>,
-        memory: Option<ResponseMemory>,
+        memory: Option<ResponseMemoryReservation>,
         guards: RequestGuards,
     ) -> Self {
         Self {
             inner,
             messages: messages.and_then(|messages| messages.0.lock().take()),
-            uncopied_bytes: Bytes::new(),
-            permit: BytePermit::default(),
-            _memory: memory.and_then(|memory| memory.0.lock().take()),
+            pending_bytes: Bytes::new(),
+            memory_permit: BytePermit::default(),
+            _memory_reservation: memory.and_then(|memory| memory.0.lock().take()),
             guards: Arc::new(guards),
         }
     }
 
-    /// Copies as much of `uncopied_bytes` as fits into `output`, and releases the memory permit once all of it is
+    /// Copies as much of `pending_bytes` as fits into `output`, and releases the memory permit once all of it is
     /// copied.
     fn copy_into(&mut self, output: &mut Vec<u8>) {
         let bytes_to_copy =
-            &self.uncopied_bytes[..self.uncopied_bytes.len().min(MAX_CHUNK_BYTES - output.len())];
+            &self.pending_bytes[..self.pending_bytes.len().min(MAX_CHUNK_BYTES - output.len())];
         output.extend_from_slice(bytes_to_copy);
         let copied_len = bytes_to_copy.len();
-        self.uncopied_bytes.advance(copied_len);
-        if self.uncopied_bytes.is_empty() {
+        self.pending_bytes.advance(copied_len);
+        if self.pending_bytes.is_empty() {
             // Replace the exhausted slice, because even an empty slice keeps the whole buffer alive.
-            (self.uncopied_bytes, self.permit) = (Bytes::new(), BytePermit::default());
+            (self.pending_bytes, self.memory_permit) = (Bytes::new(), BytePermit::default());
         }
     }
 }
@@ -139,7 +139,7 @@ impl Body for ResponseBody {
                     return Poll::Ready(Some(Ok(guarded_frame(messages, &this.guards))));
                 }
                 Poll::Ready(Some(messages)) => {
-                    (this.uncopied_bytes, this.permit) = messages;
+                    (this.pending_bytes, this.memory_permit) = messages;
                     this.copy_into(&mut output);
                 }
                 Poll::Ready(None) => this.messages = None,
@@ -153,7 +153,7 @@ impl Body for ResponseBody {
                 end => return Poll::Ready(end),
             };
             match frame.into_data() {
-                Ok(chunk) => this.uncopied_bytes = chunk,
+                Ok(chunk) => this.pending_bytes = chunk,
                 Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
             }
             this.copy_into(&mut output);
@@ -162,11 +162,11 @@ impl Body for ResponseBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.messages.is_none() && self.uncopied_bytes.is_empty() && self.inner.is_end_stream()
+        self.messages.is_none() && self.pending_bytes.is_empty() && self.inner.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
-        let only_inner_body_remains = self.messages.is_none() && self.uncopied_bytes.is_empty();
+        let only_inner_body_remains = self.messages.is_none() && self.pending_bytes.is_empty();
         if only_inner_body_remains { self.inner.size_hint() } else { SizeHint::default() }
     }
 }

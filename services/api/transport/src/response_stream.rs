@@ -9,7 +9,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use crate::exchange::ResetHandle;
+use crate::exchange::CallResetHandle;
 use crate::metrics::Metrics;
 
 /// The sending side of a streaming response. If dropped without [`ResponseStream::end_with_error`], the stream ends
@@ -18,42 +18,46 @@ pub struct ResponseStream<T> {
     /// Queues a response. The stream ends only when every clone and permit of this sender is dropped.
     pub sender: mpsc::Sender<T>,
     status_tx: oneshot::Sender<Status>,
-    _drain_guard: DrainGuard,
+    _read_timeout_starter: StartReadTimeoutOnDrop,
 }
 
 /// When the response stream is dropped, starts the timeout within which the client must read the remaining responses.
 /// Without the timeout, a client that stops reading would tie up memory, and could itself stay blocked on sending.
-struct DrainGuard {
-    reset_handle: Option<ResetHandle>,
-    drain_timeout: Duration,
+struct StartReadTimeoutOnDrop {
+    reset_handle: Option<CallResetHandle>,
+    client_read_timeout: Duration,
 }
 
-impl Drop for DrainGuard {
+impl Drop for StartReadTimeoutOnDrop {
     fn drop(&mut self) {
         if let Some(reset_handle) = &self.reset_handle {
-            reset_handle.set_drain_timeout(self.drain_timeout);
+            reset_handle.set_client_read_timeout(self.client_read_timeout);
         }
     }
 }
 
 /// Yields the error status with which a response stream ended, or nothing if the response stream ended without an
 /// error.
-pub type FinalStatus = BoxStream<'static, Status>;
+pub type FinalStatusStream = BoxStream<'static, Status>;
 
 /// Creates a queue for `capacity` responses and returns its sender, its receiver and the final status. After the stream
-/// ends, it is reset if the client reads nothing for `drain_timeout`.
+/// ends, it is reset if the client reads nothing for `client_read_timeout`.
 pub fn response_stream<T: Send + 'static>(
     capacity: usize,
-    reset_handle: Option<ResetHandle>,
-    drain_timeout: Duration,
-) -> (ResponseStream<T>, ReceiverStream<T>, FinalStatus) {
+    reset_handle: Option<CallResetHandle>,
+    client_read_timeout: Duration,
+) -> (ResponseStream<T>, ReceiverStream<T>, FinalStatusStream) {
     let (sender, receiver) = mpsc::channel(capacity);
     let (status_tx, final_status) = oneshot::channel();
     let final_status = futures::stream::once(final_status)
         .filter_map(|final_status| std::future::ready(final_status.ok()))
         .boxed();
     (
-        ResponseStream { sender, status_tx, _drain_guard: DrainGuard { reset_handle, drain_timeout } },
+        ResponseStream {
+            sender,
+            status_tx,
+            _read_timeout_starter: StartReadTimeoutOnDrop { reset_handle, client_read_timeout },
+        },
         ReceiverStream::new(receiver),
         final_status,
     )
@@ -62,7 +66,7 @@ pub fn response_stream<T: Send + 'static>(
 /// Returns a stream that yields the queued responses and then the error status, if any.
 pub fn append_final_status<T: Send + 'static>(
     receiver: ReceiverStream<T>,
-    final_status: FinalStatus,
+    final_status: FinalStatusStream,
 ) -> impl Stream<Item = Result<T, Status>> + Send + 'static {
     receiver.map(Ok).chain(final_status.map(Err))
 }
@@ -73,7 +77,7 @@ pub struct ReadTimeoutGuard(
 );
 
 /// Resets the call unless the returned guard is dropped within `timeout`, so that an unread response frees its memory.
-pub fn reset_unless_read(timeout: Duration, reset_handle: Option<ResetHandle>) -> ReadTimeoutGuard {
+pub fn reset_call_unless_read(timeout: Duration, reset_handle: Option<CallResetHandle>) -> ReadTimeoutGuard {
     let (guard_tx, guard_dropped) = oneshot::channel();
     tokio::spawn(async move {
         if tokio::time::timeout(timeout, guard_dropped).await.is_err()

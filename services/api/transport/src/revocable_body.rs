@@ -14,20 +14,20 @@ use tokio::sync::oneshot;
 use tonic::Status;
 use tonic::body::Body as TonicBody;
 
-use crate::exchange::ResetHandle;
+use crate::exchange::CallResetHandle;
 
 /// A response body that is dropped when its call is reset.
-pub struct RevocableBody {
+pub struct ResettableResponseBody {
     /// `None` once the body has been revoked.
     inner: Arc<Mutex<Option<TonicBody>>>,
     /// How many times the server has polled the body.
     poll_count: Arc<AtomicU64>,
-    _alive: oneshot::Sender<Infallible>,
+    _drop_signal: oneshot::Sender<Infallible>,
 }
 
-impl RevocableBody {
+impl ResettableResponseBody {
     /// Wraps `inner`, and drops it as soon as `reset_handle` signals a reset.
-    pub fn new(inner: TonicBody, reset_handle: ResetHandle) -> Self {
+    pub fn new(inner: TonicBody, reset_handle: CallResetHandle) -> Self {
         let (inner, poll_count) = (Arc::new(Mutex::new(Some(inner))), Arc::<AtomicU64>::default());
         let (alive, body_dropped) = oneshot::channel();
         let (body, task_poll_count) = (Arc::downgrade(&inner), poll_count.clone());
@@ -40,11 +40,11 @@ impl RevocableBody {
                 }
             }
         });
-        Self { inner, poll_count, _alive: alive }
+        Self { inner, poll_count, _drop_signal: alive }
     }
 }
 
-impl Body for RevocableBody {
+impl Body for ResettableResponseBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -81,11 +81,11 @@ mod tests {
     const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
     /// Returns a body and a function that reports whether its memory is still allocated.
-    fn tracked_body(reset_handle: &ResetHandle) -> (RevocableBody, impl Fn() -> bool) {
+    fn tracked_body(reset_handle: &CallResetHandle) -> (ResettableResponseBody, impl Fn() -> bool) {
         let memory_token = Arc::new(());
         let weak_memory = Arc::downgrade(&memory_token);
         let bytes = Bytes::from_owner(TrackedBytes(memory_token));
-        let body = RevocableBody::new(TonicBody::new(Full::new(bytes)), reset_handle.clone());
+        let body = ResettableResponseBody::new(TonicBody::new(Full::new(bytes)), reset_handle.clone());
         (body, move || weak_memory.strong_count() > 0)
     }
 
@@ -99,11 +99,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn drops_unread_body_after_drain_timeout() {
-        let reset_handle = ResetHandle::default();
+        let reset_handle = CallResetHandle::default();
         let (mut body, weak_memory) = tracked_body(&reset_handle);
         tokio::time::sleep(10 * DRAIN_TIMEOUT).await;
         assert!(weak_memory(), "the response continues");
-        reset_handle.set_drain_timeout(DRAIN_TIMEOUT);
+        reset_handle.set_client_read_timeout(DRAIN_TIMEOUT);
         tokio::time::sleep(DRAIN_TIMEOUT / 2).await;
         assert!(weak_memory());
         tokio::time::sleep(DRAIN_TIMEOUT).await;
@@ -113,16 +113,16 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn slow_client_completes_and_reset_is_immediate() {
-        let reset_handle = ResetHandle::default();
+        let reset_handle = CallResetHandle::default();
         let (mut slow_body, _) = tracked_body(&reset_handle);
-        reset_handle.set_drain_timeout(DRAIN_TIMEOUT);
+        reset_handle.set_client_read_timeout(DRAIN_TIMEOUT);
         for _ in 0..10 {
             tokio::time::sleep(DRAIN_TIMEOUT * 2 / 3).await;
             // Simulate a server that polls for more data and finds none yet.
             slow_body.poll_count.fetch_add(1, Ordering::Relaxed);
         }
         assert_eq!(slow_body.frame().await.unwrap().unwrap().into_data().unwrap(), "an answer");
-        let reset_handle = ResetHandle::default();
+        let reset_handle = CallResetHandle::default();
         let (_body, weak_memory) = tracked_body(&reset_handle);
         reset_handle.reset_now();
         tokio::time::sleep(Duration::from_millis(1)).await;

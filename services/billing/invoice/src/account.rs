@@ -4,25 +4,25 @@ use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use meridian_ledger::{CardVersion, Ledger, OrganisationHistory};
-use meridian_rating::{BillingTerms, Day, Meter, Month, RateCard, RateError, UsageQuantity};
+use meridian_ledger::{Ledger, OrganisationHistory, RateCardVersion};
+use meridian_rating::{BillingTerms, Day, Meter, Month, PricingError, RateCard, UsageQuantity};
 use meridian_types::{TenantId, Timestamp, counted};
 use meridian_wire::v1::invoice::Kind;
 use meridian_wire::{ApiError, Reason, v1};
 
-use crate::line::{LineSubject, parse_field};
+use crate::line::{InvoiceLineKey, parse_invoice_field};
 
 /// How far into the future an invoice may be drafted. Limited because every earlier month must be rated first.
-const MAX_DRAFT_AHEAD_MS: u64 = 400 * 86_400_000;
+const MAX_DRAFT_LOOKAHEAD_MS: u64 = 400 * 86_400_000;
 
-pub(crate) struct Account<'a> {
+pub(crate) struct BillingAccount<'a> {
     pub(crate) ledger: &'a Ledger,
     pub(crate) organisation_id: u64,
     /// The month in which the organisation was created.
     pub(crate) first_month: Month,
     history: &'a OrganisationHistory,
     /// Loaded on first use, because the ledger may have to read them from disk.
-    documents: OnceCell<SealedDocuments>,
+    sealed_documents: OnceCell<SealedDocuments>,
     /// For each tenant, the latest version of the organisation in which the tenant is listed, and the tenant's entry in
     /// that version.
     tenants: OnceCell<BTreeMap<TenantId, (&'a v1::Organisation, &'a v1::OrganisationTenant)>>,
@@ -59,14 +59,14 @@ impl TenantUsage {
         self.month.days().zip(self.daily_quantities).filter(|(_, quantity)| *quantity > 0)
     }
 
-    pub(crate) fn total(&self) -> UsageQuantity {
+    pub(crate) fn total_quantity(&self) -> UsageQuantity {
         saturating_sum(self.daily_quantities)
     }
 
     /// Returns how much of this usage is billed on the invoice line identified by `subject`. The line and the usage
     /// must be for the same month.
-    pub(crate) fn quantity_billed_on(&self, subject: &LineSubject, rate_card: &RateCard) -> UsageQuantity {
-        if !subject.covers(self.meter, &self.region, rate_card) {
+    pub(crate) fn quantity_billed_on(&self, subject: &InvoiceLineKey, rate_card: &RateCard) -> UsageQuantity {
+        if !subject.bills_meter_in_region(self.meter, &self.region, rate_card) {
             return 0;
         }
         saturating_sum(
@@ -92,7 +92,7 @@ pub(crate) fn find_sealed_invoice(ledger: &Ledger, number: &str) -> Result<Arc<v
 }
 
 /// Converts a 1-based line number to an index into the invoice's lines.
-pub(crate) fn line_index(invoice: &v1::Invoice, line: u32) -> Result<usize, ApiError> {
+pub(crate) fn line_number_to_index(invoice: &v1::Invoice, line: u32) -> Result<usize, ApiError> {
     let index = (line as usize).checked_sub(1).filter(|index| *index < invoice.lines.len());
     index.ok_or_else(|| {
         billing_not_found_error(format!(
@@ -102,14 +102,14 @@ pub(crate) fn line_index(invoice: &v1::Invoice, line: u32) -> Result<usize, ApiE
     })
 }
 
-impl<'a> Account<'a> {
+impl<'a> BillingAccount<'a> {
     fn from_history(ledger: &'a Ledger, history: &'a OrganisationHistory) -> Self {
         Self {
             ledger,
             organisation_id: history.newest_version().id,
-            first_month: Month::of(created_at(history)),
+            first_month: Month::of(organisation_created_at(history)),
             history,
-            documents: OnceCell::new(),
+            sealed_documents: OnceCell::new(),
             tenants: OnceCell::new(),
         }
     }
@@ -156,12 +156,12 @@ impl<'a> Account<'a> {
         ))
     }
 
-    pub(crate) fn latest_version(&self) -> &'a v1::Organisation {
+    pub(crate) fn latest_organisation_version(&self) -> &'a v1::Organisation {
         self.history.newest_version()
     }
 
     pub(crate) fn name(&self) -> &'a str {
-        &self.latest_version().name
+        &self.latest_organisation_version().name
     }
 
     pub(crate) fn is_deleted(&self) -> bool {
@@ -172,7 +172,7 @@ impl<'a> Account<'a> {
     pub(crate) fn metered_since(&self) -> Timestamp {
         let metering_start_ms =
             self.ledger.billing_history().metering_config().map_or(0, |metering| metering.since_ms);
-        Day::of(created_at(self.history)).start().max(Timestamp(metering_start_ms))
+        Day::of(organisation_created_at(self.history)).start().max(Timestamp(metering_start_ms))
     }
 
     pub(crate) fn existed_in(&self, month: Month) -> bool {
@@ -187,7 +187,9 @@ impl<'a> Account<'a> {
                 .history
                 .deleted_at()
                 .filter(|_| self.first_month <= month)
-                .map_or(("created", created_at(self.history)), |event_time| ("deleted", event_time));
+                .map_or(("created", organisation_created_at(self.history)), |event_time| {
+                    ("deleted", event_time)
+                });
             return Err(billing_not_found_error(format!(
                 "organisation {} was {action} on {}, so it has no invoice for {month}",
                 self.name(),
@@ -200,7 +202,7 @@ impl<'a> Account<'a> {
             .chain(self.history.versions().last().map(|(event_time, _)| *event_time))
             .max()
             .unwrap_or_default();
-        if month.start().0 > latest_known_time.0.saturating_add(MAX_DRAFT_AHEAD_MS) {
+        if month.start().0 > latest_known_time.0.saturating_add(MAX_DRAFT_LOOKAHEAD_MS) {
             return Err(ApiError::new(
                 Reason::InvalidArgument,
                 format!("{month} is more than a year ahead; specify an earlier month"),
@@ -209,13 +211,13 @@ impl<'a> Account<'a> {
         Ok(())
     }
 
-    fn documents(&self) -> &SealedDocuments {
-        self.documents.get_or_init(|| {
+    fn sealed_documents(&self) -> &SealedDocuments {
+        self.sealed_documents.get_or_init(|| {
             let documents = self.ledger.billing_history().invoices_of(self.organisation_id);
             let invoices = documents
                 .iter()
                 .filter(|invoice| invoice.kind() == Kind::Invoice)
-                .filter_map(|invoice| Some((parse_field(&invoice.month).ok()?, invoice.clone())))
+                .filter_map(|invoice| Some((parse_invoice_field(&invoice.month).ok()?, invoice.clone())))
                 .collect();
             let credit_notes = documents.into_iter().filter(|note| note.kind() == Kind::CreditNote).collect();
             SealedDocuments { invoices, credit_notes }
@@ -224,19 +226,19 @@ impl<'a> Account<'a> {
 
     /// Iterates over the organisation's sealed invoices in month order.
     pub(crate) fn invoices(&self) -> impl DoubleEndedIterator<Item = &v1::Invoice> {
-        self.documents().invoices.values().map(Arc::as_ref)
+        self.sealed_documents().invoices.values().map(Arc::as_ref)
     }
 
     pub(crate) fn invoice(&self, month: Month) -> Option<&v1::Invoice> {
-        self.documents().invoices.get(&month).map(Arc::as_ref)
+        self.sealed_documents().invoices.get(&month).map(Arc::as_ref)
     }
 
     pub(crate) fn last_billed_month(&self) -> Option<Month> {
-        self.documents().invoices.keys().next_back().copied()
+        self.sealed_documents().invoices.keys().next_back().copied()
     }
 
     pub(crate) fn credit_notes(&self) -> impl Iterator<Item = &v1::Invoice> {
-        self.documents().credit_notes.iter().map(Arc::as_ref)
+        self.sealed_documents().credit_notes.iter().map(Arc::as_ref)
     }
 
     /// Returns the name of the rate card for `month`, and whether the card was assigned to the organisation during that
@@ -259,13 +261,13 @@ impl<'a> Account<'a> {
             Some((_, true)) if self.invoice(month).is_some_and(|invoice| invoice.is_final) => {
                 BillingTerms::FinalMonth
             }
-            Some((_, true)) => BillingTerms::All,
+            Some((_, true)) => BillingTerms::WithMinimumAndCommitments,
             _ => BillingTerms::UsageOnly,
         }
     }
 
     /// Returns the latest version of the month's rate card.
-    pub(crate) fn prices(&self, month: Month) -> Result<RateCardPrices<'a>, ApiError> {
+    pub(crate) fn latest_prices(&self, month: Month) -> Result<RateCardPrices<'a>, ApiError> {
         let Some((name, _)) = self.rate_card_for_month(month) else {
             let message = format!(
                 "organisation {} has no rate card for {month}; assign a rate card to the organisation",
@@ -273,27 +275,29 @@ impl<'a> Account<'a> {
             );
             return Err(ApiError::new(Reason::BadRateCard, message));
         };
-        load_prices(name, self.ledger.billing_history().latest_card(name))
+        load_prices(name, self.ledger.billing_history().latest_rate_card(name))
     }
 
     /// Returns the prices with which `month` was billed: the rate card version on that month's invoice or, if the month
     /// was skipped, on the next invoice with the same card. Returns the latest version if there is no such invoice.
     pub(crate) fn billed_prices(&self, month: Month) -> Result<RateCardPrices<'a>, ApiError> {
-        match self.documents().invoices.range(month..).next() {
+        match self.sealed_documents().invoices.range(month..).next() {
             Some((invoice_month, invoice))
                 if *invoice_month == month
                     || self.rate_card_for_month(month).is_some_and(|(name, _)| name == invoice.rate_card) =>
             {
                 load_prices(
                     &invoice.rate_card,
-                    self.ledger.billing_history().card_version(&invoice.rate_card, invoice.rate_card_version),
+                    self.ledger
+                        .billing_history()
+                        .rate_card_version(&invoice.rate_card, invoice.rate_card_version),
                 )
             }
-            _ => self.prices(month),
+            _ => self.latest_prices(month),
         }
     }
 
-    pub(crate) fn rating_error(&self, prices: &RateCardPrices, error: &RateError) -> ApiError {
+    pub(crate) fn rating_error(&self, prices: &RateCardPrices, error: &PricingError) -> ApiError {
         ApiError::new(
             Reason::BadRateCard,
             format!("rate card {} cannot price the usage of {}: {error}", prices.name, self.name()),
@@ -319,7 +323,7 @@ impl<'a> Account<'a> {
             }
         }
         daily_usage_rows.into_iter().filter(|row| row.daily_quantities != [0; 31]).map(move |row| {
-            let region = self.ledger.billing_history().region_label(row.region);
+            let region = self.ledger.billing_history().region_display_name(row.region);
             TenantUsage { tenant, meter: row.meter, region, month, daily_quantities: row.daily_quantities }
         })
     }
@@ -342,7 +346,7 @@ impl<'a> Account<'a> {
         let Some((organisation, tenant)) = tenants.get(&id) else {
             return v1::InvoiceTenant {
                 id: id.0,
-                labels: self.latest_version().labels.clone(),
+                labels: self.latest_organisation_version().labels.clone(),
                 ..Default::default()
             };
         };
@@ -353,7 +357,7 @@ impl<'a> Account<'a> {
     }
 
     pub(crate) fn label_keys(&self) -> impl Iterator<Item = &'a String> + use<'a> {
-        let latest_version = self.latest_version();
+        let latest_version = self.latest_organisation_version();
         latest_version
             .labels
             .keys()
@@ -361,17 +365,17 @@ impl<'a> Account<'a> {
     }
 }
 
-fn created_at(history: &OrganisationHistory) -> Timestamp {
+fn organisation_created_at(history: &OrganisationHistory) -> Timestamp {
     history.versions().first().map(|(at, _)| *at).unwrap_or_default()
 }
 
-fn load_prices<'a>(name: &str, version: Option<&'a CardVersion>) -> Result<RateCardPrices<'a>, ApiError> {
+fn load_prices<'a>(name: &str, version: Option<&'a RateCardVersion>) -> Result<RateCardPrices<'a>, ApiError> {
     let version = version.ok_or_else(|| {
         billing_not_found_error(format!(
             "rate card {name:?} was not found in stream system/usage, which stores the billing history"
         ))
     })?;
-    match &version.card {
+    match &version.parsed_card {
         Ok(card) => {
             Ok(RateCardPrices { name: &version.catalog_row.name, version: version.catalog_row.version, card })
         }

@@ -5,10 +5,10 @@ use meridian_rating::{Amount, Currency, Day, Decimal, Month, parse_amount, scale
 use meridian_types::Timestamp;
 use meridian_wire::{ApiError, v1};
 
-use crate::account::{Account, TenantUsage};
-use crate::line::Line;
+use crate::account::{BillingAccount, TenantUsage};
+use crate::line::ParsedInvoiceLine;
 use crate::month;
-use crate::prior_months::PriorMonths;
+use crate::prior_months::PriorMonthsBalance;
 
 /// Alert thresholds, in percent, for a budget that specifies none.
 const DEFAULT_ALERT_PERCENTAGES: [u32; 2] = [80, 100];
@@ -55,13 +55,13 @@ fn spend_and_forecast(
     budget: &v1::Budget,
     now: Timestamp,
 ) -> Result<(Currency, Amount, Option<Amount>), ApiError> {
-    let (account, month) = (Account::new(ledger, organisation_id)?, Month::of(now));
+    let (account, month) = (BillingAccount::new(ledger, organisation_id)?, Month::of(now));
     let (prices, carry_over) =
-        (account.billed_prices(month)?, PriorMonths::compute_before(&account, month)?.carry_over);
+        (account.billed_prices(month)?, PriorMonthsBalance::compute_before(&account, month)?.carry_over);
     let mut credit_note_lines = Vec::new();
     for note in account.credit_notes().filter(|note| note.month == month.to_string()) {
         credit_note_lines
-            .extend(Line::parse_all(note)?.into_iter().filter(|line| line.subject.month() == month));
+            .extend(ParsedInvoiceLine::parse_all(note)?.into_iter().filter(|line| line.key.month() == month));
     }
     let compute_cost = |usage: &[TenantUsage]| {
         let lines = month::price_invoice_lines(
@@ -95,7 +95,7 @@ fn spend_and_forecast(
     let remaining_days: Vec<Day> =
         month.days().filter(|day| now < day.end() && prices.card.has_period_for(*day)).collect();
     for entry in usage.iter_mut().filter(|entry| account.owns_tenant_on(entry.tenant, month.last_day())) {
-        let total_to_date = entry.total();
+        let total_to_date = entry.total_quantity();
         for day in &remaining_days {
             let projected_quantity = scale_by_ratio(
                 total_to_date,

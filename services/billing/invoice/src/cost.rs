@@ -8,17 +8,17 @@ use meridian_rating::{Amount, Currency, Day, Month, RateCard, UsageQuantity, spl
 use meridian_types::{TenantId, Timestamp, listed};
 use meridian_wire::{ApiError, Reason, v1};
 
-use crate::account::Account;
+use crate::account::BillingAccount;
 use crate::credit_note::lines_net_of_credits;
 use crate::draft;
-use crate::line::{Line, LineSubject, parse_field};
+use crate::line::{InvoiceLineKey, ParsedInvoiceLine, parse_invoice_field};
 use crate::paging::PageRange;
 use crate::prior_months;
 
 const GROUP_BY_DIMENSIONS: &str = "organisation, tenant, stream, region, principal, meter, day";
 
 /// Maximum number of names in a list of valid labels, or in the list of organisations omitted from a cost report.
-const MAX_LISTED_NAMES: usize = 100;
+const MAX_NAMES_PER_MESSAGE: usize = 100;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum GroupBy<'a> {
@@ -50,7 +50,7 @@ impl<'a> GroupBy<'a> {
     }
 }
 
-type CostRows = BTreeMap<(Currency, String), Amount>;
+type CostsByCurrencyAndKey = BTreeMap<(Currency, String), Amount>;
 
 /// Returns a month's cost for each organisation that `is_visible` allows. The cost comes from the sealed invoice, net
 /// of credit notes, or else from the draft invoice.
@@ -65,26 +65,26 @@ pub fn cost_report(
 ) -> Result<v1::GetCostResponse, ApiError> {
     let (group_by, page) =
         (GroupBy::parse(&request.by), PageRange::new(request.page_size, &request.page_token)?);
-    let is_requested = |account: &Account| {
+    let is_requested = |account: &BillingAccount| {
         is_visible(account.organisation_id) && ["", account.name()].contains(&request.organisation.as_str())
     };
     // Not collected, because each account holds its organisation's invoices in memory.
-    let accounts = || Account::all_accounts(ledger).filter(is_requested);
+    let accounts = || BillingAccount::all_accounts(ledger).filter(is_requested);
     if accounts().next().is_none() && !request.organisation.is_empty() {
-        return Err(Account::not_found_error(&request.organisation));
+        return Err(BillingAccount::not_found_error(&request.organisation));
     }
 
     let mut response = v1::GetCostResponse { month: month.to_string(), ..Default::default() };
-    let (mut rows, mut label_keys) = (CostRows::new(), BTreeSet::from(["project".to_owned()]));
+    let (mut rows, mut label_keys) = (CostsByCurrencyAndKey::new(), BTreeSet::from(["project".to_owned()]));
     let (mut has_sealed, mut has_open, mut omission_notes) = (false, false, Vec::new());
     for account in accounts().filter(|account| account.existed_in(month)) {
         let account = &account;
-        omission_notes.extend(late_cost_notes(account, month));
+        omission_notes.extend(late_usage_notes(account, month));
         let draft_invoice;
         let invoice = match account.invoice(month) {
             Some(invoice) => invoice,
             None if Some(month) < account.last_billed_month() => continue,
-            None => match draft::draft_for_account(account, month) {
+            None => match draft::draft_invoice_for_account(account, month) {
                 Ok(draft) => {
                     draft_invoice = draft;
                     &draft_invoice
@@ -96,7 +96,7 @@ pub fn cost_report(
             },
         };
         *(if invoice.number.is_empty() { &mut has_open } else { &mut has_sealed }) = true;
-        add_invoice(&mut rows, account, invoice, group_by, last_billed_day(invoice, month))?;
+        add_invoice_costs(&mut rows, account, invoice, group_by, last_billed_day(invoice, month))?;
         if let GroupBy::Label(_) = group_by {
             label_keys.extend(invoice.tenants.iter().flat_map(|tenant| tenant.labels.keys().cloned()));
         }
@@ -104,7 +104,7 @@ pub fn cost_report(
     if let GroupBy::Label(key) = group_by {
         label_keys.extend(accounts().flat_map(|account| account.label_keys()).cloned());
         if !label_keys.contains(key) {
-            let label_list_text = listed(label_keys.iter().take(MAX_LISTED_NAMES));
+            let label_list_text = listed(label_keys.iter().take(MAX_NAMES_PER_MESSAGE));
             let error_text = if key.contains(',') {
                 format!("cannot group by more than one dimension ({key:?})")
             } else {
@@ -134,8 +134,8 @@ pub fn cost_report(
     };
     response.rows = rows.into_iter().take(page.0.end).skip(page.0.start).map(to_cost_row).collect();
     response.sealed = has_sealed && !has_open;
-    if omission_notes.len() > MAX_LISTED_NAMES {
-        let unlisted_note_count = omission_notes.split_off(MAX_LISTED_NAMES).len();
+    if omission_notes.len() > MAX_NAMES_PER_MESSAGE {
+        let unlisted_note_count = omission_notes.split_off(MAX_NAMES_PER_MESSAGE).len();
         omission_notes
             .push(format!("and {unlisted_note_count} more; specify an organisation to see the reason"));
     }
@@ -145,7 +145,7 @@ pub fn cost_report(
 
 /// Returns notes about usage that arrived after `month` was sealed. Its cost is reported under the later month whose
 /// invoice bills it.
-fn late_cost_notes(account: &Account, month: Month) -> Vec<String> {
+fn late_usage_notes(account: &BillingAccount, month: Month) -> Vec<String> {
     let (name, mut notes) = (account.name(), Vec::new());
     let Some(last_billed) = account.last_billed_month().filter(|last_billed| month <= *last_billed) else {
         return notes;
@@ -161,11 +161,12 @@ fn late_cost_notes(account: &Account, month: Month) -> Vec<String> {
     };
     for later_invoice in account.invoices().filter(|invoice| invoice.month > month.to_string()) {
         let (Ok(currency), Ok(lines)) =
-            (parse_field(&later_invoice.currency), Line::parse_all(later_invoice))
+            (parse_invoice_field(&later_invoice.currency), ParsedInvoiceLine::parse_all(later_invoice))
         else {
             continue;
         };
-        let amount = lines.iter().filter(|line| line.subject.month() == month).map(Line::amount).sum();
+        let amount =
+            lines.iter().filter(|line| line.key.month() == month).map(ParsedInvoiceLine::amount).sum();
         add_note(
             currency,
             amount,
@@ -174,7 +175,9 @@ fn late_cost_notes(account: &Account, month: Month) -> Vec<String> {
     }
     let billing_note =
         if account.is_deleted() { "will never be billed" } else { "will be billed on the next invoice" };
-    match prior_months::unbilled_amounts(account, last_billed.next(), |owed_month| owed_month == month) {
+    match prior_months::unbilled_adjustment_totals(account, last_billed.next(), |owed_month| {
+        owed_month == month
+    }) {
         Ok(owed_amounts) => {
             owed_amounts.into_iter().for_each(|(currency, amount)| add_note(currency, amount, billing_note))
         }
@@ -192,26 +195,26 @@ fn last_billed_day(invoice: &v1::Invoice, month: Month) -> Day {
     if invoice.early { Day::of(Timestamp(invoice.sealed_at_ms)) } else { month.last_day() }
 }
 
-fn add_invoice(
-    rows: &mut CostRows,
-    account: &Account,
+fn add_invoice_costs(
+    rows: &mut CostsByCurrencyAndKey,
+    account: &BillingAccount,
     document: &v1::Invoice,
     group_by: GroupBy,
     last_day: Day,
 ) -> Result<(), ApiError> {
     let (currency, month): (Currency, Month) =
-        (parse_field(&document.currency)?, parse_field(&document.month)?);
+        (parse_invoice_field(&document.currency)?, parse_invoice_field(&document.month)?);
     let mut add_amount = |key: &str, amount| *rows.entry((currency, key.to_owned())).or_default() += amount;
     // Subtract credit notes before splitting, so that a fully credited line leaves no rounding remainder in any row.
     let lines = lines_net_of_credits(account, document)?;
     if group_by == GroupBy::Organisation {
-        add_amount(&document.organisation, lines.iter().map(Line::amount).sum());
+        add_amount(&document.organisation, lines.iter().map(ParsedInvoiceLine::amount).sum());
         return Ok(());
     }
     // Ensures that the currency has a total even if the invoice has no lines.
     add_amount("", Amount::ZERO);
     let tenants: BTreeMap<u32, _> = document.tenants.iter().map(|tenant| (tenant.id, tenant)).collect();
-    for Line { subject, tenant_shares, .. } in lines {
+    for ParsedInvoiceLine { key: subject, tenant_shares, .. } in lines {
         // An adjustment for an earlier month cannot be attributed to a day of this month.
         let is_split_by_usage =
             subject.meter().is_some() && (group_by != GroupBy::Day || subject.month() == month);
@@ -232,9 +235,9 @@ fn add_invoice(
                     );
                 }
                 GroupBy::Stream | GroupBy::Region | GroupBy::Principal | GroupBy::Day => {
-                    let usage = prices
-                        .as_ref()
-                        .map(|prices| usage_weights(account, id, &subject, prices.card, group_by, last_day));
+                    let usage = prices.as_ref().map(|prices| {
+                        usage_by_dimension(account, id, &subject, prices.card, group_by, last_day)
+                    });
                     let usage = usage
                         .filter(|usage| !usage.is_empty())
                         .unwrap_or_else(|| [(String::new(), 1)].into());
@@ -250,10 +253,10 @@ fn add_invoice(
 
 /// Splits a tenant's usage on an invoice line by the `group_by` dimension. Usage by stream or principal is recorded
 /// only per month, so those two breakdowns always cover the whole month.
-fn usage_weights(
-    account: &Account,
+fn usage_by_dimension(
+    account: &BillingAccount,
     tenant: TenantId,
-    subject: &LineSubject,
+    subject: &InvoiceLineKey,
     card: &RateCard,
     group_by: GroupBy,
     last_day: Day,
@@ -273,10 +276,15 @@ fn usage_weights(
         if month.days().filter(has_usage).any(|day| !account.owns_tenant_on(tenant, day)) {
             return weights;
         }
-        for entry in account.ledger.detailed_usage(tenant, month) {
-            if subject.covers(entry.meter, facts.region_name(entry.region).unwrap_or_default(), card) {
-                let label_stream =
-                    |stream| format!("{}/{}", facts.tenant_label(tenant), facts.stream_label(stream));
+        for entry in account.ledger.usage_by_stream_and_principal(tenant, month) {
+            if subject.bills_meter_in_region(
+                entry.meter,
+                facts.region_name(entry.region).unwrap_or_default(),
+                card,
+            ) {
+                let label_stream = |stream| {
+                    format!("{}/{}", facts.tenant_display_name(tenant), facts.stream_display_name(stream))
+                };
                 let key = if group_by == GroupBy::Stream {
                     entry.stream.map(label_stream)
                 } else {
@@ -288,7 +296,7 @@ fn usage_weights(
     } else {
         for entry in account
             .tenant_usage(tenant, subject.month())
-            .filter(|entry| subject.covers(entry.meter, &entry.region, card))
+            .filter(|entry| subject.bills_meter_in_region(entry.meter, &entry.region, card))
         {
             for (day, quantity) in
                 entry.days_with_usage().filter(|(day, _)| subject.contains_day(*day) && *day <= last_day)

@@ -10,14 +10,14 @@ use meridian_types::{TenantId, Timestamp};
 use meridian_wire::v1::invoice_line::Kind;
 use meridian_wire::{ApiError, Reason, v1};
 
-use crate::account::{self, Account};
-use crate::balances::MonthBalances;
-use crate::document::{self, seal};
-use crate::line::{Line, TenantShare, parse_amount, parse_field};
+use crate::account::{self, BillingAccount};
+use crate::balances::NetBilledByMonth;
+use crate::document::{self, seal_invoice};
+use crate::line::{ParsedInvoiceLine, TenantShare, parse_amount, parse_invoice_field};
 
-const MAX_REASON_CHARS: usize = 1_000;
+const MAX_CREDIT_REASON_CHARS: usize = 1_000;
 
-fn invalid_argument(message: impl Into<String>) -> ApiError {
+fn invalid_argument_error(message: impl Into<String>) -> ApiError {
     ApiError::new(Reason::InvalidArgument, message)
 }
 
@@ -26,26 +26,28 @@ fn invalid_argument(message: impl Into<String>) -> ApiError {
 ///
 /// # Errors
 /// The invoice or line does not exist, or the amount is not between 0 and the remaining amount.
-pub fn credit_note(
+pub fn create_credit_note(
     ledger: &Ledger,
     request: &v1::CreateCreditNoteRequest,
     sealed_at: Timestamp,
 ) -> Result<v1::Invoice, ApiError> {
-    if request.reason.trim().is_empty() || request.reason.chars().count() > MAX_REASON_CHARS {
-        return Err(invalid_argument(format!(
-            "a credit note requires a reason of at most {MAX_REASON_CHARS} characters"
+    if request.reason.trim().is_empty() || request.reason.chars().count() > MAX_CREDIT_REASON_CHARS {
+        return Err(invalid_argument_error(format!(
+            "a credit note requires a reason of at most {MAX_CREDIT_REASON_CHARS} characters"
         )));
     }
     let balance = InvoiceBalance::load(ledger, &request.invoice)?;
     let (currency, max_credit) = (balance.currency, balance.max_refundable_amount(request.line)?);
     let requested_amount = match request.amount.as_str() {
         "" => None,
-        text => {
-            Some(currency.parse_amount(text).map_err(|error| invalid_argument(format!("amount: {error}")))?)
-        }
+        text => Some(
+            currency
+                .parse_amount(text)
+                .map_err(|error| invalid_argument_error(format!("amount: {error}")))?,
+        ),
     };
     if requested_amount.is_some_and(|requested_amount| requested_amount <= Amount::ZERO) {
-        return Err(invalid_argument("amount: the amount to credit must be greater than 0"));
+        return Err(invalid_argument_error("amount: the amount to credit must be greater than 0"));
     }
     let matches_request = |note: &&v1::Invoice| {
         (&note.reason, note.corrects_line) == (&request.reason, request.line)
@@ -56,8 +58,13 @@ pub fn credit_note(
     if let Some(note) = balance.credit_notes.iter().rev().find(matches_request) {
         return Ok(note.clone());
     }
-    Ok(seal(
-        balance.build_note(ledger, request.line, requested_amount.unwrap_or(max_credit), &request.reason)?,
+    Ok(seal_invoice(
+        balance.build_credit_note(
+            ledger,
+            request.line,
+            requested_amount.unwrap_or(max_credit),
+            &request.reason,
+        )?,
         sealed_at,
         false,
     ))
@@ -67,7 +74,7 @@ pub fn credit_note(
 /// sealed.
 pub(crate) fn recompute_credit_note(ledger: &Ledger, note: &v1::Invoice) -> Result<v1::Invoice, ApiError> {
     let balance = InvoiceBalance::load(ledger, &note.corrects)?;
-    balance.build_note(
+    balance.build_credit_note(
         ledger,
         note.corrects_line,
         -parse_amount(balance.currency, &note.total)?,
@@ -76,12 +83,16 @@ pub(crate) fn recompute_credit_note(ledger: &Ledger, note: &v1::Invoice) -> Resu
 }
 
 /// Returns an invoice's lines net of its credit notes.
-pub(crate) fn lines_net_of_credits(account: &Account, invoice: &v1::Invoice) -> Result<Vec<Line>, ApiError> {
-    let (currency, mut lines) = (parse_field(&invoice.currency)?, Line::parse_all(invoice)?);
+pub(crate) fn lines_net_of_credits(
+    account: &BillingAccount,
+    invoice: &v1::Invoice,
+) -> Result<Vec<ParsedInvoiceLine>, ApiError> {
+    let (currency, mut lines) =
+        (parse_invoice_field(&invoice.currency)?, ParsedInvoiceLine::parse_all(invoice)?);
     let credit_notes = account.credit_notes().filter(|note| note.corrects == invoice.number);
     for correction_line in credit_notes.flat_map(|note| &note.lines) {
         if let Some(line) = lines.get_mut((correction_line.corrects_line as usize).wrapping_sub(1)) {
-            line.add_shares(&Line::from_wire(correction_line, currency)?, 1);
+            line.add_tenant_shares(&ParsedInvoiceLine::from_wire(correction_line, currency)?, 1);
         }
     }
     Ok(lines)
@@ -92,60 +103,63 @@ struct InvoiceBalance {
     invoice: Arc<v1::Invoice>,
     credit_notes: Vec<v1::Invoice>,
     currency: Currency,
-    remaining_lines: Vec<Line>,
-    month_balances: MonthBalances,
+    lines_net_of_credits: Vec<ParsedInvoiceLine>,
+    net_billed_by_month: NetBilledByMonth,
 }
 
 impl InvoiceBalance {
     fn load(ledger: &Ledger, number: &str) -> Result<Self, ApiError> {
         let invoice = account::find_sealed_invoice(ledger, number)?;
         if invoice.kind() != v1::invoice::Kind::Invoice {
-            return Err(invalid_argument(format!(
+            return Err(invalid_argument_error(format!(
                 "{} is a credit note; specify an invoice, such as {}",
                 invoice.number, invoice.corrects
             )));
         }
-        let account = Account::new(ledger, invoice.organisation_id)?;
+        let account = BillingAccount::new(ledger, invoice.organisation_id)?;
         let credit_notes: Vec<_> =
             account.credit_notes().filter(|note| note.corrects == invoice.number).cloned().collect();
-        let (currency, lines) = (parse_field(&invoice.currency)?, lines_net_of_credits(&account, &invoice)?);
+        let (currency, lines) =
+            (parse_invoice_field(&invoice.currency)?, lines_net_of_credits(&account, &invoice)?);
         Ok(Self {
             invoice,
             credit_notes,
             currency,
-            remaining_lines: lines,
-            month_balances: MonthBalances::for_account(&account)?,
+            lines_net_of_credits: lines,
+            net_billed_by_month: NetBilledByMonth::for_account(&account)?,
         })
     }
 
     /// Groups the creditable lines by billed month, and returns each month's credit limit and line indexes.
     /// `line_number` selects one line, counting from 1; 0 selects the whole invoice.
-    fn creditable_lines(&self, line_number: u32) -> Vec<(Amount, Vec<usize>)> {
+    fn creditable_lines_by_month(&self, line_number: u32) -> Vec<(Amount, Vec<usize>)> {
         let mut line_indexes_by_month: BTreeMap<Month, Vec<usize>> = BTreeMap::new();
-        for (index, entry) in self.remaining_lines.iter().enumerate() {
+        for (index, entry) in self.lines_net_of_credits.iter().enumerate() {
             if (line_number == 0 || line_number as usize == index + 1) && entry.amount() > Amount::ZERO {
-                line_indexes_by_month.entry(entry.subject.month()).or_default().push(index);
+                line_indexes_by_month.entry(entry.key.month()).or_default().push(index);
             }
         }
         let with_credit_limit = |(month, indexes): (Month, Vec<usize>)| {
             let billed_amount: Amount =
-                indexes.iter().map(|index| self.remaining_lines[*index].amount()).sum();
-            (billed_amount.min(self.month_balances.net_billed(month, self.currency)), indexes)
+                indexes.iter().map(|index| self.lines_net_of_credits[*index].amount()).sum();
+            (billed_amount.min(self.net_billed_by_month.net_billed_amount(month, self.currency)), indexes)
         };
         line_indexes_by_month.into_iter().map(with_credit_limit).collect()
     }
 
     /// Splits the requested amount across the invoice's lines.
-    fn allocate(&self, line_number: u32, requested_amount: Amount) -> Vec<Amount> {
-        let (sources, mut parts) =
-            (self.creditable_lines(line_number), vec![Amount::ZERO; self.remaining_lines.len()]);
+    fn allocate_across_lines(&self, line_number: u32, requested_amount: Amount) -> Vec<Amount> {
+        let (sources, mut parts) = (
+            self.creditable_lines_by_month(line_number),
+            vec![Amount::ZERO; self.lines_net_of_credits.len()],
+        );
         let amounts_by_month = split_by_weights(
             -requested_amount,
-            &Vec::from_iter(sources.iter().map(|(limit, _)| limit.split_weight())),
+            &Vec::from_iter(sources.iter().map(|(limit, _)| limit.non_negative_weight())),
         );
         for ((_, indexes), part) in sources.into_iter().zip(amounts_by_month) {
             let line_weights = Vec::from_iter(
-                indexes.iter().map(|index| self.remaining_lines[*index].amount().split_weight()),
+                indexes.iter().map(|index| self.lines_net_of_credits[*index].amount().non_negative_weight()),
             );
             indexes
                 .into_iter()
@@ -159,28 +173,28 @@ impl InvoiceBalance {
     /// exceeding the net amount billed for any month.
     fn is_fully_credited_by(&self, requested_amount: Amount) -> bool {
         let mut amounts_by_month: BTreeMap<Month, Amount> = BTreeMap::new();
-        self.remaining_lines
+        self.lines_net_of_credits
             .iter()
-            .for_each(|entry| *amounts_by_month.entry(entry.subject.month()).or_default() += entry.amount());
+            .for_each(|entry| *amounts_by_month.entry(entry.key.month()).or_default() += entry.amount());
         requested_amount == amounts_by_month.values().copied().sum()
-            && amounts_by_month
-                .into_iter()
-                .all(|(month, billed)| billed <= self.month_balances.net_billed(month, self.currency))
+            && amounts_by_month.into_iter().all(|(month, billed)| {
+                billed <= self.net_billed_by_month.net_billed_amount(month, self.currency)
+            })
     }
 
     /// Returns the amount that can still be credited on an invoice line, or on the whole invoice if `line_number` is 0.
     /// Amounts paid by rate card credits are not refunded.
     fn max_refundable_amount(&self, line_number: u32) -> Result<Amount, ApiError> {
-        let invoice_total: Amount = self.remaining_lines.iter().map(Line::amount).sum();
+        let invoice_total: Amount = self.lines_net_of_credits.iter().map(ParsedInvoiceLine::amount).sum();
         if line_number > 0 {
-            account::line_index(&self.invoice, line_number)?;
+            account::line_number_to_index(&self.invoice, line_number)?;
         }
-        let max_credit =
-            invoice_total.min(self.creditable_lines(line_number).into_iter().map(|(limit, _)| limit).sum());
+        let max_credit = invoice_total
+            .min(self.creditable_lines_by_month(line_number).into_iter().map(|(limit, _)| limit).sum());
         Ok(max_credit.max(Amount::ZERO))
     }
 
-    fn build_note(
+    fn build_credit_note(
         &self,
         ledger: &Ledger,
         line_number: u32,
@@ -195,37 +209,39 @@ impl InvoiceBalance {
             format!("line {line_number} of {}", invoice.number)
         };
         if max_credit == Amount::ZERO {
-            return Err(invalid_argument(format!("{target_description} has no remaining amount to credit")));
+            return Err(invalid_argument_error(format!(
+                "{target_description} has no remaining amount to credit"
+            )));
         }
         if requested_amount > max_credit {
-            return Err(invalid_argument(format!(
+            return Err(invalid_argument_error(format!(
                 "cannot credit that amount: at most {} {currency} can still be credited on {target_description}",
                 currency.format(max_credit)
             )));
         }
 
-        let line_amounts = self.allocate(line_number, requested_amount);
+        let line_amounts = self.allocate_across_lines(line_number, requested_amount);
         // When the note cancels the whole invoice or line, negate each tenant's share exactly, because a proportional
         // split would ignore negative shares.
         let is_full_credit = self.is_fully_credited_by(requested_amount);
         let mut lines = Vec::new();
         for ((remaining_line, billed_line), part) in
-            self.remaining_lines.iter().zip(&invoice.lines).zip(line_amounts)
+            self.lines_net_of_credits.iter().zip(&invoice.lines).zip(line_amounts)
         {
             let owed_amounts = remaining_line.tenant_shares.values().map(|share| share.amount);
             let tenant_amounts =
                 if is_full_credit || (part != Amount::ZERO && part == -remaining_line.amount()) {
                     owed_amounts.map(|amount| -amount).collect()
                 } else {
-                    split_by_weights(part, &Vec::from_iter(owed_amounts.map(Amount::split_weight)))
+                    split_by_weights(part, &Vec::from_iter(owed_amounts.map(Amount::non_negative_weight)))
                 };
             if tenant_amounts.iter().all(|part| *part == Amount::ZERO) {
                 continue;
             }
             let shares =
                 remaining_line.tenant_shares.keys().zip(tenant_amounts).filter(|(_, amount)| amount.0 != 0);
-            let correction_line = Line {
-                subject: remaining_line.subject.clone(),
+            let correction_line = ParsedInvoiceLine {
+                key: remaining_line.key.clone(),
                 unit: None,
                 pricing_steps: vec![format!(
                     "of {} that is left of line {}",
@@ -233,7 +249,7 @@ impl InvoiceBalance {
                     billed_line.number
                 )],
                 tenant_shares: shares
-                    .map(|(tenant, amount)| (*tenant, TenantShare { raw_quantity: 0, amount }))
+                    .map(|(tenant, amount)| (*tenant, TenantShare { quantity_in_meter_units: 0, amount }))
                     .collect(),
             };
             let wire_line = v1::InvoiceLine {
@@ -247,12 +263,12 @@ impl InvoiceBalance {
         let mut note = v1::Invoice {
             number: String::new(),
             kind: v1::invoice::Kind::CreditNote.into(),
-            cut: Some(ledger.cut()),
+            cut: Some(ledger.applied_cut()),
             corrects: invoice.number.clone(),
             corrects_line: line_number,
             is_final: false,
             reason: reason.to_owned(),
-            ..document::to_summary(invoice)
+            ..document::invoice_summary(invoice)
         };
         let tenants: BTreeMap<u32, _> = invoice.tenants.iter().map(|tenant| (tenant.id, tenant)).collect();
         let describe_tenant = |id: TenantId| tenants.get(&id.0).copied().cloned().unwrap_or_default();

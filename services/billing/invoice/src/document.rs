@@ -6,14 +6,14 @@ use meridian_rating::{Amount, Currency};
 use meridian_types::{TenantId, Timestamp};
 use meridian_wire::{ApiError, Message as _, Reason, v1};
 
-use crate::line::Line;
+use crate::line::ParsedInvoiceLine;
 
 /// Numbers the lines and adds them to the invoice, with the total and each tenant's amount. Each element of `lines`
 /// pairs a computed line with its protobuf message.
 pub(crate) fn set_invoice_lines(
     invoice: &mut v1::Invoice,
     currency: Currency,
-    lines: Vec<(Line, v1::InvoiceLine)>,
+    lines: Vec<(ParsedInvoiceLine, v1::InvoiceLine)>,
     describe_tenant: impl Fn(TenantId) -> v1::InvoiceTenant,
 ) -> Result<(), ApiError> {
     let mut tenant_totals: BTreeMap<TenantId, Amount> = BTreeMap::new();
@@ -40,20 +40,20 @@ pub(crate) fn set_invoice_lines(
 }
 
 /// Seals a draft invoice by setting its sealing time and digest. The catalog assigns the invoice number later.
-pub fn seal(draft: v1::Invoice, sealed_at: Timestamp, early: bool) -> v1::Invoice {
+pub fn seal_invoice(draft: v1::Invoice, sealed_at: Timestamp, early: bool) -> v1::Invoice {
     let mut sealed_invoice = v1::Invoice { sealed_at_ms: sealed_at.0, early, ..draft };
-    sealed_invoice.digest = digest(&sealed_invoice);
+    sealed_invoice.digest = invoice_digest(&sealed_invoice);
     sealed_invoice
 }
 
 /// Returns the hash of the invoice's protobuf encoding, excluding its number and digest. The encoding is deterministic,
 /// because fields are ordered by field number and labels by key.
-pub(crate) fn digest(invoice: &v1::Invoice) -> String {
+pub(crate) fn invoice_digest(invoice: &v1::Invoice) -> String {
     let hashed_invoice = v1::Invoice { number: String::new(), digest: String::new(), ..invoice.clone() };
     blake3::hash(&hashed_invoice.encode_to_vec()).to_string()
 }
 
 /// Returns the invoice without its lines and tenants, for listings.
-pub fn to_summary(invoice: &v1::Invoice) -> v1::Invoice {
+pub fn invoice_summary(invoice: &v1::Invoice) -> v1::Invoice {
     v1::Invoice { lines: Vec::new(), tenants: Vec::new(), ..invoice.clone() }
 }

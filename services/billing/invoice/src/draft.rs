@@ -8,9 +8,9 @@ use meridian_types::listed;
 use meridian_wire::v1::invoice_line::Kind;
 use meridian_wire::{ApiError, Reason, v1};
 
-use crate::account::{self, Account};
-use crate::line::Line;
-use crate::prior_months::{self, PriorMonths};
+use crate::account::{self, BillingAccount};
+use crate::line::ParsedInvoiceLine;
+use crate::prior_months::{self, PriorMonthsBalance};
 use crate::{document, month};
 
 /// Returns the invoice as it would be if it were sealed now: the month's lines, followed by adjustments for months that
@@ -20,7 +20,7 @@ use crate::{document, month};
 /// The organisation did not exist in that month, has no rate card that prices its usage, or has already been billed for
 /// the month.
 pub fn draft_invoice(ledger: &Ledger, organisation_id: u64, month: Month) -> Result<v1::Invoice, ApiError> {
-    draft_for_account(&Account::new(ledger, organisation_id)?, month)
+    draft_invoice_for_account(&BillingAccount::new(ledger, organisation_id)?, month)
 }
 
 /// Drafts an organisation's last invoice, which also bills the shortfall of any spend commitment that ends in a later
@@ -28,22 +28,29 @@ pub fn draft_invoice(ledger: &Ledger, organisation_id: u64, month: Month) -> Res
 ///
 /// # Errors
 /// As [`draft_invoice`].
-pub fn final_draft(ledger: &Ledger, organisation_id: u64, month: Month) -> Result<v1::Invoice, ApiError> {
-    compute_draft(&Account::new(ledger, organisation_id)?, month, true)
+pub fn draft_final_invoice(
+    ledger: &Ledger,
+    organisation_id: u64,
+    month: Month,
+) -> Result<v1::Invoice, ApiError> {
+    compute_draft(&BillingAccount::new(ledger, organisation_id)?, month, true)
 }
 
-pub(crate) fn draft_for_account(account: &Account, month: Month) -> Result<v1::Invoice, ApiError> {
+pub(crate) fn draft_invoice_for_account(
+    account: &BillingAccount,
+    month: Month,
+) -> Result<v1::Invoice, ApiError> {
     compute_draft(account, month, false)
 }
 
-fn compute_draft(account: &Account, month: Month, is_final: bool) -> Result<v1::Invoice, ApiError> {
+fn compute_draft(account: &BillingAccount, month: Month, is_final: bool) -> Result<v1::Invoice, ApiError> {
     check_month_open(account, month)?;
     let billing_terms = match account.billing_terms(month) {
-        BillingTerms::All if is_final => BillingTerms::FinalMonth,
+        BillingTerms::WithMinimumAndCommitments if is_final => BillingTerms::FinalMonth,
         billing_terms => billing_terms,
     };
-    let prices = account.prices(month)?;
-    let (currency, mut prior) = (prices.card.currency(), PriorMonths::compute_before(account, month)?);
+    let prices = account.latest_prices(month)?;
+    let (currency, mut prior) = (prices.card.currency(), PriorMonthsBalance::compute_before(account, month)?);
     let month_lines = month::price_invoice_lines(
         prices.card,
         month,
@@ -52,7 +59,7 @@ fn compute_draft(account: &Account, month: Month, is_final: bool) -> Result<v1::
         &mut prior.carry_over,
     )
     .map_err(|error| account.rating_error(&prices, &error))?;
-    let month_lines = month_lines.into_iter().map(|line| (line.subject.kind(), line));
+    let month_lines = month_lines.into_iter().map(|line| (line.key.kind(), line));
     let lines =
         month_lines.chain(prior.take_adjustments(currency).into_iter().map(|line| (Kind::Adjustment, line)));
     let lines = lines.map(|(kind, line)| {
@@ -63,12 +70,12 @@ fn compute_draft(account: &Account, month: Month, is_final: bool) -> Result<v1::
         kind: v1::invoice::Kind::Invoice.into(),
         organisation: account.name().to_owned(),
         organisation_id: account.organisation_id,
-        display_name: account.latest_version().display_name.clone(),
+        display_name: account.latest_organisation_version().display_name.clone(),
         issuer: prices.card.issuer().to_owned(),
         month: month.to_string(),
         rate_card: prices.name.to_owned(),
         rate_card_version: prices.version,
-        cut: Some(account.ledger.cut()),
+        cut: Some(account.ledger.applied_cut()),
         is_final,
         ..Default::default()
     };
@@ -78,7 +85,7 @@ fn compute_draft(account: &Account, month: Month, is_final: bool) -> Result<v1::
     Ok(invoice)
 }
 
-fn check_month_open(account: &Account, month: Month) -> Result<(), ApiError> {
+fn check_month_open(account: &BillingAccount, month: Month) -> Result<(), ApiError> {
     account.check_billable(month)?;
     let name = account.name();
     let message = match (account.invoice(month), account.last_billed_month()) {
@@ -106,10 +113,10 @@ fn check_month_open(account: &Account, month: Month) -> Result<(), ApiError> {
 /// # Errors
 /// MONTH_SEALED if `month` or a later month is already billed. MONTH_OPEN if an earlier month still needs an invoice.
 pub fn check_sealable(ledger: &Ledger, organisation_id: u64, month: Month) -> Result<(), ApiError> {
-    let account = Account::new(ledger, organisation_id)?;
+    let account = BillingAccount::new(ledger, organisation_id)?;
     check_month_open(&account, month)?;
     let Some((earlier_month, rating_error)) =
-        PriorMonths::compute_before(&account, month)?.open_months.into_iter().next()
+        PriorMonthsBalance::compute_before(&account, month)?.uninvoiced_months.into_iter().next()
     else {
         return Ok(());
     };
@@ -139,8 +146,8 @@ pub fn find_invoice(
     if invoice_ref.organisation.is_empty() {
         return Err(ApiError::new(Reason::InvalidArgument, "specify an invoice number or an organisation"));
     }
-    let (account, month) = resolve_reference(ledger, invoice_ref, current_month)?;
-    account.invoice(month).cloned().map_or_else(|| draft_for_account(&account, month), Ok)
+    let (account, month) = resolve_invoice_ref(ledger, invoice_ref, current_month)?;
+    account.invoice(month).cloned().map_or_else(|| draft_invoice_for_account(&account, month), Ok)
 }
 
 /// Returns the ID of the organisation that `invoice_ref` names, even if that organisation is deleted. The name is
@@ -150,44 +157,45 @@ pub fn resolve_organisation_id(
     invoice_ref: &v1::InvoiceRef,
     current_month: Month,
 ) -> Option<u64> {
-    resolve_reference(ledger, invoice_ref, current_month).ok().map(|(account, _)| account.organisation_id)
+    resolve_invoice_ref(ledger, invoice_ref, current_month).ok().map(|(account, _)| account.organisation_id)
 }
 
-fn resolve_reference<'a>(
+fn resolve_invoice_ref<'a>(
     ledger: &'a Ledger,
     invoice_ref: &v1::InvoiceRef,
     current_month: Month,
-) -> Result<(Account<'a>, Month), ApiError> {
+) -> Result<(BillingAccount<'a>, Month), ApiError> {
     let month = match invoice_ref.month.as_str() {
         "" => current_month,
         month => month
             .parse()
             .map_err(|error| ApiError::new(Reason::InvalidArgument, format!("month: {error}")))?,
     };
-    Ok((Account::by_name(ledger, &invoice_ref.organisation, month)?, month))
+    Ok((BillingAccount::by_name(ledger, &invoice_ref.organisation, month)?, month))
 }
 
 /// Returns the months that still need an invoice, because they have a charge, a refund or usage that cannot be rated.
 /// The result may include a month after `current_month`, because late usage for a billed month goes on the next
 /// invoice.
 pub fn unbilled_months(ledger: &Ledger, organisation_id: u64, current_month: Month) -> Vec<Month> {
-    let Ok(account) = Account::new(ledger, organisation_id) else { return Vec::new() };
+    let Ok(account) = BillingAccount::new(ledger, organisation_id) else { return Vec::new() };
     let mut month = account.last_billed_month().map_or(account.first_month, Month::next);
     let (last_month, mut months) = (current_month.max(month), Vec::new());
     // Removing an organisation's rate card does not cancel what it owes.
-    if account.prices(month).is_err()
-        && prior_months::unbilled_amounts(&account, month, |_| true).is_ok_and(|owed| !owed.is_empty())
+    if account.latest_prices(month).is_err()
+        && prior_months::unbilled_adjustment_totals(&account, month, |_| true)
+            .is_ok_and(|owed| !owed.is_empty())
     {
         return vec![month];
     }
-    while month <= last_month && account.check_billable(month).is_ok() && account.prices(month).is_ok() {
+    while month <= last_month && account.check_billable(month).is_ok() && account.latest_prices(month).is_ok()
+    {
         let has_cost = |invoice: v1::Invoice| {
-            let lines = Line::parse_all(&invoice).unwrap_or_default();
-            let due_lines =
-                lines.iter().filter(|line| month <= current_month || line.subject.month() < month);
+            let lines = ParsedInvoiceLine::parse_all(&invoice).unwrap_or_default();
+            let due_lines = lines.iter().filter(|line| month <= current_month || line.key.month() < month);
             due_lines.map(|line| line.amount()).sum::<Amount>() != Amount::ZERO
         };
-        if draft_for_account(&account, month).map_or(true, has_cost) {
+        if draft_invoice_for_account(&account, month).map_or(true, has_cost) {
             months.push(month);
         }
         month = month.next();
@@ -197,13 +205,13 @@ pub fn unbilled_months(ledger: &Ledger, organisation_id: u64, current_month: Mon
 
 /// Describes the unmet part of a spend commitment, which the organisation would owe if `month` were its last invoiced
 /// month.
-fn describe_unbilled_commitment(account: &Account, month: Month) -> Option<String> {
-    if account.billing_terms(month) != BillingTerms::All {
+fn describe_unmet_spend_commitment(account: &BillingAccount, month: Month) -> Option<String> {
+    if account.billing_terms(month) != BillingTerms::WithMinimumAndCommitments {
         return None;
     }
     let (card, carry_over) = (
         account.billed_prices(month).ok()?.card,
-        PriorMonths::compute_before(account, month).ok()?.carry_over,
+        PriorMonthsBalance::compute_before(account, month).ok()?.carry_over,
     );
     let commitment_shortfall = |billing_terms| {
         let invoice_lines = month::price_invoice_lines(
@@ -214,13 +222,13 @@ fn describe_unbilled_commitment(account: &Account, month: Month) -> Option<Strin
             &mut carry_over.clone(),
         )
         .ok()?;
-        invoice_lines.into_iter().find_map(|line| match &line.subject.item {
-            ChargeItem::Commitment(name) => Some((name.clone(), line.amount())),
+        invoice_lines.into_iter().find_map(|line| match &line.key.item {
+            ChargeItem::CommitmentShortfall(name) => Some((name.clone(), line.amount())),
             _ => None,
         })
     };
     let (name, amount) = commitment_shortfall(BillingTerms::FinalMonth)
-        .filter(|_| commitment_shortfall(BillingTerms::All).is_none())?;
+        .filter(|_| commitment_shortfall(BillingTerms::WithMinimumAndCommitments).is_none())?;
     Some(format!("{} {} on commitment {name:?}", card.currency().format(amount), card.currency()))
 }
 
@@ -233,9 +241,9 @@ pub fn check_fully_billed(
     organisation_id: u64,
     current_month: Month,
 ) -> Result<(), ApiError> {
-    let Ok(account) = Account::new(ledger, organisation_id) else { return Ok(()) };
+    let Ok(account) = BillingAccount::new(ledger, organisation_id) else { return Ok(()) };
     let name = account.name();
-    if let Some(commitment) = describe_unbilled_commitment(&account, current_month) {
+    if let Some(commitment) = describe_unmet_spend_commitment(&account, current_month) {
         let (last_month, timing) = match account.invoice(current_month) {
             Some(_) => (current_month.next(), "once that month has started"),
             None => {

@@ -22,15 +22,15 @@ mod replay;
 
 pub use budget::budget_status;
 pub use cost::cost_report;
-pub use credit_note::credit_note;
-pub use document::{seal, to_summary};
+pub use credit_note::create_credit_note;
+pub use document::{invoice_summary, seal_invoice};
 pub use draft::{
-    check_fully_billed, check_sealable, draft_invoice, final_draft, find_invoice, resolve_organisation_id,
-    unbilled_months,
+    check_fully_billed, check_sealable, draft_final_invoice, draft_invoice, find_invoice,
+    resolve_organisation_id, unbilled_months,
 };
-pub use explain::LineExplainer;
-pub use files::{InvoiceFile, render};
+pub use explain::InvoiceLineExplainer;
+pub use files::{InvoiceFile, render_invoice_file};
 pub use meridian_rating::RateCard;
 pub use opening_balance::{check_opening_balance, opening_balance};
-pub use reconcile::reconcile;
-pub use replay::replay;
+pub use reconcile::reconcile_usage_with_invoices;
+pub use replay::recompute_and_check_invoice;

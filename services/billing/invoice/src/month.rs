@@ -4,13 +4,13 @@
 use std::collections::BTreeMap;
 
 use meridian_rating::{
-    Amount, BillingTerms, CarryOver, Charge, ChargeItem, Month, MonthUsage, RateCard, RateError,
+    Amount, BillingCarryOver, BillingTerms, Charge, ChargeItem, Month, MonthUsage, PricingError, RateCard,
     UsageQuantity, split_by_weights,
 };
 use meridian_types::TenantId;
 
 use crate::account::TenantUsage;
-use crate::line::{Line, LineSubject, NO_TENANT, TenantShare};
+use crate::line::{InvoiceLineKey, NO_TENANT, ParsedInvoiceLine, TenantShare};
 
 /// Prices a month's usage as invoice lines, and splits each line among the tenants. A usage line is split in proportion
 /// to usage. A minimum, commitment or credit is split in proportion to what each tenant owes on the preceding lines.
@@ -19,8 +19,8 @@ pub(crate) fn price_invoice_lines(
     month: Month,
     tenant_usage: &[TenantUsage],
     billing_terms: BillingTerms,
-    carry_over: &mut CarryOver,
-) -> Result<Vec<Line>, RateError> {
+    carry_over: &mut BillingCarryOver,
+) -> Result<Vec<ParsedInvoiceLine>, PricingError> {
     let mut usage = MonthUsage::new(month);
     for entry in tenant_usage {
         entry
@@ -30,11 +30,11 @@ pub(crate) fn price_invoice_lines(
     let mut owed_by_tenant: BTreeMap<TenantId, Amount> = BTreeMap::new();
     let charge_to_line =
         |Charge { item, first_day, last_day, quantity_and_unit: metered, amount, pricing_steps }| {
-            let subject = LineSubject { item, first_day, last_day };
+            let key = InvoiceLineKey { item, first_day, last_day };
             let mut tenant_weights: BTreeMap<TenantId, UsageQuantity> = BTreeMap::new();
             if metered.is_some() {
                 for entry in tenant_usage {
-                    let raw_quantity = entry.quantity_billed_on(&subject, card);
+                    let raw_quantity = entry.quantity_billed_on(&key, card);
                     if raw_quantity > 0 {
                         *tenant_weights.entry(entry.tenant).or_default() += raw_quantity;
                     }
@@ -43,7 +43,7 @@ pub(crate) fn price_invoice_lines(
                 tenant_weights.extend(
                     owed_by_tenant
                         .iter()
-                        .map(|(tenant, owed_by_tenant)| (*tenant, owed_by_tenant.split_weight())),
+                        .map(|(tenant, owed_by_tenant)| (*tenant, owed_by_tenant.non_negative_weight())),
                 );
                 if tenant_weights.is_empty() {
                     tenant_weights.insert(NO_TENANT, 1);
@@ -53,16 +53,19 @@ pub(crate) fn price_invoice_lines(
             let mut tenant_shares = BTreeMap::new();
             for ((tenant, weight), amount) in tenant_weights.into_iter().zip(tenant_amounts) {
                 *owed_by_tenant.entry(tenant).or_default() += amount;
-                if matches!(subject.item, ChargeItem::Usage(..)) {
+                if matches!(key.item, ChargeItem::Usage(..)) {
                     tenant_shares.insert(
                         tenant,
-                        TenantShare { raw_quantity: weight.try_into().unwrap_or(i128::MAX), amount },
+                        TenantShare {
+                            quantity_in_meter_units: weight.try_into().unwrap_or(i128::MAX),
+                            amount,
+                        },
                     );
                 } else if amount != Amount::ZERO {
-                    tenant_shares.insert(tenant, TenantShare { raw_quantity: 0, amount });
+                    tenant_shares.insert(tenant, TenantShare { quantity_in_meter_units: 0, amount });
                 }
             }
-            Line { subject, unit: metered.map(|(_, unit)| unit), pricing_steps, tenant_shares }
+            ParsedInvoiceLine { key, unit: metered.map(|(_, unit)| unit), pricing_steps, tenant_shares }
         };
-    Ok(card.rate(&usage, billing_terms, carry_over)?.into_iter().map(charge_to_line).collect())
+    Ok(card.price_month(&usage, billing_terms, carry_over)?.into_iter().map(charge_to_line).collect())
 }

@@ -3,10 +3,10 @@
 //!
 //! The totals exclude credit notes, because rating also ignores credit notes in a cluster that was never restored.
 
-use meridian_rating::{ChargeItem, Currency, InvoicedMonth, InvoicedTotals};
+use meridian_rating::{ChargeItem, Currency, InvoicedMonthCharges, PreviouslyInvoicedTotals};
 use meridian_wire::{ApiError, Reason, v1};
 
-use crate::line::{Line, parse_amount, parse_field};
+use crate::line::{ParsedInvoiceLine, parse_amount, parse_invoice_field};
 
 /// Computes the opening balance that a restored cluster starts from: the organisation's existing opening balance plus
 /// the totals of `invoices`. The result has no invoice numbers. `None` if nothing was ever invoiced.
@@ -22,13 +22,15 @@ pub fn opening_balance<'a>(
         (parse_balance(&previous_balance)?, previous_balance.invoiced_through);
     for invoice in invoices.into_iter().filter(|invoice| invoice.kind() == v1::invoice::Kind::Invoice) {
         invoiced_through = invoiced_through.max(invoice.month.clone());
-        let currency: Currency = parse_field(&invoice.currency)?;
-        for line in Line::parse_all(invoice)? {
-            let (month, amount) = ((currency, line.subject.month()), line.amount());
-            match line.subject.item {
-                ChargeItem::Usage(..) => invoiced_sums.months.entry(month).or_default().usage += amount,
-                ChargeItem::Minimum | ChargeItem::Commitment(_) => {
-                    invoiced_sums.months.entry(month).or_default().shortfall_charge += amount
+        let currency: Currency = parse_invoice_field(&invoice.currency)?;
+        for line in ParsedInvoiceLine::parse_all(invoice)? {
+            let (month, amount) = ((currency, line.key.month()), line.amount());
+            match line.key.item {
+                ChargeItem::Usage(..) => {
+                    invoiced_sums.charges_by_month.entry(month).or_default().usage_charge += amount
+                }
+                ChargeItem::MinimumShortfall | ChargeItem::CommitmentShortfall(_) => {
+                    invoiced_sums.charges_by_month.entry(month).or_default().shortfall_charge += amount
                 }
                 ChargeItem::Credit(name) => {
                     *invoiced_sums.credits_used.entry((currency, name)).or_default() += -amount
@@ -36,12 +38,13 @@ pub fn opening_balance<'a>(
             }
         }
     }
-    let months = invoiced_sums.months.into_iter().map(|((currency, month), sum)| v1::OpeningBalanceMonth {
-        month: month.to_string(),
-        currency: currency.to_string(),
-        usage: currency.format(sum.usage),
-        shortfall: currency.format(sum.shortfall_charge),
-    });
+    let months =
+        invoiced_sums.charges_by_month.into_iter().map(|((currency, month), sum)| v1::OpeningBalanceMonth {
+            month: month.to_string(),
+            currency: currency.to_string(),
+            usage: currency.format(sum.usage_charge),
+            shortfall: currency.format(sum.shortfall_charge),
+        });
     let used_credits = invoiced_sums.credits_used.into_iter().map(|((currency, name), used)| {
         v1::OpeningBalanceCredit { name, currency: currency.to_string(), used: currency.format(used) }
     });
@@ -60,18 +63,19 @@ pub fn check_opening_balance(balance: &v1::OpeningBalance) -> Result<(), ApiErro
     parse_balance(balance).map(drop).map_err(|_| ApiError::new(Reason::InvalidArgument, message))
 }
 
-pub(crate) fn parse_balance(balance: &v1::OpeningBalance) -> Result<InvoicedTotals, ApiError> {
-    let mut invoiced_sums = InvoicedTotals::default();
+pub(crate) fn parse_balance(balance: &v1::OpeningBalance) -> Result<PreviouslyInvoicedTotals, ApiError> {
+    let mut invoiced_sums = PreviouslyInvoicedTotals::default();
     for row in &balance.months {
-        let currency = parse_field(&row.currency)?;
-        let (usage, shortfall_charge) =
+        let currency = parse_invoice_field(&row.currency)?;
+        let (usage_charge, shortfall_charge) =
             (parse_amount(currency, &row.usage)?, parse_amount(currency, &row.shortfall)?);
-        invoiced_sums
-            .months
-            .insert((currency, parse_field(&row.month)?), InvoicedMonth { usage, shortfall_charge });
+        invoiced_sums.charges_by_month.insert(
+            (currency, parse_invoice_field(&row.month)?),
+            InvoicedMonthCharges { usage_charge, shortfall_charge },
+        );
     }
     for row in &balance.credits {
-        let currency = parse_field(&row.currency)?;
+        let currency = parse_invoice_field(&row.currency)?;
         invoiced_sums.credits_used.insert((currency, row.name.clone()), parse_amount(currency, &row.used)?);
     }
     Ok(invoiced_sums)

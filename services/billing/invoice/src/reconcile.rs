@@ -3,17 +3,17 @@
 use std::collections::BTreeMap;
 
 use meridian_ledger::Ledger;
-use meridian_rating::{CarryOver, Meter, Month, UsageQuantity};
+use meridian_rating::{BillingCarryOver, Meter, Month, UsageQuantity};
 use meridian_types::{TenantId, listed};
 use meridian_wire::{ApiError, v1};
 
-use crate::account::{Account, saturating_sum};
-use crate::document::digest;
-use crate::line::Line;
+use crate::account::{BillingAccount, saturating_sum};
+use crate::document::invoice_digest;
+use crate::line::ParsedInvoiceLine;
 use crate::month;
-use crate::prior_months::{self, PriorMonths};
+use crate::prior_months::{self, PriorMonthsBalance};
 
-const CHECK_NAME: &str = "invoices";
+const INVOICE_RECONCILIATION_NAME: &str = "invoices";
 /// The maximum number of differences in a response.
 const MAX_REPORTED_DIFFERENCES: usize = 1_000;
 
@@ -21,7 +21,13 @@ const MAX_REPORTED_DIFFERENCES: usize = 1_000;
 type LoggedAndBilledQuantities = (i128, i128);
 
 fn usage_difference(tenant: String, message: String, alarm: bool) -> v1::UsageDifference {
-    v1::UsageDifference { check: CHECK_NAME.to_owned(), tenant, message, alarm, ..Default::default() }
+    v1::UsageDifference {
+        check: INVOICE_RECONCILIATION_NAME.to_owned(),
+        tenant,
+        message,
+        alarm,
+        ..Default::default()
+    }
 }
 
 /// Compares a month's logged usage with its invoices, or with the draft invoices if the month is not sealed. Only
@@ -29,12 +35,16 @@ fn usage_difference(tenant: String, message: String, alarm: bool) -> v1::UsageDi
 ///
 /// Adds the totals per meter and any discrepancies to `response`. A discrepancy is marked as an alarm if no later
 /// invoice will correct it automatically.
-pub fn reconcile(ledger: &Ledger, month: Month, response: &mut v1::GetReconciliationResponse) {
+pub fn reconcile_usage_with_invoices(
+    ledger: &Ledger,
+    month: Month,
+    response: &mut v1::GetReconciliationResponse,
+) {
     let (mut totals_by_meter, differences) = (BTreeMap::new(), &mut response.differences);
-    for account in Account::all_accounts(ledger).filter(|account| account.existed_in(month)) {
+    for account in BillingAccount::all_accounts(ledger).filter(|account| account.existed_in(month)) {
         let documents = account.invoice(month).into_iter().chain(account.credit_notes());
-        for modified_invoice in
-            documents.filter(|entry| entry.month == month.to_string() && digest(entry) != entry.digest)
+        for modified_invoice in documents
+            .filter(|entry| entry.month == month.to_string() && invoice_digest(entry) != entry.digest)
         {
             let message = format!(
                 "invoice {0} has changed since it was sealed; run `meridian invoice replay {0}` to see \
@@ -49,15 +59,19 @@ pub fn reconcile(ledger: &Ledger, month: Month, response: &mut v1::GetReconcilia
             differences.push(usage_difference(String::new(), message, !account.is_deleted()));
         }
     }
-    differences
-        .extend(ledger.tenants().into_iter().filter_map(|tenant| check_unowned_usage(ledger, tenant, month)));
+    differences.extend(
+        ledger
+            .tenants()
+            .into_iter()
+            .filter_map(|tenant| find_usage_without_organisation(ledger, tenant, month)),
+    );
     if differences.len() > MAX_REPORTED_DIFFERENCES {
         differences.sort_by_key(|entry| !entry.alarm);
         differences.truncate(MAX_REPORTED_DIFFERENCES);
     }
     response.sums.extend(totals_by_meter.into_iter().map(
         |(meter, (logged_quantity, billed_quantity)): (Meter, LoggedAndBilledQuantities)| v1::ReconciledSum {
-            check: CHECK_NAME.to_owned(),
+            check: INVOICE_RECONCILIATION_NAME.to_owned(),
             place: meter.to_string(),
             left_name: "log".to_owned(),
             left: logged_quantity.to_string(),
@@ -68,25 +82,25 @@ pub fn reconcile(ledger: &Ledger, month: Month, response: &mut v1::GetReconcilia
 }
 
 fn compare_with_invoices(
-    account: &Account,
+    account: &BillingAccount,
     month: Month,
     totals_by_meter: &mut BTreeMap<Meter, LoggedAndBilledQuantities>,
     differences: &mut Vec<v1::UsageDifference>,
 ) -> Result<(), ApiError> {
     let (usage_totals, last_billed) =
         (account.usage(month), account.last_billed_month().filter(|last_month| month <= *last_month));
-    let lines: Result<Vec<Line>, ApiError> = match last_billed {
+    let lines: Result<Vec<ParsedInvoiceLine>, ApiError> = match last_billed {
         Some(_) => prior_months::billed_lines(account).map(|mut lines_by_month| {
             lines_by_month.remove(&month).unwrap_or_default().into_values().collect()
         }),
         None if account.rate_card_for_month(month).is_none() => return Ok(()),
-        None => account.prices(month).and_then(|prices| {
+        None => account.latest_prices(month).and_then(|prices| {
             let lines = month::price_invoice_lines(
                 prices.card,
                 month,
                 &usage_totals,
                 account.billing_terms(month),
-                &mut CarryOver::default(),
+                &mut BillingCarryOver::default(),
             );
             lines.map_err(|error| account.rating_error(&prices, &error))
         }),
@@ -98,13 +112,13 @@ fn compare_with_invoices(
         }
     };
     usage_totals.iter().for_each(|usage| {
-        add_to_totals(usage.tenant, usage.meter, usage.total().try_into().unwrap_or(i128::MAX), 0)
+        add_to_totals(usage.tenant, usage.meter, usage.total_quantity().try_into().unwrap_or(i128::MAX), 0)
     });
     for line in lines? {
-        let Some(meter) = line.subject.meter() else { continue };
+        let Some(meter) = line.key.meter() else { continue };
         line.tenant_shares
             .iter()
-            .for_each(|(tenant, share)| add_to_totals(*tenant, meter, 0, share.raw_quantity));
+            .for_each(|(tenant, share)| add_to_totals(*tenant, meter, 0, share.quantity_in_meter_units));
     }
     totals.retain(|_, (logged_quantity, billed_quantity)| logged_quantity != billed_quantity);
     if totals.is_empty() {
@@ -118,11 +132,12 @@ fn compare_with_invoices(
             "the organisation was deleted, so no later invoice will correct the billed quantity".to_owned(),
         ),
         Some(last_month) => {
-            let next_currency = account.prices(last_month.next()).ok().map(|prices| prices.card.currency());
+            let next_currency =
+                account.latest_prices(last_month.next()).ok().map(|prices| prices.card.currency());
             let mut due_adjustments =
-                PriorMonths::compute_before(account, last_month.next())?.adjustments.into_iter();
+                PriorMonthsBalance::compute_before(account, last_month.next())?.adjustments.into_iter();
             match due_adjustments
-                .find(|(currency, line)| line.subject.month() == month && Some(*currency) != next_currency)
+                .find(|(currency, line)| line.key.month() == month && Some(*currency) != next_currency)
             {
                 Some((currency, _)) => (
                     true,
@@ -138,13 +153,13 @@ fn compare_with_invoices(
         }
     };
     for ((tenant, meter), (logged_quantity, billed_quantity)) in totals {
-        let (unit, name) = (meter.unit(), account.name());
+        let (unit, name) = (meter.unit_name(), account.name());
         let message = format!(
             "{meter} usage in {month} differs: {logged_quantity} {unit} were metered, but the invoices of \
              organisation {name} show {billed_quantity}; {consequence}"
         );
         differences.push(usage_difference(
-            account.ledger.billing_history().tenant_label(tenant),
+            account.ledger.billing_history().tenant_display_name(tenant),
             message,
             alarm,
         ));
@@ -152,7 +167,11 @@ fn compare_with_invoices(
     Ok(())
 }
 
-fn check_unowned_usage(ledger: &Ledger, tenant: TenantId, month: Month) -> Option<v1::UsageDifference> {
+fn find_usage_without_organisation(
+    ledger: &Ledger,
+    tenant: TenantId,
+    month: Month,
+) -> Option<v1::UsageDifference> {
     let unowned_days: Vec<_> =
         month.days().filter(|day| ledger.billing_history().billing_owner(tenant, *day).is_none()).collect();
     let mut usage_totals: BTreeMap<Meter, UsageQuantity> = BTreeMap::new();
@@ -173,5 +192,5 @@ fn check_unowned_usage(ledger: &Ledger, tenant: TenantId, month: Month) -> Optio
          some days of {month}. Unbilled usage: {usage_summary}"
     );
     (!usage_totals.is_empty())
-        .then(|| usage_difference(ledger.billing_history().tenant_label(tenant), message, false))
+        .then(|| usage_difference(ledger.billing_history().tenant_display_name(tenant), message, false))
 }

@@ -4,26 +4,32 @@ use meridian_ledger::Ledger;
 use meridian_types::Timestamp;
 use meridian_wire::{ApiError, v1};
 
-use crate::document::{digest, seal};
-use crate::line::parse_field;
+use crate::document::{invoice_digest, seal_invoice};
+use crate::line::parse_invoice_field;
 use crate::{credit_note, draft};
 
 /// Recomputes an invoice or credit note. `ledger` must contain exactly the usage frames up to the end offsets recorded
 /// in the invoice.
-pub fn replay(ledger: &Ledger, sealed_invoice: &v1::Invoice) -> v1::CheckInvoiceResponse {
+pub fn recompute_and_check_invoice(
+    ledger: &Ledger,
+    sealed_invoice: &v1::Invoice,
+) -> v1::CheckInvoiceResponse {
     let mut response = v1::CheckInvoiceResponse {
         number: sealed_invoice.number.clone(),
         sealed_digest: sealed_invoice.digest.clone(),
-        frames: ledger.cut().lanes.iter().fold(0, |sum, lane| sum.saturating_add(lane.end)),
+        frames: ledger.applied_cut().lanes.iter().fold(0, |sum, lane| sum.saturating_add(lane.end)),
         ..Default::default()
     };
-    if digest(sealed_invoice) != sealed_invoice.digest {
+    if invoice_digest(sealed_invoice) != sealed_invoice.digest {
         response.differences.push("the invoice's contents do not match its digest (checksum)".to_owned());
     }
     match recompute_invoice(ledger, sealed_invoice) {
         Ok(recomputed_invoice) => {
-            let recomputed_invoice =
-                seal(recomputed_invoice, Timestamp(sealed_invoice.sealed_at_ms), sealed_invoice.early);
+            let recomputed_invoice = seal_invoice(
+                recomputed_invoice,
+                Timestamp(sealed_invoice.sealed_at_ms),
+                sealed_invoice.early,
+            );
             response.differences.extend(describe_differences(sealed_invoice, &recomputed_invoice));
             if response.differences.is_empty() && recomputed_invoice.digest != sealed_invoice.digest {
                 response.differences.push(
@@ -42,12 +48,16 @@ pub fn replay(ledger: &Ledger, sealed_invoice: &v1::Invoice) -> v1::CheckInvoice
 fn recompute_invoice(ledger: &Ledger, sealed_invoice: &v1::Invoice) -> Result<v1::Invoice, ApiError> {
     match sealed_invoice.kind() {
         v1::invoice::Kind::CreditNote => credit_note::recompute_credit_note(ledger, sealed_invoice),
-        _ if sealed_invoice.is_final => {
-            draft::final_draft(ledger, sealed_invoice.organisation_id, parse_field(&sealed_invoice.month)?)
-        }
-        _ => {
-            draft::draft_invoice(ledger, sealed_invoice.organisation_id, parse_field(&sealed_invoice.month)?)
-        }
+        _ if sealed_invoice.is_final => draft::draft_final_invoice(
+            ledger,
+            sealed_invoice.organisation_id,
+            parse_invoice_field(&sealed_invoice.month)?,
+        ),
+        _ => draft::draft_invoice(
+            ledger,
+            sealed_invoice.organisation_id,
+            parse_invoice_field(&sealed_invoice.month)?,
+        ),
     }
 }
 

@@ -9,25 +9,27 @@ use std::io;
 use meridian_rating::{Day, Meter, Month, UsageQuantity};
 use meridian_types::{RegionId, TenantId, Timestamp};
 
-use crate::archive::Archive;
+use crate::archive::LedgerArchive;
 use crate::archived::Archived;
 use crate::codec::persist_struct;
 use crate::events::{
-    Adjustment, AdjustmentReason, FramePosition, LedgerEvent, LedgerWatcher, SealedUsage, UsageAdded,
+    Adjustment, AdjustmentReason, LedgerEvent, LedgerWatcher, SealedUsage, UsageAdded, UsageFramePosition,
     UsageSource,
 };
 use crate::id_map::IdMap;
-use crate::posting::{UsagePosting, merge_rows};
-use crate::sums::{FlowMeter, LevelChanges, LevelMeter, UsageSums, entry_or_default, to_signed};
-use crate::time::{MAX_CLOCK_JUMP_MS, SECOND_MS, WindowGrid, add_ms};
+use crate::posting::{FrameUsageCollector, sum_rows_by_key};
+use crate::sums::{
+    CounterMeter, GaugeChanges, GaugeMeter, UsageSums, saturating_to_i128, sorted_list_entry_or_default,
+};
+use crate::time::{MAX_CLOCK_JUMP_MS, SECOND_MS, UsageWindowSchedule, add_ms};
 
 /// The maximum number of adjustments per month retained for display. All adjustments count towards usage.
-const MAX_LISTED_ADJUSTMENTS: usize = 10_000;
+const MAX_LISTED_ADJUSTMENTS_PER_MONTH: usize = 10_000;
 
 #[derive(Clone, Debug, Default, PartialEq)]
 struct TenantAccount {
-    /// The tenant's current stored bytes and stream count, indexed by [`LevelMeter`].
-    current_levels: [i128; 2],
+    /// The tenant's current stored bytes and stream count, indexed by [`GaugeMeter`].
+    current_gauge_values: [i128; 2],
     /// The sums for each day that had activity. For an archived month, only the usage that arrived later.
     daily_sums: Vec<(Day, UsageSums)>,
     /// The newest archived month, and the list of all archived months. A month with late usage is listed repeatedly.
@@ -37,14 +39,14 @@ struct TenantAccount {
 #[derive(Clone, Debug, PartialEq)]
 struct ArchivedMonth {
     month: Month,
-    /// The net change in `daily_sums`, indexed by [`LevelMeter`]. With it, a query reads only its own month.
-    net_level_changes: [i128; 2],
+    /// The net change in `daily_sums`, indexed by [`GaugeMeter`]. With it, a query reads only its own month.
+    net_gauge_changes: [i128; 2],
     daily_sums: Archived<Vec<(Day, UsageSums)>>,
 }
 
 impl TenantAccount {
     /// Moves the months before `end` to the archive. After an error, the account is unchanged.
-    fn archive_before(&mut self, end: Month, archive: &Archive) -> io::Result<()> {
+    fn archive_before(&mut self, end: Month, archive: &LedgerArchive) -> io::Result<()> {
         let day_count = self.daily_sums.partition_point(|(day, _)| day.month() < end);
         if day_count == 0 {
             return Ok(());
@@ -55,7 +57,7 @@ impl TenantAccount {
             days.iter().for_each(|(_, sums)| total.add(sums));
             months.push(ArchivedMonth {
                 month: days[0].0.month(),
-                net_level_changes: total.level_changes.map(|changes| changes.net_change),
+                net_gauge_changes: total.gauge_changes.map(|changes| changes.net_change),
                 daily_sums: Archived::store(archive, &days.to_vec())?,
             });
         }
@@ -74,11 +76,11 @@ impl TenantAccount {
         for archived in months.load() {
             if archived.month == month {
                 for (day, sums) in archived.daily_sums.load() {
-                    entry_or_default(&mut account.daily_sums, day).add(&sums);
+                    sorted_list_entry_or_default(&mut account.daily_sums, day).add(&sums);
                 }
             } else if archived.month > month {
-                let levels = account.current_levels.iter_mut();
-                levels.zip(archived.net_level_changes).for_each(|(level, change)| *level -= change);
+                let levels = account.current_gauge_values.iter_mut();
+                levels.zip(archived.net_gauge_changes).for_each(|(level, change)| *level -= change);
             }
         }
         Cow::Owned(account)
@@ -86,7 +88,7 @@ impl TenantAccount {
 }
 
 /// A tenant's usage of one meter over an interval within one day.
-struct UsageSpan {
+struct IntervalUsage {
     tenant: TenantId,
     meter: Meter,
     start_time: Timestamp,
@@ -94,28 +96,28 @@ struct UsageSpan {
     quantity: UsageQuantity,
 }
 
-impl UsageSpan {
+impl IntervalUsage {
     fn into_sealed(self, region: RegionId) -> SealedUsage {
         let Self { tenant, meter, start_time, end_time, quantity } = self;
         SealedUsage { region, tenant, meter, start_time, end_time, quantity }
     }
 
-    /// Returns the `LedgerEvent::Added` event for this span if its meter accrues over time (storage or streams).
+    /// Returns the `LedgerEvent::UsageAdded` event for this span if its meter accrues over time (storage or streams).
     /// Returns `None` for other meters, whose events are emitted for the frames that report the usage.
     fn to_usage_added_event(
         &self,
-        frame: FramePosition,
+        frame: UsageFramePosition,
         source: impl Fn(u64) -> UsageSource,
     ) -> Option<LedgerEvent> {
-        LevelMeter::METERS.contains(&self.meter).then(|| {
-            LedgerEvent::Added(UsageAdded {
+        GaugeMeter::METERS.contains(&self.meter).then(|| {
+            LedgerEvent::UsageAdded(UsageAdded {
                 frame,
                 tenant: self.tenant,
                 stream: None,
                 meter: self.meter,
                 window_start: self.start_time,
                 day: Day::of(self.start_time),
-                quantity: to_signed(self.quantity),
+                quantity: saturating_to_i128(self.quantity),
                 source: source((self.end_time.0 - self.start_time.0) / SECOND_MS),
             })
         })
@@ -123,13 +125,13 @@ impl UsageSpan {
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Accounts {
+pub(crate) struct RegionUsageAccounts {
     /// The length of the usage windows, taken from the first seal frame.
-    pub window_grid: Option<WindowGrid>,
+    pub window_schedule: Option<UsageWindowSchedule>,
     /// Usage windows that end by this time have been sealed (made final) and reported. Never decreases.
     pub sealed_through: Timestamp,
     /// When any tenant's stored bytes or stream count last changed.
-    usage_level_changed_at: Timestamp,
+    gauge_meters_changed_at: Timestamp,
     tenants: IdMap<TenantId, TenantAccount>,
     /// Usage in windows that are not sealed yet. The key is any time within the window, because the window length is
     /// unknown before the first seal.
@@ -137,27 +139,35 @@ pub(crate) struct Accounts {
     pub adjustments: BTreeMap<Month, VecDeque<Adjustment>>,
 }
 
-impl Accounts {
-    pub fn record_posting(&mut self, posting: UsagePosting<'_, '_>) {
-        let UsagePosting { frame, timing, day, flow_totals, level_changes, watcher } = posting;
+impl RegionUsageAccounts {
+    pub fn record_frame_usage(&mut self, posting: FrameUsageCollector<'_, '_>) {
+        let FrameUsageCollector {
+            frame,
+            recording_times,
+            day,
+            counter_totals: flow_totals,
+            gauge_changes,
+            watcher,
+        } = posting;
         let build_adjustment = |tenant, meter, window_start, quantity, reason: AdjustmentReason| Adjustment {
             frame,
             tenant,
             meter,
             window_start,
-            booked_window_start: timing.current_window_start,
+            recorded_in_window_start: recording_times.current_window_start,
             quantity,
             reason,
         };
-        let reason = timing
-            .redated_reason
-            .or((timing.window_start < self.sealed_through).then_some(timing.reason_if_sealed));
-        for (tenant, flow_totals) in merge_rows(flow_totals) {
-            let sums = UsageSums { flow_totals, ..UsageSums::default() };
-            entry_or_default(&mut self.tenants.entry(tenant).or_default().daily_sums, day).add(&sums);
+        let reason =
+            recording_times.time_override_reason.or((recording_times.window_start < self.sealed_through)
+                .then_some(recording_times.reason_if_window_sealed));
+        for (tenant, flow_totals) in sum_rows_by_key(flow_totals) {
+            let sums = UsageSums { counter_totals: flow_totals, ..UsageSums::default() };
+            sorted_list_entry_or_default(&mut self.tenants.entry(tenant).or_default().daily_sums, day)
+                .add(&sums);
             let Some(reason) = reason else {
                 self.open_windows
-                    .entry(timing.window_start)
+                    .entry(recording_times.window_start)
                     .or_default()
                     .entry(tenant)
                     .or_default()
@@ -165,26 +175,32 @@ impl Accounts {
                 continue;
             };
             for (meter, quantity) in
-                FlowMeter::METERS.into_iter().zip(flow_totals).filter(|(_, quantity)| *quantity > 0)
+                CounterMeter::METERS.into_iter().zip(flow_totals).filter(|(_, quantity)| *quantity > 0)
             {
                 self.record_adjustment(
-                    build_adjustment(tenant, meter, timing.window_start, to_signed(quantity), reason),
+                    build_adjustment(
+                        tenant,
+                        meter,
+                        recording_times.window_start,
+                        saturating_to_i128(quantity),
+                        reason,
+                    ),
                     watcher,
                 );
             }
         }
 
         let mut corrections: BTreeMap<(TenantId, Meter, Day), (Timestamp, i128)> = BTreeMap::new();
-        for ((tenant, change_time), changes) in merge_rows(level_changes) {
-            self.change_levels(tenant, change_time, changes);
+        for ((tenant, change_time), changes) in sum_rows_by_key(gauge_changes) {
+            self.apply_gauge_changes(tenant, change_time, changes);
             let mut span_start = change_time;
             while span_start < self.sealed_through {
                 let day = Day::of(span_start);
                 let span_end = day.end().min(self.sealed_through);
                 for (meter, change) in
-                    LevelMeter::METERS.into_iter().zip(changes).filter(|(_, change)| *change != 0)
+                    GaugeMeter::METERS.into_iter().zip(changes).filter(|(_, change)| *change != 0)
                 {
-                    let window_start = self.window_grid.unwrap_or_default().window_start_of(span_start);
+                    let window_start = self.window_schedule.unwrap_or_default().window_start_of(span_start);
                     corrections.entry((tenant, meter, day)).or_insert((window_start, 0)).1 +=
                         change * i128::from((span_end.0 - span_start.0) / SECOND_MS);
                 }
@@ -196,7 +212,7 @@ impl Accounts {
         {
             let source = UsageSource::Correction;
             watcher.notify(|| {
-                LedgerEvent::Added(UsageAdded {
+                LedgerEvent::UsageAdded(UsageAdded {
                     frame,
                     tenant,
                     stream: None,
@@ -208,32 +224,38 @@ impl Accounts {
                 })
             });
             self.record_adjustment(
-                build_adjustment(tenant, meter, window_start, quantity, timing.reason_if_sealed),
+                build_adjustment(
+                    tenant,
+                    meter,
+                    window_start,
+                    quantity,
+                    recording_times.reason_if_window_sealed,
+                ),
                 watcher,
             );
         }
     }
 
-    fn change_levels(&mut self, tenant: TenantId, change_time: Timestamp, changes: [i128; 2]) {
+    fn apply_gauge_changes(&mut self, tenant: TenantId, change_time: Timestamp, changes: [i128; 2]) {
         let sums = UsageSums {
-            level_changes: changes.map(|change| LevelChanges::new(change, change_time)),
+            gauge_changes: changes.map(|change| GaugeChanges::new(change, change_time)),
             ..UsageSums::default()
         };
         let account = self.tenants.entry(tenant).or_default();
-        account.current_levels.iter_mut().zip(changes).for_each(|(level, change)| *level += change);
-        entry_or_default(&mut account.daily_sums, Day::of(change_time)).add(&sums);
-        self.usage_level_changed_at = self.usage_level_changed_at.max(change_time);
+        account.current_gauge_values.iter_mut().zip(changes).for_each(|(level, change)| *level += change);
+        sorted_list_entry_or_default(&mut account.daily_sums, Day::of(change_time)).add(&sums);
+        self.gauge_meters_changed_at = self.gauge_meters_changed_at.max(change_time);
         if change_time >= self.sealed_through {
             let window_start =
-                self.window_grid.map_or(change_time, |windows| windows.window_start_of(change_time));
+                self.window_schedule.map_or(change_time, |windows| windows.window_start_of(change_time));
             self.open_windows.entry(window_start).or_default().entry(tenant).or_default().add(&sums);
         }
     }
 
     fn record_adjustment(&mut self, adjustment: Adjustment, watcher: &mut LedgerWatcher<'_>) {
-        watcher.notify(|| LedgerEvent::Adjusted(adjustment.clone()));
+        watcher.notify(|| LedgerEvent::AdjustmentRecorded(adjustment.clone()));
         let month_adjustments = self.adjustments.entry(Month::of(adjustment.window_start)).or_default();
-        if month_adjustments.len() == MAX_LISTED_ADJUSTMENTS {
+        if month_adjustments.len() == MAX_LISTED_ADJUSTMENTS_PER_MONTH {
             month_adjustments.pop_front();
         }
         month_adjustments.push_back(adjustment);
@@ -243,23 +265,23 @@ impl Accounts {
     /// Returns whether any window was sealed.
     pub fn seal_windows(
         &mut self,
-        frame: FramePosition,
+        frame: UsageFramePosition,
         seal_through: Timestamp,
         watcher: &mut LedgerWatcher<'_>,
     ) -> bool {
         let seal_through = self
             .first_open_window()
             .map_or(seal_through, |span_start| seal_through.min(add_ms(span_start, MAX_CLOCK_JUMP_MS)));
-        let seal_through = self.window_grid.unwrap_or_default().window_start_of(seal_through);
+        let seal_through = self.window_schedule.unwrap_or_default().window_start_of(seal_through);
         if seal_through <= self.sealed_through {
             return false;
         }
         if let Some(watcher) = &mut watcher.0 {
-            self.for_each_span(seal_through, &mut |span| {
-                span.to_usage_added_event(frame, |seconds| UsageSource::Stored { seconds })
+            self.for_each_unsealed_interval(seal_through, &mut |span| {
+                span.to_usage_added_event(frame, |seconds| UsageSource::SealedAccrual { seconds })
                     .into_iter()
                     .for_each(&mut *watcher);
-                watcher(LedgerEvent::Sealed(span.into_sealed(frame.origin.region)));
+                watcher(LedgerEvent::WindowSealed(span.into_sealed(frame.origin.region)));
             });
         }
         self.open_windows = self.open_windows.split_off(&seal_through);
@@ -268,27 +290,27 @@ impl Accounts {
     }
 
     /// Reports the storage and stream usage accrued since the last sealed usage window.
-    pub fn report_accrued_usage(
+    pub fn emit_unsealed_accrued_usage(
         &self,
-        frame: FramePosition,
+        frame: UsageFramePosition,
         horizon: Timestamp,
         watcher: &mut dyn FnMut(LedgerEvent),
     ) {
-        self.for_each_span(horizon, &mut |span| {
-            span.to_usage_added_event(frame, |seconds| UsageSource::Accruing { seconds })
+        self.for_each_unsealed_interval(horizon, &mut |span| {
+            span.to_usage_added_event(frame, |seconds| UsageSource::UnsealedAccrual { seconds })
                 .into_iter()
                 .for_each(&mut *watcher);
         });
     }
 
     /// Returns the usage of the open windows up to `horizon`, as if those windows were sealed.
-    pub fn open_usage(&self, region: RegionId, horizon: Timestamp) -> Vec<SealedUsage> {
+    pub fn unsealed_usage(&self, region: RegionId, horizon: Timestamp) -> Vec<SealedUsage> {
         // Include the last window even if `horizon` is its very start.
-        let window_grid = self.window_grid.unwrap_or_default();
+        let window_grid = self.window_schedule.unwrap_or_default();
         let last_window = self.open_windows.keys().next_back().map(|time| window_grid.window_start_of(*time));
         let end = last_window.map_or(horizon, |start| horizon.max(add_ms(start, 1)));
         let mut usage = Vec::new();
-        self.for_each_span(end, &mut |span| usage.push(span.into_sealed(region)));
+        self.for_each_unsealed_interval(end, &mut |span| usage.push(span.into_sealed(region)));
         usage
     }
 
@@ -300,7 +322,7 @@ impl Accounts {
         self.open_windows
             .keys()
             .next()
-            .map(|first_time| self.window_grid.unwrap_or_default().window_start_of(*first_time))
+            .map(|first_time| self.window_schedule.unwrap_or_default().window_start_of(*first_time))
     }
 
     /// Returns the time up to which storage and stream usage has accrued at `now`. Stored bytes and stream counts do
@@ -308,20 +330,20 @@ impl Accounts {
     pub fn accrued_through(&self, now: Timestamp) -> Timestamp {
         let max_accrual_time =
             Month::of(add_ms(self.first_open_window().unwrap_or(now), MAX_CLOCK_JUMP_MS)).end();
-        now.max(self.sealed_through).max(self.usage_level_changed_at).min(max_accrual_time)
+        now.max(self.sealed_through).max(self.gauge_meters_changed_at).min(max_accrual_time)
     }
 
     /// Visits the usage of the open windows up to `end`, ordered by time, tenant and meter.
-    fn for_each_span(&self, end: Timestamp, emit: &mut dyn FnMut(UsageSpan)) {
+    fn for_each_unsealed_interval(&self, end: Timestamp, emit: &mut dyn FnMut(IntervalUsage)) {
         let Some(mut span_start) = self.first_open_window() else { return };
-        let window_grid = self.window_grid.unwrap_or_default();
+        let window_grid = self.window_schedule.unwrap_or_default();
         let mut tenant_levels: BTreeMap<TenantId, [i128; 2]> =
-            self.tenants.iter().map(|(tenant, account)| (*tenant, account.current_levels)).collect();
+            self.tenants.iter().map(|(tenant, account)| (*tenant, account.current_gauge_values)).collect();
         for (tenant, sums) in self.open_windows.values().flatten() {
             let levels = tenant_levels.entry(*tenant).or_default();
             levels
                 .iter_mut()
-                .zip(sums.level_changes)
+                .zip(sums.gauge_changes)
                 .for_each(|(level, changes)| *level -= changes.net_change);
         }
         while span_start < end {
@@ -346,14 +368,20 @@ impl Accounts {
                 for (meter, quantity) in
                     sums.usage_between(levels, span_start, span_end).filter(|(_, quantity)| *quantity > 0)
                 {
-                    emit(UsageSpan { tenant, meter, start_time: span_start, end_time: span_end, quantity });
+                    emit(IntervalUsage {
+                        tenant,
+                        meter,
+                        start_time: span_start,
+                        end_time: span_end,
+                        quantity,
+                    });
                 }
             }
             span_start = span_end;
         }
     }
 
-    pub fn archive_before(&mut self, end: Month, archive: &Archive) -> io::Result<()> {
+    pub fn archive_before(&mut self, end: Month, archive: &LedgerArchive) -> io::Result<()> {
         // Sorted, so that equal ledgers have equal archives.
         let accounts = BTreeMap::from_iter(&mut self.tenants);
         accounts.into_values().try_for_each(|account| account.archive_before(end, archive))
@@ -373,11 +401,11 @@ impl Accounts {
         let account = self.tenants.get(&tenant)?.with_month_loaded(month);
         let later_days =
             &account.daily_sums[account.daily_sums.partition_point(|(day, _)| day.month() < month)..];
-        let mut levels = account.current_levels;
+        let mut levels = account.current_gauge_values;
         for (_, day_sums) in later_days {
             levels
                 .iter_mut()
-                .zip(day_sums.level_changes)
+                .zip(day_sums.gauge_changes)
                 .for_each(|(level, changes)| *level -= changes.net_change);
         }
         let (mut daily_quantities, mut later_days, empty_sums) =
@@ -396,7 +424,7 @@ impl Accounts {
         let stored_bytes = self
             .tenants
             .get(&tenant)
-            .map_or(0, |account| account.current_levels[LevelMeter::Storage as usize]);
+            .map_or(0, |account| account.current_gauge_values[GaugeMeter::Storage as usize]);
         u64::try_from(stored_bytes).unwrap_or(u64::MAX)
     }
 
@@ -405,16 +433,16 @@ impl Accounts {
         let days = account.iter().flat_map(|account| account.daily_sums.iter().rev());
         let days =
             days.skip_while(|(day, _)| day.month() > month).take_while(|(day, _)| day.month() == month);
-        days.map(|(_, sums)| sums.flow_totals[FlowMeter::Transfer as usize]).sum()
+        days.map(|(_, sums)| sums.counter_totals[CounterMeter::Transfer as usize]).sum()
     }
 }
 
-persist_struct!(ArchivedMonth { month, net_level_changes, daily_sums });
-persist_struct!(TenantAccount { current_levels, daily_sums, archived_months });
-persist_struct!(Accounts {
-    window_grid,
+persist_struct!(ArchivedMonth { month, net_gauge_changes, daily_sums });
+persist_struct!(TenantAccount { current_gauge_values, daily_sums, archived_months });
+persist_struct!(RegionUsageAccounts {
+    window_schedule,
     sealed_through,
-    usage_level_changed_at,
+    gauge_meters_changed_at,
     tenants,
     open_windows,
     adjustments,

@@ -20,7 +20,7 @@ struct ArchiveState {
 
 /// The file to which a ledger moves old months and invoices. Clones share the file.
 #[derive(Clone)]
-pub struct Archive(Arc<ArchiveState>);
+pub struct LedgerArchive(Arc<ArchiveState>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RecordLocation {
@@ -29,7 +29,7 @@ pub(crate) struct RecordLocation {
     pub checksum: u64,
 }
 
-impl Archive {
+impl LedgerArchive {
     /// Uses `file`, which may already contain records.
     pub fn new(file: impl io::Read + io::Write + io::Seek + Send + 'static) -> Self {
         Self(Arc::new(ArchiveState { file: Mutex::new(Box::new(file)), is_damaged: AtomicBool::new(false) }))
@@ -60,13 +60,13 @@ impl Archive {
     }
 }
 
-impl fmt::Debug for Archive {
+impl fmt::Debug for LedgerArchive {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Archive")
     }
 }
 
-impl PartialEq for Archive {
+impl PartialEq for LedgerArchive {
     fn eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }

@@ -3,18 +3,18 @@
 use std::io;
 use std::marker::PhantomData;
 
-use crate::archive::{Archive, RecordLocation};
-use crate::codec::{Decoder, Persist, persist_struct};
+use crate::archive::{LedgerArchive, RecordLocation};
+use crate::codec::{LedgerDecoder, Persist, persist_struct};
 
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Archived<T> {
-    archive: Archive,
+    archive: LedgerArchive,
     location: RecordLocation,
     value_type: PhantomData<T>,
 }
 
 impl<T: Persist + Default> Archived<T> {
-    pub fn store(archive: &Archive, value: &T) -> io::Result<Self> {
+    pub fn store(archive: &LedgerArchive, value: &T) -> io::Result<Self> {
         let mut record = Vec::new();
         value.persist(&mut record);
         Ok(Self { archive: archive.clone(), location: archive.append(&record)?, value_type: PhantomData })
@@ -24,7 +24,7 @@ impl<T: Persist + Default> Archived<T> {
     /// error path of their own. See [`Ledger::is_damaged`](crate::Ledger::is_damaged).
     pub fn load(&self) -> T {
         let record = self.archive.read(self.location);
-        record.and_then(|record| Decoder::restore_all(&record, &self.archive)).unwrap_or_else(|| {
+        record.and_then(|record| LedgerDecoder::restore_all(&record, &self.archive)).unwrap_or_else(|| {
             self.archive.mark_damaged();
             T::default()
         })
@@ -38,7 +38,7 @@ impl<T> Persist for Archived<T> {
         self.location.persist(out);
     }
 
-    fn restore(input: &mut Decoder<'_>) -> Option<Self> {
+    fn restore(input: &mut LedgerDecoder<'_>) -> Option<Self> {
         let location = RecordLocation::restore(input)?;
         Some(Self { archive: input.archive.clone(), location, value_type: PhantomData })
     }

@@ -47,39 +47,39 @@ impl RangeSet {
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
-struct BootReports {
+struct NodeBootReports {
     report_numbers: RangeSet,
     /// The time up to which this node boot has reported usage, according to its highest-numbered report.
     reported_through: Timestamp,
     has_final_report: bool,
     /// When a gap in the report numbers was first seen, and whether a region restore explains it. `None` if no report
     /// is missing.
-    report_gap: Option<(Timestamp, bool)>,
+    missing_since_and_after_restore: Option<(Timestamp, bool)>,
     /// Whether this node boot still has missing reports that were already missing when a usage window was sealed.
     missed_window_seal: bool,
 }
 
 /// How a report relates to the node's earlier reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ReportArrival {
+pub(crate) enum ReportContinuity {
     /// No usage was lost: the node's current boot has reported before, or its previous boot sent a final report.
     NoLoss,
     /// This is the first report from the node.
     NewNode,
     /// The node has restarted, and its previous run ended without a final usage report.
-    AfterKill,
+    AfterUncleanStop,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct BootTracker {
-    reports_by_boot: BTreeMap<(NodeId, Boot), BootReports>,
+pub(crate) struct NodeReportTracker {
+    reports_by_boot: BTreeMap<(NodeId, Boot), NodeBootReports>,
     /// The boot, report number and clock reading of each node's newest report, even if that clock was not trusted.
-    newest_node_clocks: BTreeMap<NodeId, (u64, u64, Timestamp)>,
+    newest_clock_reading_by_node: BTreeMap<NodeId, (u64, u64, Timestamp)>,
 }
 
-impl BootTracker {
+impl NodeReportTracker {
     pub fn record_node_clock(&mut self, report: &v1::NodeCounts) {
-        let newest_report = self.newest_node_clocks.entry(NodeId(report.node)).or_default();
+        let newest_report = self.newest_clock_reading_by_node.entry(NodeId(report.node)).or_default();
         *newest_report = (*newest_report).max((report.boot, report.number, Timestamp(report.at_ms)));
     }
 
@@ -90,16 +90,16 @@ impl BootTracker {
         through: Timestamp,
         now: Timestamp,
         after_restore: bool,
-    ) -> Option<ReportArrival> {
+    ) -> Option<ReportContinuity> {
         let (node, boot) = (NodeId(report.node), Boot(report.boot));
         let arrival = match self.reports_by_boot.range((node, Boot(0))..=(node, boot)).next_back() {
-            None => ReportArrival::NewNode,
+            None => ReportContinuity::NewNode,
             Some(((_, previous_boot), reports))
                 if *previous_boot == boot || (reports.has_final_report && previous_boot.0 + 1 == boot.0) =>
             {
-                ReportArrival::NoLoss
+                ReportContinuity::NoLoss
             }
-            Some(_) => ReportArrival::AfterKill,
+            Some(_) => ReportContinuity::AfterUncleanStop,
         };
         let reports = self.reports_by_boot.entry((node, boot)).or_default();
         if reports.report_numbers.contains(report.number) {
@@ -112,21 +112,21 @@ impl BootTracker {
         reports.has_final_report |= report.last;
         // Clear `missed_window_seal` once no report is missing. Otherwise a late report that has since arrived could
         // be taken as the explanation for a new discrepancy.
-        reports.missed_window_seal &= reports.report_gap.is_some();
-        reports.report_gap = reports
+        reports.missed_window_seal &= reports.missing_since_and_after_restore.is_some();
+        reports.missing_since_and_after_restore = reports
             .report_numbers
             .first_missing_number()
-            .map(|_| reports.report_gap.unwrap_or((now, after_restore)));
+            .map(|_| reports.missing_since_and_after_restore.unwrap_or((now, after_restore)));
         Some(arrival)
     }
 
     /// Flags each node boot (one run of a node) whose usage reports are incomplete: a report is missing, or the boot
     /// has neither sent its final report nor reported up to `through`. Returns whether `missed_window_seal` was newly
     /// set on any boot.
-    pub fn mark_missed_seal(&mut self, through: Timestamp) -> bool {
+    pub fn mark_boots_that_missed_seal(&mut self, through: Timestamp) -> bool {
         let mut any_boot_newly_marked = false;
         for reports in self.reports_by_boot.values_mut() {
-            if reports.report_gap.is_some()
+            if reports.missing_since_and_after_restore.is_some()
                 || (!reports.has_final_report && reports.reported_through < through)
             {
                 any_boot_newly_marked |= !std::mem::replace(&mut reports.missed_window_seal, true);
@@ -135,7 +135,7 @@ impl BootTracker {
         any_boot_newly_marked
     }
 
-    fn newest_boot(&self, node: NodeId) -> Option<&BootReports> {
+    fn newest_boot(&self, node: NodeId) -> Option<&NodeBootReports> {
         self.reports_by_boot
             .range((node, Boot(0))..=(node, Boot(u64::MAX)))
             .next_back()
@@ -152,12 +152,12 @@ impl BootTracker {
     }
 
     /// Returns the time on the node's clock, as given in its newest usage report.
-    pub fn clock(&self, node: NodeId) -> Option<Timestamp> {
-        self.newest_node_clocks.get(&node).map(|(_, _, clock)| *clock)
+    pub fn newest_node_clock(&self, node: NodeId) -> Option<Timestamp> {
+        self.newest_clock_reading_by_node.get(&node).map(|(_, _, clock)| *clock)
     }
 
     /// Emits a reconciliation difference for each node boot whose usage reports are still missing.
-    pub fn report_differences(
+    pub fn emit_missing_report_discrepancies(
         &self,
         now: Timestamp,
         watermark: Timestamp,
@@ -169,7 +169,7 @@ impl BootTracker {
             let is_final_report_lost =
                 !reports.has_final_report && (is_superseded || reports.reported_through < watermark);
             if let (Some((missing_since, after_restore)), Some(first_missing)) =
-                (reports.report_gap, reports.report_numbers.first_missing_number())
+                (reports.missing_since_and_after_restore, reports.report_numbers.first_missing_number())
                 && now >= add_ms(missing_since, MISSING_REPORT_GRACE_MS)
             {
                 let cause = if after_restore { "were lost in a restore" } else { "are missing" };
@@ -178,8 +178,11 @@ impl BootTracker {
                      (boot {boot}: {} in total, starting at report {first_missing})",
                     reports.report_numbers.missing_count()
                 );
-                let discrepancy =
-                    UsageDiscrepancy::is_unexplained(ReconciliationCheck::Reports, missing_since, message);
+                let discrepancy = UsageDiscrepancy::unexplained(
+                    ReconciliationCheck::MissingReports,
+                    missing_since,
+                    message,
+                );
                 emit(UsageDiscrepancy {
                     node: Some(node),
                     is_unexplained: !after_restore && !is_final_report_lost,
@@ -200,7 +203,7 @@ impl BootTracker {
                 emit(UsageDiscrepancy {
                     node: Some(node),
                     ..UsageDiscrepancy::explained(
-                        ReconciliationCheck::Reports,
+                        ReconciliationCheck::MissingReports,
                         reports.reported_through,
                         message,
                     )
@@ -211,11 +214,11 @@ impl BootTracker {
 }
 
 persist_newtype!(RangeSet);
-persist_struct!(BootReports {
+persist_struct!(NodeBootReports {
     report_numbers,
     reported_through,
     has_final_report,
-    report_gap,
+    missing_since_and_after_restore,
     missed_window_seal
 });
-persist_struct!(BootTracker { reports_by_boot, newest_node_clocks });
+persist_struct!(NodeReportTracker { reports_by_boot, newest_clock_reading_by_node });

@@ -1,7 +1,7 @@
 //! Encodes the ledger's state for its snapshot and archive, and estimates the memory that the state uses.
 //!
 //! Integers are LEB128, with zigzag for signed ones. A collection is its length followed by its items, and a struct is
-//! its fields in order. Any change to the encoding needs a new [`SNAPSHOT_FORMAT`](crate::SNAPSHOT_FORMAT).
+//! its fields in order. Any change to the encoding needs a new [`SNAPSHOT_FORMAT_VERSION`](crate::SNAPSHOT_FORMAT_VERSION).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::Hash;
@@ -14,22 +14,22 @@ use meridian_types::{
 };
 use meridian_wire::{Message as _, v1};
 
-use crate::archive::Archive;
+use crate::archive::LedgerArchive;
 use crate::id_map::IdMap;
-use crate::time::{DAY_MS, WindowGrid};
+use crate::time::{DAY_MS, UsageWindowSchedule};
 
 /// The allocator's bookkeeping and rounding for each allocation.
 const ALLOCATION_OVERHEAD_BYTES: usize = 16;
 /// A node of the standard library's B-tree has room for 11 entries, and is about half full at worst.
 const B_TREE_NODE_CAPACITY: usize = 11;
-const B_TREE_NODE_ENTRIES: usize = 6;
+const ESTIMATED_ENTRIES_PER_B_TREE_NODE: usize = 6;
 
 /// A part of the ledger's state.
 pub(crate) trait Persist: Sized {
     fn persist(&self, out: &mut Vec<u8>);
 
     /// Returns `None` if the input is invalid.
-    fn restore(input: &mut Decoder<'_>) -> Option<Self>;
+    fn restore(input: &mut LedgerDecoder<'_>) -> Option<Self>;
 
     /// Estimates the heap memory that the value owns.
     fn heap_bytes(&self) -> usize {
@@ -37,30 +37,30 @@ pub(crate) trait Persist: Sized {
     }
 }
 
-pub(crate) struct Decoder<'a> {
-    bytes: &'a [u8],
+pub(crate) struct LedgerDecoder<'a> {
+    remaining_bytes: &'a [u8],
     /// The archive to which decoded references point.
-    pub archive: &'a Archive,
+    pub archive: &'a LedgerArchive,
     /// Principal names, which rows share.
-    names: BTreeSet<Arc<str>>,
+    interned_principal_names: BTreeSet<Arc<str>>,
 }
 
-impl<'a> Decoder<'a> {
-    /// Decodes a value that fills `bytes`.
-    pub fn restore_all<T: Persist>(bytes: &'a [u8], archive: &'a Archive) -> Option<T> {
-        let mut input = Self { bytes, archive, names: BTreeSet::new() };
-        T::restore(&mut input).filter(|_| input.bytes.is_empty())
+impl<'a> LedgerDecoder<'a> {
+    /// Decodes a value that fills `remaining_bytes`.
+    pub fn restore_all<T: Persist>(remaining_bytes: &'a [u8], archive: &'a LedgerArchive) -> Option<T> {
+        let mut input = Self { remaining_bytes, archive, interned_principal_names: BTreeSet::new() };
+        T::restore(&mut input).filter(|_| input.remaining_bytes.is_empty())
     }
 
     /// Reads the length of a collection, whose items take at least one byte each.
-    fn length(&mut self) -> Option<usize> {
-        usize::restore(self).filter(|length| *length <= self.bytes.len())
+    fn read_length(&mut self) -> Option<usize> {
+        usize::restore(self).filter(|length| *length <= self.remaining_bytes.len())
     }
 
-    fn slice(&mut self) -> Option<&'a [u8]> {
-        let length = self.length()?;
-        let (slice, rest) = self.bytes.split_at(length);
-        self.bytes = rest;
+    fn read_slice(&mut self) -> Option<&'a [u8]> {
+        let length = self.read_length()?;
+        let (slice, rest) = self.remaining_bytes.split_at(length);
+        self.remaining_bytes = rest;
         Some(slice)
     }
 }
@@ -86,12 +86,13 @@ fn persist_entries<'a, K: Persist + 'a, V: Persist + 'a>(
     }
 }
 
-fn allocation_bytes(size: usize) -> usize {
+fn estimated_allocation_bytes(size: usize) -> usize {
     if size == 0 { 0 } else { size + ALLOCATION_OVERHEAD_BYTES }
 }
 
-fn b_tree_bytes<Entry>(length: usize) -> usize {
-    length.div_ceil(B_TREE_NODE_ENTRIES) * allocation_bytes(B_TREE_NODE_CAPACITY * size_of::<Entry>())
+fn estimated_b_tree_bytes<Entry>(length: usize) -> usize {
+    length.div_ceil(ESTIMATED_ENTRIES_PER_B_TREE_NODE)
+        * estimated_allocation_bytes(B_TREE_NODE_CAPACITY * size_of::<Entry>())
 }
 
 /// Implements [`Persist`] for a struct. Omitting a field is a compile error.
@@ -102,7 +103,7 @@ macro_rules! persist_struct {
                 $($crate::codec::Persist::persist(&self.$field, out);)+
             }
 
-            fn restore(input: &mut $crate::codec::Decoder<'_>) -> Option<Self> {
+            fn restore(input: &mut $crate::codec::LedgerDecoder<'_>) -> Option<Self> {
                 Some(Self { $($field: $crate::codec::Persist::restore(input)?),+ })
             }
 
@@ -122,7 +123,7 @@ macro_rules! persist_enum {
                 out.push(match self { $(Self::$variant => $tag),+ });
             }
 
-            fn restore(input: &mut $crate::codec::Decoder<'_>) -> Option<Self> {
+            fn restore(input: &mut $crate::codec::LedgerDecoder<'_>) -> Option<Self> {
                 match <u8 as $crate::codec::Persist>::restore(input)? {
                     $($tag => Some(Self::$variant),)+
                     _ => None,
@@ -143,11 +144,11 @@ impl Persist for u128 {
         out.push(rest as u8);
     }
 
-    fn restore(input: &mut Decoder<'_>) -> Option<Self> {
+    fn restore(input: &mut LedgerDecoder<'_>) -> Option<Self> {
         let (mut value, mut shift) = (0, 0);
         loop {
-            let (byte, rest) = input.bytes.split_first()?;
-            input.bytes = rest;
+            let (byte, rest) = input.remaining_bytes.split_first()?;
+            input.remaining_bytes = rest;
             value |= Self::from(*byte & 0x7f).checked_shl(shift)?;
             if *byte < 0x80 {
                 return Some(value);
@@ -166,7 +167,7 @@ macro_rules! persist_as {
                 to_stored(*self).persist(out);
             }
 
-            fn restore(input: &mut Decoder<'_>) -> Option<Self> {
+            fn restore(input: &mut LedgerDecoder<'_>) -> Option<Self> {
                 <$stored>::restore(input).and_then($from_stored)
             }
         }
@@ -185,7 +186,7 @@ persist_as!(i128, u128, |number| ((number << 1) ^ (number >> 127)) as u128, |num
 persist_as!(Day, u64, |day| day.start().0 / DAY_MS, |days| Some(Day::of(Timestamp(
     days.checked_mul(DAY_MS)?
 ))));
-persist_as!(WindowGrid, u64, WindowGrid::length_ms, WindowGrid::new);
+persist_as!(UsageWindowSchedule, u64, UsageWindowSchedule::length_ms, UsageWindowSchedule::new);
 persist_as!(Month, Day, Month::first_day, |day| Some(day.month()));
 
 /// Implements [`Persist`] for structs with one unnamed field.
@@ -196,7 +197,7 @@ macro_rules! persist_newtype {
                 $crate::codec::Persist::persist(&self.0, out);
             }
 
-            fn restore(input: &mut $crate::codec::Decoder<'_>) -> Option<Self> {
+            fn restore(input: &mut $crate::codec::LedgerDecoder<'_>) -> Option<Self> {
                 $crate::codec::Persist::restore(input).map(Self)
             }
 
@@ -222,8 +223,8 @@ macro_rules! persist_messages {
                 persist_slice(&self.encode_to_vec(), out);
             }
 
-            fn restore(input: &mut Decoder<'_>) -> Option<Self> {
-                Self::decode(input.slice()?).ok()
+            fn restore(input: &mut LedgerDecoder<'_>) -> Option<Self> {
+                Self::decode(input.read_slice()?).ok()
             }
 
             fn heap_bytes(&self) -> usize {
@@ -250,12 +251,12 @@ impl Persist for String {
         persist_slice(self.as_bytes(), out);
     }
 
-    fn restore(input: &mut Decoder<'_>) -> Option<Self> {
-        Self::from_utf8(input.slice()?.to_vec()).ok()
+    fn restore(input: &mut LedgerDecoder<'_>) -> Option<Self> {
+        Self::from_utf8(input.read_slice()?.to_vec()).ok()
     }
 
     fn heap_bytes(&self) -> usize {
-        allocation_bytes(self.capacity())
+        estimated_allocation_bytes(self.capacity())
     }
 }
 
@@ -264,16 +265,16 @@ impl Persist for Arc<str> {
         persist_slice(self.as_bytes(), out);
     }
 
-    fn restore(input: &mut Decoder<'_>) -> Option<Self> {
-        let name = std::str::from_utf8(input.slice()?).ok()?;
-        if !input.names.contains(name) {
-            input.names.insert(name.into());
+    fn restore(input: &mut LedgerDecoder<'_>) -> Option<Self> {
+        let name = std::str::from_utf8(input.read_slice()?).ok()?;
+        if !input.interned_principal_names.contains(name) {
+            input.interned_principal_names.insert(name.into());
         }
-        input.names.get(name).cloned()
+        input.interned_principal_names.get(name).cloned()
     }
 
     fn heap_bytes(&self) -> usize {
-        allocation_bytes(size_of::<[usize; 2]>() + self.len()).div_ceil(Arc::strong_count(self))
+        estimated_allocation_bytes(size_of::<[usize; 2]>() + self.len()).div_ceil(Arc::strong_count(self))
     }
 }
 
@@ -282,12 +283,12 @@ impl<T: Persist> Persist for Arc<T> {
         T::persist(self, out);
     }
 
-    fn restore(input: &mut Decoder<'_>) -> Option<Self> {
+    fn restore(input: &mut LedgerDecoder<'_>) -> Option<Self> {
         T::restore(input).map(Self::new)
     }
 
     fn heap_bytes(&self) -> usize {
-        (allocation_bytes(size_of::<([usize; 2], T)>()) + T::heap_bytes(self))
+        (estimated_allocation_bytes(size_of::<([usize; 2], T)>()) + T::heap_bytes(self))
             .div_ceil(Arc::strong_count(self))
     }
 }
@@ -297,7 +298,7 @@ impl<T: Persist> Persist for Option<T> {
         persist_items(self.iter(), out);
     }
 
-    fn restore(input: &mut Decoder<'_>) -> Option<Self> {
+    fn restore(input: &mut LedgerDecoder<'_>) -> Option<Self> {
         if bool::restore(input)? { T::restore(input).map(Some) } else { Some(None) }
     }
 
@@ -313,7 +314,7 @@ macro_rules! persist_tuple {
                 $(self.$index.persist(out);)+
             }
 
-            fn restore(input: &mut Decoder<'_>) -> Option<Self> {
+            fn restore(input: &mut LedgerDecoder<'_>) -> Option<Self> {
                 Some(($($type::restore(input)?),+))
             }
 
@@ -332,7 +333,7 @@ impl<T: Persist + Copy + Default, const N: usize> Persist for [T; N] {
         self.iter().for_each(|item| item.persist(out));
     }
 
-    fn restore(input: &mut Decoder<'_>) -> Option<Self> {
+    fn restore(input: &mut LedgerDecoder<'_>) -> Option<Self> {
         let mut items = [T::default(); N];
         for item in &mut items {
             *item = T::restore(input)?;
@@ -346,8 +347,8 @@ impl<T: Persist> Persist for Vec<T> {
         persist_items(self.iter(), out);
     }
 
-    fn restore(input: &mut Decoder<'_>) -> Option<Self> {
-        let length = input.length()?;
+    fn restore(input: &mut LedgerDecoder<'_>) -> Option<Self> {
+        let length = input.read_length()?;
         let mut items = Self::with_capacity(length);
         for _ in 0..length {
             items.push(T::restore(input)?);
@@ -356,7 +357,8 @@ impl<T: Persist> Persist for Vec<T> {
     }
 
     fn heap_bytes(&self) -> usize {
-        allocation_bytes(self.capacity() * size_of::<T>()) + self.iter().map(T::heap_bytes).sum::<usize>()
+        estimated_allocation_bytes(self.capacity() * size_of::<T>())
+            + self.iter().map(T::heap_bytes).sum::<usize>()
     }
 }
 
@@ -365,12 +367,13 @@ impl<T: Persist> Persist for VecDeque<T> {
         persist_items(self.iter(), out);
     }
 
-    fn restore(input: &mut Decoder<'_>) -> Option<Self> {
+    fn restore(input: &mut LedgerDecoder<'_>) -> Option<Self> {
         Vec::<T>::restore(input).map(Self::from)
     }
 
     fn heap_bytes(&self) -> usize {
-        allocation_bytes(self.capacity() * size_of::<T>()) + self.iter().map(T::heap_bytes).sum::<usize>()
+        estimated_allocation_bytes(self.capacity() * size_of::<T>())
+            + self.iter().map(T::heap_bytes).sum::<usize>()
     }
 }
 
@@ -379,12 +382,12 @@ impl<T: Persist + Ord> Persist for BTreeSet<T> {
         persist_items(self.iter(), out);
     }
 
-    fn restore(input: &mut Decoder<'_>) -> Option<Self> {
+    fn restore(input: &mut LedgerDecoder<'_>) -> Option<Self> {
         Vec::<T>::restore(input).map(Self::from_iter)
     }
 
     fn heap_bytes(&self) -> usize {
-        b_tree_bytes::<T>(self.len()) + self.iter().map(T::heap_bytes).sum::<usize>()
+        estimated_b_tree_bytes::<T>(self.len()) + self.iter().map(T::heap_bytes).sum::<usize>()
     }
 }
 
@@ -393,12 +396,12 @@ impl<K: Persist + Ord, V: Persist> Persist for BTreeMap<K, V> {
         persist_entries(self.iter(), out);
     }
 
-    fn restore(input: &mut Decoder<'_>) -> Option<Self> {
+    fn restore(input: &mut LedgerDecoder<'_>) -> Option<Self> {
         Vec::<(K, V)>::restore(input).map(Self::from_iter)
     }
 
     fn heap_bytes(&self) -> usize {
-        b_tree_bytes::<(K, V)>(self.len())
+        estimated_b_tree_bytes::<(K, V)>(self.len())
             + self.iter().map(|(key, value)| key.heap_bytes() + value.heap_bytes()).sum::<usize>()
     }
 }
@@ -411,13 +414,13 @@ impl<K: Persist + Ord + Hash, V: Persist> Persist for IdMap<K, V> {
         persist_entries(entries.into_iter(), out);
     }
 
-    fn restore(input: &mut Decoder<'_>) -> Option<Self> {
+    fn restore(input: &mut LedgerDecoder<'_>) -> Option<Self> {
         Vec::<(K, V)>::restore(input).map(Self::from_iter)
     }
 
     /// A hash table has a control byte per slot, and leaves an eighth of its slots empty.
     fn heap_bytes(&self) -> usize {
-        allocation_bytes(self.capacity() * 8 / 7 * (size_of::<(K, V)>() + 1))
+        estimated_allocation_bytes(self.capacity() * 8 / 7 * (size_of::<(K, V)>() + 1))
             + self.values().map(V::heap_bytes).sum::<usize>()
     }
 }
@@ -436,11 +439,11 @@ mod tests {
             [0x80, u128::MAX],
             (Month::FIRST, Some(Month::LAST.last_day()), "für".to_owned()),
         );
-        let (mut bytes, archive) = (Vec::new(), Archive::new(Cursor::new(Vec::<u8>::new())));
+        let (mut bytes, archive) = (Vec::new(), LedgerArchive::new(Cursor::new(Vec::<u8>::new())));
         value.persist(&mut bytes);
-        assert_eq!(Decoder::restore_all::<Value>(&bytes, &archive), Some(value));
+        assert_eq!(LedgerDecoder::restore_all::<Value>(&bytes, &archive), Some(value));
         for length in 0..bytes.len() {
-            assert_eq!(Decoder::restore_all::<Value>(&bytes[..length], &archive), None, "{length}");
+            assert_eq!(LedgerDecoder::restore_all::<Value>(&bytes[..length], &archive), None, "{length}");
         }
     }
 }

@@ -8,25 +8,25 @@ use meridian_types::{NodeId, StreamId, TenantId, Timestamp};
 use crate::codec::{persist_enum, persist_newtype, persist_struct};
 
 /// Maximum number of usage discrepancies that a region keeps. The oldest is dropped first.
-const MAX_RETAINED_DIFFERENCES: usize = 10_000;
+const MAX_RETAINED_DISCREPANCIES: usize = 10_000;
 
 /// The reconciliation check that found a difference.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReconciliationCheck {
     /// Compares the ingress bytes that gateways counted with the bytes stored in the log.
-    Gateways,
+    GatewayIngress,
     /// Compares the usage recorded for a lane in its origin region with the usage recorded for its mirrors.
-    Regions,
+    MirroredUsage,
     /// Checks that no node's usage reports are missing.
-    Reports,
+    MissingReports,
 }
 
 impl ReconciliationCheck {
     pub const fn as_str(self) -> &'static str {
         match self {
-            Self::Gateways => "gateways",
-            Self::Regions => "regions",
-            Self::Reports => "reports",
+            Self::GatewayIngress => "gateways",
+            Self::MirroredUsage => "regions",
+            Self::MissingReports => "reports",
         }
     }
 }
@@ -43,12 +43,12 @@ pub(crate) struct UsageDiscrepancy {
 }
 
 impl UsageDiscrepancy {
-    pub fn is_unexplained(check: ReconciliationCheck, occurred_at: Timestamp, message: String) -> Self {
+    pub fn unexplained(check: ReconciliationCheck, occurred_at: Timestamp, message: String) -> Self {
         Self { check, occurred_at, stream: None, node: None, message, is_unexplained: true }
     }
 
     pub fn explained(check: ReconciliationCheck, at: Timestamp, message: String) -> Self {
-        Self { is_unexplained: false, ..Self::is_unexplained(check, at, message) }
+        Self { is_unexplained: false, ..Self::unexplained(check, at, message) }
     }
 }
 
@@ -58,7 +58,7 @@ pub(crate) struct RecentDiscrepancies(VecDeque<UsageDiscrepancy>);
 
 impl RecentDiscrepancies {
     pub fn push(&mut self, difference: UsageDiscrepancy) {
-        if self.0.len() == MAX_RETAINED_DIFFERENCES {
+        if self.0.len() == MAX_RETAINED_DISCREPANCIES {
             self.0.pop_front();
         }
         self.0.push_back(difference);
@@ -69,6 +69,6 @@ impl RecentDiscrepancies {
     }
 }
 
-persist_enum!(ReconciliationCheck { Gateways = 0, Regions = 1, Reports = 2 });
+persist_enum!(ReconciliationCheck { GatewayIngress = 0, MirroredUsage = 1, MissingReports = 2 });
 persist_struct!(UsageDiscrepancy { check, occurred_at, stream, node, message, is_unexplained });
 persist_newtype!(RecentDiscrepancies);

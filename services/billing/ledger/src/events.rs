@@ -13,23 +13,23 @@ use crate::facts::BillingHistory;
 /// An effect of a usage frame on the ledger. No event is emitted for a zero amount.
 ///
 /// The events report the same usage in two ways. The [`UsageAdded`] events, including those from
-/// [`Ledger::report_accruing_usage`](crate::Ledger::report_accruing_usage), sum to the daily usage. Once the windows
+/// [`Ledger::emit_unsealed_accrued_usage`](crate::Ledger::emit_unsealed_accrued_usage), sum to the daily usage. Once the windows
 /// are sealed, the [`SealedUsage`] and [`Adjustment`] events together sum to the same daily usage.
 #[derive(Clone, Debug, PartialEq)]
 pub enum LedgerEvent {
     /// Usage was added to a day's total. These events show which usage frames make up the total.
-    Added(UsageAdded),
+    UsageAdded(UsageAdded),
     /// A usage window was sealed, so its total is final and can be exported.
-    Sealed(SealedUsage),
+    WindowSealed(SealedUsage),
     /// Usage was recorded as an adjustment instead of in its own usage window. Exported alongside sealed usage.
-    Adjusted(Adjustment),
+    AdjustmentRecorded(Adjustment),
     /// An invoice or credit note was sealed. Its number identifies it.
-    Invoice(Arc<v1::Invoice>),
+    InvoiceSealed(Arc<v1::Invoice>),
 }
 
 /// The position of a frame in `system/usage`. All of the frame's usage belongs to the origin's region.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct FramePosition {
+pub struct UsageFramePosition {
     pub origin: Origin,
     pub offset: Offset,
 }
@@ -37,7 +37,7 @@ pub struct FramePosition {
 /// The usage that one usage frame adds to a tenant's total for one day and meter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UsageAdded {
-    pub frame: FramePosition,
+    pub frame: UsageFramePosition,
     pub tenant: TenantId,
     /// `None` if the usage covers all of the tenant's streams or belongs to no stream.
     pub stream: Option<StreamId>,
@@ -56,27 +56,27 @@ pub struct UsageAdded {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UsageSource {
     /// A gateway's usage report.
-    Report {
+    GatewayReport {
         node: NodeId,
         /// The boot of the node that sent the report.
         boot: Boot,
         /// The report's sequence number within that boot.
-        number: u64,
+        report_number: u64,
     },
     /// Events were appended to a lane.
-    Lane {
+    LaneAppend {
         origin: Origin,
         partition: Partition,
         /// The offset of the first event that this usage covers.
-        from: Offset,
+        first_offset: Offset,
         /// The end offset, exclusive.
-        end: Offset,
+        end_offset: Offset,
     },
     /// Usage of the storage or streams meter that accrued over `seconds`, in the windows that this usage frame seals.
-    Stored { seconds: u64 },
+    SealedAccrual { seconds: u64 },
     /// Usage of the storage or streams meter that has accrued for `seconds` in usage windows that are not yet sealed.
     /// This usage is attributed to the region's last usage frame.
-    Accruing { seconds: u64 },
+    UnsealedAccrual { seconds: u64 },
     /// A late change to the storage or stream usage of usage windows that were already sealed.
     Correction,
 }
@@ -85,17 +85,19 @@ impl UsageSource {
     /// Returns a readable description, such as "partition 3 of us, offsets 120 to 179".
     pub fn describe(self, facts: &BillingHistory) -> String {
         match self {
-            Self::Report { node, boot, number } => format!("report {number} of node {node}, boot {boot}"),
-            Self::Lane { origin, partition, from, end } => {
-                let region = facts.region_label(origin.region);
-                let last_offset = end.0.saturating_sub(1);
+            Self::GatewayReport { node, boot, report_number } => {
+                format!("report {report_number} of node {node}, boot {boot}")
+            }
+            Self::LaneAppend { origin, partition, first_offset, end_offset } => {
+                let region = facts.region_display_name(origin.region);
+                let last_offset = end_offset.0.saturating_sub(1);
                 format!(
                     "partition {partition} of {region}, offsets {} to {last_offset}",
-                    from.0.min(last_offset)
+                    first_offset.0.min(last_offset)
                 )
             }
-            Self::Stored { seconds } => format!("stored for {seconds} s"),
-            Self::Accruing { seconds } => format!("stored for {seconds} s, not sealed yet"),
+            Self::SealedAccrual { seconds } => format!("stored for {seconds} s"),
+            Self::UnsealedAccrual { seconds } => format!("stored for {seconds} s, not sealed yet"),
             Self::Correction => "a change reported after its window was sealed".to_owned(),
         }
     }
@@ -126,13 +128,13 @@ impl SealedUsage {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Adjustment {
     /// The frame that reported the usage.
-    pub frame: FramePosition,
+    pub frame: UsageFramePosition,
     pub tenant: TenantId,
     pub meter: Meter,
     /// The start of the usage window being adjusted. If several windows of a day are affected, the earliest.
     pub window_start: Timestamp,
     /// The start of the usage window that was current when the adjustment was recorded.
-    pub booked_window_start: Timestamp,
+    pub recorded_in_window_start: Timestamp,
     /// The usage in the meter's unit. Negative if the adjustment reduces usage.
     pub quantity: i128,
     pub reason: AdjustmentReason,
@@ -141,7 +143,7 @@ pub struct Adjustment {
 impl Adjustment {
     /// Returns an id for this adjustment that is the same for every reader of the usage stream.
     pub fn id(&self) -> String {
-        let FramePosition { origin, offset } = self.frame;
+        let UsageFramePosition { origin, offset } = self.frame;
         format!("adjustment-{origin}-{offset}-{}-{}-{}", Day::of(self.window_start), self.tenant, self.meter)
     }
 }
@@ -158,7 +160,7 @@ pub enum AdjustmentReason {
     /// The usage had a timestamp more than a year old and is recorded at the current time.
     ClockBehind,
     /// The usage window was sealed too early, because most of the region's clocks were ahead.
-    SealedAhead,
+    SealedTooEarly,
 }
 
 impl AdjustmentReason {
@@ -169,7 +171,7 @@ impl AdjustmentReason {
             Self::AfterRestore => "after a restore",
             Self::ClockAhead => "clock ahead",
             Self::ClockBehind => "clock behind",
-            Self::SealedAhead => "sealed while clocks were ahead",
+            Self::SealedTooEarly => "sealed while clocks were ahead",
         }
     }
 }
@@ -191,6 +193,14 @@ impl LedgerWatcher<'_> {
     }
 }
 
-persist_struct!(FramePosition { origin, offset });
-persist_struct!(Adjustment { frame, tenant, meter, window_start, booked_window_start, quantity, reason });
-persist_enum!(AdjustmentReason { Late = 0, AfterRestore = 1, ClockAhead = 2, ClockBehind = 3, SealedAhead = 4 });
+persist_struct!(UsageFramePosition { origin, offset });
+persist_struct!(Adjustment {
+    frame,
+    tenant,
+    meter,
+    window_start,
+    recorded_in_window_start,
+    quantity,
+    reason
+});
+persist_enum!(AdjustmentReason { Late = 0, AfterRestore = 1, ClockAhead = 2, ClockBehind = 3, SealedTooEarly = 4 });

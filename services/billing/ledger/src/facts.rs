@@ -10,23 +10,23 @@ use meridian_types::{RegionId, StreamId, TenantId, Timestamp};
 use meridian_wire::v1;
 use meridian_wire::v1::billing_fact::Fact;
 
-use crate::archive::Archive;
-use crate::codec::{Decoder, Persist, persist_struct};
+use crate::archive::LedgerArchive;
+use crate::codec::{LedgerDecoder, Persist, persist_struct};
 use crate::invoices::StoredInvoice;
 use crate::organisations::{OrganisationHistory, Organisations};
 
 /// One version of a rate card.
 #[derive(Clone, Debug, PartialEq)]
-pub struct CardVersion {
+pub struct RateCardVersion {
     /// The card as stored in the catalog.
     pub catalog_row: v1::RateCard,
     /// The parsed card, or an error if this release cannot read it.
-    pub card: Result<Arc<RateCard>, RateCardError>,
+    pub parsed_card: Result<Arc<RateCard>, RateCardError>,
 }
 
-impl CardVersion {
+impl RateCardVersion {
     fn parse(catalog_row: v1::RateCard) -> Self {
-        Self { card: RateCard::parse(&catalog_row.text).map(Arc::new), catalog_row }
+        Self { parsed_card: RateCard::parse(&catalog_row.text).map(Arc::new), catalog_row }
     }
 }
 
@@ -35,23 +35,23 @@ struct RegionHistory {
     name: String,
     metered_since: Timestamp,
     /// The number of the fact that started the region's metering.
-    first_fact: u64,
+    metering_start_fact_number: u64,
     is_removed: bool,
 }
 
 /// The start or end of a stream's existence in one or all regions.
 #[derive(Clone, Debug, PartialEq)]
-struct LifecycleEvent {
-    fact: u64,
+struct StreamLifecycleEvent {
+    fact_number: u64,
     /// `None` for all regions. A creation then applies only to the regions that were already metered.
     region: Option<RegionId>,
-    life: v1::StreamLife,
+    creation_or_deletion: v1::StreamLife,
 }
 
 /// Names, organisations, rate cards and invoices, including deleted ones.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct BillingHistory {
-    last_applied_number: u64,
+    last_applied_fact_number: u64,
     /// Billing facts that arrived out of order, by number. They are applied once all earlier facts have arrived.
     pending_facts: BTreeMap<u64, v1::BillingFact>,
     metering_config: Option<v1::Metering>,
@@ -62,9 +62,9 @@ pub struct BillingHistory {
     /// The regions of each live stream that is not stored in all regions.
     stream_regions: BTreeMap<StreamId, BTreeSet<RegionId>>,
     /// Stream creations and deletions, in the order of their facts.
-    lifecycle_events: Vec<LifecycleEvent>,
+    lifecycle_events: Vec<StreamLifecycleEvent>,
     organisations: Organisations,
-    rate_cards: BTreeMap<String, Vec<CardVersion>>,
+    rate_cards: BTreeMap<String, Vec<RateCardVersion>>,
     invoices: Vec<StoredInvoice>,
     invoice_index_by_number: BTreeMap<String, usize>,
     invoice_indexes_by_organisation: BTreeMap<u64, Vec<usize>>,
@@ -72,8 +72,8 @@ pub struct BillingHistory {
 
 impl BillingHistory {
     /// Returns the number of the last applied billing fact. All earlier ones are applied too.
-    pub fn last_applied_number(&self) -> u64 {
-        self.last_applied_number
+    pub fn last_applied_fact_number(&self) -> u64 {
+        self.last_applied_fact_number
     }
 
     /// Returns when metering started and the length of its usage windows.
@@ -106,17 +106,17 @@ impl BillingHistory {
     }
 
     /// Returns a region's name, or `#ID` if it is not known yet.
-    pub fn region_label(&self, region: RegionId) -> String {
+    pub fn region_display_name(&self, region: RegionId) -> String {
         self.region_name(region).map_or_else(|| format!("#{region}"), str::to_owned)
     }
 
     /// Returns a tenant's name, or `#ID` if it is not known yet.
-    pub fn tenant_label(&self, tenant: TenantId) -> String {
+    pub fn tenant_display_name(&self, tenant: TenantId) -> String {
         self.tenant_name(tenant).map_or_else(|| format!("#{tenant}"), str::to_owned)
     }
 
     /// Returns a stream's name, or `#ID` if it is not known yet.
-    pub fn stream_label(&self, stream: StreamId) -> String {
+    pub fn stream_display_name(&self, stream: StreamId) -> String {
         self.stream_name(stream).map_or_else(|| format!("#{stream}"), str::to_owned)
     }
 
@@ -138,16 +138,16 @@ impl BillingHistory {
     /// Returns the id of the organisation that pays for the tenant's usage on `day`. That is the day's last owner,
     /// unless an earlier owner has already been invoiced for the day.
     pub fn billing_owner(&self, tenant: TenantId, day: Day) -> Option<u64> {
-        self.organisations.owner(tenant, day)
+        self.organisations.tenant_owner_on_day(tenant, day)
     }
 
     /// Returns the newest version of a rate card, even if the card was deleted.
-    pub fn latest_card(&self, name: &str) -> Option<&CardVersion> {
+    pub fn latest_rate_card(&self, name: &str) -> Option<&RateCardVersion> {
         self.rate_cards.get(name)?.last()
     }
 
     /// Returns a specific version of a rate card.
-    pub fn card_version(&self, name: &str, version: u64) -> Option<&CardVersion> {
+    pub fn rate_card_version(&self, name: &str, version: u64) -> Option<&RateCardVersion> {
         self.rate_cards.get(name)?.iter().rev().find(|card| card.catalog_row.version == version)
     }
 
@@ -172,13 +172,13 @@ impl BillingHistory {
         self.invoice_index_by_number.get(number).copied()
     }
 
-    pub(crate) fn archive_invoices(&mut self, archive: &Archive) -> io::Result<()> {
-        self.invoices.iter_mut().try_for_each(|invoice| invoice.move_to(archive))
+    pub(crate) fn archive_invoices(&mut self, archive: &LedgerArchive) -> io::Result<()> {
+        self.invoices.iter_mut().try_for_each(|invoice| invoice.move_to_archive(archive))
     }
 
     /// Whether the billing fact with this number has been received, even if it is not applied yet.
     pub(crate) fn has_received_fact(&self, number: u64) -> bool {
-        number <= self.last_applied_number || self.pending_facts.contains_key(&number)
+        number <= self.last_applied_fact_number || self.pending_facts.contains_key(&number)
     }
 
     pub(crate) fn region_metered_since(&self, region: RegionId) -> Option<Timestamp> {
@@ -188,21 +188,26 @@ impl BillingHistory {
     /// Returns the stream creations and deletions in `region` that come after billing fact `number`. Each is paired
     /// with the number of the fact that recorded it.
     pub(crate) fn lifecycle_events_after(&self, region: RegionId, number: u64) -> Vec<(u64, v1::StreamLife)> {
-        let first_fact = self.regions.get(&region).map_or(u64::MAX, |region| region.first_fact);
-        let applies = |event: &&LifecycleEvent| match event.region {
+        let first_fact =
+            self.regions.get(&region).map_or(u64::MAX, |region| region.metering_start_fact_number);
+        let applies = |event: &&StreamLifecycleEvent| match event.region {
             Some(event_region) => event_region == region,
-            None => event.life.deleted || event.fact > first_fact,
+            None => event.creation_or_deletion.deleted || event.fact_number > first_fact,
         };
-        let start = self.lifecycle_events.partition_point(|event| event.fact <= number);
-        self.lifecycle_events[start..].iter().filter(applies).map(|event| (event.fact, event.life)).collect()
+        let start = self.lifecycle_events.partition_point(|event| event.fact_number <= number);
+        self.lifecycle_events[start..]
+            .iter()
+            .filter(applies)
+            .map(|event| (event.fact_number, event.creation_or_deletion))
+            .collect()
     }
 
-    pub(crate) fn add(&mut self, fact: v1::BillingFact) {
+    pub(crate) fn receive_fact(&mut self, fact: v1::BillingFact) {
         if !self.has_received_fact(fact.number) {
             self.pending_facts.insert(fact.number, fact);
         }
-        while let Some(next_fact) = self.pending_facts.remove(&(self.last_applied_number + 1)) {
-            self.last_applied_number += 1;
+        while let Some(next_fact) = self.pending_facts.remove(&(self.last_applied_fact_number + 1)) {
+            self.last_applied_fact_number += 1;
             // Skip a billing fact of a kind that this release does not know. The fact's sequence number still counts
             // as applied.
             if let Some(fact) = next_fact.fact {
@@ -234,13 +239,18 @@ impl BillingHistory {
                     let tenant_streams =
                         self.live_streams.range((tenant, StreamId(0))..=(tenant, StreamId(u64::MAX)));
                     for (tenant, stream) in tenant_streams.copied().collect::<Vec<_>>() {
-                        self.record_lifecycle(fact_time, tenant, stream, true);
+                        self.record_stream_lifecycle(fact_time, tenant, stream, true);
                     }
                 }
             }
             Fact::Stream(fact) => {
                 self.stream_names.entry(StreamId(fact.id)).or_insert(fact.name);
-                self.record_lifecycle(fact_time, TenantId(fact.tenant), StreamId(fact.id), fact.deleted);
+                self.record_stream_lifecycle(
+                    fact_time,
+                    TenantId(fact.tenant),
+                    StreamId(fact.id),
+                    fact.deleted,
+                );
             }
             Fact::Organisation(organisation) => self.organisations.put(fact_time, organisation),
             Fact::OrganisationDeleted(id) => self.organisations.delete(fact_time, id),
@@ -248,7 +258,7 @@ impl BillingHistory {
                 self.rate_cards
                     .entry(catalog_row.name.clone())
                     .or_default()
-                    .push(CardVersion::parse(catalog_row));
+                    .push(RateCardVersion::parse(catalog_row));
             }
             Fact::Invoice(invoice) => {
                 if let (v1::invoice::Kind::Invoice, Ok(month)) = (invoice.kind(), invoice.month.parse()) {
@@ -267,13 +277,15 @@ impl BillingHistory {
 
     /// Starts metering a region, and the existing streams that all regions store.
     fn add_region(&mut self, fact_time: Timestamp, id: RegionId, name: String) {
-        let first_fact = self.last_applied_number;
-        self.regions
-            .insert(id, RegionHistory { name, metered_since: fact_time, first_fact, is_removed: false });
+        let metering_start_fact_number = self.last_applied_fact_number;
+        self.regions.insert(
+            id,
+            RegionHistory { name, metered_since: fact_time, metering_start_fact_number, is_removed: false },
+        );
         let streams =
             self.live_streams.iter().filter(|(_, stream)| !self.stream_regions.contains_key(stream));
         for (tenant, stream) in streams.copied().collect::<Vec<_>>() {
-            self.push_event(Some(id), fact_time, tenant, stream, false);
+            self.push_lifecycle_event(Some(id), fact_time, tenant, stream, false);
         }
     }
 
@@ -291,12 +303,24 @@ impl BillingHistory {
         }
         if self.live_streams.contains(&(tenant, stream)) {
             for region in previous.symmetric_difference(&current) {
-                self.push_event(Some(*region), fact_time, tenant, stream, previous.contains(region));
+                self.push_lifecycle_event(
+                    Some(*region),
+                    fact_time,
+                    tenant,
+                    stream,
+                    previous.contains(region),
+                );
             }
         }
     }
 
-    fn record_lifecycle(&mut self, fact_time: Timestamp, tenant: TenantId, stream: StreamId, deleted: bool) {
+    fn record_stream_lifecycle(
+        &mut self,
+        fact_time: Timestamp,
+        tenant: TenantId,
+        stream: StreamId,
+        deleted: bool,
+    ) {
         if deleted {
             self.live_streams.remove(&(tenant, stream));
             self.stream_regions.remove(&stream);
@@ -306,14 +330,14 @@ impl BillingHistory {
         match self.stream_regions.get(&stream).cloned() {
             Some(regions) => {
                 for region in regions {
-                    self.push_event(Some(region), fact_time, tenant, stream, deleted);
+                    self.push_lifecycle_event(Some(region), fact_time, tenant, stream, deleted);
                 }
             }
-            None => self.push_event(None, fact_time, tenant, stream, deleted),
+            None => self.push_lifecycle_event(None, fact_time, tenant, stream, deleted),
         }
     }
 
-    fn push_event(
+    fn push_lifecycle_event(
         &mut self,
         region: Option<RegionId>,
         fact_time: Timestamp,
@@ -321,8 +345,13 @@ impl BillingHistory {
         stream: StreamId,
         deleted: bool,
     ) {
-        let life = v1::StreamLife { tenant: tenant.0, stream: stream.0, at_ms: fact_time.0, deleted };
-        self.lifecycle_events.push(LifecycleEvent { fact: self.last_applied_number, region, life });
+        let creation_or_deletion =
+            v1::StreamLife { tenant: tenant.0, stream: stream.0, at_ms: fact_time.0, deleted };
+        self.lifecycle_events.push(StreamLifecycleEvent {
+            fact_number: self.last_applied_fact_number,
+            region,
+            creation_or_deletion,
+        });
     }
 }
 
@@ -330,10 +359,10 @@ fn parse_region_id(id: u32) -> Option<RegionId> {
     u16::try_from(id).ok().map(RegionId)
 }
 
-persist_struct!(RegionHistory { name, metered_since, first_fact, is_removed });
-persist_struct!(LifecycleEvent { fact, region, life });
+persist_struct!(RegionHistory { name, metered_since, metering_start_fact_number, is_removed });
+persist_struct!(StreamLifecycleEvent { fact_number, region, creation_or_deletion });
 persist_struct!(BillingHistory {
-    last_applied_number,
+    last_applied_fact_number,
     pending_facts,
     metering_config,
     regions,
@@ -349,12 +378,12 @@ persist_struct!(BillingHistory {
     invoice_indexes_by_organisation,
 });
 
-impl Persist for CardVersion {
+impl Persist for RateCardVersion {
     fn persist(&self, out: &mut Vec<u8>) {
         self.catalog_row.persist(out);
     }
 
-    fn restore(input: &mut Decoder<'_>) -> Option<Self> {
+    fn restore(input: &mut LedgerDecoder<'_>) -> Option<Self> {
         v1::RateCard::restore(input).map(Self::parse)
     }
 

@@ -22,25 +22,25 @@ const MIN_COMPARISON_INTERVAL_MS: u64 = 2 * MINUTE_MS;
 /// Number of comparisons between gateway and log totals during which a known cause, such as a restore, excuses
 /// mismatches. The cause's effect can take two comparisons to appear in the totals, and those totals are evaluated in
 /// the third.
-const COMPARISONS_PER_EXEMPTION: u8 = 3;
+const COMPARISONS_EXCUSED_PER_CAUSE: u8 = 3;
 
 /// The number of bytes by which the gateway and log totals may differ because of a known cause. The allowance still
 /// applies if the difference only appears later.
 #[derive(Clone, Copy, Debug, PartialEq)]
-struct MismatchAllowance {
+struct ToleratedIngressMismatch {
     bytes: UsageQuantity,
-    exemption: MismatchExemption,
+    cause: KnownMismatchCause,
 }
 
 /// The ingress bytes of one stream in one region since metering began.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct IngressTotals {
-    pub logged_bytes: UsageQuantity,
+    pub bytes_in_log: UsageQuantity,
     pub gateway_bytes: UsageQuantity,
     /// Bytes by which the log may exceed the gateways' count: publishes with an unknown outcome, plus mismatches
     /// already reported.
-    pub allowed_excess_bytes: UsageQuantity,
-    allowed_deficit_bytes: UsageQuantity,
+    pub allowed_log_excess_bytes: UsageQuantity,
+    allowed_log_deficit_bytes: UsageQuantity,
 }
 
 impl IngressTotals {
@@ -49,22 +49,22 @@ impl IngressTotals {
     /// The excess is the amount by which the logged bytes of `self` exceed the gateway bytes of `other`. The deficit is
     /// the amount by which the gateway bytes of `self` exceed the logged bytes of `other`. Both exclude the difference
     /// that `other` allows.
-    fn discrepancy(&self, other: &Self) -> [UsageQuantity; 2] {
+    fn log_excess_and_deficit(&self, other: &Self) -> [UsageQuantity; 2] {
         [
-            self.logged_bytes.saturating_sub(other.gateway_bytes + other.allowed_excess_bytes),
-            self.gateway_bytes.saturating_sub(other.logged_bytes + other.allowed_deficit_bytes),
+            self.bytes_in_log.saturating_sub(other.gateway_bytes + other.allowed_log_excess_bytes),
+            self.gateway_bytes.saturating_sub(other.bytes_in_log + other.allowed_log_deficit_bytes),
         ]
     }
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct IngressBalance {
+pub(crate) struct StreamIngressComparison {
     pub current_totals: IngressTotals,
     /// The stream's ingress totals at the previous comparison round.
     previous_totals: IngressTotals,
     /// The mismatch in bytes that has a known cause and is tolerated. Index 0 applies when the log counts more bytes
     /// than the gateways, and index 1 when the log counts fewer.
-    allowances: [Option<MismatchAllowance>; 2],
+    tolerated_excess_and_deficit: [Option<ToleratedIngressMismatch>; 2],
     /// Whether the stream existed before metering began.
     pub predates_metering: bool,
     /// Whether the stream must be checked in the next comparison round.
@@ -73,19 +73,20 @@ pub(crate) struct IngressBalance {
 
 /// A known reason why the bytes that gateways counted may differ from the bytes in the shards' logs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum MismatchExemption {
+pub(crate) enum KnownMismatchCause {
     /// Metering has just begun, and gateways and shards start counting an existing stream at different moments. The
     /// resulting mismatch is not reported.
     MeteringStart,
     Restore,
-    NodeMissing,
+    MissingNodeReports,
     /// A node's first usage report comes from a later boot than its first. An earlier boot may therefore have been
     /// killed before it reported its usage. This is common when metering begins.
-    EarlierBoots,
+    UnreportedEarlierBoots,
 }
 
-impl MismatchExemption {
-    const ALL: [Self; 4] = [Self::MeteringStart, Self::Restore, Self::NodeMissing, Self::EarlierBoots];
+impl KnownMismatchCause {
+    const ALL: [Self; 4] =
+        [Self::MeteringStart, Self::Restore, Self::MissingNodeReports, Self::UnreportedEarlierBoots];
 
     /// Returns `[excess, deficit]`: whether this cause explains a log that has more bytes than the gateways counted,
     /// and whether it explains a log that has fewer.
@@ -93,88 +94,93 @@ impl MismatchExemption {
         match self {
             Self::MeteringStart => [predates_metering; 2],
             Self::Restore => [true; 2],
-            Self::NodeMissing | Self::EarlierBoots => [true, false],
+            Self::MissingNodeReports | Self::UnreportedEarlierBoots => [true, false],
         }
     }
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct GatewayIngressCheck {
-    /// For each [`MismatchExemption`], the number of gateway-to-log comparisons for which it still applies.
-    remaining_exempt_rounds: [u8; 4],
+    /// For each [`KnownMismatchCause`], the number of gateway-to-log comparisons for which it still applies.
+    excused_comparisons_left_by_cause: [u8; 4],
     /// When gateway and log totals were last compared.
-    last_round_at: Timestamp,
+    last_compared_at: Timestamp,
 }
 
 impl GatewayIngressCheck {
-    pub fn add_exemption(&mut self, exemption: MismatchExemption) {
-        self.remaining_exempt_rounds[exemption as usize] = COMPARISONS_PER_EXEMPTION;
+    pub fn add_known_cause(&mut self, exemption: KnownMismatchCause) {
+        self.excused_comparisons_left_by_cause[exemption as usize] = COMPARISONS_EXCUSED_PER_CAUSE;
     }
 
     /// Starts a round of comparing the gateways' ingress counts with the logs, if a round is due. The usage of all
     /// shards must have been read up to the time `through`.
-    pub fn start_round(&mut self, through: Timestamp, now: Timestamp) -> Option<ComparisonRound> {
+    pub fn start_comparison_if_due(
+        &mut self,
+        through: Timestamp,
+        now: Timestamp,
+    ) -> Option<IngressComparisonPass> {
         // Keep the last comparison time out of the future, in case clocks were set back.
-        self.last_round_at = self.last_round_at.min(now);
-        if through < add_ms(self.last_round_at, MIN_COMPARISON_INTERVAL_MS) {
+        self.last_compared_at = self.last_compared_at.min(now);
+        if through < add_ms(self.last_compared_at, MIN_COMPARISON_INTERVAL_MS) {
             return None;
         }
-        let applicable_exemptions = MismatchExemption::ALL
+        let applicable_exemptions = KnownMismatchCause::ALL
             .into_iter()
-            .filter(|exemption| self.remaining_exempt_rounds[*exemption as usize] > 0)
+            .filter(|exemption| self.excused_comparisons_left_by_cause[*exemption as usize] > 0)
             .collect();
-        self.remaining_exempt_rounds = self.remaining_exempt_rounds.map(|rounds| rounds.saturating_sub(1));
-        Some(ComparisonRound {
-            totals_taken_at: std::mem::replace(&mut self.last_round_at, now),
-            exemptions: applicable_exemptions,
-            mismatch_bytes_by_exemption: [[0; 2]; 4],
+        self.excused_comparisons_left_by_cause =
+            self.excused_comparisons_left_by_cause.map(|rounds| rounds.saturating_sub(1));
+        Some(IngressComparisonPass {
+            totals_taken_at: std::mem::replace(&mut self.last_compared_at, now),
+            known_causes: applicable_exemptions,
+            mismatch_bytes_by_cause: [[0; 2]; 4],
         })
     }
 }
 
-pub(crate) struct ComparisonRound {
+pub(crate) struct IngressComparisonPass {
     /// The time of the gateway totals and the log totals that this round compares.
     totals_taken_at: Timestamp,
-    exemptions: Vec<MismatchExemption>,
+    known_causes: Vec<KnownMismatchCause>,
     /// Bytes by which the shard logs' count exceeds or falls short of the gateways' count, summed over all streams.
-    /// Indexed by the [`MismatchExemption`] that explains the difference, then by excess or deficit.
-    mismatch_bytes_by_exemption: [[UsageQuantity; 2]; 4],
+    /// Indexed by the [`KnownMismatchCause`] that explains the difference, then by excess or deficit.
+    mismatch_bytes_by_cause: [[UsageQuantity; 2]; 4],
 }
 
-impl ComparisonRound {
+impl IngressComparisonPass {
     pub fn compare_stream_totals(
         &mut self,
         stream: (TenantId, StreamId),
-        balance: &mut IngressBalance,
+        balance: &mut StreamIngressComparison,
         differences: &mut RecentDiscrepancies,
     ) {
-        let IngressBalance {
+        let StreamIngressComparison {
             current_totals,
             previous_totals,
-            allowances,
+            tolerated_excess_and_deficit,
             predates_metering,
             needs_comparison,
         } = balance;
         let (discrepancy, max_masked_bytes, is_idle) = (
-            previous_totals.discrepancy(current_totals),
-            current_totals.discrepancy(previous_totals),
+            previous_totals.log_excess_and_deficit(current_totals),
+            current_totals.log_excess_and_deficit(previous_totals),
             current_totals == previous_totals,
         );
         let mut unexplained_bytes = discrepancy;
-        for (side, allowance) in allowances.iter_mut().enumerate() {
+        for (side, allowance) in tolerated_excess_and_deficit.iter_mut().enumerate() {
             if let Some(&exemption) = self
-                .exemptions
+                .known_causes
                 .iter()
                 .find(|exemption| exemption.explains_excess_and_deficit(*predates_metering)[side])
             {
                 let allowance_bytes = max_masked_bytes[side]
                     .max(discrepancy[side])
                     .max(allowance.map_or(0, |allowance| allowance.bytes));
-                *allowance = Some(MismatchAllowance { bytes: allowance_bytes, exemption });
+                *allowance = Some(ToleratedIngressMismatch { bytes: allowance_bytes, cause: exemption });
             }
-            if let Some(MismatchAllowance { bytes: allowance_bytes, exemption }) = allowance {
+            if let Some(ToleratedIngressMismatch { bytes: allowance_bytes, cause: exemption }) = allowance {
                 let excused_bytes = discrepancy[side].min(*allowance_bytes);
-                self.mismatch_bytes_by_exemption[*exemption as usize][side] += excused_bytes;
+                self.mismatch_bytes_by_cause[*exemption as usize][side] += excused_bytes;
                 unexplained_bytes[side] -= excused_bytes;
                 *allowance_bytes -= excused_bytes;
             }
@@ -182,16 +188,17 @@ impl ComparisonRound {
             // or once the stream is idle and so can hide nothing.
             allowance.take_if(|allowance| is_idle || allowance.bytes == 0);
         }
-        current_totals.allowed_excess_bytes += discrepancy[0];
-        current_totals.allowed_deficit_bytes += discrepancy[1];
+        current_totals.allowed_log_excess_bytes += discrepancy[0];
+        current_totals.allowed_log_deficit_bytes += discrepancy[1];
         *previous_totals = *current_totals;
-        *needs_comparison = current_totals.discrepancy(current_totals) != [0; 2] || *allowances != [None; 2];
+        *needs_comparison = current_totals.log_excess_and_deficit(current_totals) != [0; 2]
+            || *tolerated_excess_and_deficit != [None; 2];
 
         let mut raise_alarm = |message| {
             differences.push(UsageDiscrepancy {
                 stream: Some(stream),
-                ..UsageDiscrepancy::is_unexplained(
-                    ReconciliationCheck::Gateways,
+                ..UsageDiscrepancy::unexplained(
+                    ReconciliationCheck::GatewayIngress,
                     self.totals_taken_at,
                     message,
                 )
@@ -212,13 +219,13 @@ impl ComparisonRound {
         }
     }
 
-    pub fn finish(self, differences: &mut RecentDiscrepancies) {
+    pub fn record_explained_mismatches(self, differences: &mut RecentDiscrepancies) {
         let causes = [
-            (MismatchExemption::Restore, "the region was restored"),
-            (MismatchExemption::NodeMissing, "some usage reports of a node are missing"),
+            (KnownMismatchCause::Restore, "the region was restored"),
+            (KnownMismatchCause::MissingNodeReports, "some usage reports of a node are missing"),
         ];
         for (exemption, cause) in causes {
-            let [excess, deficit] = self.mismatch_bytes_by_exemption[exemption as usize];
+            let [excess, deficit] = self.mismatch_bytes_by_cause[exemption as usize];
             if excess > 0 || deficit > 0 {
                 let message = format!(
                     "the stored and published byte counts differ because {cause}: {excess} bytes were \
@@ -226,7 +233,7 @@ impl ComparisonRound {
                      but not stored. The stored bytes are billed"
                 );
                 differences.push(UsageDiscrepancy::explained(
-                    ReconciliationCheck::Gateways,
+                    ReconciliationCheck::GatewayIngress,
                     self.totals_taken_at,
                     message,
                 ));
@@ -235,14 +242,19 @@ impl ComparisonRound {
     }
 }
 
-persist_enum!(MismatchExemption { MeteringStart = 0, Restore = 1, NodeMissing = 2, EarlierBoots = 3 });
-persist_struct!(MismatchAllowance { bytes, exemption });
-persist_struct!(IngressTotals { logged_bytes, gateway_bytes, allowed_excess_bytes, allowed_deficit_bytes });
-persist_struct!(IngressBalance {
+persist_enum!(KnownMismatchCause { MeteringStart = 0, Restore = 1, MissingNodeReports = 2, UnreportedEarlierBoots = 3 });
+persist_struct!(ToleratedIngressMismatch { bytes, cause });
+persist_struct!(IngressTotals {
+    bytes_in_log,
+    gateway_bytes,
+    allowed_log_excess_bytes,
+    allowed_log_deficit_bytes
+});
+persist_struct!(StreamIngressComparison {
     current_totals,
     previous_totals,
-    allowances,
+    tolerated_excess_and_deficit,
     predates_metering,
     needs_comparison
 });
-persist_struct!(GatewayIngressCheck { remaining_exempt_rounds, last_round_at });
+persist_struct!(GatewayIngressCheck { excused_comparisons_left_by_cause, last_compared_at });

@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use meridian_wire::v1;
 
-use crate::archive::Archive;
+use crate::archive::LedgerArchive;
 use crate::archived::Archived;
-use crate::codec::{Decoder, Persist, persist_struct};
+use crate::codec::{LedgerDecoder, Persist, persist_struct};
 
 #[derive(Clone, Debug, PartialEq)]
-enum Document {
+enum InvoiceDocument {
     InMemory(Arc<v1::Invoice>),
     Archived(Archived<Arc<v1::Invoice>>),
 }
@@ -19,24 +19,27 @@ enum Document {
 #[derive(Clone, Debug, PartialEq)]
 pub struct StoredInvoice {
     pub organisation_id: u64,
-    document: Document,
+    document: InvoiceDocument,
 }
 
 impl StoredInvoice {
     pub(crate) fn new(invoice: v1::Invoice) -> Self {
-        Self { organisation_id: invoice.organisation_id, document: Document::InMemory(Arc::new(invoice)) }
+        Self {
+            organisation_id: invoice.organisation_id,
+            document: InvoiceDocument::InMemory(Arc::new(invoice)),
+        }
     }
 
     pub fn load(&self) -> Arc<v1::Invoice> {
         match &self.document {
-            Document::InMemory(invoice) => invoice.clone(),
-            Document::Archived(invoice) => invoice.load(),
+            InvoiceDocument::InMemory(invoice) => invoice.clone(),
+            InvoiceDocument::Archived(invoice) => invoice.load(),
         }
     }
 
-    pub(crate) fn move_to(&mut self, archive: &Archive) -> io::Result<()> {
-        if let Document::InMemory(invoice) = &self.document {
-            self.document = Document::Archived(Archived::store(archive, invoice)?);
+    pub(crate) fn move_to_archive(&mut self, archive: &LedgerArchive) -> io::Result<()> {
+        if let InvoiceDocument::InMemory(invoice) = &self.document {
+            self.document = InvoiceDocument::Archived(Archived::store(archive, invoice)?);
         }
         Ok(())
     }
@@ -44,7 +47,7 @@ impl StoredInvoice {
 
 persist_struct!(StoredInvoice { organisation_id, document });
 
-impl Persist for Document {
+impl Persist for InvoiceDocument {
     fn persist(&self, out: &mut Vec<u8>) {
         matches!(self, Self::Archived(_)).persist(out);
         match self {
@@ -53,7 +56,7 @@ impl Persist for Document {
         }
     }
 
-    fn restore(input: &mut Decoder<'_>) -> Option<Self> {
+    fn restore(input: &mut LedgerDecoder<'_>) -> Option<Self> {
         if bool::restore(input)? {
             Persist::restore(input).map(Self::Archived)
         } else {

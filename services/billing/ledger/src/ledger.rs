@@ -13,12 +13,12 @@ use meridian_wire::v1::usage_frame::Frame;
 use meridian_wire::{Message as _, v1};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::archive::Archive;
-use crate::codec::{Decoder, Persist};
-use crate::events::{FramePosition, LedgerEvent, LedgerWatcher, SealedUsage};
+use crate::archive::LedgerArchive;
+use crate::codec::{LedgerDecoder, Persist};
+use crate::events::{LedgerEvent, LedgerWatcher, SealedUsage, UsageFramePosition};
 use crate::facts::BillingHistory;
 use crate::region::RegionLedger;
-use crate::time::WindowGrid;
+use crate::time::UsageWindowSchedule;
 
 /// A usage frame from an older incarnation of a region arrived after frames from a newer incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -26,7 +26,7 @@ use crate::time::WindowGrid;
     "usage frames are out of order: origin {origin} came after origin {later_origin}; replay the frames in \
      ascending order of origin"
 )]
-pub struct OutOfOrderError {
+pub struct FrameOutOfOrderError {
     /// The origin of the rejected frame.
     pub origin: Origin,
     /// The later incarnation of the same region, whose frames the ledger had already started to apply.
@@ -44,7 +44,7 @@ pub struct DailyUsage {
 
 /// One row of the breakdown of a tenant's monthly usage.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DetailedUsage {
+pub struct StreamPrincipalUsage {
     pub region: RegionId,
     /// The stream that the usage belongs to. `None` if there is no such stream, or the month is too old to have
     /// per-stream usage.
@@ -65,12 +65,12 @@ pub struct Ledger {
     last_frame_checksums: BTreeMap<Origin, u64>,
     billing_history: BillingHistory,
     pub(crate) regions: BTreeMap<RegionId, RegionLedger>,
-    pub(crate) archive: Option<Archive>,
+    pub(crate) archive: Option<LedgerArchive>,
 }
 
 impl Ledger {
     /// Returns an empty ledger that can move old data to `archive`.
-    pub fn with_archive(archive: Archive) -> Self {
+    pub fn with_archive(archive: LedgerArchive) -> Self {
         Self { archive: Some(archive), ..Self::default() }
     }
 
@@ -84,7 +84,7 @@ impl Ledger {
         for region in self.regions.values_mut() {
             let end = Month::of(region.watermark()).previous();
             region.accounts.archive_before(end, archive)?;
-            region.streams.archive_before(end, archive)?;
+            region.usage_by_stream.archive_before(end, archive)?;
         }
         self.billing_history.archive_invoices(archive)
     }
@@ -92,11 +92,11 @@ impl Ledger {
     /// Whether a read from the archive has failed. Check this after querying a ledger that has an archive: if it is
     /// set, discard the results and build a new ledger.
     pub fn is_damaged(&self) -> bool {
-        self.archive.as_ref().is_some_and(Archive::is_damaged)
+        self.archive.as_ref().is_some_and(LedgerArchive::is_damaged)
     }
 
     /// Estimates the memory that the ledger uses. Visits the whole ledger, but not its archive.
-    pub fn memory_bytes(&self) -> u64 {
+    pub fn estimated_memory_bytes(&self) -> u64 {
         self.heap_bytes() as u64
     }
 
@@ -106,7 +106,7 @@ impl Ledger {
     }
 
     /// Whether `value` equals the last frame applied from the lane of `origin`.
-    pub fn is_last_frame(&self, origin: Origin, value: &[u8]) -> bool {
+    pub fn matches_last_applied_frame(&self, origin: Origin, value: &[u8]) -> bool {
         self.last_frame_checksums.get(&origin) == Some(&xxh3_64(value))
     }
 
@@ -114,69 +114,74 @@ impl Ledger {
     /// undecodable value is recorded as a reconciliation difference.
     ///
     /// # Errors
-    /// [`OutOfOrderError`], leaving the ledger unchanged.
-    pub fn apply(&mut self, origin: Origin, offset: Offset, value: &[u8]) -> Result<(), OutOfOrderError> {
-        self.apply_frame(FramePosition { origin, offset }, value, &mut LedgerWatcher(None))
+    /// [`FrameOutOfOrderError`], leaving the ledger unchanged.
+    pub fn apply(
+        &mut self,
+        origin: Origin,
+        offset: Offset,
+        value: &[u8],
+    ) -> Result<(), FrameOutOfOrderError> {
+        self.apply_frame(UsageFramePosition { origin, offset }, value, &mut LedgerWatcher(None))
     }
 
     /// Like [`Ledger::apply`], but reports the frame's effects to `watcher`.
     ///
     /// # Errors
-    /// [`OutOfOrderError`], in which case `watcher` is not called.
+    /// [`FrameOutOfOrderError`], in which case `watcher` is not called.
     pub fn apply_with_watcher(
         &mut self,
         origin: Origin,
         offset: Offset,
         value: &[u8],
         watcher: &mut dyn FnMut(LedgerEvent),
-    ) -> Result<(), OutOfOrderError> {
-        self.apply_frame(FramePosition { origin, offset }, value, &mut LedgerWatcher(Some(watcher)))
+    ) -> Result<(), FrameOutOfOrderError> {
+        self.apply_frame(UsageFramePosition { origin, offset }, value, &mut LedgerWatcher(Some(watcher)))
     }
 
     fn apply_frame(
         &mut self,
-        position: FramePosition,
+        position: UsageFramePosition,
         value: &[u8],
         watcher: &mut LedgerWatcher<'_>,
-    ) -> Result<(), OutOfOrderError> {
-        let FramePosition { origin, offset } = position;
+    ) -> Result<(), FrameOutOfOrderError> {
+        let UsageFramePosition { origin, offset } = position;
         if offset < self.next_offset(origin) {
             return Ok(());
         }
         let region = self.regions.entry(origin.region).or_default();
-        if origin.is_past(region.last_frame.origin) {
-            return Err(OutOfOrderError { origin, later_origin: region.last_frame.origin });
+        if origin.is_past(region.last_frame_position.origin) {
+            return Err(FrameOutOfOrderError { origin, later_origin: region.last_frame_position.origin });
         }
         self.next_offsets.insert(origin, Offset(offset.0.saturating_add(1)));
         self.last_frame_checksums.insert(origin, xxh3_64(value));
-        region.advance_to(position);
+        region.advance_to_frame(position);
         match v1::UsageFrame::decode(value).ok().and_then(|frame| frame.frame) {
             Some(Frame::Facts(frame)) => {
                 let invoice_count = self.billing_history.invoices().len();
-                frame.facts.into_iter().for_each(|fact| self.billing_history.add(fact));
+                frame.facts.into_iter().for_each(|fact| self.billing_history.receive_fact(fact));
                 for invoice in &self.billing_history.invoices()[invoice_count..] {
-                    watcher.notify(|| LedgerEvent::Invoice(invoice.load()));
+                    watcher.notify(|| LedgerEvent::InvoiceSealed(invoice.load()));
                 }
             }
-            Some(Frame::Counts(counts)) => region.apply_counts(counts, value.len(), watcher),
+            Some(Frame::Counts(counts)) => region.apply_node_counts(counts, value.len(), watcher),
             Some(Frame::Readings(readings)) => region.apply_readings(readings, value.len(), watcher),
-            Some(Frame::Lives(lifecycle_frame)) => region.apply_lifecycle(&lifecycle_frame, watcher),
+            Some(Frame::Lives(lifecycle_frame)) => region.apply_stream_lifecycle(&lifecycle_frame, watcher),
             Some(Frame::Seal(seal)) => region.apply_seal(&seal, watcher),
             None => region.record_unreadable_frame(),
         }
         Ok(())
     }
 
-    /// Reports the storage and stream usage that open windows have accrued so far, as [`LedgerEvent::Added`]. This
+    /// Reports the storage and stream usage that open windows have accrued so far, as [`LedgerEvent::UsageAdded`]. This
     /// usage grows with time, so no usage frame has reported it yet.
-    pub fn report_accruing_usage(&self, watcher: &mut dyn FnMut(LedgerEvent)) {
+    pub fn emit_unsealed_accrued_usage(&self, watcher: &mut dyn FnMut(LedgerEvent)) {
         for region in self.regions.values() {
-            region.report_accruing_usage(watcher);
+            region.emit_unsealed_accrued_usage(watcher);
         }
     }
 
     /// Returns the end offset applied so far on each lane.
-    pub fn cut(&self) -> v1::UsageCut {
+    pub fn applied_cut(&self) -> v1::UsageCut {
         let lane = |(origin, end): (&Origin, &Offset)| v1::UsageCutLane {
             origin: Some((*origin).into()),
             end: end.0,
@@ -201,11 +206,11 @@ impl Ledger {
 
     /// Returns the time before which the region records no more usage in windows. This is its watermark or, if the
     /// region was added later than that, the start of its first window.
-    pub fn complete_through(&self, region: RegionId) -> Timestamp {
+    pub fn usage_complete_through(&self, region: RegionId) -> Timestamp {
         let history = &self.billing_history;
         let first_window = history.metering_config().and_then(|metering| {
             let added_at = history.region_metered_since(region).filter(|time| time.0 > metering.since_ms)?;
-            Some(WindowGrid::new(metering.window_ms).unwrap_or_default().window_start_of(added_at))
+            Some(UsageWindowSchedule::new(metering.window_ms).unwrap_or_default().window_start_of(added_at))
         });
         self.watermark(region).max(first_window.unwrap_or_default())
     }
@@ -215,7 +220,7 @@ impl Ledger {
     pub fn final_usage_of_removed_regions(&self) -> Vec<(Origin, Vec<SealedUsage>)> {
         let removed = self.regions.iter().filter(|(id, _)| self.billing_history.is_region_removed(**id));
         let final_usage = removed.map(|(id, region)| {
-            (region.last_frame.origin, region.accounts.open_usage(*id, region.accrued_through()))
+            (region.last_frame_position.origin, region.accounts.unsealed_usage(*id, region.accrued_through()))
         });
         final_usage.collect()
     }
@@ -225,7 +230,7 @@ impl Ledger {
     pub fn sealed_through(&self) -> Timestamp {
         let regions = self.billing_history.regions().map(|(id, _)| id).chain(self.regions.keys().copied());
         let regions = regions.filter(|region| !self.billing_history.is_region_removed(*region));
-        regions.map(|region| self.complete_through(region)).min().unwrap_or_default()
+        regions.map(|region| self.usage_complete_through(region)).min().unwrap_or_default()
     }
 
     /// Returns every tenant that has ever had usage.
@@ -256,16 +261,22 @@ impl Ledger {
     }
 
     /// Returns a tenant's usage in `month` by region, stream, principal and meter. The totals match `daily_usage`.
-    pub fn detailed_usage(&self, tenant: TenantId, month: Month) -> Vec<DetailedUsage> {
+    pub fn usage_by_stream_and_principal(&self, tenant: TenantId, month: Month) -> Vec<StreamPrincipalUsage> {
         let mut daily_usage_rows = Vec::new();
         for (&region, region_ledger) in &self.regions {
             let mut push_row = |stream, principal, meter, quantity| {
                 if quantity > 0 {
-                    daily_usage_rows.push(DetailedUsage { region, stream, principal, meter, quantity });
+                    daily_usage_rows.push(StreamPrincipalUsage {
+                        region,
+                        stream,
+                        principal,
+                        meter,
+                        quantity,
+                    });
                 }
             };
-            if region_ledger.streams.has_detail_for_month(month) {
-                region_ledger.streams.for_each_row(
+            if region_ledger.usage_by_stream.retains_month(month) {
+                region_ledger.usage_by_stream.for_each_usage_row(
                     tenant,
                     month,
                     region_ledger.accrued_through(),
@@ -304,7 +315,7 @@ impl Persist for Ledger {
         self.regions.persist(out);
     }
 
-    fn restore(input: &mut Decoder<'_>) -> Option<Self> {
+    fn restore(input: &mut LedgerDecoder<'_>) -> Option<Self> {
         Some(Self {
             next_offsets: Persist::restore(input)?,
             last_frame_checksums: Persist::restore(input)?,

@@ -1,7 +1,7 @@
 //! Aggregates usage frames, decides when usage windows are sealed (made final), and detects counts that disagree. Does
-//! no I/O, except on the [`Archive`] that the caller may provide.
+//! no I/O, except on the [`LedgerArchive`] that the caller may provide.
 //!
-//! [`Ledger`] consumes the events of the `system/usage` stream. [`UsageReporter`], [`ShardUsageReader`] and [`UsageWriter`] turn
+//! [`Ledger`] consumes the events of the `system/usage` stream. [`UsageReporter`], [`ShardUsageScanner`] and [`UsageWriter`] turn
 //! gateway counts, shard scans and the time into the frames to publish. The crate never reads a clock, and the ledger's
 //! state depends only on how far each lane has been applied. See docs/internals/metering.md for the reasons.
 
@@ -33,18 +33,18 @@ mod sums;
 mod time;
 mod usage_writer;
 
-pub use archive::Archive;
+pub use archive::LedgerArchive;
 pub use events::{
-    Adjustment, AdjustmentReason, FramePosition, LedgerEvent, SealedUsage, UsageAdded, UsageSource,
+    Adjustment, AdjustmentReason, LedgerEvent, SealedUsage, UsageAdded, UsageFramePosition, UsageSource,
 };
-pub use facts::{BillingHistory, CardVersion};
+pub use facts::{BillingHistory, RateCardVersion};
 pub use invoices::StoredInvoice;
-pub use ledger::{DailyUsage, DetailedUsage, Ledger, OutOfOrderError};
+pub use ledger::{DailyUsage, FrameOutOfOrderError, Ledger, StreamPrincipalUsage};
 pub use organisations::OrganisationHistory;
-pub use reader::ShardUsageReader;
+pub use reader::ShardUsageScanner;
 pub use reporter::{UsageCounts, UsageReporter};
-pub use snapshot::{SNAPSHOT_FORMAT, SnapshotError};
-pub use usage_writer::{UsageWriter, UsageWriterView};
+pub use snapshot::{SNAPSHOT_FORMAT_VERSION, SnapshotError};
+pub use usage_writer::{UsageWriter, UsageWriterInputs};
 
 /// The stream of tenant `system` whose events are usage frames.
-pub const USAGE_STREAM: &str = "usage";
+pub const USAGE_STREAM_NAME: &str = "usage";

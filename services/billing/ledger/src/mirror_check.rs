@@ -10,26 +10,26 @@ use meridian_types::{Offset, RegionId, ShardId};
 
 use crate::differences::{ReconciliationCheck, UsageDiscrepancy};
 use crate::facts::BillingHistory;
-use crate::lane::{LaneReadingState, MIRROR_LEAD_GRACE_MS};
+use crate::lane::{LaneReadingState, MIRROR_AHEAD_GRACE_MS};
 use crate::region::RegionLedger;
 use crate::time::add_ms;
 
 /// Emits a difference for each lane whose mirror in `region` disagrees with its origin.
-pub(crate) fn compare_mirrors(
+pub(crate) fn compare_mirrors_with_origins(
     regions: &BTreeMap<RegionId, RegionLedger>,
     region: &RegionLedger,
     billing_history: &BillingHistory,
     emit: &mut dyn FnMut(UsageDiscrepancy),
 ) {
-    let (local_region, empty_marks) = (region.last_frame.origin.region, LaneReadingState::default());
+    let (local_region, empty_marks) = (region.last_frame_position.origin.region, LaneReadingState::default());
     for (stream_key, stream) in
-        region.streams.table.range(..).filter(|(_, stream)| stream.deleted_at.is_none())
+        region.usage_by_stream.usage_table.range(..).filter(|(_, stream)| stream.deleted_at.is_none())
     {
         for (lane @ (origin, partition), mirror) in
             stream.lanes.iter().filter(|((origin, _), _)| origin.region != local_region)
         {
             let Some(source_region) = regions.get(&origin.region) else { continue };
-            let source_stream = source_region.streams.table.get(stream_key);
+            let source_stream = source_region.usage_by_stream.usage_table.get(stream_key);
             let origin_marks = source_stream.and_then(|stream| {
                 let index = stream.lanes.binary_search_by_key(lane, |(lane, _)| *lane).ok()?;
                 Some(&stream.lanes[index].1)
@@ -45,16 +45,21 @@ pub(crate) fn compare_mirrors(
                     && mirror.appended_bytes < origin_marks.appended_bytes);
             let origin_scanned_through =
                 source_region.shard_scanned_through(ShardId { origin: *origin, no: mirror.shard });
-            let mut mirror_end_offsets =
-                mirror.end_offset_samples.into_iter().chain([(mirror.end_offset, mirror.advanced_at)]);
+            let mut mirror_end_offsets = mirror
+                .end_offset_samples
+                .into_iter()
+                .chain([(mirror.end_offset, mirror.end_offset_advanced_at)]);
             let end_beyond_origin = mirror_end_offsets.find(|(end, at): &(Offset, _)| {
-                *end > origin_marks.end_offset && add_ms(*at, MIRROR_LEAD_GRACE_MS) <= origin_scanned_through
+                *end > origin_marks.end_offset && add_ms(*at, MIRROR_AHEAD_GRACE_MS) <= origin_scanned_through
             });
             let (at, consequence, is_unexplained) = match end_beyond_origin {
-                _ if byte_counts_conflict && !mirror.is_estimated && !origin_marks.is_estimated => {
-                    (mirror.advanced_at, "ingress or transfer is billed incorrectly", true)
+                _ if byte_counts_conflict
+                    && !mirror.is_appended_bytes_estimated
+                    && !origin_marks.is_appended_bytes_estimated =>
+                {
+                    (mirror.end_offset_advanced_at, "ingress or transfer is billed incorrectly", true)
                 }
-                Some((_, at)) if origin.is_past(source_region.last_frame.origin) => (
+                Some((_, at)) if origin.is_past(source_region.last_frame_position.origin) => (
                     at,
                     "the mirror's extra bytes were lost in the origin region when it was restored, and \
                      are not billed as ingress",
@@ -65,7 +70,7 @@ pub(crate) fn compare_mirrors(
                 }
                 None => continue,
             };
-            let origin_name = billing_history.region_label(origin.region);
+            let origin_name = billing_history.region_display_name(origin.region);
             let message = format!(
                 "the mirror of partition {partition} differs from its origin: the mirror has {} bytes up \
                  to offset {}, but origin region {origin_name} has {} bytes up to offset {}; \
@@ -78,7 +83,7 @@ pub(crate) fn compare_mirrors(
             emit(UsageDiscrepancy {
                 stream: Some(*stream_key),
                 is_unexplained,
-                ..UsageDiscrepancy::is_unexplained(ReconciliationCheck::Regions, at, message)
+                ..UsageDiscrepancy::unexplained(ReconciliationCheck::MirroredUsage, at, message)
             });
         }
     }

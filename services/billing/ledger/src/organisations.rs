@@ -7,8 +7,8 @@ use meridian_rating::{Day, Month};
 use meridian_types::{TenantId, Timestamp};
 use meridian_wire::v1;
 
-use crate::codec::{Decoder, Persist, persist_struct};
-use crate::sums::entry_or_default;
+use crate::codec::{LedgerDecoder, Persist, persist_struct};
+use crate::sums::sorted_list_entry_or_default;
 
 /// All versions of an organisation.
 #[derive(Clone, Debug, PartialEq)]
@@ -57,7 +57,7 @@ pub(crate) struct Organisations {
     ownership_periods: BTreeMap<TenantId, Vec<OwnershipPeriod>>,
     /// The days that have been invoiced, for each tenant and month. Each entry is an organisation's ID and a bitmask of
     /// the days invoiced to that organisation, indexed by [`Day::index`]. No day is in two masks.
-    billed_day_masks: BTreeMap<(TenantId, Month), Vec<(u64, u32)>>,
+    invoiced_day_bitmasks: BTreeMap<(TenantId, Month), Vec<(u64, u32)>>,
 }
 
 impl Organisations {
@@ -65,7 +65,7 @@ impl Organisations {
         let (id, organisation) = (organisation.id, Arc::new(organisation));
         let tenants: BTreeSet<TenantId> =
             organisation.tenants.iter().map(|tenant| TenantId(tenant.id)).collect();
-        self.release_tenants(fact_time, id, &tenants);
+        self.release_tenants_except(fact_time, id, &tenants);
         for &tenant in &tenants {
             let periods = self.ownership_periods.entry(tenant).or_default();
             match periods.last_mut().filter(|last_period| last_period.ended_at.is_none()) {
@@ -88,14 +88,19 @@ impl Organisations {
     }
 
     pub fn delete(&mut self, fact_time: Timestamp, id: u64) {
-        self.release_tenants(fact_time, id, &BTreeSet::new());
+        self.release_tenants_except(fact_time, id, &BTreeSet::new());
         if let Some(history) = self.by_id.get_mut(&id) {
             history.deleted_at.get_or_insert(fact_time);
         }
     }
 
     /// Ends the organisation's ownership of all tenants except `retained`.
-    fn release_tenants(&mut self, fact_time: Timestamp, id: u64, retained_tenants: &BTreeSet<TenantId>) {
+    fn release_tenants_except(
+        &mut self,
+        fact_time: Timestamp,
+        id: u64,
+        retained_tenants: &BTreeSet<TenantId>,
+    ) {
         let previous_tenants =
             self.by_id.get(&id).into_iter().flat_map(|history| &history.newest_version.tenants);
         for tenant in previous_tenants
@@ -117,21 +122,23 @@ impl Organisations {
         // backdate a tenant's change of organisation into that month.
         for month in [month.previous(), month] {
             for &tenant in &tenants {
-                let owned_days = month
-                    .days()
-                    .filter(|day| day.start() <= fact_time && self.owner(tenant, *day) == Some(id));
+                let owned_days = month.days().filter(|day| {
+                    day.start() <= fact_time && self.tenant_owner_on_day(tenant, *day) == Some(id)
+                });
                 let day_mask = owned_days.fold(0, |day_mask, day| day_mask | (1 << day.index_in_month()));
                 if day_mask != 0 {
-                    *entry_or_default(self.billed_day_masks.entry((tenant, month)).or_default(), id) |=
-                        day_mask;
+                    *sorted_list_entry_or_default(
+                        self.invoiced_day_bitmasks.entry((tenant, month)).or_default(),
+                        id,
+                    ) |= day_mask;
                 }
             }
         }
     }
 
-    pub fn owner(&self, tenant: TenantId, day: Day) -> Option<u64> {
+    pub fn tenant_owner_on_day(&self, tenant: TenantId, day: Day) -> Option<u64> {
         let mut billed_days_by_organisation =
-            self.billed_day_masks.get(&(tenant, day.month())).into_iter().flatten();
+            self.invoiced_day_bitmasks.get(&(tenant, day.month())).into_iter().flatten();
         if let Some((id, _)) =
             billed_days_by_organisation.find(|(_, days)| days & (1 << day.index_in_month()) != 0)
         {
@@ -148,7 +155,7 @@ impl Organisations {
 }
 
 persist_struct!(OwnershipPeriod { organisation_id, started_at, ended_at });
-persist_struct!(Organisations { by_id, id_by_name, ownership_periods, billed_day_masks });
+persist_struct!(Organisations { by_id, id_by_name, ownership_periods, invoiced_day_bitmasks });
 
 /// Omits `newest_version`, which shares its memory with the last of `versions`.
 impl Persist for OrganisationHistory {
@@ -158,7 +165,7 @@ impl Persist for OrganisationHistory {
         self.tenants.persist(out);
     }
 
-    fn restore(input: &mut Decoder<'_>) -> Option<Self> {
+    fn restore(input: &mut LedgerDecoder<'_>) -> Option<Self> {
         let versions = Vec::<(Timestamp, Arc<v1::Organisation>)>::restore(input)?;
         let (newest_version, (deleted_at, tenants)) = (versions.last()?.1.clone(), Persist::restore(input)?);
         Some(Self { newest_version, versions, deleted_at, tenants })

@@ -5,65 +5,71 @@ use std::ops::AddAssign;
 use meridian_rating::{Day, UsageQuantity};
 use meridian_types::{StreamId, TenantId, Timestamp};
 
-use crate::events::{AdjustmentReason, FramePosition, LedgerEvent, LedgerWatcher, UsageAdded, UsageSource};
-use crate::sums::{FlowMeter, LevelMeter};
+use crate::events::{
+    AdjustmentReason, LedgerEvent, LedgerWatcher, UsageAdded, UsageFramePosition, UsageSource,
+};
+use crate::sums::{CounterMeter, GaugeMeter};
 use crate::time::{MAX_CLOCK_JUMP_MS, add_ms};
 
 /// The times at which a frame's usage is recorded.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct PostingTime {
+pub(crate) struct UsageRecordingTimes {
     /// The start of the usage window that receives the frame's ingress, egress, transfer and requests.
     pub window_start: Timestamp,
     /// When the frame's changes to stored bytes and stream counts take effect.
-    pub level_change_at: Timestamp,
+    pub gauge_change_at: Timestamp,
     pub current_window_start: Timestamp,
     /// Usage windows that end by this time are sealed, so their totals are final.
     pub sealed_through: Timestamp,
     /// Why the frame's usage is recorded at the current time instead of its reported time. `None` if the reported time
     /// is used.
-    pub redated_reason: Option<AdjustmentReason>,
+    pub time_override_reason: Option<AdjustmentReason>,
     /// The adjustment reason to use if the frame's usage window is already sealed.
-    pub reason_if_sealed: AdjustmentReason,
+    pub reason_if_window_sealed: AdjustmentReason,
 }
 
-pub(crate) struct UsagePosting<'a, 'w> {
-    pub frame: FramePosition,
-    pub timing: PostingTime,
+pub(crate) struct FrameUsageCollector<'a, 'w> {
+    pub frame: UsageFramePosition,
+    pub recording_times: UsageRecordingTimes,
     /// The day that contains the frame's usage window.
     pub day: Day,
-    pub flow_totals: Vec<(TenantId, [UsageQuantity; 4])>,
-    pub level_changes: Vec<((TenantId, Timestamp), [i128; 2])>,
+    pub counter_totals: Vec<(TenantId, [UsageQuantity; 4])>,
+    pub gauge_changes: Vec<((TenantId, Timestamp), [i128; 2])>,
     pub watcher: &'a mut LedgerWatcher<'w>,
 }
 
-impl<'a, 'w> UsagePosting<'a, 'w> {
-    pub fn new(frame: FramePosition, timing: PostingTime, watcher: &'a mut LedgerWatcher<'w>) -> Self {
+impl<'a, 'w> FrameUsageCollector<'a, 'w> {
+    pub fn new(
+        frame: UsageFramePosition,
+        recording_times: UsageRecordingTimes,
+        watcher: &'a mut LedgerWatcher<'w>,
+    ) -> Self {
         Self {
             frame,
-            timing,
-            day: Day::of(timing.window_start),
-            flow_totals: Vec::new(),
-            level_changes: Vec::new(),
+            recording_times,
+            day: Day::of(recording_times.window_start),
+            counter_totals: Vec::new(),
+            gauge_changes: Vec::new(),
             watcher,
         }
     }
 
-    pub fn add_summed_usage(
+    pub fn add_counter_usage(
         &mut self,
         (tenant, stream): (TenantId, Option<StreamId>),
-        flow: FlowMeter,
+        flow: CounterMeter,
         quantity: u64,
         source: UsageSource,
     ) {
         if quantity == 0 {
             return;
         }
-        add_to_keyed_sums(&mut self.flow_totals, tenant, flow as usize, quantity.into());
+        add_to_keyed_sums(&mut self.counter_totals, tenant, flow as usize, quantity.into());
         let (frame, window_start, day, meter) =
-            (self.frame, self.timing.window_start, self.day, FlowMeter::METERS[flow as usize]);
+            (self.frame, self.recording_times.window_start, self.day, CounterMeter::METERS[flow as usize]);
         let quantity = quantity.into();
         self.watcher.notify(|| {
-            LedgerEvent::Added(UsageAdded {
+            LedgerEvent::UsageAdded(UsageAdded {
                 frame,
                 tenant,
                 stream,
@@ -79,21 +85,21 @@ impl<'a, 'w> UsagePosting<'a, 'w> {
     /// Returns when a change of stored bytes or stream count takes effect. A change dated more than
     /// [`MAX_CLOCK_JUMP_MS`] before `sealed_through` is moved to `sealed_through`.
     pub fn effective_time(&self, reported_at: Timestamp) -> Timestamp {
-        if add_ms(reported_at, MAX_CLOCK_JUMP_MS) < self.timing.sealed_through {
-            self.timing.sealed_through
+        if add_ms(reported_at, MAX_CLOCK_JUMP_MS) < self.recording_times.sealed_through {
+            self.recording_times.sealed_through
         } else {
             reported_at
         }
     }
 
-    pub fn add_level_change(
+    pub fn add_gauge_change(
         &mut self,
         tenant: TenantId,
-        level: LevelMeter,
+        level: GaugeMeter,
         change: i128,
         reported_at: Timestamp,
     ) {
-        add_to_keyed_sums(&mut self.level_changes, (tenant, reported_at), level as usize, change);
+        add_to_keyed_sums(&mut self.gauge_changes, (tenant, reported_at), level as usize, change);
     }
 }
 
@@ -116,7 +122,7 @@ fn add_to_keyed_sums<K: Eq, T: AddAssign + Copy + Default, const N: usize>(
 }
 
 /// Sorts rows by key and sums those with equal keys.
-pub(crate) fn merge_rows<K: Ord + Copy, T: AddAssign + Copy, const N: usize>(
+pub(crate) fn sum_rows_by_key<K: Ord + Copy, T: AddAssign + Copy, const N: usize>(
     mut rows: Vec<(K, [T; N])>,
 ) -> Vec<(K, [T; N])> {
     rows.sort_unstable_by_key(|(key, _)| *key);

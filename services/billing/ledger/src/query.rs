@@ -51,7 +51,7 @@ impl GroupByDimension {
             }
             dimensions.push(dimension);
         }
-        if dimensions.contains(&Self::Day) && Self::needs_detail(&dimensions, request) {
+        if dimensions.contains(&Self::Day) && Self::needs_per_stream_detail(&dimensions, request) {
             return invalid_argument(
                 "cannot group usage by day together with stream or principal: usage per stream or \
                  principal is recorded only by month"
@@ -61,7 +61,7 @@ impl GroupByDimension {
         Ok(dimensions)
     }
 
-    fn needs_detail(dimensions: &[Self], request: &v1::GetUsageRequest) -> bool {
+    fn needs_per_stream_detail(dimensions: &[Self], request: &v1::GetUsageRequest) -> bool {
         dimensions.contains(&Self::Stream)
             || dimensions.contains(&Self::Principal)
             || !request.stream.is_empty()
@@ -80,11 +80,11 @@ struct UsageLabels<'a> {
 }
 
 struct UsageQuery<'a> {
-    facts: &'a BillingHistory,
+    billing_history: &'a BillingHistory,
     request: &'a v1::GetUsageRequest,
     group_by: Vec<GroupByDimension>,
-    is_visible: &'a dyn Fn(TenantId, Day) -> bool,
-    rows: BTreeMap<Vec<String>, [UsageQuantity; 6]>,
+    is_tenant_day_visible: &'a dyn Fn(TenantId, Day) -> bool,
+    quantities_by_group: BTreeMap<Vec<String>, [UsageQuantity; 6]>,
 }
 
 fn matches_filter(filter: &str, name: &str) -> bool {
@@ -96,16 +96,21 @@ impl<'a> UsageQuery<'a> {
     /// Returns `None` if the query's organisation filter excludes that name, or the caller may not see the tenant's
     /// usage on that day.
     fn visible_owner_name(&self, tenant: TenantId, day: Day) -> Option<&'a str> {
-        let owner = self.facts.billing_owner(tenant, day).and_then(|id| self.facts.organisation(id));
+        let owner = self
+            .billing_history
+            .billing_owner(tenant, day)
+            .and_then(|id| self.billing_history.organisation(id));
         let name = owner.map_or("", |owner| owner.newest_version().name.as_str());
-        (matches_filter(&self.request.organisation, name) && (self.is_visible)(tenant, day)).then_some(name)
+        (matches_filter(&self.request.organisation, name) && (self.is_tenant_day_visible)(tenant, day))
+            .then_some(name)
     }
 
     fn matches_region(&self, region: RegionId) -> bool {
-        self.request.region.is_empty() || self.request.region == self.facts.region_label(region)
+        self.request.region.is_empty()
+            || self.request.region == self.billing_history.region_display_name(region)
     }
 
-    fn add(&mut self, labels: UsageLabels<'_>, meter: Meter, quantity: UsageQuantity) {
+    fn add_usage(&mut self, labels: UsageLabels<'_>, meter: Meter, quantity: UsageQuantity) {
         if quantity == 0
             || !matches_filter(&self.request.stream, labels.stream)
             || !self.matches_region(labels.region)
@@ -122,17 +127,19 @@ impl<'a> UsageQuery<'a> {
             }
             // Prefix the stream with its tenant, because different tenants may have streams with the same name.
             GroupByDimension::Stream => format!("{}/{}", labels.tenant, labels.stream),
-            GroupByDimension::Region => self.facts.region_label(labels.region),
+            GroupByDimension::Region => self.billing_history.region_display_name(labels.region),
             GroupByDimension::Principal => labels.principal.to_owned(),
             GroupByDimension::Day => labels.day.map(|day| day.to_string()).unwrap_or_default(),
         };
-        let sum = &mut self.rows.entry(self.group_by.iter().map(group_key_for).collect()).or_default()
-            [meter as usize];
+        let sum = &mut self
+            .quantities_by_group
+            .entry(self.group_by.iter().map(group_key_for).collect())
+            .or_default()[meter as usize];
         *sum = sum.saturating_add(quantity);
     }
 
-    fn add_tenant(&mut self, ledger: &Ledger, id: TenantId, month: Month) {
-        let tenant = self.facts.tenant_label(id);
+    fn add_tenant_usage(&mut self, ledger: &Ledger, id: TenantId, month: Month) {
+        let tenant = self.billing_history.tenant_display_name(id);
         if !matches_filter(&self.request.tenant, &tenant) {
             return;
         }
@@ -155,16 +162,19 @@ impl<'a> UsageQuery<'a> {
         // the caller may see every day of the month, and all those days fall into the same result row. Otherwise
         // report the usage without a stream.
         let by_organisation = self.group_by.contains(&GroupByDimension::Organisation);
-        if GroupByDimension::needs_detail(&self.group_by, self.request)
+        if GroupByDimension::needs_per_stream_detail(&self.group_by, self.request)
             && let Some(&(_, Some(first_owner))) = days.first()
             && days
                 .iter()
                 .all(|(_, owner)| owner.is_some_and(|owner| owner == first_owner || !by_organisation))
         {
-            for row in ledger.detailed_usage(id, month) {
-                let stream = row.stream.map(|stream| self.facts.stream_label(stream)).unwrap_or_default();
+            for row in ledger.usage_by_stream_and_principal(id, month) {
+                let stream = row
+                    .stream
+                    .map(|stream| self.billing_history.stream_display_name(stream))
+                    .unwrap_or_default();
                 let principal = row.principal.as_deref().unwrap_or_default();
-                self.add(
+                self.add_usage(
                     UsageLabels { stream: &stream, principal, ..make_labels(first_owner, row.region) },
                     row.meter,
                     row.quantity,
@@ -177,7 +187,7 @@ impl<'a> UsageQuery<'a> {
             let Some(&(day, Some(owner))) = run.first() else { continue };
             for row in &daily_rows {
                 let quantity = run.iter().map(|(day, _)| row.daily_quantities[day.index_in_month()]).sum();
-                self.add(
+                self.add_usage(
                     UsageLabels { day: Some(day), ..make_labels(owner, row.region) },
                     row.meter,
                     quantity,
@@ -191,19 +201,21 @@ impl<'a> UsageQuery<'a> {
         for (_, region) in ledger.regions.iter().filter(|(id, _)| self.matches_region(**id)) {
             let month_adjustments = region.accounts.adjustments.get(&month).into_iter().flatten().rev();
             let visible_adjustments = month_adjustments.filter(|adjustment| {
-                matches_filter(&self.request.tenant, &self.facts.tenant_label(adjustment.tenant))
-                    && self.visible_owner_name(adjustment.tenant, Day::of(adjustment.window_start)).is_some()
+                matches_filter(
+                    &self.request.tenant,
+                    &self.billing_history.tenant_display_name(adjustment.tenant),
+                ) && self.visible_owner_name(adjustment.tenant, Day::of(adjustment.window_start)).is_some()
             });
             newest_adjustments.extend(visible_adjustments.take(MAX_ADJUSTMENTS_PER_RESPONSE));
         }
-        newest_adjustments.sort_by_key(|adjustment| Reverse(adjustment.booked_window_start));
+        newest_adjustments.sort_by_key(|adjustment| Reverse(adjustment.recorded_in_window_start));
         let rows = newest_adjustments.into_iter().take(MAX_ADJUSTMENTS_PER_RESPONSE).map(|adjustment| {
             v1::UsageAdjustment {
-                tenant: self.facts.tenant_label(adjustment.tenant),
-                region: self.facts.region_label(adjustment.frame.origin.region),
+                tenant: self.billing_history.tenant_display_name(adjustment.tenant),
+                region: self.billing_history.region_display_name(adjustment.frame.origin.region),
                 meter: adjustment.meter.to_string(),
                 window_ms: adjustment.window_start.0,
-                booked_ms: adjustment.booked_window_start.0,
+                booked_ms: adjustment.recorded_in_window_start.0,
                 counted: adjustment.quantity.to_string(),
                 reason: adjustment.reason.to_string(),
             }
@@ -214,7 +226,7 @@ impl<'a> UsageQuery<'a> {
 
 /// Builds a page token from the group keys of the previous page's last row, so that new rows do not shift pages. Tokens
 /// sort like their keys.
-fn page_token(keys: &[String]) -> String {
+fn encode_page_token(keys: &[String]) -> String {
     let mut token = String::new();
     for key in keys {
         for byte in key.bytes() {
@@ -226,7 +238,7 @@ fn page_token(keys: &[String]) -> String {
 }
 
 impl Ledger {
-    /// Returns the usage in `month`, including open windows. A tenant's usage on a day is included only if `is_visible`
+    /// Returns the usage in `month`, including open windows. A tenant's usage on a day is included only if `is_tenant_day_visible`
     /// returns `true` for that tenant and day. The request's `month` field is ignored.
     ///
     /// # Errors
@@ -236,14 +248,14 @@ impl Ledger {
         &self,
         request: &v1::GetUsageRequest,
         month: Month,
-        is_visible: &dyn Fn(TenantId, Day) -> bool,
+        is_tenant_day_visible: &dyn Fn(TenantId, Day) -> bool,
     ) -> Result<v1::GetUsageResponse, ApiError> {
         let mut query = UsageQuery {
-            facts: self.billing_history(),
+            billing_history: self.billing_history(),
             request,
             group_by: GroupByDimension::parse(request)?,
-            is_visible,
-            rows: BTreeMap::new(),
+            is_tenant_day_visible,
+            quantities_by_group: BTreeMap::new(),
         };
         let requested_page_token = request.page_token.as_str();
         let is_valid_token = requested_page_token.ends_with('.')
@@ -254,14 +266,14 @@ impl Ledger {
             return Err(ApiError::new(Reason::InvalidArgument, message));
         }
         for tenant in self.tenants() {
-            query.add_tenant(self, tenant, month);
+            query.add_tenant_usage(self, tenant, month);
         }
         let adjustments = query.recent_adjustments(self, month);
 
         let page_size =
             if request.page_size == 0 { DEFAULT_PAGE_ROWS } else { request.page_size.min(MAX_PAGE_ROWS) };
-        let mut remaining_rows = query.rows.into_iter().skip_while(|(keys, _)| {
-            !requested_page_token.is_empty() && page_token(keys).as_str() <= requested_page_token
+        let mut remaining_rows = query.quantities_by_group.into_iter().skip_while(|(keys, _)| {
+            !requested_page_token.is_empty() && encode_page_token(keys).as_str() <= requested_page_token
         });
         let to_usage_row = |(keys, sums): (Vec<String>, [UsageQuantity; 6])| {
             let nonzero_meters = Meter::ALL.into_iter().zip(sums).filter(|(_, quantity)| *quantity > 0);
@@ -276,7 +288,7 @@ impl Ledger {
         let next_page_token = remaining_rows
             .next()
             .and(rows.last())
-            .map(|last_row| page_token(&last_row.keys))
+            .map(|last_row| encode_page_token(&last_row.keys))
             .unwrap_or_default();
         let sealed_through_ms = self.sealed_through().0;
         Ok(v1::GetUsageResponse {

@@ -1,7 +1,7 @@
 //! Turns a shard leader's lane readings into usage frames, and decides when to scan the shard's lanes for new readings.
 //!
 //! The caller publishes the frames in order, retrying each until it is stored. A caller that abandons a frame must
-//! create a new [`ShardUsageReader`]. Only the last frame of a scan sets `through_ms`.
+//! create a new [`ShardUsageScanner`]. Only the last frame of a scan sets `through_ms`.
 
 use std::collections::HashMap;
 
@@ -9,48 +9,50 @@ use meridian_types::{NodeId, Seq, ShardId, TenantId, Timestamp};
 use meridian_wire::v1;
 use meridian_wire::v1::usage_frame::Frame;
 
-use crate::time::{WindowGrid, add_ms};
+use crate::time::{UsageWindowSchedule, add_ms};
 
 /// Maximum lane readings in one usage frame. A reading takes at most 85 bytes, so the frame stays under 256 KiB.
 const MAX_LANES_PER_FRAME: usize = 2_500;
 
 /// Produces the usage readings of one shard for as long as this node stays its leader.
 #[derive(Clone, Debug)]
-pub struct ShardUsageReader {
+pub struct ShardUsageScanner {
     node: NodeId,
     shard: ShardId,
     metering_start: Timestamp,
-    window_grid: WindowGrid,
+    window_schedule: UsageWindowSchedule,
     /// The values last reported for each (stream, partition), as `[end offset, bytes, stored bytes]`.
     last_reported_lane_counters: HashMap<(u64, u32), [u64; 3]>,
     /// The time of the last scan, and the number of lanes that had changed.
-    last_scan: Option<(Timestamp, usize)>,
+    last_scan_time_and_changed_lanes: Option<(Timestamp, usize)>,
 }
 
-impl ShardUsageReader {
+impl ShardUsageScanner {
     pub fn new(node: NodeId, shard: ShardId, metering: &v1::Metering) -> Self {
         Self {
             node,
             shard,
             metering_start: Timestamp(metering.since_ms),
-            window_grid: WindowGrid::new(metering.window_ms).unwrap_or_default(),
+            window_schedule: UsageWindowSchedule::new(metering.window_ms).unwrap_or_default(),
             last_reported_lane_counters: HashMap::new(),
-            last_scan: None,
+            last_scan_time_and_changed_lanes: None,
         }
     }
 
     /// Whether the shard should be scanned now: at the start, then once per reporting interval and at the end of each
     /// usage window.
-    pub fn is_due(&self, now: Timestamp) -> bool {
+    pub fn is_scan_due(&self, now: Timestamp) -> bool {
         let now = now.max(self.metering_start);
-        self.last_scan.is_none_or(|(scanned_at, changed_count)| {
+        self.last_scan_time_and_changed_lanes.is_none_or(|(scanned_at, changed_count)| {
             let next_scan_at = add_ms(
                 scanned_at,
-                self.window_grid.interval_ms_for_rows(changed_count, self.window_grid.length_ms()),
+                self.window_schedule
+                    .report_interval_ms_for_rows(changed_count, self.window_schedule.length_ms()),
             );
             now < scanned_at
                 || now >= next_scan_at
-                || self.window_grid.window_start_of(now) != self.window_grid.window_start_of(scanned_at)
+                || self.window_schedule.window_start_of(now)
+                    != self.window_schedule.window_start_of(scanned_at)
         })
     }
 
@@ -71,11 +73,13 @@ impl ShardUsageReader {
             self.last_reported_lane_counters.insert((lane.stream, lane.partition), lane_counters)
                 != Some(lane_counters)
         });
-        let previous_scan =
-            self.last_scan.replace((now, changed_lanes.len())).map(|(scanned_at, _)| scanned_at);
+        let previous_scan = self
+            .last_scan_time_and_changed_lanes
+            .replace((now, changed_lanes.len()))
+            .map(|(scanned_at, _)| scanned_at);
         if changed_lanes.is_empty()
             && previous_scan.is_some_and(|scanned_at| {
-                self.window_grid.window_start_of(scanned_at) == self.window_grid.window_start_of(now)
+                self.window_schedule.window_start_of(scanned_at) == self.window_schedule.window_start_of(now)
             })
         {
             return Vec::new();
@@ -87,7 +91,7 @@ impl ShardUsageReader {
             shard: self.shard.no.0.into(),
             node: self.node.0,
             seq: seq.0,
-            window_ms: self.window_grid.window_for_counts(previous_scan.unwrap_or(now), now).0,
+            window_ms: self.window_schedule.window_start_for_counts(previous_scan.unwrap_or(now), now).0,
             at_ms: now.0,
             through_ms: if number == frame_count { now.0 } else { 0 },
             lanes: chunks.next().unwrap_or_default().to_vec(),

@@ -12,12 +12,12 @@ use crate::differences::{ReconciliationCheck, UsageDiscrepancy};
 use crate::ledger::Ledger;
 use crate::mirror_check;
 
-const MAX_RESPONSE_DIFFERENCES: usize = 1_000;
+const MAX_DIFFERENCES_PER_RESPONSE: usize = 1_000;
 
 impl Ledger {
     /// Reports the usage discrepancies that the `gateways`, `regions` and `reports` checks found for a month. The
     /// compared totals may differ by bytes that are still in transit.
-    pub fn reconciliation(&self, month: Month) -> v1::GetReconciliationResponse {
+    pub fn reconcile_month(&self, month: Month) -> v1::GetReconciliationResponse {
         let mut month_differences = Vec::new();
         self.for_each_difference(&mut |region, difference| {
             if Month::of(difference.occurred_at) == month {
@@ -27,24 +27,24 @@ impl Ledger {
         month_differences.sort_by_key(|(_, difference)| Reverse(difference.occurred_at));
         let facts = self.billing_history();
         let rows =
-            month_differences.into_iter().take(MAX_RESPONSE_DIFFERENCES).map(|(region, difference)| {
+            month_differences.into_iter().take(MAX_DIFFERENCES_PER_RESPONSE).map(|(region, difference)| {
                 v1::UsageDifference {
                     check: difference.check.as_str().to_owned(),
-                    region: facts.region_label(region),
+                    region: facts.region_display_name(region),
                     tenant: difference
                         .stream
-                        .map(|(tenant, _)| facts.tenant_label(tenant))
+                        .map(|(tenant, _)| facts.tenant_display_name(tenant))
                         .unwrap_or_default(),
                     stream: difference
                         .stream
-                        .map(|(_, stream)| facts.stream_label(stream))
+                        .map(|(_, stream)| facts.stream_display_name(stream))
                         .unwrap_or_default(),
                     node: difference.node.map_or(0, |node| node.0),
                     window_ms: self
                         .regions
                         .get(&region)
                         .map_or(difference.occurred_at, |region| {
-                            region.window_grid().window_start_of(difference.occurred_at)
+                            region.window_schedule().window_start_of(difference.occurred_at)
                         })
                         .0,
                     message: difference.message,
@@ -60,7 +60,7 @@ impl Ledger {
 
     /// Counts the unexplained usage differences since `since`, keyed by the name of the reconciliation check that found
     /// them. Checks that found none are omitted.
-    pub fn alarm_counts(&self, since: Timestamp) -> BTreeMap<String, u64> {
+    pub fn unexplained_difference_counts(&self, since: Timestamp) -> BTreeMap<String, u64> {
         let mut alarms = BTreeMap::new();
         self.for_each_difference(&mut |_, difference| {
             if difference.is_unexplained && difference.occurred_at >= since {
@@ -86,13 +86,22 @@ impl Ledger {
                 )
             };
             region.recent_discrepancies.iter().cloned().for_each(&mut emit_in_region);
-            region.boots.report_differences(region.now(), region.watermark(), &mut emit_in_region);
-            mirror_check::compare_mirrors(&self.regions, region, self.billing_history(), &mut emit_in_region);
+            region.report_tracker.emit_missing_report_discrepancies(
+                region.latest_frame_time(),
+                region.watermark(),
+                &mut emit_in_region,
+            );
+            mirror_check::compare_mirrors_with_origins(
+                &self.regions,
+                region,
+                self.billing_history(),
+                &mut emit_in_region,
+            );
         }
     }
 
     fn reconciled_sums(&self, month: Month) -> Vec<v1::ReconciledSum> {
-        let region_name = |region| self.billing_history().region_label(region);
+        let region_name = |region| self.billing_history().region_display_name(region);
         let month_totals_of =
             |region| self.regions.get(&region).and_then(|region| region.month_totals.get(&month));
         let bytes_read = |reader, writer| {
@@ -121,7 +130,7 @@ impl Ledger {
                 month_totals_of(region).map_or(0, |month_totals| month_totals.gateway_ingress_bytes),
             );
             sums.push(build_sum(
-                ReconciliationCheck::Gateways,
+                ReconciliationCheck::GatewayIngress,
                 region_name(region),
                 labelled_gateway_total,
                 ("bytes in the log", bytes_read(region, region)),
@@ -133,7 +142,7 @@ impl Ledger {
                 let region_pair_label =
                     format!("{} to {}", region_name(source_region), region_name(mirror_region));
                 sums.push(build_sum(
-                    ReconciliationCheck::Regions,
+                    ReconciliationCheck::MirroredUsage,
                     region_pair_label,
                     ("bytes written", bytes_read(source_region, source_region)),
                     ("bytes fetched", bytes_read(mirror_region, source_region)),

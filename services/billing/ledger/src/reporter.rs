@@ -9,16 +9,16 @@ use meridian_types::{Boot, NodeId, StreamId, TenantId, Timestamp};
 use meridian_wire::v1;
 use meridian_wire::v1::usage_frame::Frame;
 
-use crate::time::{MINUTE_MS, WindowGrid, add_ms};
+use crate::time::{MINUTE_MS, UsageWindowSchedule, add_ms};
 
 /// Maximum number of rows in one usage report. Each row takes at most 70 bytes, so the rows and the principal names
-/// (`MAX_NAME_BYTES_PER_FRAME`) together stay under 256 KiB.
+/// (`MAX_PRINCIPAL_NAME_BYTES_PER_FRAME`) together stay under 256 KiB.
 const MAX_ROWS_PER_FRAME: usize = 2_000;
-const MAX_NAME_BYTES_PER_FRAME: usize = 100_000;
+const MAX_PRINCIPAL_NAME_BYTES_PER_FRAME: usize = 100_000;
 /// Maximum number of usage windows buffered while reports cannot be written. Beyond that, the oldest windows are
 /// merged.
-const MAX_PENDING_WINDOWS: usize = 48;
-const MAX_PENDING_ROWS: usize = 500_000;
+const MAX_UNREPORTED_WINDOWS: usize = 48;
+const MAX_UNREPORTED_ROWS: usize = 500_000;
 
 /// A gateway's counts for one principal on one stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub struct UsageCounts {
     pub unknown_outcome_bytes: u64,
     /// Bytes sent to readers.
     pub egress_bytes: u64,
-    pub requests: u64,
+    pub request_count: u64,
 }
 
 type UsageKey = (TenantId, Option<StreamId>, Option<String>);
@@ -54,14 +54,14 @@ pub struct UsageReporter {
     node: NodeId,
     boot: Boot,
     metering_start: Timestamp,
-    window_grid: WindowGrid,
+    window_schedule: UsageWindowSchedule,
     last_report_number: u64,
     /// Counts not yet reported, by the start of their usage window.
-    pending_counts: BTreeMap<Timestamp, UsageCountsByKey>,
+    unreported_counts: BTreeMap<Timestamp, UsageCountsByKey>,
     /// All usage counted before this time has been passed to `add`.
     counted_through: Option<Timestamp>,
     /// The creation time of the last report, and the time up to which it was complete.
-    last_report_times: Option<(Timestamp, Timestamp)>,
+    last_report_time_and_watermark: Option<(Timestamp, Timestamp)>,
 }
 
 impl UsageReporter {
@@ -70,11 +70,11 @@ impl UsageReporter {
             node,
             boot,
             metering_start: Timestamp(metering.since_ms),
-            window_grid: WindowGrid::new(metering.window_ms).unwrap_or_default(),
+            window_schedule: UsageWindowSchedule::new(metering.window_ms).unwrap_or_default(),
             last_report_number: 0,
-            pending_counts: BTreeMap::new(),
+            unreported_counts: BTreeMap::new(),
             counted_through: None,
-            last_report_times: None,
+            last_report_time_and_watermark: None,
         }
     }
 
@@ -82,19 +82,21 @@ impl UsageReporter {
     /// that the time through which reports are complete (`through_ms`) advances.
     pub fn add_counts(&mut self, now: Timestamp, counts: impl IntoIterator<Item = UsageCounts>) {
         let now = now.max(self.metering_start);
-        let window =
-            self.window_grid.window_for_counts(self.counted_through.replace(now).unwrap_or(now), now);
-        let is_full = self.pending_row_count() >= MAX_PENDING_ROWS;
+        let window = self
+            .window_schedule
+            .window_start_for_counts(self.counted_through.replace(now).unwrap_or(now), now);
+        let is_full = self.unreported_row_count() >= MAX_UNREPORTED_ROWS;
         for row in counts {
-            let counts = [row.ingress_bytes, row.unknown_outcome_bytes, row.egress_bytes, row.requests];
+            let counts = [row.ingress_bytes, row.unknown_outcome_bytes, row.egress_bytes, row.request_count];
             if counts != [0; 4] {
                 let key = (row.tenant, row.stream, row.principal.filter(|_| !is_full));
-                add_counts(self.pending_counts.entry(window).or_default(), key, counts);
+                add_counts(self.unreported_counts.entry(window).or_default(), key, counts);
             }
         }
-        while (self.pending_counts.len() > MAX_PENDING_WINDOWS || (is_full && self.pending_counts.len() > 1))
-            && let Some((_, oldest_rows)) = self.pending_counts.pop_first()
-            && let Some(mut next_window) = self.pending_counts.first_entry()
+        while (self.unreported_counts.len() > MAX_UNREPORTED_WINDOWS
+            || (is_full && self.unreported_counts.len() > 1))
+            && let Some((_, oldest_rows)) = self.unreported_counts.pop_first()
+            && let Some(mut next_window) = self.unreported_counts.first_entry()
         {
             oldest_rows.into_iter().for_each(|(key, counts)| add_counts(next_window.get_mut(), key, counts));
         }
@@ -106,20 +108,22 @@ impl UsageReporter {
     pub fn due_reports(&mut self, now: Timestamp) -> Vec<v1::UsageFrame> {
         let now = now.max(self.metering_start);
         let counted_through = self.counted_through.unwrap_or(now);
-        let is_report_due = self.last_report_times.is_none_or(|(reported_at, previous_through)| {
-            let report_interval_ms =
-                self.window_grid.interval_ms_for_rows(self.pending_row_count(), 5 * MINUTE_MS);
-            self.window_grid.window_start_of(counted_through)
-                != self.window_grid.window_start_of(previous_through)
-                || (!self.pending_counts.is_empty()
-                    && (now < reported_at || now >= add_ms(reported_at, report_interval_ms)))
-        });
+        let is_report_due =
+            self.last_report_time_and_watermark.is_none_or(|(reported_at, previous_through)| {
+                let report_interval_ms = self
+                    .window_schedule
+                    .report_interval_ms_for_rows(self.unreported_row_count(), 5 * MINUTE_MS);
+                self.window_schedule.window_start_of(counted_through)
+                    != self.window_schedule.window_start_of(previous_through)
+                    || (!self.unreported_counts.is_empty()
+                        && (now < reported_at || now >= add_ms(reported_at, report_interval_ms)))
+            });
         if is_report_due { self.build_reports(now, counted_through, false) } else { Vec::new() }
     }
 
     /// Like [`UsageReporter::due_reports`], but reports any usage now instead of at the end of the interval.
-    pub fn immediate_reports(&mut self, now: Timestamp) -> Vec<v1::UsageFrame> {
-        match self.counted_through.filter(|_| !self.pending_counts.is_empty()) {
+    pub fn flush_reports(&mut self, now: Timestamp) -> Vec<v1::UsageFrame> {
+        match self.counted_through.filter(|_| !self.unreported_counts.is_empty()) {
             Some(counted_through) => self.build_reports(now.max(self.metering_start), counted_through, false),
             None => self.due_reports(now),
         }
@@ -131,8 +135,8 @@ impl UsageReporter {
         self.build_reports(now, now, true)
     }
 
-    fn pending_row_count(&self) -> usize {
-        self.pending_counts.values().map(UsageCountsByKey::len).sum()
+    fn unreported_row_count(&self) -> usize {
+        self.unreported_counts.values().map(UsageCountsByKey::len).sum()
     }
 
     fn build_reports(
@@ -142,22 +146,22 @@ impl UsageReporter {
         is_final: bool,
     ) -> Vec<v1::UsageFrame> {
         let previous_counted_through_ms = self
-            .last_report_times
+            .last_report_time_and_watermark
             .replace((now, counted_through))
             .map_or(0, |(_, previous_counted_through_ms)| previous_counted_through_ms.0);
         let mut reports = Vec::new();
-        for (window, rows) in std::mem::take(&mut self.pending_counts) {
+        for (window, rows) in std::mem::take(&mut self.unreported_counts) {
             let mut rows = rows.into_iter().peekable();
             while rows.peek().is_some() {
                 let mut report = self.new_report(window, now, previous_counted_through_ms);
-                fill_report(&mut report, &mut rows);
+                fill_report_with_rows(&mut report, &mut rows);
                 reports.push(report);
             }
         }
         // Advance `through_ms` only in the last of these reports, because the usage up to that time is complete only
         // once all of them are stored.
         let report = reports.pop().unwrap_or_else(|| {
-            self.new_report(self.window_grid.window_start_of(now), now, previous_counted_through_ms)
+            self.new_report(self.window_schedule.window_start_of(now), now, previous_counted_through_ms)
         });
         reports.push(v1::NodeCounts { through_ms: counted_through.0, last: is_final, ..report });
         reports.into_iter().map(|report| v1::UsageFrame { frame: Some(Frame::Counts(report)) }).collect()
@@ -178,11 +182,11 @@ impl UsageReporter {
 }
 
 /// Moves rows into `report` until it is full.
-fn fill_report(report: &mut v1::NodeCounts, rows: &mut impl Iterator<Item = (UsageKey, [u64; 4])>) {
+fn fill_report_with_rows(report: &mut v1::NodeCounts, rows: &mut impl Iterator<Item = (UsageKey, [u64; 4])>) {
     let mut principal_indexes: BTreeMap<String, u32> = BTreeMap::new();
     let mut name_bytes = 0;
     while report.rows.len() < MAX_ROWS_PER_FRAME
-        && name_bytes < MAX_NAME_BYTES_PER_FRAME
+        && name_bytes < MAX_PRINCIPAL_NAME_BYTES_PER_FRAME
         && let Some(((tenant, stream, name), [ingress_bytes, doubtful_bytes, egress_bytes, requests])) =
             rows.next()
     {

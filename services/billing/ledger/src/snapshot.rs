@@ -12,26 +12,26 @@ use std::io;
 use meridian_wire::v1;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::archive::Archive;
+use crate::archive::LedgerArchive;
 use crate::archived::Archived;
-use crate::codec::{Decoder, Persist};
+use crate::codec::{LedgerDecoder, Persist};
 use crate::ledger::Ledger;
 
 const MAGIC: &[u8] = b"MERLEDGR";
 /// The version of the snapshot and its archive. Increment it when the encoding or the effect of a frame changes.
-pub const SNAPSHOT_FORMAT: u32 = 1;
+pub const SNAPSHOT_FORMAT_VERSION: u32 = 1;
 
 /// The reason that a snapshot cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotError {
     #[error("the snapshot is corrupt")]
     Corrupt,
-    #[error("the snapshot has format {0}, but this release reads format {SNAPSHOT_FORMAT}")]
-    Format(u32),
+    #[error("the snapshot has format {0}, but this release reads format {SNAPSHOT_FORMAT_VERSION}")]
+    UnsupportedFormat(u32),
     #[error("the snapshot was written by {0}")]
-    Foreign(String),
+    DifferentStreamOrRelease(String),
     #[error("the archive is truncated or belongs to another snapshot")]
-    Archive,
+    ArchiveMismatch,
 }
 
 impl Ledger {
@@ -44,9 +44,9 @@ impl Ledger {
         let archive = self.archive.as_ref().filter(|archive| !archive.is_damaged());
         let archive =
             archive.ok_or_else(|| io::Error::other("the ledger's archive is missing or damaged"))?;
-        let mut snapshot = [MAGIC, &SNAPSHOT_FORMAT.to_le_bytes()[..], &[0; 8][..]].concat();
+        let mut snapshot = [MAGIC, &SNAPSHOT_FORMAT_VERSION.to_le_bytes()[..], &[0; 8][..]].concat();
         let header_length = snapshot.len();
-        (source.to_owned(), Archived::store(archive, &self.cut())?).persist(&mut snapshot);
+        (source.to_owned(), Archived::store(archive, &self.applied_cut())?).persist(&mut snapshot);
         self.persist(&mut snapshot);
         let checksum = xxh3_64(&snapshot[header_length..]);
         snapshot[header_length - 8..header_length].copy_from_slice(&checksum.to_le_bytes());
@@ -54,27 +54,31 @@ impl Ledger {
     }
 
     /// Restores a ledger from a snapshot of `source` and its archive. Before using the ledger, check each lane with
-    /// [`Ledger::is_last_frame`].
+    /// [`Ledger::matches_last_applied_frame`].
     ///
     /// # Errors
     /// The snapshot cannot be used, so the ledger must be built from the first frame.
-    pub fn from_snapshot(snapshot: &[u8], source: &str, archive: &Archive) -> Result<Self, SnapshotError> {
+    pub fn from_snapshot(
+        snapshot: &[u8],
+        source: &str,
+        archive: &LedgerArchive,
+    ) -> Result<Self, SnapshotError> {
         let header = snapshot.strip_prefix(MAGIC).and_then(<[u8]>::split_first_chunk::<4>);
         let (format, rest) = header.ok_or(SnapshotError::Corrupt)?;
         let format = u32::from_le_bytes(*format);
-        if format != SNAPSHOT_FORMAT {
-            return Err(SnapshotError::Format(format));
+        if format != SNAPSHOT_FORMAT_VERSION {
+            return Err(SnapshotError::UnsupportedFormat(format));
         }
         let (snapshot_source, marker, ledger): (String, Archived<v1::UsageCut>, Self) = rest
             .split_first_chunk::<8>()
             .filter(|(checksum, body)| u64::from_le_bytes(**checksum) == xxh3_64(body))
-            .and_then(|(_, body)| Decoder::restore_all(body, archive))
+            .and_then(|(_, body)| LedgerDecoder::restore_all(body, archive))
             .ok_or(SnapshotError::Corrupt)?;
         if snapshot_source != source {
-            return Err(SnapshotError::Foreign(snapshot_source));
+            return Err(SnapshotError::DifferentStreamOrRelease(snapshot_source));
         }
-        if marker.load() != ledger.cut() {
-            return Err(SnapshotError::Archive);
+        if marker.load() != ledger.applied_cut() {
+            return Err(SnapshotError::ArchiveMismatch);
         }
         Ok(ledger)
     }

@@ -12,22 +12,22 @@ use meridian_types::{
 };
 use meridian_wire::v1;
 
-use crate::archive::Archive;
+use crate::archive::LedgerArchive;
 use crate::archived::Archived;
 use crate::codec::persist_struct;
 use crate::differences::RecentDiscrepancies;
 use crate::events::UsageSource;
-use crate::gateway_check::{ComparisonRound, IngressBalance};
+use crate::gateway_check::{IngressComparisonPass, StreamIngressComparison};
 use crate::id_map::IdMap;
-use crate::lane::{LaneReadingState, ScanVersion};
-use crate::posting::UsagePosting;
-use crate::sums::{FlowMeter, LevelChanges, LevelMeter, entry_or_default};
+use crate::lane::{LaneReadingState, UsageScanVersion};
+use crate::posting::FrameUsageCollector;
+use crate::sums::{CounterMeter, GaugeChanges, GaugeMeter, sorted_list_entry_or_default};
 use crate::time::SECOND_MS;
 
 /// Identifies a stream of a tenant. Stream id 0 stands for the tenant's usage that belongs to no stream.
 type StreamKey = (TenantId, StreamId);
 
-fn split_key((tenant, stream): StreamKey) -> (TenantId, Option<StreamId>) {
+fn tenant_and_optional_stream((tenant, stream): StreamKey) -> (TenantId, Option<StreamId>) {
     (tenant, (stream.0 != 0).then_some(stream))
 }
 
@@ -36,14 +36,14 @@ fn split_key((tenant, stream): StreamKey) -> (TenantId, Option<StreamId>) {
 struct PrincipalUsage {
     ingress_bytes: UsageQuantity,
     egress_bytes: UsageQuantity,
-    requests: UsageQuantity,
+    request_count: UsageQuantity,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
 struct StreamMonthUsage {
     ingress_bytes: UsageQuantity,
     transfer_bytes: UsageQuantity,
-    storage_changes: LevelChanges,
+    storage_changes: GaugeChanges,
     usage_by_principal: Vec<(Option<Arc<str>>, PrincipalUsage)>,
 }
 
@@ -53,10 +53,10 @@ impl StreamMonthUsage {
         self.transfer_bytes += other.transfer_bytes;
         self.storage_changes.add(other.storage_changes);
         for (name, usage) in &other.usage_by_principal {
-            let sum = entry_or_default(&mut self.usage_by_principal, name.clone());
+            let sum = sorted_list_entry_or_default(&mut self.usage_by_principal, name.clone());
             sum.ingress_bytes += usage.ingress_bytes;
             sum.egress_bytes += usage.egress_bytes;
-            sum.requests += usage.requests;
+            sum.request_count += usage.request_count;
         }
     }
 }
@@ -70,8 +70,8 @@ pub(crate) struct StreamUsage {
     created_at: Option<Timestamp>,
     pub deleted_at: Option<Timestamp>,
     /// For an archived month, only the usage that arrived later.
-    months: Vec<(Month, StreamMonthUsage)>,
-    ingress_balance: IngressBalance,
+    usage_by_month: Vec<(Month, StreamMonthUsage)>,
+    ingress_comparison: StreamIngressComparison,
 }
 
 impl StreamUsage {
@@ -83,9 +83,9 @@ impl StreamUsage {
         lane: (Origin, Partition),
         stored_bytes: u64,
         change_time: Timestamp,
-        posting: &mut UsagePosting<'_, '_>,
+        posting: &mut FrameUsageCollector<'_, '_>,
     ) {
-        let lane_marks = entry_or_default(&mut self.lanes, lane);
+        let lane_marks = sorted_list_entry_or_default(&mut self.lanes, lane);
         let change_bytes = i128::from(stored_bytes) - i128::from(lane_marks.stored_bytes);
         if change_bytes != 0 {
             let change_time = posting
@@ -93,15 +93,15 @@ impl StreamUsage {
                 .max(lane_marks.stored_bytes_changed_at)
                 .max(self.created_at.unwrap_or_default());
             (lane_marks.stored_bytes, lane_marks.stored_bytes_changed_at) = (stored_bytes, change_time);
-            entry_or_default(&mut self.months, Month::of(change_time))
+            sorted_list_entry_or_default(&mut self.usage_by_month, Month::of(change_time))
                 .storage_changes
-                .add(LevelChanges::new(change_bytes, change_time));
-            posting.add_level_change(tenant, LevelMeter::Storage, change_bytes, change_time);
+                .add(GaugeChanges::new(change_bytes, change_time));
+            posting.add_gauge_change(tenant, GaugeMeter::Storage, change_bytes, change_time);
         }
     }
 
     fn enqueue_ingress_check(&mut self, key: StreamKey, check_queue: &mut Vec<StreamKey>) {
-        if !std::mem::replace(&mut self.ingress_balance.needs_comparison, true) {
+        if !std::mem::replace(&mut self.ingress_comparison.needs_comparison, true) {
             check_queue.push(key);
         }
     }
@@ -109,13 +109,13 @@ impl StreamUsage {
 
 /// Streams with fast lookup by key and iteration in key order.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct StreamTable {
+pub(crate) struct StreamUsageTable {
     rows: Vec<StreamUsage>,
     index_by_key: IdMap<StreamKey, usize>,
     keys: BTreeSet<StreamKey>,
 }
 
-impl StreamTable {
+impl StreamUsageTable {
     fn entry(&mut self, key: StreamKey) -> &mut StreamUsage {
         let index = *self.index_by_key.entry(key).or_insert(self.rows.len());
         if index == self.rows.len() {
@@ -139,21 +139,21 @@ impl StreamTable {
 
 /// The details of one usage scan of a shard, which are the same for all of the shard's lanes.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ShardScan {
+pub(crate) struct ShardUsageScan {
     pub shard: ShardId,
-    pub scan_version: ScanVersion,
+    pub scan_version: UsageScanVersion,
     /// Whether this is the region's first full scan of the shard.
     pub is_first_scan: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct UsageByStream {
-    pub table: StreamTable,
+    pub usage_table: StreamUsageTable,
     /// The streams whose gateway and log ingress totals must be compared in the next check.
     pending_ingress_checks: Vec<StreamKey>,
     /// Interned principal names, shared between rows.
-    principals: BTreeSet<Arc<str>>,
-    oldest_month_with_detail: Option<Month>,
+    interned_principal_names: BTreeSet<Arc<str>>,
+    oldest_retained_month: Option<Month>,
     /// A month with late usage is listed repeatedly.
     archived_months: IdMap<TenantId, Vec<ArchivedMonth>>,
 }
@@ -163,29 +163,44 @@ impl UsageByStream {
     pub fn apply_report(
         &mut self,
         report: &v1::NodeCounts,
-        posting: &mut UsagePosting<'_, '_>,
+        posting: &mut FrameUsageCollector<'_, '_>,
     ) -> UsageQuantity {
-        let source =
-            UsageSource::Report { node: NodeId(report.node), boot: Boot(report.boot), number: report.number };
-        let principal_names: Vec<Arc<str>> = report.principals.iter().map(|name| self.intern(name)).collect();
+        let source = UsageSource::GatewayReport {
+            node: NodeId(report.node),
+            boot: Boot(report.boot),
+            report_number: report.number,
+        };
+        let principal_names: Vec<Arc<str>> =
+            report.principals.iter().map(|name| self.intern_principal(name)).collect();
         let mut total_ingress_bytes = 0;
         for row in report.rows.iter().filter(|row| row.tenant != TenantId::SYSTEM.0) {
             let key = (TenantId(row.tenant), StreamId(row.stream));
-            let stream = self.table.entry(key);
+            let stream = self.usage_table.entry(key);
             let name =
                 (row.principal as usize).checked_sub(1).and_then(|index| principal_names.get(index)).cloned();
-            let principal_usage = entry_or_default(
-                &mut entry_or_default(&mut stream.months, posting.day.month()).usage_by_principal,
+            let principal_usage = sorted_list_entry_or_default(
+                &mut sorted_list_entry_or_default(&mut stream.usage_by_month, posting.day.month())
+                    .usage_by_principal,
                 name,
             );
             principal_usage.ingress_bytes += UsageQuantity::from(row.ingress_bytes);
             principal_usage.egress_bytes += UsageQuantity::from(row.egress_bytes);
-            principal_usage.requests += UsageQuantity::from(row.requests);
-            posting.add_summed_usage(split_key(key), FlowMeter::Egress, row.egress_bytes, source);
-            posting.add_summed_usage(split_key(key), FlowMeter::Requests, row.requests, source);
+            principal_usage.request_count += UsageQuantity::from(row.requests);
+            posting.add_counter_usage(
+                tenant_and_optional_stream(key),
+                CounterMeter::Egress,
+                row.egress_bytes,
+                source,
+            );
+            posting.add_counter_usage(
+                tenant_and_optional_stream(key),
+                CounterMeter::Requests,
+                row.requests,
+                source,
+            );
 
-            stream.ingress_balance.current_totals.gateway_bytes += UsageQuantity::from(row.ingress_bytes);
-            stream.ingress_balance.current_totals.allowed_excess_bytes +=
+            stream.ingress_comparison.current_totals.gateway_bytes += UsageQuantity::from(row.ingress_bytes);
+            stream.ingress_comparison.current_totals.allowed_log_excess_bytes +=
                 UsageQuantity::from(row.doubtful_bytes);
             if row.ingress_bytes > 0 {
                 stream.enqueue_ingress_check(key, &mut self.pending_ingress_checks);
@@ -195,10 +210,10 @@ impl UsageByStream {
         total_ingress_bytes
     }
 
-    fn intern(&mut self, name: &str) -> Arc<str> {
-        self.principals.get(name).cloned().unwrap_or_else(|| {
+    fn intern_principal(&mut self, name: &str) -> Arc<str> {
+        self.interned_principal_names.get(name).cloned().unwrap_or_else(|| {
             let name: Arc<str> = name.into();
-            self.principals.insert(name.clone());
+            self.interned_principal_names.insert(name.clone());
             name
         })
     }
@@ -206,79 +221,89 @@ impl UsageByStream {
     /// Applies a lane reading. Returns the ingress or transfer bytes that it adds.
     pub fn apply_reading(
         &mut self,
-        scan: ShardScan,
+        scan: ShardUsageScan,
         reading: &v1::LaneReading,
-        posting: &mut UsagePosting<'_, '_>,
+        posting: &mut FrameUsageCollector<'_, '_>,
     ) -> u64 {
         let key = (TenantId(reading.tenant), StreamId(reading.stream));
         let (origin, partition) = (scan.shard.origin, Partition(reading.partition));
-        let stream = self.table.entry(key);
+        let stream = self.usage_table.entry(key);
         let is_new_lane = stream.lanes.binary_search_by_key(&(origin, partition), |(lane, _)| *lane).is_err();
-        let lane_marks = entry_or_default(&mut stream.lanes, (origin, partition));
+        let lane_marks = sorted_list_entry_or_default(&mut stream.lanes, (origin, partition));
         lane_marks.shard = scan.shard.no;
-        let source =
-            UsageSource::Lane { origin, partition, from: lane_marks.end_offset, end: Offset(reading.end) };
-        let stored_bytes = lane_marks.next_stored_bytes(reading, scan.scan_version);
+        let source = UsageSource::LaneAppend {
+            origin,
+            partition,
+            first_offset: lane_marks.end_offset,
+            end_offset: Offset(reading.end),
+        };
+        let stored_bytes = lane_marks.stored_bytes_after_reading(reading, scan.scan_version);
         let (new_bytes, unfetched_bytes) =
-            lane_marks.advance_to_reading(reading, posting.timing.level_change_at);
+            lane_marks.advance_to_reading(reading, posting.recording_times.gauge_change_at);
         if stream.deleted_at.is_none() {
             stream.set_stored_bytes(
                 key.0,
                 (origin, partition),
                 stored_bytes,
-                posting.timing.level_change_at,
+                posting.recording_times.gauge_change_at,
                 posting,
             );
         }
-        stream.ingress_balance.predates_metering |= reading.predates;
+        stream.ingress_comparison.predates_metering |= reading.predates;
         if new_bytes == 0 || (is_new_lane && scan.is_first_scan && reading.predates) {
             return 0;
         }
 
-        let month = entry_or_default(&mut stream.months, posting.day.month());
+        let month = sorted_list_entry_or_default(&mut stream.usage_by_month, posting.day.month());
         if origin.region != posting.frame.origin.region {
             let fetched_bytes = new_bytes - unfetched_bytes;
             month.transfer_bytes += UsageQuantity::from(fetched_bytes);
-            posting.add_summed_usage(split_key(key), FlowMeter::Transfer, fetched_bytes, source);
+            posting.add_counter_usage(
+                tenant_and_optional_stream(key),
+                CounterMeter::Transfer,
+                fetched_bytes,
+                source,
+            );
             return fetched_bytes;
         }
         month.ingress_bytes += UsageQuantity::from(new_bytes);
-        posting.add_summed_usage(split_key(key), FlowMeter::Ingress, new_bytes, source);
-        stream.ingress_balance.current_totals.logged_bytes += UsageQuantity::from(new_bytes);
+        posting.add_counter_usage(tenant_and_optional_stream(key), CounterMeter::Ingress, new_bytes, source);
+        stream.ingress_comparison.current_totals.bytes_in_log += UsageQuantity::from(new_bytes);
         // Bytes recovered from an earlier incarnation may be missing from the gateways' count, because the node that
         // counted them may no longer exist. Allow the log's total to exceed the gateways' count by those bytes.
         if origin != posting.frame.origin {
-            stream.ingress_balance.current_totals.allowed_excess_bytes += UsageQuantity::from(new_bytes);
+            stream.ingress_comparison.current_totals.allowed_log_excess_bytes +=
+                UsageQuantity::from(new_bytes);
         }
         stream.enqueue_ingress_check(key, &mut self.pending_ingress_checks);
         new_bytes
     }
 
     /// Applies a stream's creation or deletion. Creations and deletions may arrive in any order, and more than once.
-    pub fn apply_lifecycle(
+    pub fn apply_stream_lifecycle(
         &mut self,
         event: &v1::StreamLife,
         at: Timestamp,
-        posting: &mut UsagePosting<'_, '_>,
+        posting: &mut FrameUsageCollector<'_, '_>,
     ) {
         let tenant = TenantId(event.tenant);
-        let stream = self.table.entry((tenant, StreamId(event.stream)));
+        let stream = self.usage_table.entry((tenant, StreamId(event.stream)));
         let effective_at = posting.effective_time(at);
         match (event.deleted, stream.created_at, stream.deleted_at) {
             (false, None, None) => {
                 stream.created_at = Some(effective_at);
-                posting.add_level_change(tenant, LevelMeter::Streams, 1, effective_at);
+                posting.add_gauge_change(tenant, GaugeMeter::Streams, 1, effective_at);
             }
             (false, None, Some(deleted_at)) if effective_at < deleted_at => {
                 stream.created_at = Some(effective_at);
-                posting.add_level_change(tenant, LevelMeter::Streams, 1, effective_at);
-                posting.add_level_change(tenant, LevelMeter::Streams, -1, deleted_at);
+                posting.add_gauge_change(tenant, GaugeMeter::Streams, 1, effective_at);
+                posting.add_gauge_change(tenant, GaugeMeter::Streams, -1, deleted_at);
             }
             (true, created_at, None) => {
                 let effective_at = effective_at.max(created_at.unwrap_or_default());
                 stream.deleted_at = Some(effective_at);
                 if created_at.is_some() {
-                    posting.add_level_change(tenant, LevelMeter::Streams, -1, effective_at);
+                    posting.add_gauge_change(tenant, GaugeMeter::Streams, -1, effective_at);
                 }
                 // Set the deleted stream's stored bytes to zero now. A new shard leader may not know the stream, and
                 // would then never report that its storage was freed.
@@ -295,36 +320,37 @@ impl UsageByStream {
     pub fn run_gateway_check(
         &mut self,
         region: RegionId,
-        mut round: ComparisonRound,
+        mut round: IngressComparisonPass,
         differences: &mut RecentDiscrepancies,
     ) {
-        let table = &mut self.table;
+        let table = &mut self.usage_table;
         self.pending_ingress_checks.retain(|key| {
             let stream = table.entry(*key);
             let mut local_lanes = stream.lanes.iter().filter(|((origin, _), _)| origin.region == region);
             // Skip deleted streams, whose last bytes may never be scanned, and lanes whose byte count is only an
             // estimate.
-            if stream.deleted_at.is_some() || local_lanes.any(|(_, marks)| marks.is_estimated) {
+            if stream.deleted_at.is_some() || local_lanes.any(|(_, marks)| marks.is_appended_bytes_estimated)
+            {
                 return false;
             }
-            round.compare_stream_totals(*key, &mut stream.ingress_balance, differences);
-            stream.ingress_balance.needs_comparison
+            round.compare_stream_totals(*key, &mut stream.ingress_comparison, differences);
+            stream.ingress_comparison.needs_comparison
         });
-        round.finish(differences);
+        round.record_explained_mismatches(differences);
     }
 
-    pub fn has_detail_for_month(&self, month: Month) -> bool {
-        self.oldest_month_with_detail.is_none_or(|from| month >= from)
+    pub fn retains_month(&self, month: Month) -> bool {
+        self.oldest_retained_month.is_none_or(|from| month >= from)
     }
 
     pub fn prune_before(&mut self, month: Month) {
-        if self.oldest_month_with_detail < Some(month) {
-            self.oldest_month_with_detail = Some(month);
-            self.principals.clear();
-            self.table
+        if self.oldest_retained_month < Some(month) {
+            self.oldest_retained_month = Some(month);
+            self.interned_principal_names.clear();
+            self.usage_table
                 .rows
                 .iter_mut()
-                .for_each(|stream| stream.months.retain(|(entry_month, _)| *entry_month >= month));
+                .for_each(|stream| stream.usage_by_month.retain(|(entry_month, _)| *entry_month >= month));
             for months in self.archived_months.values_mut() {
                 months.retain(|(entry_month, _)| *entry_month >= month);
             }
@@ -332,15 +358,19 @@ impl UsageByStream {
     }
 
     /// Moves the months before `end` to the archive. An error leaves each tenant either done or unchanged.
-    pub fn archive_before(&mut self, end: Month, archive: &Archive) -> io::Result<()> {
+    pub fn archive_before(&mut self, end: Month, archive: &LedgerArchive) -> io::Result<()> {
         let is_old = |(month, _): &(Month, StreamMonthUsage)| *month < end;
-        let old_streams =
-            self.table.range(..).filter(|(_, stream)| stream.months.first().is_some_and(is_old));
+        let old_streams = self
+            .usage_table
+            .range(..)
+            .filter(|(_, stream)| stream.usage_by_month.first().is_some_and(is_old));
         let old_keys: Vec<StreamKey> = old_streams.map(|(key, _)| *key).collect();
         for keys in old_keys.chunk_by(|left, right| left.0 == right.0) {
             let mut rows_by_month: BTreeMap<Month, Vec<(StreamId, StreamMonthUsage)>> = BTreeMap::new();
             for key in keys {
-                for (month, usage) in self.table.entry(*key).months.iter().filter(|entry| is_old(entry)) {
+                for (month, usage) in
+                    self.usage_table.entry(*key).usage_by_month.iter().filter(|entry| is_old(entry))
+                {
                     rows_by_month.entry(*month).or_default().push((key.1, usage.clone()));
                 }
             }
@@ -350,7 +380,7 @@ impl UsageByStream {
             }
             self.archived_months.entry(keys[0].0).or_default().extend(archived_months);
             for key in keys {
-                let months = &mut self.table.entry(*key).months;
+                let months = &mut self.usage_table.entry(*key).usage_by_month;
                 months.retain(|entry| !is_old(entry));
                 months.shrink_to_fit();
             }
@@ -370,16 +400,19 @@ impl UsageByStream {
             for (id, usage) in rows.load() {
                 let months: &mut Vec<(Month, StreamMonthUsage)> =
                     months_by_stream.entry(id).or_insert_with(|| {
-                        self.table.get(&(tenant, id)).map(|stream| stream.months.clone()).unwrap_or_default()
+                        self.usage_table
+                            .get(&(tenant, id))
+                            .map(|stream| stream.usage_by_month.clone())
+                            .unwrap_or_default()
                     });
-                entry_or_default(months, *month).add(&usage);
+                sorted_list_entry_or_default(months, *month).add(&usage);
             }
         }
         months_by_stream
     }
 
     /// Calls `emit_row` with a tenant's usage in `month` for each stream, principal and meter.
-    pub fn for_each_row(
+    pub fn for_each_usage_row(
         &self,
         tenant: TenantId,
         month: Month,
@@ -388,14 +421,14 @@ impl UsageByStream {
     ) {
         let (from, until) = (month.start(), month.end().min(accrued_through));
         let loaded_months = self.load_months(tenant, month);
-        for (key, stream) in self.table.range((tenant, StreamId(0))..=(tenant, StreamId(u64::MAX))) {
-            let (_, id) = split_key(*key);
+        for (key, stream) in self.usage_table.range((tenant, StreamId(0))..=(tenant, StreamId(u64::MAX))) {
+            let (_, id) = tenant_and_optional_stream(*key);
             if let Some(created_at) = stream.created_at {
                 let lifetime_ms =
                     stream.deleted_at.unwrap_or(until).min(until).0.saturating_sub(created_at.max(from).0);
                 emit_row(id, None, Meter::Streams, UsageQuantity::from(lifetime_ms / SECOND_MS));
             }
-            let months = loaded_months.get(&key.1).unwrap_or(&stream.months);
+            let months = loaded_months.get(&key.1).unwrap_or(&stream.usage_by_month);
             let later_months = &months[months.partition_point(|(entry_month, _)| *entry_month < month)..];
             let stored_bytes: i128 =
                 stream.lanes.iter().map(|(_, marks)| i128::from(marks.stored_bytes)).sum();
@@ -448,21 +481,21 @@ impl UsageByStream {
                     unattributed_bytes = unattributed_bytes.saturating_sub(principal_ingress_bytes);
                 }
                 emit_row(id, name.clone(), Meter::Egress, principal_usage.egress_bytes);
-                emit_row(id, name.clone(), Meter::Requests, principal_usage.requests);
+                emit_row(id, name.clone(), Meter::Requests, principal_usage.request_count);
             }
             emit_row(id, None, Meter::Ingress, unattributed_bytes);
         }
     }
 }
 
-persist_struct!(PrincipalUsage { ingress_bytes, egress_bytes, requests });
+persist_struct!(PrincipalUsage { ingress_bytes, egress_bytes, request_count });
 persist_struct!(StreamMonthUsage { ingress_bytes, transfer_bytes, storage_changes, usage_by_principal });
-persist_struct!(StreamUsage { lanes, created_at, deleted_at, months, ingress_balance });
-persist_struct!(StreamTable { rows, index_by_key, keys });
+persist_struct!(StreamUsage { lanes, created_at, deleted_at, usage_by_month, ingress_comparison });
+persist_struct!(StreamUsageTable { rows, index_by_key, keys });
 persist_struct!(UsageByStream {
-    table,
+    usage_table,
     pending_ingress_checks,
-    principals,
-    oldest_month_with_detail,
+    interned_principal_names,
+    oldest_retained_month,
     archived_months,
 });

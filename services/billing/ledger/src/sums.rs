@@ -8,25 +8,25 @@ use crate::codec::persist_struct;
 use crate::time::SECOND_MS;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum FlowMeter {
+pub(crate) enum CounterMeter {
     Ingress,
     Egress,
     Transfer,
     Requests,
 }
 
-impl FlowMeter {
+impl CounterMeter {
     /// The meter of each kind of summed usage, indexed by `Flow as usize`.
     pub const METERS: [Meter; 4] = [Meter::Ingress, Meter::Egress, Meter::Transfer, Meter::Requests];
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum LevelMeter {
+pub(crate) enum GaugeMeter {
     Storage,
     Streams,
 }
 
-impl LevelMeter {
+impl GaugeMeter {
     /// The meter of each kind of usage that accrues over time, indexed by `Level as usize`.
     pub const METERS: [Meter; 2] = [Meter::Storage, Meter::Streams];
 }
@@ -38,7 +38,7 @@ impl LevelMeter {
 /// Arithmetic wraps modulo 2^128, so every result that fits in 128 bits is exact even if an intermediate value
 /// overflows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct LevelChanges {
+pub(crate) struct GaugeChanges {
     /// The sum of the changes.
     pub net_change: i128,
     /// The sum of `change × Unix time in seconds` over all changes, from which the level's integral over time is
@@ -46,13 +46,13 @@ pub(crate) struct LevelChanges {
     time_weighted_sum: i128,
 }
 
-persist_struct!(LevelChanges { net_change, time_weighted_sum });
+persist_struct!(GaugeChanges { net_change, time_weighted_sum });
 
 fn unix_seconds(time: Timestamp) -> i128 {
     i128::from(time.0 / SECOND_MS)
 }
 
-impl LevelChanges {
+impl GaugeChanges {
     pub fn new(change: i128, at: Timestamp) -> Self {
         Self { net_change: change, time_weighted_sum: change.wrapping_mul(unix_seconds(at)) }
     }
@@ -78,21 +78,21 @@ impl LevelChanges {
 /// A tenant's summed usage, and its changes in stored bytes and stream count, in one usage window or day.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct UsageSums {
-    /// Totals of ingress, egress, transfer and requests, indexed by [`FlowMeter`]. They sum 64-bit values, so they cannot
+    /// Totals of ingress, egress, transfer and requests, indexed by [`CounterMeter`]. They sum 64-bit values, so they cannot
     /// overflow in practice.
-    pub flow_totals: [UsageQuantity; 4],
-    /// Changes in stored bytes and stream count, indexed by [`LevelMeter`].
-    pub level_changes: [LevelChanges; 2],
+    pub counter_totals: [UsageQuantity; 4],
+    /// Changes in stored bytes and stream count, indexed by [`GaugeMeter`].
+    pub gauge_changes: [GaugeChanges; 2],
 }
 
-persist_struct!(UsageSums { flow_totals, level_changes });
+persist_struct!(UsageSums { counter_totals, gauge_changes });
 
 impl UsageSums {
     pub fn add(&mut self, other: &Self) {
-        self.flow_totals.iter_mut().zip(other.flow_totals).for_each(|(sum, delta)| *sum += delta);
-        self.level_changes
+        self.counter_totals.iter_mut().zip(other.counter_totals).for_each(|(sum, delta)| *sum += delta);
+        self.gauge_changes
             .iter_mut()
-            .zip(other.level_changes)
+            .zip(other.gauge_changes)
             .for_each(|(changes, delta)| changes.add(delta));
     }
 
@@ -105,23 +105,23 @@ impl UsageSums {
         until: Timestamp,
     ) -> impl Iterator<Item = (Meter, UsageQuantity)> + use<> {
         let integrals =
-            [0, 1].map(|level| self.level_changes[level].integrate_over_time(levels[level], from, until));
-        levels.iter_mut().zip(self.level_changes).for_each(|(level, changes)| *level += changes.net_change);
-        FlowMeter::METERS
+            [0, 1].map(|level| self.gauge_changes[level].integrate_over_time(levels[level], from, until));
+        levels.iter_mut().zip(self.gauge_changes).for_each(|(level, changes)| *level += changes.net_change);
+        CounterMeter::METERS
             .into_iter()
-            .zip(self.flow_totals)
-            .chain(LevelMeter::METERS.into_iter().zip(integrals))
+            .zip(self.counter_totals)
+            .chain(GaugeMeter::METERS.into_iter().zip(integrals))
     }
 }
 
 /// Converts to `i128`, saturating on overflow.
-pub(crate) fn to_signed(counted: UsageQuantity) -> i128 {
+pub(crate) fn saturating_to_i128(counted: UsageQuantity) -> i128 {
     i128::try_from(counted).unwrap_or(i128::MAX)
 }
 
 /// Returns the value for `key` in a short sorted list, inserting a default if it is missing. A list is used because it
 /// needs a tenth of a map's memory.
-pub(crate) fn entry_or_default<K: Ord, V: Default>(list: &mut Vec<(K, V)>, key: K) -> &mut V {
+pub(crate) fn sorted_list_entry_or_default<K: Ord, V: Default>(list: &mut Vec<(K, V)>, key: K) -> &mut V {
     let search_result = match list.last() {
         Some((last_key, _)) if *last_key == key => Ok(list.len() - 1),
         _ => list.binary_search_by(|(entry_key, _)| entry_key.cmp(&key)),

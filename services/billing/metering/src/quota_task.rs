@@ -7,32 +7,32 @@ use std::time::Duration;
 
 use meridian_ledger::DailyUsage;
 use meridian_metadata::catalog::{Catalog, RegionRow};
-use meridian_quota::DEBT_REPORT_INTERVAL;
+use meridian_quota::QUOTA_DEBT_REPORT_INTERVAL;
 use meridian_rating::{Meter, Month, UsageQuantity};
 use meridian_types::{NodeId, TenantId};
 use meridian_wire::v1;
 use tokio::task::JoinHandle;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
-use crate::usage::meter::UsageMeter;
+use crate::usage::meter::UsageMeteringService;
 use meridian_gateway::gateway::quota_table::QuotaAccounts;
-use meridian_gateway::gateway::quota_table::account::Account;
-use meridian_gateway::gateway::quota_table::allowance::{Allowance, PeerDemands};
-use meridian_gateway::gateway::quota_table::limit::LimitKind;
+use meridian_gateway::gateway::quota_table::account::QuotaAccount;
+use meridian_gateway::gateway::quota_table::allowance::{PeerQuotaDemands, QuotaLimiter};
+use meridian_gateway::gateway::quota_table::limit::QuotaLimitKind;
 use meridian_transport::metrics::QuotaLabel;
 
 /// Allowance for the time until the last history that a region has copied is metered.
-const MAX_READING_DELAY_MS: u64 = 3_600_000;
+const JOINING_REGION_METERING_DELAY_MS: u64 = 3_600_000;
 /// Interval at which the ledger is read and the gauges are updated.
-const LEDGER_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const QUOTA_USAGE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of quota limits that export a usage gauge.
-const MAX_QUOTA_GAUGES: usize = 100;
+const MAX_QUOTA_LIMITS_WITH_METRICS: usize = 100;
 /// Maximum number of quota demands in one report to another node. A report of this size always fits in one message,
 /// even with the longest tenant and principal names.
-const MAX_REPORTED_DEMANDS: usize = 20_000;
+const MAX_QUOTA_DEMANDS_PER_REPORT: usize = 20_000;
 
-fn quota_label(allowance: &Allowance) -> QuotaLabel {
-    QuotaLabel { subject: allowance.subject.clone(), quota: allowance.kind.name() }
+fn quota_label(allowance: &QuotaLimiter) -> QuotaLabel {
+    QuotaLabel { subject: allowance.quota_holder.clone(), quota: allowance.kind.name() }
 }
 
 /// State kept between the periodic recomputations of this node's share of each quota.
@@ -48,14 +48,14 @@ struct QuotaSharingState {
 }
 
 /// Keeps this node's quota table up to date. Never returns.
-pub async fn run_quota_sync(usage_meter: UsageMeter) {
-    tokio::join!(Box::pin(run_quota_sharing(&usage_meter)), Box::pin(run_ledger_polling(&usage_meter)));
+pub async fn run_quota_sync(usage_meter: UsageMeteringService) {
+    tokio::join!(Box::pin(run_quota_sharing(&usage_meter)), Box::pin(run_quota_usage_polling(&usage_meter)));
 }
 
-async fn run_quota_sharing(usage_meter: &UsageMeter) {
+async fn run_quota_sharing(usage_meter: &UsageMeteringService) {
     let (mut catalog_changes, mut applied_version, mut sharing) =
-        (usage_meter.catalog().watch_applied(), None, QuotaSharingState::default());
-    let mut ticker = interval(DEBT_REPORT_INTERVAL);
+        (usage_meter.catalog().watch_applied_entry_count(), None, QuotaSharingState::default());
+    let mut ticker = interval(QUOTA_DEBT_REPORT_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let state = usage_meter.catalog().state();
@@ -74,15 +74,15 @@ async fn run_quota_sharing(usage_meter: &UsageMeter) {
 }
 
 /// Replaces the active quotas with those of the catalog.
-fn apply_quotas(usage_meter: &UsageMeter, state: &Catalog) {
+fn apply_quotas(usage_meter: &UsageMeteringService, state: &Catalog) {
     let (table, metrics) = (usage_meter.gateway().quota_table(), usage_meter.metrics());
-    let (previous, now) = (table.accounts(), table.now());
-    let build_account = |subject: &str, quota: &v1::Quota, previous: Option<&Arc<Account>>| {
-        Arc::new(Account::new(
+    let (previous, now) = (table.accounts(), table.rate_limiter_time());
+    let build_account = |subject: &str, quota: &v1::Quota, previous: Option<&Arc<QuotaAccount>>| {
+        Arc::new(QuotaAccount::new(
             subject,
             quota,
             previous.map(Arc::as_ref),
-            usage_meter.gateway().budgets(),
+            usage_meter.gateway().memory_budgets(),
             now,
         ))
     };
@@ -95,13 +95,14 @@ fn apply_quotas(usage_meter: &UsageMeter, state: &Catalog) {
     });
     let accounts = Arc::new(QuotaAccounts { tenants: tenants.collect(), principals: principals.collect() });
     table.replace_accounts(accounts.clone());
-    let retained_allowances: HashSet<*const Allowance> = accounts.allowances().map(Arc::as_ptr).collect();
-    let labels: HashSet<_> = accounts.allowances().map(|entry| (&entry.subject, entry.kind.name())).collect();
+    let retained_allowances: HashSet<*const QuotaLimiter> = accounts.limiters().map(Arc::as_ptr).collect();
+    let labels: HashSet<_> =
+        accounts.limiters().map(|entry| (&entry.quota_holder, entry.kind.name())).collect();
     for removed_allowance in
-        previous.allowances().filter(|entry| !retained_allowances.contains(&Arc::as_ptr(entry)))
+        previous.limiters().filter(|entry| !retained_allowances.contains(&Arc::as_ptr(entry)))
     {
-        removed_allowance.mark_retired();
-        if !labels.contains(&(&removed_allowance.subject, removed_allowance.kind.name())) {
+        removed_allowance.mark_replaced_or_removed();
+        if !labels.contains(&(&removed_allowance.quota_holder, removed_allowance.kind.name())) {
             metrics.quota_limited.remove(&quota_label(removed_allowance));
             metrics.quota_waited_seconds.remove(&quota_label(removed_allowance));
         }
@@ -113,67 +114,69 @@ fn apply_quotas(usage_meter: &UsageMeter, state: &Catalog) {
         let (streams, partitions) = now.unwrap_or_default();
         for (quota, limit) in [("streams", streams), ("partitions", partitions)] {
             if limit.is_none() {
-                metrics.quota_limited.remove(&QuotaLabel { subject: account.subject.clone(), quota });
+                metrics.quota_limited.remove(&QuotaLabel { subject: account.quota_holder.clone(), quota });
             }
         }
     }
-    set_usage_gauges(usage_meter, &accounts);
+    set_quota_usage_gauges(usage_meter, &accounts);
 }
 
 /// Computes this node's share of each limit, and reports its demand to the other nodes.
-fn share_quotas(usage_meter: &UsageMeter, sharing: &mut QuotaSharingState) {
+fn share_quotas(usage_meter: &UsageMeteringService, sharing: &mut QuotaSharingState) {
     let (table, self_id, local_region) = (
         usage_meter.gateway().quota_table(),
         usage_meter.local_node().node,
-        usage_meter.host().local_origin().region,
+        usage_meter.shard_host().local_origin().region,
     );
-    let (accounts, peer_demands, now) = (table.accounts(), table.peer_demands(), table.now());
+    let (accounts, peer_demands, now) = (table.accounts(), table.peer_demands(), table.rate_limiter_time());
     let elapsed = now.saturating_sub(std::mem::replace(&mut sharing.last_shared_at, now));
     let state = usage_meter.catalog().state();
     let peers = state.nodes().filter(|node| node.region == local_region).map(|node| node.id);
     let peers: Vec<NodeId> = peers.filter(|id| *id != self_id && usage_meter.region().is_live(*id)).collect();
     let mut demands_to_report = Vec::new();
-    for allowance in accounts.allowances() {
-        let (mut other_demands, mut local_index) = (Vec::new(), 0);
+    for allowance in accounts.limiters() {
+        let (mut other_demands, mut local_node_index) = (Vec::new(), 0);
         for (node, reported_demands) in &peer_demands {
-            let mut reported_demands = reported_demands.get(&allowance.subject).into_iter().flatten();
+            let mut reported_demands = reported_demands.get(&allowance.quota_holder).into_iter().flatten();
             if let Some(demand) = reported_demands.find(|demand| demand.limit == allowance.kind as u32) {
                 other_demands.push(demand);
-                local_index += usize::from(*node < self_id);
+                local_node_index += usize::from(*node < self_id);
             }
         }
-        let peer_state = PeerDemands { demands: &other_demands, local_index, node_count: peers.len() + 1 };
+        let peer_state =
+            PeerQuotaDemands { demands: &other_demands, local_node_index, node_count: peers.len() + 1 };
         let update = allowance.refresh(&peer_state, now, elapsed);
         demands_to_report.extend(update.demand);
-        if update.limited_count > 0 || !update.throttled_time.is_zero() {
+        if update.limited_request_count > 0 || !update.throttled_time.is_zero() {
             let (metrics, label) = (usage_meter.metrics(), quota_label(allowance));
-            metrics.quota_limited.get_or_create(&label).inc_by(update.limited_count);
+            metrics.quota_limited.get_or_create(&label).inc_by(update.limited_request_count);
             metrics.quota_waited_seconds.get_or_create(&label).inc_by(update.throttled_time.as_secs_f64());
         }
     }
     if std::mem::replace(&mut sharing.has_reported_demand, !demands_to_report.is_empty())
         || sharing.has_reported_demand
     {
-        broadcast_demands(usage_meter, &peers, demands_to_report, sharing);
+        broadcast_quota_demands(usage_meter, &peers, demands_to_report, sharing);
     }
 }
 
-fn broadcast_demands(
-    usage_meter: &UsageMeter,
+fn broadcast_quota_demands(
+    usage_meter: &UsageMeteringService,
     peers: &[NodeId],
     mut demands: Vec<v1::QuotaDemand>,
     sharing_state: &mut QuotaSharingState,
 ) {
-    if demands.len() > MAX_REPORTED_DEMANDS {
+    if demands.len() > MAX_QUOTA_DEMANDS_PER_REPORT {
         demands.sort_by_key(|demand| !demand.reached);
-        demands.truncate(MAX_REPORTED_DEMANDS);
+        demands.truncate(MAX_QUOTA_DEMANDS_PER_REPORT);
     }
     sharing_state.report_tasks.retain(|_, task| !task.is_finished());
     for &node in peers {
         sharing_state.report_tasks.entry(node).or_insert_with(|| {
             let (usage_meter, demands) = (usage_meter.clone(), demands.clone());
             tokio::spawn(async move {
-                if let Err(error) = usage_meter.reads().peers().report_demand(node, demands).await {
+                if let Err(error) = usage_meter.lane_reader().peers().report_quota_demand(node, demands).await
+                {
                     tracing::debug!(%node, ?error, "failed to send quota usage to a node");
                 }
             })
@@ -181,45 +184,47 @@ fn broadcast_demands(
     }
 }
 
-async fn run_ledger_polling(usage_meter: &UsageMeter) {
+async fn run_quota_usage_polling(usage_meter: &UsageMeteringService) {
     loop {
-        sleep(LEDGER_POLL_INTERVAL).await;
+        sleep(QUOTA_USAGE_POLL_INTERVAL).await;
         let accounts = usage_meter.gateway().quota_table().accounts();
         if !accounts.is_empty() {
             // If the ledger cannot be read, the previous usage values stay in effect.
-            let _ = sync_ledger_usage(usage_meter, &accounts).await.inspect_err(|error| {
+            let _ = update_quota_usage_from_ledger(usage_meter, &accounts).await.inspect_err(|error| {
                 tracing::debug!(%error, "failed to read the tenants' stored and mirrored bytes");
             });
-            set_usage_gauges(usage_meter, &usage_meter.gateway().quota_table().accounts());
+            set_quota_usage_gauges(usage_meter, &usage_meter.gateway().quota_table().accounts());
         }
     }
 }
 
-async fn sync_ledger_usage(
-    usage_meter: &UsageMeter,
+async fn update_quota_usage_from_ledger(
+    usage_meter: &UsageMeteringService,
     accounts: &QuotaAccounts,
 ) -> Result<(), meridian_wire::ApiError> {
-    let mut allowances: Vec<(TenantId, Arc<Allowance>)> = Vec::new();
+    let mut allowances: Vec<(TenantId, Arc<QuotaLimiter>)> = Vec::new();
     for (tenant, account) in &accounts.tenants {
-        let limits =
-            [LimitKind::Stored, LimitKind::Mirrored].into_iter().filter_map(|limit| account.allowance(limit));
+        let limits = [QuotaLimitKind::StoredBytes, QuotaLimitKind::MirroredBytes]
+            .into_iter()
+            .filter_map(|limit| account.limiter(limit));
         allowances.extend(limits.map(|allowance| (*tenant, allowance.clone())));
     }
     if allowances.is_empty() {
         return Ok(());
     }
-    let (region, month) = (usage_meter.host().local_origin().region, Month::of(usage_meter.clock().now()));
+    let (region, month) =
+        (usage_meter.shard_host().local_origin().region, Month::of(usage_meter.clock().now()));
     let catalog = usage_meter.catalog().state();
     usage_meter
         .with_fresh_ledger(move |ledger| {
             for (tenant, allowance) in allowances {
-                allowance.set_ledger_usage(match allowance.kind {
-                    LimitKind::Stored => ledger.stored_bytes(tenant, region),
+                allowance.set_stored_or_mirrored_bytes(match allowance.kind {
+                    QuotaLimitKind::StoredBytes => ledger.stored_bytes(tenant, region),
                     _ => {
                         let rows = ledger.daily_usage(tenant, month);
-                        let exempt = rows
-                            .iter()
-                            .filter_map(|row| Some(join_transfer(catalog.region(row.region)?, month, row)));
+                        let exempt = rows.iter().filter_map(|row| {
+                            Some(transfer_bytes_while_joining(catalog.region(row.region)?, month, row))
+                        });
                         let bytes = ledger.transferred_bytes(tenant, month).saturating_sub(exempt.sum());
                         u64::try_from(bytes).unwrap_or(u64::MAX)
                     }
@@ -232,28 +237,30 @@ async fn sync_ledger_usage(
 /// Returns the transfer in `usage` that does not count towards a quota, because `region` may have been copying history.
 /// Otherwise an operator who adds a region could stop a tenant's publishers. The ledger sums whole days, so this is all
 /// transfer through the day on which the region became active.
-fn join_transfer(region: &RegionRow, month: Month, usage: &DailyUsage) -> UsageQuantity {
+fn transfer_bytes_while_joining(region: &RegionRow, month: Month, usage: &DailyUsage) -> UsageQuantity {
     if usage.meter != Meter::Transfer || region.added_at.is_none() {
         return 0;
     }
-    let end_ms = region.activated_at.map_or(u64::MAX, |time| time.0.saturating_add(MAX_READING_DELAY_MS));
+    let end_ms =
+        region.activated_at.map_or(u64::MAX, |time| time.0.saturating_add(JOINING_REGION_METERING_DELAY_MS));
     let days = month.days().zip(usage.daily_quantities);
     days.filter(|(day, _)| day.start().0 <= end_ms).map(|(_, bytes)| bytes).sum()
 }
 
-/// Exports the used fraction of each quota limit as a gauge, for the `MAX_QUOTA_GAUGES` limits with the highest
+/// Exports the used fraction of each quota limit as a gauge, for the `MAX_QUOTA_LIMITS_WITH_METRICS` limits with the highest
 /// fractions.
-fn set_usage_gauges(usage_meter: &UsageMeter, accounts: &QuotaAccounts) {
-    let usage_ratio_of = |allowance: &Allowance| match (allowance.status().region_usage?, allowance.limit) {
+fn set_quota_usage_gauges(usage_meter: &UsageMeteringService, accounts: &QuotaAccounts) {
+    let usage_ratio_of = |allowance: &QuotaLimiter| match (allowance.status().region_usage?, allowance.limit)
+    {
         (_, 0) => Some(1.0),
         (used, limit) => Some(used as f64 / limit as f64),
     };
     let mut usage_ratios: Vec<_> =
-        accounts.allowances().filter_map(|entry| Some((entry, usage_ratio_of(entry)?))).collect();
+        accounts.limiters().filter_map(|entry| Some((entry, usage_ratio_of(entry)?))).collect();
     usage_ratios.sort_by(|left, right| right.1.total_cmp(&left.1));
     let series = usage_ratios
         .into_iter()
-        .take(MAX_QUOTA_GAUGES)
+        .take(MAX_QUOTA_LIMITS_WITH_METRICS)
         .map(|(allowance, usage_ratio)| (quota_label(allowance), usage_ratio));
     usage_meter.metrics().quota_used_ratio.replace_series(series.collect());
 }
@@ -268,10 +275,14 @@ mod tests {
     fn transfer_is_exempt_through_the_day_on_which_a_region_became_active() {
         let month = Month::of(Timestamp(1_772_600_000_000));
         let at_hour = |hour: u64| Some(Timestamp(month.start().0 + hour * 3_600_000));
-        let founding = RegionRow::first_incarnation(RegionId(2), RegionName::new("eu").unwrap(), 16);
+        let founding = RegionRow::at_first_incarnation(RegionId(2), RegionName::new("eu").unwrap(), 16);
         let exempt_days = |added_at, activated_at, meter| {
             let usage = DailyUsage { region: founding.id, meter, daily_quantities: [1; 31] };
-            join_transfer(&RegionRow { added_at, activated_at, ..founding.clone() }, month, &usage)
+            transfer_bytes_while_joining(
+                &RegionRow { added_at, activated_at, ..founding.clone() },
+                month,
+                &usage,
+            )
         };
         assert_eq!(exempt_days(None, None, Meter::Transfer), 0);
         assert_eq!(exempt_days(at_hour(1), None, Meter::Transfer), 31, "the region is still joining");

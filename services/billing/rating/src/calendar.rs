@@ -9,7 +9,7 @@ use meridian_types::Timestamp;
 
 const DAY_MS: u64 = 86_400_000;
 const FIRST_YEAR: u32 = 1970;
-const EPOCH: Date = date(FIRST_YEAR as i16, 1, 1);
+const UNIX_EPOCH_DATE: Date = date(FIRST_YEAR as i16, 1, 1);
 
 /// A day in UTC, written `2026-03-31`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -26,9 +26,9 @@ pub struct Month(u32);
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DateError {
     #[error("invalid month {0:?}: expected YYYY-MM from 1970 onwards, such as 2026-03")]
-    Month(String),
+    InvalidMonth(String),
     #[error("invalid date {0:?}: expected YYYY-MM-DD from 1970 onwards, such as 2026-03-31")]
-    Day(String),
+    InvalidDay(String),
     /// The day is out of range for its month.
     #[error("invalid day {day}: {month} has {} days", month.day_count())]
     NoSuchDay { month: Month, day: u32 },
@@ -87,14 +87,14 @@ impl Month {
     fn days_since_epoch(self) -> u64 {
         let month = self.0.min(Self::LAST.0);
         let first_of_month = date((FIRST_YEAR + month / 12) as i16, (month % 12 + 1) as i8, 1);
-        first_of_month.duration_since(EPOCH).as_hours() as u64 / 24 + u64::from(self.0 - month) * 31
+        first_of_month.duration_since(UNIX_EPOCH_DATE).as_hours() as u64 / 24 + u64::from(self.0 - month) * 31
     }
 }
 
 impl Day {
     /// Returns the day that contains `time`.
     pub fn of(time: Timestamp) -> Self {
-        let date = EPOCH.saturating_add(Duration::from_millis(time.0));
+        let date = UNIX_EPOCH_DATE.saturating_add(Duration::from_millis(time.0));
         let month = Month((date.year() as u32 - FIRST_YEAR) * 12 + date.month() as u32 - 1);
         Self { month, index_in_month: date.day() as u8 - 1 }
     }
@@ -147,7 +147,7 @@ impl FromStr for Month {
             let (year, month) = (parse_digits(year, 4)?.checked_sub(FIRST_YEAR)?, parse_digits(month, 2)?);
             (1..=12).contains(&month).then(|| Self(year * 12 + month - 1))
         });
-        month.ok_or_else(|| DateError::Month(text.to_owned()))
+        month.ok_or_else(|| DateError::InvalidMonth(text.to_owned()))
     }
 }
 
@@ -157,7 +157,8 @@ impl FromStr for Day {
     fn from_str(text: &str) -> Result<Self, DateError> {
         let month_and_day =
             text.rsplit_once('-').and_then(|(month, day)| Some((month.parse().ok()?, parse_digits(day, 2)?)));
-        let (month, day): (Month, u32) = month_and_day.ok_or_else(|| DateError::Day(text.to_owned()))?;
+        let (month, day): (Month, u32) =
+            month_and_day.ok_or_else(|| DateError::InvalidDay(text.to_owned()))?;
         let valid_day = day.checked_sub(1).and_then(|index| month.days().nth(index as usize));
         valid_day.ok_or(DateError::NoSuchDay { month, day })
     }

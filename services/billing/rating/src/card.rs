@@ -18,9 +18,9 @@ pub struct RateCard {
     /// The pricing periods, sorted and contiguous: each starts on the day after the previous one ends.
     pub(crate) periods: Vec<PricingPeriod>,
     /// The spend commitments, sorted by date. No two share a month.
-    pub(crate) commitments: Vec<DatedAmount>,
+    pub(crate) commitments: Vec<CommitmentOrCredit>,
     /// The credits, in the order in which they are consumed.
-    pub(crate) credits: Vec<DatedAmount>,
+    pub(crate) credits: Vec<CommitmentOrCredit>,
 }
 
 /// A meter's prices by region. The `None` key applies to all other regions.
@@ -41,7 +41,7 @@ pub(crate) struct PricingPeriod {
 
 /// A named amount with a date range: a spend commitment or a credit.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct DatedAmount {
+pub(crate) struct CommitmentOrCredit {
     pub(crate) name: String,
     pub(crate) first_day: Day,
     pub(crate) last_day: Day,
@@ -52,20 +52,20 @@ pub(crate) struct DatedAmount {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RateCardError {
     /// The one-based line number, if known.
-    pub line: Option<usize>,
+    pub line_number: Option<usize>,
     /// The message, without the line number.
     pub message: String,
 }
 
 impl RateCardError {
     pub(crate) fn new(message: impl Into<String>) -> Self {
-        Self { line: None, message: message.into() }
+        Self { line_number: None, message: message.into() }
     }
 }
 
 impl fmt::Display for RateCardError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.line.map_or(Ok(()), |line| write!(f, "line {line}: "))?;
+        self.line_number.map_or(Ok(()), |line| write!(f, "line {line}: "))?;
         f.write_str(&self.message)
     }
 }
@@ -88,7 +88,7 @@ impl RateCard {
     }
 
     /// Whether `region` has its own price on `day`, and therefore its own invoice line.
-    pub fn has_regional_line(&self, meter: Meter, region: &str, day: Day) -> bool {
+    pub fn has_regional_invoice_line(&self, meter: Meter, region: &str, day: Day) -> bool {
         self.period(day).is_some_and(|period| has_regional_price(&period.prices[meter as usize], region))
     }
 
@@ -155,16 +155,23 @@ impl RateCard {
         let list_ended_commitments = |card: &Self| {
             card.commitments.iter().filter(|entry| entry.last_day <= last_billed_day).cloned().collect()
         };
-        if let Some(name) = first_difference(list_ended_commitments(self), list_ended_commitments(new_card)) {
+        if let Some(name) =
+            first_changed_commitment_or_credit(list_ended_commitments(self), list_ended_commitments(new_card))
+        {
             return reject_change(format!("commitment {name:?} changes"), "leave it unchanged".to_owned());
         }
         let started_credits_of = |card: &Self| {
             let started_credits = card.credits.iter().filter(|entry| entry.first_day <= last_billed_day);
             started_credits
-                .map(|entry| DatedAmount { last_day: entry.last_day.min(last_billed_day), ..entry.clone() })
+                .map(|entry| CommitmentOrCredit {
+                    last_day: entry.last_day.min(last_billed_day),
+                    ..entry.clone()
+                })
                 .collect()
         };
-        if let Some(name) = first_difference(started_credits_of(self), started_credits_of(new_card)) {
+        if let Some(name) =
+            first_changed_commitment_or_credit(started_credits_of(self), started_credits_of(new_card))
+        {
             let remedy =
                 format!("leave it unchanged, and add another credit with `from = {first_open_day}` or later");
             return reject_change(format!("credit {name:?} changes"), remedy);
@@ -174,7 +181,10 @@ impl RateCard {
 }
 
 /// Returns the name of the first entry that appears in only one of the two lists.
-fn first_difference(old_entries: Vec<DatedAmount>, new_entries: Vec<DatedAmount>) -> Option<String> {
+fn first_changed_commitment_or_credit(
+    old_entries: Vec<CommitmentOrCredit>,
+    new_entries: Vec<CommitmentOrCredit>,
+) -> Option<String> {
     let unmatched_entry = old_entries
         .iter()
         .chain(&new_entries)

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use crate::exact::{AmountError, ExactSum, MAX_DIGITS_PER_SIDE, parse_amount};
+use crate::exact::{AmountError, MAX_WHOLE_OR_FRACTION_DIGITS, UnroundedMoneySum, parse_amount};
 use crate::money::Amount;
 
 /// Currency codes by number of decimals. Never remove or move a code, because old invoices use them.
@@ -26,7 +26,7 @@ const CURRENCY_CODES_BY_DECIMALS: [(u32, &str); 4] = [
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Currency {
     code: &'static str,
-    decimals: u32,
+    decimal_places: u32,
 }
 
 /// An unknown currency code.
@@ -41,15 +41,15 @@ impl Currency {
     }
 
     /// Returns the number of decimal places of an amount.
-    pub fn decimals(self) -> u32 {
-        self.decimals
+    pub fn decimal_places(self) -> u32 {
+        self.decimal_places
     }
 
     /// Formats an amount with all its decimals, such as `-1200.50`.
     pub fn format(self, amount: Amount) -> String {
-        let (magnitude, minor_units_per_major) = (amount.0.unsigned_abs(), 10u128.pow(self.decimals));
+        let (magnitude, minor_units_per_major) = (amount.0.unsigned_abs(), 10u128.pow(self.decimal_places));
         let sign = if amount.0 < 0 { "-" } else { "" };
-        match self.decimals as usize {
+        match self.decimal_places as usize {
             0 => format!("{sign}{magnitude}"),
             width => format!(
                 "{sign}{}.{:0width$}",
@@ -62,21 +62,23 @@ impl Currency {
     /// The inverse of [`Currency::format`]. An amount more precise than the minor unit is rejected, not rounded.
     pub fn parse_amount(self, text: &str) -> Result<Amount, AmountError> {
         let number = parse_amount(text)?.normalize();
-        let Self { code: currency, decimals } = self;
+        let Self { code: currency, decimal_places: decimals } = self;
         match decimals.checked_sub(number.scale()) {
             Some(missing_decimals) => Ok(Amount(number.mantissa() * 10i128.pow(missing_decimals))),
-            None => Err(AmountError::TooPrecise { text: text.to_owned(), currency, decimals }),
+            None => {
+                Err(AmountError::TooPrecise { text: text.to_owned(), currency, max_decimal_places: decimals })
+            }
         }
     }
 
     /// Whether `amount` is small enough to be parsed back after formatting.
     pub fn is_representable(self, amount: Amount) -> bool {
-        amount.0.unsigned_abs() < 10u128.pow(MAX_DIGITS_PER_SIDE + self.decimals)
+        amount.0.unsigned_abs() < 10u128.pow(MAX_WHOLE_OR_FRACTION_DIGITS + self.decimal_places)
     }
 
     /// Rounds to the minor unit. `None` if the result is too large.
-    pub(crate) fn round(self, exact_sum: ExactSum) -> Option<Amount> {
-        exact_sum.rounded(self.decimals).map(Amount).filter(|amount| self.is_representable(*amount))
+    pub(crate) fn round(self, exact_sum: UnroundedMoneySum) -> Option<Amount> {
+        exact_sum.rounded(self.decimal_places).map(Amount).filter(|amount| self.is_representable(*amount))
     }
 }
 
@@ -85,9 +87,9 @@ impl FromStr for Currency {
 
     /// Parses a currency code, ignoring case because Stripe uses lower-case codes.
     fn from_str(text: &str) -> Result<Self, CurrencyError> {
-        let mut currencies = CURRENCY_CODES_BY_DECIMALS
-            .iter()
-            .flat_map(|&(decimals, codes)| codes.split(' ').map(move |code| Self { code, decimals }));
+        let mut currencies = CURRENCY_CODES_BY_DECIMALS.iter().flat_map(|&(decimal_places, codes)| {
+            codes.split(' ').map(move |code| Self { code, decimal_places })
+        });
         currencies
             .find(|currency| currency.code.eq_ignore_ascii_case(text))
             .ok_or_else(|| CurrencyError(text.to_owned()))

@@ -6,8 +6,8 @@ use std::str::FromStr;
 use rust_decimal::Decimal;
 
 /// The maximum number of digits on each side of the decimal point.
-pub(crate) const MAX_DIGITS_PER_SIDE: u32 = 18;
-const FIXED_POINT_SCALE: u128 = 10u128.pow(MAX_DIGITS_PER_SIDE);
+pub(crate) const MAX_WHOLE_OR_FRACTION_DIGITS: u32 = 18;
+const FIXED_POINT_SCALE: u128 = 10u128.pow(MAX_WHOLE_OR_FRACTION_DIGITS);
 
 /// An error from parsing an amount.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -21,14 +21,14 @@ pub enum AmountError {
     #[error("{0} must not be negative; use a credit to reduce an invoice")]
     Negative(String),
     /// The amount is more precise than the currency's minor unit.
-    #[error("{text} is too precise for {currency}, which has {decimals} decimal places; round it")]
+    #[error("{text} is too precise for {currency}, which has {max_decimal_places} decimal places; round it")]
     TooPrecise {
         /// The amount as it was written.
         text: String,
         /// The currency's code.
         currency: &'static str,
         /// The currency's number of decimal places.
-        decimals: u32,
+        max_decimal_places: u32,
     },
 }
 
@@ -49,19 +49,19 @@ pub fn parse_amount(text: &str) -> Result<Decimal, AmountError> {
         return Err(not_a_number_error());
     }
     let mut scale = fraction.len() as i64 - i64::from(exponent);
-    while scale > i64::from(MAX_DIGITS_PER_SIDE) && digits.ends_with('0') {
+    while scale > i64::from(MAX_WHOLE_OR_FRACTION_DIGITS) && digits.ends_with('0') {
         digits.pop();
         scale -= 1;
     }
     let significant_digits = digits.trim_start_matches('0');
     if significant_digits.is_empty() {
-        return Ok(Decimal::new(0, scale.clamp(0, MAX_DIGITS_PER_SIDE.into()) as u32));
+        return Ok(Decimal::new(0, scale.clamp(0, MAX_WHOLE_OR_FRACTION_DIGITS.into()) as u32));
     }
-    if significant_digits.len() as i64 - scale > i64::from(MAX_DIGITS_PER_SIDE) {
+    if significant_digits.len() as i64 - scale > i64::from(MAX_WHOLE_OR_FRACTION_DIGITS) {
         return Err(AmountError::TooLarge(text.to_owned()));
     }
     let too_many_digits_error = || AmountError::TooManyDigits(text.to_owned());
-    if scale > i64::from(MAX_DIGITS_PER_SIDE) || significant_digits.len() > 28 {
+    if scale > i64::from(MAX_WHOLE_OR_FRACTION_DIGITS) || significant_digits.len() > 28 {
         return Err(too_many_digits_error());
     }
     let magnitude = significant_digits.parse::<i128>().map_err(|_| too_many_digits_error())?
@@ -92,7 +92,7 @@ impl FromStr for FixedPoint {
         let number = parse_amount(text)?;
         let magnitude =
             u128::try_from(number.mantissa()).map_err(|_| AmountError::Negative(text.to_owned()))?;
-        Ok(Self(magnitude * 10u128.pow(MAX_DIGITS_PER_SIDE - number.scale())))
+        Ok(Self(magnitude * 10u128.pow(MAX_WHOLE_OR_FRACTION_DIGITS - number.scale())))
     }
 }
 
@@ -101,7 +101,7 @@ impl fmt::Display for FixedPoint {
         f.write_str(&format_decimal(
             self.0 / FIXED_POINT_SCALE,
             self.0 % FIXED_POINT_SCALE,
-            MAX_DIGITS_PER_SIDE,
+            MAX_WHOLE_OR_FRACTION_DIGITS,
         ))
     }
 }
@@ -144,22 +144,22 @@ pub(crate) fn mul_div(a: u128, b: u128, divisor: u128) -> Option<(u128, u128)> {
 
 /// An unrounded sum of money: `whole_units + remainder / divisor`, in units of 10⁻¹⁸.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ExactSum {
+pub(crate) struct UnroundedMoneySum {
     /// The whole part of the sum, in units of 10⁻¹⁸. `None` after an overflow.
-    whole_units: Option<u128>,
+    whole_part: Option<u128>,
     remainder: u128,
     divisor: u128,
 }
 
-impl ExactSum {
+impl UnroundedMoneySum {
     /// Creates a zero sum for prices that are quoted per `divisor` base units of a meter.
     pub(crate) fn with_divisor(divisor: u128) -> Self {
-        Self { whole_units: Some(0), remainder: 0, divisor }
+        Self { whole_part: Some(0), remainder: 0, divisor }
     }
 
     /// Adds `price × count / divisor`.
-    pub(crate) fn add_fraction(&mut self, price: FixedPoint, count: u128) {
-        self.whole_units = self.whole_units.zip(mul_div(price.0, count, self.divisor)).and_then(
+    pub(crate) fn add_product_over_divisor(&mut self, price: FixedPoint, count: u128) {
+        self.whole_part = self.whole_part.zip(mul_div(price.0, count, self.divisor)).and_then(
             |(units, (quotient, leftover))| {
                 let remainder = self.remainder + leftover;
                 self.remainder = remainder % self.divisor;
@@ -170,12 +170,13 @@ impl ExactSum {
 
     /// Adds `price × times`.
     pub(crate) fn add_product(&mut self, price: FixedPoint, times: u128) {
-        self.whole_units = self.whole_units.and_then(|units| units.checked_add(price.0.checked_mul(times)?));
+        self.whole_part = self.whole_part.and_then(|units| units.checked_add(price.0.checked_mul(times)?));
     }
 
     /// Rounds half to even, to units of 10^-`decimals`. This is the only place where money is rounded.
     pub(crate) fn rounded(self, decimals: u32) -> Option<i128> {
-        let (units, minor_unit_size) = (self.whole_units?, 10u128.pow(MAX_DIGITS_PER_SIDE - decimals));
+        let (units, minor_unit_size) =
+            (self.whole_part?, 10u128.pow(MAX_WHOLE_OR_FRACTION_DIGITS - decimals));
         let (minor_units, leftover) = (units / minor_unit_size, units % minor_unit_size);
         let should_round_up = leftover > minor_unit_size / 2
             || (leftover == minor_unit_size / 2 && (self.remainder > 0 || minor_units % 2 == 1));

@@ -21,9 +21,10 @@ pub use currency::{Currency, CurrencyError};
 pub use exact::{AmountError, parse_amount, scale_by_ratio};
 pub use meter::{Meter, UnknownMeterError, UsageQuantity};
 pub use money::{Amount, split_by_weights};
-pub use parser::MAX_CARD_BYTES;
+pub use parser::MAX_RATE_CARD_BYTES;
 pub use rate::{
-    BillingTerms, CarryOver, Charge, ChargeItem, InvoicedMonth, InvoicedTotals, MonthUsage, RateError,
+    BillingCarryOver, BillingTerms, Charge, ChargeItem, InvoicedMonthCharges, MonthUsage,
+    PreviouslyInvoicedTotals, PricingError,
 };
 pub use rust_decimal::Decimal;
-pub use unit::Unit;
+pub use unit::PricingUnit;

@@ -47,7 +47,7 @@ impl Meter {
     }
 
     /// Returns the name of the base unit.
-    pub const fn unit(self) -> &'static str {
+    pub const fn unit_name(self) -> &'static str {
         match self {
             Self::Ingress | Self::Egress | Self::Transfer => "bytes",
             Self::Storage => "byte-seconds",
@@ -62,7 +62,7 @@ impl Meter {
             Self::Ingress | Self::Egress | Self::Transfer => format_bytes(quantity),
             Self::Storage => format!("{}-hours", format_bytes(quantity.div_ceil(3_600))),
             Self::Streams if (1..180).contains(&quantity) => "<0.1 stream-hours".to_owned(),
-            Self::Streams => format!("{} stream-hours", format_tenths(quantity, 3_600)),
+            Self::Streams => format!("{} stream-hours", format_with_one_decimal(quantity, 3_600)),
             Self::Requests => quantity.to_string(),
         }
     }
@@ -71,12 +71,14 @@ impl Meter {
 fn format_bytes(count: UsageQuantity) -> String {
     const BYTE_UNIT_NAMES: [&str; 6] = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
     match (1..=BYTE_UNIT_NAMES.len()).rev().find(|power| count >> (10 * power) > 0) {
-        Some(power) => format!("{} {}", format_tenths(count, 1 << (10 * power)), BYTE_UNIT_NAMES[power - 1]),
+        Some(power) => {
+            format!("{} {}", format_with_one_decimal(count, 1 << (10 * power)), BYTE_UNIT_NAMES[power - 1])
+        }
         None => format!("{count} B"),
     }
 }
 
-fn format_tenths(count: UsageQuantity, unit: UsageQuantity) -> String {
+fn format_with_one_decimal(count: UsageQuantity, unit: UsageQuantity) -> String {
     let tenths = count / unit * 10 + (count % unit * 10 + unit / 2) / unit;
     format!("{}.{}", tenths / 10, tenths % 10)
 }

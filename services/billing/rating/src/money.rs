@@ -15,7 +15,7 @@ impl Amount {
     pub const ZERO: Self = Self(0);
 
     /// Returns the amount's weight in a [`split_by_weights`]. Negative amounts weigh 0.
-    pub fn split_weight(self) -> u128 {
+    pub fn non_negative_weight(self) -> u128 {
         self.0.max(0).unsigned_abs()
     }
 }

@@ -4,17 +4,17 @@ use meridian_types::RegionName;
 use toml::de::DeTable;
 
 use crate::calendar::{Day, Month};
-use crate::card::{DatedAmount, PricesByRegion, PricingPeriod, RateCard, RateCardError};
+use crate::card::{CommitmentOrCredit, PricesByRegion, PricingPeriod, RateCard, RateCardError};
 use crate::currency::Currency;
 use crate::exact::FixedPoint;
 use crate::meter::Meter;
 use crate::money::Amount;
-use crate::price::{Price, PricingModel, Tier};
-use crate::section::{TomlSection, error_at};
-use crate::unit::Unit;
+use crate::price::{Price, PriceTier, PricingModel};
+use crate::section::{TomlSection, rate_card_error_at};
+use crate::unit::PricingUnit;
 
 /// The maximum size of a rate card file.
-pub const MAX_CARD_BYTES: usize = 64 << 10;
+pub const MAX_RATE_CARD_BYTES: usize = 64 << 10;
 
 /// The maximum length of a name that is printed on invoices.
 const MAX_NAME_CHARS: usize = 200;
@@ -22,7 +22,7 @@ const MAX_NAME_CHARS: usize = 200;
 impl RateCard {
     /// Parses a TOML rate card, as described in docs/billing/rate-cards.md.
     pub fn parse(text: &str) -> Result<Self, RateCardError> {
-        if text.len() > MAX_CARD_BYTES {
+        if text.len() > MAX_RATE_CARD_BYTES {
             return Err(RateCardError::new(format!(
                 "the rate card is {} bytes, but the limit is 64 KiB",
                 text.len()
@@ -31,7 +31,7 @@ impl RateCard {
         let text = text.strip_prefix('\u{feff}').unwrap_or(text);
         let table = DeTable::parse(text).map_err(|error| {
             let message = format!("invalid TOML: {}", error.message());
-            error_at(text, error.span().map_or(0, |span| span.start), message)
+            rate_card_error_at(text, error.span().map_or(0, |span| span.start), message)
         })?;
         let allowed_keys = ["currency", "issuer", "period", "commitment", "credit"];
         let card = TomlSection::new(text, table.get_ref(), 0, "a rate card", &allowed_keys)?;
@@ -39,7 +39,7 @@ impl RateCard {
         Ok(Self {
             currency,
             issuer: if card.has("issuer") { parse_name(&card, "issuer")? } else { String::new() },
-            periods: parse_periods(&card)?,
+            periods: parse_pricing_periods(&card)?,
             commitments: parse_commitments(&card, currency)?,
             credits: parse_credits(&card, currency)?,
         })
@@ -68,7 +68,7 @@ fn parse_date_range(section: &TomlSection) -> Result<(Day, Day), RateCardError> 
     }
 }
 
-fn parse_periods(card: &TomlSection) -> Result<Vec<PricingPeriod>, RateCardError> {
+fn parse_pricing_periods(card: &TomlSection) -> Result<Vec<PricingPeriod>, RateCardError> {
     let mut periods = Vec::new();
     for section in card.child_sections("period", "a period", &["from", "until", "minimum", "price"])? {
         let (first_day, last_day) = parse_date_range(&section)?;
@@ -117,17 +117,21 @@ fn parse_prices(period: &TomlSection) -> Result<[PricesByRegion; Meter::ALL.len(
     for section in period.child_sections("price", "a price", &allowed_keys)? {
         let meter: Meter = section.parse_required("meter", "\"ingress\"")?;
         let region = section.get::<RegionName>("region")?.map(|region| region.to_string());
-        let unit: String = section.parse_required("unit", &format!("\"{}\"", Unit::default_for(meter)))?;
-        let unit = Unit::parse(meter, &unit).ok_or_else(|| {
+        let unit: String =
+            section.parse_required("unit", &format!("\"{}\"", PricingUnit::default_for(meter)))?;
+        let unit = PricingUnit::parse(meter, &unit).ok_or_else(|| {
             section.error(
                 "unit",
-                format!("invalid unit {unit:?} for {meter}: expected {}", Unit::valid_units_text(meter)),
+                format!(
+                    "invalid unit {unit:?} for {meter}: expected {}",
+                    PricingUnit::valid_units_text(meter)
+                ),
             )
         })?;
         let price = Price {
             unit,
             free_units: section.get("free")?.unwrap_or_default(),
-            model: parse_model(&section, unit)?,
+            model: parse_pricing_model(&section, unit)?,
         };
         if prices[meter as usize].insert(region.clone(), price).is_some() {
             let region_suffix = region.map(|region| format!(" in {region}")).unwrap_or_default();
@@ -139,7 +143,7 @@ fn parse_prices(period: &TomlSection) -> Result<[PricesByRegion; Meter::ALL.len(
     Ok(prices)
 }
 
-fn parse_model(price: &TomlSection, unit: Unit) -> Result<PricingModel, RateCardError> {
+fn parse_pricing_model(price: &TomlSection, unit: PricingUnit) -> Result<PricingModel, RateCardError> {
     let name = price.get::<String>("model")?.unwrap_or_else(|| "flat".to_owned());
     let check_allowed_keys = |allowed_keys: &[&str]| {
         let Some(key) =
@@ -173,14 +177,17 @@ fn parse_model(price: &TomlSection, unit: Unit) -> Result<PricingModel, RateCard
                     format!("a package size of {package_size} {unit} is too small; increase `size`"),
                 ));
             }
-            Ok(PricingModel::Package { size: package_size, price: price.parse_required("price", "5")? })
+            Ok(PricingModel::Package {
+                units_per_package: package_size,
+                price: price.parse_required("price", "5")?,
+            })
         }
         _ => Err(price
             .error("model", format!("unknown model {name:?}: expected flat, graduated, volume or package"))),
     }
 }
 
-fn parse_tiers(unit_price: &TomlSection) -> Result<Vec<Tier>, RateCardError> {
+fn parse_tiers(unit_price: &TomlSection) -> Result<Vec<PriceTier>, RateCardError> {
     let sections = unit_price.child_sections("tiers", "a tier", &["up_to", "price", "flat", "from"])?;
     if sections.is_empty() {
         let example = "`tiers = [{ up_to = 100, price = 0.05 }, { price = 0.04 }]`";
@@ -221,19 +228,19 @@ fn parse_tiers(unit_price: &TomlSection) -> Result<Vec<Tier>, RateCardError> {
         } else {
             tier.parse_required("price", "0.05")?
         };
-        tiers.push(Tier { upper_bound: tier_end, unit_price, flat_fee: flat_fee.unwrap_or_default() });
+        tiers.push(PriceTier { upper_bound: tier_end, unit_price, flat_fee: flat_fee.unwrap_or_default() });
         tier_start = tier_end.unwrap_or(tier_start);
     }
     Ok(tiers)
 }
 
-fn parse_dated_amounts<'a>(
+fn parse_commitments_or_credits<'a>(
     card: &TomlSection<'a>,
     key: &str,
     description: &'static str,
     currency: Currency,
-) -> Result<Vec<(DatedAmount, TomlSection<'a>)>, RateCardError> {
-    let mut entries: Vec<(DatedAmount, TomlSection)> = Vec::new();
+) -> Result<Vec<(CommitmentOrCredit, TomlSection<'a>)>, RateCardError> {
+    let mut entries: Vec<(CommitmentOrCredit, TomlSection)> = Vec::new();
     for section in card.child_sections(key, description, &["name", "amount", "from", "until"])? {
         let (name, (first_day, last_day)) = (parse_name(&section, "name")?, parse_date_range(&section)?);
         let amount = currency.parse_amount(&section.parse_required::<String>("amount", "100")?);
@@ -247,15 +254,18 @@ fn parse_dated_amounts<'a>(
             return Err(section
                 .error("name", format!("{description} named {name:?} already exists; choose another name")));
         }
-        entries.push((DatedAmount { name, first_day, last_day, amount }, section));
+        entries.push((CommitmentOrCredit { name, first_day, last_day, amount }, section));
     }
     Ok(entries)
 }
 
-fn parse_commitments(card: &TomlSection, currency: Currency) -> Result<Vec<DatedAmount>, RateCardError> {
-    let mut entries = parse_dated_amounts(card, "commitment", "a commitment", currency)?;
+fn parse_commitments(
+    card: &TomlSection,
+    currency: Currency,
+) -> Result<Vec<CommitmentOrCredit>, RateCardError> {
+    let mut entries = parse_commitments_or_credits(card, "commitment", "a commitment", currency)?;
     entries.sort_by_key(|(entry, _)| entry.first_day);
-    let mut previous_entry: Option<&DatedAmount> = None;
+    let mut previous_entry: Option<&CommitmentOrCredit> = None;
     for (entry, section) in &entries {
         section.parse_required::<Day>("until", "2026-12-31")?;
         let month_boundaries = [
@@ -283,11 +293,12 @@ fn parse_commitments(card: &TomlSection, currency: Currency) -> Result<Vec<Dated
     Ok(entries.into_iter().map(|(entry, _)| entry).collect())
 }
 
-fn parse_credits(card: &TomlSection, currency: Currency) -> Result<Vec<DatedAmount>, RateCardError> {
-    let mut entries: Vec<DatedAmount> = parse_dated_amounts(card, "credit", "a credit", currency)?
-        .into_iter()
-        .map(|(entry, _)| entry)
-        .collect();
+fn parse_credits(card: &TomlSection, currency: Currency) -> Result<Vec<CommitmentOrCredit>, RateCardError> {
+    let mut entries: Vec<CommitmentOrCredit> =
+        parse_commitments_or_credits(card, "credit", "a credit", currency)?
+            .into_iter()
+            .map(|(entry, _)| entry)
+            .collect();
     entries.sort_by(|a, b| (a.last_day, &a.name).cmp(&(b.last_day, &b.name)));
     Ok(entries)
 }

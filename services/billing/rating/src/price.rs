@@ -1,13 +1,13 @@
 //! Defines the pricing models, and computes what a part of a month's usage costs at a given price.
 
 use crate::calendar::Month;
-use crate::exact::{ExactSum, FixedPoint};
+use crate::exact::{FixedPoint, UnroundedMoneySum};
 use crate::meter::UsageQuantity;
-use crate::unit::Unit;
+use crate::unit::PricingUnit;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Price {
-    pub(crate) unit: Unit,
+    pub(crate) unit: PricingUnit,
     pub(crate) free_units: FixedPoint,
     pub(crate) model: PricingModel,
 }
@@ -15,14 +15,14 @@ pub(crate) struct Price {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum PricingModel {
     Flat(FixedPoint),
-    Graduated(Vec<Tier>),
-    Volume(Vec<Tier>),
-    Package { size: FixedPoint, price: FixedPoint },
+    Graduated(Vec<PriceTier>),
+    Volume(Vec<PriceTier>),
+    Package { units_per_package: FixedPoint, price: FixedPoint },
 }
 
 /// One price tier. It starts where the previous tier ends, and only the last tier has no upper limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Tier {
+pub(crate) struct PriceTier {
     pub(crate) upper_bound: Option<FixedPoint>,
     pub(crate) unit_price: FixedPoint,
     pub(crate) flat_fee: FixedPoint,
@@ -30,32 +30,40 @@ pub(crate) struct Tier {
 
 /// The part of a month's cumulative usage that falls on a range of consecutive days.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct UsageRange {
+pub(crate) struct CumulativeUsageRange {
     /// The month's usage before the first day of the range.
     pub(crate) cumulative_usage_at_start: UsageQuantity,
     /// The month's usage up to and including the last day of the range.
-    pub(crate) cumulative_end: UsageQuantity,
+    pub(crate) cumulative_usage_at_end: UsageQuantity,
     pub(crate) month_total: UsageQuantity,
 }
 
 impl Price {
     /// Returns the cost of `usage_range` and the calculation steps to show on the invoice. Splitting a range in two
     /// does not change its total cost.
-    pub(crate) fn cost(&self, usage_range: UsageRange, month: Month) -> (ExactSum, Vec<String>) {
+    pub(crate) fn cost_and_pricing_steps(
+        &self,
+        usage_range: CumulativeUsageRange,
+        month: Month,
+    ) -> (UnroundedMoneySum, Vec<String>) {
         let unit_size = self.unit.size_in_base_units(month);
         let format_quantity =
             |counted| format!("{} {}", self.unit.format_quantity(counted, month), self.unit);
-        let (mut cost, mut steps) = (ExactSum::with_divisor(unit_size), Vec::new());
+        let (mut cost, mut steps) = (UnroundedMoneySum::with_divisor(unit_size), Vec::new());
 
         let free_quantity = self.free_units.mul_floor(unit_size);
-        let [from, to, month_total] =
-            [usage_range.cumulative_usage_at_start, usage_range.cumulative_end, usage_range.month_total]
-                .map(|counted| counted.saturating_sub(free_quantity));
+        let [from, to, month_total] = [
+            usage_range.cumulative_usage_at_start,
+            usage_range.cumulative_usage_at_end,
+            usage_range.month_total,
+        ]
+        .map(|counted| counted.saturating_sub(free_quantity));
         if usage_range.cumulative_usage_at_start < free_quantity {
             steps.push(format!(
                 "{} free",
                 format_quantity(
-                    usage_range.cumulative_end.min(free_quantity) - usage_range.cumulative_usage_at_start
+                    usage_range.cumulative_usage_at_end.min(free_quantity)
+                        - usage_range.cumulative_usage_at_start
                 )
             ));
         }
@@ -65,10 +73,10 @@ impl Price {
 
         match &self.model {
             PricingModel::Flat(price) => {
-                cost.add_fraction(*price, to - from);
+                cost.add_product_over_divisor(*price, to - from);
                 steps.push(format!("{} × {price}", format_quantity(to - from)));
             }
-            PricingModel::Package { size: units, price } => {
+            PricingModel::Package { units_per_package: units, price } => {
                 let package_size = units.mul_floor(unit_size).max(1);
                 let packages_started = to.div_ceil(package_size) - from.div_ceil(package_size);
                 cost.add_product(*price, packages_started);
@@ -87,7 +95,7 @@ impl Price {
                         true => 0,
                     };
                     if quantity_in_tier > 0 {
-                        cost.add_fraction(tier.unit_price, quantity_in_tier);
+                        cost.add_product_over_divisor(tier.unit_price, quantity_in_tier);
                         steps.push(format!(
                             "tier {number}: {} × {}",
                             format_quantity(quantity_in_tier),

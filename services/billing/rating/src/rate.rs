@@ -6,20 +6,20 @@ use std::collections::BTreeMap;
 use crate::calendar::{Day, Month};
 use crate::card::{PricesByRegion, RateCard, has_regional_price};
 use crate::currency::Currency;
-use crate::exact::ExactSum;
+use crate::exact::UnroundedMoneySum;
 use crate::meter::{Meter, UsageQuantity};
 use crate::money::Amount;
-use crate::price::UsageRange;
-use crate::unit::Unit;
+use crate::price::CumulativeUsageRange;
+use crate::unit::PricingUnit;
 
-type DailyCounts = [UsageQuantity; 31];
+type DailyQuantities = [UsageQuantity; 31];
 
 /// One organisation's usage in a month, by meter, region and day.
 #[derive(Clone, Debug)]
 pub struct MonthUsage<'a> {
     month: Month,
     /// For each meter in the order of [`Meter::ALL`], the daily usage by region.
-    usage_by_meter: [BTreeMap<&'a str, DailyCounts>; Meter::ALL.len()],
+    usage_by_meter: [BTreeMap<&'a str, DailyQuantities>; Meter::ALL.len()],
 }
 
 impl<'a> MonthUsage<'a> {
@@ -44,9 +44,9 @@ pub enum ChargeItem {
     /// price.
     Usage(Meter, Option<String>),
     /// The shortfall from the monthly minimum.
-    Minimum,
+    MinimumShortfall,
     /// The shortfall from the named commitment.
-    Commitment(String),
+    CommitmentShortfall(String),
     /// The amount drawn from the named credit.
     Credit(String),
 }
@@ -58,7 +58,7 @@ pub struct Charge {
     pub first_day: Day,
     pub last_day: Day,
     /// For a usage charge, the quantity and the unit of its price.
-    pub quantity_and_unit: Option<(UsageQuantity, Unit)>,
+    pub quantity_and_unit: Option<(UsageQuantity, PricingUnit)>,
     /// The rounded amount. Negative for a credit.
     pub amount: Amount,
     /// The calculation steps shown on the invoice.
@@ -67,39 +67,41 @@ pub struct Charge {
 
 /// The state that an organisation's earlier months carry into the next.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct CarryOver {
+pub struct BillingCarryOver {
     /// Each month's spend towards commitments: usage, minimums, and shortfalls that were billed early.
     commitment_spend: BTreeMap<(Currency, Month), Amount>,
     /// The amount used of each credit, by name.
     credits_used: BTreeMap<(Currency, String), Amount>,
     /// If this cluster was restored from a backup: the charges that the backed-up cluster had already invoiced, by
     /// currency and month.
-    invoiced_before_restore: BTreeMap<(Currency, Month), InvoicedMonth>,
+    invoiced_before_restore: BTreeMap<(Currency, Month), InvoicedMonthCharges>,
 }
 
 /// The amounts that another cluster had invoiced to an organisation before its backup was restored.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct InvoicedTotals {
+pub struct PreviouslyInvoicedTotals {
     /// Each month's invoiced charges, before credits.
-    pub months: BTreeMap<(Currency, Month), InvoicedMonth>,
+    pub charges_by_month: BTreeMap<(Currency, Month), InvoicedMonthCharges>,
     /// The amount used of each credit, by name.
     pub credits_used: BTreeMap<(Currency, String), Amount>,
 }
 
-/// The charges of one month in [`InvoicedTotals`].
+/// The charges of one month in [`PreviouslyInvoicedTotals`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct InvoicedMonth {
+pub struct InvoicedMonthCharges {
     /// The amount charged for usage.
-    pub usage: Amount,
+    pub usage_charge: Amount,
     /// The amount charged beyond usage, to reach a minimum or a spend commitment.
     pub shortfall_charge: Amount,
 }
 
-impl From<InvoicedTotals> for CarryOver {
-    fn from(InvoicedTotals { months, credits_used }: InvoicedTotals) -> Self {
-        let commitment_spend =
-            months.iter().map(|(key, month)| (*key, month.usage + month.shortfall_charge)).collect();
-        Self { commitment_spend, credits_used, invoiced_before_restore: months }
+impl From<PreviouslyInvoicedTotals> for BillingCarryOver {
+    fn from(PreviouslyInvoicedTotals { charges_by_month, credits_used }: PreviouslyInvoicedTotals) -> Self {
+        let commitment_spend = charges_by_month
+            .iter()
+            .map(|(key, month)| (*key, month.usage_charge + month.shortfall_charge))
+            .collect();
+        Self { commitment_spend, credits_used, invoiced_before_restore: charges_by_month }
     }
 }
 
@@ -107,7 +109,7 @@ impl From<InvoicedTotals> for CarryOver {
 /// prices.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BillingTerms {
-    All,
+    WithMinimumAndCommitments,
     /// Only usage is charged, without a monthly minimum or spend commitment.
     UsageOnly,
     /// The organisation's last month. All billing terms apply, and any spend commitment that has not expired is also
@@ -117,13 +119,13 @@ pub enum BillingTerms {
 
 /// An error from rating a month.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum RateError {
+pub enum PricingError {
     /// A day has usage, but no period covers it.
     #[error(
         "the rate card has no period for {day}, a day with {meter} usage; add a period (omit its prices \
          if the usage is free)"
     )]
-    Uncovered {
+    NoPricingPeriod {
         /// The first meter with usage on a day that no period of the rate card covers.
         meter: Meter,
         /// The first day on which the meter has usage that the rate card does not cover.
@@ -134,7 +136,7 @@ pub enum RateError {
         "cannot compute the charges for month {0}: an amount has more than 18 digits; check the rate card's \
      prices and units"
     )]
-    TooLarge(Month),
+    AmountTooLarge(Month),
 }
 
 impl RateCard {
@@ -142,12 +144,12 @@ impl RateCard {
     ///
     /// The caller must rate an organisation's months in order, and pass the same `carry_over` each time. On error,
     /// `carry_over` is unchanged.
-    pub fn rate(
+    pub fn price_month(
         &self,
         usage: &MonthUsage,
         terms: BillingTerms,
-        carry_over: &mut CarryOver,
-    ) -> Result<Vec<Charge>, RateError> {
+        carry_over: &mut BillingCarryOver,
+    ) -> Result<Vec<Charge>, PricingError> {
         let (month, currency) = (usage.month, self.currency);
         let mut charges = Vec::new();
         for meter in Meter::ALL {
@@ -177,9 +179,9 @@ impl RateCard {
                     "{} was invoiced beyond usage before the restore",
                     format_amount(invoiced.shortfall_charge)
                 );
-                charges.push(whole_month_charge(ChargeItem::Minimum, -prepaid_amount, pricing_step));
+                charges.push(whole_month_charge(ChargeItem::MinimumShortfall, -prepaid_amount, pricing_step));
             }
-            invoiced.usage + usage_cost.max(invoiced.shortfall_charge)
+            invoiced.usage_charge + usage_cost.max(invoiced.shortfall_charge)
         } else {
             let minimum =
                 if terms == BillingTerms::UsageOnly { Amount::ZERO } else { self.prorated_minimum(month)? };
@@ -189,13 +191,17 @@ impl RateCard {
                     format_amount(minimum),
                     format_amount(usage_cost)
                 );
-                charges.push(whole_month_charge(ChargeItem::Minimum, minimum - usage_cost, pricing_step));
+                charges.push(whole_month_charge(
+                    ChargeItem::MinimumShortfall,
+                    minimum - usage_cost,
+                    pricing_step,
+                ));
             }
             usage_cost.max(minimum)
         };
 
         let due_commitment = self.commitments.iter().find(|entry| match terms {
-            BillingTerms::All => entry.last_day == last_day,
+            BillingTerms::WithMinimumAndCommitments => entry.last_day == last_day,
             BillingTerms::FinalMonth => entry.first_day <= first_day && last_day <= entry.last_day,
             BillingTerms::UsageOnly => false,
         });
@@ -212,7 +218,7 @@ impl RateCard {
                     format_amount(total_spent)
                 );
                 charges.push(whole_month_charge(
-                    ChargeItem::Commitment(commitment.name.clone()),
+                    ChargeItem::CommitmentShortfall(commitment.name.clone()),
                     commitment.amount - total_spent,
                     pricing_step,
                 ));
@@ -225,7 +231,7 @@ impl RateCard {
         }
         let mut amount_owed = sum_charges(&charges);
         if !currency.is_representable(amount_owed) {
-            return Err(RateError::TooLarge(month));
+            return Err(PricingError::AmountTooLarge(month));
         }
 
         carry_over.commitment_spend.insert((currency, month), month_spend);
@@ -252,18 +258,22 @@ impl RateCard {
         Ok(charges)
     }
 
-    fn prorated_minimum(&self, month: Month) -> Result<Amount, RateError> {
-        let mut minimum_charge_sum = ExactSum::with_divisor(month.day_count() as u128);
+    fn prorated_minimum(&self, month: Month) -> Result<Amount, PricingError> {
+        let mut minimum_charge_sum = UnroundedMoneySum::with_divisor(month.day_count() as u128);
         month
             .days()
             .filter_map(|day| self.period(day))
-            .for_each(|period| minimum_charge_sum.add_fraction(period.monthly_minimum, 1));
-        self.currency.round(minimum_charge_sum).ok_or(RateError::TooLarge(month))
+            .for_each(|period| minimum_charge_sum.add_product_over_divisor(period.monthly_minimum, 1));
+        self.currency.round(minimum_charge_sum).ok_or(PricingError::AmountTooLarge(month))
     }
 
     /// Splits `month` into ranges of consecutive days with the same prices for `meter`, even across pricing periods.
     /// Each range is billed as one invoice line.
-    fn price_day_ranges(&self, meter: Meter, month: Month) -> Vec<(Day, Day, Option<&PricesByRegion>)> {
+    fn day_ranges_with_same_prices(
+        &self,
+        meter: Meter,
+        month: Month,
+    ) -> Vec<(Day, Day, Option<&PricesByRegion>)> {
         let mut price_runs: Vec<(Day, Day, Option<&PricesByRegion>)> = Vec::new();
         let mut run_first_day = month.first_day();
         while run_first_day.month() == month {
@@ -284,39 +294,40 @@ impl RateCard {
         meter: Meter,
         usage: &MonthUsage,
         charges: &mut Vec<Charge>,
-    ) -> Result<(), RateError> {
+    ) -> Result<(), PricingError> {
         let (month, regions) = (usage.month, &usage.usage_by_meter[meter as usize]);
         if regions.is_empty() {
             return Ok(());
         }
-        for (first_day, last_day, prices) in self.price_day_ranges(meter, month) {
+        for (first_day, last_day, prices) in self.day_ranges_with_same_prices(meter, month) {
             let Some(prices) = prices else {
                 if regions.values().any(|days| days[first_day.index_in_month()] > 0) {
-                    return Err(RateError::Uncovered { meter, day: first_day });
+                    return Err(PricingError::NoPricingPeriod { meter, day: first_day });
                 }
                 continue;
             };
-            let mut ranges_by_region: BTreeMap<Option<&str>, UsageRange> = BTreeMap::new();
+            let mut ranges_by_region: BTreeMap<Option<&str>, CumulativeUsageRange> = BTreeMap::new();
             for (&region, days) in regions {
                 let is_priced_by_region = has_regional_price(prices, region);
-                let usage_range =
-                    ranges_by_region.entry(is_priced_by_region.then_some(region)).or_insert(UsageRange {
+                let usage_range = ranges_by_region.entry(is_priced_by_region.then_some(region)).or_insert(
+                    CumulativeUsageRange {
                         cumulative_usage_at_start: 0,
-                        cumulative_end: 0,
+                        cumulative_usage_at_end: 0,
                         month_total: 0,
-                    });
+                    },
+                );
                 let add_days = |usage_range: UsageQuantity, days: &[UsageQuantity]| {
                     days.iter()
                         .try_fold(usage_range, |usage_range, day| usage_range.checked_add(*day))
-                        .ok_or(RateError::TooLarge(month))
+                        .ok_or(PricingError::AmountTooLarge(month))
                 };
-                *usage_range = UsageRange {
+                *usage_range = CumulativeUsageRange {
                     cumulative_usage_at_start: add_days(
                         usage_range.cumulative_usage_at_start,
                         &days[..first_day.index_in_month()],
                     )?,
-                    cumulative_end: add_days(
-                        usage_range.cumulative_end,
+                    cumulative_usage_at_end: add_days(
+                        usage_range.cumulative_usage_at_end,
                         &days[..=last_day.index_in_month()],
                     )?,
                     month_total: add_days(usage_range.month_total, days)?,
@@ -324,21 +335,22 @@ impl RateCard {
             }
             for (region, range) in ranges_by_region
                 .into_iter()
-                .filter(|(_, range)| range.cumulative_usage_at_start < range.cumulative_end)
+                .filter(|(_, range)| range.cumulative_usage_at_start < range.cumulative_usage_at_end)
             {
                 let region = region.map(str::to_owned);
                 let (unit, amount, pricing_steps) = match prices.get(&region) {
-                    None => (Unit::default_for(meter), Amount::ZERO, vec!["no price".to_owned()]),
+                    None => (PricingUnit::default_for(meter), Amount::ZERO, vec!["no price".to_owned()]),
                     Some(price) => {
-                        let (cost, pricing_steps) = price.cost(range, month);
+                        let (cost, pricing_steps) = price.cost_and_pricing_steps(range, month);
                         (
                             price.unit,
-                            self.currency.round(cost).ok_or(RateError::TooLarge(month))?,
+                            self.currency.round(cost).ok_or(PricingError::AmountTooLarge(month))?,
                             pricing_steps,
                         )
                     }
                 };
-                let quantity_and_unit = Some((range.cumulative_end - range.cumulative_usage_at_start, unit));
+                let quantity_and_unit =
+                    Some((range.cumulative_usage_at_end - range.cumulative_usage_at_start, unit));
                 charges.push(Charge {
                     item: ChargeItem::Usage(meter, region),
                     first_day,

@@ -15,12 +15,16 @@ pub(crate) struct TomlSection<'a> {
     /// The byte offset of the table in `file_text`.
     byte_offset: usize,
     /// Names the table in errors, such as "a price".
-    description: &'static str,
+    name_in_errors: &'static str,
 }
 
-pub(crate) fn error_at(text: &str, byte_offset: usize, message: impl Into<String>) -> RateCardError {
+pub(crate) fn rate_card_error_at(
+    text: &str,
+    byte_offset: usize,
+    message: impl Into<String>,
+) -> RateCardError {
     let newline_count = text.bytes().take(byte_offset).filter(|byte| *byte == b'\n').count();
-    RateCardError { line: Some(newline_count + 1), message: message.into() }
+    RateCardError { line_number: Some(newline_count + 1), message: message.into() }
 }
 
 impl<'a> TomlSection<'a> {
@@ -29,7 +33,7 @@ impl<'a> TomlSection<'a> {
         file_text: &'a str,
         table: &'a DeTable<'a>,
         byte_offset: usize,
-        description: &'static str,
+        name_in_errors: &'static str,
         allowed_keys: &[&str],
     ) -> Result<Self, RateCardError> {
         let unknown_keys = table.keys().filter(|key| !allowed_keys.contains(&&**key.get_ref()));
@@ -45,13 +49,13 @@ impl<'a> TomlSection<'a> {
                     listed(allowed_keys.iter().map(|valid_key| format!("`{valid_key}`")))
                 ),
             };
-            return Err(error_at(
+            return Err(rate_card_error_at(
                 file_text,
                 key.span().start,
-                format!("unknown key {name:?} in {description}; {remedy}"),
+                format!("unknown key {name:?} in {name_in_errors}; {remedy}"),
             ));
         }
-        Ok(Self { file_text, table, byte_offset, description })
+        Ok(Self { file_text, table, byte_offset, name_in_errors })
     }
 
     fn value(&self, key: &str) -> Option<&'a Spanned<DeValue<'a>>> {
@@ -64,7 +68,7 @@ impl<'a> TomlSection<'a> {
 
     /// Creates an error at the line of `key`, or of the section if the key is absent.
     pub(crate) fn error(&self, key: &str, message: impl Into<String>) -> RateCardError {
-        error_at(
+        rate_card_error_at(
             self.file_text,
             self.value(key).map_or(self.byte_offset, |value| value.span().start),
             message,
@@ -82,7 +86,7 @@ impl<'a> TomlSection<'a> {
             Some(DeValue::Boolean(_) | DeValue::Array(_) | DeValue::Table(_)) => {
                 return Err(self.error(
                     key,
-                    format!("`{key}` of {} must be a single number, date or string", self.description),
+                    format!("`{key}` of {} must be a single number, date or string", self.name_in_errors),
                 ));
             }
         };
@@ -98,7 +102,7 @@ impl<'a> TomlSection<'a> {
         let missing_key_error = || {
             self.error(
                 key,
-                format!("{} requires `{key}`; for example, add `{key} = {example}`", self.description),
+                format!("{} requires `{key}`; for example, add `{key} = {example}`", self.name_in_errors),
             )
         };
         self.get(key)?.ok_or_else(missing_key_error)

@@ -6,10 +6,10 @@ use crate::calendar::Month;
 use crate::exact::{format_decimal, scale_by_ratio};
 use crate::meter::{Meter, UsageQuantity};
 
-type UnitDefinition = (&'static str, UsageQuantity);
+type UnitNameAndSize = (&'static str, UsageQuantity);
 
-const GIB: UnitDefinition = ("GiB", 1 << 30);
-const BYTE_UNITS: [UnitDefinition; 12] = [
+const GIB: UnitNameAndSize = ("GiB", 1 << 30);
+const BYTE_UNITS: [UnitNameAndSize; 12] = [
     ("B", 1),
     ("kB", 1_000),
     ("KB", 1_000),
@@ -23,8 +23,8 @@ const BYTE_UNITS: [UnitDefinition; 12] = [
     ("TiB", 1 << 40),
     ("PiB", 1 << 50),
 ];
-const STREAM_UNITS: [UnitDefinition; 1] = [("stream", 1)];
-const REQUEST_UNITS: [UnitDefinition; 4] = [
+const STREAM_UNITS: [UnitNameAndSize; 1] = [("stream", 1)];
+const REQUEST_UNITS: [UnitNameAndSize; 4] = [
     ("requests", 1),
     ("thousand requests", 1_000),
     ("million requests", 1_000_000),
@@ -60,15 +60,15 @@ impl TimeUnit {
 
 /// The quantity of a meter that a price is quoted for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Unit {
-    definition: UnitDefinition,
+pub struct PricingUnit {
+    name_and_size: UnitNameAndSize,
     time_unit: Option<TimeUnit>,
 }
 
-impl Unit {
+impl PricingUnit {
     /// Parses a unit name that is valid for `meter`. Plurals are accepted.
     pub fn parse(meter: Meter, text: &str) -> Option<Self> {
-        let (definitions, name, time_unit): (&[UnitDefinition], _, _) = match meter {
+        let (definitions, name, time_unit): (&[UnitNameAndSize], _, _) = match meter {
             Meter::Ingress | Meter::Egress | Meter::Transfer => (&BYTE_UNITS, text, None),
             Meter::Requests => (&REQUEST_UNITS, text, None),
             Meter::Storage | Meter::Streams => {
@@ -82,16 +82,16 @@ impl Unit {
         let definition = definitions
             .iter()
             .find(|(scale_name, _)| strip_plural_suffix(scale_name) == strip_plural_suffix(name))?;
-        Some(Self { definition: *definition, time_unit })
+        Some(Self { name_and_size: *definition, time_unit })
     }
 
     /// Returns the display unit for a meter that has no price.
     pub fn default_for(meter: Meter) -> Self {
         match meter {
-            Meter::Ingress | Meter::Egress | Meter::Transfer => Self { definition: GIB, time_unit: None },
-            Meter::Storage => Self { definition: GIB, time_unit: Some(TimeUnit::Month) },
-            Meter::Streams => Self { definition: STREAM_UNITS[0], time_unit: Some(TimeUnit::Hour) },
-            Meter::Requests => Self { definition: REQUEST_UNITS[0], time_unit: None },
+            Meter::Ingress | Meter::Egress | Meter::Transfer => Self { name_and_size: GIB, time_unit: None },
+            Meter::Storage => Self { name_and_size: GIB, time_unit: Some(TimeUnit::Month) },
+            Meter::Streams => Self { name_and_size: STREAM_UNITS[0], time_unit: Some(TimeUnit::Hour) },
+            Meter::Requests => Self { name_and_size: REQUEST_UNITS[0], time_unit: None },
         }
     }
 
@@ -109,7 +109,7 @@ impl Unit {
 
     /// Returns the size of one unit in `month`, in the meter's base unit.
     pub fn size_in_base_units(self, month: Month) -> UsageQuantity {
-        self.definition.1 * self.time_unit.map_or(1, |span| span.seconds(month))
+        self.name_and_size.1 * self.time_unit.map_or(1, |span| span.seconds(month))
     }
 
     /// Formats the raw meter count `counted` in this unit. The result is truncated to 6 decimal places, or to 12 if the
@@ -129,9 +129,9 @@ fn strip_plural_suffix(name: &str) -> &str {
     name.strip_suffix('s').unwrap_or(name)
 }
 
-impl fmt::Display for Unit {
+impl fmt::Display for PricingUnit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.definition.0)?;
+        f.write_str(self.name_and_size.0)?;
         self.time_unit.map_or(Ok(()), |span| write!(f, "-{}", span.as_str()))
     }
 }

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use http::Uri;
-use meridian_rating::{Day, Meter, Unit};
+use meridian_rating::{Day, Meter, PricingUnit};
 use meridian_tls::TlsFiles;
 use meridian_types::{Timestamp, listed};
 use toml::{Table, Value};
@@ -14,7 +14,7 @@ use crate::error::SinkError;
 use crate::secret::SecretSource;
 
 /// The contents of `sinks.toml`.
-pub struct Config {
+pub struct SinksFileConfig {
     pub(crate) state_path: PathBuf,
     pub(crate) sinks: Vec<SinkConfig>,
 }
@@ -27,10 +27,10 @@ pub(crate) struct SinkConfig {
     pub meters: Vec<Meter>,
     pub secret: Option<SecretSource>,
     pub tls: TlsFiles,
-    pub destination: Destination,
+    pub destination: SinkDestination,
 }
 
-pub(crate) enum Destination {
+pub(crate) enum SinkDestination {
     Http(Uri, HttpSinkKind),
     Postgres(DatabaseConfig),
 }
@@ -39,19 +39,19 @@ pub(crate) enum Destination {
 pub(crate) enum HttpSinkKind {
     /// A webhook, with the number of CloudEvents sent per request.
     Webhook(usize),
-    Stripe(BillingServiceMapping),
-    Lago(BillingServiceMapping),
-    OpenMeter(BillingServiceMapping),
+    Stripe(BillingProviderMapping),
+    Lago(BillingProviderMapping),
+    OpenMeter(BillingProviderMapping),
 }
 
 /// Maps organisations and meters to their names in a billing service.
 #[derive(Clone)]
-pub(crate) struct BillingServiceMapping {
+pub(crate) struct BillingProviderMapping {
     /// The label that holds the customer id. If `None`, the organisation's name is used.
     pub customer_label: Option<String>,
     pub meter_prefix: String,
     /// The meters that are sent in a unit other than their base unit. Only used for Stripe.
-    pub units: Vec<(Meter, Unit)>,
+    pub units: Vec<(Meter, PricingUnit)>,
 }
 
 #[derive(Clone)]
@@ -75,15 +75,17 @@ pub(crate) enum SslMode {
     VerifyFull,
 }
 
-impl Config {
+impl SinksFileConfig {
     /// Reads the configuration file at `path`. Relative paths in the file are resolved against the file's directory.
     ///
     /// # Errors
-    /// Fails if the file cannot be read. An invalid setting gives [`SinkError::Input`], whose message names the sink
+    /// Fails if the file cannot be read. An invalid setting gives [`SinkError::InvalidInput`], whose message names the sink
     /// and the key.
     pub fn read(path: &Path) -> Result<Self, SinkError> {
-        let text = meridian_files::read_text(path).map_err(|error| SinkError::file(path, &error))?;
-        Self::parse(&text, path).map_err(|reason| SinkError::Input(format!("{}: {reason}", path.display())))
+        let text =
+            meridian_files::read_text_file(path).map_err(|error| SinkError::from_file_error(path, &error))?;
+        Self::parse(&text, path)
+            .map_err(|reason| SinkError::InvalidInput(format!("{}: {reason}", path.display())))
     }
 
     fn parse(text: &str, path: &Path) -> Result<Self, String> {
@@ -92,8 +94,8 @@ impl Config {
             let line = text.bytes().take(byte_offset).filter(|byte| *byte == b'\n').count() + 1;
             format!("line {line}: {}", error.message())
         })?;
-        let dir = path.parent().unwrap_or(Path::new(""));
-        let mut reader = TableReader { table, dir, known_keys: Vec::new() };
+        let config_dir = path.parent().unwrap_or(Path::new(""));
+        let mut reader = TomlTableReader { table, config_dir, known_keys: Vec::new() };
         let state_path = reader.take_path("state")?.unwrap_or_else(|| path.with_extension("state"));
         let sink_tables =
             reader.take_value("sink", "an array of tables, each starting with [[sink]]", |value| {
@@ -102,7 +104,7 @@ impl Config {
         reader.reject_unknown_keys()?;
         let (mut sinks, mut names) = (Vec::new(), BTreeSet::new());
         for (number, table) in (1..).zip(sink_tables.unwrap_or_default()) {
-            let mut reader = TableReader { table, dir, known_keys: Vec::new() };
+            let mut reader = TomlTableReader { table, config_dir, known_keys: Vec::new() };
             let name = reader.take_identifier("name", "-_").and_then(|name| require_value("name", name));
             let name = name.map_err(|reason| format!("sink {number}: {reason}"))?;
             if !names.insert(name.clone()) {
@@ -118,28 +120,30 @@ impl Config {
 }
 
 impl SinkConfig {
-    fn read(name: &str, mut reader: TableReader<'_>) -> Result<Self, String> {
+    fn read(name: &str, mut reader: TomlTableReader<'_>) -> Result<Self, String> {
         let kind = require_value("kind", reader.take_text("kind")?)?;
         let destination = match kind.as_str() {
-            "webhook" => Destination::Http(
+            "webhook" => SinkDestination::Http(
                 reader.take_url()?,
                 HttpSinkKind::Webhook(reader.take_number("batch", 1000)?.map_or(1, usize::from)),
             ),
             "stripe" => {
-                let (url, mapping) = (reader.take_url()?, reader.take_mapping(Some("stripe-customer"))?);
-                Destination::Http(
+                let (url, mapping) =
+                    (reader.take_url()?, reader.take_billing_provider_mapping(Some("stripe-customer"))?);
+                SinkDestination::Http(
                     url,
-                    HttpSinkKind::Stripe(BillingServiceMapping { units: reader.take_units()?, ..mapping }),
+                    HttpSinkKind::Stripe(BillingProviderMapping { units: reader.take_units()?, ..mapping }),
                 )
             }
-            "lago" => Destination::Http(
+            "lago" => SinkDestination::Http(
                 reader.take_url()?,
-                HttpSinkKind::Lago(reader.take_mapping(Some("lago-subscription"))?),
+                HttpSinkKind::Lago(reader.take_billing_provider_mapping(Some("lago-subscription"))?),
             ),
-            "openmeter" => {
-                Destination::Http(reader.take_url()?, HttpSinkKind::OpenMeter(reader.take_mapping(None)?))
-            }
-            "postgres" => Destination::Postgres(reader.take_database()?),
+            "openmeter" => SinkDestination::Http(
+                reader.take_url()?,
+                HttpSinkKind::OpenMeter(reader.take_billing_provider_mapping(None)?),
+            ),
+            "postgres" => SinkDestination::Postgres(reader.take_database()?),
             _ => return Err("kind must be webhook, stripe, lago, openmeter or postgres".to_owned()),
         };
         let secret = match (reader.take_path("secret_file")?, reader.take_text("secret_variable")?) {
@@ -167,7 +171,7 @@ impl SinkConfig {
         if secret.is_none()
             && !matches!(
                 destination,
-                Destination::Postgres(_) | Destination::Http(_, HttpSinkKind::OpenMeter(_))
+                SinkDestination::Postgres(_) | SinkDestination::Http(_, HttpSinkKind::OpenMeter(_))
             )
         {
             return Err("a secret is required: set secret_file or secret_variable".to_owned());
@@ -182,13 +186,13 @@ fn require_value<T>(key: &str, value: Option<T>) -> Result<T, String> {
 }
 
 /// Consumes the keys of a TOML table one by one, so that unknown keys can be reported.
-struct TableReader<'a> {
+struct TomlTableReader<'a> {
     table: Table,
-    dir: &'a Path,
+    config_dir: &'a Path,
     known_keys: Vec<&'static str>,
 }
 
-impl TableReader<'_> {
+impl TomlTableReader<'_> {
     fn take_value<T>(
         &mut self,
         key: &'static str,
@@ -238,7 +242,7 @@ impl TableReader<'_> {
     }
 
     fn take_path(&mut self, key: &'static str) -> Result<Option<PathBuf>, String> {
-        Ok(self.take_text(key)?.map(|path| self.dir.join(path)))
+        Ok(self.take_text(key)?.map(|path| self.config_dir.join(path)))
     }
 
     fn take_url(&mut self) -> Result<Uri, String> {
@@ -266,20 +270,23 @@ impl TableReader<'_> {
         Ok(url)
     }
 
-    fn take_mapping(&mut self, label: Option<&str>) -> Result<BillingServiceMapping, String> {
-        Ok(BillingServiceMapping {
+    fn take_billing_provider_mapping(
+        &mut self,
+        label: Option<&str>,
+    ) -> Result<BillingProviderMapping, String> {
+        Ok(BillingProviderMapping {
             customer_label: self.take_text("customer_label")?.or(label.map(str::to_owned)),
             meter_prefix: self.take_identifier("prefix", "-_")?.unwrap_or_else(|| "meridian_".to_owned()),
             units: Vec::new(),
         })
     }
 
-    fn take_units(&mut self) -> Result<Vec<(Meter, Unit)>, String> {
+    fn take_units(&mut self) -> Result<Vec<(Meter, PricingUnit)>, String> {
         let expected_format =
             r#"a table of meters and rate card units, such as { storage = "GiB-hour", egress = "GB" }"#;
         let parse_meter_unit = |(meter, unit): (&String, &Value)| {
             let meter: Meter = meter.parse().ok()?;
-            Some((meter, Unit::parse(meter, unit.as_str()?)?))
+            Some((meter, PricingUnit::parse(meter, unit.as_str()?)?))
         };
         let units = self.take_value("units", expected_format, |value| {
             value.as_table()?.iter().map(parse_meter_unit).collect::<Option<Vec<_>>>()

@@ -10,7 +10,7 @@ use meridian_sdk::{ConsumeError, SdkError};
 pub enum SinkError {
     /// A file or setting is invalid.
     #[error("{0}")]
-    Input(String),
+    InvalidInput(String),
     /// The cluster rejected a request or did not respond.
     #[error(transparent)]
     Client(#[from] SdkError),
@@ -26,8 +26,8 @@ pub enum SinkError {
 }
 
 impl SinkError {
-    pub(crate) fn file(path: &Path, error: &io::Error) -> Self {
-        Self::Input(format!("{}: {error}", path.display()))
+    pub(crate) fn from_file_error(path: &Path, error: &io::Error) -> Self {
+        Self::InvalidInput(format!("{}: {error}", path.display()))
     }
 }
 

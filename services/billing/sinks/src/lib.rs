@@ -25,10 +25,10 @@ mod secret;
 mod source;
 mod state;
 
-pub use config::Config;
+pub use config::SinksFileConfig;
 pub use error::SinkError;
 pub use ledger::build_ledger;
-pub use retry::{RunOptions, SinkEvent};
-pub use run::{CheckResult, SinkStatus, check_sinks, read_statuses, run};
-pub use source::{UsageSource, UsageStreamExtent};
+pub use retry::{SinkEvent, SinkRunOptions};
+pub use run::{SinkCheckResult, SinkStatus, check_sinks, read_sink_statuses, run_sinks};
+pub use source::{UsageStreamInfo, UsageStreamSource};
 pub use state::SinkFailure;

@@ -12,7 +12,7 @@ pub(crate) enum RecordEligibility {
     Skip,
     /// The receiver needs a customer for the record, but no organisation yet owns the record's tenant on the day of the
     /// usage.
-    Unassigned,
+    TenantHasNoOrganisation,
     /// The record applies to this receiver but cannot be sent, for the given reason.
     Ineligible(String),
 }

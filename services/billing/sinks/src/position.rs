@@ -9,28 +9,34 @@ pub(crate) struct ExportPosition {
     lanes: Vec<LanePosition>,
     /// The number of invoices and credit notes delivered, in sealing order. This count is kept apart from the lane
     /// positions, because an invoice or credit note may arrive in any lane.
-    pub invoices: usize,
-    pub mending: Option<RestoreRepair>,
+    #[serde(rename = "invoices")]
+    pub delivered_invoice_count: usize,
+    #[serde(rename = "mending")]
+    pub adjustments_in_progress: Option<AdjustmentExportProgress>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LanePosition {
     pub origin: Origin,
     /// The offset of the first usage frame that is not fully delivered.
-    pub next: Offset,
+    #[serde(rename = "next")]
+    pub next_offset: Offset,
     /// The number of records already delivered from the frame at `next`.
-    pub done: usize,
+    #[serde(rename = "done")]
+    pub records_delivered_from_frame: usize,
 }
 
 /// Tracks the export of the adjustments that a region's restore makes necessary. The adjustments cover usage frames
 /// that were written before the restore but arrived late.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct RestoreRepair {
+pub(crate) struct AdjustmentExportProgress {
     pub origin: Origin,
     /// The offset at which the repair ends: the lane's end offset when the late usage frames were noticed.
-    pub until: Offset,
+    #[serde(rename = "until")]
+    pub end_offset: Offset,
     /// The number of adjustments already delivered.
-    pub done: usize,
+    #[serde(rename = "done")]
+    pub delivered_adjustment_count: usize,
 }
 
 impl ExportPosition {
@@ -50,7 +56,7 @@ impl ExportPosition {
     }
 
     /// Returns whether the sink has started exporting a later incarnation of `origin`'s region.
-    pub fn is_superseded(&self, origin: Origin) -> bool {
+    pub fn is_origin_superseded(&self, origin: Origin) -> bool {
         self.lanes.iter().any(|lane| lane.origin.region == origin.region && lane.origin > origin)
     }
 }

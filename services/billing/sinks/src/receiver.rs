@@ -2,40 +2,40 @@
 
 use meridian_types::Timestamp;
 
-use crate::config::{Destination, SinkConfig};
+use crate::config::{SinkConfig, SinkDestination};
 use crate::http::HttpReceiver;
 use crate::outcome::{DeliveryError, RecordEligibility};
 use crate::position::ExportPosition;
 use crate::postgres::PostgresReceiver;
 use crate::record::ExportRecord;
 
-pub(crate) enum Receiver {
+pub(crate) enum SinkReceiver {
     Http(Box<HttpReceiver>),
     Postgres(Box<PostgresReceiver>),
 }
 
-impl Receiver {
+impl SinkReceiver {
     /// Reads the sink's secret and TLS files without connecting.
     pub fn new(sink: &SinkConfig) -> Result<Self, String> {
         Ok(match &sink.destination {
-            Destination::Http(url, kind) => Self::Http(Box::new(HttpReceiver::new(sink, url, kind)?)),
-            Destination::Postgres(database) => {
+            SinkDestination::Http(url, kind) => Self::Http(Box::new(HttpReceiver::new(sink, url, kind)?)),
+            SinkDestination::Postgres(database) => {
                 Self::Postgres(Box::new(PostgresReceiver::new(sink, database)?))
             }
         })
     }
 
     /// Returns the maximum number of records per request.
-    pub fn batch_size(&self) -> usize {
+    pub fn max_records_per_batch(&self) -> usize {
         match self {
-            Self::Http(service) => service.batch_size(),
+            Self::Http(service) => service.max_records_per_batch(),
             Self::Postgres(_) => 1000,
         }
     }
 
-    pub fn classify(&self, record: &ExportRecord, now: Timestamp) -> RecordEligibility {
+    pub fn eligibility_of(&self, record: &ExportRecord, now: Timestamp) -> RecordEligibility {
         match self {
-            Self::Http(service) => service.classify(record, now),
+            Self::Http(service) => service.eligibility_of(record, now),
             Self::Postgres(_) => RecordEligibility::Eligible,
         }
     }
@@ -59,8 +59,8 @@ impl Receiver {
     /// Tests the connection and the secret without sending usage. Returns a description of the result.
     pub async fn check_connection(&mut self, cluster: &str) -> Result<String, String> {
         match self {
-            Self::Http(service) => Box::pin(service.check(cluster)).await,
-            Self::Postgres(postgres) => Box::pin(postgres.check(cluster)).await,
+            Self::Http(service) => Box::pin(service.check_connection(cluster)).await,
+            Self::Postgres(postgres) => Box::pin(postgres.check_connection(cluster)).await,
         }
     }
 }

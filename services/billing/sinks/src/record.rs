@@ -19,39 +19,42 @@ pub(crate) struct UsageEntry {
     pub tenant: TenantId,
     #[serde(with = "as_text")]
     pub meter: Meter,
-    pub from: Timestamp,
+    #[serde(rename = "from")]
+    pub window_start: Timestamp,
     /// The end of the usage window. `None` for an adjustment.
-    pub until: Option<Timestamp>,
+    #[serde(rename = "until")]
+    pub window_end: Option<Timestamp>,
     #[serde(with = "as_text")]
     pub quantity: i128,
     /// The reason for an adjustment. `None` for a usage window's regular total.
-    pub reason: Option<String>,
+    #[serde(rename = "reason")]
+    pub adjustment_reason: Option<String>,
 }
 
 impl UsageEntry {
     pub fn from_event(event: LedgerEvent) -> Option<Self> {
         match event {
-            LedgerEvent::Sealed(sealed) => Some(Self {
+            LedgerEvent::WindowSealed(sealed) => Some(Self {
                 id: sealed.id(),
                 region: sealed.region,
                 tenant: sealed.tenant,
                 meter: sealed.meter,
-                from: sealed.start_time,
-                until: Some(sealed.end_time),
+                window_start: sealed.start_time,
+                window_end: Some(sealed.end_time),
                 quantity: i128::try_from(sealed.quantity).unwrap_or(i128::MAX),
-                reason: None,
+                adjustment_reason: None,
             }),
-            LedgerEvent::Adjusted(adjusted) => Some(Self {
+            LedgerEvent::AdjustmentRecorded(adjusted) => Some(Self {
                 id: adjusted.id(),
                 region: adjusted.frame.origin.region,
                 tenant: adjusted.tenant,
                 meter: adjusted.meter,
-                from: adjusted.window_start,
-                until: None,
+                window_start: adjusted.window_start,
+                window_end: None,
                 quantity: adjusted.quantity,
-                reason: Some(adjusted.reason.to_string()),
+                adjustment_reason: Some(adjusted.reason.to_string()),
             }),
-            LedgerEvent::Added(_) | LedgerEvent::Invoice(_) => None,
+            LedgerEvent::UsageAdded(_) | LedgerEvent::InvoiceSealed(_) => None,
         }
     }
 }
@@ -60,8 +63,9 @@ impl UsageEntry {
 /// that each retry looks up the tenant and region names again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum RecordEntry {
-    Used(UsageEntry),
+pub(crate) enum UnresolvedExportRecord {
+    #[serde(rename = "used")]
+    Usage(UsageEntry),
     /// An invoice or credit note, identified by its number.
     Invoice(String),
 }
@@ -95,22 +99,22 @@ pub(crate) struct ResolvedUsage {
 impl ExportRecord {
     /// Builds a record by looking up the ids of `entry` in the billing `facts`. `None` if a region, tenant or invoice
     /// is not known yet.
-    pub fn resolve(entry: &RecordEntry, cluster: &str, facts: &BillingHistory) -> Option<Self> {
+    pub fn resolve(entry: &UnresolvedExportRecord, cluster: &str, facts: &BillingHistory) -> Option<Self> {
         let (id, body) = match entry {
-            RecordEntry::Used(usage_entry) => {
+            UnresolvedExportRecord::Usage(usage_entry) => {
                 (&usage_entry.id, RecordBody::ResolvedUsage(ResolvedUsage::resolve(usage_entry, facts)?))
             }
-            RecordEntry::Invoice(number) => (number, RecordBody::Invoice(facts.invoice(number)?)),
+            UnresolvedExportRecord::Invoice(number) => (number, RecordBody::Invoice(facts.invoice(number)?)),
         };
         // The Standard Webhooks signature format joins its fields with `.`, so the id must not contain one.
         let id = format!("{}-{id}", cluster.get(..8).unwrap_or(cluster)).replace('.', "_");
         Some(Self { id, body })
     }
 
-    pub fn to_entry(&self) -> RecordEntry {
+    pub fn to_unresolved(&self) -> UnresolvedExportRecord {
         match &self.body {
-            RecordBody::ResolvedUsage(usage) => RecordEntry::Used(usage.entry.clone()),
-            RecordBody::Invoice(invoice) => RecordEntry::Invoice(invoice.number.clone()),
+            RecordBody::ResolvedUsage(usage) => UnresolvedExportRecord::Usage(usage.entry.clone()),
+            RecordBody::Invoice(invoice) => UnresolvedExportRecord::Invoice(invoice.number.clone()),
         }
     }
 
@@ -124,7 +128,7 @@ impl ExportRecord {
     /// Returns the start of the usage window, or the time at which the invoice was sealed.
     pub fn time(&self) -> Timestamp {
         match &self.body {
-            RecordBody::ResolvedUsage(usage) => usage.entry.from,
+            RecordBody::ResolvedUsage(usage) => usage.entry.window_start,
             RecordBody::Invoice(invoice) => Timestamp(invoice.sealed_at_ms),
         }
     }
@@ -144,7 +148,7 @@ impl ResolvedUsage {
         let (region, tenant) =
             (facts.region_name(usage_entry.region)?, facts.tenant_name(usage_entry.tenant)?);
         let organisation_history = facts
-            .billing_owner(usage_entry.tenant, Day::of(usage_entry.from))
+            .billing_owner(usage_entry.tenant, Day::of(usage_entry.window_start))
             .and_then(|id| facts.organisation(id));
         let mut labels = BTreeMap::from([("project".to_owned(), tenant.to_owned())]);
         let mut versions = organisation_history
@@ -176,13 +180,13 @@ impl ResolvedUsage {
         let mut data = json!({
             "organisation": organisation.map(|owner| &owner.name), "organisation_id": organisation.map(|owner| owner.id),
             "tenant": self.tenant, "tenant_id": usage_entry.tenant, "region": self.region, "labels": self.labels,
-            "meter": usage_entry.meter.as_str(), "unit": usage_entry.meter.unit(), "quantity": usage_entry.quantity.to_string(),
-            "window_start": format_rfc3339(usage_entry.from),
+            "meter": usage_entry.meter.as_str(), "unit": usage_entry.meter.unit_name(), "quantity": usage_entry.quantity.to_string(),
+            "window_start": format_rfc3339(usage_entry.window_start),
         });
-        if let Some(until) = usage_entry.until {
+        if let Some(until) = usage_entry.window_end {
             data["window_end"] = format_rfc3339(until).into();
         }
-        if let Some(reason) = &usage_entry.reason {
+        if let Some(reason) = &usage_entry.adjustment_reason {
             data["reason"] = reason.as_str().into();
         }
         data

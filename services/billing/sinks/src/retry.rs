@@ -13,10 +13,10 @@ const MAX_RETRY_AFTER: Duration = Duration::from_secs(3600);
 
 /// The polling and retry timing of `meridian sink run`.
 #[derive(Clone, Copy, Debug)]
-pub struct RunOptions {
+pub struct SinkRunOptions {
     /// If set, `run` returns once every sink has either caught up or been failing for this long. If `None`, `run`
     /// continues indefinitely.
-    pub run_once_timeout: Option<Duration>,
+    pub run_once_retry_timeout: Option<Duration>,
     /// The interval between polls of the usage stream for new frames.
     pub poll_interval: Duration,
     /// The backoff after the first failure, before jitter. The backoff doubles with each further failure.
@@ -25,11 +25,11 @@ pub struct RunOptions {
     pub max_backoff: Duration,
 }
 
-impl Default for RunOptions {
+impl Default for SinkRunOptions {
     fn default() -> Self {
         let from_secs = Duration::from_secs;
         Self {
-            run_once_timeout: None,
+            run_once_retry_timeout: None,
             poll_interval: from_secs(5),
             initial_backoff: from_secs(1),
             max_backoff: from_secs(300),
@@ -37,7 +37,7 @@ impl Default for RunOptions {
     }
 }
 
-impl RunOptions {
+impl SinkRunOptions {
     /// Returns a random delay between 50% and 100% of the exponential backoff, so that sinks which failed together do
     /// not retry together.
     fn backoff(&self, failure_count: u32, jitter_byte: u8) -> Duration {
@@ -60,10 +60,10 @@ pub enum SinkEvent {
     /// The sink is making progress again.
     Recovered,
     /// The receiving service rejected some records permanently, and they were saved to the sink's retry file.
-    SetAside {
+    RecordsRejected {
         /// The number of rejected records.
-        records: usize,
-        first_id: String,
+        record_count: usize,
+        first_record_id: String,
         /// The reason that the first record was rejected.
         reason: String,
     },
@@ -75,10 +75,10 @@ pub enum SinkEvent {
 pub(crate) struct RetryTracker<'a> {
     pub sink_name: &'a str,
     pub state_file: &'a StateFile,
-    pub options: RunOptions,
+    pub options: SinkRunOptions,
     pub listener: &'a dyn Fn(&str, SinkEvent),
     /// The time of the first failure since the last success, and the number of failures since then.
-    pub failure_streak: Option<(Instant, u32)>,
+    pub failing_since_and_count: Option<(Instant, u32)>,
 }
 
 impl RetryTracker<'_> {
@@ -92,20 +92,26 @@ impl RetryTracker<'_> {
         error: SinkError,
         retry_after: Option<Duration>,
     ) -> Result<(), SinkError> {
-        let (failing_since, failure_count) = self.failure_streak.unwrap_or((Instant::now(), 0));
-        self.failure_streak = Some((failing_since, failure_count.saturating_add(1)));
+        let (failing_since, failure_count) = self.failing_since_and_count.unwrap_or((Instant::now(), 0));
+        self.failing_since_and_count = Some((failing_since, failure_count.saturating_add(1)));
         let reason = error.to_string();
         self.state_file.update_sink(self.sink_name, |state| {
-            let failing_since =
-                state.trouble.as_ref().map_or_else(|| SystemClock.now(), |failure| failure.since);
-            state.trouble = Some(SinkFailure { since: failing_since, why: reason.clone() });
+            let failing_since = state
+                .ongoing_failure
+                .as_ref()
+                .map_or_else(|| SystemClock.now(), |failure| failure.failing_since);
+            state.ongoing_failure = Some(SinkFailure { failing_since, last_error: reason.clone() });
         })?;
         let mut jitter_byte = [u8::MAX];
         // If the random generator fails, `jitter_byte` stays at its maximum, which selects the full backoff delay.
         let _ = aws_lc_rs::rand::fill(&mut jitter_byte);
         let retry_in = self.options.backoff(failure_count, jitter_byte[0])
             + retry_after.unwrap_or_default().min(MAX_RETRY_AFTER);
-        if self.options.run_once_timeout.is_some_and(|timeout| failing_since.elapsed() + retry_in > timeout) {
+        if self
+            .options
+            .run_once_retry_timeout
+            .is_some_and(|timeout| failing_since.elapsed() + retry_in > timeout)
+        {
             return Err(error);
         }
         self.notify(SinkEvent::Failed { reason, retry_in });
@@ -114,9 +120,9 @@ impl RetryTracker<'_> {
     }
 
     pub fn record_success(&mut self) -> Result<(), SinkError> {
-        if self.failure_streak.take().is_some() {
+        if self.failing_since_and_count.take().is_some() {
             self.notify(SinkEvent::Recovered);
         }
-        self.state_file.update_sink(self.sink_name, |state| state.trouble = None)
+        self.state_file.update_sink(self.sink_name, |state| state.ongoing_failure = None)
     }
 }

@@ -8,13 +8,15 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use crate::error::SinkError;
-use crate::record::RecordEntry;
+use crate::record::UnresolvedExportRecord;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct DeferredRecord {
     pub id: String,
-    pub why: String,
-    pub entry: RecordEntry,
+    #[serde(rename = "why")]
+    pub reason: String,
+    #[serde(rename = "entry")]
+    pub unresolved_record: UnresolvedExportRecord,
 }
 
 pub(crate) struct RetryFile {
@@ -26,7 +28,7 @@ impl RetryFile {
         Self { path: state_path.with_added_extension(format!("{sink}.refused")) }
     }
 
-    pub fn for_unassigned_usage(state_path: &Path, sink: &str) -> Self {
+    pub fn for_ownerless_usage(state_path: &Path, sink: &str) -> Self {
         Self { path: state_path.with_added_extension(format!("{sink}.unassigned")) }
     }
 
@@ -52,7 +54,7 @@ impl RetryFile {
     }
 
     /// Appends the records and syncs them to disk.
-    pub fn add(&self, records: &[DeferredRecord]) -> Result<(), SinkError> {
+    pub fn append_if_any(&self, records: &[DeferredRecord]) -> Result<(), SinkError> {
         if records.is_empty() {
             Ok(())
         } else {
@@ -62,7 +64,7 @@ impl RetryFile {
 
     fn append(&self, records: &[DeferredRecord]) -> io::Result<()> {
         if !self.path.try_exists()? {
-            meridian_files::replace_atomically(&self.path, b"", meridian_files::ReadAccess::Owner)?;
+            meridian_files::replace_file_atomically(&self.path, b"", meridian_files::FileReadAccess::Owner)?;
         }
         let mut file = OpenOptions::new().read(true).append(true).open(&self.path)?;
         let (mut lines, mut last_byte) = (Vec::new(), *b"\n");
@@ -94,15 +96,15 @@ impl RetryFile {
         Ok(lines.filter_map(move |line| match line.map(|line| serde_json::from_slice(&line)) {
             Ok(Ok(record)) => Some(Ok(record)),
             Ok(Err(error)) if error.is_eof() => None,
-            Ok(Err(error)) => Some(Err(SinkError::Input(format!(
+            Ok(Err(error)) => Some(Err(SinkError::InvalidInput(format!(
                 "{}: invalid line; fix or delete it: {error}",
                 path.display()
             )))),
-            Err(error) => Some(Err(SinkError::file(&path, &error))),
+            Err(error) => Some(Err(SinkError::from_file_error(&path, &error))),
         }))
     }
 
     fn file_error(&self, error: &io::Error) -> SinkError {
-        SinkError::file(&self.path, error)
+        SinkError::from_file_error(&self.path, error)
     }
 }

@@ -34,7 +34,7 @@ impl SecretSource {
                         path.display()
                     ));
                 }
-                meridian_files::decode_text(&bytes).map_err(describe_read_error)?
+                meridian_files::decode_utf8_or_utf16(&bytes).map_err(describe_read_error)?
             }
         };
         match text.trim() {

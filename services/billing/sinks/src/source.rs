@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use meridian_ledger::USAGE_STREAM;
+use meridian_ledger::USAGE_STREAM_NAME;
 use meridian_sdk::v1::RegionState;
 use meridian_sdk::{ApiError, Client, ConsumerOptions, Item, Reason, SdkError, StartFrom};
 use meridian_types::{Cursor, Offset, Origin, Partition, StreamId};
@@ -13,55 +13,55 @@ use tokio::time::timeout;
 use crate::error::SinkError;
 
 /// The approximate limit on the bytes read from one lane in a single call.
-const MAX_CHUNK_BYTES: usize = 4 << 20;
+const MAX_BYTES_PER_READ: usize = 4 << 20;
 /// How long to wait for a usage frame that is below the lane's reported end offset.
-const READ_TIMEOUT: Duration = Duration::from_secs(60);
+const USAGE_FRAME_READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The end offsets of the `system/usage` stream in the connected region.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct UsageStreamExtent {
+pub struct UsageStreamInfo {
     /// The cluster's UUID.
-    pub cluster: String,
+    pub cluster_uuid: String,
     /// The stream's id.
     pub stream: StreamId,
     /// The end offset of each lane.
     pub lane_ends: BTreeMap<Origin, Offset>,
     /// Whether the connected region is still copying the cluster's history, so that even ended lanes may grow.
-    pub is_joining: bool,
+    pub is_region_joining: bool,
 }
 
-impl UsageStreamExtent {
+impl UsageStreamInfo {
     pub(crate) fn lane_end(&self, origin: Origin) -> Offset {
         self.lane_ends.get(&origin).copied().unwrap_or_default()
     }
 }
 
 /// A source of the `system/usage` stream, such as a [`Client`] of tenant `system`.
-pub trait UsageSource {
+pub trait UsageStreamSource {
     /// Returns the current end of each lane.
-    fn extent(&self) -> impl Future<Output = Result<UsageStreamExtent, SinkError>>;
+    fn stream_info(&self) -> impl Future<Output = Result<UsageStreamInfo, SinkError>>;
 
     /// Reads the event values of the lane of `origin` at offsets `from..until`. `until` must not exceed the lane's end
     /// in `extent`. Returns at least one value, and at most a few MiB in total.
     fn read(
         &self,
-        extent: &UsageStreamExtent,
+        extent: &UsageStreamInfo,
         origin: Origin,
         from: Offset,
         until: Offset,
     ) -> impl Future<Output = Result<Vec<Bytes>, SinkError>>;
 }
 
-impl UsageSource for Client {
-    async fn extent(&self) -> Result<UsageStreamExtent, SinkError> {
+impl UsageStreamSource for Client {
+    async fn stream_info(&self) -> Result<UsageStreamInfo, SinkError> {
         let admin = self.admin();
-        let mut lanes = Box::pin(admin.list_lanes(USAGE_STREAM)).await;
+        let mut lanes = Box::pin(admin.list_lanes(USAGE_STREAM_NAME)).await;
         // If listing lanes is denied and the sink also lacks `consume`, make the error name `consume`, because that is
         // the permission to grant to a sink.
         if let Err(SdkError::Refused(rejection)) = &mut lanes
             && rejection.reason == Reason::PermissionDenied
             && let Ok(access) =
-                Box::pin(admin.check_access(None, "consume", &format!("system/{USAGE_STREAM}"))).await
+                Box::pin(admin.check_access(None, "consume", &format!("system/{USAGE_STREAM_NAME}"))).await
             && !access.allowed
         {
             rejection.message = access.why;
@@ -74,12 +74,12 @@ impl UsageSource for Client {
             error => error,
         })?;
         let topology = Box::pin(admin.topology()).await?;
-        Ok(UsageStreamExtent {
-            is_joining: topology
+        Ok(UsageStreamInfo {
+            is_region_joining: topology
                 .regions
                 .iter()
                 .any(|region| region.name == topology.region && region.state() == RegionState::Joining),
-            cluster: topology.cluster_uuid,
+            cluster_uuid: topology.cluster_uuid,
             stream: lanes.first().map(|lane_extent| lane_extent.lane.stream).unwrap_or_default(),
             lane_ends: lanes.iter().map(|lane_extent| (lane_extent.lane.origin, lane_extent.end)).collect(),
         })
@@ -87,7 +87,7 @@ impl UsageSource for Client {
 
     async fn read(
         &self,
-        extent: &UsageStreamExtent,
+        extent: &UsageStreamInfo,
         origin: Origin,
         from: Offset,
         until: Offset,
@@ -97,11 +97,14 @@ impl UsageSource for Client {
         let mut cursor = Cursor::start(extent.stream);
         extent.lane_ends.iter().for_each(|(origin, end)| cursor.set(*origin, Partition(0), *end));
         cursor.set(origin, Partition(0), from);
-        let options =
-            ConsumerOptions { from: StartFrom::Cursor(cursor), credit_bytes: 1 << 20, timeout: READ_TIMEOUT };
-        let mut consumer = self.consumer(USAGE_STREAM, options)?;
+        let options = ConsumerOptions {
+            from: StartFrom::Cursor(cursor),
+            credit_bytes: 1 << 20,
+            timeout: USAGE_FRAME_READ_TIMEOUT,
+        };
+        let mut consumer = self.consumer(USAGE_STREAM_NAME, options)?;
         let (mut values, mut chunk_bytes) = (Vec::new(), 0);
-        while chunk_bytes < MAX_CHUNK_BYTES && from.plus(values.len() as u64) < until {
+        while chunk_bytes < MAX_BYTES_PER_READ && from.plus(values.len() as u64) < until {
             let next_value = async {
                 loop {
                     match consumer.next().await? {
@@ -115,7 +118,7 @@ impl UsageSource for Client {
                     }
                 }
             };
-            let value = Box::pin(timeout(READ_TIMEOUT, next_value)).await;
+            let value = Box::pin(timeout(USAGE_FRAME_READ_TIMEOUT, next_value)).await;
             let value =
                 value.map_err(|_| missing_frames_error(origin, from.plus(values.len() as u64), until))??;
             chunk_bytes += value.len() + size_of::<Bytes>();
@@ -134,9 +137,9 @@ fn missing_frames_error(origin: Origin, from: Offset, until: Offset) -> SinkErro
 
 /// Reads the next usage frames in `[from, until)` from the lane of `origin`, and returns each with its offset. The
 /// result is empty if `from >= until`.
-pub(crate) async fn read_chunk(
-    source: &impl UsageSource,
-    extent: &UsageStreamExtent,
+pub(crate) async fn read_usage_frames(
+    source: &impl UsageStreamSource,
+    extent: &UsageStreamInfo,
     origin: Origin,
     from: Offset,
     end_offset: Offset,

@@ -7,11 +7,11 @@ use std::fs::{File, OpenOptions, TryLockError};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use meridian_files::ReadAccess;
+use meridian_files::FileReadAccess;
 use meridian_types::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::config::Config;
+use crate::config::SinksFileConfig;
 use crate::error::SinkError;
 use crate::position::ExportPosition;
 
@@ -20,7 +20,8 @@ const STATE_FILE_VERSION: u32 = 1;
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct StateFileContents {
     version: u32,
-    cluster: Option<String>,
+    #[serde(rename = "cluster")]
+    cluster_uuid: Option<String>,
     /// The state of each sink, by name. Includes sinks that are no longer configured, because they may be added back.
     pub sinks: BTreeMap<String, SinkState>,
 }
@@ -29,27 +30,33 @@ pub(crate) struct StateFileContents {
 pub(crate) struct SinkState {
     kind: String,
     pub position: ExportPosition,
-    pub sent: u64,
-    pub passed_over: u64,
+    #[serde(rename = "sent")]
+    pub sent_records: u64,
+    #[serde(rename = "passed_over")]
+    pub skipped_records: u64,
     /// All regions' usage before this time has been delivered.
-    pub through: Timestamp,
-    pub trouble: Option<SinkFailure>,
+    #[serde(rename = "through")]
+    pub delivered_through: Timestamp,
+    #[serde(rename = "trouble")]
+    pub ongoing_failure: Option<SinkFailure>,
 }
 
 /// An ongoing failure of a sink.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SinkFailure {
     /// When the current run of consecutive failures began.
-    pub since: Timestamp,
+    #[serde(rename = "since")]
+    pub failing_since: Timestamp,
     /// The error of the last delivery attempt. It may quote the receiving service's response.
-    pub why: String,
+    #[serde(rename = "why")]
+    pub last_error: String,
 }
 
 impl StateFileContents {
-    pub fn read(config: &Config) -> Result<Self, SinkError> {
+    pub fn read(config: &SinksFileConfig) -> Result<Self, SinkError> {
         let path = &config.state_path;
         let to_invalid_file_error =
-            |reason: String| SinkError::Input(format!("{}: {reason}", path.display()));
+            |reason: String| SinkError::InvalidInput(format!("{}: {reason}", path.display()));
         let mut state = match std::fs::read(path) {
             Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| {
                 to_invalid_file_error(format!(
@@ -60,7 +67,7 @@ impl StateFileContents {
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 Self { version: STATE_FILE_VERSION, ..Self::default() }
             }
-            Err(error) => return Err(SinkError::file(path, &error)),
+            Err(error) => return Err(SinkError::from_file_error(path, &error)),
         };
         if state.version != STATE_FILE_VERSION {
             return Err(to_invalid_file_error(
@@ -82,8 +89,8 @@ impl StateFileContents {
 
     /// Rejects a state file from another cluster, where its positions would be meaningless.
     pub fn check_cluster(&self, path: &Path, cluster: &str) -> Result<(), SinkError> {
-        match &self.cluster {
-            Some(owner) if owner != cluster => Err(SinkError::Input(format!(
+        match &self.cluster_uuid {
+            Some(owner) if owner != cluster => Err(SinkError::InvalidInput(format!(
                 "state file {} belongs to cluster {owner}, but you are connected to cluster {cluster}; \
                  connect to the original cluster, or use another state file",
                 path.display()
@@ -103,13 +110,13 @@ pub(crate) struct StateFile {
 }
 
 impl StateFile {
-    pub fn open(config: &Config) -> Result<Self, SinkError> {
+    pub fn open(config: &SinksFileConfig) -> Result<Self, SinkError> {
         let path = config.state_path.with_added_extension("lock");
-        let to_file_error = |error| SinkError::file(&path, &error);
+        let to_file_error = |error| SinkError::from_file_error(&path, &error);
         let lock =
             OpenOptions::new().create(true).truncate(false).write(true).open(&path).map_err(to_file_error)?;
         lock.try_lock().map_err(|error| match error {
-            TryLockError::WouldBlock => SinkError::Input(format!(
+            TryLockError::WouldBlock => SinkError::InvalidInput(format!(
                 "another `meridian sink run` is using {}; stop that process first",
                 config.state_path.display()
             )),
@@ -128,7 +135,7 @@ impl StateFile {
 
     pub fn bind_to_cluster(&self, cluster: &str) -> Result<(), SinkError> {
         self.state.borrow().check_cluster(&self.path, cluster)?;
-        self.update_and_save(|state| state.cluster = Some(cluster.to_owned()))
+        self.update_and_save(|state| state.cluster_uuid = Some(cluster.to_owned()))
     }
 
     pub fn position(&self, sink: &str) -> ExportPosition {
@@ -144,9 +151,10 @@ impl StateFile {
         change(&mut state);
         if state != *self.state.borrow() {
             let bytes = serde_json::to_vec_pretty(&state).map_err(std::io::Error::from);
-            let write_result = bytes
-                .and_then(|bytes| meridian_files::replace_atomically(&self.path, &bytes, ReadAccess::Owner));
-            write_result.map_err(|error| SinkError::file(&self.path, &error))?;
+            let write_result = bytes.and_then(|bytes| {
+                meridian_files::replace_file_atomically(&self.path, &bytes, FileReadAccess::Owner)
+            });
+            write_result.map_err(|error| SinkError::from_file_error(&self.path, &error))?;
             self.state.replace(state);
         }
         Ok(())

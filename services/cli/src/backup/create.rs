@@ -3,33 +3,33 @@
 use std::collections::BTreeMap;
 
 use meridian_backup::{BackupLocation, BackupSummary, StreamEventCount};
-use meridian_terminal::exit::{Exit, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandOutcome};
 use meridian_terminal::{human, output};
 use serde_json::json;
 
 use super::{
-    LocationOutputArgs, RegionArgs, format_schema_count_suffix, format_streams, print_omissions,
-    progress_printer, streams_json, to_failure,
+    BackupLocationAndFormatArgs, RegionConnectionArgs, backup_error_to_failure, format_schema_count_suffix,
+    format_stream_event_counts, print_backup_omissions, progress_printer, stream_event_counts_json,
 };
 
 /// `backup create`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(flatten)]
-    destination: LocationOutputArgs,
+    destination: BackupLocationAndFormatArgs,
     /// Create a full backup instead of an incremental one. A full backup does not depend on earlier backups, so `backup
     /// prune` can delete all of their data.
     #[arg(long)]
     full: bool,
     #[command(flatten)]
-    target: RegionArgs,
+    target: RegionConnectionArgs,
 }
 
-pub async fn run(args: Args) -> Outcome {
+pub async fn run(args: Args) -> CommandOutcome {
     let client = args.target.client(args.destination.location_args.timeout)?;
-    BackupLocation::create_dir(&args.destination.location_args.place).map_err(to_failure)?;
+    BackupLocation::create_dir(&args.destination.location_args.place).map_err(backup_error_to_failure)?;
     let location = args.destination.location_args.location()?;
-    let summary = meridian_backup::create(
+    let summary = meridian_backup::create_backup(
         &location,
         &client,
         args.full,
@@ -37,7 +37,7 @@ pub async fn run(args: Args) -> Outcome {
         &progress_printer("copied"),
     )
     .await
-    .map_err(to_failure)?;
+    .map_err(backup_error_to_failure)?;
     let BackupSummary {
         backup_number,
         cluster_uuid,
@@ -49,53 +49,53 @@ pub async fn run(args: Args) -> Outcome {
         omissions,
         ..
     } = summary;
-    print_omissions(&omissions);
-    print_warnings(
+    print_backup_omissions(&omissions);
+    print_missing_data_warnings(
         &location,
         backup_number,
         &summary.deleted_streams,
-        &summary.older_events_by_region,
+        &summary.events_older_than_backup_by_region,
         &summary.unreachable_regions,
     );
     if args.destination.json {
         output::print_json(&json!({
             "backup": backup_number, "cluster": cluster_uuid, "streams": stream_count, "groups": summary.group_count, "schemas": summary.schema_count, "unseen": inaccessible_stream_count, "events": event_count,
-            "new_events": new_event_count, "new_bytes": new_bytes, "lacking": omissions, "incomplete": summary.incomplete_stream_count, "deleted": streams_json(&summary.deleted_streams),
-            "kept_elsewhere": summary.older_events_by_region.iter().map(|(region, entries)| (region, streams_json(entries))).collect::<BTreeMap<_, _>>(),
+            "new_events": new_event_count, "new_bytes": new_bytes, "lacking": omissions, "incomplete": summary.incomplete_stream_count, "deleted": stream_event_counts_json(&summary.deleted_streams),
+            "kept_elsewhere": summary.events_older_than_backup_by_region.iter().map(|(region, entries)| (region, stream_event_counts_json(entries))).collect::<BTreeMap<_, _>>(),
         }))?;
     } else {
         output::print_line(format_args!(
             "backup {backup_number} in {}: {}, {}{}; new: {} ({})",
             location.name(),
-            human::pluralise(stream_count as u64, "stream"),
-            human::events(event_count),
+            human::format_count_with_noun(stream_count as u64, "stream"),
+            human::format_event_count(event_count),
             format_schema_count_suffix(summary.schema_count),
-            human::events(new_event_count),
-            human::bytes(new_bytes)
+            human::format_event_count(new_event_count),
+            human::format_bytes(new_bytes)
         ))?;
     }
     if inaccessible_stream_count > 0 {
         eprintln!(
             "meridian: cannot back up {}: permission denied. For the next backup, use credentials that \
              can read all streams",
-            human::pluralise(inaccessible_stream_count as u64, "stream")
+            human::format_count_with_noun(inaccessible_stream_count as u64, "stream")
         );
     }
     if summary.incomplete_stream_count > 0 {
-        let stream_count = human::pluralise(summary.incomplete_stream_count as u64, "stream");
+        let stream_count = human::format_count_with_noun(summary.incomplete_stream_count as u64, "stream");
         eprintln!(
             "meridian: backup {backup_number} was created but is incomplete: events may be missing from {stream_count}"
         );
     }
     Ok(if inaccessible_stream_count > 0 || summary.incomplete_stream_count > 0 {
-        Exit::CheckFailed
+        CommandExitCode::CheckFailed
     } else {
-        Exit::Ok
+        CommandExitCode::Ok
     })
 }
 
 /// Warns about data that the user may expect in this backup but that it lacks.
-fn print_warnings(
+fn print_missing_data_warnings(
     location: &BackupLocation,
     backup_number: u64,
     deleted_streams: &[StreamEventCount],
@@ -114,14 +114,14 @@ fn print_warnings(
         eprintln!(
             "meridian: this backup omits streams that were deleted from the cluster: {}. Backup {previous_backup_number} \
              still contains those streams",
-            format_streams(deleted_streams)
+            format_stream_event_counts(deleted_streams)
         );
     }
     for (region, streams) in retained_in_other_regions {
         eprintln!(
             "meridian: region {region} stores events that are not in this backup, in these streams: {}. \
              To include them, create a backup with `--full --region {region}`",
-            format_streams(streams)
+            format_stream_event_counts(streams)
         );
     }
     for region in unreachable_regions {

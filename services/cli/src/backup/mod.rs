@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use meridian_backup::{BackupError, BackupLocation, BackupProgress, StoreErrorKind, StreamEventCount};
-use meridian_connect::target::ClusterTarget;
+use meridian_connect::target::ClusterConnectionFlags;
 use meridian_sdk::Client;
-use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::human;
-use meridian_terminal::signals::Signals;
+use meridian_terminal::signals::TerminationSignals;
 use serde_json::{Value, json};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
@@ -41,17 +41,17 @@ pub enum Command {
     /// cluster.
     Usage(billing::UsageArgs),
     /// List the sealed invoices and credit notes in a backup. Does not need a cluster.
-    Invoices(billing::InvoicesArgs),
+    Invoices(billing::ListInvoicesArgs),
     /// Show an invoice or a credit note from a backup. Can also show a draft invoice for an organisation's unbilled
     /// usage. Does not need a cluster.
-    Invoice(billing::InvoiceArgs),
+    Invoice(billing::ShowInvoiceArgs),
 }
 
-pub async fn run(command: Command) -> Outcome {
+pub async fn run(command: Command) -> CommandOutcome {
     match command {
-        Command::Create(args) => Box::pin(run_interruptible(create::run(args))).await,
-        Command::Verify(args) => run_interruptible(verify::run(args)).await,
-        Command::Restore(args) => Box::pin(run_interruptible(restore::run(args))).await,
+        Command::Create(args) => Box::pin(run_until_signal(create::run(args))).await,
+        Command::Verify(args) => run_until_signal(verify::run(args)).await,
+        Command::Restore(args) => Box::pin(run_until_signal(restore::run(args))).await,
         // Pruning is safe to kill at any moment, including at the prompt, so it needs no signal handler.
         Command::Prune(args) => prune::run(args).await,
         Command::Usage(args) => Box::pin(billing::show_usage(args)).await,
@@ -61,8 +61,8 @@ pub async fn run(command: Command) -> Outcome {
 }
 
 /// Runs `work` until it finishes or a termination signal arrives.
-async fn run_interruptible(work: impl Future<Output = Outcome>) -> Outcome {
-    let signals = Signals::listen()?;
+async fn run_until_signal(work: impl Future<Output = CommandOutcome>) -> CommandOutcome {
+    let signals = TerminationSignals::listen()?;
     tokio::select! {
         outcome = work => outcome,
         exit_code = signals.wait() => {
@@ -74,7 +74,7 @@ async fn run_interruptible(work: impl Future<Output = Outcome>) -> Outcome {
 
 /// The backup location and the timeout.
 #[derive(Debug, Args)]
-struct LocationArgs {
+struct BackupLocationArgs {
     /// Backup location: a directory or s3://BUCKET/PREFIX. For S3, set AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and
     /// AWS_REGION. For other S3-compatible stores, also set AWS_ENDPOINT_URL.
     #[arg(value_name = "LOCATION")]
@@ -86,49 +86,49 @@ struct LocationArgs {
 
 /// The backup location, timeout and output format.
 #[derive(Debug, Args)]
-struct LocationOutputArgs {
+struct BackupLocationAndFormatArgs {
     #[command(flatten)]
-    location_args: LocationArgs,
+    location_args: BackupLocationArgs,
     /// Print JSON.
     #[arg(long)]
     json: bool,
 }
 
-impl LocationArgs {
-    fn location(&self) -> Result<BackupLocation, Failure> {
-        BackupLocation::new(&self.place, self.timeout).map_err(to_failure)
+impl BackupLocationArgs {
+    fn location(&self) -> Result<BackupLocation, CommandFailure> {
+        BackupLocation::new(&self.place, self.timeout).map_err(backup_error_to_failure)
     }
 }
 
 /// The cluster and region to connect to.
 #[derive(Debug, Args)]
-struct RegionArgs {
+struct RegionConnectionArgs {
     /// Region to connect to, as named in cluster.json. Choose the nearest region.
     #[arg(long, value_name = "REGION")]
     region: Option<String>,
     #[command(flatten)]
-    cluster: ClusterTarget,
+    cluster: ClusterConnectionFlags,
 }
 
-impl RegionArgs {
-    fn client(&self, timeout: Duration) -> Result<Client, Failure> {
+impl RegionConnectionArgs {
+    fn client(&self, timeout: Duration) -> Result<Client, CommandFailure> {
         self.cluster.region_client(self.region.clone(), timeout)
     }
 }
 
 /// Chooses the exit code and the message for `error`.
-fn to_failure(error: BackupError) -> Failure {
+fn backup_error_to_failure(error: BackupError) -> CommandFailure {
     let exit_code = match error {
         BackupError::Client(error) => return error.into(),
         BackupError::Consume(error) => return error.into(),
         BackupError::Publish(error) => return error.into(),
-        BackupError::Input(_) => Exit::BadInput,
-        BackupError::Stalled(_) => Exit::Unreachable,
-        BackupError::Damaged(_) => Exit::CheckFailed,
-        BackupError::Store { kind: StoreErrorKind::Unreachable, .. } => Exit::Unreachable,
-        BackupError::Store { .. } => Exit::Rejected,
+        BackupError::InvalidInput(_) => CommandExitCode::BadInput,
+        BackupError::Stalled(_) => CommandExitCode::Unreachable,
+        BackupError::Damaged(_) => CommandExitCode::CheckFailed,
+        BackupError::Store { kind: StoreErrorKind::Unreachable, .. } => CommandExitCode::Unreachable,
+        BackupError::Store { .. } => CommandExitCode::Rejected,
     };
-    Failure { exit_code, message: error.to_string() }
+    CommandFailure { exit_code, message: error.to_string() }
 }
 
 /// Returns a callback that prints progress at most once per `PROGRESS_INTERVAL`.
@@ -138,19 +138,24 @@ fn progress_printer(verb: &'static str) -> impl Fn(BackupProgress) + Sync {
         let Ok(mut last_printed_at) = last_printed_at.lock() else { return };
         if last_printed_at.elapsed() >= PROGRESS_INTERVAL {
             *last_printed_at = Instant::now();
-            let BackupProgress { completed_streams, total_streams, events, bytes } = progress;
-            let (events, bytes) = (human::events(events), human::bytes(bytes));
+            let BackupProgress {
+                completed_streams,
+                total_streams,
+                processed_events: events,
+                processed_bytes: bytes,
+            } = progress;
+            let (events, bytes) = (human::format_event_count(events), human::format_bytes(bytes));
             eprintln!("{completed_streams} of {total_streams} streams, {events} {verb} ({bytes})");
         }
     }
 }
 
 /// Formats streams with their event counts, such as `default/orders (4,030 events), …`.
-fn format_streams(streams: &[StreamEventCount]) -> String {
+fn format_stream_event_counts(streams: &[StreamEventCount]) -> String {
     let stream_labels = streams
         .iter()
         .take(MAX_LISTED_ITEMS)
-        .map(|entry| format!("{} ({})", entry.stream, human::events(entry.events)));
+        .map(|entry| format!("{} ({})", entry.stream, human::format_event_count(entry.event_count)));
     let mut names: Vec<String> = stream_labels.collect();
     if streams.len() > MAX_LISTED_ITEMS {
         names.push(format!("and {} more (--json lists all)", streams.len() - MAX_LISTED_ITEMS));
@@ -162,17 +167,17 @@ fn format_streams(streams: &[StreamEventCount]) -> String {
 fn format_schema_count_suffix(count: usize) -> String {
     match count {
         0 => String::new(),
-        _ => format!(", {}", human::pluralise(count as u64, "schema version")),
+        _ => format!(", {}", human::format_count_with_noun(count as u64, "schema version")),
     }
 }
 
 /// Converts streams and their event counts to JSON.
-fn streams_json(streams: &[StreamEventCount]) -> Vec<Value> {
-    streams.iter().map(|entry| json!({ "stream": entry.stream, "events": entry.events })).collect()
+fn stream_event_counts_json(streams: &[StreamEventCount]) -> Vec<Value> {
+    streams.iter().map(|entry| json!({ "stream": entry.stream, "events": entry.event_count })).collect()
 }
 
 /// Prints to stderr a list of what is missing from the backup, with at most `MAX_LISTED_ITEMS` items.
-fn print_omissions(omissions: &[String]) {
+fn print_backup_omissions(omissions: &[String]) {
     for item in omissions.iter().take(MAX_LISTED_ITEMS) {
         eprintln!("meridian: not in the backup: {item}");
     }

@@ -3,20 +3,20 @@
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
-use meridian_backup::{BackupInfo, KeepPolicy, PrunePlan};
-use meridian_terminal::exit::{Exit, Outcome};
-use meridian_terminal::output::Page;
+use meridian_backup::{BackupInfo, BackupRetentionPolicy, PrunePlan};
+use meridian_terminal::exit::{CommandExitCode, CommandOutcome};
+use meridian_terminal::output::TextPage;
 use meridian_terminal::{human, output, prompt, timestamp};
 use serde_json::json;
 
-use super::{LocationOutputArgs, streams_json, to_failure};
+use super::{BackupLocationAndFormatArgs, backup_error_to_failure, stream_event_counts_json};
 
 /// `backup prune`.
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("kept").args(["keep_last", "keep_within"]).multiple(true).required(true))]
 pub struct Args {
     #[command(flatten)]
-    common: LocationOutputArgs,
+    location_and_format: BackupLocationAndFormatArgs,
     /// Keep the last N complete backups.
     #[arg(long, value_name = "N", value_parser = parse_keep_last)]
     keep_last: Option<NonZeroUsize>,
@@ -36,26 +36,27 @@ fn parse_keep_last(text: &str) -> Result<NonZeroUsize, String> {
     text.parse().map_err(|_| "expected a number of at least 1: the latest backup is always kept".to_owned())
 }
 
-pub async fn run(args: Args) -> Outcome {
-    let location = args.common.location_args.location()?;
-    let keep_policy = KeepPolicy { latest_backup_count: args.keep_last, max_age: args.keep_within };
-    let plan = meridian_backup::plan_prune(&location, keep_policy).await.map_err(to_failure)?;
+pub async fn run(args: Args) -> CommandOutcome {
+    let location = args.location_and_format.location_args.location()?;
+    let keep_policy =
+        BackupRetentionPolicy { min_backups_to_keep: args.keep_last, max_age: args.keep_within };
+    let plan = meridian_backup::plan_prune(&location, keep_policy).await.map_err(backup_error_to_failure)?;
     let should_remove = !args.dry_run && !plan.is_empty();
     let should_prompt = should_remove && !args.yes && prompt::is_interactive();
-    if !args.common.json {
-        output::print_text(render_plan(&plan).print_text())?;
+    if !args.location_and_format.json {
+        output::print_text(render_prune_plan(&plan).as_str())?;
     } else if should_prompt {
-        eprint!("{}", render_plan(&plan).print_text());
+        eprint!("{}", render_prune_plan(&plan).as_str());
     }
     if should_prompt {
         prompt::confirm("Permanently delete the data listed above?")?;
     } else if should_remove && !args.yes {
-        prompt::abort_on_piped_no()?;
+        prompt::abort_if_stdin_says_no()?;
     }
     if should_remove {
-        meridian_backup::prune(&plan).await.map_err(to_failure)?;
+        meridian_backup::execute_prune(&plan).await.map_err(backup_error_to_failure)?;
     }
-    if args.common.json {
+    if args.location_and_format.json {
         let backups = plan.all_backups.iter().map(|backup| {
             let BackupInfo { number, begun_at_ms, region, stream_count, event_count, is_complete, is_kept_by_policy } = backup;
             json!({
@@ -65,17 +66,17 @@ pub async fn run(args: Args) -> Outcome {
         });
         let backups: Vec<_> = backups.collect();
         output::print_json(&json!({
-            "backups": backups, "bytes": plan.freed_bytes, "lost": streams_json(&plan.lost_events), "removed": should_remove,
+            "backups": backups, "bytes": plan.freed_bytes, "lost": stream_event_counts_json(&plan.lost_events), "removed": should_remove,
         }))?;
     } else if should_remove {
         output::print_line("pruning is complete")?;
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
-fn render_plan(plan: &PrunePlan) -> Page {
-    let mut page = Page::default();
-    page.print_line(format_args!(
+fn render_prune_plan(plan: &PrunePlan) -> TextPage {
+    let mut page = TextPage::default();
+    page.append_line(format_args!(
         "{:>6}  {:<20}  {:<12} {:>8} {:>14}",
         "BACKUP", "STARTED", "REGION", "STREAMS", "EVENTS"
     ));
@@ -89,7 +90,7 @@ fn render_plan(plan: &PrunePlan) -> Page {
         is_kept_by_policy,
     } in &plan.all_backups
     {
-        page.print_line(format_args!(
+        page.append_line(format_args!(
             "{number:>6}  {:<20}  {region:<12} {:>8} {:>14}  {}{}",
             timestamp::format_utc(*begun_at_ms),
             human::format_count(*stream_count as u64),
@@ -99,21 +100,25 @@ fn render_plan(plan: &PrunePlan) -> Page {
         ));
     }
     let removed_count = plan.all_backups.iter().filter(|backup| !backup.is_kept_by_policy).count() as u64;
-    let freed_size_text = human::bytes(plan.freed_bytes);
-    page.print_line(match removed_count {
+    let freed_size_text = human::format_bytes(plan.freed_bytes);
+    page.append_line(match removed_count {
         0 if plan.is_empty() => "there are no backups or unreferenced data to remove".to_owned(),
         0 => format!("pruning removes {freed_size_text} of data that no backup needs"),
         _ => format!(
             "pruning removes {} of {} and frees {freed_size_text}",
             human::format_count(removed_count),
-            human::pluralise(plan.all_backups.len() as u64, "backup")
+            human::format_count_with_noun(plan.all_backups.len() as u64, "backup")
         ),
     });
     if !plan.lost_events.is_empty() {
-        page.print_line("after pruning, you can no longer restore these events from this location:");
+        page.append_line("after pruning, you can no longer restore these events from this location:");
     }
     for entry in &plan.lost_events {
-        page.print_line(format_args!("  {:<40} {:>14}", entry.stream, human::events(entry.events)));
+        page.append_line(format_args!(
+            "  {:<40} {:>14}",
+            entry.stream,
+            human::format_event_count(entry.event_count)
+        ));
     }
     page
 }

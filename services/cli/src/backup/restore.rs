@@ -3,16 +3,17 @@
 use std::collections::BTreeMap;
 
 use meridian_backup::{
-    Finding, InvoiceNumbers, LastInvoicedMonth, RestoreOptions, RestorePlan, RestoreSummary, StreamState,
-    TermsBack,
+    InvoiceNumbers, LastInvoicedMonth, RestoreOptions, RestorePlan, RestoreSummary, StreamProblem,
+    StreamRestoreState, TermsBack,
 };
-use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::{human, output};
 use meridian_types::{StreamName, TenantName};
 use serde_json::{Value, json};
 
 use super::{
-    LocationOutputArgs, RegionArgs, format_schema_count_suffix, print_omissions, progress_printer, to_failure,
+    BackupLocationAndFormatArgs, RegionConnectionArgs, backup_error_to_failure, format_schema_count_suffix,
+    print_backup_omissions, progress_printer,
 };
 use crate::{retention, stream};
 
@@ -23,7 +24,7 @@ const METERING_RESTART_NOTICE: &str = "usage metering restarts from zero in this
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(flatten)]
-    source: LocationOutputArgs,
+    source: BackupLocationAndFormatArgs,
     /// Backup number to restore. Default: the latest backup.
     #[arg(long, value_name = "NUMBER")]
     backup: Option<u64>,
@@ -47,10 +48,10 @@ pub struct Args {
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    target: RegionArgs,
+    target: RegionConnectionArgs,
 }
 
-pub async fn run(args: Args) -> Outcome {
+pub async fn run(args: Args) -> CommandOutcome {
     let timeout = args.source.location_args.timeout;
     let client = args.target.client(timeout)?;
     let backup_location = args.source.location_args.location()?;
@@ -70,15 +71,15 @@ pub async fn run(args: Args) -> Outcome {
         &progress_printer("checked"),
     )
     .await
-    .map_err(to_failure)?;
-    print_omissions(&plan.gap_messages);
+    .map_err(backup_error_to_failure)?;
+    print_backup_omissions(&plan.gap_messages);
     for warning in &plan.billing_warnings {
         eprintln!("warning: {}", human::escape_control_chars(warning));
     }
     if args.dry_run {
-        return print_plan(&plan, args.source.json);
+        return print_restore_plan(&plan, args.source.json);
     }
-    check_retention(&plan)?;
+    check_retention_not_shorter(&plan)?;
     let mut region_clients = BTreeMap::new();
     let topology = client.admin().topology().await?;
     for region in &plan.group_regions {
@@ -88,13 +89,18 @@ pub async fn run(args: Args) -> Outcome {
             region_clients.insert(region.clone(), client.clone());
         } else if !endpoints.is_empty() {
             region_clients
-                .insert(region.clone(), args.target.cluster.other_region_client(region, endpoints, timeout)?);
+                .insert(region.clone(), args.target.cluster.named_region_client(region, endpoints, timeout)?);
         }
     }
-    let summary =
-        meridian_backup::restore(&plan, &client, &region_clients, timeout, &progress_printer("restored"))
-            .await
-            .map_err(to_failure)?;
+    let summary = meridian_backup::execute_restore(
+        &plan,
+        &client,
+        &region_clients,
+        timeout,
+        &progress_printer("restored"),
+    )
+    .await
+    .map_err(backup_error_to_failure)?;
     let has_failed = !summary.damaged_streams.is_empty()
         || !summary.oversized_event_streams.is_empty()
         || !summary.rejection_messages.is_empty()
@@ -105,28 +111,31 @@ pub async fn run(args: Args) -> Outcome {
             "backup": plan.backup_number, "streams": summary.stream_count, "published": summary.published_event_count, "service_accounts": service_accounts_text, "grants": grants,
             "passed_by": findings_json(&summary.skipped_streams), "damaged": findings_json(&summary.damaged_streams), "too_large": findings_json(&summary.oversized_event_streams),
             "terms": plan.billing_counts, "schemas": plan.schemas.version_count(), "refused": summary.rejection_messages, "lacking": plan.gap_messages,
-            "groups": summary.groups.restored_count, "repeated": summary.groups.redelivered_events, "failed_groups": summary.groups.failure_messages,
-            "not_redrivable": summary.groups.orphaned_dead_letters, "invoiced_through": summary.invoiced_through,
+            "groups": summary.groups.restored_count, "repeated": summary.groups.redelivered_events_by_group, "failed_groups": summary.groups.failure_messages,
+            "not_redrivable": summary.groups.orphaned_dead_letters_by_queue, "invoiced_through": summary.last_invoiced_months,
         }))?;
     } else {
         output::print_line(format_args!(
             "backup {} restored{}: {}, {} published; {}, {}{}{}{}",
             plan.backup_number,
             if !has_failed && summary.skipped_streams.is_empty() { "" } else { " in part" },
-            human::pluralise(summary.stream_count as u64, "stream"),
-            human::events(summary.published_event_count),
-            human::pluralise(plan.service_account_count as u64, "service account"),
-            human::pluralise(plan.grant_count as u64, "grant"),
-            format_billing_counts(plan.billing_counts),
+            human::format_count_with_noun(summary.stream_count as u64, "stream"),
+            human::format_event_count(summary.published_event_count),
+            human::format_count_with_noun(plan.service_account_count as u64, "service account"),
+            human::format_count_with_noun(plan.grant_count as u64, "grant"),
+            format_billing_object_counts(plan.billing_counts),
             format_group_count_suffix(summary.groups.restored_count),
             format_schema_count_suffix(plan.schemas.version_count())
         ))?;
     }
     let is_damaged = |name: &str| summary.damaged_streams.iter().any(|finding| finding.stream == name);
     let new_streams = plan.streams.iter().filter(|stream| {
-        stream.state == StreamState::New && !is_damaged(&format!("{}/{}", stream.tenant, stream.name))
+        stream.state == StreamRestoreState::Missing
+            && !is_damaged(&format!("{}/{}", stream.tenant, stream.name))
     });
-    for (stream, options) in new_streams.map(|stream| (stream, retention::to_cli_flags(&stream.settings))) {
+    for (stream, options) in
+        new_streams.map(|stream| (stream, retention::format_retention_as_flags(&stream.settings)))
+    {
         if !options.is_empty() {
             let (name, tenant) = (&stream.name, &stream.tenant);
             eprintln!(
@@ -141,12 +150,12 @@ pub async fn run(args: Args) -> Outcome {
     if plan.billing_counts.begins_metering {
         eprintln!("{METERING_RESTART_NOTICE}");
     }
-    match summary.invoice_numbers {
-        Some(InvoiceNumbers { last_invoice, last_credit_note }) => {
+    match summary.last_invoice_numbers {
+        Some(InvoiceNumbers { last_invoice_number, last_credit_note_number }) => {
             eprintln!(
                 "the next invoice and credit note numbers are INV-{:06} and CN-{:06}",
-                last_invoice + 1,
-                last_credit_note + 1
+                last_invoice_number + 1,
+                last_credit_note_number + 1
             );
         }
         None if plan.billing_counts.begins_metering => {
@@ -154,13 +163,14 @@ pub async fn run(args: Args) -> Outcome {
         }
         None => {}
     }
-    for (organisation, LastInvoicedMonth { month, carried_over }) in &summary.invoiced_through {
+    for (organisation, LastInvoicedMonth { month, is_balance_carried_over }) in &summary.last_invoiced_months
+    {
         let invoiced_notice = format!(
             "{} is already invoiced through {}",
             human::escape_control_chars(organisation),
             human::escape_control_chars(month)
         );
-        if *carried_over {
+        if *is_balance_carried_over {
             eprintln!("{invoiced_notice}; its spending commitments and credits carry over");
         } else {
             eprintln!(
@@ -171,14 +181,16 @@ pub async fn run(args: Args) -> Outcome {
             );
         }
     }
-    print_warnings(&summary);
-    Ok(if has_failed { Exit::CheckFailed } else { Exit::Ok })
+    print_incomplete_restore_warnings(&summary);
+    Ok(if has_failed { CommandExitCode::CheckFailed } else { CommandExitCode::Ok })
 }
 
 /// Formats the non-zero counts of restored billing objects, such as `, 1 organisation, 2 quotas`.
-fn format_billing_counts(billing_counts: TermsBack) -> String {
+fn format_billing_object_counts(billing_counts: TermsBack) -> String {
     let non_zero_counts = billing_counts.counts().into_iter().filter(|(count, _)| *count > 0);
-    non_zero_counts.map(|(count, noun)| format!(", {}", human::pluralise(count as u64, noun))).collect()
+    non_zero_counts
+        .map(|(count, noun)| format!(", {}", human::format_count_with_noun(count as u64, noun)))
+        .collect()
 }
 
 /// Formats a group count such as `, 2 groups and queues`. Returns an empty string for zero.
@@ -190,12 +202,12 @@ fn format_group_count_suffix(count: usize) -> String {
     }
 }
 
-fn findings_json(findings: &[Finding]) -> Vec<Value> {
+fn findings_json(findings: &[StreamProblem]) -> Vec<Value> {
     findings.iter().map(|finding| json!({ "stream": finding.stream, "what": finding.message })).collect()
 }
 
 /// Prints everything that was not fully restored, and how to proceed.
-fn print_warnings(
+fn print_incomplete_restore_warnings(
     RestoreSummary {
         skipped_streams,
         damaged_streams,
@@ -205,15 +217,15 @@ fn print_warnings(
         ..
     }: &RestoreSummary,
 ) {
-    for (group, events) in &groups.redelivered_events {
-        let events = human::events(*events);
+    for (group, events) in &groups.redelivered_events_by_group {
+        let events = human::format_event_count(*events);
         eprintln!(
             "{group} will receive {events} a second time, because the group resumes at its earliest \
              unprocessed event"
         );
     }
-    for (queue, dead_letters) in &groups.orphaned_dead_letters {
-        let dead_letters_text = human::pluralise(*dead_letters as u64, "dead letter");
+    for (queue, dead_letters) in &groups.orphaned_dead_letters_by_queue {
+        let dead_letters_text = human::format_count_with_noun(*dead_letters as u64, "dead letter");
         eprintln!(
             "{queue}: {dead_letters_text} cannot be redriven, because the original events are not in the \
              backup. To retry them, read them from the dead-letter stream and publish them again"
@@ -223,10 +235,10 @@ fn print_warnings(
         .iter()
         .chain(&groups.failure_messages)
         .for_each(|message| eprintln!("meridian: {}", human::escape_control_chars(message)));
-    for Finding { stream, message } in skipped_streams {
+    for StreamProblem { stream, message } in skipped_streams {
         eprintln!("{stream} was skipped: {message}");
     }
-    for Finding { stream, message } in oversized_event_streams.iter().chain(damaged_streams) {
+    for StreamProblem { stream, message } in oversized_event_streams.iter().chain(damaged_streams) {
         eprintln!("meridian: {stream} was not restored: {message}");
     }
     if !damaged_streams.is_empty() {
@@ -239,9 +251,9 @@ fn print_warnings(
 
 /// Fails if an existing stream has shorter retention than in the backup, because the restored events would be deleted
 /// again.
-fn check_retention(plan: &RestorePlan) -> Result<(), Failure> {
+fn check_retention_not_shorter(plan: &RestorePlan) -> Result<(), CommandFailure> {
     let short_retention_streams = plan.streams.iter().filter(|planned_stream| {
-        matches!(planned_stream.state, StreamState::Empty | StreamState::Partial(_))
+        matches!(planned_stream.state, StreamRestoreState::Empty | StreamRestoreState::PartlyRestored(_))
             && planned_stream.existing_settings.as_ref().is_some_and(|existing_settings| {
                 stream::shortens_retention(&planned_stream.settings, existing_settings)
             })
@@ -257,37 +269,45 @@ fn check_retention(plan: &RestorePlan) -> Result<(), Failure> {
     if commands.is_empty() {
         return Ok(());
     }
-    Err(Failure::bad_input(format!(
+    Err(CommandFailure::bad_input(format!(
         "cannot restore the backup: the retention of some existing streams would delete the restored \
          events; nothing was changed. Run these commands first:\n{}",
         commands.join("\n")
     )))
 }
 
-fn print_plan(plan: &RestorePlan, as_json: bool) -> Outcome {
-    let skip_conflicts = plan.skips_conflicts;
-    let state_to_json = |state: &StreamState| match state {
-        StreamState::New => "comes back".to_owned(),
-        StreamState::Empty => "comes back into the empty stream".to_owned(),
-        StreamState::Partial(events) => format!("goes on after {}", human::events(*events)),
-        StreamState::Complete => "is there".to_owned(),
-        StreamState::Conflict(reason) if skip_conflicts => format!("stays as it is: {reason}"),
-        StreamState::Conflict(reason) | StreamState::Damaged(reason) => format!("cannot come back: {reason}"),
+fn print_restore_plan(plan: &RestorePlan, as_json: bool) -> CommandOutcome {
+    let skip_conflicts = plan.skips_conflicting_streams;
+    let state_to_json = |state: &StreamRestoreState| match state {
+        StreamRestoreState::Missing => "comes back".to_owned(),
+        StreamRestoreState::Empty => "comes back into the empty stream".to_owned(),
+        StreamRestoreState::PartlyRestored(events) => {
+            format!("goes on after {}", human::format_event_count(*events))
+        }
+        StreamRestoreState::FullyRestored => "is there".to_owned(),
+        StreamRestoreState::Conflict(reason) if skip_conflicts => format!("stays as it is: {reason}"),
+        StreamRestoreState::Conflict(reason) | StreamRestoreState::Damaged(reason) => {
+            format!("cannot come back: {reason}")
+        }
     };
     // Describes each stream's state for the table. The wording differs from `state_to_json`, whose strings must not
     // change because scripts parse them.
-    let describe_action = |state: &StreamState| match state {
-        StreamState::New => "create and restore".to_owned(),
-        StreamState::Empty => "restore into the empty stream".to_owned(),
-        StreamState::Partial(events) => format!("resume after {}", human::events(*events)),
-        StreamState::Complete => "already restored".to_owned(),
-        StreamState::Conflict(reason) if skip_conflicts => format!("skip: {reason}"),
-        StreamState::Conflict(reason) | StreamState::Damaged(reason) => format!("cannot restore: {reason}"),
+    let describe_action = |state: &StreamRestoreState| match state {
+        StreamRestoreState::Missing => "create and restore".to_owned(),
+        StreamRestoreState::Empty => "restore into the empty stream".to_owned(),
+        StreamRestoreState::PartlyRestored(events) => {
+            format!("resume after {}", human::format_event_count(*events))
+        }
+        StreamRestoreState::FullyRestored => "already restored".to_owned(),
+        StreamRestoreState::Conflict(reason) if skip_conflicts => format!("skip: {reason}"),
+        StreamRestoreState::Conflict(reason) | StreamRestoreState::Damaged(reason) => {
+            format!("cannot restore: {reason}")
+        }
     };
     let can_restore = plan.schemas.conflicts.is_empty()
         && plan.streams.iter().all(|stream| match stream.state {
-            StreamState::Conflict(_) => skip_conflicts,
-            StreamState::Damaged(_) => false,
+            StreamRestoreState::Conflict(_) => skip_conflicts,
+            StreamRestoreState::Damaged(_) => false,
             _ => true,
         });
     if as_json {
@@ -309,11 +329,12 @@ fn print_plan(plan: &RestorePlan, as_json: bool) -> Outcome {
                 describe_action(&stream.state)
             ))?;
         }
-        let service_accounts_text = human::pluralise(plan.service_account_count as u64, "service account");
+        let service_accounts_text =
+            human::format_count_with_noun(plan.service_account_count as u64, "service account");
         output::print_line(format_args!(
             "{service_accounts_text}, {}{}{}{}",
-            human::pluralise(plan.grant_count as u64, "grant"),
-            format_billing_counts(plan.billing_counts),
+            human::format_count_with_noun(plan.grant_count as u64, "grant"),
+            format_billing_object_counts(plan.billing_counts),
             format_group_count_suffix(plan.group_count),
             format_schema_count_suffix(plan.schemas.version_count())
         ))?;
@@ -322,13 +343,14 @@ fn print_plan(plan: &RestorePlan, as_json: bool) -> Outcome {
         }
     }
     if can_restore {
-        check_retention(plan)?;
-        return Ok(Exit::Ok);
+        check_retention_not_shorter(plan)?;
+        return Ok(CommandExitCode::Ok);
     }
     if let Some(message) = plan.schemas.conflict_message() {
-        return Err(Failure { exit_code: Exit::CheckFailed, message });
+        return Err(CommandFailure { exit_code: CommandExitCode::CheckFailed, message });
     }
-    let has_conflict = plan.streams.iter().any(|stream| matches!(stream.state, StreamState::Conflict(_)));
+    let has_conflict =
+        plan.streams.iter().any(|stream| matches!(stream.state, StreamRestoreState::Conflict(_)));
     let message = match (has_conflict && !skip_conflicts, plan.streams.len()) {
         (true, 1) => {
             "the stream cannot be restored under this name, so the restore would fail; use --stream and \
@@ -340,5 +362,5 @@ fn print_plan(plan: &RestorePlan, as_json: bool) -> Outcome {
         }
         (false, _) => "some streams cannot be restored; the others would be restored",
     };
-    Err(Failure { exit_code: Exit::CheckFailed, message: message.to_owned() })
+    Err(CommandFailure { exit_code: CommandExitCode::CheckFailed, message: message.to_owned() })
 }

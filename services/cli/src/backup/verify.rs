@@ -1,17 +1,20 @@
 //! Implements `meridian backup verify`.
 
-use meridian_backup::{Finding, VerifyReport};
-use meridian_terminal::exit::{Exit, Outcome};
+use meridian_backup::{StreamProblem, VerifyReport};
+use meridian_terminal::exit::{CommandExitCode, CommandOutcome};
 use meridian_terminal::{human, output};
 use serde_json::json;
 
-use super::{LocationOutputArgs, RegionArgs, print_omissions, progress_printer, to_failure};
+use super::{
+    BackupLocationAndFormatArgs, RegionConnectionArgs, backup_error_to_failure, print_backup_omissions,
+    progress_printer,
+};
 
 /// Arguments for `backup verify`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(flatten)]
-    source: LocationOutputArgs,
+    source: BackupLocationAndFormatArgs,
     /// Backup number to verify. Default: the latest backup.
     #[arg(long, value_name = "NUMBER")]
     backup: Option<u64>,
@@ -19,31 +22,36 @@ pub struct Args {
     #[arg(long)]
     against_cluster: bool,
     #[command(flatten)]
-    target: RegionArgs,
+    target: RegionConnectionArgs,
 }
 
-pub async fn run(args: Args) -> Outcome {
+pub async fn run(args: Args) -> CommandOutcome {
     let timeout = args.source.location_args.timeout;
     let client = args.against_cluster.then(|| args.target.client(timeout)).transpose()?;
     let backup_location = args.source.location_args.location()?;
     let print_progress = progress_printer("verified");
-    let report =
-        meridian_backup::verify(&backup_location, args.backup, client.as_ref(), timeout, &print_progress)
-            .await
-            .map_err(to_failure)?;
+    let report = meridian_backup::verify_backup(
+        &backup_location,
+        args.backup,
+        client.as_ref(),
+        timeout,
+        &print_progress,
+    )
+    .await
+    .map_err(backup_error_to_failure)?;
     let VerifyReport {
         backup_number,
         cluster_uuid,
         stream_count,
         event_count,
-        bytes,
+        bytes_read: bytes,
         matched_event_count,
         omissions,
         is_damaged,
-        findings,
+        stream_problems: findings,
     } = report;
-    print_omissions(&omissions);
-    for Finding { stream, message } in &findings {
+    print_backup_omissions(&omissions);
+    for StreamProblem { stream, message } in &findings {
         eprintln!("{stream}: {message}");
     }
     if args.source.json {
@@ -57,14 +65,15 @@ pub async fn run(args: Args) -> Outcome {
         }))?;
     } else {
         let integrity_label = if findings.is_empty() { "intact" } else { "NOT INTACT" };
-        let matched_event_count = matched_event_count
-            .map(|event_count| format!("; identical in the cluster: {}", human::events(event_count)));
+        let matched_event_count = matched_event_count.map(|event_count| {
+            format!("; identical in the cluster: {}", human::format_event_count(event_count))
+        });
         output::print_line(format_args!(
             "backup {backup_number} in {} is {integrity_label}: {}, {} ({}){}",
             backup_location.name(),
-            human::pluralise(stream_count as u64, "stream"),
-            human::events(event_count),
-            human::bytes(bytes),
+            human::format_count_with_noun(stream_count as u64, "stream"),
+            human::format_event_count(event_count),
+            human::format_bytes(bytes),
             matched_event_count.unwrap_or_default()
         ))?;
     }
@@ -74,5 +83,5 @@ pub async fn run(args: Args) -> Outcome {
              before you prune any backups"
         );
     }
-    Ok(if findings.is_empty() { Exit::Ok } else { Exit::CheckFailed })
+    Ok(if findings.is_empty() { CommandExitCode::Ok } else { CommandExitCode::CheckFailed })
 }

@@ -5,18 +5,18 @@ use std::time::Duration;
 
 use clap_complete::engine::CompletionCandidate;
 use meridian_access::{Permission, Role};
-use meridian_connect::target::Target;
+use meridian_connect::target::ConnectionFlags;
 use meridian_sdk::Client;
 use meridian_sdk::settings::{contexts, env_var};
 use meridian_sdk::v1::{
     GetTopologyResponse, GroupSummary, Invoice, ListBudgetsRequest, ListInvoicesRequest, ServiceAccount,
 };
-use meridian_terminal::exit::Failure;
+use meridian_terminal::exit::CommandFailure;
 
 /// Maximum time that a Tab press waits for the cluster.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(900);
 
-pub fn streams() -> Vec<CompletionCandidate> {
+pub fn stream_candidates() -> Vec<CompletionCandidate> {
     let names = query_cluster(|_, client| async move {
         let streams = client.admin().list_streams().await?;
         Ok(streams.into_iter().filter_map(|stream| Some(stream.name?.stream)).collect())
@@ -34,19 +34,19 @@ pub fn subject_candidates() -> Vec<CompletionCandidate> {
 
 /// Returns the consumer groups, limited to one stream if the command line already names it.
 pub fn group_candidates() -> Vec<CompletionCandidate> {
-    matching_groups(|_| true)
+    matching_group_candidates(|_| true)
 }
 
 /// Returns the groups that are work queues.
 pub fn queue_candidates() -> Vec<CompletionCandidate> {
-    matching_groups(|group| group.is_queue)
+    matching_group_candidates(|group| group.is_queue)
 }
 
-fn matching_groups(filter: impl Fn(&GroupSummary) -> bool) -> Vec<CompletionCandidate> {
+fn matching_group_candidates(filter: impl Fn(&GroupSummary) -> bool) -> Vec<CompletionCandidate> {
     let mut groups = query_cluster(|_, client| async move { Ok(client.admin().list_groups(None).await?) });
     groups.retain(filter);
     let stream_name_of = |group: &GroupSummary| group.stream.as_ref().map(|stream| stream.stream.clone());
-    let typed_words = command_words();
+    let typed_words = command_line_words();
     let is_in_named_stream =
         |group: &GroupSummary| stream_name_of(group).is_some_and(|stream| typed_words.contains(&stream));
     if groups.iter().any(is_in_named_stream) {
@@ -59,7 +59,7 @@ fn matching_groups(filter: impl Fn(&GroupSummary) -> bool) -> Vec<CompletionCand
     groups.into_iter().map(to_candidate).collect()
 }
 
-pub fn regions() -> Vec<CompletionCandidate> {
+pub fn region_candidates() -> Vec<CompletionCandidate> {
     let names = query_cluster(|_, client| async move {
         let topology = client.admin().topology().await?;
         Ok(topology.regions.into_iter().map(|region| region.name).collect())
@@ -68,7 +68,7 @@ pub fn regions() -> Vec<CompletionCandidate> {
 }
 
 /// Returns the node names, or the ID for a node without a name.
-pub fn nodes() -> Vec<CompletionCandidate> {
+pub fn node_candidates() -> Vec<CompletionCandidate> {
     let nodes = query_cluster(|target, client| async move {
         let topology: GetTopologyResponse = client.admin().topology().await?;
         let names = target.node_names(&topology)?;
@@ -108,7 +108,7 @@ pub fn organisation_candidates() -> Vec<CompletionCandidate> {
 pub fn budget_candidates() -> Vec<CompletionCandidate> {
     let request = ListBudgetsRequest { without_spend: true, ..ListBudgetsRequest::default() };
     let budgets = query_cluster(|_, client| async move { Ok(client.admin().list_budgets(request).await?) });
-    let typed_words = command_words();
+    let typed_words = command_line_words();
     let matching_budgets = budgets
         .into_iter()
         .filter_map(|row| row.budget)
@@ -141,21 +141,21 @@ pub fn permission_candidates() -> Vec<CompletionCandidate> {
 }
 
 /// Returns the names of the user's saved contexts.
-pub fn context_names() -> Vec<CompletionCandidate> {
+pub fn context_candidates() -> Vec<CompletionCandidate> {
     let saved_contexts = contexts::load(&env_var).unwrap_or_default();
     saved_contexts.iter().map(|(name, _)| CompletionCandidate::new(name.to_string())).collect()
 }
 
 /// Returns the words of the command line being completed.
-fn command_words() -> Vec<String> {
+fn command_line_words() -> Vec<String> {
     std::env::args().skip_while(|word| word != "--").skip(1).collect()
 }
 
-fn query_cluster<T, F>(request: impl FnOnce(Target, Client) -> F) -> Vec<T>
+fn query_cluster<T, F>(request: impl FnOnce(ConnectionFlags, Client) -> F) -> Vec<T>
 where
-    F: Future<Output = Result<Vec<T>, Failure>>,
+    F: Future<Output = Result<Vec<T>, CommandFailure>>,
 {
-    let target = Target::from_partial_args(&command_words());
+    let target = ConnectionFlags::from_partial_args(&command_line_words());
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else {
         return Vec::new();
     };

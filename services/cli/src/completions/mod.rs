@@ -6,18 +6,19 @@ mod candidates;
 use clap::{Arg, Command};
 use clap_complete::engine::ArgValueCandidates;
 use clap_complete::env::{CompleteEnv, EnvCompleter, Fish, Zsh};
-use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::output;
 
 use self::candidates::{
-    budget_candidates, context_names, group_candidates, invoice_candidates, nodes, organisation_candidates,
-    permission_candidates, principal_candidates, queue_candidates, rate_card_candidates, regions,
-    role_candidates, streams, subject_candidates, tenant_candidates,
+    budget_candidates, context_candidates, group_candidates, invoice_candidates, node_candidates,
+    organisation_candidates, permission_candidates, principal_candidates, queue_candidates,
+    rate_card_candidates, region_candidates, role_candidates, stream_candidates, subject_candidates,
+    tenant_candidates,
 };
 
 const PROGRAM_NAME: &str = "meridian";
 /// Environment variable that the completion script sets to the name of the shell.
-const COMPLETE_ENV_VAR: &str = "MERIDIAN_COMPLETE";
+const COMPLETION_SHELL_ENV_VAR: &str = "MERIDIAN_COMPLETE";
 
 /// The bash completion script, used instead of clap's. Bash splits words at `:` and `=`, so `http://a:1` arrives in
 /// five pieces and a candidate replaces only the last. This script rejoins the pieces, and strips the preceding ones
@@ -52,7 +53,7 @@ complete -o bashdefault -o nosort -F _meridian meridian 2> /dev/null || complete
 
 /// Appended to the zsh script to run the completer immediately. Zsh autoloads `_meridian` on the first Tab press and
 /// expects candidates from that same call.
-const ZSH_AUTOLOAD_SUFFIX: &str = "
+const ZSH_SCRIPT_SUFFIX: &str = "
 [[ $funcstack[1] != _meridian ]] || _clap_dynamic_completer_meridian \"$@\"
 ";
 
@@ -72,29 +73,31 @@ enum Shell {
 }
 
 /// Prints the completion script for the selected shell.
-pub fn run(args: &Args) -> Outcome {
+pub fn run(args: &Args) -> CommandOutcome {
     let shell: &dyn EnvCompleter = match args.shell {
         Shell::Bash => {
             output::print_text(BASH_SCRIPT)?;
-            return Ok(Exit::Ok);
+            return Ok(CommandExitCode::Ok);
         }
         Shell::Zsh => &Zsh,
         Shell::Fish => &Fish,
     };
     let mut script = Vec::new();
     shell
-        .write_registration(COMPLETE_ENV_VAR, PROGRAM_NAME, PROGRAM_NAME, PROGRAM_NAME, &mut script)
-        .map_err(|error| Failure::bad_input(format!("cannot write the script: {error}")))?;
+        .write_registration(COMPLETION_SHELL_ENV_VAR, PROGRAM_NAME, PROGRAM_NAME, PROGRAM_NAME, &mut script)
+        .map_err(|error| CommandFailure::bad_input(format!("cannot write the script: {error}")))?;
     if matches!(args.shell, Shell::Zsh) {
-        script.extend_from_slice(ZSH_AUTOLOAD_SUFFIX.as_bytes());
+        script.extend_from_slice(ZSH_SCRIPT_SUFFIX.as_bytes());
     }
     output::print_text(&String::from_utf8_lossy(&script))?;
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 /// Prints the candidates and exits if the completion script started this process.
 pub fn complete_if_requested(command: fn() -> Command) {
-    CompleteEnv::with_factory(|| with_completion_candidates(command())).var(COMPLETE_ENV_VAR).complete();
+    CompleteEnv::with_factory(|| with_completion_candidates(command()))
+        .var(COMPLETION_SHELL_ENV_VAR)
+        .complete();
 }
 
 /// Adds tab completion to each argument according to its value name, such as `STREAM` or `REGION`.
@@ -110,13 +113,13 @@ fn with_completion_candidates(command: Command) -> Command {
             "ROLE" => arg.add(ArgValueCandidates::new(role_candidates)),
             "PERMISSION" => arg.add(ArgValueCandidates::new(permission_candidates)),
             _ if new_name_arg.as_ref() == Some(arg.get_id()) => arg,
-            "STREAM" => arg.add(ArgValueCandidates::new(streams)),
+            "STREAM" => arg.add(ArgValueCandidates::new(stream_candidates)),
             "SUBJECT" => arg.add(ArgValueCandidates::new(subject_candidates)),
             "GROUP" => arg.add(ArgValueCandidates::new(group_candidates)),
             "QUEUE" => arg.add(ArgValueCandidates::new(queue_candidates)),
-            "REGION" => arg.add(ArgValueCandidates::new(regions)),
-            "NODE" => arg.add(ArgValueCandidates::new(nodes)),
-            "CONTEXT" => arg.add(ArgValueCandidates::new(context_names)),
+            "REGION" => arg.add(ArgValueCandidates::new(region_candidates)),
+            "NODE" => arg.add(ArgValueCandidates::new(node_candidates)),
+            "CONTEXT" => arg.add(ArgValueCandidates::new(context_candidates)),
             "TENANT" => arg.add(ArgValueCandidates::new(tenant_candidates)),
             "ORGANISATION" => arg.add(ArgValueCandidates::new(organisation_candidates)),
             "BUDGET" => arg.add(ArgValueCandidates::new(budget_candidates)),

@@ -12,7 +12,7 @@ pub struct ConfigSection {
     pub description: String,
     pub keys: Vec<ConfigKey>,
     /// Type of the values, if the table accepts user-defined keys.
-    pub map_value_type: Option<String>,
+    pub user_defined_value_type: Option<String>,
 }
 
 /// A configuration key.
@@ -34,11 +34,11 @@ pub enum KeyDefault {
     /// The key must be set, or `node.toml` is rejected.
     Required,
     /// The key is optional and has no default.
-    Absent,
+    Unset,
     /// The default value, in TOML syntax.
     Value(String),
     /// The default depends on the machine and is described in words.
-    Described(String),
+    MachineDependent(String),
 }
 
 /// Returns all tables of `node.toml`, in the order in which `NodeConfig` declares them.
@@ -50,10 +50,10 @@ pub fn config_sections() -> Vec<ConfigSection> {
     let deserialize_schema = generate_schema(SchemaSettings::default().for_deserialize());
     let ser_schema = generate_schema(SchemaSettings::default().for_serialize());
     let mut sections = Vec::new();
-    for name in property_names(&deserialize_schema, &ser_schema) {
+    for name in ordered_property_names(&deserialize_schema, &ser_schema) {
         let (deserialize_schema, ser_schema) =
             (&deserialize_schema["properties"][name], &ser_schema["properties"][name]);
-        add_section(
+        add_config_section(
             format!("[{name}]"),
             name,
             [deserialize_schema, ser_schema],
@@ -66,7 +66,7 @@ pub fn config_sections() -> Vec<ConfigSection> {
 
 /// Returns the property names in definition order. The schema sorts properties by name; only the `required` list of the
 /// serialisation schema keeps the original order.
-fn property_names<'a>(de_schema: &'a Value, ser_schema: &'a Value) -> Vec<&'a str> {
+fn ordered_property_names<'a>(de_schema: &'a Value, ser_schema: &'a Value) -> Vec<&'a str> {
     let ordered_names = ser_schema["required"].as_array().into_iter().flatten().filter_map(Value::as_str);
     let mut names: Vec<&str> = ordered_names.collect();
     let properties = de_schema["properties"].as_object().into_iter().flatten().map(|(name, _)| name.as_str());
@@ -75,7 +75,7 @@ fn property_names<'a>(de_schema: &'a Value, ser_schema: &'a Value) -> Vec<&'a st
     names
 }
 
-fn add_section(
+fn add_config_section(
     header: String,
     path: &str,
     [de_schema, ser_schema]: [&Value; 2],
@@ -94,10 +94,10 @@ fn add_section(
         header,
         description: summary,
         keys: Vec::new(),
-        map_value_type: map_value_schema.is_object().then(|| type_name(map_value_schema)),
+        user_defined_value_type: map_value_schema.is_object().then(|| config_type_name(map_value_schema)),
     };
     let mut table_arrays = Vec::new();
-    for name in property_names(de_schema, ser_schema) {
+    for name in ordered_property_names(de_schema, ser_schema) {
         let (de_schema, ser_schema) = (&de_schema["properties"][name], &ser_schema["properties"][name]);
         if de_schema["items"]["properties"].is_object() {
             table_arrays.push((
@@ -106,23 +106,23 @@ fn add_section(
                 single_line_description(de_schema),
             ));
         } else {
-            section.keys.push(parse_key(name, de_schema, is_required(name)));
+            section.keys.push(config_key_from_schema(name, de_schema, is_required(name)));
         }
     }
     sections.push(section);
     for (path, items, summary) in table_arrays {
-        add_section(format!("[[{path}]]"), &path, items, summary, sections);
+        add_config_section(format!("[[{path}]]"), &path, items, summary, sections);
     }
 }
 
-fn parse_key(name: &str, schema: &Value, is_required: bool) -> ConfigKey {
-    let type_label = type_name(schema);
+fn config_key_from_schema(name: &str, schema: &Value, is_required: bool) -> ConfigKey {
+    let type_label = config_type_name(schema);
     let default = match (&schema["x-default"], &schema["default"]) {
-        (Value::String(text), _) => KeyDefault::Described(text.clone()),
+        (Value::String(text), _) => KeyDefault::MachineDependent(text.clone()),
         (_, Value::Null) if is_required => KeyDefault::Required,
         // The schema omits a default that equals the type's `Default`, so a boolean without one defaults to `false`.
         (_, Value::Null) if schema["type"] == "boolean" => KeyDefault::Value("false".to_owned()),
-        (_, Value::Null) => KeyDefault::Absent,
+        (_, Value::Null) => KeyDefault::Unset,
         // Strings, numbers and booleans have the same syntax in TOML and JSON.
         (_, value) => KeyDefault::Value(value.to_string()),
     };
@@ -136,10 +136,10 @@ fn parse_key(name: &str, schema: &Value, is_required: bool) -> ConfigKey {
     }
 }
 
-fn type_name(schema: &Value) -> String {
+fn config_type_name(schema: &Value) -> String {
     // The JSON schema of an optional enum is `anyOf: [enum, null]`, so describe the first choice.
     if let Some(choice) = schema["anyOf"].get(0) {
-        return type_name(choice);
+        return config_type_name(choice);
     }
     if let Some(variants) = schema["oneOf"].as_array() {
         let names: Vec<String> = variants.iter().map(|variant| format!("`{}`", variant["const"])).collect();
@@ -197,7 +197,7 @@ mod tests {
         assert_eq!(type_and_default_of("[node]", "id"), format_expected("number", KeyDefault::Required));
         assert_eq!(
             type_and_default_of("[node]", "advertise_peer"),
-            format_expected("text", KeyDefault::Absent)
+            format_expected("text", KeyDefault::Unset)
         );
         assert_eq!(
             type_and_default_of("[limits]", "tail_bytes"),
@@ -215,6 +215,6 @@ mod tests {
             type_and_default_of("[log]", "format"),
             format_expected("`\"text\"` or `\"json\"`", default_value("\"text\""))
         );
-        assert_eq!(find_section("[wan]").map_value_type.as_deref(), Some("duration"));
+        assert_eq!(find_section("[wan]").user_defined_value_type.as_deref(), Some("duration"));
     }
 }

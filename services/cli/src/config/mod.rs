@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use clap::Subcommand;
 use meridian_node::config::NodeConfig;
 use meridian_node::{check_certificates, hosts_missing_from_certificate};
-use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::output;
 use meridian_tls::TlsError;
 
@@ -16,7 +16,7 @@ use self::keys::{ConfigKey, KeyDefault, config_sections};
 /// Line width at which comments in the example are wrapped.
 const COMMENT_WIDTH_COLUMNS: usize = 100;
 
-const EXAMPLE_HEADER: &str = "\
+const EXAMPLE_CONFIG_HEADER: &str = "\
 # Meridian node configuration. Commented-out keys show their default, or an example if they have no default.
 # Paths are relative to this file's directory. Sizes take a unit such as KiB, MiB or GiB. Durations need one of us, ms, s, m, h.
 ";
@@ -35,20 +35,20 @@ pub enum Command {
     },
 }
 
-pub fn run(command: &Command) -> Outcome {
+pub fn run(command: &Command) -> CommandOutcome {
     match command {
-        Command::Example => output::print_text(&render_example())?,
+        Command::Example => output::print_text(&render_example_config())?,
         Command::Check { files } => {
             let errors: Vec<String> = files.iter().flat_map(|file| find_config_problems(file)).collect();
             if !errors.is_empty() {
-                return Err(Failure::bad_input(errors.join("\n")));
+                return Err(CommandFailure::bad_input(errors.join("\n")));
             }
             for file in files {
                 output::print_line(format_args!("{}: valid", file.display()))?;
             }
         }
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 /// Returns the errors in one configuration. An unreadable TLS file is not an error, because the configuration may be
@@ -78,11 +78,11 @@ fn find_config_problems(file: &Path) -> Vec<String> {
 }
 
 /// Generates a `node.toml` that sets only the required keys and shows the others as comments.
-pub fn render_example() -> String {
-    let mut example_toml = EXAMPLE_HEADER.to_owned();
+pub fn render_example_config() -> String {
+    let mut example_toml = EXAMPLE_CONFIG_HEADER.to_owned();
     for section in config_sections() {
         let keys: Vec<(&ConfigKey, String)> =
-            section.keys.iter().filter_map(|key| Some((key, format_key_line(key)?))).collect();
+            section.keys.iter().filter_map(|key| Some((key, format_example_toml_line(key)?))).collect();
         // Omit a section if none of its keys has a default or an example, because such keys are not for general use.
         if keys.is_empty() {
             continue;
@@ -100,11 +100,11 @@ pub fn render_example() -> String {
     example_toml
 }
 
-fn format_key_line(key: &ConfigKey) -> Option<String> {
+fn format_example_toml_line(key: &ConfigKey) -> Option<String> {
     match &key.default {
         KeyDefault::Required => Some(format!("{} = {}", key.name, key.example.as_ref()?)),
         KeyDefault::Value(value) => Some(format!("#{} = {value}", key.name)),
-        KeyDefault::Absent | KeyDefault::Described(_) => {
+        KeyDefault::Unset | KeyDefault::MachineDependent(_) => {
             Some(format!("#{} = {}", key.name, key.example.as_ref()?))
         }
     }
@@ -132,7 +132,7 @@ mod tests {
 
     #[test]
     fn example_config_needs_uuid_and_shows_real_defaults() {
-        let example = render_example();
+        let example = render_example_config();
         let message = parse(&example).unwrap_err();
         assert!(message.contains("replace with the output of uuidgen"), "{message}");
         let example_with_uuid =
@@ -162,14 +162,14 @@ mod tests {
     fn check_validates_local_tls_files() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("node.toml");
-        let text = render_example()
+        let text = render_example_config()
             .replace("replace with the output of uuidgen", "6f1f7f64-6a39-4c0b-9d2b-53a8a9f3a001");
         std::fs::write(&file, text.replace("#admin_cert", "admin_cert").replace("#admin_key", "admin_key"))
             .unwrap();
         assert_eq!(find_config_problems(&file), Vec::<String>::new(), "the files may be on another machine");
         for (name, pem) in [("tls/admin.crt", ""), ("tls/admin.key", "-----BEGIN ENCRYPTED PRIVATE KEY-----")]
         {
-            meridian_terminal::private_file::replace(&dir.path().join(name), pem).unwrap();
+            meridian_terminal::private_file::replace_private_file(&dir.path().join(name), pem).unwrap();
         }
         let message = find_config_problems(&file).concat();
         assert!(

@@ -4,15 +4,16 @@
 use std::time::Duration;
 
 use meridian_sdk::{Client, SdkError, v1};
-use meridian_terminal::exit::{Exit, Failure};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure};
 use meridian_terminal::{human, suggest};
 
 /// The quota limits that throttle readers.
-const READER_QUOTA_NAMES: [&str; 3] = ["egress_bytes_per_second", "requests_per_second", "connections"];
+const LIMITS_THAT_THROTTLE_CONSUMERS: [&str; 3] =
+    ["egress_bytes_per_second", "requests_per_second", "connections"];
 
 /// Builds the idle-timeout error. It names the quota that the reader's tenant or principal has reached, if there is one
 /// and the reader may list quotas.
-pub(super) async fn diagnose_timeout(client: &Client, idle_time: Duration) -> Failure {
+pub(super) async fn diagnose_idle_timeout(client: &Client, idle_time: Duration) -> CommandFailure {
     let quota_lookup = async {
         let (admin, tenant) = (client.admin(), client.tenant().await?.to_string());
         let mut statuses =
@@ -26,28 +27,27 @@ pub(super) async fn diagnose_timeout(client: &Client, idle_time: Duration) -> Fa
         Ok::<_, SdkError>(statuses)
     };
     let quota_lookup = tokio::time::timeout(suggest::SUGGESTION_LOOKUP_TIMEOUT, Box::pin(quota_lookup)).await;
-    timeout_failure(&quota_lookup.ok().and_then(Result::ok).unwrap_or_default(), idle_time)
+    idle_timeout_failure(&quota_lookup.ok().and_then(Result::ok).unwrap_or_default(), idle_time)
 }
 
-fn timeout_failure(quotas: &[v1::QuotaStanding], idle_time: Duration) -> Failure {
+fn idle_timeout_failure(quotas: &[v1::QuotaStanding], idle_time: Duration) -> CommandFailure {
     let quota_message = quotas.iter().find_map(|status| {
-        let reached_limit_name = status
-            .reached
-            .iter()
-            .find(|reached_limit_name| READER_QUOTA_NAMES.contains(&reached_limit_name.as_str()))?;
+        let reached_limit_name = status.reached.iter().find(|reached_limit_name| {
+            LIMITS_THAT_THROTTLE_CONSUMERS.contains(&reached_limit_name.as_str())
+        })?;
         let v1::Quota { tenant, principal, .. } = status.quota.as_ref()?;
         let subject = if tenant.is_empty() { principal.clone() } else { format!("tenant:{tenant}") };
         Some(human::escape_control_chars(&format!("{subject} has reached its quota ({reached_limit_name})")))
     });
     let (exit_code, reason) = match quota_message {
         Some(quota_message) => (
-            Exit::Rejected,
+            CommandExitCode::Rejected,
             format!("because {quota_message}. Check `meridian quota list`, or increase --timeout"),
         ),
         // No quota was reached, so the region may have lost its majority. Its nodes then serve stored events, but
         // cannot confirm the end of the stream.
         None => (
-            Exit::Unreachable,
+            CommandExitCode::Unreachable,
             "but the stream may have more events. Check `meridian node list` for nodes that are down, \
              and `meridian quota list` for an egress quota"
                 .to_owned(),
@@ -57,7 +57,7 @@ fn timeout_failure(quotas: &[v1::QuotaStanding], idle_time: Duration) -> Failure
         "timed out after {} without an event, {reason}. Use --print-cursor to get a position to resume from",
         human::format_duration(idle_time)
     );
-    Failure { exit_code, message }
+    CommandFailure { exit_code, message }
 }
 
 #[cfg(test)]
@@ -68,7 +68,7 @@ mod tests {
     fn timeout_error_names_only_quotas_that_throttle_readers() {
         let build_timeout_failure = |limit: &str| {
             let quota = Some(v1::Quota { tenant: "shop".into(), ..Default::default() });
-            timeout_failure(
+            idle_timeout_failure(
                 &[v1::QuotaStanding { quota, used: None, reached: vec![limit.into()] }],
                 Duration::from_secs(5),
             )
@@ -80,7 +80,7 @@ mod tests {
         );
         assert_eq!(
             [throttled_failure.exit_code, build_timeout_failure("streams").exit_code],
-            [Exit::Rejected, Exit::Unreachable]
+            [CommandExitCode::Rejected, CommandExitCode::Unreachable]
         );
     }
 }

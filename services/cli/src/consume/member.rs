@@ -7,24 +7,24 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use meridian_sdk::{GroupConsumer, GroupError, GroupItem, GroupOptions, GroupScope, v1};
-use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::signals::Signals;
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
+use meridian_terminal::signals::TerminationSignals;
 use meridian_terminal::{output, suggest};
 use meridian_types::Cursor;
 use tokio::time::{Instant, sleep_until};
 
-use super::{Args, EndOffsets, EventPrinter, open_transactions};
-use crate::transaction::with_stall_reporting;
+use super::{Args, EventPrinter, RemainingLaneEnds, open_transactions};
+use crate::transaction::await_reporting_stalled_transactions;
 
 /// The interval between commits of the group's position. Events printed since the last commit may be delivered again
 /// after a crash.
 const COMMIT_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval between commits when `--until-caught-up` is set. After each commit, the command checks whether the group
 /// has caught up.
-const CATCH_UP_COMMIT_INTERVAL: Duration = Duration::from_secs(1);
+const COMMIT_INTERVAL_WHILE_CATCHING_UP: Duration = Duration::from_secs(1);
 
-pub async fn run(args: &Args, group: &str) -> Outcome {
-    let client = args.target.region_client(args.timeout)?;
+pub async fn run(args: &Args, group: &str) -> CommandOutcome {
+    let client = args.connection.region_client(args.timeout)?;
     let mut options = GroupOptions::default().start(args.from.clone()).manual_commit();
     if let Some(name) = &args.instance {
         options = options.instance(name);
@@ -46,23 +46,23 @@ pub async fn run(args: &Args, group: &str) -> Outcome {
         false => None,
     };
     let mut printer = EventPrinter::new(client.clone(), args).await?;
-    let signals = Signals::listen()?;
+    let signals = TerminationSignals::listen()?;
     let join_result = client.group_consumer(&args.stream, group, options).await;
     let mut consumer = suggest::with_stream_suggestions(&client.admin(), &args.stream, join_result).await?;
     let stalled_transactions = consumer.stalled_transactions();
-    let read_future = Box::pin(read_and_print(
+    let read_future = Box::pin(read_and_print_group_events(
         args,
         group,
-        end_cursor.as_ref().map(EndOffsets::new),
+        end_cursor.as_ref().map(RemainingLaneEnds::new),
         &mut consumer,
         &mut printer,
         &signals,
     ));
-    let result = open_transactions::with_open_transaction_reports(
+    let result = open_transactions::await_reporting_open_transactions(
         &client,
         &args.stream,
         end_cursor.as_ref(),
-        with_stall_reporting(stalled_transactions, read_future),
+        await_reporting_stalled_transactions(stalled_transactions, read_future),
     )
     .await;
     let outcome = match result {
@@ -76,19 +76,20 @@ pub async fn run(args: &Args, group: &str) -> Outcome {
     Ok(exit_code)
 }
 
-async fn read_and_print(
+async fn read_and_print_group_events(
     args: &Args,
     group: &str,
-    mut end_offsets: Option<EndOffsets>,
+    mut end_offsets: Option<RemainingLaneEnds>,
     consumer: &mut GroupConsumer,
     printer: &mut EventPrinter,
-    signals: &Signals,
-) -> Outcome {
+    signals: &TerminationSignals,
+) -> CommandOutcome {
     let mut remaining_events = args.limit.unwrap_or(u64::MAX);
-    let commit_interval = if end_offsets.is_some() { CATCH_UP_COMMIT_INTERVAL } else { COMMIT_INTERVAL };
+    let commit_interval =
+        if end_offsets.is_some() { COMMIT_INTERVAL_WHILE_CATCHING_UP } else { COMMIT_INTERVAL };
     let mut next_commit_at = Instant::now() + commit_interval;
     let mut active_region = None;
-    let mut stdout_closed = std::pin::pin!(output::stdout_closed());
+    let mut stdout_closed = std::pin::pin!(output::wait_for_stdout_close());
     while remaining_events > 0 {
         if let Some(exit) = signals.received_exit_code() {
             return Ok(exit);
@@ -96,9 +97,11 @@ async fn read_and_print(
         if Instant::now() >= next_commit_at {
             flush_and_commit(consumer, printer).await?;
             if let Some(end_offsets) = &mut end_offsets {
-                end_offsets.advance_to_group(&printer.client.admin().get_group(&args.stream, group).await?);
+                end_offsets.remove_lanes_finished_by_group(
+                    &printer.client.admin().get_group(&args.stream, group).await?,
+                );
                 if end_offsets.are_all_reached() {
-                    return Ok(Exit::Ok);
+                    return Ok(CommandExitCode::Ok);
                 }
             }
             next_commit_at = Instant::now() + commit_interval;
@@ -107,12 +110,12 @@ async fn read_and_print(
         let item = match consumer.next_item().now_or_never() {
             Some(item) => item,
             None => {
-                printer.out.flush().map_err(output::write_failure)?;
+                printer.out.flush().map_err(output::output_write_failure)?;
                 report_active_region(consumer.active_region(), &mut active_region);
                 tokio::select! {
                     item = consumer.next_item() => item,
                     exit = signals.wait() => return Ok(exit),
-                    () = &mut stdout_closed => return Err(output::write_failure(io::ErrorKind::BrokenPipe.into())),
+                    () = &mut stdout_closed => return Err(output::output_write_failure(io::ErrorKind::BrokenPipe.into())),
                     () = sleep_until(next_commit_at) => continue,
                 }
             }
@@ -127,15 +130,15 @@ async fn read_and_print(
             Ok(Some(GroupItem::Revoking(_))) => flush_and_commit(consumer, printer).await?,
             Ok(Some(_)) => {}
             Ok(None) => break,
-            Err(error) => ignore_recoverable(error)?,
+            Err(error) => ignore_recoverable_group_error(error)?,
         }
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
-impl EndOffsets {
+impl RemainingLaneEnds {
     /// Removes the lanes that the group as a whole has finished.
-    fn advance_to_group(&mut self, group: &v1::Group) {
+    fn remove_lanes_finished_by_group(&mut self, group: &v1::Group) {
         // Treat a partition without lag as finished. The group's cursor might never reach the end offset, because the
         // cursor does not advance over events that were deleted before they were read.
         let has_no_lag = |row: &&v1::GroupPartition| row.lag.as_ref().is_some_and(|lag| lag.events == 0);
@@ -153,14 +156,17 @@ impl EndOffsets {
 }
 
 /// Flushes the output, then commits the group's position.
-async fn flush_and_commit(consumer: &mut GroupConsumer, printer: &mut EventPrinter) -> Result<(), Failure> {
-    printer.out.flush().map_err(output::write_failure)?;
-    consumer.commit().await.or_else(ignore_recoverable)
+async fn flush_and_commit(
+    consumer: &mut GroupConsumer,
+    printer: &mut EventPrinter,
+) -> Result<(), CommandFailure> {
+    printer.out.flush().map_err(output::output_write_failure)?;
+    consumer.commit().await.or_else(ignore_recoverable_group_error)
 }
 
 /// Logs and ignores the loss of partitions to other members, for example after stdout was blocked. The member rejoins
 /// on its next read.
-fn ignore_recoverable(error: GroupError) -> Result<(), Failure> {
+fn ignore_recoverable_group_error(error: GroupError) -> Result<(), CommandFailure> {
     match error {
         GroupError::HandledTooLong { .. } | GroupError::Lost { .. } => {
             eprintln!("meridian: {error}");
@@ -207,23 +213,24 @@ mod tests {
 
     #[test]
     fn end_is_reached_when_group_passes_all_lanes() {
-        let mut end_offsets = EndOffsets::new(&cursor(7, &[(0, 10), (1, 20), (2, 5)]));
-        end_offsets.advance_to_group(&group_with_lag(&cursor(7, &[(0, 10), (1, 19)]), [3, 1, 5]));
+        let mut end_offsets = RemainingLaneEnds::new(&cursor(7, &[(0, 10), (1, 20), (2, 5)]));
+        end_offsets
+            .remove_lanes_finished_by_group(&group_with_lag(&cursor(7, &[(0, 10), (1, 19)]), [3, 1, 5]));
         assert!(!end_offsets.are_all_reached(), "partition 1 lacks one, and partition 2 all");
-        end_offsets.advance_to_group(&group_with_lag(&cursor(7, &[(1, 25)]), [8, 900, 5]));
+        end_offsets.remove_lanes_finished_by_group(&group_with_lag(&cursor(7, &[(1, 25)]), [8, 900, 5]));
         assert!(!end_offsets.are_all_reached(), "partition 2 lacks all");
-        end_offsets.advance_to_group(&group_with_lag(&cursor(7, &[]), [8, 900, 0]));
+        end_offsets.remove_lanes_finished_by_group(&group_with_lag(&cursor(7, &[]), [8, 900, 0]));
         assert!(end_offsets.are_all_reached(), "its events were dropped");
 
-        let mut end_offsets = EndOffsets::new(&cursor(7, &[(0, 10)]));
+        let mut end_offsets = RemainingLaneEnds::new(&cursor(7, &[(0, 10)]));
         let without_cursor =
             v1::Group { cursor: Default::default(), ..group_with_lag(&cursor(7, &[]), [10, 0, 0]) };
-        end_offsets.advance_to_group(&without_cursor);
+        end_offsets.remove_lanes_finished_by_group(&without_cursor);
         assert!(
             !end_offsets.are_all_reached(),
             "another region has the group, and does not report its position"
         );
-        end_offsets.advance_to_group(&group_with_lag(&cursor(9, &[]), [1, 0, 0]));
+        end_offsets.remove_lanes_finished_by_group(&group_with_lag(&cursor(9, &[]), [1, 0, 0]));
         assert!(end_offsets.are_all_reached(), "the stream was deleted and recreated");
     }
 }

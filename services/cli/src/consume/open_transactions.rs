@@ -10,11 +10,11 @@ use meridian_types::{Cursor, Lane, Offset};
 use crate::region_names::region_names;
 
 /// How long to wait before reporting open transactions. Most finish sooner and need no notice.
-const TRANSACTION_NOTICE_DELAY: Duration = Duration::from_secs(2);
+const OPEN_TRANSACTION_NOTICE_DELAY: Duration = Duration::from_secs(2);
 
 /// Awaits `read_future`. Meanwhile, if `end_cursor` is set, prints the open transactions that keep the read from
 /// reaching that cursor.
-pub(super) async fn with_open_transaction_reports<T>(
+pub(super) async fn await_reporting_open_transactions<T>(
     client: &Client,
     stream: &str,
     end_cursor: Option<&Cursor>,
@@ -32,20 +32,20 @@ pub(super) async fn with_open_transaction_reports<T>(
 }
 
 async fn print_blocking_transactions(client: &Client, stream: &str, end_cursor: &Cursor) {
-    tokio::time::sleep(TRANSACTION_NOTICE_DELAY).await;
+    tokio::time::sleep(OPEN_TRANSACTION_NOTICE_DELAY).await;
     // Ignore errors: the read itself reports unreachable nodes.
     let open_transactions = client.open_transactions(stream).await.unwrap_or_default();
     if open_transactions.is_empty() {
         return;
     }
     let regions = region_names(&client.admin()).await.unwrap_or_default();
-    for line in format_notices(&open_transactions, end_cursor, &regions) {
+    for line in format_open_transaction_notices(&open_transactions, end_cursor, &regions) {
         eprintln!("meridian: {line}");
     }
 }
 
 /// Returns one message for each open transaction that started before `end_cursor`.
-fn format_notices(
+fn format_open_transaction_notices(
     open_transactions: &[(Lane, Offset)],
     end_cursor: &Cursor,
     regions: &RegionNames,
@@ -79,7 +79,7 @@ mod tests {
             (Lane { stream, partition: Partition(partition), origin }, Offset(first_offset))
         });
         let regions: RegionNames = [(RegionId(1), "us".to_owned())].into();
-        let lines = format_notices(&open_transactions, &end_cursor, &regions);
+        let lines = format_open_transaction_notices(&open_transactions, &end_cursor, &regions);
         assert_eq!(lines.len(), 1, "{lines:?}");
         assert!(lines[0].contains("open transaction in partition 1 from us (first offset 9)"), "{lines:?}");
     }

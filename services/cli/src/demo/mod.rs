@@ -15,29 +15,29 @@ use meridian_node::config::WanRoundTripTable;
 use meridian_sdk::v1::StreamSettings;
 use meridian_sdk::verify::{RemoteCopy, verify};
 use meridian_sdk::{Client, ClientOptions};
-use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::signals::Signals;
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
+use meridian_terminal::signals::TerminationSignals;
 use meridian_terminal::{human, output};
 use meridian_types::RegionName;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use self::events::EventSource;
-use self::publish::Publishers;
+use self::events::DemoEventSource;
+use self::publish::RegionPublishers;
 use self::screen::ProgressDisplay;
 use crate::dev;
 
 const REGIONS: [&str; 3] = ["us", "eu", "ap"];
-const WAN_ROUND_TRIPS: &str = "us-eu=80ms,us-ap=120ms,eu-ap=150ms";
-const STREAM: &str = "demo";
+const WAN_ROUND_TRIP_TIMES: &str = "us-eu=80ms,us-ap=120ms,eu-ap=150ms";
+const DEMO_STREAM_NAME: &str = "demo";
 const PARTITION_COUNT: u32 = 4;
 /// The region whose node is killed during the demo.
 const KILLED_REGION: &str = "eu";
 /// Minimum time before the killed node is restarted.
-const MIN_RESTART_DELAY: Duration = Duration::from_secs(5);
+const MIN_NODE_RESTART_DELAY: Duration = Duration::from_secs(5);
 /// Generous timeout for steps that normally take seconds.
-const STEP_TIMEOUT: Duration = Duration::from_secs(120);
+const DEMO_STEP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Arguments for `meridian demo`.
 #[derive(Debug, clap::Args)]
@@ -60,13 +60,13 @@ pub struct Args {
     data: Option<PathBuf>,
 }
 
-pub async fn run(args: Args) -> Outcome {
+pub async fn run(args: Args) -> CommandOutcome {
     let shutdown_token = CancellationToken::new();
-    Signals::cancel_on_signal(shutdown_token.clone())?;
+    TerminationSignals::cancel_on_signal(shutdown_token.clone())?;
     let (dir, keep_data_dir) = match &args.data {
         Some(dir) if dir.join("dev.json").exists() => {
             let dir = dir.display();
-            return Err(Failure::bad_input(format!(
+            return Err(CommandFailure::bad_input(format!(
                 "{dir} already contains a cluster; the demo needs a new directory"
             )));
         }
@@ -74,14 +74,14 @@ pub async fn run(args: Args) -> Outcome {
         None => (PathBuf::from(format!("data/demo-{}", std::process::id())), false),
     };
     let source = match &args.events {
-        Some(path) => EventSource::from_file(path, args.key_field.clone(), REGIONS.len()).await?,
-        None => EventSource::with_generated_events(args.count, REGIONS.len()),
+        Some(path) => DemoEventSource::from_file(path, args.key_field.clone(), REGIONS.len()).await?,
+        None => DemoEventSource::with_generated_events(args.count, REGIONS.len()),
     };
     let outcome = tokio::select! {
         outcome = Demo::run(&args, source, &dir) => outcome,
-        () = shutdown_token.cancelled() => Err(Failure { exit_code: Exit::Interrupted, message: "interrupted".to_owned() }),
+        () = shutdown_token.cancelled() => Err(CommandFailure { exit_code: CommandExitCode::Interrupted, message: "interrupted".to_owned() }),
     };
-    let succeeded = matches!(outcome, Ok(Exit::Ok));
+    let succeeded = matches!(outcome, Ok(CommandExitCode::Ok));
     if succeeded && !keep_data_dir {
         let _ = std::fs::remove_dir_all(&dir);
     } else if !succeeded {
@@ -97,10 +97,10 @@ struct Demo {
 }
 
 impl Demo {
-    async fn run(args: &Args, source: EventSource, dir: &Path) -> Outcome {
+    async fn run(args: &Args, source: DemoEventSource, dir: &Path) -> CommandOutcome {
         let progress_display = Arc::new(ProgressDisplay::new());
         progress_display.println(format!(
-            "starting regions {} with a simulated WAN: {WAN_ROUND_TRIPS}",
+            "starting regions {} with a simulated WAN: {WAN_ROUND_TRIP_TIMES}",
             REGIONS.join(", ")
         ));
         let cluster = start_cluster(dir, &progress_display).await?;
@@ -116,27 +116,27 @@ impl Demo {
     }
 
     /// Runs the demo's steps on the started cluster.
-    async fn run_scenario(&self, args: &Args, source: EventSource) -> Outcome {
+    async fn run_scenario(&self, args: &Args, source: DemoEventSource) -> CommandOutcome {
         let settings = StreamSettings { partitions: PARTITION_COUNT, ..StreamSettings::default() };
-        self.clients[0].admin().create_stream(STREAM, settings).await?;
-        self.check_round_trips().await?;
+        self.clients[0].admin().create_stream(DEMO_STREAM_NAME, settings).await?;
+        self.check_round_trip_times().await?;
 
         let total_events: u64 = source.events_per_region.iter().sum();
         self.progress_display.println(format!(
             "publishing {} from {} in all regions concurrently, to one stream with {PARTITION_COUNT} partitions",
-            human::events(total_events),
+            human::format_event_count(total_events),
             source.description
         ));
         self.progress_display.start_progress(total_events, &REGIONS);
-        let publishers = Publishers::start(&self.clients, &source, STREAM, args.pace);
+        let publishers = RegionPublishers::start(&self.clients, &source, DEMO_STREAM_NAME, args.pace);
         let monitor = watch::spawn_region_poller(
             &self.clients,
-            STREAM,
+            DEMO_STREAM_NAME,
             &REGIONS,
             Arc::clone(&self.progress_display),
             publishers.ack_counters(),
         );
-        let failover_result = self.kill_and_restart(&publishers, total_events).await;
+        let failover_result = self.kill_and_restart_region(&publishers, total_events).await;
         let publish_result = match failover_result {
             Ok(()) => publishers.finish().await,
             Err(failure) => Err(failure),
@@ -153,15 +153,16 @@ impl Demo {
 
     /// Measures each link before publishing. Fails if a round trip is shorter than configured, since the WAN is then
     /// not simulated.
-    async fn check_round_trips(&self) -> Result<(), Failure> {
-        let configured_rtts: WanRoundTripTable = wan_table()?;
+    async fn check_round_trip_times(&self) -> Result<(), CommandFailure> {
+        let configured_rtts: WanRoundTripTable = wan_round_trip_table()?;
         let regions = region_names()?;
         let mut too_fast_links = Vec::new();
         for (to, client) in regions.iter().zip(&self.clients) {
             for from in regions.iter().filter(|from| *from != to) {
-                let measured_rtt = timeout(STEP_TIMEOUT, wait_for_round_trip(client, from.as_str()));
-                let measured_rtt = measured_rtt.await.map_err(|_| Failure {
-                    exit_code: Exit::Unreachable,
+                let measured_rtt =
+                    timeout(DEMO_STEP_TIMEOUT, wait_for_round_trip_time(client, from.as_str()));
+                let measured_rtt = measured_rtt.await.map_err(|_| CommandFailure {
+                    exit_code: CommandExitCode::Unreachable,
                     message: format!("timed out measuring the round trip between {from} and {to}"),
                 })??;
                 let configured_rtt = configured_rtts.round_trip(from, to);
@@ -182,88 +183,96 @@ impl Demo {
             "the simulated WAN is not adding the configured latency: the measured round trip is too short for {}",
             too_fast_links.join(", ")
         );
-        Err(Failure { exit_code: Exit::CheckFailed, message })
+        Err(CommandFailure { exit_code: CommandExitCode::CheckFailed, message })
     }
 
     /// Kills the node of `KILLED_REGION` once half of `total_events` are acknowledged, waits for the other regions to
     /// make progress, and restarts the node.
-    async fn kill_and_restart(&self, publishers: &Publishers, total_events: u64) -> Result<(), Failure> {
+    async fn kill_and_restart_region(
+        &self,
+        publishers: &RegionPublishers,
+        total_events: u64,
+    ) -> Result<(), CommandFailure> {
         let killed_region_index =
             REGIONS.iter().position(|region| *region == KILLED_REGION).unwrap_or_default();
         let node = format!("{KILLED_REGION}-1");
-        publishers.wait_until(STEP_TIMEOUT, |acked| acked.iter().sum::<u64>() >= total_events / 2).await?;
-        self.cluster.kill(&node).await.map_err(dev::to_failure)?;
+        publishers
+            .wait_until(DEMO_STEP_TIMEOUT, |acked| acked.iter().sum::<u64>() >= total_events / 2)
+            .await?;
+        self.cluster.kill(&node).await.map_err(dev::dev_error_to_failure)?;
         let acked_before_kill = publishers.acked_counts();
         let killed_at = Instant::now();
         self.progress_display.println(format!(
             "sent SIGKILL to {node}; region {KILLED_REGION} is now down. It had acknowledged {}",
-            human::events(acked_before_kill[killed_region_index])
+            human::format_event_count(acked_before_kill[killed_region_index])
         ));
 
-        let sum_surviving_acks = |acked: &[u64]| sum_except(acked, killed_region_index);
+        let sum_surviving_acks = |acked: &[u64]| sum_acks_except_region(acked, killed_region_index);
         let target_acked_count = (sum_surviving_acks(&acked_before_kill) + total_events / 20)
             .min(sum_surviving_acks(publishers.events_per_region()));
-        publishers.wait_until(STEP_TIMEOUT, |acked| sum_surviving_acks(acked) >= target_acked_count).await?;
-        tokio::time::sleep_until(killed_at + MIN_RESTART_DELAY).await;
+        publishers
+            .wait_until(DEMO_STEP_TIMEOUT, |acked| sum_surviving_acks(acked) >= target_acked_count)
+            .await?;
+        tokio::time::sleep_until(killed_at + MIN_NODE_RESTART_DELAY).await;
         let acked_while_down =
             sum_surviving_acks(&publishers.acked_counts()) - sum_surviving_acks(&acked_before_kill);
         self.progress_display.println(format!(
             "after {}, the other two regions have acknowledged another {}; restarting {node}",
             human::format_duration(killed_at.elapsed()),
-            human::events(acked_while_down)
+            human::format_event_count(acked_while_down)
         ));
-        self.cluster.start_node(&node).await.map_err(dev::to_failure)?;
-        self.cluster.wait_ready(&node, STEP_TIMEOUT).await.map_err(dev::to_failure)?;
+        self.cluster.start_node(&node).await.map_err(dev::dev_error_to_failure)?;
+        self.cluster.wait_ready(&node, DEMO_STEP_TIMEOUT).await.map_err(dev::dev_error_to_failure)?;
         self.progress_display.println(format!("{node} is running again"));
         Ok(())
     }
 
     /// Waits until every region stores all events.
-    async fn wait_for_mirrors(&self, total_events: u64) -> Result<(), Failure> {
+    async fn wait_for_mirrors(&self, total_events: u64) -> Result<(), CommandFailure> {
         let started_at = Instant::now();
         self.progress_display
             .println("all events are acknowledged; waiting until every region has mirrored them");
         loop {
             let mut stored_events = Vec::new();
             for client in &self.clients {
-                stored_events.push(watch::stored_events(client, STREAM).await?);
+                stored_events.push(watch::stored_event_count(client, DEMO_STREAM_NAME).await?);
             }
             if stored_events.iter().all(|events| *events >= total_events) {
                 self.progress_display
                     .println(format!("caught up after {}", human::format_duration(started_at.elapsed())));
                 return Ok(());
             }
-            if started_at.elapsed() > STEP_TIMEOUT {
+            if started_at.elapsed() > DEMO_STEP_TIMEOUT {
                 let stored_events: Vec<_> =
                     stored_events.iter().map(|events| human::format_count(*events)).collect();
                 let message = format!(
                     "timed out waiting for mirroring: the regions have stored {} events; expected {} in each",
                     stored_events.join(", "),
-                    human::events(total_events)
+                    human::format_event_count(total_events)
                 );
-                return Err(Failure { exit_code: Exit::CheckFailed, message });
+                return Err(CommandFailure { exit_code: CommandExitCode::CheckFailed, message });
             }
             sleep(Duration::from_millis(200)).await;
         }
     }
 
     /// Compares the stored bytes of every lane across all regions.
-    async fn verify_regions(&self, total_events: u64) -> Outcome {
+    async fn verify_regions(&self, total_events: u64) -> CommandOutcome {
         let mirrors: Vec<_> = REGIONS
             .iter()
             .zip(&self.clients)
-            .map(|(region, client)| RemoteCopy::new(*region, STREAM, client))
+            .map(|(region, client)| RemoteCopy::new(*region, DEMO_STREAM_NAME, client))
             .collect();
-        let report = verify(STREAM, &mirrors).await;
-        crate::verify::print_report(&report)?;
+        let report = verify(DEMO_STREAM_NAME, &mirrors).await;
+        crate::verify::print_verify_report(&report)?;
         if !report.agree {
-            return Ok(Exit::CheckFailed);
+            return Ok(CommandExitCode::CheckFailed);
         }
         if report.events != total_events {
             let (stored_events, publish_result) =
-                (human::events(report.events), human::format_count(total_events));
-            return Err(Failure {
-                exit_code: Exit::CheckFailed,
+                (human::format_event_count(report.events), human::format_count(total_events));
+            return Err(CommandFailure {
+                exit_code: CommandExitCode::CheckFailed,
                 message: format!(
                     "the number of stored events ({stored_events}) differs from the number published ({publish_result})"
                 ),
@@ -276,31 +285,34 @@ impl Demo {
             human::format_count(report.events),
             REGIONS.len()
         ))?;
-        Ok(Exit::Ok)
+        Ok(CommandExitCode::Ok)
     }
 }
 
-fn sum_except(acked: &[u64], excluded_index: usize) -> u64 {
+fn sum_acks_except_region(acked: &[u64], excluded_index: usize) -> u64 {
     acked.iter().enumerate().filter(|(i, _)| *i != excluded_index).map(|(_, events)| events).sum()
 }
 
-fn wan_table() -> Result<WanRoundTripTable, Failure> {
-    WAN_ROUND_TRIPS
+fn wan_round_trip_table() -> Result<WanRoundTripTable, CommandFailure> {
+    WAN_ROUND_TRIP_TIMES
         .parse()
-        .map_err(|error: meridian_node::config::WanError| Failure::bad_input(error.to_string()))
+        .map_err(|error: meridian_node::config::WanTableError| CommandFailure::bad_input(error.to_string()))
 }
 
-fn region_names() -> Result<Vec<RegionName>, Failure> {
+fn region_names() -> Result<Vec<RegionName>, CommandFailure> {
     REGIONS
         .iter()
-        .map(|name| RegionName::new(*name).map_err(|error| Failure::bad_input(error.to_string())))
+        .map(|name| RegionName::new(*name).map_err(|error| CommandFailure::bad_input(error.to_string())))
         .collect()
 }
 
-async fn start_cluster(dir: &Path, progress_display: &Arc<ProgressDisplay>) -> Result<LocalCluster, Failure> {
+async fn start_cluster(
+    dir: &Path,
+    progress_display: &Arc<ProgressDisplay>,
+) -> Result<LocalCluster, CommandFailure> {
     let options = DevOptions {
         regions: Some(region_names()?),
-        wan_round_trips: Some(wan_table()?),
+        wan_round_trip_times: Some(wan_round_trip_table()?),
         ..DevOptions::new(dir.to_path_buf())
     };
     let (event_tx, mut events) = mpsc::unbounded_channel();
@@ -316,11 +328,13 @@ async fn start_cluster(dir: &Path, progress_display: &Arc<ProgressDisplay>) -> R
             }
         }
     });
-    LocalCluster::start(options, dev::process_launcher()?, event_tx).await.map_err(dev::to_failure)
+    LocalCluster::start(options, dev::child_process_launcher()?, event_tx)
+        .await
+        .map_err(dev::dev_error_to_failure)
 }
 
-fn connect_clients(dev_cluster: &LocalCluster) -> Result<Vec<Client>, Failure> {
-    let options = ClientOptions { retry_for: STEP_TIMEOUT, ..ClientOptions::default() };
+fn connect_clients(dev_cluster: &LocalCluster) -> Result<Vec<Client>, CommandFailure> {
+    let options = ClientOptions { retry_for: DEMO_STEP_TIMEOUT, ..ClientOptions::default() };
     let cluster = dev_cluster.cluster_file();
     let endpoints =
         cluster.regions.iter().map(|r| r.nodes.iter().map(|node| node.endpoint.clone()).collect());
@@ -328,7 +342,7 @@ fn connect_clients(dev_cluster: &LocalCluster) -> Result<Vec<Client>, Failure> {
 }
 
 /// Waits until the round trip of the direct link from `origin` has been measured.
-async fn wait_for_round_trip(client: &Client, origin: &str) -> Result<Duration, Failure> {
+async fn wait_for_round_trip_time(client: &Client, origin: &str) -> Result<Duration, CommandFailure> {
     loop {
         let lag = client.admin().lag().await?;
         // Use only the direct link, because the first connection may be relayed through the third region.

@@ -5,36 +5,36 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use meridian_sdk::{Client, Delivery, PublishError, PublisherOptions};
-use meridian_terminal::exit::{Exit, Failure};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::REGIONS;
-use super::events::{EventSource, RegionEventSource};
+use super::events::{DemoEventSource, RegionEventSource};
 
 /// Number of acknowledged events in each region.
 pub type AckCounters = Arc<[AtomicU64]>;
 
 /// The running publisher tasks and their progress.
-pub struct Publishers {
+pub struct RegionPublishers {
     ack_counters: AckCounters,
     events_per_region: Vec<u64>,
-    tasks: Vec<JoinHandle<Result<(), Failure>>>,
+    tasks: Vec<JoinHandle<Result<(), CommandFailure>>>,
 }
 
-impl Publishers {
+impl RegionPublishers {
     /// Starts a publisher in each region. Each spreads its events evenly over `duration`.
-    pub fn start(clients: &[Client], source: &EventSource, stream: &str, duration: Duration) -> Self {
+    pub fn start(clients: &[Client], source: &DemoEventSource, stream: &str, duration: Duration) -> Self {
         let ack_counters: AckCounters = source.events_per_region.iter().map(|_| AtomicU64::new(0)).collect();
         let mut tasks = Vec::new();
         for (region, client) in clients.iter().enumerate() {
             let (client, source, stream) = (client.clone(), source.clone(), stream.to_owned());
             let ack_counters = Arc::clone(&ack_counters);
             tasks.push(tokio::spawn(async move {
-                let events = source.read(region, REGIONS[region])?;
+                let events = source.open_for_region(region, REGIONS[region])?;
                 let send_interval = duration.div_f64(source.events_per_region[region].max(1) as f64);
-                publish(&client, &stream, events, send_interval, &ack_counters, region).await
+                publish_region_events(&client, &stream, events, send_interval, &ack_counters, region).await
             }));
         }
         Self { ack_counters, events_per_region: source.events_per_region.clone(), tasks }
@@ -60,7 +60,7 @@ impl Publishers {
         &self,
         stall_timeout: Duration,
         condition: impl Fn(&[u64]) -> bool,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), CommandFailure> {
         let mut last_progress = (self.acked_counts(), Instant::now());
         loop {
             let acked_counts = self.acked_counts();
@@ -71,39 +71,41 @@ impl Publishers {
                 last_progress = (acked_counts, Instant::now());
             } else if last_progress.1.elapsed() > stall_timeout {
                 let message = "publishing has stalled".to_owned();
-                return Err(Failure { exit_code: Exit::Unreachable, message });
+                return Err(CommandFailure { exit_code: CommandExitCode::Unreachable, message });
             } else if self.tasks.iter().all(JoinHandle::is_finished) {
                 let message = "publishing stopped unexpectedly".to_owned();
-                return Err(Failure { exit_code: Exit::CheckFailed, message });
+                return Err(CommandFailure { exit_code: CommandExitCode::CheckFailed, message });
             }
             sleep(Duration::from_millis(20)).await;
         }
     }
 
     /// Waits until all events are acknowledged.
-    pub async fn finish(self) -> Result<(), Failure> {
+    pub async fn finish(self) -> Result<(), CommandFailure> {
         for task in self.tasks {
-            task.await
-                .map_err(|error| Failure { exit_code: Exit::CheckFailed, message: error.to_string() })??;
+            task.await.map_err(|error| CommandFailure {
+                exit_code: CommandExitCode::CheckFailed,
+                message: error.to_string(),
+            })??;
         }
         let acked_counts: Vec<u64> =
             self.ack_counters.iter().map(|count| count.load(Ordering::Relaxed)).collect();
         if acked_counts != self.events_per_region {
             let message = format!("acknowledged {acked_counts:?} of {:?}", self.events_per_region);
-            return Err(Failure { exit_code: Exit::CheckFailed, message });
+            return Err(CommandFailure { exit_code: CommandExitCode::CheckFailed, message });
         }
         Ok(())
     }
 }
 
-async fn publish(
+async fn publish_region_events(
     client: &Client,
     stream: &str,
     mut events: RegionEventSource,
     send_interval: Duration,
     ack_counters: &AckCounters,
     region: usize,
-) -> Result<(), Failure> {
+) -> Result<(), CommandFailure> {
     let publisher = client.publisher(stream, PublisherOptions::default()).await?;
     let (delivery_tx, deliveries) = mpsc::unbounded_channel();
     let counter_task = tokio::spawn(count_acks(deliveries, Arc::clone(ack_counters), region));
@@ -123,10 +125,11 @@ async fn publish(
         }
     }
     drop(delivery_tx);
-    let result = counter_task
-        .await
-        .map_err(|error| Failure { exit_code: Exit::CheckFailed, message: error.to_string() })?;
-    result.map_err(Failure::from)
+    let result = counter_task.await.map_err(|error| CommandFailure {
+        exit_code: CommandExitCode::CheckFailed,
+        message: error.to_string(),
+    })?;
+    result.map_err(CommandFailure::from)
 }
 
 async fn count_acks(

@@ -13,12 +13,12 @@ use tokio::time::{sleep, timeout};
 use super::publish::AckCounters;
 use super::screen::ProgressDisplay;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const REGION_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout for polling one region, so that a region that is down does not delay the status of the others.
 const REGION_POLL_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// Returns the number of the stream's events that the client's region stores.
-pub async fn stored_events(client: &Client, stream: &str) -> Result<u64, SdkError> {
+pub async fn stored_event_count(client: &Client, stream: &str) -> Result<u64, SdkError> {
     let lanes = client.admin().list_lanes(stream).await?;
     Ok(lanes.iter().map(|lane| lane.end.get() - lane.start.get()).sum())
 }
@@ -34,8 +34,9 @@ pub fn spawn_region_poller(
     let (clients, stream) = (clients.to_vec(), stream.to_owned());
     tokio::spawn(async move {
         loop {
-            let status_polls =
-                clients.iter().map(|client| timeout(REGION_POLL_TIMEOUT, region_status(client, &stream)));
+            let status_polls = clients
+                .iter()
+                .map(|client| timeout(REGION_POLL_TIMEOUT, region_status_line(client, &stream)));
             let status_polls = futures::future::join_all(status_polls).await;
             let rows = regions.iter().zip(status_polls).map(|(region, result)| match result {
                 Ok(Ok(text)) => format!("{region} {text}"),
@@ -43,15 +44,15 @@ pub fn spawn_region_poller(
             });
             let total_acked = ack_counters.iter().map(|count| count.load(Ordering::Relaxed)).sum();
             progress_display.update(total_acked, rows.collect());
-            sleep(POLL_INTERVAL).await;
+            sleep(REGION_POLL_INTERVAL).await;
         }
     })
 }
 
-async fn region_status(client: &Client, stream: &str) -> Result<String, SdkError> {
-    let stored_count = stored_events(client, stream).await?;
+async fn region_status_line(client: &Client, stream: &str) -> Result<String, SdkError> {
+    let stored_count = stored_event_count(client, stream).await?;
     let lag = client.admin().lag().await?;
-    let link_lag_texts: Vec<_> = lag.inbound.iter().map(format_lag).collect();
+    let link_lag_texts: Vec<_> = lag.inbound.iter().map(format_link_lag).collect();
     Ok(format!(
         "stores {:>9} events; links: {}",
         human::format_count(stored_count),
@@ -60,7 +61,7 @@ async fn region_status(client: &Client, stream: &str) -> Result<String, SdkError
 }
 
 /// Describes the lag of an inbound link.
-fn format_lag(link: &Link) -> String {
+fn format_link_lag(link: &Link) -> String {
     let from = match link.relay.as_str() {
         "" => link.origin.clone(),
         relay => format!("{} via {relay}", link.origin),
@@ -97,13 +98,13 @@ mod tests {
         };
         let new_backlog = |events| Some(Backlog { events, oldest_ms: 2000, ..Backlog::default() });
         use link::State::{Connecting, Live};
-        assert_eq!(format_lag(&link_with(Connecting, "", new_backlog(3))), "eu unreachable");
-        assert_eq!(format_lag(&link_with(Live, "ap", new_backlog(0))), "eu via ap lag unknown");
+        assert_eq!(format_link_lag(&link_with(Connecting, "", new_backlog(3))), "eu unreachable");
+        assert_eq!(format_link_lag(&link_with(Live, "ap", new_backlog(0))), "eu via ap lag unknown");
         assert_eq!(
-            format_lag(&Link { known: Some(false), ..link_with(Live, "", new_backlog(0)) }),
+            format_link_lag(&Link { known: Some(false), ..link_with(Live, "", new_backlog(0)) }),
             "eu lag unknown"
         );
-        assert!(format_lag(&link_with(Live, "", new_backlog(1200))).starts_with("eu 1,200 behind ("));
-        assert_eq!(format_lag(&link_with(Live, "", None)), "eu lag unknown");
+        assert!(format_link_lag(&link_with(Live, "", new_backlog(1200))).starts_with("eu 1,200 behind ("));
+        assert_eq!(format_link_lag(&link_with(Live, "", None)), "eu lag unknown");
     }
 }

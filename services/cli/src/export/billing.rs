@@ -2,7 +2,7 @@
 
 use meridian_billing_cli::quota;
 use meridian_sdk::{Admin, Resource, v1};
-use meridian_terminal::exit::Failure;
+use meridian_terminal::exit::CommandFailure;
 use meridian_types::TenantName;
 
 use super::hcl::{HclDocument, HclValue, ResourceBlock};
@@ -19,7 +19,7 @@ macro_rules! define_add_billing {
             document: &mut HclDocument,
             tenant: Option<&TenantName>,
             admin: &Admin,
-        ) -> Result<(), Failure> {
+        ) -> Result<(), CommandFailure> {
             $(for row in v1::$kind::list_if_supported(admin).await?.unwrap_or_default() {
                 if tenant.is_none_or(|tenant| row.owning_tenant() == Some(tenant.as_str())) {
                     row.add_to(document);
@@ -36,7 +36,7 @@ fn resource_name_reference(document: &HclDocument, kind: &str, name: &str) -> Op
     (!name.is_empty()).then(|| document.reference_or_literal(kind, name, "name", name, ""))
 }
 
-fn principal_ref(document: &HclDocument, name: &str) -> Option<HclValue> {
+fn principal_reference(document: &HclDocument, name: &str) -> Option<HclValue> {
     let account = name.trim_start_matches("service:");
     (!name.is_empty())
         .then(|| document.reference_or_literal("meridian_service_account", account, "principal", name, ""))
@@ -46,7 +46,7 @@ impl TerraformExport for v1::RateCard {
     fn add_to(self, document: &mut HclDocument) {
         let block = ResourceBlock::new()
             .with_attribute("name", HclValue::text(&self.name))
-            .with_attribute("text", HclValue::Multiline(self.text));
+            .with_attribute("text", HclValue::MultilineText(self.text));
         document.add("meridian_rate_card", &self.name, &self.name, block);
     }
 }
@@ -54,7 +54,7 @@ impl TerraformExport for v1::RateCard {
 impl TerraformExport for v1::Organisation {
     fn add_to(self, document: &mut HclDocument) {
         let owners: Vec<HclValue> =
-            self.owners.iter().filter_map(|owner| principal_ref(document, owner)).collect();
+            self.owners.iter().filter_map(|owner| principal_reference(document, owner)).collect();
         let export_tenant = |tenant: v1::OrganisationTenant| {
             Some((
                 resource_name_reference(document, "meridian_tenant", &tenant.name)?,
@@ -77,7 +77,7 @@ impl TerraformExport for v1::Organisation {
                 "labels",
                 (!self.labels.is_empty()).then(|| HclValue::Map(self.labels.into_iter().collect())),
             )
-            .with_optional("tenants", (!tenants.is_empty()).then_some(HclValue::LabelledObjects(tenants)));
+            .with_optional("tenants", (!tenants.is_empty()).then_some(HclValue::LabelsByName(tenants)));
         document.add("meridian_organisation", &self.name, &self.name, block);
     }
 }
@@ -112,14 +112,14 @@ impl TerraformExport for v1::Quota {
     fn add_to(self, document: &mut HclDocument) {
         let mut block = ResourceBlock::new()
             .with_optional("tenant", resource_name_reference(document, "meridian_tenant", &self.tenant))
-            .with_optional("principal", principal_ref(document, &self.principal));
+            .with_optional("principal", principal_reference(document, &self.principal));
         for limit in quota::quota_fields(&self) {
             block = block.with_optional(
                 limit.api_name,
                 limit.limit.map(|value| HclValue::Number(i64::try_from(value).unwrap_or(i64::MAX))),
             );
         }
-        let quota_subject = quota::subject_name(&self);
+        let quota_subject = quota::quota_subject_name(&self);
         document.add("meridian_quota", &quota_subject, &quota_subject, block);
     }
 }

@@ -3,7 +3,7 @@
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use meridian_sdk::v1::{Group, GroupScope};
 use meridian_sdk::{Admin, Reason, SdkError};
-use meridian_terminal::exit::Failure;
+use meridian_terminal::exit::CommandFailure;
 use meridian_terminal::suggest::HasReason as _;
 use meridian_types::TenantName;
 
@@ -14,12 +14,12 @@ const MAX_CONCURRENT_GROUP_LOOKUPS: usize = 16;
 
 /// Adds a tenant's global groups, and its regional groups if `include_regional` is set. Returns `false` if regional
 /// groups were skipped.
-pub(super) async fn add_groups(
+pub(super) async fn add_group_resources(
     document: &mut HclDocument,
     tenant: &TenantName,
     admin: &Admin,
     include_regional: bool,
-) -> Result<bool, Failure> {
+) -> Result<bool, CommandFailure> {
     let summaries = match admin.list_groups(None).await {
         // Older nodes do not support groups.
         Err(SdkError::Foreign { code, .. }) if code == "Unimplemented" => return Ok(true),
@@ -28,7 +28,7 @@ pub(super) async fn add_groups(
         summaries => summaries?,
     };
     let (selected_groups, skipped_groups): (Vec<_>, Vec<_>) =
-        summaries.into_iter().partition(|group| include_regional || is_global(group.scope));
+        summaries.into_iter().partition(|group| include_regional || is_global_scope(group.scope));
     let lookups = selected_groups.into_iter().map(|row| async move {
         let stream = row.stream.unwrap_or_default().stream;
         match admin.get_group(&stream, &row.group).await {
@@ -39,15 +39,15 @@ pub(super) async fn add_groups(
     });
     let groups: Vec<Option<Group>> =
         stream::iter(lookups).buffered(MAX_CONCURRENT_GROUP_LOOKUPS).try_collect().await?;
-    groups.iter().flatten().for_each(|group| add_group(document, tenant, group));
+    groups.iter().flatten().for_each(|group| add_group_resource(document, tenant, group));
     Ok(skipped_groups.is_empty())
 }
 
-fn is_global(scope: i32) -> bool {
+fn is_global_scope(scope: i32) -> bool {
     scope == GroupScope::Global as i32
 }
 
-fn add_group(document: &mut HclDocument, tenant: &TenantName, group: &Group) {
+fn add_group_resource(document: &mut HclDocument, tenant: &TenantName, group: &Group) {
     let stream = group.stream.clone().unwrap_or_default().stream;
     let stream_ref = |name: &str| {
         document.reference_or_literal("meridian_stream", &format!("{tenant}/{name}"), "name", name, "")
@@ -68,11 +68,11 @@ fn add_group(document: &mut HclDocument, tenant: &TenantName, group: &Group) {
                 .with_attribute("delay_ms", to_hcl_number(queue.delay_ms))
                 .with_attribute("dead_letters", stream_ref(&queue.dead_letters))
                 .with_attribute("ordered_by_key", HclValue::Bool(queue.ordered_by_key))
-                .with_optional("scope", is_global(group.scope).then(|| HclValue::text("global")));
+                .with_optional("scope", is_global_scope(group.scope).then(|| HclValue::text("global")));
             ("meridian_queue", block)
         }
         None => {
-            let scope = if is_global(group.scope) { "global" } else { "region" };
+            let scope = if is_global_scope(group.scope) { "global" } else { "region" };
             ("meridian_consumer_group", block.with_attribute("scope", HclValue::text(scope)))
         }
     };
@@ -107,8 +107,8 @@ mod tests {
             ordered_by_key: true,
             ..QueueSettings::default()
         };
-        add_group(&mut document, &tenant, &billing_group);
-        add_group(
+        add_group_resource(&mut document, &tenant, &billing_group);
+        add_group_resource(
             &mut document,
             &tenant,
             &Group { group: "mails".into(), queue: Some(queue), ..billing_group },

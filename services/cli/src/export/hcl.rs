@@ -9,13 +9,13 @@ pub(super) enum HclValue {
     Number(i64),
     Bool(bool),
     /// Multi-line text. Must be the last argument in its block.
-    Multiline(String),
+    MultilineText(String),
     List(Vec<HclValue>),
     Map(Vec<(String, String)>),
     /// A map from names to objects that contain labels.
-    LabelledObjects(Vec<(HclValue, Vec<(String, String)>)>),
+    LabelsByName(Vec<(HclValue, Vec<(String, String)>)>),
     /// A map from names to objects with numeric fields.
-    Objects(Vec<(String, Vec<(&'static str, i64)>)>),
+    NumericFieldsByName(Vec<(String, Vec<(&'static str, i64)>)>),
     /// An expression that refers to another resource's attribute, followed by a literal suffix. Terraform uses such
     /// references to order resources.
     Reference {
@@ -33,14 +33,14 @@ impl HclValue {
     fn is_multiline(&self) -> bool {
         match self {
             Self::Map(entries) => !entries.is_empty(),
-            _ => matches!(self, Self::Objects(_) | Self::LabelledObjects(_)),
+            _ => matches!(self, Self::NumericFieldsByName(_) | Self::LabelsByName(_)),
         }
     }
 
     fn render(&self) -> String {
         match self {
             Self::Text(text) => quote_string(text),
-            Self::Multiline(text) => render_heredoc(text).unwrap_or_else(|| quote_string(text)),
+            Self::MultilineText(text) => render_heredoc(text).unwrap_or_else(|| quote_string(text)),
             Self::Number(number) => number.to_string(),
             Self::Bool(flag) => flag.to_string(),
             Self::Reference { attribute, suffix } if suffix.is_empty() => attribute.clone(),
@@ -54,13 +54,15 @@ impl HclValue {
             Self::Map(entries) => render_multiline_map(
                 entries.iter().map(|(key, value)| (quote_string(key), quote_string(value))),
             ),
-            Self::Objects(objects) => render_multiline_map(objects.iter().map(|(key, fields)| {
-                (
-                    quote_string(key),
-                    render_inline_map(fields.iter().map(|(name, number)| format!("{name} = {number}"))),
-                )
-            })),
-            Self::LabelledObjects(objects) => render_multiline_map(objects.iter().map(|(key, labels)| {
+            Self::NumericFieldsByName(objects) => {
+                render_multiline_map(objects.iter().map(|(key, fields)| {
+                    (
+                        quote_string(key),
+                        render_inline_map(fields.iter().map(|(name, number)| format!("{name} = {number}"))),
+                    )
+                }))
+            }
+            Self::LabelsByName(objects) => render_multiline_map(objects.iter().map(|(key, labels)| {
                 let key =
                     if matches!(key, Self::Text(_)) { key.render() } else { format!("({})", key.render()) };
                 let entries = labels
@@ -95,7 +97,7 @@ impl ResourceBlock {
 /// A configuration file of resources, each preceded by its import block.
 #[derive(Default)]
 pub(super) struct HclDocument {
-    into_text: String,
+    text: String,
     /// Import ID of each resource, by resource address.
     import_ids: BTreeMap<String, String>,
 }
@@ -103,7 +105,7 @@ pub(super) struct HclDocument {
 impl HclDocument {
     /// Adds a resource that is imported by `id`. `name` is converted to a valid, unique identifier.
     pub(super) fn add(&mut self, resource_type: &str, name: &str, id: &str, block: ResourceBlock) {
-        let address = self.unique_address(resource_type, &to_identifier(name));
+        let address = self.unique_resource_address(resource_type, &to_hcl_identifier(name));
         self.import_ids.insert(address.clone(), id.to_owned());
         let id = quote_string(id);
         let mut text = format!("import {{\n  to = {address}\n  id = {id}\n}}\n\n");
@@ -117,10 +119,10 @@ impl HclDocument {
             let _ = writeln!(text, "  {name:name_width$} = {}", value.render());
         }
         text += "}\n";
-        if !self.into_text.is_empty() {
-            self.into_text.push('\n');
+        if !self.text.is_empty() {
+            self.text.push('\n');
         }
-        self.into_text += &text;
+        self.text += &text;
     }
 
     /// Returns a Terraform reference to `attribute` of the resource with import ID `id`, or the literal `text` if the
@@ -150,10 +152,10 @@ impl HclDocument {
 
     pub(super) fn into_text(self) -> String {
         let header = "# Add a `terraform` block that configures the provider; see docs/operate/terraform.md.";
-        format!("{header}\n\n{}", self.into_text)
+        format!("{header}\n\n{}", self.text)
     }
 
-    fn unique_address(&mut self, resource_type: &str, name: &str) -> String {
+    fn unique_resource_address(&mut self, resource_type: &str, name: &str) -> String {
         let numbered_addresses = (2..).map(|number| format!("{resource_type}.{name}_{number}"));
         let mut candidate_addresses =
             std::iter::once(format!("{resource_type}.{name}")).chain(numbered_addresses);
@@ -185,7 +187,7 @@ fn render_heredoc(text: &str) -> Option<String> {
 }
 
 /// Converts a name to an HCL identifier: letters, digits, `_` and `-`, starting with a letter or an underscore.
-fn to_identifier(name: &str) -> String {
+fn to_hcl_identifier(name: &str) -> String {
     let is_identifier_char = |ch: char| ch.is_ascii_alphanumeric() || matches!(ch, '_' | '-');
     let name: String = name.chars().map(|ch| if is_identifier_char(ch) { ch } else { '_' }).collect();
     if name.starts_with(|first: char| first.is_ascii_alphabetic() || first == '_') {
@@ -230,7 +232,7 @@ mod tests {
             .with_attribute("labels", HclValue::Map(labels))
             .with_attribute(
                 "regions",
-                HclValue::Objects(vec![("eu".to_owned(), vec![("ms", 1), ("bytes", -1)])]),
+                HclValue::NumericFieldsByName(vec![("eu".to_owned(), vec![("ms", 1), ("bytes", -1)])]),
             );
         document.add("meridian_stream", "orders.v2", "default/orders.v2", block);
         document.add("meridian_stream", "orders_v2", "default/orders_v2", ResourceBlock::new());
@@ -280,7 +282,7 @@ import {
 
     #[test]
     fn uses_heredoc_only_if_lossless() {
-        let render_multiline = |text: &str| HclValue::Multiline(text.to_owned()).render();
+        let render_multiline = |text: &str| HclValue::MultilineText(text.to_owned()).render();
         assert_eq!(render_multiline("a = \"$\"\n  b\n"), "<<EOT\na = \"$\"\n  b\nEOT");
         for unsuitable_text in ["no end", "a\r\n", "${x}\n", "a\nEOT\nb\n"] {
             assert_eq!(render_multiline(unsuitable_text), quote_string(unsuitable_text));
@@ -290,6 +292,6 @@ import {
     #[test]
     fn escapes_strings_and_identifiers() {
         assert_eq!(quote_string("a\"b\\c\nd${e}%{f}$g\u{1}ü"), r#""a\"b\\c\nd$${e}%%{f}$g\u0001ü""#);
-        assert_eq!([to_identifier("2024.orders"), to_identifier("a/b*")], ["_2024_orders", "a_b_"]);
+        assert_eq!([to_hcl_identifier("2024.orders"), to_hcl_identifier("a/b*")], ["_2024_orders", "a_b_"]);
     }
 }

@@ -6,18 +6,18 @@ mod hcl;
 
 use std::time::Duration;
 
-use meridian_connect::target::ClusterTarget;
+use meridian_connect::target::ClusterConnectionFlags;
 use meridian_sdk::residency::active_regions;
 use meridian_sdk::v1::{RegionRetention, StreamPriority};
 use meridian_sdk::{Admin, SdkError};
-use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::{human, output, suggest};
 use meridian_types::TenantName;
 use meridian_types::limits::BATCH_BYTES;
 use meridian_types::settings::{CleanupPolicy, Labels, MaxMessageBytes, Setting};
 
 use self::billing::add_billing;
-use self::groups::add_groups;
+use self::groups::add_group_resources;
 use self::hcl::{HclDocument, HclValue, ResourceBlock};
 
 /// Arguments for `meridian export`.
@@ -43,21 +43,21 @@ pub struct Args {
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
-    target: ClusterTarget,
+    connection: ClusterConnectionFlags,
 }
 
-pub async fn run(args: Args) -> Outcome {
+pub async fn run(args: Args) -> CommandOutcome {
     if args.yaml {
-        return meridian_apply::export(&args.target, args.tenant, args.region, args.timeout).await;
+        return meridian_apply::export(&args.connection, args.tenant, args.region, args.timeout).await;
     }
-    let admin = args.target.client(Vec::new(), args.timeout)?.admin();
+    let admin = args.connection.client(Vec::new(), args.timeout)?.admin();
     let is_tenant_selected =
         |tenant: &str| args.tenant.as_ref().is_none_or(|selected| selected.as_str() == tenant);
     let mut document = HclDocument::default();
     let mut tenants = admin.list_tenants().await?;
     tenants.retain(|tenant| is_tenant_selected(&tenant.name));
     if let (Some(tenant), []) = (&args.tenant, &tenants[..]) {
-        return Err(Failure::bad_input(format!(
+        return Err(CommandFailure::bad_input(format!(
             "tenant {tenant} does not exist, or you have no permissions in it"
         )));
     }
@@ -68,11 +68,11 @@ pub async fn run(args: Args) -> Outcome {
         let (name, kafka) = (tenant.name.as_str(), tenant.kafka_defaults.unwrap_or_default());
         let block = ResourceBlock::new()
             .with_attribute("name", HclValue::text(name))
-            .with_optional("regions", region_list(active_regions(&tenant.regions)))
-            .with_optional("kafka_home_topics", true_or_unset(kafka.home_topics))
-            .with_optional("kafka_ordered_topics", true_or_unset(kafka.ordered_topics))
-            .with_optional("kafka_automatic_failover", true_or_unset(kafka.automatic_failover))
-            .with_optional("kafka_global_groups", true_or_unset(kafka.global_groups));
+            .with_optional("regions", regions_attribute_value(active_regions(&tenant.regions)))
+            .with_optional("kafka_home_topics", hcl_true_or_unset(kafka.home_topics))
+            .with_optional("kafka_ordered_topics", hcl_true_or_unset(kafka.ordered_topics))
+            .with_optional("kafka_automatic_failover", hcl_true_or_unset(kafka.automatic_failover))
+            .with_optional("kafka_global_groups", hcl_true_or_unset(kafka.global_groups));
         document.add("meridian_tenant", name, name, block);
     }
     if tenants.iter().any(|tenant| !is_user_created(&tenant.name) && tenant.kafka_defaults.is_some()) {
@@ -83,15 +83,16 @@ pub async fn run(args: Args) -> Outcome {
     let is_single_region = admin.topology().await?.regions.len() == 1;
     let mut all_groups_exported = true;
     for tenant in tenants.iter().filter(|tenant| tenant.name != TenantName::system().as_str()) {
-        let tenant =
-            TenantName::new(tenant.name.as_str()).map_err(|error| Failure::bad_input(error.to_string()))?;
+        let tenant = TenantName::new(tenant.name.as_str())
+            .map_err(|error| CommandFailure::bad_input(error.to_string()))?;
         let admin = match &args.region {
             Some(region) => region_admin_client(&args, region, &tenant).await?,
-            None => args.target.tenant_client(tenant.clone(), args.timeout)?.admin(),
+            None => args.connection.tenant_client(tenant.clone(), args.timeout)?.admin(),
         };
-        add_streams(&mut document, &tenant, &admin).await?;
+        add_stream_resources(&mut document, &tenant, &admin).await?;
         all_groups_exported &=
-            add_groups(&mut document, &tenant, &admin, is_single_region || args.region.is_some()).await?;
+            add_group_resources(&mut document, &tenant, &admin, is_single_region || args.region.is_some())
+                .await?;
     }
     if !all_groups_exported {
         eprintln!(
@@ -100,7 +101,7 @@ pub async fn run(args: Args) -> Outcome {
         );
     }
     if args.tenant.is_none() {
-        add_links(&mut document, &admin).await?;
+        add_link_resources(&mut document, &admin).await?;
         let home_tenants = match admin.list_home_tenants().await {
             // Older nodes do not support home tenants.
             Err(SdkError::Foreign { code, .. }) if code == "Unimplemented" => Vec::new(),
@@ -150,12 +151,12 @@ pub async fn run(args: Args) -> Outcome {
     }
     add_billing(&mut document, args.tenant.as_ref(), &admin).await?;
     output::print_text(&document.into_text())?;
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 /// Returns an admin client for `tenant` in the named region.
-async fn region_admin_client(args: &Args, name: &str, tenant: &TenantName) -> Result<Admin, Failure> {
-    let regions = args.target.tenant_region_clients(tenant.clone(), args.timeout).await?;
+async fn region_admin_client(args: &Args, name: &str, tenant: &TenantName) -> Result<Admin, CommandFailure> {
+    let regions = args.connection.tenant_region_clients(tenant.clone(), args.timeout).await?;
     let names: Vec<&str> = regions.iter().map(|region| region.name.as_str()).collect();
     let unknown_region_error = suggest::unknown_region_error(name, &names);
     regions
@@ -171,17 +172,17 @@ fn to_terraform_limit(value: u64) -> i64 {
 }
 
 /// Returns the value of an attribute whose default is false.
-fn true_or_unset(value: bool) -> Option<HclValue> {
+fn hcl_true_or_unset(value: bool) -> Option<HclValue> {
     value.then_some(HclValue::Bool(true))
 }
 
 /// Returns the value of a `regions` attribute, which must not be empty.
-fn region_list(names: Vec<String>) -> Option<HclValue> {
+fn regions_attribute_value(names: Vec<String>) -> Option<HclValue> {
     (!names.is_empty()).then(|| HclValue::List(names.into_iter().map(HclValue::Text).collect()))
 }
 
 /// Adds the links that have a limit or compression. Pauses are temporary, so they are not exported.
-async fn add_links(document: &mut HclDocument, admin: &Admin) -> Result<(), Failure> {
+async fn add_link_resources(document: &mut HclDocument, admin: &Admin) -> Result<(), CommandFailure> {
     let links = match admin.list_links().await {
         // Older nodes do not support link settings.
         Err(SdkError::Foreign { code, .. }) if code == "Unimplemented" => Vec::new(),
@@ -194,7 +195,7 @@ async fn add_links(document: &mut HclDocument, admin: &Admin) -> Result<(), Fail
             .with_attribute("from", HclValue::text(from))
             .with_attribute("to", HclValue::text(to))
             .with_optional("max_bytes_per_second", limit.map(HclValue::Number))
-            .with_optional("compression", true_or_unset(link.compression));
+            .with_optional("compression", hcl_true_or_unset(link.compression));
         document.add("meridian_link", &format!("{from}_to_{to}"), &format!("{from}/{to}"), block);
     }
     Ok(())
@@ -209,14 +210,18 @@ fn retention_limits(retention: &RegionRetention) -> Vec<(&'static str, i64)> {
 ///
 /// Returns `None` and keeps the label if the Terraform attribute would format the value differently, so that Terraform
 /// plans no change after the import.
-fn take_setting<S: Setting>(labels: &mut Labels, is_allowed: impl Fn(&S) -> bool) -> Option<S> {
+fn take_setting_from_labels<S: Setting>(labels: &mut Labels, is_allowed: impl Fn(&S) -> bool) -> Option<S> {
     let setting =
         S::get(labels).filter(|setting| is_allowed(setting) && labels[S::LABEL] == setting.to_string())?;
     labels.remove(S::LABEL);
     Some(setting)
 }
 
-async fn add_streams(document: &mut HclDocument, tenant: &TenantName, admin: &Admin) -> Result<(), Failure> {
+async fn add_stream_resources(
+    document: &mut HclDocument,
+    tenant: &TenantName,
+    admin: &Admin,
+) -> Result<(), CommandFailure> {
     for stream in admin.list_streams().await? {
         let name = stream.name.unwrap_or_default().stream;
         let settings = stream.settings.unwrap_or_default();
@@ -233,9 +238,10 @@ async fn add_streams(document: &mut HclDocument, tenant: &TenantName, admin: &Ad
         // `terraform import` sets `labels` if the stream has any label. Write the attribute in that case, even if no
         // label remains after the settings are extracted.
         let has_labels = !labels.is_empty();
-        let max_bytes =
-            take_setting(&mut labels, |bytes: &MaxMessageBytes| (1..=BATCH_BYTES as u64).contains(&bytes.0));
-        let cleanup_policy = take_setting(&mut labels, |_: &CleanupPolicy| true);
+        let max_bytes = take_setting_from_labels(&mut labels, |bytes: &MaxMessageBytes| {
+            (1..=BATCH_BYTES as u64).contains(&bytes.0)
+        });
+        let cleanup_policy = take_setting_from_labels(&mut labels, |_: &CleanupPolicy| true);
         let regions: Vec<_> = settings
             .region_retention
             .iter()
@@ -259,10 +265,13 @@ async fn add_streams(document: &mut HclDocument, tenant: &TenantName, admin: &Ad
                 "min_regions",
                 (settings.min_regions > 0).then_some(HclValue::Number(settings.min_regions.into())),
             )
-            .with_optional("regions", settings.regions.and_then(|regions| region_list(regions.names)))
+            .with_optional(
+                "regions",
+                settings.regions.and_then(|regions| regions_attribute_value(regions.names)),
+            )
             .with_optional("order", global_order.then(|| HclValue::text("global")))
             .with_optional("home_region", home.map(|home| HclValue::Text(home.region)))
-            .with_optional("automatic_failover", true_or_unset(automatic_failover))
+            .with_optional("automatic_failover", hcl_true_or_unset(automatic_failover))
             .with_optional("priority", priority.map(HclValue::text))
             .with_optional(
                 "max_message_bytes",
@@ -274,7 +283,10 @@ async fn add_streams(document: &mut HclDocument, tenant: &TenantName, admin: &Ad
             )
             .with_optional("deletion_protection", settings.deletion_protection.map(HclValue::Bool))
             .with_optional("labels", has_labels.then(|| HclValue::Map(labels.into_iter().collect())))
-            .with_optional("region_retention", (!regions.is_empty()).then_some(HclValue::Objects(regions)));
+            .with_optional(
+                "region_retention",
+                (!regions.is_empty()).then_some(HclValue::NumericFieldsByName(regions)),
+            );
         let resource_name =
             if *tenant == TenantName::default() { name.clone() } else { format!("{tenant}_{name}") };
         document.add("meridian_stream", &resource_name, &format!("{tenant}/{name}"), block);

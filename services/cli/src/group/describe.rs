@@ -5,22 +5,22 @@ use std::time::Duration;
 
 use meridian_ingest::event_json::RegionNames;
 use meridian_sdk::v1::{Group, GroupMember};
-use meridian_terminal::colour::Tone;
-use meridian_terminal::output::Page;
+use meridian_terminal::colour::Severity;
+use meridian_terminal::output::TextPage;
 use meridian_terminal::{human, timestamp};
 use meridian_types::{Cursor, Origin};
 use serde::Serialize;
 
+use super::group_scope_name;
 use super::lag::ConsumerLag;
-use super::queue::QueueView;
-use super::scope_name;
+use super::queue::QueueDetails;
 
 /// Length of the member ID prefix that is shown, enough to distinguish random IDs.
-const MEMBER_ID_PREFIX_LEN: usize = 8;
+const SHORT_MEMBER_ID_LEN: usize = 8;
 
 /// A group as shown in text and JSON output.
 #[derive(Debug, Serialize)]
-pub struct GroupView {
+pub struct GroupDetails {
     stream: String,
     tenant: String,
     group: String,
@@ -33,38 +33,42 @@ pub struct GroupView {
     lag: ConsumerLag,
     /// Queue counts and settings. `None` unless the group is a work queue.
     #[serde(skip_serializing_if = "Option::is_none")]
-    queue: Option<QueueView>,
-    members: Vec<MemberView>,
-    partitions: Vec<PartitionView>,
+    queue: Option<QueueDetails>,
+    members: Vec<GroupMemberRow>,
+    partitions: Vec<GroupPartitionRow>,
     /// The group's position. Pass it to `consume --from` to read the unprocessed events.
     cursor: Option<String>,
     /// Whether `group create` created the group. `None` for other commands.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub created: Option<bool>,
+    #[serde(rename = "created", skip_serializing_if = "Option::is_none")]
+    pub was_created: Option<bool>,
 }
 
 #[derive(Debug, Serialize)]
-struct MemberView {
-    member: String,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    instance: String,
+struct GroupMemberRow {
+    #[serde(rename = "member")]
+    member_id: String,
+    #[serde(rename = "instance", skip_serializing_if = "String::is_empty")]
+    instance_id: String,
     host: String,
     /// Time since the member's last heartbeat.
-    silent_ms: u64,
+    #[serde(rename = "silent_ms")]
+    ms_since_heartbeat: u64,
     partitions: Vec<u32>,
 }
 
 #[derive(Debug, Serialize)]
-struct PartitionView {
+struct GroupPartitionRow {
     partition: u32,
     /// ID of the member that owns the partition. `None` if the partition is unassigned.
-    member: Option<String>,
+    #[serde(rename = "member")]
+    member_id: Option<String>,
     lag: ConsumerLag,
     /// The group's next offset to read in this partition, by origin region.
-    next: BTreeMap<String, u64>,
+    #[serde(rename = "next")]
+    next_offset_by_origin: BTreeMap<String, u64>,
 }
 
-impl GroupView {
+impl GroupDetails {
     /// Builds the view from a node's response, using `regions` for region names.
     pub fn new(group: Group, regions: &RegionNames) -> Self {
         let stream = group.stream.unwrap_or_default();
@@ -80,81 +84,86 @@ impl GroupView {
             let partition_lanes = lanes.filter(|(lane, _)| lane.partition.0 == row.partition);
             let next =
                 partition_lanes.map(|(lane, next)| (origin_name(lane.origin, regions), next.0)).collect();
-            partitions.push(PartitionView { partition: row.partition, member, lag: row.lag.into(), next });
+            partitions.push(GroupPartitionRow {
+                partition: row.partition,
+                member_id: member,
+                lag: row.lag.into(),
+                next_offset_by_origin: next,
+            });
         }
-        let to_member_view = |row: GroupMember| MemberView {
+        let to_member_view = |row: GroupMember| GroupMemberRow {
             partitions: assignments.remove(&row.member).unwrap_or_default(),
-            member: row.member,
-            instance: row.instance,
+            member_id: row.member,
+            instance_id: row.instance,
             host: row.host,
-            silent_ms: row.silent_ms,
+            ms_since_heartbeat: row.silent_ms,
         };
         Self {
             stream: stream.stream,
             tenant: stream.tenant,
             group: group.group,
-            scope: scope_name(group.scope),
+            scope: group_scope_name(group.scope),
             active_region: group.active_region,
             deletion_protection: group.deletion_protection,
             created_at_ms: group.created_ms,
             committed_at_ms: Some(group.committed_ms).filter(|ms| *ms > 0),
             lag: group.lag.into(),
-            queue: QueueView::new(group.queue, group.queue_counts),
+            queue: QueueDetails::new(group.queue, group.queue_counts),
             members: group.members.into_iter().map(to_member_view).collect(),
             partitions,
             cursor: cursor.map(|cursor| cursor.to_string()),
-            created: None,
+            was_created: None,
         }
     }
 
     /// Formats the group as text.
-    pub fn render_page(&self) -> Page {
-        let mut page = Page::default();
+    pub fn render_page(&self) -> TextPage {
+        let mut page = TextPage::default();
         match &self.queue {
             Some(queue) => {
-                page.print_line(format_args!(
+                page.append_line(format_args!(
                     "queue:        {} of stream {} (tenant {}), in region {}",
                     self.group, self.stream, self.tenant, self.active_region
                 ));
-                page.print_line(format_args!("scope:        {}", self.scope));
+                page.append_line(format_args!("scope:        {}", self.scope));
                 if self.deletion_protection {
-                    page.print_line("protected:    against deletion");
+                    page.append_line("protected:    against deletion");
                 }
-                page.print_line(format_args!("backlog:      {}", self.lag.describe()));
+                page.append_line(format_args!("backlog:      {}", self.lag.describe()));
                 queue.write_to(&mut page);
-                page.print_line("");
+                page.append_line("");
                 self.write_workers(&mut page);
             }
             None => {
                 let last_commit_time =
                     self.committed_at_ms.map_or_else(|| "never".to_owned(), timestamp::format_utc);
-                page.print_line(format_args!(
+                page.append_line(format_args!(
                     "group:       {} of stream {} (tenant {})",
                     self.group, self.stream, self.tenant
                 ));
-                page.print_line(format_args!(
+                page.append_line(format_args!(
                     "scope:       {}, active in {}",
                     self.scope, self.active_region
                 ));
                 if self.deletion_protection {
-                    page.print_line("protected:   against deletion");
+                    page.append_line("protected:   against deletion");
                 }
-                page.print_line(format_args!("last commit: {last_commit_time}"));
-                page.print_line(format_args!("lag:         {}", self.lag.describe()));
-                page.print_line("");
+                page.append_line(format_args!("last commit: {last_commit_time}"));
+                page.append_line(format_args!("lag:         {}", self.lag.describe()));
+                page.append_line("");
                 self.write_members(&mut page);
             }
         }
-        page.print_line("");
+        page.append_line("");
         self.write_partitions(&mut page);
         page
     }
 
-    fn write_partitions(&self, page: &mut Page) {
+    fn write_partitions(&self, page: &mut TextPage) {
         // A work queue's workers share events instead of owning partitions, so omit the member column for a queue.
         let format_member_cell =
             |name: &str| if self.queue.is_some() { String::new() } else { format!("{name:<8} ") };
-        page.print_line(format_args!(
+        page.append_line(format_args!(
             "{:>9}  {}{:>12} {:>12} {:>9}  NEXT OFFSETS",
             "PARTITION",
             format_member_cell("MEMBER"),
@@ -164,67 +173,67 @@ impl GroupView {
         ));
         for row in &self.partitions {
             let next_offsets: Vec<String> = row
-                .next
+                .next_offset_by_origin
                 .iter()
                 .map(|(region, next_offsets)| format!("{region} {}", human::format_count(*next_offsets)))
                 .collect();
-            page.print_line(format_args!(
+            page.append_line(format_args!(
                 "{:>9}  {}{:>12} {:>12} {:>9}  {}",
                 row.partition,
-                format_member_cell(row.member.as_deref().map_or("-", short_id)),
+                format_member_cell(row.member_id.as_deref().map_or("-", short_member_id)),
                 human::format_count(row.lag.events),
-                human::bytes(row.lag.bytes),
+                human::format_bytes(row.lag.bytes),
                 row.lag.format_age(),
-                or_dash(&next_offsets.join(", "))
+                dash_if_empty(&next_offsets.join(", "))
             ));
         }
     }
 
-    fn write_members(&self, page: &mut Page) {
+    fn write_members(&self, page: &mut TextPage) {
         if self.members.is_empty() {
-            page.print_line(self.no_members_tone().paint("no members"));
+            page.append_line(self.tone_when_no_members().paint("no members"));
             return;
         }
-        page.print_line(format_args!(
+        page.append_line(format_args!(
             "{:<8}  {:<20} {:<24} {:>9}  PARTITIONS",
             "MEMBER", "INSTANCE", "HOST", "LAST SEEN"
         ));
         for member in &self.members {
-            let last_seen = human::format_approx_duration(Duration::from_millis(member.silent_ms));
-            page.print_line(format_args!(
+            let last_seen = human::format_approx_duration(Duration::from_millis(member.ms_since_heartbeat));
+            page.append_line(format_args!(
                 "{:<8}  {:<20} {:<24} {last_seen:>9}  {}",
-                short_id(&member.member),
-                or_dash(&member.instance),
-                or_dash(&member.host),
-                format_ranges(&member.partitions)
+                short_member_id(&member.member_id),
+                dash_if_empty(&member.instance_id),
+                dash_if_empty(&member.host),
+                format_number_ranges(&member.partitions)
             ));
         }
     }
 
-    fn write_workers(&self, page: &mut Page) {
+    fn write_workers(&self, page: &mut TextPage) {
         if self.members.is_empty() {
-            page.print_line(self.no_members_tone().paint("no worker holds a lease"));
+            page.append_line(self.tone_when_no_members().paint("no worker holds a lease"));
             return;
         }
-        page.print_line(format_args!("{:<40} {:>9}", "WORKER", "LAST SEEN"));
-        for MemberView { member, host, silent_ms, .. } in &self.members {
-            let worker = if host.is_empty() { member } else { host };
-            let silent_for_text = human::format_approx_duration(Duration::from_millis(*silent_ms));
-            page.print_line(format_args!("{:<40} {silent_for_text:>9}", or_dash(worker)));
+        page.append_line(format_args!("{:<40} {:>9}", "WORKER", "LAST SEEN"));
+        for GroupMemberRow { member_id, host, ms_since_heartbeat, .. } in &self.members {
+            let worker = if host.is_empty() { member_id } else { host };
+            let silent_for_text = human::format_approx_duration(Duration::from_millis(*ms_since_heartbeat));
+            page.append_line(format_args!("{:<40} {silent_for_text:>9}", dash_if_empty(worker)));
         }
     }
 
     /// Returns the colour of the "no members" line: a warning if the group has unprocessed events.
-    fn no_members_tone(&self) -> Tone {
-        if self.lag.events > 0 { Tone::Warning } else { Tone::Normal }
+    fn tone_when_no_members(&self) -> Severity {
+        if self.lag.events > 0 { Severity::Warning } else { Severity::Normal }
     }
 }
 
-fn short_id(member: &str) -> &str {
-    member.get(..MEMBER_ID_PREFIX_LEN).unwrap_or(member)
+fn short_member_id(member: &str) -> &str {
+    member.get(..SHORT_MEMBER_ID_LEN).unwrap_or(member)
 }
 
-fn or_dash(text: &str) -> &str {
+fn dash_if_empty(text: &str) -> &str {
     if text.is_empty() { "-" } else { text }
 }
 
@@ -235,7 +244,7 @@ fn origin_name(origin: Origin, regions: &RegionNames) -> String {
 }
 
 /// Formats sorted numbers as ranges, such as `0-3, 7`.
-fn format_ranges(numbers: &[u32]) -> String {
+fn format_number_ranges(numbers: &[u32]) -> String {
     let mut ranges: Vec<(u32, u32)> = Vec::new();
     for number in numbers {
         match ranges.last_mut() {
@@ -247,7 +256,7 @@ fn format_ranges(numbers: &[u32]) -> String {
         0 => first.to_string(),
         _ => format!("{first}-{last}"),
     });
-    or_dash(&range_labels.collect::<Vec<_>>().join(", ")).to_owned()
+    dash_if_empty(&range_labels.collect::<Vec<_>>().join(", ")).to_owned()
 }
 
 #[cfg(test)]
@@ -300,13 +309,10 @@ mod tests {
     #[test]
     fn shows_members_partitions_and_lag() {
         let regions: RegionNames = [(RegionId(1), "us".to_owned()), (RegionId(2), "eu".to_owned())].into();
-        let view = GroupView::new(group(), &regions);
+        let view = GroupDetails::new(group(), &regions);
         let page = view.render_page();
-        let lines: Vec<String> = page
-            .print_text()
-            .lines()
-            .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
-            .collect();
+        let lines: Vec<String> =
+            page.as_str().lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
         for line in [
             "group: billing of stream orders (tenant default)",
             "scope: region, active in us",
@@ -338,16 +344,13 @@ mod tests {
             let counts =
                 v1::QueueCounts { leased: 12, delayed: 3, dead: 2, lost: 7, ..v1::QueueCounts::default() };
             let group = Group { queue: Some(queue.clone()), queue_counts: Some(counts), members, ..group() };
-            GroupView::new(group, &RegionNames::new())
+            GroupDetails::new(group, &RegionNames::new())
         };
         let worker = GroupMember { member: "billing-0".into(), silent_ms: 1_200, ..GroupMember::default() };
         let view = build_view(vec![worker]);
         let page = view.render_page();
-        let lines: Vec<String> = page
-            .print_text()
-            .lines()
-            .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
-            .collect();
+        let lines: Vec<String> =
+            page.as_str().lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
         for line in [
             "queue: billing of stream orders (tenant default), in region us",
             "scope: region",
@@ -361,7 +364,7 @@ mod tests {
         ] {
             assert!(lines.iter().any(|actual| actual == line), "no {line:?} in {lines:#?}");
         }
-        assert!(build_view(Vec::new()).render_page().print_text().contains("\nno worker holds a lease\n"));
+        assert!(build_view(Vec::new()).render_page().as_str().contains("\nno worker holds a lease\n"));
         let json = serde_json::to_value(&view).unwrap();
         assert_eq!(
             (&json["queue"]["leased"], &json["queue"]["settings"]["max_tries"]),
@@ -373,16 +376,18 @@ mod tests {
     fn shows_no_lag_when_caught_up() {
         let mut group = group();
         (group.lag, group.members) = (lag(0, None), Vec::new());
-        let page = GroupView::new(group, &RegionNames::new()).render_page();
-        assert!(
-            page.print_text().contains("lag:         none") && page.print_text().contains("\nno members\n")
-        );
+        let page = GroupDetails::new(group, &RegionNames::new()).render_page();
+        assert!(page.as_str().contains("lag:         none") && page.as_str().contains("\nno members\n"));
     }
 
     #[test]
     fn collapses_consecutive_partitions() {
         assert_eq!(
-            [format_ranges(&[]), format_ranges(&[4]), format_ranges(&[0, 1, 2, 5, 7, 8])],
+            [
+                format_number_ranges(&[]),
+                format_number_ranges(&[4]),
+                format_number_ranges(&[0, 1, 2, 5, 7, 8])
+            ],
             ["-", "4", "0-2, 5, 7-8"]
         );
     }

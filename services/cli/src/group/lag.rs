@@ -12,9 +12,11 @@ pub struct ConsumerLag {
     pub events: u64,
     pub bytes: u64,
     /// Age of the oldest unprocessed event.
-    seconds: f64,
+    #[serde(rename = "seconds")]
+    oldest_event_age_seconds: f64,
     /// Estimated time to catch up. `None` if the lag is not shrinking or has not been measured yet.
-    gone_in_seconds: Option<f64>,
+    #[serde(rename = "gone_in_seconds")]
+    catch_up_seconds: Option<f64>,
 }
 
 impl From<Option<GroupLag>> for ConsumerLag {
@@ -24,8 +26,8 @@ impl From<Option<GroupLag>> for ConsumerLag {
         Self {
             events: lag.events,
             bytes: lag.bytes,
-            seconds: seconds(lag.oldest_ms),
-            gone_in_seconds: lag.gone_in_ms.map(seconds),
+            oldest_event_age_seconds: seconds(lag.oldest_ms),
+            catch_up_seconds: lag.gone_in_ms.map(seconds),
         }
     }
 }
@@ -36,22 +38,25 @@ impl ConsumerLag {
         if self.events == 0 {
             return "none: all events stored in this region are processed".to_owned();
         }
-        let catch_up_text = match self.gone_in_seconds {
+        let catch_up_text = match self.catch_up_seconds {
             Some(seconds) => format!("estimated to catch up in {}", format_seconds(seconds)),
             None => "catch-up time unknown (the lag is steady, growing or not yet measured)".to_owned(),
         };
-        let (events, bytes) = (human::events(self.events), human::bytes(self.bytes));
-        format!("{events}, {bytes}, oldest stored {} ago; {catch_up_text}", format_seconds(self.seconds))
+        let (events, bytes) = (human::format_event_count(self.events), human::format_bytes(self.bytes));
+        format!(
+            "{events}, {bytes}, oldest stored {} ago; {catch_up_text}",
+            format_seconds(self.oldest_event_age_seconds)
+        )
     }
 
     /// Formats the age of the oldest event as a table cell.
     pub fn format_age(self) -> String {
-        if self.events > 0 { format_seconds(self.seconds) } else { "-".to_owned() }
+        if self.events > 0 { format_seconds(self.oldest_event_age_seconds) } else { "-".to_owned() }
     }
 
     /// Formats the estimated time to catch up as a table cell.
     pub fn format_catch_up_time(self) -> String {
-        self.gone_in_seconds.filter(|_| self.events > 0).map_or_else(|| "-".to_owned(), format_seconds)
+        self.catch_up_seconds.filter(|_| self.events > 0).map_or_else(|| "-".to_owned(), format_seconds)
     }
 }
 

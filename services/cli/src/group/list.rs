@@ -9,22 +9,22 @@ use futures::stream;
 use meridian_connect::target::RegionClient;
 use meridian_sdk::Reason;
 use meridian_sdk::v1::{GroupScope, GroupSummary};
-use meridian_terminal::exit::{Exit, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandOutcome};
 use meridian_terminal::suggest::{self, HasReason as _};
 use meridian_terminal::{human, output, timestamp};
 use serde::Serialize;
 
 use super::lag::ConsumerLag;
 use super::selector::ConnectionArgs;
-use super::{GroupKind, scope_name};
-use crate::fan_out::{STRAGGLER_TIMEOUT, query_regions};
+use super::{GroupKind, group_scope_name};
+use crate::fan_out::{SLOW_REGION_TIMEOUT, query_regions};
 
 /// Maximum number of concurrent lag requests.
 const MAX_CONCURRENT_LAG_REQUESTS: usize = 16;
 
 /// Arguments for `group list` and `queue list`.
 #[derive(Debug, Args)]
-pub struct List {
+pub struct ListGroupsArgs {
     /// Limit the list to this stream.
     stream: Option<String>,
     /// Also show consumer lag. This is slower when the list is long.
@@ -47,18 +47,19 @@ struct GroupRow {
     scope: &'static str,
     active_region: String,
     /// Member count. `None` for a queue whose workers were not queried.
-    members: Option<u32>,
+    #[serde(rename = "members")]
+    member_count: Option<u32>,
     /// Time of the group's last offset commit, in Unix milliseconds. `None` if it has never committed.
     committed_at_ms: Option<u64>,
     /// Consumer lag, if it was requested and could be fetched.
     #[serde(skip_serializing_if = "Option::is_none")]
     lag: Option<ConsumerLag>,
     /// Number of a queue's dead letters, fetched together with `lag`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    dead: Option<u64>,
+    #[serde(rename = "dead", skip_serializing_if = "Option::is_none")]
+    dead_letter_count: Option<u64>,
     /// The region that reported this group. The group's lag is requested from that region.
     #[serde(skip)]
-    told_by: String,
+    reporting_region: String,
 }
 
 /// Output rows keyed by stream, group and region. The region is empty for a global group, and distinguishes regional
@@ -66,21 +67,22 @@ struct GroupRow {
 type GroupRows = BTreeMap<(String, String, String), GroupRow>;
 
 /// Lists all groups, or only work queues.
-pub async fn list(args: List, kind: GroupKind) -> Outcome {
-    let ConnectionArgs { timeout, target } = &args.connection;
+pub async fn list_groups(args: ListGroupsArgs, kind: GroupKind) -> CommandOutcome {
+    let ConnectionArgs { timeout, connection } = &args.connection;
     if let Some(stream) = &args.stream {
         // Check that the stream exists, since a mistyped name would also show no groups.
-        let admin = target.any_region_client(*timeout)?.admin();
+        let admin = connection.any_region_client(*timeout)?.admin();
         suggest::with_stream_suggestions(&admin, stream, admin.get_stream(stream).await).await?;
     }
-    let regions = target.selected_region_clients(*timeout).await?;
-    let responses =
-        query_regions(&regions, STRAGGLER_TIMEOUT, |region| region.admin.list_groups(args.stream.as_deref()));
+    let regions = connection.selected_region_clients(*timeout).await?;
+    let responses = query_regions(&regions, SLOW_REGION_TIMEOUT, |region| {
+        region.admin.list_groups(args.stream.as_deref())
+    });
     let responses = responses.await.map_err(|(_, error)| error)?;
     let mut rows = GroupRows::new();
     for (region, groups) in responses.responses {
-        let groups = groups.into_iter().filter(|group| kind == GroupKind::Group || group.is_queue);
-        groups.for_each(|group| merge_group(&mut rows, &region.name, group));
+        let groups = groups.into_iter().filter(|group| kind == GroupKind::ConsumerGroup || group.is_queue);
+        groups.for_each(|group| merge_group_into_rows(&mut rows, &region.name, group));
     }
     for region in &responses.unreachable_regions {
         eprintln!("meridian: region {region} is unreachable; its regional groups are not listed");
@@ -90,26 +92,26 @@ pub async fn list(args: List, kind: GroupKind) -> Outcome {
     if args.json {
         output::print_json(&rows)?;
     } else if !rows.is_empty() {
-        output::print_text(render_page(&rows, args.lag).print_text())?;
+        output::print_text(render_page(&rows, args.lag).as_str())?;
     } else if responses.unreachable_regions.is_empty() {
         eprintln!("{}", empty_list_hint(kind));
     }
-    Ok(if has_all_lags { Exit::Ok } else { Exit::Unreachable })
+    Ok(if has_all_lags { CommandExitCode::Ok } else { CommandExitCode::Unreachable })
 }
 
 fn empty_list_hint(kind: GroupKind) -> &'static str {
     match kind {
-        GroupKind::Group => {
+        GroupKind::ConsumerGroup => {
             "no groups found; the first member creates one: meridian consume STREAM --group GROUP"
         }
-        GroupKind::Queue => {
+        GroupKind::WorkQueue => {
             "no queues found; the first worker creates one: meridian queue work STREAM QUEUE -- COMMAND"
         }
     }
 }
 
 /// Adds a group to `rows`. Every region reports each global group, so the report from the group's active region wins.
-fn merge_group(rows: &mut GroupRows, reported_by: &str, group: GroupSummary) {
+fn merge_group_into_rows(rows: &mut GroupRows, reported_by: &str, group: GroupSummary) {
     let stream_ref = group.stream.unwrap_or_default();
     let active_region =
         if group.active_region.is_empty() { reported_by.to_owned() } else { group.active_region };
@@ -121,13 +123,13 @@ fn merge_group(rows: &mut GroupRows, reported_by: &str, group: GroupSummary) {
         tenant: stream_ref.tenant,
         group: group.group.clone(),
         is_queue: group.is_queue,
-        scope: scope_name(group.scope),
+        scope: group_scope_name(group.scope),
         active_region,
-        members: Some(group.members).filter(|_| !group.is_queue),
+        member_count: Some(group.members).filter(|_| !group.is_queue),
         committed_at_ms: Some(group.committed_ms).filter(|ms| *ms > 0),
         lag: None,
-        dead: None,
-        told_by: reported_by.to_owned(),
+        dead_letter_count: None,
+        reporting_region: reported_by.to_owned(),
     };
     match rows.entry((stream_ref.stream, group.group, region_in_key)) {
         Entry::Vacant(entry) => {
@@ -143,12 +145,14 @@ fn merge_group(rows: &mut GroupRows, reported_by: &str, group: GroupSummary) {
 /// Fills in the lag of each row. Returns `false` if any lag could not be fetched.
 async fn fetch_lags(regions: &[RegionClient], rows: &mut [GroupRow]) -> bool {
     let lookups = stream::iter(rows).map(|row| async move {
-        let Some(region) = regions.iter().find(|region| region.name == row.told_by) else { return false };
+        let Some(region) = regions.iter().find(|region| region.name == row.reporting_region) else {
+            return false;
+        };
         let result = region.admin.get_group(&row.stream, &row.group).await;
         match result {
             Ok(group) => {
-                row.members = u32::try_from(group.members.len()).ok();
-                row.dead = group.queue_counts.map(|counts| counts.dead);
+                row.member_count = u32::try_from(group.members.len()).ok();
+                row.dead_letter_count = group.queue_counts.map(|counts| counts.dead);
                 row.lag = Some(group.lag.into());
                 true
             }
@@ -167,8 +171,8 @@ async fn fetch_lags(regions: &[RegionClient], rows: &mut [GroupRow]) -> bool {
         .await
 }
 
-fn render_page(rows: &[GroupRow], with_lag: bool) -> output::Page {
-    let mut page = output::Page::default();
+fn render_page(rows: &[GroupRow], with_lag: bool) -> output::TextPage {
+    let mut page = output::TextPage::default();
     let mut add_row = |stream: &str,
                        group: &str,
                        kind: &str,
@@ -176,7 +180,7 @@ fn render_page(rows: &[GroupRow], with_lag: bool) -> output::Page {
                        active_region: &str,
                        members: &str,
                        trailing_columns: &str| {
-        page.print_line(format_args!(
+        page.append_line(format_args!(
                 "{stream:<24} {group:<24} {kind:<5} {scope:<7} {active_region:<13} {members:>7}  {trailing_columns}"
             ));
     };
@@ -191,8 +195,8 @@ fn render_page(rows: &[GroupRow], with_lag: bool) -> output::Page {
     add_row("STREAM", "GROUP", "KIND", "SCOPE", "ACTIVE REGION", "MEMBERS", &trailing_columns);
     for row in rows {
         let (kind, no_commit_text) = if row.is_queue { ("queue", "-") } else { ("group", "never") };
-        let members = row.members.map_or_else(|| "-".to_owned(), |members| members.to_string());
-        let dead_letters = row.dead.map_or_else(|| "-".to_owned(), human::format_count);
+        let members = row.member_count.map_or_else(|| "-".to_owned(), |members| members.to_string());
+        let dead_letters = row.dead_letter_count.map_or_else(|| "-".to_owned(), human::format_count);
         let trailing_columns = match row.lag {
             Some(lag) => format_lag_columns(
                 &human::format_count(lag.events),
@@ -226,21 +230,21 @@ mod tests {
         }
     }
 
-    fn lines(page: &output::Page) -> Vec<String> {
-        page.print_text().lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect()
+    fn lines(page: &output::TextPage) -> Vec<String> {
+        page.as_str().lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect()
     }
 
     #[test]
     fn lists_global_group_once_and_regional_groups_per_region() {
         let mut rows = GroupRows::new();
         // Other regions have stale member counts for a group that is active in eu.
-        merge_group(&mut rows, "us", group("mails", GroupScope::Global, "eu", 0));
-        merge_group(&mut rows, "us", group("bills", GroupScope::Region, "us", 2));
-        merge_group(&mut rows, "eu", group("mails", GroupScope::Global, "eu", 3));
-        merge_group(&mut rows, "eu", group("bills", GroupScope::Region, "", 0));
-        merge_group(&mut rows, "ap", group("mails", GroupScope::Global, "eu", 1));
+        merge_group_into_rows(&mut rows, "us", group("mails", GroupScope::Global, "eu", 0));
+        merge_group_into_rows(&mut rows, "us", group("bills", GroupScope::Region, "us", 2));
+        merge_group_into_rows(&mut rows, "eu", group("mails", GroupScope::Global, "eu", 3));
+        merge_group_into_rows(&mut rows, "eu", group("bills", GroupScope::Region, "", 0));
+        merge_group_into_rows(&mut rows, "ap", group("mails", GroupScope::Global, "eu", 1));
         let queue = GroupSummary { is_queue: true, ..group("parcels", GroupScope::Region, "us", 0) };
-        merge_group(&mut rows, "us", queue);
+        merge_group_into_rows(&mut rows, "us", queue);
         let rows: Vec<GroupRow> = rows.into_values().collect();
         assert_eq!(
             lines(&render_page(&rows, false))[1..],
@@ -256,13 +260,13 @@ mod tests {
     #[test]
     fn shows_lag_columns_on_request() {
         let mut rows = GroupRows::new();
-        merge_group(&mut rows, "us", group("bills", GroupScope::Region, "us", 2));
-        merge_group(&mut rows, "us", group("mails", GroupScope::Region, "us", 0));
-        merge_group(&mut rows, "us", group("parcels", GroupScope::Region, "us", 0));
+        merge_group_into_rows(&mut rows, "us", group("bills", GroupScope::Region, "us", 2));
+        merge_group_into_rows(&mut rows, "us", group("mails", GroupScope::Region, "us", 0));
+        merge_group_into_rows(&mut rows, "us", group("parcels", GroupScope::Region, "us", 0));
         let mut rows: Vec<GroupRow> = rows.into_values().collect();
         let lag = GroupLag { events: 1_200, bytes: 9, oldest_ms: 4_000, gone_in_ms: Some(90_000) };
         rows[0].lag = Some(Some(lag).into());
-        (rows[1].lag, rows[1].dead) = (Some(None::<GroupLag>.into()), Some(3));
+        (rows[1].lag, rows[1].dead_letter_count) = (Some(None::<GroupLag>.into()), Some(3));
         assert_eq!(
             lines(&render_page(&rows, true)),
             [

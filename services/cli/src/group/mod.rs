@@ -11,23 +11,23 @@ mod update;
 
 use clap::{Args, Subcommand};
 use meridian_sdk::{GroupScope, Reason, SdkError, StartFrom, v1};
-use meridian_terminal::exit::{Exit, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandOutcome};
 use meridian_terminal::suggest::{self, HasReason as _};
 use meridian_terminal::{output, prompt};
 
-use self::describe::GroupView;
+use self::describe::GroupDetails;
 use crate::consume::parse_start_position;
 use crate::region_names::region_names;
-use crate::scope::Scope;
+use crate::scope::GroupScopeArg;
 
-pub use self::list::{List, list};
-pub use self::queue::QueueSettingsView;
-pub use self::reset::{ResetArgs, reset};
+pub use self::list::{ListGroupsArgs, list_groups};
+pub use self::queue::QueueSettingsOutput;
+pub use self::reset::{ResetGroupArgs, reset_group};
 pub use self::selector::{GroupKind, GroupSelector};
-pub use self::update::{Update, update};
+pub use self::update::{UpdateGroupArgs, update_group};
 
 /// Help text that lists the accepted forms of a stream position.
-pub const POSITION_HELP: &str = "start, end, a cursor, or a time (now, -5m, 2024-03-04, 2024-03-04T12:00:00Z, or Unix seconds or \
+pub const STREAM_POSITION_HELP: &str = "start, end, a cursor, or a time (now, -5m, 2024-03-04, 2024-03-04T12:00:00Z, or Unix seconds or \
  milliseconds). Times without a zone offset are UTC";
 
 /// Subcommands of `meridian group`.
@@ -35,34 +35,34 @@ pub const POSITION_HELP: &str = "start, end, a cursor, or a time (now, -5m, 2024
 pub enum Command {
     /// Create a consumer group with a given start position and scope. Without this command, the first member to join
     /// creates the group. Safe to repeat.
-    Create(Create),
+    Create(CreateGroupArgs),
     /// List all groups, or the groups of one stream.
-    List(List),
+    List(ListGroupsArgs),
     /// Show a group's members, and the position and consumer lag of each partition.
     #[command(alias = "get", alias = "show")]
-    Describe(Describe),
+    Describe(DescribeGroupArgs),
     /// Make a regional group global, or set its deletion protection. The group keeps its positions, and its members
     /// keep running.
-    Update(Update),
+    Update(UpdateGroupArgs),
     /// Move a group to another position in the stream. Fails if the group has members.
-    Reset(ResetArgs),
+    Reset(ResetGroupArgs),
     /// Delete a group and its committed positions. Fails if the group has members.
-    Delete(Delete),
+    Delete(DeleteGroupArgs),
 }
 
 /// Arguments for `group create`.
 #[derive(Debug, Args)]
-pub struct Create {
+pub struct CreateGroupArgs {
     #[command(flatten)]
     selector: GroupSelector,
     #[arg(long, value_name = "POSITION", default_value = "start", value_parser = parse_start_position, allow_hyphen_values = true,
-        help = format!("Start position: {POSITION_HELP}"))]
+        help = format!("Start position: {STREAM_POSITION_HELP}"))]
     from: StartFrom,
     /// Scope of the group. With `region` (the default), each region has an independent group that processes all events.
     /// With `global`, all regions share one group. Members in one region are active, and members in other regions are
     /// on standby.
     #[arg(long, value_enum)]
-    scope: Option<Scope>,
+    scope: Option<GroupScopeArg>,
     /// Prevent deletion of the group and its stream over any protocol. Turn off with `group update
     /// --deletion-protection=false`.
     #[arg(long)]
@@ -74,7 +74,7 @@ pub struct Create {
 
 /// Arguments for `group describe` and `queue describe`.
 #[derive(Debug, Args)]
-pub struct Describe {
+pub struct DescribeGroupArgs {
     #[command(flatten)]
     selector: GroupSelector,
     /// Print JSON.
@@ -84,7 +84,7 @@ pub struct Describe {
 
 /// Arguments for `group delete` and `queue delete`.
 #[derive(Debug, Args)]
-pub struct Delete {
+pub struct DeleteGroupArgs {
     #[command(flatten)]
     selector: GroupSelector,
     /// Skip the confirmation prompt. Without a terminal, the command proceeds unless standard input is "no".
@@ -96,7 +96,7 @@ pub struct Delete {
 }
 
 /// Returns the name of a protobuf `GroupScope` value.
-fn scope_name(scope: i32) -> &'static str {
+fn group_scope_name(scope: i32) -> &'static str {
     match v1::GroupScope::try_from(scope) {
         Ok(v1::GroupScope::Global) => "global",
         Ok(v1::GroupScope::Region | v1::GroupScope::Unspecified) => "region",
@@ -104,29 +104,29 @@ fn scope_name(scope: i32) -> &'static str {
     }
 }
 
-pub async fn run(command: Command) -> Outcome {
+pub async fn run(command: Command) -> CommandOutcome {
     match command {
-        Command::Create(args) => create(args).await,
-        Command::List(args) => list(args, GroupKind::Group).await,
-        Command::Describe(args) => describe(args, GroupKind::Group).await,
-        Command::Update(args) => update(args, GroupKind::Group).await,
-        Command::Reset(args) => reset(args, GroupKind::Group).await,
-        Command::Delete(args) => delete_group(args, GroupKind::Group).await,
+        Command::Create(args) => create_group(args).await,
+        Command::List(args) => list_groups(args, GroupKind::ConsumerGroup).await,
+        Command::Describe(args) => describe_group(args, GroupKind::ConsumerGroup).await,
+        Command::Update(args) => update_group(args, GroupKind::ConsumerGroup).await,
+        Command::Reset(args) => reset_group(args, GroupKind::ConsumerGroup).await,
+        Command::Delete(args) => delete_group(args, GroupKind::ConsumerGroup).await,
     }
 }
 
-async fn create(args: Create) -> Outcome {
+async fn create_group(args: CreateGroupArgs) -> CommandOutcome {
     let admin = args.selector.admin()?;
     let GroupSelector { stream, group, .. } = &args.selector;
     let result = admin.create_group(stream, group, args.from, args.scope.map(GroupScope::from)).await;
     let (mut created_group, is_new) = suggest::with_stream_suggestions(&admin, stream, result).await?;
     if args.deletion_protection {
-        args.selector.protect_or_delete(&admin, GroupKind::Group, is_new).await?;
+        args.selector.enable_protection_or_roll_back(&admin, GroupKind::ConsumerGroup, is_new).await?;
         created_group.deletion_protection = true;
     }
     if args.json {
-        let mut view = GroupView::new(created_group, &region_names(&admin).await?);
-        view.created = Some(is_new);
+        let mut view = GroupDetails::new(created_group, &region_names(&admin).await?);
+        view.was_created = Some(is_new);
         output::print_json(&view)?;
     } else if is_new {
         eprintln!("group {group} of stream {stream} created");
@@ -136,27 +136,27 @@ async fn create(args: Create) -> Outcome {
              group reset` to move it)"
         );
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 /// Runs `group describe` or `queue describe`.
-pub async fn describe(args: Describe, kind: GroupKind) -> Outcome {
+pub async fn describe_group(args: DescribeGroupArgs, kind: GroupKind) -> CommandOutcome {
     let admin = args.selector.admin()?;
     let existing_group = args.selector.fetch(&admin).await?;
-    if kind == GroupKind::Queue {
+    if kind == GroupKind::WorkQueue {
         args.selector.check_kind(kind, &existing_group, "describe")?;
     }
-    let view = GroupView::new(existing_group, &region_names(&admin).await?);
+    let view = GroupDetails::new(existing_group, &region_names(&admin).await?);
     if args.json {
         output::print_json(&view)?;
     } else {
-        output::print_text(view.render_page().print_text())?;
+        output::print_text(view.render_page().as_str())?;
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 /// Runs `group delete` or `queue delete`.
-pub async fn delete_group(args: Delete, kind: GroupKind) -> Outcome {
+pub async fn delete_group(args: DeleteGroupArgs, kind: GroupKind) -> CommandOutcome {
     let admin = args.selector.admin()?;
     let GroupSelector { stream, group, .. } = &args.selector;
     // A missing stream counts as a missing group, because deleting a stream also deletes its groups.
@@ -166,7 +166,7 @@ pub async fn delete_group(args: Delete, kind: GroupKind) -> Outcome {
     };
     let should_prompt = !args.yes && prompt::is_interactive();
     if !args.yes && !should_prompt {
-        prompt::abort_on_piped_no()?;
+        prompt::abort_if_stdin_says_no()?;
     }
     match admin.get_group(stream, group).await {
         // A group that does not exist needs no confirmation.
@@ -192,5 +192,5 @@ pub async fn delete_group(args: Delete, kind: GroupKind) -> Outcome {
             eprintln!("deleted {kind} {group} of stream {stream}");
         }
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }

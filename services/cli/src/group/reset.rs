@@ -4,21 +4,21 @@
 use clap::Args;
 use meridian_sdk::StartFrom;
 use meridian_sdk::v1::ResetGroupResponse;
-use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::{human, output, prompt, suggest};
 use meridian_types::Cursor;
 use serde::Serialize;
 
-use super::{GroupKind, GroupSelector, POSITION_HELP};
+use super::{GroupKind, GroupSelector, STREAM_POSITION_HELP};
 use crate::consume::parse_start_position;
 
 /// Arguments for `group reset` and `queue reset`.
 #[derive(Debug, Args)]
-pub struct ResetArgs {
+pub struct ResetGroupArgs {
     #[command(flatten)]
     selector: GroupSelector,
     #[arg(long, value_name = "POSITION", value_parser = parse_start_position, allow_hyphen_values = true,
-        help = format!("New position: {POSITION_HELP}"))]
+        help = format!("New position: {STREAM_POSITION_HELP}"))]
     to: StartFrom,
     /// Report how many events would be redelivered and skipped, without changing anything.
     #[arg(long)]
@@ -34,38 +34,42 @@ pub struct ResetArgs {
 
 /// The JSON output of a reset.
 #[derive(Debug, Serialize)]
-struct ResetSummary {
+struct GroupResetSummary {
     /// Number of events that will be redelivered.
-    again: u64,
-    skipped: u64,
+    #[serde(rename = "again")]
+    redelivered_events: u64,
+    #[serde(rename = "skipped")]
+    skipped_events: u64,
     /// The group's cursor before the reset.
-    before: Option<String>,
-    after: Option<String>,
+    #[serde(rename = "before")]
+    cursor_before: Option<String>,
+    #[serde(rename = "after")]
+    cursor_after: Option<String>,
     dry_run: bool,
 }
 
 /// Moves a group or a queue to another position.
-pub async fn reset(args: ResetArgs, kind: GroupKind) -> Outcome {
+pub async fn reset_group(args: ResetGroupArgs, kind: GroupKind) -> CommandOutcome {
     let admin = args.selector.admin()?;
     let GroupSelector { stream, group, .. } = &args.selector;
     args.selector.check_kind(kind, &args.selector.fetch(&admin).await?, "reset")?;
     let reset_preview = admin.reset_group(stream, group, args.to, true).await;
     let reset_preview = suggest::with_group_suggestions(&admin, stream, group, reset_preview).await?;
     if !args.dry_run {
-        confirm_skipping(&reset_preview, &format!("{kind} {group}"), stream, args.yes)?;
+        confirm_skipping_events(&reset_preview, &format!("{kind} {group}"), stream, args.yes)?;
         // Reset to the cursor from the dry run, so that the reported counts stay true even if new events have arrived.
         let position = Cursor::from_bytes(&reset_preview.after).map_err(|error| {
-            Failure::bad_input(format!("cannot reset the position: the node returned an invalid cursor ({error}); nothing was changed"))
+            CommandFailure::bad_input(format!("cannot reset the position: the node returned an invalid cursor ({error}); nothing was changed"))
         })?;
         let result = admin.reset_group(stream, group, StartFrom::Cursor(position), false).await;
         suggest::with_group_suggestions(&admin, stream, group, result).await?;
     }
     if args.json {
-        output::print_json(&ResetSummary {
-            again: reset_preview.again,
-            skipped: reset_preview.skipped,
-            before: cursor_text(&reset_preview.before),
-            after: cursor_text(&reset_preview.after),
+        output::print_json(&GroupResetSummary {
+            redelivered_events: reset_preview.again,
+            skipped_events: reset_preview.skipped,
+            cursor_before: cursor_text(&reset_preview.before),
+            cursor_after: cursor_text(&reset_preview.after),
             dry_run: args.dry_run,
         })?;
     } else if args.dry_run {
@@ -76,7 +80,7 @@ pub async fn reset(args: ResetArgs, kind: GroupKind) -> Outcome {
             eprintln!("to undo, run the same command with --to {previous_cursor}");
         }
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 /// Formats an encoded cursor as `--to` accepts it.
@@ -90,26 +94,27 @@ fn cursor_for_undo(plan: &ResetGroupResponse) -> Option<String> {
 }
 
 /// Asks for confirmation if events would be skipped and `--yes` was not given.
-fn confirm_skipping(
+fn confirm_skipping_events(
     plan: &ResetGroupResponse,
     group_label: &str,
     stream: &str,
     assume_yes: bool,
-) -> Result<(), Failure> {
+) -> Result<(), CommandFailure> {
     if plan.skipped == 0 || assume_yes {
         return Ok(());
     }
     if !prompt::is_interactive() {
-        return prompt::abort_on_piped_no();
+        return prompt::abort_if_stdin_says_no();
     }
-    let skipped = human::events(plan.skipped);
+    let skipped = human::format_event_count(plan.skipped);
     prompt::confirm(&format!("{group_label} will permanently skip {skipped} of stream {stream}. Continue?"))
 }
 
 fn describe_reset(plan: &ResetGroupResponse, is_dry_run: bool) -> String {
     let would_or_will_be = if is_dry_run { "would be" } else { "will be" };
-    let redelivered_text = format!("{} {would_or_will_be} redelivered", human::events(plan.again));
-    let skipped = format!("{} {would_or_will_be} skipped", human::events(plan.skipped));
+    let redelivered_text =
+        format!("{} {would_or_will_be} redelivered", human::format_event_count(plan.again));
+    let skipped = format!("{} {would_or_will_be} skipped", human::format_event_count(plan.skipped));
     match (plan.again, plan.skipped) {
         (0, 0) => "no events redelivered or skipped".to_owned(),
         (_, 0) => format!("{redelivered_text}, none skipped"),

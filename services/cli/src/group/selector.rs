@@ -4,9 +4,9 @@ use std::fmt;
 use std::time::Duration;
 
 use clap::Args;
-use meridian_connect::target::Target;
+use meridian_connect::target::ConnectionFlags;
 use meridian_sdk::{Admin, Client, v1};
-use meridian_terminal::exit::{Exit, Failure};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure};
 use meridian_terminal::{human, suggest};
 
 /// Options that select the node to connect to and the request timeout.
@@ -16,7 +16,7 @@ pub struct ConnectionArgs {
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     pub timeout: Duration,
     #[command(flatten)]
-    pub target: Target,
+    pub connection: ConnectionFlags,
 }
 
 /// Arguments that identify a group or queue. The help text is for groups; `meridian queue` replaces it with its own.
@@ -34,44 +34,44 @@ pub struct GroupSelector {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GroupKind {
     /// A consumer group. Read-only commands also accept a work queue.
-    Group,
+    ConsumerGroup,
     /// The command applies only to work queues.
-    Queue,
+    WorkQueue,
 }
 
 impl fmt::Display for GroupKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Group => "group",
-            Self::Queue => "queue",
+            Self::ConsumerGroup => "group",
+            Self::WorkQueue => "queue",
         })
     }
 }
 
 impl GroupSelector {
     /// Returns a client for exactly one region, since each region has its own groups, queues and lag.
-    pub fn client(&self) -> Result<Client, Failure> {
-        self.connection.target.region_client(self.connection.timeout)
+    pub fn client(&self) -> Result<Client, CommandFailure> {
+        self.connection.connection.region_client(self.connection.timeout)
     }
 
     /// Returns an admin client for the selected region.
-    pub fn admin(&self) -> Result<Admin, Failure> {
+    pub fn admin(&self) -> Result<Admin, CommandFailure> {
         Ok(self.client()?.admin())
     }
 
     /// Fetches the group or queue without checking its kind.
-    pub async fn fetch(&self, admin: &Admin) -> Result<v1::Group, Failure> {
+    pub async fn fetch(&self, admin: &Admin) -> Result<v1::Group, CommandFailure> {
         let Self { stream, group, .. } = self;
         suggest::with_group_suggestions(admin, stream, group, admin.get_group(stream, group).await).await
     }
 
     /// Turns deletion protection on or off and prints the new state. Does nothing if `enabled` is `None`.
-    pub async fn set_protection(
+    pub async fn set_deletion_protection(
         &self,
         admin: &Admin,
         kind: GroupKind,
         enabled: Option<bool>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), CommandFailure> {
         let Some(enabled) = enabled else { return Ok(()) };
         let Self { stream, group, .. } = self;
         let result = admin.set_group_deletion_protection(stream, group, enabled).await;
@@ -83,13 +83,13 @@ impl GroupSelector {
 
     /// Turns deletion protection on for a group or queue. On failure, a newly created one (`was_created`) is deleted
     /// again, so that it is not mistaken for a protected one.
-    pub async fn protect_or_delete(
+    pub async fn enable_protection_or_roll_back(
         &self,
         admin: &Admin,
         kind: GroupKind,
         was_created: bool,
-    ) -> Result<(), Failure> {
-        let result = self.set_protection(admin, kind, Some(true)).await;
+    ) -> Result<(), CommandFailure> {
+        let result = self.set_deletion_protection(admin, kind, Some(true)).await;
         if result.is_err() && was_created {
             // Ignore a failed deletion, because the error from enabling protection is the one to report.
             let _ = admin.delete_group(&self.stream, &self.group).await;
@@ -104,10 +104,10 @@ impl GroupSelector {
         kind: GroupKind,
         existing_group: &v1::Group,
         subcommand: &str,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), CommandFailure> {
         let (actual_kind, description) = match existing_group.queue {
-            Some(_) => (GroupKind::Queue, "work queue"),
-            None => (GroupKind::Group, "consumer group"),
+            Some(_) => (GroupKind::WorkQueue, "work queue"),
+            None => (GroupKind::ConsumerGroup, "consumer group"),
         };
         if actual_kind == kind {
             return Ok(());
@@ -116,7 +116,7 @@ impl GroupSelector {
         let message = format!(
             "{group} is a {description} of stream {stream}, not a {kind}; use `meridian {actual_kind} {subcommand}`"
         );
-        Err(Failure { exit_code: Exit::Rejected, message })
+        Err(CommandFailure { exit_code: CommandExitCode::Rejected, message })
     }
 }
 
@@ -126,18 +126,18 @@ mod tests {
 
     #[test]
     fn rejects_wrong_group_kind() {
-        let connection = ConnectionArgs { timeout: Duration::ZERO, target: Target::default() };
+        let connection = ConnectionArgs { timeout: Duration::ZERO, connection: ConnectionFlags::default() };
         let selector = GroupSelector { stream: "orders".into(), group: "billing".into(), connection };
         let group = v1::Group::default();
         let queue = v1::Group { queue: Some(v1::QueueSettings::default()), ..v1::Group::default() };
         for (kind, matching_group, mismatched_group, description, suggestion) in [
-            (GroupKind::Group, &group, &queue, "billing is a work queue", "`meridian queue delete`"),
-            (GroupKind::Queue, &queue, &group, "billing is a consumer group", "`meridian group delete`"),
+            (GroupKind::ConsumerGroup, &group, &queue, "billing is a work queue", "`meridian queue delete`"),
+            (GroupKind::WorkQueue, &queue, &group, "billing is a consumer group", "`meridian group delete`"),
         ] {
             assert!(selector.check_kind(kind, matching_group, "delete").is_ok(), "{kind}");
-            let Failure { exit_code, message } =
+            let CommandFailure { exit_code, message } =
                 selector.check_kind(kind, mismatched_group, "delete").unwrap_err();
-            assert_eq!(exit_code, Exit::Rejected);
+            assert_eq!(exit_code, CommandExitCode::Rejected);
             assert!(message.contains(description) && message.contains(suggestion), "{message}");
         }
     }

@@ -1,28 +1,28 @@
 //! `meridian group update`: makes a regional group global, and sets its deletion protection.
 
 use clap::Args;
-use meridian_terminal::exit::{Exit, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandOutcome};
 use meridian_terminal::suggest;
 
 use super::{GroupKind, GroupSelector};
-use crate::scope::Scope;
+use crate::scope::GroupScopeArg;
 
 /// Arguments for `group update`.
 #[derive(Debug, Args)]
-pub struct Update {
+pub struct UpdateGroupArgs {
     #[command(flatten)]
     selector: GroupSelector,
     /// Pass `global` to convert this region's group into a global group, which all regions share. The group keeps its
     /// positions. A global group cannot become regional again.
     #[arg(long, value_enum, required_unless_present = "deletion_protection")]
-    scope: Option<Scope>,
+    scope: Option<GroupScopeArg>,
     /// Prevent deletion of the group and its stream over any protocol. Pass `=false` to turn protection off.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     deletion_protection: Option<bool>,
 }
 
 /// Changes the scope or the deletion protection of a group or a queue.
-pub async fn update(args: Update, kind: GroupKind) -> Outcome {
+pub async fn update_group(args: UpdateGroupArgs, kind: GroupKind) -> CommandOutcome {
     let admin = args.selector.admin()?;
     let GroupSelector { stream, group, .. } = &args.selector;
     args.selector.check_kind(kind, &args.selector.fetch(&admin).await?, "update")?;
@@ -34,6 +34,6 @@ pub async fn update(args: Update, kind: GroupKind) -> Outcome {
             eprintln!("{kind} {group} of stream {stream} already has the requested scope");
         }
     }
-    args.selector.set_protection(&admin, kind, args.deletion_protection).await?;
-    Ok(Exit::Ok)
+    args.selector.set_deletion_protection(&admin, kind, args.deletion_protection).await?;
+    Ok(CommandExitCode::Ok)
 }

@@ -6,12 +6,13 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use meridian_connect::target::Target;
+use meridian_connect::target::ConnectionFlags;
 use meridian_import::{
-    Import, ImportError, ImportPlan, ImportSelection, KafkaSettings, Pattern, RegistrySettings, SkipOptions,
+    ImportError, ImportPlan, ImportSelection, KafkaSettings, NamePattern, RegistrySettings, RunningImport,
+    SkipOptions,
 };
-use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::signals::Signals;
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
+use meridian_terminal::signals::TerminationSignals;
 use meridian_terminal::{human, suggest};
 use meridian_types::StreamName;
 
@@ -43,29 +44,29 @@ pub struct Args {
     schema_registry: Option<String>,
     /// Skip subjects whose entire name matches this regular expression.
     #[arg(long, value_name = "REGEX", requires = "schema_registry")]
-    exclude_subjects: Vec<Pattern>,
+    exclude_subjects: Vec<NamePattern>,
     /// Topic to import. Comma-separated or repeated. Without --topic or --include, all non-internal topics are
     /// imported.
     #[arg(long, value_name = "TOPIC", value_delimiter = ',', value_parser = parse_topic, alias = "topics")]
     topic: Vec<String>,
     /// Import topics whose entire name matches this regular expression, including topics created later.
     #[arg(long, value_name = "REGEX")]
-    include: Vec<Pattern>,
+    include: Vec<NamePattern>,
     /// Skip topics whose entire name matches this regular expression.
     #[arg(long, value_name = "REGEX")]
-    exclude: Vec<Pattern>,
+    exclude: Vec<NamePattern>,
     /// Import a topic into a stream with a different name.
-    #[arg(long, value_name = "TOPIC=STREAM", value_parser = parse_rename)]
+    #[arg(long, value_name = "TOPIC=STREAM", value_parser = parse_topic_rename)]
     rename: Vec<(String, StreamName)>,
     /// Import only the consumer groups that match this regular expression.
     #[arg(long, value_name = "REGEX")]
-    groups: Vec<Pattern>,
+    groups: Vec<NamePattern>,
     /// Do not import consumer group offsets.
     #[arg(long, conflicts_with = "groups")]
     no_groups: bool,
     /// Import the groups that match this regular expression as global groups, which can fail over to another region.
     #[arg(long, value_name = "REGEX", conflicts_with = "no_groups")]
-    global_groups: Vec<Pattern>,
+    global_groups: Vec<NamePattern>,
     /// Create home streams, whose home is this region. It must be the region that the import connects to,
     /// unless you pass `--order global`.
     #[arg(long, value_name = "REGION")]
@@ -73,7 +74,7 @@ pub struct Args {
     /// With `global`, create ordered streams. Compacted topics and `*-repartition` topics become home streams in the
     /// region that the import connects to, because Kafka Streams and Kafka Connect need the offsets of what they produce.
     #[arg(long, value_name = "ORDER")]
-    order: Option<crate::stream_home::Order>,
+    order: Option<crate::stream_home::StreamOrderArg>,
     /// Skip events that exceed the stream's size limit, and report each one.
     #[arg(long)]
     skip_too_large: bool,
@@ -97,20 +98,22 @@ pub struct Args {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    target: Target,
+    connection: ConnectionFlags,
 }
 
 fn parse_topic(text: &str) -> Result<String, &'static str> {
     if text.is_empty() { Err("empty topic name: check for an extra comma") } else { Ok(text.to_owned()) }
 }
 
-fn collect_renames(pairs: Vec<(String, StreamName)>) -> Result<BTreeMap<String, StreamName>, ImportError> {
+fn collect_topic_renames(
+    pairs: Vec<(String, StreamName)>,
+) -> Result<BTreeMap<String, StreamName>, ImportError> {
     let mut renames = BTreeMap::new();
     for (topic, stream) in pairs {
         if let Some(previous_stream) =
             renames.insert(topic.clone(), stream.clone()).filter(|previous_stream| *previous_stream != stream)
         {
-            return Err(ImportError::Input(format!(
+            return Err(ImportError::InvalidInput(format!(
                 "--rename maps topic {topic} to two streams, {previous_stream} and {stream}: specify only one"
             )));
         }
@@ -118,19 +121,19 @@ fn collect_renames(pairs: Vec<(String, StreamName)>) -> Result<BTreeMap<String, 
     Ok(renames)
 }
 
-fn parse_rename(text: &str) -> Result<(String, StreamName), String> {
+fn parse_topic_rename(text: &str) -> Result<(String, StreamName), String> {
     let (topic, stream) = text.split_once('=').ok_or("expected TOPIC=STREAM")?;
     Ok((topic.to_owned(), StreamName::new(stream).map_err(|error| error.to_string())?))
 }
 
-pub async fn run(Command::Kafka(args): Command) -> Outcome {
-    let signals = Signals::listen()?;
+pub async fn run(Command::Kafka(args): Command) -> CommandOutcome {
+    let signals = TerminationSignals::listen()?;
     let mut import = None;
     let mut reporter = ImportReporter::new(args.json, args.until_caught_up);
     let outcome = tokio::select! {
         outcome = Box::pin(run_import(args, &mut import, &mut reporter)) => outcome,
         signal = signals.wait() => {
-            let (message, exit) = reporter.on_signal(signal);
+            let (message, exit) = reporter.signal_message_and_exit_code(signal);
             eprintln!("meridian: {message}");
             Ok(exit)
         }
@@ -145,46 +148,46 @@ pub async fn run(Command::Kafka(args): Command) -> Outcome {
 /// this future is dropped.
 async fn run_import(
     args: Args,
-    running_import: &mut Option<Import>,
+    running_import: &mut Option<RunningImport>,
     reporter: &mut ImportReporter,
-) -> Outcome {
+) -> CommandOutcome {
     let settings = KafkaSettings::read(args.bootstrap_server.as_deref(), args.command_config.as_deref())
-        .map_err(to_failure)?;
+        .map_err(import_error_to_failure)?;
     let registry =
         args.schema_registry.map(|url| RegistrySettings::read(&url, args.command_config.as_deref()));
-    let mut registry = registry.transpose().map_err(to_failure)?;
+    let mut registry = registry.transpose().map_err(import_error_to_failure)?;
     if let Some(registry) = &mut registry {
         registry.excluded_subjects = args.exclude_subjects;
     }
-    let client = args.target.region_client(args.timeout)?;
+    let client = args.connection.region_client(args.timeout)?;
     let selection = ImportSelection {
         topics: args.topic,
-        include: args.include,
-        exclude: args.exclude,
-        renames: collect_renames(args.rename).map_err(to_failure)?,
+        include_patterns: args.include,
+        exclude_patterns: args.exclude,
+        renames: collect_topic_renames(args.rename).map_err(import_error_to_failure)?,
         group_patterns: args.groups,
-        no_groups: args.no_groups,
-        global_groups: args.global_groups,
+        skip_groups: args.no_groups,
+        global_group_patterns: args.global_groups,
         home_region: args.home,
-        global_order: args.order.is_some(),
+        creates_ordered_streams: args.order.is_some(),
     };
     let skip_options = SkipOptions {
         skip_oversized_events: args.skip_too_large,
         skip_deleted_events: args.skip_dropped,
-        assume_import_only: args.only_copies,
+        assume_deleted_events_were_imported: args.only_copies,
     };
     let plan = ImportPlan::new(settings, registry, selection, skip_options, client, args.timeout)
         .await
-        .map_err(to_failure)?;
+        .map_err(import_error_to_failure)?;
     plan.take_warnings().iter().for_each(|warning| eprintln!("meridian: {warning}"));
     if args.dry_run {
-        return report::print_plan(&plan, args.json);
+        return report::print_import_plan(&plan, args.json);
     }
-    let import = running_import.insert(Import::start(plan).await.map_err(to_failure)?);
+    let import = running_import.insert(RunningImport::start(plan).await.map_err(import_error_to_failure)?);
     loop {
         let next_progress = import.next_progress().await;
         import.take_warnings().iter().for_each(|warning| eprintln!("meridian: {warning}"));
-        match next_progress.map_err(to_failure)? {
+        match next_progress.map_err(import_error_to_failure)? {
             Ok(progress) if args.until_caught_up && progress.has_caught_up => {
                 return reporter.finish(&progress);
             }
@@ -195,24 +198,24 @@ async fn run_import(
 }
 
 /// Chooses the exit code and the message for `error`.
-fn to_failure(error: ImportError) -> Failure {
+fn import_error_to_failure(error: ImportError) -> CommandFailure {
     let (exit_code, message) = match error {
         ImportError::Client(error) => return error.into(),
         ImportError::Consume(error) => return error.into(),
         ImportError::Publish(error) => return error.into(),
-        ImportError::TopicNotFound { name, available } => {
-            let name_suggestion = suggest::among(&name, available.iter().map(String::as_str));
+        ImportError::TopicNotFound { name, available_topics } => {
+            let name_suggestion = suggest::among(&name, available_topics.iter().map(String::as_str));
             (
-                Exit::BadInput,
+                CommandExitCode::BadInput,
                 format!(
                     "topic {name} does not exist in Kafka{name_suggestion}, or the Kafka user is not authorized \
                          to see the topic"
                 ),
             )
         }
-        ImportError::Input(message) => (Exit::BadInput, message),
-        ImportError::Rejected(message) => (Exit::Rejected, message),
-        ImportError::Unreachable(message) => (Exit::Unreachable, message),
+        ImportError::InvalidInput(message) => (CommandExitCode::BadInput, message),
+        ImportError::Rejected(message) => (CommandExitCode::Rejected, message),
+        ImportError::Unreachable(message) => (CommandExitCode::Unreachable, message),
     };
-    Failure { exit_code, message }
+    CommandFailure { exit_code, message }
 }

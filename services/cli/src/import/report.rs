@@ -3,16 +3,16 @@
 use std::time::{Duration, Instant};
 
 use meridian_import::{
-    DestinationState, GroupState, GroupStatus, ImportPhase, ImportPlan, ImportProgress, TopicPlan,
+    DestinationState, GroupMigrationState, GroupStatus, ImportPhase, ImportPlan, ImportProgress, TopicPlan,
     TopicProgress,
 };
-use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::{human, output};
 use serde_json::{Value, json};
 
 use crate::retention;
 
-const STATS_INTERVAL: Duration = Duration::from_secs(5);
+const STATS_PRINT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Prints changes in the import's status.
 pub struct ImportReporter {
@@ -23,12 +23,18 @@ pub struct ImportReporter {
     last_progress: Option<ImportProgress>,
     last_error: Option<String>,
     /// When the last statistics line was printed, and how many events had been copied by then.
-    last_stats_sample: Option<(Instant, u64)>,
+    last_stats_time_and_event_count: Option<(Instant, u64)>,
 }
 
 impl ImportReporter {
     pub fn new(as_json: bool, until_caught_up: bool) -> Self {
-        Self { as_json, until_caught_up, last_progress: None, last_error: None, last_stats_sample: None }
+        Self {
+            as_json,
+            until_caught_up,
+            last_progress: None,
+            last_error: None,
+            last_stats_time_and_event_count: None,
+        }
     }
 
     pub fn on_error(&mut self, reason: String) {
@@ -38,18 +44,18 @@ impl ImportReporter {
         self.last_error = Some(reason);
     }
 
-    pub fn on_progress(&mut self, progress: ImportProgress) -> Result<(), Failure> {
+    pub fn on_progress(&mut self, progress: ImportProgress) -> Result<(), CommandFailure> {
         if self.last_error.take().is_some() {
             eprintln!("meridian: the source is reachable again");
         }
         if self.as_json {
             if self.last_progress.as_ref() != Some(&progress) {
-                output::print_json(&to_json(&progress))?;
+                output::print_json(&import_progress_to_json(&progress))?;
             }
         } else {
             self.print_stats(&progress);
             if !self.until_caught_up {
-                status_changes(self.last_progress.as_ref(), &progress)
+                status_change_lines(self.last_progress.as_ref(), &progress)
                     .into_iter()
                     .try_for_each(output::print_line)?;
             }
@@ -58,26 +64,26 @@ impl ImportReporter {
         Ok(())
     }
 
-    pub fn finish(&self, final_progress: &ImportProgress) -> Outcome {
+    pub fn finish(&self, final_progress: &ImportProgress) -> CommandOutcome {
         if self.as_json {
-            output::print_json(&to_json(final_progress))?;
+            output::print_json(&import_progress_to_json(final_progress))?;
         } else {
-            status_changes(None, final_progress)
+            status_change_lines(None, final_progress)
                 .into_iter()
                 .take(final_progress.groups.len())
                 .try_for_each(output::print_line)?;
             output::print_line(format_args!(
                 "caught up: {}{}",
-                format_totals(final_progress),
+                format_import_totals(final_progress),
                 format_skipped_topics(final_progress)
             ))?;
         }
-        Ok(exit_code(final_progress))
+        Ok(import_exit_code(final_progress))
     }
 
     /// Returns the message and exit code for an import stopped by a signal. A signal after all events have been copied
     /// from Kafka is the normal way to finish an import.
-    pub fn on_signal(&self, signal: Exit) -> (String, Exit) {
+    pub fn signal_message_and_exit_code(&self, signal: CommandExitCode) -> (String, CommandExitCode) {
         let is_done = |final_progress: &&ImportProgress| {
             final_progress.phase == ImportPhase::Drained && self.last_error.is_none() && !self.until_caught_up
         };
@@ -87,7 +93,7 @@ impl ImportReporter {
                     "the import stopped after all events were copied from Kafka{}",
                     format_skipped_topics(final_progress)
                 ),
-                exit_code(final_progress),
+                import_exit_code(final_progress),
             ),
             None => (
                 "the import stopped; run the same command again to resume without duplicating events"
@@ -100,11 +106,11 @@ impl ImportReporter {
     /// Prints statistics periodically, unless there is nothing to copy.
     fn print_stats(&mut self, progress: &ImportProgress) {
         let copied_events = sum_over_topics(progress, |topic| topic.copied_events);
-        let copy_rate = match self.last_stats_sample {
-            Some((printed_at, _)) if printed_at.elapsed() < STATS_INTERVAL => return,
+        let copy_rate = match self.last_stats_time_and_event_count {
+            Some((printed_at, _)) if printed_at.elapsed() < STATS_PRINT_INTERVAL => return,
             Some((_, previous_copied))
                 if previous_copied == copied_events
-                    && sum_over_topics(progress, |topic| topic.uncopied_offsets) == 0 =>
+                    && sum_over_topics(progress, |topic| topic.uncopied_offset_count) == 0 =>
             {
                 return;
             }
@@ -115,45 +121,45 @@ impl ImportReporter {
             }
             None => String::new(),
         };
-        eprintln!("{}{copy_rate}", format_totals(progress));
-        self.last_stats_sample = Some((Instant::now(), copied_events));
+        eprintln!("{}{copy_rate}", format_import_totals(progress));
+        self.last_stats_time_and_event_count = Some((Instant::now(), copied_events));
     }
 }
 
 /// Returns the exit code of a completed import.
-fn exit_code(final_progress: &ImportProgress) -> Exit {
-    if final_progress.skipped_topics.is_empty() { Exit::Ok } else { Exit::CheckFailed }
+fn import_exit_code(final_progress: &ImportProgress) -> CommandExitCode {
+    if final_progress.skipped_topics.is_empty() { CommandExitCode::Ok } else { CommandExitCode::CheckFailed }
 }
 
 fn sum_over_topics(progress: &ImportProgress, field: fn(&TopicProgress) -> u64) -> u64 {
     progress.topics.iter().map(field).sum()
 }
 
-fn format_totals(progress: &ImportProgress) -> String {
+fn format_import_totals(progress: &ImportProgress) -> String {
     let mut text = format!(
         "{} of {} copied, lag {}",
-        human::events(sum_over_topics(progress, |topic| topic.copied_events)),
-        human::pluralise(progress.topics.len() as u64, "topic"),
-        human::format_count(sum_over_topics(progress, |topic| topic.uncopied_offsets))
+        human::format_event_count(sum_over_topics(progress, |topic| topic.copied_events)),
+        human::format_count_with_noun(progress.topics.len() as u64, "topic"),
+        human::format_count(sum_over_topics(progress, |topic| topic.uncopied_offset_count))
     );
-    let slowest_topic = progress.topics.iter().max_by_key(|topic| topic.uncopied_offsets);
-    if let Some(slowest_topic) =
-        slowest_topic.filter(|slowest_topic| slowest_topic.uncopied_offsets > 0 && progress.topics.len() > 1)
+    let slowest_topic = progress.topics.iter().max_by_key(|topic| topic.uncopied_offset_count);
+    if let Some(slowest_topic) = slowest_topic
+        .filter(|slowest_topic| slowest_topic.uncopied_offset_count > 0 && progress.topics.len() > 1)
     {
         text += &format!(", highest in {}", slowest_topic.topic);
     }
-    match sum_over_topics(progress, |topic| topic.open_transaction_offset_count) {
+    match sum_over_topics(progress, |topic| topic.offsets_blocked_by_transaction) {
         0 => text,
         uncommitted => format!("{text} ({} waiting for open transactions)", human::format_count(uncommitted)),
     }
 }
 
 /// Returns a line for each group whose state changed, followed by a line for the phase if it changed.
-fn status_changes(previous: Option<&ImportProgress>, progress: &ImportProgress) -> Vec<String> {
+fn status_change_lines(previous: Option<&ImportProgress>, progress: &ImportProgress) -> Vec<String> {
     let changed_groups =
         progress.groups.iter().filter(|row| previous.is_none_or(|previous| !previous.groups.contains(row)));
     let mut lines: Vec<String> = changed_groups
-        .map(|row| format!("group {} {}", row.kafka_group_id, group_state_text(row.state).1))
+        .map(|row| format!("group {} {}", row.kafka_group_id, group_state_name_and_message(row.state).1))
         .collect();
     if previous.map_or(ImportPhase::Copying, |previous| previous.phase) != progress.phase {
         lines.push(format!(
@@ -198,34 +204,38 @@ fn phase_name_and_message(phase: ImportPhase) -> (&'static str, &'static str) {
     }
 }
 
-fn group_state_text(state: GroupState) -> (&'static str, &'static str) {
+fn group_state_name_and_message(state: GroupMigrationState) -> (&'static str, &'static str) {
     match state {
-        GroupState::InKafka => ("in_kafka", "is consuming from Kafka; its offsets are being synced"),
-        GroupState::AwaitingCopy => (
+        GroupMigrationState::ActiveInKafka => {
+            ("in_kafka", "is consuming from Kafka; its offsets are being synced")
+        }
+        GroupMigrationState::AwaitingEventCopy => (
             "waits",
             "has no members in Kafka, but is not ready: the import has not yet copied the events up to \
              the group's committed offsets",
         ),
-        GroupState::Ready => {
+        GroupMigrationState::ReadyToSwitch => {
             ("ready", "is ready: it has no members in Kafka, and will resume on Meridian where it stopped")
         }
-        GroupState::Moved => ("moved", "has moved to Meridian: its offsets are no longer synced"),
-        GroupState::InBoth => (
+        GroupMigrationState::MovedToMeridian => {
+            ("moved", "has moved to Meridian: its offsets are no longer synced")
+        }
+        GroupMigrationState::ActiveInKafkaAndMeridian => (
             "in_both",
             "is consuming from both Meridian and Kafka, and processes events twice; stop the members in \
              one of the two systems",
         ),
-        GroupState::BadName => (
+        GroupMigrationState::InvalidName => (
             "bad_name",
             "is skipped: after special characters are escaped, its group ID is too long or the same as \
              another group's ID",
         ),
-        GroupState::Queue => (
+        GroupMigrationState::NameUsedByQueue => (
             "queue",
             "is skipped on streams that have a work queue of the same name; to import the group, delete \
              that queue",
         ),
-        GroupState::Unknown => (
+        GroupMigrationState::TopicsUnknown => (
             "unknown",
             "has members in Kafka that may be consuming the imported topics, but has no offsets to \
              import (it is a share group, or has never committed an offset)",
@@ -233,31 +243,30 @@ fn group_state_text(state: GroupState) -> (&'static str, &'static str) {
     }
 }
 
-fn to_json(progress: &ImportProgress) -> Value {
+fn import_progress_to_json(progress: &ImportProgress) -> Value {
     let topic_to_json = |TopicProgress {
                              topic,
                              stream,
                              copied_events,
-                             uncopied_offsets,
-                             open_transaction_offset_count,
-                         }: &TopicProgress| json!({ "topic": topic, "stream": stream, "copied": copied_events, "lag": uncopied_offsets, "undecided": open_transaction_offset_count });
-    let group =
-        |row: &GroupStatus| json!({ "group": row.kafka_group_id, "state": group_state_text(row.state).0 });
+                             uncopied_offset_count,
+                             offsets_blocked_by_transaction,
+                         }: &TopicProgress| json!({ "topic": topic, "stream": stream, "copied": copied_events, "lag": uncopied_offset_count, "undecided": offsets_blocked_by_transaction });
+    let group = |row: &GroupStatus| json!({ "group": row.kafka_group_id, "state": group_state_name_and_message(row.state).0 });
     json!({
-        "phase": phase_name_and_message(progress.phase).0, "copied": sum_over_topics(progress, |topic_row| topic_row.copied_events), "lag": sum_over_topics(progress, |topic_row| topic_row.uncopied_offsets),
+        "phase": phase_name_and_message(progress.phase).0, "copied": sum_over_topics(progress, |topic_row| topic_row.copied_events), "lag": sum_over_topics(progress, |topic_row| topic_row.uncopied_offset_count),
         "topics": progress.topics.iter().map(topic_to_json).collect::<Vec<_>>(),
         "groups": progress.groups.iter().map(group).collect::<Vec<_>>(), "left_out": progress.skipped_topics,
     })
 }
 
 /// Prints the plan for `--dry-run`.
-pub fn print_plan(plan: &ImportPlan, as_json: bool) -> Outcome {
-    let describe_action = |topic_plan: &TopicPlan| match &topic_plan.state {
+pub fn print_import_plan(plan: &ImportPlan, as_json: bool) -> CommandOutcome {
+    let describe_action = |topic_plan: &TopicPlan| match &topic_plan.destination_state {
         DestinationState::New => {
             let create_action = format!(
                 "create stream {} {}",
                 topic_plan.stream,
-                retention::to_cli_flags(&topic_plan.settings)
+                retention::format_retention_as_flags(&topic_plan.settings)
             );
             let config_summary = topic_plan.config_summary().join(" and ");
             let separator = if config_summary.is_empty() { "" } else { ", with " };
@@ -267,15 +276,17 @@ pub fn print_plan(plan: &ImportPlan, as_json: bool) -> Outcome {
         DestinationState::Resumable => ("begun", format!("resume in stream {}", topic_plan.stream)),
         DestinationState::Conflict(reason) => ("in_the_way", format!("cannot be copied: {reason}")),
     };
-    let can_import =
-        plan.topics.iter().all(|topic_plan| !matches!(topic_plan.state, DestinationState::Conflict(_)));
+    let can_import = plan
+        .topics
+        .iter()
+        .all(|topic_plan| !matches!(topic_plan.destination_state, DestinationState::Conflict(_)));
     if as_json {
         let topics = plan.topics.iter().map(|topic_plan| {
             let (state, action) = describe_action(topic_plan);
-            json!({ "topic": topic_plan.topic, "stream": topic_plan.stream, "partitions": topic_plan.partitions, "offsets": topic_plan.offset_count, "state": state, "what": action })
+            json!({ "topic": topic_plan.topic, "stream": topic_plan.stream, "partitions": topic_plan.partition_count, "offsets": topic_plan.offset_count, "state": state, "what": action })
         });
         output::print_json(
-            &json!({ "possible": can_import, "topics": topics.collect::<Vec<_>>(), "groups": plan.groups, "schemas": plan.schema_count }),
+            &json!({ "possible": can_import, "topics": topics.collect::<Vec<_>>(), "groups": plan.groups, "schemas": plan.schema_versions_to_copy }),
         )?;
     } else {
         let topic_column_width =
@@ -289,13 +300,13 @@ pub fn print_plan(plan: &ImportPlan, as_json: bool) -> Outcome {
             output::print_line(format_args!(
                 "{:<topic_column_width$}  {:>10}  {offset_count_text:>14}  {}",
                 topic_plan.topic,
-                topic_plan.partitions,
+                topic_plan.partition_count,
                 describe_action(topic_plan).1
             ))?;
         }
         let group_list_text = if plan.groups.is_empty() { "none".to_owned() } else { plan.groups.join(", ") };
         output::print_line(format_args!("groups: {group_list_text}"))?;
-        if let Some(count) = plan.schema_count {
+        if let Some(count) = plan.schema_versions_to_copy {
             output::print_line(format_args!(
                 "schema versions to copy: {}",
                 human::format_count(count as u64)
@@ -305,7 +316,11 @@ pub fn print_plan(plan: &ImportPlan, as_json: bool) -> Outcome {
     let message =
         "some topics cannot be copied, so nothing would be imported; skip those topics with --exclude"
             .to_owned();
-    if can_import { Ok(Exit::Ok) } else { Err(Failure { exit_code: Exit::CheckFailed, message }) }
+    if can_import {
+        Ok(CommandExitCode::Ok)
+    } else {
+        Err(CommandFailure { exit_code: CommandExitCode::CheckFailed, message })
+    }
 }
 
 #[cfg(test)]
@@ -326,13 +341,16 @@ mod tests {
             ImportReporter { last_progress: Some(final_progress), ..ImportReporter::new(false, false) }
         };
         let outcome_on_signal = |report: ImportReporter| {
-            let (message, exit) = report.on_signal(Exit::Interrupted);
+            let (message, exit) = report.signal_message_and_exit_code(CommandExitCode::Interrupted);
             (exit, message.contains("again"))
         };
-        assert_eq!(outcome_on_signal(reporter_in_phase(ImportPhase::Drained, &[])), (Exit::Ok, false));
+        assert_eq!(
+            outcome_on_signal(reporter_in_phase(ImportPhase::Drained, &[])),
+            (CommandExitCode::Ok, false)
+        );
         assert_eq!(
             outcome_on_signal(reporter_in_phase(ImportPhase::Drained, &["late"])),
-            (Exit::CheckFailed, false)
+            (CommandExitCode::CheckFailed, false)
         );
         let unreachable_reporter = ImportReporter {
             last_error: Some("Kafka is away".to_owned()),
@@ -343,7 +361,7 @@ mod tests {
             reporter_in_phase(ImportPhase::PublishersCanSwitch, &[]),
             unreachable_reporter,
         ] {
-            assert_eq!(outcome_on_signal(report), (Exit::Interrupted, true));
+            assert_eq!(outcome_on_signal(report), (CommandExitCode::Interrupted, true));
         }
     }
 }

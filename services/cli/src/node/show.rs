@@ -4,19 +4,19 @@ use std::time::Duration;
 
 use clap::Args;
 use meridian_connect::names::{NodeArg, NodeNames};
-use meridian_connect::target::Target;
+use meridian_connect::target::ConnectionFlags;
 use meridian_sdk::v1::{GetNodeResponse, NodeUsage};
-use meridian_terminal::exit::{Exit, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandOutcome};
 use meridian_terminal::{human, output, timestamp};
 use meridian_types::{Clock as _, NodeId, SystemClock, Timestamp};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::state_name;
+use super::node_state_name;
 
 /// Arguments for `node show`.
 #[derive(Debug, Args)]
-pub struct Show {
+pub struct ShowNodeArgs {
     /// Name or ID of the node. Defaults to the node that receives the request.
     node: Option<NodeArg>,
     /// Print JSON.
@@ -29,7 +29,7 @@ pub struct Show {
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
-    target: Target,
+    connection: ConnectionFlags,
 }
 
 /// The output of `node show`. Values that the node did not report are `None`.
@@ -42,26 +42,29 @@ struct NodeDetails {
     state: &'static str,
     version: Option<String>,
     /// Start time of the process, in UTC.
-    started: Option<String>,
-    disk_bytes: Option<u64>,
+    #[serde(rename = "started")]
+    started_at: Option<String>,
+    #[serde(rename = "disk_bytes")]
+    disk_total_bytes: Option<u64>,
     disk_free_bytes: Option<u64>,
     /// Disk space used by events and their index.
     stored_bytes: Option<u64>,
     /// Estimated time until the disk is full at the recent growth rate. `None` if usage is not growing.
-    full_in_seconds: Option<f64>,
+    #[serde(rename = "full_in_seconds")]
+    seconds_until_disk_full: Option<f64>,
     /// The effective configuration, in `node.toml` format.
     configuration: String,
 }
 
-pub async fn run(args: Show) -> Outcome {
-    let admin = args.target.any_region_client(args.timeout)?.admin();
+pub async fn run(args: ShowNodeArgs) -> CommandOutcome {
+    let admin = args.connection.any_region_client(args.timeout)?.admin();
     let topology = admin.topology().await?;
-    let names = args.target.node_names(&topology)?;
+    let names = args.connection.node_names(&topology)?;
     let id = args.node.as_ref().map_or(Ok(NodeId(topology.node)), |node| names.resolve(node))?;
     let response = admin.at([id]).node().await?;
     if args.metrics {
         output::print_text(&response.metrics)?;
-        return Ok(Exit::Ok);
+        return Ok(CommandExitCode::Ok);
     }
     let details = NodeDetails::new(response, &names);
     if args.json {
@@ -69,11 +72,11 @@ pub async fn run(args: Show) -> Outcome {
     } else {
         output::print_text(&details.render_text(SystemClock.now(), &names))?;
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 /// Renders a node's report as JSON and as text.
-pub fn render(response: GetNodeResponse, names: &NodeNames) -> (Value, String) {
+pub fn render_node_details(response: GetNodeResponse, names: &NodeNames) -> (Value, String) {
     let details = NodeDetails::new(response, names);
     (json!(details), details.render_text(SystemClock.now(), names))
 }
@@ -86,39 +89,43 @@ impl NodeDetails {
         Self {
             node: node.id,
             name: names.get(node.id).map(str::to_owned),
-            state: state_name(&node),
+            state: node_state_name(&node),
             region: node.region,
             endpoint: node.endpoint,
             version: usage.map(|usage| usage.version.clone()),
-            started: read_usage(|usage| usage.started_at_ms).map(timestamp::format_utc),
-            disk_bytes: read_usage(|usage| usage.disk_bytes),
+            started_at: read_usage(|usage| usage.started_at_ms).map(timestamp::format_utc),
+            disk_total_bytes: read_usage(|usage| usage.disk_bytes),
             disk_free_bytes: read_usage(|usage| usage.disk_free_bytes),
             stored_bytes: read_usage(|usage| usage.stored_bytes),
-            full_in_seconds: usage.and_then(|usage| usage.full_in_ms).map(|ms| ms as f64 / 1_000.0),
+            seconds_until_disk_full: usage.and_then(|usage| usage.full_in_ms).map(|ms| ms as f64 / 1_000.0),
             configuration: response.configuration,
         }
     }
 
     fn render_text(&self, now: Timestamp, names: &NodeNames) -> String {
-        let mut text = format!("node {} of region {}: {}\n", names.label(self.node), self.region, self.state);
+        let mut text =
+            format!("node {} of region {}: {}\n", names.format_node(self.node), self.region, self.state);
         text += &format!("endpoint  {}\n", self.endpoint);
-        if let (Some(version), Some(started)) = (&self.version, &self.started) {
+        if let (Some(version), Some(started)) = (&self.version, &self.started_at) {
             let uptime =
                 timestamp::parse_absolute_time(started).map_or(0, |started| now.0.saturating_sub(started.0));
             let uptime = human::format_approx_duration(Duration::from_millis(uptime));
             text += &format!("version   {version}, up {uptime} (since {started})\n");
         }
         if let (Some(total_bytes), Some(free_bytes), Some(stored_bytes)) =
-            (self.disk_bytes, self.disk_free_bytes, self.stored_bytes)
+            (self.disk_total_bytes, self.disk_free_bytes, self.stored_bytes)
         {
-            let forecast = match self.full_in_seconds {
+            let forecast = match self.seconds_until_disk_full {
                 Some(seconds) => {
                     format!("; full in {} at the current rate", format_seconds(seconds))
                 }
                 None => String::new(),
             };
-            let (total_bytes, free_bytes, stored_bytes) =
-                (human::bytes(total_bytes), human::bytes(free_bytes), human::bytes(stored_bytes));
+            let (total_bytes, free_bytes, stored_bytes) = (
+                human::format_bytes(total_bytes),
+                human::format_bytes(free_bytes),
+                human::format_bytes(stored_bytes),
+            );
             text += &format!("disk      {free_bytes} of {total_bytes} free{forecast}\n");
             text += &format!("stored    {stored_bytes} (events and index)\n");
         }

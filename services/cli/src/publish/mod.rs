@@ -9,12 +9,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use meridian_connect::target::Target;
-use meridian_ingest::{FieldNames, Input, InputError, InputEvent, InputFormat, ReadOptions};
-use meridian_schema_cli::{EncodeArgs, Encoder};
+use meridian_connect::target::ConnectionFlags;
+use meridian_ingest::{InputError, InputEvent, InputFormat, InputSource, KeyAndTimeFieldNames, ReadOptions};
+use meridian_schema_cli::{EncodeArgs, EventEncoder};
 use meridian_sdk::{Client, Codec, Header, PublishError, Publisher, PublisherOptions, Reason, Trace};
-use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::signals::Signals;
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
+use meridian_terminal::signals::TerminationSignals;
 use meridian_terminal::{human, output, suggest};
 use meridian_types::limits::{BATCH_BYTES, REGIONS_WITHIN};
 use parking_lot::Mutex;
@@ -85,7 +85,7 @@ pub struct Args {
     regions: Option<u32>,
     /// How long to wait for an event to reach the number of regions set by `--regions`, at most 30s. An event that
     /// times out is still stored, and the summary reports how many events had not reached enough regions.
-    #[arg(long, visible_alias = "regions-timeout", value_name = "TIME", default_value = "30s", value_parser = parse_regions_timeout, requires = "regions")]
+    #[arg(long, visible_alias = "regions-timeout", value_name = "TIME", default_value = "30s", value_parser = parse_mirror_wait_timeout, requires = "regions")]
     regions_within: Duration,
     /// Maximum number of events per second.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
@@ -96,14 +96,14 @@ pub struct Args {
     #[command(flatten)]
     encoding: Box<EncodeArgs>,
     #[command(flatten)]
-    target: Target,
+    connection: ConnectionFlags,
 }
 
 fn parse_batch_bytes(text: &str) -> Result<u64, String> {
     let limit = BATCH_BYTES as u64;
     let bytes = human::parse_bytes(text)?;
     if bytes == 0 || bytes > limit {
-        return Err(format!("batch size must be between 1 byte and {}", human::bytes(limit)));
+        return Err(format!("batch size must be between 1 byte and {}", human::format_bytes(limit)));
     }
     Ok(bytes)
 }
@@ -118,13 +118,13 @@ fn parse_region_count(text: &str) -> Result<u32, String> {
     }
 }
 
-fn parse_regions_timeout(text: &str) -> Result<Duration, String> {
+fn parse_mirror_wait_timeout(text: &str) -> Result<Duration, String> {
     let timeout = human::parse_duration(text)?;
     if timeout > REGIONS_WITHIN {
         return Err(format!(
             "the maximum wait for other regions is {}; specify a shorter timeout. Mirroring continues \
              after the timeout, and `meridian lag` shows its progress",
-            human::exact_time(REGIONS_WITHIN)
+            human::format_exact_duration(REGIONS_WITHIN)
         ));
     }
     Ok(timeout)
@@ -150,7 +150,7 @@ fn parse_header(text: &str) -> Result<Header, String> {
 }
 
 /// Reads the trace context from the environment, following OpenTelemetry's convention for child processes.
-fn trace_from_env(env_var: impl Fn(&str) -> Option<String>) -> Option<Trace> {
+fn trace_context_from_env(env_var: impl Fn(&str) -> Option<String>) -> Option<Trace> {
     let traceparent = env_var("TRACEPARENT").filter(|traceparent| !traceparent.is_empty())?;
     let trace = Trace::new(&traceparent, &env_var("TRACESTATE").unwrap_or_default());
     trace.inspect_err(|error| eprintln!("meridian: ignoring TRACEPARENT: {error}")).ok()
@@ -159,7 +159,10 @@ fn trace_from_env(env_var: impl Fn(&str) -> Option<String>) -> Option<Trace> {
 impl Args {
     fn read_options(&self, max_event_bytes: usize) -> ReadOptions {
         ReadOptions {
-            fields: FieldNames { key_field: self.key_field.clone(), time_field: self.time_field.clone() },
+            field_names: KeyAndTimeFieldNames {
+                key_field: self.key_field.clone(),
+                time_field: self.time_field.clone(),
+            },
             allow_missing_fields: self.allow_missing,
             format: match (self.with_metadata, self.text, self.verbatim) {
                 (true, _, _) => InputFormat::WithMetadata,
@@ -168,43 +171,43 @@ impl Args {
                 _ => InputFormat::Auto,
             },
             headers: self.header.clone(),
-            trace: trace_from_env(|name| std::env::var(name).ok()),
-            skip_events: self.skip,
+            trace: trace_context_from_env(|name| std::env::var(name).ok()),
+            events_to_skip: self.skip,
             max_event_bytes: Some(max_event_bytes),
         }
     }
 }
 
 /// The reason why sending stopped.
-enum SendOutcome {
+enum SendStopReason {
     /// All events were sent.
-    Complete,
+    AllEventsSent,
     /// The input contains an invalid value.
     InvalidInput(InputError),
     /// Publishing an event failed permanently. `PublishStats` records which event.
-    Failed,
+    PublishFailed,
     /// The publisher rejected an event. Contains its input line number and the error.
-    Rejected(u64, PublishError),
+    EventRejected(u64, PublishError),
     /// A signal arrived; holds the resulting exit code.
-    Interrupted(Exit),
+    Interrupted(CommandExitCode),
 }
 
-pub async fn run(args: Args) -> Outcome {
-    let client = args.target.region_client(args.timeout)?;
+pub async fn run(args: Args) -> CommandOutcome {
+    let client = args.connection.region_client(args.timeout)?;
     if args.file == Path::new("-") && stdin().is_terminal() {
         eprintln!(
             "type one event per line{}; press Ctrl-D to finish",
             if args.text { "" } else { ", as JSON" }
         );
     }
-    let input = Input::open(&args.file)?;
+    let input = InputSource::open(&args.file)?;
     let options = PublisherOptions {
         batch_bytes: usize::try_from(args.batch_bytes).unwrap_or(BATCH_BYTES),
         codec: args.codec,
         progress_timeout: args.timeout,
         ..PublisherOptions::default()
     };
-    let signals = Signals::listen()?;
+    let signals = TerminationSignals::listen()?;
     let (publisher, encoder) = tokio::select! {
         result = Box::pin(open_publisher(&client, &args, options)) => result.map_err(add_timeout_advice)?,
         exit = signals.wait() => {
@@ -214,7 +217,7 @@ pub async fn run(args: Args) -> Outcome {
     };
 
     let started_at = Instant::now();
-    let stats = Arc::new(Mutex::new(PublishStats::new().with_required_regions(args.regions)));
+    let stats = Arc::new(Mutex::new(PublishStats::new().with_required_region_count(args.regions)));
     let mut progress = PublishProgress::new(&input);
     let name = input.name.clone();
     let (delivery_tx, deliveries) = mpsc::unbounded_channel();
@@ -224,7 +227,7 @@ pub async fn run(args: Args) -> Outcome {
     let event_chunk_rx = encoder.spawn(event_chunk_rx, Arc::clone(&has_metadata));
     let keyless_count = AtomicU64::new(0);
     let send_outcome = {
-        let send_future = send_all(
+        let send_future = send_all_events(
             &publisher,
             event_chunk_rx,
             delivery_tx,
@@ -249,7 +252,7 @@ pub async fn run(args: Args) -> Outcome {
     if let (Some(field), keyless_count @ 1..) = (&args.key_field, keyless_count.into_inner()) {
         eprintln!(
             "meridian: {} had no field {field:?}; events without a key have no ordering guarantee",
-            human::events(keyless_count)
+            human::format_event_count(keyless_count)
         );
     }
     if !args.with_metadata && has_metadata.load(Ordering::Relaxed) {
@@ -265,23 +268,25 @@ async fn open_publisher(
     client: &Client,
     args: &Args,
     options: PublisherOptions,
-) -> Result<(Publisher, Encoder), Failure> {
+) -> Result<(Publisher, EventEncoder), CommandFailure> {
     let admin = client.admin();
     let result = client.publisher(&args.stream, options).await;
     let mut publisher = suggest::with_stream_suggestions(&admin, &args.stream, result).await?;
     if let Some(regions) = args.regions {
         publisher = publisher.in_regions(regions, args.regions_within);
     }
-    Ok((publisher, Encoder::new(&admin, &args.stream, &args.encoding, args.text).await?))
+    Ok((publisher, EventEncoder::new(&admin, &args.stream, &args.encoding, args.text).await?))
 }
 
 /// Adds advice to a timeout failure: to raise the quota if throttling caused the timeout, and otherwise to try another
 /// region.
-fn add_timeout_advice(mut failure: Failure) -> Failure {
-    if failure.exit_code == Exit::Unreachable && failure.message.contains(Reason::QuotaExceeded.as_str()) {
-        failure.exit_code = Exit::Rejected;
+fn add_timeout_advice(mut failure: CommandFailure) -> CommandFailure {
+    if failure.exit_code == CommandExitCode::Unreachable
+        && failure.message.contains(Reason::QuotaExceeded.as_str())
+    {
+        failure.exit_code = CommandExitCode::Rejected;
         failure.message += &format!("\n{QUOTA_ADVICE}");
-    } else if failure.exit_code == Exit::Unreachable {
+    } else if failure.exit_code == CommandExitCode::Unreachable {
         failure.message += &format!("\n{NO_MAJORITY_ADVICE}");
     }
     failure
@@ -289,21 +294,21 @@ fn add_timeout_advice(mut failure: Failure) -> Failure {
 
 /// Sends all events and waits for their acknowledgements. After a shutdown signal, the wait is limited to
 /// `SHUTDOWN_FLUSH_TIMEOUT`.
-async fn send_all(
+async fn send_all_events(
     publisher: &Publisher,
     mut lines: mpsc::Receiver<Result<Vec<InputEvent>, InputError>>,
     delivery_tx: mpsc::UnboundedSender<PendingEvent>,
     failure_notify: Arc<Notify>,
     events_per_second: Option<u32>,
     keyless_count: &AtomicU64,
-    signals: &Signals,
-) -> SendOutcome {
+    signals: &TerminationSignals,
+) -> SendStopReason {
     let mut limiter = events_per_second.map(RateLimiter::new);
     let send_loop = async {
         while let Some(chunk) = lines.recv().await {
             let chunk = match chunk {
                 Ok(chunk) => chunk,
-                Err(invalid_input_outcome) => return SendOutcome::InvalidInput(invalid_input_outcome),
+                Err(invalid_input_outcome) => return SendStopReason::InvalidInput(invalid_input_outcome),
             };
             for InputEvent { line_number, event_number, event } in chunk {
                 if let Some(limiter) = &mut limiter {
@@ -321,28 +326,28 @@ async fn send_all(
                             delivery,
                         });
                     }
-                    Err(error) => return SendOutcome::Rejected(line_number, error),
+                    Err(error) => return SendStopReason::EventRejected(line_number, error),
                 }
             }
         }
-        SendOutcome::Complete
+        SendStopReason::AllEventsSent
     };
     let send_outcome = tokio::select! {
         biased;
-        exit = signals.wait() => SendOutcome::Interrupted(exit),
-        () = failure_notify.notified() => SendOutcome::Failed,
+        exit = signals.wait() => SendStopReason::Interrupted(exit),
+        () = failure_notify.notified() => SendStopReason::PublishFailed,
         send_outcome = send_loop => send_outcome,
     };
     let flush = publisher.flush();
     match send_outcome {
-        SendOutcome::Interrupted(exit) => {
+        SendStopReason::Interrupted(exit) => {
             let _ = tokio::time::timeout(SHUTDOWN_FLUSH_TIMEOUT, flush).await;
-            SendOutcome::Interrupted(exit)
+            SendStopReason::Interrupted(exit)
         }
         send_outcome => tokio::select! {
             exit = signals.wait() => {
                 let _ = tokio::time::timeout(SHUTDOWN_FLUSH_TIMEOUT, publisher.flush()).await;
-                SendOutcome::Interrupted(exit)
+                SendStopReason::Interrupted(exit)
             }
             // Ignore the flush result, because failed deliveries are recorded in `PublishStats`.
             _ = flush => send_outcome,
@@ -377,83 +382,85 @@ fn print_summary(
     file: &str,
     stats: &PublishStats,
     elapsed: Duration,
-    send_outcome: SendOutcome,
-) -> Outcome {
+    send_outcome: SendStopReason,
+) -> CommandOutcome {
     let summary = stats.summary(&args.stream, elapsed);
     if args.json {
         output::print_json(&summary)?;
     } else {
         eprintln!("{summary}");
     }
-    if let deleted_events @ 1.. = stats.count_deleted_events() {
+    if let deleted_events @ 1.. = stats.count_events_in_deleted_stream() {
         eprintln!(
             "meridian: stream {} was deleted and recreated during publishing; {} had been sent to the \
              old stream and cannot be recovered",
             args.stream,
-            human::events(deleted_events)
+            human::format_event_count(deleted_events)
         );
     }
     let mut progress = stats.progress_text();
     // Add the general advice on resuming, unless the only problem was an invalid input line. That case has its own
     // advice.
-    if stats.first_failure().is_some() || !matches!(send_outcome, SendOutcome::InvalidInput(_)) {
+    if stats.first_failure().is_some() || !matches!(send_outcome, SendStopReason::InvalidInput(_)) {
         progress += &stats.resume_advice();
     }
-    build_outcome(file, stats.first_failure(), send_outcome, &progress)
+    publish_command_outcome(file, stats.first_failure(), send_outcome, &progress)
 }
 
 /// Returns the command's result. If an event failed and a line is also invalid, both are reported so that both can be
 /// fixed at once.
-fn build_outcome(
+fn publish_command_outcome(
     file: &str,
     first_failure: Option<&(u64, PublishError)>,
-    send_outcome: SendOutcome,
+    send_outcome: SendStopReason,
     progress_text: &str,
-) -> Outcome {
+) -> CommandOutcome {
     let invalid_line_message = match &send_outcome {
-        SendOutcome::InvalidInput(InputError { line_number, reason, .. }) => {
+        SendStopReason::InvalidInput(InputError { line_number, reason, .. }) => {
             Some(format!("{file}, line {line_number}: {reason}\nstopped at that line"))
         }
         _ => None,
     };
     if let Some((line, error)) = first_failure
-        && !matches!(send_outcome, SendOutcome::Interrupted(_))
+        && !matches!(send_outcome, SendStopReason::Interrupted(_))
     {
-        let failure = Failure::from(error.clone());
+        let failure = CommandFailure::from(error.clone());
         let invalid_line_message = invalid_line_message
             .map(|invalid_line_message| format!("\n{invalid_line_message}"))
             .unwrap_or_default();
         let message =
             format!("{file}, line {line}: {}{invalid_line_message}\n{progress_text}", failure.message);
-        return Err(add_timeout_advice(Failure { message, ..failure }));
+        return Err(add_timeout_advice(CommandFailure { message, ..failure }));
     }
     match send_outcome {
-        SendOutcome::Complete | SendOutcome::Failed => Ok(Exit::Ok),
-        SendOutcome::InvalidInput(input_error) => {
+        SendStopReason::AllEventsSent | SendStopReason::PublishFailed => Ok(CommandExitCode::Ok),
+        SendStopReason::InvalidInput(input_error) => {
             let message = format!(
                 "{}; {progress_text}{}",
                 invalid_line_message.unwrap_or_default(),
-                resume_advice(&input_error)
+                resume_advice_for_input_error(&input_error)
             );
-            Err(Failure::bad_input(message))
+            Err(CommandFailure::bad_input(message))
         }
-        SendOutcome::Rejected(line, error) => {
-            let failure = Failure::from(error);
+        SendStopReason::EventRejected(line, error) => {
+            let failure = CommandFailure::from(error);
             let message = format!("{file}, line {line}: {}\n{progress_text}", failure.message);
-            Err(add_timeout_advice(Failure { message, ..failure }))
+            Err(add_timeout_advice(CommandFailure { message, ..failure }))
         }
-        SendOutcome::Interrupted(exit_code) => {
-            Err(Failure { exit_code, message: format!("interrupted; {progress_text}") })
+        SendStopReason::Interrupted(exit_code) => {
+            Err(CommandFailure { exit_code, message: format!("interrupted; {progress_text}") })
         }
     }
 }
 
 /// Suggests the `--skip` value for resuming after an invalid input line. An event count identifies the resume point,
 /// because all events before that line are stored and no later event is.
-fn resume_advice(InputError { events_before, is_skippable, .. }: &InputError) -> String {
-    let resume_hint = format!("fix the input and resume with --skip {events_before}");
-    let skip = format!("skip this event with --skip {}", events_before + 1);
-    match (events_before, is_skippable) {
+fn resume_advice_for_input_error(
+    InputError { events_before_error, is_skippable, .. }: &InputError,
+) -> String {
+    let resume_hint = format!("fix the input and resume with --skip {events_before_error}");
+    let skip = format!("skip this event with --skip {}", events_before_error + 1);
+    match (events_before_error, is_skippable) {
         (0, false) => String::new(),
         (0, true) => format!("\nfix the input, or {skip}"),
         (_, false) => format!("\n{resume_hint}"),
@@ -476,15 +483,17 @@ mod tests {
 
     #[test]
     fn rejects_regions_timeout_above_maximum() {
-        assert_eq!(parse_regions_timeout("30s"), Ok(REGIONS_WITHIN));
-        assert!(parse_regions_timeout("31s").unwrap_err().contains("maximum wait for other regions is 30s"));
+        assert_eq!(parse_mirror_wait_timeout("30s"), Ok(REGIONS_WITHIN));
+        assert!(
+            parse_mirror_wait_timeout("31s").unwrap_err().contains("maximum wait for other regions is 30s")
+        );
     }
 
     #[test]
     fn reads_trace_context_from_environment() {
         const TRACE_PARENT: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
         let parse_trace = |parent: &'static str, state: &'static str| {
-            trace_from_env(move |name| {
+            trace_context_from_env(move |name| {
                 let value = if name == "TRACEPARENT" { parent } else { state };
                 (!value.is_empty()).then(|| value.to_owned())
             })
@@ -504,7 +513,9 @@ mod tests {
             stored: meridian_sdk::Stored::Unknown,
         };
         for (error, has_advice) in [(stalled_error, true), (PublishError::Closed, false)] {
-            let Err(failure) = build_outcome("x", Some(&(1, error)), SendOutcome::Failed, "so far") else {
+            let Err(failure) =
+                publish_command_outcome("x", Some(&(1, error)), SendStopReason::PublishFailed, "so far")
+            else {
                 panic!("it failed")
             };
             assert_eq!(
@@ -526,9 +537,10 @@ mod tests {
             stored: meridian_sdk::Stored::No,
         };
         let failure =
-            build_outcome("x", Some(&(1, stalled_error)), SendOutcome::Failed, "so far").unwrap_err();
+            publish_command_outcome("x", Some(&(1, stalled_error)), SendStopReason::PublishFailed, "so far")
+                .unwrap_err();
         assert!(
-            failure.exit_code == Exit::Rejected && failure.message.ends_with(QUOTA_ADVICE),
+            failure.exit_code == CommandExitCode::Rejected && failure.message.ends_with(QUOTA_ADVICE),
             "{failure:?}"
         );
     }
@@ -536,20 +548,20 @@ mod tests {
     #[test]
     fn reports_both_failed_event_and_invalid_line() {
         let invalid_input_outcome = |events_before, is_skippable| {
-            SendOutcome::InvalidInput(InputError {
+            SendStopReason::InvalidInput(InputError {
                 line_number: 9,
                 reason: "no JSON".into(),
-                events_before,
+                events_before_error: events_before,
                 is_skippable,
             })
         };
         let failed_event = (3, PublishError::Closed);
         let Err(combined_failure) =
-            build_outcome("x", Some(&failed_event), invalid_input_outcome(8, true), "so far")
+            publish_command_outcome("x", Some(&failed_event), invalid_input_outcome(8, true), "so far")
         else {
             panic!("it failed")
         };
-        assert_eq!(combined_failure.exit_code, Exit::Rejected);
+        assert_eq!(combined_failure.exit_code, CommandExitCode::Rejected);
         for part in ["x, line 3: ", "x, line 9: no JSON", "so far"] {
             assert!(combined_failure.message.contains(part), "{part}: {}", combined_failure.message);
         }
@@ -560,11 +572,15 @@ mod tests {
             (0, true, "\nfix the input, or skip this event with --skip 1"),
             (0, false, ""),
         ] {
-            let result =
-                build_outcome("x", None, invalid_input_outcome(events_before, is_skippable), "so far");
+            let result = publish_command_outcome(
+                "x",
+                None,
+                invalid_input_outcome(events_before, is_skippable),
+                "so far",
+            );
             let Err(failure) = result else { panic!("invalid input must fail") };
             let message = format!("x, line 9: no JSON\nstopped at that line; so far{advice}");
-            assert_eq!((failure.exit_code, failure.message), (Exit::BadInput, message));
+            assert_eq!((failure.exit_code, failure.message), (CommandExitCode::BadInput, message));
         }
     }
 }

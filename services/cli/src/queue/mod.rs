@@ -9,49 +9,49 @@ mod work;
 use clap::{Args, Subcommand};
 use meridian_sdk::StartFrom;
 use meridian_sdk::v1::{QueueSettings, RedriveResponse};
-use meridian_terminal::exit::{Exit, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandOutcome};
 use meridian_terminal::{human, output, suggest};
 use serde::Serialize;
 
 use self::settings::QueueSettingsArgs;
 use crate::consume::parse_start_position;
-use crate::group::{self, GroupKind, GroupSelector, POSITION_HELP, QueueSettingsView};
-use crate::scope::Scope;
+use crate::group::{self, GroupKind, GroupSelector, QueueSettingsOutput, STREAM_POSITION_HELP};
+use crate::scope::GroupScopeArg;
 
-const SCOPE_HELP: &str = "Scope of the queue. With `region` (the default for a new queue), the queue serves only this region's \
+const QUEUE_SCOPE_HELP: &str = "Scope of the queue. With `region` (the default for a new queue), the queue serves only this region's \
  workers. With `global`, the queue serves workers in all regions and fails over between regions. A \
  global queue cannot become regional again";
 
 /// Subcommands of `meridian queue`.
 #[derive(Debug, Subcommand)]
-#[command(mut_subcommands(reword_for_queues))]
+#[command(mut_subcommands(reword_help_for_queues))]
 pub enum Command {
     /// Create a work queue. If the queue already exists, replace its settings but keep its position. Settings that you
     /// omit revert to their defaults.
-    Create(Create),
+    Create(CreateQueueArgs),
     /// Change a queue's settings. Settings that you omit are unchanged.
-    Update(Update),
+    Update(UpdateQueueArgs),
     /// List all queues, or the queues of one stream.
-    List(group::List),
+    List(group::ListGroupsArgs),
     /// Show a queue's settings, workers and events in progress, and the position of each partition.
     #[command(alias = "get", alias = "show")]
-    Describe(group::Describe),
+    Describe(group::DescribeGroupArgs),
     /// Show the state of one event in a queue. For example, the event can be waiting for a worker, a delay, or an
     /// earlier event with the same key.
     #[command(visible_alias = "inspect")]
-    Why(why::QueueWhyArgs),
+    Why(why::ExplainQueuedEventArgs),
     /// Retry the events in the dead-letter queue.
-    Redrive(Redrive),
+    Redrive(RedriveArgs),
     /// Move a queue to another position in the stream. Fails if a worker holds a lease.
-    Reset(group::ResetArgs),
+    Reset(group::ResetGroupArgs),
     /// Delete a queue and its progress. Fails if a worker holds a lease. The dead-letter stream is not deleted.
-    Delete(group::Delete),
+    Delete(group::DeleteGroupArgs),
     /// Run a command for each event, until Ctrl-C. The first worker creates the queue.
-    Work(work::WorkArgs),
+    Work(work::QueueWorkerArgs),
 }
 
 /// Rewrites the help of the arguments shared with `meridian group`, so that it refers to queues instead of groups.
-fn reword_for_queues(command: clap::Command) -> clap::Command {
+fn reword_help_for_queues(command: clap::Command) -> clap::Command {
     let has_queue_arg = command.get_arguments().any(|arg| arg.get_id() == "group");
     command.mut_args(|arg| match arg.get_id().as_str() {
         "stream" if has_queue_arg => arg.help("Name of the stream that the queue reads"),
@@ -63,16 +63,16 @@ fn reword_for_queues(command: clap::Command) -> clap::Command {
 
 /// Arguments for `queue create`.
 #[derive(Debug, Args)]
-pub struct Create {
+pub struct CreateQueueArgs {
     #[command(flatten)]
     selector: GroupSelector,
     #[command(flatten)]
     settings: QueueSettingsArgs,
     #[arg(long, value_name = "POSITION", default_value = "start", value_parser = parse_start_position, allow_hyphen_values = true,
-        help = format!("Start position of a new queue: {POSITION_HELP}"))]
+        help = format!("Start position of a new queue: {STREAM_POSITION_HELP}"))]
     from: StartFrom,
-    #[arg(long, value_enum, help = SCOPE_HELP)]
-    scope: Option<Scope>,
+    #[arg(long, value_enum, help = QUEUE_SCOPE_HELP)]
+    scope: Option<GroupScopeArg>,
     /// Prevent deletion of the queue and its stream over any protocol. Turn off with `queue update
     /// --deletion-protection=false`.
     #[arg(long)]
@@ -84,13 +84,13 @@ pub struct Create {
 
 /// Arguments for `queue update`.
 #[derive(Debug, Args)]
-pub struct Update {
+pub struct UpdateQueueArgs {
     #[command(flatten)]
     selector: GroupSelector,
     #[command(flatten)]
     settings: QueueSettingsArgs,
-    #[arg(long, value_enum, help = SCOPE_HELP)]
-    scope: Option<Scope>,
+    #[arg(long, value_enum, help = QUEUE_SCOPE_HELP)]
+    scope: Option<GroupScopeArg>,
     /// Prevent deletion of the queue and its stream over any protocol. Pass `=false` to turn protection off.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     deletion_protection: Option<bool>,
@@ -101,7 +101,7 @@ pub struct Update {
 
 /// Arguments for `queue redrive`.
 #[derive(Debug, Args)]
-pub struct Redrive {
+pub struct RedriveArgs {
     #[command(flatten)]
     selector: GroupSelector,
     /// Maximum number of events to retry. Default: all dead letters that have not been redriven yet.
@@ -114,47 +114,50 @@ pub struct Redrive {
 
 /// The JSON output of `queue create` and `queue update`.
 #[derive(Debug, Serialize)]
-struct QueueRow<'a> {
+struct QueueChangeOutput<'a> {
     stream: &'a str,
     queue: &'a str,
     /// Whether this command created the queue.
-    created: bool,
+    #[serde(rename = "created")]
+    was_created: bool,
     #[serde(flatten)]
-    settings: QueueSettingsView,
+    settings: QueueSettingsOutput,
 }
 
 /// The JSON output of `queue redrive`.
 #[derive(Debug, Serialize)]
 struct RedriveSummary {
-    redriven: u32,
+    #[serde(rename = "redriven")]
+    redriven_count: u32,
     /// Dead letters that cannot be redriven, because the stream has deleted the original events and the dead letters
     /// lack their content.
-    gone: u32,
+    #[serde(rename = "gone")]
+    unrecoverable_count: u32,
 }
 
-pub async fn run(command: Command) -> Outcome {
+pub async fn run(command: Command) -> CommandOutcome {
     match command {
-        Command::Create(args) => create(args).await,
-        Command::Update(args) => update(args).await,
-        Command::List(args) => group::list(args, GroupKind::Queue).await,
-        Command::Describe(args) => group::describe(args, GroupKind::Queue).await,
+        Command::Create(args) => create_queue(args).await,
+        Command::Update(args) => update_queue(args).await,
+        Command::List(args) => group::list_groups(args, GroupKind::WorkQueue).await,
+        Command::Describe(args) => group::describe_group(args, GroupKind::WorkQueue).await,
         Command::Why(args) => why::run(args).await,
         Command::Redrive(args) => redrive(args).await,
-        Command::Reset(args) => group::reset(args, GroupKind::Queue).await,
-        Command::Delete(args) => group::delete_group(args, GroupKind::Queue).await,
-        Command::Work(args) => work::work(args).await,
+        Command::Reset(args) => group::reset_group(args, GroupKind::WorkQueue).await,
+        Command::Delete(args) => group::delete_group(args, GroupKind::WorkQueue).await,
+        Command::Work(args) => work::run_queue_worker(args).await,
     }
 }
 
-async fn create(args: Create) -> Outcome {
+async fn create_queue(args: CreateQueueArgs) -> CommandOutcome {
     let admin = args.selector.admin()?;
     let GroupSelector { stream, group: queue, .. } = &args.selector;
-    let requested_settings = args.settings.apply_command_line(QueueSettings::default());
+    let requested_settings = args.settings.apply_to(QueueSettings::default());
     let result = admin.put_queue(stream, queue, requested_settings, args.from).await;
-    let (settings, created) = suggest::with_stream_suggestions(&admin, stream, result).await?;
+    let (settings, was_created) = suggest::with_stream_suggestions(&admin, stream, result).await?;
     if let Some(scope) = args.scope {
         let result = admin.set_group_scope(stream, queue, scope.into()).await;
-        if result.is_err() && created {
+        if result.is_err() && was_created {
             // If setting the scope failed, delete the new queue so that it does not remain regional. Ignore a deletion
             // error, because the scope error is the one to report.
             let _ = admin.delete_group(stream, queue).await;
@@ -162,28 +165,28 @@ async fn create(args: Create) -> Outcome {
         suggest::with_group_suggestions(&admin, stream, queue, result).await?;
     }
     if args.deletion_protection {
-        args.selector.protect_or_delete(&admin, GroupKind::Queue, created).await?;
+        args.selector.enable_protection_or_roll_back(&admin, GroupKind::WorkQueue, was_created).await?;
     }
     let already_exists_message = "already exists and keeps its position. The queue now has these settings:";
-    print_settings(
-        &QueueRow { stream, queue, created, settings: settings.into() },
+    print_queue_settings(
+        &QueueChangeOutput { stream, queue, was_created, settings: settings.into() },
         already_exists_message,
         args.json,
     )
 }
 
-async fn update(args: Update) -> Outcome {
+async fn update_queue(args: UpdateQueueArgs) -> CommandOutcome {
     let admin = args.selector.admin()?;
     let GroupSelector { stream, group: queue, .. } = &args.selector;
     let existing_queue = args.selector.fetch(&admin).await?;
-    args.selector.check_kind(GroupKind::Queue, &existing_queue, "update")?;
+    args.selector.check_kind(GroupKind::WorkQueue, &existing_queue, "update")?;
     if let Some(scope) = args.scope {
         let result = admin.set_group_scope(stream, queue, scope.into()).await;
         if suggest::with_group_suggestions(&admin, stream, queue, result).await? {
             eprintln!("queue {queue} of stream {stream} is now global");
         }
     }
-    args.selector.set_protection(&admin, GroupKind::Queue, args.deletion_protection).await?;
+    args.selector.set_deletion_protection(&admin, GroupKind::WorkQueue, args.deletion_protection).await?;
     let mut settings = existing_queue.queue.unwrap_or_default();
     // Omit the dead-letter stream name if it is the default, because sending a name explicitly requires permission to
     // publish to that stream.
@@ -191,56 +194,59 @@ async fn update(args: Update) -> Outcome {
         settings.dead_letters.clear();
     }
     // If the queue was deleted concurrently, `put_queue` recreates the queue, positioned at the start of the stream.
-    let result =
-        admin.put_queue(stream, queue, args.settings.apply_command_line(settings), StartFrom::Start).await;
-    let (settings, created) = suggest::with_stream_suggestions(&admin, stream, result).await?;
-    print_settings(
-        &QueueRow { stream, queue, created, settings: settings.into() },
+    let result = admin.put_queue(stream, queue, args.settings.apply_to(settings), StartFrom::Start).await;
+    let (settings, was_created) = suggest::with_stream_suggestions(&admin, stream, result).await?;
+    print_queue_settings(
+        &QueueChangeOutput { stream, queue, was_created, settings: settings.into() },
         "now has these settings:",
         args.json,
     )
 }
 
 /// Prints the queue's settings. `existing_message` is shown if the queue already existed.
-fn print_settings(row: &QueueRow<'_>, existing_message: &str, as_json: bool) -> Outcome {
+fn print_queue_settings(
+    row: &QueueChangeOutput<'_>,
+    existing_message: &str,
+    as_json: bool,
+) -> CommandOutcome {
     if as_json {
         output::print_json(row)?;
-        return Ok(Exit::Ok);
+        return Ok(CommandExitCode::Ok);
     }
-    let status = if row.created { "created" } else { existing_message };
+    let status = if row.was_created { "created" } else { existing_message };
     eprintln!("queue {} of stream {} {status}", row.queue, row.stream);
-    let mut page = output::Page::default();
+    let mut page = output::TextPage::default();
     row.settings.append_to_page(&mut page);
-    output::print_text(page.print_text())?;
-    Ok(Exit::Ok)
+    output::print_text(page.as_str())?;
+    Ok(CommandExitCode::Ok)
 }
 
-async fn redrive(args: Redrive) -> Outcome {
+async fn redrive(args: RedriveArgs) -> CommandOutcome {
     let admin = args.selector.admin()?;
     let GroupSelector { stream, group: queue, .. } = &args.selector;
     let result = admin.redrive(stream, queue, args.max.unwrap_or(0)).await;
     let RedriveResponse { redriven, gone } =
         suggest::with_group_suggestions(&admin, stream, queue, result).await?;
     if args.json {
-        output::print_json(&RedriveSummary { redriven, gone })?;
+        output::print_json(&RedriveSummary { redriven_count: redriven, unrecoverable_count: gone })?;
     } else {
         eprintln!("{}", describe_redrive(redriven, gone));
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 fn describe_redrive(redriven: u32, unrecoverable_count: u32) -> String {
     let redriven = match redriven {
         0 => "no events redriven".to_owned(),
         1 => "1 event redriven".to_owned(),
-        events => format!("{} redriven", human::events(u64::from(events))),
+        events => format!("{} redriven", human::format_event_count(u64::from(events))),
     };
     match unrecoverable_count {
         0 => redriven,
         unrecoverable_count => format!(
             "{redriven}; {} cannot be redriven, because the source stream no longer stores the \
              originals. To get copies, consume the dead-letter stream",
-            human::events(u64::from(unrecoverable_count))
+            human::format_event_count(u64::from(unrecoverable_count))
         ),
     }
 }

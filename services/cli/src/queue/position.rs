@@ -4,13 +4,13 @@ use std::fmt;
 use std::str::FromStr;
 
 use meridian_ingest::event_json::RegionNames;
-use meridian_terminal::exit::Failure;
+use meridian_terminal::exit::CommandFailure;
 use meridian_terminal::suggest;
 use meridian_types::{Incarnation, Lane, Offset, Origin, Partition, RegionId, StreamId};
 use serde::Deserialize;
 
 /// Describes the accepted formats of an event position, for error messages.
-const ACCEPTED_FORMS_HINT: &str =
+const EVENT_POSITION_FORMAT_HINT: &str =
     "expected PARTITION/REGION/OFFSET, such as 3/us/17, or a line of `consume --with-metadata` output";
 
 /// An event's position, with the origin region given by name.
@@ -25,7 +25,7 @@ pub struct EventPosition {
 
 /// The position fields in a line of `consume --with-metadata` output. Other fields are ignored.
 #[derive(Deserialize)]
-struct EventJson {
+struct EventPositionJson {
     partition: u32,
     origin: String,
     #[serde(default = "first_incarnation")]
@@ -41,9 +41,9 @@ struct HeaderJson {
     value: Option<String>,
 }
 
-impl EventJson {
+impl EventPositionJson {
     /// For a dead letter, returns the position of the original event from its headers.
-    fn original_position(&self) -> Option<EventPosition> {
+    fn dead_letter_source_position(&self) -> Option<EventPosition> {
         let header_value = |name: &str| {
             let header = self.headers.iter().rfind(|header| header.name == name)?;
             header.value.as_deref()
@@ -65,12 +65,12 @@ impl FromStr for EventPosition {
 
     fn from_str(text: &str) -> Result<Self, String> {
         if text.trim_start().starts_with('{') {
-            let event_json: EventJson = serde_json::from_str(text)
-                .map_err(|error| format!("invalid event JSON: {error}; {ACCEPTED_FORMS_HINT}"))?;
-            if let Some(original_position) = event_json.original_position() {
+            let event_json: EventPositionJson = serde_json::from_str(text)
+                .map_err(|error| format!("invalid event JSON: {error}; {EVENT_POSITION_FORMAT_HINT}"))?;
+            if let Some(original_position) = event_json.dead_letter_source_position() {
                 return Ok(original_position);
             }
-            let EventJson { partition, origin: region, incarnation, offset, .. } = event_json;
+            let EventPositionJson { partition, origin: region, incarnation, offset, .. } = event_json;
             return Ok(Self { partition, region, incarnation, offset });
         }
         let parse_slash_form = || {
@@ -84,7 +84,8 @@ impl FromStr for EventPosition {
             let region = Some(region).filter(|region| !region.is_empty())?.to_owned();
             Some(Self { partition, region, incarnation, offset })
         };
-        parse_slash_form().ok_or_else(|| format!("invalid event position {text:?}: {ACCEPTED_FORMS_HINT}"))
+        parse_slash_form()
+            .ok_or_else(|| format!("invalid event position {text:?}: {EVENT_POSITION_FORMAT_HINT}"))
     }
 }
 
@@ -109,7 +110,7 @@ impl EventPosition {
 
     /// Resolves the position to a lane and an offset. The region can also be a numeric ID, as `publish --json` prints
     /// it.
-    pub fn resolve(&self, stream: StreamId, regions: &RegionNames) -> Result<(Lane, Offset), Failure> {
+    pub fn resolve(&self, stream: StreamId, regions: &RegionNames) -> Result<(Lane, Offset), CommandFailure> {
         let region_by_name = regions.iter().find(|(_, name)| **name == self.region).map(|(id, _)| *id);
         let find_region_by_id =
             || self.region.parse().ok().map(RegionId).filter(|id| regions.contains_key(id));

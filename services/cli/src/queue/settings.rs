@@ -44,7 +44,7 @@ fn parse_nonzero_duration(text: &str) -> Result<Duration, String> {
 
 impl QueueSettingsArgs {
     /// Overrides `settings` with the options that were given.
-    pub fn apply_command_line(self, settings: QueueSettings) -> QueueSettings {
+    pub fn apply_to(self, settings: QueueSettings) -> QueueSettings {
         QueueSettings {
             lease_ms: self.lease.map_or(settings.lease_ms, to_millis),
             max_tries: self.max_tries.unwrap_or(settings.max_tries),
@@ -74,7 +74,7 @@ mod tests {
 
     fn apply_command_line(command_line: &str, settings: QueueSettings) -> Result<QueueSettings, clap::Error> {
         let words = std::iter::once("x").chain(command_line.split_whitespace());
-        TestCli::try_parse_from(words).map(|command_line| command_line.settings.apply_command_line(settings))
+        TestCli::try_parse_from(words).map(|command_line| command_line.settings.apply_to(settings))
     }
 
     fn sample_settings() -> QueueSettings {

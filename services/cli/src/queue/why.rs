@@ -6,7 +6,7 @@ use clap::Args;
 use meridian_ingest::event_json::RegionNames;
 use meridian_sdk::v1::GetQueuedEventResponse;
 use meridian_sdk::v1::get_queued_event_response::State;
-use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::{human, output, suggest, timestamp};
 use meridian_types::{Lane, Offset, StreamId};
 use serde::Serialize;
@@ -21,7 +21,7 @@ const UNKNOWN_STATE_MESSAGE: &str = "the node returned an event state that this 
 
 /// Arguments for `queue why`.
 #[derive(Debug, Args)]
-pub struct QueueWhyArgs {
+pub struct ExplainQueuedEventArgs {
     #[command(flatten)]
     selector: GroupSelector,
     /// Position of the event: PARTITION/REGION/OFFSET, such as 3/us/17, or a line of `consume --with-metadata` output.
@@ -33,40 +33,47 @@ pub struct QueueWhyArgs {
 
 #[derive(Clone, Copy, Debug, Serialize)]
 #[serde(rename_all = "kebab-case")]
-enum EventState {
+enum QueuedEventState {
     Waiting,
     Leased,
     Delayed,
-    BehindKey,
+    #[serde(rename = "behind-key")]
+    BlockedByKey,
     Done,
     /// The event is before the queue's start position.
-    BeforeQueue,
-    Dead,
+    #[serde(rename = "before-queue")]
+    BeforeQueueStart,
+    #[serde(rename = "dead")]
+    DeadLettered,
     /// The stream deleted the event before it was processed.
-    Lost,
+    #[serde(rename = "lost")]
+    DeletedUnprocessed,
     /// The offset holds a transaction marker, or an event of an aborted transaction.
-    NoEvent,
-    BehindTransaction,
+    #[serde(rename = "no-event")]
+    TransactionMarkerOrAborted,
+    #[serde(rename = "behind-transaction")]
+    BlockedByTransaction,
 }
 
 /// An event's state in a queue, as shown in text and JSON output.
 #[derive(Debug, Serialize)]
-struct EventStatus {
-    state: EventState,
+struct QueuedEventStatus {
+    state: QueuedEventState,
     #[serde(skip_serializing_if = "String::is_empty")]
     worker: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    until_ms: Option<u64>,
-    tries: u32,
+    #[serde(rename = "until_ms", skip_serializing_if = "Option::is_none")]
+    lease_or_delay_ends_at_ms: Option<u64>,
+    #[serde(rename = "tries")]
+    attempt_count: u32,
     /// Reason for the last failed attempt.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    reason: String,
+    #[serde(rename = "reason", skip_serializing_if = "String::is_empty")]
+    last_failure_reason: String,
     /// Position of the earlier event with the same key that blocks this one, as `queue why` accepts it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    behind: Option<String>,
+    #[serde(rename = "behind", skip_serializing_if = "Option::is_none")]
+    blocking_event_position: Option<String>,
 }
 
-pub async fn run(args: QueueWhyArgs) -> Outcome {
+pub async fn run(args: ExplainQueuedEventArgs) -> CommandOutcome {
     let admin = args.selector.admin()?;
     let GroupSelector { stream, group: queue, .. } = &args.selector;
     let stream_info =
@@ -74,33 +81,38 @@ pub async fn run(args: QueueWhyArgs) -> Outcome {
     let regions = region_names(&admin).await?;
     let (lane, offset) = args.event.resolve(StreamId(stream_info.id), &regions)?;
     let result = admin.queued_event(stream, queue, lane, offset).await;
-    let status =
-        EventStatus::new(suggest::with_group_suggestions(&admin, stream, queue, result).await?, &regions)?;
+    let status = QueuedEventStatus::new(
+        suggest::with_group_suggestions(&admin, stream, queue, result).await?,
+        &regions,
+    )?;
     if args.json {
         output::print_json(&status)?;
     } else {
         output::print_line(status.describe(jiff::Timestamp::now().as_millisecond()))?;
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
-impl EventStatus {
-    fn new(response: GetQueuedEventResponse, regions: &RegionNames) -> Result<Self, Failure> {
+impl QueuedEventStatus {
+    fn new(response: GetQueuedEventResponse, regions: &RegionNames) -> Result<Self, CommandFailure> {
         let state = match response.state() {
-            State::Waiting => EventState::Waiting,
-            State::Leased => EventState::Leased,
-            State::Delayed => EventState::Delayed,
-            State::BehindKey => EventState::BehindKey,
+            State::Waiting => QueuedEventState::Waiting,
+            State::Leased => QueuedEventState::Leased,
+            State::Delayed => QueuedEventState::Delayed,
+            State::BehindKey => QueuedEventState::BlockedByKey,
             // The node reports events before the queue's start position as `Done` with a reason. Completed events have
             // no reason.
-            State::Done if !response.reason.is_empty() => EventState::BeforeQueue,
-            State::Done => EventState::Done,
-            State::Dead => EventState::Dead,
-            State::Lost => EventState::Lost,
-            State::NoEvent => EventState::NoEvent,
-            State::BehindTransaction => EventState::BehindTransaction,
+            State::Done if !response.reason.is_empty() => QueuedEventState::BeforeQueueStart,
+            State::Done => QueuedEventState::Done,
+            State::Dead => QueuedEventState::DeadLettered,
+            State::Lost => QueuedEventState::DeletedUnprocessed,
+            State::NoEvent => QueuedEventState::TransactionMarkerOrAborted,
+            State::BehindTransaction => QueuedEventState::BlockedByTransaction,
             State::Unspecified => {
-                return Err(Failure { exit_code: Exit::Rejected, message: UNKNOWN_STATE_MESSAGE.to_owned() });
+                return Err(CommandFailure {
+                    exit_code: CommandExitCode::Rejected,
+                    message: UNKNOWN_STATE_MESSAGE.to_owned(),
+                });
             }
         };
         let lane = response.behind_lane.as_ref().and_then(|lane| Lane::try_from(lane).ok());
@@ -111,49 +123,54 @@ impl EventStatus {
         Ok(Self {
             state,
             worker: response.worker,
-            until_ms: Some(response.until_ms).filter(|ms| *ms > 0),
-            tries: response.tries,
-            reason: response.reason,
-            behind: blocking_event,
+            lease_or_delay_ends_at_ms: Some(response.until_ms).filter(|ms| *ms > 0),
+            attempt_count: response.tries,
+            last_failure_reason: response.reason,
+            blocking_event_position: blocking_event,
         })
     }
 
     /// Describes the state in one sentence.
     fn describe(&self, now_ms: i64) -> String {
-        let deadline_text = self.until_ms.map(|ms| format_deadline(ms, now_ms)).unwrap_or_default();
+        let deadline_text =
+            self.lease_or_delay_ends_at_ms.map(|ms| format_deadline(ms, now_ms)).unwrap_or_default();
         let failures = self.describe_failures();
         match self.state {
-            EventState::Leased => {
+            QueuedEventState::Leased => {
                 let worker = if self.worker.is_empty() { "a worker" } else { &self.worker };
                 format!(
                     "leased by {worker} until {deadline_text}: attempt {}",
-                    human::format_count(u64::from(self.tries))
+                    human::format_count(u64::from(self.attempt_count))
                 )
             }
-            EventState::Delayed if self.tries == 0 => format!("delayed: first delivery at {deadline_text}"),
-            EventState::Delayed => format!("retry scheduled for {deadline_text}: {failures}"),
-            EventState::BehindKey => {
-                let blocking_event = self.behind.as_deref().unwrap_or("(unknown position)");
+            QueuedEventState::Delayed if self.attempt_count == 0 => {
+                format!("delayed: first delivery at {deadline_text}")
+            }
+            QueuedEventState::Delayed => format!("retry scheduled for {deadline_text}: {failures}"),
+            QueuedEventState::BlockedByKey => {
+                let blocking_event = self.blocking_event_position.as_deref().unwrap_or("(unknown position)");
                 format!("blocked by event {blocking_event}, which has the same key and is not completed yet")
             }
-            EventState::Done => "completed: it will not be delivered again".to_owned(),
-            EventState::BeforeQueue | EventState::NoEvent => format!("not delivered: {}", self.reason),
-            EventState::BehindTransaction => {
+            QueuedEventState::Done => "completed: it will not be delivered again".to_owned(),
+            QueuedEventState::BeforeQueueStart | QueuedEventState::TransactionMarkerOrAborted => {
+                format!("not delivered: {}", self.last_failure_reason)
+            }
+            QueuedEventState::BlockedByTransaction => {
                 "waiting for an open transaction to finish: either the event's own transaction or an \
                  earlier one in the partition"
                     .to_owned()
             }
-            EventState::Lost => format!("lost: {}", self.reason),
-            EventState::Dead => format!("in the dead-letter queue: {failures}"),
-            EventState::Waiting if self.tries == 0 => "waiting for a worker".to_owned(),
-            EventState::Waiting => format!("waiting for a worker: {failures}"),
+            QueuedEventState::DeletedUnprocessed => format!("lost: {}", self.last_failure_reason),
+            QueuedEventState::DeadLettered => format!("in the dead-letter queue: {failures}"),
+            QueuedEventState::Waiting if self.attempt_count == 0 => "waiting for a worker".to_owned(),
+            QueuedEventState::Waiting => format!("waiting for a worker: {failures}"),
         }
     }
 
     /// Describes the failed attempts, such as `3 attempts failed, last reason: no JSON`.
     fn describe_failures(&self) -> String {
-        let reason = &self.reason;
-        match (self.tries, reason.is_empty()) {
+        let reason = &self.last_failure_reason;
+        match (self.attempt_count, reason.is_empty()) {
             (0, true) => "no failed attempts".to_owned(),
             (0, false) => reason.clone(),
             (1, true) => "1 attempt failed, no reason given".to_owned(),
@@ -189,7 +206,7 @@ mod tests {
 
     fn describe(response: GetQueuedEventResponse) -> String {
         let regions: RegionNames = [(RegionId(1), "us".to_owned())].into();
-        EventStatus::new(response, &regions).unwrap().describe(NOW_MS)
+        QueuedEventStatus::new(response, &regions).unwrap().describe(NOW_MS)
     }
 
     fn response(state: State, tries: u32, reason: &str) -> GetQueuedEventResponse {
@@ -256,7 +273,7 @@ mod tests {
         let unknown_state_response =
             GetQueuedEventResponse { state: 99, ..GetQueuedEventResponse::default() };
         assert!(
-            EventStatus::new(unknown_state_response, &RegionNames::new())
+            QueuedEventStatus::new(unknown_state_response, &RegionNames::new())
                 .unwrap_err()
                 .message
                 .contains("this version")

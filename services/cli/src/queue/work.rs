@@ -12,11 +12,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::Args;
 use futures::future::join_all;
-use meridian_ingest::event_json::{EventRow, RegionNames};
-use meridian_schema_cli::Decoder;
+use meridian_ingest::event_json::{EventJson, RegionNames};
+use meridian_schema_cli::EventDecoder;
 use meridian_sdk::{ConsumedEvent, Job, JobError, QueueWorker, SdkError, Stopper, WorkerOptions};
-use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::signals::Signals;
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
+use meridian_terminal::signals::TerminationSignals;
 use meridian_terminal::{human, suggest};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
@@ -30,13 +30,13 @@ use crate::group::GroupSelector;
 use crate::region_names::region_names;
 
 /// Exit code with which a command rejects an event permanently: `EX_DATAERR` from `sysexits.h`.
-const REJECT_EXIT_CODE: i32 = 65;
+const REJECT_EVENT_EXIT_CODE: i32 = 65;
 /// Environment variable that holds the attempt number, starting at 1.
 const ATTEMPT_ENV_VAR: &str = "MERIDIAN_TRY";
 
 /// Arguments for `queue work`.
 #[derive(Debug, Args)]
-pub struct WorkArgs {
+pub struct QueueWorkerArgs {
     #[command(flatten)]
     selector: GroupSelector,
     /// Number of events to process concurrently.
@@ -63,23 +63,23 @@ pub struct WorkArgs {
 }
 
 /// Runs the command for each event. Shared by all workers.
-struct CommandRunner {
+struct JobCommandRunner {
     command: Vec<OsString>,
     with_metadata: bool,
     /// `None` without `--decode`.
-    decoder: Option<tokio::sync::Mutex<Decoder>>,
+    decoder: Option<tokio::sync::Mutex<EventDecoder>>,
     regions: RegionNames,
     /// Stops all workers when cancelled.
     shutdown_token: CancellationToken,
     /// How many more events workers may reserve under `--limit`. Each worker's current event has already been
     /// subtracted. `None` without `--limit`.
-    remaining_events: Option<Mutex<u64>>,
+    events_until_limit: Option<Mutex<u64>>,
     /// Set if the command cannot be started at all.
     fatal_error: OnceLock<String>,
 }
 
 /// Checks that the program exists and is executable before any event is leased.
-fn check_program(name: &OsStr) -> Result<(), Failure> {
+fn check_program_is_executable(name: &OsStr) -> Result<(), CommandFailure> {
     let is_path = name.as_encoded_bytes().contains(&b'/');
     let search_path = std::env::var_os("PATH").unwrap_or_default();
     let mut candidate_paths: Vec<PathBuf> = match is_path {
@@ -97,16 +97,16 @@ fn check_program(name: &OsStr) -> Result<(), Failure> {
         Some(file) => format!("{} is not executable (chmod +x)", file.display()),
         None => format!("command not found: {}", name.display()),
     };
-    Err(Failure::bad_input(format!("{reason}; no event was leased")))
+    Err(CommandFailure::bad_input(format!("{reason}; no event was leased")))
 }
 
-pub async fn work(args: WorkArgs) -> Outcome {
-    check_program(&args.command[0])?;
+pub async fn run_queue_worker(args: QueueWorkerArgs) -> CommandOutcome {
+    check_program_is_executable(&args.command[0])?;
     let client = args.selector.client()?;
     let admin = client.admin();
     let GroupSelector { stream, group: queue, .. } = &args.selector;
     let shutdown_token = CancellationToken::new();
-    let signals = Signals::cancel_on_signal(shutdown_token.clone())?;
+    let signals = TerminationSignals::cancel_on_signal(shutdown_token.clone())?;
     // With `--limit`, start several workers that each lease one event at a time. A worker that leased a batch could
     // exceed the limit, and waste delivery attempts on events that the command never processes.
     let (worker_count, concurrency) = match args.limit {
@@ -114,13 +114,13 @@ pub async fn work(args: WorkArgs) -> Outcome {
         None => (1, usize::from(args.concurrency)),
     };
     let options = WorkerOptions::default().concurrency(concurrency).max_handling(args.max_handling);
-    let runner = Arc::new(CommandRunner {
+    let runner = Arc::new(JobCommandRunner {
         command: args.command,
         with_metadata: args.with_metadata,
-        decoder: args.decode.then(|| Decoder::new(admin.clone(), stream).into()),
+        decoder: args.decode.then(|| EventDecoder::new(admin.clone(), stream).into()),
         regions: region_names(&admin).await?,
         shutdown_token,
-        remaining_events: args.limit.map(|limit| Mutex::new(limit - worker_count)),
+        events_until_limit: args.limit.map(|limit| Mutex::new(limit - worker_count)),
         fatal_error: OnceLock::new(),
     });
     let new_worker = || client.queue_worker(stream, queue, options.clone());
@@ -128,18 +128,18 @@ pub async fn work(args: WorkArgs) -> Outcome {
         suggest::with_stream_suggestions(&admin, stream, result).await?;
     }
     match runner.fatal_error.get() {
-        Some(reason) => Err(Failure::bad_input(reason.clone())),
-        None => Ok(signals.received_exit_code().unwrap_or(Exit::Ok)),
+        Some(reason) => Err(CommandFailure::bad_input(reason.clone())),
+        None => Ok(signals.received_exit_code().unwrap_or(CommandExitCode::Ok)),
     }
 }
 
 /// Runs a worker until all workers are stopped or it reaches the event limit.
-async fn run_worker(worker: QueueWorker, runner: Arc<CommandRunner>) -> Result<(), SdkError> {
+async fn run_worker(worker: QueueWorker, runner: Arc<JobCommandRunner>) -> Result<(), SdkError> {
     let (stopper, shutdown_token) = (worker.stopper(), runner.shutdown_token.clone());
     let job_stopper = stopper.clone();
     let handle_job =
-        move |job| JobGuard { runner: Arc::clone(&runner), stopper: job_stopper.clone() }.handle(job);
-    let mut worker_future = pin!(crate::transaction::with_stall_reporting(
+        move |job| EventLimitGuard { runner: Arc::clone(&runner), stopper: job_stopper.clone() }.handle(job);
+    let mut worker_future = pin!(crate::transaction::await_reporting_stalled_transactions(
         worker.stalled_transactions(),
         Box::pin(worker.run(handle_job))
     ));
@@ -158,28 +158,28 @@ async fn run_worker(worker: QueueWorker, runner: Arc<CommandRunner>) -> Result<(
 
 /// A guard that is held while one event is processed. Dropping the guard stops the worker if the `--limit` event count
 /// is reached.
-struct JobGuard {
-    runner: Arc<CommandRunner>,
+struct EventLimitGuard {
+    runner: Arc<JobCommandRunner>,
     stopper: Stopper,
 }
 
-impl JobGuard {
+impl EventLimitGuard {
     async fn handle(self, job: Job) -> Result<(), JobError> {
         self.runner.handle(job).await
     }
 }
 
-impl Drop for JobGuard {
+impl Drop for EventLimitGuard {
     fn drop(&mut self) {
-        if !self.runner.try_reserve_event() {
+        if !self.runner.try_count_towards_limit() {
             self.stopper.stop();
         }
     }
 }
 
-impl CommandRunner {
-    fn try_reserve_event(&self) -> bool {
-        let Some(remaining_events) = &self.remaining_events else { return true };
+impl JobCommandRunner {
+    fn try_count_towards_limit(&self) -> bool {
+        let Some(remaining_events) = &self.events_until_limit else { return true };
         let mut remaining_events = remaining_events.lock();
         let has_remaining = *remaining_events > 0;
         *remaining_events -= u64::from(has_remaining);
@@ -187,18 +187,18 @@ impl CommandRunner {
     }
 
     /// Returns the standard input of the command for an event.
-    async fn command_input(&self, event: &ConsumedEvent) -> Result<Bytes, JobError> {
-        let retry = |failure: Failure| JobError::retry(failure.message);
+    async fn command_stdin_for(&self, event: &ConsumedEvent) -> Result<Bytes, JobError> {
+        let retry = |failure: CommandFailure| JobError::retry(failure.message);
         if !self.with_metadata {
             let json = match &self.decoder {
-                Some(decoder) => decoder.lock().await.value(event).await.map_err(retry)?,
+                Some(decoder) => decoder.lock().await.decode_value(event).await.map_err(retry)?,
                 None => None,
             };
             return Ok(json.map(Bytes::from).or_else(|| event.value.clone()).unwrap_or_default());
         }
-        let mut row = EventRow::new(event, &self.regions);
+        let mut row = EventJson::new(event, &self.regions);
         if let Some(decoder) = &self.decoder {
-            row.decoded = decoder.lock().await.fields(event).await.map_err(retry)?;
+            row.decoded = decoder.lock().await.decode_key_and_value(event).await.map_err(retry)?;
         }
         let mut json_line = serde_json::to_vec(&row)?;
         json_line.push(b'\n');
@@ -206,8 +206,8 @@ impl CommandRunner {
     }
 
     async fn handle(&self, job: Job) -> Result<(), JobError> {
-        let input = self.command_input(&job).await?;
-        let output = match run_command(&self.command, input, job.tries).await {
+        let input = self.command_stdin_for(&job).await?;
+        let output = match run_job_command(&self.command, input, job.tries).await {
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => {
                 let reason = format!("cannot run {}: {error}", self.command[0].display());
                 let _ = self.fatal_error.set(reason);
@@ -217,7 +217,7 @@ impl CommandRunner {
             output => output?,
         };
         let _ = io::stderr().write_all(&output.stderr);
-        let result = job_result(&output);
+        let result = job_result_from_output(&output);
         if result.is_err() {
             let position = EventPosition::new(job.lane, job.offset, &self.regions);
             eprintln!("meridian: attempt {} for event {position} failed: {}", job.tries, output.status);
@@ -240,7 +240,7 @@ impl Drop for ProcessGroupGuard {
 
 /// Runs a command with `input` on stdin and waits for it to exit. Dropping the future kills the command and its
 /// children, and the event is retried.
-async fn run_command(command: &[OsString], input: Bytes, attempt: u32) -> io::Result<Output> {
+async fn run_job_command(command: &[OsString], input: Bytes, attempt: u32) -> io::Result<Output> {
     let mut child = Command::new(&command[0])
         .args(&command[1..])
         .env(ATTEMPT_ENV_VAR, attempt.to_string())
@@ -276,14 +276,14 @@ async fn run_command(command: &[OsString], input: Bytes, attempt: u32) -> io::Re
 }
 
 /// Converts the command's exit status and stderr to the job's result.
-fn job_result(output: &Output) -> Result<(), JobError> {
+fn job_result_from_output(output: &Output) -> Result<(), JobError> {
     if output.status.success() {
         return Ok(());
     }
     let stderr_text = String::from_utf8_lossy(&output.stderr);
     let last_stderr_line = stderr_text.lines().map(str::trim).rfind(|line| !line.is_empty());
     let reason = last_stderr_line.map_or_else(|| output.status.to_string(), str::to_owned);
-    Err(if output.status.code() == Some(REJECT_EXIT_CODE) {
+    Err(if output.status.code() == Some(REJECT_EVENT_EXIT_CODE) {
         JobError::reject(reason)
     } else {
         JobError::retry(reason)
@@ -296,7 +296,7 @@ mod tests {
 
     async fn outcome_of(script: &str, input: &'static str) -> Result<(), JobError> {
         let command = ["sh", "-c", script].map(OsString::from);
-        job_result(&run_command(&command, input.into(), 2).await.unwrap())
+        job_result_from_output(&run_job_command(&command, input.into(), 2).await.unwrap())
     }
 
     #[tokio::test]
@@ -312,8 +312,11 @@ mod tests {
 
     #[test]
     fn rejects_missing_program_before_leasing() {
-        assert!(check_program(OsStr::new("sh")).is_ok() && check_program(OsStr::new("/bin/sh")).is_ok());
-        let not_found_error = check_program(OsStr::new("sendmial")).unwrap_err();
+        assert!(
+            check_program_is_executable(OsStr::new("sh")).is_ok()
+                && check_program_is_executable(OsStr::new("/bin/sh")).is_ok()
+        );
+        let not_found_error = check_program_is_executable(OsStr::new("sendmial")).unwrap_err();
         assert!(
             not_found_error.message.contains("command not found: sendmial"),
             "{}",
@@ -325,9 +328,9 @@ mod tests {
     async fn handles_io_larger_than_pipe_buffer() {
         let input = Bytes::from(vec![b'x'; 1 << 20]);
         let command = ["sh", "-c", "cat >&2"].map(OsString::from);
-        assert_eq!(run_command(&command, input.clone(), 1).await.unwrap().stderr, input);
+        assert_eq!(run_job_command(&command, input.clone(), 1).await.unwrap().stderr, input);
         let command = ["true"].map(OsString::from);
-        assert!(run_command(&command, input, 1).await.unwrap().status.success(), "it reads nothing");
+        assert!(run_job_command(&command, input, 1).await.unwrap().status.success(), "it reads nothing");
     }
 
     async fn wait_until(condition: impl Fn() -> bool) {
@@ -346,7 +349,7 @@ mod tests {
         let script = format!("sleep 600 & echo $! > {0}.new; mv {0}.new {0}; wait", file.display());
         let command = ["sh", "-c", script.as_str()].map(OsString::from);
         tokio::select! {
-            output = run_command(&command, Bytes::new(), 1) => panic!("the command exited early: {output:?}"),
+            output = run_job_command(&command, Bytes::new(), 1) => panic!("the command exited early: {output:?}"),
             () = wait_until(|| file.exists()) => {}
         }
         let child_pid = std::fs::read_to_string(&file).unwrap();

@@ -6,7 +6,7 @@ use meridian_terminal::exit;
 
 use super::{markdown_table, page_header};
 
-const INTRO: &str = "\
+const COMMANDS_PAGE_INTRO: &str = "\
 This page lists every command and option; `meridian COMMAND --help` prints the same text. Commands write results to stdout, and
 progress, warnings and errors to stderr.
 ";
@@ -20,39 +20,42 @@ struct LeafCommand<'a> {
 pub fn render_page(mut root: Command) -> String {
     root.build();
     let mut leaf_commands = Vec::new();
-    collect_leaves("meridian", &root, &mut leaf_commands);
+    collect_leaf_commands("meridian", &root, &mut leaf_commands);
 
-    let mut page = page_header("Commands", "`services/cli/src`") + INTRO + "\n";
+    let mut page = page_header("Commands", "`services/cli/src`") + COMMANDS_PAGE_INTRO + "\n";
     page += &markdown_table(
         ["command", "description"],
         leaf_commands.iter().map(|leaf| {
-            [format!("[`{}`](#{})", leaf.path, leaf.path.replace(' ', "-")), description(leaf.command, false)]
+            [
+                format!("[`{}`](#{})", leaf.path, leaf.path.replace(' ', "-")),
+                command_description(leaf.command, false),
+            ]
         }),
     );
     page += &format!("\n```\n{}\n```\n", exit::EXIT_CODES_HELP);
     page += &format!("\n## {CONNECTION_HEADING}\n\n{}", options_table(connection_options(&leaf_commands)));
     for leaf in &leaf_commands {
-        page += &render_section(leaf);
+        page += &render_command_section(leaf);
     }
     page
 }
 
-fn collect_leaves<'a>(path: &str, command: &'a Command, leaves: &mut Vec<LeafCommand<'a>>) {
+fn collect_leaf_commands<'a>(path: &str, command: &'a Command, leaves: &mut Vec<LeafCommand<'a>>) {
     let is_visible = |command: &&Command| !command.is_hide_set() && command.get_name() != "help";
     let mut subcommands = command.get_subcommands().filter(is_visible).peekable();
     if subcommands.peek().is_none() || !command.is_subcommand_required_set() {
         leaves.push(LeafCommand { path: path.to_owned(), command });
     }
     for command in subcommands {
-        collect_leaves(&format!("{path} {}", command.get_name()), command, leaves);
+        collect_leaf_commands(&format!("{path} {}", command.get_name()), command, leaves);
     }
 }
 
-fn render_section(leaf: &LeafCommand<'_>) -> String {
+fn render_command_section(leaf: &LeafCommand<'_>) -> String {
     let usage = leaf.command.clone().render_usage().to_string();
     let usage = usage.trim_start_matches("Usage: ");
     let mut section =
-        format!("\n## {}\n\n{}\n\n```\n{usage}\n```\n", leaf.path, description(leaf.command, true));
+        format!("\n## {}\n\n{}\n\n```\n{usage}\n```\n", leaf.path, command_description(leaf.command, true));
     for alias in leaf.command.get_visible_aliases() {
         section += &format!("\nAlias: `{alias}`\n");
     }
@@ -132,7 +135,7 @@ fn arg_name(arg: &Arg) -> String {
     arg.get_long().map_or_else(|| arg.get_id().to_string(), |long| format!("--{long}"))
 }
 
-fn description(command: &Command, use_long_help: bool) -> String {
+fn command_description(command: &Command, use_long_help: bool) -> String {
     let short_about = command.get_about();
     let text = if use_long_help { command.get_long_about().or(short_about) } else { short_about };
     text.map(|text| with_full_stop(&text.to_string())).unwrap_or_default()
@@ -155,9 +158,9 @@ mod tests {
         let mut root = Cli::command();
         root.build();
         let mut leaf_commands = Vec::new();
-        collect_leaves("meridian", &root, &mut leaf_commands);
+        collect_leaf_commands("meridian", &root, &mut leaf_commands);
         for LeafCommand { path, command } in leaf_commands {
-            assert!(!description(command, false).is_empty(), "{path}");
+            assert!(!command_description(command, false).is_empty(), "{path}");
             for arg in visible_args(command) {
                 assert!(arg.get_help().is_some(), "{path} {}", arg.get_id());
             }

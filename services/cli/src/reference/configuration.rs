@@ -3,7 +3,7 @@
 use super::{markdown_table, page_header};
 use crate::config::keys::{ConfigKey, KeyDefault, config_sections};
 
-const INTRO: &str = "\
+const CONFIG_PAGE_INTRO: &str = "\
 A node reads its configuration from node.toml at startup. To get started, run `meridian config example`, which prints a
 [node.toml](node.toml) with every key and its default. An unknown key is an error, reported with its line number.
 
@@ -15,10 +15,10 @@ A node reads its configuration from node.toml at startup. To get started, run `m
 ";
 
 pub fn render_page() -> String {
-    let mut page = page_header("node.toml", "`services/node/src/config`") + INTRO;
+    let mut page = page_header("node.toml", "`services/node/src/config`") + CONFIG_PAGE_INTRO;
     for section in config_sections() {
         page += &format!("\n## `{}`\n\n{}\n", section.header, section.description);
-        if let Some(kind) = &section.map_value_type {
+        if let Some(kind) = &section.user_defined_value_type {
             page += &format!("\nEach value is a {kind}.\n");
         }
         if !section.keys.is_empty() {
@@ -35,9 +35,9 @@ pub fn render_page() -> String {
 fn key_table_row(key: &ConfigKey) -> [String; 4] {
     let default = match &key.default {
         KeyDefault::Required => "required".to_owned(),
-        KeyDefault::Absent => "none".to_owned(),
+        KeyDefault::Unset => "none".to_owned(),
         KeyDefault::Value(value) => format!("`{value}`"),
-        KeyDefault::Described(text) => text.clone(),
+        KeyDefault::MachineDependent(text) => text.clone(),
     };
     [format!("`{}`", key.name), key.type_name.clone(), default, key.description.clone()]
 }

@@ -5,7 +5,7 @@ use meridian_sdk::Reason;
 
 use super::{markdown_table, page_header};
 
-const PAGE_INTRODUCTION: &str = "\
+const ERRORS_PAGE_INTRO: &str = "\
 Every error from a node has a stable reason code and a human-readable message. Applications should match on the reason, not the
 message. The reason is in `google.rpc.ErrorInfo` (domain `meridian`), or in the `reason` field of an error within a response stream.
 
@@ -39,7 +39,7 @@ pub fn render_page() -> String {
     page_header(
         "Errors",
         "`services/common/wire/src/error.rs` and `services/replication/mirror/src/status.rs`",
-    ) + PAGE_INTRODUCTION
+    ) + ERRORS_PAGE_INTRO
         + &markdown_table(["reason", "gRPC code", "retryable", "meaning", "remedy"], rows)
         + LINK_FAULTS_INTRO
         + &markdown_table(["reason", "meaning", "remedy"], fault_rows)

@@ -8,7 +8,7 @@ mod metrics;
 use std::path::PathBuf;
 
 use clap::Command;
-use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 
 use crate::config;
 
@@ -21,15 +21,15 @@ pub struct Args {
 }
 
 /// Writes the reference pages to the output directory.
-pub fn run(args: &Args, command: Command) -> Outcome {
+pub fn run(args: &Args, command: Command) -> CommandOutcome {
     let to_write_failure = |error: std::io::Error| {
-        Failure::bad_input(format!("cannot write the pages to {}: {error}", args.out.display()))
+        CommandFailure::bad_input(format!("cannot write the pages to {}: {error}", args.out.display()))
     };
     std::fs::create_dir_all(&args.out).map_err(to_write_failure)?;
     for (name, text) in render_pages(command) {
         std::fs::write(args.out.join(name), text).map_err(to_write_failure)?;
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 /// Returns the name and contents of each generated file.
@@ -39,7 +39,7 @@ fn render_pages(command: Command) -> [(&'static str, String); 5] {
         ("configuration.md", configuration::render_page()),
         ("errors.md", errors::render_page()),
         ("metrics.md", metrics::render_page()),
-        ("node.toml", config::render_example()),
+        ("node.toml", config::render_example_config()),
     ]
 }
 

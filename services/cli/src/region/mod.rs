@@ -6,10 +6,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use meridian_connect::target::Target;
+use meridian_connect::target::ConnectionFlags;
 use meridian_node::config::NodeConfig;
 use meridian_sdk::v1::AddNodeRequest;
-use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::human;
 use meridian_topology::{region_add, region_failover, region_list, region_remove};
 
@@ -23,7 +23,7 @@ pub enum Command {
     Add(region_add::Args),
     /// Remove a region or a witness. The region rejects publishes, and is removed once the other regions have its
     /// events, which remain readable there. Safe to repeat.
-    Remove(region_remove::Remove),
+    Remove(region_remove::RemoveRegionArgs),
     /// Move all homes, global consumer groups and global queues from one region to another, and report the data at
     /// risk. Safe to repeat.
     #[command(long_about = region_failover::HELP)]
@@ -31,15 +31,15 @@ pub enum Command {
     /// Set a region's replication factor, for both its own shards and mirrored shards. Returns when the change is
     /// committed. Replica sets then change one node at a time; `shard list` shows the progress. Safe to repeat.
     #[command(visible_alias = "set-replication-factor")]
-    SetReplication(SetReplication),
+    SetReplication(SetReplicationArgs),
     /// Restore a region that has lost a majority of its disks. The region recovers its data from surviving nodes and
     /// other regions, and resumes as a new incarnation (generation).
-    Restore(restore::Restore),
+    Restore(restore::RestoreRegionArgs),
 }
 
 /// Arguments for `region set-replication`.
 #[derive(Debug, Args)]
-pub struct SetReplication {
+pub struct SetReplicationArgs {
     /// Replicas per shard, from 1 to the number of active nodes in the region. 3 replicas tolerate the loss of one
     /// node; 5 tolerate two.
     #[arg(value_parser = clap::value_parser!(u32).range(1..=255))]
@@ -48,14 +48,14 @@ pub struct SetReplication {
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
-    target: Target,
+    connection: ConnectionFlags,
 }
 
 /// Rejects a node that could not start before its region is added, because a region's name is never released.
-fn read_added_node_config(file: &Path) -> Result<(AddNodeRequest, Vec<String>), Failure> {
-    let config = NodeConfig::load(file).map_err(|error| Failure::bad_input(error.to_string()))?;
+fn read_added_node_config(file: &Path) -> Result<(AddNodeRequest, Vec<String>), CommandFailure> {
+    let config = NodeConfig::load(file).map_err(|error| CommandFailure::bad_input(error.to_string()))?;
     if config.region_by_name(&config.node.region).is_some() {
-        return Err(Failure::bad_input(format!(
+        return Err(CommandFailure::bad_input(format!(
             "{} lists region {} in [cluster], which is only for the regions that the cluster was bootstrapped \
              with. To add the region, remove it and its nodes from [cluster], and set node.advertise_peer and \
              node.advertise_client",
@@ -63,10 +63,10 @@ fn read_added_node_config(file: &Path) -> Result<(AddNodeRequest, Vec<String>), 
             config.node.region
         )));
     }
-    crate::node::request_from_config(file)
+    crate::node::add_node_request_from_config(file)
 }
 
-pub async fn run(command: Command) -> Outcome {
+pub async fn run(command: Command) -> CommandOutcome {
     let args = match command {
         Command::List(args) => return region_list::run(args).await,
         Command::Add(args) => return region_add::run(args, read_added_node_config).await,
@@ -75,12 +75,12 @@ pub async fn run(command: Command) -> Outcome {
         Command::SetReplication(args) => args,
         Command::Restore(args) => return restore::run(args).await,
     };
-    let admin = args.target.region_admin(args.timeout).await?;
+    let admin = args.connection.region_admin(args.timeout).await?;
     admin.set_replication(args.replicas).await?;
     let region = admin.topology().await?.region;
     eprintln!(
         "region {region} will keep {} per shard; `meridian shard list` shows the progress",
-        human::pluralise(args.replicas.into(), "replica")
+        human::format_count_with_noun(args.replicas.into(), "replica")
     );
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }

@@ -7,10 +7,10 @@ use std::time::Duration;
 use clap::Args;
 use futures::future::join_all;
 use meridian_connect::names::{NodeArg, NodeNames};
-use meridian_connect::target::ClusterTarget;
+use meridian_connect::target::ClusterConnectionFlags;
 use meridian_sdk::v1::{self, GetLagResponse, GetTopologyResponse, ListShardsResponse};
 use meridian_sdk::{Client, ClientOptions};
-use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::{human, output, suggest};
 use meridian_types::NodeId;
 use serde::Serialize;
@@ -20,7 +20,7 @@ const NODE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Arguments for `region restore`.
 #[derive(Debug, Args)]
-pub struct Restore {
+pub struct RestoreRegionArgs {
     /// Name of the region to restore.
     region: String,
     /// Nodes of the region whose disks are lost or abandoned. These nodes and disks can never rejoin, and any data
@@ -37,72 +37,83 @@ pub struct Restore {
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
-    target: ClusterTarget,
+    connection: ClusterConnectionFlags,
 }
 
 /// The expected effect of a restore.
 #[derive(Debug, PartialEq, Serialize)]
-struct RestorePlan {
+struct RegionRestorePlan {
     region: String,
     /// The region's current incarnation (generation), which the restore ends.
-    incarnation: u32,
+    #[serde(rename = "incarnation")]
+    current_incarnation: u32,
     /// The voting nodes of the region. The catalog accepts the restore only if they have lost their majority.
     voters: Vec<u32>,
-    lost: Vec<u32>,
+    #[serde(rename = "lost")]
+    lost_nodes: Vec<u32>,
     /// The surviving nodes that bootstrap the new incarnation.
     founders: Vec<u32>,
     /// The recoverable data of each shard, in shard order.
-    shards: Vec<ShardRecovery>,
+    shards: Vec<RecoverableShard>,
     /// For each region incarnation that has ended or that this restore ends: how much of each shard survives, and on
     /// which nodes.
     #[serde(skip)]
-    past: Vec<v1::PastShards>,
+    past_incarnation_shards: Vec<v1::PastShards>,
     /// Number of events that the region is known to have accepted but that no reachable node stores. `None` if unknown.
     missing_events: Option<u64>,
     missing_bytes: Option<u64>,
     /// Nodes in any region that did not respond and may store more data.
-    silent: Vec<u32>,
+    #[serde(rename = "silent")]
+    unreachable_nodes: Vec<u32>,
 }
 
 /// The recoverable part of one shard.
 #[derive(Debug, PartialEq, Serialize)]
-struct ShardRecovery {
-    number: u32,
+struct RecoverableShard {
+    #[serde(rename = "number")]
+    shard_number: u32,
     /// Sequence number of the shard's last frame on any reachable node.
-    through: u64,
+    #[serde(rename = "through")]
+    recoverable_through_seq: u64,
     /// The node with the longest copy of the shard. `None` if no reachable node has any of it.
-    node: Option<u32>,
-    region: Option<String>,
+    #[serde(rename = "node")]
+    source_node: Option<u32>,
+    #[serde(rename = "region")]
+    source_region: Option<String>,
 }
 
 /// A node's responses about its shards, topology and links.
-struct NodeReport {
+struct SurvivingNodeReport {
     shards: ListShardsResponse,
     topology: GetTopologyResponse,
     /// The node's link lag. `None` if the node is not ready, as is likely in a region that has lost its majority.
     lag: Option<GetLagResponse>,
 }
 
-pub async fn run(args: Restore) -> Outcome {
-    let client = args.target.client(Vec::new(), args.timeout)?;
+pub async fn run(args: RestoreRegionArgs) -> CommandOutcome {
+    let client = args.connection.client(Vec::new(), args.timeout)?;
     let topology = client.admin().topology().await?;
     // Unreachable nodes are expected and listed in the plan, so use a client that prints no retry notices.
     let no_retry_notice_options = ClientOptions { retry_for: args.timeout, ..ClientOptions::default() };
     let quiet_client = client.with_options(no_retry_notice_options)?;
-    let reports = query_nodes(&quiet_client, &topology, NODE_RESPONSE_TIMEOUT.min(args.timeout / 3)).await;
-    let node_names = args.target.node_names(&topology)?;
-    let lost_nodes: Vec<u32> =
-        args.lost.iter().map(|node| Ok(node_names.resolve(node)?.0)).collect::<Result<_, Failure>>()?;
-    let plan = build_plan(&topology, &args.region, &lost_nodes, &reports)?;
+    let reports =
+        fetch_node_reports(&quiet_client, &topology, NODE_RESPONSE_TIMEOUT.min(args.timeout / 3)).await;
+    let node_names = args.connection.node_names(&topology)?;
+    let lost_nodes: Vec<u32> = args
+        .lost
+        .iter()
+        .map(|node| Ok(node_names.resolve(node)?.0))
+        .collect::<Result<_, CommandFailure>>()?;
+    let plan = build_restore_plan(&topology, &args.region, &lost_nodes, &reports)?;
     if args.json {
         output::print_json(&plan)?;
     } else {
-        print_plan(&plan, &node_names)?;
+        print_restore_plan(&plan, &node_names)?;
     }
     if args.dry_run {
         if reports.is_empty() {
-            return Err(Failure {
-                exit_code: Exit::Unreachable,
+            return Err(CommandFailure {
+                exit_code: CommandExitCode::Unreachable,
                 message: format!(
                     "cannot determine the recoverable data of region {}: no node reported its shards; \
                      try again when some nodes are running",
@@ -110,7 +121,7 @@ pub async fn run(args: Restore) -> Outcome {
                 ),
             });
         }
-        let surviving_voters = plan.voters.iter().filter(|voter| !plan.lost.contains(voter)).count();
+        let surviving_voters = plan.voters.iter().filter(|voter| !plan.lost_nodes.contains(voter)).count();
         if surviving_voters > plan.voters.len() / 2 {
             eprintln!(
                 "the region still has a majority of its voting nodes ({surviving_voters} of {}). In this \
@@ -118,14 +129,14 @@ pub async fn run(args: Restore) -> Outcome {
                 plan.voters.len()
             );
         }
-        return Ok(Exit::Ok);
+        return Ok(CommandExitCode::Ok);
     }
     let request = v1::RestoreRegionRequest {
         region: plan.region.clone(),
-        incarnation: plan.incarnation,
+        incarnation: plan.current_incarnation,
         voters: plan.voters.clone(),
-        lost: plan.lost.clone(),
-        past: plan.past.clone(),
+        lost: plan.lost_nodes.clone(),
+        past: plan.past_incarnation_shards.clone(),
         ..v1::RestoreRegionRequest::default()
     };
     let incarnation = client.admin().restore_region(request).await?;
@@ -134,14 +145,18 @@ pub async fn run(args: Restore) -> Outcome {
          ({}) have recovered the data listed above. The lost nodes ({}) can never rejoin the cluster",
         plan.region,
         node_names.format_node_list(&plan.founders),
-        node_names.format_node_list(&plan.lost)
+        node_names.format_node_list(&plan.lost_nodes)
     );
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 /// Queries every node through the connected node, because the nodes' advertised addresses may not be reachable from
 /// this machine.
-async fn query_nodes(client: &Client, topology: &GetTopologyResponse, timeout: Duration) -> Vec<NodeReport> {
+async fn fetch_node_reports(
+    client: &Client,
+    topology: &GetTopologyResponse,
+    timeout: Duration,
+) -> Vec<SurvivingNodeReport> {
     let requests = topology.nodes.iter().map(|node| async {
         let admin = client.admin().at([NodeId(node.id)]);
         let request = async {
@@ -152,17 +167,17 @@ async fn query_nodes(client: &Client, topology: &GetTopologyResponse, timeout: D
         let (shards, topology) = tokio::time::timeout(timeout, request).await.ok()??;
         // A node reports its shards and voters before it is ready, but not its link lag.
         let link_lag = tokio::time::timeout(timeout, admin.lag()).await.ok().and_then(Result::ok);
-        Some(NodeReport { shards, topology, lag: link_lag })
+        Some(SurvivingNodeReport { shards, topology, lag: link_lag })
     });
     join_all(requests).await.into_iter().flatten().collect()
 }
 
-fn build_plan(
+fn build_restore_plan(
     topology: &GetTopologyResponse,
     region: &str,
     lost_nodes: &[u32],
-    reports: &[NodeReport],
-) -> Result<RestorePlan, Failure> {
+    reports: &[SurvivingNodeReport],
+) -> Result<RegionRestorePlan, CommandFailure> {
     let Some(row) = topology.regions.iter().find(|row| row.name == region) else {
         let region_names: Vec<&str> = topology.regions.iter().map(|row| row.name.as_str()).collect();
         return Err(suggest::unknown_region_error(region, &region_names));
@@ -173,15 +188,15 @@ fn build_plan(
     lost_nodes.sort_unstable();
     lost_nodes.dedup();
     if let Some(other) = lost_nodes.iter().find(|node| !nodes.contains(node)) {
-        return Err(Failure::bad_input(format!(
+        return Err(CommandFailure::bad_input(format!(
             "node {other} is not in region {region}; the region's nodes are: {}",
             NodeNames::default().format_node_list(&nodes)
         )));
     }
     let has_responded = |node: &u32| reports.iter().any(|reports| reports.shards.node == *node);
     if let Some(node) = lost_nodes.iter().find(|node| has_responded(node)) {
-        return Err(Failure {
-            exit_code: Exit::Rejected,
+        return Err(CommandFailure {
+            exit_code: CommandExitCode::Rejected,
             message: format!(
                 "node {node} is reachable, so it cannot be declared lost; to abandon the node, stop it first"
             ),
@@ -189,23 +204,23 @@ fn build_plan(
     }
     let founders: Vec<u32> = nodes.iter().filter(|node| !lost_nodes.contains(node)).copied().collect();
     let set_shards =
-        surviving_set_shards(v1::Origin { region: row.id, incarnation: row.incarnation }, reports);
+        surviving_shards_in_shard_sets(v1::Origin { region: row.id, incarnation: row.incarnation }, reports);
     let shard_numbers = (0..row.shards).chain(set_shards);
     let shards = shard_numbers.map(|number| find_longest_replica(topology, row, number, reports)).collect();
-    let past_incarnations = collect_past_shards(topology, row, &founders, reports);
+    let past_incarnations = collect_past_incarnation_shards(topology, row, &founders, reports);
     let unreachable_nodes = topology.nodes.iter().map(|node| node.id).filter(|node| !has_responded(node));
     let missing_counts = estimate_missing_data(region, reports);
-    Ok(RestorePlan {
+    Ok(RegionRestorePlan {
         region: region.to_owned(),
-        incarnation: row.incarnation,
-        voters: select_voters(row, &nodes, &lost_nodes, reports),
+        current_incarnation: row.incarnation,
+        voters: select_voters_for_restore(row, &nodes, &lost_nodes, reports),
         founders,
         shards,
-        past: past_incarnations,
+        past_incarnation_shards: past_incarnations,
         missing_events: missing_counts.map(|(events, _)| events),
         missing_bytes: missing_counts.map(|(_, bytes)| bytes),
-        silent: unreachable_nodes.filter(|node| !lost_nodes.contains(node)).collect(),
-        lost: lost_nodes,
+        unreachable_nodes: unreachable_nodes.filter(|node| !lost_nodes.contains(node)).collect(),
+        lost_nodes,
     })
 }
 
@@ -216,11 +231,11 @@ fn build_plan(
 ///   the placement voters.
 /// - If the placement group lost its majority: the voter set that lost it.
 /// - If no survivor knows the placement voters: all nodes of the region, so more of them must be declared lost.
-fn select_voters(
+fn select_voters_for_restore(
     region_info: &v1::Region,
     nodes: &[u32],
     lost_nodes: &[u32],
-    reports: &[NodeReport],
+    reports: &[SurvivingNodeReport],
 ) -> Vec<u32> {
     let has_lost_majority =
         |set: &[u32]| 2 * set.iter().filter(|node| !lost_nodes.contains(node)).count() <= set.len();
@@ -233,7 +248,7 @@ fn select_voters(
     // that was down during the change reports outdated sets.
     let has_majority = |sets: &&Vec<&[u32]>| !sets.iter().any(|set| has_lost_majority(set));
     if let Some(sets) = voter_sets.iter().find(has_majority) {
-        return find_lost_replica_set(region_info.id, &survivor_reports, has_lost_majority)
+        return find_replica_set_without_majority(region_info.id, &survivor_reports, has_lost_majority)
             .unwrap_or_else(|| sets[0].to_vec());
     }
     let voters_without_majority = voter_sets.iter().flatten().find(|set| has_lost_majority(set));
@@ -241,7 +256,7 @@ fn select_voters(
 }
 
 /// Returns a replica set that has lost its majority, using the newest known version of each set.
-fn find_lost_replica_set<'a, S: Iterator<Item = &'a NodeReport>>(
+fn find_replica_set_without_majority<'a, S: Iterator<Item = &'a SurvivingNodeReport>>(
     region: u32,
     survivors: &impl Fn() -> S,
     has_lost_majority: impl Fn(&[u32]) -> bool,
@@ -268,7 +283,7 @@ fn find_lost_replica_set<'a, S: Iterator<Item = &'a NodeReport>>(
 }
 
 /// Returns the numbers of an origin's shards in shard sets of which any node has frames, in ascending order.
-fn surviving_set_shards(origin: v1::Origin, reports: &[NodeReport]) -> Vec<u32> {
+fn surviving_shards_in_shard_sets(origin: v1::Origin, reports: &[SurvivingNodeReport]) -> Vec<u32> {
     let shards = reports.iter().flat_map(|report| &report.shards.shards);
     let surviving = shards.filter(|shard| shard.origin == Some(origin) && shard.applied > 0);
     let numbers: BTreeSet<u32> = surviving.map(|shard| shard.number).collect();
@@ -280,12 +295,13 @@ fn surviving_set_shards(origin: v1::Origin, reports: &[NodeReport]) -> Vec<u32> 
 fn find_longest_replica(
     topology: &GetTopologyResponse,
     region_info: &v1::Region,
-    number: u32,
-    reports: &[NodeReport],
-) -> ShardRecovery {
+    shard_number: u32,
+    reports: &[SurvivingNodeReport],
+) -> RecoverableShard {
     let is_requested_shard = |shard: &&v1::Shard| {
         let origin = shard.origin.unwrap_or_default();
-        (origin.region, origin.incarnation, shard.number) == (region_info.id, region_info.incarnation, number)
+        (origin.region, origin.incarnation, shard.number)
+            == (region_info.id, region_info.incarnation, shard_number)
     };
     let applied_by_node = reports.iter().filter_map(|reports| {
         let shard = reports.shards.shards.iter().find(is_requested_shard)?;
@@ -294,23 +310,23 @@ fn find_longest_replica(
     let longest_replica = applied_by_node.max().filter(|(through, _)| *through > 0);
     let node = longest_replica.map(|(_, node)| node.0);
     let region = node.and_then(|node| topology.nodes.iter().find(|region_info| region_info.id == node));
-    ShardRecovery {
-        number,
-        through: longest_replica.map_or(0, |(through, _)| through),
-        node,
-        region: region.map(|region_info| region_info.region.clone()),
+    RecoverableShard {
+        shard_number,
+        recoverable_through_seq: longest_replica.map_or(0, |(through, _)| through),
+        source_node: node,
+        source_region: region.map(|region_info| region_info.region.clone()),
     }
 }
 
 /// Returns each shard's highest applied seq and how far each surviving node is behind that seq. Covers every past
 /// region incarnation, and the current incarnation of `region`, which the restore will end.
-fn collect_past_shards(
+fn collect_past_incarnation_shards(
     topology: &GetTopologyResponse,
     region: &v1::Region,
     founders: &[u32],
-    reports: &[NodeReport],
+    reports: &[SurvivingNodeReport],
 ) -> Vec<v1::PastShards> {
-    let applied_seq_of = |reports: &NodeReport, origin: v1::Origin, number: u32| {
+    let applied_seq_of = |reports: &SurvivingNodeReport, origin: v1::Origin, number: u32| {
         let mut shards = reports.shards.shards.iter();
         let shard = shards.find(|shard| (shard.origin, shard.number) == (Some(origin), number));
         shard.map_or(0, |shard| shard.applied)
@@ -321,9 +337,9 @@ fn collect_past_shards(
     });
     ended_origins
         .map(|(origin, shards)| {
-            let set_shards = surviving_set_shards(origin, reports);
+            let set_shards = surviving_shards_in_shard_sets(origin, reports);
             let numbers: Vec<u32> = (0..shards).chain(set_shards.iter().copied()).collect();
-            let applied_seqs_of_node = |reports: &NodeReport| {
+            let applied_seqs_of_node = |reports: &SurvivingNodeReport| {
                 numbers.iter().map(|number| applied_seq_of(reports, origin, *number)).collect::<Vec<u64>>()
             };
             let reports: Vec<(u32, Vec<u64>)> =
@@ -367,7 +383,7 @@ fn collect_past_shards(
 
 /// Estimates how many of the region's events and bytes no other region stores. Takes the last known mirroring backlog
 /// of each other region, and uses the smallest.
-fn estimate_missing_data(region: &str, reports: &[NodeReport]) -> Option<(u64, u64)> {
+fn estimate_missing_data(region: &str, reports: &[SurvivingNodeReport]) -> Option<(u64, u64)> {
     let mut backlog_by_region: BTreeMap<&str, (u64, u64)> = BTreeMap::new();
     for reports in reports.iter().filter(|reports| reports.shards.region != region) {
         let Some(lag) = &reports.lag else { continue };
@@ -383,18 +399,18 @@ fn estimate_missing_data(region: &str, reports: &[NodeReport]) -> Option<(u64, u
     if has_survivor { Some((0, 0)) } else { backlog_by_region.into_values().min() }
 }
 
-fn print_plan(plan: &RestorePlan, names: &NodeNames) -> Result<(), Failure> {
+fn print_restore_plan(plan: &RegionRestorePlan, names: &NodeNames) -> Result<(), CommandFailure> {
     output::print_line(format_args!(
         "region {}: incarnation {} will be replaced by {}. Current voting nodes: {}; lost nodes: {}; \
          nodes that will form the restored region: {}",
         plan.region,
-        plan.incarnation,
-        plan.incarnation + 1,
+        plan.current_incarnation,
+        plan.current_incarnation + 1,
         names.format_node_list(&plan.voters),
-        names.format_node_list(&plan.lost),
+        names.format_node_list(&plan.lost_nodes),
         names.format_node_list(&plan.founders)
     ))?;
-    output::print_line(format_row("SHARD", "RECOVERED", "FROM"))?;
+    output::print_line(format_shard_recovery_row("SHARD", "RECOVERED", "FROM"))?;
     for shard in &plan.shards {
         output::print_line(shard.to_table_row(&plan.region, names))?;
     }
@@ -405,37 +421,37 @@ fn print_plan(plan: &RestorePlan, names: &NodeNames) -> Result<(), Failure> {
         (Some(events), Some(bytes)) => output::print_line(format_args!(
             "missing: at least {} ({}). These events were published in the region, but no reachable node \
              stores them",
-            human::events(events),
-            human::bytes(bytes)
+            human::format_event_count(events),
+            human::format_bytes(bytes)
         )),
         _ => {
             output::print_line(format_args!("cannot count the missing events: no other region is reachable"))
         }
     }?;
-    if !plan.silent.is_empty() {
+    if !plan.unreachable_nodes.is_empty() {
         output::print_line(format_args!(
             "these nodes are unreachable and may store more recoverable data: {}",
-            names.format_node_list(&plan.silent)
+            names.format_node_list(&plan.unreachable_nodes)
         ))?;
     }
     Ok(())
 }
 
-fn format_row(shard: &str, recovered: &str, from: &str) -> String {
+fn format_shard_recovery_row(shard: &str, recovered: &str, from: &str) -> String {
     format!("{shard:<12} {recovered:>22}  {from}")
 }
 
-impl ShardRecovery {
+impl RecoverableShard {
     /// Formats the shard as a table row.
     fn to_table_row(&self, region: &str, names: &NodeNames) -> String {
-        let (recovered, from) = match (&self.node, &self.region) {
+        let (recovered, from) = match (&self.source_node, &self.source_region) {
             (Some(node), Some(region)) => (
-                format!("to frame {}", human::format_count(self.through)),
-                format!("node {} of {region}", names.label(*node)),
+                format!("to frame {}", human::format_count(self.recoverable_through_seq)),
+                format!("node {} of {region}", names.format_node(*node)),
             ),
             _ => ("nothing".to_owned(), "no reachable node has this shard".to_owned()),
         };
-        format_row(&format!("{region}/{}", self.number), &recovered, &from)
+        format_shard_recovery_row(&format!("{region}/{}", self.shard_number), &recovered, &from)
     }
 }
 
@@ -467,7 +483,7 @@ mod tests {
         }
     }
 
-    fn node_report(node: u32, region: &str, applied: [u64; 2], lag: u64) -> NodeReport {
+    fn node_report(node: u32, region: &str, applied: [u64; 2], lag: u64) -> SurvivingNodeReport {
         let shard = |number: usize| v1::Shard {
             origin: Some(v1::Origin { region: 1, incarnation: 1 }),
             number: number as u32,
@@ -476,7 +492,7 @@ mod tests {
         };
         let backlog = Some(v1::Backlog { events: lag, bytes: 10 * lag, ..v1::Backlog::default() });
         let link = v1::Link { origin: "us".into(), backlog, ..v1::Link::default() };
-        NodeReport {
+        SurvivingNodeReport {
             shards: ListShardsResponse { node, region: region.into(), shards: vec![shard(0), shard(1)] },
             topology: topology(&[1, 2, 3]),
             lag: Some(GetLagResponse { inbound: vec![link], ..GetLagResponse::default() }),
@@ -490,12 +506,12 @@ mod tests {
             node_report(7, "eu", [9, 4], 3),
             node_report(8, "ap", [7, 6], 1),
         ];
-        let plan = build_plan(&topology(&[]), "us", &[2, 1], &reports).unwrap();
+        let plan = build_restore_plan(&topology(&[]), "us", &[2, 1], &reports).unwrap();
         let shard_ends_and_nodes: Vec<_> =
-            plan.shards.iter().map(|shard| (shard.through, shard.node)).collect();
+            plan.shards.iter().map(|shard| (shard.recoverable_through_seq, shard.source_node)).collect();
         assert_eq!(shard_ends_and_nodes, [(9, Some(7)), (6, Some(8))]);
-        assert_eq!((plan.voters, plan.lost, plan.founders), (vec![1, 2, 3], vec![1, 2], vec![3, 4]));
-        assert_eq!((plan.missing_events, plan.silent), (Some(0), vec![4]));
+        assert_eq!((plan.voters, plan.lost_nodes, plan.founders), (vec![1, 2, 3], vec![1, 2], vec![3, 4]));
+        assert_eq!((plan.missing_events, plan.unreachable_nodes), (Some(0), vec![4]));
         assert!(
             plan.shards[0].to_table_row("us", &NodeNames::default()).ends_with(" to frame 9  node 7 of eu"),
             "with its unit"
@@ -526,7 +542,8 @@ mod tests {
         add_shard(0, 1, 2, 20);
         add_shard(0, 2, 1, 8);
         add_shard(0, 2, 2, 99);
-        let past_incarnations = build_plan(&topology, "us", &[2, 1], &reports).unwrap().past;
+        let past_incarnations =
+            build_restore_plan(&topology, "us", &[2, 1], &reports).unwrap().past_incarnation_shards;
         let to_past_holder = |node: u32, lag: &[u64]| v1::PastHolder { node, lacks: lag.to_vec() };
         let make_past_shards =
             |region: u32, incarnation: u32, through: &[u64], holders, elsewhere_lacks: &[u64]| {
@@ -549,19 +566,26 @@ mod tests {
         );
         let origin = Some(v1::Origin { region: 1, incarnation: 2 });
         reports[0].shards.shards.push(v1::Shard { origin, number: 1030, applied: 6, ..v1::Shard::default() });
-        let plan = build_plan(&topology, "us", &[2, 1], &reports).unwrap();
-        assert_eq!((&plan.past[1].set_shards[..], &plan.past[1].through[..]), (&[1030][..], &[30, 0, 6][..]));
-        assert_eq!(plan.shards.last().map(|shard| (shard.number, shard.through)), Some((1030, 6)));
+        let plan = build_restore_plan(&topology, "us", &[2, 1], &reports).unwrap();
+        assert_eq!(
+            (&plan.past_incarnation_shards[1].set_shards[..], &plan.past_incarnation_shards[1].through[..]),
+            (&[1030][..], &[30, 0, 6][..])
+        );
+        assert_eq!(
+            plan.shards.last().map(|shard| (shard.shard_number, shard.recoverable_through_seq)),
+            Some((1030, 6))
+        );
     }
 
     #[test]
     fn estimates_missing_data_from_other_regions() {
         let other_region_reports = [node_report(7, "eu", [9, 4], 3), node_report(8, "ap", [7, 6], 1)];
-        let all_lost_plan = build_plan(&topology(&[]), "us", &[1, 2, 3], &other_region_reports).unwrap();
+        let all_lost_plan =
+            build_restore_plan(&topology(&[]), "us", &[1, 2, 3], &other_region_reports).unwrap();
         assert_eq!((all_lost_plan.missing_events, all_lost_plan.missing_bytes), (Some(1), Some(10)));
         assert_eq!(all_lost_plan.voters, [1, 2, 3, 4], "nobody can say who decided: all that there are");
-        let no_reports_plan = build_plan(&topology(&[]), "us", &[1, 2, 3], &[]).unwrap();
-        assert_eq!((no_reports_plan.missing_events, no_reports_plan.shards[0].node), (None, None));
+        let no_reports_plan = build_restore_plan(&topology(&[]), "us", &[1, 2, 3], &[]).unwrap();
+        assert_eq!((no_reports_plan.missing_events, no_reports_plan.shards[0].source_node), (None, None));
     }
 
     #[test]
@@ -572,8 +596,8 @@ mod tests {
                 deciders.iter().map(|set| v1::Deciders { nodes: set.to_vec() }).collect();
             report
         };
-        let voters = |lost_nodes: &[u32], report: &[NodeReport]| {
-            build_plan(&topology(&[]), "us", lost_nodes, report).unwrap().voters
+        let voters = |lost_nodes: &[u32], report: &[SurvivingNodeReport]| {
+            build_restore_plan(&topology(&[]), "us", lost_nodes, report).unwrap().voters
         };
         let build_outdated_report = || report_with_voter_sets(3, &[&[1, 2, 3]]);
         assert_eq!(voters(&[1, 2], &[build_outdated_report()]), [1, 2, 3]);
@@ -602,8 +626,9 @@ mod tests {
             }
             report
         };
-        let voters =
-            |report: &[NodeReport]| build_plan(&topology(&[]), "us", &[1, 2], report).unwrap().voters;
+        let voters = |report: &[SurvivingNodeReport]| {
+            build_restore_plan(&topology(&[]), "us", &[1, 2], report).unwrap().voters
+        };
         let (minority_set, majority_set): (&[u32], &[u32]) = (&[1, 2, 4], &[2, 3, 4]);
         assert_eq!(
             voters(&[report_with_replica_sets(3, &[(1, majority_set), (1, minority_set)])]),
@@ -626,10 +651,11 @@ mod tests {
         let mut survivor = node_report(3, "us", [5, 0], 0);
         survivor.lag = None;
         let plan =
-            build_plan(&topology(&[]), "us", &[1, 2], &[survivor, node_report(7, "eu", [4, 4], 3)]).unwrap();
-        assert_eq!((plan.silent, plan.missing_events), (vec![4, 8], Some(0)));
+            build_restore_plan(&topology(&[]), "us", &[1, 2], &[survivor, node_report(7, "eu", [4, 4], 3)])
+                .unwrap();
+        assert_eq!((plan.unreachable_nodes, plan.missing_events), (vec![4, 8], Some(0)));
         let shard_ends_and_nodes: Vec<_> =
-            plan.shards.iter().map(|shard| (shard.through, shard.node)).collect();
+            plan.shards.iter().map(|shard| (shard.recoverable_through_seq, shard.source_node)).collect();
         assert_eq!(shard_ends_and_nodes, [(5, Some(3)), (4, Some(7))]);
     }
 
@@ -637,13 +663,16 @@ mod tests {
     fn rejects_reachable_or_foreign_lost_node() {
         let reports = [node_report(1, "us", [5, 5], 0), node_report(7, "eu", [9, 4], 3)];
         assert_eq!(
-            build_plan(&topology(&[]), "us", &[1, 2], &reports).unwrap_err().exit_code,
-            Exit::Rejected
+            build_restore_plan(&topology(&[]), "us", &[1, 2], &reports).unwrap_err().exit_code,
+            CommandExitCode::Rejected
         );
         assert_eq!(
-            build_plan(&topology(&[]), "us", &[2, 7], &reports).unwrap_err().exit_code,
-            Exit::BadInput
+            build_restore_plan(&topology(&[]), "us", &[2, 7], &reports).unwrap_err().exit_code,
+            CommandExitCode::BadInput
         );
-        assert_eq!(build_plan(&topology(&[]), "sa", &[2], &reports).unwrap_err().exit_code, Exit::BadInput);
+        assert_eq!(
+            build_restore_plan(&topology(&[]), "sa", &[2], &reports).unwrap_err().exit_code,
+            CommandExitCode::BadInput
+        );
     }
 }

@@ -13,7 +13,7 @@ use super::contents::BundleFile;
 ///
 /// # Errors
 /// Fails if a name is not a valid relative path.
-pub fn pack(dir: &str, files: &[BundleFile], now: Timestamp) -> io::Result<Vec<u8>> {
+pub fn pack_tar_gz(dir: &str, files: &[BundleFile], now: Timestamp) -> io::Result<Vec<u8>> {
     let mut archive = Builder::new(GzEncoder::new(Vec::new(), Compression::default()));
     for BundleFile { name, text } in files {
         let mut header = Header::new_ustar();
@@ -43,7 +43,8 @@ mod tests {
             "a name beyond what a header has room for",
         ));
         let archive = dir.path().join("a.tar.gz");
-        std::fs::write(&archive, pack("bundle", &files, Timestamp(1_709_553_600_000)).unwrap()).unwrap();
+        std::fs::write(&archive, pack_tar_gz("bundle", &files, Timestamp(1_709_553_600_000)).unwrap())
+            .unwrap();
         let tar_output = Command::new("tar").arg("-xzf").arg(&archive).arg("-C").arg(dir.path()).output();
         let Ok(tar_output) = tar_output else {
             writeln!(io::stderr(), "SKIPPED: tar_unpacks_archive: no program `tar`").ok();

@@ -3,10 +3,10 @@
 use std::fmt::Write as _;
 
 use anstream::adapter::strip_str;
-use meridian_access::redact_secrets;
-use meridian_check::{ClusterFacts, NodeFacts, Report};
+use meridian_access::redact_api_key_secrets;
+use meridian_check::{CheckReport, ClusterDiagnostics, NodeDiagnostics};
 use meridian_sdk::v1::{GetNodeResponse, GetTopologyResponse, GetWorldResponse, LogLine};
-use meridian_terminal::output::Page;
+use meridian_terminal::output::TextPage;
 use meridian_terminal::timestamp;
 use meridian_types::Timestamp;
 use serde_json::{Value, json};
@@ -27,22 +27,22 @@ pub struct BundleFile {
 impl BundleFile {
     /// Creates a file, removing colour codes and any API key secret that ended up in the text by mistake.
     pub fn new(name: impl Into<String>, text: impl AsRef<str>) -> Self {
-        Self { name: name.into(), text: redact_secrets(&strip_str(text.as_ref()).to_string()) }
+        Self { name: name.into(), text: redact_api_key_secrets(&strip_str(text.as_ref()).to_string()) }
     }
 
     fn json(name: &str, value: &Value) -> Self {
         Self::new(format!("{name}.json"), format!("{value:#}\n"))
     }
 
-    fn json_and_text(name: &str, (value, page): (Value, Page)) -> [Self; 2] {
-        [Self::json(name, &value), Self::new(format!("{name}.txt"), page.print_text())]
+    fn json_and_text(name: &str, (value, page): (Value, TextPage)) -> [Self; 2] {
+        [Self::json(name, &value), Self::new(format!("{name}.txt"), page.as_str())]
     }
 }
 
 /// Returns all files of the bundle, with the README first.
-pub fn build_files(facts: ClusterFacts, now: Timestamp, hide_names: bool) -> Vec<BundleFile> {
+pub fn build_bundle_files(facts: ClusterDiagnostics, now: Timestamp, hide_names: bool) -> Vec<BundleFile> {
     let names = &facts.node_names;
-    let report = Report::new(&facts, &[]);
+    let report = CheckReport::new(&facts, &[]);
     let topologies: Vec<GetTopologyResponse> =
         facts.regions.iter().map(|region| region.topology.clone()).collect();
     let mut files = vec![
@@ -50,20 +50,23 @@ pub fn build_files(facts: ClusterFacts, now: Timestamp, hide_names: bool) -> Vec
         BundleFile::json("check", &json!(report)),
         BundleFile::new("check.txt", report.render_text(names, true)),
         BundleFile::json("world", &overview_json(&facts.overview)),
-        BundleFile::new("world.txt", top::render(&facts.overview, names, PAGE_WIDTH_COLUMNS).print_text()),
+        BundleFile::new(
+            "world.txt",
+            top::render_overview(&facts.overview, names, PAGE_WIDTH_COLUMNS).as_str(),
+        ),
     ];
-    files.extend(BundleFile::json_and_text("lag", lag::render(&facts.overview)));
+    files.extend(BundleFile::json_and_text("lag", lag::render_lag_report(&facts.overview)));
     files.extend(BundleFile::json_and_text("nodes", node::render_node_list(&topologies, names)));
     let shard_lists = facts.regions.iter().map(|region| (&region.topology, &region.shards));
-    files.extend(BundleFile::json_and_text("shards", shard::render(shard_lists, names)));
-    for NodeFacts { topology_entry, report: node_report } in facts.nodes {
+    files.extend(BundleFile::json_and_text("shards", shard::render_shard_list(shard_lists, names)));
+    for NodeDiagnostics { topology_entry, report: node_report } in facts.nodes {
         let name = |file: &str| format!("node-{}/{file}", topology_entry.id);
         match node_report {
             Ok(node_report) => {
                 let GetNodeResponse { metrics, log, .. } = &node_report.response;
                 files.push(BundleFile::new(name("metrics.txt"), metrics));
-                files.push(BundleFile::new(name("log.txt"), log_text(log)));
-                let (value, text) = node::show::render(node_report.response, names);
+                files.push(BundleFile::new(name("log.txt"), format_log_lines(log)));
+                let (value, text) = node::show::render_node_details(node_report.response, names);
                 files.push(BundleFile::json(&name("node"), &value));
                 files.push(BundleFile::new(name("node.txt"), text));
             }
@@ -73,7 +76,7 @@ pub fn build_files(facts: ClusterFacts, now: Timestamp, hide_names: bool) -> Vec
     files
 }
 
-fn render_readme(facts: &ClusterFacts, now: Timestamp, hide_names: bool) -> String {
+fn render_readme(facts: &ClusterDiagnostics, now: Timestamp, hide_names: bool) -> String {
     let unreported_nodes =
         facts.nodes.iter().filter(|node| node.report.is_err()).map(|node| node.topology_entry.id);
     let unreported_nodes = facts.node_names.format_node_list(&unreported_nodes.collect::<Vec<_>>());
@@ -138,7 +141,7 @@ fn overview_json(overview: &GetWorldResponse) -> Value {
     })
 }
 
-fn log_text(log: &[LogLine]) -> String {
+fn format_log_lines(log: &[LogLine]) -> String {
     let mut text = String::new();
     for LogLine { at_ms, level, target, message } in log {
         // Writing to a `String` cannot fail.

@@ -11,17 +11,17 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use meridian_check::gather_cluster_facts;
-use meridian_connect::target::Target;
-use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_check::gather_cluster_diagnostics;
+use meridian_connect::target::ConnectionFlags;
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::{human, output, timestamp};
 use meridian_types::{Clock as _, SystemClock, Timestamp};
 use tempfile::NamedTempFile;
 
-use self::stream_names::NameRedactor;
+use self::stream_names::StreamNameRedactor;
 
 /// Number of log lines requested from each node. Nodes retain no more than this.
-const LOG_LINES_PER_NODE: u32 = 512;
+const MAX_LOG_LINES_PER_NODE: u32 = 512;
 
 /// Arguments for `meridian support-bundle`.
 #[derive(Debug, clap::Args)]
@@ -37,34 +37,38 @@ pub struct Args {
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
-    target: Target,
+    connection: ConnectionFlags,
 }
 
-pub async fn run(args: Args) -> Outcome {
+pub async fn run(args: Args) -> CommandOutcome {
     let now = SystemClock.now();
     let name = format!("meridian-support-{}", timestamp::format_utc(now.0).replace([':', '-'], ""));
     let file = args.file.unwrap_or_else(|| format!("{name}.tar.gz").into());
     // Check for an existing file first, so that the user does not wait for the nodes only to get this error.
     if file.exists() {
-        return Err(already_exists_error(&file));
+        return Err(file_exists_error(&file));
     }
-    let mut facts = gather_cluster_facts(&args.target, args.timeout, LOG_LINES_PER_NODE).await?;
+    let mut facts =
+        gather_cluster_diagnostics(&args.connection, args.timeout, MAX_LOG_LINES_PER_NODE).await?;
     if args.hide_names {
-        NameRedactor::fetch(&args.target, args.timeout).await?.redact(&mut facts);
+        StreamNameRedactor::fetch(&args.connection, args.timeout).await?.redact(&mut facts);
     }
-    let files = contents::build_files(facts, now, args.hide_names);
+    let files = contents::build_bundle_files(facts, now, args.hide_names);
     let bundle_bytes = write_bundle(&file, &name, &files, now)?;
     output::print_line(file.display())?;
     eprintln!(
         "meridian: wrote {} in {}; review the bundle before you share it (README.txt lists its contents)",
-        human::bytes(bundle_bytes),
-        human::pluralise(files.len() as u64, "file")
+        human::format_bytes(bundle_bytes),
+        human::format_count_with_noun(files.len() as u64, "file")
     );
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
-fn already_exists_error(file: &Path) -> Failure {
-    Failure::bad_input(format!("{} already exists; remove it or choose another --file", file.display()))
+fn file_exists_error(file: &Path) -> CommandFailure {
+    CommandFailure::bad_input(format!(
+        "{} already exists; remove it or choose another --file",
+        file.display()
+    ))
 }
 
 /// Writes the bundle to a private temporary file, then renames it unless the destination exists. Returns its size.
@@ -73,17 +77,18 @@ fn write_bundle(
     name: &str,
     files: &[contents::BundleFile],
     now: Timestamp,
-) -> Result<u64, Failure> {
-    let to_write_failure =
-        |error: std::io::Error| Failure::bad_input(format!("cannot write {}: {error}", file.display()));
+) -> Result<u64, CommandFailure> {
+    let to_write_failure = |error: std::io::Error| {
+        CommandFailure::bad_input(format!("cannot write {}: {error}", file.display()))
+    };
     let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let bundle = archive::pack(name, files, now).map_err(to_write_failure)?;
+    let bundle = archive::pack_tar_gz(name, files, now).map_err(to_write_failure)?;
     let mut temp_file = NamedTempFile::new_in(dir).map_err(to_write_failure)?;
     temp_file.write_all(&bundle).and_then(|()| temp_file.as_file().sync_all()).map_err(to_write_failure)?;
     match temp_file.persist_noclobber(file) {
         Ok(_) => Ok(bundle.len() as u64),
         Err(failure) if failure.error.kind() == std::io::ErrorKind::AlreadyExists => {
-            Err(already_exists_error(file))
+            Err(file_exists_error(file))
         }
         Err(failure) => Err(to_write_failure(failure.error)),
     }

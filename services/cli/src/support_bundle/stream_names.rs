@@ -4,32 +4,32 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use futures::future::try_join_all;
-use meridian_check::ClusterFacts;
-use meridian_connect::target::Target;
+use meridian_check::ClusterDiagnostics;
+use meridian_connect::target::ConnectionFlags;
 use meridian_sdk::v1::{Link, Stream};
 use meridian_sdk::{Reason, SdkError};
-use meridian_terminal::exit::Failure;
+use meridian_terminal::exit::CommandFailure;
 use meridian_types::TenantName;
 
 /// The text that precedes a stream's name in a metric's labels.
-const STREAM_LABEL_PREFIX: &str = "stream=\"";
+const STREAM_METRIC_LABEL_PREFIX: &str = "stream=\"";
 /// The `stream` label value of the metric series that aggregates all streams without a series of their own.
-const OTHER_STREAMS_LABEL: &str = "(others)";
+const OTHER_STREAMS_METRIC_LABEL: &str = "(others)";
 
 /// Maps stream names, with and without the tenant prefix, to stream IDs.
 #[derive(Default)]
-pub struct NameRedactor(HashMap<String, u64>);
+pub struct StreamNameRedactor(HashMap<String, u64>);
 
-impl NameRedactor {
+impl StreamNameRedactor {
     /// Fetches the names of all streams, including deleted ones that the caller can list.
     ///
     /// # Errors
     /// Fails if the caller cannot list all streams.
-    pub async fn fetch(target: &Target, timeout: Duration) -> Result<Self, Failure> {
+    pub async fn fetch(target: &ConnectionFlags, timeout: Duration) -> Result<Self, CommandFailure> {
         let tenants = target.any_region_client(timeout)?.admin().list_tenants().await?;
         let names = tenants.into_iter().filter_map(|tenant| TenantName::new(&tenant.name).ok());
         let streams = try_join_all(names.map(|tenant| async {
-            let admin = target.in_tenant(tenant).any_region_client(timeout)?.admin();
+            let admin = target.with_tenant(tenant).any_region_client(timeout)?.admin();
             let mut streams = admin.list_streams().await?;
             let deletions = match admin.list_deletions().await {
                 // Skip deleted streams if listing them is denied, as it is for read-only callers and in the system
@@ -38,7 +38,7 @@ impl NameRedactor {
                 deletions => deletions?,
             };
             streams.extend(deletions.into_iter().filter_map(|deletion| deletion.stream));
-            Ok::<_, Failure>(streams)
+            Ok::<_, CommandFailure>(streams)
         }));
         Ok(Self::from_streams(streams.await?.iter().flatten()))
     }
@@ -52,7 +52,7 @@ impl NameRedactor {
     }
 
     /// Replaces stream names with IDs in link faults, metrics and logs.
-    pub fn redact(&self, facts: &mut ClusterFacts) {
+    pub fn redact(&self, facts: &mut ClusterDiagnostics) {
         let links = facts.overview.links.iter_mut().filter_map(|link| link.link.as_mut());
         links.for_each(|link| self.redact_link(link));
         for report in facts.nodes.iter_mut().filter_map(|node| node.report.as_mut().ok()) {
@@ -73,16 +73,16 @@ impl NameRedactor {
 
     /// Replaces the value of every `stream` label, including unknown names.
     fn redact_metrics(&self, text: &str) -> String {
-        let mut parts = text.split(STREAM_LABEL_PREFIX);
+        let mut parts = text.split(STREAM_METRIC_LABEL_PREFIX);
         let mut redacted = parts.next().unwrap_or_default().to_owned();
         for part in parts {
             let (name, remaining_text) = part.split_once('"').unwrap_or((part, ""));
             let replacement = match self.0.get(name) {
-                _ if name == OTHER_STREAMS_LABEL => OTHER_STREAMS_LABEL.to_owned(),
+                _ if name == OTHER_STREAMS_METRIC_LABEL => OTHER_STREAMS_METRIC_LABEL.to_owned(),
                 Some(id) => format!("stream-{id}"),
                 None => "stream-unknown".to_owned(),
             };
-            redacted += &format!("{STREAM_LABEL_PREFIX}{replacement}\"{remaining_text}");
+            redacted += &format!("{STREAM_METRIC_LABEL_PREFIX}{replacement}\"{remaining_text}");
         }
         redacted
     }
@@ -115,13 +115,13 @@ mod tests {
 
     use super::*;
 
-    fn redactor() -> NameRedactor {
+    fn redactor() -> StreamNameRedactor {
         let new_stream = |id, tenant: &str, stream: &str| Stream {
             id,
             name: Some(StreamRef { tenant: tenant.into(), stream: stream.into() }),
             ..Stream::default()
         };
-        NameRedactor::from_streams(&[
+        StreamNameRedactor::from_streams(&[
             new_stream(17, "default", "orders"),
             new_stream(18, "shop", "orders.eu"),
         ])

@@ -1,20 +1,20 @@
 //! A line of coloured text segments whose width excludes colour codes.
 
-use meridian_terminal::colour::Tone;
+use meridian_terminal::colour::Severity;
 
 /// A line made of text segments, each with its own tone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct StyledLine(Vec<(Tone, String)>);
+pub struct StyledLine(Vec<(Severity, String)>);
 
 impl StyledLine {
     /// Creates a line with a single tone.
-    pub fn styled(tone: Tone, text: impl Into<String>) -> Self {
+    pub fn styled(tone: Severity, text: impl Into<String>) -> Self {
         Self(vec![(tone, text.into())])
     }
 
     /// Creates a line without colour.
     pub fn plain(text: impl Into<String>) -> Self {
-        Self::styled(Tone::Normal, text)
+        Self::styled(Severity::Normal, text)
     }
 
     /// Returns the number of visible characters.
@@ -23,10 +23,10 @@ impl StyledLine {
     }
 
     /// Appends `other` at `column`, or one space after the existing text if that is longer.
-    pub fn append_at(mut self, column: usize, other: Self) -> Self {
+    pub fn append_at_column(mut self, column: usize, other: Self) -> Self {
         let (width, is_first) = (self.width(), self.0.is_empty());
         let padding_width = column.saturating_sub(width).max(usize::from(!is_first));
-        self.0.push((Tone::Normal, " ".repeat(padding_width)));
+        self.0.push((Severity::Normal, " ".repeat(padding_width)));
         self.0.extend(other.0);
         self
     }
@@ -54,10 +54,10 @@ mod tests {
     #[test]
     fn aligns_segments_and_truncates_to_width() {
         let line = StyledLine::plain("us")
-            .append_at(5, StyledLine::styled(Tone::Error, "größer"))
-            .append_at(8, StyledLine::plain("x "));
+            .append_at_column(5, StyledLine::styled(Severity::Error, "größer"))
+            .append_at_column(8, StyledLine::plain("x "));
         assert_eq!((line.render(80), line.width()), ("us   größer x".to_owned(), 14));
         assert_eq!(line.render(9), "us   größ");
-        assert_eq!(StyledLine::default().append_at(3, StyledLine::plain("a")).render(80), "   a");
+        assert_eq!(StyledLine::default().append_at_column(3, StyledLine::plain("a")).render(80), "   a");
     }
 }

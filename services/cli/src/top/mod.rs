@@ -8,24 +8,24 @@ use std::io::IsTerminal as _;
 use std::time::Duration;
 
 use meridian_connect::names::NodeNames;
-use meridian_connect::target::Target;
+use meridian_connect::target::ConnectionFlags;
 use meridian_sdk::v1::{GetTopologyResponse, GetWorldResponse};
-use meridian_terminal::colour::Tone;
-use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::output::Page;
-use meridian_terminal::signals::Signals;
+use meridian_terminal::colour::Severity;
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
+use meridian_terminal::output::TextPage;
+use meridian_terminal::signals::TerminationSignals;
 use meridian_terminal::{human, output};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, sleep};
 
 use self::line::StyledLine;
 use self::page::render_page;
-use self::screen::{Screen, stdout_width};
-use crate::overview::OverviewClient;
+use self::screen::{TerminalScreen, stdout_width};
+use crate::overview::ClusterOverviewClient;
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Time without a response after which the screen shows a staleness warning.
-const STALE_WARNING_DELAY: Duration = Duration::from_secs(3);
+const STALE_OVERVIEW_WARNING_DELAY: Duration = Duration::from_secs(3);
 /// Page width if stdout is not a terminal.
 const DEFAULT_WIDTH_COLUMNS: usize = 80;
 
@@ -39,15 +39,15 @@ pub struct Args {
     #[arg(long, value_name = "TIME", default_value = "5s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
-    target: Target,
+    connection: ConnectionFlags,
 }
 
 /// Renders the overview as text of the given width.
-pub fn render(cluster_overview: &GetWorldResponse, names: &NodeNames, width: usize) -> Page {
-    let mut output = Page::default();
+pub fn render_overview(cluster_overview: &GetWorldResponse, names: &NodeNames, width: usize) -> TextPage {
+    let mut output = TextPage::default();
     render_page(cluster_overview, names, width)
         .iter()
-        .for_each(|line| output.print_line(line.render(usize::MAX)));
+        .for_each(|line| output.append_line(line.render(usize::MAX)));
     output
 }
 
@@ -59,19 +59,20 @@ struct OverviewSnapshot {
     last_error: String,
 }
 
-pub async fn run(args: Args) -> Outcome {
-    let mut client = OverviewClient::new(&args.target, args.timeout, args.timeout)?;
+pub async fn run(args: Args) -> CommandOutcome {
+    let mut client = ClusterOverviewClient::new(&args.connection, args.timeout, args.timeout)?;
     // Fetch once before taking over the screen, so that errors are printed normally.
     let cluster_overview = client.fetch().await?;
     if args.once || !std::io::stdout().is_terminal() {
-        let names = node_names(&args.target, &cluster_overview)?;
+        let names = node_names(&args.connection, &cluster_overview)?;
         output::print_text(
-            render(&cluster_overview, &names, stdout_width().unwrap_or(DEFAULT_WIDTH_COLUMNS)).print_text(),
+            render_overview(&cluster_overview, &names, stdout_width().unwrap_or(DEFAULT_WIDTH_COLUMNS))
+                .as_str(),
         )?;
-        return Ok(Exit::Ok);
+        return Ok(CommandExitCode::Ok);
     }
-    let signals = Signals::listen()?;
-    let mut screen = Screen::open()?;
+    let signals = TerminationSignals::listen()?;
+    let mut screen = TerminalScreen::open()?;
     let (snapshot, mut updates) = watch::channel(OverviewSnapshot {
         overview: cluster_overview,
         fetched_at: Instant::now(),
@@ -83,24 +84,24 @@ pub async fn run(args: Args) -> Outcome {
             let snapshot = updates.borrow_and_update();
             let mut lines = render_page(
                 &snapshot.overview,
-                &node_names(&args.target, &snapshot.overview)?,
+                &node_names(&args.connection, &snapshot.overview)?,
                 screen.width(),
             );
             let snapshot_age = snapshot.fetched_at.elapsed();
-            if snapshot_age > STALE_WARNING_DELAY {
+            if snapshot_age > STALE_OVERVIEW_WARNING_DELAY {
                 let text = format!(
                     "no response for {}: {}",
                     human::format_approx_duration(snapshot_age),
                     snapshot.last_error
                 );
-                lines.insert(0, StyledLine::styled(Tone::Error, text));
+                lines.insert(0, StyledLine::styled(Severity::Error, text));
             }
             lines
         };
         screen.draw(&lines)?;
         tokio::select! {
             exit = signals.wait() => return Ok(exit),
-            () = screen.wait_for_quit() => return Ok(Exit::Ok),
+            () = screen.wait_for_quit() => return Ok(CommandExitCode::Ok),
             _ = updates.changed() => {}
             () = sleep(REFRESH_INTERVAL) => {}
         }
@@ -108,7 +109,7 @@ pub async fn run(args: Args) -> Outcome {
 }
 
 /// Fetches the cluster overview every second and sends it to the `snapshot` channel. Never returns.
-async fn poll_overview(mut client: OverviewClient, snapshot: watch::Sender<OverviewSnapshot>) {
+async fn poll_overview(mut client: ClusterOverviewClient, snapshot: watch::Sender<OverviewSnapshot>) {
     let mut ticker = tokio::time::interval(REFRESH_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -130,7 +131,10 @@ async fn poll_overview(mut client: OverviewClient, snapshot: watch::Sender<Overv
 }
 
 /// Returns the display names of the overview's nodes.
-fn node_names(target: &Target, cluster_overview: &GetWorldResponse) -> Result<NodeNames, Failure> {
+fn node_names(
+    target: &ConnectionFlags,
+    cluster_overview: &GetWorldResponse,
+) -> Result<NodeNames, CommandFailure> {
     let nodes =
         cluster_overview.regions.iter().flat_map(|region| &region.nodes).filter_map(|node| node.node.clone());
     target.node_names(&GetTopologyResponse { nodes: nodes.collect(), ..GetTopologyResponse::default() })

@@ -6,37 +6,37 @@ use meridian_connect::names::NodeNames;
 use meridian_node::world::is_backlog_known;
 use meridian_sdk::v1::world_link::State;
 use meridian_sdk::v1::{AtRisk, GetWorldResponse, NodeUsage, Rate, WorldLink, WorldNode, WorldRegion};
-use meridian_terminal::colour::Tone;
+use meridian_terminal::colour::Severity;
 use meridian_terminal::{human, timestamp};
 
 use super::line::StyledLine;
-use crate::node::state_name;
+use crate::node::node_state_name;
 
 /// Age beyond which a link's status is marked as stale.
-const LINK_STALE_AFTER_MS: u64 = 3_000;
+const LINK_STATUS_STALE_AFTER_MS: u64 = 3_000;
 /// Column at which the first cell of the link matrix starts.
 const LINK_MATRIX_START_COLUMN: usize = 12;
-const MIN_CELL_WIDTH: usize = 22;
+const MIN_LINK_CELL_WIDTH: usize = 22;
 
 /// Lays out the `meridian top` page for a terminal of `width` columns, at least 80. Only long names or messages exceed
 /// the width.
 pub fn render_page(overview: &GetWorldResponse, names: &NodeNames, width: usize) -> Vec<StyledLine> {
-    let mut lines = vec![title_line(overview, names)];
+    let mut lines = vec![render_title_line(overview, names)];
     lines.extend([StyledLine::default(), render_regions_header()]);
-    lines.extend(overview.regions.iter().flat_map(region_lines));
+    lines.extend(overview.regions.iter().flat_map(render_region_lines));
     let nodes =
         overview.regions.iter().flat_map(|region| region.nodes.iter().map(move |node| (region, node)));
     let nodes: Vec<StyledLine> =
         nodes.map(|(region, entry)| format_node_line(region, entry, overview.at_ms, names)).collect();
     if !nodes.is_empty() {
-        lines.extend([StyledLine::default(), nodes_header()]);
+        lines.extend([StyledLine::default(), render_nodes_header()]);
         lines.extend(nodes);
     }
     if !overview.links.is_empty() {
         lines.push(StyledLine::default());
         let cell_width = width.saturating_sub(LINK_MATRIX_START_COLUMN) / overview.regions.len().max(1);
-        lines.extend(if cell_width >= MIN_CELL_WIDTH {
-            link_matrix(overview, cell_width)
+        lines.extend(if cell_width >= MIN_LINK_CELL_WIDTH {
+            render_link_matrix(overview, cell_width)
         } else {
             render_link_list(overview)
         });
@@ -44,14 +44,14 @@ pub fn render_page(overview: &GetWorldResponse, names: &NodeNames, width: usize)
     lines
 }
 
-fn title_line(overview: &GetWorldResponse, names: &NodeNames) -> StyledLine {
+fn render_title_line(overview: &GetWorldResponse, names: &NodeNames) -> StyledLine {
     let name = overview.environment.as_ref().map_or("Meridian", |environment| &environment.name);
     // Older nodes do not report which node assembled the overview.
     if overview.node == 0 {
         return StyledLine::plain(name);
     }
     let (node, region, time) =
-        (names.label(overview.node), &overview.region, timestamp::format_utc(overview.at_ms));
+        (names.format_node(overview.node), &overview.region, timestamp::format_utc(overview.at_ms));
     StyledLine::plain(format!("{name}, as reported by node {node} of region {region} at {time}"))
 }
 
@@ -63,29 +63,31 @@ fn format_rate(rate: Option<Rate>) -> String {
     let Some(rate) = rate else { return "?".to_owned() };
     let events = rate.events.round() as u64;
     // Do not show a small non-zero rate as 0.
-    let events = if events == 0 && rate.events > 0.0 { "<1".to_owned() } else { human::short_count(events) };
+    let events =
+        if events == 0 && rate.events > 0.0 { "<1".to_owned() } else { human::format_short_count(events) };
     if rate.events == 0.0 {
         "0/s".to_owned()
     } else {
-        format!("{events}/s, {}/s", human::bytes(rate.bytes as u64))
+        format!("{events}/s, {}/s", human::format_bytes(rate.bytes as u64))
     }
 }
 
 fn render_regions_header() -> StyledLine {
     StyledLine::plain("REGION")
-        .append_at(LINK_MATRIX_START_COLUMN, StyledLine::plain("PUBLISHED"))
-        .append_at(36, StyledLine::plain("DATA AT RISK (RPO)"))
+        .append_at_column(LINK_MATRIX_START_COLUMN, StyledLine::plain("PUBLISHED"))
+        .append_at_column(36, StyledLine::plain("DATA AT RISK (RPO)"))
 }
 
-fn region_lines(region: &WorldRegion) -> Vec<StyledLine> {
+fn render_region_lines(region: &WorldRegion) -> Vec<StyledLine> {
     let row = StyledLine::plain(&region.name)
-        .append_at(LINK_MATRIX_START_COLUMN, StyledLine::plain(format_rate(region.published)))
-        .append_at(36, format_region_risk(region));
+        .append_at_column(LINK_MATRIX_START_COLUMN, StyledLine::plain(format_rate(region.published)))
+        .append_at_column(36, format_region_data_at_risk(region));
     let at_risk = region.at_risk.filter(|_| region.unreachable.is_empty());
     let unknown_shard_count = at_risk.map_or(0, |at_risk| at_risk.unknown_shards);
     let unknown_shards_line = (unknown_shard_count > 0).then(|| {
-        let text = format!("unknown for {}", human::pluralise(unknown_shard_count.into(), "shard"));
-        StyledLine::default().append_at(36, StyledLine::styled(Tone::Warning, text))
+        let text =
+            format!("unknown for {}", human::format_count_with_noun(unknown_shard_count.into(), "shard"));
+        StyledLine::default().append_at_column(36, StyledLine::styled(Severity::Warning, text))
     });
     let unreachable_notice = match (region.unreachable.as_str(), region.age_ms) {
         ("", _) => None,
@@ -93,80 +95,80 @@ fn region_lines(region: &WorldRegion) -> Vec<StyledLine> {
         (reason, None) => Some(format!("  no status received: {reason}")),
     };
     let unreachable_notice =
-        unreachable_notice.map(|unreachable_notice| StyledLine::styled(Tone::Error, unreachable_notice));
+        unreachable_notice.map(|unreachable_notice| StyledLine::styled(Severity::Error, unreachable_notice));
     [Some(row), unknown_shards_line, unreachable_notice].into_iter().flatten().collect()
 }
 
 /// Formats a region's data at risk. Shows `unknown` for an unreachable region, because its last report may be out of
 /// date.
-fn format_region_risk(region: &WorldRegion) -> StyledLine {
+fn format_region_data_at_risk(region: &WorldRegion) -> StyledLine {
     match region.at_risk {
-        _ if !region.unreachable.is_empty() => StyledLine::styled(Tone::Warning, "unknown"),
-        Some(at_risk) => format_at_risk(&at_risk),
-        None => StyledLine::styled(Tone::Warning, "?"),
+        _ if !region.unreachable.is_empty() => StyledLine::styled(Severity::Warning, "unknown"),
+        Some(at_risk) => format_data_at_risk(&at_risk),
+        None => StyledLine::styled(Severity::Warning, "?"),
     }
 }
 
 /// Formats the number, size and age of the events at risk.
-fn format_at_risk(at_risk: &AtRisk) -> StyledLine {
+fn format_data_at_risk(at_risk: &AtRisk) -> StyledLine {
     let AtRisk { events, bytes, oldest_ms, unknown_shards, age_unknown, skipped_events } = *at_risk;
     StyledLine::styled(
-        Tone::Warning,
+        Severity::Warning,
         match (events, unknown_shards) {
             (0, 0) => return StyledLine::plain("0 events"),
             (0, _) => "unknown".to_owned(),
             _ if age_unknown || events == skipped_events => {
-                format!("{}, {}", human::events(events), human::bytes(bytes))
+                format!("{}, {}", human::format_event_count(events), human::format_bytes(bytes))
             }
             _ => format!(
                 "{}, {}, {} old",
-                human::events(events),
-                human::bytes(bytes),
+                human::format_event_count(events),
+                human::format_bytes(bytes),
                 format_millis(oldest_ms)
             ),
         },
     )
 }
 
-fn nodes_header() -> StyledLine {
+fn render_nodes_header() -> StyledLine {
     let columns =
         [(17, "REGION"), (27, "STATE"), (38, "FULL IN"), (47, "DISK"), (64, "VERSION"), (72, "UPTIME")];
     columns.into_iter().fold(StyledLine::plain("NODE"), |line, (position, title)| {
-        line.append_at(position, StyledLine::plain(title))
+        line.append_at_column(position, StyledLine::plain(title))
     })
 }
 
 fn format_node_line(region: &WorldRegion, entry: &WorldNode, now_ms: u64, names: &NodeNames) -> StyledLine {
     let node = entry.node.clone().unwrap_or_default();
-    let state = match state_name(&node) {
+    let state = match node_state_name(&node) {
         "live" => StyledLine::plain("live"),
-        failed_state @ ("dead" | "cut off") => StyledLine::styled(Tone::Error, failed_state),
-        "unknown" => StyledLine::styled(Tone::Warning, "?"),
-        other => StyledLine::styled(Tone::Warning, other),
+        failed_state @ ("dead" | "cut off") => StyledLine::styled(Severity::Error, failed_state),
+        "unknown" => StyledLine::styled(Severity::Warning, "?"),
+        other => StyledLine::styled(Severity::Warning, other),
     };
-    let line = StyledLine::plain(names.label(node.id))
-        .append_at(17, StyledLine::plain(&region.name))
-        .append_at(27, state);
+    let line = StyledLine::plain(names.format_node(node.id))
+        .append_at_column(17, StyledLine::plain(&region.name))
+        .append_at_column(27, state);
     let Some(usage) = &entry.usage else { return line };
     let uptime = format_millis(now_ms.saturating_sub(usage.started_at_ms));
     let NodeUsage { disk_bytes, disk_free_bytes, full_in_ms, .. } = *usage;
     let used_percent = 100 - disk_free_bytes.saturating_mul(100) / disk_bytes.max(1);
-    let tone = if used_percent >= 90 { Tone::Error } else { Tone::Normal };
-    let disk = StyledLine::styled(tone, format!("{used_percent}% of {}", human::bytes(disk_bytes)));
+    let tone = if used_percent >= 90 { Severity::Error } else { Severity::Normal };
+    let disk = StyledLine::styled(tone, format!("{used_percent}% of {}", human::format_bytes(disk_bytes)));
     // Urgent columns come first, because a narrow terminal cuts off the rest.
-    line.append_at(38, StyledLine::plain(full_in_ms.map_or_else(|| "-".to_owned(), format_millis)))
-        .append_at(47, disk)
-        .append_at(64, StyledLine::plain(&usage.version))
-        .append_at(72, StyledLine::plain(uptime))
+    line.append_at_column(38, StyledLine::plain(full_in_ms.map_or_else(|| "-".to_owned(), format_millis)))
+        .append_at_column(47, disk)
+        .append_at_column(64, StyledLine::plain(&usage.version))
+        .append_at_column(72, StyledLine::plain(uptime))
 }
 
 /// Returns a link's state as a coloured label.
-fn state_label(link: &WorldLink) -> StyledLine {
-    let label = meridian_topology::link::state_name(link);
+fn link_state_label(link: &WorldLink) -> StyledLine {
+    let label = meridian_topology::link::link_state_name(link);
     let tone = match link.state() {
-        State::Stalled | State::Faulted | State::Unreachable => Tone::Error,
-        _ if matches!(label, "live" | "paused" | "throttled") => Tone::Normal,
-        _ => Tone::Warning,
+        State::Stalled | State::Faulted | State::Unreachable => Severity::Error,
+        _ if matches!(label, "live" | "paused" | "throttled") => Severity::Normal,
+        _ => Severity::Warning,
     };
     StyledLine::styled(tone, label)
 }
@@ -178,34 +180,38 @@ fn format_backlog_and_age(link: &WorldLink) -> (String, String) {
     let is_backlog_lower_bound = status.region == link.reported_by;
     match (backlog.events, is_backlog_known(status)) {
         (0, true) => ("0".to_owned(), "-".to_owned()),
-        (events, true) if backlog.age_unknown => (human::short_count(events), "?".to_owned()),
-        (events, true) => (human::short_count(events), format_millis(backlog.oldest_ms)),
+        (events, true) if backlog.age_unknown => (human::format_short_count(events), "?".to_owned()),
+        (events, true) => (human::format_short_count(events), format_millis(backlog.oldest_ms)),
         (events, false) if events > 0 && is_backlog_lower_bound => {
-            (format!("{}+", human::short_count(events)), "?".to_owned())
+            (format!("{}+", human::format_short_count(events)), "?".to_owned())
         }
         (_, false) => ("?".to_owned(), "?".to_owned()),
     }
 }
 
 /// Lays out the links with one row per origin and one column per destination.
-fn link_matrix(overview: &GetWorldResponse, cell_width: usize) -> Vec<StyledLine> {
+fn render_link_matrix(overview: &GetWorldResponse, cell_width: usize) -> Vec<StyledLine> {
     let cell_start_column = |position: usize| LINK_MATRIX_START_COLUMN + position * cell_width;
     let header =
         overview.regions.iter().enumerate().fold(StyledLine::plain("FROM"), |line, (position, region)| {
-            line.append_at(cell_start_column(position), StyledLine::plain(format!("TO {}", region.name)))
+            line.append_at_column(
+                cell_start_column(position),
+                StyledLine::plain(format!("TO {}", region.name)),
+            )
         });
     let mut lines = vec![header];
     for origin in &overview.regions {
         let mut rows = vec![StyledLine::plain(&origin.name)];
         for (position, region) in overview.regions.iter().enumerate() {
             let is_this_link = |link: &&WorldLink| link.origin == origin.name && link.region == region.name;
-            let cell_text = overview.links.iter().find(is_this_link).map(link_cell).unwrap_or_default();
+            let cell_text =
+                overview.links.iter().find(is_this_link).map(render_link_cell).unwrap_or_default();
             for (number, cell_text) in cell_text.into_iter().enumerate() {
                 if rows.len() == number {
                     rows.push(StyledLine::default());
                 }
-                rows[number] =
-                    std::mem::take(&mut rows[number]).append_at(cell_start_column(position), cell_text);
+                rows[number] = std::mem::take(&mut rows[number])
+                    .append_at_column(cell_start_column(position), cell_text);
             }
         }
         lines.extend(rows);
@@ -213,16 +219,16 @@ fn link_matrix(overview: &GetWorldResponse, cell_width: usize) -> Vec<StyledLine
     lines
 }
 
-fn link_cell(link: &WorldLink) -> Vec<StyledLine> {
-    let mut lines = vec![state_label(link)];
+fn render_link_cell(link: &WorldLink) -> Vec<StyledLine> {
+    let mut lines = vec![link_state_label(link)];
     let (events, oldest) = format_backlog_and_age(link);
     lines.push(StyledLine::plain(match events.as_str() {
         "0" => "0 behind".to_owned(),
         "?" => "? behind".to_owned(),
         _ => format!("{events} behind, {oldest}"),
     }));
-    if link.age_ms > LINK_STALE_AFTER_MS {
-        lines.push(StyledLine::styled(Tone::Error, format!("{} ago", format_millis(link.age_ms))));
+    if link.age_ms > LINK_STATUS_STALE_AFTER_MS {
+        lines.push(StyledLine::styled(Severity::Error, format!("{} ago", format_millis(link.age_ms))));
     } else if link.rate.is_some() {
         lines.push(StyledLine::plain(format_rate(link.rate)));
     }
@@ -236,23 +242,23 @@ fn link_cell(link: &WorldLink) -> Vec<StyledLine> {
 fn render_link_list(overview: &GetWorldResponse) -> Vec<StyledLine> {
     let columns = [(22, "STATE"), (35, "BEHIND"), (43, "OLDEST"), (51, "RATE"), (71, "ETA")];
     let header = columns.into_iter().fold(StyledLine::plain("LINK"), |line, (position, title)| {
-        line.append_at(position, StyledLine::plain(title))
+        line.append_at_column(position, StyledLine::plain(title))
     });
     let format_link_row = |link: &WorldLink| {
         let (events, oldest) = format_backlog_and_age(link);
         let catch_up_eta_text = link.caught_up_in_ms.map_or_else(|| "-".to_owned(), format_millis);
         let rate_cell = match link.age_ms {
-            age if age > LINK_STALE_AFTER_MS => {
-                StyledLine::styled(Tone::Error, format!("{} ago", format_millis(age)))
+            age if age > LINK_STATUS_STALE_AFTER_MS => {
+                StyledLine::styled(Severity::Error, format!("{} ago", format_millis(age)))
             }
             _ => StyledLine::plain(format_rate(link.rate)),
         };
         StyledLine::plain(format!("{} -> {}", link.origin, link.region))
-            .append_at(22, state_label(link))
-            .append_at(35, StyledLine::plain(events))
-            .append_at(43, StyledLine::plain(oldest))
-            .append_at(51, rate_cell)
-            .append_at(71, StyledLine::plain(catch_up_eta_text))
+            .append_at_column(22, link_state_label(link))
+            .append_at_column(35, StyledLine::plain(events))
+            .append_at_column(43, StyledLine::plain(oldest))
+            .append_at_column(51, rate_cell)
+            .append_at_column(71, StyledLine::plain(catch_up_eta_text))
     };
     std::iter::once(header).chain(overview.links.iter().map(format_link_row)).collect()
 }

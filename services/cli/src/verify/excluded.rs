@@ -17,12 +17,12 @@ use serde::Serialize;
 pub struct ExcludedRegion {
     region: String,
     #[serde(flatten)]
-    pub status: ExcludedStatus,
+    pub status: ExcludedRegionStatus,
 }
 
 #[derive(Debug, PartialEq, Eq, Serialize)]
 #[serde(tag = "status", rename_all = "snake_case")]
-pub enum ExcludedStatus {
+pub enum ExcludedRegionStatus {
     Empty,
     /// The region was removed from the stream, and has not finished erasing its copy.
     Erasing,
@@ -40,17 +40,19 @@ impl fmt::Display for ExcludedRegion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "region {} must not store the stream, ", self.region)?;
         match &self.status {
-            ExcludedStatus::Empty => write!(f, "and holds none of it"),
-            ExcludedStatus::Erasing => write!(f, "and is still erasing its copy"),
-            ExcludedStatus::HoldsEvents { bytes } => write!(f, "but HOLDS {} of it", human::bytes(*bytes)),
-            ExcludedStatus::Unknown { error } => write!(f, "but could not be checked: {error}"),
+            ExcludedRegionStatus::Empty => write!(f, "and holds none of it"),
+            ExcludedRegionStatus::Erasing => write!(f, "and is still erasing its copy"),
+            ExcludedRegionStatus::HoldsEvents { bytes } => {
+                write!(f, "but HOLDS {} of it", human::format_bytes(*bytes))
+            }
+            ExcludedRegionStatus::Unknown { error } => write!(f, "but could not be checked: {error}"),
         }
     }
 }
 
 /// Returns the stream's regions according to the first region that responds. `None` if the stream is not restricted,
 /// or no region responds.
-pub async fn find_restriction(regions: &[RegionClient], stream: &str) -> Option<Vec<StreamRegion>> {
+pub async fn find_region_restriction(regions: &[RegionClient], stream: &str) -> Option<Vec<StreamRegion>> {
     if regions.is_empty() {
         return None;
     }
@@ -67,20 +69,24 @@ pub async fn check_excluded_regions(
     let excluded = nodes.iter().filter(|(region, _)| !is_stored_in(restriction, region));
     let checks = excluded.map(|(region, nodes)| async move {
         let is_erasing = restriction.iter().any(|row| row.name == *region && row.state() == State::Erasing);
-        let status = if is_erasing { ExcludedStatus::Erasing } else { check_nodes(nodes, stream).await };
+        let status = if is_erasing {
+            ExcludedRegionStatus::Erasing
+        } else {
+            check_excluded_region_nodes(nodes, stream).await
+        };
         ExcludedRegion { region: region.clone(), status }
     });
     join_all(checks).await
 }
 
-async fn check_nodes(nodes: &[Admin], stream: &str) -> ExcludedStatus {
+async fn check_excluded_region_nodes(nodes: &[Admin], stream: &str) -> ExcludedRegionStatus {
     let responses = join_all(nodes.iter().map(|node| node.list_node_lanes(stream))).await;
     let lanes: Vec<_> = responses.iter().flatten().flatten().filter(|lane| lane.start < lane.end).collect();
     match responses.iter().find_map(|response| response.as_ref().err()) {
         _ if !lanes.is_empty() => {
-            ExcludedStatus::HoldsEvents { bytes: lanes.iter().map(|lane| lane.bytes).sum() }
+            ExcludedRegionStatus::HoldsEvents { bytes: lanes.iter().map(|lane| lane.bytes).sum() }
         }
-        Some(error) => ExcludedStatus::Unknown { error: error.to_string() },
-        None => ExcludedStatus::Empty,
+        Some(error) => ExcludedRegionStatus::Unknown { error: error.to_string() },
+        None => ExcludedRegionStatus::Empty,
     }
 }

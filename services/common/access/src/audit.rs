@@ -4,10 +4,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 /// Name of the stream in the tenant `system` that holds audit events.
-pub const AUDIT_STREAM: &str = "audit";
+pub const AUDIT_STREAM_NAME: &str = "audit";
 
 /// Name of the stream in the tenant `system` from which invoices are computed.
-pub const USAGE_STREAM: &str = "usage";
+pub const USAGE_STREAM_NAME: &str = "usage";
 
 /// How far an API call had progressed when its audit event was written. Each event repeats the data of earlier stages,
 /// so that every event is self-contained.
@@ -41,18 +41,18 @@ pub struct AuditEvent {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub api_key: Option<String>,
     /// The connection's remote address and port.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub from: Option<String>,
+    #[serde(rename = "from", skip_serializing_if = "Option::is_none")]
+    pub remote_address: Option<String>,
     /// The node that received the call.
     pub node: u32,
     /// The region of the node that received the call.
     pub region: String,
     /// The call's name as listed in docs/reference/permissions.md, such as `StreamService.CreateStream`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub call: Option<String>,
+    #[serde(rename = "call", skip_serializing_if = "Option::is_none")]
+    pub call_name: Option<String>,
     /// The call's target, such as `default/orders`, `node 3` or `service:billing`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub on: Option<String>,
+    #[serde(rename = "on", skip_serializing_if = "Option::is_none")]
+    pub target: Option<String>,
     /// Further parameters of the request.
     #[serde(skip_serializing_if = "Value::is_null")]
     pub details: Value,
@@ -66,8 +66,8 @@ pub struct AuditEvent {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub request_id: Option<String>,
     /// Number of similar denials that this event represents.
-    #[serde(skip_serializing_if = "is_one")]
-    pub count: u64,
+    #[serde(rename = "count", skip_serializing_if = "is_one")]
+    pub occurrence_count: u64,
 }
 
 fn is_one(count: &u64) -> bool {
@@ -82,16 +82,16 @@ impl Default for AuditEvent {
             time_ms: 0,
             principal: None,
             api_key: None,
-            from: None,
+            remote_address: None,
             node: 0,
             region: String::new(),
-            call: None,
-            on: None,
+            call_name: None,
+            target: None,
             details: Value::Null,
             outcome: None,
             message: None,
             request_id: None,
-            count: 1,
+            occurrence_count: 1,
         }
     }
 }
@@ -112,16 +112,16 @@ mod tests {
             time_ms: 5,
             principal: some_string("user:ada@example.com"),
             api_key: some_string("efb1dc60cafe3809"),
-            from: some_string("10.0.0.7:51234"),
+            remote_address: some_string("10.0.0.7:51234"),
             node: 3,
             region: "us".into(),
-            call: some_string("StreamService.CreateStream"),
-            on: some_string("default/orders"),
+            call_name: some_string("StreamService.CreateStream"),
+            target: some_string("default/orders"),
             details: json!({"partitions": 4}),
             outcome: some_string("CATALOG_REFUSED"),
             message: some_string("no"),
             request_id: some_string("r"),
-            count: 2,
+            occurrence_count: 2,
         };
         let full_json = json!({
             "id": "7f", "stage": "completed", "time_ms": 5, "principal": "user:ada@example.com",

@@ -5,7 +5,7 @@ use crate::Permission;
 
 /// The resource on which an RPC's permission is checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Scope {
+pub enum PermissionScope {
     /// The whole cluster.
     Cluster,
     /// The tenant that the request names.
@@ -30,11 +30,11 @@ pub enum Scope {
 
 /// The access that an RPC requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Requirement {
+pub enum AccessRequirement {
     /// Any authenticated principal may call. Clients use such calls to discover nodes.
     Authenticated,
     /// The caller needs this permission on this scope.
-    Permission(Permission, Scope),
+    Permission(Permission, PermissionScope),
 }
 
 /// An RPC and its access rule.
@@ -42,9 +42,9 @@ pub enum Requirement {
 pub struct RpcMethod {
     /// The RPC's HTTP/2 path.
     pub path: &'static str,
-    pub requirement: Requirement,
+    pub requirement: AccessRequirement,
     /// Whether the RPC changes anything other than events. Every such call is recorded in the audit stream.
-    pub is_change: bool,
+    pub is_audited_change: bool,
 }
 
 impl RpcMethod {
@@ -54,7 +54,7 @@ impl RpcMethod {
     }
 
     /// Returns the method name without its service, such as `CreateStream`.
-    pub fn method(&self) -> &'static str {
+    pub fn method_name(&self) -> &'static str {
         self.path.rsplit_once('/').map_or("", |(_, method)| method)
     }
 
@@ -65,17 +65,17 @@ impl RpcMethod {
 }
 
 /// Returns an RPC's requirement. `None` means that it is not in the table and must be denied.
-pub fn requirement_for(path: &str) -> Option<Requirement> {
+pub fn access_requirement_for(path: &str) -> Option<AccessRequirement> {
     RpcMethod::from_path(path).map(|call| call.requirement)
 }
 
 macro_rules! call_table {
-    (@needs) => { Requirement::Authenticated };
-    (@needs $permission:ident $scope:ident) => { Requirement::Permission(Permission::$permission, Scope::$scope) };
+    (@needs) => { AccessRequirement::Authenticated };
+    (@needs $permission:ident $scope:ident) => { AccessRequirement::Permission(Permission::$permission, PermissionScope::$scope) };
     ($($path:literal, $is_change:literal, [$($needs:ident)*];)*) => {
         /// Every call of the client listener except health checks and reflection, which reveal nothing about the cluster.
         pub const CALLS: &[RpcMethod] =
-            &[$(RpcMethod { path: $path, requirement: call_table!(@needs $($needs)*), is_change: $is_change },)*];
+            &[$(RpcMethod { path: $path, requirement: call_table!(@needs $($needs)*), is_audited_change: $is_change },)*];
     };
 }
 
@@ -144,7 +144,7 @@ mod tests {
             let is_unaudited =
                 method == "Settle" || UNAUDITED_VERBS.iter().any(|verb| method.starts_with(verb));
             assert_eq!(
-                call.is_change, !is_unaudited,
+                call.is_audited_change, !is_unaudited,
                 "{name}: add `option (audit)` in proto/, or use a read-only verb"
             );
         }

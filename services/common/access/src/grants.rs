@@ -9,9 +9,9 @@ use std::sync::Arc;
 use meridian_types::limits::NAME_BYTES;
 use meridian_types::{StreamName, TenantName};
 
-use crate::name_tree::NameTree;
+use crate::name_tree::NameRadixTree;
 use crate::permission::{Permission, Role, RoleSet};
-use crate::{HomeTenant, PrincipalKind, PrincipalName, Resource, Subject, USAGE_STREAM};
+use crate::{AuthorizationSubject, HomeTenant, PrincipalKind, PrincipalName, Resource, USAGE_STREAM_NAME};
 
 /// Gives a principal a role on a resource.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -29,13 +29,13 @@ pub enum GrantScopeError {
         "role {0} cannot be granted on a consumer group. Either grant consumer or viewer on {1}, or \
          grant role {0} on the stream that the group reads"
     )]
-    OnGroup(Role, Resource),
+    RoleNotAllowedOnConsumerGroup(Role, Resource),
     /// The billing role was granted on something other than the cluster.
     #[error(
         "the billing role can be granted only on `cluster`. To let a principal see one organisation's \
          invoices, make the principal an owner of that organisation"
     )]
-    Billing,
+    BillingRoleNotOnCluster,
 }
 
 impl Grant {
@@ -43,21 +43,21 @@ impl Grant {
     ///
     /// # Errors
     /// [`GrantScopeError`] if it does not.
-    pub fn check(&self) -> Result<(), GrantScopeError> {
+    pub fn check_scope(&self) -> Result<(), GrantScopeError> {
         if self.role == Role::Billing && self.resource != Resource::Cluster {
-            return Err(GrantScopeError::Billing);
+            return Err(GrantScopeError::BillingRoleNotOnCluster);
         }
-        if !self.resource.is_group()
-            || self.role.permissions().iter().all(|permission| applies_to_groups(*permission))
+        if !self.resource.is_consumer_group()
+            || self.role.permissions().iter().all(|permission| applies_to_consumer_groups(*permission))
         {
             return Ok(());
         }
-        Err(GrantScopeError::OnGroup(self.role, self.resource.clone()))
+        Err(GrantScopeError::RoleNotAllowedOnConsumerGroup(self.role, self.resource.clone()))
     }
 }
 
 /// Whether a permission can be granted on a single consumer group.
-const fn applies_to_groups(permission: Permission) -> bool {
+const fn applies_to_consumer_groups(permission: Permission) -> bool {
     matches!(permission, Permission::View | Permission::Consume)
 }
 
@@ -105,17 +105,17 @@ pub struct AccessDenied {
 
 impl AccessDenied {
     /// Returns the smallest sufficient role, or `None` if the action cannot be granted.
-    pub fn smallest_role(&self) -> Option<Role> {
-        required_permission(self.permission, &self.resource).map(Role::smallest_with)
+    pub fn smallest_sufficient_role(&self) -> Option<Role> {
+        effective_required_permission(self.permission, &self.resource).map(Role::smallest_with_permission)
     }
 
     fn remedy(&self) -> String {
         let Self { principal, resource, .. } = self;
         let principal = match principal.kind() {
-            PrincipalKind::Group => format!("'{}'", principal.as_str().replace('\'', r"'\''")),
+            PrincipalKind::UserGroup => format!("'{}'", principal.as_str().replace('\'', r"'\''")),
             _ => principal.to_string(),
         };
-        match self.smallest_role() {
+        match self.smallest_sufficient_role() {
             Some(role) => format!(
                 "the smallest sufficient grant is `meridian grant create {principal} {role} {resource}`"
             ),
@@ -129,33 +129,33 @@ impl AccessDenied {
 
 /// Returns the permission that a caller must hold to use `permission` on `resource`, or `None` if no caller may do so.
 /// The result differs from `permission` only in the system tenant.
-fn required_permission(permission: Permission, resource: &Resource) -> Option<Permission> {
+fn effective_required_permission(permission: Permission, resource: &Resource) -> Option<Permission> {
     let is_system_tenant = resource.tenant().is_some_and(TenantName::is_system);
     if is_system_tenant { permission.required_on_system_tenant() } else { Some(permission) }
 }
 
 /// Whether the resource is the stream `system/usage` or one of its groups.
 fn is_usage_stream(resource: &Resource) -> bool {
-    matches!(resource, Resource::Stream(tenant, stream) | Resource::Group(tenant, stream, _)
-        if tenant.is_system() && stream.as_str() == USAGE_STREAM)
+    matches!(resource, Resource::Stream(tenant, stream) | Resource::ConsumerGroup(tenant, stream, _)
+        if tenant.is_system() && stream.as_str() == USAGE_STREAM_NAME)
 }
 
 /// An index of all grants. Cloning is cheap, because versions share unchanged parts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Grants {
-    by_principal: NameTree<PrincipalGrants>,
+    by_principal: NameRadixTree<PrincipalGrants>,
     /// The groups that have grants. A token can name hundreds of others.
-    groups: Arc<BTreeSet<PrincipalName>>,
+    user_groups_with_grants: Arc<BTreeSet<PrincipalName>>,
 }
 
 /// One principal's roles, by resource path. Paths are hierarchical: for example, a stream's path is a prefix of the
 /// paths of its groups.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct PrincipalGrants(NameTree<PathRoles>);
+struct PrincipalGrants(NameRadixTree<RolesAtPath>);
 
 /// The roles granted at one path.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct PathRoles {
+struct RolesAtPath {
     /// Roles on the stream or group with exactly this path.
     exact_path_roles: RoleSet,
     /// Roles on every resource whose path has this path as a prefix.
@@ -165,36 +165,41 @@ struct PathRoles {
 /// Maximum length of a stream's path: two names and a separator.
 const MAX_STREAM_PATH_BYTES: usize = 2 * NAME_BYTES + 1;
 /// Maximum length of a group's path: a stream's path, a separator and the group's name.
-const MAX_GROUP_PATH_BYTES: usize = MAX_STREAM_PATH_BYTES + 1 + NAME_BYTES;
+const MAX_CONSUMER_GROUP_PATH_BYTES: usize = MAX_STREAM_PATH_BYTES + 1 + NAME_BYTES;
 
 /// Calls `f` with a resource's path: `TENANT/`, `TENANT/NAME`, `TENANT/NAME@GROUP`, or empty for the cluster.
 fn with_resource_path<T>(resource: &Resource, f: impl FnOnce(&[u8]) -> T) -> T {
     match resource {
         Resource::Cluster => f(b""),
         Resource::Tenant(tenant) => with_stream_path(tenant, "", f),
-        Resource::Stream(tenant, name) | Resource::Prefix(tenant, name) => {
+        Resource::Stream(tenant, name) | Resource::StreamPrefix(tenant, name) => {
             with_stream_path(tenant, name.as_str(), f)
         }
-        Resource::Group(tenant, stream, group) => with_group_path(tenant, stream, group.as_str(), f),
+        Resource::ConsumerGroup(tenant, stream, group) => {
+            with_consumer_group_path(tenant, stream, group.as_str(), f)
+        }
     }
 }
 
 fn with_stream_path<T>(tenant: &TenantName, name: &str, f: impl FnOnce(&[u8]) -> T) -> T {
-    with_concatenated::<MAX_STREAM_PATH_BYTES, T>(&[tenant.as_str(), "/", name], f)
+    with_concatenated_bytes::<MAX_STREAM_PATH_BYTES, T>(&[tenant.as_str(), "/", name], f)
 }
 
 /// Calls `f` with a group's path. An empty `group` gives the prefix of all groups of the stream.
-fn with_group_path<T>(
+fn with_consumer_group_path<T>(
     tenant: &TenantName,
     stream: &StreamName,
     group: &str,
     f: impl FnOnce(&[u8]) -> T,
 ) -> T {
-    with_concatenated::<MAX_GROUP_PATH_BYTES, T>(&[tenant.as_str(), "/", stream.as_str(), "@", group], f)
+    with_concatenated_bytes::<MAX_CONSUMER_GROUP_PATH_BYTES, T>(
+        &[tenant.as_str(), "/", stream.as_str(), "@", group],
+        f,
+    )
 }
 
 /// Concatenates `parts` in a stack buffer of `BYTES` bytes, to avoid allocating, and calls `f` with the result.
-fn with_concatenated<const BYTES: usize, T>(parts: &[&str], f: impl FnOnce(&[u8]) -> T) -> T {
+fn with_concatenated_bytes<const BYTES: usize, T>(parts: &[&str], f: impl FnOnce(&[u8]) -> T) -> T {
     let (mut path, mut length) = ([0; BYTES], 0);
     for part in parts {
         path[length..length + part.len()].copy_from_slice(part.as_bytes());
@@ -205,7 +210,7 @@ fn with_concatenated<const BYTES: usize, T>(parts: &[&str], f: impl FnOnce(&[u8]
 
 /// Whether a grant on the resource matches only its exact path, rather than a path prefix.
 const fn matches_exact_path_only(resource: &Resource) -> bool {
-    matches!(resource, Resource::Stream(..) | Resource::Group(..))
+    matches!(resource, Resource::Stream(..) | Resource::ConsumerGroup(..))
 }
 
 impl Grants {
@@ -220,7 +225,7 @@ impl Grants {
     }
 
     fn update_roles(&mut self, grant: &Grant, change: impl Fn(RoleSet) -> RoleSet) -> bool {
-        let old_roles = self.roles_on(&grant.principal, &grant.resource);
+        let old_roles = self.direct_roles_on(&grant.principal, &grant.resource);
         let new_roles = change(old_roles);
         if old_roles == new_roles {
             return false;
@@ -237,17 +242,17 @@ impl Grants {
                 });
             });
         });
-        self.update_group(&grant.principal);
+        self.refresh_user_groups_with_grants(&grant.principal);
         true
     }
 
-    fn update_group(&mut self, name: &PrincipalName) {
-        if name.kind() != PrincipalKind::Group {
+    fn refresh_user_groups_with_grants(&mut self, name: &PrincipalName) {
+        if name.kind() != PrincipalKind::UserGroup {
             return;
         }
         let has_grants = self.grants_of(name).is_some_and(|grants| *grants != PrincipalGrants::default());
-        if has_grants != self.groups.contains(name) {
-            let groups = Arc::make_mut(&mut self.groups);
+        if has_grants != self.user_groups_with_grants.contains(name) {
+            let groups = Arc::make_mut(&mut self.user_groups_with_grants);
             if has_grants {
                 groups.insert(name.clone())
             } else {
@@ -261,26 +266,31 @@ impl Grants {
     }
 
     /// Returns the subject's groups that have any grant.
-    pub fn granted_groups<'a>(
+    pub fn user_groups_with_grants_for<'a>(
         &'a self,
-        subject: &'a impl Subject,
+        subject: &'a impl AuthorizationSubject,
     ) -> impl Iterator<Item = &'a PrincipalName> {
-        subject.groups().intersection(&self.groups)
+        subject.groups().intersection(&self.user_groups_with_grants)
     }
 
     /// Returns the grants of the subject's principal, followed by those of each of its groups.
-    fn applying_to<'a>(&'a self, subject: &'a impl Subject) -> impl Iterator<Item = &'a PrincipalGrants> {
-        let names = std::iter::once(subject.principal()).chain(self.granted_groups(subject));
+    fn applicable_grants<'a>(
+        &'a self,
+        subject: &'a impl AuthorizationSubject,
+    ) -> impl Iterator<Item = &'a PrincipalGrants> {
+        let names = std::iter::once(subject.principal()).chain(self.user_groups_with_grants_for(subject));
         names.filter_map(|name| self.grants_of(name))
     }
 
     /// Whether any group has a permission on anything in a tenant.
-    pub fn allows_any_group_in(&self, permission: Permission, tenant: &TenantName) -> bool {
-        self.groups.iter().any(|group| self.allows_any_in(group, permission, tenant))
+    pub fn allows_any_user_group_in_tenant(&self, permission: Permission, tenant: &TenantName) -> bool {
+        self.user_groups_with_grants
+            .iter()
+            .any(|group| self.allows_anything_in_tenant(group, permission, tenant))
     }
 
     /// Returns the roles granted directly on `resource`.
-    fn roles_on(&self, principal: &PrincipalName, resource: &Resource) -> RoleSet {
+    fn direct_roles_on(&self, principal: &PrincipalName, resource: &Resource) -> RoleSet {
         let principal_grants = self.grants_of(principal);
         let path_roles = principal_grants.and_then(|principal_grants| {
             with_resource_path(resource, |path| principal_grants.0.get(path).copied())
@@ -291,7 +301,7 @@ impl Grants {
 
     /// Whether this exact grant exists.
     pub fn contains(&self, grant: &Grant) -> bool {
-        self.roles_on(&grant.principal, &grant.resource).contains(grant.role)
+        self.direct_roles_on(&grant.principal, &grant.resource).contains(grant.role)
     }
 
     /// Removes all grants of a principal.
@@ -299,7 +309,7 @@ impl Grants {
         self.by_principal.update(principal.as_str().as_bytes(), |principal_grants| {
             *principal_grants = PrincipalGrants::default()
         });
-        self.update_group(principal);
+        self.refresh_user_groups_with_grants(principal);
     }
 
     /// Removes all grants within a tenant, so that a new tenant of the same name starts without any.
@@ -317,28 +327,29 @@ impl Grants {
     /// [`AccessDenied`] names the missing permission.
     pub fn authorize(
         &self,
-        subject: &impl Subject,
+        subject: &impl AuthorizationSubject,
         permission: Permission,
         resource: &Resource,
     ) -> Result<(), AccessDenied> {
-        let needed_permission = required_permission(permission, resource);
+        let needed_permission = effective_required_permission(permission, resource);
         let reads_usage = permission == Permission::Consume && is_usage_stream(resource);
         let allows = |grants: &PrincipalGrants| {
             let is_granted = |needed| {
-                grants.effective_roles(resource).allows(needed) || grants.allows_via_group(needed, resource)
+                grants.effective_roles(resource).allows(needed)
+                    || grants.allows_via_consumer_group(needed, resource)
             };
             needed_permission.is_some_and(is_granted)
                 || (reads_usage
                     && grants.effective_roles(&Resource::Cluster).allows(Permission::ManageBilling))
         };
-        if self.applying_to(subject).any(allows) {
+        if self.applicable_grants(subject).any(allows) {
             return Ok(());
         }
         let permission = needed_permission.unwrap_or(permission);
         let resource = match resource {
             _ if permission == Permission::ManageBilling => Resource::Cluster,
             // Name the stream in the error, because this permission cannot be granted on a single group.
-            Resource::Group(tenant, stream, _) if !applies_to_groups(permission) => {
+            Resource::ConsumerGroup(tenant, stream, _) if !applies_to_consumer_groups(permission) => {
                 Resource::Stream(tenant.clone(), stream.clone())
             }
             _ => resource.clone(),
@@ -347,21 +358,21 @@ impl Grants {
     }
 
     /// Whether a subject has any role on any resource in a tenant.
-    pub fn has_role_in_tenant(&self, subject: &impl Subject, tenant: &TenantName) -> bool {
-        self.applying_to(subject).any(|grants| {
+    pub fn has_role_in_tenant(&self, subject: &impl AuthorizationSubject, tenant: &TenantName) -> bool {
+        self.applicable_grants(subject).any(|grants| {
             !grants.effective_roles(&Resource::Cluster).is_empty()
                 || with_stream_path(tenant, "", |path| grants.0.has_prefix(path))
         })
     }
 
     /// Whether a principal has a permission on anything in a tenant.
-    pub fn allows_any_in(
+    pub fn allows_anything_in_tenant(
         &self,
         principal: &PrincipalName,
         permission: Permission,
         tenant: &TenantName,
     ) -> bool {
-        let allows_permission = |path_roles: &PathRoles| {
+        let allows_permission = |path_roles: &RolesAtPath| {
             path_roles.exact_path_roles.union(path_roles.prefix_roles).allows(permission)
         };
         self.grants_of(principal).is_some_and(|principal_grants| {
@@ -373,9 +384,9 @@ impl Grants {
     }
 
     /// Returns the tenants in which a subject has a grant, or `None` if it has a cluster-wide grant.
-    pub fn tenants_of(&self, subject: &impl Subject) -> Option<Vec<TenantName>> {
+    pub fn tenants_with_grants_for(&self, subject: &impl AuthorizationSubject) -> Option<Vec<TenantName>> {
         let mut tenants = BTreeSet::new();
-        for grants in self.applying_to(subject) {
+        for grants in self.applicable_grants(subject) {
             if !grants.effective_roles(&Resource::Cluster).is_empty() {
                 return None;
             }
@@ -388,14 +399,15 @@ impl Grants {
     /// grant applies. A group's grants only add candidates, so they can make a request ambiguous, but never redirect it.
     pub fn default_tenant_candidates(
         &self,
-        subject: &impl Subject,
+        subject: &impl AuthorizationSubject,
         home: Option<&HomeTenant>,
     ) -> Option<Vec<TenantName>> {
         let own_tenants = match home {
             Some(home) => Some(vec![home.tenant.clone()]),
-            None => self.tenants_of(subject.principal()),
+            None => self.tenants_with_grants_for(subject.principal()),
         };
-        let mut groups = self.granted_groups(subject).filter_map(|name| self.grants_of(name)).peekable();
+        let mut groups =
+            self.user_groups_with_grants_for(subject).filter_map(|name| self.grants_of(name)).peekable();
         // An automatic home tenant is chosen without knowing the principal's groups, so it cannot overrule them.
         if groups.peek().is_none() || home.is_some_and(|home| !home.is_automatic) {
             return own_tenants;
@@ -435,7 +447,7 @@ impl Grants {
 impl PrincipalGrants {
     /// Returns the tenants that the grants name. A cluster-wide grant names none.
     fn tenants(&self) -> Vec<TenantName> {
-        self.0.first_segments().into_iter().filter_map(|name| name.parse().ok()).collect()
+        self.0.first_path_segments().into_iter().filter_map(|name| name.parse().ok()).collect()
     }
 
     /// Returns the roles granted on a resource and on all resources that contain it.
@@ -450,7 +462,7 @@ impl PrincipalGrants {
                 }
             });
         });
-        if let Resource::Group(tenant, stream, _) = resource {
+        if let Resource::ConsumerGroup(tenant, stream, _) = resource {
             let path_roles = with_stream_path(tenant, stream.as_str(), |path| self.0.get(path).copied());
             roles = roles.union(path_roles.unwrap_or_default().exact_path_roles);
         }
@@ -459,11 +471,11 @@ impl PrincipalGrants {
 
     /// Whether a grant on one of a stream's groups allows `permission` on the stream. A group's members must be able to
     /// read their stream.
-    fn allows_via_group(&self, permission: Permission, resource: &Resource) -> bool {
+    fn allows_via_consumer_group(&self, permission: Permission, resource: &Resource) -> bool {
         let Resource::Stream(tenant, stream) = resource else { return false };
-        let grants_permission = |path_roles: &PathRoles| path_roles.exact_path_roles.allows(permission);
-        applies_to_groups(permission)
-            && with_group_path(tenant, stream, "", |groups| {
+        let grants_permission = |path_roles: &RolesAtPath| path_roles.exact_path_roles.allows(permission);
+        applies_to_consumer_groups(permission)
+            && with_consumer_group_path(tenant, stream, "", |groups| {
                 self.0.any_with_prefix(groups, &grants_permission)
             })
     }
@@ -604,7 +616,7 @@ mod tests {
                 )
                 .unwrap_err();
             Grant {
-                role: denial.smallest_role().unwrap(),
+                role: denial.smallest_sufficient_role().unwrap(),
                 principal: denial.principal,
                 resource: denial.resource,
             }
@@ -616,14 +628,15 @@ mod tests {
             (Consume, "system/audit@siem", "service:billing auditor system/audit"),
         ] {
             let suggestion = suggest_grant("service:billing", permission, resource);
-            assert_eq!((suggestion.to_string().as_str(), suggestion.check()), (expected_grant, Ok(())));
+            assert_eq!((suggestion.to_string().as_str(), suggestion.check_scope()), (expected_grant, Ok(())));
         }
     }
 
     #[test]
     fn group_accepts_only_read_roles() {
         for role in Role::ALL {
-            let check_grant_on = |resource: &str| grant(&format!("service:a {role} {resource}")).check();
+            let check_grant_on =
+                |resource: &str| grant(&format!("service:a {role} {resource}")).check_scope();
             assert_eq!(check_grant_on("default/orders").is_ok(), *role != Role::Billing);
             assert_eq!(
                 check_grant_on("default/orders@billing").is_ok(),
@@ -631,7 +644,7 @@ mod tests {
                 "{role}"
             );
         }
-        let error = grant("service:a owner default/orders@billing").check().unwrap_err().to_string();
+        let error = grant("service:a owner default/orders@billing").check_scope().unwrap_err().to_string();
         assert!(error.contains("grant consumer or viewer on default/orders@billing"), "{error}");
     }
 
@@ -677,7 +690,7 @@ mod tests {
                 .to_string()
                 .contains("`meridian grant create service:dev auditor system/audit`")
         );
-        assert_eq!(denial_for(Publish).smallest_role(), None);
+        assert_eq!(denial_for(Publish).smallest_sufficient_role(), None);
         assert!(denial_for(Publish).to_string().contains("this permission cannot be granted"));
     }
 
@@ -706,8 +719,11 @@ mod tests {
                 "{principal} {permission} {resource}"
             );
         }
-        assert_eq!(grant("user:fin billing cluster").check(), Ok(()));
-        assert_eq!(grant("user:fin billing shop/*").check(), Err(GrantScopeError::Billing));
+        assert_eq!(grant("user:fin billing cluster").check_scope(), Ok(()));
+        assert_eq!(
+            grant("user:fin billing shop/*").check_scope(),
+            Err(GrantScopeError::BillingRoleNotOnCluster)
+        );
     }
 
     #[test]

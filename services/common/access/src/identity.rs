@@ -6,12 +6,12 @@ use std::sync::Arc;
 use crate::{PrincipalKind, PrincipalName};
 
 /// Maximum length of an access token. A token with 500 groups whose names are UUIDs has about 27 KiB.
-pub const MAX_TOKEN_BYTES: usize = 48 * 1024;
+pub const MAX_ACCESS_TOKEN_BYTES: usize = 48 * 1024;
 
 static NO_GROUPS: BTreeSet<PrincipalName> = BTreeSet::new();
 
 /// Whether `text` has the form of a JSON Web Token (JWT), as opposed to an API key.
-pub fn is_jwt(text: &str) -> bool {
+pub fn looks_like_jwt(text: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     // A JSON object starts with `{` and a quote or white space, which base64 encodes as `ey` or `ew`.
     (text.starts_with("ey") || text.starts_with("ew"))
@@ -20,7 +20,7 @@ pub fn is_jwt(text: &str) -> bool {
 }
 
 /// Someone whose permissions can be checked. The grants of the principal and of all its groups apply.
-pub trait Subject {
+pub trait AuthorizationSubject {
     fn principal(&self) -> &PrincipalName;
 
     fn groups(&self) -> &BTreeSet<PrincipalName> {
@@ -28,7 +28,7 @@ pub trait Subject {
     }
 }
 
-impl Subject for PrincipalName {
+impl AuthorizationSubject for PrincipalName {
     fn principal(&self) -> &PrincipalName {
         self
     }
@@ -45,7 +45,7 @@ impl Identity {
     /// Creates an identity. Ignores the names in `groups` that are not those of groups.
     pub fn new(principal: PrincipalName, groups: impl IntoIterator<Item = PrincipalName>) -> Self {
         let groups: BTreeSet<_> =
-            groups.into_iter().filter(|name| name.kind() == PrincipalKind::Group).collect();
+            groups.into_iter().filter(|name| name.kind() == PrincipalKind::UserGroup).collect();
         Self { principal, groups: (!groups.is_empty()).then(|| Arc::new(groups)) }
     }
 }
@@ -56,7 +56,7 @@ impl From<PrincipalName> for Identity {
     }
 }
 
-impl Subject for Identity {
+impl AuthorizationSubject for Identity {
     fn principal(&self) -> &PrincipalName {
         &self.principal
     }
@@ -127,13 +127,16 @@ mod tests {
             grants.authorize(&member, Permission::Consume, &group_grant.resource).unwrap_err().principal,
             ada
         );
-        assert_eq!(grants.tenants_of(&member), Some(vec!["lab".parse().unwrap(), "shop".parse().unwrap()]));
+        assert_eq!(
+            grants.tenants_with_grants_for(&member),
+            Some(vec!["lab".parse().unwrap(), "shop".parse().unwrap()])
+        );
         assert_eq!(grants.iter_after(None).next().as_ref(), Some(&group_grant));
         let denial =
             grants.authorize(&group_grant.principal, Permission::Consume, &group_grant.resource).unwrap_err();
         assert!(denial.to_string().contains("grant create 'group:Domain Admins' consumer"), "{denial}");
         grants.remove(&group_grant);
-        assert_eq!(grants.granted_groups(&member).count(), 0);
+        assert_eq!(grants.user_groups_with_grants_for(&member).count(), 0);
         assert!(!grants.has_role_in_tenant(&member, &"shop".parse().unwrap()));
     }
 }

@@ -27,7 +27,7 @@ pub enum KeyError {
     Id,
 }
 
-fn is_hex(text: &str, digits: usize) -> bool {
+fn is_lowercase_hex(text: &str, digits: usize) -> bool {
     text.len() == digits && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 
@@ -41,7 +41,7 @@ impl FromStr for KeyId {
     type Err = KeyError;
 
     fn from_str(text: &str) -> Result<Self, KeyError> {
-        let id = u64::from_str_radix(text, 16).ok().filter(|_| is_hex(text, 16));
+        let id = u64::from_str_radix(text, 16).ok().filter(|_| is_lowercase_hex(text, 16));
         id.map(Self).ok_or(KeyError::Id)
     }
 }
@@ -65,8 +65,8 @@ impl ApiKey {
     }
 
     /// Returns the hash that the cluster stores instead of the secret.
-    pub fn hash(&self) -> KeyHash {
-        KeyHash(*blake3::hash(&self.secret).as_bytes())
+    pub fn hash(&self) -> ApiKeyHash {
+        ApiKeyHash(*blake3::hash(&self.secret).as_bytes())
     }
 
     /// Computes the key's SCRAM verifiers for a principal. This takes a few milliseconds.
@@ -96,21 +96,24 @@ impl FromStr for ApiKey {
             .and_then(|remaining_text| remaining_text.split_once('_'))
             .ok_or(KeyError::Key)?;
         let id = id.parse().map_err(|_| KeyError::Key)?;
-        let secret = Hash::from_hex(secret).ok().filter(|_| is_hex(secret, 64)).ok_or(KeyError::Key)?;
+        let secret =
+            Hash::from_hex(secret).ok().filter(|_| is_lowercase_hex(secret, 64)).ok_or(KeyError::Key)?;
         Ok(Self { id, secret: *secret.as_bytes() })
     }
 }
 
 /// Removes the secrets of any API keys in `text`, in case a user put one in the wrong field.
-pub fn redact_secrets(text: &str) -> String {
-    const KEY_PREFIX: &str = "mk_";
+pub fn redact_api_key_secrets(text: &str) -> String {
+    const API_KEY_PREFIX: &str = "mk_";
     let mut redacted = String::with_capacity(text.len());
     let mut remaining_text = text;
-    while let Some(index) = remaining_text.find(KEY_PREFIX) {
-        let (head, tail) = remaining_text.split_at(index + KEY_PREFIX.len());
+    while let Some(index) = remaining_text.find(API_KEY_PREFIX) {
+        let (head, tail) = remaining_text.split_at(index + API_KEY_PREFIX.len());
         redacted.push_str(head);
         remaining_text = tail;
-        let Some((id, secret)) = tail.split_once('_').filter(|(id, _)| is_hex(id, 16)) else { continue };
+        let Some((id, secret)) = tail.split_once('_').filter(|(id, _)| is_lowercase_hex(id, 16)) else {
+            continue;
+        };
         redacted.push_str(id);
         redacted.push_str("_…");
         // Skip all following hex digits rather than exactly 64, because the secret may be truncated or mistyped.
@@ -121,39 +124,39 @@ pub fn redact_secrets(text: &str) -> String {
 
 /// The hash of a key's secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct KeyHash(pub [u8; 32]);
+pub struct ApiKeyHash(pub [u8; 32]);
 
 /// The stored record of an API key, without its secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StoredKey {
+pub struct StoredApiKey {
     pub id: KeyId,
     /// The principal that the key authenticates.
     pub principal: PrincipalName,
     /// The hash of the key's secret.
-    pub hash: KeyHash,
+    pub hash: ApiKeyHash,
     /// Verifiers for using the key as a SCRAM password. `None` if the key was created before all nodes supported SCRAM.
-    pub scram: Option<Box<ScramVerifiers>>,
+    pub scram_verifiers: Option<Box<ScramVerifiers>>,
     pub created_at: Timestamp,
     /// The time from which the key is rejected, or `None` if it does not expire.
     pub expires_at: Option<Timestamp>,
     /// The time of last use, to the hour, or `None` if the key was never used.
-    pub last_used: Option<Timestamp>,
+    pub last_used_at: Option<Timestamp>,
 }
 
 /// The reason why an API key was rejected. A caller cannot tell a wrong secret from an unknown id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum KeyAuthError {
+pub enum ApiKeyAuthError {
     /// No key has this id and secret.
     #[error(
         "API key {0} is not recognised: it was revoked, or belongs to another cluster; request a new key"
     )]
-    Unknown(KeyId),
+    UnknownKey(KeyId),
     /// The key has expired.
     #[error("API key {0} has expired; request a new key")]
     Expired(KeyId),
 }
 
-impl StoredKey {
+impl StoredApiKey {
     /// Whether the key has not expired at `now`.
     pub fn is_valid_at(&self, now: Timestamp) -> bool {
         self.expires_at.is_none_or(|expiry| now < expiry)
@@ -162,14 +165,14 @@ impl StoredKey {
     /// Verifies `key` and returns its principal.
     ///
     /// # Errors
-    /// [`KeyAuthError`] if the secret is wrong or the key has expired.
-    pub fn authenticate(&self, key: &ApiKey, now: Timestamp) -> Result<&PrincipalName, KeyAuthError> {
+    /// [`ApiKeyAuthError`] if the secret is wrong or the key has expired.
+    pub fn authenticate(&self, key: &ApiKey, now: Timestamp) -> Result<&PrincipalName, ApiKeyAuthError> {
         // Compare as `blake3::Hash`, whose equality check runs in constant time.
         let hashes_match = Hash::from_bytes(self.hash.0) == Hash::from_bytes(key.hash().0);
         if !hashes_match || self.id != key.id {
-            return Err(KeyAuthError::Unknown(key.id));
+            return Err(ApiKeyAuthError::UnknownKey(key.id));
         }
-        if self.is_valid_at(now) { Ok(&self.principal) } else { Err(KeyAuthError::Expired(key.id)) }
+        if self.is_valid_at(now) { Ok(&self.principal) } else { Err(ApiKeyAuthError::Expired(key.id)) }
     }
 }
 
@@ -177,15 +180,15 @@ impl StoredKey {
 mod tests {
     use super::*;
 
-    fn to_stored_key(key: &ApiKey) -> StoredKey {
-        StoredKey {
+    fn to_stored_key(key: &ApiKey) -> StoredApiKey {
+        StoredApiKey {
             id: key.id(),
             principal: "service:billing".parse().unwrap(),
             hash: key.hash(),
-            scram: None,
+            scram_verifiers: None,
             created_at: Timestamp(1),
             expires_at: Some(Timestamp(100)),
-            last_used: None,
+            last_used_at: None,
         }
     }
 
@@ -209,9 +212,12 @@ mod tests {
     fn redacts_secrets_in_text() {
         let (first, second) = (ApiKey::new(KeyId(1), [7; 32]), ApiKey::new(KeyId(2), [8; 32]));
         let text = format!("revoke {} and {}: é", first.reveal(), &second.reveal()[..40]);
-        assert_eq!(redact_secrets(&text), "revoke mk_0000000000000001_… and mk_0000000000000002_…: é");
+        assert_eq!(
+            redact_api_key_secrets(&text),
+            "revoke mk_0000000000000001_… and mk_0000000000000002_…: é"
+        );
         for text_without_secret in ["", "mk_", "mk_x_y", "xmk_mk_é", "API key 0000000000000001"] {
-            assert_eq!(redact_secrets(text_without_secret), text_without_secret);
+            assert_eq!(redact_api_key_secrets(text_without_secret), text_without_secret);
         }
     }
 
@@ -220,11 +226,11 @@ mod tests {
         let key = ApiKey::new(KeyId(1), [7; 32]);
         let stored_key = to_stored_key(&key);
         assert_eq!(stored_key.authenticate(&key, Timestamp(99)), Ok(&stored_key.principal));
-        assert_eq!(stored_key.authenticate(&key, Timestamp(100)), Err(KeyAuthError::Expired(KeyId(1))));
+        assert_eq!(stored_key.authenticate(&key, Timestamp(100)), Err(ApiKeyAuthError::Expired(KeyId(1))));
         let wrong_secret_key = ApiKey::new(KeyId(1), [8; 32]);
         assert_eq!(
             stored_key.authenticate(&wrong_secret_key, Timestamp(2)),
-            Err(KeyAuthError::Unknown(KeyId(1)))
+            Err(ApiKeyAuthError::UnknownKey(KeyId(1)))
         );
         let wrong_id_key = ApiKey::new(KeyId(2), [7; 32]);
         assert!(stored_key.authenticate(&wrong_id_key, Timestamp(2)).is_err());

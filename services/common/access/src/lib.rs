@@ -16,14 +16,16 @@ mod resource;
 mod scram;
 mod session;
 
-pub use audit::{AUDIT_STREAM, AuditEvent, AuditStage, USAGE_STREAM};
-pub use calls::{CALLS, Requirement, RpcMethod, Scope, requirement_for};
+pub use audit::{AUDIT_STREAM_NAME, AuditEvent, AuditStage, USAGE_STREAM_NAME};
+pub use calls::{AccessRequirement, CALLS, PermissionScope, RpcMethod, access_requirement_for};
 pub use grants::{AccessDenied, Grant, GrantScopeError, Grants, ParseGrantError};
 pub use home_tenant::HomeTenant;
-pub use identity::{Identity, MAX_TOKEN_BYTES, Subject, is_jwt};
-pub use key::{ApiKey, KeyAuthError, KeyError, KeyHash, KeyId, StoredKey, redact_secrets};
-pub use name::{PrincipalError, PrincipalKind, PrincipalName};
-pub use permission::{Permission, Role, UnknownNameError};
+pub use identity::{AuthorizationSubject, Identity, MAX_ACCESS_TOKEN_BYTES, looks_like_jwt};
+pub use key::{ApiKey, ApiKeyAuthError, ApiKeyHash, KeyError, KeyId, StoredApiKey, redact_api_key_secrets};
+pub use name::{PrincipalKind, PrincipalName, PrincipalNameError};
+pub use permission::{Permission, Role, UnknownRoleOrPermissionError};
 pub use resource::{Resource, ResourceError};
-pub use scram::{SCRAM_ITERATIONS, Salt, ScramHash, ScramProof, ScramVerifier, ScramVerifiers, Signature};
-pub use session::{Session, SessionToken, Sessions, TokenError};
+pub use scram::{
+    SCRAM_ITERATIONS, Salt, ScramHash, ScramProof, ScramServerSignature, ScramVerifier, ScramVerifiers,
+};
+pub use session::{InvalidSessionTokenError, Session, SessionToken, Sessions};

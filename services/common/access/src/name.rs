@@ -4,15 +4,15 @@ use std::fmt;
 use std::str::FromStr;
 
 /// Maximum length of a name, including its kind prefix.
-const MAX_NAME_BYTES: usize = 255;
+const MAX_PRINCIPAL_NAME_BYTES: usize = 255;
 
 /// Error for an invalid principal name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "invalid principal {0:?}: expected user:NAME@example.com, service:NAME or node:ID, with at most \
-     {MAX_NAME_BYTES} characters from a-z A-Z 0-9 . _ - @ +, or group:NAME"
+     {MAX_PRINCIPAL_NAME_BYTES} characters from a-z A-Z 0-9 . _ - @ +, or group:NAME"
 )]
-pub struct PrincipalError(String);
+pub struct PrincipalNameError(String);
 
 /// The kind of a principal, given by the prefix of its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,16 +22,16 @@ pub enum PrincipalKind {
     /// An application with a service account in the catalog.
     Service,
     /// A group that access tokens name. It cannot authenticate.
-    Group,
+    UserGroup,
     /// A node of the cluster.
     Node,
 }
 
-const KIND_PREFIXES: [(&str, PrincipalKind); 4] = [
+const PRINCIPAL_KIND_PREFIXES: [(&str, PrincipalKind); 4] = [
     ("user:", PrincipalKind::User),
     ("service:", PrincipalKind::Service),
     ("node:", PrincipalKind::Node),
-    ("group:", PrincipalKind::Group),
+    ("group:", PrincipalKind::UserGroup),
 ];
 
 /// A validated principal name, such as `user:ada@example.com`, `service:billing` or `node:3`.
@@ -42,25 +42,30 @@ impl PrincipalName {
     /// Validates a name.
     ///
     /// # Errors
-    /// [`PrincipalError`], whose message describes the valid forms.
-    pub fn new(name: impl Into<String>) -> Result<Self, PrincipalError> {
+    /// [`PrincipalNameError`], whose message describes the valid forms.
+    pub fn new(name: impl Into<String>) -> Result<Self, PrincipalNameError> {
         let name = name.into();
-        let kind_and_name =
-            KIND_PREFIXES.iter().find_map(|(prefix, kind)| Some((*kind, name.strip_prefix(prefix)?)));
+        let kind_and_name = PRINCIPAL_KIND_PREFIXES
+            .iter()
+            .find_map(|(prefix, kind)| Some((*kind, name.strip_prefix(prefix)?)));
         let is_valid = kind_and_name.is_some_and(|(kind, bare_name)| match kind {
             PrincipalKind::Node => {
                 bare_name.parse().is_ok_and(|id: u32| id > 0 && id.to_string() == bare_name)
             }
-            PrincipalKind::User => is_valid_name(bare_name, "@+"),
-            PrincipalKind::Service => is_valid_name(bare_name, ""),
+            PrincipalKind::User => has_valid_name_chars(bare_name, "@+"),
+            PrincipalKind::Service => has_valid_name_chars(bare_name, ""),
             // The provider chooses these names, such as `/payments` or `Domain Admins`.
-            PrincipalKind::Group => {
+            PrincipalKind::UserGroup => {
                 !bare_name.is_empty()
                     && bare_name.trim() == bare_name
                     && !bare_name.contains(char::is_control)
             }
         });
-        if is_valid && name.len() <= MAX_NAME_BYTES { Ok(Self(name)) } else { Err(PrincipalError(name)) }
+        if is_valid && name.len() <= MAX_PRINCIPAL_NAME_BYTES {
+            Ok(Self(name))
+        } else {
+            Err(PrincipalNameError(name))
+        }
     }
 
     /// Returns the name, including its kind prefix.
@@ -69,12 +74,12 @@ impl PrincipalName {
     }
 
     pub fn kind(&self) -> PrincipalKind {
-        let prefix_entry = KIND_PREFIXES.iter().find(|(prefix, _)| self.0.starts_with(prefix));
+        let prefix_entry = PRINCIPAL_KIND_PREFIXES.iter().find(|(prefix, _)| self.0.starts_with(prefix));
         prefix_entry.map_or(PrincipalKind::User, |(_, kind)| *kind)
     }
 }
 
-fn is_valid_name(name: &str, extra_chars: &str) -> bool {
+fn has_valid_name_chars(name: &str, extra_chars: &str) -> bool {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c) || extra_chars.contains(c);
     name.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '_') && name.chars().all(is_allowed)
 }
@@ -86,9 +91,9 @@ impl fmt::Display for PrincipalName {
 }
 
 impl FromStr for PrincipalName {
-    type Err = PrincipalError;
+    type Err = PrincipalNameError;
 
-    fn from_str(name: &str) -> Result<Self, PrincipalError> {
+    fn from_str(name: &str) -> Result<Self, PrincipalNameError> {
         Self::new(name)
     }
 }
@@ -104,11 +109,11 @@ mod tests {
             ("user:ada+ops", PrincipalKind::User),
             ("service:billing.eu-1", PrincipalKind::Service),
             ("node:3", PrincipalKind::Node),
-            ("group:/Ventes à distance", PrincipalKind::Group),
+            ("group:/Ventes à distance", PrincipalKind::UserGroup),
         ] {
             assert_eq!(PrincipalName::new(name).map(|name| name.kind()), Ok(kind), "{name}");
         }
-        let too_long_name = format!("service:{}", "x".repeat(MAX_NAME_BYTES));
+        let too_long_name = format!("service:{}", "x".repeat(MAX_PRINCIPAL_NAME_BYTES));
         for invalid_name in [
             "",
             "ada",

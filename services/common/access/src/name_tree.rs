@@ -5,49 +5,50 @@ use std::sync::Arc;
 
 /// Maps names to values. A default value counts as absent, so that equal contents give equal trees.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct NameTree<V> {
+pub(crate) struct NameRadixTree<V> {
     /// The value stored for the name that the branch labels spell from the root to this node.
     value: V,
     /// The child branches, sorted by the first byte of their label. No two labels share a first byte.
-    branches: Vec<Branch<V>>,
+    branches: Vec<RadixTreeBranch<V>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Branch<V> {
-    /// A copy of the label's first byte. Most labels are one byte long, so lookups can skip reading `label`.
-    first_byte: u8,
-    label: Box<[u8]>,
-    child: Arc<NameTree<V>>,
+struct RadixTreeBranch<V> {
+    /// A copy of the label's first byte. Most labels are one byte long, so lookups can skip reading `name_fragment`.
+    fragment_first_byte: u8,
+    name_fragment: Box<[u8]>,
+    child: Arc<NameRadixTree<V>>,
 }
 
-impl<V> Branch<V> {
-    fn new(label: impl Into<Box<[u8]>>, child: Arc<NameTree<V>>) -> Self {
+impl<V> RadixTreeBranch<V> {
+    fn new(label: impl Into<Box<[u8]>>, child: Arc<NameRadixTree<V>>) -> Self {
         let label = label.into();
-        Self { first_byte: label[0], label, child }
+        Self { fragment_first_byte: label[0], name_fragment: label, child }
     }
 
     /// Removes this branch's label from the start of `name`, or returns `None` if `name` does not start with the label.
     /// The caller must already have matched the first byte of `name`.
-    fn strip_label<'a>(&self, name: &'a [u8]) -> Option<&'a [u8]> {
-        if self.label.len() == 1 { Some(&name[1..]) } else { name.strip_prefix(&*self.label) }
+    fn strip_name_fragment<'a>(&self, name: &'a [u8]) -> Option<&'a [u8]> {
+        if self.name_fragment.len() == 1 { Some(&name[1..]) } else { name.strip_prefix(&*self.name_fragment) }
     }
 }
 
-impl<V> NameTree<V> {
+impl<V> NameRadixTree<V> {
     /// Returns the value stored for `name`. The result may be `V::default()` if no value was set for that name.
     pub fn get(&self, name: &[u8]) -> Option<&V> {
-        self.descend(name).and_then(|(node, unmatched)| unmatched.is_empty().then_some(&node.value))
+        self.descend_along_prefix(name)
+            .and_then(|(node, unmatched)| unmatched.is_empty().then_some(&node.value))
     }
 
     /// Walks down the tree along `prefix`. Returns the last node reached and the unmatched rest of `prefix`, which is
     /// empty or is the start of a branch's label. `None` if no name has this prefix.
-    fn descend<'a>(&self, prefix: &'a [u8]) -> Option<(&Self, &'a [u8])> {
+    fn descend_along_prefix<'a>(&self, prefix: &'a [u8]) -> Option<(&Self, &'a [u8])> {
         let (mut node, mut unmatched) = (self, prefix);
         while let Some(first_byte) = unmatched.first() {
             let branch = &node.branches[node.find_branch(*first_byte).ok()?];
-            match branch.strip_label(unmatched) {
+            match branch.strip_name_fragment(unmatched) {
                 Some(suffix) => (node, unmatched) = (&branch.child, suffix),
-                None => return branch.label.starts_with(unmatched).then_some((node, unmatched)),
+                None => return branch.name_fragment.starts_with(unmatched).then_some((node, unmatched)),
             }
         }
         Some((node, unmatched))
@@ -57,12 +58,12 @@ impl<V> NameTree<V> {
     pub fn has_prefix(&self, prefix: &[u8]) -> bool {
         // If the prefix leads to a tree node, then some name with that prefix has a value, because `update` removes
         // subtrees that have no values.
-        self.descend(prefix).is_some()
+        self.descend_along_prefix(prefix).is_some()
     }
 
     /// Whether the value of any name with this prefix satisfies `predicate`.
     pub fn any_with_prefix(&self, prefix: &[u8], predicate: &impl Fn(&V) -> bool) -> bool {
-        let Some((node, unmatched)) = self.descend(prefix) else { return false };
+        let Some((node, unmatched)) = self.descend_along_prefix(prefix) else { return false };
         match unmatched.first() {
             None => node.any_value(predicate),
             Some(first_byte) => node
@@ -76,23 +77,23 @@ impl<V> NameTree<V> {
     }
 
     /// Returns the distinct first segments of the names. A name's first segment is the text before its first `/`.
-    pub fn first_segments(&self) -> Vec<String> {
+    pub fn first_path_segments(&self) -> Vec<String> {
         let mut segments = Vec::new();
-        self.collect_first_segments(&mut Vec::new(), &mut segments);
+        self.collect_first_path_segments(&mut Vec::new(), &mut segments);
         segments
     }
 
-    fn collect_first_segments(&self, name: &mut Vec<u8>, segments: &mut Vec<String>) {
+    fn collect_first_path_segments(&self, name: &mut Vec<u8>, segments: &mut Vec<String>) {
         for branch in &self.branches {
             let parent_name_len = name.len();
-            match branch.label.iter().position(|byte| *byte == b'/') {
+            match branch.name_fragment.iter().position(|byte| *byte == b'/') {
                 Some(end) => {
-                    name.extend_from_slice(&branch.label[..end]);
+                    name.extend_from_slice(&branch.name_fragment[..end]);
                     segments.push(String::from_utf8_lossy(name).into_owned());
                 }
                 None => {
-                    name.extend_from_slice(&branch.label);
-                    branch.child.collect_first_segments(name, segments);
+                    name.extend_from_slice(&branch.name_fragment);
+                    branch.child.collect_first_path_segments(name, segments);
                 }
             }
             name.truncate(parent_name_len);
@@ -106,37 +107,39 @@ impl<V> NameTree<V> {
             visitor(&node.value, unmatched.is_empty());
             let branch_index = unmatched.first().and_then(|first_byte| node.find_branch(*first_byte).ok());
             let Some(branch) = branch_index.map(|index| &node.branches[index]) else { return };
-            let Some(suffix) = branch.strip_label(unmatched) else { return };
+            let Some(suffix) = branch.strip_name_fragment(unmatched) else { return };
             (node, unmatched) = (&branch.child, suffix);
         }
     }
 
     /// Returns the index of the branch that starts with this byte, or the index at which to insert it.
     fn find_branch(&self, first_byte: u8) -> Result<usize, usize> {
-        self.branches.binary_search_by_key(&first_byte, |branch| branch.first_byte)
+        self.branches.binary_search_by_key(&first_byte, |branch| branch.fragment_first_byte)
     }
 }
 
-impl<V: Clone + Default + PartialEq> NameTree<V> {
+impl<V: Clone + Default + PartialEq> NameRadixTree<V> {
     /// Applies `change` to the value stored under `name`.
     pub fn update(&mut self, name: &[u8], change: impl FnOnce(&mut V)) {
         let Some(first_byte) = name.first() else { return change(&mut self.value) };
         let branch_index = match self.find_branch(*first_byte) {
             Ok(branch_index) => branch_index,
             Err(branch_index) => {
-                self.branches.insert(branch_index, Branch::new(name, Arc::default()));
+                self.branches.insert(branch_index, RadixTreeBranch::new(name, Arc::default()));
                 branch_index
             }
         };
         let branch = &mut self.branches[branch_index];
         let common_prefix_len =
-            branch.label.iter().zip(name).take_while(|(left, right)| left == right).count();
-        if common_prefix_len < branch.label.len() {
+            branch.name_fragment.iter().zip(name).take_while(|(left, right)| left == right).count();
+        if common_prefix_len < branch.name_fragment.len() {
             // Split the branch at the end of the common prefix.
-            let (shared_label, remainder) = branch.label.split_at(common_prefix_len);
-            let remainder = Branch::new(remainder, branch.child.clone());
-            *branch =
-                Branch::new(shared_label, Arc::new(Self { value: V::default(), branches: vec![remainder] }));
+            let (shared_label, remainder) = branch.name_fragment.split_at(common_prefix_len);
+            let remainder = RadixTreeBranch::new(remainder, branch.child.clone());
+            *branch = RadixTreeBranch::new(
+                shared_label,
+                Arc::new(Self { value: V::default(), branches: vec![remainder] }),
+            );
         }
         let child = Arc::make_mut(&mut branch.child);
         child.update(&name[common_prefix_len..], change);
@@ -146,8 +149,10 @@ impl<V: Clone + Default + PartialEq> NameTree<V> {
         match child.branches.as_slice() {
             [] => drop(self.branches.remove(branch_index)),
             [only_branch] => {
-                *branch =
-                    Branch::new([&*branch.label, &*only_branch.label].concat(), only_branch.child.clone());
+                *branch = RadixTreeBranch::new(
+                    [&*branch.name_fragment, &*only_branch.name_fragment].concat(),
+                    only_branch.child.clone(),
+                );
             }
             _ => {}
         }
@@ -166,7 +171,7 @@ impl<V: Clone + Default + PartialEq> NameTree<V> {
         }
         for branch in &self.branches {
             let parent_name_len = name.len();
-            name.extend_from_slice(&branch.label);
+            name.extend_from_slice(&branch.name_fragment);
             branch.child.collect_entries(name, entries);
             name.truncate(parent_name_len);
         }
@@ -188,7 +193,7 @@ mod tests {
             (seed >> 33) % upper_bound
         };
         for _ in 0..100 {
-            let (mut tree, mut model) = (NameTree::<u64>::default(), BTreeMap::<String, u64>::new());
+            let (mut tree, mut model) = (NameRadixTree::<u64>::default(), BTreeMap::<String, u64>::new());
             for _ in 0..60 {
                 let name: String =
                     (0..random_below(7)).map(|_| ['a', 'b', '/'][random_below(3) as usize]).collect();
@@ -231,12 +236,12 @@ mod tests {
             let mut segments: Vec<_> =
                 model.keys().filter_map(|name| Some(name.split_once('/')?.0)).collect();
             segments.dedup();
-            assert_eq!(tree.first_segments(), segments);
+            assert_eq!(tree.first_path_segments(), segments);
             let names: Vec<String> = tree.entries().into_iter().map(|(name, _)| name).collect();
             for name in names {
                 tree.update(name.as_bytes(), |value| *value = 0);
             }
-            assert_eq!(tree, NameTree::default());
+            assert_eq!(tree, NameRadixTree::default());
         }
     }
 }

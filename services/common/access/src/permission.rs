@@ -5,11 +5,11 @@ use std::str::FromStr;
 
 /// Error for an unknown permission or role name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("unknown {what} {word:?}; expected one of: {all}")]
-pub struct UnknownNameError {
-    what: &'static str,
-    word: String,
-    all: String,
+#[error("unknown {name_kind} {given_name:?}; expected one of: {valid_names}")]
+pub struct UnknownRoleOrPermissionError {
+    name_kind: &'static str,
+    given_name: String,
+    valid_names: String,
 }
 
 macro_rules! string_enum {
@@ -37,12 +37,12 @@ macro_rules! string_enum {
         }
 
         impl FromStr for $name {
-            type Err = UnknownNameError;
+            type Err = UnknownRoleOrPermissionError;
 
-            fn from_str(word: &str) -> Result<Self, UnknownNameError> {
+            fn from_str(word: &str) -> Result<Self, UnknownRoleOrPermissionError> {
                 Self::ALL.iter().find(|one| one.as_str() == word).copied().ok_or_else(|| {
                     let all: Vec<&str> = Self::ALL.iter().map(|one| one.as_str()).collect();
-                    UnknownNameError { what: $what, word: word.to_owned(), all: all.join(", ") }
+                    UnknownRoleOrPermissionError { name_kind: $what, given_name: word.to_owned(), valid_names: all.join(", ") }
                 })
             }
         }
@@ -115,7 +115,7 @@ impl Role {
     }
 
     /// Returns the role with the fewest permissions that includes `permission`.
-    pub fn smallest_with(permission: Permission) -> Self {
+    pub fn smallest_with_permission(permission: Permission) -> Self {
         let candidates = Self::ALL.iter().filter(|role| role.allows(permission));
         candidates.min_by_key(|role| role.permissions().len()).copied().unwrap_or(Self::Owner)
     }
@@ -177,8 +177,10 @@ mod tests {
 
     #[test]
     fn finds_smallest_role_for_each_permission() {
-        let smallest_roles: Vec<_> =
-            Permission::ALL.iter().map(|permission| Role::smallest_with(*permission).as_str()).collect();
+        let smallest_roles: Vec<_> = Permission::ALL
+            .iter()
+            .map(|permission| Role::smallest_with_permission(*permission).as_str())
+            .collect();
         assert_eq!(
             smallest_roles,
             ["viewer", "publisher", "consumer", "developer", "operator", "owner", "auditor", "billing"]

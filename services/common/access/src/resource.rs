@@ -16,10 +16,10 @@ pub enum Resource {
     /// A stream, whether or not it exists.
     Stream(TenantName, StreamName),
     /// All streams whose names start with this prefix.
-    Prefix(TenantName, StreamName),
+    StreamPrefix(TenantName, StreamName),
     /// A consumer group, as (tenant, stream, group). Neither the stream nor the group has to exist. Group names follow
     /// the rules for stream names.
-    Group(TenantName, StreamName, StreamName),
+    ConsumerGroup(TenantName, StreamName, StreamName),
 }
 
 /// Error for text that is not a valid resource.
@@ -32,7 +32,7 @@ pub enum ResourceError {
     InvalidFormat(String),
     /// A tenant, stream or group name is invalid.
     #[error(transparent)]
-    Name(#[from] NameError),
+    InvalidName(#[from] NameError),
 }
 
 impl Resource {
@@ -42,14 +42,14 @@ impl Resource {
             Self::Cluster => None,
             Self::Tenant(tenant)
             | Self::Stream(tenant, _)
-            | Self::Prefix(tenant, _)
-            | Self::Group(tenant, ..) => Some(tenant),
+            | Self::StreamPrefix(tenant, _)
+            | Self::ConsumerGroup(tenant, ..) => Some(tenant),
         }
     }
 
     /// Whether the resource is a consumer group. Older Meridian versions cannot parse such resources.
-    pub const fn is_group(&self) -> bool {
-        matches!(self, Self::Group(..))
+    pub const fn is_consumer_group(&self) -> bool {
+        matches!(self, Self::ConsumerGroup(..))
     }
 }
 
@@ -59,8 +59,8 @@ impl fmt::Display for Resource {
             Self::Cluster => f.write_str("cluster"),
             Self::Tenant(tenant) => write!(f, "{tenant}/*"),
             Self::Stream(tenant, stream) => write!(f, "{tenant}/{stream}"),
-            Self::Prefix(tenant, prefix) => write!(f, "{tenant}/{prefix}*"),
-            Self::Group(tenant, stream, group) => write!(f, "{tenant}/{stream}@{group}"),
+            Self::StreamPrefix(tenant, prefix) => write!(f, "{tenant}/{prefix}*"),
+            Self::ConsumerGroup(tenant, stream, group) => write!(f, "{tenant}/{stream}@{group}"),
         }
     }
 }
@@ -77,11 +77,11 @@ impl FromStr for Resource {
         let tenant = TenantName::new(tenant)?;
         // `@` always separates the stream from the group, because names cannot contain it.
         if let Some((stream, group)) = stream_pattern.split_once('@') {
-            return Ok(Self::Group(tenant, StreamName::new(stream)?, StreamName::new(group)?));
+            return Ok(Self::ConsumerGroup(tenant, StreamName::new(stream)?, StreamName::new(group)?));
         }
         Ok(match stream_pattern.strip_suffix('*') {
             Some("") => Self::Tenant(tenant),
-            Some(prefix) => Self::Prefix(tenant, StreamName::new(prefix)?),
+            Some(prefix) => Self::StreamPrefix(tenant, StreamName::new(prefix)?),
             None => Self::Stream(tenant, StreamName::new(stream_pattern)?),
         })
     }

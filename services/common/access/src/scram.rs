@@ -107,7 +107,7 @@ impl ScramProof {
 
 /// The node's proof that it knows the password's verifier: the RFC's ServerSignature.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Signature(pub Vec<u8>);
+pub struct ScramServerSignature(pub Vec<u8>);
 
 /// The stored form of a password for one mechanism.
 #[derive(Clone, PartialEq, Eq)]
@@ -150,7 +150,7 @@ impl ScramVerifiers {
 
     /// Verifies a proof and returns the server signature. Returns `None` if the proof is for another password or
     /// exchange.
-    pub fn verify_proof(&self, proof: &ScramProof) -> Option<Signature> {
+    pub fn verify_proof(&self, proof: &ScramProof) -> Option<ScramServerSignature> {
         let (hash, auth_message) = (proof.hash_function, proof.auth_message.as_bytes());
         let ScramVerifier { stored_key, server_key } = match hash {
             ScramHash::Sha256 => &self.sha256,
@@ -161,7 +161,7 @@ impl ScramVerifiers {
         }
         let client_key = xor(&proof.client_proof, &hash.hmac(stored_key, auth_message));
         constant_time::verify_slices_are_equal(&hash.hash_bytes(&client_key), stored_key).ok()?;
-        Some(Signature(hash.hmac(server_key, auth_message)))
+        Some(ScramServerSignature(hash.hmac(server_key, auth_message)))
     }
 }
 

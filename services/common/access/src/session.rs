@@ -47,13 +47,13 @@ impl fmt::Debug for SessionToken {
 /// An error from parsing a session token. The error omits the input, which may be a secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid session token")]
-pub struct TokenError;
+pub struct InvalidSessionTokenError;
 
 impl FromStr for SessionToken {
-    type Err = TokenError;
+    type Err = InvalidSessionTokenError;
 
-    fn from_str(text: &str) -> Result<Self, TokenError> {
-        Hash::from_hex(text).map(|bytes| Self(*bytes.as_bytes())).map_err(|_| TokenError)
+    fn from_str(text: &str) -> Result<Self, InvalidSessionTokenError> {
+        Hash::from_hex(text).map(|bytes| Self(*bytes.as_bytes())).map_err(|_| InvalidSessionTokenError)
     }
 }
 
@@ -62,7 +62,7 @@ impl FromStr for SessionToken {
 pub struct Session<T> {
     principal: PrincipalName,
     /// The credential that was used to log in.
-    pub login: T,
+    pub login_credential: T,
     /// The time at which the session ends, unless its credential ends first.
     pub expires_at: Timestamp,
 }
@@ -80,7 +80,13 @@ impl<T> Default for Sessions<T> {
 impl<T> Sessions<T> {
     /// Creates a session. At `MAX_SESSIONS`, evicts another session, preferably one of the same principal, so that
     /// repeated logins cannot log other users out.
-    pub fn create(&mut self, token: &SessionToken, principal: PrincipalName, login: T, now: Timestamp) {
+    pub fn create(
+        &mut self,
+        token: &SessionToken,
+        principal: PrincipalName,
+        login_credential: T,
+        now: Timestamp,
+    ) {
         self.0.retain(|_, session| now < session.expires_at);
         if self.0.len() >= MAX_SESSIONS {
             let session_to_evict =
@@ -90,7 +96,7 @@ impl<T> Sessions<T> {
             }
         }
         let expires_at = Timestamp(now.0.saturating_add(SESSION_LIFETIME.as_millis() as u64));
-        self.0.insert(token.hash(), Session { principal, login, expires_at });
+        self.0.insert(token.hash(), Session { principal, login_credential, expires_at });
     }
 
     /// Returns the session of a token, unless it has expired.
@@ -124,7 +130,11 @@ mod tests {
         assert_eq!(token.reveal().parse(), Ok(token));
         assert!(!format!("{token:?}").contains("07"));
         for invalid_token in ["", "07", "mk_00", &"x".repeat(64)] {
-            assert_eq!(invalid_token.parse::<SessionToken>(), Err(TokenError), "{invalid_token}");
+            assert_eq!(
+                invalid_token.parse::<SessionToken>(),
+                Err(InvalidSessionTokenError),
+                "{invalid_token}"
+            );
         }
     }
 
@@ -133,7 +143,7 @@ mod tests {
         let (mut sessions, end) = (Sessions::default(), 1_000 + 12 * 3600 * 1000);
         sessions.create(&numbered_token(1), user(1), "login", Timestamp(1_000));
         let login = |sessions: &Sessions<&'static str>, number, now| {
-            sessions.get(&numbered_token(number), Timestamp(now)).map(|session| session.login)
+            sessions.get(&numbered_token(number), Timestamp(now)).map(|session| session.login_credential)
         };
         assert_eq!(login(&sessions, 1, end - 1), Some("login"));
         assert_eq!((login(&sessions, 1, end), login(&sessions, 2, 1_000)), (None, None));

@@ -1,7 +1,7 @@
 //! Generates and checks docs/reference/permissions.md. Regenerate it with `MERIDIAN_BLESS=1 cargo test -p
 //! meridian-access --test reference`.
 
-use meridian_access::{CALLS, Permission, Requirement, Role, Scope};
+use meridian_access::{AccessRequirement, CALLS, Permission, PermissionScope, Role};
 
 const PAGE_PREAMBLE: &str = "\
 # Permissions
@@ -39,25 +39,29 @@ fn render_calls_table() -> String {
     text += &markdown_row(["---"; 4].map(str::to_owned));
     for call in CALLS {
         let (permission, resource) = match call.requirement {
-            Requirement::Authenticated => ("any authenticated principal".to_owned(), ""),
-            Requirement::Permission(permission, scope) => (
+            AccessRequirement::Authenticated => ("any authenticated principal".to_owned(), ""),
+            AccessRequirement::Permission(permission, scope) => (
                 format!("`{permission}`"),
                 match scope {
-                    Scope::Cluster => "the cluster",
-                    Scope::Tenant => "the tenant",
-                    Scope::Stream => "the stream",
-                    Scope::Group => "the group",
-                    Scope::Subject => "the stream that the subject is named after, or else the tenant",
-                    Scope::Grant => "the grant's resource",
-                    Scope::Rows => "each listed item; items without the permission are omitted",
-                    Scope::Owned => "the cluster; not required for owners accessing their own organisation",
-                    Scope::Used => {
+                    PermissionScope::Cluster => "the cluster",
+                    PermissionScope::Tenant => "the tenant",
+                    PermissionScope::Stream => "the stream",
+                    PermissionScope::Group => "the group",
+                    PermissionScope::Subject => {
+                        "the stream that the subject is named after, or else the tenant"
+                    }
+                    PermissionScope::Grant => "the grant's resource",
+                    PermissionScope::Rows => "each listed item; items without the permission are omitted",
+                    PermissionScope::Owned => {
+                        "the cluster; not required for owners accessing their own organisation"
+                    }
+                    PermissionScope::Used => {
                         "the cluster; not required for an organisation's owners or a tenant's viewers accessing its data"
                     }
                 },
             ),
         };
-        let audited_cell = if call.is_change { "yes" } else { "" };
+        let audited_cell = if call.is_audited_change { "yes" } else { "" };
         text += &markdown_row([
             format!("`{}`", call.display_name()),
             permission,

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use meridian_batch::{
-    BatchBuilder, Codec, CompletedStep, Event, Limits, MaybeTraces, StepTracer, TraceStep,
-    accept_non_transactional, find_sampled_events,
+    BatchBuilder, BatchLimits, BatchStage, BatchStageTracer, Codec, CompletedBatchStage, Event,
+    OptionalBatchStageTracer, find_trace_sampled_events, validate_and_fix_non_transactional,
 };
 use meridian_types::{Lane, Offset};
 
@@ -23,8 +23,8 @@ const EVENTS_PER_ROUND: u32 = 6_400;
 #[derive(Default)]
 struct CountingTracer(AtomicU64);
 
-impl StepTracer for CountingTracer {
-    fn record(&self, step: CompletedStep) -> bool {
+impl BatchStageTracer for CountingTracer {
+    fn record(&self, step: CompletedBatchStage) -> bool {
         self.0.fetch_add(step.batch.len() as u64, Ordering::Relaxed);
         true
     }
@@ -41,30 +41,33 @@ fn build_batch(events: u32) -> Bytes {
 
 #[inline(never)]
 fn validate_only(batch: &Bytes) -> u32 {
-    accept_non_transactional(batch.clone(), &Limits::DEFAULT).expect("the batch is valid").1.events
+    validate_and_fix_non_transactional(batch.clone(), &BatchLimits::DEFAULT)
+        .expect("the batch is valid")
+        .1
+        .event_count
 }
 
 /// Mimics a gateway's publish path: validates the batch and, if tracing is on, reports it to the tracer.
 #[inline(never)]
-fn publish(batch: &Bytes, traces: &MaybeTraces) -> u32 {
+fn publish(batch: &Bytes, traces: &OptionalBatchStageTracer) -> u32 {
     let (batch, info) =
-        accept_non_transactional(batch.clone(), &Limits::DEFAULT).expect("the batch is valid");
+        validate_and_fix_non_transactional(batch.clone(), &BatchLimits::DEFAULT).expect("the batch is valid");
     let traced_batch = traces.as_ref().map(|_| batch.clone());
     if let Some((traces, batch)) = traces.as_ref().zip(traced_batch) {
-        traces.record(CompletedStep {
-            step: TraceStep::Publish,
+        traces.record(CompletedBatchStage {
+            stage: BatchStage::Publish,
             lane: Lane::default(),
             base_offset: Offset(0),
-            event_count: info.events,
+            event_count: info.event_count,
             batch,
-            from_offset: Offset(0),
-            not_before: None,
+            first_traced_offset: Offset(0),
+            min_traced_timestamp: None,
             started_at: SystemTime::now(),
             duration: Duration::ZERO,
             latency: None,
         });
     }
-    info.events
+    info.event_count
 }
 
 fn time_per_batch(batch_count: u32, work: impl Fn() -> u32) -> Duration {
@@ -81,12 +84,12 @@ fn fastest_time(times_per_variant: Vec<Duration>) -> Duration {
 }
 
 fn main() {
-    let (tracing_off, tracing_on): (MaybeTraces, MaybeTraces) =
+    let (tracing_off, tracing_on): (OptionalBatchStageTracer, OptionalBatchStageTracer) =
         (None, Some(Arc::new(CountingTracer::default())));
     for events in [1, 64] {
         let (batch, batch_count) = (build_batch(events), EVENTS_PER_ROUND / events);
         let find_sampled = || {
-            find_sampled_events(&batch, &Limits::DEFAULT, 128, |_, _| true)
+            find_trace_sampled_events(&batch, &BatchLimits::DEFAULT, 128, |_, _| true)
                 .map_or(0, |sampled_events| sampled_events.len() as u32)
         };
         let mut times_per_variant = [const { Vec::new() }; 4];

@@ -2,20 +2,20 @@
 #![allow(dead_code, missing_docs)] // Each fuzz target uses only some of these functions.
 
 use bytes::Bytes;
-use meridian_batch::layout::{ATTRIBUTES, BATCH_LENGTH_OFFSET, CRC, MAGIC};
+use meridian_batch::layout::{ATTRIBUTES_POSITION, BATCH_LENGTH_POSITION, CRC_POSITION, MAGIC_POSITION};
 use meridian_batch::{
-    BatchBuilder, BatchView, Codec, Event, HEADER_BYTES, Header, Limits, MAX_TIMESTAMP, Producer, Sequence,
-    decode, validate,
+    BatchBuilder, BatchLimits, BatchView, Codec, Event, HEADER_BYTES, Header, IdempotentProducer,
+    MAX_TIMESTAMP_MS, ProducerSequence, decode_batch, validate_batch,
 };
 use meridian_types::{Offset, ProducerEpoch, ProducerId, Timestamp};
 
 /// Small limits, so that fuzzed inputs reach them.
-const LIMITS: Limits = Limits {
-    batch_bytes: 64 * 1024,
-    uncompressed_bytes: 96 * 1024,
-    event_bytes: 8 * 1024,
+const LIMITS: BatchLimits = BatchLimits {
+    max_batch_bytes: 64 * 1024,
+    max_uncompressed_bytes: 96 * 1024,
+    max_event_bytes: 8 * 1024,
     max_headers_per_event: 16,
-    events: 500,
+    max_events: 500,
 };
 
 /// Runs `check_batch` on arbitrary bytes, and again after correcting their length, magic and CRC fields.
@@ -30,19 +30,19 @@ pub fn check_arbitrary_bytes(data: &[u8]) {
 
 /// Corrects the length, magic and CRC. `batch` must be at least as long as a header.
 pub fn repair_header(batch: &mut [u8]) {
-    let batch_length = (batch.len() - (BATCH_LENGTH_OFFSET + 4)) as i32;
-    batch[BATCH_LENGTH_OFFSET..BATCH_LENGTH_OFFSET + 4].copy_from_slice(&batch_length.to_be_bytes());
-    batch[MAGIC] = 2;
+    let batch_length = (batch.len() - (BATCH_LENGTH_POSITION + 4)) as i32;
+    batch[BATCH_LENGTH_POSITION..BATCH_LENGTH_POSITION + 4].copy_from_slice(&batch_length.to_be_bytes());
+    batch[MAGIC_POSITION] = 2;
     let Ok(view) = BatchView::new(batch) else { panic!("length and magic are right") };
     let crc = view.computed_crc();
-    batch[CRC..ATTRIBUTES].copy_from_slice(&crc.to_be_bytes());
+    batch[CRC_POSITION..ATTRIBUTES_POSITION].copy_from_slice(&crc.to_be_bytes());
 }
 
 /// Checks that `validate` and `decode` agree, and that an accepted batch respects the limits, has consecutive offsets
 /// and can be re-encoded.
 fn check_batch(data: &[u8]) {
     let bytes = Bytes::copy_from_slice(data);
-    let batch_info = match (validate(data, &LIMITS), decode(bytes.clone(), &LIMITS)) {
+    let batch_info = match (validate_batch(data, &LIMITS), decode_batch(bytes.clone(), &LIMITS)) {
         (Ok(batch_info), Ok(records)) => {
             assert_eq!(records.info(), &batch_info);
             batch_info
@@ -54,18 +54,21 @@ fn check_batch(data: &[u8]) {
         }
         (validated, decoded) => panic!("validate and decode disagree: {validated:?}, {decoded:?}"),
     };
-    assert!(data.len() <= LIMITS.batch_bytes && batch_info.uncompressed_bytes <= LIMITS.uncompressed_bytes);
+    assert!(
+        data.len() <= LIMITS.max_batch_bytes
+            && batch_info.uncompressed_bytes <= LIMITS.max_uncompressed_bytes
+    );
     let Ok(view) = BatchView::new(data) else { panic!("validated, but not a batch") };
     let Offset(base) = view.base_offset();
-    let Ok(records) = decode(bytes, &LIMITS) else {
+    let Ok(records) = decode_batch(bytes, &LIMITS) else {
         panic!(
             "internal error: a batch passed validation but could not be decoded; please report this as a bug"
         )
     };
     let records: Vec<_> = records.collect();
-    assert_eq!(records.len(), batch_info.events as usize);
-    assert!(records.iter().map(|r| r.offset.0).eq(base..base + u64::from(batch_info.events)));
-    assert!(records.iter().all(|r| r.event.payload_bytes() <= LIMITS.event_bytes));
+    assert_eq!(records.len(), batch_info.event_count as usize);
+    assert!(records.iter().map(|r| r.offset.0).eq(base..base + u64::from(batch_info.event_count)));
+    assert!(records.iter().all(|r| r.event.payload_bytes() <= LIMITS.max_event_bytes));
     assert_eq!(records.iter().map(|r| r.event.timestamp).max(), Some(batch_info.max_timestamp));
     let events: Vec<_> = records.into_iter().map(|r| r.event).collect();
     assert_round_trip(batch_info.codec, batch_info.producer, &events);
@@ -73,8 +76,8 @@ fn check_batch(data: &[u8]) {
 
 /// Asserts that `events` survive encoding and decoding. The size limits are raised, because re-encoded timestamp deltas
 /// can make the batch slightly larger.
-fn assert_round_trip(codec: Codec, producer: Option<Producer>, events: &[Event]) {
-    let limits = Limits { batch_bytes: 1024 * 1024, uncompressed_bytes: 1024 * 1024, ..LIMITS };
+fn assert_round_trip(codec: Codec, producer: Option<IdempotentProducer>, events: &[Event]) {
+    let limits = BatchLimits { max_batch_bytes: 1024 * 1024, max_uncompressed_bytes: 1024 * 1024, ..LIMITS };
     let mut builder = BatchBuilder::new(codec).with_limits(limits);
     if let Some(producer) = producer {
         builder = builder.with_producer(producer);
@@ -92,7 +95,7 @@ fn assert_round_trip(codec: Codec, producer: Option<Producer>, events: &[Event])
             "internal error: the batch builder rejected a batch that is within the size limits: {error}"
         ),
     };
-    match decode(batch, &limits) {
+    match decode_batch(batch, &limits) {
         Ok(records) => {
             assert_eq!(records.info().producer, producer);
             assert!(records.map(|r| r.event).eq(events.iter().cloned()));
@@ -107,10 +110,10 @@ fn assert_round_trip(codec: Codec, producer: Option<Producer>, events: &[Event])
 pub fn check_round_trip(data: &[u8]) {
     let mut input = FuzzInput(data);
     let codec = Codec::ALL[usize::from(input.next_byte()) % Codec::ALL.len()];
-    let producer = (input.next_byte() % 2 == 0).then(|| Producer {
+    let producer = (input.next_byte() % 2 == 0).then(|| IdempotentProducer {
         id: ProducerId(input.next_number(6) as i64),
         epoch: ProducerEpoch(input.next_number(1) as i16),
-        sequence: Sequence::ZERO.plus(input.next_number(4) as u32),
+        base_sequence: ProducerSequence::ZERO.plus(input.next_number(4) as u32),
     });
     let mut events = vec![input.next_event()];
     while !input.0.is_empty() && events.len() < 100 {
@@ -147,7 +150,7 @@ impl FuzzInput<'_> {
     }
 
     fn next_event(&mut self) -> Event {
-        let timestamp = Timestamp(self.next_number(6).min(MAX_TIMESTAMP as u64));
+        let timestamp = Timestamp(self.next_number(6).min(MAX_TIMESTAMP_MS as u64));
         let headers = (0..self.next_byte() % 4)
             .map(|_| Header {
                 key: String::from_utf8_lossy(self.take_bytes(16)).into_owned(),

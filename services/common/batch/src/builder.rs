@@ -4,19 +4,21 @@ use bytes::{BufMut, Bytes};
 use meridian_types::checksum::crc32c;
 use meridian_types::{Offset, ProducerEpoch, ProducerId};
 
-use crate::compress::compress_with_header_space;
+use crate::compress::compress_leaving_header_space;
 use crate::layout::{self, HEADER_BYTES, MAGIC_V2};
-use crate::{BatchError, Codec, Event, Limits, MAX_TIMESTAMP, Producer, RecordFault, varint};
+use crate::{
+    BatchError, BatchLimits, Codec, Event, IdempotentProducer, MAX_TIMESTAMP_MS, RecordFault, varint,
+};
 
-/// Builds one batch that [`validate`](crate::validate) accepts under the same limits.
+/// Builds one batch that [`validate_batch`](crate::validate) accepts under the same limits.
 ///
 /// Events are encoded as they are pushed, so [`BatchBuilder::bytes`] is always exact. An event that does not fit leaves
 /// the builder unchanged.
 #[derive(Clone, Debug)]
 pub struct BatchBuilder {
     codec: Codec,
-    limits: Limits,
-    producer: Option<Producer>,
+    limits: BatchLimits,
+    producer: Option<IdempotentProducer>,
     /// Space for the header, followed by the uncompressed records.
     buffer: Vec<u8>,
     event_count: u32,
@@ -29,7 +31,7 @@ impl BatchBuilder {
     pub fn new(codec: Codec) -> Self {
         Self {
             codec,
-            limits: Limits::DEFAULT,
+            limits: BatchLimits::DEFAULT,
             producer: None,
             buffer: vec![0; HEADER_BYTES],
             event_count: 0,
@@ -40,17 +42,17 @@ impl BatchBuilder {
 
     /// Sets the limits, capped at the format's 31-bit lengths and counts.
     #[must_use]
-    pub fn with_limits(mut self, limits: Limits) -> Self {
+    pub fn with_limits(mut self, limits: BatchLimits) -> Self {
         const MAX_ENCODABLE_LENGTH: usize = i32::MAX as usize;
-        let (batch_bytes, events) =
-            (limits.batch_bytes.min(MAX_ENCODABLE_LENGTH), limits.events.min(MAX_ENCODABLE_LENGTH));
-        self.limits = Limits { batch_bytes, events, ..limits };
+        let (max_batch_bytes, max_events) =
+            (limits.max_batch_bytes.min(MAX_ENCODABLE_LENGTH), limits.max_events.min(MAX_ENCODABLE_LENGTH));
+        self.limits = BatchLimits { max_batch_bytes, max_events, ..limits };
         self
     }
 
     /// Sets the idempotent producer of the batch.
     #[must_use]
-    pub fn with_producer(mut self, producer: Producer) -> Self {
+    pub fn with_producer(mut self, producer: IdempotentProducer) -> Self {
         self.producer = Some(producer);
         self
     }
@@ -65,12 +67,12 @@ impl BatchBuilder {
     /// Reserves space for `bytes` of events, so that the buffer is neither reallocated nor larger than needed.
     #[must_use]
     pub fn with_capacity(mut self, bytes: usize) -> Self {
-        self.buffer.reserve(bytes.min(self.limits.uncompressed_bytes));
+        self.buffer.reserve(bytes.min(self.limits.max_uncompressed_bytes));
         self
     }
 
     /// Moves the builder's encoded bytes into `buffer`, so that its allocation is reused.
-    pub fn move_into_buffer(&mut self, mut buffer: Vec<u8>) {
+    pub fn reuse_allocation(&mut self, mut buffer: Vec<u8>) {
         buffer.clear();
         buffer.extend_from_slice(&self.buffer);
         self.buffer = buffer;
@@ -99,24 +101,25 @@ impl BatchBuilder {
     /// also reports that it is full, the event is too large for any batch.
     pub fn push(&mut self, event: &Event) -> Result<(), BatchError> {
         let event_index = self.event_count;
-        let timestamp = i64::try_from(event.timestamp.0).ok().filter(|time| *time <= MAX_TIMESTAMP).ok_or(
-            BatchError::Record {
+        let timestamp = i64::try_from(event.timestamp.0)
+            .ok()
+            .filter(|time| *time <= MAX_TIMESTAMP_MS)
+            .ok_or(BatchError::Record {
                 index: event_index,
-                fault: RecordFault::Timestamp(i128::from(event.timestamp.0)),
-            },
-        )?;
+                fault: RecordFault::TimestampOutOfRange(i128::from(event.timestamp.0)),
+            })?;
         if event.headers.len() > self.limits.max_headers_per_event {
             let (headers, limit) = (event.headers.len(), self.limits.max_headers_per_event);
             return Err(BatchError::TooManyHeaders { index: event_index, headers, limit });
         }
-        if event.payload_bytes() > self.limits.event_bytes {
-            let (bytes, limit) = (event.payload_bytes(), self.limits.event_bytes);
+        if event.payload_bytes() > self.limits.max_event_bytes {
+            let (bytes, limit) = (event.payload_bytes(), self.limits.max_event_bytes);
             return Err(BatchError::EventTooLarge { index: event_index, bytes, limit });
         }
-        if event_index as usize >= self.limits.events {
+        if event_index as usize >= self.limits.max_events {
             return Err(BatchError::TooManyEvents {
                 events: event_index as usize + 1,
-                limit: self.limits.events,
+                limit: self.limits.max_events,
             });
         }
         // As in Kafka's client, timestamp deltas are relative to the batch's first event.
@@ -124,11 +127,11 @@ impl BatchBuilder {
         let timestamp_delta = timestamp - base_timestamp;
         let body_bytes = record_body_size(event, timestamp_delta, event_index);
         let new_batch_bytes = self.buffer.len() + varint::encoded_len(body_bytes as i64) + body_bytes;
-        if new_batch_bytes > self.limits.batch_bytes {
-            return Err(BatchError::TooLarge { bytes: new_batch_bytes, limit: self.limits.batch_bytes });
+        if new_batch_bytes > self.limits.max_batch_bytes {
+            return Err(BatchError::TooLarge { bytes: new_batch_bytes, limit: self.limits.max_batch_bytes });
         }
-        if new_batch_bytes - HEADER_BYTES > self.limits.uncompressed_bytes {
-            return Err(BatchError::Uncompressed { limit: self.limits.uncompressed_bytes });
+        if new_batch_bytes - HEADER_BYTES > self.limits.max_uncompressed_bytes {
+            return Err(BatchError::Uncompressed { limit: self.limits.max_uncompressed_bytes });
         }
 
         self.buffer.reserve(new_batch_bytes - self.buffer.len());
@@ -158,33 +161,33 @@ impl BatchBuilder {
         if self.is_empty() {
             return Err(BatchError::Empty(0));
         }
-        if let Some(Producer { id, epoch, sequence }) = self.producer
+        if let Some(IdempotentProducer { id, epoch, base_sequence }) = self.producer
             && (id.0 < 0 || epoch.0 < 0)
         {
-            return Err(BatchError::Producer { id: id.0, epoch: epoch.0, sequence: sequence.get() });
+            return Err(BatchError::Producer { id: id.0, epoch: epoch.0, sequence: base_sequence.get() });
         }
-        match compress_with_header_space(HEADER_BYTES, self.codec, &self.buffer[HEADER_BYTES..])? {
+        match compress_leaving_header_space(HEADER_BYTES, self.codec, &self.buffer[HEADER_BYTES..])? {
             Some(compressed) => self.buffer = compressed,
             None => self.codec = Codec::None,
         }
         let header = self.encode_header();
         self.buffer[..HEADER_BYTES].copy_from_slice(&header);
-        let crc = crc32c(&self.buffer[layout::ATTRIBUTES..]);
-        self.buffer[layout::CRC..layout::CRC + 4].copy_from_slice(&crc.to_be_bytes());
+        let crc = crc32c(&self.buffer[layout::ATTRIBUTES_POSITION..]);
+        self.buffer[layout::CRC_POSITION..layout::CRC_POSITION + 4].copy_from_slice(&crc.to_be_bytes());
         Ok(self.buffer.into())
     }
 
     /// Encodes the header for the buffered records, leaving the CRC zero.
     fn encode_header(&self) -> [u8; HEADER_BYTES] {
         let (id, epoch, sequence) = match self.producer {
-            Some(producer) => (producer.id, producer.epoch, producer.sequence.get()),
+            Some(producer) => (producer.id, producer.epoch, producer.base_sequence.get()),
             None => (ProducerId::NONE, ProducerEpoch(-1), -1),
         };
         let mut header = [0; HEADER_BYTES];
         let mut out = &mut header[..];
         out.put_u64(Offset::ZERO.0);
         // The `i32` casts are safe, because the limits keep the length and the event count below 2³¹.
-        out.put_i32((self.buffer.len() - layout::LEADER_EPOCH) as i32);
+        out.put_i32((self.buffer.len() - layout::LEADER_EPOCH_POSITION) as i32);
         out.put_u32(0);
         out.put_u8(MAGIC_V2);
         out.put_u32(0);
@@ -206,7 +209,7 @@ fn nullable_field_encoded_len(field_bytes: Option<&Bytes>) -> usize {
     })
 }
 
-fn write_nullable(out: &mut Vec<u8>, field_bytes: Option<&Bytes>) {
+fn write_nullable_bytes(out: &mut Vec<u8>, field_bytes: Option<&Bytes>) {
     match field_bytes {
         None => varint::write(out, -1),
         Some(field_bytes) => {
@@ -240,12 +243,12 @@ fn write_record_body(out: &mut Vec<u8>, event: &Event, timestamp_delta: i64, off
     out.push(0);
     varint::write(out, timestamp_delta);
     varint::write(out, i64::from(offset_delta));
-    write_nullable(out, event.key.as_ref());
-    write_nullable(out, event.value.as_ref());
+    write_nullable_bytes(out, event.key.as_ref());
+    write_nullable_bytes(out, event.value.as_ref());
     varint::write(out, event.headers.len() as i64);
     for header in &event.headers {
         varint::write(out, header.key.len() as i64);
         out.extend_from_slice(header.key.as_bytes());
-        write_nullable(out, header.value.as_ref());
+        write_nullable_bytes(out, header.value.as_ref());
     }
 }

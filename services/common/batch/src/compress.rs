@@ -8,9 +8,9 @@ use lz4_flex::block::{CompressTable, compress_into_with_table, get_maximum_outpu
 use crate::{BatchError, Codec};
 
 /// The header of the Java snappy library: a magic, version 1 and minimum compatible version 1.
-pub(crate) const XERIAL_HEADER: [u8; 16] = *b"\x82SNAPPY\0\0\0\0\x01\0\0\0\x01";
+pub(crate) const XERIAL_SNAPPY_HEADER: [u8; 16] = *b"\x82SNAPPY\0\0\0\0\x01\0\0\0\x01";
 /// The uncompressed block size of the Java snappy library.
-const XERIAL_BLOCK_BYTES: usize = 32 * 1024;
+const XERIAL_SNAPPY_BLOCK_BYTES: usize = 32 * 1024;
 /// The default compression level of both the `zstd` tool and Kafka.
 const ZSTD_LEVEL: i32 = 3;
 
@@ -18,26 +18,27 @@ const ZSTD_LEVEL: i32 = 3;
 /// the checksum of the last two.
 pub(crate) const LZ4_HEADER: [u8; 7] = [0x04, 0x22, 0x4d, 0x18, 0x60, 0x40, 0x82];
 /// The maximum uncompressed size of an LZ4 block.
-pub(crate) const LZ4_BLOCK_BYTES: usize = 64 * 1024;
+pub(crate) const MAX_LZ4_BLOCK_BYTES: usize = 64 * 1024;
 /// The bit in a block's length that marks the block as uncompressed.
 pub(crate) const LZ4_UNCOMPRESSED_FLAG: u32 = 1 << 31;
 /// Records larger than this are compressed only if a sample of them compresses well.
-const COMPRESSION_SAMPLING_MIN_BYTES: usize = 16 * 1024;
+const MIN_BYTES_FOR_COMPRESSIBILITY_TEST: usize = 16 * 1024;
 /// The number of pieces, and the bytes per piece, that are sampled from a batch to test whether it is compressible.
 ///
 /// Each piece is long enough to show repetition between small records. The pieces are spread evenly, so that one large
 /// record does not determine the result for the whole batch.
-const SAMPLE_PIECES_AND_BYTES: (usize, usize) = (4, 1024);
+const SAMPLE_CHUNK_COUNT_AND_SIZE: (usize, usize) = (4, 1024);
 
 /// Returns `header_bytes` zero bytes followed by the compressed `records`, or `None` if compression saves too little.
 /// The result is deterministic.
-pub(crate) fn compress_with_header_space(
+pub(crate) fn compress_leaving_header_space(
     header_bytes: usize,
     codec: Codec,
     records: &[u8],
 ) -> Result<Option<Vec<u8>>, BatchError> {
     if codec == Codec::None
-        || records.len() > COMPRESSION_SAMPLING_MIN_BYTES && !is_compressible(codec, &take_sample(records))?
+        || records.len() > MIN_BYTES_FOR_COMPRESSIBILITY_TEST
+            && !is_compressible(codec, &take_compression_sample(records))?
     {
         return Ok(None);
     }
@@ -62,8 +63,8 @@ const fn is_compression_worthwhile(compressed_len: usize, original_len: usize) -
     compressed_len <= original_len - original_len.div_ceil(16)
 }
 
-fn take_sample(records: &[u8]) -> Vec<u8> {
-    let (pieces, piece_bytes) = SAMPLE_PIECES_AND_BYTES;
+fn take_compression_sample(records: &[u8]) -> Vec<u8> {
+    let (pieces, piece_bytes) = SAMPLE_CHUNK_COUNT_AND_SIZE;
     let stride = records.len() / pieces;
     let mut sample = Vec::with_capacity(pieces * piece_bytes);
     for piece in 0..pieces {
@@ -94,8 +95,8 @@ fn compress_gzip(records: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
 
 fn compress_snappy(records: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
     let mut encoder = snap::raw::Encoder::new();
-    out.extend_from_slice(&XERIAL_HEADER);
-    for block in records.chunks(XERIAL_BLOCK_BYTES) {
+    out.extend_from_slice(&XERIAL_SNAPPY_HEADER);
+    for block in records.chunks(XERIAL_SNAPPY_BLOCK_BYTES) {
         let compressed_block = encoder.compress_vec(block)?;
         out.extend_from_slice(&(compressed_block.len() as u32).to_be_bytes());
         out.extend_from_slice(&compressed_block);
@@ -107,7 +108,7 @@ fn compress_snappy(records: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
 fn compress_lz4(records: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
     let mut hash_table = CompressTable::default();
     out.extend_from_slice(&LZ4_HEADER);
-    for block in records.chunks(LZ4_BLOCK_BYTES) {
+    for block in records.chunks(MAX_LZ4_BLOCK_BYTES) {
         let length_position = out.len();
         let block_start = length_position + 4;
         out.resize(block_start + get_maximum_output_size(block.len()), 0);
@@ -148,9 +149,14 @@ mod tests {
 
     #[test]
     fn codecs_round_trip_at_block_boundaries() {
-        for bytes in
-            [1, 13, LZ4_BLOCK_BYTES - 1, LZ4_BLOCK_BYTES, LZ4_BLOCK_BYTES + 1, 3 * LZ4_BLOCK_BYTES + 5]
-        {
+        for bytes in [
+            1,
+            13,
+            MAX_LZ4_BLOCK_BYTES - 1,
+            MAX_LZ4_BLOCK_BYTES,
+            MAX_LZ4_BLOCK_BYTES + 1,
+            3 * MAX_LZ4_BLOCK_BYTES + 5,
+        ] {
             for records in [
                 repeated_json(bytes),
                 random_bytes(bytes),
@@ -179,26 +185,30 @@ mod tests {
     #[test]
     fn compresses_only_compressible_records() {
         for codec in [Codec::Gzip, Codec::Snappy, Codec::Lz4, Codec::Zstd] {
-            for bytes in [100, COMPRESSION_SAMPLING_MIN_BYTES, COMPRESSION_SAMPLING_MIN_BYTES + 1, 200_000] {
+            for bytes in
+                [100, MIN_BYTES_FOR_COMPRESSIBILITY_TEST, MIN_BYTES_FOR_COMPRESSIBILITY_TEST + 1, 200_000]
+            {
                 assert_eq!(
-                    compress_with_header_space(61, codec, &random_bytes(bytes)),
+                    compress_leaving_header_space(61, codec, &random_bytes(bytes)),
                     Ok(None),
                     "{codec} {bytes}"
                 );
             }
-            for bytes in [600, COMPRESSION_SAMPLING_MIN_BYTES, COMPRESSION_SAMPLING_MIN_BYTES + 1, 200_000] {
+            for bytes in
+                [600, MIN_BYTES_FOR_COMPRESSIBILITY_TEST, MIN_BYTES_FOR_COMPRESSIBILITY_TEST + 1, 200_000]
+            {
                 let compressed =
-                    compress_with_header_space(61, codec, &repeated_json(bytes)).unwrap().unwrap();
+                    compress_leaving_header_space(61, codec, &repeated_json(bytes)).unwrap().unwrap();
                 assert_eq!(compressed[..61], [0; 61]);
                 assert_eq!(decompress(codec, &compressed[61..], 1 << 20).unwrap(), repeated_json(bytes));
             }
         }
-        assert_eq!(compress_with_header_space(61, Codec::None, &repeated_json(600)), Ok(None));
+        assert_eq!(compress_leaving_header_space(61, Codec::None, &repeated_json(600)), Ok(None));
     }
 
     #[test]
     fn one_incompressible_record_does_not_disable_compression() {
         let records = [repeated_json(60_000), random_bytes(30_000), repeated_json(60_000)].concat();
-        assert!(compress_with_header_space(61, Codec::Lz4, &records).unwrap().is_some());
+        assert!(compress_leaving_header_space(61, Codec::Lz4, &records).unwrap().is_some());
     }
 }

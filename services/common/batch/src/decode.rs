@@ -7,43 +7,43 @@ use bytes::Bytes;
 use meridian_types::{Offset, Timestamp};
 
 use crate::record_reader::RecordReader;
-use crate::validate::{accept_batch, validate_with_records};
-use crate::{BatchError, BatchInfo, BatchView, Event, HEADER_BYTES, Header, Limits, Record};
+use crate::validate::{validate_and_decompress_batch, validate_and_fix_batch};
+use crate::{BatchError, BatchInfo, BatchLimits, BatchView, Event, HEADER_BYTES, Header, Record};
 
-/// Validates a batch like [`validate`](crate::validate), then returns its records.
+/// Validates a batch like [`validate_batch`](crate::validate), then returns its records.
 ///
 /// Keys and values are zero-copy slices of `bytes`, or of the decompressed records. Retaining one of them keeps the
 /// whole buffer in memory.
 ///
 /// # Errors
 /// [`BatchError`] for the first problem found.
-pub fn decode(bytes: Bytes, limits: &Limits) -> Result<Records, BatchError> {
+pub fn decode_batch(bytes: Bytes, limits: &BatchLimits) -> Result<BatchRecordIter, BatchError> {
     let view = BatchView::new(&bytes)?;
-    let (info, record_bytes) = validate_with_records(&view, limits)?;
+    let (info, record_bytes) = validate_and_decompress_batch(&view, limits)?;
     let record_bytes = match record_bytes {
         Cow::Borrowed(record_bytes) => bytes.slice_ref(record_bytes),
         Cow::Owned(record_bytes) => Bytes::from(record_bytes),
     };
-    Ok(Records::new(&view, info, limits, record_bytes))
+    Ok(BatchRecordIter::new(&view, info, limits, record_bytes))
 }
 
-/// Accepts a batch like [`accept_non_transactional`](crate::accept_non_transactional) or, with `allow_transactional`, like
-/// [`accept_in_transaction`](crate::accept_in_transaction). Also returns its records, which are decompressed only once.
+/// Accepts a batch like [`validate_and_fix_non_transactional`](crate::validate_and_fix_non_transactional) or, with `allow_transactional`, like
+/// [`validate_and_fix_allowing_transactional`](crate::validate_and_fix_allowing_transactional). Also returns its records, which are decompressed only once.
 ///
 /// # Errors
 /// [`BatchError`] for the first problem found.
-pub fn accept_and_decode(
+pub fn validate_fix_and_decode_batch(
     batch: Bytes,
-    limits: &Limits,
+    limits: &BatchLimits,
     allow_transactional: bool,
-) -> Result<(Bytes, Records), BatchError> {
-    let (batch, info, decompressed) = accept_batch(batch, limits, allow_transactional)?;
+) -> Result<(Bytes, BatchRecordIter), BatchError> {
+    let (batch, info, decompressed) = validate_and_fix_batch(batch, limits, allow_transactional)?;
     let record_bytes = decompressed.map_or_else(|| batch.slice(HEADER_BYTES..), Bytes::from);
-    let records = Records::new(&BatchView::new(&batch)?, info, limits, record_bytes);
+    let records = BatchRecordIter::new(&BatchView::new(&batch)?, info, limits, record_bytes);
     Ok((batch, records))
 }
 
-/// An event that borrows from its batch. See [`Records::borrowed`].
+/// An event that borrows from its batch. See [`BatchRecordIter::borrowed_events`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BorrowedEvent<'a, const N: usize> {
     pub key: Option<&'a [u8]>,
@@ -55,19 +55,19 @@ pub struct BorrowedEvent<'a, const N: usize> {
 /// An iterator over the records of a valid batch, in offset order. Records are decoded lazily, because a million tiny
 /// events take a few megabytes encoded but many times that decoded.
 #[derive(Clone, Debug)]
-pub struct Records {
+pub struct BatchRecordIter {
     info: BatchInfo,
     base_offset: Offset,
     base_timestamp: i64,
-    limits: Limits,
+    limits: BatchLimits,
     record_bytes: Bytes,
     /// The byte offset of the next record.
     byte_position: usize,
     next_record_index: u32,
 }
 
-impl Records {
-    fn new(view: &BatchView<'_>, info: BatchInfo, limits: &Limits, record_bytes: Bytes) -> Self {
+impl BatchRecordIter {
+    fn new(view: &BatchView<'_>, info: BatchInfo, limits: &BatchLimits, record_bytes: Bytes) -> Self {
         Self {
             info,
             base_offset: view.base_offset(),
@@ -80,12 +80,12 @@ impl Records {
     }
 
     /// Iterates over all events of the batch without allocating, and picks out the headers with `header_keys`.
-    pub fn borrowed<const N: usize>(
+    pub fn borrowed_events<const N: usize>(
         &self,
         header_keys: [&'static str; N],
     ) -> impl Iterator<Item = BorrowedEvent<'_, N>> {
         let mut reader = RecordReader::new(&self.record_bytes, 0, self.base_timestamp);
-        (0..self.info.events).map(move |_| {
+        (0..self.info.event_count).map(move |_| {
             let mut headers = [None; N];
             let record = reader.read_record(&self.limits, |key, value| {
                 if let Some(index) = header_keys.iter().position(|requested| *requested == key) {
@@ -105,11 +105,11 @@ impl Records {
     }
 }
 
-impl Iterator for Records {
+impl Iterator for BatchRecordIter {
     type Item = Record;
 
     fn next(&mut self) -> Option<Record> {
-        if self.next_record_index == self.info.events {
+        if self.next_record_index == self.info.event_count {
             return None;
         }
         let mut headers = Vec::new();
@@ -124,7 +124,7 @@ impl Iterator for Records {
         });
         let record = match record {
             Ok(record) => record,
-            // Cannot fail, because `decode` already validated these immutable bytes under the same limits.
+            // Cannot fail, because `decode_batch` already validated these immutable bytes under the same limits.
             Err(error) => unreachable!("the batch was already validated: {error}"),
         };
         let event = Event {
@@ -140,10 +140,10 @@ impl Iterator for Records {
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
-        let remaining_records = (self.info.events - self.next_record_index) as usize;
+        let remaining_records = (self.info.event_count - self.next_record_index) as usize;
         (remaining_records, Some(remaining_records))
     }
 }
 
-impl ExactSizeIterator for Records {}
-impl FusedIterator for Records {}
+impl ExactSizeIterator for BatchRecordIter {}
+impl FusedIterator for BatchRecordIter {}

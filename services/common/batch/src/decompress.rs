@@ -9,7 +9,7 @@ use lz4_flex::block::{DecompressError, decompress_into};
 use lz4_flex::frame::FrameDecoder;
 use zstd::stream::read::Decoder as ZstdDecoder;
 
-use crate::compress::{LZ4_BLOCK_BYTES, LZ4_HEADER, LZ4_UNCOMPRESSED_FLAG, XERIAL_HEADER};
+use crate::compress::{LZ4_HEADER, LZ4_UNCOMPRESSED_FLAG, MAX_LZ4_BLOCK_BYTES, XERIAL_SNAPPY_HEADER};
 use crate::{BatchError, Codec};
 
 /// Log2 of the largest Zstandard window that the decoder will allocate: 8 MiB, which `zstd -19` needs.
@@ -21,7 +21,7 @@ const LZ4_CHECKED_FLAGS_MASK: u8 = 0b1110_0000;
 /// The required LZ4 FLG bits: version 01 and independent blocks.
 const LZ4_EXPECTED_FLAGS: u8 = 0b0110_0000;
 /// An upper bound on snappy's expansion ratio: a 64-byte copy is encoded in 3 bytes.
-const MAX_SNAPPY_EXPANSION: usize = 22;
+const MAX_SNAPPY_EXPANSION_RATIO: usize = 22;
 
 /// Decompresses the records in `bytes`. `codec` must not be [`Codec::None`].
 pub(crate) fn decompress(codec: Codec, bytes: &[u8], max_bytes: usize) -> Result<Vec<u8>, BatchError> {
@@ -32,7 +32,7 @@ pub(crate) fn decompress(codec: Codec, bytes: &[u8], max_bytes: usize) -> Result
         }
         Codec::Gzip => {
             let mut decoder = GzDecoder::new(bytes);
-            let records = read_capped(codec, &mut decoder, bytes.len(), max_bytes)?;
+            let records = read_decompressed_with_limit(codec, &mut decoder, bytes.len(), max_bytes)?;
             reject_trailing_bytes(codec, decoder.into_inner(), records)
         }
         Codec::Snappy => decompress_snappy(bytes, max_bytes),
@@ -41,7 +41,7 @@ pub(crate) fn decompress(codec: Codec, bytes: &[u8], max_bytes: usize) -> Result
             let decode_error = |error: io::Error| decompress_error(codec, error);
             let mut decoder = ZstdDecoder::with_buffer(bytes).map_err(decode_error)?.single_frame();
             decoder.window_log_max(MAX_ZSTD_WINDOW_LOG).map_err(decode_error)?;
-            let records = read_capped(codec, &mut decoder, bytes.len(), max_bytes)?;
+            let records = read_decompressed_with_limit(codec, &mut decoder, bytes.len(), max_bytes)?;
             reject_trailing_bytes(codec, decoder.finish(), records)
         }
     }
@@ -64,7 +64,7 @@ fn reject_trailing_bytes(
 }
 
 /// Reads `decoder` to the end, and fails as soon as the output exceeds `max_bytes`.
-fn read_capped(
+fn read_decompressed_with_limit(
     codec: Codec,
     decoder: &mut impl Read,
     compressed_len: usize,
@@ -105,7 +105,7 @@ fn decompress_snappy(bytes: &[u8], max_bytes: usize) -> Result<Vec<u8>, BatchErr
     let mut records = Vec::new();
     // Input without the Java library's header is raw Snappy. The two cannot be confused, because that header is not
     // valid raw Snappy.
-    let Some(mut blocks) = bytes.strip_prefix(&XERIAL_HEADER) else {
+    let Some(mut blocks) = bytes.strip_prefix(&XERIAL_SNAPPY_HEADER) else {
         decompress_snappy_block(bytes, &mut records, max_bytes)?;
         return Ok(records);
     };
@@ -129,7 +129,7 @@ fn decompress_snappy_block(block: &[u8], records: &mut Vec<u8>, max_bytes: usize
         return Err(BatchError::Uncompressed { limit: max_bytes });
     }
     // The decoder needs a buffer of the declared length, so reject an impossible length before allocating it.
-    if declared_len > block.len().saturating_mul(MAX_SNAPPY_EXPANSION) {
+    if declared_len > block.len().saturating_mul(MAX_SNAPPY_EXPANSION_RATIO) {
         return Err(decompress_error(
             Codec::Snappy,
             format_args!(
@@ -166,9 +166,9 @@ fn decompress_lz4(bytes: &[u8], max_bytes: usize) -> Result<Vec<u8>, BatchError>
         }
         None => return Err(decompress_error(Codec::Lz4, "missing LZ4 frame header")),
     }
-    let mut decoder = FrameDecoder::new(EofTracker { unread: bytes, hit_eof: false });
-    let records = read_capped(Codec::Lz4, &mut decoder, bytes.len(), max_bytes)?;
-    let EofTracker { unread, hit_eof } = decoder.into_inner();
+    let mut decoder = FrameDecoder::new(EofTrackingReader { unread_bytes: bytes, hit_eof: false });
+    let records = read_decompressed_with_limit(Codec::Lz4, &mut decoder, bytes.len(), max_bytes)?;
+    let EofTrackingReader { unread_bytes: unread, hit_eof } = decoder.into_inner();
     // Reject an LZ4 frame without an end mark. The library's decoder would accept a frame that is cut off between two
     // blocks.
     if hit_eof {
@@ -196,11 +196,11 @@ fn decompress_lz4_blocks(mut bytes: &[u8], max_bytes: usize) -> Result<Vec<u8>, 
             (block_header & LZ4_UNCOMPRESSED_FLAG != 0, (block_header & !LZ4_UNCOMPRESSED_FLAG) as usize);
         // Reject oversized blocks, and also empty uncompressed blocks, because Kafka would treat those as the end mark
         // and miss the rest of the batch.
-        if block_len > LZ4_BLOCK_BYTES || block_len == 0 {
+        if block_len > MAX_LZ4_BLOCK_BYTES || block_len == 0 {
             return Err(decompress_error(Codec::Lz4, format_args!("invalid block of {block_len} bytes")));
         }
         let (block, rest) = rest.split_at_checked(block_len).ok_or_else(truncation_error)?;
-        let max_block_len = LZ4_BLOCK_BYTES.min(max_bytes - filled_len);
+        let max_block_len = MAX_LZ4_BLOCK_BYTES.min(max_bytes - filled_len);
         // Zero the space once rather than per block, because there may be many one-byte blocks.
         if records.len() < filled_len + max_block_len {
             if records.capacity() < filled_len + max_block_len {
@@ -218,7 +218,7 @@ fn decompress_lz4_blocks(mut bytes: &[u8], max_bytes: usize) -> Result<Vec<u8>, 
         } else {
             let written_len = decompress_into(block, &mut records[filled_len..filled_len + max_block_len])
                 .map_err(|error| match error {
-                    DecompressError::OutputTooSmall { .. } if max_block_len < LZ4_BLOCK_BYTES => {
+                    DecompressError::OutputTooSmall { .. } if max_block_len < MAX_LZ4_BLOCK_BYTES => {
                         BatchError::Uncompressed { limit: max_bytes }
                     }
                     error => decompress_error(Codec::Lz4, error),
@@ -230,12 +230,12 @@ fn decompress_lz4_blocks(mut bytes: &[u8], max_bytes: usize) -> Result<Vec<u8>, 
 }
 
 /// A reader that records whether a read hit the end of the input.
-struct EofTracker<'a> {
-    unread: &'a [u8],
+struct EofTrackingReader<'a> {
+    unread_bytes: &'a [u8],
     hit_eof: bool,
 }
 
-impl Read for EofTracker<'_> {
+impl Read for EofTrackingReader<'_> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         let available = self.fill_buf()?;
         let read_len = available.len().min(buf.len());
@@ -246,13 +246,13 @@ impl Read for EofTracker<'_> {
     }
 }
 
-impl BufRead for EofTracker<'_> {
+impl BufRead for EofTrackingReader<'_> {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
-        Ok(self.unread)
+        Ok(self.unread_bytes)
     }
 
     fn consume(&mut self, byte_count: usize) {
-        self.unread = &self.unread[byte_count..];
+        self.unread_bytes = &self.unread_bytes[byte_count..];
     }
 }
 
@@ -289,16 +289,16 @@ mod tests {
             decompress_lz4(&with_trailing_byte, 5),
             Err(BatchError::CompressedTail { codec: Codec::Lz4, bytes: 1 })
         );
-        let large_block_frame = lz4_frame(&[(LZ4_BLOCK_BYTES as u32 + 1, &[0; LZ4_BLOCK_BYTES + 1])]);
+        let large_block_frame = lz4_frame(&[(MAX_LZ4_BLOCK_BYTES as u32 + 1, &[0; MAX_LZ4_BLOCK_BYTES + 1])]);
         assert!(matches!(decompress_lz4(&large_block_frame, 1 << 20), Err(BatchError::Decompress { .. })));
         // Test two blocks: one that decompresses to one byte more than the caller's limit, and one that decompresses
-        // to more than `LZ4_BLOCK_BYTES`.
+        // to more than `MAX_LZ4_BLOCK_BYTES`.
         let compress_zeros = |bytes| lz4_flex::block::compress(&vec![0; bytes]);
         let block = compress_zeros(1000);
         let single_block_frame = lz4_frame(&[(block.len() as u32, &block), (0, b"")]);
         assert_eq!(decompress_lz4(&single_block_frame, 1000), Ok(vec![0; 1000]));
         assert_eq!(decompress_lz4(&single_block_frame, 999), Err(BatchError::Uncompressed { limit: 999 }));
-        let block = compress_zeros(LZ4_BLOCK_BYTES + 1);
+        let block = compress_zeros(MAX_LZ4_BLOCK_BYTES + 1);
         let oversized_block_frame = lz4_frame(&[(block.len() as u32, &block), (0, b"")]);
         assert!(matches!(
             decompress_lz4(&oversized_block_frame, 1 << 20),

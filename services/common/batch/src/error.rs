@@ -1,6 +1,6 @@
 //! Errors from validating or building a batch.
 
-use crate::{Codec, MAX_TIMESTAMP};
+use crate::{Codec, MAX_TIMESTAMP_MS};
 
 /// An error validating or building a batch. Event indexes start at 0.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -94,7 +94,7 @@ pub enum BatchError {
         events: u32,
     },
     /// The header's `baseTimestamp` is out of range.
-    #[error("baseTimestamp {0} is not a time in milliseconds since 1970 (0 to {MAX_TIMESTAMP})")]
+    #[error("baseTimestamp {0} is not a time in milliseconds since 1970 (0 to {MAX_TIMESTAMP_MS})")]
     BaseTimestamp(i64),
     /// The header's `maxTimestamp` does not match the events. Nodes [correct](crate::accept) this in incoming batches,
     /// but never in stored ones.
@@ -189,41 +189,41 @@ impl BatchError {
 pub enum RecordFault {
     /// The record ends in the middle of a field.
     #[error("truncated in its {0}")]
-    CutShort(&'static str),
+    Truncated(&'static str),
     /// A variable-length integer is unterminated or overflows.
     #[error("the record is corrupt: the {0} is too large for its varint field")]
-    Varint(&'static str),
+    InvalidVarint(&'static str),
     /// A length or count is below the field's minimum.
     #[error("invalid {field}: {length}")]
-    Negative {
+    NegativeLength {
         /// The name of the record field that is invalid.
         field: &'static str,
         /// The invalid length or count.
         length: i32,
     },
     /// A length extends past the end of the record or batch.
-    #[error("the record is corrupt: the {field} is {length} bytes, but only {left} bytes remain")]
-    Beyond {
+    #[error("the record is corrupt: the {field} is {length} bytes, but only {remaining_bytes} bytes remain")]
+    LengthExceedsRemaining {
         /// The name of the record field whose declared length is too large.
         field: &'static str,
         /// The declared length, in bytes.
         length: usize,
         /// The number of bytes that remain in the record or batch.
-        left: usize,
+        remaining_bytes: usize,
     },
     /// Extra bytes follow the record's last field.
     #[error("the event has {0} extra bytes after its last field")]
-    Tail(usize),
+    TrailingBytes(usize),
     /// The record has attributes, although Kafka defines none.
     #[error("unknown record attributes {0:#04x}")]
-    Attributes(u8),
+    UnknownAttributes(u8),
     /// The offset delta does not match the record's position in the batch.
     #[error("invalid offset delta {0}: the events of a batch must have offset deltas 0, 1, 2 and so on")]
-    OffsetDelta(i32),
+    InvalidOffsetDelta(i32),
     /// A header key is not valid UTF-8.
     #[error("a header's key is not UTF-8")]
-    HeaderKey,
+    HeaderKeyNotUtf8,
     /// The timestamp is out of range.
-    #[error("invalid timestamp {0}: expected milliseconds since 1970, from 0 to {MAX_TIMESTAMP}")]
-    Timestamp(i128),
+    #[error("invalid timestamp {0}: expected milliseconds since 1970, from 0 to {MAX_TIMESTAMP_MS}")]
+    TimestampOutOfRange(i128),
 }

@@ -5,7 +5,7 @@ use meridian_types::{Offset, Timestamp};
 
 /// The latest timestamp that an event may carry, in Unix milliseconds (the year 10889). This limit fits the 48 bits of
 /// a hybrid logical clock. It also catches a timestamp that was given in microseconds by mistake.
-pub const MAX_TIMESTAMP: i64 = (1 << 48) - 1;
+pub const MAX_TIMESTAMP_MS: i64 = (1 << 48) - 1;
 
 /// An event header. An event can have several headers with the same key.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]

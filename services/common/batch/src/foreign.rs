@@ -6,10 +6,13 @@ use meridian_types::checksum::crc32c;
 use meridian_types::{Offset, Timestamp};
 
 use crate::decompress::decompress;
-use crate::layout::{ATTRIBUTES, BASE_OFFSET, CODEC_MASK, CRC, PRODUCER_ID};
+use crate::layout::{
+    ATTRIBUTES_POSITION, BASE_OFFSET_POSITION, CODEC_MASK, CRC_POSITION, PRODUCER_ID_POSITION,
+};
 use crate::record_reader::RecordReader;
 use crate::{
-    BatchError, BatchView, Codec, Event, Header, Limits, MAX_TIMESTAMP, Producer, Record, RecordFault,
+    BatchError, BatchLimits, BatchView, Codec, Event, Header, IdempotentProducer, MAX_TIMESTAMP_MS, Record,
+    RecordFault,
 };
 
 /// Decodes a broker's batch. Each event has its offset and the timestamp that Kafka consumers see, clamped to the valid
@@ -17,14 +20,14 @@ use crate::{
 ///
 /// # Errors
 /// [`BatchError`] if the batch is corrupt or its records exceed the limits.
-pub fn decode_foreign_batch(bytes: &Bytes, limits: &Limits) -> Result<Vec<Record>, BatchError> {
-    let view = verify_crc(bytes)?;
+pub fn decode_kafka_broker_batch(bytes: &Bytes, limits: &BatchLimits) -> Result<Vec<Record>, BatchError> {
+    let view = verify_batch_crc(bytes)?;
     let records = match view.codec().ok_or(BatchError::UnknownCodec(view.attributes() as u8))? {
         Codec::None => bytes.slice_ref(view.records()),
-        codec => decompress(codec, view.records(), limits.uncompressed_bytes)?.into(),
+        codec => decompress(codec, view.records(), limits.max_uncompressed_bytes)?.into(),
     };
     let to_shared_bytes = |part: Option<&[u8]>| part.map(|part| records.slice_ref(part));
-    let log_append_time = view.is_log_append_time().then(|| view.max_timestamp().clamp(0, MAX_TIMESTAMP));
+    let log_append_time = view.is_log_append_time().then(|| view.max_timestamp().clamp(0, MAX_TIMESTAMP_MS));
     let mut reader = RecordReader::for_kafka_broker(&records, view.base_timestamp());
     let (mut decoded_records, mut previous_delta) = (Vec::new(), -1);
     for index in 0..view.records_count().max(0).cast_unsigned() {
@@ -34,7 +37,7 @@ pub fn decode_foreign_batch(bytes: &Bytes, limits: &Limits) -> Result<Vec<Record
         })?;
         let offset_delta = record.offset_delta;
         if offset_delta <= previous_delta || offset_delta > view.last_offset_delta() {
-            return Err(BatchError::Record { index, fault: RecordFault::OffsetDelta(offset_delta) });
+            return Err(BatchError::Record { index, fault: RecordFault::InvalidOffsetDelta(offset_delta) });
         }
         previous_delta = offset_delta;
         let timestamp = Timestamp(log_append_time.unwrap_or(record.timestamp).unsigned_abs());
@@ -55,26 +58,29 @@ pub fn decode_foreign_batch(bytes: &Bytes, limits: &Limits) -> Result<Vec<Record
 ///
 /// # Errors
 /// [`BatchError`] if the batch is corrupt or uses `LogAppendTime`.
-pub fn rewrite_producer(bytes: &[u8], producer: Option<Producer>) -> Result<Bytes, BatchError> {
-    let view = verify_crc(bytes)?;
+pub fn rewrite_batch_producer(
+    bytes: &[u8],
+    producer: Option<IdempotentProducer>,
+) -> Result<Bytes, BatchError> {
+    let view = verify_batch_crc(bytes)?;
     if view.is_log_append_time() {
         return Err(BatchError::LogAppendTime);
     }
     let mut batch = BytesMut::from(bytes);
-    (&mut batch[BASE_OFFSET..]).put_u64(0);
-    (&mut batch[ATTRIBUTES..]).put_i16(view.attributes() & CODEC_MASK);
-    let (id, epoch, sequence) =
-        producer.map_or((-1, -1, -1), |identity| (identity.id.0, identity.epoch.0, identity.sequence.get()));
-    let mut out = &mut batch[PRODUCER_ID..];
+    (&mut batch[BASE_OFFSET_POSITION..]).put_u64(0);
+    (&mut batch[ATTRIBUTES_POSITION..]).put_i16(view.attributes() & CODEC_MASK);
+    let (id, epoch, sequence) = producer
+        .map_or((-1, -1, -1), |identity| (identity.id.0, identity.epoch.0, identity.base_sequence.get()));
+    let mut out = &mut batch[PRODUCER_ID_POSITION..];
     out.put_i64(id);
     out.put_i16(epoch);
     out.put_i32(sequence);
-    let crc = crc32c(&batch[ATTRIBUTES..]);
-    (&mut batch[CRC..]).put_u32(crc);
+    let crc = crc32c(&batch[ATTRIBUTES_POSITION..]);
+    (&mut batch[CRC_POSITION..]).put_u32(crc);
     Ok(batch.freeze())
 }
 
-fn verify_crc(bytes: &[u8]) -> Result<BatchView<'_>, BatchError> {
+fn verify_batch_crc(bytes: &[u8]) -> Result<BatchView<'_>, BatchError> {
     let view = BatchView::new(bytes)?;
     let (stored, computed) = (view.crc(), view.computed_crc());
     if stored == computed { Ok(view) } else { Err(BatchError::Crc { stored, computed }) }

@@ -7,9 +7,9 @@
 use meridian_types::StreamName;
 use meridian_types::limits::NAME_BYTES;
 
-const ESCAPE_PREFIX: &str = "_kafka.";
+const ESCAPED_GROUP_ID_PREFIX: &str = "_kafka.";
 /// Precedes the two hex digits of an escaped byte.
-const ESCAPE_CHAR: char = '_';
+const GROUP_ID_ESCAPE_CHAR: char = '_';
 
 /// A group id that is empty or too long to map to a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -17,7 +17,7 @@ const ESCAPE_CHAR: char = '_';
     "invalid group id: expected 1 to {most} bytes. If the id is not also a valid stream name, the limit \
      is {escaped} bytes, and each byte other than a letter, digit, '.' or '-' counts as three bytes",
     most = NAME_BYTES,
-    escaped = NAME_BYTES - ESCAPE_PREFIX.len()
+    escaped = NAME_BYTES - ESCAPED_GROUP_ID_PREFIX.len()
 )]
 pub struct GroupIdError;
 
@@ -25,31 +25,32 @@ pub struct GroupIdError;
 ///
 /// # Errors
 /// [`GroupIdError`] if the id is empty or too long.
-pub fn group_name_for(id: &str) -> Result<StreamName, GroupIdError> {
-    let try_escape_id = || (1..=NAME_BYTES).contains(&id.len()).then(|| escape_id(id));
+pub fn group_name_for_kafka_id(id: &str) -> Result<StreamName, GroupIdError> {
+    let try_escape_id = || (1..=NAME_BYTES).contains(&id.len()).then(|| escape_group_id(id));
     StreamName::new(id).ok().or_else(|| StreamName::new(try_escape_id()?).ok()).ok_or(GroupIdError)
 }
 
 /// Returns the Kafka group id for a group name.
 pub fn kafka_group_id_for(name: &str) -> String {
-    let round_trips = |id: &String| group_name_for(id).is_ok_and(|mapped_name| mapped_name.as_str() == name);
-    unescape_name(name).filter(round_trips).unwrap_or_else(|| name.to_owned())
+    let round_trips =
+        |id: &String| group_name_for_kafka_id(id).is_ok_and(|mapped_name| mapped_name.as_str() == name);
+    unescape_group_name(name).filter(round_trips).unwrap_or_else(|| name.to_owned())
 }
 
-fn escape_id(id: &str) -> String {
-    let mut name = ESCAPE_PREFIX.to_owned();
+fn escape_group_id(id: &str) -> String {
+    let mut name = ESCAPED_GROUP_ID_PREFIX.to_owned();
     for byte in id.bytes() {
         if byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-') {
             name.push(char::from(byte));
         } else {
-            name.push_str(&format!("{ESCAPE_CHAR}{byte:02x}"));
+            name.push_str(&format!("{GROUP_ID_ESCAPE_CHAR}{byte:02x}"));
         }
     }
     name
 }
 
-fn unescape_name(name: &str) -> Option<String> {
-    let mut escaped_parts = name.strip_prefix(ESCAPE_PREFIX)?.split(ESCAPE_CHAR);
+fn unescape_group_name(name: &str) -> Option<String> {
+    let mut escaped_parts = name.strip_prefix(ESCAPED_GROUP_ID_PREFIX)?.split(GROUP_ID_ESCAPE_CHAR);
     let mut id = escaped_parts.next()?.as_bytes().to_vec();
     for part in escaped_parts {
         let (digits, literal_text) = part.split_at_checked(2)?;
@@ -71,8 +72,11 @@ mod tests {
             ("-x", "_kafka.-x"),
             ("ü", "_kafka._c3_bc"),
         ] {
-            assert_eq!((group_name_for(id).unwrap().as_str(), kafka_group_id_for(name).as_str()), (name, id));
-            assert_eq!(group_name_for(name).unwrap().as_str(), name);
+            assert_eq!(
+                (group_name_for_kafka_id(id).unwrap().as_str(), kafka_group_id_for(name).as_str()),
+                (name, id)
+            );
+            assert_eq!(group_name_for_kafka_id(name).unwrap().as_str(), name);
         }
     }
 
@@ -82,7 +86,7 @@ mod tests {
             ["billing", "my_20group", "_kafka.", "_kafka.a", "_kafka.a_2", "_kafka.a_2C", "_kafka._ff"]
         {
             assert_eq!(
-                (group_name_for(name).unwrap().as_str(), kafka_group_id_for(name).as_str()),
+                (group_name_for_kafka_id(name).unwrap().as_str(), kafka_group_id_for(name).as_str()),
                 (name, name)
             );
         }
@@ -90,9 +94,12 @@ mod tests {
 
     #[test]
     fn rejects_empty_or_overlong_id() {
-        assert!(group_name_for(&"x".repeat(NAME_BYTES)).is_ok() && group_name_for(&" ".repeat(80)).is_ok());
+        assert!(
+            group_name_for_kafka_id(&"x".repeat(NAME_BYTES)).is_ok()
+                && group_name_for_kafka_id(&" ".repeat(80)).is_ok()
+        );
         for id in [String::new(), "x".repeat(NAME_BYTES + 1), " ".repeat(81)] {
-            assert_eq!(group_name_for(&id).unwrap_err(), GroupIdError);
+            assert_eq!(group_name_for_kafka_id(&id).unwrap_err(), GroupIdError);
         }
     }
 }

@@ -29,7 +29,7 @@
 //! | --- | --- | --- |
 //! | length | varint | the bytes that follow it, exactly |
 //! | attributes | i8 | 0 |
-//! | timestampDelta | varlong | baseTimestamp + delta is between 0 and [`MAX_TIMESTAMP_POSITION`](crate::MAX_TIMESTAMP) |
+//! | timestampDelta | varlong | baseTimestamp + delta is between 0 and [`MAX_TIMESTAMP_POSITION`](crate::MAX_TIMESTAMP_MS) |
 //! | offsetDelta | varint | 0, 1, 2, … in order |
 //! | keyLength, key | varint, bytes | null is allowed |
 //! | valueLength, value | varint, bytes | null is allowed |
@@ -43,31 +43,31 @@ pub const HEADER_BYTES: usize = 61;
 pub const MAGIC_V2: u8 = 2;
 
 /// The byte offset of `baseOffset`.
-pub const BASE_OFFSET: usize = 0;
+pub const BASE_OFFSET_POSITION: usize = 0;
 /// The byte offset of `batchLength`.
-pub const BATCH_LENGTH_OFFSET: usize = 8;
+pub const BATCH_LENGTH_POSITION: usize = 8;
 /// The byte offset of `partitionLeaderEpoch`, which is the first byte that `batchLength` counts.
-pub const LEADER_EPOCH: usize = 12;
+pub const LEADER_EPOCH_POSITION: usize = 12;
 /// The byte offset of `magic`.
-pub const MAGIC: usize = 16;
+pub const MAGIC_POSITION: usize = 16;
 /// The byte offset of `crc`.
-pub const CRC: usize = 17;
+pub const CRC_POSITION: usize = 17;
 /// The byte offset of `attributes`, which is the first byte that the CRC covers.
-pub const ATTRIBUTES: usize = 21;
+pub const ATTRIBUTES_POSITION: usize = 21;
 /// The byte offset of `lastOffsetDelta`.
-pub const LAST_OFFSET_DELTA: usize = 23;
+pub const LAST_OFFSET_DELTA_POSITION: usize = 23;
 /// The byte offset of `baseTimestamp`.
 pub const BASE_TIMESTAMP_POSITION: usize = 27;
 /// The byte offset of `maxTimestamp`.
 pub const MAX_TIMESTAMP_POSITION: usize = 35;
 /// The byte offset of `producerId`.
-pub const PRODUCER_ID: usize = 43;
+pub const PRODUCER_ID_POSITION: usize = 43;
 /// The byte offset of `producerEpoch`.
-pub const PRODUCER_EPOCH: usize = 51;
+pub const PRODUCER_EPOCH_POSITION: usize = 51;
 /// The byte offset of `baseSequence`.
-pub const BASE_SEQUENCE: usize = 53;
+pub const BASE_SEQUENCE_POSITION: usize = 53;
 /// The byte offset of `recordsCount`.
-pub const RECORDS_COUNT_OFFSET: usize = 57;
+pub const RECORDS_COUNT_POSITION: usize = 57;
 
 /// The attribute bits that hold the codec.
 pub const CODEC_MASK: i16 = 0b111;

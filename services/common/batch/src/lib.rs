@@ -1,10 +1,10 @@
 //! Encodes, validates and decodes batches of events in Kafka's RecordBatch v2 format, which is how they are stored,
 //! mirrored and delivered.
 //!
-//! The crate does no I/O and reads no clock. It never trusts an unchecked length or allocates more than [`Limits`]
+//! The crate does no I/O and reads no clock. It never trusts an unchecked length or allocates more than [`BatchLimits`]
 //! allows, whatever the input claims. [`layout`] describes the format.
 //!
-//! The gateway parses a batch once, with [`accept_non_transactional`]. After that only [`stamp`] changes it, in the two
+//! The gateway parses a batch once, with [`validate_and_fix_non_transactional`]. After that only [`stamp`] changes it, in the two
 //! fields that its checksum does not cover.
 //!
 //! [`group_ids`] is here because both the Kafka listener and the Kafka import need it.
@@ -34,18 +34,20 @@ mod view;
 
 pub use builder::BatchBuilder;
 pub use codec::Codec;
-pub use decode::{BorrowedEvent, Records, accept_and_decode, decode};
+pub use decode::{BatchRecordIter, BorrowedEvent, decode_batch, validate_fix_and_decode_batch};
 pub use error::{BatchError, RecordFault};
-pub use event::{Event, Header, MAX_TIMESTAMP, Record};
-pub use foreign::{decode_foreign_batch, rewrite_producer};
+pub use event::{Event, Header, MAX_TIMESTAMP_MS, Record};
+pub use foreign::{decode_kafka_broker_batch, rewrite_batch_producer};
 pub use layout::HEADER_BYTES;
-pub use limits::Limits;
-pub use producer::{Producer, Sequence};
-pub use rewrite::{add_header, without_events};
-pub use sampled::{SampledEvent, find_sampled_events};
-pub use stamp::{stamp_offset_and_epoch, stamped};
-pub use trace_context::{NoTraceContext, TRACEPARENT, TRACESTATE_HEADER, TraceContext};
-pub use trace_steps::{CompletedStep, MaybeTraces, StepTracer, TraceStep};
+pub use limits::BatchLimits;
+pub use producer::{IdempotentProducer, ProducerSequence};
+pub use rewrite::{add_header_to_events, batch_without_events};
+pub use sampled::{TraceSampledEvent, find_trace_sampled_events};
+pub use stamp::{set_offset_and_epoch, with_offset_and_epoch};
+pub use trace_context::{NoTraceContext, TRACEPARENT_HEADER, TRACESTATE_HEADER, TraceContext};
+pub use trace_steps::{BatchStage, BatchStageTracer, CompletedBatchStage, OptionalBatchStageTracer};
 pub use transaction::{TransactionMarker, clear_transactional_flag, set_transactional_flag};
-pub use validate::{BatchInfo, accept_in_transaction, accept_non_transactional, validate};
+pub use validate::{
+    BatchInfo, validate_and_fix_allowing_transactional, validate_and_fix_non_transactional, validate_batch,
+};
 pub use view::BatchView;

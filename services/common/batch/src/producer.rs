@@ -7,9 +7,9 @@ use meridian_types::{ProducerEpoch, ProducerId};
 /// An event's sequence number within its producer's session on a partition. It starts at 0 and wraps after 2³¹ − 1, as
 /// in Kafka.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Sequence(i32);
+pub struct ProducerSequence(i32);
 
-impl Sequence {
+impl ProducerSequence {
     /// The first sequence number of a session.
     pub const ZERO: Self = Self(0);
 
@@ -31,7 +31,7 @@ impl Sequence {
     }
 }
 
-impl fmt::Display for Sequence {
+impl fmt::Display for ProducerSequence {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
     }
@@ -39,13 +39,13 @@ impl fmt::Display for Sequence {
 
 /// The idempotent producer of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Producer {
+pub struct IdempotentProducer {
     /// The producer's id. Never negative.
     pub id: ProducerId,
     /// The producer's epoch. Never negative.
     pub epoch: ProducerEpoch,
     /// The sequence of the batch's first event.
-    pub sequence: Sequence,
+    pub base_sequence: ProducerSequence,
 }
 
 #[cfg(test)]
@@ -54,10 +54,10 @@ mod tests {
 
     #[test]
     fn sequence_wraps_to_zero_after_i32_max() {
-        let max_sequence = Sequence::new(i32::MAX).unwrap();
+        let max_sequence = ProducerSequence::new(i32::MAX).unwrap();
         assert_eq!(max_sequence.plus(0), max_sequence);
-        assert_eq!(max_sequence.plus(1), Sequence::ZERO);
-        assert_eq!(Sequence::new(i32::MAX - 1).unwrap().plus(5).get(), 3);
-        assert_eq!(Sequence::new(-1), None);
+        assert_eq!(max_sequence.plus(1), ProducerSequence::ZERO);
+        assert_eq!(ProducerSequence::new(i32::MAX - 1).unwrap().plus(5).get(), 3);
+        assert_eq!(ProducerSequence::new(-1), None);
     }
 }

@@ -1,7 +1,7 @@
 //! Reads the records of a batch in sequence, checking every length before using it.
 
 use crate::varint::{self, VarintError};
-use crate::{BatchError, Limits, MAX_TIMESTAMP, RecordFault};
+use crate::{BatchError, BatchLimits, MAX_TIMESTAMP_MS, RecordFault};
 
 /// A record that borrows its key and value from the batch.
 #[derive(Debug)]
@@ -16,21 +16,21 @@ pub(crate) struct RawRecord<'a> {
 #[derive(Clone, Debug)]
 pub(crate) struct RecordReader<'a> {
     unread_bytes: &'a [u8],
-    next_index: u32,
+    next_record_index: u32,
     base_timestamp: i64,
     /// Whether to tolerate offset gaps and invalid timestamps, as in a Kafka broker's batches.
     is_from_kafka_broker: bool,
 }
 
 impl<'a> RecordReader<'a> {
-    /// Creates a reader whose first record is at position `next_index` in its batch. `base_timestamp` must be valid.
-    pub(crate) fn new(records: &'a [u8], next_index: u32, base_timestamp: i64) -> Self {
-        Self { unread_bytes: records, next_index, base_timestamp, is_from_kafka_broker: false }
+    /// Creates a reader whose first record is at position `next_record_index` in its batch. `base_timestamp` must be valid.
+    pub(crate) fn new(records: &'a [u8], next_record_index: u32, base_timestamp: i64) -> Self {
+        Self { unread_bytes: records, next_record_index, base_timestamp, is_from_kafka_broker: false }
     }
 
     /// Creates a reader for a batch that a Kafka broker stored, starting at the batch's first record.
     pub(crate) fn for_kafka_broker(records: &'a [u8], base_timestamp: i64) -> Self {
-        Self { unread_bytes: records, next_index: 0, base_timestamp, is_from_kafka_broker: true }
+        Self { unread_bytes: records, next_record_index: 0, base_timestamp, is_from_kafka_broker: true }
     }
 
     /// Returns the unread bytes.
@@ -41,10 +41,10 @@ impl<'a> RecordReader<'a> {
     /// Reads the next record, and calls `on_header` with each of its headers. Does not allocate.
     pub(crate) fn read_record(
         &mut self,
-        limits: &Limits,
+        limits: &BatchLimits,
         mut on_header: impl FnMut(&'a str, Option<&'a [u8]>),
     ) -> Result<RawRecord<'a>, BatchError> {
-        let index = self.next_index;
+        let index = self.next_record_index;
         let record_error = |fault| BatchError::Record { index, fault };
 
         let mut batch_reader = FieldReader(self.unread_bytes);
@@ -53,17 +53,17 @@ impl<'a> RecordReader<'a> {
 
         let attributes = field_reader.read_byte("attributes").map_err(record_error)?;
         if attributes != 0 {
-            return Err(record_error(RecordFault::Attributes(attributes)));
+            return Err(record_error(RecordFault::UnknownAttributes(attributes)));
         }
         let timestamp = match field_reader.read_timestamp(self.base_timestamp) {
-            Err(RecordFault::Timestamp(time)) if self.is_from_kafka_broker => {
-                time.clamp(0, MAX_TIMESTAMP.into()) as i64
+            Err(RecordFault::TimestampOutOfRange(time)) if self.is_from_kafka_broker => {
+                time.clamp(0, MAX_TIMESTAMP_MS.into()) as i64
             }
             timestamp => timestamp.map_err(record_error)?,
         };
         let offset_delta = field_reader.read_varint("offset delta").map_err(record_error)?;
         if u32::try_from(offset_delta) != Ok(index) && !self.is_from_kafka_broker {
-            return Err(record_error(RecordFault::OffsetDelta(offset_delta)));
+            return Err(record_error(RecordFault::InvalidOffsetDelta(offset_delta)));
         }
         let key = field_reader.read_nullable_bytes("key length").map_err(record_error)?;
         let value = field_reader.read_nullable_bytes("value length").map_err(record_error)?;
@@ -80,20 +80,24 @@ impl<'a> RecordReader<'a> {
         for _ in 0..header_count {
             let record_len = field_reader.read_length("length of a header's key").map_err(record_error)?;
             let key = field_reader.take("length of a header's key", record_len).map_err(record_error)?;
-            let key = std::str::from_utf8(key).map_err(|_| record_error(RecordFault::HeaderKey))?;
+            let key = std::str::from_utf8(key).map_err(|_| record_error(RecordFault::HeaderKeyNotUtf8))?;
             let value =
                 field_reader.read_nullable_bytes("length of a header's value").map_err(record_error)?;
             event_bytes += key.len() + value.map_or(0, <[u8]>::len);
             on_header(key, value);
         }
         if !field_reader.0.is_empty() {
-            return Err(record_error(RecordFault::Tail(field_reader.0.len())));
+            return Err(record_error(RecordFault::TrailingBytes(field_reader.0.len())));
         }
-        if event_bytes > limits.event_bytes {
-            return Err(BatchError::EventTooLarge { index, bytes: event_bytes, limit: limits.event_bytes });
+        if event_bytes > limits.max_event_bytes {
+            return Err(BatchError::EventTooLarge {
+                index,
+                bytes: event_bytes,
+                limit: limits.max_event_bytes,
+            });
         }
         self.unread_bytes = batch_reader.0;
-        self.next_index += 1;
+        self.next_record_index += 1;
         Ok(RawRecord { offset_delta, timestamp, key, value })
     }
 }
@@ -103,7 +107,7 @@ struct FieldReader<'a>(&'a [u8]);
 
 impl<'a> FieldReader<'a> {
     fn read_byte(&mut self, field: &'static str) -> Result<u8, RecordFault> {
-        let (&byte, rest) = self.0.split_first().ok_or(RecordFault::CutShort(field))?;
+        let (&byte, rest) = self.0.split_first().ok_or(RecordFault::Truncated(field))?;
         self.0 = rest;
         Ok(byte)
     }
@@ -117,20 +121,23 @@ impl<'a> FieldReader<'a> {
             varint::read_i64(&mut self.0).map_err(|error| to_record_fault(error, "timestamp delta"))?;
         base_timestamp
             .checked_add(timestamp_delta)
-            .filter(|time| (0..=MAX_TIMESTAMP).contains(time))
-            .ok_or(RecordFault::Timestamp(i128::from(base_timestamp) + i128::from(timestamp_delta)))
+            .filter(|time| (0..=MAX_TIMESTAMP_MS).contains(time))
+            .ok_or(RecordFault::TimestampOutOfRange(i128::from(base_timestamp) + i128::from(timestamp_delta)))
     }
 
     /// Reads a length or count that must not be null.
     fn read_length(&mut self, field: &'static str) -> Result<usize, RecordFault> {
         let length = self.read_varint(field)?;
-        usize::try_from(length).map_err(|_| RecordFault::Negative { field, length })
+        usize::try_from(length).map_err(|_| RecordFault::NegativeLength { field, length })
     }
 
     fn take(&mut self, field: &'static str, length: usize) -> Result<&'a [u8], RecordFault> {
-        let left = self.0.len();
-        let (bytes, rest) =
-            self.0.split_at_checked(length).ok_or(RecordFault::Beyond { field, length, left })?;
+        let remaining_bytes = self.0.len();
+        let (bytes, rest) = self.0.split_at_checked(length).ok_or(RecordFault::LengthExceedsRemaining {
+            field,
+            length,
+            remaining_bytes,
+        })?;
         self.0 = rest;
         Ok(bytes)
     }
@@ -140,7 +147,8 @@ impl<'a> FieldReader<'a> {
         match self.read_varint(field)? {
             -1 => Ok(None),
             length => {
-                let length = usize::try_from(length).map_err(|_| RecordFault::Negative { field, length })?;
+                let length =
+                    usize::try_from(length).map_err(|_| RecordFault::NegativeLength { field, length })?;
                 self.take(field, length).map(Some)
             }
         }
@@ -149,7 +157,7 @@ impl<'a> FieldReader<'a> {
 
 fn to_record_fault(error: VarintError, field: &'static str) -> RecordFault {
     match error {
-        VarintError::Truncated => RecordFault::CutShort(field),
-        VarintError::Overflow => RecordFault::Varint(field),
+        VarintError::Truncated => RecordFault::Truncated(field),
+        VarintError::Overflow => RecordFault::InvalidVarint(field),
     }
 }

@@ -2,38 +2,43 @@
 
 use bytes::{Bytes, BytesMut};
 
-use crate::layout::{ATTRIBUTES, BATCH_LENGTH_OFFSET, CRC, HEADER_BYTES, LEADER_EPOCH, RECORDS_COUNT_OFFSET};
-use crate::{BatchBuilder, BatchError, BatchView, Codec, Header, Limits, decode, stamped};
+use crate::layout::{
+    ATTRIBUTES_POSITION, BATCH_LENGTH_POSITION, CRC_POSITION, HEADER_BYTES, LEADER_EPOCH_POSITION,
+    RECORDS_COUNT_POSITION,
+};
+use crate::{
+    BatchBuilder, BatchError, BatchLimits, BatchView, Codec, Header, decode_batch, with_offset_and_epoch,
+};
 
 /// Appends `header` to every event of a non-transactional batch. The result has no producer.
 ///
 /// # Errors
-/// The batch is damaged, or the header would make it exceed [`Limits::FOR_STORED_BATCHES`].
-pub fn add_header(batch: Bytes, header: &Header) -> Result<Bytes, BatchError> {
+/// The batch is damaged, or the header would make it exceed [`BatchLimits::FOR_STORED_BATCHES`].
+pub fn add_header_to_events(batch: Bytes, header: &Header) -> Result<Bytes, BatchError> {
     let view = BatchView::new(&batch)?;
     let (base_offset, epoch) = (view.base_offset(), view.partition_leader_epoch());
     let mut builder =
-        BatchBuilder::new(view.codec().unwrap_or(Codec::None)).with_limits(Limits::FOR_STORED_BATCHES);
-    for mut record in decode(batch, &Limits::FOR_STORED_BATCHES)? {
+        BatchBuilder::new(view.codec().unwrap_or(Codec::None)).with_limits(BatchLimits::FOR_STORED_BATCHES);
+    for mut record in decode_batch(batch, &BatchLimits::FOR_STORED_BATCHES)? {
         record.event.headers.push(header.clone());
         builder.push(&record.event)?;
     }
-    Ok(stamped(builder.build()?, base_offset, epoch))
+    Ok(with_offset_and_epoch(builder.build()?, base_offset, epoch))
 }
 
 /// Removes all events from a batch, as Kafka's log compaction does. A Kafka client advances past its offsets.
 ///
 /// # Errors
 /// The batch's header is damaged.
-pub fn without_events(batch: &[u8]) -> Result<Bytes, BatchError> {
+pub fn batch_without_events(batch: &[u8]) -> Result<Bytes, BatchError> {
     BatchView::new(batch)?;
     let mut empty = BytesMut::from(&batch[..HEADER_BYTES]);
-    empty[BATCH_LENGTH_OFFSET..LEADER_EPOCH]
-        .copy_from_slice(&((HEADER_BYTES - LEADER_EPOCH) as u32).to_be_bytes());
-    empty[ATTRIBUTES..ATTRIBUTES + 2].fill(0);
-    empty[RECORDS_COUNT_OFFSET..].fill(0);
+    empty[BATCH_LENGTH_POSITION..LEADER_EPOCH_POSITION]
+        .copy_from_slice(&((HEADER_BYTES - LEADER_EPOCH_POSITION) as u32).to_be_bytes());
+    empty[ATTRIBUTES_POSITION..ATTRIBUTES_POSITION + 2].fill(0);
+    empty[RECORDS_COUNT_POSITION..].fill(0);
     let crc = BatchView::new(&empty)?.computed_crc();
-    empty[CRC..ATTRIBUTES].copy_from_slice(&crc.to_be_bytes());
+    empty[CRC_POSITION..ATTRIBUTES_POSITION].copy_from_slice(&crc.to_be_bytes());
     Ok(empty.freeze())
 }
 
@@ -52,19 +57,19 @@ mod tests {
                 .push(&Event { key: None, value, headers: headers.to_vec(), timestamp: Timestamp(time) })
                 .unwrap();
         }
-        stamped(builder.build().unwrap(), Offset(40), LogEpoch(2))
+        with_offset_and_epoch(builder.build().unwrap(), Offset(40), LogEpoch(2))
     }
 
     #[test]
     fn added_header_changes_nothing_else() {
         let header = |key: &str| Header { key: key.to_owned(), value: Some(Bytes::from_static(b"us")) };
-        let rewritten = add_header(stored_batch(&[header("a")]), &header("b")).unwrap();
+        let rewritten = add_header_to_events(stored_batch(&[header("a")]), &header("b")).unwrap();
         assert_eq!(rewritten, stored_batch(&[header("a"), header("b")]));
     }
 
     #[test]
     fn batch_without_events_keeps_its_offsets() {
-        let empty = without_events(&stored_batch(&[])).unwrap();
+        let empty = batch_without_events(&stored_batch(&[])).unwrap();
         let view = BatchView::new(&empty).unwrap();
         assert_eq!((view.base_offset(), view.last_offset_delta(), view.records_count()), (Offset(40), 1, 0));
         assert_eq!((view.codec(), view.crc()), (Some(Codec::None), view.computed_crc()));

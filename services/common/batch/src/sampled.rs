@@ -6,16 +6,16 @@ use meridian_types::Timestamp;
 
 use crate::decompress::decompress;
 use crate::record_reader::RecordReader;
-use crate::trace_context::{TRACEPARENT, TraceContext};
-use crate::{BatchError, BatchView, Codec, Limits};
+use crate::trace_context::{TRACEPARENT_HEADER, TraceContext};
+use crate::{BatchError, BatchLimits, BatchView, Codec};
 
 /// An event that belongs to a sampled trace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SampledEvent {
+pub struct TraceSampledEvent {
     /// The event's zero-based index in the batch.
-    pub index: u32,
+    pub index_in_batch: u32,
     /// The trace context from the event's `traceparent` header.
-    pub context: TraceContext,
+    pub trace_context: TraceContext,
 }
 
 /// Returns up to `max_events` events of `batch` that belong to a sampled trace. `filter` selects events by index and
@@ -23,34 +23,34 @@ pub struct SampledEvent {
 ///
 /// # Errors
 /// Fails if the records cannot be decoded. The CRC is not checked.
-pub fn find_sampled_events(
+pub fn find_trace_sampled_events(
     batch: &[u8],
-    limits: &Limits,
+    limits: &BatchLimits,
     max_events: usize,
     filter: impl Fn(u32, Timestamp) -> bool,
-) -> Result<Vec<SampledEvent>, BatchError> {
+) -> Result<Vec<TraceSampledEvent>, BatchError> {
     let view = BatchView::new(batch)?;
     let records = match view.codec().ok_or(BatchError::UnknownCodec(view.attributes() as u8))? {
         Codec::None => Cow::Borrowed(view.records()),
-        codec => Cow::Owned(decompress(codec, view.records(), limits.uncompressed_bytes)?),
+        codec => Cow::Owned(decompress(codec, view.records(), limits.max_uncompressed_bytes)?),
     };
     let mut reader = RecordReader::new(&records, 0, view.base_timestamp());
     let mut sampled_events = Vec::new();
-    for index in 0.. {
+    for index_in_batch in 0.. {
         if reader.unread_bytes().is_empty() || sampled_events.len() == max_events {
             break;
         }
         let mut traceparent = None;
         let record = reader.read_record(limits, |key, value| {
-            if key == TRACEPARENT && traceparent.is_none() {
+            if key == TRACEPARENT_HEADER && traceparent.is_none() {
                 traceparent = value;
             }
         })?;
         let context = traceparent.and_then(|traceparent| std::str::from_utf8(traceparent).ok()?.parse().ok());
         if let Some(context) = context.filter(TraceContext::is_sampled)
-            && filter(index, Timestamp(record.timestamp.unsigned_abs()))
+            && filter(index_in_batch, Timestamp(record.timestamp.unsigned_abs()))
         {
-            sampled_events.push(SampledEvent { index, context });
+            sampled_events.push(TraceSampledEvent { index_in_batch, trace_context: context });
         }
     }
     Ok(sampled_events)
@@ -69,7 +69,7 @@ mod tests {
 
     fn traceparent_header(number: u32, flags: u8) -> Header {
         let context = TraceContext { trace_id: 7, span_id: number.into(), flags };
-        header(TRACEPARENT, &context.to_string())
+        header(TRACEPARENT_HEADER, &context.to_string())
     }
 
     /// Builds a batch of six events, of which those at indexes 1, 4 and 5 are sampled.
@@ -79,7 +79,7 @@ mod tests {
             vec![],
             vec![header("a", "b"), traceparent_header(1, 1)],
             vec![traceparent_header(2, 0)],
-            vec![header(TRACEPARENT, "nonsense"), header("traceParent", "x")],
+            vec![header(TRACEPARENT_HEADER, "nonsense"), header("traceParent", "x")],
             vec![traceparent_header(4, 3), traceparent_header(9, 1)],
             vec![traceparent_header(5, 1)],
         ];
@@ -95,8 +95,8 @@ mod tests {
         limit: usize,
         filter: impl Fn(u32, Timestamp) -> bool,
     ) -> Vec<(u32, u64)> {
-        let sampled_events = find_sampled_events(batch, &Limits::DEFAULT, limit, filter).unwrap();
-        sampled_events.iter().map(|event| (event.index, event.context.span_id)).collect()
+        let sampled_events = find_trace_sampled_events(batch, &BatchLimits::DEFAULT, limit, filter).unwrap();
+        sampled_events.iter().map(|event| (event.index_in_batch, event.trace_context.span_id)).collect()
     }
 
     #[test]
@@ -126,14 +126,17 @@ mod tests {
             for position in crate::HEADER_BYTES..valid_batch.len() {
                 let mut corrupt_batch = valid_batch.to_vec();
                 corrupt_batch[position] ^= 0x55;
-                let _ = find_sampled_events(&corrupt_batch, &Limits::DEFAULT, 10, |_, _| true);
+                let _ = find_trace_sampled_events(&corrupt_batch, &BatchLimits::DEFAULT, 10, |_, _| true);
                 assert!(
-                    find_sampled_events(&valid_batch[..position], &Limits::DEFAULT, 10, |_, _| true).is_err()
+                    find_trace_sampled_events(&valid_batch[..position], &BatchLimits::DEFAULT, 10, |_, _| {
+                        true
+                    })
+                    .is_err()
                 );
             }
         }
-        let small_limits = Limits { uncompressed_bytes: 10, ..Limits::DEFAULT };
-        let result = find_sampled_events(&traced_batch(Codec::Zstd), &small_limits, 10, |_, _| true);
+        let small_limits = BatchLimits { max_uncompressed_bytes: 10, ..BatchLimits::DEFAULT };
+        let result = find_trace_sampled_events(&traced_batch(Codec::Zstd), &small_limits, 10, |_, _| true);
         assert_eq!(result, Err(BatchError::Uncompressed { limit: 10 }));
     }
 }

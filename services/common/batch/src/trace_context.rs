@@ -4,12 +4,12 @@ use std::fmt;
 use std::str::FromStr;
 
 /// The header that identifies the trace and the parent span.
-pub const TRACEPARENT: &str = "traceparent";
+pub const TRACEPARENT_HEADER: &str = "traceparent";
 /// The header with vendor-specific trace data.
 pub const TRACESTATE_HEADER: &str = "tracestate";
 
 /// The flag bit that marks a trace as sampled.
-const SAMPLED_FLAG: u8 = 1;
+const TRACE_SAMPLED_FLAG: u8 = 1;
 /// The length of a version 00 `traceparent` value, in bytes.
 const TRACEPARENT_V0_LENGTH: usize = 55;
 
@@ -27,7 +27,7 @@ pub struct TraceContext {
 impl TraceContext {
     /// Returns whether the producer sampled the trace.
     pub const fn is_sampled(&self) -> bool {
-        self.flags & SAMPLED_FLAG != 0
+        self.flags & TRACE_SAMPLED_FLAG != 0
     }
 }
 

@@ -8,13 +8,15 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use meridian_types::checksum::crc32c;
 use meridian_types::{ProducerEpoch, ProducerId, Timestamp};
 
-use crate::layout::{ATTRIBUTES, BASE_SEQUENCE, CONTROL_FLAG, CRC, TRANSACTIONAL_FLAG};
-use crate::{BatchBuilder, BatchError, BatchView, Codec, Event, Producer, Sequence};
+use crate::layout::{
+    ATTRIBUTES_POSITION, BASE_SEQUENCE_POSITION, CONTROL_FLAG, CRC_POSITION, TRANSACTIONAL_FLAG,
+};
+use crate::{BatchBuilder, BatchError, BatchView, Codec, Event, IdempotentProducer, ProducerSequence};
 
 /// The byte positions, in a transaction marker's record, of its kind (commit or abort) and its transaction number. The
 /// positions are fixed, because every preceding length field takes one byte.
-const MARKER_KIND_POSITION: usize = 7;
-const TRANSACTION_NUMBER_BYTE_OFFSET: usize = 12;
+const COMMIT_OR_ABORT_POSITION: usize = 7;
+const TRANSACTION_NUMBER_POSITION: usize = 12;
 
 /// A control record that ends a producer's transaction in a lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,7 +42,11 @@ impl TransactionMarker {
         let (mut key, mut value) = (vec![0; 2], vec![0; 2]);
         key.put_i16(self.is_committed.into());
         value.put_i32(self.transaction_number);
-        let producer = Producer { id: self.producer, epoch: self.epoch, sequence: Sequence::ZERO };
+        let producer = IdempotentProducer {
+            id: self.producer,
+            epoch: self.epoch,
+            base_sequence: ProducerSequence::ZERO,
+        };
         let mut builder = BatchBuilder::new(Codec::None).with_producer(producer);
         builder.push(&Event {
             key: Some(key.into()),
@@ -50,7 +56,8 @@ impl TransactionMarker {
         })?;
         let mut batch = BytesMut::from(builder.build()?);
         if !self.fences_previous_epoch {
-            batch[BASE_SEQUENCE..BASE_SEQUENCE + 4].copy_from_slice(&(-1_i32).to_be_bytes());
+            batch[BASE_SEQUENCE_POSITION..BASE_SEQUENCE_POSITION + 4]
+                .copy_from_slice(&(-1_i32).to_be_bytes());
         }
         Ok(replace_attributes(batch, TRANSACTIONAL_FLAG | CONTROL_FLAG))
     }
@@ -61,16 +68,17 @@ impl TransactionMarker {
         Some(Self {
             producer: batch.producer_id(),
             epoch: batch.producer_epoch(),
-            is_committed: i16::from_be_bytes(*record_bytes.get(MARKER_KIND_POSITION..)?.first_chunk()?) == 1,
+            is_committed: i16::from_be_bytes(*record_bytes.get(COMMIT_OR_ABORT_POSITION..)?.first_chunk()?)
+                == 1,
             transaction_number: i32::from_be_bytes(
-                *record_bytes.get(TRANSACTION_NUMBER_BYTE_OFFSET..)?.first_chunk()?,
+                *record_bytes.get(TRANSACTION_NUMBER_POSITION..)?.first_chunk()?,
             ),
             fences_previous_epoch: batch.base_sequence() == 0,
         })
     }
 }
 
-/// Clears the transactional flag of a stored batch, so that [`decode`](crate::decode) and clients without transaction
+/// Clears the transactional flag of a stored batch, so that [`decode_batch`](crate::decode) and clients without transaction
 /// support accept it.
 #[must_use]
 pub fn clear_transactional_flag(batch: Bytes) -> Bytes {
@@ -90,19 +98,25 @@ pub fn set_transactional_flag(batch: Bytes) -> Bytes {
 }
 
 fn replace_attributes(mut batch: BytesMut, attributes: i16) -> Bytes {
-    batch[ATTRIBUTES..ATTRIBUTES + 2].copy_from_slice(&attributes.to_be_bytes());
-    let crc = crc32c(&batch[ATTRIBUTES..]);
-    batch[CRC..CRC + 4].copy_from_slice(&crc.to_be_bytes());
+    batch[ATTRIBUTES_POSITION..ATTRIBUTES_POSITION + 2].copy_from_slice(&attributes.to_be_bytes());
+    let crc = crc32c(&batch[ATTRIBUTES_POSITION..]);
+    batch[CRC_POSITION..CRC_POSITION + 4].copy_from_slice(&crc.to_be_bytes());
     batch.freeze()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Limits, accept_in_transaction, accept_non_transactional, decode};
+    use crate::{
+        BatchLimits, decode_batch, validate_and_fix_allowing_transactional,
+        validate_and_fix_non_transactional,
+    };
 
-    const PRODUCER: Producer =
-        Producer { id: ProducerId(7), epoch: ProducerEpoch(2), sequence: Sequence::ZERO };
+    const PRODUCER: IdempotentProducer = IdempotentProducer {
+        id: ProducerId(7),
+        epoch: ProducerEpoch(2),
+        base_sequence: ProducerSequence::ZERO,
+    };
 
     fn single_event_batch(builder: BatchBuilder) -> Bytes {
         let mut builder = builder;
@@ -127,7 +141,10 @@ mod tests {
                 (Some(marker), view.computed_crc())
             );
             assert_eq!(view.records()[5..9], [0, 0, 0, u8::from(is_committed)], "the key, as Kafka has it");
-            assert_eq!(accept_in_transaction(batch, &Limits::DEFAULT), Err(BatchError::Control));
+            assert_eq!(
+                validate_and_fix_allowing_transactional(batch, &BatchLimits::DEFAULT),
+                Err(BatchError::Control)
+            );
         }
     }
 
@@ -136,14 +153,23 @@ mod tests {
         let plain_batch = single_event_batch(BatchBuilder::new(Codec::None).with_producer(PRODUCER));
         let batch = set_transactional_flag(plain_batch.clone());
         assert_eq!(TransactionMarker::from_batch(&BatchView::new(&batch).unwrap()), None);
-        assert_eq!(accept_non_transactional(batch.clone(), &Limits::DEFAULT), Err(BatchError::Transactional));
-        assert_eq!(accept_in_transaction(batch.clone(), &Limits::DEFAULT).unwrap().0, batch);
+        assert_eq!(
+            validate_and_fix_non_transactional(batch.clone(), &BatchLimits::DEFAULT),
+            Err(BatchError::Transactional)
+        );
+        assert_eq!(
+            validate_and_fix_allowing_transactional(batch.clone(), &BatchLimits::DEFAULT).unwrap().0,
+            batch
+        );
         assert_eq!(clear_transactional_flag(batch), plain_batch);
-        assert_eq!(decode(clear_transactional_flag(plain_batch), &Limits::DEFAULT).unwrap().count(), 1);
+        assert_eq!(
+            decode_batch(clear_transactional_flag(plain_batch), &BatchLimits::DEFAULT).unwrap().count(),
+            1
+        );
         let batch_without_producer =
             set_transactional_flag(single_event_batch(BatchBuilder::new(Codec::None)));
         assert!(matches!(
-            accept_in_transaction(batch_without_producer, &Limits::DEFAULT),
+            validate_and_fix_allowing_transactional(batch_without_producer, &BatchLimits::DEFAULT),
             Err(BatchError::Producer { .. })
         ));
     }

@@ -7,17 +7,17 @@ use meridian_types::Timestamp;
 use meridian_types::checksum::crc32c;
 
 use crate::decompress::decompress;
-use crate::layout::{ATTRIBUTES, CRC, MAX_TIMESTAMP_POSITION};
+use crate::layout::{ATTRIBUTES_POSITION, CRC_POSITION, MAX_TIMESTAMP_POSITION};
 use crate::record_reader::RecordReader;
-use crate::{BatchError, BatchView, Codec, Limits, Producer, Sequence};
+use crate::{BatchError, BatchLimits, BatchView, Codec, IdempotentProducer, ProducerSequence};
 
 /// A summary of a fully validated batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchInfo {
     /// The number of events. At least 1.
-    pub events: u32,
+    pub event_count: u32,
     /// The batch's idempotent producer, if any.
-    pub producer: Option<Producer>,
+    pub producer: Option<IdempotentProducer>,
     /// The latest timestamp of the batch's events.
     pub max_timestamp: Timestamp,
     /// The compression codec of the records.
@@ -27,44 +27,50 @@ pub struct BatchInfo {
 }
 
 /// Validates a batch's length, format, CRC, attributes, producer and count, and each record's offset, lengths, size and
-/// timestamp. Uses at most [`Limits::uncompressed_bytes`] of memory for the records, and as much again inside the
+/// timestamp. Uses at most [`BatchLimits::max_uncompressed_bytes`] of memory for the records, and as much again inside the
 /// decoder.
 ///
 /// `maxTimestamp` must equal the latest event timestamp, because retention and lookups by time rely on that field.
-/// [`accept_non_transactional`] corrects a wrong value instead of rejecting the batch.
+/// [`validate_and_fix_non_transactional`] corrects a wrong value instead of rejecting the batch.
 ///
 /// # Errors
 /// [`BatchError`] for the first problem found.
-pub fn validate(bytes: &[u8], limits: &Limits) -> Result<BatchInfo, BatchError> {
+pub fn validate_batch(bytes: &[u8], limits: &BatchLimits) -> Result<BatchInfo, BatchError> {
     let view = BatchView::new(bytes)?;
-    validate_with_records(&view, limits).map(|(batch_info, _)| batch_info)
+    validate_and_decompress_batch(&view, limits).map(|(batch_info, _)| batch_info)
 }
 
 /// Validates a batch from a producer, and corrects a missing or wrong `maxTimestamp` as Kafka's broker does, because
 /// some clients omit it. Once a batch is accepted, the bytes that its CRC covers never change.
 ///
 /// # Errors
-/// As for [`validate`], except for `maxTimestamp`.
-pub fn accept_non_transactional(batch: Bytes, limits: &Limits) -> Result<(Bytes, BatchInfo), BatchError> {
-    accept_batch(batch, limits, false).map(|(batch, batch_info, _)| (batch, batch_info))
+/// As for [`validate_batch`], except for `maxTimestamp`.
+pub fn validate_and_fix_non_transactional(
+    batch: Bytes,
+    limits: &BatchLimits,
+) -> Result<(Bytes, BatchInfo), BatchError> {
+    validate_and_fix_batch(batch, limits, false).map(|(batch, batch_info, _)| (batch, batch_info))
 }
 
-/// Like [`accept_non_transactional`], but also allows a transactional batch.
+/// Like [`validate_and_fix_non_transactional`], but also allows a transactional batch.
 ///
 /// # Errors
-/// As for [`accept_non_transactional`].
-pub fn accept_in_transaction(batch: Bytes, limits: &Limits) -> Result<(Bytes, BatchInfo), BatchError> {
-    accept_batch(batch, limits, true).map(|(batch, batch_info, _)| (batch, batch_info))
+/// As for [`validate_and_fix_non_transactional`].
+pub fn validate_and_fix_allowing_transactional(
+    batch: Bytes,
+    limits: &BatchLimits,
+) -> Result<(Bytes, BatchInfo), BatchError> {
+    validate_and_fix_batch(batch, limits, true).map(|(batch, batch_info, _)| (batch, batch_info))
 }
 
 /// Also returns the decompressed records of a compressed batch.
-pub(crate) fn accept_batch(
+pub(crate) fn validate_and_fix_batch(
     batch: Bytes,
-    limits: &Limits,
+    limits: &BatchLimits,
     allow_transactional: bool,
 ) -> Result<(Bytes, BatchInfo, Option<Vec<u8>>), BatchError> {
     let view = BatchView::new(&batch)?;
-    let (batch_info, decompressed) = match scan_records(&view, limits, allow_transactional)? {
+    let (batch_info, decompressed) = match validate_header_and_records(&view, limits, allow_transactional)? {
         (batch_info, Cow::Owned(records)) => (batch_info, Some(records)),
         (batch_info, Cow::Borrowed(_)) => (batch_info, None),
     };
@@ -76,17 +82,17 @@ pub(crate) fn accept_batch(
     let mut batch = batch.try_into_mut().unwrap_or_else(|shared| BytesMut::from(&shared[..]));
     batch[MAX_TIMESTAMP_POSITION..MAX_TIMESTAMP_POSITION + 8]
         .copy_from_slice(&latest_timestamp.to_be_bytes());
-    let crc = crc32c(&batch[ATTRIBUTES..]);
-    batch[CRC..CRC + 4].copy_from_slice(&crc.to_be_bytes());
+    let crc = crc32c(&batch[ATTRIBUTES_POSITION..]);
+    batch[CRC_POSITION..CRC_POSITION + 4].copy_from_slice(&crc.to_be_bytes());
     Ok((batch.freeze(), batch_info, decompressed))
 }
 
 /// Validates a batch and returns its uncompressed records too.
-pub(crate) fn validate_with_records<'a>(
+pub(crate) fn validate_and_decompress_batch<'a>(
     view: &BatchView<'a>,
-    limits: &Limits,
+    limits: &BatchLimits,
 ) -> Result<(BatchInfo, Cow<'a, [u8]>), BatchError> {
-    let (batch_info, records) = scan_records(view, limits, false)?;
+    let (batch_info, records) = validate_header_and_records(view, limits, false)?;
     let (stored, computed) = (view.max_timestamp(), batch_info.max_timestamp.0 as i64);
     if stored == computed {
         Ok((batch_info, records))
@@ -96,19 +102,19 @@ pub(crate) fn validate_with_records<'a>(
 }
 
 /// Validates a batch's header and records, except for the `maxTimestamp` field.
-fn scan_records<'a>(
+fn validate_header_and_records<'a>(
     view: &BatchView<'a>,
-    limits: &Limits,
+    limits: &BatchLimits,
     allow_transactional: bool,
 ) -> Result<(BatchInfo, Cow<'a, [u8]>), BatchError> {
     let header = view.check_header(limits, allow_transactional)?;
     let producer = parse_producer(view)?;
     let records = match header.codec {
-        Codec::None if view.records().len() > limits.uncompressed_bytes => {
-            return Err(BatchError::Uncompressed { limit: limits.uncompressed_bytes });
+        Codec::None if view.records().len() > limits.max_uncompressed_bytes => {
+            return Err(BatchError::Uncompressed { limit: limits.max_uncompressed_bytes });
         }
         Codec::None => Cow::Borrowed(view.records()),
-        codec => Cow::Owned(decompress(codec, view.records(), limits.uncompressed_bytes)?),
+        codec => Cow::Owned(decompress(codec, view.records(), limits.max_uncompressed_bytes)?),
     };
     let mut reader = RecordReader::new(&records, 0, view.base_timestamp());
     let mut latest_timestamp = 0;
@@ -122,7 +128,7 @@ fn scan_records<'a>(
         });
     }
     let batch_info = BatchInfo {
-        events: header.event_count,
+        event_count: header.event_count,
         producer,
         max_timestamp: Timestamp(latest_timestamp.unsigned_abs()),
         codec: header.codec,
@@ -131,13 +137,13 @@ fn scan_records<'a>(
     Ok((batch_info, records))
 }
 
-fn parse_producer(view: &BatchView<'_>) -> Result<Option<Producer>, BatchError> {
+fn parse_producer(view: &BatchView<'_>) -> Result<Option<IdempotentProducer>, BatchError> {
     let (id, epoch, sequence) = (view.producer_id(), view.producer_epoch(), view.base_sequence());
-    match (id.0, epoch.0, Sequence::new(sequence)) {
+    match (id.0, epoch.0, ProducerSequence::new(sequence)) {
         // Like Kafka's broker, ignore the epoch and sequence if the id is -1. Some clients still write epoch 0 or
         // sequence numbers.
         (-1, ..) if !view.is_transactional() => Ok(None),
-        (0.., 0.., Some(sequence)) => Ok(Some(Producer { id, epoch, sequence })),
+        (0.., 0.., Some(sequence)) => Ok(Some(IdempotentProducer { id, epoch, base_sequence: sequence })),
         _ => Err(BatchError::Producer { id: id.0, epoch: epoch.0, sequence }),
     }
 }

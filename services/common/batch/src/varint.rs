@@ -19,10 +19,10 @@ fn read_unsigned(input: &mut &[u8], bit_count: u32) -> Result<u64, VarintError> 
         *input = rest;
         return Ok(u64::from(byte));
     }
-    read_multi_byte(input, bit_count)
+    read_multi_byte_varint(input, bit_count)
 }
 
-fn read_multi_byte(input: &mut &[u8], bit_count: u32) -> Result<u64, VarintError> {
+fn read_multi_byte_varint(input: &mut &[u8], bit_count: u32) -> Result<u64, VarintError> {
     let mut value = 0u64;
     let mut shift = 0;
     loop {

@@ -4,10 +4,10 @@ use meridian_types::checksum::crc32c;
 use meridian_types::{LogEpoch, Offset, ProducerEpoch, ProducerId};
 
 use crate::layout::{self, HEADER_BYTES, MAGIC_V2};
-use crate::{BatchError, Codec, Limits};
+use crate::{BatchError, BatchLimits, Codec};
 
 /// Gives access to a batch's raw header fields and record bytes. Only the length and the magic are checked;
-/// [`validate`](crate::validate) does the full validation.
+/// [`validate_batch`](crate::validate) does the full validation.
 #[derive(Clone, Copy, Debug)]
 pub struct BatchView<'a> {
     header: &'a [u8; HEADER_BYTES],
@@ -30,7 +30,8 @@ impl<'a> BatchView<'a> {
     pub fn from_prefix(bytes: &'a [u8], batch_len: usize) -> Result<Self, BatchError> {
         let header = bytes.first_chunk().ok_or(BatchError::CutShort { bytes: bytes.len() })?;
         let view = Self { header, bytes };
-        let (declared, actual) = (view.batch_length(), batch_len.saturating_sub(layout::LEADER_EPOCH));
+        let (declared, actual) =
+            (view.batch_length(), batch_len.saturating_sub(layout::LEADER_EPOCH_POSITION));
         if usize::try_from(declared) != Ok(actual) {
             return Err(BatchError::Length { declared, actual });
         }
@@ -46,37 +47,37 @@ impl<'a> BatchView<'a> {
         field_bytes
     }
 
-    /// Returns the offset of the first event. A negative value, which [`validate`](crate::validate) rejects, appears as
+    /// Returns the offset of the first event. A negative value, which [`validate_batch`](crate::validate) rejects, appears as
     /// 2⁶³ or more.
     pub fn base_offset(&self) -> Offset {
-        Offset(u64::from_be_bytes(self.field_at(layout::BASE_OFFSET)))
+        Offset(u64::from_be_bytes(self.field_at(layout::BASE_OFFSET_POSITION)))
     }
 
     /// Returns the number of bytes that follow the `batchLength` field.
     pub fn batch_length(&self) -> i32 {
-        i32::from_be_bytes(self.field_at(layout::BATCH_LENGTH_OFFSET))
+        i32::from_be_bytes(self.field_at(layout::BATCH_LENGTH_POSITION))
     }
 
     pub fn partition_leader_epoch(&self) -> LogEpoch {
-        LogEpoch(u32::from_be_bytes(self.field_at(layout::LEADER_EPOCH)))
+        LogEpoch(u32::from_be_bytes(self.field_at(layout::LEADER_EPOCH_POSITION)))
     }
 
     pub fn magic(&self) -> u8 {
-        self.header[layout::MAGIC]
+        self.header[layout::MAGIC_POSITION]
     }
 
     /// Returns the CRC stored in the header.
     pub fn crc(&self) -> u32 {
-        u32::from_be_bytes(self.field_at(layout::CRC))
+        u32::from_be_bytes(self.field_at(layout::CRC_POSITION))
     }
 
     /// Computes the CRC-32C of the bytes that the stored CRC covers.
     pub fn computed_crc(&self) -> u32 {
-        crc32c(&self.bytes[layout::ATTRIBUTES..])
+        crc32c(&self.bytes[layout::ATTRIBUTES_POSITION..])
     }
 
     pub fn attributes(&self) -> i16 {
-        i16::from_be_bytes(self.field_at(layout::ATTRIBUTES))
+        i16::from_be_bytes(self.field_at(layout::ATTRIBUTES_POSITION))
     }
 
     /// Returns the codec of the records, or `None` if its id is unknown.
@@ -99,7 +100,7 @@ impl<'a> BatchView<'a> {
     }
 
     pub fn last_offset_delta(&self) -> i32 {
-        i32::from_be_bytes(self.field_at(layout::LAST_OFFSET_DELTA))
+        i32::from_be_bytes(self.field_at(layout::LAST_OFFSET_DELTA_POSITION))
     }
 
     /// Returns `baseTimestamp` in Unix milliseconds.
@@ -113,21 +114,21 @@ impl<'a> BatchView<'a> {
     }
 
     pub fn producer_id(&self) -> ProducerId {
-        ProducerId(i64::from_be_bytes(self.field_at(layout::PRODUCER_ID)))
+        ProducerId(i64::from_be_bytes(self.field_at(layout::PRODUCER_ID_POSITION)))
     }
 
     pub fn producer_epoch(&self) -> ProducerEpoch {
-        ProducerEpoch(i16::from_be_bytes(self.field_at(layout::PRODUCER_EPOCH)))
+        ProducerEpoch(i16::from_be_bytes(self.field_at(layout::PRODUCER_EPOCH_POSITION)))
     }
 
     /// Returns `baseSequence`, which is −1 without an idempotent producer.
     pub fn base_sequence(&self) -> i32 {
-        i32::from_be_bytes(self.field_at(layout::BASE_SEQUENCE))
+        i32::from_be_bytes(self.field_at(layout::BASE_SEQUENCE_POSITION))
     }
 
     /// Returns the record count declared in the header.
     pub fn records_count(&self) -> i32 {
-        i32::from_be_bytes(self.field_at(layout::RECORDS_COUNT_OFFSET))
+        i32::from_be_bytes(self.field_at(layout::RECORDS_COUNT_POSITION))
     }
 
     /// Returns the raw record bytes, which may be compressed.
@@ -138,11 +139,11 @@ impl<'a> BatchView<'a> {
     /// Runs all checks that do not need the records decompressed.
     pub(crate) fn check_header(
         &self,
-        limits: &Limits,
+        limits: &BatchLimits,
         allow_transactional: bool,
-    ) -> Result<CheckedHeader, BatchError> {
-        if self.bytes.len() > limits.batch_bytes {
-            return Err(BatchError::TooLarge { bytes: self.bytes.len(), limit: limits.batch_bytes });
+    ) -> Result<ValidatedBatchHeader, BatchError> {
+        if self.bytes.len() > limits.max_batch_bytes {
+            return Err(BatchError::TooLarge { bytes: self.bytes.len(), limit: limits.max_batch_bytes });
         }
         let (stored, computed) = (self.crc(), self.computed_crc());
         if stored != computed {
@@ -152,21 +153,21 @@ impl<'a> BatchView<'a> {
         let declared_count = self.records_count();
         let event_count =
             u32::try_from(declared_count).ok().filter(|n| *n > 0).ok_or(BatchError::Empty(declared_count))?;
-        if event_count as usize > limits.events {
-            return Err(BatchError::TooManyEvents { events: event_count as usize, limit: limits.events });
+        if event_count as usize > limits.max_events {
+            return Err(BatchError::TooManyEvents { events: event_count as usize, limit: limits.max_events });
         }
         if self.last_offset_delta() != declared_count - 1 {
             return Err(BatchError::LastOffsetDelta { delta: self.last_offset_delta(), events: event_count });
         }
         // Also reject a base offset so large that adding the event count would overflow.
-        let base_offset = i64::from_be_bytes(self.field_at(layout::BASE_OFFSET));
+        let base_offset = i64::from_be_bytes(self.field_at(layout::BASE_OFFSET_POSITION));
         if base_offset < 0 || base_offset.checked_add(i64::from(declared_count)).is_none() {
             return Err(BatchError::BaseOffset(base_offset));
         }
-        if !(0..=crate::MAX_TIMESTAMP).contains(&self.base_timestamp()) {
+        if !(0..=crate::MAX_TIMESTAMP_MS).contains(&self.base_timestamp()) {
             return Err(BatchError::BaseTimestamp(self.base_timestamp()));
         }
-        Ok(CheckedHeader { codec, event_count })
+        Ok(ValidatedBatchHeader { codec, event_count })
     }
 
     fn check_attributes(&self, allow_transactional: bool) -> Result<Codec, BatchError> {
@@ -188,7 +189,7 @@ impl<'a> BatchView<'a> {
 }
 
 /// The header values that [`BatchView::check_header`] validated.
-pub(crate) struct CheckedHeader {
+pub(crate) struct ValidatedBatchHeader {
     pub(crate) codec: Codec,
     pub(crate) event_count: u32,
 }

@@ -9,11 +9,11 @@ use std::io::{self, Write as _};
 use std::path::Path;
 
 pub use private::mode_if_not_private;
-pub use rocks_logs::find_hanging_rocks_log;
+pub use rocks_logs::find_log_that_hangs_rocksdb;
 
 /// The permissions of a written file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ReadAccess {
+pub enum FileReadAccess {
     /// Only the owner can read the file, even while it is being written.
     Owner,
     /// The system's default permissions.
@@ -23,16 +23,16 @@ pub enum ReadAccess {
 /// Reads a file as text.
 ///
 /// # Errors
-/// Fails on an I/O error, or as [`decode_text`] does.
-pub fn read_text(path: &Path) -> io::Result<String> {
-    decode_text(&fs::read(path)?)
+/// Fails on an I/O error, or as [`decode_utf8_or_utf16`] does.
+pub fn read_text_file(path: &Path) -> io::Result<String> {
+    decode_utf8_or_utf16(&fs::read(path)?)
 }
 
 /// Decodes UTF-8, or UTF-16 as PowerShell's `>` writes it, with or without a byte order mark.
 ///
 /// # Errors
 /// Fails if the bytes are in neither encoding.
-pub fn decode_text(bytes: &[u8]) -> io::Result<String> {
+pub fn decode_utf8_or_utf16(bytes: &[u8]) -> io::Result<String> {
     let decode_utf16 = |bytes: &[u8], to_code_unit: fn([u8; 2]) -> u16| {
         let (pairs, rest) = bytes.as_chunks::<2>();
         let code_units: Vec<u16> = pairs.iter().copied().map(to_code_unit).collect();
@@ -54,7 +54,7 @@ pub fn decode_text(bytes: &[u8]) -> io::Result<String> {
 ///
 /// # Errors
 /// Any I/O error.
-pub fn replace_atomically(path: &Path, bytes: &[u8], readers: ReadAccess) -> io::Result<()> {
+pub fn replace_file_atomically(path: &Path, bytes: &[u8], readers: FileReadAccess) -> io::Result<()> {
     let mut temp_path = path.as_os_str().to_owned();
     temp_path.push(".part");
     // Remove any temporary file left by a crash instead of reusing it, because other users may be able to read it.
@@ -65,7 +65,7 @@ pub fn replace_atomically(path: &Path, bytes: &[u8], readers: ReadAccess) -> io:
     let mut options = OpenOptions::new();
     options.write(true).create_new(true);
     #[cfg(unix)]
-    if readers == ReadAccess::Owner {
+    if readers == FileReadAccess::Owner {
         std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
     }
     #[cfg(not(unix))]
@@ -112,14 +112,14 @@ mod tests {
             decode_utf16(b"", u16::to_be_bytes),
         ];
         for bytes in encoded_texts {
-            assert_eq!(decode_text(&bytes).unwrap(), expected_text);
+            assert_eq!(decode_utf8_or_utf16(&bytes).unwrap(), expected_text);
         }
-        assert_eq!(decode_text(b"").unwrap(), "");
+        assert_eq!(decode_utf8_or_utf16(b"").unwrap(), "");
         assert!(
-            decode_text(b"f\xfcr").unwrap_err().to_string().contains("save it as UTF-8"),
+            decode_utf8_or_utf16(b"f\xfcr").unwrap_err().to_string().contains("save it as UTF-8"),
             "Latin-1 is not guessed"
         );
-        assert!(decode_text(b"\xff\xfea").is_err(), "cut short");
+        assert!(decode_utf8_or_utf16(b"\xff\xfea").is_err(), "cut short");
     }
 
     #[test]
@@ -131,12 +131,12 @@ mod tests {
         fs::write(&temp_path, "older").unwrap();
         fs::set_permissions(&temp_path, fs::Permissions::from_mode(0o666)).unwrap();
         for text in ["one", "two"] {
-            replace_atomically(&path, text.as_bytes(), ReadAccess::Owner).unwrap();
+            replace_file_atomically(&path, text.as_bytes(), FileReadAccess::Owner).unwrap();
             assert_eq!(fs::read_to_string(&path).unwrap(), text);
             assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         }
         assert!(!temp_path.exists());
-        replace_atomically(&path, b"public", ReadAccess::SystemDefault).unwrap();
+        replace_file_atomically(&path, b"public", FileReadAccess::SystemDefault).unwrap();
         assert_ne!(fs::metadata(&path).unwrap().permissions().mode() & 0o444, 0o400);
     }
 }

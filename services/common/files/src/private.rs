@@ -51,7 +51,7 @@ mod tests {
 
     use super::*;
 
-    fn is_safe_with_mode(path: &Path, mode: u32) -> bool {
+    fn is_private_with_mode(path: &Path, mode: u32) -> bool {
         fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
         mode_if_not_private(&File::open(path).unwrap(), path).unwrap().is_none()
     }
@@ -63,7 +63,7 @@ mod tests {
         fs::write(&key_path, "secret").unwrap();
         let is_root = fs::metadata(&key_path).unwrap().uid() == 0;
         let is_safe_per_mode =
-            [0o600, 0o400, 0o440, 0o640, 0o660, 0o644].map(|mode| is_safe_with_mode(&key_path, mode));
+            [0o600, 0o400, 0o440, 0o640, 0o660, 0o644].map(|mode| is_private_with_mode(&key_path, mode));
         assert_eq!(is_safe_per_mode, [true, true, is_root, is_root, false, false]);
     }
 
@@ -75,7 +75,8 @@ mod tests {
         fs::write(volume.join(data_dir).join("key"), "secret").unwrap();
         symlink(data_dir, volume.join("..data")).unwrap();
         symlink("..data/key", volume.join("key")).unwrap();
-        let is_safe_per_mode = [0o644, 0o440, 0o666].map(|mode| is_safe_with_mode(&volume.join("key"), mode));
+        let is_safe_per_mode =
+            [0o644, 0o440, 0o666].map(|mode| is_private_with_mode(&volume.join("key"), mode));
         assert_eq!(is_safe_per_mode, [true, true, false]);
     }
 }

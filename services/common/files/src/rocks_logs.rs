@@ -6,14 +6,14 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-const LOG_BLOCK_BYTES: usize = 32 * 1024;
-const RECORD_HEADER_BYTES: usize = 7;
+const ROCKSDB_LOG_BLOCK_BYTES: usize = 32 * 1024;
+const ROCKSDB_RECORD_HEADER_BYTES: usize = 7;
 /// The record types that only occur in recycled log files.
-const RECYCLABLE_RECORD_TYPES: [u8; 6] = [5, 6, 7, 8, 11, 131];
+const RECYCLED_LOG_RECORD_TYPES: [u8; 6] = [5, 6, 7, 8, 11, 131];
 
 /// Returns the first write-ahead log or manifest in `dir` that would make RocksDB hang. RocksDB hangs on a record whose
 /// type is one of those reserved for recycled log files.
-pub fn find_hanging_rocks_log(dir: &Path) -> io::Result<Option<PathBuf>> {
+pub fn find_log_that_hangs_rocksdb(dir: &Path) -> io::Result<Option<PathBuf>> {
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
@@ -21,7 +21,9 @@ pub fn find_hanging_rocks_log(dir: &Path) -> io::Result<Option<PathBuf>> {
             continue;
         }
         match fs::read(&path) {
-            Ok(log) if log.chunks(LOG_BLOCK_BYTES).any(has_recyclable_record) => return Ok(Some(path)),
+            Ok(log) if log.chunks(ROCKSDB_LOG_BLOCK_BYTES).any(has_recycled_log_record) => {
+                return Ok(Some(path));
+            }
             Ok(_) => {}
             // Ignore a log file that a running RocksDB deleted after the directory was listed.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -33,15 +35,15 @@ pub fn find_hanging_rocks_log(dir: &Path) -> io::Result<Option<PathBuf>> {
 
 /// Returns whether a block of a RocksDB log contains a record of a recyclable type. Like RocksDB, this ignores the rest
 /// of the block after an invalid record.
-fn has_recyclable_record(mut block: &[u8]) -> bool {
+fn has_recycled_log_record(mut block: &[u8]) -> bool {
     while let Some(&[_, _, _, _, length_low, length_high, record_type]) =
-        block.first_chunk::<RECORD_HEADER_BYTES>()
+        block.first_chunk::<ROCKSDB_RECORD_HEADER_BYTES>()
     {
-        if RECYCLABLE_RECORD_TYPES.contains(&record_type) {
+        if RECYCLED_LOG_RECORD_TYPES.contains(&record_type) {
             return true;
         }
         let record_len = usize::from(u16::from_le_bytes([length_low, length_high]));
-        match block.get(RECORD_HEADER_BYTES + record_len..) {
+        match block.get(ROCKSDB_RECORD_HEADER_BYTES + record_len..) {
             Some(rest) if (record_type, record_len) != (0, 0) => block = rest,
             _ => return false,
         }
@@ -69,9 +71,9 @@ mod tests {
         write_file("000007.log", &[&valid_log[..], &[0; 100]].concat());
         write_file("000008.log", &[&valid_log[..], &valid_log[..20]].concat());
         write_file("000009.sst", &encode_log_record(5, b""));
-        assert_eq!(find_hanging_rocks_log(dir.path()).unwrap(), None);
+        assert_eq!(find_log_that_hangs_rocksdb(dir.path()).unwrap(), None);
         // Put the damage in the second block, as a complete record with one flipped type bit.
-        let padding_bytes = LOG_BLOCK_BYTES - valid_log.len() - RECORD_HEADER_BYTES;
+        let padding_bytes = ROCKSDB_LOG_BLOCK_BYTES - valid_log.len() - ROCKSDB_RECORD_HEADER_BYTES;
         let blocks = [
             &valid_log[..],
             &encode_log_record(1, &vec![0; padding_bytes]),
@@ -80,6 +82,6 @@ mod tests {
         ]
         .concat();
         write_file("000010.log", &blocks);
-        assert_eq!(find_hanging_rocks_log(dir.path()).unwrap(), Some(dir.path().join("000010.log")));
+        assert_eq!(find_log_that_hangs_rocksdb(dir.path()).unwrap(), Some(dir.path().join("000010.log")));
     }
 }

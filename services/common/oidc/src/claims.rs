@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_access::{Identity, MAX_TOKEN_BYTES, PrincipalName};
+use meridian_access::{Identity, MAX_ACCESS_TOKEN_BYTES, PrincipalName};
 use meridian_types::Timestamp;
 use serde_json::{Map, Value};
 
@@ -17,24 +17,26 @@ pub enum TokenError {
     #[error("invalid access token: expected a signed JSON Web Token (JWT)")]
     Malformed,
     #[error(
-        "the access token has {0} bytes, but the limit is {MAX_TOKEN_BYTES}; let the provider put fewer groups in it"
+        "the access token has {0} bytes, but the limit is {MAX_ACCESS_TOKEN_BYTES}; let the provider put fewer groups in it"
     )]
     TooLarge(usize),
     #[error(
         "the access token's algorithm {0:?} is not accepted; the provider must sign tokens with RSA, ECDSA or EdDSA"
     )]
-    Algorithm(String),
+    UnsupportedAlgorithm(String),
     #[error(
         "the access token's issuer {found:?} is not trusted; `auth.oidc.issuer` in node.toml allows only {trusted}"
     )]
-    Issuer { found: String, trusted: String },
+    UntrustedIssuer { found: String, trusted: String },
     #[error("the access token is not signed with a current key of {0}; get a new token")]
-    Signature(String),
+    InvalidSignature(String),
     /// The token may be valid. The caller should try again.
-    #[error("the access token's signing key has not been fetched from {issuer} yet ({status}); try again")]
-    KeyPending { issuer: String, status: String },
+    #[error(
+        "the access token's signing key has not been fetched from {issuer} yet ({fetch_status}); try again"
+    )]
+    SigningKeyNotFetched { issuer: String, fetch_status: String },
     #[error("the access token is for the audience {found:?}; request one for the audience {expected:?}")]
-    Audience { found: String, expected: String },
+    WrongAudience { found: String, expected: String },
     #[error("the access token expired {0} s ago; get a new one, or run `meridian login` again")]
     Expired(u64),
     #[error(
@@ -69,7 +71,7 @@ pub enum TokenError {
 }
 
 /// Limits the length of a token's text in an error message.
-pub(crate) fn shortened(text: &str) -> String {
+pub(crate) fn truncate_for_error(text: &str) -> String {
     text.chars().take(200).collect()
 }
 
@@ -85,19 +87,19 @@ impl Claims {
         })
     }
 
-    pub fn text(&self, name: &str) -> Option<&str> {
+    pub fn string_value(&self, name: &str) -> Option<&str> {
         self.get(name)?.as_str()
     }
 
     /// Returns the values of a claim that is a string or a list of strings.
-    pub fn texts(&self, name: &str) -> Vec<&str> {
+    pub fn string_values(&self, name: &str) -> Vec<&str> {
         match self.get(name) {
             Some(Value::Array(values)) => values.iter().filter_map(Value::as_str).collect(),
             value => value.and_then(Value::as_str).into_iter().collect(),
         }
     }
 
-    pub fn time(&self, name: &str) -> Option<Timestamp> {
+    pub fn timestamp_value(&self, name: &str) -> Option<Timestamp> {
         Some(Timestamp((self.get(name)?.as_f64()? * 1000.0) as u64))
     }
 }
@@ -112,8 +114,8 @@ pub struct ClaimRules {
     pub service_claim: Option<String>,
     pub groups_claim: String,
     /// Prepended to the names of users, services and groups.
-    pub prefix: String,
-    pub clock_skew: Duration,
+    pub principal_name_prefix: String,
+    pub allowed_clock_skew: Duration,
 }
 
 /// A token whose signature and claims have been checked.
@@ -124,7 +126,7 @@ pub struct VerifiedToken {
     /// The token's `exp` claim.
     pub expires_at: Timestamp,
     /// The time for which the token is still accepted after `expires_at`.
-    pub clock_skew: Duration,
+    pub allowed_clock_skew: Duration,
 }
 
 impl VerifiedToken {
@@ -133,7 +135,7 @@ impl VerifiedToken {
     /// # Errors
     /// [`TokenError::Expired`].
     pub fn time_left(&self, now: Timestamp) -> Result<Duration, TokenError> {
-        let deadline = self.expires_at.0.saturating_add(self.clock_skew.as_millis() as u64);
+        let deadline = self.expires_at.0.saturating_add(self.allowed_clock_skew.as_millis() as u64);
         match deadline.saturating_sub(now.0) {
             0 => Err(TokenError::Expired(now.0.saturating_sub(self.expires_at.0) / 1000)),
             millis => Ok(Duration::from_millis(millis)),
@@ -144,34 +146,38 @@ impl VerifiedToken {
 impl ClaimRules {
     /// Checks the claims of a token that this issuer has signed.
     pub(crate) fn check(&self, claims: &Claims, now: Timestamp) -> Result<VerifiedToken, TokenError> {
-        let audiences = claims.texts("aud");
+        let audiences = claims.string_values("aud");
         if !audiences.contains(&self.audience.as_str()) {
-            let (found, expected) = (shortened(&audiences.join(", ")), self.audience.clone());
-            return Err(TokenError::Audience { found, expected });
+            let (found, expected) = (truncate_for_error(&audiences.join(", ")), self.audience.clone());
+            return Err(TokenError::WrongAudience { found, expected });
         }
-        let early_by = claims.time("nbf").map_or(0, |not_before| not_before.0.saturating_sub(now.0));
-        if Duration::from_millis(early_by) > self.clock_skew {
+        let early_by =
+            claims.timestamp_value("nbf").map_or(0, |not_before| not_before.0.saturating_sub(now.0));
+        if Duration::from_millis(early_by) > self.allowed_clock_skew {
             return Err(TokenError::NotYetValid(early_by / 1000));
         }
         let token = VerifiedToken {
             identity: Identity::new(self.principal(claims)?, self.groups(claims)?),
             issuer: self.issuer.as_str().into(),
-            expires_at: claims.time("exp").ok_or_else(|| TokenError::MissingClaim("exp".to_owned()))?,
-            clock_skew: self.clock_skew,
+            expires_at: claims
+                .timestamp_value("exp")
+                .ok_or_else(|| TokenError::MissingClaim("exp".to_owned()))?,
+            allowed_clock_skew: self.allowed_clock_skew,
         };
         token.time_left(now).map(|_| token)
     }
 
     fn principal(&self, claims: &Claims) -> Result<PrincipalName, TokenError> {
         let name = match self.service_name(claims) {
-            Some(service) => format!("service:{}{service}", self.prefix),
-            None => format!("user:{}{}", self.prefix, self.user_name(claims)?),
+            Some(service) => format!("service:{}{service}", self.principal_name_prefix),
+            None => format!("user:{}{}", self.principal_name_prefix, self.user_name(claims)?),
         };
-        PrincipalName::new(name).map_err(|error| TokenError::InvalidPrincipal(shortened(&error.to_string())))
+        PrincipalName::new(name)
+            .map_err(|error| TokenError::InvalidPrincipal(truncate_for_error(&error.to_string())))
     }
 
     fn groups(&self, claims: &Claims) -> Result<Vec<PrincipalName>, TokenError> {
-        let names = claims.texts(&self.groups_claim);
+        let names = claims.string_values(&self.groups_claim);
         // Entra ID replaces a long list with a distributed claim (OpenID Connect Core 5.6.2), or with `hasgroups`.
         let is_omitted =
             claims.get("_claim_names").is_some_and(|names| names.get(&self.groups_claim).is_some())
@@ -180,43 +186,46 @@ impl ClaimRules {
             return Err(TokenError::GroupsOmitted(self.groups_claim.clone()));
         }
         // No grant can name a group with an invalid name, so such a group is left out.
-        let to_group = |name: &str| PrincipalName::new(format!("group:{}{name}", self.prefix)).ok();
+        let to_group =
+            |name: &str| PrincipalName::new(format!("group:{}{name}", self.principal_name_prefix)).ok();
         Ok(names.into_iter().filter_map(to_group).collect())
     }
 
     fn service_name(&self, claims: &Claims) -> Option<String> {
         // Okta adds `uid` to a user's token. Its `sub` is the user's login name, which could imitate a service's.
-        let is_okta_user = claims.text("cid").is_some() && claims.text("uid").is_some();
-        if is_okta_user || claims.text("idtyp") == Some("user") {
+        let is_okta_user = claims.string_value("cid").is_some() && claims.string_value("uid").is_some();
+        if is_okta_user || claims.string_value("idtyp") == Some("user") {
             return None;
         }
-        let subject = claims.text("sub");
+        let subject = claims.string_value("sub");
         if let Some(account) = subject.and_then(|subject| subject.strip_prefix(KUBERNETES_SUBJECT_PREFIX)) {
             return Some(account.replacen(':', ".", 1));
         }
         let name = match &self.service_claim {
-            Some(claim) => claims.text(claim),
+            Some(claim) => claims.string_value(claim),
             // Entra ID names the client in `azp`, or in `appid` in version 1 tokens.
-            None if claims.text("idtyp") == Some("app") => {
-                claims.text("azp").or_else(|| claims.text("appid"))
+            None if claims.string_value("idtyp") == Some("app") => {
+                claims.string_value("azp").or_else(|| claims.string_value("appid"))
             }
             // A user's token names the client too, but only a client's own token has it as the subject (RFC 9068).
             // Okta names the client in `cid`.
-            None => subject.filter(|_| subject == claims.text("client_id") || subject == claims.text("cid")),
+            None => subject.filter(|_| {
+                subject == claims.string_value("client_id") || subject == claims.string_value("cid")
+            }),
         };
         name.map(str::to_owned)
     }
 
     fn user_name<'a>(&self, claims: &'a Claims) -> Result<&'a str, TokenError> {
-        let name = claims.text(&self.user_claim).filter(|name| !name.is_empty());
+        let name = claims.string_value(&self.user_claim).filter(|name| !name.is_empty());
         let name = name.ok_or_else(|| TokenError::NoPrincipal(self.user_claim.clone()))?;
         // Some providers send the flag as a string.
         let is_unverified = claims.get("email_verified").is_some_and(|flag| flag == false || flag == "false");
         if self.user_claim == "email" && is_unverified {
-            return Err(TokenError::UnverifiedEmail(shortened(name)));
+            return Err(TokenError::UnverifiedEmail(truncate_for_error(name)));
         }
-        if self.prefix.is_empty() && !name.contains('@') {
-            return Err(TokenError::AmbiguousUser(shortened(name)));
+        if self.principal_name_prefix.is_empty() && !name.contains('@') {
+            return Err(TokenError::AmbiguousUser(truncate_for_error(name)));
         }
         Ok(name)
     }
@@ -224,7 +233,7 @@ impl ClaimRules {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use meridian_access::Subject as _;
+    use meridian_access::AuthorizationSubject as _;
     use serde_json::json;
 
     use super::*;
@@ -238,8 +247,8 @@ pub(crate) mod tests {
             user_claim: "email".to_owned(),
             service_claim: None,
             groups_claim: "groups".to_owned(),
-            prefix: String::new(),
-            clock_skew: Duration::from_secs(30),
+            principal_name_prefix: String::new(),
+            allowed_clock_skew: Duration::from_secs(30),
         }
     }
 
@@ -264,7 +273,7 @@ pub(crate) mod tests {
         assert_eq!(check(json!({"nbf": 1031.5})), Err(TokenError::NotYetValid(31)));
         assert_eq!(check(json!({"exp": null})), Err(TokenError::MissingClaim("exp".to_owned())));
         for audience in [json!("account"), json!(null), json!([]), json!("meridian2")] {
-            assert!(matches!(check(json!({ "aud": audience })), Err(TokenError::Audience { .. })));
+            assert!(matches!(check(json!({ "aud": audience })), Err(TokenError::WrongAudience { .. })));
         }
     }
 
@@ -282,7 +291,7 @@ pub(crate) mod tests {
             user_claim: "preferred_username".to_owned(),
             service_claim: Some("client_id".to_owned()),
             groups_claim: "realm_access.roles".to_owned(),
-            prefix: "kc.".to_owned(),
+            principal_name_prefix: "kc.".to_owned(),
             ..rules()
         };
         let changes = json!({"preferred_username": "owner", "realm_access": {"roles": "ops"}});

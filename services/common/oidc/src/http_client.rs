@@ -15,14 +15,14 @@ use meridian_tls::{ClientTls, HttpDialer, TlsFiles};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use crate::claims::shortened;
+use crate::claims::truncate_for_error;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
 /// A failed request to a provider.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ProviderError {
+pub enum IdentityProviderError {
     /// The provider is unreachable or misconfigured. The same request may succeed later.
     #[error("{0}")]
     Unavailable(String),
@@ -39,7 +39,7 @@ pub enum ProviderError {
 ///
 /// # Errors
 /// The URL is invalid, or is neither HTTPS nor on a loopback address.
-pub fn check_url(url: &str) -> Result<bool, String> {
+pub fn check_url_is_secure(url: &str) -> Result<bool, String> {
     let uri = url.parse::<Uri>().unwrap_or_default();
     let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
     let is_loopback =
@@ -49,14 +49,14 @@ pub fn check_url(url: &str) -> Result<bool, String> {
         Some("http") if is_loopback => Ok(false),
         _ => Err(format!(
             "invalid URL {:?}: expected https://HOST…, or http:// on a loopback address",
-            shortened(url)
+            truncate_for_error(url)
         )),
     }
 }
 
 /// The parts of a provider's discovery document that are used.
 #[derive(Clone, Debug, Deserialize)]
-pub(crate) struct Discovery {
+pub(crate) struct DiscoveryDocument {
     issuer: String,
     pub jwks_uri: String,
     pub authorization_endpoint: Option<String>,
@@ -71,68 +71,75 @@ pub(crate) struct HttpClient {
     pub bearer_token: Option<String>,
 }
 
-fn parse_json<T: DeserializeOwned>(url: &str, body: &[u8]) -> Result<T, ProviderError> {
+fn parse_json<T: DeserializeOwned>(url: &str, body: &[u8]) -> Result<T, IdentityProviderError> {
     // The parser's message is left out, because it can quote a token.
     serde_json::from_slice(body).map_err(|_| {
-        ProviderError::Unavailable(format!("{url}: the response is not the expected JSON document"))
+        IdentityProviderError::Unavailable(format!("{url}: the response is not the expected JSON document"))
     })
 }
 
 impl HttpClient {
-    pub async fn discover(&self, issuer: &str) -> Result<Discovery, ProviderError> {
+    pub async fn discover(&self, issuer: &str) -> Result<DiscoveryDocument, IdentityProviderError> {
         let url = format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'));
-        let discovery: Discovery = parse_json(&url, &self.get(&url).await?)?;
+        let discovery: DiscoveryDocument = parse_json(&url, &self.get(&url).await?)?;
         if discovery.issuer != issuer {
-            let found = shortened(&discovery.issuer);
-            return Err(ProviderError::Unavailable(format!(
+            let found = truncate_for_error(&discovery.issuer);
+            return Err(IdentityProviderError::Unavailable(format!(
                 "{url} names the issuer {found:?}; `auth.oidc.issuer` must be exactly the same"
             )));
         }
         Ok(discovery)
     }
 
-    pub async fn get(&self, url: &str) -> Result<Bytes, ProviderError> {
+    pub async fn get(&self, url: &str) -> Result<Bytes, IdentityProviderError> {
         self.send(Method::GET, url, String::new()).await
     }
 
-    pub async fn post_form<T: DeserializeOwned>(&self, url: &str, form: String) -> Result<T, ProviderError> {
+    pub async fn post_form<T: DeserializeOwned>(
+        &self,
+        url: &str,
+        form: String,
+    ) -> Result<T, IdentityProviderError> {
         parse_json(url, &self.send(Method::POST, url, form).await?)
     }
 
-    async fn send(&self, method: Method, url: &str, form: String) -> Result<Bytes, ProviderError> {
+    async fn send(&self, method: Method, url: &str, form: String) -> Result<Bytes, IdentityProviderError> {
         #[derive(Deserialize)]
         struct OAuthError {
             error: String,
             error_description: Option<String>,
         }
-        let unavailable = |reason: String| ProviderError::Unavailable(format!("{url}: {reason}"));
+        let unavailable = |reason: String| IdentityProviderError::Unavailable(format!("{url}: {reason}"));
         let response =
-            tokio::time::timeout(REQUEST_TIMEOUT, Box::pin(self.exchange(method, url, form))).await;
+            tokio::time::timeout(REQUEST_TIMEOUT, Box::pin(self.send_raw(method, url, form))).await;
         let (status, body) = response
             .map_err(|_| unavailable(format!("no response within {REQUEST_TIMEOUT:?}")))?
             .map_err(|error| unavailable(root_cause(&*error)))?;
         let is_refusal =
             matches!(status, StatusCode::BAD_REQUEST | StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN);
         match serde_json::from_slice::<OAuthError>(&body) {
-            Ok(OAuthError { error, error_description }) if is_refusal => Err(ProviderError::Rejected {
-                code: shortened(&error),
-                description: shortened(
-                    error_description.as_deref().unwrap_or("the provider gave no details"),
-                ),
-            }),
+            Ok(OAuthError { error, error_description }) if is_refusal => {
+                Err(IdentityProviderError::Rejected {
+                    code: truncate_for_error(&error),
+                    description: truncate_for_error(
+                        error_description.as_deref().unwrap_or("the provider gave no details"),
+                    ),
+                })
+            }
             _ if status.is_success() => Ok(body),
             _ => Err(unavailable(format!("HTTP status {status}"))),
         }
     }
 
-    async fn exchange(
+    async fn send_raw(
         &self,
         method: Method,
         url: &str,
         form: String,
     ) -> Result<(StatusCode, Bytes), Box<dyn Error + Send + Sync>> {
         let files = TlsFiles { ca: self.ca_file.clone(), ..TlsFiles::default() };
-        let tls = check_url(url)?.then(|| ClientTls::read(files)).transpose()?.map(ClientTls::for_http1);
+        let tls =
+            check_url_is_secure(url)?.then(|| ClientTls::read(files)).transpose()?.map(ClientTls::for_http1);
         let client = Client::builder(TokioExecutor::new()).build(HttpDialer::new(tls, REQUEST_TIMEOUT));
         let mut request = Request::builder()
             .uri(url)
@@ -160,9 +167,9 @@ mod tests {
 
     #[test]
     fn plaintext_is_allowed_only_on_loopback() {
-        assert_eq!(check_url("https://login.example.com/realms/acme"), Ok(true));
-        assert_eq!(check_url("http://127.0.0.1:8080"), Ok(false));
-        assert_eq!(check_url("http://[::1]:8080/x"), Ok(false));
+        assert_eq!(check_url_is_secure("https://login.example.com/realms/acme"), Ok(true));
+        assert_eq!(check_url_is_secure("http://127.0.0.1:8080"), Ok(false));
+        assert_eq!(check_url_is_secure("http://[::1]:8080/x"), Ok(false));
         for url in [
             "http://login.example.com",
             "http://localhost@example.com",
@@ -170,7 +177,7 @@ mod tests {
             "javascript:1",
             "",
         ] {
-            assert!(check_url(url).is_err(), "{url}");
+            assert!(check_url_is_secure(url).is_err(), "{url}");
         }
     }
 }

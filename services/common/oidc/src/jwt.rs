@@ -8,10 +8,10 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::claims::{Claims, TokenError, shortened};
+use crate::claims::{Claims, TokenError, truncate_for_error};
 
 #[derive(Deserialize)]
-struct Header {
+struct JwtHeader {
     alg: String,
     kid: Option<String>,
     crit: Option<Value>,
@@ -22,11 +22,11 @@ pub(crate) struct Jwt<'a> {
     algorithm: Algorithm,
     pub key_id: Option<String>,
     pub claims: Claims,
-    signed_part: &'a str,
+    signed_header_and_payload: &'a str,
     signature: &'a str,
 }
 
-fn decode_part<T: DeserializeOwned>(part: &str) -> Result<T, TokenError> {
+fn decode_jwt_part<T: DeserializeOwned>(part: &str) -> Result<T, TokenError> {
     let json = URL_SAFE_NO_PAD.decode(part).map_err(|_| TokenError::Malformed)?;
     serde_json::from_slice(&json).map_err(|_| TokenError::Malformed)
 }
@@ -34,34 +34,41 @@ fn decode_part<T: DeserializeOwned>(part: &str) -> Result<T, TokenError> {
 impl<'a> Jwt<'a> {
     /// Parses a token that is signed with a public key algorithm.
     pub fn parse(token: &'a str) -> Result<Self, TokenError> {
-        if token.len() > meridian_access::MAX_TOKEN_BYTES {
+        if token.len() > meridian_access::MAX_ACCESS_TOKEN_BYTES {
             return Err(TokenError::TooLarge(token.len()));
         }
-        let (signed_part, signature) = token.rsplit_once('.').ok_or(TokenError::Malformed)?;
-        let (header, claims) = signed_part.split_once('.').ok_or(TokenError::Malformed)?;
-        let Header { alg, kid, crit } = decode_part(header)?;
+        let (signed_header_and_payload, signature) = token.rsplit_once('.').ok_or(TokenError::Malformed)?;
+        let (header, claims) = signed_header_and_payload.split_once('.').ok_or(TokenError::Malformed)?;
+        let JwtHeader { alg, kid, crit } = decode_jwt_part(header)?;
         if crit.is_some() {
             // RFC 7515 requires rejecting a token whose critical extensions are not understood.
             return Err(TokenError::Malformed);
         }
         let algorithm = alg.parse::<Algorithm>().ok().filter(|alg| alg.family() != AlgorithmFamily::Hmac);
-        let algorithm = algorithm.ok_or_else(|| TokenError::Algorithm(shortened(&alg)))?;
-        Ok(Self { algorithm, key_id: kid, claims: Claims(decode_part(claims)?), signed_part, signature })
+        let algorithm =
+            algorithm.ok_or_else(|| TokenError::UnsupportedAlgorithm(truncate_for_error(&alg)))?;
+        Ok(Self {
+            algorithm,
+            key_id: kid,
+            claims: Claims(decode_jwt_part(claims)?),
+            signed_header_and_payload,
+            signature,
+        })
     }
 }
 
 /// The public keys with which a provider signs tokens.
 #[derive(Default)]
-pub(crate) struct KeySet(Vec<(Option<String>, DecodingKey)>);
+pub(crate) struct SigningKeySet(Vec<(Option<String>, DecodingKey)>);
 
-impl KeySet {
+impl SigningKeySet {
     /// Parses a JSON Web Key Set (JWKS). Skips keys of unknown types, and keys for encryption.
     pub fn parse(json: &[u8]) -> Result<Self, String> {
         #[derive(Deserialize)]
-        struct Document {
+        struct JwksDocument {
             keys: Vec<Value>,
         }
-        let document: Document =
+        let document: JwksDocument =
             serde_json::from_slice(json).map_err(|error| format!("invalid JSON Web Key Set: {error}"))?;
         let signing_key = |value: Value| {
             let jwk: Jwk = serde_json::from_value(value).ok()?;
@@ -81,12 +88,17 @@ impl KeySet {
     }
 
     /// Whether the token is signed with the key that it names, or with any key if it names none.
-    pub fn has_signed(&self, jwt: &Jwt<'_>) -> bool {
+    pub fn verifies_signature_of(&self, jwt: &Jwt<'_>) -> bool {
         self.0.iter().any(|(id, key)| {
             (jwt.key_id.is_none() || *id == jwt.key_id)
                 && key.family() == jwt.algorithm.family()
-                && jsonwebtoken::crypto::verify(jwt.signature, jwt.signed_part.as_bytes(), key, jwt.algorithm)
-                    .unwrap_or(false)
+                && jsonwebtoken::crypto::verify(
+                    jwt.signature,
+                    jwt.signed_header_and_payload.as_bytes(),
+                    key,
+                    jwt.algorithm,
+                )
+                .unwrap_or(false)
         })
     }
 }

@@ -2,41 +2,42 @@
 
 use std::time::Duration;
 
-use meridian_files::{ReadAccess, replace_atomically};
+use meridian_files::{FileReadAccess, replace_file_atomically};
 use tokio::time::{sleep, timeout};
 
-use crate::key_source::fetch_keys;
+use crate::key_source::fetch_signing_keys;
 use crate::verifier::{Issuer, TokenVerifier};
 
 /// How long a key that the provider has withdrawn can still be accepted.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
+const KEY_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// Limits the requests that tokens with unknown keys can cause.
-const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+const MIN_KEY_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 impl TokenVerifier {
     /// Loads the issuers' keys and keeps them up to date. Never returns.
     pub async fn run_key_refresh(self) {
-        futures::future::join_all(self.issuers().iter().map(keep_keys_fresh)).await;
+        futures::future::join_all(self.issuers().iter().map(keep_signing_keys_fresh)).await;
         std::future::pending().await
     }
 }
 
 /// Refreshes the keys periodically, and when a token needs an unknown one. Never returns.
-async fn keep_keys_fresh(issuer: &Issuer) {
-    let (name, cache_file) = (issuer.rules.issuer.as_str(), &issuer.source.cache_file);
+async fn keep_signing_keys_fresh(issuer: &Issuer) {
+    let (name, cache_file) = (issuer.claim_rules.issuer.as_str(), &issuer.key_source.cache_file);
     if let Ok(document) = std::fs::read(cache_file) {
-        let _ = issuer.keys.lock().finish_fetch(Ok(document));
+        let _ = issuer.key_state.lock().finish_fetch(Ok(document));
     }
     let mut is_failing = false;
     loop {
-        issuer.keys.lock().start_fetch();
-        let document = Box::pin(fetch_keys(name, &issuer.source)).await.map_err(|error| error.to_string());
-        let result = issuer.keys.lock().finish_fetch(document.clone());
+        issuer.key_state.lock().start_fetch();
+        let document =
+            Box::pin(fetch_signing_keys(name, &issuer.key_source)).await.map_err(|error| error.to_string());
+        let result = issuer.key_state.lock().finish_fetch(document.clone());
         match (&result, document) {
             (Ok(true), Ok(document)) => {
                 tracing::info!(issuer = name, "loaded the signing keys of an OpenID Connect provider");
                 let file = cache_file.clone();
-                let save = move || replace_atomically(&file, &document, ReadAccess::Owner);
+                let save = move || replace_file_atomically(&file, &document, FileReadAccess::Owner);
                 if let Ok(Err(error)) = tokio::task::spawn_blocking(save).await {
                     tracing::warn!(file = %cache_file.display(), %error, "failed to save a provider's signing keys");
                 }
@@ -52,7 +53,7 @@ async fn keep_keys_fresh(issuer: &Issuer) {
             _ => {}
         }
         is_failing = result.is_err();
-        sleep(MIN_REFRESH_INTERVAL).await;
-        let _ = timeout(REFRESH_INTERVAL, issuer.refresh_due.notified()).await;
+        sleep(MIN_KEY_REFRESH_INTERVAL).await;
+        let _ = timeout(KEY_REFRESH_INTERVAL, issuer.key_refresh_trigger.notified()).await;
     }
 }

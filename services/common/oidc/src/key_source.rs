@@ -2,13 +2,13 @@
 
 use std::path::{Path, PathBuf};
 
-use meridian_files::read_text;
+use meridian_files::read_text_file;
 
-use crate::http_client::{HttpClient, ProviderError};
+use crate::http_client::{HttpClient, IdentityProviderError};
 
 /// The source of an issuer's public keys. The default is the URL in the issuer's discovery document.
 #[derive(Clone, Debug, Default)]
-pub struct KeySource {
+pub struct SigningKeySource {
     pub jwks_url: Option<String>,
     pub jwks_file: Option<PathBuf>,
     /// The CAs that are trusted instead of the system's.
@@ -19,16 +19,20 @@ pub struct KeySource {
     pub cache_file: PathBuf,
 }
 
-impl KeySource {
+impl SigningKeySource {
     /// Returns the cache file of an issuer in a node's data directory.
     pub fn cache_file_in(dir: &Path, issuer: &str) -> PathBuf {
         dir.join(format!("oidc-keys-{:.16}.json", blake3::hash(issuer.as_bytes()).to_hex().as_str()))
     }
 }
 
-pub(crate) async fn fetch_keys(issuer: &str, source: &KeySource) -> Result<Vec<u8>, ProviderError> {
+pub(crate) async fn fetch_signing_keys(
+    issuer: &str,
+    source: &SigningKeySource,
+) -> Result<Vec<u8>, IdentityProviderError> {
     let read = |file: &PathBuf| {
-        read_text(file).map_err(|error| ProviderError::Unavailable(format!("{}: {error}", file.display())))
+        read_text_file(file)
+            .map_err(|error| IdentityProviderError::Unavailable(format!("{}: {error}", file.display())))
     };
     if let Some(file) = &source.jwks_file {
         return Ok(read(file)?.into_bytes());

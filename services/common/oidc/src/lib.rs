@@ -11,7 +11,9 @@ mod login;
 mod verifier;
 
 pub use claims::{ClaimRules, TokenError, VerifiedToken};
-pub use http_client::{ProviderError, check_url};
-pub use key_source::KeySource;
-pub use login::{AuthorizationRequest, DeviceAuthorization, LoginClient, LoginConfig, LoginProvider, Tokens};
+pub use http_client::{IdentityProviderError, check_url_is_secure};
+pub use key_source::SigningKeySource;
+pub use login::{
+    AuthorizationRequest, DeviceAuthorization, LoginClient, LoginConfig, LoginProvider, LoginTokens,
+};
 pub use verifier::TokenVerifier;

@@ -11,11 +11,11 @@ use meridian_types::Timestamp;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
-use crate::http_client::{Discovery, HttpClient, ProviderError, check_url};
+use crate::http_client::{DiscoveryDocument, HttpClient, IdentityProviderError, check_url_is_secure};
 use crate::jwt::Jwt;
 
 /// RFC 8628's default interval between polls, and its increase when the provider asks for one.
-const DEVICE_POLL_INTERVAL: Duration = Duration::from_secs(5);
+const DEVICE_LOGIN_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The settings for logging in to a cluster. None of them is secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,13 +25,13 @@ pub struct LoginConfig {
     pub client_id: String,
     pub scopes: Vec<String>,
     /// Extra parameters of the authorization request.
-    #[serde(default)]
-    pub parameters: BTreeMap<String, String>,
+    #[serde(rename = "parameters", default)]
+    pub extra_parameters: BTreeMap<String, String>,
 }
 
 impl LoginConfig {
     /// The detail of an UNAUTHENTICATED error that holds these settings as JSON.
-    pub const ERROR_DETAIL: &str = "login";
+    pub const API_ERROR_DETAIL_KEY: &str = "login";
 
     pub fn to_json(&self) -> String {
         serde_json::to_string(self).unwrap_or_default()
@@ -51,10 +51,10 @@ impl LoginProvider {
     ///
     /// # Errors
     /// The provider is unreachable, or has another issuer.
-    pub async fn connect(&self) -> Result<LoginClient, ProviderError> {
+    pub async fn discover_client(&self) -> Result<LoginClient, IdentityProviderError> {
         let http = HttpClient { ca_file: self.ca_file.clone(), bearer_token: None };
-        let discovery = Box::pin(http.discover(&self.config.issuer)).await?;
-        Ok(LoginClient { config: self.config.clone(), http, discovery })
+        let discovery_document = Box::pin(http.discover(&self.config.issuer)).await?;
+        Ok(LoginClient { config: self.config.clone(), http, discovery_document })
     }
 }
 
@@ -66,7 +66,8 @@ pub struct AuthorizationRequest {
     /// The redirect must have this `state` parameter. Otherwise it belongs to another login.
     pub state: String,
     /// The PKCE secret for [`LoginClient::exchange_code`].
-    pub verifier: String,
+    #[serde(rename = "verifier")]
+    pub pkce_verifier: String,
 }
 
 /// The start of a login on another device.
@@ -77,13 +78,15 @@ pub struct DeviceAuthorization {
     pub verification_uri: String,
     pub user_code: String,
     device_code: String,
-    expires_in: u32,
-    interval: Option<u32>,
+    #[serde(rename = "expires_in")]
+    expires_in_seconds: u32,
+    #[serde(rename = "interval")]
+    poll_interval_seconds: Option<u32>,
 }
 
 /// The result of a login.
 #[derive(Clone)]
-pub struct Tokens {
+pub struct LoginTokens {
     /// The JWT to present to the cluster. Only the cluster checks its signature.
     pub bearer_token: String,
     pub expires_at: Timestamp,
@@ -93,34 +96,34 @@ pub struct Tokens {
 #[derive(Deserialize)]
 struct TokenResponse {
     #[serde(rename = "access_token")]
-    access: Option<String>,
+    access_token: Option<String>,
     #[serde(rename = "id_token")]
-    id: Option<String>,
+    id_token: Option<String>,
     #[serde(rename = "refresh_token")]
-    refresh: Option<String>,
+    refresh_token: Option<String>,
 }
 
 impl TokenResponse {
     /// Chooses the token for `audience`. Some providers issue opaque access tokens, so the ID token may serve instead.
-    fn into_tokens(self, audience: &str) -> Result<Tokens, ProviderError> {
+    fn into_tokens(self, audience: &str) -> Result<LoginTokens, IdentityProviderError> {
         let expiry_if_usable = |token: &str| {
             let claims = Jwt::parse(token).ok()?.claims;
-            claims.time("exp").filter(|_| claims.texts("aud").contains(&audience))
+            claims.timestamp_value("exp").filter(|_| claims.string_values("aud").contains(&audience))
         };
-        let mut candidates = [self.access, self.id].into_iter().flatten();
+        let mut candidates = [self.access_token, self.id_token].into_iter().flatten();
         let usable = candidates.find_map(|token| Some((expiry_if_usable(&token)?, token)));
-        let (expires_at, bearer_token) = usable.ok_or_else(|| ProviderError::Rejected {
+        let (expires_at, bearer_token) = usable.ok_or_else(|| IdentityProviderError::Rejected {
             code: "invalid_audience".to_owned(),
             description: format!(
                 "the provider issued no signed JWT of at most 48 KiB for the audience {audience:?}; add that audience to the \
                  client's tokens at the provider, or correct `auth.oidc.audience`"
             ),
         })?;
-        Ok(Tokens { bearer_token, expires_at, refresh_token: self.refresh })
+        Ok(LoginTokens { bearer_token, expires_at, refresh_token: self.refresh_token })
     }
 }
 
-fn random_text() -> String {
+fn random_url_safe_string() -> String {
     URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>())
 }
 
@@ -128,25 +131,30 @@ fn random_text() -> String {
 pub struct LoginClient {
     config: LoginConfig,
     http: HttpClient,
-    discovery: Discovery,
+    discovery_document: DiscoveryDocument,
 }
 
 impl LoginClient {
-    fn endpoint<'a>(&self, url: Option<&'a str>, feature: &str) -> Result<&'a str, ProviderError> {
+    fn require_endpoint<'a>(
+        &self,
+        url: Option<&'a str>,
+        feature: &str,
+    ) -> Result<&'a str, IdentityProviderError> {
         let unsupported = || format!("{} does not support {feature}", self.config.issuer);
-        let url = url.ok_or_else(unsupported).and_then(|url| check_url(url).map(|_| url));
-        url.map_err(ProviderError::Unavailable)
+        let url = url.ok_or_else(unsupported).and_then(|url| check_url_is_secure(url).map(|_| url));
+        url.map_err(IdentityProviderError::Unavailable)
     }
 
     /// Encodes the client id and `fields`, followed by the scopes and extra parameters if `starts_login`.
-    fn form(&self, fields: &[(&str, &str)], starts_login: bool) -> String {
+    fn encode_form(&self, fields: &[(&str, &str)], starts_login: bool) -> String {
         let mut form = form_urlencoded::Serializer::new(String::new());
         form.append_pair("client_id", &self.config.client_id).extend_pairs(fields);
         if starts_login {
-            form.append_pair("scope", &self.config.scopes.join(" ")).extend_pairs(&self.config.parameters);
+            form.append_pair("scope", &self.config.scopes.join(" "))
+                .extend_pairs(&self.config.extra_parameters);
         } else {
             // RFC 8707 repeats the resource in token requests.
-            form.extend_pairs(self.config.parameters.get_key_value("resource"));
+            form.extend_pairs(self.config.extra_parameters.get_key_value("resource"));
         }
         form.finish()
     }
@@ -155,11 +163,16 @@ impl LoginClient {
     ///
     /// # Errors
     /// The provider has no login page.
-    pub fn authorization_request(&self, redirect_uri: &str) -> Result<AuthorizationRequest, ProviderError> {
-        let endpoint =
-            self.endpoint(self.discovery.authorization_endpoint.as_deref(), "logins in a browser")?;
-        let (state, verifier) = (random_text(), random_text());
-        let challenge = URL_SAFE_NO_PAD.encode(digest(&SHA256, verifier.as_bytes()));
+    pub fn authorization_request(
+        &self,
+        redirect_uri: &str,
+    ) -> Result<AuthorizationRequest, IdentityProviderError> {
+        let endpoint = self.require_endpoint(
+            self.discovery_document.authorization_endpoint.as_deref(),
+            "logins in a browser",
+        )?;
+        let (state, pkce_verifier) = (random_url_safe_string(), random_url_safe_string());
+        let challenge = URL_SAFE_NO_PAD.encode(digest(&SHA256, pkce_verifier.as_bytes()));
         let fields = [
             ("response_type", "code"),
             ("redirect_uri", redirect_uri),
@@ -170,9 +183,9 @@ impl LoginClient {
         let url = format!(
             "{endpoint}{}{}",
             if endpoint.contains('?') { '&' } else { '?' },
-            self.form(&fields, true)
+            self.encode_form(&fields, true)
         );
-        Ok(AuthorizationRequest { url, state, verifier })
+        Ok(AuthorizationRequest { url, state, pkce_verifier })
     }
 
     /// Finishes a login with the `code` parameter of the redirect.
@@ -184,7 +197,7 @@ impl LoginClient {
         code: &str,
         verifier: &str,
         redirect_uri: &str,
-    ) -> Result<Tokens, ProviderError> {
+    ) -> Result<LoginTokens, IdentityProviderError> {
         self.request_tokens(&[
             ("grant_type", "authorization_code"),
             ("code", code),
@@ -197,8 +210,8 @@ impl LoginClient {
     /// Renews a login. The result has the refresh token to use next time.
     ///
     /// # Errors
-    /// [`ProviderError::Rejected`] if the login has ended.
-    pub async fn refresh(&self, refresh_token: &str) -> Result<Tokens, ProviderError> {
+    /// [`IdentityProviderError::Rejected`] if the login has ended.
+    pub async fn refresh(&self, refresh_token: &str) -> Result<LoginTokens, IdentityProviderError> {
         let mut tokens =
             self.request_tokens(&[("grant_type", "refresh_token"), ("refresh_token", refresh_token)]).await?;
         tokens.refresh_token.get_or_insert_with(|| refresh_token.to_owned());
@@ -209,21 +222,26 @@ impl LoginClient {
     ///
     /// # Errors
     /// The provider is unreachable, or does not allow the device flow.
-    pub async fn start_device_login(&self) -> Result<DeviceAuthorization, ProviderError> {
-        let endpoint =
-            self.endpoint(self.discovery.device_authorization_endpoint.as_deref(), "the device flow")?;
-        self.http.post_form(endpoint, self.form(&[], true)).await
+    pub async fn start_device_login(&self) -> Result<DeviceAuthorization, IdentityProviderError> {
+        let endpoint = self.require_endpoint(
+            self.discovery_document.device_authorization_endpoint.as_deref(),
+            "the device flow",
+        )?;
+        self.http.post_form(endpoint, self.encode_form(&[], true)).await
     }
 
     /// Waits until the user has confirmed the login.
     ///
     /// # Errors
     /// The user refuses, the code expires, or the provider is unreachable.
-    pub async fn finish_device_login(&self, device: &DeviceAuthorization) -> Result<Tokens, ProviderError> {
-        let deadline = Instant::now() + Duration::from_secs(device.expires_in.into());
+    pub async fn finish_device_login(
+        &self,
+        device: &DeviceAuthorization,
+    ) -> Result<LoginTokens, IdentityProviderError> {
+        let deadline = Instant::now() + Duration::from_secs(device.expires_in_seconds.into());
         let mut interval = device
-            .interval
-            .map_or(DEVICE_POLL_INTERVAL, |seconds| Duration::from_secs(seconds.max(1).into()));
+            .poll_interval_seconds
+            .map_or(DEVICE_LOGIN_POLL_INTERVAL, |seconds| Duration::from_secs(seconds.max(1).into()));
         let fields = [
             ("grant_type", "urn:ietf:params:oauth:grant-type:device_code"),
             ("device_code", &device.device_code),
@@ -231,19 +249,19 @@ impl LoginClient {
         loop {
             sleep(interval).await;
             match self.request_tokens(&fields).await {
-                Err(ProviderError::Rejected { code, .. }) if code == "slow_down" => {
-                    interval += DEVICE_POLL_INTERVAL
+                Err(IdentityProviderError::Rejected { code, .. }) if code == "slow_down" => {
+                    interval += DEVICE_LOGIN_POLL_INTERVAL
                 }
-                Err(ProviderError::Rejected { code, .. })
+                Err(IdentityProviderError::Rejected { code, .. })
                     if code == "authorization_pending" && Instant::now() < deadline => {}
                 result => return result,
             }
         }
     }
 
-    async fn request_tokens(&self, fields: &[(&str, &str)]) -> Result<Tokens, ProviderError> {
-        let endpoint = self.endpoint(self.discovery.token_endpoint.as_deref(), "logins")?;
-        let response: TokenResponse = self.http.post_form(endpoint, self.form(fields, false)).await?;
+    async fn request_tokens(&self, fields: &[(&str, &str)]) -> Result<LoginTokens, IdentityProviderError> {
+        let endpoint = self.require_endpoint(self.discovery_document.token_endpoint.as_deref(), "logins")?;
+        let response: TokenResponse = self.http.post_form(endpoint, self.encode_form(fields, false)).await?;
         response.into_tokens(&self.config.audience)
     }
 }

@@ -8,9 +8,9 @@ use meridian_types::Timestamp;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::claims::{ClaimRules, TokenError, VerifiedToken, shortened};
-use crate::jwt::{Jwt, KeySet};
-use crate::key_source::KeySource;
+use crate::claims::{ClaimRules, TokenError, VerifiedToken, truncate_for_error};
+use crate::jwt::{Jwt, SigningKeySet};
+use crate::key_source::SigningKeySource;
 
 /// Limits the total length of the tokens whose result is cached. A result needs a few times as much memory.
 const MAX_CACHED_TOKEN_BYTES: usize = 2 << 20;
@@ -18,87 +18,92 @@ const MAX_UNKNOWN_KEY_IDS: usize = 64;
 
 /// A trusted issuer and its keys.
 pub(crate) struct Issuer {
-    pub rules: ClaimRules,
-    pub source: KeySource,
-    pub keys: Mutex<KeyState>,
+    pub claim_rules: ClaimRules,
+    pub key_source: SigningKeySource,
+    pub key_state: Mutex<IssuerKeyState>,
     /// Notified when a token's key is missing.
-    pub refresh_due: Notify,
+    pub key_refresh_trigger: Notify,
 }
 
 #[derive(Default)]
-pub(crate) struct KeyState {
-    keys: Arc<KeySet>,
+pub(crate) struct IssuerKeyState {
+    keys: Arc<SigningKeySet>,
     /// The JSON from which `keys` were parsed.
-    document: Vec<u8>,
-    started_fetches: u64,
+    jwks_json: Vec<u8>,
+    started_fetch_count: u64,
     /// The number of the last successful fetch.
-    last_success: u64,
+    last_successful_fetch_number: u64,
     last_error: Option<String>,
     /// The key ids that tokens named but `keys` lacks, each with the number of fetches that had started by then.
     unknown_key_ids: VecDeque<(Option<String>, u64)>,
 }
 
-impl KeyState {
+impl IssuerKeyState {
     pub fn start_fetch(&mut self) {
-        self.started_fetches += 1;
+        self.started_fetch_count += 1;
     }
 
     /// Replaces the keys with those of a JSON Web Key Set. Returns whether they have changed.
     pub fn finish_fetch(&mut self, document: Result<Vec<u8>, String>) -> Result<bool, String> {
-        let parsed = document.and_then(|document| Ok((KeySet::parse(&document)?, document)));
+        let parsed = document.and_then(|document| Ok((SigningKeySet::parse(&document)?, document)));
         self.last_error = parsed.as_ref().err().cloned();
         let (keys, document) = parsed?;
-        self.last_success = self.started_fetches;
-        let has_changed = document != self.document;
+        self.last_successful_fetch_number = self.started_fetch_count;
+        let has_changed = document != self.jwks_json;
         if has_changed {
-            (self.keys, self.document) = (Arc::new(keys), document);
+            (self.keys, self.jwks_json) = (Arc::new(keys), document);
         }
         Ok(has_changed)
     }
 
     /// Whether the provider may have published this key since the last successful fetch.
-    fn may_be_new(&mut self, key_id: Option<&str>) -> bool {
+    fn may_be_newly_published_key(&mut self, key_id: Option<&str>) -> bool {
         if key_id.is_some_and(|key_id| self.keys.has_key(key_id)) {
             return false;
         }
-        let key_id = key_id.map(shortened);
+        let key_id = key_id.map(truncate_for_error);
         if let Some((_, earlier_fetches)) = self.unknown_key_ids.iter().find(|(id, _)| *id == key_id) {
-            return self.last_success <= *earlier_fetches;
+            return self.last_successful_fetch_number <= *earlier_fetches;
         }
         self.unknown_key_ids.truncate(MAX_UNKNOWN_KEY_IDS);
-        self.unknown_key_ids.push_front((key_id, self.started_fetches));
+        self.unknown_key_ids.push_front((key_id, self.started_fetch_count));
         true
     }
 }
 
 impl Issuer {
     fn verify(&self, jwt: &Jwt<'_>, now: Timestamp) -> Result<CachedToken, TokenError> {
-        let keys = self.keys.lock().keys.clone();
-        if keys.has_signed(jwt) {
-            return Ok(CachedToken { token: Arc::new(self.rules.check(&jwt.claims, now)?), keys });
+        let verified_with_keys = self.key_state.lock().keys.clone();
+        if verified_with_keys.verifies_signature_of(jwt) {
+            return Ok(CachedToken {
+                token: Arc::new(self.claim_rules.check(&jwt.claims, now)?),
+                verified_with_keys,
+            });
         }
-        let (mut state, issuer) = (self.keys.lock(), self.rules.issuer.clone());
-        let is_pending = !Arc::ptr_eq(&keys, &state.keys) || state.may_be_new(jwt.key_id.as_deref());
-        self.refresh_due.notify_one();
+        let (mut state, issuer) = (self.key_state.lock(), self.claim_rules.issuer.clone());
+        let is_pending = !Arc::ptr_eq(&verified_with_keys, &state.keys)
+            || state.may_be_newly_published_key(jwt.key_id.as_deref());
+        self.key_refresh_trigger.notify_one();
         if !is_pending {
-            return Err(TokenError::Signature(issuer));
+            return Err(TokenError::InvalidSignature(issuer));
         }
-        let status = state.last_error.clone().unwrap_or_else(|| "the request is in progress".to_owned());
-        Err(TokenError::KeyPending { issuer, status })
+        let fetch_status =
+            state.last_error.clone().unwrap_or_else(|| "the request is in progress".to_owned());
+        Err(TokenError::SigningKeyNotFetched { issuer, fetch_status })
     }
 }
 
 struct CachedToken {
     token: Arc<VerifiedToken>,
     /// The keys with which the token was verified. The entry is outdated once the issuer has others.
-    keys: Arc<KeySet>,
+    verified_with_keys: Arc<SigningKeySet>,
 }
 
 #[derive(Default)]
 struct Inner {
     issuers: Vec<Issuer>,
     /// The results by the hash of the token, and the total length of those tokens.
-    cache: Mutex<(HashMap<blake3::Hash, CachedToken>, usize)>,
+    tokens_and_total_bytes: Mutex<(HashMap<blake3::Hash, CachedToken>, usize)>,
 }
 
 /// Verifies JWT access tokens. The default trusts no issuer. Clones share their keys.
@@ -113,9 +118,13 @@ impl fmt::Debug for TokenVerifier {
 
 impl TokenVerifier {
     /// Creates a verifier that has no keys until [`TokenVerifier::run_key_refresh`] runs.
-    pub fn new(issuers: impl IntoIterator<Item = (ClaimRules, KeySource)>) -> Self {
-        let new_issuer =
-            |(rules, source)| Issuer { rules, source, keys: Mutex::default(), refresh_due: Notify::new() };
+    pub fn new(issuers: impl IntoIterator<Item = (ClaimRules, SigningKeySource)>) -> Self {
+        let new_issuer = |(claim_rules, key_source)| Issuer {
+            claim_rules,
+            key_source,
+            key_state: Mutex::default(),
+            key_refresh_trigger: Notify::new(),
+        };
         Self(Arc::new(Inner { issuers: issuers.into_iter().map(new_issuer).collect(), ..Inner::default() }))
     }
 
@@ -125,13 +134,13 @@ impl TokenVerifier {
     }
 
     fn issuer_names(&self) -> Vec<&str> {
-        self.0.issuers.iter().map(|issuer| issuer.rules.issuer.as_str()).collect()
+        self.0.issuers.iter().map(|issuer| issuer.claim_rules.issuer.as_str()).collect()
     }
 
     fn issuer(&self, name: &str) -> Result<&Issuer, TokenError> {
-        let issuer = self.0.issuers.iter().find(|issuer| issuer.rules.issuer == name);
-        issuer.ok_or_else(|| TokenError::Issuer {
-            found: shortened(name),
+        let issuer = self.0.issuers.iter().find(|issuer| issuer.claim_rules.issuer == name);
+        issuer.ok_or_else(|| TokenError::UntrustedIssuer {
+            found: truncate_for_error(name),
             trusted: self.issuer_names().join(", "),
         })
     }
@@ -139,20 +148,23 @@ impl TokenVerifier {
     /// Checks a token's signature and claims.
     ///
     /// # Errors
-    /// [`TokenError::KeyPending`] if the token may be valid, but its key must be fetched first. Other errors are final.
+    /// [`TokenError::SigningKeyNotFetched`] if the token may be valid, but its key must be fetched first. Other errors are final.
     pub fn verify(&self, token: &str, now: Timestamp) -> Result<Arc<VerifiedToken>, TokenError> {
         if !self.is_enabled() {
             return Err(TokenError::NotConfigured);
         }
         let hash = blake3::hash(token.as_bytes());
-        if let Some(cached) = self.0.cache.lock().0.get(&hash)
-            && Arc::ptr_eq(&cached.keys, &self.issuer(&cached.token.issuer)?.keys.lock().keys)
+        if let Some(cached) = self.0.tokens_and_total_bytes.lock().0.get(&hash)
+            && Arc::ptr_eq(
+                &cached.verified_with_keys,
+                &self.issuer(&cached.token.issuer)?.key_state.lock().keys,
+            )
         {
             return cached.token.time_left(now).map(|_| cached.token.clone());
         }
         let jwt = Jwt::parse(token)?;
-        let entry = self.issuer(jwt.claims.text("iss").unwrap_or_default())?.verify(&jwt, now)?;
-        let (verified, mut cache) = (entry.token.clone(), self.0.cache.lock());
+        let entry = self.issuer(jwt.claims.string_value("iss").unwrap_or_default())?.verify(&jwt, now)?;
+        let (verified, mut cache) = (entry.token.clone(), self.0.tokens_and_total_bytes.lock());
         if cache.1 > MAX_CACHED_TOKEN_BYTES {
             *cache = (HashMap::new(), 0);
         }
@@ -196,14 +208,14 @@ mod tests {
     }
 
     fn fetch(verifier: &TokenVerifier, keys: Result<&[Value], &str>) {
-        let mut state = verifier.0.issuers[0].keys.lock();
+        let mut state = verifier.0.issuers[0].key_state.lock();
         state.start_fetch();
         let document = keys.map(|keys| json!({ "keys": keys }).to_string().into_bytes());
         assert_eq!(state.finish_fetch(document.map_err(str::to_owned)).is_ok(), keys.is_ok());
     }
 
     fn verifier(keys: &[Value]) -> TokenVerifier {
-        let verifier = TokenVerifier::new([(rules(), KeySource::default())]);
+        let verifier = TokenVerifier::new([(rules(), SigningKeySource::default())]);
         fetch(&verifier, Ok(keys));
         verifier
     }
@@ -219,15 +231,15 @@ mod tests {
         assert!(verifier.verify(&sign(1, &json!({"alg": "EdDSA"}), &json!({})), NOW).is_ok());
         for algorithm in ["none", "None", "HS256"] {
             let forged = sign(1, &json!({"alg": algorithm, "kid": "1"}), &json!({}));
-            assert_eq!(error(&forged), TokenError::Algorithm(algorithm.to_owned()));
+            assert_eq!(error(&forged), TokenError::UnsupportedAlgorithm(algorithm.to_owned()));
         }
         for (key, algorithm) in [(2, "EdDSA"), (1, "RS256")] {
             let forged = sign(key, &json!({"alg": algorithm, "kid": "1"}), &json!({}));
-            assert!(matches!(error(&forged), TokenError::Signature(_)));
+            assert!(matches!(error(&forged), TokenError::InvalidSignature(_)));
         }
         assert!(verifier.verify(&token(3), NOW).is_err());
         let foreign = sign(1, &json!({"alg": "EdDSA"}), &json!({"iss": "https://other.example.com"}));
-        assert!(matches!(error(&foreign), TokenError::Issuer { .. }));
+        assert!(matches!(error(&foreign), TokenError::UntrustedIssuer { .. }));
         assert_eq!(
             error(&sign(1, &json!({"alg": "EdDSA", "crit": ["x"]}), &json!({}))),
             TokenError::Malformed
@@ -248,13 +260,13 @@ mod tests {
     fn unknown_key_is_pending_until_a_later_fetch_succeeds() {
         let verifier = verifier(&[jwk(1)]);
         let result = |key| verifier.verify(&token(key), NOW);
-        assert!(matches!(result(2), Err(TokenError::KeyPending { .. })));
-        assert!(matches!(result(3), Err(TokenError::KeyPending { .. })));
+        assert!(matches!(result(2), Err(TokenError::SigningKeyNotFetched { .. })));
+        assert!(matches!(result(3), Err(TokenError::SigningKeyNotFetched { .. })));
         fetch(&verifier, Err("connection refused"));
         assert!(result(1).is_ok());
         assert!(result(2).unwrap_err().to_string().contains("(connection refused); try again"));
         fetch(&verifier, Ok(&[jwk(1), jwk(2)]));
         assert!(result(2).is_ok());
-        assert!(matches!(result(3), Err(TokenError::Signature(_))));
+        assert!(matches!(result(3), Err(TokenError::InvalidSignature(_))));
     }
 }

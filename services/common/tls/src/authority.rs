@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use meridian_files::{ReadAccess, replace_atomically};
+use meridian_files::{FileReadAccess, replace_file_atomically};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType, ExtendedKeyUsagePurpose,
     IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SanType, SerialNumber,
@@ -16,7 +16,7 @@ use x509_parser::{parse_x509_certificate, parse_x509_crl};
 
 use crate::error::TlsError;
 use crate::files::{self, TlsFiles};
-use crate::names::CertificateNames;
+use crate::names::CertificateInfo;
 use crate::node_name::NodeName;
 
 /// Certificates are backdated by this much to tolerate clock skew.
@@ -27,12 +27,12 @@ const CRL_LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
 /// The validity period of a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Validity {
+pub struct ValidityPeriod {
     pub not_before: SystemTime,
     pub not_after: SystemTime,
 }
 
-impl Validity {
+impl ValidityPeriod {
     /// Returns a period that starts now, allowing for clock skew, and lasts for `lifetime`.
     pub fn from_now_for(lifetime: Duration) -> Self {
         let now = SystemTime::now();
@@ -56,8 +56,8 @@ pub enum CertificateSubject {
 /// A certificate and its key, in PEM form.
 #[derive(Clone, PartialEq, Eq)]
 pub struct IssuedCertificate {
-    pub certificate: String,
-    pub key: String,
+    pub certificate_pem: String,
+    pub key_pem: String,
 }
 
 impl IssuedCertificate {
@@ -68,10 +68,10 @@ impl IssuedCertificate {
     pub fn write(&self, dir: &Path, name: &str) -> Result<TlsFiles, TlsError> {
         let (certificate, key) = (dir.join(format!("{name}.crt")), dir.join(format!("{name}.key")));
         for (file, text, readers) in [
-            (&key, &self.key, ReadAccess::Owner),
-            (&certificate, &self.certificate, ReadAccess::SystemDefault),
+            (&key, &self.key_pem, FileReadAccess::Owner),
+            (&certificate, &self.certificate_pem, FileReadAccess::SystemDefault),
         ] {
-            replace_atomically(file, text.as_bytes(), readers)
+            replace_file_atomically(file, text.as_bytes(), readers)
                 .map_err(|error| TlsError::Other(format!("cannot write {}: {error}", file.display())))?;
         }
         Ok(TlsFiles { certificate: Some(certificate), key: Some(key), ..TlsFiles::default() })
@@ -83,14 +83,14 @@ pub struct CertificateAuthority {
     certificate_pem: String,
     issuer: Issuer<'static, KeyPair>,
     trust_domain: String,
-    validity: Validity,
+    validity: ValidityPeriod,
 }
 
-fn generation_error(error: rcgen::Error) -> TlsError {
+fn certificate_generation_error(error: rcgen::Error) -> TlsError {
     TlsError::Other(format!("cannot create the certificate: {error}"))
 }
 
-fn base_params(name: &str, validity: Validity) -> CertificateParams {
+fn base_certificate_params(name: &str, validity: ValidityPeriod) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = rcgen::DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
@@ -104,7 +104,7 @@ impl CertificateAuthority {
     ///
     /// # Errors
     /// Fails if the trust domain is invalid.
-    pub fn new(trust_domain: &str, validity: Validity) -> Result<Self, TlsError> {
+    pub fn new(trust_domain: &str, validity: ValidityPeriod) -> Result<Self, TlsError> {
         let is_allowed_char =
             |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b".-_".contains(&byte);
         if trust_domain.is_empty() || !trust_domain.bytes().all(is_allowed_char) {
@@ -112,16 +112,16 @@ impl CertificateAuthority {
                 "invalid trust domain {trust_domain:?}: expected a lowercase name such as example.com"
             )));
         }
-        let key = KeyPair::generate().map_err(generation_error)?;
+        let key = KeyPair::generate().map_err(certificate_generation_error)?;
         // Add part of the public key to make the CA's name unique. Otherwise one CA's revocation list could be applied
         // to the certificates of another CA with the same name.
         let key_suffix: String =
             key.public_key_raw().iter().skip(1).take(4).map(|b| format!("{b:02x}")).collect();
-        let mut params = base_params(&format!("Meridian CA {key_suffix}"), validity);
+        let mut params = base_certificate_params(&format!("Meridian CA {key_suffix}"), validity);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        params.subject_alt_names = vec![uri_alt_name(&format!("spiffe://{trust_domain}"))?];
-        let certificate_pem = params.self_signed(&key).map_err(generation_error)?.pem();
+        params.subject_alt_names = vec![uri_san(&format!("spiffe://{trust_domain}"))?];
+        let certificate_pem = params.self_signed(&key).map_err(certificate_generation_error)?.pem();
         let issuer = Issuer::new(params, key);
         Ok(Self { certificate_pem, issuer, trust_domain: trust_domain.to_owned(), validity })
     }
@@ -131,7 +131,7 @@ impl CertificateAuthority {
     /// # Errors
     /// Fails if a file is missing, accessible to other users, invalid, or not that of a CA.
     pub fn read(certificate: &Path, key: &Path) -> Result<Self, TlsError> {
-        Self::parse(certificate, &files::read(certificate)?, key, || files::read_private_key(key))
+        Self::parse(certificate, &files::read_pem_file(certificate)?, key, || files::read_private_key(key))
     }
 
     /// Loads a CA from the result of [`Self::certificate_and_key`]. Errors name `source` as the file.
@@ -139,7 +139,7 @@ impl CertificateAuthority {
     /// # Errors
     /// Fails if the certificate or the key is invalid, or not that of a CA.
     pub fn from_pem(source: &Path, pem: &IssuedCertificate) -> Result<Self, TlsError> {
-        Self::parse(source, pem.certificate.as_bytes(), source, || Ok(pem.key.clone().into_bytes()))
+        Self::parse(source, pem.certificate_pem.as_bytes(), source, || Ok(pem.key_pem.clone().into_bytes()))
     }
 
     fn parse(
@@ -152,7 +152,7 @@ impl CertificateAuthority {
             |file: &Path, reason: String| TlsError::Malformed { file: file.to_owned(), reason };
         let chain = files::parse_certificates(certificate, certificate_pem_bytes)?;
         let names =
-            CertificateNames::from_der(&chain[0]).map_err(|reason| malformed_error(certificate, reason))?;
+            CertificateInfo::from_der(&chain[0]).map_err(|reason| malformed_error(certificate, reason))?;
         let trust_domain = names.uris.iter().find_map(|uri| uri.strip_prefix("spiffe://"));
         let trust_domain = trust_domain.ok_or_else(|| {
             malformed_error(certificate, "is not a CA created by `meridian pki init`".to_owned())
@@ -180,20 +180,20 @@ impl CertificateAuthority {
             certificate_pem: String::from_utf8_lossy(certificate_pem_bytes).into_owned(),
             issuer,
             trust_domain: trust_domain.to_owned(),
-            validity: Validity { not_before: names.not_before, not_after: names.not_after },
+            validity: ValidityPeriod { not_before: names.not_before, not_after: names.not_after },
         })
     }
 
     /// Returns the CA's own certificate and key in PEM form.
     pub fn certificate_and_key(&self) -> IssuedCertificate {
         IssuedCertificate {
-            certificate: self.certificate_pem.clone(),
-            key: self.issuer.key().serialize_pem(),
+            certificate_pem: self.certificate_pem.clone(),
+            key_pem: self.issuer.key().serialize_pem(),
         }
     }
 
     /// Returns the CA's validity period, which also bounds the certificates that it signs.
-    pub fn validity(&self) -> Validity {
+    pub fn validity(&self) -> ValidityPeriod {
         self.validity
     }
 
@@ -204,18 +204,17 @@ impl CertificateAuthority {
     pub fn issue(
         &self,
         subject: &CertificateSubject,
-        validity: Validity,
+        validity: ValidityPeriod,
     ) -> Result<IssuedCertificate, TlsError> {
         use ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
-        let (Validity { not_before, not_after }, now) = (self.validity, SystemTime::now());
+        let (ValidityPeriod { not_before, not_after }, now) = (self.validity, SystemTime::now());
         if !(not_before..=not_after).contains(&now) {
             return Err(TlsError::AuthorityNotValid { from: not_before, until: not_after, now });
         }
-        let validity = Validity { not_after: validity.not_after.min(not_after), ..validity };
+        let validity = ValidityPeriod { not_after: validity.not_after.min(not_after), ..validity };
         let (common_name, alt_names, key_usages) = match subject {
             CertificateSubject::Node(node) => {
-                let names =
-                    vec![uri_alt_name(&node.spiffe_id(&self.trust_domain))?, dns_san(&node.dns_name())?];
+                let names = vec![uri_san(&node.spiffe_id(&self.trust_domain))?, dns_san(&node.dns_name())?];
                 (format!("node:{}", node.node), names, vec![ServerAuth, ClientAuth])
             }
             CertificateSubject::Server(hosts) => {
@@ -231,26 +230,29 @@ impl CertificateAuthority {
             // User certificates have no SPIFFE ID, because user names may contain `@`, which SPIFFE forbids.
             CertificateSubject::User(name) => (format!("user:{name}"), Vec::new(), vec![ClientAuth]),
             CertificateSubject::Service(name) => {
-                let id = uri_alt_name(&format!("spiffe://{}/service/{name}", self.trust_domain))?;
+                let id = uri_san(&format!("spiffe://{}/service/{name}", self.trust_domain))?;
                 (format!("service:{name}"), vec![id], vec![ClientAuth])
             }
         };
-        let mut params = base_params(&common_name, validity);
+        let mut params = base_certificate_params(&common_name, validity);
         params.subject_alt_names = alt_names;
         params.extended_key_usages = key_usages;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.use_authority_key_identifier_extension = true;
-        let key = KeyPair::generate().map_err(generation_error)?;
-        let certificate = params.signed_by(&key, &self.issuer).map_err(generation_error)?;
-        Ok(IssuedCertificate { certificate: certificate.pem(), key: key.serialize_pem() })
+        let key = KeyPair::generate().map_err(certificate_generation_error)?;
+        let certificate = params.signed_by(&key, &self.issuer).map_err(certificate_generation_error)?;
+        Ok(IssuedCertificate { certificate_pem: certificate.pem(), key_pem: key.serialize_pem() })
     }
 
     /// Whether a revocation list contains a certificate.
     ///
     /// # Errors
     /// Fails if `list` is not a valid revocation list.
-    pub fn is_revoked_in_list(list: &str, certificate: &CertificateNames) -> Result<bool, TlsError> {
-        Ok(RevocationList::read(list)?.entries.iter().any(|(serial, _)| *serial == certificate.serial))
+    pub fn is_revoked_in_list(list: &str, certificate: &CertificateInfo) -> Result<bool, TlsError> {
+        Ok(RevocationList::read(list)?
+            .revoked_serials_and_times
+            .iter()
+            .any(|(serial, _)| *serial == certificate.serial))
     }
 
     /// Whether a certificate names this CA as its issuer.
@@ -258,7 +260,7 @@ impl CertificateAuthority {
     /// # Errors
     /// Fails if the file cannot be read or contains no certificate.
     pub fn has_issued(&self, certificate: &Path) -> Result<bool, TlsError> {
-        let leaf = files::parse_certificates(certificate, &files::read(certificate)?)?;
+        let leaf = files::parse_certificates(certificate, &files::read_pem_file(certificate)?)?;
         let ca = CertificateDer::from_pem_slice(self.certificate_pem.as_bytes())
             .map_err(|error| TlsError::Other(error.to_string()))?;
         let malformed_error = |reason: String| TlsError::Malformed { file: certificate.to_owned(), reason };
@@ -275,14 +277,14 @@ impl CertificateAuthority {
     pub fn sign_revocation_list(
         &self,
         previous_list: Option<&str>,
-        revoked: &[CertificateNames],
+        revoked: &[CertificateInfo],
     ) -> Result<String, TlsError> {
         let now = OffsetDateTime::now_utc();
-        let RevocationList { mut entries, crl_number } =
+        let RevocationList { mut revoked_serials_and_times, crl_number } =
             previous_list.map_or(Ok(RevocationList::default()), RevocationList::read)?;
         for entry in revoked {
-            if !entries.iter().any(|(serial, _)| *serial == entry.serial) {
-                entries.push((entry.serial.clone(), now));
+            if !revoked_serials_and_times.iter().any(|(serial, _)| *serial == entry.serial) {
+                revoked_serials_and_times.push((entry.serial.clone(), now));
             }
         }
         let revocation_list_params = CertificateRevocationListParams {
@@ -290,7 +292,7 @@ impl CertificateAuthority {
             next_update: now + CRL_LIFETIME,
             crl_number: SerialNumber::from(crl_number + 1),
             issuing_distribution_point: None,
-            revoked_certs: entries
+            revoked_certs: revoked_serials_and_times
                 .into_iter()
                 .map(|(serial, revocation_time)| RevokedCertParams {
                     serial_number: SerialNumber::from(serial),
@@ -304,7 +306,7 @@ impl CertificateAuthority {
         revocation_list_params
             .signed_by(&self.issuer)
             .and_then(|signed_list| signed_list.pem())
-            .map_err(generation_error)
+            .map_err(certificate_generation_error)
     }
 }
 
@@ -312,7 +314,7 @@ impl CertificateAuthority {
 #[derive(Default)]
 struct RevocationList {
     /// Each revoked serial number with its revocation time.
-    entries: Vec<(Vec<u8>, OffsetDateTime)>,
+    revoked_serials_and_times: Vec<(Vec<u8>, OffsetDateTime)>,
     /// The CRL number, which increases with each new list.
     crl_number: u64,
 }
@@ -326,7 +328,7 @@ impl RevocationList {
         let (_, list) = parse_x509_crl(&list).map_err(|error| invalid_list_error(error.to_string()))?;
         let revoked_certificates = list.iter_revoked_certificates();
         Ok(Self {
-            entries: revoked_certificates
+            revoked_serials_and_times: revoked_certificates
                 .map(|entry| (entry.raw_serial().to_vec(), entry.revocation_date.to_datetime()))
                 .collect(),
             crl_number: list.crl_number().and_then(|number| u64::try_from(number).ok()).unwrap_or(0),
@@ -334,7 +336,7 @@ impl RevocationList {
     }
 }
 
-fn uri_alt_name(uri: &str) -> Result<SanType, TlsError> {
+fn uri_san(uri: &str) -> Result<SanType, TlsError> {
     uri.try_into().map(SanType::URI).map_err(|_| invalid_name_error(uri))
 }
 

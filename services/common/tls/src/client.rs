@@ -13,9 +13,9 @@ use tokio_rustls::{TlsConnector, TlsStream};
 use crate::error::{CertificateOwner, TlsError};
 use crate::files::TlsFiles;
 use crate::node_name::NodeName;
-use crate::read_ahead::ReadAhead;
+use crate::read_ahead::ReadAheadStream;
 use crate::store::{CertificateStore, TlsRole};
-use crate::stream::{MaybeTlsStream, SEND_BUFFER_BYTES};
+use crate::stream::{MAX_SEND_BUFFER_BYTES, MaybeTlsStream};
 use crate::trust::{ExpectedPeer, PeerCertificate, PeerVerifier};
 use crate::verification::{AnyHostVerifier, VerificationMode};
 
@@ -24,7 +24,7 @@ const CERTIFICATE_RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 
 /// After the handshake, the client waits for one round trip plus this time for the server to send its first bytes or to
 /// reject the client certificate.
-const FIRST_READ_TIMEOUT: Duration = Duration::from_millis(100);
+const CERTIFICATE_REJECTION_WAIT: Duration = Duration::from_millis(100);
 
 /// The identity that a server's certificate must prove.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -80,7 +80,7 @@ impl ClientTls {
     {
         let handshake_result = self.handshake(io, server).await;
         if let ServerIdentity::Node(name) = server {
-            self.store.record_handshake(name.node, handshake_result.as_ref().err());
+            self.store.record_peer_handshake_result(name.node, handshake_result.as_ref().err());
         }
         handshake_result
     }
@@ -90,8 +90,8 @@ impl ClientTls {
         IO: AsyncRead + AsyncWrite + Unpin,
     {
         let store = &self.store;
-        store.refresh_if_older(CERTIFICATE_RELOAD_INTERVAL);
-        store.check_local_validity()?;
+        store.reload_if_check_due(CERTIFICATE_RELOAD_INTERVAL);
+        store.check_local_validity_period()?;
         let loaded_config = store.current_config();
         let (Some(config), Some(trust)) = (&loaded_config.client_config, &loaded_config.trust_store) else {
             return Err(TlsError::NoAuthority);
@@ -128,13 +128,13 @@ impl ClientTls {
         };
         let to_tls_error = |error: io::Error| TlsError::from_io(&error, &CertificateOwner::Server, ca_file);
         let handshake_start = Instant::now();
-        let handshake_result = TlsConnector::from(config).connect(name, ReadAhead::new(io)).await;
+        let handshake_result = TlsConnector::from(config).connect(name, ReadAheadStream::new(io)).await;
         let mut stream = handshake_result.map_err(to_tls_error)?;
-        stream.get_mut().1.set_buffer_limit(Some(SEND_BUFFER_BYTES));
+        stream.get_mut().1.set_buffer_limit(Some(MAX_SEND_BUFFER_BYTES));
         if store.files.certificate.is_some() {
             // In TLS 1.3, the handshake ends before the server has verified the client's certificate. Wait for a
             // possible rejection now, because later it could not be told apart from any other broken connection.
-            let read_timeout = 2 * handshake_start.elapsed() + FIRST_READ_TIMEOUT;
+            let read_timeout = 2 * handshake_start.elapsed() + CERTIFICATE_REJECTION_WAIT;
             if let Ok(first_read) = timeout(read_timeout, stream.fill_buf()).await {
                 first_read.map_err(to_tls_error)?;
             }

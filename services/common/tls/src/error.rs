@@ -282,7 +282,7 @@ pub(crate) fn format_time(time: SystemTime) -> String {
     time.replace_nanosecond(0).unwrap_or(time).format(&Rfc3339).unwrap_or_else(|_| time.to_string())
 }
 
-fn system_time(time: UnixTime) -> SystemTime {
+fn to_system_time(time: UnixTime) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_secs(time.as_secs())
 }
 
@@ -324,11 +324,13 @@ impl TlsError {
         let owner = owner.clone();
         match error {
             TlsCertificateError::ExpiredContext { time, not_after } => {
-                Self::Expired { owner, expired: system_time(*not_after), now: system_time(*time) }
+                Self::Expired { owner, expired: to_system_time(*not_after), now: to_system_time(*time) }
             }
-            TlsCertificateError::NotValidYetContext { time, not_before } => {
-                Self::NotYetValid { owner, valid_from: system_time(*not_before), now: system_time(*time) }
-            }
+            TlsCertificateError::NotValidYetContext { time, not_before } => Self::NotYetValid {
+                owner,
+                valid_from: to_system_time(*not_before),
+                now: to_system_time(*time),
+            },
             TlsCertificateError::UnknownIssuer => {
                 let ca_source = ca_source.map(|file| format!("the CAs in {}", file.display()));
                 Self::UnknownAuthority {

@@ -24,7 +24,7 @@ pub struct TlsFiles {
 
 /// The raw contents of [`TlsFiles`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct FileContents {
+pub(crate) struct TlsFileContents {
     pub certificate: Vec<u8>,
     pub private_key: Vec<u8>,
     pub ca_certificates: Vec<u8>,
@@ -33,12 +33,13 @@ pub(crate) struct FileContents {
 
 impl TlsFiles {
     /// Reads all the files. A file that is not configured yields empty contents.
-    pub(crate) fn read_contents(&self) -> Result<FileContents, TlsError> {
+    pub(crate) fn read_contents(&self) -> Result<TlsFileContents, TlsError> {
         if let (Some(file), None) | (None, Some(file)) = (&self.certificate, &self.key) {
             return Err(TlsError::IncompleteKeyPair { file: file.clone() });
         }
-        let read_if_configured = |file: &Option<PathBuf>| file.as_deref().map_or(Ok(Vec::new()), read);
-        Ok(FileContents {
+        let read_if_configured =
+            |file: &Option<PathBuf>| file.as_deref().map_or(Ok(Vec::new()), read_pem_file);
+        Ok(TlsFileContents {
             certificate: read_if_configured(&self.certificate)?,
             private_key: self.key.as_deref().map_or(Ok(Vec::new()), read_private_key)?,
             ca_certificates: read_if_configured(&self.ca)?,
@@ -47,13 +48,13 @@ impl TlsFiles {
     }
 }
 
-pub(crate) fn read(file: &Path) -> Result<Vec<u8>, TlsError> {
-    std::fs::read(file).map(normalise_encoding).map_err(|error| to_read_error(file, &error))
+pub(crate) fn read_pem_file(file: &Path) -> Result<Vec<u8>, TlsError> {
+    std::fs::read(file).map(normalise_to_utf8).map_err(|error| to_read_error(file, &error))
 }
 
 /// Converts text to UTF-8 without a byte order mark. Other bytes pass through and fail PEM parsing later.
-fn normalise_encoding(bytes: Vec<u8>) -> Vec<u8> {
-    meridian_files::decode_text(&bytes).map_or(bytes, String::into_bytes)
+fn normalise_to_utf8(bytes: Vec<u8>) -> Vec<u8> {
+    meridian_files::decode_utf8_or_utf16(&bytes).map_or(bytes, String::into_bytes)
 }
 
 fn to_read_error(file: &Path, error: &std::io::Error) -> TlsError {
@@ -70,7 +71,7 @@ pub(crate) fn read_private_key(key_path: &Path) -> Result<Vec<u8>, TlsError> {
     }
     let mut pem_bytes = Vec::new();
     file.read_to_end(&mut pem_bytes).map_err(|error| to_read_error(key_path, &error))?;
-    let pem_bytes = normalise_encoding(pem_bytes);
+    let pem_bytes = normalise_to_utf8(pem_bytes);
     // Detect an encrypted key, in PKCS #8 or in OpenSSL's traditional format.
     let encryption_markers = ["BEGIN ENCRYPTED PRIVATE KEY", "Proc-Type: 4,ENCRYPTED"];
     if encryption_markers.iter().any(|marker| String::from_utf8_lossy(&pem_bytes).contains(marker)) {

@@ -21,14 +21,14 @@ mod verification;
 #[cfg(test)]
 mod tests;
 
-pub use authority::{CertificateAuthority, CertificateSubject, IssuedCertificate, Validity};
+pub use authority::{CertificateAuthority, CertificateSubject, IssuedCertificate, ValidityPeriod};
 pub use client::{ClientTls, ServerIdentity};
 pub use error::{CertificateOwner, TlsError};
 pub use files::TlsFiles;
 pub use http_dialer::HttpDialer;
-pub use names::CertificateNames;
+pub use names::CertificateInfo;
 pub use node_name::NodeName;
-pub use probe::probe;
+pub use probe::probe_tls_handshake;
 pub use server::ServerTls;
 pub use store::{ListenerAudience, TlsStatus};
 pub use stream::MaybeTlsStream;

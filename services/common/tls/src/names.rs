@@ -15,7 +15,7 @@ use crate::node_name::NodeName;
 
 /// The names of a certificate, and how long it is valid.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CertificateNames {
+pub struct CertificateInfo {
     /// The URIs in the SAN extension, including SPIFFE IDs.
     pub uris: Vec<String>,
     /// The DNS names in the SAN extension.
@@ -30,13 +30,13 @@ pub struct CertificateNames {
     pub not_after: SystemTime,
 }
 
-impl CertificateNames {
+impl CertificateInfo {
     /// Reads the first certificate of a PEM file.
     ///
     /// # Errors
     /// Fails if the file cannot be read or contains no certificate.
     pub fn from_file(file: &Path) -> Result<Self, TlsError> {
-        Self::from_pem(file, &files::read(file)?)
+        Self::from_pem(file, &files::read_pem_file(file)?)
     }
 
     /// Parses the first certificate of PEM text. Errors name `source` as the file.
@@ -71,7 +71,7 @@ impl CertificateNames {
             match name {
                 GeneralName::URI(uri) => names.uris.push((*uri).to_owned()),
                 GeneralName::DNSName(name) => names.dns_names.push((*name).to_owned()),
-                GeneralName::IPAddress(bytes) => names.ips.extend(ip_address(bytes)),
+                GeneralName::IPAddress(bytes) => names.ips.extend(ip_address_from_bytes(bytes)),
                 _ => {}
             }
         }
@@ -132,7 +132,7 @@ impl CertificateNames {
 }
 
 /// Shows the certificate's most specific name: its node, else its principal or host names.
-impl fmt::Display for CertificateNames {
+impl fmt::Display for CertificateInfo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(node) = self.node() {
             return node.fmt(f);
@@ -148,7 +148,7 @@ impl fmt::Display for CertificateNames {
     }
 }
 
-fn ip_address(bytes: &[u8]) -> Option<IpAddr> {
+fn ip_address_from_bytes(bytes: &[u8]) -> Option<IpAddr> {
     let ipv4_address = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
     ipv4_address.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
 }

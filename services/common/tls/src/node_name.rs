@@ -6,7 +6,7 @@ use meridian_types::{ClusterUuid, NodeId};
 use uuid::Uuid;
 
 /// The suffix of node DNS names. These names are never resolved.
-const DNS_SUFFIX: &str = ".meridian.internal";
+const NODE_DNS_SUFFIX: &str = ".meridian.internal";
 
 /// The identity of a node: its cluster and id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -23,7 +23,7 @@ impl NodeName {
 
     /// Returns the DNS name: `node-ID.CLUSTER-UUID.meridian.internal`.
     pub fn dns_name(&self) -> String {
-        format!("node-{}.{}{DNS_SUFFIX}", self.node, self.cluster)
+        format!("node-{}.{}{NODE_DNS_SUFFIX}", self.node, self.cluster)
     }
 
     /// Parses a SPIFFE ID. Any trust domain is accepted, because the CA vouches for it.
@@ -35,7 +35,7 @@ impl NodeName {
 
     pub(crate) fn from_dns(name: &str) -> Option<Self> {
         let name = name.to_ascii_lowercase();
-        let (node, cluster) = name.strip_suffix(DNS_SUFFIX)?.strip_prefix("node-")?.split_once('.')?;
+        let (node, cluster) = name.strip_suffix(NODE_DNS_SUFFIX)?.strip_prefix("node-")?.split_once('.')?;
         Self::parse(cluster, node)
     }
 

@@ -12,11 +12,11 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{TlsConnector, TlsStream};
 
 use crate::error::{CertificateOwner, TlsError};
-use crate::names::CertificateNames;
-use crate::read_ahead::ReadAhead;
+use crate::names::CertificateInfo;
+use crate::read_ahead::ReadAheadStream;
 use crate::store::{CertificateStore, TlsRole};
 use crate::stream::MaybeTlsStream;
-use crate::trust::{crypto_provider, impl_signature_checks, peer_port_error};
+use crate::trust::{crypto_provider, error_if_peer_port_dialled, impl_signature_checks};
 
 static PROBE_CLIENT_CONFIG: LazyLock<Result<Arc<ClientConfig>, Error>> = LazyLock::new(|| {
     let builder =
@@ -35,14 +35,14 @@ static PROBE_CLIENT_CONFIG: LazyLock<Result<Arc<ClientConfig>, Error>> = LazyLoc
 ///
 /// # Errors
 /// Fails if the handshake fails. The error explains why clients would be unable to connect.
-pub async fn probe<IO>(io: IO, host: &str) -> Result<MaybeTlsStream<IO>, TlsError>
+pub async fn probe_tls_handshake<IO>(io: IO, host: &str) -> Result<MaybeTlsStream<IO>, TlsError>
 where
     IO: AsyncRead + AsyncWrite + Unpin,
 {
     let config = PROBE_CLIENT_CONFIG.clone().map_err(|error| TlsError::Other(error.to_string()))?;
     let name = ServerName::try_from(host.to_owned())
         .map_err(|_| TlsError::Other(format!("{host:?} is neither a host name nor an IP address")))?;
-    let handshake_result = TlsConnector::from(config).connect(name, ReadAhead::new(io)).await;
+    let handshake_result = TlsConnector::from(config).connect(name, ReadAheadStream::new(io)).await;
     let stream =
         handshake_result.map_err(|error| TlsError::from_io(&error, &CertificateOwner::Server, None))?;
     let empty_store = Arc::new(CertificateStore::empty(TlsRole::Client));
@@ -62,9 +62,9 @@ impl ServerCertVerifier for AnyCaVerifier {
         _now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let name_check_result = verify_server_name(&ParsedCertificate::try_from(end_entity)?, host);
-        name_check_result.map_err(|error| peer_port_error(end_entity, host).unwrap_or(error))?;
+        name_check_result.map_err(|error| error_if_peer_port_dialled(end_entity, host).unwrap_or(error))?;
         let names =
-            CertificateNames::from_der(end_entity).map_err(|reason| TlsError::Other(reason).into_rustls())?;
+            CertificateInfo::from_der(end_entity).map_err(|reason| TlsError::Other(reason).into_rustls())?;
         names
             .check_validity_period(CertificateOwner::Server, SystemTime::now())
             .map_err(TlsError::into_rustls)?;

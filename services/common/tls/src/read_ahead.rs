@@ -8,13 +8,13 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 
 /// The size of the read-ahead buffer, which fits about eight TLS records of the maximum size.
-const READ_AHEAD_BYTES: usize = 128 * 1024;
+const READ_AHEAD_BUFFER_BYTES: usize = 128 * 1024;
 /// The size of the buffer for a connection's first bytes, which may turn out to be plaintext.
-const PEEK_BYTES: usize = 32 * 1024;
+const PEEK_BUFFER_BYTES: usize = 32 * 1024;
 
 /// A stream with a read-ahead buffer.
 #[derive(Debug)]
-pub(crate) struct ReadAhead<IO> {
+pub(crate) struct ReadAheadStream<IO> {
     io: IO,
     buffer: Vec<u8>,
     consumed_bytes: usize,
@@ -22,7 +22,7 @@ pub(crate) struct ReadAhead<IO> {
     bypass_buffer: bool,
 }
 
-impl<IO> ReadAhead<IO> {
+impl<IO> ReadAheadStream<IO> {
     pub fn new(io: IO) -> Self {
         Self { io, buffer: Vec::new(), consumed_bytes: 0, bypass_buffer: false }
     }
@@ -37,18 +37,18 @@ impl<IO> ReadAhead<IO> {
     }
 }
 
-impl<IO: AsyncRead + Unpin> ReadAhead<IO> {
+impl<IO: AsyncRead + Unpin> ReadAheadStream<IO> {
     /// Returns the peer's first bytes without consuming them. Empty if the peer has closed the connection.
     pub async fn peek(&mut self) -> io::Result<&[u8]> {
         if self.buffer.is_empty() {
-            self.buffer.reserve(PEEK_BYTES);
+            self.buffer.reserve(PEEK_BUFFER_BYTES);
             self.io.read_buf(&mut self.buffer).await?;
         }
         Ok(&self.buffer)
     }
 }
 
-impl<IO: AsyncRead + Unpin> AsyncRead for ReadAhead<IO> {
+impl<IO: AsyncRead + Unpin> AsyncRead for ReadAheadStream<IO> {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -62,7 +62,7 @@ impl<IO: AsyncRead + Unpin> AsyncRead for ReadAhead<IO> {
                 return Pin::new(&mut this.io).poll_read(context, buffer);
             }
             this.buffer.clear();
-            this.buffer.reserve(READ_AHEAD_BYTES);
+            this.buffer.reserve(READ_AHEAD_BUFFER_BYTES);
             let read_poll = pin!(this.io.read_buf(&mut this.buffer)).poll(context);
             if read_poll.is_pending() {
                 // Free the buffer, so that an idle connection uses no memory.
@@ -78,7 +78,7 @@ impl<IO: AsyncRead + Unpin> AsyncRead for ReadAhead<IO> {
     }
 }
 
-impl<IO: AsyncWrite + Unpin> AsyncWrite for ReadAhead<IO> {
+impl<IO: AsyncWrite + Unpin> AsyncWrite for ReadAheadStream<IO> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

@@ -13,9 +13,9 @@ use tokio_rustls::{TlsAcceptor, TlsStream};
 use crate::client::ClientTls;
 use crate::error::{CertificateOwner, TlsError};
 use crate::files::TlsFiles;
-use crate::read_ahead::ReadAhead;
+use crate::read_ahead::ReadAheadStream;
 use crate::store::{CertificateStore, ListenerAudience, TlsRole, TlsStatus};
-use crate::stream::{MaybeTlsStream, SEND_BUFFER_BYTES};
+use crate::stream::{MAX_SEND_BUFFER_BYTES, MaybeTlsStream};
 use crate::trust::PeerCertificate;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -25,7 +25,7 @@ const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const WRONG_PROTOCOL_RESPONSE_DELAY: Duration = Duration::from_millis(100);
 /// How long to keep reading from a rejected connection, so that a client that is still sending is not reset before it
 /// reads the error.
-const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
+const REJECTED_CONNECTION_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The first byte of every TLS connection: the content type of a handshake record.
 const TLS_HANDSHAKE_CONTENT_TYPE: u8 = 0x16;
 
@@ -53,7 +53,7 @@ impl ServerTls {
         allows_plaintext: bool,
     ) -> Result<Self, TlsError> {
         let store = Arc::new(CertificateStore::read(TlsRole::Listener(audience), files)?);
-        store.warn_if_invalid();
+        store.warn_if_certificate_invalid();
         Ok(Self { audience, store, allows_plaintext, is_http1: false })
     }
 
@@ -109,7 +109,7 @@ impl ServerTls {
         let ca_file = self.store.files.ca.as_deref();
         let to_tls_error = |error: io::Error| TlsError::from_io(&error, &CertificateOwner::Client, ca_file);
         let loaded_config = self.store.current_config();
-        let mut io = ReadAhead::new(io);
+        let mut io = ReadAheadStream::new(io);
         let first_bytes = io.peek().await.map_err(to_tls_error)?;
         let speaks_tls =
             first_bytes.first().ok_or(TlsError::ConnectionClosed)? == &TLS_HANDSHAKE_CONTENT_TYPE;
@@ -123,7 +123,7 @@ impl ServerTls {
             (_, false) if self.allows_plaintext => return Ok(MaybeTlsStream::plain_from_read_ahead(io)),
             (_, speaks_tls) => {
                 let error = if speaks_tls { TlsError::TlsOnPlainPort } else { TlsError::PlainText };
-                let response = plaintext_response(first_bytes, &error.to_string());
+                let response = wrong_protocol_response(first_bytes, &error.to_string());
                 // Delay the response, because an HTTP/2 client shows the error only if it has already sent a request.
                 sleep(WRONG_PROTOCOL_RESPONSE_DELAY).await;
                 let _ = io.write_all(&response).await;
@@ -139,7 +139,7 @@ impl ServerTls {
             }
         };
         if matches!(self.audience, ListenerAudience::Nodes(_)) {
-            stream.get_mut().1.set_buffer_limit(Some(SEND_BUFFER_BYTES));
+            stream.get_mut().1.set_buffer_limit(Some(MAX_SEND_BUFFER_BYTES));
         }
         let (_, session) = stream.get_ref();
         let certificate = match (session.peer_certificates(), &loaded_config.trust_store) {
@@ -165,14 +165,14 @@ impl ServerTls {
     pub fn recheck_certificate(&self, certificate: &PeerCertificate) -> Result<(), TlsError> {
         let loaded_config = self.store.current_config();
         let Some(trust) = &loaded_config.trust_store else { return Ok(()) };
-        let result = certificate.check(trust);
+        let result = certificate.check_still_trusted(trust);
         result.map_err(|error| {
             TlsError::from_rustls(&error, &certificate.certificate_owner(), self.store.files.ca.as_deref())
         })
     }
 
     /// Returns a client that uses the same files, for connecting to other nodes.
-    pub fn dialer(&self) -> ClientTls {
+    pub fn to_client_tls(&self) -> ClientTls {
         ClientTls::from_store(self.store.clone())
     }
 
@@ -181,8 +181,8 @@ impl ServerTls {
     ///
     /// # Errors
     /// Fails if the new files are invalid. The old ones stay in use.
-    pub fn refresh(&self) -> Result<bool, TlsError> {
-        self.store.refresh()
+    pub fn reload_if_changed(&self) -> Result<bool, TlsError> {
+        self.store.reload_if_changed()
     }
 
     /// Reloads changed files every second and warns about expiring certificates. Never returns.
@@ -193,8 +193,8 @@ impl ServerTls {
         loop {
             let store = self.store.clone();
             let reload_and_warn = move || {
-                // `refresh` logs its own errors.
-                let _ = store.refresh();
+                // `reload_if_changed` logs its own errors.
+                let _ = store.reload_if_changed();
                 store.warn_if_expiring();
             };
             let _ = tokio::task::spawn_blocking(reload_and_warn).await;
@@ -208,9 +208,9 @@ impl ServerTls {
     }
 
     /// Returns why peers reject the listener's certificate. The reason is known only if the certificate fails
-    /// [`Self::check`], or if a peer recently rejected the certificate.
-    pub fn rejection_reason(&self) -> Option<String> {
-        self.store.rejection_reason()
+    /// [`Self::check_still_trusted`], or if a peer recently rejected the certificate.
+    pub fn peer_rejection_reason(&self) -> Option<String> {
+        self.store.peer_rejection_reason()
     }
 
     /// Whether the listener has a certificate and so accepts TLS.
@@ -222,7 +222,7 @@ impl ServerTls {
 /// Builds a plaintext error response for a client that uses the wrong protocol. The response is HTTP/2 if `first_bytes`
 /// is the HTTP/2 preface, empty for a Kafka client, and otherwise HTTP/1.1. A TLS client reports an HTTP response as a
 /// protocol error.
-fn plaintext_response(first_bytes: &[u8], error_message: &str) -> Vec<u8> {
+fn wrong_protocol_response(first_bytes: &[u8], error_message: &str) -> Vec<u8> {
     // Send nothing to a Kafka client, whose first byte is zero. The client would read "HTTP" as a huge frame length,
     // which makes Java clients run out of memory.
     if first_bytes.starts_with(&[0]) {
@@ -245,11 +245,11 @@ fn plaintext_response(first_bytes: &[u8], error_message: &str) -> Vec<u8> {
     response
 }
 
-async fn drain_and_close<IO: AsyncRead + AsyncWrite + Unpin>(mut io: ReadAhead<IO>) {
+async fn drain_and_close<IO: AsyncRead + AsyncWrite + Unpin>(mut io: ReadAheadStream<IO>) {
     let drain_future = async {
         let _ = io.shutdown().await;
         let mut scratch = [0; 4096];
         while matches!(io.read(&mut scratch).await, Ok(1..)) {}
     };
-    let _ = timeout(LINGER_TIMEOUT, drain_future).await;
+    let _ = timeout(REJECTED_CONNECTION_DRAIN_TIMEOUT, drain_future).await;
 }

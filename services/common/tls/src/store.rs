@@ -21,18 +21,18 @@ use rustls::{ALL_VERSIONS, ClientConfig, InconsistentKeys, ServerConfig, Support
 use x509_parser::parse_x509_certificate;
 
 use crate::error::{CertificateOwner, TlsError};
-use crate::files::{self, FileContents, TlsFiles};
-use crate::names::CertificateNames;
+use crate::files::{self, TlsFileContents, TlsFiles};
+use crate::names::CertificateInfo;
 use crate::node_name::NodeName;
 use crate::trust::{ExpectedPeer, PeerVerifier, TrustStore, crypto_provider};
 
 static TLS13_ONLY: [&SupportedProtocolVersion; 1] = [&TLS13];
 /// The minimum interval between log messages for the same rejection.
-const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(60);
+const REJECTED_CONNECTION_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// The interval between warnings about an expiring certificate.
 const EXPIRY_WARNING_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 /// How long this node keeps reporting that a peer rejected its certificate, unless it dials that peer again sooner.
-const PEER_REJECTION_TTL: Duration = Duration::from_secs(60);
+const CERTIFICATE_REJECTION_REPORT_TTL: Duration = Duration::from_secs(60);
 
 /// The kind of client that a listener serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,7 +59,7 @@ impl ListenerAudience {
     pub(crate) fn expected_peer(self) -> ExpectedPeer {
         match self {
             Self::Clients | Self::Operators => ExpectedPeer::Client,
-            Self::Nodes(local_node) => ExpectedPeer::NodeOf(local_node.cluster),
+            Self::Nodes(local_node) => ExpectedPeer::AnyNodeOfCluster(local_node.cluster),
         }
     }
 
@@ -104,8 +104,8 @@ pub struct TlsStatus {
 }
 
 /// The TLS configuration built from one version of the certificate, key and CA files.
-pub(crate) struct LoadedConfig {
-    trust_generation: u64,
+pub(crate) struct LoadedTlsConfig {
+    trust_store_generation: u64,
     /// The CAs that verify the peer's certificate, or `None` if the peer is not asked for one.
     pub trust_store: Option<Arc<TrustStore>>,
     pub server_config: Option<Arc<ServerConfig>>,
@@ -117,7 +117,7 @@ pub(crate) struct LoadedConfig {
 /// The certificate and key that this side presents.
 struct LocalCertificate {
     key: Arc<CertifiedKey>,
-    names: CertificateNames,
+    info: CertificateInfo,
     is_ca: bool,
 }
 
@@ -125,7 +125,7 @@ struct LocalCertificate {
 pub(crate) struct CertificateStore {
     pub role: TlsRole,
     pub files: TlsFiles,
-    loaded_config: ArcSwap<LoadedConfig>,
+    loaded_config: ArcSwap<LoadedTlsConfig>,
     reload_state: Mutex<ReloadState>,
     successful_reloads: AtomicU64,
     failed_reloads: AtomicU64,
@@ -134,17 +134,17 @@ pub(crate) struct CertificateStore {
     last_logged_rejection: Mutex<Option<(TlsError, Instant)>>,
     last_expiry_warning: Mutex<Option<(SystemTime, Instant)>>,
     /// The nodes that rejected the local certificate when last dialled, with the reason and time.
-    rejections_by_node: Mutex<BTreeMap<NodeId, (String, Instant)>>,
+    certificate_rejections_by_node: Mutex<BTreeMap<NodeId, (String, Instant)>>,
 }
 
 /// The result of the last check for changed files.
 struct ReloadState {
     checked_at: Instant,
     /// The file contents in use.
-    active_contents: FileContents,
+    active_contents: TlsFileContents,
     /// The contents (or read error) of changed certificate files that failed to load, and whether that failure has been
     /// logged.
-    invalid_contents: Option<(Result<FileContents, TlsError>, bool)>,
+    failed_contents_and_logged_flag: Option<(Result<TlsFileContents, TlsError>, bool)>,
 }
 
 impl CertificateStore {
@@ -156,18 +156,23 @@ impl CertificateStore {
 
     /// Creates a store that has no certificates and no certificate files to load.
     pub fn empty(role: TlsRole) -> Self {
-        let empty_config = LoadedConfig {
-            trust_generation: 1,
+        let empty_config = LoadedTlsConfig {
+            trust_store_generation: 1,
             trust_store: None,
             server_config: None,
             client_config: None,
             local_certificate: None,
             ca_expires_at: None,
         };
-        Self::new(role, TlsFiles::default(), FileContents::default(), empty_config)
+        Self::new(role, TlsFiles::default(), TlsFileContents::default(), empty_config)
     }
 
-    fn new(role: TlsRole, files: TlsFiles, active_contents: FileContents, loaded: LoadedConfig) -> Self {
+    fn new(
+        role: TlsRole,
+        files: TlsFiles,
+        active_contents: TlsFileContents,
+        loaded: LoadedTlsConfig,
+    ) -> Self {
         Self {
             role,
             files,
@@ -175,7 +180,7 @@ impl CertificateStore {
             reload_state: Mutex::new(ReloadState {
                 checked_at: Instant::now(),
                 active_contents,
-                invalid_contents: None,
+                failed_contents_and_logged_flag: None,
             }),
             successful_reloads: AtomicU64::new(0),
             failed_reloads: AtomicU64::new(0),
@@ -183,45 +188,45 @@ impl CertificateStore {
             rejected_connections: AtomicU64::new(0),
             last_logged_rejection: Mutex::new(None),
             last_expiry_warning: Mutex::new(None),
-            rejections_by_node: Mutex::default(),
+            certificate_rejections_by_node: Mutex::default(),
         }
     }
 
-    pub fn current_config(&self) -> Arc<LoadedConfig> {
+    pub fn current_config(&self) -> Arc<LoadedTlsConfig> {
         self.loaded_config.load_full()
     }
 
     /// Reloads the files if they have changed and are valid. Returns whether they were reloaded.
-    pub fn refresh(&self) -> Result<bool, TlsError> {
+    pub fn reload_if_changed(&self) -> Result<bool, TlsError> {
         let mut reload_state = self.reload_state.lock().unwrap_or_else(PoisonError::into_inner);
         reload_state.checked_at = Instant::now();
         let latest_contents = self.files.read_contents();
         if latest_contents.as_ref() == Ok(&reload_state.active_contents) {
-            reload_state.invalid_contents = None;
+            reload_state.failed_contents_and_logged_flag = None;
             return Ok(false);
         }
         let load_result = latest_contents.clone().and_then(|contents| {
             let is_trust_unchanged = contents.ca_certificates == reload_state.active_contents.ca_certificates
                 && contents.crl == reload_state.active_contents.crl;
             let trust_generation =
-                self.loaded_config.load().trust_generation + u64::from(!is_trust_unchanged);
+                self.loaded_config.load().trust_store_generation + u64::from(!is_trust_unchanged);
             Ok((load_config(self.role, &self.files, &contents, trust_generation)?, contents))
         });
         let error = match load_result {
             Ok((new_config, contents)) => {
                 self.loaded_config.store(Arc::new(new_config));
                 reload_state.active_contents = contents;
-                reload_state.invalid_contents = None;
+                reload_state.failed_contents_and_logged_flag = None;
                 self.successful_reloads.fetch_add(1, Ordering::Relaxed);
                 tracing::info!(listener = self.listener_name(), "reloaded the changed certificates");
-                self.warn_if_invalid();
+                self.warn_if_certificate_invalid();
                 return Ok(true);
             }
             Err(error) => error,
         };
         // Log a failure only when it repeats, because the first one may come from a certificate and key that are still
         // being replaced.
-        let was_logged = match &reload_state.invalid_contents {
+        let was_logged = match &reload_state.failed_contents_and_logged_flag {
             Some((invalid, was_logged)) if *invalid == latest_contents => Some(*was_logged),
             _ => None,
         };
@@ -229,16 +234,16 @@ impl CertificateStore {
             self.failed_reloads.fetch_add(1, Ordering::Relaxed);
             tracing::warn!(listener = self.listener_name(), %error, "failed to load the changed certificates; still using the previous certificates");
         }
-        reload_state.invalid_contents = Some((latest_contents, was_logged.is_some()));
+        reload_state.failed_contents_and_logged_flag = Some((latest_contents, was_logged.is_some()));
         Err(error)
     }
 
     /// Reloads changed certificate files, unless they were checked within `max_age`.
-    pub fn refresh_if_older(&self, max_age: Duration) {
+    pub fn reload_if_check_due(&self, max_age: Duration) {
         let checked_at = self.reload_state.lock().unwrap_or_else(PoisonError::into_inner).checked_at;
         if checked_at.elapsed() >= max_age {
-            // `refresh` logs its own errors, and the previous files stay in use.
-            let _ = self.refresh();
+            // `reload_if_changed` logs its own errors, and the previous files stay in use.
+            let _ = self.reload_if_changed();
         }
     }
 
@@ -246,14 +251,14 @@ impl CertificateStore {
     pub fn warn_if_expiring(&self) {
         let loaded_config = self.loaded_config.load();
         let Some(local) = &loaded_config.local_certificate else { return };
-        let Some(remaining) = local.names.remaining_lifetime_if_expiring(SystemTime::now()) else { return };
+        let Some(remaining) = local.info.remaining_lifetime_if_expiring(SystemTime::now()) else { return };
         let mut last_expiry_warning = self.last_expiry_warning.lock().unwrap_or_else(PoisonError::into_inner);
         if last_expiry_warning.is_some_and(|(expiry, warned_at)| {
-            expiry == local.names.not_after && warned_at.elapsed() < EXPIRY_WARNING_INTERVAL
+            expiry == local.info.not_after && warned_at.elapsed() < EXPIRY_WARNING_INTERVAL
         }) {
             return;
         }
-        *last_expiry_warning = Some((local.names.not_after, Instant::now()));
+        *last_expiry_warning = Some((local.info.not_after, Instant::now()));
         let file = self.files.certificate.as_deref().unwrap_or(Path::new("")).display();
         if remaining.is_zero() {
             tracing::error!(%file, "the certificate has expired and is being rejected; replace the certificate file (no restart \
@@ -274,7 +279,7 @@ impl CertificateStore {
         let mut last_logged_rejection =
             self.last_logged_rejection.lock().unwrap_or_else(PoisonError::into_inner);
         let should_log = last_logged_rejection.as_ref().is_none_or(|(last_error, logged_at)| {
-            last_error != error || logged_at.elapsed() >= REJECTION_LOG_INTERVAL
+            last_error != error || logged_at.elapsed() >= REJECTED_CONNECTION_LOG_INTERVAL
         });
         // Health checks and port scans just close the connection, and are not worth a warning.
         if *error == TlsError::ConnectionClosed || !should_log {
@@ -291,7 +296,7 @@ impl CertificateStore {
             certificate_expires_at: loaded_config
                 .local_certificate
                 .as_ref()
-                .map(|local| local.names.not_after),
+                .map(|local| local.info.not_after),
             ca_expires_at: loaded_config.ca_expires_at,
             successful_reloads: self.successful_reloads.load(Ordering::Relaxed),
             failed_reloads: self.failed_reloads.load(Ordering::Relaxed),
@@ -301,20 +306,20 @@ impl CertificateStore {
     }
 
     /// Fails if the local certificate is expired or not yet valid.
-    pub fn check_local_validity(&self) -> Result<(), TlsError> {
+    pub fn check_local_validity_period(&self) -> Result<(), TlsError> {
         let loaded_config = self.loaded_config.load();
         match (&loaded_config.local_certificate, &self.files.certificate) {
             (Some(local), Some(file)) => {
-                local.names.check_validity_period(CertificateOwner::Local(file.clone()), SystemTime::now())
+                local.info.check_validity_period(CertificateOwner::Local(file.clone()), SystemTime::now())
             }
             _ => Ok(()),
         }
     }
 
-    /// Like `check_local_validity`, but also rejects a CA certificate, and a node certificate that fails against the
+    /// Like `check_local_validity_period`, but also rejects a CA certificate, and a node certificate that fails against the
     /// node's own CAs and revocation lists.
     pub fn check_local_certificate(&self) -> Result<(), TlsError> {
-        self.check_local_validity()?;
+        self.check_local_validity_period()?;
         let loaded_config = self.loaded_config.load();
         if let (Some(LocalCertificate { is_ca: true, .. }), Some(file)) =
             (&loaded_config.local_certificate, &self.files.certificate)
@@ -337,8 +342,9 @@ impl CertificateStore {
 
     /// Records whether `node` accepted the local certificate in a handshake. Errors other than a rejected certificate
     /// are ignored.
-    pub fn record_handshake(&self, node: NodeId, error: Option<&TlsError>) {
-        let mut rejections_by_node = self.rejections_by_node.lock().unwrap_or_else(PoisonError::into_inner);
+    pub fn record_peer_handshake_result(&self, node: NodeId, error: Option<&TlsError>) {
+        let mut rejections_by_node =
+            self.certificate_rejections_by_node.lock().unwrap_or_else(PoisonError::into_inner);
         match error {
             None => drop(rejections_by_node.remove(&node)),
             Some(TlsError::CertificateRefused { reason }) => {
@@ -349,19 +355,20 @@ impl CertificateStore {
     }
 
     /// Returns the reason that peers reject the local certificate, from the local check or a peer's recent alert.
-    pub fn rejection_reason(&self) -> Option<String> {
+    pub fn peer_rejection_reason(&self) -> Option<String> {
         self.check_local_certificate().err().map(|error| error.to_string()).or_else(|| {
-            let rejections_by_peer = self.rejections_by_node.lock().unwrap_or_else(PoisonError::into_inner);
+            let rejections_by_peer =
+                self.certificate_rejections_by_node.lock().unwrap_or_else(PoisonError::into_inner);
             let recent_rejection = rejections_by_peer
                 .iter()
-                .find(|(_, (_, rejected_at))| rejected_at.elapsed() < PEER_REJECTION_TTL);
+                .find(|(_, (_, rejected_at))| rejected_at.elapsed() < CERTIFICATE_REJECTION_REPORT_TTL);
             recent_rejection
                 .map(|(node, (reason, _))| format!("node {node} refused the certificate: {reason}"))
         })
     }
 
     /// Logs an error if peers would reject a listener's certificate. The files are used regardless.
-    pub fn warn_if_invalid(&self) {
+    pub fn warn_if_certificate_invalid(&self) {
         if let (TlsRole::Listener(_), Err(error)) = (self.role, self.check_local_certificate()) {
             tracing::error!(listener = self.listener_name(), %error, "others will refuse this node's certificate");
         }
@@ -378,9 +385,9 @@ impl CertificateStore {
 fn load_config(
     role: TlsRole,
     files: &TlsFiles,
-    contents: &FileContents,
-    trust_generation: u64,
-) -> Result<LoadedConfig, TlsError> {
+    contents: &TlsFileContents,
+    trust_store_generation: u64,
+) -> Result<LoadedTlsConfig, TlsError> {
     let local_certificate = match (&files.certificate, &files.key) {
         (Some(certificate), Some(key)) => Some(LocalCertificate::read(certificate, key, contents)?),
         _ => None,
@@ -393,11 +400,13 @@ fn load_config(
         }
         TlsRole::Listener(_) if files.ca.is_none() => None,
         TlsRole::Listener(_) | TlsRole::Client => {
-            Some(Arc::new(TrustStore::read(files, contents, trust_generation)?))
+            Some(Arc::new(TrustStore::read(files, contents, trust_store_generation)?))
         }
     };
-    if let (TlsRole::Listener(ListenerAudience::Nodes(local_node)), Some(LocalCertificate { names, .. })) =
-        (role, &local_certificate)
+    if let (
+        TlsRole::Listener(ListenerAudience::Nodes(local_node)),
+        Some(LocalCertificate { info: names, .. }),
+    ) = (role, &local_certificate)
         && names.node() != Some(local_node)
     {
         let file = files.certificate.clone().unwrap_or_default();
@@ -422,14 +431,14 @@ fn load_config(
             let authorities = files::parse_certificates(file, &contents.ca_certificates)?;
             authorities
                 .iter()
-                .filter_map(|authority| CertificateNames::from_der(authority).ok())
+                .filter_map(|authority| CertificateInfo::from_der(authority).ok())
                 .map(|names| names.not_after)
                 .max()
         }
         None => None,
     };
-    Ok(LoadedConfig {
-        trust_generation,
+    Ok(LoadedTlsConfig {
+        trust_store_generation,
         trust_store,
         server_config: server,
         client_config: client,
@@ -439,9 +448,9 @@ fn load_config(
 }
 
 impl LocalCertificate {
-    fn read(certificate: &Path, key: &Path, contents: &FileContents) -> Result<Self, TlsError> {
+    fn read(certificate: &Path, key: &Path, contents: &TlsFileContents) -> Result<Self, TlsError> {
         let chain = files::parse_certificates(certificate, &contents.certificate)?;
-        let names = CertificateNames::from_der(&chain[0])
+        let info = CertificateInfo::from_der(&chain[0])
             .map_err(|reason| TlsError::Malformed { file: certificate.to_owned(), reason })?;
         let is_ca = parse_x509_certificate(&chain[0]).is_ok_and(|(_, parsed)| parsed.is_ca());
         let private_key = files::parse_private_key(key, &contents.private_key)?;
@@ -455,7 +464,7 @@ impl LocalCertificate {
                 }
                 error => TlsError::Malformed { file: key.to_owned(), reason: error.to_string() },
             })?;
-        Ok(Self { key: Arc::new(certified_key), names, is_ca })
+        Ok(Self { key: Arc::new(certified_key), info, is_ca })
     }
 }
 

@@ -11,7 +11,7 @@ use tokio::time::{Sleep, sleep};
 use tokio_rustls::TlsStream;
 
 use crate::error::{CertificateOwner, TlsError};
-use crate::read_ahead::ReadAhead;
+use crate::read_ahead::ReadAheadStream;
 use crate::store::CertificateStore;
 use crate::trust::PeerCertificate;
 
@@ -21,7 +21,7 @@ const CERTIFICATE_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The limit on unsent ciphertext for outgoing connections and connections between nodes. It fits an HTTP/2 frame of
 /// 256 KiB, which is then sent in one system call. Accepted client connections are numerous, so they keep the 64 KiB
 /// default of rustls.
-pub(crate) const SEND_BUFFER_BYTES: usize = 272 * 1024;
+pub(crate) const MAX_SEND_BUFFER_BYTES: usize = 272 * 1024;
 
 /// The connection returned by `ServerTls::accept` and `ClientTls::connect`.
 ///
@@ -29,15 +29,15 @@ pub(crate) const SEND_BUFFER_BYTES: usize = 272 * 1024;
 /// [`TlsError`]. This happens within two seconds of the files changing.
 pub struct MaybeTlsStream<IO> {
     io: PlainOrTls<IO>,
-    certificate_watch: Option<CertificateWatch>,
+    certificate_monitor: Option<PeerCertificateMonitor>,
 }
 
 enum PlainOrTls<IO> {
-    Plain(ReadAhead<IO>),
-    Tls(Box<TlsStream<ReadAhead<IO>>>, Arc<CertificateStore>, CertificateOwner),
+    Plain(ReadAheadStream<IO>),
+    Tls(Box<TlsStream<ReadAheadStream<IO>>>, Arc<CertificateStore>, CertificateOwner),
 }
 
-struct CertificateWatch {
+struct PeerCertificateMonitor {
     certificate: PeerCertificate,
     recheck_timer: Pin<Box<Sleep>>,
 }
@@ -45,29 +45,29 @@ struct CertificateWatch {
 impl<IO> MaybeTlsStream<IO> {
     /// Wraps an unencrypted connection.
     pub fn plain(io: IO) -> Self {
-        Self::plain_from_read_ahead(ReadAhead::new(io))
+        Self::plain_from_read_ahead(ReadAheadStream::new(io))
     }
 
-    pub(crate) fn plain_from_read_ahead(io: ReadAhead<IO>) -> Self {
-        Self { io: PlainOrTls::Plain(io.into_unbuffered()), certificate_watch: None }
+    pub(crate) fn plain_from_read_ahead(io: ReadAheadStream<IO>) -> Self {
+        Self { io: PlainOrTls::Plain(io.into_unbuffered()), certificate_monitor: None }
     }
 
     pub(crate) fn tls(
-        io: TlsStream<ReadAhead<IO>>,
+        io: TlsStream<ReadAheadStream<IO>>,
         store: Arc<CertificateStore>,
         owner: CertificateOwner,
         certificate: Option<PeerCertificate>,
     ) -> Self {
-        let certificate_watch = certificate.map(|certificate| CertificateWatch {
+        let certificate_monitor = certificate.map(|certificate| PeerCertificateMonitor {
             certificate,
             recheck_timer: Box::pin(sleep(CERTIFICATE_RECHECK_INTERVAL)),
         });
-        Self { io: PlainOrTls::Tls(Box::new(io), store, owner), certificate_watch }
+        Self { io: PlainOrTls::Tls(Box::new(io), store, owner), certificate_monitor }
     }
 
     /// Returns the peer's certificate. `None` on a plaintext connection, or if a client presented none.
     pub fn certificate(&self) -> Option<&PeerCertificate> {
-        self.certificate_watch.as_ref().map(|watch| &watch.certificate)
+        self.certificate_monitor.as_ref().map(|watch| &watch.certificate)
     }
 
     pub fn is_encrypted(&self) -> bool {
@@ -100,18 +100,19 @@ impl<IO> MaybeTlsStream<IO> {
 
     /// Verifies the peer's certificate again if a check is due.
     fn poll_certificate_recheck(&mut self, context: &mut Context<'_>) -> io::Result<()> {
-        let (PlainOrTls::Tls(_, store, owner), Some(watch)) = (&self.io, &mut self.certificate_watch) else {
+        let (PlainOrTls::Tls(_, store, owner), Some(watch)) = (&self.io, &mut self.certificate_monitor)
+        else {
             return Ok(());
         };
         while watch.recheck_timer.as_mut().poll(context).is_ready() {
             let loaded_config = store.current_config();
             let result = match &loaded_config.trust_store {
-                Some(trust) => watch.certificate.check(trust),
+                Some(trust) => watch.certificate.check_still_trusted(trust),
                 None => Ok(()),
             };
             if let Err(error) = result {
                 let error = TlsError::from_rustls(&error, owner, store.files.ca.as_deref());
-                let name = watch.certificate.names();
+                let name = watch.certificate.info();
                 tracing::info!(%name, %error, "closing a connection because its certificate is no longer valid");
                 return Err(io::Error::new(io::ErrorKind::PermissionDenied, error));
             }

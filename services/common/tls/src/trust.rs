@@ -16,8 +16,8 @@ use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{CertificateError, CipherSuite, DistinguishedName, Error, RootCertStore};
 
 use crate::error::{CertificateOwner, TlsError};
-use crate::files::{self, FileContents, TlsFiles};
-use crate::names::CertificateNames;
+use crate::files::{self, TlsFileContents, TlsFiles};
+use crate::names::CertificateInfo;
 use crate::node_name::NodeName;
 
 /// The crypto provider, passed explicitly so that rustls does not look for a process-wide default. AES-128 is
@@ -51,7 +51,7 @@ pub(crate) enum ExpectedPeer {
     /// An application or user: anyone except a node.
     Client,
     /// Any node of the given cluster.
-    NodeOf(ClusterUuid),
+    AnyNodeOfCluster(ClusterUuid),
     /// A specific node.
     Node(NodeName),
     /// A server with the given host name.
@@ -61,7 +61,7 @@ pub(crate) enum ExpectedPeer {
 impl ExpectedPeer {
     fn certificate_owner(&self) -> CertificateOwner {
         match self {
-            Self::Client | Self::NodeOf(_) => CertificateOwner::Client,
+            Self::Client | Self::AnyNodeOfCluster(_) => CertificateOwner::Client,
             Self::Node(_) | Self::Host(_) => CertificateOwner::Server,
         }
     }
@@ -84,7 +84,7 @@ pub(crate) struct TrustStore {
 
 impl TrustStore {
     /// Reads the CAs and the revocation lists.
-    pub fn read(files: &TlsFiles, contents: &FileContents, generation: u64) -> Result<Self, TlsError> {
+    pub fn read(files: &TlsFiles, contents: &TlsFileContents, generation: u64) -> Result<Self, TlsError> {
         let mut roots = RootCertStore::empty();
         match &files.ca {
             Some(file) => {
@@ -138,7 +138,8 @@ impl TrustStore {
         chain: &[CertificateDer<'_>],
     ) -> Result<(), Error> {
         let (end_entity, intermediates) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
-        let accepted_identities = [ExpectedPeer::NodeOf(local_node.cluster), ExpectedPeer::Node(local_node)];
+        let accepted_identities =
+            [ExpectedPeer::AnyNodeOfCluster(local_node.cluster), ExpectedPeer::Node(local_node)];
         accepted_identities
             .iter()
             .try_for_each(|expected| self.verify_peer(expected, end_entity, intermediates, UnixTime::now()))
@@ -171,13 +172,14 @@ impl TrustStore {
         now: UnixTime,
     ) -> Result<(), Error> {
         match expected {
-            ExpectedPeer::Client | ExpectedPeer::NodeOf(_) => {
+            ExpectedPeer::Client | ExpectedPeer::AnyNodeOfCluster(_) => {
                 self.client_verifier.verify_client_cert(end_entity, intermediates, now)?;
             }
             ExpectedPeer::Host(name) => {
                 let verify_result =
                     self.server_verifier.verify_server_cert(end_entity, intermediates, name, &[], now);
-                verify_result.map_err(|error| peer_port_error(end_entity, name).unwrap_or(error))?;
+                verify_result
+                    .map_err(|error| error_if_peer_port_dialled(end_entity, name).unwrap_or(error))?;
             }
             ExpectedPeer::Node(_) => {
                 self.check_chain(end_entity, intermediates, now)?;
@@ -188,14 +190,17 @@ impl TrustStore {
                 }
             }
         }
-        check_names(expected, end_entity).map_err(TlsError::into_rustls)
+        check_peer_identity(expected, end_entity).map_err(TlsError::into_rustls)
     }
 }
 
 /// Returns `TlsError::PeerPort` if the certificate names a node and is not valid for `host`. Such a certificate means
 /// that the client dialled a peer listener.
-pub(crate) fn peer_port_error(end_entity: &CertificateDer<'_>, host: &ServerName<'_>) -> Option<Error> {
-    let presented_node = CertificateNames::from_der(end_entity).ok()?.node()?;
+pub(crate) fn error_if_peer_port_dialled(
+    end_entity: &CertificateDer<'_>,
+    host: &ServerName<'_>,
+) -> Option<Error> {
+    let presented_node = CertificateInfo::from_der(end_entity).ok()?.node()?;
     let is_for_host = verify_server_name(&ParsedCertificate::try_from(end_entity).ok()?, host).is_ok();
     (!is_for_host).then(|| TlsError::PeerPort { found: presented_node }.into_rustls())
 }
@@ -204,23 +209,23 @@ fn malformed_file_error(file: &Path, reason: &dyn std::fmt::Display) -> TlsError
     TlsError::Malformed { file: file.to_owned(), reason: reason.to_string() }
 }
 
-fn check_names(expected: &ExpectedPeer, end_entity: &CertificateDer<'_>) -> Result<(), TlsError> {
+fn check_peer_identity(expected: &ExpectedPeer, end_entity: &CertificateDer<'_>) -> Result<(), TlsError> {
     if matches!(expected, ExpectedPeer::Host(_)) {
         return Ok(());
     }
     let owner = expected.certificate_owner();
-    let names = CertificateNames::from_der(end_entity).map_err(TlsError::Other)?;
+    let names = CertificateInfo::from_der(end_entity).map_err(TlsError::Other)?;
     match (expected, names.node()) {
         (ExpectedPeer::Client, Some(found)) => Err(TlsError::NodeAsClient { found }),
         (ExpectedPeer::Client, None) | (ExpectedPeer::Host(_), _) => Ok(()),
         (_, None) => Err(TlsError::NotANode { owner, name: names.to_string() }),
-        (ExpectedPeer::NodeOf(cluster), Some(found)) if found.cluster != *cluster => {
+        (ExpectedPeer::AnyNodeOfCluster(cluster), Some(found)) if found.cluster != *cluster => {
             Err(TlsError::OtherCluster { owner, found, cluster: *cluster })
         }
         (ExpectedPeer::Node(expected), Some(found)) if found != *expected => {
             Err(TlsError::WrongNode { expected: *expected, found })
         }
-        (ExpectedPeer::NodeOf(_) | ExpectedPeer::Node(_), Some(_)) => Ok(()),
+        (ExpectedPeer::AnyNodeOfCluster(_) | ExpectedPeer::Node(_), Some(_)) => Ok(()),
     }
 }
 
@@ -264,7 +269,7 @@ pub(crate) struct PeerVerifier {
 
 impl ClientCertVerifier for PeerVerifier {
     fn client_auth_mandatory(&self) -> bool {
-        matches!(self.expected_peer, Some(ExpectedPeer::NodeOf(_)))
+        matches!(self.expected_peer, Some(ExpectedPeer::AnyNodeOfCluster(_)))
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
@@ -311,13 +316,13 @@ pub struct PeerCertificate(Arc<VerifiedChain>);
 
 #[derive(Debug)]
 struct VerifiedChain {
-    names: CertificateNames,
+    info: CertificateInfo,
     chain: Vec<CertificateDer<'static>>,
     expected_peer: ExpectedPeer,
     /// The earliest expiry time in the chain.
     expires_at: SystemTime,
     /// The generation of the [`TrustStore`] that last verified the chain.
-    verified_generation: AtomicU64,
+    trust_store_generation: AtomicU64,
 }
 
 impl PeerCertificate {
@@ -327,24 +332,24 @@ impl PeerCertificate {
         expected_peer: ExpectedPeer,
         trust: &TrustStore,
     ) -> Option<Self> {
-        let chain_names: Vec<CertificateNames> = chain
+        let chain_names: Vec<CertificateInfo> = chain
             .iter()
-            .map(|certificate| CertificateNames::from_der(certificate))
+            .map(|certificate| CertificateInfo::from_der(certificate))
             .collect::<Result<_, _>>()
             .ok()?;
         let expires_at = chain_names.iter().map(|names| names.not_after).min()?;
         Some(Self(Arc::new(VerifiedChain {
-            names: chain_names.into_iter().next()?,
+            info: chain_names.into_iter().next()?,
             chain: chain.iter().map(|certificate| certificate.clone().into_owned()).collect(),
             expected_peer,
             expires_at,
-            verified_generation: AtomicU64::new(trust.generation),
+            trust_store_generation: AtomicU64::new(trust.generation),
         })))
     }
 
     /// Returns the names in the leaf certificate.
-    pub fn names(&self) -> &CertificateNames {
-        &self.0.names
+    pub fn info(&self) -> &CertificateInfo {
+        &self.0.info
     }
 
     pub(crate) fn certificate_owner(&self) -> CertificateOwner {
@@ -353,9 +358,9 @@ impl PeerCertificate {
 
     /// Checks that the chain is still valid. This is cheap unless a CA or revocation list has changed, or a certificate
     /// has expired.
-    pub(crate) fn check(&self, trust: &TrustStore) -> Result<(), Error> {
+    pub(crate) fn check_still_trusted(&self, trust: &TrustStore) -> Result<(), Error> {
         let verified_certificate = &*self.0;
-        if verified_certificate.verified_generation.load(Ordering::Relaxed) == trust.generation
+        if verified_certificate.trust_store_generation.load(Ordering::Relaxed) == trust.generation
             && SystemTime::now() < verified_certificate.expires_at
         {
             return Ok(());
@@ -371,7 +376,7 @@ impl PeerCertificate {
             .split_first()
             .ok_or(Error::InvalidCertificate(CertificateError::BadEncoding))?;
         trust.verify_peer(&verified_certificate.expected_peer, end_entity, intermediates, UnixTime::now())?;
-        verified_certificate.verified_generation.store(trust.generation, Ordering::Relaxed);
+        verified_certificate.trust_store_generation.store(trust.generation, Ordering::Relaxed);
         Ok(())
     }
 }

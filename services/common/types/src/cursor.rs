@@ -43,7 +43,7 @@ pub enum CursorError {
 }
 
 const CURSOR_FORMAT_VERSION: u8 = 1;
-const HEADER_BYTES: usize = 13;
+const CURSOR_HEADER_BYTES: usize = 13;
 const LANE_ENTRY_BYTES: usize = 16;
 const CHECKSUM_BYTES: usize = 8;
 
@@ -91,8 +91,9 @@ impl Cursor {
 
     /// Encodes the cursor as opaque bytes.
     pub fn to_bytes(&self) -> Vec<u8> {
-        let mut bytes =
-            Vec::with_capacity(HEADER_BYTES + LANE_ENTRY_BYTES * self.next_offsets.len() + CHECKSUM_BYTES);
+        let mut bytes = Vec::with_capacity(
+            CURSOR_HEADER_BYTES + LANE_ENTRY_BYTES * self.next_offsets.len() + CHECKSUM_BYTES,
+        );
         bytes.push(CURSOR_FORMAT_VERSION);
         bytes.extend_from_slice(&self.stream.0.to_le_bytes());
         bytes.extend_from_slice(&(self.next_offsets.len() as u32).to_le_bytes());
@@ -113,12 +114,12 @@ impl Cursor {
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, CursorError> {
         match bytes.first() {
             Some(&CURSOR_FORMAT_VERSION) => {}
-            Some(&version) if version > CURSOR_FORMAT_VERSION && bytes.len() >= HEADER_BYTES => {
+            Some(&version) if version > CURSOR_FORMAT_VERSION && bytes.len() >= CURSOR_HEADER_BYTES => {
                 return Err(CursorError::Version(version));
             }
             _ => return Err(CursorError::Malformed),
         }
-        if bytes.len() < HEADER_BYTES + CHECKSUM_BYTES {
+        if bytes.len() < CURSOR_HEADER_BYTES + CHECKSUM_BYTES {
             return Err(CursorError::Malformed);
         }
         let (body, checksum) = bytes.split_at(bytes.len() - CHECKSUM_BYTES);
@@ -129,10 +130,10 @@ impl Cursor {
         if lane_count > CURSOR_LANES {
             return Err(CursorError::TooManyLanes(lane_count));
         }
-        if body.len() != HEADER_BYTES + lane_count * LANE_ENTRY_BYTES {
+        if body.len() != CURSOR_HEADER_BYTES + lane_count * LANE_ENTRY_BYTES {
             return Err(CursorError::Malformed);
         }
-        let next_offsets: BTreeMap<_, _> = body[HEADER_BYTES..]
+        let next_offsets: BTreeMap<_, _> = body[CURSOR_HEADER_BYTES..]
             .chunks_exact(LANE_ENTRY_BYTES)
             .map(|e| ((Origin::from_u32(u32_at(e, 0)), Partition(u32_at(e, 4))), Offset(u64_at(e, 8))))
             .collect();

@@ -19,9 +19,9 @@ pub const LATE_HEADER: &str = "meridian-late";
 pub const ORDER_PARTITION: Partition = Partition(crate::limits::PARTITIONS);
 
 /// The end of the current home's span, which is still growing.
-const OPEN_END: Offset = Offset(u64::MAX);
+const OPEN_SPAN_END_OFFSET: Offset = Offset(u64::MAX);
 /// The region in [`StreamHome::view_origin`]. No cluster has this many regions.
-const VIEW_REGION: RegionId = RegionId(u16::MAX);
+const PLACEHOLDER_ORIGIN_REGION: RegionId = RegionId(u16::MAX);
 
 /// The current home of a stream, and the segments of its earlier homes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -78,7 +78,7 @@ pub struct Segment {
 }
 
 impl Segment {
-    fn end(&self, partition: Partition) -> Offset {
+    fn end_offset(&self, partition: Partition) -> Offset {
         self.ends.get(partition.0 as usize).copied().unwrap_or_default()
     }
 }
@@ -116,7 +116,7 @@ impl Span {
 
 impl StreamHome {
     /// The [`StreamHome::view_origin`] of every ordered stream. No move changes its offsets, so it names no term.
-    pub const ORDERED_VIEW_ORIGIN: Origin = Origin::first(VIEW_REGION);
+    pub const ORDERED_VIEW_ORIGIN: Origin = Origin::first(PLACEHOLDER_ORIGIN_REGION);
 
     /// Creates the home of a new stream.
     pub const fn new(origin: Origin, automatic_failover: bool) -> Self {
@@ -139,12 +139,12 @@ impl StreamHome {
     /// Returns the placeholder origin of lanes that are addressed by stream offset. Its incarnation is the term, so
     /// that a request from an earlier term can be recognised.
     pub const fn view_origin(&self) -> Origin {
-        Origin { region: VIEW_REGION, incarnation: Incarnation(self.term) }
+        Origin { region: PLACEHOLDER_ORIGIN_REGION, incarnation: Incarnation(self.term) }
     }
 
     /// Whether `origin` is the [`StreamHome::view_origin`] of any term.
     pub fn is_view_origin(origin: Origin) -> bool {
-        origin.region == VIEW_REGION
+        origin.region == PLACEHOLDER_ORIGIN_REGION
     }
 
     /// Whether `origin` may append events now.
@@ -173,18 +173,17 @@ impl StreamHome {
 
     /// Iterates over a partition's spans in order, including empty ones. The last span is the current home's.
     pub fn spans(&self, partition: Partition) -> impl Iterator<Item = Span> {
-        let finished = self
-            .segments
-            .iter()
-            .map(move |segment| (segment.origin, segment.end(partition), segment.kind == SegmentKind::Late));
+        let finished = self.segments.iter().map(move |segment| {
+            (segment.origin, segment.end_offset(partition), segment.kind == SegmentKind::Late)
+        });
         let (mut lane_ends, mut next_stream_start) = (BTreeMap::new(), Offset::ZERO);
-        finished.chain([(self.origin, OPEN_END, false)]).enumerate().map(
+        finished.chain([(self.origin, OPEN_SPAN_END_OFFSET, false)]).enumerate().map(
             move |(segment_index, (origin, lane_end, is_late))| {
                 let lane_start = lane_ends.get(&origin).copied().unwrap_or_default();
                 let lane_end = lane_end.max(lane_start);
                 let stream_start = next_stream_start;
                 let span = Span { segment_index, origin, lane_start, lane_end, stream_start, is_late };
-                if lane_end != OPEN_END {
+                if lane_end != OPEN_SPAN_END_OFFSET {
                     lane_ends.insert(origin, lane_end);
                     next_stream_start = span.stream_offset(lane_end);
                 }
@@ -193,14 +192,16 @@ impl StreamHome {
         )
     }
 
-    fn first_span_or_last(&self, partition: Partition, is_match: impl Fn(&Span) -> bool) -> Span {
+    fn find_span_or_last(&self, partition: Partition, is_match: impl Fn(&Span) -> bool) -> Span {
         let mut spans = self.spans(partition);
-        spans.find(|span| span.lane_end == OPEN_END || is_match(span)).expect("the last span is open")
+        spans
+            .find(|span| span.lane_end == OPEN_SPAN_END_OFFSET || is_match(span))
+            .expect("the last span is open")
     }
 
     /// Returns the span that contains a stream offset.
     pub fn span_at(&self, partition: Partition, stream_offset: Offset) -> Span {
-        self.first_span_or_last(partition, |span| stream_offset < span.stream_offset(span.lane_end))
+        self.find_span_or_last(partition, |span| stream_offset < span.stream_offset(span.lane_end))
     }
 
     /// Returns the span that contains an event of a lane, or `None` if the event is not part of the order yet.
@@ -216,7 +217,7 @@ impl StreamHome {
     /// Returns the first span that a reader has not finished. `position` gives the reader's next offset in a span's
     /// lane.
     pub fn unfinished_span(&self, partition: Partition, position: impl Fn(&Span) -> Offset) -> Span {
-        self.first_span_or_last(partition, |span| {
+        self.find_span_or_last(partition, |span| {
             span.lane_start < span.lane_end && position(span) < span.lane_end
         })
     }
@@ -263,7 +264,7 @@ impl StreamHome {
     /// Returns the offset up to which the finished segments cover a lane.
     pub fn ordered_end(&self, partition: Partition, origin: Origin) -> Offset {
         let last_segment = self.segments.iter().rfind(|segment| segment.origin == origin);
-        last_segment.map_or(Offset::ZERO, |segment| segment.end(partition))
+        last_segment.map_or(Offset::ZERO, |segment| segment.end_offset(partition))
     }
 
     /// Returns the number of offsets in each segment.

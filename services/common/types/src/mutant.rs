@@ -159,13 +159,13 @@ mod switch {
 
     /// Runs `work` with `mutant` enabled on this thread only.
     pub fn with<T>(mutant: Option<Mutant>, work: impl FnOnce() -> T) -> T {
-        struct RestoreMutantGuard(Option<Mutant>);
-        impl Drop for RestoreMutantGuard {
+        struct MutantResetGuard(Option<Mutant>);
+        impl Drop for MutantResetGuard {
             fn drop(&mut self) {
                 ACTIVE_MUTANT.set(self.0);
             }
         }
-        let _restore = RestoreMutantGuard(ACTIVE_MUTANT.replace(mutant));
+        let _restore = MutantResetGuard(ACTIVE_MUTANT.replace(mutant));
         work()
     }
 }

@@ -28,7 +28,7 @@ pub enum NameError {
     #[error(
         "{kind} name {name:?} contains the invalid character {character:?}; allowed characters are a-z \
          A-Z 0-9 . _ -{}",
-        tenant_hint(kind, name)
+        tenant_prefix_hint(kind, name)
     )]
     Character {
         /// The kind of name, such as `stream` or `tenant`.
@@ -49,7 +49,7 @@ pub enum NameError {
 }
 
 /// Returns a hint for users who write a stream as `tenant/stream`, as in grants. Empty for other names.
-fn tenant_hint(kind: &str, name: &str) -> String {
+fn tenant_prefix_hint(kind: &str, name: &str) -> String {
     match name.split_once('/') {
         Some((tenant, stream)) if kind == "stream" && !tenant.is_empty() && !stream.contains('/') => {
             format!("; for stream {stream} in tenant {tenant}, pass the tenant separately: --tenant {tenant}")

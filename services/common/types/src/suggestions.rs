@@ -1,7 +1,7 @@
 //! Suggests corrections for a mistyped name.
 
 /// The minimum similarity, from 0 to 1, of a suggested name.
-const MIN_SIMILARITY: f64 = 0.65;
+const MIN_SUGGESTION_SIMILARITY: f64 = 0.65;
 const MAX_SUGGESTIONS: usize = 3;
 
 /// Suggests the `names` that resemble `name`, as in ` (did you mean flights?)`. The result is empty if none does.
@@ -12,14 +12,15 @@ pub fn did_you_mean<'a>(name: &str, names: impl IntoIterator<Item = &'a str>) ->
         let is_prefix = lowercase_name.len().min(candidate.len()) > 1
             && (candidate.starts_with(&lowercase_name) || lowercase_name.starts_with(&candidate));
         strsim::normalized_damerau_levenshtein(&lowercase_name, &candidate).max(if is_prefix {
-            MIN_SIMILARITY
+            MIN_SUGGESTION_SIMILARITY
         } else {
             0.0
         })
     };
     let mut scored_names: Vec<(f64, &str)> =
         names.into_iter().map(|candidate| (score_similarity(candidate), candidate)).collect();
-    scored_names.retain(|(similarity, candidate)| *similarity >= MIN_SIMILARITY && *candidate != name);
+    scored_names
+        .retain(|(similarity, candidate)| *similarity >= MIN_SUGGESTION_SIMILARITY && *candidate != name);
     scored_names
         .sort_by(|(left_similarity, a), (candidate, b)| candidate.total_cmp(left_similarity).then(a.cmp(b)));
     let scored_names: Vec<&str> =

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use serde_json::{Value, json};
 
-use crate::codec::decode;
+use crate::codec::decode_message;
 use crate::error::ApiError;
 use crate::v1;
 
@@ -13,7 +13,7 @@ pub struct RequestSummary {
     /// The resource on which the caller needs the call's permission.
     pub resource: RequestResource,
     /// The object of the change, such as `node 3`.
-    pub target: String,
+    pub target_description: String,
     /// The recorded fields of the request, as a JSON object. Null if there are none.
     pub details: Value,
 }
@@ -50,15 +50,15 @@ pub fn summarise_request(path: &str, request: Bytes) -> Result<Option<RequestSum
 ///
 /// # Errors
 /// INVALID_ARGUMENT if the response cannot be decoded.
-pub fn is_unchanged(path: &str, response: Bytes) -> Result<bool, ApiError> {
+pub fn response_reports_noop(path: &str, response: Bytes) -> Result<bool, ApiError> {
     generated::is_unchanged(path, response)
 }
 
 #[allow(unused_parens, clippy::all)]
 mod generated {
-    use super::{ApiError, Bytes, RequestResource, RequestSummary, Value, decode, json, v1};
+    use super::{ApiError, Bytes, RequestResource, RequestSummary, Value, decode_message, json, v1};
 
-    fn is_set<T: Default + PartialEq>(value: &T) -> bool {
+    fn is_non_default<T: Default + PartialEq>(value: &T) -> bool {
         *value != T::default()
     }
 
@@ -85,7 +85,7 @@ mod tests {
         };
         let expected_summary = RequestSummary {
             resource: RequestResource::Organisation("acme".into()),
-            target: "budget acme/web".into(),
+            target_description: "budget acme/web".into(),
             details: json!({ "amount": "9.50", "labels": {}, "thresholds": [] }),
         };
         assert_eq!(

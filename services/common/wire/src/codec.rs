@@ -32,12 +32,12 @@ pub const MAX_HTTP_FRAME_BYTES: u32 = 256 * 1024;
 
 /// The codec buffer size for gRPC streams that carry log data between nodes. A large buffer is affordable, because
 /// there are few such streams.
-const CHUNK_BUFFER_BYTES: usize = 128 * 1024;
+const LOG_STREAM_BUFFER_BYTES: usize = 128 * 1024;
 
 /// Field number of `PublishRequest.events`.
-const EVENTS_TAG: u32 = 2;
+const EVENTS_FIELD_NUMBER: u32 = 2;
 /// Field number of `Event.headers`.
-const HEADERS_TAG: u32 = 3;
+const HEADERS_FIELD_NUMBER: u32 = 3;
 
 /// The codec that all services use.
 #[derive(Clone, Debug)]
@@ -72,7 +72,7 @@ fn buffer_settings<M: 'static>() -> BufferSettings {
     let carries_log_chunks =
         [TypeId::of::<LinkResponse>(), TypeId::of::<Word>()].contains(&TypeId::of::<M>());
     if carries_log_chunks {
-        BufferSettings::new(CHUNK_BUFFER_BYTES, CHUNK_BUFFER_BYTES)
+        BufferSettings::new(LOG_STREAM_BUFFER_BYTES, LOG_STREAM_BUFFER_BYTES)
     } else {
         BufferSettings::default()
     }
@@ -90,7 +90,7 @@ impl<U: Message + Default + 'static> Decoder for BoundedDecoder<U> {
         // Check the element counts of a `PublishRequest` before decoding it. The check needs the whole message in one
         // slice, which tonic's contiguous buffer provides.
         if TypeId::of::<U>() == TypeId::of::<PublishRequest>() && bytes.chunk().len() == bytes.remaining() {
-            count_publish_request(bytes.chunk())?;
+            count_events_and_headers(bytes.chunk())?;
         }
         self.0.decode(bytes)
     }
@@ -100,7 +100,7 @@ impl<U: Message + Default + 'static> Decoder for BoundedDecoder<U> {
 ///
 /// # Errors
 /// INVALID_ARGUMENT if the bytes are not a valid `T`.
-pub fn decode<T: Message + Default>(message: Bytes) -> Result<T, ApiError> {
+pub fn decode_message<T: Message + Default>(message: Bytes) -> Result<T, ApiError> {
     T::decode(message).map_err(|error| {
         ApiError::new(Reason::InvalidArgument, format!("cannot decode the message: {error}"))
     })
@@ -126,7 +126,7 @@ pub fn append_grpc_frame(message: &impl Message, bytes: &mut Vec<u8>) {
 
 /// Encodes the start of a gRPC frame: `message`, then the header of a final `bytes` field with this `tag` and `len`.
 /// The caller sends that field's payload separately, to avoid copying it. `message` must leave the field empty.
-pub fn encode_frame_head(message: &impl Message, tag: u32, len: usize) -> Bytes {
+pub fn encode_grpc_frame_head(message: &impl Message, tag: u32, len: usize) -> Bytes {
     // A tag takes at most 5 bytes, and a length at most 10.
     let max_field_header_bytes = 5 + 10;
     let mut bytes = Vec::with_capacity(GRPC_PREFIX_BYTES + message.encoded_len() + max_field_header_bytes);
@@ -142,7 +142,7 @@ pub fn encode_frame_head(message: &impl Message, tag: u32, len: usize) -> Bytes 
 /// The numbers of events and headers in a Publish request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PublishCounts {
-    pub events: usize,
+    pub event_count: usize,
     /// The total number of headers across all events.
     pub header_count: usize,
 }
@@ -151,20 +151,20 @@ pub struct PublishCounts {
 ///
 /// # Errors
 /// INVALID_ARGUMENT if either count exceeds its limit.
-pub fn count_publish_request(message: &[u8]) -> Result<PublishCounts, ApiError> {
-    let (mut events, mut header_count) = (0, 0);
-    let events_scan_result = for_each_field(message, EVENTS_TAG, |event| {
-        events += 1;
-        let headers_scan_result = for_each_field(event, HEADERS_TAG, |_| {
+pub fn count_events_and_headers(message: &[u8]) -> Result<PublishCounts, ApiError> {
+    let (mut event_count, mut header_count) = (0, 0);
+    let events_scan_result = for_each_protobuf_field(message, EVENTS_FIELD_NUMBER, |event| {
+        event_count += 1;
+        let headers_scan_result = for_each_protobuf_field(event, HEADERS_FIELD_NUMBER, |_| {
             header_count += 1;
             header_count <= MAX_PUBLISH_HEADERS
         });
-        headers_scan_result.is_none_or(|completed| completed) && events <= MAX_PUBLISH_EVENTS
+        headers_scan_result.is_none_or(|completed| completed) && event_count <= MAX_PUBLISH_EVENTS
     });
     if events_scan_result != Some(false) {
-        return Ok(PublishCounts { events, header_count });
+        return Ok(PublishCounts { event_count, header_count });
     }
-    let (kind, limit) = if events > MAX_PUBLISH_EVENTS {
+    let (kind, limit) = if event_count > MAX_PUBLISH_EVENTS {
         ("events", MAX_PUBLISH_EVENTS)
     } else {
         ("headers in total", MAX_PUBLISH_HEADERS)
@@ -178,7 +178,11 @@ pub fn count_publish_request(message: &[u8]) -> Result<PublishCounts, ApiError> 
 
 /// Calls `visit` for each length-delimited field with `target_tag`. Returns `Some(false)` if `visit` stopped the
 /// iteration, or `None` if the protobuf is invalid.
-fn for_each_field(mut message: &[u8], target_tag: u32, mut visit: impl FnMut(&[u8]) -> bool) -> Option<bool> {
+fn for_each_protobuf_field(
+    mut message: &[u8],
+    target_tag: u32,
+    mut visit: impl FnMut(&[u8]) -> bool,
+) -> Option<bool> {
     while message.has_remaining() {
         let (tag, wire_type) = decode_key(&mut message).ok()?;
         if tag == target_tag && wire_type == WireType::LengthDelimited {
@@ -211,9 +215,9 @@ mod tests {
     fn counts_events_and_headers_in_publish_request_and_enforces_limits() {
         for (events, headers) in [(0, 0), (1, 1), (MAX_PUBLISH_EVENTS, 10), (100, MAX_PUBLISH_HEADERS / 100)]
         {
-            let counts = PublishCounts { events, header_count: events * headers };
+            let counts = PublishCounts { event_count: events, header_count: events * headers };
             assert_eq!(
-                count_publish_request(&encode_publish_request(events, headers)),
+                count_events_and_headers(&encode_publish_request(events, headers)),
                 Ok(counts),
                 "{events} × {headers}"
             );
@@ -221,7 +225,7 @@ mod tests {
         for (events, headers) in
             [(MAX_PUBLISH_EVENTS + 1, 0), (1, MAX_PUBLISH_HEADERS + 1), (101, MAX_PUBLISH_HEADERS / 100)]
         {
-            let error = count_publish_request(&encode_publish_request(events, headers)).unwrap_err();
+            let error = count_events_and_headers(&encode_publish_request(events, headers)).unwrap_err();
             assert_eq!(error.reason, Reason::InvalidArgument, "{events} × {headers}");
         }
     }
@@ -230,14 +234,14 @@ mod tests {
     fn leaves_invalid_protobuf_to_decoder() {
         let valid_request = encode_publish_request(3, 2);
         for len in 0..valid_request.len() {
-            assert!(count_publish_request(&valid_request[..len]).is_ok());
+            assert!(count_events_and_headers(&valid_request[..len]).is_ok());
         }
-        assert!(count_publish_request(&[0xff; 64]).is_ok());
-        assert!(decode::<PublishRequest>(vec![0xff; 64].into()).is_err());
+        assert!(count_events_and_headers(&[0xff; 64]).is_ok());
+        assert!(decode_message::<PublishRequest>(vec![0xff; 64].into()).is_err());
         // Test a field length that exceeds the buffer, and one that exceeds the address space.
-        assert!(count_publish_request(&[0x12, 0x7f, 0]).is_ok());
+        assert!(count_events_and_headers(&[0x12, 0x7f, 0]).is_ok());
         let huge_length_field = [0x12, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01];
-        assert!(count_publish_request(&huge_length_field).is_ok());
+        assert!(count_events_and_headers(&huge_length_field).is_ok());
     }
 
     #[test]
@@ -246,7 +250,7 @@ mod tests {
             let frame_bytes = encode_grpc_frame(&message);
             let len = u32::try_from(frame_bytes.len() - GRPC_PREFIX_BYTES).unwrap();
             assert_eq!((frame_bytes[0], &frame_bytes[1..GRPC_PREFIX_BYTES]), (0, &len.to_be_bytes()[..]));
-            assert_eq!(decode::<PublishRequest>(frame_bytes.slice(GRPC_PREFIX_BYTES..)), Ok(message));
+            assert_eq!(decode_message::<PublishRequest>(frame_bytes.slice(GRPC_PREFIX_BYTES..)), Ok(message));
         }
     }
 
@@ -262,15 +266,16 @@ mod tests {
         for len in [0, 1, 127, 128, 70_000] {
             let batch = Bytes::from(vec![len as u8; len]);
             request.batch = Bytes::new();
-            let frame_bytes = [encode_frame_head(&request, 4, len), batch.clone()].concat();
+            let frame_bytes = [encode_grpc_frame_head(&request, 4, len), batch.clone()].concat();
             let total_len = u32::try_from(frame_bytes.len() - GRPC_PREFIX_BYTES).unwrap();
             assert_eq!(
                 (frame_bytes[0], &frame_bytes[1..GRPC_PREFIX_BYTES]),
                 (0, &total_len.to_be_bytes()[..])
             );
             request.batch = batch;
-            let decoded_request =
-                decode::<v1::PublishBatchesRequest>(Bytes::from(frame_bytes).slice(GRPC_PREFIX_BYTES..));
+            let decoded_request = decode_message::<v1::PublishBatchesRequest>(
+                Bytes::from(frame_bytes).slice(GRPC_PREFIX_BYTES..),
+            );
             assert_eq!(decoded_request.as_ref(), Ok(&request), "{len}");
         }
     }

@@ -10,13 +10,13 @@ use crate::v1;
 pub enum WireError {
     /// A required field is missing.
     #[error("the message has no {0}")]
-    Missing(&'static str),
+    MissingField(&'static str),
     /// A number is out of range for its field.
     #[error("{field} {value} is out of range")]
-    Range { field: &'static str, value: u64 },
+    OutOfRange { field: &'static str, value: u64 },
     /// The named field is not a valid UUID.
     #[error("{0} is not a valid UUID")]
-    Uuid(&'static str),
+    InvalidUuid(&'static str),
 }
 
 /// Converts a required origin field.
@@ -24,9 +24,9 @@ pub enum WireError {
 /// # Errors
 /// [`WireError`] if it is missing or out of range.
 pub fn parse_origin(message: Option<&v1::Origin>) -> Result<Origin, WireError> {
-    let origin = message.ok_or(WireError::Missing("origin"))?;
+    let origin = message.ok_or(WireError::MissingField("origin"))?;
     let to_u16 = |field, value: u32| {
-        u16::try_from(value).map_err(|_| WireError::Range { field, value: u64::from(value) })
+        u16::try_from(value).map_err(|_| WireError::OutOfRange { field, value: u64::from(value) })
     };
     Ok(Origin {
         region: RegionId(to_u16("origin.region", origin.region)?),
@@ -37,9 +37,9 @@ pub fn parse_origin(message: Option<&v1::Origin>) -> Result<Origin, WireError> {
 /// Parses the UUID in `text`. `field` is the field name to report in an error.
 ///
 /// # Errors
-/// [`WireError::Uuid`] if `text` is not a valid UUID.
+/// [`WireError::InvalidUuid`] if `text` is not a valid UUID.
 pub fn parse_uuid(field: &'static str, text: &str) -> Result<Uuid, WireError> {
-    Uuid::parse_str(text).map_err(|_| WireError::Uuid(field))
+    Uuid::parse_str(text).map_err(|_| WireError::InvalidUuid(field))
 }
 
 impl From<Origin> for v1::Origin {
@@ -77,7 +77,7 @@ impl TryFrom<&v1::ShardRef> for ShardId {
 
     fn try_from(shard: &v1::ShardRef) -> Result<Self, WireError> {
         let number = u16::try_from(shard.number)
-            .map_err(|_| WireError::Range { field: "shard.number", value: u64::from(shard.number) })?;
+            .map_err(|_| WireError::OutOfRange { field: "shard.number", value: u64::from(shard.number) })?;
         Ok(Self { origin: parse_origin(shard.origin.as_ref())?, no: ShardNo(number) })
     }
 }

@@ -233,12 +233,12 @@ reasons! {
 impl Reason {
     /// Whether the same request may succeed later.
     pub const fn is_passing(self) -> bool {
-        is_transient(self.code())
+        is_transient_code(self.code())
     }
 }
 
 /// Whether a gRPC code indicates a transient failure.
-pub const fn is_transient(code: Code) -> bool {
+pub const fn is_transient_code(code: Code) -> bool {
     matches!(code, Code::Unavailable | Code::ResourceExhausted | Code::DeadlineExceeded)
 }
 

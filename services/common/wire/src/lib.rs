@@ -11,13 +11,13 @@ mod rpc;
 
 pub use codec::{
     BoundedCodec, BoundedDecoder, GRPC_PREFIX_BYTES, MAX_HTTP_FRAME_BYTES, MAX_PUBLISH_EVENTS,
-    MAX_PUBLISH_HEADERS, PublishCounts, append_grpc_frame, count_publish_request, decode, encode_frame_head,
-    encode_grpc_frame,
+    MAX_PUBLISH_HEADERS, PublishCounts, append_grpc_frame, count_events_and_headers, decode_message,
+    encode_grpc_frame, encode_grpc_frame_head,
 };
 pub use connected_node::ConnectedNode;
 pub use convert::{WireError, parse_origin, parse_uuid};
 pub use endpoint::endpoint_host;
-pub use error::{ALLOWED_REGIONS_DETAIL_KEY, ApiError, ERROR_DOMAIN, Reason, is_transient};
+pub use error::{ALLOWED_REGIONS_DETAIL_KEY, ApiError, ERROR_DOMAIN, Reason, is_transient_code};
 /// The trait that all generated messages implement.
 pub use prost::Message;
 pub use rpc::Rpc;
@@ -32,7 +32,7 @@ pub mod v1 {
 include!(concat!(env!("OUT_DIR"), "/call_tables.rs"));
 
 /// The compiled descriptors of `meridian.v1`.
-pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+pub const PROTO_DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
 /// The descriptors of the client services only, for reflection.
 pub const CLIENT_DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/client_descriptors.bin"));
@@ -56,10 +56,10 @@ pub const BOOTSTRAP_ID_KEY: &str = "meridian-founding";
 
 /// Returns whether two values of [`BOOTSTRAP_ID_KEY`] have the same cluster UUID but different bootstrap times, which
 /// means that the cluster was bootstrapped twice.
-pub fn is_split_brain(left: &[u8], right: &[u8]) -> bool {
+pub fn are_conflicting_bootstrap_ids(left: &[u8], right: &[u8]) -> bool {
     let is_separator = |byte: &u8| *byte == b'/';
     left != right && left.split(is_separator).next() == right.split(is_separator).next()
 }
 
 /// The peer protocol versions that this build supports.
-pub const PEER_VERSIONS: std::ops::RangeInclusive<u32> = 1..=1;
+pub const PEER_PROTOCOL_VERSIONS: std::ops::RangeInclusive<u32> = 1..=1;

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use meridian_wire::DESCRIPTORS;
+use meridian_wire::PROTO_DESCRIPTORS;
 use prost::Message as _;
 use prost_types::field_descriptor_proto::{Label, Type};
 use prost_types::{
@@ -104,7 +104,7 @@ fn diff_schemas(
 
 fn current_descriptors() -> FileDescriptorSet {
     let mut descriptor_set =
-        FileDescriptorSet::decode(DESCRIPTORS).expect("the compiled descriptors are valid");
+        FileDescriptorSet::decode(PROTO_DESCRIPTORS).expect("the compiled descriptors are valid");
     // Leave out the imported `descriptor.proto`, because it belongs to the protobuf compiler.
     descriptor_set.file.retain(|file| file.package() != "google.protobuf");
     for file in &mut descriptor_set.file {

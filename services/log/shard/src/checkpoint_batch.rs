@@ -6,23 +6,23 @@
 
 use std::collections::BTreeMap;
 
-use meridian_storage::index::{FrameEffects, Index, IndexError};
-use meridian_storage::{DroppedRun, Entry, Frame, FrameKind, FrameLocation};
+use meridian_storage::index::{FrameIndexUpdate, Index, IndexError};
+use meridian_storage::{DroppedFrameRun, Frame, FrameKind, FrameLocation, VolumeEntry};
 use meridian_types::{Lane, Offset, Partition, Seq, ShardId, StreamId, Timestamp};
 
-use crate::{ShardTotals, frame_effects};
+use crate::{ShardTotals, frame_index_update};
 
-enum Item {
-    Checkpoint(DroppedRun),
+enum CheckpointBatchItem {
+    Checkpoint(DroppedFrameRun),
     Frame(Frame),
 }
 
 /// Consecutive frames of a shard that start and end with a checkpoint.
 pub(crate) struct CheckpointBatch {
     shard: ShardId,
-    items: Vec<Item>,
+    items: Vec<CheckpointBatchItem>,
     /// A summary of all items, from which the replica learns where the log and its lanes now end.
-    pub summary: DroppedRun,
+    pub combined_summary: DroppedFrameRun,
 }
 
 impl CheckpointBatch {
@@ -34,7 +34,7 @@ impl CheckpointBatch {
         next_seq: Seq,
         index: &Index,
     ) -> Option<Self> {
-        let (mut items, mut summary) = (Vec::new(), None::<DroppedRun>);
+        let (mut items, mut summary) = (Vec::new(), None::<DroppedFrameRun>);
         let mut first_offsets: BTreeMap<(StreamId, Partition), Offset> = BTreeMap::new();
         for frame in frames {
             let header = &frame.header;
@@ -43,35 +43,37 @@ impl CheckpointBatch {
                     first_offsets.entry((header.stream, header.partition)).or_insert(header.base_offset);
                 }
                 summary.as_mut()?.add(header, Timestamp(0));
-                items.push(Item::Frame(frame.clone()));
+                items.push(CheckpointBatchItem::Frame(frame.clone()));
                 continue;
             }
             // The checkpoint must not discard events that this replica already stores, even if the sender deleted later
             // events of the same lane.
             let retained_start = |stream, partition| {
-                let lane = index.lane(Lane { stream, partition, origin: shard.origin }).ok().flatten();
+                let lane = index.lane_state(Lane { stream, partition, origin: shard.origin }).ok().flatten();
                 let stored_start =
-                    lane.filter(|lane| lane.start_offset < lane.end).map(|lane| lane.start_offset);
+                    lane.filter(|lane| lane.start_offset < lane.end_offset).map(|lane| lane.start_offset);
                 stored_start.or_else(|| first_offsets.get(&(stream, partition)).copied())
             };
             let first_seq = summary.as_ref().map_or(next_seq, |summary| summary.last_seq().next());
-            let run = DroppedRun::from_checkpoint(frame).ok()?.trim_for_replica(first_seq, retained_start);
+            let run = DroppedFrameRun::from_checkpoint(frame)
+                .ok()?
+                .narrow_to_missing_frames(first_seq, retained_start);
             match &mut summary {
                 Some(summary) => summary.try_append(&run).then_some(())?,
                 None => summary = Some(run.clone()),
             }
-            items.push(Item::Checkpoint(run));
+            items.push(CheckpointBatchItem::Checkpoint(run));
         }
-        Some(Self { shard, items, summary: summary? })
+        Some(Self { shard, items, combined_summary: summary? })
     }
 
     /// Returns the entries to write to the volume.
-    pub fn entries(&self) -> Vec<Entry> {
+    pub fn entries(&self) -> Vec<VolumeEntry> {
         let frames = self.items.iter().map(|item| match item {
-            Item::Checkpoint(run) => run.to_checkpoint(),
-            Item::Frame(frame) => frame.clone(),
+            CheckpointBatchItem::Checkpoint(run) => run.to_checkpoint(),
+            CheckpointBatchItem::Frame(frame) => frame.clone(),
         });
-        frames.map(Entry::Frame).collect()
+        frames.map(VolumeEntry::Frame).collect()
     }
 
     /// Applies the entries, which are synced at `locations`, to the index, and adds their events to `totals`.
@@ -81,23 +83,23 @@ impl CheckpointBatch {
         index: &Index,
         totals: &mut ShardTotals,
     ) -> Result<(), IndexError> {
-        let mut frames: Vec<FrameEffects> = Vec::new();
+        let mut frames: Vec<FrameIndexUpdate> = Vec::new();
         for (item, &location) in self.items.iter().zip(locations) {
             let (events, payload_bytes) = match item {
-                Item::Frame(frame) => {
-                    frames.push(frame_effects(frame, location));
+                CheckpointBatchItem::Frame(frame) => {
+                    frames.push(frame_index_update(frame, location));
                     if frame.header.kind != FrameKind::Events {
                         continue;
                     }
-                    (u64::from(frame.header.events), u64::from(frame.header.payload_len))
+                    (u64::from(frame.header.event_count), u64::from(frame.header.payload_len))
                 }
-                Item::Checkpoint(run) => {
+                CheckpointBatchItem::Checkpoint(run) => {
                     index.apply(self.shard, &std::mem::take(&mut frames))?;
-                    let skipped = index.skip_dropped_run(self.shard, run, location)?;
-                    (skipped.events, skipped.skipped_bytes)
+                    let skipped = index.skip_dropped_frames(self.shard, run, location)?;
+                    (skipped.skipped_events, skipped.skipped_bytes)
                 }
             };
-            totals.events += events;
+            totals.event_count += events;
             totals.payload_bytes += payload_bytes;
         }
         Ok(())

@@ -11,8 +11,8 @@ use meridian_types::{LeaderEpoch, NodeId, Seq};
 
 /// Limits on the frames that are installed together with a checkpoint. The size limit also keeps their lanes within what
 /// one checkpoint can summarise.
-const MAX_BATCH_FRAMES: usize = 1024;
-const MAX_BATCH_BYTES: usize = 4 << 20;
+const MAX_CHECKPOINT_BATCH_FRAMES: usize = 1024;
+const MAX_CHECKPOINT_BATCH_BYTES: usize = 4 << 20;
 
 /// Where the frames that a replica receives come from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,7 +38,7 @@ pub enum CheckpointQueueItem {
 
 impl CheckpointQueue {
     /// Returns whether `frames` must be queued, because they contain a checkpoint or earlier frames are still queued.
-    pub fn must_queue(&self, frames: &[Frame]) -> bool {
+    pub fn must_queue_frames(&self, frames: &[Frame]) -> bool {
         !self.0.is_empty() || frames.iter().any(is_checkpoint)
     }
 
@@ -66,10 +66,10 @@ impl CheckpointQueue {
     pub(crate) fn batch_candidates(&self) -> impl Iterator<Item = &Frame> {
         let first_epoch = self.0.front().map(|(epoch, ..)| *epoch);
         let mut batch_bytes = 0;
-        let frames = self.0.iter().take(MAX_BATCH_FRAMES).take_while(move |(epoch, _, frame)| {
+        let frames = self.0.iter().take(MAX_CHECKPOINT_BATCH_FRAMES).take_while(move |(epoch, _, frame)| {
             let is_first = batch_bytes == 0;
             batch_bytes += frame.encoded_len();
-            is_first || Some(*epoch) == first_epoch && batch_bytes <= MAX_BATCH_BYTES
+            is_first || Some(*epoch) == first_epoch && batch_bytes <= MAX_CHECKPOINT_BATCH_BYTES
         });
         frames.map(|(.., frame)| frame)
     }

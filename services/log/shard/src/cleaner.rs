@@ -7,38 +7,39 @@ use std::collections::{BTreeMap, HashMap};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use meridian_storage::compaction::{Compaction, CompactionError};
+use meridian_storage::compaction::{CompactionError, FileCompactionPlan};
 use meridian_storage::index::{DeadBytes, Index, IndexError};
-use meridian_storage::{Entry, FrameLocation, WriterHandle, lower_thread_priority};
+use meridian_storage::{FrameLocation, VolumeEntry, WriterHandle, lower_thread_priority};
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Clock, Seq, ShardId, Timestamp};
 
 use crate::compaction_throttle::CompactionThrottle;
-use crate::disk_pressure::{DiskFullPolicy, DiskPressure, EarlyDeletion};
-use crate::lane_starts::{OldestEventCache, trim_lane_before};
+use crate::disk_pressure::{DiskFullPolicy, DiskPressureHandler, EarlyDeletion};
+use crate::lane_starts::{OldestEventTimeCache, trim_lane_before};
 use crate::retention_clock::{RetentionClock, add_duration};
-use crate::{ReadError, Reader, RetentionLookup};
+use crate::{LogReader, ReadError, RetentionLookup};
 
 /// A volume file is compacted once its dead (no longer needed) frame bytes reach its total frame bytes divided by this
 /// value.
-const DEAD_FRACTION_DIVISOR: u64 = 5;
+const COMPACTION_THRESHOLD_DIVISOR: u64 = 5;
 /// Number of cleaner passes to wait after a file first has enough dead data for compaction, unless disk space is low.
 /// The remaining frames usually expire during the wait, and then need not be rewritten.
-const COMPACTION_DELAY_PASSES: u32 = 3;
+const CLEANER_PASSES_BEFORE_COMPACTION: u32 = 3;
 /// Maximum bytes that compaction rewrites in one write. It is small because a publish may have to wait for that write.
-const COMPACTION_STEP_BYTES: usize = 128 * 1024;
+const MAX_COMPACTION_STEP_BYTES: usize = 128 * 1024;
 /// Limits the CPU time for scanning all lanes: unless disk space is low, the delay between scans is this multiple of
 /// the last scan's duration.
-const SCAN_DELAY_MULTIPLIER: u32 = 200;
+const SCAN_DELAY_TO_DURATION_RATIO: u32 = 200;
 /// The delay between scans is at most this multiple of the configured interval.
-const MAX_SCAN_DELAY_FACTOR: u32 = 6;
+const MAX_SCAN_DELAY_TO_INTERVAL_RATIO: u32 = 6;
 /// Initial and maximum backoff for a file that cannot be compacted now. The backoff doubles after each attempt.
-const RETRY_BACKOFF_BOUNDS: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(3600));
+const COMPACTION_RETRY_BACKOFF_BOUNDS: (Duration, Duration) =
+    (Duration::from_secs(60), Duration::from_secs(3600));
 /// Minimum number of files that a compaction must free before it may use the reserved disk space. On a full disk, a
 /// compaction takes two files from the reserve before it frees any, so a lower minimum could shrink the reserve.
-const MIN_FILES_TO_BORROW: usize = 3;
+const MIN_FREED_FILES_TO_USE_DISK_RESERVE: usize = 3;
 /// Default for the maximum time that deleted data stays on disk.
-const DEFAULT_DEAD_DATA_TTL: Duration = Duration::from_secs(24 * 3600);
+const DEFAULT_MAX_DEAD_DATA_AGE: Duration = Duration::from_secs(24 * 3600);
 
 /// Timing of retention scans and file compaction.
 #[derive(Clone, Copy, Debug)]
@@ -49,15 +50,15 @@ pub struct CleanerConfig {
     /// if only a small part of the file is deleted data.
     pub max_dead_data_age: Duration,
     /// How long a released file stays readable before it is removed.
-    pub removal_grace_period: Duration,
+    pub file_removal_grace_period: Duration,
 }
 
 impl Default for CleanerConfig {
     fn default() -> Self {
         Self {
             lane_scan_interval: Duration::from_secs(10),
-            max_dead_data_age: DEFAULT_DEAD_DATA_TTL,
-            removal_grace_period: Duration::from_secs(10),
+            max_dead_data_age: DEFAULT_MAX_DEAD_DATA_AGE,
+            file_removal_grace_period: Duration::from_secs(10),
         }
     }
 }
@@ -70,51 +71,59 @@ pub struct CleanupReport {
     /// Total size of the deleted events, in bytes.
     pub deleted_bytes: u64,
     /// The deleted events that were still within their retention, and were dropped to free disk space.
-    pub early_drops: Vec<EarlyDeletion>,
-    pub compacted_files: u64,
+    pub early_deletions: Vec<EarlyDeletion>,
+    pub compacted_file_count: u64,
 }
 
 /// Trims lanes and compacts the volume's files.
-pub(crate) struct Cleaner {
+pub(crate) struct VolumeCleaner {
     pub config: CleanerConfig,
-    pub reader: Reader,
+    pub reader: LogReader,
     pub writer: WriterHandle,
     pub retention_lookup: RetentionLookup,
-    oldest_event_cache: OldestEventCache,
-    disk_pressure: DiskPressure,
+    oldest_event_cache: OldestEventTimeCache,
+    disk_pressure: DiskPressureHandler,
     /// The volume files that are compacted but not yet released. Maps each file's number to the number of its last
     /// write round (one write and fsync).
-    pub compacted_files: BTreeMap<u64, u64>,
+    pub last_write_round_by_compacted_file: BTreeMap<u64, u64>,
     /// Files to compact in this pass.
     files_to_compact: Vec<u64>,
     /// For each file with enough dead data for compaction, the number of earlier passes in which it had that much.
-    passes_waited_by_file: HashMap<u64, u32>,
+    passes_awaiting_compaction_by_file: HashMap<u64, u32>,
     /// Files that could not be compacted, each with its next retry time and current backoff.
     compaction_retries_by_file: HashMap<u64, (Instant, Duration)>,
     retention_clock: RetentionClock,
     throttle: CompactionThrottle,
-    now: Timestamp,
+    pass_started_at: Timestamp,
     /// Whether there may be too little space for the pending writes.
     is_space_low: bool,
     /// Whether compaction ran out of space in this pass.
     is_out_of_space: bool,
 }
 
-impl Cleaner {
+impl VolumeCleaner {
     pub fn new(
         config: CleanerConfig,
-        reader: Reader,
+        reader: LogReader,
         writer: WriterHandle,
         retention_lookup: RetentionLookup,
         disk_full_policy: DiskFullPolicy,
     ) -> Self {
-        reader.retention_holds().record_startup_seqs(applied_marks(reader.index()).unwrap_or_default());
-        let disk_pressure =
-            DiskPressure::new(reader.clone(), writer.clone(), retention_lookup.clone(), disk_full_policy);
-        let (oldest_event_cache, compacted_files, files_to_compact, compaction_retries_by_file) =
-            Default::default();
+        reader.retention_holds().record_startup_seqs(last_applied_seqs(reader.index()).unwrap_or_default());
+        let disk_pressure = DiskPressureHandler::new(
+            reader.clone(),
+            writer.clone(),
+            retention_lookup.clone(),
+            disk_full_policy,
+        );
+        let (
+            oldest_event_cache,
+            last_write_round_by_compacted_file,
+            files_to_compact,
+            compaction_retries_by_file,
+        ) = Default::default();
         let (retention_clock, throttle) = Default::default();
-        let (now, is_space_low, is_out_of_space) = (Timestamp(0), false, false);
+        let (pass_started_at, is_space_low, is_out_of_space) = (Timestamp(0), false, false);
         Self {
             config,
             reader,
@@ -122,13 +131,13 @@ impl Cleaner {
             retention_lookup,
             oldest_event_cache,
             disk_pressure,
-            compacted_files,
+            last_write_round_by_compacted_file,
             files_to_compact,
-            passes_waited_by_file: HashMap::new(),
+            passes_awaiting_compaction_by_file: HashMap::new(),
             compaction_retries_by_file,
             retention_clock,
             throttle,
-            now,
+            pass_started_at,
             is_space_low,
             is_out_of_space,
         }
@@ -136,23 +145,32 @@ impl Cleaner {
 
     /// Trims expired events from all lanes, blocking the calling thread. Returns a report, and the volume files to
     /// compact once the index is durable.
-    pub fn trim_all(&mut self, clock: &dyn Clock) -> Result<(CleanupReport, Vec<u64>), CompactionError> {
+    pub fn trim_all_lanes(
+        &mut self,
+        clock: &dyn Clock,
+    ) -> Result<(CleanupReport, Vec<u64>), CompactionError> {
         let now = self.retention_clock.now(self.reader.index(), clock.now(), Instant::now())?;
-        self.now = now;
+        self.pass_started_at = now;
         let mut report = CleanupReport::default();
         // `is_full` alone does not prove that the disk is full, because the writer also reports it when the process
         // has run out of file descriptors. Check the free space too.
         let lacks_space = || {
-            self.writer.shortfall_bytes(self.writer.file_bytes()).is_ok_and(|missing_bytes| missing_bytes > 0)
+            self.writer
+                .space_shortfall_bytes(self.writer.file_bytes())
+                .is_ok_and(|missing_bytes| missing_bytes > 0)
         };
-        let is_full = self.writer.is_full() && lacks_space();
-        self.reader.retention_holds().begin_pass(now, applied_marks(self.reader.index())?, is_full);
+        let is_full = self.writer.is_disk_full() && lacks_space();
+        self.reader.retention_holds().begin_cleaner_pass(
+            now,
+            last_applied_seqs(self.reader.index())?,
+            is_full,
+        );
         let live_bytes = self.trim_expired(now, &mut report)?;
-        let shortfall_bytes = self.disk_pressure.space_shortfall(live_bytes);
-        report.early_drops =
+        let shortfall_bytes = self.disk_pressure.space_shortfall_bytes(live_bytes);
+        report.early_deletions =
             self.disk_pressure.drop_oldest_events(shortfall_bytes, &mut self.oldest_event_cache, now)?;
-        for early_drop in &report.early_drops {
-            report.deleted_events += early_drop.events();
+        for early_drop in &report.early_deletions {
+            report.deleted_events += early_drop.event_count();
             report.deleted_bytes += early_drop.bytes;
         }
         let (active_file, _) = self.reader.volume().write_position();
@@ -160,7 +178,7 @@ impl Cleaner {
         if files_to_compact.contains(&active_file) {
             // Make the writer switch to a new volume file, so that the current file can be compacted later. Skip the
             // switch on a full disk, because the new file needs space.
-            if !self.writer.is_full() {
+            if !self.writer.is_disk_full() {
                 let _ = self.writer.release_files(&[], &[]);
             }
             files_to_compact.retain(|file| *file != active_file);
@@ -173,13 +191,13 @@ impl Cleaner {
 
     /// Returns the delay before the next scan, given that the last one took `elapsed`.
     pub fn next_scan_delay(&self, elapsed: Duration) -> Duration {
-        let is_urgent = self.is_space_low || self.writer.is_full();
+        let is_urgent = self.is_space_low || self.writer.is_disk_full();
         let min_scan_interval = self.config.lane_scan_interval;
         if is_urgent {
             min_scan_interval
         } else {
-            (elapsed * SCAN_DELAY_MULTIPLIER)
-                .clamp(min_scan_interval, min_scan_interval * MAX_SCAN_DELAY_FACTOR)
+            (elapsed * SCAN_DELAY_TO_DURATION_RATIO)
+                .clamp(min_scan_interval, min_scan_interval * MAX_SCAN_DELAY_TO_INTERVAL_RATIO)
         }
     }
 
@@ -209,16 +227,16 @@ impl Cleaner {
         let result = self.rewrite_live_frames(file);
         if let Ok(Some(last_round)) = result {
             self.compaction_retries_by_file.remove(&file);
-            self.compacted_files.insert(file, last_round);
+            self.last_write_round_by_compacted_file.insert(file, last_round);
         } else if !self.is_out_of_space {
-            let (min_backoff, max_backoff) = RETRY_BACKOFF_BOUNDS;
+            let (min_backoff, max_backoff) = COMPACTION_RETRY_BACKOFF_BOUNDS;
             let backoff = self
                 .compaction_retries_by_file
                 .get(&file)
                 .map_or(min_backoff, |(_, previous_backoff)| max_backoff.min(*previous_backoff * 2));
             self.compaction_retries_by_file.insert(file, (Instant::now() + backoff, backoff));
         }
-        Ok(CleanupReport { compacted_files: u64::from(result?.is_some()), ..CleanupReport::default() })
+        Ok(CleanupReport { compacted_file_count: u64::from(result?.is_some()), ..CleanupReport::default() })
     }
 
     /// Deletes expired events from all lanes. Returns the bytes that remain in them.
@@ -226,14 +244,14 @@ impl Cleaner {
         let mut live_bytes: u64 = 0;
         for (lane, state) in self.reader.index().all_lanes()? {
             live_bytes += state.total_bytes.saturating_sub(state.dropped_bytes);
-            if state.start_offset == state.end {
+            if state.start_offset == state.end_offset {
                 continue;
             }
             let Some(retention) = (self.retention_lookup)(lane.stream) else { continue };
             let is_order_lane = lane.partition == ORDER_PARTITION;
             let has_only_age_retention = !is_order_lane
-                && retention.retained_bytes.is_none()
-                && retention.trimmed_to.is_none()
+                && retention.max_retained_bytes.is_none()
+                && retention.trim_cursor.is_none()
                 && !retention.is_deleted;
             if has_only_age_retention && retention.max_age.is_none() {
                 continue;
@@ -247,7 +265,7 @@ impl Cleaner {
             {
                 continue;
             }
-            let retained_start = match retention.retained_start(&self.reader, lane, &state, now) {
+            let retained_start = match retention.retained_start_offset(&self.reader, lane, &state, now) {
                 Ok(retained_start) => retained_start,
                 // Skip a damaged lane. A later pass trims it once it is repaired.
                 Err(ReadError::Volume(error)) => {
@@ -257,11 +275,11 @@ impl Cleaner {
                 Err(ReadError::Index(error)) => return Err(error.into()),
             };
             let trim_result = trim_lane_before(&self.reader, lane, retained_start, now)?;
-            report.deleted_events += if is_order_lane { 0 } else { trim_result.events };
-            report.deleted_bytes += trim_result.bytes;
-            live_bytes = live_bytes.saturating_sub(trim_result.bytes);
-            if has_only_age_retention && let Some(state) = self.reader.index().lane(lane)? {
-                self.oldest_event_cache.received_at(&self.reader, lane, state.start_offset)?;
+            report.deleted_events += if is_order_lane { 0 } else { trim_result.removed_events };
+            report.deleted_bytes += trim_result.removed_bytes;
+            live_bytes = live_bytes.saturating_sub(trim_result.removed_bytes);
+            if has_only_age_retention && let Some(state) = self.reader.index().lane_state(lane)? {
+                self.oldest_event_cache.load_receive_time(&self.reader, lane, state.start_offset)?;
             }
         }
         Ok(live_bytes)
@@ -276,78 +294,83 @@ impl Cleaner {
         active_file: u64,
         shortfall_bytes: u64,
     ) -> Vec<u64> {
-        let blocking_files = self.writer.files_blocking_release();
+        let blocking_files = self.writer.files_to_compact_for_header_space();
         let is_awaiting_retry = |file| {
             self.compaction_retries_by_file.get(&file).is_some_and(|(retry_at, _)| Instant::now() < *retry_at)
         };
         let mut dead_bytes_by_file = self.reader.index().dead_bytes_by_file();
         for (file, length) in self.reader.volume().file_numbers_and_lengths() {
             if blocking_files.as_ref().is_some_and(|files| files.contains(&file)) {
-                dead_bytes_by_file.entry(file).or_insert(DeadBytes { bytes: 0, first_dead_bytes_at: now });
+                dead_bytes_by_file.entry(file).or_insert(DeadBytes { bytes: 0, dead_since: now });
             }
             // A release seals the current file early, but that file still takes its full size on disk.
             if let Some(dead) = dead_bytes_by_file.get_mut(&file).filter(|_| file != active_file) {
-                dead.bytes += self.disk_pressure.unwritten_frame_bytes(length);
+                dead.bytes += self.disk_pressure.remaining_frame_bytes_in_file(length);
             }
         }
         let mut candidates: Vec<(u64, DeadBytes)> = dead_bytes_by_file.into_iter().collect();
         candidates.retain(|(file, dead)| {
-            !self.compacted_files.contains_key(file)
-                && (dead.first_dead_bytes_at == DeadBytes::URGENT || !is_awaiting_retry(*file))
+            !self.last_write_round_by_compacted_file.contains_key(file)
+                && (dead.dead_since == DeadBytes::URGENT_COMPACTION_TIMESTAMP || !is_awaiting_retry(*file))
         });
         candidates.sort_by_key(|(_, dead)| std::cmp::Reverse(dead.bytes));
         let (is_urgent, mut shortfall_bytes) = (shortfall_bytes > 0, shortfall_bytes);
         let mut passes_waited_by_file = HashMap::new();
         let mut is_still_expiring = |file: u64, dead: &DeadBytes| {
-            let passes = self.passes_waited_by_file.get(&file).map_or(0, |passes| passes.saturating_add(1));
+            let passes = self
+                .passes_awaiting_compaction_by_file
+                .get(&file)
+                .map_or(0, |passes| passes.saturating_add(1));
             passes_waited_by_file.insert(file, passes);
             !is_urgent
-                && passes < COMPACTION_DELAY_PASSES
-                && !self.disk_pressure.reaches_file_fraction(dead.bytes, 1)
+                && passes < CLEANER_PASSES_BEFORE_COMPACTION
+                && !self.disk_pressure.is_at_least_fraction_of_file(dead.bytes, 1)
         };
         candidates.retain(|(file, dead)| {
             let has_enough_dead_data = if *file == active_file {
                 // For the file being written, compare the dead bytes with the full file size, because compacting the
                 // file also wastes its unwritten space.
-                dead.bytes >= self.writer.file_bytes() / DEAD_FRACTION_DIVISOR
+                dead.bytes >= self.writer.file_bytes() / COMPACTION_THRESHOLD_DIVISOR
             } else {
                 let reclaimable_bytes = self.disk_pressure.reclaimable_bytes(dead.bytes);
                 let frees_space = shortfall_bytes > 0 && reclaimable_bytes > 0;
                 shortfall_bytes = shortfall_bytes.saturating_sub(reclaimable_bytes);
                 frees_space
-                    || (self.disk_pressure.reaches_file_fraction(dead.bytes, DEAD_FRACTION_DIVISOR)
+                    || (self
+                        .disk_pressure
+                        .is_at_least_fraction_of_file(dead.bytes, COMPACTION_THRESHOLD_DIVISOR)
                         && !is_still_expiring(*file, dead))
             };
             has_enough_dead_data
-                || self.is_overdue(dead)
+                || self.is_compaction_overdue(dead)
                 || blocking_files.as_ref().is_some_and(|files| files.contains(file))
         });
-        self.passes_waited_by_file = passes_waited_by_file;
+        self.passes_awaiting_compaction_by_file = passes_waited_by_file;
         candidates.into_iter().map(|(file, _)| file).collect()
     }
 
     /// Returns whether compaction may use one file's worth of the reserved disk space. This is allowed only if the live
-    /// data of the next `MIN_FILES_TO_BORROW` files to compact fits in one file.
-    fn should_use_reserve(&self) -> bool {
+    /// data of the next `MIN_FREED_FILES_TO_USE_DISK_RESERVE` files to compact fits in one file.
+    fn should_use_disk_reserve(&self) -> bool {
         let plans =
             self.files_to_compact.iter().filter_map(|file| self.plan_compaction(*file).ok().flatten());
         let live_bytes_per_file: Vec<u64> =
-            plans.take(MIN_FILES_TO_BORROW).map(|plan| plan.live_bytes()).collect();
-        live_bytes_per_file.len() == MIN_FILES_TO_BORROW
+            plans.take(MIN_FREED_FILES_TO_USE_DISK_RESERVE).map(|plan| plan.live_bytes()).collect();
+        live_bytes_per_file.len() == MIN_FREED_FILES_TO_USE_DISK_RESERVE
             && live_bytes_per_file.iter().sum::<u64>() <= self.writer.file_bytes()
     }
 
     /// Returns whether the dead data is older than `max_dead_data_age`.
-    fn is_overdue(&self, dead: &DeadBytes) -> bool {
-        self.now.0
-            >= dead.first_dead_bytes_at.0.saturating_add(duration_to_millis(self.config.max_dead_data_age))
+    fn is_compaction_overdue(&self, dead: &DeadBytes) -> bool {
+        self.pass_started_at.0
+            >= dead.dead_since.0.saturating_add(duration_to_millis(self.config.max_dead_data_age))
     }
 
     /// Plans what to do with each frame of a file. Returns `None` if the file cannot be compacted now.
-    fn plan_compaction(&self, file: u64) -> Result<Option<Compaction>, CompactionError> {
+    fn plan_compaction(&self, file: u64) -> Result<Option<FileCompactionPlan>, CompactionError> {
         let (index, volume) = (self.reader.index(), self.reader.volume());
         let Ok(Some(scanned_file)) = volume.scan(file) else { return Ok(None) };
-        Compaction::plan(&scanned_file, &self.writer.log_ends(), index, volume)
+        FileCompactionPlan::plan(&scanned_file, &self.writer.log_ends(), index, volume)
     }
 
     /// Rewrites the live frames of a file. Returns the number of the file's last write round, or `None` if it cannot be
@@ -363,36 +386,38 @@ impl Cleaner {
             scan_thread.join()
         });
         let Some(mut plan) = scan_result.unwrap_or(Ok(None))? else { return Ok(None) };
-        while let Some(mut step) = plan.next_step(volume, COMPACTION_STEP_BYTES)? {
+        while let Some(mut step) = plan.next_step(volume, MAX_COMPACTION_STEP_BYTES)? {
             let start = Instant::now();
             let entries = std::mem::take(&mut step.entries);
-            let entry_bytes = entries.iter().map(Entry::encoded_len).sum();
+            let entry_bytes = entries.iter().map(VolumeEntry::encoded_len).sum();
             let Some(locations) = self.write_with_priority(&entries) else {
-                self.is_out_of_space = self.is_space_low || self.writer.is_full();
+                self.is_out_of_space = self.is_space_low || self.writer.is_disk_full();
                 return Ok(None);
             };
-            index.apply_compaction(step.shard, &step.into_result(&locations), self.now)?;
-            if !self.writer.is_full() {
-                thread::sleep(self.throttle.pause_after_write(
+            index.apply_compaction(step.shard, &step.into_result(&locations), self.pass_started_at)?;
+            if !self.writer.is_disk_full() {
+                thread::sleep(self.throttle.pause_duration_after_write(
                     entry_bytes,
                     start.elapsed(),
                     self.is_space_low,
                 ));
             }
         }
-        Ok(Some(plan.last_round_number()))
+        Ok(Some(plan.last_write_round()))
     }
 
     /// Writes `entries` ahead of the queued entries, which may be waiting for disk space. Uses a file from the reserve
-    /// if there is no other space and `should_use_reserve` allows it.
+    /// if there is no other space and `should_use_disk_reserve` allows it.
     ///
     /// Returns the locations of `entries`, or `None` if there is no space. The entries are never queued, because a late
     /// write could undo a newer compaction of the same frames.
-    fn write_with_priority(&self, entries: &[Entry]) -> Option<Vec<Option<FrameLocation>>> {
+    fn write_with_priority(&self, entries: &[VolumeEntry]) -> Option<Vec<Option<FrameLocation>>> {
         // A write error can be ignored here, because the volume writer hits the same disk failure and ends the
         // process.
         match self.writer.write_priority_entries(entries, false).ok()? {
-            None if self.should_use_reserve() => self.writer.write_priority_entries(entries, true).ok()?,
+            None if self.should_use_disk_reserve() => {
+                self.writer.write_priority_entries(entries, true).ok()?
+            }
             locations => locations,
         }
     }
@@ -402,18 +427,23 @@ impl Cleaner {
     pub fn should_release_compacted_files(&self) -> bool {
         let dead_bytes_by_file = self.reader.index().dead_bytes_by_file();
         let is_overdue = |file| {
-            dead_bytes_by_file.get(file).is_none_or(|dead_bytes_by_file| self.is_overdue(dead_bytes_by_file))
+            dead_bytes_by_file
+                .get(file)
+                .is_none_or(|dead_bytes_by_file| self.is_compaction_overdue(dead_bytes_by_file))
         };
-        self.compacted_files.len() > 1
-            || (!self.writer.is_full() && self.compacted_files.keys().any(is_overdue))
+        self.last_write_round_by_compacted_file.len() > 1
+            || (!self.writer.is_disk_full() && self.last_write_round_by_compacted_file.keys().any(is_overdue))
     }
 
     /// Records in the volume that the compacted files are no longer needed, and returns the files that may now be
     /// removed. The index must have been flushed since the files were compacted.
     pub fn release_compacted_files(&mut self) -> Vec<u64> {
-        let files_with_last_round: Vec<(u64, u64)> =
-            self.compacted_files.iter().map(|(file, last_round)| (*file, *last_round)).collect();
-        let shard_applied_marks = applied_marks(self.reader.index()).unwrap_or_default();
+        let files_with_last_round: Vec<(u64, u64)> = self
+            .last_write_round_by_compacted_file
+            .iter()
+            .map(|(file, last_round)| (*file, *last_round))
+            .collect();
+        let shard_applied_marks = last_applied_seqs(self.reader.index()).unwrap_or_default();
         // The error can be ignored: the volume writer hits the same disk failure and ends the process.
         let released_files = self
             .writer
@@ -421,17 +451,17 @@ impl Cleaner {
             .ok()
             .flatten()
             .unwrap_or_default();
-        released_files.iter().for_each(|file| _ = self.compacted_files.remove(file));
+        released_files.iter().for_each(|file| _ = self.last_write_round_by_compacted_file.remove(file));
         released_files
     }
 
     /// Deletes released volume files, after their readers have had time to finish.
     pub fn remove_files(&self, files: &[u64]) -> Result<(), IndexError> {
         for &file in files {
-            if let Err(error) = self.writer.recycle(self.reader.volume(), file) {
+            if let Err(error) = self.writer.recycle_file(self.reader.volume(), file) {
                 tracing::warn!(file, %error, "failed to delete a volume file; will retry at the next start");
             }
-            self.reader.index().remove_file(file)?;
+            self.reader.index().remove_dead_bytes_row(file)?;
         }
         Ok(())
     }
@@ -442,6 +472,6 @@ fn duration_to_millis(duration: Duration) -> u64 {
 }
 
 /// Returns the seq of each shard's last frame that is applied to the index.
-fn applied_marks(index: &Index) -> Result<Vec<(ShardId, Seq)>, IndexError> {
-    Ok(index.applied_marks()?.into_iter().map(|(shard, mark)| (shard, mark.seq)).collect())
+fn last_applied_seqs(index: &Index) -> Result<Vec<(ShardId, Seq)>, IndexError> {
+    Ok(index.last_applied_frames()?.into_iter().map(|(shard, mark)| (shard, mark.seq)).collect())
 }

@@ -8,10 +8,10 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 use meridian_storage::index::{Index, IndexError, IndexedFrame};
-use meridian_storage::{Extent, Frame, FrameLocation};
+use meridian_storage::{BufferedFileRange, Frame, FrameLocation};
 use meridian_types::{Lane, Offset};
 
-use crate::{ReadError, Reader};
+use crate::{LogReader, ReadError};
 
 /// Maximum size of one read, unless a single frame is larger. Small enough to delay a writer by only about a
 /// millisecond.
@@ -19,33 +19,33 @@ const MAX_DISK_READ_BYTES: u64 = 256 * 1024;
 /// Largest gap between two frames, in bytes, that one disk read spans. Reading such a gap is no slower than starting a
 /// separate read.
 const MAX_READ_GAP_BYTES: u64 = 16 * 1024;
-/// The maximum number of index entries that a digest pass buffers across all lanes. `ROWS_PER_LANE_BOUNDS` gives the
+/// The maximum number of index entries that a digest pass buffers across all lanes. `BUFFERED_ROWS_PER_LANE_BOUNDS` gives the
 /// minimum and maximum for each lane.
 const MAX_BUFFERED_INDEX_ROWS: usize = 128 * 1024;
-const ROWS_PER_LANE_BOUNDS: (usize, usize) = (32, 1024);
+const BUFFERED_ROWS_PER_LANE_BOUNDS: (usize, usize) = (32, 1024);
 
 /// A range of one lane to digest. The range includes each frame whose first offset is in `[start, end)`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LaneRange {
     pub lane: Lane,
     /// The first offset, inclusive.
-    pub start: Offset,
+    pub start_offset: Offset,
     /// The end offset, exclusive.
-    pub end: Offset,
+    pub end_offset: Offset,
     /// Digest only what consumers receive: each batch's HLC as 8 little-endian bytes, followed by the batch's bytes.
-    pub batches_only: bool,
+    pub hashes_batches_only: bool,
 }
 
 /// The BLAKE3 digest of the stored frames of a lane range, or of their batches.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LaneDigest {
     /// Hash of the frames in order. It covers each frame's header and payload, or only the HLC and payload if the
-    /// request sets `batches_only`.
-    pub blake3: [u8; 32],
+    /// request sets `hashes_batches_only`.
+    pub blake3_hash: [u8; 32],
     /// Number of events digested.
-    pub events: u64,
+    pub event_count: u64,
     /// Number of frames digested.
-    pub frames: u64,
+    pub frame_count: u64,
     /// Total size of the digested frames, in bytes.
     pub bytes: u64,
     /// Offset of the first damaged frame, and the reason. The digest covers the frames before it.
@@ -55,17 +55,17 @@ pub struct LaneDigest {
 /// The amount of data digested so far.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DigestTotals {
-    pub events: u64,
+    pub event_count: u64,
     /// Total size of the digested frames, in bytes.
     pub bytes: u64,
 }
 
 /// A single pass over the disk that digests many lane ranges.
 pub struct DigestPass {
-    reader: Reader,
+    reader: LogReader,
     ranges: Vec<RangeDigestState>,
     /// Min-heap of each unfinished range's next frame: its location on disk, and the index of the range.
-    next_frames: BinaryHeap<Reverse<(FrameLocation, usize)>>,
+    next_frame_of_each_range: BinaryHeap<Reverse<(FrameLocation, usize)>>,
     progress: DigestTotals,
 }
 
@@ -80,7 +80,7 @@ struct RangeDigestState {
     next_frame: Option<IndexedFrame>,
     buffered_rows: Vec<IndexedFrame>,
     /// The first offset that has not been looked up in the index.
-    lookup_offset: Offset,
+    next_lookup_offset: Offset,
 }
 
 impl RangeDigestState {
@@ -88,11 +88,17 @@ impl RangeDigestState {
         Self {
             range,
             hasher: blake3::Hasher::new(),
-            digest: LaneDigest { blake3: [0; 32], events: 0, frames: 0, bytes: 0, first_damage: None },
+            digest: LaneDigest {
+                blake3_hash: [0; 32],
+                event_count: 0,
+                frame_count: 0,
+                bytes: 0,
+                first_damage: None,
+            },
             error: None,
             next_frame: None,
             buffered_rows: Vec::new(),
-            lookup_offset: range.start,
+            next_lookup_offset: range.start_offset,
         }
     }
 
@@ -109,20 +115,20 @@ impl RangeDigestState {
         index: &Index,
         rows_per_lookup: usize,
     ) -> Result<Option<IndexedFrame>, IndexError> {
-        let LaneRange { lane, start, end, .. } = self.range;
+        let LaneRange { lane, start_offset, end_offset, .. } = self.range;
         loop {
             while let Some(row) = self.buffered_rows.pop() {
                 // Skip a frame that starts before the range, which the first lookup may return.
-                if row.base_offset >= start {
-                    return Ok((row.base_offset < end).then_some(row));
+                if row.base_offset >= start_offset {
+                    return Ok((row.base_offset < end_offset).then_some(row));
                 }
             }
-            if self.lookup_offset >= end {
+            if self.next_lookup_offset >= end_offset {
                 return Ok(None);
             }
-            self.buffered_rows = index.read_lane(lane, self.lookup_offset, rows_per_lookup)?;
+            self.buffered_rows = index.read_lane(lane, self.next_lookup_offset, rows_per_lookup)?;
             let Some(last_row) = self.buffered_rows.last() else { return Ok(None) };
-            self.lookup_offset = last_row.next_offset();
+            self.next_lookup_offset = last_row.next_offset();
             self.buffered_rows.reverse();
         }
     }
@@ -132,31 +138,31 @@ impl RangeDigestState {
     }
 
     fn add_frame(&mut self, frame: &Frame) {
-        if self.range.batches_only {
+        if self.range.hashes_batches_only {
             self.hasher.update(&frame.header.hlc.0.to_le_bytes());
             // Hash the batch as consumers receive it, because they compare this digest with their own.
             self.hasher.update(&meridian_batch::clear_transactional_flag(frame.payload.clone()));
         } else {
             self.hasher.update(&frame.header.encode()).update(&frame.payload);
         }
-        self.digest.events += u64::from(frame.header.events);
-        self.digest.frames += 1;
+        self.digest.event_count += u64::from(frame.header.event_count);
+        self.digest.frame_count += 1;
         self.digest.bytes += frame.encoded_len() as u64;
     }
 
     fn finish(mut self) -> Result<LaneDigest, ReadError> {
-        self.digest.blake3 = *self.hasher.finalize().as_bytes();
+        self.digest.blake3_hash = *self.hasher.finalize().as_bytes();
         self.error.map_or(Ok(self.digest), Err)
     }
 }
 
 impl DigestPass {
-    pub fn new(reader: Reader, ranges: &[LaneRange]) -> Self {
+    pub fn new(reader: LogReader, ranges: &[LaneRange]) -> Self {
         let range_states = ranges.iter().copied().map(RangeDigestState::new).collect();
         let mut digest_pass = Self {
             reader,
             ranges: range_states,
-            next_frames: BinaryHeap::new(),
+            next_frame_of_each_range: BinaryHeap::new(),
             progress: DigestTotals::default(),
         };
         (0..ranges.len()).for_each(|range_index| digest_pass.advance_range(range_index));
@@ -164,19 +170,19 @@ impl DigestPass {
     }
 
     fn advance_range(&mut self, range_index: usize) {
-        let (min, max) = ROWS_PER_LANE_BOUNDS;
+        let (min, max) = BUFFERED_ROWS_PER_LANE_BOUNDS;
         let rows_per_lookup = (MAX_BUFFERED_INDEX_ROWS / self.ranges.len()).clamp(min, max);
         self.ranges[range_index].advance(self.reader.index(), rows_per_lookup);
-        self.next_frames
+        self.next_frame_of_each_range
             .extend(self.ranges[range_index].next_frame.map(|row| Reverse((row.location, range_index))));
     }
 
     /// Reads and digests the next extent (a run of nearby frames on disk). Returns `false` if none is left.
     pub fn step(&mut self) -> bool {
         let mut frames_to_read: Vec<(usize, IndexedFrame)> = Vec::new();
-        while let Some(&Reverse((location, range_index))) = self.next_frames.peek() {
+        while let Some(&Reverse((location, range_index))) = self.next_frame_of_each_range.peek() {
             if self.ranges[range_index].has_stopped() {
-                self.next_frames.pop();
+                self.next_frame_of_each_range.pop();
                 continue;
             }
             if let (Some((_, first_row)), Some((_, last_row))) =
@@ -185,7 +191,7 @@ impl DigestPass {
             {
                 break;
             }
-            self.next_frames.pop();
+            self.next_frame_of_each_range.pop();
             frames_to_read.extend(self.ranges[range_index].next_frame.take().map(|row| (range_index, row)));
             self.advance_range(range_index);
         }
@@ -193,14 +199,14 @@ impl DigestPass {
         else {
             return false;
         };
-        let extent = self.reader.volume().read_extent(first_row.location, last_row.location);
+        let extent = self.reader.volume().read_file_range(first_row.location, last_row.location);
         for (range_index, row) in frames_to_read {
             self.digest_frame(&extent, range_index, &row);
         }
         true
     }
 
-    fn digest_frame(&mut self, extent: &Extent, range_slot: usize, row: &IndexedFrame) {
+    fn digest_frame(&mut self, extent: &BufferedFileRange, range_slot: usize, row: &IndexedFrame) {
         let range_state = &mut self.ranges[range_slot];
         if range_state.has_stopped() {
             return;
@@ -217,7 +223,7 @@ impl DigestPass {
         match frame {
             Ok(frame) => {
                 range_state.add_frame(&frame);
-                self.progress.events += u64::from(frame.header.events);
+                self.progress.event_count += u64::from(frame.header.event_count);
                 self.progress.bytes += frame.encoded_len() as u64;
             }
             Err(reason) => range_state.digest.first_damage = Some((row.base_offset, reason)),
@@ -249,7 +255,7 @@ fn fits_in_same_read(
             <= first_location.byte_offset + MAX_DISK_READ_BYTES
 }
 
-impl Reader {
+impl LogReader {
     /// Checks that `frame` matches its index entry `row`. On a mismatch, quarantines the indexed frame and returns the
     /// reason.
     fn check_against_index(&self, frame: Frame, lane: Lane, row: &IndexedFrame) -> Result<Frame, String> {

@@ -8,11 +8,11 @@ use std::time::Instant;
 use meridian_storage::lower_thread_priority;
 use tokio::sync::oneshot;
 
-use crate::{DigestPass, DigestTotals, LaneDigest, LaneRange, ReadError, Reader};
+use crate::{DigestPass, DigestTotals, LaneDigest, LaneRange, LogReader, ReadError};
 
 /// Maximum number of lanes in one pass. Larger requests use several passes. Each lane needs up to about 6 KiB of
 /// memory.
-pub const MAX_LANES_PER_PASS: usize = 4096;
+pub const MAX_LANES_PER_DIGEST_PASS: usize = 4096;
 
 /// Whether the computation of a digest pauses in favour of publishes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,7 +23,7 @@ pub enum DigestPriority {
     Urgent,
 }
 
-impl Reader {
+impl LogReader {
     /// Digests `ranges` and returns the results in the same order, calling `on_progress` after each extent.
     ///
     /// Dropping the future cancels the work. Returns `None` if no thread could be spawned or the node is stopping.
@@ -38,7 +38,7 @@ impl Reader {
         let run_digests = move || {
             lower_thread_priority();
             let digests =
-                reader.digest_while_awaited(&ranges, priority, on_progress, || !result_tx.is_closed());
+                reader.digest_unless_cancelled(&ranges, priority, on_progress, || !result_tx.is_closed());
             let _ = digests.map(|digests| result_tx.send(digests));
         };
         if let Err(error) = std::thread::Builder::new().name("digest".to_owned()).spawn(run_digests) {
@@ -48,7 +48,7 @@ impl Reader {
     }
 
     /// Digests `ranges`, and stops with `None` as soon as `is_awaited` returns false.
-    fn digest_while_awaited(
+    fn digest_unless_cancelled(
         &self,
         ranges: &[LaneRange],
         priority: DigestPriority,
@@ -57,19 +57,19 @@ impl Reader {
     ) -> Option<Vec<Result<LaneDigest, ReadError>>> {
         let mut digests = Vec::with_capacity(ranges.len());
         let mut completed_totals = DigestTotals::default();
-        for ranges in ranges.chunks(MAX_LANES_PER_PASS) {
+        for ranges in ranges.chunks(MAX_LANES_PER_DIGEST_PASS) {
             let mut pass = DigestPass::new(self.clone(), ranges);
             while is_awaited() && self.run_throttled_step(&mut pass, priority) {
-                let DigestTotals { events, bytes } = pass.progress();
+                let DigestTotals { event_count, bytes } = pass.progress();
                 on_progress(DigestTotals {
-                    events: completed_totals.events + events,
+                    event_count: completed_totals.event_count + event_count,
                     bytes: completed_totals.bytes + bytes,
                 });
             }
             if !is_awaited() {
                 return None;
             }
-            completed_totals.events += pass.progress().events;
+            completed_totals.event_count += pass.progress().event_count;
             completed_totals.bytes += pass.progress().bytes;
             digests.extend(pass.finish());
         }

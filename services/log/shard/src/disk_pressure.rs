@@ -10,20 +10,20 @@ use meridian_storage::index::IndexError;
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Lane, Offset, Seq, ShardId, Timestamp};
 
-use crate::lane_starts::{OldestEventCache, trim_lane_before};
-use crate::{MirroredSeqLookup, Reader, RetentionLookup};
+use crate::lane_starts::{OldestEventTimeCache, trim_lane_before};
+use crate::{LogReader, MirroredSeqLookup, RetentionLookup};
 
 /// Minimum free space, in volume files, so that compaction has space to rewrite live frames.
-const MIN_HEADROOM_FILES: u64 = 4;
+const MIN_FREE_SPACE_IN_FILES: u64 = 4;
 /// The headroom for new writes is at most the stored bytes divided by this number.
-const STORED_TO_HEADROOM_RATIO: u64 = 4;
+const STORED_BYTES_PER_HEADROOM_BYTE: u64 = 4;
 /// A file is worth compacting only if its dead bytes are at least its frame bytes divided by this number.
 const MIN_DEAD_FRACTION_DIVISOR: u64 = 20;
 /// The number of early deletion steps that free one volume file's worth of disk space. Each step deletes events from
 /// the lane with the oldest events.
-const DELETION_CHUNKS_PER_FILE: u64 = 64;
+const EARLY_DELETION_CHUNKS_PER_FILE: u64 = 64;
 /// Maximum number of frames deleted from a lane at a time.
-const MAX_FRAMES_PER_DROP: usize = 1024;
+const MAX_FRAMES_PER_EARLY_DELETION: usize = 1024;
 
 /// The action to take when the disk is full.
 #[derive(Clone, Default)]
@@ -46,90 +46,98 @@ pub struct EarlyDeletion {
     /// The time at which Meridian received the first of the deleted events.
     pub first_event_received_at: Timestamp,
     /// The time at which the last of the deleted events was originally received.
-    pub last_received_at: Timestamp,
+    pub last_event_received_at: Timestamp,
     /// Total size of the deleted events, in bytes.
     pub bytes: u64,
 }
 
 impl EarlyDeletion {
     /// Returns the number of deleted events.
-    pub fn events(&self) -> u64 {
+    pub fn event_count(&self) -> u64 {
         self.end_offset.0.saturating_sub(self.start_offset.0)
     }
 }
 
 /// Tracks free disk space and applies the [`DiskFullPolicy`].
-pub(crate) struct DiskPressure {
-    reader: Reader,
+pub(crate) struct DiskPressureHandler {
+    reader: LogReader,
     writer: WriterHandle,
     retention_lookup: RetentionLookup,
     policy: DiskFullPolicy,
     /// Total bytes ever written to the volume, as of the last check.
-    last_written_bytes: Option<u64>,
+    written_bytes_at_last_check: Option<u64>,
     /// Bytes retained by all lanes.
     live_bytes: u64,
     /// The estimated bytes of frames in one volume file. The remainder of a file is the padding after each disk write,
     /// which dominates if events arrive one at a time.
-    frame_bytes_per_file: u64,
+    estimated_frame_bytes_per_file: u64,
     /// Whether the last pass failed to free enough disk space by deleting events before their retention expired.
-    cannot_free_enough: bool,
+    has_failed_to_free_space: bool,
 }
 
-impl DiskPressure {
+impl DiskPressureHandler {
     pub fn new(
-        reader: Reader,
+        reader: LogReader,
         writer: WriterHandle,
         retention_lookup: RetentionLookup,
         policy: DiskFullPolicy,
     ) -> Self {
-        let frame_bytes_per_file = writer.file_bytes();
+        let estimated_frame_bytes_per_file = writer.file_bytes();
         Self {
             reader,
             writer,
             retention_lookup,
             policy,
-            last_written_bytes: None,
+            written_bytes_at_last_check: None,
             live_bytes: 0,
-            frame_bytes_per_file,
-            cannot_free_enough: false,
+            estimated_frame_bytes_per_file,
+            has_failed_to_free_space: false,
         }
     }
 
     /// Returns the number of bytes of disk space that must still be freed. `live_bytes` is the total size of the data
     /// that all lanes retain.
-    pub fn space_shortfall(&mut self, live_bytes: u64) -> u64 {
+    pub fn space_shortfall_bytes(&mut self, live_bytes: u64) -> u64 {
         let (file_bytes, volume) = (self.writer.file_bytes(), self.reader.volume());
         let dead_bytes: u64 =
             self.reader.index().dead_bytes_by_file().into_values().map(|dead_bytes| dead_bytes.bytes).sum();
         self.live_bytes = live_bytes;
-        self.frame_bytes_per_file =
-            scale_down(file_bytes, live_bytes.saturating_add(dead_bytes), volume.stored_bytes());
+        self.estimated_frame_bytes_per_file =
+            scale_down_by_ratio(file_bytes, live_bytes.saturating_add(dead_bytes), volume.stored_bytes());
         let (active_file, write_position) = volume.write_position();
         let total_written_bytes = active_file * file_bytes + write_position;
         let recently_written_bytes = total_written_bytes.saturating_sub(
-            self.last_written_bytes.replace(total_written_bytes).unwrap_or(total_written_bytes),
+            self.written_bytes_at_last_check.replace(total_written_bytes).unwrap_or(total_written_bytes),
         );
         // A disk error is ignored here, because the volume writer reports it.
         self.writer
-            .shortfall_bytes(required_headroom(file_bytes, recently_written_bytes, volume.stored_bytes()))
+            .space_shortfall_bytes(required_headroom_bytes(
+                file_bytes,
+                recently_written_bytes,
+                volume.stored_bytes(),
+            ))
             .unwrap_or(0)
     }
 
     /// Returns whether `bytes` of dead data make up at least 1/`divisor` of the frame bytes in a volume file.
-    pub fn reaches_file_fraction(&self, bytes: u64, divisor: u64) -> bool {
-        bytes >= self.frame_bytes_per_file / divisor
+    pub fn is_at_least_fraction_of_file(&self, bytes: u64, divisor: u64) -> bool {
+        bytes >= self.estimated_frame_bytes_per_file / divisor
     }
 
     /// Returns the frame bytes that would fit in the unwritten part of a volume file with `length` written bytes.
-    pub fn unwritten_frame_bytes(&self, length: u64) -> u64 {
+    pub fn remaining_frame_bytes_in_file(&self, length: u64) -> u64 {
         let file_bytes = self.writer.file_bytes();
-        scale_down(file_bytes.saturating_sub(length), self.frame_bytes_per_file, file_bytes)
+        scale_down_by_ratio(
+            file_bytes.saturating_sub(length),
+            self.estimated_frame_bytes_per_file,
+            file_bytes,
+        )
     }
 
     /// Returns the space freed by compacting a file with `dead_bytes` of dead data, or 0 if that is not worthwhile.
     pub fn reclaimable_bytes(&self, dead_bytes: u64) -> u64 {
-        let live_bytes = self.frame_bytes_per_file.saturating_sub(dead_bytes);
-        if self.reaches_file_fraction(dead_bytes, MIN_DEAD_FRACTION_DIVISOR) {
+        let live_bytes = self.estimated_frame_bytes_per_file.saturating_sub(dead_bytes);
+        if self.is_at_least_fraction_of_file(dead_bytes, MIN_DEAD_FRACTION_DIVISOR) {
             self.writer.file_bytes() - live_bytes
         } else {
             0
@@ -140,7 +148,7 @@ impl DiskPressure {
     pub fn drop_oldest_events(
         &mut self,
         shortfall_bytes: u64,
-        oldest_event_cache: &mut OldestEventCache,
+        oldest_event_cache: &mut OldestEventTimeCache,
         now: Timestamp,
     ) -> Result<Vec<EarlyDeletion>, IndexError> {
         let (mut early_drops, mut bytes, mut events) = (Vec::new(), 0, 0);
@@ -154,37 +162,37 @@ impl DiskPressure {
             self.reader.index().dead_bytes_by_file().into_iter().filter(|(file, _)| *file != last);
         let pending_reclaim_bytes =
             dead_bytes_by_file.map(|(_, dead)| self.reclaimable_bytes(dead.bytes)).sum();
-        let bytes_to_free = scale_down(
+        let bytes_to_free = scale_down_by_ratio(
             shortfall_bytes.saturating_sub(pending_reclaim_bytes),
-            self.frame_bytes_per_file,
+            self.estimated_frame_bytes_per_file,
             self.writer.file_bytes(),
         );
         if bytes_to_free == 0 {
-            self.cannot_free_enough = false;
+            self.has_failed_to_free_space = false;
             return Ok(early_drops);
         }
-        let mut lanes = self.lanes_with_retention(oldest_event_cache)?;
+        let mut lanes = self.deletable_lanes_by_age(oldest_event_cache)?;
         while bytes < bytes_to_free
             && let Some(Reverse((received_at, lane, start, shard))) = lanes.pop()
         {
             let mirrored_seq = mirrored_through(shard).unwrap_or(Seq(u64::MAX));
-            let Some((new_start, last)) = self.next_deletion_chunk(lane, start, mirrored_seq)? else {
+            let Some((new_start, last)) = self.next_deletion_chunk_end(lane, start, mirrored_seq)? else {
                 continue;
             };
             // An unreadable frame header must not prevent the deletion, so fall back to the current time.
-            let last_received_at =
-                self.reader.header(shard, last).ok().flatten().map_or(now, |header| header.hlc.time());
+            let last_event_received_at =
+                self.reader.frame_header(shard, last).ok().flatten().map_or(now, |header| header.hlc.time());
             let trim_result = trim_lane_before(&self.reader, lane, new_start, now)?;
-            (bytes, events) = (bytes + trim_result.bytes, events + trim_result.events);
+            (bytes, events) = (bytes + trim_result.removed_bytes, events + trim_result.removed_events);
             early_drops.push(EarlyDeletion {
                 lane,
                 start_offset: start,
                 end_offset: new_start,
                 first_event_received_at: received_at,
-                last_received_at,
-                bytes: trim_result.bytes,
+                last_event_received_at,
+                bytes: trim_result.removed_bytes,
             });
-            if let Some(received_at) = oldest_event_cache.received_at(&self.reader, lane, new_start)? {
+            if let Some(received_at) = oldest_event_cache.load_receive_time(&self.reader, lane, new_start)? {
                 lanes.push(Reverse((received_at, lane, new_start, shard)));
             }
         }
@@ -195,8 +203,9 @@ impl DiskPressure {
                 "the disk is nearly full: deleted the oldest events before their retention expired"
             );
         }
-        let could_not_free_enough = std::mem::replace(&mut self.cannot_free_enough, bytes < bytes_to_free);
-        if self.cannot_free_enough && !could_not_free_enough {
+        let could_not_free_enough =
+            std::mem::replace(&mut self.has_failed_to_free_space, bytes < bytes_to_free);
+        if self.has_failed_to_free_space && !could_not_free_enough {
             tracing::warn!(
                 missing = bytes_to_free - bytes,
                 "the disk is nearly full, and no more events can be deleted early. The remaining events \
@@ -208,18 +217,18 @@ impl DiskPressure {
 
     /// Returns the lanes of streams that have a retention limit, ordered by the age of their oldest event. Returns no
     /// lanes if their combined size is too small for deletion to free any space.
-    fn lanes_with_retention(
+    fn deletable_lanes_by_age(
         &self,
-        oldest_event_cache: &mut OldestEventCache,
+        oldest_event_cache: &mut OldestEventTimeCache,
     ) -> Result<LanesByAgeHeap, IndexError> {
         let (mut lanes, mut live_bytes) = (LanesByAgeHeap::new(), 0);
         for (lane, state) in self.reader.index().all_lanes()? {
-            let has_events = state.start_offset < state.end && lane.partition != ORDER_PARTITION;
+            let has_events = state.start_offset < state.end_offset && lane.partition != ORDER_PARTITION;
             let retention = if has_events { (self.retention_lookup)(lane.stream) } else { None };
-            if retention
-                .is_some_and(|retention| retention.max_age.is_some() || retention.retained_bytes.is_some())
-                && let Some(received_at) =
-                    oldest_event_cache.received_at(&self.reader, lane, state.start_offset)?
+            if retention.is_some_and(|retention| {
+                retention.max_age.is_some() || retention.max_retained_bytes.is_some()
+            }) && let Some(received_at) =
+                oldest_event_cache.load_receive_time(&self.reader, lane, state.start_offset)?
             {
                 live_bytes += state.total_bytes.saturating_sub(state.dropped_bytes);
                 lanes.push(Reverse((received_at, lane, state.start_offset, state.shard)));
@@ -231,15 +240,15 @@ impl DiskPressure {
 
     /// Picks the next chunk of a lane to delete early, from the frames that other regions have mirrored. Returns the
     /// lane's new start offset and the seq of the chunk's last frame, or `None` if no frame is mirrored.
-    fn next_deletion_chunk(
+    fn next_deletion_chunk_end(
         &self,
         lane: Lane,
         start: Offset,
         mirrored_seq: Seq,
     ) -> Result<Option<(Offset, Seq)>, IndexError> {
-        let max_bytes = self.writer.file_bytes() / DELETION_CHUNKS_PER_FILE;
+        let max_bytes = self.writer.file_bytes() / EARLY_DELETION_CHUNKS_PER_FILE;
         let (mut chunk_end, mut bytes) = (None, 0);
-        for frame in self.reader.index().read_lane(lane, start, MAX_FRAMES_PER_DROP)? {
+        for frame in self.reader.index().read_lane(lane, start, MAX_FRAMES_PER_EARLY_DELETION)? {
             if frame.seq > mirrored_seq || bytes >= max_bytes {
                 break;
             }
@@ -254,18 +263,18 @@ impl DiskPressure {
 type LanesByAgeHeap = BinaryHeap<Reverse<(Timestamp, Lane, Offset, ShardId)>>;
 
 /// Returns `value * numerator / denominator`, capped at `value`.
-fn scale_down(value: u64, numerator: u64, denominator: u64) -> u64 {
+fn scale_down_by_ratio(value: u64, numerator: u64, denominator: u64) -> u64 {
     let scaled = u128::from(value) * u128::from(numerator) / u128::from(denominator.max(1));
     if numerator < denominator { u64::try_from(scaled).unwrap_or(value) } else { value }
 }
 
 /// Returns the free space to maintain: twice the bytes written since the last cleaner pass, because deleting data frees
 /// its space only one pass later.
-fn required_headroom(file_bytes: u64, recently_written_bytes: u64, stored_bytes: u64) -> u64 {
+fn required_headroom_bytes(file_bytes: u64, recently_written_bytes: u64, stored_bytes: u64) -> u64 {
     recently_written_bytes
         .saturating_mul(2)
-        .min(stored_bytes / STORED_TO_HEADROOM_RATIO)
-        .max(MIN_HEADROOM_FILES * file_bytes)
+        .min(stored_bytes / STORED_BYTES_PER_HEADROOM_BYTE)
+        .max(MIN_FREE_SPACE_IN_FILES * file_bytes)
 }
 
 #[cfg(test)]
@@ -274,15 +283,18 @@ mod tests {
 
     #[test]
     fn headroom_follows_write_rate_within_bounds() {
-        assert_eq!(required_headroom(64, 0, 100_000), 256, "an idle node");
-        assert_eq!(required_headroom(64, 1_000, 100_000), 2_000);
-        assert_eq!(required_headroom(64, 90_000, 100_000), 25_000, "not for all that is there");
-        assert_eq!(required_headroom(64, 1_000, 0), 256, "a new one");
+        assert_eq!(required_headroom_bytes(64, 0, 100_000), 256, "an idle node");
+        assert_eq!(required_headroom_bytes(64, 1_000, 100_000), 2_000);
+        assert_eq!(required_headroom_bytes(64, 90_000, 100_000), 25_000, "not for all that is there");
+        assert_eq!(required_headroom_bytes(64, 1_000, 0), 256, "a new one");
     }
 
     #[test]
     fn scale_down_never_increases_value() {
-        assert_eq!((scale_down(60, 1, 3), scale_down(60, 3, 1), scale_down(60, 0, 0)), (20, 60, 60));
-        assert_eq!(scale_down(u64::MAX, u64::MAX - 1, u64::MAX), u64::MAX - 1);
+        assert_eq!(
+            (scale_down_by_ratio(60, 1, 3), scale_down_by_ratio(60, 3, 1), scale_down_by_ratio(60, 0, 0)),
+            (20, 60, 60)
+        );
+        assert_eq!(scale_down_by_ratio(u64::MAX, u64::MAX - 1, u64::MAX), u64::MAX - 1);
     }
 }

@@ -1,21 +1,21 @@
 //! Derives a frame's index updates from its bytes alone, without using a clock or the catalog.
 
-use meridian_batch::{BatchView, Sequence, TransactionMarker};
-use meridian_storage::index::{FrameEffects, ProducerBatch, TransactionStep};
+use meridian_batch::{BatchView, ProducerSequence, TransactionMarker};
+use meridian_storage::index::{BatchProducerInfo, FrameIndexUpdate, TransactionBatchRole};
 use meridian_storage::{Frame, FrameKind, FrameLocation};
 use meridian_types::Timestamp;
 
 /// Returns the batch in an `Events` frame, whose payload may be only a [prefix](meridian_storage::FramePrefixes).
-pub(crate) fn batch_of(frame: &Frame) -> Option<BatchView<'_>> {
+pub(crate) fn batch_in_frame(frame: &Frame) -> Option<BatchView<'_>> {
     BatchView::from_prefix(&frame.payload, frame.header.payload_len as usize).ok()
 }
 
 /// Returns the index updates for `frame`, which is stored at the given location. Uses only the frame's
 /// [prefix](meridian_storage::FramePrefixes).
-pub fn frame_effects(frame: &Frame, location: FrameLocation) -> FrameEffects {
+pub fn frame_index_update(frame: &Frame, location: FrameLocation) -> FrameIndexUpdate {
     let header = frame.header;
     let state_rows_payload = (header.kind == FrameKind::CursorCommit).then(|| frame.payload.clone());
-    let base_effects = FrameEffects {
+    let base_effects = FrameIndexUpdate {
         header,
         location,
         producer: None,
@@ -28,24 +28,23 @@ pub fn frame_effects(frame: &Frame, location: FrameLocation) -> FrameEffects {
     }
     // Stored batches were validated, so parsing should not fail. If it does, index the frame without producer data,
     // because it still occupies its offsets.
-    let Some(view) = batch_of(frame) else { return base_effects };
-    let producer =
-        Sequence::new(view.base_sequence()).filter(|_| view.producer_id().is_some()).map(|first_sequence| {
-            ProducerBatch {
-                id: view.producer_id(),
-                epoch: view.producer_epoch(),
-                first_sequence: first_sequence.get(),
-                last_sequence: first_sequence.plus(header.events.saturating_sub(1)).get(),
-            }
-        });
+    let Some(view) = batch_in_frame(frame) else { return base_effects };
+    let producer = ProducerSequence::new(view.base_sequence()).filter(|_| view.producer_id().is_some()).map(
+        |first_sequence| BatchProducerInfo {
+            id: view.producer_id(),
+            epoch: view.producer_epoch(),
+            first_sequence: first_sequence.get(),
+            last_sequence: first_sequence.plus(header.event_count.saturating_sub(1)).get(),
+        },
+    );
     let max_timestamp = Timestamp(u64::try_from(view.max_timestamp()).unwrap_or(0));
     let transaction = match TransactionMarker::from_batch(&view) {
         Some(TransactionMarker { producer, transaction_number, is_committed, .. }) => {
-            Some(TransactionStep::End { producer, transaction_number, is_committed })
+            Some(TransactionBatchRole::End { producer, transaction_number, is_committed })
         }
         None => view
             .is_transactional()
-            .then(|| TransactionStep::Events(view.producer_id(), view.producer_epoch())),
+            .then(|| TransactionBatchRole::Events(view.producer_id(), view.producer_epoch())),
     };
-    FrameEffects { producer, transaction, max_timestamp, ..base_effects }
+    FrameIndexUpdate { producer, transaction, max_timestamp, ..base_effects }
 }

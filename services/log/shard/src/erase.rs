@@ -8,28 +8,34 @@ use std::io;
 
 use meridian_storage::index::IndexError;
 use meridian_storage::{
-    Entry, Promise, RecoveredShard, ReplayPoint, ScannedEntry, VolumeReader, lower_thread_priority,
+    EpochPromise, RecoveredShard, ReplayPoint, ScannedEntry, VolumeEntry, VolumeReader, lower_thread_priority,
 };
 use meridian_types::{Boot, LeaderEpoch, Seq, ShardId, Timestamp};
 
-use crate::Reader;
+use crate::LogReader;
 
 /// Whether recovery found anything of a shard that erasing it would remove.
-pub(crate) fn has_remains(shard: &RecoveredShard) -> bool {
-    shard.end_seq > Seq::ZERO || shard.promise_maybe_lost || shard.doubt_from.is_some()
+pub(crate) fn has_data_to_erase(shard: &RecoveredShard) -> bool {
+    shard.end_seq > Seq::ZERO || shard.epoch_promise_maybe_lost || shard.recorded_doubt_start_seq.is_some()
 }
 
 /// Returns the volume records that end a shard's log. The promise ensures that the replica takes part in no election,
 /// even if it is opened again by a node whose catalog lags.
-pub(crate) fn closing_entries(shard: ShardId, boot: Boot, is_in_doubt: bool) -> Vec<Entry> {
-    let promise = Promise { shard, epoch: LeaderEpoch(u32::MAX), boot };
-    let entries = [Entry::Promise(promise), Entry::Truncation { shard, from: Seq::ZERO.next() }];
-    entries.into_iter().chain(is_in_doubt.then_some(Entry::Doubt { shard, from: None })).collect()
+pub(crate) fn entries_to_close_log(shard: ShardId, boot_count: Boot, is_in_doubt: bool) -> Vec<VolumeEntry> {
+    let promise = EpochPromise { shard, epoch: LeaderEpoch(u32::MAX), boot_count };
+    let entries = [
+        VolumeEntry::EpochPromise(promise),
+        VolumeEntry::Truncation { shard, first_dropped_seq: Seq::ZERO.next() },
+    ];
+    entries
+        .into_iter()
+        .chain(is_in_doubt.then_some(VolumeEntry::InDoubtStateChange { shard, doubt_start_seq: None }))
+        .collect()
 }
 
 /// Removes shards from the index and from the reader's memory. Their logs must be truncated already.
 pub(crate) fn erase_from_index(
-    reader: &Reader,
+    reader: &LogReader,
     shards: &BTreeSet<ShardId>,
     now: Timestamp,
 ) -> Result<(), IndexError> {
@@ -38,7 +44,7 @@ pub(crate) fn erase_from_index(
     for &shard in shards {
         reader.remove_tail(shard);
         reader.quarantine().mark_intact(shard, Seq::ZERO..=Seq(u64::MAX));
-        ReplayPoint::clear_log(index, shard)?;
+        ReplayPoint::record_erased_shard(index, shard)?;
         let shard_lanes: Vec<_> = lanes.extract_if(.., |(_, state)| state.shard == shard).collect();
         index.erase_shard(shard, &shard_lanes, now)?;
     }
@@ -53,12 +59,12 @@ pub(crate) struct FilesToPurge {
     /// rule out frames of the shards, nor tell what else it would delete.
     pub corrupt_file: Option<u64>,
     /// The file that was being written, if it seemed corrupt. The scan may only have overlapped with a write.
-    pub doubtful_file: Option<u64>,
+    pub possibly_corrupt_file: Option<u64>,
 }
 
 /// Returns the volume files that may hold a frame of `shards`. Reads the whole volume at low priority, because the
 /// index does not know the frames that were truncated or never applied.
-pub(crate) fn files_with_frames(
+pub(crate) fn find_files_to_purge(
     volume: &VolumeReader,
     shards: &BTreeSet<ShardId>,
 ) -> io::Result<FilesToPurge> {
@@ -74,13 +80,13 @@ pub(crate) fn files_with_frames(
             let is_complete = scanned.next_round_number().is_some_and(|next_round| {
                 later_file.is_none_or(|(later, first_round)| later != file + 1 || first_round == next_round)
             });
-            later_file = scanned.header.as_ref().ok().map(|header| (file, header.first_round));
+            later_file = scanned.header.as_ref().ok().map(|header| (file, header.first_round_number));
             if !is_complete || scanned.rounds.iter().flat_map(|round| &round.entries).any(is_of_shard) {
                 found.files.push(file);
             }
             if !is_complete && file >= active_file {
-                found.doubtful_file = Some(file);
-            } else if !is_complete && exists(volume, file) {
+                found.possibly_corrupt_file = Some(file);
+            } else if !is_complete && volume_file_exists(volume, file) {
                 found.corrupt_file = Some(file);
             }
         }
@@ -92,6 +98,6 @@ pub(crate) fn files_with_frames(
 }
 
 /// Whether a file is still in the volume. One that was recycled during its scan only seems corrupt.
-pub(crate) fn exists(volume: &VolumeReader, file: u64) -> bool {
+pub(crate) fn volume_file_exists(volume: &VolumeReader, file: u64) -> bool {
     volume.file_numbers_and_lengths().iter().any(|(number, _)| *number == file)
 }

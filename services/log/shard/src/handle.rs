@@ -8,40 +8,43 @@ use meridian_types::{LeaderEpoch, NodeId, Seq, ShardId, TenantId};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::pending_requests::{PublishError, PublishReply};
-use crate::{Ack, Election, FenceResponse, Message, Publish, PublishRejection, Quarantine, ReplicaProgress};
+use crate::{
+    FenceResponse, FrameQuarantine, PublishAck, PublishRejection, ReplicaMessage, ReplicaProgress,
+    ShardElectionResult, ShardPublishRequest,
+};
 
 /// A reserved slot in a shard's request queue.
-pub struct QueuePermit<'a>(mpsc::Permit<'a, Request>);
+pub struct QueuePermit<'a>(mpsc::Permit<'a, ShardRequest>);
 
 impl QueuePermit<'_> {
     /// Enqueues a batch in the reserved slot.
-    pub fn publish(self, publish: Publish, reply: Box<dyn PublishReply>) {
-        self.0.send(Request::Publish(publish, reply));
+    pub fn publish(self, publish: ShardPublishRequest, reply: Box<dyn PublishReply>) {
+        self.0.send(ShardRequest::Publish(publish, reply));
     }
 }
 
-pub(crate) enum Request {
-    Publish(Publish, Box<dyn PublishReply>),
-    StoreRows(TenantId, Bytes, Box<dyn PublishReply>),
-    Read(oneshot::Sender<Result<Seq, PublishRejection>>),
-    Mirror(LeaderEpoch, Vec<Frame>),
+pub(crate) enum ShardRequest {
+    Publish(ShardPublishRequest, Box<dyn PublishReply>),
+    StoreStateRows(TenantId, Bytes, Box<dyn PublishReply>),
+    ReadCommittedSeq(oneshot::Sender<Result<Seq, PublishRejection>>),
+    AppendMirrored(LeaderEpoch, Vec<Frame>),
     Fence(LeaderEpoch, oneshot::Sender<FenceResponse>),
     LatestEpoch(LeaderEpoch, bool),
-    Elected(Election),
-    Removed(LeaderEpoch),
-    PeerMessage(NodeId, Message),
-    Connected(NodeId),
-    FlushedBy(NodeId, oneshot::Sender<Option<Seq>>),
-    LogEnd(oneshot::Sender<Seq>),
+    Elected(ShardElectionResult),
+    RemovedFromReplicaSet(LeaderEpoch),
+    PeerMessage(NodeId, ReplicaMessage),
+    PeerConnected(NodeId),
+    GetSeqFlushedBy(NodeId, oneshot::Sender<Option<Seq>>),
+    GetLogEnd(oneshot::Sender<Seq>),
 }
 
 /// A handle for sending requests to a shard's task.
 #[derive(Clone)]
 pub struct ShardHandle {
     pub id: ShardId,
-    pub(crate) requests: mpsc::Sender<Request>,
+    pub(crate) requests: mpsc::Sender<ShardRequest>,
     pub(crate) progress: watch::Receiver<ReplicaProgress>,
-    pub(crate) quarantine: Arc<Quarantine>,
+    pub(crate) quarantine: Arc<FrameQuarantine>,
 }
 
 impl ShardHandle {
@@ -50,9 +53,9 @@ impl ShardHandle {
     ///
     /// # Errors
     /// [`PublishError`].
-    pub async fn publish(&self, publish: Publish) -> Result<Ack, PublishError> {
+    pub async fn publish(&self, publish: ShardPublishRequest) -> Result<PublishAck, PublishError> {
         let response = self.begin_publish(publish).await?;
-        response.await.map_err(|_| PublishError::Stopped)?.map_err(PublishError::from)
+        response.await.map_err(|_| PublishError::NodeStopping)?.map_err(PublishError::from)
     }
 
     /// Enqueues a batch without waiting for the commit. Its order among this caller's batches is fixed once this
@@ -62,10 +65,10 @@ impl ShardHandle {
     /// Fails if the node is stopping.
     pub async fn begin_publish(
         &self,
-        publish: Publish,
-    ) -> Result<oneshot::Receiver<Result<Ack, PublishRejection>>, PublishError> {
+        publish: ShardPublishRequest,
+    ) -> Result<oneshot::Receiver<Result<PublishAck, PublishRejection>>, PublishError> {
         let (reply, response) = oneshot::channel();
-        self.reserve().await?.publish(publish, Box::new(reply));
+        self.reserve_queue_slot().await?.publish(publish, Box::new(reply));
         Ok(response)
     }
 
@@ -73,8 +76,8 @@ impl ShardHandle {
     ///
     /// # Errors
     /// Fails if the node is stopping.
-    pub async fn reserve(&self) -> Result<QueuePermit<'_>, PublishError> {
-        self.requests.reserve().await.map(QueuePermit).map_err(|_| PublishError::Stopped)
+    pub async fn reserve_queue_slot(&self) -> Result<QueuePermit<'_>, PublishError> {
+        self.requests.reserve().await.map(QueuePermit).map_err(|_| PublishError::NodeStopping)
     }
 
     /// Writes state rows (such as consumer group state) to the shard log, and waits until they are committed. The rows
@@ -83,17 +86,21 @@ impl ShardHandle {
     ///
     /// # Errors
     /// [`PublishError`] if the shard rejects the write or has stopped.
-    pub async fn store_rows(&self, tenant: TenantId, payload: Bytes) -> Result<Ack, PublishError> {
+    pub async fn store_state_rows(
+        &self,
+        tenant: TenantId,
+        payload: Bytes,
+    ) -> Result<PublishAck, PublishError> {
         let (reply, response) = oneshot::channel();
-        let request = Request::StoreRows(tenant, payload, Box::new(reply));
-        self.requests.send(request).await.map_err(|_| PublishError::Stopped)?;
-        response.await.map_err(|_| PublishError::Stopped)?.map_err(PublishError::from)
+        let request = ShardRequest::StoreStateRows(tenant, payload, Box::new(reply));
+        self.requests.send(request).await.map_err(|_| PublishError::NodeStopping)?;
+        response.await.map_err(|_| PublishError::NodeStopping)?.map_err(PublishError::from)
     }
 
     /// Passes frames from the origin region to this mirror's leader in `epoch`. The frames must be committed and in
     /// order. Returns `false` if the node is stopping.
     pub async fn append_mirrored(&self, epoch: LeaderEpoch, frames: Vec<Frame>) -> bool {
-        self.requests.send(Request::Mirror(epoch, frames)).await.is_ok()
+        self.requests.send(ShardRequest::AppendMirrored(epoch, frames)).await.is_ok()
     }
 
     /// Returns the seq of the last committed frame, as a linearizable read: the result covers every publish that any
@@ -101,17 +108,20 @@ impl ShardHandle {
     ///
     /// # Errors
     /// [`PublishError`] if this node is not the leader, or is stopping.
-    pub async fn read_committed_mark(&self) -> Result<Seq, PublishError> {
+    pub async fn read_committed_seq(&self) -> Result<Seq, PublishError> {
         let (reply, response) = oneshot::channel();
-        self.requests.send(Request::Read(reply)).await.map_err(|_| PublishError::Stopped)?;
-        response.await.map_err(|_| PublishError::Stopped)?.map_err(PublishError::from)
+        self.requests
+            .send(ShardRequest::ReadCommittedSeq(reply))
+            .await
+            .map_err(|_| PublishError::NodeStopping)?;
+        response.await.map_err(|_| PublishError::NodeStopping)?.map_err(PublishError::from)
     }
 
     /// Asks the replica to promise not to act in any epoch below `epoch`, and to report its log end. Returns `None` if
     /// the node is stopping.
     pub async fn fence(&self, epoch: LeaderEpoch) -> Option<FenceResponse> {
         let (reply, response) = oneshot::channel();
-        self.requests.send(Request::Fence(epoch, reply)).await.ok()?;
+        self.requests.send(ShardRequest::Fence(epoch, reply)).await.ok()?;
         response.await.ok()
     }
 
@@ -119,43 +129,43 @@ impl ShardHandle {
     /// The caller must have fetched `epoch` and `never_led` from the placement group after this process started.
     /// Returns `false` if the node is stopping.
     pub async fn notify_latest_epoch(&self, epoch: LeaderEpoch, never_led: bool) -> bool {
-        self.requests.send(Request::LatestEpoch(epoch, never_led)).await.is_ok()
+        self.requests.send(ShardRequest::LatestEpoch(epoch, never_led)).await.is_ok()
     }
 
     /// Tells the replica the result of an election. Returns `false` if the node is stopping.
-    pub async fn notify_elected(&self, election: Election) -> bool {
-        self.requests.send(Request::Elected(election)).await.is_ok()
+    pub async fn notify_elected(&self, election: ShardElectionResult) -> bool {
+        self.requests.send(ShardRequest::Elected(election)).await.is_ok()
     }
 
     /// Tells the replica that this node has been removed from the shard's replica set. `epoch` is that of the latest
     /// election. Returns `false` if the node is stopping.
     pub async fn notify_removed(&self, epoch: LeaderEpoch) -> bool {
-        self.requests.send(Request::Removed(epoch)).await.is_ok()
+        self.requests.send(ShardRequest::RemovedFromReplicaSet(epoch)).await.is_ok()
     }
 
     /// Delivers a message from another replica. Returns `false` if the node is stopping.
-    pub async fn deliver_peer_message(&self, node: NodeId, message: Message) -> bool {
-        self.requests.send(Request::PeerMessage(node, message)).await.is_ok()
+    pub async fn deliver_peer_message(&self, node: NodeId, message: ReplicaMessage) -> bool {
+        self.requests.send(ShardRequest::PeerMessage(node, message)).await.is_ok()
     }
 
     /// Reports a new connection to `node`. If `node` leads the shard, this replica again asks the leader for the point
     /// up to which their logs match. Returns `false` if this node is stopping.
     pub async fn notify_peer_connected(&self, node: NodeId) -> bool {
-        self.requests.send(Request::Connected(node)).await.is_ok()
+        self.requests.send(ShardRequest::PeerConnected(node)).await.is_ok()
     }
 
     /// Returns the seq up to which a follower has synced the log. `None` if `node` is not a follower, or this node is
     /// not the leader.
     pub async fn seq_flushed_by(&self, node: NodeId) -> Option<Seq> {
         let (reply, response) = oneshot::channel();
-        self.requests.send(Request::FlushedBy(node, reply)).await.ok()?;
+        self.requests.send(ShardRequest::GetSeqFlushedBy(node, reply)).await.ok()?;
         response.await.ok().flatten()
     }
 
     /// Returns the last appended seq, once the task has handled all earlier requests. `None` if the node is stopping.
     pub async fn appended_seq(&self) -> Option<Seq> {
         let (reply, response) = oneshot::channel();
-        self.requests.send(Request::LogEnd(reply)).await.ok()?;
+        self.requests.send(ShardRequest::GetLogEnd(reply)).await.ok()?;
         response.await.ok()
     }
 

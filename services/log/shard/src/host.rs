@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use meridian_batch::MaybeTraces;
+use meridian_batch::OptionalBatchStageTracer;
 use meridian_storage::compaction::CompactionError;
-use meridian_storage::index::{FrameEffects, Index, IndexError, LaneState};
+use meridian_storage::index::{FrameIndexUpdate, Index, IndexError, LaneState};
 use meridian_storage::{
-    DroppedRun, Entry, FrameKind, FramePrefixes, RecoveredShard, RecoveredVolume, Submission, VolumeReader,
-    WriterHandle,
+    DroppedFrameRun, FrameKind, FramePrefixes, RecoveredShard, RecoveredVolume, VolumeEntry, VolumeReader,
+    WriteSubmission, WriterHandle,
 };
 use meridian_types::{
     Boot, Clock, Lane, LeaderEpoch, NodeId, Offset, Origin, Partition, Seq, ShardId, ShardNo, ShardRange,
@@ -21,22 +21,23 @@ use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::cleaner::{Cleaner, CleanerConfig};
+use crate::cleaner::{CleanerConfig, VolumeCleaner};
 use crate::disk_pressure::DiskFullPolicy;
 use crate::erase;
 use crate::task::{PartitionCountLookup, PendingFrame, ShardTask};
 use crate::{
-    OpenPlan, Peers, Placement, Reader, RecoveredState, RepairError, Replica, RetentionLookup, ShardHandle,
-    ShardKind, ShardTotals, TailCache, VerifiedFrames, frame_effects, tail,
+    LogReader, PeerTransport, RecoveredReplicaState, RepairError, Replica, RetentionLookup, ShardHandle,
+    ShardKind, ShardOpenPlan, ShardPlacementView, ShardTotals, TailCache, VerifiedFrames, frame_index_update,
+    tail,
 };
 
 /// How long `close` waits for the shard tasks to finish.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum interval between checks of whether the index needs a flush.
-const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(250);
+const INDEX_FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The number of new volume files that triggers an index flush. A time limit alone is not enough, because crash
 /// recovery rereads all files written since the last flush, and those could total gigabytes.
-const VOLUME_FILES_PER_FLUSH: usize = 8;
+const VOLUME_FILES_PER_INDEX_FLUSH: usize = 8;
 
 /// Initial and maximum delay between cleaner passes while files with an erased shard's frames remain.
 const PURGE_POLL_DELAY_BOUNDS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(4));
@@ -49,7 +50,7 @@ pub type ErasedShardLookup = Arc<dyn Fn(ShardNo) -> bool + Send + Sync>;
 
 /// Configuration of a [`ShardHost`].
 #[derive(Clone, Copy, Debug)]
-pub struct HostConfig {
+pub struct ShardHostConfig {
     pub local_node: NodeId,
     /// Number of times that the node has started on this disk.
     pub boot_count: Boot,
@@ -62,9 +63,9 @@ pub struct HostConfig {
     /// Number of idempotent producers cached in memory for each shard.
     pub max_cached_producers: usize,
     /// Maximum interval between index flushes, which bounds the replay after a restart.
-    pub flush_interval: Duration,
+    pub index_flush_interval: Duration,
     /// Idle time after which a shard writes its last applied seq to the volume, so that this position survives a crash.
-    pub applied_mark_delay: Duration,
+    pub applied_seq_write_delay: Duration,
 }
 
 /// Disk usage of a node's volume.
@@ -77,57 +78,57 @@ pub struct VolumeUsage {
     /// Bytes written since startup.
     pub written_bytes: u64,
     /// Number of volume files that were freed by compaction and then reused, since the node started.
-    pub reused_files: u64,
+    pub reused_file_count: u64,
 }
 
 /// An error from opening a host or a shard.
 #[derive(Debug, thiserror::Error)]
-pub enum OpenError {
+pub enum ShardOpenError {
     /// The index cannot be read.
     #[error(transparent)]
     Index(#[from] IndexError),
     /// The node is shutting down.
     #[error("cannot open the shard: this node is shutting down")]
-    Closed,
+    HostClosed,
     /// The node's region has left the shard's set, or the set is retired.
     #[error("cannot open the shard: this region no longer stores it")]
-    Erased,
+    ShardErased,
     /// A checkpoint frame cannot be decoded.
     #[error("frame {1} of shard {0}: {2}")]
-    Checkpoint(ShardId, Seq, &'static str),
+    InvalidCheckpoint(ShardId, Seq, &'static str),
 }
 
 /// Resources shared by all shard tasks.
-struct SharedResources {
-    config: HostConfig,
+struct SharedShardResources {
+    config: ShardHostConfig,
     index: Arc<Index>,
     volume: VolumeReader,
     writer: WriterHandle,
     clock: Arc<dyn Clock>,
-    placement: Arc<dyn Placement>,
-    peers: Arc<dyn Peers>,
-    partition_counts: PartitionCountLookup,
+    placement: Arc<dyn ShardPlacementView>,
+    peers: Arc<dyn PeerTransport>,
+    partition_count_lookup: PartitionCountLookup,
     on_fatal: Arc<dyn Fn(String) + Send + Sync>,
-    traces: MaybeTraces,
-    reader: Reader,
+    step_tracer: OptionalBatchStageTracer,
+    reader: LogReader,
     tail_cache: Arc<TailCache>,
 }
 
 /// Owns all shards of a node.
 pub struct ShardHost {
-    shared: SharedResources,
+    shared: SharedShardResources,
     shards: Mutex<HashMap<ShardId, ShardHandle>>,
     tasks: Mutex<HashMap<ShardId, JoinHandle<()>>>,
-    is_erased: ErasedShardLookup,
+    erased_shard_lookup: ErasedShardLookup,
     /// Shards that are closed for good but not erased from the volume and the index yet, each with whether it may be in
     /// doubt.
-    closed_shards: Mutex<BTreeMap<ShardId, bool>>,
+    closed_shards_with_doubt_flag: Mutex<BTreeMap<ShardId, bool>>,
     /// Held during a cleaner pass, so that no compaction rewrites the frames of a shard while it is erased.
     cleaner_lock: tokio::sync::Mutex<()>,
     promised_epochs: BTreeMap<ShardId, LeaderEpoch>,
     /// Whether the volume has a damaged area with unknown contents. Any shard may have lost frames in such an area,
     /// even a shard for which recovery found no data.
-    has_hidden_damage: bool,
+    has_unidentified_damage: bool,
     /// Whether the host is closed, so that a shard requested afterwards is not reopened as an empty one. Changed only
     /// while `shards` is locked.
     is_closed: AtomicBool,
@@ -137,31 +138,31 @@ pub struct ShardHost {
 impl ShardHost {
     /// Opens the local origin's shards, and every shard known to the volume or the index, on the current tokio runtime.
     ///
-    /// `on_fatal` must end the process: it is called when continuing could violate an invariant. `traces` is notified
+    /// `on_fatal` must end the process: it is called when continuing could violate an invariant. `step_tracer` is notified
     /// of each batch that this node stores as leader.
     ///
     /// # Errors
-    /// [`OpenError`]. Damaged frames are not an error. If the damage is after a shard's last applied seq, the replica
+    /// [`ShardOpenError`]. Damaged frames are not an error. If the damage is after a shard's last applied seq, the replica
     /// serves its applied frames and is in doubt. If the damage is among the applied frames, the replica runs without
     /// the damaged frames until they are repaired.
     #[allow(clippy::too_many_arguments)]
     pub fn open(
-        config: HostConfig,
+        config: ShardHostConfig,
         index: Arc<Index>,
         volume: VolumeReader,
         writer: WriterHandle,
         clock: Arc<dyn Clock>,
-        placement: Arc<dyn Placement>,
-        peers: Arc<dyn Peers>,
-        partition_counts: PartitionCountLookup,
-        is_erased: ErasedShardLookup,
+        placement: Arc<dyn ShardPlacementView>,
+        peers: Arc<dyn PeerTransport>,
+        partition_count_lookup: PartitionCountLookup,
+        erased_shard_lookup: ErasedShardLookup,
         recovered: RecoveredVolume,
         on_fatal: Arc<dyn Fn(String) + Send + Sync>,
-        traces: MaybeTraces,
-    ) -> Result<Self, OpenError> {
-        let reader = Reader::new(index.clone(), volume.clone());
+        step_tracer: OptionalBatchStageTracer,
+    ) -> Result<Self, ShardOpenError> {
+        let reader = LogReader::new(index.clone(), volume.clone());
         let tail_cache = TailCache::new(config.tail_cache_bytes);
-        let shared = SharedResources {
+        let shared = SharedShardResources {
             config,
             index,
             volume,
@@ -169,35 +170,35 @@ impl ShardHost {
             clock,
             placement,
             peers,
-            partition_counts,
+            partition_count_lookup,
             on_fatal,
-            traces,
+            step_tracer,
             reader,
             tail_cache,
         };
         let promised_epochs =
-            recovered.promises.iter().map(|(&shard, promise)| (shard, promise.epoch)).collect();
-        let has_hidden_damage = recovered.has_hidden_entries;
+            recovered.epoch_promises.iter().map(|(&shard, promise)| (shard, promise.epoch)).collect();
+        let has_unidentified_damage = recovered.has_unidentified_damage;
         let host = Self {
             shared,
             shards: Mutex::default(),
             tasks: Mutex::default(),
-            is_erased,
-            closed_shards: Mutex::default(),
+            erased_shard_lookup,
+            closed_shards_with_doubt_flag: Mutex::default(),
             cleaner_lock: tokio::sync::Mutex::default(),
             promised_epochs,
-            has_hidden_damage,
+            has_unidentified_damage,
             is_closed: AtomicBool::new(false),
             cleanup_trigger: tokio::sync::Notify::new(),
         };
 
-        let mut lanes: HashMap<ShardId, LaneSummary> = HashMap::new();
+        let mut lanes: HashMap<ShardId, ShardLanesSummary> = HashMap::new();
         for (lane, state) in host.shared.index.all_lanes()? {
             lanes.entry(state.shard).or_default().add(lane, &state);
         }
         let local_shards = (0..config.shard_count)
             .map(|shard_no| ShardId { origin: config.local_origin, no: ShardNo(shard_no) });
-        let indexed_shards = host.shared.index.applied_marks()?;
+        let indexed_shards = host.shared.index.last_applied_frames()?;
         let mut recovered_shards = recovered.shards;
         let shard_ids: BTreeSet<ShardId> = local_shards
             .chain(recovered_shards.keys().copied())
@@ -205,13 +206,14 @@ impl ShardHost {
             .chain(host.promised_epochs.keys().copied())
             .collect();
         for id in shard_ids {
-            if (host.is_erased)(id.no) {
+            if (host.erased_shard_lookup)(id.no) {
                 let recovered = recovered_shards.get(&id);
-                if recovered.is_some_and(erase::has_remains) || host.shared.index.applied_mark(id)?.is_some()
+                if recovered.is_some_and(erase::has_data_to_erase)
+                    || host.shared.index.last_applied_frame(id)?.is_some()
                 {
-                    host.closed_shards
+                    host.closed_shards_with_doubt_flag
                         .lock()
-                        .insert(id, recovered.is_some_and(|shard| shard.doubt_from.is_some()));
+                        .insert(id, recovered.is_some_and(|shard| shard.recorded_doubt_start_seq.is_some()));
                 }
                 continue;
             }
@@ -226,17 +228,17 @@ impl ShardHost {
     fn start_shard(
         &self,
         shard: ShardId,
-        lanes: LaneSummary,
+        lanes: ShardLanesSummary,
         recovered_shard: Option<RecoveredShard>,
         frame_prefixes: &FramePrefixes,
-    ) -> Result<ShardHandle, OpenError> {
-        let SharedResources { config, index, volume, .. } = &self.shared;
+    ) -> Result<ShardHandle, ShardOpenError> {
+        let SharedShardResources { config, index, volume, .. } = &self.shared;
         let kind = if shard.origin == config.local_origin { ShardKind::Origin } else { ShardKind::Mirror };
-        let applied_mark = index.applied_mark(shard)?;
+        let applied_mark = index.last_applied_frame(shard)?;
         let promised_epoch = self.promised_epochs.get(&shard).copied().unwrap_or_default();
-        let recover_replica = |lanes: &LaneSummary| -> Result<Replica, OpenError> {
-            let recovery = RecoveredState {
-                applied_mark: index.applied_mark(shard)?,
+        let recover_replica = |lanes: &ShardLanesSummary| -> Result<Replica, ShardOpenError> {
+            let recovery = RecoveredReplicaState {
+                last_applied_frame: index.last_applied_frame(shard)?,
                 next_offsets: lanes.next_offsets.clone(),
                 promised_epoch,
             };
@@ -257,15 +259,20 @@ impl ShardHost {
         if let Some(recovered_shard) = &recovered_shard {
             self.shared.reader.update_frame_locations(shard, &recovered_shard.moved_frames)?;
         }
-        let is_past_incarnation = OpenPlan::is_past_incarnation(shard, config.local_origin, promised_epoch);
-        let mut plan =
-            OpenPlan::new(recovered_shard.as_ref(), applied_seq, self.has_hidden_damage, is_past_incarnation);
+        let is_past_incarnation =
+            ShardOpenPlan::is_past_incarnation(shard, config.local_origin, promised_epoch);
+        let mut plan = ShardOpenPlan::new(
+            recovered_shard.as_ref(),
+            applied_seq,
+            self.has_unidentified_damage,
+            is_past_incarnation,
+        );
         for (seq, location) in std::mem::take(&mut plan.frames_to_replay) {
             let frame = match frame_prefixes.read(volume, location, shard, seq) {
                 Ok(frame) => frame,
                 Err(error) => {
                     tracing::error!(%shard, %seq, %error, "cannot read a stored frame");
-                    plan.mark_broken_at(seq);
+                    plan.mark_log_broken_at(seq);
                     break;
                 }
             };
@@ -273,41 +280,41 @@ impl ShardHost {
                 let next_seq = replica.log_end().seq.next();
                 if seq > next_seq {
                     tracing::error!(%shard, seq = %next_seq, "the shard's log is broken: a frame before a checkpoint is missing");
-                    plan.mark_broken_at(next_seq);
+                    plan.mark_log_broken_at(next_seq);
                     break;
                 }
                 // Apply the frames that precede the checkpoint first. This is safe because a checkpoint is written
                 // only after all earlier frames were applied.
-                let earlier_effects: Vec<FrameEffects> =
-                    unapplied_frames.drain(..).map(|frame| frame.effects).collect();
+                let earlier_effects: Vec<FrameIndexUpdate> =
+                    unapplied_frames.drain(..).map(|frame| frame.index_update).collect();
                 index.apply(shard, &earlier_effects)?;
-                let dropped_run = DroppedRun::from_checkpoint(&frame)
-                    .map_err(|reason| OpenError::Checkpoint(shard, seq, reason))?;
-                index.skip_dropped_run(shard, &dropped_run, location)?;
-                lanes = LaneSummary::from_index(shard, index)?;
+                let dropped_run = DroppedFrameRun::from_checkpoint(&frame)
+                    .map_err(|reason| ShardOpenError::InvalidCheckpoint(shard, seq, reason))?;
+                index.skip_dropped_frames(shard, &dropped_run, location)?;
+                lanes = ShardLanesSummary::from_index(shard, index)?;
                 replica = recover_replica(&lanes)?;
                 tail = self.shared.tail_cache.new_tail();
                 continue;
             }
-            let effects = frame_effects(&frame, location);
+            let index_update = frame_index_update(&frame, location);
             if let Err(violation) = replica.replay(&frame) {
                 tracing::error!(%shard, %seq, %violation, "the shard's log is broken: a stored frame does not follow the previous frame");
-                plan.mark_broken_at(seq);
+                plan.mark_log_broken_at(seq);
                 break;
             }
-            unapplied_frames.push_back(PendingFrame { effects, is_flushed: true, trace_timing: None });
+            unapplied_frames.push_back(PendingFrame { index_update, is_flushed: true, trace_timing: None });
             tail.append(tail::UnappliedFrame::OnDisk(seq, location));
         }
         if let Some(damage) = plan.damage_reason {
-            tracing::error!(%shard, applied = %applied_seq, unsure_from = plan.doubt_from.map(|seq| seq.0), damage, "this node's log for the shard is damaged");
+            tracing::error!(%shard, applied = %applied_seq, unsure_from = plan.doubt_start_seq.map(|seq| seq.0), damage, "this node's log for the shard is damaged");
         }
-        if let Some(from) = plan.discard_from {
-            self.discard_from(shard, from);
+        if let Some(from) = plan.first_seq_to_discard {
+            self.discard_frames_from(shard, from);
         }
-        if plan.promise_maybe_lost {
-            replica.set_promise_maybe_lost();
+        if plan.epoch_promise_maybe_lost {
+            replica.set_epoch_promise_maybe_lost();
         }
-        if let Some(from) = plan.doubt_from {
+        if let Some(from) = plan.doubt_start_seq {
             replica.mark_in_doubt_from(from);
         }
 
@@ -324,14 +331,14 @@ impl ShardHost {
             clock: self.shared.clock.clone(),
             placement: self.shared.placement.clone(),
             peers: self.shared.peers.clone(),
-            partition_counts: self.shared.partition_counts.clone(),
+            partition_count_lookup: self.shared.partition_count_lookup.clone(),
             reader: self.shared.reader.clone(),
             on_fatal: self.shared.on_fatal.clone(),
-            traces: self.shared.traces.clone(),
+            step_tracer: self.shared.step_tracer.clone(),
             tail,
             unapplied_frames,
             totals: lanes.totals,
-            applied_mark_delay: config.applied_mark_delay,
+            applied_seq_write_delay: config.applied_seq_write_delay,
             recovered_applied_seq: recovered_shard
                 .as_ref()
                 .map_or(Seq::ZERO, |recovered_shard| recovered_shard.applied_seq),
@@ -343,11 +350,11 @@ impl ShardHost {
 
     /// Truncates a shard's log from `from` on. Used to discard the unapplied frames from before a region restore, so
     /// that no reader sees them.
-    fn discard_from(&self, shard: ShardId, from: Seq) {
+    fn discard_frames_from(&self, shard: ShardId, from: Seq) {
         tracing::warn!(%shard, %from, "the shard's region was restored: discarding log entries from before the restore that are not \
          known to be committed");
-        let entries = vec![Entry::Truncation { shard, from }];
-        self.shared.writer.submit(Submission { shard, entries, on_flushed: Box::new(|_| {}) });
+        let entries = vec![VolumeEntry::Truncation { shard, first_dropped_seq: from }];
+        self.shared.writer.submit(WriteSubmission { shard, entries, on_flushed: Box::new(|_| {}) });
     }
 
     /// Returns the shard if it is open.
@@ -360,7 +367,7 @@ impl ShardHost {
     ///
     /// # Errors
     /// The node is shutting down, the shard is erased, the index cannot be read, or a checkpoint cannot be decoded.
-    pub fn get_or_open(&self, shard: ShardId) -> Result<ShardHandle, OpenError> {
+    pub fn get_or_open(&self, shard: ShardId) -> Result<ShardHandle, ShardOpenError> {
         if let Some(handle) = self.get(shard) {
             return Ok(handle);
         }
@@ -369,12 +376,13 @@ impl ShardHost {
             return Ok(handle.clone());
         }
         if self.is_closed.load(Ordering::Relaxed) {
-            return Err(OpenError::Closed);
+            return Err(ShardOpenError::HostClosed);
         }
-        if (self.is_erased)(shard.no) {
-            return Err(OpenError::Erased);
+        if (self.erased_shard_lookup)(shard.no) {
+            return Err(ShardOpenError::ShardErased);
         }
-        let handle = self.start_shard(shard, LaneSummary::default(), None, &FramePrefixes::default())?;
+        let handle =
+            self.start_shard(shard, ShardLanesSummary::default(), None, &FramePrefixes::default())?;
         shards.insert(shard, handle.clone());
         Ok(handle)
     }
@@ -408,7 +416,7 @@ impl ShardHost {
     }
 
     /// Returns a reader for the applied frames.
-    pub fn reader(&self) -> Reader {
+    pub fn reader(&self) -> LogReader {
         self.shared.reader.clone()
     }
 
@@ -417,8 +425,8 @@ impl ShardHost {
     ///
     /// # Errors
     /// [`RepairError`].
-    pub async fn store_repaired(&self, verified: VerifiedFrames) -> Result<u64, RepairError> {
-        self.shared.reader.store_repaired(&self.shared.writer, verified).await
+    pub async fn store_repaired_frames(&self, verified: VerifiedFrames) -> Result<u64, RepairError> {
+        self.shared.reader.store_repaired_frames(&self.shared.writer, verified).await
     }
 
     /// Returns the total size of the volume.
@@ -428,29 +436,29 @@ impl ShardHost {
 
     /// Returns the volume's space and write statistics.
     pub fn volume_usage(&self) -> VolumeUsage {
-        let SharedResources { index, volume, writer, .. } = &self.shared;
+        let SharedShardResources { index, volume, writer, .. } = &self.shared;
         VolumeUsage {
             total_bytes: volume.stored_bytes(),
             dead_bytes: index.dead_bytes_by_file().values().map(|dead| dead.bytes).sum(),
             written_bytes: writer.written_bytes(),
-            reused_files: writer.reused_file_count(),
+            reused_file_count: writer.reused_file_count(),
         }
     }
 
     /// Returns the bytes that are queued for the volume, across all shards.
-    pub fn queued_bytes(&self) -> u64 {
+    pub fn queued_write_bytes(&self) -> u64 {
         self.shared.writer.queued_bytes()
     }
 
     /// Returns whether only the reserved disk space is left, so that nothing can be appended for now.
-    pub fn is_full(&self) -> bool {
-        self.shared.writer.is_full()
+    pub fn is_disk_full(&self) -> bool {
+        self.shared.writer.is_disk_full()
     }
 
     /// Flushes the index periodically, and earlier under heavy writes. Never returns.
     pub async fn run_index_flusher(&self) {
-        let flush_interval = self.shared.config.flush_interval;
-        let mut poll_timer = tokio::time::interval(flush_interval.min(FLUSH_POLL_INTERVAL));
+        let flush_interval = self.shared.config.index_flush_interval;
+        let mut poll_timer = tokio::time::interval(flush_interval.min(INDEX_FLUSH_POLL_INTERVAL));
         poll_timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let replay_points = self.shared.writer.replay_points();
         let (mut last_applied_total, mut last_flush, mut pending_after_flush) =
@@ -463,13 +471,14 @@ impl ShardHost {
             let pending_file_count = replay_points.pending_count();
             pending_after_flush = pending_file_count.min(pending_after_flush);
             if last_flush.elapsed() < flush_interval
-                && pending_file_count < pending_after_flush + VOLUME_FILES_PER_FLUSH
+                && pending_file_count < pending_after_flush + VOLUME_FILES_PER_INDEX_FLUSH
             {
                 continue;
             }
             last_flush = Instant::now();
-            self.shared.volume.evict_idle_spans();
-            let applied_seq_sum: u64 = self.all_shards().iter().map(|shard| shard.progress().applied.0).sum();
+            self.shared.volume.evict_idle_file_spans();
+            let applied_seq_sum: u64 =
+                self.all_shards().iter().map(|shard| shard.progress().applied_seq.0).sum();
             if applied_seq_sum == last_applied_total {
                 continue;
             }
@@ -489,8 +498,13 @@ impl ShardHost {
         on_report: impl Fn(crate::CleanupReport),
     ) {
         let (reader, writer) = (self.shared.reader.clone(), self.shared.writer.clone());
-        let cleaner =
-            Arc::new(Mutex::new(Cleaner::new(config, reader, writer, retention_lookup, disk_full_policy)));
+        let cleaner = Arc::new(Mutex::new(VolumeCleaner::new(
+            config,
+            reader,
+            writer,
+            retention_lookup,
+            disk_full_policy,
+        )));
         let mut scan_delay = config.lane_scan_interval;
         loop {
             let _ = tokio::time::timeout(scan_delay, self.cleanup_trigger.notified()).await;
@@ -516,13 +530,14 @@ impl ShardHost {
 
     async fn run_cleaner_pass(
         &self,
-        cleaner: &Arc<Mutex<Cleaner>>,
+        cleaner: &Arc<Mutex<VolumeCleaner>>,
         config: CleanerConfig,
         scan_delay: &mut Duration,
         on_report: impl Fn(crate::CleanupReport),
     ) -> Result<(), CompactionError> {
         let (clock, compaction_start) = (self.shared.clock.clone(), Instant::now());
-        let (report, due_files) = run_blocking(cleaner, move |cleaner| cleaner.trim_all(&*clock)).await?;
+        let (report, due_files) =
+            run_blocking_cleaner_work(cleaner, move |cleaner| cleaner.trim_all_lanes(&*clock)).await?;
         on_report(report);
         *scan_delay = cleaner.lock().next_scan_delay(compaction_start.elapsed());
         if due_files.is_empty() && !cleaner.lock().should_release_compacted_files() {
@@ -536,7 +551,7 @@ impl ShardHost {
             if compaction_start.elapsed() > config.lane_scan_interval {
                 break;
             }
-            match run_blocking(cleaner, move |cleaner| cleaner.compact(file)).await {
+            match run_blocking_cleaner_work(cleaner, move |cleaner| cleaner.compact(file)).await {
                 Ok(compaction_report) => on_report(compaction_report),
                 Err(error @ CompactionError::Index(_)) => return Err(error),
                 // A failure in one file does not stop the compaction of the others.
@@ -547,24 +562,25 @@ impl ShardHost {
             return Ok(());
         }
         self.flush_index().await;
-        let released_files = run_blocking(cleaner, |cleaner| Ok(cleaner.release_compacted_files())).await?;
+        let released_files =
+            run_blocking_cleaner_work(cleaner, |cleaner| Ok(cleaner.release_compacted_files())).await?;
         // Flush again, so that the next recovery starts after the released files.
         self.flush_index().await;
-        tokio::time::sleep(config.removal_grace_period).await;
-        run_blocking(cleaner, move |cleaner| Ok(cleaner.remove_files(&released_files)?)).await
+        tokio::time::sleep(config.file_removal_grace_period).await;
+        run_blocking_cleaner_work(cleaner, move |cleaner| Ok(cleaner.remove_files(&released_files)?)).await
     }
 
     /// Returns the shards that this node still has, although it must not store them any more.
     pub fn shards_to_erase(&self) -> BTreeSet<ShardId> {
         let mut shards: BTreeSet<ShardId> =
             self.shards.lock().keys().copied().filter(|id| id.no.is_in_set()).collect();
-        shards.retain(|id| (self.is_erased)(id.no));
-        shards.extend(self.closed_shards.lock().keys());
+        shards.retain(|id| (self.erased_shard_lookup)(id.no));
+        shards.extend(self.closed_shards_with_doubt_flag.lock().keys());
         shards
     }
 
     /// Stops shards that [`ShardHost::shards_to_erase`] returned, and removes them from the index. Their frames leave the
-    /// disk like other deleted data, or sooner through [`ShardHost::purge_erased`].
+    /// disk like other deleted data, or sooner through [`ShardHost::purge_erased_shards`].
     ///
     /// # Errors
     /// The volume or the index cannot be written. The call can be repeated.
@@ -576,7 +592,7 @@ impl ShardHost {
                 task.abort();
                 let _ = task.await;
             }
-            self.closed_shards
+            self.closed_shards_with_doubt_flag
                 .lock()
                 .entry(shard)
                 .or_insert(handle.is_some_and(|handle| handle.progress().is_damaged));
@@ -585,11 +601,11 @@ impl ShardHost {
         }
         let _guard = self.cleaner_lock.lock().await;
         let truncations = shards.iter().map(|&shard| {
-            let is_in_doubt = self.closed_shards.lock().get(&shard) == Some(&true);
-            let entries = erase::closing_entries(shard, self.shared.config.boot_count, is_in_doubt);
+            let is_in_doubt = self.closed_shards_with_doubt_flag.lock().get(&shard) == Some(&true);
+            let entries = erase::entries_to_close_log(shard, self.shared.config.boot_count, is_in_doubt);
             let (flushed_tx, flushed_rx) = tokio::sync::oneshot::channel();
             let on_flushed = Box::new(move |_| _ = flushed_tx.send(()));
-            self.shared.writer.submit(Submission { shard, entries, on_flushed });
+            self.shared.writer.submit(WriteSubmission { shard, entries, on_flushed });
             flushed_rx
         });
         let truncations: Vec<_> = truncations.collect();
@@ -601,7 +617,7 @@ impl ShardHost {
         let erase_rows = move || erase::erase_from_index(&reader, &erased, now);
         tokio::task::spawn_blocking(erase_rows).await?.map_err(io::Error::other)?;
         self.flush_index().await;
-        self.closed_shards.lock().retain(|shard, _| !shards.contains(shard));
+        self.closed_shards_with_doubt_flag.lock().retain(|shard, _| !shards.contains(shard));
         Ok(())
     }
 
@@ -611,13 +627,13 @@ impl ShardHost {
     /// # Errors
     /// The volume or the index cannot be read or written. The call can be repeated.
     /// If a corrupt volume file makes the purge impossible, the result is `Ok` with the file's number.
-    pub async fn purge_erased(&self, shards: BTreeSet<ShardId>) -> io::Result<Option<u64>> {
+    pub async fn purge_erased_shards(&self, shards: BTreeSet<ShardId>) -> io::Result<Option<u64>> {
         let (index, volume) = (self.shared.index.clone(), self.shared.volume.clone());
         let find_files = move || {
             shards.iter().try_for_each(|shard| index.purge_state_rows(*shard)).map_err(io::Error::other)?;
-            erase::files_with_frames(&volume, &shards)
+            erase::find_files_to_purge(&volume, &shards)
         };
-        let erase::FilesToPurge { files, corrupt_file, doubtful_file } =
+        let erase::FilesToPurge { files, corrupt_file, possibly_corrupt_file } =
             tokio::task::spawn_blocking(find_files).await??;
         let remaining_files = || -> Vec<u64> {
             let existing = self.shared.volume.file_numbers_and_lengths().into_iter().map(|(file, _)| file);
@@ -625,7 +641,7 @@ impl ShardHost {
         };
         let guard = self.cleaner_lock.lock().await;
         for file in remaining_files().into_iter().filter(|file| Some(*file) != corrupt_file) {
-            self.shared.index.mark_file_overdue(file).map_err(io::Error::other)?;
+            self.shared.index.mark_file_compaction_overdue(file).map_err(io::Error::other)?;
         }
         drop(guard);
         if corrupt_file.is_some() {
@@ -635,7 +651,9 @@ impl ShardHost {
         let mut warn_at = Instant::now() + PURGE_WARNING_INTERVAL;
         while let Some(file) = remaining_files().pop() {
             if Instant::now() >= warn_at {
-                if let Some(file) = doubtful_file.filter(|file| erase::exists(&self.shared.volume, *file)) {
+                if let Some(file) =
+                    possibly_corrupt_file.filter(|file| erase::volume_file_exists(&self.shared.volume, *file))
+                {
                     return Err(io::Error::other(format!("volume file {file} must be scanned again")));
                 }
                 warn_at = Instant::now() + PURGE_WARNING_INTERVAL;
@@ -659,10 +677,10 @@ impl ShardHost {
     /// Flushes the index and waits for the flush to complete.
     pub async fn flush_index(&self) {
         let (index, writer) = (self.shared.index.clone(), self.shared.writer.clone());
-        let is_damaged = !self.shared.reader.quarantine().first_damaged_per_shard().is_empty();
+        let is_damaged = !self.shared.reader.quarantine().first_damaged_seq_per_shard().is_empty();
         let run_flush = move || {
             writer.with_reserve_if_full(|| {
-                writer.replay_points().save_to(&index, is_damaged).and_then(|()| index.flush())
+                writer.replay_points().save_latest_to_index(&index, is_damaged).and_then(|()| index.flush())
             })
         };
         match tokio::task::spawn_blocking(run_flush).await {
@@ -693,9 +711,9 @@ impl ShardHost {
 }
 
 /// Runs `work` on the blocking thread pool.
-async fn run_blocking<T: Default + Send + 'static>(
-    cleaner: &Arc<Mutex<Cleaner>>,
-    work: impl FnOnce(&mut Cleaner) -> Result<T, CompactionError> + Send + 'static,
+async fn run_blocking_cleaner_work<T: Default + Send + 'static>(
+    cleaner: &Arc<Mutex<VolumeCleaner>>,
+    work: impl FnOnce(&mut VolumeCleaner) -> Result<T, CompactionError> + Send + 'static,
 ) -> Result<T, CompactionError> {
     let cleaner = cleaner.clone();
     let result = tokio::task::spawn_blocking(move || work(&mut cleaner.lock())).await;
@@ -705,12 +723,12 @@ async fn run_blocking<T: Default + Send + 'static>(
 
 /// The next offsets and totals of a shard's lanes, according to the index.
 #[derive(Default)]
-struct LaneSummary {
+struct ShardLanesSummary {
     next_offsets: BTreeMap<(StreamId, Partition), Offset>,
     totals: ShardTotals,
 }
 
-impl LaneSummary {
+impl ShardLanesSummary {
     fn from_index(shard: ShardId, index: &Index) -> Result<Self, IndexError> {
         let mut lanes = Self::default();
         index
@@ -722,8 +740,8 @@ impl LaneSummary {
     }
 
     fn add(&mut self, lane: Lane, state: &LaneState) {
-        self.next_offsets.insert((lane.stream, lane.partition), state.end);
-        self.totals.events += state.total_events;
+        self.next_offsets.insert((lane.stream, lane.partition), state.end_offset);
+        self.totals.event_count += state.total_events;
         self.totals.payload_bytes += state.total_bytes;
     }
 }

@@ -9,22 +9,22 @@ use meridian_types::{Hlc, Seq, Timestamp};
 use crate::ReplicationError;
 
 /// A leader's own frames count towards the majority only after they are flushed.
-pub(crate) fn local_quorum_seq(appended: Seq, flushed: Seq) -> Seq {
+pub(crate) fn leader_seq_counted_in_quorum(appended: Seq, flushed: Seq) -> Seq {
     if mutant::is(Mutant::AckBeforeFlush) { appended } else { flushed }
 }
 
 /// A leader commits no frame of an earlier epoch until a majority has flushed the first frame of its own epoch.
-pub(crate) fn may_commit(majority_flushed: Seq, epoch_first_seq: Seq) -> bool {
+pub(crate) fn leader_may_commit(majority_flushed: Seq, epoch_first_seq: Seq) -> bool {
     majority_flushed >= epoch_first_seq || mutant::is(Mutant::OldEpochCounts)
 }
 
 /// A follower truncates everything after the last frame that it has in common with its leader.
-pub(crate) fn must_truncate(log_end: Seq, last_common_seq: Seq) -> bool {
+pub(crate) fn follower_must_truncate(log_end: Seq, last_common_seq: Seq) -> bool {
     last_common_seq < log_end && !mutant::is(Mutant::NoTruncation)
 }
 
 /// A follower keeps a stored frame only if it matches the leader's.
-pub(crate) fn may_keep_frame(matches_leader: bool) -> bool {
+pub(crate) fn follower_may_keep_frame(matches_leader: bool) -> bool {
     matches_leader || mutant::is(Mutant::NoTruncation)
 }
 
@@ -35,7 +35,9 @@ pub(crate) fn may_acknowledge_duplicate(original_seq: Seq, committed: Seq) -> bo
 
 /// Enforces that a frame is rejected if its predecessor is missing. Returns `rejection` unchanged, unless the
 /// `ResumeTooFar` mutant (a deliberate bug) is enabled.
-pub(crate) fn reject_seq_gap(rejection: Result<(), ReplicationError>) -> Result<(), ReplicationError> {
+pub(crate) fn enforce_seq_gap_rejection(
+    rejection: Result<(), ReplicationError>,
+) -> Result<(), ReplicationError> {
     if mutant::is(Mutant::ResumeTooFar) { Ok(()) } else { rejection }
 }
 

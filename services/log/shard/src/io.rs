@@ -1,14 +1,14 @@
 //! Defines the inputs and effects of the sans-IO replica.
 
 use bytes::Bytes;
-use meridian_batch::Producer;
-use meridian_storage::{ChainHash, DroppedRun, Frame, Promise};
+use meridian_batch::IdempotentProducer;
+use meridian_storage::{ChainHash, DroppedFrameRun, EpochPromise, Frame};
 use meridian_types::{
     Boot, Hlc, Lane, LeaderEpoch, LogEnd, NodeId, Offset, Partition, ProducerEpoch, Seq, StreamId, TenantId,
 };
 
 use crate::ReplicaSet;
-use crate::message::{LogPoint, Message};
+use crate::message::{LogPoint, ReplicaMessage};
 
 /// Matches a publish or a read with its response. Assigned by the shard's task and never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -16,18 +16,18 @@ pub struct RequestId(pub u64);
 
 /// A request to append a validated batch.
 #[derive(Clone, Debug)]
-pub struct Publish {
-    pub request: RequestId,
+pub struct ShardPublishRequest {
+    pub request_id: RequestId,
     /// The tenant that owns the stream.
     pub tenant: TenantId,
     pub stream: StreamId,
     pub partition: Partition,
-    /// A RecordBatch v2 that passed `meridian_batch::validate`.
+    /// A RecordBatch v2 that passed `meridian_batch::validate_batch`.
     pub batch: Bytes,
     /// Number of events in the batch.
     pub event_count: u32,
     /// The idempotent producer named in the batch's header, if any.
-    pub producer: Option<Producer>,
+    pub producer: Option<IdempotentProducer>,
     /// How the partition was derived from the event keys. `None` if it was not chosen by key.
     pub partitioning: Option<KeyPartitioning>,
 }
@@ -35,8 +35,8 @@ pub struct Publish {
 /// A request to write state rows ([`KeptRow`](meridian_storage::KeptRow)), such as consumer group state, to the shard
 /// log.
 #[derive(Clone, Debug)]
-pub struct StoreRows {
-    pub request: RequestId,
+pub struct StoreStateRowsRequest {
+    pub request_id: RequestId,
     /// The tenant that owns the state rows.
     pub tenant: TenantId,
     /// The state rows, encoded as a frame payload.
@@ -55,13 +55,17 @@ pub struct KeyPartitioning {
     pub current_partitions: u32,
     /// Whether a partition increase moved the batch's keys to this partition. If so, a producer that is new to this
     /// partition may continue the sequence numbers that it used in the previous partition.
-    pub may_continue_sequence: bool,
+    pub may_continue_producer_sequence: bool,
 }
 
 impl KeyPartitioning {
     /// Describes a client's choice of partition that was based on the stream's current partition count, `partitions`.
     pub const fn new(partitions: u32) -> Self {
-        Self { assumed_partitions: partitions, current_partitions: partitions, may_continue_sequence: false }
+        Self {
+            assumed_partitions: partitions,
+            current_partitions: partitions,
+            may_continue_producer_sequence: false,
+        }
     }
 
     /// Returns whether partitions were added after the client chose this one, so that the event keys may now map
@@ -73,21 +77,21 @@ impl KeyPartitioning {
 
 /// The result of a shard leader election, as committed by the region's placement group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Election {
+pub struct ShardElectionResult {
     /// The new leader's epoch, which is higher than any earlier one.
     pub epoch: LeaderEpoch,
     /// The elected node.
     pub leader: NodeId,
     /// The leader node's boot count at the time of the election. After a restart, the node is not allowed to lead in
     /// this epoch.
-    pub boot: Boot,
+    pub leader_boot_count: Boot,
     /// The replica set for this epoch.
     pub replica_set: ReplicaSet,
 }
 
 /// An input to the replica's state machine.
 #[derive(Clone, Debug)]
-pub enum Input {
+pub enum ReplicaInput {
     /// The placement group has started a leader election. The replica must promise not to act in a lower epoch, and
     /// report its log end.
     Fence {
@@ -95,7 +99,7 @@ pub enum Input {
         epoch: LeaderEpoch,
     },
     /// The replica's promise not to act below this epoch is now synced to the volume.
-    Promised { epoch: LeaderEpoch },
+    PromiseSynced { epoch: LeaderEpoch },
     /// The epoch of the shard's latest election, fetched from the placement group after this process started.
     ///
     /// A damaged replica may have lost its record of the epochs that it promised to follow. The replica waits for this
@@ -103,41 +107,41 @@ pub enum Input {
     LatestEpoch {
         epoch: LeaderEpoch,
         /// Whether the shard has never had a leader, so that no frame was ever written.
-        never_led: bool,
+        never_had_leader: bool,
     },
     /// The volume has synced a record stating that the log is complete again after damage.
     DoubtCleared,
     /// The seq up to which the log had been applied, as recovered from the volume.
-    RecoveredAppliedMark(Seq),
+    RecoveredAppliedSeq(Seq),
     /// Placement has elected a leader, so the replica leads or follows.
-    Elected(Election),
+    Elected(ShardElectionResult),
     /// This node has been removed from the shard's replica set, so its uncommitted frames can be discarded.
-    Removed {
+    RemovedFromReplicaSet {
         /// The latest epoch that placement has started.
         epoch: LeaderEpoch,
     },
     /// The connection to the leader was re-established, so earlier messages may be lost.
-    Connected,
+    ReconnectedToLeader,
     /// A message from another replica of the shard.
     PeerMessage {
         /// The node that sent the message.
         node: NodeId,
-        message: Message,
-        /// The result of the lookup that [`Replica::required_index_lookup`] requested.
+        message: ReplicaMessage,
+        /// The result of the lookup that [`Replica::index_lookup_bound`] requested.
         ///
-        /// [`Replica::required_index_lookup`]: crate::Replica::required_lookup
+        /// [`Replica::index_lookup_bound`]: crate::Replica::required_lookup
         applied_point: Option<LogPoint>,
     },
     /// A client's batch.
-    Publish(Publish),
+    Publish(ShardPublishRequest),
     /// A client's batch for a shard that accepts no new batches. It is acknowledged only if it is already stored.
-    PublishIfDuplicate(Publish),
+    AcknowledgeIfDuplicate(ShardPublishRequest),
     /// A request to write state rows, such as consumer group state, to the shard log.
-    StoreRows(StoreRows),
+    StoreStateRows(StoreStateRowsRequest),
     /// A linearizable read of the last committed seq.
-    Read { request: RequestId },
+    ReadCommittedSeq { request_id: RequestId },
     /// A frame that the origin committed, from a mirror link.
-    Mirror {
+    AppendMirrored {
         /// The mirror leader's epoch when the link requested the frame. A frame requested in an earlier epoch is
         /// ignored, because its predecessors may not have been appended.
         epoch: LeaderEpoch,
@@ -153,12 +157,12 @@ pub enum Input {
     Applied(Seq),
     /// A checkpoint has been stored in the volume and the index. It replaces a run of frames that the sending node had
     /// already deleted.
-    SkippedDroppedRun(DroppedRun),
+    CheckpointInstalled(DroppedFrameRun),
 }
 
 /// The acknowledgement of a committed publish.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Ack {
+pub struct PublishAck {
     /// The lane that stores the batch.
     pub lane: Lane,
     /// The offset of the first event. For a duplicate, this is the original batch's offset.
@@ -179,46 +183,48 @@ pub enum PublishRejection {
     NotLeader,
     /// The producer has already written with a newer epoch.
     #[error(
-        "the producer is fenced: its epoch {received} is older than the current epoch {current}; initialise \
+        "the producer is fenced: its epoch {received_epoch} is older than the current epoch {current_epoch}; initialise \
      a new producer"
     )]
     ProducerFenced {
         /// The batch's producer epoch.
-        received: ProducerEpoch,
+        received_epoch: ProducerEpoch,
         /// The highest epoch seen for the producer.
-        current: ProducerEpoch,
+        current_epoch: ProducerEpoch,
     },
     /// The shard has no state for the producer, although the batch is not the producer's first.
     #[error("this producer's state has expired, so duplicates cannot be detected; initialise a new producer")]
     ProducerExpired,
     /// The batch's sequence number is not the producer's next one, and the batch is not a retry of a recent batch.
-    #[error("sequence {received} is out of order: expected {expected}, or a retry of a recent batch")]
+    #[error(
+        "sequence {received_sequence} is out of order: expected {expected_sequence}, or a retry of a recent batch"
+    )]
     OutOfSequence {
         /// The batch's first sequence.
-        received: i32,
+        received_sequence: i32,
         /// The producer's next sequence.
-        expected: i32,
+        expected_sequence: i32,
     },
     /// The batch is not stored in this partition, and its keys may now map to another one.
     #[error(
-        "the batch was not stored: the stream now has {partitions} partitions, and the producer used an \
+        "the batch was not stored: the stream now has {partition_count} partitions, and the producer used an \
          older partition count"
     )]
     PartitionsChanged {
         /// The stream's current partition count.
-        partitions: u32,
+        partition_count: u32,
         /// Whether the batch is its producer's next one in this partition.
         is_next_in_sequence: bool,
     },
     /// Part of the log is damaged on this node and the shard has no leader, so nothing can be appended.
     #[error("part of this shard's log is damaged on this node; appends are rejected until it is repaired")]
-    Damaged,
+    LogDamaged,
     /// The region is leaving the cluster or the shard's set, and the batch is not stored.
     #[error(
         "the batch was not stored: this region is being removed from the cluster or from the stream; \
          publish to another region"
     )]
-    Closed,
+    RegionLeaving,
 }
 
 /// The reason why a replica stopped accepting replicated frames. The offending frame was not appended.
@@ -226,14 +232,14 @@ pub enum PublishRejection {
 pub enum ReplicationError {
     /// The frame does not continue this replica's hash chain, so the logs have diverged.
     #[error(
-        "the replica has diverged from its leader: frame {seq} does not follow local frame {last} (the hash \
+        "the replica has diverged from its leader: frame {seq} does not follow local frame {last_local_seq} (the hash \
      chains differ)"
     )]
     ChainMismatch {
         /// The seq of the received frame.
         seq: Seq,
         /// The seq of this replica's last frame.
-        last: Seq,
+        last_local_seq: Seq,
     },
     /// The frame violates the ordering rules of its log.
     #[error("frame {seq} is out of order in its log: {reason}")]
@@ -256,57 +262,57 @@ pub enum ReplicationError {
 /// A replica's response to a fence: an election's request to stop acting in lower epochs and report its log end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FenceResponse {
-    /// The replica has promised to ignore leaders of earlier epochs. The promise and the log up to `end` are synced to
+    /// The replica has promised to ignore leaders of earlier epochs. The promise and the log up to `log_end` are synced to
     /// disk.
     Promised {
         /// The epoch that the replica promised: it now ignores the leaders of all earlier epochs.
         epoch: LeaderEpoch,
         /// The end of the log. For a damaged log, the end of the part that is known to be intact.
-        end: LogEnd,
+        log_end: LogEnd,
         /// The first seq that damage may have destroyed, if the replica is in doubt. A replica in doubt cannot lead,
         /// and the election must assume that the replica may once have had the frames from this seq onwards.
-        doubt_from: Option<Seq>,
+        doubt_start_seq: Option<Seq>,
     },
     /// The replica has already promised a higher epoch, or has already led or followed in the requested epoch.
     Rejected {
         /// The epoch that the rejected fence request asked for.
         epoch: LeaderEpoch,
         /// The replica's highest promised epoch.
-        promised: LeaderEpoch,
+        promised_epoch: LeaderEpoch,
     },
 }
 
 /// An action that a replica requests. Effects are executed in order, and only by `effects.rs` and `task.rs`.
 #[derive(Clone, Debug)]
-pub enum Effect {
+pub enum ReplicaEffect {
     /// Queue this frame for the volume.
     Append(Frame),
     /// Queue a truncation for the volume: every frame after this point is dropped, whether it is written yet or not.
     Truncate {
         /// The last frame to keep. Once the truncation is synced to disk, this frame is also on disk.
-        after: LogPoint,
+        last_kept_point: LogPoint,
     },
-    /// Write to the volume the replica's promise to ignore the leaders of earlier epochs, and send [`Input::Promised`]
+    /// Write to the volume the replica's promise to ignore the leaders of earlier epochs, and send [`ReplicaInput::PromiseSynced`]
     /// once the promise is synced.
-    Promise(Promise),
+    WriteEpochPromise(EpochPromise),
     /// Record in the volume that the log is in doubt, because it may lack frames that the replica reported as flushed.
     ///
-    /// If `from` is `None`, record instead that the log is no longer in doubt, and send [`Input::DoubtCleared`] once
+    /// If `doubt_start_seq` is `None`, record instead that the log is no longer in doubt, and send [`ReplicaInput::DoubtCleared`] once
     /// that record is synced.
-    WriteDoubt {
+    WriteDoubtRecord {
         /// The first seq that may be missing, or `None` if the replica is no longer in doubt.
-        from: Option<Seq>,
+        doubt_start_seq: Option<Seq>,
     },
     /// Respond to the pending fence requests.
     RespondToFence(FenceResponse),
-    /// Apply the frames up to `through` to the index, in one batch together with the applied mark.
+    /// Apply the frames up to `through_seq` to the index, in one batch together with the applied mark.
     Apply {
         /// The last frame to apply.
-        through: Seq,
+        through_seq: Seq,
     },
     /// Send a message to another replica. The message may be lost, so a replica that awaits a response repeats its
     /// request after reconnecting.
-    Send { to: NodeId, message: Message },
+    Send { to: NodeId, message: ReplicaMessage },
     /// Start sending the follower `to` the commit position and every frame that follows seq `after`, including frames
     /// not yet applied. Replaces any earlier `StartFeeding` for that follower.
     StartFeeding {
@@ -314,19 +320,19 @@ pub enum Effect {
         /// The leader epoch to send with the frames.
         epoch: LeaderEpoch,
         /// The last frame that the follower has.
-        after: Seq,
+        after_seq: Seq,
     },
     /// Stop streaming frames to all followers, because this node no longer leads.
     StopFeeding,
     /// Acknowledge a committed publish.
-    Ack { request: RequestId, ack: Ack },
+    Ack { request_id: RequestId, ack: PublishAck },
     /// Reject a publish or a read. The rejected request has changed nothing.
-    Reject { request: RequestId, reason: PublishRejection },
-    /// Respond to a read. Every publish acknowledged before the read arrived is at or below `committed`.
+    Reject { request_id: RequestId, reason: PublishRejection },
+    /// Respond to a read. Every publish acknowledged before the read arrived is at or below `committed_seq`.
     ReadConfirmed {
-        request: RequestId,
+        request_id: RequestId,
         /// The seq of the last committed frame.
-        committed: Seq,
+        committed_seq: Seq,
     },
     /// Mark the link that feeds this replica as faulted, raise the alarm, and stop appending.
     Fault(ReplicationError),

@@ -7,13 +7,13 @@ use std::collections::HashMap;
 use meridian_storage::index::{IndexError, TrimResult};
 use meridian_types::{Lane, Offset, Timestamp};
 
-use crate::Reader;
+use crate::LogReader;
 
 /// Caches the time at which each lane's first event was received. Filled on demand.
 #[derive(Debug, Default)]
-pub(crate) struct OldestEventCache(HashMap<Lane, (Offset, Timestamp)>);
+pub(crate) struct OldestEventTimeCache(HashMap<Lane, (Offset, Timestamp)>);
 
-impl OldestEventCache {
+impl OldestEventTimeCache {
     /// Returns the cached receive time, if the lane still begins at `start`.
     pub fn cached_receive_time(&self, lane: Lane, start: Offset) -> Option<Timestamp> {
         self.0
@@ -24,9 +24,9 @@ impl OldestEventCache {
 
     /// Returns when the event at `start` was received. `None` if the lane is empty, or its first frame is damaged and
     /// must be repaired first.
-    pub fn received_at(
+    pub fn load_receive_time(
         &mut self,
-        reader: &Reader,
+        reader: &LogReader,
         lane: Lane,
         start: Offset,
     ) -> Result<Option<Timestamp>, IndexError> {
@@ -34,7 +34,7 @@ impl OldestEventCache {
             return Ok(cached);
         }
         let first_frame = reader.index().read_lane(lane, start, 1)?.pop();
-        let header = first_frame.and_then(|frame| reader.header(frame.shard, frame.seq).ok().flatten());
+        let header = first_frame.and_then(|frame| reader.frame_header(frame.shard, frame.seq).ok().flatten());
         let received_at = header.map(|header| header.hlc.time());
         if let Some(received_at) = received_at {
             self.0.insert(lane, (start, received_at));
@@ -45,22 +45,23 @@ impl OldestEventCache {
 
 /// Deletes the frames of a lane that end at or before `new_start`. A frame is never partly deleted.
 pub(crate) fn trim_lane_before(
-    reader: &Reader,
+    reader: &LogReader,
     lane: Lane,
     new_start: Offset,
     now: Timestamp,
 ) -> Result<TrimResult, IndexError> {
     let mut total_trimmed = TrimResult::default();
     loop {
-        let TrimResult { events, bytes, has_more } = reader.index().trim(lane, new_start, now)?;
-        total_trimmed.events += events;
-        total_trimmed.bytes += bytes;
-        if !has_more {
+        let TrimResult { removed_events, removed_bytes, has_more_to_trim } =
+            reader.index().trim(lane, new_start, now)?;
+        total_trimmed.removed_events += removed_events;
+        total_trimmed.removed_bytes += removed_bytes;
+        if !has_more_to_trim {
             break;
         }
     }
-    if let Some(state) = reader.index().lane(lane)? {
-        reader.evict_trimmed(&state, lane);
+    if let Some(state) = reader.index().lane_state(lane)? {
+        reader.evict_trimmed_frames(&state, lane);
     }
     Ok(total_trimmed)
 }

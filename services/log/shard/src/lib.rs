@@ -50,30 +50,30 @@ mod traced;
 
 pub use cleaner::{CleanerConfig, CleanupReport};
 pub use digest::{DigestPass, DigestTotals, LaneDigest, LaneRange};
-pub use digest_worker::{DigestPriority, MAX_LANES_PER_PASS};
+pub use digest_worker::{DigestPriority, MAX_LANES_PER_DIGEST_PASS};
 pub use disk_pressure::{DiskFullPolicy, EarlyDeletion};
-pub use effects::frame_effects;
+pub use effects::frame_index_update;
 pub use handle::{QueuePermit, ShardHandle};
-pub use host::{ErasedShardLookup, HostConfig, OpenError, ShardHost, VolumeUsage};
+pub use host::{ErasedShardLookup, ShardHost, ShardHostConfig, ShardOpenError, VolumeUsage};
 pub use io::{
-    Ack, Effect, Election, FenceResponse, Input, KeyPartitioning, Publish, PublishRejection,
-    ReplicationError, RequestId, StoreRows,
+    FenceResponse, KeyPartitioning, PublishAck, PublishRejection, ReplicaEffect, ReplicaInput,
+    ReplicationError, RequestId, ShardElectionResult, ShardPublishRequest, StoreStateRowsRequest,
 };
 pub use marks::LogPositions;
-pub use message::{LogPoint, Message};
-pub use open_plan::OpenPlan;
-pub use past_producers::find_past_producer;
-pub use peers::{NoPeers, Peers};
+pub use message::{LogPoint, ReplicaMessage};
+pub use open_plan::ShardOpenPlan;
+pub use past_producers::find_producer_in_past_incarnations;
+pub use peers::{NoopPeerTransport, PeerTransport};
 pub use pending_requests::{PublishError, PublishReply};
-pub use placement::{Placement, SingleNodePlacement};
+pub use placement::{ShardPlacementView, SingleNodePlacement};
 pub use producers::{ProducerCache, SequenceCheck};
 pub use progress::{ReplicaProgress, ShardTotals};
-pub use quarantine::Quarantine;
-pub use read::{LaneFrames, ReadError, Reader};
+pub use quarantine::FrameQuarantine;
+pub use read::{LaneFrames, LogReader, ReadError};
 pub use repair::{DamagedRange, RepairError, RepairVerifier, VerifiedFrames};
-pub use replica::{RecoveredState, Replica, ShardKind};
+pub use replica::{RecoveredReplicaState, Replica, ShardKind};
 pub use replica_set::ReplicaSet;
-pub use retention::{LaneRetention, RetentionLookup, first_offset_after};
+pub use retention::{LaneRetention, RetentionLookup, first_offset_after_time};
 pub use retention_holds::{MirroredSeqLookup, RetentionHolds};
 pub use tail::{LogTail, TailCache};
 pub use task::PartitionCountLookup;

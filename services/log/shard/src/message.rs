@@ -29,18 +29,18 @@ impl LogPoint {
 
 /// A message between two replicas of a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Message {
-    /// A new leader announces itself, so that followers resend any `Probe` that it ignored before its election.
+pub enum ReplicaMessage {
+    /// A new leader announces itself, so that followers resend any `ProbeLogMatch` that it ignored before its election.
     NewLeader { epoch: LeaderEpoch },
     /// A follower asks whether the leader's log contains `point`, to find where their logs match. The follower starts
     /// with its own log end.
-    Probe {
+    ProbeLogMatch {
         /// The epoch of the leader that the sender follows.
         epoch: LeaderEpoch,
         /// The number of this probe, which the response repeats. The follower uses the number to ignore responses to
         /// earlier probes, which must not cause a truncation.
-        attempt: u32,
-        point: LogPoint,
+        probe_attempt: u32,
+        probed_point: LogPoint,
         /// Whether damage may have destroyed frames that the follower reported as flushed. If so, the leader must
         /// discard the follower's earlier flush reports.
         in_doubt: bool,
@@ -50,23 +50,23 @@ pub enum Message {
     },
     /// From the leader: the leader's log does not contain the point that the follower probed. The two logs may still
     /// share a point at or below `leader_point`.
-    Mismatch {
+    LogMismatch {
         epoch: LeaderEpoch,
-        /// The attempt number of the `Probe` that this message answers.
-        attempt: u32,
-        /// The leader's newest frame whose seq and epoch are both at most those of the point in the follower's `Probe`.
+        /// The attempt number of the `ProbeLogMatch` that this message answers.
+        probe_attempt: u32,
+        /// The leader's newest frame whose seq and epoch are both at most those of the point in the follower's `ProbeLogMatch`.
         leader_point: LogPoint,
     },
-    /// The leader confirms that its log contains the point from the follower's `Probe`. The follower truncates its own
+    /// The leader confirms that its log contains the point from the follower's `ProbeLogMatch`. The follower truncates its own
     /// log after that point and appends the frames that follow.
-    Match {
+    LogMatch {
         epoch: LeaderEpoch,
-        /// The attempt number of the `Probe` that this message answers.
-        attempt: u32,
+        /// The attempt number of the `ProbeLogMatch` that this message answers.
+        probe_attempt: u32,
         /// The last point that both logs have.
-        point: LogPoint,
+        last_common_point: LogPoint,
         /// The last frame of the leader's log. `None` if the leader runs an older build that does not send it.
-        end: Option<Seq>,
+        leader_end_seq: Option<Seq>,
     },
     /// From the leader: the next frames of the log.
     Frames {
@@ -74,7 +74,7 @@ pub enum Message {
         /// Consecutive frames, in seq order.
         frames: Vec<Frame>,
         /// The seq of the leader's last committed frame.
-        committed: Seq,
+        committed_seq: Seq,
     },
     /// The leader announces how far the log is committed.
     Committed {
@@ -86,26 +86,26 @@ pub enum Message {
     Flushed {
         epoch: LeaderEpoch,
         /// The replica set version known to the follower. The leader ignores reports for other versions.
-        set: SetVersion,
+        replica_set_version: SetVersion,
         /// The last flushed frame that is known to match the leader's log.
         seq: Seq,
     },
     /// From the leader: asks followers to confirm that it still leads.
-    Confirm {
+    ConfirmLeadership {
         epoch: LeaderEpoch,
-        /// A counter that matches `Confirmed` responses to this leadership check.
-        round: u64,
+        /// A counter that matches `LeadershipConfirmed` responses to this leadership check.
+        confirmation_round: u64,
     },
     /// From a follower: confirms that the recipient is still the leader, as the follower has not promised to follow a
     /// higher epoch.
-    Confirmed {
+    LeadershipConfirmed {
         epoch: LeaderEpoch,
-        /// Identifies the leadership check that this message answers. Copied from the `Confirm` message.
-        round: u64,
+        /// Identifies the leadership check that this message answers. Copied from the `ConfirmLeadership` message.
+        confirmation_round: u64,
     },
     /// From any replica: it has promised a higher epoch, so the recipient's epoch is over.
     Fenced {
         /// The sender's highest promised epoch.
-        promised: LeaderEpoch,
+        promised_epoch: LeaderEpoch,
     },
 }

@@ -9,27 +9,27 @@ use meridian_types::{Incarnation, LeaderEpoch, Origin, Seq, ShardId};
 
 /// The recovery actions needed to open a shard.
 #[derive(Debug, Default)]
-pub struct OpenPlan {
+pub struct ShardOpenPlan {
     /// Applied frames that are damaged. They are not served until they are repaired.
     pub damaged_seqs: SeqRanges,
     /// The first seq from which frames may be missing or stale. See [`crate::Replica::mark_in_doubt_from`].
-    pub doubt_from: Option<Seq>,
+    pub doubt_start_seq: Option<Seq>,
     /// Whether damage may have destroyed the record of an election promise. See
-    /// [`crate::Replica::set_promise_maybe_lost`].
-    pub promise_maybe_lost: bool,
+    /// [`crate::Replica::set_epoch_promise_maybe_lost`].
+    pub epoch_promise_maybe_lost: bool,
     /// The frames in the volume that are not yet applied to the index, in order.
     pub frames_to_replay: Vec<(Seq, FrameLocation)>,
     /// The seq from which the shard's frames must be truncated, or `None` if all are kept.
-    pub discard_from: Option<Seq>,
+    pub first_seq_to_discard: Option<Seq>,
     /// A description of the damage, for log messages.
     pub damage_reason: Option<&'static str>,
 }
 
-impl OpenPlan {
+impl ShardOpenPlan {
     /// Plans the opening of a shard that is applied up to `applied`.
     ///
     /// `has_hidden_damage` means that the volume has a damaged area with unknown contents. `is_past_incarnation` is the
-    /// result of [`OpenPlan::is_past_incarnation`].
+    /// result of [`ShardOpenPlan::is_past_incarnation`].
     pub fn new(
         recovered: Option<&RecoveredShard>,
         applied: Seq,
@@ -38,7 +38,7 @@ impl OpenPlan {
     ) -> Self {
         let mut plan = Self::default();
         match recovered {
-            Some(recovered) => plan.add_recovered(recovered, applied, is_past_incarnation),
+            Some(recovered) => plan.add_recovered_shard(recovered, applied, is_past_incarnation),
             None if applied > Seq::ZERO => {
                 plan.damaged_seqs.insert(Seq::ZERO.next()..=applied);
                 plan.mark_in_doubt_from(
@@ -68,7 +68,7 @@ impl OpenPlan {
         shard.origin.is_past(local_origin) && first_epoch_of <= next_incarnation.epochs_after()
     }
 
-    fn add_recovered(&mut self, recovered: &RecoveredShard, applied: Seq, is_past_incarnation: bool) {
+    fn add_recovered_shard(&mut self, recovered: &RecoveredShard, applied: Seq, is_past_incarnation: bool) {
         let recovered_end_seq = recovered.end_seq;
         for range in &recovered.missing_seqs {
             self.damaged_seqs.insert(*range.start()..=applied.min(*range.end()));
@@ -89,7 +89,7 @@ impl OpenPlan {
                 "the end of the shard's log is lost: some indexed frames are missing from the disk",
             );
         }
-        if let Some(from) = recovered.in_doubt_from {
+        if let Some(from) = recovered.first_in_doubt_seq {
             // The damage may hide acknowledged frames, so mark the replica as in doubt. Appending to its log could
             // make the log diverge from the other replicas.
             let from = from.max(applied.next());
@@ -98,13 +98,13 @@ impl OpenPlan {
                 "the volume is damaged, and this shard may have lost frames on this node",
             );
         }
-        if recovered.promise_maybe_lost {
-            self.promise_maybe_lost = true;
+        if recovered.epoch_promise_maybe_lost {
+            self.epoch_promise_maybe_lost = true;
             self.damage_reason.get_or_insert(
                 "the volume is damaged, and this replica may have lost its leader election vote",
             );
         }
-        if let Some(from) = recovered.doubt_from {
+        if let Some(from) = recovered.recorded_doubt_start_seq {
             self.mark_in_doubt_from(
                 from,
                 "this replica may have lost data before the node last stopped, and has not caught up \
@@ -117,18 +117,22 @@ impl OpenPlan {
             // already has are mirrored back to this region. Take the higher of the applied positions in the volume and
             // the index, because the index may lag.
             let highest_applied_seq = recovered.applied_seq.max(applied);
-            self.frames_to_replay =
-                recovered.frames.iter().copied().take_while(|(seq, _)| *seq <= highest_applied_seq).collect();
-            self.discard_from =
+            self.frames_to_replay = recovered
+                .unapplied_frames
+                .iter()
+                .copied()
+                .take_while(|(seq, _)| *seq <= highest_applied_seq)
+                .collect();
+            self.first_seq_to_discard =
                 (recovered_end_seq > highest_applied_seq).then_some(highest_applied_seq.next());
         } else {
-            self.frames_to_replay.clone_from(&recovered.frames);
+            self.frames_to_replay.clone_from(&recovered.unapplied_frames);
         }
     }
 
     /// Marks the log as untrustworthy from `seq` on, because the frame there is unreadable or does not follow its
     /// predecessor.
-    pub fn mark_broken_at(&mut self, seq: Seq) {
+    pub fn mark_log_broken_at(&mut self, seq: Seq) {
         self.mark_in_doubt_from(
             seq,
             "the shard's log is damaged: all data after the damaged position is quarantined",
@@ -136,7 +140,8 @@ impl OpenPlan {
     }
 
     fn mark_in_doubt_from(&mut self, from: Seq, reason: &'static str) {
-        self.doubt_from = Some(self.doubt_from.map_or(from, |existing_from| existing_from.min(from)));
+        self.doubt_start_seq =
+            Some(self.doubt_start_seq.map_or(from, |existing_from| existing_from.min(from)));
         self.damage_reason.get_or_insert(reason);
     }
 }
@@ -151,31 +156,31 @@ mod tests {
         RecoveredShard {
             last_header: Some(header),
             end_seq: header.seq,
-            frames: frames.map(|seq| (Seq(seq), location)).collect(),
+            unapplied_frames: frames.map(|seq| (Seq(seq), location)).collect(),
             ..RecoveredShard::default()
         }
     }
 
-    fn damaged_ranges(plan: &OpenPlan) -> Vec<(u64, u64)> {
+    fn damaged_ranges(plan: &ShardOpenPlan) -> Vec<(u64, u64)> {
         plan.damaged_seqs.iter().map(|range| (range.start().0, range.end().0)).collect()
     }
 
     #[test]
     fn quarantines_applied_damage_and_distrusts_unapplied_damage() {
         let shard_with_gap = RecoveredShard { missing_seqs: vec![Seq(2)..=Seq(3)], ..recovered_shard(6..=9) };
-        let plan_below_mark = OpenPlan::new(Some(&shard_with_gap), Seq(5), false, false);
+        let plan_below_mark = ShardOpenPlan::new(Some(&shard_with_gap), Seq(5), false, false);
         assert_eq!(
             (
                 damaged_ranges(&plan_below_mark),
-                plan_below_mark.doubt_from,
+                plan_below_mark.doubt_start_seq,
                 plan_below_mark.frames_to_replay.len()
             ),
             (vec![(2, 3)], None, 4)
         );
         let shard_with_gap = RecoveredShard { missing_seqs: vec![Seq(4)..=Seq(7)], ..recovered_shard(6..=9) };
-        let plan_across_mark = OpenPlan::new(Some(&shard_with_gap), Seq(5), false, false);
+        let plan_across_mark = ShardOpenPlan::new(Some(&shard_with_gap), Seq(5), false, false);
         assert_eq!(
-            (damaged_ranges(&plan_across_mark), plan_across_mark.doubt_from),
+            (damaged_ranges(&plan_across_mark), plan_across_mark.doubt_start_seq),
             (vec![(4, 5)], Some(Seq(6)))
         );
     }
@@ -184,10 +189,13 @@ mod tests {
     fn in_doubt_range_starts_at_lowest_affected_seq() {
         let shard_damaged_twice = RecoveredShard {
             missing_seqs: vec![Seq(8)..=Seq(8)],
-            in_doubt_from: Some(Seq(4)),
+            first_in_doubt_seq: Some(Seq(4)),
             ..recovered_shard(4..=9)
         };
-        assert_eq!(OpenPlan::new(Some(&shard_damaged_twice), Seq(3), true, false).doubt_from, Some(Seq(4)));
+        assert_eq!(
+            ShardOpenPlan::new(Some(&shard_damaged_twice), Seq(3), true, false).doubt_start_seq,
+            Some(Seq(4))
+        );
     }
 
     #[test]
@@ -204,7 +212,7 @@ mod tests {
             (4, first_epoch_of(2), true),
         ] {
             assert_eq!(
-                OpenPlan::is_past_incarnation(shard, origin(local_origin), epoch),
+                ShardOpenPlan::is_past_incarnation(shard, origin(local_origin), epoch),
                 is_past_incarnation,
                 "{local_origin} {epoch:?}"
             );
@@ -214,21 +222,28 @@ mod tests {
     #[test]
     fn hidden_damage_and_recorded_doubt_put_log_in_doubt() {
         let maybe_damaged_shard = RecoveredShard {
-            in_doubt_from: Some(Seq(3)),
-            doubt_from: Some(Seq(7)),
+            first_in_doubt_seq: Some(Seq(3)),
+            recorded_doubt_start_seq: Some(Seq(7)),
             ..recovered_shard(6..=9)
         };
-        assert_eq!(OpenPlan::new(Some(&maybe_damaged_shard), Seq(5), true, false).doubt_from, Some(Seq(6)));
-        let shard_with_doubt = RecoveredShard { doubt_from: Some(Seq(7)), ..recovered_shard(6..=9) };
-        assert_eq!(OpenPlan::new(Some(&shard_with_doubt), Seq(5), false, false).doubt_from, Some(Seq(7)));
-        let short_log_plan = OpenPlan::new(Some(&recovered_shard(1..=3)), Seq(5), false, false);
         assert_eq!(
-            (damaged_ranges(&short_log_plan), short_log_plan.doubt_from),
+            ShardOpenPlan::new(Some(&maybe_damaged_shard), Seq(5), true, false).doubt_start_seq,
+            Some(Seq(6))
+        );
+        let shard_with_doubt =
+            RecoveredShard { recorded_doubt_start_seq: Some(Seq(7)), ..recovered_shard(6..=9) };
+        assert_eq!(
+            ShardOpenPlan::new(Some(&shard_with_doubt), Seq(5), false, false).doubt_start_seq,
+            Some(Seq(7))
+        );
+        let short_log_plan = ShardOpenPlan::new(Some(&recovered_shard(1..=3)), Seq(5), false, false);
+        assert_eq!(
+            (damaged_ranges(&short_log_plan), short_log_plan.doubt_start_seq),
             (vec![(4, 5)], Some(Seq(6)))
         );
-        assert_eq!(OpenPlan::new(None, Seq::ZERO, true, false).doubt_from, Some(Seq(1)));
-        assert_eq!(OpenPlan::new(None, Seq::ZERO, false, false).doubt_from, None);
-        assert_eq!(damaged_ranges(&OpenPlan::new(None, Seq(4), false, false)), [(1, 4)]);
+        assert_eq!(ShardOpenPlan::new(None, Seq::ZERO, true, false).doubt_start_seq, Some(Seq(1)));
+        assert_eq!(ShardOpenPlan::new(None, Seq::ZERO, false, false).doubt_start_seq, None);
+        assert_eq!(damaged_ranges(&ShardOpenPlan::new(None, Seq(4), false, false)), [(1, 4)]);
     }
 
     /// A frame that was lost to damage has been rewritten, and the log was truncated after that frame. No later frame
@@ -241,24 +256,36 @@ mod tests {
             moved_frames: vec![(Seq(1), location)],
             ..RecoveredShard::default()
         };
-        assert_eq!(OpenPlan::new(Some(&shard_with_moved_frame), Seq(1), true, false).doubt_from, None);
+        assert_eq!(
+            ShardOpenPlan::new(Some(&shard_with_moved_frame), Seq(1), true, false).doubt_start_seq,
+            None
+        );
         let short_log_plan = RecoveredShard { end_seq: Seq::ZERO, ..shard_with_moved_frame };
-        assert_eq!(OpenPlan::new(Some(&short_log_plan), Seq(1), true, false).doubt_from, Some(Seq(2)));
+        assert_eq!(
+            ShardOpenPlan::new(Some(&short_log_plan), Seq(1), true, false).doubt_start_seq,
+            Some(Seq(2))
+        );
     }
 
     #[test]
     fn past_incarnation_keeps_only_applied_frames() {
-        let past_plan = OpenPlan::new(Some(&recovered_shard(6..=9)), Seq(5), false, true);
+        let past_plan = ShardOpenPlan::new(Some(&recovered_shard(6..=9)), Seq(5), false, true);
         assert_eq!(
-            (past_plan.frames_to_replay.len(), past_plan.discard_from, past_plan.doubt_from),
+            (past_plan.frames_to_replay.len(), past_plan.first_seq_to_discard, past_plan.doubt_start_seq),
             (0, Some(Seq(6)), None)
         );
-        assert_eq!(OpenPlan::new(Some(&recovered_shard(4..=5)), Seq(5), false, true).discard_from, None);
+        assert_eq!(
+            ShardOpenPlan::new(Some(&recovered_shard(4..=5)), Seq(5), false, true).first_seq_to_discard,
+            None
+        );
         let with_applied_mark =
             |applied| RecoveredShard { applied_seq: Seq(applied), ..recovered_shard(6..=9) };
         let plan_with_applied = |applied| {
-            let plan = OpenPlan::new(Some(&with_applied_mark(applied)), Seq(5), false, true);
-            (plan.frames_to_replay.iter().map(|(seq, _)| seq.0).collect::<Vec<_>>(), plan.discard_from)
+            let plan = ShardOpenPlan::new(Some(&with_applied_mark(applied)), Seq(5), false, true);
+            (
+                plan.frames_to_replay.iter().map(|(seq, _)| seq.0).collect::<Vec<_>>(),
+                plan.first_seq_to_discard,
+            )
         };
         assert_eq!(
             plan_with_applied(8),

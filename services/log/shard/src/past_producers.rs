@@ -9,13 +9,13 @@ use meridian_types::home::StreamHome;
 use meridian_types::{Incarnation, Lane, Origin, ProducerId};
 
 use crate::Replica;
-use crate::producers::{EarlierHome, is_newer};
+use crate::producers::{EarlierHomeProducerState, has_later_batch};
 
 /// Gives a leader the state that it needs to check a producer's next batch, unless it has that state already.
 ///
 /// # Errors
 /// Fails if the index cannot be read.
-pub(crate) fn load_producer(
+pub(crate) fn load_producer_state(
     replica: &mut Replica,
     index: &Index,
     lane: Lane,
@@ -28,8 +28,8 @@ pub(crate) fn load_producer(
             stream,
             partition,
             id,
-            index.producer(lane, id)?,
-            find_past_producer(index, lane, id)?,
+            index.producer_state(lane, id)?,
+            find_producer_in_past_incarnations(index, lane, id)?,
         );
     }
     if let Some(home) = home.filter(|home| home.term > 1)
@@ -38,15 +38,18 @@ pub(crate) fn load_producer(
     {
         let mut newest: Option<(Origin, ProducerState)> = None;
         for origin in home.origins().into_iter().filter(|origin| *origin != lane.origin) {
-            let state = index.producer(Lane { origin, ..lane }, id)?;
+            let state = index.producer_state(Lane { origin, ..lane }, id)?;
             if let Some(state) =
-                state.filter(|state| newest.as_ref().is_none_or(|(_, other)| is_newer(state, other)))
+                state.filter(|state| newest.as_ref().is_none_or(|(_, other)| has_later_batch(state, other)))
             {
                 newest = Some((origin, state));
             }
         }
-        let may_lack_batches = newest.is_none() || home.was_moved_by_force();
-        producers.load_earlier_home(key, EarlierHome { term: home.term, state: newest, may_lack_batches });
+        let may_have_unseen_batches = newest.is_none() || home.was_moved_by_force();
+        producers.load_earlier_home_state(
+            key,
+            EarlierHomeProducerState { term: home.term, state: newest, may_have_unseen_batches },
+        );
     }
     Ok(())
 }
@@ -55,14 +58,14 @@ pub(crate) fn load_producer(
 ///
 /// # Errors
 /// Fails if the index cannot be read.
-pub fn find_past_producer(
+pub fn find_producer_in_past_incarnations(
     index: &Index,
     lane: Lane,
     id: ProducerId,
 ) -> Result<Option<(Origin, ProducerState)>, IndexError> {
     for incarnation in (1..lane.origin.incarnation.0).rev().map(Incarnation) {
         let origin = Origin { incarnation, ..lane.origin };
-        if let Some(state) = index.producer(Lane { origin, ..lane }, id)? {
+        if let Some(state) = index.producer_state(Lane { origin, ..lane }, id)? {
             return Ok(Some((origin, state)));
         }
     }

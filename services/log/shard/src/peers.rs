@@ -2,13 +2,13 @@
 
 use meridian_types::{LeaderEpoch, NodeId, Seq, ShardId};
 
-use crate::Message;
+use crate::ReplicaMessage;
 
 /// Sends a replica's messages to other replicas. No method blocks, so a message that cannot be sent immediately is
 /// dropped. To recover, a follower sends a new probe when its leader is reachable again.
-pub trait Peers: Send + Sync + 'static {
+pub trait PeerTransport: Send + Sync + 'static {
     /// Sends one message to another replica of the shard, without waiting.
-    fn send(&self, shard: ShardId, to: NodeId, message: Message);
+    fn send(&self, shard: ShardId, to: NodeId, message: ReplicaMessage);
 
     /// Starts streaming the commit position and the frames that follow seq `after` to node `to`, until `epoch` ends.
     /// Replaces any earlier feed to that node.
@@ -20,10 +20,10 @@ pub trait Peers: Send + Sync + 'static {
 
 /// The no-op transport of a single-node region.
 #[derive(Clone, Copy, Debug)]
-pub struct NoPeers;
+pub struct NoopPeerTransport;
 
-impl Peers for NoPeers {
-    fn send(&self, _: ShardId, _: NodeId, _: Message) {}
+impl PeerTransport for NoopPeerTransport {
+    fn send(&self, _: ShardId, _: NodeId, _: ReplicaMessage) {}
     fn start_feeding(&self, _: ShardId, _: NodeId, _: LeaderEpoch, _: Seq) {}
     fn stop_feeding(&self, _: ShardId) {}
 }

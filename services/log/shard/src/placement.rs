@@ -5,15 +5,20 @@ use std::sync::Arc;
 use meridian_types::home::StreamHome;
 use meridian_types::{Boot, LeaderEpoch, LogEnd, NodeId, SetVersion, ShardId, StreamId};
 
-use crate::{Election, ReplicaSet};
+use crate::{ReplicaSet, ShardElectionResult};
 
 /// Decides whether a starting shard elects itself or waits for the region's placement group, and what it may append.
-pub trait Placement: Send + Sync + 'static {
+pub trait ShardPlacementView: Send + Sync + 'static {
     /// Returns an election result if this node can elect itself, or `None` if the placement group holds the election.
     /// The result's epoch is higher than any epoch that the replica has promised or written.
     ///
     /// A restarted process must call this again, because an election is valid only until the leader restarts.
-    fn start_election(&self, shard: ShardId, promised: LeaderEpoch, log_end: LogEnd) -> Option<Election>;
+    fn try_self_election(
+        &self,
+        shard: ShardId,
+        promised: LeaderEpoch,
+        log_end: LogEnd,
+    ) -> Option<ShardElectionResult>;
 
     /// Whether the shard may still append new events of a user's stream.
     fn accepts_events(&self, _shard: ShardId) -> bool {
@@ -39,18 +44,23 @@ pub trait Placement: Send + Sync + 'static {
 pub struct SingleNodePlacement {
     pub node: NodeId,
     /// Number of times that the node has started on this disk.
-    pub boot: Boot,
+    pub boot_count: Boot,
 }
 
-impl Placement for SingleNodePlacement {
-    fn start_election(&self, _shard: ShardId, promised: LeaderEpoch, log_end: LogEnd) -> Option<Election> {
+impl ShardPlacementView for SingleNodePlacement {
+    fn try_self_election(
+        &self,
+        _shard: ShardId,
+        promised: LeaderEpoch,
+        log_end: LogEnd,
+    ) -> Option<ShardElectionResult> {
         let highest_epoch = promised.max(LeaderEpoch(log_end.epoch.0));
         let replica_set = ReplicaSet { version: SetVersion(1), members: vec![self.node] };
-        let epoch_from_boot = LeaderEpoch(u32::try_from(self.boot.0).unwrap_or(0));
-        Some(Election {
+        let epoch_from_boot = LeaderEpoch(u32::try_from(self.boot_count.0).unwrap_or(0));
+        Some(ShardElectionResult {
             epoch: highest_epoch.next().max(epoch_from_boot),
             leader: self.node,
-            boot: self.boot,
+            leader_boot_count: self.boot_count,
             replica_set,
         })
     }
@@ -66,8 +76,8 @@ mod tests {
     fn each_boot_starts_a_new_epoch() {
         let log_end = LogEnd { epoch: LogEpoch(6), seq: Seq(9) };
         for (boot, epoch) in [(1, 7), (7, 7), (30, 30)] {
-            let placement = SingleNodePlacement { node: NodeId(1), boot: Boot(boot) };
-            let election = placement.start_election(ShardId::default(), LeaderEpoch(4), log_end).unwrap();
+            let placement = SingleNodePlacement { node: NodeId(1), boot_count: Boot(boot) };
+            let election = placement.try_self_election(ShardId::default(), LeaderEpoch(4), log_end).unwrap();
             assert_eq!((election.epoch, election.leader), (LeaderEpoch(epoch), NodeId(1)));
         }
     }

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use meridian_batch::Producer;
-use meridian_storage::index::{MAX_RECENT_BATCHES, ProducerState, RecentBatch};
+use meridian_batch::IdempotentProducer;
+use meridian_storage::index::{MAX_RECENT_BATCHES, ProducerState, RecentProducerBatch};
 use meridian_types::{Hlc, Offset, Origin, Partition, ProducerEpoch, ProducerId, Seq, StreamId};
 
 /// Identifies a producer in a lane of this shard.
@@ -16,14 +16,14 @@ pub enum SequenceCheck {
     /// The batch is the producer's next one.
     NextInSequence,
     /// The batch is a retry of the earlier batch that this variant holds.
-    Duplicate(RecentBatch),
+    Duplicate(RecentProducerBatch),
     /// The batch is a retry of one that an earlier incarnation of the region wrote.
-    DuplicateFromPastIncarnation(Origin, RecentBatch),
+    DuplicateFromPastIncarnation(Origin, RecentProducerBatch),
     /// The batch's epoch is older than the given current epoch.
     Fenced(ProducerEpoch),
     /// The producer's state has expired: the shard does not know the producer, although the batch is not the producer's
     /// first.
-    Expired,
+    ProducerExpired,
     /// The batch's sequence number is not the expected one. Holds the expected sequence number.
     OutOfSequence(i32),
 }
@@ -44,39 +44,39 @@ pub struct ProducerCache {
 #[derive(Debug, Default)]
 struct CachedProducer {
     /// The value of the cache's `lru_clock` when this producer was last used.
-    last_use_counter: u64,
+    lru_clock_at_last_use: u64,
     state: Option<ProducerState>,
     /// The producer's state in the newest earlier incarnation that knows it. A restored region continues from there.
     /// For a home stream, its newest state in the lane of another home.
     past_incarnation_state: Option<(Origin, ProducerState)>,
     /// For a home stream, the term in which `past_incarnation_state` was loaded.
-    home_term: u16,
+    past_state_home_term: u16,
     /// Whether the producer wrote to another home after its last batch in this lane.
-    continues_elsewhere: bool,
+    has_moved_to_other_home: bool,
     /// Whether the producer may have stored batches in another home that this node does not know of.
-    may_lack_batches: bool,
+    may_have_unseen_batches: bool,
     /// The sequence number of the last batch that was rejected for jumping past such batches.
-    rejected_jump: Option<i32>,
+    sequence_rejected_for_gap: Option<i32>,
 }
 
 /// A producer's state in the lanes of a stream's earlier homes.
-pub(crate) struct EarlierHome {
+pub(crate) struct EarlierHomeProducerState {
     /// The stream's current term.
     pub term: u16,
     pub state: Option<(Origin, ProducerState)>,
     /// Whether this node may lack the producer's last batches there.
-    pub may_lack_batches: bool,
+    pub may_have_unseen_batches: bool,
 }
 
 /// Whether `state` has a later batch than `other`, another lane's state of the same producer and partition.
-pub(crate) fn is_newer(state: &ProducerState, other: &ProducerState) -> bool {
+pub(crate) fn has_later_batch(state: &ProducerState, other: &ProducerState) -> bool {
     let last_sequence = |state: &ProducerState| state.batches.last().map_or(-1, |batch| batch.last_sequence);
     state.epoch > other.epoch
-        || (state.epoch == other.epoch && is_ahead(last_sequence(state), last_sequence(other)))
+        || (state.epoch == other.epoch && is_sequence_ahead(last_sequence(state), last_sequence(other)))
 }
 
 /// Compares two sequence numbers, which wrap around.
-fn is_ahead(sequence: i32, other: i32) -> bool {
+fn is_sequence_ahead(sequence: i32, other: i32) -> bool {
     (1..i32::MAX / 2).contains(&(sequence.wrapping_sub(other) & i32::MAX))
 }
 
@@ -102,12 +102,13 @@ impl ProducerCache {
         state: Option<ProducerState>,
     ) {
         self.lru_clock += 1;
-        let entry = CachedProducer { last_use_counter: self.lru_clock, state, ..CachedProducer::default() };
+        let entry =
+            CachedProducer { lru_clock_at_last_use: self.lru_clock, state, ..CachedProducer::default() };
         self.entries.entry((stream, partition, id)).or_insert(entry);
     }
 
     /// Adds the state from an earlier incarnation of the region to a producer that was just loaded.
-    pub fn load_past_incarnation(
+    pub fn load_past_incarnation_state(
         &mut self,
         stream: StreamId,
         partition: Partition,
@@ -119,31 +120,33 @@ impl ProducerCache {
         }
     }
 
-    /// Returns the term for which [`ProducerCache::load_earlier_home`] was last called, or 0.
+    /// Returns the term for which [`ProducerCache::load_earlier_home_state`] was last called, or 0.
     pub(crate) fn home_term(&self, key: ProducerKey) -> u16 {
-        self.entries.get(&key).map_or(0, |entry| entry.home_term)
+        self.entries.get(&key).map_or(0, |entry| entry.past_state_home_term)
     }
 
     /// Lets a loaded producer continue the sequence that it used in a stream's earlier home.
-    pub(crate) fn load_earlier_home(&mut self, key: ProducerKey, earlier: EarlierHome) {
+    pub(crate) fn load_earlier_home_state(&mut self, key: ProducerKey, earlier: EarlierHomeProducerState) {
         let Some(entry) = self.entries.get_mut(&key) else { return };
-        entry.continues_elsewhere = earlier
+        entry.has_moved_to_other_home = earlier
             .state
             .as_ref()
-            .is_some_and(|(_, other)| entry.state.as_ref().is_none_or(|own| is_newer(other, own)));
-        (entry.home_term, entry.may_lack_batches) = (earlier.term, earlier.may_lack_batches);
-        (entry.past_incarnation_state, entry.rejected_jump) = (earlier.state, None);
+            .is_some_and(|(_, other)| entry.state.as_ref().is_none_or(|own| has_later_batch(other, own)));
+        (entry.past_state_home_term, entry.may_have_unseen_batches) =
+            (earlier.term, earlier.may_have_unseen_batches);
+        (entry.past_incarnation_state, entry.sequence_rejected_for_gap) = (earlier.state, None);
     }
 
-    /// Decides on a batch for which [`ProducerCache::check_sequence`] returned `Expired`. Returns `None` unless an earlier
+    /// Decides on a batch for which [`ProducerCache::check_sequence`] returned `ProducerExpired`. Returns `None` unless an earlier
     /// home may have acknowledged the batches before it, and otherwise whether to accept it.
     ///
     /// Clients stop after any sequence error, so the jump must be accepted. But the batch could also have overtaken one
     /// that is still in flight. Clients retry their oldest batch first, so only a batch that comes twice is accepted.
-    pub(crate) fn accepts_jump(&mut self, key: ProducerKey, sequence: i32) -> Option<bool> {
-        let entry = self.entries.get_mut(&key).filter(|entry| entry.may_lack_batches)?;
-        let oldest = entry.rejected_jump.filter(|rejected| !is_ahead(*rejected, sequence));
-        entry.rejected_jump = oldest.or(Some(sequence));
+    pub(crate) fn accepts_sequence_gap(&mut self, key: ProducerKey, sequence: i32) -> Option<bool> {
+        let entry = self.entries.get_mut(&key).filter(|entry| entry.may_have_unseen_batches)?;
+        let oldest =
+            entry.sequence_rejected_for_gap.filter(|rejected| !is_sequence_ahead(*rejected, sequence));
+        entry.sequence_rejected_for_gap = oldest.or(Some(sequence));
         Some(oldest == Some(sequence))
     }
 
@@ -163,19 +166,23 @@ impl ProducerCache {
         &mut self,
         stream: StreamId,
         partition: Partition,
-        producer: Producer,
+        producer: IdempotentProducer,
         events: u32,
     ) -> SequenceCheck {
         self.lru_clock += 1;
         let Some(entry) = self.entries.get_mut(&(stream, partition, producer.id)) else {
-            return SequenceCheck::Expired;
+            return SequenceCheck::ProducerExpired;
         };
-        entry.last_use_counter = self.lru_clock;
-        let first_sequence = producer.sequence.get();
+        entry.lru_clock_at_last_use = self.lru_clock;
+        let first_sequence = producer.base_sequence.get();
         let past_state = entry.past_incarnation_state.as_ref();
-        let own_state = entry.state.as_ref().filter(|_| !entry.continues_elsewhere);
+        let own_state = entry.state.as_ref().filter(|_| !entry.has_moved_to_other_home);
         let Some(state) = own_state.or(past_state.map(|(_, state)| state)) else {
-            return if first_sequence == 0 { SequenceCheck::NextInSequence } else { SequenceCheck::Expired };
+            return if first_sequence == 0 {
+                SequenceCheck::NextInSequence
+            } else {
+                SequenceCheck::ProducerExpired
+            };
         };
         if producer.epoch < state.epoch {
             return SequenceCheck::Fenced(state.epoch);
@@ -183,13 +190,13 @@ impl ProducerCache {
         if producer.epoch > state.epoch {
             return if first_sequence == 0 {
                 SequenceCheck::NextInSequence
-            } else if entry.may_lack_batches {
-                SequenceCheck::Expired
+            } else if entry.may_have_unseen_batches {
+                SequenceCheck::ProducerExpired
             } else {
                 SequenceCheck::OutOfSequence(0)
             };
         }
-        let last_sequence = producer.sequence.plus(events.saturating_sub(1)).get();
+        let last_sequence = producer.base_sequence.plus(events.saturating_sub(1)).get();
         let find_batch = |state: &ProducerState| {
             state
                 .batches
@@ -211,8 +218,8 @@ impl ProducerCache {
         let expected_sequence = state.batches.last().map_or(0, |b| next_sequence(b.last_sequence));
         if first_sequence == expected_sequence {
             SequenceCheck::NextInSequence
-        } else if entry.may_lack_batches && is_ahead(first_sequence, expected_sequence) {
-            SequenceCheck::Expired
+        } else if entry.may_have_unseen_batches && is_sequence_ahead(first_sequence, expected_sequence) {
+            SequenceCheck::ProducerExpired
         } else {
             SequenceCheck::OutOfSequence(expected_sequence)
         }
@@ -222,21 +229,21 @@ impl ProducerCache {
     pub fn record_append(
         &mut self,
         (stream, partition): (StreamId, Partition),
-        producer: Producer,
+        producer: IdempotentProducer,
         events: u32,
         (base_offset, seq, hlc): (Offset, Seq, Hlc),
     ) {
         self.lru_clock += 1;
-        let batch = RecentBatch {
-            first_sequence: producer.sequence.get(),
-            last_sequence: producer.sequence.plus(events.saturating_sub(1)).get(),
+        let batch = RecentProducerBatch {
+            first_sequence: producer.base_sequence.get(),
+            last_sequence: producer.base_sequence.plus(events.saturating_sub(1)).get(),
             base_offset,
             seq,
             hlc,
         };
         let entry = self.entries.entry((stream, partition, producer.id)).or_default();
-        entry.last_use_counter = self.lru_clock;
-        (entry.continues_elsewhere, entry.may_lack_batches) = (false, false);
+        entry.lru_clock_at_last_use = self.lru_clock;
+        (entry.has_moved_to_other_home, entry.may_have_unseen_batches) = (false, false);
         match &mut entry.state {
             Some(state) if state.epoch == producer.epoch => {
                 if state.batches.len() == MAX_RECENT_BATCHES {
@@ -260,7 +267,7 @@ impl ProducerCache {
             .filter(|(_, entry)| {
                 entry.state.as_ref().and_then(|s| s.batches.last()).is_none_or(|batch| batch.seq <= applied)
             })
-            .map(|(key, entry)| (entry.last_use_counter, *key))
+            .map(|(key, entry)| (entry.lru_clock_at_last_use, *key))
             .collect();
         evictable_producers.sort_unstable();
         let excess_count = self.entries.len().saturating_sub(self.max_producers);
@@ -277,15 +284,15 @@ fn next_sequence(last_sequence: i32) -> i32 {
 
 #[cfg(test)]
 mod tests {
-    use meridian_batch::Sequence;
+    use meridian_batch::ProducerSequence;
 
     use super::*;
 
     const LANE: (StreamId, Partition) = (StreamId(1), Partition(0));
 
-    fn producer(epoch: i16, sequence: i32) -> Producer {
-        let sequence = Sequence::new(sequence).unwrap();
-        Producer { id: ProducerId(7), epoch: ProducerEpoch(epoch), sequence }
+    fn producer(epoch: i16, sequence: i32) -> IdempotentProducer {
+        let sequence = ProducerSequence::new(sequence).unwrap();
+        IdempotentProducer { id: ProducerId(7), epoch: ProducerEpoch(epoch), base_sequence: sequence }
     }
 
     fn cache_with_batches(batches: u32) -> ProducerCache {
@@ -349,18 +356,18 @@ mod tests {
         let mut producers = ProducerCache::new(8);
         assert_eq!(
             check_sequence(&mut producers, 0, 0, 1),
-            SequenceCheck::Expired,
+            SequenceCheck::ProducerExpired,
             "the index was not queried"
         );
         producers.load(LANE.0, LANE.1, ProducerId(7), None);
-        assert_eq!(check_sequence(&mut producers, 0, 4, 1), SequenceCheck::Expired);
+        assert_eq!(check_sequence(&mut producers, 0, 4, 1), SequenceCheck::ProducerExpired);
         assert_eq!(check_sequence(&mut producers, 0, 0, 1), SequenceCheck::NextInSequence);
     }
 
     #[test]
     fn producer_sequence_wraps_after_i32_max() {
         let mut producers = ProducerCache::new(8);
-        let last_batch = RecentBatch {
+        let last_batch = RecentProducerBatch {
             first_sequence: i32::MAX - 1,
             last_sequence: i32::MAX,
             base_offset: Offset(0),
@@ -380,7 +387,7 @@ mod tests {
         let origin = Origin::first(meridian_types::RegionId(4));
         let mut producers = ProducerCache::new(8);
         producers.load(LANE.0, LANE.1, ProducerId(7), None);
-        producers.load_past_incarnation(LANE.0, LANE.1, ProducerId(7), (origin, past_state));
+        producers.load_past_incarnation_state(LANE.0, LANE.1, ProducerId(7), (origin, past_state));
         let SequenceCheck::DuplicateFromPastIncarnation(past_origin, original) =
             check_sequence(&mut producers, 0, 20, 10)
         else {
@@ -411,10 +418,13 @@ mod tests {
     fn returning_home_continues_the_sequence_of_the_other_home() {
         let key = (LANE.0, LANE.1, ProducerId(7));
         let origin = Origin::first(meridian_types::RegionId(4));
-        let returned_home = |may_lack_batches| {
+        let returned_home = |may_have_unseen_batches| {
             let state = cache_with_batches(4).entries[&key].state.clone().map(|state| (origin, state));
             let mut producers = cache_with_batches(2);
-            producers.load_earlier_home(key, EarlierHome { term: 3, state, may_lack_batches });
+            producers.load_earlier_home_state(
+                key,
+                EarlierHomeProducerState { term: 3, state, may_have_unseen_batches },
+            );
             producers
         };
         let mut producers = returned_home(false);
@@ -426,13 +436,13 @@ mod tests {
         assert_eq!(check_sequence(&mut producers, 0, 40, 1), SequenceCheck::NextInSequence);
 
         let mut producers = returned_home(true);
-        assert_eq!(check_sequence(&mut producers, 0, 50, 1), SequenceCheck::Expired);
+        assert_eq!(check_sequence(&mut producers, 0, 50, 1), SequenceCheck::ProducerExpired);
         // Batch 51 overtakes batch 50, and the producer then retries both in order.
-        let accepted = [51, 50, 51, 50].map(|sequence| producers.accepts_jump(key, sequence));
+        let accepted = [51, 50, 51, 50].map(|sequence| producers.accepts_sequence_gap(key, sequence));
         assert_eq!(accepted, [Some(false), Some(false), Some(false), Some(true)]);
         producers.record_append(LANE, producer(0, 50), 1, (Offset(20), Seq(3), Hlc(2)));
         assert_eq!(check_sequence(&mut producers, 0, 60, 1), SequenceCheck::OutOfSequence(51));
-        assert_eq!(producers.accepts_jump(key, 60), None);
+        assert_eq!(producers.accepts_sequence_gap(key, 60), None);
     }
 
     #[test]
@@ -441,9 +451,15 @@ mod tests {
         for id in 0..10_000 {
             producers.evict_if_due(Seq::ZERO);
             producers.load(LANE.0, LANE.1, ProducerId(id), None);
-            let batch_producer =
-                Producer { id: ProducerId(id), epoch: ProducerEpoch(0), sequence: Sequence::new(9).unwrap() };
-            assert_eq!(producers.check_sequence(LANE.0, LANE.1, batch_producer, 1), SequenceCheck::Expired);
+            let batch_producer = IdempotentProducer {
+                id: ProducerId(id),
+                epoch: ProducerEpoch(0),
+                base_sequence: ProducerSequence::new(9).unwrap(),
+            };
+            assert_eq!(
+                producers.check_sequence(LANE.0, LANE.1, batch_producer, 1),
+                SequenceCheck::ProducerExpired
+            );
             assert!(producers.entries.len() <= 16 + 16 / 4 + 16 / 4 + 1, "{}", producers.entries.len());
         }
     }
@@ -453,8 +469,11 @@ mod tests {
         let mut producers = ProducerCache::new(4);
         for id in 0..10 {
             producers.load(LANE.0, LANE.1, ProducerId(id), None);
-            let batch_producer =
-                Producer { id: ProducerId(id), epoch: ProducerEpoch(0), sequence: Sequence::ZERO };
+            let batch_producer = IdempotentProducer {
+                id: ProducerId(id),
+                epoch: ProducerEpoch(0),
+                base_sequence: ProducerSequence::ZERO,
+            };
             producers.record_append(LANE, batch_producer, 1, (Offset(id as u64), Seq(id as u64 + 1), Hlc(1)));
         }
         producers.evict(Seq(2));

@@ -8,7 +8,7 @@ use crate::{Replica, ReplicationError};
 /// Totals over the applied frames of a shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ShardTotals {
-    pub events: u64,
+    pub event_count: u64,
     /// Payload bytes of Events frames.
     pub payload_bytes: u64,
 }
@@ -21,16 +21,16 @@ pub struct ReplicaProgress {
     /// The last committed frame.
     pub committed_seq: Seq,
     /// The last applied frame. Readers can read up to here.
-    pub applied: Seq,
+    pub applied_seq: Seq,
     /// On the leader, the last applied frame that a majority of the current replica set is known to have. On other
-    /// nodes, the same as `applied`.
+    /// nodes, the same as `applied_seq`.
     pub majority_durable_seq: Seq,
     /// The last applied seq that is recorded and synced in the volume, so that it survives a crash.
     pub persisted_applied_seq: Seq,
     /// The chain hash of the last appended frame.
     pub chain_hash: ChainHash,
     /// The HLC timestamp of the last applied frame.
-    pub hlc: Hlc,
+    pub applied_hlc: Hlc,
     /// Total events and payload bytes in the applied frames.
     pub totals: ShardTotals,
     /// The highest epoch that this replica has promised in an election. The replica ignores the leaders of all earlier
@@ -41,9 +41,9 @@ pub struct ReplicaProgress {
     /// The leader that this replica follows, and its epoch.
     pub followed_leader: Option<(NodeId, LeaderEpoch)>,
     /// Whether this node leads, and a majority of the replicas has every frame that this node had when it was elected.
-    pub is_settled: bool,
+    pub has_majority_caught_up: bool,
     /// Whether the replica accepts publishes (in the origin) or frames (in a mirror).
-    pub is_ready: bool,
+    pub accepts_writes: bool,
     /// Whether the replica has every frame that was acknowledged before it became leader or follower. Always true for a
     /// leader. True for a follower once it has applied all frames that the leader had when their logs first matched.
     pub is_caught_up: bool,
@@ -58,32 +58,32 @@ pub struct ReplicaProgress {
 }
 
 impl ReplicaProgress {
-    /// Builds a progress snapshot from a replica and the state that the shard's task tracks. `hlc` is the HLC of the
+    /// Builds a progress snapshot from a replica and the state that the shard's task tracks. `applied_hlc` is the HLC of the
     /// last applied frame, and `totals` covers the applied frames.
     pub fn new(
         replica: &Replica,
-        hlc: Hlc,
+        applied_hlc: Hlc,
         totals: ShardTotals,
         persisted_applied_seq: Seq,
         fault: Option<ReplicationError>,
     ) -> Self {
         let marks = replica.log_positions();
         Self {
-            appended_seq: marks.appended,
-            committed_seq: marks.committed,
-            applied: marks.applied,
+            appended_seq: marks.appended_seq,
+            committed_seq: marks.committed_seq,
+            applied_seq: marks.applied_seq,
             majority_durable_seq: replica.durable_seq(),
             persisted_applied_seq,
             chain_hash: replica.chain_hash(),
-            hlc,
+            applied_hlc,
             totals,
             promised_epoch: replica.promised_epoch(),
             leader_epoch: replica.leader_epoch(),
             followed_leader: replica.followed_leader(),
-            is_settled: replica.is_replica_set_settled(),
-            is_ready: replica.is_ready(),
+            has_majority_caught_up: replica.has_majority_caught_up(),
+            accepts_writes: replica.accepts_writes(),
             is_caught_up: replica.is_caught_up(),
-            is_damaged: replica.doubt_from().is_some(),
+            is_damaged: replica.doubt_start_seq().is_some(),
             awaits_latest_epoch: replica.awaits_latest_epoch(),
             fault,
         }

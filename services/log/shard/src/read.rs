@@ -18,18 +18,18 @@ use parking_lot::{FairMutex, RwLock};
 
 use crate::digest_throttle::DigestThrottle;
 use crate::tail::UnappliedFrame;
-use crate::{LogPoint, LogTail, Quarantine, RetentionHolds};
+use crate::{FrameQuarantine, LogPoint, LogTail, RetentionHolds};
 
 /// Maximum number of index entries read in one lookup.
-const MAX_LOOKUP_ROWS: usize = 1024;
+const MAX_INDEX_ROWS_PER_LOOKUP: usize = 1024;
 /// Number of index entries fetched in a read's first lookup. It is small because a few large frames already fill a
 /// read.
-const INITIAL_LOOKUP_ROWS: usize = 32;
+const INITIAL_INDEX_ROWS_PER_LOOKUP: usize = 32;
 /// Avoids reading mostly other shards' data. A span of a volume file is read in one piece only if the shard's frames
 /// make up at least 1/`MAX_READ_AMPLIFICATION` of the bytes from its first to its last frame in the span.
 const MAX_READ_AMPLIFICATION: u64 = 32;
 /// A read with a smaller limit is a lookup rather than part of a sequence, so nothing is read ahead for it.
-const MIN_SEQUENTIAL_READ_BYTES: usize = 32 << 10;
+const MIN_BYTES_FOR_READ_AHEAD: usize = 32 << 10;
 
 /// An error from reading stored data.
 #[derive(Debug, thiserror::Error)]
@@ -51,11 +51,11 @@ impl ReadError {
 
 /// Reads the frames and lane state stored on this node.
 #[derive(Clone)]
-pub struct Reader {
+pub struct LogReader {
     index: Arc<Index>,
     volume: VolumeReader,
     tails: Arc<RwLock<HashMap<ShardId, Arc<LogTail>>>>,
-    quarantine: Arc<Quarantine>,
+    quarantine: Arc<FrameQuarantine>,
     retention_holds: Arc<RetentionHolds>,
     digest_throttle: Arc<FairMutex<DigestThrottle>>,
 }
@@ -67,31 +67,35 @@ pub struct LaneFrames {
     pub frames: Vec<Frame>,
     /// A lower bound on the lane's end offset at the time of the read. A reader that has not reached this offset should
     /// read again.
-    pub end_offset: Offset,
+    pub lane_end_offset: Offset,
 }
 
 /// An aligned span of a volume file that is read from disk in one piece. It contains frames of several shards, so their
 /// readers can share one disk read.
-struct ReadSpan {
-    file: u64,
+struct AlignedFileSpan {
+    file_number: u64,
     span_index_in_file: u64,
     span_bytes: u64,
 }
 
-impl ReadSpan {
+impl AlignedFileSpan {
     fn contains(&self, location: FrameLocation) -> bool {
-        location.file_number == self.file && location.byte_offset / self.span_bytes == self.span_index_in_file
+        location.file_number == self.file_number
+            && location.byte_offset / self.span_bytes == self.span_index_in_file
     }
 }
 
 /// Returns the aligned file span that contains the first frame of `locations`, or `None` if the span holds too few of
 /// the requested frames to be worth reading in one piece. A large frame is read on its own, which avoids
 /// joining the parts of a frame that crosses spans.
-fn find_dense_span(locations: &[(ShardId, Seq, FrameLocation)], span_bytes: u64) -> Option<ReadSpan> {
+fn find_span_worth_reading_whole(
+    locations: &[(ShardId, Seq, FrameLocation)],
+    span_bytes: u64,
+) -> Option<AlignedFileSpan> {
     let (_, _, first_location) =
-        locations.first().filter(|(_, _, location)| location.len < VolumeReader::LARGE_FRAME_BYTES)?;
-    let read_span = ReadSpan {
-        file: first_location.file_number,
+        locations.first().filter(|(_, _, location)| location.len < VolumeReader::MIN_LARGE_FRAME_BYTES)?;
+    let read_span = AlignedFileSpan {
+        file_number: first_location.file_number,
         span_index_in_file: first_location.byte_offset / span_bytes,
         span_bytes,
     };
@@ -110,7 +114,7 @@ fn find_dense_span(locations: &[(ShardId, Seq, FrameLocation)], span_bytes: u64)
         .then_some(read_span)
 }
 
-impl Reader {
+impl LogReader {
     /// Creates a reader for an index and the volume that it points into.
     pub fn new(index: Arc<Index>, volume: VolumeReader) -> Self {
         let (tails, quarantine, retention_holds, digest_throttle) = Default::default();
@@ -118,7 +122,7 @@ impl Reader {
     }
 
     /// Returns the set of damaged applied frames. Reads add any damage that they detect.
-    pub fn quarantine(&self) -> &Arc<Quarantine> {
+    pub fn quarantine(&self) -> &Arc<FrameQuarantine> {
         &self.quarantine
     }
 
@@ -152,7 +156,7 @@ impl Reader {
     }
 
     /// Stops serving the frames before a lane's start offset from memory.
-    pub(crate) fn evict_trimmed(&self, state: &LaneState, lane: Lane) {
+    pub(crate) fn evict_trimmed_frames(&self, state: &LaneState, lane: Lane) {
         if let Some(tail) = self.tail(state.shard) {
             tail.trim(lane, state.start_offset);
         }
@@ -173,7 +177,7 @@ impl Reader {
     }
 
     /// Returns a shard's applied frames starting at `from`, from memory only. `None` if they are not cached.
-    pub fn cached_frames(&self, shard: ShardId, from: Seq, max_bytes: usize) -> Option<Vec<Frame>> {
+    pub fn cached_applied_frames(&self, shard: ShardId, from: Seq, max_bytes: usize) -> Option<Vec<Frame>> {
         self.tail(shard)?.frames_from(from, max_bytes)
     }
 
@@ -182,18 +186,23 @@ impl Reader {
     ///
     /// # Errors
     /// [`ReadError`] if the first frame cannot be read.
-    pub fn frames(&self, shard: ShardId, from: Seq, max_bytes: usize) -> Result<Vec<Frame>, ReadError> {
-        if let Some(frames) = self.cached_frames(shard, from, max_bytes) {
+    pub fn read_applied_frames(
+        &self,
+        shard: ShardId,
+        from: Seq,
+        max_bytes: usize,
+    ) -> Result<Vec<Frame>, ReadError> {
+        if let Some(frames) = self.cached_applied_frames(shard, from, max_bytes) {
             return Ok(frames);
         }
         let mut next_seq = from;
         let next_locations = |count| {
-            let rows = self.index.locations(shard, next_seq, count)?;
+            let rows = self.index.frame_locations(shard, next_seq, count)?;
             if let Some((last_seq, _)) = rows.last() {
                 // A checkpoint covers a range of seqs, so continue after its last one.
                 let run_end_seq = self
                     .index
-                    .dropped_range(shard, *last_seq)?
+                    .dropped_seq_range(shard, *last_seq)?
                     .map_or(*last_seq, |(_, run_end_seq, _)| run_end_seq);
                 next_seq = run_end_seq.next();
             }
@@ -202,15 +211,15 @@ impl Reader {
         self.read_frames_within_limit(next_locations, max_bytes, ReadPurpose::Replication)
     }
 
-    /// Returns whether recent reads stopped before large frames that [`Reader::read_ahead`] has not loaded yet.
-    pub fn has_scheduled_reads(&self) -> bool {
-        self.volume.has_scheduled_reads()
+    /// Returns whether recent reads stopped before large frames that [`LogReader::read_ahead`] has not loaded yet.
+    pub fn has_pending_read_ahead(&self) -> bool {
+        self.volume.has_pending_read_ahead()
     }
 
     /// Prefetches the frames that follow the most recent reads. Call this while their results are being sent.
     pub fn read_ahead(&self) {
         self.volume.read_scheduled_frames();
-        self.volume.prefetch_next_span();
+        self.volume.prefetch_next_file_span();
     }
 
     /// Returns a shard's frames starting at `from`, applied or not, for feeding followers. Reads up to `max_bytes`, but
@@ -226,7 +235,7 @@ impl Reader {
     ) -> Result<Vec<Frame>, ReadError> {
         let Some(unapplied) = self.tail(shard).and_then(|tail| tail.unapplied_frames_from(from, max_bytes))
         else {
-            return self.frames(shard, from, max_bytes);
+            return self.read_applied_frames(shard, from, max_bytes);
         };
         let mut frames = Vec::with_capacity(unapplied.len());
         for frame in unapplied {
@@ -240,7 +249,7 @@ impl Reader {
         Ok(frames)
     }
 
-    /// Like [`Reader::read_log_frames`], but from memory only. Returns `None` if the frames are not cached, and an empty
+    /// Like [`LogReader::read_log_frames`], but from memory only. Returns `None` if the frames are not cached, and an empty
     /// list if the log ends before `from`.
     pub fn cached_log_frames(&self, shard: ShardId, from: Seq, max_bytes: usize) -> Option<Vec<Frame>> {
         let tail = self.tail(shard)?;
@@ -259,7 +268,7 @@ impl Reader {
     ///
     /// # Errors
     /// [`ReadError`] if a frame header cannot be read during the search.
-    pub fn newest_point_up_to(
+    pub fn newest_log_point_up_to(
         &self,
         shard: ShardId,
         seq: Seq,
@@ -270,7 +279,7 @@ impl Reader {
         let (mut low, mut high) = (LogPoint::START, seq.0);
         while low.seq.0 < high {
             let middle_seq = Seq(low.seq.0 + (high - low.seq.0).div_ceil(2));
-            let Some(header) = self.header(shard, middle_seq)? else {
+            let Some(header) = self.frame_header(shard, middle_seq)? else {
                 high = middle_seq.prev().0;
                 continue;
             };
@@ -286,13 +295,13 @@ impl Reader {
 
     /// Returns the header of an applied frame, or of the checkpoint that replaces it. `None` if the index has no such
     /// frame.
-    pub(crate) fn header(&self, shard: ShardId, seq: Seq) -> Result<Option<FrameHeader>, ReadError> {
+    pub(crate) fn frame_header(&self, shard: ShardId, seq: Seq) -> Result<Option<FrameHeader>, ReadError> {
         if let Some(frame) = self.tail(shard).and_then(|tail| tail.get(seq)) {
             return Ok(Some(frame.header));
         }
-        let (first_seq, location) = match self.index.location(shard, seq)? {
+        let (first_seq, location) = match self.index.frame_location(shard, seq)? {
             Some(location) => (seq, location),
-            None => match self.index.dropped_range(shard, seq)? {
+            None => match self.index.dropped_seq_range(shard, seq)? {
                 Some((first_seq, _, location)) => (first_seq, location),
                 None => return Ok(None),
             },
@@ -300,7 +309,7 @@ impl Reader {
         Ok(Some(self.quarantine_on_error(
             shard,
             first_seq,
-            self.volume.read_header_expecting(location, shard, first_seq),
+            self.volume.read_expected_header(location, shard, first_seq),
         )?))
     }
 
@@ -312,7 +321,7 @@ impl Reader {
     pub fn header_at_offset(&self, lane: Lane, offset: Offset) -> Result<Option<FrameHeader>, ReadError> {
         let frame = self.index.read_lane(lane, offset, 1)?.pop();
         match frame.filter(|frame| frame.base_offset <= offset) {
-            Some(frame) => self.header(frame.shard, frame.seq),
+            Some(frame) => self.frame_header(frame.shard, frame.seq),
             None => Ok(None),
         }
     }
@@ -322,8 +331,8 @@ impl Reader {
     ///
     /// # Errors
     /// Fails if the index cannot be read.
-    pub fn is_dropped(&self, shard: ShardId, seq: Seq) -> Result<bool, ReadError> {
-        Ok(self.index.dropped_range(shard, seq)?.is_some_and(|(_, last_seq, _)| last_seq != seq))
+    pub fn is_frame_dropped(&self, shard: ShardId, seq: Seq) -> Result<bool, ReadError> {
+        Ok(self.index.dropped_seq_range(shard, seq)?.is_some_and(|(_, last_seq, _)| last_seq != seq))
     }
 
     /// Passes `result` through, and quarantines the frame if the error indicates damage.
@@ -349,19 +358,22 @@ impl Reader {
             return Ok(Some(ChainHash::GENESIS));
         }
         // Where a checkpoint replaces deleted frames, only the last of them has a known chain hash.
-        Ok(self.header(shard, seq)?.filter(|header| header.last_seq() == seq).map(|header| header.chain_hash))
+        Ok(self
+            .frame_header(shard, seq)?
+            .filter(|header| header.last_seq() == seq)
+            .map(|header| header.chain_hash))
     }
 
-    /// Like [`Reader::lane_frames`], but from memory only. Returns `None` if the frames are not cached.
-    pub fn cached_lane(
+    /// Like [`LogReader::lane_frames`], but from memory only. Returns `None` if the frames are not cached.
+    pub fn cached_lane_frames(
         &self,
         shard: ShardId,
         lane: Lane,
         from: Offset,
         max_bytes: usize,
     ) -> Option<LaneFrames> {
-        let (frames, end_offset) = self.tail(shard)?.lane_frames(lane, from, max_bytes)?;
-        Some(LaneFrames { frames, end_offset })
+        let (frames, lane_end_offset) = self.tail(shard)?.lane_frames(lane, from, max_bytes)?;
+        Some(LaneFrames { frames, lane_end_offset })
     }
 
     /// Returns the frames of a lane that contain the offsets from `from` on, up to `max_bytes` but at least one if any
@@ -370,7 +382,7 @@ impl Reader {
     /// # Errors
     /// [`ReadError`] if the first frame cannot be read.
     pub fn lane_frames(&self, lane: Lane, from: Offset, max_bytes: usize) -> Result<LaneFrames, ReadError> {
-        let Some(state) = self.index.lane(lane)? else { return Ok(LaneFrames::default()) };
+        let Some(state) = self.index.lane_state(lane)? else { return Ok(LaneFrames::default()) };
         let mut next_offset = from;
         let next_locations = |count| {
             let rows = self.index.read_lane(lane, next_offset, count)?;
@@ -379,14 +391,14 @@ impl Reader {
         };
         Ok(LaneFrames {
             frames: self.read_frames_within_limit(next_locations, max_bytes, ReadPurpose::Delivery)?,
-            end_offset: state.end,
+            lane_end_offset: state.end_offset,
         })
     }
 
     /// Returns the lanes of a shard that have applied frames after `seq`, from memory only. `None` if the cache does
     /// not reach back that far.
     pub fn lanes_written_after(&self, shard: ShardId, seq: Seq) -> Option<BTreeSet<Lane>> {
-        self.tail(shard)?.lanes_after(seq)
+        self.tail(shard)?.lanes_written_after(seq)
     }
 
     /// Reads the frames that `next_locations` lists, up to `max_bytes`. Replication may fetch a span of a file with a
@@ -398,20 +410,20 @@ impl Reader {
         purpose: ReadPurpose,
     ) -> Result<Vec<Frame>, ReadError> {
         let mut frames = Vec::new();
-        let (mut bytes, mut count) = (0, INITIAL_LOOKUP_ROWS);
-        let (mut active_span, mut span_reader) = (None, self.volume.span_reader());
+        let (mut bytes, mut count) = (0, INITIAL_INDEX_ROWS_PER_LOOKUP);
+        let (mut active_span, mut span_reader) = (None, self.volume.file_span_reader());
         loop {
             let locations = next_locations(count)?;
             let is_last_lookup = locations.len() < count;
             if bytes == 0 && purpose == ReadPurpose::Replication {
-                active_span = find_dense_span(&locations, self.volume.span_bytes());
+                active_span = find_span_worth_reading_whole(&locations, self.volume.file_span_bytes());
             }
             for (index, &(shard, seq, location)) in locations.iter().enumerate() {
                 let exceeds_read_limit = bytes + location.len as usize > max_bytes
-                    || active_span.as_ref().is_some_and(|span: &ReadSpan| !span.contains(location));
+                    || active_span.as_ref().is_some_and(|span: &AlignedFileSpan| !span.contains(location));
                 if bytes > 0 && exceeds_read_limit {
-                    if active_span.is_none() && max_bytes >= MIN_SEQUENTIAL_READ_BYTES {
-                        self.schedule_next_read(&locations[index..], max_bytes, purpose);
+                    if active_span.is_none() && max_bytes >= MIN_BYTES_FOR_READ_AHEAD {
+                        self.schedule_read_ahead(&locations[index..], max_bytes, purpose);
                     }
                     return Ok(frames);
                 }
@@ -434,15 +446,15 @@ impl Reader {
                     Err(_) => return Ok(frames),
                 }
             }
-            if is_last_lookup || frames.len() >= MAX_LOOKUP_ROWS {
+            if is_last_lookup || frames.len() >= MAX_INDEX_ROWS_PER_LOOKUP {
                 return Ok(frames);
             }
-            count = MAX_LOOKUP_ROWS.min(count * 2);
+            count = MAX_INDEX_ROWS_PER_LOOKUP.min(count * 2);
         }
     }
 
     /// Schedules read-ahead of the frames in `locations` that the next read of `max_bytes` will return.
-    fn schedule_next_read(
+    fn schedule_read_ahead(
         &self,
         locations: &[(ShardId, Seq, FrameLocation)],
         max_bytes: usize,
@@ -455,7 +467,7 @@ impl Reader {
             if (index > 0 && bytes > max_bytes) || is_in_tail() {
                 return;
             }
-            self.volume.schedule_read(location, purpose);
+            self.volume.schedule_read_ahead(location, purpose);
         }
     }
 
@@ -463,8 +475,8 @@ impl Reader {
     ///
     /// # Errors
     /// Fails if the index cannot be read.
-    pub fn lane(&self, lane: Lane) -> Result<Option<LaneState>, ReadError> {
-        Ok(self.index.lane(lane)?)
+    pub fn lane_state(&self, lane: Lane) -> Result<Option<LaneState>, ReadError> {
+        Ok(self.index.lane_state(lane)?)
     }
 
     /// Returns the outcomes of the transactions that have batches in `[from, to)` of a lane.
@@ -488,8 +500,8 @@ impl Reader {
     pub fn last_stable_offset(&self, lane: Lane, state: &LaneState) -> Result<Offset, ReadError> {
         Ok(self
             .index
-            .first_open_offset(lane)?
-            .map_or(state.end, |first| first.clamp(state.start_offset, state.end)))
+            .first_open_transaction_offset(lane)?
+            .map_or(state.end_offset, |first| first.clamp(state.start_offset, state.end_offset)))
     }
 
     /// Returns the open transactions of all lanes.

@@ -5,15 +5,16 @@
 
 use meridian_storage::index::{CompactionResult, IndexError};
 use meridian_storage::{
-    ChainHash, DroppedRun, Entry, Frame, FrameHeader, FrameKind, FrameLocation, Submission, WriterHandle,
+    ChainHash, DroppedFrameRun, Frame, FrameHeader, FrameKind, FrameLocation, VolumeEntry, WriteSubmission,
+    WriterHandle,
 };
 use meridian_types::{Seq, ShardId};
 use tokio::sync::oneshot;
 
-use crate::{ReadError, Reader};
+use crate::{LogReader, ReadError};
 
 /// Maximum bytes buffered and stored at a time. A longer range is repaired in parts.
-const MAX_REPAIR_BYTES: usize = 16 * 1024 * 1024;
+const MAX_BUFFERED_REPAIR_BYTES: usize = 16 * 1024 * 1024;
 
 /// A run of consecutive damaged applied frames, with the chain hashes on both sides that verify their replacements.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,13 +28,13 @@ pub struct DamagedRange {
     pub previous_chain_hash: ChainHash,
     /// The data against which the last replacement frame is verified: a known chain hash, or the header of the next
     /// frame.
-    end_check: RangeEndCheck,
+    end_reference: RepairEndReference,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum RangeEndCheck {
+enum RepairEndReference {
     /// The range ends at the last applied frame, whose chain hash is in the index.
-    AppliedMark(ChainHash),
+    LastAppliedFrame(ChainHash),
     /// The header of the first frame after the repaired range. That frame must continue the hash chain of the
     /// replacement frames.
     NextFrame(FrameHeader),
@@ -48,16 +49,16 @@ pub enum RepairError {
     )]
     ChainMismatch(Seq),
     /// The source sent a frame other than the next expected one.
-    #[error("received frame {received} of shard {shard}, but expected frame {expected}")]
+    #[error("received frame {received_seq} of shard {shard}, but expected frame {expected_seq}")]
     UnexpectedFrame {
         /// The shard of the received frame.
         shard: ShardId,
-        received: Seq,
-        expected: Seq,
+        received_seq: Seq,
+        expected_seq: Seq,
     },
     /// The node is stopping.
     #[error("the node is stopping")]
-    Stopped,
+    NodeStopping,
     /// The index could not be updated.
     #[error(transparent)]
     Index(#[from] IndexError),
@@ -82,8 +83,8 @@ pub struct VerifiedFrames {
 
 impl VerifiedFrames {
     /// Returns the entries to write to the volume.
-    pub fn entries(&self) -> Vec<Entry> {
-        self.frames.iter().cloned().map(Entry::Moved).collect()
+    pub fn entries(&self) -> Vec<VolumeEntry> {
+        self.frames.iter().cloned().map(VolumeEntry::MovedFrame).collect()
     }
 }
 
@@ -99,25 +100,27 @@ impl RepairVerifier {
     /// Fails if the frame does not follow the previous one.
     pub fn push(&mut self, frame: Frame) -> Result<bool, RepairError> {
         let header = frame.header;
-        let (shard, received, expected) = (header.shard_id(), header.seq, self.next_seq);
-        if (shard, received) != (self.range.shard, expected) {
-            return Err(RepairError::UnexpectedFrame { shard, received, expected });
+        let (shard, received_seq, expected_seq) = (header.shard_id(), header.seq, self.next_seq);
+        if (shard, received_seq) != (self.range.shard, expected_seq) {
+            return Err(RepairError::UnexpectedFrame { shard, received_seq, expected_seq });
         }
-        if received > self.range.last_seq || !frame.directly_follows(self.chain_hash) {
-            return Err(RepairError::ChainMismatch(received));
+        if received_seq > self.range.last_seq || !frame.directly_follows(self.chain_hash) {
+            return Err(RepairError::ChainMismatch(received_seq));
         }
-        (self.chain_hash, self.next_seq) = (header.chain_hash, received.next());
-        // Buffer frames only up to `MAX_REPAIR_BYTES`. Later ones are just verified, and are fetched again once the
+        (self.chain_hash, self.next_seq) = (header.chain_hash, received_seq.next());
+        // Buffer frames only up to `MAX_BUFFERED_REPAIR_BYTES`. Later ones are just verified, and are fetched again once the
         // buffered ones are stored.
-        if self.buffered_frames.is_empty() || self.buffered_bytes + frame.encoded_len() <= MAX_REPAIR_BYTES {
+        if self.buffered_frames.is_empty()
+            || self.buffered_bytes + frame.encoded_len() <= MAX_BUFFERED_REPAIR_BYTES
+        {
             let is_gapless =
-                self.buffered_frames.last().is_none_or(|last| last.header.seq.next() == received);
+                self.buffered_frames.last().is_none_or(|last| last.header.seq.next() == received_seq);
             if is_gapless {
                 self.buffered_bytes += frame.encoded_len();
                 self.buffered_frames.push(frame);
             }
         }
-        Ok(received == self.range.last_seq)
+        Ok(received_seq == self.range.last_seq)
     }
 
     /// Returns the verified frames, after the whole range was pushed.
@@ -126,9 +129,9 @@ impl RepairVerifier {
     /// Fails if the chain does not match at the end of the range.
     pub fn finish(self) -> Result<VerifiedFrames, RepairError> {
         let last_seq = self.range.last_seq;
-        let chain_matches = match &self.range.end_check {
-            RangeEndCheck::AppliedMark(chain) => *chain == self.chain_hash,
-            RangeEndCheck::NextFrame(header) => header.follows_chain_hash(self.chain_hash),
+        let chain_matches = match &self.range.end_reference {
+            RepairEndReference::LastAppliedFrame(chain) => *chain == self.chain_hash,
+            RepairEndReference::NextFrame(header) => header.follows_chain_hash(self.chain_hash),
         };
         if self.next_seq != last_seq.next() || !chain_matches {
             return Err(RepairError::ChainMismatch(last_seq));
@@ -137,13 +140,13 @@ impl RepairVerifier {
     }
 }
 
-impl Reader {
+impl LogReader {
     /// Returns the range of damaged frames around the applied frame `seq`. `None` if that frame is unknown.
     ///
     /// # Errors
     /// Fails if the index cannot be read.
     pub fn damaged_range(&self, shard: ShardId, seq: Seq) -> Result<Option<DamagedRange>, ReadError> {
-        let Some(mark) = self.index().applied_mark(shard)? else { return Ok(None) };
+        let Some(mark) = self.index().last_applied_frame(shard)? else { return Ok(None) };
         if seq > mark.seq || seq == Seq::ZERO {
             return Ok(None);
         }
@@ -156,18 +159,18 @@ impl Reader {
                 Err(error) => return Err(error),
             }
         };
-        let end_check = loop {
+        let end_reference = loop {
             if last_seq == mark.seq {
-                break RangeEndCheck::AppliedMark(mark.chain_hash);
+                break RepairEndReference::LastAppliedFrame(mark.chain_hash);
             }
-            match self.header(shard, last_seq.next()) {
-                Ok(Some(header)) => break RangeEndCheck::NextFrame(header),
+            match self.frame_header(shard, last_seq.next()) {
+                Ok(Some(header)) => break RepairEndReference::NextFrame(header),
                 Ok(None) => return Ok(None),
                 Err(ReadError::Volume(_)) => last_seq = last_seq.next(),
                 Err(error) => return Err(error),
             }
         };
-        Ok(Some(DamagedRange { shard, first_seq, last_seq, previous_chain_hash, end_check }))
+        Ok(Some(DamagedRange { shard, first_seq, last_seq, previous_chain_hash, end_reference }))
     }
 
     /// Rereads a range from the disk, and releases the range from quarantine if it is intact. Returns whether the range
@@ -175,13 +178,15 @@ impl Reader {
     ///
     /// A quarantined range can be intact because recovery reads only the volume, and so quarantines everything that
     /// damage *may* have affected. This check uses the index, which has the exact location of each applied frame.
-    pub fn recheck_range(&self, range: &DamagedRange) -> bool {
+    pub fn unquarantine_range_if_intact(&self, range: &DamagedRange) -> bool {
         let DamagedRange { shard, first_seq, last_seq, .. } = *range;
         let mut verifier = RepairVerifier::new(range.clone());
         for seq in (first_seq.0..=last_seq.0).map(Seq) {
-            let Ok(Some(location)) = self.index().location(shard, seq) else { return false };
+            let Ok(Some(location)) = self.index().frame_location(shard, seq) else { return false };
             // Bypass the page cache, which could hide damage on the disk.
-            let Ok(frame) = self.volume().read_expecting_uncached(location, shard, seq) else { return false };
+            let Ok(frame) = self.volume().read_expected_frame_uncached(location, shard, seq) else {
+                return false;
+            };
             if verifier.push(frame).is_err() {
                 return false;
             }
@@ -205,12 +210,14 @@ impl Reader {
     ) -> Result<(), IndexError> {
         for &(seq, location) in moved_frames {
             // Skip a frame that the index already has at this location, or that has since been deleted.
-            let Some(indexed_location) =
-                self.index().location(shard, seq)?.filter(|indexed_location| *indexed_location != location)
+            let Some(indexed_location) = self
+                .index()
+                .frame_location(shard, seq)?
+                .filter(|indexed_location| *indexed_location != location)
             else {
                 continue;
             };
-            match self.volume().read_header_expecting(location, shard, seq) {
+            match self.volume().read_expected_header(location, shard, seq) {
                 Ok(header) if self.is_replaced_by_checkpoint(&header)? => {}
                 Ok(header) if header.kind == FrameKind::Checkpoint => {
                     self.replay_checkpoint(shard, seq, location, indexed_location)?;
@@ -227,7 +234,7 @@ impl Reader {
 
     /// Returns whether the index has a checkpoint that covers the frame and extends beyond it.
     fn is_replaced_by_checkpoint(&self, header: &FrameHeader) -> Result<bool, IndexError> {
-        let run = self.index().dropped_range(header.shard_id(), header.seq)?;
+        let run = self.index().dropped_seq_range(header.shard_id(), header.seq)?;
         Ok(run.is_some_and(|(_, last, _)| header.kind != FrameKind::Checkpoint || last > header.last_seq()))
     }
 
@@ -245,13 +252,13 @@ impl Reader {
     ) -> Result<(), IndexError> {
         // A damaged checkpoint is not needed here, so skip it.
         let frame = self.volume().read_expected_frame(location, shard, seq).ok();
-        let Some(run) = frame.and_then(|frame| DroppedRun::from_checkpoint(&frame).ok()) else {
+        let Some(run) = frame.and_then(|frame| DroppedFrameRun::from_checkpoint(&frame).ok()) else {
             return Ok(());
         };
         let now = run.end().hlc.time();
         let compaction_result = CompactionResult {
             file_number: old_location.file_number,
-            dropped_runs: vec![(run, location)],
+            dropped_frame_runs: vec![(run, location)],
             ..CompactionResult::default()
         };
         self.index().apply_compaction(shard, &compaction_result, now)
@@ -262,26 +269,26 @@ impl Reader {
     ///
     /// # Errors
     /// [`RepairError`].
-    pub(crate) async fn store_repaired(
+    pub(crate) async fn store_repaired_frames(
         &self,
         writer: &WriterHandle,
         verified: VerifiedFrames,
     ) -> Result<u64, RepairError> {
         let (locations_tx, locations) = oneshot::channel();
-        writer.submit(Submission {
+        writer.submit(WriteSubmission {
             shard: verified.shard,
             entries: verified.entries(),
             on_flushed: Box::new(move |flushed| drop(locations_tx.send(flushed.locations))),
         });
-        let locations = locations.await.map_err(|_| RepairError::Stopped)?;
-        Ok(self.record_repaired(&verified, locations)?)
+        let locations = locations.await.map_err(|_| RepairError::NodeStopping)?;
+        Ok(self.record_repaired_frames(&verified, locations)?)
     }
 
     /// Records in the index that the verified frames are synced at `locations`. Returns the number of frames.
     ///
     /// # Errors
     /// Fails if the index cannot be updated.
-    pub fn record_repaired(
+    pub fn record_repaired_frames(
         &self,
         verified: &VerifiedFrames,
         locations: Vec<Option<FrameLocation>>,
@@ -325,9 +332,9 @@ mod tests {
             first_seq: Seq(first as u64),
             last_seq: Seq(last as u64),
             previous_chain_hash: log[first - 2].header.chain_hash,
-            end_check: match log.get(last) {
-                Some(next) => RangeEndCheck::NextFrame(next.header),
-                None => RangeEndCheck::AppliedMark(log[last - 1].header.chain_hash),
+            end_reference: match log.get(last) {
+                Some(next) => RepairEndReference::NextFrame(next.header),
+                None => RepairEndReference::LastAppliedFrame(log[last - 1].header.chain_hash),
             },
         }
     }
@@ -346,7 +353,7 @@ mod tests {
         // Build a log that diverges at frame 4, but whose own chain is consistent.
         let mut diverged_log = log[..3].to_vec();
         for seq in 4..=6 {
-            let header_fields = FrameHeader { events: 9, ..log[seq - 1].header };
+            let header_fields = FrameHeader { event_count: 9, ..log[seq - 1].header };
             diverged_log.push(Frame::build(
                 header_fields,
                 diverged_log[seq - 2].header.chain_hash,

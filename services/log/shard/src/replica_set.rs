@@ -35,7 +35,7 @@ impl QuorumTracker {
     }
 
     /// Records that a node's log matches the leader's, so that its flush reports count.
-    pub fn mark_matched(&mut self, node: NodeId) {
+    pub fn mark_log_matched(&mut self, node: NodeId) {
         self.flushed_by_node.entry(node).or_insert(Seq::ZERO);
     }
 
@@ -60,11 +60,11 @@ impl QuorumTracker {
 
     /// The highest seq that a majority of the members has flushed.
     pub fn majority_flushed_seq(&self) -> Seq {
-        self.majority_value(|node| self.flushed_seq_of(node).unwrap_or(Seq::ZERO))
+        self.highest_value_reached_by_majority(|node| self.flushed_seq_of(node).unwrap_or(Seq::ZERO))
     }
 
     /// The highest value that a majority of the members has reached.
-    pub fn majority_value<T: Ord + Copy>(&self, value_of_node: impl Fn(NodeId) -> T) -> T {
+    pub fn highest_value_reached_by_majority<T: Ord + Copy>(&self, value_of_node: impl Fn(NodeId) -> T) -> T {
         let mut member_values: Vec<T> =
             self.replica_set.members.iter().map(|&node| value_of_node(node)).collect();
         member_values.sort_unstable();
@@ -90,7 +90,7 @@ mod tests {
             for node in 1..=nodes {
                 let expected_majority_seq = if node > majority_size { Seq(5) } else { Seq(0) };
                 assert_eq!(tracker.majority_flushed_seq(), expected_majority_seq, "{nodes} nodes, {node}");
-                tracker.mark_matched(NodeId(node));
+                tracker.mark_log_matched(NodeId(node));
                 tracker.record_flush(NodeId(node), Seq(5));
             }
             assert_eq!(tracker.majority_flushed_seq(), Seq(5));
@@ -102,10 +102,10 @@ mod tests {
         let mut tracker = tracker_for(&[1, 2, 3]);
         tracker.record_flush(NodeId(1), Seq(9));
         tracker.record_flush(NodeId(2), Seq(9));
-        tracker.mark_matched(NodeId(4));
+        tracker.mark_log_matched(NodeId(4));
         tracker.record_flush(NodeId(4), Seq(9));
         assert_eq!(tracker.majority_flushed_seq(), Seq(0));
-        tracker.mark_matched(NodeId(2));
+        tracker.mark_log_matched(NodeId(2));
         assert_eq!(
             tracker.majority_flushed_seq(),
             Seq(0),

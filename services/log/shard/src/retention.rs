@@ -14,7 +14,7 @@ use meridian_storage::index::{Index, LaneState};
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Cursor, Lane, Offset, StreamId, Timestamp};
 
-use crate::{ReadError, Reader};
+use crate::{LogReader, ReadError};
 
 /// The retention settings that apply to each lane of a stream on this node.
 #[derive(Clone, Debug, Default)]
@@ -22,9 +22,9 @@ pub struct LaneRetention {
     /// How long events are retained. `None` means no age limit.
     pub max_age: Option<Duration>,
     /// Payload bytes of the newest events that each lane retains. `None` means no size limit.
-    pub retained_bytes: Option<u64>,
+    pub max_retained_bytes: Option<u64>,
     /// The cursor up to which the stream was explicitly trimmed.
-    pub trimmed_to: Option<Cursor>,
+    pub trim_cursor: Option<Cursor>,
     /// Whether the stream is deleted, so that nothing is retained.
     pub is_deleted: bool,
 }
@@ -40,51 +40,51 @@ impl LaneRetention {
     ///
     /// # Errors
     /// Fails if the index or a frame header cannot be read.
-    pub fn retained_start(
+    pub fn retained_start_offset(
         &self,
-        reader: &Reader,
+        reader: &LogReader,
         lane: Lane,
         state: &LaneState,
         now: Timestamp,
     ) -> Result<Offset, ReadError> {
         if self.is_deleted {
-            return Ok(state.end);
+            return Ok(state.end_offset);
         }
         let mut start_offset = state.start_offset;
         if lane.partition == ORDER_PARTITION {
             let holds = reader.retention_holds();
-            let Some((needed_from, stored_at)) = holds.take_order_release(lane) else {
+            let Some((needed_from, stored_at)) = holds.take_order_lane_trim_limit(lane) else {
                 return Ok(start_offset);
             };
-            let older_end = first_offset_after(reader, lane, state, start_offset, stored_at)?;
+            let older_end = first_offset_after_time(reader, lane, state, start_offset, stored_at)?;
             let released = start_offset..needed_from.min(older_end).max(start_offset);
-            return Ok(holds.first_offset_to_hold(reader.index(), (lane, state.shard), released)?);
+            return Ok(holds.first_offset_held_for_mirrors(reader.index(), (lane, state.shard), released)?);
         }
-        if let Some(trim_point) = &self.trimmed_to {
-            start_offset = trim_point.next(lane.origin, lane.partition).clamp(start_offset, state.end);
+        if let Some(trim_point) = &self.trim_cursor {
+            start_offset = trim_point.next(lane.origin, lane.partition).clamp(start_offset, state.end_offset);
         }
         let (trim_point, lane_key) = (start_offset, (lane, state.shard));
-        if let Some(retained_bytes) = self.retained_bytes {
+        if let Some(retained_bytes) = self.max_retained_bytes {
             start_offset =
-                start_offset.max(start_for_size_limit(reader.index(), lane, state, retained_bytes)?);
+                start_offset.max(start_offset_for_size_limit(reader.index(), lane, state, retained_bytes)?);
         }
         if let Some(max_age) = self.max_age {
             let max_age_ms = u64::try_from(max_age.as_millis()).unwrap_or(u64::MAX);
-            let expired_end_offset = first_offset_after(
+            let expired_end_offset = first_offset_after_time(
                 reader,
                 lane,
                 state,
                 start_offset,
                 Timestamp(now.0.saturating_sub(max_age_ms)),
             )?;
-            start_offset = reader.retention_holds().hold_for_readers(
+            start_offset = reader.retention_holds().first_offset_held_for_readers(
                 reader.index(),
                 lane_key,
                 start_offset..expired_end_offset,
                 (now, max_age),
             )?;
         }
-        Ok(reader.retention_holds().first_offset_to_hold(
+        Ok(reader.retention_holds().first_offset_held_for_mirrors(
             reader.index(),
             lane_key,
             trim_point..start_offset,
@@ -93,7 +93,7 @@ impl LaneRetention {
 }
 
 /// Returns the latest start offset that leaves at least `retained_bytes` in the lane.
-fn start_for_size_limit(
+fn start_offset_for_size_limit(
     index: &Index,
     lane: Lane,
     state: &LaneState,
@@ -123,17 +123,17 @@ fn start_for_size_limit(
 ///
 /// # Errors
 /// Fails if the index or a frame header cannot be read.
-pub fn first_offset_after(
-    reader: &Reader,
+pub fn first_offset_after_time(
+    reader: &LogReader,
     lane: Lane,
     state: &LaneState,
     current_start_offset: Offset,
     cutoff: Timestamp,
 ) -> Result<Offset, ReadError> {
     if state.last_hlc.time() <= cutoff {
-        return Ok(state.end);
+        return Ok(state.end_offset);
     }
-    let (mut low, mut high) = (current_start_offset, state.end);
+    let (mut low, mut high) = (current_start_offset, state.end_offset);
     while low < high {
         // Check the oldest frame first: usually that frame has not expired, and the search ends at once.
         let middle_offset =
@@ -144,7 +144,7 @@ pub fn first_offset_after(
             high = middle_offset;
             continue;
         };
-        let received_at = reader.header(frame.shard, frame.seq)?.map(|header| header.hlc.time());
+        let received_at = reader.frame_header(frame.shard, frame.seq)?.map(|header| header.hlc.time());
         match received_at {
             Some(received_at) if received_at <= cutoff => low = frame.next_offset().max(Offset(low.0 + 1)),
             _ if middle_offset == current_start_offset => return Ok(current_start_offset),

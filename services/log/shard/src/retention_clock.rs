@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use meridian_storage::index::{CursorKind, Index, IndexError};
+use meridian_storage::index::{Index, IndexError, MetadataRowKind};
 use meridian_types::Timestamp;
 
 /// The largest forward jump of the system clock that retention accepts at once. After a larger jump, retention
@@ -14,14 +14,14 @@ use meridian_types::Timestamp;
 const MAX_CLOCK_JUMP: Duration = Duration::from_secs(24 * 3600);
 /// The index key that stores how long the system clock has been distrusted after a large forward jump. The last time
 /// used for retention is stored under the empty key.
-const DISTRUST_DURATION_KEY: &[u8] = b"doubted";
+const TIME_SINCE_CLOCK_JUMP_KEY: &[u8] = b"doubted";
 
 /// A clock for retention that ignores large forward jumps for a day.
 #[derive(Debug, Default)]
 pub(crate) struct RetentionClock {
-    last_reading: Option<(Timestamp, Instant)>,
+    last_time_and_instant: Option<(Timestamp, Instant)>,
     /// How long the system clock has been distrusted. `None` if it is trusted.
-    distrusted_for: Option<Duration>,
+    time_since_clock_jump: Option<Duration>,
 }
 
 impl RetentionClock {
@@ -33,18 +33,18 @@ impl RetentionClock {
         system_time: Timestamp,
         instant: Instant,
     ) -> Result<Timestamp, IndexError> {
-        let (known, elapsed) = match self.last_reading {
+        let (known, elapsed) = match self.last_time_and_instant {
             Some((last_time, last_instant)) => {
                 let elapsed = instant.saturating_duration_since(last_instant);
                 (Some(add_duration(last_time, elapsed)), elapsed)
             }
             None => {
-                self.distrusted_for =
-                    read_stored_u64(index, DISTRUST_DURATION_KEY)?.map(Duration::from_millis);
+                self.time_since_clock_jump =
+                    read_stored_u64(index, TIME_SINCE_CLOCK_JUMP_KEY)?.map(Duration::from_millis);
                 (read_stored_u64(index, &[])?.map(Timestamp).or(newest_event_time(index)?), Duration::ZERO)
             }
         };
-        let previously_distrusted_for = self.distrusted_for.take();
+        let previously_distrusted_for = self.time_since_clock_jump.take();
         let mut now = system_time;
         if let Some(known) = known.filter(|known| system_time > add_duration(*known, MAX_CLOCK_JUMP)) {
             if previously_distrusted_for.is_none() {
@@ -57,18 +57,18 @@ impl RetentionClock {
             let distrust_duration = previously_distrusted_for
                 .map_or(Duration::ZERO, |previous_duration| previous_duration + elapsed);
             if distrust_duration < MAX_CLOCK_JUMP {
-                (now, self.distrusted_for) = (known, Some(distrust_duration));
+                (now, self.time_since_clock_jump) = (known, Some(distrust_duration));
             }
         }
-        self.last_reading = Some((now, instant));
-        index.put_cursor(CursorKind::Clock, &[], &now.0.to_be_bytes())?;
-        if self.distrusted_for != previously_distrusted_for {
+        self.last_time_and_instant = Some((now, instant));
+        index.put_metadata_row(MetadataRowKind::RetentionClock, &[], &now.0.to_be_bytes())?;
+        if self.time_since_clock_jump != previously_distrusted_for {
             let encoded_duration = self
-                .distrusted_for
+                .time_since_clock_jump
                 .map(|distrust_duration| duration_to_millis(distrust_duration).to_be_bytes().to_vec());
-            index.put_cursor(
-                CursorKind::Clock,
-                DISTRUST_DURATION_KEY,
+            index.put_metadata_row(
+                MetadataRowKind::RetentionClock,
+                TIME_SINCE_CLOCK_JUMP_KEY,
                 &encoded_duration.unwrap_or_default(),
             )?;
         }
@@ -93,7 +93,7 @@ fn newest_event_time(index: &Index) -> Result<Option<Timestamp>, IndexError> {
 
 /// Reads a value that the retention clock stored in the index earlier, possibly before a restart.
 fn read_stored_u64(index: &Index, index_key: &[u8]) -> Result<Option<u64>, IndexError> {
-    let bytes = index.cursor(CursorKind::Clock, index_key)?;
+    let bytes = index.metadata_row(MetadataRowKind::RetentionClock, index_key)?;
     Ok(bytes.and_then(|bytes| Some(u64::from_be_bytes(bytes.try_into().ok()?))))
 }
 
@@ -101,7 +101,7 @@ fn read_stored_u64(index: &Index, index_key: &[u8]) -> Result<Option<u64>, Index
 mod tests {
     use std::sync::Arc;
 
-    use meridian_storage::index::MemoryKeyValue;
+    use meridian_storage::index::MemoryKeyValueStore;
 
     use super::*;
 
@@ -112,7 +112,7 @@ mod tests {
     /// Returns the number of hours until a node trusts its wrong wall clock. The simulated clock jumps ahead by
     /// `clock_error` after the first hour, and the node restarts every `restart_interval_hours`.
     fn hours_until_clock_trusted(clock_error: Duration, restart_interval_hours: u32) -> u32 {
-        let index = Index::open(Arc::new(MemoryKeyValue::new())).unwrap();
+        let index = Index::open(Arc::new(MemoryKeyValueStore::new())).unwrap();
         let (start, mut retention_clock) = (Instant::now(), RetentionClock::default());
         assert_eq!(retention_clock.now(&index, START_TIME, start).unwrap(), START_TIME);
         for hour in 1..100 {
@@ -144,7 +144,7 @@ mod tests {
 
     #[test]
     fn distrust_restarts_after_clock_is_corrected() {
-        let index = Index::open(Arc::new(MemoryKeyValue::new())).unwrap();
+        let index = Index::open(Arc::new(MemoryKeyValueStore::new())).unwrap();
         let (start, mut retention_clock) = (Instant::now(), RetentionClock::default());
         for hour in 0..200 {
             // The clock is wrong for 20 hours, then right for the next 20.

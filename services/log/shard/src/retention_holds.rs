@@ -21,7 +21,7 @@ pub type MirroredSeqLookup = Arc<dyn Fn(ShardId) -> Option<Seq> + Send + Sync>;
 /// region outage. If the retention period is shorter, the retention period applies instead.
 const LATE_ARRIVAL_GRACE_PERIOD: Duration = Duration::from_secs(3600);
 /// Interval between snapshots of each shard's last applied seq.
-const SNAPSHOT_INTERVAL_MS: u64 = 60_000;
+const APPLIED_SEQ_SNAPSHOT_INTERVAL_MS: u64 = 60_000;
 const INDEX_ENTRIES_PER_LOOKUP: usize = 1024;
 
 /// Tracks the expired events that are held for other regions or for late readers.
@@ -29,22 +29,22 @@ const INDEX_ENTRIES_PER_LOOKUP: usize = 1024;
 pub struct RetentionHolds {
     policy: OnceLock<RetentionHoldPolicy>,
     state: Mutex<RetentionHoldsState>,
-    needed_order_records: Mutex<HashMap<Lane, (Offset, Timestamp)>>,
+    order_lane_trim_limits: Mutex<HashMap<Lane, (Offset, Timestamp)>>,
 }
 
 struct RetentionHoldPolicy {
-    mirrored_through: MirroredSeqLookup,
-    max_bytes: u64,
+    mirrored_seq_lookup: MirroredSeqLookup,
+    max_held_bytes: u64,
 }
 
 #[derive(Default)]
 struct RetentionHoldsState {
     /// Number of the current pass over all lanes.
-    pass_number: u64,
-    lanes: HashMap<Lane, HeldRange>,
+    cleaner_pass_number: u64,
+    held_ranges_by_lane: HashMap<Lane, HeldRange>,
     /// Maximum bytes of expired events that one lane may keep until other regions have mirrored them. Applies to the
     /// current pass of the cleaner.
-    lane_limit_bytes: u64,
+    max_held_bytes_per_lane: u64,
     is_disk_full: bool,
     /// Snapshots of each shard's last applied seq, taken during the last hour, plus the newest older snapshot.
     applied_seq_snapshots: VecDeque<(Timestamp, BTreeMap<ShardId, Seq>)>,
@@ -56,35 +56,35 @@ struct HeldRange {
     start_offset: Offset,
     end_offset: Offset,
     bytes: u64,
-    pass_number: u64,
+    cleaner_pass_number: u64,
 }
 
 impl RetentionHolds {
-    /// Enables keeping up to `max_bytes` of expired events until other regions have mirrored them. Only the first call
+    /// Enables keeping up to `max_held_bytes` of expired events until other regions have mirrored them. Only the first call
     /// has an effect.
-    pub fn set_policy(&self, mirrored_through: MirroredSeqLookup, max_bytes: u64) {
-        let _ = self.policy.set(RetentionHoldPolicy { mirrored_through, max_bytes });
+    pub fn set_policy(&self, mirrored_seq_lookup: MirroredSeqLookup, max_held_bytes: u64) {
+        let _ = self.policy.set(RetentionHoldPolicy { mirrored_seq_lookup, max_held_bytes });
     }
 
     /// Returns the bytes that are retained only because another region has not mirrored them.
     pub fn held_bytes(&self) -> u64 {
-        self.state.lock().lanes.values().map(|held_range| held_range.bytes).sum()
+        self.state.lock().held_ranges_by_lane.values().map(|held_range| held_range.bytes).sum()
     }
 
     /// Returns the limit on the bytes held for other regions.
-    pub fn max_bytes(&self) -> u64 {
-        self.policy.get().map_or(0, |policy| policy.max_bytes)
+    pub fn max_held_bytes(&self) -> u64 {
+        self.policy.get().map_or(0, |policy| policy.max_held_bytes)
     }
 
     /// Lets the cleaner delete the records of an order lane that precede `needed_from`, and are not newer than
     /// `stored_at`.
-    pub fn release_order_records(&self, lane: Lane, needed_from: Offset, stored_at: Timestamp) {
-        self.needed_order_records.lock().insert(lane, (needed_from, stored_at));
+    pub fn set_order_lane_trim_limit(&self, lane: Lane, needed_from: Offset, stored_at: Timestamp) {
+        self.order_lane_trim_limits.lock().insert(lane, (needed_from, stored_at));
     }
 
-    /// Takes the last arguments of [`RetentionHolds::release_order_records`] for a lane.
-    pub(crate) fn take_order_release(&self, lane: Lane) -> Option<(Offset, Timestamp)> {
-        self.needed_order_records.lock().remove(&lane)
+    /// Takes the last arguments of [`RetentionHolds::set_order_lane_trim_limit`] for a lane.
+    pub(crate) fn take_order_lane_trim_limit(&self, lane: Lane) -> Option<(Offset, Timestamp)> {
+        self.order_lane_trim_limits.lock().remove(&lane)
     }
 
     /// Records each shard's last applied seq at startup. Frames up to that seq were already stored, so they get no
@@ -95,26 +95,29 @@ impl RetentionHolds {
 
     /// Prepares the retention holds for the cleaner's next pass over all lanes. `shards` gives each shard's last
     /// applied seq, and `is_full` is whether the disk is full.
-    pub(crate) fn begin_pass(
+    pub(crate) fn begin_cleaner_pass(
         &self,
         now: Timestamp,
         shards: impl IntoIterator<Item = (ShardId, Seq)>,
         is_full: bool,
     ) {
         let state = &mut *self.state.lock();
-        let previous_pass = state.pass_number;
-        state.lanes.retain(|_, held_range| held_range.pass_number == previous_pass);
-        state.pass_number += 1;
+        let previous_pass = state.cleaner_pass_number;
+        state.held_ranges_by_lane.retain(|_, held_range| held_range.cleaner_pass_number == previous_pass);
+        state.cleaner_pass_number += 1;
         state.is_disk_full = is_full;
         let mut held_bytes_per_lane: Vec<u64> =
-            state.lanes.values().map(|held_range| held_range.bytes).collect();
-        state.lane_limit_bytes =
-            if is_full { 0 } else { fair_share(&mut held_bytes_per_lane, self.max_bytes()) };
+            state.held_ranges_by_lane.values().map(|held_range| held_range.bytes).collect();
+        state.max_held_bytes_per_lane = if is_full {
+            0
+        } else {
+            fair_byte_limit_per_lane(&mut held_bytes_per_lane, self.max_held_bytes())
+        };
         state.record_snapshot(now, shards);
     }
 
     /// Returns the first offset in `expired` that must be held because another region has not mirrored it.
-    pub(crate) fn first_offset_to_hold(
+    pub(crate) fn first_offset_held_for_mirrors(
         &self,
         index: &Index,
         (lane, shard): (Lane, ShardId),
@@ -122,12 +125,16 @@ impl RetentionHolds {
     ) -> Result<Offset, IndexError> {
         let end_offset = expired.end;
         let policy = self.policy.get().filter(|_| !expired.is_empty());
-        let Some(mirrored_bytes) = policy.and_then(|policy| (policy.mirrored_through)(shard)) else {
+        let Some(mirrored_bytes) = policy.and_then(|policy| (policy.mirrored_seq_lookup)(shard)) else {
             return Ok(end_offset);
         };
         let (previous_range, run_pass, max_bytes) = {
             let state = self.state.lock();
-            (state.lanes.get(&lane).copied(), state.pass_number, state.lane_limit_bytes)
+            (
+                state.held_ranges_by_lane.get(&lane).copied(),
+                state.cleaner_pass_number,
+                state.max_held_bytes_per_lane,
+            )
         };
         let first_unmirrored = first_offset_after_seq(index, lane, expired, mirrored_bytes)?;
         if first_unmirrored >= end_offset {
@@ -142,11 +149,11 @@ impl RetentionHolds {
         let held_bytes = match previous_range {
             Some(previous_range) => {
                 let mirrored_bytes =
-                    bytes_within(index, lane, previous_range.start_offset..first_unmirrored)?;
+                    lane_bytes_in_range(index, lane, previous_range.start_offset..first_unmirrored)?;
                 previous_range.bytes.saturating_sub(mirrored_bytes)
-                    + bytes_within(index, lane, previous_range.end_offset..end_offset)?
+                    + lane_bytes_in_range(index, lane, previous_range.end_offset..end_offset)?
             }
-            None => bytes_within(index, lane, first_unmirrored..end_offset)?,
+            None => lane_bytes_in_range(index, lane, first_unmirrored..end_offset)?,
         };
         let held_range = shrink_held_range(
             index,
@@ -155,17 +162,17 @@ impl RetentionHolds {
                 start_offset: first_unmirrored,
                 end_offset,
                 bytes: held_bytes,
-                pass_number: run_pass,
+                cleaner_pass_number: run_pass,
             },
             max_bytes,
         )?;
-        self.state.lock().lanes.insert(lane, held_range);
+        self.state.lock().held_ranges_by_lane.insert(lane, held_range);
         Ok(held_range.start_offset)
     }
 
     /// Returns the first offset in `expired` that must be kept, because the event was mirrored to this node too
     /// recently for consumers to have read it. Returns `expired.end` if no event must be kept.
-    pub(crate) fn hold_for_readers(
+    pub(crate) fn first_offset_held_for_readers(
         &self,
         index: &Index,
         (lane, shard): (Lane, ShardId),
@@ -173,7 +180,7 @@ impl RetentionHolds {
         (now, age): (Timestamp, Duration),
     ) -> Result<Offset, IndexError> {
         let policy = self.policy.get().filter(|_| !expired.is_empty());
-        let is_mirror = policy.is_some_and(|policy| (policy.mirrored_through)(shard).is_none());
+        let is_mirror = policy.is_some_and(|policy| (policy.mirrored_seq_lookup)(shard).is_none());
         let grace_ms = u64::try_from(age.min(LATE_ARRIVAL_GRACE_PERIOD).as_millis()).unwrap_or(u64::MAX);
         let applied_before_grace = {
             let state = self.state.lock();
@@ -193,7 +200,7 @@ impl RetentionHoldsState {
         if self
             .applied_seq_snapshots
             .back()
-            .is_none_or(|(snapshot_time, _)| now.0 >= snapshot_time.0 + SNAPSHOT_INTERVAL_MS)
+            .is_none_or(|(snapshot_time, _)| now.0 >= snapshot_time.0 + APPLIED_SEQ_SNAPSHOT_INTERVAL_MS)
         {
             // Give the first snapshot the time 0, because it covers data that existed before startup.
             let snapshot_time = if self.applied_seq_snapshots.is_empty() { Timestamp(0) } else { now };
@@ -218,7 +225,7 @@ impl RetentionHoldsState {
 
 /// Returns the largest per-lane limit on held bytes that keeps the total within `max_bytes`. Lanes below the limit keep
 /// all their bytes, and the other lanes share the remainder equally.
-fn fair_share(held_bytes_per_lane: &mut [u64], max_bytes: u64) -> u64 {
+fn fair_byte_limit_per_lane(held_bytes_per_lane: &mut [u64], max_bytes: u64) -> u64 {
     held_bytes_per_lane.sort_unstable();
     let mut remaining_bytes = max_bytes;
     for (position, size) in held_bytes_per_lane.iter().enumerate() {
@@ -261,7 +268,7 @@ fn first_offset_after_seq(
 }
 
 /// Returns the total size of the frames that end within `range`.
-fn bytes_within(index: &Index, lane: Lane, range: Range<Offset>) -> Result<u64, IndexError> {
+fn lane_bytes_in_range(index: &Index, lane: Lane, range: Range<Offset>) -> Result<u64, IndexError> {
     let (mut next_offset, mut bytes) = (range.start, 0);
     while next_offset < range.end {
         let indexed_frames = index.read_lane(lane, next_offset, INDEX_ENTRIES_PER_LOOKUP)?;
@@ -307,12 +314,12 @@ mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
 
     use bytes::Bytes;
-    use meridian_storage::index::MemoryKeyValue;
+    use meridian_storage::index::MemoryKeyValueStore;
     use meridian_storage::{ChainHash, Frame, FrameKind, FrameLocation};
 
     use super::*;
-    use crate::frame_effects;
-    use crate::tests_support::{SHARD, tick_frame};
+    use crate::frame_index_update;
+    use crate::tests_support::{TEST_SHARD, tick_frame};
 
     const NOW: Timestamp = Timestamp(100_000_000);
     const ALL_OFFSETS: Range<Offset> = Offset(0)..Offset(40);
@@ -320,25 +327,25 @@ mod tests {
     /// Builds a lane of 20 frames, each with two events and 100 bytes. Every third frame of the shard is not in the
     /// lane.
     fn indexed_lane() -> (Index, (Lane, ShardId)) {
-        let index = Index::open(Arc::new(MemoryKeyValue::new())).unwrap();
+        let index = Index::open(Arc::new(MemoryKeyValueStore::new())).unwrap();
         let (mut chain, mut next_offset, mut effects) = (ChainHash::GENESIS, 0, Vec::new());
         for seq in 1..=30 {
             let mut header = tick_frame(seq).header;
             if seq % 3 != 0 {
-                (header.kind, header.events, header.base_offset) =
+                (header.kind, header.event_count, header.base_offset) =
                     (FrameKind::Events, 2, Offset(next_offset));
                 next_offset += 2;
             }
             let frame = Frame::build(header, chain, Bytes::from_static(b"no batch"));
             chain = frame.header.chain_hash;
-            effects.push(frame_effects(
+            effects.push(frame_index_update(
                 &frame,
                 FrameLocation { file_number: 0, byte_offset: 4096 * seq, len: 100 },
             ));
         }
-        index.apply(SHARD, &effects).unwrap();
+        index.apply(TEST_SHARD, &effects).unwrap();
         let header = tick_frame(1).header;
-        (index, (header.lane(), SHARD))
+        (index, (header.lane(), TEST_SHARD))
     }
 
     #[test]
@@ -362,7 +369,7 @@ mod tests {
     fn holds_unmirrored_events_up_to_the_limit() {
         let ((index, lane_key), holds) = (indexed_lane(), RetentionHolds::default());
         assert_eq!(
-            holds.first_offset_to_hold(&index, lane_key, ALL_OFFSETS),
+            holds.first_offset_held_for_mirrors(&index, lane_key, ALL_OFFSETS),
             Ok(Offset(40)),
             "the readers are not known yet"
         );
@@ -370,45 +377,51 @@ mod tests {
         let shared_mirrored_seq = mirrored_seq.clone();
         holds.set_policy(Arc::new(move |_| Some(Seq(shared_mirrored_seq.load(Ordering::Relaxed)))), 1_000);
         let run_pass = |is_full| {
-            holds.begin_pass(NOW, [], is_full);
-            (holds.first_offset_to_hold(&index, lane_key, ALL_OFFSETS).unwrap().0, holds.held_bytes())
+            holds.begin_cleaner_pass(NOW, [], is_full);
+            (
+                holds.first_offset_held_for_mirrors(&index, lane_key, ALL_OFFSETS).unwrap().0,
+                holds.held_bytes(),
+            )
         };
         assert_eq!(run_pass(false), (6, 1_700));
         assert_eq!(run_pass(false), (20, 1_000), "the oldest go");
         mirrored_seq.store(23, Ordering::Relaxed);
         assert_eq!(run_pass(false), (32, 400), "it has read on");
         assert_eq!(
-            holds.first_offset_to_hold(&index, lane_key, Offset(36)..Offset(40)),
+            holds.first_offset_held_for_mirrors(&index, lane_key, Offset(36)..Offset(40)),
             Ok(Offset(36)),
             "the rest is trimmed"
         );
         assert_eq!(run_pass(true), (40, 0), "a full disk has no room for that");
         assert_eq!(run_pass(false).1, 400);
-        holds.begin_pass(NOW, [], false);
-        holds.begin_pass(NOW, [], false);
+        holds.begin_cleaner_pass(NOW, [], false);
+        holds.begin_cleaner_pass(NOW, [], false);
         assert_eq!(holds.held_bytes(), 0, "the lane keeps all again, or is gone");
     }
 
     #[test]
     fn holds_late_events_for_a_grace_period() {
         let ((index, lane_key), holds) = (indexed_lane(), RetentionHolds::default());
-        holds.record_startup_seqs([(SHARD, Seq(4))]);
+        holds.record_startup_seqs([(TEST_SHARD, Seq(4))]);
         holds.set_policy(Arc::new(|_| None), 1_000);
         let hour = Duration::from_secs(3_600);
         let retained_start_at = |now, age| {
-            holds.hold_for_readers(&index, lane_key, ALL_OFFSETS, (Timestamp(now), age)).unwrap().0
+            holds
+                .first_offset_held_for_readers(&index, lane_key, ALL_OFFSETS, (Timestamp(now), age))
+                .unwrap()
+                .0
         };
-        holds.begin_pass(NOW, [(SHARD, Seq(23))], false);
+        holds.begin_cleaner_pass(NOW, [(TEST_SHARD, Seq(23))], false);
         assert_eq!(retained_start_at(NOW.0, hour * 24), 6, "all but what was there when the node started");
         assert_eq!(retained_start_at(NOW.0 + 60_000, hour / 60), 32, "no longer than its retention");
         assert_eq!(retained_start_at(NOW.0 + 3_599_999, hour * 24), 6);
         assert_eq!(retained_start_at(NOW.0 + 3_600_000, hour * 24), 32);
-        holds.begin_pass(NOW, [], true);
+        holds.begin_cleaner_pass(NOW, [], true);
         assert_eq!(retained_start_at(NOW.0, hour), 40);
         let origin_holds = RetentionHolds::default();
         origin_holds.set_policy(Arc::new(|_| Some(Seq(0))), 1_000);
         assert_eq!(
-            origin_holds.hold_for_readers(&index, lane_key, ALL_OFFSETS, (NOW, hour)),
+            origin_holds.first_offset_held_for_readers(&index, lane_key, ALL_OFFSETS, (NOW, hour)),
             Ok(Offset(40)),
             "here it was in time"
         );
@@ -416,11 +429,11 @@ mod tests {
 
     #[test]
     fn fair_share_limits_largest_lanes_first() {
-        assert_eq!(fair_share(&mut [], 100), u64::MAX);
-        assert_eq!(fair_share(&mut [40, 60], 100), u64::MAX, "all fits");
-        assert_eq!(fair_share(&mut [500, 10, 20], 100), 70, "the small ones keep theirs");
-        assert_eq!(fair_share(&mut [500, 400], 100), 50);
-        assert_eq!(fair_share(&mut [], 0), 0, "nothing is kept for others");
+        assert_eq!(fair_byte_limit_per_lane(&mut [], 100), u64::MAX);
+        assert_eq!(fair_byte_limit_per_lane(&mut [40, 60], 100), u64::MAX, "all fits");
+        assert_eq!(fair_byte_limit_per_lane(&mut [500, 10, 20], 100), 70, "the small ones keep theirs");
+        assert_eq!(fair_byte_limit_per_lane(&mut [500, 400], 100), 50);
+        assert_eq!(fair_byte_limit_per_lane(&mut [], 0), 0, "nothing is kept for others");
     }
 
     #[test]
@@ -428,24 +441,28 @@ mod tests {
         let (hour, start) = (3_600_000, 10_000_000);
         let mut state = RetentionHoldsState::default();
         for minute in 0..200 {
-            state.record_snapshot(Timestamp(start + minute * 60_000), [(SHARD, Seq(100 + minute))]);
+            state.record_snapshot(Timestamp(start + minute * 60_000), [(TEST_SHARD, Seq(100 + minute))]);
             assert!(state.applied_seq_snapshots.len() <= 62, "{}", state.applied_seq_snapshots.len());
         }
         let now = start + 199 * 60_000;
-        assert_eq!(state.applied_seq_at(SHARD, Timestamp(now)), Seq(299));
-        assert_eq!(state.applied_seq_at(SHARD, Timestamp(now - 90_000)), Seq(297), "shortly before");
-        assert_eq!(state.applied_seq_at(SHARD, Timestamp(now - hour)), Seq(239));
+        assert_eq!(state.applied_seq_at(TEST_SHARD, Timestamp(now)), Seq(299));
+        assert_eq!(state.applied_seq_at(TEST_SHARD, Timestamp(now - 90_000)), Seq(297), "shortly before");
+        assert_eq!(state.applied_seq_at(TEST_SHARD, Timestamp(now - hour)), Seq(239));
 
         let mut state = RetentionHoldsState::default();
-        state.record_snapshot(Timestamp(start), [(SHARD, Seq(7))]);
+        state.record_snapshot(Timestamp(start), [(TEST_SHARD, Seq(7))]);
         assert_eq!(
-            state.applied_seq_at(SHARD, Timestamp(start - hour)),
+            state.applied_seq_at(TEST_SHARD, Timestamp(start - hour)),
             Seq(7),
             "it was there when the node started"
         );
-        state.record_snapshot(Timestamp(start + 60_000), [(SHARD, Seq(9))]);
-        assert_eq!(state.applied_seq_at(SHARD, Timestamp(start)), Seq(7));
-        state.record_snapshot(Timestamp(start - hour), [(SHARD, Seq(11))]);
-        assert_eq!(state.applied_seq_at(SHARD, Timestamp(start - hour)), Seq(11), "a clock that is set back");
+        state.record_snapshot(Timestamp(start + 60_000), [(TEST_SHARD, Seq(9))]);
+        assert_eq!(state.applied_seq_at(TEST_SHARD, Timestamp(start)), Seq(7));
+        state.record_snapshot(Timestamp(start - hour), [(TEST_SHARD, Seq(11))]);
+        assert_eq!(
+            state.applied_seq_at(TEST_SHARD, Timestamp(start - hour)),
+            Seq(11),
+            "a clock that is set back"
+        );
     }
 }

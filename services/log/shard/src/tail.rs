@@ -11,7 +11,7 @@ use parking_lot::{Mutex, RwLock};
 
 /// Estimated memory overhead of a cached frame: the frame's allocation, and its slots in three queues. The slots count
 /// twice, because a queue that has just grown is half empty.
-const FRAME_OVERHEAD_BYTES: usize = 256;
+const ESTIMATED_FRAME_OVERHEAD_BYTES: usize = 256;
 
 /// The memory budget that all shards on a node share for caching the ends of their logs. It keeps the newest applied
 /// frames across all shards, so busy shards get most of the capacity.
@@ -41,7 +41,7 @@ pub struct LogTail {
 struct TailState {
     applied_frames: VecDeque<Frame>,
     /// For each lane, the base offset and seq of each of its frames in `applied_frames`.
-    lanes: HashMap<Lane, VecDeque<(Offset, Seq)>>,
+    frame_positions_by_lane: HashMap<Lane, VecDeque<(Offset, Seq)>>,
     unapplied_frames: VecDeque<UnappliedFrame>,
 }
 
@@ -113,17 +113,17 @@ impl LogTail {
         while let Some(evicted_frame) = state.applied_frames.pop_front_if(|frame| frame.header.seq <= through)
         {
             let lane = evicted_frame.header.lane();
-            if let Some(frames) = state.lanes.get_mut(&lane) {
+            if let Some(frames) = state.frame_positions_by_lane.get_mut(&lane) {
                 while frames.pop_front_if(|(_, seq)| *seq <= evicted_frame.header.seq).is_some() {}
                 if frames.is_empty() {
-                    state.lanes.remove(&lane);
+                    state.frame_positions_by_lane.remove(&lane);
                 } else {
-                    shrink_if_sparse(frames);
+                    shrink_if_mostly_empty(frames);
                 }
             }
         }
         // Free the queue's spare capacity, because other shards now use the cache memory that this shard gave up.
-        shrink_if_sparse(&mut state.applied_frames);
+        shrink_if_mostly_empty(&mut state.applied_frames);
     }
 
     /// Adds the next frame of the log, not applied yet.
@@ -144,7 +144,8 @@ impl LogTail {
             let mut state = self.state.write();
             while let Some(frame) = state.unapplied_frames.pop_front_if(|frame| frame.seq() <= through) {
                 if let UnappliedFrame::InMemory(frame) = frame {
-                    newly_applied_frames.push((frame.header.seq, frame.encoded_len() + FRAME_OVERHEAD_BYTES));
+                    newly_applied_frames
+                        .push((frame.header.seq, frame.encoded_len() + ESTIMATED_FRAME_OVERHEAD_BYTES));
                     state.push(frame);
                 }
             }
@@ -157,16 +158,16 @@ impl LogTail {
     pub(crate) fn clear_applied_frames(&self) {
         let mut state = self.state.write();
         state.applied_frames.clear();
-        state.lanes.clear();
+        state.frame_positions_by_lane.clear();
     }
 
     /// Stops serving a lane's frames before its new start offset.
     pub(crate) fn trim(&self, lane: Lane, start: Offset) {
         let mut state = self.state.write();
-        if let Some(frames) = state.lanes.get_mut(&lane) {
+        if let Some(frames) = state.frame_positions_by_lane.get_mut(&lane) {
             while frames.pop_front_if(|(base_offset, _)| *base_offset < start).is_some() {}
             if frames.is_empty() {
-                state.lanes.remove(&lane);
+                state.frame_positions_by_lane.remove(&lane);
             }
         }
     }
@@ -180,7 +181,7 @@ impl LogTail {
     }
 
     /// Returns the lanes that have applied frames after `seq`. `None` if some of those frames are not cached.
-    pub fn lanes_after(&self, seq: Seq) -> Option<BTreeSet<Lane>> {
+    pub fn lanes_written_after(&self, seq: Seq) -> Option<BTreeSet<Lane>> {
         let state = self.state.read();
         let first_seq = state.applied_frames.front()?.header.seq;
         let position = usize::try_from(seq.next().0.checked_sub(first_seq.0)?).ok()?;
@@ -195,12 +196,12 @@ impl LogTail {
         let state = self.state.read();
         let first_seq = state.applied_frames.front()?.header.seq;
         let frame_index = usize::try_from(from.0.checked_sub(first_seq.0)?).ok()?;
-        let mut budget = ByteBudget { remaining_bytes: max_bytes, has_admitted_frame: false };
+        let mut budget = ReadByteLimit { remaining_bytes: max_bytes, has_admitted_frame: false };
         let frames: Vec<Frame> = state
             .applied_frames
             .iter()
             .skip(frame_index)
-            .take_while(|frame| budget.consume(frame.encoded_len()))
+            .take_while(|frame| budget.try_admit_frame(frame.encoded_len()))
             .cloned()
             .collect();
         (!frames.is_empty()).then_some(frames)
@@ -211,7 +212,7 @@ impl LogTail {
     pub fn lane_frames(&self, lane: Lane, from: Offset, max_bytes: usize) -> Option<(Vec<Frame>, Offset)> {
         let state = self.state.read();
         let first_seq = state.applied_frames.front()?.header.seq;
-        let lane = state.lanes.get(&lane)?;
+        let lane = state.frame_positions_by_lane.get(&lane)?;
         let frame_at =
             |seq: Seq| state.applied_frames.get(usize::try_from(seq.0.checked_sub(first_seq.0)?).ok()?);
         let end_offset = frame_at(lane.back()?.1)?.header.next_offset();
@@ -220,9 +221,10 @@ impl LogTail {
         }
         // The frame that contains `from` is the last one that starts at or before it.
         let position = lane.partition_point(|(base_offset, _)| *base_offset <= from).checked_sub(1)?;
-        let mut budget = ByteBudget { remaining_bytes: max_bytes, has_admitted_frame: false };
+        let mut budget = ReadByteLimit { remaining_bytes: max_bytes, has_admitted_frame: false };
         let frames = lane.range(position..).map_while(|(_, seq)| frame_at(*seq));
-        let frames = frames.take_while(|frame| budget.consume(frame.encoded_len())).cloned().collect();
+        let frames =
+            frames.take_while(|frame| budget.try_admit_frame(frame.encoded_len())).cloned().collect();
         Some((frames, end_offset))
     }
 
@@ -232,7 +234,7 @@ impl LogTail {
         let state = self.state.read();
         let first_seq = state.unapplied_frames.front()?.seq();
         let frame_index = usize::try_from(from.0.checked_sub(first_seq.0)?).ok()?;
-        let mut budget = ByteBudget { remaining_bytes: max_bytes, has_admitted_frame: false };
+        let mut budget = ReadByteLimit { remaining_bytes: max_bytes, has_admitted_frame: false };
         let encoded_len_of = |frame: &UnappliedFrame| match frame {
             UnappliedFrame::InMemory(frame) => frame.encoded_len(),
             UnappliedFrame::OnDisk(_, location) => location.len as usize,
@@ -241,7 +243,7 @@ impl LogTail {
             .unapplied_frames
             .iter()
             .skip(frame_index)
-            .take_while(|frame| budget.consume(encoded_len_of(frame)))
+            .take_while(|frame| budget.try_admit_frame(encoded_len_of(frame)))
             .cloned()
             .collect();
         (!frames.is_empty()).then_some(frames)
@@ -249,7 +251,7 @@ impl LogTail {
 }
 
 /// Releases the spare capacity of a queue that is mostly empty.
-fn shrink_if_sparse<T>(queue: &mut VecDeque<T>) {
+fn shrink_if_mostly_empty<T>(queue: &mut VecDeque<T>) {
     if queue.capacity() > 64 && queue.len() < queue.capacity() / 4 {
         queue.shrink_to(2 * queue.len());
     }
@@ -265,24 +267,27 @@ impl TailState {
             .is_some_and(|last_frame| last_frame.header.seq.next() != frame.header.seq)
         {
             self.applied_frames.clear();
-            self.lanes.clear();
+            self.frame_positions_by_lane.clear();
         }
         let header = &frame.header;
         if header.kind == FrameKind::Events {
-            self.lanes.entry(header.lane()).or_default().push_back((header.base_offset, header.seq));
+            self.frame_positions_by_lane
+                .entry(header.lane())
+                .or_default()
+                .push_back((header.base_offset, header.seq));
         }
         self.applied_frames.push_back(frame);
     }
 }
 
 /// A byte limit that always admits at least one frame.
-struct ByteBudget {
+struct ReadByteLimit {
     remaining_bytes: usize,
     has_admitted_frame: bool,
 }
 
-impl ByteBudget {
-    fn consume(&mut self, bytes: usize) -> bool {
+impl ReadByteLimit {
+    fn try_admit_frame(&mut self, bytes: usize) -> bool {
         let fits_budget = !self.has_admitted_frame || bytes <= self.remaining_bytes;
         self.has_admitted_frame = true;
         self.remaining_bytes = self.remaining_bytes.saturating_sub(bytes);
@@ -305,7 +310,7 @@ mod tests {
 
     /// Returns the cache cost of one [`frame`].
     fn cache_bytes_per_frame() -> usize {
-        tick_frame(1).encoded_len() + FRAME_OVERHEAD_BYTES
+        tick_frame(1).encoded_len() + ESTIMATED_FRAME_OVERHEAD_BYTES
     }
 
     #[test]
@@ -396,7 +401,7 @@ mod tests {
         for seq in 1..=6u64 {
             let mut frame = tick_frame(seq);
             let header = &mut frame.header;
-            (header.kind, header.partition, header.events) =
+            (header.kind, header.partition, header.event_count) =
                 (FrameKind::Events, Partition((seq % 2) as u32), 2);
             header.base_offset = Offset((seq - 1) / 2 * 2);
             push(&tail, frame);
@@ -431,7 +436,8 @@ mod tests {
             push(&tail, frame);
         }
         let list_partitions_changed_after = |after| {
-            tail.lanes_after(Seq(after)).map(|lanes| lanes.iter().map(|lane| lane.partition.0).collect())
+            tail.lanes_written_after(Seq(after))
+                .map(|lanes| lanes.iter().map(|lane| lane.partition.0).collect())
         };
         assert_eq!(list_partitions_changed_after(2), Some(vec![3, 5]));
         assert_eq!(list_partitions_changed_after(4), Some(vec![5]));

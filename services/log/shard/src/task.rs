@@ -5,9 +5,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use meridian_batch::{BatchView, MaybeTraces};
-use meridian_storage::index::{FrameEffects, Index, IndexError};
-use meridian_storage::{Entry, FrameHeader, FrameKind, FrameLocation, Submission, WriterHandle};
+use meridian_batch::{BatchView, OptionalBatchStageTracer};
+use meridian_storage::index::{FrameIndexUpdate, Index, IndexError};
+use meridian_storage::{FrameHeader, FrameKind, FrameLocation, VolumeEntry, WriteSubmission, WriterHandle};
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Clock, Hlc, Lane, LeaderEpoch, NodeId, Seq, ShardId, StreamId, TenantId};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -15,22 +15,22 @@ use tokio::time::Instant;
 
 use crate::checkpoint_batch::CheckpointBatch;
 use crate::checkpoint_queue::{CheckpointQueue, CheckpointQueueItem, FrameSource};
-use crate::handle::{Request, ShardHandle};
+use crate::handle::{ShardHandle, ShardRequest};
 use crate::message::LogPoint;
-use crate::past_producers::load_producer;
-use crate::pending_requests::{PendingRequests, Responder};
+use crate::past_producers::load_producer_state;
+use crate::pending_requests::{PendingRequests, ReplyChannel};
 use crate::traced::TracedFrame;
 use crate::{
-    Ack, Effect, Election, FenceResponse, Input, LogTail, Message, Peers, Placement, PublishRejection,
-    Reader, Replica, ReplicaProgress, ReplicationError, RequestId, ShardKind, ShardTotals, StoreRows,
-    frame_effects, tail,
+    FenceResponse, LogReader, LogTail, PeerTransport, PublishAck, PublishRejection, Replica, ReplicaEffect,
+    ReplicaInput, ReplicaMessage, ReplicaProgress, ReplicationError, RequestId, ShardElectionResult,
+    ShardKind, ShardPlacementView, ShardTotals, StoreStateRowsRequest, frame_index_update, tail,
 };
 
 /// Maximum number of requests handled before their frames are submitted to the volume together.
-const MAX_REQUESTS_PER_BURST: usize = 256;
+const MAX_REQUESTS_PER_VOLUME_WRITE: usize = 256;
 
 /// Delay before retrying a follower's probe that hit an unreadable frame.
-const PROBE_RETRY_DELAY: Duration = Duration::from_secs(1);
+const LOG_MATCH_PROBE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Maximum number of frames applied in one index batch.
 const MAX_APPLY_BATCH_FRAMES: usize = 4096;
@@ -39,21 +39,21 @@ const MAX_APPLY_BATCH_FRAMES: usize = 4096;
 pub type PartitionCountLookup = Arc<dyn Fn(StreamId) -> u32 + Send + Sync>;
 
 /// Maximum capacity of the effects buffer that is retained between steps.
-const MAX_RETAINED_EFFECTS_CAPACITY: usize = 1024;
+const MAX_IDLE_EFFECT_BUFFER_CAPACITY: usize = 1024;
 
-enum SyncReport {
+enum VolumeSyncReport {
     /// Frames were synced. Holds the frames' locations, and the last applied seq that was recorded in the same write.
     Frames(Vec<(LogPoint, FrameLocation)>, Seq),
     Truncation(LogPoint),
-    Promise(LeaderEpoch),
+    EpochPromise(LeaderEpoch),
     DoubtCleared,
     /// The log's last frame was rewritten at this location.
-    LastFrameMoved(FrameHeader, FrameLocation),
+    LastFrameRewritten(FrameHeader, FrameLocation),
 }
 
 /// A frame that is appended but not yet applied to the index.
 pub(crate) struct PendingFrame {
-    pub effects: FrameEffects,
+    pub index_update: FrameIndexUpdate,
     /// Whether the frame is synced, so that its location is known.
     pub is_flushed: bool,
     /// The frame's trace timing, if event tracing is enabled.
@@ -67,50 +67,50 @@ pub(crate) struct ShardTask {
     pub index: Arc<Index>,
     pub writer: WriterHandle,
     pub clock: Arc<dyn Clock>,
-    pub placement: Arc<dyn Placement>,
-    pub peers: Arc<dyn Peers>,
-    pub partition_counts: PartitionCountLookup,
-    pub reader: Reader,
+    pub placement: Arc<dyn ShardPlacementView>,
+    pub peers: Arc<dyn PeerTransport>,
+    pub partition_count_lookup: PartitionCountLookup,
+    pub reader: LogReader,
     pub on_fatal: Arc<dyn Fn(String) + Send + Sync>,
-    pub traces: MaybeTraces,
+    pub step_tracer: OptionalBatchStageTracer,
     pub tail: Arc<LogTail>,
     pub unapplied_frames: VecDeque<PendingFrame>,
     pub totals: ShardTotals,
-    pub applied_mark_delay: Duration,
+    pub applied_seq_write_delay: Duration,
     /// The last applied seq that recovery found recorded in the volume.
     pub recovered_applied_seq: Seq,
 }
 
 /// The mutable state of a running shard task.
-struct TaskState {
+struct ShardTaskState {
     task: ShardTask,
     pending_requests: PendingRequests,
     /// The seq up to which frames must be applied before the next input is handled. Applying is deferred so that
     /// several flush reports can share one index batch.
-    apply_through: Option<Seq>,
+    apply_through_seq: Option<Seq>,
     /// The buffer for the replica's effects, reused between steps.
-    effects: Vec<Effect>,
+    effects: Vec<ReplicaEffect>,
     /// Entries for the next submission to the volume.
-    unsubmitted_entries: Vec<Entry>,
+    unsubmitted_entries: Vec<VolumeEntry>,
     /// The highest applied seq that has been handed to the volume to record. `synced_applied_seq` reaches this value
     /// once that record is on disk.
-    submitted_applied_mark: Seq,
+    submitted_applied_seq: Seq,
     synced_applied_seq: Seq,
     /// The time at which to write the last applied seq to the volume, unless a write of frames records it sooner.
-    applied_mark_deadline: Option<Instant>,
+    applied_seq_write_deadline: Option<Instant>,
     applied_hlc: Hlc,
     fault: Option<ReplicationError>,
-    sync_tx: mpsc::UnboundedSender<SyncReport>,
+    sync_report_sender: mpsc::UnboundedSender<VolumeSyncReport>,
     /// Sends to the task's own inbox. It is weak, because the task must end when all handles are dropped.
-    weak_inbox_sender: mpsc::WeakSender<Request>,
+    weak_inbox_sender: mpsc::WeakSender<ShardRequest>,
     pending_fences: Vec<(LeaderEpoch, oneshot::Sender<FenceResponse>)>,
     /// An election that this node started itself, as the sole replica.
-    self_election: Option<Election>,
+    self_election: Option<ShardElectionResult>,
     progress: watch::Sender<ReplicaProgress>,
     /// Whether the progress changed without its watchers being woken yet.
-    is_notification_pending: bool,
+    is_progress_notification_pending: bool,
     /// Whether this node streams its log to followers, which must then be woken by each append.
-    is_feeding: bool,
+    is_feeding_followers: bool,
     /// Frames that wait for an earlier checkpoint to be installed.
     checkpoint_queue: CheckpointQueue,
 }
@@ -118,38 +118,39 @@ struct TaskState {
 impl ShardTask {
     /// Spawns the task, which immediately asks placement for an election.
     pub fn spawn(self) -> (ShardHandle, tokio::task::JoinHandle<()>) {
-        let (requests, inbox) = mpsc::channel(MAX_REQUESTS_PER_BURST);
-        let (sync_tx, sync_rx) = mpsc::unbounded_channel();
+        let (requests, inbox) = mpsc::channel(MAX_REQUESTS_PER_VOLUME_WRITE);
+        let (sync_report_sender, sync_rx) = mpsc::unbounded_channel();
         let marks = self.replica.log_positions();
-        let applied_hlc = if marks.applied == marks.appended { self.replica.last_hlc() } else { Hlc::ZERO };
-        let (progress, watcher) = watch::channel(self.build_progress(Hlc::ZERO, marks.applied, None));
+        let applied_hlc =
+            if marks.applied_seq == marks.appended_seq { self.replica.last_hlc() } else { Hlc::ZERO };
+        let (progress, watcher) = watch::channel(self.build_progress(Hlc::ZERO, marks.applied_seq, None));
         let weak_inbox_sender = requests.downgrade();
         let quarantine = self.reader.quarantine().clone();
         let handle = ShardHandle { id: self.shard, requests, progress: watcher, quarantine };
-        let mut state = TaskState {
+        let mut state = ShardTaskState {
             applied_hlc,
             task: self,
             pending_requests: PendingRequests::default(),
-            apply_through: None,
+            apply_through_seq: None,
             effects: Vec::new(),
             unsubmitted_entries: Vec::new(),
-            submitted_applied_mark: marks.applied,
-            synced_applied_seq: marks.applied,
-            applied_mark_deadline: None,
+            submitted_applied_seq: marks.applied_seq,
+            synced_applied_seq: marks.applied_seq,
+            applied_seq_write_deadline: None,
             fault: None,
-            sync_tx,
+            sync_report_sender,
             weak_inbox_sender,
             pending_fences: Vec::new(),
             self_election: None,
             progress,
-            is_notification_pending: false,
-            is_feeding: false,
+            is_progress_notification_pending: false,
+            is_feeding_followers: false,
             checkpoint_queue: CheckpointQueue::default(),
         };
         // Before the shard becomes visible, reapply the frames that were applied before the restart. The reported
         // progress must include those frames, because it decides which frames survive if the other replicas are lost.
-        state.step(Input::RecoveredAppliedMark(state.task.recovered_applied_seq));
-        state.apply_pending();
+        state.step(ReplicaInput::RecoveredAppliedSeq(state.task.recovered_applied_seq));
+        state.apply_pending_frames();
         state.broadcast_progress(true);
         (handle, tokio::spawn(state.run(inbox, sync_rx)))
     }
@@ -164,16 +165,16 @@ impl ShardTask {
     }
 }
 
-impl TaskState {
+impl ShardTaskState {
     async fn run(
         mut self,
-        mut inbox: mpsc::Receiver<Request>,
-        mut sync_rx: mpsc::UnboundedReceiver<SyncReport>,
+        mut inbox: mpsc::Receiver<ShardRequest>,
+        mut sync_rx: mpsc::UnboundedReceiver<VolumeSyncReport>,
     ) {
         self.try_self_election();
-        self.apply_pending();
+        self.apply_pending_frames();
         self.submit_to_volume();
-        let mut request_burst = Vec::with_capacity(MAX_REQUESTS_PER_BURST);
+        let mut request_burst = Vec::with_capacity(MAX_REQUESTS_PER_VOLUME_WRITE);
         loop {
             let mut has_flush_report = false;
             // Handle flush reports first, because they free memory and acknowledge clients.
@@ -185,27 +186,27 @@ impl TaskState {
                     while let Ok(report) = sync_rx.try_recv() {
                         // Consecutive reports of synced frames are applied to the index in one batch. Apply the
                         // pending frames before any other kind of report, which needs an up-to-date index.
-                        if !matches!(report, SyncReport::Frames(..)) {
-                            self.apply_pending();
+                        if !matches!(report, VolumeSyncReport::Frames(..)) {
+                            self.apply_pending_frames();
                         }
                         self.on_synced(report);
                     }
                 }
-                count = inbox.recv_many(&mut request_burst, MAX_REQUESTS_PER_BURST) => {
+                count = inbox.recv_many(&mut request_burst, MAX_REQUESTS_PER_VOLUME_WRITE) => {
                     if count == 0 {
                         return;
                     }
                     for request in request_burst.drain(..) {
                         self.on_request(request);
-                        self.apply_pending();
+                        self.apply_pending_frames();
                     }
                 }
-                () = sleep_until_deadline(self.applied_mark_deadline) => {
-                    self.applied_mark_deadline = None;
-                    self.queue_applied_mark();
+                () = sleep_until_deadline(self.applied_seq_write_deadline) => {
+                    self.applied_seq_write_deadline = None;
+                    self.queue_applied_seq_record();
                 }
             }
-            self.apply_pending();
+            self.apply_pending_frames();
             self.submit_to_volume();
             self.drain_checkpoint_queue().await;
             self.broadcast_progress(has_flush_report);
@@ -220,15 +221,17 @@ impl TaskState {
         while let Some(next_seq) = self.checkpoint_queue.next_item() {
             match next_seq {
                 CheckpointQueueItem::Frames(epoch, FrameSource::Link, frames) => {
-                    frames.into_iter().for_each(|frame| self.step(Input::Mirror { epoch, frame }));
+                    frames
+                        .into_iter()
+                        .for_each(|frame| self.step(ReplicaInput::AppendMirrored { epoch, frame }));
                 }
-                CheckpointQueueItem::Frames(epoch, FrameSource::Leader(node, committed), frames) => {
-                    let message = Message::Frames { epoch, frames, committed };
-                    self.step(Input::PeerMessage { node, message, applied_point: None });
+                CheckpointQueueItem::Frames(epoch, FrameSource::Leader(node, committed_seq), frames) => {
+                    let message = ReplicaMessage::Frames { epoch, frames, committed_seq };
+                    self.step(ReplicaInput::PeerMessage { node, message, applied_point: None });
                 }
                 CheckpointQueueItem::Checkpoint(epoch, frame) => {
                     let next_seq = self.task.replica.log_end().seq.next();
-                    if self.task.replica.contains(frame.header.last_seq()) {
+                    if self.task.replica.contains_leader_frame(frame.header.last_seq()) {
                         self.checkpoint_queue.pop_checkpoint();
                         continue;
                     }
@@ -239,7 +242,7 @@ impl TaskState {
                         None => return,
                         Some(_) => {
                             self.checkpoint_queue.clear();
-                            return self.step(Input::Connected);
+                            return self.step(ReplicaInput::ReconnectedToLeader);
                         }
                     }
                     if !self.install_checkpoints(next_seq).await {
@@ -247,7 +250,7 @@ impl TaskState {
                     }
                 }
             }
-            self.apply_pending();
+            self.apply_pending_frames();
             self.submit_to_volume();
         }
     }
@@ -256,7 +259,8 @@ impl TaskState {
     /// them. Returns `false` if the node is stopping or the checkpoint is invalid.
     async fn install_checkpoints(&mut self, next_seq: Seq) -> bool {
         let (shard, index) = (self.task.shard, self.task.index.clone());
-        let count = self.task.replica.count_through_last_checkpoint(self.checkpoint_queue.batch_candidates());
+        let count =
+            self.task.replica.count_frames_through_last_checkpoint(self.checkpoint_queue.batch_candidates());
         let batch = CheckpointBatch::new(
             shard,
             self.checkpoint_queue.batch_candidates().take(count),
@@ -269,7 +273,7 @@ impl TaskState {
             return false;
         };
         let (locations_tx, locations_rx) = oneshot::channel::<Option<Vec<FrameLocation>>>();
-        self.task.writer.submit(Submission {
+        self.task.writer.submit(WriteSubmission {
             shard,
             entries: batch.entries(),
             on_flushed: Box::new(move |flushed| {
@@ -282,21 +286,21 @@ impl TaskState {
             return false;
         }
         self.checkpoint_queue.pop_batch(count);
-        let dropped_run = batch.summary;
+        let dropped_run = batch.combined_summary;
         self.applied_hlc = dropped_run.end().hlc;
-        (self.submitted_applied_mark, self.synced_applied_seq) = (
-            self.submitted_applied_mark.max(dropped_run.last_seq()),
+        (self.submitted_applied_seq, self.synced_applied_seq) = (
+            self.submitted_applied_seq.max(dropped_run.last_seq()),
             self.synced_applied_seq.max(dropped_run.last_seq()),
         );
         self.task.tail.clear_applied_frames();
-        self.step(Input::SkippedDroppedRun(dropped_run));
+        self.step(ReplicaInput::CheckpointInstalled(dropped_run));
         true
     }
 
     fn try_self_election(&mut self) {
         let replica = &self.task.replica;
         let promised_epoch = replica.promised_epoch();
-        let self_election = self.task.placement.start_election(
+        let self_election = self.task.placement.try_self_election(
             self.task.shard,
             promised_epoch,
             replica.log_end().to_log_end(),
@@ -304,15 +308,15 @@ impl TaskState {
         if let Some(election) = self_election {
             let epoch = election.epoch;
             // The shard has no other replica, so the latest epoch is the one that this replica has promised to follow.
-            self.step(Input::LatestEpoch { epoch: promised_epoch, never_led: false });
+            self.step(ReplicaInput::LatestEpoch { epoch: promised_epoch, never_had_leader: false });
             self.self_election = Some(election);
-            self.step(Input::Fence { epoch });
+            self.step(ReplicaInput::Fence { epoch });
         }
     }
 
-    fn on_request(&mut self, request: Request) {
+    fn on_request(&mut self, request: ShardRequest) {
         match request {
-            Request::Publish(mut publish, reply) => {
+            ShardRequest::Publish(mut publish, reply) => {
                 if !reply.is_awaited() {
                     return;
                 }
@@ -323,14 +327,14 @@ impl TaskState {
                 {
                     return reply.complete(Err(PublishRejection::NotLeader));
                 }
-                publish.request = self.pending_requests.add(Responder::Publish(reply));
+                publish.request_id = self.pending_requests.add(ReplyChannel::Publish(reply));
                 let (replica, lane) = (
                     &mut self.task.replica,
                     Lane { stream: publish.stream, partition: publish.partition, origin },
                 );
                 if let Some(producer) = publish.producer
                     && let Err(error) =
-                        load_producer(replica, &self.task.index, lane, producer.id, home.as_deref())
+                        load_producer_state(replica, &self.task.index, lane, producer.id, home.as_deref())
                 {
                     self.fail_fatally(format!("the index cannot be read: {error}"));
                 }
@@ -338,7 +342,9 @@ impl TaskState {
                     // Use the current partition count, because partitions may have been added while the batch was in
                     // transit or queued.
                     partitioning.current_partitions =
-                        partitioning.current_partitions.max((self.task.partition_counts)(publish.stream));
+                        partitioning
+                            .current_partitions
+                            .max((self.task.partition_count_lookup)(publish.stream));
                 }
                 let (placement, shard) = (&self.task.placement, self.task.shard);
                 let is_internal = || {
@@ -349,69 +355,79 @@ impl TaskState {
                 if placement.accepts_events(shard)
                     || (is_internal() && placement.accepts_internal_writes(shard))
                 {
-                    self.step(Input::Publish(publish));
+                    self.step(ReplicaInput::Publish(publish));
                 } else {
-                    self.step(Input::PublishIfDuplicate(publish));
+                    self.step(ReplicaInput::AcknowledgeIfDuplicate(publish));
                 }
             }
-            Request::StoreRows(.., reply)
+            ShardRequest::StoreStateRows(.., reply)
                 if !self.task.placement.accepts_internal_writes(self.task.shard) =>
             {
-                reply.complete(Err(PublishRejection::Closed));
+                reply.complete(Err(PublishRejection::RegionLeaving));
             }
-            Request::StoreRows(tenant, payload, reply) => {
-                let request = self.pending_requests.add(Responder::Publish(reply));
-                self.step(Input::StoreRows(StoreRows { request, tenant, payload }));
+            ShardRequest::StoreStateRows(tenant, payload, reply) => {
+                let request = self.pending_requests.add(ReplyChannel::Publish(reply));
+                self.step(ReplicaInput::StoreStateRows(StoreStateRowsRequest {
+                    request_id: request,
+                    tenant,
+                    payload,
+                }));
             }
-            Request::Read(reply) => {
-                let request = self.pending_requests.add(Responder::Read(reply));
-                self.step(Input::Read { request });
+            ShardRequest::ReadCommittedSeq(reply) => {
+                let request = self.pending_requests.add(ReplyChannel::Read(reply));
+                self.step(ReplicaInput::ReadCommittedSeq { request_id: request });
             }
-            Request::Mirror(epoch, frames) if self.checkpoint_queue.must_queue(&frames) => {
+            ShardRequest::AppendMirrored(epoch, frames)
+                if self.checkpoint_queue.must_queue_frames(&frames) =>
+            {
                 self.checkpoint_queue.enqueue(epoch, FrameSource::Link, frames);
             }
-            Request::Mirror(epoch, frames) => {
+            ShardRequest::AppendMirrored(epoch, frames) => {
                 for frame in frames {
-                    self.step(Input::Mirror { epoch, frame });
+                    self.step(ReplicaInput::AppendMirrored { epoch, frame });
                 }
             }
-            Request::Fence(epoch, reply) => {
+            ShardRequest::Fence(epoch, reply) => {
                 // Forget fence requests whose callers gave up. Otherwise retries would accumulate while a full disk
                 // prevents any response.
                 self.pending_fences.retain(|(_, reply)| !reply.is_closed());
                 self.pending_fences.push((epoch, reply));
-                self.step(Input::Fence { epoch });
+                self.step(ReplicaInput::Fence { epoch });
             }
-            Request::LatestEpoch(epoch, never_led) => self.step(Input::LatestEpoch { epoch, never_led }),
-            Request::Elected(election) => self.step(Input::Elected(election)),
-            Request::Removed(epoch) => {
+            ShardRequest::LatestEpoch(epoch, never_had_leader) => {
+                self.step(ReplicaInput::LatestEpoch { epoch, never_had_leader })
+            }
+            ShardRequest::Elected(election) => self.step(ReplicaInput::Elected(election)),
+            ShardRequest::RemovedFromReplicaSet(epoch) => {
                 let previous_log_end = self.task.replica.log_end();
-                self.step(Input::Removed { epoch });
+                self.step(ReplicaInput::RemovedFromReplicaSet { epoch });
                 if self.task.replica.log_end() != previous_log_end {
                     self.rewrite_last_frame();
                 }
             }
-            Request::PeerMessage(node, Message::Frames { epoch, frames, committed })
-                if self.checkpoint_queue.must_queue(&frames) =>
+            ShardRequest::PeerMessage(node, ReplicaMessage::Frames { epoch, frames, committed_seq })
+                if self.checkpoint_queue.must_queue_frames(&frames) =>
             {
                 // Deliver the leader's commit position now, because earlier frames must be committed and applied
                 // before a checkpoint is installed.
-                let message = Message::Committed { epoch, seq: committed };
-                self.step(Input::PeerMessage { node, message, applied_point: None });
-                self.checkpoint_queue.enqueue(epoch, FrameSource::Leader(node, committed), frames);
+                let message = ReplicaMessage::Committed { epoch, seq: committed_seq };
+                self.step(ReplicaInput::PeerMessage { node, message, applied_point: None });
+                self.checkpoint_queue.enqueue(epoch, FrameSource::Leader(node, committed_seq), frames);
             }
-            Request::PeerMessage(node, message) => {
-                if let Some(applied_point) = self.lookup_for_probe(node, &message) {
-                    self.step(Input::PeerMessage { node, message, applied_point });
+            ShardRequest::PeerMessage(node, message) => {
+                if let Some(applied_point) = self.look_up_probed_point(node, &message) {
+                    self.step(ReplicaInput::PeerMessage { node, message, applied_point });
                 }
             }
-            Request::Connected(node) => {
+            ShardRequest::PeerConnected(node) => {
                 if self.task.replica.followed_leader().is_some_and(|(leader, _)| leader == node) {
-                    self.step(Input::Connected);
+                    self.step(ReplicaInput::ReconnectedToLeader);
                 }
             }
-            Request::FlushedBy(node, reply) => drop(reply.send(self.task.replica.flushed_seq_of(node))),
-            Request::LogEnd(reply) => drop(reply.send(self.task.replica.log_end().seq)),
+            ShardRequest::GetSeqFlushedBy(node, reply) => {
+                reply.send(self.task.replica.flushed_seq_of(node)).ok();
+            }
+            ShardRequest::GetLogEnd(reply) => drop(reply.send(self.task.replica.log_end().seq)),
         }
     }
 
@@ -420,50 +436,50 @@ impl TaskState {
     ///
     /// If the frame is unreadable, returns `None` and retries the message later, since the frame may be repaired by
     /// then.
-    fn lookup_for_probe(&self, node: NodeId, message: &Message) -> Option<Option<LogPoint>> {
-        let Some((seq, epoch)) = self.task.replica.required_index_lookup(message) else { return Some(None) };
-        if let Message::Probe { point: probed_point, is_known_to_match, .. } = message
-            && self.task.reader.is_dropped(self.task.shard, seq).unwrap_or(false)
+    fn look_up_probed_point(&self, node: NodeId, message: &ReplicaMessage) -> Option<Option<LogPoint>> {
+        let Some((seq, epoch)) = self.task.replica.index_lookup_bound(message) else { return Some(None) };
+        if let ReplicaMessage::ProbeLogMatch { probed_point, is_known_to_match, .. } = message
+            && self.task.reader.is_frame_dropped(self.task.shard, seq).unwrap_or(false)
         {
             // This replica has deleted the probed frame, so the frame cannot be compared. Treat the probe as a match
             // if the frame is known to be committed, as every frame in a mirror is.
             let is_probe_match = *is_known_to_match || self.task.kind == ShardKind::Mirror;
             return Some(Some(if is_probe_match { *probed_point } else { LogPoint::START }));
         }
-        let error = match self.task.reader.newest_point_up_to(self.task.shard, seq, epoch) {
+        let error = match self.task.reader.newest_log_point_up_to(self.task.shard, seq, epoch) {
             Ok(point) => return Some(Some(point)),
             Err(error) => error,
         };
         tracing::error!(shard = %self.task.shard, %seq, %error, "cannot read a frame that a follower requested");
         let (weak_sender, message) = (self.weak_inbox_sender.clone(), message.clone());
         tokio::spawn(async move {
-            tokio::time::sleep(PROBE_RETRY_DELAY).await;
+            tokio::time::sleep(LOG_MATCH_PROBE_RETRY_DELAY).await;
             if let Some(requests) = weak_sender.upgrade() {
-                let _ = requests.send(Request::PeerMessage(node, message)).await;
+                let _ = requests.send(ShardRequest::PeerMessage(node, message)).await;
             }
         });
         None
     }
 
-    fn on_synced(&mut self, report: SyncReport) {
+    fn on_synced(&mut self, report: VolumeSyncReport) {
         match report {
-            SyncReport::Promise(epoch) => self.step(Input::Promised { epoch }),
-            SyncReport::DoubtCleared => self.step(Input::DoubtCleared),
-            SyncReport::LastFrameMoved(header, location) => {
+            VolumeSyncReport::EpochPromise(epoch) => self.step(ReplicaInput::PromiseSynced { epoch }),
+            VolumeSyncReport::DoubtCleared => self.step(ReplicaInput::DoubtCleared),
+            VolumeSyncReport::LastFrameRewritten(header, location) => {
                 match self.task.index.relocate_frames(self.task.shard, &[(header, location)]) {
-                    // Ignore `NotApplied`, which means that the frame was dropped from the index while it was being
+                    // Ignore `FrameNotApplied`, which means that the frame was dropped from the index while it was being
                     // rewritten.
-                    Ok(()) | Err(IndexError::NotApplied { .. }) => {}
+                    Ok(()) | Err(IndexError::FrameNotApplied { .. }) => {}
                     Err(error) => self.fail_fatally(format!("cannot write to the index: {error}")),
                 }
             }
-            SyncReport::Truncation(LogPoint { seq, chain_hash, .. }) => {
-                self.step(Input::Flushed { seq, chain_hash })
+            VolumeSyncReport::Truncation(LogPoint { seq, chain_hash, .. }) => {
+                self.step(ReplicaInput::Flushed { seq, chain_hash })
             }
-            SyncReport::Frames(locations, applied_mark) => {
+            VolumeSyncReport::Frames(locations, applied_mark) => {
                 self.synced_applied_seq = applied_mark;
                 let Some(first_unapplied_seq) =
-                    self.task.unapplied_frames.front().map(|frame| frame.effects.header.seq)
+                    self.task.unapplied_frames.front().map(|frame| frame.index_update.header.seq)
                 else {
                     return;
                 };
@@ -478,25 +494,25 @@ impl TaskState {
                     // removed or replaced the frame.
                     if let Some(frame) =
                         position.and_then(|position| self.task.unapplied_frames.get_mut(position))
-                        && frame.effects.header.chain_hash == point.chain_hash
+                        && frame.index_update.header.chain_hash == point.chain_hash
                     {
-                        frame.effects.location = location;
+                        frame.index_update.location = location;
                         frame.is_flushed = true;
                         last_flushed_point = Some(point);
                     }
                 }
                 if let Some(LogPoint { seq, chain_hash, .. }) = last_flushed_point {
-                    self.step(Input::Flushed { seq, chain_hash });
+                    self.step(ReplicaInput::Flushed { seq, chain_hash });
                 }
             }
         }
     }
 
     fn applied_seq(&self) -> Seq {
-        self.task.replica.log_positions().applied
+        self.task.replica.log_positions().applied_seq
     }
 
-    fn step(&mut self, input: Input) {
+    fn step(&mut self, input: ReplicaInput) {
         // Take the reusable buffer, because executing an effect may cause a nested step. A nested step allocates its
         // own buffer.
         let mut effects = std::mem::take(&mut self.effects);
@@ -505,59 +521,63 @@ impl TaskState {
             self.execute(effect);
         }
         // A step with many acknowledgements must not leave a large buffer allocated permanently.
-        effects.shrink_to(MAX_RETAINED_EFFECTS_CAPACITY);
+        effects.shrink_to(MAX_IDLE_EFFECT_BUFFER_CAPACITY);
         self.effects = effects;
     }
 
     /// Executes one effect. All effects go through this function.
-    fn execute(&mut self, effect: Effect) {
+    fn execute(&mut self, effect: ReplicaEffect) {
         match effect {
-            Effect::Append(frame) => {
+            ReplicaEffect::Append(frame) => {
                 let placeholder_location = FrameLocation { file_number: 0, byte_offset: 0, len: 0 };
-                let effects = frame_effects(&frame, placeholder_location);
-                let trace_timing = self.task.traces.as_ref().and_then(|_| TracedFrame::new(&frame));
+                let index_update = frame_index_update(&frame, placeholder_location);
+                let trace_timing = self.task.step_tracer.as_ref().and_then(|_| TracedFrame::new(&frame));
                 self.task.unapplied_frames.push_back(PendingFrame {
-                    effects,
+                    index_update,
                     is_flushed: false,
                     trace_timing,
                 });
                 self.task.tail.append(tail::UnappliedFrame::InMemory(frame.clone()));
-                self.unsubmitted_entries.push(Entry::Frame(frame));
+                self.unsubmitted_entries.push(VolumeEntry::Frame(frame));
             }
-            Effect::Truncate { after } => self.truncate(after),
-            Effect::Promise(promise) => {
+            ReplicaEffect::Truncate { last_kept_point } => self.truncate(last_kept_point),
+            ReplicaEffect::WriteEpochPromise(promise) => {
                 // Submit the pending frames first. The promise (to ignore leaders of earlier epochs) follows in its
                 // own submission.
                 self.submit_to_volume();
-                let sync_tx = self.sync_tx.clone();
-                self.task.writer.submit(Submission {
+                let sync_tx = self.sync_report_sender.clone();
+                self.task.writer.submit(WriteSubmission {
                     shard: self.task.shard,
-                    entries: vec![Entry::Promise(promise)],
+                    entries: vec![VolumeEntry::EpochPromise(promise)],
                     on_flushed: Box::new(move |_| {
-                        let _ = sync_tx.send(SyncReport::Promise(promise.epoch));
+                        let _ = sync_tx.send(VolumeSyncReport::EpochPromise(promise.epoch));
                     }),
                 });
             }
-            Effect::WriteDoubt { from } => self.persist_in_doubt_state(from),
-            Effect::RespondToFence(response) => self.respond_to_fence(response),
-            Effect::Send { to, message } => self.task.peers.send(self.task.shard, to, message),
-            Effect::StartFeeding { to, epoch, after } => {
-                self.is_feeding = true;
-                self.task.peers.start_feeding(self.task.shard, to, epoch, after);
+            ReplicaEffect::WriteDoubtRecord { doubt_start_seq } => {
+                self.persist_in_doubt_state(doubt_start_seq)
             }
-            Effect::StopFeeding => {
-                self.is_feeding = false;
+            ReplicaEffect::RespondToFence(response) => self.respond_to_fence(response),
+            ReplicaEffect::Send { to, message } => self.task.peers.send(self.task.shard, to, message),
+            ReplicaEffect::StartFeeding { to, epoch, after_seq } => {
+                self.is_feeding_followers = true;
+                self.task.peers.start_feeding(self.task.shard, to, epoch, after_seq);
+            }
+            ReplicaEffect::StopFeeding => {
+                self.is_feeding_followers = false;
                 self.task.peers.stop_feeding(self.task.shard);
             }
-            Effect::Apply { through } => self.apply_through = Some(through),
-            Effect::Ack { request, ack } => self.respond(request, Ok(ack)),
-            Effect::Reject { request, reason: rejection } => self.respond(request, Err(rejection)),
-            Effect::ReadConfirmed { request, committed } => {
-                if let Some(Responder::Read(reply)) = self.pending_requests.take(request) {
-                    let _ = reply.send(Ok(committed));
+            ReplicaEffect::Apply { through_seq } => self.apply_through_seq = Some(through_seq),
+            ReplicaEffect::Ack { request_id, ack } => self.respond(request_id, Ok(ack)),
+            ReplicaEffect::Reject { request_id, reason: rejection } => {
+                self.respond(request_id, Err(rejection))
+            }
+            ReplicaEffect::ReadConfirmed { request_id, committed_seq } => {
+                if let Some(ReplyChannel::Read(reply)) = self.pending_requests.take(request_id) {
+                    let _ = reply.send(Ok(committed_seq));
                 }
             }
-            Effect::Fault(fault) => {
+            ReplicaEffect::Fault(fault) => {
                 tracing::error!(shard = %self.task.shard, %fault, "this replica has failed and accepts no more writes");
                 self.fault = Some(fault);
             }
@@ -566,24 +586,24 @@ impl TaskState {
 
     /// Completes a request. If the caller has stopped waiting, the result is dropped, but the request's events stay
     /// stored.
-    fn respond(&mut self, request: RequestId, result: Result<Ack, PublishRejection>) {
+    fn respond(&mut self, request: RequestId, result: Result<PublishAck, PublishRejection>) {
         match (self.pending_requests.take(request), result) {
-            (Some(Responder::Publish(reply)), result) => reply.complete(result),
-            (Some(Responder::Read(reply)), Err(rejection)) => drop(reply.send(Err(rejection))),
-            (Some(Responder::Read(_)) | None, _) => {}
+            (Some(ReplyChannel::Publish(reply)), result) => reply.complete(result),
+            (Some(ReplyChannel::Read(reply)), Err(rejection)) => drop(reply.send(Err(rejection))),
+            (Some(ReplyChannel::Read(_)) | None, _) => {}
         }
     }
 
     fn respond_to_fence(&mut self, response: FenceResponse) {
         let (requested_epoch, promised_epoch) = match response {
             FenceResponse::Promised { epoch, .. } => (epoch, epoch),
-            FenceResponse::Rejected { epoch, promised: promised_epoch } => (epoch, promised_epoch),
+            FenceResponse::Rejected { epoch, promised_epoch } => (epoch, promised_epoch),
         };
         for (epoch, reply) in std::mem::take(&mut self.pending_fences) {
             if epoch == requested_epoch {
                 let _ = reply.send(response);
             } else if epoch < promised_epoch {
-                let _ = reply.send(FenceResponse::Rejected { epoch, promised: promised_epoch });
+                let _ = reply.send(FenceResponse::Rejected { epoch, promised_epoch });
             } else {
                 self.pending_fences.push((epoch, reply));
             }
@@ -591,13 +611,13 @@ impl TaskState {
         if let FenceResponse::Promised { epoch, .. } = response
             && let Some(election) = self.self_election.take_if(|election| election.epoch == epoch)
         {
-            self.step(Input::Elected(election));
+            self.step(ReplicaInput::Elected(election));
         }
     }
 
     fn persist_in_doubt_state(&mut self, from: Option<Seq>) {
         self.submit_to_volume();
-        let (sync_tx, shard) = (self.sync_tx.clone(), self.task.shard);
+        let (sync_tx, shard) = (self.sync_report_sender.clone(), self.task.shard);
         match from {
             Some(from) => {
                 tracing::warn!(%shard, %from, "this replica may have lost its most recent writes; its log is not trusted until it \
@@ -605,12 +625,12 @@ impl TaskState {
             }
             None => tracing::info!(%shard, "this replica has caught up and is no longer in doubt"),
         }
-        self.task.writer.submit(Submission {
+        self.task.writer.submit(WriteSubmission {
             shard,
-            entries: vec![Entry::Doubt { shard, from }],
+            entries: vec![VolumeEntry::InDoubtStateChange { shard, doubt_start_seq: from }],
             on_flushed: Box::new(move |_| {
                 if from.is_none() {
-                    let _ = sync_tx.send(SyncReport::DoubtCleared);
+                    let _ = sync_tx.send(VolumeSyncReport::DoubtCleared);
                 }
             }),
         });
@@ -620,16 +640,20 @@ impl TaskState {
     /// volume's queue.
     fn truncate(&mut self, after: LogPoint) {
         self.submit_to_volume();
-        while self.task.unapplied_frames.pop_back_if(|frame| frame.effects.header.seq > after.seq).is_some() {
-        }
+        while self
+            .task
+            .unapplied_frames
+            .pop_back_if(|frame| frame.index_update.header.seq > after.seq)
+            .is_some()
+        {}
         self.task.tail.truncate(after.seq);
-        let sync_tx = self.sync_tx.clone();
+        let sync_tx = self.sync_report_sender.clone();
         let shard = self.task.shard;
-        self.task.writer.submit(Submission {
+        self.task.writer.submit(WriteSubmission {
             shard,
-            entries: vec![Entry::Truncation { shard, from: after.seq.next() }],
+            entries: vec![VolumeEntry::Truncation { shard, first_dropped_seq: after.seq.next() }],
             on_flushed: Box::new(move |_| {
-                let _ = sync_tx.send(SyncReport::Truncation(after));
+                let _ = sync_tx.send(VolumeSyncReport::Truncation(after));
             }),
         });
     }
@@ -643,23 +667,23 @@ impl TaskState {
         }
         // If the last frame is unreadable, do not rewrite it. The frame will be repaired from other replicas, and
         // recovery can still find it by searching all files.
-        let frames = self.task.reader.frames(shard, end_seq, 1).unwrap_or_default();
+        let frames = self.task.reader.read_applied_frames(shard, end_seq, 1).unwrap_or_default();
         let Some(last_frame) = frames.into_iter().next() else { return };
-        let (sync_tx, header) = (self.sync_tx.clone(), last_frame.header);
-        self.task.writer.submit(Submission {
+        let (sync_tx, header) = (self.sync_report_sender.clone(), last_frame.header);
+        self.task.writer.submit(WriteSubmission {
             shard,
-            entries: vec![Entry::Moved(last_frame)],
+            entries: vec![VolumeEntry::MovedFrame(last_frame)],
             on_flushed: Box::new(move |flushed| {
                 if let Some(location) = flushed.locations.first().copied().flatten() {
-                    let _ = sync_tx.send(SyncReport::LastFrameMoved(header, location));
+                    let _ = sync_tx.send(VolumeSyncReport::LastFrameRewritten(header, location));
                 }
             }),
         });
     }
 
     /// Applies frames to the index until the replica requests no more.
-    fn apply_pending(&mut self) {
-        while let Some(through) = self.apply_through.take() {
+    fn apply_pending_frames(&mut self) {
+        while let Some(through) = self.apply_through_seq.take() {
             self.apply_frames_through(through);
         }
     }
@@ -678,7 +702,7 @@ impl TaskState {
     /// Applies the next `count` frames in one batch, and returns `count`.
     fn apply_batch(&mut self, count: usize) -> usize {
         let frames: Vec<PendingFrame> = self.task.unapplied_frames.drain(..count).collect();
-        let Some(through) = frames.last().map(|last_frame| last_frame.effects.header.seq) else {
+        let Some(through) = frames.last().map(|last_frame| last_frame.index_update.header.seq) else {
             return count;
         };
         if frames.iter().any(|frame| !frame.is_flushed) {
@@ -688,62 +712,62 @@ impl TaskState {
             return count;
         }
         // Only the leader emits traces, so that each batch is traced once.
-        let traces = self.task.traces.as_ref().filter(|_| self.task.replica.leader_epoch().is_some());
+        let traces = self.task.step_tracer.as_ref().filter(|_| self.task.replica.leader_epoch().is_some());
         let traces = traces.map(|traces| (traces.clone(), SystemTime::now()));
-        let effects: Vec<FrameEffects> = frames.iter().map(|frame| frame.effects.clone()).collect();
+        let effects: Vec<FrameIndexUpdate> = frames.iter().map(|frame| frame.index_update.clone()).collect();
         if let Err(error) = self.task.index.apply(self.task.shard, &effects) {
             self.fail_fatally(format!("cannot write to the index: {error}"));
             return count;
         }
         for frame in frames {
             if let (Some((traces, now)), Some(traced)) = (&traces, frame.trace_timing) {
-                traced.emit(self.task.kind, *now, &**traces);
+                traced.record_trace_step(self.task.kind, *now, &**traces);
             }
-            let header = frame.effects.header;
+            let header = frame.index_update.header;
             if header.kind == FrameKind::Events {
-                self.task.totals.events += u64::from(header.events);
+                self.task.totals.event_count += u64::from(header.event_count);
                 self.task.totals.payload_bytes += u64::from(header.payload_len);
             }
             self.applied_hlc = header.hlc;
         }
         self.task.tail.mark_applied(through);
-        self.step(Input::Applied(through));
+        self.step(ReplicaInput::Applied(through));
         count
     }
 
     /// Queues a volume entry that records the last applied seq, if that seq has advanced since the previous such entry.
-    fn queue_applied_mark(&mut self) {
-        let (shard, through) = (self.task.shard, self.applied_seq());
-        if through > self.submitted_applied_mark {
-            self.submitted_applied_mark = through;
+    fn queue_applied_seq_record(&mut self) {
+        let (shard, through_seq) = (self.task.shard, self.applied_seq());
+        if through_seq > self.submitted_applied_seq {
+            self.submitted_applied_seq = through_seq;
             // The mark goes before the frames, because a round that ends with a record may need an extra sync.
-            self.unsubmitted_entries.insert(0, Entry::Applied { shard, through });
+            self.unsubmitted_entries.insert(0, VolumeEntry::AppliedSeq { shard, through_seq });
         }
     }
 
     fn submit_to_volume(&mut self) {
         if self.unsubmitted_entries.is_empty() {
-            if self.applied_mark_deadline.is_none() && self.applied_seq() > self.submitted_applied_mark {
-                self.applied_mark_deadline = Some(Instant::now() + self.task.applied_mark_delay);
+            if self.applied_seq_write_deadline.is_none() && self.applied_seq() > self.submitted_applied_seq {
+                self.applied_seq_write_deadline = Some(Instant::now() + self.task.applied_seq_write_delay);
             }
             return;
         }
-        self.queue_applied_mark();
-        self.applied_mark_deadline = None;
-        let sync_tx = self.sync_tx.clone();
+        self.queue_applied_seq_record();
+        self.applied_seq_write_deadline = None;
+        let sync_tx = self.sync_report_sender.clone();
         let mut entries = std::mem::take(&mut self.unsubmitted_entries);
-        if let from @ Some(_) = self.task.replica.doubt_to_write() {
-            entries.insert(0, Entry::Doubt { shard: self.task.shard, from });
+        if let doubt_start_seq @ Some(_) = self.task.replica.unwritten_doubt_start_seq() {
+            entries.insert(0, VolumeEntry::InDoubtStateChange { shard: self.task.shard, doubt_start_seq });
         }
         let log_points: Vec<Option<LogPoint>> = entries.iter().map(log_point_of).collect();
-        let applied_mark = self.submitted_applied_mark;
-        self.task.writer.submit(Submission {
+        let applied_mark = self.submitted_applied_seq;
+        self.task.writer.submit(WriteSubmission {
             shard: self.task.shard,
             entries,
             on_flushed: Box::new(move |flushed| {
                 let locations = log_points.into_iter().zip(flushed.locations);
                 let locations = locations.filter_map(|(point, location)| Some((point?, location?))).collect();
-                let _ = sync_tx.send(SyncReport::Frames(locations, applied_mark));
+                let _ = sync_tx.send(VolumeSyncReport::Frames(locations, applied_mark));
             }),
         });
     }
@@ -755,8 +779,8 @@ impl TaskState {
     fn broadcast_progress(&mut self, flushed: bool) {
         let new_progress =
             self.task.build_progress(self.applied_hlc, self.synced_applied_seq, self.fault.clone());
-        let notify_on_append = flushed || self.is_feeding;
-        let has_pending_notification = &mut self.is_notification_pending;
+        let notify_on_append = flushed || self.is_feeding_followers;
+        let has_pending_notification = &mut self.is_progress_notification_pending;
         self.progress.send_if_modified(|old_progress| {
             let is_append_only_change = ReplicaProgress {
                 appended_seq: new_progress.appended_seq,
@@ -785,8 +809,8 @@ async fn sleep_until_deadline(deadline: Option<Instant>) {
     }
 }
 
-fn log_point_of(entry: &Entry) -> Option<LogPoint> {
-    let Entry::Frame(frame) = entry else { return None };
+fn log_point_of(entry: &VolumeEntry) -> Option<LogPoint> {
+    let VolumeEntry::Frame(frame) = entry else { return None };
     let header = &frame.header;
     Some(LogPoint { seq: header.seq, epoch: header.log_epoch, chain_hash: header.chain_hash })
 }

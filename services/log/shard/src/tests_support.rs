@@ -1,24 +1,24 @@
 //! Frames and batches for the tests of this crate.
 
 use bytes::Bytes;
-use meridian_batch::{BatchBuilder, Codec, Event, Producer, Sequence};
+use meridian_batch::{BatchBuilder, Codec, Event, IdempotentProducer, ProducerSequence};
 use meridian_storage::{ChainHash, Frame, FrameHeader, FrameKind};
 use meridian_types::{
     Hlc, LogEpoch, Offset, Origin, Partition, ProducerEpoch, ProducerId, RegionId, Seq, ShardId, ShardNo,
     StreamId, TenantId,
 };
 
-use crate::{Publish, RequestId};
+use crate::{RequestId, ShardPublishRequest};
 
-pub const SHARD: ShardId = ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(3) };
+pub const TEST_SHARD: ShardId = ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(3) };
 
 /// Returns a Tick frame with the given seq that is not chained to any log.
 pub fn tick_frame(seq: u64) -> Frame {
     Frame::build(
         FrameHeader {
             kind: FrameKind::Tick,
-            origin: SHARD.origin,
-            shard: SHARD.no,
+            origin: TEST_SHARD.origin,
+            shard: TEST_SHARD.no,
             seq: Seq(seq),
             log_epoch: LogEpoch(1),
             hlc: Hlc(seq),
@@ -26,7 +26,7 @@ pub fn tick_frame(seq: u64) -> Frame {
             stream: StreamId(0),
             partition: Partition(0),
             base_offset: Offset(0),
-            events: 0,
+            event_count: 0,
             payload_len: 0,
             payload_crc: 0,
             chain_hash: ChainHash::GENESIS,
@@ -37,11 +37,11 @@ pub fn tick_frame(seq: u64) -> Frame {
 }
 
 /// Builds a publish of `event_count` events to partition 0 of stream 1.
-pub fn build_publish(request: u64, event_count: u32, producer: Option<(i64, i32)>) -> Publish {
-    let producer = producer.map(|(id, sequence)| Producer {
+pub fn build_publish(request: u64, event_count: u32, producer: Option<(i64, i32)>) -> ShardPublishRequest {
+    let producer = producer.map(|(id, sequence)| IdempotentProducer {
         id: ProducerId(id),
         epoch: ProducerEpoch(0),
-        sequence: Sequence::new(sequence).unwrap(),
+        base_sequence: ProducerSequence::new(sequence).unwrap(),
     });
     let mut builder = BatchBuilder::new(Codec::None);
     if let Some(producer) = producer {
@@ -51,8 +51,8 @@ pub fn build_publish(request: u64, event_count: u32, producer: Option<(i64, i32)
         let event_value = Some(Bytes::from(format!("event {i} of {request}")));
         builder.push(&Event { value: event_value, ..Event::default() }).unwrap();
     }
-    Publish {
-        request: RequestId(request),
+    ShardPublishRequest {
+        request_id: RequestId(request),
         tenant: TenantId(1),
         stream: StreamId(1),
         partition: Partition(0),

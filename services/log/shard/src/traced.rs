@@ -3,7 +3,7 @@
 
 use std::time::SystemTime;
 
-use meridian_batch::{CompletedStep, StepTracer, TraceStep};
+use meridian_batch::{BatchStage, BatchStageTracer, CompletedBatchStage};
 use meridian_storage::{Frame, FrameKind};
 
 use crate::ShardKind;
@@ -23,16 +23,16 @@ impl TracedFrame {
 
     /// Records the frame's commit (or, on a mirror, its mirroring) as a completed step in `traces`. `now` is when the
     /// frame was both committed and on disk.
-    pub fn emit(self, kind: ShardKind, now: SystemTime, traces: &dyn StepTracer) {
+    pub fn record_trace_step(self, kind: ShardKind, now: SystemTime, traces: &dyn BatchStageTracer) {
         let header = self.frame.header;
-        traces.record(CompletedStep {
-            step: if kind == ShardKind::Origin { TraceStep::Commit } else { TraceStep::Mirror },
+        traces.record(CompletedBatchStage {
+            stage: if kind == ShardKind::Origin { BatchStage::Commit } else { BatchStage::Mirror },
             lane: header.lane(),
             base_offset: header.base_offset,
-            event_count: header.events,
+            event_count: header.event_count,
             batch: self.frame.payload,
-            from_offset: header.base_offset,
-            not_before: None,
+            first_traced_offset: header.base_offset,
+            min_traced_timestamp: None,
             started_at: self.appended_at,
             duration: now.duration_since(self.appended_at).unwrap_or_default(),
             latency: None,

@@ -4,7 +4,7 @@
 pub const BLOCK_BYTES: usize = 4096;
 
 /// Rounds `bytes` up to a multiple of the block size.
-pub const fn align_up(bytes: u64) -> u64 {
+pub const fn round_up_to_block(bytes: u64) -> u64 {
     bytes.div_ceil(BLOCK_BYTES as u64) * BLOCK_BYTES as u64
 }
 
@@ -56,7 +56,7 @@ impl AlignedBuf {
 
     /// Appends zeros up to the next block boundary.
     pub fn pad_to_block(&mut self) {
-        let padded_len = align_up(self.len as u64) as usize;
+        let padded_len = round_up_to_block(self.len as u64) as usize;
         self.ensure_capacity(padded_len);
         self.allocation[self.aligned_start + self.len..self.aligned_start + padded_len].fill(0);
         self.len = padded_len;

@@ -13,7 +13,7 @@
 //! batch     first sequence i32 ‖ last sequence i32 ‖ base offset u64 ‖ seq u64 ‖ hlc u64
 //! ```
 //!
-//! `events` and `bytes` count the dropped data. A checkpoint includes only the [`CHECKPOINT_PRODUCERS_MAX`] producers
+//! `events` and `bytes` count the dropped data. A checkpoint includes only the [`MAX_CHECKPOINT_PRODUCERS`] producers
 //! that wrote most recently, so a replica that starts from it does not know the others.
 
 use std::collections::BTreeMap;
@@ -23,23 +23,24 @@ use meridian_types::{
     Hlc, LogEpoch, Offset, Partition, ProducerEpoch, ProducerId, Seq, StreamId, TenantId, Timestamp,
 };
 
-use crate::frame::{ChainHash, FRAME_HEADER_BYTES, FRAME_PAYLOAD_BYTES_MAX, Frame, FrameHeader, FrameKind};
-use crate::producer_state::{MAX_RECENT_BATCHES, ProducerState, RecentBatch};
+use crate::frame::{ChainHash, FRAME_HEADER_BYTES, Frame, FrameHeader, FrameKind, MAX_FRAME_PAYLOAD_BYTES};
+use crate::producer_state::{MAX_RECENT_BATCHES, ProducerState, RecentProducerBatch};
 
 const CHECKPOINT_VERSION: u8 = 1;
-const ENCODED_LANE_BYTES: usize = 64;
-const PRODUCER_HEADER_BYTES: usize = 23;
+const ENCODED_LANE_SUMMARY_BYTES: usize = 64;
+const ENCODED_PRODUCER_HEADER_BYTES: usize = 23;
 const ENCODED_RECENT_BATCH_BYTES: usize = 32;
 /// Maximum number of lanes in one checkpoint.
 pub const MAX_CHECKPOINT_LANES: usize = 200_000;
 /// Maximum number of producers in one checkpoint. Those that wrote most recently are kept.
-pub const CHECKPOINT_PRODUCERS_MAX: usize = 20_000;
+pub const MAX_CHECKPOINT_PRODUCERS: usize = 20_000;
 
 const MAX_ENCODED_PRODUCER_BYTES: usize =
-    PRODUCER_HEADER_BYTES + MAX_RECENT_BATCHES * ENCODED_RECENT_BATCH_BYTES;
+    ENCODED_PRODUCER_HEADER_BYTES + MAX_RECENT_BATCHES * ENCODED_RECENT_BATCH_BYTES;
 const _: () = assert!(
-    9 + MAX_CHECKPOINT_LANES * ENCODED_LANE_BYTES + CHECKPOINT_PRODUCERS_MAX * MAX_ENCODED_PRODUCER_BYTES
-        <= FRAME_PAYLOAD_BYTES_MAX
+    9 + MAX_CHECKPOINT_LANES * ENCODED_LANE_SUMMARY_BYTES
+        + MAX_CHECKPOINT_PRODUCERS * MAX_ENCODED_PRODUCER_BYTES
+        <= MAX_FRAME_PAYLOAD_BYTES
 );
 
 /// Identifies a producer in a lane of the shard.
@@ -47,14 +48,14 @@ type ProducerKey = (StreamId, Partition, ProducerId);
 
 /// A summary of one lane's dropped frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct DroppedLane {
+pub struct DroppedLaneSummary {
     /// The tenant that owns the stream.
     pub tenant: TenantId,
     /// The lane's first retained offset. It usually equals `end`, but is lower on a replica that kept older events
     /// while it was offline.
-    pub start: Offset,
+    pub start_offset: Offset,
     /// The offset after the last dropped event.
-    pub end: Offset,
+    pub end_offset: Offset,
     /// Number of dropped events.
     pub event_count: u64,
     /// Dropped payload bytes.
@@ -67,7 +68,7 @@ pub struct DroppedLane {
 
 /// The position of the last frame in a dropped run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct DroppedRunEnd {
+pub struct DroppedFrameRunEnd {
     pub seq: Seq,
     pub log_epoch: LogEpoch,
     pub hlc: Hlc,
@@ -77,15 +78,15 @@ pub struct DroppedRunEnd {
 
 /// A summary of consecutive dropped frames.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DroppedRun {
+pub struct DroppedFrameRun {
     first_seq: Seq,
     last_header: FrameHeader,
-    lanes: BTreeMap<(StreamId, Partition), DroppedLane>,
+    lanes: BTreeMap<(StreamId, Partition), DroppedLaneSummary>,
     /// Each producer's recent batches among the dropped frames, kept to deduplicate retries.
     producers: BTreeMap<ProducerKey, ProducerState>,
 }
 
-impl DroppedRun {
+impl DroppedFrameRun {
     /// Creates a run of dropped frames that contains only the frame with `header`. `timestamp` is the highest timestamp
     /// of that frame's events.
     pub fn new(header: &FrameHeader, timestamp: Timestamp) -> Self {
@@ -101,8 +102,11 @@ impl DroppedRun {
     /// Fails if the frame is not a checkpoint, or this version cannot decode it.
     pub fn from_checkpoint(checkpoint: &Frame) -> Result<Self, &'static str> {
         let header = checkpoint.header;
-        let decoded_payload =
-            if header.kind == FrameKind::Checkpoint { decode_payload(&checkpoint.payload) } else { None };
+        let decoded_payload = if header.kind == FrameKind::Checkpoint {
+            decode_checkpoint_payload(&checkpoint.payload)
+        } else {
+            None
+        };
         let (lanes, producers) = decoded_payload.ok_or("the checkpoint cannot be decoded")?;
         if header.last_seq() < header.seq {
             return Err("the checkpoint is corrupt: its last sequence number is lower than its first");
@@ -121,13 +125,13 @@ impl DroppedRun {
     }
 
     /// Returns the seq, epoch, HLC and chain hash of the last dropped frame.
-    pub fn end(&self) -> DroppedRunEnd {
+    pub fn end(&self) -> DroppedFrameRunEnd {
         let FrameHeader { log_epoch, hlc, chain_hash, .. } = self.last_header;
-        DroppedRunEnd { seq: self.last_seq(), log_epoch, hlc, chain_hash }
+        DroppedFrameRunEnd { seq: self.last_seq(), log_epoch, hlc, chain_hash }
     }
 
     /// Returns the summary of each lane.
-    pub fn lanes(&self) -> impl Iterator<Item = (StreamId, Partition, &DroppedLane)> {
+    pub fn lanes(&self) -> impl Iterator<Item = (StreamId, Partition, &DroppedLaneSummary)> {
         self.lanes.iter().map(|((stream, partition), lane)| (*stream, *partition, lane))
     }
 
@@ -137,11 +141,11 @@ impl DroppedRun {
     }
 
     /// Remembers a dropped batch, so that a retry by its producer can be deduplicated.
-    pub fn record_batch(
+    pub fn record_producer_batch(
         &mut self,
         (stream, partition, id): (StreamId, Partition, ProducerId),
         epoch: ProducerEpoch,
-        batch: RecentBatch,
+        batch: RecentProducerBatch,
     ) {
         let producer_entry = self.producers.entry((stream, partition, id));
         producer_entry.or_insert_with(|| ProducerState::new(epoch)).add(epoch, batch);
@@ -149,13 +153,13 @@ impl DroppedRun {
 
     /// Returns the encoded size of the checkpoint frame, including all producer state. A frame that omits producer
     /// state is smaller.
-    pub(crate) fn frame_len(&self) -> usize {
+    pub(crate) fn checkpoint_frame_len(&self) -> usize {
         let batch_count: usize = self.producers.values().map(|state| state.batches.len()).sum();
-        let lane_bytes = self.lanes.len() * ENCODED_LANE_BYTES;
+        let lane_bytes = self.lanes.len() * ENCODED_LANE_SUMMARY_BYTES;
         FRAME_HEADER_BYTES
             + 9
             + lane_bytes
-            + self.producers.len() * PRODUCER_HEADER_BYTES
+            + self.producers.len() * ENCODED_PRODUCER_HEADER_BYTES
             + batch_count * ENCODED_RECENT_BATCH_BYTES
     }
 
@@ -181,12 +185,12 @@ impl DroppedRun {
                         existing.event_count + added.event_count,
                         existing.payload_bytes + added.payload_bytes,
                     );
-                    *existing = DroppedLane { event_count, payload_bytes, ..*added };
+                    *existing = DroppedLaneSummary { event_count, payload_bytes, ..*added };
                 })
                 .or_insert(*added);
         }
         for (producer, added) in &next_run.producers {
-            added.batches.iter().for_each(|batch| self.record_batch(*producer, added.epoch, *batch));
+            added.batches.iter().for_each(|batch| self.record_producer_batch(*producer, added.epoch, *batch));
         }
         self.last_header = next_run.last_header;
         true
@@ -195,14 +199,15 @@ impl DroppedRun {
     /// Narrows this run of deleted frames to the frames that a replica lacks. `first_seq` is the next frame that the
     /// replica needs. `retained_start` returns a lane's start offset on the replica, which lets the replica keep the
     /// events that it already has.
-    pub fn trim_for_replica(
+    pub fn narrow_to_missing_frames(
         mut self,
         first_seq: Seq,
         mut retained_start: impl FnMut(StreamId, Partition) -> Option<Offset>,
     ) -> Self {
         self.first_seq = self.first_seq.max(first_seq).min(self.last_seq());
         for ((stream, partition), lane) in &mut self.lanes {
-            lane.start = retained_start(*stream, *partition).unwrap_or(lane.end).min(lane.end);
+            lane.start_offset =
+                retained_start(*stream, *partition).unwrap_or(lane.end_offset).min(lane.end_offset);
         }
         let first_seq = self.first_seq;
         self.producers.retain(|_, state| {
@@ -214,21 +219,21 @@ impl DroppedRun {
 
     /// Encodes the run as a checkpoint frame.
     pub fn to_checkpoint(&self) -> Frame {
-        let mut payload = Vec::with_capacity(self.frame_len());
+        let mut payload = Vec::with_capacity(self.checkpoint_frame_len());
         payload.put_u8(CHECKPOINT_VERSION);
         payload.put_u32_le(self.lanes.len() as u32);
         for ((stream, partition), lane) in &self.lanes {
             payload.put_u64_le(stream.0);
             payload.put_u32_le(partition.0);
             payload.put_u32_le(lane.tenant.0);
-            payload.put_u64_le(lane.start.0);
-            payload.put_u64_le(lane.end.0);
+            payload.put_u64_le(lane.start_offset.0);
+            payload.put_u64_le(lane.end_offset.0);
             payload.put_u64_le(lane.event_count);
             payload.put_u64_le(lane.payload_bytes);
             payload.put_u64_le(lane.last_hlc.0);
             payload.put_u64_le(lane.last_timestamp.0);
         }
-        let min_seq = self.min_included_seq();
+        let min_seq = self.min_last_seq_of_included_producers();
         let iter_included_producers =
             || self.producers.iter().filter(|(_, state)| state.last_seq() >= min_seq);
         payload.put_u32_le(iter_included_producers().count() as u32);
@@ -253,7 +258,7 @@ impl DroppedRun {
             stream: StreamId(0),
             partition: Partition(0),
             base_offset: Offset(self.last_seq().0),
-            events: 0,
+            event_count: 0,
             ..self.last_header
         };
         let mut frame = Frame::build(header_fields, ChainHash::GENESIS, Bytes::from(payload));
@@ -263,9 +268,9 @@ impl DroppedRun {
 
     /// Returns the lowest seq that a producer's last batch may have for the producer to be included in the checkpoint.
     /// Returns `None` if the checkpoint has room for all producers.
-    fn min_included_seq(&self) -> Option<Seq> {
+    fn min_last_seq_of_included_producers(&self) -> Option<Seq> {
         let excess_producers =
-            self.producers.len().checked_sub(CHECKPOINT_PRODUCERS_MAX).filter(|count| *count > 0)?;
+            self.producers.len().checked_sub(MAX_CHECKPOINT_PRODUCERS).filter(|count| *count > 0)?;
         let mut last_seqs: Vec<Option<Seq>> = self.producers.values().map(ProducerState::last_seq).collect();
         *last_seqs.select_nth_unstable(excess_producers).1
     }
@@ -274,23 +279,23 @@ impl DroppedRun {
         if header.kind != FrameKind::Events {
             return;
         }
-        let frame_summary = DroppedLane {
+        let frame_summary = DroppedLaneSummary {
             tenant: header.tenant,
-            start: header.next_offset(),
-            end: header.next_offset(),
-            event_count: u64::from(header.events),
+            start_offset: header.next_offset(),
+            end_offset: header.next_offset(),
+            event_count: u64::from(header.event_count),
             payload_bytes: u64::from(header.payload_len),
             last_hlc: header.hlc,
             last_timestamp: timestamp,
         };
-        let lane = self.lanes.entry((header.stream, header.partition)).or_insert(DroppedLane {
+        let lane = self.lanes.entry((header.stream, header.partition)).or_insert(DroppedLaneSummary {
             event_count: 0,
             payload_bytes: 0,
             ..frame_summary
         });
         let (event_count, payload_bytes) =
             (lane.event_count + frame_summary.event_count, lane.payload_bytes + frame_summary.payload_bytes);
-        *lane = DroppedLane {
+        *lane = DroppedLaneSummary {
             event_count,
             payload_bytes,
             last_timestamp: lane.last_timestamp.max(timestamp),
@@ -300,21 +305,21 @@ impl DroppedRun {
 }
 
 type DecodedCheckpointPayload =
-    (BTreeMap<(StreamId, Partition), DroppedLane>, BTreeMap<ProducerKey, ProducerState>);
+    (BTreeMap<(StreamId, Partition), DroppedLaneSummary>, BTreeMap<ProducerKey, ProducerState>);
 
 /// Decodes a checkpoint payload. Returns `None` if it is malformed or has another version.
-fn decode_payload(mut payload: &[u8]) -> Option<DecodedCheckpointPayload> {
+fn decode_checkpoint_payload(mut payload: &[u8]) -> Option<DecodedCheckpointPayload> {
     let bytes = &mut payload;
     if bytes.try_get_u8().ok()? != CHECKPOINT_VERSION {
         return None;
     }
     let (mut lanes, mut producers) = DecodedCheckpointPayload::default();
-    for _ in 0..decode_item_count(bytes, ENCODED_LANE_BYTES, MAX_CHECKPOINT_LANES)? {
+    for _ in 0..decode_item_count(bytes, ENCODED_LANE_SUMMARY_BYTES, MAX_CHECKPOINT_LANES)? {
         let map_key = (StreamId(bytes.try_get_u64_le().ok()?), Partition(bytes.try_get_u32_le().ok()?));
-        let lane = DroppedLane {
+        let lane = DroppedLaneSummary {
             tenant: TenantId(bytes.try_get_u32_le().ok()?),
-            start: Offset(bytes.try_get_u64_le().ok()?),
-            end: Offset(bytes.try_get_u64_le().ok()?),
+            start_offset: Offset(bytes.try_get_u64_le().ok()?),
+            end_offset: Offset(bytes.try_get_u64_le().ok()?),
             event_count: bytes.try_get_u64_le().ok()?,
             payload_bytes: bytes.try_get_u64_le().ok()?,
             last_hlc: Hlc(bytes.try_get_u64_le().ok()?),
@@ -322,7 +327,7 @@ fn decode_payload(mut payload: &[u8]) -> Option<DecodedCheckpointPayload> {
         };
         lanes.insert(map_key, lane);
     }
-    for _ in 0..decode_item_count(bytes, PRODUCER_HEADER_BYTES, CHECKPOINT_PRODUCERS_MAX)? {
+    for _ in 0..decode_item_count(bytes, ENCODED_PRODUCER_HEADER_BYTES, MAX_CHECKPOINT_PRODUCERS)? {
         let (stream, partition) =
             (StreamId(bytes.try_get_u64_le().ok()?), Partition(bytes.try_get_u32_le().ok()?));
         let (id, epoch) =
@@ -343,8 +348,8 @@ fn decode_item_count(bytes: &mut &[u8], min_item_bytes: usize, max_count: usize)
     (item_count <= max_count && item_count * min_item_bytes <= bytes.len()).then_some(item_count)
 }
 
-fn decode_recent_batch(bytes: &mut &[u8]) -> Option<RecentBatch> {
-    Some(RecentBatch {
+fn decode_recent_batch(bytes: &mut &[u8]) -> Option<RecentProducerBatch> {
+    Some(RecentProducerBatch {
         first_sequence: bytes.try_get_i32_le().ok()?,
         last_sequence: bytes.try_get_i32_le().ok()?,
         base_offset: Offset(bytes.try_get_u64_le().ok()?),
@@ -371,7 +376,7 @@ mod tests {
             stream: StreamId(stream),
             partition: Partition(0),
             base_offset: Offset(base),
-            events: count,
+            event_count: count,
             payload_len: 0,
             payload_crc: 0,
             chain_hash: ChainHash::GENESIS,
@@ -385,11 +390,11 @@ mod tests {
         let second_frame = events_frame(2, 7, 5, 2, first_frame.header.chain_hash);
         let third_frame = events_frame(3, 8, 0, 1, second_frame.header.chain_hash);
         let fourth_frame = events_frame(4, 7, 7, 1, third_frame.header.chain_hash);
-        let mut run = DroppedRun::new(&first_frame.header, Timestamp(9));
+        let mut run = DroppedFrameRun::new(&first_frame.header, Timestamp(9));
         run.add(&second_frame.header, Timestamp(4));
-        assert!(run.try_append(&DroppedRun::new(&third_frame.header, Timestamp(1))));
+        assert!(run.try_append(&DroppedFrameRun::new(&third_frame.header, Timestamp(1))));
         assert!(
-            !run.try_append(&DroppedRun::new(&first_frame.header, Timestamp(1))),
+            !run.try_append(&DroppedFrameRun::new(&first_frame.header, Timestamp(1))),
             "it does not come next"
         );
         let frame = Frame::parse(run.to_checkpoint().to_bytes()).unwrap();
@@ -398,37 +403,37 @@ mod tests {
             (Seq(1), Seq(3), LogEpoch(1))
         );
         assert!(fourth_frame.directly_follows(frame.header.chain_hash));
-        let decoded = DroppedRun::from_checkpoint(&frame).unwrap();
+        let decoded = DroppedFrameRun::from_checkpoint(&frame).unwrap();
         let lanes: Vec<_> = decoded
             .lanes()
-            .map(|(stream, _, lane)| (stream.0, lane.end.0, lane.event_count, lane.payload_bytes))
+            .map(|(stream, _, lane)| (stream.0, lane.end_offset.0, lane.event_count, lane.payload_bytes))
             .collect();
         assert_eq!(lanes, [(7, 7, 7, 20), (8, 1, 1, 10)]);
         assert_eq!(decoded.lanes().next().unwrap().2.last_timestamp, Timestamp(9));
         let remaining_run =
-            decoded.trim_for_replica(Seq(2), |stream, _| (stream.0 == 7).then_some(Offset(3)));
-        let start_offsets: Vec<_> = remaining_run.lanes().map(|(_, _, lane)| lane.start.0).collect();
+            decoded.narrow_to_missing_frames(Seq(2), |stream, _| (stream.0 == 7).then_some(Offset(3)));
+        let start_offsets: Vec<_> = remaining_run.lanes().map(|(_, _, lane)| lane.start_offset.0).collect();
         let remaining_header = remaining_run.to_checkpoint().header;
         assert_eq!(
             (remaining_header.seq, remaining_header.last_seq(), start_offsets),
             (Seq(2), Seq(3), vec![3, 1])
         );
-        assert!(DroppedRun::from_checkpoint(&first_frame).is_err());
+        assert!(DroppedFrameRun::from_checkpoint(&first_frame).is_err());
     }
 
-    fn decode_recent_batch(seq: u64) -> RecentBatch {
+    fn decode_recent_batch(seq: u64) -> RecentProducerBatch {
         let sequence = seq as i32;
         let (base_offset, seq, hlc) = (Offset(seq), Seq(seq), Hlc(seq));
-        RecentBatch { first_sequence: sequence, last_sequence: sequence, base_offset, seq, hlc }
+        RecentProducerBatch { first_sequence: sequence, last_sequence: sequence, base_offset, seq, hlc }
     }
 
     /// Returns a run of frames `first` to `last` in one lane. Each frame's producer ID equals its seq.
-    fn dropped_run(first: u64, last: u64) -> DroppedRun {
+    fn dropped_run(first: u64, last: u64) -> DroppedFrameRun {
         let header_at = |seq| events_frame(seq, 7, seq, 1, ChainHash::GENESIS).header;
-        let mut run = DroppedRun::new(&header_at(first), Timestamp(1));
+        let mut run = DroppedFrameRun::new(&header_at(first), Timestamp(1));
         (first + 1..=last).for_each(|seq| run.add(&header_at(seq), Timestamp(1)));
         for seq in first..=last {
-            run.record_batch(
+            run.record_producer_batch(
                 (StreamId(7), Partition(0), ProducerId(seq as i64)),
                 ProducerEpoch(0),
                 decode_recent_batch(seq),
@@ -442,18 +447,18 @@ mod tests {
         let producer = |id| (StreamId(7), Partition(0), ProducerId(id));
         let mut joined_run = dropped_run(1, 2);
         let mut next_run = dropped_run(3, 4);
-        next_run.record_batch(producer(1), ProducerEpoch(0), decode_recent_batch(4));
+        next_run.record_producer_batch(producer(1), ProducerEpoch(0), decode_recent_batch(4));
         assert!(joined_run.try_append(&next_run));
         let frame = joined_run.to_checkpoint();
-        assert_eq!(frame.encoded_len(), joined_run.frame_len());
-        let decoded = DroppedRun::from_checkpoint(&frame).unwrap();
-        assert_eq!(decoded, DroppedRun { last_header: frame.header, ..joined_run });
-        let batch_seqs = |run: &DroppedRun| {
+        assert_eq!(frame.encoded_len(), joined_run.checkpoint_frame_len());
+        let decoded = DroppedFrameRun::from_checkpoint(&frame).unwrap();
+        assert_eq!(decoded, DroppedFrameRun { last_header: frame.header, ..joined_run });
+        let batch_seqs = |run: &DroppedFrameRun| {
             let seqs_of = |state: &ProducerState| state.batches.iter().map(|batch| batch.seq.0).collect();
             run.producers().map(|(_, _, id, state)| (id.0, seqs_of(state))).collect::<Vec<(i64, Vec<u64>)>>()
         };
         assert_eq!(batch_seqs(&decoded), [(1, vec![1, 4]), (2, vec![2]), (3, vec![3]), (4, vec![4])]);
-        let remaining_run = decoded.trim_for_replica(Seq(3), |_, _| None);
+        let remaining_run = decoded.narrow_to_missing_frames(Seq(3), |_, _| None);
         assert_eq!(
             batch_seqs(&remaining_run),
             [(1, vec![4]), (3, vec![3]), (4, vec![4])],
@@ -463,9 +468,9 @@ mod tests {
 
     #[test]
     fn checkpoint_keeps_most_recent_producers_when_over_limit() {
-        let producer_count = CHECKPOINT_PRODUCERS_MAX as u64 + 3;
+        let producer_count = MAX_CHECKPOINT_PRODUCERS as u64 + 3;
         let decoded_run =
-            DroppedRun::from_checkpoint(&dropped_run(1, producer_count).to_checkpoint()).unwrap();
+            DroppedFrameRun::from_checkpoint(&dropped_run(1, producer_count).to_checkpoint()).unwrap();
         assert!(decoded_run.producers().map(|(_, _, id, _)| id.0 as u64).eq(4..=producer_count));
     }
 
@@ -473,8 +478,8 @@ mod tests {
     fn rejects_truncated_or_overlong_payload() {
         let frame = dropped_run(1, 3).to_checkpoint();
         for len in 0..frame.payload.len() {
-            assert!(decode_payload(&frame.payload[..len]).is_none(), "{len} bytes");
+            assert!(decode_checkpoint_payload(&frame.payload[..len]).is_none(), "{len} bytes");
         }
-        assert!(decode_payload(&[&frame.payload[..], &[0]].concat()).is_none());
+        assert!(decode_checkpoint_payload(&[&frame.payload[..], &[0]].concat()).is_none());
     }
 }

@@ -9,19 +9,19 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use meridian_types::{Lane, Offset, ProducerId, Seq, ShardId};
 
 use crate::index::{CompactionResult, Index, IndexError};
-use crate::record::{Entry, FIXED_RECORD_BYTES};
+use crate::record::{VOLUME_RECORD_BYTES, VolumeEntry};
 use crate::volume::{ReadError, ScannedEntry, ScannedFile, VolumeReader};
-use crate::{DroppedRun, FrameHeader, FrameKind, FrameLocation, invariants};
+use crate::{DroppedFrameRun, FrameHeader, FrameKind, FrameLocation, invariants};
 
 /// Maximum number of frames rewritten in one step.
-const MAX_FRAMES_PER_STEP: usize = 1024;
+const MAX_FRAMES_PER_COMPACTION_STEP: usize = 1024;
 /// Number of producers read from the index at a time.
-const PRODUCERS_PER_READ: usize = 1024;
+const PRODUCERS_PER_INDEX_READ: usize = 1024;
 /// Size up to which a checkpoint is always merged with its neighbours. A larger checkpoint is merged only if it is at
-/// most `MAX_MERGE_SIZE_RATIO` times the neighbour's size. This rule keeps the number of checkpoints low without repeatedly
+/// most `MAX_CHECKPOINT_MERGE_SIZE_RATIO` times the neighbour's size. This rule keeps the number of checkpoints low without repeatedly
 /// rewriting large checkpoints.
-const SMALL_CHECKPOINT_BYTES: usize = 64 * 1024;
-const MAX_MERGE_SIZE_RATIO: usize = 8;
+const SMALL_CHECKPOINT_MAX_BYTES: usize = 64 * 1024;
+const MAX_CHECKPOINT_MERGE_SIZE_RATIO: usize = 8;
 
 /// An error from compacting a file.
 #[derive(Debug, thiserror::Error)]
@@ -34,22 +34,22 @@ pub enum CompactionError {
     Index(#[from] IndexError),
     /// A checkpoint frame cannot be decoded.
     #[error("frame {1} of shard {0}: {2}")]
-    Checkpoint(ShardId, Seq, &'static str),
+    InvalidCheckpoint(ShardId, Seq, &'static str),
 }
 
 /// The plan for compacting one file.
 #[derive(Debug)]
-pub struct Compaction {
+pub struct FileCompactionPlan {
     file_number: u64,
-    last_round_number: u64,
-    shards: VecDeque<(ShardId, ShardCompaction)>,
+    last_write_round: u64,
+    shards: VecDeque<(ShardId, ShardCompactionPlan)>,
 }
 
 /// One shard's frames to rewrite and ranges to drop.
 #[derive(Debug, Default)]
-struct ShardCompaction {
+struct ShardCompactionPlan {
     live_frames: VecDeque<(FrameHeader, FrameLocation)>,
-    dropped_runs: VecDeque<DroppedRun>,
+    dropped_frame_runs: VecDeque<DroppedFrameRun>,
 }
 
 /// One batch of compaction entries for a single shard.
@@ -57,13 +57,13 @@ struct ShardCompaction {
 pub struct CompactionStep {
     pub shard: ShardId,
     /// The entries, in write order.
-    pub entries: Vec<Entry>,
+    pub entries: Vec<VolumeEntry>,
     file_number: u64,
     live_frames: Vec<(FrameHeader, FrameLocation)>,
-    dropped_runs: Vec<DroppedRun>,
+    dropped_frame_runs: Vec<DroppedFrameRun>,
 }
 
-impl Compaction {
+impl FileCompactionPlan {
     /// Plans the compaction of a scanned file, or returns `None` if the file cannot be compacted now.
     ///
     /// `log_ends` has each shard's last seq, read after the scan, or 0 if the log was fully truncated. A shard that is
@@ -79,14 +79,14 @@ impl Compaction {
     ) -> Result<Option<Self>, CompactionError> {
         let mut frames_by_shard: BTreeMap<ShardId, BTreeMap<Seq, (FrameHeader, FrameLocation)>> =
             BTreeMap::new();
-        let mut location_cache = LocationCache { index, prefetched_locations: HashMap::new() };
+        let mut location_cache = FrameLocationCache { index, prefetched_locations: HashMap::new() };
         // Do not compact a file that is damaged outside its payloads, because the scan may have missed live frames.
         let Ok(file_header) = &scanned_file.header else { return Ok(None) };
         let Some(next_round_number) = scanned_file.next_round_number() else { return Ok(None) };
         for entry in scanned_file.rounds.iter().flat_map(|round| &round.entries) {
             let ScannedEntry::Frame { header, location, is_intact, .. } = entry else { continue };
             let shard = header.shard_id();
-            if index.durable_mark(shard).is_none_or(|mark| mark.seq < header.last_seq()) {
+            if index.last_durable_frame(shard).is_none_or(|mark| mark.seq < header.last_seq()) {
                 // A frame beyond the log end was truncated and never replaced. This copy can never become live again,
                 // because new appends go to other files.
                 if log_ends.get(&shard).is_some_and(|end| *end < header.seq) {
@@ -106,14 +106,16 @@ impl Compaction {
         let mut lane_starts: HashMap<Lane, Offset> = HashMap::new();
         let mut shards = VecDeque::new();
         for (shard, frames) in frames_by_shard {
-            let (mut compaction, mut trimmed_lanes) = (ShardCompaction::default(), BTreeSet::new());
+            let (mut compaction, mut trimmed_lanes) = (ShardCompactionPlan::default(), BTreeSet::new());
             for (header, location) in frames.into_values() {
                 let is_live = match header.kind {
                     FrameKind::Events => {
                         let lane = header.lane();
                         let lane_start = match lane_starts.get(&lane) {
                             Some(lane_start) => *lane_start,
-                            None => index.lane(lane)?.map_or(Offset(u64::MAX), |state| state.start_offset),
+                            None => {
+                                index.lane_state(lane)?.map_or(Offset(u64::MAX), |state| state.start_offset)
+                            }
                         };
                         lane_starts.insert(lane, lane_start);
                         header.next_offset() > lane_start
@@ -122,7 +124,7 @@ impl Compaction {
                     FrameKind::CursorCommit => {
                         let frame = volume.read_expected_frame(location, shard, header.seq);
                         invariants::must_retain_frame(
-                            frame.map_or(Ok(true), |frame| index.has_live_rows(&frame))?,
+                            frame.map_or(Ok(true), |frame| index.has_live_state_rows(&frame))?,
                         )
                     }
                     _ => false,
@@ -130,36 +132,36 @@ impl Compaction {
                 if is_live {
                     compaction.live_frames.push_back((header, location));
                 } else {
-                    compaction.push_dropped_run(dropped_run_for_frame(&header, location, volume)?);
+                    compaction.push_dropped_frame_run(summarise_dropped_frame(&header, location, volume)?);
                     if header.kind == FrameKind::Events {
                         trimmed_lanes.insert(header.lane());
                     }
                 }
             }
             for lane in trimmed_lanes {
-                compaction.attach_producer_batches(lane, index)?;
+                compaction.add_producer_batches_to_checkpoints(lane, index)?;
             }
             compaction.merge_adjacent_checkpoints(shard, file_header.file_number, index, volume)?;
             shards.push_back((shard, compaction));
         }
-        let last_round_number = next_round_number.saturating_sub(1);
-        Ok(Some(Self { file_number: file_header.file_number, last_round_number, shards }))
+        let last_write_round = next_round_number.saturating_sub(1);
+        Ok(Some(Self { file_number: file_header.file_number, last_write_round, shards }))
     }
 
     /// Returns the number of the file's last write round (one write and fsync).
     /// [`WriterHandle::release`](crate::WriterHandle::release) needs this number.
-    pub fn last_round_number(&self) -> u64 {
-        self.last_round_number
+    pub fn last_write_round(&self) -> u64 {
+        self.last_write_round
     }
 
     /// Returns the number of bytes that the compaction will write.
     pub fn live_bytes(&self) -> u64 {
         let live_frames = self.shards.iter().flat_map(|(_, compaction)| &compaction.live_frames);
-        let dropped_runs = self.shards.iter().flat_map(|(_, compaction)| &compaction.dropped_runs);
+        let dropped_runs = self.shards.iter().flat_map(|(_, compaction)| &compaction.dropped_frame_runs);
         let frames = live_frames
             .map(|(_, location)| u64::from(location.len))
-            .chain(dropped_runs.map(|run| run.frame_len() as u64));
-        frames.map(|bytes| FIXED_RECORD_BYTES as u64 + bytes).sum()
+            .chain(dropped_runs.map(|run| run.checkpoint_frame_len() as u64));
+        frames.map(|bytes| VOLUME_RECORD_BYTES as u64 + bytes).sum()
     }
 
     /// Returns the next entries to write (about `max_bytes`, at least one frame), or `None` when the compaction is
@@ -174,20 +176,25 @@ impl Compaction {
     ) -> Result<Option<CompactionStep>, CompactionError> {
         while let Some((shard, compaction)) = self.shards.front_mut() {
             let shard = *shard;
-            let (entries, live_frames, dropped_runs) = Default::default();
-            let mut step =
-                CompactionStep { shard, entries, file_number: self.file_number, live_frames, dropped_runs };
-            let (mut bytes, mut reader) = (0, volume.span_reader());
-            while bytes < max_bytes && step.entries.len() < MAX_FRAMES_PER_STEP {
+            let (entries, live_frames, dropped_frame_runs) = Default::default();
+            let mut step = CompactionStep {
+                shard,
+                entries,
+                file_number: self.file_number,
+                live_frames,
+                dropped_frame_runs,
+            };
+            let (mut bytes, mut reader) = (0, volume.file_span_reader());
+            while bytes < max_bytes && step.entries.len() < MAX_FRAMES_PER_COMPACTION_STEP {
                 if let Some((header, location)) = compaction.live_frames.pop_front() {
                     bytes += location.len as usize;
-                    step.entries.push(Entry::Moved(reader.read(location, shard, header.seq)?));
+                    step.entries.push(VolumeEntry::MovedFrame(reader.read(location, shard, header.seq)?));
                     step.live_frames.push((header, location));
-                } else if let Some(run) = compaction.dropped_runs.pop_front() {
+                } else if let Some(run) = compaction.dropped_frame_runs.pop_front() {
                     let frame = run.to_checkpoint();
                     bytes += frame.encoded_len();
-                    step.entries.push(Entry::Moved(frame));
-                    step.dropped_runs.push(run);
+                    step.entries.push(VolumeEntry::MovedFrame(frame));
+                    step.dropped_frame_runs.push(run);
                 } else {
                     break;
                 }
@@ -201,32 +208,32 @@ impl Compaction {
     }
 }
 
-impl ShardCompaction {
+impl ShardCompactionPlan {
     /// Appends a run of dropped frames, and merges it into the previous run if the two are adjacent. Runs must be
     /// pushed in log order.
-    fn push_dropped_run(&mut self, run: DroppedRun) {
-        if self.dropped_runs.back_mut().is_none_or(|last_run| !last_run.try_append(&run)) {
-            self.dropped_runs.push_back(run);
+    fn push_dropped_frame_run(&mut self, run: DroppedFrameRun) {
+        if self.dropped_frame_runs.back_mut().is_none_or(|last_run| !last_run.try_append(&run)) {
+            self.dropped_frame_runs.push_back(run);
         }
     }
 
     /// Adds idempotent producers' recent batches to the runs of dropped frames that contain them, so that retries are
     /// still detected.
-    fn attach_producer_batches(&mut self, lane: Lane, index: &Index) -> Result<(), IndexError> {
+    fn add_producer_batches_to_checkpoints(&mut self, lane: Lane, index: &Index) -> Result<(), IndexError> {
         let mut next_producer_id = Some(ProducerId(0));
         while let Some(first_id) = next_producer_id {
-            let producers = index.producers_of(lane, first_id, PRODUCERS_PER_READ)?;
+            let producers = index.producers_of(lane, first_id, PRODUCERS_PER_INDEX_READ)?;
             for (id, state) in &producers {
                 for batch in &state.batches {
-                    let run_index = self.dropped_runs.partition_point(|run| run.last_seq() < batch.seq);
+                    let run_index = self.dropped_frame_runs.partition_point(|run| run.last_seq() < batch.seq);
                     if let Some(run) =
-                        self.dropped_runs.get_mut(run_index).filter(|run| run.first_seq() <= batch.seq)
+                        self.dropped_frame_runs.get_mut(run_index).filter(|run| run.first_seq() <= batch.seq)
                     {
-                        run.record_batch((lane.stream, lane.partition, *id), state.epoch, *batch);
+                        run.record_producer_batch((lane.stream, lane.partition, *id), state.epoch, *batch);
                     }
                 }
             }
-            let last_producer = producers.last().filter(|_| producers.len() == PRODUCERS_PER_READ);
+            let last_producer = producers.last().filter(|_| producers.len() == PRODUCERS_PER_INDEX_READ);
             next_producer_id =
                 last_producer.and_then(|(last_producer, _)| last_producer.0.checked_add(1)).map(ProducerId);
         }
@@ -243,36 +250,37 @@ impl ShardCompaction {
         volume: &VolumeReader,
     ) -> Result<(), CompactionError> {
         let load_neighbour =
-            |seq: Seq, merged_with: &DroppedRun| -> Result<Option<DroppedRun>, CompactionError> {
-                let Some((first, last, location)) = index.dropped_range(shard, seq)? else {
+            |seq: Seq, merged_with: &DroppedFrameRun| -> Result<Option<DroppedFrameRun>, CompactionError> {
+                let Some((first, last, location)) = index.dropped_seq_range(shard, seq)? else {
                     return Ok(None);
                 };
                 // Do not merge with a checkpoint that is not yet durable in the index. After a crash, recovery would
                 // replay that checkpoint as well as the merged one, and so duplicate its range.
-                if index.durable_mark(shard).is_none_or(|mark| mark.seq < last) {
+                if index.last_durable_frame(shard).is_none_or(|mark| mark.seq < last) {
                     return Ok(None);
                 }
                 let is_worth_merging = location.len as usize
-                    <= SMALL_CHECKPOINT_BYTES.max(MAX_MERGE_SIZE_RATIO * merged_with.frame_len());
-                // Skip a checkpoint that is in the file being compacted, because `dropped_runs` already includes that
+                    <= SMALL_CHECKPOINT_MAX_BYTES
+                        .max(MAX_CHECKPOINT_MERGE_SIZE_RATIO * merged_with.checkpoint_frame_len());
+                // Skip a checkpoint that is in the file being compacted, because `dropped_frame_runs` already includes that
                 // checkpoint's frames.
                 if location.file_number == file || !is_worth_merging {
                     return Ok(None);
                 }
                 // Leave a damaged checkpoint as it is.
                 let Ok(frame) = volume.read_expected_frame(location, shard, first) else { return Ok(None) };
-                DroppedRun::from_checkpoint(&frame)
+                DroppedFrameRun::from_checkpoint(&frame)
                     .map(Some)
-                    .map_err(|reason| CompactionError::Checkpoint(shard, first, reason))
+                    .map_err(|reason| CompactionError::InvalidCheckpoint(shard, first, reason))
             };
-        for run in std::mem::take(&mut self.dropped_runs) {
+        for run in std::mem::take(&mut self.dropped_frame_runs) {
             // First try to append `run` to the previous run of dropped frames. That previous run may now be adjacent
             // to `run`, if it was extended by merging with a checkpoint from another file.
-            let mut previous_run = self.dropped_runs.pop_back();
+            let mut previous_run = self.dropped_frame_runs.pop_back();
             let merged_with_previous =
                 previous_run.as_mut().is_some_and(|previous_run| previous_run.try_append(&run));
             let mut merged_run = if merged_with_previous { previous_run.take().unwrap_or(run) } else { run };
-            self.dropped_runs.extend(previous_run);
+            self.dropped_frame_runs.extend(previous_run);
             while !merged_with_previous
                 && let Some(mut preceding_run) = load_neighbour(merged_run.first_seq().prev(), &merged_run)?
                 && preceding_run.try_append(&merged_run)
@@ -282,7 +290,7 @@ impl ShardCompaction {
             while let Some(following_run) = load_neighbour(merged_run.last_seq().next(), &merged_run)?
                 && merged_run.try_append(&following_run)
             {}
-            self.dropped_runs.push_back(merged_run);
+            self.dropped_frame_runs.push_back(merged_run);
         }
         Ok(())
     }
@@ -297,43 +305,44 @@ impl CompactionStep {
         CompactionResult {
             file_number: self.file_number,
             moved_frames,
-            dropped_runs: self.dropped_runs.into_iter().zip(locations).collect(),
+            dropped_frame_runs: self.dropped_frame_runs.into_iter().zip(locations).collect(),
         }
     }
 }
 
-fn dropped_run_for_frame(
+fn summarise_dropped_frame(
     header: &FrameHeader,
     location: FrameLocation,
     volume: &VolumeReader,
-) -> Result<DroppedRun, CompactionError> {
+) -> Result<DroppedFrameRun, CompactionError> {
     if header.kind != FrameKind::Checkpoint {
         // Use the frame's HLC time in place of the producer's timestamp, which could only be found by reading the
         // payload.
-        return Ok(DroppedRun::new(header, header.hlc.time()));
+        return Ok(DroppedFrameRun::new(header, header.hlc.time()));
     }
     let (shard, seq) = (header.shard_id(), header.seq);
     let frame = volume.read_expected_frame(location, shard, seq)?;
-    DroppedRun::from_checkpoint(&frame).map_err(|reason| CompactionError::Checkpoint(shard, seq, reason))
+    DroppedFrameRun::from_checkpoint(&frame)
+        .map_err(|reason| CompactionError::InvalidCheckpoint(shard, seq, reason))
 }
 
 /// Prefetches frame locations in seq order, so that each index entry is read once.
-struct LocationCache<'a> {
+struct FrameLocationCache<'a> {
     index: &'a Index,
     prefetched_locations: HashMap<ShardId, VecDeque<(Seq, FrameLocation)>>,
 }
 
-impl LocationCache<'_> {
+impl FrameLocationCache<'_> {
     fn location(&mut self, shard: ShardId, seq: Seq) -> Result<Option<FrameLocation>, IndexError> {
         let queue = self.prefetched_locations.entry(shard).or_default();
         while queue.pop_front_if(|(buffered_seq, _)| *buffered_seq < seq).is_some() {}
         if queue.is_empty() {
-            queue.extend(self.index.locations(shard, seq, MAX_FRAMES_PER_STEP)?);
+            queue.extend(self.index.frame_locations(shard, seq, MAX_FRAMES_PER_COMPACTION_STEP)?);
         }
         if queue.front().is_some_and(|(buffered_seq, _)| *buffered_seq > seq) {
             // Query the index directly, because `seq` precedes the prefetched range. This happens because rewritten
             // frames are not stored in seq order.
-            return self.index.location(shard, seq);
+            return self.index.frame_location(shard, seq);
         }
         Ok(queue.front().filter(|(buffered_seq, _)| *buffered_seq == seq).map(|(_, location)| *location))
     }

@@ -34,7 +34,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 pub const FRAME_HEADER_BYTES: usize = 88;
 /// Maximum payload size: the batch size limit plus headroom for other frame kinds.
-pub const FRAME_PAYLOAD_BYTES_MAX: usize = 16 * 1024 * 1024;
+pub const MAX_FRAME_PAYLOAD_BYTES: usize = 16 * 1024 * 1024;
 /// The only frame version that this build reads and writes.
 pub const FRAME_VERSION: u8 = 1;
 
@@ -82,7 +82,7 @@ impl TryFrom<u8> for FrameKind {
     type Error = FrameError;
 
     fn try_from(value: u8) -> Result<Self, FrameError> {
-        Self::ALL.into_iter().find(|kind| *kind as u8 == value).ok_or(FrameError::Kind(value))
+        Self::ALL.into_iter().find(|kind| *kind as u8 == value).ok_or(FrameError::UnsupportedKind(value))
     }
 }
 
@@ -99,34 +99,34 @@ impl ChainHash {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// The input ends in the middle of the frame.
-    #[error("the frame is truncated: {have} of {need} bytes")]
-    Short {
+    #[error("the frame is truncated: {available_bytes} of {needed_bytes} bytes")]
+    Truncated {
         /// Bytes available.
-        have: usize,
+        available_bytes: usize,
         /// Bytes needed.
-        need: usize,
+        needed_bytes: usize,
     },
     /// The input has extra bytes after the frame.
     #[error("found {0} unexpected bytes after the frame")]
-    Trailing(usize),
+    TrailingBytes(usize),
     /// Header CRC mismatch: the bytes are corrupt, or no frame starts here.
     #[error("the frame is corrupt: its header checksum (CRC) does not match")]
-    HeaderCrc,
+    HeaderCrcMismatch,
     /// Payload CRC mismatch: the bytes are corrupt.
     #[error("the frame is corrupt: its payload checksum (CRC) does not match")]
-    PayloadCrc,
+    PayloadCrcMismatch,
     /// The frame has an unknown version, so a newer release of Meridian wrote it.
     #[error("frame version {0} is not supported by this release: upgrade the node")]
-    Version(u8),
+    UnsupportedVersion(u8),
     /// The frame has an unknown kind, so a newer release of Meridian wrote it.
     #[error("frame kind {0} is not supported by this release: upgrade the node")]
-    Kind(u8),
-    /// The payload length exceeds [`FRAME_PAYLOAD_BYTES_MAX`].
-    #[error("the frame's payload is too large: {0} bytes, maximum {max}", max = FRAME_PAYLOAD_BYTES_MAX)]
-    TooLong(u32),
+    UnsupportedKind(u8),
+    /// The payload length exceeds [`MAX_FRAME_PAYLOAD_BYTES`].
+    #[error("the frame's payload is too large: {0} bytes, maximum {max}", max = MAX_FRAME_PAYLOAD_BYTES)]
+    PayloadTooLarge(u32),
     /// A reserved field is not zero: written by a newer version of Meridian.
     #[error("the frame was written by a newer release (a reserved header field is set): upgrade the node")]
-    Reserved,
+    ReservedFieldSet,
 }
 
 /// A decoded frame header. The module documentation gives the layout.
@@ -151,7 +151,7 @@ pub struct FrameHeader {
     /// The offset of the first event.
     pub base_offset: Offset,
     /// Number of events; 0 unless the kind is `Events`.
-    pub events: u32,
+    pub event_count: u32,
     pub payload_len: u32,
     /// The payload's crc32c.
     pub payload_crc: u32,
@@ -171,7 +171,7 @@ impl FrameHeader {
 
     /// The offset after this frame's last event.
     pub fn next_offset(&self) -> Offset {
-        Offset(self.base_offset.0.saturating_add(u64::from(self.events)))
+        Offset(self.base_offset.0.saturating_add(u64::from(self.event_count)))
     }
 
     /// Returns the last seq that this frame covers: its own or, for a checkpoint, that of the last dropped frame.
@@ -199,21 +199,24 @@ impl FrameHeader {
     /// Fails if the header is truncated, corrupt or from a newer version.
     pub fn decode(bytes: &[u8]) -> Result<Self, FrameError> {
         let Some(header_bytes) = bytes.first_chunk::<FRAME_HEADER_BYTES>() else {
-            return Err(FrameError::Short { have: bytes.len(), need: FRAME_HEADER_BYTES });
+            return Err(FrameError::Truncated {
+                available_bytes: bytes.len(),
+                needed_bytes: FRAME_HEADER_BYTES,
+            });
         };
         if crc32c(&header_bytes[..HEADER_CRC_POSITION]) != u32_at(header_bytes, HEADER_CRC_POSITION) {
-            return Err(FrameError::HeaderCrc);
+            return Err(FrameError::HeaderCrcMismatch);
         }
         if header_bytes[1] != FRAME_VERSION {
-            return Err(FrameError::Version(header_bytes[1]));
+            return Err(FrameError::UnsupportedVersion(header_bytes[1]));
         }
         let kind = FrameKind::try_from(header_bytes[0])?;
         if u32_at(header_bytes, 80) != 0 {
-            return Err(FrameError::Reserved);
+            return Err(FrameError::ReservedFieldSet);
         }
         let payload_len = u32_at(header_bytes, 56);
-        if payload_len as usize > FRAME_PAYLOAD_BYTES_MAX {
-            return Err(FrameError::TooLong(payload_len));
+        if payload_len as usize > MAX_FRAME_PAYLOAD_BYTES {
+            return Err(FrameError::PayloadTooLarge(payload_len));
         }
         let mut chain_hash_bytes = [0u8; 16];
         chain_hash_bytes.copy_from_slice(&header_bytes[64..80]);
@@ -228,7 +231,7 @@ impl FrameHeader {
             stream: StreamId(u64_at(header_bytes, 32)),
             partition: Partition(u32_at(header_bytes, 52)),
             base_offset: Offset(u64_at(header_bytes, 40)),
-            events: u32_at(header_bytes, 20),
+            event_count: u32_at(header_bytes, 20),
             payload_len,
             payload_crc: u32_at(header_bytes, 60),
             chain_hash: ChainHash(chain_hash_bytes),
@@ -257,7 +260,7 @@ impl FrameHeader {
         out[4..8].copy_from_slice(&self.origin.to_u32().to_le_bytes());
         out[8..16].copy_from_slice(&self.seq.0.to_le_bytes());
         out[16..20].copy_from_slice(&self.log_epoch.0.to_le_bytes());
-        out[20..24].copy_from_slice(&self.events.to_le_bytes());
+        out[20..24].copy_from_slice(&self.event_count.to_le_bytes());
         out[24..32].copy_from_slice(&self.hlc.0.to_le_bytes());
         out[32..40].copy_from_slice(&self.stream.0.to_le_bytes());
         out[40..48].copy_from_slice(&self.base_offset.0.to_le_bytes());
@@ -281,9 +284,9 @@ impl Frame {
     /// `header_fields` are recomputed.
     ///
     /// # Panics
-    /// If the payload exceeds [`FRAME_PAYLOAD_BYTES_MAX`]. The gateway rejects such batches earlier.
+    /// If the payload exceeds [`MAX_FRAME_PAYLOAD_BYTES`]. The gateway rejects such batches earlier.
     pub fn build(header_fields: FrameHeader, prev_chain_hash: ChainHash, payload: Bytes) -> Self {
-        assert!(payload.len() <= FRAME_PAYLOAD_BYTES_MAX, "a payload of {} bytes", payload.len());
+        assert!(payload.len() <= MAX_FRAME_PAYLOAD_BYTES, "a payload of {} bytes", payload.len());
         let mut header = header_fields;
         header.payload_len = payload.len() as u32;
         header.payload_crc = crc32c(&payload);
@@ -297,16 +300,16 @@ impl Frame {
     /// Fails if the input is truncated, too long, corrupt or from a newer version.
     pub fn parse(bytes: Bytes) -> Result<Self, FrameError> {
         let header = FrameHeader::decode(&bytes)?;
-        let (have, need) = (bytes.len(), header.frame_len());
-        if have < need {
-            return Err(FrameError::Short { have, need });
+        let (available_bytes, needed_bytes) = (bytes.len(), header.frame_len());
+        if available_bytes < needed_bytes {
+            return Err(FrameError::Truncated { available_bytes, needed_bytes });
         }
-        if have > need {
-            return Err(FrameError::Trailing(have - need));
+        if available_bytes > needed_bytes {
+            return Err(FrameError::TrailingBytes(available_bytes - needed_bytes));
         }
         let payload = bytes.slice(FRAME_HEADER_BYTES..);
         if crc32c(&payload) != header.payload_crc {
-            return Err(FrameError::PayloadCrc);
+            return Err(FrameError::PayloadCrcMismatch);
         }
         Ok(Self { header, payload })
     }

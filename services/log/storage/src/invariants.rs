@@ -8,13 +8,13 @@ use meridian_types::mutant::{self, Mutant};
 /// Returns whether the end of each shard's log must be recorded again before a volume file is released. This is always
 /// true, except in a mutation test: otherwise truncated frames would reappear once the file with their truncation
 /// record is gone.
-pub(crate) fn must_rewrite_log_ends() -> bool {
+pub(crate) fn must_record_log_ends_before_file_release() -> bool {
     !mutant::is(Mutant::TruncationForgotten)
 }
 
 /// A round may be acknowledged only once it and all earlier rounds are synced, because recovery discards a complete
 /// round that follows a torn one.
-pub(crate) fn must_await_earlier_rounds() -> bool {
+pub(crate) fn must_ack_rounds_in_order() -> bool {
     !mutant::is(Mutant::OverlapAckedEarly)
 }
 

@@ -25,23 +25,24 @@ pub mod volume;
 mod writer;
 
 pub use aligned::BLOCK_BYTES;
-pub use checkpoint::{DroppedLane, DroppedRun};
+pub use checkpoint::{DroppedFrameRun, DroppedLaneSummary};
 pub use disk::{Disk, DiskFile, PowerLossMode, ReadOnlyDisk, RealDisk, SimDisk};
 pub use frame::{
-    ChainHash, FRAME_HEADER_BYTES, FRAME_PAYLOAD_BYTES_MAX, Frame, FrameError, FrameHeader, FrameKind,
+    ChainHash, FRAME_HEADER_BYTES, Frame, FrameError, FrameHeader, FrameKind, MAX_FRAME_PAYLOAD_BYTES,
 };
-pub use identity::{DISK_FORMAT, DiskIdentity, IdentityError, VolumeSecret};
+pub use identity::{DISK_FORMAT_VERSION, DiskIdentity, IdentityError, VolumeCrcSecret};
 pub use index::{
-    AppliedMark, FrameEffects, Index, IndexError, IndexedFrame, LaneState, ProducerBatch, ProducerState,
+    BatchProducerInfo, FrameIndexUpdate, Index, IndexError, IndexedFrame, LaneState, LastAppliedFrame,
+    ProducerState,
 };
 pub use location::FrameLocation;
 pub use priority::lower_thread_priority;
-pub use record::{Entry, Promise};
+pub use record::{EpochPromise, VolumeEntry};
 pub use seq_ranges::SeqRanges;
-pub use state_row::{MAX_STATE_KEY_BYTES, MAX_STATE_ROWS, StateRow};
+pub use state_row::{MAX_STATE_KEY_BYTES, MAX_STATE_ROWS_PER_FRAME, StateRow};
 pub use volume::{
-    Damage, DamageKind, Extent, FramePrefixes, PendingReplayPoints, ReadError, RecoveredShard,
-    RecoveredVolume, ReplayPoint, RoundTiming, RoundWrite, ScannedEntry, ScannedFile, ScannedRound,
-    SpanReader, TornTail, Volume, VolumeConfig, VolumeError, VolumeReader, WriteError,
+    BufferedFileRange, DamageKind, FileSpanReader, FramePrefixes, PendingReplayPoints, ReadError,
+    RecoveredShard, RecoveredVolume, ReplayPoint, RoundTiming, RoundWrite, ScannedEntry, ScannedFile,
+    ScannedRound, TornTail, Volume, VolumeConfig, VolumeDamage, VolumeError, VolumeReader, WriteError,
 };
-pub use writer::{FlushedSubmission, Submission, VolumeWriter, WriterConfig, WriterHandle};
+pub use writer::{FlushedSubmission, VolumeWriter, WriteSubmission, WriterConfig, WriterHandle};

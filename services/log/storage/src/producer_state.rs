@@ -7,7 +7,7 @@ pub const MAX_RECENT_BATCHES: usize = 5;
 
 /// A producer's recent batch, retained to answer a retry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RecentBatch {
+pub struct RecentProducerBatch {
     /// Sequence number of the first event.
     pub first_sequence: i32,
     /// Sequence number of the last event.
@@ -26,7 +26,7 @@ pub struct ProducerState {
     /// The highest epoch in which the producer has written.
     pub epoch: ProducerEpoch,
     /// The producer's latest batches in `epoch`, oldest first; at most [`MAX_RECENT_BATCHES`].
-    pub batches: Vec<RecentBatch>,
+    pub batches: Vec<RecentProducerBatch>,
 }
 
 impl ProducerState {
@@ -39,7 +39,7 @@ impl ProducerState {
     ///
     /// A higher producer epoch resets the state. A batch with a lower epoch is ignored, since the leader rejects such
     /// batches.
-    pub(crate) fn add(&mut self, epoch: ProducerEpoch, batch: RecentBatch) {
+    pub(crate) fn add(&mut self, epoch: ProducerEpoch, batch: RecentProducerBatch) {
         if epoch > self.epoch {
             *self = Self::new(epoch);
         }
@@ -65,10 +65,10 @@ impl ProducerState {
 mod tests {
     use super::*;
 
-    fn batch(seq: u64) -> RecentBatch {
+    fn batch(seq: u64) -> RecentProducerBatch {
         let sequence = seq as i32;
         let (base_offset, seq, hlc) = (Offset(seq), Seq(seq), Hlc(seq));
-        RecentBatch { first_sequence: sequence, last_sequence: sequence, base_offset, seq, hlc }
+        RecentProducerBatch { first_sequence: sequence, last_sequence: sequence, base_offset, seq, hlc }
     }
 
     #[test]

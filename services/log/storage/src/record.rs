@@ -1,6 +1,6 @@
 //! Encodes volume records: node-local metadata stored in rounds next to frames.
 //!
-//! Records are never replicated and never part of a shard's log. Each is [`FIXED_RECORD_BYTES`] bytes, little endian, with
+//! Records are never replicated and never part of a shard's log. Each is [`VOLUME_RECORD_BYTES`] bytes, little endian, with
 //! its own CRC:
 //!
 //! | offset | bytes | field |
@@ -39,81 +39,82 @@ use crate::frame::Frame;
 
 /// Kind bytes from this value up are records; lower ones are frames.
 pub const MIN_RECORD_KIND_BYTE: u8 = 0x80;
-pub const FIXED_RECORD_BYTES: usize = 32;
+pub const VOLUME_RECORD_BYTES: usize = 32;
 /// The only record version that this build reads and writes.
 pub const RECORD_VERSION: u8 = 1;
-/// Kind byte of a [`Promise`].
-pub const PROMISE_RECORD_KIND: u8 = 0x81;
+/// Kind byte of a [`EpochPromise`].
+pub const EPOCH_PROMISE_RECORD_KIND: u8 = 0x81;
 /// Kind byte of a truncation.
 pub const TRUNCATION_RECORD_KIND: u8 = 0x82;
 /// Kind byte of the record that precedes a rewritten frame.
-pub const MOVED_RECORD_KIND: u8 = 0x83;
+pub const MOVED_FRAME_RECORD_KIND: u8 = 0x83;
 /// Kind byte reserved for a record that marks a range of frames missing from a replica.
 pub const GAP_RECORD_KIND: u8 = 0x84;
 /// Kind byte of a record that marks, or unmarks, the end of a shard's log as possibly lost to damage.
 pub const DOUBT_RECORD_KIND: u8 = 0x85;
 /// Kind byte of a record that stores a shard's last applied seq.
-pub const APPLIED_RECORD_KIND: u8 = 0x86;
+pub const APPLIED_SEQ_RECORD_KIND: u8 = 0x86;
 
 /// A node's promise to accept nothing from a lower leader epoch of a shard (see docs/internals/replication.md).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Promise {
+pub struct EpochPromise {
     pub shard: ShardId,
     /// The promised epoch. The replica rejects all lower epochs.
     pub epoch: LeaderEpoch,
     /// Identifies the run of the node's process that promised the epoch.
-    pub boot: Boot,
+    pub boot_count: Boot,
 }
 
 /// An item written to the volume: a frame of a shard's log, or a node-local metadata record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Entry {
+pub enum VolumeEntry {
     /// A frame, verbatim.
     Frame(Frame),
     /// A promise to reject lower leader epochs. The latest one for a shard wins.
-    Promise(Promise),
+    EpochPromise(EpochPromise),
     /// Truncates the shard's log: drops every previously written frame with a seq of at least `from`, whatever its
     /// epoch.
     Truncation {
         shard: ShardId,
         /// The first seq that is dropped.
-        from: Seq,
+        first_dropped_seq: Seq,
     },
     /// A stored frame, rewritten verbatim and out of log order because its old location is damaged.
-    Moved(Frame),
+    MovedFrame(Frame),
     /// Records that the log may lack frames which this node reported as flushed, or clears that state.
-    Doubt {
+    InDoubtStateChange {
         shard: ShardId,
         /// The first seq that may have been lost, or `None` once the log is known to be complete again.
-        from: Option<Seq>,
+        doubt_start_seq: Option<Seq>,
     },
-    /// Records that the log is committed and applied locally up to `through`.
-    Applied {
+    /// Records that the log is committed and applied locally up to `through_seq`.
+    AppliedSeq {
         shard: ShardId,
         /// The last applied seq.
-        through: Seq,
+        through_seq: Seq,
     },
 }
 
-impl Entry {
+impl VolumeEntry {
     /// Returns the entry's encoded size in bytes.
     pub fn encoded_len(&self) -> usize {
         match self {
             Self::Frame(frame) => frame.encoded_len(),
-            Self::Moved(frame) => FIXED_RECORD_BYTES + frame.encoded_len(),
-            Self::Promise(_) | Self::Truncation { .. } | Self::Doubt { .. } | Self::Applied { .. } => {
-                FIXED_RECORD_BYTES
-            }
+            Self::MovedFrame(frame) => VOLUME_RECORD_BYTES + frame.encoded_len(),
+            Self::EpochPromise(_)
+            | Self::Truncation { .. }
+            | Self::InDoubtStateChange { .. }
+            | Self::AppliedSeq { .. } => VOLUME_RECORD_BYTES,
         }
     }
 
     pub fn shard(&self) -> ShardId {
         match self {
-            Self::Frame(frame) | Self::Moved(frame) => frame.header.shard_id(),
-            Self::Promise(promise) => promise.shard,
-            Self::Truncation { shard, .. } | Self::Doubt { shard, .. } | Self::Applied { shard, .. } => {
-                *shard
-            }
+            Self::Frame(frame) | Self::MovedFrame(frame) => frame.header.shard_id(),
+            Self::EpochPromise(promise) => promise.shard,
+            Self::Truncation { shard, .. }
+            | Self::InDoubtStateChange { shard, .. }
+            | Self::AppliedSeq { shard, .. } => *shard,
         }
     }
 }
@@ -121,27 +122,27 @@ impl Entry {
 /// A node-local metadata record, as stored in the volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VolumeRecord {
-    /// See [`Promise`].
-    Promise(Promise),
-    /// See [`Entry::Truncation`].
+    /// See [`EpochPromise`].
+    EpochPromise(EpochPromise),
+    /// See [`VolumeEntry::Truncation`].
     Truncation {
         shard: ShardId,
         /// The first seq that is dropped.
-        from: Seq,
+        first_dropped_seq: Seq,
     },
-    /// Announces that the next frame is a copy of a stored frame whose old location is damaged. See [`Entry::Moved`].
-    Moved { shard: ShardId, seq: Seq },
-    /// See [`Entry::Doubt`].
-    Doubt {
+    /// Announces that the next frame is a copy of a stored frame whose old location is damaged. See [`VolumeEntry::MovedFrame`].
+    MovedFrame { shard: ShardId, seq: Seq },
+    /// See [`VolumeEntry::InDoubtStateChange`].
+    InDoubtStateChange {
         shard: ShardId,
         /// The first seq that may have been lost, or `None` once the log is known to be complete again.
-        from: Option<Seq>,
+        doubt_start_seq: Option<Seq>,
     },
-    /// See [`Entry::Applied`].
-    Applied {
+    /// See [`VolumeEntry::AppliedSeq`].
+    AppliedSeq {
         shard: ShardId,
         /// The last applied seq.
-        through: Seq,
+        through_seq: Seq,
     },
 }
 
@@ -149,28 +150,32 @@ pub enum VolumeRecord {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
     /// The input ends in the middle of the record.
-    #[error("the record is truncated: {0} of {FIXED_RECORD_BYTES} bytes")]
-    Short(usize),
+    #[error("the record is truncated: {0} of {VOLUME_RECORD_BYTES} bytes")]
+    Truncated(usize),
     /// CRC mismatch: the record is corrupt.
     #[error("the record fails its CRC")]
-    Crc,
+    CrcMismatch,
     /// Written by a newer version of Meridian.
     #[error("record kind {kind:#x}, version {version}, is not supported by this release: upgrade the node")]
-    Unknown { kind: u8, version: u8 },
+    Unsupported { kind: u8, version: u8 },
 }
 
 impl VolumeRecord {
-    pub fn encode(&self) -> [u8; FIXED_RECORD_BYTES] {
+    pub fn encode(&self) -> [u8; VOLUME_RECORD_BYTES] {
         let (kind, shard, epoch_or_seq, boot_number) = match *self {
-            Self::Promise(promise) => {
-                (PROMISE_RECORD_KIND, promise.shard, u64::from(promise.epoch.0), promise.boot.0)
+            Self::EpochPromise(promise) => {
+                (EPOCH_PROMISE_RECORD_KIND, promise.shard, u64::from(promise.epoch.0), promise.boot_count.0)
             }
-            Self::Truncation { shard, from } => (TRUNCATION_RECORD_KIND, shard, from.0, 0),
-            Self::Moved { shard, seq } => (MOVED_RECORD_KIND, shard, seq.0, 0),
-            Self::Doubt { shard, from } => (DOUBT_RECORD_KIND, shard, from.map_or(0, |from| from.0), 0),
-            Self::Applied { shard, through } => (APPLIED_RECORD_KIND, shard, through.0, 0),
+            Self::Truncation { shard, first_dropped_seq } => {
+                (TRUNCATION_RECORD_KIND, shard, first_dropped_seq.0, 0)
+            }
+            Self::MovedFrame { shard, seq } => (MOVED_FRAME_RECORD_KIND, shard, seq.0, 0),
+            Self::InDoubtStateChange { shard, doubt_start_seq: from } => {
+                (DOUBT_RECORD_KIND, shard, from.map_or(0, |from| from.0), 0)
+            }
+            Self::AppliedSeq { shard, through_seq } => (APPLIED_SEQ_RECORD_KIND, shard, through_seq.0, 0),
         };
-        let mut out = [0u8; FIXED_RECORD_BYTES];
+        let mut out = [0u8; VOLUME_RECORD_BYTES];
         out[0] = kind;
         out[1] = RECORD_VERSION;
         out[2..4].copy_from_slice(&shard.no.0.to_le_bytes());
@@ -187,13 +192,13 @@ impl VolumeRecord {
     /// # Errors
     /// Fails if the record is truncated, corrupt or from a newer version.
     pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
-        let Some(record_bytes) = bytes.first_chunk::<FIXED_RECORD_BYTES>() else {
-            return Err(RecordError::Short(bytes.len()));
+        let Some(record_bytes) = bytes.first_chunk::<VOLUME_RECORD_BYTES>() else {
+            return Err(RecordError::Truncated(bytes.len()));
         };
         if crc32c::crc32c(&record_bytes[..28])
             != u32::from_le_bytes([record_bytes[28], record_bytes[29], record_bytes[30], record_bytes[31]])
         {
-            return Err(RecordError::Crc);
+            return Err(RecordError::CrcMismatch);
         }
         let shard = ShardId {
             origin: Origin::from_u32(u32::from_le_bytes([
@@ -224,21 +229,23 @@ impl VolumeRecord {
             record_bytes[22],
             record_bytes[23],
         ]);
-        let unknown_record_error = RecordError::Unknown { kind: record_bytes[0], version: record_bytes[1] };
+        let unknown_record_error =
+            RecordError::Unsupported { kind: record_bytes[0], version: record_bytes[1] };
         if record_bytes[1] != RECORD_VERSION || record_bytes[24..28] != [0; 4] {
             return Err(unknown_record_error);
         }
         match record_bytes[0] {
-            PROMISE_RECORD_KIND => {
+            EPOCH_PROMISE_RECORD_KIND => {
                 let epoch = LeaderEpoch(u32::try_from(epoch_or_seq).map_err(|_| unknown_record_error)?);
-                Ok(Self::Promise(Promise { shard, epoch, boot: Boot(boot_number) }))
+                Ok(Self::EpochPromise(EpochPromise { shard, epoch, boot_count: Boot(boot_number) }))
             }
-            TRUNCATION_RECORD_KIND => Ok(Self::Truncation { shard, from: Seq(epoch_or_seq) }),
-            MOVED_RECORD_KIND => Ok(Self::Moved { shard, seq: Seq(epoch_or_seq) }),
-            DOUBT_RECORD_KIND => {
-                Ok(Self::Doubt { shard, from: (epoch_or_seq > 0).then_some(Seq(epoch_or_seq)) })
-            }
-            APPLIED_RECORD_KIND => Ok(Self::Applied { shard, through: Seq(epoch_or_seq) }),
+            TRUNCATION_RECORD_KIND => Ok(Self::Truncation { shard, first_dropped_seq: Seq(epoch_or_seq) }),
+            MOVED_FRAME_RECORD_KIND => Ok(Self::MovedFrame { shard, seq: Seq(epoch_or_seq) }),
+            DOUBT_RECORD_KIND => Ok(Self::InDoubtStateChange {
+                shard,
+                doubt_start_seq: (epoch_or_seq > 0).then_some(Seq(epoch_or_seq)),
+            }),
+            APPLIED_SEQ_RECORD_KIND => Ok(Self::AppliedSeq { shard, through_seq: Seq(epoch_or_seq) }),
             _ => Err(unknown_record_error),
         }
     }

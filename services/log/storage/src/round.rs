@@ -22,9 +22,9 @@
 //! Both CRCs are seeded with crc32c(secret ‖ generation), so client data and leftovers of another generation cannot be
 //! mistaken for a round. The stored offset makes a copy of a round invalid anywhere else.
 
-use crate::aligned::{AlignedBuf, BLOCK_BYTES, align_up};
-use crate::identity::VolumeSecret;
-use crate::record::{Entry, VolumeRecord};
+use crate::aligned::{AlignedBuf, BLOCK_BYTES, round_up_to_block};
+use crate::identity::VolumeCrcSecret;
+use crate::record::{VolumeEntry, VolumeRecord};
 
 pub const ROUND_HEADER_BYTES: usize = 64;
 /// The version of a round that was started after all earlier rounds were synced.
@@ -43,7 +43,7 @@ pub struct CrcSeed(u32);
 
 impl CrcSeed {
     /// Derives the seed from the volume's secret and the file's generation.
-    pub fn new(secret: &VolumeSecret, generation: u64) -> Self {
+    pub fn new(secret: &VolumeCrcSecret, generation: u64) -> Self {
         Self(crc32c::crc32c_append(crc32c::crc32c(&secret.0), &generation.to_le_bytes()))
     }
 
@@ -57,7 +57,7 @@ impl CrcSeed {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RoundHeader {
     /// The generation of the containing file, which distinguishes reuses of a recycled file.
-    pub generation: u64,
+    pub file_generation: u64,
     pub round_number: u64,
     /// Byte offset of the round in its file.
     pub byte_offset: u64,
@@ -69,12 +69,12 @@ pub struct RoundHeader {
     pub body_crc: u32,
     /// Whether the round was started while the previous round was in flight. If so, this header proves only that the
     /// rounds before the previous one were synced.
-    pub overlaps_previous: bool,
+    pub overlaps_previous_round: bool,
 }
 
 /// An error from decoding a round header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum RoundError {
+pub enum RoundHeaderError {
     /// The bytes are free space, corrupt, or from another generation.
     #[error("no valid write header at this position")]
     NotARound,
@@ -82,21 +82,21 @@ pub enum RoundError {
     #[error(
         "the data on disk has write format version {0}, which this release does not support: upgrade the node"
     )]
-    Version(u16),
+    UnsupportedVersion(u16),
 }
 
 impl RoundHeader {
     /// The round's length on disk, padding included.
     pub fn padded_len(&self) -> u64 {
-        align_up(ROUND_HEADER_BYTES as u64 + u64::from(self.body_len))
+        round_up_to_block(ROUND_HEADER_BYTES as u64 + u64::from(self.body_len))
     }
 
     pub fn encode(&self, seed: CrcSeed) -> [u8; ROUND_HEADER_BYTES] {
         let mut out = [0u8; ROUND_HEADER_BYTES];
         out[..4].copy_from_slice(ROUND_MAGIC);
-        let version = if self.overlaps_previous { OVERLAPPING_ROUND_VERSION } else { ROUND_VERSION };
+        let version = if self.overlaps_previous_round { OVERLAPPING_ROUND_VERSION } else { ROUND_VERSION };
         out[4..6].copy_from_slice(&version.to_le_bytes());
-        out[8..16].copy_from_slice(&self.generation.to_le_bytes());
+        out[8..16].copy_from_slice(&self.file_generation.to_le_bytes());
         out[16..24].copy_from_slice(&self.round_number.to_le_bytes());
         out[24..32].copy_from_slice(&self.byte_offset.to_le_bytes());
         out[32..36].copy_from_slice(&self.body_len.to_le_bytes());
@@ -114,17 +114,17 @@ impl RoundHeader {
     /// Fails if no matching round starts here, or if the round was written by a newer version.
     pub fn decode(
         bytes: &[u8],
-        secret: &VolumeSecret,
+        secret: &VolumeCrcSecret,
         generation: u64,
         byte_offset: u64,
-    ) -> Result<Self, RoundError> {
+    ) -> Result<Self, RoundHeaderError> {
         // A round from before the file was recycled has an earlier generation. Treat such a round as free space, even
         // if a newer version wrote it.
         let is_same_generation = bytes.get(8..16).is_some_and(|bytes| *bytes == generation.to_le_bytes());
         if is_same_generation {
             Self::decode_any_generation(bytes, secret, byte_offset)
         } else {
-            Err(RoundError::NotARound)
+            Err(RoundHeaderError::NotARound)
         }
     }
 
@@ -134,35 +134,35 @@ impl RoundHeader {
     /// Fails if no round starts here, or if it is from a newer version.
     pub fn decode_any_generation(
         bytes: &[u8],
-        secret: &VolumeSecret,
+        secret: &VolumeCrcSecret,
         byte_offset: u64,
-    ) -> Result<Self, RoundError> {
+    ) -> Result<Self, RoundHeaderError> {
         let Some(header_bytes) = bytes.first_chunk::<ROUND_HEADER_BYTES>() else {
-            return Err(RoundError::NotARound);
+            return Err(RoundHeaderError::NotARound);
         };
         if header_bytes[..4] != *ROUND_MAGIC {
-            return Err(RoundError::NotARound);
+            return Err(RoundHeaderError::NotARound);
         }
         let version = u16::from_le_bytes([header_bytes[4], header_bytes[5]]);
         let header = Self {
-            generation: u64_at(header_bytes, 8),
+            file_generation: u64_at(header_bytes, 8),
             round_number: u64_at(header_bytes, 16),
             byte_offset: u64_at(header_bytes, 24),
             body_len: u32_at(header_bytes, 32),
             entry_count: u32_at(header_bytes, 36),
             body_crc: u32_at(header_bytes, 40),
-            overlaps_previous: version == OVERLAPPING_ROUND_VERSION,
+            overlaps_previous_round: version == OVERLAPPING_ROUND_VERSION,
         };
-        if CrcSeed::new(secret, header.generation).crc(&header_bytes[..HEADER_CRC_POSITION])
+        if CrcSeed::new(secret, header.file_generation).crc(&header_bytes[..HEADER_CRC_POSITION])
             != u32_at(header_bytes, HEADER_CRC_POSITION)
             || header.byte_offset != byte_offset
         {
-            return Err(RoundError::NotARound);
+            return Err(RoundHeaderError::NotARound);
         }
         let reserved_bytes_are_zero = header_bytes[44..60] == [0; 16] && header_bytes[6..8] == [0; 2];
         match version {
             ROUND_VERSION | OVERLAPPING_ROUND_VERSION if reserved_bytes_are_zero => Ok(header),
-            _ => Err(RoundError::Version(version)),
+            _ => Err(RoundHeaderError::UnsupportedVersion(version)),
         }
     }
 }
@@ -189,19 +189,19 @@ pub struct RoundBuilder {
     last_payload_end: usize,
     /// Whether at least one whole sector contains no payload bytes.
     has_sector_without_payload: bool,
-    overlaps_previous: bool,
+    overlaps_previous_round: bool,
 }
 
 impl RoundBuilder {
     /// Creates an empty round with space for `capacity` bytes of entries. The buffer grows as needed.
     pub fn new(capacity: usize) -> Self {
         let mut builder = Self {
-            buf: AlignedBuf::with_capacity(align_up((ROUND_HEADER_BYTES + capacity) as u64) as usize),
+            buf: AlignedBuf::with_capacity(round_up_to_block((ROUND_HEADER_BYTES + capacity) as u64) as usize),
             body_len: 0,
             entry_count: 0,
             last_payload_end: ROUND_HEADER_BYTES,
             has_sector_without_payload: false,
-            overlaps_previous: false,
+            overlaps_previous_round: false,
         };
         builder.clear();
         builder
@@ -213,38 +213,40 @@ impl RoundBuilder {
         self.body_len = 0;
         self.entry_count = 0;
         (self.last_payload_end, self.has_sector_without_payload) = (ROUND_HEADER_BYTES, false);
-        self.overlaps_previous = false;
+        self.overlaps_previous_round = false;
     }
 
-    /// Sets [`RoundHeader::overlaps_previous`] until the builder is cleared.
-    pub fn set_overlaps_previous(&mut self, overlaps_previous: bool) {
-        self.overlaps_previous = overlaps_previous;
+    /// Sets [`RoundHeader::overlaps_previous_round`] until the builder is cleared.
+    pub fn set_overlaps_previous_round(&mut self, overlaps_previous: bool) {
+        self.overlaps_previous_round = overlaps_previous;
     }
 
     /// Appends an entry and returns the entry's byte offset in the round. A moved frame is preceded by a record, and
     /// the returned offset is that of the frame, after the record.
-    pub fn push(&mut self, entry: &Entry) -> u64 {
-        // Strip any padding left by an earlier `seal`.
+    pub fn push(&mut self, entry: &VolumeEntry) -> u64 {
+        // Strip any padding left by an earlier `finalise`.
         self.buf.set_len(ROUND_HEADER_BYTES + self.body_len);
         let record = match entry {
-            Entry::Frame(_) => None,
-            Entry::Promise(promise) => Some(VolumeRecord::Promise(*promise)),
-            Entry::Truncation { shard, from } => {
-                Some(VolumeRecord::Truncation { shard: *shard, from: *from })
+            VolumeEntry::Frame(_) => None,
+            VolumeEntry::EpochPromise(promise) => Some(VolumeRecord::EpochPromise(*promise)),
+            VolumeEntry::Truncation { shard, first_dropped_seq } => {
+                Some(VolumeRecord::Truncation { shard: *shard, first_dropped_seq: *first_dropped_seq })
             }
-            Entry::Moved(frame) => {
-                Some(VolumeRecord::Moved { shard: frame.header.shard_id(), seq: frame.header.seq })
+            VolumeEntry::MovedFrame(frame) => {
+                Some(VolumeRecord::MovedFrame { shard: frame.header.shard_id(), seq: frame.header.seq })
             }
-            Entry::Doubt { shard, from } => Some(VolumeRecord::Doubt { shard: *shard, from: *from }),
-            Entry::Applied { shard, through } => {
-                Some(VolumeRecord::Applied { shard: *shard, through: *through })
+            VolumeEntry::InDoubtStateChange { shard, doubt_start_seq } => {
+                Some(VolumeRecord::InDoubtStateChange { shard: *shard, doubt_start_seq: *doubt_start_seq })
+            }
+            VolumeEntry::AppliedSeq { shard, through_seq } => {
+                Some(VolumeRecord::AppliedSeq { shard: *shard, through_seq: *through_seq })
             }
         };
         let mut byte_offset = self.buf.len() as u64;
         if let Some(record) = record {
             self.buf.extend(&record.encode());
         }
-        if let Entry::Frame(frame) | Entry::Moved(frame) = entry {
+        if let VolumeEntry::Frame(frame) | VolumeEntry::MovedFrame(frame) = entry {
             byte_offset = self.buf.len() as u64;
             self.buf.extend(&frame.header.encode());
             if !frame.payload.is_empty() {
@@ -281,28 +283,28 @@ impl RoundBuilder {
 
     /// The round's length on disk.
     pub fn padded_len(&self) -> u64 {
-        align_up((ROUND_HEADER_BYTES + self.body_len) as u64)
+        round_up_to_block((ROUND_HEADER_BYTES + self.body_len) as u64)
     }
 
     /// Writes the round's header and padding, and returns the round as whole blocks in aligned memory. May be called
     /// again with a different `byte_offset` and `round_number`.
-    pub fn seal(
+    pub fn finalise(
         &mut self,
-        secret: &VolumeSecret,
-        generation: u64,
+        secret: &VolumeCrcSecret,
+        file_generation: u64,
         round_number: u64,
         byte_offset: u64,
     ) -> &[u8] {
         let body_end = ROUND_HEADER_BYTES + self.body_len;
-        let seed = CrcSeed::new(secret, generation);
+        let seed = CrcSeed::new(secret, file_generation);
         let header = RoundHeader {
-            generation,
+            file_generation,
             round_number,
             byte_offset,
             body_len: self.body_len as u32,
             entry_count: self.entry_count,
             body_crc: seed.crc(&self.buf.bytes()[ROUND_HEADER_BYTES..body_end]),
-            overlaps_previous: self.overlaps_previous,
+            overlaps_previous_round: self.overlaps_previous_round,
         };
         self.buf.pad_to_block();
         self.buf.bytes_mut()[..ROUND_HEADER_BYTES].copy_from_slice(&header.encode(seed));
@@ -310,8 +312,8 @@ impl RoundBuilder {
         self.buf.bytes()
     }
 
-    /// Returns the bytes that [`RoundBuilder::seal`] last returned.
-    pub(crate) fn sealed_bytes(&self) -> &[u8] {
+    /// Returns the bytes that [`RoundBuilder::finalise`] last returned.
+    pub(crate) fn finalised_bytes(&self) -> &[u8] {
         self.buf.bytes()
     }
 }

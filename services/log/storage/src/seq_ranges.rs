@@ -56,7 +56,7 @@ impl SeqRanges {
     }
 
     /// The lowest seq that is not below `from`.
-    pub fn first_from(&self, from: Seq) -> Option<Seq> {
+    pub fn first_at_or_after(&self, from: Seq) -> Option<Seq> {
         if self.contains(from) { Some(from) } else { self.0.range(from..).next().map(|(&start, _)| start) }
     }
 
@@ -105,7 +105,7 @@ mod tests {
                 for seq in 0..50 {
                     prop_assert_eq!(ranges.contains(Seq(seq)), model.contains(&seq));
                     let from = model.range(seq..).next().copied();
-                    prop_assert_eq!(ranges.first_from(Seq(seq)).map(|seq| seq.0), from);
+                    prop_assert_eq!(ranges.first_at_or_after(Seq(seq)).map(|seq| seq.0), from);
                 }
             }
         }

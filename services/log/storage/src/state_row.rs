@@ -11,12 +11,12 @@
 use bytes::{Buf, BufMut, Bytes};
 use meridian_types::Seq;
 
-const PAYLOAD_VERSION: u8 = 1;
+const STATE_ROWS_PAYLOAD_VERSION: u8 = 1;
 /// Maximum number of rows in a frame.
-pub const MAX_STATE_ROWS: usize = u16::MAX as usize;
+pub const MAX_STATE_ROWS_PER_FRAME: usize = u16::MAX as usize;
 pub const MAX_STATE_KEY_BYTES: usize = 1024;
 /// Key of the row that [`StateRow::purge_marker`] creates. No other key starts with this byte.
-const PURGE_KEY: &[u8] = &[u8::MAX];
+const PURGE_MARKER_KEY: &[u8] = &[u8::MAX];
 
 /// A key-value pair of replicated state, stored in a shard's log.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,13 +33,16 @@ impl StateRow {
     ///
     /// The marker itself is retained, so a replica that missed a compacted tombstone still ends up with the same rows.
     pub fn purge_marker(through: Seq) -> Self {
-        Self { key: Bytes::from_static(PURGE_KEY), value: Bytes::copy_from_slice(&through.0.to_le_bytes()) }
+        Self {
+            key: Bytes::from_static(PURGE_MARKER_KEY),
+            value: Bytes::copy_from_slice(&through.0.to_le_bytes()),
+        }
     }
 
     /// If this row is a purge marker, returns the seq up to which it purges rows. Returns `None` for an ordinary row.
-    pub fn purges_through(&self) -> Option<Seq> {
+    pub fn purge_through_seq(&self) -> Option<Seq> {
         let purge_seq_bytes =
-            <[u8; 8]>::try_from(&self.value[..]).ok().filter(|_| self.key[..] == *PURGE_KEY);
+            <[u8; 8]>::try_from(&self.value[..]).ok().filter(|_| self.key[..] == *PURGE_MARKER_KEY);
         purge_seq_bytes.map(|purge_seq_bytes| Seq(u64::from_le_bytes(purge_seq_bytes)))
     }
 
@@ -50,11 +53,11 @@ impl StateRow {
     /// Encodes `rows` as a frame payload.
     ///
     /// # Panics
-    /// If there are more than [`MAX_STATE_ROWS`] rows, or a key exceeds [`MAX_STATE_KEY_BYTES`].
+    /// If there are more than [`MAX_STATE_ROWS_PER_FRAME`] rows, or a key exceeds [`MAX_STATE_KEY_BYTES`].
     pub fn encode_all(rows: &[Self]) -> Bytes {
-        assert!(rows.len() <= MAX_STATE_ROWS, "{} rows in a frame", rows.len());
+        assert!(rows.len() <= MAX_STATE_ROWS_PER_FRAME, "{} rows in a frame", rows.len());
         let mut out = Vec::with_capacity(3 + rows.iter().map(Self::encoded_len).sum::<usize>());
-        out.put_u8(PAYLOAD_VERSION);
+        out.put_u8(STATE_ROWS_PAYLOAD_VERSION);
         out.put_u16_le(rows.len() as u16);
         for Self { key, value } in rows {
             assert!(key.len() <= MAX_STATE_KEY_BYTES, "a key of {} bytes", key.len());
@@ -69,7 +72,7 @@ impl StateRow {
     /// Decodes a frame payload without copying. `None` if it is malformed or has another version.
     pub fn decode_all(payload: &Bytes) -> Option<Vec<Self>> {
         let mut remaining_bytes = payload.clone();
-        if remaining_bytes.try_get_u8().ok()? != PAYLOAD_VERSION {
+        if remaining_bytes.try_get_u8().ok()? != STATE_ROWS_PAYLOAD_VERSION {
             return None;
         }
         let row_count = remaining_bytes.try_get_u16_le().ok()?;
@@ -108,9 +111,9 @@ mod tests {
 
     #[test]
     fn only_purge_marker_purges() {
-        assert_eq!(StateRow::purge_marker(Seq(7)).purges_through(), Some(Seq(7)));
-        assert_eq!(row(b"a", &[0; 8]).purges_through(), None);
-        assert_eq!(row(&[255], b"").purges_through(), None);
+        assert_eq!(StateRow::purge_marker(Seq(7)).purge_through_seq(), Some(Seq(7)));
+        assert_eq!(row(b"a", &[0; 8]).purge_through_seq(), None);
+        assert_eq!(row(&[255], b"").purge_through_seq(), None);
     }
 
     #[test]

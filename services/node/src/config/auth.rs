@@ -4,15 +4,17 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use meridian_access::PrincipalName;
-use meridian_oidc::{ClaimRules, KeySource, LoginConfig, LoginProvider, TokenVerifier, check_url};
+use meridian_oidc::{
+    ClaimRules, LoginConfig, LoginProvider, SigningKeySource, TokenVerifier, check_url_is_secure,
+};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{NodeConfig, Span};
+use super::{ConfigDuration, NodeConfig};
 
-const MAX_CLOCK_SKEW: Span = Span::millis(10 * 60_000);
+const MAX_CLOCK_SKEW: ConfigDuration = ConfigDuration::from_millis(10 * 60_000);
 /// The parameters of an authorization request that Meridian sets itself.
-const RESERVED_PARAMETERS: [&str; 7] = [
+const RESERVED_OAUTH_PARAMETERS: [&str; 7] = [
     "client_id",
     "scope",
     "response_type",
@@ -71,7 +73,7 @@ pub struct OidcEntry {
     pub prefix: String,
     /// How long a token is accepted before its start and after its expiry, because clocks differ.
     #[serde(default = "default_clock_skew")]
-    pub clock_skew: Span,
+    pub clock_skew: ConfigDuration,
     /// PEM file with the CAs to trust for the provider, instead of the system's.
     #[schemars(example = &"tls/provider-ca.crt")]
     pub ca_file: Option<PathBuf>,
@@ -98,8 +100,8 @@ fn default_groups_claim() -> String {
     "groups".to_owned()
 }
 
-const fn default_clock_skew() -> Span {
-    Span::millis(30_000)
+const fn default_clock_skew() -> ConfigDuration {
+    ConfigDuration::from_millis(30_000)
 }
 
 impl OidcEntry {
@@ -125,7 +127,8 @@ impl OidcEntry {
         // An issuer that is never contacted can be any text, as in Kubernetes.
         let is_contacted = self.client_id.is_some() || (self.jwks_url.is_none() && self.jwks_file.is_none());
         let urls = [("issuer", is_contacted.then_some(&self.issuer)), ("jwks_url", self.jwks_url.as_ref())];
-        if let Some(invalid_url) = urls.into_iter().find_map(|(key, url)| Some((key, check_url(url?).err()?)))
+        if let Some(invalid_url) =
+            urls.into_iter().find_map(|(key, url)| Some((key, check_url_is_secure(url?).err()?)))
         {
             return Some(invalid_url);
         }
@@ -141,7 +144,8 @@ impl OidcEntry {
         if self.clock_skew > MAX_CLOCK_SKEW {
             return Some(("clock_skew", format!("must be at most {MAX_CLOCK_SKEW}")));
         }
-        let reserved = RESERVED_PARAMETERS.iter().find(|name| self.login_parameters.contains_key(**name))?;
+        let reserved =
+            RESERVED_OAUTH_PARAMETERS.iter().find(|name| self.login_parameters.contains_key(**name))?;
         Some(("login_parameters", format!("cannot contain {reserved}, which Meridian sets itself")))
     }
 }
@@ -176,8 +180,8 @@ impl NodeConfig {
     pub(crate) fn token_verifier(&self) -> TokenVerifier {
         let resolve = |file: Option<PathBuf>| file.map(|file| self.resolve_path(&file));
         TokenVerifier::new(self.auth.oidc.iter().cloned().map(|entry| {
-            let source = KeySource {
-                cache_file: KeySource::cache_file_in(&self.data_dir(), &entry.issuer),
+            let source = SigningKeySource {
+                cache_file: SigningKeySource::cache_file_in(&self.data_dir(), &entry.issuer),
                 jwks_url: entry.jwks_url,
                 jwks_file: resolve(entry.jwks_file),
                 ca_file: resolve(entry.ca_file),
@@ -189,8 +193,8 @@ impl NodeConfig {
                 user_claim: entry.user_claim,
                 service_claim: entry.service_claim,
                 groups_claim: entry.groups_claim,
-                prefix: entry.prefix,
-                clock_skew: entry.clock_skew.into(),
+                principal_name_prefix: entry.prefix,
+                allowed_clock_skew: entry.clock_skew.into(),
             };
             (rules, source)
         }))
@@ -204,7 +208,7 @@ impl NodeConfig {
                 issuer: entry.issuer,
                 audience: entry.audience,
                 scopes: entry.scopes,
-                parameters: entry.login_parameters,
+                extra_parameters: entry.login_parameters,
             };
             Some(LoginProvider { config, ca_file: entry.ca_file.map(|file| self.resolve_path(&file)) })
         })

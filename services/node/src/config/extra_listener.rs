@@ -10,7 +10,7 @@ use super::host_port::HostPort;
 
 /// Maximum number of extra listeners. Every heartbeat carries their addresses.
 const MAX_EXTRA_LISTENERS: usize = 8;
-const MAX_NAME_BYTES: usize = 32;
+const MAX_LISTENER_NAME_BYTES: usize = 32;
 
 /// `[[listen.extra]]`
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -54,9 +54,9 @@ impl ExtraListener {
     fn find_invalid_setting(&self) -> Option<(&'static str, String)> {
         let name = &self.name;
         let is_name_byte = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
-        if !(1..=MAX_NAME_BYTES).contains(&name.len()) || !name.bytes().all(is_name_byte) {
+        if !(1..=MAX_LISTENER_NAME_BYTES).contains(&name.len()) || !name.bytes().all(is_name_byte) {
             let reason = format!(
-                "invalid name {name:?}: expected 1 to {MAX_NAME_BYTES} lowercase letters, digits and hyphens"
+                "invalid name {name:?}: expected 1 to {MAX_LISTENER_NAME_BYTES} lowercase letters, digits and hyphens"
             );
             return Some(("name", reason));
         }
@@ -106,7 +106,7 @@ impl ExtraListener {
 
 /// Returns the first invalid key in `listeners`, and the reason. `default_client` and `default_kafka` are the addresses
 /// that the node advertises for `listen.client` and `listen.kafka`.
-pub(super) fn find_invalid_setting(
+pub(super) fn find_invalid_listener_setting(
     listeners: &[ExtraListener],
     default_client: &str,
     default_kafka: Option<&HostPort>,

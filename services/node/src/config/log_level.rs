@@ -54,7 +54,7 @@ const CRATE_LOG_TARGETS: &[&str] = &[
 ];
 
 /// Returns the targets in `level` that match no known crate. A misspelt target would silently log nothing.
-pub fn unknown_targets(level: &str) -> Vec<&str> {
+pub fn unknown_log_targets(level: &str) -> Vec<&str> {
     // Do not check a filter that has span fields (`{...}`). The fields can contain commas, so the filter cannot be
     // split into directives at commas.
     let directives = level.split(',').filter(|_| !level.contains('{')).map(str::trim);
@@ -116,7 +116,7 @@ const CRATES_SPLIT_FROM_GATEWAY: [&str; 6] =
 
 /// Copies each log filter directive for `meridian_gateway` to the crates in `CRATES_SPLIT_FROM_GATEWAY`. A crate's own
 /// directive takes precedence.
-pub fn expand_gateway_target(level: &str) -> String {
+pub fn expand_gateway_log_directives(level: &str) -> String {
     let level_suffixes =
         level.split(',').filter_map(|directive| directive.trim().strip_prefix("meridian_gateway"));
     let inherited_directives = level_suffixes
@@ -133,14 +133,17 @@ mod tests {
 
     #[test]
     fn gateway_log_level_also_applies_to_related_crates() {
-        let filter = expand_gateway_target("info,meridian_gateway=debug,meridian_admin=off");
+        let filter = expand_gateway_log_directives("info,meridian_gateway=debug,meridian_admin=off");
         let filter = EnvFilter::try_new(filter).unwrap().to_string().to_lowercase();
         assert!(
             filter.contains("meridian_groups=debug") && filter.contains("meridian_admin=off"),
             "{filter}"
         );
         assert!(!filter.contains("meridian_admin=debug"), "{filter}");
-        assert_eq!(expand_gateway_target("meridian_gateway::audit=debug"), "meridian_gateway::audit=debug");
+        assert_eq!(
+            expand_gateway_log_directives("meridian_gateway::audit=debug"),
+            "meridian_gateway::audit=debug"
+        );
     }
 
     #[test]
@@ -153,14 +156,14 @@ mod tests {
             "h2=off",
             "warn,meridian=info",
         ] {
-            assert!(unknown_targets(valid_level).is_empty(), "{valid_level}");
+            assert!(unknown_log_targets(valid_level).is_empty(), "{valid_level}");
         }
-        assert!(unknown_targets("[span{a=1,b=2}]=info").is_empty());
+        assert!(unknown_log_targets("[span{a=1,b=2}]=info").is_empty());
         assert_eq!(
-            unknown_targets("info, meridan_node=debug,openraf::core=off"),
+            unknown_log_targets("info, meridan_node=debug,openraf::core=off"),
             ["meridan_node", "openraf::core"]
         );
-        assert_eq!(unknown_targets("meridan_node"), ["meridan_node"]);
+        assert_eq!(unknown_log_targets("meridan_node"), ["meridan_node"]);
     }
 
     #[test]

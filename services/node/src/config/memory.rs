@@ -1,10 +1,10 @@
 //! Computes the upper bound on a node's memory use from its configured limits.
 
-use meridian_admin::read_server::PEER_READ_BUDGET_BYTES;
+use meridian_admin::read_server::MAX_IN_FLIGHT_BYTES_PER_PEER;
 use meridian_gateway::gateway::budgets::USAGE_METERING_BUDGET_BYTES;
-use meridian_gateway::gateway::quota_table::THROTTLED_BATCH_BUDGET_BYTES;
-use meridian_groups::runtime::memory::MAX_GROUP_OVERSHOOT_BYTES;
-use meridian_reads::reads::DIGEST_MEMORY_BYTES;
+use meridian_gateway::gateway::quota_table::THROTTLED_PUBLISH_BUDGET_BYTES;
+use meridian_groups::runtime::memory::MAX_MEMORY_OVERSHOOT_BYTES;
+use meridian_reads::reads::TOTAL_DIGEST_MEMORY_BYTES;
 use meridian_transport::connections::MAX_OPEN_REJECTED_CONNECTIONS;
 
 use super::telemetry::MAX_TRACE_QUEUE_BYTES;
@@ -16,33 +16,33 @@ const BASE_MEMORY_BYTES: u64 = 192 << 20;
 const PLACEMENT_MEMORY_BYTES: u64 = 48 << 20;
 /// Memory needed for each of the region's other nodes, excluding outbound replication. Covers the flow-control windows
 /// of the connections to and from that peer, plus two copies of the data that the peer is reading from this node.
-const REGION_PEER_MEMORY_BYTES: u64 = 2 * PEER_READ_BUDGET_BYTES + (24 << 20);
+const MEMORY_BYTES_PER_REGION_PEER: u64 = 2 * MAX_IN_FLIGHT_BYTES_PER_PEER + (24 << 20);
 /// Memory for each lane watch, through which a subscription on another node of the region follows this node's lanes.
-const LANE_WATCH_MEMORY_BYTES: u64 = 32 << 10;
-pub(super) const DEFAULT_CACHED_PRODUCERS: u64 = 10_000;
-/// Memory per shard for the state of `DEFAULT_CACHED_PRODUCERS` idempotent producers.
-const PRODUCER_MEMORY_PER_SHARD: u64 = 4 << 20;
+const MEMORY_BYTES_PER_LANE_WATCH: u64 = 32 << 10;
+pub(super) const DEFAULT_MAX_CACHED_PRODUCERS: u64 = 10_000;
+/// Memory per shard for the state of `DEFAULT_MAX_CACHED_PRODUCERS` idempotent producers.
+const PRODUCER_MEMORY_BYTES_PER_SHARD: u64 = 4 << 20;
 /// Memory per client connection for one incoming HTTP/2 frame, excluding the flow-control window.
-const CONNECTION_MEMORY_BYTES: u64 = 192 << 10;
+const MEMORY_BYTES_PER_CONNECTION: u64 = 192 << 10;
 /// TLS overhead per connection: the read-ahead buffer, one decrypted record and the encrypted send buffer.
-const TLS_OVERHEAD_BYTES: u64 = 256 << 10;
+const TLS_MEMORY_BYTES_PER_CONNECTION: u64 = 256 << 10;
 /// Memory per request. It covers the headers, a small decoded message, a frame that is waiting for capacity, and the
 /// response that HTTP/2 buffers until the client reads it.
-const REQUEST_MEMORY_BYTES: u64 = 768 << 10;
+const MEMORY_BYTES_PER_REQUEST: u64 = 768 << 10;
 /// Memory per subscription, excluding its request. Covers its cursor, the state of each lane of a maximum-size stream
 /// in three regions, and the lanes reported by other nodes.
-const SUBSCRIPTION_MEMORY_BYTES: u64 = 768 << 10;
+const MEMORY_BYTES_PER_SUBSCRIPTION: u64 = 768 << 10;
 /// Memory per inter-region link, in addition to `link_credit_bytes`: 8 MiB of flow-control window for each of the
 /// outbound and the inbound connection.
-const LINK_MEMORY_BYTES: u64 = (8 + 8) << 20;
+const MEMORY_BYTES_PER_LINK: u64 = (8 + 8) << 20;
 /// Memory for volume reads: the cached spans of volume files, the cached large frames, and unused read buffers.
 const VOLUME_READ_MEMORY_BYTES: u64 = (12 + 20 + 12) << 20;
 /// Memory for serving one node of another region: two concurrent reads of up to 16 MiB each (a contiguous range of
 /// frames, or one maximum-size frame), plus a 4 MiB send buffer.
-const BYTES_PER_REMOTE_NODE: u64 = (2 * 16 + 4) << 20;
+const MEMORY_BYTES_PER_REMOTE_NODE: u64 = (2 * 16 + 4) << 20;
 /// Memory per additional connection of an inter-region link, beyond its share of `link_credit_bytes`: the outbound and
 /// inbound flow-control windows, plus one maximum-size frame.
-const EXTRA_CONNECTION_MEMORY_BYTES: u64 = (8 + 8 + 16) << 20;
+const MEMORY_BYTES_PER_EXTRA_LINK_CONNECTION: u64 = (8 + 8 + 16) << 20;
 /// Memory for repairing one chunk of damaged frames: the received frames, one more maximum-size message, and the write
 /// buffer.
 const REPAIR_MEMORY_BYTES: u64 = 64 << 20;
@@ -52,17 +52,17 @@ const TRACING_MEMORY_BYTES: u64 = MAX_TRACE_QUEUE_BYTES as u64 + (40 << 20);
 /// The memory limit that `meridian_kafka` enforces for Kafka group members and share sessions.
 const KAFKA_GROUP_MEMORY_BYTES: u64 = 64 << 20;
 /// Memory for the schema registry's REST listener: its connections, and the large requests that it serves at a time.
-const REGISTRY_LISTENER_MEMORY_BYTES: u64 = 384 << 20;
+const SCHEMA_REGISTRY_MEMORY_BYTES: u64 = 384 << 20;
 
 /// The dimensions of the cluster that a node's memory use depends on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClusterSize {
     /// Number of other nodes in this node's region.
-    pub region_peers: usize,
-    pub remote_regions: usize,
-    pub remote_nodes: usize,
+    pub region_peer_count: usize,
+    pub remote_region_count: usize,
+    pub remote_node_count: usize,
     /// Number of shards that this node's region stores, including mirrors.
-    pub shards: usize,
+    pub shard_count: usize,
 }
 
 impl NodeConfig {
@@ -87,67 +87,68 @@ impl NodeConfig {
     /// - the caches of volume reads, and volume reads for nodes in other regions;
     /// - frames fetched to repair damaged ones;
     /// - with tracing enabled, batches and spans queued for the collector.
-    pub fn memory_bound(&self) -> ByteSize {
-        self.memory_bound_for(self.configured_size())
+    pub fn memory_upper_bound(&self) -> ByteSize {
+        self.memory_upper_bound_for(self.configured_cluster_size())
     }
 
     /// The size of the cluster as `[cluster]` describes it, which excludes later changes.
-    pub fn configured_size(&self) -> ClusterSize {
+    pub fn configured_cluster_size(&self) -> ClusterSize {
         let (regions, nodes) = (&self.cluster.regions, &self.cluster.nodes);
         ClusterSize {
-            region_peers: self.region_peer_count(),
-            remote_regions: regions.iter().filter(|region| region.name != self.node.region).count(),
-            remote_nodes: nodes.iter().filter(|node| node.region != self.node.region).count(),
-            shards: regions.iter().map(|region| usize::from(region.shards)).sum(),
+            region_peer_count: self.region_peer_count(),
+            remote_region_count: regions.iter().filter(|region| region.name != self.node.region).count(),
+            remote_node_count: nodes.iter().filter(|node| node.region != self.node.region).count(),
+            shard_count: regions.iter().map(|region| usize::from(region.shards)).sum(),
         }
     }
 
-    /// Like [`Self::memory_bound`], for a cluster whose size has changed since it was bootstrapped.
-    pub fn memory_bound_for(&self, size: ClusterSize) -> ByteSize {
+    /// Like [`Self::memory_upper_bound`], for a cluster whose size has changed since it was bootstrapped.
+    pub fn memory_upper_bound_for(&self, size: ClusterSize) -> ByteSize {
         let limits = &self.limits;
         let [region_peer_count, link_count, remote_node_count, shard_count] =
-            [size.region_peers, size.remote_regions, size.remote_nodes, size.shards]
+            [size.region_peer_count, size.remote_region_count, size.remote_node_count, size.shard_count]
                 .map(|count| count as u64);
         let extra_link_connections = remote_node_count.saturating_sub(link_count);
         let bytes_per_connection = match self.tls.effective_client_mode() {
-            Some(_) => CONNECTION_MEMORY_BYTES + TLS_OVERHEAD_BYTES,
-            None => CONNECTION_MEMORY_BYTES,
+            Some(_) => MEMORY_BYTES_PER_CONNECTION + TLS_MEMORY_BYTES_PER_CONNECTION,
+            None => MEMORY_BYTES_PER_CONNECTION,
         };
-        let producer_bytes_per_shard =
-            PRODUCER_MEMORY_PER_SHARD * limits.internal.cached_producers / DEFAULT_CACHED_PRODUCERS;
+        let producer_bytes_per_shard = PRODUCER_MEMORY_BYTES_PER_SHARD * limits.internal.max_cached_producers
+            / DEFAULT_MAX_CACHED_PRODUCERS;
         let memory_bytes_by_component = [
             BASE_MEMORY_BYTES,
             PLACEMENT_MEMORY_BYTES,
             region_peer_count
-                .saturating_mul(limits.replication_bytes.0.saturating_add(REGION_PEER_MEMORY_BYTES)),
+                .saturating_mul(limits.replication_bytes.0.saturating_add(MEMORY_BYTES_PER_REGION_PEER)),
             region_peer_count
                 .saturating_mul(limits.subscribers as u64)
-                .saturating_mul(LANE_WATCH_MEMORY_BYTES),
+                .saturating_mul(MEMORY_BYTES_PER_LANE_WATCH),
             limits.index_memory_bytes.0,
             limits.tail_bytes.0,
             shard_count.saturating_mul(producer_bytes_per_shard),
             limits.publish_bytes_in_flight.0.saturating_mul(if self.listen.kafka.is_some() { 4 } else { 3 }),
-            limits.internal.gateway.total_bytes(),
-            DIGEST_MEMORY_BYTES,
-            THROTTLED_BATCH_BUDGET_BYTES,
+            limits.internal.gateway_memory_limits.total_bytes(),
+            TOTAL_DIGEST_MEMORY_BYTES,
+            THROTTLED_PUBLISH_BUDGET_BYTES,
             USAGE_METERING_BUDGET_BYTES,
             limits.delivery_bytes_in_flight.0.saturating_mul(2),
             limits.latest_by_key_bytes.0,
             self.listen.kafka.map_or(0, |_| KAFKA_GROUP_MEMORY_BYTES),
-            self.listen.schema_registry.map_or(0, |_| REGISTRY_LISTENER_MEMORY_BYTES),
-            limits.group_bytes.0.saturating_add(MAX_GROUP_OVERSHOOT_BYTES),
+            self.listen.schema_registry.map_or(0, |_| SCHEMA_REGISTRY_MEMORY_BYTES),
+            limits.group_bytes.0.saturating_add(MAX_MEMORY_OVERSHOOT_BYTES),
             (limits.connections as u64)
                 .saturating_add(MAX_OPEN_REJECTED_CONNECTIONS as u64)
                 .saturating_mul(limits.connection_window_bytes.0.saturating_add(bytes_per_connection)),
-            (limits.requests as u64).saturating_mul(REQUEST_MEMORY_BYTES),
-            (limits.subscribers as u64).saturating_mul(SUBSCRIPTION_MEMORY_BYTES),
+            (limits.requests as u64).saturating_mul(MEMORY_BYTES_PER_REQUEST),
+            (limits.subscribers as u64).saturating_mul(MEMORY_BYTES_PER_SUBSCRIPTION),
             link_count.saturating_mul(
-                limits.link_credit_bytes.0.saturating_mul(3).saturating_add(LINK_MEMORY_BYTES),
+                limits.link_credit_bytes.0.saturating_mul(3).saturating_add(MEMORY_BYTES_PER_LINK),
             ),
-            extra_link_connections
-                .saturating_mul(limits.link_credit_bytes.0.saturating_add(EXTRA_CONNECTION_MEMORY_BYTES)),
+            extra_link_connections.saturating_mul(
+                limits.link_credit_bytes.0.saturating_add(MEMORY_BYTES_PER_EXTRA_LINK_CONNECTION),
+            ),
             VOLUME_READ_MEMORY_BYTES,
-            remote_node_count.saturating_mul(BYTES_PER_REMOTE_NODE),
+            remote_node_count.saturating_mul(MEMORY_BYTES_PER_REMOTE_NODE),
             self.storage.max_round_bytes.0.saturating_mul(2),
             REPAIR_MEMORY_BYTES,
             if self.telemetry.traces { TRACING_MEMORY_BYTES } else { 0 },
@@ -166,11 +167,11 @@ mod tests {
     #[test]
     fn every_limit_adds_to_memory_bound() {
         let config = node_config(1, Path::new("x"));
-        let baseline_bytes = config.memory_bound().0;
+        let baseline_bytes = config.memory_upper_bound().0;
         let memory_bound_increase = |change: &dyn Fn(&mut NodeConfig)| {
             let mut config = config.clone();
             change(&mut config);
-            config.memory_bound().0 - baseline_bytes
+            config.memory_upper_bound().0 - baseline_bytes
         };
         assert_eq!(memory_bound_increase(&|c| c.limits.publish_bytes_in_flight.0 += 10), 30);
         assert_eq!(memory_bound_increase(&|c| c.limits.delivery_bytes_in_flight.0 += 10), 20);
@@ -180,7 +181,7 @@ mod tests {
         assert_eq!(memory_bound_increase(&|c| c.limits.index_memory_bytes.0 += 10), 10);
         assert_eq!(
             memory_bound_increase(&|c| c.limits.connections += 1),
-            CONNECTION_MEMORY_BYTES + (1 << 20)
+            MEMORY_BYTES_PER_CONNECTION + (1 << 20)
         );
         assert_eq!(
             memory_bound_increase(&|c| c.limits.connection_window_bytes.0 += 1),
@@ -189,44 +190,49 @@ mod tests {
         let connection_count = (config.limits.connections + MAX_OPEN_REJECTED_CONNECTIONS) as u64;
         assert_eq!(
             memory_bound_increase(&|c| c.tls.client_cert = Some("x".into())),
-            connection_count * TLS_OVERHEAD_BYTES
+            connection_count * TLS_MEMORY_BYTES_PER_CONNECTION
         );
         let kafka_address = Some(std::net::SocketAddr::from(([127, 0, 0, 1], 9092)));
         assert_eq!(
             memory_bound_increase(&|c| c.listen.kafka = kafka_address),
             config.limits.publish_bytes_in_flight.0 + KAFKA_GROUP_MEMORY_BYTES
         );
-        assert_eq!(memory_bound_increase(&|c| c.limits.requests += 1), REQUEST_MEMORY_BYTES);
+        assert_eq!(memory_bound_increase(&|c| c.limits.requests += 1), MEMORY_BYTES_PER_REQUEST);
         assert_eq!(memory_bound_increase(&|c| c.telemetry.traces = true), TRACING_MEMORY_BYTES);
-        assert_eq!(memory_bound_increase(&|c| c.limits.subscribers += 1), SUBSCRIPTION_MEMORY_BYTES);
+        assert_eq!(memory_bound_increase(&|c| c.limits.subscribers += 1), MEMORY_BYTES_PER_SUBSCRIPTION);
         assert_eq!(memory_bound_increase(&|c| c.limits.link_credit_bytes.0 += 10), 30);
-        assert_eq!(memory_bound_increase(&|c| c.cluster.regions[0].shards += 1), PRODUCER_MEMORY_PER_SHARD);
+        assert_eq!(
+            memory_bound_increase(&|c| c.cluster.regions[0].shards += 1),
+            PRODUCER_MEMORY_BYTES_PER_SHARD
+        );
         assert_eq!(memory_bound_increase(&|c| c.limits.replication_bytes.0 += 10), 0, "alone in its region");
         let mut three_node_config = config.clone();
         for id in [3, 4] {
             three_node_config.cluster.nodes.push(node_entry(id, "us"));
         }
         three_node_config.validate().unwrap();
-        let lane_watch_bytes = three_node_config.limits.subscribers as u64 * LANE_WATCH_MEMORY_BYTES;
-        let peer_bytes =
-            2 * (three_node_config.limits.replication_bytes.0 + REGION_PEER_MEMORY_BYTES + lane_watch_bytes);
+        let lane_watch_bytes = three_node_config.limits.subscribers as u64 * MEMORY_BYTES_PER_LANE_WATCH;
+        let peer_bytes = 2
+            * (three_node_config.limits.replication_bytes.0
+                + MEMORY_BYTES_PER_REGION_PEER
+                + lane_watch_bytes);
         assert_eq!(
-            three_node_config.memory_bound().0 - baseline_bytes,
+            three_node_config.memory_upper_bound().0 - baseline_bytes,
             peer_bytes,
             "only those of its own region"
         );
         three_node_config.cluster.nodes.push(node_entry(5, "eu"));
         three_node_config.validate().unwrap();
         assert_eq!(
-            three_node_config.memory_bound().0 - baseline_bytes,
+            three_node_config.memory_upper_bound().0 - baseline_bytes,
             peer_bytes
                 + three_node_config.limits.link_credit_bytes.0
-                + EXTRA_CONNECTION_MEMORY_BYTES
-                + BYTES_PER_REMOTE_NODE,
+                + MEMORY_BYTES_PER_EXTRA_LINK_CONNECTION
+                + MEMORY_BYTES_PER_REMOTE_NODE,
             "a second one elsewhere may get a connection"
         );
         let mut max_requests_config = config;
         max_requests_config.limits.requests = usize::MAX;
-        assert_eq!(max_requests_config.memory_bound(), ByteSize(u64::MAX), "no overflow");
+        assert_eq!(max_requests_config.memory_upper_bound(), ByteSize(u64::MAX), "no overflow");
     }
 }

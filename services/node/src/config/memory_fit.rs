@@ -3,56 +3,62 @@
 //! All defaults shrink by the same factor, each to no less than the minimum at which the node still accepts the largest
 //! batch. A limit that `node.toml` sets is never changed.
 
-use meridian_gateway::gateway::budgets::InternalBudgets;
+use meridian_gateway::gateway::budgets::InternalMemoryLimits;
 
-use super::memory::DEFAULT_CACHED_PRODUCERS;
+use super::memory::DEFAULT_MAX_CACHED_PRODUCERS;
 use super::{ByteSize, ClusterSize, LimitsSection, NodeConfig};
 
 /// The least memory with which a lightly loaded node runs.
-pub const MIN_MEMORY: ByteSize = ByteSize::from_mib(256);
+pub const MIN_NODE_MEMORY: ByteSize = ByteSize::from_mib(256);
 /// The minimum value of each in-flight byte limit. A limit must fit the largest batch, or that batch could never be
 /// published.
-pub(super) const MIN_IN_FLIGHT_BYTES: u64 = 16 << 20;
+pub(super) const MIN_BYTES_IN_FLIGHT_LIMIT: u64 = 16 << 20;
 
 /// Defaults are lowered in steps of one part in this many.
-const SCALE_STEPS: u64 = 64;
+const LIMIT_SCALING_STEPS: u64 = 64;
 /// The share of the memory that lowered limits leave free, so that the bound still fits after a few nodes or shards are
 /// added.
-const HEADROOM_PERCENT: u64 = 10;
+const MEMORY_HEADROOM_PERCENT: u64 = 10;
 
 /// Returns `steps / SCALE_STEPS` of `default`, but at least `minimum` and at most `current`.
-fn scale(steps: u64, default: u64, minimum: u64, current: u64) -> u64 {
-    (default * steps / SCALE_STEPS).max(minimum).min(current)
+fn scale_down_limit(steps: u64, default: u64, minimum: u64, current: u64) -> u64 {
+    (default * steps / LIMIT_SCALING_STEPS).max(minimum).min(current)
 }
 
 /// Limits that have no key in `node.toml`. They shrink with the defaults of the other limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct InternalLimits {
-    pub gateway: InternalBudgets,
+pub struct NonConfigurableLimits {
+    pub gateway_memory_limits: InternalMemoryLimits,
     /// Number of idempotent producers that each shard's leader caches. It reads any others from the index.
-    pub cached_producers: u64,
+    pub max_cached_producers: u64,
 }
 
-impl Default for InternalLimits {
+impl Default for NonConfigurableLimits {
     fn default() -> Self {
-        Self { gateway: InternalBudgets::DEFAULT, cached_producers: DEFAULT_CACHED_PRODUCERS }
+        Self {
+            gateway_memory_limits: InternalMemoryLimits::DEFAULT,
+            max_cached_producers: DEFAULT_MAX_CACHED_PRODUCERS,
+        }
     }
 }
 
-impl InternalLimits {
-    const MIN: Self = Self { gateway: InternalBudgets::MIN, cached_producers: 500 };
+impl NonConfigurableLimits {
+    const MIN: Self = Self { gateway_memory_limits: InternalMemoryLimits::MIN, max_cached_producers: 500 };
 
-    fn scaled(&self, steps: u64) -> Self {
-        let scale_field =
-            |get: fn(&Self) -> u64| scale(steps, get(&Self::default()), get(&Self::MIN), get(self));
+    fn scaled_down(&self, steps: u64) -> Self {
+        let scale_field = |get: fn(&Self) -> u64| {
+            scale_down_limit(steps, get(&Self::default()), get(&Self::MIN), get(self))
+        };
         Self {
-            gateway: InternalBudgets {
-                decoded_events: scale_field(|limits| limits.gateway.decoded_events),
-                cursors: scale_field(|limits| limits.gateway.cursors),
-                unpacking: scale_field(|limits| limits.gateway.unpacking),
-                response_cache: scale_field(|limits| limits.gateway.response_cache),
+            gateway_memory_limits: InternalMemoryLimits {
+                decoded_event_bytes: scale_field(|limits| limits.gateway_memory_limits.decoded_event_bytes),
+                cursor_bytes: scale_field(|limits| limits.gateway_memory_limits.cursor_bytes),
+                batch_unpacking_bytes: scale_field(|limits| {
+                    limits.gateway_memory_limits.batch_unpacking_bytes
+                }),
+                response_cache_bytes: scale_field(|limits| limits.gateway_memory_limits.response_cache_bytes),
             },
-            cached_producers: scale_field(|limits| limits.cached_producers),
+            max_cached_producers: scale_field(|limits| limits.max_cached_producers),
         }
     }
 }
@@ -92,9 +98,9 @@ static SCALABLE_LIMITS: [ScalableLimit; 11] = [
     scalable_limit!(size connection_window_bytes, 256 << 10),
     scalable_limit!(count requests, 64),
     scalable_limit!(count subscribers, 32),
-    scalable_limit!(size publish_bytes_in_flight, MIN_IN_FLIGHT_BYTES),
-    scalable_limit!(size delivery_bytes_in_flight, MIN_IN_FLIGHT_BYTES),
-    scalable_limit!(size link_credit_bytes, MIN_IN_FLIGHT_BYTES),
+    scalable_limit!(size publish_bytes_in_flight, MIN_BYTES_IN_FLIGHT_LIMIT),
+    scalable_limit!(size delivery_bytes_in_flight, MIN_BYTES_IN_FLIGHT_LIMIT),
+    scalable_limit!(size link_credit_bytes, MIN_BYTES_IN_FLIGHT_LIMIT),
     scalable_limit!(size latest_by_key_bytes, 4 << 20),
     scalable_limit!(size group_bytes, 8 << 20),
     scalable_limit!(size tail_bytes, 4 << 20),
@@ -116,32 +122,35 @@ impl PartialEq for ScalableLimits {
 impl Eq for ScalableLimits {}
 
 impl ScalableLimits {
-    pub(super) fn absent_from(raw_toml: &toml::Table) -> Self {
+    pub(super) fn not_set_in(raw_toml: &toml::Table) -> Self {
         let is_set = |key: &str| raw_toml.get("limits").is_some_and(|limits| limits.get(key).is_some());
         Self(SCALABLE_LIMITS.iter().filter(|limit| !is_set(limit.key)).collect())
     }
 
     /// Keeps `link_credit_bytes` at its current value from now on, because connections were sized with it.
-    pub(crate) fn freeze_link_credit(&mut self) {
+    pub(crate) fn exclude_link_credit(&mut self) {
         self.0.retain(|limit| limit.key != "link_credit_bytes");
     }
 }
 
 impl LimitsSection {
     /// These limits, with each scalable one at no more than `steps / SCALE_STEPS` of its default.
-    fn scaled(&self, steps: u64) -> Self {
+    fn scaled_down(&self, steps: u64) -> Self {
         let (defaults, mut scaled) = (Self::default(), self.clone());
         for limit in &self.scalable.0 {
-            (limit.set)(&mut scaled, scale(steps, (limit.get)(&defaults), limit.minimum, (limit.get)(self)));
+            (limit.set)(
+                &mut scaled,
+                scale_down_limit(steps, (limit.get)(&defaults), limit.minimum, (limit.get)(self)),
+            );
         }
-        scaled.internal = self.internal.scaled(steps);
+        scaled.internal = self.internal.scaled_down(steps);
         // Each subscription is also a request, so leave room for an explicit `limits.subscribers`.
         scaled.requests = scaled.requests.max(scaled.subscribers.saturating_mul(2).min(self.requests));
         scaled
     }
 
     /// Lists the limits that were lowered, as `key = value`.
-    pub(crate) fn lowered_defaults(&self) -> Vec<String> {
+    pub(crate) fn describe_lowered_defaults(&self) -> Vec<String> {
         let defaults = Self::default();
         let lowered = self.scalable.0.iter().filter(|limit| (limit.get)(self) < (limit.get)(&defaults));
         let describe = |limit: &&ScalableLimit| {
@@ -159,14 +168,15 @@ impl LimitsSection {
 impl NodeConfig {
     /// If the memory bound for a cluster of `size` exceeds `memory`, lowers the scalable limits until it fits with some
     /// headroom, or until they reach their minimums.
-    pub(crate) fn fit_limits(&mut self, memory: ByteSize, size: ClusterSize) {
-        if self.memory_bound_for(size) <= memory {
+    pub(crate) fn fit_limits_to_memory(&mut self, memory: ByteSize, size: ClusterSize) {
+        if self.memory_upper_bound_for(size) <= memory {
             return;
         }
-        let (limits, target) = (self.limits.clone(), ByteSize(memory.0 / 100 * (100 - HEADROOM_PERCENT)));
-        for steps in (0..SCALE_STEPS).rev() {
-            self.limits = limits.scaled(steps);
-            if self.memory_bound_for(size) <= target {
+        let (limits, target) =
+            (self.limits.clone(), ByteSize(memory.0 / 100 * (100 - MEMORY_HEADROOM_PERCENT)));
+        for steps in (0..LIMIT_SCALING_STEPS).rev() {
+            self.limits = limits.scaled_down(steps);
+            if self.memory_upper_bound_for(size) <= target {
                 return;
             }
         }
@@ -181,11 +191,11 @@ mod tests {
     use crate::config::tests_support::node_config;
 
     const ONE_REGION: ClusterSize =
-        ClusterSize { region_peers: 2, remote_regions: 0, remote_nodes: 0, shards: 16 };
+        ClusterSize { region_peer_count: 2, remote_region_count: 0, remote_node_count: 0, shard_count: 16 };
     const TWO_REGIONS: ClusterSize =
-        ClusterSize { region_peers: 2, remote_regions: 1, remote_nodes: 3, shards: 32 };
+        ClusterSize { region_peer_count: 2, remote_region_count: 1, remote_node_count: 3, shard_count: 32 };
     const THREE_REGIONS: ClusterSize =
-        ClusterSize { region_peers: 2, remote_regions: 2, remote_nodes: 6, shards: 48 };
+        ClusterSize { region_peer_count: 2, remote_region_count: 2, remote_node_count: 6, shard_count: 48 };
 
     fn parse_with_limits(limits: &str) -> Result<NodeConfig, String> {
         let base = node_config(1, Path::new("x"));
@@ -195,7 +205,7 @@ mod tests {
 
     fn fit(limits: &str, memory_mib: u64, size: ClusterSize) -> NodeConfig {
         let mut config = parse_with_limits(limits).unwrap();
-        config.fit_limits(ByteSize::from_mib(memory_mib), size);
+        config.fit_limits_to_memory(ByteSize::from_mib(memory_mib), size);
         config.validate().unwrap();
         config
     }
@@ -204,7 +214,7 @@ mod tests {
     fn keeps_defaults_if_they_fit() {
         let limits = fit("", 8192, THREE_REGIONS).limits;
         assert_eq!(limits, LimitsSection::default());
-        assert_eq!(limits.lowered_defaults(), Vec::<String>::new());
+        assert_eq!(limits.describe_lowered_defaults(), Vec::<String>::new());
     }
 
     #[test]
@@ -216,7 +226,7 @@ mod tests {
             (2048, THREE_REGIONS),
             (3072, THREE_REGIONS),
         ] {
-            let bound_mib = fit("", memory_mib, size).memory_bound_for(size).0 >> 20;
+            let bound_mib = fit("", memory_mib, size).memory_upper_bound_for(size).0 >> 20;
             let target_mib = memory_mib * 9 / 10;
             assert!((target_mib - 100..=target_mib).contains(&bound_mib), "{bound_mib} of {memory_mib} MiB");
         }
@@ -228,8 +238,8 @@ mod tests {
         for limit in &SCALABLE_LIMITS {
             assert_eq!((limit.get)(&limits), limit.minimum, "{}", limit.key);
         }
-        assert_eq!(limits.internal, InternalLimits::MIN);
-        let lowered = limits.lowered_defaults().join(", ");
+        assert_eq!(limits.internal, NonConfigurableLimits::MIN);
+        let lowered = limits.describe_lowered_defaults().join(", ");
         assert!(lowered.contains("connections = 64, ") && lowered.contains("tail_bytes = 4MiB"), "{lowered}");
     }
 
@@ -239,7 +249,7 @@ mod tests {
         let smallest_bounds_mib = [ONE_REGION, TWO_REGIONS, THREE_REGIONS].map(|size| {
             let mut config = fit("", 256, size);
             config.tls.client_cert = Some("x".into());
-            config.memory_bound_for(size).0.div_ceil(1 << 20)
+            config.memory_upper_bound_for(size).0.div_ceil(1 << 20)
         });
         assert_eq!(smallest_bounds_mib, [1014, 1285, 1556]);
     }
@@ -260,9 +270,9 @@ mod tests {
     fn refits_for_a_larger_cluster_without_changing_link_credit() {
         let (memory, mut config) = (ByteSize::from_mib(4096), fit("", 4096, ONE_REGION));
         let first_fit = config.limits.clone();
-        config.limits.scalable.freeze_link_credit();
-        config.fit_limits(memory, THREE_REGIONS);
-        assert!(config.memory_bound_for(THREE_REGIONS) <= memory);
+        config.limits.scalable.exclude_link_credit();
+        config.fit_limits_to_memory(memory, THREE_REGIONS);
+        assert!(config.memory_upper_bound_for(THREE_REGIONS) <= memory);
         assert!(config.limits.connections < first_fit.connections);
         assert_eq!(config.limits.link_credit_bytes, first_fit.link_credit_bytes);
     }
@@ -271,6 +281,6 @@ mod tests {
     fn rejects_memory_too_small_to_run() {
         let message = parse_with_limits("memory = '255MiB'").unwrap_err();
         assert!(message.contains("limits.memory: 255MiB is too small; the minimum is 256MiB"), "{message}");
-        assert_eq!(parse_with_limits("memory = '268435456'").unwrap().limits.memory, Some(MIN_MEMORY));
+        assert_eq!(parse_with_limits("memory = '268435456'").unwrap().limits.memory, Some(MIN_NODE_MEMORY));
     }
 }

@@ -31,14 +31,16 @@ pub use console::ConsoleSection;
 pub use error::ConfigError;
 pub use extra_listener::ExtraListener;
 pub use host_port::{HostPort, HostPortError};
-pub use log_level::{check_log_filter, expand_gateway_target, format_known_log_targets, unknown_targets};
+pub use log_level::{
+    check_log_filter, expand_gateway_log_directives, format_known_log_targets, unknown_log_targets,
+};
 pub use memory::ClusterSize;
-pub use memory_fit::{InternalLimits, MIN_MEMORY, ScalableLimits};
+pub use memory_fit::{MIN_NODE_MEMORY, NonConfigurableLimits, ScalableLimits};
 pub use telemetry::{MAX_TRACE_QUEUE_BYTES, OtlpProtocol, Secret, TelemetrySection};
-pub use tls::{ClientMode, PeerTlsMode, TlsSection};
-pub use units::{ByteSize, Span, UnitError};
+pub use tls::{ClientTlsMode, PeerTlsMode, TlsSection};
+pub use units::{ByteSize, ConfigDuration, UnitError};
 pub use validate::MAX_FOUNDERS;
-pub use wan_table::{WanError, WanRoundTripTable};
+pub use wan_table::{WanRoundTripTable, WanTableError};
 
 /// A node's configuration, as in its `node.toml`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -148,7 +150,7 @@ pub struct ClusterSection {
     pub allow_founding: bool,
     /// How long a founder with an empty disk listens for an existing cluster before it bootstraps a new one.
     #[serde(default = "default_founding_delay")]
-    pub founding_delay: Span,
+    pub founding_delay: ConfigDuration,
     /// UUIDs of the disks that may bootstrap the cluster, as printed by `meridian format`. A founder that was formatted
     /// with `--if-empty` waits until its disk is listed, and rereads this key while it waits. Any other founder needs
     /// to be listed only if the list is not empty.
@@ -168,8 +170,8 @@ fn default_allow_founding() -> bool {
 }
 
 /// Returns 3 seconds, which is long enough for a founder to receive three announcements from an existing cluster.
-fn default_founding_delay() -> Span {
-    Span::millis(3000)
+fn default_founding_delay() -> ConfigDuration {
+    ConfigDuration::from_millis(3000)
 }
 
 /// `[[cluster.regions]]`
@@ -183,11 +185,11 @@ pub struct RegionEntry {
     #[schemars(with = "String", example = &"us")]
     pub name: RegionName,
     /// Number of shards in the region's first incarnation.
-    #[serde(default = "default_shards")]
+    #[serde(default = "default_shard_count")]
     pub shards: u16,
 }
 
-fn default_shards() -> u16 {
+fn default_shard_count() -> u16 {
     DEFAULT_SHARDS
 }
 
@@ -278,12 +280,12 @@ pub struct KafkaSection {
     pub auto_create_topics: bool,
     /// Maximum `transaction.timeout.ms` that a producer may request, like Kafka's `transaction.max.timeout.ms`. Flink
     /// requests one hour. An abandoned transaction blocks the consumers of its partitions until it times out.
-    pub max_transaction_timeout: Span,
+    pub max_transaction_timeout: ConfigDuration,
 }
 
 impl Default for KafkaSection {
     fn default() -> Self {
-        Self { auto_create_topics: false, max_transaction_timeout: Span::millis(15 * 60_000) }
+        Self { auto_create_topics: false, max_transaction_timeout: ConfigDuration::from_millis(15 * 60_000) }
     }
 }
 
@@ -314,7 +316,7 @@ pub struct LimitsSection {
     pub delivery_bytes_in_flight: ByteSize,
     /// How long a client may stop reading a response before its call is ended with an error. If the client does not
     /// read the error within the same time again, the call is reset.
-    pub slow_reader: Span,
+    pub slow_reader: ConfigDuration,
     /// Maximum size of one read for a subscription. A larger batch is read on its own.
     pub subscriber_buffer_bytes: ByteSize,
     /// Memory limit for all latest-by-key reads together. Each reader uses 80 bytes per key.
@@ -336,7 +338,7 @@ pub struct LimitsSection {
     #[serde(skip)]
     pub scalable: ScalableLimits,
     #[serde(skip)]
-    pub internal: InternalLimits,
+    pub internal: NonConfigurableLimits,
 }
 
 impl Default for LimitsSection {
@@ -349,7 +351,7 @@ impl Default for LimitsSection {
             requests: 2048,
             subscribers: 1024,
             delivery_bytes_in_flight: ByteSize::from_mib(64),
-            slow_reader: Span::millis(30_000),
+            slow_reader: ConfigDuration::from_millis(30_000),
             subscriber_buffer_bytes: ByteSize(256 << 10),
             latest_by_key_bytes: ByteSize::from_mib(128),
             group_bytes: ByteSize::from_mib(256),
@@ -358,7 +360,7 @@ impl Default for LimitsSection {
             tail_bytes: ByteSize::from_mib(32),
             index_memory_bytes: ByteSize::from_mib(64),
             scalable: ScalableLimits::default(),
-            internal: InternalLimits::default(),
+            internal: NonConfigurableLimits::default(),
         }
     }
 }
@@ -381,21 +383,21 @@ pub struct StorageSection {
     /// Number of preallocated, zero-filled volume files to keep ready.
     pub stock: usize,
     /// Interval between checks for events whose retention has expired.
-    pub retention_check_every: Span,
+    pub retention_check_every: ConfigDuration,
     /// Maximum time until deleted events are removed from the disk. Most are removed sooner.
-    pub dropped_leaves_within: Span,
+    pub dropped_leaves_within: ConfigDuration,
     /// Maximum amount of this region's own events to retain past their retention until every other region has mirrored
     /// them. `0B` disables this. These events are not retained when the disk is full.
     pub held_for_regions: ByteSize,
     /// Behaviour when the disk is full. `refuse` rejects publishes until space is available. `drop-oldest` frees space
     /// by deleting the oldest events early, from streams that have a retention limit.
-    pub when_full: WhenDiskFull,
+    pub when_full: DiskFullAction,
 }
 
 /// Behaviour when the disk is full.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
-pub enum WhenDiskFull {
+pub enum DiskFullAction {
     /// Reject publishes until space is available.
     #[default]
     Refuse,
@@ -409,10 +411,10 @@ impl Default for StorageSection {
             file_bytes: ByteSize::from_mib(64),
             max_round_bytes: ByteSize::from_mib(4),
             stock: 2,
-            retention_check_every: Span::millis(10_000),
-            dropped_leaves_within: Span::millis(24 * 3_600_000),
+            retention_check_every: ConfigDuration::from_millis(10_000),
+            dropped_leaves_within: ConfigDuration::from_millis(24 * 3_600_000),
             held_for_regions: ByteSize::from_mib(10 << 10),
-            when_full: WhenDiskFull::Refuse,
+            when_full: DiskFullAction::Refuse,
         }
     }
 }
@@ -422,11 +424,11 @@ impl Default for StorageSection {
 #[serde(deny_unknown_fields, default)]
 pub struct RaftSection {
     /// Interval between heartbeats from the catalog's leader.
-    pub heartbeat: Span,
+    pub heartbeat: ConfigDuration,
     /// Minimum election timeout: how long a voter waits without a heartbeat before it starts an election.
-    pub election_min: Span,
+    pub election_min: ConfigDuration,
     /// Maximum election timeout.
-    pub election_max: Span,
+    pub election_max: ConfigDuration,
     /// Enables `POST /raft/stop` and `/raft/start` on the admin listener, which stop and start Raft without stopping
     /// the node. For tests only.
     #[serde(skip_serializing_if = "is_default")]
@@ -436,8 +438,8 @@ pub struct RaftSection {
 impl RaftSection {
     /// The lowest usable `election_min` for this round-trip time, given that a Raft candidate waits for two consecutive
     /// round trips.
-    pub fn min_election_timeout(round_trip: Duration) -> Span {
-        Span::truncated_to_millis(round_trip * 5 / 2)
+    pub fn min_election_timeout(round_trip: Duration) -> ConfigDuration {
+        ConfigDuration::truncated_to_millis(round_trip * 5 / 2)
     }
 
     /// Raises the election timeouts if they are too short for `round_trip`.
@@ -449,7 +451,9 @@ impl RaftSection {
         }
         Self {
             election_min: min_election_timeout,
-            election_max: self.election_max.max(Span::truncated_to_millis(min_election_timeout.get() * 2)),
+            election_max: self
+                .election_max
+                .max(ConfigDuration::truncated_to_millis(min_election_timeout.get() * 2)),
             ..self
         }
     }
@@ -458,9 +462,9 @@ impl RaftSection {
 impl Default for RaftSection {
     fn default() -> Self {
         Self {
-            heartbeat: Span::millis(500),
-            election_min: Span::millis(2000),
-            election_max: Span::millis(4000),
+            heartbeat: ConfigDuration::from_millis(500),
+            election_min: ConfigDuration::from_millis(2000),
+            election_max: ConfigDuration::from_millis(4000),
             test_switch: false,
         }
     }
@@ -472,16 +476,16 @@ impl Default for RaftSection {
 #[serde(deny_unknown_fields, default)]
 pub struct PlacementSection {
     /// Interval between heartbeats from the placement group's leader.
-    pub heartbeat: Span,
+    pub heartbeat: ConfigDuration,
     /// Minimum election timeout: how long a node waits without a heartbeat before it starts an election.
-    pub election_min: Span,
+    pub election_min: ConfigDuration,
     /// Maximum election timeout.
-    pub election_max: Span,
+    pub election_max: ConfigDuration,
     /// How long a node may be unreachable before it is considered dead and other nodes take over as leaders of its
     /// shards.
-    pub dead_after: Span,
+    pub dead_after: ConfigDuration,
     /// How long a node may be dead before its replicas are recreated on other nodes.
-    pub grace: Span,
+    pub grace: ConfigDuration,
     /// Replication factor: the number of replicas of each shard, from 1 to 7. A region with fewer nodes has one replica
     /// per node. A shard needs a majority of its replicas, so prefer an odd number: 4 replicas tolerate no more
     /// failures than 3.
@@ -491,11 +495,11 @@ pub struct PlacementSection {
 impl Default for PlacementSection {
     fn default() -> Self {
         Self {
-            heartbeat: Span::millis(100),
-            election_min: Span::millis(400),
-            election_max: Span::millis(800),
-            dead_after: Span::millis(1000),
-            grace: Span::millis(300_000),
+            heartbeat: ConfigDuration::from_millis(100),
+            election_min: ConfigDuration::from_millis(400),
+            election_max: ConfigDuration::from_millis(800),
+            dead_after: ConfigDuration::from_millis(1000),
+            grace: ConfigDuration::from_millis(300_000),
             replication: 3,
         }
     }
@@ -550,7 +554,7 @@ impl NodeConfig {
     /// # Errors
     /// [`ConfigError`] names the file, the key and the fix.
     pub fn load(file: &Path) -> Result<Self, ConfigError> {
-        let toml_text = meridian_files::read_text(file)
+        let toml_text = meridian_files::read_text_file(file)
             .map_err(|source| ConfigError::Read { file: file.to_owned(), source })?;
         Self::parse(file, &toml_text)
     }
@@ -566,7 +570,7 @@ impl NodeConfig {
         let raw_toml: toml::Table = toml_text.parse().unwrap_or_default();
         config.apply_default_ports(&raw_toml);
         config.apply_default_auth(&raw_toml);
-        config.limits.scalable = ScalableLimits::absent_from(&raw_toml);
+        config.limits.scalable = ScalableLimits::not_set_in(&raw_toml);
         // Raise the election timeouts to suit the simulated latencies, because release 0.1.0 wrote configuration files
         // whose timeouts may be too short.
         config.raft = config.raft.adjusted_for_rtt(config.wan.max_round_trip());

@@ -8,7 +8,7 @@ use http::{HeaderName, HeaderValue, Uri};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::Span;
+use super::ConfigDuration;
 
 /// Displayed instead of a secret.
 const REDACTED_TEXT: &str = "(hidden)";
@@ -32,7 +32,7 @@ pub struct TelemetrySection {
     /// Headers to send with each export, such as `{ authorization = "Bearer …" }`. The values are never displayed.
     pub headers: BTreeMap<String, Secret>,
     /// Timeout for each export to the collector.
-    pub timeout: Span,
+    pub timeout: ConfigDuration,
     /// PEM file with the CA that signs the collector's certificate. Defaults to the system's trusted CAs.
     #[schemars(example = "tls/collector-ca.crt")]
     pub ca: Option<PathBuf>,
@@ -68,7 +68,7 @@ impl Default for TelemetrySection {
             endpoint: None,
             protocol: OtlpProtocol::Grpc,
             headers: BTreeMap::new(),
-            timeout: Span::millis(10_000),
+            timeout: ConfigDuration::from_millis(10_000),
             ca: None,
         }
     }
@@ -179,7 +179,7 @@ impl TelemetrySection {
         }
         if let Some((name, value)) = read_otlp_var("TIMEOUT") {
             match value.parse() {
-                Ok(millis @ 1..) => self.timeout = Span::millis(millis),
+                Ok(millis @ 1..) => self.timeout = ConfigDuration::from_millis(millis),
                 _ => warnings.push(format!("{name}={value}: expected a positive number of milliseconds")),
             }
         }
@@ -259,7 +259,7 @@ mod tests {
         );
         assert_eq!(
             (overridden_section.timeout, overridden_section.ca),
-            (Span::millis(250), Some("ca.crt".into()))
+            (ConfigDuration::from_millis(250), Some("ca.crt".into()))
         );
         assert!(warnings.is_empty());
         assert_eq!(

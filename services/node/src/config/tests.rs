@@ -74,7 +74,7 @@ fn round_trips_through_toml() {
     config.wan = "us-eu=80ms".parse().unwrap();
     config.limits.subscribers = 3;
     config.storage.file_bytes = ByteSize::from_mib(32);
-    config.storage.when_full = WhenDiskFull::DropOldest;
+    config.storage.when_full = DiskFullAction::DropOldest;
     config.log = LogSection { level: "debug".into(), format: LogFormat::Json };
     let serialised_toml = config.to_toml().unwrap();
     assert_eq!(parse(&serialised_toml).unwrap(), config, "{serialised_toml}");
@@ -150,7 +150,7 @@ fn listener_with_certificate_requires_tls_by_default() {
     let tls_section = parse_tls_section(&format!("{PEER_TLS_SETTINGS}\n{CLIENT_TLS_SETTINGS}"));
     assert_eq!(
         (tls_section.effective_peer_mode(), tls_section.effective_client_mode()),
-        (Some(PeerTlsMode::Require), Some(ClientMode::Require))
+        (Some(PeerTlsMode::Require), Some(ClientTlsMode::Require))
     );
     assert!(
         tls_section.requires_tls("peer")
@@ -162,7 +162,7 @@ fn listener_with_certificate_requires_tls_by_default() {
     ));
     assert_eq!(
         (tls_section.effective_peer_mode(), tls_section.effective_client_mode()),
-        (Some(PeerTlsMode::Prefer), Some(ClientMode::Allow))
+        (Some(PeerTlsMode::Prefer), Some(ClientTlsMode::Allow))
     );
     assert!(!tls_section.requires_tls("peer") && !tls_section.requires_tls("client"));
     assert_eq!(
@@ -380,7 +380,7 @@ fn parses_placement_section_with_defaults() {
         parse(&format!("{VALID_CONFIG}\n[placement]\nreplication = 5\ngrace = \"1h\"")).unwrap();
     assert_eq!(
         (five_replica_config.placement.replication, five_replica_config.placement.grace),
-        (5, Span::millis(3_600_000))
+        (5, ConfigDuration::from_millis(3_600_000))
     );
     assert_eq!(parse(&five_replica_config.to_toml().unwrap()).unwrap(), five_replica_config);
 }
@@ -508,7 +508,10 @@ fn election_timeouts_scale_with_simulated_latency() {
         let raft_config = parse(&format!("{VALID_CONFIG}\n[wan]\nus-eu = \"{wan}\"")).unwrap().raft;
         (raft_config.election_min, raft_config.election_max)
     };
-    assert_eq!(election_timeouts_for("1s"), (Span::millis(2500), Span::millis(5000)));
+    assert_eq!(
+        election_timeouts_for("1s"),
+        (ConfigDuration::from_millis(2500), ConfigDuration::from_millis(5000))
+    );
     assert_eq!(
         election_timeouts_for("400ms"),
         (RaftSection::default().election_min, RaftSection::default().election_max)

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use meridian_types::{ClusterUuid, NodeId, RegionId, RegionName};
 
-use super::{ClusterSection, ListenSection, NodeConfig, NodeEntry, NodeSection, RegionEntry, Span};
+use super::{ClusterSection, ConfigDuration, ListenSection, NodeConfig, NodeEntry, NodeSection, RegionEntry};
 
 /// A configuration at `dir/node.toml` for a cluster with node 1 in `us` and node 2 in `eu`.
 pub fn node_config(id: u32, dir: &Path) -> NodeConfig {
@@ -23,7 +23,7 @@ pub fn node_config(id: u32, dir: &Path) -> NodeConfig {
         cluster: ClusterSection {
             uuid: ClusterUuid(uuid::Uuid::from_u128(5)),
             allow_founding: true,
-            founding_delay: Span::millis(0),
+            founding_delay: ConfigDuration::from_millis(0),
             founding_disks: Vec::new(),
             regions: regions.to_vec(),
             nodes: nodes.to_vec(),

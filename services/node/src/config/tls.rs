@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::Span;
+use super::ConfigDuration;
 
 /// `[tls]`: a listener uses TLS if it has a certificate. The files are in PEM format and are reloaded when they change.
 /// Relative paths are resolved from the configuration file's directory.
@@ -28,8 +28,8 @@ pub struct TlsSection {
     pub client_crl: Option<PathBuf>,
     /// Connections that the client listener accepts: `require` accepts only TLS, and `allow` also accepts plaintext.
     /// Defaults to `require` if `client_cert` is set.
-    #[schemars(example = ClientMode::Require)]
-    pub client_mode: Option<ClientMode>,
+    #[schemars(example = ClientTlsMode::Require)]
+    pub client_mode: Option<ClientTlsMode>,
     /// Certificate that identifies this node to other nodes, on both incoming and outgoing connections.
     #[schemars(example = "tls/peer.crt")]
     pub peer_cert: Option<PathBuf>,
@@ -54,7 +54,7 @@ pub struct TlsSection {
     pub admin_key: Option<PathBuf>,
     /// Maximum age of a TLS connection. Older connections are re-established, so that they use the current
     /// certificates. Kafka client connections are exempt.
-    pub connection_age: Span,
+    pub connection_age: ConfigDuration,
 }
 
 impl Default for TlsSection {
@@ -72,7 +72,7 @@ impl Default for TlsSection {
             peer_mode: None,
             admin_cert: None,
             admin_key: None,
-            connection_age: Span::millis(3_600_000),
+            connection_age: ConfigDuration::from_millis(3_600_000),
         }
     }
 }
@@ -80,7 +80,7 @@ impl Default for TlsSection {
 /// Connections that the client listener accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-pub enum ClientMode {
+pub enum ClientTlsMode {
     /// Accepts both TLS and plaintext connections from clients.
     Allow,
     /// Only TLS.
@@ -108,16 +108,16 @@ impl TlsSection {
     }
 
     /// The client listener's TLS mode, or `None` if it accepts only plaintext.
-    pub fn effective_client_mode(&self) -> Option<ClientMode> {
+    pub fn effective_client_mode(&self) -> Option<ClientTlsMode> {
         self.client_cert.as_ref()?;
-        Some(self.client_mode.unwrap_or(ClientMode::Require))
+        Some(self.client_mode.unwrap_or(ClientTlsMode::Require))
     }
 
     /// Whether the listener with this name in `[listen]` accepts only TLS.
     pub fn requires_tls(&self, listener: &str) -> bool {
         match listener {
             "client" | "kafka" | "schema_registry" | "extra.client" | "extra.kafka" => {
-                self.effective_client_mode() == Some(ClientMode::Require)
+                self.effective_client_mode() == Some(ClientTlsMode::Require)
             }
             "peer" => self.effective_peer_mode() == Some(PeerTlsMode::Require),
             _ => self.admin_cert.is_some(),
@@ -171,7 +171,7 @@ impl TlsSection {
              this CA to authenticate each other";
             return Some(("peer_ca", reason.to_owned()));
         }
-        if self.connection_age < Span::millis(1000) {
+        if self.connection_age < ConfigDuration::from_millis(1000) {
             return Some((
                 "connection_age",
                 format!("{} is too short; the minimum is 1s", self.connection_age),

@@ -13,15 +13,15 @@ pub enum UnitError {
     #[error(
         "{0:?} is not a size; expected a whole number and a unit, such as 64MiB (units: B, KiB, MiB, GiB)"
     )]
-    Size(String),
+    InvalidSize(String),
     #[error(
         "{0:?} is not a duration; expected a whole number and a unit, such as 80ms (units: us, ms, s, m, h)"
     )]
-    Duration(String),
+    InvalidDuration(String),
 }
 
 /// Splits `80ms` into 80 and `ms`.
-fn split_unit(text: &str) -> Option<(u64, &str)> {
+fn split_number_and_unit(text: &str) -> Option<(u64, &str)> {
     let text = text.trim();
     let digit_count = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     Some((text[..digit_count].parse().ok()?, text[digit_count..].trim_start()))
@@ -46,19 +46,20 @@ impl ByteSize {
 }
 
 /// The units in which sizes are printed, largest first.
-const SIZE_UNITS: [(&str, u64); 4] = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
+const BYTES_PER_SIZE_UNIT: [(&str, u64); 4] =
+    [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
 
 impl FromStr for ByteSize {
     type Err = UnitError;
 
     fn from_str(text: &str) -> Result<Self, UnitError> {
-        meridian_types::parse_bytes(text).map(Self).map_err(|_| UnitError::Size(text.to_owned()))
+        meridian_types::parse_bytes(text).map(Self).map_err(|_| UnitError::InvalidSize(text.to_owned()))
     }
 }
 
 impl fmt::Display for ByteSize {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (name, factor) in SIZE_UNITS {
+        for (name, factor) in BYTES_PER_SIZE_UNIT {
             if self.0.is_multiple_of(factor) && (self.0 > 0 || factor == 1) {
                 return write!(f, "{}{name}", self.0 / factor);
             }
@@ -71,17 +72,17 @@ impl fmt::Display for ByteSize {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(try_from = "String", into = "String")]
 #[schemars(extend("format" = "duration"))]
-pub struct Span(pub Duration);
+pub struct ConfigDuration(pub Duration);
 
-impl Span {
+impl ConfigDuration {
     /// Creates a span of `count` milliseconds.
-    pub const fn millis(count: u64) -> Self {
+    pub const fn from_millis(count: u64) -> Self {
         Self(Duration::from_millis(count))
     }
 
     /// Truncates `duration` to whole milliseconds.
     pub fn truncated_to_millis(duration: Duration) -> Self {
-        Self::millis(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
+        Self::from_millis(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
     }
 
     pub const fn get(self) -> Duration {
@@ -89,8 +90,8 @@ impl Span {
     }
 }
 
-impl From<Span> for Duration {
-    fn from(span: Span) -> Self {
+impl From<ConfigDuration> for Duration {
+    fn from(span: ConfigDuration) -> Self {
         span.0
     }
 }
@@ -98,12 +99,12 @@ impl From<Span> for Duration {
 const MICROS_PER_DURATION_UNIT: [(&str, u64); 5] =
     [("h", 3_600_000_000), ("m", 60_000_000), ("s", 1_000_000), ("ms", 1_000), ("us", 1)];
 
-impl FromStr for Span {
+impl FromStr for ConfigDuration {
     type Err = UnitError;
 
     fn from_str(text: &str) -> Result<Self, UnitError> {
-        let error = || UnitError::Duration(text.to_owned());
-        let (count, unit) = split_unit(text).ok_or_else(error)?;
+        let error = || UnitError::InvalidDuration(text.to_owned());
+        let (count, unit) = split_number_and_unit(text).ok_or_else(error)?;
         let (_, factor) =
             MICROS_PER_DURATION_UNIT.iter().find(|(name, _)| *name == unit).ok_or_else(error)?;
         count
@@ -113,7 +114,7 @@ impl FromStr for Span {
     }
 }
 
-impl fmt::Display for Span {
+impl fmt::Display for ConfigDuration {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let total_micros = u64::try_from(self.0.as_micros()).unwrap_or(u64::MAX);
         // Never print minutes or hours, so that `90s` is printed as it was written.
@@ -145,7 +146,7 @@ macro_rules! impl_string_conversions {
 }
 
 impl_string_conversions!(ByteSize);
-impl_string_conversions!(Span);
+impl_string_conversions!(ConfigDuration);
 
 #[cfg(test)]
 mod tests {
@@ -173,13 +174,13 @@ mod tests {
     fn parses_and_formats_durations() {
         for (text, total_micros) in [("80ms", 80_000), ("150us", 150), ("2s", 2_000_000), ("90s", 90_000_000)]
         {
-            assert_eq!(text.parse(), Ok(Span(Duration::from_micros(total_micros))));
-            assert_eq!(Span(Duration::from_micros(total_micros)).to_string(), text);
+            assert_eq!(text.parse(), Ok(ConfigDuration(Duration::from_micros(total_micros))));
+            assert_eq!(ConfigDuration(Duration::from_micros(total_micros)).to_string(), text);
         }
-        assert_eq!("2m".parse::<Span>().map(Span::get), Ok(Duration::from_secs(120)));
-        assert_eq!("1h".parse::<Span>().map(Span::get), Ok(Duration::from_secs(3600)));
+        assert_eq!("2m".parse::<ConfigDuration>().map(ConfigDuration::get), Ok(Duration::from_secs(120)));
+        assert_eq!("1h".parse::<ConfigDuration>().map(ConfigDuration::get), Ok(Duration::from_secs(3600)));
         for invalid_text in ["", "80", "ms", "80 parsecs", "-1s", "1.5s", "18446744073709551615s"] {
-            assert!(invalid_text.parse::<Span>().is_err(), "{invalid_text}");
+            assert!(invalid_text.parse::<ConfigDuration>().is_err(), "{invalid_text}");
         }
     }
 }

@@ -7,23 +7,23 @@ use std::time::Duration;
 use meridian_types::limits::SHARDS;
 use meridian_wire::endpoint_host;
 
-use super::memory_fit::MIN_IN_FLIGHT_BYTES;
-use super::wan_table::WanError;
-use super::{ConfigError, MIN_MEMORY, NodeConfig, Span};
+use super::memory_fit::MIN_BYTES_IN_FLIGHT_LIMIT;
+use super::wan_table::WanTableError;
+use super::{ConfigDuration, ConfigError, MIN_NODE_MEMORY, NodeConfig};
 
 /// Minimum size of a volume file, which must fit the largest batch and its headers in one write.
 const MIN_VOLUME_FILE_BYTES: u64 = 16 << 20;
 const MIN_RETENTION_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const MIN_WRITE_ROUND_BYTES: u64 = 64 << 10;
 /// The smallest flow-control window that can be configured, which is HTTP/2's default window.
-const MIN_FLOW_WINDOW_BYTES: u64 = 64 << 10;
-const MAX_FLOW_WINDOW_BYTES: u64 = (1 << 31) - 1;
+const MIN_FLOW_CONTROL_WINDOW_BYTES: u64 = 64 << 10;
+const MAX_FLOW_CONTROL_WINDOW_BYTES: u64 = (1 << 31) - 1;
 /// Maximum number of nodes that bootstrap a cluster. Each is a Raft voter to which the catalog's leader must replicate.
 pub const MAX_FOUNDERS: usize = 64;
 /// Maximum number of replicas per shard.
 const MAX_REPLICAS: u8 = 7;
 /// Upper bound for `limits.connections` and `limits.requests`, to limit the number of open files and tasks.
-const MAX_CONCURRENCY_LIMIT: usize = 1 << 20;
+const MAX_CONNECTION_OR_REQUEST_LIMIT: usize = 1 << 20;
 
 impl NodeConfig {
     /// Validates the configuration. [`NodeConfig::parse`] calls this, and so must code that builds a configuration
@@ -43,8 +43,8 @@ impl NodeConfig {
         self.check_listeners()?;
         self.check_kafka()?;
         self.check_limits()?;
-        self.check_raft_groups()?;
-        self.check_wan()
+        self.check_raft_and_placement()?;
+        self.check_wan_round_trips()
     }
 
     fn setting_error(&self, key: impl Into<String>, reason: impl Into<String>) -> ConfigError {
@@ -233,7 +233,7 @@ impl NodeConfig {
 
     fn check_extra_listeners(&self) -> Result<(), ConfigError> {
         let (client, kafka) = (self.advertised_addresses().1, self.kafka_address());
-        super::extra_listener::find_invalid_setting(&self.listen.extra, &client, kafka.as_ref())
+        super::extra_listener::find_invalid_listener_setting(&self.listen.extra, &client, kafka.as_ref())
             .map_or(Ok(()), |(key, reason)| Err(self.setting_error(key, reason)))
     }
 
@@ -289,15 +289,27 @@ impl NodeConfig {
     fn check_limits(&self) -> Result<(), ConfigError> {
         let (limits, storage) = (&self.limits, &self.storage);
         let minimum_sizes = [
-            ("limits.memory", limits.memory.unwrap_or(MIN_MEMORY).get(), MIN_MEMORY.get()),
-            ("limits.publish_bytes_in_flight", limits.publish_bytes_in_flight.get(), MIN_IN_FLIGHT_BYTES),
-            ("limits.delivery_bytes_in_flight", limits.delivery_bytes_in_flight.get(), MIN_IN_FLIGHT_BYTES),
-            ("limits.connection_window_bytes", limits.connection_window_bytes.get(), MIN_FLOW_WINDOW_BYTES),
+            ("limits.memory", limits.memory.unwrap_or(MIN_NODE_MEMORY).get(), MIN_NODE_MEMORY.get()),
+            (
+                "limits.publish_bytes_in_flight",
+                limits.publish_bytes_in_flight.get(),
+                MIN_BYTES_IN_FLIGHT_LIMIT,
+            ),
+            (
+                "limits.delivery_bytes_in_flight",
+                limits.delivery_bytes_in_flight.get(),
+                MIN_BYTES_IN_FLIGHT_LIMIT,
+            ),
+            (
+                "limits.connection_window_bytes",
+                limits.connection_window_bytes.get(),
+                MIN_FLOW_CONTROL_WINDOW_BYTES,
+            ),
             ("limits.subscriber_buffer_bytes", limits.subscriber_buffer_bytes.get(), 64 << 10),
             ("limits.latest_by_key_bytes", limits.latest_by_key_bytes.get(), 1 << 20),
             ("limits.group_bytes", limits.group_bytes.get(), 1 << 20),
-            ("limits.link_credit_bytes", limits.link_credit_bytes.get(), MIN_IN_FLIGHT_BYTES),
-            ("limits.replication_bytes", limits.replication_bytes.get(), MIN_IN_FLIGHT_BYTES),
+            ("limits.link_credit_bytes", limits.link_credit_bytes.get(), MIN_BYTES_IN_FLIGHT_LIMIT),
+            ("limits.replication_bytes", limits.replication_bytes.get(), MIN_BYTES_IN_FLIGHT_LIMIT),
             ("limits.tail_bytes", limits.tail_bytes.get(), 1 << 20),
             ("limits.index_memory_bytes", limits.index_memory_bytes.get(), 8 << 20),
             ("storage.file_bytes", storage.file_bytes.get(), MIN_VOLUME_FILE_BYTES),
@@ -317,21 +329,21 @@ impl NodeConfig {
         let concurrency_limits =
             [("limits.connections", limits.connections), ("limits.requests", limits.requests)];
         for (key, count) in concurrency_limits {
-            if !(1..=MAX_CONCURRENCY_LIMIT).contains(&count) {
+            if !(1..=MAX_CONNECTION_OR_REQUEST_LIMIT).contains(&count) {
                 return Err(self.setting_error(
                     key,
-                    format!("{count} is out of range: expected 1 to {MAX_CONCURRENCY_LIMIT}"),
+                    format!("{count} is out of range: expected 1 to {MAX_CONNECTION_OR_REQUEST_LIMIT}"),
                 ));
             }
         }
-        if limits.connection_window_bytes.get() > MAX_FLOW_WINDOW_BYTES {
+        if limits.connection_window_bytes.get() > MAX_FLOW_CONTROL_WINDOW_BYTES {
             return Err(self.setting_error(
                 "limits.connection_window_bytes",
                 "must be less than 2GiB, the HTTP/2 limit",
             ));
         }
         if storage.retention_check_every.get() < MIN_RETENTION_CHECK_INTERVAL {
-            let minimum_sizes = super::Span(MIN_RETENTION_CHECK_INTERVAL);
+            let minimum_sizes = super::ConfigDuration(MIN_RETENTION_CHECK_INTERVAL);
             return Err(self.setting_error(
                 "storage.retention_check_every",
                 format!("is too short; the minimum is {minimum_sizes}"),
@@ -356,10 +368,10 @@ impl NodeConfig {
         Ok(())
     }
 
-    fn check_raft_groups(&self) -> Result<(), ConfigError> {
+    fn check_raft_and_placement(&self) -> Result<(), ConfigError> {
         let (raft, placement) = (&self.raft, &self.placement);
-        self.check_election("raft", raft.heartbeat, raft.election_min, raft.election_max)?;
-        self.check_election(
+        self.check_election_timeouts("raft", raft.heartbeat, raft.election_min, raft.election_max)?;
+        self.check_election_timeouts(
             "placement",
             placement.heartbeat,
             placement.election_min,
@@ -390,17 +402,17 @@ impl NodeConfig {
     }
 
     /// Validates a Raft group's heartbeat interval and election timeouts.
-    fn check_election(
+    fn check_election_timeouts(
         &self,
         section: &str,
-        heartbeat: Span,
-        election_min: Span,
-        election_max: Span,
+        heartbeat: ConfigDuration,
+        election_min: ConfigDuration,
+        election_max: ConfigDuration,
     ) -> Result<(), ConfigError> {
         let reject_setting =
             |key: &str, reason: String| Err(self.setting_error(format!("{section}.{key}"), reason));
         // Raft measures time in whole milliseconds.
-        if heartbeat < Span::millis(1) {
+        if heartbeat < ConfigDuration::from_millis(1) {
             return reject_setting("heartbeat", format!("{heartbeat} is too short; the minimum is 1ms"));
         }
         if election_min.get() < heartbeat.get() * 2 {
@@ -420,7 +432,7 @@ impl NodeConfig {
         Ok(())
     }
 
-    fn check_wan(&self) -> Result<(), ConfigError> {
+    fn check_wan_round_trips(&self) -> Result<(), ConfigError> {
         if self.wan.is_empty() {
             return Ok(());
         }
@@ -428,7 +440,7 @@ impl NodeConfig {
         match self.wan.resolve_round_trips(&regions) {
             Ok(_) => {}
             // The keys of a node in an added region name regions that `cluster.regions` does not list.
-            Err(WanError::UnknownPair { .. }) if self.region_by_name(&self.node.region).is_none() => {}
+            Err(WanTableError::UnknownPair { .. }) if self.region_by_name(&self.node.region).is_none() => {}
             Err(error) => return Err(self.setting_error(format!("wan.{}", error.key()), error.to_string())),
         }
         // WAN simulation requires all peer addresses to be loopback addresses, because the simulated latency would

@@ -8,20 +8,20 @@ use meridian_types::RegionName;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::units::{Span, UnitError};
+use super::units::{ConfigDuration, UnitError};
 
 /// An error from parsing or resolving a [`WanRoundTripTable`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum WanError {
+pub enum WanTableError {
     /// The `[wan]` key is not two known region names joined by a hyphen.
     #[error(
-        "{key:?} is not a pair of regions; expected two of this cluster's regions ({regions}) joined by a \
+        "{key:?} is not a pair of regions; expected two of this cluster's regions ({known_regions}) joined by a \
      hyphen, such as us-eu"
     )]
     UnknownPair {
         key: String,
         /// The cluster's regions, comma-separated.
-        regions: String,
+        known_regions: String,
     },
     /// The `[wan]` key splits into more than one pair of regions, because region names contain hyphens.
     #[error("{key:?} is ambiguous: it matches more than one pair of regions; rename a region")]
@@ -39,13 +39,13 @@ pub enum WanError {
     Malformed { key: String },
     /// The value is not a duration.
     #[error("{key}: {source}")]
-    Duration { key: String, source: UnitError },
+    InvalidDuration { key: String, source: UnitError },
     /// The round-trip time is unrealistically long.
-    #[error("{key}: {span} is longer than a minute")]
-    TooLong { key: String, span: Span },
+    #[error("{key}: {round_trip} is longer than a minute")]
+    RoundTripTooLong { key: String, round_trip: ConfigDuration },
 }
 
-impl WanError {
+impl WanTableError {
     /// The `[wan]` key of the invalid entry, such as `us-eu`.
     pub fn key(&self) -> &str {
         match self {
@@ -54,8 +54,8 @@ impl WanError {
             | Self::SameRegion { key }
             | Self::Duplicate { key }
             | Self::Malformed { key }
-            | Self::Duration { key, .. }
-            | Self::TooLong { key, .. } => key,
+            | Self::InvalidDuration { key, .. }
+            | Self::RoundTripTooLong { key, .. } => key,
         }
     }
 }
@@ -64,7 +64,7 @@ impl WanError {
 /// that is not listed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(transparent)]
-pub struct WanRoundTripTable(pub BTreeMap<String, Span>);
+pub struct WanRoundTripTable(pub BTreeMap<String, ConfigDuration>);
 
 /// Validated round-trip times, keyed by the two region names in ascending order.
 pub type RoundTrips = BTreeMap<(RegionName, RegionName), Duration>;
@@ -77,7 +77,7 @@ impl WanRoundTripTable {
 
     /// Resolves each `[wan]` key to a pair of regions. Region names may contain `-`, so the known names determine where
     /// a key is split.
-    pub fn resolve_round_trips(&self, regions: &[RegionName]) -> Result<RoundTrips, WanError> {
+    pub fn resolve_round_trips(&self, regions: &[RegionName]) -> Result<RoundTrips, WanTableError> {
         let mut round_trips = RoundTrips::new();
         for (key, span) in &self.0 {
             let mut region_pairs = key.match_indices('-').filter_map(|(hyphen_index, _)| {
@@ -86,19 +86,19 @@ impl WanRoundTripTable {
             });
             let Some((a, b)) = region_pairs.next() else {
                 let regions = regions.iter().map(RegionName::as_str).collect::<Vec<_>>().join(", ");
-                return Err(WanError::UnknownPair { key: key.clone(), regions });
+                return Err(WanTableError::UnknownPair { key: key.clone(), known_regions: regions });
             };
             if region_pairs.next().is_some() {
-                return Err(WanError::Ambiguous { key: key.clone() });
+                return Err(WanTableError::Ambiguous { key: key.clone() });
             }
             if a == b {
-                return Err(WanError::SameRegion { key: key.clone() });
+                return Err(WanTableError::SameRegion { key: key.clone() });
             }
             if span.get() > Duration::from_secs(60) {
-                return Err(WanError::TooLong { key: key.clone(), span: *span });
+                return Err(WanTableError::RoundTripTooLong { key: key.clone(), round_trip: *span });
             }
             if round_trips.insert(sorted_pair(a, b), span.get()).is_some() {
-                return Err(WanError::Duplicate { key: key.clone() });
+                return Err(WanTableError::Duplicate { key: key.clone() });
             }
         }
         Ok(round_trips)
@@ -122,18 +122,19 @@ fn sorted_pair(a: &RegionName, b: &RegionName) -> (RegionName, RegionName) {
 
 /// Parses a list such as `us-eu=80ms,us-ap=150ms`.
 impl FromStr for WanRoundTripTable {
-    type Err = WanError;
+    type Err = WanTableError;
 
-    fn from_str(text: &str) -> Result<Self, WanError> {
+    fn from_str(text: &str) -> Result<Self, WanTableError> {
         let mut table = BTreeMap::new();
         for entry in text.split(',').map(str::trim).filter(|e| !e.is_empty()) {
             let (pair, duration) =
-                entry.split_once('=').ok_or_else(|| WanError::Malformed { key: entry.to_owned() })?;
+                entry.split_once('=').ok_or_else(|| WanTableError::Malformed { key: entry.to_owned() })?;
             let (pair, duration) = (pair.trim().to_owned(), duration.trim());
-            let duration =
-                duration.parse().map_err(|source| WanError::Duration { key: pair.clone(), source })?;
+            let duration = duration
+                .parse()
+                .map_err(|source| WanTableError::InvalidDuration { key: pair.clone(), source })?;
             if table.insert(pair.clone(), duration).is_some() {
-                return Err(WanError::Duplicate { key: pair });
+                return Err(WanTableError::Duplicate { key: pair });
             }
         }
         Ok(Self(table))
@@ -173,23 +174,26 @@ mod tests {
         assert_eq!(wan.round_trip(&regions[1], &regions[0]), Duration::from_millis(20));
         let ambiguous_regions = region_names(&["a", "a-b", "b-c", "c"]);
         let error = parse_table("a-b-c=1ms").resolve_round_trips(&ambiguous_regions).unwrap_err();
-        assert!(matches!(error, WanError::Ambiguous { .. }), "{error}");
+        assert!(matches!(error, WanTableError::Ambiguous { .. }), "{error}");
     }
 
     #[test]
     fn rejects_invalid_entries() {
         let regions = region_names(&["us", "eu"]);
-        assert!(matches!("us-eu".parse::<WanRoundTripTable>(), Err(WanError::Malformed { .. })));
-        assert!(matches!("us-eu=80".parse::<WanRoundTripTable>(), Err(WanError::Duration { .. })));
+        assert!(matches!("us-eu".parse::<WanRoundTripTable>(), Err(WanTableError::Malformed { .. })));
+        assert!(matches!(
+            "us-eu=80".parse::<WanRoundTripTable>(),
+            Err(WanTableError::InvalidDuration { .. })
+        ));
         assert!(matches!(
             "us-eu=8ms,us-eu=9ms".parse::<WanRoundTripTable>(),
-            Err(WanError::Duplicate { .. })
+            Err(WanTableError::Duplicate { .. })
         ));
         let expect_resolve_error = |text: &str| parse_table(text).resolve_round_trips(&regions).unwrap_err();
-        assert!(matches!(expect_resolve_error("us-mars=1s"), WanError::UnknownPair { .. }));
-        assert!(matches!(expect_resolve_error("us=1s"), WanError::UnknownPair { .. }));
-        assert!(matches!(expect_resolve_error("us-us=1s"), WanError::SameRegion { .. }));
-        assert!(matches!(expect_resolve_error("us-eu=1s,eu-us=2s"), WanError::Duplicate { .. }));
-        assert!(matches!(expect_resolve_error("us-eu=2m"), WanError::TooLong { .. }));
+        assert!(matches!(expect_resolve_error("us-mars=1s"), WanTableError::UnknownPair { .. }));
+        assert!(matches!(expect_resolve_error("us=1s"), WanTableError::UnknownPair { .. }));
+        assert!(matches!(expect_resolve_error("us-us=1s"), WanTableError::SameRegion { .. }));
+        assert!(matches!(expect_resolve_error("us-eu=1s,eu-us=2s"), WanTableError::Duplicate { .. }));
+        assert!(matches!(expect_resolve_error("us-eu=2m"), WanTableError::RoundTripTooLong { .. }));
     }
 }

@@ -3,45 +3,53 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_access::{ScramProof, Signature};
+use meridian_access::{ScramProof, ScramServerSignature};
 use meridian_kafka::{
     Backend, Broker, Caller, ClusterInfo, Credentials, LaneOffsets, Peer, PublishRequest, PublishResult,
-    QuotaDirection, ReadRequest, ReadResult, StreamNames, StreamView, StreamVisibilityKey,
+    QuotaDirection, ReadRequest, ReadResult, StreamView, StreamVisibilityKey, VisibleStreamNames,
 };
 use meridian_metadata::catalog::StreamRow;
 use meridian_sessions::{FetchedLane, LaneExtent, LaneFetch, ProtocolSession, TrafficDirection};
 use meridian_types::{Cursor, Lane, NodeId, Offset, StreamId, TenantName, Timestamp};
 use meridian_wire::{ApiError, Rpc, v1};
 
-use super::BackendParts;
-use super::view_cache::{ViewCache, writer_regions};
+use super::BackendComponents;
+use super::view_cache::{StreamViewCache, writer_regions};
 use crate::config::HostPort;
 
 /// The Kafka listener's interface to the node. Clones share state.
 #[derive(Clone)]
-pub(crate) struct NodeBackend(Arc<(BackendParts, ViewCache)>);
+pub(crate) struct NodeBackend(Arc<(BackendComponents, StreamViewCache)>);
 
 impl NodeBackend {
-    pub fn new(parts: BackendParts) -> Self {
-        Self(Arc::new((parts, ViewCache::default())))
+    pub fn new(parts: BackendComponents) -> Self {
+        Self(Arc::new((parts, StreamViewCache::default())))
     }
 
-    fn caller(&self, peer: &Peer, session: ProtocolSession) -> NodeCaller {
-        NodeCaller { backend: self.clone(), session, extra_listener: peer.extra_listener.clone() }
+    fn authenticated_backend(&self, peer: &Peer, session: ProtocolSession) -> AuthenticatedNodeBackend {
+        AuthenticatedNodeBackend {
+            backend: self.clone(),
+            session,
+            extra_listener_name: peer.extra_listener_name.clone(),
+        }
     }
 }
 
 impl Backend for NodeBackend {
-    type Caller = NodeCaller;
+    type Caller = AuthenticatedNodeBackend;
 
-    fn authenticate(&self, peer: &Peer, credentials: Credentials) -> Result<NodeCaller, ApiError> {
+    fn authenticate(
+        &self,
+        peer: &Peer,
+        credentials: Credentials,
+    ) -> Result<AuthenticatedNodeBackend, ApiError> {
         let api_key = match &credentials {
             Credentials::Anonymous => None,
             Credentials::ApiKey(api_key) => Some(api_key.as_str()),
         };
         let certificate = peer.certificate_identity.as_deref();
         match self.0.0.sessions.authenticate(peer.address, certificate, api_key) {
-            Ok(session) => Ok(self.caller(peer, session)),
+            Ok(session) => Ok(self.authenticated_backend(peer, session)),
             // Replace the gateway's message, because it refers to gRPC metadata, which Kafka clients do not have.
             Err(error) if api_key.or(certificate).is_none() => {
                 let message = "authentication is required: set sasl.mechanism to PLAIN and use an API key as the \
@@ -56,21 +64,21 @@ impl Backend for NodeBackend {
         &self,
         peer: &Peer,
         proof: &ScramProof,
-    ) -> Result<(NodeCaller, Signature), ApiError> {
+    ) -> Result<(AuthenticatedNodeBackend, ScramServerSignature), ApiError> {
         let (session, signature) = self.0.0.sessions.authenticate_scram(peer.address, proof)?;
-        Ok((self.caller(peer, session), signature))
+        Ok((self.authenticated_backend(peer, session), signature))
     }
 }
 
 /// The backend as seen by one authenticated client.
 #[derive(Clone)]
-pub(crate) struct NodeCaller {
+pub(crate) struct AuthenticatedNodeBackend {
     backend: NodeBackend,
     session: ProtocolSession,
-    extra_listener: Option<Arc<str>>,
+    extra_listener_name: Option<Arc<str>>,
 }
 
-impl NodeCaller {
+impl AuthenticatedNodeBackend {
     fn stream_view(&self, row: &Arc<StreamRow>) -> Arc<StreamView> {
         let (parts, view_cache) = &*self.backend.0;
         view_cache.get(parts, row)
@@ -93,14 +101,14 @@ impl NodeCaller {
     }
 }
 
-const fn to_traffic(direction: QuotaDirection) -> TrafficDirection {
+const fn to_traffic_direction(direction: QuotaDirection) -> TrafficDirection {
     match direction {
         QuotaDirection::Produce => TrafficDirection::Ingress,
         QuotaDirection::Fetch => TrafficDirection::Egress,
     }
 }
 
-impl Caller for NodeCaller {
+impl Caller for AuthenticatedNodeBackend {
     fn check_credentials(&self) -> Result<(), ApiError> {
         self.session.check_credentials()
     }
@@ -117,20 +125,20 @@ impl Caller for NodeCaller {
         self.session.tenant()
     }
 
-    fn defaults(&self) -> v1::KafkaDefaults {
+    fn tenant_defaults(&self) -> v1::KafkaDefaults {
         let catalog = self.backend.0.0.catalog.state();
         let tenant = self.session.tenant().ok().and_then(|name| catalog.tenant_by_name(&name));
         tenant.and_then(|tenant| catalog.homes().kafka_defaults(tenant.id)).unwrap_or_default()
     }
 
     fn cluster_info(&self) -> ClusterInfo {
-        let BackendParts { local_node, catalog, auto_create_topics, max_transaction_timeout_ms, .. } =
+        let BackendComponents { local_node, catalog, auto_create_topics, max_transaction_timeout_ms, .. } =
             &self.backend.0.0;
         ClusterInfo {
             // Each region appears to Kafka clients as a separate cluster.
             cluster_id: format!("{}.{}", local_node.cluster, local_node.region),
             local_node: local_node.node,
-            brokers: self.brokers(self.extra_listener.as_deref()),
+            brokers: self.brokers(self.extra_listener_name.as_deref()),
             region: local_node.region.clone(),
             regions: catalog.state().regions().map(|region| region.name.clone()).collect(),
             auto_create_topics: *auto_create_topics,
@@ -147,13 +155,13 @@ impl Caller for NodeCaller {
         view_cache.get_all(parts, &self.session.streams())
     }
 
-    fn stream_names(&self) -> StreamNames {
+    fn visible_stream_names(&self) -> VisibleStreamNames {
         let other_regions = writer_regions(&self.backend.0.0).into_iter().skip(1).map(|writer| writer.region);
         let streams = self.session.streams().iter().map(|row| row.name.clone()).collect();
-        StreamNames { streams, other_regions: other_regions.collect() }
+        VisibleStreamNames { streams, other_regions: other_regions.collect() }
     }
 
-    fn visibility_key(&self) -> StreamVisibilityKey {
+    fn stream_visibility_key(&self) -> StreamVisibilityKey {
         let principal = self.session.principal().map(ToString::to_string).unwrap_or_default();
         StreamVisibilityKey {
             principal,
@@ -174,17 +182,18 @@ impl Caller for NodeCaller {
         self.session.resolve_stream(name).await.map(|row| self.stream_view(&row))
     }
 
-    fn local_stream(&self, name: &str) -> Result<Arc<StreamView>, ApiError> {
+    fn require_cached_stream(&self, name: &str) -> Result<Arc<StreamView>, ApiError> {
         self.session.local_stream(name).map(|row| self.stream_view(&row))
     }
 
     async fn publish(&self, batch: PublishRequest) -> Result<PublishResult, ApiError> {
-        let PublishRequest { stream, partition, batch, timeout, require_min_regions } = batch;
+        let PublishRequest { stream, partition, batch, timeout, requires_min_regions } = batch;
         let base_offset =
-            self.session.publish(stream.id, partition, batch, timeout, require_min_regions).await?;
-        let BackendParts { catalog, shard_host, .. } = &self.backend.0.0;
+            self.session.publish(stream.id, partition, batch, timeout, requires_min_regions).await?;
+        let BackendComponents { catalog, shard_host, .. } = &self.backend.0.0;
         let catalog = catalog.state();
-        let trimmed_before = |origin| catalog.trimmed_before(Lane { stream: stream.id, partition, origin });
+        let trimmed_before =
+            |origin| catalog.trimmed_before_offset(Lane { stream: stream.id, partition, origin });
         let log_start_offset = match &stream.home {
             Some(home) => home.first_unread_offset(partition, |span| trimmed_before(span.origin)),
             None => trimmed_before(shard_host.local_origin()),
@@ -203,12 +212,12 @@ impl Caller for NodeCaller {
         Box::pin(self.session.send_transaction_request(request)).await
     }
 
-    async fn extents(
+    async fn lane_offsets(
         &self,
         stream: &Arc<StreamView>,
         since: Option<Timestamp>,
     ) -> Result<Vec<LaneOffsets>, ApiError> {
-        let extents = self.session.extents(stream.id, since).await?.into_iter();
+        let extents = self.session.lane_extents(stream.id, since).await?.into_iter();
         Ok(extents
             .map(
                 |LaneExtent {
@@ -230,7 +239,7 @@ impl Caller for NodeCaller {
             .collect())
     }
 
-    async fn offset_at(&self, lane: Lane, time: Option<Timestamp>) -> Result<Option<Offset>, ApiError> {
+    async fn offset_for_time(&self, lane: Lane, time: Option<Timestamp>) -> Result<Option<Offset>, ApiError> {
         Box::pin(self.session.offset_for_time(lane, time)).await
     }
 
@@ -238,23 +247,23 @@ impl Caller for NodeCaller {
         Box::pin(self.session.producers(lane)).await
     }
 
-    async fn ordered_positions(&self, lane: Lane, offset: Offset) -> Result<Cursor, ApiError> {
-        Box::pin(self.session.ordered_positions(lane, offset)).await
+    async fn ordered_stream_cursor(&self, lane: Lane, offset: Offset) -> Result<Cursor, ApiError> {
+        Box::pin(self.session.ordered_stream_cursor(lane, offset)).await
     }
 
     async fn first_unread_offset(&self, lane: Lane, cursor: &Cursor) -> Result<Offset, ApiError> {
         Box::pin(self.session.first_unread_offset(lane, cursor)).await
     }
 
-    async fn ordered_offset(&self, stored_lane: Lane, offset: Offset) -> Option<Offset> {
-        Box::pin(self.session.ordered_offset(stored_lane, offset)).await
+    async fn offset_in_ordered_stream(&self, stored_lane: Lane, offset: Offset) -> Option<Offset> {
+        Box::pin(self.session.offset_in_ordered_stream(stored_lane, offset)).await
     }
 
     async fn read(&self, requests: Vec<ReadRequest>) -> Vec<Result<ReadResult, ApiError>> {
         let to_lane_fetch = |ReadRequest { lane, from_offset, max_bytes, read_committed }| LaneFetch {
             lane,
             from_offset,
-            before_offset: Offset(u64::MAX),
+            stop_before_offset: Offset(u64::MAX),
             max_bytes,
             read_committed,
         };
@@ -264,8 +273,8 @@ impl Caller for NodeCaller {
                                   start_offset,
                                   end_offset,
                                   stable_offset,
-                                  aborted_offsets,
-                                  transaction_notices,
+                                  aborted_batch_offsets,
+                                  stalled_transactions,
                                   memory_permit,
                               }| {
             ReadResult {
@@ -273,8 +282,8 @@ impl Caller for NodeCaller {
                 start_offset,
                 end_offset,
                 stable_offset,
-                aborted_offsets,
-                stalled_transactions: transaction_notices,
+                aborted_batch_offsets,
+                stalled_transactions,
                 memory_guard: memory_permit,
             }
         };
@@ -287,15 +296,15 @@ impl Caller for NodeCaller {
     }
 
     fn throttle_time(&self, direction: QuotaDirection) -> Duration {
-        self.session.throttle_time(to_traffic(direction))
+        self.session.throttle_time(to_traffic_direction(direction))
     }
 
     async fn wait_for_quota(&self, direction: QuotaDirection) {
-        self.session.wait_for_quota(to_traffic(direction)).await;
+        self.session.wait_for_quota(to_traffic_direction(direction)).await;
     }
 
     fn egress_bytes_per_sec(&self) -> Option<u64> {
-        self.session.egress_limit()
+        self.session.egress_limit_bytes_per_sec()
     }
 
     fn record_egress(&self, stream: StreamId, bytes: u64) {
@@ -303,7 +312,7 @@ impl Caller for NodeCaller {
     }
 
     fn supports_stored_membership(&self) -> bool {
-        self.session.can_store_membership()
+        self.session.can_store_kafka_membership()
     }
 
     async fn read_or_replace_membership(
@@ -311,7 +320,7 @@ impl Caller for NodeCaller {
         group: &str,
         request: v1::KafkaMembershipRequest,
     ) -> Result<v1::StoredKafkaMembership, ApiError> {
-        Box::pin(self.session.kafka_membership(group, request)).await
+        Box::pin(self.session.read_or_replace_membership(group, request)).await
     }
 
     fn coordinator(&self, group: &str) -> Option<NodeId> {

@@ -10,19 +10,19 @@ use std::sync::Arc;
 use meridian_metadata::CatalogHandle;
 use meridian_mirror::NodeIdentity;
 use meridian_region::Region;
-use meridian_sessions::ProtocolSessions;
+use meridian_sessions::ProtocolSessionFactory;
 use meridian_shard::ShardHost;
 
 pub(crate) use self::backend::NodeBackend;
 
 /// The node components that the Kafka backend uses.
-pub(crate) struct BackendParts {
+pub(crate) struct BackendComponents {
     pub local_node: NodeIdentity,
     pub catalog: CatalogHandle,
     pub region: Region,
     pub shard_host: Arc<ShardHost>,
     /// Authenticates clients and opens their sessions.
-    pub sessions: ProtocolSessions,
+    pub sessions: ProtocolSessionFactory,
     /// Whether to create a topic when a client refers to one that does not exist.
     pub auto_create_topics: bool,
     /// The `kafka.max_transaction_timeout` setting, in milliseconds.

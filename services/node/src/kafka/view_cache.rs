@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 
 use meridian_kafka::{StreamView, WriterRegion};
 use meridian_metadata::catalog::StreamRow;
-use meridian_region::Route;
+use meridian_region::LeaderLocation;
 use meridian_types::home::StreamHome;
 use meridian_types::{NodeId, Partition, ShardId, StreamId};
 use parking_lot::Mutex;
 
-use super::BackendParts;
+use super::BackendComponents;
 
 /// Lifetime of a cached stream view. Brief staleness is harmless, because a client that gets an old leader retries.
 const CACHE_TTL: Duration = Duration::from_millis(100);
@@ -21,16 +21,16 @@ const MAX_CACHED_VIEWS: usize = 1024;
 
 /// Caches a [`StreamView`] per stream.
 #[derive(Default)]
-pub(super) struct ViewCache(Mutex<HashMap<StreamId, CacheEntry>>);
+pub(super) struct StreamViewCache(Mutex<HashMap<StreamId, CachedStreamView>>);
 
-struct CacheEntry {
+struct CachedStreamView {
     /// The catalog replaces this `Arc` when the stream changes, which invalidates the entry.
     stream_row: Arc<StreamRow>,
     cached_at: Instant,
     view: Arc<StreamView>,
 }
 
-impl CacheEntry {
+impl CachedStreamView {
     fn is_fresh(&self, row: &Arc<StreamRow>, home: Option<&Arc<StreamHome>>) -> bool {
         Arc::ptr_eq(&self.stream_row, row)
             && home.is_none_or(|home| self.view.home.as_ref().is_some_and(|cached| Arc::ptr_eq(cached, home)))
@@ -38,21 +38,21 @@ impl CacheEntry {
     }
 }
 
-impl ViewCache {
+impl StreamViewCache {
     /// Returns the Kafka listener's view of a stream, rebuilding the view if the cached one is missing or stale.
-    pub fn get(&self, parts: &BackendParts, row: &Arc<StreamRow>) -> Arc<StreamView> {
+    pub fn get(&self, parts: &BackendComponents, row: &Arc<StreamRow>) -> Arc<StreamView> {
         self.get_or_build_view(row, &mut LeaderLookup::new(parts))
     }
 
     /// Returns the `StreamView` of each stream in `rows`, in the same order. Missing or stale views are built and
     /// cached.
-    pub fn get_all(&self, parts: &BackendParts, rows: &[Arc<StreamRow>]) -> Vec<Arc<StreamView>> {
+    pub fn get_all(&self, parts: &BackendComponents, rows: &[Arc<StreamRow>]) -> Vec<Arc<StreamView>> {
         let mut leaders = LeaderLookup::new(parts);
         rows.iter().map(|row| self.get_or_build_view(row, &mut leaders)).collect()
     }
 
     fn get_or_build_view(&self, row: &Arc<StreamRow>, leaders: &mut LeaderLookup) -> Arc<StreamView> {
-        let home = leaders.parts.catalog.state().homes().get(row.id).cloned();
+        let home = leaders.components.catalog.state().homes().get(row.id).cloned();
         let cached_view = self
             .0
             .lock()
@@ -61,7 +61,7 @@ impl ViewCache {
             .map(|cached_view| cached_view.view.clone());
         cached_view.unwrap_or_else(|| {
             let view = Arc::new(leaders.build_view(row, home));
-            self.insert(CacheEntry {
+            self.insert(CachedStreamView {
                 stream_row: row.clone(),
                 cached_at: Instant::now(),
                 view: view.clone(),
@@ -70,7 +70,7 @@ impl ViewCache {
         })
     }
 
-    fn insert(&self, entry: CacheEntry) {
+    fn insert(&self, entry: CachedStreamView) {
         let mut entries = self.0.lock();
         if entries.len() >= MAX_CACHED_VIEWS {
             entries.clear();
@@ -80,14 +80,14 @@ impl ViewCache {
 }
 
 /// The regions that write to streams, in the order of [`StreamView::writer_regions`].
-pub(super) fn writer_regions(parts: &BackendParts) -> Vec<WriterRegion> {
+pub(super) fn writer_regions(parts: &BackendComponents) -> Vec<WriterRegion> {
     let (state, local_region) = (parts.catalog.state(), parts.shard_host.local_origin().region);
     let mut writer_regions = Vec::new();
     for region in state.regions() {
         writer_regions.push(WriterRegion {
             region: region.name.clone(),
             origin: region.origin(),
-            is_closed: false,
+            is_closed_incarnation: false,
         });
         let closed_origins = region.origins().filter(|origin| *origin != region.origin());
         writer_regions.extend(
@@ -95,59 +95,66 @@ pub(super) fn writer_regions(parts: &BackendParts) -> Vec<WriterRegion> {
         );
     }
     writer_regions.sort_by_key(|writer| {
-        (writer.is_closed, writer.origin.region != local_region, writer.region.clone())
+        (writer.is_closed_incarnation, writer.origin.region != local_region, writer.region.clone())
     });
     writer_regions
 }
 
 /// Looks up the leaders of this region's shards, once per shard.
 struct LeaderLookup<'a> {
-    parts: &'a BackendParts,
+    components: &'a BackendComponents,
     /// The nodes with a Kafka listener, loaded on first use.
-    brokers: OnceCell<BTreeMap<NodeId, String>>,
+    broker_addresses: OnceCell<BTreeMap<NodeId, String>>,
     leader_by_shard: BTreeMap<ShardId, Option<NodeId>>,
 }
 
 impl<'a> LeaderLookup<'a> {
-    fn new(parts: &'a BackendParts) -> Self {
-        Self { parts, brokers: OnceCell::new(), leader_by_shard: BTreeMap::new() }
+    fn new(components: &'a BackendComponents) -> Self {
+        Self { components, broker_addresses: OnceCell::new(), leader_by_shard: BTreeMap::new() }
     }
 
     fn leader_of(&mut self, shard: ShardId) -> Option<NodeId> {
-        let Self { parts, brokers, leader_by_shard } = self;
-        let is_broker =
-            |node: &NodeId| brokers.get_or_init(|| parts.region.kafka_addresses()).contains_key(node);
-        *leader_by_shard.entry(shard).or_insert_with(|| match parts.region.route(shard) {
-            Route::Remote(node) if is_broker(&node) => Some(node),
+        let Self { components, broker_addresses, leader_by_shard } = self;
+        let is_broker = |node: &NodeId| {
+            broker_addresses.get_or_init(|| components.region.kafka_addresses()).contains_key(node)
+        };
+        *leader_by_shard.entry(shard).or_insert_with(|| match components.region.leader_location(shard) {
+            LeaderLocation::Remote(node) if is_broker(&node) => Some(node),
             // If the leader has no Kafka listener, this node advertises itself and forwards the requests.
-            Route::Local(_) | Route::Remote(_) => Some(parts.local_node.node),
-            Route::NoLeader => None,
+            LeaderLocation::Local(_) | LeaderLocation::Remote(_) => Some(components.local_node.node),
+            LeaderLocation::NoLeader => None,
         })
     }
 
     fn build_view(&mut self, row: &StreamRow, mut home: Option<Arc<StreamHome>>) -> StreamView {
-        let (state, local_origin) = (self.parts.catalog.state(), self.parts.shard_host.local_origin());
-        let (is_home_region, mut ordered_origins) =
+        let (state, local_origin) =
+            (self.components.catalog.state(), self.components.shard_host.local_origin());
+        let (is_home_region, mut ordered_lane_origins) =
             (home.as_ref().is_some_and(|home| home.origin == local_origin), Vec::new());
-        if state.homes().get_ordered(row.id).is_some() {
-            ordered_origins.extend(state.origins_of(row));
+        if state.homes().home_of_ordered_stream(row.id).is_some() {
+            ordered_lane_origins.extend(state.origins_of(row));
             home = Some(Arc::new(StreamHome::new(local_origin, false)));
         }
-        let mut stream_writer_regions = writer_regions(self.parts);
+        let mut stream_writer_regions = writer_regions(self.components);
         if let Some(home) = &home {
-            let region = self.parts.local_node.region.clone();
+            let region = self.components.local_node.region.clone();
             stream_writer_regions =
-                vec![WriterRegion { region, origin: home.view_origin(), is_closed: false }];
-        } else if row.shards.is_some() {
+                vec![WriterRegion { region, origin: home.view_origin(), is_closed_incarnation: false }];
+        } else if row.shard_set_shards.is_some() {
             // This region stays first even if it does not store the stream, so that requests for the topic are rejected
             // with the reason. Clients would wait forever for an unknown topic.
             stream_writer_regions.retain(|writer| {
-                writer.origin == local_origin || state.shard_range(writer.origin, row.shards).is_some()
+                writer.origin == local_origin
+                    || state.shard_range(writer.origin, row.shard_set_shards).is_some()
             });
         }
         let partition_count = row.settings.partitions;
         let leader_of_partition = |partition| {
-            self.leader_of(self.parts.shard_host.local_shard_id(row.id, Partition(partition), row.shards))
+            self.leader_of(self.components.shard_host.local_shard_id(
+                row.id,
+                Partition(partition),
+                row.shard_set_shards,
+            ))
         };
         let partition_leaders = (0..partition_count).map(leader_of_partition).collect();
         let topic_rules = meridian_kafka::topic_rules(&row.settings.labels);
@@ -159,7 +166,7 @@ impl<'a> LeaderLookup<'a> {
             partition_leaders,
             topic_rules,
             is_home_region,
-            ordered_origins,
+            ordered_lane_origins,
             home,
         }
     }

@@ -19,7 +19,7 @@ use axum::routing::{get, post};
 use futures::StreamExt as _;
 use meridian_access::Permission;
 use meridian_admin::operate::gauges::collect_metrics;
-use meridian_gateway::admission::credentials::admit_operator;
+use meridian_gateway::admission::credentials::authorize_operator_request;
 use meridian_gateway::admission::key_usage::record_key_use;
 use meridian_metadata::CatalogHandle;
 use meridian_oidc::TokenVerifier;
@@ -34,9 +34,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::console::Console;
 use super::http_server::{self, HttpConnection};
-use super::waiting::WaitReason;
+use super::waiting::JoinWaitReason;
 use super::witness::is_witness;
-use super::{LateInitialisedServices, Node, ServingSlot};
+use super::{ApiServicesSlot, LateInitialisedServices, Node};
 use crate::connection_limit::limit_connections;
 use crate::tls::NodeTls;
 use crate::{fd_limit, process};
@@ -48,11 +48,11 @@ pub(super) fn serve(
     services: &LateInitialisedServices,
     close_token: CancellationToken,
 ) -> JoinHandle<io::Result<()>> {
-    let serving_slot = &services.serving_slot;
+    let serving_slot = &services.api_services_slot;
     let is_exposed = !node.config.listen.admin.ip().is_loopback();
-    let admin = AdminState {
-        serving_slot: serving_slot.clone(),
-        wait_reason: services.wait_reason.clone(),
+    let admin = AdminListenerState {
+        api_services_slot: serving_slot.clone(),
+        join_wait_reason: services.join_wait_reason.clone(),
         metrics: node.metrics.clone(),
         catalog: node.catalog.clone(),
         region: node.region.clone(),
@@ -60,7 +60,7 @@ pub(super) fn serve(
         tls: node.tls.clone(),
         token_verifier: node.token_verifier.clone(),
         data_dir: node.config.data_dir(),
-        raft_stop_start_enabled: node.config.raft.test_switch,
+        allows_raft_stop_and_start: node.config.raft.test_switch,
         requires_auth: is_exposed && node.config.auth.required,
     };
     let (address, max_connections) =
@@ -69,7 +69,7 @@ pub(super) fn serve(
         accept_with_retry(listener, "admin"),
         "admin",
         max_connections,
-        node.tls.admin.clone(),
+        node.tls.admin_listener_tls.clone(),
     )
     .boxed();
     let router = admin.router().merge(Console::new(node, serving_slot).router());
@@ -78,9 +78,9 @@ pub(super) fn serve(
 
 /// State of the admin listener's handlers.
 #[derive(Clone)]
-struct AdminState {
-    serving_slot: ServingSlot,
-    wait_reason: WaitReason,
+struct AdminListenerState {
+    api_services_slot: ApiServicesSlot,
+    join_wait_reason: JoinWaitReason,
     metrics: Arc<Metrics>,
     catalog: CatalogHandle,
     region: Region,
@@ -89,19 +89,19 @@ struct AdminState {
     token_verifier: TokenVerifier,
     data_dir: PathBuf,
     /// Whether `/raft/stop` and `/raft/start` are enabled.
-    raft_stop_start_enabled: bool,
+    allows_raft_stop_and_start: bool,
     requires_auth: bool,
 }
 
-impl AdminState {
+impl AdminListenerState {
     fn router(self) -> Router {
         let public_routes =
             Router::new().route("/healthz", get(|| async { "ok\n" })).route("/readyz", get(get_readiness));
         let mut router =
             Router::new().route("/metrics", get(get_metrics)).route("/raft", get(get_raft_status));
-        if self.raft_stop_start_enabled {
+        if self.allows_raft_stop_and_start {
             router = router
-                .route("/raft/stop", post(handle_raft_stop))
+                .route("/raft/stop", post(stop_catalog_raft))
                 .route("/raft/start", post(start_catalog_raft));
         }
         if self.requires_auth {
@@ -112,10 +112,10 @@ impl AdminState {
 }
 
 /// Requires an API key or access token with the view permission, or the operate permission for requests that change state.
-async fn require_api_key(State(admin): State<AdminState>, request: Request, next: Next) -> Response {
+async fn require_api_key(State(admin): State<AdminListenerState>, request: Request, next: Next) -> Response {
     let permission = if request.method().is_safe() { Permission::View } else { Permission::Operate };
     let catalog_state = admin.catalog.state();
-    let error = match admit_operator(
+    let error = match authorize_operator_request(
         &catalog_state,
         &admin.token_verifier,
         admin.clock.now(),
@@ -123,7 +123,7 @@ async fn require_api_key(State(admin): State<AdminState>, request: Request, next
         permission,
     ) {
         Ok(key) => {
-            if let Some(((services, ..), key)) = admin.serving_slot.read().as_ref().zip(key) {
+            if let Some(((services, ..), key)) = admin.api_services_slot.read().as_ref().zip(key) {
                 record_key_use(services.gateway(), &catalog_state, key);
             }
             return next.run(request).await;
@@ -131,9 +131,13 @@ async fn require_api_key(State(admin): State<AdminState>, request: Request, next
         Err(error) => error,
     };
     if let Some(ConnectInfo(connection)) = request.extensions().get::<ConnectInfo<HttpConnection>>()
-        && let Some((services, ..)) = &*admin.serving_slot.read()
+        && let Some((services, ..)) = &*admin.api_services_slot.read()
     {
-        services.gateway().record_admin_denial(request.uri().path(), connection.remote_address, &error);
+        services.gateway().record_admin_listener_denial(
+            request.uri().path(),
+            connection.remote_address,
+            &error,
+        );
     }
     let status = match error.reason {
         Reason::PermissionDenied => StatusCode::FORBIDDEN,
@@ -151,27 +155,27 @@ async fn require_api_key(State(admin): State<AdminState>, request: Request, next
     (status, [(header::WWW_AUTHENTICATE, "Bearer")], format!("{message}\n")).into_response()
 }
 
-async fn get_readiness(State(admin): State<AdminState>) -> impl IntoResponse {
+async fn get_readiness(State(admin): State<AdminListenerState>) -> impl IntoResponse {
     if admin.region.is_stopping() {
         return (StatusCode::SERVICE_UNAVAILABLE, "not ready: the node is stopping\n".to_owned());
     }
-    let is_ready = admin.serving_slot.read().as_ref().is_some_and(|(services, ..)| services.is_ready());
+    let is_ready = admin.api_services_slot.read().as_ref().is_some_and(|(services, ..)| services.is_ready());
     if is_ready || (is_witness(&admin.catalog) && admin.catalog.leader().is_some()) {
         return (StatusCode::OK, "ready\n".to_owned());
     }
-    let reason = admin.wait_reason.get().map(|reason| format!(": {reason}")).unwrap_or_default();
+    let reason = admin.join_wait_reason.get().map(|reason| format!(": {reason}")).unwrap_or_default();
     (StatusCode::SERVICE_UNAVAILABLE, format!("not ready{reason}\n"))
 }
 
-async fn get_metrics(State(admin): State<AdminState>) -> impl IntoResponse {
+async fn get_metrics(State(admin): State<AdminListenerState>) -> impl IntoResponse {
     let content_type = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-    let AdminState { serving_slot, metrics, tls, data_dir, .. } = &admin;
-    ([(header::CONTENT_TYPE, content_type)], render_metrics(serving_slot, metrics, tls, data_dir).await)
+    let AdminListenerState { api_services_slot, metrics, tls, data_dir, .. } = &admin;
+    ([(header::CONTENT_TYPE, content_type)], render_metrics(api_services_slot, metrics, tls, data_dir).await)
 }
 
 /// Collects and encodes the current metrics.
 pub(super) async fn render_metrics(
-    serving_slot: &ServingSlot,
+    serving_slot: &ApiServicesSlot,
     metrics: &Metrics,
     tls: &NodeTls,
     data_dir: &Path,
@@ -185,16 +189,16 @@ pub(super) async fn render_metrics(
     metrics.encode()
 }
 
-async fn get_raft_status(State(admin): State<AdminState>) -> impl IntoResponse {
+async fn get_raft_status(State(admin): State<AdminListenerState>) -> impl IntoResponse {
     format!("{:?}\n", admin.catalog.status())
 }
 
-async fn handle_raft_stop(State(admin): State<AdminState>) -> impl IntoResponse {
+async fn stop_catalog_raft(State(admin): State<AdminListenerState>) -> impl IntoResponse {
     admin.catalog.stop().await;
     "stopped\n"
 }
 
-async fn start_catalog_raft(State(admin): State<AdminState>) -> impl IntoResponse {
+async fn start_catalog_raft(State(admin): State<AdminListenerState>) -> impl IntoResponse {
     match admin.catalog.start().await {
         Ok(()) => (StatusCode::OK, "started\n".to_owned()),
         Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),

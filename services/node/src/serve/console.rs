@@ -16,9 +16,9 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use meridian_access::{Session, SessionToken, Sessions};
-use meridian_console::{CookieMode, PAGE_HEADERS, RequestGuard, is_loopback, serve_page};
+use meridian_console::{PAGE_HEADERS, RequestGuard, SessionCookieMode, is_loopback_host, serve_page};
 use meridian_gateway::Gateway;
-use meridian_gateway::admission::credentials::revalidate;
+use meridian_gateway::admission::credentials::revalidate_authentication;
 use meridian_gateway::grpc_web::GrpcWebHandler;
 use meridian_metadata::CatalogHandle;
 use meridian_oidc::LoginProvider;
@@ -29,9 +29,9 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tonic::Status;
 
-use super::console_login::{ConsoleLogin, provider_error};
+use super::console_login::{ConsoleLogin, provider_to_api_error};
 use super::http_server::HttpConnection;
-use super::{Node, ServingSlot};
+use super::{ApiServicesSlot, Node};
 use crate::config::{ConsoleSection, NodeConfig};
 
 const SESSION_PATH: &str = "/session";
@@ -49,7 +49,7 @@ const INSECURE_LOGIN_MESSAGE: &str = "this page was loaded from another machine 
 pub(super) struct Console(Arc<ConsoleState>);
 
 struct ConsoleState {
-    serving_slot: ServingSlot,
+    api_services_slot: ApiServicesSlot,
     catalog: CatalogHandle,
     clock: Arc<dyn Clock>,
     config: ConsoleSection,
@@ -66,13 +66,13 @@ enum LoginRequest {
 }
 
 impl Console {
-    pub fn new(node: &Node, serving: &ServingSlot) -> Self {
+    pub fn new(node: &Node, serving: &ApiServicesSlot) -> Self {
         Self(Arc::new(ConsoleState {
-            serving_slot: serving.clone(),
+            api_services_slot: serving.clone(),
             catalog: node.catalog.clone(),
             clock: node.clock.clone(),
             config: node.config.console.clone(),
-            request_guard: request_guard(&node.config),
+            request_guard: build_request_guard(&node.config),
             login_provider: node.config.login_provider(),
             sessions: Mutex::default(),
         }))
@@ -89,20 +89,23 @@ impl Console {
     }
 
     fn gateway(&self) -> Option<Gateway> {
-        self.0.serving_slot.read().as_ref().map(|(admin, ..)| admin.gateway().clone())
+        self.0.api_services_slot.read().as_ref().map(|(admin, ..)| admin.gateway().clone())
     }
 
     /// Returns the request's session, after renewing its access token if that is due.
     async fn session(&self, headers: &HeaderMap) -> Option<Session<Arc<ConsoleLogin>>> {
         let session = self.0.sessions.lock().get(&session_token(headers)?, self.0.clock.now())?.clone();
         if let Some(gateway) = self.gateway() {
-            session.login.renew_if_due(&gateway).await;
+            session.login_credential.renew_if_due(&gateway).await;
         }
         Some(session)
     }
 
     /// Returns the single sign-on provider, and the address at which the browser has the callback page.
-    fn sso_target(&self, headers: &HeaderMap) -> Result<(&LoginProvider, String), ApiError> {
+    fn sso_provider_and_callback_url(
+        &self,
+        headers: &HeaderMap,
+    ) -> Result<(&LoginProvider, String), ApiError> {
         let error = |message| ApiError::new(Reason::Unauthenticated, message);
         let provider = self.0.login_provider.as_ref();
         let provider = provider.ok_or_else(|| {
@@ -126,10 +129,12 @@ impl Console {
                 Ok(ConsoleLogin::new(gateway.log_in(&api_key, address)?, address))
             }
             LoginRequest::AuthorizationCode { code, verifier } => {
-                let (provider, redirect_uri) = self.sso_target(headers)?;
-                let client = provider.connect().await.map_err(provider_error)?;
-                let tokens =
-                    client.exchange_code(&code, &verifier, &redirect_uri).await.map_err(provider_error)?;
+                let (provider, redirect_uri) = self.sso_provider_and_callback_url(headers)?;
+                let client = provider.discover_client().await.map_err(provider_to_api_error)?;
+                let tokens = client
+                    .exchange_code(&code, &verifier, &redirect_uri)
+                    .await
+                    .map_err(provider_to_api_error)?;
                 ConsoleLogin::with_tokens(&gateway, provider.clone(), tokens, address).await
             }
         }
@@ -137,7 +142,7 @@ impl Console {
 }
 
 /// Returns a guard that trusts the node's advertised host names and `console.hosts`.
-pub(super) fn request_guard(config: &NodeConfig) -> RequestGuard {
+pub(super) fn build_request_guard(config: &NodeConfig) -> RequestGuard {
     let (peer, client) = config.advertised_addresses();
     let advertised_hosts = [peer, client].into_iter().filter_map(|url| endpoint_host(&url).ok());
     let hosts = advertised_hosts.chain(config.console.hosts.clone()).map(|host| host.to_ascii_lowercase());
@@ -146,7 +151,8 @@ pub(super) fn request_guard(config: &NodeConfig) -> RequestGuard {
 
 /// Extracts the session token from the request's cookies.
 fn session_token(headers: &HeaderMap) -> Option<SessionToken> {
-    let is_loopback_host = headers.get(HOST).and_then(|host| host.to_str().ok()).is_some_and(is_loopback);
+    let is_loopback_host =
+        headers.get(HOST).and_then(|host| host.to_str().ok()).is_some_and(is_loopback_host);
     let cookie_headers = headers.get_all(COOKIE).into_iter().filter_map(|line| line.to_str().ok());
     let parse_cookie = |cookie: &str| {
         let (name, value) = cookie.trim().split_once('=')?;
@@ -160,10 +166,10 @@ fn session_token(headers: &HeaderMap) -> Option<SessionToken> {
 
 /// Builds the session's `Set-Cookie` value, or `None` if the connection is not safe for cookies.
 fn session_cookie(headers: &HeaderMap, value: &str) -> Option<String> {
-    let (prefix, attributes) = match CookieMode::from_headers(headers) {
-        CookieMode::Secure => (SECURE_COOKIE_PREFIX, "; Secure"),
-        CookieMode::LoopbackOnly => ("", ""),
-        CookieMode::Disabled => return None,
+    let (prefix, attributes) = match SessionCookieMode::from_headers(headers) {
+        SessionCookieMode::Secure => (SECURE_COOKIE_PREFIX, "; Secure"),
+        SessionCookieMode::LoopbackOnly => ("", ""),
+        SessionCookieMode::Disabled => return None,
     };
     Some(format!("{prefix}{SESSION_COOKIE}={value}; Path=/; HttpOnly; SameSite=Strict{attributes}"))
 }
@@ -208,9 +214,9 @@ async fn get_session(State(console): State<Console>, headers: HeaderMap) -> Resp
     let session = console.session(&headers).await;
     let (state, now) = (console.0.catalog.state(), console.0.clock.now());
     let login_info = session.and_then(|session| {
-        let authentication = session.login.authentication();
-        revalidate(&state, now, &authentication).ok()?;
-        let key_expiry = authentication.key().and_then(|id| state.access().key(id)?.expires_at);
+        let authentication = session.login_credential.authentication();
+        revalidate_authentication(&state, now, &authentication).ok()?;
+        let key_expiry = authentication.api_key_id().and_then(|id| state.access().key(id)?.expires_at);
         Some((
             authentication.principal().to_string(),
             key_expiry.map_or(session.expires_at, |at| at.min(session.expires_at)).0,
@@ -233,9 +239,9 @@ async fn start_sso(State(console): State<Console>, headers: HeaderMap) -> Respon
         return error_response(StatusCode::UNAUTHORIZED, INSECURE_LOGIN_MESSAGE);
     }
     let start = async {
-        let (provider, redirect_uri) = console.sso_target(&headers)?;
-        let client = provider.connect().await.map_err(provider_error)?;
-        client.authorization_request(&redirect_uri).map_err(provider_error)
+        let (provider, redirect_uri) = console.sso_provider_and_callback_url(&headers)?;
+        let client = provider.discover_client().await.map_err(provider_to_api_error)?;
+        client.authorization_request(&redirect_uri).map_err(provider_to_api_error)
     };
     start.await.map_or_else(login_error_response, |request| json_response(StatusCode::OK, json!(request)))
 }
@@ -295,11 +301,12 @@ async fn handle_request(
         return StatusCode::METHOD_NOT_ALLOWED.into_response();
     }
     let grpc_web_handler =
-        console.0.serving_slot.read().as_ref().map(|(.., grpc_web_handler)| grpc_web_handler.clone());
+        console.0.api_services_slot.read().as_ref().map(|(.., grpc_web_handler)| grpc_web_handler.clone());
     let Some(grpc_web_handler) = grpc_web_handler else {
         return GrpcWebHandler::error_response(node_starting_error()).map(Body::new);
     };
-    let session = console.session(request.headers()).await.map(|session| session.login.authentication());
+    let session =
+        console.session(request.headers()).await.map(|session| session.login_credential.authentication());
     Box::pin(grpc_web_handler.handle(request, remote_address, session)).await.map(Body::new)
 }
 

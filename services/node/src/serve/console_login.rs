@@ -6,20 +6,20 @@ use std::time::Duration;
 
 use meridian_gateway::Gateway;
 use meridian_gateway::gateway::caller::Authentication;
-use meridian_oidc::{LoginProvider, ProviderError, Tokens};
+use meridian_oidc::{IdentityProviderError, LoginProvider, LoginTokens};
 use meridian_wire::{ApiError, Reason};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 const RENEWAL_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// How often a new token is checked while the node fetches its signing key.
-const KEY_WAIT_ATTEMPTS: u32 = 20;
-const KEY_WAIT_INTERVAL: Duration = Duration::from_millis(250);
+const SIGNING_KEY_POLL_ATTEMPTS: u32 = 20;
+const SIGNING_KEY_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-pub(super) fn provider_error(error: ProviderError) -> ApiError {
+pub(super) fn provider_to_api_error(error: IdentityProviderError) -> ApiError {
     match error {
-        ProviderError::Rejected { .. } => ApiError::new(Reason::Unauthenticated, error.to_string()),
-        ProviderError::Unavailable(reason) => ApiError::new(
+        IdentityProviderError::Rejected { .. } => ApiError::new(Reason::Unauthenticated, error.to_string()),
+        IdentityProviderError::Unavailable(reason) => ApiError::new(
             Reason::NotReady,
             format!(
                 "the single sign-on provider is unavailable ({reason}); try again, or log in with an API key"
@@ -28,7 +28,7 @@ pub(super) fn provider_error(error: ProviderError) -> ApiError {
     }
 }
 
-struct Renewal {
+struct TokenRenewal {
     provider: LoginProvider,
     refresh_token: String,
     due_at: Instant,
@@ -39,17 +39,19 @@ pub(super) struct ConsoleLogin {
     authentication: Mutex<Authentication>,
     remote_address: SocketAddr,
     /// `None` if the login cannot be renewed. Locked during a renewal, because a refresh token may be valid only once.
-    renewal: Arc<tokio::sync::Mutex<Option<Renewal>>>,
+    renewal: Arc<tokio::sync::Mutex<Option<TokenRenewal>>>,
 }
 
-async fn accept_token(
+async fn log_in_with_token(
     gateway: &Gateway,
     token: &str,
     address: SocketAddr,
 ) -> Result<Authentication, ApiError> {
-    for _ in 1..KEY_WAIT_ATTEMPTS {
+    for _ in 1..SIGNING_KEY_POLL_ATTEMPTS {
         match gateway.log_in(token, address) {
-            Err(error) if error.reason == Reason::NotReady => tokio::time::sleep(KEY_WAIT_INTERVAL).await,
+            Err(error) if error.reason == Reason::NotReady => {
+                tokio::time::sleep(SIGNING_KEY_POLL_INTERVAL).await
+            }
             result => return result,
         }
     }
@@ -57,7 +59,7 @@ async fn accept_token(
 }
 
 /// Returns the time at which half of the token's remaining life is over.
-fn renewal_time(gateway: &Gateway, tokens: &Tokens) -> Instant {
+fn token_renewal_time(gateway: &Gateway, tokens: &LoginTokens) -> Instant {
     let time_left = Duration::from_millis(tokens.expires_at.0.saturating_sub(gateway.clock().now().0));
     Instant::now() + (time_left / 2).clamp(RENEWAL_RETRY_DELAY, Duration::from_secs(3600))
 }
@@ -71,14 +73,16 @@ impl ConsoleLogin {
     pub async fn with_tokens(
         gateway: &Gateway,
         provider: LoginProvider,
-        tokens: Tokens,
+        tokens: LoginTokens,
         remote_address: SocketAddr,
     ) -> Result<Self, ApiError> {
-        let login =
-            Self::new(accept_token(gateway, &tokens.bearer_token, remote_address).await?, remote_address);
-        let due_at = renewal_time(gateway, &tokens);
+        let login = Self::new(
+            log_in_with_token(gateway, &tokens.bearer_token, remote_address).await?,
+            remote_address,
+        );
+        let due_at = token_renewal_time(gateway, &tokens);
         *login.renewal.lock().await =
-            tokens.refresh_token.map(|refresh_token| Renewal { provider, refresh_token, due_at });
+            tokens.refresh_token.map(|refresh_token| TokenRenewal { provider, refresh_token, due_at });
         Ok(login)
     }
 
@@ -112,12 +116,12 @@ impl ConsoleLogin {
         }
     }
 
-    async fn renew(&self, gateway: &Gateway, renewal: &mut Renewal) -> Result<(), ApiError> {
-        let client = renewal.provider.connect().await.map_err(provider_error)?;
-        let tokens = client.refresh(&renewal.refresh_token).await.map_err(provider_error)?;
+    async fn renew(&self, gateway: &Gateway, renewal: &mut TokenRenewal) -> Result<(), ApiError> {
+        let client = renewal.provider.discover_client().await.map_err(provider_to_api_error)?;
+        let tokens = client.refresh(&renewal.refresh_token).await.map_err(provider_to_api_error)?;
         renewal.refresh_token = tokens.refresh_token.clone().unwrap_or_default();
-        renewal.due_at = renewal_time(gateway, &tokens);
-        let authentication = accept_token(gateway, &tokens.bearer_token, self.remote_address).await?;
+        renewal.due_at = token_renewal_time(gateway, &tokens);
+        let authentication = log_in_with_token(gateway, &tokens.bearer_token, self.remote_address).await?;
         *self.authentication.lock() = authentication;
         Ok(())
     }

@@ -3,9 +3,9 @@
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 
-use meridian_metadata::StartError;
+use meridian_metadata::RaftStartError;
 use meridian_region::BootstrapError;
-use meridian_shard::OpenError;
+use meridian_shard::ShardOpenError;
 use meridian_storage::index::{IndexError, KvError};
 use meridian_storage::{IdentityError, VolumeError};
 use meridian_tls::TlsError;
@@ -21,7 +21,7 @@ pub enum ServeError {
     #[error(transparent)]
     DataDir(#[from] DataDirError),
     #[error("cannot update the boot counter: {0}")]
-    Boot(#[from] IdentityError),
+    BootCounter(#[from] IdentityError),
     /// A listener cannot bind to its address.
     #[error(
         "cannot bind the {listener} listener to {address}: {source}; {}, or change `listen.{listener}`",
@@ -35,7 +35,7 @@ pub enum ServeError {
     FdLimit(#[from] FdLimitError),
     /// The catalog's or the placement's Raft group failed to start.
     #[error("cannot start a Raft group: {0}")]
-    Raft(#[from] StartError),
+    Raft(#[from] RaftStartError),
     /// The node cannot bootstrap, join or remain in its cluster.
     #[error(transparent)]
     Bootstrap(#[from] BootstrapError),
@@ -43,11 +43,11 @@ pub enum ServeError {
     Volume(#[from] VolumeError),
     /// The index's key-value store cannot be opened.
     #[error("cannot open the index: {0}")]
-    IndexFiles(#[from] KvError),
+    OpenIndexStore(#[from] KvError),
     #[error("cannot open the index: {0}")]
     Index(#[from] IndexError),
     #[error("cannot open the shards: {0}")]
-    Shards(#[from] OpenError),
+    OpenShards(#[from] ShardOpenError),
     /// An operating system call failed.
     #[error("{context}: {source}")]
     System {
@@ -57,13 +57,13 @@ pub enum ServeError {
     },
     /// The region was restored under a new incarnation. The node must restart to write under it.
     #[error(
-        "this node's region was restored and now writes as {origin}; restart this node to resume writing"
+        "this node's region was restored and now writes as {new_origin}; restart this node to resume writing"
     )]
-    Restored {
+    RegionRestored {
         /// The region's new origin.
-        origin: Origin,
+        new_origin: Origin,
     },
     /// A listener stopped unexpectedly.
     #[error("a listener failed: {0}")]
-    Server(String),
+    ListenerFailed(String),
 }

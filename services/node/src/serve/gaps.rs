@@ -6,14 +6,14 @@
 use std::io;
 use std::path::Path;
 
-use meridian_files::{ReadAccess, replace_atomically};
+use meridian_files::{FileReadAccess, replace_file_atomically};
 use meridian_region::GapRegistry;
 
-const FILE: &str = "gaps";
+const GAPS_FILE: &str = "gaps";
 
 /// Loads the saved gaps into `gaps`, and registers the callback that saves changes.
-pub(super) fn load_and_persist(gaps: &GapRegistry, data_dir: &Path) {
-    let path = data_dir.join(FILE);
+pub(super) fn load_gaps_and_persist_changes(gaps: &GapRegistry, data_dir: &Path) {
+    let path = data_dir.join(GAPS_FILE);
     let saved_bytes = match std::fs::read(&path) {
         Ok(saved_bytes) => saved_bytes,
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
@@ -23,7 +23,7 @@ pub(super) fn load_and_persist(gaps: &GapRegistry, data_dir: &Path) {
         }
     };
     let save_gaps = move |bytes: &[u8]| {
-        if let Err(error) = replace_atomically(&path, bytes, ReadAccess::SystemDefault) {
+        if let Err(error) = replace_file_atomically(&path, bytes, FileReadAccess::SystemDefault) {
             tracing::error!(path = %path.display(), %error, "failed to save the region's list of gaps");
         }
     };

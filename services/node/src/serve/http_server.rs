@@ -59,16 +59,17 @@ impl Listener for HttpListener {
 pub(super) struct HttpConnection {
     pub remote_address: SocketAddr,
     /// The identity in the client's certificate, if it presented one.
-    pub certificate_name: Option<String>,
+    pub client_certificate_name: Option<String>,
     activity: ConnectionActivity,
 }
 
 impl Connected<IncomingStream<'_, HttpListener>> for HttpConnection {
     fn connect_info(stream: IncomingStream<'_, HttpListener>) -> Self {
-        let names = stream.io().certificate().map(|certificate| certificate.names());
+        let names = stream.io().certificate().map(|certificate| certificate.info());
         Self {
             remote_address: *stream.remote_addr(),
-            certificate_name: names.map(|names| names.principal().unwrap_or_else(|| names.to_string())),
+            client_certificate_name: names
+                .map(|names| names.principal().unwrap_or_else(|| names.to_string())),
             activity: stream.io().get_ref().activity().clone(),
         }
     }

@@ -9,16 +9,16 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use meridian_groups::manager::GroupManager;
-use meridian_kafka::{Peer, Settings};
-use meridian_sessions::{AcceptedConnection, ProtocolSessions, handshake_futures};
+use meridian_kafka::{ListenerSettings, Peer};
+use meridian_sessions::{AcceptedConnection, ProtocolSessionFactory, handshake_futures};
 use meridian_transport::connections::ConnectionSlots;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
 use super::Node;
-use super::listeners::{ClientSocket, accept_all};
-use crate::kafka::{BackendParts, NodeBackend};
+use super::listeners::{ClientSocket, accept_connections};
+use crate::kafka::{BackendComponents, NodeBackend};
 
 /// Time after which an idle Kafka connection is closed. It equals the idle timeout of Kafka's own brokers, which
 /// clients rely on.
@@ -39,30 +39,34 @@ pub(super) fn serve(
             Ok(())
         });
     }
-    let backend = NodeBackend::new(BackendParts {
+    let backend = NodeBackend::new(BackendComponents {
         local_node: node.local_node.clone(),
         catalog: node.catalog.clone(),
         region: node.region.clone(),
-        shard_host: groups.host().clone(),
-        sessions: ProtocolSessions::new(groups, routes),
+        shard_host: groups.shard_host().clone(),
+        sessions: ProtocolSessionFactory::new(groups, routes),
         auto_create_topics: node.config.kafka.auto_create_topics,
         max_transaction_timeout_ms: u32::try_from(
             node.config.kafka.max_transaction_timeout.get().as_millis(),
         )
         .unwrap_or(u32::MAX),
     });
-    let settings = Settings {
-        max_request_bytes: usize::try_from(node.config.limits.publish_bytes_in_flight.0)
+    let settings = ListenerSettings {
+        max_pending_request_bytes: usize::try_from(node.config.limits.publish_bytes_in_flight.0)
             .unwrap_or(usize::MAX),
         idle_timeout: CONNECTION_IDLE_TIMEOUT,
-        client_port: node.config.listen.client.port(),
+        grpc_port: node.config.listen.client.port(),
     };
-    let incoming = accept_all(listeners, "kafka", slots, &node.metrics);
-    let incoming = handshake_futures(incoming, node.tls.client.clone()).map(|handshake| async move {
-        let AcceptedConnection { stream, peer_addr, certificate_name } = handshake.await?;
-        let extra_listener = stream.connection().extra_listener().cloned();
-        Some((stream, Peer { address: peer_addr, certificate_identity: certificate_name, extra_listener }))
-    });
+    let incoming = accept_connections(listeners, "kafka", slots, &node.metrics);
+    let incoming =
+        handshake_futures(incoming, node.tls.client_listener_tls.clone()).map(|handshake| async move {
+            let AcceptedConnection { stream, peer_addr, certificate_name } = handshake.await?;
+            let extra_listener_name = stream.connection().extra_listener_name().cloned();
+            Some((
+                stream,
+                Peer { address: peer_addr, certificate_identity: certificate_name, extra_listener_name },
+            ))
+        });
     tokio::spawn(async move {
         if close.run_until_cancelled(ready.cancelled()).await.is_some() {
             meridian_kafka::serve(incoming, backend, settings, close).await;

@@ -15,7 +15,7 @@ use tokio::task::JoinHandle;
 
 use super::error::ServeError;
 use crate::config::NodeConfig;
-use crate::peer_dialer::error_chain;
+use crate::peer_dialer::format_error_chain;
 use meridian_wan::socket_buffers::enlarge_send_buffer;
 
 /// How long to wait for a listen address to be assigned to this machine.
@@ -32,7 +32,7 @@ pub(super) struct Listeners {
 /// The listeners for gRPC, Kafka and schema registry clients.
 pub(super) struct ClientListeners {
     /// The sockets that accept gRPC clients.
-    pub client: Vec<ClientSocket>,
+    pub grpc_listeners: Vec<ClientSocket>,
     /// The sockets that accept Kafka clients. Empty if the Kafka listener is disabled.
     pub kafka_listeners: Vec<ClientSocket>,
     /// The sockets of the schema registry's REST API. Empty if that listener is disabled.
@@ -43,31 +43,31 @@ pub(super) struct ClientListeners {
 pub(super) struct ClientSocket {
     socket: TcpListener,
     /// The name of the socket's `[[listen.extra]]` table, or `None` for a default listener.
-    extra_listener: Option<Arc<str>>,
+    extra_listener_name: Option<Arc<str>>,
 }
 
 impl ClientSocket {
     fn new(socket: TcpListener, extra_listener: Option<&str>) -> Self {
-        Self { socket, extra_listener: extra_listener.map(Arc::from) }
+        Self { socket, extra_listener_name: extra_listener.map(Arc::from) }
     }
 
     pub fn try_clone(&self) -> io::Result<Self> {
         let socket = TcpListener::from_std(self.socket.as_fd().try_clone_to_owned()?.into())?;
-        Ok(Self { socket, extra_listener: self.extra_listener.clone() })
+        Ok(Self { socket, extra_listener_name: self.extra_listener_name.clone() })
     }
 }
 
 /// Accepts connections on all `sockets`, within one connection limit. `protocol` identifies the sockets in logs.
-pub(super) fn accept_all(
+pub(super) fn accept_connections(
     sockets: Vec<ClientSocket>,
     protocol: &'static str,
     slots: &ConnectionSlots,
     metrics: &Arc<Metrics>,
 ) -> BoxStream<'static, io::Result<NewConnection>> {
-    let accept_on = |ClientSocket { socket, extra_listener }: ClientSocket| {
+    let accept_on = |ClientSocket { socket, extra_listener_name }: ClientSocket| {
         accept(socket, protocol, slots.clone(), metrics.clone())
             .map(move |accepted| {
-                accepted.map(|connection| connection.with_extra_listener(extra_listener.clone()))
+                accepted.map(|connection| connection.with_extra_listener_name(extra_listener_name.clone()))
             })
             .boxed()
     };
@@ -80,7 +80,7 @@ impl Listeners {
     /// # Errors
     /// An address is in use or is not assigned to this machine.
     pub async fn bind(config: &NodeConfig) -> Result<Self, ServeError> {
-        let mut client =
+        let mut grpc_listeners =
             vec![ClientSocket::new(bind_with_retry("client", config.listen.client).await?, None)];
         let peer_listener = bind_with_retry("peer", config.listen.peer).await?;
         enlarge_send_buffer(&peer_listener, config.limits.link_credit_bytes_usize());
@@ -92,14 +92,14 @@ impl Listeners {
         for extra in &config.listen.extra {
             let name = Some(extra.name.as_str());
             if let Some(address) = extra.client {
-                client.push(ClientSocket::new(bind_with_retry("extra.client", address).await?, name));
+                grpc_listeners.push(ClientSocket::new(bind_with_retry("extra.client", address).await?, name));
             }
             for socket in bind_optional("extra.kafka", extra.kafka).await? {
                 kafka_listeners.push(ClientSocket::new(socket, name));
             }
         }
         let registry_listeners = bind_optional("schema_registry", config.listen.schema_registry).await?;
-        let clients = ClientListeners { client, kafka_listeners, registry_listeners };
+        let clients = ClientListeners { grpc_listeners, kafka_listeners, registry_listeners };
         Ok(Self { clients, peer: peer_listener, admin })
     }
 }
@@ -153,14 +153,14 @@ async fn bind_with_retry(listener: &'static str, address: SocketAddr) -> Result<
 }
 
 /// Waits for a listener's task to exit unexpectedly, and returns that as an error.
-pub(super) async fn wait_for_failure<T, E: std::error::Error>(
+pub(super) async fn wait_for_listener_failure<T, E: std::error::Error>(
     listener: &'static str,
     task: &mut JoinHandle<Result<T, E>>,
 ) -> ServeError {
     let reason = match task.await {
         Ok(Ok(_)) => "it stopped unexpectedly".to_owned(),
-        Ok(Err(error)) => error_chain(&error),
+        Ok(Err(error)) => format_error_chain(&error),
         Err(error) => error.to_string(),
     };
-    ServeError::Server(format!("the {listener} listener: {reason}"))
+    ServeError::ListenerFailed(format!("the {listener} listener: {reason}"))
 }

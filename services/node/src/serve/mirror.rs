@@ -10,10 +10,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use meridian_files::{ReadAccess, replace_atomically};
-use meridian_mirror::{LinkConfig, Links, RegionPeers as _, Repairer};
-use meridian_region::{CatalogLinkPolicy, GapRecorder, SchemaCopies, remote_nodes_lookup, repair_sources};
-use meridian_shard::{OpenError, ShardHost};
+use meridian_files::{FileReadAccess, replace_file_atomically};
+use meridian_mirror::{FrameRepairer, LinkConfig, Links, RegionPeers as _};
+use meridian_region::{CatalogLinkPolicy, GapRecorder, MirroredSchemas, remote_nodes_lookup, repair_sources};
+use meridian_shard::{ShardHost, ShardOpenError};
 use meridian_types::{RegionName, ShardId, SteadyClock};
 use tokio::task::JoinSet;
 
@@ -24,22 +24,22 @@ use super::error::ServeError;
 const MIRRORED_SCHEMAS_FILE: &str = "mirrored-schemas";
 
 /// The links that mirror other regions' events into this one, and the task that repairs damaged frames.
-pub(super) struct Mirror {
+pub(super) struct MirrorTasks {
     pub links: Arc<Links>,
     repair_task: JoinSet<()>,
 }
 
-impl Mirror {
+impl MirrorTasks {
     /// Starts the links and the repair task.
     ///
     /// # Errors
     /// A mirror shard cannot be opened.
     pub fn start(node: &Node, host: &Arc<ShardHost>) -> Result<Self, ServeError> {
-        node.region.set_schema_copies(open_schema_copies(node));
+        node.region.set_mirrored_schemas(open_mirrored_schemas(node));
         let link_config = LinkConfig {
             credit_bytes: node.config.limits.link_credit_bytes.0,
             stall_timeout_ms: 10_000,
-            retry_delay_ms: 200,
+            fetch_retry_delay_ms: 200,
             local_incarnation: u32::from(host.local_origin().incarnation.0),
         };
         let (local_region, region) = (&node.local_node.region, node.region.clone());
@@ -58,7 +58,7 @@ impl Mirror {
         let links = Arc::new(links.with_dropped_frames_handler(Arc::new(gap_recorder)));
         assign_shards_to_links(node, host, &links)?;
         node.region.set_links(&links);
-        let repairer = Repairer::new(
+        let repairer = FrameRepairer::new(
             host.clone(),
             node.local_node.clone(),
             node.link_dialer.clone(),
@@ -75,8 +75,12 @@ impl Mirror {
     ///
     /// # Errors
     /// A mirror shard cannot be opened.
-    pub async fn follow_catalog(&self, node: &Node, host: &ShardHost) -> Result<Infallible, ServeError> {
-        let mut catalog_changes = node.catalog.watch_applied();
+    pub async fn sync_links_with_catalog(
+        &self,
+        node: &Node,
+        host: &ShardHost,
+    ) -> Result<Infallible, ServeError> {
+        let mut catalog_changes = node.catalog.watch_applied_entry_count();
         while catalog_changes.changed().await.is_ok() {
             assign_shards_to_links(node, host, &self.links)?;
         }
@@ -91,7 +95,7 @@ impl Mirror {
 }
 
 /// Loads the mirrored schemas. I/O errors are only logged, because the catalog and other nodes also have these schemas.
-fn open_schema_copies(node: &Node) -> SchemaCopies {
+fn open_mirrored_schemas(node: &Node) -> MirroredSchemas {
     let (path, catalog) = (node.config.data_dir().join(MIRRORED_SCHEMAS_FILE), node.catalog.clone());
     let saved_bytes = std::fs::read(&path).unwrap_or_else(|error| {
         if error.kind() != std::io::ErrorKind::NotFound {
@@ -100,11 +104,11 @@ fn open_schema_copies(node: &Node) -> SchemaCopies {
         Vec::new()
     });
     let save = move |bytes: &[u8]| {
-        if let Err(error) = replace_atomically(&path, bytes, ReadAccess::SystemDefault) {
+        if let Err(error) = replace_file_atomically(&path, bytes, FileReadAccess::SystemDefault) {
             tracing::warn!(path = %path.display(), %error, "failed to save the mirrored schemas");
         }
     };
-    SchemaCopies::open(Box::new(move || catalog.state().schemas().clone()), &saved_bytes, Box::new(save))
+    MirroredSchemas::open(Box::new(move || catalog.state().schemas().clone()), &saved_bytes, Box::new(save))
 }
 
 /// Assigns each link the shards that both this region and the link's source region may store. Every link also gets the
@@ -113,22 +117,22 @@ fn assign_shards_to_links(node: &Node, host: &ShardHost, links: &Links) -> Resul
     let catalog_state = node.catalog.state();
     let Some(local_region) = catalog_state.region_by_name(&node.local_node.region) else { return Ok(()) };
     let mut assigned_shards: BTreeMap<RegionName, BTreeSet<ShardId>> = BTreeMap::new();
-    for region in catalog_state.live_regions().filter(|region| region.id != local_region.id) {
+    for region in catalog_state.event_storing_regions().filter(|region| region.id != local_region.id) {
         links.start(&region.name);
         let link_shards = assigned_shards.entry(region.name.clone()).or_default();
-        for (shard, has_ended) in catalog_state.mirrored_shards(region.id) {
-            if !catalog_state.may_store(local_region.id, shard.no) {
+        for (shard, has_ended) in catalog_state.shards_mirrorable_from(region.id) {
+            if !catalog_state.may_store_shard(local_region.id, shard.no) {
                 continue;
             }
             let mirror = match host.get_or_open(shard) {
                 // The catalog has changed since it was read.
-                Err(OpenError::Erased) => continue,
+                Err(ShardOpenError::ShardErased) => continue,
                 result => result?,
             };
             links.add_shard(&region.name, &mirror, has_ended);
             link_shards.insert(shard);
         }
     }
-    links.retain(&assigned_shards);
+    links.retain_mirrored_shards(&assigned_shards);
     Ok(())
 }

@@ -15,7 +15,7 @@ use meridian_wire::v1;
 use nix::sys::statvfs::statvfs;
 
 use super::admin::render_metrics;
-use super::{Node, ServingSlot, usage_reports};
+use super::{ApiServicesSlot, Node, usage_reports};
 use crate::data_dir::DataDirLayout;
 use crate::disk_syncs::DiskSyncLatencies;
 use crate::tls::NodeTls;
@@ -32,15 +32,15 @@ pub(super) struct LocalNodeInfo {
     configured_memory_bytes: Option<u64>,
     data_dir: PathBuf,
     index_dir: PathBuf,
-    serving_slot: ServingSlot,
+    api_services_slot: ApiServicesSlot,
     metrics: Arc<Metrics>,
     tls: NodeTls,
-    disk_syncs: Arc<DiskSyncLatencies>,
+    disk_sync_latencies: Arc<DiskSyncLatencies>,
 }
 
 impl LocalNodeInfo {
-    pub fn new(node: &Node, serving: &ServingSlot) -> Self {
-        let DataDirLayout { root: data_dir, index: index_dir, .. } = DataDirLayout::from_config(&node.config);
+    pub fn new(node: &Node, serving: &ApiServicesSlot) -> Self {
+        let DataDirLayout { root: data_dir, index_dir, .. } = DataDirLayout::from_config(&node.config);
         let config_toml_result = node.config.effective_toml();
         Self {
             started_at: node.started_at,
@@ -49,17 +49,18 @@ impl LocalNodeInfo {
             configured_memory_bytes: node.config.limits.memory.map(|memory| memory.0),
             data_dir,
             index_dir,
-            serving_slot: serving.clone(),
+            api_services_slot: serving.clone(),
             metrics: node.metrics.clone(),
             tls: node.tls.clone(),
-            disk_syncs: node.disk_syncs.clone(),
+            disk_sync_latencies: node.disk_sync_latencies.clone(),
         }
     }
 
     /// Probes the disk's sync latency if there are too few samples.
-    async fn measure_disk(&self) {
-        let (syncs, data_dir) = (self.disk_syncs.clone(), self.data_dir.clone());
-        let probe_result = tokio::task::spawn_blocking(move || syncs.probe_if_needed(&data_dir)).await;
+    async fn probe_disk_sync_latency(&self) {
+        let (syncs, data_dir) = (self.disk_sync_latencies.clone(), self.data_dir.clone());
+        let probe_result =
+            tokio::task::spawn_blocking(move || syncs.probe_if_too_few_samples(&data_dir)).await;
         if let Ok(Err(error)) = probe_result {
             tracing::debug!(%error, "failed to measure disk sync latency");
         }
@@ -76,21 +77,21 @@ impl NodeInfo for LocalNodeInfo {
     }
 
     fn metrics(&self) -> BoxFuture<'_, String> {
-        render_metrics(&self.serving_slot, &self.metrics, &self.tls, &self.data_dir).boxed()
+        render_metrics(&self.api_services_slot, &self.metrics, &self.tls, &self.data_dir).boxed()
     }
 
-    fn readiness_facts(&self, should_probe_disk: bool) -> BoxFuture<'_, v1::NodeCondition> {
+    fn production_readiness_info(&self, should_probe_disk: bool) -> BoxFuture<'_, v1::NodeCondition> {
         async move {
             if should_probe_disk {
-                self.measure_disk().await;
+                self.probe_disk_sync_latency().await;
             }
             let memory_bound_bytes = u64::try_from(self.metrics.memory_bound_bytes.get()).ok();
             v1::NodeCondition {
-                disk_syncs: self.disk_syncs.latency_summary(),
+                disk_syncs: self.disk_sync_latencies.latency_summary(),
                 open_files: process::open_file_count(),
                 most_open_files: process::max_open_files(),
                 memory_bound_bytes: memory_bound_bytes.filter(|bytes| *bytes > 0),
-                memory_bytes: machine_memory::available_bytes()
+                memory_bytes: machine_memory::available_memory_bytes()
                     .into_iter()
                     .chain(self.configured_memory_bytes)
                     .min(),
@@ -102,7 +103,7 @@ impl NodeInfo for LocalNodeInfo {
     }
 
     fn recent_warnings(&self, limit: usize) -> Vec<v1::LogLine> {
-        recent_warnings::latest_lines(limit)
+        recent_warnings::latest_warning_lines(limit)
     }
 
     fn disk_usage(&self) -> io::Result<DiskUsage> {
@@ -111,21 +112,21 @@ impl NodeInfo for LocalNodeInfo {
         Ok(DiskUsage {
             capacity_bytes: filesystem_stats.blocks().saturating_mul(block_bytes),
             free_bytes: filesystem_stats.blocks_available().saturating_mul(block_bytes),
-            index_bytes: disk_usage(&self.index_dir)?,
+            index_bytes: disk_usage_bytes(&self.index_dir)?,
         })
     }
 
     fn load_saved_usage_reports(&self) -> io::Result<Vec<u8>> {
-        usage_reports::load_saved_reports(&self.data_dir)
+        usage_reports::load_usage_reports(&self.data_dir)
     }
 
     fn save_usage_reports(&self, reports: &[u8]) -> io::Result<()> {
-        usage_reports::save_reports(&self.data_dir, reports)
+        usage_reports::save_usage_reports(&self.data_dir, reports)
     }
 }
 
 /// Disk space used by the files in `dir`. Files deleted during the scan are skipped.
-fn disk_usage(dir: &Path) -> io::Result<u64> {
+fn disk_usage_bytes(dir: &Path) -> io::Result<u64> {
     let files = std::fs::read_dir(dir)?.filter_map(|file| file.ok()?.metadata().ok());
     Ok(files.map(|file| file.blocks() * STAT_BLOCK_BYTES).sum())
 }

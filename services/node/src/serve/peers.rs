@@ -33,7 +33,7 @@ use crate::fd_limit;
 use crate::peer_stream::PeerStream;
 
 /// The number of HTTP/2 streams that a peer connection may use for calls other than subscriptions.
-const BASE_PEER_STREAMS: usize = 1024;
+const MAX_NON_SUBSCRIPTION_HTTP2_STREAMS: usize = 1024;
 
 /// Serves other nodes until `close_token` is cancelled.
 pub(super) fn serve(
@@ -66,16 +66,17 @@ pub(super) fn serve(
             .http2_max_header_list_size(meridian_transport::listener::MAX_HEADER_BYTES)
             .http2_keepalive_interval(Some(Duration::from_secs(5)))
             .http2_keepalive_timeout(Some(Duration::from_secs(10)))
-            .max_concurrent_streams(max_peer_streams(&node.config))
+            .max_concurrent_streams(max_peer_http2_streams(&node.config))
             .add_service(raft_router.into_service())
             .add_service(RegionServer::new(node.region.clone()).into_service())
-            .add_service(ReadServer::new(services.admin.clone()).into_service())
-            .add_service(NodeProxy::for_peers(services.admin.clone()))
+            .add_service(ReadServer::new(services.admin_api.clone()).into_service())
+            .add_service(NodeProxy::for_peers(services.admin_api.clone()))
             .add_service(
-                AddressCheckServer::new(services.admin.clone(), node.peer_validator.clone()).into_service(),
+                AddressCheckServer::new(services.admin_api.clone(), node.peer_validator.clone())
+                    .into_service(),
             )
             .add_service(
-                OverviewServer::new(services.admin.clone(), node.peer_validator.clone()).into_service(),
+                OverviewServer::new(services.admin_api.clone(), node.peer_validator.clone()).into_service(),
             )
             .add_service(
                 NodeStatsServer::new(services.stats.clone(), node.peer_validator.clone()).into_service(),
@@ -87,7 +88,8 @@ pub(super) fn serve(
 
 /// Returns the maximum number of concurrent HTTP/2 streams on a peer connection. A subscription on the peer node needs
 /// two streams: one to watch lanes and one to read.
-fn max_peer_streams(config: &NodeConfig) -> u32 {
-    let streams = config.limits.subscribers.saturating_mul(2).saturating_add(BASE_PEER_STREAMS);
+fn max_peer_http2_streams(config: &NodeConfig) -> u32 {
+    let streams =
+        config.limits.subscribers.saturating_mul(2).saturating_add(MAX_NON_SUBSCRIPTION_HTTP2_STREAMS);
     u32::try_from(streams).unwrap_or(u32::MAX)
 }

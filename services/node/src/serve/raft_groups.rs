@@ -11,29 +11,29 @@ use std::time::Duration;
 
 use meridian_metadata::catalog::{Catalog, RegionRow};
 use meridian_metadata::{
-    CatalogGroup, Config as RaftConfig, FatalHandler, PeerChannels, PlacementGroup, RaftRouter,
+    CatalogGroup, FatalErrorHandler, PeerChannels, PlacementGroup, RaftGroupConfig as RaftConfig, RaftRouter,
 };
 use meridian_mirror::{DurableMarks, NodeIdentity};
 use meridian_region::{
-    BootstrapError, CatalogShards, ClusterPlan, Founder, RegionAgent, RegionConfig, announce_cluster,
-    build_peer_validator, join_cluster, join_region, reconcile_catalog_members, reconcile_nodes,
-    report_feature_level, run_auto_restore, wait_until_excluded,
+    BootstrapError, BootstrapPlan, CatalogBackedShardCatalog, Founder, RegionAgent, RegionConfig,
+    announce_cluster_to_founders, build_peer_validator, join_cluster, join_region, reconcile_catalog_members,
+    reconcile_nodes, report_feature_level, run_auto_restore, wait_until_removed_or_superseded,
 };
 use meridian_types::{Clock, DiskUuid, Origin};
 use tokio::task::JoinSet;
 
 use super::Node;
 use super::error::ServeError;
-use super::waiting::WaitReason;
+use super::waiting::JoinWaitReason;
 use super::witness::is_witness;
-use crate::config::{NodeConfig, RaftSection, Span};
-use crate::data_dir::{DataDir, check_founding_disk};
+use crate::config::{ConfigDuration, NodeConfig, RaftSection};
+use crate::data_dir::{DataDir, check_disk_may_bootstrap_cluster};
 use crate::fatal::log_and_abort;
 use crate::peer_dialer::PeerDialer;
 use crate::tls::NodeTls;
 
 /// Connect timeout for requests that a client waits for. It allows for one lost packet and a round trip.
-const READ_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const CLIENT_REQUEST_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The catalog and placement Raft groups, and their background tasks.
 pub(super) struct RaftGroups {
@@ -58,9 +58,9 @@ impl RaftGroups {
         // A gRPC channel stays on the runtime that created it, so Raft must be the first to create channels from this
         // dialer.
         let link_dialer = PeerDialer::new(&config, &local_node, tls.outbound_tls());
-        let on_fatal: FatalHandler = Arc::new(|message| log_and_abort(message));
+        let on_fatal: FatalErrorHandler = Arc::new(|message| log_and_abort(message));
         let catalog_group = CatalogGroup::start(
-            catalog_config(&config, &local_node, data_dir),
+            catalog_raft_config(&config, &local_node, data_dir),
             link_dialer.clone(),
             on_fatal.clone(),
         )
@@ -70,11 +70,15 @@ impl RaftGroups {
         let placement_dialer = PeerDialer::new(&config, &local_node, tls.outbound_tls());
         // Client reads and greetings to other nodes use their own dialer, so that they delay neither the catalog nor
         // the placement Raft group.
-        let client_request_dialer =
-            PeerDialer::with_timeout(&config, &local_node, tls.outbound_tls(), READ_CONNECT_TIMEOUT);
+        let client_request_dialer = PeerDialer::with_connect_timeout(
+            &config,
+            &local_node,
+            tls.outbound_tls(),
+            CLIENT_REQUEST_CONNECT_TIMEOUT,
+        );
         let startup_origin = local_origin(&config, &catalog.state());
         local_node.incarnation = startup_origin.incarnation;
-        let placement_config = placement_config(&config, &local_node, data_dir);
+        let placement_config = placement_raft_config(&config, &local_node, data_dir);
         let placement =
             match PlacementGroup::start(placement_config, placement_dialer.clone(), on_fatal).await {
                 Ok(placement) => placement,
@@ -88,7 +92,7 @@ impl RaftGroups {
         let durable_marks = Arc::new(DurableMarks::default());
         let peer_validator = build_peer_validator(catalog.clone(), config.cluster.allow_founding, {
             let (config, disk) = (config.clone(), local_node.disk);
-            move || check_founding_disk(&config, disk).is_ok()
+            move || check_disk_may_bootstrap_cluster(&config, disk).is_ok()
         });
         let (region, agent) = RegionAgent::new(
             local_node.clone(),
@@ -104,7 +108,7 @@ impl RaftGroups {
             placement_dialer.clone(),
             peer_validator.clone(),
             durable_marks.clone(),
-            Arc::new(CatalogShards {
+            Arc::new(CatalogBackedShardCatalog {
                 catalog: catalog.clone(),
                 region: local_node.region.clone(),
                 incarnation: startup_origin.incarnation,
@@ -112,7 +116,7 @@ impl RaftGroups {
         );
         let mut tasks = JoinSet::new();
         for dialer in [&link_dialer, &placement_dialer, &client_request_dialer] {
-            tasks.spawn(dialer.clone().follow_catalog(catalog.clone()));
+            tasks.spawn(dialer.clone().sync_addresses_with_catalog(catalog.clone()));
         }
         let started_at = clock.now();
         let metrics = Arc::default();
@@ -133,8 +137,8 @@ impl RaftGroups {
             tls,
             token_verifier,
             metrics,
-            disk_syncs: Arc::default(),
-            traces: None,
+            disk_sync_latencies: Arc::default(),
+            step_tracer: None,
         };
         Ok((Self { catalog: catalog_group, placement, tasks }, node, agent))
     }
@@ -148,10 +152,10 @@ impl RaftGroups {
     ///
     /// # Errors
     /// Fails if the node is rejected, and retrying cannot succeed while the node's state stays the same.
-    pub async fn join(&mut self, node: &Node, wait_reason: &WaitReason) -> Result<(), BootstrapError> {
+    pub async fn join(&mut self, node: &Node, wait_reason: &JoinWaitReason) -> Result<(), BootstrapError> {
         let (region, catalog, clock) = (&node.local_node.region, &node.catalog, &node.clock);
         let placement = self.placement.handle();
-        self.tasks.spawn(catalog.clone().renew_lease_loop());
+        self.tasks.spawn(catalog.clone().renew_read_lease_loop());
         self.tasks.spawn(reconcile_catalog_members(catalog.clone()));
         self.tasks.spawn(reconcile_nodes(region.clone(), placement.clone(), catalog.clone(), clock.clone()));
         self.tasks.spawn(run_auto_restore(
@@ -162,14 +166,14 @@ impl RaftGroups {
             node.client_request_dialer.clone(),
             clock.clone(),
         ));
-        let bootstrap_plan = cluster_plan(&node.config, node.local_node.disk);
+        let bootstrap_plan = cluster_bootstrap_plan(&node.config, node.local_node.disk);
         let report_wait_reason = |reason: String| wait_reason.set(Some(reason));
         join_cluster(
             &bootstrap_plan,
             &node.local_node,
             catalog,
             &placement,
-            &greeting_channels(node),
+            &peer_channels_for_hello(node),
             &**clock,
             report_wait_reason,
         )
@@ -177,7 +181,7 @@ impl RaftGroups {
         if !node.config.is_founder() {
             let founders =
                 bootstrap_plan.founders.iter().map(|founder| (founder.id, founder.peer_address.clone()));
-            self.tasks.spawn(announce_cluster(founders.collect(), catalog.clone()));
+            self.tasks.spawn(announce_cluster_to_founders(founders.collect(), catalog.clone()));
         }
         // Report this node's feature level before joining the region, because the region may check it. A region that
         // has skipped a stalled transaction admits only nodes whose reported feature level is high enough.
@@ -206,30 +210,30 @@ impl RaftGroups {
 }
 
 /// Waits until this node is removed, or discovers an earlier bootstrap of its cluster.
-pub(super) async fn wait_for_cluster_exclusion(node: &Node) -> BootstrapError {
-    wait_until_excluded(&node.local_node, &node.catalog, &greeting_channels(node)).await
+pub(super) async fn wait_until_excluded_from_cluster(node: &Node) -> BootstrapError {
+    wait_until_removed_or_superseded(&node.local_node, &node.catalog, &peer_channels_for_hello(node)).await
 }
 
-fn greeting_channels(node: &Node) -> Arc<dyn PeerChannels> {
+fn peer_channels_for_hello(node: &Node) -> Arc<dyn PeerChannels> {
     node.client_request_dialer.clone()
 }
 
-fn catalog_config(config: &NodeConfig, local_node: &NodeIdentity, data_dir: &DataDir) -> RaftConfig {
+fn catalog_raft_config(config: &NodeConfig, local_node: &NodeIdentity, data_dir: &DataDir) -> RaftConfig {
     RaftConfig {
         heartbeat_interval: config.raft.heartbeat.into(),
         min_election_timeout: config.raft.election_min.into(),
         max_election_timeout: config.raft.election_max.into(),
-        ..RaftConfig::catalog(local_node.node, local_node.disk, data_dir.layout.catalog.clone())
+        ..RaftConfig::for_catalog(local_node.node, local_node.disk, data_dir.layout.catalog_dir.clone())
     }
 }
 
-fn placement_config(config: &NodeConfig, local_node: &NodeIdentity, data_dir: &DataDir) -> RaftConfig {
+fn placement_raft_config(config: &NodeConfig, local_node: &NodeIdentity, data_dir: &DataDir) -> RaftConfig {
     RaftConfig {
         heartbeat_interval: config.placement.heartbeat.into(),
         min_election_timeout: config.placement.election_min.into(),
         max_election_timeout: config.placement.election_max.into(),
-        generation: local_node.incarnation.0,
-        ..RaftConfig::placement(
+        group_generation: local_node.incarnation.0,
+        ..RaftConfig::for_placement(
             local_node.node,
             local_node.disk,
             data_dir.layout.placement_dir(local_node.incarnation),
@@ -245,7 +249,7 @@ fn local_origin(config: &NodeConfig, state: &Catalog) -> Origin {
     catalog_origin.unwrap_or(Origin::first(configured_id.unwrap_or_default()))
 }
 
-fn cluster_plan(config: &NodeConfig, disk: DiskUuid) -> ClusterPlan {
+fn cluster_bootstrap_plan(config: &NodeConfig, disk: DiskUuid) -> BootstrapPlan {
     let regions = config.cluster.regions.iter();
     let to_founder = |node: &crate::config::NodeEntry| {
         Some(Founder {
@@ -256,25 +260,27 @@ fn cluster_plan(config: &NodeConfig, disk: DiskUuid) -> ClusterPlan {
         })
     };
     let min_election_timeout = config.raft.election_min;
-    ClusterPlan {
+    BootstrapPlan {
         regions: regions
-            .map(|region| RegionRow::first_incarnation(region.id, region.name.clone(), region.shards))
+            .map(|region| RegionRow::at_first_incarnation(region.id, region.name.clone(), region.shards))
             .collect(),
         founders: config.cluster.nodes.iter().filter_map(to_founder).collect(),
         allow_founding: config.cluster.allow_founding,
         check_founding_disk: Box::new({
             let config = config.clone();
-            move || check_founding_disk(&config, disk)
+            move || check_disk_may_bootstrap_cluster(&config, disk)
         }),
-        founding_delay: config.cluster.founding_delay.into(),
+        wait_before_founding: config.cluster.founding_delay.into(),
         replication_factor: config.placement.replication,
         peer_and_client_addresses: config.advertised_addresses(),
-        admission_command: format!("meridian node add --config {}", config.file.display()),
-        check_round_trip: Box::new(move |round_trip| check_round_trip(min_election_timeout, round_trip)),
+        admit_node_command_line: format!("meridian node add --config {}", config.file.display()),
+        check_round_trip: Box::new(move |round_trip| {
+            check_election_timeout(min_election_timeout, round_trip)
+        }),
     }
 }
 
-fn check_round_trip(election_min: Span, round_trip: Duration) -> Result<(), String> {
+fn check_election_timeout(election_min: ConfigDuration, round_trip: Duration) -> Result<(), String> {
     let required_timeout = RaftSection::min_election_timeout(round_trip);
     if required_timeout <= election_min {
         return Ok(());
@@ -282,6 +288,6 @@ fn check_round_trip(election_min: Span, round_trip: Duration) -> Result<(), Stri
     Err(format!(
         "{} away (round trip), too far to bootstrap the catalog with raft.election_min = {election_min}. On every \
          node, set raft.election_min to at least {required_timeout}, and raft.election_max to twice that value",
-        Span::truncated_to_millis(round_trip)
+        ConfigDuration::truncated_to_millis(round_trip)
     ))
 }

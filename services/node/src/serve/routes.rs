@@ -35,7 +35,7 @@ use meridian_groups::queue_service::QueueApi;
 use meridian_metering::billing::billing_service::BillingApi;
 use meridian_registry::SchemaApi;
 use meridian_search::{SearchApi, SearchLimiter};
-use meridian_stats::{Stats, StatsApi};
+use meridian_stats::{StatsApi, StatsCollector};
 use meridian_transport::call_limits::MAX_MESSAGE_BYTES;
 
 /// Service names for health checks. The empty name stands for the whole server.
@@ -78,7 +78,7 @@ impl HealthService {
 /// Fails if the embedded descriptors cannot be decoded, which indicates a broken build.
 pub async fn build_routes(
     admin: &Admin,
-    stats: &Stats,
+    stats: &StatsCollector,
 ) -> Result<(Routes, HealthService), tonic_reflection::server::Error> {
     let (health, health_service) = tonic_health::server::health_reporter();
     let health = HealthService(health);

@@ -32,7 +32,7 @@ pub(super) fn run_on_new_runtime(
     let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     // Wait for threads outside the runtime, such as those that compute digests, to release the volume.
-    while Arc::strong_count(&data_dir.disk) > 1 {
+    while Arc::strong_count(&data_dir.volume_disk) > 1 {
         if Instant::now() >= deadline {
             tracing::error!(
                 "the node has stopped, but its data files are still open; they stay locked until the \

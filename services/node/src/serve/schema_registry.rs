@@ -11,8 +11,8 @@ use axum::extract::{ConnectInfo, Request, State};
 use axum::response::Response;
 use futures::StreamExt as _;
 use meridian_console::{RequestGuard, is_cross_site};
-use meridian_registry_rest::{RestApi, Session, forbidden};
-use meridian_sessions::{ProtocolSession, ProtocolSessions};
+use meridian_registry_rest::{AuthenticatedSession, RestApi, forbidden_response};
+use meridian_sessions::{ProtocolSession, ProtocolSessionFactory};
 use meridian_transport::connections::accept_with_retry;
 use meridian_wire::{ApiError, Reason, Rpc};
 use tokio::net::TcpListener;
@@ -20,7 +20,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::Node;
-use super::console::request_guard;
+use super::console::build_request_guard;
 use super::http_server::{self, HttpConnection};
 use crate::connection_limit::limit_connections;
 use crate::fd_limit;
@@ -29,15 +29,15 @@ const LISTENER_NAME: &str = "schema_registry";
 const MISSING_CREDENTIALS_MESSAGE: &str = "authentication is required: use an API key as the password of Basic \
     authentication (with any username), or as a bearer token";
 
-struct Registry {
+struct SchemaRegistryState {
     api: RestApi,
-    sessions: ProtocolSessions,
+    sessions: ProtocolSessionFactory,
     request_guard: RequestGuard,
 }
 
 struct RegistrySession(ProtocolSession);
 
-impl Session for RegistrySession {
+impl AuthenticatedSession for RegistrySession {
     async fn call<R: Rpc>(&self, request: R) -> Result<R::Response, ApiError> {
         self.0.call(R::PATH, request).await
     }
@@ -47,7 +47,7 @@ impl Session for RegistrySession {
 pub(super) fn serve(
     node: &Node,
     listeners: Vec<TcpListener>,
-    sessions: ProtocolSessions,
+    sessions: ProtocolSessionFactory,
     [ready, close]: [CancellationToken; 2],
 ) -> JoinHandle<Result<(), Infallible>> {
     let Some(address) = node.config.listen.schema_registry else {
@@ -60,11 +60,15 @@ pub(super) fn serve(
     let incoming = limit_connections(
         futures::stream::select_all(incoming),
         LISTENER_NAME,
-        fd_limit::max_registry_connections(node.config.limits.connections),
-        node.tls.client.clone().for_http1(),
+        fd_limit::max_schema_registry_connections(node.config.limits.connections),
+        node.tls.client_listener_tls.clone().for_http1(),
     )
     .boxed();
-    let registry = Registry { api: RestApi::default(), sessions, request_guard: request_guard(&node.config) };
+    let registry = SchemaRegistryState {
+        api: RestApi::default(),
+        sessions,
+        request_guard: build_request_guard(&node.config),
+    };
     let router = Router::new().fallback(handle_request).with_state(Arc::new(registry));
     tokio::spawn(async move {
         if close.run_until_cancelled(ready.cancelled()).await.is_some()
@@ -77,22 +81,22 @@ pub(super) fn serve(
 }
 
 async fn handle_request(
-    State(registry): State<Arc<Registry>>,
+    State(registry): State<Arc<SchemaRegistryState>>,
     ConnectInfo(connection): ConnectInfo<HttpConnection>,
     request: Request,
 ) -> Response {
     if let Some(host) = registry.request_guard.untrusted_host(&request) {
-        return forbidden(&format!(
+        return forbidden_response(&format!(
             "authentication is disabled on this node, so its schema registry accepts only trusted host names, to \
              prevent DNS rebinding. Add {host:?} (without the port) to `console.hosts` in node.toml, or use an IP \
              address"
         ));
     }
     if is_cross_site(&request) {
-        return forbidden("cross-site requests are not allowed");
+        return forbidden_response("cross-site requests are not allowed");
     }
     let authenticate = |api_key: Option<String>| {
-        let certificate = connection.certificate_name.as_deref();
+        let certificate = connection.client_certificate_name.as_deref();
         match registry.sessions.authenticate(connection.remote_address, certificate, api_key.as_deref()) {
             Ok(session) => Ok(RegistrySession(session)),
             // The default message has advice for gRPC clients.

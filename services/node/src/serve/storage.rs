@@ -12,14 +12,14 @@ use std::time::Duration;
 
 use meridian_metadata::CatalogHandle;
 use meridian_metadata::catalog::{
-    FeatureLevel, RetentionPolicy as CatalogRetention, ShardWrite, StreamRow, accepts_write,
+    FeatureLevel, RetentionPolicy as CatalogRetention, ShardWriteKind, StreamRow, shard_accepts_write,
 };
 use meridian_region::{BootstrapError, GapRecorder, mirrored_seq_lookup};
 use meridian_shard::{
-    CleanerConfig, CleanupReport, EarlyDeletion, Election, HostConfig, LaneRetention, Placement,
-    RetentionLookup, ShardHost,
+    CleanerConfig, CleanupReport, EarlyDeletion, LaneRetention, RetentionLookup, ShardElectionResult,
+    ShardHost, ShardHostConfig, ShardPlacementView,
 };
-use meridian_storage::index::{Index, RocksConfig, RocksKeyValue};
+use meridian_storage::index::{Index, RocksConfig, RocksKeyValueStore};
 use meridian_storage::{
     RecoveredVolume, ReplayPoint, Volume, VolumeConfig, VolumeReader, VolumeWriter, WriterConfig,
     WriterHandle,
@@ -30,24 +30,24 @@ use tokio::task::JoinSet;
 
 use super::Node;
 use super::error::ServeError;
-use crate::config::{NodeConfig, WhenDiskFull};
+use crate::config::{DiskFullAction, NodeConfig};
 use crate::data_dir::DataDir;
 use crate::fatal::log_and_abort;
 
 /// The region's placement group elects the shards' leaders, and the catalog decides what they may append.
-struct ClusterPlacement(CatalogHandle);
+struct CatalogBackedPlacement(CatalogHandle);
 
-impl Placement for ClusterPlacement {
-    fn start_election(&self, _: ShardId, _: LeaderEpoch, _: LogEnd) -> Option<Election> {
+impl ShardPlacementView for CatalogBackedPlacement {
+    fn try_self_election(&self, _: ShardId, _: LeaderEpoch, _: LogEnd) -> Option<ShardElectionResult> {
         None
     }
 
     fn accepts_events(&self, shard: ShardId) -> bool {
-        accepts_write(&self.0.state(), shard, ShardWrite::Events)
+        shard_accepts_write(&self.0.state(), shard, ShardWriteKind::UserEvents)
     }
 
     fn accepts_internal_writes(&self, shard: ShardId) -> bool {
-        accepts_write(&self.0.state(), shard, ShardWrite::Internal)
+        shard_accepts_write(&self.0.state(), shard, ShardWriteKind::Internal)
     }
 
     fn home(&self, stream: meridian_types::StreamId) -> Option<Arc<meridian_types::home::StreamHome>> {
@@ -84,10 +84,12 @@ impl Storage {
             memtable_bytes: index_memory_bytes / 2,
             ..RocksConfig::default()
         };
-        let index =
-            Arc::new(Index::open(Arc::new(RocksKeyValue::open(&data_dir.layout.index, &rocks_config)?))?);
+        let index = Arc::new(Index::open(Arc::new(RocksKeyValueStore::open(
+            &data_dir.layout.index_dir,
+            &rocks_config,
+        )?))?);
         let (mut volume, recovered) = open_volume(&node.config, data_dir, &index)?;
-        let (metrics, disk_syncs) = (node.metrics.clone(), node.disk_syncs.clone());
+        let (metrics, disk_syncs) = (node.metrics.clone(), node.disk_sync_latencies.clone());
         volume.set_round_observer(move |round| {
             metrics.volume_round_seconds.observe(round.total_time.as_secs_f64());
             metrics.volume_sync_seconds.observe(round.sync_time.as_secs_f64());
@@ -101,36 +103,36 @@ impl Storage {
             Box::new(|error| log_and_abort(&format!("cannot write to the volume: {error}"))),
         )
         .map_err(|source| ServeError::System { context: "cannot start the volume writer thread", source })?;
-        spawn_inline_writer(&writer);
+        spawn_small_write_task(&writer);
 
         let catalog = node.catalog.clone();
         let partition_count_of = move |stream| {
             catalog.state().stream(stream).map_or(0, |row: &Arc<StreamRow>| row.settings.partitions)
         };
         let (catalog, local_region) = (node.catalog.clone(), node.local_origin.region);
-        let is_erased = move |no| catalog.state().must_erase(local_region, no);
+        let is_erased = move |no| catalog.state().must_erase_shard(local_region, no);
         let shard_host = ShardHost::open(
-            HostConfig {
+            ShardHostConfig {
                 local_node: node.local_node.node,
-                boot_count: node.local_node.boot_count,
+                boot_count: node.local_node.boot_number,
                 local_origin: node.local_origin,
                 shard_count: region.shard_count,
                 tail_cache_bytes: limits.tail_bytes.0 as usize,
-                max_cached_producers: limits.internal.cached_producers as usize,
-                flush_interval: Duration::from_secs(5),
-                applied_mark_delay: Duration::from_millis(250),
+                max_cached_producers: limits.internal.max_cached_producers as usize,
+                index_flush_interval: Duration::from_secs(5),
+                applied_seq_write_delay: Duration::from_millis(250),
             },
             index,
             reader,
             writer.clone(),
             node.clock.clone(),
-            Arc::new(ClusterPlacement(node.catalog.clone())),
-            node.region.peers(),
+            Arc::new(CatalogBackedPlacement(node.catalog.clone())),
+            node.region.replica_transport(),
             Arc::new(partition_count_of),
             Arc::new(is_erased),
             recovered,
             Arc::new(|message| log_and_abort(&message)),
-            node.traces.clone(),
+            node.step_tracer.clone(),
         )
         .inspect_err(|_| writer.shutdown())?;
         let shard_host = Arc::new(shard_host);
@@ -141,7 +143,7 @@ impl Storage {
             .retention_holds()
             .set_policy(fully_mirrored_seq_of.clone(), node.config.storage.held_for_regions.get());
         let mut tasks = JoinSet::new();
-        tasks.spawn(enable_overlapping_rounds(node.catalog.clone(), writer.clone()));
+        tasks.spawn(enable_overlapping_write_rounds(node.catalog.clone(), writer.clone()));
         tasks.spawn({
             let shard_host = shard_host.clone();
             async move { shard_host.run_index_flusher().await }
@@ -156,18 +158,20 @@ impl Storage {
             let (shard_host, metrics) = (shard_host.clone(), node.metrics.clone());
             let (catalog, local_region) = (node.catalog.clone(), node.local_origin.region);
             let retention_lookup: RetentionLookup = Arc::new(move |stream| {
-                let CatalogRetention { max_age, max_bytes_per_lane, trim_cursor: trimmed_to, deleted } =
+                let CatalogRetention { max_age, max_bytes_per_lane, trim_cursor, is_stream_deleted } =
                     catalog.state().retention_policy(stream, local_region);
                 Some(LaneRetention {
                     max_age,
-                    retained_bytes: max_bytes_per_lane,
-                    trimmed_to,
-                    is_deleted: deleted,
+                    max_retained_bytes: max_bytes_per_lane,
+                    trim_cursor,
+                    is_deleted: is_stream_deleted,
                 })
             });
             let disk_full_policy = match storage_config.when_full {
-                WhenDiskFull::Refuse => meridian_shard::DiskFullPolicy::Reject,
-                WhenDiskFull::DropOldest => meridian_shard::DiskFullPolicy::DropOldest(fully_mirrored_seq_of),
+                DiskFullAction::Refuse => meridian_shard::DiskFullPolicy::Reject,
+                DiskFullAction::DropOldest => {
+                    meridian_shard::DiskFullPolicy::DropOldest(fully_mirrored_seq_of)
+                }
             };
             let gap_recorder =
                 Arc::new(GapRecorder::new(node.region.clone(), node.catalog.clone(), node.clock.clone()));
@@ -175,14 +179,14 @@ impl Storage {
                 metrics.dropped_events.inc_by(cleanup_report.deleted_events);
                 metrics
                     .dropped_early_events
-                    .inc_by(cleanup_report.early_drops.iter().map(EarlyDeletion::events).sum());
+                    .inc_by(cleanup_report.early_deletions.iter().map(EarlyDeletion::event_count).sum());
                 metrics.dropped_bytes.inc_by(cleanup_report.deleted_bytes);
-                metrics.settled_files.inc_by(cleanup_report.compacted_files);
-                if !cleanup_report.early_drops.is_empty() {
+                metrics.settled_files.inc_by(cleanup_report.compacted_file_count);
+                if !cleanup_report.early_deletions.is_empty() {
                     let gap_recorder = gap_recorder.clone();
-                    tokio::spawn(
-                        async move { gap_recorder.record_early_drops(cleanup_report.early_drops).await },
-                    );
+                    tokio::spawn(async move {
+                        gap_recorder.record_early_deletions(cleanup_report.early_deletions).await
+                    });
                 }
             };
             async move {
@@ -194,7 +198,8 @@ impl Storage {
             async move {
                 // Apply trims promptly so that readers stop seeing trimmed events. Also apply them at startup, because
                 // a rebuilt index contains those events again.
-                let (mut catalog_changes, mut previous_state) = (catalog.watch_applied(), catalog.state());
+                let (mut catalog_changes, mut previous_state) =
+                    (catalog.watch_applied_entry_count(), catalog.state());
                 shard_host.trigger_cleanup();
                 while catalog_changes.changed().await.is_ok() {
                     let catalog_state = catalog.state();
@@ -229,15 +234,15 @@ fn open_volume(
     let volume_config = VolumeConfig {
         file_bytes: storage.file_bytes.0,
         max_round_bytes: storage.max_round_bytes.0 as usize,
-        spare_files: storage.stock,
+        spare_file_count: storage.stock,
         ..VolumeConfig::default()
     };
     let applied_seqs: BTreeMap<ShardId, Seq> =
-        index.applied_marks()?.into_iter().map(|(shard, mark)| (shard, mark.seq)).collect();
+        index.last_applied_frames()?.into_iter().map(|(shard, mark)| (shard, mark.seq)).collect();
     let applied_seq_of = |shard: ShardId| applied_seqs.get(&shard).copied().unwrap_or(Seq::ZERO);
     let replay_point = ReplayPoint::load(index)?;
     Ok(Volume::open_from_replay_point(
-        data_dir.disk.clone(),
+        data_dir.volume_disk.clone(),
         volume_config,
         replay_point.as_ref(),
         &applied_seq_of,
@@ -245,10 +250,11 @@ fn open_volume(
 }
 
 fn log_recovery(recovered: &RecoveredVolume) {
-    let replayed_frame_count: usize = recovered.shards.values().map(|shard| shard.frames.len()).sum();
+    let replayed_frame_count: usize =
+        recovered.shards.values().map(|shard| shard.unapplied_frames.len()).sum();
     tracing::info!(
-        files_passed = recovered.files_skipped,
-        rounds = recovered.intact_rounds,
+        files_passed = recovered.skipped_file_count,
+        rounds = recovered.intact_round_count,
         shards = recovered.shards.len(),
         replayed_frame_count,
         "recovered"
@@ -259,8 +265,8 @@ fn log_recovery(recovered: &RecoveredVolume) {
 }
 
 /// Lets the writer overlap rounds once the node can no longer be downgraded to a release that cannot read them.
-async fn enable_overlapping_rounds(catalog: CatalogHandle, writer: WriterHandle) {
-    let mut catalog_changes = catalog.watch_applied();
+async fn enable_overlapping_write_rounds(catalog: CatalogHandle, writer: WriterHandle) {
+    let mut catalog_changes = catalog.watch_applied_entry_count();
     while catalog.state().feature_level() < FeatureLevel::V0_3.number() {
         if catalog_changes.changed().await.is_err() {
             return;
@@ -270,10 +276,10 @@ async fn enable_overlapping_rounds(catalog: CatalogHandle, writer: WriterHandle)
 }
 
 /// Spawns a task that performs small volume writes directly on the runtime's threads. See
-/// [`WriterHandle::set_inline_writer`].
-fn spawn_inline_writer(writer: &WriterHandle) {
+/// [`WriterHandle::enable_inline_writes`].
+fn spawn_small_write_task(writer: &WriterHandle) {
     let wakeup = Arc::new(Notify::new());
-    writer.set_inline_writer({
+    writer.enable_inline_writes({
         let wakeup = wakeup.clone();
         move || wakeup.notify_one()
     });
@@ -283,7 +289,7 @@ fn spawn_inline_writer(writer: &WriterHandle) {
             wakeup.notified().await;
             // Let other ready tasks run first, so that their frames share one write and fsync.
             tokio::task::yield_now().await;
-            if !writer.write_inline() {
+            if !writer.write_on_calling_thread() {
                 return;
             }
         }

@@ -11,15 +11,15 @@
 use std::io;
 use std::path::Path;
 
-use meridian_files::{ReadAccess, replace_atomically};
+use meridian_files::{FileReadAccess, replace_file_atomically};
 
-const FILE: &str = "usage-reports";
+const USAGE_REPORTS_FILE: &str = "usage-reports";
 const FILE_MAGIC: &[u8] = b"MERUSAGE";
 const FORMAT_VERSION: u32 = 1;
 
 /// Returns the saved reports, which are empty if there is no file.
-pub(super) fn load_saved_reports(dir: &Path) -> io::Result<Vec<u8>> {
-    let path = dir.join(FILE);
+pub(super) fn load_usage_reports(dir: &Path) -> io::Result<Vec<u8>> {
+    let path = dir.join(USAGE_REPORTS_FILE);
     let bytes = match std::fs::read(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         read => read?,
@@ -38,13 +38,13 @@ pub(super) fn load_saved_reports(dir: &Path) -> io::Result<Vec<u8>> {
 }
 
 /// Replaces the saved reports, or deletes the file if `reports` is empty.
-pub(super) fn save_reports(dir: &Path, reports: &[u8]) -> io::Result<()> {
-    let (path, previous_reports) = (dir.join(FILE), load_saved_reports(dir)?);
+pub(super) fn save_usage_reports(dir: &Path, reports: &[u8]) -> io::Result<()> {
+    let (path, previous_reports) = (dir.join(USAGE_REPORTS_FILE), load_usage_reports(dir)?);
     if reports.is_empty() {
         return if previous_reports.is_empty() { Ok(()) } else { std::fs::remove_file(path) };
     }
     let bytes = [FILE_MAGIC, &FORMAT_VERSION.to_le_bytes()[..], reports].concat();
-    replace_atomically(&path, &bytes[..], ReadAccess::Owner)
+    replace_file_atomically(&path, &bytes[..], FileReadAccess::Owner)
 }
 
 #[cfg(test)]
@@ -57,23 +57,23 @@ mod tests {
     fn writes_expected_bytes_and_deletes_empty_file() {
         let (dir, reports) = (TempDir::new().unwrap(), b"\x03\0\0\0one");
         let (dir, file) = (dir.path(), dir.path().join("usage-reports"));
-        save_reports(dir, reports).unwrap();
+        save_usage_reports(dir, reports).unwrap();
         assert_eq!(std::fs::read(&file).unwrap(), b"MERUSAGE\x01\0\0\0\x03\0\0\0one");
-        assert_eq!(load_saved_reports(dir).unwrap(), reports);
+        assert_eq!(load_usage_reports(dir).unwrap(), reports);
         for _ in 0..2 {
-            save_reports(dir, &[]).unwrap();
-            assert!(!file.exists() && load_saved_reports(dir).unwrap().is_empty());
+            save_usage_reports(dir, &[]).unwrap();
+            assert!(!file.exists() && load_usage_reports(dir).unwrap().is_empty());
         }
     }
 
     #[test]
     fn rejects_and_preserves_unreadable_file() {
         let dir = TempDir::new().unwrap();
-        let (dir, file) = (dir.path(), dir.path().join(FILE));
+        let (dir, file) = (dir.path(), dir.path().join(USAGE_REPORTS_FILE));
         for (text, expected) in [("MERUSAGE\x02\0\0\0new", "has format 2"), ("MERUSAGE\x01", "damaged")] {
             std::fs::write(&file, text).unwrap();
-            assert!(load_saved_reports(dir).unwrap_err().to_string().contains(expected), "{expected}");
-            assert!(save_reports(dir, b"other").is_err() && save_reports(dir, &[]).is_err());
+            assert!(load_usage_reports(dir).unwrap_err().to_string().contains(expected), "{expected}");
+            assert!(save_usage_reports(dir, b"other").is_err() && save_usage_reports(dir, &[]).is_err());
             assert_eq!(std::fs::read_to_string(&file).unwrap(), text);
         }
     }

@@ -21,19 +21,19 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::listeners::{ClientSocket, accept_all};
+use super::listeners::{ClientSocket, accept_connections};
 use crate::config::NodeConfig;
 
 /// A node that is still waiting to join starts rejecting clients after this delay plus `cluster.founding_delay`. The
 /// sum is longer than a normal start takes.
-const CLIENT_REJECT_DELAY: Duration = Duration::from_secs(3);
+const DELAY_BEFORE_REJECTING_CLIENTS: Duration = Duration::from_secs(3);
 
 /// The reason why the node is still waiting to join the cluster, or `None` if the node is not waiting. Clones share the
 /// value.
 #[derive(Clone, Default)]
-pub(super) struct WaitReason(Arc<RwLock<Option<String>>>);
+pub(super) struct JoinWaitReason(Arc<RwLock<Option<String>>>);
 
-impl WaitReason {
+impl JoinWaitReason {
     pub fn get(&self) -> Option<String> {
         self.0.read().clone()
     }
@@ -51,7 +51,7 @@ impl WaitReason {
         tls: ServerTls,
         metrics: Arc<Metrics>,
     ) -> Infallible {
-        tokio::time::sleep(config.cluster.founding_delay.get() + CLIENT_REJECT_DELAY).await;
+        tokio::time::sleep(config.cluster.founding_delay.get() + DELAY_BEFORE_REJECTING_CLIENTS).await;
         self.reject_clients_now(sockets, config, tls, metrics).await
     }
 
@@ -67,10 +67,10 @@ impl WaitReason {
         match sockets {
             Ok(sockets) => {
                 let connection_slots = ConnectionSlots::new(config.limits.connections);
-                let incoming = accept_all(sockets, "client", &connection_slots, &metrics);
+                let incoming = accept_connections(sockets, "client", &connection_slots, &metrics);
                 let max_connection_age = config.tls.connection_age.into();
                 let http_limits = HttpLimits {
-                    flow_window_bytes: 128 * 1024,
+                    flow_control_window_bytes: 128 * 1024,
                     max_frame_bytes: 16 * 1024,
                     max_concurrent_requests: 256,
                     max_connection_age,
@@ -91,7 +91,7 @@ impl WaitReason {
 #[derive(Clone)]
 struct NotReadyService {
     node: NodeId,
-    reason: WaitReason,
+    reason: JoinWaitReason,
 }
 
 impl tower::Service<http::Request<Body>> for NotReadyService {

@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 use super::Node;
 use super::error::ServeError;
 use super::listeners::ClientListeners;
-use super::waiting::WaitReason;
+use super::waiting::JoinWaitReason;
 
 /// Whether the catalog lists the local node as a witness.
 pub(super) fn is_witness(catalog: &CatalogHandle) -> bool {
@@ -23,16 +23,16 @@ pub(super) async fn serve(
     fatal_error: impl Future<Output = ServeError>,
     stop: &CancellationToken,
 ) -> Result<(), ServeError> {
-    let ClientListeners { client, kafka_listeners, registry_listeners } = listeners;
+    let ClientListeners { grpc_listeners, kafka_listeners, registry_listeners } = listeners;
     drop((kafka_listeners, registry_listeners));
     tracing::info!("this node is a witness: it stores only the catalog, and serves no clients");
-    let reason = WaitReason::default();
+    let reason = JoinWaitReason::default();
     reason.set(Some(
         "it is a witness, which serves no clients; connect to a node of another region".to_owned(),
     ));
-    let (tls, metrics) = (node.tls.client.clone(), node.metrics.clone());
+    let (tls, metrics) = (node.tls.client_listener_tls.clone(), node.metrics.clone());
     tokio::select! {
-        never = Box::pin(reason.reject_clients_now(&client, &node.config, tls, metrics)) => match never {},
+        never = Box::pin(reason.reject_clients_now(&grpc_listeners, &node.config, tls, metrics)) => match never {},
         error = fatal_error => return Err(error),
         () = stop.cancelled() => {}
     }

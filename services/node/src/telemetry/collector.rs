@@ -65,7 +65,9 @@ fn build_dialer(address: &Uri, ca: Option<PathBuf>, timeout: Duration) -> Result
 
 #[cfg(test)]
 mod tests {
-    use meridian_tls::{CertificateAuthority, CertificateSubject, ListenerAudience, ServerTls, Validity};
+    use meridian_tls::{
+        CertificateAuthority, CertificateSubject, ListenerAudience, ServerTls, ValidityPeriod,
+    };
     use opentelemetry_sdk::trace::SpanExporter as _;
     use tokio::io::AsyncReadExt as _;
     use tokio::net::TcpListener;
@@ -75,12 +77,12 @@ mod tests {
     /// The first bytes that a TLS collector receives, or `None` if the handshake fails.
     async fn first_bytes_received(protocol: OtlpProtocol, trusts_server_ca: bool) -> Option<String> {
         let dir = tempfile::tempdir().unwrap();
-        let one_hour_validity = || Validity::from_now_for(Duration::from_secs(3600));
+        let one_hour_validity = || ValidityPeriod::from_now_for(Duration::from_secs(3600));
         let [(server_files, ca_path), (_, other_ca)] = ["own", "other"].map(|name| {
             let authority = CertificateAuthority::new("test", one_hour_validity()).unwrap();
             let subject = CertificateSubject::Server(vec!["127.0.0.1".to_owned()]);
             let ca_path = dir.path().join(name).with_extension("ca");
-            std::fs::write(&ca_path, authority.certificate_and_key().certificate).unwrap();
+            std::fs::write(&ca_path, authority.certificate_and_key().certificate_pem).unwrap();
             (
                 authority.issue(&subject, one_hour_validity()).unwrap().write(dir.path(), name).unwrap(),
                 ca_path,

@@ -11,7 +11,7 @@ use opentelemetry_sdk::trace::{SpanData, SpanExporter as Exporter};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
-use super::losses::LossReporter;
+use super::losses::TelemetryLossReporter;
 
 /// Wraps the OTLP exporter and logs its failures at a limited rate.
 #[derive(Debug)]
@@ -19,7 +19,7 @@ pub(super) struct LoggingExporter {
     exporter: Arc<SpanExporter>,
     runtime: Handle,
     collector_url: String,
-    losses: Mutex<LossReporter>,
+    losses: Mutex<TelemetryLossReporter>,
 }
 
 impl LoggingExporter {

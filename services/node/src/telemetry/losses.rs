@@ -3,24 +3,25 @@
 use std::time::{Duration, Instant};
 
 /// Minimum interval between reports, so that a long collector outage does not flood the log.
-const LOSS_REPORT_INTERVAL: Duration = Duration::from_secs(600);
+const TELEMETRY_LOSS_REPORT_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Counts lost spans or untraced batches, and decides when to log them.
 #[derive(Debug, Default)]
-pub(super) struct LossReporter {
+pub(super) struct TelemetryLossReporter {
     unreported_losses: u64,
     reported_at: Option<Instant>,
     /// Whether lost telemetry has been reported, and no export has succeeded since.
     is_outage_ongoing: bool,
 }
 
-impl LossReporter {
+impl TelemetryLossReporter {
     /// Records `count` telemetry items that could not be exported. If a report is due, returns the number lost since
     /// the previous report.
     pub fn record_loss(&mut self, count: u64, now: Instant) -> Option<u64> {
         self.unreported_losses += count;
-        let is_throttled =
-            self.reported_at.is_some_and(|at| now.saturating_duration_since(at) < LOSS_REPORT_INTERVAL);
+        let is_throttled = self
+            .reported_at
+            .is_some_and(|at| now.saturating_duration_since(at) < TELEMETRY_LOSS_REPORT_INTERVAL);
         if is_throttled {
             return None;
         }
@@ -40,7 +41,7 @@ mod tests {
 
     #[test]
     fn rate_limits_reports_during_long_outage() {
-        let (mut losses, start) = (LossReporter::default(), Instant::now());
+        let (mut losses, start) = (TelemetryLossReporter::default(), Instant::now());
         let at_second = |seconds| start + Duration::from_secs(seconds);
         assert_eq!(losses.record_recovery(), None);
         assert_eq!(losses.record_loss(5, at_second(0)), Some(5));

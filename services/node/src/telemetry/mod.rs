@@ -18,7 +18,10 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, SystemTime};
 
-use meridian_batch::{CompletedStep, Limits, MaybeTraces, SampledEvent, TraceStep, find_sampled_events};
+use meridian_batch::{
+    BatchLimits, BatchStage, CompletedBatchStage, OptionalBatchStageTracer, TraceSampledEvent,
+    find_trace_sampled_events,
+};
 use meridian_gateway::gateway::stream_counts::qualified_stream_name;
 use meridian_metadata::CatalogHandle;
 use meridian_mirror::NodeIdentity;
@@ -30,8 +33,8 @@ use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::trace::{Sampler, SdkTracer, SdkTracerProvider};
 
 use self::logging_exporter::LoggingExporter;
-use self::queue::{CompletedStepQueue, TraceStepReceiver};
-use self::spans::{LaneNames, MAX_SPAN_LINKS, build_span};
+use self::queue::{TraceStepQueue, TraceStepReceiver};
+use self::spans::{MAX_SPAN_LINKS, StreamAndOriginNames, build_span};
 use crate::config::{NodeConfig, TelemetrySection};
 
 /// How long a stopping node waits for the remaining spans to be exported.
@@ -54,7 +57,7 @@ pub fn apply_env_overrides(config: NodeConfig) -> NodeConfig {
 pub struct Telemetry(Option<TracingPipeline>);
 
 struct TracingPipeline {
-    queue: Arc<CompletedStepQueue>,
+    queue: Arc<TraceStepQueue>,
     thread: JoinHandle<()>,
     provider: SdkTracerProvider,
 }
@@ -81,7 +84,7 @@ impl Telemetry {
     }
 
     /// The sink to which each processing step of a batch (publish, commit, mirror, deliver) is reported.
-    pub fn traces(&self) -> MaybeTraces {
+    pub fn step_tracer(&self) -> OptionalBatchStageTracer {
         self.0.as_ref().map(|pipeline| pipeline.queue.clone() as _)
     }
 
@@ -111,13 +114,13 @@ impl TracingPipeline {
         let exporter = collector::build_exporter(&config.telemetry, &address, ca_path)?;
         let exporter = LoggingExporter::new(exporter, address.to_string());
         let provider = SdkTracerProvider::builder()
-            .with_resource(node_resource(local_node))
+            .with_resource(node_otel_resource(local_node))
             // Keep every span, because spans are created only for events that their producer has marked as sampled.
             .with_sampler(Sampler::AlwaysOn)
             .with_batch_exporter(exporter)
             .build();
-        let (queue, steps) = CompletedStepQueue::new();
-        let observer = BatchObserver {
+        let (queue, steps) = TraceStepQueue::new();
+        let observer = BatchTracer {
             tracer: provider.tracer("meridian"),
             catalog: catalog.clone(),
             metrics: metrics.clone(),
@@ -130,7 +133,7 @@ impl TracingPipeline {
 }
 
 /// The node's resource attributes. OpenTelemetry's environment variables take precedence.
-fn node_resource(local_node: &NodeIdentity) -> Resource {
+fn node_otel_resource(local_node: &NodeIdentity) -> Resource {
     let env_resource = Resource::builder().build();
     let defaults = [
         KeyValue::new("service.name", "meridian"),
@@ -150,55 +153,63 @@ fn node_resource(local_node: &NodeIdentity) -> Resource {
 }
 
 /// Inspects batches and creates spans for their sampled events.
-struct BatchObserver {
+struct BatchTracer {
     tracer: SdkTracer,
     catalog: CatalogHandle,
     metrics: Arc<Metrics>,
 }
 
-impl BatchObserver {
+impl BatchTracer {
     fn run(self, steps: TraceStepReceiver) {
         steps.for_each(|step| self.trace_step(&step));
     }
 
-    fn trace_step(&self, step: &CompletedStep) {
+    fn trace_step(&self, step: &CompletedBatchStage) {
         let sampled_batch_events = sampled_events(step);
         self.record_latency(step, sampled_batch_events.first());
         if sampled_batch_events.is_empty() {
             return;
         }
-        let span = build_span(step, &sampled_batch_events, self.lane_names(step.lane));
+        let span = build_span(step, &sampled_batch_events, self.stream_and_origin_names(step.lane));
         let mut span = self.tracer.build_with_context(span, &Context::new());
         span.end_with_timestamp(step.started_at + step.duration);
     }
 
-    fn record_latency(&self, step: &CompletedStep, event: Option<&SampledEvent>) {
+    fn record_latency(&self, step: &CompletedBatchStage, event: Option<&TraceSampledEvent>) {
         let Some(latency) = step.latency else { return };
         let trace_label =
-            event.map(|event| TraceLabel { trace_id: format!("{:032x}", event.context.trace_id) });
+            event.map(|event| TraceLabel { trace_id: format!("{:032x}", event.trace_context.trace_id) });
         let exemplar_time = trace_label.is_some().then(SystemTime::now);
-        let histogram = match step.step {
-            TraceStep::Publish => &self.metrics.publish_seconds,
-            TraceStep::Deliver => &self.metrics.end_to_end_seconds,
-            TraceStep::Commit | TraceStep::Mirror => return,
+        let histogram = match step.stage {
+            BatchStage::Publish => &self.metrics.publish_seconds,
+            BatchStage::Deliver => &self.metrics.end_to_end_seconds,
+            BatchStage::Commit | BatchStage::Mirror => return,
         };
         histogram.observe(latency.as_secs_f64(), trace_label, exemplar_time);
     }
 
-    fn lane_names(&self, lane: Lane) -> LaneNames {
+    fn stream_and_origin_names(&self, lane: Lane) -> StreamAndOriginNames {
         let catalog = self.catalog.state();
         let origin = catalog.region(lane.origin.region).map(|region| region.name.to_string());
-        LaneNames { stream: qualified_stream_name(&catalog, lane.stream), origin: origin.unwrap_or_default() }
+        StreamAndOriginNames {
+            stream: qualified_stream_name(&catalog, lane.stream),
+            origin: origin.unwrap_or_default(),
+        }
     }
 }
 
 /// Returns up to `MAX_SPAN_LINKS` events of the batch that their producers marked for tracing. Decoding errors are
 /// ignored, because the batch's readers report them.
-fn sampled_events(step: &CompletedStep) -> Vec<SampledEvent> {
+fn sampled_events(step: &CompletedBatchStage) -> Vec<TraceSampledEvent> {
     let is_delivered_in_step = |index: u32, time| {
-        Offset(step.base_offset.0.saturating_add(index.into())) >= step.from_offset
-            && step.not_before.is_none_or(|earliest_time| time >= earliest_time)
+        Offset(step.base_offset.0.saturating_add(index.into())) >= step.first_traced_offset
+            && step.min_traced_timestamp.is_none_or(|earliest_time| time >= earliest_time)
     };
-    find_sampled_events(&step.batch, &Limits::FOR_STORED_BATCHES, MAX_SPAN_LINKS, is_delivered_in_step)
-        .unwrap_or_default()
+    find_trace_sampled_events(
+        &step.batch,
+        &BatchLimits::FOR_STORED_BATCHES,
+        MAX_SPAN_LINKS,
+        is_delivered_in_step,
+    )
+    .unwrap_or_default()
 }

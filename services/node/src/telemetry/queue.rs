@@ -8,37 +8,37 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::Instant;
 
-use meridian_batch::{CompletedStep, StepTracer};
+use meridian_batch::{BatchStageTracer, CompletedBatchStage};
 use parking_lot::RwLock;
 
-use super::losses::LossReporter;
+use super::losses::TelemetryLossReporter;
 use crate::config::MAX_TRACE_QUEUE_BYTES;
 
-const MAX_QUEUED_STEPS: usize = 4096;
+const MAX_QUEUED_TRACE_STEPS: usize = 4096;
 
 /// The sending half of the trace queue. The queue holds completed steps, whose batches are later inspected for events
 /// that are sampled for tracing.
-pub(super) struct CompletedStepQueue {
+pub(super) struct TraceStepQueue {
     /// `None` once the queue is closed.
-    sender: RwLock<Option<SyncSender<CompletedStep>>>,
+    sender: RwLock<Option<SyncSender<CompletedBatchStage>>>,
     /// Total size of the queued batches.
     queued_bytes: AtomicUsize,
-    untraced_batches: AtomicU64,
+    untraced_batch_count: AtomicU64,
 }
 
-/// The receiving half of a [`CompletedStepQueue`].
+/// The receiving half of a [`TraceStepQueue`].
 pub(super) struct TraceStepReceiver {
-    queue: Arc<CompletedStepQueue>,
-    steps: Receiver<CompletedStep>,
+    queue: Arc<TraceStepQueue>,
+    steps: Receiver<CompletedBatchStage>,
 }
 
-impl CompletedStepQueue {
+impl TraceStepQueue {
     pub fn new() -> (Arc<Self>, TraceStepReceiver) {
-        let (sender, steps) = sync_channel(MAX_QUEUED_STEPS);
+        let (sender, steps) = sync_channel(MAX_QUEUED_TRACE_STEPS);
         let queue = Arc::new(Self {
             sender: RwLock::new(Some(sender)),
             queued_bytes: AtomicUsize::new(0),
-            untraced_batches: AtomicU64::new(0),
+            untraced_batch_count: AtomicU64::new(0),
         });
         (queue.clone(), TraceStepReceiver { queue, steps })
     }
@@ -49,8 +49,8 @@ impl CompletedStepQueue {
     }
 }
 
-impl StepTracer for CompletedStepQueue {
-    fn record(&self, step: CompletedStep) -> bool {
+impl BatchStageTracer for TraceStepQueue {
+    fn record(&self, step: CompletedBatchStage) -> bool {
         let sender_guard = self.sender.read();
         let Some(sender) = &*sender_guard else { return false };
         let batch_bytes = step.batch.len();
@@ -59,7 +59,7 @@ impl StepTracer for CompletedStepQueue {
         let is_queued = has_capacity && sender.try_send(step).is_ok();
         if !is_queued {
             self.queued_bytes.fetch_sub(batch_bytes, Ordering::Relaxed);
-            self.untraced_batches.fetch_add(1, Ordering::Relaxed);
+            self.untraced_batch_count.fetch_add(1, Ordering::Relaxed);
         }
         is_queued
     }
@@ -67,13 +67,13 @@ impl StepTracer for CompletedStepQueue {
 
 impl TraceStepReceiver {
     /// Calls `handler` for each queued batch, until the queue is closed and empty.
-    pub fn for_each(self, mut handler: impl FnMut(CompletedStep)) {
-        let mut loss_reporter = LossReporter::default();
+    pub fn for_each(self, mut handler: impl FnMut(CompletedBatchStage)) {
+        let mut loss_reporter = TelemetryLossReporter::default();
         for step in self.steps {
             let batch_bytes = step.batch.len();
             handler(step);
             self.queue.queued_bytes.fetch_sub(batch_bytes, Ordering::Relaxed);
-            let untraced_batch_count = self.queue.untraced_batches.swap(0, Ordering::Relaxed);
+            let untraced_batch_count = self.queue.untraced_batch_count.swap(0, Ordering::Relaxed);
             if untraced_batch_count > 0
                 && let Some(batches) = loss_reporter.record_loss(untraced_batch_count, Instant::now())
             {
@@ -92,20 +92,20 @@ mod tests {
     use std::time::{Duration, SystemTime};
 
     use bytes::Bytes;
-    use meridian_batch::TraceStep;
+    use meridian_batch::BatchStage;
     use meridian_types::{Lane, Offset};
 
     use super::*;
 
-    fn commit_step(batch_bytes: usize) -> CompletedStep {
-        CompletedStep {
-            step: TraceStep::Commit,
+    fn commit_step(batch_bytes: usize) -> CompletedBatchStage {
+        CompletedBatchStage {
+            stage: BatchStage::Commit,
             lane: Lane::default(),
             base_offset: Offset(0),
             event_count: 1,
             batch: Bytes::from(vec![0; batch_bytes]),
-            from_offset: Offset(0),
-            not_before: None,
+            first_traced_offset: Offset(0),
+            min_traced_timestamp: None,
             started_at: SystemTime::UNIX_EPOCH,
             duration: Duration::ZERO,
             latency: None,
@@ -114,10 +114,10 @@ mod tests {
 
     #[test]
     fn rejects_trace_steps_when_full_without_blocking() {
-        let (queue, steps) = CompletedStepQueue::new();
+        let (queue, steps) = TraceStepQueue::new();
         assert!(queue.record(commit_step(MAX_TRACE_QUEUE_BYTES - 1)));
         assert!(!queue.record(commit_step(2)) && queue.record(commit_step(1)), "by bytes");
-        for _ in 2..MAX_QUEUED_STEPS {
+        for _ in 2..MAX_QUEUED_TRACE_STEPS {
             assert!(queue.record(commit_step(0)));
         }
         assert!(!queue.record(commit_step(0)), "and by number");
@@ -125,7 +125,7 @@ mod tests {
         assert!(!queue.record(commit_step(0)));
         let mut received_steps = 0;
         steps.for_each(|_| received_steps += 1);
-        assert_eq!(received_steps, MAX_QUEUED_STEPS);
+        assert_eq!(received_steps, MAX_QUEUED_TRACE_STEPS);
         assert_eq!(queue.queued_bytes.load(Ordering::Relaxed), 0);
     }
 }

@@ -1,7 +1,7 @@
 //! Builds the span for one processing step of a batch (publish, commit, mirror or deliver), following OpenTelemetry's
 //! semantic conventions for messaging.
 
-use meridian_batch::{CompletedStep, SampledEvent, TraceContext, TraceStep};
+use meridian_batch::{BatchStage, CompletedBatchStage, TraceContext, TraceSampledEvent};
 use opentelemetry::KeyValue;
 use opentelemetry::trace::{
     Link, SpanBuilder, SpanContext, SpanId, SpanKind, TraceFlags, TraceId, TraceState,
@@ -11,7 +11,7 @@ use opentelemetry::trace::{
 pub(super) const MAX_SPAN_LINKS: usize = 128;
 
 /// The stream and region names for a lane's numeric ids.
-pub(super) struct LaneNames {
+pub(super) struct StreamAndOriginNames {
     /// The stream's name.
     pub stream: String,
     /// The name of the origin region.
@@ -19,12 +19,16 @@ pub(super) struct LaneNames {
 }
 
 /// Builds a root span with links to the sampled events, which may belong to many different traces.
-pub(super) fn build_span(step: &CompletedStep, sampled: &[SampledEvent], names: LaneNames) -> SpanBuilder {
-    let (operation, kind, operation_type) = match step.step {
-        TraceStep::Publish => ("publish", SpanKind::Server, Some("send")),
-        TraceStep::Commit => ("commit", SpanKind::Internal, None),
-        TraceStep::Mirror => ("mirror", SpanKind::Internal, None),
-        TraceStep::Deliver => ("deliver", SpanKind::Server, Some("receive")),
+pub(super) fn build_span(
+    step: &CompletedBatchStage,
+    sampled: &[TraceSampledEvent],
+    names: StreamAndOriginNames,
+) -> SpanBuilder {
+    let (operation, kind, operation_type) = match step.stage {
+        BatchStage::Publish => ("publish", SpanKind::Server, Some("send")),
+        BatchStage::Commit => ("commit", SpanKind::Internal, None),
+        BatchStage::Mirror => ("mirror", SpanKind::Internal, None),
+        BatchStage::Deliver => ("deliver", SpanKind::Server, Some("receive")),
     };
     let mut attributes = vec![
         KeyValue::new("messaging.system", "meridian"),
@@ -34,8 +38,8 @@ pub(super) fn build_span(step: &CompletedStep, sampled: &[SampledEvent], names: 
         KeyValue::new("meridian.origin", names.origin),
     ];
     attributes.extend(operation_type.map(|kind| KeyValue::new("messaging.operation.type", kind)));
-    let message_id_attribute = |event: &SampledEvent| {
-        let offset = step.base_offset.plus(event.index.into());
+    let message_id_attribute = |event: &TraceSampledEvent| {
+        let offset = step.base_offset.plus(event.index_in_batch.into());
         KeyValue::new("messaging.message.id", format!("{}/{offset}", step.lane))
     };
     if step.event_count > 1 {
@@ -45,7 +49,7 @@ pub(super) fn build_span(step: &CompletedStep, sampled: &[SampledEvent], names: 
     }
     let links = sampled
         .iter()
-        .map(|event| Link::new(span_context(&event.context), vec![message_id_attribute(event)], 0));
+        .map(|event| Link::new(span_context(&event.trace_context), vec![message_id_attribute(event)], 0));
     SpanBuilder::from_name(format!("{operation} {}", names.stream))
         .with_kind(kind)
         .with_start_time(step.started_at)
@@ -72,29 +76,29 @@ mod tests {
 
     use super::*;
 
-    fn test_span(step: TraceStep, event_count: u32, sampled: &[u32]) -> SpanBuilder {
+    fn test_span(step: BatchStage, event_count: u32, sampled: &[u32]) -> SpanBuilder {
         let lane = Lane { partition: Partition(3), ..Lane::default() };
-        let (base_offset, from_offset) = (Offset(40), Offset(40));
+        let (base_offset, first_traced_offset) = (Offset(40), Offset(40));
         let (started_at, duration) = (SystemTime::UNIX_EPOCH, Duration::ZERO);
         let batch = Bytes::new();
-        let step = CompletedStep {
-            step,
+        let step = CompletedBatchStage {
+            stage: step,
             lane,
             base_offset,
             event_count,
             batch,
-            from_offset,
-            not_before: None,
+            first_traced_offset,
+            min_traced_timestamp: None,
             started_at,
             duration,
             latency: None,
         };
-        let to_sampled_event = |index: &u32| SampledEvent {
-            index: *index,
-            context: TraceContext { trace_id: 7, span_id: u64::from(*index) + 1, flags: 1 },
+        let to_sampled_event = |index: &u32| TraceSampledEvent {
+            index_in_batch: *index,
+            trace_context: TraceContext { trace_id: 7, span_id: u64::from(*index) + 1, flags: 1 },
         };
         let sampled: Vec<_> = sampled.iter().map(to_sampled_event).collect();
-        build_span(&step, &sampled, LaneNames { stream: "orders".into(), origin: "us".into() })
+        build_span(&step, &sampled, StreamAndOriginNames { stream: "orders".into(), origin: "us".into() })
     }
 
     fn attribute(attributes: &[KeyValue], name: &str) -> Option<String> {
@@ -106,7 +110,7 @@ mod tests {
 
     #[test]
     fn span_has_messaging_attributes() {
-        let span = test_span(TraceStep::Deliver, 5, &[1, 4]);
+        let span = test_span(BatchStage::Deliver, 5, &[1, 4]);
         assert_eq!((&*span.name, span.span_kind), ("deliver orders", Some(SpanKind::Server)));
         let attributes = span.attributes.unwrap();
         for (name, value) in [
@@ -125,7 +129,7 @@ mod tests {
 
     #[test]
     fn span_links_to_each_sampled_event() {
-        let links = test_span(TraceStep::Commit, 5, &[1, 4]).links.unwrap();
+        let links = test_span(BatchStage::Commit, 5, &[1, 4]).links.unwrap();
         let linked_ids: Vec<_> = links
             .iter()
             .map(|link| {
@@ -144,7 +148,7 @@ mod tests {
 
     #[test]
     fn single_event_span_has_message_id() {
-        let attributes = test_span(TraceStep::Mirror, 1, &[0]).attributes.unwrap();
+        let attributes = test_span(BatchStage::Mirror, 1, &[0]).attributes.unwrap();
         assert!(attribute(&attributes, "messaging.message.id").unwrap().ends_with("/40"));
         assert_eq!(attribute(&attributes, "messaging.batch.message_count"), None);
         assert_eq!(attribute(&attributes, "messaging.operation.type"), None);

@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
-use meridian_access::{ApiKey, CALLS, KeyId, Requirement, Scope};
+use meridian_access::{AccessRequirement, ApiKey, CALLS, KeyId, PermissionScope};
 use meridian_node::owner_key;
 use meridian_sdk::{Admin, Client, ClientOptions, PublisherOptions, SdkError, read_api_key};
 use meridian_types::NodeId;
@@ -32,7 +32,7 @@ pub fn client_with_key(node: &TestNode, key: &str) -> Client {
 
 /// The owner key that was created when the node was formatted.
 pub fn read_owner_key(node: &TestNode) -> String {
-    read_api_key(&owner_key::path(&node.config)).unwrap().reveal()
+    read_api_key(&owner_key::owner_key_file_path(&node.config)).unwrap().reveal()
 }
 
 /// An admin client authenticated as the cluster's owner.
@@ -88,7 +88,7 @@ async fn every_call_requires_key_and_cluster_calls_require_grant() {
             let error = api_error(call_with_empty_message(&node, spec.path, key).await.expect_err(spec.path));
             assert_eq!(error.reason, Reason::Unauthenticated, "{}", spec.path);
         }
-        if matches!(spec.requirement, Requirement::Permission(_, Scope::Cluster)) {
+        if matches!(spec.requirement, AccessRequirement::Permission(_, PermissionScope::Cluster)) {
             let error = api_error(
                 call_with_empty_message(&node, spec.path, Some(&key_without_grants))
                     .await
@@ -312,7 +312,7 @@ async fn replaces_lost_owner_key_while_running() {
             .to_string()
             .contains("without an owner that has a valid API key")
     );
-    owner_key::create(&node.config).unwrap();
+    owner_key::create_owner_key(&node.config).unwrap();
     let second_owner = owner_admin(&node);
     wait_until("the new key counts", async || second_owner.who_am_i().await.is_ok()).await;
     assert!(second_owner.revoke_api_key(&id).await.unwrap());
@@ -323,7 +323,7 @@ async fn replaces_lost_owner_key_while_running() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn allows_everything_when_auth_is_disabled() {
     let node = TestNode::start().await;
-    assert!(!owner_key::path(&node.config).exists());
+    assert!(!owner_key::owner_key_file_path(&node.config).exists());
     let forged_key = ApiKey::new(KeyId(1), [1; 32]).reveal();
     let anonymous_admin = client_with_key(&node, &forged_key).admin();
     let identity = anonymous_admin.who_am_i().await.unwrap();
@@ -423,7 +423,7 @@ async fn key_last_used_time_reaches_all_regions() {
         let keys = admin.list_api_keys().await.unwrap();
         keys.into_iter().find(|key| key.id == id).unwrap().last_used_ms
     };
-    let owner_api_key = read_api_key(&owner_key::path(&nodes[0].config)).unwrap().reveal();
+    let owner_api_key = read_api_key(&owner_key::owner_key_file_path(&nodes[0].config)).unwrap().reveal();
     assert!(key_last_used(&owner, &owner_api_key).await > 0, "it is used for this very call");
     let key = create_service_account(&owner, "billing", &[("owner", "cluster")]).await;
     assert_eq!(key_last_used(&owner, &key).await, 0);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use meridian_access::{AUDIT_STREAM, ApiKey, AuditEvent, AuditStage, CALLS, KeyId};
+use meridian_access::{AUDIT_STREAM_NAME, ApiKey, AuditEvent, AuditStage, CALLS, KeyId};
 use meridian_sdk::verify::{RemoteCopy, verify};
 use meridian_sdk::{Admin, Client, ClientOptions, ConsumeError, ConsumerOptions, Item};
 use meridian_types::{NodeId, TenantName};
@@ -25,7 +25,7 @@ fn system_client(node: &TestNode, key: &str) -> Client {
 
 /// Reads all audit events available in the node's region.
 pub async fn read_audit_log(node: &TestNode, key: &str) -> Result<Vec<AuditEvent>, ConsumeError> {
-    let mut consumer = system_client(node, key).consumer(AUDIT_STREAM, ConsumerOptions::default())?;
+    let mut consumer = system_client(node, key).consumer(AUDIT_STREAM_NAME, ConsumerOptions::default())?;
     let mut events = Vec::new();
     loop {
         match consumer.next().await? {
@@ -70,7 +70,7 @@ impl OwnerClient<'_> {
 
 fn find_event<'a>(events: &'a [AuditEvent], call: &str, stage: AuditStage) -> &'a AuditEvent {
     let matching_event =
-        events.iter().find(|event| event.call.as_deref() == Some(call) && event.stage == stage);
+        events.iter().find(|event| event.call_name.as_deref() == Some(call) && event.stage == stage);
     matching_event.unwrap_or_else(|| panic!("no {call} {stage:?} in {events:#?}"))
 }
 
@@ -206,7 +206,9 @@ async fn audits_every_change_when_requested_and_when_completed() {
     let _ = owner.call_unary("SchemaService/UpdateSchemaSettings", settings_request).await;
     let contract_request = v1::PutStreamContractRequest { stream: orders_stream_ref(), contract: None };
     let _ = owner.call_unary("SchemaService/PutStreamContract", contract_request).await;
-    for billing_call in CALLS.iter().filter(|call| call.is_change && call.path.contains("BillingService")) {
+    for billing_call in
+        CALLS.iter().filter(|call| call.is_audited_change && call.path.contains("BillingService"))
+    {
         // `WhoAmIRequest` has no fields, so its encoding is empty and is valid as the request of any RPC.
         let _ = owner
             .call_unary(billing_call.path.trim_start_matches("/meridian.v1."), v1::WhoAmIRequest {})
@@ -218,10 +220,10 @@ async fn audits_every_change_when_requested_and_when_completed() {
         let audited_calls: BTreeSet<String> = events
             .iter()
             .filter(|event| event.stage == stage)
-            .filter_map(|event| event.call.clone())
+            .filter_map(|event| event.call_name.clone())
             .collect();
         let mut mutating_calls: BTreeSet<String> =
-            CALLS.iter().filter(|call| call.is_change).map(|call| call.display_name()).collect();
+            CALLS.iter().filter(|call| call.is_audited_change).map(|call| call.display_name()).collect();
         mutating_calls.insert("auth new-owner".to_owned());
         assert_eq!(audited_calls, mutating_calls, "{stage:?}");
     }
@@ -232,7 +234,7 @@ async fn audits_every_change_when_requested_and_when_completed() {
         find_event(&events, create_call_name, AuditStage::Completed),
     );
     assert_eq!(
-        (requested_event.principal.as_deref(), requested_event.on.as_deref()),
+        (requested_event.principal.as_deref(), requested_event.target.as_deref()),
         (Some("user:owner"), Some("default/orders"))
     );
     assert_eq!(
@@ -240,7 +242,10 @@ async fn audits_every_change_when_requested_and_when_completed() {
         (1, "us", &json!({ "partitions": 1 }))
     );
     assert_eq!(requested_event.api_key.as_ref(), Some(&key.parse::<ApiKey>().unwrap().id().to_string()));
-    assert!(requested_event.from.as_ref().unwrap().starts_with("127.0.0.1:"), "{requested_event:?}");
+    assert!(
+        requested_event.remote_address.as_ref().unwrap().starts_with("127.0.0.1:"),
+        "{requested_event:?}"
+    );
     assert_eq!(
         (requested_event.request_id.as_deref(), &requested_event.outcome),
         (Some("from-my-gateway/7"), &None)
@@ -258,7 +263,7 @@ async fn audits_every_change_when_requested_and_when_completed() {
     assert_eq!(update_event.request_id.as_deref(), api_error(error).request_id(), "the caller got it too");
     let first_event = &events[0];
     assert_eq!(
-        (first_event.principal.as_deref(), first_event.on.as_deref()),
+        (first_event.principal.as_deref(), first_event.target.as_deref()),
         (Some("node:1"), Some("user:owner"))
     );
 }
@@ -280,9 +285,9 @@ async fn records_key_creation_and_revocation() {
 
     let events = read_audit_log(&node, &key).await.unwrap();
     let completed_events_of = |call: &str| -> Vec<_> {
-        let matching_events = events.iter().filter(|event| event.call.as_deref() == Some(call));
+        let matching_events = events.iter().filter(|event| event.call_name.as_deref() == Some(call));
         let completed_events = matching_events.filter(|event| event.stage == AuditStage::Completed).cloned();
-        completed_events.map(|event| (event.on.unwrap(), event.details, event.outcome.unwrap())).collect()
+        completed_events.map(|event| (event.target.unwrap(), event.details, event.outcome.unwrap())).collect()
     };
     let expected_entry =
         |resource: &str, details, outcome: &str| (resource.to_owned(), details, outcome.to_owned());
@@ -323,24 +328,24 @@ async fn audit_stream_is_read_only_and_needs_permission() {
     let streams = system_admin.list_streams().await.unwrap();
     assert_eq!(
         streams.iter().map(|row| row.name.clone().unwrap().stream).collect::<Vec<_>>(),
-        [AUDIT_STREAM]
+        [AUDIT_STREAM_NAME]
     );
     assert!(
         message(system_admin.create_stream("more", stream_settings(1)).await.unwrap_err())
             .contains("this permission cannot be granted")
     );
     assert!(
-        message(system_admin.update_stream(AUDIT_STREAM, stream_settings(2), 0).await.unwrap_err())
+        message(system_admin.update_stream(AUDIT_STREAM_NAME, stream_settings(2), 0).await.unwrap_err())
             .contains("this permission cannot be granted")
     );
     assert!(
-        message(system_admin.delete_stream(AUDIT_STREAM).await.unwrap_err())
+        message(system_admin.delete_stream(AUDIT_STREAM_NAME).await.unwrap_err())
             .contains("this permission cannot be granted")
     );
     assert!(
         message(owner_client.delete_tenant("system").await.unwrap_err()).contains("reserved for the cluster")
     );
-    let stream = Some(v1::StreamRef { tenant: "system".into(), stream: AUDIT_STREAM.into() });
+    let stream = Some(v1::StreamRef { tenant: "system".into(), stream: AUDIT_STREAM_NAME.into() });
     let forged_request =
         v1::PublishRequest { stream, events: vec![event_with_value("{}")], ..Default::default() };
     let publish_result = node.events().publish(with_api_key(forged_request, &read_owner_key(&node))).await;
@@ -418,17 +423,20 @@ async fn records_and_aggregates_rejections() {
     assert!(events.len() <= 6, "{events:#?}");
     let count_events = |principal: Option<&str>, call: &str| -> u64 {
         let matching_events = events.iter().filter(|event| event.principal.as_deref() == principal);
-        matching_events.filter(|event| event.call.as_deref() == Some(call)).map(|event| event.count).sum()
+        matching_events
+            .filter(|event| event.call_name.as_deref() == Some(call))
+            .map(|event| event.occurrence_count)
+            .sum()
     };
     assert_eq!(count_events(None, "StreamService.DeleteStream"), REJECTED_ATTEMPTS);
     assert_eq!(count_events(Some("service:stranger"), "StreamService.DeleteStream"), REJECTED_ATTEMPTS);
     assert_eq!(count_events(Some("service:stranger"), "EventService.PublishBatches"), 1);
     assert_eq!(count_events(Some("service:stranger"), "ClusterService.DrainNode"), 1);
     let is_publish_batches =
-        |event: &&AuditEvent| event.call.as_deref() == Some("EventService.PublishBatches");
+        |event: &&AuditEvent| event.call_name.as_deref() == Some("EventService.PublishBatches");
     let denial_event = events.iter().find(is_publish_batches).unwrap();
     assert_eq!(
-        (denial_event.on.as_deref(), denial_event.outcome.as_deref()),
+        (denial_event.target.as_deref(), denial_event.outcome.as_deref()),
         (Some("default/secrets"), Some("PERMISSION_DENIED"))
     );
     assert!(owner.get_stream("secrets").await.is_ok());
@@ -481,7 +489,7 @@ async fn falls_back_to_catalog_and_rejects_unaudited_changes() {
         let events = read_audit_log(&node, &key).await.unwrap();
         let count_events = |resource: &str, stage: AuditStage| {
             let is_match =
-                |event: &&AuditEvent| event.on.as_deref() == Some(resource) && event.stage == stage;
+                |event: &&AuditEvent| event.target.as_deref() == Some(resource) && event.stage == stage;
             events.iter().filter(is_match).count()
         };
         count_events("default/repaired", AuditStage::Requested) >= 2
@@ -506,7 +514,7 @@ async fn all_regions_have_same_audit_log() {
     let _ = remote_admin.set_replication(1).await;
     let has_expected_events = |events: &[AuditEvent]| {
         let stages_of = |resource: &str| {
-            let matching_events = events.iter().filter(|event| event.on.as_deref() == Some(resource));
+            let matching_events = events.iter().filter(|event| event.target.as_deref() == Some(resource));
             matching_events.map(|event| (event.region.as_str(), event.stage)).collect::<Vec<_>>()
         };
         let both_stages = |region| vec![(region, AuditStage::Requested), (region, AuditStage::Completed)];
@@ -523,8 +531,8 @@ async fn all_regions_have_same_audit_log() {
     }
     wait_until("the copies agree", async || {
         let region_copies = [("us", &nodes[0]), ("eu", &nodes[1])]
-            .map(|(region, node)| RemoteCopy::new(region, AUDIT_STREAM, &system_client(node, &key)));
-        let report = verify(AUDIT_STREAM, &region_copies).await;
+            .map(|(region, node)| RemoteCopy::new(region, AUDIT_STREAM_NAME, &system_client(node, &key)));
+        let report = verify(AUDIT_STREAM_NAME, &region_copies).await;
         report.agree && report.lanes.len() == 2
     })
     .await;
@@ -546,7 +554,8 @@ async fn records_admin_listener_rejections() {
     }
     let read_rejections = async || {
         let mut events = read_audit_log(&node, &read_owner_key(&node)).await.unwrap();
-        events.retain(|event| event.call.as_deref() == Some("/metrics") && event.from.is_some());
+        events
+            .retain(|event| event.call_name.as_deref() == Some("/metrics") && event.remote_address.is_some());
         events.into_iter().map(|event| (event.principal, event.outcome.unwrap())).collect::<BTreeSet<_>>()
     };
     let expected = BTreeSet::from([

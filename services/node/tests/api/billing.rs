@@ -1,7 +1,7 @@
 //! Tests of `BillingService` with one-second metering windows: the invoice lifecycle, visibility rules and validation.
 
 use futures::future::join_all;
-use meridian_access::USAGE_STREAM;
+use meridian_access::USAGE_STREAM_NAME;
 use meridian_sdk::{Client, ClientOptions, ConsumerOptions, Item};
 use meridian_types::TenantName;
 use meridian_wire::v1::access_service_client::AccessServiceClient;
@@ -436,8 +436,8 @@ async fn owners_and_viewers_see_only_own_billing() {
             }
         }
     };
-    assert!(can_read(&finance_key, USAGE_STREAM).await);
-    assert!(!can_read(&finance_key, "audit").await && !can_read(&boss_key, USAGE_STREAM).await);
+    assert!(can_read(&finance_key, USAGE_STREAM_NAME).await);
+    assert!(!can_read(&finance_key, "audit").await && !can_read(&boss_key, USAGE_STREAM_NAME).await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

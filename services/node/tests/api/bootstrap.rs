@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use meridian_access::{ApiKey, KeyId};
-use meridian_node::config::{NodeConfig, Span};
+use meridian_node::config::{ConfigDuration, NodeConfig};
 use meridian_node::data_dir::{self, DataDirError, FormatOptions};
 use meridian_node::{ServeError, owner_key, serve};
 use meridian_sdk::{Client, ClientOptions};
@@ -34,7 +34,7 @@ impl TestCluster {
         Self {
             uuid: uuid::Uuid::new_v4(),
             founder_count,
-            ports: meridian_node::ports::reserve_free(9).unwrap(),
+            ports: meridian_node::ports::reserve_free_ports(9).unwrap(),
         }
     }
 
@@ -77,7 +77,7 @@ impl TestCluster {
     /// Starts node 1 alone and adds node 2, which does not vote and so sends no Raft traffic of its own.
     async fn start_two_nodes(&self) -> (BootstrapNode, BootstrapNode) {
         let (mut founder, mut added_node) = (self.format_node(1, 1), self.format_node(2, 2));
-        founder.config.cluster.founding_delay = Span::millis(0);
+        founder.config.cluster.founding_delay = ConfigDuration::from_millis(0);
         founder.start();
         founder.wait_until_ready().await;
         founder.add_to_cluster(&added_node, 0).await;
@@ -202,7 +202,7 @@ async fn second_bootstrap_rejects_old_clients_and_stops_on_contact() {
     founder.stop().await;
 
     let mut wiped_founder = cluster.format_node(1, 1);
-    wiped_founder.config.cluster.founding_delay = Span::millis(0);
+    wiped_founder.config.cluster.founding_delay = ConfigDuration::from_millis(0);
     wiped_founder.start();
     wiped_founder.wait_until_ready().await;
     assert_eq!(wiped_founder.fetch_bootstrap_id(Some(&first_bootstrap_id)).await, Err(Reason::NotReady));
@@ -226,7 +226,7 @@ async fn any_founder_can_forbid_bootstrap() {
         let mut nodes = [cluster.format_node(1, 1), cluster.format_node(2, 2)];
         nodes[forbidding_index].config.cluster.allow_founding = false;
         for node in &mut nodes {
-            node.config.cluster.founding_delay = Span::millis(0);
+            node.config.cluster.founding_delay = ConfigDuration::from_millis(0);
             node.start();
         }
         assert!(!nodes[0].is_ready_within(Duration::from_secs(3)).await);
@@ -241,7 +241,7 @@ async fn replacement_reuses_dead_node_addresses() {
     let cluster = TestCluster::new(3);
     let mut nodes = [1, 2, 3].map(|id| cluster.format_node(id, id));
     for node in &mut nodes {
-        node.config.cluster.founding_delay = Span::millis(0);
+        node.config.cluster.founding_delay = ConfigDuration::from_millis(0);
         node.start();
     }
     for node in &nodes {
@@ -267,7 +267,7 @@ async fn waiting_founder_reports_missing_node() {
     let cluster = TestCluster::new(2);
     let mut nodes = [1, 2].map(|id| cluster.format_node(id, id));
     for node in &mut nodes {
-        node.config.cluster.founding_delay = Span::millis(0);
+        node.config.cluster.founding_delay = ConfigDuration::from_millis(0);
     }
     nodes[0].start();
     let mut client = ClusterServiceClient::new(nodes[0].channel());
@@ -296,7 +296,7 @@ async fn waiting_founder_reports_missing_node() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unattended_founders_wait_until_their_disks_are_listed() {
     let cluster = TestCluster::new(2);
-    let options = FormatOptions { is_unattended: true, first_owner_key: None };
+    let options = FormatOptions { is_auto_format: true, first_owner_key: None };
     let mut nodes = [1, 2].map(|id| cluster.format_node_with(id, id, &options));
     let disks = nodes.each_ref().map(|node| data_dir::read_identity(&node.config).unwrap().disk);
     let list_disks_in_file = |node: &BootstrapNode| {
@@ -305,7 +305,7 @@ async fn unattended_founders_wait_until_their_disks_are_listed() {
         std::fs::write(&config.file, config.to_toml().unwrap()).unwrap();
     };
     for node in &mut nodes {
-        node.config.cluster.founding_delay = Span::millis(0);
+        node.config.cluster.founding_delay = ConfigDuration::from_millis(0);
         node.start();
     }
     for node in &nodes {
@@ -331,18 +331,18 @@ async fn unattended_founders_wait_until_their_disks_are_listed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn founders_share_a_first_owner_key_that_stays_revoked() {
     let (cluster, first_key) = (TestCluster::new(3), ApiKey::new(KeyId(7), [7; 32]));
-    let options = FormatOptions { is_unattended: false, first_owner_key: Some(first_key.clone()) };
+    let options = FormatOptions { is_auto_format: false, first_owner_key: Some(first_key.clone()) };
     let mut nodes = [1, 2, 3].map(|id| cluster.format_node_with(id, id, &options));
     let pending_key_file = nodes[2].config.data_dir().join("first-owner.key.waiting");
     let pending_key = std::fs::read(&pending_key_file).unwrap();
     for node in &mut nodes {
-        node.config.cluster.founding_delay = Span::millis(0);
+        node.config.cluster.founding_delay = ConfigDuration::from_millis(0);
         node.config.auth.required = true;
         node.start();
     }
     for node in &nodes {
         node.wait_until_ready().await;
-        wait_until("the key is registered", async || !owner_key::has_pending_key(&node.config)).await;
+        wait_until("the key is registered", async || !owner_key::has_pending_owner_key(&node.config)).await;
     }
     let endpoint = nodes[0].config.advertised_addresses().1;
     let admin_with = |key: &ApiKey| {
@@ -371,7 +371,7 @@ async fn founders_share_a_first_owner_key_that_stays_revoked() {
 #[tokio::test(flavor = "multi_thread")]
 async fn node_runs_with_limits_lowered_to_fit_its_memory() {
     let mut node = TestCluster::new(1).format_node(1, 1);
-    node.config.cluster.founding_delay = Span::millis(0);
+    node.config.cluster.founding_delay = ConfigDuration::from_millis(0);
     node.config.limits.memory = Some("1536MiB".parse().unwrap());
     node.start();
     node.wait_until_ready().await;

@@ -6,11 +6,11 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant, SystemTime};
 
 use hyper_util::rt::TokioIo;
-use meridian_node::config::{ClientMode, NodeConfig, Span};
+use meridian_node::config::{ClientTlsMode, ConfigDuration, NodeConfig};
 use meridian_sdk::{Client, ClientOptions, ConsumerOptions, Event, Item, PublisherOptions, TlsOptions};
 use meridian_tls::{
-    CertificateAuthority, CertificateNames, CertificateSubject, ClientTls, IssuedCertificate, ServerIdentity,
-    TlsFiles, Validity,
+    CertificateAuthority, CertificateInfo, CertificateSubject, ClientTls, IssuedCertificate, ServerIdentity,
+    TlsFiles, ValidityPeriod,
 };
 use meridian_wire::v1::access_service_client::AccessServiceClient;
 use meridian_wire::{Reason, v1};
@@ -36,13 +36,13 @@ impl TestCertificates {
     fn new() -> Self {
         let certificates = Self {
             dir: tempfile::tempdir().unwrap(),
-            authority: CertificateAuthority::new("test", Validity::from_now_for(HOUR)).unwrap(),
-            other_authority: CertificateAuthority::new("test", Validity::from_now_for(HOUR)).unwrap(),
+            authority: CertificateAuthority::new("test", ValidityPeriod::from_now_for(HOUR)).unwrap(),
+            other_authority: CertificateAuthority::new("test", ValidityPeriod::from_now_for(HOUR)).unwrap(),
         };
         let server = CertificateSubject::Server(vec!["127.0.0.1".into()]);
         certificates
             .authority
-            .issue(&server, Validity::from_now_for(HOUR))
+            .issue(&server, ValidityPeriod::from_now_for(HOUR))
             .unwrap()
             .write(certificates.dir.path(), "server")
             .unwrap();
@@ -62,14 +62,14 @@ impl TestCertificates {
     /// Replaces the client CAs that the node trusts.
     fn set_trusted_cas(&self, authorities: &[&CertificateAuthority]) {
         let pem: String =
-            authorities.iter().map(|authority| authority.certificate_and_key().certificate).collect();
+            authorities.iter().map(|authority| authority.certificate_and_key().certificate_pem).collect();
         fs::write(self.file("clients.ca"), pem).unwrap();
     }
 
     fn revoke(&self, issued: &IssuedCertificate) {
         let file = self.file("revoked.crt");
-        fs::write(&file, &issued.certificate).unwrap();
-        let crl = self.authority.sign_revocation_list(None, &[CertificateNames::from_file(&file).unwrap()]);
+        fs::write(&file, &issued.certificate_pem).unwrap();
+        let crl = self.authority.sign_revocation_list(None, &[CertificateInfo::from_file(&file).unwrap()]);
         fs::write(self.file("clients.crl"), crl.unwrap()).unwrap();
     }
 
@@ -80,7 +80,7 @@ impl TestCertificates {
         config.tls.client_key = Some(self.file("server.key"));
         config.tls.client_ca = Some(self.file("clients.ca"));
         config.tls.client_crl = Some(self.file("clients.crl"));
-        config.tls.client_mode = Some(ClientMode::Allow);
+        config.tls.client_mode = Some(ClientTlsMode::Allow);
     }
 
     /// Client TLS settings, optionally with a client certificate.
@@ -89,7 +89,7 @@ impl TestCertificates {
         let tls_files = certificate
             .map_or_else(TlsFiles::default, |certificate| certificate.write(self.dir.path(), &name).unwrap());
         let ca_path = self.file("server.ca");
-        fs::write(&ca_path, self.authority.certificate_and_key().certificate).unwrap();
+        fs::write(&ca_path, self.authority.certificate_and_key().certificate_pem).unwrap();
         ClientTls::read(TlsFiles { ca: Some(ca_path), ..tls_files }).unwrap()
     }
 }
@@ -139,7 +139,7 @@ async fn certificate_identifies_caller_unless_key_is_sent() {
     let node = TestNode::start_with(|config| certificates.configure(config)).await;
     let owner = owner_admin(&node);
     let issue_certificate = |subject: CertificateSubject| {
-        certificates.authority.issue(&subject, Validity::from_now_for(HOUR)).unwrap()
+        certificates.authority.issue(&subject, ValidityPeriod::from_now_for(HOUR)).unwrap()
     };
     let billing_channel = tls_channel(
         &certificates.client_tls(Some(&issue_certificate(CertificateSubject::Service("billing".into())))),
@@ -205,7 +205,7 @@ async fn disconnects_and_rejects_untrusted_certificates() {
             "revoked" => (&certificates.authority, HOUR),
             _ => (&certificates.other_authority, HOUR),
         };
-        let certificate = authority.issue(&reader_subject, Validity::from_now_for(lifetime)).unwrap();
+        let certificate = authority.issue(&reader_subject, ValidityPeriod::from_now_for(lifetime)).unwrap();
         let tls = certificates.client_tls(Some(&certificate));
         let channel = tls_channel(&tls, &node);
         let (_idle, idle_responses) = subscribe(&channel, "idle", None).await;
@@ -215,7 +215,7 @@ async fn disconnects_and_rejects_untrusted_certificates() {
         let distrusted_at = match case {
             "expired" => {
                 let certificate_names =
-                    CertificateNames::from_file(&write_certificate(&certificates, &certificate)).unwrap();
+                    CertificateInfo::from_file(&write_certificate(&certificates, &certificate)).unwrap();
                 tokio::time::sleep(certificate_names.not_after.duration_since(SystemTime::now()).unwrap())
                     .await;
                 Instant::now()
@@ -243,7 +243,7 @@ async fn disconnects_and_rejects_untrusted_certificates() {
 
 fn write_certificate(certificates: &TestCertificates, issued: &IssuedCertificate) -> PathBuf {
     let file = certificates.file("looked-at.crt");
-    fs::write(&file, &issued.certificate).unwrap();
+    fs::write(&file, &issued.certificate_pem).unwrap();
     file
 }
 
@@ -259,7 +259,7 @@ async fn clients_survive_connection_renewal() {
     let certificates = TestCertificates::new();
     let node = TestNode::start_with(|config| {
         certificates.configure(config);
-        config.tls.connection_age = Span::millis(1000);
+        config.tls.connection_age = ConfigDuration::from_millis(1000);
     })
     .await;
     let owner = owner_admin(&node);
@@ -330,7 +330,7 @@ async fn certificate_identifies_caller_of_the_schema_registry() {
     .await;
     create_service_account(&owner_admin(&node), "billing", &[("consumer", "default/orders")]).await;
     let subject = CertificateSubject::Service("billing".into());
-    let certificate = certificates.authority.issue(&subject, Validity::from_now_for(HOUR)).unwrap();
+    let certificate = certificates.authority.issue(&subject, ValidityPeriod::from_now_for(HOUR)).unwrap();
     for (certificate, expected) in [(Some(&certificate), b"HTTP/1.1 200"), (None, b"HTTP/1.1 401")] {
         let tcp = TcpStream::connect(node.config.listen.schema_registry.unwrap()).await.unwrap();
         let tls = certificates.client_tls(certificate).for_http1();

@@ -389,7 +389,7 @@ const EVENT_BYTES: usize = 100_000;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_browser_gets_backpressure_and_all_events() {
     let node = TestNode::start_with(|config| {
-        config.limits.slow_reader = meridian_node::config::Span::millis(60_000)
+        config.limits.slow_reader = meridian_node::config::ConfigDuration::from_millis(60_000)
     })
     .await;
     node.create_stream("a", 1).await;

@@ -18,7 +18,7 @@ use crate::support::*;
 /// Gives a node a Kafka listener, and an extra listener named `external` for both protocols.
 pub fn add_external_listener(config: &mut NodeConfig) {
     add_kafka_listener(config);
-    let ports = meridian_node::ports::reserve_free(2).unwrap();
+    let ports = meridian_node::ports::reserve_free_ports(2).unwrap();
     let [client, kafka] = [ports[0], ports[1]].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
     config.listen.extra = vec![ExtraListener {
         name: "external".to_owned(),

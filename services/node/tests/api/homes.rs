@@ -103,7 +103,8 @@ async fn read(reader: &mut SubscriptionReader, count: usize) -> Vec<Vec<String>>
             Response::Mark(_) => continue,
             other => panic!("{other:?}"),
         };
-        let records = meridian_batch::decode(batch.batch.clone(), &meridian_batch::Limits::DEFAULT).unwrap();
+        let records =
+            meridian_batch::decode_batch(batch.batch.clone(), &meridian_batch::BatchLimits::DEFAULT).unwrap();
         for record in records.filter(|record| record.offset.0 >= batch.first_wanted) {
             let mut value = text(record.event.value.as_deref());
             if let Some(header) = record.event.headers.iter().find(|header| header.key == LATE_HEADER) {

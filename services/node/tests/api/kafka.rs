@@ -14,8 +14,8 @@ use kafka_protocol::messages::{
     MetadataRequest, ProduceRequest, TransactionalId,
 };
 use kafka_protocol::protocol::StrBytes;
-use meridian_batch::{BatchBuilder, Codec, Event, set_transactional_flag, stamped};
-use meridian_node::config::{ByteSize, NodeConfig, Span};
+use meridian_batch::{BatchBuilder, Codec, Event, set_transactional_flag, with_offset_and_epoch};
+use meridian_node::config::{ByteSize, ConfigDuration, NodeConfig};
 use meridian_sdk::{Client, ClientOptions};
 use meridian_types::{LogEpoch, Offset, Timestamp};
 use meridian_wire::{Reason, v1};
@@ -181,7 +181,7 @@ async fn allows_long_transaction_and_describes_producer() {
     const HOUR_MS: i32 = 3_600_000;
     let node = TestNode::start_with(|config| {
         add_kafka_listener(config);
-        config.kafka.max_transaction_timeout = Span::millis(3_600_000);
+        config.kafka.max_transaction_timeout = ConfigDuration::from_millis(3_600_000);
     })
     .await;
     node.create_stream("a", 1).await;
@@ -293,7 +293,8 @@ async fn fetches_large_batches_of_many_partitions_from_disk() {
             let (index, mut records) = (partition.partition_index, partition.records.unwrap());
             let offset = &mut next_offsets[index as usize];
             while !records.is_empty() {
-                let expected = stamped(batch_at(index, *offset), Offset(*offset as u64), LogEpoch(1));
+                let expected =
+                    with_offset_and_epoch(batch_at(index, *offset), Offset(*offset as u64), LogEpoch(1));
                 assert!(records.split_to(expected.len()) == expected, "partition {index}, offset {offset}");
                 *offset += 1;
             }

@@ -22,7 +22,7 @@ const PRODUCE_VERSION: i16 = 9;
 /// Gives a node a Kafka listener.
 pub fn add_kafka_listener(config: &mut NodeConfig) {
     let used_addresses = [config.listen.client, config.listen.peer, config.listen.admin];
-    let ports = meridian_node::ports::reserve_free(used_addresses.len() + 1).unwrap();
+    let ports = meridian_node::ports::reserve_free_ports(used_addresses.len() + 1).unwrap();
     let mut addresses = ports.into_iter().map(|port| std::net::SocketAddr::from(([127, 0, 0, 1], port)));
     config.listen.kafka = addresses.find(|address| !used_addresses.contains(address));
 }
@@ -113,9 +113,9 @@ impl KafkaClient {
         let (mut records, mut base_offsets) = (partition.records.unwrap_or_default(), Vec::new());
         while !records.is_empty() {
             let batch_length = u32::from_be_bytes(
-                records[layout::BATCH_LENGTH_OFFSET..layout::LEADER_EPOCH].try_into().unwrap(),
+                records[layout::BATCH_LENGTH_POSITION..layout::LEADER_EPOCH_POSITION].try_into().unwrap(),
             );
-            let batch = records.split_to(layout::LEADER_EPOCH + batch_length as usize);
+            let batch = records.split_to(layout::LEADER_EPOCH_POSITION + batch_length as usize);
             base_offsets.push(BatchView::new(&batch).unwrap().base_offset().0);
         }
         ResponseError::try_from_code(partition.error_code).map_or(Ok(base_offsets), Err)

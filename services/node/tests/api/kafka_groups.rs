@@ -13,7 +13,7 @@ use kafka_protocol::messages::{
     SaslAuthenticateRequest, SaslHandshakeRequest, SyncGroupRequest,
 };
 use kafka_protocol::protocol::{Encodable as _, StrBytes};
-use meridian_access::{AUDIT_STREAM, AuditEvent, AuditStage};
+use meridian_access::{AUDIT_STREAM_NAME, AuditEvent, AuditStage};
 use meridian_sdk::{Client, ClientOptions, ConsumerOptions, Item};
 use meridian_types::TenantName;
 
@@ -136,7 +136,7 @@ async fn audits_rejected_join() {
     let audit_client =
         Client::connect(vec![format!("http://{}", node.config.listen.client)], options).unwrap();
     let audit_client = audit_client.with_api_key(&read_owner_key(&node).parse().unwrap());
-    let mut audit_consumer = audit_client.consumer(AUDIT_STREAM, ConsumerOptions::default()).unwrap();
+    let mut audit_consumer = audit_client.consumer(AUDIT_STREAM_NAME, ConsumerOptions::default()).unwrap();
     let find_rejection_event = async {
         loop {
             let Item::Event(event) = audit_consumer.next().await.unwrap() else { continue };
@@ -149,7 +149,7 @@ async fn audits_rejected_join() {
     let record =
         tokio::time::timeout(TEST_TIMEOUT, find_rejection_event).await.expect("the rejection is recorded");
     assert_eq!(record.principal.as_deref(), Some("service:mails"));
-    assert_eq!(record.on.as_deref(), Some("default/orders@app"));
+    assert_eq!(record.target.as_deref(), Some("default/orders@app"));
 }
 
 /// Repeats a request while it fails with NOT_COORDINATOR, as clients do. Returns the first other error code.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use meridian_batch::{BatchBuilder, Codec, Event, Limits, decode};
+use meridian_batch::{BatchBuilder, BatchLimits, Codec, Event, decode_batch};
 use meridian_node::config::ByteSize;
 use meridian_types::{Cursor, Lane, Offset};
 use meridian_wire::v1::subscribe_response::Response;
@@ -71,7 +71,7 @@ impl LatestByKeyReader {
                         batch.first_wanted,
                         batch.base_offset + u64::from(batch.events),
                     );
-                    let records = decode(batch.batch, &Limits::DEFAULT).unwrap();
+                    let records = decode_batch(batch.batch, &BatchLimits::DEFAULT).unwrap();
                     entries.extend(records.map(|record| (record.event.key, record.event.value)));
                 }
                 Response::Skipped(skipped) => assert_contiguous(skipped.lane, skipped.first, skipped.next),

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use meridian_ledger::{Archive, Ledger, SnapshotError};
-use meridian_node::config::Span;
+use meridian_ledger::{Ledger, LedgerArchive, SnapshotError};
+use meridian_node::config::ConfigDuration;
 use meridian_sdk::{Admin, Client, ClientOptions, SdkError};
 use meridian_types::{Clock as _, Cursor, Offset, Origin, RegionId};
 use meridian_wire::v1::subscribe_response::Response;
@@ -191,7 +191,7 @@ async fn bills_short_lived_stream_until_deletion() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn trim_keeps_ingress_and_stops_storage_usage() {
     let node = TestNode::start_mid_month(|config| {
-        config.storage.retention_check_every = Span::millis(100);
+        config.storage.retention_check_every = ConfigDuration::from_millis(100);
     })
     .await;
     let admin = admin_client(&node);
@@ -252,7 +252,7 @@ async fn stopped_node_with_snapshot() -> TestNode {
     wait_until("the memory bound includes the ledger", async || {
         let ledger_bytes = node.read_metric("meridian_ledger_memory_bytes").await;
         let bound_bytes = node.read_metric("meridian_memory_bound_bytes").await;
-        ledger_bytes > 0 && bound_bytes >= node.config.memory_bound().0 + ledger_bytes
+        ledger_bytes > 0 && bound_bytes >= node.config.memory_upper_bound().0 + ledger_bytes
     })
     .await;
     node.request_stop();
@@ -288,8 +288,9 @@ async fn snapshot_of_other_usage_frames_is_ignored() {
     let mut node = stopped_node_with_snapshot().await;
     let [snapshot_path, archive_path] =
         ["ledger-snapshot", "ledger-archive"].map(|name| node.config.file.with_file_name(name));
-    let archive = Archive::new(std::fs::File::options().read(true).write(true).open(archive_path).unwrap());
-    let Err(SnapshotError::Foreign(source)) =
+    let archive =
+        LedgerArchive::new(std::fs::File::options().read(true).write(true).open(archive_path).unwrap());
+    let Err(SnapshotError::DifferentStreamOrRelease(source)) =
         Ledger::from_snapshot(&std::fs::read(&snapshot_path).unwrap(), "", &archive)
     else {
         panic!("the snapshot does not name its source");
@@ -311,7 +312,7 @@ async fn snapshot_of_other_usage_frames_is_ignored() {
 /// The time of the first usage reading in `system/usage` that shows a lane of `bytes` bytes.
 async fn first_reading_time(node: &TestNode, bytes: u64) -> Option<u64> {
     let stream =
-        Some(v1::StreamRef { tenant: "system".into(), stream: meridian_access::USAGE_STREAM.into() });
+        Some(v1::StreamRef { tenant: "system".into(), stream: meridian_access::USAGE_STREAM_NAME.into() });
     let subscribe_start = v1::SubscribeStart {
         stream,
         from: Some(from_earliest()),
@@ -319,8 +320,9 @@ async fn first_reading_time(node: &TestNode, bytes: u64) -> Option<u64> {
         ..Default::default()
     };
     let (batches, _) = SubscriptionReader::start(node, subscribe_start).await.read_until_caught_up().await;
-    let decode_records =
-        |batch: v1::Batch| meridian_batch::decode(batch.batch, &meridian_batch::Limits::DEFAULT).unwrap();
+    let decode_records = |batch: v1::Batch| {
+        meridian_batch::decode_batch(batch.batch, &meridian_batch::BatchLimits::DEFAULT).unwrap()
+    };
     batches.into_iter().flat_map(decode_records).find_map(|record| {
         let Frame::Readings(readings) = v1::UsageFrame::decode(record.event.value?).ok()?.frame? else {
             return None;

@@ -1,14 +1,14 @@
 //! Tests that events are kept past their retention until an unreachable region has mirrored them.
 
-use meridian_node::config::{NodeConfig, Span};
+use meridian_node::config::{ConfigDuration, NodeConfig};
 use meridian_wire::v1;
 
 use crate::support::*;
 
 /// Configures a node to delete expired events promptly, so that they are also unavailable to other regions.
 pub fn enable_fast_retention(config: &mut NodeConfig) {
-    config.storage.retention_check_every = Span::millis(100);
-    config.storage.dropped_leaves_within = Span::millis(0);
+    config.storage.retention_check_every = ConfigDuration::from_millis(100);
+    config.storage.dropped_leaves_within = ConfigDuration::from_millis(0);
 }
 
 /// The node's retention state for the lane written in `us`.

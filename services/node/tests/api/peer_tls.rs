@@ -4,10 +4,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use hyper_util::rt::TokioIo;
-use meridian_node::config::{NodeConfig, PeerTlsMode, Span, TlsSection};
+use meridian_node::config::{ConfigDuration, NodeConfig, PeerTlsMode, TlsSection};
 use meridian_tls::{
-    CertificateAuthority, CertificateNames, CertificateSubject, ClientTls, NodeName, ServerIdentity,
-    TlsFiles, Validity,
+    CertificateAuthority, CertificateInfo, CertificateSubject, ClientTls, NodeName, ServerIdentity, TlsFiles,
+    ValidityPeriod,
 };
 use meridian_types::{ClusterUuid, NodeId, RegionName};
 use meridian_wire::v1::address_service_client::AddressServiceClient;
@@ -26,15 +26,15 @@ use crate::support::{TestNode, api_error, assert_reason, event_with_value, publi
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
 fn new_authority() -> CertificateAuthority {
-    CertificateAuthority::new("example.com", Validity::from_now_for(DAY)).unwrap()
+    CertificateAuthority::new("example.com", ValidityPeriod::from_now_for(DAY)).unwrap()
 }
 
 /// Issues a node certificate into `dir`.
 fn issue_certificate(authority: &CertificateAuthority, dir: &Path, name: NodeName) -> TlsFiles {
     let ca_path = dir.join("ca.crt");
-    std::fs::write(&ca_path, authority.certificate_and_key().certificate).unwrap();
+    std::fs::write(&ca_path, authority.certificate_and_key().certificate_pem).unwrap();
     let issued_certificate =
-        authority.issue(&CertificateSubject::Node(name), Validity::from_now_for(DAY)).unwrap();
+        authority.issue(&CertificateSubject::Node(name), ValidityPeriod::from_now_for(DAY)).unwrap();
     TlsFiles { ca: Some(ca_path), ..issued_certificate.write(dir, &format!("node-{}", name.node)).unwrap() }
 }
 
@@ -71,7 +71,7 @@ async fn mirroring_survives_connection_renewal() {
     let authority = new_authority();
     let nodes = TestNode::start_regions(&["us", "eu"], |config| {
         enable_peer_tls(&authority, config);
-        config.tls.connection_age = Span::millis(1000);
+        config.tls.connection_age = ConfigDuration::from_millis(1000);
         config.wan = "us-eu=20ms".parse().unwrap();
     })
     .await;
@@ -105,7 +105,7 @@ async fn publishes_survive_peer_connection_renewal() {
     let us = RegionName::new("us").unwrap();
     let nodes = TestNode::start_regions(&["us", "eu"], |config| {
         enable_peer_tls(&authority, config);
-        config.tls.connection_age = Span::millis(1000);
+        config.tls.connection_age = ConfigDuration::from_millis(1000);
         config.node.region = us.clone();
         config.cluster.regions.truncate(1);
         config.cluster.nodes.iter_mut().for_each(|node| node.region = us.clone());
@@ -268,7 +268,7 @@ async fn node_with_revoked_certificate_reports_cut_off() {
     let authority = new_authority();
     let dir = tempfile::tempdir().unwrap();
     let crl_path = dir.path().join("ca.crl");
-    let write_revocation_list = |revoked: &[CertificateNames]| {
+    let write_revocation_list = |revoked: &[CertificateInfo]| {
         std::fs::write(&crl_path, authority.sign_revocation_list(None, revoked).unwrap()).unwrap();
     };
     write_revocation_list(&[]);
@@ -293,7 +293,7 @@ async fn node_with_revoked_certificate_reports_cut_off() {
     })
     .await;
     write_revocation_list(&[
-        CertificateNames::from_file(nodes[0].config.tls.peer_cert.as_ref().unwrap()).unwrap()
+        CertificateInfo::from_file(nodes[0].config.tls.peer_cert.as_ref().unwrap()).unwrap()
     ]);
     wait_until("the revoked one hears none", async || is_cut_off(0).await).await;
     wait_until("the other nodes are connected", async || !is_cut_off(1).await && !is_cut_off(2).await).await;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use meridian_node::config::{ByteSize, Span};
+use meridian_node::config::{ByteSize, ConfigDuration};
 use meridian_types::limits::{EVENT_BYTES, MESSAGE_BYTES_LABEL};
 use meridian_types::{Cursor, Offset, Origin, Partition, RegionId, StreamId};
 use meridian_wire::v1::get_queued_event_response::State;
@@ -373,7 +373,7 @@ async fn redrives_from_all_dead_letter_streams_until_deleted() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn trimmed_dead_letters_are_not_counted() {
-    let retention_check_interval = Span::millis(100);
+    let retention_check_interval = ConfigDuration::from_millis(100);
     let node =
         TestNode::start_with(|config| config.storage.retention_check_every = retention_check_interval).await;
     node.create_stream("jobs", 1).await;

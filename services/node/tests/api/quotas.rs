@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::StreamExt as _;
-use meridian_node::config::{ByteSize, Span};
+use meridian_node::config::{ByteSize, ConfigDuration};
 use meridian_sdk::{Admin, Client, ClientOptions, Codec, Event, PublisherOptions};
 use meridian_wire::v1::queue_service_client::QueueServiceClient;
 use meridian_wire::v1::subscribe_response::Response;
@@ -187,7 +187,8 @@ async fn throttled_client_stores_each_event_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn throttles_reader_without_disconnecting() {
-    let node = TestNode::start_with(|config| config.limits.slow_reader = Span::millis(1000)).await;
+    let node =
+        TestNode::start_with(|config| config.limits.slow_reader = ConfigDuration::from_millis(1000)).await;
     let admin = client(&node).admin();
     node.create_stream("orders", 1).await;
     for bytes in [30 * KIB, 900 * KIB, 1] {
@@ -242,7 +243,7 @@ async fn worker_over_quota_can_settle_but_not_receive() {
 async fn stalled_readers_do_not_starve_other_tenants() {
     let node = TestNode::start_with(|config| {
         config.limits.delivery_bytes_in_flight = ByteSize::from_mib(16);
-        config.limits.slow_reader = Span::millis(600_000);
+        config.limits.slow_reader = ConfigDuration::from_millis(600_000);
     })
     .await;
     let admin = client(&node).admin();

@@ -5,8 +5,10 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use meridian_batch::layout::{ATTRIBUTES, CRC, LAST_OFFSET_DELTA, RECORDS_COUNT_OFFSET};
-use meridian_batch::{BatchBuilder, Codec, Limits};
+use meridian_batch::layout::{
+    ATTRIBUTES_POSITION, CRC_POSITION, LAST_OFFSET_DELTA_POSITION, RECORDS_COUNT_POSITION,
+};
+use meridian_batch::{BatchBuilder, BatchLimits, Codec};
 use meridian_types::limits::{BATCH_BYTES, EVENT_BYTES, MESSAGE_BYTES_LABEL, PARTITIONS};
 use meridian_types::{Cursor, StreamId};
 use meridian_wire::Reason::{self, *};
@@ -186,13 +188,13 @@ async fn rejects_oversized_events_and_batches() {
     let node = start_node().await;
     let value_at_limit = "x".repeat(EVENT_BYTES);
     let value_over_limit = format!("{value_at_limit}x");
-    let mut loose_limits = Limits {
-        event_bytes: 64 << 20,
-        batch_bytes: 64 << 20,
-        uncompressed_bytes: 64 << 20,
-        ..Limits::DEFAULT
+    let mut loose_limits = BatchLimits {
+        max_event_bytes: 64 << 20,
+        max_batch_bytes: 64 << 20,
+        max_uncompressed_bytes: 64 << 20,
+        ..BatchLimits::DEFAULT
     };
-    let build_batch = |codec, limits: Limits, values: &[usize]| {
+    let build_batch = |codec, limits: BatchLimits, values: &[usize]| {
         let mut builder = BatchBuilder::new(codec).with_limits(limits);
         for &size in values {
             builder.push(&event(vec![b'x'; size])).unwrap();
@@ -231,7 +233,7 @@ async fn rejects_oversized_events_and_batches() {
         let result = node.publish(publish_request(STREAM, events.collect())).await;
         assert_reason(result, BatchTooLarge, "a publish");
     }
-    loose_limits.uncompressed_bytes = 512 << 20;
+    loose_limits.max_uncompressed_bytes = 512 << 20;
     for codec in [Codec::Gzip, Codec::Snappy, Codec::Lz4, Codec::Zstd] {
         let compression_bomb = build_batch(codec, loose_limits, &[33 << 20]);
         assert!(compression_bomb.len() < 4 << 20, "{codec} packs it into {}", compression_bomb.len());
@@ -261,7 +263,7 @@ async fn rejects_oversized_events_and_batches() {
         node.publish_batch(batch_request(
             STREAM,
             1,
-            build_batch(Codec::Zstd, Limits::DEFAULT, &[EVENT_BYTES; 7])
+            build_batch(Codec::Zstd, BatchLimits::DEFAULT, &[EVENT_BYTES; 7])
         ))
         .await
         .is_ok()
@@ -271,8 +273,8 @@ async fn rejects_oversized_events_and_batches() {
 
 /// Recomputes the CRC after a batch has been tampered with.
 fn recompute_crc(batch: &mut [u8]) {
-    let crc = crc32c::crc32c(&batch[ATTRIBUTES..]);
-    batch[CRC..CRC + 4].copy_from_slice(&crc.to_be_bytes());
+    let crc = crc32c::crc32c(&batch[ATTRIBUTES_POSITION..]);
+    batch[CRC_POSITION..CRC_POSITION + 4].copy_from_slice(&crc.to_be_bytes());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -294,50 +296,50 @@ async fn rejects_truncated_and_malformed_batches() {
         (
             "a wrong count",
             modify_batch(&|b| {
-                b[RECORDS_COUNT_OFFSET + 3] = 4;
-                b[LAST_OFFSET_DELTA + 3] = 3;
+                b[RECORDS_COUNT_POSITION + 3] = 4;
+                b[LAST_OFFSET_DELTA_POSITION + 3] = 3;
                 recompute_crc(b);
             }),
         ),
         (
             "no events",
             modify_batch(&|b| {
-                b[RECORDS_COUNT_OFFSET + 3] = 0;
+                b[RECORDS_COUNT_POSITION + 3] = 0;
                 recompute_crc(b);
             }),
         ),
         (
             "an unknown codec",
             modify_batch(&|b| {
-                b[ATTRIBUTES + 1] = 7;
+                b[ATTRIBUTES_POSITION + 1] = 7;
                 recompute_crc(b);
             }),
         ),
         (
             "a codec that it is not packed with",
             modify_batch(&|b| {
-                b[ATTRIBUTES + 1] = 4;
+                b[ATTRIBUTES_POSITION + 1] = 4;
                 recompute_crc(b);
             }),
         ),
         (
             "a transaction",
             modify_batch(&|b| {
-                b[ATTRIBUTES + 1] = 1 << 4;
+                b[ATTRIBUTES_POSITION + 1] = 1 << 4;
                 recompute_crc(b);
             }),
         ),
         (
             "a control batch",
             modify_batch(&|b| {
-                b[ATTRIBUTES + 1] = 1 << 5;
+                b[ATTRIBUTES_POSITION + 1] = 1 << 5;
                 recompute_crc(b);
             }),
         ),
         (
             "half a producer",
             modify_batch(&|b| {
-                b[meridian_batch::layout::PRODUCER_ID..][..8].copy_from_slice(&5i64.to_be_bytes());
+                b[meridian_batch::layout::PRODUCER_ID_POSITION..][..8].copy_from_slice(&5i64.to_be_bytes());
                 recompute_crc(b);
             }),
         ),

@@ -14,7 +14,7 @@ use crate::audit::read_audit_log;
 use crate::support::*;
 
 pub fn add_registry_listener(config: &mut NodeConfig) {
-    let port = meridian_node::ports::reserve_free(1).unwrap()[0];
+    let port = meridian_node::ports::reserve_free_ports(1).unwrap()[0];
     config.listen.schema_registry = Some(SocketAddr::from(([127, 0, 0, 1], port)));
 }
 
@@ -80,8 +80,8 @@ async fn callers_are_limited_to_their_tenant_and_permissions() {
     wait_until("the registration is in the audit stream", async || {
         read_audit_log(&node, &owner_key).await.unwrap().iter().any(|event| {
             event.principal.as_deref() == Some("service:shop")
-                && event.on.as_deref() == Some("shop, subject orders-value")
-                && event.from.is_some()
+                && event.target.as_deref() == Some("shop, subject orders-value")
+                && event.remote_address.is_some()
         })
     })
     .await;

@@ -340,7 +340,7 @@ async fn stream_update_returns_after_reachable_nodes_apply_it() {
     // Add latency, so that region `ap` receives each catalog change later than the node that makes it.
     let mut nodes = TestNode::start_regions(&["us", "eu", "ap"], |config| {
         config.raft = meridian_node::config::RaftSection::default();
-        let round_trip = meridian_node::config::Span::millis(100);
+        let round_trip = meridian_node::config::ConfigDuration::from_millis(100);
         config.wan.0 = ["us-ap", "eu-ap"].map(|pair| (pair.to_owned(), round_trip)).into();
     })
     .await;

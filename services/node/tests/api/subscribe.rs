@@ -94,7 +94,8 @@ pub fn from_earliest() -> From {
 pub fn values_by_partition(batches: &[v1::Batch]) -> BTreeMap<u32, Vec<String>> {
     let mut values: BTreeMap<u32, Vec<String>> = BTreeMap::new();
     for batch in batches {
-        let records = meridian_batch::decode(batch.batch.clone(), &meridian_batch::Limits::DEFAULT).unwrap();
+        let records =
+            meridian_batch::decode_batch(batch.batch.clone(), &meridian_batch::BatchLimits::DEFAULT).unwrap();
         for record in records.filter(|record| record.offset.0 >= batch.first_wanted) {
             let value_text = String::from_utf8(record.event.value.unwrap().to_vec()).unwrap();
             values.entry(batch.lane.unwrap().partition).or_default().push(value_text);
@@ -402,7 +403,7 @@ async fn wait_for_disconnected_readers(node: &TestNode, readers: u64) {
 async fn disconnects_stalled_reader() {
     let node = TestNode::start_with(|config| {
         config.limits.slow_reader =
-            meridian_node::config::Span::millis(SLOW_READER_TIMEOUT.as_millis() as u64);
+            meridian_node::config::ConfigDuration::from_millis(SLOW_READER_TIMEOUT.as_millis() as u64);
         config.limits.subscribers = 1;
     })
     .await;

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::try_join_all;
-use meridian_batch::{BatchBuilder, Codec, Event, Producer, Sequence};
+use meridian_batch::{BatchBuilder, Codec, Event, IdempotentProducer, ProducerSequence};
 use meridian_node::config::{
-    ByteSize, ClusterSection, ListenSection, LogSection, NodeConfig, NodeEntry, NodeSection, RaftSection,
-    RegionEntry, RuntimeSection, Span, StorageSection,
+    ByteSize, ClusterSection, ConfigDuration, ListenSection, LogSection, NodeConfig, NodeEntry, NodeSection,
+    RaftSection, RegionEntry, RuntimeSection, StorageSection,
 };
 use meridian_node::{ServeError, data_dir, serve_with_environment};
 use meridian_types::{
@@ -159,7 +159,7 @@ impl TestNode {
     /// Formats a new node of `region`, configured like this node. [`TestNode::restart`] starts it.
     pub fn format_node_in(&self, region: &str) -> Self {
         static NEXT_NODE_ID: AtomicU32 = AtomicU32::new(50);
-        let ports = meridian_node::ports::reserve_free(4).unwrap();
+        let ports = meridian_node::ports::reserve_free_ports(4).unwrap();
         let address = |index: usize| std::net::SocketAddr::from(([127, 0, 0, 1], ports[index]));
         let mut config = self.config.clone();
         config.file = tempfile::tempdir_in(&*RUN_DIR).unwrap().keep().join("node.toml");
@@ -407,7 +407,7 @@ pub fn events(channel: Channel) -> EventServiceClient<Channel> {
 
 /// Configurations for a cluster with one founder per region.
 fn founder_configs(region_names: &[&str]) -> Vec<NodeConfig> {
-    let ports = meridian_node::ports::reserve_free(3 * region_names.len()).unwrap();
+    let ports = meridian_node::ports::reserve_free_ports(3 * region_names.len()).unwrap();
     let mut configs: Vec<NodeConfig> = (1..)
         .zip(region_names)
         .zip(ports.chunks(3))
@@ -439,7 +439,7 @@ fn node_config(dir: &Path, id: u16, region: RegionName, [client, peer, admin]: [
         cluster: ClusterSection {
             uuid: ClusterUuid(uuid::Uuid::new_v4()),
             allow_founding: true,
-            founding_delay: Span::millis(0),
+            founding_delay: ConfigDuration::from_millis(0),
             founding_disks: Vec::new(),
             regions: vec![RegionEntry { id: RegionId(id), name: region.clone(), shards: 4 }],
             nodes: vec![NodeEntry {
@@ -465,9 +465,9 @@ fn node_config(dir: &Path, id: u16, region: RegionName, [client, peer, admin]: [
         limits: Default::default(),
         storage: StorageSection { file_bytes: ByteSize::from_mib(32), stock: 1, ..StorageSection::default() },
         raft: RaftSection {
-            heartbeat: Span::millis(100),
-            election_min: Span::millis(300),
-            election_max: Span::millis(600),
+            heartbeat: ConfigDuration::from_millis(100),
+            election_min: ConfigDuration::from_millis(300),
+            election_max: ConfigDuration::from_millis(600),
             test_switch: false,
         },
         placement: Default::default(),
@@ -526,9 +526,12 @@ pub fn event(value: impl Into<Bytes>) -> Event {
 pub fn batch_of(values: &[&str], producer: Option<(i64, i16, i32)>) -> Bytes {
     let mut builder = BatchBuilder::new(Codec::None);
     if let Some((id, epoch, sequence)) = producer {
-        let sequence = Sequence::new(sequence).unwrap();
-        builder =
-            builder.with_producer(Producer { id: ProducerId(id), epoch: ProducerEpoch(epoch), sequence });
+        let sequence = ProducerSequence::new(sequence).unwrap();
+        builder = builder.with_producer(IdempotentProducer {
+            id: ProducerId(id),
+            epoch: ProducerEpoch(epoch),
+            base_sequence: sequence,
+        });
     }
     for value in values {
         builder.push(&event(value.to_string())).unwrap();

@@ -139,7 +139,8 @@ async fn grants_of_a_tokens_groups_apply_on_every_node() {
 
     admin.delete_stream("orders").await.unwrap();
     let audit_log = read_audit_log(&nodes[0], &read_owner_key(&nodes[0])).await.unwrap();
-    let deletion = audit_log.iter().find(|event| event.call.as_deref() == Some("StreamService.DeleteStream"));
+    let deletion =
+        audit_log.iter().find(|event| event.call_name.as_deref() == Some("StreamService.DeleteStream"));
     assert_eq!(deletion.unwrap().principal.as_deref(), Some("user:ada@example.com"));
     let error = owner_admin(&nodes[0]).create_api_key(TEAM, 0).await.unwrap_err();
     assert!(error.to_string().contains("can only have grants"), "{error}");

@@ -15,11 +15,11 @@ use meridian_resources::Kind;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep_until};
 
-use super::connection::Connections;
-use super::drift::{self, KnownSettings};
-use super::inventory::{Inventory, Job};
-use super::item::{Item, Key, RegionKey, api_resource};
-use super::queue::{Next, Queue};
+use super::connection::RegionConnectionCache;
+use super::drift::{self, ClientSettingsByRegion};
+use super::inventory::{ReconcileJob, ResourceInventory};
+use super::item::{CachedResource, RegionKey, ResourceKey, api_resource};
+use super::queue::{NextRun, ReconcileQueue};
 use super::reconcile::Reconciler;
 use super::secret;
 use crate::context::Context;
@@ -27,76 +27,80 @@ use crate::region::crd::MeridianRegion;
 
 /// A job mostly waits for a Raft commit and an etcd commit, and concurrent jobs share both.
 const MAX_CONCURRENT_JOBS: usize = 64;
-const GAUGE_INTERVAL: Duration = Duration::from_secs(5);
+const GAUGE_UPDATE_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum Source {
+enum WatchSource {
     Resources(Kind),
     Regions,
     Secrets,
 }
 
 struct Controller {
-    inventory: Inventory,
-    queue: Queue,
+    inventory: ResourceInventory,
+    queue: ReconcileQueue,
     /// The objects of the listings in progress.
-    listings: HashMap<Source, Vec<DynamicObject>>,
+    listings_in_progress: HashMap<WatchSource, Vec<DynamicObject>>,
     /// No job starts before every source has been listed once. It might take a tenant or an older resource for absent.
-    unlisted: HashSet<Source>,
+    sources_awaiting_first_listing: HashSet<WatchSource>,
 }
 
 /// Reconciles application resources until the future is dropped, which also aborts the running jobs.
 pub async fn run(context: Context, resync_interval: Duration) {
-    let sources: Vec<Source> =
-        Kind::ALL.into_iter().map(Source::Resources).chain([Source::Regions, Source::Secrets]).collect();
+    let sources: Vec<WatchSource> = Kind::ALL
+        .into_iter()
+        .map(WatchSource::Resources)
+        .chain([WatchSource::Regions, WatchSource::Secrets])
+        .collect();
     let mut events =
         select_all(sources.iter().map(|source| watch(&context.client, *source)).collect::<Vec<_>>());
     let mut controller = Controller {
-        inventory: Inventory::default(),
-        queue: Queue::default(),
-        listings: HashMap::new(),
-        unlisted: sources.into_iter().collect(),
+        inventory: ResourceInventory::default(),
+        queue: ReconcileQueue::default(),
+        listings_in_progress: HashMap::new(),
+        sources_awaiting_first_listing: sources.into_iter().collect(),
     };
-    let reconciler = Arc::new(Reconciler { connections: Connections::new(context.client.clone()), context });
-    let mut jobs: JoinSet<(Key, Next)> = JoinSet::new();
-    let mut drift_check: JoinSet<(Vec<Key>, KnownSettings)> = JoinSet::new();
-    let mut known_settings = KnownSettings::new();
-    let (mut resync_timer, mut gauge_timer) = (interval(resync_interval), interval(GAUGE_INTERVAL));
+    let reconciler =
+        Arc::new(Reconciler { connections: RegionConnectionCache::new(context.client.clone()), context });
+    let mut jobs: JoinSet<(ResourceKey, NextRun)> = JoinSet::new();
+    let mut drift_check: JoinSet<(Vec<ResourceKey>, ClientSettingsByRegion)> = JoinSet::new();
+    let mut known_settings = ClientSettingsByRegion::new();
+    let (mut resync_timer, mut gauge_timer) = (interval(resync_interval), interval(GAUGE_UPDATE_INTERVAL));
     resync_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
     gauge_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut are_gauges_stale = true;
 
     loop {
-        let is_listed = controller.unlisted.is_empty();
+        let is_listed = controller.sources_awaiting_first_listing.is_empty();
         while is_listed && jobs.len() < MAX_CONCURRENT_JOBS {
-            let job_of = |key: &Key| {
+            let job_of = |key: &ResourceKey| {
                 let job = controller.inventory.job(key)?;
-                let lock = job.lock();
+                let lock = job.lock_key();
                 Some((job, lock))
             };
-            let Some(job) = controller.queue.start(Instant::now(), job_of) else { break };
+            let Some(job) = controller.queue.start_next_job(Instant::now(), job_of) else { break };
             let reconciler = reconciler.clone();
-            jobs.spawn(async move { (job.item.key.clone(), reconciler.run(&job).await) });
+            jobs.spawn(async move { (job.resource.key.clone(), reconciler.run(&job).await) });
         }
-        let timer = controller.queue.next_timer().filter(|_| jobs.len() < MAX_CONCURRENT_JOBS);
+        let timer = controller.queue.next_due_at().filter(|_| jobs.len() < MAX_CONCURRENT_JOBS);
         tokio::select! {
             Some((source, event)) = events.next() => {
                 match event {
-                    Ok(event) => controller.handle(source, event),
+                    Ok(event) => controller.handle_watch_event(source, event),
                     Err(error) => tracing::warn!("cannot watch {}, retrying: {error}", source.api_resource().plural),
                 }
                 are_gauges_stale = true;
             }
             Some(result) = jobs.join_next() => {
                 let (key, next) = result.expect("a job does not panic");
-                controller.queue.finish(key, next, Instant::now());
+                controller.queue.finish_job(key, next, Instant::now());
             }
             () = sleep_until(timer.unwrap_or_else(Instant::now).into()), if timer.is_some() => {}
             _ = resync_timer.tick(), if is_listed && drift_check.is_empty() => {
-                let (idle, mut known) = (controller.jobs_to_check(), std::mem::take(&mut known_settings));
+                let (idle, mut known) = (controller.jobs_for_drift_check(), std::mem::take(&mut known_settings));
                 let reconciler = reconciler.clone();
                 drift_check.spawn(async move {
-                    let stale = drift::check(&reconciler.connections, idle, &mut known).await;
+                    let stale = drift::find_drifted_resources(&reconciler.connections, idle, &mut known).await;
                     (stale, known)
                 });
             }
@@ -113,7 +117,7 @@ pub async fn run(context: Context, resync_interval: Duration) {
     }
 }
 
-impl Source {
+impl WatchSource {
     fn api_resource(self) -> ApiResource {
         match self {
             Self::Resources(kind) => api_resource(kind),
@@ -125,11 +129,12 @@ impl Source {
 
 fn watch(
     client: &kube::Client,
-    source: Source,
-) -> BoxStream<'static, (Source, watcher::Result<Event<DynamicObject>>)> {
+    source: WatchSource,
+) -> BoxStream<'static, (WatchSource, watcher::Result<Event<DynamicObject>>)> {
     let api = Api::<DynamicObject>::all_with(client.clone(), &source.api_resource());
     let config = watcher::Config::default();
-    let config = if source == Source::Secrets { config.labels(secret::LABEL) } else { config };
+    let config =
+        if source == WatchSource::Secrets { config.labels(secret::SERVICE_ACCOUNT_LABEL) } else { config };
     // These are most of an object's size.
     let shrink = |object: &mut DynamicObject| {
         object.metadata.managed_fields = None;
@@ -139,61 +144,64 @@ fn watch(
 }
 
 impl Controller {
-    fn handle(&mut self, source: Source, event: Event<DynamicObject>) {
+    fn handle_watch_event(&mut self, source: WatchSource, event: Event<DynamicObject>) {
         let changed = match (source, event) {
             (_, Event::Init) => {
-                self.listings.remove(&source);
+                self.listings_in_progress.remove(&source);
                 return;
             }
             (_, Event::InitApply(object)) => {
-                self.listings.entry(source).or_default().push(object);
+                self.listings_in_progress.entry(source).or_default().push(object);
                 return;
             }
             (_, Event::InitDone) => return self.finish_listing(source),
-            (Source::Resources(kind), Event::Apply(object)) => {
-                self.inventory.insert(Item::parse(kind, object))
+            (WatchSource::Resources(kind), Event::Apply(object)) => {
+                self.inventory.insert(CachedResource::parse(kind, object))
             }
-            (Source::Resources(kind), Event::Delete(object)) => {
-                self.inventory.remove(&Key::new(kind, &object.metadata))
+            (WatchSource::Resources(kind), Event::Delete(object)) => {
+                self.inventory.remove(&ResourceKey::new(kind, &object.metadata))
             }
-            (Source::Regions, Event::Apply(object)) => {
-                self.inventory.update_regions(|regions| regions.extend([region_entry(&object)]))
-            }
-            (Source::Regions, Event::Delete(object)) => self.inventory.update_regions(|regions| {
-                regions.remove(&region_entry(&object).0);
+            (WatchSource::Regions, Event::Apply(object)) => self
+                .inventory
+                .update_regions(|regions| regions.extend([region_key_and_cluster_uuid(&object)])),
+            (WatchSource::Regions, Event::Delete(object)) => self.inventory.update_regions(|regions| {
+                regions.remove(&region_key_and_cluster_uuid(&object).0);
             }),
-            (Source::Secrets, Event::Apply(object) | Event::Delete(object)) => {
-                secret::owner_of(&object.metadata).into_iter().collect()
+            (WatchSource::Secrets, Event::Apply(object) | Event::Delete(object)) => {
+                secret::owning_service_account(&object.metadata).into_iter().collect()
             }
         };
         self.enqueue(changed);
     }
 
-    fn finish_listing(&mut self, source: Source) {
-        let objects = self.listings.remove(&source).unwrap_or_default();
+    fn finish_listing(&mut self, source: WatchSource) {
+        let objects = self.listings_in_progress.remove(&source).unwrap_or_default();
         let changed = match source {
-            Source::Resources(kind) => self
-                .inventory
-                .replace(kind, objects.into_iter().map(|object| Item::parse(kind, object)).collect()),
-            Source::Regions => {
-                self.inventory.update_regions(|regions| *regions = objects.iter().map(region_entry).collect())
-            }
-            Source::Secrets => self.inventory.keys(Kind::ServiceAccount).collect(),
+            WatchSource::Resources(kind) => self.inventory.replace_all_of_kind(
+                kind,
+                objects.into_iter().map(|object| CachedResource::parse(kind, object)).collect(),
+            ),
+            WatchSource::Regions => self.inventory.update_regions(|regions| {
+                *regions = objects.iter().map(region_key_and_cluster_uuid).collect()
+            }),
+            WatchSource::Secrets => self.inventory.keys(Kind::ServiceAccount).collect(),
         };
         self.enqueue(changed);
-        if self.unlisted.remove(&source) && self.unlisted.is_empty() {
+        if self.sources_awaiting_first_listing.remove(&source)
+            && self.sources_awaiting_first_listing.is_empty()
+        {
             // A new leader skips finished work. Service accounts always run, to start their rotation timers.
             let pending = self
                 .inventory
                 .jobs()
-                .filter(|job| !job.is_done() || job.item.key.kind == Kind::ServiceAccount);
-            let pending = pending.map(|job| job.item.key.clone()).collect();
+                .filter(|job| !job.is_already_done() || job.resource.key.kind == Kind::ServiceAccount);
+            let pending = pending.map(|job| job.resource.key.clone()).collect();
             self.enqueue(pending);
         }
     }
 
-    fn enqueue(&mut self, keys: Vec<Key>) {
-        if self.unlisted.is_empty() {
+    fn enqueue(&mut self, keys: Vec<ResourceKey>) {
+        if self.sources_awaiting_first_listing.is_empty() {
             for key in keys {
                 self.queue.push(key);
             }
@@ -201,25 +209,25 @@ impl Controller {
     }
 
     /// A resource that waits for its job would look like drift. A service account's job may be writing outdated settings, however.
-    fn jobs_to_check(&self) -> Vec<Job> {
-        let is_checked = |key: &Key| key.kind == Kind::ServiceAccount || !self.queue.contains(key);
-        self.inventory.jobs().filter(|job| is_checked(&job.item.key)).collect()
+    fn jobs_for_drift_check(&self) -> Vec<ReconcileJob> {
+        let is_checked = |key: &ResourceKey| key.kind == Kind::ServiceAccount || !self.queue.contains(key);
+        self.inventory.jobs().filter(|job| is_checked(&job.resource.key)).collect()
     }
 
     fn update_gauges(&self, context: &Context) {
         let mut counts: BTreeMap<Kind, [usize; 2]> =
             Kind::ALL.into_iter().map(|kind| (kind, [0, 0])).collect();
-        for item in self.inventory.items() {
+        for item in self.inventory.resources() {
             counts.entry(item.key.kind).or_default()[usize::from(item.is_ready())] += 1;
         }
         for (kind, [not_ready, ready]) in counts {
-            context.metrics.set_resources(kind.as_str(), ready, not_ready);
+            context.metrics.set_resource_counts(kind.as_str(), ready, not_ready);
         }
     }
 }
 
 /// Returns a region's key and its cluster's UUID.
-fn region_entry(region: &DynamicObject) -> (RegionKey, Option<String>) {
+fn region_key_and_cluster_uuid(region: &DynamicObject) -> (RegionKey, Option<String>) {
     let (namespace, name) = (region.metadata.namespace.clone(), region.metadata.name.clone());
     let key = RegionKey { namespace: namespace.unwrap_or_default(), name: name.unwrap_or_default() };
     (key, region.data["status"]["clusterUuid"].as_str().map(str::to_owned))

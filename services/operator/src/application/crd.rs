@@ -12,75 +12,78 @@ use schemars::generate::SchemaSettings;
 use schemars::transform::AddNullable;
 use serde_json::{Value, json};
 
-use super::item::{Status, api_resource};
+use super::item::{ResourceStatus, api_resource};
 
 /// Limits the strings that rules compare. The API server rejects a rule whose worst case is too expensive.
 const MAX_NAME_LENGTH: u32 = 512;
 
 /// The parts in which the definitions differ.
-struct Details {
+struct CrdDetails {
     description: &'static str,
     short_name: &'static str,
-    spec: Value,
+    spec_schema: Value,
     /// Fields of the spec that identify the object or its Secret.
-    immutable: &'static [&'static str],
+    immutable_fields: &'static [&'static str],
     /// The name, type and JSON path of the kind's own printer columns.
-    columns: &'static [(&'static str, &'static str, &'static str)],
+    printer_columns: &'static [(&'static str, &'static str, &'static str)],
 }
 
-pub fn definitions() -> Vec<CustomResourceDefinition> {
-    Kind::ALL.into_iter().map(definition).collect()
+pub fn application_crds() -> Vec<CustomResourceDefinition> {
+    Kind::ALL.into_iter().map(crd_for_kind).collect()
 }
 
-fn details(kind: Kind) -> Details {
+fn crd_details(kind: Kind) -> CrdDetails {
     match kind {
-        Kind::Tenant => Details {
+        Kind::Tenant => CrdDetails {
             description: "A Meridian tenant, its quotas, and the namespaces whose resources belong to it.",
             short_name: "mtenant",
-            spec: schema::<TenantSpec>(),
-            immutable: &["name"],
-            columns: &[
+            spec_schema: structural_schema::<TenantSpec>(),
+            immutable_fields: &["name"],
+            printer_columns: &[
                 ("Region", "string", ".spec.regionRef.name"),
                 ("Namespaces", "string", ".spec.namespaces"),
             ],
         },
-        Kind::Schema => Details {
+        Kind::Schema => CrdDetails {
             description: "The latest version of a subject in the schema registry.",
             short_name: "mschema",
-            spec: schema::<SchemaSpec>(),
-            immutable: &["subject"],
-            columns: &[("Format", "string", ".spec.format")],
+            spec_schema: structural_schema::<SchemaSpec>(),
+            immutable_fields: &["subject"],
+            printer_columns: &[("Format", "string", ".spec.format")],
         },
-        Kind::Stream => Details {
+        Kind::Stream => CrdDetails {
             description: "A Meridian stream.",
             short_name: "mstream",
-            spec: schema::<StreamSpec>(),
-            immutable: &["name"],
-            columns: &[
+            spec_schema: structural_schema::<StreamSpec>(),
+            immutable_fields: &["name"],
+            printer_columns: &[
                 ("Partitions", "integer", ".spec.partitions"),
                 ("Retention", "string", ".spec.retention"),
             ],
         },
-        Kind::Group => Details {
+        Kind::Group => CrdDetails {
             description: "A consumer group or work queue of a Meridian stream.",
             short_name: "mgroup",
-            spec: schema::<GroupSpec>(),
-            immutable: &["name", "stream"],
-            columns: &[("Stream", "string", ".spec.stream")],
+            spec_schema: structural_schema::<GroupSpec>(),
+            immutable_fields: &["name", "stream"],
+            printer_columns: &[("Stream", "string", ".spec.stream")],
         },
-        Kind::ServiceAccount => Details {
+        Kind::ServiceAccount => CrdDetails {
             description: "A Meridian service account, and a Secret with its API key.",
             short_name: "msa",
-            spec: schema::<ServiceAccountSpec>(),
-            immutable: &["name", "secretName"],
-            columns: &[("Key", "string", ".status.keyId"), ("Rotation", "string", ".spec.rotationPeriod")],
+            spec_schema: structural_schema::<ServiceAccountSpec>(),
+            immutable_fields: &["name", "secretName"],
+            printer_columns: &[
+                ("Key", "string", ".status.keyId"),
+                ("Rotation", "string", ".spec.rotationPeriod"),
+            ],
         },
-        Kind::Grant => Details {
+        Kind::Grant => CrdDetails {
             description: "A role of a principal on streams of the namespace's tenant.",
             short_name: "mgrant",
-            spec: schema::<GrantSpec>(),
-            immutable: &["serviceAccount", "principal", "role", "stream", "group"],
-            columns: &[
+            spec_schema: structural_schema::<GrantSpec>(),
+            immutable_fields: &["serviceAccount", "principal", "role", "stream", "group"],
+            printer_columns: &[
                 ("Account", "string", ".spec.serviceAccount"),
                 ("Role", "string", ".spec.role"),
                 ("Stream", "string", ".spec.stream"),
@@ -89,37 +92,38 @@ fn details(kind: Kind) -> Details {
     }
 }
 
-fn definition(kind: Kind) -> CustomResourceDefinition {
-    let Details { description, short_name, mut spec, immutable, columns } = details(kind);
+fn crd_for_kind(kind: Kind) -> CustomResourceDefinition {
+    let CrdDetails { description, short_name, mut spec_schema, immutable_fields, printer_columns: columns } =
+        crd_details(kind);
     let is_tenant = kind == Kind::Tenant;
-    let mut rules = spec_rules(kind);
-    for field in immutable {
-        limit_length(&mut spec, field);
+    let mut rules = spec_validation_rules(kind);
+    for field in immutable_fields {
+        set_max_length(&mut spec_schema, field);
         let expression = format!(
             "has(self.{field}) == has(oldSelf.{field}) && (!has(self.{field}) || self.{field} == oldSelf.{field})"
         );
-        rules.push(rule(
+        rules.push(cel_rule(
             &expression,
             &format!("{field} cannot be changed: create another {} instead", kind.as_str()),
         ));
     }
     if is_tenant {
         // `meridian apply` needs no region, so the spec's type leaves it optional.
-        spec["required"] = json!(["regionRef"]);
+        spec_schema["required"] = json!(["regionRef"]);
     } else {
-        limit_length(&mut spec, "tenant");
+        set_max_length(&mut spec_schema, "tenant");
         // Setting it later must be possible, for a namespace that is given a second tenant.
-        rules.push(rule(
+        rules.push(cel_rule(
             "!has(oldSelf.tenant) || (has(self.tenant) && self.tenant == oldSelf.tenant)",
             &format!("tenant cannot be changed: create another {} instead", kind.as_str()),
         ));
     }
-    spec["x-kubernetes-validations"] = rules.into();
+    spec_schema["x-kubernetes-validations"] = rules.into();
 
     let mut root = json!({
         "type": "object",
         "description": description,
-        "properties": {"spec": spec, "status": schema::<Status>()},
+        "properties": {"spec": spec_schema, "status": structural_schema::<ResourceStatus>()},
     });
     if root["properties"]["spec"].get("required").is_some() {
         root["required"] = json!(["spec"]);
@@ -128,7 +132,7 @@ fn definition(kind: Kind) -> CustomResourceDefinition {
         root["properties"]["spec"]["default"] = json!({});
     }
     if kind == Kind::Stream {
-        root["x-kubernetes-validations"] = json!([partitions_rule()]);
+        root["x-kubernetes-validations"] = json!([no_partition_decrease_rule()]);
     }
 
     let resource = api_resource(kind);
@@ -160,20 +164,20 @@ fn definition(kind: Kind) -> CustomResourceDefinition {
     serde_json::from_value(definition).expect("the definition is well-formed")
 }
 
-fn spec_rules(kind: Kind) -> Vec<Value> {
+fn spec_validation_rules(kind: Kind) -> Vec<Value> {
     match kind {
         Kind::Group => vec![
-            rule(
+            cel_rule(
                 "has(self.queue) == has(oldSelf.queue)",
                 "queue cannot be added or removed: create another MeridianGroup instead",
             ),
-            rule(
+            cel_rule(
                 "!has(oldSelf.scope) || oldSelf.scope != 'global' || (has(self.scope) && self.scope == 'global')",
                 "scope cannot be changed from global: create another MeridianGroup instead",
             ),
         ],
         Kind::Grant => {
-            vec![rule(
+            vec![cel_rule(
                 "has(self.serviceAccount) != has(self.principal)",
                 "set either serviceAccount or principal",
             )]
@@ -183,21 +187,21 @@ fn spec_rules(kind: Kind) -> Vec<Value> {
 }
 
 /// A resource that is not ready may shrink, so that a count that the cluster has rejected can be corrected.
-fn partitions_rule() -> Value {
+fn no_partition_decrease_rule() -> Value {
     let expression = "(has(self.spec.partitions) ? self.spec.partitions : 4) >= \
         (has(oldSelf.spec.partitions) ? oldSelf.spec.partitions : 4) || \
         (has(oldSelf.status) && has(oldSelf.status.conditions) && \
         oldSelf.status.conditions.exists(c, c.status == 'False'))";
-    let mut rule = rule(expression, "partitions cannot be reduced: create another stream instead");
+    let mut rule = cel_rule(expression, "partitions cannot be reduced: create another stream instead");
     rule["fieldPath"] = json!(".spec.partitions");
     rule
 }
 
-fn rule(expression: &str, message: &str) -> Value {
+fn cel_rule(expression: &str, message: &str) -> Value {
     json!({"rule": expression, "message": message})
 }
 
-fn limit_length(spec: &mut Value, field: &str) {
+fn set_max_length(spec: &mut Value, field: &str) {
     let property =
         spec["properties"][field].as_object_mut().expect("the spec has the field that a rule names");
     property.entry("maxLength").or_insert(MAX_NAME_LENGTH.into());
@@ -221,7 +225,7 @@ fn printer_columns(is_tenant: bool, own: &[(&str, &str, &str)]) -> Vec<Value> {
 }
 
 /// Generates a structural schema, with the settings of kube's `CustomResource` macro.
-fn schema<T: JsonSchema>() -> Value {
+fn structural_schema<T: JsonSchema>() -> Value {
     let generator = SchemaSettings::openapi3()
         .with(|settings| {
             settings.inline_subschemas = true;

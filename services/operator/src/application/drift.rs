@@ -6,28 +6,32 @@ use std::time::Duration;
 use futures::future::join_all;
 use meridian_resources::{Kind, Resource};
 
-use super::connection::{ClientSettings, Connections};
-use super::failure::Failure;
-use super::inventory::{Job, Task};
-use super::item::{Item, Key, RegionKey};
+use super::connection::{ClientSettings, RegionConnectionCache};
+use super::failure::ReconcileFailure;
+use super::inventory::{JobAction, ReconcileJob};
+use super::item::{CachedResource, RegionKey, ResourceKey};
 
-const REGION_TIMEOUT: Duration = Duration::from_secs(120);
+const DRIFT_CHECK_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The client settings of each region at its last check.
-pub type KnownSettings = HashMap<RegionKey, ClientSettings>;
+pub type ClientSettingsByRegion = HashMap<RegionKey, ClientSettings>;
 
 /// Returns the resources whose job must run.
-pub async fn check(connections: &Connections, jobs: Vec<Job>, known: &mut KnownSettings) -> Vec<Key> {
+pub async fn find_drifted_resources(
+    connections: &RegionConnectionCache,
+    jobs: Vec<ReconcileJob>,
+    known: &mut ClientSettingsByRegion,
+) -> Vec<ResourceKey> {
     let mut stale = Vec::new();
-    let mut by_region: BTreeMap<&RegionKey, (Vec<&Item>, Vec<Resource>)> = BTreeMap::new();
+    let mut by_region: BTreeMap<&RegionKey, (Vec<&CachedResource>, Vec<Resource>)> = BTreeMap::new();
     for job in &jobs {
-        match &job.task {
-            Task::Apply(target, resource) => {
+        match &job.action {
+            JobAction::Apply(target, resource) => {
                 let (items, resources) = by_region.entry(&target.region).or_default();
-                items.push(&job.item);
+                items.push(&job.resource);
                 resources.push(Resource::clone(resource));
             }
-            Task::Report(_) if !job.is_done() => stale.push(job.item.key.clone()),
+            JobAction::ReportFailure(_) if !job.is_already_done() => stale.push(job.resource.key.clone()),
             _ => {}
         }
     }
@@ -36,14 +40,15 @@ pub async fn check(connections: &Connections, jobs: Vec<Job>, known: &mut KnownS
 
     let mut checks = Vec::new();
     for (region, (items, resources)) in &by_region {
-        let check = check_region(connections, region, items, resources, known.get(*region).cloned());
-        checks.push(tokio::time::timeout(REGION_TIMEOUT, Box::pin(check)));
+        let check =
+            check_region_for_drift(connections, region, items, resources, known.get(*region).cloned());
+        checks.push(tokio::time::timeout(DRIFT_CHECK_TIMEOUT, Box::pin(check)));
     }
     let results = join_all(checks).await;
     for ((region, (items, _)), result) in by_region.iter().zip(results) {
-        match result
-            .unwrap_or_else(|_| Err(Failure::unavailable(format!("timed out after {REGION_TIMEOUT:?}"))))
-        {
+        match result.unwrap_or_else(|_| {
+            Err(ReconcileFailure::unavailable(format!("timed out after {DRIFT_CHECK_TIMEOUT:?}")))
+        }) {
             Ok((keys, settings)) => {
                 stale.extend(keys);
                 known.insert(RegionKey::clone(region), settings);
@@ -60,17 +65,17 @@ pub async fn check(connections: &Connections, jobs: Vec<Job>, known: &mut KnownS
     stale
 }
 
-async fn check_region(
-    connections: &Connections,
+async fn check_region_for_drift(
+    connections: &RegionConnectionCache,
     region: &RegionKey,
-    items: &[&Item],
+    items: &[&CachedResource],
     resources: &[Resource],
     previous_settings: Option<ClientSettings>,
-) -> Result<(Vec<Key>, ClientSettings), Failure> {
+) -> Result<(Vec<ResourceKey>, ClientSettings), ReconcileFailure> {
     let connection = connections.get(region).await?;
     let plans = connection.cluster.plan(resources).await;
     let has_accounts = items.iter().any(|item| item.key.kind == Kind::ServiceAccount);
-    let keys = if has_accounts { connection.admin.list_api_keys().await? } else { Vec::new() };
+    let keys = if has_accounts { connection.admin_client.list_api_keys().await? } else { Vec::new() };
     let key_ids: HashSet<String> = keys.into_iter().map(|key| key.id).collect();
     let have_settings_changed = previous_settings.as_ref() != Some(&connection.settings);
 
@@ -78,10 +83,10 @@ async fn check_region(
     for (item, plan) in items.iter().zip(plans) {
         let has_stale_secret = item.key.kind == Kind::ServiceAccount
             && (have_settings_changed || item.status.key_id.as_ref().is_some_and(|id| !key_ids.contains(id)));
-        let has_drifted = match plan.map_err(Failure::from) {
+        let has_drifted = match plan.map_err(ReconcileFailure::from) {
             Ok(change) => change.is_some() || !item.is_ready(),
             Err(failure) if failure.is_unavailable() => item.key.kind == Kind::Tenant,
-            Err(failure) => item.condition().is_none_or(|condition| condition.reason != failure.reason),
+            Err(failure) => item.ready_condition().is_none_or(|condition| condition.reason != failure.reason),
         };
         if has_drifted || has_stale_secret {
             stale.push(item.key.clone());

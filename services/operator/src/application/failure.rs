@@ -1,18 +1,18 @@
 //! The reasons why an application resource is not ready.
 
 /// The reason of every failure to reach the Meridian cluster.
-const CLUSTER_UNAVAILABLE: &str = "ClusterUnavailable";
+const CLUSTER_UNAVAILABLE_REASON: &str = "ClusterUnavailable";
 
 /// The reason and message of a false `Ready` condition.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Failure {
+pub struct ReconcileFailure {
     pub reason: &'static str,
     pub message: String,
     /// Whether the same attempt would fail again until someone changes the resource or the cluster.
     pub is_permanent: bool,
 }
 
-impl Failure {
+impl ReconcileFailure {
     pub fn permanent(reason: &'static str, message: String) -> Self {
         Self { reason, message, is_permanent: true }
     }
@@ -22,21 +22,21 @@ impl Failure {
     }
 
     pub fn unavailable(message: String) -> Self {
-        Self::transient(CLUSTER_UNAVAILABLE, message)
+        Self::transient(CLUSTER_UNAVAILABLE_REASON, message)
     }
 
     pub fn is_unavailable(&self) -> bool {
-        self.reason == CLUSTER_UNAVAILABLE
+        self.reason == CLUSTER_UNAVAILABLE_REASON
     }
 
     /// Whether the failure is expected while a deployment starts or a region is down, and so not worth an event for each resource.
-    pub fn is_waiting(&self) -> bool {
+    pub fn is_waiting_for_dependency(&self) -> bool {
         self.is_unavailable()
             || matches!(self.reason, "RegionNotReady" | "TenantNotReady" | "DependencyNotFound")
     }
 
     /// Describes a failed Kubernetes request. `action` completes "cannot …".
-    pub fn kubernetes(action: &str, error: &kube::Error) -> Self {
+    pub fn from_kube_error(action: &str, error: &kube::Error) -> Self {
         let cause = match error {
             kube::Error::Api(status) => status.message.clone(),
             error => error.to_string(),
@@ -45,13 +45,13 @@ impl Failure {
     }
 }
 
-impl From<meridian_resources::Error> for Failure {
+impl From<meridian_resources::Error> for ReconcileFailure {
     fn from(error: meridian_resources::Error) -> Self {
         Self { reason: error.reason(), message: error.to_string(), is_permanent: error.is_permanent() }
     }
 }
 
-impl From<meridian_sdk::SdkError> for Failure {
+impl From<meridian_sdk::SdkError> for ReconcileFailure {
     fn from(error: meridian_sdk::SdkError) -> Self {
         match error {
             meridian_sdk::SdkError::Refused(_) => Self::transient("Rejected", error.to_string()),

@@ -8,19 +8,22 @@ fn region() -> RegionKey {
     RegionKey { namespace: "bus".to_owned(), name: "eu".to_owned() }
 }
 
-fn key(kind: Kind, namespace: &str, name: &str) -> Key {
-    Key { namespace: namespace.to_owned(), kind, name: name.to_owned() }
+fn key(kind: Kind, namespace: &str, name: &str) -> ResourceKey {
+    ResourceKey { namespace: namespace.to_owned(), kind, name: name.to_owned() }
 }
 
-fn item(key: &Key, created_second: i64, spec: Value) -> Item {
+fn item(key: &ResourceKey, created_second: i64, spec: Value) -> CachedResource {
     let created = Timestamp::from_second(created_second).unwrap().to_string();
     let metadata = json!({
         "namespace": key.namespace, "name": key.name, "uid": created, "generation": 1, "creationTimestamp": created,
     });
-    Item::parse(key.kind, serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap())
+    CachedResource::parse(
+        key.kind,
+        serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap(),
+    )
 }
 
-fn deleting(mut item: Item) -> Item {
+fn deleting(mut item: CachedResource) -> CachedResource {
     let metadata = &mut item.object.metadata;
     metadata.deletion_timestamp = metadata.creation_timestamp.clone();
     metadata.finalizers = Some(vec![finalizer::FINALIZER.to_owned()]);
@@ -28,9 +31,11 @@ fn deleting(mut item: Item) -> Item {
 }
 
 /// Inserts a resource, and then the status of a successful job.
-fn insert_applied(inventory: &mut Inventory, key: &Key, spec: Value) -> Vec<Key> {
+fn insert_applied(inventory: &mut ResourceInventory, key: &ResourceKey, spec: Value) -> Vec<ResourceKey> {
     inventory.insert(item(key, 1, spec.clone()));
-    let Task::Apply(target, _) = inventory.job(key).unwrap().task else { panic!("{key} cannot be applied") };
+    let JobAction::Apply(target, _) = inventory.job(key).unwrap().action else {
+        panic!("{key} cannot be applied")
+    };
     let mut applied = item(key, 1, spec);
     applied.status.object = Some(target.id);
     applied.status.cluster_uuid = Some(target.cluster_uuid);
@@ -41,20 +46,20 @@ fn tenant_spec(namespaces: &[&str]) -> Value {
     json!({"namespaces": namespaces, "regionRef": {"namespace": "bus", "name": "eu"}})
 }
 
-fn shop_and_bank() -> Inventory {
-    let mut inventory = Inventory::default();
+fn shop_and_bank() -> ResourceInventory {
+    let mut inventory = ResourceInventory::default();
     inventory.update_regions(|regions| regions.extend([(region(), Some("uuid".to_owned()))]));
     insert_applied(&mut inventory, &key(Kind::Tenant, "", "shop"), tenant_spec(&["web", "app"]));
     insert_applied(&mut inventory, &key(Kind::Tenant, "", "bank"), tenant_spec(&["vault"]));
     inventory
 }
 
-fn task(inventory: &Inventory, key: &Key) -> String {
-    match inventory.job(key).map(|job| job.task) {
-        Some(Task::Apply(target, _)) => format!("apply {}", target.id),
-        Some(Task::Delete(target)) => format!("delete {}", target.id),
-        Some(Task::Report(failure)) => failure.reason.to_owned(),
-        Some(Task::Release(_)) => "release".to_owned(),
+fn task(inventory: &ResourceInventory, key: &ResourceKey) -> String {
+    match inventory.job(key).map(|job| job.action) {
+        Some(JobAction::Apply(target, _)) => format!("apply {}", target.id),
+        Some(JobAction::Delete(target)) => format!("delete {}", target.id),
+        Some(JobAction::ReportFailure(failure)) => failure.reason.to_owned(),
+        Some(JobAction::RemoveFinalizer(_)) => "release".to_owned(),
         None => "none".to_owned(),
     }
 }
@@ -77,7 +82,7 @@ fn resource_is_confined_to_the_tenant_of_its_namespace() {
 
 #[test]
 fn resources_wait_for_the_region_and_the_tenant() {
-    let mut inventory = Inventory::default();
+    let mut inventory = ResourceInventory::default();
     let (tenant, stream) = (key(Kind::Tenant, "", "shop"), key(Kind::Stream, "web", "orders"));
     inventory.insert(item(&stream, 1, json!({})));
     assert!(inventory.insert(item(&tenant, 1, tenant_spec(&["web"]))).contains(&stream));
@@ -95,12 +100,12 @@ fn status_write_causes_no_work_but_recreation_does() {
     let stream = key(Kind::Stream, "web", "orders");
     assert!(insert_applied(&mut inventory, &stream, json!({})).is_empty());
     assert_eq!(
-        inventory.replace(Kind::Stream, vec![item(&stream, 2, json!({}))]),
+        inventory.replace_all_of_kind(Kind::Stream, vec![item(&stream, 2, json!({}))]),
         std::slice::from_ref(&stream)
     );
-    inventory.replace(Kind::Stream, Vec::new());
+    inventory.replace_all_of_kind(Kind::Stream, Vec::new());
     assert_eq!(task(&inventory, &stream), "none");
-    assert_eq!(inventory.claims.len(), 2, "only the tenants are left");
+    assert_eq!(inventory.resources_by_object.len(), 2, "only the tenants are left");
 }
 
 #[test]
@@ -110,7 +115,10 @@ fn older_resource_wins_and_hands_the_object_over() {
     let spec = json!({"name": "orders", "deletionPolicy": "Delete"});
     inventory.insert(item(&newer, 2, spec.clone()));
     assert!(inventory.insert(item(&older, 1, spec.clone())).contains(&newer));
-    assert_eq!([task(&inventory, &older), task(&inventory, &newer)], ["apply stream shop/orders", DUPLICATE]);
+    assert_eq!(
+        [task(&inventory, &older), task(&inventory, &newer)],
+        ["apply stream shop/orders", DUPLICATE_REASON]
+    );
 
     inventory.insert(deleting(item(&newer, 2, spec.clone())));
     assert_eq!(task(&inventory, &newer), "release");
@@ -130,9 +138,9 @@ fn invalid_spec_does_not_give_the_object_away() {
     insert_applied(&mut inventory, &older, json!({}));
     inventory.insert(item(&newer, 2, json!({})));
     let mut invalid = item(&older, 1, json!({"retention": "soon"}));
-    invalid.status = inventory.job(&older).unwrap().item.status.clone();
+    invalid.status = inventory.job(&older).unwrap().resource.status.clone();
     inventory.insert(invalid);
-    assert_eq!([task(&inventory, &older), task(&inventory, &newer)], ["InvalidSpec", DUPLICATE]);
+    assert_eq!([task(&inventory, &older), task(&inventory, &newer)], ["InvalidSpec", DUPLICATE_REASON]);
 }
 
 #[test]
@@ -143,7 +151,7 @@ fn duplicate_tenant_gives_its_namespaces_no_access() {
     spec["name"] = json!("shop");
     inventory.insert(item(&tenant, 2, spec));
     inventory.insert(item(&stream, 2, json!({})));
-    assert_eq!([task(&inventory, &tenant), task(&inventory, &stream)], [DUPLICATE, "TenantNotReady"]);
+    assert_eq!([task(&inventory, &tenant), task(&inventory, &stream)], [DUPLICATE_REASON, "TenantNotReady"]);
 }
 
 #[test]
@@ -152,7 +160,7 @@ fn accounts_of_two_tenants_with_one_name_share_a_lock() {
     let locks = ["web", "vault"].map(|namespace| {
         let account = key(Kind::ServiceAccount, namespace, "billing");
         inventory.insert(item(&account, 1, json!({})));
-        inventory.job(&account).unwrap().lock().unwrap()
+        inventory.job(&account).unwrap().lock_key().unwrap()
     });
     assert_eq!(locks[0], locks[1]);
 }

@@ -11,13 +11,13 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::failure::Failure;
-use crate::conditions::{self, Condition, READY};
+use super::failure::ReconcileFailure;
+use crate::conditions::{self, Condition, READY_CONDITION};
 
 /// The state of the resource, as last seen by the operator.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct Status {
+pub struct ResourceStatus {
     /// The generation of the spec that the conditions describe.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub observed_generation: Option<i64>,
@@ -38,14 +38,14 @@ pub struct Status {
 
 /// Identifies a Kubernetes resource. Keys are ordered by namespace first.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Key {
+pub struct ResourceKey {
     /// Empty for a tenant, which is cluster-scoped.
     pub namespace: String,
     pub kind: Kind,
     pub name: String,
 }
 
-impl Key {
+impl ResourceKey {
     pub fn new(kind: Kind, metadata: &ObjectMeta) -> Self {
         let (namespace, name) = (metadata.namespace.clone(), metadata.name.clone());
         Self { namespace: namespace.unwrap_or_default(), kind, name: name.unwrap_or_default() }
@@ -59,7 +59,7 @@ impl Key {
     }
 }
 
-impl fmt::Display for Key {
+impl fmt::Display for ResourceKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let separator = if self.namespace.is_empty() { "" } else { "/" };
         write!(f, "{} {}{separator}{}", self.kind.as_str(), self.namespace, self.name)
@@ -89,37 +89,37 @@ impl fmt::Display for RegionKey {
 
 /// An object in a Meridian cluster, and the region through which it is managed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Target {
+pub struct TargetObject {
     pub region: RegionKey,
     pub cluster_uuid: String,
     pub id: ObjectId,
 }
 
 #[derive(Debug)]
-pub struct Item {
-    pub key: Key,
+pub struct CachedResource {
+    pub key: ResourceKey,
     /// The resource without its spec and status.
     pub object: DynamicObject,
     /// Resources are watched without a type, so that one that cannot be parsed does not stop the watch.
-    pub spec: Result<Spec, Failure>,
-    pub status: Status,
+    pub spec: Result<Spec, ReconcileFailure>,
+    pub status: ResourceStatus,
 }
 
-impl Item {
+impl CachedResource {
     pub fn parse(kind: Kind, mut object: DynamicObject) -> Self {
         let mut data = object.data.take();
         let mut take = |field: &str| data.get_mut(field).map(Value::take).unwrap_or_default();
         let spec = Spec::deserialize(kind, take("spec"))
-            .map_err(|error| Failure::permanent("InvalidSpec", format!("invalid spec: {error}")));
+            .map_err(|error| ReconcileFailure::permanent("InvalidSpec", format!("invalid spec: {error}")));
         let status = serde_json::from_value(take("status")).unwrap_or_default();
-        Self { key: Key::new(kind, &object.metadata), object, spec, status }
+        Self { key: ResourceKey::new(kind, &object.metadata), object, spec, status }
     }
 
     pub fn metadata(&self) -> &ObjectMeta {
         &self.object.metadata
     }
 
-    pub fn reference(&self) -> ObjectReference {
+    pub fn object_reference(&self) -> ObjectReference {
         self.object.object_ref(&api_resource(self.key.kind))
     }
 
@@ -132,17 +132,17 @@ impl Item {
     }
 
     /// Returns the `Ready` condition if it describes the current spec.
-    pub fn condition(&self) -> Option<&Condition> {
-        conditions::find(&self.status.conditions, READY)
+    pub fn ready_condition(&self) -> Option<&Condition> {
+        conditions::find(&self.status.conditions, READY_CONDITION)
             .filter(|condition| condition.observed_generation == self.metadata().generation)
     }
 
     pub fn is_ready(&self) -> bool {
-        self.condition().is_some_and(|condition| condition.status == "True")
+        self.ready_condition().is_some_and(|condition| condition.status == "True")
     }
 
     /// Whether this resource has created or adopted `target`.
-    pub fn manages(&self, target: &Target) -> bool {
+    pub fn manages(&self, target: &TargetObject) -> bool {
         self.status.object.as_ref() == Some(&target.id)
             && self.status.cluster_uuid.as_ref() == Some(&target.cluster_uuid)
     }

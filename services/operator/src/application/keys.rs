@@ -9,50 +9,50 @@ use std::time::Duration;
 use meridian_sdk::v1::ApiKey;
 
 /// 2200-01-01, in milliseconds since the Unix epoch.
-const MARKER_BASE_MS: u64 = 7_258_118_400_000;
+const OPERATOR_KEY_EXPIRY_BASE_MS: u64 = 7_258_118_400_000;
 /// How long a replaced key stays valid if the account has no rotation period.
-const DEFAULT_OVERLAP: Duration = Duration::from_secs(24 * 60 * 60);
+const DEFAULT_KEY_OVERLAP: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Returns the expiry time of the operator's keys. It differs between Kubernetes clusters, so that the operator of each can have its
 /// own keys for one account.
-pub fn marker(kubernetes_cluster_id: &str) -> u64 {
-    MARKER_BASE_MS + u64::from(crc32c::crc32c(kubernetes_cluster_id.as_bytes()))
+pub fn operator_key_expiry_ms(kubernetes_cluster_id: &str) -> u64 {
+    OPERATOR_KEY_EXPIRY_BASE_MS + u64::from(crc32c::crc32c(kubernetes_cluster_id.as_bytes()))
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct KeyPlan {
+pub struct KeyRotationPlan {
     /// IDs of the keys to revoke first.
-    pub revoke: Vec<String>,
+    pub key_ids_to_revoke: Vec<String>,
     /// Whether to create a key and store it in the Secret.
-    pub create: bool,
+    pub should_create_key: bool,
     /// Time until the next rotation or revocation.
-    pub next_change: Option<Duration>,
+    pub time_until_next_key_change: Option<Duration>,
 }
 
 /// Plans the next step for the `keys` of one account. `stored_id` is the ID of the key in the Secret.
-pub fn plan(
+pub fn plan_key_rotation(
     keys: &[ApiKey],
     stored_id: Option<&str>,
     marker: u64,
     period: Option<Duration>,
     now_ms: u64,
-) -> KeyPlan {
+) -> KeyRotationPlan {
     let Some(current) = keys.iter().find(|key| Some(key.id.as_str()) == stored_id) else {
         // Running pods may still use an older key, so those are revoked only after the new key's overlap.
-        return KeyPlan { create: true, ..KeyPlan::default() };
+        return KeyRotationPlan { should_create_key: true, ..KeyRotationPlan::default() };
     };
     let age = Duration::from_millis(now_ms.saturating_sub(current.created_at_ms));
-    let overlap = period.map_or(DEFAULT_OVERLAP, |period| period / 2);
+    let overlap = period.map_or(DEFAULT_KEY_OVERLAP, |period| period / 2);
     // A key that is newer than the stored one never reached the Secret.
     let (revoke, overlapping): (Vec<&ApiKey>, Vec<&ApiKey>) = keys
         .iter()
         .filter(|key| key.expires_at_ms == marker && key.id != current.id)
         .partition(|key| key.created_at_ms > current.created_at_ms || age >= overlap);
     let next_change = if overlapping.is_empty() { period } else { Some(overlap) };
-    KeyPlan {
-        revoke: revoke.into_iter().map(|key| key.id.clone()).collect(),
-        create: period.is_some_and(|period| age >= period),
-        next_change: next_change.map(|time| time.saturating_sub(age)),
+    KeyRotationPlan {
+        key_ids_to_revoke: revoke.into_iter().map(|key| key.id.clone()).collect(),
+        should_create_key: period.is_some_and(|period| age >= period),
+        time_until_next_key_change: next_change.map(|time| time.saturating_sub(age)),
     }
 }
 
@@ -67,37 +67,57 @@ mod tests {
         ApiKey { id: id.to_owned(), created_at_ms, expires_at_ms, ..ApiKey::default() }
     }
 
-    fn expected(revoke: &[&str], create: bool, next_ms: Option<u64>) -> KeyPlan {
+    fn expected(revoke: &[&str], should_create_key: bool, next_ms: Option<u64>) -> KeyRotationPlan {
         let revoke = revoke.iter().map(|id| (*id).to_owned()).collect();
-        KeyPlan { revoke, create, next_change: next_ms.map(Duration::from_millis) }
+        KeyRotationPlan {
+            key_ids_to_revoke: revoke,
+            should_create_key,
+            time_until_next_key_change: next_ms.map(Duration::from_millis),
+        }
     }
 
     #[test]
     fn replaced_key_stays_valid_for_half_a_period() {
         let mut keys = vec![key("a", 0, MARKER)];
-        assert_eq!(plan(&keys, Some("a"), MARKER, PERIOD, 30), expected(&[], false, Some(70)));
-        assert!(plan(&keys, Some("a"), MARKER, PERIOD, 100).create);
+        assert_eq!(plan_key_rotation(&keys, Some("a"), MARKER, PERIOD, 30), expected(&[], false, Some(70)));
+        assert!(plan_key_rotation(&keys, Some("a"), MARKER, PERIOD, 100).should_create_key);
         keys.push(key("b", 100, MARKER));
-        assert_eq!(plan(&keys, Some("b"), MARKER, PERIOD, 110), expected(&[], false, Some(40)));
-        assert_eq!(plan(&keys, Some("b"), MARKER, PERIOD, 150), expected(&["a"], false, Some(50)));
+        assert_eq!(plan_key_rotation(&keys, Some("b"), MARKER, PERIOD, 110), expected(&[], false, Some(40)));
+        assert_eq!(
+            plan_key_rotation(&keys, Some("b"), MARKER, PERIOD, 150),
+            expected(&["a"], false, Some(50))
+        );
     }
 
     #[test]
     fn key_that_never_reached_the_secret_is_revoked() {
         let keys = [key("a", 0, MARKER), key("lost", 100, MARKER)];
-        assert_eq!(plan(&keys, Some("a"), MARKER, PERIOD, 101), expected(&["lost"], true, Some(0)));
+        assert_eq!(
+            plan_key_rotation(&keys, Some("a"), MARKER, PERIOD, 101),
+            expected(&["lost"], true, Some(0))
+        );
     }
 
     #[test]
     fn revoked_key_or_deleted_secret_is_replaced_without_revoking_others() {
         for stored_id in [None, Some("revoked")] {
-            assert_eq!(plan(&[key("a", 0, MARKER)], stored_id, MARKER, None, 1), expected(&[], true, None));
+            assert_eq!(
+                plan_key_rotation(&[key("a", 0, MARKER)], stored_id, MARKER, None, 1),
+                expected(&[], true, None)
+            );
         }
     }
 
     #[test]
     fn keys_of_people_and_other_operators_are_left_alone() {
-        let keys = [key("manual", 0, 0), key("a", 1, marker("eu")), key("other", 2, marker("us"))];
-        assert_eq!(plan(&keys, Some("a"), marker("eu"), None, u64::MAX), expected(&[], false, None));
+        let keys = [
+            key("manual", 0, 0),
+            key("a", 1, operator_key_expiry_ms("eu")),
+            key("other", 2, operator_key_expiry_ms("us")),
+        ];
+        assert_eq!(
+            plan_key_rotation(&keys, Some("a"), operator_key_expiry_ms("eu"), None, u64::MAX),
+            expected(&[], false, None)
+        );
     }
 }

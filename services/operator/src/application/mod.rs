@@ -17,4 +17,4 @@ mod reconcile;
 mod secret;
 
 pub use controller::run;
-pub use crd::definitions;
+pub use crd::application_crds;

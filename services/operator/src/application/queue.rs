@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use meridian_resources::Kind;
 
-use super::item::Key;
+use super::item::ResourceKey;
 
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(500);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
@@ -15,100 +15,101 @@ const MAX_TENANT_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// When a resource's job runs again, if nothing changes before.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Next {
+pub enum NextRun {
     Never,
-    Retry,
+    RetryWithBackoff,
     After(Duration),
 }
 
 #[derive(Default)]
-pub struct Queue {
-    ready: VecDeque<Key>,
+pub struct ReconcileQueue {
+    ready_keys: VecDeque<ResourceKey>,
     /// Keys that wait for a running job.
-    blocked: Vec<Key>,
-    /// The keys in `ready` and `blocked`.
-    queued: HashSet<Key>,
+    blocked_keys: Vec<ResourceKey>,
+    /// The keys in `ready_keys` and `blocked_keys`.
+    queued_keys: HashSet<ResourceKey>,
     /// The lock of each running job.
-    running: HashMap<Key, Option<String>>,
-    timers: BTreeSet<(Instant, Key)>,
-    /// The time of each key in `timers`.
-    due: HashMap<Key, Instant>,
+    lock_key_by_running_job: HashMap<ResourceKey, Option<String>>,
+    keys_by_due_time: BTreeSet<(Instant, ResourceKey)>,
+    /// The time of each key in `keys_by_due_time`.
+    due_at_by_key: HashMap<ResourceKey, Instant>,
     /// Number of consecutive failures.
-    failures: HashMap<Key, u32>,
+    consecutive_failures: HashMap<ResourceKey, u32>,
 }
 
-impl Queue {
+impl ReconcileQueue {
     /// Tenants go first. Until a tenant is ready, each job of its resources only costs a status write that says so.
-    pub fn push(&mut self, key: Key) {
-        if !self.queued.insert(key.clone()) {
+    pub fn push(&mut self, key: ResourceKey) {
+        if !self.queued_keys.insert(key.clone()) {
             return;
         }
         if key.kind == Kind::Tenant {
-            self.ready.push_front(key);
+            self.ready_keys.push_front(key);
         } else {
-            self.ready.push_back(key);
+            self.ready_keys.push_back(key);
         }
     }
 
     /// Whether the resource's job is about to run or is running.
-    pub fn contains(&self, key: &Key) -> bool {
-        self.queued.contains(key) || self.running.contains_key(key)
+    pub fn contains(&self, key: &ResourceKey) -> bool {
+        self.queued_keys.contains(key) || self.lock_key_by_running_job.contains_key(key)
     }
 
     /// Starts and returns the next job that can run. `job_of` returns a resource's job and lock, or `None` if it has no job.
-    pub fn start<J>(
+    pub fn start_next_job<J>(
         &mut self,
         now: Instant,
-        job_of: impl Fn(&Key) -> Option<(J, Option<String>)>,
+        job_of: impl Fn(&ResourceKey) -> Option<(J, Option<String>)>,
     ) -> Option<J> {
-        while self.next_timer().is_some_and(|time| time <= now) {
-            let (_, key) = self.timers.pop_first()?;
-            self.due.remove(&key);
+        while self.next_due_at().is_some_and(|time| time <= now) {
+            let (_, key) = self.keys_by_due_time.pop_first()?;
+            self.due_at_by_key.remove(&key);
             self.push(key);
         }
-        while let Some(key) = self.ready.pop_front() {
+        while let Some(key) = self.ready_keys.pop_front() {
             let job = job_of(&key);
             let lock = job.as_ref().and_then(|(_, lock)| lock.as_ref());
-            let is_locked = lock.is_some() && self.running.values().any(|held| held.as_ref() == lock);
-            if is_locked || self.running.contains_key(&key) {
-                self.blocked.push(key);
+            let is_locked =
+                lock.is_some() && self.lock_key_by_running_job.values().any(|held| held.as_ref() == lock);
+            if is_locked || self.lock_key_by_running_job.contains_key(&key) {
+                self.blocked_keys.push(key);
                 continue;
             }
-            self.queued.remove(&key);
-            if let Some(time) = self.due.remove(&key) {
-                self.timers.remove(&(time, key.clone()));
+            self.queued_keys.remove(&key);
+            if let Some(time) = self.due_at_by_key.remove(&key) {
+                self.keys_by_due_time.remove(&(time, key.clone()));
             }
             let Some((job, lock)) = job else {
-                self.failures.remove(&key);
+                self.consecutive_failures.remove(&key);
                 continue;
             };
-            self.running.insert(key, lock);
+            self.lock_key_by_running_job.insert(key, lock);
             return Some(job);
         }
         None
     }
 
-    pub fn finish(&mut self, key: Key, next: Next, now: Instant) {
-        self.running.remove(&key);
-        while let Some(blocked) = self.blocked.pop() {
-            self.ready.push_front(blocked);
+    pub fn finish_job(&mut self, key: ResourceKey, next: NextRun, now: Instant) {
+        self.lock_key_by_running_job.remove(&key);
+        while let Some(blocked) = self.blocked_keys.pop() {
+            self.ready_keys.push_front(blocked);
         }
-        let failures = self.failures.remove(&key).unwrap_or(0);
+        let failures = self.consecutive_failures.remove(&key).unwrap_or(0);
         let delay = match next {
-            Next::Never => return,
-            Next::After(delay) => delay,
-            Next::Retry => {
-                self.failures.insert(key.clone(), failures.saturating_add(1));
+            NextRun::Never => return,
+            NextRun::After(delay) => delay,
+            NextRun::RetryWithBackoff => {
+                self.consecutive_failures.insert(key.clone(), failures.saturating_add(1));
                 let limit = if key.kind == Kind::Tenant { MAX_TENANT_RETRY_DELAY } else { MAX_RETRY_DELAY };
                 MIN_RETRY_DELAY.saturating_mul(2_u32.saturating_pow(failures)).min(limit)
             }
         };
-        self.due.insert(key.clone(), now + delay);
-        self.timers.insert((now + delay, key));
+        self.due_at_by_key.insert(key.clone(), now + delay);
+        self.keys_by_due_time.insert((now + delay, key));
     }
 
-    pub fn next_timer(&self) -> Option<Instant> {
-        self.timers.first().map(|(time, _)| *time)
+    pub fn next_due_at(&self) -> Option<Instant> {
+        self.keys_by_due_time.first().map(|(time, _)| *time)
     }
 }
 
@@ -116,51 +117,54 @@ impl Queue {
 mod tests {
     use super::*;
 
-    fn key(name: &str) -> Key {
-        Key { namespace: "web".to_owned(), kind: Kind::Stream, name: name.to_owned() }
+    fn key(name: &str) -> ResourceKey {
+        ResourceKey { namespace: "web".to_owned(), kind: Kind::Stream, name: name.to_owned() }
     }
 
     /// Starts all jobs that can run. Names with the same first letter share a lock.
-    fn start_all(queue: &mut Queue, now: Instant) -> Vec<String> {
-        let job_of = |key: &Key| Some((key.name.clone(), Some(key.name[..1].to_owned())));
-        std::iter::from_fn(|| queue.start(now, job_of)).collect()
+    fn start_all(queue: &mut ReconcileQueue, now: Instant) -> Vec<String> {
+        let job_of = |key: &ResourceKey| Some((key.name.clone(), Some(key.name[..1].to_owned())));
+        std::iter::from_fn(|| queue.start_next_job(now, job_of)).collect()
     }
 
     #[test]
     fn jobs_for_one_resource_or_lock_run_one_at_a_time() {
-        let (mut queue, now) = (Queue::default(), Instant::now());
+        let (mut queue, now) = (ReconcileQueue::default(), Instant::now());
         for name in ["a1", "a1", "a2", "b1"] {
             queue.push(key(name));
         }
         assert_eq!(start_all(&mut queue, now), ["a1", "b1"]);
         queue.push(key("b1"));
         assert!(start_all(&mut queue, now).is_empty());
-        queue.finish(key("a1"), Next::Never, now);
+        queue.finish_job(key("a1"), NextRun::Never, now);
         assert_eq!(start_all(&mut queue, now), ["a2"]);
-        queue.finish(key("b1"), Next::Never, now);
+        queue.finish_job(key("b1"), NextRun::Never, now);
         assert_eq!(start_all(&mut queue, now), ["b1"]);
     }
 
     #[test]
     fn tenants_run_before_waiting_resources() {
-        let mut queue = Queue::default();
+        let mut queue = ReconcileQueue::default();
         queue.push(key("a"));
-        queue.push(Key { kind: Kind::Tenant, ..key("t") });
+        queue.push(ResourceKey { kind: Kind::Tenant, ..key("t") });
         assert_eq!(start_all(&mut queue, Instant::now()), ["t", "a"]);
     }
 
     #[test]
     fn retries_back_off_until_a_success() {
-        let (mut queue, mut now) = (Queue::default(), Instant::now());
+        let (mut queue, mut now) = (ReconcileQueue::default(), Instant::now());
         queue.push(key("a"));
         let mut delays = Vec::new();
-        for next in
-            [[Next::Retry; 8].as_slice(), &[Next::After(Duration::from_secs(90)), Next::Retry]].concat()
+        for next in [
+            [NextRun::RetryWithBackoff; 8].as_slice(),
+            &[NextRun::After(Duration::from_secs(90)), NextRun::RetryWithBackoff],
+        ]
+        .concat()
         {
             assert_eq!(start_all(&mut queue, now), ["a"]);
-            queue.finish(key("a"), next, now);
+            queue.finish_job(key("a"), next, now);
             assert!(start_all(&mut queue, now).is_empty());
-            let due = queue.next_timer().unwrap();
+            let due = queue.next_due_at().unwrap();
             delays.push((due - now).as_millis());
             now = due;
         }
@@ -169,12 +173,12 @@ mod tests {
 
     #[test]
     fn change_replaces_the_timer() {
-        let (mut queue, now) = (Queue::default(), Instant::now());
+        let (mut queue, now) = (ReconcileQueue::default(), Instant::now());
         queue.push(key("a"));
         start_all(&mut queue, now);
-        queue.finish(key("a"), Next::Retry, now);
+        queue.finish_job(key("a"), NextRun::RetryWithBackoff, now);
         queue.push(key("a"));
         assert_eq!(start_all(&mut queue, now), ["a"]);
-        assert_eq!(queue.next_timer(), None);
+        assert_eq!(queue.next_due_at(), None);
     }
 }

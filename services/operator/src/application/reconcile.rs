@@ -7,60 +7,76 @@ use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::Api;
 use kube::api::{Patch, PatchParams};
 use kube::runtime::events::EventType;
-use meridian_resources::{Action, Resource, Spec};
+use meridian_resources::{ChangeAction, Resource, Spec};
 use serde_json::json;
 
-use super::connection::Connections;
-use super::failure::Failure;
-use super::inventory::{DUPLICATE, Job, Task, needs_finalizer};
-use super::item::{Item, Status, Target};
-use super::queue::Next;
+use super::connection::RegionConnectionCache;
+use super::failure::ReconcileFailure;
+use super::inventory::{DUPLICATE_REASON, JobAction, ReconcileJob, needs_finalizer};
+use super::item::{CachedResource, ResourceStatus, TargetObject};
+use super::queue::NextRun;
 use super::secret;
-use crate::conditions::{self, READY};
+use crate::conditions::{self, READY_CONDITION};
 use crate::context::Context;
 use crate::finalizer;
 
 const JOB_TIMEOUT: Duration = Duration::from_secs(90);
 /// How long a terminating namespace waits for a deletion that keeps failing.
-const NAMESPACE_GRACE_PERIOD: SignedDuration = SignedDuration::from_secs(60);
+const NAMESPACE_DELETION_GRACE_PERIOD: SignedDuration = SignedDuration::from_secs(60);
 
 pub struct Reconciler {
     pub context: Context,
-    pub connections: Connections,
+    pub connections: RegionConnectionCache,
 }
 
 impl Reconciler {
-    pub async fn run(&self, job: &Job) -> Next {
-        let (item, started_at) = (job.item.as_ref(), Instant::now());
+    pub async fn run(&self, job: &ReconcileJob) -> NextRun {
+        let (item, started_at) = (job.resource.as_ref(), Instant::now());
         let work = async {
-            match &job.task {
-                Task::Apply(target, resource) => self.apply(item, target, resource).await,
-                Task::Report(failure) => {
-                    self.report(item, item.status.clone(), failure).await.map(|()| Next::Never)
+            match &job.action {
+                JobAction::Apply(target, resource) => self.apply(item, target, resource).await,
+                JobAction::ReportFailure(failure) => {
+                    self.report_failure(item, item.status.clone(), failure).await.map(|()| NextRun::Never)
                 }
-                Task::Delete(target) => self.delete(item, target).await,
-                Task::Release(reason) => self.release(item, reason).await,
+                JobAction::Delete(target) => self.delete(item, target).await,
+                JobAction::RemoveFinalizer(reason) => {
+                    self.remove_finalizer_and_keep_object(item, reason).await
+                }
             }
         };
         let result = tokio::time::timeout(JOB_TIMEOUT, Box::pin(work)).await;
         let next = match result {
             Ok(Ok(next)) => next,
             // The resource has changed or is gone, and the watch is about to say so.
-            Ok(Err(kube::Error::Api(status))) if status.is_conflict() || status.is_not_found() => Next::Retry,
+            Ok(Err(kube::Error::Api(status))) if status.is_conflict() || status.is_not_found() => {
+                NextRun::RetryWithBackoff
+            }
             Ok(Err(error)) => {
-                tracing::warn!("{}", Failure::kubernetes(&format!("update {}", item.key), &error).message);
-                Next::Retry
+                tracing::warn!(
+                    "{}",
+                    ReconcileFailure::from_kube_error(&format!("update {}", item.key), &error).message
+                );
+                NextRun::RetryWithBackoff
             }
             Err(_) => {
                 tracing::warn!("reconciling {} timed out after {JOB_TIMEOUT:?}", item.key);
-                Next::Retry
+                NextRun::RetryWithBackoff
             }
         };
-        self.context.metrics.reconciled(item.key.kind.as_str(), next != Next::Retry, started_at.elapsed());
+        self.context.metrics.record_reconciliation(
+            item.key.kind.as_str(),
+            next != NextRun::RetryWithBackoff,
+            started_at.elapsed(),
+        );
         next
     }
 
-    async fn apply(&self, item: &Item, target: &Target, resource: &Resource) -> kube::Result<Next> {
+    async fn apply(
+        &self,
+        item: &CachedResource,
+        target: &TargetObject,
+        resource: &Resource,
+    ) -> kube::Result<NextRun> {
         let api = item.key.api(&self.context.client);
         if needs_finalizer(item) {
             finalizer::add(&api, &item.object).await?;
@@ -68,89 +84,102 @@ impl Reconciler {
             finalizer::remove(&api, &item.object).await?;
         }
         let mut status = item.status.clone();
-        match Box::pin(self.change_cluster(item, target, resource, &mut status)).await {
+        match Box::pin(self.apply_to_cluster(item, target, resource, &mut status)).await {
             Ok(next) => {
                 let message = format!("{} matches the spec", target.id);
                 self.write_status(item, status, true, "Reconciled", &message).await?;
                 Ok(next)
             }
             Err(failure) => {
-                self.report(item, status, &failure).await?;
+                self.report_failure(item, status, &failure).await?;
                 // The drift check notices when a permanent failure goes away.
-                Ok(if failure.is_permanent { Next::Never } else { Next::Retry })
+                Ok(if failure.is_permanent { NextRun::Never } else { NextRun::RetryWithBackoff })
             }
         }
     }
 
-    async fn change_cluster(
+    async fn apply_to_cluster(
         &self,
-        item: &Item,
-        target: &Target,
+        item: &CachedResource,
+        target: &TargetObject,
         resource: &Resource,
-        status: &mut Status,
-    ) -> Result<Next, Failure> {
+        status: &mut ResourceStatus,
+    ) -> Result<NextRun, ReconcileFailure> {
         let connection = self.connections.get(&target.region).await?;
         let change = connection.cluster.reconcile(resource).await?;
         status.object = Some(target.id.clone());
         status.cluster_uuid = Some(target.cluster_uuid.clone());
         match change {
             Some(change) if item.is_ready() && item.manages(target) => {
-                self.context.metrics.drift_repaired(item.key.kind.as_str());
+                self.context.metrics.record_drift_repair(item.key.kind.as_str());
                 let note = format!("reverted a change that was made outside Kubernetes: {change}");
-                self.context.publish(&item.reference(), EventType::Warning, "DriftRepaired", &note).await;
+                self.context
+                    .publish_event(&item.object_reference(), EventType::Warning, "DriftRepaired", &note)
+                    .await;
             }
             // The condition says as much, and an event would double the writes of a large deployment.
-            Some(change) if matches!(change.action, Action::Create) => {
+            Some(change) if matches!(change.action, ChangeAction::Create) => {
                 tracing::debug!("{}: {change}", item.key)
             }
             Some(change) => {
                 self.context
-                    .publish(&item.reference(), EventType::Normal, "Updated", &change.to_string())
+                    .publish_event(
+                        &item.object_reference(),
+                        EventType::Normal,
+                        "Updated",
+                        &change.to_string(),
+                    )
                     .await;
             }
             None => {}
         }
-        let Ok(Spec::ServiceAccount(spec)) = &item.spec else { return Ok(Next::Never) };
-        let key = Box::pin(secret::sync(&self.context, &connection, item, spec, &target.id.name)).await?;
+        let Ok(Spec::ServiceAccount(spec)) = &item.spec else { return Ok(NextRun::Never) };
+        let key =
+            Box::pin(secret::sync_secret(&self.context, &connection, item, spec, &target.id.name)).await?;
         status.key_id = Some(key.id);
-        Ok(key.next_change.map_or(Next::Never, Next::After))
+        Ok(key.time_until_next_key_change.map_or(NextRun::Never, NextRun::After))
     }
 
-    async fn delete(&self, cached: &Item, target: &Target) -> kube::Result<Next> {
+    async fn delete(&self, cached: &CachedResource, target: &TargetObject) -> kube::Result<NextRun> {
         // The cache may lack the status of the previous job, or a last change of the deletion policy.
         let api = cached.key.api(&self.context.client);
-        let item = Item::parse(cached.key.kind, api.get(&cached.key.name).await?);
+        let item = CachedResource::parse(cached.key.kind, api.get(&cached.key.name).await?);
         if item.metadata().uid != cached.metadata().uid {
-            return Ok(Next::Never);
+            return Ok(NextRun::Never);
         }
         if needs_finalizer(&item) && item.manages(target) {
             if let Err(failure) = Box::pin(self.delete_object(target)).await {
-                if self.must_give_up(&item, &failure).await? {
-                    return self.release(&item, &failure.message).await;
+                if self.must_abandon_deletion(&item, &failure).await? {
+                    return self.remove_finalizer_and_keep_object(&item, &failure.message).await;
                 }
                 let message = format!(
                     "cannot delete {}: {}; to keep it and finish the deletion, set deletionPolicy to Retain",
                     target.id, failure.message
                 );
-                self.report(&item, item.status.clone(), &Failure { message, ..failure }).await?;
-                return Ok(Next::Retry);
+                self.report_failure(&item, item.status.clone(), &ReconcileFailure { message, ..failure })
+                    .await?;
+                return Ok(NextRun::RetryWithBackoff);
             }
             tracing::info!("{}: deleted {}", item.key, target.id);
         }
         finalizer::remove(&api, &item.object).await?;
-        Ok(Next::Never)
+        Ok(NextRun::Never)
     }
 
-    async fn delete_object(&self, target: &Target) -> Result<(), Failure> {
+    async fn delete_object(&self, target: &TargetObject) -> Result<(), ReconcileFailure> {
         let connection = self.connections.get(&target.region).await?;
-        connection.cluster.delete(&target.id).await.map_err(Failure::from)
+        connection.cluster.delete(&target.id).await.map_err(ReconcileFailure::from)
     }
 
     /// Whether a failed deletion would keep a namespace from terminating.
-    async fn must_give_up(&self, item: &Item, failure: &Failure) -> kube::Result<bool> {
+    async fn must_abandon_deletion(
+        &self,
+        item: &CachedResource,
+        failure: &ReconcileFailure,
+    ) -> kube::Result<bool> {
         let is_overdue = item
             .deleted_at()
-            .is_some_and(|time| Timestamp::now().duration_since(time) >= NAMESPACE_GRACE_PERIOD);
+            .is_some_and(|time| Timestamp::now().duration_since(time) >= NAMESPACE_DELETION_GRACE_PERIOD);
         if item.key.namespace.is_empty() || !(failure.is_permanent || is_overdue) {
             return Ok(false);
         }
@@ -159,36 +188,49 @@ impl Reconciler {
         Ok(namespace.is_none_or(|namespace| namespace.metadata.deletion_timestamp.is_some()))
     }
 
-    async fn release(&self, item: &Item, reason: &str) -> kube::Result<Next> {
+    async fn remove_finalizer_and_keep_object(
+        &self,
+        item: &CachedResource,
+        reason: &str,
+    ) -> kube::Result<NextRun> {
         finalizer::remove(&item.key.api(&self.context.client), &item.object).await?;
         if let Some(id) = &item.status.object {
             let note = format!("{id} was not deleted: {reason}");
-            self.context.publish(&item.reference(), EventType::Warning, "ObjectRetained", &note).await;
+            self.context
+                .publish_event(&item.object_reference(), EventType::Warning, "ObjectRetained", &note)
+                .await;
         }
-        Ok(Next::Never)
+        Ok(NextRun::Never)
     }
 
-    async fn report(&self, item: &Item, mut status: Status, failure: &Failure) -> kube::Result<()> {
-        let previous = item.condition().filter(|condition| condition.reason == failure.reason);
+    async fn report_failure(
+        &self,
+        item: &CachedResource,
+        mut status: ResourceStatus,
+        failure: &ReconcileFailure,
+    ) -> kube::Result<()> {
+        let previous = item.ready_condition().filter(|condition| condition.reason == failure.reason);
         // These messages include timings and addresses. Without this, every retry would be a write.
         let message = previous
             .filter(|_| failure.is_unavailable())
             .map_or(&failure.message, |previous| &previous.message);
-        if failure.reason == DUPLICATE {
+        if failure.reason == DUPLICATE_REASON {
             status.object = None;
             status.cluster_uuid = None;
         }
         self.write_status(item, status, false, failure.reason, message).await?;
-        if previous.is_none() && !failure.is_waiting() {
-            self.context.publish(&item.reference(), EventType::Warning, failure.reason, message).await;
+        if previous.is_none() && !failure.is_waiting_for_dependency() {
+            self.context
+                .publish_event(&item.object_reference(), EventType::Warning, failure.reason, message)
+                .await;
         }
         Ok(())
     }
 
     async fn write_status(
         &self,
-        item: &Item,
-        mut status: Status,
+        item: &CachedResource,
+        mut status: ResourceStatus,
         is_ready: bool,
         reason: &str,
         message: &str,
@@ -197,7 +239,7 @@ impl Reconciler {
         status.observed_generation = generation;
         conditions::set(
             &mut status.conditions,
-            conditions::new(READY, is_ready, reason, message, generation, Timestamp::now()),
+            conditions::new(READY_CONDITION, is_ready, reason, message, generation, Timestamp::now()),
         );
         if status == item.status {
             return Ok(());

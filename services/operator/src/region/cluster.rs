@@ -13,25 +13,26 @@ use super::connect::{ConnectError, connect};
 use super::crd::{MeridianRegion, NodeState};
 use super::credentials::OwnerCredentials;
 use super::observation::{
-    CatalogNode, CatalogRegion, CatalogView, Lifecycle, Observation, PlacementView, ShardKey, ShardView,
+    CatalogNode, CatalogRegion, CatalogView, PlacementView, RegionLifecycle, RegionObservation, ShardKey,
+    ShardView,
 };
-use super::render::{client_url, node_name, query_url};
-use super::state::{Phase, RegionState};
+use super::render::{client_url, node_name, operator_query_url};
+use super::state::{RegionPhase, RegionState};
 use super::step_error::StepError;
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
+const CLUSTER_CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Under load a healthy follower is always slightly behind. It gets this many more chances to reach the position that
 /// was committed at first.
-const CATCH_UP_ROUNDS: usize = 3;
-const CATCH_UP_INTERVAL: Duration = Duration::from_millis(50);
+const MAX_CATCH_UP_POLLS: usize = 3;
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Access to a region's cluster. Every call opens new connections, because the pods' addresses change.
 #[derive(Clone, Copy)]
-pub struct Cluster<'a> {
+pub struct ClusterClient<'a> {
     pub region: &'a MeridianRegion,
     pub state: &'a RegionState,
-    pub owner: Option<&'a OwnerCredentials>,
+    pub owner_credentials: Option<&'a OwnerCredentials>,
     /// The endpoint in the join Secret. Unlike the catalog's addresses, it also works across Kubernetes clusters.
     pub join_endpoint: Option<&'a str>,
 }
@@ -39,21 +40,21 @@ pub struct Cluster<'a> {
 struct NodeReport {
     id: u32,
     /// False for a node that is leaving. Its view stops changing once it is removed.
-    is_staying: bool,
-    admin: Admin,
+    is_staying_in_region: bool,
+    admin_client: Admin,
     topology: v1::GetTopologyResponse,
     shards: Vec<v1::Shard>,
 }
 
-impl Cluster<'_> {
-    fn admin(self, endpoints: Vec<String>, retry_for: Duration) -> Result<Admin, ConnectError> {
+impl ClusterClient<'_> {
+    fn admin_client(self, endpoints: Vec<String>, retry_for: Duration) -> Result<Admin, ConnectError> {
         let options = ClientOptions {
             discover: false,
             connect_timeout: QUERY_TIMEOUT,
             retry_for,
             ..ClientOptions::default()
         };
-        Ok(connect(self.owner.ok_or(ConnectError::NoCredentials)?, endpoints, options)?.admin())
+        Ok(connect(self.owner_credentials.ok_or(ConnectError::NoCredentials)?, endpoints, options)?.admin())
     }
 
     fn remote_endpoints(self) -> Vec<String> {
@@ -63,34 +64,38 @@ impl Cluster<'_> {
     }
 
     /// Returns a client for a change. It uses the region's members if they have a majority, or else the other regions.
-    pub fn admin_for_change(self, observed: &Observation) -> Result<Admin, ConnectError> {
-        let members =
-            self.state.nodes_in(NodeState::Member).filter(|node| observed.responding.contains(&node.id));
+    pub fn admin_client_for_changes(self, observed: &RegionObservation) -> Result<Admin, ConnectError> {
+        let members = self
+            .state
+            .nodes_in_state(NodeState::Member)
+            .filter(|node| observed.responding_nodes.contains(&node.id));
         let mut ids: Vec<u32> = members.map(|node| node.id).collect();
         if ids.is_empty() {
-            ids.extend(&observed.responding);
+            ids.extend(&observed.responding_nodes);
         }
         let mut endpoints = self.remote_endpoints();
         if observed.placement.is_some() || endpoints.is_empty() {
             endpoints = ids.into_iter().map(|id| client_url(self.region, id)).collect();
         }
-        self.admin(endpoints, CHANGE_TIMEOUT)
+        self.admin_client(endpoints, CLUSTER_CHANGE_TIMEOUT)
     }
 
     /// Fills in the cluster's part of `observed`, which already has the pods.
-    pub async fn observe(self, observed: &mut Observation) {
+    pub async fn observe(self, observed: &mut RegionObservation) {
         let mut reports = self.query_nodes(observed).await;
-        observed.responding = reports.iter().map(|report| report.id).collect();
-        if reports.iter().all(|report| !report.is_staying) {
-            reports.iter_mut().for_each(|report| report.is_staying = true);
+        observed.responding_nodes = reports.iter().map(|report| report.id).collect();
+        if reports.iter().all(|report| !report.is_staying_in_region) {
+            reports.iter_mut().for_each(|report| report.is_staying_in_region = true);
         }
-        let mut topologies: Vec<_> = staying(&reports).map(|report| report.topology.clone()).collect();
-        let mut admin = staying(&reports).next().map(|report| report.admin.clone());
+        let mut topologies: Vec<_> =
+            reports_excluding_leaving_nodes(&reports).map(|report| report.topology.clone()).collect();
+        let mut admin =
+            reports_excluding_leaving_nodes(&reports).next().map(|report| report.admin_client.clone());
         // A region's own nodes may never learn that it was removed.
         let is_self_sufficient =
-            !reports.is_empty() && self.state.phase == Phase::Running && observed.deletion.is_none();
+            !reports.is_empty() && self.state.phase == RegionPhase::Running && observed.deletion.is_none();
         if !is_self_sufficient && !self.remote_endpoints().is_empty() {
-            match Box::pin(self.query_other_region()).await {
+            match Box::pin(self.fetch_topology_from_other_region()).await {
                 Ok((remote_admin, topology)) => {
                     topologies.push(topology);
                     admin = Some(remote_admin);
@@ -109,27 +114,27 @@ impl Cluster<'_> {
             Ok(placement) => observed.placement = placement,
             Err(error) => observed.connect_error = Some(error.to_string()),
         }
-        if let (Some(Lifecycle::Joining), Some(placement)) = (lifecycle, &mut observed.placement) {
+        if let (Some(RegionLifecycle::Joining), Some(placement)) = (lifecycle, &mut observed.placement) {
             let regions = Box::pin(topology::list_regions(&admin)).await.unwrap_or_default();
             let own = regions
                 .into_iter()
                 .find(|row| row.region.as_ref().is_some_and(|region| region.name == *name));
-            placement.join_progress = own.map(|row| row.waiting_for).filter(|text| !text.is_empty());
+            placement.join_wait_reason = own.map(|row| row.waiting_for).filter(|text| !text.is_empty());
         }
-        if let (Some(Lifecycle::Draining), Some(deletion)) = (lifecycle, &mut observed.deletion) {
+        if let (Some(RegionLifecycle::Draining), Some(deletion)) = (lifecycle, &mut observed.deletion) {
             let removal = Box::pin(topology::region_removal(&admin, name, false)).await;
-            deletion.waiting_for =
+            deletion.wait_reason =
                 removal.ok().map(|removal| removal.waiting_for).filter(|text| !text.is_empty());
         }
     }
 
-    async fn query_nodes(self, observed: &mut Observation) -> Vec<NodeReport> {
+    async fn query_nodes(self, observed: &mut RegionObservation) -> Vec<NodeReport> {
         let mut queries = Vec::new();
         for node in &self.state.nodes {
             let Some(pod) = observed.pods.get(&node.id) else { continue };
-            let is_running = pod.is_running && !pod.is_terminating && pod.disk == node.disk;
+            let is_running = pod.is_running && !pod.is_terminating && pod.disk_uuid == node.disk;
             let is_in_use = !matches!(node.state, NodeState::Lost | NodeState::Removed);
-            if is_running && is_in_use && self.state.phase != Phase::Formatting {
+            if is_running && is_in_use && self.state.phase != RegionPhase::Formatting {
                 // A node that is not ready gets one brief attempt, so that it does not slow down every step.
                 let retry_for = if pod.is_ready { QUERY_TIMEOUT } else { Duration::ZERO };
                 queries.push(Box::pin(self.query_node(node.id, node.state != NodeState::Leaving, retry_for)));
@@ -151,21 +156,21 @@ impl Cluster<'_> {
     async fn query_node(
         self,
         id: u32,
-        is_staying: bool,
+        is_staying_in_region: bool,
         retry_for: Duration,
     ) -> Result<Option<NodeReport>, StepError> {
-        let admin = self.admin(vec![query_url(self.region, id)], retry_for)?;
-        let topology = admin.topology().await?;
+        let admin_client = self.admin_client(vec![operator_query_url(self.region, id)], retry_for)?;
+        let topology = admin_client.topology().await?;
         let is_member = topology.node == id && topology.nodes.iter().any(|node| node.id == id);
         if !is_member || topology.cluster_uuid != self.state.cluster_uuid {
             return Ok(None);
         }
-        let shards = admin.list_shards().await?.shards;
-        Ok(Some(NodeReport { id, is_staying, admin, topology, shards }))
+        let shards = admin_client.list_shards().await?.shards;
+        Ok(Some(NodeReport { id, is_staying_in_region, admin_client, topology, shards }))
     }
 
-    async fn query_other_region(self) -> Result<(Admin, v1::GetTopologyResponse), StepError> {
-        let admin = self.admin(self.remote_endpoints(), QUERY_TIMEOUT)?;
+    async fn fetch_topology_from_other_region(self) -> Result<(Admin, v1::GetTopologyResponse), StepError> {
+        let admin = self.admin_client(self.remote_endpoints(), QUERY_TIMEOUT)?;
         let topology = admin.topology().await?;
         if topology.cluster_uuid != self.state.cluster_uuid {
             let message = format!("the endpoint belongs to another cluster, {}", topology.cluster_uuid);
@@ -181,9 +186,9 @@ impl Cluster<'_> {
                 let is_witness = topology.witnesses.iter().any(|witness| witness.id == node.id);
                 let row = CatalogNode {
                     region: node.region.clone(),
-                    disk: node.disk_uuid.clone(),
+                    disk_uuid: node.disk_uuid.clone(),
                     endpoint: (!is_witness).then(|| node.endpoint.clone()),
-                    is_managed: node
+                    is_operator_managed: node
                         .endpoint
                         .starts_with(&format!("https://{}.", node_name(self.region, node.id))),
                 };
@@ -191,10 +196,10 @@ impl Cluster<'_> {
             }
             for region in topology.regions.iter().chain(&topology.removed_regions) {
                 let lifecycle = match region.state() {
-                    v1::RegionState::Joining => Lifecycle::Joining,
-                    v1::RegionState::Active | v1::RegionState::Unspecified => Lifecycle::Active,
-                    v1::RegionState::Draining => Lifecycle::Draining,
-                    v1::RegionState::Removed | v1::RegionState::Witness => Lifecycle::Removed,
+                    v1::RegionState::Joining => RegionLifecycle::Joining,
+                    v1::RegionState::Active | v1::RegionState::Unspecified => RegionLifecycle::Active,
+                    v1::RegionState::Draining => RegionLifecycle::Draining,
+                    v1::RegionState::Removed | v1::RegionState::Witness => RegionLifecycle::Removed,
                 };
                 if catalog.regions.get(&region.name).is_none_or(|known| known.lifecycle < lifecycle) {
                     catalog.regions.insert(
@@ -208,8 +213,8 @@ impl Cluster<'_> {
     }
 }
 
-fn staying(reports: &[NodeReport]) -> impl Iterator<Item = &NodeReport> {
-    reports.iter().filter(|report| report.is_staying)
+fn reports_excluding_leaving_nodes(reports: &[NodeReport]) -> impl Iterator<Item = &NodeReport> {
+    reports.iter().filter(|report| report.is_staying_in_region)
 }
 
 /// Returns `None` unless the reports come from a majority of every voter set.
@@ -217,23 +222,31 @@ async fn placement_view(
     region: &str,
     reports: &mut [NodeReport],
 ) -> Result<Option<PlacementView>, StepError> {
-    let Some(mut placement) = membership_view(region, reports) else { return Ok(None) };
-    let Some(admin) = staying(reports).next().map(|report| report.admin.clone()) else { return Ok(None) };
-    add_overview(&mut placement, region, &admin.world(Duration::ZERO).await?);
-    let committed = committed_positions(reports);
-    for _ in 0..CATCH_UP_ROUNDS {
+    let Some(mut placement) = placement_view_without_shards(region, reports) else { return Ok(None) };
+    let Some(admin) =
+        reports_excluding_leaving_nodes(reports).next().map(|report| report.admin_client.clone())
+    else {
+        return Ok(None);
+    };
+    add_cluster_overview(&mut placement, region, &admin.world(Duration::ZERO).await?);
+    let committed = committed_seq_by_shard(reports);
+    for _ in 0..MAX_CATCH_UP_POLLS {
         let mut lagging = Vec::new();
         for report in reports.iter_mut() {
-            if report.shards.iter().any(|shard| is_replicating(shard) && !has_reached(shard, &committed)) {
+            if report
+                .shards
+                .iter()
+                .any(|shard| is_healthy_replica(shard) && !has_reached_committed_seq(shard, &committed))
+            {
                 lagging.push(report);
             }
         }
         if lagging.is_empty() {
             break;
         }
-        tokio::time::sleep(CATCH_UP_INTERVAL).await;
+        tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
         for report in lagging {
-            if let Ok(response) = report.admin.list_shards().await {
+            if let Ok(response) = report.admin_client.list_shards().await {
                 report.shards = response.shards;
             }
         }
@@ -242,8 +255,8 @@ async fn placement_view(
     Ok(Some(placement))
 }
 
-fn membership_view(region: &str, reports: &[NodeReport]) -> Option<PlacementView> {
-    let deciders = staying(reports).flat_map(|report| &report.topology.deciders);
+fn placement_view_without_shards(region: &str, reports: &[NodeReport]) -> Option<PlacementView> {
+    let deciders = reports_excluding_leaving_nodes(reports).flat_map(|report| &report.topology.deciders);
     let voter_sets: BTreeSet<BTreeSet<u32>> =
         deciders.map(|set| set.nodes.iter().copied().collect()).collect();
     let has_majority = |voters: &BTreeSet<u32>| {
@@ -252,54 +265,60 @@ fn membership_view(region: &str, reports: &[NodeReport]) -> Option<PlacementView
     if voter_sets.is_empty() || !voter_sets.iter().all(has_majority) {
         return None;
     }
-    let rows =
-        || staying(reports).flat_map(|report| &report.topology.nodes).filter(|node| node.region == region);
+    let rows = || {
+        reports_excluding_leaving_nodes(reports)
+            .flat_map(|report| &report.topology.nodes)
+            .filter(|node| node.region == region)
+    };
     let opinions =
         |id: u32, is_live: bool| rows().filter(|node| node.id == id && node.live == Some(is_live)).count();
     Some(PlacementView {
-        replication_factor: staying(reports)
+        replication_factor: reports_excluding_leaving_nodes(reports)
             .map(|report| report.topology.replication)
             .find(|factor| *factor > 0)?,
-        joined: rows().filter(|node| node.joined == Some(true)).map(|node| node.id).collect(),
-        draining: rows().filter(|node| node.draining == Some(true)).map(|node| node.id).collect(),
-        live: rows().map(|node| node.id).filter(|id| opinions(*id, true) > opinions(*id, false)).collect(),
+        joined_nodes: rows().filter(|node| node.joined == Some(true)).map(|node| node.id).collect(),
+        draining_nodes: rows().filter(|node| node.draining == Some(true)).map(|node| node.id).collect(),
+        live_nodes: rows()
+            .map(|node| node.id)
+            .filter(|id| opinions(*id, true) > opinions(*id, false))
+            .collect(),
         voter_sets: voter_sets.into_iter().collect(),
         ..PlacementView::default()
     })
 }
 
-fn add_overview(placement: &mut PlacementView, own_region: &str, world: &v1::GetWorldResponse) {
+fn add_cluster_overview(placement: &mut PlacementView, own_region: &str, world: &v1::GetWorldResponse) {
     placement.feature_level = world.feature_level;
     placement.catalog_voters = world.catalog_voters.iter().copied().collect();
     let mut remote_nodes: Vec<&v1::Node> = world.witnesses.iter().collect();
     for region in &world.regions {
         if region.name == own_region {
-            placement.versions =
+            placement.release_versions =
                 region.nodes.iter().filter_map(|node| Some(node.usage.as_ref()?.version.clone())).collect();
         } else if region.unreachable.is_empty() {
             remote_nodes.extend(region.nodes.iter().filter_map(|node| node.node.as_ref()));
         }
     }
     placement
-        .live
+        .live_nodes
         .extend(remote_nodes.into_iter().filter(|node| node.live == Some(true)).map(|node| node.id));
 }
 
 fn shard_key(shard: &v1::Shard) -> ShardKey {
     let (region, incarnation) =
         shard.origin.as_ref().map_or((0, 0), |origin| (origin.region, origin.incarnation));
-    ShardKey { region, incarnation, number: shard.number }
+    ShardKey { region, incarnation, shard_number: shard.number }
 }
 
-fn is_replicating(shard: &v1::Shard) -> bool {
+fn is_healthy_replica(shard: &v1::Shard) -> bool {
     matches!(shard.role(), Role::Leader | Role::Follower) && !shard.damaged && shard.caught_up != Some(false)
 }
 
-fn has_reached(shard: &v1::Shard, committed: &BTreeMap<ShardKey, u64>) -> bool {
+fn has_reached_committed_seq(shard: &v1::Shard, committed: &BTreeMap<ShardKey, u64>) -> bool {
     committed.get(&shard_key(shard)).is_none_or(|position| shard.appended >= *position)
 }
 
-fn committed_positions(reports: &[NodeReport]) -> BTreeMap<ShardKey, u64> {
+fn committed_seq_by_shard(reports: &[NodeReport]) -> BTreeMap<ShardKey, u64> {
     let mut positions = BTreeMap::new();
     for shard in reports.iter().flat_map(|report| &report.shards) {
         let position = positions.entry(shard_key(shard)).or_insert(0);
@@ -309,7 +328,8 @@ fn committed_positions(reports: &[NodeReport]) -> BTreeMap<ShardKey, u64> {
 }
 
 fn shard_views(reports: &[NodeReport], committed: &BTreeMap<ShardKey, u64>) -> Vec<ShardView> {
-    let mut rows: Vec<&v1::Shard> = staying(reports).flat_map(|report| &report.shards).collect();
+    let mut rows: Vec<&v1::Shard> =
+        reports_excluding_leaving_nodes(reports).flat_map(|report| &report.shards).collect();
     rows.sort_by_key(|shard| (shard.version, shard.epoch, shard.leader));
     let mut views: BTreeMap<ShardKey, ShardView> = BTreeMap::new();
     for shard in rows {
@@ -317,14 +337,16 @@ fn shard_views(reports: &[NodeReport], committed: &BTreeMap<ShardKey, u64>) -> V
         let view = views.entry(key).or_default();
         (view.key, view.leader) = (key, shard.leader);
         view.members = shard.members.iter().copied().collect();
-        view.is_changing |= shard.changing;
+        view.is_changing_replicas |= shard.changing;
     }
     for report in reports {
-        for shard in
-            report.shards.iter().filter(|shard| is_replicating(shard) && has_reached(shard, committed))
+        for shard in report
+            .shards
+            .iter()
+            .filter(|shard| is_healthy_replica(shard) && has_reached_committed_seq(shard, committed))
         {
             if let Some(view) = views.get_mut(&shard_key(shard)) {
-                view.in_sync.insert(report.id);
+                view.in_sync_members.insert(report.id);
             }
         }
     }

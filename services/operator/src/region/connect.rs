@@ -31,12 +31,18 @@ pub enum ConnectError {
 }
 
 /// Returns an owner's client for the `MeridianRegion` called `name`. It connects on its first call.
-pub async fn client_for(kube: &kube::Client, namespace: &str, name: &str) -> Result<Client, ConnectError> {
+pub async fn client_for_region(
+    kube: &kube::Client,
+    namespace: &str,
+    name: &str,
+) -> Result<Client, ConnectError> {
     let regions: Api<MeridianRegion> = Api::namespaced(kube.clone(), namespace);
     if Box::pin(regions.get_opt(name)).await.map_err(SecretError::from)?.is_none() {
         return Err(ConnectError::NotFound);
     }
-    let owner = credentials::read_owner(kube, namespace, name).await?.ok_or(ConnectError::NoCredentials)?;
+    let owner = credentials::read_owner_credentials(kube, namespace, name)
+        .await?
+        .ok_or(ConnectError::NoCredentials)?;
     connect(&owner, vec![owner.endpoint.clone()], ClientOptions::default())
 }
 
@@ -47,12 +53,12 @@ pub fn connect(
 ) -> Result<Client, ConnectError> {
     let invalid = |error: &dyn std::fmt::Display| ConnectError::InvalidCredentials(error.to_string());
     let key = owner.api_key.parse::<ApiKey>().map_err(|error| invalid(&error))?;
-    let tls = TlsOptions::default().with_ca(ca_file(&owner.ca_bundle)?);
+    let tls = TlsOptions::default().with_ca(cached_ca_file_path(&owner.ca_bundle)?);
     let client = Client::connect(endpoints, options).map_err(|error| invalid(&error))?;
     Ok(client.with_tls(&tls).map_err(|error| invalid(&error))?.with_api_key(&key))
 }
 
-fn ca_file(bundle: &str) -> io::Result<PathBuf> {
+fn cached_ca_file_path(bundle: &str) -> io::Result<PathBuf> {
     let mut files = CA_FILES.lock();
     if let Some(file) = files.get(bundle).filter(|file| file.path().exists()) {
         return Ok(file.path().to_owned());

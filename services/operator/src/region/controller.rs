@@ -14,54 +14,61 @@ use kube::{Api, Resource, ResourceExt as _};
 use parking_lot::Mutex;
 
 use super::crd::{MeridianRegion, REGION_LABEL};
-use super::plan::{Action, Plan, Step};
-use super::status::{self, Findings};
+use super::plan::{PlannedAction, ReconcileStep, RegionPlan};
+use super::status::{self, ReconcileFindings};
 use super::step_error::StepError;
-use super::support::SupportCache;
+use super::support::SupportingObjectCache;
 use super::{objects, reconcile};
 use crate::context::Context;
-use crate::election::Outage;
+use crate::election::ApiServerOutage;
 use crate::finalizer;
 
-const KIND: &str = "MeridianRegion";
+const REGION_KIND: &str = "MeridianRegion";
 const RECONCILE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The pause between two steps. It only bounds the rate of a step that keeps repeating.
-const STEP_INTERVAL: Duration = Duration::from_millis(20);
+const PAUSE_BETWEEN_STEPS: Duration = Duration::from_millis(20);
 /// The cluster has no watch, so a waiting region is polled. The interval grows with the time since the last step.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(300);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(10);
-const BLOCKED_INTERVAL: Duration = Duration::from_secs(2);
-const IDLE_INTERVAL: Duration = Duration::from_secs(30);
+const BLOCKED_REQUEUE_INTERVAL: Duration = Duration::from_secs(2);
+const IDLE_REQUEUE_INTERVAL: Duration = Duration::from_secs(30);
 
-struct Shared {
+struct RegionControllerState {
     context: Context,
-    support_cache: SupportCache,
+    supporting_object_cache: SupportingObjectCache,
     /// When each waiting region last made progress, by the resource's UID.
-    waiting_since: Mutex<BTreeMap<String, Instant>>,
+    waiting_since_by_uid: Mutex<BTreeMap<String, Instant>>,
 }
 
 /// Reconciles all `MeridianRegion` resources, after it has reported `outage` on each. Never returns.
-pub async fn run(context: Context, outage: Option<Outage>) {
+pub async fn run(context: Context, outage: Option<ApiServerOutage>) {
     if let Some(outage) = outage {
-        Box::pin(report_outage(&context, &outage)).await;
+        Box::pin(report_api_server_outage(&context, &outage)).await;
     }
     let client = context.client.clone();
-    let shared =
-        Arc::new(Shared { context, support_cache: SupportCache::default(), waiting_since: Mutex::default() });
+    let shared = Arc::new(RegionControllerState {
+        context,
+        supporting_object_cache: SupportingObjectCache::default(),
+        waiting_since_by_uid: Mutex::default(),
+    });
     let labelled = watcher::Config::default().labels(REGION_LABEL);
     let results = Controller::new(Api::<MeridianRegion>::all(client.clone()), watcher::Config::default())
-        .watches(Api::<Pod>::all(client.clone()), labelled.clone(), region_of::<Pod>)
-        .watches(Api::<PersistentVolumeClaim>::all(client), labelled, region_of::<PersistentVolumeClaim>)
-        .run(|region, shared| Box::pin(reconcile_region(region, shared)), on_error, shared);
+        .watches(Api::<Pod>::all(client.clone()), labelled.clone(), owning_region_ref::<Pod>)
+        .watches(
+            Api::<PersistentVolumeClaim>::all(client),
+            labelled,
+            owning_region_ref::<PersistentVolumeClaim>,
+        )
+        .run(|region, shared| Box::pin(reconcile_region(region, shared)), requeue_after_error, shared);
     Box::pin(results.for_each(|result| async move {
         if let Err(error) = result {
-            tracing::debug!(kind = KIND, %error, "a watch or a reconciliation failed");
+            tracing::debug!(kind = REGION_KIND, %error, "a watch or a reconciliation failed");
         }
     }))
     .await;
 }
 
-async fn report_outage(context: &Context, outage: &Outage) {
+async fn report_api_server_outage(context: &Context, outage: &ApiServerOutage) {
     let note = format!(
         "the Kubernetes API server was unavailable to the operator for {} s, so the region was not managed in that \
          time. Cause: {}",
@@ -73,76 +80,97 @@ async fn report_outage(context: &Context, outage: &Outage) {
     let regions = loop {
         match tokio::time::timeout(RECONCILE_TIMEOUT, Box::pin(api.list(&params))).await {
             Ok(Ok(regions)) => break regions.items,
-            _ => tokio::time::sleep(BLOCKED_INTERVAL).await,
+            _ => tokio::time::sleep(BLOCKED_REQUEUE_INTERVAL).await,
         }
     };
     for region in &regions {
-        context.warning(region, "ApiServerUnavailable", &note).await;
+        context.publish_warning_event(region, "ApiServerUnavailable", &note).await;
     }
 }
 
-fn region_of<K: Resource>(object: K) -> Option<ObjectRef<MeridianRegion>> {
+fn owning_region_ref<K: Resource>(object: K) -> Option<ObjectRef<MeridianRegion>> {
     Some(ObjectRef::new(object.labels().get(REGION_LABEL)?).within(&object.namespace()?))
 }
 
-fn on_error(region: Arc<MeridianRegion>, error: &StepError, _: Arc<Shared>) -> Requeue {
+fn requeue_after_error(
+    region: Arc<MeridianRegion>,
+    error: &StepError,
+    _: Arc<RegionControllerState>,
+) -> Requeue {
     if error.is_conflict() {
-        return Requeue::requeue(STEP_INTERVAL);
+        return Requeue::requeue(PAUSE_BETWEEN_STEPS);
     }
     let (namespace, name) = (region.namespace(), region.name_any());
-    tracing::warn!(kind = KIND, namespace, name, %error, "cannot reconcile the region; retrying");
-    Requeue::requeue(BLOCKED_INTERVAL)
+    tracing::warn!(kind = REGION_KIND, namespace, name, %error, "cannot reconcile the region; retrying");
+    Requeue::requeue(BLOCKED_REQUEUE_INTERVAL)
 }
 
-async fn reconcile_region(cached: Arc<MeridianRegion>, shared: Arc<Shared>) -> Result<Requeue, StepError> {
+async fn reconcile_region(
+    cached: Arc<MeridianRegion>,
+    shared: Arc<RegionControllerState>,
+) -> Result<Requeue, StepError> {
     let started_at = Instant::now();
-    let result = tokio::time::timeout(RECONCILE_TIMEOUT, Box::pin(advance(&cached, &shared))).await;
+    let result =
+        tokio::time::timeout(RECONCILE_TIMEOUT, Box::pin(run_reconcile_step(&cached, &shared))).await;
     let result = result.unwrap_or(Err(StepError::Timeout));
     let metrics = &shared.context.metrics;
-    metrics.reconciled(KIND, result.is_ok(), started_at.elapsed());
+    metrics.record_reconciliation(REGION_KIND, result.is_ok(), started_at.elapsed());
 
     let uid = cached.uid().unwrap_or_default();
-    let mut waiting_since = shared.waiting_since.lock();
+    let mut waiting_since = shared.waiting_since_by_uid.lock();
     let min_interval = match result? {
-        Action::Wait => MIN_POLL_INTERVAL,
-        Action::Blocked => BLOCKED_INTERVAL,
-        Action::Execute(Step::Finish) => {
+        PlannedAction::Wait => MIN_POLL_INTERVAL,
+        PlannedAction::Blocked => BLOCKED_REQUEUE_INTERVAL,
+        PlannedAction::Execute(ReconcileStep::FinishDeletion) => {
             waiting_since.remove(&uid);
             metrics.remove_region(&cached.namespace().unwrap_or_default(), &cached.name_any());
             return Ok(Requeue::await_change());
         }
         action => {
             waiting_since.remove(&uid);
-            return Ok(Requeue::requeue(if action == Action::Done { IDLE_INTERVAL } else { STEP_INTERVAL }));
+            return Ok(Requeue::requeue(if action == PlannedAction::Done {
+                IDLE_REQUEUE_INTERVAL
+            } else {
+                PAUSE_BETWEEN_STEPS
+            }));
         }
     };
     let waited = waiting_since.entry(uid).or_insert(started_at).elapsed();
     Ok(Requeue::requeue((waited / 20).clamp(min_interval, MAX_POLL_INTERVAL)))
 }
 
-async fn advance(cached: &MeridianRegion, shared: &Shared) -> Result<Action, StepError> {
+async fn run_reconcile_step(
+    cached: &MeridianRegion,
+    shared: &RegionControllerState,
+) -> Result<PlannedAction, StepError> {
     let context = &shared.context;
-    let api = objects::api::<MeridianRegion>(&context.client, cached);
+    let api = objects::namespaced_api::<MeridianRegion>(&context.client, cached);
     // The cached copy may have an outdated spec, or be an earlier resource of the same name.
     let Some(mut region) = Box::pin(api.get_opt(&cached.name_any())).await?.map(Box::new) else {
-        return Ok(Action::Execute(Step::Finish));
+        return Ok(PlannedAction::Execute(ReconcileStep::FinishDeletion));
     };
     if region.metadata.deletion_timestamp.is_none() {
         *region = Box::pin(finalizer::add(&api, &*region)).await?;
     } else if !finalizer::is_present(&*region) {
-        return Ok(Action::Execute(Step::Finish));
+        return Ok(PlannedAction::Execute(ReconcileStep::FinishDeletion));
     }
-    let mut findings = Findings::default();
-    let plan =
-        match Box::pin(reconcile::reconcile(context, &shared.support_cache, &region, &mut findings)).await {
-            Ok(plan) => plan,
-            Err(error) if error.is_conflict() => return Err(error),
-            Err(error) => Plan::blocked(error.reason(), error.to_string()),
-        };
-    if plan.action == Action::Execute(Step::Finish) {
-        context.event(&*region, plan.reason, &plan.message).await;
+    let mut findings = ReconcileFindings::default();
+    let plan = match Box::pin(reconcile::reconcile(
+        context,
+        &shared.supporting_object_cache,
+        &region,
+        &mut findings,
+    ))
+    .await
+    {
+        Ok(plan) => plan,
+        Err(error) if error.is_conflict() => return Err(error),
+        Err(error) => RegionPlan::blocked(error.reason(), error.to_string()),
+    };
+    if plan.action == PlannedAction::Execute(ReconcileStep::FinishDeletion) {
+        context.publish_normal_event(&*region, plan.reason, &plan.message).await;
     } else {
-        Box::pin(status::publish(context, &region, &plan, &findings)).await?;
+        Box::pin(status::publish_status(context, &region, &plan, &findings)).await?;
     }
     Ok(plan.action)
 }

@@ -15,13 +15,13 @@ pub const REGION_LABEL: &str = "meridian.dev/region";
 /// Label with the ID of the node that an object belongs to.
 pub const NODE_ID_LABEL: &str = "meridian.dev/node-id";
 /// Pod annotation with a hash of everything that takes effect only in a new pod.
-pub const REVISION_ANNOTATION: &str = "meridian.dev/revision";
+pub const POD_REVISION_ANNOTATION: &str = "meridian.dev/revision";
 /// Annotation that lists the IDs of lost nodes, and allows a region restore that replaces them.
 pub const ACCEPT_DATA_LOSS_ANNOTATION: &str = "meridian.dev/accept-data-loss";
 /// Annotation that lets a deletion finish without removing the region from its cluster.
 pub const SKIP_REMOVAL_ANNOTATION: &str = "meridian.dev/skip-region-removal";
 /// Name of the init container whose termination message is the report of `meridian format`.
-pub const FORMAT_CONTAINER: &str = "format";
+pub const DISK_FORMAT_CONTAINER: &str = "format";
 
 /// One region of a Meridian cluster.
 #[derive(CustomResource, Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -81,15 +81,15 @@ pub struct RegionSpec {
     #[schemars(length(min = 1, max = 63), regex(pattern = r"^[a-z0-9]([a-z0-9-]*[a-z0-9])?$"))]
     pub region_name: Option<String>,
     /// Number of nodes.
-    #[serde(default = "three")]
+    #[serde(default = "default_node_or_replica_count")]
     #[schemars(range(min = 1, max = 64))]
     pub nodes: u32,
     /// Number of replicas of each shard.
-    #[serde(default = "three")]
+    #[serde(default = "default_node_or_replica_count")]
     #[schemars(range(min = 1, max = 7))]
     pub replication_factor: u32,
     /// Number of shards that the region writes.
-    #[serde(default = "default_shards")]
+    #[serde(default = "default_shard_count")]
     #[schemars(range(min = 1, max = 1024))]
     pub shards: u32,
     /// Container image of the nodes. A change restarts one node at a time.
@@ -101,7 +101,7 @@ pub struct RegionSpec {
     #[schemars(length(max = 64), regex(pattern = r"^v?[0-9]+\.[0-9]+\.[0-9]+([-+].*)?$"))]
     pub version: Option<String>,
     /// The disk of each node.
-    pub storage: Storage,
+    pub storage: StorageSpec,
     /// Values of the label `topology.kubernetes.io/zone`. Each new node is pinned to the zone with the fewest
     /// nodes. If empty, the scheduler spreads the nodes over the zones where it can.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -114,40 +114,40 @@ pub struct RegionSpec {
     pub pod: PodOptions,
     /// Optional listeners, and access from outside Kubernetes.
     #[serde(default)]
-    pub listeners: Listeners,
+    pub listeners: ListenersSpec,
     /// Additional `node.toml` settings, as TOML. A change restarts one node at a time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub config: Option<String>,
     /// Time after which a pod that is not ready is reported as failing.
-    #[serde(default = "default_progress_deadline")]
+    #[serde(default = "default_progress_deadline_seconds")]
     #[schemars(range(min = 1, max = 604800))]
     pub progress_deadline_seconds: u32,
     /// Source of the nodes' TLS certificates.
     #[serde(default)]
-    pub certificates: Certificates,
+    pub certificates: CertificatesSpec,
     /// Joins an existing cluster as a new region. If unset, the region bootstraps a new cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub join: Option<Join>,
+    pub join: Option<JoinSpec>,
     /// `Retain` keeps the volume claims and credentials when this resource is deleted. `Delete` deletes them.
     #[serde(default)]
     pub deletion_policy: DeletionPolicy,
 }
 
-fn three() -> u32 {
+fn default_node_or_replica_count() -> u32 {
     3
 }
 
-fn default_shards() -> u32 {
+fn default_shard_count() -> u32 {
     16
 }
 
-fn default_progress_deadline() -> u32 {
+fn default_progress_deadline_seconds() -> u32 {
     600
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct Storage {
+pub struct StorageSpec {
     /// Size of each node's disk, such as `100Gi`. It can only grow.
     #[schemars(length(max = 16), regex(pattern = r"^[1-9][0-9]{0,6}(Mi|Gi|Ti|M|G|T)$"))]
     pub size: String,
@@ -187,7 +187,7 @@ pub struct PodOptions {
     "rule": "(has(self.external) && self.external.peers ? self.external.domain : '') == (has(oldSelf.external) && oldSelf.external.peers ? oldSelf.external.domain : '')",
     "message": "external.peers cannot be changed, nor external.domain while peers is true: nodes keep their peer addresses"
 }]))]
-pub struct Listeners {
+pub struct ListenersSpec {
     /// Enables the Kafka listener.
     #[serde(default)]
     pub kafka: bool,
@@ -227,7 +227,7 @@ pub enum ServiceType {
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Certificates {
+pub struct CertificatesSpec {
     /// The cert-manager issuer of the certificates. If unset, the operator runs its own CA.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub issuer_ref: Option<IssuerRef>,
@@ -248,7 +248,7 @@ pub struct Certificates {
     pub extra_hosts: Vec<String>,
 }
 
-impl Default for Certificates {
+impl Default for CertificatesSpec {
     fn default() -> Self {
         Self {
             issuer_ref: None,
@@ -274,7 +274,7 @@ pub struct IssuerRef {
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct Join {
+pub struct JoinSpec {
     /// Name of a Secret in this namespace: the Secret `NAME-join` of another region, or a copy of it.
     #[schemars(length(min = 1, max = 253))]
     pub secret_name: String,

@@ -21,5 +21,5 @@ mod step_error;
 mod store;
 mod support;
 
-pub use connect::{ConnectError, client_for};
+pub use connect::{ConnectError, client_for_region};
 pub use controller::run;

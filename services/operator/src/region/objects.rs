@@ -17,28 +17,30 @@ use kube::{Api, Resource, ResourceExt as _};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::crd::{FORMAT_CONTAINER, MeridianRegion, NODE_ID_LABEL, REGION_LABEL, REVISION_ANNOTATION};
-use super::observation::{ClaimView, PodView};
+use super::crd::{
+    DISK_FORMAT_CONTAINER, MeridianRegion, NODE_ID_LABEL, POD_REVISION_ANNOTATION, REGION_LABEL,
+};
+use super::observation::{PodView, VolumeClaimView};
 use super::quantity;
 use crate::context::OPERATOR_NAME;
 
 /// Pod annotation with the zone that the pod is pinned to.
 pub const ZONE_ANNOTATION: &str = "meridian.dev/zone";
 /// Pod annotation with a Unix time. A change makes the kubelet refresh the pod's files at once.
-pub const REFRESHED_ANNOTATION: &str = "meridian.dev/refreshed-at";
-const REFRESH_INTERVAL_SECONDS: i64 = 3;
+pub const CONFIG_REFRESHED_AT_ANNOTATION: &str = "meridian.dev/refreshed-at";
+const CONFIG_REFRESH_INTERVAL_SECONDS: i64 = 3;
 /// A new pod or claim may wait this long for a volume before that counts as a problem.
-const PROVISIONING_SECONDS: i64 = 10;
-const MAX_DETAIL_BYTES: usize = 600;
+const VOLUME_PROVISIONING_GRACE_SECONDS: i64 = 10;
+const MAX_EXIT_MESSAGE_BYTES: usize = 600;
 
 /// The pods and claims of a region, by node ID.
-pub struct Objects {
+pub struct PodsAndVolumeClaims {
     pub pods: BTreeMap<u32, Pod>,
-    pub claims: BTreeMap<u32, PersistentVolumeClaim>,
+    pub volume_claims: BTreeMap<u32, PersistentVolumeClaim>,
 }
 
 /// Returns the API for objects in the region's namespace.
-pub fn api<K>(client: &kube::Client, region: &MeridianRegion) -> Api<K>
+pub fn namespaced_api<K>(client: &kube::Client, region: &MeridianRegion) -> Api<K>
 where
     K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>,
 {
@@ -46,7 +48,7 @@ where
 }
 
 /// Selects the objects that the operator created for `region`.
-pub fn selector(region: &MeridianRegion) -> ListParams {
+pub fn region_list_params(region: &MeridianRegion) -> ListParams {
     let name = region.name_any();
     ListParams::default().labels(&format!(
         "{REGION_LABEL}={name},app.kubernetes.io/name=meridian,app.kubernetes.io/managed-by={OPERATOR_NAME}"
@@ -54,7 +56,7 @@ pub fn selector(region: &MeridianRegion) -> ListParams {
 }
 
 /// Creates or updates an object with server-side apply.
-pub async fn apply<K>(api: &Api<K>, object: &K) -> kube::Result<()>
+pub async fn server_side_apply<K>(api: &Api<K>, object: &K) -> kube::Result<()>
 where
     K: Resource + Clone + Debug + Serialize + DeserializeOwned,
 {
@@ -62,31 +64,33 @@ where
     Box::pin(api.patch(&object.name_any(), &params, &Patch::Apply(object))).await.map(drop)
 }
 
-fn by_node_id<K: Resource>(objects: Vec<K>) -> BTreeMap<u32, K> {
+fn index_by_node_id<K: Resource>(objects: Vec<K>) -> BTreeMap<u32, K> {
     let id_of = |object: &K| object.labels().get(NODE_ID_LABEL)?.parse::<u32>().ok();
     objects.into_iter().filter_map(|object| Some((id_of(&object)?, object))).collect()
 }
 
-impl Objects {
+impl PodsAndVolumeClaims {
     pub async fn read(client: &kube::Client, region: &MeridianRegion) -> kube::Result<Self> {
-        let params = selector(region);
-        let (pods, claims) = (api::<Pod>(client, region), api::<PersistentVolumeClaim>(client, region));
+        let params = region_list_params(region);
+        let (pods, claims) =
+            (namespaced_api::<Pod>(client, region), namespaced_api::<PersistentVolumeClaim>(client, region));
         let (pods, claims) =
             futures::try_join!(Box::pin(pods.list(&params)), Box::pin(claims.list(&params)))?;
-        Ok(Self { pods: by_node_id(pods.items), claims: by_node_id(claims.items) })
+        Ok(Self { pods: index_by_node_id(pods.items), volume_claims: index_by_node_id(claims.items) })
     }
 
-    pub async fn claim_views(
+    pub async fn volume_claim_views(
         &self,
         client: &kube::Client,
         now: Timestamp,
-    ) -> kube::Result<BTreeMap<u32, ClaimView>> {
+    ) -> kube::Result<BTreeMap<u32, VolumeClaimView>> {
         let mut views = BTreeMap::new();
-        for (id, claim) in &self.claims {
-            let mut view = claim_view(claim);
+        for (id, claim) in &self.volume_claims {
+            let mut view = volume_claim_view(claim);
             if !view.is_bound && !view.is_lost && !view.is_terminating {
                 let age = claim.creation_timestamp().map_or(0, |time| now.as_second() - time.0.as_second());
-                view.problem = storage_class_problem(client, view.storage_class.as_deref(), age).await?;
+                view.binding_problem =
+                    storage_class_problem(client, view.storage_class.as_deref(), age).await?;
             }
             views.insert(*id, view);
         }
@@ -101,7 +105,7 @@ async fn storage_class_problem(
 ) -> kube::Result<Option<String>> {
     let Some(class) = class.filter(|class| !class.is_empty()) else {
         let problem = "there is no default storage class; set spec.storage.storageClassName";
-        return Ok((age_seconds >= PROVISIONING_SECONDS).then(|| problem.to_owned()));
+        return Ok((age_seconds >= VOLUME_PROVISIONING_GRACE_SECONDS).then(|| problem.to_owned()));
     };
     let classes: Api<StorageClass> = Api::all(client.clone());
     let is_missing = Box::pin(classes.get_opt(class)).await?.is_none();
@@ -110,20 +114,22 @@ async fn storage_class_problem(
     }))
 }
 
-pub fn claim_view(claim: &PersistentVolumeClaim) -> ClaimView {
+pub fn volume_claim_view(claim: &PersistentVolumeClaim) -> VolumeClaimView {
     let bytes = |resources: Option<&BTreeMap<String, Quantity>>| {
-        resources.and_then(|resources| resources.get("storage")).map_or(0, |size| quantity::bytes(&size.0))
+        resources
+            .and_then(|resources| resources.get("storage"))
+            .map_or(0, |size| quantity::parse_quantity_bytes(&size.0))
     };
     let (spec, status) = (claim.spec.as_ref(), claim.status.as_ref());
     let phase = status.and_then(|status| status.phase.as_deref());
-    ClaimView {
+    VolumeClaimView {
         is_bound: phase == Some("Bound"),
         is_terminating: claim.metadata.deletion_timestamp.is_some(),
         is_lost: phase == Some("Lost"),
         storage_class: spec.and_then(|spec| spec.storage_class_name.clone()),
         requested_bytes: bytes(spec.and_then(|spec| spec.resources.as_ref()?.requests.as_ref())),
         capacity_bytes: bytes(status.and_then(|status| status.capacity.as_ref())),
-        problem: None,
+        binding_problem: None,
     }
 }
 
@@ -136,34 +142,41 @@ pub fn pod_view(pod: &Pod, revision: Option<&str>, deadline_seconds: u32, now: T
     let containers = || status.init_container_statuses.iter().chain(&status.container_statuses).flatten();
     let age = pod.creation_timestamp().map_or(0, |time| now.as_second() - time.0.as_second());
     let scheduling_problem = condition("PodScheduled")
-        .filter(|condition| condition.status == "False" && age >= PROVISIONING_SECONDS)
+        .filter(|condition| condition.status == "False" && age >= VOLUME_PROVISIONING_GRACE_SECONDS)
         .map(|condition| {
             format!("the pod cannot be scheduled: {}", condition.message.as_deref().unwrap_or_default())
         });
-    let refreshed_at = annotation(REFRESHED_ANNOTATION).and_then(|time| time.parse::<i64>().ok());
+    let refreshed_at = annotation(CONFIG_REFRESHED_AT_ANNOTATION).and_then(|time| time.parse::<i64>().ok());
     PodView {
-        is_current: revision.is_some() && annotation(REVISION_ANNOTATION) == revision,
-        is_running: is_any_running(status.container_statuses.as_deref()),
+        has_current_spec: revision.is_some() && annotation(POD_REVISION_ANNOTATION) == revision,
+        is_running: is_any_container_running(status.container_statuses.as_deref()),
         is_ready: condition("Ready").is_some_and(|condition| condition.status == "True"),
         is_terminating: pod.metadata.deletion_timestamp.is_some(),
-        has_ended: matches!(status.phase.as_deref(), Some("Failed" | "Succeeded")),
-        disk: containers().find(|container| container.name == FORMAT_CONTAINER).and_then(reported_disk),
+        has_terminated_permanently: matches!(status.phase.as_deref(), Some("Failed" | "Succeeded")),
+        disk_uuid: containers()
+            .find(|container| container.name == DISK_FORMAT_CONTAINER)
+            .and_then(reported_disk_uuid),
         zone: annotation(ZONE_ANNOTATION).map(str::to_owned),
-        is_refreshing: refreshed_at
-            .is_some_and(|time| (now.as_second() - time).abs() < REFRESH_INTERVAL_SECONDS),
-        problem: scheduling_problem.or_else(|| containers().find_map(container_problem)),
-        overdue: describe_overdue(pod, status, deadline_seconds, now),
+        is_refreshing_config: refreshed_at
+            .is_some_and(|time| (now.as_second() - time).abs() < CONFIG_REFRESH_INTERVAL_SECONDS),
+        startup_problem: scheduling_problem.or_else(|| containers().find_map(container_problem)),
+        progress_deadline_problem: describe_overdue_pod(pod, status, deadline_seconds, now),
     }
 }
 
-fn is_any_running(containers: Option<&[ContainerStatus]>) -> bool {
+fn is_any_container_running(containers: Option<&[ContainerStatus]>) -> bool {
     let mut states = containers.into_iter().flatten().filter_map(|container| container.state.as_ref());
     states.any(|state| state.running.is_some())
 }
 
 /// Describes a pod that has been unready, or terminating, for `deadline_seconds`. The text omits the elapsed time,
 /// because each new message causes an event.
-fn describe_overdue(pod: &Pod, status: &PodStatus, deadline_seconds: u32, now: Timestamp) -> Option<String> {
+fn describe_overdue_pod(
+    pod: &Pod,
+    status: &PodStatus,
+    deadline_seconds: u32,
+    now: Timestamp,
+) -> Option<String> {
     let ready = status.conditions.iter().flatten().find(|condition| condition.type_ == "Ready");
     let deleted_at = pod.metadata.deletion_timestamp.as_ref();
     let since = match ready {
@@ -181,9 +194,9 @@ fn describe_overdue(pod: &Pod, status: &PodStatus, deadline_seconds: u32, now: T
         ("the pod has not stopped", format!("if its machine is gone for good, force-delete pod {name}"))
     } else if pod.spec.as_ref().is_none_or(|spec| spec.node_name.is_none()) {
         ("the pod has not been scheduled", see_events)
-    } else if is_any_running(status.init_container_statuses.as_deref()) {
+    } else if is_any_container_running(status.init_container_statuses.as_deref()) {
         ("the init container has not exited", format!("check spec.image, and {see_events}"))
-    } else if is_any_running(status.container_statuses.as_deref()) {
+    } else if is_any_container_running(status.container_statuses.as_deref()) {
         let remedy = format!(
             "it may still be rebuilding its index, catching up or waiting for other nodes; see `kubectl logs {name}`"
         );
@@ -194,7 +207,7 @@ fn describe_overdue(pod: &Pod, status: &PodStatus, deadline_seconds: u32, now: T
     Some(format!("{fault} within {deadline_seconds} s (spec.progressDeadlineSeconds); {remedy}"))
 }
 
-fn reported_disk(container: &ContainerStatus) -> Option<String> {
+fn reported_disk_uuid(container: &ContainerStatus) -> Option<String> {
     let exit = container.state.as_ref()?.terminated.as_ref().filter(|exit| exit.exit_code == 0)?;
     let report: serde_json::Value = serde_json::from_str(exit.message.as_deref()?).ok()?;
     report["disk"].as_str().map(str::to_owned)
@@ -223,7 +236,7 @@ fn describe_exit(container: &str, exit: &ContainerStateTerminated) -> String {
         Some(start) => &log[start..],
         None => last_line(),
     };
-    let detail = detail[..detail.floor_char_boundary(MAX_DETAIL_BYTES)].replace(char::is_control, " ");
+    let detail = detail[..detail.floor_char_boundary(MAX_EXIT_MESSAGE_BYTES)].replace(char::is_control, " ");
     format!("container {container} exited with code {}: {detail}", exit.exit_code)
 }
 
@@ -234,7 +247,8 @@ mod tests {
     use super::*;
 
     fn view(format_state: Value, last_state: Value) -> PodView {
-        let container = json!({"name": FORMAT_CONTAINER, "state": format_state, "lastState": last_state});
+        let container =
+            json!({"name": DISK_FORMAT_CONTAINER, "state": format_state, "lastState": last_state});
         let pod = json!({"metadata": {}, "status": {"initContainerStatuses": [container]}});
         pod_view(&serde_json::from_value(pod).unwrap(), None, 600, Timestamp::UNIX_EPOCH)
     }
@@ -243,7 +257,8 @@ mod tests {
     fn names_what_an_overdue_pod_has_not_done() {
         let time = |second: i64| Timestamp::from_second(second).unwrap();
         let overdue = |pod: &Value, second: i64| {
-            pod_view(&serde_json::from_value(pod.clone()).unwrap(), None, 600, time(second)).overdue
+            pod_view(&serde_json::from_value(pod.clone()).unwrap(), None, 600, time(second))
+                .progress_deadline_problem
         };
         let check = |pod: &Value, since: i64, fault: &str| {
             assert_eq!(overdue(pod, since + 599), None);
@@ -275,22 +290,22 @@ mod tests {
     fn reads_the_disk_from_the_format_report() {
         let report = r#"{"cluster":"c","disk":"d","node":1}"#;
         let formatted = view(json!({"terminated": {"exitCode": 0, "message": report}}), json!({}));
-        assert_eq!((formatted.disk.as_deref(), formatted.problem), (Some("d"), None));
+        assert_eq!((formatted.disk_uuid.as_deref(), formatted.startup_problem), (Some("d"), None));
     }
 
     #[test]
     fn names_the_cause_of_a_failing_container() {
         let exit =
             json!({"terminated": {"exitCode": 2, "message": "starting\nmeridian: node.toml: bad\nkey\n"}});
-        let problem = view(json!({"waiting": {"reason": "CrashLoopBackOff"}}), exit).problem;
+        let problem = view(json!({"waiting": {"reason": "CrashLoopBackOff"}}), exit).startup_problem;
         assert_eq!(
             problem.as_deref(),
             Some("container format exited with code 2: meridian: node.toml: bad key")
         );
 
-        let problem =
-            view(json!({"waiting": {"reason": "ErrImagePull", "message": "not found"}}), json!({})).problem;
+        let problem = view(json!({"waiting": {"reason": "ErrImagePull", "message": "not found"}}), json!({}))
+            .startup_problem;
         assert_eq!(problem.as_deref(), Some("ErrImagePull: not found"));
-        assert_eq!(view(json!({"waiting": {"reason": "PodInitializing"}}), json!({})).problem, None);
+        assert_eq!(view(json!({"waiting": {"reason": "PodInitializing"}}), json!({})).startup_problem, None);
     }
 }

@@ -3,64 +3,64 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Debug, Default)]
-pub struct Observation {
+pub struct RegionObservation {
     pub pods: BTreeMap<u32, PodView>,
-    pub claims: BTreeMap<u32, ClaimView>,
+    pub volume_claims: BTreeMap<u32, VolumeClaimView>,
     /// `None` if no node of any region responded.
     pub catalog: Option<CatalogView>,
     /// `None` unless a majority of the region's voters responded.
     pub placement: Option<PlacementView>,
     /// The region's nodes that responded.
-    pub responding: BTreeSet<u32>,
+    pub responding_nodes: BTreeSet<u32>,
     /// Why a node did not respond.
     pub connect_error: Option<String>,
     /// Why the spec cannot be applied to pods. The other fields then describe the proven spec.
-    pub spec_error: Option<Problem>,
+    pub spec_error: Option<ConditionProblem>,
     /// Whether the spec results in the same pods as the proven spec.
-    pub is_spec_proven: bool,
+    pub matches_proven_spec: bool,
     /// The lost nodes whose data the user has given up.
-    pub accepted_losses: BTreeSet<u32>,
+    pub nodes_with_accepted_data_loss: BTreeSet<u32>,
     /// Set if the resource is being deleted.
-    pub deletion: Option<Deletion>,
+    pub deletion: Option<DeletionProgress>,
 }
 
 /// The reason and message of a condition.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Problem {
+pub struct ConditionProblem {
     pub reason: &'static str,
     pub message: String,
 }
 
 #[derive(Clone, Debug, Default)]
-pub struct Deletion {
+pub struct DeletionProgress {
     /// What the cluster's removal of the region is waiting for.
-    pub waiting_for: Option<String>,
+    pub wait_reason: Option<String>,
     /// A removed region whose resource still needs this region to confirm the removal.
-    pub unconfirmed_removal: Option<String>,
+    pub region_awaiting_removal_confirmation: Option<String>,
 }
 
 #[derive(Clone, Debug, Default)]
 pub struct PodView {
     /// Whether the pod was created from the spec as it is now.
-    pub is_current: bool,
+    pub has_current_spec: bool,
     pub is_running: bool,
     pub is_ready: bool,
     pub is_terminating: bool,
     /// Whether the kubelet will not start the pod again, for example after an eviction.
-    pub has_ended: bool,
+    pub has_terminated_permanently: bool,
     /// The disk that `meridian format` reported.
-    pub disk: Option<String>,
+    pub disk_uuid: Option<String>,
     pub zone: Option<String>,
     /// Whether the kubelet was asked to refresh the pod's `node.toml` in the last few seconds.
-    pub is_refreshing: bool,
+    pub is_refreshing_config: bool,
     /// Why the pod cannot be scheduled or started.
-    pub problem: Option<String>,
+    pub startup_problem: Option<String>,
     /// What the pod has failed to do within the progress deadline. A running node may only be slow.
-    pub overdue: Option<String>,
+    pub progress_deadline_problem: Option<String>,
 }
 
 #[derive(Clone, Debug, Default)]
-pub struct ClaimView {
+pub struct VolumeClaimView {
     pub is_bound: bool,
     pub is_terminating: bool,
     /// Whether the claim's volume no longer exists.
@@ -69,7 +69,7 @@ pub struct ClaimView {
     pub requested_bytes: u64,
     pub capacity_bytes: u64,
     /// Why the claim cannot be bound.
-    pub problem: Option<String>,
+    pub binding_problem: Option<String>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -82,21 +82,21 @@ pub struct CatalogView {
 #[derive(Clone, Debug, Default)]
 pub struct CatalogNode {
     pub region: String,
-    pub disk: String,
+    pub disk_uuid: String,
     /// `None` for a witness, which serves no clients.
     pub endpoint: Option<String>,
     /// Whether the node's address is one that this resource assigns.
-    pub is_managed: bool,
+    pub is_operator_managed: bool,
 }
 
 #[derive(Clone, Debug)]
 pub struct CatalogRegion {
-    pub lifecycle: Lifecycle,
+    pub lifecycle: RegionLifecycle,
     pub founders: Vec<u32>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Lifecycle {
+pub enum RegionLifecycle {
     Joining,
     Active,
     Draining,
@@ -107,26 +107,26 @@ pub enum Lifecycle {
 pub struct PlacementView {
     pub replication_factor: u32,
     /// The nodes that have joined the region.
-    pub joined: BTreeSet<u32>,
-    pub draining: BTreeSet<u32>,
+    pub joined_nodes: BTreeSet<u32>,
+    pub draining_nodes: BTreeSet<u32>,
     /// The nodes of all regions that send heartbeats.
-    pub live: BTreeSet<u32>,
+    pub live_nodes: BTreeSet<u32>,
     /// Voters of the placement group. There are several sets while the membership changes.
     pub voter_sets: Vec<BTreeSet<u32>>,
     pub catalog_voters: BTreeSet<u32>,
     pub shards: Vec<ShardView>,
     pub feature_level: u32,
     /// The releases that the region's nodes run.
-    pub versions: BTreeSet<String>,
+    pub release_versions: BTreeSet<String>,
     /// What a joining region is waiting for.
-    pub join_progress: Option<String>,
+    pub join_wait_reason: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ShardKey {
     pub region: u32,
     pub incarnation: u32,
-    pub number: u32,
+    pub shard_number: u32,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -135,55 +135,55 @@ pub struct ShardView {
     pub leader: Option<u32>,
     pub members: BTreeSet<u32>,
     /// The members that replicate the shard and have everything that was committed when the observation began.
-    pub in_sync: BTreeSet<u32>,
+    pub in_sync_members: BTreeSet<u32>,
     /// Whether a replica is being added, moved or removed.
-    pub is_changing: bool,
+    pub is_changing_replicas: bool,
 }
 
 impl PodView {
     /// Whether the node is not expected to start. The progress deadline never makes a running node count as failed,
     /// because a restart would discard its work.
     pub fn has_failed(&self) -> bool {
-        self.problem.is_some() || (self.overdue.is_some() && !self.is_running)
+        self.startup_problem.is_some() || (self.progress_deadline_problem.is_some() && !self.is_running)
     }
 }
 
 impl CatalogView {
     /// Returns the IDs that are known to be taken. The catalog does not list the IDs of removed nodes.
-    pub fn used_ids(&self) -> BTreeSet<u32> {
+    pub fn used_node_ids(&self) -> BTreeSet<u32> {
         let founders = self.regions.values().flat_map(|region| &region.founders);
         self.nodes.keys().chain(founders).copied().collect()
     }
 }
 
 impl PlacementView {
-    pub fn replicas_on(&self, node: u32) -> usize {
+    pub fn replica_count_on(&self, node: u32) -> usize {
         self.shards.iter().filter(|shard| shard.members.contains(&node)).count()
     }
 
-    pub fn changing_shards(&self) -> usize {
-        self.shards.iter().filter(|shard| shard.is_changing).count()
+    pub fn changing_shard_count(&self) -> usize {
+        self.shards.iter().filter(|shard| shard.is_changing_replicas).count()
     }
 }
 
-impl Observation {
+impl RegionObservation {
     /// Whether there is any sign that the node serves requests.
-    pub fn is_serving(&self, node: u32) -> bool {
+    pub fn is_node_serving(&self, node: u32) -> bool {
         self.pods.get(&node).is_some_and(|pod| pod.is_ready)
-            || self.placement.as_ref().is_some_and(|placement| placement.live.contains(&node))
+            || self.placement.as_ref().is_some_and(|placement| placement.live_nodes.contains(&node))
     }
 
     /// Whether Kubernetes, the node and its peers all agree that the node is up.
-    pub fn is_up(&self, node: u32) -> bool {
+    pub fn is_node_up(&self, node: u32) -> bool {
         self.pods.get(&node).is_some_and(|pod| pod.is_ready && !pod.is_terminating)
-            && self.responding.contains(&node)
-            && self.placement.as_ref().is_some_and(|placement| placement.live.contains(&node))
+            && self.responding_nodes.contains(&node)
+            && self.placement.as_ref().is_some_and(|placement| placement.live_nodes.contains(&node))
     }
 
     /// Whether the node is up and all its replicas have caught up.
-    pub fn is_healthy(&self, node: u32) -> bool {
+    pub fn is_node_healthy(&self, node: u32) -> bool {
         let mut shards = self.placement.iter().flat_map(|placement| &placement.shards);
-        self.is_up(node)
-            && shards.all(|shard| !shard.members.contains(&node) || shard.in_sync.contains(&node))
+        self.is_node_up(node)
+            && shards.all(|shard| !shard.members.contains(&node) || shard.in_sync_members.contains(&node))
     }
 }

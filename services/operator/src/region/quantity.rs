@@ -1,6 +1,6 @@
 //! Converts Kubernetes quantities to bytes.
 
-const SUFFIXES: [(&str, f64); 11] = [
+const QUANTITY_SUFFIX_MULTIPLIERS: [(&str, f64); 11] = [
     ("", 1.0),
     ("k", 1e3),
     ("M", 1e6),
@@ -15,12 +15,12 @@ const SUFFIXES: [(&str, f64); 11] = [
 ];
 
 /// Returns the bytes of a quantity such as `100Gi`, or 0 if it is not a size.
-pub fn bytes(quantity: &str) -> u64 {
+pub fn parse_quantity_bytes(quantity: &str) -> u64 {
     let parse = |&(suffix, factor): &(&str, f64)| {
         let number: f64 = quantity.strip_suffix(suffix)?.parse().ok()?;
         Some((number * factor) as u64)
     };
-    SUFFIXES.iter().find_map(parse).unwrap_or(0)
+    QUANTITY_SUFFIX_MULTIPLIERS.iter().find_map(parse).unwrap_or(0)
 }
 
 #[cfg(test)]
@@ -29,10 +29,10 @@ mod tests {
 
     #[test]
     fn parses_binary_and_decimal_sizes() {
-        assert_eq!(bytes("1Gi"), 1 << 30);
-        assert_eq!(bytes("1.5Gi"), bytes("1536Mi"));
-        assert_eq!(bytes("20G"), 20_000_000_000);
-        assert_eq!(bytes("2e3"), 2000);
-        assert_eq!(bytes("large"), 0);
+        assert_eq!(parse_quantity_bytes("1Gi"), 1 << 30);
+        assert_eq!(parse_quantity_bytes("1.5Gi"), parse_quantity_bytes("1536Mi"));
+        assert_eq!(parse_quantity_bytes("20G"), 20_000_000_000);
+        assert_eq!(parse_quantity_bytes("2e3"), 2000);
+        assert_eq!(parse_quantity_bytes("large"), 0);
     }
 }

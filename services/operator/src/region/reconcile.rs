@@ -7,36 +7,36 @@ use k8s_openapi::jiff::Timestamp;
 use kube::api::ListParams;
 use kube::{Api, ResourceExt as _};
 
-use super::cluster::Cluster;
+use super::cluster::ClusterClient;
 use super::crd::{ACCEPT_DATA_LOSS_ANNOTATION, MeridianRegion, SKIP_REMOVAL_ANNOTATION};
-use super::execute::{self, Executor};
-use super::objects::{self, Objects};
-use super::observation::{Deletion, Lifecycle, Observation, Problem};
-use super::plan::{self, Action, Input, Plan, Step};
-use super::release::check_release;
-use super::render::{ClusterSeed, Renderer};
-use super::state::{Phase, RegionState};
-use super::status::Findings;
+use super::execute::{self, StepExecutor};
+use super::objects::{self, PodsAndVolumeClaims};
+use super::observation::{ConditionProblem, DeletionProgress, RegionLifecycle, RegionObservation};
+use super::plan::{self, PlannedAction, PlannerInput, ReconcileStep, RegionPlan};
+use super::release::check_release_feature_level;
+use super::render::{ClusterSeedConfig, NodeManifestRenderer};
+use super::state::{RegionPhase, RegionState};
+use super::status::ReconcileFindings;
 use super::step_error::StepError;
-use super::store::{self, Store};
-use super::support::{Support, SupportCache};
+use super::store::{self, RegionStateStore};
+use super::support::{SupportingObjectCache, SupportingObjects};
 use crate::context::Context;
 use crate::finalizer;
 
 /// Returns what was done or is awaited. A step that fails is reported as blocked.
 pub async fn reconcile(
     context: &Context,
-    support_cache: &SupportCache,
+    support_cache: &SupportingObjectCache,
     region: &MeridianRegion,
-    findings: &mut Findings,
-) -> Result<Plan, StepError> {
+    findings: &mut ReconcileFindings,
+) -> Result<RegionPlan, StepError> {
     let client = &context.client;
     let is_deleted = region.metadata.deletion_timestamp.is_some();
-    if is_deleted && let Some(plan) = Box::pin(finish_early(context, region)).await? {
+    if is_deleted && let Some(plan) = Box::pin(finish_deletion_without_cluster(context, region)).await? {
         return Ok(plan);
     }
-    let (mut store, state) = Box::pin(Store::load(client, region)).await?;
-    let objects = Box::pin(Objects::read(client, region)).await?;
+    let (mut store, state) = Box::pin(RegionStateStore::load(client, region)).await?;
+    let objects = Box::pin(PodsAndVolumeClaims::read(client, region)).await?;
     let state = match state {
         Some(state) if Some(&state.resource_uid) == region.metadata.uid.as_ref() => state,
         previous => {
@@ -50,17 +50,17 @@ pub async fn reconcile(
             };
             let message = format!("{what} region {} in cluster {}", state.region_name, state.cluster_uuid);
             findings.state = Some(state.clone());
-            return Ok(Plan::save(state, reason, message));
+            return Ok(RegionPlan::save_state(state, reason, message));
         }
     };
     findings.state = Some(state.clone());
 
     let seed = state
-        .joined_seed
+        .seed_of_joined_cluster
         .clone()
-        .unwrap_or_else(|| ClusterSeed::founding(region, &state.cluster_uuid, &state.founders));
-    let support = if state.is_finishing {
-        Support::default()
+        .unwrap_or_else(|| ClusterSeedConfig::for_new_cluster(region, &state.cluster_uuid, &state.founders));
+    let support = if state.is_finishing_deletion {
+        SupportingObjects::default()
     } else {
         Box::pin(support_cache.reconcile(client, region, &state, &seed)).await
     };
@@ -70,46 +70,58 @@ pub async fn reconcile(
     if let Some(spec) = &state.proven_spec {
         proven_region.spec = spec.clone();
     }
-    let desired = Renderer { region, seed: &seed, founding_disks: &state.founding_disks };
-    let proven = Renderer { region: &proven_region, ..desired };
+    let desired = NodeManifestRenderer { region, cluster_seed: &seed, founding_disks: &state.founding_disks };
+    let proven_spec_renderer = NodeManifestRenderer { region: &proven_region, ..desired };
     let spec_error = check_spec(desired, &state).err();
-    let current = if spec_error.is_some() { proven } else { desired };
+    let current_spec_renderer = if spec_error.is_some() { proven_spec_renderer } else { desired };
 
     let now = Timestamp::now();
     let mut pods = BTreeMap::new();
     for (id, pod) in &objects.pods {
-        let revision = current.revision(*id).ok();
+        let revision = current_spec_renderer.pod_revision(*id).ok();
         pods.insert(
             *id,
             objects::pod_view(pod, revision.as_deref(), region.spec.progress_deadline_seconds, now),
         );
     }
     let accepted_losses = region.annotations().get(ACCEPT_DATA_LOSS_ANNOTATION).map_or("", String::as_str);
-    let mut observed = Observation {
+    let mut observed = RegionObservation {
         pods,
-        claims: Box::pin(objects.claim_views(client, now)).await?,
-        is_spec_proven: state.proven_spec.is_some() && desired.revision(0) == proven.revision(0),
+        volume_claims: Box::pin(objects.volume_claim_views(client, now)).await?,
+        matches_proven_spec: state.proven_spec.is_some()
+            && desired.pod_revision(0) == proven_spec_renderer.pod_revision(0),
         spec_error,
-        accepted_losses: accepted_losses.split(',').filter_map(|id| id.trim().parse().ok()).collect(),
-        deletion: is_deleted.then(Deletion::default),
-        ..Observation::default()
+        nodes_with_accepted_data_loss: accepted_losses
+            .split(',')
+            .filter_map(|id| id.trim().parse().ok())
+            .collect(),
+        deletion: is_deleted.then(DeletionProgress::default),
+        ..RegionObservation::default()
     };
-    let cluster = Cluster {
+    let cluster = ClusterClient {
         region,
         state: &state,
-        owner: support.owner.as_ref(),
+        owner_credentials: support.owner_credentials.as_ref(),
         join_endpoint: support.join_endpoint.as_deref(),
     };
-    if !state.is_finishing {
+    if !state.is_finishing_deletion {
         Box::pin(cluster.observe(&mut observed)).await;
     }
     if is_deleted {
-        Box::pin(find_unconfirmed_removal(client, &state, &mut observed)).await?;
+        Box::pin(find_unconfirmed_region_removal(client, &state, &mut observed)).await?;
     }
 
-    let mut plan = plan::plan(Input { spec: &region.spec, state: &state, observed: &observed });
-    if let Action::Execute(step) = &plan.action {
-        let executor = Executor { client, cluster, objects: &objects, observed: &observed, current, proven };
+    let mut plan =
+        plan::plan_next_step(PlannerInput { spec: &region.spec, state: &state, observation: &observed });
+    if let PlannedAction::Execute(step) = &plan.action {
+        let executor = StepExecutor {
+            client,
+            cluster,
+            pods_and_volume_claims: &objects,
+            observation: &observed,
+            current_spec_renderer,
+            proven_spec_renderer,
+        };
         match Box::pin(executor.execute(step)).await {
             Ok(Some(changed)) => {
                 Box::pin(store.save(&changed)).await?;
@@ -117,57 +129,61 @@ pub async fn reconcile(
             }
             Ok(None) => {}
             Err(error) if error.is_conflict() => return Err(error),
-            Err(error) => plan = describe_failure(&plan, step, &error),
+            Err(error) => plan = plan_for_failed_step(&plan, step, &error),
         }
-    } else if let Some(problem) = support_problem(&support, &state).filter(|_| !is_deleted) {
-        plan = Plan::blocked(problem.reason, problem.message);
+    } else if let Some(problem) = supporting_objects_problem(&support, &state).filter(|_| !is_deleted) {
+        plan = RegionPlan::blocked(problem.reason, problem.message);
     }
-    findings.observed = Some(observed);
+    findings.observation = Some(observed);
     Ok(plan)
 }
 
-fn check_spec(renderer: Renderer<'_>, state: &RegionState) -> Result<(), Problem> {
-    check_release(&renderer.region.spec, state.feature_level)?;
+fn check_spec(renderer: NodeManifestRenderer<'_>, state: &RegionState) -> Result<(), ConditionProblem> {
+    check_release_feature_level(&renderer.region.spec, state.feature_level)?;
     renderer
-        .revision(0)
+        .pod_revision(0)
         .map(drop)
-        .map_err(|error| Problem { reason: "InvalidSpec", message: error.to_string() })
+        .map_err(|error| ConditionProblem { reason: "InvalidSpec", message: error.to_string() })
 }
 
-fn describe_failure(plan: &Plan, step: &Step, error: &StepError) -> Plan {
+fn plan_for_failed_step(plan: &RegionPlan, step: &ReconcileStep, error: &StepError) -> RegionPlan {
     let remedy = match step {
-        Step::RemoveRegion => format!(
+        ReconcileStep::RemoveRegion => format!(
             ". To delete the resource and leave the region in the cluster, set the annotation \
              {SKIP_REMOVAL_ANNOTATION}=true"
         ),
-        Step::ResizeClaim(_) => {
+        ReconcileStep::ResizeVolumeClaim(_) => {
             ". To get larger disks without expansion, delete one volume claim at a time".to_owned()
         }
         _ => String::new(),
     };
     let what = if plan.message.is_empty() { "updating the region" } else { plan.message.as_str() };
-    Plan::blocked(error.reason(), format!("{what} failed: {error}{remedy}"))
+    RegionPlan::blocked(error.reason(), format!("{what} failed: {error}{remedy}"))
 }
 
 /// Returns a fault of the supporting objects. Nodes that never started are probably waiting for their certificates.
-fn support_problem(support: &Support, state: &RegionState) -> Option<Problem> {
-    let pending =
-        support.certificates.as_ref().filter(|status| !status.is_ready && state.phase == Phase::Formatting);
-    support
-        .problem
-        .clone()
-        .or_else(|| pending.map(|status| Problem { reason: status.reason, message: status.message.clone() }))
+fn supporting_objects_problem(support: &SupportingObjects, state: &RegionState) -> Option<ConditionProblem> {
+    let pending = support
+        .certificates
+        .as_ref()
+        .filter(|status| !status.is_ready && state.phase == RegionPhase::Formatting);
+    support.update_problem.clone().or_else(|| {
+        pending.map(|status| ConditionProblem { reason: status.reason, message: status.message.clone() })
+    })
 }
 
 /// Finishes a deletion that cannot or need not wait for the cluster.
-async fn finish_early(context: &Context, region: &MeridianRegion) -> Result<Option<Plan>, StepError> {
+async fn finish_deletion_without_cluster(
+    context: &Context,
+    region: &MeridianRegion,
+) -> Result<Option<RegionPlan>, StepError> {
     let client = &context.client;
     let namespaces: Api<Namespace> = Api::all(client.clone());
     let namespace = Box::pin(namespaces.get(&region.namespace().unwrap_or_default())).await?;
     let is_namespace_deleted = namespace.metadata.deletion_timestamp.is_some();
     // A resource that never adopted the retained objects must leave them alone.
     let is_managed = is_namespace_deleted
-        || match Box::pin(Store::load(client, region)).await {
+        || match Box::pin(RegionStateStore::load(client, region)).await {
             Ok((_, state)) => {
                 state.is_some_and(|state| Some(&state.resource_uid) == region.metadata.uid.as_ref())
             }
@@ -188,18 +204,18 @@ async fn finish_early(context: &Context, region: &MeridianRegion) -> Result<Opti
         "deleted before it had any nodes".to_owned()
     };
     if is_managed && !is_namespace_deleted {
-        Box::pin(execute::finish(client, region)).await?;
+        Box::pin(execute::finish_region_deletion(client, region)).await?;
     } else {
-        Box::pin(finalizer::remove(&objects::api(client, region), region)).await?;
+        Box::pin(finalizer::remove(&objects::namespaced_api(client, region), region)).await?;
     }
-    Ok(Some(Plan::execute(Step::Finish, "Deleting", message)))
+    Ok(Some(RegionPlan::execute(ReconcileStep::FinishDeletion, "Deleting", message)))
 }
 
 /// Looks for a resource that is being deleted, and has yet to learn from this region that its own region was removed.
-async fn find_unconfirmed_removal(
+async fn find_unconfirmed_region_removal(
     client: &kube::Client,
     state: &RegionState,
-    observed: &mut Observation,
+    observed: &mut RegionObservation,
 ) -> kube::Result<()> {
     let (Some(catalog), Some(deletion)) = (&observed.catalog, &mut observed.deletion) else { return Ok(()) };
     let regions: Api<MeridianRegion> = Api::all(client.clone());
@@ -209,13 +225,14 @@ async fn find_unconfirmed_removal(
             .status
             .as_ref()
             .is_some_and(|status| status.cluster_uuid.as_ref() == Some(&state.cluster_uuid));
-        let is_removed = catalog.regions.get(name).is_some_and(|row| row.lifecycle == Lifecycle::Removed);
+        let is_removed =
+            catalog.regions.get(name).is_some_and(|row| row.lifecycle == RegionLifecycle::Removed);
         if is_same_cluster
             && is_removed
             && other.metadata.deletion_timestamp.is_some()
             && finalizer::is_present(&other)
         {
-            deletion.unconfirmed_removal = Some(name.to_owned());
+            deletion.region_awaiting_removal_confirmation = Some(name.to_owned());
         }
     }
     Ok(())

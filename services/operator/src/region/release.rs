@@ -1,23 +1,30 @@
 //! Refuses a release that cannot run at the cluster's feature level.
 
 use super::crd::RegionSpec;
-use super::observation::Problem;
+use super::observation::ConditionProblem;
 
 /// The highest feature level of each release, as in docs/operate/upgrading.md. Later releases support them all.
-const FEATURE_LEVELS: [((u32, u32), u32); 3] = [((0, 1), 2), ((0, 2), 12), ((0, 3), 13)];
+const FEATURE_LEVEL_BY_RELEASE: [((u32, u32), FeatureLevel); 3] = [
+    ((0, 1), FeatureLevel::NodeMembershipChanges),
+    ((0, 2), FeatureLevel::Billing),
+    ((0, 3), FeatureLevel::V0_3),
+];
 /// The level of every cluster that the operator bootstraps or joins.
 const MIN_FEATURE_LEVEL: u32 = 13;
 
 /// Checks `spec.version`, or else the image's tag. A tag that is not a release number passes.
-pub fn check_release(spec: &RegionSpec, cluster_level: Option<u32>) -> Result<(), Problem> {
+pub fn check_release_feature_level(
+    spec: &RegionSpec,
+    cluster_level: Option<u32>,
+) -> Result<(), ConditionProblem> {
     let image = spec.image.split('@').next().unwrap_or_default();
     let Some(version) = spec.version.as_deref().or(image.rsplit_once(':').map(|(_, tag)| tag)) else {
         return Ok(());
     };
-    let Some(release) = major_and_minor(version) else { return Ok(()) };
+    let Some(release) = parse_major_minor_version(version) else { return Ok(()) };
     let cluster_level = cluster_level.unwrap_or(MIN_FEATURE_LEVEL);
-    match FEATURE_LEVELS.iter().find(|(known, _)| release <= *known) {
-        Some((_, level)) if *level < cluster_level => Err(Problem {
+    match FEATURE_LEVEL_BY_RELEASE.iter().find(|(known, _)| release <= *known) {
+        Some((_, level)) if *level < cluster_level => Err(ConditionProblem {
             reason: "DowngradeRefused",
             message: format!(
                 "release {version} supports only feature level {level}, but the cluster needs level \
@@ -28,7 +35,7 @@ pub fn check_release(spec: &RegionSpec, cluster_level: Option<u32>) -> Result<()
     }
 }
 
-fn major_and_minor(version: &str) -> Option<(u32, u32)> {
+fn parse_major_minor_version(version: &str) -> Option<(u32, u32)> {
     let mut numbers = version.trim_start_matches('v').split('.');
     Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
 }
@@ -39,9 +46,9 @@ mod tests {
 
     use super::*;
 
-    fn check(image: &str, version: Option<&str>, level: u32) -> Result<(), Problem> {
+    fn check(image: &str, version: Option<&str>, level: u32) -> Result<(), ConditionProblem> {
         let spec = json!({"image": image, "version": version, "storage": {"size": "1Gi"}});
-        check_release(&serde_json::from_value(spec).unwrap(), Some(level))
+        check_release_feature_level(&serde_json::from_value(spec).unwrap(), Some(level))
     }
 
     #[test]
@@ -61,7 +68,11 @@ mod tests {
 
     #[test]
     fn lists_this_release() {
-        let release = major_and_minor(env!("CARGO_PKG_VERSION"));
-        assert_eq!(FEATURE_LEVELS.last().map(|(release, _)| *release), release, "add it to FEATURE_LEVELS");
+        let release = parse_major_minor_version(env!("CARGO_PKG_VERSION"));
+        assert_eq!(
+            FEATURE_LEVEL_BY_RELEASE.last().map(|(release, _)| *release),
+            release,
+            "add it to FEATURE_LEVELS"
+        );
     }
 }

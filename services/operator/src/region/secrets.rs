@@ -23,26 +23,26 @@ pub enum SecretError {
     Invalid(String),
 }
 
-pub fn api(client: &kube::Client, region: &MeridianRegion) -> Api<Secret> {
+pub fn secret_api(client: &kube::Client, region: &MeridianRegion) -> Api<Secret> {
     Api::namespaced(client.clone(), &region.namespace().unwrap_or_default())
 }
 
 /// Returns the value of `key`, unless it is missing, empty or not UTF-8.
-pub fn text<'a>(secret: &'a Secret, key: &str) -> Option<&'a str> {
+pub fn entry_text<'a>(secret: &'a Secret, key: &str) -> Option<&'a str> {
     let value = secret.data.as_ref()?.get(key)?;
     std::str::from_utf8(&value.0).ok().filter(|text| !text.is_empty())
 }
 
-pub fn required_text(secret: &Secret, key: &str) -> Result<String, SecretError> {
-    text(secret, key).map(str::to_owned).ok_or_else(|| invalid_key(secret, key))
+pub fn required_entry_text(secret: &Secret, key: &str) -> Result<String, SecretError> {
+    entry_text(secret, key).map(str::to_owned).ok_or_else(|| invalid_entry_error(secret, key))
 }
 
-pub fn required_json<T: DeserializeOwned>(secret: &Secret, key: &str) -> Result<T, SecretError> {
+pub fn required_entry_json<T: DeserializeOwned>(secret: &Secret, key: &str) -> Result<T, SecretError> {
     // The parser's message is dropped, because it can quote a private key.
-    serde_json::from_str(&required_text(secret, key)?).map_err(|_| invalid_key(secret, key))
+    serde_json::from_str(&required_entry_text(secret, key)?).map_err(|_| invalid_entry_error(secret, key))
 }
 
-fn invalid_key(secret: &Secret, key: &str) -> SecretError {
+fn invalid_entry_error(secret: &Secret, key: &str) -> SecretError {
     SecretError::Invalid(format!(
         "the key {key} of Secret {} is missing or invalid: restore the Secret as the operator wrote it",
         secret.name_any()

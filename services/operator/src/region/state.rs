@@ -6,10 +6,10 @@
 use serde::{Deserialize, Serialize};
 
 use super::crd::{NodeRecord, NodeState, RegionSpec};
-use super::render::ClusterSeed;
+use super::render::ClusterSeedConfig;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Phase {
+pub enum RegionPhase {
     /// The founders of a new cluster are formatting their disks. No node can bootstrap yet.
     #[default]
     Formatting,
@@ -28,13 +28,16 @@ pub struct RegionState {
     /// UID of the resource that manages the region.
     pub resource_uid: String,
     pub region_name: String,
-    pub shards: u32,
+    #[serde(rename = "shards")]
+    pub shard_count: u32,
     /// The peer address of a node with ID 0, from which all peer addresses follow.
-    pub peer_pattern: String,
+    #[serde(rename = "peerPattern")]
+    pub peer_address_template: String,
     pub cluster_uuid: String,
     /// The `[cluster]` section of the cluster that the region joined. `None` if it bootstrapped the cluster.
-    pub joined_seed: Option<ClusterSeed>,
-    pub phase: Phase,
+    #[serde(rename = "joinedSeed")]
+    pub seed_of_joined_cluster: Option<ClusterSeedConfig>,
+    pub phase: RegionPhase,
     /// IDs of the region's first nodes.
     pub founders: Vec<u32>,
     /// The only disks that may bootstrap the cluster. Set once.
@@ -42,19 +45,22 @@ pub struct RegionState {
     /// The highest node ID that the region has allocated.
     pub last_node_id: u32,
     /// Selects the block of node IDs of a joining region.
-    pub id_seed: u32,
+    #[serde(rename = "idSeed")]
+    pub node_id_block_selector: u32,
     pub nodes: Vec<NodeRecord>,
     /// The latest spec with which a node became healthy. Pods are recreated from it until a newer spec works.
     pub proven_spec: Option<RegionSpec>,
     /// The members that were chosen to try a spec that is not proven yet.
-    pub canaries: Vec<u32>,
+    #[serde(rename = "canaries")]
+    pub canary_nodes: Vec<u32>,
     /// Whether a node was added since the replicas were last balanced.
     pub needs_rebalance: bool,
     pub feature_level: Option<u32>,
     /// Client addresses of nodes in other regions.
     pub remote_endpoints: Vec<String>,
     /// Whether the resource's deletion only has Kubernetes objects left to delete.
-    pub is_finishing: bool,
+    #[serde(rename = "isFinishing")]
+    pub is_finishing_deletion: bool,
 }
 
 impl RegionState {
@@ -62,7 +68,7 @@ impl RegionState {
         self.nodes.iter().find(|node| node.id == id)
     }
 
-    pub fn nodes_in(&self, state: NodeState) -> impl Iterator<Item = &NodeRecord> {
+    pub fn nodes_in_state(&self, state: NodeState) -> impl Iterator<Item = &NodeRecord> {
         self.nodes.iter().filter(move |node| node.state == state)
     }
 
@@ -72,15 +78,15 @@ impl RegionState {
     }
 
     /// Returns a copy with `change` applied.
-    pub fn with(&self, change: impl FnOnce(&mut Self)) -> Self {
+    pub fn with_change(&self, change: impl FnOnce(&mut Self)) -> Self {
         let mut state = self.clone();
         change(&mut state);
         state
     }
 
     /// Returns a copy with `change` applied to one node.
-    pub fn with_node(&self, id: u32, change: impl FnOnce(&mut NodeRecord)) -> Self {
-        self.with(|state| {
+    pub fn with_node_change(&self, id: u32, change: impl FnOnce(&mut NodeRecord)) -> Self {
+        self.with_change(|state| {
             if let Some(node) = state.nodes.iter_mut().find(|node| node.id == id) {
                 change(node);
             }
@@ -88,11 +94,11 @@ impl RegionState {
     }
 
     /// Returns a copy that chooses other founder IDs, because the cluster has refused the current ones.
-    pub fn without_founders(&self) -> Self {
-        self.with(|state| {
+    pub fn with_founders_reset(&self) -> Self {
+        self.with_change(|state| {
             state.founders.clear();
             state.nodes.clear();
-            state.id_seed = state.id_seed.wrapping_add(1);
+            state.node_id_block_selector = state.node_id_block_selector.wrapping_add(1);
         })
     }
 }

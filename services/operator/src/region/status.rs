@@ -6,51 +6,58 @@ use kube::api::{Patch, PatchParams};
 use serde_json::json;
 
 use super::crd::{MeridianRegion, NodeState, RegionStatus};
-use super::observation::Observation;
-use super::plan::{Action, Plan};
+use super::observation::RegionObservation;
+use super::plan::{PlannedAction, RegionPlan};
 use super::state::RegionState;
 use super::support::CertificateStatus;
 use super::{objects, store};
-use crate::conditions::{self, READY};
+use crate::conditions::{self, READY_CONDITION};
 use crate::context::Context;
 use crate::metrics::RegionGauges;
 
 /// The condition that says whether the region serves clients, even while it changes.
-const AVAILABLE: &str = "Available";
-const CERTIFICATES_READY: &str = "CertificatesReady";
+const AVAILABLE_CONDITION: &str = "Available";
+const CERTIFICATES_READY_CONDITION: &str = "CertificatesReady";
 
 /// What a reconciliation found out. A part is `None` if it ended before it got that far.
 #[derive(Default)]
-pub struct Findings {
+pub struct ReconcileFindings {
     pub state: Option<RegionState>,
-    pub observed: Option<Observation>,
+    pub observation: Option<RegionObservation>,
     pub certificates: Option<CertificateStatus>,
 }
 
-pub async fn publish(
+pub async fn publish_status(
     context: &Context,
     region: &MeridianRegion,
-    plan: &Plan,
-    findings: &Findings,
+    plan: &RegionPlan,
+    findings: &ReconcileFindings,
 ) -> kube::Result<()> {
     let previous = region.status.clone().unwrap_or_default();
     let status = next_status(region, previous.clone(), plan, findings, Timestamp::now());
     let gauges = RegionGauges {
-        is_ready: conditions::is_true(&status.conditions, READY),
+        is_ready: conditions::is_true(&status.conditions, READY_CONDITION),
         desired_nodes: region.spec.nodes.into(),
         ready_nodes: status.ready_nodes.into(),
-        certificate_expiry: findings.certificates.as_ref().and_then(|certificates| certificates.expires_at),
+        certificate_expires_at_secs: findings
+            .certificates
+            .as_ref()
+            .and_then(|certificates| certificates.expires_at),
     };
-    context.metrics.set_region(&region.namespace().unwrap_or_default(), &region.name_any(), gauges);
+    context.metrics.set_region_gauges(&region.namespace().unwrap_or_default(), &region.name_any(), gauges);
 
-    let is_new =
-        conditions::find(&previous.conditions, READY).is_none_or(|ready| ready.message != plan.message);
+    let is_new = conditions::find(&previous.conditions, READY_CONDITION)
+        .is_none_or(|ready| ready.message != plan.message);
     match plan.action {
-        Action::Execute(_) if is_new && !plan.reason.is_empty() => {
-            context.event(region, plan.reason, &plan.message).await
+        PlannedAction::Execute(_) if is_new && !plan.reason.is_empty() => {
+            context.publish_normal_event(region, plan.reason, &plan.message).await
         }
-        Action::Done if is_new => context.event(region, plan.reason, &plan.message).await,
-        Action::Blocked if is_new => context.warning(region, plan.reason, &plan.message).await,
+        PlannedAction::Done if is_new => {
+            context.publish_normal_event(region, plan.reason, &plan.message).await
+        }
+        PlannedAction::Blocked if is_new => {
+            context.publish_warning_event(region, plan.reason, &plan.message).await
+        }
         _ => {}
     }
     if status == previous {
@@ -62,15 +69,15 @@ pub async fn publish(
         {"op": "add", "path": "/status", "value": status},
     ]);
     let patch = Patch::<()>::Json(serde_json::from_value(operations).map_err(kube::Error::SerdeError)?);
-    let api = objects::api::<MeridianRegion>(&context.client, region);
+    let api = objects::namespaced_api::<MeridianRegion>(&context.client, region);
     Box::pin(api.patch_status(&region.name_any(), &PatchParams::default(), &patch)).await.map(drop)
 }
 
 fn next_status(
     region: &MeridianRegion,
     mut status: RegionStatus,
-    plan: &Plan,
-    findings: &Findings,
+    plan: &RegionPlan,
+    findings: &ReconcileFindings,
     now: Timestamp,
 ) -> RegionStatus {
     let generation = region.metadata.generation;
@@ -79,32 +86,39 @@ fn next_status(
         updates.push(conditions::new(type_, is_true, reason, message, generation, now));
     };
     if !plan.reason.is_empty() {
-        set(READY, plan.action == Action::Done, plan.reason, &plan.message);
+        set(READY_CONDITION, plan.action == PlannedAction::Done, plan.reason, &plan.message);
         status.observed_generation = generation;
     }
     if let Some(certificates) = &findings.certificates {
-        set(CERTIFICATES_READY, certificates.is_ready, certificates.reason, &certificates.message);
+        set(CERTIFICATES_READY_CONDITION, certificates.is_ready, certificates.reason, &certificates.message);
     }
     if let Some(state) = &findings.state {
         status.cluster_uuid = Some(state.cluster_uuid.clone());
         status.nodes.clone_from(&state.nodes);
         status.feature_level = state.feature_level;
-        status.state_backup = Some(store::backup(state));
+        status.state_backup = Some(store::serialise_state_backup(state));
     }
-    if let (Some(state), Some(observed)) = (&findings.state, &findings.observed) {
+    if let (Some(state), Some(observed)) = (&findings.state, &findings.observation) {
         status.ready_nodes =
-            state.nodes_in(NodeState::Member).filter(|node| observed.is_up(node.id)).count() as u32;
+            state.nodes_in_state(NodeState::Member).filter(|node| observed.is_node_up(node.id)).count()
+                as u32;
         match &observed.placement {
-            None => set(AVAILABLE, false, "NoMajority", "no majority of the nodes responds to the operator"),
+            None => set(
+                AVAILABLE_CONDITION,
+                false,
+                "NoMajority",
+                "no majority of the nodes responds to the operator",
+            ),
             Some(placement) => {
                 let leaderless = placement.shards.iter().filter(|shard| shard.leader.is_none()).count();
                 if placement.shards.is_empty() || leaderless > 0 {
-                    set(AVAILABLE, false, "NoLeader", "some shards have no leader");
+                    set(AVAILABLE_CONDITION, false, "NoLeader", "some shards have no leader");
                 } else {
-                    set(AVAILABLE, true, "Available", "every shard has a leader");
+                    set(AVAILABLE_CONDITION, true, "Available", "every shard has a leader");
                 }
-                if !placement.versions.is_empty() {
-                    status.version = Some(placement.versions.iter().cloned().collect::<Vec<_>>().join(", "));
+                if !placement.release_versions.is_empty() {
+                    status.version =
+                        Some(placement.release_versions.iter().cloned().collect::<Vec<_>>().join(", "));
                 }
             }
         }

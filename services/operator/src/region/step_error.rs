@@ -3,13 +3,13 @@
 use meridian_sdk::SdkError;
 
 use super::connect::ConnectError;
-use super::observation::Problem;
+use super::observation::ConditionProblem;
 use super::render::RenderError;
 use super::secrets::SecretError;
 
 #[derive(Debug, thiserror::Error)]
 pub enum StepError {
-    #[error("{}", describe(.0))]
+    #[error("{}", describe_kube_error(.0))]
     Kubernetes(#[from] kube::Error),
     #[error(transparent)]
     Cluster(#[from] SdkError),
@@ -19,14 +19,14 @@ pub enum StepError {
     Render(#[from] RenderError),
     /// A fault that the user must fix.
     #[error("{}", .0.message)]
-    Blocked(Problem),
+    Blocked(ConditionProblem),
     #[error("the Kubernetes API server or the cluster did not respond in time")]
     Timeout,
 }
 
 impl StepError {
     pub fn blocked(reason: &'static str, message: String) -> Self {
-        Self::Blocked(Problem { reason, message })
+        Self::Blocked(ConditionProblem { reason, message })
     }
 
     /// Whether an object changed after it was read, so that the next attempt will plan differently.
@@ -56,7 +56,7 @@ impl From<SecretError> for StepError {
     }
 }
 
-fn describe(error: &kube::Error) -> String {
+fn describe_kube_error(error: &kube::Error) -> String {
     match error {
         kube::Error::Api(status) => status.message.clone(),
         other => format!("the request to the Kubernetes API server failed: {other}"),

@@ -7,14 +7,14 @@ use serde_json::json;
 
 use super::crd::{MeridianRegion, REGION_LABEL};
 use super::credentials;
-use super::objects::{self, Objects};
-use super::state::{Phase, RegionState};
+use super::objects::{self, PodsAndVolumeClaims};
+use super::state::{RegionPhase, RegionState};
 use super::step_error::StepError;
 use super::{quantity, render};
 
-const STATE_KEY: &str = "state.json";
+const STATE_CONFIG_MAP_ENTRY: &str = "state.json";
 
-pub struct Store<'a> {
+pub struct RegionStateStore<'a> {
     client: &'a kube::Client,
     region: &'a MeridianRegion,
     /// Version of the ConfigMap as it was last read or written. `None` if it does not exist.
@@ -26,11 +26,11 @@ pub fn config_map_name(region: &MeridianRegion) -> String {
 }
 
 /// Serialises the state for the resource's status, without the bulky proven spec.
-pub fn backup(state: &RegionState) -> String {
-    json!(state.with(|state| state.proven_spec = None)).to_string()
+pub fn serialise_state_backup(state: &RegionState) -> String {
+    json!(state.with_change(|state| state.proven_spec = None)).to_string()
 }
 
-impl<'a> Store<'a> {
+impl<'a> RegionStateStore<'a> {
     /// Returns the saved state, which may belong to an earlier resource of the same name.
     pub async fn load(
         client: &'a kube::Client,
@@ -41,12 +41,12 @@ impl<'a> Store<'a> {
         let Some(config_map) = Box::pin(store.api().get_opt(&name)).await? else {
             let backup = region.status.as_ref().and_then(|status| status.state_backup.as_deref());
             let state: Option<RegionState> = backup.and_then(|text| serde_json::from_str(text).ok());
-            if let Some(state) = state.as_ref().filter(|state| !state.is_finishing) {
+            if let Some(state) = state.as_ref().filter(|state| !state.is_finishing_deletion) {
                 store.save(state).await?;
             }
             return Ok((store, state));
         };
-        let text = config_map.data.as_ref().and_then(|data| data.get(STATE_KEY));
+        let text = config_map.data.as_ref().and_then(|data| data.get(STATE_CONFIG_MAP_ENTRY));
         let text = text.filter(|_| config_map.labels().contains_key(REGION_LABEL));
         let Some(state) = text.and_then(|text| serde_json::from_str::<RegionState>(text).ok()) else {
             let message = format!(
@@ -60,15 +60,15 @@ impl<'a> Store<'a> {
     }
 
     fn api(&self) -> Api<ConfigMap> {
-        objects::api(self.client, self.region)
+        objects::namespaced_api(self.client, self.region)
     }
 
     /// Fails if the state has changed since it was loaded.
     pub async fn save(&mut self, state: &RegionState) -> Result<(), StepError> {
         let name = config_map_name(self.region);
-        let mut metadata = render::retained_metadata(self.region, &name, None);
+        let mut metadata = render::retained_object_metadata(self.region, &name, None);
         metadata.resource_version.clone_from(&self.resource_version);
-        let data = Some([(STATE_KEY.to_owned(), json!(state).to_string())].into());
+        let data = Some([(STATE_CONFIG_MAP_ENTRY.to_owned(), json!(state).to_string())].into());
         let config_map = ConfigMap { metadata, data, ..ConfigMap::default() };
         let (api, params) = (self.api(), PostParams::default());
         let saved = match self.resource_version {
@@ -85,15 +85,15 @@ pub async fn initial_state(
     client: &kube::Client,
     region: &MeridianRegion,
     previous: Option<RegionState>,
-    objects: &Objects,
+    objects: &PodsAndVolumeClaims,
 ) -> Result<(RegionState, bool), StepError> {
     let resource_uid = region.uid().unwrap_or_default();
     match previous {
-        Some(state) if state.nodes.iter().any(|node| objects.claims.contains_key(&node.id)) => {
-            check_adoption(region, &state, objects)?;
-            return Ok((RegionState { resource_uid, is_finishing: false, ..state }, true));
+        Some(state) if state.nodes.iter().any(|node| objects.volume_claims.contains_key(&node.id)) => {
+            check_spec_matches_saved_state(region, &state, objects)?;
+            return Ok((RegionState { resource_uid, is_finishing_deletion: false, ..state }, true));
         }
-        None if !objects.claims.is_empty() => {
+        None if !objects.volume_claims.is_empty() => {
             let message = format!(
                 "volume claims of an earlier region exist, but its ConfigMap {} does not; restore the ConfigMap to \
                  use them, or delete the claims to start empty",
@@ -115,33 +115,37 @@ pub async fn initial_state(
     let state = RegionState {
         resource_uid,
         region_name: region.region_name().to_owned(),
-        shards: region.spec.shards,
-        peer_pattern: render::peer_url(region, 0),
-        cluster_uuid: join.as_ref().map_or_else(new_uuid, |join| join.seed.uuid.clone()),
-        phase: if join.is_some() { Phase::Registering } else { Phase::Formatting },
-        last_node_id: objects.claims.keys().copied().max().unwrap_or(0),
-        id_seed: rand::random(),
-        remote_endpoints: join.iter().map(|join| join.owner.endpoint.clone()).collect(),
-        joined_seed: join.map(|join| join.seed),
+        shard_count: region.spec.shards,
+        peer_address_template: render::peer_url(region, 0),
+        cluster_uuid: join.as_ref().map_or_else(new_uuid, |join| join.cluster_seed.uuid.clone()),
+        phase: if join.is_some() { RegionPhase::Registering } else { RegionPhase::Formatting },
+        last_node_id: objects.volume_claims.keys().copied().max().unwrap_or(0),
+        node_id_block_selector: rand::random(),
+        remote_endpoints: join.iter().map(|join| join.owner_credentials.endpoint.clone()).collect(),
+        seed_of_joined_cluster: join.map(|join| join.cluster_seed),
         ..RegionState::default()
     };
     Ok((state, false))
 }
 
 /// Applies the rules for changing a resource to one that was deleted and created again.
-fn check_adoption(region: &MeridianRegion, state: &RegionState, objects: &Objects) -> Result<(), StepError> {
+fn check_spec_matches_saved_state(
+    region: &MeridianRegion,
+    state: &RegionState,
+    objects: &PodsAndVolumeClaims,
+) -> Result<(), StepError> {
     let spec = &region.spec;
-    let claims = state.active_nodes().filter_map(|node| objects.claims.get(&node.id));
-    let disk_bytes = claims.map(|claim| objects::claim_view(claim).requested_bytes).max().unwrap_or(0);
+    let claims = state.active_nodes().filter_map(|node| objects.volume_claims.get(&node.id));
+    let disk_bytes = claims.map(|claim| objects::volume_claim_view(claim).requested_bytes).max().unwrap_or(0);
     let expected = if region.region_name() != state.region_name {
         format!("regionName {}", state.region_name)
-    } else if spec.shards != state.shards {
-        format!("shards {}", state.shards)
-    } else if spec.join.is_some() != state.joined_seed.is_some() {
+    } else if spec.shards != state.shard_count {
+        format!("shards {}", state.shard_count)
+    } else if spec.join.is_some() != state.seed_of_joined_cluster.is_some() {
         if spec.join.is_some() { "no join" } else { "a join" }.to_owned()
-    } else if render::peer_url(region, 0) != state.peer_pattern {
-        format!("listeners that give peer addresses like {}", state.peer_pattern)
-    } else if quantity::bytes(&spec.storage.size) < disk_bytes {
+    } else if render::peer_url(region, 0) != state.peer_address_template {
+        format!("listeners that give peer addresses like {}", state.peer_address_template)
+    } else if quantity::parse_quantity_bytes(&spec.storage.size) < disk_bytes {
         format!("a storage.size of at least {}Mi", disk_bytes.div_ceil(1 << 20))
     } else {
         return Ok(());

@@ -11,22 +11,22 @@ use parking_lot::Mutex;
 
 use super::crd::{MeridianRegion, REGION_LABEL};
 use super::credentials::{self, OwnerCredentials};
-use super::observation::Problem;
-use super::render::{self, ClusterSeed};
+use super::observation::ConditionProblem;
+use super::render::{self, ClusterSeedConfig};
 use super::state::RegionState;
 use super::step_error::StepError;
 use super::{certificates, objects};
 
 /// While a region takes many quick steps, its supporting objects are checked only this often.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
+const SUPPORTING_OBJECT_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Default)]
-pub struct Support {
-    pub owner: Option<OwnerCredentials>,
+pub struct SupportingObjects {
+    pub owner_credentials: Option<OwnerCredentials>,
     pub join_endpoint: Option<String>,
     pub certificates: Option<CertificateStatus>,
     /// Why an object could not be updated. The nodes are managed regardless.
-    pub problem: Option<Problem>,
+    pub update_problem: Option<ConditionProblem>,
 }
 
 #[derive(Clone)]
@@ -40,7 +40,7 @@ pub struct CertificateStatus {
 
 /// What the supporting objects of a region depend on.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Inputs {
+struct SupportingObjectInputs {
     resource_uid: String,
     /// Also changes when the resource is deleted.
     generation: Option<i64>,
@@ -48,46 +48,49 @@ struct Inputs {
 }
 
 #[derive(Default)]
-pub struct SupportCache(Mutex<BTreeMap<Inputs, (Instant, Support)>>);
+pub struct SupportingObjectCache(Mutex<BTreeMap<SupportingObjectInputs, (Instant, SupportingObjects)>>);
 
-impl SupportCache {
+impl SupportingObjectCache {
     pub async fn reconcile(
         &self,
         client: &kube::Client,
         region: &MeridianRegion,
         state: &RegionState,
-        seed: &ClusterSeed,
-    ) -> Support {
-        let inputs = Inputs {
+        seed: &ClusterSeedConfig,
+    ) -> SupportingObjects {
+        let inputs = SupportingObjectInputs {
             resource_uid: state.resource_uid.clone(),
             generation: region.metadata.generation,
             node_ids: state.nodes.iter().map(|node| node.id).collect(),
         };
-        if let Some(support) = self.recent(&inputs) {
+        if let Some(support) = self.get_if_recent(&inputs) {
             return support;
         }
-        let mut support = Support::default();
+        let mut support = SupportingObjects::default();
         let secrets = Box::pin(update_secrets(client, region, seed, &inputs.node_ids, &mut support)).await;
         let services = Box::pin(update_services(client, region, &inputs)).await;
-        if support.owner.is_none() {
+        if support.owner_credentials.is_none() {
             let (namespace, name) = (region.namespace().unwrap_or_default(), region.name_any());
-            support.owner = credentials::read_owner(client, &namespace, &name).await.ok().flatten();
+            support.owner_credentials =
+                credentials::read_owner_credentials(client, &namespace, &name).await.ok().flatten();
         }
-        support.problem = secrets
+        support.update_problem = secrets
             .and(services)
             .err()
-            .map(|error| Problem { reason: error.reason(), message: error.to_string() });
+            .map(|error| ConditionProblem { reason: error.reason(), message: error.to_string() });
         let mut entries = self.0.lock();
         entries.retain(|key, _| key.resource_uid != inputs.resource_uid);
-        if support.problem.is_none() && support.certificates.as_ref().is_some_and(|status| status.is_ready) {
+        if support.update_problem.is_none()
+            && support.certificates.as_ref().is_some_and(|status| status.is_ready)
+        {
             entries.insert(inputs, (Instant::now(), support.clone()));
         }
         support
     }
 
-    fn recent(&self, inputs: &Inputs) -> Option<Support> {
+    fn get_if_recent(&self, inputs: &SupportingObjectInputs) -> Option<SupportingObjects> {
         let mut entries = self.0.lock();
-        entries.retain(|_, (checked_at, _)| checked_at.elapsed() < RECHECK_INTERVAL);
+        entries.retain(|_, (checked_at, _)| checked_at.elapsed() < SUPPORTING_OBJECT_CHECK_INTERVAL);
         entries.get(inputs).map(|(_, support)| support.clone())
     }
 }
@@ -95,12 +98,12 @@ impl SupportCache {
 async fn update_secrets(
     client: &kube::Client,
     region: &MeridianRegion,
-    seed: &ClusterSeed,
+    seed: &ClusterSeedConfig,
     ids: &[u32],
-    support: &mut Support,
+    support: &mut SupportingObjects,
 ) -> Result<(), StepError> {
     let join = credentials::read_join_secret(client, region).await?;
-    support.join_endpoint = join.as_ref().map(|join| join.owner.endpoint.clone());
+    support.join_endpoint = join.as_ref().map(|join| join.owner_credentials.endpoint.clone());
     let joined = join.as_ref().map(|join| &join.authorities);
     let report =
         Box::pin(certificates::reconcile(client, region, &seed.uuid, ids, joined, Timestamp::now())).await?;
@@ -111,24 +114,25 @@ async fn update_secrets(
         expires_at: report.expires_at,
     });
     let owner =
-        Box::pin(credentials::ensure_owner(client, region, join.as_ref(), &report.trust_bundle)).await?;
+        Box::pin(credentials::ensure_owner_credentials(client, region, join.as_ref(), &report.trust_bundle))
+            .await?;
     // A joining region keeps the seed that it first reads, so the seed must list the founders.
     if !seed.founders.is_empty() {
         Box::pin(credentials::write_join_secret(client, region, seed, &owner.api_key, &report.authorities))
             .await?;
     }
-    support.owner = Some(owner);
+    support.owner_credentials = Some(owner);
     Ok(())
 }
 
 async fn update_services(
     client: &kube::Client,
     region: &MeridianRegion,
-    inputs: &Inputs,
+    inputs: &SupportingObjectInputs,
 ) -> Result<(), StepError> {
-    let api = objects::api::<Service>(client, region);
-    let services = render::services(region, &inputs.node_ids);
-    let existing = Box::pin(api.list(&objects::selector(region))).await?.items;
+    let api = objects::namespaced_api::<Service>(client, region);
+    let services = render::region_services(region, &inputs.node_ids);
+    let existing = Box::pin(api.list(&objects::region_list_params(region))).await?.items;
     for service in &services {
         let name = service.name_any();
         let is_ours = existing.iter().any(|other| other.name_any() == name);
@@ -139,7 +143,7 @@ async fn update_services(
             );
             return Err(StepError::blocked("NameConflict", message));
         }
-        objects::apply(&api, service).await?;
+        objects::server_side_apply(&api, service).await?;
     }
     for service in &existing {
         let name = service.name_any();
@@ -148,5 +152,5 @@ async fn update_services(
         }
     }
     let budget = render::disruption_budget(region, inputs.node_ids.len());
-    Ok(objects::apply(&objects::api(client, region), &budget).await?)
+    Ok(objects::server_side_apply(&objects::namespaced_api(client, region), &budget).await?)
 }

@@ -7,11 +7,11 @@ use meridian_types::{NodeId, Origin, Seq, ShardId, Timestamp};
 
 /// Timeouts and limits of the placement driver.
 #[derive(Clone, Debug)]
-pub struct Config {
+pub struct DriverConfig {
     /// A node is considered dead after this long without a heartbeat.
     pub heartbeat_timeout: Duration,
     /// How long a new driver waits for a node's first heartbeat before considering it dead.
-    pub startup_grace: Duration,
+    pub first_heartbeat_timeout: Duration,
     /// A node whose connection broke is considered dead unless a heartbeat arrives within this time.
     pub broken_connection_timeout: Duration,
     /// Delay before an unanswered fence request is resent. It doubles after the first few attempts.
@@ -24,7 +24,7 @@ pub struct Config {
     /// How long an election waits for missing responses when an unelectable replica has a longer log than the
     /// candidate. The extra frames are uncommitted, but waiting may save them: another response may allow the election
     /// of a replica that has those frames.
-    pub longer_log_wait: Duration,
+    pub wait_for_replica_with_longer_log: Duration,
     /// How long a mirrored shard's first election waits for all live replicas. In a new replica set, most replicas may
     /// be empty while one has the only copy of the data.
     pub first_election_wait: Duration,
@@ -33,56 +33,56 @@ pub struct Config {
     /// How long to stop proposing after a proposal fails.
     pub propose_backoff: Duration,
     /// Interval for resending the election result to an elected node that is not leading yet.
-    pub announce_retry_interval: Duration,
+    pub announcement_retry_interval: Duration,
     /// An elected node that is not leading after this long is passed over in a new election. Doubles with each
     /// consecutive failure.
-    pub takeover_timeout: Duration,
-    /// The maximum to which [`Config::takeover_timeout`] can grow by repeated doubling.
-    pub max_takeover_timeout: Duration,
+    pub leader_takeover_timeout: Duration,
+    /// The maximum to which [`DriverConfig::leader_takeover_timeout`] can grow by repeated doubling.
+    pub max_leader_takeover_timeout: Duration,
     /// Delay before retrying a leadership transfer that re-elected the draining leader.
-    pub transfer_retry_interval: Duration,
+    pub leader_transfer_retry_interval: Duration,
     /// A shard's replica is replaced once its node has been dead for this long.
-    pub dead_member_grace: Duration,
+    pub dead_member_replacement_delay: Duration,
     /// A learner that has been dead for this long is removed.
     pub dead_learner_timeout: Duration,
     /// Maximum number of shards whose replica sets change at the same time.
-    pub max_concurrent_set_changes: usize,
+    pub max_concurrent_replica_set_changes: usize,
     /// The node that runs the driver. It always counts as live, even if its heartbeats are late.
     pub local_node: Option<NodeId>,
     /// The region's current origin. Shards of any other origin are mirrors. If `None`, no shard is treated as a mirror.
-    pub home_origin: Option<Origin>,
+    pub local_origin: Option<Origin>,
     /// Maps each shard of a past incarnation to the nodes that stored frames of it when the region was restored, with
     /// each node's highest seq. These nodes may have the only copy.
-    pub past_shard_holders: BTreeMap<ShardId, BTreeMap<NodeId, Seq>>,
+    pub past_shard_seqs_by_node: BTreeMap<ShardId, BTreeMap<NodeId, Seq>>,
     /// How long a new driver waits for the nodes that store frames of a past incarnation's shard. If such a node has
     /// more frames than every live node, the driver waits for that node without a time limit.
-    pub past_holders_timeout: Duration,
+    pub wait_for_nodes_with_past_shards: Duration,
 }
 
-impl Default for Config {
+impl Default for DriverConfig {
     fn default() -> Self {
         Self {
             heartbeat_timeout: Duration::from_secs(1),
-            startup_grace: Duration::from_millis(500),
+            first_heartbeat_timeout: Duration::from_millis(500),
             broken_connection_timeout: Duration::from_millis(200),
             fence_retry_interval: Duration::from_millis(150),
             max_fence_retry_interval: Duration::from_secs(1),
             preferred_leader_wait: Duration::from_millis(50),
-            longer_log_wait: Duration::from_secs(1),
+            wait_for_replica_with_longer_log: Duration::from_secs(1),
             first_election_wait: Duration::from_secs(10),
             propose_timeout: Duration::from_secs(1),
             propose_backoff: Duration::from_millis(50),
-            announce_retry_interval: Duration::from_millis(200),
-            takeover_timeout: Duration::from_secs(1),
-            max_takeover_timeout: Duration::from_secs(60),
-            transfer_retry_interval: Duration::from_secs(5),
-            dead_member_grace: Duration::from_secs(300),
+            announcement_retry_interval: Duration::from_millis(200),
+            leader_takeover_timeout: Duration::from_secs(1),
+            max_leader_takeover_timeout: Duration::from_secs(60),
+            leader_transfer_retry_interval: Duration::from_secs(5),
+            dead_member_replacement_delay: Duration::from_secs(300),
             dead_learner_timeout: Duration::from_secs(30),
-            max_concurrent_set_changes: 8,
+            max_concurrent_replica_set_changes: 8,
             local_node: None,
-            home_origin: None,
-            past_shard_holders: BTreeMap::new(),
-            past_holders_timeout: Duration::from_secs(10),
+            local_origin: None,
+            past_shard_seqs_by_node: BTreeMap::new(),
+            wait_for_nodes_with_past_shards: Duration::from_secs(10),
         }
     }
 }

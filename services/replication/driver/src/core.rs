@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use meridian_types::{Boot, Incarnation, LeaderEpoch, NodeId, Origin, Seq, ShardId, Timestamp};
 
-use super::config::{Config, has_elapsed};
+use super::config::{DriverConfig, has_elapsed};
 use super::effect::Effect;
 use super::election::{ElectionRound, EpochPromise, LeaderEligibility};
-use super::input::{FenceOutcome, FenceResponse, Heartbeat, Input};
-use super::liveness::Liveness;
-use super::rank::{Ranking, rank};
+use super::input::{DriverInput, FenceOutcome, FenceResponse, Heartbeat};
+use super::liveness::NodeLiveness;
+use super::rank::{NodeRankingPurpose, node_rank_for_shard};
 use super::tracker::{ShardContext, ShardTracker, StepPlan};
 use meridian_metadata::placement::{Placement, PlacementChange, ShardRow};
 
@@ -20,8 +20,8 @@ use meridian_metadata::placement::{Placement, PlacementChange, ShardRow};
 /// Timestamps are milliseconds on a monotonic clock with any origin, not wall-clock time.
 #[derive(Debug)]
 pub struct PlacementDriver {
-    pub(super) config: Config,
-    pub(super) liveness: Liveness,
+    pub(super) config: DriverConfig,
+    pub(super) liveness: NodeLiveness,
     trackers: BTreeMap<ShardId, ShardTracker>,
     desired_shards: BTreeSet<ShardId>,
     /// Nodes that restarted, or resumed sending heartbeats after being considered dead, during the current step.
@@ -30,10 +30,10 @@ pub struct PlacementDriver {
 }
 
 impl PlacementDriver {
-    /// Creates a driver that has received no heartbeats. Use [`PlacementDriver::seed_heartbeat`] to add heartbeats that
+    /// Creates a driver that has received no heartbeats. Use [`PlacementDriver::record_heartbeat_before_start`] to add heartbeats that
     /// arrived earlier.
-    pub fn new(config: Config, now: Timestamp) -> Self {
-        let liveness = Liveness::new(&config, now);
+    pub fn new(config: DriverConfig, now: Timestamp) -> Self {
+        let liveness = NodeLiveness::new(&config, now);
         Self {
             config,
             liveness,
@@ -46,20 +46,26 @@ impl PlacementDriver {
 
     /// Records a heartbeat received before the driver was created, so that an already dead node does not get a fresh
     /// timeout.
-    pub fn seed_heartbeat(&mut self, heartbeat: Heartbeat, timestamp: Timestamp) {
+    pub fn record_heartbeat_before_start(&mut self, heartbeat: Heartbeat, timestamp: Timestamp) {
         self.liveness.record_heartbeat(heartbeat, timestamp);
     }
 
     #[cfg(test)]
-    pub(super) fn liveness(&self) -> &Liveness {
+    pub(super) fn liveness(&self) -> &NodeLiveness {
         &self.liveness
     }
 
     /// Handles an input and appends the resulting effects to `effects`. `placement` is the latest placement that this
     /// node has applied, and `now` is in milliseconds on a monotonic clock.
-    pub fn step(&mut self, placement: &Placement, input: Input, now: Timestamp, effects: &mut Vec<Effect>) {
+    pub fn step(
+        &mut self,
+        placement: &Placement,
+        input: DriverInput,
+        now: Timestamp,
+        effects: &mut Vec<Effect>,
+    ) {
         self.handle_input(placement, input, now);
-        let mut plan = self.new_plan(now);
+        let mut plan = self.new_step_plan(now);
         let mut trackers = std::mem::take(&mut self.trackers);
         trackers.retain(|shard, _| placement.shard(*shard).is_some() || self.desired_shards.contains(shard));
         for (shard, tracker) in &mut trackers {
@@ -83,69 +89,69 @@ impl PlacementDriver {
         plan.append_effects_to(effects);
     }
 
-    fn handle_input(&mut self, state: &Placement, input: Input, now: Timestamp) {
+    fn handle_input(&mut self, state: &Placement, input: DriverInput, now: Timestamp) {
         match input {
-            Input::Tick | Input::StateChanged => {}
-            Input::Heartbeat(heartbeat) => {
-                let (node, boot) = (heartbeat.node, heartbeat.boot);
+            DriverInput::Tick | DriverInput::PlacementChanged => {}
+            DriverInput::Heartbeat(heartbeat) => {
+                let (node, boot) = (heartbeat.node, heartbeat.boot_number);
                 if state.node(node).is_some() {
                     if self.liveness.record_heartbeat(heartbeat, now) {
                         self.newly_live_nodes.insert(node);
                     }
-                    self.record_node_boot(node, boot);
+                    self.record_boot_number(node, boot);
                 }
             }
-            Input::Suspect { node } => {
+            DriverInput::ConnectionBroken { node } => {
                 if state.node(node).is_some() {
-                    self.liveness.mark_suspect(node, now);
+                    self.liveness.record_broken_connection(node, now);
                 }
             }
-            Input::Fenced { node, boot, responses } => {
+            DriverInput::FenceResponses { node, boot_number, responses } => {
                 let known_boot_number = self.liveness.boot_number(node);
-                if state.node(node).is_some() && self.liveness.record_boot(node, boot) {
-                    if known_boot_number != Boot(0) && known_boot_number < boot {
+                if state.node(node).is_some() && self.liveness.record_boot_number(node, boot_number) {
+                    if known_boot_number != Boot(0) && known_boot_number < boot_number {
                         self.newly_live_nodes.insert(node);
                     }
-                    self.record_node_boot(node, boot);
+                    self.record_boot_number(node, boot_number);
                     for response in responses {
-                        self.on_fence_response(node, boot, response);
+                        self.on_fence_response(node, boot_number, response);
                     }
                 }
             }
-            Input::ProposalFailed => {
+            DriverInput::ProposalFailed => {
                 self.proposal_failed_at = Some(now);
                 for tracker in self.trackers.values_mut() {
                     tracker.proposal = None;
                 }
             }
-            Input::DesiredShards(shards) => self.desired_shards = shards.into_iter().collect(),
+            DriverInput::DesiredShards(shards) => self.desired_shards = shards.into_iter().collect(),
         }
     }
 
-    fn record_node_boot(&mut self, node: NodeId, boot: Boot) {
+    fn record_boot_number(&mut self, node: NodeId, boot: Boot) {
         for round in self.trackers.values_mut().filter_map(|tracker| tracker.election_round.as_mut()) {
-            round.on_boot(node, boot);
+            round.on_node_restart(node, boot);
         }
     }
 
     /// Records a replica's response to a request to promise an epoch. Responses for any epoch but the latest are
     /// ignored.
-    fn on_fence_response(&mut self, node: NodeId, boot_count: Boot, response: FenceResponse) {
+    fn on_fence_response(&mut self, node: NodeId, boot_number: Boot, response: FenceResponse) {
         let election =
             self.trackers.get_mut(&response.shard).and_then(|tracker| tracker.election_round.as_mut());
         let Some(election) = election.filter(|election| election.epoch == response.epoch) else { return };
         match response.outcome {
             FenceOutcome::Promised { log_end, damaged_from_seq } => {
-                election.record_promise(node, EpochPromise { boot_count, log_end, damaged_from_seq });
+                election.record_promise(node, EpochPromise { boot_number, log_end, damaged_from_seq });
             }
             FenceOutcome::Rejected { promised_epoch } if promised_epoch >= election.epoch => {
-                election.higher_promise = election.higher_promise.max(Some(promised_epoch));
+                election.higher_promised_epoch = election.higher_promised_epoch.max(Some(promised_epoch));
             }
             FenceOutcome::Rejected { .. } => {}
         }
     }
 
-    fn new_plan(&mut self, now: Timestamp) -> StepPlan {
+    fn new_step_plan(&mut self, now: Timestamp) -> StepPlan {
         self.proposal_failed_at = self
             .proposal_failed_at
             .filter(|timestamp| !has_elapsed(*timestamp, now, self.config.propose_backoff));
@@ -161,7 +167,7 @@ impl PlacementDriver {
         if row.latest_epoch == LeaderEpoch(0) {
             // Start above every epoch of the region's past incarnations, because a replica that promised such an epoch
             // rejects leaders of lower ones.
-            let min_epoch_exclusive = self.config.home_origin.map_or(row.latest_epoch, Origin::epochs_after);
+            let min_epoch_exclusive = self.config.local_origin.map_or(row.latest_epoch, Origin::epochs_after);
             self.begin_epoch(ctx, min_epoch_exclusive, tracker, plan);
             return;
         }
@@ -170,7 +176,7 @@ impl PlacementDriver {
             .take()
             .filter(|election| election.epoch == row.latest_epoch)
             .unwrap_or(ElectionRound::new(row.latest_epoch));
-        if let Some(promised) = election.higher_promise {
+        if let Some(promised) = election.higher_promised_epoch {
             self.begin_epoch(ctx, promised, tracker, plan);
             tracker.election_round = Some(election);
             return;
@@ -179,24 +185,25 @@ impl PlacementDriver {
             if self.newly_live_nodes.contains(&node) {
                 election.reset_backoff(node);
             }
-            if election.take_due_fence(node, &self.config, now) {
-                plan.fence(node, shard, row.latest_epoch);
+            if election.record_fence_request_if_due(node, &self.config, now) {
+                plan.add_fence_request(node, shard, row.latest_epoch);
             }
         }
         let avoided_node = tracker.failed_leader.map(|(_, node)| node);
         let eligibility = |node| LeaderEligibility {
             is_live: self.is_live(placement, node, now),
             is_preferred: self.is_preferred_leader(placement, node),
-            is_avoided: avoided_node == Some(node) || self.liveness.is_stopping(node),
+            is_last_resort: avoided_node == Some(node) || self.liveness.is_stopping(node),
         };
-        if let Some((node, boot)) = election.choose_winner(shard, row, eligibility, &self.config, now) {
+        if let Some((node, boot_number)) = election.choose_winner(shard, row, eligibility, &self.config, now)
+        {
             plan.propose(
                 tracker,
                 Some(row),
                 now,
-                PlacementChange::Elect { shard, epoch: row.latest_epoch, node, boot },
+                PlacementChange::Elect { shard, epoch: row.latest_epoch, node, boot_number },
             );
-        } else if election.needs_revert(row, |node| self.is_live(placement, node, now)) {
+        } else if election.must_revert_replica_set_change(row, |node| self.is_live(placement, node, now)) {
             // Revert the replica set change, because no member of the new set can win and the shard would stay
             // leaderless.
             let previous_members = row.previous_members.clone().unwrap_or_default();
@@ -204,7 +211,11 @@ impl PlacementDriver {
                 tracker,
                 Some(row),
                 now,
-                PlacementChange::ChangeReplicaSet { shard, version: row.version, members: previous_members },
+                PlacementChange::ChangeReplicaSet {
+                    shard,
+                    replica_set_version: row.replica_set_version,
+                    members: previous_members,
+                },
             );
         }
         tracker.election_round = Some(election);
@@ -230,16 +241,16 @@ impl PlacementDriver {
 
     /// Whether the node is a good choice as leader: it is active, is not stopping and has disk space.
     pub(super) fn is_preferred_leader(&self, state: &Placement, node: NodeId) -> bool {
-        state.is_active(node) && !self.liveness.is_disk_full(node) && !self.liveness.is_stopping(node)
+        state.is_node_active(node) && !self.liveness.is_disk_full(node) && !self.liveness.is_stopping(node)
     }
 
     pub(super) fn can_take_replica(&self, state: &Placement, node: NodeId, now: Timestamp) -> bool {
-        state.is_active(node) && self.is_live_with_space(node, now)
+        state.is_node_active(node) && self.is_live_with_disk_space(node, now)
     }
 
     /// Whether the node is live and has disk space, regardless of whether it is draining.
-    fn is_live_with_space(&self, node: NodeId, now: Timestamp) -> bool {
-        self.liveness.has_reported(node)
+    fn is_live_with_disk_space(&self, node: NodeId, now: Timestamp) -> bool {
+        self.liveness.has_sent_heartbeat(node)
             && self.liveness.is_live(node, now)
             && !self.liveness.is_disk_full(node)
     }
@@ -253,17 +264,17 @@ impl PlacementDriver {
         now: Timestamp,
         plan: &mut StepPlan,
     ) {
-        let all_nodes_reported = state.nodes().all(|(id, _)| self.liveness.has_reported(id));
-        if !all_nodes_reported && !self.liveness.is_past_startup_grace(now) {
+        let all_nodes_reported = state.nodes().all(|(id, _)| self.liveness.has_sent_heartbeat(id));
+        if !all_nodes_reported && !self.liveness.is_past_first_heartbeat_timeout(now) {
             return;
         }
         let nodes = || state.nodes().map(|(id, _)| id);
         let mut candidates: Vec<NodeId> =
             nodes().filter(|id| self.can_take_replica(state, *id, now)).collect();
-        if nodes().all(|id| !state.is_active(id)) {
+        if nodes().all(|id| !state.is_node_active(id)) {
             // All nodes are draining, which is allowed while no shard has been placed. Use the draining nodes anyway:
             // a shard on a draining node can move later, but an unplaced shard accepts no events.
-            candidates = nodes().filter(|id| self.is_live_with_space(*id, now)).collect();
+            candidates = nodes().filter(|id| self.is_live_with_disk_space(*id, now)).collect();
         }
         for shard in self.desired_shards.iter().filter(|shard| state.shard(**shard).is_none()) {
             if let Some(members) = self.initial_replica_set(state, *shard, &candidates, now) {
@@ -286,7 +297,7 @@ impl PlacementDriver {
         now: Timestamp,
     ) -> Option<Vec<NodeId>> {
         let is_reachable =
-            |node: &NodeId| self.liveness.has_reported(*node) && self.is_live(state, *node, now);
+            |node: &NodeId| self.liveness.has_sent_heartbeat(*node) && self.is_live(state, *node, now);
         let previous_shard = self
             .previous_incarnation_shard(shard)
             .filter(|previous_shard| self.desired_shards.contains(previous_shard));
@@ -295,7 +306,7 @@ impl PlacementDriver {
                 let members = &state.shard(previous_shard)?.members;
                 members.iter().filter(|node| is_reachable(node)).map(|node| (*node, Seq::ZERO)).collect()
             }
-            None => self.live_holders(state, shard, is_reachable, now)?,
+            None => self.reachable_nodes_with_past_shard(state, shard, is_reachable, now)?,
         };
         let stored_seq_of =
             |node: &NodeId| preferred_nodes.iter().find(|(holder, _)| holder == node).map(|(_, seq)| *seq);
@@ -303,7 +314,10 @@ impl PlacementDriver {
         let mut members: Vec<NodeId> =
             preferred_nodes.iter().map(|(node, _)| *node).chain(candidates.iter().copied()).collect();
         members.sort_by_key(|node| {
-            std::cmp::Reverse((stored_seq_of(node), rank(Ranking::Replica, shard, *node)))
+            std::cmp::Reverse((
+                stored_seq_of(node),
+                node_rank_for_shard(NodeRankingPurpose::Replica, shard, *node),
+            ))
         });
         members.dedup();
         members.truncate(state.replication_factor());
@@ -315,7 +329,7 @@ impl PlacementDriver {
     fn previous_incarnation_shard(&self, shard: ShardId) -> Option<ShardId> {
         let home_origin = self
             .config
-            .home_origin
+            .local_origin
             .filter(|home_origin| *home_origin == shard.origin && home_origin.incarnation > Incarnation(1))?;
         let incarnation = Incarnation(home_origin.incarnation.0 - 1);
         Some(ShardId { origin: Origin { incarnation, ..home_origin }, ..shard })
@@ -324,24 +338,24 @@ impl PlacementDriver {
     /// Returns the reachable nodes that store part of a past incarnation's shard, each with its seq. Returns `None` if
     /// the driver must still wait for an unreachable node that also stores part of the shard. The driver never waits
     /// for a removed node.
-    fn live_holders(
+    fn reachable_nodes_with_past_shard(
         &self,
         state: &Placement,
         shard: ShardId,
         is_reachable: impl Fn(&NodeId) -> bool,
         now: Timestamp,
     ) -> Option<Vec<(NodeId, Seq)>> {
-        let in_grace_period = !self.liveness.has_run_for(self.config.past_holders_timeout, now);
-        let is_remote = self.config.home_origin.is_some_and(|home| home.region != shard.origin.region);
-        if is_remote && !self.config.past_shard_holders.contains_key(&shard) {
+        let in_grace_period = !self.liveness.has_run_for(self.config.wait_for_nodes_with_past_shards, now);
+        let is_remote = self.config.local_origin.is_some_and(|home| home.region != shard.origin.region);
+        if is_remote && !self.config.past_shard_seqs_by_node.contains_key(&shard) {
             // The restore does not record who has the shards that other regions still write. Place those on the
             // survivors' copies too, which become the only ones if their origin is lost before it has resent them.
-            let mut survivors = self.config.past_shard_holders.values().flat_map(BTreeMap::keys);
+            let mut survivors = self.config.past_shard_seqs_by_node.values().flat_map(BTreeMap::keys);
             let is_awaited = |node: &NodeId| state.node(*node).is_some() && !is_reachable(node);
-            let holders = self.liveness.unplaced_logs(shard).filter(|(node, _)| is_reachable(node));
+            let holders = self.liveness.unplaced_shard_end_seqs(shard).filter(|(node, _)| is_reachable(node));
             return (!in_grace_period || !survivors.any(is_awaited)).then(|| holders.collect());
         }
-        let holder_seqs = self.config.past_shard_holders.get(&shard).into_iter().flatten();
+        let holder_seqs = self.config.past_shard_seqs_by_node.get(&shard).into_iter().flatten();
         let holder_seqs =
             holder_seqs.map(|(node, seq)| (*node, *seq)).filter(|(node, _)| state.node(*node).is_some());
         let (reachable, unreachable): (Vec<_>, Vec<_>) =
@@ -355,7 +369,7 @@ impl PlacementDriver {
 
 impl ShardTracker {
     /// Clears the pending proposal once the shard's row has changed or the proposal has timed out.
-    fn clear_finished_proposal(&mut self, row: Option<&ShardRow>, config: &Config, now: Timestamp) {
+    fn clear_finished_proposal(&mut self, row: Option<&ShardRow>, config: &DriverConfig, now: Timestamp) {
         let is_pending = |proposal: &super::tracker::PendingProposal| {
             proposal.row_when_proposed.as_ref() == row
                 && !has_elapsed(proposal.proposed_at, now, config.propose_timeout)

@@ -7,24 +7,24 @@ use meridian_metadata::placement::{ElectedLeader, PlacementChange};
 /// An action for the caller. A step produces at most one proposal, and at most one message of each kind per node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// Propose these changes as one command, and report the outcome as [`super::Input::StateChanged`] or
-    /// [`super::Input::ProposalFailed`].
+    /// Propose these changes as one command, and report the outcome as [`super::DriverInput::PlacementChanged`] or
+    /// [`super::DriverInput::ProposalFailed`].
     Propose(Vec<PlacementChange>),
     /// Ask a node to promise that it will reject shard leaders with epochs lower than these. Pass its response back as
-    /// [`super::Input::Fenced`].
+    /// [`super::DriverInput::FenceResponses`].
     Fence { node: NodeId, epochs: Vec<(ShardId, LeaderEpoch)> },
     /// Send election results to a node. No response is expected, because heartbeats show whether the elected node
     /// leads.
-    Announce { node: NodeId, elections: Vec<ElectionResult> },
+    AnnounceElections { node: NodeId, elections: Vec<ElectionResult> },
 }
 
 /// The result of an election: a shard's leader and replica set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ElectionResult {
     pub shard: ShardId,
-    pub elected: ElectedLeader,
+    pub elected_leader: ElectedLeader,
     /// Version of the replica set.
-    pub version: SetVersion,
+    pub replica_set_version: SetVersion,
     pub members: Vec<NodeId>,
     /// A node that replicates the log but does not count towards a majority.
     pub learner: Option<NodeId>,

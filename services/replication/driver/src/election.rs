@@ -15,13 +15,13 @@ use std::time::Duration;
 
 use meridian_types::{Boot, LeaderEpoch, LogEnd, NodeId, Seq, ShardId, Timestamp};
 
-use super::config::{Config, has_elapsed};
-use super::rank::{Ranking, rank};
+use super::config::{DriverConfig, has_elapsed};
+use super::rank::{NodeRankingPurpose, node_rank_for_shard};
 use super::rules;
 use meridian_metadata::placement::{ShardRow, majority_size};
 
 /// Number of fence requests sent to a replica before exponential backoff starts.
-const ATTEMPTS_BEFORE_BACKOFF: u32 = 4;
+const FENCE_ATTEMPTS_BEFORE_BACKOFF: u32 = 4;
 
 /// An election in progress.
 #[derive(Clone, Debug)]
@@ -30,16 +30,16 @@ pub(super) struct ElectionRound {
     promises: BTreeMap<NodeId, EpochPromise>,
     fence_attempts: BTreeMap<NodeId, FenceAttempts>,
     /// When this election first had a candidate that could be elected.
-    electable_since: Option<Timestamp>,
+    first_candidate_found_at: Option<Timestamp>,
     /// An epoch that a replica promised to another election. If set, this election cannot be won.
-    pub higher_promise: Option<LeaderEpoch>,
+    pub higher_promised_epoch: Option<LeaderEpoch>,
 }
 
 /// A replica's promise to reject leaders of lower epochs, together with the end of its log. Valid only until the
 /// replica's node restarts.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct EpochPromise {
-    pub boot_count: Boot,
+    pub boot_number: Boot,
     pub log_end: LogEnd,
     pub damaged_from_seq: Option<Seq>,
 }
@@ -58,7 +58,7 @@ pub(super) struct LeaderEligibility {
     /// Whether the node is neither draining nor stopping, and has disk space.
     pub is_preferred: bool,
     /// Whether the node is stopping, or won the last election but failed to lead.
-    pub is_avoided: bool,
+    pub is_last_resort: bool,
 }
 
 impl ElectionRound {
@@ -67,8 +67,8 @@ impl ElectionRound {
             epoch,
             promises: BTreeMap::new(),
             fence_attempts: BTreeMap::new(),
-            electable_since: None,
-            higher_promise: None,
+            first_candidate_found_at: None,
+            higher_promised_epoch: None,
         }
     }
 
@@ -77,8 +77,8 @@ impl ElectionRound {
     }
 
     /// Discards the promise that `node` made before it restarted, so that the node is fenced again immediately.
-    pub fn on_boot(&mut self, node: NodeId, boot: Boot) {
-        if self.promises.get(&node).is_some_and(|promise| promise.boot_count < boot) {
+    pub fn on_node_restart(&mut self, node: NodeId, boot: Boot) {
+        if self.promises.get(&node).is_some_and(|promise| promise.boot_number < boot) {
             self.promises.remove(&node);
             self.fence_attempts.remove(&node);
         }
@@ -90,13 +90,19 @@ impl ElectionRound {
     }
 
     /// Whether a fence request to `node` is due. If so, records it as sent.
-    pub fn take_due_fence(&mut self, node: NodeId, config: &Config, now: Timestamp) -> bool {
+    pub fn record_fence_request_if_due(
+        &mut self,
+        node: NodeId,
+        config: &DriverConfig,
+        now: Timestamp,
+    ) -> bool {
         let retry_delay = match self.promises.get(&node) {
             Some(promise) if promise.damaged_from_seq.is_none() => return false,
             // Keep querying a replica with a damaged log, because the damage may be repaired in the meantime.
             Some(_) => config.max_fence_retry_interval,
             None => self.fence_attempts.get(&node).map_or(Duration::ZERO, |attempts| {
-                let backoff_exponent = attempts.sent_count.saturating_sub(ATTEMPTS_BEFORE_BACKOFF).min(16);
+                let backoff_exponent =
+                    attempts.sent_count.saturating_sub(FENCE_ATTEMPTS_BEFORE_BACKOFF).min(16);
                 config
                     .fence_retry_interval
                     .saturating_mul(1 << backoff_exponent)
@@ -122,11 +128,11 @@ impl ElectionRound {
         shard: ShardId,
         row: &ShardRow,
         eligibility: impl Fn(NodeId) -> LeaderEligibility,
-        config: &Config,
+        config: &DriverConfig,
         now: Timestamp,
     ) -> Option<(NodeId, Boot)> {
-        let is_mirror = config.home_origin.is_some_and(|home| home != shard.origin);
-        let is_first_mirror_election = is_mirror && row.last_elected.is_none();
+        let is_mirror = config.local_origin.is_some_and(|home| home != shard.origin);
+        let is_first_mirror_election = is_mirror && row.last_elected_leader.is_none();
         let may_win = |promise: &EpochPromise| {
             self.can_win(row, promise) || (is_mirror && self.has_longest_log(row, promise))
         };
@@ -136,21 +142,21 @@ impl ElectionRound {
             .filter_map(|node| Some((*node, *self.promises.get(node)?)))
             .filter(|(node, promise)| eligibility(*node).is_live && may_win(promise))
             .max_by_key(|(node, promise)| {
-                let LeaderEligibility { is_preferred, is_avoided, .. } = eligibility(*node);
+                let LeaderEligibility { is_preferred, is_last_resort, .. } = eligibility(*node);
                 // For a mirrored shard, prefer the longest log even on a draining node, because that log may be the
                 // only copy of the data.
                 let candidate_priority = if is_mirror {
-                    (!is_avoided, promise.log_end, is_preferred)
+                    (!is_last_resort, promise.log_end, is_preferred)
                 } else {
-                    (is_preferred && !is_avoided, promise.log_end, true)
+                    (is_preferred && !is_last_resort, promise.log_end, true)
                 };
-                (candidate_priority, rank(Ranking::Leader, shard, *node))
+                (candidate_priority, node_rank_for_shard(NodeRankingPurpose::Leader, shard, *node))
             });
         let Some((node, promise)) = best_candidate else {
-            self.electable_since = None;
+            self.first_candidate_found_at = None;
             return None;
         };
-        let electable_since = *self.electable_since.get_or_insert(now);
+        let electable_since = *self.first_candidate_found_at.get_or_insert(now);
         let voters = row.voters();
         let is_awaiting_promise = |node: &&NodeId| !self.promises.contains_key(*node);
         let has_longer_log =
@@ -162,22 +168,22 @@ impl ElectionRound {
         } else if voters.iter().any(|node| has_longer_log(&node))
             && voters.iter().any(|node| is_awaiting_promise(&node))
         {
-            config.longer_log_wait
+            config.wait_for_replica_with_longer_log
         } else if awaits_live_voter && is_mirror {
             // Wait longer for a mirrored shard, because a replica that has not responded yet may have the only usable
             // log, and waiting delays only mirroring, not publishing.
-            config.longer_log_wait
+            config.wait_for_replica_with_longer_log
         } else if awaits_live_voter {
             config.preferred_leader_wait
         } else {
             Duration::ZERO
         };
-        has_elapsed(electable_since, now, election_delay).then_some((node, promise.boot_count))
+        has_elapsed(electable_since, now, election_delay).then_some((node, promise.boot_number))
     }
 
     /// Whether the replica set change must be reverted. That is the case if all live voters have responded and no
     /// member of the current set can win the election, but a member of the previous set could.
-    pub fn needs_revert(&self, row: &ShardRow, is_live: impl Fn(NodeId) -> bool) -> bool {
+    pub fn must_revert_replica_set_change(&self, row: &ShardRow, is_live: impl Fn(NodeId) -> bool) -> bool {
         let has_electable_member = |row: &ShardRow| {
             let promises = row.members.iter().filter_map(|node| Some((*node, self.promises.get(node)?)));
             promises.into_iter().any(|(node, promise)| is_live(node) && self.can_win(row, promise))
@@ -206,9 +212,9 @@ impl ElectionRound {
     fn can_win(&self, row: &ShardRow, candidate: &EpochPromise) -> bool {
         let has_majority_support = |set: &[NodeId]| {
             let supporters = set.iter().filter(|node| {
-                self.promises
-                    .get(node)
-                    .is_some_and(|promise| has_intact_log(promise) && is_not_ahead(promise, candidate))
+                self.promises.get(node).is_some_and(|promise| {
+                    has_intact_log(promise) && is_log_not_ahead_of_candidate(promise, candidate)
+                })
             });
             // The replicas that might have a frame that the candidate lacks (longer, damaged or unresponsive) must be
             // fewer than a majority. In a set of even size, support from half of the replicas is therefore enough. The
@@ -225,6 +231,6 @@ fn has_intact_log(promise: &EpochPromise) -> bool {
 }
 
 /// Returns whether the log of the replica that made `promise` ends no later than the candidate's log.
-fn is_not_ahead(promise: &EpochPromise, candidate: &EpochPromise) -> bool {
+fn is_log_not_ahead_of_candidate(promise: &EpochPromise, candidate: &EpochPromise) -> bool {
     promise.log_end <= candidate.log_end
 }

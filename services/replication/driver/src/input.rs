@@ -6,24 +6,24 @@ use meridian_types::{Boot, LeaderEpoch, LogEnd, NodeId, Seq, ShardId};
 
 /// An event for the driver to handle.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Input {
+pub enum DriverInput {
     /// A timer tick, expected about every 20 ms. A timeout fires on the first tick after it expires.
     Tick,
     Heartbeat(Heartbeat),
     /// A connection to the node was reset or refused. The node is considered dead unless a heartbeat arrives soon.
-    Suspect {
+    ConnectionBroken {
         node: NodeId,
     },
     /// A node's response to a fence request.
-    Fenced {
+    FenceResponses {
         node: NodeId,
         /// The boot number of the responding node, which increases with each restart.
-        boot: Boot,
+        boot_number: Boot,
         /// The node's responses to the fence request, one per shard.
         responses: Vec<FenceResponse>,
     },
     /// The placement state has changed.
-    StateChanged,
+    PlacementChanged,
     /// A proposal failed, or its outcome is unknown.
     ProposalFailed,
     /// All shards that this region should have. Missing ones are created.
@@ -34,14 +34,14 @@ pub enum Input {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Heartbeat {
     pub node: NodeId,
-    pub boot: Boot,
+    pub boot_number: Boot,
     /// Whether the node's free disk space has fallen to the reserved minimum. Such a node takes no new replicas.
     pub is_disk_full: bool,
     /// Whether the node is about to exit. It gives up leadership, but keeps its replicas.
     pub is_stopping: bool,
     pub led_shards: Vec<LeaderReport>,
     /// The end of each log that the node holds of a shard without a replica set, as after a restore.
-    pub unplaced_logs: BTreeMap<ShardId, Seq>,
+    pub unplaced_shard_end_seqs: BTreeMap<ShardId, Seq>,
 }
 
 /// A leader's status for one shard, sent in its heartbeats.
@@ -50,7 +50,7 @@ pub struct LeaderReport {
     pub shard: ShardId,
     pub epoch: LeaderEpoch,
     /// Whether the leader has committed a frame in this epoch.
-    pub committed_in_epoch: bool,
+    pub has_committed_in_epoch: bool,
     /// The highest seq that the leader has applied and that a majority of the replica set has flushed.
     pub durable_seq: Seq,
     /// The learner (a new replica that does not vote yet), if it has nearly caught up with the leader's log.

@@ -8,11 +8,11 @@ use meridian_types::{NodeId, Timestamp};
 use super::config::has_elapsed;
 use super::core::PlacementDriver;
 use super::effect::ElectionResult;
-use super::tracker::{Announcement, ShardContext, ShardTracker, StepPlan};
+use super::tracker::{ElectionAnnouncement, ShardContext, ShardTracker, StepPlan};
 use meridian_metadata::placement::{ElectedLeader, Placement, PlacementChange, majority_size};
 
 /// Minimum time between leadership transfers of a shard whose leader is stopping, and so cannot wait long.
-const STOP_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+const TRANSFER_INTERVAL_FOR_STOPPING_LEADER: Duration = Duration::from_millis(100);
 
 impl PlacementDriver {
     /// Checks the health of a shard's elected leader, and plans at most one action for the shard.
@@ -30,11 +30,11 @@ impl PlacementDriver {
             .leader_report(elected.node, shard)
             .filter(|leader_report| {
                 leader_report.epoch == elected.epoch
-                    && self.liveness.boot_number(elected.node) == elected.boot
+                    && self.liveness.boot_number(elected.node) == elected.boot_number
             })
             .copied();
         if !self.is_live(placement, elected.node, now)
-            || self.liveness.boot_number(elected.node) > elected.boot
+            || self.liveness.boot_number(elected.node) > elected.boot_number
         {
             self.begin_epoch(ctx, elected.epoch, tracker, plan);
             return;
@@ -45,17 +45,22 @@ impl PlacementDriver {
         match leader_report {
             Some(_) => {
                 tracker.not_leading_since = None;
-                tracker.takeover_failures = 0;
+                tracker.consecutive_takeover_failures = 0;
             }
             None => {
                 let not_leading_since = *tracker.not_leading_since.get_or_insert(now);
-                let has_newer_heartbeat = self.liveness.last_heartbeat(elected.node) > not_leading_since;
+                let has_newer_heartbeat = self.liveness.last_heartbeat_at(elected.node) > not_leading_since;
                 if has_other_live_member
                     && has_newer_heartbeat
-                    && has_elapsed(not_leading_since, now, self.takeover_timeout(tracker.takeover_failures))
+                    && has_elapsed(
+                        not_leading_since,
+                        now,
+                        self.leader_takeover_timeout(tracker.consecutive_takeover_failures),
+                    )
                 {
                     if self.begin_epoch(ctx, elected.epoch, tracker, plan) {
-                        tracker.takeover_failures = tracker.takeover_failures.saturating_add(1);
+                        tracker.consecutive_takeover_failures =
+                            tracker.consecutive_takeover_failures.saturating_add(1);
                         tracker.failed_leader = Some((elected.epoch, elected.node));
                     }
                     return;
@@ -70,28 +75,28 @@ impl PlacementDriver {
         }
         let Some(leader_report) = leader_report else { return };
         if row.previous_members.is_some() {
-            if leader_report.committed_in_epoch {
+            if leader_report.has_committed_in_epoch {
                 plan.propose(
                     tracker,
                     Some(row),
                     now,
-                    PlacementChange::FinishSetChange { shard, epoch: elected.epoch },
+                    PlacementChange::FinishReplicaSetChange { shard, epoch: elected.epoch },
                 );
             }
             return;
         }
-        self.repair(ctx, leader_report, tracker, plan);
+        self.repair_replica_set(ctx, leader_report, tracker, plan);
     }
 
     /// Returns the reason for replacing this leader now, for a log message.
     pub fn election_reason(&self, state: &Placement, leader: ElectedLeader, now: Timestamp) -> &'static str {
         if !self.is_live(state, leader.node, now) {
             "the leader is unreachable"
-        } else if self.liveness.boot_number(leader.node) > leader.boot {
+        } else if self.liveness.boot_number(leader.node) > leader.boot_number {
             "the leader restarted"
         } else if self.liveness.is_stopping(leader.node) {
             "the leader is stopping"
-        } else if !state.is_active(leader.node) {
+        } else if !state.is_node_active(leader.node) {
             "the leader is draining"
         } else if self.liveness.is_disk_full(leader.node) {
             "the leader's disk is full"
@@ -105,7 +110,7 @@ impl PlacementDriver {
     fn announce_elected_leader(
         &self,
         ctx: ShardContext<'_>,
-        elected: ElectedLeader,
+        elected_leader: ElectedLeader,
         is_leading: bool,
         tracker: &mut ShardTracker,
         plan: &mut StepPlan,
@@ -113,8 +118,8 @@ impl PlacementDriver {
         let ShardContext { shard, row, now, .. } = ctx;
         let election = ElectionResult {
             shard,
-            elected,
-            version: row.version,
+            elected_leader,
+            replica_set_version: row.replica_set_version,
             members: row.members.clone(),
             learner: row.learner,
         };
@@ -122,19 +127,19 @@ impl PlacementDriver {
             tracker.announcement.as_ref().is_none_or(|announcement| announcement.election != election);
         let should_resend = !is_leading
             && tracker.announcement.as_ref().is_some_and(|announcement| {
-                has_elapsed(announcement.sent_at, now, self.config.announce_retry_interval)
-                    && self.liveness.last_heartbeat(elected.node) > announcement.sent_at
+                has_elapsed(announcement.sent_at, now, self.config.announcement_retry_interval)
+                    && self.liveness.last_heartbeat_at(elected_leader.node) > announcement.sent_at
             });
         for node in row.members.iter().chain(row.learner.iter()) {
             if is_new_election
                 || self.newly_live_nodes.contains(node)
-                || (should_resend && *node == elected.node)
+                || (should_resend && *node == elected_leader.node)
             {
-                plan.announce(*node, &election);
+                plan.add_announcement(*node, &election);
             }
         }
         if is_new_election || should_resend {
-            tracker.announcement = Some(Announcement { election, sent_at: now });
+            tracker.announcement = Some(ElectionAnnouncement { election, sent_at: now });
         }
     }
 
@@ -152,10 +157,10 @@ impl PlacementDriver {
             self.is_preferred_leader(placement, **node) && self.is_live(placement, **node, now)
         };
         let min_leader_candidates =
-            if placement.is_active(elected.node) { majority_size(&row.members) } else { 1 };
+            if placement.is_node_active(elected.node) { majority_size(&row.members) } else { 1 };
         let retry_interval = match self.liveness.is_stopping(elected.node) {
-            true => STOP_RETRY_INTERVAL,
-            false => self.config.transfer_retry_interval,
+            true => TRANSFER_INTERVAL_FOR_STOPPING_LEADER,
+            false => self.config.leader_transfer_retry_interval,
         };
         !self.is_preferred_leader(placement, elected.node)
             && row.members.iter().filter(can_lead).count() >= min_leader_candidates
@@ -164,10 +169,10 @@ impl PlacementDriver {
 
     /// Returns how long an elected node has to start leading. The time doubles with each consecutive failure, so that a
     /// shard that no node can lead does not use up an epoch per second.
-    fn takeover_timeout(&self, failures: u32) -> Duration {
+    fn leader_takeover_timeout(&self, failures: u32) -> Duration {
         self.config
-            .takeover_timeout
+            .leader_takeover_timeout
             .saturating_mul(1 << failures.min(16))
-            .min(self.config.max_takeover_timeout)
+            .min(self.config.max_leader_takeover_timeout)
     }
 }

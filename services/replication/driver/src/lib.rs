@@ -20,8 +20,8 @@ mod rules;
 mod tests;
 mod tracker;
 
-pub use config::Config;
+pub use config::DriverConfig;
 pub use core::PlacementDriver;
 pub use effect::{Effect, ElectionResult};
-pub use input::{FenceOutcome, FenceResponse, Heartbeat, Input, LeaderReport};
-pub use liveness::Liveness;
+pub use input::{DriverInput, FenceOutcome, FenceResponse, Heartbeat, LeaderReport};
+pub use liveness::NodeLiveness;

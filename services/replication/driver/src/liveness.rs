@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use meridian_types::{Boot, NodeId, Seq, ShardId, Timestamp};
 
-use super::config::{Config, has_elapsed};
+use super::config::{DriverConfig, has_elapsed};
 use super::input::{Heartbeat, LeaderReport};
 
 /// The driver's view of which nodes are live. Only heartbeats prove liveness. If responses to requests also counted, a
 /// node whose heartbeats are lost would be repeatedly elected as a shard leader and then replaced.
 #[derive(Clone, Debug)]
-pub struct Liveness {
+pub struct NodeLiveness {
     heartbeat_timeout: Duration,
-    startup_grace: Duration,
-    suspect_timeout: Duration,
+    first_heartbeat_timeout: Duration,
+    broken_connection_timeout: Duration,
     local_node: Option<NodeId>,
     started_at: Timestamp,
     nodes: BTreeMap<NodeId, NodeStatus>,
@@ -22,21 +22,21 @@ pub struct Liveness {
 
 #[derive(Clone, Debug, Default)]
 struct NodeStatus {
-    boot: Boot,
+    boot_number: Boot,
     last_heartbeat_at: Option<Timestamp>,
-    suspected_at: Option<Timestamp>,
-    disk_full: bool,
+    connection_broken_at: Option<Timestamp>,
+    is_disk_full: bool,
     is_stopping: bool,
     led_shards: BTreeMap<ShardId, LeaderReport>,
-    unplaced_logs: BTreeMap<ShardId, Seq>,
+    unplaced_shard_end_seqs: BTreeMap<ShardId, Seq>,
 }
 
-impl Liveness {
-    pub(super) fn new(config: &Config, now: Timestamp) -> Self {
+impl NodeLiveness {
+    pub(super) fn new(config: &DriverConfig, now: Timestamp) -> Self {
         Self {
             heartbeat_timeout: config.heartbeat_timeout,
-            startup_grace: config.startup_grace,
-            suspect_timeout: config.broken_connection_timeout,
+            first_heartbeat_timeout: config.first_heartbeat_timeout,
+            broken_connection_timeout: config.broken_connection_timeout,
             local_node: config.local_node,
             started_at: now,
             nodes: BTreeMap::new(),
@@ -48,74 +48,75 @@ impl Liveness {
     pub(super) fn record_heartbeat(&mut self, heartbeat: Heartbeat, now: Timestamp) -> bool {
         let was_live = self.is_live(heartbeat.node, now);
         let status = self.nodes.entry(heartbeat.node).or_default();
-        if heartbeat.boot < status.boot {
+        if heartbeat.boot_number < status.boot_number {
             return false;
         }
-        let was_boot_known = status.boot != Boot(0);
-        let has_recovered_or_restarted = !was_live || (was_boot_known && status.boot != heartbeat.boot);
+        let was_boot_known = status.boot_number != Boot(0);
+        let has_recovered_or_restarted =
+            !was_live || (was_boot_known && status.boot_number != heartbeat.boot_number);
         *status = NodeStatus {
-            boot: heartbeat.boot,
+            boot_number: heartbeat.boot_number,
             last_heartbeat_at: Some(now),
-            suspected_at: None,
-            disk_full: heartbeat.is_disk_full,
+            connection_broken_at: None,
+            is_disk_full: heartbeat.is_disk_full,
             is_stopping: heartbeat.is_stopping,
             led_shards: heartbeat.led_shards.into_iter().map(|report| (report.shard, report)).collect(),
-            unplaced_logs: heartbeat.unplaced_logs,
+            unplaced_shard_end_seqs: heartbeat.unplaced_shard_end_seqs,
         };
         has_recovered_or_restarted
     }
 
     /// Records a node's boot number from a message other than a heartbeat. Returns false if the message predates the
     /// node's last restart.
-    pub(super) fn record_boot(&mut self, node: NodeId, boot: Boot) -> bool {
+    pub(super) fn record_boot_number(&mut self, node: NodeId, boot: Boot) -> bool {
         let status = self.nodes.entry(node).or_default();
-        if boot > status.boot {
-            status.boot = boot;
+        if boot > status.boot_number {
+            status.boot_number = boot;
             status.led_shards.clear();
         }
-        boot == status.boot
+        boot == status.boot_number
     }
 
-    pub(super) fn mark_suspect(&mut self, node: NodeId, now: Timestamp) {
-        self.nodes.entry(node).or_default().suspected_at.get_or_insert(now);
+    pub(super) fn record_broken_connection(&mut self, node: NodeId, now: Timestamp) {
+        self.nodes.entry(node).or_default().connection_broken_at.get_or_insert(now);
     }
 
     /// Whether the node sent a heartbeat recently. A node that has sent none counts as live during
-    /// [`Config::startup_grace`].
+    /// [`DriverConfig::first_heartbeat_timeout`].
     pub fn is_live(&self, node: NodeId, now: Timestamp) -> bool {
         if self.local_node == Some(node) {
             return true;
         }
         let status = self.nodes.get(&node);
-        let suspected_at = status.and_then(|status| status.suspected_at);
-        if suspected_at.is_some_and(|since| has_elapsed(since, now, self.suspect_timeout)) {
+        let suspected_at = status.and_then(|status| status.connection_broken_at);
+        if suspected_at.is_some_and(|since| has_elapsed(since, now, self.broken_connection_timeout)) {
             return false;
         }
         match status.and_then(|status| status.last_heartbeat_at) {
             Some(heartbeat_at) => !has_elapsed(heartbeat_at, now, self.heartbeat_timeout),
-            None => !has_elapsed(self.started_at, now, self.startup_grace),
+            None => !has_elapsed(self.started_at, now, self.first_heartbeat_timeout),
         }
     }
 
     /// Whether this driver has received any heartbeat from the node.
-    pub fn has_reported(&self, node: NodeId) -> bool {
+    pub fn has_sent_heartbeat(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(|status| status.last_heartbeat_at.is_some())
     }
 
     /// Whether the node is dead and has sent no heartbeat for `duration`, counting from the driver's start if it never
     /// sent one.
     pub fn is_dead_for(&self, node: NodeId, duration: Duration, now: Timestamp) -> bool {
-        !self.is_live(node, now) && has_elapsed(self.last_heartbeat(node), now, duration)
+        !self.is_live(node, now) && has_elapsed(self.last_heartbeat_at(node), now, duration)
     }
 
     /// Time of the node's last heartbeat, or the placement driver's start time if the node has sent no heartbeat.
-    pub fn last_heartbeat(&self, node: NodeId) -> Timestamp {
+    pub fn last_heartbeat_at(&self, node: NodeId) -> Timestamp {
         self.nodes.get(&node).and_then(|status| status.last_heartbeat_at).unwrap_or(self.started_at)
     }
 
     /// Whether the node's free disk space is down to the reserve.
     pub fn is_disk_full(&self, node: NodeId) -> bool {
-        self.nodes.get(&node).is_some_and(|status| status.disk_full)
+        self.nodes.get(&node).is_some_and(|status| status.is_disk_full)
     }
 
     pub(super) fn is_stopping(&self, node: NodeId) -> bool {
@@ -124,7 +125,7 @@ impl Liveness {
 
     /// The node's latest boot number, which increases with each restart. 0 if unknown.
     pub fn boot_number(&self, node: NodeId) -> Boot {
-        self.nodes.get(&node).map_or(Boot(0), |status| status.boot)
+        self.nodes.get(&node).map_or(Boot(0), |status| status.boot_number)
     }
 
     /// Returns the report on `shard` from the node's last heartbeat, if the node leads it.
@@ -133,12 +134,14 @@ impl Liveness {
     }
 
     /// Returns the nodes that reported a log of `shard` while it had no replica set, each with the log's end.
-    pub(super) fn unplaced_logs(&self, shard: ShardId) -> impl Iterator<Item = (NodeId, Seq)> {
-        self.nodes.iter().filter_map(move |(node, status)| Some((*node, *status.unplaced_logs.get(&shard)?)))
+    pub(super) fn unplaced_shard_end_seqs(&self, shard: ShardId) -> impl Iterator<Item = (NodeId, Seq)> {
+        self.nodes
+            .iter()
+            .filter_map(move |(node, status)| Some((*node, *status.unplaced_shard_end_seqs.get(&shard)?)))
     }
 
-    pub fn is_past_startup_grace(&self, now: Timestamp) -> bool {
-        self.has_run_for(self.startup_grace, now)
+    pub fn is_past_first_heartbeat_timeout(&self, now: Timestamp) -> bool {
+        self.has_run_for(self.first_heartbeat_timeout, now)
     }
 
     pub(super) fn has_run_for(&self, duration: Duration, now: Timestamp) -> bool {

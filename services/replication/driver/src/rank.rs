@@ -6,14 +6,14 @@ use meridian_types::{NodeId, ShardId};
 /// Whether nodes are ranked as replicas or as leaders. The rankings are independent, so a shard's first-choice replica
 /// is not always its first-choice leader.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Ranking {
+pub(super) enum NodeRankingPurpose {
     Replica = 1,
     Leader = 2,
 }
 
 /// Returns a pseudo-random score for how strongly `shard` prefers `node`; higher is better. Correctness does not depend
 /// on the score, so different releases may compute it differently.
-pub(super) fn rank(ranking: Ranking, shard: ShardId, node: NodeId) -> u64 {
+pub(super) fn node_rank_for_shard(ranking: NodeRankingPurpose, shard: ShardId, node: NodeId) -> u64 {
     let shard = (u64::from(shard.origin.to_u32()) << 16) | u64::from(shard.no.0);
     splitmix64(splitmix64(splitmix64(ranking as u64) ^ shard) ^ u64::from(node.0))
 }

@@ -7,7 +7,7 @@ use meridian_types::{NodeId, ShardId, Timestamp};
 
 use super::core::PlacementDriver;
 use super::input::LeaderReport;
-use super::rank::{Ranking, rank};
+use super::rank::{NodeRankingPurpose, node_rank_for_shard};
 use super::tracker::{ShardContext, ShardTracker, StepPlan};
 use meridian_metadata::placement::{Placement, PlacementChange, ReplicaMove, ShardRow, majority_size};
 
@@ -20,13 +20,13 @@ enum RepairAction {
     /// Remove this surplus replica.
     RemoveReplica(NodeId),
     /// Cancel the replica move that an operator requested, because it is finished or impossible.
-    CancelMove,
+    CancelReplicaMove,
 }
 
 impl PlacementDriver {
     /// Takes the next step in repairing a shard's replica set. The shard must have an acting leader, and the previous
     /// change to its replica set must be complete.
-    pub(super) fn repair(
+    pub(super) fn repair_replica_set(
         &self,
         ctx: ShardContext<'_>,
         report: LeaderReport,
@@ -37,9 +37,9 @@ impl PlacementDriver {
         let action = match row.pending_move {
             // Cancel an operator's request to move a past incarnation's shard. That shard's replicas must stay on the
             // same nodes as those of the corresponding shard in the current incarnation.
-            Some(_) if self.current_incarnation_shard(shard).is_some() => RepairAction::CancelMove,
-            Some(requested_move) => self.action_for_move(ctx, requested_move, report, plan),
-            None => self.next_action(ctx, report, plan),
+            Some(_) if self.current_incarnation_shard(shard).is_some() => RepairAction::CancelReplicaMove,
+            Some(requested_move) => self.repair_action_for_move(ctx, requested_move, report, plan),
+            None => self.next_repair_action(ctx, report, plan),
         };
         if let Some(learner) = row.learner {
             let allows_learner =
@@ -49,11 +49,11 @@ impl PlacementDriver {
                 // An operator's move wants to add a different node. Keep the current learner if an automatic repair
                 // needs it; the move then waits for that repair.
                 RepairAction::AddReplica(_) => {
-                    self.next_action(ctx, report, plan) == RepairAction::AddReplica(None)
+                    self.next_repair_action(ctx, report, plan) == RepairAction::AddReplica(None)
                 }
                 _ => false,
             };
-            let is_learner_unusable = !placement.is_active(learner)
+            let is_learner_unusable = !placement.is_node_active(learner)
                 || self.liveness.is_disk_full(learner)
                 || self.liveness.is_dead_for(learner, self.config.dead_learner_timeout, now);
             if !is_learner_needed || is_learner_unusable {
@@ -61,40 +61,44 @@ impl PlacementDriver {
                     tracker,
                     Some(row),
                     now,
-                    PlacementChange::SetLearner { shard, version: row.version, node: None },
+                    PlacementChange::SetLearner {
+                        shard,
+                        replica_set_version: row.replica_set_version,
+                        node: None,
+                    },
                 );
             } else if report.caught_up_learner == Some(learner) {
                 let mut members = row.members.clone();
                 members.push(learner);
                 members.sort_unstable();
-                self.propose_members(ctx, members, tracker, plan);
+                self.propose_replica_set(ctx, members, tracker, plan);
             }
             return;
         }
         match action {
             RepairAction::Nothing => {}
-            RepairAction::CancelMove => {
-                plan.propose(tracker, Some(row), now, PlacementChange::CancelMove { shard });
+            RepairAction::CancelReplicaMove => {
+                plan.propose(tracker, Some(row), now, PlacementChange::CancelReplicaMove { shard });
             }
             RepairAction::RemoveReplica(node) if self.has_unreplicated_frames(ctx, node, report) => {}
             RepairAction::RemoveReplica(node) => {
                 let members = row.members.iter().filter(|member| **member != node).copied().collect();
-                self.propose_members(ctx, members, tracker, plan);
+                self.propose_replica_set(ctx, members, tracker, plan);
             }
             RepairAction::AddReplica(target_node) => {
-                if plan.changing_shard_count >= self.config.max_concurrent_set_changes {
+                if plan.changing_shard_count >= self.config.max_concurrent_replica_set_changes {
                     return;
                 }
                 let Some(node) = target_node.or_else(|| self.least_loaded_node(ctx, plan)) else { return };
                 if !self.can_take_replica(placement, node, now) {
                     return;
                 }
-                let version = row.version;
+                let replica_set_version = row.replica_set_version;
                 if plan.propose(
                     tracker,
                     Some(row),
                     now,
-                    PlacementChange::SetLearner { shard, version, node: Some(node) },
+                    PlacementChange::SetLearner { shard, replica_set_version, node: Some(node) },
                 ) {
                     plan.changing_shard_count += 1;
                     *replica_counts(placement, plan).entry(node).or_default() += 1;
@@ -105,7 +109,7 @@ impl PlacementDriver {
 
     /// Proposes a new replica set, unless the new or the current set lacks a live majority, because the election that
     /// follows could then never finish.
-    fn propose_members(
+    fn propose_replica_set(
         &self,
         ctx: ShardContext<'_>,
         members: Vec<NodeId>,
@@ -121,12 +125,16 @@ impl PlacementDriver {
                 tracker,
                 Some(row),
                 now,
-                PlacementChange::ChangeReplicaSet { shard, version: row.version, members },
+                PlacementChange::ChangeReplicaSet {
+                    shard,
+                    replica_set_version: row.replica_set_version,
+                    members,
+                },
             );
         }
     }
 
-    fn action_for_move(
+    fn repair_action_for_move(
         &self,
         ctx: ShardContext<'_>,
         requested_move: ReplicaMove,
@@ -134,31 +142,36 @@ impl PlacementDriver {
         plan: &mut StepPlan,
     ) -> RepairAction {
         let ShardContext { placement, row, now, .. } = ctx;
-        let ReplicaMove { from, to: target_node } = requested_move;
-        if !row.members.contains(&from) {
-            return RepairAction::CancelMove;
+        let ReplicaMove { from_node, to_node: target_node } = requested_move;
+        if !row.members.contains(&from_node) {
+            return RepairAction::CancelReplicaMove;
         }
         if row.members.contains(&target_node) {
-            return RepairAction::RemoveReplica(from);
+            return RepairAction::RemoveReplica(from_node);
         }
-        if !placement.is_active(target_node)
+        if !placement.is_node_active(target_node)
             || self.liveness.is_disk_full(target_node)
             || self.liveness.is_dead_for(target_node, self.config.dead_learner_timeout, now)
         {
-            return RepairAction::CancelMove;
+            return RepairAction::CancelReplicaMove;
         }
-        match self.next_action(ctx, report, plan) {
+        match self.next_repair_action(ctx, report, plan) {
             RepairAction::RemoveReplica(node) => RepairAction::RemoveReplica(node),
             _ => RepairAction::AddReplica(Some(target_node)),
         }
     }
 
-    fn next_action(&self, ctx: ShardContext<'_>, report: LeaderReport, plan: &mut StepPlan) -> RepairAction {
+    fn next_repair_action(
+        &self,
+        ctx: ShardContext<'_>,
+        report: LeaderReport,
+        plan: &mut StepPlan,
+    ) -> RepairAction {
         let ShardContext { placement, shard, row, .. } = ctx;
-        let active_node_count = placement.nodes().filter(|(id, _)| placement.is_active(*id)).count();
+        let active_node_count = placement.nodes().filter(|(id, _)| placement.is_node_active(*id)).count();
         let target_replicas = placement.replication_factor().min(active_node_count).max(1);
         if let Some(current_shard) = self.current_incarnation_shard(shard) {
-            return self.action_for_past_shard(ctx, current_shard, report, target_replicas);
+            return self.repair_action_for_past_shard(ctx, current_shard, report, target_replicas);
         }
         if row.members.len() > target_replicas {
             return RepairAction::RemoveReplica(self.member_to_remove(ctx, report, plan));
@@ -169,20 +182,20 @@ impl PlacementDriver {
     }
 
     fn must_be_replaced(&self, ctx: ShardContext<'_>, node: NodeId) -> bool {
-        !ctx.placement.is_active(node)
-            || self.liveness.is_dead_for(node, self.config.dead_member_grace, ctx.now)
+        !ctx.placement.is_node_active(node)
+            || self.liveness.is_dead_for(node, self.config.dead_member_replacement_delay, ctx.now)
     }
 
     /// If `shard` belongs to a past incarnation of this region, returns the shard with the same number in the current
     /// incarnation.
     fn current_incarnation_shard(&self, shard: ShardId) -> Option<ShardId> {
-        let origin = self.config.home_origin.filter(|home| shard.origin.is_past(*home))?;
+        let origin = self.config.local_origin.filter(|home| shard.origin.is_past(*home))?;
         Some(ShardId { origin, ..shard })
     }
 
     /// Returns the repair action for a shard of a past incarnation, whose replicas must be on the same nodes as those
     /// of `current_shard`. A node that is leaving is therefore replaced in `current_shard` first.
-    fn action_for_past_shard(
+    fn repair_action_for_past_shard(
         &self,
         ctx: ShardContext<'_>,
         current_shard: ShardId,
@@ -191,10 +204,10 @@ impl PlacementDriver {
     ) -> RepairAction {
         let ShardContext { placement, row, now, .. } = ctx;
         let Some(current_shard) = placement.shard(current_shard) else { return RepairAction::Nothing };
-        if let Some(node) = self.missing_colocated_replica(ctx, current_shard) {
+        if let Some(node) = self.node_lacking_past_shard_replica(ctx, current_shard) {
             return RepairAction::AddReplica(Some(node));
         }
-        let removable_members = self.removable_past_members(ctx, current_shard, report);
+        let removable_members = self.removable_past_incarnation_members(ctx, current_shard, report);
         // When looking for a surplus replica, ignore members that must be replaced but cannot be removed yet.
         // Otherwise their replacements would look surplus, and be removed and added again forever.
         let is_stuck =
@@ -223,7 +236,11 @@ impl PlacementDriver {
 
     /// Returns a node that replicates `current_shard` but not yet the same shard of a past incarnation. Prefers the
     /// leader of `current_shard`, which needs the past shard to deduplicate publishes before accepting any.
-    fn missing_colocated_replica(&self, ctx: ShardContext<'_>, current_shard: &ShardRow) -> Option<NodeId> {
+    fn node_lacking_past_shard_replica(
+        &self,
+        ctx: ShardContext<'_>,
+        current_shard: &ShardRow,
+    ) -> Option<NodeId> {
         let ShardContext { placement, row, now, .. } = ctx;
         let lacks_replica = |node: &NodeId| {
             current_shard.members.contains(node)
@@ -231,7 +248,7 @@ impl PlacementDriver {
                 && self.can_take_replica(placement, *node, now)
         };
         // Keep a learner that is already suitable.
-        let preferred_nodes = [row.learner, current_shard.last_elected.map(|elected| elected.node)];
+        let preferred_nodes = [row.learner, current_shard.last_elected_leader.map(|elected| elected.node)];
         let mut candidates =
             preferred_nodes.into_iter().flatten().chain(current_shard.members.iter().copied());
         candidates.find(lacks_replica)
@@ -240,15 +257,16 @@ impl PlacementDriver {
     /// Whether a restore found frames of an ended shard on `node` that a majority still lacks. Such a node stays in the
     /// replica set, because it may have the only copy. The exception is a node that is draining and has long been dead.
     fn has_unreplicated_frames(&self, ctx: ShardContext<'_>, node: NodeId, report: LeaderReport) -> bool {
-        let stored_seq = self.config.past_shard_holders.get(&ctx.shard).and_then(|stored| stored.get(&node));
-        let is_dead = self.liveness.is_dead_for(node, self.config.dead_member_grace, ctx.now);
+        let stored_seq =
+            self.config.past_shard_seqs_by_node.get(&ctx.shard).and_then(|stored| stored.get(&node));
+        let is_dead = self.liveness.is_dead_for(node, self.config.dead_member_replacement_delay, ctx.now);
         stored_seq.is_some_and(|stored| *stored > report.durable_seq)
-            && (!is_dead || ctx.placement.is_active(node))
+            && (!is_dead || ctx.placement.is_node_active(node))
     }
 
     /// Returns the nodes that may be removed from the oversized replica set of a past incarnation's shard, best choice
     /// first. Members of `current_shard` and nodes with unreplicated frames are kept.
-    fn removable_past_members(
+    fn removable_past_incarnation_members(
         &self,
         ctx: ShardContext<'_>,
         current_shard: &ShardRow,
@@ -256,18 +274,18 @@ impl PlacementDriver {
     ) -> Vec<NodeId> {
         let ShardContext { placement, row, now, .. } = ctx;
         let is_removable = |node: &&NodeId| {
-            let is_dead = self.liveness.is_dead_for(**node, self.config.dead_member_grace, now);
+            let is_dead = self.liveness.is_dead_for(**node, self.config.dead_member_replacement_delay, now);
             let is_replicated =
-                report.committed_in_epoch && !self.has_unreplicated_frames(ctx, **node, report);
-            let is_dead_and_inactive = is_dead && !placement.is_active(**node);
+                report.has_committed_in_epoch && !self.has_unreplicated_frames(ctx, **node, report);
+            let is_dead_and_inactive = is_dead && !placement.is_node_active(**node);
             !current_shard.members.contains(node)
                 && (is_dead_and_inactive
                     || (is_replicated && (is_dead || self.is_live(placement, **node, now))))
         };
         let mut removable: Vec<NodeId> = row.members.iter().filter(is_removable).copied().collect();
         removable.sort_by_key(|node| {
-            let is_leader = row.last_elected.is_some_and(|elected| elected.node == *node);
-            (placement.is_active(*node), self.is_live(placement, *node, now), is_leader)
+            let is_leader = row.last_elected_leader.is_some_and(|elected| elected.node == *node);
+            (placement.is_node_active(*node), self.is_live(placement, *node, now), is_leader)
         });
         removable
     }
@@ -281,15 +299,16 @@ impl PlacementDriver {
             let is_live = self.is_live(placement, *node, now);
             let reports_leadership =
                 self.liveness.leader_report(*node, shard).is_some_and(|other| other.epoch == report.epoch);
-            let is_moving_away = row.pending_move.is_some_and(|requested_move| requested_move.from == *node);
+            let is_moving_away =
+                row.pending_move.is_some_and(|requested_move| requested_move.from_node == *node);
             (
-                placement.is_active(*node),
+                placement.is_node_active(*node),
                 is_live,
-                if is_live { Timestamp(0) } else { self.liveness.last_heartbeat(*node) },
+                if is_live { Timestamp(0) } else { self.liveness.last_heartbeat_at(*node) },
                 reports_leadership,
                 is_moving_away,
                 std::cmp::Reverse(replicas_per_node.get(node).copied().unwrap_or(0)),
-                rank(Ranking::Replica, shard, *node),
+                node_rank_for_shard(NodeRankingPurpose::Replica, shard, *node),
             )
         };
         row.members.iter().copied().min_by_key(removal_rank_of).unwrap_or_default()
@@ -306,7 +325,7 @@ impl PlacementDriver {
             .min_by_key(|id| {
                 (
                     replicas_per_node.get(id).copied().unwrap_or(0),
-                    std::cmp::Reverse(rank(Ranking::Replica, shard, *id)),
+                    std::cmp::Reverse(node_rank_for_shard(NodeRankingPurpose::Replica, shard, *id)),
                 )
             })
     }

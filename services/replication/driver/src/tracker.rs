@@ -16,11 +16,11 @@ const MAX_CHANGES_PER_PROPOSAL: usize = 500;
 pub(super) struct ShardTracker {
     pub proposal: Option<PendingProposal>,
     pub election_round: Option<ElectionRound>,
-    pub announcement: Option<Announcement>,
+    pub announcement: Option<ElectionAnnouncement>,
     /// When the elected node was first seen not leading the shard.
     pub not_leading_since: Option<Timestamp>,
     /// Number of consecutive elections whose winner then failed to take over as leader.
-    pub takeover_failures: u32,
+    pub consecutive_takeover_failures: u32,
     /// The last elected node that failed to lead, with the epoch in which it was elected.
     pub failed_leader: Option<(LeaderEpoch, NodeId)>,
     /// When a leadership transfer was last attempted.
@@ -40,7 +40,7 @@ pub(super) struct PendingProposal {
 
 /// The election result that was last sent to the replicas.
 #[derive(Clone, Debug)]
-pub(super) struct Announcement {
+pub(super) struct ElectionAnnouncement {
     pub election: ElectionResult,
     pub sent_at: Timestamp,
 }
@@ -95,11 +95,11 @@ impl StepPlan {
         true
     }
 
-    pub fn fence(&mut self, node: NodeId, shard: ShardId, epoch: LeaderEpoch) {
+    pub fn add_fence_request(&mut self, node: NodeId, shard: ShardId, epoch: LeaderEpoch) {
         self.fence_requests.entry(node).or_default().push((shard, epoch));
     }
 
-    pub fn announce(&mut self, node: NodeId, election: &ElectionResult) {
+    pub fn add_announcement(&mut self, node: NodeId, election: &ElectionResult) {
         self.election_announcements.entry(node).or_default().push(election.clone());
     }
 
@@ -111,7 +111,7 @@ impl StepPlan {
         effects.extend(
             self.election_announcements
                 .into_iter()
-                .map(|(node, elections)| Effect::Announce { node, elections }),
+                .map(|(node, elections)| Effect::AnnounceElections { node, elections }),
         );
     }
 }

@@ -15,10 +15,11 @@ mod store;
 mod tests_support;
 
 pub use group::{
-    BootstrapError, CatalogGroup, CatalogHandle, Config, ConnectError, DesiredMembersFn, FatalHandler,
-    GroupHandle, PeerChannels, PlacementGroup, PlacementHandle, ProposeError, RaftGroup, RaftRouter,
-    RaftServer, Role, StaleStateError, StartError, Status, StrayMessage, abort_handler,
+    BootstrapError, CatalogGroup, CatalogHandle, ConnectError, DesiredMembersFn, FatalErrorHandler,
+    MisaddressedMessage, PeerChannels, PlacementGroup, PlacementHandle, ProposeError, RaftGroup,
+    RaftGroupConfig, RaftGroupHandle, RaftRole, RaftRouter, RaftServer, RaftStartError, RaftStatus,
+    StaleStateError, aborting_fatal_error_handler,
 };
-pub use machine::{StateMachine, UnsupportedError};
+pub use machine::{StateMachine, UnsupportedDataError};
 pub use members::QuorumStatus;
-pub use store::{StoreError, StoredGroup};
+pub use store::{StoreError, StoredRaftGroup};

@@ -18,8 +18,8 @@ pub trait StateMachine: Clone + Default + Send + Sync + 'static {
     /// Checks that this build can apply the command. Called before a command enters the log.
     ///
     /// # Errors
-    /// [`UnsupportedError`] if it cannot.
-    fn check_supported(command: &[u8]) -> Result<(), UnsupportedError>;
+    /// [`UnsupportedDataError`] if it cannot.
+    fn check_supported(command: &[u8]) -> Result<(), UnsupportedDataError>;
 
     /// Returns the size limit that applies to the given encoded command. A large command is replicated in a message of
     /// its own.
@@ -31,9 +31,9 @@ pub trait StateMachine: Clone + Default + Send + Sync + 'static {
     /// reason.
     ///
     /// # Errors
-    /// [`UnsupportedError`] if the command is from a newer build. This node must then stop, or its replica would
+    /// [`UnsupportedDataError`] if the command is from a newer build. This node must then stop, or its replica would
     /// diverge.
-    fn apply(&mut self, command: &[u8]) -> Result<Bytes, UnsupportedError>;
+    fn apply(&mut self, command: &[u8]) -> Result<Bytes, UnsupportedDataError>;
 
     /// Encodes the whole state. Equal states produce equal bytes.
     fn snapshot(&self) -> Bytes;
@@ -41,8 +41,8 @@ pub trait StateMachine: Clone + Default + Send + Sync + 'static {
     /// The inverse of [`StateMachine::snapshot`].
     ///
     /// # Errors
-    /// [`UnsupportedError`] if this build cannot decode the bytes.
-    fn restore(snapshot: &[u8]) -> Result<Self, UnsupportedError>;
+    /// [`UnsupportedDataError`] if this build cannot decode the bytes.
+    fn restore(snapshot: &[u8]) -> Result<Self, UnsupportedDataError>;
 
     /// The cluster that the state belongs to. `None` before bootstrap.
     fn cluster(&self) -> Option<ClusterUuid>;
@@ -56,10 +56,10 @@ pub trait StateMachine: Clone + Default + Send + Sync + 'static {
     fn disk_of(&self, node: NodeId) -> Option<DiskUuid>;
 
     /// Whether the node was permanently removed.
-    fn is_removed(&self, node: NodeId) -> bool;
+    fn is_node_removed(&self, node: NodeId) -> bool;
 }
 
 /// The error for a command, reply or snapshot that this build cannot decode.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct UnsupportedError(pub String);
+pub struct UnsupportedDataError(pub String);

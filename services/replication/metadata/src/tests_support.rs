@@ -3,7 +3,7 @@
 use meridian_types::{ClusterUuid, DiskUuid, NodeId, RegionId, RegionName};
 use uuid::Uuid;
 
-use crate::catalog::{Genesis, MAX_FEATURE_LEVEL, NodeRow, RegionRow};
+use crate::catalog::{BootstrapCluster, MAX_FEATURE_LEVEL, NodeRow, RegionRow};
 
 pub(crate) const TEST_CLUSTER_UUID: ClusterUuid = ClusterUuid(Uuid::from_u128(0xC1));
 
@@ -20,26 +20,26 @@ pub(crate) fn node_row(id: u32, region: u16) -> NodeRow {
         peer_address: format!("127.0.0.1:{}", 7000 + id),
         client_address: format!("http://127.0.0.1:{}", 8000 + id),
         max_feature_level: MAX_FEATURE_LEVEL,
-        added_after_genesis: false,
-        replaces: None,
+        added_after_bootstrap: false,
+        replaced_node: None,
     }
 }
 
-/// Returns a `Genesis` (the catalog's initial contents) in which each of `nodes` has its own region.
-pub(crate) fn genesis(nodes: &[u32]) -> Genesis {
-    Genesis {
+/// Returns a `BootstrapCluster` (the catalog's initial contents) in which each of `nodes` has its own region.
+pub(crate) fn bootstrap_command(nodes: &[u32]) -> BootstrapCluster {
+    BootstrapCluster {
         cluster: TEST_CLUSTER_UUID,
         feature_level: MAX_FEATURE_LEVEL,
         regions: nodes
             .iter()
             .map(|&id| {
-                RegionRow::first_incarnation(
+                RegionRow::at_first_incarnation(
                     RegionId(id as u16),
                     RegionName::new(format!("r{id}")).unwrap(),
                     16,
                 )
             })
             .collect(),
-        nodes: nodes.iter().map(|&id| node_row(id, id as u16)).collect(),
+        founders: nodes.iter().map(|&id| node_row(id, id as u16)).collect(),
     }
 }

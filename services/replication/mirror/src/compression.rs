@@ -15,9 +15,9 @@ use crate::session::MAX_MESSAGE_BYTES;
 /// The fastest regular level, because a source compresses separately for each region.
 const ZSTD_LEVEL: i32 = 1;
 /// Log2 of the largest window that the decoder allocates: 1 MiB. [`ZSTD_LEVEL`] uses half of that.
-const MAX_WINDOW_LOG: u32 = 20;
+const MAX_ZSTD_WINDOW_LOG: u32 = 20;
 /// A message of more than four times this size is compressed only if a sample of this size shrinks by a tenth.
-const SAMPLE_BYTES: usize = 16 * 1024;
+const COMPRESSIBILITY_SAMPLE_BYTES: usize = 16 * 1024;
 
 /// The source's end of a connection's zstd stream.
 #[derive(Default)]
@@ -27,9 +27,11 @@ impl Compressor {
     /// Compresses a message's frames in place, unless they are incompressible.
     pub fn compress(&mut self, message: &mut v1::Frames) -> io::Result<()> {
         let frames = &message.frames;
-        if frames.len() > 4 * SAMPLE_BYTES {
-            let sample = &frames[frames.len() / 2..][..SAMPLE_BYTES];
-            if zstd::bulk::compress(sample, ZSTD_LEVEL)?.len() > SAMPLE_BYTES - SAMPLE_BYTES / 10 {
+        if frames.len() > 4 * COMPRESSIBILITY_SAMPLE_BYTES {
+            let sample = &frames[frames.len() / 2..][..COMPRESSIBILITY_SAMPLE_BYTES];
+            if zstd::bulk::compress(sample, ZSTD_LEVEL)?.len()
+                > COMPRESSIBILITY_SAMPLE_BYTES - COMPRESSIBILITY_SAMPLE_BYTES / 10
+            {
                 return Ok(());
             }
         }
@@ -64,7 +66,7 @@ impl Decompressor {
             Some(decoder) => decoder,
             unset => {
                 let mut decoder = Decoder::new()?;
-                decoder.set_parameter(DParameter::WindowLogMax(MAX_WINDOW_LOG))?;
+                decoder.set_parameter(DParameter::WindowLogMax(MAX_ZSTD_WINDOW_LOG))?;
                 unset.insert(decoder)
             }
         };

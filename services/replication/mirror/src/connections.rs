@@ -13,23 +13,23 @@ use std::time::Duration;
 use meridian_types::{NodeId, Seq, ShardId, Timestamp};
 
 use crate::link::{LinkConfig, LinkCore, LinkEffect, LinkInput, MirrorState};
-use crate::protocol::RejectReason;
-use crate::stall::StallClock;
-use crate::status::{LinkControl, LinkState, LinkStatus};
+use crate::protocol::FetchRejectReason;
+use crate::stall::StallTimeTracker;
+use crate::status::{LinkRestriction, LinkState, LinkStatus};
 use crate::throttle::Throttle;
-use crate::window::LatencyWindow;
+use crate::window::FlowControlWindow;
 
 #[path = "connections_controls.rs"]
 mod controls;
 
-pub use controls::Controls;
+pub use controls::LinkControls;
 
 /// How long a connection stays open while no shards are fetched over it.
 const IDLE_TIMEOUT_MS: u64 = 30_000;
-/// Upper limit of the backoff before a node is dialled again. The backoff starts at `retry_delay_ms`.
+/// Upper limit of the backoff before a node is dialled again. The backoff starts at `fetch_retry_delay_ms`.
 const MAX_DIAL_BACKOFF_MS: u64 = 6_400;
 /// The state of a closed connection is dropped once it has been unused for this long.
-const EVICT_CLOSED_AFTER_MS: u64 = 600_000;
+const EVICT_CLOSED_CONNECTION_AFTER_MS: u64 = 600_000;
 
 /// Identifies one of a link's connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -46,9 +46,9 @@ pub enum ConnectionsInput {
     /// A connection was established and its peer passed the handshake.
     Connected(ConnectionId),
     /// A connection was lost or could not be established.
-    Lost(ConnectionId),
+    Disconnected(ConnectionId),
     /// Closes the extra connection to the given node, because the main connection has moved to another region.
-    Retire(NodeId),
+    CloseExtraConnection(NodeId),
     /// A mirrored shard is ready, has stored more frames, or has faulted.
     MirrorChanged(ShardId, MirrorState),
     /// Any message from a connection's source other than a rejection.
@@ -57,14 +57,14 @@ pub enum ConnectionsInput {
     Rejected {
         connection: ConnectionId,
         shard: ShardId,
-        reason: RejectReason,
+        reason: FetchRejectReason,
         /// The last seq that the source has.
-        last_seq: Seq,
+        source_last_seq: Seq,
         /// Human-readable explanation.
         message: String,
         /// The nodes in the source's region that store the shard, according to the source. Nodes unknown to this node
         /// are left out.
-        holders: Vec<NodeId>,
+        nodes_with_shard: Vec<NodeId>,
     },
     /// Timer tick, about ten times per second.
     Tick,
@@ -75,17 +75,17 @@ pub enum ConnectionsInput {
 pub enum ConnectionsEffect {
     /// An effect to execute on the given connection. [`LinkEffect::Reconnect`] occurs only for the link's main
     /// connection.
-    On(ConnectionId, LinkEffect),
+    ForConnection(ConnectionId, LinkEffect),
     /// Connect to the node after a random delay of at most the given duration.
-    Open(NodeId, Duration),
+    OpenExtraConnection(NodeId, Duration),
     /// Close the connection to a node, or abort the attempt to open it.
-    Close(NodeId),
+    CloseExtraConnection(NodeId),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ConnectionState {
     /// The connection is closed, and must not be dialled again before the given time.
-    Closed(Timestamp),
+    ClosedUntil(Timestamp),
     Opening,
     Open,
 }
@@ -100,7 +100,7 @@ struct Connection {
     last_used_at: Timestamp,
     /// Number of consecutive failed attempts to connect.
     consecutive_failures: u32,
-    window: LatencyWindow,
+    window: FlowControlWindow,
     /// Whether the source had frames waiting at the last tick.
     has_backlog: bool,
 }
@@ -109,10 +109,10 @@ struct Connection {
 struct ShardAssignment {
     connection: ConnectionId,
     /// The connection that the shard is moving to, and the earliest time to fetch it there.
-    pending_move: Option<(ConnectionId, Timestamp)>,
+    pending_reassignment: Option<(ConnectionId, Timestamp)>,
     /// The last node that reported not storing the shard, and the time of the first report in the current unbroken
     /// series of such reports.
-    rejected_by: Option<(NodeId, Timestamp)>,
+    rejecting_node_and_first_rejection_time: Option<(NodeId, Timestamp)>,
 }
 
 /// The connections of one link, and the assignment of shards to them.
@@ -120,20 +120,20 @@ struct ShardAssignment {
 pub struct LinkConnections {
     config: LinkConfig,
     /// Varies the choice of source node for a shard, so that the nodes of this region do not all pick the same source.
-    source_choice_seed: u32,
+    source_node_selection_seed: u32,
     connections: BTreeMap<ConnectionId, Connection>,
     assignments: BTreeMap<ShardId, ShardAssignment>,
-    stall_clock: StallClock,
+    stall_clock: StallTimeTracker,
     latest_seen_time: Timestamp,
-    evicted_reconnects_and_stalls: (u64, u64),
-    controls: Controls,
+    past_reconnect_and_stall_counts: (u64, u64),
+    controls: LinkControls,
     /// Whether the link is paused, but fetches frames that this region needs after a restore.
-    is_recovering: bool,
+    is_recovering_while_paused: bool,
     /// Whether any shard has high priority.
-    needs_short_queues: bool,
+    has_high_priority_shards: bool,
     /// `None` if the link has no bandwidth limit.
     throttle: Option<Throttle>,
-    wire_bytes: u64,
+    transferred_wire_bytes: u64,
 }
 
 impl LinkConnections {
@@ -143,17 +143,17 @@ impl LinkConnections {
         connections.insert(ConnectionId::Main, Connection::new(LinkCore::new(config)));
         Self {
             config,
-            source_choice_seed: local_node.0,
+            source_node_selection_seed: local_node.0,
             connections,
             assignments: BTreeMap::new(),
-            stall_clock: StallClock::default(),
+            stall_clock: StallTimeTracker::default(),
             latest_seen_time: Timestamp(0),
-            evicted_reconnects_and_stalls: (0, 0),
-            controls: Controls::default(),
-            is_recovering: false,
-            needs_short_queues: false,
+            past_reconnect_and_stall_counts: (0, 0),
+            controls: LinkControls::default(),
+            is_recovering_while_paused: false,
+            has_high_priority_shards: false,
             throttle: None,
-            wire_bytes: 0,
+            transferred_wire_bytes: 0,
         }
     }
 
@@ -164,9 +164,10 @@ impl LinkConnections {
         if let Some(connection) = self.connections.get_mut(&id) {
             let mut effects = Vec::new();
             connection.core.remove_shard(shard, &mut effects);
-            effects_out.extend(effects.into_iter().map(|effect| ConnectionsEffect::On(id, effect)));
+            effects_out
+                .extend(effects.into_iter().map(|effect| ConnectionsEffect::ForConnection(id, effect)));
         }
-        self.split_credit(now, effects_out);
+        self.split_credit_among_connections(now, effects_out);
     }
 
     /// Handles one input and appends the resulting effects to `effects_out`.
@@ -177,27 +178,46 @@ impl LinkConnections {
         effects_out: &mut Vec<ConnectionsEffect>,
     ) {
         self.handle_clock_regression(now);
-        self.let_recovery_pass(now, effects_out);
-        self.measure(&input, now);
+        self.allow_recovery_while_paused(now, effects_out);
+        self.update_latency_and_demand(&input, now);
         self.limit_credit(now);
         match input {
             ConnectionsInput::Connected(id) => self.on_connected(id, now, effects_out),
-            ConnectionsInput::Lost(id) => self.on_lost(id, now, effects_out),
-            ConnectionsInput::Retire(node) => self.close_extra_connection(node, now, effects_out),
+            ConnectionsInput::Disconnected(id) => self.on_disconnected(id, now, effects_out),
+            ConnectionsInput::CloseExtraConnection(node) => {
+                self.close_extra_connection(node, now, effects_out)
+            }
             ConnectionsInput::MirrorChanged(shard, mirror) => {
                 self.on_mirror_state(shard, mirror, now, effects_out)
             }
             ConnectionsInput::Received(id, input) => self.on_message(id, input, now, effects_out),
-            ConnectionsInput::Rejected { connection, shard, reason, last_seq, message, holders } => {
+            ConnectionsInput::Rejected {
+                connection,
+                shard,
+                reason,
+                source_last_seq,
+                message,
+                nodes_with_shard,
+            } => {
                 if self.assignments.get(&shard).is_some_and(|assignment| {
-                    assignment.connection == connection && assignment.pending_move.is_none()
+                    assignment.connection == connection && assignment.pending_reassignment.is_none()
                 }) {
-                    let rejection = LinkInput::Rejected { shard, reason, last_seq, message };
-                    if reason == RejectReason::UnknownShard {
+                    let rejection = LinkInput::Rejected { shard, reason, source_last_seq, message };
+                    if reason == FetchRejectReason::UnknownShard {
                         // Cancel the fetch explicitly. This rejection may be the response to an earlier fetch, in
                         // which case the source is still serving the latest fetch.
-                        effects_out.push(ConnectionsEffect::On(connection, LinkEffect::Stop(shard)));
-                        self.on_unknown_shard(connection, shard, &holders, rejection, now, effects_out);
+                        effects_out.push(ConnectionsEffect::ForConnection(
+                            connection,
+                            LinkEffect::CancelFetch(shard),
+                        ));
+                        self.on_unknown_shard(
+                            connection,
+                            shard,
+                            &nodes_with_shard,
+                            rejection,
+                            now,
+                            effects_out,
+                        );
                     } else {
                         self.step_connection(connection, rejection, now, effects_out);
                     }
@@ -205,7 +225,7 @@ impl LinkConnections {
             }
             ConnectionsInput::Tick => self.tick(now, effects_out),
         }
-        self.split_credit(now, effects_out);
+        self.split_credit_among_connections(now, effects_out);
     }
 
     fn handle_clock_regression(&mut self, now: Timestamp) {
@@ -213,13 +233,15 @@ impl LinkConnections {
             for connection in self.connections.values_mut() {
                 connection.last_progress_at = connection.last_progress_at.min(now);
                 connection.last_used_at = connection.last_used_at.min(now);
-                if let ConnectionState::Closed(closed_until) = &mut connection.state {
+                if let ConnectionState::ClosedUntil(closed_until) = &mut connection.state {
                     *closed_until = (*closed_until).min(now);
                 }
             }
             for assignment in self.assignments.values_mut() {
-                let rejection_times = assignment.rejected_by.iter_mut().map(|(_, since)| since);
-                let pending_move_time = assignment.pending_move.iter_mut().map(|(_, fetch_at)| fetch_at);
+                let rejection_times =
+                    assignment.rejecting_node_and_first_rejection_time.iter_mut().map(|(_, since)| since);
+                let pending_move_time =
+                    assignment.pending_reassignment.iter_mut().map(|(_, fetch_at)| fetch_at);
                 rejection_times.chain(pending_move_time).for_each(|time| *time = (*time).min(now));
             }
         }
@@ -233,26 +255,34 @@ impl LinkConnections {
         if id == ConnectionId::Main {
             // Forget earlier rejections, because the main connection may now reach a node that knows better where the
             // shards are stored.
-            self.assignments.values_mut().for_each(|assignment| assignment.rejected_by = None);
+            self.assignments
+                .values_mut()
+                .for_each(|assignment| assignment.rejecting_node_and_first_rejection_time = None);
         }
         self.step_connection(id, LinkInput::Connected, now, effects_out);
     }
 
-    fn on_lost(&mut self, id: ConnectionId, now: Timestamp, effects_out: &mut Vec<ConnectionsEffect>) {
+    fn on_disconnected(
+        &mut self,
+        id: ConnectionId,
+        now: Timestamp,
+        effects_out: &mut Vec<ConnectionsEffect>,
+    ) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         let was_open = connection.state == ConnectionState::Open;
         if id != ConnectionId::Main {
-            let backoff_ms = self.config.retry_delay_ms.max(1) << connection.consecutive_failures.min(10);
+            let backoff_ms =
+                self.config.fetch_retry_delay_ms.max(1) << connection.consecutive_failures.min(10);
             connection.consecutive_failures = connection.consecutive_failures.saturating_add(1);
             connection.state =
-                ConnectionState::Closed(Timestamp(now.0 + backoff_ms.min(MAX_DIAL_BACKOFF_MS)));
+                ConnectionState::ClosedUntil(Timestamp(now.0 + backoff_ms.min(MAX_DIAL_BACKOFF_MS)));
         } else {
-            connection.state = ConnectionState::Closed(now);
+            connection.state = ConnectionState::ClosedUntil(now);
         }
         if was_open {
             self.step_connection(id, LinkInput::Disconnected, now, effects_out);
         }
-        self.return_shards_to_main(id, now, effects_out);
+        self.move_shards_to_main_connection(id, now, effects_out);
     }
 
     fn close_extra_connection(
@@ -263,16 +293,16 @@ impl LinkConnections {
     ) {
         let id = ConnectionId::Extra(node);
         let Some(connection) = self.connections.get_mut(&id) else { return };
-        if !matches!(connection.state, ConnectionState::Closed(_)) {
-            connection.state = ConnectionState::Closed(now);
+        if !matches!(connection.state, ConnectionState::ClosedUntil(_)) {
+            connection.state = ConnectionState::ClosedUntil(now);
             connection.core.close(now);
-            effects_out.push(ConnectionsEffect::Close(node));
+            effects_out.push(ConnectionsEffect::CloseExtraConnection(node));
         }
-        self.return_shards_to_main(id, now, effects_out);
+        self.move_shards_to_main_connection(id, now, effects_out);
     }
 
     /// Moves the shards that are on connection `id`, or moving to it, to the main connection.
-    fn return_shards_to_main(
+    fn move_shards_to_main_connection(
         &mut self,
         id: ConnectionId,
         now: Timestamp,
@@ -282,7 +312,7 @@ impl LinkConnections {
             return;
         }
         let is_assigned = |assignment: &ShardAssignment| {
-            assignment.pending_move.map_or(assignment.connection, |(to, _)| to) == id
+            assignment.pending_reassignment.map_or(assignment.connection, |(to, _)| to) == id
         };
         let shards: Vec<ShardId> = self
             .assignments
@@ -304,8 +334,8 @@ impl LinkConnections {
     ) {
         let assignment = self.assignments.entry(shard).or_insert(ShardAssignment {
             connection: ConnectionId::Main,
-            pending_move: None,
-            rejected_by: None,
+            pending_reassignment: None,
+            rejecting_node_and_first_rejection_time: None,
         });
         let (current_connection, is_leader) = (assignment.connection, mirror.leader_epoch.is_some());
         let previous_durable_seq = self
@@ -322,7 +352,7 @@ impl LinkConnections {
             // extra connection can close.
             self.reassign_shard(shard, ConnectionId::Main, now, now, effects_out);
         }
-        self.try_finish_move(shard, now, effects_out);
+        self.try_finish_reassignment(shard, now, effects_out);
     }
 
     fn on_message(
@@ -337,12 +367,12 @@ impl LinkConnections {
         else {
             return;
         };
-        if let LinkInput::Mark(shard, _) | LinkInput::Frames { shard, .. } = &input {
+        if let LinkInput::PositionReported(shard, _) | LinkInput::Frames { shard, .. } = &input {
             connection.consecutive_failures = 0;
             if let Some(assignment) =
                 self.assignments.get_mut(shard).filter(|assignment| assignment.connection == id)
             {
-                assignment.rejected_by = None;
+                assignment.rejecting_node_and_first_rejection_time = None;
             }
         }
         self.step_connection(id, input, now, effects_out);
@@ -358,17 +388,19 @@ impl LinkConnections {
         now: Timestamp,
         effects_out: &mut Vec<ConnectionsEffect>,
     ) {
-        let retry_at = Timestamp(now.0 + self.config.retry_delay_ms);
+        let retry_at = Timestamp(now.0 + self.config.fetch_retry_delay_ms);
         let Some(assignment) = self.assignments.get_mut(&shard) else { return };
         if let ConnectionId::Extra(node) = id {
-            let rejected_since = assignment.rejected_by.map_or(now, |(_, rejected_since)| rejected_since);
-            assignment.rejected_by = Some((node, rejected_since));
+            let rejected_since = assignment
+                .rejecting_node_and_first_rejection_time
+                .map_or(now, |(_, rejected_since)| rejected_since);
+            assignment.rejecting_node_and_first_rejection_time = Some((node, rejected_since));
             return self.reassign_shard(shard, ConnectionId::Main, retry_at, now, effects_out);
         }
         // If the nodes that the source names as holders of the shard also keep rejecting the shard, the source's
         // information is stale.
         let are_locations_stale = assignment
-            .rejected_by
+            .rejecting_node_and_first_rejection_time
             .is_some_and(|(_, rejected_since)| now.0 >= rejected_since.0 + self.config.stall_timeout_ms);
         self.step_connection(id, rejection, now, effects_out);
         if holders.is_empty() || are_locations_stale {
@@ -379,7 +411,7 @@ impl LinkConnections {
             connection.core.defer_fetch(shard, retry_at);
         }
         if let Some(node) = self.choose_source_node(shard, holders, now) {
-            self.open(node, now, effects_out);
+            self.open_extra_connection(node, now, effects_out);
             self.reassign_shard(shard, ConnectionId::Extra(node), now, now, effects_out);
         }
     }
@@ -387,35 +419,44 @@ impl LinkConnections {
     /// Picks the node to fetch a shard from. Avoids the node that last rejected the shard, then prefers connected
     /// nodes, then the least loaded. Returns `None` while all are in backoff.
     fn choose_source_node(&self, shard: ShardId, holders: &[NodeId], now: Timestamp) -> Option<NodeId> {
-        let rejected_by =
-            self.assignments.get(&shard).and_then(|assignment| assignment.rejected_by).map(|(node, _)| node);
+        let rejected_by = self
+            .assignments
+            .get(&shard)
+            .and_then(|assignment| assignment.rejecting_node_and_first_rejection_time)
+            .map(|(node, _)| node);
         let rank_node = |node: NodeId| {
             let id = ConnectionId::Extra(node);
             let shard_count =
                 self.assignments.values().filter(|assignment| assignment.connection == id).count();
             let is_closed = match self.connections.get(&id).map(|connection| connection.state) {
-                Some(ConnectionState::Closed(closed_until)) if closed_until > now => return None,
-                Some(ConnectionState::Closed(_)) | None => true,
+                Some(ConnectionState::ClosedUntil(closed_until)) if closed_until > now => return None,
+                Some(ConnectionState::ClosedUntil(_)) | None => true,
                 Some(ConnectionState::Opening | ConnectionState::Open) => false,
             };
-            let distance_from_seed = node.0.wrapping_sub(self.source_choice_seed);
+            let distance_from_seed = node.0.wrapping_sub(self.source_node_selection_seed);
             Some((Some(node) == rejected_by, is_closed, shard_count, distance_from_seed, node))
         };
         holders.iter().filter_map(|node| rank_node(*node)).min().map(|(.., node)| node)
     }
 
-    fn open(&mut self, node: NodeId, now: Timestamp, effects_out: &mut Vec<ConnectionsEffect>) {
+    fn open_extra_connection(
+        &mut self,
+        node: NodeId,
+        now: Timestamp,
+        effects_out: &mut Vec<ConnectionsEffect>,
+    ) {
         let config = LinkConfig { credit_bytes: 0, ..self.config };
         let connection = self
             .connections
             .entry(ConnectionId::Extra(node))
             .or_insert_with(|| Connection::new(LinkCore::new(config)));
         connection.last_used_at = now;
-        if matches!(connection.state, ConnectionState::Closed(_)) {
+        if matches!(connection.state, ConnectionState::ClosedUntil(_)) {
             connection.state = ConnectionState::Opening;
             let max_jitter_ms =
-                if connection.consecutive_failures == 0 { 0 } else { self.config.retry_delay_ms };
-            effects_out.push(ConnectionsEffect::Open(node, Duration::from_millis(max_jitter_ms)));
+                if connection.consecutive_failures == 0 { 0 } else { self.config.fetch_retry_delay_ms };
+            effects_out
+                .push(ConnectionsEffect::OpenExtraConnection(node, Duration::from_millis(max_jitter_ms)));
         }
     }
 
@@ -429,21 +470,29 @@ impl LinkConnections {
         effects_out: &mut Vec<ConnectionsEffect>,
     ) {
         let Some(assignment) = self.assignments.get_mut(&shard) else { return };
-        assignment.pending_move = Some((to, fetch_at));
+        assignment.pending_reassignment = Some((to, fetch_at));
         let current_connection = assignment.connection;
         if let Some(connection) = self.connections.get_mut(&current_connection) {
             let mut effects = Vec::new();
-            connection.core.begin_move(shard, &mut effects);
-            effects_out
-                .extend(effects.into_iter().map(|effect| ConnectionsEffect::On(current_connection, effect)));
+            connection.core.begin_reassignment(shard, &mut effects);
+            effects_out.extend(
+                effects
+                    .into_iter()
+                    .map(|effect| ConnectionsEffect::ForConnection(current_connection, effect)),
+            );
         }
-        self.try_finish_move(shard, now, effects_out);
+        self.try_finish_reassignment(shard, now, effects_out);
     }
 
     /// Completes a shard's pending move once all its received frames are durable.
-    fn try_finish_move(&mut self, shard: ShardId, now: Timestamp, effects_out: &mut Vec<ConnectionsEffect>) {
+    fn try_finish_reassignment(
+        &mut self,
+        shard: ShardId,
+        now: Timestamp,
+        effects_out: &mut Vec<ConnectionsEffect>,
+    ) {
         let Some(assignment) = self.assignments.get_mut(&shard) else { return };
-        let Some((to, fetch_at)) = assignment.pending_move else { return };
+        let Some((to, fetch_at)) = assignment.pending_reassignment else { return };
         let Some(detached_shard) = self
             .connections
             .get_mut(&assignment.connection)
@@ -451,13 +500,14 @@ impl LinkConnections {
         else {
             return;
         };
-        assignment.pending_move = None;
+        assignment.pending_reassignment = None;
         assignment.connection = to;
         if let Some(connection) = self.connections.get_mut(&to) {
             connection.last_used_at = now;
             let mut effects = Vec::new();
             connection.core.attach_shard(shard, detached_shard, fetch_at, now, &mut effects);
-            effects_out.extend(effects.into_iter().map(|effect| ConnectionsEffect::On(to, effect)));
+            effects_out
+                .extend(effects.into_iter().map(|effect| ConnectionsEffect::ForConnection(to, effect)));
         }
     }
 
@@ -484,22 +534,22 @@ impl LinkConnections {
             return;
         };
         let uses_connection = |assignment: &ShardAssignment| {
-            assignment.connection == id || assignment.pending_move.is_some_and(|(to, _)| to == id)
+            assignment.connection == id || assignment.pending_reassignment.is_some_and(|(to, _)| to == id)
         };
         if self.assignments.values().any(uses_connection) {
             connection.last_used_at = now;
-        } else if !matches!(connection.state, ConnectionState::Closed(_))
+        } else if !matches!(connection.state, ConnectionState::ClosedUntil(_))
             && now.0 >= connection.last_used_at.0 + IDLE_TIMEOUT_MS
         {
-            connection.state = ConnectionState::Closed(now);
+            connection.state = ConnectionState::ClosedUntil(now);
             connection.core.close(now);
-            effects_out.push(ConnectionsEffect::Close(node));
-        } else if matches!(connection.state, ConnectionState::Closed(_))
-            && now.0 >= connection.last_used_at.0 + EVICT_CLOSED_AFTER_MS
+            effects_out.push(ConnectionsEffect::CloseExtraConnection(node));
+        } else if matches!(connection.state, ConnectionState::ClosedUntil(_))
+            && now.0 >= connection.last_used_at.0 + EVICT_CLOSED_CONNECTION_AFTER_MS
         {
             let status = connection.core.status(now);
-            self.evicted_reconnects_and_stalls.0 += status.reconnect_count;
-            self.evicted_reconnects_and_stalls.1 += status.stall_count;
+            self.past_reconnect_and_stall_counts.0 += status.reconnect_count;
+            self.past_reconnect_and_stall_counts.1 += status.stall_count;
             self.connections.remove(&id);
         }
     }
@@ -530,14 +580,14 @@ impl LinkConnections {
         for effect in effects {
             match (id, effect) {
                 (ConnectionId::Extra(node), LinkEffect::Reconnect) => {
-                    effects_out.push(ConnectionsEffect::Close(node));
-                    self.on_lost(id, now, effects_out);
+                    effects_out.push(ConnectionsEffect::CloseExtraConnection(node));
+                    self.on_disconnected(id, now, effects_out);
                 }
                 (_, effect) => {
                     if let LinkEffect::Append(shard, ..) = &effect {
                         self.record_progress(id, *shard, now);
                     }
-                    effects_out.push(ConnectionsEffect::On(id, effect));
+                    effects_out.push(ConnectionsEffect::ForConnection(id, effect));
                 }
             }
         }
@@ -546,9 +596,9 @@ impl LinkConnections {
     /// Gives each open or opening connection an equal share of the flow-control credit. Credit above a connection's
     /// share moves to another connection only once that credit is no longer in use, so the total never exceeds the
     /// link's budget.
-    fn split_credit(&mut self, now: Timestamp, effects_out: &mut Vec<ConnectionsEffect>) {
+    fn split_credit_among_connections(&mut self, now: Timestamp, effects_out: &mut Vec<ConnectionsEffect>) {
         let is_active = |id: ConnectionId, connection: &Connection| {
-            id == ConnectionId::Main || !matches!(connection.state, ConnectionState::Closed(_))
+            id == ConnectionId::Main || !matches!(connection.state, ConnectionState::ClosedUntil(_))
         };
         let extra_connections =
             self.connections.iter().filter(|(id, connection)| is_active(**id, connection)).count() as u64 - 1;
@@ -562,7 +612,7 @@ impl LinkConnections {
         let mut credit_allotments = Vec::new();
         for (&id, connection) in &self.connections {
             let target_credit = target_credit_of(id, connection);
-            if connection.core.credit_target() > target_credit {
+            if connection.core.target_credit_bytes() > target_credit {
                 credit_allotments.push((id, target_credit));
             }
         }
@@ -577,8 +627,8 @@ impl LinkConnections {
                 (connection.core.allotted_credit_bytes(), target_credit_of(id, connection));
             let extra_credit = target_credit.saturating_sub(allotted).min(free_credit);
             if extra_credit > 0
-                || (connection.core.credit_target() < target_credit
-                    && allotted > connection.core.credit_target())
+                || (connection.core.target_credit_bytes() < target_credit
+                    && allotted > connection.core.target_credit_bytes())
             {
                 free_credit -= extra_credit;
                 credit_allotments.push((id, (allotted + extra_credit).min(target_credit)));
@@ -596,14 +646,16 @@ impl LinkConnections {
 
     /// Returns the link's status, aggregated over all connections.
     pub fn status(&self, now: Timestamp) -> LinkStatus {
-        let control = match &self.throttle {
-            _ if self.controls.is_paused => LinkControl::Paused,
-            Some(throttle) if throttle.is_throttled() => LinkControl::Throttled,
-            _ => LinkControl::None,
+        let restriction = match &self.throttle {
+            _ if self.controls.is_paused => LinkRestriction::Paused,
+            Some(throttle) if throttle.is_throttled() => LinkRestriction::Throttled,
+            _ => LinkRestriction::None,
         };
-        let (wire_bytes, stalled_time) = (self.wire_bytes, self.stall_clock.stalled_time());
-        let mut link_status = LinkStatus { control, wire_bytes, stalled_time, ..LinkStatus::default() };
-        (link_status.reconnect_count, link_status.stall_count) = self.evicted_reconnects_and_stalls;
+        let (received_wire_bytes, stalled_time) =
+            (self.transferred_wire_bytes, self.stall_clock.stalled_time());
+        let mut link_status =
+            LinkStatus { restriction, received_wire_bytes, stalled_time, ..LinkStatus::default() };
+        (link_status.reconnect_count, link_status.stall_count) = self.past_reconnect_and_stall_counts;
         (link_status.is_lag_known, link_status.oldest_missing_event_age) =
             (!self.assignments.is_empty(), Some(Duration::ZERO));
         let mut connection_states = Vec::new();
@@ -621,7 +673,7 @@ impl LinkConnections {
             if id == ConnectionId::Main {
                 link_status.round_trip = status.round_trip;
             } else if connection.state == ConnectionState::Open {
-                link_status.extra_connections += 1;
+                link_status.extra_connection_count += 1;
             }
             if id == ConnectionId::Main
                 || self.assignments.values().any(|assignment| assignment.connection == id)
@@ -644,11 +696,11 @@ impl Connection {
         let time_zero = Timestamp(0);
         Self {
             core,
-            state: ConnectionState::Closed(time_zero),
+            state: ConnectionState::ClosedUntil(time_zero),
             last_progress_at: time_zero,
             last_used_at: time_zero,
             consecutive_failures: 0,
-            window: LatencyWindow::new(time_zero),
+            window: FlowControlWindow::new(time_zero),
             has_backlog: false,
         }
     }

@@ -8,13 +8,13 @@ use meridian_types::LeaderEpoch;
 use proptest::prelude::*;
 
 use super::*;
-use crate::tests_support::{build_log, chain_hash_at, shard, source_mark};
+use crate::tests_support::{build_log, chain_hash_at, source_position, test_shard_id};
 
 const CREDIT_BUDGET_BYTES: u64 = 4_000;
 const LINK_CONFIG: LinkConfig = LinkConfig {
     credit_bytes: CREDIT_BUDGET_BYTES,
     stall_timeout_ms: 10_000,
-    retry_delay_ms: 200,
+    fetch_retry_delay_ms: 200,
     local_incarnation: 1,
 };
 const FRAME_COUNT: u64 = 40;
@@ -55,7 +55,7 @@ impl Fixture {
             link: LinkConnections::new(LINK_CONFIG, NodeId(0)),
             now_ms: 1_000_000_000,
             logs: (0..holders.len())
-                .map(|index| build_log(shard(index as u16), 1, FRAME_COUNT, 60))
+                .map(|index| build_log(test_shard_id(index as u16), 1, FRAME_COUNT, 60))
                 .collect(),
             replica_nodes: holders.iter().map(|nodes| nodes.iter().copied().collect()).collect(),
             reported_replica_nodes: None,
@@ -86,13 +86,13 @@ impl Fixture {
         self.link.step(input, Timestamp(self.now_ms), &mut effects);
         for effect in effects {
             match effect {
-                ConnectionsEffect::On(id, effect) => self.apply_effect(id, effect),
-                ConnectionsEffect::Open(node, _) => {
+                ConnectionsEffect::ForConnection(id, effect) => self.apply_effect(id, effect),
+                ConnectionsEffect::OpenExtraConnection(node, _) => {
                     assert!(self.dialling_nodes.insert(node), "{node} is being opened");
                     assert!(!self.sources.contains_key(&ConnectionId::Extra(node)), "{node} is open");
                     self.dial_history.push((self.now_ms, node));
                 }
-                ConnectionsEffect::Close(node) => {
+                ConnectionsEffect::CloseExtraConnection(node) => {
                     let was_open = self.dialling_nodes.remove(&node)
                         | self.sources.remove(&ConnectionId::Extra(node)).is_some();
                     assert!(was_open, "{node} is closed already");
@@ -103,7 +103,7 @@ impl Fixture {
         if std::mem::take(&mut self.should_drop_main_connection) {
             self.sources.remove(&ConnectionId::Main);
             self.discard_messages(ConnectionId::Main);
-            return self.step(ConnectionsInput::Lost(ConnectionId::Main));
+            return self.step(ConnectionsInput::Disconnected(ConnectionId::Main));
         }
         self.check_invariants();
     }
@@ -133,7 +133,10 @@ impl Fixture {
                 let index = usize::from(shard.no.0);
                 let input = if self.replica_nodes[index].contains(&source.node) {
                     source.next_seq_by_shard.insert(shard, from_seq.0);
-                    ConnectionsInput::Received(id, LinkInput::Mark(shard, source_mark(FRAME_COUNT)))
+                    ConnectionsInput::Received(
+                        id,
+                        LinkInput::PositionReported(shard, source_position(FRAME_COUNT)),
+                    )
                 } else {
                     let replica_nodes = self
                         .reported_replica_nodes
@@ -145,21 +148,23 @@ impl Fixture {
                 };
                 self.inbox.push_back(input);
             }
-            LinkEffect::Stop(shard) => {
+            LinkEffect::CancelFetch(shard) => {
                 source.next_seq_by_shard.remove(&shard);
             }
-            LinkEffect::Credit(bytes) => source.credit_bytes += bytes as i64,
-            LinkEffect::Withdraw(bytes) => {
+            LinkEffect::GrantCredit(bytes) => source.credit_bytes += bytes as i64,
+            LinkEffect::WithdrawCredit(bytes) => {
                 let returned_bytes = source.credit_bytes.clamp(0, bytes as i64);
                 source.credit_bytes -= returned_bytes;
-                self.inbox
-                    .push_back(ConnectionsInput::Received(id, LinkInput::Withdrawn(returned_bytes as u64)));
+                self.inbox.push_back(ConnectionsInput::Received(
+                    id,
+                    LinkInput::CreditReturned(returned_bytes as u64),
+                ));
             }
             LinkEffect::Ping => {
                 self.inbox
                     .push_back(ConnectionsInput::Received(id, LinkInput::Pong(Duration::from_millis(1))));
             }
-            LinkEffect::Durable(..) | LinkEffect::Append(..) | LinkEffect::Reconnect => {}
+            LinkEffect::ReportDurable(..) | LinkEffect::Append(..) | LinkEffect::Reconnect => {}
         }
     }
 
@@ -172,14 +177,14 @@ impl Fixture {
             chain_hash: chain_hash_at(log, appended),
             durable_seq: Seq(durable),
             applied_seq: Seq(durable),
-            totals: source_mark(durable).totals,
-            hlc: source_mark(durable).hlc,
+            totals: source_position(durable).totals,
+            last_applied_hlc: source_position(durable).last_frame_hlc,
             leader_epoch: leads.then_some(LeaderEpoch(1)),
             is_follower: !leads,
             is_past_incarnation: false,
             fault: None,
         };
-        self.step(ConnectionsInput::MirrorChanged(shard(index as u16), state));
+        self.step(ConnectionsInput::MirrorChanged(test_shard_id(index as u16), state));
     }
 
     /// Delivers all queued messages to the link.
@@ -216,7 +221,7 @@ impl Fixture {
     fn disconnect(&mut self, id: ConnectionId) {
         self.discard_messages(id);
         if self.sources.remove(&id).is_some() {
-            self.step(ConnectionsInput::Lost(id));
+            self.step(ConnectionsInput::Disconnected(id));
         }
     }
 
@@ -290,7 +295,7 @@ impl Fixture {
 
     fn check_invariants(&self) {
         for index in 0..self.mirror_seqs.len() {
-            let shard = shard(index as u16);
+            let shard = test_shard_id(index as u16);
             let has_shard = |connection: &Connection| connection.core.durable_seq(shard).is_some();
             let Some(assignment) = self.link.assignments.get(&shard) else { continue };
             let connections: Vec<ConnectionId> = self
@@ -328,19 +333,19 @@ impl Fixture {
     }
 
     fn connection_for_shard(&self, index: u16) -> ConnectionId {
-        self.link.assignments[&shard(index)].connection
+        self.link.assignments[&test_shard_id(index)].connection
     }
 }
 
-fn rejection(id: ConnectionId, shard: ShardId, holders: Vec<NodeId>) -> ConnectionsInput {
-    let (reason, last_seq) = (RejectReason::UnknownShard, Seq::ZERO);
+fn rejection(id: ConnectionId, shard: ShardId, nodes_with_shard: Vec<NodeId>) -> ConnectionsInput {
+    let (reason, source_last_seq) = (FetchRejectReason::UnknownShard, Seq::ZERO);
     ConnectionsInput::Rejected {
         connection: id,
         shard,
         reason,
-        last_seq,
+        source_last_seq,
         message: "it is elsewhere".into(),
-        holders,
+        nodes_with_shard,
     }
 }
 
@@ -365,7 +370,7 @@ fn fetches_each_shard_from_its_replica_without_reconnecting() {
         (fixture.reconnect_count, fixture.status().reconnect_count, fixture.status().stall_count),
         (0, 0, 0)
     );
-    assert_eq!((fixture.status().extra_connections, fixture.status().state), (3, LinkState::Live));
+    assert_eq!((fixture.status().extra_connection_count, fixture.status().state), (3, LinkState::Live));
     assert_eq!(fixture.status().stalled_time, Duration::ZERO, "in {elapsed_ms} ms");
     assert_eq!(
         (fixture.connection_for_shard(0), fixture.connection_for_shard(1), fixture.connection_for_shard(4)),
@@ -404,22 +409,22 @@ fn splits_credit_and_reclaims_it_from_idle_connections() {
         fixture.sources.get_mut(&ConnectionId::Extra(NodeId(index))).unwrap().next_seq_by_shard.clear();
         fixture.inbox.push_back(rejection(
             ConnectionId::Extra(NodeId(index)),
-            shard(index as u16 - 1),
+            test_shard_id(index as u16 - 1),
             Vec::new(),
         ));
     }
     fixture.deliver_messages();
     fixture.advance_clock(IDLE_TIMEOUT_MS - 1_000);
-    assert_eq!(fixture.status().extra_connections, 2);
+    assert_eq!(fixture.status().extra_connection_count, 2);
     fixture.advance_clock(2_000);
     assert_eq!(
-        (fixture.status().extra_connections, allotted_bytes(&fixture, ConnectionId::Main)),
+        (fixture.status().extra_connection_count, allotted_bytes(&fixture, ConnectionId::Main)),
         (0, CREDIT_BUDGET_BYTES),
         "connections without shards end"
     );
     assert_eq!(fixture.sources[&ConnectionId::Main].credit_bytes, CREDIT_BUDGET_BYTES as i64);
     assert_eq!(fixture.status().reconnect_count, 0);
-    fixture.advance_clock(EVICT_CLOSED_AFTER_MS);
+    fixture.advance_clock(EVICT_CLOSED_CONNECTION_AFTER_MS);
     assert_eq!(fixture.link.connections.len(), 1, "and are forgotten");
 }
 
@@ -480,7 +485,7 @@ fn backs_off_from_unreachable_replicas_without_reconnecting_main() {
             is_fully_stored = fixture.mirror_seqs[0].1 == FRAME_COUNT;
         }
         while let Some(node) = fixture.dialling_nodes.pop_first() {
-            fixture.step(ConnectionsInput::Lost(ConnectionId::Extra(node)));
+            fixture.step(ConnectionsInput::Disconnected(ConnectionId::Extra(node)));
         }
         fixture.advance_clock(100);
     }
@@ -512,10 +517,10 @@ fn reconnects_if_source_names_no_node_for_missing_shard() {
     let mut fixture = Fixture::new(&[&[1], &[2]]);
     fixture.reported_replica_nodes = Some(Vec::new());
     fixture.inbox.clear();
-    fixture.inbox.push_back(rejection(ConnectionId::Main, shard(1), Vec::new()));
+    fixture.inbox.push_back(rejection(ConnectionId::Main, test_shard_id(1), Vec::new()));
     fixture.inbox.push_back(ConnectionsInput::Received(
         ConnectionId::Main,
-        LinkInput::Mark(shard(0), source_mark(FRAME_COUNT)),
+        LinkInput::PositionReported(test_shard_id(0), source_position(FRAME_COUNT)),
     ));
     fixture.deliver_messages();
     fixture.push_frames();
@@ -534,7 +539,7 @@ fn shard_that_node_only_follows_keeps_no_connection_open() {
     fixture.report_mirror_state(1, false);
     assert_eq!(fixture.connection_for_shard(1), ConnectionId::Main);
     fixture.advance_clock(IDLE_TIMEOUT_MS + 200);
-    assert_eq!(fixture.status().extra_connections, 0);
+    assert_eq!(fixture.status().extra_connection_count, 0);
 }
 
 #[test]
@@ -543,15 +548,15 @@ fn shard_stays_faulted_after_moving_to_another_connection() {
     fixture.deliver_messages();
     fixture.complete_pending_connections();
     fixture.deliver_messages();
-    let (id, shard, last_seq) = (ConnectionId::Extra(NodeId(2)), shard(1), Seq::ZERO);
-    let (reason, message) = (RejectReason::ChainDiffers, "it differs".to_owned());
+    let (id, shard, source_last_seq) = (ConnectionId::Extra(NodeId(2)), test_shard_id(1), Seq::ZERO);
+    let (reason, message) = (FetchRejectReason::ChainHashMismatch, "it differs".to_owned());
     fixture.step(ConnectionsInput::Rejected {
         connection: id,
         shard,
         reason,
-        last_seq,
+        source_last_seq,
         message,
-        holders: Vec::new(),
+        nodes_with_shard: Vec::new(),
     });
     assert_eq!((fixture.status().state, fixture.status().faults.len()), (LinkState::Faulted, 1));
     fixture.disconnect(id);
@@ -576,7 +581,7 @@ fn closes_extra_connections_when_leaving_relay() {
     fixture.deliver_messages();
     fixture.disconnect(ConnectionId::Main);
     for node in [2, 3] {
-        fixture.step(ConnectionsInput::Retire(NodeId(node)));
+        fixture.step(ConnectionsInput::CloseExtraConnection(NodeId(node)));
     }
     assert!(
         fixture.sources.is_empty()
@@ -636,7 +641,7 @@ proptest! {
                 ConnectionOperation::Open => fixture.complete_pending_connections(),
                 ConnectionOperation::FailToOpen => {
                     if let Some(node) = fixture.dialling_nodes.pop_first() {
-                        fixture.step(ConnectionsInput::Lost(ConnectionId::Extra(node)));
+                        fixture.step(ConnectionsInput::Disconnected(ConnectionId::Extra(node)));
                     }
                 }
                 ConnectionOperation::Push => fixture.push_frames(),
@@ -654,14 +659,14 @@ proptest! {
                         .sources
                         .iter_mut()
                         .filter(|(_, source)| source.node != node)
-                        .filter_map(|(id, source)| source.next_seq_by_shard.remove(&shard(index as u16)).map(|_| *id))
+                        .filter_map(|(id, source)| source.next_seq_by_shard.remove(&test_shard_id(index as u16)).map(|_| *id))
                         .collect();
                     for id in stale_connections {
-                        fixture.inbox.push_back(rejection(id, shard(index as u16), vec![NodeId(node)]));
+                        fixture.inbox.push_back(rejection(id, test_shard_id(index as u16), vec![NodeId(node)]));
                     }
                 }
                 ConnectionOperation::Retire(node) => {
-                    fixture.step(ConnectionsInput::Retire(NodeId(node)));
+                    fixture.step(ConnectionsInput::CloseExtraConnection(NodeId(node)));
                     // Closing a connection on purpose is not a failure, so the node may be dialled again immediately.
                     fixture.dial_history.retain(|(_, opened)| opened.0 != node);
                 }

@@ -7,16 +7,17 @@ use bytes::Bytes;
 use meridian_storage::{ChainHash, Frame, FrameHeader};
 use meridian_types::{LeaderEpoch, NodeId, Priority, Seq, ShardId, Timestamp};
 
-use crate::tests_support::{build_log, shard, source_mark};
+use crate::tests_support::{build_log, source_position, test_shard_id};
 use crate::{
-    ConnectionId, ConnectionsEffect, ConnectionsInput, Controls, Feed, FeedEffect, FeedInput, LinkConfig,
-    LinkConnections, LinkControl, LinkEffect, LinkInput, LinkState, LinkStatus, MirrorState,
+    ConnectionId, ConnectionsEffect, ConnectionsInput, Feed, FeedEffect, FeedInput, LinkConfig,
+    LinkConnections, LinkControls, LinkEffect, LinkInput, LinkRestriction, LinkState, LinkStatus,
+    MirrorState,
 };
 
 const LINK_CONFIG: LinkConfig = LinkConfig {
     credit_bytes: 64 << 20,
     stall_timeout_ms: 10_000,
-    retry_delay_ms: 200,
+    fetch_retry_delay_ms: 200,
     local_incarnation: 1,
 };
 const ROUND_TRIP_MS: u64 = 80;
@@ -30,7 +31,7 @@ const ENDLESS: u64 = 1 << 30;
 struct Node {
     link: LinkConnections,
     feed: Feed,
-    controls: Controls,
+    controls: LinkControls,
     now_ms: u64,
     /// The network's capacity.
     bytes_per_second: u64,
@@ -49,15 +50,15 @@ struct Node {
 impl Node {
     /// Connects a link with one shard for each entry: the shard's priority and its backlog in frames.
     fn new(shards: &[(Priority, u64)], max_bytes_per_second: Option<u64>, frame_bytes: u64) -> Self {
-        let shards = || (0..).map(shard).zip(shards.iter().copied());
+        let shards = || (0..).map(test_shard_id).zip(shards.iter().copied());
         let priorities = shards().map(|(shard, (priority, _))| (shard.no, priority)).collect();
-        let mut frame = build_log(shard(0), 1, 1, 0).remove(0);
+        let mut frame = build_log(test_shard_id(0), 1, 1, 0).remove(0);
         let payload = Bytes::from(vec![0; frame_bytes as usize - frame.encoded_len()]);
         frame = Frame::build(frame.header, ChainHash::GENESIS, payload);
         let mut node = Self {
             link: LinkConnections::new(LINK_CONFIG, NodeId(1)),
             feed: Feed::default(),
-            controls: Controls { max_bytes_per_second, priorities, ..Controls::default() },
+            controls: LinkControls { max_bytes_per_second, priorities, ..LinkControls::default() },
             now_ms: 1_000_000,
             bytes_per_second: 500 * MB,
             compression_ratio: 1,
@@ -88,7 +89,7 @@ impl Node {
     }
 
     fn reconnect(&mut self) {
-        self.step_link(ConnectionsInput::Lost(ConnectionId::Main));
+        self.step_link(ConnectionsInput::Disconnected(ConnectionId::Main));
         self.to_source.clear();
         self.to_mirror.clear();
         self.connect();
@@ -101,8 +102,8 @@ impl Node {
             chain_hash: ChainHash::GENESIS,
             durable_seq: Seq(seq),
             applied_seq: Seq(seq),
-            totals: source_mark(seq).totals,
-            hlc: source_mark(seq).hlc,
+            totals: source_position(seq).totals,
+            last_applied_hlc: source_position(seq).last_frame_hlc,
             leader_epoch: Some(LeaderEpoch(1)),
             is_follower: false,
             is_past_incarnation: false,
@@ -115,7 +116,7 @@ impl Node {
     fn publish(&mut self, shard: ShardId) -> u64 {
         let seq = self.source_seqs[&shard] + 1;
         self.source_seqs.insert(shard, seq);
-        self.step_feed(FeedInput::Advanced(shard, source_mark(seq)));
+        self.step_feed(FeedInput::PositionAdvanced(shard, source_position(seq)));
         seq
     }
 
@@ -128,15 +129,15 @@ impl Node {
     fn execute(&mut self, effects: Vec<ConnectionsEffect>) {
         for effect in effects {
             match effect {
-                ConnectionsEffect::On(_, LinkEffect::Reconnect) => panic!("the link has stalled"),
-                ConnectionsEffect::On(_, LinkEffect::Append(shard, _, frames)) => {
+                ConnectionsEffect::ForConnection(_, LinkEffect::Reconnect) => panic!("the link has stalled"),
+                ConnectionsEffect::ForConnection(_, LinkEffect::Append(shard, _, frames)) => {
                     let last_seq = frames[frames.len() - 1].header.seq.0;
                     self.to_disk.push_back((self.now_ms + STORE_DELAY_MS, shard, last_seq));
                 }
-                ConnectionsEffect::On(_, request) => {
+                ConnectionsEffect::ForConnection(_, request) => {
                     self.to_source.push_back((self.now_ms + ROUND_TRIP_MS / 2, request));
                 }
-                ConnectionsEffect::Open(..) | ConnectionsEffect::Close(_) => {}
+                ConnectionsEffect::OpenExtraConnection(..) | ConnectionsEffect::CloseExtraConnection(_) => {}
             }
         }
     }
@@ -148,22 +149,30 @@ impl Node {
             self.feed.step(input, &|_| true, &mut effects);
             for effect in effects {
                 match effect {
-                    FeedEffect::LookUp { shard, fetch_id, .. } => {
+                    FeedEffect::LookUpChainHash { shard, fetch_id, .. } => {
                         let chain_hash = Ok(Some(ChainHash::GENESIS));
-                        inputs.push_back(FeedInput::LookedUp { shard, fetch_id, chain_hash });
+                        inputs.push_back(FeedInput::ChainHashLookedUp { shard, fetch_id, chain_hash });
                     }
-                    FeedEffect::Read { shard, fetch_id, from, max_bytes } => {
+                    FeedEffect::ReadFrames { shard, fetch_id, from_seq, max_bytes } => {
                         let count = (max_bytes / self.frame.encoded_len() as u64).max(1);
-                        let frames = (from.0..from.0 + count).map(|seq| Frame {
+                        let frames = (from_seq.0..from_seq.0 + count).map(|seq| Frame {
                             header: FrameHeader { shard: shard.no, seq: Seq(seq), ..self.frame.header },
                             payload: self.frame.payload.clone(),
                         });
-                        inputs.push_back(FeedInput::Read { shard, fetch_id, frames: Ok(frames.collect()) });
+                        inputs.push_back(FeedInput::ReadCompleted {
+                            shard,
+                            fetch_id,
+                            frames: Ok(frames.collect()),
+                        });
                     }
-                    FeedEffect::Push { shard, frames } => self.send(LinkInput::Frames { shard, frames }),
-                    FeedEffect::Withdrawn(bytes) => self.send(LinkInput::Withdrawn(bytes)),
-                    FeedEffect::Mark(shard, mark) => self.send(LinkInput::Mark(shard, mark)),
-                    FeedEffect::Reject { message, .. } => panic!("{message}"),
+                    FeedEffect::PushFrames { shard, frames } => {
+                        self.send(LinkInput::Frames { shard, frames })
+                    }
+                    FeedEffect::ReturnCredit(bytes) => self.send(LinkInput::CreditReturned(bytes)),
+                    FeedEffect::SendPosition(shard, mark) => {
+                        self.send(LinkInput::PositionReported(shard, mark))
+                    }
+                    FeedEffect::RejectFetch { message, .. } => panic!("{message}"),
                 }
             }
         }
@@ -184,18 +193,24 @@ impl Node {
 
     fn handle_request(&mut self, request: LinkEffect) {
         match request {
-            LinkEffect::Fetch { shard, from_seq: from, prev_chain_hash } => {
-                let mark = Some(source_mark(self.source_seqs[&shard]));
-                self.step_feed(FeedInput::Fetch { shard, from, through_seq: None, prev_chain_hash, mark });
+            LinkEffect::Fetch { shard, from_seq, prev_chain_hash } => {
+                let mark = Some(source_position(self.source_seqs[&shard]));
+                self.step_feed(FeedInput::Fetch {
+                    shard,
+                    from_seq,
+                    through_seq: None,
+                    prev_chain_hash,
+                    source_position: mark,
+                });
             }
-            LinkEffect::Credit(bytes) => self.step_feed(FeedInput::Credit(bytes)),
-            LinkEffect::Withdraw(bytes) => self.step_feed(FeedInput::Withdraw(bytes)),
-            LinkEffect::Stop(shard) => self.step_feed(FeedInput::Stop(shard)),
+            LinkEffect::GrantCredit(bytes) => self.step_feed(FeedInput::CreditGranted(bytes)),
+            LinkEffect::WithdrawCredit(bytes) => self.step_feed(FeedInput::WithdrawCredit(bytes)),
+            LinkEffect::CancelFetch(shard) => self.step_feed(FeedInput::CancelFetch(shard)),
             LinkEffect::Ping => {
                 let queue_ms = (self.busy_until_us / 1000).saturating_sub(self.now_ms);
                 self.send(LinkInput::Pong(Duration::from_millis(ROUND_TRIP_MS + queue_ms)));
             }
-            LinkEffect::Durable(..) | LinkEffect::Append(..) | LinkEffect::Reconnect => {}
+            LinkEffect::ReportDurable(..) | LinkEffect::Append(..) | LinkEffect::Reconnect => {}
         }
     }
 
@@ -216,7 +231,7 @@ impl Node {
                 self.store(shard, seq);
             }
             if now_ms.is_multiple_of(100) {
-                self.step_feed(FeedInput::SendMarks { include_unchanged: now_ms.is_multiple_of(1000) });
+                self.step_feed(FeedInput::SendPositions { include_unchanged: now_ms.is_multiple_of(1000) });
                 self.refresh_controls();
                 self.step_link(ConnectionsInput::Tick);
             }
@@ -229,9 +244,9 @@ impl Node {
 
     /// Runs the link, and returns its bytes per second on the wire.
     fn measure_rate(&mut self, seconds: u64) -> u64 {
-        let start_bytes = self.status().wire_bytes;
+        let start_bytes = self.status().received_wire_bytes;
         self.run(seconds * 1000);
-        (self.status().wire_bytes - start_bytes) / seconds
+        (self.status().received_wire_bytes - start_bytes) / seconds
     }
 
     /// Publishes 100 frames one after the other, and returns the longest time until one was durable in the mirror.
@@ -259,7 +274,7 @@ fn limit_counts_bytes_on_the_wire() {
         let mut node = Node::new(&[(Priority::Normal, ENDLESS)], Some(2 * MB), FRAME_BYTES);
         node.compression_ratio = compression_ratio;
         assert_within_a_tenth(node.measure_rate(20), 2 * MB);
-        assert_eq!(node.status().control, LinkControl::Throttled);
+        assert_eq!(node.status().restriction, LinkRestriction::Throttled);
     }
 }
 
@@ -271,7 +286,7 @@ fn reconnects_earn_no_bandwidth() {
             node.run(1_530);
             node.reconnect();
         }
-        assert_within_a_tenth(node.status().wire_bytes, 40 * 1_530 * 2 * MB / 1000);
+        assert_within_a_tenth(node.status().received_wire_bytes, 40 * 1_530 * 2 * MB / 1000);
     }
 }
 
@@ -281,13 +296,13 @@ fn new_limit_withdraws_the_credit_of_an_idle_link() {
     node.run(1_000);
     node.controls.max_bytes_per_second = Some(MB);
     node.run(1_000);
-    assert_eq!(node.status().control, LinkControl::None, "nothing is waiting");
-    node.source_seqs.insert(shard(0), ENDLESS);
-    node.publish(shard(0));
+    assert_eq!(node.status().restriction, LinkRestriction::None, "nothing is waiting");
+    node.source_seqs.insert(test_shard_id(0), ENDLESS);
+    node.publish(test_shard_id(0));
     assert_within_a_tenth(node.measure_rate(10), MB);
     node.controls.max_bytes_per_second = None;
     assert!(node.measure_rate(1) > 100 * MB);
-    assert_eq!(node.status().control, LinkControl::None);
+    assert_eq!(node.status().restriction, LinkRestriction::None);
 }
 
 #[test]
@@ -297,13 +312,17 @@ fn nodes_share_the_limit_however_many_are_busy() {
         let mut nodes =
             backlogs.map(|backlog| Node::new(&[(Priority::Normal, backlog)], Some(3 * MB), FRAME_BYTES));
         for _ in 0..300 {
-            let demands = nodes.each_ref().map(|node| node.link.demand());
+            let demands = nodes.each_ref().map(|node| node.link.bandwidth_demand());
             for (index, node) in nodes.iter_mut().enumerate() {
-                node.controls.peer_demands = vec![demands[(index + 1) % 3], demands[(index + 2) % 3]];
+                node.controls.peer_bandwidth_demands =
+                    vec![demands[(index + 1) % 3], demands[(index + 2) % 3]];
                 node.run(100);
             }
         }
-        assert_within_a_tenth(nodes.iter().map(|node| node.status().wire_bytes).sum::<u64>() / 30, 3 * MB);
+        assert_within_a_tenth(
+            nodes.iter().map(|node| node.status().received_wire_bytes).sum::<u64>() / 30,
+            3 * MB,
+        );
     }
 }
 
@@ -312,8 +331,8 @@ fn frame_that_takes_a_minute_at_the_limit_is_no_stall() {
     let mut node = Node::new(&[(Priority::Normal, ENDLESS)], Some(1_000), 60_000);
     node.run(150_000);
     let status = node.status();
-    assert_eq!(node.durable_seqs[&shard(0)], 3);
-    assert_eq!((status.state, status.control), (LinkState::Live, LinkControl::Throttled));
+    assert_eq!(node.durable_seqs[&test_shard_id(0)], 3);
+    assert_eq!((status.state, status.restriction), (LinkState::Live, LinkRestriction::Throttled));
     assert_eq!((status.stall_count, status.stalled_time), (0, Duration::ZERO));
 }
 
@@ -324,19 +343,19 @@ fn paused_link_accepts_nothing_and_knows_its_lag() {
     node.controls.is_paused = true;
     node.refresh_controls();
     // The source still has credit for this frame.
-    node.publish(shard(0));
+    node.publish(test_shard_id(0));
     node.run(30_000);
     node.reconnect();
-    node.publish(shard(0));
+    node.publish(test_shard_id(0));
     node.run(30_000);
     let status = node.status();
-    assert_eq!((node.durable_seqs[&shard(0)], status.wire_bytes), (3, 4 * FRAME_BYTES));
-    assert_eq!((status.state, status.control), (LinkState::Live, LinkControl::Paused));
+    assert_eq!((node.durable_seqs[&test_shard_id(0)], status.received_wire_bytes), (3, 4 * FRAME_BYTES));
+    assert_eq!((status.state, status.restriction), (LinkState::Live, LinkRestriction::Paused));
     assert_eq!((status.is_lag_known, status.lag_events), (true, 20));
     assert_eq!((status.stall_count, status.stalled_time), (0, Duration::ZERO));
     node.controls.is_paused = false;
     node.run(1_000);
-    assert_eq!(node.durable_seqs[&shard(0)], 5);
+    assert_eq!(node.durable_seqs[&test_shard_id(0)], 5);
 }
 
 #[test]
@@ -344,17 +363,17 @@ fn recovery_passes_a_pause_but_other_shards_do_not() {
     for limit in [None, Some(MB / 10)] {
         let mut node = Node::new(&[(Priority::Normal, 100), (Priority::Normal, 5)], limit, FRAME_BYTES);
         // The source has only a part of what the restore needs.
-        node.controls.recovery_targets = [(shard(0), Seq(120))].into();
+        node.controls.recovery_targets = [(test_shard_id(0), Seq(120))].into();
         node.controls.is_paused = true;
         node.refresh_controls();
         node.run(60_000);
-        assert_eq!((node.durable_seqs[&shard(0)], node.durable_seqs[&shard(1)]), (100, 0));
+        assert_eq!((node.durable_seqs[&test_shard_id(0)], node.durable_seqs[&test_shard_id(1)]), (100, 0));
         let status = node.status();
-        assert_eq!((status.state, status.control), (LinkState::Live, LinkControl::Paused));
+        assert_eq!((status.state, status.restriction), (LinkState::Live, LinkRestriction::Paused));
         assert_eq!((status.is_lag_known, status.lag_events, status.stall_count), (true, 50, 0));
         node.controls.is_paused = false;
         node.run(5_000);
-        assert_eq!(node.durable_seqs[&shard(1)], 5);
+        assert_eq!(node.durable_seqs[&test_shard_id(1)], 5);
     }
 }
 
@@ -362,7 +381,7 @@ fn recovery_passes_a_pause_but_other_shards_do_not() {
 fn high_priority_overtakes_a_backlog_at_the_limit() {
     let mut node = Node::new(&[(Priority::Normal, ENDLESS), (Priority::High, 0)], Some(2 * MB), FRAME_BYTES);
     node.run(5_000);
-    let delay_ms = node.worst_delay_ms(shard(1));
+    let delay_ms = node.worst_delay_ms(test_shard_id(1));
     assert!(delay_ms <= ROUND_TRIP_MS, "{delay_ms} ms");
     assert_within_a_tenth(node.measure_rate(10), 2 * MB);
 }
@@ -373,7 +392,7 @@ fn high_priority_overtakes_a_backlog_on_a_slow_network() {
         let mut node = Node::new(&[(Priority::Normal, ENDLESS), (Priority::High, 0)], None, FRAME_BYTES);
         node.bytes_per_second = bytes_per_second;
         node.run(10_000);
-        let delay_ms = node.worst_delay_ms(shard(1));
+        let delay_ms = node.worst_delay_ms(test_shard_id(1));
         assert!(delay_ms <= ROUND_TRIP_MS + 100, "{delay_ms} ms at {bytes_per_second}");
         assert_within_a_tenth(node.measure_rate(5), bytes_per_second);
     }
@@ -384,12 +403,12 @@ fn backlogs_share_the_link_by_weight() {
     let shards = [(Priority::Low, ENDLESS), (Priority::Normal, ENDLESS), (Priority::High, ENDLESS)];
     let mut node = Node::new(&shards, Some(10 * MB), FRAME_BYTES);
     node.run(60_000);
-    let [low, normal, high] = [0, 1, 2].map(|no| node.durable_seqs[&shard(no)]);
+    let [low, normal, high] = [0, 1, 2].map(|no| node.durable_seqs[&test_shard_id(no)]);
     assert!(low > 0 && normal > 4 * low && high > 4 * normal, "{low}, {normal} and {high}");
 
     let mut node = Node::new(&shards[..2], None, FRAME_BYTES);
     node.run(3_000);
-    let [low, normal] = [0, 1].map(|no| node.durable_seqs[&shard(no)]);
+    let [low, normal] = [0, 1].map(|no| node.durable_seqs[&test_shard_id(no)]);
     assert!(low > 0 && normal > 4 * low, "{low} and {normal} without a limit");
 }
 
@@ -398,10 +417,10 @@ fn removed_shard_frees_its_credit_and_its_lag() {
     let mut node = Node::new(&[(Priority::Normal, ENDLESS), (Priority::Normal, 0)], None, FRAME_BYTES);
     node.run(1_000);
     let mut effects = Vec::new();
-    node.link.remove_shard(shard(0), Timestamp(node.now_ms), &mut effects);
+    node.link.remove_shard(test_shard_id(0), Timestamp(node.now_ms), &mut effects);
     node.to_disk.clear();
     node.execute(effects);
-    let seq = node.publish(shard(1));
+    let seq = node.publish(test_shard_id(1));
     node.run(20_000);
-    assert_eq!((node.durable_seqs[&shard(1)], node.status().lag_events), (seq, 0));
+    assert_eq!((node.durable_seqs[&test_shard_id(1)], node.status().lag_events), (seq, 0));
 }

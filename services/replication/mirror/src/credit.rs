@@ -8,27 +8,27 @@ use meridian_types::Timestamp;
 pub(crate) struct CreditLimit {
     pub is_paused: bool,
     /// The most unused credit that the source may hold now. It may be negative.
-    pub allowed_bytes: i64,
-    /// The highest value that `allowed_bytes` can reach at the current bandwidth limit.
+    pub allowed_unused_credit_bytes: i64,
+    /// The highest value that `allowed_unused_credit_bytes` can reach at the current bandwidth limit.
     pub burst_bytes: u64,
     /// Limit on the unused credit plus the buffered bytes.
     pub window_bytes: u64,
     /// At most this many buffered bytes count against the window, so that a shard that cannot store its frames does
     /// not block the other shards.
-    pub recent_bytes: u64,
+    pub max_buffered_bytes_in_window: u64,
 }
 
 impl CreditLimit {
-    pub const NONE: Self = Self {
+    pub const UNLIMITED: Self = Self {
         is_paused: false,
-        allowed_bytes: i64::MAX,
+        allowed_unused_credit_bytes: i64::MAX,
         burst_bytes: u64::MAX,
         window_bytes: u64::MAX,
-        recent_bytes: 0,
+        max_buffered_bytes_in_window: 0,
     };
 
     /// The most unused credit that the source may ever hold under this limit.
-    fn ceiling_bytes(&self) -> u64 {
+    fn max_unused_credit_bytes(&self) -> u64 {
         if self.is_paused { 0 } else { self.burst_bytes.min(self.window_bytes) }
     }
 }
@@ -65,9 +65,9 @@ impl FlowControlCredit {
         Self {
             allotted_bytes: bytes,
             target_share_bytes: bytes,
-            ungranted_bytes: to_signed(bytes),
+            ungranted_bytes: bytes_to_i64(bytes),
             unused_bytes: 0,
-            limit: CreditLimit::NONE,
+            limit: CreditLimit::UNLIMITED,
             needs_withdrawal: false,
             pending_withdrawal: None,
         }
@@ -98,36 +98,36 @@ impl FlowControlCredit {
     /// Resets the granted credit when a connection opens or closes. `buffered_bytes` continue to use credit until they
     /// are durable.
     pub fn reset(&mut self, buffered_bytes: u64) {
-        self.ungranted_bytes = to_signed(self.allotted_bytes) - to_signed(buffered_bytes);
+        self.ungranted_bytes = bytes_to_i64(self.allotted_bytes) - bytes_to_i64(buffered_bytes);
         (self.unused_bytes, self.needs_withdrawal, self.pending_withdrawal) = (0, false, None);
-        self.shrink_to_target();
+        self.shrink_allotment_to_target();
     }
 
     /// Records that the source has spent `bytes` of its credit on frames.
     pub fn on_received(&mut self, bytes: u64) {
-        self.unused_bytes -= to_signed(bytes);
+        self.unused_bytes -= bytes_to_i64(bytes);
     }
 
     /// Whether a pause or the bandwidth limit keeps the source from sending.
     pub fn is_withheld(&self) -> bool {
-        self.limit.is_paused || self.limit.allowed_bytes <= 0
+        self.limit.is_paused || self.limit.allowed_unused_credit_bytes <= 0
     }
 
     /// Records that `bytes` no longer occupy memory.
-    pub fn release_bytes(&mut self, bytes: u64) {
-        self.ungranted_bytes += to_signed(bytes);
-        self.shrink_to_target();
+    pub fn release_buffered_bytes(&mut self, bytes: u64) {
+        self.ungranted_bytes += bytes_to_i64(bytes);
+        self.shrink_allotment_to_target();
     }
 
     /// Sets the share of the link's credit budget that this connection should have. An increase takes effect at once,
     /// but a decrease may have to wait for the source to return unused credit.
-    pub fn set_target(&mut self, bytes: u64) {
+    pub fn set_target_share(&mut self, bytes: u64) {
         self.target_share_bytes = bytes;
         if let Some(extra_bytes @ 1..) = bytes.checked_sub(self.allotted_bytes) {
             self.allotted_bytes = bytes;
-            self.ungranted_bytes += to_signed(extra_bytes);
+            self.ungranted_bytes += bytes_to_i64(extra_bytes);
         }
-        self.shrink_to_target();
+        self.shrink_allotment_to_target();
         self.needs_withdrawal = self.allotted_bytes > self.target_share_bytes;
     }
 
@@ -143,7 +143,7 @@ impl FlowControlCredit {
         }
         // The ceiling fluctuates, so tolerate twice as much.
         let (unused_bytes, ceiling_bytes) =
-            (u64::try_from(self.unused_bytes).unwrap_or(0), self.limit.ceiling_bytes());
+            (u64::try_from(self.unused_bytes).unwrap_or(0), self.limit.max_unused_credit_bytes());
         if unused_bytes > ceiling_bytes.saturating_mul(2) {
             excess_bytes = excess_bytes.max(unused_bytes - ceiling_bytes);
         }
@@ -160,38 +160,39 @@ impl FlowControlCredit {
         if let Some((_, requested_bytes)) = self.pending_withdrawal.take() {
             // The peer is not trusted, so release no more bytes than were requested.
             let bytes = bytes.min(requested_bytes);
-            self.unused_bytes -= to_signed(bytes);
-            self.release_bytes(bytes);
+            self.unused_bytes -= bytes_to_i64(bytes);
+            self.release_buffered_bytes(bytes);
         }
     }
 
     /// Returns the ungranted credit that the limit allows, in bytes, and records it as granted. Returns `None` if the
     /// amount is zero, negative or below `min_bytes`. A small limit lowers `min_bytes`.
-    pub fn take_grant_bytes(&mut self, min_bytes: u64) -> Option<u64> {
+    pub fn take_grantable_bytes(&mut self, min_bytes: u64) -> Option<u64> {
         let limit = self.limit;
-        let buffered_bytes = to_signed(self.allotted_bytes) - self.ungranted_bytes - self.unused_bytes;
-        let free_window_bytes =
-            to_signed(limit.window_bytes) - buffered_bytes.clamp(0, to_signed(limit.recent_bytes));
-        let allowed_bytes = limit.allowed_bytes.min(free_window_bytes).saturating_sub(self.unused_bytes);
-        let min_bytes = min_bytes.min(limit.ceiling_bytes() / 16).max(1);
+        let buffered_bytes = bytes_to_i64(self.allotted_bytes) - self.ungranted_bytes - self.unused_bytes;
+        let free_window_bytes = bytes_to_i64(limit.window_bytes)
+            - buffered_bytes.clamp(0, bytes_to_i64(limit.max_buffered_bytes_in_window));
+        let allowed_bytes =
+            limit.allowed_unused_credit_bytes.min(free_window_bytes).saturating_sub(self.unused_bytes);
+        let min_bytes = min_bytes.min(limit.max_unused_credit_bytes() / 16).max(1);
         let grant_bytes = u64::try_from(self.ungranted_bytes.min(allowed_bytes))
             .ok()
             .filter(|grant_bytes| !limit.is_paused && *grant_bytes >= min_bytes)?;
-        self.ungranted_bytes -= to_signed(grant_bytes);
-        self.unused_bytes += to_signed(grant_bytes);
+        self.ungranted_bytes -= bytes_to_i64(grant_bytes);
+        self.unused_bytes += bytes_to_i64(grant_bytes);
         Some(grant_bytes)
     }
 
-    fn shrink_to_target(&mut self) {
+    fn shrink_allotment_to_target(&mut self) {
         let free_bytes = u64::try_from(self.ungranted_bytes).unwrap_or(0);
         let reclaimed_bytes = free_bytes.min(self.allotted_bytes.saturating_sub(self.target_share_bytes));
         self.allotted_bytes -= reclaimed_bytes;
-        self.ungranted_bytes -= to_signed(reclaimed_bytes);
+        self.ungranted_bytes -= bytes_to_i64(reclaimed_bytes);
     }
 }
 
 /// Converts a byte count to `i64`. Buffer sizes are always far below `i64::MAX`.
-fn to_signed(bytes: u64) -> i64 {
+fn bytes_to_i64(bytes: u64) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }
 
@@ -204,8 +205,8 @@ mod tests {
     #[test]
     fn allotment_shrinks_as_credit_becomes_free() {
         let mut credit = FlowControlCredit::new(100);
-        assert_eq!(credit.take_grant_bytes(1), Some(100));
-        credit.set_target(40);
+        assert_eq!(credit.take_grantable_bytes(1), Some(100));
+        credit.set_target_share(40);
         assert_eq!(credit.allotted_bytes(), 100, "the source has all of it");
         assert_eq!(
             (credit.take_withdrawal_request(NOW), credit.take_withdrawal_request(NOW)),
@@ -215,38 +216,38 @@ mod tests {
         credit.on_withdrawn(25);
         assert_eq!(credit.allotted_bytes(), 75);
         // The source had already spent the rest of its credit on frames, which are now stored.
-        credit.release_bytes(50);
-        assert_eq!((credit.allotted_bytes(), credit.take_grant_bytes(1)), (40, Some(15)));
+        credit.release_buffered_bytes(50);
+        assert_eq!((credit.allotted_bytes(), credit.take_grantable_bytes(1)), (40, Some(15)));
         assert_eq!(credit.take_withdrawal_request(NOW), None);
     }
 
     #[test]
     fn regrants_withdrawn_credit_if_target_rose_meanwhile() {
         let mut credit = FlowControlCredit::new(100);
-        assert_eq!(credit.take_grant_bytes(1), Some(100));
-        credit.set_target(40);
+        assert_eq!(credit.take_grantable_bytes(1), Some(100));
+        credit.set_target_share(40);
         assert_eq!(credit.take_withdrawal_request(NOW), Some(60));
-        credit.set_target(100);
+        credit.set_target_share(100);
         credit.on_withdrawn(60);
-        assert_eq!((credit.allotted_bytes(), credit.take_grant_bytes(1)), (100, Some(60)));
+        assert_eq!((credit.allotted_bytes(), credit.take_grantable_bytes(1)), (100, Some(60)));
     }
 
     #[test]
     fn reset_frees_all_but_buffered_bytes() {
         let mut credit = FlowControlCredit::new(100);
-        assert_eq!(credit.take_grant_bytes(1), Some(100));
-        credit.set_target(0);
+        assert_eq!(credit.take_grantable_bytes(1), Some(100));
+        credit.set_target_share(0);
         credit.reset(30);
         assert_eq!((credit.allotted_bytes(), credit.withdrawal_pending_since()), (30, None));
-        credit.release_bytes(30);
-        assert_eq!((credit.allotted_bytes(), credit.take_grant_bytes(1)), (0, None));
+        credit.release_buffered_bytes(30);
+        assert_eq!((credit.allotted_bytes(), credit.take_grantable_bytes(1)), (0, None));
     }
 
     #[test]
     fn ignores_unrequested_withdrawal() {
         let mut credit = FlowControlCredit::new(100);
-        assert_eq!(credit.take_grant_bytes(1), Some(100));
+        assert_eq!(credit.take_grantable_bytes(1), Some(100));
         credit.on_withdrawn(50);
-        assert_eq!(credit.take_grant_bytes(1), None);
+        assert_eq!(credit.take_grantable_bytes(1), None);
     }
 }

@@ -18,7 +18,7 @@ pub struct DurableMark {
 }
 
 /// Cancelled waiters are not swept until there are more waiters than this.
-const MIN_WAITERS_FOR_SWEEP: usize = 1024;
+const MIN_WAITERS_FOR_CLEANUP: usize = 1024;
 
 /// Waits until other regions have durably stored a frame.
 pub trait DurabilityWaiter: Send {
@@ -29,32 +29,32 @@ pub trait DurabilityWaiter: Send {
     fn notify(self: Box<Self>);
 }
 
-struct DurabilityWait {
+struct PendingDurabilityWait {
     /// How many other regions must have the frame.
-    required_regions: usize,
+    required_region_count: usize,
     /// Regions that report the frame as durable without storing its events.
     ignored_regions: Vec<String>,
     waiter: Box<dyn DurabilityWaiter>,
 }
 
-impl DurabilityWait {
+impl PendingDurabilityWait {
     fn is_satisfied(&self, seq: Seq, marks: &[(RegionName, DurableMark)]) -> bool {
         let is_ignored =
             |region: &RegionName| self.ignored_regions.iter().any(|name| name == region.as_str());
         let copies = marks.iter().filter(|(region, mark)| mark.seq >= seq && !is_ignored(region));
-        copies.count() >= self.required_regions
+        copies.count() >= self.required_region_count
     }
 }
 
 /// The waiters of one shard, ordered by seq and then by arrival.
-type ShardWaiters = BTreeMap<(Seq, u64), DurabilityWait>;
+type ShardWaiters = BTreeMap<(Seq, u64), PendingDurabilityWait>;
 
 #[derive(Default)]
-struct WaiterRegistry {
-    shards: BTreeMap<ShardId, ShardWaiters>,
+struct DurabilityWaiterRegistry {
+    waiters_by_shard: BTreeMap<ShardId, ShardWaiters>,
     last_waiter_id: u64,
     waiter_count: usize,
-    waiter_count_for_sweep: usize,
+    waiter_count_for_next_cleanup: usize,
 }
 
 /// Tracks how far each region has durably stored each shard, from the region's latest report. The reports are not
@@ -64,13 +64,13 @@ pub struct DurableMarks {
     marks: RwLock<BTreeMap<ShardId, BTreeMap<RegionName, DurableMark>>>,
     /// The callers that wait for a durability report. Lock this before reading `marks`, so that a new waiter cannot
     /// miss a concurrent report.
-    waiters: Mutex<WaiterRegistry>,
+    waiters: Mutex<DurabilityWaiterRegistry>,
 }
 
 impl DurableMarks {
     /// Records how far a region has durably stored a shard, and returns whether the report was new. A report from an
     /// older mirror leader, or with a lower seq from the same leader, is ignored.
-    pub fn report(&self, shard: ShardId, region: &RegionName, mark: DurableMark) -> bool {
+    pub fn record_report(&self, shard: ShardId, region: &RegionName, mark: DurableMark) -> bool {
         let is_newer = {
             let mut marks_by_shard = self.marks.write();
             let stored_mark = marks_by_shard.entry(shard).or_default().entry(region.clone()).or_default();
@@ -83,24 +83,24 @@ impl DurableMarks {
             is_newer
         };
         if is_newer {
-            self.notify(shard);
+            self.notify_satisfied_waiters(shard);
         }
         is_newer
     }
 
-    /// Notifies `waiter` once `required_regions` other regions, not counting `ignored_regions`, have frame `seq`. If
+    /// Notifies `waiter` once `required_region_count` other regions, not counting `ignored_regions`, have frame `seq`. If
     /// enough regions already have the frame, notifies `waiter` immediately.
     pub fn notify_when_durable(
         &self,
         shard: ShardId,
         seq: Seq,
-        required_regions: usize,
+        required_region_count: usize,
         ignored_regions: Vec<String>,
         waiter: Box<dyn DurabilityWaiter>,
     ) {
-        let wait = DurabilityWait { required_regions, ignored_regions, waiter };
+        let wait = PendingDurabilityWait { required_region_count, ignored_regions, waiter };
         let mut registry = self.waiters.lock();
-        if wait.is_satisfied(seq, &self.for_shard(shard)) {
+        if wait.is_satisfied(seq, &self.marks_for_shard(shard)) {
             drop(registry);
             return wait.waiter.notify();
         }
@@ -108,12 +108,12 @@ impl DurableMarks {
     }
 
     /// Notifies the waiters of `shard` whose frame is now in enough regions.
-    fn notify(&self, shard: ShardId) {
+    fn notify_satisfied_waiters(&self, shard: ShardId) {
         let mut ready_waiters = Vec::new();
         {
             let mut registry = self.waiters.lock();
-            let Some(waiting) = registry.shards.get_mut(&shard) else { return };
-            let marks = self.for_shard(shard);
+            let Some(waiting) = registry.waiters_by_shard.get_mut(&shard) else { return };
+            let marks = self.marks_for_shard(shard);
             let Some(highest_seq) = marks.iter().map(|(_, mark)| mark.seq).max() else { return };
             ready_waiters.extend(
                 waiting
@@ -121,7 +121,7 @@ impl DurableMarks {
                     .map(|(_, waiting)| waiting.waiter),
             );
             if waiting.is_empty() {
-                registry.shards.remove(&shard);
+                registry.waiters_by_shard.remove(&shard);
             }
             registry.waiter_count -= ready_waiters.len();
         }
@@ -129,7 +129,7 @@ impl DurableMarks {
     }
 
     /// Returns, for each region, its last report of how much of `shard` it has durably stored.
-    pub fn for_shard(&self, shard: ShardId) -> Vec<(RegionName, DurableMark)> {
+    pub fn marks_for_shard(&self, shard: ShardId) -> Vec<(RegionName, DurableMark)> {
         let marks_by_shard = self.marks.read();
         let marks = marks_by_shard.get(&shard).into_iter().flatten();
         marks.map(|(region, mark)| (region.clone(), *mark)).collect()
@@ -152,19 +152,19 @@ impl DurableMarks {
     }
 }
 
-impl WaiterRegistry {
-    fn add(&mut self, shard: ShardId, seq: Seq, waiting: DurabilityWait) {
+impl DurabilityWaiterRegistry {
+    fn add(&mut self, shard: ShardId, seq: Seq, waiting: PendingDurabilityWait) {
         self.last_waiter_id += 1;
         self.waiter_count += 1;
-        self.shards.entry(shard).or_default().insert((seq, self.last_waiter_id), waiting);
-        if self.waiter_count > self.waiter_count_for_sweep.max(MIN_WAITERS_FOR_SWEEP) {
+        self.waiters_by_shard.entry(shard).or_default().insert((seq, self.last_waiter_id), waiting);
+        if self.waiter_count > self.waiter_count_for_next_cleanup.max(MIN_WAITERS_FOR_CLEANUP) {
             // Drop cancelled waiters, because a region may be down for days and they would pile up meanwhile.
-            self.shards.retain(|_, waiting| {
+            self.waiters_by_shard.retain(|_, waiting| {
                 waiting.retain(|_, waiting| waiting.waiter.is_waiting());
                 !waiting.is_empty()
             });
-            self.waiter_count = self.shards.values().map(BTreeMap::len).sum();
-            self.waiter_count_for_sweep = 2 * self.waiter_count;
+            self.waiter_count = self.waiters_by_shard.values().map(BTreeMap::len).sum();
+            self.waiter_count_for_next_cleanup = 2 * self.waiter_count;
         }
     }
 }
@@ -195,7 +195,7 @@ mod tests {
         let (marks_by_shard, shard) = (DurableMarks::default(), ShardId::default());
         let report_mark = |region: &str, seq| {
             let mark = DurableMark { seq: Seq(seq), ..DurableMark::default() };
-            marks_by_shard.report(shard, &RegionName::new(region).unwrap(), mark)
+            marks_by_shard.record_report(shard, &RegionName::new(region).unwrap(), mark)
         };
         let add_waiter = |seq, required_regions| {
             let notifications = Arc::new(AtomicU32::new(0));
@@ -228,7 +228,7 @@ mod tests {
     #[test]
     fn evicts_cancelled_waiters() {
         let (marks_by_shard, notifications) = (DurableMarks::default(), Arc::new(AtomicU32::new(0)));
-        for seq in 0..10 * MIN_WAITERS_FOR_SWEEP as u64 {
+        for seq in 0..10 * MIN_WAITERS_FOR_CLEANUP as u64 {
             let waiter = CountingWaiter(notifications.clone(), seq % 100 == 0);
             marks_by_shard.notify_when_durable(
                 ShardId::default(),
@@ -239,7 +239,7 @@ mod tests {
             );
         }
         assert!(
-            marks_by_shard.waiters.lock().waiter_count <= MIN_WAITERS_FOR_SWEEP + 103,
+            marks_by_shard.waiters.lock().waiter_count <= MIN_WAITERS_FOR_CLEANUP + 103,
             "{}",
             marks_by_shard.waiters.lock().waiter_count
         );
@@ -254,10 +254,10 @@ mod tests {
             totals: ShardTotals::default(),
             incarnation_and_epoch: (1, LeaderEpoch(epoch)),
         };
-        marks_by_shard.report(shard, &region, build_mark(2, 10));
-        marks_by_shard.report(shard, &region, build_mark(1, 99));
-        marks_by_shard.report(shard, &region, build_mark(2, 9));
-        assert_eq!(marks_by_shard.for_shard(shard)[0].1.seq, Seq(10));
+        marks_by_shard.record_report(shard, &region, build_mark(2, 10));
+        marks_by_shard.record_report(shard, &region, build_mark(1, 99));
+        marks_by_shard.record_report(shard, &region, build_mark(2, 9));
+        assert_eq!(marks_by_shard.marks_for_shard(shard)[0].1.seq, Seq(10));
         assert_eq!(
             (
                 marks_by_shard.regions_with_frame(shard, Seq(10)).len(),
@@ -265,7 +265,7 @@ mod tests {
             ),
             (1, 0)
         );
-        marks_by_shard.report(shard, &region, build_mark(3, 4));
-        assert_eq!(marks_by_shard.for_shard(shard)[0].1.seq, Seq(4), "a new leadership may hold less");
+        marks_by_shard.record_report(shard, &region, build_mark(3, 4));
+        assert_eq!(marks_by_shard.marks_for_shard(shard)[0].1.seq, Seq(4), "a new leadership may hold less");
     }
 }

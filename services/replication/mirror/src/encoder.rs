@@ -1,7 +1,7 @@
 //! Encodes the messages that carry log data between nodes, without copying large payloads.
 //!
 //! tonic's encoder copies every message into its own buffer. These messages bypass it: they are attached to a request
-//! or response as [`EncodedMessages`], and the [`SendEncoded`] middleware puts them into the HTTP body.
+//! or response as [`EncodedMessages`], and the [`EncodedMessagesMiddleware`] middleware puts them into the HTTP body.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -23,15 +23,15 @@ use tonic::server::NamedService;
 /// Smaller payloads are copied, because HTTP/2 writes each buffer with a system call of its own.
 const MIN_ZERO_COPY_BYTES: usize = 64 * 1024;
 /// A buffer of copied payloads ends at this size, so that it still fits in one HTTP/2 frame.
-const FULL_CHUNK_BYTES: usize = MAX_HTTP_FRAME_BYTES as usize - MIN_ZERO_COPY_BYTES;
+const COPY_BUFFER_FLUSH_BYTES: usize = MAX_HTTP_FRAME_BYTES as usize - MIN_ZERO_COPY_BYTES;
 /// A sender stops adding ready messages to a write once it has this many bytes.
-pub(crate) const WRITE_BATCH_BYTES: usize = 64 * 1024;
+pub(crate) const TARGET_BYTES_PER_WRITE: usize = 64 * 1024;
 
 /// The protobuf field numbers that lead from a message to a nested `bytes` field.
 #[derive(Clone, Copy, Debug)]
-pub struct FieldPath(&'static [u32]);
+pub struct ProtobufFieldPath(&'static [u32]);
 
-impl FieldPath {
+impl ProtobufFieldPath {
     /// `LinkResponse.frames.frames`
     pub const LINK_FRAMES: Self = Self(&[2, 4]);
     /// `Word.replica.frames.frames`
@@ -51,8 +51,8 @@ pub struct MessageEncoder {
 
 impl MessageEncoder {
     /// Appends `message`, with `frames` as the value of `field`. The message must leave that field empty.
-    pub fn push_frames(&mut self, message: &impl Message, field: FieldPath, frames: &[Frame]) {
-        self.push_head(message, field, frames.iter().map(Frame::encoded_len).sum());
+    pub fn push_frames(&mut self, message: &impl Message, field: ProtobufFieldPath, frames: &[Frame]) {
+        self.push_message_prefix(message, field, frames.iter().map(Frame::encoded_len).sum());
         for frame in frames {
             self.last_chunk.put_slice(&frame.header.encode());
             self.push_payload(&frame.payload);
@@ -60,14 +60,14 @@ impl MessageEncoder {
     }
 
     /// Appends `message`, with `value` as the value of `field`. The message must leave that field empty.
-    pub fn push_bytes(&mut self, message: &impl Message, field: FieldPath, value: &Bytes) {
-        self.push_head(message, field, value.len());
+    pub fn push_bytes(&mut self, message: &impl Message, field: ProtobufFieldPath, value: &Bytes) {
+        self.push_message_prefix(message, field, value.len());
         self.push_payload(value);
     }
 
     /// Whether the encoded messages are enough for one write.
     pub fn is_full(&self) -> bool {
-        self.encoded_bytes >= WRITE_BATCH_BYTES
+        self.encoded_bytes >= TARGET_BYTES_PER_WRITE
     }
 
     /// Returns the buffers, none of which is empty.
@@ -78,7 +78,12 @@ impl MessageEncoder {
 
     /// Appends everything that precedes the value of `field`. The messages that enclose the field thus occur twice,
     /// and protobuf requires the receiver to merge them.
-    fn push_head(&mut self, message: &impl Message, FieldPath(tags): FieldPath, value_len: usize) {
+    fn push_message_prefix(
+        &mut self,
+        message: &impl Message,
+        ProtobufFieldPath(tags): ProtobufFieldPath,
+        value_len: usize,
+    ) {
         let tags: &[u32] = if value_len == 0 { &[] } else { tags };
         let nested_len = |tags: &[u32]| {
             tags.iter().rfold(value_len, |len, tag| key_len(*tag) + encoded_len_varint(len as u64) + len)
@@ -103,10 +108,10 @@ impl MessageEncoder {
             return;
         }
         self.last_chunk.put_slice(payload);
-        if self.last_chunk.len() >= FULL_CHUNK_BYTES {
+        if self.last_chunk.len() >= COPY_BUFFER_FLUSH_BYTES {
             self.end_chunk();
             // More small payloads are likely to follow, so avoid growing the buffer step by step.
-            self.last_chunk.reserve(FULL_CHUNK_BYTES + MIN_ZERO_COPY_BYTES);
+            self.last_chunk.reserve(COPY_BUFFER_FLUSH_BYTES + MIN_ZERO_COPY_BYTES);
         }
     }
 
@@ -130,12 +135,12 @@ impl EncodedMessages {
 
 /// Middleware for a gRPC client or server that sends [`EncodedMessages`].
 #[derive(Clone, Debug)]
-pub struct SendEncoded<S>(pub S);
+pub struct EncodedMessagesMiddleware<S>(pub S);
 
 type HttpResponse = http::Response<Body>;
 
 impl<S: Service<http::Request<Body>, Response = HttpResponse>> Service<http::Request<Body>>
-    for SendEncoded<S>
+    for EncodedMessagesMiddleware<S>
 {
     type Response = HttpResponse;
     type Error = S::Error;
@@ -148,19 +153,19 @@ impl<S: Service<http::Request<Body>, Response = HttpResponse>> Service<http::Req
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let complete_response: fn(HttpResponse) -> HttpResponse = |mut response| {
             let messages = response.extensions_mut().remove::<EncodedMessages>();
-            response.map(|body| prepend(messages, body))
+            response.map(|body| prepend_encoded_messages(messages, body))
         };
         let (mut head, body) = request.into_parts();
-        let body = prepend(head.extensions.remove::<EncodedMessages>(), body);
+        let body = prepend_encoded_messages(head.extensions.remove::<EncodedMessages>(), body);
         self.0.call(http::Request::from_parts(head, body)).map_ok(complete_response)
     }
 }
 
-impl<S: NamedService> NamedService for SendEncoded<S> {
+impl<S: NamedService> NamedService for EncodedMessagesMiddleware<S> {
     const NAME: &'static str = S::NAME;
 }
 
-fn prepend(messages: Option<EncodedMessages>, body: Body) -> Body {
+fn prepend_encoded_messages(messages: Option<EncodedMessages>, body: Body) -> Body {
     let Some(chunks) = messages.and_then(|messages| messages.0.lock().take()) else { return body };
     let data_frames = chunks.map(|chunk| Ok(http_body::Frame::data(chunk)));
     Body::new(StreamBody::new(data_frames.chain(BodyStream::new(body))))
@@ -173,7 +178,7 @@ mod tests {
 
     use super::*;
     use crate::frames::join_frames;
-    use crate::tests_support::{build_log, shard};
+    use crate::tests_support::{build_log, test_shard_id};
 
     fn decode_all<M: Message + Default>(encoder: MessageEncoder) -> Vec<M> {
         let chunks = encoder.finish();
@@ -188,14 +193,19 @@ mod tests {
     }
 
     fn link_frames(frames: Bytes) -> v1::LinkResponse {
-        let message =
-            v1::Frames { shard: Some(shard(3).into()), first_seq: 7, count: 2, frames, ..Default::default() };
+        let message = v1::Frames {
+            shard: Some(test_shard_id(3).into()),
+            first_seq: 7,
+            count: 2,
+            frames,
+            ..Default::default()
+        };
         v1::LinkResponse { response: Some(v1::link_response::Response::Frames(message)) }
     }
 
     fn replica_frames(frames: Bytes) -> v1::Word {
         let word = v1::replica_word::Word::Frames(v1::ReplicaFrames { count: 2, frames, committed: 9 });
-        let message = v1::ReplicaWord { shard: Some(shard(3).into()), epoch: 4, word: Some(word) };
+        let message = v1::ReplicaWord { shard: Some(test_shard_id(3).into()), epoch: 4, word: Some(word) };
         v1::Word { word: Some(v1::word::Word::Replica(message)) }
     }
 
@@ -206,15 +216,15 @@ mod tests {
 
     #[test]
     fn receivers_decode_the_complete_messages() {
-        let log = |count, payload_bytes| build_log(shard(3), 1, count, payload_bytes);
+        let log = |count, payload_bytes| build_log(test_shard_id(3), 1, count, payload_bytes);
         let mixed = [log(2, 10), log(2, MIN_ZERO_COPY_BYTES), log(1, 0)].concat();
         let (mut link, mut region) = (MessageEncoder::default(), MessageEncoder::default());
         let (mut link_messages, mut region_messages) = (Vec::new(), Vec::new());
         for frames in [log(1, 30), Vec::new(), mixed, log(9, MIN_ZERO_COPY_BYTES - 1)] {
             let joined = join_frames(&frames);
-            link.push_frames(&link_frames(Bytes::new()), FieldPath::LINK_FRAMES, &frames);
-            region.push_frames(&replica_frames(Bytes::new()), FieldPath::REPLICA_FRAMES, &frames);
-            region.push_bytes(&forwarded(Bytes::new()), FieldPath::FORWARDED_BATCH, &joined);
+            link.push_frames(&link_frames(Bytes::new()), ProtobufFieldPath::LINK_FRAMES, &frames);
+            region.push_frames(&replica_frames(Bytes::new()), ProtobufFieldPath::REPLICA_FRAMES, &frames);
+            region.push_bytes(&forwarded(Bytes::new()), ProtobufFieldPath::FORWARDED_BATCH, &joined);
             link_messages.push(link_frames(joined.clone()));
             region_messages.extend([replica_frames(joined.clone()), forwarded(joined)]);
         }
@@ -225,10 +235,10 @@ mod tests {
     #[test]
     fn small_messages_share_a_buffer_and_large_payloads_are_not_copied() {
         let mut encoder = MessageEncoder::default();
-        let large = build_log(shard(3), 1, 1, MIN_ZERO_COPY_BYTES);
-        for frames in [&build_log(shard(3), 1, 5, 100), &Vec::new(), &large] {
+        let large = build_log(test_shard_id(3), 1, 1, MIN_ZERO_COPY_BYTES);
+        for frames in [&build_log(test_shard_id(3), 1, 5, 100), &Vec::new(), &large] {
             assert!(!encoder.is_full());
-            encoder.push_frames(&link_frames(Bytes::new()), FieldPath::LINK_FRAMES, frames);
+            encoder.push_frames(&link_frames(Bytes::new()), ProtobufFieldPath::LINK_FRAMES, frames);
         }
         assert!(encoder.is_full());
         let chunks = encoder.finish();

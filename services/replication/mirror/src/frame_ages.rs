@@ -12,13 +12,13 @@ use meridian_types::{Seq, Timestamp};
 
 /// Maximum number of recorded observations of the log's end. Beyond this limit, two observations are merged, which
 /// makes the ages of old frames less precise.
-const MAX_OBSERVATIONS: usize = 64;
+const MAX_LOG_END_OBSERVATIONS: usize = 64;
 /// The clock skew between regions beyond which a frame's timestamp is not trusted.
 const MAX_CLOCK_SKEW_MS: u64 = 1_000;
 
 /// Observations of a log's growth, from which frame ages are estimated.
 #[derive(Clone, Debug, Default)]
-pub struct FrameAges {
+pub struct FrameAgeEstimator {
     observations: VecDeque<LogEndObservation>,
     last_observed_at: Option<Timestamp>,
 }
@@ -28,21 +28,21 @@ pub struct FrameAges {
 struct LogEndObservation {
     last_seq: Seq,
     /// When the log was last seen without these frames. `None` for the first observation.
-    last_absent_at: Option<Timestamp>,
+    previous_check_at: Option<Timestamp>,
     /// The time when the frames were first observed.
     observed_at: Timestamp,
 }
 
-impl FrameAges {
+impl FrameAgeEstimator {
     /// Records that the log ends at `end_seq`. `now` must come from a monotonic clock.
     pub fn record_log_end(&mut self, end_seq: Seq, now: Timestamp) {
         if self.observations.back().map_or(Seq::ZERO, |observation| observation.last_seq) < end_seq {
             self.observations.push_back(LogEndObservation {
                 last_seq: end_seq,
-                last_absent_at: self.last_observed_at,
+                previous_check_at: self.last_observed_at,
                 observed_at: now,
             });
-            if self.observations.len() > MAX_OBSERVATIONS {
+            if self.observations.len() > MAX_LOG_END_OBSERVATIONS {
                 self.merge_closest_observations(now);
             }
         }
@@ -54,13 +54,15 @@ impl FrameAges {
     fn merge_closest_observations(&mut self, now: Timestamp) {
         let compute_merge_cost = |index: &usize| {
             let (earlier, later) = (self.observations[*index], self.observations[*index + 1]);
-            let span_ms =
-                later.observed_at.0.saturating_sub(earlier.last_absent_at.unwrap_or(earlier.observed_at).0);
+            let span_ms = later
+                .observed_at
+                .0
+                .saturating_sub(earlier.previous_check_at.unwrap_or(earlier.observed_at).0);
             span_ms.saturating_mul(1_000) / (now.0.saturating_sub(later.observed_at.0) + 1_000)
         };
         let Some(index) = (1..self.observations.len() - 1).min_by_key(compute_merge_cost) else { return };
         if let Some(earlier) = self.observations.remove(index) {
-            self.observations[index].last_absent_at = earlier.last_absent_at;
+            self.observations[index].previous_check_at = earlier.previous_check_at;
         }
     }
 
@@ -68,19 +70,19 @@ impl FrameAges {
     pub fn initial_end_seq(&self) -> Option<Seq> {
         self.last_observed_at?;
         let first_observation =
-            self.observations.front().filter(|observation| observation.last_absent_at.is_none());
+            self.observations.front().filter(|observation| observation.previous_check_at.is_none());
         Some(first_observation.map_or(Seq::ZERO, |observation| observation.last_seq))
     }
 
     /// Returns the age of frame `seq`, or `None` if the age is unknown. `written_at` is the frame's own timestamp,
     /// which is checked against the times at which this node observed the frame.
-    pub fn frame_age_ms(&self, seq: Seq, written_at: Timestamp, now: Timestamp) -> Option<Duration> {
+    pub fn frame_age(&self, seq: Seq, written_at: Timestamp, now: Timestamp) -> Option<Duration> {
         let claimed_age_ms = now.0.checked_sub(written_at.0);
         let index = self.observations.partition_point(|observation| observation.last_seq < seq);
         let ms_since = |time: Timestamp| now.0.saturating_sub(time.0);
         let (min_age_ms, max_age_ms) = match self.observations.get(index) {
             Some(observation) => {
-                (ms_since(observation.observed_at), observation.last_absent_at.map(ms_since))
+                (ms_since(observation.observed_at), observation.previous_check_at.map(ms_since))
             }
             // The frame arrived after the last observation.
             None => (0, self.last_observed_at.map(ms_since)),
@@ -103,19 +105,19 @@ mod tests {
     const HOUR_MS: u64 = 3_600_000;
 
     /// Simulates a log that grows by one frame per second, and records an observation in `ages` every second.
-    fn observe_growing_log(ages: &mut FrameAges, start_ms: u64, end_ms: u64) {
+    fn observe_growing_log(ages: &mut FrameAgeEstimator, start_ms: u64, end_ms: u64) {
         for now in (start_ms..=end_ms).step_by(1_000) {
             ages.record_log_end(Seq(now / 1_000), Timestamp(now));
         }
     }
 
-    fn frame_age_ms(ages: &FrameAges, seq: u64, written_at: u64, now: u64) -> Option<u64> {
-        ages.frame_age_ms(Seq(seq), Timestamp(written_at), Timestamp(now)).map(|age| age.as_millis() as u64)
+    fn frame_age_ms(ages: &FrameAgeEstimator, seq: u64, written_at: u64, now: u64) -> Option<u64> {
+        ages.frame_age(Seq(seq), Timestamp(written_at), Timestamp(now)).map(|age| age.as_millis() as u64)
     }
 
     #[test]
     fn observations_bound_age_despite_wrong_clock() {
-        let mut ages = FrameAges::default();
+        let mut ages = FrameAgeEstimator::default();
         observe_growing_log(&mut ages, 10 * HOUR_MS, 10 * HOUR_MS + 60_000);
         let (seq, now) = (10 * 3_600 + 50, 10 * HOUR_MS + 60_000);
         // The frame was present at 50 s and absent at 49 s.
@@ -134,7 +136,7 @@ mod tests {
 
     #[test]
     fn preexisting_frame_uses_own_timestamp_if_plausible() {
-        let mut ages = FrameAges::default();
+        let mut ages = FrameAgeEstimator::default();
         assert_eq!(ages.initial_end_seq(), None);
         ages.record_log_end(Seq(7), Timestamp(10 * HOUR_MS));
         assert_eq!(ages.initial_end_seq(), Some(Seq(7)));
@@ -150,7 +152,7 @@ mod tests {
 
     #[test]
     fn initially_empty_log_has_no_preexisting_frames() {
-        let mut ages = FrameAges::default();
+        let mut ages = FrameAgeEstimator::default();
         ages.record_log_end(Seq::ZERO, Timestamp(HOUR_MS));
         ages.record_log_end(Seq(1), Timestamp(HOUR_MS + 1_000));
         assert_eq!(ages.initial_end_seq(), Some(Seq::ZERO));
@@ -159,11 +161,11 @@ mod tests {
 
     #[test]
     fn unobserved_frame_is_newer_than_last_observation() {
-        let mut ages = FrameAges::default();
+        let mut ages = FrameAgeEstimator::default();
         ages.record_log_end(Seq(4), Timestamp(HOUR_MS));
         assert_eq!(frame_age_ms(&ages, 5, 0, HOUR_MS + 700), Some(700));
         assert_eq!(
-            frame_age_ms(&FrameAges::default(), 5, HOUR_MS, HOUR_MS + 700),
+            frame_age_ms(&FrameAgeEstimator::default(), 5, HOUR_MS, HOUR_MS + 700),
             Some(700),
             "nobody has looked: its word counts"
         );
@@ -171,9 +173,9 @@ mod tests {
 
     #[test]
     fn merged_observations_still_bound_old_ages() {
-        let mut ages = FrameAges::default();
+        let mut ages = FrameAgeEstimator::default();
         observe_growing_log(&mut ages, 0, 100 * HOUR_MS);
-        assert!(ages.observations.len() <= MAX_OBSERVATIONS);
+        assert!(ages.observations.len() <= MAX_LOG_END_OBSERVATIONS);
         let now = 100 * HOUR_MS;
         for seconds in [1, 10, 100, 1_000, 10_000, 100_000] {
             let written_at = now - seconds * 1_000;

@@ -11,8 +11,8 @@ pub enum FramesError {
     #[error(transparent)]
     Frame(#[from] FrameError),
     /// The number of frames differs from the count in the message.
-    #[error("received {received} frames, but {announced} were announced")]
-    Count { received: usize, announced: u32 },
+    #[error("received {received_count} frames, but {announced_count} were announced")]
+    CountMismatch { received_count: usize, announced_count: u32 },
 }
 
 /// Encodes frames back to back in one buffer.
@@ -34,21 +34,23 @@ pub fn split_frames(mut bytes: Bytes, announced_count: u32) -> Result<Vec<Frame>
     while !bytes.is_empty() {
         let frame_bytes = FrameHeader::decode(&bytes)?.frame_len();
         if bytes.len() < frame_bytes {
-            return Err(
-                FrameError::Short { have: bytes.len(), need: frame_bytes.max(FRAME_HEADER_BYTES) }.into()
-            );
+            return Err(FrameError::Truncated {
+                available_bytes: bytes.len(),
+                needed_bytes: frame_bytes.max(FRAME_HEADER_BYTES),
+            }
+            .into());
         }
         frames.push(Frame::parse(bytes.split_to(frame_bytes))?);
     }
     if frames.len() != announced_count as usize {
-        return Err(FramesError::Count { received: frames.len(), announced: announced_count });
+        return Err(FramesError::CountMismatch { received_count: frames.len(), announced_count });
     }
     Ok(frames)
 }
 
 /// Whether `frames` all belong to `shard` and are consecutive from `first_seq`. A checkpoint, which stands in for a
 /// range of deleted frames, may start earlier, because the mirror skips the frames it already has.
-pub fn is_contiguous(frames: &[Frame], shard: ShardId, first_seq: Seq) -> bool {
+pub fn are_frames_contiguous(frames: &[Frame], shard: ShardId, first_seq: Seq) -> bool {
     let mut expected_seq = first_seq;
     frames.iter().all(|Frame { header, .. }| {
         let is_next_frame =

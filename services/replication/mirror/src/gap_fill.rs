@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use meridian_shard::{ReplicaProgress, ShardHandle};
-use meridian_storage::{DroppedRun, Frame, FrameKind};
+use meridian_storage::{DroppedFrameRun, Frame, FrameKind};
 use meridian_types::{LeaderEpoch, RegionName, Seq, ShardId};
 use meridian_wire::v1;
 use tokio::sync::{Mutex, mpsc, watch};
@@ -21,16 +21,16 @@ use v1::link_request::Request as Out;
 use v1::link_response::Response as In;
 
 use crate::hello::{NodeIdentity, PeerValidator};
-use crate::policy::{Meter, wire_bytes};
-use crate::search::{FrameSearch, MissingFrames, QueryOutcome, SearchStep};
-use crate::session::{Dialer, Session, open};
+use crate::policy::{BandwidthMeter, wire_bytes};
+use crate::search::{FrameQueryOutcome, FrameSearch, FrameSearchStep, MissingFramesByNode};
+use crate::session::{Dialer, LinkSession, open_link_session};
 use crate::session_pool::{DialFuture, SessionPool};
-use crate::sources::{KnownNodes, Source};
+use crate::sources::{KnownNodes, SourceNode};
 use crate::split_frames;
 
 /// The flow-control credit granted to each node that is asked for missing frames. A node may still send a single frame
 /// that is larger than the credit.
-const CREDIT_BYTES: u64 = 8 << 20;
+const GAP_FILL_CREDIT_BYTES: u64 = 8 << 20;
 /// A node that sends nothing for this long counts as unreachable.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to remember that a node lacks certain frames. After this time the node is asked again, because it may have
@@ -41,17 +41,17 @@ const MISSING_FRAMES_CACHE_TTL: Duration = Duration::from_secs(10);
 pub trait DroppedFramesHandler: Send + Sync + 'static {
     /// Whether these deleted frames hold only history that this region, which was added later, does not want. The
     /// mirror skips such frames without a search or a report.
-    fn is_unwanted_history(&self, shard: ShardId, dropped_run: &DroppedRun) -> bool;
+    fn is_unwanted_history(&self, shard: ShardId, dropped_run: &DroppedFrameRun) -> bool;
 
     /// Whether any events in this range of deleted frames are worth requesting from other nodes.
-    fn are_frames_needed(&self, shard: ShardId, dropped_run: DroppedRun) -> BoxFuture<'_, bool>;
+    fn are_frames_needed(&self, shard: ShardId, dropped_run: DroppedFrameRun) -> BoxFuture<'_, bool>;
 
     /// Reports that the mirror has skipped a range of deleted frames. `unreachable_regions` could not be asked for
     /// them.
-    fn report_skipped(
+    fn report_skipped_frames(
         &self,
         shard: ShardId,
-        dropped_run: DroppedRun,
+        dropped_run: DroppedFrameRun,
         unreachable_regions: Vec<RegionName>,
     ) -> BoxFuture<'_, ()>;
 }
@@ -62,9 +62,9 @@ pub(crate) struct GapFiller {
     pub identity: NodeIdentity,
     pub dialer: Arc<dyn Dialer>,
     pub peer_validator: PeerValidator,
-    pub nodes: KnownNodes,
+    pub known_nodes: KnownNodes,
     pub dropped_frames_handler: Arc<dyn DroppedFramesHandler>,
-    pub meter: Meter,
+    pub bandwidth_meter: BandwidthMeter,
     /// The lock ensures that one node is queried at a time, across all shards.
     pub session_pool: Mutex<SessionPool>,
 }
@@ -76,7 +76,7 @@ pub(crate) struct GapFillWorkers {
 }
 
 struct GapFillWorker {
-    batches: mpsc::UnboundedSender<FrameBatch>,
+    queue: mpsc::UnboundedSender<QueuedFrames>,
     /// Cloned into each batch that has not been appended yet, so that the reference count shows whether the worker is
     /// busy.
     in_flight_token: Arc<()>,
@@ -93,7 +93,7 @@ impl Drop for GapFillWorker {
 }
 
 /// Frames queued for a worker. The link's credit bounds the total queued bytes.
-struct FrameBatch {
+struct QueuedFrames {
     epoch: LeaderEpoch,
     frames: Vec<Frame>,
     _in_flight: Arc<()>,
@@ -126,48 +126,50 @@ impl GapFillWorkers {
             .entry(mirror.id)
             .or_insert_with(|| GapFillWorker::spawn(filler.clone(), mirror.clone()));
         worker.last_used_at = Instant::now();
-        let batch = FrameBatch { epoch, frames, _in_flight: worker.in_flight_token.clone() };
-        worker.batches.send(batch).is_ok()
+        let batch = QueuedFrames { epoch, frames, _in_flight: worker.in_flight_token.clone() };
+        worker.queue.send(batch).is_ok()
     }
 }
 
 impl GapFillWorker {
     fn spawn(filler: Arc<GapFiller>, mirror: ShardHandle) -> Self {
-        let (batches, mut receiver) = mpsc::unbounded_channel::<FrameBatch>();
+        let (queue, mut receiver) = mpsc::unbounded_channel::<QueuedFrames>();
         let worker_loop = async move {
-            let mut cache =
-                MissingFramesCache { missing_frames: MissingFrames::default(), expires_at: Instant::now() };
+            let mut cache = MissingFramesCache {
+                missing_frames: MissingFramesByNode::default(),
+                expires_at: Instant::now(),
+            };
             loop {
                 let batch = tokio::select! {
                     batch = receiver.recv() => batch,
                     () = sleep_until(cache.expires_at), if !cache.missing_frames.is_empty() => {
-                        cache.missing_frames = MissingFrames::default();
+                        cache.missing_frames = MissingFramesByNode::default();
                         continue;
                     }
                 };
-                let Some(FrameBatch { epoch, frames, _in_flight }) = batch else { return };
+                let Some(QueuedFrames { epoch, frames, _in_flight }) = batch else { return };
                 filler.append_in_order(&mirror, epoch, frames, &mut cache).await;
             }
         };
         let task = tokio::spawn(worker_loop).abort_handle();
-        Self { batches, in_flight_token: Arc::default(), last_used_at: Instant::now(), task }
+        Self { queue, in_flight_token: Arc::default(), last_used_at: Instant::now(), task }
     }
 }
 
 /// The frames that nodes have reported missing, and when that information expires.
 struct MissingFramesCache {
-    missing_frames: MissingFrames,
+    missing_frames: MissingFramesByNode,
     expires_at: Instant,
 }
 
 impl MissingFramesCache {
-    fn take(&mut self) -> MissingFrames {
+    fn take(&mut self) -> MissingFramesByNode {
         let (missing, now) = (std::mem::take(&mut self.missing_frames), Instant::now());
         if now < self.expires_at {
             return missing;
         }
         self.expires_at = now + MISSING_FRAMES_CACHE_TTL;
-        MissingFrames::default()
+        MissingFramesByNode::default()
     }
 }
 
@@ -184,13 +186,13 @@ impl GapFiller {
         let mut consecutive_frames = Vec::new();
         for frame in frames {
             let is_unwanted = |run| self.dropped_frames_handler.is_unwanted_history(mirror.id, &run);
-            if !is_checkpoint(&frame) || DroppedRun::from_checkpoint(&frame).is_ok_and(is_unwanted) {
+            if !is_checkpoint(&frame) || DroppedFrameRun::from_checkpoint(&frame).is_ok_and(is_unwanted) {
                 consecutive_frames.push(frame);
                 continue;
             }
             let previous_seq = frame.header.seq.prev();
             let is_filled = mirror.append_mirrored(epoch, std::mem::take(&mut consecutive_frames)).await
-                && wait_for_frame(&mut mirror.watch_progress(), epoch, previous_seq).await
+                && wait_until_frame_appended(&mut mirror.watch_progress(), epoch, previous_seq).await
                 && self.fill_gap(mirror, epoch, frame, cache).await.is_some();
             if !is_filled {
                 return;
@@ -211,13 +213,13 @@ impl GapFiller {
         cache: &mut MissingFramesCache,
     ) -> Option<()> {
         let shard = mirror.id;
-        let Ok(dropped_run) = DroppedRun::from_checkpoint(&checkpoint) else {
+        let Ok(dropped_run) = DroppedFrameRun::from_checkpoint(&checkpoint) else {
             // Append the checkpoint although it is invalid, so that the shard detects and reports the error.
             mirror.append_mirrored(epoch, vec![checkpoint]).await;
             return None;
         };
         let sources = if self.dropped_frames_handler.are_frames_needed(shard, dropped_run).await {
-            (self.nodes)()
+            (self.known_nodes)()
         } else {
             Vec::new()
         };
@@ -234,24 +236,26 @@ impl GapFiller {
                     cache.missing_frames = search.into_missing_frames();
                     return Some(());
                 }
-                Some(SearchStep::Query(source)) => {
+                Some(FrameSearchStep::Query(source)) => {
                     let outcome = self.fetch_missing_frames(&source, &search, mirror, epoch, &progress).await;
                     search.record_outcome(source, outcome);
                 }
-                Some(SearchStep::Skip(checkpoint, unreachable_regions)) => {
+                Some(FrameSearchStep::SkipWithCheckpoint(checkpoint, unreachable_regions)) => {
                     // Wait until the frames received so far are applied, because an unapplied frame would be counted
                     // as missing.
                     let previous_seq = progress.appended_seq;
-                    wait_until(&mut mirror.watch_progress(), epoch, |progress| {
-                        progress.applied >= previous_seq
+                    wait_for_mirror_progress(&mut mirror.watch_progress(), epoch, |progress| {
+                        progress.applied_seq >= previous_seq
                     })
                     .await
                     .then_some(())?;
                     let (last_seq, dropped_run) =
-                        (checkpoint.header.last_seq(), DroppedRun::from_checkpoint(&checkpoint).ok()?);
-                    self.dropped_frames_handler.report_skipped(shard, dropped_run, unreachable_regions).await;
+                        (checkpoint.header.last_seq(), DroppedFrameRun::from_checkpoint(&checkpoint).ok()?);
+                    self.dropped_frames_handler
+                        .report_skipped_frames(shard, dropped_run, unreachable_regions)
+                        .await;
                     let is_appended = mirror.append_mirrored(epoch, vec![checkpoint]).await
-                        && wait_for_frame(&mut mirror.watch_progress(), epoch, last_seq).await;
+                        && wait_until_frame_appended(&mut mirror.watch_progress(), epoch, last_seq).await;
                     is_appended.then_some(())?;
                 }
             }
@@ -261,31 +265,42 @@ impl GapFiller {
     /// Asks `source` for the missing frames, unless that node was recently unreachable.
     async fn fetch_missing_frames(
         &self,
-        source: &Source,
+        source: &SourceNode,
         search: &FrameSearch,
         mirror: &ShardHandle,
         epoch: LeaderEpoch,
         progress: &ReplicaProgress,
-    ) -> QueryOutcome {
+    ) -> FrameQueryOutcome {
         let mut pool = self.session_pool.lock().await;
         // Start no query while the link is paused or over its limit.
-        self.meter.charge(0, true).await;
+        self.bandwidth_meter.charge(0, true).await;
         let session =
             pool.take_or_dial(source, search.unqueried_sources(), |source| self.open_session(source)).await;
-        let Some(mut session) = session else { return QueryOutcome::Unreachable };
-        let outcome =
-            fetch_missing(&mut session, &self.meter, mirror, epoch, progress, search.last_seq()).await;
+        let Some(mut session) = session else { return FrameQueryOutcome::Unreachable };
+        let outcome = fetch_and_append_missing_frames(
+            &mut session,
+            &self.bandwidth_meter,
+            mirror,
+            epoch,
+            progress,
+            search.last_searched_seq(),
+        )
+        .await;
         match outcome {
-            QueryOutcome::Unreachable => pool.mark_unreachable(source.node),
+            FrameQueryOutcome::Unreachable => pool.mark_unreachable(source.node),
             _ => pool.put_back(source.node, session),
         }
         outcome
     }
 
-    fn open_session(&self, source: &Source) -> DialFuture {
-        let dial =
-            open(self.dialer.clone(), self.identity.clone(), self.peer_validator.clone(), source.clone());
-        let bytes = self.meter.initial_credit_bytes(CREDIT_BYTES);
+    fn open_session(&self, source: &SourceNode) -> DialFuture {
+        let dial = open_link_session(
+            self.dialer.clone(),
+            self.identity.clone(),
+            self.peer_validator.clone(),
+            source.clone(),
+        );
+        let bytes = self.bandwidth_meter.initial_credit_bytes(GAP_FILL_CREDIT_BYTES);
         let dial_and_grant_credit = async move {
             let session = dial.await?;
             session.send(Out::Credit(v1::LinkCredit { bytes }));
@@ -296,14 +311,14 @@ impl GapFiller {
 }
 
 /// Fetches the frames after the mirror's end, up to `last_seq`, from one node and appends them.
-async fn fetch_missing(
-    session: &mut Session,
-    meter: &Meter,
+async fn fetch_and_append_missing_frames(
+    session: &mut LinkSession,
+    meter: &BandwidthMeter,
     mirror: &ShardHandle,
     epoch: LeaderEpoch,
     progress: &ReplicaProgress,
     last_seq: Seq,
-) -> QueryOutcome {
+) -> FrameQueryOutcome {
     let first_seq = progress.appended_seq.next();
     session.send(Out::Fetch(v1::FetchShard {
         shard: Some(mirror.id.into()),
@@ -313,21 +328,22 @@ async fn fetch_missing(
     }));
     let (mut next_seq, mut end_seq) = (first_seq, last_seq);
     let outcome = loop {
-        let delivered_or =
-            |fallback: QueryOutcome| if next_seq > first_seq { QueryOutcome::Delivered } else { fallback };
+        let delivered_or = |fallback: FrameQueryOutcome| {
+            if next_seq > first_seq { FrameQueryOutcome::Delivered } else { fallback }
+        };
         if next_seq > end_seq {
-            break delivered_or(QueryOutcome::NotFound);
+            break delivered_or(FrameQueryOutcome::NotFound);
         }
         let message = tokio::time::timeout(RESPONSE_TIMEOUT, session.responses.message()).await;
         let Ok(Ok(Some(v1::LinkResponse { response: Some(response) }))) = message else {
-            return delivered_or(QueryOutcome::Unreachable);
+            return delivered_or(FrameQueryOutcome::Unreachable);
         };
         match response {
             In::Frames(message) => {
                 let received_bytes = message.frames.len() as u64;
                 meter.charge(wire_bytes(&message), true).await;
                 let Ok(mut frames) = split_frames(message.frames, message.count) else {
-                    return delivered_or(QueryOutcome::Unreachable);
+                    return delivered_or(FrameQueryOutcome::Unreachable);
                 };
                 // Discard frames that were still in flight from an earlier fetch.
                 frames.retain(|frame| {
@@ -347,16 +363,17 @@ async fn fetch_missing(
                 }
                 let is_appended = consecutive_frames.is_empty()
                     || mirror.append_mirrored(epoch, consecutive_frames).await
-                        && wait_for_frame(&mut mirror.watch_progress(), epoch, next_seq.prev()).await;
+                        && wait_until_frame_appended(&mut mirror.watch_progress(), epoch, next_seq.prev())
+                            .await;
                 session.send(Out::Credit(v1::LinkCredit { bytes: received_bytes }));
                 match dropped_checkpoint {
                     // This node no longer leads the mirror, so stop. The new leader fetches the whole range again.
-                    _ if !is_appended => break QueryOutcome::NotFound,
-                    Some(_) if next_seq > first_seq => break QueryOutcome::Delivered,
-                    Some(checkpoint) if DroppedRun::from_checkpoint(&checkpoint).is_ok() => {
-                        break QueryOutcome::Dropped(checkpoint);
+                    _ if !is_appended => break FrameQueryOutcome::NotFound,
+                    Some(_) if next_seq > first_seq => break FrameQueryOutcome::Delivered,
+                    Some(checkpoint) if DroppedFrameRun::from_checkpoint(&checkpoint).is_ok() => {
+                        break FrameQueryOutcome::FramesDeleted(checkpoint);
                     }
-                    Some(_) => break QueryOutcome::NotFound,
+                    Some(_) => break FrameQueryOutcome::NotFound,
                     None => {}
                 }
             }
@@ -364,7 +381,7 @@ async fn fetch_missing(
                 end_seq = last_seq.min(Seq(mark.committed_seq))
             }
             In::Refused(rejection) if refers_to_shard(rejection.shard.as_ref(), mirror.id) => {
-                break delivered_or(QueryOutcome::NotFound);
+                break delivered_or(FrameQueryOutcome::NotFound);
             }
             _ => {}
         }
@@ -375,17 +392,17 @@ async fn fetch_missing(
 
 /// Waits until the mirror has appended `seq`. Returns `false` if, before then, this node stops leading in `epoch` or
 /// the mirror reports a fault.
-async fn wait_for_frame(
+async fn wait_until_frame_appended(
     progress_rx: &mut watch::Receiver<ReplicaProgress>,
     epoch: LeaderEpoch,
     seq: Seq,
 ) -> bool {
-    wait_until(progress_rx, epoch, |progress| progress.appended_seq >= seq).await
+    wait_for_mirror_progress(progress_rx, epoch, |progress| progress.appended_seq >= seq).await
 }
 
 /// Waits until the mirror's progress satisfies `is_reached`. Returns `false` if this node stops leading in `epoch`, or
 /// the mirror faults, before then.
-async fn wait_until(
+async fn wait_for_mirror_progress(
     progress_rx: &mut watch::Receiver<ReplicaProgress>,
     epoch: LeaderEpoch,
     is_reached: impl Fn(&ReplicaProgress) -> bool,

@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use meridian_types::{Boot, ClusterUuid, DiskUuid, Incarnation, NodeId, RegionName};
-use meridian_wire::{ApiError, ConnectedNode, PEER_VERSIONS, Reason, parse_uuid, v1};
+use meridian_wire::{ApiError, ConnectedNode, PEER_PROTOCOL_VERSIONS, Reason, parse_uuid, v1};
 use tonic::Extensions;
 
 /// The identity that a node presents in its `Hello`.
@@ -15,7 +15,7 @@ pub struct NodeIdentity {
     pub node: NodeId,
     pub disk: DiskUuid,
     /// How many times the node has started on this disk.
-    pub boot_count: Boot,
+    pub boot_number: Boot,
     /// The region incarnation that the node serves. Zero from older builds, which do not send it.
     pub incarnation: Incarnation,
 }
@@ -25,12 +25,12 @@ impl NodeIdentity {
     pub fn to_hello(&self) -> v1::Hello {
         v1::Hello {
             cluster_uuid: self.cluster.to_string(),
-            min_version: *PEER_VERSIONS.start(),
-            max_version: *PEER_VERSIONS.end(),
+            min_version: *PEER_PROTOCOL_VERSIONS.start(),
+            max_version: *PEER_PROTOCOL_VERSIONS.end(),
             region: self.region.to_string(),
             node: self.node.0,
             disk_uuid: self.disk.to_string(),
-            boot: self.boot_count.0,
+            boot: self.boot_number.0,
             incarnation: self.incarnation.0.into(),
         }
     }
@@ -65,7 +65,7 @@ impl PeerHello {
                 .map_err(|error| ApiError::new(Reason::BadName, error.to_string()))?,
             node: NodeId(hello.node),
             disk: DiskUuid(parse_uuid("disk_uuid", &hello.disk_uuid)?),
-            boot_count: Boot(hello.boot),
+            boot_number: Boot(hello.boot),
             incarnation: Incarnation(u16::try_from(hello.incarnation).unwrap_or(u16::MAX)),
         };
         Ok(Self { identity, protocol_versions: hello.min_version..=hello.max_version })
@@ -86,13 +86,13 @@ impl PeerHello {
                 ),
             ));
         }
-        if self.protocol_versions.start() > PEER_VERSIONS.end()
-            || self.protocol_versions.end() < PEER_VERSIONS.start()
+        if self.protocol_versions.start() > PEER_PROTOCOL_VERSIONS.end()
+            || self.protocol_versions.end() < PEER_PROTOCOL_VERSIONS.start()
         {
             return Err(ApiError::new(
                 Reason::VersionUnsupported,
                 format!(
-                    "the peer supports protocol versions {:?}, but this node supports {PEER_VERSIONS:?}: \
+                    "the peer supports protocol versions {:?}, but this node supports {PEER_PROTOCOL_VERSIONS:?}: \
                      upgrade the older node",
                     self.protocol_versions
                 ),
@@ -108,7 +108,7 @@ impl PeerHello {
     ///
     /// # Errors
     /// PEER_REFUSED if the peer is in another region, or if only one of the two nodes has applied a restore.
-    pub fn check_same_region_incarnation(&self, local: &NodeIdentity) -> Result<(), ApiError> {
+    pub fn check_same_region_and_incarnation(&self, local: &NodeIdentity) -> Result<(), ApiError> {
         let NodeIdentity { node, region, incarnation, .. } = &self.identity;
         let message = if *region != local.region {
             format!("node {node} is in region {region}")

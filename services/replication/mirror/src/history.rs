@@ -1,35 +1,35 @@
 //! Withholds old events from a region that was added with a limited history. The region gets checkpoints in their place,
 //! as if retention had deleted them.
 
-use meridian_shard::frame_effects;
-use meridian_storage::index::RecentBatch;
-use meridian_storage::{DroppedRun, Frame, FrameHeader, FrameKind, FrameLocation};
+use meridian_shard::frame_index_update;
+use meridian_storage::index::RecentProducerBatch;
+use meridian_storage::{DroppedFrameRun, Frame, FrameHeader, FrameKind, FrameLocation};
 use meridian_types::{Hlc, Origin, RegionId, TenantId, Timestamp};
 
 /// The time from which a region copies the other regions' events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HistoryLimit {
     pub region: RegionId,
-    pub start: Timestamp,
+    pub copy_history_from: Timestamp,
 }
 
 impl HistoryLimit {
     /// Whether the region does without the events that `origin` received from `tenant` at `hlc`. It needs all events of
     /// the system tenant, because invoices are computed from the whole usage log.
     pub fn excludes(&self, origin: Origin, tenant: TenantId, hlc: Hlc) -> bool {
-        hlc.time() < self.start && tenant != TenantId::SYSTEM && origin.region != self.region
+        hlc.time() < self.copy_history_from && tenant != TenantId::SYSTEM && origin.region != self.region
     }
 
     /// Replaces each run of excluded frames among the consecutive `frames` with a checkpoint. The state of groups and
     /// queues is never excluded.
-    pub(crate) fn apply(&self, frames: Vec<Frame>) -> Vec<Frame> {
+    pub(crate) fn replace_excluded_frames(&self, frames: Vec<Frame>) -> Vec<Frame> {
         let is_excluded = |FrameHeader { kind, origin, tenant, hlc, .. }: FrameHeader| {
             kind == FrameKind::Events && self.excludes(origin, tenant, hlc)
         };
-        let (mut result, mut run) = (Vec::new(), None::<DroppedRun>);
+        let (mut result, mut run) = (Vec::new(), None::<DroppedFrameRun>);
         for frame in frames {
             if is_excluded(frame.header) {
-                run = Some(extend_run(run, &frame));
+                run = Some(extend_dropped_frame_run(run, &frame));
             } else {
                 result.extend(run.take().map(|run| run.to_checkpoint()));
                 result.push(frame);
@@ -40,26 +40,26 @@ impl HistoryLimit {
     }
 }
 
-fn extend_run(run: Option<DroppedRun>, frame: &Frame) -> DroppedRun {
+fn extend_dropped_frame_run(run: Option<DroppedFrameRun>, frame: &Frame) -> DroppedFrameRun {
     let header = &frame.header;
-    let effects = frame_effects(frame, FrameLocation { file_number: 0, byte_offset: 0, len: 0 });
+    let effects = frame_index_update(frame, FrameLocation { file_number: 0, byte_offset: 0, len: 0 });
     let mut run = match run {
         Some(mut run) => {
             run.add(header, effects.max_timestamp);
             run
         }
-        None => DroppedRun::new(header, effects.max_timestamp),
+        None => DroppedFrameRun::new(header, effects.max_timestamp),
     };
     // Keep the producers' sequences, which the origin needs if it is ever restored from this region.
     if let Some(producer) = effects.producer {
-        let batch = RecentBatch {
+        let batch = RecentProducerBatch {
             first_sequence: producer.first_sequence,
             last_sequence: producer.last_sequence,
             base_offset: header.base_offset,
             seq: header.seq,
             hlc: header.hlc,
         };
-        run.record_batch((header.stream, header.partition, producer.id), producer.epoch, batch);
+        run.record_producer_batch((header.stream, header.partition, producer.id), producer.epoch, batch);
     }
     run
 }
@@ -69,29 +69,29 @@ mod tests {
     use meridian_types::Offset;
 
     use super::*;
-    use crate::frames::is_contiguous;
-    use crate::tests_support::{build_log, shard};
+    use crate::frames::are_frames_contiguous;
+    use crate::tests_support::{build_log, test_shard_id};
 
     #[test]
     fn replaces_only_old_user_events_of_other_regions() {
-        let mut log = build_log(shard(0), 1, 7, 10);
+        let mut log = build_log(test_shard_id(0), 1, 7, 10);
         // Frame 3 holds no events, and frame 5 belongs to the system tenant.
         for (offset, index) in (0..).zip([0_usize, 1, 3, 4, 5, 6]) {
             let header = &mut log[index].header;
-            (header.kind, header.events, header.base_offset) = (FrameKind::Events, 1, Offset(offset));
+            (header.kind, header.event_count, header.base_offset) = (FrameKind::Events, 1, Offset(offset));
         }
         log[4].header.tenant = TenantId::SYSTEM;
-        let limit = HistoryLimit { region: RegionId(2), start: log[6].header.hlc.time() };
-        let frames = limit.apply(log.clone());
+        let limit = HistoryLimit { region: RegionId(2), copy_history_from: log[6].header.hlc.time() };
+        let frames = limit.replace_excluded_frames(log.clone());
         let is_checkpoint = |frame: &Frame| frame.header.kind == FrameKind::Checkpoint;
         let shape: Vec<_> =
             frames.iter().map(|frame| (frame.header.last_seq().0, is_checkpoint(frame))).collect();
         assert_eq!(shape, [(2, true), (3, false), (4, true), (5, false), (6, true), (7, false)]);
-        assert!(is_contiguous(&frames, shard(0), log[0].header.seq));
+        assert!(are_frames_contiguous(&frames, test_shard_id(0), log[0].header.seq));
         assert_eq!(frames[4].header.chain_hash, log[5].header.chain_hash);
         let origin_limit = HistoryLimit { region: RegionId(1), ..limit };
         assert!(
-            !origin_limit.apply(log).iter().any(is_checkpoint),
+            !origin_limit.replace_excluded_frames(log).iter().any(is_checkpoint),
             "a restored region needs all its own events"
         );
     }

@@ -12,8 +12,8 @@ use meridian_types::{Hlc, LeaderEpoch, Seq, ShardId, Timestamp};
 
 use crate::DurableMark;
 use crate::credit::{CreditLimit, FlowControlCredit};
-use crate::frame_ages::FrameAges;
-use crate::protocol::{RejectReason, SourceMark};
+use crate::frame_ages::FrameAgeEstimator;
+use crate::protocol::{FetchRejectReason, SourcePosition};
 use crate::status::{FaultReason, LinkState, LinkStatus, ShardFault};
 
 #[path = "link_receive.rs"]
@@ -27,7 +27,7 @@ pub struct LinkConfig {
     /// A link with frames to read reconnects after this long without progress.
     pub stall_timeout_ms: u64,
     /// Delay before a shard is fetched again from a source that is behind.
-    pub retry_delay_ms: u64,
+    pub fetch_retry_delay_ms: u64,
     /// This region's incarnation, which is included in the durability reports sent to the source.
     pub local_incarnation: u32,
 }
@@ -47,7 +47,7 @@ pub struct MirrorState {
     /// Event and byte totals up to `applied_seq`.
     pub totals: ShardTotals,
     /// The HLC of the last applied frame.
-    pub hlc: Hlc,
+    pub last_applied_hlc: Hlc,
     /// The epoch in which this node leads the mirror. If `None`, the mirror accepts no frames here.
     pub leader_epoch: Option<LeaderEpoch>,
     /// Whether another node of this region leads the mirror and fetches the shard.
@@ -71,20 +71,20 @@ pub enum LinkInput {
     /// Frames arrived and passed their CRC checks.
     Frames { shard: ShardId, frames: Vec<Frame> },
     /// The source reports its position in a shard.
-    Mark(ShardId, SourceMark),
+    PositionReported(ShardId, SourcePosition),
     /// The source rejected the fetch of a shard.
     Rejected {
         shard: ShardId,
-        reason: RejectReason,
+        reason: FetchRejectReason,
         /// The last seq that the source has.
-        last_seq: Seq,
+        source_last_seq: Seq,
         /// Human-readable explanation.
         message: String,
     },
     /// Sets the connection's share of the link's credit, in bytes.
     SetCreditShare(u64),
-    /// The source gave back this many bytes of unused credit, in reply to [`LinkEffect::Withdraw`].
-    Withdrawn(u64),
+    /// The source gave back this many bytes of unused credit, in reply to [`LinkEffect::WithdrawCredit`].
+    CreditReturned(u64),
     /// A ping was answered after this round-trip time.
     Pong(Duration),
     /// Timer tick, about ten times per second.
@@ -103,15 +103,15 @@ pub enum LinkEffect {
         prev_chain_hash: ChainHash,
     },
     /// Grant the source this many more bytes.
-    Credit(u64),
+    GrantCredit(u64),
     /// Ask the source to return up to this much unused credit.
-    Withdraw(u64),
+    WithdrawCredit(u64),
     /// Cancel the fetch of a shard.
-    Stop(ShardId),
+    CancelFetch(ShardId),
     /// Append frames to the mirror, under the leader epoch in which they were fetched.
     Append(ShardId, LeaderEpoch, Vec<Frame>),
     /// Tell the source up to which frame the shard is durable in this region.
-    Durable(ShardId, DurableMark),
+    ReportDurable(ShardId, DurableMark),
     /// Send a ping to measure the round-trip time.
     Ping,
     /// Drop the connection and reconnect, because it makes no progress.
@@ -121,18 +121,18 @@ pub enum LinkEffect {
 #[derive(Debug)]
 enum FetchState {
     /// Fetching of the shard is paused until the given time.
-    Paused(Timestamp),
+    PausedUntil(Timestamp),
     /// A fetch has been sent.
     Requested {
         /// The next frame expected.
         next_seq: Seq,
         /// When the fetch was sent. `None` once the source has confirmed that its log matches the mirror's.
-        pending_since: Option<Timestamp>,
+        unconfirmed_since: Option<Timestamp>,
     },
     /// The shard has a fault and is not fetched again until an operator intervenes.
     Faulted,
     /// The shard moves to another connection once its buffered frames are stored.
-    Moving,
+    Reassigning,
 }
 
 /// A shard's state while it moves between connections.
@@ -156,75 +156,84 @@ pub(crate) enum ShardWaitState {
 
 #[derive(Debug)]
 struct MirroredShard {
-    state: MirrorState,
+    mirror_state: MirrorState,
     fetch_state: FetchState,
-    source_mark: Option<SourceMark>,
+    source_position: Option<SourcePosition>,
     /// Whether the source has reported its position on this connection. Until then the lag is unknown.
-    source_responded: bool,
+    has_source_responded: bool,
     /// Since when the source has rejected every fetch of this shard.
-    rejected_since: Option<Timestamp>,
+    fetches_rejected_since: Option<Timestamp>,
     /// When the source last accepted a fetch. The stall timeout starts no earlier than this time.
     last_fetch_accepted_at: Timestamp,
     /// The HLC of the source's last frame when this mirror was first observed to lag.
     behind_since_hlc: Option<Hlc>,
     /// Records when the source's log was seen to grow, to estimate the age of missing frames.
-    frame_ages: FrameAges,
+    frame_age_estimator: FrameAgeEstimator,
     /// Last seq and byte size of each batch that was passed to the shard but is not durable yet. A batch's credit is
     /// released when it becomes durable.
-    buffered_batches: VecDeque<(Seq, u64)>,
+    buffered_seqs_and_sizes: VecDeque<(Seq, u64)>,
     /// The durable seq last reported on this connection, and when.
-    last_durable_report: Option<(Seq, Timestamp)>,
+    last_durability_report: Option<(Seq, Timestamp)>,
     /// Whether the shard must not be fetched, because a paused link has credit for the recovery of other shards.
-    is_held: bool,
+    is_fetch_suspended: bool,
 }
 
 impl MirroredShard {
     /// Whether this node need not wait for the source's position: either the source has reported its position, or this
     /// node is a follower and another node mirrors the shard.
     fn has_source_position(&self) -> bool {
-        self.source_responded || self.state.is_follower
+        self.has_source_responded || self.mirror_state.is_follower
     }
 
     /// Whether the source has reported frames that are not durable here.
     fn is_behind(&self) -> bool {
-        self.source_mark.is_some_and(|mark| mark.seq > self.state.durable_seq)
+        self.source_position.is_some_and(|mark| mark.last_readable_seq > self.mirror_state.durable_seq)
     }
 
     /// Whether the source has reported frames that have not arrived yet.
-    fn has_unsent_frames(&self) -> bool {
+    fn has_unreceived_frames(&self) -> bool {
         matches!(self.fetch_state, FetchState::Requested { next_seq, .. }
-            if self.source_mark.is_some_and(|mark| mark.seq >= next_seq))
+            if self.source_position.is_some_and(|mark| mark.last_readable_seq >= next_seq))
     }
 
     /// Whether the mirror's lag behind the origin can be computed from the source's reported position. This normally
     /// requires a source that is still reporting and has itself caught up with the origin.
     fn is_lag_known(&self) -> bool {
-        let is_streaming = matches!(self.fetch_state, FetchState::Requested { pending_since: None, .. });
+        let is_streaming = matches!(self.fetch_state, FetchState::Requested { unconfirmed_since: None, .. });
         // The source must normally have caught up with the origin. This is not required for a past incarnation, whose
         // origin has stopped writing and so has no current position to catch up with.
-        let is_complete = self.source_mark.is_some_and(|mark| mark.is_complete);
-        self.state.is_follower
-            || (self.source_responded && (self.state.is_past_incarnation || (is_streaming && is_complete)))
+        let is_complete = self.source_position.is_some_and(|mark| mark.is_up_to_date);
+        self.mirror_state.is_follower
+            || (self.has_source_responded
+                && (self.mirror_state.is_past_incarnation || (is_streaming && is_complete)))
     }
 
     /// Returns the number of events and bytes by which this mirror trails the source's mark.
     fn lag(&self) -> ShardTotals {
-        let (source_totals, local_totals) = (self.source_mark.unwrap_or_default().totals, self.state.totals);
-        if source_totals.events <= local_totals.events {
+        let (source_totals, local_totals) =
+            (self.source_position.unwrap_or_default().totals, self.mirror_state.totals);
+        if source_totals.event_count <= local_totals.event_count {
             // The byte totals may still differ, because the size of skipped events is an estimate.
             return ShardTotals::default();
         }
         ShardTotals {
-            events: source_totals.events - local_totals.events,
+            event_count: source_totals.event_count - local_totals.event_count,
             payload_bytes: source_totals.payload_bytes.saturating_sub(local_totals.payload_bytes),
         }
     }
 
     /// Returns the age of the oldest frame that the mirror lacks, if known. That frame was written after the mirror's
     /// last frame, and no later than the first position report from the source that included the frame.
-    fn oldest_unmirrored_age(&self, now: Timestamp) -> Option<Duration> {
-        let mark_hlc = self.behind_since_hlc.or(self.source_mark.map(|mark| mark.hlc)).unwrap_or_default();
-        self.frame_ages.frame_age_ms(self.state.applied_seq.next(), mark_hlc.max(self.state.hlc).time(), now)
+    fn oldest_unmirrored_frame_age(&self, now: Timestamp) -> Option<Duration> {
+        let mark_hlc = self
+            .behind_since_hlc
+            .or(self.source_position.map(|mark| mark.last_frame_hlc))
+            .unwrap_or_default();
+        self.frame_age_estimator.frame_age(
+            self.mirror_state.applied_seq.next(),
+            mark_hlc.max(self.mirror_state.last_applied_hlc).time(),
+            now,
+        )
     }
 }
 
@@ -232,7 +241,7 @@ impl MirroredShard {
 #[derive(Debug)]
 pub struct LinkCore {
     config: LinkConfig,
-    connected: bool,
+    is_connected: bool,
     shards: BTreeMap<ShardId, MirroredShard>,
     credit: FlowControlCredit,
     faults: BTreeMap<ShardId, ShardFault>,
@@ -243,7 +252,7 @@ pub struct LinkCore {
     last_ping_at: Timestamp,
     /// The latest time observed, to detect the clock jumping back.
     latest_seen_time: Timestamp,
-    stalled: bool,
+    is_stalled: bool,
     /// Number of reconnects caused by stalls in quick succession. Receiving frames does not reset the count, because on
     /// a slow link one shard may receive frames on every new connection while another shard stays stalled.
     consecutive_stalls: u32,
@@ -256,17 +265,17 @@ pub struct LinkCore {
 const PING_INTERVAL_MS: u64 = 1000;
 /// The source's reported positions count as stale after this long without a message. A healthy source sends something
 /// every ping interval.
-const STALE_AFTER_SILENCE_MS: u64 = 3 * PING_INTERVAL_MS;
+const SOURCE_POSITION_STALE_AFTER_MS: u64 = 3 * PING_INTERVAL_MS;
 /// Minimum interval between a mirror's reports of how much of a shard is durable. A report that would come sooner is
 /// sent on the next tick.
-const DURABLE_REPORT_INTERVAL_MS: u64 = 10;
+const MIN_DURABILITY_REPORT_INTERVAL_MS: u64 = 10;
 
 impl LinkCore {
     /// Creates a disconnected link.
     pub fn new(config: LinkConfig) -> Self {
         Self {
             config,
-            connected: false,
+            is_connected: false,
             shards: BTreeMap::new(),
             credit: FlowControlCredit::new(config.credit_bytes),
             faults: BTreeMap::new(),
@@ -274,7 +283,7 @@ impl LinkCore {
             last_received_at: Timestamp(0),
             last_ping_at: Timestamp(0),
             latest_seen_time: Timestamp(0),
-            stalled: false,
+            is_stalled: false,
             consecutive_stalls: 0,
             stall_free_since: Timestamp(0),
             status: LinkStatus::default(),
@@ -299,17 +308,17 @@ impl LinkCore {
             LinkInput::Disconnected => self.on_disconnected(now),
             LinkInput::MirrorChanged(shard, state) => self.on_mirror_state(shard, state, now, effects),
             LinkInput::Frames { shard, frames } => self.on_frames(shard, frames, now, effects),
-            LinkInput::Mark(shard, mark) => self.on_mark(shard, mark, now),
-            LinkInput::Rejected { shard, reason, last_seq, message } => {
-                self.on_rejected(shard, reason, last_seq, message, now);
+            LinkInput::PositionReported(shard, mark) => self.on_source_position(shard, mark, now),
+            LinkInput::Rejected { shard, reason, source_last_seq, message } => {
+                self.on_rejected(shard, reason, source_last_seq, message, now);
             }
             LinkInput::SetCreditShare(bytes) => {
-                self.credit.set_target(bytes);
-                self.flush_credit(1, now, effects);
+                self.credit.set_target_share(bytes);
+                self.grant_or_withdraw_credit(1, now, effects);
             }
-            LinkInput::Withdrawn(bytes) => {
+            LinkInput::CreditReturned(bytes) => {
                 self.credit.on_withdrawn(bytes);
-                self.flush_credit(1, now, effects);
+                self.grant_or_withdraw_credit(1, now, effects);
             }
             LinkInput::Pong(round_trip) => self.status.round_trip = Some(round_trip),
             LinkInput::Tick => self.tick(now, effects),
@@ -326,8 +335,10 @@ impl LinkCore {
             self.credit.handle_clock_regression(now);
             for mirrored_shard in self.shards.values_mut() {
                 mirrored_shard.last_fetch_accepted_at = mirrored_shard.last_fetch_accepted_at.min(now);
-                mirrored_shard.rejected_since = mirrored_shard.rejected_since.map(|since| since.min(now));
-                if let FetchState::Paused(time) | FetchState::Requested { pending_since: Some(time), .. } =
+                mirrored_shard.fetches_rejected_since =
+                    mirrored_shard.fetches_rejected_since.map(|since| since.min(now));
+                if let FetchState::PausedUntil(time)
+                | FetchState::Requested { unconfirmed_since: Some(time), .. } =
                     &mut mirrored_shard.fetch_state
                 {
                     *time = (*time).min(now);
@@ -338,20 +349,20 @@ impl LinkCore {
     }
 
     fn on_connected(&mut self, now: Timestamp, effects: &mut Vec<LinkEffect>) {
-        self.connected = true;
-        self.stalled = false;
+        self.is_connected = true;
+        self.is_stalled = false;
         self.last_progress_at = now;
         self.stall_free_since = now;
         self.credit.reset(self.buffered_bytes());
-        self.flush_credit(1, now, effects);
+        self.grant_or_withdraw_credit(1, now, effects);
         for (&shard, mirrored_shard) in &mut self.shards {
             // Report every shard's durable seq again, even for an idle shard, because the source does not persist
             // these reports.
-            mirrored_shard.last_durable_report = None;
-            mirrored_shard.source_responded = false;
-            mirrored_shard.rejected_since = None;
-            Self::report_durable(self.config.local_incarnation, shard, mirrored_shard, now, effects);
-            if !matches!(mirrored_shard.fetch_state, FetchState::Faulted | FetchState::Moving) {
+            mirrored_shard.last_durability_report = None;
+            mirrored_shard.has_source_responded = false;
+            mirrored_shard.fetches_rejected_since = None;
+            Self::report_durable_seq(self.config.local_incarnation, shard, mirrored_shard, now, effects);
+            if !matches!(mirrored_shard.fetch_state, FetchState::Faulted | FetchState::Reassigning) {
                 Self::send_fetch(shard, mirrored_shard, now, effects);
             }
         }
@@ -364,18 +375,21 @@ impl LinkCore {
 
     /// Marks the connection as closed on purpose, which does not count as a reconnect.
     pub(crate) fn close(&mut self, now: Timestamp) {
-        self.connected = false;
+        self.is_connected = false;
         self.credit.reset(self.buffered_bytes());
         for mirrored_shard in self.shards.values_mut() {
-            if !matches!(mirrored_shard.fetch_state, FetchState::Faulted | FetchState::Moving) {
-                mirrored_shard.fetch_state = FetchState::Paused(now);
+            if !matches!(mirrored_shard.fetch_state, FetchState::Faulted | FetchState::Reassigning) {
+                mirrored_shard.fetch_state = FetchState::PausedUntil(now);
             }
         }
     }
 
     /// Returns the bytes received but not yet durable.
     fn buffered_bytes(&self) -> u64 {
-        self.shards.values().flat_map(|shard| shard.buffered_batches.iter().map(|&(_, bytes)| bytes)).sum()
+        self.shards
+            .values()
+            .flat_map(|shard| shard.buffered_seqs_and_sizes.iter().map(|&(_, bytes)| bytes))
+            .sum()
     }
 
     /// Requests the frames after the mirror's last appended frame, so that frames that were sent but not appended are
@@ -386,19 +400,20 @@ impl LinkCore {
         now: Timestamp,
         effects: &mut Vec<LinkEffect>,
     ) {
-        let MirroredShard { state, buffered_batches, is_held, .. } = &*mirrored_shard;
-        if *is_held || state.leader_epoch.is_none() || !buffered_batches.is_empty() {
+        let MirroredShard { mirror_state, buffered_seqs_and_sizes, is_fetch_suspended, .. } =
+            &*mirrored_shard;
+        if *is_fetch_suspended || mirror_state.leader_epoch.is_none() || !buffered_seqs_and_sizes.is_empty() {
             // Postpone the fetch while the mirror's end is unknown: either this node does not lead the mirror, or
             // frames are still being appended.
-            mirrored_shard.fetch_state = FetchState::Paused(now);
+            mirrored_shard.fetch_state = FetchState::PausedUntil(now);
             return;
         }
-        let next_seq = mirrored_shard.state.appended_seq.next();
-        mirrored_shard.fetch_state = FetchState::Requested { next_seq, pending_since: Some(now) };
+        let next_seq = mirrored_shard.mirror_state.appended_seq.next();
+        mirrored_shard.fetch_state = FetchState::Requested { next_seq, unconfirmed_since: Some(now) };
         effects.push(LinkEffect::Fetch {
             shard,
             from_seq: next_seq,
-            prev_chain_hash: mirrored_shard.state.chain_hash,
+            prev_chain_hash: mirrored_shard.mirror_state.chain_hash,
         });
     }
 
@@ -414,101 +429,106 @@ impl LinkCore {
         }
         let is_faulted = state.fault.is_some();
         let is_repaired = !is_faulted
-            && self.faults.get(&shard).is_some_and(|fault| fault.reason == FaultReason::CopyDamaged);
+            && self.faults.get(&shard).is_some_and(|fault| fault.reason == FaultReason::MirrorDamaged);
         if is_repaired {
             self.faults.remove(&shard);
         }
         let mirrored_shard = self.shards.entry(shard).or_insert_with(|| MirroredShard {
-            state: state.clone(),
-            fetch_state: FetchState::Paused(now),
-            source_mark: None,
-            source_responded: false,
-            rejected_since: None,
+            mirror_state: state.clone(),
+            fetch_state: FetchState::PausedUntil(now),
+            source_position: None,
+            has_source_responded: false,
+            fetches_rejected_since: None,
             last_fetch_accepted_at: now,
             behind_since_hlc: None,
-            frame_ages: FrameAges::default(),
-            buffered_batches: VecDeque::new(),
-            last_durable_report: None,
-            is_held: false,
+            frame_age_estimator: FrameAgeEstimator::default(),
+            buffered_seqs_and_sizes: VecDeque::new(),
+            last_durability_report: None,
+            is_fetch_suspended: false,
         });
-        if state.durable_seq > mirrored_shard.state.durable_seq {
+        if state.durable_seq > mirrored_shard.mirror_state.durable_seq {
             self.last_progress_at = now;
         }
-        let epoch_changed = state.leader_epoch != mirrored_shard.state.leader_epoch;
-        mirrored_shard.state = state;
+        let epoch_changed = state.leader_epoch != mirrored_shard.mirror_state.leader_epoch;
+        mirrored_shard.mirror_state = state;
         if epoch_changed && !is_faulted {
             // Release the credit of frames buffered under the previous leader epoch, because they may never be
             // appended. The new epoch fetches from the log's end and sends its own durable reports.
-            self.credit
-                .release_bytes(mirrored_shard.buffered_batches.drain(..).map(|(_, bytes)| bytes).sum());
-            mirrored_shard.last_durable_report = None;
-            if mirrored_shard.state.leader_epoch.is_none() {
+            self.credit.release_buffered_bytes(
+                mirrored_shard.buffered_seqs_and_sizes.drain(..).map(|(_, bytes)| bytes).sum(),
+            );
+            mirrored_shard.last_durability_report = None;
+            if mirrored_shard.mirror_state.leader_epoch.is_none() {
                 // Forget the source's position, which would go stale now that another node mirrors this shard.
-                mirrored_shard.source_mark = None;
+                mirrored_shard.source_position = None;
                 mirrored_shard.behind_since_hlc = None;
-                mirrored_shard.source_responded = false;
+                mirrored_shard.has_source_responded = false;
             }
             if matches!(mirrored_shard.fetch_state, FetchState::Requested { .. }) {
-                if self.connected {
-                    effects.push(LinkEffect::Stop(shard));
+                if self.is_connected {
+                    effects.push(LinkEffect::CancelFetch(shard));
                 }
-                mirrored_shard.fetch_state = FetchState::Paused(now);
+                mirrored_shard.fetch_state = FetchState::PausedUntil(now);
             }
         }
         if is_repaired && matches!(mirrored_shard.fetch_state, FetchState::Faulted) {
-            mirrored_shard.fetch_state = FetchState::Paused(now);
+            mirrored_shard.fetch_state = FetchState::PausedUntil(now);
         }
         if is_faulted {
-            if self.connected && matches!(mirrored_shard.fetch_state, FetchState::Requested { .. }) {
-                effects.push(LinkEffect::Stop(shard));
+            if self.is_connected && matches!(mirrored_shard.fetch_state, FetchState::Requested { .. }) {
+                effects.push(LinkEffect::CancelFetch(shard));
             }
             mirrored_shard.fetch_state = FetchState::Faulted;
             // Release the credit of the buffered frames, because the faulted mirror has discarded them.
-            self.credit
-                .release_bytes(mirrored_shard.buffered_batches.drain(..).map(|(_, bytes)| bytes).sum());
+            self.credit.release_buffered_bytes(
+                mirrored_shard.buffered_seqs_and_sizes.drain(..).map(|(_, bytes)| bytes).sum(),
+            );
         }
-        while let Some(&(seq, bytes)) = mirrored_shard.buffered_batches.front()
-            && seq <= mirrored_shard.state.durable_seq
+        while let Some(&(seq, bytes)) = mirrored_shard.buffered_seqs_and_sizes.front()
+            && seq <= mirrored_shard.mirror_state.durable_seq
         {
-            mirrored_shard.buffered_batches.pop_front();
-            self.credit.release_bytes(bytes);
+            mirrored_shard.buffered_seqs_and_sizes.pop_front();
+            self.credit.release_buffered_bytes(bytes);
         }
-        if mirrored_shard.source_mark.is_none_or(|mark| mark.seq <= mirrored_shard.state.durable_seq) {
+        if mirrored_shard
+            .source_position
+            .is_none_or(|mark| mark.last_readable_seq <= mirrored_shard.mirror_state.durable_seq)
+        {
             mirrored_shard.behind_since_hlc = None;
         }
-        if self.connected {
+        if self.is_connected {
             let has_recent_durable_report =
-                mirrored_shard.last_durable_report.is_some_and(|(_, reported_at)| {
-                    reported_at <= now && now.0 < reported_at.0 + DURABLE_REPORT_INTERVAL_MS
+                mirrored_shard.last_durability_report.is_some_and(|(_, reported_at)| {
+                    reported_at <= now && now.0 < reported_at.0 + MIN_DURABILITY_REPORT_INTERVAL_MS
                 });
             if !has_recent_durable_report {
-                Self::report_durable(self.config.local_incarnation, shard, mirrored_shard, now, effects);
+                Self::report_durable_seq(self.config.local_incarnation, shard, mirrored_shard, now, effects);
             }
-            if matches!(mirrored_shard.fetch_state, FetchState::Paused(since) if since <= now) {
+            if matches!(mirrored_shard.fetch_state, FetchState::PausedUntil(since) if since <= now) {
                 Self::send_fetch(shard, mirrored_shard, now, effects);
             }
         }
-        self.flush_credit(self.credit.target_share_bytes() / 8, now, effects);
+        self.grant_or_withdraw_credit(self.credit.target_share_bytes() / 8, now, effects);
     }
 
-    fn report_durable(
+    fn report_durable_seq(
         incarnation: u32,
         shard: ShardId,
         mirrored_shard: &mut MirroredShard,
         now: Timestamp,
         effects: &mut Vec<LinkEffect>,
     ) {
-        let state = &mirrored_shard.state;
-        let should_report = match mirrored_shard.last_durable_report {
+        let state = &mirrored_shard.mirror_state;
+        let should_report = match mirrored_shard.last_durability_report {
             Some((reported_seq, _)) => state.durable_seq > reported_seq,
             // Even an empty mirror sends an initial report. Without that report, the origin could not tell which of
             // its frames exist in no other region.
             None => state.durable_seq > Seq::ZERO || state.appended_seq == Seq::ZERO,
         };
         if should_report && let Some(epoch) = state.leader_epoch {
-            mirrored_shard.last_durable_report = Some((mirrored_shard.state.durable_seq, now));
-            let (seq, totals) = (mirrored_shard.state.durable_seq, mirrored_shard.state.totals);
-            effects.push(LinkEffect::Durable(
+            mirrored_shard.last_durability_report = Some((mirrored_shard.mirror_state.durable_seq, now));
+            let (seq, totals) = (mirrored_shard.mirror_state.durable_seq, mirrored_shard.mirror_state.totals);
+            effects.push(LinkEffect::ReportDurable(
                 shard,
                 DurableMark { seq, totals, incarnation_and_epoch: (incarnation, epoch) },
             ));
@@ -517,15 +537,15 @@ impl LinkCore {
 
     /// Sends the source the credit that it is owed, if that is at least `min_bytes`. Withdraws any credit beyond this
     /// connection's target share.
-    fn flush_credit(&mut self, min_bytes: u64, now: Timestamp, effects: &mut Vec<LinkEffect>) {
-        if !self.connected {
+    fn grant_or_withdraw_credit(&mut self, min_bytes: u64, now: Timestamp, effects: &mut Vec<LinkEffect>) {
+        if !self.is_connected {
             return;
         }
-        if let Some(bytes) = self.credit.take_grant_bytes(min_bytes) {
-            effects.push(LinkEffect::Credit(bytes));
+        if let Some(bytes) = self.credit.take_grantable_bytes(min_bytes) {
+            effects.push(LinkEffect::GrantCredit(bytes));
         }
         if let Some(bytes) = self.credit.take_withdrawal_request(now) {
-            effects.push(LinkEffect::Withdraw(bytes));
+            effects.push(LinkEffect::WithdrawCredit(bytes));
         }
     }
 
@@ -535,7 +555,7 @@ impl LinkCore {
     }
 
     /// The share of the link's credit that this connection should have.
-    pub(crate) fn credit_target(&self) -> u64 {
+    pub(crate) fn target_credit_bytes(&self) -> u64 {
         self.credit.target_share_bytes()
     }
 
@@ -545,57 +565,59 @@ impl LinkCore {
     }
 
     /// Whether this node mirrors `shard`, its log ends before `seq`, and the source has more.
-    pub(crate) fn can_advance_towards(&self, shard: ShardId, seq: Seq) -> bool {
-        self.shards.get(&shard).is_some_and(|MirroredShard { state, source_mark, .. }| {
-            state.leader_epoch.is_some()
-                && state.appended_seq < seq
-                && source_mark.is_some_and(|mark| mark.seq > state.appended_seq)
+    pub(crate) fn can_advance_towards_seq(&self, shard: ShardId, seq: Seq) -> bool {
+        self.shards.get(&shard).is_some_and(|MirroredShard { mirror_state, source_position, .. }| {
+            mirror_state.leader_epoch.is_some()
+                && mirror_state.appended_seq < seq
+                && source_position.is_some_and(|mark| mark.last_readable_seq > mirror_state.appended_seq)
         })
     }
 
     /// Stops fetching the shards that `is_held` selects, and lets the next tick fetch the others.
-    pub(crate) fn hold_shards(
+    pub(crate) fn suspend_fetches(
         &mut self,
         is_held: impl Fn(ShardId) -> bool,
         now: Timestamp,
         effects: &mut Vec<LinkEffect>,
     ) {
         for (&shard, mirrored_shard) in &mut self.shards {
-            mirrored_shard.is_held = is_held(shard);
-            if !mirrored_shard.is_held {
+            mirrored_shard.is_fetch_suspended = is_held(shard);
+            if !mirrored_shard.is_fetch_suspended {
                 continue;
             }
-            mirrored_shard.rejected_since = None;
+            mirrored_shard.fetches_rejected_since = None;
             if matches!(mirrored_shard.fetch_state, FetchState::Requested { .. }) {
-                mirrored_shard.fetch_state = FetchState::Paused(now);
-                effects.push(LinkEffect::Stop(shard));
+                mirrored_shard.fetch_state = FetchState::PausedUntil(now);
+                effects.push(LinkEffect::CancelFetch(shard));
             }
         }
     }
 
     /// Returns the shards for which the source has frames waiting.
     pub(crate) fn backlogged_shards(&self) -> impl Iterator<Item = ShardId> {
-        self.shards.iter().filter(|(_, shard)| shard.has_unsent_frames()).map(|(shard, _)| *shard)
+        self.shards.iter().filter(|(_, shard)| shard.has_unreceived_frames()).map(|(shard, _)| *shard)
     }
 
     /// Stops mirroring a shard, and releases the credit of its buffered frames.
     pub(crate) fn remove_shard(&mut self, shard: ShardId, effects: &mut Vec<LinkEffect>) {
-        self.begin_move(shard, effects);
+        self.begin_reassignment(shard, effects);
         self.faults.remove(&shard);
         if let Some(removed) = self.shards.remove(&shard) {
-            self.credit.release_bytes(removed.buffered_batches.iter().map(|&(_, bytes)| bytes).sum());
+            self.credit.release_buffered_bytes(
+                removed.buffered_seqs_and_sizes.iter().map(|&(_, bytes)| bytes).sum(),
+            );
         }
     }
 
     /// Stops fetching a shard that is moving to another connection.
-    pub(crate) fn begin_move(&mut self, shard: ShardId, effects: &mut Vec<LinkEffect>) {
+    pub(crate) fn begin_reassignment(&mut self, shard: ShardId, effects: &mut Vec<LinkEffect>) {
         let Some(mirrored_shard) = self.shards.get_mut(&shard) else { return };
-        if self.connected && matches!(mirrored_shard.fetch_state, FetchState::Requested { .. }) {
-            effects.push(LinkEffect::Stop(shard));
+        if self.is_connected && matches!(mirrored_shard.fetch_state, FetchState::Requested { .. }) {
+            effects.push(LinkEffect::CancelFetch(shard));
         }
-        mirrored_shard.rejected_since = None;
+        mirrored_shard.fetches_rejected_since = None;
         if !matches!(mirrored_shard.fetch_state, FetchState::Faulted) {
-            mirrored_shard.fetch_state = FetchState::Moving;
+            mirrored_shard.fetch_state = FetchState::Reassigning;
         }
     }
 
@@ -605,7 +627,7 @@ impl LinkCore {
         let mirrored_shard = self
             .shards
             .get(&shard)
-            .filter(|mirrored_shard| mirrored_shard.buffered_batches.is_empty())
+            .filter(|mirrored_shard| mirrored_shard.buffered_seqs_and_sizes.is_empty())
             .is_some();
         let mirrored_shard = mirrored_shard.then(|| self.shards.remove(&shard)).flatten()?;
         Some(DetachedShard { mirrored_shard, fault: self.faults.remove(&shard) })
@@ -624,16 +646,16 @@ impl LinkCore {
         if let Some(fault) = fault {
             self.faults.insert(shard, fault);
         }
-        mirrored_shard.source_responded = false;
+        mirrored_shard.has_source_responded = false;
         // Forget the last report of this mirror's durable position, so that the new source is sent one too.
-        mirrored_shard.last_durable_report = None;
+        mirrored_shard.last_durability_report = None;
         mirrored_shard.last_fetch_accepted_at = now;
         if !matches!(mirrored_shard.fetch_state, FetchState::Faulted) {
-            mirrored_shard.fetch_state = FetchState::Paused(fetch_at);
+            mirrored_shard.fetch_state = FetchState::PausedUntil(fetch_at);
         }
-        if self.connected {
-            Self::report_durable(self.config.local_incarnation, shard, &mut mirrored_shard, now, effects);
-            if matches!(mirrored_shard.fetch_state, FetchState::Paused(fetch_at) if fetch_at <= now) {
+        if self.is_connected {
+            Self::report_durable_seq(self.config.local_incarnation, shard, &mut mirrored_shard, now, effects);
+            if matches!(mirrored_shard.fetch_state, FetchState::PausedUntil(fetch_at) if fetch_at <= now) {
                 Self::send_fetch(shard, &mut mirrored_shard, now, effects);
             }
         }
@@ -644,41 +666,46 @@ impl LinkCore {
     /// not trigger a reconnect.
     pub(crate) fn defer_fetch(&mut self, shard: ShardId, fetch_at: Timestamp) {
         if let Some(mirrored_shard) = self.shards.get_mut(&shard)
-            && !matches!(mirrored_shard.fetch_state, FetchState::Faulted | FetchState::Moving)
+            && !matches!(mirrored_shard.fetch_state, FetchState::Faulted | FetchState::Reassigning)
         {
-            mirrored_shard.rejected_since = None;
-            mirrored_shard.fetch_state = FetchState::Paused(fetch_at);
+            mirrored_shard.fetches_rejected_since = None;
+            mirrored_shard.fetch_state = FetchState::PausedUntil(fetch_at);
         }
     }
 
     /// Returns a shard's durable seq, or `None` if the shard is not on this connection.
     pub(crate) fn durable_seq(&self, shard: ShardId) -> Option<Seq> {
-        self.shards.get(&shard).map(|mirrored_shard| mirrored_shard.state.durable_seq)
+        self.shards.get(&shard).map(|mirrored_shard| mirrored_shard.mirror_state.durable_seq)
     }
 
     /// Whether the connection is up and every shard is durable up to the position that the source reported.
     pub(crate) fn is_caught_up(&self) -> bool {
-        self.connected && self.shards.values().all(|shard| shard.has_source_position() && !shard.is_behind())
+        self.is_connected
+            && self.shards.values().all(|shard| shard.has_source_position() && !shard.is_behind())
     }
 
     /// Returns each shard's wait state. `is_reachable` tells whether the link's source can be reached at all.
     pub(crate) fn wait_states(&self, is_reachable: bool) -> impl Iterator<Item = (ShardId, ShardWaitState)> {
         self.shards.iter().map(move |(&shard, mirrored_shard)| {
-            let is_streaming = self.connected
-                && matches!(mirrored_shard.fetch_state, FetchState::Requested { pending_since: None, .. });
+            let is_streaming = self.is_connected
+                && matches!(
+                    mirrored_shard.fetch_state,
+                    FetchState::Requested { unconfirmed_since: None, .. }
+                );
             let is_faulted = matches!(mirrored_shard.fetch_state, FetchState::Faulted);
-            let is_held_back = mirrored_shard.is_held
+            let is_held_back = mirrored_shard.is_fetch_suspended
                 || self.credit.limit.is_paused
                 || (is_streaming && self.credit.is_withheld());
-            let wait_state = if mirrored_shard.state.leader_epoch.is_none() || is_faulted || is_held_back {
-                ShardWaitState::Idle
-            } else if mirrored_shard.is_behind() {
-                if is_streaming { ShardWaitState::AwaitingFrames } else { ShardWaitState::AwaitingSource }
-            } else if is_reachable && !mirrored_shard.source_responded {
-                ShardWaitState::AwaitingSource
-            } else {
-                ShardWaitState::Idle
-            };
+            let wait_state =
+                if mirrored_shard.mirror_state.leader_epoch.is_none() || is_faulted || is_held_back {
+                    ShardWaitState::Idle
+                } else if mirrored_shard.is_behind() {
+                    if is_streaming { ShardWaitState::AwaitingFrames } else { ShardWaitState::AwaitingSource }
+                } else if is_reachable && !mirrored_shard.has_source_responded {
+                    ShardWaitState::AwaitingSource
+                } else {
+                    ShardWaitState::Idle
+                };
             (shard, wait_state)
         })
     }
@@ -689,24 +716,24 @@ impl LinkCore {
         status.oldest_missing_event_age = Some(Duration::ZERO);
         for mirrored_shard in self.shards.values() {
             let lag = mirrored_shard.lag();
-            status.lag_events += lag.events;
+            status.lag_events += lag.event_count;
             status.lag_bytes += lag.payload_bytes;
-            if lag.events > 0 {
+            if lag.event_count > 0 {
                 status.oldest_missing_event_age = status
                     .oldest_missing_event_age
-                    .zip(mirrored_shard.oldest_unmirrored_age(now))
+                    .zip(mirrored_shard.oldest_unmirrored_frame_age(now))
                     .map(|(oldest_age, shard_age)| oldest_age.max(shard_age));
             }
         }
-        let is_stale = now.0 >= self.last_received_at.0 + STALE_AFTER_SILENCE_MS;
+        let is_stale = now.0 >= self.last_received_at.0 + SOURCE_POSITION_STALE_AFTER_MS;
         status.is_lag_known =
-            self.connected && !is_stale && self.shards.values().all(MirroredShard::is_lag_known);
+            self.is_connected && !is_stale && self.shards.values().all(MirroredShard::is_lag_known);
         status.faults = self.faults.values().cloned().collect();
         status.state = if !self.faults.is_empty() {
             LinkState::Faulted
-        } else if self.stalled && !self.credit.limit.is_paused {
+        } else if self.is_stalled && !self.credit.limit.is_paused {
             LinkState::Stalled
-        } else if self.connected && self.shards.values().all(MirroredShard::has_source_position) {
+        } else if self.is_connected && self.shards.values().all(MirroredShard::has_source_position) {
             LinkState::Live
         } else {
             LinkState::Connecting

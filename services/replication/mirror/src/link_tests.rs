@@ -3,10 +3,14 @@
 use std::time::Duration;
 
 use super::*;
-use crate::tests_support::{build_log, chain_hash_at, shard, source_mark};
+use crate::tests_support::{build_log, chain_hash_at, source_position, test_shard_id};
 
-const LINK_CONFIG: LinkConfig =
-    LinkConfig { credit_bytes: 8_000, stall_timeout_ms: 10_000, retry_delay_ms: 1_000, local_incarnation: 3 };
+const LINK_CONFIG: LinkConfig = LinkConfig {
+    credit_bytes: 8_000,
+    stall_timeout_ms: 10_000,
+    fetch_retry_delay_ms: 1_000,
+    local_incarnation: 3,
+};
 const EPOCH: LeaderEpoch = LeaderEpoch(2);
 
 /// A link with a simulated clock and a record of the credit it has granted.
@@ -38,8 +42,10 @@ impl Fixture {
         }
         let mut effects = Vec::new();
         self.link.step(input, Timestamp(self.now_ms), &mut effects);
-        self.granted_bytes +=
-            effects.iter().map(|e| if let LinkEffect::Credit(bytes) = e { *bytes } else { 0 }).sum::<u64>();
+        self.granted_bytes += effects
+            .iter()
+            .map(|e| if let LinkEffect::GrantCredit(bytes) = e { *bytes } else { 0 })
+            .sum::<u64>();
         effects
     }
 
@@ -52,8 +58,8 @@ impl Fixture {
         self.step(LinkInput::Frames { shard: frames[0].header.shard_id(), frames: frames.to_vec() })
     }
 
-    fn reject(&mut self, shard: ShardId, reason: RejectReason) -> Vec<LinkEffect> {
-        self.step(LinkInput::Rejected { shard, reason, last_seq: Seq(1), message: "rejected".into() })
+    fn reject(&mut self, shard: ShardId, reason: FetchRejectReason) -> Vec<LinkEffect> {
+        self.step(LinkInput::Rejected { shard, reason, source_last_seq: Seq(1), message: "rejected".into() })
     }
 
     /// Advances the clock in ticks, and answers pings if `peer_responds`.
@@ -84,8 +90,8 @@ fn mirror_state(log: &[Frame], appended: u64, durable: u64) -> MirrorState {
         chain_hash: chain_hash_at(log, appended),
         durable_seq: Seq(durable),
         applied_seq: Seq(durable),
-        totals: source_mark(durable).totals,
-        hlc: source_mark(durable).hlc,
+        totals: source_position(durable).totals,
+        last_applied_hlc: source_position(durable).last_frame_hlc,
         leader_epoch: Some(EPOCH),
         is_follower: false,
         is_past_incarnation: false,
@@ -116,7 +122,9 @@ fn appended_frames(effects: &[LinkEffect]) -> Vec<Frame> {
 fn durable_reports(effects: &[LinkEffect]) -> Vec<(ShardId, DurableMark)> {
     effects
         .iter()
-        .filter_map(|e| if let LinkEffect::Durable(shard, mark) = e { Some((*shard, *mark)) } else { None })
+        .filter_map(
+            |e| if let LinkEffect::ReportDurable(shard, mark) = e { Some((*shard, *mark)) } else { None },
+        )
         .collect()
 }
 
@@ -130,19 +138,19 @@ fn total_bytes(frames: &[Frame]) -> u64 {
 
 #[test]
 fn fetches_from_end_of_each_mirror() {
-    let (shard_log, log_b) = (build_log(shard(0), 1, 9, 10), build_log(shard(1), 1, 9, 10));
+    let (shard_log, log_b) = (build_log(test_shard_id(0), 1, 9, 10), build_log(test_shard_id(1), 1, 9, 10));
     let mut fixture = Fixture::new();
     assert!(fixture.report_mirror_progress(&shard_log, 4, 2).is_empty(), "not connected");
     let effects = fixture.step(LinkInput::Connected);
     assert_eq!(
         fetch_requests(&effects),
-        [(shard(0), 5, chain_hash_at(&shard_log, 4))],
+        [(test_shard_id(0), 5, chain_hash_at(&shard_log, 4))],
         "after what is appended, durable or not"
     );
-    assert!(matches!(effects[0], LinkEffect::Credit(8_000)));
+    assert!(matches!(effects[0], LinkEffect::GrantCredit(8_000)));
     assert_eq!(
         fetch_requests(&fixture.report_mirror_progress(&log_b, 0, 0)),
-        [(shard(1), 1, ChainHash::GENESIS)],
+        [(test_shard_id(1), 1, ChainHash::GENESIS)],
         "a copy that is opened later"
     );
     assert!(fetch_requests(&fixture.report_mirror_progress(&log_b, 0, 0)).is_empty(), "once");
@@ -150,23 +158,23 @@ fn fetches_from_end_of_each_mirror() {
 
 #[test]
 fn fetches_only_once_mirror_has_leader() {
-    let shard_log = build_log(shard(0), 1, 9, 10);
+    let shard_log = build_log(test_shard_id(0), 1, 9, 10);
     let mut fixture = Fixture::new();
     fixture.step(LinkInput::Connected);
     fixture.step(LinkInput::MirrorChanged(
-        shard(0),
+        test_shard_id(0),
         MirrorState { leader_epoch: None, ..mirror_state(&shard_log, 3, 3) },
     ));
     assert!(fetch_requests(&fixture.advance_clock(2_000, true)).is_empty());
     assert_eq!(
         fetch_requests(&fixture.report_mirror_progress(&shard_log, 3, 3)),
-        [(shard(0), 4, chain_hash_at(&shard_log, 3))]
+        [(test_shard_id(0), 4, chain_hash_at(&shard_log, 3))]
     );
 }
 
 #[test]
 fn appends_frames_in_order_exactly_once() {
-    let shard_log = build_log(shard(0), 1, 9, 10);
+    let shard_log = build_log(test_shard_id(0), 1, 9, 10);
     let mut fixture = Fixture::new_connected(&[(&shard_log, 2)]);
     assert_eq!(appended_frames(&fixture.receive_frames(&shard_log[2..4])), shard_log[2..4]);
     assert!(appended_frames(&fixture.receive_frames(&shard_log[2..4])).is_empty(), "twice");
@@ -178,11 +186,13 @@ fn appends_frames_in_order_exactly_once() {
     );
     let frames_with_gap = [shard_log[6].clone(), shard_log[8].clone()];
     assert!(appended_frames(&fixture.receive_frames(&frames_with_gap)).is_empty(), "with a hole inside");
-    let foreign_frames =
-        LinkInput::Frames { shard: shard(0), frames: build_log(shard(7), 1, 7, 10)[6..].to_vec() };
+    let foreign_frames = LinkInput::Frames {
+        shard: test_shard_id(0),
+        frames: build_log(test_shard_id(7), 1, 7, 10)[6..].to_vec(),
+    };
     assert!(appended_frames(&fixture.step(foreign_frames)).is_empty(), "another shard's");
     assert!(
-        appended_frames(&fixture.receive_frames(&build_log(shard(5), 1, 1, 10))).is_empty(),
+        appended_frames(&fixture.receive_frames(&build_log(test_shard_id(5), 1, 1, 10))).is_empty(),
         "frames of an unrequested shard are ignored"
     );
     // All credit is refunded: immediately for discarded frames, and for appended frames once they are durable.
@@ -198,34 +208,36 @@ fn appends_frames_in_order_exactly_once() {
 
 #[test]
 fn retries_lagging_source_after_delay() {
-    let shard_log = build_log(shard(0), 1, 9, 10);
-    for reason in [RejectReason::Behind, RejectReason::UnknownShard] {
+    let shard_log = build_log(test_shard_id(0), 1, 9, 10);
+    for reason in [FetchRejectReason::SourceBehindMirror, FetchRejectReason::UnknownShard] {
         let mut fixture = Fixture::new_connected(&[(&shard_log, 5)]);
         assert_eq!(fixture.status().state, LinkState::Connecting, "what is missing is not known yet");
-        fixture.reject(shard(0), reason);
+        fixture.reject(test_shard_id(0), reason);
         assert!(fetch_requests(&fixture.advance_clock(900, true)).is_empty());
         assert_eq!(
             fetch_requests(&fixture.advance_clock(200, true)),
-            [(shard(0), 6, chain_hash_at(&shard_log, 5))]
+            [(test_shard_id(0), 6, chain_hash_at(&shard_log, 5))]
         );
         assert!(fixture.status().faults.is_empty());
         assert_eq!(fixture.status().state, LinkState::Connecting, "nor is it now");
-        fixture.step(LinkInput::Mark(shard(0), source_mark(5)));
+        fixture.step(LinkInput::PositionReported(test_shard_id(0), source_position(5)));
         assert_eq!(fixture.status().state, LinkState::Live);
     }
 }
 
 #[test]
 fn divergence_permanently_faults_only_its_shard() {
-    for (reason, fault_name) in
-        [(RejectReason::ChainDiffers, "CHAIN_DIFFERS"), (RejectReason::OriginShorter, "ORIGIN_SHORTER")]
-    {
-        let (shard_log, log_b) = (build_log(shard(0), 1, 9, 10), build_log(shard(1), 1, 9, 10));
+    for (reason, fault_name) in [
+        (FetchRejectReason::ChainHashMismatch, "CHAIN_DIFFERS"),
+        (FetchRejectReason::OriginLogShorter, "ORIGIN_SHORTER"),
+    ] {
+        let (shard_log, log_b) =
+            (build_log(test_shard_id(0), 1, 9, 10), build_log(test_shard_id(1), 1, 9, 10));
         let mut fixture = Fixture::new_connected(&[(&shard_log, 5), (&log_b, 5)]);
-        fixture.reject(shard(0), reason);
+        fixture.reject(test_shard_id(0), reason);
         let status = fixture.status();
         assert_eq!(status.state, LinkState::Faulted);
-        assert_eq!((status.faults[0].shard, status.faults[0].reason.name()), (shard(0), fault_name));
+        assert_eq!((status.faults[0].shard, status.faults[0].reason.name()), (test_shard_id(0), fault_name));
         assert!(appended_frames(&fixture.receive_frames(&shard_log[5..7])).is_empty(), "nothing is appended");
         assert_eq!(
             appended_frames(&fixture.receive_frames(&log_b[5..7])),
@@ -234,14 +246,18 @@ fn divergence_permanently_faults_only_its_shard() {
         );
         // Nothing clears the fault: not a state report, time, a late message or a new connection.
         assert!(fetch_requests(&fixture.report_mirror_progress(&shard_log, 5, 5)).is_empty());
-        fixture.reject(shard(0), RejectReason::Behind);
-        fixture.reject(shard(0), RejectReason::Damaged);
-        assert!(fetch_requests(&fixture.advance_clock(60_000, true)).iter().all(|fetch| fetch.0 != shard(0)));
+        fixture.reject(test_shard_id(0), FetchRejectReason::SourceBehindMirror);
+        fixture.reject(test_shard_id(0), FetchRejectReason::SourceDamaged);
+        assert!(
+            fetch_requests(&fixture.advance_clock(60_000, true))
+                .iter()
+                .all(|fetch| fetch.0 != test_shard_id(0))
+        );
         fixture.report_mirror_progress(&log_b, 7, 7);
         fixture.step(LinkInput::Disconnected);
         assert_eq!(
             fetch_requests(&fixture.step(LinkInput::Connected)),
-            [(shard(1), 8, chain_hash_at(&log_b, 7))]
+            [(test_shard_id(1), 8, chain_hash_at(&log_b, 7))]
         );
         assert_eq!(fixture.status().faults[0].reason.name(), fault_name);
     }
@@ -249,24 +265,24 @@ fn divergence_permanently_faults_only_its_shard() {
 
 #[test]
 fn faulted_mirror_drops_frames_and_releases_credit() {
-    let shard_log = build_log(shard(0), 1, 9, 500);
+    let shard_log = build_log(test_shard_id(0), 1, 9, 500);
     let mut fixture = Fixture::new_connected(&[(&shard_log, 2)]);
     fixture.receive_frames(&shard_log[2..6]);
     let fault = ShardFault {
-        shard: shard(0),
+        shard: test_shard_id(0),
         seq: Seq(5),
-        reason: FaultReason::ChainDiffers,
+        reason: FaultReason::ChainHashMismatch,
         message: "differs".into(),
     };
     fixture.step(LinkInput::MirrorChanged(
-        shard(0),
+        test_shard_id(0),
         MirrorState { fault: Some(fault.clone()), ..mirror_state(&shard_log, 4, 2) },
     ));
     assert_eq!(fixture.status().faults.first(), Some(&fault));
-    fixture.reject(shard(0), RejectReason::Damaged);
+    fixture.reject(test_shard_id(0), FetchRejectReason::SourceDamaged);
     assert!(appended_frames(&fixture.receive_frames(&shard_log[6..8])).is_empty());
     fixture.step(LinkInput::MirrorChanged(
-        shard(0),
+        test_shard_id(0),
         MirrorState { fault: Some(fault), ..mirror_state(&shard_log, 4, 4) },
     ));
     assert!(fetch_requests(&fixture.advance_clock(60_000, true)).is_empty());
@@ -275,13 +291,13 @@ fn faulted_mirror_drops_frames_and_releases_credit() {
 
 #[test]
 fn retries_damaged_source_and_clears_fault_on_delivery() {
-    let shard_log = build_log(shard(0), 1, 9, 10);
+    let shard_log = build_log(test_shard_id(0), 1, 9, 10);
     let mut fixture = Fixture::new_connected(&[(&shard_log, 5)]);
-    fixture.reject(shard(0), RejectReason::Damaged);
-    assert_eq!(fixture.status().faults[0].reason, FaultReason::Damaged);
+    fixture.reject(test_shard_id(0), FetchRejectReason::SourceDamaged);
+    assert_eq!(fixture.status().faults[0].reason, FaultReason::SourceDamaged);
     assert_eq!(
         fetch_requests(&fixture.advance_clock(10_000, true)),
-        [(shard(0), 6, chain_hash_at(&shard_log, 5))]
+        [(test_shard_id(0), 6, chain_hash_at(&shard_log, 5))]
     );
     assert_eq!(fixture.status().faults.len(), 1);
     fixture.receive_frames(&shard_log[5..6]);
@@ -290,16 +306,16 @@ fn retries_damaged_source_and_clears_fault_on_delivery() {
 
 #[test]
 fn damaged_source_does_not_count_as_stall() {
-    let shard_log = build_log(shard(0), 1, 9, 10);
+    let shard_log = build_log(test_shard_id(0), 1, 9, 10);
     let mut fixture = Fixture::new_connected(&[(&shard_log, 5)]);
     for _ in 0..5 {
-        fixture.step(LinkInput::Mark(shard(0), source_mark(9)));
-        fixture.reject(shard(0), RejectReason::Damaged);
+        fixture.step(LinkInput::PositionReported(test_shard_id(0), source_position(9)));
+        fixture.reject(test_shard_id(0), FetchRejectReason::SourceDamaged);
         let effects = fixture.advance_clock(10_000, true);
         assert_eq!(count_reconnects(&effects), 0, "reconnecting would not help");
-        assert_eq!(fetch_requests(&effects), [(shard(0), 6, chain_hash_at(&shard_log, 5))]);
+        assert_eq!(fetch_requests(&effects), [(test_shard_id(0), 6, chain_hash_at(&shard_log, 5))]);
     }
-    fixture.step(LinkInput::Mark(shard(0), source_mark(9)));
+    fixture.step(LinkInput::PositionReported(test_shard_id(0), source_position(9)));
     assert_eq!(count_reconnects(&fixture.advance_clock(9_900, true)), 0);
     assert_eq!(
         count_reconnects(&fixture.advance_clock(100, true)),
@@ -310,7 +326,7 @@ fn damaged_source_does_not_count_as_stall() {
 
 #[test]
 fn refetches_after_reconnect_once_mirror_end_is_known() {
-    let (shard_log, log_b) = (build_log(shard(0), 1, 9, 1000), build_log(shard(1), 1, 9, 10));
+    let (shard_log, log_b) = (build_log(test_shard_id(0), 1, 9, 1000), build_log(test_shard_id(1), 1, 9, 10));
     let mut fixture = Fixture::new_connected(&[(&shard_log, 2), (&log_b, 0)]);
     fixture.receive_frames(&shard_log[2..5]);
     fixture.step(LinkInput::Disconnected);
@@ -318,7 +334,7 @@ fn refetches_after_reconnect_once_mirror_end_is_known() {
     let effects = fixture.step(LinkInput::Connected);
     assert_eq!(
         fetch_requests(&effects),
-        [(shard(1), 1, ChainHash::GENESIS)],
+        [(test_shard_id(1), 1, ChainHash::GENESIS)],
         "frames 3 to 5 are still on their way to their copy"
     );
     assert_eq!(fixture.granted_bytes, 8_000 - total_bytes(&shard_log[2..5]), "and still fill memory");
@@ -330,7 +346,7 @@ fn refetches_after_reconnect_once_mirror_end_is_known() {
     );
     assert_eq!(
         fetch_requests(&fixture.report_mirror_progress(&shard_log, 5, 5)),
-        [(shard(0), 6, chain_hash_at(&shard_log, 5))]
+        [(test_shard_id(0), 6, chain_hash_at(&shard_log, 5))]
     );
     assert_eq!(
         appended_frames(&fixture.receive_frames(&shard_log[4..6])),
@@ -349,7 +365,7 @@ fn refetches_after_reconnect_once_mirror_end_is_known() {
 
 #[test]
 fn credit_released_while_disconnected_is_granted_once() {
-    let shard_log = build_log(shard(0), 1, 9, 1000);
+    let shard_log = build_log(test_shard_id(0), 1, 9, 1000);
     let mut fixture = Fixture::new_connected(&[(&shard_log, 0)]);
     fixture.receive_frames(&shard_log[..4]);
     fixture.step(LinkInput::Disconnected);
@@ -362,7 +378,7 @@ fn credit_released_while_disconnected_is_granted_once() {
 
 #[test]
 fn reconnect_grants_no_credit_while_buffer_is_full() {
-    let (shard_log, log_b) = (build_log(shard(0), 1, 9, 1000), build_log(shard(1), 1, 9, 10));
+    let (shard_log, log_b) = (build_log(test_shard_id(0), 1, 9, 1000), build_log(test_shard_id(1), 1, 9, 10));
     let mut fixture = Fixture::new_connected(&[(&shard_log, 0), (&log_b, 0)]);
     fixture.receive_frames(&shard_log[..8]);
     assert!(total_bytes(&shard_log[..8]) > 8_000, "the last frame overdraws");
@@ -379,7 +395,7 @@ fn reconnect_grants_no_credit_while_buffer_is_full() {
 
 #[test]
 fn batches_credit_until_threshold_or_next_tick() {
-    let shard_log = build_log(shard(0), 1, 9, 100);
+    let shard_log = build_log(test_shard_id(0), 1, 9, 100);
     let frame_bytes = total_bytes(&shard_log[..1]);
     let mut fixture = Fixture::new_connected(&[(&shard_log, 0)]);
     for frame in &shard_log {
@@ -401,13 +417,17 @@ fn batches_credit_until_threshold_or_next_tick() {
 
 #[test]
 fn reports_durable_seqs_and_repeats_them_on_reconnect() {
-    let shard_log = build_log(shard(0), 1, 9, 10);
+    let shard_log = build_log(test_shard_id(0), 1, 9, 10);
     let mut fixture = Fixture::new();
     fixture.report_mirror_progress(&shard_log, 4, 3);
     let expected_report = |seq| {
         (
-            shard(0),
-            DurableMark { seq: Seq(seq), totals: source_mark(seq).totals, incarnation_and_epoch: (3, EPOCH) },
+            test_shard_id(0),
+            DurableMark {
+                seq: Seq(seq),
+                totals: source_position(seq).totals,
+                incarnation_and_epoch: (3, EPOCH),
+            },
         )
     };
     assert_eq!(
@@ -439,11 +459,11 @@ fn reports_durable_seqs_and_repeats_them_on_reconnect() {
 
 #[test]
 fn backlog_without_progress_is_a_stall() {
-    let shard_log = build_log(shard(0), 1, 9, 10);
+    let shard_log = build_log(test_shard_id(0), 1, 9, 10);
     let mut fixture = Fixture::new_connected(&[(&shard_log, 5)]);
-    fixture.step(LinkInput::Mark(shard(0), source_mark(5)));
+    fixture.step(LinkInput::PositionReported(test_shard_id(0), source_position(5)));
     assert_eq!(count_reconnects(&fixture.advance_clock(60_000, true)), 0, "nothing to read");
-    fixture.step(LinkInput::Mark(shard(0), source_mark(6)));
+    fixture.step(LinkInput::PositionReported(test_shard_id(0), source_position(6)));
     assert_eq!(count_reconnects(&fixture.advance_clock(9_900, true)), 0);
     assert_eq!(
         count_reconnects(&fixture.advance_clock(100, true)),
@@ -455,7 +475,7 @@ fn backlog_without_progress_is_a_stall() {
     assert_eq!(fixture.status().reconnect_count, 1);
     assert_eq!(
         fetch_requests(&fixture.step(LinkInput::Connected)),
-        [(shard(0), 6, chain_hash_at(&shard_log, 5))]
+        [(test_shard_id(0), 6, chain_hash_at(&shard_log, 5))]
     );
     fixture.advance_clock(5_000, true);
     fixture.receive_frames(&shard_log[5..6]);
@@ -466,7 +486,7 @@ fn backlog_without_progress_is_a_stall() {
 
 #[test]
 fn unresponsive_peer_is_a_stall() {
-    let shard_log = build_log(shard(0), 1, 9, 10);
+    let shard_log = build_log(test_shard_id(0), 1, 9, 10);
     let mut fixture = Fixture::new_connected(&[(&shard_log, 5)]);
     // The peer never sent a mark, so it is unknown whether there is anything to read.
     assert_eq!(count_reconnects(&fixture.advance_clock(9_900, false)), 0);
@@ -475,9 +495,9 @@ fn unresponsive_peer_is_a_stall() {
 
 #[test]
 fn unanswered_fetch_is_a_stall() {
-    let (shard_log, log_b) = (build_log(shard(0), 1, 9, 10), build_log(shard(1), 1, 200, 10));
+    let (shard_log, log_b) = (build_log(test_shard_id(0), 1, 9, 10), build_log(test_shard_id(1), 1, 200, 10));
     let mut fixture = Fixture::new_connected(&[(&shard_log, 9), (&log_b, 0)]);
-    fixture.step(LinkInput::Mark(shard(1), source_mark(200)));
+    fixture.step(LinkInput::PositionReported(test_shard_id(1), source_position(200)));
     // Shard 1 keeps making progress, while the fetch of shard 0, which may have nothing to read, is never answered.
     let mut reconnect_count = 0;
     for i in 0..99 {
@@ -489,16 +509,16 @@ fn unanswered_fetch_is_a_stall() {
     fixture.report_mirror_progress(&log_b, 99, 99);
     fixture.step(LinkInput::Disconnected);
     fixture.step(LinkInput::Connected);
-    fixture.step(LinkInput::Mark(shard(0), source_mark(9)));
-    fixture.step(LinkInput::Mark(shard(1), source_mark(99)));
+    fixture.step(LinkInput::PositionReported(test_shard_id(0), source_position(9)));
+    fixture.step(LinkInput::PositionReported(test_shard_id(1), source_position(99)));
     assert_eq!(count_reconnects(&fixture.advance_clock(60_000, true)), 0, "the source has sent its marks");
 }
 
 #[test]
 fn doubles_stall_timeout_after_each_stall() {
-    let shard_log = build_log(shard(0), 1, 9, 10);
+    let shard_log = build_log(test_shard_id(0), 1, 9, 10);
     let mut fixture = Fixture::new_connected(&[(&shard_log, 5)]);
-    fixture.step(LinkInput::Mark(shard(0), source_mark(9)));
+    fixture.step(LinkInput::PositionReported(test_shard_id(0), source_position(9)));
     for timeout_ms in [10_000, 20_000, 40_000, 80_000, 160_000, 160_000] {
         assert_eq!(count_reconnects(&fixture.advance_clock(timeout_ms - 100, true)), 0);
         assert_eq!(count_reconnects(&fixture.advance_clock(100, true)), 1);
@@ -508,7 +528,7 @@ fn doubles_stall_timeout_after_each_stall() {
     fixture.receive_frames(&shard_log[5..9]);
     fixture.report_mirror_progress(&shard_log, 9, 9);
     fixture.advance_clock(100, true);
-    fixture.step(LinkInput::Mark(shard(0), source_mark(12)));
+    fixture.step(LinkInput::PositionReported(test_shard_id(0), source_position(12)));
     assert_eq!(count_reconnects(&fixture.advance_clock(9_900, true)), 0);
     assert_eq!(
         count_reconnects(&fixture.advance_clock(100, true)),
@@ -519,15 +539,17 @@ fn doubles_stall_timeout_after_each_stall() {
 
 #[test]
 fn busy_shard_does_not_block_large_message_of_another() {
-    let (busy_log, slow_log) = (build_log(shard(0), 1, 30, 10), build_log(shard(1), 1, 9, 10));
+    let (busy_log, slow_log) =
+        (build_log(test_shard_id(0), 1, 30, 10), build_log(test_shard_id(1), 1, 9, 10));
     let mut fixture = Fixture::new_connected(&[(&busy_log, 5), (&slow_log, 5)]);
     let transfer_ms = 35_000;
     let mut received_frames = 5;
     for connection in 0.. {
         assert!(connection < 4, "given up again and again");
         // The busy shard's new frames arrive first. The other shard's large message then occupies the connection.
-        fixture.step(LinkInput::Mark(shard(0), source_mark(received_frames as u64 + 2)));
-        fixture.step(LinkInput::Mark(shard(1), source_mark(9)));
+        fixture
+            .step(LinkInput::PositionReported(test_shard_id(0), source_position(received_frames as u64 + 2)));
+        fixture.step(LinkInput::PositionReported(test_shard_id(1), source_position(9)));
         fixture.receive_frames(&busy_log[received_frames..received_frames + 1]);
         received_frames += 1;
         fixture.report_mirror_progress(&busy_log, received_frames as u64, received_frames as u64);
@@ -550,63 +572,67 @@ fn busy_shard_does_not_block_large_message_of_another() {
 
 #[test]
 fn stops_fetch_when_mirror_faults() {
-    let shard_log = build_log(shard(0), 1, 9, 10);
+    let shard_log = build_log(test_shard_id(0), 1, 9, 10);
     let mut fixture = Fixture::new_connected(&[(&shard_log, 5)]);
-    fixture.step(LinkInput::Mark(shard(0), source_mark(9)));
+    fixture.step(LinkInput::PositionReported(test_shard_id(0), source_position(9)));
     let fault = ShardFault {
-        shard: shard(0),
+        shard: test_shard_id(0),
         seq: Seq(6),
-        reason: FaultReason::ChainDiffers,
+        reason: FaultReason::ChainHashMismatch,
         message: "it does".into(),
     };
     let effects = fixture.step(LinkInput::MirrorChanged(
-        shard(0),
+        test_shard_id(0),
         MirrorState { fault: Some(fault), ..mirror_state(&shard_log, 5, 5) },
     ));
-    assert!(effects.iter().any(|effect| matches!(effect, LinkEffect::Stop(stopped) if *stopped == shard(0))));
+    assert!(
+        effects
+            .iter()
+            .any(|effect| matches!(effect, LinkEffect::CancelFetch(stopped) if *stopped == test_shard_id(0)))
+    );
     assert_eq!(fixture.status().state, LinkState::Faulted);
 }
 
 #[test]
 fn repaired_source_clears_fault_without_new_frames() {
-    let shard_log = build_log(shard(0), 1, 9, 10);
+    let shard_log = build_log(test_shard_id(0), 1, 9, 10);
     let mut fixture = Fixture::new_connected(&[(&shard_log, 9)]);
-    fixture.reject(shard(0), RejectReason::Damaged);
+    fixture.reject(test_shard_id(0), FetchRejectReason::SourceDamaged);
     assert_eq!(fixture.status().state, LinkState::Faulted);
     assert_eq!(
         fetch_requests(&fixture.advance_clock(10_100, true)),
-        [(shard(0), 10, chain_hash_at(&shard_log, 9))]
+        [(test_shard_id(0), 10, chain_hash_at(&shard_log, 9))]
     );
-    fixture.step(LinkInput::Mark(shard(0), source_mark(9)));
+    fixture.step(LinkInput::PositionReported(test_shard_id(0), source_position(9)));
     assert_eq!(fixture.status().state, LinkState::Live);
 }
 
 #[test]
 fn clock_jumping_back_does_not_delay_timers() {
-    let (shard_log, log_b) = (build_log(shard(0), 1, 9, 10), build_log(shard(1), 1, 9, 10));
+    let (shard_log, log_b) = (build_log(test_shard_id(0), 1, 9, 10), build_log(test_shard_id(1), 1, 9, 10));
     let mut fixture = Fixture::new_connected(&[(&shard_log, 5), (&log_b, 5)]);
-    fixture.reject(shard(0), RejectReason::Behind);
-    fixture.step(LinkInput::Mark(shard(1), source_mark(9)));
+    fixture.reject(test_shard_id(0), FetchRejectReason::SourceBehindMirror);
+    fixture.step(LinkInput::PositionReported(test_shard_id(1), source_position(9)));
     fixture.now_ms -= 600_000;
     let effects = fixture.advance_clock(100, true);
-    assert_eq!(fetch_requests(&effects), [(shard(0), 6, chain_hash_at(&shard_log, 5))]);
+    assert_eq!(fetch_requests(&effects), [(test_shard_id(0), 6, chain_hash_at(&shard_log, 5))]);
     assert!(effects.iter().any(|e| matches!(e, LinkEffect::Ping)));
     assert_eq!(count_reconnects(&fixture.advance_clock(10_000, true)), 1, "the watchdog watches on");
 }
 
 #[test]
 fn reports_backlog_relative_to_source_position() {
-    let (shard_log, log_b) = (build_log(shard(0), 1, 20, 10), build_log(shard(1), 1, 9, 10));
+    let (shard_log, log_b) = (build_log(test_shard_id(0), 1, 20, 10), build_log(test_shard_id(1), 1, 9, 10));
     let mut fixture = Fixture::new_connected(&[(&shard_log, 10), (&log_b, 5)]);
     fixture.now_ms = 50_000;
-    fixture.step(LinkInput::Mark(shard(0), source_mark(18)));
-    fixture.step(LinkInput::Mark(shard(1), source_mark(5)));
+    fixture.step(LinkInput::PositionReported(test_shard_id(0), source_position(18)));
+    fixture.step(LinkInput::PositionReported(test_shard_id(1), source_position(5)));
     let status = fixture.status();
     assert_eq!((status.lag_events, status.lag_bytes), (80, 800));
     // The age of the oldest missing frame (frame 11) is measured from HLC 18: the timestamp of the first source
     // position that included the frame. The mirror knows no other timestamp for that frame.
     assert_eq!(status.oldest_missing_event_age, Some(Duration::from_millis(50_000 - 18)));
-    fixture.step(LinkInput::Mark(shard(0), source_mark(20)));
+    fixture.step(LinkInput::PositionReported(test_shard_id(0), source_position(20)));
     assert_eq!(
         fixture.status().oldest_missing_event_age,
         Some(Duration::from_millis(50_000 - 18)),
@@ -646,21 +672,21 @@ fn measures_round_trip_time() {
 
 #[test]
 fn new_leadership_refetches_from_log_end() {
-    let shard_log = build_log(shard(0), 1, 9, 10);
+    let shard_log = build_log(test_shard_id(0), 1, 9, 10);
     let mut fixture = Fixture::new_connected(&[(&shard_log, 0)]);
-    fixture.step(LinkInput::Frames { shard: shard(0), frames: shard_log[..4].to_vec() });
+    fixture.step(LinkInput::Frames { shard: test_shard_id(0), frames: shard_log[..4].to_vec() });
     // Another node becomes leader before the frames are durable, and then the local node is re-elected.
     let follower_state =
         MirrorState { leader_epoch: None, is_follower: true, ..mirror_state(&shard_log, 4, 2) };
-    let effects = fixture.step(LinkInput::MirrorChanged(shard(0), follower_state));
-    assert!(effects.iter().any(|effect| matches!(effect, LinkEffect::Stop(_))));
+    let effects = fixture.step(LinkInput::MirrorChanged(test_shard_id(0), follower_state));
+    assert!(effects.iter().any(|effect| matches!(effect, LinkEffect::CancelFetch(_))));
     assert_eq!(fixture.status().state, LinkState::Live, "what another node mirrors is not waited for");
     let epoch = EPOCH.next().next();
     let effects = fixture.step(LinkInput::MirrorChanged(
-        shard(0),
+        test_shard_id(0),
         MirrorState { leader_epoch: Some(epoch), ..mirror_state(&shard_log, 3, 3) },
     ));
-    assert_eq!(fetch_requests(&effects), [(shard(0), 4, chain_hash_at(&shard_log, 3))]);
+    assert_eq!(fetch_requests(&effects), [(test_shard_id(0), 4, chain_hash_at(&shard_log, 3))]);
     let report = durable_reports(&effects)[0].1;
     assert_eq!(
         (report.incarnation_and_epoch.1, report.seq),
@@ -674,21 +700,21 @@ fn new_leadership_refetches_from_log_end() {
 #[test]
 fn keeps_lagging_source_for_shard_of_past_incarnation() {
     for is_past_incarnation in [true, false] {
-        let shard_log = build_log(shard(0), 1, 5, 10);
+        let shard_log = build_log(test_shard_id(0), 1, 5, 10);
         let mut fixture = Fixture::new();
         fixture.step(LinkInput::MirrorChanged(
-            shard(0),
+            test_shard_id(0),
             MirrorState { is_past_incarnation, ..mirror_state(&shard_log, 5, 5) },
         ));
         fixture.step(LinkInput::Connected);
-        fixture.reject(shard(0), RejectReason::Behind);
+        fixture.reject(test_shard_id(0), FetchRejectReason::SourceBehindMirror);
         let (mut fetch_count, mut reconnect_count) = (0, 0);
         for _ in 0..300 {
             for effect in fixture.advance_clock(100, true) {
                 match effect {
                     LinkEffect::Fetch { .. } => {
                         fetch_count += 1;
-                        fixture.reject(shard(0), RejectReason::Behind);
+                        fixture.reject(test_shard_id(0), FetchRejectReason::SourceBehindMirror);
                     }
                     LinkEffect::Reconnect => reconnect_count += 1,
                     _ => {}
@@ -709,48 +735,53 @@ fn keeps_lagging_source_for_shard_of_past_incarnation() {
 
 #[test]
 fn lag_is_known_only_while_source_has_caught_up_with_origin() {
-    let shard_log = build_log(shard(0), 1, 9, 10);
+    let shard_log = build_log(test_shard_id(0), 1, 9, 10);
     let mut fixture = Fixture::new_connected(&[(&shard_log, 5)]);
     let lag_status = |fixture: &Fixture| (fixture.status().is_lag_known, fixture.status().lag_events);
     assert_eq!(lag_status(&fixture), (false, 0), "the source has sent nothing yet");
-    fixture.step(LinkInput::Mark(shard(0), source_mark(7)));
+    fixture.step(LinkInput::PositionReported(test_shard_id(0), source_position(7)));
     assert_eq!(lag_status(&fixture), (true, 20));
     fixture.report_mirror_progress(&shard_log, 7, 7);
     assert_eq!(lag_status(&fixture), (true, 0));
     // Simulate an incomplete position report, as sent by a lagging relay or by a node that is cut off from its peers.
-    fixture.step(LinkInput::Mark(shard(0), SourceMark { is_complete: false, ..source_mark(7) }));
+    fixture.step(LinkInput::PositionReported(
+        test_shard_id(0),
+        SourcePosition { is_up_to_date: false, ..source_position(7) },
+    ));
     assert_eq!(lag_status(&fixture), (false, 0));
-    fixture.step(LinkInput::Mark(shard(0), source_mark(7)));
+    fixture.step(LinkInput::PositionReported(test_shard_id(0), source_position(7)));
     fixture.advance_clock(2_900, false);
     assert_eq!(lag_status(&fixture), (true, 0));
     fixture.advance_clock(100, false);
     assert_eq!(lag_status(&fixture), (false, 0), "it is silent");
     fixture.step(LinkInput::Pong(Duration::from_millis(1)));
     assert_eq!(lag_status(&fixture), (true, 0));
-    fixture.reject(shard(0), RejectReason::Behind);
+    fixture.reject(test_shard_id(0), FetchRejectReason::SourceBehindMirror);
     assert_eq!(lag_status(&fixture), (false, 0), "it has lost some");
     fixture.step(LinkInput::Disconnected);
     fixture.step(LinkInput::Connected);
     assert_eq!(lag_status(&fixture), (false, 0), "it may have more by now");
-    fixture.step(LinkInput::Mark(shard(0), source_mark(9)));
+    fixture.step(LinkInput::PositionReported(test_shard_id(0), source_position(9)));
     assert_eq!(lag_status(&fixture), (true, 20));
     // A faulted shard is no longer fetched, so the source stops reporting its position.
-    fixture.reject(shard(0), RejectReason::ChainDiffers);
+    fixture.reject(test_shard_id(0), FetchRejectReason::ChainHashMismatch);
     assert_eq!(lag_status(&fixture), (false, 20));
 }
 
 #[test]
 fn lag_age_is_independent_of_origin_clock() {
-    let shard_log = build_log(shard(0), 1, 9, 10);
+    let shard_log = build_log(test_shard_id(0), 1, 9, 10);
     for origin_time_ms in [0, 5_000_000] {
         let mut fixture = Fixture::new_connected(&[(&shard_log, 5)]);
-        fixture.step(LinkInput::Mark(shard(0), source_mark(5)));
+        fixture.step(LinkInput::PositionReported(test_shard_id(0), source_position(5)));
         fixture.advance_clock(1_000, true);
-        fixture.step(LinkInput::Mark(shard(0), source_mark(5)));
+        fixture.step(LinkInput::PositionReported(test_shard_id(0), source_position(5)));
         assert_eq!(fixture.status().oldest_missing_event_age, Some(Duration::ZERO), "nothing is missing");
         fixture.advance_clock(100, true);
-        fixture
-            .step(LinkInput::Mark(shard(0), SourceMark { hlc: Hlc(origin_time_ms << 16), ..source_mark(6) }));
+        fixture.step(LinkInput::PositionReported(
+            test_shard_id(0),
+            SourcePosition { last_frame_hlc: Hlc(origin_time_ms << 16), ..source_position(6) },
+        ));
         fixture.advance_clock(2_000, true);
         let oldest_age = fixture.status().oldest_missing_event_age.expect("the frame's arrival was observed");
         assert!((2_000..=2_100).contains(&oldest_age.as_millis()), "{oldest_age:?}");
@@ -759,8 +790,10 @@ fn lag_age_is_independent_of_origin_clock() {
     // if that timestamp is in the future.
     for (written_at_ms, expected_age_ms) in [(400_000, Some(602_000)), (5_000_000, None)] {
         let mut fixture = Fixture::new_connected(&[(&shard_log, 5)]);
-        fixture
-            .step(LinkInput::Mark(shard(0), SourceMark { hlc: Hlc(written_at_ms << 16), ..source_mark(6) }));
+        fixture.step(LinkInput::PositionReported(
+            test_shard_id(0),
+            SourcePosition { last_frame_hlc: Hlc(written_at_ms << 16), ..source_position(6) },
+        ));
         fixture.advance_clock(2_000, true);
         assert_eq!(
             fixture.status().oldest_missing_event_age.map(|oldest_age| oldest_age.as_millis()),

@@ -16,19 +16,19 @@ use crate::connections::LinkConnections;
 use crate::gap_fill::{DroppedFramesHandler, GapFiller};
 use crate::hello::{NodeIdentity, PeerValidator};
 use crate::link::{LinkConfig, MirrorState};
-use crate::policy::{LinkPolicy, Meter};
+use crate::policy::{BandwidthMeter, LinkPolicy};
 use crate::schemas::fetch_schemas;
-use crate::session::{Dialer, open};
-use crate::sources::{KnownNodes, Source, SourceSelector};
+use crate::session::{Dialer, open_link_session};
+use crate::sources::{KnownNodes, SourceNode, SourceSelector};
 use crate::status::{FaultReason, LinkStatus, ShardFault};
 use crate::task::{LinkContext, LinkTask, MirrorUpdate};
-use crate::throttle::Demand;
+use crate::throttle::BandwidthDemand;
 
 /// How often to check whether a shard's replica has moved to or from this node.
 const PLACEMENT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns whether all of this region's replicas of a shard are on other nodes.
-pub type IsPlacedElsewhere = Arc<dyn Fn(ShardId) -> bool + Send + Sync>;
+pub type IsShardOnOtherNodesFn = Arc<dyn Fn(ShardId) -> bool + Send + Sync>;
 
 /// This node's links for mirroring other regions' events, one per origin region.
 pub struct Links {
@@ -38,7 +38,7 @@ pub struct Links {
     clock: Arc<dyn Clock>,
     peer_validator: PeerValidator,
     nodes: KnownNodes,
-    is_placed_elsewhere: IsPlacedElsewhere,
+    is_placed_elsewhere: IsShardOnOtherNodesFn,
     policy: Arc<dyn LinkPolicy>,
     dropped_frames_handler: Option<Arc<dyn DroppedFramesHandler>>,
     links: Mutex<BTreeMap<RegionName, LinkHandle>>,
@@ -47,18 +47,18 @@ pub struct Links {
 /// A handle to a link's task. Dropping it stops the link.
 struct LinkHandle {
     status: watch::Receiver<LinkStatus>,
-    demand: watch::Receiver<Demand>,
-    meter: Meter,
+    demand: watch::Receiver<BandwidthDemand>,
+    meter: BandwidthMeter,
     mirror_updates: mpsc::Sender<MirrorUpdate>,
     task: JoinHandle<()>,
     /// For each shard, whether it belongs to a past incarnation, and the task that reports its state to the link.
-    watchers: BTreeMap<ShardId, (bool, JoinHandle<()>)>,
+    shard_watchers: BTreeMap<ShardId, (bool, JoinHandle<()>)>,
 }
 
 impl Drop for LinkHandle {
     fn drop(&mut self) {
         self.task.abort();
-        for (_, watcher) in self.watchers.values() {
+        for (_, watcher) in self.shard_watchers.values() {
             watcher.abort();
         }
     }
@@ -75,7 +75,7 @@ impl Links {
         clock: Arc<dyn Clock>,
         peer_validator: PeerValidator,
         nodes: KnownNodes,
-        is_placed_elsewhere: IsPlacedElsewhere,
+        is_placed_elsewhere: IsShardOnOtherNodesFn,
         policy: Arc<dyn LinkPolicy>,
     ) -> Self {
         Self {
@@ -101,12 +101,16 @@ impl Links {
 
     /// Asks `sources` in parallel for the schema versions that this node lacks. Returns once one of them has supplied
     /// some, or all have responded or failed.
-    pub async fn fetch_schemas(&self, sources: Vec<Source>) {
+    pub async fn fetch_schemas(&self, sources: Vec<SourceNode>) {
         let Some(schemas) = self.policy.schemas() else { return };
         let initial_revision = schemas.revision();
         let fetch = |source| {
-            let session =
-                open(self.dialer.clone(), self.identity.clone(), self.peer_validator.clone(), source);
+            let session = open_link_session(
+                self.dialer.clone(),
+                self.identity.clone(),
+                self.peer_validator.clone(),
+                source,
+            );
             let schemas = schemas.clone();
             async move { fetch_schemas(session.await.ok()?, schemas).await }
         };
@@ -121,10 +125,10 @@ impl Links {
             return;
         }
         let (status, status_rx) = watch::channel(LinkStatus::default());
-        let (demand, demand_rx) = watch::channel(Demand::default());
+        let (demand, demand_rx) = watch::channel(BandwidthDemand::default());
         let (mirror_updates, inbox) = mpsc::channel(1024);
         let (charges, charges_rx) = mpsc::unbounded_channel();
-        let meter = Meter { origin: region.clone(), policy: self.policy.clone(), charges };
+        let meter = BandwidthMeter { origin: region.clone(), policy: self.policy.clone(), charges };
         // Spread this region's nodes over the source region's nodes.
         let start_index = self.identity.node.0 as usize;
         let gap_filler = self.dropped_frames_handler.as_ref().map(|handler| {
@@ -132,15 +136,15 @@ impl Links {
                 identity: self.identity.clone(),
                 dialer: self.dialer.clone(),
                 peer_validator: self.peer_validator.clone(),
-                nodes: self.nodes.clone(),
+                known_nodes: self.nodes.clone(),
                 dropped_frames_handler: handler.clone(),
-                meter: meter.clone(),
+                bandwidth_meter: meter.clone(),
                 session_pool: Default::default(),
             })
         });
         let context = LinkContext {
             identity: self.identity.clone(),
-            region: region.clone(),
+            origin_region: region.clone(),
             dialer: self.dialer.clone(),
             clock: self.clock.clone(),
             peer_validator: self.peer_validator.clone(),
@@ -161,7 +165,7 @@ impl Links {
                 meter,
                 mirror_updates,
                 task,
-                watchers: BTreeMap::new(),
+                shard_watchers: BTreeMap::new(),
             },
         );
     }
@@ -171,17 +175,17 @@ impl Links {
     pub fn add_shard(&self, region: &RegionName, mirror: &ShardHandle, is_past_incarnation: bool) {
         let mut links = self.links.lock();
         let Some(link) = links.get_mut(region) else { return };
-        if link.watchers.get(&mirror.id).is_some_and(|(was_past, _)| *was_past == is_past_incarnation) {
+        if link.shard_watchers.get(&mirror.id).is_some_and(|(was_past, _)| *was_past == is_past_incarnation) {
             return;
         }
-        let shard_watcher_task = spawn_watcher(
+        let shard_watcher_task = spawn_mirror_state_watcher(
             mirror.clone(),
             is_past_incarnation,
             self.is_placed_elsewhere.clone(),
             link.mirror_updates.clone(),
         );
         if let Some((_, previous_watcher)) =
-            link.watchers.insert(mirror.id, (is_past_incarnation, shard_watcher_task))
+            link.shard_watchers.insert(mirror.id, (is_past_incarnation, shard_watcher_task))
         {
             previous_watcher.abort();
         }
@@ -189,12 +193,13 @@ impl Links {
 
     /// Stops the links to regions that are not in `wanted`, and stops mirroring the shards that it does not list for
     /// their link.
-    pub fn retain(&self, wanted: &BTreeMap<RegionName, BTreeSet<ShardId>>) {
+    pub fn retain_mirrored_shards(&self, wanted: &BTreeMap<RegionName, BTreeSet<ShardId>>) {
         self.links.lock().retain(|region, link| {
             let Some(shards) = wanted.get(region) else { return false };
-            let (kept, removed): (BTreeMap<_, _>, BTreeMap<_, _>) =
-                std::mem::take(&mut link.watchers).into_iter().partition(|(shard, _)| shards.contains(shard));
-            link.watchers = kept;
+            let (kept, removed): (BTreeMap<_, _>, BTreeMap<_, _>) = std::mem::take(&mut link.shard_watchers)
+                .into_iter()
+                .partition(|(shard, _)| shards.contains(shard));
+            link.shard_watchers = kept;
             for (shard, (_, watcher)) in removed {
                 watcher.abort();
                 let mirror_updates = link.mirror_updates.clone();
@@ -209,14 +214,14 @@ impl Links {
     }
 
     /// Returns this node's demand for the bandwidth of each link that has a limit and is in use.
-    pub fn demands(&self) -> BTreeMap<RegionName, Demand> {
+    pub fn bandwidth_demands(&self) -> BTreeMap<RegionName, BandwidthDemand> {
         let links = self.links.lock();
         let demands = links.iter().map(|(region, link)| (region.clone(), *link.demand.borrow()));
-        demands.filter(|(_, demand)| *demand != Demand::default()).collect()
+        demands.filter(|(_, demand)| *demand != BandwidthDemand::default()).collect()
     }
 
     /// Returns the meter of the link from `region`, or `None` if there is no such link.
-    pub(crate) fn meter(&self, region: &RegionName) -> Option<Meter> {
+    pub(crate) fn bandwidth_meter(&self, region: &RegionName) -> Option<BandwidthMeter> {
         self.links.lock().get(region).map(|link| link.meter.clone())
     }
 
@@ -235,7 +240,10 @@ impl Links {
     /// Returns the region that a shard is mirrored from, or `None` if no link has it.
     pub fn origin_of(&self, shard: ShardId) -> Option<RegionName> {
         let links = self.links.lock();
-        links.iter().find(|(_, link)| link.watchers.contains_key(&shard)).map(|(region, _)| region.clone())
+        links
+            .iter()
+            .find(|(_, link)| link.shard_watchers.contains_key(&shard))
+            .map(|(region, _)| region.clone())
     }
 
     /// Returns the regions whose events arrive directly and without a backlog.
@@ -255,10 +263,10 @@ impl Links {
 }
 
 /// Spawns a task that sends a mirror's state now and after every change.
-fn spawn_watcher(
+fn spawn_mirror_state_watcher(
     mirror_shard: ShardHandle,
     is_past_incarnation: bool,
-    is_placed_elsewhere: IsPlacedElsewhere,
+    is_placed_elsewhere: IsShardOnOtherNodesFn,
     mirror_updates: mpsc::Sender<MirrorUpdate>,
 ) -> JoinHandle<()> {
     let mut progress_rx = mirror_shard.watch_progress();
@@ -292,7 +300,7 @@ pub fn mirror_state(shard: ShardId, progress: &ReplicaProgress, is_past_incarnat
     let fault = progress.fault.as_ref().map(|fault| ShardFault {
         shard,
         seq: progress.appended_seq.next(),
-        reason: FaultReason::ChainDiffers,
+        reason: FaultReason::ChainHashMismatch,
         message: fault.to_string(),
     });
     // Report damage only if it cannot be repaired. A follower is repaired by its leader, and a node without frames may
@@ -301,8 +309,8 @@ pub fn mirror_state(shard: ShardId, progress: &ReplicaProgress, is_past_incarnat
         progress.is_damaged && progress.followed_leader.is_none() && progress.appended_seq > Seq::ZERO;
     let damage_fault = is_unrepairable.then(|| ShardFault {
         shard,
-        seq: progress.applied.next(),
-        reason: FaultReason::CopyDamaged,
+        seq: progress.applied_seq.next(),
+        reason: FaultReason::MirrorDamaged,
         message:
             "cannot repair this node's damaged mirror: the shard has no known leader to fetch the data from"
                 .into(),
@@ -312,14 +320,14 @@ pub fn mirror_state(shard: ShardId, progress: &ReplicaProgress, is_past_incarnat
         chain_hash: progress.chain_hash,
         // Report a durable seq of zero until all applied frames are durable. `totals` covers all applied frames, so it
         // would be inconsistent with a lower durable seq.
-        durable_seq: if progress.majority_durable_seq == progress.applied {
+        durable_seq: if progress.majority_durable_seq == progress.applied_seq {
             progress.majority_durable_seq
         } else {
             Seq::ZERO
         },
-        applied_seq: progress.applied,
+        applied_seq: progress.applied_seq,
         totals: progress.totals,
-        hlc: progress.hlc,
+        last_applied_hlc: progress.applied_hlc,
         leader_epoch: progress.leader_epoch,
         is_follower: progress.followed_leader.is_some(),
         is_past_incarnation,

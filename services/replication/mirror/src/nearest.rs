@@ -9,30 +9,34 @@ use tokio::time::{Instant, timeout};
 use v1::link_request::Request as Out;
 use v1::link_response::Response as In;
 
-use crate::session::Session;
-use crate::sources::Source;
+use crate::session::LinkSession;
+use crate::sources::SourceNode;
 
-const MEASUREMENT_TIMEOUT: Duration = Duration::from_secs(5);
+const ROUND_TRIP_MEASUREMENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The fastest of this many pings counts, because a busy node may respond late.
-const PINGS: usize = 3;
+const PINGS_PER_MEASUREMENT: usize = 3;
 /// Another region is preferred to the origin only if its round trip is shorter by more than this.
-const MIN_ADVANTAGE: Duration = Duration::from_millis(10);
+const MIN_RELAY_ROUND_TRIP_SAVING: Duration = Duration::from_millis(10);
 
 /// Returns the nearest of the dialled nodes, or `None` if a node of `origin` is about as near.
 pub(crate) async fn find_nearer_source(
-    dials: Vec<BoxFuture<'static, Result<Session, String>>>,
+    dials: Vec<BoxFuture<'static, Result<LinkSession, String>>>,
     origin: RegionName,
-) -> Option<Source> {
-    let measurements: Vec<_> =
-        dials.into_iter().map(|dial| timeout(MEASUREMENT_TIMEOUT, measure(dial))).collect();
+) -> Option<SourceNode> {
+    let measurements: Vec<_> = dials
+        .into_iter()
+        .map(|dial| timeout(ROUND_TRIP_MEASUREMENT_TIMEOUT, measure_round_trip(dial)))
+        .collect();
     let round_trips = join_all(measurements).await.into_iter().flatten().flatten().collect();
-    choose(round_trips, &origin)
+    choose_nearer_relay(round_trips, &origin)
 }
 
-async fn measure(dial: BoxFuture<'static, Result<Session, String>>) -> Option<(Source, Duration)> {
+async fn measure_round_trip(
+    dial: BoxFuture<'static, Result<LinkSession, String>>,
+) -> Option<(SourceNode, Duration)> {
     let mut session = dial.await.ok()?;
     let mut round_trip = Duration::MAX;
-    for _ in 0..PINGS {
+    for _ in 0..PINGS_PER_MEASUREMENT {
         let sent_at = Instant::now();
         session.send(Out::Ping(v1::Ping { nonce: 0 }));
         while !matches!(session.responses.message().await.ok()??.response, Some(In::Pong(_))) {}
@@ -41,10 +45,10 @@ async fn measure(dial: BoxFuture<'static, Result<Session, String>>) -> Option<(S
     Some((session.source, round_trip))
 }
 
-fn choose(round_trips: Vec<(Source, Duration)>, origin: &RegionName) -> Option<Source> {
-    let cost = |(source, round_trip): &(Source, Duration)| {
+fn choose_nearer_relay(round_trips: Vec<(SourceNode, Duration)>, origin: &RegionName) -> Option<SourceNode> {
+    let cost = |(source, round_trip): &(SourceNode, Duration)| {
         let is_relay = source.region != *origin;
-        (*round_trip + if is_relay { MIN_ADVANTAGE } else { Duration::ZERO }, is_relay)
+        (*round_trip + if is_relay { MIN_RELAY_ROUND_TRIP_SAVING } else { Duration::ZERO }, is_relay)
     };
     round_trips
         .into_iter()
@@ -63,10 +67,10 @@ mod tests {
     fn prefers_the_origin_unless_another_region_is_clearly_nearer() {
         let nearest = |round_trips_ms: &[(&str, u64)]| {
             let round_trips = round_trips_ms.iter().map(|(region, millis)| {
-                let source = Source { region: RegionName::new(*region).unwrap(), node: NodeId(1) };
+                let source = SourceNode { region: RegionName::new(*region).unwrap(), node: NodeId(1) };
                 (source, Duration::from_millis(*millis))
             });
-            choose(round_trips.collect(), &RegionName::new("us").unwrap())
+            choose_nearer_relay(round_trips.collect(), &RegionName::new("us").unwrap())
                 .map(|source| source.region.to_string())
         };
         assert_eq!(nearest(&[("us", 80), ("ap", 60), ("eu", 10)]).as_deref(), Some("eu"));

@@ -9,17 +9,17 @@ use std::time::Duration;
 
 /// Minimum interval between attempts to reach the origin directly while the link uses a relay.
 const MIN_ORIGIN_RETRY_INTERVAL: Duration = Duration::from_secs(5);
-const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(320);
+const MAX_ORIGIN_RETRY_INTERVAL: Duration = Duration::from_secs(320);
 
 /// Tracks a relayed link's attempts to return to a direct connection to the origin: the retry backoff, and whether a
 /// new direct connection has delivered anything yet.
 #[derive(Debug)]
-pub(crate) struct OriginProbe {
+pub(crate) struct DirectConnectionRetry {
     retry_interval: Duration,
     awaiting_first_delivery: bool,
 }
 
-impl OriginProbe {
+impl DirectConnectionRetry {
     pub fn new() -> Self {
         Self { retry_interval: MIN_ORIGIN_RETRY_INTERVAL, awaiting_first_delivery: false }
     }
@@ -40,7 +40,7 @@ impl OriginProbe {
     }
 
     /// Records that the direct connection has delivered frames or is caught up.
-    pub fn on_delivered(&mut self) {
+    pub fn on_frames_delivered(&mut self) {
         *self = Self::new();
     }
 
@@ -49,7 +49,7 @@ impl OriginProbe {
     pub fn on_connection_lost(&mut self) -> bool {
         let was_awaiting_first_delivery = std::mem::take(&mut self.awaiting_first_delivery);
         if was_awaiting_first_delivery {
-            self.retry_interval = MAX_RETRY_INTERVAL.min(2 * self.retry_interval);
+            self.retry_interval = MAX_ORIGIN_RETRY_INTERVAL.min(2 * self.retry_interval);
         }
         was_awaiting_first_delivery
     }
@@ -61,7 +61,7 @@ mod tests {
 
     #[test]
     fn backs_off_while_direct_connection_delivers_nothing() {
-        let mut probe = OriginProbe::new();
+        let mut probe = DirectConnectionRetry::new();
         let mut retry_intervals = Vec::new();
         for _ in 0..9 {
             retry_intervals.push(probe.retry_interval().as_secs());
@@ -73,11 +73,11 @@ mod tests {
 
     #[test]
     fn resets_backoff_after_delivery() {
-        let mut probe = OriginProbe::new();
+        let mut probe = DirectConnectionRetry::new();
         probe.start_direct_connection_trial();
         assert!(probe.on_connection_lost());
         probe.start_direct_connection_trial();
-        probe.on_delivered();
+        probe.on_frames_delivered();
         assert!(!probe.is_awaiting_first_delivery() && !probe.on_connection_lost(), "an ordinary loss");
         assert_eq!(probe.retry_interval(), MIN_ORIGIN_RETRY_INTERVAL);
     }

@@ -8,12 +8,12 @@ use meridian_wire::v1;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::schemas::KnownSchemas;
-use crate::throttle::Demand;
+use crate::throttle::BandwidthDemand;
 
 /// Approximate size of the protobuf, gRPC and HTTP/2 framing of a message with frames.
 const MESSAGE_OVERHEAD_BYTES: u64 = 32;
 /// The credit of a search or repair on a link that is paused or has a limit. It bounds how far they overshoot.
-const METERED_CREDIT_BYTES: u64 = 16 * 1024;
+const RESTRICTED_LINK_CREDIT_BYTES: u64 = 16 * 1024;
 
 /// The current settings of the link from one region to this one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -21,7 +21,7 @@ pub struct LinkSettings {
     pub is_paused: bool,
     /// The limit for all nodes of this region together.
     pub max_bytes_per_second: Option<u64>,
-    pub compression: bool,
+    pub is_compression_enabled: bool,
 }
 
 /// Supplies the settings of this node's links. The links poll it, so the methods must be cheap.
@@ -30,14 +30,14 @@ pub trait LinkPolicy: Send + Sync + 'static {
 
     fn priority(&self, shard: ShardNo) -> Priority;
 
-    /// Returns the value for [`Controls::recovery_targets`](crate::Controls::recovery_targets).
-    fn recovery_targets(&self) -> BTreeMap<ShardId, Seq>;
+    /// Returns the value for [`LinkControls::recovery_targets`](crate::Controls::recovery_targets).
+    fn recovery_target_seqs(&self) -> BTreeMap<ShardId, Seq>;
 
     /// Returns the other regions from which this region, while it joins, may copy the history of `origin`.
-    fn history_regions(&self, origin: &RegionName) -> Vec<RegionName>;
+    fn regions_to_copy_history_from(&self, origin: &RegionName) -> Vec<RegionName>;
 
     /// Returns the demand of each other live node of this region for the link from `origin`.
-    fn peer_demands(&self, origin: &RegionName) -> Vec<Demand>;
+    fn peer_demands(&self, origin: &RegionName) -> Vec<BandwidthDemand>;
 
     /// Returns the destination of the schemas that sources send, or `None` while the node is starting.
     fn schemas(&self) -> Option<Arc<dyn KnownSchemas>>;
@@ -49,34 +49,34 @@ pub(crate) fn wire_bytes(message: &v1::Frames) -> u64 {
 }
 
 /// Bytes that a search or a repair has received outside the link's connections.
-pub(crate) struct Charge {
+pub(crate) struct BandwidthCharge {
     pub wire_bytes: u64,
     /// Whether the sender also waits for the end of a pause.
-    pub obeys_pause: bool,
+    pub waits_while_link_paused: bool,
     /// Dropped when the sender may fetch more.
-    pub resume: oneshot::Sender<()>,
+    pub resume_signal: oneshot::Sender<()>,
 }
 
 /// Counts the traffic of searches and repairs against a link's limit.
 #[derive(Clone)]
-pub(crate) struct Meter {
+pub(crate) struct BandwidthMeter {
     pub origin: RegionName,
     pub policy: Arc<dyn LinkPolicy>,
-    pub charges: mpsc::UnboundedSender<Charge>,
+    pub charges: mpsc::UnboundedSender<BandwidthCharge>,
 }
 
-impl Meter {
+impl BandwidthMeter {
     /// Returns the credit with which to open a session, which is `unlimited_bytes` unless the link is restricted.
     pub fn initial_credit_bytes(&self, unlimited_bytes: u64) -> u64 {
         let settings = self.policy.settings(&self.origin);
         let is_restricted = settings.is_paused || settings.max_bytes_per_second.is_some();
-        if is_restricted { METERED_CREDIT_BYTES } else { unlimited_bytes }
+        if is_restricted { RESTRICTED_LINK_CREDIT_BYTES } else { unlimited_bytes }
     }
 
     /// Charges the link, and waits until it allows more traffic or has stopped.
-    pub async fn charge(&self, wire_bytes: u64, obeys_pause: bool) {
-        let (resume, resumed) = oneshot::channel();
-        if self.charges.send(Charge { wire_bytes, obeys_pause, resume }).is_ok() {
+    pub async fn charge(&self, wire_bytes: u64, waits_while_link_paused: bool) {
+        let (resume_signal, resumed) = oneshot::channel();
+        if self.charges.send(BandwidthCharge { wire_bytes, waits_while_link_paused, resume_signal }).is_ok() {
             let _ = resumed.await;
         }
     }

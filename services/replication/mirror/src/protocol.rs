@@ -8,43 +8,43 @@ use crate::status::FaultReason;
 
 /// The source's committed and applied position in a shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct SourceMark {
+pub struct SourcePosition {
     /// The last readable frame.
-    pub seq: Seq,
-    /// Event and byte totals up to frame `seq`.
+    pub last_readable_seq: Seq,
+    /// Event and byte totals up to frame `last_readable_seq`.
     pub totals: ShardTotals,
-    /// The HLC of frame `seq`.
-    pub hlc: Hlc,
+    /// The HLC of frame `last_readable_seq`.
+    pub last_frame_hlc: Hlc,
     /// Whether the source is the shard's leader in the origin region and has committed in its current epoch. If so, no
     /// node has more committed frames than the source.
     pub is_origin_leader: bool,
     /// Whether the source has everything that the origin has, apart from frames in flight.
-    pub is_complete: bool,
+    pub is_up_to_date: bool,
 }
 
 /// The reason why a source rejects the fetch of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RejectReason {
+pub enum FetchRejectReason {
     /// The mirror's log and the source's log have diverged.
-    ChainDiffers,
+    ChainHashMismatch,
     /// The origin's leader has fewer frames than the mirror.
-    OriginShorter,
+    OriginLogShorter,
     /// The source node has fewer frames than the mirror that is fetching from it.
-    Behind,
+    SourceBehindMirror,
     /// The source node does not host the requested shard.
     UnknownShard,
     /// The source's replica is damaged at the requested position.
-    Damaged,
+    SourceDamaged,
 }
 
-impl RejectReason {
+impl FetchRejectReason {
     /// Returns the fault that this rejection implies, or `None` if the fetch is simply retried.
     pub(crate) const fn implied_fault(self) -> Option<FaultReason> {
         match self {
-            Self::ChainDiffers => Some(FaultReason::ChainDiffers),
-            Self::OriginShorter => Some(FaultReason::OriginShorter),
-            Self::Damaged => Some(FaultReason::Damaged),
-            Self::Behind | Self::UnknownShard => None,
+            Self::ChainHashMismatch => Some(FaultReason::ChainHashMismatch),
+            Self::OriginLogShorter => Some(FaultReason::OriginLogShorter),
+            Self::SourceDamaged => Some(FaultReason::SourceDamaged),
+            Self::SourceBehindMirror | Self::UnknownShard => None,
         }
     }
 }

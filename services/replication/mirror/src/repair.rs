@@ -21,9 +21,9 @@ use v1::link_response::Response as In;
 
 use crate::hello::{NodeIdentity, PeerValidator};
 use crate::links::Links;
-use crate::policy::{Meter, wire_bytes};
-use crate::session::{Dialer, Session, open};
-use crate::sources::Source;
+use crate::policy::{BandwidthMeter, wire_bytes};
+use crate::session::{Dialer, LinkSession, open_link_session};
+use crate::sources::SourceNode;
 use crate::split_frames;
 
 /// Flow-control credit granted to the node that supplies the frames. That node may still send a single frame that is
@@ -33,14 +33,14 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A source that sends nothing for this long is abandoned.
 const SOURCE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Minimum backoff after a repair pass in which no node supplied the damaged frames.
-const MIN_BACKOFF: Duration = Duration::from_secs(1);
+const MIN_REPAIR_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_REPAIR_BACKOFF: Duration = Duration::from_secs(60);
 
 /// Returns the nodes to fetch a shard's frames from, in order of preference.
-pub type RepairSources = Arc<dyn Fn(ShardId) -> Vec<Source> + Send + Sync>;
+pub type RepairSources = Arc<dyn Fn(ShardId) -> Vec<SourceNode> + Send + Sync>;
 
 /// The background task that repairs this node's quarantined frames.
-pub struct Repairer {
+pub struct FrameRepairer {
     shard_host: Arc<ShardHost>,
     identity: NodeIdentity,
     dialer: Arc<dyn Dialer>,
@@ -48,12 +48,12 @@ pub struct Repairer {
     sources: RepairSources,
     links: Arc<Links>,
     /// Open sessions, reused during one repair pass.
-    sessions: HashMap<NodeId, Session>,
+    sessions: HashMap<NodeId, LinkSession>,
     /// Nodes that could not be reached in this pass.
     unreachable_nodes: HashSet<NodeId>,
 }
 
-impl Repairer {
+impl FrameRepairer {
     /// Creates a repairer, which is idle until [`Self::run`] is called.
     pub fn new(
         shard_host: Arc<ShardHost>,
@@ -78,10 +78,10 @@ impl Repairer {
     /// Repairs frames as they are quarantined. Never returns.
     pub async fn run(mut self) {
         let quarantine = self.shard_host.reader().quarantine().clone();
-        let mut backoff = MIN_BACKOFF;
+        let mut backoff = MIN_REPAIR_BACKOFF;
         loop {
             let mut made_progress = false;
-            for (shard, first_damaged_seq) in quarantine.first_damaged_per_shard() {
+            for (shard, first_damaged_seq) in quarantine.first_damaged_seq_per_shard() {
                 let (mut next_damaged_seq, mut remaining, mut reason) =
                     (Some(first_damaged_seq), 0, String::new());
                 while let Some(seq) = next_damaged_seq {
@@ -96,7 +96,7 @@ impl Repairer {
                             seq.next()
                         }
                     };
-                    next_damaged_seq = quarantine.first_damaged_from(shard, resume_seq);
+                    next_damaged_seq = quarantine.first_damaged_seq_from(shard, resume_seq);
                 }
                 if remaining > 0 {
                     tracing::error!(%shard, remaining, reason, "failed to repair damaged frames; will retry");
@@ -104,12 +104,12 @@ impl Repairer {
             }
             self.sessions.clear();
             self.unreachable_nodes.clear();
-            if quarantine.first_damaged_per_shard().is_empty() {
-                backoff = MIN_BACKOFF;
+            if quarantine.first_damaged_seq_per_shard().is_empty() {
+                backoff = MIN_REPAIR_BACKOFF;
                 quarantine.wait_for_damage().await;
                 continue;
             }
-            backoff = if made_progress { MIN_BACKOFF } else { (2 * backoff).min(MAX_REPAIR_BACKOFF) };
+            backoff = if made_progress { MIN_REPAIR_BACKOFF } else { (2 * backoff).min(MAX_REPAIR_BACKOFF) };
             tokio::select! {
                 () = tokio::time::sleep(backoff) => {}
                 () = quarantine.wait_for_damage() => {}
@@ -123,7 +123,7 @@ impl Repairer {
         let reader = self.shard_host.reader();
         let range_lookup = tokio::task::spawn_blocking(move || {
             let range = reader.damaged_range(shard, seq)?;
-            let is_intact = range.as_ref().is_some_and(|range| reader.recheck_range(range));
+            let is_intact = range.as_ref().is_some_and(|range| reader.unquarantine_range_if_intact(range));
             Ok::<_, ReadError>(range.map(|range| (range, is_intact)))
         });
         let range_lookup =
@@ -145,7 +145,7 @@ impl Repairer {
                 Ok(verified_frames) => {
                     let repaired_frame_count = self
                         .shard_host
-                        .store_repaired(verified_frames)
+                        .store_repaired_frames(verified_frames)
                         .await
                         .map_err(|error| error.to_string())?;
                     tracing::warn!(%shard, %first, %last, repaired_frame_count, node = %source.node, region = %source.region, "repaired damaged frames");
@@ -160,11 +160,19 @@ impl Repairer {
         Err(reason)
     }
 
-    async fn fetch_range(&mut self, source: &Source, range: &DamagedRange) -> Result<VerifiedFrames, String> {
-        let meter = self.links.meter(&source.region);
+    async fn fetch_range(
+        &mut self,
+        source: &SourceNode,
+        range: &DamagedRange,
+    ) -> Result<VerifiedFrames, String> {
+        let meter = self.links.bandwidth_meter(&source.region);
         if !self.sessions.contains_key(&source.node) {
-            let dial =
-                open(self.dialer.clone(), self.identity.clone(), self.peer_validator.clone(), source.clone());
+            let dial = open_link_session(
+                self.dialer.clone(),
+                self.identity.clone(),
+                self.peer_validator.clone(),
+                source.clone(),
+            );
             let dial_result = tokio::time::timeout(CONNECT_TIMEOUT, dial).await;
             let dial_result = dial_result.unwrap_or_else(|_| Err("timed out".to_owned()));
             let session = dial_result.inspect_err(|_| {
@@ -183,15 +191,15 @@ impl Repairer {
             chain_before: range.previous_chain_hash.0.to_vec().into(),
             through_seq: range.last_seq.0,
         }));
-        let verified_frames = receive_and_verify(session, meter.as_ref(), range).await;
+        let verified_frames = receive_and_verify_frames(session, meter.as_ref(), range).await;
         session.send(Out::Stop(v1::StopShard { shard: Some(range.shard.into()) }));
         verified_frames
     }
 }
 
-async fn receive_and_verify(
-    session: &mut Session,
-    meter: Option<&Meter>,
+async fn receive_and_verify_frames(
+    session: &mut LinkSession,
+    meter: Option<&BandwidthMeter>,
     range: &DamagedRange,
 ) -> Result<VerifiedFrames, String> {
     let mut verifier = RepairVerifier::new(range.clone());

@@ -4,31 +4,32 @@ use meridian_types::Priority;
 
 /// The bytes that each priority has sent, scaled by the inverse of its weight.
 #[derive(Debug, Default)]
-pub(crate) struct FairSchedule {
+pub(crate) struct FairPrioritySchedule {
     /// The virtual time at which each priority's next turn starts, indexed by priority.
-    next_turns: [u64; 3],
+    next_turn_virtual_times: [u64; 3],
     /// The start of the current turn. A priority that was idle resumes from here, so it saves up no turns.
     virtual_time: u64,
 }
 
-impl FairSchedule {
+impl FairPrioritySchedule {
     /// Returns the priorities in the order in which they may send.
-    pub fn order(&self) -> [Priority; 3] {
+    pub fn priorities_in_send_order(&self) -> [Priority; 3] {
         let mut priorities = [Priority::High, Priority::Normal, Priority::Low];
-        priorities.sort_by_key(|priority| self.next_turn(*priority));
+        priorities.sort_by_key(|priority| self.next_turn_virtual_time(*priority));
         priorities
     }
 
     pub fn start_turn(&mut self, priority: Priority) {
-        self.virtual_time = self.next_turn(priority);
+        self.virtual_time = self.next_turn_virtual_time(priority);
     }
 
     pub fn record_sent(&mut self, priority: Priority, bytes: u64) {
         let cost = bytes * u64::from(Priority::High.weight() / priority.weight());
-        self.next_turns[priority as usize] = self.next_turn(priority).saturating_add(cost);
+        self.next_turn_virtual_times[priority as usize] =
+            self.next_turn_virtual_time(priority).saturating_add(cost);
     }
 
-    fn next_turn(&self, priority: Priority) -> u64 {
-        self.next_turns[priority as usize].max(self.virtual_time)
+    fn next_turn_virtual_time(&self, priority: Priority) -> u64 {
+        self.next_turn_virtual_times[priority as usize].max(self.virtual_time)
     }
 }

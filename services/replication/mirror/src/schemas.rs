@@ -6,7 +6,7 @@ use meridian_wire::v1;
 use v1::link_request::Request as Out;
 use v1::link_response::Response as In;
 
-use crate::session::Session;
+use crate::session::LinkSession;
 
 /// The schema versions that a node knows, from its catalog and from other nodes.
 pub trait KnownSchemas: Send + Sync + 'static {
@@ -21,21 +21,21 @@ pub trait KnownSchemas: Send + Sync + 'static {
 }
 
 /// Applies an update on the blocking pool.
-pub(crate) async fn apply_update(schemas: Arc<dyn KnownSchemas>, update: v1::SchemaUpdate) {
+pub(crate) async fn apply_schema_update(schemas: Arc<dyn KnownSchemas>, update: v1::SchemaUpdate) {
     if update.revision > schemas.revision() {
         let _ = tokio::task::spawn_blocking(move || schemas.apply(update)).await;
     }
 }
 
 /// Fetches the versions that the session's peer knows and this node does not. Returns `None` if the connection breaks.
-pub(crate) async fn fetch_schemas(mut session: Session, schemas: Arc<dyn KnownSchemas>) -> Option<()> {
+pub(crate) async fn fetch_schemas(mut session: LinkSession, schemas: Arc<dyn KnownSchemas>) -> Option<()> {
     let schema_revision = Some(schemas.revision());
     session.send(Out::Options(v1::LinkOptions { schema_revision, ..v1::LinkOptions::default() }));
     // The peer responds in order, so the reply to this ping follows the last update.
     session.send(Out::Ping(v1::Ping { nonce: 0 }));
     loop {
         match session.responses.message().await.ok()??.response {
-            Some(In::Schemas(update)) => apply_update(schemas.clone(), update).await,
+            Some(In::Schemas(update)) => apply_schema_update(schemas.clone(), update).await,
             Some(In::Pong(_)) => return Some(()),
             _ => {}
         }

@@ -10,15 +10,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use meridian_storage::Frame;
 use meridian_types::{NodeId, RegionName, Seq};
 
-use crate::sources::Source;
+use crate::sources::SourceNode;
 
 /// The result of asking one node for frames.
 #[derive(Debug)]
-pub(crate) enum QueryOutcome {
+pub(crate) enum FrameQueryOutcome {
     /// The node sent frames and the mirror appended them.
     Delivered,
     /// The node has dropped the frames too, and has this checkpoint in their place.
-    Dropped(Frame),
+    FramesDeleted(Frame),
     /// The node is behind the mirror or does not hold the shard.
     NotFound,
     /// The node could not be reached or did not respond.
@@ -27,42 +27,44 @@ pub(crate) enum QueryOutcome {
 
 /// The next action in a search for frames that a link's source has dropped.
 #[derive(Debug)]
-pub(crate) enum SearchStep {
+pub(crate) enum FrameSearchStep {
     /// Fetch from the given source node, starting at the end of the mirror's log.
-    Query(Source),
+    Query(SourceNode),
     /// No node has the next frame, so append this checkpoint and continue after it. The listed regions were
     /// unreachable.
-    Skip(Frame, Vec<RegionName>),
+    SkipWithCheckpoint(Frame, Vec<RegionName>),
 }
 
 /// The frames of a shard that each node has reported missing. The reports are valid only briefly, because a node may
 /// obtain the frames later.
 #[derive(Debug, Default)]
-pub(crate) struct MissingFrames(BTreeMap<NodeId, MissingRange>);
+pub(crate) struct MissingFramesByNode(BTreeMap<NodeId, MissingRange>);
 
 #[derive(Debug)]
 enum MissingRange {
     /// The node has dropped the frames that this checkpoint covers.
-    Dropped(Frame),
+    Deleted(Frame),
     /// The node lacks all frames from this seq on.
-    From(Seq),
+    StartingAt(Seq),
 }
 
-impl MissingFrames {
+impl MissingFramesByNode {
     /// Returns whether the cache is empty, which means that no node has reported missing frames.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// Returns a node's earlier response if it also covers frame `next_seq`.
-    fn cached_outcome(&self, node: NodeId, next_seq: Seq) -> Option<QueryOutcome> {
+    fn cached_outcome(&self, node: NodeId, next_seq: Seq) -> Option<FrameQueryOutcome> {
         match self.0.get(&node)? {
-            MissingRange::Dropped(checkpoint) => {
+            MissingRange::Deleted(checkpoint) => {
                 let is_covered =
                     checkpoint.header.seq <= next_seq && next_seq <= checkpoint.header.last_seq();
-                is_covered.then(|| QueryOutcome::Dropped(checkpoint.clone()))
+                is_covered.then(|| FrameQueryOutcome::FramesDeleted(checkpoint.clone()))
             }
-            MissingRange::From(first_seq) => (*first_seq <= next_seq).then_some(QueryOutcome::NotFound),
+            MissingRange::StartingAt(first_seq) => {
+                (*first_seq <= next_seq).then_some(FrameQueryOutcome::NotFound)
+            }
         }
     }
 }
@@ -70,79 +72,84 @@ impl MissingFrames {
 /// A search on other nodes for the deleted frames that one checkpoint replaces.
 #[derive(Debug)]
 pub(crate) struct FrameSearch {
-    checkpoint: Frame,
+    initial_checkpoint: Frame,
     /// The checkpoint (a placeholder for deleted frames) that ends first among those that cover the next frame. Other
     /// nodes may still have the frames that follow this checkpoint.
-    shortest_checkpoint: Frame,
-    sources: Vec<Source>,
+    earliest_ending_checkpoint: Frame,
+    sources: Vec<SourceNode>,
     /// The nodes still to be queried for the next frame.
-    unqueried_sources: Vec<Source>,
+    unqueried_sources: Vec<SourceNode>,
     responded_regions: BTreeSet<RegionName>,
     unreachable_regions: BTreeSet<RegionName>,
-    missing_frames: MissingFrames,
+    missing_frames: MissingFramesByNode,
     /// The frame that was requested last.
-    requested_seq: Seq,
+    last_requested_seq: Seq,
 }
 
 impl FrameSearch {
-    /// Starts a search for the frames that `checkpoint` replaces. `missing_frames` holds what earlier searches reported
+    /// Starts a search for the frames that `initial_checkpoint` replaces. `missing_frames` holds what earlier searches reported
     /// as missing. If `sources` is empty, the whole range is skipped.
-    pub fn new(checkpoint: Frame, sources: Vec<Source>, missing_frames: MissingFrames) -> Self {
+    pub fn new(
+        initial_checkpoint: Frame,
+        sources: Vec<SourceNode>,
+        missing_frames: MissingFramesByNode,
+    ) -> Self {
         let (responded_regions, unreachable_regions) = Default::default();
-        let (shortest_checkpoint, unqueried_sources, first_seq) =
-            (checkpoint.clone(), sources.clone(), checkpoint.header.seq);
+        let (earliest_ending_checkpoint, unqueried_sources, first_seq) =
+            (initial_checkpoint.clone(), sources.clone(), initial_checkpoint.header.seq);
         Self {
-            checkpoint,
-            shortest_checkpoint,
+            initial_checkpoint,
+            earliest_ending_checkpoint,
             sources,
             unqueried_sources,
             responded_regions,
             unreachable_regions,
             missing_frames,
-            requested_seq: first_seq,
+            last_requested_seq: first_seq,
         }
     }
 
     /// Returns the missing frames recorded so far, for the next search.
-    pub fn into_missing_frames(self) -> MissingFrames {
+    pub fn into_missing_frames(self) -> MissingFramesByNode {
         self.missing_frames
     }
 
     /// The nodes still to be queried after the node that [`FrameSearch::next_step`] returned last.
-    pub fn unqueried_sources(&self) -> &[Source] {
+    pub fn unqueried_sources(&self) -> &[SourceNode] {
         &self.unqueried_sources
     }
 
     /// The last seq of the searched range.
-    pub fn last_seq(&self) -> Seq {
-        self.checkpoint.header.last_seq()
+    pub fn last_searched_seq(&self) -> Seq {
+        self.initial_checkpoint.header.last_seq()
     }
 
     /// Returns the next step for a mirror that needs frame `next_seq`, or `None` if the search is complete.
-    pub fn next_step(&mut self, next_seq: Seq) -> Option<SearchStep> {
-        if next_seq > self.last_seq() {
+    pub fn next_step(&mut self, next_seq: Seq) -> Option<FrameSearchStep> {
+        if next_seq > self.last_searched_seq() {
             return None;
         }
-        self.requested_seq = next_seq;
+        self.last_requested_seq = next_seq;
         while let Some(source) = self.unqueried_sources.pop() {
             match self.missing_frames.cached_outcome(source.node, next_seq) {
                 Some(outcome) => self.apply_outcome(source, outcome),
-                None => return Some(SearchStep::Query(source)),
+                None => return Some(FrameSearchStep::Query(source)),
             }
         }
         let unreachable_regions =
             self.unreachable_regions.difference(&self.responded_regions).cloned().collect();
-        let skipped_checkpoint = std::mem::replace(&mut self.shortest_checkpoint, self.checkpoint.clone());
+        let skipped_checkpoint =
+            std::mem::replace(&mut self.earliest_ending_checkpoint, self.initial_checkpoint.clone());
         self.unqueried_sources = self.sources.clone();
-        Some(SearchStep::Skip(skipped_checkpoint, unreachable_regions))
+        Some(FrameSearchStep::SkipWithCheckpoint(skipped_checkpoint, unreachable_regions))
     }
 
     /// Records the outcome of querying a node.
-    pub fn record_outcome(&mut self, source: Source, outcome: QueryOutcome) {
+    pub fn record_outcome(&mut self, source: SourceNode, outcome: FrameQueryOutcome) {
         let missing_range = match &outcome {
-            QueryOutcome::Dropped(checkpoint) => Some(MissingRange::Dropped(checkpoint.clone())),
-            QueryOutcome::NotFound => Some(MissingRange::From(self.requested_seq)),
-            QueryOutcome::Delivered | QueryOutcome::Unreachable => None,
+            FrameQueryOutcome::FramesDeleted(checkpoint) => Some(MissingRange::Deleted(checkpoint.clone())),
+            FrameQueryOutcome::NotFound => Some(MissingRange::StartingAt(self.last_requested_seq)),
+            FrameQueryOutcome::Delivered | FrameQueryOutcome::Unreachable => None,
         };
         match missing_range {
             Some(missing_range) => self.missing_frames.0.insert(source.node, missing_range),
@@ -151,26 +158,26 @@ impl FrameSearch {
         self.apply_outcome(source, outcome);
     }
 
-    fn apply_outcome(&mut self, source: Source, outcome: QueryOutcome) {
+    fn apply_outcome(&mut self, source: SourceNode, outcome: FrameQueryOutcome) {
         match outcome {
-            QueryOutcome::Unreachable => {
+            FrameQueryOutcome::Unreachable => {
                 self.sources.retain(|candidate| *candidate != source);
                 self.unreachable_regions.insert(source.region);
                 return;
             }
-            QueryOutcome::Delivered => {
+            FrameQueryOutcome::Delivered => {
                 // The source that just responded may have more frames, so query it again before the other sources.
                 self.unqueried_sources =
                     self.sources.iter().filter(|candidate| **candidate != source).cloned().collect();
                 self.unqueried_sources.push(source.clone());
-                self.shortest_checkpoint = self.checkpoint.clone();
+                self.earliest_ending_checkpoint = self.initial_checkpoint.clone();
             }
-            QueryOutcome::Dropped(checkpoint) => {
-                if checkpoint.header.last_seq() < self.shortest_checkpoint.header.last_seq() {
-                    self.shortest_checkpoint = checkpoint;
+            FrameQueryOutcome::FramesDeleted(checkpoint) => {
+                if checkpoint.header.last_seq() < self.earliest_ending_checkpoint.header.last_seq() {
+                    self.earliest_ending_checkpoint = checkpoint;
                 }
             }
-            QueryOutcome::NotFound => {}
+            FrameQueryOutcome::NotFound => {}
         }
         self.responded_regions.insert(source.region);
     }
@@ -178,16 +185,16 @@ impl FrameSearch {
 
 #[cfg(test)]
 mod tests {
-    use meridian_storage::DroppedRun;
+    use meridian_storage::DroppedFrameRun;
     use meridian_types::Timestamp;
 
     use super::*;
-    use crate::tests_support::{build_log, shard};
+    use crate::tests_support::{build_log, test_shard_id};
 
     /// Builds a checkpoint that replaces frames `first_seq..=last_seq`.
     fn checkpoint(first_seq: u64, last_seq: u64) -> Frame {
-        let log = build_log(shard(1), 1, last_seq, 10);
-        let mut run = DroppedRun::new(&log[first_seq as usize - 1].header, Timestamp(0));
+        let log = build_log(test_shard_id(1), 1, last_seq, 10);
+        let mut run = DroppedFrameRun::new(&log[first_seq as usize - 1].header, Timestamp(0));
         log[first_seq as usize..].iter().for_each(|frame| run.add(&frame.header, Timestamp(0)));
         run.to_checkpoint()
     }
@@ -205,15 +212,15 @@ mod tests {
 
     /// Searches for frames 1 to 100. Returns the received frames, the number of queries and the skipped ranges.
     fn search(nodes: &[(&str, NodeContents)]) -> (BTreeSet<u64>, usize, Vec<SkippedRange>) {
-        run_search((1, 100), nodes, &mut MissingFrames::default())
+        run_search((1, 100), nodes, &mut MissingFramesByNode::default())
     }
 
     fn run_search(
         (first_seq, last_seq): (u64, u64),
         nodes: &[(&str, NodeContents)],
-        missing_frames: &mut MissingFrames,
+        missing_frames: &mut MissingFramesByNode,
     ) -> (BTreeSet<u64>, usize, Vec<SkippedRange>) {
-        let source_at = |index: usize| Source {
+        let source_at = |index: usize| SourceNode {
             region: RegionName::new(nodes[index].0).unwrap(),
             node: NodeId(index as u32),
         };
@@ -224,15 +231,15 @@ mod tests {
         let mut query_counts: BTreeMap<u64, usize> = BTreeMap::new();
         while let Some(step) = search.next_step(Seq(next_seq)) {
             match step {
-                SearchStep::Query(source) => {
+                FrameSearchStep::Query(source) => {
                     *query_counts.entry(next_seq).or_default() += 1;
                     let outcome = match nodes[source.node.0 as usize].1 {
-                        NodeContents::Unreachable => QueryOutcome::Unreachable,
-                        NodeContents::Nothing => QueryOutcome::NotFound,
+                        NodeContents::Unreachable => FrameQueryOutcome::Unreachable,
+                        NodeContents::Nothing => FrameQueryOutcome::NotFound,
                         NodeContents::AllBut(dropped_from, dropped_to)
                             if (dropped_from..=dropped_to).contains(&next_seq) =>
                         {
-                            QueryOutcome::Dropped(checkpoint(dropped_from, dropped_to))
+                            FrameQueryOutcome::FramesDeleted(checkpoint(dropped_from, dropped_to))
                         }
                         NodeContents::AllBut(dropped_from, _) => {
                             let end_seq = if next_seq < dropped_from {
@@ -242,12 +249,12 @@ mod tests {
                             };
                             received_seqs.extend(next_seq..=end_seq);
                             next_seq = end_seq + 1;
-                            QueryOutcome::Delivered
+                            FrameQueryOutcome::Delivered
                         }
                     };
                     search.record_outcome(source, outcome);
                 }
-                SearchStep::Skip(checkpoint, unreachable_regions) => {
+                FrameSearchStep::SkipWithCheckpoint(checkpoint, unreachable_regions) => {
                     let last_seq = checkpoint.header.last_seq().0;
                     assert!(
                         checkpoint.header.seq.0 <= next_seq && next_seq <= last_seq,
@@ -307,7 +314,7 @@ mod tests {
             ("ap", NodeContents::Nothing),
             ("sa", NodeContents::Unreachable),
         ];
-        let missing_frames = &mut MissingFrames::default();
+        let missing_frames = &mut MissingFramesByNode::default();
         let unreachable_regions = || vec!["sa".to_owned()];
         let (_, query_counts, skipped_ranges) = run_search((1, 10), &nodes, missing_frames);
         assert_eq!((query_counts, skipped_ranges), (3, vec![(1, 10, unreachable_regions())]));

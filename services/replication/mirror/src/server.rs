@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, future, stream};
-use meridian_shard::{Reader, ReplicaProgress, ShardHandle, ShardHost, ShardTotals};
+use meridian_shard::{LogReader, ReplicaProgress, ShardHandle, ShardHost, ShardTotals};
 use meridian_storage::{ChainHash, Frame};
 use meridian_types::{LeaderEpoch, NodeId, Priority, RegionName, Seq, ShardId, ShardNo};
 use meridian_wire::{ApiError, Reason, v1};
@@ -21,11 +21,13 @@ use v1::link_response::Response as Out;
 use v1::peer_service_server::PeerServiceServer;
 
 use crate::compression::Compressor;
-use crate::encoder::{EncodedMessages, FieldPath, MessageEncoder, SendEncoded, WRITE_BATCH_BYTES};
+use crate::encoder::{
+    EncodedMessages, EncodedMessagesMiddleware, MessageEncoder, ProtobufFieldPath, TARGET_BYTES_PER_WRITE,
+};
 use crate::frames::join_frames;
 use crate::hello::{NodeIdentity, PeerHello, PeerValidator};
 use crate::history::HistoryLimit;
-use crate::protocol::{RejectReason, SourceMark};
+use crate::protocol::{FetchRejectReason, SourcePosition};
 use crate::schemas::KnownSchemas;
 use crate::session::MAX_MESSAGE_BYTES;
 use crate::{DurableMark, DurableMarks, Feed, FeedEffect, FeedInput};
@@ -94,8 +96,8 @@ impl PeerServer {
     }
 
     /// Returns the tonic service, with a message size limit that fits a batch.
-    pub fn into_service(self) -> SendEncoded<PeerServiceServer<Self>> {
-        SendEncoded(PeerServiceServer::new(self).max_decoding_message_size(MAX_MESSAGE_BYTES))
+    pub fn into_service(self) -> EncodedMessagesMiddleware<PeerServiceServer<Self>> {
+        EncodedMessagesMiddleware(PeerServiceServer::new(self).max_decoding_message_size(MAX_MESSAGE_BYTES))
     }
 
     fn validate_peer(&self, hello: &v1::Hello, extensions: &Extensions) -> Result<PeerHello, ApiError> {
@@ -142,10 +144,10 @@ impl v1::peer_service_server::PeerService for PeerServer {
             shard_watch_tasks: HashMap::new(),
             inbox_sender,
             pending_responses: vec![(Out::Hello(self.identity.to_hello()), Vec::new())],
-            write_room_bytes: WRITE_BATCH_BYTES,
-            cached_reads: VecDeque::new(),
+            remaining_write_bytes: TARGET_BYTES_PER_WRITE,
+            cached_read_results: VecDeque::new(),
             in_flight_read_counter: Arc::new(()),
-            compression: false,
+            is_compression_requested: false,
             peer_schema_revision: None,
         };
         let outcome = stream::once(tokio::spawn(session.run(requests, inbox, responses)));
@@ -165,7 +167,7 @@ impl v1::peer_service_server::PeerService for PeerServer {
 
 struct FeedSession {
     shard_host: Arc<ShardHost>,
-    reader: Reader,
+    reader: LogReader,
     durable_marks: Arc<DurableMarks>,
     region_peers: Arc<dyn RegionPeers>,
     peer_region: RegionName,
@@ -175,14 +177,14 @@ struct FeedSession {
     /// The responses of the next write, each with the frames that it carries.
     pending_responses: Vec<(Out, Vec<Frame>)>,
     /// How many more bytes of frames the next write may take.
-    write_room_bytes: usize,
-    /// Results of reads served from memory. Each result is processed only while [`FeedSession::has_room`]; otherwise a
+    remaining_write_bytes: usize,
+    /// Results of reads served from memory. Each result is processed only while [`FeedSession::can_queue_more_frames`]; otherwise a
     /// whole credit's worth of frames would be queued for sending at once.
-    cached_reads: VecDeque<FeedInput>,
+    cached_read_results: VecDeque<FeedInput>,
     /// Each read in flight holds a clone of this `Arc`, so the reference count shows how many reads are in flight.
     in_flight_read_counter: Arc<()>,
     /// Whether the mirror has asked for compressed frames.
-    compression: bool,
+    is_compression_requested: bool,
     /// The newest schema revision that the mirror has or has been sent. `None` if it has not asked for schemas.
     peer_schema_revision: Option<u64>,
 }
@@ -202,23 +204,27 @@ impl FeedSession {
         let request_error = loop {
             // Handle the inbox first, so that a long run of cached frames cannot delay its inputs indefinitely.
             for _ in 0..INBOX_CAPACITY {
-                let Some(input) = self.has_room().then(|| inbox.try_recv().ok()).flatten() else { break };
+                let Some(input) = self.can_queue_more_frames().then(|| inbox.try_recv().ok()).flatten()
+                else {
+                    break;
+                };
                 self.handle_inbox(input);
             }
-            while self.has_room()
-                && let Some(input) = self.cached_reads.pop_front()
+            while self.can_queue_more_frames()
+                && let Some(input) = self.cached_read_results.pop_front()
             {
                 self.step(input);
             }
-            let (has_responses, has_room) = (!self.pending_responses.is_empty(), self.has_room());
+            let (has_responses, has_room) =
+                (!self.pending_responses.is_empty(), self.can_queue_more_frames());
             let accepts_requests = self.pending_responses.len() < MAX_PENDING_RESPONSES
                 && self.reads_in_flight() < MAX_CONCURRENT_READS;
             tokio::select! {
                 permit = responses.reserve(), if has_responses => {
                     let Ok(permit) = permit else { break None };
-                    self.write_room_bytes = WRITE_BATCH_BYTES;
+                    self.remaining_write_bytes = TARGET_BYTES_PER_WRITE;
                     let pending_responses = std::mem::take(&mut self.pending_responses);
-                    match encode(pending_responses, self.compression.then_some(&mut compressor)).await {
+                    match encode_link_responses(pending_responses, self.is_compression_requested.then_some(&mut compressor)).await {
                         Ok(chunks) => permit.send(chunks),
                         Err(error) => {
                             tracing::error!(region = %self.peer_region, %error, "failed to compress frames for a mirror; closing its connection");
@@ -243,7 +249,7 @@ impl FeedSession {
                 _ = mark_timer.tick(), if accepts_requests => {
                     tick_count += 1;
                     self.reject_moved_shard_fetches();
-                    self.step(FeedInput::SendMarks { include_unchanged: tick_count.is_multiple_of(10) });
+                    self.step(FeedInput::SendPositions { include_unchanged: tick_count.is_multiple_of(10) });
                 }
             }
         };
@@ -254,16 +260,16 @@ impl FeedSession {
     }
 
     /// Whether the next write may take more frames. Small messages of different shards then share a system call.
-    fn has_room(&self) -> bool {
-        self.write_room_bytes > 0 && self.pending_responses.len() < MAX_PENDING_RESPONSES / 2
+    fn can_queue_more_frames(&self) -> bool {
+        self.remaining_write_bytes > 0 && self.pending_responses.len() < MAX_PENDING_RESPONSES / 2
     }
 
     fn handle_inbox(&mut self, input: FeedInput) {
-        let is_disk_read = matches!(input, FeedInput::Read { .. });
+        let is_disk_read = matches!(input, FeedInput::ReadCompleted { .. });
         self.step(input);
         if is_disk_read && !self.pending_responses.is_empty() {
             // Queue nothing more, because even a few frames keep the whole buffer of their disk read in memory.
-            self.write_room_bytes = 0;
+            self.remaining_write_bytes = 0;
         }
     }
 
@@ -290,12 +296,12 @@ impl FeedSession {
                 let chain_hash_bytes: [u8; 16] = fetch.chain_before[..]
                     .try_into()
                     .map_err(|_| ApiError::new(Reason::InvalidArgument, "chain_before must have 16 bytes"))?;
-                let from = Seq(fetch.from_seq.max(1));
+                let from_seq = Seq(fetch.from_seq.max(1));
                 let shard_handle = self.shard_host.get(shard);
                 if fetch.through_seq > 0 {
                     self.fetch_range(
                         shard,
-                        from..=Seq(fetch.through_seq),
+                        from_seq..=Seq(fetch.through_seq),
                         ChainHash(chain_hash_bytes),
                         shard_handle,
                     );
@@ -303,21 +309,24 @@ impl FeedSession {
                 }
                 // Ignore a local replica that has left the replica set, because it gets no new frames.
                 let shard_handle = shard_handle.filter(|_| !self.region_peers.is_placed_elsewhere(shard));
-                let mark =
-                    shard_handle.as_ref().map(|shard_handle| current_mark(shard_handle, &self.shard_host));
+                let mark = shard_handle
+                    .as_ref()
+                    .map(|shard_handle| current_source_position(shard_handle, &self.shard_host));
                 if let Some(shard_handle) = &shard_handle {
                     self.watch_shard(shard_handle.clone());
                 }
                 let to_fetch_input = move |mark| FeedInput::Fetch {
                     shard,
-                    from,
+                    from_seq,
                     through_seq: None,
                     prev_chain_hash: ChainHash(chain_hash_bytes),
-                    mark,
+                    source_position: mark,
                 };
                 match (shard_handle, mark) {
-                    (Some(shard_handle), Some(mark)) if mark.is_origin_leader && from.prev() > mark.seq => {
-                        self.confirm_leadership(shard_handle, mark, from.prev(), to_fetch_input);
+                    (Some(shard_handle), Some(mark))
+                        if mark.is_origin_leader && from_seq.prev() > mark.last_readable_seq =>
+                    {
+                        self.confirm_leadership(shard_handle, mark, from_seq.prev(), to_fetch_input);
                     }
                     _ => self.step(to_fetch_input(mark)),
                 }
@@ -325,13 +334,13 @@ impl FeedSession {
             In::Stop(stop) => {
                 let shard = parse_shard(stop.shard.as_ref())?;
                 self.unwatch_shard(shard);
-                self.step(FeedInput::Stop(shard));
+                self.step(FeedInput::CancelFetch(shard));
             }
-            In::Credit(credit) => self.step(FeedInput::Credit(credit.bytes)),
-            In::Withdraw(credit) => self.step(FeedInput::Withdraw(credit.bytes)),
+            In::Credit(credit) => self.step(FeedInput::CreditGranted(credit.bytes)),
+            In::Withdraw(credit) => self.step(FeedInput::WithdrawCredit(credit.bytes)),
             In::Durable(mark) => {
                 let shard = parse_shard(mark.shard.as_ref())?;
-                let totals = ShardTotals { events: mark.events, payload_bytes: mark.bytes };
+                let totals = ShardTotals { event_count: mark.events, payload_bytes: mark.bytes };
                 let incarnation_and_epoch = (mark.hosting_incarnation, LeaderEpoch(mark.leader_epoch));
                 if self.shard_host.get(shard).is_none() {
                     // Ignore reports for unknown shards, so that a peer cannot make this node store an unbounded
@@ -339,12 +348,12 @@ impl FeedSession {
                     return Ok(());
                 }
                 let mark = DurableMark { seq: Seq(mark.seq), totals, incarnation_and_epoch };
-                if self.durable_marks.report(shard, &self.peer_region, mark) {
+                if self.durable_marks.record_report(shard, &self.peer_region, mark) {
                     self.region_peers.share_durable_mark(shard, &self.peer_region, mark);
                 }
             }
             In::Options(options) => {
-                self.compression = options.compression;
+                self.is_compression_requested = options.compression;
                 self.peer_schema_revision = self.peer_schema_revision.max(options.schema_revision);
                 self.send_new_schemas();
                 self.feed.set_max_message_bytes(options.max_message_bytes);
@@ -371,11 +380,17 @@ impl FeedSession {
         handle: Option<ShardHandle>,
     ) {
         self.unwatch_shard(shard);
-        let source_mark = handle.map(|handle| current_mark(&handle, &self.shard_host));
+        let source_mark = handle.map(|handle| current_source_position(&handle, &self.shard_host));
         let source_mark =
-            source_mark.map(|source_mark| SourceMark { is_origin_leader: false, ..source_mark });
-        let (from, through_seq) = (*seq_range.start(), Some(*seq_range.end()));
-        self.step(FeedInput::Fetch { shard, from, through_seq, prev_chain_hash, mark: source_mark });
+            source_mark.map(|source_mark| SourcePosition { is_origin_leader: false, ..source_mark });
+        let (from_seq, through_seq) = (*seq_range.start(), Some(*seq_range.end()));
+        self.step(FeedInput::Fetch {
+            shard,
+            from_seq,
+            through_seq,
+            prev_chain_hash,
+            source_position: source_mark,
+        });
     }
 
     /// Confirms with a majority that this node still leads the shard, when a mirror appears to be ahead of this node.
@@ -385,17 +400,17 @@ impl FeedSession {
     fn confirm_leadership(
         &self,
         handle: ShardHandle,
-        mark: SourceMark,
+        mark: SourcePosition,
         mirror_end_seq: Seq,
-        fetch: impl FnOnce(Option<SourceMark>) -> FeedInput + Send + 'static,
+        fetch: impl FnOnce(Option<SourcePosition>) -> FeedInput + Send + 'static,
     ) {
         let (inputs, read_guard) = (self.inbox_sender.clone(), self.in_flight_read_counter.clone());
         tokio::spawn(async move {
             let confirmation =
-                tokio::time::timeout(LEADERSHIP_CONFIRM_TIMEOUT, handle.read_committed_mark()).await;
+                tokio::time::timeout(LEADERSHIP_CONFIRM_TIMEOUT, handle.read_committed_seq()).await;
             let is_origin_leader =
                 matches!(confirmation, Ok(Ok(committed_seq)) if committed_seq < mirror_end_seq);
-            let _ = inputs.send(fetch(Some(SourceMark { is_origin_leader, ..mark }))).await;
+            let _ = inputs.send(fetch(Some(SourcePosition { is_origin_leader, ..mark }))).await;
             drop(read_guard);
         });
     }
@@ -408,12 +423,13 @@ impl FeedSession {
         let watcher = tokio::spawn(async move {
             let mut last_sent_mark = None;
             while progress_rx.changed().await.is_ok() {
-                let mark = mark_from_progress(&progress_rx.borrow_and_update().clone(), shard, &host);
+                let mark =
+                    source_position_from_progress(&progress_rx.borrow_and_update().clone(), shard, &host);
                 if last_sent_mark == Some(mark) {
                     continue;
                 }
                 last_sent_mark = Some(mark);
-                if inputs.send(FeedInput::Advanced(shard, mark)).await.is_err() {
+                if inputs.send(FeedInput::PositionAdvanced(shard, mark)).await.is_err() {
                     return;
                 }
             }
@@ -450,65 +466,71 @@ impl FeedSession {
 
     fn execute(&mut self, effect: FeedEffect) {
         match effect {
-            FeedEffect::LookUp { shard, fetch_id, seq } => {
+            FeedEffect::LookUpChainHash { shard, fetch_id, seq } => {
                 let mirror_chain_hash = self.feed.prev_chain_hash(shard);
                 self.spawn_read(move |reader| {
                     let chain_hash = match reader.chain_hash_at(shard, seq) {
                         // If this node has dropped the frame, trust the mirror's chain hash, because a mirror stores
                         // only committed frames.
                         Ok(None) => reader
-                            .is_dropped(shard, seq)
+                            .is_frame_dropped(shard, seq)
                             .map(|is_dropped| mirror_chain_hash.filter(|_| is_dropped)),
                         chain_hash => chain_hash,
                     };
                     let chain_hash = chain_hash.map_err(|error| error.to_string());
-                    FeedInput::LookedUp { shard, fetch_id, chain_hash }
+                    FeedInput::ChainHashLookedUp { shard, fetch_id, chain_hash }
                 });
             }
-            FeedEffect::Read { shard, fetch_id, from, max_bytes } => {
+            FeedEffect::ReadFrames { shard, fetch_id, from_seq, max_bytes } => {
                 let max_bytes = usize::try_from(max_bytes).unwrap_or(usize::MAX);
-                if let Some(frames) = self.reader.cached_frames(shard, from, max_bytes) {
-                    self.cached_reads.push_back(FeedInput::Read { shard, fetch_id, frames: Ok(frames) });
+                if let Some(frames) = self.reader.cached_applied_frames(shard, from_seq, max_bytes) {
+                    self.cached_read_results.push_back(FeedInput::ReadCompleted {
+                        shard,
+                        fetch_id,
+                        frames: Ok(frames),
+                    });
                     return;
                 }
                 self.spawn_read(move |reader| {
-                    let frames = reader.frames(shard, from, max_bytes).map_err(|error| error.to_string());
-                    FeedInput::Read { shard, fetch_id, frames }
+                    let frames = reader
+                        .read_applied_frames(shard, from_seq, max_bytes)
+                        .map_err(|error| error.to_string());
+                    FeedInput::ReadCompleted { shard, fetch_id, frames }
                 });
             }
-            FeedEffect::Push { shard, frames } => {
+            FeedEffect::PushFrames { shard, frames } => {
                 self.send_new_schemas();
                 let first_seq = frames.first().map_or(0, |frame| frame.header.seq.0);
                 let (shard, count) = (Some(shard.into()), frames.len() as u32);
                 let message = v1::Frames { shard, first_seq, count, ..v1::Frames::default() };
                 let frame_bytes = frames.iter().map(Frame::encoded_len).sum();
-                self.write_room_bytes = self.write_room_bytes.saturating_sub(frame_bytes);
+                self.remaining_write_bytes = self.remaining_write_bytes.saturating_sub(frame_bytes);
                 self.pending_responses.push((Out::Frames(message), frames));
             }
-            FeedEffect::Withdrawn(bytes) => self.respond(Out::Withdrawn(v1::LinkCredit { bytes })),
-            FeedEffect::Mark(shard, mark) => self.respond(Out::Mark(v1::ShardMark {
+            FeedEffect::ReturnCredit(bytes) => self.respond(Out::Withdrawn(v1::LinkCredit { bytes })),
+            FeedEffect::SendPosition(shard, mark) => self.respond(Out::Mark(v1::ShardMark {
                 shard: Some(shard.into()),
-                committed_seq: mark.seq.0,
-                events: mark.totals.events,
+                committed_seq: mark.last_readable_seq.0,
+                events: mark.totals.event_count,
                 bytes: mark.totals.payload_bytes,
-                hlc: mark.hlc.0,
+                hlc: mark.last_frame_hlc.0,
                 is_all: Some(self.region_peers.is_up_to_date(shard)),
             })),
-            FeedEffect::Reject { shard, reason, last_seq, message } => {
-                let is_unknown_shard = reason == RejectReason::UnknownShard;
+            FeedEffect::RejectFetch { shard, reason, source_last_seq, message } => {
+                let is_unknown_shard = reason == FetchRejectReason::UnknownShard;
                 let holders =
                     if is_unknown_shard { self.region_peers.replica_nodes(shard) } else { Vec::new() };
                 let reason = match reason {
-                    RejectReason::ChainDiffers => v1::shard_refused::Reason::ChainDiffers,
-                    RejectReason::OriginShorter => v1::shard_refused::Reason::OriginShorter,
-                    RejectReason::Behind => v1::shard_refused::Reason::Behind,
-                    RejectReason::UnknownShard => v1::shard_refused::Reason::UnknownShard,
-                    RejectReason::Damaged => v1::shard_refused::Reason::Damaged,
+                    FetchRejectReason::ChainHashMismatch => v1::shard_refused::Reason::ChainDiffers,
+                    FetchRejectReason::OriginLogShorter => v1::shard_refused::Reason::OriginShorter,
+                    FetchRejectReason::SourceBehindMirror => v1::shard_refused::Reason::Behind,
+                    FetchRejectReason::UnknownShard => v1::shard_refused::Reason::UnknownShard,
+                    FetchRejectReason::SourceDamaged => v1::shard_refused::Reason::Damaged,
                 };
                 self.respond(Out::Refused(v1::ShardRefused {
                     shard: Some(shard.into()),
                     reason: reason.into(),
-                    last_seq: last_seq.0,
+                    last_seq: source_last_seq.0,
                     message,
                     holders: holders.into_iter().map(|node| node.0).collect(),
                 }));
@@ -517,7 +539,7 @@ impl FeedSession {
     }
 
     /// Runs a disk read on the blocking pool and sends the result to the inbox.
-    fn spawn_read(&self, read: impl FnOnce(&Reader) -> FeedInput + Send + 'static) {
+    fn spawn_read(&self, read: impl FnOnce(&LogReader) -> FeedInput + Send + 'static) {
         let (inputs, reader, read_guard) =
             (self.inbox_sender.clone(), self.reader.clone(), self.in_flight_read_counter.clone());
         tokio::spawn(async move {
@@ -537,7 +559,7 @@ impl FeedSession {
     }
 }
 
-async fn encode(
+async fn encode_link_responses(
     responses: Vec<(Out, Vec<Frame>)>,
     mut compressor: Option<&mut Compressor>,
 ) -> std::io::Result<Vec<Bytes>> {
@@ -547,17 +569,20 @@ async fn encode(
         match (response, compressor.as_deref_mut()) {
             (Out::Frames(mut message), Some(compressor)) => {
                 message.frames = join_frames(&frames);
-                let mut message = compress(compressor, message).await?;
+                let mut message = compress_frames(compressor, message).await?;
                 let compressed = std::mem::take(&mut message.frames);
-                encoder.push_bytes(&wrap(Out::Frames(message)), FieldPath::LINK_FRAMES, &compressed);
+                encoder.push_bytes(&wrap(Out::Frames(message)), ProtobufFieldPath::LINK_FRAMES, &compressed);
             }
-            (response, _) => encoder.push_frames(&wrap(response), FieldPath::LINK_FRAMES, &frames),
+            (response, _) => encoder.push_frames(&wrap(response), ProtobufFieldPath::LINK_FRAMES, &frames),
         }
     }
     Ok(encoder.finish())
 }
 
-async fn compress(compressor: &mut Compressor, mut message: v1::Frames) -> std::io::Result<v1::Frames> {
+async fn compress_frames(
+    compressor: &mut Compressor,
+    mut message: v1::Frames,
+) -> std::io::Result<v1::Frames> {
     if message.frames.len() <= MAX_INLINE_COMPRESSION_BYTES {
         compressor.compress(&mut message)?;
         return Ok(message);
@@ -578,18 +603,22 @@ fn parse_shard(shard: Option<&v1::ShardRef>) -> Result<ShardId, ApiError> {
     Ok(ShardId::try_from(shard)?)
 }
 
-fn current_mark(handle: &ShardHandle, host: &ShardHost) -> SourceMark {
-    mark_from_progress(&handle.progress(), handle.id, host)
+fn current_source_position(handle: &ShardHandle, host: &ShardHost) -> SourcePosition {
+    source_position_from_progress(&handle.progress(), handle.id, host)
 }
 
-fn mark_from_progress(progress: &ReplicaProgress, shard: ShardId, host: &ShardHost) -> SourceMark {
-    SourceMark {
-        seq: progress.applied,
+fn source_position_from_progress(
+    progress: &ReplicaProgress,
+    shard: ShardId,
+    host: &ShardHost,
+) -> SourcePosition {
+    SourcePosition {
+        last_readable_seq: progress.applied_seq,
         totals: progress.totals,
-        hlc: progress.hlc,
-        is_origin_leader: shard.origin == host.local_origin() && progress.is_ready,
-        // `is_complete` is filled in when the mark is sent. It cannot be derived from progress, because a node that
+        last_frame_hlc: progress.applied_hlc,
+        is_origin_leader: shard.origin == host.local_origin() && progress.accepts_writes,
+        // `is_up_to_date` is filled in when the mark is sent. It cannot be derived from progress, because a node that
         // gets cut off from its peers produces no progress update.
-        is_complete: false,
+        is_up_to_date: false,
     }
 }

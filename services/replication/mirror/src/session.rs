@@ -14,7 +14,7 @@ use v1::link_request::Request as Out;
 use v1::link_response::Response as In;
 
 use crate::hello::{NodeIdentity, PeerHello, PeerValidator};
-use crate::sources::Source;
+use crate::sources::SourceNode;
 
 /// Maximum size of a link message. It must fit at least one frame, which may be as large as a batch.
 pub(crate) const MAX_MESSAGE_BYTES: usize = 32 * 1024 * 1024;
@@ -32,13 +32,13 @@ pub trait Dialer: Send + Sync + 'static {
 }
 
 /// A link connection whose peer has passed the handshake.
-pub(crate) struct Session {
-    pub source: Source,
+pub(crate) struct LinkSession {
+    pub source: SourceNode,
     pub requests: mpsc::UnboundedSender<v1::LinkRequest>,
     pub responses: Streaming<v1::LinkResponse>,
 }
 
-impl Session {
+impl LinkSession {
     /// Queues a request. Send errors are ignored, because a closed connection is detected on the response stream.
     pub fn send(&self, request: Out) {
         let _ = self.requests.send(v1::LinkRequest { request: Some(request) });
@@ -46,12 +46,12 @@ impl Session {
 }
 
 /// Dials a node, exchanges `Hello` messages and verifies its identity.
-pub(crate) async fn open(
+pub(crate) async fn open_link_session(
     dialer: Arc<dyn Dialer>,
     identity: NodeIdentity,
     peer_validator: PeerValidator,
-    source: Source,
-) -> Result<Session, String> {
+    source: SourceNode,
+) -> Result<LinkSession, String> {
     let channel = dialer.dial(source.node).await?;
     let mut client = v1::peer_service_client::PeerServiceClient::new(channel)
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
@@ -75,7 +75,7 @@ pub(crate) async fn open(
             source.node, source.region, peer.identity.node, peer.identity.region
         ));
     }
-    Ok(Session { source, requests, responses })
+    Ok(LinkSession { source, requests, responses })
 }
 
 /// Formats a peer's error status.

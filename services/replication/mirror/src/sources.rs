@@ -8,29 +8,29 @@ use meridian_types::{NodeId, RegionName};
 use crate::status::{LinkState, LinkStatus};
 
 /// A joining region fetches the rest from the origin once it lacks fewer bytes than this.
-const HISTORY_COPIED_LAG_BYTES: u64 = 8 << 20;
+const HISTORY_COPY_DONE_LAG_BYTES: u64 = 8 << 20;
 
 /// A node from which a region's frames can be fetched.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Source {
+pub struct SourceNode {
     /// The node's own region.
     pub region: RegionName,
     pub node: NodeId,
 }
 
 /// Returns all currently known nodes of the other regions.
-pub type KnownNodes = Arc<dyn Fn() -> Vec<Source> + Send + Sync>;
+pub type KnownNodes = Arc<dyn Fn() -> Vec<SourceNode> + Send + Sync>;
 
 /// Round-robin selection of a link's source node.
 #[derive(Clone)]
 pub(crate) struct SourceSelector {
     origin_region: RegionName,
     nodes: KnownNodes,
-    origin_node_cursor: usize,
-    relay_cursor: usize,
+    next_origin_node_index: usize,
+    next_relay_index: usize,
     consecutive_failures: usize,
     /// A relay that is nearer than the origin. A joining region uses it until the history is copied or the relay fails.
-    history_source: Option<Source>,
+    history_copy_source: Option<SourceNode>,
 }
 
 impl SourceSelector {
@@ -39,35 +39,35 @@ impl SourceSelector {
         Self {
             origin_region,
             nodes,
-            origin_node_cursor: start_index,
-            relay_cursor: 0,
+            next_origin_node_index: start_index,
+            next_relay_index: 0,
             consecutive_failures: 0,
-            history_source: None,
+            history_copy_source: None,
         }
     }
 
     /// Returns the nodes to compare as sources of the history: those of `relays` and of the origin, or none if there is
     /// no choice.
-    pub fn history_candidates(&self, relays: &[RegionName]) -> Vec<Source> {
+    pub fn history_source_candidates(&self, relays: &[RegionName]) -> Vec<SourceNode> {
         let mut nodes = if relays.is_empty() { Vec::new() } else { (self.nodes)() };
-        nodes.retain(|source| self.is_direct(source) || relays.contains(&source.region));
+        nodes.retain(|source| self.is_in_origin_region(source) || relays.contains(&source.region));
         nodes
     }
 
-    pub fn copy_history_from(&mut self, source: Option<Source>) {
-        self.history_source = source;
+    pub fn copy_history_from(&mut self, source: Option<SourceNode>) {
+        self.history_copy_source = source;
     }
 
     /// Whether the link must stay with its relay although the origin is reachable.
     pub fn is_copying_history(&self) -> bool {
-        self.history_source.is_some()
+        self.history_copy_source.is_some()
     }
 
     /// Ends the copying of the history once the link has nearly caught up with its source.
     pub fn record_status(&mut self, status: &LinkStatus) {
-        let is_caught_up = status.state == LinkState::Live && status.lag_bytes < HISTORY_COPIED_LAG_BYTES;
+        let is_caught_up = status.state == LinkState::Live && status.lag_bytes < HISTORY_COPY_DONE_LAG_BYTES;
         if is_caught_up || status.state == LinkState::Faulted {
-            self.history_source = None;
+            self.history_copy_source = None;
         }
     }
 
@@ -75,12 +75,12 @@ impl SourceSelector {
     ///
     /// Normally cycles through the origin's nodes. If the connection was lost and every origin node has failed since,
     /// alternates between relays (nodes of other regions) and origin nodes.
-    pub fn next_source(&mut self) -> Option<Source> {
+    pub fn next_source(&mut self) -> Option<SourceNode> {
         if self.is_copying_history() {
-            return self.history_source.clone();
+            return self.history_copy_source.clone();
         }
         let (origin_nodes, relays): (Vec<_>, Vec<_>) =
-            (self.nodes)().into_iter().partition(|source| self.is_direct(source));
+            (self.nodes)().into_iter().partition(|source| self.is_in_origin_region(source));
         let failures_after_origin_attempts = self.consecutive_failures.checked_sub(origin_nodes.len() + 1);
         if !relays.is_empty()
             && (origin_nodes.is_empty()
@@ -88,31 +88,33 @@ impl SourceSelector {
                     failures_after_origin_attempts.is_multiple_of(2)
                 }))
         {
-            return pick_round_robin(relays, &mut self.relay_cursor);
+            return pick_round_robin(relays, &mut self.next_relay_index);
         }
-        pick_round_robin(origin_nodes, &mut self.origin_node_cursor)
+        pick_round_robin(origin_nodes, &mut self.next_origin_node_index)
     }
 
     /// Returns the next node of the origin region to connect to directly (without a relay), in round-robin order.
-    pub fn next_origin_node(&mut self) -> Option<Source> {
-        let origin_nodes = (self.nodes)().into_iter().filter(|source| self.is_direct(source)).collect();
-        pick_round_robin(origin_nodes, &mut self.origin_node_cursor)
+    pub fn next_origin_node(&mut self) -> Option<SourceNode> {
+        let origin_nodes =
+            (self.nodes)().into_iter().filter(|source| self.is_in_origin_region(source)).collect();
+        pick_round_robin(origin_nodes, &mut self.next_origin_node_index)
     }
 
     /// Records a failed attempt or a lost connection.
     pub fn record_failure(&mut self) {
-        self.history_source = None;
+        self.history_copy_source = None;
         self.consecutive_failures = self.consecutive_failures.saturating_add(1);
     }
 
     /// Makes the next selected source a relay. Called after a trial connection to the origin has delivered nothing.
     pub fn fall_back_to_relay(&mut self) {
-        let origin_node_count = (self.nodes)().iter().filter(|source| self.is_direct(source)).count();
+        let origin_node_count =
+            (self.nodes)().iter().filter(|source| self.is_in_origin_region(source)).count();
         self.consecutive_failures = origin_node_count + 1;
     }
 
     /// Looks up `node` among the known nodes of `source`'s region.
-    pub fn node_in_same_region(&self, source: &Source, node: NodeId) -> Option<Source> {
+    pub fn node_in_same_region(&self, source: &SourceNode, node: NodeId) -> Option<SourceNode> {
         (self.nodes)()
             .into_iter()
             .find(|candidate| candidate.region == source.region && candidate.node == node)
@@ -129,12 +131,12 @@ impl SourceSelector {
     }
 
     /// Whether `source` is a node of the origin region rather than a relay.
-    pub fn is_direct(&self, source: &Source) -> bool {
+    pub fn is_in_origin_region(&self, source: &SourceNode) -> bool {
         source.region == self.origin_region
     }
 }
 
-fn pick_round_robin(sources: Vec<Source>, cursor: &mut usize) -> Option<Source> {
+fn pick_round_robin(sources: Vec<SourceNode>, cursor: &mut usize) -> Option<SourceNode> {
     // Returns `None` without advancing the cursor if there are no sources.
     let index = cursor.checked_rem(sources.len())?;
     *cursor = cursor.wrapping_add(1);
@@ -145,11 +147,11 @@ fn pick_round_robin(sources: Vec<Source>, cursor: &mut usize) -> Option<Source> 
 mod tests {
     use super::*;
 
-    fn make_source(region: &str, node: u32) -> Source {
-        Source { region: RegionName::new(region).unwrap(), node: NodeId(node) }
+    fn make_source(region: &str, node: u32) -> SourceNode {
+        SourceNode { region: RegionName::new(region).unwrap(), node: NodeId(node) }
     }
 
-    fn selector(nodes: Vec<Source>) -> SourceSelector {
+    fn selector(nodes: Vec<SourceNode>) -> SourceSelector {
         SourceSelector::new(RegionName::new("us").unwrap(), Arc::new(move || nodes.clone()), 0)
     }
 
@@ -174,16 +176,16 @@ mod tests {
         source_selector.record_progress();
         assert_eq!(pick_and_fail(&mut source_selector, 2), [2, 1], "from the start again");
         assert!(
-            source_selector.is_direct(&make_source("us", 2))
-                && !source_selector.is_direct(&make_source("eu", 4))
+            source_selector.is_in_origin_region(&make_source("us", 2))
+                && !source_selector.is_in_origin_region(&make_source("eu", 4))
         );
     }
 
     #[test]
     fn copies_history_from_relay_until_caught_up_or_failed() {
         let mut sources = selector(vec![make_source("us", 1), make_source("eu", 4), make_source("ap", 7)]);
-        assert_eq!(sources.history_candidates(&[]), []);
-        let candidates = sources.history_candidates(&[RegionName::new("eu").unwrap()]);
+        assert_eq!(sources.history_source_candidates(&[]), []);
+        let candidates = sources.history_source_candidates(&[RegionName::new("eu").unwrap()]);
         assert_eq!(candidates, [make_source("us", 1), make_source("eu", 4)]);
         sources.copy_history_from(Some(make_source("eu", 4)));
         assert_eq!(pick_and_fail(&mut sources, 2), [4, 1]);

@@ -11,7 +11,7 @@ use crate::link::ShardWaitState;
 /// Measures the total time for which a link was stalled, meaning that one of its shards waited too long without
 /// progress.
 #[derive(Debug, Default)]
-pub(crate) struct StallClock {
+pub(crate) struct StallTimeTracker {
     /// Since when each shard has been waiting without progress.
     waiting_since: BTreeMap<ShardId, Timestamp>,
     /// `stalled_time` covers the stalls up to this time.
@@ -19,7 +19,7 @@ pub(crate) struct StallClock {
     stalled_time: Duration,
 }
 
-impl StallClock {
+impl StallTimeTracker {
     /// Records that frames of the shard arrived or were stored.
     pub fn record_progress(&mut self, shard: ShardId) {
         self.waiting_since.remove(&shard);
@@ -67,19 +67,19 @@ impl StallClock {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tests_support::shard;
+    use crate::tests_support::test_shard_id;
 
     const STALL_THRESHOLD: Duration = Duration::from_secs(2);
 
     fn simulate_waits(
-        clock: &mut StallClock,
+        clock: &mut StallTimeTracker,
         shards: &[(u16, ShardWaitState, u64)],
         start_ms: u64,
         end_ms: u64,
     ) {
         for now in (start_ms..end_ms).step_by(100).map(|now| Timestamp(now + 100)) {
             for (shard_no, wait_state, last_progress) in shards {
-                clock.observe(shard(*shard_no), *wait_state, Timestamp(*last_progress), now);
+                clock.observe(test_shard_id(*shard_no), *wait_state, Timestamp(*last_progress), now);
             }
             clock.accumulate_stalled_time(STALL_THRESHOLD, now);
         }
@@ -87,7 +87,7 @@ mod tests {
 
     #[test]
     fn counts_whole_stall_once_past_threshold() {
-        let mut clock = StallClock::default();
+        let mut clock = StallTimeTracker::default();
         simulate_waits(&mut clock, &[(1, ShardWaitState::AwaitingSource, 0)], 1_000, 2_900);
         assert_eq!(clock.stalled_time(), Duration::ZERO, "not yet");
         simulate_waits(
@@ -97,7 +97,7 @@ mod tests {
             9_100,
         );
         assert_eq!(clock.stalled_time(), Duration::from_secs(8));
-        clock.record_progress(shard(1));
+        clock.record_progress(test_shard_id(1));
         simulate_waits(
             &mut clock,
             &[(1, ShardWaitState::Idle, 0), (2, ShardWaitState::AwaitingFrames, 0)],
@@ -111,7 +111,7 @@ mod tests {
 
     #[test]
     fn queued_shard_is_not_stalled_but_sourceless_shard_is() {
-        let mut clock = StallClock::default();
+        let mut clock = StallTimeTracker::default();
         for now in (0..60_000).step_by(100) {
             simulate_waits(&mut clock, &[(1, ShardWaitState::AwaitingFrames, now)], now, now + 100);
         }
@@ -125,7 +125,7 @@ mod tests {
 
     #[test]
     fn keeps_counting_after_clock_jumps_back() {
-        let mut clock = StallClock::default();
+        let mut clock = StallTimeTracker::default();
         simulate_waits(&mut clock, &[(1, ShardWaitState::AwaitingSource, 0)], 900_000, 910_100);
         simulate_waits(&mut clock, &[(1, ShardWaitState::AwaitingSource, 0)], 100_000, 110_100);
         assert_eq!(clock.stalled_time(), Duration::from_secs(20));

@@ -21,7 +21,7 @@ pub enum LinkState {
 
 /// The setting that is holding a link back. It is never a fault.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum LinkControl {
+pub enum LinkRestriction {
     /// The link is not paused, and has no bandwidth limit or stays below it.
     #[default]
     None,
@@ -34,44 +34,46 @@ pub enum LinkControl {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FaultReason {
     /// The mirror and its origin have diverged.
-    ChainDiffers,
+    ChainHashMismatch,
     /// The origin's leader has fewer frames than the mirror.
-    OriginShorter,
+    OriginLogShorter,
     /// The next events to mirror are damaged on the source node. The damage may be repaired later.
-    Damaged,
+    SourceDamaged,
     /// The mirror's replica in this region has lost the end of its log. The replica accepts no frames until it follows
     /// a leader or becomes the leader again.
-    CopyDamaged,
+    MirrorDamaged,
 }
 
 impl FaultReason {
     pub const ALL: &'static [Self] =
-        &[Self::ChainDiffers, Self::OriginShorter, Self::Damaged, Self::CopyDamaged];
+        &[Self::ChainHashMismatch, Self::OriginLogShorter, Self::SourceDamaged, Self::MirrorDamaged];
 
     /// Returns the description of the fault that the documentation shows.
     pub const fn description(self) -> &'static str {
         match self {
-            Self::ChainDiffers => "The mirror and its origin have different events at the same position.",
-            Self::OriginShorter => {
+            Self::ChainHashMismatch => {
+                "The mirror and its origin have different events at the same position."
+            }
+            Self::OriginLogShorter => {
                 "The origin has fewer events than its mirror: it has lost committed events."
             }
-            Self::Damaged => "The next events to mirror are damaged on the source node.",
-            Self::CopyDamaged => "The mirror has lost the end of its log.",
+            Self::SourceDamaged => "The next events to mirror are damaged on the source node.",
+            Self::MirrorDamaged => "The mirror has lost the end of its log.",
         }
     }
 
     /// Tells an operator what to do about the fault.
     pub const fn remedy(self) -> &'static str {
         match self {
-            Self::ChainDiffers | Self::OriginShorter => {
+            Self::ChainHashMismatch | Self::OriginLogShorter => {
                 "Keep the disks of both regions, and delete nothing. Restoring a disk from an old \
                  snapshot causes this fault."
             }
-            Self::Damaged => {
+            Self::SourceDamaged => {
                 "Start any nodes that are down. The damage is repaired automatically from other replicas \
                  or mirrors; if the fault clears, no action is needed."
             }
-            Self::CopyDamaged => {
+            Self::MirrorDamaged => {
                 "Start the other nodes in the mirror's region. Mirroring resumes once they can determine \
                  which events are missing."
             }
@@ -81,10 +83,10 @@ impl FaultReason {
     /// The stable, machine-readable name.
     pub const fn name(self) -> &'static str {
         match self {
-            Self::ChainDiffers => "CHAIN_DIFFERS",
-            Self::OriginShorter => "ORIGIN_SHORTER",
-            Self::Damaged => "DAMAGED",
-            Self::CopyDamaged => "COPY_DAMAGED",
+            Self::ChainHashMismatch => "CHAIN_DIFFERS",
+            Self::OriginLogShorter => "ORIGIN_SHORTER",
+            Self::SourceDamaged => "DAMAGED",
+            Self::MirrorDamaged => "COPY_DAMAGED",
         }
     }
 }
@@ -108,10 +110,10 @@ pub struct LinkStatus {
     /// The region that relays the frames, if they do not come directly from the origin.
     pub relay_region: Option<RegionName>,
     pub state: LinkState,
-    pub control: LinkControl,
+    pub restriction: LinkRestriction,
     /// Total size of the messages with frames that this node has received, after compression. It includes relayed
     /// frames, searches and repairs.
-    pub wire_bytes: u64,
+    pub received_wire_bytes: u64,
     /// Whether `lag_events` is the whole lag behind the origin. `lag_events` may be too low while the source is a
     /// relay, is cut off from its peers, or is unresponsive.
     pub is_lag_known: bool,
@@ -132,11 +134,11 @@ pub struct LinkStatus {
     pub stalled_time: Duration,
     /// Number of connections besides the link's main one. The extra connections fetch shards that are not on the node
     /// at the other end of the main connection.
-    pub extra_connections: u32,
+    pub extra_connection_count: u32,
 }
 
 /// Events that have been missing for less than this time count as in flight, not as a backlog.
-const MAX_IN_FLIGHT_AGE: Duration = Duration::from_secs(1);
+const MAX_IN_FLIGHT_EVENT_AGE: Duration = Duration::from_secs(1);
 
 impl LinkStatus {
     /// Whether events arrive directly from the origin and without a backlog. A relayed link never qualifies, because
@@ -144,7 +146,7 @@ impl LinkStatus {
     pub fn is_up_to_date(&self) -> bool {
         self.relay_region.is_none()
             && self.is_lag_known
-            && self.oldest_missing_event_age.is_some_and(|oldest| oldest < MAX_IN_FLIGHT_AGE)
+            && self.oldest_missing_event_age.is_some_and(|oldest| oldest < MAX_IN_FLIGHT_EVENT_AGE)
     }
 }
 
@@ -162,7 +164,7 @@ mod tests {
         assert!(direct_status.is_up_to_date());
         let relayed_status = LinkStatus { relay_region: RegionName::new("ap").ok(), ..direct_status.clone() };
         let lagging_status =
-            LinkStatus { oldest_missing_event_age: Some(MAX_IN_FLIGHT_AGE), ..direct_status.clone() };
+            LinkStatus { oldest_missing_event_age: Some(MAX_IN_FLIGHT_EVENT_AGE), ..direct_status.clone() };
         let unknown_age_status = LinkStatus { oldest_missing_event_age: None, ..direct_status.clone() };
         assert!(
             ![

@@ -20,28 +20,28 @@ use v1::link_request::Request as Out;
 use v1::link_response::Response as In;
 
 use crate::compression::Decompressor;
-use crate::connections::{ConnectionId, ConnectionsEffect, ConnectionsInput, Controls, LinkConnections};
+use crate::connections::{ConnectionId, ConnectionsEffect, ConnectionsInput, LinkConnections, LinkControls};
 use crate::gap_fill::{GapFillWorkers, GapFiller};
 use crate::hello::{NodeIdentity, PeerValidator};
 use crate::link::{LinkEffect, LinkInput, MirrorState};
 use crate::nearest::find_nearer_source;
-use crate::origin_probe::OriginProbe;
-use crate::policy::{Charge, LinkPolicy, wire_bytes};
-use crate::protocol::{RejectReason, SourceMark};
-use crate::schemas::apply_update;
-use crate::session::{Dialer, Session, describe_status, open};
-use crate::sources::{Source, SourceSelector};
+use crate::origin_probe::DirectConnectionRetry;
+use crate::policy::{BandwidthCharge, LinkPolicy, wire_bytes};
+use crate::protocol::{FetchRejectReason, SourcePosition};
+use crate::schemas::apply_schema_update;
+use crate::session::{Dialer, LinkSession, describe_status, open_link_session};
+use crate::sources::{SourceNode, SourceSelector};
 use crate::split_frames;
 use crate::status::{LinkState, LinkStatus};
-use crate::throttle::Demand;
+use crate::throttle::BandwidthDemand;
 
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
 const MIN_RECONNECT_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_RECONNECT_BACKOFF: Duration = Duration::from_secs(3);
 /// Frame payloads smaller than this are copied out of the receive buffer.
-const PAYLOAD_COPY_THRESHOLD_BYTES: usize = 64 * 1024;
+const COPY_PAYLOADS_BELOW_BYTES: usize = 64 * 1024;
 /// The task yields after a message of this size, so that a catch-up does not keep a worker thread from other tasks.
-const YIELD_THRESHOLD_BYTES: usize = 256 * 1024;
+const YIELD_AFTER_MESSAGE_BYTES: usize = 256 * 1024;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The connect timeout of any connection other than the link's main connection. It is shorter than [`CONNECT_TIMEOUT`],
 /// because the shards that wait for the connection could be fetched from another node instead.
@@ -51,9 +51,9 @@ const MAX_REPORTED_REPLICAS: usize = 64;
 
 /// A connection's responses, followed by `Ok(None)` when it ends.
 type ResponseStream = BoxStream<'static, Result<Option<v1::LinkResponse>, Status>>;
-type MainDialFuture = BoxFuture<'static, Result<Session, String>>;
+type MainDialFuture = BoxFuture<'static, Result<LinkSession, String>>;
 /// A pending dial of an extra connection, tagged with its node and attempt number.
-type ExtraConnectionDial = BoxFuture<'static, (NodeId, u64, Result<Session, String>)>;
+type ExtraConnectionDial = BoxFuture<'static, (NodeId, u64, Result<LinkSession, String>)>;
 
 /// A change to one of the shards that a link mirrors.
 pub(crate) enum MirrorUpdate {
@@ -63,7 +63,7 @@ pub(crate) enum MirrorUpdate {
 
 /// The request channel of a connection, and the node that it leads to.
 struct ConnectionSender {
-    source: Source,
+    source: SourceNode,
     requests: mpsc::UnboundedSender<v1::LinkRequest>,
     /// The options that the source has been sent.
     options: v1::LinkOptions,
@@ -78,12 +78,12 @@ pub(crate) struct LinkTask {
     senders: HashMap<ConnectionId, ConnectionSender>,
     responses: StreamMap<ConnectionId, ResponseStream>,
     /// The attempt number and the target of each pending attempt to open a connection other than the link's main one.
-    pending_dials: HashMap<NodeId, (u64, Source)>,
-    dial_attempts: u64,
-    origin_probe: OriginProbe,
+    pending_dials: HashMap<NodeId, (u64, SourceNode)>,
+    dial_attempt_count: u64,
+    direct_connection_retry: DirectConnectionRetry,
     is_paused: bool,
     /// The searches and repairs that wait for the link's permission to fetch more.
-    waiting_charges: Vec<Charge>,
+    waiting_bandwidth_charges: Vec<BandwidthCharge>,
     /// The reference point for the timestamps in pings. It is monotonic, so steps of the wall clock do not affect them.
     started_at: Instant,
 }
@@ -92,7 +92,7 @@ pub(crate) struct LinkTask {
 pub(crate) struct LinkContext {
     pub identity: NodeIdentity,
     /// The region whose frames the link mirrors.
-    pub region: RegionName,
+    pub origin_region: RegionName,
     pub dialer: Arc<dyn Dialer>,
     pub clock: Arc<dyn Clock>,
     pub peer_validator: PeerValidator,
@@ -100,7 +100,7 @@ pub(crate) struct LinkContext {
     pub connections: LinkConnections,
     pub policy: Arc<dyn LinkPolicy>,
     pub status: watch::Sender<LinkStatus>,
-    pub demand: watch::Sender<Demand>,
+    pub demand: watch::Sender<BandwidthDemand>,
     /// Fetches frames from other nodes when the link's source has already dropped those frames.
     pub gap_filler: Option<Arc<GapFiller>>,
 }
@@ -115,10 +115,10 @@ impl LinkTask {
             senders: HashMap::new(),
             responses: StreamMap::new(),
             pending_dials: HashMap::new(),
-            dial_attempts: 0,
-            origin_probe: OriginProbe::new(),
+            dial_attempt_count: 0,
+            direct_connection_retry: DirectConnectionRetry::new(),
             is_paused: false,
-            waiting_charges: Vec::new(),
+            waiting_bandwidth_charges: Vec::new(),
             started_at: Instant::now(),
         }
     }
@@ -128,15 +128,15 @@ impl LinkTask {
     pub async fn run(
         mut self,
         mut mirror_updates: mpsc::Receiver<MirrorUpdate>,
-        mut charges: mpsc::UnboundedReceiver<Charge>,
+        mut charges: mpsc::UnboundedReceiver<BandwidthCharge>,
     ) {
         let mut tick_timer = tokio::time::interval(TICK_INTERVAL);
         tick_timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let relays = self.context.policy.history_regions(&self.context.region);
-        let candidates = self.context.sources.history_candidates(&relays).into_iter();
+        let relays = self.context.policy.regions_to_copy_history_from(&self.context.origin_region);
+        let candidates = self.context.sources.history_source_candidates(&relays).into_iter();
         let dials =
             candidates.map(|node| self.connect(Some(node), Duration::ZERO, CONNECT_TIMEOUT)).collect();
-        let history_source = find_nearer_source(dials, self.context.region.clone()).await;
+        let history_source = find_nearer_source(dials, self.context.origin_region.clone()).await;
         self.context.sources.copy_history_from(history_source);
         let first_source = self.context.sources.next_source();
         let mut pending_main_dial: Option<MainDialFuture> =
@@ -154,34 +154,34 @@ impl LinkTask {
                 Some(update) = mirror_updates.recv() => self.on_mirror_update(update, clock.now(), &mut effects),
                 Some(charge) = charges.recv() => {
                     self.context.connections.record_transfer(charge.wire_bytes, charge.wire_bytes, clock.now());
-                    self.waiting_charges.push(charge);
-                    self.refresh_pause();
-                    self.resume_charges();
+                    self.waiting_bandwidth_charges.push(charge);
+                    self.refresh_pause_state();
+                    self.resume_searches_and_repairs();
                 }
                 _ = tick_timer.tick() => {
                     let now = clock.now();
-                    self.refresh_controls();
+                    self.refresh_link_settings();
                     self.context.connections.step(ConnectionsInput::Tick, now, &mut effects);
-                    self.resume_charges();
+                    self.resume_searches_and_repairs();
                     self.publish_status(now);
                 }
                 dial_result = async { pending_main_dial.as_mut().expect("checked by the guard").await }, if pending_main_dial.is_some() => {
                     pending_main_dial = None;
                     match dial_result {
                         Ok(session) => {
-                            tracing::info!(region = %self.context.region, node = %session.source.node, through = %session.source.region, "connected to the remote region for mirroring");
-                            if !self.context.sources.is_direct(&session.source) {
+                            tracing::info!(region = %self.context.origin_region, node = %session.source.node, through = %session.source.region, "connected to the remote region for mirroring");
+                            if !self.context.sources.is_in_origin_region(&session.source) {
                                 origin_dial = Some(self.connect_directly());
                             }
-                            renewal_dial = self.schedule_renewal(&session.source);
-                            self.retire_connections_outside(&session.source.region, &mut effects);
+                            renewal_dial = self.schedule_connection_renewal(&session.source);
+                            self.close_connections_outside_region(&session.source.region, &mut effects);
                             self.on_connected(ConnectionId::Main, session, &mut effects);
                         }
                         Err(reason) => {
                             // Skip the first failure, which is common at startup. Log the second and every tenth after
                             // it, so that a long outage does not flood the log.
                             if self.context.sources.consecutive_failures() % 10 == 1 {
-                                tracing::warn!(region = %self.context.region, reason, "failed to connect to the remote region for mirroring; retrying");
+                                tracing::warn!(region = %self.context.origin_region, reason, "failed to connect to the remote region for mirroring; retrying");
                             }
                             self.context.sources.record_failure();
                             pending_main_dial = Some(self.connect_to_next_source());
@@ -192,10 +192,10 @@ impl LinkTask {
                     origin_dial = None;
                     match dial_result {
                         Ok(session) => {
-                            tracing::info!(region = %self.context.region, node = %session.source.node, "the origin region is reachable again; mirroring from it directly instead of \
+                            tracing::info!(region = %self.context.origin_region, node = %session.source.node, "the origin region is reachable again; mirroring from it directly instead of \
                              through another region");
                             self.close_relay_connections(&mut effects);
-                            renewal_dial = self.schedule_renewal(&session.source);
+                            renewal_dial = self.schedule_connection_renewal(&session.source);
                             self.on_connected(ConnectionId::Main, session, &mut effects);
                         }
                         Err(_) => origin_dial = Some(self.connect_directly()),
@@ -203,11 +203,11 @@ impl LinkTask {
                 }
                 dial_result = async { renewal_dial.as_mut().expect("checked by the guard").await }, if renewal_dial.is_some() => {
                     let source = self.senders.get(&ConnectionId::Main).map(|outbound| outbound.source.clone());
-                    renewal_dial = source.and_then(|source| self.schedule_renewal(&source));
+                    renewal_dial = source.and_then(|source| self.schedule_connection_renewal(&source));
                     if let Ok(session) = dial_result {
-                        tracing::debug!(region = %self.context.region, "renewed the connection to the remote region");
-                        self.close(ConnectionId::Main);
-                        let disconnect_reason = ConnectionsInput::Lost(ConnectionId::Main);
+                        tracing::debug!(region = %self.context.origin_region, "renewed the connection to the remote region");
+                        self.close_connection(ConnectionId::Main);
+                        let disconnect_reason = ConnectionsInput::Disconnected(ConnectionId::Main);
                         self.context.connections.step(disconnect_reason, clock.now(), &mut effects);
                         self.on_connected(ConnectionId::Main, session, &mut effects);
                     }
@@ -217,12 +217,12 @@ impl LinkTask {
                         self.pending_dials.remove(&node);
                         match result {
                             Ok(session) => {
-                                tracing::info!(region = %self.context.region, %node, "opened an extra connection to the remote region");
+                                tracing::info!(region = %self.context.origin_region, %node, "opened an extra connection to the remote region");
                                 self.on_connected(ConnectionId::Extra(node), session, &mut effects);
                             }
                             Err(reason) => {
-                                tracing::debug!(region = %self.context.region, %node, reason, "failed to open an extra connection to the remote region");
-                                self.context.connections.step(ConnectionsInput::Lost(ConnectionId::Extra(node)), clock.now(), &mut effects);
+                                tracing::debug!(region = %self.context.origin_region, %node, reason, "failed to open an extra connection to the remote region");
+                                self.context.connections.step(ConnectionsInput::Disconnected(ConnectionId::Extra(node)), clock.now(), &mut effects);
                             }
                         }
                     }
@@ -230,7 +230,7 @@ impl LinkTask {
                 Some((id, message)) = self.responses.next(), if !self.responses.is_empty() => {
                     let reason = match message {
                         Ok(Some(v1::LinkResponse { response: Some(response) })) => {
-                            should_yield = matches!(&response, In::Frames(message) if message.frames.len() >= YIELD_THRESHOLD_BYTES);
+                            should_yield = matches!(&response, In::Frames(message) if message.frames.len() >= YIELD_AFTER_MESSAGE_BYTES);
                             self.handle_response(id, response, clock.now(), &mut effects).await.err()
                         }
                         Ok(Some(_)) => None,
@@ -241,9 +241,9 @@ impl LinkTask {
                         (_, None) => {}
                         (ConnectionId::Main, reason) => disconnect_reason = reason,
                         (ConnectionId::Extra(node), Some(reason)) => {
-                            tracing::info!(region = %self.context.region, %node, reason, "lost an extra connection to the remote region");
-                            self.close(id);
-                            self.context.connections.step(ConnectionsInput::Lost(id), clock.now(), &mut effects);
+                            tracing::info!(region = %self.context.origin_region, %node, reason, "lost an extra connection to the remote region");
+                            self.close_connection(id);
+                            self.context.connections.step(ConnectionsInput::Disconnected(id), clock.now(), &mut effects);
                         }
                     }
                 }
@@ -252,13 +252,17 @@ impl LinkTask {
                 disconnect_reason = Some(reason);
             }
             if let Some(reason) = disconnect_reason {
-                tracing::warn!(region = %self.context.region, reason, "lost the mirroring connection to the remote region; reconnecting");
-                self.close(ConnectionId::Main);
+                tracing::warn!(region = %self.context.origin_region, reason, "lost the mirroring connection to the remote region; reconnecting");
+                self.close_connection(ConnectionId::Main);
                 let now = clock.now();
                 let mut effects = Vec::new();
-                self.context.connections.step(ConnectionsInput::Lost(ConnectionId::Main), now, &mut effects);
+                self.context.connections.step(
+                    ConnectionsInput::Disconnected(ConnectionId::Main),
+                    now,
+                    &mut effects,
+                );
                 self.context.sources.record_failure();
-                if self.origin_probe.on_connection_lost() {
+                if self.direct_connection_retry.on_connection_lost() {
                     self.context.sources.fall_back_to_relay();
                 }
                 self.publish_status(now);
@@ -295,9 +299,9 @@ impl LinkTask {
     }
 
     /// Passes the current settings to the link's core, and to the sources that do not have them yet.
-    fn refresh_controls(&mut self) {
-        let LinkContext { policy, region, connections, .. } = &mut self.context;
-        let settings = policy.settings(region);
+    fn refresh_link_settings(&mut self) {
+        let LinkContext { policy, origin_region, connections, .. } = &mut self.context;
+        let settings = policy.settings(origin_region);
         let priorities: BTreeMap<ShardNo, Priority> = self
             .mirrors
             .keys()
@@ -312,19 +316,23 @@ impl LinkTask {
                 .collect()
         };
         let mut options = v1::LinkOptions {
-            compression: settings.compression,
+            compression: settings.is_compression_enabled,
             high_priority_shards: shards_with(Priority::High),
             low_priority_shards: shards_with(Priority::Low),
             max_message_bytes: None,
             schema_revision: policy.schemas().map(|schemas| schemas.revision()),
         };
         self.is_paused = settings.is_paused;
-        connections.set_controls(Controls {
+        connections.set_controls(LinkControls {
             is_paused: settings.is_paused,
-            recovery_targets: if settings.is_paused { policy.recovery_targets() } else { BTreeMap::new() },
+            recovery_targets: if settings.is_paused {
+                policy.recovery_target_seqs()
+            } else {
+                BTreeMap::new()
+            },
             max_bytes_per_second: settings.max_bytes_per_second,
             priorities,
-            peer_demands: policy.peer_demands(region),
+            peer_bandwidth_demands: policy.peer_demands(origin_region),
         });
         for (id, outbound) in &mut self.senders {
             options.max_message_bytes = connections.max_message_bytes(*id);
@@ -337,40 +345,41 @@ impl LinkTask {
     }
 
     /// Applies a new pause before the next tick, so that no frame is accepted once the operator's command has returned.
-    fn refresh_pause(&mut self) {
-        if self.context.policy.settings(&self.context.region).is_paused != self.is_paused {
-            self.refresh_controls();
+    fn refresh_pause_state(&mut self) {
+        if self.context.policy.settings(&self.context.origin_region).is_paused != self.is_paused {
+            self.refresh_link_settings();
         }
     }
 
     /// Lets searches and repairs continue, as far as the pause and the limit allow.
-    fn resume_charges(&mut self) {
-        if !self.context.connections.is_over_limit() {
-            let is_paused = self.is_paused && !self.context.connections.is_recovering();
-            self.waiting_charges
-                .retain(|charge| charge.obeys_pause && is_paused && !charge.resume.is_closed());
+    fn resume_searches_and_repairs(&mut self) {
+        if !self.context.connections.is_over_bandwidth_limit() {
+            let is_paused = self.is_paused && !self.context.connections.is_recovering_while_paused();
+            self.waiting_bandwidth_charges.retain(|charge| {
+                charge.waits_while_link_paused && is_paused && !charge.resume_signal.is_closed()
+            });
         }
     }
 
-    fn on_connected(&mut self, id: ConnectionId, session: Session, effects: &mut Vec<ConnectionsEffect>) {
-        let Session { source, requests, responses } = session;
+    fn on_connected(&mut self, id: ConnectionId, session: LinkSession, effects: &mut Vec<ConnectionsEffect>) {
+        let LinkSession { source, requests, responses } = session;
         // `StreamMap` silently removes finished streams, so append an explicit end marker.
         let end_marker = stream::once(async { Ok(None) });
         let responses = responses.map(|response| response.map(Some)).chain(end_marker);
         self.responses.insert(id, responses.boxed());
         // Measure the round trip before the source has credit, while no frames can delay the reply.
-        let _ = requests.send(v1::LinkRequest { request: Some(self.ping()) });
+        let _ = requests.send(v1::LinkRequest { request: Some(self.ping_request()) });
         let (options, decompressor) = (v1::LinkOptions::default(), Decompressor::default());
         self.senders.insert(id, ConnectionSender { source, requests, options, decompressor });
-        self.refresh_controls();
+        self.refresh_link_settings();
         self.context.connections.step(ConnectionsInput::Connected(id), self.context.clock.now(), effects);
     }
 
-    fn ping(&self) -> Out {
+    fn ping_request(&self) -> Out {
         Out::Ping(v1::Ping { nonce: self.started_at.elapsed().as_micros() as u64 })
     }
 
-    fn close(&mut self, id: ConnectionId) {
+    fn close_connection(&mut self, id: ConnectionId) {
         self.senders.remove(&id);
         self.responses.remove(&id);
     }
@@ -378,14 +387,18 @@ impl LinkTask {
     /// Closes the main connection and every other connection to a relay node, now that the origin is reachable.
     fn close_relay_connections(&mut self, effects: &mut Vec<ConnectionsEffect>) {
         let now = self.context.clock.now();
-        self.origin_probe.start_direct_connection_trial();
-        self.close(ConnectionId::Main);
-        self.context.connections.step(ConnectionsInput::Lost(ConnectionId::Main), now, effects);
-        self.retire_connections_outside(&self.context.region.clone(), effects);
+        self.direct_connection_retry.start_direct_connection_trial();
+        self.close_connection(ConnectionId::Main);
+        self.context.connections.step(ConnectionsInput::Disconnected(ConnectionId::Main), now, effects);
+        self.close_connections_outside_region(&self.context.origin_region.clone(), effects);
     }
 
     /// Closes the extra connections that do not lead to `region`, to which the main connection is moving.
-    fn retire_connections_outside(&mut self, region: &RegionName, effects: &mut Vec<ConnectionsEffect>) {
+    fn close_connections_outside_region(
+        &mut self,
+        region: &RegionName,
+        effects: &mut Vec<ConnectionsEffect>,
+    ) {
         let now = self.context.clock.now();
         let open_extra_connections = self.senders.iter().filter_map(|(id, outbound)| match id {
             ConnectionId::Extra(node) => Some((*node, &outbound.source)),
@@ -398,13 +411,13 @@ impl LinkTask {
             .map(|(node, _)| node)
             .collect();
         for node in nodes {
-            self.context.connections.step(ConnectionsInput::Retire(node), now, effects);
+            self.context.connections.step(ConnectionsInput::CloseExtraConnection(node), now, effects);
         }
     }
 
     /// Returns an exponential backoff with full jitter, so that a recovering region is not dialled by all nodes at
     /// once.
-    fn backoff(&self) -> Duration {
+    fn reconnect_backoff(&self) -> Duration {
         let max_retry_delay = MAX_RECONNECT_BACKOFF.min(
             MIN_RECONNECT_BACKOFF * 2u32.saturating_pow(self.context.sources.consecutive_failures().min(10)),
         );
@@ -412,17 +425,17 @@ impl LinkTask {
     }
 
     fn connect_to_next_source(&mut self) -> MainDialFuture {
-        let (source, delay) = (self.context.sources.next_source(), self.backoff());
+        let (source, delay) = (self.context.sources.next_source(), self.reconnect_backoff());
         self.connect(source, delay, CONNECT_TIMEOUT)
     }
 
     fn connect_directly(&mut self) -> MainDialFuture {
         let source = self.context.sources.next_origin_node();
-        self.connect(source, self.origin_probe.retry_interval(), CONNECT_TIMEOUT)
+        self.connect(source, self.direct_connection_retry.retry_interval(), CONNECT_TIMEOUT)
     }
 
     /// Schedules a replacement connection to the same node. Returns `None` if connections have no maximum age.
-    fn schedule_renewal(&self, source: &Source) -> Option<MainDialFuture> {
+    fn schedule_connection_renewal(&self, source: &SourceNode) -> Option<MainDialFuture> {
         let max_connection_age = self.context.dialer.max_connection_age()?;
         Some(self.connect(Some(source.clone()), max_connection_age, CONNECT_TIMEOUT))
     }
@@ -431,8 +444,8 @@ impl LinkTask {
     fn dial_extra_connection(&mut self, node: NodeId, max_jitter: Duration) -> Option<ExtraConnectionDial> {
         let source =
             self.context.sources.node_in_same_region(&self.senders.get(&ConnectionId::Main)?.source, node)?;
-        self.dial_attempts += 1;
-        let attempt = self.dial_attempts;
+        self.dial_attempt_count += 1;
+        let attempt = self.dial_attempt_count;
         self.pending_dials.insert(node, (attempt, source.clone()));
         let dial_jitter = rand::rng().random_range(Duration::ZERO..=max_jitter);
         let dial_future = self.connect(Some(source), dial_jitter, EXTRA_CONNECTION_DIAL_TIMEOUT);
@@ -440,12 +453,14 @@ impl LinkTask {
     }
 
     fn publish_status(&mut self, now: Timestamp) {
-        if self.origin_probe.is_awaiting_first_delivery() && self.context.connections.is_caught_up() {
-            self.origin_probe.on_delivered();
+        if self.direct_connection_retry.is_awaiting_first_delivery()
+            && self.context.connections.is_caught_up()
+        {
+            self.direct_connection_retry.on_frames_delivered();
         }
         let source_region =
             self.senders.get(&ConnectionId::Main).map(|outbound| outbound.source.region.clone());
-        let relay_region = source_region.filter(|region| *region != self.context.region);
+        let relay_region = source_region.filter(|region| *region != self.context.origin_region);
         let status = LinkStatus { relay_region, ..self.context.connections.status(now) };
         if self.is_paused && status.state == LinkState::Live {
             // No frames arrive during a pause, so unrelated reconnects would otherwise add up to a relay.
@@ -453,16 +468,16 @@ impl LinkTask {
         }
         self.context.sources.record_status(&status);
         self.context.status.send_replace(status);
-        self.context.demand.send_replace(self.context.connections.demand());
+        self.context.demand.send_replace(self.context.connections.bandwidth_demand());
     }
 
-    fn connect(&self, source: Option<Source>, delay: Duration, timeout: Duration) -> MainDialFuture {
+    fn connect(&self, source: Option<SourceNode>, delay: Duration, timeout: Duration) -> MainDialFuture {
         let (dialer, identity, peer_validator) =
             (self.context.dialer.clone(), self.context.identity.clone(), self.context.peer_validator.clone());
         Box::pin(async move {
             tokio::time::sleep(delay).await;
             let source = source.ok_or("the remote region has no known nodes")?;
-            tokio::time::timeout(timeout, open(dialer, identity, peer_validator, source))
+            tokio::time::timeout(timeout, open_link_session(dialer, identity, peer_validator, source))
                 .await
                 .unwrap_or_else(|_| Err(format!("no response within {} s", timeout.as_secs())))
         })
@@ -490,11 +505,11 @@ impl LinkTask {
                     .decompressor
                     .decompress(message)
                     .map_err(|error| format!("cannot decompress the remote region's frames: {error}"))?;
-                self.refresh_pause();
+                self.refresh_pause_state();
                 self.context.connections.record_transfer(received_bytes, frame_bytes.len() as u64, now);
                 // Copy small payloads, because a slice would keep the whole shared receive buffer alive while the
                 // frames are cached in the log's tail.
-                let frame_bytes = if frame_bytes.len() < PAYLOAD_COPY_THRESHOLD_BYTES {
+                let frame_bytes = if frame_bytes.len() < COPY_PAYLOADS_BELOW_BYTES {
                     Bytes::copy_from_slice(&frame_bytes)
                 } else {
                     frame_bytes
@@ -510,53 +525,53 @@ impl LinkTask {
             }
             In::Mark(mark) => {
                 let shard = parse_shard(mark.shard.as_ref())?;
-                let totals = ShardTotals { events: mark.events, payload_bytes: mark.bytes };
-                let (seq, hlc) = (Seq(mark.committed_seq), Hlc(mark.hlc));
+                let totals = ShardTotals { event_count: mark.events, payload_bytes: mark.bytes };
+                let (last_readable_seq, last_frame_hlc) = (Seq(mark.committed_seq), Hlc(mark.hlc));
                 // Version 0.1.0 does not send `is_all`. Without that flag, assume that the source has all frames only
                 // if it is in the origin region.
-                let source_has_all_frames = mark.is_all.unwrap_or_else(|| self.is_direct(id));
-                LinkInput::Mark(
+                let source_has_all_frames = mark.is_all.unwrap_or_else(|| self.is_direct_connection(id));
+                LinkInput::PositionReported(
                     shard,
-                    SourceMark {
-                        seq,
+                    SourcePosition {
+                        last_readable_seq,
                         totals,
-                        hlc,
+                        last_frame_hlc,
                         is_origin_leader: false,
-                        is_complete: source_has_all_frames,
+                        is_up_to_date: source_has_all_frames,
                     },
                 )
             }
             In::Refused(rejection_input) => {
                 let shard = parse_shard(rejection_input.shard.as_ref())?;
                 let reason = match rejection_input.reason() {
-                    v1::shard_refused::Reason::ChainDiffers => RejectReason::ChainDiffers,
-                    v1::shard_refused::Reason::OriginShorter => RejectReason::OriginShorter,
-                    v1::shard_refused::Reason::Damaged => RejectReason::Damaged,
-                    v1::shard_refused::Reason::UnknownShard => RejectReason::UnknownShard,
+                    v1::shard_refused::Reason::ChainDiffers => FetchRejectReason::ChainHashMismatch,
+                    v1::shard_refused::Reason::OriginShorter => FetchRejectReason::OriginLogShorter,
+                    v1::shard_refused::Reason::Damaged => FetchRejectReason::SourceDamaged,
+                    v1::shard_refused::Reason::UnknownShard => FetchRejectReason::UnknownShard,
                     v1::shard_refused::Reason::Behind | v1::shard_refused::Reason::Unspecified => {
-                        RejectReason::Behind
+                        FetchRejectReason::SourceBehindMirror
                     }
                 };
-                let (last_seq, message) = (Seq(rejection_input.last_seq), rejection_input.message);
+                let (source_last_seq, message) = (Seq(rejection_input.last_seq), rejection_input.message);
                 let replica_nodes = self.valid_replica_nodes(id, &rejection_input.holders);
                 let rejection_input = ConnectionsInput::Rejected {
                     connection: id,
                     shard,
                     reason,
-                    last_seq,
+                    source_last_seq,
                     message,
-                    holders: replica_nodes,
+                    nodes_with_shard: replica_nodes,
                 };
                 self.context.connections.step(rejection_input, now, effects);
                 return Ok(());
             }
             In::Schemas(update) => {
                 if let Some(schemas) = self.context.policy.schemas() {
-                    apply_update(schemas, update).await;
+                    apply_schema_update(schemas, update).await;
                 }
                 return Ok(());
             }
-            In::Withdrawn(credit) => LinkInput::Withdrawn(credit.bytes),
+            In::Withdrawn(credit) => LinkInput::CreditReturned(credit.bytes),
             In::Pong(pong) => {
                 let sent_at = Duration::from_micros(pong.nonce);
                 let round_trip = self.started_at.elapsed().checked_sub(sent_at);
@@ -581,8 +596,10 @@ impl LinkTask {
         replica_nodes
     }
 
-    fn is_direct(&self, id: ConnectionId) -> bool {
-        self.senders.get(&id).is_some_and(|outbound| self.context.sources.is_direct(&outbound.source))
+    fn is_direct_connection(&self, id: ConnectionId) -> bool {
+        self.senders
+            .get(&id)
+            .is_some_and(|outbound| self.context.sources.is_in_origin_region(&outbound.source))
     }
 
     /// Executes the link's effects. Returns the reason if the main connection must be dropped.
@@ -595,13 +612,13 @@ impl LinkTask {
         let mut effects = VecDeque::from(effects);
         while let Some(effect) = effects.pop_front() {
             let (id, effect) = match effect {
-                ConnectionsEffect::On(id, effect) => (id, effect),
-                ConnectionsEffect::Open(node, max_jitter) => {
+                ConnectionsEffect::ForConnection(id, effect) => (id, effect),
+                ConnectionsEffect::OpenExtraConnection(node, max_jitter) => {
                     if let Some(attempt) = self.dial_extra_connection(node, max_jitter) {
                         extra_dials.push(attempt);
                     } else {
                         let mut follow_up_effects = Vec::new();
-                        let disconnect_reason = ConnectionsInput::Lost(ConnectionId::Extra(node));
+                        let disconnect_reason = ConnectionsInput::Disconnected(ConnectionId::Extra(node));
                         self.context.connections.step(
                             disconnect_reason,
                             self.context.clock.now(),
@@ -611,16 +628,16 @@ impl LinkTask {
                     }
                     continue;
                 }
-                ConnectionsEffect::Close(node) => {
+                ConnectionsEffect::CloseExtraConnection(node) => {
                     self.pending_dials.remove(&node);
-                    self.close(ConnectionId::Extra(node));
+                    self.close_connection(ConnectionId::Extra(node));
                     continue;
                 }
             };
             let request = match effect {
                 LinkEffect::Append(shard, epoch, frames) => {
-                    if id == ConnectionId::Main && self.is_direct(id) {
-                        self.origin_probe.on_delivered();
+                    if id == ConnectionId::Main && self.is_direct_connection(id) {
+                        self.direct_connection_retry.on_frames_delivered();
                     }
                     if let Some(mirror) = self.mirrors.get(&shard)
                         && !self.gap_fill_workers.append(mirror, epoch, frames).await
@@ -642,20 +659,20 @@ impl LinkTask {
                     chain_before: prev_chain_hash.0.to_vec().into(),
                     through_seq: 0,
                 }),
-                LinkEffect::Credit(bytes) => Out::Credit(v1::LinkCredit { bytes }),
-                LinkEffect::Withdraw(bytes) => Out::Withdraw(v1::LinkCredit { bytes }),
+                LinkEffect::GrantCredit(bytes) => Out::Credit(v1::LinkCredit { bytes }),
+                LinkEffect::WithdrawCredit(bytes) => Out::Withdraw(v1::LinkCredit { bytes }),
                 // Only the origin tracks how far mirrors are durable, so do not report to a relay.
-                LinkEffect::Durable(..) if !self.is_direct(id) => continue,
-                LinkEffect::Durable(shard, mark) => Out::Durable(v1::DurableMark {
+                LinkEffect::ReportDurable(..) if !self.is_direct_connection(id) => continue,
+                LinkEffect::ReportDurable(shard, mark) => Out::Durable(v1::DurableMark {
                     shard: Some(shard.into()),
                     seq: mark.seq.0,
-                    events: mark.totals.events,
+                    events: mark.totals.event_count,
                     bytes: mark.totals.payload_bytes,
                     hosting_incarnation: mark.incarnation_and_epoch.0,
                     leader_epoch: mark.incarnation_and_epoch.1.0,
                 }),
-                LinkEffect::Stop(shard) => Out::Stop(v1::StopShard { shard: Some(shard.into()) }),
-                LinkEffect::Ping => self.ping(),
+                LinkEffect::CancelFetch(shard) => Out::Stop(v1::StopShard { shard: Some(shard.into()) }),
+                LinkEffect::Ping => self.ping_request(),
             };
             if let Some(outbound) = self.senders.get(&id) {
                 // Ignore send errors, because a closed connection is detected on the response stream.

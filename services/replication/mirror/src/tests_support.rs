@@ -1,4 +1,4 @@
-//! Builds shard logs and `SourceMark` values for this crate's tests.
+//! Builds shard logs and `SourcePosition` values for this crate's tests.
 
 use bytes::Bytes;
 use meridian_shard::ShardTotals;
@@ -7,9 +7,9 @@ use meridian_types::{
     Hlc, LogEpoch, Offset, Origin, Partition, RegionId, Seq, ShardId, ShardNo, StreamId, TenantId,
 };
 
-use crate::SourceMark;
+use crate::SourcePosition;
 
-pub fn shard(shard_no: u16) -> ShardId {
+pub fn test_shard_id(shard_no: u16) -> ShardId {
     ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(shard_no) }
 }
 
@@ -28,7 +28,7 @@ pub fn build_log(shard: ShardId, history_id: u32, count: u64, payload_bytes: usi
             stream: StreamId(0),
             partition: Partition(0),
             base_offset: Offset::ZERO,
-            events: 0,
+            event_count: 0,
             payload_len: 0,
             payload_crc: 0,
             chain_hash: ChainHash::GENESIS,
@@ -49,12 +49,12 @@ pub fn chain_hash_at(log: &[Frame], seq: u64) -> ChainHash {
 }
 
 /// Builds the mark of a source with frames up to `seq`, of ten events each.
-pub fn source_mark(seq: u64) -> SourceMark {
-    SourceMark {
-        seq: Seq(seq),
-        totals: ShardTotals { events: seq * 10, payload_bytes: seq * 100 },
-        hlc: Hlc(seq << 16),
+pub fn source_position(seq: u64) -> SourcePosition {
+    SourcePosition {
+        last_readable_seq: Seq(seq),
+        totals: ShardTotals { event_count: seq * 10, payload_bytes: seq * 100 },
+        last_frame_hlc: Hlc(seq << 16),
         is_origin_leader: false,
-        is_complete: true,
+        is_up_to_date: true,
     }
 }

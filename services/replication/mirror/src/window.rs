@@ -10,18 +10,18 @@ const MIN_WINDOW_BYTES: u64 = 64 * 1024;
 const INITIAL_WINDOW_BYTES: u64 = 256 * 1024;
 /// The queueing delay to allow, in addition to a quarter of the unloaded latency. The window can grow only by this
 /// headroom.
-const HEADROOM_MS: u64 = 35;
+const ALLOWED_QUEUEING_DELAY_MS: u64 = 35;
 /// Minimum duration of one throughput measurement.
-const MIN_SAMPLE_MS: u64 = 200;
+const MIN_THROUGHPUT_SAMPLE_MS: u64 = 200;
 
 /// The lowest and the latest measurement of a delay.
 #[derive(Debug, Default)]
-struct Delay {
+struct LowestAndLatestDelay {
     lowest_ms: Option<u64>,
     latest_ms: Option<u64>,
 }
 
-impl Delay {
+impl LowestAndLatestDelay {
     fn record(&mut self, delay_ms: u64) {
         self.lowest_ms = Some(self.lowest_ms.map_or(delay_ms, |lowest_ms| lowest_ms.min(delay_ms)));
         self.latest_ms = Some(delay_ms);
@@ -30,31 +30,31 @@ impl Delay {
 
 /// The limit on the bytes that one connection has in flight or waiting to be stored.
 #[derive(Debug)]
-pub(crate) struct LatencyWindow {
+pub(crate) struct FlowControlWindow {
     window_bytes: u64,
-    round_trip: Delay,
+    round_trip: LowestAndLatestDelay,
     /// The time from receiving frames until they are durable.
-    store_delay: Delay,
+    receive_to_durable_delay: LowestAndLatestDelay,
     /// The frame whose store delay is being measured, and when it arrived.
-    timed_frame: Option<(ShardId, Seq, Timestamp)>,
+    durability_delay_sample: Option<(ShardId, Seq, Timestamp)>,
     sample_started_at: Timestamp,
-    sample_bytes: u64,
+    current_sample_bytes: u64,
     previous_sample_bytes: u64,
     /// Whether the source has had unsent frames throughout the current sample.
-    was_saturated: bool,
+    had_backlog_throughout_sample: bool,
 }
 
-impl LatencyWindow {
+impl FlowControlWindow {
     pub fn new(now: Timestamp) -> Self {
         Self {
             window_bytes: INITIAL_WINDOW_BYTES,
-            round_trip: Delay::default(),
-            store_delay: Delay::default(),
-            timed_frame: None,
+            round_trip: LowestAndLatestDelay::default(),
+            receive_to_durable_delay: LowestAndLatestDelay::default(),
+            durability_delay_sample: None,
             sample_started_at: now,
-            sample_bytes: 0,
+            current_sample_bytes: 0,
             previous_sample_bytes: 0,
-            was_saturated: false,
+            had_backlog_throughout_sample: false,
         }
     }
 
@@ -69,12 +69,12 @@ impl LatencyWindow {
     }
 
     /// The bytes received in the last one or two samples.
-    pub fn recent_bytes(&self) -> u64 {
-        self.sample_bytes + self.previous_sample_bytes
+    pub fn recently_received_bytes(&self) -> u64 {
+        self.current_sample_bytes + self.previous_sample_bytes
     }
 
     /// The lowest measured round-trip time, or zero if there is none yet.
-    pub fn round_trip_ms(&self) -> u64 {
+    pub fn lowest_round_trip_ms(&self) -> u64 {
         self.round_trip.lowest_ms.unwrap_or(0)
     }
 
@@ -84,43 +84,46 @@ impl LatencyWindow {
 
     /// Records that `bytes` of frames, which end at `last_seq`, have arrived.
     pub fn on_received(&mut self, shard: ShardId, last_seq: Seq, bytes: u64, now: Timestamp) {
-        self.sample_bytes += bytes;
+        self.current_sample_bytes += bytes;
         // Give up on a frame from an earlier sample, because it may have been discarded.
-        if self.timed_frame.is_none_or(|(.., received_at)| received_at < self.sample_started_at) {
-            self.timed_frame = Some((shard, last_seq, now));
+        if self.durability_delay_sample.is_none_or(|(.., received_at)| received_at < self.sample_started_at) {
+            self.durability_delay_sample = Some((shard, last_seq, now));
         }
     }
 
     pub fn on_durable(&mut self, shard: ShardId, durable_seq: Seq, now: Timestamp) {
-        if let Some((.., received_at)) =
-            self.timed_frame.take_if(|(timed_shard, seq, _)| *timed_shard == shard && *seq <= durable_seq)
+        if let Some((.., received_at)) = self
+            .durability_delay_sample
+            .take_if(|(timed_shard, seq, _)| *timed_shard == shard && *seq <= durable_seq)
         {
-            self.store_delay.record(now.0.saturating_sub(received_at.0));
+            self.receive_to_durable_delay.record(now.0.saturating_sub(received_at.0));
         }
     }
 
     /// Adjusts the window at the end of each sample. `has_backlog` tells whether the source has unsent frames.
     pub fn tick(&mut self, has_backlog: bool, now: Timestamp) {
-        self.was_saturated &= has_backlog;
+        self.had_backlog_throughout_sample &= has_backlog;
         self.sample_started_at = self.sample_started_at.min(now);
-        let latency_ms = self.round_trip_ms() + self.store_delay.lowest_ms.unwrap_or(0);
+        let latency_ms = self.lowest_round_trip_ms() + self.receive_to_durable_delay.lowest_ms.unwrap_or(0);
         let elapsed_ms = now.0 - self.sample_started_at.0;
-        if elapsed_ms < MIN_SAMPLE_MS.max(2 * latency_ms) {
+        if elapsed_ms < MIN_THROUGHPUT_SAMPLE_MS.max(2 * latency_ms) {
             return;
         }
-        let needed_bytes = self.sample_bytes * (latency_ms + latency_ms / 4 + HEADROOM_MS) / elapsed_ms;
+        let needed_bytes = self.current_sample_bytes
+            * (latency_ms + latency_ms / 4 + ALLOWED_QUEUEING_DELAY_MS)
+            / elapsed_ms;
         if needed_bytes > self.window_bytes {
             self.window_bytes = needed_bytes;
-        } else if self.was_saturated {
+        } else if self.had_backlog_throughout_sample {
             // Shrink only now, because a connection that had nothing to send may have a higher capacity.
             self.window_bytes = self.window_bytes.midpoint(needed_bytes).max(MIN_WINDOW_BYTES);
         }
         if self.window_bytes == MIN_WINDOW_BYTES {
             // The queues are as short as they can get, so any remaining delay is that of a slower route or disk.
             self.round_trip.lowest_ms = self.round_trip.latest_ms;
-            self.store_delay.lowest_ms = self.store_delay.latest_ms;
+            self.receive_to_durable_delay.lowest_ms = self.receive_to_durable_delay.latest_ms;
         }
-        self.previous_sample_bytes = std::mem::take(&mut self.sample_bytes);
-        (self.sample_started_at, self.was_saturated) = (now, has_backlog);
+        self.previous_sample_bytes = std::mem::take(&mut self.current_sample_bytes);
+        (self.sample_started_at, self.had_backlog_throughout_sample) = (now, has_backlog);
     }
 }

@@ -24,28 +24,28 @@ impl Cut {
     }
 
     /// Iterates over the origins in ascending order, each with its offsets by partition.
-    pub fn by_origin(&self) -> impl Iterator<Item = (Origin, &[Offset])> {
+    pub fn offsets_by_origin(&self) -> impl Iterator<Item = (Origin, &[Offset])> {
         self.0.iter().map(|(origin, offsets)| (*origin, offsets.as_slice()))
     }
 
     /// Iterates over the lanes whose offset is not 0.
-    pub fn lanes(&self) -> impl Iterator<Item = (Origin, Partition, Offset)> {
-        let lanes = self.by_origin().flat_map(|(origin, offsets)| {
+    pub fn lane_offsets(&self) -> impl Iterator<Item = (Origin, Partition, Offset)> {
+        let lanes = self.offsets_by_origin().flat_map(|(origin, offsets)| {
             offsets.iter().zip(0..).map(move |(offset, partition)| (origin, Partition(partition), *offset))
         });
         lanes.filter(|(.., offset)| *offset > Offset::ZERO)
     }
 
     /// Iterates over the offsets in one partition's lanes, by ascending origin.
-    pub fn partition(&self, partition: Partition) -> impl Iterator<Item = (Origin, Offset)> {
+    pub fn offsets_in_partition(&self, partition: Partition) -> impl Iterator<Item = (Origin, Offset)> {
         let index = partition.0 as usize;
-        self.by_origin()
+        self.offsets_by_origin()
             .map(move |(origin, offsets)| (origin, offsets.get(index).copied().unwrap_or_default()))
     }
 
     /// Returns the stream offset of the first event of a partition after the cut.
     pub fn stream_offset(&self, partition: Partition) -> Offset {
-        Offset(self.partition(partition).map(|(_, offset)| offset.0).sum())
+        Offset(self.offsets_in_partition(partition).map(|(_, offset)| offset.0).sum())
     }
 
     /// Returns the number of events before the cut in all partitions.
@@ -60,7 +60,7 @@ impl Cut {
 
     /// Whether this cut is at or past `other` in every lane.
     pub fn has_reached(&self, other: &Self) -> bool {
-        other.lanes().all(|(origin, partition, offset)| self.get(origin, partition) >= offset)
+        other.lane_offsets().all(|(origin, partition, offset)| self.get(origin, partition) >= offset)
     }
 }
 

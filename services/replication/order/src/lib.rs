@@ -1,7 +1,7 @@
 //! The protocol by which regions agree on the order of an ordered stream (docs/internals/ordered-streams.md). Performs
 //! no I/O and reads no clock.
 //!
-//! Each region appends [`Record`]s to its own order lane, which is mirrored like any other lane. The home's records are
+//! Each region appends [`OrderRecord`]s to its own order lane, which is mirrored like any other lane. The home's records are
 //! [`Cut`]s, and the other regions' records are votes. Every decision depends only on the catalog's `StreamHome` and on
 //! the last record of each region.
 
@@ -11,5 +11,8 @@ mod protocol;
 mod window;
 
 pub use cut::Cut;
-pub use protocol::{LastRecord, LastRecords, Record, choose_voters, decided_count, move_ends, next_record};
-pub use window::Window;
+pub use protocol::{
+    LastOrderRecord, LastOrderRecords, OrderRecord, choose_voters, decided_cut_count, home_move_end_offsets,
+    next_order_record,
+};
+pub use window::ConsecutiveCuts;

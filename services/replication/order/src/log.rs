@@ -7,12 +7,12 @@ use meridian_types::home::{Span, StreamHome};
 use meridian_types::{Offset, Origin, Partition};
 
 /// The partition under which a segment stores its end in an order lane.
-pub(crate) const SEGMENT_PARTITION: Partition = Partition(0);
+pub(crate) const ORDER_LANE_PARTITION: Partition = Partition(0);
 
 /// Iterates over the terms, as spans whose stream offsets are log indexes. The last one is the current term.
-fn terms(home: &StreamHome) -> impl Iterator<Item = Span> {
+fn term_spans(home: &StreamHome) -> impl Iterator<Item = Span> {
     let mut vote_count = 0;
-    home.spans(SEGMENT_PARTITION).filter_map(move |span| {
+    home.spans(ORDER_LANE_PARTITION).filter_map(move |span| {
         if span.is_late {
             vote_count += span.lane_end.0 - span.lane_start.0;
             return None;
@@ -22,26 +22,26 @@ fn terms(home: &StreamHome) -> impl Iterator<Item = Span> {
 }
 
 /// Returns the number of cuts before an offset in the current home's order lane.
-pub(crate) fn count_before(home: &StreamHome, offset: Offset) -> u64 {
-    terms(home).last().map_or(0, |term| term.stream_offset(offset).0)
+pub(crate) fn cut_count_before_offset(home: &StreamHome, offset: Offset) -> u64 {
+    term_spans(home).last().map_or(0, |term| term.stream_offset(offset).0)
 }
 
 /// Returns the number of cuts in the finished terms.
-pub fn finished_count(home: &StreamHome) -> u64 {
-    count_before(home, Offset::ZERO)
+pub fn cut_count_in_finished_terms(home: &StreamHome) -> u64 {
+    cut_count_before_offset(home, Offset::ZERO)
 }
 
 /// Returns the term that contains the cut with this index. The span's stream offsets are log indexes.
-pub fn term_at(home: &StreamHome, index: u64) -> Span {
+pub fn term_containing_cut(home: &StreamHome, index: u64) -> Span {
     let contains_index = |term: &Span| index < term.stream_offset(term.lane_end).0;
-    terms(home).find(contains_index).expect("the current term has no end")
+    term_spans(home).find(contains_index).expect("the current term has no end")
 }
 
 /// Returns the offset in an origin's order lane of its first cut whose index is at least `index`.
-pub fn first_cut_of(home: &StreamHome, origin: Origin, index: u64) -> Option<Offset> {
+pub fn lane_offset_of_next_cut(home: &StreamHome, origin: Origin, index: u64) -> Option<Offset> {
     let has_later_cuts =
         |term: &Span| term.origin == origin && term.lane_offset(Offset(index)) < term.lane_end;
-    terms(home).find(has_later_cuts).map(|term| term.lane_offset(Offset(index)))
+    term_spans(home).find(has_later_cuts).map(|term| term.lane_offset(Offset(index)))
 }
 
 #[cfg(test)]
@@ -59,16 +59,23 @@ mod tests {
         let mut home = StreamHome::new(US, true);
         for (to, us_end, eu_end) in [(EU, 3, 5), (US, 9, 7)] {
             let mut ends = Cursor::start(StreamId(1));
-            ends.set(US, SEGMENT_PARTITION, Offset(us_end));
-            ends.set(EU, SEGMENT_PARTITION, Offset(eu_end));
+            ends.set(US, ORDER_LANE_PARTITION, Offset(us_end));
+            ends.set(EU, ORDER_LANE_PARTITION, Offset(eu_end));
             home.begin_move(Move { to: to.region, is_forced: true });
             home.finish_move(to, &ends, Timestamp(1));
         }
-        let locate =
-            |index| (term_at(&home, index).origin, term_at(&home, index).lane_offset(Offset(index)).0);
+        let locate = |index| {
+            (
+                term_containing_cut(&home, index).origin,
+                term_containing_cut(&home, index).lane_offset(Offset(index)).0,
+            )
+        };
         assert_eq!([0, 2, 3, 4, 5, 6].map(locate), [(US, 0), (US, 2), (EU, 5), (EU, 6), (US, 9), (US, 10)]);
-        assert_eq!((finished_count(&home), count_before(&home, Offset(11))), (5, 7));
-        assert_eq!([1, 3].map(|index| first_cut_of(&home, US, index)), [Some(Offset(1)), Some(Offset(9))]);
-        assert_eq!([0, 5].map(|index| first_cut_of(&home, EU, index)), [Some(Offset(5)), None]);
+        assert_eq!((cut_count_in_finished_terms(&home), cut_count_before_offset(&home, Offset(11))), (5, 7));
+        assert_eq!(
+            [1, 3].map(|index| lane_offset_of_next_cut(&home, US, index)),
+            [Some(Offset(1)), Some(Offset(9))]
+        );
+        assert_eq!([0, 5].map(|index| lane_offset_of_next_cut(&home, EU, index)), [Some(Offset(5)), None]);
     }
 }

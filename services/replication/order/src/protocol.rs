@@ -11,35 +11,35 @@ use meridian_types::home::StreamHome;
 use meridian_types::{Cursor, Offset, Origin, Partition, StreamId};
 
 use crate::Cut;
-use crate::log::{SEGMENT_PARTITION, count_before};
+use crate::log::{ORDER_LANE_PARTITION, cut_count_before_offset};
 
 /// One record in a region's order lane.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Record {
+pub struct OrderRecord {
     /// The revision of the home that the writer knew. It never decreases within a lane.
-    pub revision: u64,
+    pub home_revision: u64,
     /// The term of the home that the writer knew.
     pub term: u16,
     /// The offset in the home's order lane before which the writer has accepted all records in this term.
-    pub accepted: Offset,
+    pub accepted_home_lane_end: Offset,
     /// In a promise, the end of the writer's copy of the home's order lane.
-    pub stored: Offset,
+    pub stored_home_lane_end: Offset,
     /// From the home, the end of the order. From another region, the end of the other origins' events that it stores.
-    pub ends: Arc<Cut>,
+    pub lane_end_offsets: Arc<Cut>,
 }
 
 /// The last record of an order lane.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LastRecord {
-    pub record: Record,
+pub struct LastOrderRecord {
+    pub record: OrderRecord,
     /// The offset after the record.
     pub lane_end: Offset,
 }
 
 /// The last record of each origin's order lane, as one region stores them.
-pub type LastRecords = BTreeMap<Origin, LastRecord>;
+pub type LastOrderRecords = BTreeMap<Origin, LastOrderRecord>;
 
-fn majority(voters: &BTreeSet<Origin>) -> usize {
+fn majority_size(voters: &BTreeSet<Origin>) -> usize {
     voters.len() / 2 + 1
 }
 
@@ -47,123 +47,133 @@ fn majority(voters: &BTreeSet<Origin>) -> usize {
 fn majority_offset(voters: &BTreeSet<Origin>, offset_of: impl Fn(Origin) -> Offset) -> Offset {
     let mut offsets: Vec<Offset> = voters.iter().copied().map(offset_of).collect();
     offsets.sort_unstable();
-    offsets.into_iter().nth_back(majority(voters) - 1).unwrap_or_default()
+    offsets.into_iter().nth_back(majority_size(voters) - 1).unwrap_or_default()
 }
 
 /// Returns how much of the home's lane an origin has accepted in the current term.
-fn accepted_by(home: &StreamHome, last: &LastRecords, origin: Origin) -> Offset {
+fn accepted_end_of_home_lane(home: &StreamHome, last: &LastOrderRecords, origin: Origin) -> Offset {
     let record = last.get(&origin).map(|last| &last.record).filter(|record| record.term == home.term);
-    record.map_or(Offset::ZERO, |record| record.accepted)
+    record.map_or(Offset::ZERO, |record| record.accepted_home_lane_end)
 }
 
-fn lane_end(last: &LastRecords, origin: Origin) -> Offset {
+fn order_lane_end(last: &LastOrderRecords, origin: Origin) -> Offset {
     last.get(&origin).map_or(Offset::ZERO, |last| last.lane_end)
 }
 
 /// Returns how far a region is known to store a lane. It stores all of its own.
-fn stored_end(last: &LastRecords, region: Origin, (origin, partition): (Origin, Partition)) -> Offset {
+fn lane_end_stored_by_region(
+    last: &LastOrderRecords,
+    region: Origin,
+    (origin, partition): (Origin, Partition),
+) -> Offset {
     match last.get(&region) {
         _ if region == origin => Offset(u64::MAX),
-        vote => vote.map_or(Offset::ZERO, |vote| vote.record.ends.get(origin, partition)),
+        vote => vote.map_or(Offset::ZERO, |vote| vote.record.lane_end_offsets.get(origin, partition)),
     }
 }
 
 /// Returns the number of cuts that are known to be decided. No move discards them.
-pub fn decided_count(home: &StreamHome, last: &LastRecords) -> u64 {
-    let accepted = majority_offset(&home.voters, |voter| accepted_by(home, last, voter));
-    count_before(home, accepted.min(lane_end(last, home.origin)))
+pub fn decided_cut_count(home: &StreamHome, last: &LastOrderRecords) -> u64 {
+    let accepted = majority_offset(&home.voters, |voter| accepted_end_of_home_lane(home, last, voter));
+    cut_count_before_offset(home, accepted.min(order_lane_end(last, home.origin)))
 }
 
 /// Returns the record that the region `local` must append after its last one, if any.
 ///
 /// `stable_ends` has the last stable offset of each lane that the region stores. `finished_cut` is the last cut of the
 /// finished terms, which only the home needs.
-pub fn next_record(
+pub fn next_order_record(
     home: &StreamHome,
     local: Origin,
-    last: &LastRecords,
+    last: &LastOrderRecords,
     stable_ends: &Cut,
     finished_cut: &Cut,
-) -> Option<Record> {
+) -> Option<OrderRecord> {
     let previous = last.get(&local).map(|last| last.record.clone()).unwrap_or_default();
-    if previous.revision > home.revision {
+    if previous.home_revision > home.revision {
         return None;
     }
     let is_home = local == home.origin;
     let previous_ends = match previous.term == home.term {
-        true => previous.ends,
+        true => previous.lane_end_offsets,
         false if is_home => Arc::new(finished_cut.clone()),
         false => Arc::default(),
     };
     let mut ends = Cut::clone(&previous_ends);
     if !is_home {
-        let mirrored = stable_ends.lanes().filter(|(origin, ..)| *origin != local);
+        let mirrored = stable_ends.lane_offsets().filter(|(origin, ..)| *origin != local);
         mirrored.for_each(|(origin, partition, end)| ends.advance(origin, partition, end));
     } else if home.pending_move.is_none() {
         // The home orders only events that a majority stores, so that the order never needs a lost region's events.
-        for (origin, partition, end) in stable_ends.lanes() {
+        for (origin, partition, end) in stable_ends.lane_offsets() {
             let stored_by = |voter| {
-                if voter == local { end } else { stored_end(last, voter, (origin, partition)).min(end) }
+                if voter == local {
+                    end
+                } else {
+                    lane_end_stored_by_region(last, voter, (origin, partition)).min(end)
+                }
             };
             ends.advance(origin, partition, majority_offset(&home.voters, stored_by));
         }
     }
-    let (has_advanced, accepted) = (ends != *previous_ends, accepted_by(home, last, local));
-    let record = Record {
-        revision: home.revision,
+    let (has_advanced, accepted) = (ends != *previous_ends, accepted_end_of_home_lane(home, last, local));
+    let record = OrderRecord {
+        home_revision: home.revision,
         term: home.term,
-        accepted,
-        stored: Offset::ZERO,
-        ends: Arc::new(ends),
+        accepted_home_lane_end: accepted,
+        stored_home_lane_end: Offset::ZERO,
+        lane_end_offsets: Arc::new(ends),
     };
     if let Some(pending_move) = home.pending_move {
         // The terms end and start at the promises of the old and the new home, so those must be their last records.
         let may_update = !is_home && pending_move.to != local.region;
-        let stored = lane_end(last, home.origin);
-        let is_due =
-            previous.revision < home.revision || (may_update && (has_advanced || stored > previous.stored));
-        return is_due.then_some(Record { stored, ..record });
+        let stored_home_lane_end = order_lane_end(last, home.origin);
+        let is_due = previous.home_revision < home.revision
+            || (may_update && (has_advanced || stored_home_lane_end > previous.stored_home_lane_end));
+        return is_due.then_some(OrderRecord { stored_home_lane_end, ..record });
     }
     let accepted = match is_home {
-        true => lane_end(last, local).plus(1),
-        false => accepted_by(home, last, home.origin).max(record.accepted),
+        true => order_lane_end(last, local).plus(1),
+        false => accepted_end_of_home_lane(home, last, home.origin).max(record.accepted_home_lane_end),
     };
-    let is_due = has_advanced || (!is_home && accepted > record.accepted);
-    is_due.then_some(Record { accepted, ..record })
+    let is_due = has_advanced || (!is_home && accepted > record.accepted_home_lane_end);
+    is_due.then_some(OrderRecord { accepted_home_lane_end: accepted, ..record })
 }
 
 /// Returns the ends with which the catalog can finish the pending move to the region `local`, or `None` if it must wait
-/// for more promises. `stable_ends` is as for [`next_record`], and `has_ended` says whether an origin was restored or removed.
-pub fn move_ends(
+/// for more promises. `stable_ends` is as for [`next_order_record`], and `has_ended` says whether an origin was restored or removed.
+pub fn home_move_end_offsets(
     stream: StreamId,
     home: &StreamHome,
     local: Origin,
     next_voters: &BTreeSet<Origin>,
-    (last, stable_ends): (&LastRecords, &Cut),
+    (last, stable_ends): (&LastOrderRecords, &Cut),
     has_ended: impl Fn(Origin) -> bool,
 ) -> Option<Cursor> {
-    let promise = |origin: Origin| last.get(&origin).filter(|last| last.record.revision == home.revision);
+    let promise =
+        |origin: Origin| last.get(&origin).filter(|last| last.record.home_revision == home.revision);
     let next_start = promise(local)?.lane_end;
     let term_end = if let Some(old_home) = promise(home.origin) {
         old_home.lane_end
     } else {
         let promised = || home.voters.iter().filter_map(|voter| promise(*voter));
-        let highest_accepted = promised().map(|promise| promise.record.accepted).max().unwrap_or_default();
+        let highest_accepted =
+            promised().map(|promise| promise.record.accepted_home_lane_end).max().unwrap_or_default();
         let could_promise = |voter: &Origin| promise(*voter).is_none() && !has_ended(*voter);
-        if home.voters.len() - promised().count() < majority(&home.voters) {
+        if home.voters.len() - promised().count() < majority_size(&home.voters) {
             highest_accepted
         } else if home.voters.iter().any(could_promise) {
             return None;
         } else {
             // A majority is lost for good, so keep every cut that survived.
-            highest_accepted.max(accepted_by(home, last, home.origin))
+            highest_accepted.max(accepted_end_of_home_lane(home, last, home.origin))
         }
     };
     // The catalog decides the whole segment, so a majority must store it, like any decided cut.
     let stored_by = |voter: Origin| match promise(voter) {
         _ if voter == home.origin => term_end,
-        _ if voter == local => lane_end(last, home.origin),
-        promise => promise.map_or(Offset::ZERO, |promise| promise.record.stored),
+        _ if voter == local => order_lane_end(last, home.origin),
+        promise => promise.map_or(Offset::ZERO, |promise| promise.record.stored_home_lane_end),
     };
     if majority_offset(next_voters, stored_by) < term_end {
         return None;
@@ -171,12 +181,14 @@ pub fn move_ends(
     // New voters must also store the ordered events, unless those may have been lost with their origin.
     let last_cut =
         last.get(&home.origin).filter(|last| last.record.term == home.term && *next_voters != home.voters);
-    for (origin, partition, end) in last_cut.into_iter().flat_map(|last| last.record.ends.lanes()) {
+    for (origin, partition, end) in
+        last_cut.into_iter().flat_map(|last| last.record.lane_end_offsets.lane_offsets())
+    {
         let stored_by = |voter| {
             if voter == local {
                 stable_ends.get(origin, partition)
             } else {
-                stored_end(last, voter, (origin, partition))
+                lane_end_stored_by_region(last, voter, (origin, partition))
             }
         };
         if !has_ended(origin) && majority_offset(next_voters, stored_by) < end {
@@ -184,8 +196,8 @@ pub fn move_ends(
         }
     }
     let mut ends = Cursor::start(stream);
-    ends.set(home.origin, SEGMENT_PARTITION, term_end);
-    ends.set(local, SEGMENT_PARTITION, next_start);
+    ends.set(home.origin, ORDER_LANE_PARTITION, term_end);
+    ends.set(local, ORDER_LANE_PARTITION, next_start);
     Some(ends)
 }
 
@@ -212,29 +224,34 @@ mod tests {
     /// Three regions that see each other's records at once, with the home in us.
     struct Cluster {
         home: StreamHome,
-        last: LastRecords,
+        last: LastOrderRecords,
     }
 
     impl Cluster {
         fn new() -> Self {
             Self {
                 home: StreamHome { voters: [US, EU, AP].into(), ..StreamHome::new(US, true) },
-                last: LastRecords::new(),
+                last: LastOrderRecords::new(),
             }
         }
 
         /// Lets a region that stores `events` write its next record. Returns whether it had one.
         fn step(&mut self, region: Origin, events: &[(Origin, u64)]) -> bool {
             let stored = events.iter().map(|(origin, end)| (*origin, P0, Offset(*end))).collect();
-            let record = next_record(&self.home, region, &self.last, &stored, &Cut::default());
-            let lane_end = lane_end(&self.last, region).plus(1);
-            record.map(|record| self.last.insert(region, LastRecord { record, lane_end })).is_some()
+            let record = next_order_record(&self.home, region, &self.last, &stored, &Cut::default());
+            let lane_end = order_lane_end(&self.last, region).plus(1);
+            record.map(|record| self.last.insert(region, LastOrderRecord { record, lane_end })).is_some()
         }
 
         fn move_ends(&self, to: Origin) -> Option<Cursor> {
-            move_ends(StreamId(1), &self.home, to, &self.home.voters, (&self.last, &Cut::default()), |_| {
-                false
-            })
+            home_move_end_offsets(
+                StreamId(1),
+                &self.home,
+                to,
+                &self.home.voters,
+                (&self.last, &Cut::default()),
+                |_| false,
+            )
         }
     }
 
@@ -243,10 +260,10 @@ mod tests {
         let (mut cluster, events) = (Cluster::new(), [(US, 4)]);
         assert!(!cluster.step(US, &events));
         assert!(cluster.step(EU, &[(US, 3)]) && cluster.step(US, &events));
-        assert_eq!(cluster.last[&US].record.ends.get(US, P0), Offset(3));
-        assert_eq!(decided_count(&cluster.home, &cluster.last), 0);
+        assert_eq!(cluster.last[&US].record.lane_end_offsets.get(US, P0), Offset(3));
+        assert_eq!(decided_cut_count(&cluster.home, &cluster.last), 0);
         assert!(cluster.step(EU, &[(US, 3)]));
-        assert_eq!(decided_count(&cluster.home, &cluster.last), 1);
+        assert_eq!(decided_cut_count(&cluster.home, &cluster.last), 1);
         assert!(!cluster.step(EU, &[(US, 3)]) && !cluster.step(US, &events));
     }
 
@@ -258,11 +275,14 @@ mod tests {
         assert!(cluster.step(EU, &[]) && !cluster.step(EU, &[]));
         assert_eq!(cluster.move_ends(EU), None);
         assert!(cluster.step(AP, &[]));
-        assert_eq!(decided_count(&cluster.home, &cluster.last), 1);
+        assert_eq!(decided_cut_count(&cluster.home, &cluster.last), 1);
         let ends = cluster.move_ends(EU).unwrap();
         cluster.home.finish_move(EU, &ends, Timestamp(1));
-        assert_eq!(crate::log::finished_count(&cluster.home), 1);
-        assert_eq!(crate::log::term_at(&cluster.home, 1).lane_offset(Offset(1)), cluster.last[&EU].lane_end);
+        assert_eq!(crate::log::cut_count_in_finished_terms(&cluster.home), 1);
+        assert_eq!(
+            crate::log::term_containing_cut(&cluster.home, 1).lane_offset(Offset(1)),
+            cluster.last[&EU].lane_end
+        );
     }
 
     #[test]

@@ -11,29 +11,29 @@ use crate::Cut;
 
 /// A range of the log of cuts.
 #[derive(Clone, Debug)]
-pub struct Window {
+pub struct ConsecutiveCuts {
     /// The cut before the range. If a reader is before it, the order of the events in between is no longer retained.
-    pub base: Arc<Cut>,
+    pub preceding_cut: Arc<Cut>,
     /// The log index of the first of `cuts`.
-    pub first_index: u64,
+    pub first_cut_index: u64,
     pub cuts: Vec<Arc<Cut>>,
 }
 
-impl Window {
+impl ConsecutiveCuts {
     /// Returns the cut at which the window ends.
-    pub fn end(&self) -> &Cut {
-        self.cuts.last().unwrap_or(&self.base)
+    pub fn end_cut(&self) -> &Cut {
+        self.cuts.last().unwrap_or(&self.preceding_cut)
     }
 
     /// Iterates over a partition's events in order, one span per cut and origin. `segment_index` is the cut's index.
-    pub fn spans(&self, partition: Partition) -> impl Iterator<Item = Span> {
-        let previous_cuts = std::iter::once(&self.base).chain(&self.cuts);
-        let cuts = previous_cuts.zip(&self.cuts).zip(self.first_index as usize..);
+    pub fn event_spans(&self, partition: Partition) -> impl Iterator<Item = Span> {
+        let previous_cuts = std::iter::once(&self.preceding_cut).chain(&self.cuts);
+        let cuts = previous_cuts.zip(&self.cuts).zip(self.first_cut_index as usize..);
         let ranges = cuts.flat_map(move |((previous, cut), index)| {
-            cut.partition(partition)
+            cut.offsets_in_partition(partition)
                 .map(move |(origin, end)| (index, origin, previous.get(origin, partition), end))
         });
-        let mut next_stream_start = self.base.stream_offset(partition);
+        let mut next_stream_start = self.preceding_cut.stream_offset(partition);
         ranges.filter(|(_, _, start, end)| start < end).map(
             move |(segment_index, origin, lane_start, lane_end)| {
                 let stream_start = next_stream_start;
@@ -44,37 +44,40 @@ impl Window {
     }
 
     /// Iterates over the spans of a partition that a reader has not finished. `position` gives its next offset in a lane.
-    pub fn unread_spans(
+    pub fn unread_event_spans(
         &self,
         partition: Partition,
         position: impl Fn(Origin) -> Offset,
     ) -> impl Iterator<Item = Span> {
-        self.spans(partition).filter(move |span| position(span.origin) < span.lane_end)
+        self.event_spans(partition).filter(move |span| position(span.origin) < span.lane_end)
     }
 
     /// Returns the stream offset of a reader's next event, or the window's end if it has read all.
     pub fn first_unread_offset(&self, partition: Partition, position: impl Fn(Origin) -> Offset) -> Offset {
-        if self.base.partition(partition).any(|(origin, end)| position(origin) < end) {
+        if self.preceding_cut.offsets_in_partition(partition).any(|(origin, end)| position(origin) < end) {
             return Offset(
-                self.base.partition(partition).map(|(origin, end)| position(origin).min(end).0).sum(),
+                self.preceding_cut
+                    .offsets_in_partition(partition)
+                    .map(|(origin, end)| position(origin).min(end).0)
+                    .sum(),
             );
         }
-        let span = self.unread_spans(partition, &position).next();
+        let span = self.unread_event_spans(partition, &position).next();
         span.map_or_else(
-            || self.end().stream_offset(partition),
+            || self.end_cut().stream_offset(partition),
             |span| span.stream_offset(position(span.origin)),
         )
     }
 
     /// Returns the next offset in each lane for a reader at a stream offset. Their sum is the stream offset, unless that
     /// is past the window's end.
-    pub fn positions_at(&self, partition: Partition, stream_offset: Offset) -> Cut {
+    pub fn lane_offsets_at(&self, partition: Partition, stream_offset: Offset) -> Cut {
         let (mut positions, mut remaining) = (Cut::default(), stream_offset.0);
-        for (origin, end) in self.base.partition(partition) {
+        for (origin, end) in self.preceding_cut.offsets_in_partition(partition) {
             positions.advance(origin, partition, Offset(end.0.min(remaining)));
             remaining = remaining.saturating_sub(end.0);
         }
-        for span in self.spans(partition).take_while(|span| span.stream_start < stream_offset) {
+        for span in self.event_spans(partition).take_while(|span| span.stream_start < stream_offset) {
             positions.advance(span.origin, partition, span.lane_offset(stream_offset));
         }
         positions
@@ -91,26 +94,30 @@ mod tests {
     const EU: Origin = Origin::first(RegionId(2));
     const P0: Partition = Partition(0);
 
-    fn window() -> Window {
+    fn window() -> ConsecutiveCuts {
         let cut = |us, eu| Arc::new([(US, P0, Offset(us)), (EU, P0, Offset(eu))].into_iter().collect());
-        Window { base: cut(2, 1), first_index: 7, cuts: vec![cut(2, 3), cut(2, 3), cut(5, 4)] }
+        ConsecutiveCuts {
+            preceding_cut: cut(2, 1),
+            first_cut_index: 7,
+            cuts: vec![cut(2, 3), cut(2, 3), cut(5, 4)],
+        }
     }
 
     #[test]
     fn events_between_two_cuts_are_ordered_by_origin() {
         let window = window();
         let spans = window
-            .spans(P0)
+            .event_spans(P0)
             .map(|span| (span.segment_index, span.origin, span.lane_start.0, span.stream_start.0));
         assert_eq!(spans.collect::<Vec<_>>(), [(7, EU, 1, 3), (9, US, 2, 5), (9, EU, 3, 8)]);
-        assert_eq!(window.spans(Partition(1)).count(), 0);
+        assert_eq!(window.event_spans(Partition(1)).count(), 0);
     }
 
     #[test]
     fn every_stream_offset_converts_to_positions_and_back() {
         let window = window();
         for offset in (0..=9).map(Offset) {
-            let positions = window.positions_at(P0, offset);
+            let positions = window.lane_offsets_at(P0, offset);
             assert_eq!(positions.stream_offset(P0), offset);
             assert_eq!(window.first_unread_offset(P0, |origin| positions.get(origin, P0)), offset);
         }

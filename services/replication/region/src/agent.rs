@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_driver::{Heartbeat, Input, LeaderReport};
+use meridian_driver::{DriverInput, Heartbeat, LeaderReport};
 use meridian_metadata::placement::Placement;
-use meridian_metadata::{GroupHandle, Role};
+use meridian_metadata::{RaftGroupHandle, RaftRole};
 use meridian_mirror::{Dialer, DurableMarks, NodeIdentity, PeerValidator};
 use meridian_types::{NodeId, Seq, ShardId, Timestamp};
 use meridian_wire::v1::StopPhase;
@@ -18,14 +18,14 @@ use tokio::time::Instant;
 use crate::config::RegionConfig;
 use crate::convert::heartbeat_to_wire;
 use crate::driver_clock::DriverClock;
-use crate::driver_runner::DriverRunner;
+use crate::driver_runner::PlacementDriverRunner;
 use crate::elections;
 use crate::inputs::{AgentEvent, ShardCatalog};
 use crate::region::Region;
 
 const AGENT_TICK_INTERVAL: Duration = Duration::from_millis(20);
 /// A learner that lags by at most this many frames counts as caught up.
-const CAUGHT_UP_LAG_FRAMES: u64 = 1024;
+const CAUGHT_UP_THRESHOLD_FRAMES: u64 = 1024;
 /// How long a new leader of the placement Raft group waits to apply every change that the previous leader acknowledged.
 const LEADER_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -34,7 +34,7 @@ pub struct RegionAgent {
     region: Region,
     events: mpsc::UnboundedReceiver<AgentEvent>,
     clock: DriverClock,
-    driver: Option<DriverRunner>,
+    driver: Option<PlacementDriverRunner>,
     next_heartbeat_at: Instant,
     /// The shards that the region should have, as last reported to the driver.
     desired_shards: Vec<ShardId>,
@@ -47,7 +47,7 @@ impl RegionAgent {
     pub fn new(
         identity: NodeIdentity,
         config: RegionConfig,
-        placement: GroupHandle<Placement>,
+        placement: RaftGroupHandle<Placement>,
         dialer: Arc<dyn Dialer>,
         peer_validator: PeerValidator,
         durable_marks: Arc<DurableMarks>,
@@ -72,9 +72,9 @@ impl RegionAgent {
     pub async fn run(mut self) {
         let mut ticks = tokio::time::interval(AGENT_TICK_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut placement_changes = self.region.0.placement.watch_applied();
+        let mut placement_changes = self.region.0.placement.watch_applied_entry_count();
         self.region.sync_connections();
-        elections::sync_all_shards(&self.region).await;
+        elections::apply_placement_to_shards(&self.region).await;
         loop {
             tokio::select! {
                 Some(event) = self.events.recv() => self.on_event(event),
@@ -83,14 +83,14 @@ impl RegionAgent {
                         return;
                     }
                     self.region.sync_connections();
-                    elections::sync_all_shards(&self.region).await;
-                    self.region.expire_forwards();
-                    self.step(Input::StateChanged);
+                    elections::apply_placement_to_shards(&self.region).await;
+                    self.region.expire_forwarded_publishes();
+                    self.step(DriverInput::PlacementChanged);
                 }
-                () = self.region.0.stop_states.local_changed.notified() => self.send_heartbeat().await,
+                () = self.region.0.stop_states.local_state_changed.notified() => self.send_heartbeat().await,
                 _ = ticks.tick() => {
                     self.start_or_stop_driver().await;
-                    self.step(Input::Tick);
+                    self.step(DriverInput::Tick);
                     if Instant::now() >= self.next_heartbeat_at {
                         self.next_heartbeat_at = Instant::now() + self.region.0.config.heartbeat_interval;
                         self.refresh_desired_shards();
@@ -105,7 +105,7 @@ impl RegionAgent {
         self.clock.read(Instant::now())
     }
 
-    fn step(&mut self, input: Input) {
+    fn step(&mut self, input: DriverInput) {
         let now = self.now();
         if let Some(driver) = &mut self.driver {
             driver.step(input, now);
@@ -115,7 +115,7 @@ impl RegionAgent {
     /// Starts the driver when this node believes that it leads the placement group, and stops it otherwise. A stale
     /// belief is harmless, because a deposed leader's proposals fail.
     async fn start_or_stop_driver(&mut self) {
-        let is_leader = self.region.0.placement.status().role == Role::Leader;
+        let is_leader = self.region.0.placement.status().role == RaftRole::Leader;
         if !is_leader {
             self.driver = None;
         } else if self.driver.is_none() {
@@ -130,8 +130,12 @@ impl RegionAgent {
                     let (region, now) = (self.region.clone(), self.now());
                     self.desired_shards = region.0.shard_catalog.desired_shards();
                     let last_heartbeats = self.last_heartbeats.values().cloned();
-                    self.driver =
-                        Some(DriverRunner::new(region, self.desired_shards.clone(), last_heartbeats, now));
+                    self.driver = Some(PlacementDriverRunner::new(
+                        region,
+                        self.desired_shards.clone(),
+                        last_heartbeats,
+                        now,
+                    ));
                 }
                 Err(error) => {
                     tracing::debug!(%error, "cannot start managing shard placement: the placement Raft group is not ready yet")
@@ -145,15 +149,17 @@ impl RegionAgent {
             AgentEvent::Heartbeat(heartbeat) => {
                 let now = self.now();
                 self.last_heartbeats.insert(heartbeat.node, (heartbeat.clone(), now));
-                self.step(Input::Heartbeat(heartbeat));
+                self.step(DriverInput::Heartbeat(heartbeat));
             }
             AgentEvent::Fenced { node, boot, responses } => {
-                self.step(Input::Fenced { node, boot, responses })
+                self.step(DriverInput::FenceResponses { node, boot_number: boot, responses })
             }
-            AgentEvent::ProposalFinished(true) => self.step(Input::StateChanged),
-            AgentEvent::ProposalFinished(false) => self.step(Input::ProposalFailed),
-            AgentEvent::Suspect(node) if self.driver.is_some() => self.step(Input::Suspect { node }),
-            AgentEvent::Suspect(node) => {
+            AgentEvent::ProposalFinished(true) => self.step(DriverInput::PlacementChanged),
+            AgentEvent::ProposalFinished(false) => self.step(DriverInput::ProposalFailed),
+            AgentEvent::NodeSuspected(node) if self.driver.is_some() => {
+                self.step(DriverInput::ConnectionBroken { node })
+            }
+            AgentEvent::NodeSuspected(node) => {
                 if let Some(leader) = self.region.0.placement.status().leader
                     && leader != node
                 {
@@ -172,7 +178,7 @@ impl RegionAgent {
         let desired_shards = self.region.0.shard_catalog.desired_shards();
         if desired_shards != self.desired_shards {
             self.desired_shards.clone_from(&desired_shards);
-            self.step(Input::DesiredShards(desired_shards));
+            self.step(DriverInput::DesiredShards(desired_shards));
         }
     }
 
@@ -191,43 +197,43 @@ impl RegionAgent {
         self.region.0.stop_states.add_to_heartbeat(&mut wire_heartbeat);
         self.region.0.broadcast(&Word::Heartbeat(wire_heartbeat));
         self.on_event(AgentEvent::Heartbeat(heartbeat));
-        self.region.expire_forwards();
+        self.region.expire_forwarded_publishes();
     }
 
     async fn build_heartbeat(&self) -> Heartbeat {
         let inner = &self.region.0;
-        let (node, boot) = (inner.identity.node, inner.identity.boot_count);
-        let (mut led_shards, mut unplaced_logs) = (Vec::new(), BTreeMap::new());
+        let (node, boot_number) = (inner.identity.node, inner.identity.boot_number);
+        let (mut led_shards, mut unplaced_shard_end_seqs) = (Vec::new(), BTreeMap::new());
         let mut is_disk_full = false;
         if let Some(host) = inner.shard_host.get() {
-            is_disk_full = host.is_full();
+            is_disk_full = host.is_disk_full();
             let state = inner.placement.state();
             for handle in host.all_shards() {
                 let progress = handle.progress();
                 if progress.appended_seq > Seq::ZERO && state.shard(handle.id).is_none() {
-                    unplaced_logs.insert(handle.id, progress.appended_seq);
+                    unplaced_shard_end_seqs.insert(handle.id, progress.appended_seq);
                 }
                 let Some(epoch) = progress.leader_epoch else { continue };
                 let learner = state.shard(handle.id).and_then(|row| row.learner);
                 let mut caught_up_learner = None;
                 if let Some(learner) = learner
                     && let Some(flushed_seq) = handle.seq_flushed_by(learner).await
-                    && flushed_seq.0 + CAUGHT_UP_LAG_FRAMES >= progress.appended_seq.0
+                    && flushed_seq.0 + CAUGHT_UP_THRESHOLD_FRAMES >= progress.appended_seq.0
                 {
                     caught_up_learner = Some(learner);
                 }
-                let (shard, committed_in_epoch, durable_seq) =
-                    (handle.id, progress.is_settled, progress.majority_durable_seq);
+                let (shard, has_committed_in_epoch, durable_seq) =
+                    (handle.id, progress.has_majority_caught_up, progress.majority_durable_seq);
                 led_shards.push(LeaderReport {
                     shard,
                     epoch,
-                    committed_in_epoch,
+                    has_committed_in_epoch,
                     durable_seq,
                     caught_up_learner,
                 });
             }
         }
         let is_stopping = inner.stop_states.phase(node) == StopPhase::Stopping;
-        Heartbeat { node, boot, is_disk_full, is_stopping, led_shards, unplaced_logs }
+        Heartbeat { node, boot_number, is_disk_full, is_stopping, led_shards, unplaced_shard_end_seqs }
     }
 }

@@ -14,15 +14,15 @@ use std::time::{Duration, Instant};
 
 use futures::FutureExt as _;
 use futures::future::{join_all, select_ok};
-use meridian_metadata::catalog::{Catalog, Change, Command, NodeRow, PastIncarnation, RestoreRegion};
-use meridian_metadata::{CatalogHandle, PeerChannels, PlacementHandle, Role};
+use meridian_metadata::catalog::{Catalog, CatalogChange, Command, NodeRow, PastIncarnation, RestoreRegion};
+use meridian_metadata::{CatalogHandle, PeerChannels, PlacementHandle, RaftRole};
 use meridian_types::{Clock, ClusterUuid, NodeId, RegionName, Seq, ShardId, listed};
 use meridian_wire::v1::cluster_service_client::ClusterServiceClient;
 use meridian_wire::{CLUSTER_METADATA_KEY, NODE_METADATA_KEY, v1};
 use tonic::Request;
 use tonic::transport::{Channel, Endpoint};
 
-use self::decision::{required_restore, required_shard_restore};
+use self::decision::{plan_restore_for_lost_replicas, plan_restore_for_lost_voters};
 use crate::region::Region;
 
 const RESTORE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -64,11 +64,12 @@ pub async fn run_auto_restore(
         let result = if replaced_nodes.is_empty() {
             continue;
         } else if last_led_at.elapsed() >= LEADERLESS_TIMEOUT {
-            try_restore_region(&region, &placement, &catalog, &*peers, &*clock).await
+            restore_region_if_voters_lost(&region, &placement, &catalog, &*peers, &*clock).await
         } else {
             let lost_nodes = down_since.iter().filter(|(_, since)| since.elapsed() >= LEADERLESS_TIMEOUT);
             let lost_nodes = lost_nodes.map(|(node, _)| *node).collect();
-            try_restore_shards(&region, &lost_nodes, &placement, &catalog, &*peers, &*clock).await
+            restore_region_if_replicas_lost(&region, &lost_nodes, &placement, &catalog, &*peers, &*clock)
+                .await
         };
         if let Err(reason) = result
             && reason != last_logged_reason
@@ -80,7 +81,7 @@ pub async fn run_auto_restore(
     }
 }
 
-async fn try_restore_region(
+async fn restore_region_if_voters_lost(
     region: &RegionName,
     placement: &PlacementHandle,
     catalog: &CatalogHandle,
@@ -88,7 +89,7 @@ async fn try_restore_region(
     clock: &dyn Clock,
 ) -> Result<(), String> {
     let state = catalog.state();
-    let remaining_nodes = state.remaining_nodes(region);
+    let remaining_nodes = state.nodes_without_replacement(region);
     let status_queries =
         remaining_nodes.iter().map(|node| placement.quorum_status_of(*node, NODE_RESPONSE_TIMEOUT));
     let mut statuses = BTreeMap::new();
@@ -103,7 +104,7 @@ async fn try_restore_region(
         }
         statuses.insert(*node, group_status);
     }
-    let restore_command = required_restore(&state, region, &statuses);
+    let restore_command = plan_restore_for_lost_voters(&state, region, &statuses);
     let restore_command =
         restore_command.ok_or("a restore is not needed: a majority of the region's voters still have their disks; start those nodes")?;
     tracing::warn!("most of the region's voting nodes have new disks; restoring the region automatically");
@@ -112,7 +113,7 @@ async fn try_restore_region(
 
 /// Restores the region if the placement group has a majority but some shards' replica sets do not. Runs only on the
 /// confirmed placement leader, because only its view of the replica sets is current.
-async fn try_restore_shards(
+async fn restore_region_if_replicas_lost(
     region: &RegionName,
     lost_nodes: &BTreeSet<NodeId>,
     placement: &PlacementHandle,
@@ -121,17 +122,17 @@ async fn try_restore_shards(
     clock: &dyn Clock,
 ) -> Result<(), String> {
     if lost_nodes.is_empty()
-        || placement.status().role != Role::Leader
+        || placement.status().role != RaftRole::Leader
         || placement.read_barrier(NODE_RESPONSE_TIMEOUT).await.is_err()
     {
         return Ok(());
     }
     let state = catalog.state();
-    let Some(restore) = required_shard_restore(&state, region, &placement.state(), lost_nodes) else {
+    let Some(restore) = plan_restore_for_lost_replicas(&state, region, &placement.state(), lost_nodes) else {
         return Ok(());
     };
     tracing::warn!(
-        nodes = listed(&restore.voters),
+        nodes = listed(&restore.voters_without_quorum),
         "most of a shard's replicas have new disks; restoring the region automatically"
     );
     execute_restore(restore, &BTreeSet::new(), catalog, peers, clock).await
@@ -146,7 +147,7 @@ async fn execute_restore(
     clock: &dyn Clock,
 ) -> Result<(), String> {
     if let Some((node, witness)) =
-        find_live_suspect(catalog, restore.lost_nodes.iter().copied(), NODE_RESPONSE_TIMEOUT).await
+        find_reachable_suspect(catalog, restore.lost_nodes.iter().copied(), NODE_RESPONSE_TIMEOUT).await
     {
         return Err(format!(
             "node {node} was replaced but is still running (node {witness} can reach it); stop node {node}"
@@ -164,7 +165,7 @@ async fn execute_restore(
     }
     let restore = RestoreRegion { past_incarnations, ..restore };
     tracing::warn!(%restore, "the region is restored");
-    let command = Command::new(clock.now(), Change::RestoreRegion(restore));
+    let command = Command::new(clock.now(), CatalogChange::RestoreRegion(restore));
     match catalog.propose(command, PROPOSE_TIMEOUT).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(rejection)) => Err(rejection.to_string()),
@@ -181,7 +182,7 @@ pub async fn survey_surviving_data(
     peers: &dyn PeerChannels,
     timeout: Duration,
 ) -> (Vec<PastIncarnation>, Vec<NodeId>) {
-    let candidates = catalog_state.nodes_to_query(restore, non_member_nodes);
+    let candidates = catalog_state.nodes_to_query_for_restore(restore, non_member_nodes);
     let responses = join_all(
         candidates.iter().map(|node| query_node_shards(catalog_state.cluster(), node, peers, timeout)),
     )
@@ -194,7 +195,7 @@ pub async fn survey_surviving_data(
             None => unreachable_nodes.push(node.id),
         }
     }
-    (summarise_past_shards(catalog_state, restore, &reports), unreachable_nodes)
+    (summarise_past_incarnations(catalog_state, restore, &reports), unreachable_nodes)
 }
 
 /// Checks whether any node that is suspected to be lost is still alive. Returns the first such suspect and a node that
@@ -202,20 +203,21 @@ pub async fn survey_surviving_data(
 ///
 /// All other nodes probe the suspects, so the result depends neither on a suspect's advertised address nor on who
 /// reported the suspect lost.
-pub async fn find_live_suspect(
+pub async fn find_reachable_suspect(
     catalog: &CatalogHandle,
     suspects: impl IntoIterator<Item = NodeId>,
     timeout: Duration,
 ) -> Option<(NodeId, NodeId)> {
     let state = catalog.state();
-    let suspects: BTreeSet<NodeId> = suspects.into_iter().filter(|node| !state.is_removed(*node)).collect();
+    let suspects: BTreeSet<NodeId> =
+        suspects.into_iter().filter(|node| !state.is_node_removed(*node)).collect();
     let witnesses = state.nodes().map(|row| row.id).filter(|node| !suspects.contains(node)).collect();
-    catalog.find_reachable(suspects, witnesses, timeout).await.into_iter().next()
+    catalog.find_reachable_suspected_nodes(suspects, witnesses, timeout).await.into_iter().next()
 }
 
 /// For each shard whose incarnation has ended or ends with this restore, computes the longest surviving log and which
 /// of the region's nodes have its frames.
-fn summarise_past_shards(
+fn summarise_past_incarnations(
     catalog: &Catalog,
     restore_command: &RestoreRegion,
     reports: &[v1::ListShardsResponse],
@@ -224,7 +226,7 @@ fn summarise_past_shards(
         let shard_ref = v1::ShardRef { origin: shard.origin, number: shard.number };
         let id = ShardId::try_from(&shard_ref).ok()?;
         // A region that is erasing a shard never sends it again.
-        let is_erased = catalog.node(node).is_some_and(|row| catalog.must_erase(row.region, id.no));
+        let is_erased = catalog.node(node).is_some_and(|row| catalog.must_erase_shard(row.region, id.no));
         (!is_erased).then_some(((id.origin, shard.number), Seq(shard.applied)))
     };
     let is_in_region = |node| catalog.node(node).is_some_and(|row| row.region == restore_command.region);
@@ -236,7 +238,7 @@ fn summarise_past_shards(
             (node, is_in_region(node), seqs.collect())
         })
         .collect();
-    let origins = catalog.past_origins_after_restore(restore_command.region).into_iter();
+    let origins = catalog.origins_with_ended_shards_after_restore(restore_command.region).into_iter();
     origins.map(|(origin, shards)| PastIncarnation::from_reports(origin, shards, &reports)).collect()
 }
 
@@ -259,12 +261,12 @@ async fn query_node_shards(
         return None;
     }
     let responses: Vec<_> =
-        channels.into_iter().map(|channel| list_shards_on(cluster, node.id, channel).boxed()).collect();
+        channels.into_iter().map(|channel| list_shards_on_node(cluster, node.id, channel).boxed()).collect();
     let response = tokio::time::timeout(timeout, select_ok(responses)).await;
     response.ok()?.ok().map(|(response, _)| response)
 }
 
-async fn list_shards_on(
+async fn list_shards_on_node(
     cluster: Option<ClusterUuid>,
     node: NodeId,
     channel: Channel,
@@ -284,7 +286,7 @@ async fn list_shards_on(
 
 #[cfg(test)]
 mod tests {
-    use meridian_metadata::catalog::{Genesis, MAX_FEATURE_LEVEL, RegionRow};
+    use meridian_metadata::catalog::{BootstrapCluster, MAX_FEATURE_LEVEL, RegionRow};
     use meridian_types::{ClusterUuid, DiskUuid, Incarnation, RegionId, Timestamp};
 
     use super::*;
@@ -301,22 +303,22 @@ mod tests {
             peer_address: "http://127.0.0.1:1".into(),
             client_address: "http://127.0.0.1:2".into(),
             max_feature_level: MAX_FEATURE_LEVEL,
-            added_after_genesis: false,
-            replaces: None,
+            added_after_bootstrap: false,
+            replaced_node: None,
         };
-        let genesis = Genesis {
+        let genesis = BootstrapCluster {
             cluster: ClusterUuid::default(),
             feature_level: MAX_FEATURE_LEVEL,
-            regions: vec![RegionRow::first_incarnation(RegionId(1), RegionName::new("us").unwrap(), 3)],
-            nodes: vec![first_node.clone()],
+            regions: vec![RegionRow::at_first_incarnation(RegionId(1), RegionName::new("us").unwrap(), 3)],
+            founders: vec![first_node.clone()],
         };
-        catalog.apply(Command::new(Timestamp(1), Change::Genesis(genesis))).unwrap();
+        catalog.apply(Command::new(Timestamp(1), CatalogChange::BootstrapCluster(genesis))).unwrap();
         let register_node = |id: u32| {
             let disk = format!("00000000-0000-4000-8000-00000000000{id}");
             let disk = DiskUuid(meridian_wire::parse_uuid("disk", &disk).unwrap());
             let address = |port: u32| format!("http://127.0.0.1:{port}");
             let (peer_address, client_address) = (address(100 + id), address(200 + id));
-            Change::RegisterNode(NodeRow {
+            CatalogChange::RegisterNode(NodeRow {
                 id: NodeId(id),
                 disk,
                 peer_address,
@@ -327,8 +329,8 @@ mod tests {
         catalog.apply(Command::new(Timestamp(1), register_node(2))).unwrap();
         let build_restore_command = |incarnation: u16| RestoreRegion {
             region: RegionId(1),
-            incarnation: Incarnation(incarnation),
-            voters: vec![NodeId(9)],
+            expected_incarnation: Incarnation(incarnation),
+            voters_without_quorum: vec![NodeId(9)],
             lost_nodes: vec![],
             past_incarnations: vec![],
         };
@@ -346,19 +348,19 @@ mod tests {
             ..v1::ListShardsResponse::default()
         };
         let first_restore = RestoreRegion {
-            voters: vec![NodeId(2)],
+            voters_without_quorum: vec![NodeId(2)],
             lost_nodes: vec![NodeId(2)],
             ..build_restore_command(1)
         };
         let register_node_3 = register_node(3);
-        catalog.apply(Command::new(Timestamp(2), Change::RestoreRegion(first_restore))).unwrap();
+        catalog.apply(Command::new(Timestamp(2), CatalogChange::RestoreRegion(first_restore))).unwrap();
         catalog.apply(Command::new(Timestamp(3), register_node_3)).unwrap();
         let reports = [
             build_report(1, &[(1, 0, 99), (2, 0, 5), (2, 2, 1), (3, 0, 4)]),
             build_report(3, &[(2, 0, 4), (2, 2, 7), (2, 9, 9)]),
             build_report(7, &[(1, 1, 3), (2, 0, 6)]),
         ];
-        let past_incarnations = summarise_past_shards(&catalog, &build_restore_command(2), &reports);
+        let past_incarnations = summarise_past_incarnations(&catalog, &build_restore_command(2), &reports);
         let extract_highest_seqs = |past_incarnations: &PastIncarnation| {
             let seqs = (0..3).filter_map(|no| past_incarnations.highest_seq(no)).collect::<Vec<_>>();
             (past_incarnations.origin.incarnation.0, seqs)

@@ -14,10 +14,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
-use meridian_metadata::catalog::{Catalog, Change, Command, Genesis, MAX_FEATURE_LEVEL, NodeRow, RegionRow};
-use meridian_metadata::placement::{Bootstrap, JoinRequest};
+use meridian_metadata::catalog::{
+    BootstrapCluster, Catalog, CatalogChange, Command, MAX_FEATURE_LEVEL, NodeRow, RegionRow,
+};
+use meridian_metadata::placement::{BootstrapPlacement, JoinRequest};
 use meridian_metadata::{
-    CatalogHandle, GroupHandle, PeerChannels, PlacementHandle, QuorumStatus, StateMachine,
+    CatalogHandle, PeerChannels, PlacementHandle, QuorumStatus, RaftGroupHandle, StateMachine,
 };
 use meridian_mirror::{NodeIdentity, PeerHello, PeerValidator};
 use meridian_types::{Clock, ClusterUuid, DiskUuid, NodeId, RegionId, RegionName};
@@ -25,24 +27,24 @@ use meridian_wire::v1::peer_service_client::PeerServiceClient;
 use meridian_wire::{ApiError, Reason};
 use tokio::task::JoinSet;
 
-use crate::split_brain::{find_conflicting_member, wait_until_superseded};
+use crate::split_brain::{find_member_of_existing_cluster, wait_until_cluster_superseded};
 
-const RETRY_INTERVAL: Duration = Duration::from_millis(300);
+const BOOTSTRAP_RETRY_INTERVAL: Duration = Duration::from_millis(300);
 /// How long to wait before repeating a check or a failed step that is not urgent.
-const POLL_INTERVAL: Duration = Duration::from_secs(5);
-const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
+const BACKGROUND_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const PEER_HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a region's other founders wait for the founder with the lowest node ID to bootstrap the region's placement.
-const WAIT_FOR_LOWEST_FOUNDER: Duration = Duration::from_secs(5);
-const GROUP_STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+const WAIT_FOR_FIRST_FOUNDER_TIMEOUT: Duration = Duration::from_secs(5);
+const QUORUM_STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of greetings used to measure the round trip to a node.
 const MAX_ROUND_TRIP_SAMPLES: usize = 5;
 /// How often a node that cannot join yet logs the reason again.
 const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(30);
 /// How long a starting node waits for peers to report that it was removed.
-const REMOVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+const NODE_REMOVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The configured description of the cluster, used to bootstrap it and to find the nodes to greet.
-pub struct ClusterPlan {
+pub struct BootstrapPlan {
     /// The regions that the cluster is bootstrapped with.
     pub regions: Vec<RegionRow>,
     /// The nodes that bootstrap the cluster.
@@ -53,13 +55,13 @@ pub struct ClusterPlan {
     /// message for the log.
     pub check_founding_disk: Box<dyn Fn() -> Result<(), String> + Send + Sync>,
     /// How long the founder with the lowest id listens for an existing cluster before it bootstraps one.
-    pub founding_delay: Duration,
+    pub wait_before_founding: Duration,
     /// Replicas per shard, used if this node bootstraps its region's placement.
     pub replication_factor: u8,
     /// This node's peer address and client address.
     pub peer_and_client_addresses: (String, String),
     /// The command with which an operator admits this node or updates its addresses.
-    pub admission_command: String,
+    pub admit_node_command_line: String,
     /// Checks that leaders can be elected with a given round-trip time. The error states the delay and the remedy.
     pub check_round_trip: Box<dyn Fn(Duration) -> Result<(), String> + Send + Sync>,
 }
@@ -75,7 +77,7 @@ pub struct Founder {
     pub client_address: String,
 }
 
-impl ClusterPlan {
+impl BootstrapPlan {
     fn other_founders(&self, local: NodeId) -> impl Iterator<Item = NodeId> {
         self.founders.iter().map(|founder| founder.id).filter(move |node| *node != local)
     }
@@ -94,17 +96,17 @@ pub enum BootstrapError {
     #[error(
         "node {0} was permanently removed; choose a new node id, and format an empty directory with `meridian format`"
     )]
-    Removed(NodeId),
+    NodeRemoved(NodeId),
     /// This node's cluster was bootstrapped while an earlier one with the same UUID still existed.
     #[error(
         "split brain: this node bootstrapped a second cluster with the same UUID as the original \
          cluster, which node {0} belongs to. This node stops serving. The original cluster does not have \
          the events that this node acknowledged. See \"A founder lost its disk\" in docs/operate/nodes.md"
     )]
-    Superseded(NodeId),
+    ClusterSuperseded(NodeId),
     /// The round trip to a peer is too long for leader election.
     #[error("node {peer} is {reason}")]
-    TooFar {
+    RoundTripTooLong {
         peer: NodeId,
         /// A message that states the measured network delay and how to fix the problem.
         reason: String,
@@ -115,20 +117,20 @@ impl BootstrapError {
     /// Whether the cluster has permanently removed this node.
     pub fn is_removal(&self) -> bool {
         match self {
-            Self::Removed(_) => true,
+            Self::NodeRemoved(_) => true,
             Self::Rejected { error, .. } => error.reason == Reason::NodeRemoved,
-            Self::CatalogMismatch(_) | Self::Superseded(_) | Self::TooFar { .. } => false,
+            Self::CatalogMismatch(_) | Self::ClusterSuperseded(_) | Self::RoundTripTooLong { .. } => false,
         }
     }
 }
 
 /// Returns the reason, if any, why a node without a catalog must not help to bootstrap a cluster.
-fn bootstrap_veto_reason(
+fn reason_not_to_bootstrap(
     cluster: ClusterUuid,
     allow_founding: bool,
-    group: &GroupHandle<impl StateMachine>,
+    group: &RaftGroupHandle<impl StateMachine>,
 ) -> Option<String> {
-    match find_conflicting_member(cluster, group) {
+    match find_member_of_existing_cluster(cluster, group) {
         Some(member) => {
             Some(format!("cluster {cluster} already exists (its node {member} contacted this node)"))
         }
@@ -137,7 +139,7 @@ fn bootstrap_veto_reason(
 }
 
 /// Builds the function that accepts or rejects a peer's `Hello`, based on the catalog. `is_founding_disk` returns
-/// whether [`ClusterPlan::check_founding_disk`] passes.
+/// whether [`BootstrapPlan::check_founding_disk`] passes.
 pub fn build_peer_validator(
     catalog: CatalogHandle,
     allow_founding: bool,
@@ -147,9 +149,9 @@ pub fn build_peer_validator(
         let state = catalog.state();
         if state.cluster().is_none() {
             // Until the cluster is bootstrapped, founders accept each other without a check of disk UUIDs. The
-            // catalog's first command, `Genesis`, then records those UUIDs.
-            let veto_reason =
-                bootstrap_veto_reason(peer.identity.cluster, allow_founding, &catalog).or_else(|| {
+            // catalog's first command, `BootstrapCluster`, then records those UUIDs.
+            let veto_reason = reason_not_to_bootstrap(peer.identity.cluster, allow_founding, &catalog)
+                .or_else(|| {
                     (!is_founding_disk())
                         .then(|| "its disk is not listed in cluster.founding_disks".to_owned())
                 });
@@ -166,7 +168,7 @@ pub fn build_peer_validator(
             );
         }
         let id = &peer.identity;
-        if state.is_removed(id.node) || state.is_removed_disk(id.disk) {
+        if state.is_node_removed(id.node) || state.is_removed_disk(id.disk) {
             let message =
                 format!("node {} was permanently removed; its id and its disk cannot be reused", id.node);
             return Err(ApiError::new(Reason::NodeRemoved, message));
@@ -200,7 +202,7 @@ pub fn build_peer_validator(
 /// # Errors
 /// [`BootstrapError`] if this node can never join in its current state.
 pub async fn join_cluster(
-    plan: &ClusterPlan,
+    plan: &BootstrapPlan,
     local_identity: &NodeIdentity,
     catalog: &CatalogHandle,
     placement: &PlacementHandle,
@@ -219,38 +221,38 @@ pub async fn join_cluster(
     let started_at = Instant::now();
     let mut veto_reason = None;
     let mut has_checked_round_trips = false;
-    let mut catalog_changes = catalog.watch_applied();
+    let mut catalog_changes = catalog.watch_applied_entry_count();
     let state = loop {
         catalog_changes.mark_unchanged();
         let state = catalog.state();
-        if state.is_removed(local_identity.node) {
-            return Err(BootstrapError::Removed(local_identity.node));
+        if state.is_node_removed(local_identity.node) {
+            return Err(BootstrapError::NodeRemoved(local_identity.node));
         }
         // Wait until the catalog lists this node, because a new node replays the catalog from the start and briefly
         // knows the cluster but not itself.
         if state.node(local_identity.node).is_some() {
             break state;
         }
-        // Check `founding_delay` before contacting the other founders, so that a decision to bootstrap uses only
+        // Check `wait_before_founding` before contacting the other founders, so that a decision to bootstrap uses only
         // responses that were sent after the delay had elapsed.
-        let founding_delay_elapsed = started_at.elapsed() >= plan.founding_delay;
-        let greeting_outcome = greet_founders(plan, local_identity, peers).await?;
+        let founding_delay_elapsed = started_at.elapsed() >= plan.wait_before_founding;
+        let greeting_outcome = handshake_with_founders(plan, local_identity, peers).await?;
         let may_bootstrap = is_founder && state.cluster().is_none();
-        if matches!(greeting_outcome, GreetingOutcome::AllConnected(_))
+        if matches!(greeting_outcome, FounderHandshakeOutcome::AllConnected(_))
             && state.cluster().is_none()
             && !std::mem::replace(&mut has_checked_round_trips, true)
         {
-            check_round_trips(plan, local_identity, peers).await?;
+            check_founder_round_trips(plan, local_identity, peers).await?;
         }
         veto_reason = veto_reason
-            .or_else(|| bootstrap_veto_reason(local_identity.cluster, plan.allow_founding, catalog));
+            .or_else(|| reason_not_to_bootstrap(local_identity.cluster, plan.allow_founding, catalog));
         // Check the placement Raft group too. Nodes of release 0.2.0 do not announce an existing cluster, and their
         // placement group elects a leader much sooner than their catalog group.
         veto_reason = veto_reason
-            .or_else(|| bootstrap_veto_reason(local_identity.cluster, plan.allow_founding, placement));
+            .or_else(|| reason_not_to_bootstrap(local_identity.cluster, plan.allow_founding, placement));
         let unlisted_disk_message = (plan.check_founding_disk)().err();
         report_status(match (&greeting_outcome, &veto_reason) {
-            (GreetingOutcome::NotAdmitted, _) => "waiting to be admitted with `meridian node add`".to_owned(),
+            (FounderHandshakeOutcome::NodeNotAdmitted, _) => "waiting to be admitted with `meridian node add`".to_owned(),
             _ if !may_bootstrap => "waiting to be admitted and to receive the catalog".to_owned(),
             (_, Some(_)) => {
                 "this node has no catalog and must not bootstrap a cluster; see this node's log for the reason".to_owned()
@@ -258,29 +260,31 @@ pub async fn join_cluster(
             _ if unlisted_disk_message.is_some() => {
                 "waiting for cluster.founding_disks to list this node's disk; see this node's log".to_owned()
             }
-            (GreetingOutcome::Missing(missing_founders), None) => {
+            (FounderHandshakeOutcome::FoundersUnreachable(missing_founders), None) => {
                 let nodes: Vec<String> = missing_founders.keys().map(|node| format!("node {node}")).collect();
                 format!(
                     "bootstrapping needs all founders: waiting for {}; see this node's log",
                     nodes.join(", ")
                 )
             }
-            (GreetingOutcome::AllConnected(_), None) => {
+            (FounderHandshakeOutcome::AllConnected(_), None) => {
                 format!(
                     "all founders are connected: waiting for node {lowest_founder} to bootstrap the cluster"
                 )
             }
         });
         let wait_message = match (greeting_outcome, &veto_reason) {
-            (GreetingOutcome::NotAdmitted, _) => Some(format!(
+            (FounderHandshakeOutcome::NodeNotAdmitted, _) => Some(format!(
                 "node {} is not a member of the cluster yet and is waiting to be admitted: {}",
-                local_identity.node, plan.admission_command
+                local_identity.node, plan.admit_node_command_line
             )),
-            (GreetingOutcome::Missing(missing_founders), _) if !may_bootstrap => Some(format!(
-                "node {} is waiting to be admitted and to receive the catalog; no response from {}",
-                local_identity.node,
-                missing_founders.into_values().collect::<Vec<_>>().join("; ")
-            )),
+            (FounderHandshakeOutcome::FoundersUnreachable(missing_founders), _) if !may_bootstrap => {
+                Some(format!(
+                    "node {} is waiting to be admitted and to receive the catalog; no response from {}",
+                    local_identity.node,
+                    missing_founders.into_values().collect::<Vec<_>>().join("; ")
+                ))
+            }
             _ if !may_bootstrap => Some(format!(
                 "node {} is waiting to be admitted and to receive the catalog",
                 local_identity.node
@@ -298,21 +302,21 @@ pub async fn join_cluster(
                 None
             }
             _ if unlisted_disk_message.is_some() => unlisted_disk_message,
-            (GreetingOutcome::Missing(missing_founders), None) => Some(format!(
+            (FounderHandshakeOutcome::FoundersUnreachable(missing_founders), None) => Some(format!(
                 "the cluster is not bootstrapped yet, and this node serves no requests until all \
                  founders are connected: waiting for {}",
                 missing_founders.into_values().collect::<Vec<_>>().join("; ")
             )),
-            (GreetingOutcome::AllConnected(_), None) if local_identity.node != lowest_founder => {
+            (FounderHandshakeOutcome::AllConnected(_), None) if local_identity.node != lowest_founder => {
                 Some(format!(
                     "all founders are connected: waiting for node {lowest_founder} to bootstrap the cluster"
                 ))
             }
-            (GreetingOutcome::AllConnected(_), None) if !founding_delay_elapsed => Some(
+            (FounderHandshakeOutcome::AllConnected(_), None) if !founding_delay_elapsed => Some(
                 "checking for an existing cluster before bootstrapping a new one (cluster.founding_delay)"
                     .to_owned(),
             ),
-            (GreetingOutcome::AllConnected(disks), None) => {
+            (FounderHandshakeOutcome::AllConnected(disks), None) => {
                 bootstrap_cluster(plan, local_identity, catalog, &disks, clock).await;
                 None
             }
@@ -321,9 +325,9 @@ pub async fn join_cluster(
             tracing::info!("{message}");
         }
         // Wake up early if the catalog arrives.
-        let _ = tokio::time::timeout(RETRY_INTERVAL, catalog_changes.changed()).await;
+        let _ = tokio::time::timeout(BOOTSTRAP_RETRY_INTERVAL, catalog_changes.changed()).await;
     };
-    check_regions(plan, &state)?;
+    check_regions_match_catalog(plan, &state)?;
     match state.node(local_identity.node) {
         Some(node) if node.disk != local_identity.disk => Err(BootstrapError::CatalogMismatch(format!(
             "node {} is registered with disk {}, but this data directory has disk {}: a node that lost \
@@ -339,10 +343,10 @@ pub async fn join_cluster(
                     known_peer = node.peer_address,
                     known_client = node.client_address,
                     "this node is registered with different addresses; to update them, run: {}",
-                    plan.admission_command
+                    plan.admit_node_command_line
                 );
             }
-            check_not_removed(local_identity, catalog, peers).await
+            check_node_not_removed(local_identity, catalog, peers).await
         }
         None => Ok(()),
     }
@@ -353,7 +357,7 @@ pub async fn join_cluster(
 ///
 /// As in [`wait_until_removed`], the node accepts that it was removed only after two reports from peers. Between the
 /// first and second report, the node takes part in the Raft groups but opens no shards.
-async fn check_not_removed(
+async fn check_node_not_removed(
     local: &NodeIdentity,
     catalog: &CatalogHandle,
     peers: &Arc<dyn PeerChannels>,
@@ -369,7 +373,9 @@ async fn check_not_removed(
         let wait_for_rejection = async {
             while let Some(response) = greeting_tasks.join_next().await {
                 match response {
-                    Ok((peer, Err(GreetError::Rejected(error)))) if error.reason == Reason::NodeRemoved => {
+                    Ok((peer, Err(HandshakeError::Rejected(error))))
+                        if error.reason == Reason::NodeRemoved =>
+                    {
                         return Some(BootstrapError::Rejected { peer, error });
                     }
                     _ => {}
@@ -377,7 +383,7 @@ async fn check_not_removed(
             }
             None
         };
-        match tokio::time::timeout(REMOVAL_CHECK_TIMEOUT, wait_for_rejection).await.ok().flatten() {
+        match tokio::time::timeout(NODE_REMOVAL_CHECK_TIMEOUT, wait_for_rejection).await.ok().flatten() {
             None if !removal_reported => return Ok(()),
             // No peer reported this node's removal in this poll, but one did earlier. Removal is permanent, so keep
             // polling until a second report confirms it.
@@ -388,25 +394,25 @@ async fn check_not_removed(
                 removal_reported = true;
             }
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(BACKGROUND_CHECK_INTERVAL).await;
     }
 }
 
 /// The result of greeting the other founders.
-enum GreetingOutcome {
+enum FounderHandshakeOutcome {
     /// The cluster exists and does not know this node.
-    NotAdmitted,
+    NodeNotAdmitted,
     /// All founders responded, with these disks.
     AllConnected(BTreeMap<NodeId, DiskUuid>),
     /// These founders did not respond. Each value gives the address and the reason.
-    Missing(BTreeMap<NodeId, String>),
+    FoundersUnreachable(BTreeMap<NodeId, String>),
 }
 
-async fn greet_founders(
-    plan: &ClusterPlan,
+async fn handshake_with_founders(
+    plan: &BootstrapPlan,
     local_identity: &NodeIdentity,
     peers: &Arc<dyn PeerChannels>,
-) -> Result<GreetingOutcome, BootstrapError> {
+) -> Result<FounderHandshakeOutcome, BootstrapError> {
     let other_founders: Vec<&Founder> =
         plan.founders.iter().filter(|founder| founder.id != local_identity.node).collect();
     let responses =
@@ -418,17 +424,17 @@ async fn greet_founders(
         let peer = founder.id;
         match response {
             Ok(disk) => drop(founder_disks.insert(peer, disk)),
-            Err(GreetError::Rejected(error)) if error.reason == Reason::NodeUnknown => is_unknown = true,
-            Err(GreetError::Rejected(error)) => return Err(BootstrapError::Rejected { peer, error }),
-            Err(GreetError::NoResponse(reason)) => {
+            Err(HandshakeError::Rejected(error)) if error.reason == Reason::NodeUnknown => is_unknown = true,
+            Err(HandshakeError::Rejected(error)) => return Err(BootstrapError::Rejected { peer, error }),
+            Err(HandshakeError::NoResponse(reason)) => {
                 missing_founders.insert(peer, format!("node {peer} at {} ({reason})", founder.peer_address));
             }
         }
     }
     Ok(match (is_unknown, missing_founders.is_empty()) {
-        (true, _) => GreetingOutcome::NotAdmitted,
-        (false, true) => GreetingOutcome::AllConnected(founder_disks),
-        (false, false) => GreetingOutcome::Missing(missing_founders),
+        (true, _) => FounderHandshakeOutcome::NodeNotAdmitted,
+        (false, true) => FounderHandshakeOutcome::AllConnected(founder_disks),
+        (false, false) => FounderHandshakeOutcome::FoundersUnreachable(missing_founders),
     })
 }
 
@@ -436,8 +442,8 @@ async fn greet_founders(
 ///
 /// Uses the fastest of several samples, because the first sample includes the time to connect, and a busy machine may
 /// respond late.
-async fn check_round_trips(
-    plan: &ClusterPlan,
+async fn check_founder_round_trips(
+    plan: &BootstrapPlan,
     local: &NodeIdentity,
     peers: &Arc<dyn PeerChannels>,
 ) -> Result<(), BootstrapError> {
@@ -454,21 +460,22 @@ async fn check_round_trips(
                 break;
             }
         }
-        (plan.check_round_trip)(min_round_trip).map_err(|reason| BootstrapError::TooFar { peer, reason })?;
+        (plan.check_round_trip)(min_round_trip)
+            .map_err(|reason| BootstrapError::RoundTripTooLong { peer, reason })?;
     }
     Ok(())
 }
 
 /// Waits until this node must stop permanently, because the node was removed or its cluster is superseded by an earlier
 /// one. Returns the reason.
-pub async fn wait_until_excluded(
+pub async fn wait_until_removed_or_superseded(
     local_identity: &NodeIdentity,
     catalog: &CatalogHandle,
     peers: &Arc<dyn PeerChannels>,
 ) -> BootstrapError {
     tokio::select! {
         error = wait_until_removed(local_identity, catalog, peers) => error,
-        member = wait_until_superseded(local_identity, catalog) => BootstrapError::Superseded(member),
+        member = wait_until_cluster_superseded(local_identity, catalog) => BootstrapError::ClusterSuperseded(member),
     }
 }
 
@@ -481,7 +488,7 @@ async fn wait_until_removed(
 ) -> BootstrapError {
     let (mut last_peer, mut removal_reported) = (NodeId(0), false);
     loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(BACKGROUND_CHECK_INTERVAL).await;
         let state = catalog.state();
         let iter_other_nodes =
             || state.nodes().map(|node| node.id).filter(|node| *node != local_identity.node);
@@ -492,7 +499,7 @@ async fn wait_until_removed(
         };
         last_peer = peer;
         removal_reported = match exchange_hello(local_identity, peers, peer).await {
-            Err(GreetError::Rejected(error)) if error.reason == Reason::NodeRemoved => {
+            Err(HandshakeError::Rejected(error)) if error.reason == Reason::NodeRemoved => {
                 if removal_reported {
                     return BootstrapError::Rejected { peer, error };
                 }
@@ -514,14 +521,14 @@ pub async fn report_feature_level(local: NodeId, catalog: CatalogHandle, clock: 
             return;
         }
         let row = NodeRow { max_feature_level: MAX_FEATURE_LEVEL, ..NodeRow::clone(&registered_node) };
-        let command = Command::new(clock.now(), Change::RegisterNode(row));
+        let command = Command::new(clock.now(), CatalogChange::RegisterNode(row));
         match catalog.propose(command, Duration::from_secs(10)).await {
             Ok(Ok(_)) => return,
             Ok(Err(error)) => {
                 tracing::warn!(%error, "failed to record this node's supported feature level in the catalog");
                 return;
             }
-            Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
+            Err(_) => tokio::time::sleep(BACKGROUND_CHECK_INTERVAL).await,
         }
     }
 }
@@ -533,12 +540,12 @@ pub async fn report_feature_level(local: NodeId, catalog: CatalogHandle, clock: 
 /// # Errors
 /// [`BootstrapError`] if this node can never join with its current configuration and state.
 pub async fn join_region(
-    plan: &ClusterPlan,
+    plan: &BootstrapPlan,
     local_identity: &NodeIdentity,
     catalog: &CatalogHandle,
     placement: &PlacementHandle,
 ) -> Result<(), BootstrapError> {
-    let mut state_changes = placement.watch_applied();
+    let mut state_changes = placement.watch_applied_entry_count();
     let started_at = Instant::now();
     while placement.state().region_info().is_none() {
         let state = catalog.state();
@@ -554,16 +561,16 @@ pub async fn join_region(
         // The founder with the lowest id bootstraps the placement, and the other founders may do so only after a grace
         // period. If the lowest founder starts late, it may therefore find the placement already bootstrapped.
         let mut is_bootstrapper = is_lowest_founder;
-        if is_founder && !is_lowest_founder && started_at.elapsed() >= WAIT_FOR_LOWEST_FOUNDER {
+        if is_founder && !is_lowest_founder && started_at.elapsed() >= WAIT_FOR_FIRST_FOUNDER_TIMEOUT {
             let region_peers =
                 || state.nodes().filter(|node| node.region == region.id && node.id != local_identity.node);
             let queries =
-                region_peers().map(|node| placement.quorum_status_of(node.id, GROUP_STATUS_TIMEOUT));
+                region_peers().map(|node| placement.quorum_status_of(node.id, QUORUM_STATUS_TIMEOUT));
             let statuses = region_peers().map(|node| node.id).zip(join_all(queries).await).collect();
-            is_bootstrapper = should_bootstrap(local_identity.node, &nodes, &statuses);
+            is_bootstrapper = should_bootstrap_placement(local_identity.node, &nodes, &statuses);
         }
         if is_bootstrapper {
-            let command = Bootstrap {
+            let command = BootstrapPlacement {
                 cluster: local_identity.cluster,
                 region: region.id,
                 replication_factor: plan.replication_factor,
@@ -573,7 +580,7 @@ pub async fn join_region(
                 tracing::warn!(%error, "the region's placement group is not bootstrapped yet; retrying");
             }
         }
-        let _ = tokio::time::timeout(RETRY_INTERVAL, state_changes.changed()).await;
+        let _ = tokio::time::timeout(BOOTSTRAP_RETRY_INTERVAL, state_changes.changed()).await;
     }
     Ok(())
 }
@@ -585,7 +592,7 @@ fn region_founders(state: &Catalog, region: &RegionRow) -> Vec<JoinRequest> {
         .nodes()
         // Exclude nodes that were added later, because those nodes join a region that is already bootstrapped.
         .filter(|node| match &region.founders[..] {
-            [] => node.region == region.id && !node.added_after_genesis,
+            [] => node.region == region.id && !node.added_after_bootstrap,
             founders => founders.contains(&node.id),
         })
         .map(|node| JoinRequest {
@@ -600,7 +607,7 @@ fn region_founders(state: &Catalog, region: &RegionRow) -> Vec<JoinRequest> {
 
 /// Whether a founder that does not have the lowest id should bootstrap the placement: no founder with a lower id
 /// responds, and no responding node knows of an existing placement group.
-fn should_bootstrap(
+fn should_bootstrap_placement(
     local_node_id: NodeId,
     founders: &[JoinRequest],
     statuses: &BTreeMap<NodeId, Option<QuorumStatus>>,
@@ -614,8 +621,8 @@ fn should_bootstrap(
 
 /// Checks that the configured regions match the regions that the catalog recorded at bootstrap. A difference would
 /// otherwise be silently ignored. Regions that were added later appear in no configuration file.
-fn check_regions(plan: &ClusterPlan, state: &Catalog) -> Result<(), BootstrapError> {
-    let genesis_regions = state.all_regions().filter(|region| region.added_at.is_none());
+fn check_regions_match_catalog(plan: &BootstrapPlan, state: &Catalog) -> Result<(), BootstrapError> {
+    let genesis_regions = state.regions_and_witnesses().filter(|region| region.added_at.is_none());
     let registered_regions: BTreeMap<_, _> =
         genesis_regions.map(|region| (region.id, (region.name.clone(), region.shard_count))).collect();
     let configured_regions: BTreeMap<_, _> =
@@ -638,13 +645,13 @@ fn check_regions(plan: &ClusterPlan, state: &Catalog) -> Result<(), BootstrapErr
 }
 
 async fn bootstrap_cluster(
-    plan: &ClusterPlan,
+    plan: &BootstrapPlan,
     local_identity: &NodeIdentity,
     catalog: &CatalogHandle,
     disks: &BTreeMap<NodeId, DiskUuid>,
     clock: &dyn Clock,
 ) {
-    let nodes = plan
+    let founders = plan
         .founders
         .iter()
         .filter_map(|node| {
@@ -655,15 +662,15 @@ async fn bootstrap_cluster(
                 peer_address: node.peer_address.clone(),
                 client_address: node.client_address.clone(),
                 max_feature_level: MAX_FEATURE_LEVEL,
-                added_after_genesis: false,
-                replaces: None,
+                added_after_bootstrap: false,
+                replaced_node: None,
             })
         })
         .collect();
     let (cluster, regions) = (local_identity.cluster, plan.regions.clone());
-    let genesis = Genesis { cluster, feature_level: MAX_FEATURE_LEVEL, regions, nodes };
+    let genesis = BootstrapCluster { cluster, feature_level: MAX_FEATURE_LEVEL, regions, founders };
     tracing::info!(%cluster, "all founders are connected: bootstrapping the cluster");
-    let command = Command::new(clock.now(), Change::Genesis(genesis));
+    let command = Command::new(clock.now(), CatalogChange::BootstrapCluster(genesis));
     if let Err(error) = catalog.bootstrap(command, Duration::from_secs(20)).await {
         tracing::warn!(%error, "the bootstrap has not completed yet; retrying");
     }
@@ -676,7 +683,7 @@ fn is_permanent_rejection(reason: Reason) -> bool {
     matches!(reason, PeerRefused | NodeUnknown | NodeRemoved | VersionUnsupported)
 }
 
-enum GreetError {
+enum HandshakeError {
     Rejected(ApiError),
     NoResponse(String),
 }
@@ -691,26 +698,28 @@ async fn exchange_hello(
     local_identity: &NodeIdentity,
     peers: &Arc<dyn PeerChannels>,
     node: NodeId,
-) -> Result<DiskUuid, GreetError> {
-    let channel = peers.channel(node).map_err(|error| GreetError::NoResponse(error.to_string()))?;
+) -> Result<DiskUuid, HandshakeError> {
+    let channel = peers.channel(node).map_err(|error| HandshakeError::NoResponse(error.to_string()))?;
     let mut client = PeerServiceClient::new(channel);
-    let response = tokio::time::timeout(GREETING_TIMEOUT, client.greet(local_identity.to_hello())).await;
+    let response = tokio::time::timeout(PEER_HELLO_TIMEOUT, client.greet(local_identity.to_hello())).await;
     let hello = match response {
         Ok(Ok(hello)) => hello.into_inner(),
         Ok(Err(status)) => {
             return Err(match ApiError::from_status(&status) {
-                Some(error) if is_permanent_rejection(error.reason) => GreetError::Rejected(error),
-                Some(error) => GreetError::NoResponse(error.message),
-                None => GreetError::NoResponse(root_cause(&status)),
+                Some(error) if is_permanent_rejection(error.reason) => HandshakeError::Rejected(error),
+                Some(error) => HandshakeError::NoResponse(error.message),
+                None => HandshakeError::NoResponse(root_cause(&status)),
             });
         }
-        Err(_) => return Err(GreetError::NoResponse("timed out".to_owned())),
+        Err(_) => return Err(HandshakeError::NoResponse("timed out".to_owned())),
     };
     let peer = PeerHello::parse(&hello).and_then(|peer| peer.check_compatible(local_identity).map(|()| peer));
     match peer {
         Ok(peer) if peer.identity.node == node => Ok(peer.identity.disk),
-        Ok(peer) => Err(GreetError::NoResponse(format!("its address leads to node {}", peer.identity.node))),
-        Err(error) => Err(GreetError::Rejected(error)),
+        Ok(peer) => {
+            Err(HandshakeError::NoResponse(format!("its address leads to node {}", peer.identity.node)))
+        }
+        Err(error) => Err(HandshakeError::Rejected(error)),
     }
 }
 
@@ -737,7 +746,7 @@ mod tests {
                 leader: None,
             };
             let responses = responses.iter().map(|(node, voters)| (NodeId(*node), voters.map(status)));
-            should_bootstrap(NodeId(local), &founders, &responses.collect())
+            should_bootstrap_placement(NodeId(local), &founders, &responses.collect())
         };
         assert!(would_bootstrap(4, &[(3, None), (5, Some(&[]))]));
         assert!(would_bootstrap(4, &[(3, None), (5, None)]));

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use meridian_metadata::catalog::{Catalog, NodeRow, RegionState};
 use meridian_metadata::members::{
-    DesiredMember, VoterPolicy, balanced_voters, next_membership_step, step_towards,
+    DesiredMember, VoterPolicy, next_membership_step, next_step_towards_voters, region_balanced_voters,
 };
 use meridian_metadata::{CatalogHandle, DesiredMembersFn};
 use meridian_types::RegionId;
@@ -17,14 +17,16 @@ pub async fn reconcile_catalog_members(catalog: CatalogHandle) {
         let to_member = |node: &Arc<NodeRow>| {
             (node.id, DesiredMember { region: node.region, peer_address: node.peer_address.clone() })
         };
-        catalog_handle.state().all_nodes().map(to_member).collect()
+        catalog_handle.state().nodes_and_witnesses().map(to_member).collect()
     });
     let local_node = catalog.status().node;
     let reconcile = catalog.clone().reconcile_members_with(desired_members, move |members, view| {
         match voting_regions(&catalog.state()) {
-            Some(regions) => {
-                step_towards(balanced_voters(&regions, members, local_node, view), members, view)
-            }
+            Some(regions) => next_step_towards_voters(
+                region_balanced_voters(&regions, members, local_node, view),
+                members,
+                view,
+            ),
             None => next_membership_step(VoterPolicy::Catalog, members, view),
         }
     });
@@ -35,7 +37,10 @@ pub async fn reconcile_catalog_members(catalog: CatalogHandle) {
 ///
 /// A witness votes only if there are at least two active regions. With one, it could not increase availability.
 fn voting_regions(catalog: &Catalog) -> Option<BTreeSet<RegionId>> {
-    if catalog.all_regions().all(|region| region.added_at.is_none() && region.state == RegionState::Active) {
+    if catalog
+        .regions_and_witnesses()
+        .all(|region| region.added_at.is_none() && region.state == RegionState::Active)
+    {
         return None;
     }
     let mut regions: BTreeSet<RegionId> = catalog.active_regions().map(|region| region.id).collect();

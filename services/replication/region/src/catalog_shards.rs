@@ -10,7 +10,7 @@ use crate::inputs::ShardCatalog;
 use crate::sources::history_limit;
 
 /// A `ShardCatalog` that is backed by the cluster's catalog.
-pub struct CatalogShards {
+pub struct CatalogBackedShardCatalog {
     pub catalog: CatalogHandle,
     /// The region that this process serves. A node of an added region learns the region's id only with the catalog.
     pub region: RegionName,
@@ -18,26 +18,26 @@ pub struct CatalogShards {
     pub incarnation: Incarnation,
 }
 
-impl CatalogShards {
+impl CatalogBackedShardCatalog {
     fn local_origin(&self) -> Origin {
         let region = self.catalog.state().region_by_name(&self.region).map(|region| region.id);
         Origin { region: region.unwrap_or_default(), incarnation: self.incarnation }
     }
 }
 
-impl ShardCatalog for CatalogShards {
+impl ShardCatalog for CatalogBackedShardCatalog {
     fn desired_shards(&self) -> Vec<ShardId> {
         self.catalog.state().servable_shards(self.local_origin())
     }
 
-    fn recovery_targets(&self, shard: ShardId) -> Vec<(ShardId, Seq)> {
+    fn recovery_target_seqs(&self, shard: ShardId) -> Vec<(ShardId, Seq)> {
         let state = self.catalog.state();
         state.region(shard.origin.region).map(|region| region.recovery_targets(shard)).unwrap_or_default()
     }
 
     fn may_store(&self, region: &RegionName, shard: ShardId) -> bool {
         let state = self.catalog.state();
-        state.region_by_name(region).is_some_and(|region| state.may_store(region.id, shard.no))
+        state.region_by_name(region).is_some_and(|region| state.may_store_shard(region.id, shard.no))
     }
 
     fn history_limit(&self, region: &RegionName) -> Option<HistoryLimit> {
@@ -48,10 +48,10 @@ impl ShardCatalog for CatalogShards {
         self.catalog.state().revision()
     }
 
-    fn past_shard_holders(&self) -> BTreeMap<ShardId, BTreeMap<NodeId, Seq>> {
+    fn past_incarnation_replicas(&self) -> BTreeMap<ShardId, BTreeMap<NodeId, Seq>> {
         let state = self.catalog.state();
         let region =
             state.region_by_name(&self.region).filter(|region| region.incarnation == self.incarnation);
-        region.map(|region| region.past_shard_holders()).unwrap_or_default()
+        region.map(|region| region.past_shard_seqs_by_node()).unwrap_or_default()
     }
 }

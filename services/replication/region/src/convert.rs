@@ -2,14 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use meridian_batch::{BatchView, Producer, Sequence};
+use meridian_batch::{BatchView, IdempotentProducer, ProducerSequence};
 use meridian_driver::{
     ElectionResult as DriverElection, FenceOutcome, FenceResponse, Heartbeat, LeaderReport,
 };
 use meridian_metadata::placement::ElectedLeader;
-use meridian_mirror::{Demand, split_frames};
-use meridian_shard::{Ack, Election, KeyPartitioning, LogPoint, Message, PublishRejection, ReplicaSet};
-use meridian_shard::{Publish, RequestId};
+use meridian_mirror::{BandwidthDemand, split_frames};
+use meridian_shard::{
+    KeyPartitioning, LogPoint, PublishAck, PublishRejection, ReplicaMessage, ReplicaSet, ShardElectionResult,
+};
+use meridian_shard::{RequestId, ShardPublishRequest};
 use meridian_storage::ChainHash;
 use meridian_types::{
     Boot, Hlc, Lane, LeaderEpoch, LogEnd, LogEpoch, NodeId, Offset, ProducerEpoch, RegionName, Seq,
@@ -25,16 +27,16 @@ use crate::config::RegionConfig;
 #[error("{0}")]
 pub(crate) struct DecodeError(pub String);
 
-fn missing_field(field: &str) -> DecodeError {
+fn missing_field_error(field: &str) -> DecodeError {
     DecodeError(format!("the peer message has no {field}"))
 }
 
 pub(crate) fn shard_from_wire(shard: Option<&v1::ShardRef>) -> Result<ShardId, DecodeError> {
-    ShardId::try_from(shard.ok_or_else(|| missing_field("shard"))?)
+    ShardId::try_from(shard.ok_or_else(|| missing_field_error("shard"))?)
         .map_err(|error| DecodeError(error.to_string()))
 }
 
-fn probe_to_wire(attempt: u32, point: LogPoint) -> v1::ReplicaProbe {
+fn log_probe_to_wire(attempt: u32, point: LogPoint) -> v1::ReplicaProbe {
     v1::ReplicaProbe {
         attempt,
         seq: point.seq.0,
@@ -47,89 +49,112 @@ fn probe_to_wire(attempt: u32, point: LogPoint) -> v1::ReplicaProbe {
 }
 
 fn log_point_from_wire(probe: &v1::ReplicaProbe) -> Result<LogPoint, DecodeError> {
-    let chain_hash: [u8; 16] = probe.chain[..].try_into().map_err(|_| missing_field("16-byte chain hash"))?;
+    let chain_hash: [u8; 16] =
+        probe.chain[..].try_into().map_err(|_| missing_field_error("16-byte chain hash"))?;
     Ok(LogPoint { seq: Seq(probe.seq), epoch: LogEpoch(probe.log_epoch), chain_hash: ChainHash(chain_hash) })
 }
 
-/// Converts a replica's message. The result lacks the frames of [`Message::Frames`], which are passed to the bulk
+/// Converts a replica's message. The result lacks the frames of [`ReplicaMessage::Frames`], which are passed to the bulk
 /// stream separately so that they are not copied.
-pub(crate) fn replica_message_to_wire(shard: ShardId, message: &Message) -> v1::Word {
+pub(crate) fn replica_message_to_wire(shard: ShardId, message: &ReplicaMessage) -> v1::Word {
     use replica_word::Word;
     let (epoch, payload) = match message {
-        Message::Probe { epoch, attempt, point, in_doubt, is_known_to_match } => {
+        ReplicaMessage::ProbeLogMatch { epoch, probe_attempt, probed_point, in_doubt, is_known_to_match } => {
             let (in_doubt, is_known_to_match) = (*in_doubt, *is_known_to_match);
             (
                 epoch,
                 Word::Probe(v1::ReplicaProbe {
                     doubt: in_doubt,
                     applied: is_known_to_match,
-                    ..probe_to_wire(*attempt, *point)
+                    ..log_probe_to_wire(*probe_attempt, *probed_point)
                 }),
             )
         }
-        Message::Mismatch { epoch, attempt, leader_point: local_point } => {
-            (epoch, Word::Mismatch(probe_to_wire(*attempt, *local_point)))
+        ReplicaMessage::LogMismatch { epoch, probe_attempt, leader_point: local_point } => {
+            (epoch, Word::Mismatch(log_probe_to_wire(*probe_attempt, *local_point)))
         }
-        Message::Match { epoch, attempt, point, end: end_seq } => {
+        ReplicaMessage::LogMatch { epoch, probe_attempt, last_common_point, leader_end_seq: end_seq } => {
             let end_seq = end_seq.map(|seq| seq.0);
-            (epoch, Word::Match(v1::ReplicaProbe { end: end_seq, ..probe_to_wire(*attempt, *point) }))
+            (
+                epoch,
+                Word::Match(v1::ReplicaProbe {
+                    end: end_seq,
+                    ..log_probe_to_wire(*probe_attempt, *last_common_point)
+                }),
+            )
         }
-        Message::Frames { epoch, frames, committed } => {
+        ReplicaMessage::Frames { epoch, frames, committed_seq } => {
             let frame_count = u32::try_from(frames.len()).unwrap_or(u32::MAX);
             let frames = bytes::Bytes::new();
-            (epoch, Word::Frames(v1::ReplicaFrames { count: frame_count, frames, committed: committed.0 }))
+            (
+                epoch,
+                Word::Frames(v1::ReplicaFrames { count: frame_count, frames, committed: committed_seq.0 }),
+            )
         }
-        Message::Committed { epoch, seq } => (epoch, Word::Committed(seq.0)),
-        Message::Flushed { epoch, set, seq } => {
-            (epoch, Word::Flushed(v1::ReplicaFlushed { set_version: set.0, seq: seq.0 }))
+        ReplicaMessage::Committed { epoch, seq } => (epoch, Word::Committed(seq.0)),
+        ReplicaMessage::Flushed { epoch, replica_set_version, seq } => {
+            (epoch, Word::Flushed(v1::ReplicaFlushed { set_version: replica_set_version.0, seq: seq.0 }))
         }
-        Message::Confirm { epoch, round } => (epoch, Word::Confirm(*round)),
-        Message::Confirmed { epoch, round } => (epoch, Word::Confirmed(*round)),
-        Message::Fenced { promised } => (promised, Word::Fenced(true)),
-        Message::NewLeader { epoch } => (epoch, Word::Leads(true)),
+        ReplicaMessage::ConfirmLeadership { epoch, confirmation_round } => {
+            (epoch, Word::Confirm(*confirmation_round))
+        }
+        ReplicaMessage::LeadershipConfirmed { epoch, confirmation_round } => {
+            (epoch, Word::Confirmed(*confirmation_round))
+        }
+        ReplicaMessage::Fenced { promised_epoch } => (promised_epoch, Word::Fenced(true)),
+        ReplicaMessage::NewLeader { epoch } => (epoch, Word::Leads(true)),
     };
     let payload = v1::ReplicaWord { shard: Some(shard.into()), epoch: epoch.0, word: Some(payload) };
     v1::Word { word: Some(v1::word::Word::Replica(payload)) }
 }
 
-pub(crate) fn replica_message_from_wire(payload: v1::ReplicaWord) -> Result<(ShardId, Message), DecodeError> {
+pub(crate) fn replica_message_from_wire(
+    payload: v1::ReplicaWord,
+) -> Result<(ShardId, ReplicaMessage), DecodeError> {
     use replica_word::Word;
     let shard = shard_from_wire(payload.shard.as_ref())?;
     let epoch = LeaderEpoch(payload.epoch);
-    let message = match payload.word.ok_or_else(|| missing_field("content that this release supports"))? {
+    let message = match payload
+        .word
+        .ok_or_else(|| missing_field_error("content that this release supports"))?
+    {
         Word::Probe(probe) => {
             let v1::ReplicaProbe { attempt, doubt: in_doubt, applied: is_known_to_match, .. } = probe;
-            Message::Probe {
+            ReplicaMessage::ProbeLogMatch {
                 epoch,
-                attempt,
-                point: log_point_from_wire(&probe)?,
+                probe_attempt: attempt,
+                probed_point: log_point_from_wire(&probe)?,
                 in_doubt,
                 is_known_to_match,
             }
         }
-        Word::Mismatch(probe) => {
-            Message::Mismatch { epoch, attempt: probe.attempt, leader_point: log_point_from_wire(&probe)? }
-        }
-        Word::Match(probe) => Message::Match {
+        Word::Mismatch(probe) => ReplicaMessage::LogMismatch {
             epoch,
-            attempt: probe.attempt,
-            point: log_point_from_wire(&probe)?,
-            end: probe.end.map(Seq),
+            probe_attempt: probe.attempt,
+            leader_point: log_point_from_wire(&probe)?,
         },
-        Word::Frames(frames) => Message::Frames {
+        Word::Match(probe) => ReplicaMessage::LogMatch {
             epoch,
-            committed: Seq(frames.committed),
+            probe_attempt: probe.attempt,
+            last_common_point: log_point_from_wire(&probe)?,
+            leader_end_seq: probe.end.map(Seq),
+        },
+        Word::Frames(frames) => ReplicaMessage::Frames {
+            epoch,
+            committed_seq: Seq(frames.committed),
             frames: split_frames(frames.frames, frames.count)
                 .map_err(|error| DecodeError(error.to_string()))?,
         },
-        Word::Committed(seq) => Message::Committed { epoch, seq: Seq(seq) },
-        Word::Flushed(flushed) => {
-            Message::Flushed { epoch, set: SetVersion(flushed.set_version), seq: Seq(flushed.seq) }
-        }
-        Word::Confirm(round) => Message::Confirm { epoch, round },
-        Word::Confirmed(round) => Message::Confirmed { epoch, round },
-        Word::Fenced(_) => Message::Fenced { promised: epoch },
-        Word::Leads(_) => Message::NewLeader { epoch },
+        Word::Committed(seq) => ReplicaMessage::Committed { epoch, seq: Seq(seq) },
+        Word::Flushed(flushed) => ReplicaMessage::Flushed {
+            epoch,
+            replica_set_version: SetVersion(flushed.set_version),
+            seq: Seq(flushed.seq),
+        },
+        Word::Confirm(round) => ReplicaMessage::ConfirmLeadership { epoch, confirmation_round: round },
+        Word::Confirmed(round) => ReplicaMessage::LeadershipConfirmed { epoch, confirmation_round: round },
+        Word::Fenced(_) => ReplicaMessage::Fenced { promised_epoch: epoch },
+        Word::Leads(_) => ReplicaMessage::NewLeader { epoch },
     };
     Ok((shard, message))
 }
@@ -140,26 +165,27 @@ pub(crate) fn heartbeat_to_wire(
     heartbeat: &Heartbeat,
     catalog_revision: u64,
     up_to_date_regions: BTreeSet<RegionName>,
-    link_demands: BTreeMap<RegionName, Demand>,
+    link_demands: BTreeMap<RegionName, BandwidthDemand>,
     config: &RegionConfig,
 ) -> v1::NodeHeartbeat {
-    let demand_to_wire = |(region, Demand { bytes_per_second, weight }): (RegionName, Demand)| {
-        v1::LinkDemand { region: region.into(), bytes_per_second, weight }
-    };
+    let demand_to_wire = |(region, BandwidthDemand { bytes_per_second, priority_weight: weight }): (
+        RegionName,
+        BandwidthDemand,
+    )| { v1::LinkDemand { region: region.into(), bytes_per_second, weight } };
     let log_to_wire = |(shard, end): (&ShardId, &Seq)| v1::ShardLogEnd {
         shard: Some((*shard).into()),
         end: end.0,
         ..v1::ShardLogEnd::default()
     };
     v1::NodeHeartbeat {
-        unplaced_logs: heartbeat.unplaced_logs.iter().map(log_to_wire).collect(),
+        unplaced_logs: heartbeat.unplaced_shard_end_seqs.iter().map(log_to_wire).collect(),
         link_demands: link_demands.into_iter().map(demand_to_wire).collect(),
         kafka: config.kafka_address.clone().unwrap_or_default(),
         extra_listeners: config.extra_listeners.clone(),
         abreast: up_to_date_regions.into_iter().map(String::from).collect(),
         catalog: Some(catalog_revision),
         node: heartbeat.node.0,
-        boot: heartbeat.boot.0,
+        boot: heartbeat.boot_number.0,
         full: heartbeat.is_disk_full,
         leads: heartbeat
             .led_shards
@@ -167,7 +193,7 @@ pub(crate) fn heartbeat_to_wire(
             .map(|led_shard| v1::LedShard {
                 shard: Some(led_shard.shard.into()),
                 epoch: led_shard.epoch.0,
-                settled: led_shard.committed_in_epoch,
+                settled: led_shard.has_committed_in_epoch,
                 caught_up: led_shard.caught_up_learner.map(|node| node.0),
                 durable: led_shard.durable_seq.0,
             })
@@ -176,9 +202,10 @@ pub(crate) fn heartbeat_to_wire(
     }
 }
 
-pub(crate) fn link_demands_from_wire(heartbeat: &v1::NodeHeartbeat) -> BTreeMap<RegionName, Demand> {
+pub(crate) fn link_demands_from_wire(heartbeat: &v1::NodeHeartbeat) -> BTreeMap<RegionName, BandwidthDemand> {
     let decode = |wire: &v1::LinkDemand| {
-        let demand = Demand { bytes_per_second: wire.bytes_per_second, weight: wire.weight };
+        let demand =
+            BandwidthDemand { bytes_per_second: wire.bytes_per_second, priority_weight: wire.weight };
         Some((RegionName::new(wire.region.as_str()).ok()?, demand))
     };
     heartbeat.link_demands.iter().filter_map(decode).collect()
@@ -189,16 +216,16 @@ pub(crate) fn heartbeat_from_wire(heartbeat: &v1::NodeHeartbeat) -> Result<Heart
         Ok(LeaderReport {
             shard: shard_from_wire(led_shard.shard.as_ref())?,
             epoch: LeaderEpoch(led_shard.epoch),
-            committed_in_epoch: led_shard.settled,
+            has_committed_in_epoch: led_shard.settled,
             caught_up_learner: led_shard.caught_up.map(NodeId),
             durable_seq: Seq(led_shard.durable),
         })
     };
     let decode_log = |log: &v1::ShardLogEnd| shard_from_wire(log.shard.as_ref()).map(|id| (id, Seq(log.end)));
     Ok(Heartbeat {
-        unplaced_logs: heartbeat.unplaced_logs.iter().map(decode_log).collect::<Result<_, _>>()?,
+        unplaced_shard_end_seqs: heartbeat.unplaced_logs.iter().map(decode_log).collect::<Result<_, _>>()?,
         node: NodeId(heartbeat.node),
-        boot: Boot(heartbeat.boot),
+        boot_number: Boot(heartbeat.boot),
         is_disk_full: heartbeat.full,
         is_stopping: heartbeat.stop_phase() == v1::StopPhase::Stopping,
         led_shards: heartbeat.leads.iter().map(decode_led_shard).collect::<Result<_, _>>()?,
@@ -232,7 +259,7 @@ pub(crate) fn fence_responses_from_wire(fenced: &v1::NodeFenced) -> Result<Vec<F
         Ok(FenceResponse {
             shard: shard_from_wire(response.shard.as_ref())?,
             epoch: LeaderEpoch(response.epoch),
-            outcome: match response.outcome.as_ref().ok_or_else(|| missing_field("outcome"))? {
+            outcome: match response.outcome.as_ref().ok_or_else(|| missing_field_error("outcome"))? {
                 Outcome::Promised(promised) => FenceOutcome::Promised {
                     log_end: LogEnd { epoch: LogEpoch(promised.log_epoch), seq: Seq(promised.seq) },
                     damaged_from_seq: promised.unsure_from.map(Seq),
@@ -249,10 +276,10 @@ pub(crate) fn fence_responses_from_wire(fenced: &v1::NodeFenced) -> Result<Vec<F
 pub(crate) fn elections_to_wire(elections: &[DriverElection]) -> v1::TellElections {
     let elections = elections.iter().map(|notice| v1::ToldElection {
         shard: Some(notice.shard.into()),
-        epoch: notice.elected.epoch.0,
-        leader: notice.elected.node.0,
-        boot: notice.elected.boot.0,
-        set_version: notice.version.0,
+        epoch: notice.elected_leader.epoch.0,
+        leader: notice.elected_leader.node.0,
+        boot: notice.elected_leader.boot_number.0,
+        set_version: notice.replica_set_version.0,
         members: notice.members.iter().map(|node| node.0).collect(),
     });
     v1::TellElections { elections: elections.collect() }
@@ -260,13 +287,13 @@ pub(crate) fn elections_to_wire(elections: &[DriverElection]) -> v1::TellElectio
 
 pub(crate) fn elections_from_wire(
     notice: &v1::TellElections,
-) -> Result<Vec<(ShardId, Election)>, DecodeError> {
+) -> Result<Vec<(ShardId, ShardElectionResult)>, DecodeError> {
     let decode_election = |notice: &v1::ToldElection| {
         let members = notice.members.iter().copied().map(NodeId).collect();
         let elected_leader = ElectedLeader {
             epoch: LeaderEpoch(notice.epoch),
             node: NodeId(notice.leader),
-            boot: Boot(notice.boot),
+            boot_number: Boot(notice.boot),
         };
         Ok((
             shard_from_wire(notice.shard.as_ref())?,
@@ -276,18 +303,23 @@ pub(crate) fn elections_from_wire(
     notice.elections.iter().map(decode_election).collect()
 }
 
-/// Converts an election result from the placement state into the `Election` that a shard replica accepts.
+/// Converts an election result from the placement state into the `ShardElectionResult` that a shard replica accepts.
 pub(crate) fn to_replica_election(
     elected: ElectedLeader,
     version: SetVersion,
     members: Vec<NodeId>,
-) -> Election {
-    let ElectedLeader { epoch, node, boot } = elected;
-    Election { epoch, leader: node, boot, replica_set: ReplicaSet { version, members } }
+) -> ShardElectionResult {
+    let ElectedLeader { epoch, node, boot_number: boot } = elected;
+    ShardElectionResult {
+        epoch,
+        leader: node,
+        leader_boot_count: boot,
+        replica_set: ReplicaSet { version, members },
+    }
 }
 
 /// Encodes a batch that is forwarded to another node, without naming its shard.
-pub fn publish_to_wire(id: u64, publish: Publish) -> v1::ForwardPublish {
+pub fn publish_to_wire(id: u64, publish: ShardPublishRequest) -> v1::ForwardPublish {
     v1::ForwardPublish {
         id,
         tenant: publish.tenant.0,
@@ -300,17 +332,18 @@ pub fn publish_to_wire(id: u64, publish: Publish) -> v1::ForwardPublish {
 }
 
 /// Extracts what the shard needs from a batch that the forwarding node has already validated.
-pub fn decode_publish(publish: v1::ForwardPublish) -> Option<Publish> {
+pub fn publish_from_wire(publish: v1::ForwardPublish) -> Option<ShardPublishRequest> {
     let batch_view = BatchView::new(&publish.batch).ok()?;
     let event_count = u32::try_from(batch_view.records_count()).ok()?;
-    let producer = Sequence::new(batch_view.base_sequence()).filter(|_| batch_view.producer_id().is_some());
-    let producer = producer.map(|sequence| Producer {
+    let producer =
+        ProducerSequence::new(batch_view.base_sequence()).filter(|_| batch_view.producer_id().is_some());
+    let producer = producer.map(|base_sequence| IdempotentProducer {
         id: batch_view.producer_id(),
         epoch: batch_view.producer_epoch(),
-        sequence,
+        base_sequence,
     });
-    Some(Publish {
-        request: RequestId(0),
+    Some(ShardPublishRequest {
+        request_id: RequestId(0),
         tenant: TenantId(publish.tenant),
         stream: StreamId(publish.stream_id),
         partition: Partition(publish.partition),
@@ -322,21 +355,29 @@ pub fn decode_publish(publish: v1::ForwardPublish) -> Option<Publish> {
 }
 
 fn partitioning_to_wire(partitioning: KeyPartitioning) -> v1::PartitionChoice {
-    let KeyPartitioning { assumed_partitions, current_partitions, may_continue_sequence } = partitioning;
-    v1::PartitionChoice { among: assumed_partitions, of: current_partitions, goes_on: may_continue_sequence }
+    let KeyPartitioning { assumed_partitions, current_partitions, may_continue_producer_sequence } =
+        partitioning;
+    v1::PartitionChoice {
+        among: assumed_partitions,
+        of: current_partitions,
+        goes_on: may_continue_producer_sequence,
+    }
 }
 
 fn partitioning_from_wire(partitioning: v1::PartitionChoice) -> KeyPartitioning {
     let v1::PartitionChoice {
         among: assumed_partitions,
         of: current_partitions,
-        goes_on: may_continue_sequence,
+        goes_on: may_continue_producer_sequence,
     } = partitioning;
-    KeyPartitioning { assumed_partitions, current_partitions, may_continue_sequence }
+    KeyPartitioning { assumed_partitions, current_partitions, may_continue_producer_sequence }
 }
 
 /// Encodes the result of a forwarded publish. `None` means that the leader's node is stopping.
-pub fn forward_result_to_wire(id: u64, response: Option<Result<Ack, PublishRejection>>) -> v1::ForwardAnswer {
+pub fn forward_result_to_wire(
+    id: u64,
+    response: Option<Result<PublishAck, PublishRejection>>,
+) -> v1::ForwardAnswer {
     use v1::forward_answer::Answer;
     use v1::forward_reject::Code;
     let build_rejection = |code: Code, actual, expected| {
@@ -351,18 +392,18 @@ pub fn forward_result_to_wire(id: u64, response: Option<Result<Ack, PublishRejec
             duplicate: ack.is_duplicate,
         }),
         Some(Err(PublishRejection::NotLeader)) => build_rejection(Code::NotLeader, 0, 0),
-        Some(Err(PublishRejection::ProducerFenced { received: actual, current })) => {
-            build_rejection(Code::ProducerFenced, i32::from(actual.0), i32::from(current.0))
+        Some(Err(PublishRejection::ProducerFenced { received_epoch: actual, current_epoch })) => {
+            build_rejection(Code::ProducerFenced, i32::from(actual.0), i32::from(current_epoch.0))
         }
         Some(Err(PublishRejection::ProducerExpired)) => build_rejection(Code::ProducerExpired, 0, 0),
-        Some(Err(PublishRejection::OutOfSequence { received: actual, expected })) => {
-            build_rejection(Code::OutOfSequence, actual, expected)
+        Some(Err(PublishRejection::OutOfSequence { received_sequence: actual, expected_sequence })) => {
+            build_rejection(Code::OutOfSequence, actual, expected_sequence)
         }
-        Some(Err(PublishRejection::PartitionsChanged { partitions, is_next_in_sequence })) => {
-            build_rejection(Code::PartitionsChanged, i32::from(is_next_in_sequence), partitions as i32)
+        Some(Err(PublishRejection::PartitionsChanged { partition_count, is_next_in_sequence })) => {
+            build_rejection(Code::PartitionsChanged, i32::from(is_next_in_sequence), partition_count as i32)
         }
-        Some(Err(PublishRejection::Damaged)) => build_rejection(Code::Damaged, 0, 0),
-        Some(Err(PublishRejection::Closed)) => build_rejection(Code::Closed, 0, 0),
+        Some(Err(PublishRejection::LogDamaged)) => build_rejection(Code::Damaged, 0, 0),
+        Some(Err(PublishRejection::RegionLeaving)) => build_rejection(Code::Closed, 0, 0),
         None => build_rejection(Code::Stopped, 0, 0),
     };
     v1::ForwardAnswer { id, answer: Some(response) }
@@ -370,12 +411,12 @@ pub fn forward_result_to_wire(id: u64, response: Option<Result<Ack, PublishRejec
 
 /// The inverse of [`forward_result_to_wire`]. Returns `None` if the leader's node is stopping or the result is not
 /// recognised.
-pub fn forward_result_from_wire(response: v1::ForwardAnswer) -> Option<Result<Ack, PublishRejection>> {
+pub fn forward_result_from_wire(response: v1::ForwardAnswer) -> Option<Result<PublishAck, PublishRejection>> {
     use v1::forward_answer::Answer;
     use v1::forward_reject::Code;
     let epoch = |value: i32| ProducerEpoch(i16::try_from(value).unwrap_or(i16::MAX));
     match response.answer? {
-        Answer::Ack(ack) => Some(Ok(Ack {
+        Answer::Ack(ack) => Some(Ok(PublishAck {
             lane: Lane::try_from(ack.lane.as_ref()?).ok()?,
             base_offset: Offset(ack.base_offset),
             seq: Seq(ack.seq),
@@ -385,19 +426,20 @@ pub fn forward_result_from_wire(response: v1::ForwardAnswer) -> Option<Result<Ac
         Answer::Reject(reject) => Some(Err(match reject.code() {
             Code::NotLeader => PublishRejection::NotLeader,
             Code::ProducerFenced => PublishRejection::ProducerFenced {
-                received: epoch(reject.got),
-                current: epoch(reject.expected),
+                received_epoch: epoch(reject.got),
+                current_epoch: epoch(reject.expected),
             },
             Code::ProducerExpired => PublishRejection::ProducerExpired,
-            Code::OutOfSequence => {
-                PublishRejection::OutOfSequence { received: reject.got, expected: reject.expected }
-            }
+            Code::OutOfSequence => PublishRejection::OutOfSequence {
+                received_sequence: reject.got,
+                expected_sequence: reject.expected,
+            },
             Code::PartitionsChanged => PublishRejection::PartitionsChanged {
-                partitions: reject.expected as u32,
+                partition_count: reject.expected as u32,
                 is_next_in_sequence: reject.got != 0,
             },
-            Code::Damaged => PublishRejection::Damaged,
-            Code::Closed => PublishRejection::Closed,
+            Code::Damaged => PublishRejection::LogDamaged,
+            Code::Closed => PublishRejection::RegionLeaving,
             Code::Stopped | Code::Unspecified => return None,
         })),
     }

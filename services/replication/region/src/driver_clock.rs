@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 /// The most that the driver clock advances between two readings. The region agent reads the clock on every tick, so a
 /// longer interval means that the process was stalled.
-const MAX_CLOCK_STEP: Duration = Duration::from_millis(100);
+const MAX_CLOCK_ADVANCE_PER_READ: Duration = Duration::from_millis(100);
 
 /// A monotonic clock that excludes the time during which this process was stalled.
 pub(crate) struct DriverClock {
@@ -21,10 +21,10 @@ impl DriverClock {
         Self { last_read_at: now, elapsed: Duration::ZERO }
     }
 
-    /// Returns the milliseconds since the clock was created. The clock advances by at most `MAX_CLOCK_STEP` between two
+    /// Returns the milliseconds since the clock was created. The clock advances by at most `MAX_CLOCK_ADVANCE_PER_READ` between two
     /// readings, so a stall of the process barely counts.
     pub fn read(&mut self, now: Instant) -> Timestamp {
-        self.elapsed += now.saturating_duration_since(self.last_read_at).min(MAX_CLOCK_STEP);
+        self.elapsed += now.saturating_duration_since(self.last_read_at).min(MAX_CLOCK_ADVANCE_PER_READ);
         self.last_read_at = now;
         Timestamp(u64::try_from(self.elapsed.as_millis()).unwrap_or(u64::MAX))
     }

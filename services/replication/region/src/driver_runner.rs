@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use meridian_driver::{Config, Effect, Heartbeat, Input, PlacementDriver};
+use meridian_driver::{DriverConfig, DriverInput, Effect, Heartbeat, PlacementDriver};
 use meridian_metadata::placement::{Command, Placement, PlacementChange, reply_from_bytes};
 use meridian_types::{NodeId, ShardId, Timestamp};
 use meridian_wire::v1;
@@ -19,12 +19,12 @@ const MAX_CHANGES_PER_COMMAND: usize = 128;
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs the placement driver for as long as this node leads the placement group.
-pub(crate) struct DriverRunner {
+pub(crate) struct PlacementDriverRunner {
     region: Region,
     driver: PlacementDriver,
 }
 
-impl DriverRunner {
+impl PlacementDriverRunner {
     /// Starts the driver. `desired_shards` lists every shard that the region should have, and `heartbeats` each node's
     /// last heartbeat with its arrival time.
     pub fn new(
@@ -33,23 +33,23 @@ impl DriverRunner {
         heartbeats: impl Iterator<Item = (Heartbeat, Timestamp)>,
         now: Timestamp,
     ) -> Self {
-        let config = Config {
+        let config = DriverConfig {
             heartbeat_timeout: region.0.config.dead_node_timeout,
-            dead_member_grace: region.0.config.replica_rebuild_delay,
+            dead_member_replacement_delay: region.0.config.replica_rebuild_delay,
             local_node: Some(region.0.identity.node),
-            home_origin: region.0.shard_host.get().map(|host| host.local_origin()),
-            past_shard_holders: region.0.shard_catalog.past_shard_holders(),
-            ..Config::default()
+            local_origin: region.0.shard_host.get().map(|host| host.local_origin()),
+            past_shard_seqs_by_node: region.0.shard_catalog.past_incarnation_replicas(),
+            ..DriverConfig::default()
         };
         let mut runner = Self { region, driver: PlacementDriver::new(config, now) };
         for (heartbeat, received_at) in heartbeats {
-            runner.driver.seed_heartbeat(heartbeat, received_at);
+            runner.driver.record_heartbeat_before_start(heartbeat, received_at);
         }
-        runner.step(Input::DesiredShards(desired_shards), now);
+        runner.step(DriverInput::DesiredShards(desired_shards), now);
         runner
     }
 
-    pub fn step(&mut self, input: Input, now: Timestamp) {
+    pub fn step(&mut self, input: DriverInput, now: Timestamp) {
         let placement = self.region.placement();
         let mut effects = Vec::new();
         self.driver.step(&placement, input, now, &mut effects);
@@ -81,11 +81,11 @@ impl DriverRunner {
     fn execute(&self, effect: Effect) {
         let (region, inner) = (self.region.clone(), &self.region.0);
         match effect {
-            Effect::Propose(changes) => drop(tokio::spawn(propose(region, changes))),
+            Effect::Propose(changes) => drop(tokio::spawn(propose_placement_changes(region, changes))),
             Effect::Fence { node, epochs } if node == inner.identity.node => {
                 tokio::spawn(async move {
-                    let responses = elections::promise_epochs(&region, epochs).await;
-                    let (node, boot) = (region.0.identity.node, region.0.identity.boot_count);
+                    let responses = elections::fence_local_replicas(&region, epochs).await;
+                    let (node, boot) = (region.0.identity.node, region.0.identity.boot_number);
                     let _ = region.0.agent_events.send(AgentEvent::Fenced { node, boot, responses });
                 });
             }
@@ -95,22 +95,26 @@ impl DriverRunner {
                     .map(|(shard, epoch)| v1::FenceShard { shard: Some(shard.into()), epoch: epoch.0 });
                 inner.send(node, Word::Fence(v1::FenceNode { shards: shards.collect() }));
             }
-            Effect::Announce { node, elections } if node == inner.identity.node => {
+            Effect::AnnounceElections { node, elections } if node == inner.identity.node => {
                 tokio::spawn(async move {
                     for notice in elections {
-                        let election = to_replica_election(notice.elected, notice.version, notice.members);
-                        elections::notify_elected(&region, notice.shard, election).await;
+                        let election = to_replica_election(
+                            notice.elected_leader,
+                            notice.replica_set_version,
+                            notice.members,
+                        );
+                        elections::notify_leader_elected(&region, notice.shard, election).await;
                     }
                 });
             }
-            Effect::Announce { node, elections } => {
+            Effect::AnnounceElections { node, elections } => {
                 inner.send(node, Word::Tell(elections_to_wire(&elections)))
             }
         }
     }
 }
 
-async fn propose(region: Region, changes: Vec<PlacementChange>) {
+async fn propose_placement_changes(region: Region, changes: Vec<PlacementChange>) {
     let mut succeeded = true;
     for changes in changes.chunks(MAX_CHANGES_PER_COMMAND) {
         let command = Command { changes: changes.to_vec() }.to_bytes();

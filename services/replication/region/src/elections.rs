@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use meridian_driver::{FenceOutcome, FenceResponse};
-use meridian_shard::{Election, FenceResponse as ShardFenceResponse, OpenError, ShardHandle};
+use meridian_shard::{FenceResponse as ShardFenceResponse, ShardElectionResult, ShardHandle, ShardOpenError};
 use meridian_types::{LeaderEpoch, ShardId};
 
 use crate::convert::to_replica_election;
@@ -15,11 +15,11 @@ use crate::region::Region;
 const FENCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait for a read barrier, which confirms that this node's copy of the placement is up to date.
 const READ_BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
-const BARRIER_RETRY_DELAY: Duration = Duration::from_millis(200);
+const READ_BARRIER_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Fences the local replica of each shard, so that it ignores leaders before the given epoch. Returns the responses
 /// that arrive within `FENCE_TIMEOUT`.
-pub(crate) async fn promise_epochs(
+pub(crate) async fn fence_local_replicas(
     region: &Region,
     epochs: Vec<(ShardId, LeaderEpoch)>,
 ) -> Vec<FenceResponse> {
@@ -28,16 +28,14 @@ pub(crate) async fn promise_epochs(
         let handle = host.get_or_open(shard).inspect_err(|error| log_open_error(shard, error)).ok()?;
         if handle.progress().awaits_latest_epoch {
             // A damaged replica must not respond until it knows the latest epoch that placement has started.
-            tokio::spawn(sync_damaged_replica(region.clone(), handle.clone()));
+            tokio::spawn(send_epoch_to_damaged_replica(region.clone(), handle.clone()));
         }
         let response = tokio::time::timeout(FENCE_TIMEOUT, handle.fence(epoch)).await.ok()??;
         let fence_outcome = match response {
-            ShardFenceResponse::Promised { end: log_end, doubt_from, .. } => {
-                FenceOutcome::Promised { log_end, damaged_from_seq: doubt_from }
+            ShardFenceResponse::Promised { log_end, doubt_start_seq, .. } => {
+                FenceOutcome::Promised { log_end, damaged_from_seq: doubt_start_seq }
             }
-            ShardFenceResponse::Rejected { promised: promised_epoch, .. } => {
-                FenceOutcome::Rejected { promised_epoch }
-            }
+            ShardFenceResponse::Rejected { promised_epoch, .. } => FenceOutcome::Rejected { promised_epoch },
         };
         Some(FenceResponse { shard, epoch, outcome: fence_outcome })
     });
@@ -45,11 +43,11 @@ pub(crate) async fn promise_epochs(
 }
 
 /// Passes an election result to a local shard.
-pub(crate) async fn notify_elected(region: &Region, shard: ShardId, election: Election) {
+pub(crate) async fn notify_leader_elected(region: &Region, shard: ShardId, election: ShardElectionResult) {
     let Some(host) = region.0.shard_host.get() else { return };
     match host.get_or_open(shard) {
         Ok(handle) if handle.progress().awaits_latest_epoch && election.leader != region.0.identity.node => {
-            tokio::spawn(sync_damaged_replica(region.clone(), handle));
+            tokio::spawn(send_epoch_to_damaged_replica(region.clone(), handle));
         }
         Ok(handle) => drop(handle.notify_elected(election).await),
         Err(error) => log_open_error(shard, &error),
@@ -59,40 +57,42 @@ pub(crate) async fn notify_elected(region: &Region, shard: ShardId, election: El
 /// Sends a damaged replica the shard's latest epoch, as recorded in the placement, and then the elected leader. The
 /// replica needs the epoch because the damage may have erased its promises, made before this process started, to ignore
 /// older leaders.
-async fn sync_damaged_replica(region: Region, handle: ShardHandle) {
+async fn send_epoch_to_damaged_replica(region: Region, handle: ShardHandle) {
     // Run only one placement query per shard at a time. This function is called repeatedly, because epoch requests and
     // election results are resent until the replica responds.
-    if !region.0.pending_epoch_reads.lock().insert(handle.id) {
+    if !region.0.shards_fetching_epoch.lock().insert(handle.id) {
         return;
     }
     fetch_latest_epoch(&region, &handle).await;
-    region.0.pending_epoch_reads.lock().remove(&handle.id);
+    region.0.shards_fetching_epoch.lock().remove(&handle.id);
 }
 
 async fn fetch_latest_epoch(region: &Region, handle: &ShardHandle) {
     while handle.progress().awaits_latest_epoch && !region.0.shutdown_token.is_cancelled() {
         if let Err(error) = region.0.placement.read_barrier(READ_BARRIER_TIMEOUT).await {
             tracing::debug!(shard = %handle.id, %error, "failed to read the current epoch from the placement group");
-            tokio::time::sleep(BARRIER_RETRY_DELAY).await;
+            tokio::time::sleep(READ_BARRIER_RETRY_DELAY).await;
             continue;
         }
         let placement = region.0.placement.state();
         let Some(row) = placement.shard(handle.id) else { return };
-        handle.notify_latest_epoch(row.latest_epoch, row.last_elected.is_none()).await;
+        handle.notify_latest_epoch(row.latest_epoch, row.last_elected_leader.is_none()).await;
         if let Some(elected) = row.leader() {
-            handle.notify_elected(to_replica_election(elected, row.version, row.members.clone())).await;
+            handle
+                .notify_elected(to_replica_election(elected, row.replica_set_version, row.members.clone()))
+                .await;
         }
         return;
     }
 }
 
 /// Brings all local shards up to date with the placement state.
-pub(crate) async fn sync_all_shards(region: &Region) {
+pub(crate) async fn apply_placement_to_shards(region: &Region) {
     let placement = region.0.placement.state();
     let local_node = region.0.identity.node;
     for (shard, row) in placement.shards() {
         if !row.involves_node(local_node) {
-            notify_removed(region, shard, row.latest_epoch).await;
+            notify_replica_removed(region, shard, row.latest_epoch).await;
             continue;
         }
         let Some(elected) = row.leader() else { continue };
@@ -106,27 +106,31 @@ pub(crate) async fn sync_all_shards(region: &Region) {
             current_epoch == Some(elected.epoch) || progress.promised_epoch > elected.epoch
         });
         if !is_replica_current {
-            notify_elected(region, shard, to_replica_election(elected, row.version, row.members.clone()))
-                .await;
+            notify_leader_elected(
+                region,
+                shard,
+                to_replica_election(elected, row.replica_set_version, row.members.clone()),
+            )
+            .await;
         }
     }
 }
 
 /// Tells the local replica that it was removed from the shard's replica set. Otherwise the replica would keep its
 /// unapplied frames forever.
-async fn notify_removed(region: &Region, shard: ShardId, latest_epoch: LeaderEpoch) {
+async fn notify_replica_removed(region: &Region, shard: ShardId, latest_epoch: LeaderEpoch) {
     let handle = region.0.shard_host.get().and_then(|host| host.get(shard));
     let has_unapplied_frames = |handle: &ShardHandle| {
         let progress = handle.progress();
-        progress.applied < progress.appended_seq
+        progress.applied_seq < progress.appended_seq
     };
     if let Some(handle) = handle.filter(has_unapplied_frames) {
         handle.notify_removed(latest_epoch).await;
     }
 }
 
-fn log_open_error(shard: ShardId, error: &OpenError) {
-    if matches!(error, OpenError::Closed | OpenError::Erased) {
+fn log_open_error(shard: ShardId, error: &ShardOpenError) {
+    if matches!(error, ShardOpenError::HostClosed | ShardOpenError::ShardErased) {
         return;
     }
     tracing::error!(%shard, %error, "failed to open the shard");

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_shard::{Message, ReadError, Reader, ShardHandle};
+use meridian_shard::{LogReader, ReadError, ReplicaMessage, ShardHandle};
 use meridian_storage::Frame;
 use meridian_types::{LeaderEpoch, NodeId, Seq, ShardId};
 use parking_lot::Mutex;
@@ -14,7 +14,7 @@ use crate::convert::replica_message_to_wire;
 use crate::peer_connection::PeerConnection;
 
 /// Maximum frame bytes per message, unless a single frame is larger.
-const MAX_CHUNK_BYTES: usize = 256 * 1024;
+const MAX_FRAME_BYTES_PER_MESSAGE: usize = 256 * 1024;
 /// Delay before retrying a frame that could not be read.
 const READ_RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -50,7 +50,7 @@ impl FollowerFeeds {
 /// Streams one shard's log to one follower.
 pub(crate) struct FollowerFeed {
     pub shard: ShardHandle,
-    pub reader: Reader,
+    pub reader: LogReader,
     pub connection: Arc<PeerConnection>,
     pub epoch: LeaderEpoch,
     /// The last frame that the follower has or has been sent.
@@ -71,9 +71,9 @@ impl FollowerFeed {
             {
                 return;
             }
-            let (epoch, committed) = (self.epoch, progress.committed_seq);
+            let (epoch, committed_seq) = (self.epoch, progress.committed_seq);
             let message = if progress.appended_seq > self.last_sent_seq {
-                let frames = match self.read().await {
+                let frames = match self.read_next_frames().await {
                     Ok(frames) => frames,
                     Err(error) => {
                         tracing::error!(shard = %self.shard.id, after = %self.last_sent_seq, %error, "failed to replicate to a follower; will retry");
@@ -85,21 +85,21 @@ impl FollowerFeed {
                 match frames.last() {
                     Some(last_frame) => {
                         self.last_sent_seq = last_frame.header.last_seq();
-                        Some(Message::Frames { epoch, frames, committed })
+                        Some(ReplicaMessage::Frames { epoch, frames, committed_seq })
                     }
                     None => None,
                 }
-            } else if committed > sent_committed_seq {
-                Some(Message::Committed { epoch, seq: committed })
+            } else if committed_seq > sent_committed_seq {
+                Some(ReplicaMessage::Committed { epoch, seq: committed_seq })
             } else {
                 None
             };
             match message {
                 Some(message) => {
-                    sent_committed_seq = committed;
+                    sent_committed_seq = committed_seq;
                     let wire_message = replica_message_to_wire(self.shard.id, &message);
                     let frames =
-                        if let Message::Frames { frames, .. } = message { frames } else { Vec::new() };
+                        if let ReplicaMessage::Frames { frames, .. } = message { frames } else { Vec::new() };
                     connection_generation =
                         self.connection.send_bulk(wire_message, frames, connection_generation).await;
                     if connection_generation.is_none() {
@@ -115,14 +115,16 @@ impl FollowerFeed {
         }
     }
 
-    async fn read(&self) -> Result<Vec<Frame>, ReadError> {
+    async fn read_next_frames(&self) -> Result<Vec<Frame>, ReadError> {
         let (shard, from_seq) = (self.shard.id, self.last_sent_seq.next());
-        if let Some(frames) = self.reader.cached_log_frames(shard, from_seq, MAX_CHUNK_BYTES) {
+        if let Some(frames) = self.reader.cached_log_frames(shard, from_seq, MAX_FRAME_BYTES_PER_MESSAGE) {
             return Ok(frames);
         }
         let reader = self.reader.clone();
-        tokio::task::spawn_blocking(move || reader.read_log_frames(shard, from_seq, MAX_CHUNK_BYTES))
-            .await
-            .unwrap_or(Ok(Vec::new()))
+        tokio::task::spawn_blocking(move || {
+            reader.read_log_frames(shard, from_seq, MAX_FRAME_BYTES_PER_MESSAGE)
+        })
+        .await
+        .unwrap_or(Ok(Vec::new()))
     }
 }

@@ -4,24 +4,24 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use meridian_shard::{Ack, PublishRejection};
+use meridian_shard::{PublishAck, PublishRejection};
 use meridian_types::{Boot, NodeId, ShardId};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 /// Number of low bits in a forwarded publish's ID that hold a counter. The high bits hold the node's boot number.
-const ID_BITS_PER_BOOT: u32 = 40;
+const FORWARD_ID_COUNTER_BITS: u32 = 40;
 /// How long to keep waiting for a former leader's response after another node has replaced it. A live node responds
 /// within this time.
-const DEPOSED_LEADER_GRACE: Duration = Duration::from_millis(300);
+const DEPOSED_LEADER_GRACE_PERIOD: Duration = Duration::from_millis(300);
 
 /// A forwarded publish awaiting its response. Dropping it tells the caller that the outcome is unknown.
 struct PendingForward {
     shard: ShardId,
-    reply: oneshot::Sender<Result<Ack, PublishRejection>>,
+    reply: oneshot::Sender<Result<PublishAck, PublishRejection>>,
     /// When this node learnt that the target node no longer leads the shard, because another node does.
-    deposed_at: Option<Instant>,
+    leader_deposed_at: Option<Instant>,
 }
 
 /// The pending forwarded publishes, by target node.
@@ -34,7 +34,10 @@ impl PendingForwards {
     /// Creates the table for one boot. IDs are unique across boots, because a leader's late response could otherwise
     /// acknowledge a different publish after a restart.
     pub fn new(boot: Boot) -> Self {
-        Self { next_id: AtomicU64::new(boot.0 << ID_BITS_PER_BOOT), forwards_by_node: Mutex::default() }
+        Self {
+            next_id: AtomicU64::new(boot.0 << FORWARD_ID_COUNTER_BITS),
+            forwards_by_node: Mutex::default(),
+        }
     }
 
     /// Registers a publish that is forwarded to `node`, and returns its ID and a receiver for the result.
@@ -45,19 +48,19 @@ impl PendingForwards {
         &self,
         node: NodeId,
         shard: ShardId,
-    ) -> (u64, oneshot::Receiver<Result<Ack, PublishRejection>>) {
+    ) -> (u64, oneshot::Receiver<Result<PublishAck, PublishRejection>>) {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let (reply, receiver) = oneshot::channel();
         self.forwards_by_node
             .lock()
             .entry(node)
             .or_default()
-            .insert(id, PendingForward { shard, reply, deposed_at: None });
+            .insert(id, PendingForward { shard, reply, leader_deposed_at: None });
         (id, receiver)
     }
 
     /// Delivers a node's response. `None` means that the node is stopping.
-    pub fn complete(&self, node: NodeId, id: u64, result: Option<Result<Ack, PublishRejection>>) {
+    pub fn complete(&self, node: NodeId, id: u64, result: Option<Result<PublishAck, PublishRejection>>) {
         let pending_forward =
             self.forwards_by_node.lock().get_mut(&node).and_then(|node_forwards| node_forwards.remove(&id));
         if let (Some(pending_forward), Some(result)) = (pending_forward, result) {
@@ -81,15 +84,15 @@ impl PendingForwards {
         is_alive: impl Fn(NodeId) -> bool,
     ) {
         for (node, pending) in self.forwards_by_node.lock().iter_mut() {
-            let grace_period = if is_alive(*node) { DEPOSED_LEADER_GRACE } else { Duration::ZERO };
+            let grace_period = if is_alive(*node) { DEPOSED_LEADER_GRACE_PERIOD } else { Duration::ZERO };
             pending.retain(|_, pending| {
                 if pending.reply.is_closed() {
                     return false;
                 }
                 let is_deposed =
                     current_leader(pending.shard).is_some_and(|current_leader| current_leader != *node);
-                pending.deposed_at = is_deposed.then(|| pending.deposed_at.unwrap_or(now));
-                pending.deposed_at.is_none_or(|deposed_at| now < deposed_at + grace_period)
+                pending.leader_deposed_at = is_deposed.then(|| pending.leader_deposed_at.unwrap_or(now));
+                pending.leader_deposed_at.is_none_or(|deposed_at| now < deposed_at + grace_period)
             });
         }
     }
@@ -119,12 +122,12 @@ mod tests {
         let leader_lookup =
             |first_leader| move |shard_id| if shard_id == shard(1) { first_leader } else { Some(OLD_LEADER) };
         for first_leader in [Some(OLD_LEADER), None, Some(NEW_LEADER), Some(OLD_LEADER), Some(NEW_LEADER)] {
-            now += DEPOSED_LEADER_GRACE;
+            now += DEPOSED_LEADER_GRACE_PERIOD;
             forwards.expire_for_deposed_leaders(now, leader_lookup(first_leader), |_| true);
             assert_eq!(moved_shard_reply.try_recv(), Err(TryRecvError::Empty), "{first_leader:?}");
         }
         forwards.expire_for_deposed_leaders(
-            now + DEPOSED_LEADER_GRACE,
+            now + DEPOSED_LEADER_GRACE_PERIOD,
             leader_lookup(Some(NEW_LEADER)),
             |_| true,
         );
@@ -146,7 +149,7 @@ mod tests {
         let (stale_id, _) = previous_boot.register(OLD_LEADER, shard(1));
         let (current_id, mut receiver) = current_boot.register(OLD_LEADER, shard(1));
         assert_ne!(stale_id, current_id);
-        current_boot.complete(OLD_LEADER, stale_id, Some(Err(PublishRejection::Damaged)));
+        current_boot.complete(OLD_LEADER, stale_id, Some(Err(PublishRejection::LogDamaged)));
         assert_eq!(receiver.try_recv(), Err(TryRecvError::Empty));
         current_boot.complete(OLD_LEADER, current_id, Some(Err(PublishRejection::NotLeader)));
         assert_eq!(receiver.try_recv(), Ok(Err(PublishRejection::NotLeader)));

@@ -21,10 +21,10 @@ pub enum GapCause {
     NeverReceived,
     /// The events were dropped before their retention ended, because a disk was full. Such drops are recorded as one
     /// gap per time period, so that old gaps can expire even if the disk stays full for years.
-    DroppedEarly {
+    DroppedBeforeExpiry {
         /// The start of the period in which the dropped events were received. No dropped event was received before this
         /// time.
-        period_start: Timestamp,
+        earliest_received_at: Timestamp,
     },
 }
 
@@ -39,7 +39,7 @@ pub struct Gap {
     /// When the region skipped the events.
     pub skipped_at: Timestamp,
     /// When Meridian received the last missing event from its publisher.
-    pub newest_received_at: Timestamp,
+    pub newest_event_received_at: Timestamp,
     /// Regions that could not be asked for the events.
     pub unreachable_regions: Vec<RegionName>,
     pub cause: GapCause,
@@ -52,10 +52,10 @@ impl Gap {
     }
 
     /// Returns a lower bound on when the bus received the missing events.
-    pub fn earliest_received_at(&self) -> Timestamp {
+    pub fn earliest_event_received_at(&self) -> Timestamp {
         match self.cause {
             GapCause::NeverReceived => Timestamp(0),
-            GapCause::DroppedEarly { period_start } => period_start,
+            GapCause::DroppedBeforeExpiry { earliest_received_at } => earliest_received_at,
         }
     }
 
@@ -66,10 +66,10 @@ impl Gap {
             first: self.start_offset.0,
             next: self.end_offset.0,
             since_ms: self.skipped_at.0,
-            newest_ms: self.newest_received_at.0,
+            newest_ms: self.newest_event_received_at.0,
             unasked: self.unreachable_regions.iter().map(ToString::to_string).collect(),
             dropped_early: self.cause != GapCause::NeverReceived,
-            oldest_ms: self.earliest_received_at().0,
+            oldest_ms: self.earliest_event_received_at().0,
             ..v1::RegionGap::default()
         }
     }
@@ -80,15 +80,15 @@ impl Gap {
         let unreachable_regions =
             gap.unasked.iter().filter_map(|name| RegionName::new(name.as_str()).ok()).collect();
         let (start_offset, end_offset) = (Offset(gap.first), Offset(gap.next));
-        let (skipped_at, newest_received_at) = (Timestamp(gap.since_ms), Timestamp(gap.newest_ms));
-        let early_drop = GapCause::DroppedEarly { period_start: Timestamp(gap.oldest_ms) };
+        let (skipped_at, newest_event_received_at) = (Timestamp(gap.since_ms), Timestamp(gap.newest_ms));
+        let early_drop = GapCause::DroppedBeforeExpiry { earliest_received_at: Timestamp(gap.oldest_ms) };
         let cause = if gap.dropped_early { early_drop } else { GapCause::NeverReceived };
         (start_offset < end_offset).then_some(Self {
             lane,
             start_offset,
             end_offset,
             skipped_at,
-            newest_received_at,
+            newest_event_received_at,
             unreachable_regions,
             cause,
         })
@@ -106,7 +106,7 @@ impl Gap {
         } else {
             self.skipped_at.max(other.skipped_at)
         };
-        self.newest_received_at = self.newest_received_at.max(other.newest_received_at);
+        self.newest_event_received_at = self.newest_event_received_at.max(other.newest_event_received_at);
         self.unreachable_regions.extend(other.unreachable_regions);
         self.unreachable_regions.sort();
         self.unreachable_regions.dedup();
@@ -129,11 +129,11 @@ impl GapRegistry {
             v1::RegionGaps::default()
         });
         let _ = self.save_callback.set(save);
-        self.add(from_wire(&saved_list));
+        self.add(gaps_from_wire(&saved_list));
         let stored_gaps = self.gaps.lock();
         if stored_gaps.len() > saved_list.gaps.len() {
             // Save the list now, because it includes gaps that peers reported before it was loaded.
-            self.save_callback(&stored_gaps);
+            self.save_gaps(&stored_gaps);
         }
     }
 
@@ -159,7 +159,7 @@ impl GapRegistry {
         }
         let gaps_changed = *stored_gaps != previous_gaps;
         if gaps_changed {
-            self.save_callback(&stored_gaps);
+            self.save_gaps(&stored_gaps);
         }
         gaps_changed
     }
@@ -170,7 +170,7 @@ impl GapRegistry {
         let previous_count = stored_gaps.len();
         stored_gaps.retain(|_, gap| !is_expired(gap));
         if stored_gaps.len() < previous_count {
-            self.save_callback(&stored_gaps);
+            self.save_gaps(&stored_gaps);
         }
     }
 
@@ -179,20 +179,20 @@ impl GapRegistry {
         self.gaps.lock().values().cloned().collect()
     }
 
-    fn save_callback(&self, gaps: &BTreeMap<(Lane, Offset), Gap>) {
+    fn save_gaps(&self, gaps: &BTreeMap<(Lane, Offset), Gap>) {
         if let Some(save) = self.save_callback.get() {
-            save(&to_wire(gaps.values()).encode_to_vec());
+            save(&gaps_to_wire(gaps.values()).encode_to_vec());
         }
     }
 }
 
 /// Encodes a list of gaps, to be sent to peers or saved to disk.
-pub(crate) fn to_wire<'a>(gaps: impl IntoIterator<Item = &'a Gap>) -> v1::RegionGaps {
+pub(crate) fn gaps_to_wire<'a>(gaps: impl IntoIterator<Item = &'a Gap>) -> v1::RegionGaps {
     v1::RegionGaps { gaps: gaps.into_iter().map(Gap::to_wire).collect() }
 }
 
 /// Decodes a list of gaps, skipping invalid entries.
-pub(crate) fn from_wire(message: &v1::RegionGaps) -> Vec<Gap> {
+pub(crate) fn gaps_from_wire(message: &v1::RegionGaps) -> Vec<Gap> {
     message.gaps.iter().filter_map(Gap::from_wire).collect()
 }
 
@@ -212,7 +212,7 @@ mod tests {
             start_offset: Offset(start_offset),
             end_offset: Offset(end_offset),
             skipped_at: Timestamp(skipped_at_ms),
-            newest_received_at: Timestamp(skipped_at_ms / 2),
+            newest_event_received_at: Timestamp(skipped_at_ms / 2),
             unreachable_regions: vec![RegionName::new(format!("r{skipped_at_ms}")).unwrap()],
             cause: GapCause::NeverReceived,
         }
@@ -237,7 +237,11 @@ mod tests {
         assert_eq!(summarise_gaps(&registry), [(1, 10, 40, 100), (2, 20, 30, 300)]);
         let merged_gap = &registry.all_gaps()[0];
         assert_eq!(
-            (merged_gap.event_count(), merged_gap.newest_received_at, merged_gap.unreachable_regions.len()),
+            (
+                merged_gap.event_count(),
+                merged_gap.newest_event_received_at,
+                merged_gap.unreachable_regions.len()
+            ),
             (30, Timestamp(100), 3)
         );
         assert!(!registry.add(vec![make_gap(1, 12, 13, 150)]), "it is part of one");
@@ -246,7 +250,7 @@ mod tests {
     #[test]
     fn keeps_one_gap_per_period_of_dropping_events_early() {
         let make_early_drop_gap = |start_offset, end_offset, skipped_at_ms, period| Gap {
-            cause: GapCause::DroppedEarly { period_start: Timestamp(period) },
+            cause: GapCause::DroppedBeforeExpiry { earliest_received_at: Timestamp(period) },
             ..make_gap(1, start_offset, end_offset, skipped_at_ms)
         };
         let registry = GapRegistry::default();
@@ -257,7 +261,7 @@ mod tests {
             make_early_drop_gap(30, 40, 300, 6),
         ]);
         assert_eq!(summarise_gaps(&registry), [(1, 0, 10, 50), (1, 10, 30, 200), (1, 30, 40, 300)]);
-        assert_eq!(from_wire(&to_wire(&registry.all_gaps())), registry.all_gaps());
+        assert_eq!(gaps_from_wire(&gaps_to_wire(&registry.all_gaps())), registry.all_gaps());
     }
 
     #[test]

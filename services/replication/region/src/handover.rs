@@ -10,30 +10,30 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use meridian_metadata::placement::{ShardRow, majority_size};
-use meridian_metadata::{CatalogHandle, GroupHandle, StateMachine};
+use meridian_metadata::{CatalogHandle, RaftGroupHandle, StateMachine};
 use meridian_shard::ReplicaProgress;
 use meridian_types::{NodeId, ShardId};
 use meridian_wire::v1::StopPhase;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::region::Region;
-use crate::stop_states::MAX_PAUSE;
+use crate::stop_states::MAX_PUBLISH_PAUSE;
 
 /// Time limit for handing over the shards, and for handing over a Raft group.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for the other nodes to learn of a pause, and for nodes that stop together to learn of each other.
-const ANNOUNCEMENT_DELAY: Duration = Duration::from_millis(5);
+const STOP_ANNOUNCEMENT_DELAY: Duration = Duration::from_millis(5);
 /// How long batches in flight may take to commit before the elections start.
-const COMMIT_TIMEOUT: Duration = Duration::from_millis(40);
-const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-const POLL_INTERVAL: Duration = Duration::from_millis(1);
+const IN_FLIGHT_COMMIT_TIMEOUT: Duration = Duration::from_millis(40);
+const SUCCESSOR_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+const HANDOVER_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 impl Region {
     /// Announces that this node is stopping, so that no other node hands leadership to it.
     pub fn begin_stop(&self, catalog: &CatalogHandle) {
         catalog.decline_leadership();
         self.0.placement.decline_leadership();
-        self.announce(StopPhase::Preparing, &BTreeSet::new());
+        self.announce_stop_phase(StopPhase::Preparing, &BTreeSet::new());
     }
 
     /// Whether [`Region::begin_stop`] has been called.
@@ -50,7 +50,7 @@ impl Region {
             // The driver ignores `Preparing`, and could elect this node while it drains. A node that still leads stays
             // in that phase, because `Stopping` could start an election that it would not wait for.
             if self.led_shard_count() == 0 {
-                self.announce(StopPhase::Stopping, &BTreeSet::new());
+                self.announce_stop_phase(StopPhase::Stopping, &BTreeSet::new());
             }
             return;
         }
@@ -59,21 +59,25 @@ impl Region {
         paused.retain(|shard| Some(shard.origin) == self.0.local_origin());
         let mut phase = StopPhase::Preparing;
         while !(remaining.is_empty() && paused.is_empty()) && started_at.elapsed() < HANDOVER_TIMEOUT {
-            self.announce(phase, &paused);
-            sleep(POLL_INTERVAL).await;
+            self.announce_stop_phase(phase, &paused);
+            sleep(HANDOVER_POLL_INTERVAL).await;
             let elapsed = started_at.elapsed();
             let is_idle = |shard: &ShardId| {
-                self.progress(*shard).is_none_or(|progress| progress.applied == progress.appended_seq)
+                self.replica_progress(*shard)
+                    .is_none_or(|progress| progress.applied_seq == progress.appended_seq)
             };
-            if elapsed >= COMMIT_TIMEOUT || (elapsed >= ANNOUNCEMENT_DELAY && paused.iter().all(is_idle)) {
+            if elapsed >= IN_FLIGHT_COMMIT_TIMEOUT
+                || (elapsed >= STOP_ANNOUNCEMENT_DELAY && paused.iter().all(is_idle))
+            {
                 phase = StopPhase::Stopping;
             }
             remaining = self.shards_to_hand_over();
             paused.retain(|shard| {
-                elapsed < MAX_PAUSE && (remaining.contains(shard) || self.is_new_leader_starting(*shard))
+                elapsed < MAX_PUBLISH_PAUSE
+                    && (remaining.contains(shard) || self.is_new_leader_starting(*shard))
             });
         }
-        self.announce(phase, &BTreeSet::new());
+        self.announce_stop_phase(phase, &BTreeSet::new());
         let still_led = self.led_shard_count();
         tracing::info!(still_led, elapsed_ms = started_at.elapsed().as_millis(), "shard handover finished");
     }
@@ -83,16 +87,16 @@ impl Region {
         tokio::join!(hand_over_raft_group(catalog), hand_over_raft_group(&self.0.placement));
     }
 
-    fn announce(&self, phase: StopPhase, paused_shards: &BTreeSet<ShardId>) {
+    fn announce_stop_phase(&self, phase: StopPhase, paused_shards: &BTreeSet<ShardId>) {
         self.0.stop_states.set_local(self.0.identity.node, phase, paused_shards);
     }
 
     fn led_shard_count(&self) -> usize {
         let placement = self.placement();
-        placement.shards().filter(|(_, row)| was_last_elected(row, self.0.identity.node)).count()
+        placement.shards().filter(|(_, row)| is_last_elected_leader(row, self.0.identity.node)).count()
     }
 
-    fn progress(&self, shard: ShardId) -> Option<ReplicaProgress> {
+    fn replica_progress(&self, shard: ShardId) -> Option<ReplicaProgress> {
         Some(self.0.shard_host.get()?.get(shard)?.progress())
     }
 
@@ -103,20 +107,21 @@ impl Region {
         let is_driver_outdated = raft.leader.is_some_and(|leader| {
             leader != local_node && self.0.stop_states.phase(leader) == StopPhase::Unspecified
         });
-        if is_driver_outdated || !has_majority(&raft.voters, |node| self.keeps_running(node)) {
+        if is_driver_outdated || !has_majority(&raft.voters, |node| self.is_live_and_not_stopping(node)) {
             return BTreeSet::new();
         }
-        let can_lead =
-            |node| self.keeps_running(node) && placement.is_active(node) && !self.is_disk_full(node);
+        let can_lead = |node| {
+            self.is_live_and_not_stopping(node) && placement.is_node_active(node) && !self.is_disk_full(node)
+        };
         placement
             .shards()
-            .filter(|(_, row)| needs_successor(row, local_node, can_lead))
+            .filter(|(_, row)| needs_new_leader(row, local_node, can_lead))
             .map(|(shard, _)| shard)
             .collect()
     }
 
     /// Whether another node is connected and is not stopping. As for the driver, late heartbeats do not disqualify it.
-    fn keeps_running(&self, node: NodeId) -> bool {
+    fn is_live_and_not_stopping(&self, node: NodeId) -> bool {
         self.is_live(node)
             && !self.0.stop_states.is_stopping(node)
             && self.0.connection(node).is_some_and(|connection| connection.is_connected())
@@ -125,9 +130,9 @@ impl Region {
     /// Whether another node has been elected to lead `shard`, but has not yet been seen to commit a frame.
     fn is_new_leader_starting(&self, shard: ShardId) -> bool {
         let leader = self.placement().shard(shard).and_then(ShardRow::leader);
-        leader.zip(self.progress(shard)).is_some_and(|(leader, progress)| {
+        leader.zip(self.replica_progress(shard)).is_some_and(|(leader, progress)| {
             let is_following = progress.followed_leader == Some((leader.node, leader.epoch));
-            self.keeps_running(leader.node) && !(is_following && progress.is_caught_up)
+            self.is_live_and_not_stopping(leader.node) && !(is_following && progress.is_caught_up)
         })
     }
 }
@@ -138,23 +143,24 @@ fn has_majority(nodes: &[NodeId], is_included: impl Fn(NodeId) -> bool) -> bool 
 
 /// Whether `node` is the shard's last elected leader, and a majority of the replicas could lead instead. The placement
 /// driver transfers leadership under the same condition.
-fn needs_successor(row: &ShardRow, node: NodeId, can_lead: impl Fn(NodeId) -> bool) -> bool {
-    was_last_elected(row, node) && has_majority(&row.members, can_lead)
+fn needs_new_leader(row: &ShardRow, node: NodeId, can_lead: impl Fn(NodeId) -> bool) -> bool {
+    is_last_elected_leader(row, node) && has_majority(&row.members, can_lead)
 }
 
-fn was_last_elected(row: &ShardRow, node: NodeId) -> bool {
-    row.last_elected.is_some_and(|elected| elected.node == node)
+fn is_last_elected_leader(row: &ShardRow, node: NodeId) -> bool {
+    row.last_elected_leader.is_some_and(|elected| elected.node == node)
 }
 
 /// Transfers a Raft group's leadership to the nearest voter, if this node leads and a majority keeps running.
-async fn hand_over_raft_group<M: StateMachine>(group: &GroupHandle<M>) {
+async fn hand_over_raft_group<M: StateMachine>(group: &RaftGroupHandle<M>) {
     let status = group.status();
     if group.leader() != Some(status.node) || !has_majority(&status.voters, |node| node != status.node) {
         return;
     }
-    sleep(ANNOUNCEMENT_DELAY).await;
-    let probe =
-        |node: NodeId| async move { group.accepts_leadership(node, PROBE_TIMEOUT).await.then_some(node) };
+    sleep(STOP_ANNOUNCEMENT_DELAY).await;
+    let probe = |node: NodeId| async move {
+        group.accepts_leadership(node, SUCCESSOR_CHECK_TIMEOUT).await.then_some(node)
+    };
 
     let other_voters = status.voters.iter().copied().filter(|node| *node != status.node);
     let probes: FuturesUnordered<_> = other_voters.map(probe).collect();
@@ -168,12 +174,12 @@ async fn hand_over_raft_group<M: StateMachine>(group: &GroupHandle<M>) {
     group.transfer_leadership(target).await;
     let has_successor = async {
         while group.status().leader.is_none_or(|leader| leader == status.node) {
-            sleep(POLL_INTERVAL).await;
+            sleep(HANDOVER_POLL_INTERVAL).await;
         }
     };
     let target_stops = async {
-        while group.accepts_leadership(target, PROBE_TIMEOUT).await {
-            sleep(ANNOUNCEMENT_DELAY).await;
+        while group.accepts_leadership(target, SUCCESSOR_CHECK_TIMEOUT).await {
+            sleep(STOP_ANNOUNCEMENT_DELAY).await;
         }
     };
     let finished = async {
@@ -197,13 +203,17 @@ mod tests {
     /// Returns a shard with `replicas` replicas that node 1 leads.
     fn shard_row(replicas: u32) -> ShardRow {
         ShardRow {
-            version: SetVersion(1),
+            replica_set_version: SetVersion(1),
             members: (1..=replicas).map(NodeId).collect(),
             learner: None,
             previous_members: None,
             replica_set_change_epoch: LeaderEpoch(0),
             latest_epoch: LeaderEpoch(1),
-            last_elected: Some(ElectedLeader { epoch: LeaderEpoch(1), node: NodeId(1), boot: Boot(1) }),
+            last_elected_leader: Some(ElectedLeader {
+                epoch: LeaderEpoch(1),
+                node: NodeId(1),
+                boot_number: Boot(1),
+            }),
             pending_move: None,
         }
     }
@@ -220,7 +230,7 @@ mod tests {
         ];
         for (replicas, running, expected) in cases {
             let is_needed =
-                needs_successor(&shard_row(replicas), NodeId(1), |node| running.contains(&node.0));
+                needs_new_leader(&shard_row(replicas), NodeId(1), |node| running.contains(&node.0));
             assert_eq!(is_needed, expected, "{replicas} replicas, nodes {running:?} keep running");
         }
     }
@@ -228,8 +238,9 @@ mod tests {
     #[test]
     fn waits_until_the_election_has_a_winner() {
         let mut row = ShardRow { latest_epoch: LeaderEpoch(2), ..shard_row(3) };
-        assert!(needs_successor(&row, NodeId(1), |node| node != NodeId(1)));
-        row.last_elected = Some(ElectedLeader { epoch: LeaderEpoch(2), node: NodeId(2), boot: Boot(1) });
-        assert!(!needs_successor(&row, NodeId(1), |node| node != NodeId(1)));
+        assert!(needs_new_leader(&row, NodeId(1), |node| node != NodeId(1)));
+        row.last_elected_leader =
+            Some(ElectedLeader { epoch: LeaderEpoch(2), node: NodeId(2), boot_number: Boot(1) });
+        assert!(!needs_new_leader(&row, NodeId(1), |node| node != NodeId(1)));
     }
 }

@@ -15,7 +15,7 @@ pub struct ReadableReplicas {
     /// The other live nodes of the shard's replica set, in the order in which this node tries to read from them.
     pub live_peers: Vec<NodeId>,
     /// All members, for error messages. Empty if the shard's placement is not known here.
-    pub members: Vec<NodeId>,
+    pub replica_set_members: Vec<NodeId>,
 }
 
 impl Region {
@@ -36,7 +36,7 @@ impl Region {
             is_locally_readable: self.serves_reads(shard),
             leader,
             live_peers,
-            members: row.members.clone(),
+            replica_set_members: row.members.clone(),
         }
     }
 

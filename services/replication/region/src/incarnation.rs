@@ -5,12 +5,12 @@ use meridian_metadata::CatalogHandle;
 use meridian_types::{Origin, RegionName};
 
 /// Waits until the region's incarnation differs from that of `local_origin`, and returns the new origin.
-pub async fn wait_until_restored(
+pub async fn wait_until_region_restored(
     catalog: &CatalogHandle,
     region: &RegionName,
     local_origin: Origin,
 ) -> Origin {
-    let mut catalog_changes = catalog.watch_applied();
+    let mut catalog_changes = catalog.watch_applied_entry_count();
     loop {
         catalog_changes.mark_unchanged();
         match catalog.state().region_by_name(region) {

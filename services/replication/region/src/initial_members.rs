@@ -6,12 +6,12 @@ use tokio::time::Instant;
 
 /// The members of the placement group when this node started listening for heartbeats.
 #[derive(Debug, Default)]
-pub(crate) struct InitialMembers {
+pub(crate) struct MembersAtStartup {
     pub recorded_at: Option<Instant>,
     pub nodes: Vec<NodeId>,
 }
 
-impl InitialMembers {
+impl MembersAtStartup {
     /// Records the current members. Only the first call has an effect.
     pub fn record(&mut self, members: impl Iterator<Item = NodeId>) {
         if self.recorded_at.is_none() {

@@ -15,7 +15,7 @@ pub(crate) enum AgentEvent {
         boot: Boot,
         responses: Vec<FenceResponse>,
     },
-    Suspect(NodeId),
+    NodeSuspected(NodeId),
     /// A placement proposal finished, with `true` if it was committed.
     ProposalFinished(bool),
 }
@@ -27,7 +27,7 @@ pub trait ShardCatalog: Send + Sync + 'static {
 
     /// Returns this shard's earlier incarnations, each with the seq up to which the region must recover it before
     /// accepting publishes. The recovery lets retries of previously acknowledged batches be deduplicated.
-    fn recovery_targets(&self, shard: ShardId) -> Vec<(ShardId, Seq)>;
+    fn recovery_target_seqs(&self, shard: ShardId) -> Vec<(ShardId, Seq)>;
 
     /// Whether `region` may store the shard. False for an unknown region or shard set.
     fn may_store(&self, region: &RegionName, shard: ShardId) -> bool;
@@ -40,5 +40,5 @@ pub trait ShardCatalog: Send + Sync + 'static {
 
     /// For each shard of a past incarnation, returns the nodes of this region that held frames of that shard when the
     /// region was restored, each with its last seq.
-    fn past_shard_holders(&self) -> BTreeMap<ShardId, BTreeMap<NodeId, Seq>>;
+    fn past_incarnation_replicas(&self) -> BTreeMap<ShardId, BTreeMap<NodeId, Seq>>;
 }

@@ -41,27 +41,27 @@ mod stop_states;
 mod tests_support;
 
 pub use agent::RegionAgent;
-pub use auto_restore::{find_live_suspect, run_auto_restore, survey_surviving_data};
+pub use auto_restore::{find_reachable_suspect, run_auto_restore, survey_surviving_data};
 pub use bootstrap::{
-    BootstrapError, ClusterPlan, Founder, build_peer_validator, join_cluster, join_region,
-    report_feature_level, wait_until_excluded,
+    BootstrapError, BootstrapPlan, Founder, build_peer_validator, join_cluster, join_region,
+    report_feature_level, wait_until_removed_or_superseded,
 };
 pub use catalog_members::reconcile_catalog_members;
-pub use catalog_shards::CatalogShards;
+pub use catalog_shards::CatalogBackedShardCatalog;
 pub use config::RegionConfig;
-pub use convert::{decode_publish, forward_result_from_wire, forward_result_to_wire, publish_to_wire};
+pub use convert::{forward_result_from_wire, forward_result_to_wire, publish_from_wire, publish_to_wire};
 pub use gaps::{Gap, GapCause, GapRegistry, SaveGapsCallback};
 pub use holders::ReadableReplicas;
-pub use incarnation::wait_until_restored;
+pub use incarnation::wait_until_region_restored;
 pub use inputs::ShardCatalog;
 pub use link_policy::CatalogLinkPolicy;
 pub use membership::reconcile_nodes;
 pub use mirror_floor::mirrored_seq_lookup;
 pub use missed::{GapRecorder, GapStatus};
 pub use operator_changes::PlacementChangeError;
-pub use presence::Presence;
-pub use region::{Region, Route};
-pub use schemas::SchemaCopies;
+pub use presence::NodeLiveness;
+pub use region::{LeaderLocation, Region};
+pub use schemas::MirroredSchemas;
 pub use server::RegionServer;
 pub use sources::{remote_nodes_lookup, repair_sources};
-pub use split_brain::announce_cluster;
+pub use split_brain::announce_cluster_to_founders;

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use meridian_metadata::CatalogHandle;
-use meridian_mirror::{Demand, KnownSchemas, LinkPolicy, LinkSettings, RegionPeers as _};
+use meridian_mirror::{BandwidthDemand, KnownSchemas, LinkPolicy, LinkSettings, RegionPeers as _};
 use meridian_types::{Clock, Priority, RegionName, Seq, ShardId, ShardNo};
 
 use crate::region::Region;
-use crate::sources::history_regions;
+use crate::sources::regions_to_copy_history_from;
 
 /// The [`LinkPolicy`] of a running node.
 pub struct CatalogLinkPolicy {
@@ -32,11 +32,11 @@ impl LinkPolicy for CatalogLinkPolicy {
     fn settings(&self, origin: &RegionName) -> LinkSettings {
         let state = self.catalog.state();
         let regions = state.region_by_name(origin).zip(state.region_by_name(&self.region.0.identity.region));
-        let link = regions.map(|(from, to)| state.link(from.id, to.id)).unwrap_or_default();
+        let link = regions.map(|(from, to)| state.link_settings(from.id, to.id)).unwrap_or_default();
         LinkSettings {
             is_paused: link.is_paused(self.clock.now()),
             max_bytes_per_second: link.max_bytes_per_second,
-            compression: link.compression,
+            is_compression_enabled: link.is_compression_enabled,
         }
     }
 
@@ -44,17 +44,17 @@ impl LinkPolicy for CatalogLinkPolicy {
         self.catalog.state().priority_of(shard)
     }
 
-    fn recovery_targets(&self) -> BTreeMap<ShardId, Seq> {
+    fn recovery_target_seqs(&self) -> BTreeMap<ShardId, Seq> {
         let state = self.catalog.state();
         let region = state.region_by_name(&self.region.0.identity.region);
         region.map(|region| state.recovery_targets(region.origin())).unwrap_or_default()
     }
 
-    fn history_regions(&self, origin: &RegionName) -> Vec<RegionName> {
-        history_regions(&self.catalog.state(), &self.region.0.identity.region, origin)
+    fn regions_to_copy_history_from(&self, origin: &RegionName) -> Vec<RegionName> {
+        regions_to_copy_history_from(&self.catalog.state(), &self.region.0.identity.region, origin)
     }
 
-    fn peer_demands(&self, origin: &RegionName) -> Vec<Demand> {
+    fn peer_demands(&self, origin: &RegionName) -> Vec<BandwidthDemand> {
         self.region.peer_link_demands(origin)
     }
 }

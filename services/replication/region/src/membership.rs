@@ -24,7 +24,7 @@ pub async fn reconcile_nodes(
     catalog: CatalogHandle,
     clock: Arc<dyn Clock>,
 ) {
-    let members = desired_members(region, placement.clone(), catalog.clone());
+    let members = desired_members_lookup(region, placement.clone(), catalog.clone());
     tokio::join!(
         placement.clone().reconcile_members(VoterPolicy::Placement, members),
         apply_due_membership_changes(placement, catalog, clock)
@@ -33,15 +33,15 @@ pub async fn reconcile_nodes(
 
 /// Returns a function that computes the desired members of the placement Raft group. A node that placement already
 /// records stays a member even if the local catalog does not list it yet.
-fn desired_members(
+fn desired_members_lookup(
     region: RegionName,
     placement: PlacementHandle,
     catalog: CatalogHandle,
 ) -> DesiredMembersFn {
-    Arc::new(move || compute_members(&region, &placement.state(), &catalog.state()))
+    Arc::new(move || compute_desired_members(&region, &placement.state(), &catalog.state()))
 }
 
-fn compute_members(
+fn compute_desired_members(
     region: &RegionName,
     placement: &Placement,
     catalog: &Catalog,
@@ -49,21 +49,21 @@ fn compute_members(
     let Some(region) = catalog.region_by_name(region).map(|row| row.id) else { return BTreeMap::new() };
     let joined_nodes = placement.nodes().map(|(node, row)| (node, &row.peer_address));
     let admitted_nodes =
-        catalog.nodes().filter(|node| node.region == region && !is_release_too_old(placement, node));
+        catalog.nodes().filter(|node| node.region == region && !is_node_too_old_to_join(placement, node));
     let admitted_nodes = admitted_nodes.map(|node| (node.id, &node.peer_address));
     joined_nodes
         .chain(admitted_nodes)
-        .filter(|(node, _)| !placement.is_removed(*node))
+        .filter(|(node, _)| !placement.is_node_removed(*node))
         .map(|(node, address)| (node, DesiredMember { region, peer_address: address.clone() }))
         .collect()
 }
 
 /// Whether a new node must be kept out of the region, because its feature level is too low to apply the placement log.
 /// Until the node reports its own feature level, the catalog lists the node with the cluster's feature level.
-fn is_release_too_old(placement: &Placement, node: &NodeRow) -> bool {
+fn is_node_too_old_to_join(placement: &Placement, node: &NodeRow) -> bool {
     placement.region_info().is_some_and(|region_info| region_info.region == node.region)
         && placement.node(node.id).is_none()
-        && !placement.is_supported_by_level(node.max_feature_level)
+        && !placement.is_readable_at_feature_level(node.max_feature_level)
 }
 
 async fn apply_due_membership_changes(
@@ -76,16 +76,16 @@ async fn apply_due_membership_changes(
     let mut logged_warnings = BTreeSet::new();
     loop {
         ticks.tick().await;
-        let Some(group_view) = placement.leader_view() else { continue };
-        for node in catalog.state().nodes().filter(|node| is_release_too_old(&placement.state(), node)) {
+        let Some(group_view) = placement.leader_membership_view() else { continue };
+        for node in catalog.state().nodes().filter(|node| is_node_too_old_to_join(&placement.state(), node)) {
             if logged_warnings.insert((node.id, NODE_TOO_OLD_MESSAGE.to_owned())) {
                 tracing::warn!(node = %node.id, why = NODE_TOO_OLD_MESSAGE, "the node cannot join this region yet");
             }
         }
         let required_changes = required_node_changes(&catalog.state(), &placement.state(), &group_view);
-        for change in required_changes.joins {
+        for change in required_changes.join_changes {
             let PlacementChange::JoinNode(JoinRequest { node, .. }) = change else { continue };
-            match propose(&placement, change).await {
+            match propose_placement_change(&placement, change).await {
                 Ok(()) => {
                     tracing::info!(%node, "the node joined this region, using the addresses registered in the catalog")
                 }
@@ -97,11 +97,11 @@ async fn apply_due_membership_changes(
         }
         for change in required_changes.removal_steps {
             let (node, step) = match change {
-                PlacementChange::Drain { node } => (node, "drained"),
+                PlacementChange::DrainNode { node } => (node, "drained"),
                 PlacementChange::RemoveNode { node } => (node, "removed"),
                 _ => continue,
             };
-            match propose(&placement, change).await {
+            match propose_placement_change(&placement, change).await {
                 Ok(()) => tracing::info!(%node, step, "retiring a node that was replaced"),
                 Err(reason) if logged_warnings.insert((node, reason.clone())) => {
                     tracing::warn!(%node, step, reason, "failed to retire a node that was replaced; retrying");
@@ -109,8 +109,8 @@ async fn apply_due_membership_changes(
                 Err(_) => {}
             }
         }
-        for node in required_changes.removed_from_placement {
-            let command = catalog::Command::new(clock.now(), catalog::Change::RemoveNode(node));
+        for node in required_changes.nodes_removed_from_placement {
+            let command = catalog::Command::new(clock.now(), catalog::CatalogChange::RemoveNode(node));
             let reason = match catalog.propose(command, PROPOSE_TIMEOUT).await {
                 Ok(Ok(_)) => continue,
                 Ok(Err(rejection)) => rejection.to_string(),
@@ -123,7 +123,10 @@ async fn apply_due_membership_changes(
     }
 }
 
-async fn propose(placement: &PlacementHandle, change: PlacementChange) -> Result<(), String> {
+async fn propose_placement_change(
+    placement: &PlacementHandle,
+    change: PlacementChange,
+) -> Result<(), String> {
     let command = Command { changes: vec![change] }.to_bytes();
     let reply = placement.propose_bytes(command, PROPOSE_TIMEOUT).await.map_err(|error| error.to_string())?;
     let outcomes = reply_from_bytes(&reply).map_err(|error| error.to_string())?;
@@ -136,8 +139,8 @@ async fn propose(placement: &PlacementHandle, change: PlacementChange) -> Result
 #[cfg(test)]
 mod tests {
     use meridian_metadata::catalog::FeatureLevel;
-    use meridian_metadata::catalog::{Genesis, RegionRow};
-    use meridian_metadata::placement::{Bootstrap, SkippedTransaction};
+    use meridian_metadata::catalog::{BootstrapCluster, RegionRow};
+    use meridian_metadata::placement::{BootstrapPlacement, SkippedTransaction};
     use meridian_types::{Lane, Offset, ProducerId, RegionId, Timestamp};
 
     use super::*;
@@ -159,14 +162,14 @@ mod tests {
         let founder = node_with_level(1, old_level);
         let cluster = meridian_types::ClusterUuid(founder.disk.0);
         let (regions, nodes) =
-            (vec![RegionRow::first_incarnation(region, region_name("eu"), 4)], vec![founder.clone()]);
-        let genesis = Genesis { cluster, feature_level: old_level, regions, nodes };
-        apply(&mut state, catalog::Change::Genesis(genesis));
-        apply(&mut state, catalog::Change::RegisterNode(node_with_level(2, old_level)));
+            (vec![RegionRow::at_first_incarnation(region, region_name("eu"), 4)], vec![founder.clone()]);
+        let genesis = BootstrapCluster { cluster, feature_level: old_level, regions, founders: nodes };
+        apply(&mut state, catalog::CatalogChange::BootstrapCluster(genesis));
+        apply(&mut state, catalog::CatalogChange::RegisterNode(node_with_level(2, old_level)));
         let NodeRow { id: node, disk, peer_address, client_address, .. } = founder;
         let nodes = vec![JoinRequest { node, disk, peer_address, client_address }];
         placement
-            .apply_change(PlacementChange::Bootstrap(Bootstrap {
+            .apply_change(PlacementChange::Bootstrap(BootstrapPlacement {
                 cluster,
                 region,
                 replication_factor: 1,
@@ -174,7 +177,10 @@ mod tests {
             }))
             .unwrap();
         let member_ids = |placement: &Placement, state: &Catalog| -> Vec<u32> {
-            compute_members(&region_name("eu"), placement, state).into_keys().map(|node| node.0).collect()
+            compute_desired_members(&region_name("eu"), placement, state)
+                .into_keys()
+                .map(|node| node.0)
+                .collect()
         };
         assert_eq!(member_ids(&placement, &state), [1, 2]);
 
@@ -184,13 +190,18 @@ mod tests {
             first_offset: Offset(3),
             lane_end_offset: Offset(9),
             skipped_at: Timestamp(1),
-            committed_at: None,
+            commit_discovered_at: None,
         };
-        for change in [PlacementChange::PutSkip(skip), PlacementChange::RemoveSkip(skip)] {
+        for change in
+            [PlacementChange::PutSkippedTransaction(skip), PlacementChange::RemoveSkippedTransaction(skip)]
+        {
             placement.apply_change(change).unwrap();
             assert_eq!(member_ids(&placement, &state), [1]);
         }
-        apply(&mut state, catalog::Change::RegisterNode(node_with_level(2, FeatureLevel::V0_3.number())));
+        apply(
+            &mut state,
+            catalog::CatalogChange::RegisterNode(node_with_level(2, FeatureLevel::V0_3.number())),
+        );
         assert_eq!(member_ids(&placement, &state), [1, 2], "it was upgraded");
     }
 }

@@ -18,7 +18,7 @@ pub fn mirrored_seq_lookup(
 ) -> MirroredSeqLookup {
     Arc::new(move |shard| {
         (shard.origin == local_origin)
-            .then(|| min_mirrored_seq(&catalog.state(), shard, &durable_marks.for_shard(shard)))
+            .then(|| min_mirrored_seq(&catalog.state(), shard, &durable_marks.marks_for_shard(shard)))
     })
 }
 
@@ -26,9 +26,10 @@ pub fn mirrored_seq_lookup(
 /// this node started counts as having no frames, unless it is joining: an abandoned join must not block retention.
 fn min_mirrored_seq(state: &Catalog, shard: ShardId, marks: &[(RegionName, DurableMark)]) -> Seq {
     let other_regions = state
-        .live_regions()
-        .filter(|region| region.id != shard.origin.region && state.may_store(region.id, shard.no));
-    let regions_with_nodes = other_regions.filter(|region| !state.remaining_nodes(&region.name).is_empty());
+        .event_storing_regions()
+        .filter(|region| region.id != shard.origin.region && state.may_store_shard(region.id, shard.no));
+    let regions_with_nodes =
+        other_regions.filter(|region| !state.nodes_without_replacement(&region.name).is_empty());
     let mirrored_seqs = regions_with_nodes.filter_map(|region| {
         let durable_mark =
             marks.iter().find(|(name, _)| *name == region.name).map(|(_, durable_mark)| *durable_mark);
@@ -44,7 +45,7 @@ fn min_mirrored_seq(state: &Catalog, shard: ShardId, marks: &[(RegionName, Durab
 
 #[cfg(test)]
 mod tests {
-    use meridian_metadata::catalog::{Change, Command};
+    use meridian_metadata::catalog::{CatalogChange, Command};
     use meridian_types::{LeaderEpoch, NodeId, RegionId, ShardNo, Timestamp};
 
     use super::*;
@@ -73,7 +74,7 @@ mod tests {
             Seq::ZERO,
             "of disks that are lost"
         );
-        state.apply(Command::new(Timestamp(2), Change::RemoveNode(NodeId(3)))).unwrap();
+        state.apply(Command::new(Timestamp(2), CatalogChange::RemoveNode(NodeId(3)))).unwrap();
         assert_eq!(
             mirrored_seq_for(&state, &[durable_mark("eu", 1, 9)]),
             Seq(9),

@@ -13,8 +13,8 @@ use futures::future::BoxFuture;
 use meridian_metadata::CatalogHandle;
 use meridian_metadata::catalog::{Catalog, RegionRow, RetentionPolicy};
 use meridian_mirror::DroppedFramesHandler;
-use meridian_shard::{EarlyDeletion, ReadError, Reader};
-use meridian_storage::{DroppedLane, DroppedRun};
+use meridian_shard::{EarlyDeletion, LogReader, ReadError};
+use meridian_storage::{DroppedFrameRun, DroppedLaneSummary};
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Clock, Lane, Offset, RegionId, RegionName, Seq, ShardId, Timestamp};
 use meridian_wire::v1::word::Word;
@@ -25,21 +25,21 @@ use crate::region::Region;
 use crate::sources::history_limit;
 
 /// How long an expired gap stays listed, so that an operator can find out why the gap was reported to readers.
-const GAP_LIST_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
+const EXPIRED_GAP_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// Events that were dropped because a disk was full are grouped into periods by arrival time. A period's length is the
 /// stream's retention time divided by this number.
-const GAP_PERIODS_PER_RETENTION: u64 = 16;
+const GAP_TIME_BUCKETS_PER_RETENTION: u64 = 16;
 
 /// Whether the events in a gap would still be retained by this region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GapStatus {
     /// The events are missing, and are still within the local region's retention.
-    Missed,
+    WithinRetention,
     /// The region's own retention would have deleted the events by now.
     Expired,
     /// The gap no longer matters: the stream was deleted, or the gap's events were trimmed or expired long ago.
-    Obsolete,
+    NoLongerRelevant,
 }
 
 impl GapStatus {
@@ -50,102 +50,106 @@ impl GapStatus {
             .trim_cursor
             .as_ref()
             .map_or(Offset::ZERO, |cursor| cursor.next(lane.origin, lane.partition));
-        if retention.deleted || trim_offset >= gap.end_offset {
-            return Self::Obsolete;
+        if retention.is_stream_deleted || trim_offset >= gap.end_offset {
+            return Self::NoLongerRelevant;
         }
-        let is_expired = has_expired(gap, &retention, now);
+        let is_expired = has_gap_expired(gap, &retention, now);
         let is_within_list_retention =
-            now.0 < gap.skipped_at.0.saturating_add(saturating_millis(GAP_LIST_RETENTION));
+            now.0 < gap.skipped_at.0.saturating_add(duration_to_millis_saturating(EXPIRED_GAP_RETENTION));
         if gap.cause != GapCause::NeverReceived {
             // The events were dropped because a disk was full. To decide whether retention would have deleted them
             // anyway, use only the age limit: it is unknown when a size limit would have applied.
             return if is_expired || retention.max_age.is_none() && !is_within_list_retention {
-                Self::Obsolete
+                Self::NoLongerRelevant
             } else {
-                Self::Missed
+                Self::WithinRetention
             };
         }
         // The events do not count as missed if this region would have deleted them anyway: either they have expired
         // here, or this region's retention is at least as strict as the origin's.
         if is_expired
-            || retains_no_more_than(&retention, &state.retention_policy(lane.stream, lane.origin.region))
+            || is_retention_at_least_as_strict(
+                &retention,
+                &state.retention_policy(lane.stream, lane.origin.region),
+            )
         {
-            if is_within_list_retention { Self::Expired } else { Self::Obsolete }
+            if is_within_list_retention { Self::Expired } else { Self::NoLongerRelevant }
         } else {
-            Self::Missed
+            Self::WithinRetention
         }
     }
 }
 
-fn has_expired(gap: &Gap, retention: &RetentionPolicy, now: Timestamp) -> bool {
-    retention
-        .max_age
-        .is_some_and(|age| now.0 >= gap.newest_received_at.0.saturating_add(saturating_millis(age)))
+fn has_gap_expired(gap: &Gap, retention: &RetentionPolicy, now: Timestamp) -> bool {
+    retention.max_age.is_some_and(|age| {
+        now.0 >= gap.newest_event_received_at.0.saturating_add(duration_to_millis_saturating(age))
+    })
 }
 
 /// Whether `local_region` would keep a gap's events, although the node that sent the checkpoint lacks them. That node can
 /// be in any region, including one with a shorter retention or a limited history.
-fn is_worth_searching(gap: &Gap, state: &Catalog, local_region: RegionId, now: Timestamp) -> bool {
+fn is_gap_worth_searching(gap: &Gap, state: &Catalog, local_region: RegionId, now: Timestamp) -> bool {
     let retention = state.retention_policy(gap.lane.stream, local_region);
     let keeps_less = |region: &Arc<RegionRow>| {
         let other = state.retention_policy(gap.lane.stream, region.id);
         let has_limit = other.max_age.is_some() || other.max_bytes_per_lane.is_some();
-        has_limit && !retains_no_more_than(&retention, &other)
-            || region.history_start().is_some_and(|start| gap.newest_received_at < start)
+        has_limit && !is_retention_at_least_as_strict(&retention, &other)
+            || region.history_start().is_some_and(|start| gap.newest_event_received_at < start)
     };
     match GapStatus::evaluate(gap, state, local_region, now) {
-        GapStatus::Missed => true,
+        GapStatus::WithinRetention => true,
         GapStatus::Expired => {
-            !has_expired(gap, &retention, now)
-                && state.live_regions().filter(|region| region.id != local_region).any(keeps_less)
+            !has_gap_expired(gap, &retention, now)
+                && state.event_storing_regions().filter(|region| region.id != local_region).any(keeps_less)
         }
-        GapStatus::Obsolete => false,
+        GapStatus::NoLongerRelevant => false,
     }
 }
 
 /// Whether a lane's deleted events are from before `region` was added, and it would not have kept them.
-fn is_unwanted_history(
+fn is_history_region_would_not_keep(
     state: &Catalog,
     region: &RegionRow,
     lane: Lane,
-    dropped: &DroppedLane,
+    dropped: &DroppedLaneSummary,
     now: Timestamp,
 ) -> bool {
     let gap = never_received_gap(lane, Offset::ZERO, dropped, now);
     history_limit(region).is_some_and(|limit| limit.excludes(lane.origin, dropped.tenant, dropped.last_hlc))
-        || region.added_at.is_some_and(|added_at| gap.newest_received_at < added_at)
-            && !is_worth_searching(&gap, state, region.id, now)
+        || region.added_at.is_some_and(|added_at| gap.newest_event_received_at < added_at)
+            && !is_gap_worth_searching(&gap, state, region.id, now)
 }
 
-fn never_received_gap(lane: Lane, start_offset: Offset, dropped: &DroppedLane, now: Timestamp) -> Gap {
+fn never_received_gap(lane: Lane, start_offset: Offset, dropped: &DroppedLaneSummary, now: Timestamp) -> Gap {
     Gap {
         lane,
         start_offset,
-        end_offset: dropped.end,
+        end_offset: dropped.end_offset,
         skipped_at: now,
-        newest_received_at: dropped.last_hlc.time(),
+        newest_event_received_at: dropped.last_hlc.time(),
         unreachable_regions: Vec::new(),
         cause: GapCause::NeverReceived,
     }
 }
 
 /// Whether `other` has a retention limit and `retention` is at least as strict.
-fn retains_no_more_than(retention: &RetentionPolicy, other: &RetentionPolicy) -> bool {
+fn is_retention_at_least_as_strict(retention: &RetentionPolicy, other: &RetentionPolicy) -> bool {
     let has_limit = other.max_age.is_some() || other.max_bytes_per_lane.is_some();
     has_limit
         && retention.max_age.unwrap_or(Duration::MAX) <= other.max_age.unwrap_or(Duration::MAX)
         && retention.max_bytes_per_lane.unwrap_or(u64::MAX) <= other.max_bytes_per_lane.unwrap_or(u64::MAX)
 }
 
-/// Divides time into periods, `GAP_PERIODS_PER_RETENTION` of which make up the stream's retention `age`, and returns the
+/// Divides time into periods, `GAP_TIME_BUCKETS_PER_RETENTION` of which make up the stream's retention `age`, and returns the
 /// start of the period that contains `received_at`. Returns 0 if the stream has no age limit.
-fn period_start(received_at: Timestamp, age: Option<Duration>) -> Timestamp {
+fn gap_time_bucket_start(received_at: Timestamp, age: Option<Duration>) -> Timestamp {
     Timestamp(age.map_or(0, |age| {
-        received_at.0 - received_at.0 % (saturating_millis(age) / GAP_PERIODS_PER_RETENTION).max(1)
+        received_at.0
+            - received_at.0 % (duration_to_millis_saturating(age) / GAP_TIME_BUCKETS_PER_RETENTION).max(1)
     }))
 }
 
-fn saturating_millis(duration: Duration) -> u64 {
+fn duration_to_millis_saturating(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
@@ -167,16 +171,16 @@ impl GapRecorder {
     /// Returns a gap for each lane in which this region never received some of the events of `dropped_run`, a run of
     /// deleted frames.
     fn find_gaps(
-        reader: &Reader,
+        reader: &LogReader,
         shard: ShardId,
-        dropped_run: &DroppedRun,
+        dropped_run: &DroppedFrameRun,
         now: Timestamp,
     ) -> Result<Vec<Gap>, ReadError> {
         let mut gaps = Vec::new();
         for (stream, partition, dropped_lane) in dropped_run.lanes() {
             let lane = Lane { stream, partition, origin: shard.origin };
-            let start_offset = reader.lane(lane)?.map_or(Offset::ZERO, |state| state.end);
-            if start_offset < dropped_lane.end && partition != ORDER_PARTITION {
+            let start_offset = reader.lane_state(lane)?.map_or(Offset::ZERO, |state| state.end_offset);
+            if start_offset < dropped_lane.end_offset && partition != ORDER_PARTITION {
                 gaps.push(never_received_gap(lane, start_offset, dropped_lane, now));
             }
         }
@@ -189,7 +193,7 @@ impl GapRecorder {
     async fn evaluate_gaps(
         &self,
         shard: ShardId,
-        dropped_run: DroppedRun,
+        dropped_run: DroppedFrameRun,
     ) -> (Vec<(Gap, GapStatus)>, Option<Timestamp>) {
         let Some(host) = self.region.0.shard_host.get() else { return (Vec::new(), None) };
         let (reader, now, local_region) = (host.reader(), self.clock.now(), host.local_origin().region);
@@ -217,19 +221,20 @@ impl GapRecorder {
             let status = GapStatus::evaluate(&gap, &state, local_region, now);
             (gap, status)
         });
-        (gaps.filter(|(_, status)| *status != GapStatus::Obsolete).collect(), started_at)
+        (gaps.filter(|(_, status)| *status != GapStatus::NoLongerRelevant).collect(), started_at)
     }
 
-    async fn record_skip(
+    async fn record_skipped_frames(
         &self,
         shard: ShardId,
-        dropped_run: DroppedRun,
+        dropped_run: DroppedFrameRun,
         unreachable_regions: Vec<RegionName>,
     ) {
         let (mut evaluated_gaps, started_at) = self.evaluate_gaps(shard, dropped_run).await;
         // Events received before this region began to mirror the shard do not count as a gap.
-        evaluated_gaps
-            .retain(|(gap, _)| started_at.is_none_or(|started_at| gap.newest_received_at >= started_at));
+        evaluated_gaps.retain(|(gap, _)| {
+            started_at.is_none_or(|started_at| gap.newest_event_received_at >= started_at)
+        });
         if evaluated_gaps.is_empty() {
             return;
         }
@@ -243,7 +248,7 @@ impl GapRecorder {
     }
 
     /// Records gaps for events that were dropped because a disk was full.
-    pub async fn record_early_drops(&self, early_drops: Vec<EarlyDeletion>) {
+    pub async fn record_early_deletions(&self, early_drops: Vec<EarlyDeletion>) {
         let Some(local_origin) = self.region.0.local_origin() else { return };
         let (state, now) = (self.catalog.state(), self.clock.now());
         let to_gap = |EarlyDeletion {
@@ -251,11 +256,11 @@ impl GapRecorder {
                           start_offset,
                           end_offset,
                           first_event_received_at,
-                          last_received_at,
+                          last_event_received_at,
                           ..
                       }| {
-            let cause = GapCause::DroppedEarly {
-                period_start: period_start(
+            let cause = GapCause::DroppedBeforeExpiry {
+                earliest_received_at: gap_time_bucket_start(
                     first_event_received_at,
                     state.retention_policy(lane.stream, local_origin.region).max_age,
                 ),
@@ -265,7 +270,7 @@ impl GapRecorder {
                 start_offset,
                 end_offset,
                 skipped_at: now,
-                newest_received_at: last_received_at,
+                newest_event_received_at: last_event_received_at,
                 unreachable_regions: Vec::new(),
                 cause,
             }
@@ -276,12 +281,12 @@ impl GapRecorder {
     /// Stores gaps locally and broadcasts them to the region's other nodes.
     async fn store_and_broadcast_gaps(&self, gaps: Vec<Gap>) {
         let (region, state, now) = (self.region.clone(), self.catalog.state(), self.clock.now());
-        region.0.broadcast(&Word::Gaps(gaps::to_wire(&gaps)));
+        region.0.broadcast(&Word::Gaps(gaps::gaps_to_wire(&gaps)));
         let update_task = tokio::task::spawn_blocking(move || {
             let local_region = region.0.local_origin().map(|local_region| local_region.region);
             let is_obsolete = |gap: &Gap| {
                 local_region.is_some_and(|local_region| {
-                    GapStatus::evaluate(gap, &state, local_region, now) == GapStatus::Obsolete
+                    GapStatus::evaluate(gap, &state, local_region, now) == GapStatus::NoLongerRelevant
                 })
             };
             region.gaps().remove_expired(is_obsolete);
@@ -292,12 +297,12 @@ impl GapRecorder {
 }
 
 impl DroppedFramesHandler for GapRecorder {
-    fn is_unwanted_history(&self, shard: ShardId, dropped_run: &DroppedRun) -> bool {
+    fn is_unwanted_history(&self, shard: ShardId, dropped_run: &DroppedFrameRun) -> bool {
         let (state, now) = (self.catalog.state(), self.clock.now());
         let region = state.region_by_name(&self.region.0.identity.region);
         region.filter(|region| region.added_at.is_some()).is_some_and(|region| {
             dropped_run.lanes().all(|(stream, partition, dropped)| {
-                is_unwanted_history(
+                is_history_region_would_not_keep(
                     &state,
                     region,
                     Lane { stream, partition, origin: shard.origin },
@@ -308,38 +313,38 @@ impl DroppedFramesHandler for GapRecorder {
         })
     }
 
-    fn are_frames_needed(&self, shard: ShardId, dropped_run: DroppedRun) -> BoxFuture<'_, bool> {
+    fn are_frames_needed(&self, shard: ShardId, dropped_run: DroppedFrameRun) -> BoxFuture<'_, bool> {
         async move {
             let (evaluated_gaps, started_at) = self.evaluate_gaps(shard, dropped_run).await;
             // Events received after the mirror started are always needed, because readers may wait for them. Older
             // events are needed only if this region would retain them.
             let is_after_start =
-                |gap: &Gap| started_at.is_none_or(|started_at| gap.newest_received_at >= started_at);
+                |gap: &Gap| started_at.is_none_or(|started_at| gap.newest_event_received_at >= started_at);
             let (state, now) = (self.catalog.state(), self.clock.now());
             self.region.0.local_origin().is_some_and(|local_origin| {
                 let mut gaps = evaluated_gaps.iter().map(|(gap, _)| gap);
                 gaps.any(|gap| {
-                    is_after_start(gap) || is_worth_searching(gap, &state, local_origin.region, now)
+                    is_after_start(gap) || is_gap_worth_searching(gap, &state, local_origin.region, now)
                 })
             })
         }
         .boxed()
     }
 
-    fn report_skipped(
+    fn report_skipped_frames(
         &self,
         shard: ShardId,
-        dropped_run: DroppedRun,
+        dropped_run: DroppedFrameRun,
         unreachable_regions: Vec<RegionName>,
     ) -> BoxFuture<'_, ()> {
-        self.record_skip(shard, dropped_run, unreachable_regions).boxed()
+        self.record_skipped_frames(shard, dropped_run, unreachable_regions).boxed()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use meridian_metadata::catalog::{
-        AddRegion, Change, Command, CreateStream, RegionChange, RegionRetention, StreamSettings,
+        AddRegion, CatalogChange, Command, CreateStream, RegionChange, RegionRetention, StreamSettings,
     };
     use meridian_types::{Cursor, Hlc, NodeId, Origin, Partition, StreamId, StreamName, TenantId};
 
@@ -363,38 +368,38 @@ mod tests {
             };
             let create =
                 CreateStream { tenant: TenantId::DEFAULT, name: StreamName::new(name).unwrap(), settings };
-            state.apply(Command::new(Timestamp(1), Change::CreateStream(create))).unwrap();
+            state.apply(Command::new(Timestamp(1), CatalogChange::CreateStream(create))).unwrap();
         }
         let now = Timestamp(10 * DAY_MS);
-        let full = RegionRow::first_incarnation(RegionId(3), region_name("ap"), 4);
+        let full = RegionRow::at_first_incarnation(RegionId(3), region_name("ap"), 4);
         let full = RegionRow { added_at: Some(now), ..full };
-        let limited = RegionRow { history_from: Some(Timestamp(9 * DAY_MS)), ..full.clone() };
+        let limited = RegionRow { copy_history_from: Some(Timestamp(9 * DAY_MS)), ..full.clone() };
         // `retention_policy` needs the region's row.
         let add = AddRegion {
             name: full.name.clone(),
             shard_count: 4,
             founders: vec![NodeId(3)],
-            history_from: None,
+            copy_history_from: None,
             is_witness: false,
-            replace: false,
+            replaces_incomplete_region: false,
         };
-        state.apply(Command::new(now, Change::Region(RegionChange::Add(add)))).unwrap();
+        state.apply(Command::new(now, CatalogChange::Region(RegionChange::Add(add)))).unwrap();
         let is_unwanted = |region: &RegionRow, stream: u64, day: u64| {
             let lane = Lane {
                 stream: StreamId(stream),
                 partition: Partition(0),
                 origin: Origin::first(RegionId(1)),
             };
-            let dropped = DroppedLane {
+            let dropped = DroppedLaneSummary {
                 tenant: TenantId::DEFAULT,
-                start: Offset(5),
-                end: Offset(5),
+                start_offset: Offset(5),
+                end_offset: Offset(5),
                 event_count: 5,
                 payload_bytes: 50,
                 last_hlc: Hlc((day * DAY_MS) << 16),
                 last_timestamp: Timestamp(0),
             };
-            is_unwanted_history(&state, region, lane, &dropped, now)
+            is_history_region_would_not_keep(&state, region, lane, &dropped, now)
         };
         assert!(is_unwanted(&full, 1, 8));
         assert!(!is_unwanted(&full, 1, 11), "published after the region was added");
@@ -415,45 +420,47 @@ mod tests {
         };
         let stream = StreamName::new("orders").unwrap();
         let create_request = CreateStream { tenant: TenantId::DEFAULT, name: stream, settings };
-        state.apply(Command::new(Timestamp(1), Change::CreateStream(create_request))).unwrap();
+        state.apply(Command::new(Timestamp(1), CatalogChange::CreateStream(create_request))).unwrap();
         let lane = Lane { stream: StreamId(1), partition: Partition(0), origin: Origin::first(RegionId(1)) };
         let gap = Gap {
             lane,
             start_offset: Offset(10),
             end_offset: Offset(20),
             skipped_at: Timestamp(3 * DAY_MS),
-            newest_received_at: Timestamp(2 * DAY_MS),
+            newest_event_received_at: Timestamp(2 * DAY_MS),
             unreachable_regions: vec![],
             cause: GapCause::NeverReceived,
         };
         let status = |state: &Catalog, region, day| {
             GapStatus::evaluate(&gap, state, RegionId(region), Timestamp(day * DAY_MS))
         };
-        assert_eq!(status(&state, 2, 3), GapStatus::Missed, "eu keeps a week");
+        assert_eq!(status(&state, 2, 3), GapStatus::WithinRetention, "eu keeps a week");
         assert_eq!(status(&state, 2, 9), GapStatus::Expired);
         assert_eq!(
             status(&state, 3, 2),
             GapStatus::Expired,
             "ap keeps no more than the origin, which has dropped it"
         );
-        let early_drop_gap =
-            Gap { cause: GapCause::DroppedEarly { period_start: Timestamp(2 * DAY_MS) }, ..gap.clone() };
+        let early_drop_gap = Gap {
+            cause: GapCause::DroppedBeforeExpiry { earliest_received_at: Timestamp(2 * DAY_MS) },
+            ..gap.clone()
+        };
         let status_at = |time| GapStatus::evaluate(&early_drop_gap, &state, RegionId(1), Timestamp(time));
         assert_eq!(
             [status_at(3 * DAY_MS - 1), status_at(3 * DAY_MS)],
-            [GapStatus::Missed, GapStatus::Obsolete],
+            [GapStatus::WithinRetention, GapStatus::NoLongerRelevant],
             "it was to keep them"
         );
         assert_eq!(
-            period_start(Timestamp(2 * DAY_MS + 7), Some(Duration::from_millis(DAY_MS))),
+            gap_time_bucket_start(Timestamp(2 * DAY_MS + 7), Some(Duration::from_millis(DAY_MS))),
             Timestamp(2 * DAY_MS)
         );
         let mut trim_cursor = Cursor::start(StreamId(1));
         trim_cursor.set(lane.origin, lane.partition, Offset(19));
-        state.apply(Command::new(Timestamp(2), Change::TrimStream(trim_cursor.clone()))).unwrap();
-        assert_eq!(status(&state, 2, 3), GapStatus::Missed);
+        state.apply(Command::new(Timestamp(2), CatalogChange::TrimStream(trim_cursor.clone()))).unwrap();
+        assert_eq!(status(&state, 2, 3), GapStatus::WithinRetention);
         trim_cursor.set(lane.origin, lane.partition, Offset(20));
-        state.apply(Command::new(Timestamp(3), Change::TrimStream(trim_cursor))).unwrap();
-        assert_eq!(status(&state, 2, 3), GapStatus::Obsolete, "nobody wants it any more");
+        state.apply(Command::new(Timestamp(3), CatalogChange::TrimStream(trim_cursor))).unwrap();
+        assert_eq!(status(&state, 2, 3), GapStatus::NoLongerRelevant, "nobody wants it any more");
     }
 }

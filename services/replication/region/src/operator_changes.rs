@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use meridian_metadata::ProposeError;
 use meridian_metadata::placement::{Command, PlacementChange, reply_from_bytes};
-use meridian_metadata::reconcile::check_removal;
+use meridian_metadata::reconcile::check_node_removal_loses_no_data;
 use meridian_types::{NodeId, Origin, ShardId};
 
 use crate::Region;
@@ -21,7 +21,7 @@ pub enum PlacementChangeError {
     Rejected(String),
     /// The placement group did not respond.
     #[error(transparent)]
-    Group(#[from] ProposeError),
+    ProposeFailed(#[from] ProposeError),
 }
 
 /// The locally known status of the node that a replica is to be moved to.
@@ -30,7 +30,7 @@ enum MoveTargetStatus {
     /// The node is unknown to placement. The placement state machine rejects such a move itself.
     Unknown,
     Unreachable,
-    Full,
+    DiskFull,
     Ready,
 }
 
@@ -39,25 +39,40 @@ impl Region {
     ///
     /// # Errors
     /// Returns a [`PlacementChangeError`] if the change is rejected or cannot be applied.
-    pub async fn request_change(&self, change: PlacementChange) -> Result<(), PlacementChangeError> {
-        if let PlacementChange::Move { to: target_node, shard, .. } = change {
-            check_move(shard, self.0.local_origin(), target_node, self.target_status(target_node))
-                .map_err(PlacementChangeError::Rejected)?;
+    pub async fn request_placement_change(
+        &self,
+        change: PlacementChange,
+    ) -> Result<(), PlacementChangeError> {
+        if let PlacementChange::MoveReplica { to_node: target_node, shard, .. } = change {
+            check_replica_move(
+                shard,
+                self.0.local_origin(),
+                target_node,
+                self.move_target_status(target_node),
+            )
+            .map_err(PlacementChangeError::Rejected)?;
         }
         if let PlacementChange::RemoveNode { node } = change
-            && !self.is_dead_beyond_grace(node)
+            && !self.is_dead_past_rebuild_delay(node)
         {
-            check_removal(&self.0.shard_catalog.past_shard_holders(), &self.placement(), node)
-                .map_err(|rejection| PlacementChangeError::Rejected(rejection.message))?;
+            check_node_removal_loses_no_data(
+                &self.0.shard_catalog.past_incarnation_replicas(),
+                &self.placement(),
+                node,
+            )
+            .map_err(|rejection| PlacementChangeError::Rejected(rejection.message))?;
         }
-        self.request_changes(vec![change]).await
+        self.request_placement_changes(vec![change]).await
     }
 
     /// Applies several placement changes in one command.
     ///
     /// # Errors
     /// [`PlacementChangeError`] for the first rejected change.
-    pub async fn request_changes(&self, changes: Vec<PlacementChange>) -> Result<(), PlacementChangeError> {
+    pub async fn request_placement_changes(
+        &self,
+        changes: Vec<PlacementChange>,
+    ) -> Result<(), PlacementChangeError> {
         let command = Command { changes }.to_bytes();
         let reply = self.0.placement.propose_bytes(command, PROPOSE_TIMEOUT).await?;
         let outcomes = reply_from_bytes(&reply).map_err(ProposeError::from)?;
@@ -68,18 +83,18 @@ impl Region {
     }
 
     /// Whether a node has been down for so long that an operator may give up the data that only it holds.
-    fn is_dead_beyond_grace(&self, node: NodeId) -> bool {
+    fn is_dead_past_rebuild_delay(&self, node: NodeId) -> bool {
         let down_for = self.heartbeat_age(node).unwrap_or_else(|| self.0.started_at.elapsed());
         !self.is_live(node) && down_for >= self.0.config.replica_rebuild_delay
     }
 
-    fn target_status(&self, node: NodeId) -> MoveTargetStatus {
+    fn move_target_status(&self, node: NodeId) -> MoveTargetStatus {
         if self.placement().node(node).is_none() {
             MoveTargetStatus::Unknown
         } else if !self.is_live(node) {
             MoveTargetStatus::Unreachable
         } else if self.is_disk_full(node) {
-            MoveTargetStatus::Full
+            MoveTargetStatus::DiskFull
         } else {
             MoveTargetStatus::Ready
         }
@@ -88,7 +103,7 @@ impl Region {
 
 /// Checks what the placement state machine cannot know: that the target is live and has space, and that the shard is
 /// not from a past incarnation of this region.
-fn check_move(
+fn check_replica_move(
     shard: ShardId,
     local_origin: Option<Origin>,
     target_node: NodeId,
@@ -105,7 +120,7 @@ fn check_move(
         MoveTargetStatus::Unreachable => Err(format!(
             "node {target_node} is unreachable; start it, or choose another node for shard {shard}"
         )),
-        MoveTargetStatus::Full => Err(format!(
+        MoveTargetStatus::DiskFull => Err(format!(
             "the disk of node {target_node} is full (free space is at its reserve); free some space, or choose \
              another node for shard {shard}"
         )),
@@ -127,7 +142,7 @@ mod tests {
     fn move_requires_live_target_with_space_and_current_shard() {
         let (local_origin, target_node) = (Some(origin(1, 2)), NodeId(4));
         let move_error = |origin, target| {
-            check_move(ShardId { origin, no: ShardNo(3) }, local_origin, target_node, target).err()
+            check_replica_move(ShardId { origin, no: ShardNo(3) }, local_origin, target_node, target).err()
         };
         assert_eq!(move_error(origin(1, 2), MoveTargetStatus::Ready), None);
         assert_eq!(
@@ -141,7 +156,7 @@ mod tests {
                 .contains("node 4 is unreachable")
         );
         assert!(
-            move_error(origin(1, 2), MoveTargetStatus::Full).expect("refused").contains("at its reserve")
+            move_error(origin(1, 2), MoveTargetStatus::DiskFull).expect("refused").contains("at its reserve")
         );
         let past_shard_error = move_error(origin(1, 1), MoveTargetStatus::Ready).expect("refused");
         let current_shard = ShardId { origin: origin(1, 2), no: ShardNo(3) };

@@ -8,7 +8,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use meridian_mirror::{
-    Dialer, EncodedMessages, FieldPath, MessageEncoder, NodeIdentity, PeerHello, PeerValidator, SendEncoded,
+    Dialer, EncodedMessages, EncodedMessagesMiddleware, MessageEncoder, NodeIdentity, PeerHello,
+    PeerValidator, ProtobufFieldPath,
 };
 use meridian_storage::Frame;
 use meridian_types::NodeId;
@@ -26,13 +27,13 @@ const BULK_QUEUE_LEN: usize = 4;
 /// Maximum size of a peer message. It must fit a chunk of frames, or a single frame as large as a batch.
 pub(crate) const MAX_MESSAGE_BYTES: usize = 32 * 1024 * 1024;
 /// One control stream and one bulk stream.
-pub(crate) const STREAMS_PER_PEER: usize = 2;
+pub(crate) const GRPC_STREAMS_PER_PEER: usize = 2;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const MIN_RECONNECT_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_RECONNECT_BACKOFF: Duration = Duration::from_secs(1);
 /// The part of a backoff that is never skipped, so that nodes whose handshakes fail cannot make each other redial in a
 /// tight loop.
-const MIN_REDIAL_DELAY: Duration = Duration::from_millis(25);
+const UNSKIPPABLE_RECONNECT_DELAY: Duration = Duration::from_millis(25);
 
 /// A change in the state of a peer connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,24 +41,24 @@ pub(crate) enum PeerEvent {
     /// The connection was established. Messages sent earlier may be lost, and later ones arrive until it breaks again.
     Connected,
     /// The connection broke or could not be established.
-    Broken,
+    Disconnected,
 }
 
 /// A queued message, and the frames that it carries.
-type Outgoing = (v1::Word, Vec<Frame>);
+type OutgoingMessage = (v1::Word, Vec<Frame>);
 
 /// The send queue of one established connection.
 #[derive(Clone)]
 struct SendQueue {
     connection_generation: u64,
-    sender: mpsc::Sender<Outgoing>,
+    sender: mpsc::Sender<OutgoingMessage>,
 }
 
 /// A stream of control messages or bulk data to another node of the region. It reconnects automatically.
 pub(crate) struct MessageStream {
     send_queue_rx: watch::Receiver<Option<SendQueue>>,
     /// Ends the current reconnect backoff early, or the next one if the stream is not waiting.
-    skip_backoff: Arc<Notify>,
+    skip_backoff_signal: Arc<Notify>,
     task: JoinHandle<()>,
 }
 
@@ -69,7 +70,7 @@ impl Drop for MessageStream {
 
 /// The dependencies for opening streams to peers.
 #[derive(Clone)]
-pub(crate) struct Connector {
+pub(crate) struct PeerConnector {
     pub identity: NodeIdentity,
     pub dialer: Arc<dyn Dialer>,
     pub peer_validator: PeerValidator,
@@ -83,7 +84,7 @@ pub(crate) struct PeerConnection {
 }
 
 impl PeerConnection {
-    pub fn new(connector: &Connector, node: NodeId) -> Self {
+    pub fn new(connector: &PeerConnector, node: NodeId) -> Self {
         Self {
             control_stream: MessageStream::new(connector, node, CONTROL_QUEUE_LEN),
             bulk_stream: MessageStream::new(connector, node, BULK_QUEUE_LEN),
@@ -126,8 +127,8 @@ impl PeerConnection {
     /// Makes disconnected streams redial without waiting for their backoff. Call it when the node is known to be up.
     /// The backoff can exceed the time that a new placement driver on that node waits for this node's first heartbeat.
     pub fn skip_backoff(&self) {
-        self.control_stream.skip_backoff.notify_one();
-        self.bulk_stream.skip_backoff.notify_one();
+        self.control_stream.skip_backoff_signal.notify_one();
+        self.bulk_stream.skip_backoff_signal.notify_one();
     }
 
     /// Whether the bulk stream is connected.
@@ -137,16 +138,22 @@ impl PeerConnection {
 }
 
 impl MessageStream {
-    fn new(connector: &Connector, node: NodeId, queue_len: usize) -> Self {
+    fn new(connector: &PeerConnector, node: NodeId, queue_len: usize) -> Self {
         let (session_tx, send_queue_rx) = watch::channel(None);
-        let skip_backoff = Arc::new(Notify::new());
-        let task = tokio::spawn(run(connector.clone(), node, queue_len, session_tx, skip_backoff.clone()));
-        Self { send_queue_rx, skip_backoff, task }
+        let skip_backoff_signal = Arc::new(Notify::new());
+        let task = tokio::spawn(run_message_stream(
+            connector.clone(),
+            node,
+            queue_len,
+            session_tx,
+            skip_backoff_signal.clone(),
+        ));
+        Self { send_queue_rx, skip_backoff_signal, task }
     }
 }
 
-async fn run(
-    connector: Connector,
+async fn run_message_stream(
+    connector: PeerConnector,
     node: NodeId,
     send_queue_capacity: usize,
     session_tx: watch::Sender<Option<SendQueue>>,
@@ -155,12 +162,12 @@ async fn run(
     let mut consecutive_failures = 0u32;
     for connection_generation in 1.. {
         let (sender, receiver) = mpsc::channel(send_queue_capacity);
-        match open(&connector, node, receiver, None).await {
+        match open_message_stream(&connector, node, receiver, None).await {
             Ok(responses) => {
                 consecutive_failures = 0;
                 session_tx.send_replace(Some(SendQueue { connection_generation, sender }));
                 (connector.on_event)(node, PeerEvent::Connected);
-                let reason = run_until_broken(
+                let reason = run_until_disconnected(
                     &connector,
                     node,
                     send_queue_capacity,
@@ -179,20 +186,24 @@ async fn run(
                 consecutive_failures = consecutive_failures.saturating_add(1);
             }
         }
-        (connector.on_event)(node, PeerEvent::Broken);
+        (connector.on_event)(node, PeerEvent::Disconnected);
         let backoff_ceiling = MAX_RECONNECT_BACKOFF
             .min(MIN_RECONNECT_BACKOFF * 2u32.saturating_pow(consecutive_failures.min(6)));
-        let backoff = rand::rng().random_range(MIN_REDIAL_DELAY..=backoff_ceiling);
-        tokio::time::sleep(MIN_REDIAL_DELAY).await;
-        let _ = tokio::time::timeout(backoff.saturating_sub(MIN_REDIAL_DELAY), skip_backoff.notified()).await;
+        let backoff = rand::rng().random_range(UNSKIPPABLE_RECONNECT_DELAY..=backoff_ceiling);
+        tokio::time::sleep(UNSKIPPABLE_RECONNECT_DELAY).await;
+        let _ = tokio::time::timeout(
+            backoff.saturating_sub(UNSKIPPABLE_RECONNECT_DELAY),
+            skip_backoff.notified(),
+        )
+        .await;
     }
 }
 
 /// Waits until the connection breaks and returns the reason. A connection that reaches its maximum age is replaced
 /// without losing or reordering messages: the new one sends nothing until the peer has drained the old one. The
 /// replacement therefore keeps the same `connection_generation`.
-async fn run_until_broken(
-    connector: &Connector,
+async fn run_until_disconnected(
+    connector: &PeerConnector,
     node: NodeId,
     queue_len: usize,
     connection_generation: u64,
@@ -212,7 +223,9 @@ async fn run_until_broken(
         }
         let (sender, receiver) = mpsc::channel(queue_len);
         let (drained_tx, drained_rx) = oneshot::channel();
-        let Ok(new_responses) = open(connector, node, receiver, Some(drained_rx)).await else { continue };
+        let Ok(new_responses) = open_message_stream(connector, node, receiver, Some(drained_rx)).await else {
+            continue;
+        };
         session_tx.send_replace(Some(SendQueue { connection_generation, sender }));
         match tokio::time::timeout(CONNECT_TIMEOUT, responses.message()).await {
             Ok(Ok(None)) => {}
@@ -230,10 +243,10 @@ fn describe_disconnect(end_result: Result<Option<v1::Hello>, Status>) -> String 
 
 /// Connects to `node` and exchanges `Hello` messages. If `drained_rx` is set, the messages queued in `receiver` are not
 /// sent until `drained_rx` fires.
-async fn open(
-    connector: &Connector,
+async fn open_message_stream(
+    connector: &PeerConnector,
     node: NodeId,
-    receiver: mpsc::Receiver<Outgoing>,
+    receiver: mpsc::Receiver<OutgoingMessage>,
     drained_rx: Option<oneshot::Receiver<()>>,
 ) -> Result<Streaming<v1::Hello>, String> {
     let result =
@@ -242,36 +255,36 @@ async fn open(
 }
 
 /// Waits for a message, and encodes it together with the messages that are ready behind it.
-async fn next_write(
-    mut receiver: mpsc::Receiver<Outgoing>,
-) -> Option<(Vec<Bytes>, mpsc::Receiver<Outgoing>)> {
+async fn encode_next_messages(
+    mut receiver: mpsc::Receiver<OutgoingMessage>,
+) -> Option<(Vec<Bytes>, mpsc::Receiver<OutgoingMessage>)> {
     let mut encoder = MessageEncoder::default();
-    encode(receiver.recv().await?, &mut encoder);
+    encode_outgoing_message(receiver.recv().await?, &mut encoder);
     while !encoder.is_full()
         && let Ok(message) = receiver.try_recv()
     {
-        encode(message, &mut encoder);
+        encode_outgoing_message(message, &mut encoder);
     }
     Some((encoder.finish(), receiver))
 }
 
-fn encode((mut message, frames): Outgoing, encoder: &mut MessageEncoder) {
+fn encode_outgoing_message((mut message, frames): OutgoingMessage, encoder: &mut MessageEncoder) {
     if let Some(v1::word::Word::Publish(publish)) = &mut message.word {
         let batch = std::mem::take(&mut publish.batch);
-        encoder.push_bytes(&message, FieldPath::FORWARDED_BATCH, &batch);
+        encoder.push_bytes(&message, ProtobufFieldPath::FORWARDED_BATCH, &batch);
     } else {
-        encoder.push_frames(&message, FieldPath::REPLICA_FRAMES, &frames);
+        encoder.push_frames(&message, ProtobufFieldPath::REPLICA_FRAMES, &frames);
     }
 }
 
 async fn handshake(
-    connector: &Connector,
+    connector: &PeerConnector,
     node: NodeId,
-    receiver: mpsc::Receiver<Outgoing>,
+    receiver: mpsc::Receiver<OutgoingMessage>,
     drained_rx: Option<oneshot::Receiver<()>>,
 ) -> Result<Streaming<v1::Hello>, String> {
     let channel = connector.dialer.dial(node).await?;
-    let mut client = RegionServiceClient::new(SendEncoded(channel));
+    let mut client = RegionServiceClient::new(EncodedMessagesMiddleware(channel));
     let hello = v1::Word { word: Some(v1::word::Word::Hello(connector.identity.to_hello())) };
     let drain_future = async move {
         if let Some(drained_rx) = drained_rx
@@ -285,7 +298,7 @@ async fn handshake(
     };
     let opening_writes = stream::iter([vec![encode_grpc_frame(&hello)]])
         .chain(stream::once(drain_future).filter_map(std::future::ready));
-    let writes = opening_writes.chain(stream::unfold(receiver, next_write));
+    let writes = opening_writes.chain(stream::unfold(receiver, encode_next_messages));
     let mut request = Request::new(stream::empty::<v1::Word>());
     request.extensions_mut().insert(EncodedMessages::new(writes));
     let response = client.speak(request).await.map_err(|status| status.message().to_owned())?;
@@ -295,7 +308,7 @@ async fn handshake(
         PeerHello::parse(&hello.ok_or("the node did not send Hello")?).map_err(|error| error.to_string())?;
     peer_hello.check_compatible(&connector.identity).map_err(|error| error.to_string())?;
     (connector.peer_validator)(&peer_hello).map_err(|error| error.to_string())?;
-    peer_hello.check_same_region_incarnation(&connector.identity).map_err(|error| error.to_string())?;
+    peer_hello.check_same_region_and_incarnation(&connector.identity).map_err(|error| error.to_string())?;
     if peer_hello.identity.node != node {
         return Err(format!("its address leads to node {}", peer_hello.identity.node));
     }
@@ -333,13 +346,13 @@ mod tests {
 
     fn connect_to_unreachable_node() -> (PeerConnection, Arc<FailingDialer>) {
         let dialer = Arc::new(FailingDialer::default());
-        let connector = Connector {
+        let connector = PeerConnector {
             identity: NodeIdentity {
                 cluster: ClusterUuid::default(),
                 region: region_name("us"),
                 node: NodeId(1),
                 disk: DiskUuid::default(),
-                boot_count: Boot(1),
+                boot_number: Boot(1),
                 incarnation: Incarnation(1),
             },
             dialer: dialer.clone(),
@@ -357,8 +370,8 @@ mod tests {
             sleep(10 * MAX_RECONNECT_BACKOFF).await;
             dialer.take_dial_count();
             connection.skip_backoff();
-            sleep(2 * MIN_REDIAL_DELAY).await;
-            assert!(dialer.take_dial_count() >= STREAMS_PER_PEER);
+            sleep(2 * UNSKIPPABLE_RECONNECT_DELAY).await;
+            assert!(dialer.take_dial_count() >= GRPC_STREAMS_PER_PEER);
         }
     }
 
@@ -369,6 +382,6 @@ mod tests {
             connection.skip_backoff();
             sleep(Duration::from_millis(1)).await;
         }
-        assert_eq!(dialer.take_dial_count(), STREAMS_PER_PEER);
+        assert_eq!(dialer.take_dial_count(), GRPC_STREAMS_PER_PEER);
     }
 }

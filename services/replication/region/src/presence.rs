@@ -8,11 +8,11 @@ use meridian_types::NodeId;
 use crate::region::Region;
 
 /// Maximum time that two nodes are expected to need to connect to each other after one of them starts.
-const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(4);
+const PEER_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The liveness of a node of the region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Presence {
+pub enum NodeLiveness {
     /// The node sent a heartbeat recently.
     Live,
     /// The node is a member and its heartbeats are overdue.
@@ -20,56 +20,58 @@ pub enum Presence {
     /// The node runs but is not a member yet, or is a new member that has not sent a heartbeat.
     Joining,
     /// The node was admitted but has not connected.
-    Absent,
+    NeverConnected,
     /// The peer's state is unknown, because this node only recently started listening for heartbeats.
     Unknown,
 }
 
-/// The local observations from which a peer's [`Presence`] is derived.
+/// The local observations from which a peer's [`NodeLiveness`] is derived.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PeerObservation {
     /// Whether the region's placement lists the peer as a member.
     pub is_placement_member: bool,
     /// Whether the peer joined the placement group after this node started listening for heartbeats.
-    pub joined_since_listening_began: bool,
+    pub joined_after_listening_began: bool,
     /// Time since the peer's last heartbeat, or `None` if there has been none.
     pub heartbeat_age: Option<Duration>,
     /// How long this node has been listening for heartbeats.
-    pub listening_duration: Duration,
+    pub heartbeat_listening_duration: Duration,
 }
 
 impl PeerObservation {
-    pub fn compute_presence(self, dead_after: Duration) -> Presence {
+    pub fn compute_liveness(self, dead_after: Duration) -> NodeLiveness {
         let is_recent = self.heartbeat_age.is_some_and(|heartbeat_age| heartbeat_age < dead_after);
         match (self.is_placement_member, self.heartbeat_age) {
-            (true, _) if is_recent => Presence::Live,
-            (true, Some(_)) => Presence::Dead,
-            (true, None) if self.joined_since_listening_began => Presence::Joining,
-            (true, None) if self.listening_duration < DISCOVERY_TIMEOUT.max(dead_after) => Presence::Unknown,
-            (true, None) => Presence::Dead,
-            (false, _) if is_recent => Presence::Joining,
-            (false, _) => Presence::Absent,
+            (true, _) if is_recent => NodeLiveness::Live,
+            (true, Some(_)) => NodeLiveness::Dead,
+            (true, None) if self.joined_after_listening_began => NodeLiveness::Joining,
+            (true, None) if self.heartbeat_listening_duration < PEER_DISCOVERY_TIMEOUT.max(dead_after) => {
+                NodeLiveness::Unknown
+            }
+            (true, None) => NodeLiveness::Dead,
+            (false, _) if is_recent => NodeLiveness::Joining,
+            (false, _) => NodeLiveness::NeverConnected,
         }
     }
 }
 
 impl Region {
     /// Returns the liveness of a node of this region.
-    pub fn compute_presence(&self, node: NodeId) -> Presence {
+    pub fn compute_liveness(&self, node: NodeId) -> NodeLiveness {
         if node == self.0.identity.node {
-            return Presence::Live;
+            return NodeLiveness::Live;
         }
-        let initial_members = self.0.initial_members.lock();
+        let initial_members = self.0.members_at_startup.lock();
         let observation = PeerObservation {
             is_placement_member: self.placement().node(node).is_some(),
-            joined_since_listening_began: initial_members.recorded_at.is_some()
+            joined_after_listening_began: initial_members.recorded_at.is_some()
                 && !initial_members.nodes.contains(&node),
             heartbeat_age: self.heartbeat_age(node),
-            listening_duration: initial_members
+            heartbeat_listening_duration: initial_members
                 .recorded_at
                 .map_or(Duration::ZERO, |recorded_at| recorded_at.elapsed()),
         };
-        observation.compute_presence(self.0.config.dead_node_timeout)
+        observation.compute_liveness(self.0.config.dead_node_timeout)
     }
 }
 
@@ -81,18 +83,18 @@ mod tests {
 
     fn compute_presence(
         is_placement_member: bool,
-        joined_since_listening_began: bool,
+        joined_after_listening_began: bool,
         heartbeat_age_ms: Option<u64>,
         listening_for: u64,
-    ) -> Presence {
+    ) -> NodeLiveness {
         let heartbeat_age = heartbeat_age_ms.map(Duration::from_millis);
         PeerObservation {
             is_placement_member,
-            joined_since_listening_began,
+            joined_after_listening_began,
             heartbeat_age,
-            listening_duration: Duration::from_secs(listening_for),
+            heartbeat_listening_duration: Duration::from_secs(listening_for),
         }
-        .compute_presence(DEAD_AFTER)
+        .compute_liveness(DEAD_AFTER)
     }
 
     #[test]
@@ -100,15 +102,19 @@ mod tests {
         let observations = [(false, None), (false, Some(50)), (true, Some(50))];
         let presences = observations
             .map(|(is_placed, heartbeat_age)| compute_presence(is_placed, is_placed, heartbeat_age, 900));
-        assert_eq!(presences, [Presence::Absent, Presence::Joining, Presence::Live]);
-        assert_eq!(compute_presence(true, true, None, 900), Presence::Joining, "counted in before it speaks");
-        assert_eq!(compute_presence(true, true, Some(1_000), 900), Presence::Dead, "it was there once");
+        assert_eq!(presences, [NodeLiveness::NeverConnected, NodeLiveness::Joining, NodeLiveness::Live]);
+        assert_eq!(
+            compute_presence(true, true, None, 900),
+            NodeLiveness::Joining,
+            "counted in before it speaks"
+        );
+        assert_eq!(compute_presence(true, true, Some(1_000), 900), NodeLiveness::Dead, "it was there once");
     }
 
     #[test]
     fn reports_unknown_instead_of_dead_just_after_start() {
-        assert_eq!(compute_presence(true, false, None, 3), Presence::Unknown);
-        assert_eq!(compute_presence(true, false, None, 4), Presence::Dead);
-        assert_eq!(compute_presence(true, false, Some(10), 0), Presence::Live);
+        assert_eq!(compute_presence(true, false, None, 3), NodeLiveness::Unknown);
+        assert_eq!(compute_presence(true, false, None, 4), NodeLiveness::Dead);
+        assert_eq!(compute_presence(true, false, Some(10), 0), NodeLiveness::Live);
     }
 }

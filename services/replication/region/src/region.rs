@@ -4,15 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use meridian_metadata::catalog::{Catalog, has_recovered};
+use meridian_metadata::catalog::{Catalog, has_applied_recovery_targets};
 use meridian_metadata::placement::{Placement, ShardRow, majority_size};
-use meridian_metadata::{GroupHandle, QuorumStatus, Status};
+use meridian_metadata::{QuorumStatus, RaftGroupHandle, RaftStatus};
 use meridian_mirror::{
-    Demand, Dialer, DurableMark, DurableMarks, KnownSchemas, Links, NodeIdentity, PeerHello, PeerValidator,
-    RegionPeers, Source,
+    BandwidthDemand, Dialer, DurableMark, DurableMarks, KnownSchemas, Links, NodeIdentity, PeerHello,
+    PeerValidator, RegionPeers, SourceNode,
 };
 use meridian_schema_store::SchemaStore;
-use meridian_shard::{Ack, Message, Peers, Publish, PublishError, PublishRejection, ShardHandle, ShardHost};
+use meridian_shard::{
+    PeerTransport, PublishAck, PublishError, PublishRejection, ReplicaMessage, ShardHandle, ShardHost,
+    ShardPublishRequest,
+};
 use meridian_types::{LeaderEpoch, NodeId, Origin, RegionName, Seq, ShardId};
 use meridian_wire::{ApiError, v1};
 use parking_lot::{Mutex, RwLock};
@@ -26,10 +29,10 @@ use crate::convert::{publish_to_wire, replica_message_to_wire};
 use crate::feeds::{FollowerFeed, FollowerFeeds};
 use crate::forward::PendingForwards;
 use crate::gaps::{self, GapRegistry};
-use crate::initial_members::InitialMembers;
+use crate::initial_members::MembersAtStartup;
 use crate::inputs::{AgentEvent, ShardCatalog};
-use crate::peer_connection::{Connector, PeerConnection, PeerEvent};
-use crate::schemas::SchemaCopies;
+use crate::peer_connection::{PeerConnection, PeerConnector, PeerEvent};
+use crate::schemas::MirroredSchemas;
 use crate::stop_states::StopStates;
 
 /// Publishes are not forwarded to a node that has missed this many heartbeats, since it may be stalled.
@@ -38,7 +41,7 @@ const MAX_GAPS_PER_MESSAGE: usize = 1000;
 
 /// The destination of a shard's publishes.
 #[derive(Clone)]
-pub enum Route {
+pub enum LeaderLocation {
     /// This node leads the shard.
     Local(ShardHandle),
     /// Another node is believed to lead the shard.
@@ -56,7 +59,7 @@ pub(crate) struct RegionInner {
     pub config: RegionConfig,
     /// When this process began to listen for heartbeats.
     pub started_at: Instant,
-    pub placement: GroupHandle<Placement>,
+    pub placement: RaftGroupHandle<Placement>,
     pub peer_validator: PeerValidator,
     pub durable_marks: Arc<DurableMarks>,
     pub gaps: GapRegistry,
@@ -64,27 +67,27 @@ pub(crate) struct RegionInner {
     pub shard_host: OnceLock<Arc<ShardHost>>,
     /// A weak reference, because the links own a handle to this region, which they use to look up shard placement.
     pub links: OnceLock<Weak<Links>>,
-    schema_copies: OnceLock<Arc<SchemaCopies>>,
+    mirrored_schemas: OnceLock<Arc<MirroredSchemas>>,
     pub pending_forwards: PendingForwards,
     pub stop_states: StopStates,
     pub agent_events: mpsc::UnboundedSender<AgentEvent>,
     pub shutdown_token: CancellationToken,
-    connector: OnceLock<Connector>,
+    connector: OnceLock<PeerConnector>,
     connections: RwLock<BTreeMap<NodeId, Arc<PeerConnection>>>,
-    feeds: FollowerFeeds,
+    follower_feeds: FollowerFeeds,
     peer_status_by_node: RwLock<BTreeMap<NodeId, PeerStatus>>,
-    pub inbound_streams: OpenStreamCounts,
-    pub initial_members: Mutex<InitialMembers>,
+    pub inbound_grpc_stream_counts: OpenGrpcStreamCounts,
+    pub members_at_startup: Mutex<MembersAtStartup>,
     /// Shards with a damaged local replica for which a task is already reading the latest epoch from the placement
     /// group.
-    pub pending_epoch_reads: Mutex<BTreeSet<ShardId>>,
+    pub shards_fetching_epoch: Mutex<BTreeSet<ShardId>>,
 }
 
 /// Counts the open inbound streams of each peer.
 #[derive(Default)]
-pub(crate) struct OpenStreamCounts(Mutex<BTreeMap<NodeId, usize>>);
+pub(crate) struct OpenGrpcStreamCounts(Mutex<BTreeMap<NodeId, usize>>);
 
-impl OpenStreamCounts {
+impl OpenGrpcStreamCounts {
     pub fn increment(&self, node: NodeId) {
         *self.0.lock().entry(node).or_default() += 1;
     }
@@ -107,7 +110,7 @@ pub(crate) struct PeerStatus {
     /// The regions that the peer's links mirror without a backlog.
     pub up_to_date_regions: BTreeSet<RegionName>,
     /// The peer's demand for the bandwidth of each link. A link that is not listed is idle.
-    pub link_demands: BTreeMap<RegionName, Demand>,
+    pub link_demands: BTreeMap<RegionName, BandwidthDemand>,
     /// See [`RegionConfig::kafka_address`].
     pub kafka_address: Option<String>,
     /// See [`RegionConfig::extra_listeners`].
@@ -116,11 +119,11 @@ pub(crate) struct PeerStatus {
 
 impl Region {
     /// Creates the region handle and the agent's event receiver. Nothing is dialled before the agent runs, and nothing
-    /// is served before [`Region::set_host`].
+    /// is served before [`Region::set_shard_host`].
     pub(crate) fn new(
         identity: NodeIdentity,
         config: RegionConfig,
-        placement: GroupHandle<Placement>,
+        placement: RaftGroupHandle<Placement>,
         dialer: Arc<dyn Dialer>,
         peer_validator: PeerValidator,
         durable_marks: Arc<DurableMarks>,
@@ -138,18 +141,18 @@ impl Region {
             shard_catalog,
             shard_host: OnceLock::new(),
             links: OnceLock::new(),
-            schema_copies: OnceLock::new(),
-            pending_forwards: PendingForwards::new(identity.boot_count),
+            mirrored_schemas: OnceLock::new(),
+            pending_forwards: PendingForwards::new(identity.boot_number),
             stop_states: StopStates::default(),
             agent_events: on_event,
             shutdown_token: CancellationToken::new(),
             connector: OnceLock::new(),
             connections: RwLock::default(),
-            feeds: FollowerFeeds::default(),
+            follower_feeds: FollowerFeeds::default(),
             peer_status_by_node: RwLock::default(),
-            inbound_streams: OpenStreamCounts::default(),
-            initial_members: Mutex::default(),
-            pending_epoch_reads: Mutex::default(),
+            inbound_grpc_stream_counts: OpenGrpcStreamCounts::default(),
+            members_at_startup: Mutex::default(),
+            shards_fetching_epoch: Mutex::default(),
         }));
         let weak_inner = Arc::downgrade(&region.0);
         let on_event = Arc::new(move |node, event| {
@@ -157,24 +160,24 @@ impl Region {
                 inner.on_peer_event(node, event);
             }
         });
-        let _ = region.0.connector.set(Connector { identity, dialer, peer_validator, on_event });
+        let _ = region.0.connector.set(PeerConnector { identity, dialer, peer_validator, on_event });
         (region, receiver)
     }
 
     /// Returns the transport that shards use to reach their other replicas.
-    pub fn peers(&self) -> Arc<dyn Peers> {
-        Arc::new(ReplicaSender(Arc::downgrade(&self.0)))
+    pub fn replica_transport(&self) -> Arc<dyn PeerTransport> {
+        Arc::new(ReplicaMessageSender(Arc::downgrade(&self.0)))
     }
 
     /// Closes all connections and stops all feeds.
     pub fn close(&self) {
         self.0.shutdown_token.cancel();
         self.0.connections.write().clear();
-        self.0.feeds.stop_all();
+        self.0.follower_feeds.stop_all();
     }
 
     /// Registers the opened shards, which enables serving peers.
-    pub fn set_host(&self, host: Arc<ShardHost>) {
+    pub fn set_shard_host(&self, host: Arc<ShardHost>) {
         let _ = self.0.shard_host.set(host);
     }
 
@@ -190,37 +193,37 @@ impl Region {
     }
 
     /// Sets the store for the schemas that links deliver. Call it before the links start.
-    pub fn set_schema_copies(&self, copies: SchemaCopies) {
-        let _ = self.0.schema_copies.set(Arc::new(copies));
+    pub fn set_mirrored_schemas(&self, copies: MirroredSchemas) {
+        let _ = self.0.mirrored_schemas.set(Arc::new(copies));
     }
 
-    /// See [`SchemaCopies::store`].
-    pub fn mirrored_schemas(&self) -> Option<Arc<SchemaStore>> {
-        self.0.schema_copies.get()?.store()
+    /// See [`MirroredSchemas::store_with_mirrored_versions`].
+    pub fn mirrored_schema_store(&self) -> Option<Arc<SchemaStore>> {
+        self.0.mirrored_schemas.get()?.store_with_mirrored_versions()
     }
 
     /// Asks all other nodes for schema versions that this node lacks, for at most a few seconds. Use it if a schema is
-    /// missing and the catalog's leader is unreachable. The versions then appear in [`Region::mirrored_schemas`].
+    /// missing and the catalog's leader is unreachable. The versions then appear in [`Region::mirrored_schema_store`].
     pub async fn fetch_schemas(&self, catalog: &Catalog) {
         let Some((copies, links)) =
-            self.0.schema_copies.get().zip(self.0.links.get().and_then(Weak::upgrade))
+            self.0.mirrored_schemas.get().zip(self.0.links.get().and_then(Weak::upgrade))
         else {
             return;
         };
         let other_nodes = catalog.nodes().filter(|node| node.id != self.0.identity.node);
         let sources = other_nodes
             .filter_map(|node| {
-                Some(Source { region: catalog.region(node.region)?.name.clone(), node: node.id })
+                Some(SourceNode { region: catalog.region(node.region)?.name.clone(), node: node.id })
             })
             .collect();
-        copies.fetch(&links, sources).await;
+        copies.fetch_newer_versions(&links, sources).await;
     }
 
     /// Opens a connection to each node in placement and closes all others.
     pub(crate) fn sync_connections(&self) {
         let Some(connector) = self.0.connector.get() else { return };
         let placement = self.placement();
-        self.0.initial_members.lock().record(placement.nodes().map(|(node, _)| node));
+        self.0.members_at_startup.lock().record(placement.nodes().map(|(node, _)| node));
         let mut connections = self.0.connections.write();
         let mut previous_connections = std::mem::take(&mut *connections);
         for (node, _) in placement.nodes().filter(|(node, _)| *node != self.0.identity.node) {
@@ -232,9 +235,9 @@ impl Region {
     }
 
     /// Returns where to send a shard's publishes.
-    pub fn route(&self, shard: ShardId) -> Route {
-        if self.0.stop_states.is_paused(shard) {
-            return Route::NoLeader;
+    pub fn leader_location(&self, shard: ShardId) -> LeaderLocation {
+        if self.0.stop_states.are_publishes_paused(shard) {
+            return LeaderLocation::NoLeader;
         }
         let handle = self.0.shard_host.get().and_then(|host| host.get(shard));
         let progress = handle.as_ref().map(ShardHandle::progress);
@@ -244,34 +247,41 @@ impl Region {
             if progress.leader_epoch.is_some_and(|epoch| epoch >= placement_epoch) {
                 // Until the local leader is ready, report that there is no leader, so that the caller waits as it
                 // would during an election.
-                let accepts_publishes = progress.is_ready && self.has_recovered(shard);
-                return if accepts_publishes { Route::Local(handle) } else { Route::NoLeader };
+                let accepts_publishes =
+                    progress.accepts_writes && self.has_recovered_past_incarnations(shard);
+                return if accepts_publishes {
+                    LeaderLocation::Local(handle)
+                } else {
+                    LeaderLocation::NoLeader
+                };
             }
             if let Some((leader, epoch)) = progress.followed_leader
                 && epoch >= placement_epoch
             {
-                return self.remote_route(leader);
+                return self.remote_leader_location(leader);
             }
             if progress.promised_epoch > placement_epoch {
-                return Route::NoLeader;
+                return LeaderLocation::NoLeader;
             }
         }
         match elected_leader {
-            Some(elected) if elected.node != self.0.identity.node => self.remote_route(elected.node),
-            _ => Route::NoLeader,
+            Some(elected) if elected.node != self.0.identity.node => {
+                self.remote_leader_location(elected.node)
+            }
+            _ => LeaderLocation::NoLeader,
         }
     }
 
     /// Whether this node has applied all of the shard's frames from earlier region incarnations that are known to have
     /// survived the restore.
-    pub(crate) fn has_recovered(&self, shard: ShardId) -> bool {
-        let applied_seq = |past_shard| Some(self.0.shard_host.get()?.get(past_shard)?.progress().applied);
-        has_recovered(&self.0.shard_catalog.recovery_targets(shard), applied_seq)
+    pub(crate) fn has_recovered_past_incarnations(&self, shard: ShardId) -> bool {
+        let applied_seq = |past_shard| Some(self.0.shard_host.get()?.get(past_shard)?.progress().applied_seq);
+        has_applied_recovery_targets(&self.0.shard_catalog.recovery_target_seqs(shard), applied_seq)
     }
 
     /// Routes to a leader on another node. An unresponsive leader is reported as no leader, so that the caller waits.
-    fn remote_route(&self, node: NodeId) -> Route {
-        if self.is_responsive(node) { Route::Remote(node) } else { Route::NoLeader }
+    fn remote_leader_location(&self, node: NodeId) -> LeaderLocation {
+        if self.is_responsive(node) { LeaderLocation::Remote(node) } else { LeaderLocation::NoLeader }
     }
 
     /// Returns the number of shards without a known, responsive leader.
@@ -297,7 +307,7 @@ impl Region {
     }
 
     /// Fails the publishes that were forwarded to nodes that no longer lead.
-    pub(crate) fn expire_forwards(&self) {
+    pub(crate) fn expire_forwarded_publishes(&self) {
         let placement = self.placement();
         let leader_of =
             |shard| placement.shard(shard).and_then(|row| row.leader()).map(|elected| elected.node);
@@ -311,12 +321,12 @@ impl Region {
     ///
     /// # Errors
     /// The node is unreachable, and nothing was sent.
-    pub async fn forward(
+    pub async fn forward_publish(
         &self,
         target_node: NodeId,
         shard: ShardId,
-        publish: Publish,
-    ) -> Result<oneshot::Receiver<Result<Ack, PublishRejection>>, PublishError> {
+        publish: ShardPublishRequest,
+    ) -> Result<oneshot::Receiver<Result<PublishAck, PublishRejection>>, PublishError> {
         let connection = self.0.connection(target_node).filter(|connection| connection.is_connected());
         let connection = connection.ok_or(PublishError::Rejected(PublishRejection::NotLeader))?;
         let (id, receiver) = self.0.pending_forwards.register(target_node, shard);
@@ -343,7 +353,7 @@ impl Region {
     /// Whether a node's free disk space has fallen to the reserved minimum, as measured locally or as last reported.
     pub fn is_disk_full(&self, node: NodeId) -> bool {
         if node == self.0.identity.node {
-            return self.0.shard_host.get().is_some_and(|host| host.is_full());
+            return self.0.shard_host.get().is_some_and(|host| host.is_disk_full());
         }
         self.0.peer_status_by_node.read().get(&node).is_some_and(|status| status.is_disk_full)
     }
@@ -368,7 +378,7 @@ impl Region {
         extensions: &Extensions,
     ) -> Result<NodeId, ApiError> {
         let peer = self.validate_hello(hello, extensions)?;
-        peer.check_same_region_incarnation(&self.0.identity)?;
+        peer.check_same_region_and_incarnation(&self.0.identity)?;
         Ok(peer.identity.node)
     }
 
@@ -444,12 +454,12 @@ impl Region {
     }
 
     /// Returns this node's demand for the bandwidth of each link.
-    pub(crate) fn link_demands(&self) -> BTreeMap<RegionName, Demand> {
-        self.0.links.get().and_then(Weak::upgrade).map(|links| links.demands()).unwrap_or_default()
+    pub(crate) fn link_demands(&self) -> BTreeMap<RegionName, BandwidthDemand> {
+        self.0.links.get().and_then(Weak::upgrade).map(|links| links.bandwidth_demands()).unwrap_or_default()
     }
 
     /// Returns each live peer's demand for the bandwidth of the link from `origin`.
-    pub(crate) fn peer_link_demands(&self, origin: &RegionName) -> Vec<Demand> {
+    pub(crate) fn peer_link_demands(&self, origin: &RegionName) -> Vec<BandwidthDemand> {
         let status = self.0.peer_status_by_node.read();
         let live_peers =
             status.values().filter(|status| status.received_at.elapsed() < self.0.config.dead_node_timeout);
@@ -457,7 +467,7 @@ impl Region {
     }
 
     /// Whether all live peers have applied catalog revision `revision`. Peers that report no revision are ignored.
-    pub fn peers_have_applied(&self, revision: u64) -> bool {
+    pub fn peers_have_catalog_revision(&self, revision: u64) -> bool {
         let peer_dead_timeout = self.0.config.dead_node_timeout;
         let status = self.0.peer_status_by_node.read();
         let mut live_peers =
@@ -467,19 +477,19 @@ impl Region {
     }
 
     /// Whether a shard's leader can be asked if it already has a batch, without storing the batch if it does not.
-    pub fn supports_batch_lookup(&self, shard: ShardId) -> bool {
-        supports_batch_lookup(&self.route(shard), &self.0.peer_status_by_node.read())
+    pub fn leader_supports_duplicate_check(&self, shard: ShardId) -> bool {
+        leader_supports_duplicate_check(&self.leader_location(shard), &self.0.peer_status_by_node.read())
     }
 
     /// Whether a node is neither a voter nor a learner in the placement group, as known locally.
-    pub fn has_left_group(&self, node: NodeId) -> bool {
+    pub fn has_left_placement_group(&self, node: NodeId) -> bool {
         let status = self.0.placement.status();
         !status.voters.contains(&node) && !status.learners.contains(&node)
     }
 
     /// Returns a receiver that is notified of every change in the placement group.
     pub fn watch_placement(&self) -> watch::Receiver<u64> {
-        self.0.placement.watch_applied()
+        self.0.placement.watch_applied_entry_count()
     }
 
     /// Returns the placement group's voters and leader from the local Raft state, committed or not. `None` if the group
@@ -489,7 +499,7 @@ impl Region {
     }
 
     /// Returns the placement group's local status and its recently observed leader, without waiting.
-    pub fn placement_group_status(&self) -> (Status, Option<NodeId>) {
+    pub fn placement_group_status(&self) -> (RaftStatus, Option<NodeId>) {
         (self.0.placement.status(), self.0.placement.leader())
     }
 
@@ -533,11 +543,11 @@ impl RegionInner {
             PeerEvent::Connected => {
                 self.reannounce_leadership(node);
                 self.resync_followers(node);
-                self.send_durability_and_gaps(node);
+                self.send_durable_marks_and_gaps(node);
             }
-            PeerEvent::Broken => {
+            PeerEvent::Disconnected => {
                 self.pending_forwards.fail_forwards_to(node);
-                let _ = self.agent_events.send(AgentEvent::Suspect(node));
+                let _ = self.agent_events.send(AgentEvent::NodeSuspected(node));
             }
         }
     }
@@ -549,7 +559,8 @@ impl RegionInner {
         let Some(host) = self.shard_host.get() else { return };
         for shard in host.all_shards() {
             if let Some(epoch) = shard.progress().leader_epoch
-                && let Some(payload) = replica_message_to_wire(shard.id, &Message::NewLeader { epoch }).word
+                && let Some(payload) =
+                    replica_message_to_wire(shard.id, &ReplicaMessage::NewLeader { epoch }).word
             {
                 self.send(node, payload);
             }
@@ -558,12 +569,12 @@ impl RegionInner {
 
     /// Sends a node all gaps and all reports of how far other regions have durably mirrored each shard. A node that has
     /// just started knows neither, and each link reports to only one node.
-    fn send_durability_and_gaps(&self, node: NodeId) {
+    fn send_durable_marks_and_gaps(&self, node: NodeId) {
         for (shard, region, mark) in self.durable_marks.all_marks() {
             self.send(node, durable_mark_to_wire(shard, &region, mark));
         }
         for gaps in self.gaps.all_gaps().chunks(MAX_GAPS_PER_MESSAGE) {
-            self.send(node, v1::word::Word::Gaps(gaps::to_wire(gaps)));
+            self.send(node, v1::word::Word::Gaps(gaps::gaps_to_wire(gaps)));
         }
     }
 
@@ -586,7 +597,7 @@ fn durable_mark_to_wire(shard: ShardId, region: &RegionName, wire_mark: DurableM
     let wire_mark = v1::DurableMark {
         shard: Some(shard.into()),
         seq: wire_mark.seq.0,
-        events: wire_mark.totals.events,
+        events: wire_mark.totals.event_count,
         bytes: wire_mark.totals.payload_bytes,
         hosting_incarnation: wire_mark.incarnation_and_epoch.0,
         leader_epoch: wire_mark.incarnation_and_epoch.1.0,
@@ -596,7 +607,7 @@ fn durable_mark_to_wire(shard: ShardId, region: &RegionName, wire_mark: DurableM
 
 impl RegionPeers for Region {
     fn schemas(&self) -> Option<Arc<dyn KnownSchemas>> {
-        Some(self.0.schema_copies.get()?.clone())
+        Some(self.0.mirrored_schemas.get()?.clone())
     }
 
     fn share_durable_mark(&self, shard: ShardId, region: &RegionName, mark: DurableMark) {
@@ -634,10 +645,10 @@ impl RegionPeers for Region {
 
 /// The transport for replica messages. The reference is weak, because the region owns the shards, which own this
 /// sender.
-struct ReplicaSender(Weak<RegionInner>);
+struct ReplicaMessageSender(Weak<RegionInner>);
 
-impl Peers for ReplicaSender {
-    fn send(&self, shard: ShardId, target_node: NodeId, message: Message) {
+impl PeerTransport for ReplicaMessageSender {
+    fn send(&self, shard: ShardId, target_node: NodeId, message: ReplicaMessage) {
         if let Some(inner) = self.0.upgrade()
             && let Some(payload) = replica_message_to_wire(shard, &message).word
         {
@@ -649,7 +660,7 @@ impl Peers for ReplicaSender {
         let Some(inner) = self.0.upgrade() else { return };
         let Some(host) = inner.shard_host.get() else { return };
         if let (Some(connection), Some(handle)) = (inner.connection(target_node), host.get(shard)) {
-            inner.feeds.start(
+            inner.follower_feeds.start(
                 target_node,
                 FollowerFeed { shard: handle, reader: host.reader(), connection, epoch, last_sent_seq },
             );
@@ -658,20 +669,20 @@ impl Peers for ReplicaSender {
 
     fn stop_feeding(&self, shard: ShardId) {
         if let Some(inner) = self.0.upgrade() {
-            inner.feeds.stop(shard);
+            inner.follower_feeds.stop(shard);
         }
     }
 }
 
 /// Whether the shard's leader can look up a batch without storing the batch. Nodes of release 0.1.0 lack this lookup,
 /// and are recognised because they report no catalog revision.
-fn supports_batch_lookup(route: &Route, status: &BTreeMap<NodeId, PeerStatus>) -> bool {
+fn leader_supports_duplicate_check(route: &LeaderLocation, status: &BTreeMap<NodeId, PeerStatus>) -> bool {
     let has_batch_lookup = |status: &PeerStatus| status.catalog_revision.is_some();
     match route {
-        Route::Local(_) => true,
-        Route::Remote(leader) => status.get(leader).is_none_or(has_batch_lookup),
+        LeaderLocation::Local(_) => true,
+        LeaderLocation::Remote(leader) => status.get(leader).is_none_or(has_batch_lookup),
         // Without a leader, every peer must support batch lookups, because any peer may be elected.
-        Route::NoLeader => status.values().all(has_batch_lookup),
+        LeaderLocation::NoLeader => status.values().all(has_batch_lookup),
     }
 }
 
@@ -694,13 +705,16 @@ mod tests {
             }
         };
         let mut region = BTreeMap::from([(NodeId(1), status(Some(7))), (NodeId(2), status(None))]);
-        assert!(supports_batch_lookup(&Route::Remote(NodeId(1)), &region));
-        assert!(!supports_batch_lookup(&Route::Remote(NodeId(2)), &region));
-        assert!(!supports_batch_lookup(&Route::NoLeader, &region), "the election may be the old one's");
+        assert!(leader_supports_duplicate_check(&LeaderLocation::Remote(NodeId(1)), &region));
+        assert!(!leader_supports_duplicate_check(&LeaderLocation::Remote(NodeId(2)), &region));
+        assert!(
+            !leader_supports_duplicate_check(&LeaderLocation::NoLeader, &region),
+            "the election may be the old one's"
+        );
         region.insert(NodeId(2), status(Some(7)));
         assert!(
-            supports_batch_lookup(&Route::Remote(NodeId(2)), &region)
-                && supports_batch_lookup(&Route::NoLeader, &region)
+            leader_supports_duplicate_check(&LeaderLocation::Remote(NodeId(2)), &region)
+                && leader_supports_duplicate_check(&LeaderLocation::NoLeader, &region)
         );
     }
 }

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_mirror::{KnownSchemas, Links, Source};
+use meridian_mirror::{KnownSchemas, Links, SourceNode};
 use meridian_schema_store::SchemaStore;
 use meridian_wire::v1;
 use parking_lot::Mutex;
@@ -14,113 +14,129 @@ use prost::Message as _;
 use tokio::time::Instant;
 
 /// A message is closed once its versions exceed this size.
-const UPDATE_TARGET_BYTES: usize = 1024 * 1024;
-const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
+const TARGET_BYTES_PER_SCHEMA_UPDATE: usize = 1024 * 1024;
+const SCHEMA_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Minimum interval between the end of one fetch and the start of the next, so that unknown ids cannot flood other nodes.
-const MIN_FETCH_INTERVAL: Duration = Duration::from_secs(1);
+const MIN_SCHEMA_FETCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the local catalog's current schemas.
-pub type CatalogSchemas = Box<dyn Fn() -> SchemaStore + Send + Sync>;
+pub type CatalogSchemasLookup = Box<dyn Fn() -> SchemaStore + Send + Sync>;
 /// Writes the encoded copies to disk.
 pub type SaveSchemasCallback = Box<dyn Fn(&[u8]) + Send + Sync>;
 
 /// The schema versions that this node has received from other nodes, and that its catalog does not have yet.
-pub struct SchemaCopies {
-    catalog_schemas: CatalogSchemas,
+pub struct MirroredSchemas {
+    catalog_schemas: CatalogSchemasLookup,
     /// Held while an update is applied and saved.
-    save: Mutex<SaveSchemasCallback>,
+    save_callback: Mutex<SaveSchemasCallback>,
     /// `None` if the catalog has caught up.
-    ahead: Mutex<Option<Arc<AheadOfCatalog>>>,
+    versions_ahead_of_catalog: Mutex<Option<Arc<SchemasAheadOfCatalog>>>,
     last_fetch_at: tokio::sync::Mutex<Option<Instant>>,
 }
 
-struct AheadOfCatalog {
-    copies: v1::SchemaUpdate,
+struct SchemasAheadOfCatalog {
+    mirrored_versions: v1::SchemaUpdate,
     /// The catalog's schemas with the copies added.
     store: Arc<SchemaStore>,
 }
 
-impl SchemaCopies {
+impl MirroredSchemas {
     /// Restores the copies from `saved_bytes`, which `save` wrote in an earlier run.
-    pub fn open(catalog_schemas: CatalogSchemas, saved_bytes: &[u8], save: SaveSchemasCallback) -> Self {
+    pub fn open(
+        catalog_schemas: CatalogSchemasLookup,
+        saved_bytes: &[u8],
+        save: SaveSchemasCallback,
+    ) -> Self {
         let saved = v1::SchemaUpdate::decode(saved_bytes).unwrap_or_else(|error| {
             tracing::warn!(%error, "ignored the unreadable file of mirrored schemas");
             v1::SchemaUpdate::default()
         });
-        let ahead = add_to_catalog(catalog_schemas(), saved).map(Arc::new);
+        let ahead = merge_with_catalog_schemas(catalog_schemas(), saved).map(Arc::new);
         Self {
             catalog_schemas,
-            save: Mutex::new(save),
-            ahead: Mutex::new(ahead),
+            save_callback: Mutex::new(save),
+            versions_ahead_of_catalog: Mutex::new(ahead),
             last_fetch_at: tokio::sync::Mutex::default(),
         }
     }
 
     /// Returns a store with versions that the catalog lacks, if there are any. Use it only for lookups that fail in the
     /// catalog, because its settings, contracts and deletions may be older.
-    pub fn store(&self) -> Option<Arc<SchemaStore>> {
-        self.ahead().map(|ahead| ahead.store.clone())
+    pub fn store_with_mirrored_versions(&self) -> Option<Arc<SchemaStore>> {
+        self.versions_ahead_of_catalog().map(|ahead| ahead.store.clone())
     }
 
     /// Asks `sources` for newer versions, unless a fetch has just ended.
-    pub(crate) async fn fetch(&self, links: &Links, sources: Vec<Source>) {
+    pub(crate) async fn fetch_newer_versions(&self, links: &Links, sources: Vec<SourceNode>) {
         let mut last_fetch_at = self.last_fetch_at.lock().await;
-        if last_fetch_at.is_none_or(|ended_at| ended_at.elapsed() >= MIN_FETCH_INTERVAL) {
-            let _ = tokio::time::timeout(FETCH_TIMEOUT, links.fetch_schemas(sources)).await;
+        if last_fetch_at.is_none_or(|ended_at| ended_at.elapsed() >= MIN_SCHEMA_FETCH_INTERVAL) {
+            let _ = tokio::time::timeout(SCHEMA_FETCH_TIMEOUT, links.fetch_schemas(sources)).await;
             *last_fetch_at = Some(Instant::now());
         }
     }
 
-    fn ahead(&self) -> Option<Arc<AheadOfCatalog>> {
-        let mut ahead = self.ahead.lock();
-        ahead.take_if(|ahead| ahead.copies.revision <= (self.catalog_schemas)().revision());
+    fn versions_ahead_of_catalog(&self) -> Option<Arc<SchemasAheadOfCatalog>> {
+        let mut ahead = self.versions_ahead_of_catalog.lock();
+        ahead.take_if(|ahead| ahead.mirrored_versions.revision <= (self.catalog_schemas)().revision());
         ahead.clone()
     }
 }
 
-impl KnownSchemas for SchemaCopies {
+impl KnownSchemas for MirroredSchemas {
     fn revision(&self) -> u64 {
-        self.ahead().map_or_else(|| (self.catalog_schemas)().revision(), |ahead| ahead.copies.revision)
+        self.versions_ahead_of_catalog()
+            .map_or_else(|| (self.catalog_schemas)().revision(), |ahead| ahead.mirrored_versions.revision)
     }
 
     fn updates_after(&self, revision: u64) -> Vec<v1::SchemaUpdate> {
-        match self.ahead() {
-            Some(ahead) => split_into_updates(&ahead.store, revision, ahead.copies.revision),
+        match self.versions_ahead_of_catalog() {
+            Some(ahead) => {
+                split_into_schema_updates(&ahead.store, revision, ahead.mirrored_versions.revision)
+            }
             None => {
                 let store = (self.catalog_schemas)();
-                split_into_updates(&store, revision, store.revision())
+                split_into_schema_updates(&store, revision, store.revision())
             }
         }
     }
 
     fn apply(&self, update: v1::SchemaUpdate) {
-        let save = self.save.lock();
-        let mut copies = self.ahead().map(|ahead| ahead.copies.clone()).unwrap_or_default();
+        let save = self.save_callback.lock();
+        let mut copies =
+            self.versions_ahead_of_catalog().map(|ahead| ahead.mirrored_versions.clone()).unwrap_or_default();
         // Several links may deliver the same versions.
         let known_revision = copies.revision;
         copies.versions.extend(update.versions.into_iter().filter(|row| row.revision > known_revision));
         copies.revision = known_revision.max(update.revision);
-        if let Some(ahead) = add_to_catalog((self.catalog_schemas)(), copies) {
-            save(&ahead.copies.encode_to_vec());
-            *self.ahead.lock() = Some(Arc::new(ahead));
+        if let Some(ahead) = merge_with_catalog_schemas((self.catalog_schemas)(), copies) {
+            save(&ahead.mirrored_versions.encode_to_vec());
+            *self.versions_ahead_of_catalog.lock() = Some(Arc::new(ahead));
         }
     }
 }
 
 /// Adds the copies that `store` lacks to it. Returns `None` if it lacks none.
-fn add_to_catalog(mut store: SchemaStore, mut copies: v1::SchemaUpdate) -> Option<AheadOfCatalog> {
+fn merge_with_catalog_schemas(
+    mut store: SchemaStore,
+    mut mirrored_versions: v1::SchemaUpdate,
+) -> Option<SchemasAheadOfCatalog> {
     let catalog_revision = store.revision();
-    copies.versions.retain(|row| row.revision > catalog_revision);
-    for row in &copies.versions {
-        if let Err(error) = store.insert_copied_version(row.clone()) {
+    mirrored_versions.versions.retain(|row| row.revision > catalog_revision);
+    for row in &mirrored_versions.versions {
+        if let Err(error) = store.insert_mirrored_version(row.clone()) {
             tracing::warn!(subject = row.subject, version = row.version, %error, "ignored a mirrored schema");
         }
     }
-    (copies.revision > catalog_revision).then(|| AheadOfCatalog { copies, store: Arc::new(store) })
+    (mirrored_versions.revision > catalog_revision)
+        .then(|| SchemasAheadOfCatalog { mirrored_versions, store: Arc::new(store) })
 }
 
 /// Returns the versions after `from_revision` in messages of bounded size.
-fn split_into_updates(store: &SchemaStore, from_revision: u64, last_revision: u64) -> Vec<v1::SchemaUpdate> {
+fn split_into_schema_updates(
+    store: &SchemaStore,
+    from_revision: u64,
+    last_revision: u64,
+) -> Vec<v1::SchemaUpdate> {
     if from_revision >= last_revision {
         return Vec::new();
     }
@@ -129,7 +145,7 @@ fn split_into_updates(store: &SchemaStore, from_revision: u64, last_revision: u6
         let revision = row.revision;
         bytes += row.encoded_len();
         versions.push(row);
-        if bytes > UPDATE_TARGET_BYTES && revision < last_revision {
+        if bytes > TARGET_BYTES_PER_SCHEMA_UPDATE && revision < last_revision {
             updates.push(v1::SchemaUpdate { revision, versions: std::mem::take(&mut versions) });
             bytes = 0;
         }
@@ -165,7 +181,7 @@ mod tests {
                 revision: number.into(),
                 ..Default::default()
             };
-            store.insert_copied_version(row).unwrap();
+            store.insert_mirrored_version(row).unwrap();
         }
         store
     }
@@ -180,16 +196,18 @@ mod tests {
             Self { catalog: Arc::new(Mutex::new(catalog)), file: Arc::default() }
         }
 
-        fn start(&self) -> SchemaCopies {
+        fn start(&self) -> MirroredSchemas {
             let (catalog, file, saved_bytes) =
                 (self.catalog.clone(), self.file.clone(), self.file.lock().clone());
             let save = move |bytes: &[u8]| *file.lock() = bytes.to_vec();
-            SchemaCopies::open(Box::new(move || catalog.lock().clone()), &saved_bytes, Box::new(save))
+            MirroredSchemas::open(Box::new(move || catalog.lock().clone()), &saved_bytes, Box::new(save))
         }
     }
 
-    fn has_schema(copies: &SchemaCopies, id: u32) -> bool {
-        copies.store().is_some_and(|store| store.tenant(TenantId(1)).schema(".", id).is_some())
+    fn has_schema(copies: &MirroredSchemas, id: u32) -> bool {
+        copies
+            .store_with_mirrored_versions()
+            .is_some_and(|store| store.tenant(TenantId(1)).schema(".", id).is_some())
     }
 
     #[test]
@@ -204,7 +222,11 @@ mod tests {
         assert_eq!(copies.updates_after(0), source.updates_after(0), "a relay forwards its copies");
 
         *mirror.catalog.lock() = store_with(4, 10);
-        assert!(copies.revision() == 4 && copies.store().is_none() && mirror.start().store().is_none());
+        assert!(
+            copies.revision() == 4
+                && copies.store_with_mirrored_versions().is_none()
+                && mirror.start().store_with_mirrored_versions().is_none()
+        );
     }
 
     #[test]

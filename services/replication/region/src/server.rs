@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::Stream;
 use meridian_mirror::DurableMark;
-use meridian_shard::{Publish, PublishError, PublishRejection, ShardHost, ShardTotals};
+use meridian_shard::{PublishError, PublishRejection, ShardHost, ShardPublishRequest, ShardTotals};
 use meridian_types::{LeaderEpoch, NodeId, RegionName, Seq, ShardId, ShardNo};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::sync::mpsc;
@@ -18,7 +18,7 @@ use crate::convert::{self, DecodeError, forward_result_from_wire, forward_result
 use crate::elections;
 use crate::gaps;
 use crate::inputs::AgentEvent;
-use crate::peer_connection::STREAMS_PER_PEER;
+use crate::peer_connection::GRPC_STREAMS_PER_PEER;
 use crate::region::{PeerStatus, Region};
 
 /// How often to recheck the volume's write queue while it exceeds `max_queued_replication_bytes`.
@@ -65,7 +65,7 @@ impl v1::region_service_server::RegionService for RegionServer {
         let (responses, stream) = mpsc::channel(1);
         let _ = responses.send(Ok(self.0.0.identity.to_hello())).await;
         let region = self.0.clone();
-        region.0.inbound_streams.increment(node);
+        region.0.inbound_grpc_stream_counts.increment(node);
         if let Some(connection) = region.0.connection(node) {
             connection.skip_backoff();
         }
@@ -75,15 +75,15 @@ impl v1::region_service_server::RegionService for RegionServer {
                 result = receive_messages(&region, node, messages) => result,
                 () = region.0.shutdown_token.cancelled() => Err("this node is shutting down".to_owned()),
             };
-            let open_streams = region.0.inbound_streams.decrement(node);
-            if result.is_ok() && open_streams >= STREAMS_PER_PEER {
+            let open_streams = region.0.inbound_grpc_stream_counts.decrement(node);
+            if result.is_ok() && open_streams >= GRPC_STREAMS_PER_PEER {
                 // The stream ended cleanly after the peer replaced it with a new one.
                 return;
             }
             let reason = result.err().unwrap_or_else(|| "the connection was closed".to_owned());
             tracing::info!(%node, reason, "a node in this region closed its connection");
             region.0.pending_forwards.fail_forwards_to(node);
-            let _ = region.0.agent_events.send(AgentEvent::Suspect(node));
+            let _ = region.0.agent_events.send(AgentEvent::NodeSuspected(node));
             drop(responses);
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
@@ -116,7 +116,7 @@ async fn handle_message(region: &Region, node: NodeId, payload: Word) -> Result<
         Word::Replica(payload) => {
             if matches!(payload.word, Some(v1::replica_word::Word::Frames(_))) {
                 // The volume's queue is unbounded, so apply backpressure here.
-                while host.queued_bytes() > inner.config.max_queued_replication_bytes {
+                while host.queued_write_bytes() > inner.config.max_queued_replication_bytes {
                     tokio::time::sleep(BACKPRESSURE_POLL_INTERVAL).await;
                 }
             }
@@ -151,7 +151,7 @@ async fn handle_message(region: &Region, node: NodeId, payload: Word) -> Result<
                 let _ = inner.agent_events.send(AgentEvent::Heartbeat(heartbeat));
             }
         }
-        Word::Suspect(suspect) => drop(inner.agent_events.send(AgentEvent::Suspect(NodeId(suspect)))),
+        Word::Suspect(suspect) => drop(inner.agent_events.send(AgentEvent::NodeSuspected(NodeId(suspect)))),
         Word::Fence(fence) => {
             let epochs = fence
                 .shards
@@ -160,13 +160,13 @@ async fn handle_message(region: &Region, node: NodeId, payload: Word) -> Result<
             let epochs: Vec<_> = epochs.collect::<Result<_, DecodeError>>()?;
             let region = region.clone();
             tokio::spawn(async move {
-                let responses = elections::promise_epochs(&region, epochs).await;
+                let responses = elections::fence_local_replicas(&region, epochs).await;
                 let identity = &region.0.identity;
                 region.0.send(
                     node,
                     Word::Fenced(convert::fence_responses_to_wire(
                         identity.node,
-                        identity.boot_count,
+                        identity.boot_number,
                         &responses,
                     )),
                 );
@@ -179,7 +179,7 @@ async fn handle_message(region: &Region, node: NodeId, payload: Word) -> Result<
         }
         Word::Tell(peer_report) => {
             for (shard, election) in convert::elections_from_wire(&peer_report)? {
-                elections::notify_elected(region, shard, election).await;
+                elections::notify_leader_elected(region, shard, election).await;
             }
         }
         Word::Publish(publish) => handle_forwarded_publish(region, host, node, publish).await,
@@ -189,7 +189,7 @@ async fn handle_message(region: &Region, node: NodeId, payload: Word) -> Result<
         }
         Word::Durable(durable) => record_durable_mark(region, durable)?,
         Word::Gaps(peer_report) => {
-            let (region, peer_report) = (region.clone(), gaps::from_wire(&peer_report));
+            let (region, peer_report) = (region.clone(), gaps::gaps_from_wire(&peer_report));
             tokio::task::spawn_blocking(move || region.gaps().add(peer_report));
         }
     }
@@ -204,13 +204,15 @@ async fn handle_forwarded_publish(
     publish: v1::ForwardPublish,
 ) {
     let (id, set_shard) = (publish.id, publish.set_shard);
-    let find_shard = |publish: &Publish| match set_shard {
+    let find_shard = |publish: &ShardPublishRequest| match set_shard {
         Some(no) => host.get(ShardId { origin: host.local_origin(), no: ShardNo(no.try_into().ok()?) }),
         None => host.local_shard(publish.stream, publish.partition),
     };
-    let pending_outcome = match convert::decode_publish(publish) {
+    let pending_outcome = match convert::publish_from_wire(publish) {
         Some(publish) => match find_shard(&publish) {
-            Some(shard) if region.has_recovered(shard.id) => shard.begin_publish(publish).await,
+            Some(shard) if region.has_recovered_past_incarnations(shard.id) => {
+                shard.begin_publish(publish).await
+            }
             _ => Err(PublishError::Rejected(PublishRejection::NotLeader)),
         },
         None => Err(PublishError::Rejected(PublishRejection::NotLeader)),
@@ -220,7 +222,7 @@ async fn handle_forwarded_publish(
         let outcome = match pending_outcome {
             Ok(outcome) => outcome.await.ok(),
             Err(PublishError::Rejected(reject)) => Some(Err(reject)),
-            Err(PublishError::Stopped) => None,
+            Err(PublishError::NodeStopping) => None,
         };
         region.0.send(forwarding_node, Word::Published(forward_result_to_wire(id, outcome)));
     });
@@ -233,8 +235,8 @@ fn record_durable_mark(region: &Region, durable: v1::RegionDurable) -> Result<()
     })?;
     let shard = convert::shard_from_wire(mark.shard.as_ref())?;
     let incarnation_and_epoch = (mark.hosting_incarnation, LeaderEpoch(mark.leader_epoch));
-    let totals = ShardTotals { events: mark.events, payload_bytes: mark.bytes };
-    region.0.durable_marks.report(
+    let totals = ShardTotals { event_count: mark.events, payload_bytes: mark.bytes };
+    region.0.durable_marks.record_report(
         shard,
         &name,
         DurableMark { seq: Seq(mark.seq), totals, incarnation_and_epoch },

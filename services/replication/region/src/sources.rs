@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use meridian_metadata::CatalogHandle;
 use meridian_metadata::catalog::{Catalog, NodeRow, RegionRow, RegionState};
-use meridian_mirror::{HistoryLimit, KnownNodes, RepairSources, Source};
+use meridian_mirror::{HistoryLimit, KnownNodes, RepairSources, SourceNode};
 use meridian_types::RegionName;
 
 use crate::region::Region;
@@ -15,7 +15,7 @@ pub fn remote_nodes_lookup(local_region: RegionName, catalog: CatalogHandle) -> 
         let state = catalog.state();
         let to_remote_source = |node: &Arc<NodeRow>| {
             let region = state.region(node.region)?.name.clone();
-            (region != local_region).then_some(Source { region, node: node.id })
+            (region != local_region).then_some(SourceNode { region, node: node.id })
         };
         state.nodes().filter_map(to_remote_source).collect()
     })
@@ -23,12 +23,12 @@ pub fn remote_nodes_lookup(local_region: RegionName, catalog: CatalogHandle) -> 
 
 /// Returns the limit on the history that `region` copies, if it has one.
 pub(crate) fn history_limit(region: &RegionRow) -> Option<HistoryLimit> {
-    region.history_start().map(|start| HistoryLimit { region: region.id, start })
+    region.history_start().map(|copy_history_from| HistoryLimit { region: region.id, copy_history_from })
 }
 
 /// Returns the other regions from which `local_region` may copy the history of `origin`: those that have all of it, and
 /// whose own link to `local_region` no operator has limited or paused. Returns none once `local_region` has joined.
-pub(crate) fn history_regions(
+pub(crate) fn regions_to_copy_history_from(
     state: &Catalog,
     local_region: &RegionName,
     origin: &RegionName,
@@ -38,15 +38,15 @@ pub(crate) fn history_regions(
     let Some((local_region, origin)) = local_region.zip(state.region_by_name(origin)) else {
         return Vec::new();
     };
-    let mut shards = state.mirrored_shards(origin.id);
-    shards.retain(|(shard, _)| state.may_store(local_region.id, shard.no));
+    let mut shards = state.shards_mirrorable_from(origin.id);
+    shards.retain(|(shard, _)| state.may_store_shard(local_region.id, shard.no));
     let is_suitable = |region: &&Arc<RegionRow>| {
-        let link = state.link(region.id, local_region.id);
+        let link = state.link_settings(region.id, local_region.id);
         region.id != origin.id
             && region.history_start() <= local_region.history_start()
             && link.pause.is_none()
             && link.max_bytes_per_second.is_none()
-            && shards.iter().all(|(shard, _)| state.may_store(region.id, shard.no))
+            && shards.iter().all(|(shard, _)| state.may_store_shard(region.id, shard.no))
     };
     state.active_regions().filter(is_suitable).map(|region| region.name.clone()).collect()
 }
@@ -61,15 +61,15 @@ pub fn repair_sources(local_region: RegionName, region: Region, catalog: Catalog
         // only node that does.
         let non_member_nodes = placement.nodes().map(|(node, _)| node).filter(|node| !members.contains(node));
         let nodes = members.iter().copied().chain(non_member_nodes);
-        let mut sources: Vec<Source> =
-            nodes.map(|node| Source { region: local_region.clone(), node }).collect();
+        let mut sources: Vec<SourceNode> =
+            nodes.map(|node| SourceNode { region: local_region.clone(), node }).collect();
         let state = catalog.state();
         let mut non_member_nodes: Vec<_> =
             state.regions().filter(|remote_region| remote_region.name != local_region).collect();
         non_member_nodes.sort_by_key(|remote_region| remote_region.origin() != shard.origin);
         for remote_region in non_member_nodes {
             let nodes = state.nodes().filter(|node| node.region == remote_region.id).map(|node| node.id);
-            sources.extend(nodes.map(|node| Source { region: remote_region.name.clone(), node }));
+            sources.extend(nodes.map(|node| SourceNode { region: remote_region.name.clone(), node }));
         }
         sources
     })

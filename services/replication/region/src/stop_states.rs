@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 /// Maximum time for which a stopping node pauses publishes. A pause also expires this long after its last
 /// announcement, in case the node is killed.
-pub(crate) const MAX_PAUSE: Duration = Duration::from_millis(250);
+pub(crate) const MAX_PUBLISH_PAUSE: Duration = Duration::from_millis(250);
 
 struct StopState {
     phase: StopPhase,
@@ -24,14 +24,14 @@ struct StopState {
 pub(crate) struct StopStates {
     states: RwLock<BTreeMap<NodeId, StopState>>,
     /// Notified when the local node's state has changed, so that a heartbeat is sent at once.
-    pub local_changed: Notify,
+    pub local_state_changed: Notify,
 }
 
 impl StopStates {
     pub fn set_local(&self, node: NodeId, phase: StopPhase, paused_shards: &BTreeSet<ShardId>) {
         let previous = self.insert(node, phase, paused_shards.clone());
         if previous.is_none_or(|state| state.phase != phase || state.paused_shards != *paused_shards) {
-            self.local_changed.notify_one();
+            self.local_state_changed.notify_one();
         }
     }
 
@@ -63,9 +63,9 @@ impl StopStates {
     }
 
     /// Whether new batches for `shard` should wait, because its leader is about to change.
-    pub fn is_paused(&self, shard: ShardId) -> bool {
+    pub fn are_publishes_paused(&self, shard: ShardId) -> bool {
         let pauses_shard = |state: &StopState| {
-            state.paused_shards.contains(&shard) && state.updated_at.elapsed() < MAX_PAUSE
+            state.paused_shards.contains(&shard) && state.updated_at.elapsed() < MAX_PUBLISH_PAUSE
         };
         self.states.read().values().any(pauses_shard)
     }
@@ -97,19 +97,23 @@ mod tests {
         local.set_local(NODE, StopPhase::Preparing, &[shard(1)].into());
         send_heartbeat(&local, &peer);
         for states in [&local, &peer] {
-            assert!(states.is_stopping(NODE) && states.is_paused(shard(1)) && !states.is_paused(shard(2)));
+            assert!(
+                states.is_stopping(NODE)
+                    && states.are_publishes_paused(shard(1))
+                    && !states.are_publishes_paused(shard(2))
+            );
         }
         let restarted = StopStates::default();
         send_heartbeat(&restarted, &peer);
         assert_eq!(peer.phase(NODE), StopPhase::Running);
-        assert!(!peer.is_paused(shard(1)));
+        assert!(!peer.are_publishes_paused(shard(1)));
     }
 
     #[test]
     fn pause_expires_without_heartbeats() {
         let states = StopStates::default();
         states.insert(NODE, StopPhase::Stopping, [shard(1)].into());
-        states.states.write().get_mut(&NODE).unwrap().updated_at -= MAX_PAUSE;
-        assert!(!states.is_paused(shard(1)));
+        states.states.write().get_mut(&NODE).unwrap().updated_at -= MAX_PUBLISH_PAUSE;
+        assert!(!states.are_publishes_paused(shard(1)));
     }
 }

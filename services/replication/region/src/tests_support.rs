@@ -1,6 +1,8 @@
 //! Builds catalogs for this crate's tests.
 
-use meridian_metadata::catalog::{Catalog, Change, Command, Genesis, MAX_FEATURE_LEVEL, NodeRow, RegionRow};
+use meridian_metadata::catalog::{
+    BootstrapCluster, Catalog, CatalogChange, Command, MAX_FEATURE_LEVEL, NodeRow, RegionRow,
+};
 use meridian_types::{ClusterUuid, DiskUuid, NodeId, RegionId, RegionName, Timestamp};
 
 pub fn region_name(region: &str) -> RegionName {
@@ -18,18 +20,18 @@ pub fn build_catalog(regions: &[&str]) -> Catalog {
         peer_address: format!("http://127.0.0.1:{}", 100 + id),
         client_address: format!("http://127.0.0.1:{}", 200 + id),
         max_feature_level: MAX_FEATURE_LEVEL,
-        added_after_genesis: false,
-        replaces: None,
+        added_after_bootstrap: false,
+        replaced_node: None,
     };
     let to_region_row =
-        |(id, region): (u16, &&str)| RegionRow::first_incarnation(RegionId(id), region_name(region), 4);
-    let genesis = Genesis {
+        |(id, region): (u16, &&str)| RegionRow::at_first_incarnation(RegionId(id), region_name(region), 4);
+    let genesis = BootstrapCluster {
         cluster: ClusterUuid::default(),
         feature_level: MAX_FEATURE_LEVEL,
         regions: (1..).zip(regions).map(to_region_row).collect(),
-        nodes: (1..).zip(regions).map(node).collect(),
+        founders: (1..).zip(regions).map(node).collect(),
     };
     let mut catalog = Catalog::default();
-    catalog.apply(Command::new(Timestamp(1), Change::Genesis(genesis))).unwrap();
+    catalog.apply(Command::new(Timestamp(1), CatalogChange::BootstrapCluster(genesis))).unwrap();
     catalog
 }

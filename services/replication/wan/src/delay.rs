@@ -24,31 +24,31 @@ pub fn add_delay<S>(remote: S, delay: Duration) -> DuplexStream
 where
     S: AsyncRead + AsyncWrite + Send + 'static,
 {
-    delayed_with_window(remote, delay, MAX_IN_FLIGHT_BYTES)
+    add_delay_with_window(remote, delay, MAX_IN_FLIGHT_BYTES)
 }
 
 /// Like [`add_delay`], but allows `window_bytes` in flight in each direction instead of [`MAX_IN_FLIGHT_BYTES`].
-pub(super) fn delayed_with_window<S>(remote: S, delay: Duration, window_bytes: usize) -> DuplexStream
+pub(super) fn add_delay_with_window<S>(remote: S, delay: Duration, window_bytes: usize) -> DuplexStream
 where
     S: AsyncRead + AsyncWrite + Send + 'static,
 {
     let (local, inner) = tokio::io::duplex(PIPE_CAPACITY_BYTES);
     let (inner_read, inner_write) = tokio::io::split(inner);
     let (remote_read, remote_write) = tokio::io::split(remote);
-    tokio::spawn(forward(inner_read, remote_write, delay, window_bytes));
-    tokio::spawn(forward(remote_read, inner_write, delay, window_bytes));
+    tokio::spawn(forward_with_delay(inner_read, remote_write, delay, window_bytes));
+    tokio::spawn(forward_with_delay(remote_read, inner_write, delay, window_bytes));
     local
 }
 
 /// The chunks in flight in one direction, each with its arrival time.
-struct Pipe {
+struct DelayPipe {
     chunks: VecDeque<(Instant, Bytes)>,
     in_flight_bytes: usize,
     /// When the receiver sees the end of the stream. Set once the sender has closed.
     eof_at: Option<Instant>,
 }
 
-impl Pipe {
+impl DelayPipe {
     /// The arrival time of the next chunk, or of the end of the stream.
     fn next_arrival(&self) -> Option<Instant> {
         self.chunks.front().map(|(arrival, _)| *arrival).or(self.eof_at)
@@ -57,12 +57,12 @@ impl Pipe {
 
 /// Copies bytes from `reader` to `writer`, each `delay` later. A read error or EOF is forwarded as EOF, after all data.
 /// A write error discards the data in flight and drops `reader`, like a TCP reset.
-async fn forward<R, W>(mut reader: R, mut writer: W, delay: Duration, window_bytes: usize)
+async fn forward_with_delay<R, W>(mut reader: R, mut writer: W, delay: Duration, window_bytes: usize)
 where
     R: AsyncRead + Unpin,
     W: AsyncWrite + Unpin,
 {
-    let mut pipe = Pipe { chunks: VecDeque::new(), in_flight_bytes: 0, eof_at: None };
+    let mut pipe = DelayPipe { chunks: VecDeque::new(), in_flight_bytes: 0, eof_at: None };
     let mut buffer = BytesMut::new();
     loop {
         let can_read = pipe.eof_at.is_none() && pipe.in_flight_bytes < window_bytes;
@@ -73,9 +73,9 @@ where
         tokio::select! {
             // Deliver first, so that a flood of new bytes cannot delay those that are due.
             biased;
-            result = deliver(&mut writer, &pipe, next_arrival), if next_arrival.is_some() => match result {
+            result = write_due_chunks(&mut writer, &pipe, next_arrival), if next_arrival.is_some() => match result {
                 Ok(0) | Err(_) => return,
-                Ok(written_bytes) => consume_written(&mut pipe, written_bytes),
+                Ok(written_bytes) => remove_written_bytes(&mut pipe, written_bytes),
             },
             read = reader.read_buf(&mut buffer), if can_read => match read {
                 Ok(0) | Err(_) => pipe.eof_at = Some(Instant::now() + delay),
@@ -89,9 +89,9 @@ where
 }
 
 /// Waits until `next_arrival`, then writes the chunks that are due. Returns 0 after forwarding EOF. Cancel safe.
-async fn deliver<W: AsyncWrite + Unpin>(
+async fn write_due_chunks<W: AsyncWrite + Unpin>(
     writer: &mut W,
-    pipe: &Pipe,
+    pipe: &DelayPipe,
     next_arrival: Option<Instant>,
 ) -> io::Result<usize> {
     if let Some(next_arrival) = next_arrival {
@@ -113,7 +113,7 @@ async fn deliver<W: AsyncWrite + Unpin>(
 }
 
 /// Removes `written_bytes` from the front of the pipe.
-fn consume_written(pipe: &mut Pipe, mut written_bytes: usize) {
+fn remove_written_bytes(pipe: &mut DelayPipe, mut written_bytes: usize) {
     pipe.in_flight_bytes -= written_bytes;
     while let Some((_, chunk)) = pipe.chunks.front_mut() {
         if chunk.len() > written_bytes {

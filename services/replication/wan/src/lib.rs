@@ -42,7 +42,11 @@ impl WanConnector {
     ///
     /// # Errors
     /// The URL is malformed, or the connection fails.
-    pub async fn connect_to(&self, url: &str, receive_buffer_bytes: Option<usize>) -> io::Result<WanStream> {
+    pub async fn connect_to_url(
+        &self,
+        url: &str,
+        receive_buffer_bytes: Option<usize>,
+    ) -> io::Result<WanStream> {
         let uri: Option<Uri> = url.parse().ok();
         match uri.as_ref().and_then(|uri| Some((uri.host()?, uri.port_u16()?))) {
             Some((host, port)) => self.connect(&format!("{host}:{port}"), receive_buffer_bytes).await,
@@ -53,7 +57,7 @@ impl WanConnector {
         }
     }
 
-    /// Connects to `authority` (`host:port`), like [`Self::connect_to`]. On a simulated WAN, connecting also takes one
+    /// Connects to `authority` (`host:port`), like [`Self::connect_to_url`]. On a simulated WAN, connecting also takes one
     /// round trip.
     ///
     /// # Errors

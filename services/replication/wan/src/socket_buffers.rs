@@ -7,7 +7,7 @@
 //! `limits.link_credit_bytes`.
 //!
 //! Unsent data is still kept out of the socket, so that live frames can overtake another shard's backlog.
-//! `NodeConfig::memory_bound` excludes the socket buffers' kernel memory, but the link's credit bounds that memory too.
+//! `NodeConfig::memory_upper_bound` excludes the socket buffers' kernel memory, but the link's credit bounds that memory too.
 
 use std::os::fd::{AsFd, AsRawFd as _};
 use std::sync::Once;
@@ -53,42 +53,42 @@ pub fn enlarge_receive_buffer(socket: &impl AsFd, bytes: usize) {
 const MAX_BUFFER_BYTES: usize = 1 << 30;
 
 /// The socket options and sysctls for either the send or the receive buffer.
-struct BufferKind<Option, Force> {
+struct SocketBufferKind<Option, Force> {
     size_option: Option,
     /// The socket option that sets the size regardless of the system's limit. It needs CAP_NET_ADMIN.
-    force_option: Force,
+    forced_size_option: Force,
     /// The ratio of the buffer's usable size to the requested size. The kernel enlarges the request to allow for its
     /// own overhead, but the ratio is 1 for a buffer whose extra space some kernels cannot use for data.
-    overhead_factor: usize,
+    usable_to_requested_ratio: usize,
     /// Ensures that the message about a low system limit is logged once, not for each connection.
-    limit_logged: &'static Once,
+    low_limit_logged: &'static Once,
     /// The sysctl that limits the buffer size when the size is set explicitly. When the kernel tunes the size,
     /// `autotune_sysctl` applies instead.
     limit_sysctl: &'static str,
     autotune_sysctl: &'static str,
 }
 
-static SEND_LIMIT_LOGGED: Once = Once::new();
-static RECEIVE_LIMIT_LOGGED: Once = Once::new();
+static LOW_SEND_BUFFER_LIMIT_LOGGED: Once = Once::new();
+static LOW_RECEIVE_BUFFER_LIMIT_LOGGED: Once = Once::new();
 
-const SEND_BUFFER: BufferKind<SndBuf, SndBufForce> = BufferKind {
+const SEND_BUFFER: SocketBufferKind<SndBuf, SndBufForce> = SocketBufferKind {
     size_option: SndBuf,
-    force_option: SndBufForce,
-    overhead_factor: 2,
-    limit_logged: &SEND_LIMIT_LOGGED,
+    forced_size_option: SndBufForce,
+    usable_to_requested_ratio: 2,
+    low_limit_logged: &LOW_SEND_BUFFER_LIMIT_LOGGED,
     limit_sysctl: "core/wmem_max",
     autotune_sysctl: "ipv4/tcp_wmem",
 };
-const RECEIVE_BUFFER: BufferKind<RcvBuf, RcvBufForce> = BufferKind {
+const RECEIVE_BUFFER: SocketBufferKind<RcvBuf, RcvBufForce> = SocketBufferKind {
     size_option: RcvBuf,
-    force_option: RcvBufForce,
-    overhead_factor: 1,
-    limit_logged: &RECEIVE_LIMIT_LOGGED,
+    forced_size_option: RcvBufForce,
+    usable_to_requested_ratio: 1,
+    low_limit_logged: &LOW_RECEIVE_BUFFER_LIMIT_LOGGED,
     limit_sysctl: "core/rmem_max",
     autotune_sysctl: "ipv4/tcp_rmem",
 };
 
-fn enlarge_buffer<O, F>(socket: &impl AsFd, bytes: usize, buffer: &BufferKind<O, F>)
+fn enlarge_buffer<O, F>(socket: &impl AsFd, bytes: usize, buffer: &SocketBufferKind<O, F>)
 where
     O: SetSockOpt<Val = usize> + Copy,
     F: SetSockOpt<Val = usize> + Copy,
@@ -99,10 +99,10 @@ where
     // autotuning can reach.
     let beats_autotuning = |cap: usize| {
         autotune_max.is_none_or(|autotune_max| {
-            exceeds_autotuning(bytes.min(cap), buffer.overhead_factor, autotune_max)
+            exceeds_autotuned_buffer_size(bytes.min(cap), buffer.usable_to_requested_ratio, autotune_max)
         })
     };
-    if beats_autotuning(usize::MAX) && setsockopt(socket, buffer.force_option, &bytes).is_ok() {
+    if beats_autotuning(usize::MAX) && setsockopt(socket, buffer.forced_size_option, &bytes).is_ok() {
         return;
     }
     match limit {
@@ -111,7 +111,7 @@ where
                 tracing::debug!(%error, buffer.limit_sysctl, "failed to resize a socket buffer; keeping the system default");
             }
         }
-        _ if beats_autotuning(usize::MAX) => buffer.limit_logged.call_once(|| {
+        _ if beats_autotuning(usize::MAX) => buffer.low_limit_logged.call_once(|| {
             tracing::info!(
                 limit,
                 autotune_max,
@@ -125,7 +125,7 @@ where
 }
 
 /// Whether setting a socket buffer to `bytes` would give a larger buffer than the kernel's autotuning can reach.
-fn exceeds_autotuning(bytes: usize, overhead_factor: usize, autotune_max: usize) -> bool {
+fn exceeds_autotuned_buffer_size(bytes: usize, overhead_factor: usize, autotune_max: usize) -> bool {
     bytes.saturating_mul(overhead_factor) > autotune_max
 }
 
@@ -208,10 +208,11 @@ mod tests {
     #[test]
     fn keeps_autotuning_when_limit_is_lower() {
         let (default_limit, autotune_max) = (212_992, 4 << 20);
-        assert!(!exceeds_autotuning(default_limit, 2, autotune_max));
+        assert!(!exceeds_autotuned_buffer_size(default_limit, 2, autotune_max));
         assert!(
-            exceeds_autotuning(4 << 20, 2, autotune_max) && !exceeds_autotuning(4 << 20, 1, autotune_max)
+            exceeds_autotuned_buffer_size(4 << 20, 2, autotune_max)
+                && !exceeds_autotuned_buffer_size(4 << 20, 1, autotune_max)
         );
-        assert!(exceeds_autotuning(usize::MAX, 2, autotune_max));
+        assert!(exceeds_autotuned_buffer_size(usize::MAX, 2, autotune_max));
     }
 }

@@ -6,7 +6,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::net::TcpListener;
 use tokio::time::{Instant, timeout};
 
-use super::delay::delayed_with_window;
+use super::delay::add_delay_with_window;
 use super::*;
 
 const ONE_WAY_DELAY: Duration = Duration::from_millis(40);
@@ -14,7 +14,7 @@ const ONE_WAY_DELAY: Duration = Duration::from_millis(40);
 /// A local and a remote end, [`ONE_WAY_DELAY`] apart.
 fn delayed_pair(window_bytes: usize) -> (DuplexStream, DuplexStream) {
     let (remote_inner, remote) = tokio::io::duplex(1 << 20);
-    (delayed_with_window(remote_inner, ONE_WAY_DELAY, window_bytes), remote)
+    (add_delay_with_window(remote_inner, ONE_WAY_DELAY, window_bytes), remote)
 }
 
 #[tokio::test(start_paused = true)]

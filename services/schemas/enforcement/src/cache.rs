@@ -12,41 +12,41 @@ use meridian_wire::v1;
 use parking_lot::Mutex;
 
 /// Total source size of the schemas in one generation. A compiled schema needs several times as much memory.
-const GENERATION_BYTES: usize = 4 * 1024 * 1024;
+const MAX_TEXT_BYTES_PER_CACHE_GENERATION: usize = 4 * 1024 * 1024;
 /// Added to the source size of each schema, to limit the number of small ones.
 const ENTRY_OVERHEAD_BYTES: usize = 1024;
 
-type Compiled = Result<Arc<Schema>, SchemaError>;
+type CompileResult = Result<Arc<Schema>, SchemaError>;
 
 /// Compiled schemas of all tenants.
 #[derive(Default)]
-pub struct SchemaCache(Mutex<Generations>);
+pub struct SchemaCache(Mutex<CacheGenerations>);
 
 /// The maps are keyed by [`StoredSchema::revision`], because an id can be reused after a permanent deletion.
 #[derive(Default)]
-struct Generations {
-    current: HashMap<u64, Arc<Entry>>,
-    current_bytes: usize,
-    previous: HashMap<u64, Arc<Entry>>,
+struct CacheGenerations {
+    current: HashMap<u64, Arc<SchemaCacheEntry>>,
+    current_schema_text_bytes: usize,
+    previous: HashMap<u64, Arc<SchemaCacheEntry>>,
 }
 
-struct Entry {
+struct SchemaCacheEntry {
     /// Concurrent callers wait for one compilation.
-    compiled: OnceLock<Compiled>,
-    source_bytes: usize,
+    compile_result: OnceLock<CompileResult>,
+    schema_text_bytes: usize,
 }
 
 impl SchemaCache {
     /// Returns the outcome of an earlier [`SchemaCache::compile`], without blocking.
-    pub fn get(&self, schema: &StoredSchema) -> Option<Compiled> {
-        self.0.lock().get(schema.revision)?.compiled.get().cloned()
+    pub fn get(&self, schema: &StoredSchema) -> Option<CompileResult> {
+        self.0.lock().get(schema.revision)?.compile_result.get().cloned()
     }
 
     /// Compiles one of `schemas`, unless it is cached. A large schema takes long, so call this on a blocking thread.
     ///
     /// # Errors
     /// The schema cannot be parsed.
-    pub fn compile(&self, schemas: &TenantSchemas, schema: &StoredSchema) -> Compiled {
+    pub fn compile(&self, schemas: &TenantSchemas, schema: &StoredSchema) -> CompileResult {
         if let Some(compiled) = self.get(schema) {
             return compiled;
         }
@@ -58,13 +58,15 @@ impl SchemaCache {
         let dependency_bytes: usize = dependencies.iter().map(|dependency| dependency.text.len()).sum();
         let source_bytes = ENTRY_OVERHEAD_BYTES + schema.text.len() + dependency_bytes;
         let entry = self.0.lock().get_or_insert(schema.revision, source_bytes);
-        let parse = || Schema::parse(to_format(schema.format), &schema.text, &dependencies).map(Arc::new);
-        entry.compiled.get_or_init(parse).clone()
+        let parse = || {
+            Schema::parse(schema_format_from_wire(schema.format), &schema.text, &dependencies).map(Arc::new)
+        };
+        entry.compile_result.get_or_init(parse).clone()
     }
 }
 
-impl Generations {
-    fn get(&mut self, revision: u64) -> Option<Arc<Entry>> {
+impl CacheGenerations {
+    fn get(&mut self, revision: u64) -> Option<Arc<SchemaCacheEntry>> {
         if let Some(entry) = self.current.get(&revision) {
             return Some(entry.clone());
         }
@@ -72,24 +74,27 @@ impl Generations {
         Some(self.insert(revision, entry))
     }
 
-    fn get_or_insert(&mut self, revision: u64, source_bytes: usize) -> Arc<Entry> {
+    fn get_or_insert(&mut self, revision: u64, schema_text_bytes: usize) -> Arc<SchemaCacheEntry> {
         self.get(revision).unwrap_or_else(|| {
-            self.insert(revision, Arc::new(Entry { compiled: OnceLock::new(), source_bytes }))
+            self.insert(
+                revision,
+                Arc::new(SchemaCacheEntry { compile_result: OnceLock::new(), schema_text_bytes }),
+            )
         })
     }
 
-    fn insert(&mut self, revision: u64, entry: Arc<Entry>) -> Arc<Entry> {
-        if self.current_bytes + entry.source_bytes > GENERATION_BYTES {
-            (self.previous, self.current_bytes) = (std::mem::take(&mut self.current), 0);
+    fn insert(&mut self, revision: u64, entry: Arc<SchemaCacheEntry>) -> Arc<SchemaCacheEntry> {
+        if self.current_schema_text_bytes + entry.schema_text_bytes > MAX_TEXT_BYTES_PER_CACHE_GENERATION {
+            (self.previous, self.current_schema_text_bytes) = (std::mem::take(&mut self.current), 0);
         }
-        self.current_bytes += entry.source_bytes;
+        self.current_schema_text_bytes += entry.schema_text_bytes;
         self.current.insert(revision, entry.clone());
         entry
     }
 }
 
 /// Converts a format of the API. An unspecified format is Avro.
-pub fn to_format(format: v1::SchemaFormat) -> Format {
+pub fn schema_format_from_wire(format: v1::SchemaFormat) -> Format {
     match format {
         v1::SchemaFormat::Unspecified | v1::SchemaFormat::Avro => Format::Avro,
         v1::SchemaFormat::Protobuf => Format::Protobuf,
@@ -103,10 +108,10 @@ mod tests {
 
     #[test]
     fn evicts_only_schemas_that_are_not_in_use() {
-        let mut generations = Generations::default();
+        let mut generations = CacheGenerations::default();
         let in_use = generations.get_or_insert(0, 1000);
         for revision in 1..100 {
-            generations.get_or_insert(revision, GENERATION_BYTES / 10);
+            generations.get_or_insert(revision, MAX_TEXT_BYTES_PER_CACHE_GENERATION / 10);
             assert!(generations.get(0).is_some_and(|entry| Arc::ptr_eq(&entry, &in_use)), "{revision}");
             assert!(generations.current.len() + generations.previous.len() <= 22);
         }

@@ -1,13 +1,15 @@
 //! Tests of the check of a batch.
 
-use meridian_batch::{BatchBuilder, Codec, Event, Header, Limits, decode};
-use meridian_schema::framing::{VALUE_SCHEMA_ID_HEADER, with_id_prefix};
+use meridian_batch::{BatchBuilder, BatchLimits, Codec, Event, Header, decode_batch};
+use meridian_schema::framing::{VALUE_SCHEMA_ID_HEADER, prepend_schema_id};
 use meridian_schema_store::SchemaStore;
 use meridian_types::TenantId;
 use meridian_wire::v1::{self, SchemaEnforcement, SchemaFormat};
 
 use crate::check::MAX_SCHEMAS_PER_BATCH;
-use crate::{SchemaCache, Schemas, Verdict, Violations, check_batch, renumber_events};
+use crate::{
+    BatchVerdict, BatchViolations, KnownTenantSchemas, SchemaCache, check_batch, remap_error_event_indexes,
+};
 
 const TENANT: TenantId = TenantId(1);
 const ORDER: &str = r#"{"type": "object", "additionalProperties": {"type": "number"}}"#;
@@ -53,28 +55,32 @@ impl Registry {
             row("orders-key", 1, 3, SchemaFormat::Avro, r#""long""#),
             row(":.staging:orders-value", 1, 4, SchemaFormat::Json, "{}"),
         ] {
-            registry.catalog.insert_copied_version(row).unwrap();
+            registry.catalog.insert_mirrored_version(row).unwrap();
         }
         registry
     }
 
-    fn verdict(&self, contract: &v1::StreamContract, events: &[Event], may_block: bool) -> Verdict {
+    fn verdict(&self, contract: &v1::StreamContract, events: &[Event], may_block: bool) -> BatchVerdict {
         let mut builder = BatchBuilder::new(Codec::Zstd);
         events.iter().for_each(|event| builder.push(event).unwrap());
-        let records = decode(builder.build().unwrap(), &Limits::DEFAULT).unwrap();
-        let mirrored = self.mirrored.as_ref().map(|store| store.tenant(TENANT));
-        let schemas = Schemas { catalog: self.catalog.tenant(TENANT), mirrored, cache: &self.cache };
+        let records = decode_batch(builder.build().unwrap(), &BatchLimits::DEFAULT).unwrap();
+        let mirrored_schemas = self.mirrored.as_ref().map(|store| store.tenant(TENANT));
+        let schemas = KnownTenantSchemas {
+            catalog_schemas: self.catalog.tenant(TENANT),
+            mirrored_schemas,
+            cache: &self.cache,
+        };
         check_batch(schemas, "orders", contract, &records, may_block)
     }
 
     fn accepts(&self, contract: &v1::StreamContract, event: Event) -> bool {
-        self.verdict(contract, &[event], true) == Verdict::Valid
+        self.verdict(contract, &[event], true) == BatchVerdict::Valid
     }
 
     #[track_caller]
-    fn violations(&self, contract: &v1::StreamContract, events: &[Event]) -> Violations {
+    fn violations(&self, contract: &v1::StreamContract, events: &[Event]) -> BatchViolations {
         match self.verdict(contract, events, true) {
-            Verdict::Violated(violations) => *violations,
+            BatchVerdict::Violated(violations) => *violations,
             verdict => panic!("{verdict:?}"),
         }
     }
@@ -93,7 +99,7 @@ fn event(value: &[u8]) -> Event {
 }
 
 fn with_id(id: u32, body: &[u8]) -> Event {
-    event(&with_id_prefix(id, body))
+    event(&prepend_schema_id(id, body))
 }
 
 fn with_guid(byte: u8, body: &[u8]) -> Event {
@@ -105,7 +111,7 @@ fn accepts_id_as_prefix_guid_or_header() {
     let (registry, contract) = (Registry::new(), contract(SchemaEnforcement::Payload, ""));
     for (body, is_valid) in [(VALID, true), (INVALID, false)] {
         let header =
-            Header { key: VALUE_SCHEMA_ID_HEADER.to_owned(), value: Some(with_id_prefix(2, b"").into()) };
+            Header { key: VALUE_SCHEMA_ID_HEADER.to_owned(), value: Some(prepend_schema_id(2, b"").into()) };
         for event in [with_id(2, body), with_guid(2, body), Event { headers: vec![header], ..event(body) }] {
             assert_eq!(registry.accepts(&contract, event.clone()), is_valid, "{event:?}");
         }
@@ -126,8 +132,8 @@ fn id_must_be_a_version_of_the_subject_that_is_not_deleted() {
         (event(&[0, 0, 2]), "has a malformed schema id", false),
     ] {
         let violations = registry.violations(&contract, &[event]);
-        assert!(violations.description.contains(expected), "{violations:?}");
-        assert_eq!(violations.may_be_outdated, may_be_outdated, "{violations:?}");
+        assert!(violations.first_violation_description.contains(expected), "{violations:?}");
+        assert_eq!(violations.schemas_may_be_outdated, may_be_outdated, "{violations:?}");
     }
 }
 
@@ -152,7 +158,10 @@ fn plain_json_is_validated_against_latest_json_schema() {
     assert!(accepts("", VALID) && !accepts("", INVALID));
     assert!(!accepts("*", VALID) && !accepts("orders-key", VALID) && !accepts("missing", VALID));
     let violations = registry.violations(&contract(SchemaEnforcement::Payload, "missing"), &[event(VALID)]);
-    assert!(violations.description.contains("subject missing has no schema"), "{violations:?}");
+    assert!(
+        violations.first_violation_description.contains("subject missing has no schema"),
+        "{violations:?}"
+    );
 }
 
 #[test]
@@ -162,11 +171,14 @@ fn checks_keys_but_accepts_null_parts() {
         key_enforcement: SchemaEnforcement::Payload.into(),
         ..contract(SchemaEnforcement::Payload, "")
     };
-    let with_key = |body: &[u8]| Event { key: Some(with_id_prefix(3, body).into()), ..Event::default() };
+    let with_key = |body: &[u8]| Event { key: Some(prepend_schema_id(3, body).into()), ..Event::default() };
     assert!(registry.accepts(&contract, Event::default()) && registry.accepts(&contract, with_key(&[2])));
     let violations =
         registry.violations(&contract, &[Event { value: Some(INVALID.into()), ..with_key(&[0x80]) }]);
-    assert_eq!((violations.count, violations.to_error("orders").metadata["part"].as_str()), (1, "key"));
+    assert_eq!(
+        (violations.invalid_event_count, violations.to_error("orders").metadata["part"].as_str()),
+        (1, "key")
+    );
 }
 
 #[test]
@@ -178,9 +190,9 @@ fn error_describes_first_violation_and_lists_all() {
                     version 2) at $.price: ";
     assert!(error.message.starts_with(expected) && !error.message.contains("secret"), "{error}");
     let details = ["event_index", "event_indexes", "part", "path"].map(|key| error.metadata[key].as_str());
-    assert_eq!((violations.count, details), (2, ["1", "1,3", "value", "$.price"]));
+    assert_eq!((violations.invalid_event_count, details), (2, ["1", "1,3", "value", "$.price"]));
 
-    let error = renumber_events(error, &[0, 12, 13, 20]);
+    let error = remap_error_event_indexes(error, &[0, 12, 13, 20]);
     assert!(error.message.starts_with("event 12 violates"), "{error}");
     assert_eq!(["event_index", "event_indexes"].map(|key| error.metadata[key].as_str()), ["12", "12,20"]);
 }
@@ -191,7 +203,7 @@ fn error_is_short_whatever_the_batch_contains() {
     let events = vec![event(body.as_bytes()); 500];
     let violations = Registry::new().violations(&contract(SchemaEnforcement::Payload, ""), &events);
     let error = violations.to_error("orders");
-    assert_eq!(violations.count, 500);
+    assert_eq!(violations.invalid_event_count, 500);
     assert!(error.message.len() < 1000 && !error.message.contains(char::is_control), "{error}");
     assert!(error.metadata.values().all(|detail| detail.len() < 500), "{error:?}");
 }
@@ -199,17 +211,17 @@ fn error_is_short_whatever_the_batch_contains() {
 #[test]
 fn compiles_only_where_it_may_block() {
     let (registry, events) = (Registry::new(), [with_id(2, VALID)]);
-    assert_eq!(registry.verdict(&contract(SchemaEnforcement::Id, ""), &events, false), Verdict::Valid);
+    assert_eq!(registry.verdict(&contract(SchemaEnforcement::Id, ""), &events, false), BatchVerdict::Valid);
     let contract = contract(SchemaEnforcement::Payload, "");
     let verdicts = [false, true, false].map(|may_block| registry.verdict(&contract, &events, may_block));
-    assert_eq!(verdicts, [Verdict::WouldBlock, Verdict::Valid, Verdict::Valid]);
+    assert_eq!(verdicts, [BatchVerdict::WouldBlock, BatchVerdict::Valid, BatchVerdict::Valid]);
 }
 
 #[test]
 fn accepts_version_that_was_mirrored_ahead_of_the_catalog() {
     let (mut registry, contract) = (Registry::new(), contract(SchemaEnforcement::Payload, ""));
     let mut mirrored = registry.catalog.clone();
-    mirrored.insert_copied_version(row("orders-value", 3, 9, SchemaFormat::Json, ORDER)).unwrap();
+    mirrored.insert_mirrored_version(row("orders-value", 3, 9, SchemaFormat::Json, ORDER)).unwrap();
     assert!(!registry.accepts(&contract, with_id(9, VALID)));
     registry.mirrored = Some(mirrored);
     assert!(
@@ -223,7 +235,7 @@ fn limits_number_of_schemas_in_a_batch() {
     for id in ids.clone() {
         registry
             .catalog
-            .insert_copied_version(row("orders-value", id, id, SchemaFormat::Json, "{}"))
+            .insert_mirrored_version(row("orders-value", id, id, SchemaFormat::Json, "{}"))
             .unwrap();
     }
     let events: Vec<Event> = ids.map(|id| with_id(id, VALID)).collect();

@@ -11,8 +11,8 @@ mod part;
 mod schemas;
 mod violations;
 
-pub use cache::{SchemaCache, to_format};
-pub use check::{Verdict, check_batch, is_enforced};
-pub use part::{Part, SCHEMA_ID_HEADERS};
-pub use schemas::{Schemas, describe_id};
-pub use violations::{Violations, renumber_events};
+pub use cache::{SchemaCache, schema_format_from_wire};
+pub use check::{BatchVerdict, check_batch, is_contract_enforced};
+pub use part::{EventPart, SCHEMA_ID_HEADERS};
+pub use schemas::{KnownTenantSchemas, describe_schema_id};
+pub use violations::{BatchViolations, remap_error_event_indexes};

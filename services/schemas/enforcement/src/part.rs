@@ -5,20 +5,20 @@ use std::fmt;
 use meridian_batch::BorrowedEvent;
 use meridian_schema::Violation;
 use meridian_schema::framing::{KEY_SCHEMA_ID_HEADER, Payload, VALUE_SCHEMA_ID_HEADER};
-use meridian_schema_store::split_context;
+use meridian_schema_store::split_context_and_name;
 use meridian_wire::v1;
 
-/// The headers to request from [`meridian_batch::Records::borrowed`] for [`Part::payload`].
+/// The headers to request from [`meridian_batch::BatchRecordIter::borrowed_events`] for [`EventPart::payload`].
 pub const SCHEMA_ID_HEADERS: [&str; 2] = [KEY_SCHEMA_ID_HEADER, VALUE_SCHEMA_ID_HEADER];
 
 /// An event's key or value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Part {
+pub enum EventPart {
     Key,
     Value,
 }
 
-impl Part {
+impl EventPart {
     pub const BOTH: [Self; 2] = [Self::Key, Self::Value];
 
     /// Separates this part of an event from its schema id. Returns `None` if the part is null.
@@ -46,8 +46,8 @@ impl Part {
     }
 
     /// Returns the context in which this part's schema ids are looked up.
-    pub fn context(self, contract: &v1::StreamContract) -> &str {
-        split_context(self.explicit_subject(contract)).0
+    pub fn schema_context(self, contract: &v1::StreamContract) -> &str {
+        split_context_and_name(self.explicit_subject(contract)).0
     }
 
     fn explicit_subject(self, contract: &v1::StreamContract) -> &str {
@@ -58,7 +58,7 @@ impl Part {
     }
 }
 
-impl fmt::Display for Part {
+impl fmt::Display for EventPart {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Key => "key",

@@ -9,21 +9,21 @@ use crate::cache::SchemaCache;
 
 /// The schemas of one tenant that a node knows.
 #[derive(Clone, Copy)]
-pub struct Schemas<'a> {
-    pub catalog: &'a TenantSchemas,
+pub struct KnownTenantSchemas<'a> {
+    pub catalog_schemas: &'a TenantSchemas,
     /// Has versions that arrived from another region before the local catalog had them. Its deletions may be outdated.
-    pub mirrored: Option<&'a TenantSchemas>,
+    pub mirrored_schemas: Option<&'a TenantSchemas>,
     pub cache: &'a SchemaCache,
 }
 
-impl<'a> Schemas<'a> {
+impl<'a> KnownTenantSchemas<'a> {
     /// Iterates over the stores that have a schema, the catalog first. A GUID is also found in other contexts.
-    pub fn resolve(
+    pub fn find_by_id(
         self,
         context: &str,
         id: SchemaId,
     ) -> impl Iterator<Item = (&'a TenantSchemas, &'a Arc<StoredSchema>)> {
-        self.stores().filter_map(move |store| {
+        self.catalog_then_mirrored().filter_map(move |store| {
             let schema = match id {
                 SchemaId::Number(number) => store.schema(context, number),
                 SchemaId::Guid(guid) => store.schema_by_guid(context, &guid),
@@ -32,13 +32,13 @@ impl<'a> Schemas<'a> {
         })
     }
 
-    pub(crate) fn stores(self) -> impl Iterator<Item = &'a TenantSchemas> {
-        std::iter::once(self.catalog).chain(self.mirrored)
+    pub(crate) fn catalog_then_mirrored(self) -> impl Iterator<Item = &'a TenantSchemas> {
+        std::iter::once(self.catalog_schemas).chain(self.mirrored_schemas)
     }
 }
 
 /// Names a schema for a message, as in `schema 7`.
-pub fn describe_id(id: SchemaId) -> String {
+pub fn describe_schema_id(id: SchemaId) -> String {
     match id {
         SchemaId::Number(number) => format!("schema {number}"),
         SchemaId::Guid(guid) => {

@@ -12,7 +12,7 @@ pub struct Incompatibility {
     /// The affected field, such as `Order.items[].price`.
     pub path: String,
     /// A stable name of the rule, in UPPER_SNAKE_CASE.
-    pub rule: &'static str,
+    pub rule_name: &'static str,
     /// What differs, in terms of "the reader" and "the writer", and how to fix it.
     pub reason: String,
 }
@@ -28,22 +28,22 @@ pub struct Violation {
 }
 
 impl Violation {
-    /// Returns a violation of the whole payload, or of a value whose location is added by [`Violation::in_field`] and
-    /// [`Violation::in_item`].
+    /// Returns a violation of the whole payload, or of a value whose location is added by [`Violation::prepend_field_to_path`] and
+    /// [`Violation::prepend_index_to_path`].
     pub fn new(reason: impl Into<String>) -> Self {
         Self { path: "$".to_owned(), reason: reason.into() }
     }
 
     /// Moves the violation into the field `name` of an enclosing value.
     #[must_use]
-    pub fn in_field(mut self, name: &str) -> Self {
+    pub fn prepend_field_to_path(mut self, name: &str) -> Self {
         self.path.insert_str(1, &format!(".{name}"));
         self
     }
 
     /// Moves the violation into the item `index` of an enclosing list.
     #[must_use]
-    pub fn in_item(mut self, index: usize) -> Self {
+    pub fn prepend_index_to_path(mut self, index: usize) -> Self {
         self.path.insert_str(1, &format!("[{index}]"));
         self
     }

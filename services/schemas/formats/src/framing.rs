@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 
 use crate::error::Violation;
-use crate::source::MAX_DEPTH;
+use crate::source::MAX_NESTING_DEPTH;
 
 /// The header that carries the schema id of an event's key.
 pub const KEY_SCHEMA_ID_HEADER: &str = "__key_schema_id";
@@ -24,10 +24,10 @@ pub enum SchemaId {
 #[derive(Clone, Copy, Debug)]
 pub struct Payload<'a> {
     /// `None` if the payload carries no id.
-    pub id: Option<SchemaId>,
+    pub schema_id: Option<SchemaId>,
     pub body: &'a [u8],
     /// The bytes after the id in the header. `None` if the id is not in a header.
-    header_rest: Option<&'a [u8]>,
+    header_bytes_after_id: Option<&'a [u8]>,
 }
 
 impl<'a> Payload<'a> {
@@ -38,12 +38,14 @@ impl<'a> Payload<'a> {
     /// The id is truncated, or the header holds no id.
     pub fn parse(data: &'a [u8], header: Option<&'a [u8]>) -> Result<Self, Violation> {
         match header {
-            Some(header) => match split_id(header)? {
-                Some((id, rest)) => Ok(Self { id: Some(id), body: data, header_rest: Some(rest) }),
+            Some(header) => match split_schema_id(header)? {
+                Some((id, rest)) => {
+                    Ok(Self { schema_id: Some(id), body: data, header_bytes_after_id: Some(rest) })
+                }
                 None => Err(Violation::new("expected the schema id header to start with 0x00 or 0x01")),
             },
-            None => Ok(match split_id(data)? {
-                Some((id, body)) => Self { id: Some(id), body, header_rest: None },
+            None => Ok(match split_schema_id(data)? {
+                Some((id, body)) => Self { schema_id: Some(id), body, header_bytes_after_id: None },
                 None => Self::without_id(data),
             }),
         }
@@ -51,15 +53,15 @@ impl<'a> Payload<'a> {
 
     /// Returns a payload whose schema is known from elsewhere. For Protobuf, `body` starts with the message indexes.
     pub fn without_id(body: &'a [u8]) -> Self {
-        Self { id: None, body, header_rest: None }
+        Self { schema_id: None, body, header_bytes_after_id: None }
     }
 
     /// Returns the indexes of a Protobuf payload's message, outermost first, and the encoded message.
     ///
     /// # Errors
     /// The indexes are malformed.
-    pub fn protobuf_message(&self) -> Result<(Cow<'static, [u32]>, &'a [u8]), Violation> {
-        match self.header_rest {
+    pub fn protobuf_indexes_and_body(&self) -> Result<(Cow<'static, [u32]>, &'a [u8]), Violation> {
+        match self.header_bytes_after_id {
             Some([]) => Ok((Cow::Borrowed(&[0]), self.body)),
             Some(rest) => Ok((split_message_indexes(rest)?.0, self.body)),
             None => split_message_indexes(self.body),
@@ -68,11 +70,11 @@ impl<'a> Payload<'a> {
 }
 
 /// Returns `body` with the prefix for the schema `id`.
-pub fn with_id_prefix(id: u32, body: &[u8]) -> Vec<u8> {
+pub fn prepend_schema_id(id: u32, body: &[u8]) -> Vec<u8> {
     [&[0], &id.to_be_bytes()[..], body].concat()
 }
 
-fn split_id(bytes: &[u8]) -> Result<Option<(SchemaId, &[u8])>, Violation> {
+fn split_schema_id(bytes: &[u8]) -> Result<Option<(SchemaId, &[u8])>, Violation> {
     let (id_and_rest, expected) = match bytes {
         [0, rest @ ..] => (
             rest.split_first_chunk().map(|(id, rest)| (SchemaId::Number(u32::from_be_bytes(*id)), rest)),
@@ -90,16 +92,18 @@ fn split_id(bytes: &[u8]) -> Result<Option<(SchemaId, &[u8])>, Violation> {
 /// Reads a count and that many indexes, as zigzag varints. A count of zero is short for the first message.
 fn split_message_indexes(mut bytes: &[u8]) -> Result<(Cow<'static, [u32]>, &[u8]), Violation> {
     let malformed = || Violation::new("expected the indexes of a Protobuf message after the schema id");
-    let count = read_index(&mut bytes).filter(|count| *count as usize <= MAX_DEPTH).ok_or_else(malformed)?;
+    let count = read_message_index(&mut bytes)
+        .filter(|count| *count as usize <= MAX_NESTING_DEPTH)
+        .ok_or_else(malformed)?;
     if count == 0 {
         return Ok((Cow::Borrowed(&[0]), bytes));
     }
-    let indexes: Option<Vec<u32>> = (0..count).map(|_| read_index(&mut bytes)).collect();
+    let indexes: Option<Vec<u32>> = (0..count).map(|_| read_message_index(&mut bytes)).collect();
     Ok((Cow::Owned(indexes.ok_or_else(malformed)?), bytes))
 }
 
 /// Reads a zigzag varint. Returns `None` if it is truncated, negative or too large.
-fn read_index(bytes: &mut &[u8]) -> Option<u32> {
+fn read_message_index(bytes: &mut &[u8]) -> Option<u32> {
     let length = bytes.iter().take(4).position(|byte| byte & 0x80 == 0)? + 1;
     let (varint, rest) = bytes.split_at(length);
     *bytes = rest;
@@ -124,16 +128,16 @@ mod tests {
 
     #[test]
     fn reads_id_from_prefix_or_header() {
-        let prefixed = with_id_prefix(258, b"body");
+        let prefixed = prepend_schema_id(258, b"body");
         let payload = Payload::parse(&prefixed, None).unwrap();
-        assert_eq!((payload.id, payload.body), (Some(SchemaId::Number(258)), &b"body"[..]));
+        assert_eq!((payload.schema_id, payload.body), (Some(SchemaId::Number(258)), &b"body"[..]));
 
         let header = [&[1], &[7; 16][..]].concat();
         let payload = Payload::parse(&prefixed, Some(&header)).unwrap();
-        assert_eq!((payload.id, payload.body), (Some(SchemaId::Guid([7; 16])), &prefixed[..]));
+        assert_eq!((payload.schema_id, payload.body), (Some(SchemaId::Guid([7; 16])), &prefixed[..]));
 
-        assert_eq!(Payload::parse(b"{}", None).unwrap().id, None);
-        assert_eq!(Payload::parse(b"", None).unwrap().id, None);
+        assert_eq!(Payload::parse(b"{}", None).unwrap().schema_id, None);
+        assert_eq!(Payload::parse(b"", None).unwrap().schema_id, None);
     }
 
     #[test]
@@ -148,7 +152,7 @@ mod tests {
     fn message_indexes_round_trip() {
         for indexes in [&[0][..], &[1], &[0, 0], &[200, 3, 70_000]] {
             let body = [&encode_message_indexes(indexes)[..], b"message"].concat();
-            let (read, message) = Payload::without_id(&body).protobuf_message().unwrap();
+            let (read, message) = Payload::without_id(&body).protobuf_indexes_and_body().unwrap();
             assert_eq!((&*read, message), (indexes, &b"message"[..]));
         }
         assert_eq!(encode_message_indexes(&[1, 0]), [4, 2, 0]);
@@ -157,14 +161,14 @@ mod tests {
     #[test]
     fn message_indexes_follow_the_id_in_a_header() {
         let payload = Payload::parse(b"message", Some(&[0, 0, 0, 0, 9, 2, 6])).unwrap();
-        let (indexes, message) = payload.protobuf_message().unwrap();
+        let (indexes, message) = payload.protobuf_indexes_and_body().unwrap();
         assert_eq!((&*indexes, message), (&[3][..], &b"message"[..]));
     }
 
     #[test]
     fn rejects_malformed_message_indexes() {
         for body in [&[][..], &[1], &[4, 2], &[0x80], &[0xfe, 0xff, 0x7f]] {
-            assert!(Payload::without_id(body).protobuf_message().is_err(), "{body:?}");
+            assert!(Payload::without_id(body).protobuf_indexes_and_body().is_err(), "{body:?}");
         }
     }
 }

@@ -13,4 +13,4 @@ mod source;
 
 pub use error::{Incompatibility, SchemaError, Violation};
 pub use schema::Schema;
-pub use source::{Dependency, Format, JsonPolicy, MAX_DEPTH, MAX_SCHEMA_BYTES};
+pub use source::{Dependency, Format, JsonCompatibilityPolicy, MAX_NESTING_DEPTH, MAX_SCHEMA_BYTES};

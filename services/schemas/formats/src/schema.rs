@@ -5,14 +5,14 @@ use crate::error::{Incompatibility, SchemaError, Violation};
 use crate::framing::Payload;
 use crate::json::JsonSchema;
 use crate::protobuf::ProtobufSchema;
-use crate::source::{Dependency, Format, JsonPolicy, MAX_SCHEMA_BYTES};
+use crate::source::{Dependency, Format, JsonCompatibilityPolicy, MAX_SCHEMA_BYTES};
 
 /// A parsed schema with its dependencies, ready to validate payloads.
 #[derive(Debug)]
-pub struct Schema(Parsed);
+pub struct Schema(ParsedSchema);
 
 #[derive(Debug)]
-enum Parsed {
+enum ParsedSchema {
     Avro(Box<AvroSchema>),
     Protobuf(Box<ProtobufSchema>),
     Json(Box<JsonSchema>),
@@ -22,9 +22,9 @@ enum Parsed {
 macro_rules! for_any_format {
     ($parsed:expr, $schema:ident => $result:expr) => {
         match $parsed {
-            Parsed::Avro($schema) => $result,
-            Parsed::Protobuf($schema) => $result,
-            Parsed::Json($schema) => $result,
+            ParsedSchema::Avro($schema) => $result,
+            ParsedSchema::Protobuf($schema) => $result,
+            ParsedSchema::Json($schema) => $result,
         }
     };
 }
@@ -49,17 +49,17 @@ impl Schema {
             return Err(SchemaError("the schema is empty".to_owned()));
         }
         Ok(Self(match format {
-            Format::Avro => Parsed::Avro(Box::new(AvroSchema::parse(text, dependencies)?)),
-            Format::Protobuf => Parsed::Protobuf(Box::new(ProtobufSchema::parse(text, dependencies)?)),
-            Format::Json => Parsed::Json(Box::new(JsonSchema::parse(text, dependencies)?)),
+            Format::Avro => ParsedSchema::Avro(Box::new(AvroSchema::parse(text, dependencies)?)),
+            Format::Protobuf => ParsedSchema::Protobuf(Box::new(ProtobufSchema::parse(text, dependencies)?)),
+            Format::Json => ParsedSchema::Json(Box::new(JsonSchema::parse(text, dependencies)?)),
         }))
     }
 
     pub fn format(&self) -> Format {
         match self.0 {
-            Parsed::Avro(_) => Format::Avro,
-            Parsed::Protobuf(_) => Format::Protobuf,
-            Parsed::Json(_) => Format::Json,
+            ParsedSchema::Avro(_) => Format::Avro,
+            ParsedSchema::Protobuf(_) => Format::Protobuf,
+            ParsedSchema::Json(_) => Format::Json,
         }
     }
 
@@ -82,7 +82,7 @@ impl Schema {
     /// Returns a Protobuf schema as a `FileDescriptorProto` in base64, and the source of any other schema.
     pub fn serialized(&self) -> String {
         match &self.0 {
-            Parsed::Protobuf(schema) => schema.serialized(),
+            ParsedSchema::Protobuf(schema) => schema.serialized(),
             _ => self.text().to_owned(),
         }
     }
@@ -93,18 +93,24 @@ impl Schema {
     }
 
     /// Returns the reasons why this schema cannot read events that were written with `writer`.
-    pub fn incompatibilities_with_writer(&self, writer: &Self, policy: JsonPolicy) -> Vec<Incompatibility> {
+    pub fn incompatibilities_with_writer(
+        &self,
+        writer: &Self,
+        policy: JsonCompatibilityPolicy,
+    ) -> Vec<Incompatibility> {
         match (&self.0, &writer.0) {
-            (Parsed::Avro(reader), Parsed::Avro(writer)) => reader.incompatibilities_with_writer(writer),
-            (Parsed::Protobuf(reader), Parsed::Protobuf(writer)) => {
+            (ParsedSchema::Avro(reader), ParsedSchema::Avro(writer)) => {
                 reader.incompatibilities_with_writer(writer)
             }
-            (Parsed::Json(reader), Parsed::Json(writer)) => {
+            (ParsedSchema::Protobuf(reader), ParsedSchema::Protobuf(writer)) => {
+                reader.incompatibilities_with_writer(writer)
+            }
+            (ParsedSchema::Json(reader), ParsedSchema::Json(writer)) => {
                 reader.incompatibilities_with_writer(writer, policy)
             }
             _ => vec![Incompatibility {
                 path: "$".to_owned(),
-                rule: "FORMAT_CHANGED",
+                rule_name: "FORMAT_CHANGED",
                 reason: format!(
                     "the reader uses {} and the writer uses {}; register the new format under another subject",
                     self.format(),
@@ -118,7 +124,9 @@ impl Schema {
     /// uses a Protobuf number that `previous` reserves.
     pub fn incompatibilities_with_previous(&self, previous: &Self) -> Vec<Incompatibility> {
         match (&self.0, &previous.0) {
-            (Parsed::Protobuf(new), Parsed::Protobuf(previous)) => new.reused_numbers(previous),
+            (ParsedSchema::Protobuf(new), ParsedSchema::Protobuf(previous)) => {
+                new.reused_reserved_numbers(previous)
+            }
             _ => Vec::new(),
         }
     }
@@ -129,12 +137,12 @@ impl Schema {
     /// The first violation.
     pub fn validate(&self, payload: &Payload<'_>) -> Result<(), Violation> {
         match &self.0 {
-            Parsed::Avro(schema) => schema.validate(payload.body),
-            Parsed::Protobuf(schema) => {
-                let (indexes, body) = payload.protobuf_message()?;
+            ParsedSchema::Avro(schema) => schema.validate(payload.body),
+            ParsedSchema::Protobuf(schema) => {
+                let (indexes, body) = payload.protobuf_indexes_and_body()?;
                 schema.validate(&indexes, body)
             }
-            Parsed::Json(schema) => schema.validate(payload.body),
+            ParsedSchema::Json(schema) => schema.validate(payload.body),
         }
     }
 
@@ -144,12 +152,12 @@ impl Schema {
     /// The payload is not valid for this schema.
     pub fn to_json(&self, payload: &Payload<'_>) -> Result<String, Violation> {
         match &self.0 {
-            Parsed::Avro(schema) => schema.to_json(payload.body),
-            Parsed::Protobuf(schema) => {
-                let (indexes, body) = payload.protobuf_message()?;
+            ParsedSchema::Avro(schema) => schema.to_json(payload.body),
+            ParsedSchema::Protobuf(schema) => {
+                let (indexes, body) = payload.protobuf_indexes_and_body()?;
                 schema.to_json(&indexes, body)
             }
-            Parsed::Json(schema) => schema.to_json(payload.body),
+            ParsedSchema::Json(schema) => schema.to_json(payload.body),
         }
     }
 
@@ -160,14 +168,14 @@ impl Schema {
     /// The JSON is not valid for this schema, or the schema has no such message.
     pub fn encode_json(&self, json: &str, message: Option<&str>) -> Result<Vec<u8>, Violation> {
         match &self.0 {
-            Parsed::Avro(schema) => schema.encode_json(json),
-            Parsed::Protobuf(schema) => {
+            ParsedSchema::Avro(schema) => schema.encode_json(json),
+            ParsedSchema::Protobuf(schema) => {
                 let indexes = schema.message_indexes(message)?;
                 let mut payload = crate::framing::encode_message_indexes(&indexes);
                 payload.extend(schema.encode_json(&indexes, json)?);
                 Ok(payload)
             }
-            Parsed::Json(schema) => schema.validate(json.as_bytes()).map(|()| json.as_bytes().to_vec()),
+            ParsedSchema::Json(schema) => schema.validate(json.as_bytes()).map(|()| json.as_bytes().to_vec()),
         }
     }
 
@@ -178,7 +186,7 @@ impl Schema {
     /// The schema has no such message.
     pub fn message_prefix(&self, message: Option<&str>) -> Result<Vec<u8>, Violation> {
         match &self.0 {
-            Parsed::Protobuf(schema) => {
+            ParsedSchema::Protobuf(schema) => {
                 Ok(crate::framing::encode_message_indexes(&schema.message_indexes(message)?))
             }
             _ => Ok(Vec::new()),

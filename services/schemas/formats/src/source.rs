@@ -5,7 +5,7 @@ use std::fmt;
 /// Maximum size of one schema's source.
 pub const MAX_SCHEMA_BYTES: usize = 1024 * 1024;
 /// Maximum nesting depth of a schema or a payload.
-pub const MAX_DEPTH: usize = 100;
+pub const MAX_NESTING_DEPTH: usize = 100;
 
 /// A schema language.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -35,7 +35,7 @@ pub struct Dependency<'a> {
 
 /// How JSON Schema versions are compared.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum JsonPolicy {
+pub enum JsonCompatibilityPolicy {
     /// The reader must accept every document that the writer's schema allows.
     #[default]
     Strict,

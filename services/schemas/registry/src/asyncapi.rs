@@ -13,19 +13,19 @@ const KAFKA_BINDING_VERSION: &str = "0.5.0";
 const ANY_SUBJECT: &str = "*";
 /// Nesting depth beyond which referenced Avro types are no longer inlined. It bounds the recursion for long chains of
 /// references.
-const MAX_INLINE_DEPTH: usize = 64;
+const MAX_AVRO_TYPE_INLINE_DEPTH: usize = 64;
 
 /// A stream to describe.
-pub(crate) struct Channel {
+pub(crate) struct AsyncApiChannel {
     pub stream: String,
-    pub partitions: u32,
+    pub partition_count: u32,
     pub contract: v1::StreamContract,
 }
 
 /// Returns the document as indented JSON. `latest_version` returns a subject's latest version with its dependencies.
-pub(crate) fn document(
+pub(crate) fn build_async_api_document(
     tenant: &str,
-    channels: &[Channel],
+    channels: &[AsyncApiChannel],
     latest_version: impl Fn(&str) -> Option<v1::GetSchemaVersionResponse>,
 ) -> String {
     let mut schemas = Map::new();
@@ -34,13 +34,14 @@ pub(crate) fn document(
     let mut schema_reference = |subject: &str| {
         let add_latest = || {
             let latest = if subject == ANY_SUBJECT { None } else { latest_version(subject) };
-            latest.map(|latest| add_subject(&mut schemas, latest))
+            latest.map(|latest| add_subject_schema(&mut schemas, latest))
         };
         references_by_subject.entry(subject.to_owned()).or_insert_with(add_latest).clone()
     };
     let mut channel_objects = Map::new();
     for channel in channels {
-        channel_objects.insert(channel.stream.clone(), channel_object(channel, &mut schema_reference));
+        channel_objects
+            .insert(channel.stream.clone(), async_api_channel_json(channel, &mut schema_reference));
     }
     let document = json!({
         "asyncapi": "3.0.0",
@@ -51,8 +52,11 @@ pub(crate) fn document(
     format!("{document:#}")
 }
 
-fn channel_object(channel: &Channel, schema_reference: &mut impl FnMut(&str) -> Option<Value>) -> Value {
-    let Channel { stream, partitions, contract } = channel;
+fn async_api_channel_json(
+    channel: &AsyncApiChannel,
+    schema_reference: &mut impl FnMut(&str) -> Option<Value>,
+) -> Value {
+    let AsyncApiChannel { stream, partition_count, contract } = channel;
     let subject = |subject: &str, part: &str| {
         if subject.is_empty() { format!("{stream}-{part}") } else { subject.to_owned() }
     };
@@ -70,7 +74,7 @@ fn channel_object(channel: &Channel, schema_reference: &mut impl FnMut(&str) -> 
     let mut object = json!({
         "address": stream,
         "messages": { "event": message },
-        "bindings": { "kafka": { "topic": stream, "partitions": partitions, "bindingVersion": KAFKA_BINDING_VERSION } },
+        "bindings": { "kafka": { "topic": stream, "partitions": partition_count, "bindingVersion": KAFKA_BINDING_VERSION } },
         "x-meridian-contract": {
             "keySubject": key_subject,
             "keyEnforcement": enforcement_name(contract.key_enforcement()),
@@ -96,10 +100,10 @@ fn enforcement_name(enforcement: v1::SchemaEnforcement) -> &'static str {
 }
 
 /// Adds a subject's version to `schemas` as a multi-format schema, and returns a reference to it.
-fn add_subject(schemas: &mut Map<String, Value>, latest: v1::GetSchemaVersionResponse) -> Value {
+fn add_subject_schema(schemas: &mut Map<String, Value>, latest: v1::GetSchemaVersionResponse) -> Value {
     let (version, dependencies) = (latest.version.unwrap_or_default(), latest.dependencies);
     let definition = version.schema.unwrap_or_default();
-    let key = reserve_key(schemas, &version.subject);
+    let key = reserve_unique_schema_key(schemas, &version.subject);
     let mut object = match definition.format() {
         v1::SchemaFormat::Unspecified | v1::SchemaFormat::Avro => {
             let mut schema = parse_json(&definition.text);
@@ -110,17 +114,19 @@ fn add_subject(schemas: &mut Map<String, Value>, latest: v1::GetSchemaVersionRes
             inline_avro_types(&mut schema, "", &mut pending, 0);
             json!({ "schemaFormat": "application/vnd.apache.avro+json;version=1.9.0", "schema": schema })
         }
-        v1::SchemaFormat::Protobuf => protobuf_object(&definition.text, &dependencies),
+        v1::SchemaFormat::Protobuf => async_api_protobuf_schema(&definition.text, &dependencies),
         v1::SchemaFormat::Json => {
             let keys: BTreeMap<&str, String> = dependencies
                 .iter()
-                .map(|dependency| (dependency.name.as_str(), reserve_key(schemas, &dependency.name)))
+                .map(|dependency| {
+                    (dependency.name.as_str(), reserve_unique_schema_key(schemas, &dependency.name))
+                })
                 .collect();
             for dependency in &dependencies {
                 let key = &keys[dependency.name.as_str()];
-                schemas.insert(key.clone(), json_schema_object(&dependency.text, key, &keys));
+                schemas.insert(key.clone(), async_api_json_schema(&dependency.text, key, &keys));
             }
-            json_schema_object(&definition.text, &key, &keys)
+            async_api_json_schema(&definition.text, &key, &keys)
         }
     };
     object["x-meridian-subject"] = version.subject.into();
@@ -132,7 +138,7 @@ fn add_subject(schemas: &mut Map<String, Value>, latest: v1::GetSchemaVersionRes
 }
 
 /// Reserves an unused key that resembles `name`, and has only the characters that AsyncAPI allows.
-fn reserve_key(schemas: &mut Map<String, Value>, name: &str) -> String {
+fn reserve_unique_schema_key(schemas: &mut Map<String, Value>, name: &str) -> String {
     let mut key =
         name.replace(|character: char| !character.is_ascii_alphanumeric() && !"._-".contains(character), "_");
     while key.is_empty() || schemas.contains_key(&key) {
@@ -149,7 +155,7 @@ fn parse_json(text: &str) -> Value {
 /// Replaces the first use of each type in `pending`, which maps full names to sources, with its definition.
 fn inline_avro_types(schema: &mut Value, namespace: &str, pending: &mut BTreeMap<&str, &str>, depth: usize) {
     match schema {
-        Value::String(name) if depth < MAX_INLINE_DEPTH => {
+        Value::String(name) if depth < MAX_AVRO_TYPE_INLINE_DEPTH => {
             let full_name = format!("{namespace}.{name}");
             if let Some(text) = pending.remove(full_name.as_str()).or_else(|| pending.remove(name.as_str())) {
                 *schema = parse_json(text);
@@ -177,7 +183,7 @@ fn inline_avro_types(schema: &mut Value, namespace: &str, pending: &mut BTreeMap
     }
 }
 
-fn protobuf_object(text: &str, dependencies: &[v1::SchemaDependency]) -> Value {
+fn async_api_protobuf_schema(text: &str, dependencies: &[v1::SchemaDependency]) -> Value {
     let is_proto3 =
         text.lines().any(|line| line.trim_start().starts_with("syntax") && line.contains("proto3"));
     // AsyncAPI's Protobuf parser rejects the whole document if a schema imports anything but Google's files. Tools treat
@@ -205,7 +211,7 @@ fn protobuf_object(text: &str, dependencies: &[v1::SchemaDependency]) -> Value {
 }
 
 /// Returns the multi-format schema that is stored under `key`. `dependency_keys` maps reference names to their keys.
-fn json_schema_object(text: &str, key: &str, dependency_keys: &BTreeMap<&str, String>) -> Value {
+fn async_api_json_schema(text: &str, key: &str, dependency_keys: &BTreeMap<&str, String>) -> Value {
     let mut schema = parse_json(text);
     // Remove the schema's base URI, which would change the meaning of the rewritten references.
     let own_id = schema.as_object_mut().and_then(|object| object.remove("$id"));
@@ -251,8 +257,12 @@ mod tests {
             ..Default::default()
         };
         let channels = [
-            Channel { stream: "logs".into(), partitions: 1, contract: v1::StreamContract::default() },
-            Channel { stream: "orders".into(), partitions: 4, contract },
+            AsyncApiChannel {
+                stream: "logs".into(),
+                partition_count: 1,
+                contract: v1::StreamContract::default(),
+            },
+            AsyncApiChannel { stream: "orders".into(), partition_count: 4, contract },
         ];
         let latest_version = |subject: &str| {
             let schema =
@@ -272,7 +282,7 @@ mod tests {
                 ..Default::default()
             })
         };
-        serde_json::from_str(&document("shop", &channels, latest_version)).unwrap()
+        serde_json::from_str(&build_async_api_document("shop", &channels, latest_version)).unwrap()
     }
 
     fn resolve<'a>(document: &'a Value, reference: &Value) -> &'a Value {
@@ -331,6 +341,9 @@ mod tests {
     #[test]
     fn similar_names_get_different_keys() {
         let mut schemas = Map::new();
-        assert_eq!(["a/b", "a:b"].map(|name| reserve_key(&mut schemas, name)), ["a_b", "a_b_1"]);
+        assert_eq!(
+            ["a/b", "a:b"].map(|name| reserve_unique_schema_key(&mut schemas, name)),
+            ["a_b", "a_b_1"]
+        );
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use md5::{Digest as _, Md5};
-use meridian_enforcement::to_format;
+use meridian_enforcement::schema_format_from_wire;
 use meridian_schema::{MAX_SCHEMA_BYTES, Schema};
 use meridian_schema_store::{Digest, ErrorCode, Reference, RegistryError, Subject, TenantSchemas};
 use meridian_wire::{Message as _, v1};
@@ -26,7 +26,7 @@ pub(crate) struct ParseOptions {
 }
 
 /// A valid schema that may or may not be registered.
-pub(crate) struct Candidate {
+pub(crate) struct CandidateSchema {
     pub schema: Schema,
     /// Covers the format, the schema's identity, its references and its metadata.
     pub fingerprint: Digest,
@@ -37,18 +37,21 @@ pub(crate) struct Candidate {
     metadata_json: String,
 }
 
-impl Candidate {
+impl CandidateSchema {
     pub fn parse(
         schemas: &TenantSchemas,
         subject: &Subject,
         definition: Option<&v1::SchemaDefinition>,
         options: ParseOptions,
     ) -> Result<Self, RegistryError> {
-        let definition = definition.ok_or_else(|| invalid("the request does not contain a schema"))?;
+        let definition =
+            definition.ok_or_else(|| invalid_schema_error("the request does not contain a schema"))?;
         let format = match v1::SchemaFormat::try_from(definition.format) {
             Ok(v1::SchemaFormat::Unspecified) => v1::SchemaFormat::Avro,
             Ok(format) => format,
-            Err(_) => return Err(invalid("unknown format; expected Avro, Protobuf or JSON Schema")),
+            Err(_) => {
+                return Err(invalid_schema_error("unknown format; expected Avro, Protobuf or JSON Schema"));
+            }
         };
         let metadata_json = canonical_metadata(&definition.metadata_json)?;
         let (references, reference_revisions) =
@@ -60,7 +63,7 @@ impl Candidate {
         }
         // The source that is generated from a Protobuf descriptor can be larger than the descriptor.
         if schema.text().len() > MAX_SCHEMA_BYTES {
-            return Err(invalid(&format!(
+            return Err(invalid_schema_error(&format!(
                 "its source has more than {MAX_SCHEMA_BYTES} bytes; split it into schemas that reference each other"
             )));
         }
@@ -91,7 +94,7 @@ impl Candidate {
     }
 }
 
-fn invalid(fault: &str) -> RegistryError {
+fn invalid_schema_error(fault: &str) -> RegistryError {
     ErrorCode::InvalidSchema.error(format!("invalid schema: {fault}"))
 }
 
@@ -104,7 +107,7 @@ fn resolve_references(
     include_deleted: bool,
 ) -> Result<(Vec<Reference>, Vec<u64>), RegistryError> {
     if requested.len() > MAX_DEPENDENCIES {
-        return Err(invalid(&format!(
+        return Err(invalid_schema_error(&format!(
             "it has {} references, but the limit is {MAX_DEPENDENCIES}",
             requested.len()
         )));
@@ -113,24 +116,26 @@ fn resolve_references(
     for wire in requested {
         let name = wire.name.as_str();
         if name.is_empty() || name.len() > MAX_REFERENCE_NAME_BYTES || name.contains(char::is_control) {
-            return Err(invalid(&format!(
+            return Err(invalid_schema_error(&format!(
                 "the name of a reference must have 1 to {MAX_REFERENCE_NAME_BYTES} bytes and no control characters"
             )));
         }
         let reference = Reference::from_wire(subject.context(), wire.clone())?;
         let target = schemas
             .require_version(&reference.subject, reference.version, include_deleted && reference.version != 0)
-            .map_err(|error| invalid(&format!("register the target of reference {name:?} first: {error}")))?;
+            .map_err(|error| {
+                invalid_schema_error(&format!("register the target of reference {name:?} first: {error}"))
+            })?;
         if target.schema.format != format {
-            return Err(invalid(&format!(
+            return Err(invalid_schema_error(&format!(
                 "the target of reference {name:?} has the format {}, not {}",
-                to_format(target.schema.format),
-                to_format(format)
+                schema_format_from_wire(target.schema.format),
+                schema_format_from_wire(format)
             )));
         }
         let reference = Reference { version: target.number, ..reference };
         if !names.insert(name) && !references.contains(&reference) {
-            return Err(invalid(&format!(
+            return Err(invalid_schema_error(&format!(
                 "it has two different references with the name {name:?}; remove one"
             )));
         }
@@ -147,7 +152,7 @@ fn collect_dependencies(
     let dependencies = schemas.dependencies(references);
     let bytes: usize = dependencies.iter().map(|(name, schema)| name.len() + schema.text.len()).sum();
     if dependencies.len() > MAX_DEPENDENCIES || bytes > MAX_DEPENDENCY_BYTES {
-        return Err(invalid(&format!(
+        return Err(invalid_schema_error(&format!(
             "it depends on {} schemas with {bytes} bytes, but the limits are {MAX_DEPENDENCIES} schemas and \
              {MAX_DEPENDENCY_BYTES} bytes; remove references",
             dependencies.len()
@@ -169,8 +174,8 @@ fn canonical_metadata(json: &str) -> Result<String, RegistryError> {
             metadata.sort_all_objects();
             Ok(metadata.to_string())
         }
-        _ => {
-            Err(invalid(&format!("its metadata must be a JSON object of at most {MAX_METADATA_BYTES} bytes")))
-        }
+        _ => Err(invalid_schema_error(&format!(
+            "its metadata must be a JSON object of at most {MAX_METADATA_BYTES} bytes"
+        ))),
     }
 }

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use meridian_gateway::Gateway;
-use meridian_gateway::schemas::{sync_schemas, with_schemas};
-use meridian_metadata::catalog::{Change, FeatureLevel, MAX_SCHEMA_COMMAND_BYTES, Outcome};
+use meridian_gateway::schemas::{wait_for_latest_schemas, with_schemas};
+use meridian_metadata::catalog::{CatalogChange, CommandOutcome, FeatureLevel, MAX_SCHEMA_COMMAND_BYTES};
 use meridian_schema_store::{ErrorCode, RegistryError, SchemaStore, TenantSchemas};
 use meridian_types::{TenantId, Timestamp};
 use meridian_wire::{ApiError, Message as _, Reason, v1};
@@ -14,16 +14,16 @@ use tokio::sync::Semaphore;
 /// Time for which a request may keep parsing schemas, or keep repeating a change that conflicts with others.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// Room for the catalog's own fields in a command.
-const COMMAND_HEADER_BYTES: usize = 64;
+const RESERVED_COMMAND_HEADER_BYTES: usize = 64;
 
 /// Limits the threads that parse schemas, so that registry requests cannot starve the data path.
-static PARSER_THREADS: Semaphore = Semaphore::const_new(2);
+static PARSER_THREAD_PERMITS: Semaphore = Semaphore::const_new(2);
 
 /// The time at which a request gives up.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Deadline(Instant);
+pub(crate) struct RequestDeadline(Instant);
 
-impl Deadline {
+impl RequestDeadline {
     pub fn start() -> Self {
         Self(Instant::now() + REQUEST_TIMEOUT)
     }
@@ -34,7 +34,8 @@ impl Deadline {
             return Ok(());
         }
         let seconds = REQUEST_TIMEOUT.as_secs();
-        Err(ErrorCode::NotPermitted.error(format!("the request took more than {seconds} s; {remedy}")))
+        Err(ErrorCode::OperationNotPermitted
+            .error(format!("the request took more than {seconds} s; {remedy}")))
     }
 
     /// Whether a change that failed with `error` should be checked and proposed again.
@@ -47,7 +48,7 @@ impl Deadline {
 pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, ApiError> {
-    let permit = PARSER_THREADS.acquire().await;
+    let permit = PARSER_THREAD_PERMITS.acquire().await;
     // The thread holds the permit, because it keeps running if the call is cancelled.
     let task = tokio::task::spawn_blocking(move || {
         let _permit = permit;
@@ -61,7 +62,7 @@ pub(crate) async fn run_blocking<T: Send + 'static>(
 ///
 /// # Errors
 /// The lookup's error, or CATALOG_UNAVAILABLE if this node cannot tell whether it is missing a change.
-pub(crate) async fn find<T>(
+pub(crate) async fn find_in_tenant_schemas<T>(
     gateway: &Gateway,
     tenant: TenantId,
     lookup: impl Fn(&TenantSchemas) -> Result<T, RegistryError> + Send + Sync,
@@ -69,14 +70,14 @@ pub(crate) async fn find<T>(
     let find_locally = || {
         with_schemas(gateway, tenant, |schemas| {
             let find_mirrored =
-                |error| schemas.mirrored.and_then(|mirrored| lookup(mirrored).ok()).ok_or(error);
-            lookup(schemas.catalog).or_else(find_mirrored)
+                |error| schemas.mirrored_schemas.and_then(|mirrored| lookup(mirrored).ok()).ok_or(error);
+            lookup(schemas.catalog_schemas).or_else(find_mirrored)
         })
     };
     if let Ok(found) = find_locally() {
         return Ok(found);
     }
-    let sync_result = sync_schemas(gateway).await;
+    let sync_result = wait_for_latest_schemas(gateway).await;
     find_locally().map_err(|error| match sync_result {
         Ok(()) => ApiError::from(error),
         Err(cause) => unavailable_error(format!("{error}. However, {}; try again later", cause.message)),
@@ -84,7 +85,7 @@ pub(crate) async fn find<T>(
 }
 
 /// Runs work that parses schemas. If it fails, and this node then turns out to be missing changes, runs it once more.
-pub(crate) async fn evaluate<T: Send + 'static>(
+pub(crate) async fn run_with_schema_store<T: Send + 'static>(
     gateway: &Gateway,
     work: impl Fn(&SchemaStore) -> Result<T, RegistryError> + Send + Sync + 'static,
 ) -> Result<T, ApiError> {
@@ -98,7 +99,7 @@ pub(crate) async fn evaluate<T: Send + 'static>(
             Err(error) => error,
         };
         if !std::mem::take(&mut may_repeat)
-            || Box::pin(gateway.catalog().fail_fast_barrier()).await.is_err()
+            || Box::pin(gateway.catalog().read_barrier_failing_on_outage()).await.is_err()
             || gateway.catalog().state().revision() == revision
         {
             return Err(error.into());
@@ -108,13 +109,13 @@ pub(crate) async fn evaluate<T: Send + 'static>(
 
 /// Commits a change, and waits until every reachable node has applied it. Fails at once if the catalog is known to have
 /// no majority.
-pub(crate) async fn commit(
+pub(crate) async fn commit_schema_change(
     gateway: &Gateway,
     tenant: TenantId,
     change: v1::schema_command::Change,
 ) -> Result<v1::SchemaReply, ApiError> {
     let command = Box::new(v1::SchemaCommand { tenant_id: tenant.0, change: Some(change) });
-    let (bytes, limit) = (command.encoded_len(), MAX_SCHEMA_COMMAND_BYTES - COMMAND_HEADER_BYTES);
+    let (bytes, limit) = (command.encoded_len(), MAX_SCHEMA_COMMAND_BYTES - RESERVED_COMMAND_HEADER_BYTES);
     if bytes > limit {
         let message =
             format!("the change has {bytes} bytes, but the limit is {limit}; send fewer schemas at once");
@@ -135,8 +136,8 @@ pub(crate) async fn commit(
         }
         Box::pin(gateway.raise_feature_level(FeatureLevel::V0_3)).await?;
     }
-    match Box::pin(gateway.commit_change(Change::Schemas(command))).await? {
-        Outcome::SchemasChanged(reply) => Ok(reply),
+    match Box::pin(gateway.commit_change(CatalogChange::Schemas(command))).await? {
+        CommandOutcome::SchemasChanged(reply) => Ok(reply),
         other => {
             Err(ApiError::new(Reason::Internal, format!("unexpected reply from the catalog: {other:?}")))
         }

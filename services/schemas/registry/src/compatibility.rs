@@ -3,22 +3,22 @@
 use std::sync::Arc;
 
 use meridian_gateway::Gateway;
-use meridian_schema::{Incompatibility, JsonPolicy, Schema};
+use meridian_schema::{Incompatibility, JsonCompatibilityPolicy, Schema};
 use meridian_schema_store::{ErrorCode, RegistryError, SettingsLevel, Subject, TenantSchemas, Version};
 use meridian_wire::v1::SchemaCompatibility as Mode;
 use meridian_wire::{ApiError, v1};
 
-use crate::candidate::{Candidate, ParseOptions};
-use crate::catalog::{Deadline, evaluate};
+use crate::candidate::{CandidateSchema, ParseOptions};
+use crate::catalog::{RequestDeadline, run_with_schema_store};
 use crate::convert::{dependencies_to_wire, parse_schema};
 
-const MAX_INCOMPATIBILITIES: usize = 100;
+const MAX_REPORTED_INCOMPATIBILITIES: usize = 100;
 
 pub(crate) async fn check_schema(
     gateway: &Gateway,
     request: v1::CheckSchemaRequest,
 ) -> Result<v1::CheckSchemaResponse, ApiError> {
-    let tenant = gateway.admit_tenant(&request.tenant)?.tenant;
+    let tenant = gateway.authorize_tenant(&request.tenant)?.tenant;
     let subject = Subject::parse(&request.subject)?;
     let requested_mode = Mode::try_from(request.compatibility).map_err(|_| {
         let message = format!(
@@ -27,8 +27,8 @@ pub(crate) async fn check_schema(
         );
         ErrorCode::InvalidCompatibility.error(message)
     })?;
-    let deadline = Deadline::start();
-    evaluate(gateway, move |store| {
+    let deadline = RequestDeadline::start();
+    run_with_schema_store(gateway, move |store| {
         let schemas = store.tenant(tenant);
         let mut settings = schemas.effective_settings(&SettingsLevel::Subject(subject.clone()));
         if requested_mode != Mode::Unspecified {
@@ -36,7 +36,7 @@ pub(crate) async fn check_schema(
         }
         let options =
             ParseOptions { normalize: request.normalize || settings.normalize(), include_deleted: false };
-        let candidate = Candidate::parse(schemas, &subject, request.schema.as_ref(), options)?;
+        let candidate = CandidateSchema::parse(schemas, &subject, request.schema.as_ref(), options)?;
         let registered = schemas.version_with_fingerprint(&subject, &candidate.fingerprint);
         let versions = match request.version {
             Some(number) => vec![schemas.require_version(&subject, number, false)?],
@@ -51,12 +51,12 @@ pub(crate) async fn check_schema(
 }
 
 /// Checks that `schema` may become the subject's next version.
-pub(crate) fn check_next_version(
+pub(crate) fn check_compatible_as_next_version(
     schemas: &TenantSchemas,
     subject: &Subject,
     schema: &Schema,
     settings: v1::SchemaSettings,
-    deadline: Deadline,
+    deadline: RequestDeadline,
 ) -> Result<(), RegistryError> {
     let versions = versions_to_check(schemas, subject, settings.compatibility());
     let incompatibilities = find_incompatibilities(schemas, schema, &versions, settings, deadline)?;
@@ -64,7 +64,7 @@ pub(crate) fn check_next_version(
         return Ok(());
     }
     let reasons: Vec<String> = incompatibilities.into_iter().map(|found| found.message).collect();
-    Err(ErrorCode::Incompatible.error(format!(
+    Err(ErrorCode::IncompatibleSchema.error(format!(
         "the schema is incompatible with an earlier schema of subject {subject}, whose compatibility mode is {}: {}",
         settings.compatibility().as_str_name().trim_start_matches("SCHEMA_COMPATIBILITY_"),
         reasons.join("; ")
@@ -85,7 +85,7 @@ fn find_incompatibilities(
     schema: &Schema,
     versions: &[&Arc<Version>],
     settings: v1::SchemaSettings,
-    deadline: Deadline,
+    deadline: RequestDeadline,
 ) -> Result<Vec<v1::SchemaIncompatibility>, RegistryError> {
     // Each direction is true if the new schema is the reader.
     let directions: &[bool] = match settings.compatibility() {
@@ -95,8 +95,8 @@ fn find_incompatibilities(
         Mode::Full | Mode::FullTransitive => &[true, false],
     };
     let policy = match settings.compatibility_policy() {
-        v1::SchemaCompatibilityPolicy::Lenient => JsonPolicy::Lenient,
-        _ => JsonPolicy::Strict,
+        v1::SchemaCompatibilityPolicy::Lenient => JsonCompatibilityPolicy::Lenient,
+        _ => JsonCompatibilityPolicy::Strict,
     };
     let mut incompatibilities = Vec::new();
     for version in versions {
@@ -110,8 +110,8 @@ fn find_incompatibilities(
             incompatibilities.extend(found.into_iter().map(|found| v1::SchemaIncompatibility {
                 version: number,
                 backward,
-                message: format!("{summary} at {found} [{}]", found.rule),
-                rule: found.rule.to_owned(),
+                message: format!("{summary} at {found} [{}]", found.rule_name),
+                rule: found.rule_name.to_owned(),
                 path: found.path,
             }));
         };
@@ -125,8 +125,8 @@ fn find_incompatibilities(
             };
             report(reader.incompatibilities_with_writer(writer, policy), backward, &summary);
         }
-        if incompatibilities.len() >= MAX_INCOMPATIBILITIES {
-            incompatibilities.truncate(MAX_INCOMPATIBILITIES);
+        if incompatibilities.len() >= MAX_REPORTED_INCOMPATIBILITIES {
+            incompatibilities.truncate(MAX_REPORTED_INCOMPATIBILITIES);
             break;
         }
     }

@@ -1,6 +1,6 @@
 //! Converts between stored schemas, parsed schemas and the API's messages.
 
-use meridian_enforcement::to_format;
+use meridian_enforcement::schema_format_from_wire;
 use meridian_schema::{Dependency, Schema, SchemaError};
 use meridian_schema_store::{Digest, ErrorCode, Reference, RegistryError, TenantSchemas, Version};
 use meridian_wire::{ApiError, v1};
@@ -44,7 +44,7 @@ pub(crate) fn parse_schema(
     text: &str,
     dependencies: &[v1::SchemaDependency],
 ) -> Result<Schema, RegistryError> {
-    let format = to_format(format);
+    let format = schema_format_from_wire(format);
     let dependencies: Vec<Dependency<'_>> = dependencies
         .iter()
         .map(|dependency| Dependency { name: &dependency.name, text: &dependency.text })
@@ -55,7 +55,7 @@ pub(crate) fn parse_schema(
 }
 
 /// Replaces the text of a Protobuf schema with its `FileDescriptorProto` in base64.
-pub(crate) async fn serialize(
+pub(crate) async fn replace_text_with_descriptor(
     definition: Option<&mut v1::SchemaDefinition>,
     dependencies: &[v1::SchemaDependency],
 ) -> Result<(), ApiError> {

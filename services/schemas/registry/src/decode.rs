@@ -2,18 +2,18 @@
 
 use std::time::{Duration, Instant};
 
-use meridian_enforcement::{Part, Schemas, describe_id};
+use meridian_enforcement::{EventPart, KnownTenantSchemas, describe_schema_id};
 use meridian_gateway::Gateway;
-use meridian_gateway::schemas::{sync_schemas, with_schemas, with_schemas_blocking};
+use meridian_gateway::schemas::{wait_for_latest_schemas, with_schemas, with_schemas_blocking};
 use meridian_schema::framing::{Payload, SchemaId};
 use meridian_schema_store::DEFAULT_CONTEXT;
 use meridian_types::StreamId;
 use meridian_wire::{ApiError, Reason, v1};
 
-const MAX_PAYLOADS: usize = 1000;
+const MAX_PAYLOADS_PER_REQUEST: usize = 1000;
 /// Limit of the JSON in one response. With the errors, the response stays within gRPC's default limit of 4 MiB.
-const MAX_JSON_BYTES: usize = 3 * 1024 * 1024;
-const MAX_ERROR_BYTES: usize = 500;
+const MAX_JSON_BYTES_PER_RESPONSE: usize = 3 * 1024 * 1024;
+const MAX_ERROR_MESSAGE_BYTES: usize = 500;
 /// Payloads that are left after this time get an error.
 const DECODE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -21,74 +21,95 @@ pub(crate) async fn decode_payloads(
     gateway: &Gateway,
     request: v1::DecodePayloadsRequest,
 ) -> Result<v1::DecodePayloadsResponse, ApiError> {
-    let (_, row) = gateway.stream(request.stream.as_ref()).await?;
+    let (_, row) = gateway.resolve_stream(request.stream.as_ref()).await?;
     let (stream, payloads) = (row.id, request.payloads);
-    if payloads.len() > MAX_PAYLOADS {
-        let message = format!("the request has {} payloads, but the limit is {MAX_PAYLOADS}", payloads.len());
+    if payloads.len() > MAX_PAYLOADS_PER_REQUEST {
+        let message = format!(
+            "the request has {} payloads, but the limit is {MAX_PAYLOADS_PER_REQUEST}",
+            payloads.len()
+        );
         return Err(ApiError::new(Reason::InvalidArgument, message));
     }
     let has_unknown_id = with_schemas(gateway, row.tenant, |schemas| {
         payloads.iter().any(|encoded| {
-            let id = Payload::parse(&encoded.data, header_of(encoded)).ok().and_then(|payload| payload.id);
-            id.is_some_and(|id| schemas.resolve(context_of(schemas, stream, encoded), id).next().is_none())
+            let id = Payload::parse(&encoded.data, schema_id_header(encoded))
+                .ok()
+                .and_then(|payload| payload.schema_id);
+            id.is_some_and(|id| {
+                schemas.find_by_id(schema_context_of(schemas, stream, encoded), id).next().is_none()
+            })
         })
     });
-    let sync_error = if has_unknown_id { sync_schemas(gateway).await.err() } else { None };
+    let catalog_sync_error = if has_unknown_id { wait_for_latest_schemas(gateway).await.err() } else { None };
     let payloads = with_schemas_blocking(gateway, row.tenant, move |schemas| {
         let deadline = Instant::now() + DECODE_TIMEOUT;
-        let mut decoder = Decoder { schemas, stream, sync_error, deadline, json_bytes_left: MAX_JSON_BYTES };
+        let mut decoder = PayloadDecoder {
+            schemas,
+            stream,
+            catalog_sync_error,
+            deadline,
+            json_bytes_left: MAX_JSON_BYTES_PER_RESPONSE,
+        };
         payloads.iter().map(|encoded| decoder.decode(encoded)).collect::<Vec<_>>()
     })
     .await?;
     Ok(v1::DecodePayloadsResponse { payloads })
 }
 
-fn header_of(encoded: &v1::EncodedPayload) -> Option<&[u8]> {
+fn schema_id_header(encoded: &v1::EncodedPayload) -> Option<&[u8]> {
     (!encoded.schema_id_header.is_empty()).then_some(&encoded.schema_id_header[..])
 }
 
 /// Returns the context of a payload's schema id, which is that of the subject in the stream's contract.
-fn context_of<'a>(schemas: Schemas<'a>, stream: StreamId, encoded: &v1::EncodedPayload) -> &'a str {
-    let part = if encoded.is_key { Part::Key } else { Part::Value };
-    schemas.catalog.contract(stream).map_or(DEFAULT_CONTEXT, |contract| part.context(contract))
+fn schema_context_of<'a>(
+    schemas: KnownTenantSchemas<'a>,
+    stream: StreamId,
+    encoded: &v1::EncodedPayload,
+) -> &'a str {
+    let part = if encoded.is_key { EventPart::Key } else { EventPart::Value };
+    schemas.catalog_schemas.contract(stream).map_or(DEFAULT_CONTEXT, |contract| part.schema_context(contract))
 }
 
 /// Decodes the payloads of one request.
-struct Decoder<'a> {
-    schemas: Schemas<'a>,
+struct PayloadDecoder<'a> {
+    schemas: KnownTenantSchemas<'a>,
     stream: StreamId,
     /// Why this node may lack recent schemas.
-    sync_error: Option<ApiError>,
+    catalog_sync_error: Option<ApiError>,
     deadline: Instant,
     json_bytes_left: usize,
 }
 
-impl Decoder<'_> {
+impl PayloadDecoder<'_> {
     fn decode(&mut self, encoded: &v1::EncodedPayload) -> v1::DecodedPayload {
         let mut decoded = v1::DecodedPayload::default();
-        if let Err(mut error) = self.fill(encoded, &mut decoded) {
-            error.truncate(error.floor_char_boundary(MAX_ERROR_BYTES));
+        if let Err(mut error) = self.decode_into(encoded, &mut decoded) {
+            error.truncate(error.floor_char_boundary(MAX_ERROR_MESSAGE_BYTES));
             decoded.error = error;
         }
         decoded
     }
 
-    fn fill(&mut self, encoded: &v1::EncodedPayload, decoded: &mut v1::DecodedPayload) -> Result<(), String> {
-        let payload = match Payload::parse(&encoded.data, header_of(encoded)) {
+    fn decode_into(
+        &mut self,
+        encoded: &v1::EncodedPayload,
+        decoded: &mut v1::DecodedPayload,
+    ) -> Result<(), String> {
+        let payload = match Payload::parse(&encoded.data, schema_id_header(encoded)) {
             Ok(payload) => payload,
-            Err(violation) if header_of(encoded).is_some() => return Err(violation.reason),
+            Err(violation) if schema_id_header(encoded).is_some() => return Err(violation.reason),
             // Short binary data, such as an integer key, can start like a schema id.
             Err(_) => return Ok(()),
         };
-        let Some(id) = payload.id else { return Ok(()) };
+        let Some(id) = payload.schema_id else { return Ok(()) };
         if let SchemaId::Number(number) = id {
             decoded.schema_id = number;
         }
-        let context = context_of(self.schemas, self.stream, encoded);
-        let Some((store, stored)) = self.schemas.resolve(context, id).next() else {
-            return Err(match &self.sync_error {
-                Some(error) => format!("{} not found: {}", describe_id(id), error.message),
-                None => format!("{} is not registered", describe_id(id)),
+        let context = schema_context_of(self.schemas, self.stream, encoded);
+        let Some((store, stored)) = self.schemas.find_by_id(context, id).next() else {
+            return Err(match &self.catalog_sync_error {
+                Some(error) => format!("{} not found: {}", describe_schema_id(id), error.message),
+                None => format!("{} is not registered", describe_schema_id(id)),
             });
         };
         (decoded.schema_id, decoded.format) = (stored.id, stored.format.into());
@@ -103,7 +124,7 @@ impl Decoder<'_> {
         self.json_bytes_left = self.json_bytes_left.checked_sub(json.len()).ok_or_else(|| {
             format!(
                 "the JSON of one response is limited to {} MiB; decode fewer payloads at once, or use `meridian consume`",
-                MAX_JSON_BYTES >> 20
+                MAX_JSON_BYTES_PER_RESPONSE >> 20
             )
         })?;
         decoded.json = json;

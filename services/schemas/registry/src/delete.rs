@@ -5,35 +5,38 @@ use std::sync::Arc;
 
 use meridian_gateway::Gateway;
 use meridian_schema_store::{
-    SchemaStore, StoredSchema, Subject, TenantSchemas, Version, schemas_only_in, versions_to_delete,
+    SchemaStore, StoredSchema, Subject, TenantSchemas, Version, schemas_used_only_by, versions_to_delete,
 };
 use meridian_wire::v1::schema_command::Change;
 use meridian_wire::{ApiError, v1};
 
-use crate::catalog::{Deadline, commit, evaluate};
-use crate::retained_events::{RemovedSchema, check_unused};
+use crate::catalog::{RequestDeadline, commit_schema_change, run_with_schema_store};
+use crate::retained_events::{RemovedSchema, check_schemas_unused};
 
 pub(crate) async fn delete_schema_versions(
     gateway: &Gateway,
     request: v1::DeleteSchemaVersionsRequest,
 ) -> Result<v1::DeleteSchemaVersionsResponse, ApiError> {
-    let tenant = gateway.admit_subject(&request.tenant, &request.subject)?.tenant;
+    let tenant = gateway.authorize_subject(&request.tenant, &request.subject)?.tenant;
     let subject = Subject::parse(&request.subject)?;
     let v1::DeleteSchemaVersionsRequest { version, permanent, force, .. } = request;
-    let deadline = Deadline::start();
+    let deadline = RequestDeadline::start();
     loop {
         let planned_subject = subject.clone();
         let plan = move |store: &SchemaStore| {
             let schemas = store.tenant(tenant);
             versions_to_delete(schemas, &planned_subject, version, permanent).map(|versions| {
-                let unchecked =
-                    if permanent && !force { removed_schemas(schemas, &versions) } else { Vec::new() };
+                let unchecked = if permanent && !force {
+                    schemas_removed_with_versions(schemas, &versions)
+                } else {
+                    Vec::new()
+                };
                 (versions, unchecked)
             })
         };
-        let (versions, unchecked) = evaluate(gateway, plan).await?;
+        let (versions, unchecked) = run_with_schema_store(gateway, plan).await?;
         if !unchecked.is_empty() {
-            Box::pin(check_unused(gateway, tenant, &unchecked)).await?;
+            Box::pin(check_schemas_unused(gateway, tenant, &unchecked)).await?;
         }
         let deletion = v1::SchemaDeletion {
             subject: subject.to_string(),
@@ -42,7 +45,7 @@ pub(crate) async fn delete_schema_versions(
             expected_revisions: versions.iter().map(|version| version.revision).collect(),
             expected_removals: (permanent && !force).then_some(unchecked.len() as u64),
         };
-        match commit(gateway, tenant, Change::Delete(deletion)).await {
+        match commit_schema_change(gateway, tenant, Change::Delete(deletion)).await {
             Ok(_) => {
                 let versions = versions.iter().map(|version| version.number).collect();
                 return Ok(v1::DeleteSchemaVersionsResponse { versions });
@@ -54,8 +57,8 @@ pub(crate) async fn delete_schema_versions(
 }
 
 /// Returns the schemas that only `versions` have.
-fn removed_schemas(schemas: &TenantSchemas, versions: &[Arc<Version>]) -> Vec<RemovedSchema> {
-    let removed = schemas_only_in(schemas, versions);
+fn schemas_removed_with_versions(schemas: &TenantSchemas, versions: &[Arc<Version>]) -> Vec<RemovedSchema> {
+    let removed = schemas_used_only_by(schemas, versions);
     let revisions: BTreeSet<u64> = removed.iter().map(|schema| schema.revision).collect();
     let describe = |schema: &Arc<StoredSchema>| {
         let loses_guid =
@@ -64,7 +67,7 @@ fn removed_schemas(schemas: &TenantSchemas, versions: &[Arc<Version>]) -> Vec<Re
             context: schema.context.to_string(),
             id: schema.id,
             guid: loses_guid.then_some(schema.guid),
-            first_registered_at: schema.assigned_at,
+            first_registered_at: schema.id_assigned_at,
         }
     };
     removed.into_iter().map(describe).collect()

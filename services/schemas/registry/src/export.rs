@@ -4,33 +4,33 @@ use meridian_gateway::Gateway;
 use meridian_schema_store::Subject;
 use meridian_wire::{ApiError, v1};
 
-use crate::asyncapi::{Channel, document};
+use crate::asyncapi::{AsyncApiChannel, build_async_api_document};
 use crate::catalog::run_blocking;
-use crate::read::describe_version;
+use crate::read::build_version_response;
 
 pub(crate) async fn export_async_api(
     gateway: &Gateway,
     request: v1::ExportAsyncApiRequest,
 ) -> Result<v1::ExportAsyncApiResponse, ApiError> {
-    let principal = gateway.admit_tenant(&request.tenant)?;
+    let principal = gateway.authorize_tenant(&request.tenant)?;
     let gateway = gateway.clone();
     run_blocking(move || {
         let catalog = gateway.catalog().state();
         let schemas = catalog.schemas().tenant(principal.tenant);
-        let channels: Vec<Channel> = catalog
+        let channels: Vec<AsyncApiChannel> = catalog
             .streams_of(principal.tenant, None)
             .filter(|stream| gateway.can_see_stream(&principal.tenant_name, &stream.name))
-            .map(|stream| Channel {
+            .map(|stream| AsyncApiChannel {
                 stream: stream.name.to_string(),
-                partitions: stream.settings.partitions,
+                partition_count: stream.settings.partitions,
                 contract: schemas
                     .contract(stream.id)
                     .map(|contract| (**contract).clone())
                     .unwrap_or_default(),
             })
             .collect();
-        let json = document(principal.tenant_name.as_str(), &channels, |subject| {
-            Some(describe_version(schemas, schemas.latest(&Subject::parse(subject).ok()?)?))
+        let json = build_async_api_document(principal.tenant_name.as_str(), &channels, |subject| {
+            Some(build_version_response(schemas, schemas.latest_version(&Subject::parse(subject).ok()?)?))
         });
         v1::ExportAsyncApiResponse { json }
     })

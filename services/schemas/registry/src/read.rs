@@ -4,21 +4,23 @@ use std::collections::BTreeSet;
 
 use meridian_gateway::Gateway;
 use meridian_schema_store::{
-    DEFAULT_CONTEXT, ErrorCode, SettingsLevel, Subject, TenantSchemas, Version, split_context,
+    DEFAULT_CONTEXT, ErrorCode, SettingsLevel, Subject, TenantSchemas, Version, split_context_and_name,
 };
 use meridian_wire::{ApiError, v1};
 
-use crate::candidate::{Candidate, ParseOptions};
-use crate::catalog::{evaluate, find};
-use crate::convert::{dependencies_to_wire, format_guid, parse_guid, serialize, version_to_wire};
+use crate::candidate::{CandidateSchema, ParseOptions};
+use crate::catalog::{find_in_tenant_schemas, run_with_schema_store};
+use crate::convert::{
+    dependencies_to_wire, format_guid, parse_guid, replace_text_with_descriptor, version_to_wire,
+};
 
 pub(crate) async fn get_schema(
     gateway: &Gateway,
     request: v1::GetSchemaRequest,
 ) -> Result<v1::GetSchemaResponse, ApiError> {
-    let principal = gateway.admit_tenant(&request.tenant)?;
-    let (context, _) = split_context(&request.subject);
-    let mut response = find(gateway, principal.tenant, |schemas| {
+    let principal = gateway.authorize_tenant(&request.tenant)?;
+    let (context, _) = split_context_and_name(&request.subject);
+    let mut response = find_in_tenant_schemas(gateway, principal.tenant, |schemas| {
         let schema = match request.guid.as_str() {
             "" => schemas.schema(context, request.id).ok_or_else(|| {
                 let scope = if context == DEFAULT_CONTEXT {
@@ -43,7 +45,7 @@ pub(crate) async fn get_schema(
     })
     .await?;
     if request.serialized {
-        serialize(response.schema.as_mut(), &response.dependencies).await?;
+        replace_text_with_descriptor(response.schema.as_mut(), &response.dependencies).await?;
     }
     Ok(response)
 }
@@ -52,22 +54,25 @@ pub(crate) async fn get_schema_version(
     gateway: &Gateway,
     request: v1::GetSchemaVersionRequest,
 ) -> Result<v1::GetSchemaVersionResponse, ApiError> {
-    let tenant = gateway.admit_tenant(&request.tenant)?.tenant;
+    let tenant = gateway.authorize_tenant(&request.tenant)?.tenant;
     let subject = Subject::parse(&request.subject)?;
-    let mut response = find(gateway, tenant, |schemas| {
+    let mut response = find_in_tenant_schemas(gateway, tenant, |schemas| {
         let version = schemas.require_version(&subject, request.version, request.include_deleted)?;
-        Ok(describe_version(schemas, version))
+        Ok(build_version_response(schemas, version))
     })
     .await?;
     if request.serialized {
         let definition = response.version.as_mut().and_then(|version| version.schema.as_mut());
-        serialize(definition, &response.dependencies).await?;
+        replace_text_with_descriptor(definition, &response.dependencies).await?;
     }
     Ok(response)
 }
 
-pub(crate) fn describe_version(schemas: &TenantSchemas, version: &Version) -> v1::GetSchemaVersionResponse {
-    let referrers = schemas.referrers(version).filter(|referrer| !referrer.deleted);
+pub(crate) fn build_version_response(
+    schemas: &TenantSchemas,
+    version: &Version,
+) -> v1::GetSchemaVersionResponse {
+    let referrers = schemas.referencing_versions(version).filter(|referrer| !referrer.deleted);
     let referrer_ids: BTreeSet<u32> = referrers.map(|referrer| referrer.schema.id).collect();
     v1::GetSchemaVersionResponse {
         version: Some(version_to_wire(version, true)),
@@ -80,16 +85,16 @@ pub(crate) async fn lookup_schema(
     gateway: &Gateway,
     request: v1::LookupSchemaRequest,
 ) -> Result<v1::LookupSchemaResponse, ApiError> {
-    let tenant = gateway.admit_tenant(&request.tenant)?.tenant;
+    let tenant = gateway.authorize_tenant(&request.tenant)?.tenant;
     let subject = Subject::parse(&request.subject)?;
     let serialized = request.serialized;
-    let (mut version, dependencies) = evaluate(gateway, move |store| {
+    let (mut version, dependencies) = run_with_schema_store(gateway, move |store| {
         let schemas = store.tenant(tenant);
         schemas.require_version(&subject, 0, request.include_deleted)?;
         let settings = schemas.effective_settings(&SettingsLevel::Subject(subject.clone()));
         let options =
             ParseOptions { normalize: request.normalize || settings.normalize(), include_deleted: true };
-        let candidate = Candidate::parse(schemas, &subject, request.schema.as_ref(), options)?;
+        let candidate = CandidateSchema::parse(schemas, &subject, request.schema.as_ref(), options)?;
         let version = schemas.version_with_fingerprint(&subject, &candidate.fingerprint);
         let version =
             version.filter(|version| request.include_deleted || !version.deleted).ok_or_else(|| {
@@ -100,7 +105,7 @@ pub(crate) async fn lookup_schema(
     })
     .await?;
     if serialized {
-        serialize(version.schema.as_mut(), &dependencies).await?;
+        replace_text_with_descriptor(version.schema.as_mut(), &dependencies).await?;
     }
     Ok(v1::LookupSchemaResponse { version: Some(version) })
 }

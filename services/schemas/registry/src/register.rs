@@ -10,13 +10,13 @@ use meridian_types::{TenantId, Timestamp};
 use meridian_wire::v1::schema_command::Change;
 use meridian_wire::{ApiError, v1};
 
-use crate::candidate::{Candidate, ParseOptions};
-use crate::catalog::{Deadline, commit, evaluate, unavailable_error};
-use crate::compatibility::check_next_version;
+use crate::candidate::{CandidateSchema, ParseOptions};
+use crate::catalog::{RequestDeadline, commit_schema_change, run_with_schema_store, unavailable_error};
+use crate::compatibility::check_compatible_as_next_version;
 use crate::convert::{parse_guid, version_to_wire};
 
 /// The result of checking a registration against this node's state.
-enum Plan {
+enum RegistrationPlan {
     AlreadyRegistered(Box<v1::SchemaVersion>),
     Propose(Box<v1::SchemaRegistration>),
 }
@@ -27,22 +27,22 @@ pub(crate) async fn register_schema(
 ) -> Result<v1::RegisterSchemaResponse, ApiError> {
     // All subjects of a context share its ids, so choosing one needs the permission on the tenant.
     let tenant = match request.id {
-        0 => gateway.admit_subject(&request.tenant, &request.subject)?.tenant,
-        _ => gateway.admit_tenant(&request.tenant)?.tenant,
+        0 => gateway.authorize_subject(&request.tenant, &request.subject)?.tenant,
+        _ => gateway.authorize_tenant(&request.tenant)?.tenant,
     };
     let subject = Subject::parse(&request.subject)?;
-    let (request, deadline) = (Arc::new(request), Deadline::start());
+    let (request, deadline) = (Arc::new(request), RequestDeadline::start());
     let reply = loop {
         let (request, subject) = (Arc::clone(&request), subject.clone());
         let plan =
             move |store: &SchemaStore| plan_registration(store.tenant(tenant), &subject, &request, deadline);
-        let registration = match evaluate(gateway, plan).await? {
-            Plan::AlreadyRegistered(version) => {
+        let registration = match run_with_schema_store(gateway, plan).await? {
+            RegistrationPlan::AlreadyRegistered(version) => {
                 return Ok(v1::RegisterSchemaResponse { version: Some(*version), created: false });
             }
-            Plan::Propose(registration) => registration,
+            RegistrationPlan::Propose(registration) => registration,
         };
-        match commit(gateway, tenant, Change::Register(*registration)).await {
+        match commit_schema_change(gateway, tenant, Change::Register(*registration)).await {
             Err(error) if deadline.allows_retry(&error) => {}
             result => break result?,
         }
@@ -64,24 +64,26 @@ fn plan_registration(
     schemas: &TenantSchemas,
     subject: &Subject,
     request: &v1::RegisterSchemaRequest,
-    deadline: Deadline,
-) -> Result<Plan, RegistryError> {
+    deadline: RequestDeadline,
+) -> Result<RegistrationPlan, RegistryError> {
     let settings = schemas.effective_settings(&SettingsLevel::Subject(subject.clone()));
     let is_import = request.id != 0;
     let options =
         ParseOptions { normalize: request.normalize || settings.normalize(), include_deleted: is_import };
-    let candidate = Candidate::parse(schemas, subject, request.schema.as_ref(), options)?;
+    let candidate = CandidateSchema::parse(schemas, subject, request.schema.as_ref(), options)?;
     let existing = schemas.version_with_fingerprint(subject, &candidate.fingerprint);
-    if let Some(existing) = existing.filter(|existing| existing.satisfies(request.id, request.version)) {
-        return Ok(Plan::AlreadyRegistered(Box::new(version_to_wire(existing, true))));
+    if let Some(existing) =
+        existing.filter(|existing| existing.is_live_with_id_and_number(request.id, request.version))
+    {
+        return Ok(RegistrationPlan::AlreadyRegistered(Box::new(version_to_wire(existing, true))));
     }
     check_registration_mode(subject, settings.mode(), request.id)?;
     let mut expected_latest_revision = None;
     if !is_import && settings.compatibility() != v1::SchemaCompatibility::None {
-        check_next_version(schemas, subject, &candidate.schema, settings, deadline)?;
-        expected_latest_revision = Some(schemas.latest(subject).map_or(0, |latest| latest.revision));
+        check_compatible_as_next_version(schemas, subject, &candidate.schema, settings, deadline)?;
+        expected_latest_revision = Some(schemas.latest_version(subject).map_or(0, |latest| latest.revision));
     }
-    Ok(Plan::Propose(Box::new(v1::SchemaRegistration {
+    Ok(RegistrationPlan::Propose(Box::new(v1::SchemaRegistration {
         subject: subject.to_string(),
         id: request.id,
         version: request.version,
@@ -96,14 +98,16 @@ pub(crate) async fn import_schemas(
     gateway: &Gateway,
     request: v1::ImportSchemasRequest,
 ) -> Result<v1::ImportSchemasResponse, ApiError> {
-    let tenant = gateway.admit_tenant(&request.tenant)?.tenant;
-    let deadline = Deadline::start();
+    let tenant = gateway.authorize_tenant(&request.tenant)?.tenant;
+    let deadline = RequestDeadline::start();
     let versions =
-        evaluate(gateway, move |store| plan_import(store, tenant, &request.versions, deadline)).await?;
+        run_with_schema_store(gateway, move |store| plan_import(store, tenant, &request.versions, deadline))
+            .await?;
     if versions.is_empty() {
         return Ok(v1::ImportSchemasResponse { imported: 0 });
     }
-    let reply = commit(gateway, tenant, Change::ImportVersions(v1::SchemaImport { versions })).await?;
+    let reply =
+        commit_schema_change(gateway, tenant, Change::ImportVersions(v1::SchemaImport { versions })).await?;
     Ok(v1::ImportSchemasResponse { imported: reply.changes })
 }
 
@@ -113,13 +117,13 @@ fn plan_import(
     store: &SchemaStore,
     tenant: TenantId,
     versions: &[v1::SchemaVersion],
-    deadline: Deadline,
+    deadline: RequestDeadline,
 ) -> Result<Vec<v1::StoredSchemaVersion>, RegistryError> {
     let (mut store, mut rows) = (store.clone(), Vec::new());
     for version in versions {
         deadline.check("import fewer versions at once")?;
         let subject = Subject::parse(&version.subject)?;
-        let row = import_row(store.tenant(tenant), &subject, version).map_err(|error| {
+        let row = build_imported_version(store.tenant(tenant), &subject, version).map_err(|error| {
             error
                 .code
                 .error(format!("cannot import version {} of subject {subject}: {error}", version.version))
@@ -133,7 +137,7 @@ fn plan_import(
     Ok(rows)
 }
 
-fn import_row(
+fn build_imported_version(
     schemas: &TenantSchemas,
     subject: &Subject,
     version: &v1::SchemaVersion,
@@ -145,7 +149,7 @@ fn import_row(
         );
     }
     let options = ParseOptions { normalize: false, include_deleted: true };
-    let candidate = Candidate::parse(schemas, subject, version.schema.as_ref(), options)?;
+    let candidate = CandidateSchema::parse(schemas, subject, version.schema.as_ref(), options)?;
     Ok(v1::StoredSchemaVersion {
         subject: subject.to_string(),
         version: version.version,

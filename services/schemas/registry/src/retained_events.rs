@@ -11,15 +11,15 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use meridian_access::{Permission, Resource};
-use meridian_batch::{BatchView, Limits, accept_and_decode};
-use meridian_enforcement::{Part, SCHEMA_ID_HEADERS, describe_id};
+use meridian_batch::{BatchLimits, BatchView, validate_fix_and_decode_batch};
+use meridian_enforcement::{EventPart, SCHEMA_ID_HEADERS, describe_schema_id};
 use meridian_gateway::Gateway;
 use meridian_gateway::schemas::with_schemas_blocking;
 use meridian_metadata::catalog::{Catalog, StreamRow};
-use meridian_reads::gather::unserved_shards;
+use meridian_reads::gather::parse_unserved_shards;
 use meridian_reads::lane_read::{LaneBatch, LaneRead, damaged_batch_error, read_with_permit};
 use meridian_reads::residency::stores_stream;
-use meridian_reads::routed_read::read_in_region;
+use meridian_reads::routed_read::read_lane_in_region;
 use meridian_schema::framing::SchemaId;
 use meridian_schema_store::{ErrorCode, Subject, TenantSchemas};
 use meridian_types::{Hlc, Lane, NodeId, Offset, RegionId, ShardId, TenantId, Timestamp};
@@ -27,12 +27,12 @@ use meridian_wire::{ApiError, Reason};
 use tokio::time::Instant;
 
 const SCAN_TIMEOUT: Duration = Duration::from_secs(8);
-const MAX_CONCURRENT_STREAMS: usize = 16;
-const READ_BYTES: usize = 1024 * 1024;
+const MAX_CONCURRENT_STREAM_SCANS: usize = 16;
+const MAX_BYTES_PER_READ: usize = 1024 * 1024;
 /// Events that were received this long before a schema was registered are read too, in case the nodes' clocks differ.
 const CLOCK_SKEW_MARGIN_MS: u64 = 10 * 60 * 1000;
 /// The search for a lane's first recent event ends when it is this close.
-const SEARCH_PRECISION_EVENTS: u64 = 1000;
+const BINARY_SEARCH_TOLERANCE_EVENTS: u64 = 1000;
 
 /// A schema whose last version is being deleted.
 pub(crate) struct RemovedSchema {
@@ -45,70 +45,70 @@ pub(crate) struct RemovedSchema {
 }
 
 /// The context of each removed id and GUID.
-type RemovedIds = HashMap<SchemaId, String>;
+type ContextByRemovedSchemaId = HashMap<SchemaId, String>;
 
 /// Fails if a retained event uses one of the `removed` schemas, or if that cannot be ruled out in time.
-pub(crate) async fn check_unused(
+pub(crate) async fn check_schemas_unused(
     gateway: &Gateway,
     tenant: TenantId,
     removed: &[RemovedSchema],
 ) -> Result<(), ApiError> {
-    let mut removed_ids = RemovedIds::new();
+    let mut removed_ids = ContextByRemovedSchemaId::new();
     for schema in removed {
         removed_ids.insert(SchemaId::Number(schema.id), schema.context.clone());
         removed_ids.extend(schema.guid.map(|guid| (SchemaId::Guid(guid), schema.context.clone())));
     }
     let registered_at_ms = removed.iter().map(|schema| schema.first_registered_at.0).min().unwrap_or(0);
-    let scan = Scan {
+    let scan = SchemaUseScan {
         gateway,
         catalog: gateway.catalog().state(),
-        removed_ids: Arc::new(removed_ids),
-        since: Timestamp(registered_at_ms.saturating_sub(CLOCK_SKEW_MARGIN_MS)),
+        removed_schema_ids: Arc::new(removed_ids),
+        earliest_event_received_at: Timestamp(registered_at_ms.saturating_sub(CLOCK_SKEW_MARGIN_MS)),
     };
     let deadline = Instant::now() + SCAN_TIMEOUT;
     let deadline = gateway.call_deadline().map_or(deadline, |call_deadline| call_deadline.min(deadline));
-    let result = tokio::time::timeout_at(deadline, scan.check_tenant(tenant)).await;
+    let result = tokio::time::timeout_at(deadline, scan.check_unused_in_tenant(tenant)).await;
     let timed_out = "the tenant's retained events could not all be checked in time, so some may still use it";
     let Err(reason) = result.unwrap_or_else(|_| Err(timed_out.to_owned())) else { return Ok(()) };
     let message = format!(
         "cannot delete the schema permanently: {reason}. Events cannot be decoded without their schema. To skip this \
          check, use --force (REST: force=true)"
     );
-    Err(ErrorCode::NotPermitted.error(message).into())
+    Err(ErrorCode::OperationNotPermitted.error(message).into())
 }
 
-struct Scan<'a> {
+struct SchemaUseScan<'a> {
     gateway: &'a Gateway,
     catalog: Arc<Catalog>,
-    removed_ids: Arc<RemovedIds>,
+    removed_schema_ids: Arc<ContextByRemovedSchemaId>,
     /// Events that were received earlier cannot use the schemas.
-    since: Timestamp,
+    earliest_event_received_at: Timestamp,
 }
 
 /// The offsets of a lane that a region retains.
-struct RetainedRange {
+struct RetainedLaneRange {
     /// `None` for this region.
-    node: Option<NodeId>,
+    remote_node: Option<NodeId>,
     lane: Lane,
     offsets: Range<Offset>,
 }
 
 /// An event that uses a removed schema.
-struct SchemaUse {
+struct EventUsingSchema {
     lane: Lane,
     offset: Offset,
-    part: Part,
-    id: SchemaId,
+    event_part: EventPart,
+    schema_id: SchemaId,
 }
 
-impl Scan<'_> {
+impl SchemaUseScan<'_> {
     /// Fails with the reason to refuse the deletion.
-    async fn check_tenant(&self, tenant: TenantId) -> Result<(), String> {
+    async fn check_unused_in_tenant(&self, tenant: TenantId) -> Result<(), String> {
         let streams: Vec<Arc<StreamRow>> = self.catalog.streams_of(tenant, None).cloned().collect();
         let mut checks = FuturesUnordered::new();
         for stream in streams {
-            checks.push(Box::pin(self.check_stream(stream)));
-            if checks.len() == MAX_CONCURRENT_STREAMS {
+            checks.push(Box::pin(self.check_unused_in_stream(stream)));
+            if checks.len() == MAX_CONCURRENT_STREAM_SCANS {
                 checks.next().await.transpose()?;
             }
         }
@@ -118,15 +118,15 @@ impl Scan<'_> {
         Ok(())
     }
 
-    async fn check_stream(&self, stream: Arc<StreamRow>) -> Result<(), String> {
+    async fn check_unused_in_stream(&self, stream: Arc<StreamRow>) -> Result<(), String> {
         let name = &stream.name;
         Err(match self.search_stream(&stream).await {
             Ok(None) => return Ok(()),
             _ if !self.may_view(&stream) => "a stream that you may not view may still use it".to_owned(),
-            Ok(Some(SchemaUse { lane, offset, part, id })) => format!(
-                "stream {name} retains events that use {}, such as the {part} at offset {offset} of partition {}, \
+            Ok(Some(EventUsingSchema { lane, offset, event_part, schema_id })) => format!(
+                "stream {name} retains events that use {}, such as the {event_part} at offset {offset} of partition {}, \
                  published in region {}",
-                describe_id(id),
+                describe_schema_id(schema_id),
                 lane.partition,
                 self.catalog.region(lane.origin.region).map_or("?", |region| region.name.as_str())
             ),
@@ -142,10 +142,11 @@ impl Scan<'_> {
         })
     }
 
-    async fn search_stream(&self, stream: &Arc<StreamRow>) -> Result<Option<SchemaUse>, ApiError> {
+    async fn search_stream(&self, stream: &Arc<StreamRow>) -> Result<Option<EventUsingSchema>, ApiError> {
         self.gateway.check_stores_stream(stream)?;
-        let local_region = self.gateway.host().local_origin().region;
-        let mut regions: Vec<RegionId> = self.catalog.live_regions().map(|region| region.id).collect();
+        let local_region = self.gateway.shard_host().local_origin().region;
+        let mut regions: Vec<RegionId> =
+            self.catalog.event_storing_regions().map(|region| region.id).collect();
         regions.retain(|region| *region != local_region && stores_stream(&self.catalog, *region, stream));
         regions.insert(0, local_region);
         let shards: Vec<ShardId> = self.gateway.reads().shards_of_stream(stream).into_iter().collect();
@@ -170,10 +171,10 @@ impl Scan<'_> {
         &self,
         stream: &StreamRow,
         shards: Vec<ShardId>,
-    ) -> Result<Vec<RetainedRange>, ApiError> {
-        let extents = Box::pin(self.gateway.reads().extents(stream.id, shards, None)).await?;
-        let ranges = extents.into_iter().map(|extent| RetainedRange {
-            node: None,
+    ) -> Result<Vec<RetainedLaneRange>, ApiError> {
+        let extents = Box::pin(self.gateway.reads().lane_extents(stream.id, shards, None)).await?;
+        let ranges = extents.into_iter().map(|extent| RetainedLaneRange {
+            remote_node: None,
             lane: extent.lane,
             offsets: extent.start_offset..extent.end_offset,
         });
@@ -186,10 +187,11 @@ impl Scan<'_> {
         stream: &StreamRow,
         shards: &[ShardId],
         region: RegionId,
-    ) -> Result<Vec<RetainedRange>, ApiError> {
+    ) -> Result<Vec<RetainedLaneRange>, ApiError> {
         let (reads, mut responses) = (self.gateway.reads(), FuturesUnordered::new());
         for node in reads.nodes_in(|candidate| candidate == region) {
-            responses.push(async move { (node, reads.peers().extents(node, stream.id, shards, None).await) });
+            responses
+                .push(async move { (node, reads.peers().lane_extents(node, stream.id, shards, None).await) });
         }
         let mut unserved: BTreeSet<ShardId> = shards.iter().copied().collect();
         let (mut ranges, mut unreachable_node) = (Vec::new(), None);
@@ -200,13 +202,13 @@ impl Scan<'_> {
             };
             for extent in &response.lanes {
                 let lane = Lane::try_from(&extent.lane.unwrap_or_default())?;
-                ranges.push(RetainedRange {
-                    node: Some(node),
+                ranges.push(RetainedLaneRange {
+                    remote_node: Some(node),
                     lane,
                     offsets: Offset(extent.start)..Offset(extent.end),
                 });
             }
-            unserved = &unserved & &unserved_shards(&response.not_here);
+            unserved = &unserved & &parse_unserved_shards(&response.not_here);
             if unserved.is_empty() {
                 return Ok(ranges);
             }
@@ -226,33 +228,33 @@ impl Scan<'_> {
     async fn search_range(
         &self,
         stream: &Arc<StreamRow>,
-        range: &RetainedRange,
+        range: &RetainedLaneRange,
         searched: &mut SearchedOffsets,
-    ) -> Result<Option<SchemaUse>, ApiError> {
-        let mut offset = searched.first_unsearched(range.offsets.start);
+    ) -> Result<Option<EventUsingSchema>, ApiError> {
+        let mut offset = searched.first_unsearched_offset(range.offsets.start);
         let first_recent = self.skip_old_events(range, offset).await?;
         if first_recent > offset {
             searched.add(Offset::ZERO..first_recent);
         }
         loop {
-            offset = searched.first_unsearched(offset);
+            offset = searched.first_unsearched_offset(offset);
             if offset >= range.offsets.end {
                 return Ok(None);
             }
-            let (batches, _, _permit) = self.read(range, offset, READ_BYTES).await?;
+            let (batches, _, _permit) = self.read(range, offset, MAX_BYTES_PER_READ).await?;
             let Some(next) = batches.last().map(LaneBatch::next_offset).filter(|next| *next > offset) else {
                 return Ok(None);
             };
             for batch in &batches {
                 searched.add(batch.base_offset..batch.next_offset());
             }
-            let (row, removed_ids, lane) = (stream.clone(), self.removed_ids.clone(), range.lane);
+            let (row, removed_ids, lane) = (stream.clone(), self.removed_schema_ids.clone(), range.lane);
             let search = with_schemas_blocking(self.gateway, stream.tenant, move |schemas| {
                 search_batches(
                     &batches,
                     lane,
-                    &subjects_of(schemas.catalog, &row),
-                    schemas.catalog,
+                    &key_and_value_subjects(schemas.catalog_schemas, &row),
+                    schemas.catalog_schemas,
                     &removed_ids,
                 )
             });
@@ -265,13 +267,17 @@ impl Scan<'_> {
 
     /// Returns an offset from `start` on, before which all events are too old to use the schemas. It bisects by the time
     /// of receipt, because the index of event timestamps would miss events that the publisher backdated.
-    async fn skip_old_events(&self, range: &RetainedRange, start: Offset) -> Result<Offset, ApiError> {
+    async fn skip_old_events(&self, range: &RetainedLaneRange, start: Offset) -> Result<Offset, ApiError> {
         let (mut low, mut high) = (start.0, range.offsets.end.0);
-        while self.since.0 > 0 && low + SEARCH_PRECISION_EVENTS < high {
+        while self.earliest_event_received_at.0 > 0 && low + BINARY_SEARCH_TOLERANCE_EVENTS < high {
             let middle = low.midpoint(high);
             let (batches, ..) = self.read(range, Offset(middle), 1).await?;
             match batches.first() {
-                Some(batch) if batch.event_count > 0 && Hlc(batch.hlc).time() < self.since => low = middle,
+                Some(batch)
+                    if batch.event_count > 0 && Hlc(batch.hlc).time() < self.earliest_event_received_at =>
+                {
+                    low = middle
+                }
                 _ => high = middle,
             }
         }
@@ -280,19 +286,19 @@ impl Scan<'_> {
 
     async fn read(
         &self,
-        range: &RetainedRange,
+        range: &RetainedLaneRange,
         offset: Offset,
         max_bytes: usize,
     ) -> Result<LaneRead, ApiError> {
-        let (reads, node, lane) = (self.gateway.reads(), range.node, range.lane);
+        let (reads, node, lane) = (self.gateway.reads(), range.remote_node, range.lane);
         let read_batches = || async move {
             let Some(node) = node else {
-                return Box::pin(read_in_region(reads, lane, offset, max_bytes)).await;
+                return Box::pin(read_lane_in_region(reads, lane, offset, max_bytes)).await;
             };
             let result = Box::pin(reads.peers().read_lane(node, lane, offset, max_bytes as u64)).await;
             result.map_err(|_| self.unreachable_error(node))
         };
-        read_with_permit(&self.gateway.budgets().delivery_memory, max_bytes, read_batches).await
+        read_with_permit(&self.gateway.memory_budgets().delivery_memory, max_bytes, read_batches).await
     }
 }
 
@@ -308,7 +314,7 @@ impl SearchedOffsets {
         }
     }
 
-    fn first_unsearched(&self, mut offset: Offset) -> Offset {
+    fn first_unsearched_offset(&self, mut offset: Offset) -> Offset {
         while let Some(range) = self.0.iter().find(|range| range.contains(&offset)) {
             offset = range.end;
         }
@@ -317,9 +323,9 @@ impl SearchedOffsets {
 }
 
 /// Returns the subjects of a stream's keys and values. `None` stands for any subject.
-fn subjects_of(schemas: &TenantSchemas, stream: &StreamRow) -> [Option<Subject>; 2] {
+fn key_and_value_subjects(schemas: &TenantSchemas, stream: &StreamRow) -> [Option<Subject>; 2] {
     let contract = schemas.contract(stream.id).cloned().unwrap_or_default();
-    Part::BOTH.map(|part| Subject::parse(&part.subject(stream.name.as_str(), &contract)).ok())
+    EventPart::BOTH.map(|part| Subject::parse(&part.subject(stream.name.as_str(), &contract)).ok())
 }
 
 /// Returns the first event that uses a removed schema.
@@ -328,14 +334,14 @@ fn search_batches(
     lane: Lane,
     subjects: &[Option<Subject>; 2],
     schemas: &TenantSchemas,
-    removed_ids: &RemovedIds,
-) -> Result<Option<SchemaUse>, ApiError> {
+    removed_ids: &ContextByRemovedSchemaId,
+) -> Result<Option<EventUsingSchema>, ApiError> {
     // An event does not name its context. A number counts as the removed schema, unless the stream's own subject has it
     // in another context.
     let is_removed = |id: SchemaId, subject: Option<&Subject>| match (removed_ids.get(&id), id, subject) {
         (None, ..) => false,
         (Some(context), SchemaId::Number(number), Some(subject)) => {
-            subject.context() == context.as_str() || !schemas.subject_has_id(subject, number)
+            subject.context() == context.as_str() || !schemas.subject_has_schema_id(subject, number)
         }
         (Some(_), ..) => true,
     };
@@ -343,13 +349,19 @@ fn search_batches(
         if batch.event_count == 0 || BatchView::new(&batch.batch).is_ok_and(|view| view.is_control()) {
             continue;
         }
-        let (_, records) = accept_and_decode(batch.batch.clone(), &Limits::FOR_STORED_BATCHES, true)
-            .map_err(|error| damaged_batch_error(lane, batch.base_offset, &error))?;
-        for (index, event) in (0..).zip(records.borrowed(SCHEMA_ID_HEADERS)) {
-            for (part, subject) in Part::BOTH.into_iter().zip(subjects) {
-                let id = part.payload(&event).and_then(|payload| payload.ok()?.id);
+        let (_, records) =
+            validate_fix_and_decode_batch(batch.batch.clone(), &BatchLimits::FOR_STORED_BATCHES, true)
+                .map_err(|error| damaged_batch_error(lane, batch.base_offset, &error))?;
+        for (index, event) in (0..).zip(records.borrowed_events(SCHEMA_ID_HEADERS)) {
+            for (event_part, subject) in EventPart::BOTH.into_iter().zip(subjects) {
+                let id = event_part.payload(&event).and_then(|payload| payload.ok()?.schema_id);
                 if let Some(id) = id.filter(|id| is_removed(*id, subject.as_ref())) {
-                    return Ok(Some(SchemaUse { lane, offset: batch.base_offset.plus(index), part, id }));
+                    return Ok(Some(EventUsingSchema {
+                        lane,
+                        offset: batch.base_offset.plus(index),
+                        event_part,
+                        schema_id: id,
+                    }));
                 }
             }
         }
@@ -368,7 +380,7 @@ mod tests {
             searched.add(Offset(start)..Offset(end));
         }
         assert_eq!(
-            [0, 25, 30, 39, 40].map(|offset| searched.first_unsearched(Offset(offset)).0),
+            [0, 25, 30, 39, 40].map(|offset| searched.first_unsearched_offset(Offset(offset)).0),
             [30, 30, 30, 39, 50]
         );
     }

@@ -5,13 +5,13 @@ use meridian_schema_store::SettingsLevel;
 use meridian_wire::v1::schema_command::Change;
 use meridian_wire::{ApiError, v1};
 
-use crate::catalog::commit;
+use crate::catalog::commit_schema_change;
 
 pub(crate) fn get_schema_settings(
     gateway: &Gateway,
     request: &v1::GetSchemaSettingsRequest,
 ) -> Result<v1::GetSchemaSettingsResponse, ApiError> {
-    let tenant = gateway.admit_tenant(&request.tenant)?.tenant;
+    let tenant = gateway.authorize_tenant(&request.tenant)?.tenant;
     let level = SettingsLevel::parse(&request.subject)?;
     let catalog = gateway.catalog().state();
     let schemas = catalog.schemas().tenant(tenant);
@@ -25,7 +25,7 @@ pub(crate) fn list_schema_settings(
     gateway: &Gateway,
     request: &v1::ListSchemaSettingsRequest,
 ) -> Result<v1::ListSchemaSettingsResponse, ApiError> {
-    let tenant = gateway.admit_tenant(&request.tenant)?.tenant;
+    let tenant = gateway.authorize_tenant(&request.tenant)?.tenant;
     let catalog = gateway.catalog().state();
     let settings = catalog.schemas().tenant(tenant).all_settings().collect();
     Ok(v1::ListSchemaSettingsResponse { settings })
@@ -37,10 +37,10 @@ pub(crate) async fn update_schema_settings(
 ) -> Result<v1::UpdateSchemaSettingsResponse, ApiError> {
     // An import chooses ids, which all subjects of a context share.
     let principal = match request.settings.unwrap_or_default().mode() {
-        v1::SchemaMode::Import => gateway.admit_tenant(&request.tenant)?,
-        _ => gateway.admit_subject(&request.tenant, &request.subject)?,
+        v1::SchemaMode::Import => gateway.authorize_tenant(&request.tenant)?,
+        _ => gateway.authorize_subject(&request.tenant, &request.subject)?,
     };
     SettingsLevel::parse(&request.subject)?;
-    let reply = commit(gateway, principal.tenant, Change::UpdateSettings(request)).await?;
+    let reply = commit_schema_change(gateway, principal.tenant, Change::UpdateSettings(request)).await?;
     Ok(v1::UpdateSchemaSettingsResponse { previous: reply.previous_settings, own: reply.settings })
 }

@@ -12,7 +12,7 @@ pub(crate) async fn list_stream_clients(
     gateway: &Gateway,
     request: v1::ListStreamClientsRequest,
 ) -> Result<v1::ListStreamClientsResponse, ApiError> {
-    let stream = gateway.stream(request.stream.as_ref()).await?.1.id;
+    let stream = gateway.resolve_stream(request.stream.as_ref()).await?.1.id;
     let catalog = gateway.catalog().state();
     let nodes: Vec<(NodeId, String)> = catalog
         .nodes()
@@ -20,7 +20,7 @@ pub(crate) async fn list_stream_clients(
         .collect();
     let reports = join_all(nodes.into_iter().map(|(node, region)| async move {
         let clients = if node == gateway.local_node().node {
-            Ok(gateway.observed_clients().of_stream(stream))
+            Ok(gateway.observed_clients().for_stream(stream))
         } else {
             gateway.reads().peers().stream_clients(node, stream).await
         };
@@ -38,17 +38,19 @@ pub(crate) async fn list_stream_clients(
             Err(_) => unreachable_nodes.push(format!("{node} ({region})")),
         }
     }
-    Ok(v1::ListStreamClientsResponse { clients: merge(clients), unreachable_nodes })
+    Ok(v1::ListStreamClientsResponse { clients: merge_stream_clients(clients), unreachable_nodes })
 }
 
 /// Combines the rows of one client on several nodes of a region. Lists publishers first, and then sorts by name.
-fn merge(mut clients: Vec<v1::StreamClient>) -> Vec<v1::StreamClient> {
-    fn identity(client: &v1::StreamClient) -> (bool, &str, &str, &str, &str) {
+fn merge_stream_clients(mut clients: Vec<v1::StreamClient>) -> Vec<v1::StreamClient> {
+    fn client_sort_key(client: &v1::StreamClient) -> (bool, &str, &str, &str, &str) {
         (!client.publishes, &client.principal, &client.client_id, &client.protocol, &client.region)
     }
-    clients.sort_by(|a, b| identity(a).cmp(&identity(b)).then(b.last_seen_ms.cmp(&a.last_seen_ms)));
+    clients.sort_by(|a, b| {
+        client_sort_key(a).cmp(&client_sort_key(b)).then(b.last_seen_ms.cmp(&a.last_seen_ms))
+    });
     clients.dedup_by(|older, newest| {
-        let is_same = identity(older) == identity(newest);
+        let is_same = client_sort_key(older) == client_sort_key(newest);
         if is_same {
             newest.violations += older.violations;
             if newest.last_violation.is_empty() {
@@ -60,7 +62,7 @@ fn merge(mut clients: Vec<v1::StreamClient>) -> Vec<v1::StreamClient> {
     if clients.len() > MAX_LISTED_CLIENTS {
         clients.sort_by_key(|client| std::cmp::Reverse(client.last_seen_ms));
         clients.truncate(MAX_LISTED_CLIENTS);
-        clients.sort_by(|a, b| identity(a).cmp(&identity(b)));
+        clients.sort_by(|a, b| client_sort_key(a).cmp(&client_sort_key(b)));
     }
     clients
 }
@@ -88,7 +90,7 @@ mod tests {
             row(true, "us", 2, 5, "new"),
         ];
         assert_eq!(
-            merge(rows),
+            merge_stream_clients(rows),
             [row(true, "eu", 4, 0, ""), row(true, "us", 3, 7, "new"), row(false, "eu", 9, 0, "")]
         );
     }

@@ -7,7 +7,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
-use crate::error::{INVALID_REQUEST, INVALID_SCHEMA, RestError, excerpt};
+use crate::error::{INVALID_REQUEST_CODE, INVALID_SCHEMA_CODE, RestError, excerpt_for_error};
 
 /// Fields of responses. They are ignored in requests, so that a client can send back a version that it has read.
 const READ_ONLY_FIELDS: [&str; 4] = ["subject", "guid", "ts", "deleted"];
@@ -29,13 +29,15 @@ struct Reference {
 }
 
 /// The fields of a JSON object that have not been read yet.
-pub(crate) struct Fields(Map<String, Value>);
+pub(crate) struct BodyFields(Map<String, Value>);
 
-impl Fields {
+impl BodyFields {
     pub fn parse(body: &[u8]) -> Result<Self, RestError> {
         match serde_json::from_slice(body) {
             Ok(Value::Object(fields)) => Ok(Self(fields)),
-            Ok(_) => Err(RestError::new(INVALID_REQUEST, "invalid request body: expected a JSON object")),
+            Ok(_) => {
+                Err(RestError::new(INVALID_REQUEST_CODE, "invalid request body: expected a JSON object"))
+            }
             Err(error) => Err(RestError::new(400, format!("the request body is not valid JSON: {error}"))),
         }
     }
@@ -44,42 +46,44 @@ impl Fields {
     pub fn take<T: DeserializeOwned>(&mut self, name: &str) -> Result<Option<T>, RestError> {
         serde_json::from_value(self.0.remove(name).unwrap_or_default()).map_err(|error| {
             RestError::new(
-                INVALID_REQUEST,
-                format!("invalid field {name:?}: {}", excerpt(&error.to_string())),
+                INVALID_REQUEST_CODE,
+                format!("invalid field {name:?}: {}", excerpt_for_error(&error.to_string())),
             )
         })
     }
 
     /// Rejects the remaining fields, except those that are empty: many clients always send every field that they know.
-    pub fn reject_unsupported(self) -> Result<(), RestError> {
-        let Some((name, _)) = self.0.into_iter().find(|(_, value)| !is_empty(value)) else { return Ok(()) };
+    pub fn reject_remaining_fields(self) -> Result<(), RestError> {
+        let Some((name, _)) = self.0.into_iter().find(|(_, value)| !is_empty_json_value(value)) else {
+            return Ok(());
+        };
         let subject = match name.as_str() {
             "ruleSet" | "defaultRuleSet" | "overrideRuleSet" => format!("rule sets ({name:?}) are"),
-            _ => format!("the field {:?} is", excerpt(&name)),
+            _ => format!("the field {:?} is", excerpt_for_error(&name)),
         };
         Err(RestError::new(
-            INVALID_REQUEST,
+            INVALID_REQUEST_CODE,
             format!("{subject} not supported; remove the field from the request"),
         ))
     }
 }
 
-fn is_empty(value: &Value) -> bool {
+fn is_empty_json_value(value: &Value) -> bool {
     match value {
         Value::Null | Value::Bool(false) => true,
         Value::Bool(true) | Value::Number(_) => false,
         Value::String(text) => text.is_empty(),
         Value::Array(items) => items.is_empty(),
-        Value::Object(fields) => fields.values().all(is_empty),
+        Value::Object(fields) => fields.values().all(is_empty_json_value),
     }
 }
 
 impl SchemaBody {
     pub fn parse(body: &[u8]) -> Result<Self, RestError> {
-        let mut fields = Fields::parse(body)?;
+        let mut fields = BodyFields::parse(body)?;
         let text: String = fields.take("schema")?.ok_or_else(|| {
             RestError::new(
-                INVALID_REQUEST,
+                INVALID_REQUEST_CODE,
                 "the field \"schema\" is missing: expected the schema as a string",
             )
         })?;
@@ -88,9 +92,11 @@ impl SchemaBody {
             Some("PROTOBUF") => v1::SchemaFormat::Protobuf,
             Some("JSON") => v1::SchemaFormat::Json,
             Some(other) => {
-                let message =
-                    format!("unknown schemaType {:?}: expected AVRO, PROTOBUF or JSON", excerpt(other));
-                return Err(RestError::new(INVALID_SCHEMA, message));
+                let message = format!(
+                    "unknown schemaType {:?}: expected AVRO, PROTOBUF or JSON",
+                    excerpt_for_error(other)
+                );
+                return Err(RestError::new(INVALID_SCHEMA_CODE, message));
             }
         };
         // Clients write 0 or -1 for a number that they leave to the registry.
@@ -106,7 +112,7 @@ impl SchemaBody {
         let id = fields.take("id")?.map_or(0, positive_or_zero);
         let version = fields.take("version")?.map_or(0, positive_or_zero);
         fields.0.retain(|name, _| !READ_ONLY_FIELDS.contains(&name.as_str()));
-        fields.reject_unsupported()?;
+        fields.reject_remaining_fields()?;
         let definition = v1::SchemaDefinition {
             format: format.into(),
             text,
@@ -118,7 +124,7 @@ impl SchemaBody {
 }
 
 /// Omits `schemaType` for Avro, and fields that are empty.
-pub(crate) fn definition_json(definition: v1::SchemaDefinition) -> Value {
+pub(crate) fn schema_definition_to_json(definition: v1::SchemaDefinition) -> Value {
     let mut object = json!({});
     match definition.format() {
         v1::SchemaFormat::Unspecified | v1::SchemaFormat::Avro => {}
@@ -136,8 +142,8 @@ pub(crate) fn definition_json(definition: v1::SchemaDefinition) -> Value {
     object
 }
 
-pub(crate) fn version_json(version: v1::SchemaVersion) -> Value {
-    let mut object = definition_json(version.schema.unwrap_or_default());
+pub(crate) fn schema_version_to_json(version: v1::SchemaVersion) -> Value {
+    let mut object = schema_definition_to_json(version.schema.unwrap_or_default());
     object["subject"] = version.subject.into();
     object["version"] = version.version.into();
     object["id"] = version.id.into();

@@ -6,20 +6,20 @@ use axum::http::StatusCode;
 use meridian_wire::ApiError;
 use tonic::Code;
 
-pub(crate) const SUBJECT_NOT_FOUND: u32 = 40401;
-pub(crate) const VERSION_NOT_FOUND: u32 = 40402;
-pub(crate) const SCHEMA_NOT_FOUND: u32 = 40403;
-pub(crate) const CONFIG_NOT_FOUND: u32 = 40408;
-pub(crate) const MODE_NOT_FOUND: u32 = 40409;
-pub(crate) const INCOMPATIBLE: u32 = 409;
-pub(crate) const INVALID_REQUEST: u32 = 422;
-pub(crate) const INVALID_SCHEMA: u32 = 42201;
-pub(crate) const INVALID_VERSION: u32 = 42202;
-pub(crate) const INVALID_COMPATIBILITY: u32 = 42203;
-pub(crate) const INVALID_MODE: u32 = 42204;
+pub(crate) const SUBJECT_NOT_FOUND_CODE: u32 = 40401;
+pub(crate) const VERSION_NOT_FOUND_CODE: u32 = 40402;
+pub(crate) const SCHEMA_NOT_FOUND_CODE: u32 = 40403;
+pub(crate) const CONFIG_NOT_FOUND_CODE: u32 = 40408;
+pub(crate) const MODE_NOT_FOUND_CODE: u32 = 40409;
+pub(crate) const INCOMPATIBLE_SCHEMA_CODE: u32 = 409;
+pub(crate) const INVALID_REQUEST_CODE: u32 = 422;
+pub(crate) const INVALID_SCHEMA_CODE: u32 = 42201;
+pub(crate) const INVALID_VERSION_CODE: u32 = 42202;
+pub(crate) const INVALID_COMPATIBILITY_CODE: u32 = 42203;
+pub(crate) const INVALID_MODE_CODE: u32 = 42204;
 
 /// Client input that is quoted in a message is cut to this length.
-const MAX_QUOTED_CHARS: usize = 300;
+const MAX_CHARS_QUOTED_IN_ERROR: usize = 300;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct RestError {
@@ -35,7 +35,7 @@ impl RestError {
     }
 
     pub fn subject_not_found(subject: &str) -> Self {
-        Self::new(SUBJECT_NOT_FOUND, format!("Subject '{}' not found.", excerpt(subject)))
+        Self::new(SUBJECT_NOT_FOUND_CODE, format!("Subject '{}' not found.", excerpt_for_error(subject)))
     }
 
     pub fn status(&self) -> StatusCode {
@@ -45,13 +45,17 @@ impl RestError {
     }
 
     /// Uses the phrases by which clients of Confluent's registry recognise common errors.
-    pub fn in_standard_wording(self, subject: Option<&str>, version: Option<u32>) -> Self {
+    pub fn with_confluent_wording(self, subject: Option<&str>, version: Option<u32>) -> Self {
         let message = match (self.code, subject, version) {
-            (SUBJECT_NOT_FOUND, Some(subject), _) => return Self::subject_not_found(subject),
-            (VERSION_NOT_FOUND, _, Some(version @ 1..)) => format!("Version {version} not found."),
-            (SCHEMA_NOT_FOUND, ..) => self.with_prefix("schema not found", "Schema not found"),
-            (INVALID_SCHEMA, ..) => self.with_prefix("invalid schema", "Invalid schema"),
-            (INCOMPATIBLE, ..) => self.with_prefix(
+            (SUBJECT_NOT_FOUND_CODE, Some(subject), _) => return Self::subject_not_found(subject),
+            (VERSION_NOT_FOUND_CODE, _, Some(version @ 1..)) => format!("Version {version} not found."),
+            (SCHEMA_NOT_FOUND_CODE, ..) => {
+                self.message_with_standard_prefix("schema not found", "Schema not found")
+            }
+            (INVALID_SCHEMA_CODE, ..) => {
+                self.message_with_standard_prefix("invalid schema", "Invalid schema")
+            }
+            (INCOMPATIBLE_SCHEMA_CODE, ..) => self.message_with_standard_prefix(
                 "the schema is incompatible with an earlier schema",
                 "Schema being registered is incompatible with an earlier schema",
             ),
@@ -61,7 +65,7 @@ impl RestError {
     }
 
     /// Returns the message with `standard` at its start, in place of `own` if it starts with that.
-    fn with_prefix(&self, own: &str, standard: &str) -> String {
+    fn message_with_standard_prefix(&self, own: &str, standard: &str) -> String {
         match self.message.strip_prefix(own) {
             Some(rest) => format!("{standard}{rest}"),
             None => format!("{standard}: {}", self.message),
@@ -76,7 +80,7 @@ impl From<ApiError> for RestError {
             Code::Unauthenticated => 401,
             Code::PermissionDenied => 403,
             Code::NotFound => 404,
-            Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => INVALID_REQUEST,
+            Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => INVALID_REQUEST_CODE,
             Code::ResourceExhausted => 429,
             Code::Unimplemented => 501,
             // Not 409 for a concurrent change, because clients would report an incompatible schema instead of retrying.
@@ -89,6 +93,6 @@ impl From<ApiError> for RestError {
 }
 
 /// Shortens client input for use in a message.
-pub(crate) fn excerpt(text: &str) -> &str {
-    text.char_indices().nth(MAX_QUOTED_CHARS).map_or(text, |(end, _)| &text[..end])
+pub(crate) fn excerpt_for_error(text: &str) -> &str {
+    text.char_indices().nth(MAX_CHARS_QUOTED_IN_ERROR).map_or(text, |(end, _)| &text[..end])
 }

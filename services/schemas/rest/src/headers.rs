@@ -5,7 +5,7 @@ use axum::http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-use crate::error::{RestError, excerpt};
+use crate::error::{RestError, excerpt_for_error};
 
 pub(crate) const DEFAULT_MEDIA_TYPE: &str = "application/vnd.schemaregistry.v1+json";
 const MEDIA_TYPES: [&str; 3] =
@@ -13,7 +13,7 @@ const MEDIA_TYPES: [&str; 3] =
 const API_KEY_PREFIX: &str = "mk_";
 
 /// Returns the API key in the `Authorization` header, if there is one.
-pub(crate) fn api_key(headers: &HeaderMap) -> Result<Option<String>, RestError> {
+pub(crate) fn api_key_from_headers(headers: &HeaderMap) -> Result<Option<String>, RestError> {
     let Some(value) = headers.get(AUTHORIZATION) else { return Ok(None) };
     let key =
         value.to_str().ok().and_then(|value| value.split_once(' ')).and_then(|(scheme, token)| match scheme
@@ -21,7 +21,7 @@ pub(crate) fn api_key(headers: &HeaderMap) -> Result<Option<String>, RestError> 
             .as_str()
         {
             "bearer" => Some(token.trim().to_owned()),
-            "basic" => parse_basic(token.trim()),
+            "basic" => parse_basic_auth(token.trim()),
             _ => None,
         });
     let message = "invalid Authorization header: expected Basic authentication with an API key as the password, or \
@@ -30,7 +30,7 @@ pub(crate) fn api_key(headers: &HeaderMap) -> Result<Option<String>, RestError> 
 }
 
 /// Accepts `ANY:mk_ID_SECRET`, `ID:SECRET` and `mk_ID:SECRET`.
-fn parse_basic(token: &str) -> Option<String> {
+fn parse_basic_auth(token: &str) -> Option<String> {
     let credentials = String::from_utf8(STANDARD.decode(token).ok()?).ok()?;
     // Split at the last colon, because a principal's name may contain one and a key does not.
     let (user, password) = credentials.rsplit_once(':')?;
@@ -80,7 +80,7 @@ pub(crate) fn check_content_type(headers: &HeaderMap) -> Result<(), RestError> {
     }
     let message = format!(
         "unsupported Content-Type {:?}: expected {DEFAULT_MEDIA_TYPE} or application/json",
-        excerpt(name)
+        excerpt_for_error(name)
     );
     Err(RestError::new(415, message))
 }

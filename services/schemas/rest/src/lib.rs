@@ -1,7 +1,7 @@
 //! Translates Confluent's Schema Registry REST API to the gRPC service.
 //!
 //! This crate has no state and checks no permissions. Each request becomes one or more `SchemaService` calls in the
-//! caller's [`Session`], so the gRPC service's permissions, quotas and audit records apply.
+//! caller's [`AuthenticatedSession`], so the gRPC service's permissions, quotas and audit records apply.
 
 mod body;
 mod error;
@@ -13,5 +13,5 @@ mod server;
 mod session;
 mod settings;
 
-pub use server::{RestApi, forbidden};
-pub use session::Session;
+pub use server::{RestApi, forbidden_response};
+pub use session::AuthenticatedSession;

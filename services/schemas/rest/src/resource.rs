@@ -2,19 +2,19 @@
 
 use axum::http::Method;
 
-use crate::error::{INVALID_VERSION, RestError, excerpt};
+use crate::error::{INVALID_VERSION_CODE, RestError, excerpt_for_error};
 
 /// The version number that stands for the latest version in gRPC requests.
-pub(crate) const LATEST: u32 = 0;
+pub(crate) const LATEST_VERSION_SENTINEL: u32 = 0;
 
-pub(crate) struct Target {
-    pub scope: Scope,
+pub(crate) struct RequestTarget {
+    pub scope: RequestScope,
     pub resource: Resource,
 }
 
 /// The optional path prefixes `/tenants/NAME` and `/contexts/NAME`.
 #[derive(Default)]
-pub(crate) struct Scope {
+pub(crate) struct RequestScope {
     /// Empty for the caller's home tenant.
     pub tenant: String,
     /// The context as a subject prefix: `:.staging:`, or empty for the default context. `None` without a path prefix.
@@ -28,7 +28,7 @@ pub(crate) enum Resource {
     Contexts,
     SchemaTypes,
     Schemas,
-    Schema(SchemaKey, SchemaView),
+    Schema(SchemaIdOrGuid, SchemaSubresource),
     Subjects,
     Subject(String),
     SubjectMetadata(String),
@@ -43,13 +43,13 @@ pub(crate) enum Resource {
 
 /// A schema's id or GUID. The other field is zero or empty.
 #[derive(Default)]
-pub(crate) struct SchemaKey {
+pub(crate) struct SchemaIdOrGuid {
     pub id: u32,
     pub guid: String,
 }
 
 #[derive(Clone, Copy)]
-pub(crate) enum SchemaView {
+pub(crate) enum SchemaSubresource {
     Definition,
     Text,
     Subjects,
@@ -57,9 +57,9 @@ pub(crate) enum SchemaView {
     Ids,
 }
 
-impl Scope {
+impl RequestScope {
     /// Adds the path's context to a subject that has none.
-    pub fn qualify(&self, subject: &str) -> String {
+    pub fn add_context_to_subject(&self, subject: &str) -> String {
         match &self.context {
             Some(context) if !subject.starts_with(":.") && !subject.starts_with(":*:") => {
                 format!("{context}{subject}")
@@ -69,24 +69,27 @@ impl Scope {
     }
 }
 
-impl Target {
+impl RequestTarget {
     pub fn parse(method: &Method, path: &str) -> Result<Self, RestError> {
         let not_found = || {
             let has_subject = ["/subjects/", "/config/", "/mode/"].iter().any(|part| path.contains(part));
             let hint = if has_subject { "; if a subject contains a slash, write it as %2F" } else { "" };
-            RestError::new(404, format!("path {:?} not found{hint}", excerpt(path)))
+            RestError::new(404, format!("path {:?} not found{hint}", excerpt_for_error(path)))
         };
         // Split before decoding, so that a subject can contain a slash.
         let trimmed = path.trim_matches('/');
         let decoded: Option<Vec<String>> = trimmed.split_terminator('/').map(percent_decode).collect();
         let decoded = decoded.ok_or_else(|| {
-            RestError::new(400, format!("invalid path {:?}: expected percent-encoded UTF-8", excerpt(path)))
+            RestError::new(
+                400,
+                format!("invalid path {:?}: expected percent-encoded UTF-8", excerpt_for_error(path)),
+            )
         })?;
         let segments: Vec<&str> = decoded.iter().map(String::as_str).collect();
         if segments.contains(&"") {
             return Err(not_found());
         }
-        let (mut scope, mut segments) = (Scope::default(), segments.as_slice());
+        let (mut scope, mut segments) = (RequestScope::default(), segments.as_slice());
         if let ["tenants", tenant, rest @ ..] = segments {
             scope.tenant = (*tenant).to_owned();
             segments = rest;
@@ -102,17 +105,21 @@ impl Target {
         let resource = match segments {
             [] => Resource::Root,
             ["associations", ..] if method.is_safe() => Resource::Associations,
-            ["associations", ..] => return Err(unsupported("associations")),
-            ["exporters", ..] => return Err(unsupported("schema exporters")),
-            ["dek-registry", ..] => return Err(unsupported("encryption keys (the DEK registry)")),
-            ["subjects", _, "versions", _, "tags"] => return Err(unsupported("schema tags")),
+            ["associations", ..] => return Err(unsupported_feature_error("associations")),
+            ["exporters", ..] => return Err(unsupported_feature_error("schema exporters")),
+            ["dek-registry", ..] => {
+                return Err(unsupported_feature_error("encryption keys (the DEK registry)"));
+            }
+            ["subjects", _, "versions", _, "tags"] => return Err(unsupported_feature_error("schema tags")),
             ["contexts"] => Resource::Contexts,
             ["schemas"] => Resource::Schemas,
             ["schemas", "types"] => Resource::SchemaTypes,
-            ["schemas", kind, key, view @ ..] => parse_schema(kind, key, view).ok_or_else(not_found)?,
+            ["schemas", kind, key, view @ ..] => {
+                parse_schema_resource(kind, key, view).ok_or_else(not_found)?
+            }
             ["subjects"] => Resource::Subjects,
             ["subjects", subject, rest @ ..] => {
-                let subject = scope.qualify(subject);
+                let subject = scope.add_context_to_subject(subject);
                 match rest {
                     [] => Resource::Subject(subject),
                     ["metadata"] => Resource::SubjectMetadata(subject),
@@ -128,15 +135,15 @@ impl Target {
                 }
             }
             ["compatibility", "subjects", subject, "versions"] => {
-                Resource::Compatibility(scope.qualify(subject), None)
+                Resource::Compatibility(scope.add_context_to_subject(subject), None)
             }
             ["compatibility", "subjects", subject, "versions", version] => {
-                Resource::Compatibility(scope.qualify(subject), Some(parse_version(version)?))
+                Resource::Compatibility(scope.add_context_to_subject(subject), Some(parse_version(version)?))
             }
-            ["config"] => Resource::Config(scope.qualify("")),
-            ["config", subject] => Resource::Config(scope.qualify(subject)),
-            ["mode"] => Resource::Mode(scope.qualify("")),
-            ["mode", subject] => Resource::Mode(scope.qualify(subject)),
+            ["config"] => Resource::Config(scope.add_context_to_subject("")),
+            ["config", subject] => Resource::Config(scope.add_context_to_subject(subject)),
+            ["mode"] => Resource::Mode(scope.add_context_to_subject("")),
+            ["mode", subject] => Resource::Mode(scope.add_context_to_subject(subject)),
             _ => return Err(not_found()),
         };
         Ok(Self { scope, resource })
@@ -171,18 +178,18 @@ impl Resource {
     }
 }
 
-fn parse_schema(kind: &str, key: &str, view: &[&str]) -> Option<Resource> {
+fn parse_schema_resource(kind: &str, key: &str, view: &[&str]) -> Option<Resource> {
     let key = match kind {
-        "ids" => SchemaKey { id: key.parse().ok()?, ..SchemaKey::default() },
-        "guids" => SchemaKey { guid: key.to_owned(), ..SchemaKey::default() },
+        "ids" => SchemaIdOrGuid { id: key.parse().ok()?, ..SchemaIdOrGuid::default() },
+        "guids" => SchemaIdOrGuid { guid: key.to_owned(), ..SchemaIdOrGuid::default() },
         _ => return None,
     };
     let view = match view {
-        [] => SchemaView::Definition,
-        ["schema"] => SchemaView::Text,
-        ["subjects"] => SchemaView::Subjects,
-        ["versions"] => SchemaView::Versions,
-        ["ids"] if kind == "guids" => SchemaView::Ids,
+        [] => SchemaSubresource::Definition,
+        ["schema"] => SchemaSubresource::Text,
+        ["subjects"] => SchemaSubresource::Subjects,
+        ["versions"] => SchemaSubresource::Versions,
+        ["ids"] if kind == "guids" => SchemaSubresource::Ids,
         _ => return None,
     };
     Some(Resource::Schema(key, view))
@@ -191,20 +198,20 @@ fn parse_schema(kind: &str, key: &str, view: &[&str]) -> Option<Resource> {
 fn parse_version(text: &str) -> Result<u32, RestError> {
     match text.parse::<i32>() {
         Ok(version @ 1..) => Ok(version.unsigned_abs()),
-        Ok(-1) => Ok(LATEST),
-        Err(_) if text.eq_ignore_ascii_case("latest") => Ok(LATEST),
+        Ok(-1) => Ok(LATEST_VERSION_SENTINEL),
+        Err(_) if text.eq_ignore_ascii_case("latest") => Ok(LATEST_VERSION_SENTINEL),
         _ => Err(RestError::new(
-            INVALID_VERSION,
+            INVALID_VERSION_CODE,
             format!(
                 "The specified version '{}' is not a valid version id. Allowed values are between [1, 2^31-1] and \
                  the string \"latest\"",
-                excerpt(text)
+                excerpt_for_error(text)
             ),
         )),
     }
 }
 
-fn unsupported(feature: &str) -> RestError {
+fn unsupported_feature_error(feature: &str) -> RestError {
     RestError::new(501, format!("{feature} are not supported by this registry"))
 }
 

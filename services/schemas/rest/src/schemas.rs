@@ -5,72 +5,80 @@ use std::collections::{BTreeSet, HashSet};
 use meridian_wire::v1;
 use serde_json::{Value, json};
 
-use crate::body::{SchemaBody, definition_json, version_json};
-use crate::error::{INVALID_REQUEST, RestError, SCHEMA_NOT_FOUND, SUBJECT_NOT_FOUND, VERSION_NOT_FOUND};
-use crate::query::{Page, Query};
-use crate::resource::{LATEST, SchemaKey, SchemaView, Scope};
-use crate::session::Session;
+use crate::body::{SchemaBody, schema_definition_to_json, schema_version_to_json};
+use crate::error::{
+    INVALID_REQUEST_CODE, RestError, SCHEMA_NOT_FOUND_CODE, SUBJECT_NOT_FOUND_CODE, VERSION_NOT_FOUND_CODE,
+};
+use crate::query::{PageRange, QueryParams};
+use crate::resource::{LATEST_VERSION_SENTINEL, RequestScope, SchemaIdOrGuid, SchemaSubresource};
+use crate::session::AuthenticatedSession;
 
 /// The subject prefix that selects all contexts.
-const ALL_CONTEXTS: &str = ":*:";
+const ALL_CONTEXTS_PREFIX: &str = ":*:";
 /// Limit on the schema text in one list.
-const MAX_LISTED_BYTES: usize = 16 << 20;
+const MAX_SCHEMA_BYTES_PER_RESPONSE: usize = 16 << 20;
 
 /// Serves one request.
 pub(crate) struct SchemaEndpoints<'a, S> {
     pub session: &'a S,
-    pub scope: &'a Scope,
-    pub query: &'a Query,
+    pub scope: &'a RequestScope,
+    pub query: &'a QueryParams,
 }
 
-impl<S: Session> SchemaEndpoints<'_, S> {
+impl<S: AuthenticatedSession> SchemaEndpoints<'_, S> {
     pub async fn contexts(&self) -> Result<Value, RestError> {
         let request = v1::ListSchemaContextsRequest { tenant: self.tenant() };
         let mut contexts = self.session.call(request).await?.contexts;
-        if let Some(prefix) = self.query.text("contextPrefix") {
+        if let Some(prefix) = self.query.string_param("contextPrefix") {
             contexts.retain(|context| context.starts_with(prefix));
         }
-        Ok(self.query.page()?.select(contexts).into())
+        Ok(self.query.page()?.apply_to(contexts).into())
     }
 
     pub async fn schemas(&self) -> Result<Value, RestError> {
         let request = v1::ListSchemaVersionsRequest {
-            subject_prefix: self.scope.qualify(self.query.text("subjectPrefix").unwrap_or_default()),
-            latest_only: self.query.flag("latestOnly")?,
+            subject_prefix: self
+                .scope
+                .add_context_to_subject(self.query.string_param("subjectPrefix").unwrap_or_default()),
+            latest_only: self.query.bool_param("latestOnly")?,
             omit_text: false,
-            ..self.list_request()?
+            ..self.build_list_request()?
         };
-        Ok(self.list(request, self.query.page()?, |version| Some(version_json(version))).await?.into())
+        Ok(self
+            .list_versions(request, self.query.page()?, |version| Some(schema_version_to_json(version)))
+            .await?
+            .into())
     }
 
-    /// Returns the schema's text as a JSON string for [`SchemaView::Text`].
-    pub async fn schema(&self, key: &SchemaKey, view: SchemaView) -> Result<Value, RestError> {
-        let subject = self.scope.qualify(self.query.text("subject").unwrap_or_default());
+    /// Returns the schema's text as a JSON string for [`SchemaSubresource::Text`].
+    pub async fn schema(&self, key: &SchemaIdOrGuid, view: SchemaSubresource) -> Result<Value, RestError> {
+        let subject =
+            self.scope.add_context_to_subject(self.query.string_param("subject").unwrap_or_default());
         let subject_prefix =
-            if key.guid.is_empty() { context_prefix(&subject) } else { ALL_CONTEXTS }.to_owned();
+            if key.guid.is_empty() { context_prefix(&subject) } else { ALL_CONTEXTS_PREFIX }.to_owned();
         let request = v1::GetSchemaRequest {
             tenant: self.tenant(),
             id: key.id,
             guid: key.guid.clone(),
             subject,
-            serialized: self.query.serialized()?,
+            serialized: self.query.wants_serialized_format()?,
         };
         let found = self.session.call(request).await?;
         let to_item: fn(v1::SchemaVersion) -> Value = match view {
-            SchemaView::Text => return Ok(found.schema.unwrap_or_default().text.into()),
-            SchemaView::Definition => {
-                let mut object = definition_json(found.schema.unwrap_or_default());
+            SchemaSubresource::Text => return Ok(found.schema.unwrap_or_default().text.into()),
+            SchemaSubresource::Definition => {
+                let mut object = schema_definition_to_json(found.schema.unwrap_or_default());
                 object["guid"] = found.guid.into();
-                if self.query.flag("fetchMaxId")? {
+                if self.query.bool_param("fetchMaxId")? {
                     object["maxId"] = found.max_id.into();
                 }
                 return Ok(object);
             }
-            SchemaView::Subjects => |version| version.subject.into(),
-            SchemaView::Versions => {
+            SchemaSubresource::Subjects => |version| version.subject.into(),
+            SchemaSubresource::Versions => {
                 |version| json!({ "subject": version.subject, "version": version.version })
             }
-            SchemaView::Ids => |version| {
+            SchemaSubresource::Ids => |version| {
                 let context = context_prefix(&version.subject).trim_matches(':');
                 let context = if context.is_empty() { "." } else { context };
                 json!({ "context": context, "id": version.id })
@@ -80,43 +88,43 @@ impl<S: Session> SchemaEndpoints<'_, S> {
             subject_prefix,
             id: key.id,
             guid: key.guid.clone(),
-            ..self.list_request()?
+            ..self.build_list_request()?
         };
         let mut seen = HashSet::new();
         let distinct_item = |version| Some(to_item(version)).filter(|item| seen.insert(item.to_string()));
-        Ok(self.list(request, self.query.page()?, distinct_item).await?.into())
+        Ok(self.list_versions(request, self.query.page()?, distinct_item).await?.into())
     }
 
     pub async fn subjects(&self) -> Result<Value, RestError> {
         // The Python client names these parameters `subject` and `deleted_only`.
-        let prefix = self.query.text("subjectPrefix").or_else(|| self.query.text("subject"));
-        let deleted_only = self.query.flag("deletedOnly")? || self.query.flag("deleted_only")?;
-        let prefix = prefix.unwrap_or(if self.scope.context.is_some() { "" } else { ALL_CONTEXTS });
+        let prefix = self.query.string_param("subjectPrefix").or_else(|| self.query.string_param("subject"));
+        let deleted_only = self.query.bool_param("deletedOnly")? || self.query.bool_param("deleted_only")?;
+        let prefix = prefix.unwrap_or(if self.scope.context.is_some() { "" } else { ALL_CONTEXTS_PREFIX });
         let mut request = v1::ListSchemaVersionsRequest {
-            subject_prefix: self.scope.qualify(prefix),
+            subject_prefix: self.scope.add_context_to_subject(prefix),
             latest_only: true,
-            ..self.list_request()?
+            ..self.build_list_request()?
         };
         let mut excluded = BTreeSet::new();
         if deleted_only {
             let live = v1::ListSchemaVersionsRequest { include_deleted: false, ..request.clone() };
-            excluded.extend(self.list(live, Page::ALL, |version| Some(version.subject)).await?);
+            excluded.extend(self.list_versions(live, PageRange::ALL, |version| Some(version.subject)).await?);
             request.include_deleted = true;
         }
         let select =
             |version: v1::SchemaVersion| Some(version.subject).filter(|name| !excluded.contains(name));
-        Ok(self.list(request, self.query.page()?, select).await?.into())
+        Ok(self.list_versions(request, self.query.page()?, select).await?.into())
     }
 
     pub async fn versions(&self, subject: &str) -> Result<Value, RestError> {
-        let deleted_only = self.query.flag("deletedOnly")? || self.query.flag("deleted_only")?;
-        let versions = self.versions_of(subject, deleted_only).await?;
+        let deleted_only = self.query.bool_param("deletedOnly")? || self.query.bool_param("deleted_only")?;
+        let versions = self.list_subject_versions(subject, deleted_only).await?;
         let versions = versions.into_iter().filter(|version| version.deleted || !deleted_only);
-        Ok(self.query.page()?.select(versions.map(|version| version.version)).into())
+        Ok(self.query.page()?.apply_to(versions.map(|version| version.version)).into())
     }
 
     pub async fn version(&self, subject: &str, version: u32) -> Result<Value, RestError> {
-        Ok(version_json(self.get_version(subject, version).await?.version.unwrap_or_default()))
+        Ok(schema_version_to_json(self.get_version(subject, version).await?.version.unwrap_or_default()))
     }
 
     pub async fn version_text(&self, subject: &str, version: u32) -> Result<Value, RestError> {
@@ -124,26 +132,29 @@ impl<S: Session> SchemaEndpoints<'_, S> {
         Ok(version.schema.unwrap_or_default().text.into())
     }
 
-    pub async fn referenced_by(&self, subject: &str, version: u32) -> Result<Value, RestError> {
+    pub async fn list_referencing_schema_ids(&self, subject: &str, version: u32) -> Result<Value, RestError> {
         let ids = self.get_version(subject, version).await?.referenced_by;
-        Ok(self.query.page()?.select(ids).into())
+        Ok(self.query.page()?.apply_to(ids).into())
     }
 
     /// Returns the latest version whose metadata has all the properties in the `key` and `value` parameters.
-    pub async fn latest_with_metadata(&self, subject: &str) -> Result<Value, RestError> {
+    pub async fn latest_version_matching_metadata(&self, subject: &str) -> Result<Value, RestError> {
         let (keys, values): (Vec<&str>, Vec<&str>) =
-            (self.query.all("key").collect(), self.query.all("value").collect());
+            (self.query.all_values("key").collect(), self.query.all_values("value").collect());
         if keys.len() != values.len() {
-            return Err(RestError::new(INVALID_REQUEST, "each `key` parameter needs one `value` parameter"));
+            return Err(RestError::new(
+                INVALID_REQUEST_CODE,
+                "each `key` parameter needs one `value` parameter",
+            ));
         }
-        let versions = self.versions_of(subject, false).await?;
+        let versions = self.list_subject_versions(subject, false).await?;
         let found = versions.iter().rfind(|version| {
             let metadata = version.schema.as_ref().map_or("", |schema| schema.metadata_json.as_str());
             let metadata: Value = serde_json::from_str(metadata).unwrap_or_default();
             keys.iter().zip(&values).all(|(key, value)| metadata["properties"][*key] == *value)
         });
         let found = found.ok_or_else(|| {
-            RestError::new(SCHEMA_NOT_FOUND, "no version of the subject has these properties")
+            RestError::new(SCHEMA_NOT_FOUND_CODE, "no version of the subject has these properties")
         })?;
         self.version(subject, found.version).await
     }
@@ -159,7 +170,7 @@ impl<S: Session> SchemaEndpoints<'_, S> {
             tenant: self.tenant(),
             subject: subject.to_owned(),
             schema: Some(body.definition),
-            normalize: self.query.flag("normalize")?,
+            normalize: self.query.bool_param("normalize")?,
             id: body.id,
             version: body.version,
         };
@@ -173,19 +184,19 @@ impl<S: Session> SchemaEndpoints<'_, S> {
         })
     }
 
-    pub async fn look_up(&self, subject: &str, body: SchemaBody) -> Result<Value, RestError> {
+    pub async fn look_up_version(&self, subject: &str, body: SchemaBody) -> Result<Value, RestError> {
         let request = v1::LookupSchemaRequest {
             tenant: self.tenant(),
             subject: subject.to_owned(),
             schema: Some(body.definition),
-            normalize: self.query.flag("normalize")?,
-            include_deleted: self.query.flag("deleted")?,
-            serialized: self.query.serialized()?,
+            normalize: self.query.bool_param("normalize")?,
+            include_deleted: self.query.bool_param("deleted")?,
+            serialized: self.query.wants_serialized_format()?,
         };
-        Ok(version_json(self.session.call(request).await?.version.unwrap_or_default()))
+        Ok(schema_version_to_json(self.session.call(request).await?.version.unwrap_or_default()))
     }
 
-    pub async fn check(
+    pub async fn check_compatibility(
         &self,
         subject: &str,
         version: Option<u32>,
@@ -195,37 +206,39 @@ impl<S: Session> SchemaEndpoints<'_, S> {
             tenant: self.tenant(),
             subject: subject.to_owned(),
             schema: Some(body.definition),
-            normalize: self.query.flag("normalize")?,
+            normalize: self.query.bool_param("normalize")?,
             version,
             ..Default::default()
         };
         let response = match self.session.call(request.clone()).await.map_err(RestError::from) {
             // The first schema of a subject is compatible with `latest`, if it is valid.
-            Err(error) if error.code == SUBJECT_NOT_FOUND && version == Some(LATEST) => {
+            Err(error)
+                if error.code == SUBJECT_NOT_FOUND_CODE && version == Some(LATEST_VERSION_SENTINEL) =>
+            {
                 self.session.call(v1::CheckSchemaRequest { version: None, ..request }).await?
             }
-            Err(error) if error.code == SUBJECT_NOT_FOUND => {
-                return Err(RestError { code: VERSION_NOT_FOUND, ..error });
+            Err(error) if error.code == SUBJECT_NOT_FOUND_CODE => {
+                return Err(RestError { code: VERSION_NOT_FOUND_CODE, ..error });
             }
             result => result?,
         };
         let messages: Vec<String> =
             response.incompatibilities.into_iter().map(|found| found.message).collect();
         let mut object = json!({ "is_compatible": messages.is_empty() });
-        if self.query.flag("verbose")? || !messages.is_empty() {
+        if self.query.bool_param("verbose")? || !messages.is_empty() {
             object["messages"] = messages.into();
         }
         Ok(object)
     }
 
     /// Deletes one version and returns its number, or deletes all versions and returns a list.
-    pub async fn delete(&self, subject: &str, version: Option<u32>) -> Result<Value, RestError> {
+    pub async fn delete_versions(&self, subject: &str, version: Option<u32>) -> Result<Value, RestError> {
         let request = v1::DeleteSchemaVersionsRequest {
             tenant: self.tenant(),
             subject: subject.to_owned(),
             version,
-            permanent: self.query.flag("permanent")?,
-            force: self.query.flag("force")?,
+            permanent: self.query.bool_param("permanent")?,
+            force: self.query.bool_param("force")?,
         };
         let versions = self.session.call(request).await?.versions;
         Ok(if version.is_some() { json!(versions.first()) } else { json!(versions) })
@@ -244,39 +257,39 @@ impl<S: Session> SchemaEndpoints<'_, S> {
             tenant: self.tenant(),
             subject: subject.to_owned(),
             version,
-            include_deleted: self.query.flag("deleted")?,
-            serialized: self.query.serialized()?,
+            include_deleted: self.query.bool_param("deleted")?,
+            serialized: self.query.wants_serialized_format()?,
         };
         Ok(self.session.call(request).await?)
     }
 
     /// Lists a subject's versions without their text. Fails if there are none.
-    async fn versions_of(
+    async fn list_subject_versions(
         &self,
         subject: &str,
         with_deleted: bool,
     ) -> Result<Vec<v1::SchemaVersion>, RestError> {
         let mut request =
-            v1::ListSchemaVersionsRequest { subject: subject.to_owned(), ..self.list_request()? };
+            v1::ListSchemaVersionsRequest { subject: subject.to_owned(), ..self.build_list_request()? };
         request.include_deleted |= with_deleted;
-        let versions = self.list(request, Page::ALL, Some).await?;
+        let versions = self.list_versions(request, PageRange::ALL, Some).await?;
         if versions.is_empty() { Err(RestError::subject_not_found(subject)) } else { Ok(versions) }
     }
 
-    fn list_request(&self) -> Result<v1::ListSchemaVersionsRequest, RestError> {
+    fn build_list_request(&self) -> Result<v1::ListSchemaVersionsRequest, RestError> {
         Ok(v1::ListSchemaVersionsRequest {
             tenant: self.tenant(),
-            include_deleted: self.query.flag("deleted")?,
+            include_deleted: self.query.bool_param("deleted")?,
             omit_text: true,
             ..Default::default()
         })
     }
 
     /// Reads as many gRPC pages as `page` needs. `select` filters and converts the versions.
-    async fn list<T: Send>(
+    async fn list_versions<T: Send>(
         &self,
         mut request: v1::ListSchemaVersionsRequest,
-        page: Page,
+        page: PageRange,
         mut select: impl FnMut(v1::SchemaVersion) -> Option<T> + Send,
     ) -> Result<Vec<T>, RestError> {
         let (mut items, mut skipped, mut text_bytes) = (Vec::new(), 0, 0);
@@ -292,12 +305,12 @@ impl<S: Session> SchemaEndpoints<'_, S> {
                     items.push(item);
                 }
             }
-            if text_bytes > MAX_LISTED_BYTES {
+            if text_bytes > MAX_SCHEMA_BYTES_PER_RESPONSE {
                 let message = format!(
                     "the list has more than {} MiB of schemas; request a part of it with `offset` and `limit`",
-                    MAX_LISTED_BYTES >> 20
+                    MAX_SCHEMA_BYTES_PER_RESPONSE >> 20
                 );
-                return Err(RestError::new(INVALID_REQUEST, message));
+                return Err(RestError::new(INVALID_REQUEST_CODE, message));
             }
             if response.next_page_token.is_empty() || items.len() >= page.limit {
                 return Ok(items);

@@ -17,42 +17,42 @@ use tokio::time::timeout;
 use crate::body::SchemaBody;
 use crate::error::RestError;
 use crate::headers::{self, DEFAULT_MEDIA_TYPE};
-use crate::query::Query;
-use crate::resource::{Resource, SchemaView, Target};
+use crate::query::QueryParams;
+use crate::resource::{RequestTarget, Resource, SchemaSubresource};
 use crate::schemas::SchemaEndpoints;
-use crate::session::Session;
+use crate::session::AuthenticatedSession;
 use crate::settings::SettingsEndpoints;
 
 /// Fits the largest schema, in base64 or with JSON escapes.
 const MAX_BODY_BYTES: usize = 4 << 20;
-/// A request with a larger body, or one that lists a whole registry, counts against `MAX_LARGE_REQUESTS`.
-const MAX_SMALL_BODY_BYTES: u64 = 64 << 10;
+/// A request with a larger body, or one that lists a whole registry, counts against `MAX_CONCURRENT_LARGE_REQUESTS`.
+const LARGE_REQUEST_THRESHOLD_BYTES: u64 = 64 << 10;
 /// Number of large requests that are served at a time. The others wait.
-const MAX_LARGE_REQUESTS: usize = 4;
-const BODY_TIMEOUT: Duration = Duration::from_secs(10);
+const MAX_CONCURRENT_LARGE_REQUESTS: usize = 4;
+const BODY_READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// Clients send this header if they tolerate unknown fields in the response to a registration.
-const ACCEPT_UNKNOWN_HEADER: &str = "confluent-accept-unknown-properties";
+const ACCEPT_UNKNOWN_PROPERTIES_HEADER: &str = "confluent-accept-unknown-properties";
 
 /// The REST API of one listener.
 pub struct RestApi {
-    large_requests: Semaphore,
+    large_request_permits: Semaphore,
 }
 
 impl Default for RestApi {
     fn default() -> Self {
-        Self { large_requests: Semaphore::new(MAX_LARGE_REQUESTS) }
+        Self { large_request_permits: Semaphore::new(MAX_CONCURRENT_LARGE_REQUESTS) }
     }
 }
 
 impl RestApi {
     /// Serves a request. `authenticate` receives the request's API key, if it has one.
-    pub async fn handle<S: Session>(
+    pub async fn handle<S: AuthenticatedSession>(
         &self,
         request: Request<Body>,
         authenticate: impl FnOnce(Option<String>) -> Result<S, ApiError> + Send,
     ) -> Response<Body> {
         let (parts, body) = request.into_parts();
-        let is_large = body.size_hint().upper().is_none_or(|bytes| bytes > MAX_SMALL_BODY_BYTES);
+        let is_large = body.size_hint().upper().is_none_or(|bytes| bytes > LARGE_REQUEST_THRESHOLD_BYTES);
         let mut body = body.into_data_stream();
         let result = async {
             let session = open_session(&parts, authenticate)?;
@@ -63,7 +63,8 @@ impl RestApi {
             Ok(response) => response,
             Err(error) => {
                 // Read the rest of the body, because a client that is still sending would not receive the error.
-                let _ = timeout(BODY_TIMEOUT, async { while let Some(Ok(_)) = body.next().await {} }).await;
+                let _ =
+                    timeout(BODY_READ_TIMEOUT, async { while let Some(Ok(_)) = body.next().await {} }).await;
                 error_response(&error)
             }
         }
@@ -71,26 +72,27 @@ impl RestApi {
 
     async fn respond(
         &self,
-        session: &impl Session,
+        session: &impl AuthenticatedSession,
         parts: &Parts,
         body: &mut BodyDataStream,
         has_large_body: bool,
     ) -> Result<Response<Body>, RestError> {
-        let target = Target::parse(&parts.method, parts.uri.path())?;
-        let query = Query::parse(&parts.uri)?;
+        let target = RequestTarget::parse(&parts.method, parts.uri.path())?;
+        let query = QueryParams::parse(&parts.uri)?;
         let media_type = headers::response_media_type(&parts.headers)?;
         let is_large = has_large_body || matches!(target.resource, Resource::Schemas | Resource::Subjects);
-        let _permit = if is_large { self.large_requests.acquire().await.ok() } else { None };
+        let _permit = if is_large { self.large_request_permits.acquire().await.ok() } else { None };
         let mut bytes = Vec::new();
         if parts.method == Method::POST || parts.method == Method::PUT {
             headers::check_content_type(&parts.headers)?;
-            let timed_out =
-                |_| RestError::new(408, format!("the request body did not arrive within {BODY_TIMEOUT:?}"));
-            bytes = timeout(BODY_TIMEOUT, read_body(body)).await.map_err(timed_out)??;
+            let timed_out = |_| {
+                RestError::new(408, format!("the request body did not arrive within {BODY_READ_TIMEOUT:?}"))
+            };
+            bytes = timeout(BODY_READ_TIMEOUT, read_body(body)).await.map_err(timed_out)??;
         }
         let (subject, version) = target.resource.subject_and_version();
         let result = Box::pin(call_endpoint(session, parts, &target, &query, &bytes)).await;
-        let Some(value) = result.map_err(|error| error.in_standard_wording(subject, version))? else {
+        let Some(value) = result.map_err(|error| error.with_confluent_wording(subject, version))? else {
             let allowed = target.resource.allowed_methods();
             let message = format!("method {} is not allowed for this path: expected {allowed}", parts.method);
             let mut response = error_response(&RestError::new(405, message));
@@ -98,7 +100,10 @@ impl RestApi {
             return Ok(response);
         };
         let text = match (&target.resource, value) {
-            (Resource::VersionText(..) | Resource::Schema(_, SchemaView::Text), Value::String(text)) => text,
+            (
+                Resource::VersionText(..) | Resource::Schema(_, SchemaSubresource::Text),
+                Value::String(text),
+            ) => text,
             (_, value) => value.to_string(),
         };
         Ok(build_response(StatusCode::OK, media_type, text))
@@ -106,7 +111,7 @@ impl RestApi {
 }
 
 /// Returns a 403 response in the API's error format.
-pub fn forbidden(message: &str) -> Response<Body> {
+pub fn forbidden_response(message: &str) -> Response<Body> {
     error_response(&RestError::new(403, message))
 }
 
@@ -114,7 +119,7 @@ fn open_session<S>(
     parts: &Parts,
     authenticate: impl FnOnce(Option<String>) -> Result<S, ApiError>,
 ) -> Result<S, RestError> {
-    match headers::api_key(&parts.headers) {
+    match headers::api_key_from_headers(&parts.headers) {
         Ok(api_key) => Ok(authenticate(api_key)?),
         // A malformed header is not an error if the client needs no key.
         Err(error) => authenticate(None).map_err(|_| error),
@@ -140,10 +145,10 @@ async fn read_body(body: &mut BodyDataStream) -> Result<Vec<u8>, RestError> {
 
 /// Returns `None` if the resource does not have the request's method.
 async fn call_endpoint(
-    session: &impl Session,
+    session: &impl AuthenticatedSession,
     parts: &Parts,
-    target: &Target,
-    query: &Query,
+    target: &RequestTarget,
+    query: &QueryParams,
     body: &[u8],
 ) -> Result<Option<Value>, RestError> {
     let schemas = SchemaEndpoints { session, scope: &target.scope, query };
@@ -162,20 +167,29 @@ async fn call_endpoint(
         ("GET", Resource::Schemas) => schemas.schemas().await,
         ("GET", Resource::Schema(key, view)) => schemas.schema(key, *view).await,
         ("GET", Resource::Subjects) => schemas.subjects().await,
-        ("POST", Resource::Subject(subject)) => schemas.look_up(subject, SchemaBody::parse(body)?).await,
-        ("DELETE", Resource::Subject(subject)) => schemas.delete(subject, None).await,
-        ("GET", Resource::SubjectMetadata(subject)) => schemas.latest_with_metadata(subject).await,
+        ("POST", Resource::Subject(subject)) => {
+            schemas.look_up_version(subject, SchemaBody::parse(body)?).await
+        }
+        ("DELETE", Resource::Subject(subject)) => schemas.delete_versions(subject, None).await,
+        ("GET", Resource::SubjectMetadata(subject)) => {
+            schemas.latest_version_matching_metadata(subject).await
+        }
         ("GET", Resource::Versions(subject)) => schemas.versions(subject).await,
         ("POST", Resource::Versions(subject)) => {
-            let is_detailed = parts.headers.get(ACCEPT_UNKNOWN_HEADER).is_some_and(|value| value == "true");
+            let is_detailed =
+                parts.headers.get(ACCEPT_UNKNOWN_PROPERTIES_HEADER).is_some_and(|value| value == "true");
             schemas.register(subject, SchemaBody::parse(body)?, is_detailed).await
         }
         ("GET", Resource::Version(subject, version)) => schemas.version(subject, *version).await,
-        ("DELETE", Resource::Version(subject, version)) => schemas.delete(subject, Some(*version)).await,
+        ("DELETE", Resource::Version(subject, version)) => {
+            schemas.delete_versions(subject, Some(*version)).await
+        }
         ("GET", Resource::VersionText(subject, version)) => schemas.version_text(subject, *version).await,
-        ("GET", Resource::ReferencedBy(subject, version)) => schemas.referenced_by(subject, *version).await,
+        ("GET", Resource::ReferencedBy(subject, version)) => {
+            schemas.list_referencing_schema_ids(subject, *version).await
+        }
         ("POST", Resource::Compatibility(subject, version)) => {
-            schemas.check(subject, *version, SchemaBody::parse(body)?).await
+            schemas.check_compatibility(subject, *version, SchemaBody::parse(body)?).await
         }
         ("GET", Resource::Config(_)) => settings.config().await,
         ("PUT", Resource::Config(_)) => settings.put_config(body).await,

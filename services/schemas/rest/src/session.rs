@@ -3,6 +3,6 @@
 use meridian_wire::{ApiError, Rpc};
 
 /// Makes gRPC calls on behalf of an authenticated client.
-pub trait Session: Send + Sync {
+pub trait AuthenticatedSession: Send + Sync {
     fn call<R: Rpc>(&self, request: R) -> impl Future<Output = Result<R::Response, ApiError>> + Send;
 }

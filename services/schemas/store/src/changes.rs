@@ -8,24 +8,24 @@ use meridian_wire::v1::{self, SchemaMode, schema_command::Change};
 
 use crate::error::{ErrorCode, RegistryError};
 use crate::rows::{StoredSchema, Version};
-use crate::settings::{SettingsLevel, check_settings, with_fallback};
+use crate::settings::{SettingsLevel, check_settings, fill_unset_settings};
 use crate::subject::{ANY_SUBJECT, Subject};
 use crate::tenant::TenantSchemas;
 
 /// The highest id and version number. Clients read both as signed integers.
-const MAX_NUMBER: u32 = i32::MAX as u32;
-const MAX_OWNER_BYTES: usize = 256;
-const MAX_DESCRIPTION_BYTES: usize = 4096;
+const MAX_ID_OR_VERSION: u32 = i32::MAX as u32;
+const MAX_CONTRACT_OWNER_BYTES: usize = 256;
+const MAX_CONTRACT_DESCRIPTION_BYTES: usize = 4096;
 
 /// A copy of a tenant's state to which one command is applied. It is discarded if the command is rejected.
-pub(crate) struct Draft {
+pub(crate) struct TenantSchemasDraft {
     pub schemas: TenantSchemas,
     /// The revision of the last version that was added to any tenant.
     pub revision: u64,
     pub now: Timestamp,
 }
 
-impl Draft {
+impl TenantSchemasDraft {
     pub fn apply(&mut self, change: Change) -> Result<v1::SchemaReply, RegistryError> {
         match change {
             Change::Register(registration) => self.register(registration),
@@ -43,13 +43,13 @@ impl Draft {
         let (id, number) = (registration.id, registration.version);
         let schema = StoredSchema::from_wire(subject.context(), id, registration.schema.unwrap_or_default())?;
         let existing = self.schemas.version_with_fingerprint(&subject, &schema.fingerprint);
-        if let Some(existing) = existing.filter(|existing| existing.satisfies(id, number)) {
+        if let Some(existing) = existing.filter(|existing| existing.is_live_with_id_and_number(id, number)) {
             return Ok(v1::SchemaReply { version: existing.number, ..Default::default() });
         }
 
         let settings = self.schemas.effective_settings(&SettingsLevel::Subject(subject.clone()));
         check_registration_mode(&subject, settings.mode(), id)?;
-        let latest_revision = self.schemas.latest(&subject).map_or(0, |latest| latest.revision);
+        let latest_revision = self.schemas.latest_version(&subject).map_or(0, |latest| latest.revision);
         let reference_revisions = schema.references.iter().filter_map(|reference| {
             let target = self.schemas.version(&reference.subject, reference.version)?;
             (id != 0 || !target.deleted).then_some(target.revision)
@@ -58,7 +58,7 @@ impl Draft {
             || registration.expected_latest_revision.is_some_and(|expected| expected != latest_revision)
             || !reference_revisions.eq(registration.expected_reference_revisions)
         {
-            return Err(conflict_error(&subject));
+            return Err(concurrent_change_error(&subject));
         }
 
         let next_number = self.schemas.versions(&subject).next_back().map_or(1, |last| last.number + 1);
@@ -68,14 +68,20 @@ impl Draft {
             )));
         }
         let number = if number == 0 { next_number } else { number };
-        let (id, assigned_at) =
-            if id == 0 { (self.choose_id(&subject, &schema), self.now) } else { (id, Timestamp(0)) };
-        let added = self.add(subject, number, StoredSchema { id, assigned_at, ..schema }, false, self.now)?;
+        let (id, id_assigned_at) =
+            if id == 0 { (self.choose_schema_id(&subject, &schema), self.now) } else { (id, Timestamp(0)) };
+        let added = self.add_version(
+            subject,
+            number,
+            StoredSchema { id, id_assigned_at, ..schema },
+            false,
+            self.now,
+        )?;
         Ok(v1::SchemaReply { changes: added.into(), version: number, ..Default::default() })
     }
 
     /// Returns the id that the schema already has in the subject or in its context, or else a new id.
-    fn choose_id(&self, subject: &Subject, schema: &StoredSchema) -> u32 {
+    fn choose_schema_id(&self, subject: &Subject, schema: &StoredSchema) -> u32 {
         let in_subject = self.schemas.version_with_fingerprint(subject, &schema.fingerprint);
         let in_context = self.schemas.schemas_with_fingerprint(subject.context(), &schema.fingerprint);
         let stored = in_subject.map(|version| &version.schema).or(in_context.first().copied());
@@ -87,16 +93,17 @@ impl Draft {
         for row in rows {
             let subject = Subject::parse(&row.subject)?;
             let schema = StoredSchema::from_wire(subject.context(), row.id, row.schema.unwrap_or_default())?;
-            let schema = StoredSchema { assigned_at: Timestamp(0), ..schema };
+            let schema = StoredSchema { id_assigned_at: Timestamp(0), ..schema };
             let registered_at =
                 if row.registered_at_ms == 0 { self.now } else { Timestamp(row.registered_at_ms) };
-            changes += u32::from(self.add(subject, row.version, schema, row.deleted, registered_at)?);
+            changes +=
+                u32::from(self.add_version(subject, row.version, schema, row.deleted, registered_at)?);
         }
         Ok(v1::SchemaReply { changes, ..Default::default() })
     }
 
     /// Adds a version. Returns false if the subject already has it.
-    fn add(
+    fn add_version(
         &mut self,
         subject: Subject,
         number: u32,
@@ -108,24 +115,30 @@ impl Draft {
         let error = |code: ErrorCode, fault: String| {
             Err(code.error(format!("cannot add version {number} with id {id} to subject {subject}: {fault}")))
         };
-        if !(1..=MAX_NUMBER).contains(&number) {
-            return error(ErrorCode::InvalidVersion, format!("a version must be between 1 and {MAX_NUMBER}"));
+        if !(1..=MAX_ID_OR_VERSION).contains(&number) {
+            return error(
+                ErrorCode::InvalidVersion,
+                format!("a version must be between 1 and {MAX_ID_OR_VERSION}"),
+            );
         }
-        if !(1..=MAX_NUMBER).contains(&id) {
-            return error(ErrorCode::InvalidSchema, format!("an id must be between 1 and {MAX_NUMBER}"));
+        if !(1..=MAX_ID_OR_VERSION).contains(&id) {
+            return error(
+                ErrorCode::InvalidSchema,
+                format!("an id must be between 1 and {MAX_ID_OR_VERSION}"),
+            );
         }
         let stored = self.schemas.schema(subject.context(), id).cloned();
         let is_different = |other: &Arc<StoredSchema>| other.fingerprint != schema.fingerprint;
         let taken = |what: &str| {
             let fault = format!("a different schema has this {what}; import into another context instead");
-            error(ErrorCode::NotPermitted, fault)
+            error(ErrorCode::OperationNotPermitted, fault)
         };
         if stored.as_ref().is_some_and(is_different) {
             return taken("id");
         }
         if self.schemas.schemas_with_guid(&schema.guid).any(is_different) {
             return error(
-                ErrorCode::NotPermitted,
+                ErrorCode::OperationNotPermitted,
                 "a different schema has its GUID; import it without one".into(),
             );
         }
@@ -152,11 +165,11 @@ impl Draft {
         let subject = Subject::parse(&deletion.subject)?;
         let versions = versions_to_delete(&self.schemas, &subject, deletion.version, deletion.permanent)?;
         if !versions.iter().map(|version| &version.revision).eq(&deletion.expected_revisions)
-            || deletion
-                .expected_removals
-                .is_some_and(|expected| expected != schemas_only_in(&self.schemas, &versions).len() as u64)
+            || deletion.expected_removals.is_some_and(|expected| {
+                expected != schemas_used_only_by(&self.schemas, &versions).len() as u64
+            })
         {
-            return Err(conflict_error(&subject));
+            return Err(concurrent_change_error(&subject));
         }
         for version in &versions {
             self.schemas.remove(version);
@@ -164,7 +177,7 @@ impl Draft {
                 self.schemas.insert(Version { deleted: true, ..Version::clone(version) });
             }
         }
-        if !deletion.permanent && self.schemas.latest(&subject).is_none() {
+        if !deletion.permanent && self.schemas.latest_version(&subject).is_none() {
             self.schemas.set_settings(subject.to_string(), v1::SchemaSettings::default());
         }
         Ok(v1::SchemaReply {
@@ -185,7 +198,7 @@ impl Draft {
         let kept_config = if update.clear_config { v1::SchemaSettings::default() } else { previous };
         let kept =
             v1::SchemaSettings { mode: if update.clear_mode { 0 } else { previous.mode }, ..kept_config };
-        let settings = with_fallback(requested, kept);
+        let settings = fill_unset_settings(requested, kept);
         self.schemas.set_settings(level.key(), settings);
 
         // One request may change the mode together with the other fields, in either direction.
@@ -195,7 +208,7 @@ impl Draft {
         }
         let starts_import = requested.mode() == SchemaMode::Import && previous_mode != SchemaMode::Import;
         if starts_import && !update.force && self.has_versions(&level) {
-            return Err(ErrorCode::NotPermitted.error(format!(
+            return Err(ErrorCode::OperationNotPermitted.error(format!(
                 "cannot set {level} to import mode, because it has schemas; set `force` to import anyway"
             )));
         }
@@ -210,13 +223,13 @@ impl Draft {
     /// Whether there is a version at the level that is not soft-deleted.
     fn has_versions(&self, level: &SettingsLevel) -> bool {
         if let SettingsLevel::Subject(subject) = level {
-            return self.schemas.latest(subject).is_some();
+            return self.schemas.latest_version(subject).is_some();
         }
         let prefix = level.key();
         self.schemas
             .subjects_from(&prefix)
             .take_while(|subject| subject.as_str().starts_with(&prefix))
-            .any(|subject| self.schemas.latest(subject).is_some())
+            .any(|subject| self.schemas.latest_version(subject).is_some())
     }
 
     fn put_contract(
@@ -274,10 +287,10 @@ pub fn versions_to_delete(
     let revisions: BTreeSet<u64> = versions.iter().map(|version| version.revision).collect();
     let blocking_referrer = versions
         .iter()
-        .flat_map(|version| schemas.referrers(version))
+        .flat_map(|version| schemas.referencing_versions(version))
         .find(|referrer| (permanent || !referrer.deleted) && !revisions.contains(&referrer.revision));
     if let Some(referrer) = blocking_referrer {
-        return Err(ErrorCode::Referenced.error(format!(
+        return Err(ErrorCode::VersionReferenced.error(format!(
             "cannot delete {target}: version {} of subject {} references it; {} that version first",
             referrer.number,
             referrer.subject,
@@ -288,7 +301,7 @@ pub fn versions_to_delete(
 }
 
 /// Returns the schemas that no version other than `versions` has. A permanent deletion removes them.
-pub fn schemas_only_in<'a>(
+pub fn schemas_used_only_by<'a>(
     schemas: &TenantSchemas,
     versions: &'a [Arc<Version>],
 ) -> Vec<&'a Arc<StoredSchema>> {
@@ -314,7 +327,7 @@ pub fn check_registration_mode(subject: &Subject, mode: SchemaMode, id: u32) -> 
         (false, true) => "is not in import mode; omit the schema's id, or set the mode to IMPORT",
         _ => return Ok(()),
     };
-    Err(ErrorCode::NotPermitted.error(format!("subject {subject} {fault}")))
+    Err(ErrorCode::OperationNotPermitted.error(format!("subject {subject} {fault}")))
 }
 
 fn is_read_only(mode: SchemaMode) -> bool {
@@ -323,26 +336,28 @@ fn is_read_only(mode: SchemaMode) -> bool {
 
 fn check_writable(level: &SettingsLevel, mode: SchemaMode) -> Result<(), RegistryError> {
     if is_read_only(mode) {
-        return Err(ErrorCode::NotPermitted
+        return Err(ErrorCode::OperationNotPermitted
             .error(format!("{level} is in read-only mode; set the mode to READWRITE to change it")));
     }
     Ok(())
 }
 
-fn conflict_error(subject: &Subject) -> RegistryError {
+fn concurrent_change_error(subject: &Subject) -> RegistryError {
     ErrorCode::Conflict.error(format!("subject {subject} was changed by another request; try again"))
 }
 
 fn check_contract(contract: &v1::StreamContract) -> Result<(), RegistryError> {
     let invalid =
         |fault: String| Err(ErrorCode::InvalidSchema.error(format!("invalid stream contract: {fault}")));
-    if contract.owner.len() > MAX_OWNER_BYTES || contract.owner.contains(char::is_control) {
-        return invalid(format!("the owner must be one line of at most {MAX_OWNER_BYTES} bytes"));
+    if contract.owner.len() > MAX_CONTRACT_OWNER_BYTES || contract.owner.contains(char::is_control) {
+        return invalid(format!("the owner must be one line of at most {MAX_CONTRACT_OWNER_BYTES} bytes"));
     }
     let is_forbidden = |character: char| character.is_control() && !matches!(character, '\n' | '\r' | '\t');
-    if contract.description.len() > MAX_DESCRIPTION_BYTES || contract.description.contains(is_forbidden) {
+    if contract.description.len() > MAX_CONTRACT_DESCRIPTION_BYTES
+        || contract.description.contains(is_forbidden)
+    {
         return invalid(format!(
-            "the description must have at most {MAX_DESCRIPTION_BYTES} bytes, and no control characters except \
+            "the description must have at most {MAX_CONTRACT_DESCRIPTION_BYTES} bytes, and no control characters except \
              line breaks and tabs"
         ));
     }

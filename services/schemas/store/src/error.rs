@@ -6,12 +6,12 @@ use meridian_wire::{ApiError, Reason};
 pub const REGISTRY_CODE_DETAIL_KEY: &str = "registry_code";
 
 /// Messages can quote a schema, but must fit in the headers of a gRPC response.
-const MAX_MESSAGE_BYTES: usize = 1500;
+const MAX_ERROR_MESSAGE_BYTES: usize = 1500;
 
 /// The kind of a [`RegistryError`]. Its number is the `error_code` of Confluent's REST API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ErrorCode {
-    Incompatible = 409,
+    IncompatibleSchema = 409,
     SubjectNotFound = 40401,
     VersionNotFound = 40402,
     SchemaNotFound = 40403,
@@ -23,8 +23,8 @@ pub enum ErrorCode {
     InvalidVersion = 42202,
     InvalidCompatibility = 42203,
     InvalidMode = 42204,
-    NotPermitted = 42205,
-    Referenced = 42206,
+    OperationNotPermitted = 42205,
+    VersionReferenced = 42206,
     InvalidSubject = 42208,
     /// The state changed after the proposer checked the command.
     Conflict = 50002,
@@ -49,8 +49,8 @@ impl ErrorCode {
 
     pub fn error(self, message: impl Into<String>) -> RegistryError {
         let mut message: String = message.into();
-        if message.len() > MAX_MESSAGE_BYTES {
-            message.truncate(message.floor_char_boundary(MAX_MESSAGE_BYTES));
+        if message.len() > MAX_ERROR_MESSAGE_BYTES {
+            message.truncate(message.floor_char_boundary(MAX_ERROR_MESSAGE_BYTES));
             message.push('…');
         }
         RegistryError { code: self, message }

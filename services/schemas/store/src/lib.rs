@@ -14,11 +14,14 @@ mod tenant;
 mod tests;
 mod transfer;
 
-pub use changes::{check_registration_mode, schemas_only_in, versions_to_delete};
+pub use changes::{check_registration_mode, schemas_used_only_by, versions_to_delete};
 pub use error::{ErrorCode, REGISTRY_CODE_DETAIL_KEY, RegistryError};
 pub use rows::{Digest, Reference, StoredSchema, Version};
 pub use settings::SettingsLevel;
 pub use store::SchemaStore;
-pub use subject::{ANY_SUBJECT, DEFAULT_CONTEXT, Subject, split_context};
+pub use subject::{ANY_SUBJECT, DEFAULT_CONTEXT, Subject, split_context_and_name};
 pub use tenant::TenantSchemas;
-pub use transfer::{Transfer, VersionKey, import_batches, referenced_versions, version_key, with_references};
+pub use transfer::{
+    SchemaTransferPlan, VersionKey, referenced_versions, select_with_references, split_into_import_batches,
+    version_key,
+};

@@ -29,7 +29,7 @@ pub struct StoredSchema {
     pub references: Vec<Reference>,
     pub metadata_json: String,
     /// When the registry assigned the id. 0 if the id was imported, so that events of any age may use it.
-    pub assigned_at: Timestamp,
+    pub id_assigned_at: Timestamp,
     /// Revision of the version with which the schema was added. No other schema in the cluster ever has it, and the
     /// schema's dependencies never change, so it can key a cache of parsed schemas.
     pub revision: u64,
@@ -40,7 +40,7 @@ pub struct StoredSchema {
 pub struct Reference {
     pub name: String,
     /// The subject as the client wrote it, which may be relative to the schema's context.
-    pub written_subject: String,
+    pub subject_as_written: String,
     pub subject: Subject,
     pub version: u32,
 }
@@ -64,16 +64,16 @@ impl Reference {
     /// # Errors
     /// The reference's subject is invalid.
     pub fn from_wire(context: &str, wire: v1::SchemaReference) -> Result<Self, RegistryError> {
-        let subject = Subject::parse_in(context, &wire.subject).map_err(|error| {
+        let subject = Subject::parse_in_context(context, &wire.subject).map_err(|error| {
             ErrorCode::InvalidSchema.error(format!("invalid reference {:?}: {error}", wire.name))
         })?;
-        Ok(Self { name: wire.name, written_subject: wire.subject, subject, version: wire.version })
+        Ok(Self { name: wire.name, subject_as_written: wire.subject, subject, version: wire.version })
     }
 
     pub fn to_wire(&self) -> v1::SchemaReference {
         v1::SchemaReference {
             name: self.name.clone(),
-            subject: self.written_subject.clone(),
+            subject: self.subject_as_written.clone(),
             version: self.version,
         }
     }
@@ -98,7 +98,7 @@ impl StoredSchema {
             text: std::str::from_utf8(&wire.text).map_err(|_| malformed("text"))?.into(),
             references: references.collect::<Result<_, _>>()?,
             metadata_json: wire.metadata_json,
-            assigned_at: Timestamp(wire.assigned_at_ms),
+            id_assigned_at: Timestamp(wire.assigned_at_ms),
             revision: wire.revision,
         })
     }
@@ -112,7 +112,7 @@ impl StoredSchema {
             fingerprint: Bytes::copy_from_slice(&self.fingerprint),
             guid: Bytes::copy_from_slice(&self.guid),
             revision: self.revision,
-            assigned_at_ms: self.assigned_at.0,
+            assigned_at_ms: self.id_assigned_at.0,
         }
     }
 
@@ -132,7 +132,7 @@ impl StoredSchema {
 
     pub(crate) fn stored_bytes(&self) -> usize {
         let reference_bytes = |reference: &Reference| {
-            reference.name.len() + reference.written_subject.len() + reference.subject.as_str().len()
+            reference.name.len() + reference.subject_as_written.len() + reference.subject.as_str().len()
         };
         let references: usize = self.references.iter().map(reference_bytes).sum();
         ROW_OVERHEAD_BYTES + self.context.len() + self.text.len() + self.metadata_json.len() + references
@@ -141,7 +141,7 @@ impl StoredSchema {
 
 impl Version {
     /// Whether the version makes a registration of its schema unnecessary. An `id` or `number` of 0 accepts any.
-    pub fn satisfies(&self, id: u32, number: u32) -> bool {
+    pub fn is_live_with_id_and_number(&self, id: u32, number: u32) -> bool {
         !self.deleted && (id == 0 || id == self.schema.id) && (number == 0 || number == self.number)
     }
 

@@ -5,7 +5,7 @@ use std::fmt;
 use meridian_wire::v1::{SchemaCompatibility, SchemaCompatibilityPolicy, SchemaMode, SchemaSettings};
 
 use crate::error::{ErrorCode, RegistryError};
-use crate::subject::{DEFAULT_CONTEXT, Subject, check_characters, split_context};
+use crate::subject::{DEFAULT_CONTEXT, Subject, check_subject_characters, split_context_and_name};
 
 /// Confluent's name for the level above all contexts.
 const GLOBAL_CONTEXT: &str = ".__GLOBAL";
@@ -32,8 +32,8 @@ impl SettingsLevel {
     /// # Errors
     /// The subject or context is invalid.
     pub fn parse(text: &str) -> Result<Self, RegistryError> {
-        check_characters(text)?;
-        match split_context(text) {
+        check_subject_characters(text)?;
+        match split_context_and_name(text) {
             (context, "") => Ok(Self::of_context(context)),
             _ => Subject::parse(text).map(Self::Subject),
         }
@@ -75,7 +75,7 @@ impl fmt::Display for SettingsLevel {
 }
 
 /// Returns `settings` with its unset fields taken from `fallback`.
-pub(crate) fn with_fallback(settings: SchemaSettings, fallback: SchemaSettings) -> SchemaSettings {
+pub(crate) fn fill_unset_settings(settings: SchemaSettings, fallback: SchemaSettings) -> SchemaSettings {
     let first_set = |value: i32, fallback: i32| if value == 0 { fallback } else { value };
     SchemaSettings {
         compatibility: first_set(settings.compatibility, fallback.compatibility),

@@ -6,18 +6,18 @@ use meridian_types::{StreamId, TenantId, Timestamp};
 use meridian_wire::v1;
 use rpds::RedBlackTreeMapSync;
 
-use crate::changes::Draft;
+use crate::changes::TenantSchemasDraft;
 use crate::error::{ErrorCode, RegistryError};
 use crate::rows::Version;
 use crate::tenant::TenantSchemas;
 
 const MIB: usize = 1024 * 1024;
 /// Size limit of one tenant's schemas, settings and contracts.
-const MAX_TENANT_BYTES: usize = 256 * MIB;
+const MAX_SCHEMA_BYTES_PER_TENANT: usize = 256 * MIB;
 /// Size limit of all tenants together. A snapshot of the whole catalog must stay below 1 GiB.
-const MAX_TOTAL_BYTES: usize = 640 * MIB;
+const MAX_TOTAL_SCHEMA_BYTES: usize = 640 * MIB;
 
-static EMPTY_TENANT: LazyLock<TenantSchemas> = LazyLock::new(TenantSchemas::default);
+static EMPTY_TENANT_SCHEMAS: LazyLock<TenantSchemas> = LazyLock::new(TenantSchemas::default);
 
 /// The schemas, settings and stream contracts of all tenants. Cheap to clone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub struct SchemaStore {
 impl SchemaStore {
     /// Returns a tenant's part, which is empty if the tenant is unknown.
     pub fn tenant(&self, tenant: TenantId) -> &TenantSchemas {
-        self.tenants.get(&tenant).unwrap_or(&EMPTY_TENANT)
+        self.tenants.get(&tenant).unwrap_or(&EMPTY_TENANT_SCHEMAS)
     }
 
     /// The revision of the last version that was added. Deletions, settings and contracts do not change it.
@@ -54,7 +54,7 @@ impl SchemaStore {
     ///
     /// # Errors
     /// The row is malformed.
-    pub fn insert_copied_version(&mut self, row: v1::StoredSchemaVersion) -> Result<(), RegistryError> {
+    pub fn insert_mirrored_version(&mut self, row: v1::StoredSchemaVersion) -> Result<(), RegistryError> {
         let (tenant, revision) = (TenantId(row.tenant_id), row.revision);
         let mut schemas = self.tenant(tenant).clone();
         schemas.insert_row(row)?;
@@ -74,22 +74,24 @@ impl SchemaStore {
     ) -> Result<v1::SchemaReply, RegistryError> {
         let tenant = TenantId(command.tenant_id);
         let Some(change) = command.change else { return Ok(v1::SchemaReply::default()) };
-        let mut draft = Draft { schemas: self.tenant(tenant).clone(), revision: self.revision, now };
+        let mut draft =
+            TenantSchemasDraft { schemas: self.tenant(tenant).clone(), revision: self.revision, now };
         let reply = draft.apply(change)?;
-        self.check_growth(self.tenant(tenant).stored_bytes(), draft.schemas.stored_bytes())?;
+        self.check_size_limits(self.tenant(tenant).stored_bytes(), draft.schemas.stored_bytes())?;
         self.revision = draft.revision;
         self.set_tenant(tenant, draft.schemas);
         Ok(reply)
     }
 
     /// Checks the size limits for a tenant whose size changes from `old_bytes` to `new_bytes`.
-    fn check_growth(&self, old_bytes: usize, new_bytes: usize) -> Result<(), RegistryError> {
+    fn check_size_limits(&self, old_bytes: usize, new_bytes: usize) -> Result<(), RegistryError> {
         let total_bytes = self.stored_bytes - old_bytes + new_bytes;
-        for (holder, bytes, limit) in
-            [("tenant", new_bytes, MAX_TENANT_BYTES), ("cluster", total_bytes, MAX_TOTAL_BYTES)]
-        {
+        for (holder, bytes, limit) in [
+            ("tenant", new_bytes, MAX_SCHEMA_BYTES_PER_TENANT),
+            ("cluster", total_bytes, MAX_TOTAL_SCHEMA_BYTES),
+        ] {
             if new_bytes > old_bytes && bytes > limit {
-                return Err(ErrorCode::NotPermitted.error(format!(
+                return Err(ErrorCode::OperationNotPermitted.error(format!(
                     "the {holder}'s schemas have reached their size limit of {} MiB; permanently delete \
                      unused versions with `meridian schema delete`",
                     limit / MIB

@@ -21,15 +21,16 @@ impl Subject {
     /// # Errors
     /// The name is empty, reserved or too long, or contains a control character.
     pub fn parse(text: &str) -> Result<Self, RegistryError> {
-        Self::parse_in(DEFAULT_CONTEXT, text)
+        Self::parse_in_context(DEFAULT_CONTEXT, text)
     }
 
     /// Parses a subject that belongs to `context` unless it names its own.
-    pub(crate) fn parse_in(context: &str, text: &str) -> Result<Self, RegistryError> {
-        let (context, name) = if text.starts_with(":.") { split_context(text) } else { (context, text) };
+    pub(crate) fn parse_in_context(context: &str, text: &str) -> Result<Self, RegistryError> {
+        let (context, name) =
+            if text.starts_with(":.") { split_context_and_name(text) } else { (context, text) };
         let qualified =
             if context == DEFAULT_CONTEXT { name.to_owned() } else { format!(":{context}:{name}") };
-        check_characters(&qualified)?;
+        check_subject_characters(&qualified)?;
         if name.is_empty() || name == ANY_SUBJECT || name.starts_with(":.") || name.starts_with(":*:") {
             return Err(ErrorCode::InvalidSubject.error(format!(
                 "invalid subject {text:?}: expected a name such as orders-value or :.staging:orders-value"
@@ -48,12 +49,12 @@ impl Subject {
     }
 
     pub fn context(&self) -> &str {
-        split_context(&self.0).0
+        split_context_and_name(&self.0).0
     }
 
     /// The name without the context.
     pub fn name(&self) -> &str {
-        split_context(&self.0).1
+        split_context_and_name(&self.0).1
     }
 }
 
@@ -65,14 +66,14 @@ impl fmt::Display for Subject {
 
 /// Splits `:.CONTEXT:NAME` into `.CONTEXT` and `NAME`, which may be empty. Any other text is a name in the default
 /// context.
-pub fn split_context(text: &str) -> (&str, &str) {
+pub fn split_context_and_name(text: &str) -> (&str, &str) {
     match text.strip_prefix(':').filter(|rest| rest.starts_with('.')) {
         Some(rest) => rest.split_once(':').unwrap_or((rest, "")),
         None => (DEFAULT_CONTEXT, text),
     }
 }
 
-pub(crate) fn check_characters(text: &str) -> Result<(), RegistryError> {
+pub(crate) fn check_subject_characters(text: &str) -> Result<(), RegistryError> {
     if text.len() > MAX_SUBJECT_BYTES {
         return Err(ErrorCode::InvalidSubject.error(format!(
             "the subject has {} bytes, but the limit is {MAX_SUBJECT_BYTES}; choose a shorter name",
@@ -106,9 +107,9 @@ mod tests {
 
     #[test]
     fn unqualified_name_belongs_to_the_given_context() {
-        assert_eq!(Subject::parse_in(".a", "x").unwrap().as_str(), ":.a:x");
-        assert_eq!(Subject::parse_in(".a", ":.:x").unwrap().as_str(), "x");
-        assert_eq!(Subject::parse_in(".a", ":.b:x").unwrap().as_str(), ":.b:x");
+        assert_eq!(Subject::parse_in_context(".a", "x").unwrap().as_str(), ":.a:x");
+        assert_eq!(Subject::parse_in_context(".a", ":.:x").unwrap().as_str(), "x");
+        assert_eq!(Subject::parse_in_context(".a", ":.b:x").unwrap().as_str(), ":.b:x");
     }
 
     #[test]

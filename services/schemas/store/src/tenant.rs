@@ -12,12 +12,12 @@ use rpds::RedBlackTreeMapSync as Map;
 
 use crate::error::{ErrorCode, RegistryError};
 use crate::rows::{Digest, ROW_OVERHEAD_BYTES, Reference, StoredSchema, Version};
-use crate::settings::{DEFAULT_SETTINGS, SettingsLevel, with_fallback};
+use crate::settings::{DEFAULT_SETTINGS, SettingsLevel, fill_unset_settings};
 use crate::subject::Subject;
 
 /// A subject and a version number.
 type VersionKey = (Subject, u32);
-type Versions<K> = Map<K, Arc<Version>>;
+type VersionIndex<K> = Map<K, Arc<Version>>;
 
 /// One tenant's part of the registry. Lookups include soft-deleted versions unless they say otherwise, because retained
 /// events may still use them.
@@ -25,23 +25,23 @@ type Versions<K> = Map<K, Arc<Version>>;
 /// The indexes have composite keys, because nested maps need twice the memory for a subject with one version.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TenantSchemas {
-    versions_by_subject: Versions<VersionKey>,
-    contexts: Map<Arc<str>, Context>,
+    versions_by_subject: VersionIndex<VersionKey>,
+    contexts: Map<Arc<str>, SchemaIdsInContext>,
     /// Schemas by GUID and by fingerprint, which are equal unless the GUID was imported. Ordered by revision.
     schemas_by_digest: Map<Digest, Vec<Arc<StoredSchema>>>,
-    versions_by_revision: Versions<u64>,
+    versions_by_revision: VersionIndex<u64>,
     /// For each referenced version, the versions that reference it, by revision.
-    referrers: Versions<(VersionKey, u64)>,
-    settings: Map<String, v1::SchemaSettings>,
+    referencing_versions: VersionIndex<(VersionKey, u64)>,
+    settings_by_level: Map<String, v1::SchemaSettings>,
     contracts: Map<StreamId, Arc<v1::StreamContract>>,
     stored_bytes: usize,
 }
 
 /// A context's ids. It outlives its schemas, so that their ids are not assigned again.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Context {
+struct SchemaIdsInContext {
     max_id: u32,
-    versions_by_id: Versions<(u32, VersionKey)>,
+    versions_by_id: VersionIndex<(u32, VersionKey)>,
 }
 
 impl TenantSchemas {
@@ -103,7 +103,7 @@ impl TenantSchemas {
         &'a self,
         subject: &Subject,
     ) -> impl DoubleEndedIterator<Item = &'a Arc<Version>> + use<'a> {
-        versions_in(&self.versions_by_subject, (subject.clone(), 0)..=(subject.clone(), u32::MAX))
+        versions_in_key_range(&self.versions_by_subject, (subject.clone(), 0)..=(subject.clone(), u32::MAX))
     }
 
     pub fn version(&self, subject: &Subject, number: u32) -> Option<&Arc<Version>> {
@@ -111,7 +111,7 @@ impl TenantSchemas {
     }
 
     /// The subject's highest version that is not soft-deleted.
-    pub fn latest(&self, subject: &Subject) -> Option<&Arc<Version>> {
+    pub fn latest_version(&self, subject: &Subject) -> Option<&Arc<Version>> {
         self.versions(subject).rfind(|version| !version.deleted)
     }
 
@@ -155,7 +155,7 @@ impl TenantSchemas {
     }
 
     /// Whether a version of the subject has the schema with this id in the subject's context.
-    pub fn subject_has_id(&self, subject: &Subject, id: u32) -> bool {
+    pub fn subject_has_schema_id(&self, subject: &Subject, id: u32) -> bool {
         self.subject_versions_with_id(subject, id).next().is_some()
     }
 
@@ -167,7 +167,7 @@ impl TenantSchemas {
     ) -> impl Iterator<Item = &'a Arc<Version>> + use<'a> {
         let keys = (id, (subject.clone(), 0))..=(id, (subject.clone(), u32::MAX));
         let context = self.contexts.get(subject.context());
-        context.map(|context| versions_in(&context.versions_by_id, keys)).into_iter().flatten()
+        context.map(|context| versions_in_key_range(&context.versions_by_id, keys)).into_iter().flatten()
     }
 
     /// Iterates over the versions that have a schema, ordered by subject and version.
@@ -184,14 +184,18 @@ impl TenantSchemas {
         id: u32,
     ) -> impl Iterator<Item = &'a Arc<Version>> + use<'a> {
         let keys = (id, (Subject::range_bound(""), 0))..;
-        let versions = self.contexts.get(context).map(|context| versions_in(&context.versions_by_id, keys));
+        let versions =
+            self.contexts.get(context).map(|context| versions_in_key_range(&context.versions_by_id, keys));
         versions.into_iter().flatten().take_while(move |version| version.schema.id == id)
     }
 
     /// Iterates over the versions whose schemas reference `version`, oldest first.
-    pub fn referrers<'a>(&'a self, version: &Version) -> impl Iterator<Item = &'a Arc<Version>> + use<'a> {
+    pub fn referencing_versions<'a>(
+        &'a self,
+        version: &Version,
+    ) -> impl Iterator<Item = &'a Arc<Version>> + use<'a> {
         let target = (version.subject.clone(), version.number);
-        versions_in(&self.referrers, (target.clone(), 0)..=(target, u64::MAX))
+        versions_in_key_range(&self.referencing_versions, (target.clone(), 0)..=(target, u64::MAX))
     }
 
     /// Returns the schemas that `references` lead to, directly or indirectly, with the names by which they are
@@ -216,13 +220,13 @@ impl TenantSchemas {
 
     /// The fields that are set at a level.
     pub fn own_settings(&self, level: &SettingsLevel) -> v1::SchemaSettings {
-        self.settings.get(&level.key()).copied().unwrap_or_default()
+        self.settings_by_level.get(&level.key()).copied().unwrap_or_default()
     }
 
     /// A level's settings after inheritance, with every field set.
     pub fn effective_settings(&self, level: &SettingsLevel) -> v1::SchemaSettings {
         let inherited = level.parent().map_or(DEFAULT_SETTINGS, |parent| self.effective_settings(&parent));
-        let settings = with_fallback(self.own_settings(level), inherited);
+        let settings = fill_unset_settings(self.own_settings(level), inherited);
         match inherited.mode() {
             v1::SchemaMode::ReadOnlyOverride => v1::SchemaSettings { mode: inherited.mode, ..settings },
             _ => settings,
@@ -231,7 +235,7 @@ impl TenantSchemas {
 
     /// Iterates over the settings of all levels that have any, keyed as [`SettingsLevel::parse`] expects.
     pub fn all_settings(&self) -> impl Iterator<Item = (String, v1::SchemaSettings)> {
-        self.settings.iter().map(|(key, settings)| (key.clone(), *settings))
+        self.settings_by_level.iter().map(|(key, settings)| (key.clone(), *settings))
     }
 
     /// A stream's contract, unless it is empty.
@@ -257,7 +261,7 @@ impl TenantSchemas {
     pub(crate) fn insert(&mut self, version: Version) {
         let version = Arc::new(version);
         let schema = &version.schema;
-        self.reserve_id(&schema.context, schema.id);
+        self.reserve_schema_id(&schema.context, schema.id);
         if self.schema(&schema.context, schema.id).is_none() {
             self.stored_bytes += schema.stored_bytes();
             self.update_digest_index(schema, |schemas| {
@@ -272,7 +276,7 @@ impl TenantSchemas {
         }
         for reference in &schema.references {
             let target = (reference.subject.clone(), reference.version);
-            self.referrers.insert_mut((target, version.revision), Arc::clone(&version));
+            self.referencing_versions.insert_mut((target, version.revision), Arc::clone(&version));
         }
         self.versions_by_subject.insert_mut(key, Arc::clone(&version));
         self.versions_by_revision.insert_mut(version.revision, Arc::clone(&version));
@@ -292,7 +296,7 @@ impl TenantSchemas {
         }
         for reference in &schema.references {
             let target = (reference.subject.clone(), reference.version);
-            self.referrers.remove_mut(&(target, version.revision));
+            self.referencing_versions.remove_mut(&(target, version.revision));
         }
         self.versions_by_subject.remove_mut(&key);
         self.versions_by_revision.remove_mut(&version.revision);
@@ -311,22 +315,23 @@ impl TenantSchemas {
         }
     }
 
-    fn reserve_id(&mut self, name: &str, id: u32) {
+    fn reserve_schema_id(&mut self, name: &str, id: u32) {
         if let Some(context) = self.contexts.get_mut(name) {
             context.max_id = context.max_id.max(id);
         } else {
-            self.contexts.insert_mut(name.into(), Context { max_id: id, ..Context::default() });
+            self.contexts
+                .insert_mut(name.into(), SchemaIdsInContext { max_id: id, ..SchemaIdsInContext::default() });
             self.stored_bytes += ROW_OVERHEAD_BYTES + name.len();
         }
     }
 
     pub(crate) fn set_settings(&mut self, key: String, settings: v1::SchemaSettings) {
         let bytes = ROW_OVERHEAD_BYTES + key.len();
-        if self.settings.remove_mut(&key) {
+        if self.settings_by_level.remove_mut(&key) {
             self.stored_bytes -= bytes;
         }
         if settings != v1::SchemaSettings::default() {
-            self.settings.insert_mut(key, settings);
+            self.settings_by_level.insert_mut(key, settings);
             self.stored_bytes += bytes;
         }
     }
@@ -394,7 +399,7 @@ impl TenantSchemas {
     pub(crate) fn from_wire(wire: v1::TenantSchemaState) -> Result<Self, RegistryError> {
         let mut schemas = Self::default();
         for (context, max_id) in wire.max_ids {
-            schemas.reserve_id(&context, max_id);
+            schemas.reserve_schema_id(&context, max_id);
         }
         for row in wire.versions {
             schemas.insert_row(row)?;
@@ -409,8 +414,8 @@ impl TenantSchemas {
     }
 }
 
-fn versions_in<K: Ord, R: RangeBounds<K>>(
-    index: &Versions<K>,
+fn versions_in_key_range<K: Ord, R: RangeBounds<K>>(
+    index: &VersionIndex<K>,
     keys: R,
 ) -> impl DoubleEndedIterator<Item = &Arc<Version>> {
     index.range::<K, R>(keys).map(|(_, version)| version)

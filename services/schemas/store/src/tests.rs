@@ -84,7 +84,9 @@ impl Registry {
         v1::SchemaRegistration {
             subject: name.into(),
             expected_settings: Some(schemas.effective_settings(&SettingsLevel::Subject(parsed.clone()))),
-            expected_latest_revision: Some(schemas.latest(&parsed).map_or(0, |latest| latest.revision)),
+            expected_latest_revision: Some(
+                schemas.latest_version(&parsed).map_or(0, |latest| latest.revision),
+            ),
             expected_reference_revisions: schema.references.iter().map(revision_of).collect(),
             schema: Some(schema),
             ..Default::default()
@@ -110,7 +112,7 @@ impl Registry {
             version,
             permanent,
             expected_revisions: versions.iter().map(|version| version.revision).collect(),
-            expected_removals: Some(schemas_only_in(self.schemas(), &versions).len() as u64),
+            expected_removals: Some(schemas_used_only_by(self.schemas(), &versions).len() as u64),
         }))
     }
 
@@ -149,9 +151,12 @@ fn equal_schemas_share_an_id_within_a_context() {
     assert_eq!(registry.register(":.x:a", schema(2, &[])), Ok((1, 1)));
 
     let schemas = registry.schemas();
-    let (in_a, in_b) = (schemas.latest(&subject("a")).unwrap(), schemas.latest(&subject("b")).unwrap());
+    let (in_a, in_b) =
+        (schemas.latest_version(&subject("a")).unwrap(), schemas.latest_version(&subject("b")).unwrap());
     assert!(Arc::ptr_eq(&in_a.schema, &in_b.schema));
-    assert!(schemas.subject_has_id(&subject("b"), 2) && !schemas.subject_has_id(&subject("b"), 1));
+    assert!(
+        schemas.subject_has_schema_id(&subject("b"), 2) && !schemas.subject_has_schema_id(&subject("b"), 1)
+    );
     let id_by_guid = |context: &str| schemas.schema_by_guid(context, &[2; 16]).unwrap().id;
     assert_eq!([".", ".x", ".other"].map(id_by_guid), [2, 1, 2]);
     assert_eq!(schemas.contexts().collect::<Vec<_>>(), [".", ".x"]);
@@ -187,7 +192,7 @@ fn deletion_is_soft_then_permanent_and_ids_are_not_reused() {
     assert_eq!(registry.delete("a", Some(3), true), Err(ErrorCode::VersionNotSoftDeleted));
     assert_eq!(registry.delete("a", Some(0), false), Ok(1));
     assert_eq!(registry.delete("a", Some(3), false), Err(ErrorCode::VersionSoftDeleted));
-    assert_eq!(registry.schemas().latest(&subject("a")).unwrap().number, 2);
+    assert_eq!(registry.schemas().latest_version(&subject("a")).unwrap().number, 2);
     assert!(registry.schemas().schema(".", 3).is_some());
     assert_eq!(registry.register("a", schema(3, &[])), Ok((4, 3)));
 
@@ -220,11 +225,11 @@ fn referenced_versions_cannot_be_deleted() {
     registry.register("a", schema(1, &[])).unwrap();
     registry.register("a", schema(2, &[("a", 1)])).unwrap();
     registry.register("b", schema(3, &[("a", 2)])).unwrap();
-    assert_eq!(registry.delete("a", Some(1), false), Err(ErrorCode::Referenced));
-    assert_eq!(registry.delete("a", None, false), Err(ErrorCode::Referenced));
+    assert_eq!(registry.delete("a", Some(1), false), Err(ErrorCode::VersionReferenced));
+    assert_eq!(registry.delete("a", None, false), Err(ErrorCode::VersionReferenced));
     registry.delete("b", None, false).unwrap();
     assert_eq!(registry.delete("a", None, false), Ok(2));
-    assert_eq!(registry.delete("a", None, true), Err(ErrorCode::Referenced));
+    assert_eq!(registry.delete("a", None, true), Err(ErrorCode::VersionReferenced));
     registry.delete("b", None, true).unwrap();
     assert_eq!(registry.delete("a", None, true), Ok(2));
 }
@@ -271,17 +276,17 @@ fn read_only_modes_block_changes() {
     registry.register("a", schema(1, &[])).unwrap();
     registry.configure("", mode(SchemaMode::ReadOnly)).unwrap();
     assert_eq!(registry.register("a", schema(1, &[])), Ok((1, 1)));
-    assert_eq!(registry.register("a", schema(2, &[])), Err(ErrorCode::NotPermitted));
-    assert_eq!(registry.delete("a", None, false), Err(ErrorCode::NotPermitted));
+    assert_eq!(registry.register("a", schema(2, &[])), Err(ErrorCode::OperationNotPermitted));
+    assert_eq!(registry.delete("a", None, false), Err(ErrorCode::OperationNotPermitted));
     assert_eq!(
         registry.configure("a", compatibility(SchemaCompatibility::None)),
-        Err(ErrorCode::NotPermitted)
+        Err(ErrorCode::OperationNotPermitted)
     );
 
     registry.configure("a", mode(SchemaMode::ReadWrite)).unwrap();
     assert_eq!(registry.register("a", schema(2, &[])), Ok((2, 2)));
     registry.configure("", mode(SchemaMode::ReadOnlyOverride)).unwrap();
-    assert_eq!(registry.register("a", schema(3, &[])), Err(ErrorCode::NotPermitted));
+    assert_eq!(registry.register("a", schema(3, &[])), Err(ErrorCode::OperationNotPermitted));
 }
 
 #[test]
@@ -293,16 +298,16 @@ fn only_import_mode_accepts_an_id() {
         registry.propose(registration)
     };
     registry.register("a", schema(1, &[])).unwrap();
-    assert_eq!(register_with(&mut registry, 2, 50, 0), Err(ErrorCode::NotPermitted));
+    assert_eq!(register_with(&mut registry, 2, 50, 0), Err(ErrorCode::OperationNotPermitted));
     assert_eq!(register_with(&mut registry, 2, 0, 5), Err(ErrorCode::InvalidSchema));
-    assert_eq!(registry.configure("", mode(SchemaMode::Import)), Err(ErrorCode::NotPermitted));
+    assert_eq!(registry.configure("", mode(SchemaMode::Import)), Err(ErrorCode::OperationNotPermitted));
 
     registry.configure("b", mode(SchemaMode::Import)).unwrap();
-    assert_eq!(register_with(&mut registry, 2, 0, 0), Err(ErrorCode::NotPermitted));
-    assert_eq!(register_with(&mut registry, 2, 1, 0), Err(ErrorCode::NotPermitted));
+    assert_eq!(register_with(&mut registry, 2, 0, 0), Err(ErrorCode::OperationNotPermitted));
+    assert_eq!(register_with(&mut registry, 2, 1, 0), Err(ErrorCode::OperationNotPermitted));
     assert_eq!(register_with(&mut registry, 2, 50, 5), Ok((5, 50)));
     assert_eq!(registry.register("a", schema(3, &[])), Ok((2, 51)));
-    let assigned_at = |id: u32| registry.schemas().schema(".", id).unwrap().assigned_at;
+    let assigned_at = |id: u32| registry.schemas().schema(".", id).unwrap().id_assigned_at;
     assert_eq!([50, 51].map(assigned_at), [Timestamp(0), Timestamp(7)]);
 }
 
@@ -316,14 +321,14 @@ fn import_is_atomic_and_repeatable() {
     ];
     assert_eq!(registry.apply(import(rows.clone())).unwrap().changes, 2);
     assert_eq!(registry.apply(import(rows)).unwrap().changes, 0);
-    assert!(registry.schemas().latest(&subject("a")).is_none());
+    assert!(registry.schemas().latest_version(&subject("a")).is_none());
     assert_eq!(registry.schemas().schema_by_guid(".", &[9; 16]).unwrap().id, 20);
     assert!(registry.schemas().schema_by_guid(".", &[2; 16]).is_none());
 
     for (rejected_row, code) in [
-        (row("d", 1, 10, schema(4, &[])), ErrorCode::NotPermitted),
-        (row("b", 1, 40, schema(4, &[])), ErrorCode::NotPermitted),
-        (row("d", 1, 40, schema(9, &[])), ErrorCode::NotPermitted),
+        (row("d", 1, 10, schema(4, &[])), ErrorCode::OperationNotPermitted),
+        (row("b", 1, 40, schema(4, &[])), ErrorCode::OperationNotPermitted),
+        (row("d", 1, 40, schema(9, &[])), ErrorCode::OperationNotPermitted),
         (row("d", 1, 40, schema(4, &[("d", 1)])), ErrorCode::InvalidSchema),
         (row("d", 0, 40, schema(4, &[])), ErrorCode::InvalidVersion),
         (row("d", 1, 1 << 31, schema(4, &[])), ErrorCode::InvalidSchema),
@@ -351,7 +356,7 @@ fn copied_versions_bring_an_older_store_up_to_date() {
     let rows: Vec<v1::StoredSchemaVersion> = registry.0.versions_added_after(copy.revision()).collect();
     assert_eq!(rows.iter().map(|row| row.revision).collect::<Vec<_>>(), [2, 3, 4]);
     for row in rows {
-        copy.insert_copied_version(row).unwrap();
+        copy.insert_mirrored_version(row).unwrap();
     }
     assert_eq!(copy, registry.0);
 }

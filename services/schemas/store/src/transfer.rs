@@ -5,38 +5,38 @@ use std::collections::BTreeMap;
 use meridian_wire::Message as _;
 use meridian_wire::v1::{SchemaReference, SchemaVersion};
 
-use crate::subject::{Subject, split_context};
+use crate::subject::{Subject, split_context_and_name};
 
 /// Limits of one `ImportSchemas` request. A larger schema gets a request of its own.
-const MAX_BATCH_BYTES: usize = 512 * 1024;
-const MAX_BATCH_VERSIONS: usize = 200;
+const MAX_IMPORT_BATCH_BYTES: usize = 512 * 1024;
+const MAX_IMPORT_BATCH_VERSIONS: usize = 200;
 
 /// A subject with its context, and a version number.
 pub type VersionKey = (String, u32);
 /// A context and a schema id.
-type IdKey = (String, u32);
+type SchemaIdKey = (String, u32);
 
 pub fn version_key(version: &SchemaVersion) -> VersionKey {
     (version.subject.clone(), version.version)
 }
 
-fn id_key(version: &SchemaVersion) -> IdKey {
-    (split_context(&version.subject).0.to_owned(), version.id)
+fn schema_id_key(version: &SchemaVersion) -> SchemaIdKey {
+    (split_context_and_name(&version.subject).0.to_owned(), version.id)
 }
 
-fn target_of(referrer_subject: &str, reference: &SchemaReference) -> VersionKey {
-    let subject = Subject::parse_in(split_context(referrer_subject).0, &reference.subject);
+fn referenced_version_key(referrer_subject: &str, reference: &SchemaReference) -> VersionKey {
+    let subject = Subject::parse_in_context(split_context_and_name(referrer_subject).0, &reference.subject);
     (subject.map_or_else(|_| reference.subject.clone(), |subject| subject.to_string()), reference.version)
 }
 
 /// Returns the versions that `version` references directly.
 pub fn referenced_versions(version: &SchemaVersion) -> Vec<VersionKey> {
     let references = version.schema.iter().flat_map(|schema| &schema.references);
-    references.map(|reference| target_of(&version.subject, reference)).collect()
+    references.map(|reference| referenced_version_key(&version.subject, reference)).collect()
 }
 
 /// Returns the selected versions and those that they reference, directly or indirectly. Each comes after its references.
-pub fn with_references<'a>(
+pub fn select_with_references<'a>(
     versions: impl IntoIterator<Item = &'a SchemaVersion>,
     is_selected: impl Fn(&SchemaVersion) -> bool,
 ) -> Vec<SchemaVersion> {
@@ -61,12 +61,12 @@ pub fn with_references<'a>(
 }
 
 /// Splits versions into the lists for `ImportSchemas` requests, in the order in which to send them.
-pub fn import_batches(versions: &[SchemaVersion]) -> Vec<Vec<SchemaVersion>> {
+pub fn split_into_import_batches(versions: &[SchemaVersion]) -> Vec<Vec<SchemaVersion>> {
     let (mut batches, mut bytes) = (Vec::<Vec<SchemaVersion>>::new(), 0);
-    for version in with_references(versions, |_| true) {
+    for version in select_with_references(versions, |_| true) {
         bytes += version.encoded_len();
         match batches.last_mut() {
-            Some(batch) if bytes <= MAX_BATCH_BYTES && batch.len() < MAX_BATCH_VERSIONS => {
+            Some(batch) if bytes <= MAX_IMPORT_BATCH_BYTES && batch.len() < MAX_IMPORT_BATCH_VERSIONS => {
                 batch.push(version)
             }
             _ => {
@@ -80,39 +80,41 @@ pub fn import_batches(versions: &[SchemaVersion]) -> Vec<Vec<SchemaVersion>> {
 
 /// The changes that make every id of a source registry resolve in a destination registry.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Transfer {
+pub struct SchemaTransferPlan {
     /// The versions to import.
-    pub additions: Vec<SchemaVersion>,
+    pub versions_to_import: Vec<SchemaVersion>,
     /// The destination's versions whose ids have another text and GUID in the source, each with the source's schema.
     /// Importing one changes nothing, and fails unless the two schemas differ only in spelling.
-    pub mismatches: Vec<SchemaVersion>,
+    pub mismatched_versions: Vec<SchemaVersion>,
 }
 
-impl Transfer {
+impl SchemaTransferPlan {
     /// A permanent deletion frees a version number, so the destination may use it for another id. The source's schema is
     /// then added as a soft-deleted version of the subject `SUBJECT.deleted-ID`, and references to it are redirected.
     pub fn plan(source: &[SchemaVersion], destination: &[SchemaVersion]) -> Self {
-        let existing: BTreeMap<IdKey, &SchemaVersion> =
-            destination.iter().map(|version| (id_key(version), version)).collect();
+        let existing: BTreeMap<SchemaIdKey, &SchemaVersion> =
+            destination.iter().map(|version| (schema_id_key(version), version)).collect();
         let mut ids: BTreeMap<VersionKey, u32> =
             destination.iter().map(|version| (version_key(version), version.id)).collect();
-        let mut locations: BTreeMap<IdKey, VersionKey> =
-            destination.iter().map(|version| (id_key(version), version_key(version))).collect();
+        let mut locations: BTreeMap<SchemaIdKey, VersionKey> =
+            destination.iter().map(|version| (schema_id_key(version), version_key(version))).collect();
         // Where the destination has each source version whose number is taken.
         let mut moved: BTreeMap<VersionKey, VersionKey> = BTreeMap::new();
         let mut transfer = Self::default();
-        for mut version in with_references(source, |_| true) {
-            let (key, id) = (version_key(&version), id_key(&version));
+        for mut version in select_with_references(source, |_| true) {
+            let (key, id) = (version_key(&version), schema_id_key(&version));
             for reference in version.schema.iter_mut().flat_map(|schema| &mut schema.references) {
-                if let Some((subject, number)) = moved.get(&target_of(&key.0, reference)) {
-                    let (context, name) = split_context(subject);
+                if let Some((subject, number)) = moved.get(&referenced_version_key(&key.0, reference)) {
+                    let (context, name) = split_context_and_name(subject);
                     (reference.subject, reference.version) = (format!(":{context}:{name}"), *number);
                 }
             }
             if let Some(stored) = existing.get(&id) {
                 let schema = std::mem::replace(&mut version.schema, stored.schema.clone());
                 if version.guid != stored.guid && schema != stored.schema {
-                    transfer.mismatches.push(SchemaVersion { schema, ..SchemaVersion::clone(stored) });
+                    transfer
+                        .mismatched_versions
+                        .push(SchemaVersion { schema, ..SchemaVersion::clone(stored) });
                 }
                 version.guid.clone_from(&stored.guid);
             }
@@ -130,7 +132,7 @@ impl Transfer {
             }
             ids.insert(version_key(&version), version.id);
             locations.entry(id).or_insert_with(|| version_key(&version));
-            transfer.additions.push(version);
+            transfer.versions_to_import.push(version);
         }
         transfer
     }
@@ -170,18 +172,19 @@ mod tests {
             version("y", 1, "", &[]),
             version("z", 2, "", &["z"]),
         ];
-        let ordered = with_references(&versions, |version| version.subject == ":.x:a");
+        let ordered = select_with_references(&versions, |version| version.subject == ":.x:a");
         assert_eq!(subjects(&ordered), ["y", ":.x:z", ":.x:a"]);
-        assert_eq!(with_references(&versions, |_| true).len(), 4, "a cycle ends");
+        assert_eq!(select_with_references(&versions, |_| true).len(), 4, "a cycle ends");
     }
 
     #[test]
     fn splits_batches_by_count_and_size() {
-        let sizes =
-            |versions: &[SchemaVersion]| import_batches(versions).iter().map(Vec::len).collect::<Vec<_>>();
+        let sizes = |versions: &[SchemaVersion]| {
+            split_into_import_batches(versions).iter().map(Vec::len).collect::<Vec<_>>()
+        };
         let small: Vec<_> = (1..=450).map(|id| version(&format!("s{id}"), id, "", &[])).collect();
         assert_eq!(sizes(&small), [200, 200, 50]);
-        let large = "x".repeat(MAX_BATCH_BYTES);
+        let large = "x".repeat(MAX_IMPORT_BATCH_BYTES);
         assert_eq!(
             sizes(&[version("a", 1, "", &[]), version("b", 2, &large, &[]), version("c", 3, "", &[])]),
             [1, 1, 1]
@@ -192,22 +195,25 @@ mod tests {
     fn adds_missing_versions_and_reports_ids_with_other_schemas() {
         let source =
             [version("a", 1, "one", &[]), version("b", 2, "two", &[]), version(":.x:a", 2, "three", &[])];
-        let transfer = Transfer::plan(&source, &[version("a", 1, "one", &[])]);
-        assert_eq!((subjects(&transfer.additions), transfer.mismatches.len()), (vec![":.x:a", "b"], 0));
-        let transfer = Transfer::plan(&source, &[version("other", 2, "four", &[])]);
-        assert_eq!(subjects(&transfer.mismatches), ["other"]);
-        assert_eq!(transfer.mismatches[0].schema, source[1].schema);
+        let transfer = SchemaTransferPlan::plan(&source, &[version("a", 1, "one", &[])]);
+        assert_eq!(
+            (subjects(&transfer.versions_to_import), transfer.mismatched_versions.len()),
+            (vec![":.x:a", "b"], 0)
+        );
+        let transfer = SchemaTransferPlan::plan(&source, &[version("other", 2, "four", &[])]);
+        assert_eq!(subjects(&transfer.mismatched_versions), ["other"]);
+        assert_eq!(transfer.mismatched_versions[0].schema, source[1].schema);
     }
 
     #[test]
     fn keeps_the_id_of_a_version_whose_number_was_reused() {
         let source = [version("money", 1, "old", &[]), version("order", 2, "order", &["money"])];
         let mut destination = vec![version("money", 3, "new", &[])];
-        let additions = Transfer::plan(&source, &destination).additions;
+        let additions = SchemaTransferPlan::plan(&source, &destination).versions_to_import;
         assert_eq!(subjects(&additions), ["money.deleted-1", "order"]);
         assert_eq!((additions[0].deleted, additions[1].deleted), (true, false));
         assert_eq!(referenced_versions(&additions[1]), [version_key(&additions[0])]);
         destination.extend(additions);
-        assert_eq!(Transfer::plan(&source, &destination), Transfer::default());
+        assert_eq!(SchemaTransferPlan::plan(&source, &destination), SchemaTransferPlan::default());
     }
 }

@@ -15,8 +15,8 @@ const DEFAULT_SESSION_TIMEOUT_MS: u64 = 10_000;
 #[derive(Debug)]
 pub(super) struct Group {
     pub(super) scope: v1::GroupScope,
-    created_ms: u64,
-    last_commit_ms: u64,
+    created_at_ms: u64,
+    last_commit_at_ms: u64,
     pub(super) generation: u64,
     members: BTreeMap<String, Member>,
     /// Members that were replaced by another process with the same instance ID.
@@ -30,7 +30,7 @@ pub(super) struct Group {
 struct Member {
     instance_id: String,
     host: String,
-    last_heartbeat_ms: u64,
+    last_heartbeat_at_ms: u64,
     session_timeout_ms: u64,
 }
 
@@ -40,7 +40,7 @@ struct Assignment {
     owner: Option<String>,
     epoch: u64,
     is_revoked: bool,
-    redelivered_before: Hlc,
+    may_be_redelivered_before: Hlc,
 }
 
 impl Assignment {
@@ -54,8 +54,8 @@ impl Group {
         let scope = if scope == v1::GroupScope::Unspecified { v1::GroupScope::Region } else { scope };
         Self {
             scope,
-            created_ms: now_ms,
-            last_commit_ms: 0,
+            created_at_ms: now_ms,
+            last_commit_at_ms: 0,
             generation: 1,
             members: BTreeMap::new(),
             fenced_members: BTreeSet::new(),
@@ -76,10 +76,10 @@ impl Group {
             let message = format!("another process joined with instance id {}", request.instance);
             return Err(ApiError::new(Reason::GroupMemberFenced, message));
         }
-        self.replace_instance(request, latest_hlc);
+        self.replace_member_with_same_instance_id(request, latest_hlc);
         if request.leaves {
             if self.members.remove(&request.member).is_some() {
-                self.unassign(|assignment| assignment.is_owned_by(&request.member));
+                self.unassign_partitions_where(|assignment| assignment.is_owned_by(&request.member));
             }
         } else {
             let session_timeout_ms = if request.session_timeout_ms == 0 {
@@ -90,7 +90,7 @@ impl Group {
             let member = Member {
                 instance_id: request.instance.clone(),
                 host: request.host.clone(),
-                last_heartbeat_ms: now_ms,
+                last_heartbeat_at_ms: now_ms,
                 session_timeout_ms,
             };
             self.members.insert(request.member.clone(), member);
@@ -113,20 +113,21 @@ impl Group {
     /// redeliveries, because those members may have processed more than they committed.
     fn expire_members(&mut self, now_ms: u64, latest_hlc: Hlc) {
         let is_session_expired =
-            |member: &Member| now_ms >= member.last_heartbeat_ms.saturating_add(member.session_timeout_ms);
+            |member: &Member| now_ms >= member.last_heartbeat_at_ms.saturating_add(member.session_timeout_ms);
         let expired_members = self.members.iter().filter(|(_, member)| is_session_expired(member));
         let expired_members: Vec<String> = expired_members.map(|(name, _)| name.clone()).collect();
         for name in expired_members {
             self.members.remove(&name);
             let owned_assignments =
                 self.assignments.iter_mut().filter(|assignment| assignment.is_owned_by(&name));
-            owned_assignments.for_each(|assignment| assignment.redelivered_before = Hlc(latest_hlc.0 + 1));
-            self.unassign(|assignment| assignment.is_owned_by(&name));
+            owned_assignments
+                .for_each(|assignment| assignment.may_be_redelivered_before = Hlc(latest_hlc.0 + 1));
+            self.unassign_partitions_where(|assignment| assignment.is_owned_by(&name));
         }
     }
 
     /// Lets a new process take over from the member with the same instance ID.
-    fn replace_instance(&mut self, request: &v1::HeartbeatRequest, latest_hlc: Hlc) {
+    fn replace_member_with_same_instance_id(&mut self, request: &v1::HeartbeatRequest, latest_hlc: Hlc) {
         let is_predecessor = |name: &String, member: &Member| {
             !request.instance.is_empty() && member.instance_id == request.instance && *name != request.member
         };
@@ -137,13 +138,14 @@ impl Group {
             self.assignments.iter_mut().filter(|assignment| assignment.is_owned_by(&replaced_member))
         {
             (assignment.owner, assignment.is_revoked) = (Some(request.member.clone()), false);
-            (assignment.epoch, assignment.redelivered_before) = (assignment.epoch + 1, Hlc(latest_hlc.0 + 1));
+            (assignment.epoch, assignment.may_be_redelivered_before) =
+                (assignment.epoch + 1, Hlc(latest_hlc.0 + 1));
         }
         self.fenced_members.insert(replaced_member);
         self.generation += 1;
     }
 
-    fn unassign(&mut self, predicate: impl Fn(&Assignment) -> bool) {
+    fn unassign_partitions_where(&mut self, predicate: impl Fn(&Assignment) -> bool) {
         for assignment in self.assignments.iter_mut().filter(|assignment| predicate(assignment)) {
             (assignment.owner, assignment.is_revoked) = (None, false);
         }
@@ -190,7 +192,7 @@ impl Group {
             partition,
             epoch: assignment.epoch,
             give_up: assignment.is_revoked,
-            repeated_before_hlc: assignment.redelivered_before.0,
+            repeated_before_hlc: assignment.may_be_redelivered_before.0,
             // Always 0, because the fake bus has no other region.
             repeated_region: 0,
         };
@@ -208,7 +210,7 @@ impl Group {
         (now_ms, latest_hlc): (u64, Hlc),
     ) -> Vec<u32> {
         self.expire_members(now_ms, latest_hlc);
-        self.last_commit_ms = now_ms;
+        self.last_commit_at_ms = now_ms;
         let current_assignment =
             fixed_assignment.unwrap_or_else(|| self.assigned_partitions(&request.member));
         let mut lost_partitions = Vec::new();
@@ -249,13 +251,13 @@ impl Group {
             member: name.clone(),
             instance: member.instance_id.clone(),
             host: member.host.clone(),
-            silent_ms: now_ms.saturating_sub(member.last_heartbeat_ms),
+            silent_ms: now_ms.saturating_sub(member.last_heartbeat_at_ms),
             partitions: self.assigned_partitions(name).len() as u32,
         });
         let partitions = (0..).zip(&self.assignments).map(|(partition, assignment)| v1::GroupPartition {
             partition,
             member: assignment.owner.clone().unwrap_or_default(),
-            lag: Some(event_lag(events_between(
+            lag: Some(group_lag_from_event_count(count_events_between(
                 &self.committed_cursor,
                 &stream.end_cursor(),
                 Some(partition),
@@ -267,22 +269,26 @@ impl Group {
             members: members.collect(),
             partitions: partitions.collect(),
             cursor: self.committed_cursor.to_bytes().into(),
-            lag: Some(event_lag(events_between(&self.committed_cursor, &stream.end_cursor(), None))),
+            lag: Some(group_lag_from_event_count(count_events_between(
+                &self.committed_cursor,
+                &stream.end_cursor(),
+                None,
+            ))),
             generation: self.generation,
-            created_ms: self.created_ms,
-            committed_ms: self.last_commit_ms,
+            created_ms: self.created_at_ms,
+            committed_ms: self.last_commit_at_ms,
             ..v1::Group::default()
         }
     }
 }
 
 /// Builds a lag with only an event count, since the fake tracks no bytes or times.
-pub(super) fn event_lag(events: u64) -> v1::GroupLag {
+pub(super) fn group_lag_from_event_count(events: u64) -> v1::GroupLag {
     v1::GroupLag { events, ..v1::GroupLag::default() }
 }
 
 /// Counts the events between two cursors, in one partition or in all.
-pub(super) fn events_between(from: &Cursor, to: &Cursor, partition_filter: Option<u32>) -> u64 {
+pub(super) fn count_events_between(from: &Cursor, to: &Cursor, partition_filter: Option<u32>) -> u64 {
     let lanes = to.lanes().filter(|(lane, _)| {
         partition_filter.is_none_or(|partition_filter| lane.partition.0 == partition_filter)
     });

@@ -31,7 +31,7 @@ pub struct Hooks {
 
 impl Hooks {
     /// Unassigns the revoked partitions that the member's heartbeat no longer claims. Returns whether there were any.
-    pub(super) fn release_revoked(&mut self, request: &v1::HeartbeatRequest) -> bool {
+    pub(super) fn release_revoked_partitions(&mut self, request: &v1::HeartbeatRequest) -> bool {
         let previous_len = self.assignment.len();
         let is_claimed = |partition: u32| request.holds.iter().any(|claim| claim.partition == partition);
         self.assignment.retain(|row| !row.give_up || is_claimed(row.partition));

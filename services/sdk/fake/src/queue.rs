@@ -11,19 +11,19 @@ use meridian_wire::v1::get_queued_event_response::State as EventState;
 use meridian_wire::v1::settlement::Outcome;
 use meridian_wire::{ApiError, Reason, v1};
 
-use super::stream::{ORIGIN, Stream, records};
+use super::stream::{ORIGIN, Stream, decode_batch_records};
 
-const SECOND_MS: u64 = 1000;
-const MAX_LEASE_MS: u64 = 12 * 3600 * SECOND_MS;
-const MAX_DELAY_MS: u64 = 15 * 60 * SECOND_MS;
-const MAX_TRIES: u32 = 1000;
-const MAX_EVENTS_PER_CALL: usize = 1000;
+const MS_PER_SECOND: u64 = 1000;
+const MAX_LEASE_MS: u64 = 12 * 3600 * MS_PER_SECOND;
+const MAX_DELIVERY_DELAY_MS: u64 = 15 * 60 * MS_PER_SECOND;
+const MAX_DELIVERY_ATTEMPTS: u32 = 1000;
+const MAX_EVENTS_PER_RECEIVE: usize = 1000;
 
 #[derive(Debug)]
 pub(super) struct Queue {
     /// The effective settings, with all defaults filled in.
     pub(super) settings: v1::QueueSettings,
-    created_ms: u64,
+    created_at_ms: u64,
     /// How far the stream has been read into `events`.
     cursor: Cursor,
     /// The unfinished events, in arrival order.
@@ -39,7 +39,7 @@ pub(super) struct Queue {
 pub(super) struct DeadLetter {
     pub(super) lane: Lane,
     pub(super) event: v1::StoredEvent,
-    pub(super) tries: u32,
+    pub(super) delivery_attempts: u32,
     pub(super) reason: String,
 }
 
@@ -48,7 +48,7 @@ struct QueuedEvent {
     lane: Lane,
     hlc: Hlc,
     event: v1::StoredEvent,
-    tries: u32,
+    delivery_attempts: u32,
     state: DeliveryState,
     /// The token of the latest lease. The token is still accepted after the lease expires, until the event is leased
     /// again.
@@ -67,17 +67,17 @@ enum DeliveryState {
     Leased {
         expires_at_ms: u64,
     },
-    Dead,
+    DeadLettered,
 }
 
 impl QueuedEvent {
-    fn is_dead(&self) -> bool {
-        matches!(self.state, DeliveryState::Dead)
+    fn is_dead_lettered(&self) -> bool {
+        matches!(self.state, DeliveryState::DeadLettered)
     }
 }
 
 /// Fills in the defaults and validates the settings.
-pub(super) fn effective_settings(
+pub(super) fn effective_queue_settings(
     settings: v1::QueueSettings,
     stream: &str,
     queue: &str,
@@ -89,19 +89,19 @@ pub(super) fn effective_settings(
         name => name.to_owned(),
     };
     let settings = v1::QueueSettings {
-        lease_ms: default_if_zero(settings.lease_ms, 30 * SECOND_MS),
+        lease_ms: default_if_zero(settings.lease_ms, 30 * MS_PER_SECOND),
         max_tries: if settings.max_tries == 0 { 5 } else { settings.max_tries },
         dead_letters,
-        retry_after_ms: default_if_zero(settings.retry_after_ms, SECOND_MS),
+        retry_after_ms: default_if_zero(settings.retry_after_ms, MS_PER_SECOND),
         ..settings
     };
-    if !(SECOND_MS..=MAX_LEASE_MS).contains(&settings.lease_ms) {
+    if !(MS_PER_SECOND..=MAX_LEASE_MS).contains(&settings.lease_ms) {
         return invalid_argument("lease_ms must be between 1 s and 12 h");
     }
-    if settings.max_tries > MAX_TRIES {
+    if settings.max_tries > MAX_DELIVERY_ATTEMPTS {
         return invalid_argument("max_tries must be at most 1,000");
     }
-    if settings.delay_ms.max(settings.retry_after_ms) > MAX_DELAY_MS {
+    if settings.delay_ms.max(settings.retry_after_ms) > MAX_DELIVERY_DELAY_MS {
         return invalid_argument("delay_ms and retry_after_ms must be at most 15 min");
     }
     if settings.dead_letters == stream {
@@ -116,7 +116,7 @@ impl Queue {
     pub(super) fn new(settings: v1::QueueSettings, start: Cursor, now_ms: u64) -> Self {
         Self {
             settings,
-            created_ms: now_ms,
+            created_at_ms: now_ms,
             cursor: start,
             events: BTreeMap::new(),
             last_event_id: 0,
@@ -126,11 +126,11 @@ impl Queue {
     }
 
     /// Reads new events from the stream and expires overdue leases.
-    pub(super) fn sync(&mut self, stream: &Stream, now_ms: u64) {
+    pub(super) fn sync_with_stream(&mut self, stream: &Stream, now_ms: u64) {
         while let Some(batch) = stream.next_batch(&mut self.cursor, &[]) {
             let lane = stream.lane(batch.lane.as_ref().map_or(0, |lane| lane.partition));
             let hlc = Hlc(batch.hlc);
-            for record in records(&batch) {
+            for record in decode_batch_records(&batch) {
                 self.last_event_id += 1;
                 let event = event_to_wire(record.event, record.offset);
                 let state = DeliveryState::Waiting { available_at_ms: hlc.time().0 + self.settings.delay_ms };
@@ -138,7 +138,7 @@ impl Queue {
                     lane,
                     hlc,
                     event,
-                    tries: 0,
+                    delivery_attempts: 0,
                     state,
                     lease_token: Bytes::new(),
                     worker: String::new(),
@@ -158,15 +158,13 @@ impl Queue {
     /// Leases ready events to a worker.
     pub(super) fn lease(&mut self, request: &v1::ReceiveRequest, now_ms: u64) -> Vec<v1::LeasedEvent> {
         let lease_ms = if request.lease_ms == 0 { self.settings.lease_ms } else { request.lease_ms };
-        let max_events = (request.max_events as usize).clamp(1, MAX_EVENTS_PER_CALL);
+        let max_events = (request.max_events as usize).clamp(1, MAX_EVENTS_PER_RECEIVE);
         let mut seen_keys = HashSet::new();
         let mut leased_events = Vec::new();
         let is_requested_lane = |lane: v1::Lane| request.lanes.is_empty() || request.lanes.contains(&lane);
-        for queued_event in self
-            .events
-            .values_mut()
-            .filter(|queued_event| !queued_event.is_dead() && is_requested_lane(queued_event.lane.into()))
-        {
+        for queued_event in self.events.values_mut().filter(|queued_event| {
+            !queued_event.is_dead_lettered() && is_requested_lane(queued_event.lane.into())
+        }) {
             if leased_events.len() == max_events {
                 break;
             }
@@ -180,7 +178,7 @@ impl Queue {
             }
             self.last_lease_id += 1;
             let lease = Bytes::copy_from_slice(&self.last_lease_id.to_be_bytes());
-            queued_event.tries += 1;
+            queued_event.delivery_attempts += 1;
             queued_event.state = DeliveryState::Leased { expires_at_ms: now_ms + lease_ms };
             (queued_event.lease_token, queued_event.worker) = (lease.clone(), request.worker.clone());
             leased_events.push(v1::LeasedEvent {
@@ -188,7 +186,7 @@ impl Queue {
                 lane: Some(queued_event.lane.into()),
                 hlc: queued_event.hlc.0,
                 event: Some(queued_event.event.clone()),
-                tries: queued_event.tries,
+                tries: queued_event.delivery_attempts,
                 lease_ms,
             });
         }
@@ -196,9 +194,9 @@ impl Queue {
     }
 
     /// Applies the outcome of a leased event. Returns false if the lease is no longer valid.
-    pub(super) fn settle(&mut self, settlement: v1::Settlement, now_ms: u64) -> bool {
+    pub(super) fn apply_lease_outcome(&mut self, settlement: v1::Settlement, now_ms: u64) -> bool {
         let has_lease_token = |queued_event: &QueuedEvent| {
-            queued_event.lease_token == settlement.lease && !queued_event.is_dead()
+            queued_event.lease_token == settlement.lease && !queued_event.is_dead_lettered()
         };
         let matching_event = self.events.iter_mut().find(|(_, queued_event)| has_lease_token(queued_event));
         let Some((&id, queued_event)) = matching_event.filter(|_| !settlement.lease.is_empty()) else {
@@ -214,14 +212,16 @@ impl Queue {
                     (lease_token, DeliveryState::Leased { expires_at_ms: now_ms + extension_ms });
             }
             Some(Outcome::GiveBack(nack)) if nack.untried => {
-                queued_event.tries -= 1;
+                queued_event.delivery_attempts -= 1;
                 queued_event.state =
                     DeliveryState::Waiting { available_at_ms: now_ms + nack.delay_ms.unwrap_or(0) };
             }
             Some(Outcome::GiveBack(nack)) => {
-                let backoff_ms =
-                    self.settings.retry_after_ms.saturating_mul(1 << (queued_event.tries - 1).min(20));
-                let retry_delay_ms = nack.delay_ms.unwrap_or(backoff_ms.min(MAX_DELAY_MS));
+                let backoff_ms = self
+                    .settings
+                    .retry_after_ms
+                    .saturating_mul(1 << (queued_event.delivery_attempts - 1).min(20));
+                let retry_delay_ms = nack.delay_ms.unwrap_or(backoff_ms.min(MAX_DELIVERY_DELAY_MS));
                 self.record_failure(id, nack.reason, Some(now_ms + retry_delay_ms));
             }
             Some(Outcome::Reject(reason)) => self.record_failure(id, reason, None),
@@ -234,17 +234,17 @@ impl Queue {
         let Some(queued_event) = self.events.get_mut(&id) else { return };
         queued_event.last_failure_reason = reason;
         queued_event.state = match retry_at_ms {
-            Some(available_at_ms) if queued_event.tries < self.settings.max_tries => {
+            Some(available_at_ms) if queued_event.delivery_attempts < self.settings.max_tries => {
                 DeliveryState::Waiting { available_at_ms }
             }
             _ => {
                 self.dead_letters.push(DeadLetter {
                     lane: queued_event.lane,
                     event: queued_event.event.clone(),
-                    tries: queued_event.tries,
+                    delivery_attempts: queued_event.delivery_attempts,
                     reason: queued_event.last_failure_reason.clone(),
                 });
-                DeliveryState::Dead
+                DeliveryState::DeadLettered
             }
         };
     }
@@ -259,13 +259,18 @@ impl Queue {
         let deadline_ms = self.events.values().filter_map(|queued_event| match queued_event.state {
             DeliveryState::Waiting { available_at_ms } => Some(available_at_ms),
             DeliveryState::Leased { expires_at_ms } => Some(expires_at_ms),
-            DeliveryState::Dead => None,
+            DeliveryState::DeadLettered => None,
         });
         deadline_ms.filter(|deadline_ms| *deadline_ms > now_ms).min()
     }
 
     /// Reports an event's state in the queue and the reason for it.
-    pub(super) fn explain(&self, lane: Lane, offset: Offset, now_ms: u64) -> v1::GetQueuedEventResponse {
+    pub(super) fn describe_event(
+        &self,
+        lane: Lane,
+        offset: Offset,
+        now_ms: u64,
+    ) -> v1::GetQueuedEventResponse {
         let is_requested_event =
             |queued_event: &QueuedEvent| queued_event.lane == lane && queued_event.event.offset == offset.0;
         let Some((id, queued_event)) =
@@ -276,18 +281,20 @@ impl Queue {
             return v1::GetQueuedEventResponse { state: state.into(), ..Default::default() };
         };
         let response = v1::GetQueuedEventResponse {
-            tries: queued_event.tries,
+            tries: queued_event.delivery_attempts,
             reason: queued_event.last_failure_reason.clone(),
             ..v1::GetQueuedEventResponse::default()
         };
         let is_live_same_key =
-            |other: &QueuedEvent| !other.is_dead() && other.event.key == queued_event.event.key;
+            |other: &QueuedEvent| !other.is_dead_lettered() && other.event.key == queued_event.event.key;
         let blocking_event =
             self.events.range(..*id).map(|(_, other)| other).find(|other| is_live_same_key(other));
         let blocking_event =
             blocking_event.filter(|_| self.settings.ordered_by_key && queued_event.event.key.is_some());
         match &queued_event.state {
-            DeliveryState::Dead => v1::GetQueuedEventResponse { state: EventState::Dead.into(), ..response },
+            DeliveryState::DeadLettered => {
+                v1::GetQueuedEventResponse { state: EventState::Dead.into(), ..response }
+            }
             DeliveryState::Leased { expires_at_ms } => v1::GetQueuedEventResponse {
                 state: EventState::Leased.into(),
                 worker: queued_event.worker.clone(),
@@ -317,9 +324,10 @@ impl Queue {
     pub(super) fn redrive(&mut self, limit: u32, now_ms: u64) -> u32 {
         let limit = if limit == 0 { usize::MAX } else { limit as usize };
         let mut redriven_count = 0;
-        for queued_event in self.events.values_mut().filter(|queued_event| queued_event.is_dead()).take(limit)
+        for queued_event in
+            self.events.values_mut().filter(|queued_event| queued_event.is_dead_lettered()).take(limit)
         {
-            (queued_event.tries, queued_event.state) =
+            (queued_event.delivery_attempts, queued_event.state) =
                 (0, DeliveryState::Waiting { available_at_ms: now_ms });
             queued_event.lease_token = Bytes::new();
             redriven_count += 1;
@@ -353,19 +361,20 @@ impl Queue {
         let mut counts = v1::QueueCounts::default();
         for queued_event in self.events.values() {
             match queued_event.state {
-                DeliveryState::Dead => counts.dead += 1,
+                DeliveryState::DeadLettered => counts.dead += 1,
                 DeliveryState::Leased { .. } => counts.leased += 1,
                 DeliveryState::Waiting { available_at_ms } => {
                     counts.delayed += u64::from(available_at_ms > now_ms)
                 }
             }
         }
-        let unfinished_count = self.events.values().filter(|queued_event| !queued_event.is_dead()).count();
+        let unfinished_count =
+            self.events.values().filter(|queued_event| !queued_event.is_dead_lettered()).count();
         v1::Group {
             scope: v1::GroupScope::Region.into(),
             cursor: self.cursor.to_bytes().into(),
             lag: Some(v1::GroupLag { events: unfinished_count as u64, ..v1::GroupLag::default() }),
-            created_ms: self.created_ms,
+            created_ms: self.created_at_ms,
             queue: Some(self.settings.clone()),
             queue_counts: Some(counts),
             ..v1::Group::default()

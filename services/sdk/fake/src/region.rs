@@ -14,17 +14,17 @@ use tokio::time::Instant;
 
 use super::group::Group;
 use super::hooks::Hooks;
-use super::queue::{DeadLetter, Queue, effective_settings};
+use super::queue::{DeadLetter, Queue, effective_queue_settings};
 use super::stream::{REGION_NAME, Stream};
 use crate::StartFrom;
 
 /// The fake region, shared by all calls.
 #[derive(Debug)]
 pub(super) struct Region {
-    state: Mutex<State>,
+    state: Mutex<RegionState>,
     /// Publishes the state's change counter.
     change_notifier: watch::Sender<u64>,
-    clock_base: (Instant, Timestamp),
+    start_instant_and_timestamp: (Instant, Timestamp),
 }
 
 /// A long poll's result, or the time at which to poll again if nothing changes earlier.
@@ -35,18 +35,18 @@ pub(super) enum PollResult<T> {
 
 impl Region {
     pub(super) fn new(now_ms: Timestamp) -> Self {
-        let (state, change_rx) = (Mutex::new(State::default()), watch::Sender::new(0));
-        Self { state, change_notifier: change_rx, clock_base: (Instant::now(), now_ms) }
+        let (state, change_rx) = (Mutex::new(RegionState::default()), watch::Sender::new(0));
+        Self { state, change_notifier: change_rx, start_instant_and_timestamp: (Instant::now(), now_ms) }
     }
 
     /// Milliseconds since 1970, by Tokio's clock.
     fn now_ms(&self) -> u64 {
-        let (base_instant, base_time) = self.clock_base;
+        let (base_instant, base_time) = self.start_instant_and_timestamp;
         base_time.0 + base_instant.elapsed().as_millis() as u64
     }
 
     /// Runs `action` on the locked state, and wakes long polls if it changed.
-    pub(super) fn with_state<T>(&self, action: impl FnOnce(&mut State, u64) -> T) -> T {
+    pub(super) fn with_state<T>(&self, action: impl FnOnce(&mut RegionState, u64) -> T) -> T {
         let now_ms = self.now_ms();
         let (result, changes) = {
             let mut state = self.state.lock();
@@ -59,9 +59,9 @@ impl Region {
     /// Calls `poll` after every change until it is ready.
     pub(super) async fn poll_until_ready<T>(
         &self,
-        mut poll: impl FnMut(&mut State, u64) -> Result<PollResult<T>, ApiError>,
+        mut poll: impl FnMut(&mut RegionState, u64) -> Result<PollResult<T>, ApiError>,
     ) -> Result<T, ApiError> {
-        let mut change_rx = self.subscribe();
+        let mut change_rx = self.watch_changes();
         loop {
             change_rx.mark_unchanged();
             match self.with_state(&mut poll)? {
@@ -74,7 +74,7 @@ impl Region {
         }
     }
 
-    pub(super) fn subscribe(&self) -> watch::Receiver<u64> {
+    pub(super) fn watch_changes(&self) -> watch::Receiver<u64> {
         self.change_notifier.subscribe()
     }
 }
@@ -83,16 +83,16 @@ impl Region {
 type StreamKey = (String, String);
 
 #[derive(Debug, Default)]
-pub(super) struct State {
+pub(super) struct RegionState {
     pub(super) streams: BTreeMap<StreamKey, Stream>,
     pub(super) groups: BTreeMap<(StreamId, String), Group>,
     queues: BTreeMap<(StreamId, String), Queue>,
-    hlc: Hlc,
+    latest_hlc: Hlc,
     last_stream_id: u64,
     last_producer_id: i64,
     change_count: u64,
     /// Test hooks that control the fake's behaviour. `None` except in Meridian's own tests.
-    pub(super) hooks: Option<Hooks>,
+    pub(super) test_hooks: Option<Hooks>,
 }
 
 fn stream_key(stream_ref: Option<&v1::StreamRef>) -> StreamKey {
@@ -103,21 +103,21 @@ fn find_stream<'a>(
     streams: &'a BTreeMap<StreamKey, Stream>,
     stream_ref: Option<&v1::StreamRef>,
 ) -> Result<&'a Stream, ApiError> {
-    streams.get(&stream_key(stream_ref)).ok_or_else(|| stream_not_found(stream_ref))
+    streams.get(&stream_key(stream_ref)).ok_or_else(|| stream_not_found_error(stream_ref))
 }
 
-fn stream_not_found(stream_ref: Option<&v1::StreamRef>) -> ApiError {
+fn stream_not_found_error(stream_ref: Option<&v1::StreamRef>) -> ApiError {
     ApiError::new(
         Reason::StreamNotFound,
         format!("stream {} does not exist; create it first", stream_key(stream_ref).1),
     )
 }
 
-fn group_not_found(name: &str) -> ApiError {
+fn group_not_found_error(name: &str) -> ApiError {
     ApiError::new(Reason::GroupNotFound, format!("group {name} does not exist"))
 }
 
-impl State {
+impl RegionState {
     pub(super) fn stream(&self, stream_ref: Option<&v1::StreamRef>) -> Result<&Stream, ApiError> {
         find_stream(&self.streams, stream_ref)
     }
@@ -180,14 +180,16 @@ impl State {
     }
 
     pub(super) fn update_stream(&mut self, request: v1::UpdateStreamRequest) -> Result<v1::Stream, ApiError> {
-        let partitions = self.stream(request.stream.as_ref())?.partitions();
+        let partitions = self.stream(request.stream.as_ref())?.partition_count();
         let settings = request.settings.unwrap_or_default();
         if settings.partitions < partitions {
             return Err(ApiError::new(Reason::BadPartitionCount, "the partition count cannot be reduced"));
         }
         let stream_ref = request.stream.as_ref();
-        let stream =
-            self.streams.get_mut(&stream_key(stream_ref)).ok_or_else(|| stream_not_found(stream_ref))?;
+        let stream = self
+            .streams
+            .get_mut(&stream_key(stream_ref))
+            .ok_or_else(|| stream_not_found_error(stream_ref))?;
         if request.expected_version != 0 && request.expected_version != stream.metadata.version {
             return Err(ApiError::new(Reason::VersionConflict, "the stream is not at the expected version"));
         }
@@ -197,7 +199,7 @@ impl State {
         }
         stream.metadata.settings = Some(v1::StreamSettings { home, ..settings });
         stream.metadata.version += 1;
-        stream.resize_partitions();
+        stream.add_missing_partition_logs();
         self.change_count += 1;
         Ok(stream.metadata.clone())
     }
@@ -211,7 +213,7 @@ impl State {
         Ok(())
     }
 
-    pub(super) fn new_producer(&mut self) -> i64 {
+    pub(super) fn allocate_producer_id(&mut self) -> i64 {
         self.last_producer_id += 1;
         self.last_producer_id
     }
@@ -221,7 +223,7 @@ impl State {
         request: &v1::PublishBatchesRequest,
         now_ms: u64,
     ) -> Result<v1::PublishedBatch, ApiError> {
-        let hlc = self.hlc.tick(Timestamp(now_ms));
+        let hlc = self.latest_hlc.tick(Timestamp(now_ms));
         let stream_ref = request.stream.as_ref();
         self.stream_with_id(stream_ref, request.stream_id)?;
         if let Some(required_regions) = request
@@ -232,10 +234,12 @@ impl State {
             let message = format!("{required_regions} regions are required, but the fake bus has only one");
             return Err(ApiError::new(Reason::DurabilityUnavailable, message));
         }
-        let stream =
-            self.streams.get_mut(&stream_key(stream_ref)).ok_or_else(|| stream_not_found(stream_ref))?;
+        let stream = self
+            .streams
+            .get_mut(&stream_key(stream_ref))
+            .ok_or_else(|| stream_not_found_error(stream_ref))?;
         let published_batch = stream.publish(request, hlc)?;
-        (self.hlc, self.change_count) = (hlc, self.change_count + 1);
+        (self.latest_hlc, self.change_count) = (hlc, self.change_count + 1);
         Ok(published_batch)
     }
 
@@ -247,16 +251,16 @@ impl State {
         batch: Bytes,
         now_ms: u64,
     ) -> Result<(), ApiError> {
-        self.hlc = self.hlc.tick(Timestamp(now_ms));
+        self.latest_hlc = self.latest_hlc.tick(Timestamp(now_ms));
         self.streams
             .get_mut(&stream_key(stream_ref))
-            .ok_or_else(|| stream_not_found(stream_ref))?
-            .mirror(lane, batch, self.hlc)
+            .ok_or_else(|| stream_not_found_error(stream_ref))?
+            .append_mirrored(lane, batch, self.latest_hlc)
     }
 
     /// Records a call in the test hooks' call log. Returns `false` if no hooks are installed.
     pub(super) fn record_call(&mut self, log: impl FnOnce(&mut Hooks)) -> bool {
-        let Some(hooks) = &mut self.hooks else { return false };
+        let Some(hooks) = &mut self.test_hooks else { return false };
         log(hooks);
         self.change_count += 1;
         true
@@ -264,7 +268,7 @@ impl State {
 
     /// Returns whether test hooks are installed and the fault flag that `switch` selects is on.
     pub(super) fn is_hook_enabled(&self, switch: impl FnOnce(&Hooks) -> bool) -> bool {
-        self.hooks.as_ref().is_some_and(switch)
+        self.test_hooks.as_ref().is_some_and(switch)
     }
 
     /// Handles a member's heartbeat, creating the group if necessary.
@@ -282,7 +286,7 @@ impl State {
         let group = match self.groups.entry(group_key) {
             Entry::Occupied(existing) => existing.into_mut(),
             Entry::Vacant(slot) => {
-                let start_cursor = stream.start_cursor(&parse_start(request.start.as_ref())?)?;
+                let start_cursor = stream.start_cursor(&parse_start_position(request.start.as_ref())?)?;
                 slot.insert(Group::new(request.scope(), start_cursor, now_ms))
             }
         };
@@ -290,10 +294,10 @@ impl State {
             return Err(ApiError::new(Reason::InvalidArgument, "the group exists with a different scope"));
         }
         let previous_generation = group.generation;
-        group.on_heartbeat(request, stream.partitions(), (now_ms, self.hlc))?;
-        let partitions = match &mut self.hooks {
+        group.on_heartbeat(request, stream.partition_count(), (now_ms, self.latest_hlc))?;
+        let partitions = match &mut self.test_hooks {
             Some(hooks) => {
-                group.generation += u64::from(hooks.release_revoked(request));
+                group.generation += u64::from(hooks.release_revoked_partitions(request));
                 hooks.assignment.clone()
             }
             None => group.assigned_partitions(&request.member),
@@ -306,20 +310,20 @@ impl State {
             cursor: group.committed_cursor.to_bytes().into(),
             next_within_ms: request.session_timeout_ms,
             active_region: String::new(),
-            stream_partitions: stream.partitions(),
+            stream_partitions: stream.partition_count(),
         })
     }
 
     pub(super) fn commit(&mut self, request: &v1::CommitRequest, now_ms: u64) -> Result<Vec<u32>, ApiError> {
-        let latest_hlc = self.hlc;
-        let fixed_assignment = self.hooks.as_ref().map(|hooks| hooks.assignment.clone());
+        let latest_hlc = self.latest_hlc;
+        let fixed_assignment = self.test_hooks.as_ref().map(|hooks| hooks.assignment.clone());
         let group = self.group((request.stream.as_ref(), &request.group))?;
         Ok(group.commit(request, &parse_cursor(&request.cursor)?, fixed_assignment, (now_ms, latest_hlc)))
     }
 
     fn group(&mut self, (stream_ref, name): (Option<&v1::StreamRef>, &str)) -> Result<&mut Group, ApiError> {
         let group_key = (find_stream(&self.streams, stream_ref)?.id(), name.to_owned());
-        self.groups.get_mut(&group_key).ok_or_else(|| group_not_found(name))
+        self.groups.get_mut(&group_key).ok_or_else(|| group_not_found_error(name))
     }
 
     /// Creates a group, and returns the group and whether it already existed.
@@ -339,7 +343,7 @@ impl State {
             return Ok((existing, true));
         }
         let stream = find_stream(&self.streams, stream_ref.0)?;
-        let start_cursor = stream.start_cursor(&parse_start(request.start.as_ref())?)?;
+        let start_cursor = stream.start_cursor(&parse_start_position(request.start.as_ref())?)?;
         let group_key = (stream.id(), request.group.clone());
         self.groups.insert(group_key, Group::new(request.scope(), start_cursor, now_ms));
         Ok((self.describe_group(stream_ref, now_ms)?, false))
@@ -356,10 +360,10 @@ impl State {
         let description = match (self.groups.get(&group_key), self.queues.get_mut(&group_key)) {
             (Some(group), _) => group.describe(stream, now_ms),
             (None, Some(queue)) => {
-                queue.sync(stream, now_ms);
+                queue.sync_with_stream(stream, now_ms);
                 queue.describe(now_ms)
             }
-            (None, None) => return Err(group_not_found(name)),
+            (None, None) => return Err(group_not_found_error(name)),
         };
         Ok(v1::Group { stream: stream_ref.cloned(), group: name.to_owned(), ..description })
     }
@@ -405,7 +409,7 @@ impl State {
         now_ms: u64,
     ) -> Result<(Cursor, Cursor), ApiError> {
         let stream = find_stream(&self.streams, request.stream.as_ref())?;
-        let new_cursor = stream.start_cursor(&parse_start(request.to.as_ref())?)?;
+        let new_cursor = stream.start_cursor(&parse_start_position(request.to.as_ref())?)?;
         let group_key = (stream.id(), request.group.clone());
         if let Some(queue) = self.queues.get_mut(&group_key) {
             let previous_cursor = queue.cursor().clone();
@@ -415,7 +419,7 @@ impl State {
             }
             return Ok((previous_cursor, new_cursor));
         }
-        let group = self.groups.get_mut(&group_key).ok_or_else(|| group_not_found(&request.group))?;
+        let group = self.groups.get_mut(&group_key).ok_or_else(|| group_not_found_error(&request.group))?;
         let previous_cursor = group.committed_cursor.clone();
         if !request.dry_run {
             group.reset(new_cursor.clone(), now_ms)?;
@@ -432,7 +436,7 @@ impl State {
         match (self.groups.get(&group_key), self.queues.get(&group_key)) {
             (Some(group), _) => group.ensure_no_members()?,
             (None, Some(queue)) => queue.ensure_no_leases()?,
-            (None, None) => return Err(group_not_found(name)),
+            (None, None) => return Err(group_not_found_error(name)),
         }
         self.groups.remove(&group_key);
         self.queues.remove(&group_key);
@@ -453,7 +457,7 @@ impl State {
             return Err(not_a_queue_error(name));
         }
         let settings =
-            effective_settings(settings, stream_ref.map_or("", |stream_ref| &stream_ref.stream), name)?;
+            effective_queue_settings(settings, stream_ref.map_or("", |stream_ref| &stream_ref.stream), name)?;
         let already_existed = match self.queues.get_mut(&group_key) {
             Some(queue) => {
                 queue.settings = settings.clone();
@@ -495,10 +499,10 @@ impl State {
         if self.groups.contains_key(&group_key) {
             return Err(not_a_queue_error(name));
         }
-        let queue = self.queues.get_mut(&group_key).ok_or_else(|| group_not_found(name))?;
+        let queue = self.queues.get_mut(&group_key).ok_or_else(|| group_not_found_error(name))?;
         // If test hooks are set, freeze the queue's time at 0, so that leases never expire and a slow test sees no
         // redelivery.
-        queue.sync(stream, if self.hooks.is_some() { 0 } else { now_ms });
+        queue.sync_with_stream(stream, if self.test_hooks.is_some() { 0 } else { now_ms });
         let result = action(queue);
         let (dead_letters, dead_letter_stream) =
             (queue.take_dead_letters(), queue.settings.dead_letters.clone());
@@ -525,13 +529,13 @@ impl State {
             let settings = v1::StreamSettings { partitions: 1, ..v1::StreamSettings::default() };
             self.create_stream(Some(&dead_letter_stream), settings, now_ms)?;
         }
-        for DeadLetter { lane, event, tries, reason } in dead_letters {
+        for DeadLetter { lane, event, delivery_attempts, reason } in dead_letters {
             let Lane { stream, partition, origin: Origin { region, incarnation } } = lane;
             let dead_letter_headers = [
                 ("lane", format!("{stream}/{partition}/{region}/{incarnation}")),
                 ("offset", event.offset.to_string()),
                 ("group", queue.to_owned()),
-                ("tries", tries.to_string()),
+                ("tries", delivery_attempts.to_string()),
                 ("reason", reason),
             ];
             let dead_letter_headers = dead_letter_headers.map(|(group_key, value)| Header {
@@ -566,7 +570,7 @@ pub(super) fn parse_cursor(bytes: &[u8]) -> Result<Cursor, ApiError> {
     Cursor::from_bytes(bytes).map_err(|error| ApiError::new(Reason::BadCursor, error.to_string()))
 }
 
-fn parse_start(start_cursor: Option<&v1::GroupStart>) -> Result<StartFrom, ApiError> {
+fn parse_start_position(start_cursor: Option<&v1::GroupStart>) -> Result<StartFrom, ApiError> {
     use v1::group_start::From;
     Ok(match start_cursor.and_then(|start_cursor| start_cursor.from.as_ref()) {
         None | Some(From::Earliest(_)) => StartFrom::Start,

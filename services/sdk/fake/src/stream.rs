@@ -3,7 +3,10 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
 use bytes::Bytes;
-use meridian_batch::{BatchView, Limits, Producer, Record, Sequence, decode, stamped, validate};
+use meridian_batch::{
+    BatchLimits, BatchView, IdempotentProducer, ProducerSequence, Record, decode_batch, validate_batch,
+    with_offset_and_epoch,
+};
 use meridian_types::limits::{EVENT_BYTES, event_bytes};
 use meridian_types::{
     Cursor, Hlc, Incarnation, Lane, LogEpoch, Offset, Origin, Partition, ProducerId, RegionId, StreamId,
@@ -17,7 +20,7 @@ pub(super) const REGION_NAME: &str = "fake";
 pub(super) const ORIGIN: Origin = Origin { region: RegionId(1), incarnation: Incarnation(1) };
 
 /// How many recent batches per producer are deduplicated.
-const DEDUP_WINDOW_BATCHES: usize = 5;
+const DEDUPLICATED_BATCHES_PER_PRODUCER: usize = 5;
 
 #[derive(Debug)]
 pub(super) struct Stream {
@@ -35,9 +38,9 @@ struct LaneLog {
 /// The state of one producer in one lane.
 #[derive(Debug)]
 struct ProducerSession {
-    next_sequence: Sequence,
+    next_sequence: ProducerSequence,
     /// The first sequence number, base offset and HLC of each of the producer's latest batches.
-    recent_batches: VecDeque<(Sequence, Offset, Hlc)>,
+    recent_batches: VecDeque<(ProducerSequence, Offset, Hlc)>,
 }
 
 impl LaneLog {
@@ -46,29 +49,35 @@ impl LaneLog {
             base_offset: self.end_offset,
             event_count,
             hlc,
-            bytes: stamped(batch, self.end_offset, LogEpoch(1)),
+            bytes: with_offset_and_epoch(batch, self.end_offset, LogEpoch(1)),
         };
         self.end_offset = stored_batch.end_offset();
         self.batches.push(stored_batch);
     }
 
     /// Records the batch that is about to be appended, or rejects it if it is not the producer's next one.
-    fn advance_session(&mut self, producer: Producer, events: u32, hlc: Hlc) -> Result<(), ApiError> {
-        let Producer { id, sequence, .. } = producer;
-        if sequence != Sequence::ZERO && !self.sessions.contains_key(&id) {
+    fn advance_producer_session(
+        &mut self,
+        producer: IdempotentProducer,
+        events: u32,
+        hlc: Hlc,
+    ) -> Result<(), ApiError> {
+        let IdempotentProducer { id, base_sequence, .. } = producer;
+        if base_sequence != ProducerSequence::ZERO && !self.sessions.contains_key(&id) {
             return Err(ApiError::new(Reason::ProducerExpired, "the producer's session has expired"));
         }
         let session = self
             .sessions
             .entry(id)
-            .or_insert(ProducerSession { next_sequence: sequence, recent_batches: VecDeque::new() });
-        if sequence != session.next_sequence {
-            let message = format!("expected sequence {}, but received {sequence}", session.next_sequence);
+            .or_insert(ProducerSession { next_sequence: base_sequence, recent_batches: VecDeque::new() });
+        if base_sequence != session.next_sequence {
+            let message =
+                format!("expected sequence {}, but received {base_sequence}", session.next_sequence);
             return Err(ApiError::new(Reason::OutOfSequence, message));
         }
-        session.next_sequence = sequence.plus(events);
-        session.recent_batches.push_back((sequence, self.end_offset, hlc));
-        if session.recent_batches.len() > DEDUP_WINDOW_BATCHES {
+        session.next_sequence = base_sequence.plus(events);
+        session.recent_batches.push_back((base_sequence, self.end_offset, hlc));
+        if session.recent_batches.len() > DEDUPLICATED_BATCHES_PER_PRODUCER {
             session.recent_batches.pop_front();
         }
         Ok(())
@@ -104,13 +113,13 @@ impl StoredBatch {
 impl Stream {
     pub(super) fn new(metadata: v1::Stream) -> Self {
         let mut stream = Self { metadata, logs: BTreeMap::new() };
-        stream.resize_partitions();
+        stream.add_missing_partition_logs();
         stream
     }
 
     /// Adds logs to match the partition count in the settings.
-    pub(super) fn resize_partitions(&mut self) {
-        for partition in 0..self.partitions() {
+    pub(super) fn add_missing_partition_logs(&mut self) {
+        for partition in 0..self.partition_count() {
             self.logs.entry((Partition(partition), ORIGIN)).or_default();
         }
     }
@@ -119,7 +128,7 @@ impl Stream {
         StreamId(self.metadata.id)
     }
 
-    pub(super) fn partitions(&self) -> u32 {
+    pub(super) fn partition_count(&self) -> u32 {
         self.metadata.settings.as_ref().map_or(0, |settings| settings.partitions)
     }
 
@@ -129,10 +138,10 @@ impl Stream {
 
     /// Returns the position after the last event of each partition.
     pub(super) fn end_cursor(&self) -> Cursor {
-        self.cursor_at(|log| log.end_offset)
+        self.cursor_from_lane_offsets(|log| log.end_offset)
     }
 
-    fn cursor_at(&self, offset_for: impl Fn(&LaneLog) -> Offset) -> Cursor {
+    fn cursor_from_lane_offsets(&self, offset_for: impl Fn(&LaneLog) -> Offset) -> Cursor {
         let mut cursor = Cursor::start(self.id());
         for (&(partition, origin), log) in &self.logs {
             cursor.set(origin, partition, offset_for(log));
@@ -145,7 +154,7 @@ impl Stream {
         match from {
             StartFrom::Start => Ok(Cursor::start(self.id())),
             StartFrom::End => Ok(self.end_cursor()),
-            StartFrom::Time(time) => Ok(self.cursor_at(|log| {
+            StartFrom::Time(time) => Ok(self.cursor_from_lane_offsets(|log| {
                 let reaches_start_time = |stored_batch: &&StoredBatch| {
                     let view = BatchView::new(&stored_batch.bytes);
                     view.is_ok_and(|view| view.max_timestamp().unsigned_abs() >= time.0)
@@ -172,9 +181,12 @@ impl Stream {
     ) -> Result<v1::PublishedBatch, ApiError> {
         let event_bytes =
             self.metadata.settings.as_ref().map_or(EVENT_BYTES, |settings| event_bytes(&settings.labels));
-        let batch_info = validate(&request.batch, &Limits { event_bytes, ..Limits::DEFAULT })
-            .map_err(|error| ApiError::new(Reason::BadBatch, error.to_string()))?;
-        let (lane, partitions) = (self.lane(request.partition), self.partitions());
+        let batch_info = validate_batch(
+            &request.batch,
+            &BatchLimits { max_event_bytes: event_bytes, ..BatchLimits::DEFAULT },
+        )
+        .map_err(|error| ApiError::new(Reason::BadBatch, error.to_string()))?;
+        let (lane, partitions) = (self.lane(request.partition), self.partition_count());
         let log = self.logs.get_mut(&(lane.partition, ORIGIN)).ok_or_else(|| {
             let message = format!(
                 "partition {} does not exist: the partition count is {partitions}",
@@ -185,7 +197,7 @@ impl Stream {
         let original_position = batch_info.producer.and_then(|producer| {
             let mut recent_batches = log.sessions.get(&producer.id)?.recent_batches.iter();
             recent_batches
-                .find(|(first_position, ..)| *first_position == producer.sequence)
+                .find(|(first_position, ..)| *first_position == producer.base_sequence)
                 .map(|(_, base, hlc)| (*base, *hlc))
         });
         if original_position.is_none() && request.partitions > 0 && request.partitions < partitions {
@@ -195,9 +207,9 @@ impl Stream {
         let (base, hlc) = original_position.unwrap_or((log.end_offset, hlc));
         if original_position.is_none() {
             if let Some(producer) = batch_info.producer {
-                log.advance_session(producer, batch_info.events, hlc)?;
+                log.advance_producer_session(producer, batch_info.event_count, hlc)?;
             }
-            log.append(request.batch.clone(), batch_info.events, hlc);
+            log.append(request.batch.clone(), batch_info.event_count, hlc);
         }
         let first_position = v1::Position {
             lane: Some(lane.into()),
@@ -208,7 +220,7 @@ impl Stream {
         };
         Ok(v1::PublishedBatch {
             first: Some(first_position),
-            events: batch_info.events,
+            events: batch_info.event_count,
             duplicate: original_position.is_some(),
         })
     }
@@ -236,15 +248,15 @@ impl Stream {
     }
 
     /// Appends a batch to a lane of any origin, without checking its producer.
-    pub(super) fn mirror(
+    pub(super) fn append_mirrored(
         &mut self,
         lane: (Partition, Origin),
         batch: Bytes,
         hlc: Hlc,
     ) -> Result<(), ApiError> {
-        let batch_info = validate(&batch, &Limits::FOR_STORED_BATCHES)
+        let batch_info = validate_batch(&batch, &BatchLimits::FOR_STORED_BATCHES)
             .map_err(|error| ApiError::new(Reason::BadBatch, error.to_string()))?;
-        self.logs.entry(lane).or_default().append(batch, batch_info.events, hlc);
+        self.logs.entry(lane).or_default().append(batch, batch_info.event_count, hlc);
         Ok(())
     }
 
@@ -261,7 +273,7 @@ impl Stream {
     }
 
     /// Corrupts the batches that `filter` selects by lane and base offset, flipping one bit in each.
-    pub(super) fn corrupt(&mut self, filter: impl Fn(Lane, Offset) -> bool) {
+    pub(super) fn corrupt_batches(&mut self, filter: impl Fn(Lane, Offset) -> bool) {
         let stream = self.id();
         for (&(partition, origin), log) in &mut self.logs {
             let lane = Lane { stream, partition, origin };
@@ -281,9 +293,9 @@ impl Stream {
 }
 
 /// Returns a batch's events from `first_wanted` on.
-pub(super) fn records(batch: &v1::Batch) -> impl Iterator<Item = Record> + use<> {
+pub(super) fn decode_batch_records(batch: &v1::Batch) -> impl Iterator<Item = Record> + use<> {
     let first_offset = Offset(batch.first_wanted);
     // Ignore decoding errors, because the batch was validated when it was published.
-    let records = decode(batch.batch.clone(), &Limits::FOR_STORED_BATCHES).into_iter().flatten();
+    let records = decode_batch(batch.batch.clone(), &BatchLimits::FOR_STORED_BATCHES).into_iter().flatten();
     records.filter(move |record| record.offset >= first_offset)
 }

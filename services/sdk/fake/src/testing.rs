@@ -30,13 +30,13 @@ impl InMemoryServer {
     pub fn hooks<T>(&self, access: impl FnOnce(&mut Hooks) -> T) -> T {
         self.region.with_state(|state, _| {
             state.mark_changed();
-            access(state.hooks.get_or_insert_default())
+            access(state.test_hooks.get_or_insert_default())
         })
     }
 
     /// Waits until the hooks satisfy `condition`.
     pub async fn until(&self, condition: impl Fn(&Hooks) -> bool) {
-        let mut change_rx = self.region.subscribe();
+        let mut change_rx = self.region.watch_changes();
         while !self.region.with_state(|state, _| state.is_hook_enabled(&condition)) {
             let _ = change_rx.changed().await;
         }
@@ -45,7 +45,7 @@ impl InMemoryServer {
     /// Changes the assignment of group members, and starts a new generation of every group.
     pub fn reassign(&self, change: impl FnOnce(&mut Vec<v1::AssignedPartition>)) {
         self.region.with_state(|state, _| {
-            change(&mut state.hooks.get_or_insert_default().assignment);
+            change(&mut state.test_hooks.get_or_insert_default().assignment);
             state.groups.values_mut().for_each(|group| group.generation += 1);
             state.mark_changed();
         });
@@ -56,7 +56,7 @@ impl InMemoryServer {
         self.region.with_state(|state, now| state.publish(request, now))
     }
 
-    /// Appends a batch to a lane of any origin, as mirroring does. Waiting readers are not woken; call [`Self::hooks`]
+    /// Appends a batch to a lane of any origin, as mirroring does. Waiting readers are not woken; call [`Self::test_hooks`]
     /// to wake them.
     pub fn mirror(&self, stream: &str, lane: (Partition, Origin), batch: Bytes) -> Result<(), ApiError> {
         self.region
@@ -73,8 +73,9 @@ impl InMemoryServer {
 
     /// Flips a bit in each stored batch for whose lane and base offset `filter` returns true.
     pub fn corrupt(&self, filter: impl Fn(Lane, Offset) -> bool) {
-        self.region
-            .with_state(|state, _| state.streams.values_mut().for_each(|stream| stream.corrupt(&filter)));
+        self.region.with_state(|state, _| {
+            state.streams.values_mut().for_each(|stream| stream.corrupt_batches(&filter))
+        });
     }
 
     /// Expires the sessions of all producers.

@@ -11,15 +11,20 @@ use meridian_wire::{ApiError, Reason};
 
 use crate::SdkError;
 use crate::calls::{all_rows, call, call_delete};
-use crate::client::{CallOutcome, Channel, Client, ClusterClient, TargetNodes, cluster_client, streams};
-use crate::error::{explain_unimplemented, old_release_error};
-use crate::residency::{PLACEMENT_FEATURE_LEVEL, check_placement_applied, has_placement, unsupported_error};
+use crate::client::{
+    CallOutcome, Channel, Client, ClusterClient, TargetNodes, cluster_client, stream_client,
+};
+use crate::error::{explain_unimplemented, node_too_old_error};
+use crate::residency::{
+    STREAM_REGIONS_FEATURE_LEVEL, check_regions_and_priority_applied, has_regions_or_priority,
+    stream_regions_unsupported_error,
+};
 use crate::shell::to_wire_millis;
 
 /// Timeout of a digest call. It is long because a digest reads the whole lane range from disk.
-const DIGEST_TIMEOUT: Duration = Duration::from_secs(600);
+const DIGEST_CALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// Extra time for each attempt of a topology call, because the server may wait for nodes that may be down.
-const SURVEY_TIME: Duration = Duration::from_secs(15);
+const TOPOLOGY_CALL_EXTRA_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The administration API: manages streams, groups, queues, nodes, access control and billing. Get one from
 /// [`Client::admin`].
@@ -102,16 +107,20 @@ impl Admin {
     ) -> Result<v1::CreateStreamResponse, SdkError> {
         self.check_placement_supported(stream, &settings).await?;
         let needs_home = settings.home.is_some();
-        if needs_home && self.has_older_nodes().await? {
-            return Err(old_release_error(&format!("create home stream {stream}")));
+        if needs_home && self.has_nodes_too_old_for_placement().await? {
+            return Err(node_too_old_error(&format!("create home stream {stream}")));
         }
         let request = v1::CreateStreamRequest {
             stream: Some(self.client.stream_ref(stream).await?),
             settings: Some(settings),
             timeout_ms: self.request_timeout_ms(),
         };
-        let response = call!(self.call_streams, create_stream, request)?;
-        check_placement_applied(stream, request.settings.as_ref(), response.value.stream.as_ref())?;
+        let response = call!(self.call_stream_service, create_stream, request)?;
+        check_regions_and_priority_applied(
+            stream,
+            request.settings.as_ref(),
+            response.value.stream.as_ref(),
+        )?;
         if needs_home && response.value.stream.as_ref().is_some_and(|stream| stream.home.is_none()) {
             let message = format!(
                 "stream {stream} exists, but has no home, because a node older than release 0.3.0 ignored it. \
@@ -130,16 +139,16 @@ impl Admin {
         stream: &str,
         settings: &StreamSettings,
     ) -> Result<(), SdkError> {
-        if has_placement(settings) && self.has_older_nodes().await? {
-            return Err(unsupported_error(stream, "nothing was changed"));
+        if has_regions_or_priority(settings) && self.has_nodes_too_old_for_placement().await? {
+            return Err(stream_regions_unsupported_error(stream, "nothing was changed"));
         }
         Ok(())
     }
 
     /// Whether any node runs a release before 0.3.0.
-    async fn has_older_nodes(&self) -> Result<bool, SdkError> {
+    async fn has_nodes_too_old_for_placement(&self) -> Result<bool, SdkError> {
         match self.topology().await {
-            Ok(topology) => Ok(topology.supported_feature_level < PLACEMENT_FEATURE_LEVEL),
+            Ok(topology) => Ok(topology.supported_feature_level < STREAM_REGIONS_FEATURE_LEVEL),
             // The fake server has no topology.
             Err(SdkError::Foreign { .. }) => Ok(false),
             Err(error) => Err(error),
@@ -152,8 +161,9 @@ impl Admin {
     /// [`SdkError`] if the request fails.
     pub async fn get_stream(&self, stream: &str) -> Result<v1::Stream, SdkError> {
         let request = v1::GetStreamRequest { stream: Some(self.client.stream_ref(stream).await?) };
-        let response = call!(self.call_streams, get_stream, request)?;
-        require_field(response.value.stream, "stream").inspect(|stream| self.client.record_shards(stream))
+        let response = call!(self.call_stream_service, get_stream, request)?;
+        require_field(response.value.stream, "stream")
+            .inspect(|stream| self.client.record_stream_shards(stream))
     }
 
     /// Like [`Admin::get_stream`], for a lookup before an operation that requires `permission`, such as `publish`.
@@ -188,7 +198,7 @@ impl Admin {
     pub async fn list_streams(&self) -> Result<Vec<v1::Stream>, SdkError> {
         let tenant = self.client.tenant().await?.into();
         let request = v1::ListStreamsRequest { tenant, ..Default::default() };
-        all_rows!(self.call_streams.value, list_streams, request, streams)
+        all_rows!(self.call_stream_service.value, list_streams, request, streams)
     }
 
     /// Replaces all settings of a stream. If `expected_version` is not 0, the stream must be at that version.
@@ -210,10 +220,10 @@ impl Admin {
             has_region_retention: true,
             has_min_regions: true,
         };
-        let response = call!(self.call_streams, update_stream, request);
+        let response = call!(self.call_stream_service, update_stream, request);
         match response {
             Ok(response) => {
-                check_placement_applied(stream, Some(&settings), response.value.stream.as_ref())?;
+                check_regions_and_priority_applied(stream, Some(&settings), response.value.stream.as_ref())?;
                 require_field(response.value.stream, "stream")
             }
             // An earlier attempt of this update may have succeeded before it was interrupted, and caused the conflict.
@@ -270,7 +280,7 @@ impl Admin {
     ) -> Result<v1::DeleteStreamResponse, SdkError> {
         let stream = Some(self.client.stream_ref(stream).await?);
         let request = v1::DeleteStreamRequest { stream, timeout_ms: self.request_timeout_ms(), stream_id };
-        call_delete!(self.call_streams, delete_stream, request, Reason::StreamNotFound)
+        call_delete!(self.call_stream_service, delete_stream, request, Reason::StreamNotFound)
     }
 
     /// Permanently deletes the events before a cursor, in every region.
@@ -280,7 +290,7 @@ impl Admin {
     pub async fn trim_stream(&self, stream: &str, before: &Cursor) -> Result<(), SdkError> {
         let stream = Some(self.client.stream_ref(stream).await?);
         let request = v1::TrimStreamRequest { stream, before: before.to_bytes().into() };
-        call!(self.call_streams, trim_stream, request).map(|_| ())
+        call!(self.call_stream_service, trim_stream, request).map(|_| ())
     }
 
     /// Lists the stream deletions that some node may not have applied yet, with any events that this region accepted
@@ -291,7 +301,7 @@ impl Admin {
     pub async fn list_deletions(&self) -> Result<Vec<v1::Deletion>, SdkError> {
         let tenant = self.client.tenant().await?.into();
         let request = v1::ListDeletionsRequest { tenant, ..Default::default() };
-        all_rows!(self.call_streams.value, list_deletions, request, deletions)
+        all_rows!(self.call_stream_service.value, list_deletions, request, deletions)
     }
 
     /// Resolves the events that were accepted after their stream was deleted, by marking them as republished or
@@ -306,7 +316,7 @@ impl Admin {
     ) -> Result<(), SdkError> {
         let tenant = self.client.tenant().await?.into();
         let request = v1::SettleDeletionRequest { tenant, stream_id: stream.0, strays };
-        call!(self.call_streams, settle_deletion, request).map(|_| ())
+        call!(self.call_stream_service, settle_deletion, request).map(|_| ())
     }
 
     /// Returns the cluster's regions and nodes, as seen by one node of this region.
@@ -314,7 +324,7 @@ impl Admin {
     /// # Errors
     /// [`SdkError`] if the request fails.
     pub async fn topology(&self) -> Result<v1::GetTopologyResponse, SdkError> {
-        Ok(call!(self.call_cluster, get_topology, v1::GetTopologyRequest {})?.value)
+        Ok(call!(self.call_cluster_service, get_topology, v1::GetTopologyRequest {})?.value)
     }
 
     /// Lists this region's shards and mirrors with their leaders, as seen by one node, and the progress of that node's
@@ -336,7 +346,7 @@ impl Admin {
     }
 
     async fn fetch_shards(&self, request: v1::ListShardsRequest) -> Result<v1::ListShardsResponse, SdkError> {
-        Ok(call!(self.call_cluster, list_shards, request)?.value)
+        Ok(call!(self.call_cluster_service, list_shards, request)?.value)
     }
 
     /// Adds a node to the cluster, or updates the addresses of an existing node. The call is idempotent.
@@ -347,7 +357,7 @@ impl Admin {
     /// [`SdkError`] if the request fails.
     pub async fn add_node(&self, request: v1::AddNodeRequest) -> Result<bool, SdkError> {
         let request = v1::AddNodeRequest { timeout_ms: self.request_timeout_ms(), ..request };
-        Ok(call!(self.call_cluster, add_node, request)?.value.added)
+        Ok(call!(self.call_cluster_service, add_node, request)?.value.added)
     }
 
     /// Moves all replicas and shard leaders off a node so that it can be removed. With `undo`, returns the node to
@@ -359,7 +369,7 @@ impl Admin {
     /// [`SdkError`] if the request fails.
     pub async fn drain_node(&self, node: NodeId, undo: bool) -> Result<(), SdkError> {
         let request = v1::DrainNodeRequest { node: node.0, undo };
-        call!(self.call_cluster, drain_node, request).map(|_| ())
+        call!(self.call_cluster_service, drain_node, request).map(|_| ())
     }
 
     /// Permanently removes a drained or lost node from its region. The call is idempotent.
@@ -368,7 +378,7 @@ impl Admin {
     /// [`SdkError`] if the request fails.
     pub async fn remove_node(&self, node: NodeId) -> Result<(), SdkError> {
         let request = v1::RemoveNodeRequest { node: node.0 };
-        call!(self.call_cluster, remove_node, request).map(|_| ())
+        call!(self.call_cluster_service, remove_node, request).map(|_| ())
     }
 
     /// Moves one replica of a shard to another node.
@@ -384,7 +394,7 @@ impl Admin {
             from: from.0,
             to: target.0,
         };
-        call!(self.call_cluster, move_shard, request).map(|_| ())
+        call!(self.call_cluster_service, move_shard, request).map(|_| ())
     }
 
     /// Sets the region's replication factor: the number of replicas of each shard and mirror. Returns once the change
@@ -395,7 +405,7 @@ impl Admin {
     #[doc(alias = "replication_factor")]
     pub async fn set_replication(&self, replicas: u32) -> Result<(), SdkError> {
         let request = v1::SetReplicationRequest { replicas };
-        call!(self.call_cluster, set_replication, request).map(|_| ())
+        call!(self.call_cluster_service, set_replication, request).map(|_| ())
     }
 
     /// Restores a region that lost a majority of its nodes. Returns the region's new incarnation.
@@ -404,7 +414,7 @@ impl Admin {
     /// [`SdkError`] if the request fails.
     pub async fn restore_region(&self, request: v1::RestoreRegionRequest) -> Result<u32, SdkError> {
         let request = v1::RestoreRegionRequest { timeout_ms: self.request_timeout_ms(), ..request };
-        Ok(call!(self.call_cluster, restore_region, request)?.value.incarnation)
+        Ok(call!(self.call_cluster_service, restore_region, request)?.value.incarnation)
     }
 
     /// Returns the replication lag of this region's links.
@@ -413,7 +423,7 @@ impl Admin {
     /// [`SdkError`] if the request fails.
     #[doc(alias = "replication_lag")]
     pub async fn lag(&self) -> Result<v1::GetLagResponse, SdkError> {
-        Ok(call!(self.call_cluster, get_lag, v1::GetLagRequest {})?.value)
+        Ok(call!(self.call_cluster_service, get_lag, v1::GetLagRequest {})?.value)
     }
 
     /// Returns the status of all regions and the links between them, with `history` of past samples (at most 24 hours).
@@ -425,7 +435,7 @@ impl Admin {
     #[doc(alias = "cluster_status")]
     pub async fn world(&self, history: Duration) -> Result<v1::GetWorldResponse, SdkError> {
         let request = v1::GetWorldRequest { history_ms: to_wire_millis(history) };
-        Ok(call!(self.call_cluster, get_world, request)?.value)
+        Ok(call!(self.call_cluster_service, get_world, request)?.value)
     }
 
     /// Returns a node's version, disk usage, settings and metrics. Select the node with [`Admin::at`].
@@ -442,7 +452,7 @@ impl Admin {
     /// See [`Admin::world`].
     #[doc(alias = "inspect_node")]
     pub async fn examine(&self, request: v1::GetNodeRequest) -> Result<v1::GetNodeResponse, SdkError> {
-        Ok(call!(self.call_cluster, get_node, request)?.value)
+        Ok(call!(self.call_cluster_service, get_node, request)?.value)
     }
 
     /// Lists the lanes of a stream, with the offsets that this region stores.
@@ -465,8 +475,8 @@ impl Admin {
     async fn fetch_lanes(&self, stream: &str, this_node_only: bool) -> Result<Vec<LaneExtent>, SdkError> {
         let request =
             v1::ListLanesRequest { stream: Some(self.client.stream_ref(stream).await?), this_node_only };
-        let response = call!(self.call_cluster, list_lanes, request)?;
-        response.value.lanes.iter().map(lane_extent).collect()
+        let response = call!(self.call_cluster_service, list_lanes, request)?;
+        response.value.lanes.iter().map(parse_lane_extent).collect()
     }
 
     /// Reports how much of a stream this region retains and which events are about to be deleted. Pass `what_if` to
@@ -481,7 +491,7 @@ impl Admin {
     ) -> Result<v1::GetRetentionResponse, SdkError> {
         let stream = Some(self.client.stream_ref(stream).await?);
         let request = v1::GetRetentionRequest { stream, what_if };
-        Ok(call!(self.call_cluster, get_retention, request)?.value)
+        Ok(call!(self.call_cluster_service, get_retention, request)?.value)
     }
 
     /// Lets this region's consumers skip the stalled transactions of a stream. The request's `stream` field is ignored.
@@ -495,7 +505,7 @@ impl Admin {
     ) -> Result<v1::SkipTransactionsResponse, SdkError> {
         let stream = Some(self.client.stream_ref(stream).await?);
         let request = v1::SkipTransactionsRequest { stream, ..request };
-        let response = call!(self.call_cluster, skip_transactions, request);
+        let response = call!(self.call_cluster_service, skip_transactions, request);
         Ok(response.map_err(|error| explain_unimplemented(error, "skip transactions"))?.value)
     }
 
@@ -506,7 +516,7 @@ impl Admin {
     pub async fn list_gaps(&self) -> Result<Vec<v1::RegionGap>, SdkError> {
         let tenant = self.client.tenant().await?.into();
         let request = v1::ListGapsRequest { tenant, ..Default::default() };
-        all_rows!(self.call_cluster.value, list_gaps, request, gaps)
+        all_rows!(self.call_cluster_service.value, list_gaps, request, gaps)
     }
 
     /// Computes the digest of a lane's frames whose first offset is in `[start, end)`, reading them from disk.
@@ -529,7 +539,7 @@ impl Admin {
             end: end.0,
         };
         parse_range_digest(
-            &call!(self.call_cluster_with_timeout(DIGEST_TIMEOUT), digest_lane, request)?.value,
+            &call!(self.call_cluster_with_timeout(DIGEST_CALL_TIMEOUT), digest_lane, request)?.value,
         )
     }
 
@@ -539,24 +549,24 @@ impl Admin {
         to_wire_millis(options.retry_for.min(options.attempt_timeout))
     }
 
-    async fn call_streams<T, F>(
+    async fn call_stream_service<T, F>(
         &self,
         call: impl Fn(StreamServiceClient<Channel>) -> F,
     ) -> Result<CallOutcome<T>, SdkError>
     where
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
-        self.client.call(self.client.options().attempt_timeout, |channel| call(streams(channel))).await
+        self.client.call(self.client.options().attempt_timeout, |channel| call(stream_client(channel))).await
     }
 
-    pub(crate) async fn call_topology<T, F>(
+    pub(crate) async fn call_topology_service<T, F>(
         &self,
         call: impl Fn(TopologyServiceClient<Channel>) -> F,
     ) -> Result<T, SdkError>
     where
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
-        let timeout = self.client.options().attempt_timeout + SURVEY_TIME;
+        let timeout = self.client.options().attempt_timeout + TOPOLOGY_CALL_EXTRA_TIMEOUT;
         Ok(self.client.call(timeout, |channel| call(TopologyServiceClient::new(channel))).await?.value)
     }
 
@@ -565,7 +575,7 @@ impl Admin {
     }
 
     /// Calls `ClusterService` with retries, on the target nodes if any are set.
-    pub(crate) async fn call_cluster<T, F>(
+    pub(crate) async fn call_cluster_service<T, F>(
         &self,
         call: impl Fn(ClusterClient) -> F,
     ) -> Result<CallOutcome<T>, SdkError>
@@ -607,7 +617,7 @@ pub(crate) fn require_field<T>(field: Option<T>, name: &str) -> Result<T, SdkErr
     field.ok_or_else(|| SdkError::Protocol(format!("missing field {name}")))
 }
 
-fn lane_extent(ends: &v1::LaneEnds) -> Result<LaneExtent, SdkError> {
+fn parse_lane_extent(ends: &v1::LaneEnds) -> Result<LaneExtent, SdkError> {
     let lane = ends.lane.as_ref().ok_or_else(|| SdkError::Protocol("missing field lane".to_owned()))?;
     let lane = Lane::try_from(lane).map_err(|error| SdkError::Protocol(error.to_string()))?;
     if ends.start > ends.end {

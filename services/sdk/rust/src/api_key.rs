@@ -4,14 +4,14 @@ use std::fs::File;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
-use meridian_access::{ApiKey, KeyError, KeyId, MAX_TOKEN_BYTES, is_jwt};
+use meridian_access::{ApiKey, KeyError, KeyId, MAX_ACCESS_TOKEN_BYTES, looks_like_jwt};
 
 /// The environment variable that contains the key.
 pub const KEY_VARIABLE: &str = "MERIDIAN_API_KEY";
 /// The environment variable that contains the path of the key file.
 pub const KEY_FILE_VARIABLE: &str = "MERIDIAN_API_KEY_FILE";
 /// Limits how much of a key file is read, because a wrong path may be an endless file. The longest token fits as UTF-16.
-const MAX_KEY_FILE_BYTES: u64 = 4 * MAX_TOKEN_BYTES as u64;
+const MAX_KEY_FILE_BYTES: u64 = 4 * MAX_ACCESS_TOKEN_BYTES as u64;
 
 /// An error loading an API key.
 #[derive(Debug, thiserror::Error)]
@@ -73,8 +73,8 @@ pub fn read_api_key(file: &Path) -> Result<ApiKey, ApiKeyError> {
 }
 
 /// Accepts an API key or a JWT, and returns the text to send.
-pub(crate) fn parse_bearer(text: &str) -> Result<String, KeyError> {
-    if is_jwt(text) { Ok(text.to_owned()) } else { text.parse().map(|key: ApiKey| key.reveal()) }
+pub(crate) fn parse_api_key_or_jwt(text: &str) -> Result<String, KeyError> {
+    if looks_like_jwt(text) { Ok(text.to_owned()) } else { text.parse().map(|key: ApiKey| key.reveal()) }
 }
 
 pub(crate) fn read_secret<T>(file: &Path, parse: fn(&str) -> Result<T, KeyError>) -> Result<T, ApiKeyError> {
@@ -83,7 +83,7 @@ pub(crate) fn read_secret<T>(file: &Path, parse: fn(&str) -> Result<T, KeyError>
     let name = file.file_name().and_then(|name| name.to_str()).unwrap_or_default();
     if let Ok(key) = name.parse::<ApiKey>() {
         return Err(ApiKeyError::Itself(key.id()));
-    } else if name.starts_with("eyJ") && is_jwt(name) {
+    } else if name.starts_with("eyJ") && looks_like_jwt(name) {
         return Err(ApiKeyError::TokenAsPath);
     }
     let to_read_error = |source| ApiKeyError::Read { file: file.to_owned(), source };
@@ -91,7 +91,7 @@ pub(crate) fn read_secret<T>(file: &Path, parse: fn(&str) -> Result<T, KeyError>
     let mut file_bytes = Vec::new();
     key_file.by_ref().take(MAX_KEY_FILE_BYTES).read_to_end(&mut file_bytes).map_err(to_read_error)?;
     // Parse before checking permissions, which are irrelevant if the file is not a key.
-    let key_text = meridian_files::decode_text(&file_bytes)
+    let key_text = meridian_files::decode_utf8_or_utf16(&file_bytes)
         .unwrap_or_else(|_| String::from_utf8_lossy(&file_bytes).into_owned());
     let key = parse(key_text.trim());
     let key = key.map_err(|source| ApiKeyError::NoKey { place: file.display().to_string(), source })?;
@@ -108,10 +108,10 @@ pub(crate) fn read_secret<T>(file: &Path, parse: fn(&str) -> Result<T, KeyError>
 /// [`ApiKeyError`] if both variables are set, the file cannot be read, or the key is malformed.
 #[doc(alias = "api_key_from_env")]
 pub fn api_key_of_environment() -> Result<Option<ApiKey>, ApiKeyError> {
-    load_from_env(|name| std::env::var(name).ok(), str::parse)
+    load_secret_from_env(|name| std::env::var(name).ok(), str::parse)
 }
 
-pub(crate) fn load_from_env<T>(
+pub(crate) fn load_secret_from_env<T>(
     lookup: impl Fn(&str) -> Option<String>,
     parse: fn(&str) -> Result<T, KeyError>,
 ) -> Result<Option<T>, ApiKeyError> {
@@ -170,10 +170,11 @@ mod tests {
         let token = format!("eyJhbGciOiJFUzI1NiJ9.{}.c2ln", "a".repeat(40_000));
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, format!("{token}\n")).unwrap();
-        assert_eq!(read_secret(file.path(), parse_bearer).unwrap(), token);
+        assert_eq!(read_secret(file.path(), parse_api_key_or_jwt).unwrap(), token);
         assert!(matches!(read_api_key(file.path()), Err(ApiKeyError::NoKey { .. })));
-        let load =
-            |variable: &str| load_from_env(|name| (name == variable).then(|| token.clone()), parse_bearer);
+        let load = |variable: &str| {
+            load_secret_from_env(|name| (name == variable).then(|| token.clone()), parse_api_key_or_jwt)
+        };
         assert_eq!(load(KEY_VARIABLE).unwrap().unwrap(), token);
         assert!(matches!(load(KEY_FILE_VARIABLE), Err(ApiKeyError::TokenAsPath)));
     }
@@ -188,7 +189,7 @@ mod tests {
         assert!(error.contains("revoke 0000000000000007") && !error.contains(&key), "{error}");
         let load_with_variable = |variable: &'static str, value: &str| {
             let value = value.to_owned();
-            load_from_env(move |name| (name == variable).then(|| value.clone()), str::parse::<ApiKey>)
+            load_secret_from_env(move |name| (name == variable).then(|| value.clone()), str::parse::<ApiKey>)
         };
         assert_eq!(load_with_variable(KEY_VARIABLE, &key).unwrap().unwrap().reveal(), key);
         assert!(matches!(load_with_variable(KEY_FILE_VARIABLE, &key), Err(ApiKeyError::Itself(KeyId(7)))));

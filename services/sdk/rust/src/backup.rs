@@ -9,10 +9,10 @@ use crate::client::{Channel, MAX_MESSAGE_BYTES};
 use crate::{Admin, SdkError};
 
 /// Maximum size of one response page of a consumer group's state.
-const MAX_STATE_PAGE_BYTES: usize = 64 << 20;
+const MAX_GROUP_STATE_PAGE_BYTES: usize = 64 << 20;
 
 impl Admin {
-    service!(call_backup_service, BackupServiceClient, MAX_STATE_PAGE_BYTES);
+    service!(call_backup_service, BackupServiceClient, MAX_GROUP_STATE_PAGE_BYTES);
     service!(call_group_listing, GroupServiceClient, MAX_MESSAGE_BYTES);
 
     /// Lists the tenant's groups in another region, using this region's mirrors. Nodes before release 0.3.0 list the
@@ -73,7 +73,7 @@ impl Admin {
         jobs: &[v1::StoredJob],
     ) -> Result<u64, SdkError> {
         /// The maximum number of ranges or jobs in one request, and of events in one range.
-        const MAX_ITEMS_PER_CHUNK: usize = 1000;
+        const MAX_ITEMS_PER_REQUEST: usize = 1000;
         let stream = Some(self.client().stream_ref(stream).await?);
         let request_template =
             v1::RestoreQueueRequest { stream, group: queue.to_owned(), ..Default::default() };
@@ -81,18 +81,18 @@ impl Admin {
         for range in done {
             let chunk_starting_at = |first: u64| v1::OffsetRange {
                 first,
-                next: range.next.min(first + MAX_ITEMS_PER_CHUNK as u64),
+                next: range.next.min(first + MAX_ITEMS_PER_REQUEST as u64),
                 ..*range
             };
             split_ranges
-                .extend((range.first..range.next).step_by(MAX_ITEMS_PER_CHUNK).map(chunk_starting_at));
+                .extend((range.first..range.next).step_by(MAX_ITEMS_PER_REQUEST).map(chunk_starting_at));
         }
         let mut redelivered_count = 0;
-        for done in split_ranges.chunks(MAX_ITEMS_PER_CHUNK) {
+        for done in split_ranges.chunks(MAX_ITEMS_PER_REQUEST) {
             let request = v1::RestoreQueueRequest { done: done.to_vec(), ..request_template.clone() };
             redelivered_count += call!(self.call_backup_service, restore_queue, request)?.repeated;
         }
-        for jobs in jobs.chunks(MAX_ITEMS_PER_CHUNK) {
+        for jobs in jobs.chunks(MAX_ITEMS_PER_REQUEST) {
             let request = v1::RestoreQueueRequest { jobs: jobs.to_vec(), ..request_template.clone() };
             call!(self.call_backup_service, restore_queue, request)?;
         }

@@ -8,7 +8,7 @@ use meridian_wire::{ApiError, v1};
 use tonic::{Response, Status};
 
 use crate::SdkError;
-use crate::client::{Channel, Client, events};
+use crate::client::{Channel, Client, event_client};
 
 /// The position of a batch stored by [`Client::publish_batches`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,7 +50,7 @@ impl Client {
         };
         let requests: Vec<_> = (0..).zip(batches).map(request).collect();
         let response = self
-            .call(self.options().attempt_timeout, |channel| publish_once(channel, requests.clone()))
+            .call(self.options().attempt_timeout, |channel| try_publish_batches(channel, requests.clone()))
             .await?;
         let to_position = |batch: v1::PublishedBatch| {
             let first = batch.first?;
@@ -71,13 +71,13 @@ impl Client {
 }
 
 /// Makes one attempt to publish all batches.
-async fn publish_once(
+async fn try_publish_batches(
     channel: Channel,
     requests: Vec<v1::PublishBatchesRequest>,
 ) -> Result<Response<Vec<v1::PublishedBatch>>, Status> {
     let request_count = requests.len();
     let mut response_stream =
-        events(channel).publish_batches(tokio_stream::iter(requests)).await?.into_inner();
+        event_client(channel).publish_batches(tokio_stream::iter(requests)).await?.into_inner();
     let mut responses = Vec::with_capacity(request_count);
     // Read the response stream to its end. Dropping an unfinished call resets its HTTP/2 stream, and a node closes a
     // connection that has too many resets.

@@ -14,7 +14,7 @@ type BillingClient = BillingServiceClient<Channel>;
 
 /// Timeout of a billing call. It is long because a node may first have to read the whole usage stream. An unresponsive
 /// node is detected separately, well before this timeout.
-const BILLING_TIMEOUT: Duration = Duration::from_secs(600);
+const BILLING_CALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// Maximum size of a billing response. It is large because an invoice for many tenants arrives in one response,
 /// together with its file.
 const MAX_RESPONSE_BYTES: usize = 256 << 20;
@@ -26,7 +26,7 @@ impl Admin {
     {
         let call_on_channel =
             |channel| call(BillingServiceClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES));
-        Ok(self.client().call(BILLING_TIMEOUT, call_on_channel).await?.value)
+        Ok(self.client().call(BILLING_CALL_TIMEOUT, call_on_channel).await?.value)
     }
 
     /// Starts metering usage in windows of the given length. A zero `window` means one hour.

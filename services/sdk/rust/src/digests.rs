@@ -13,7 +13,7 @@ use tonic::{Code, Extensions, Response, Status, Streaming};
 use crate::admin::parse_range_digest;
 use crate::backoff::Backoff;
 use crate::client::ClusterClient;
-use crate::fault::{self, Fault};
+use crate::fault::{self, CallFailure};
 use crate::{Admin, RangeDigest, SdkError};
 
 /// Maximum concurrent digest calls when each lane needs its own call. This keeps several disks busy without overloading
@@ -21,7 +21,7 @@ use crate::{Admin, RangeDigest, SdkError};
 pub(crate) const MAX_CONCURRENT_LANE_DIGESTS: usize = 4;
 /// Maximum number of consecutive times that a digest call may be interrupted without delivering a new digest. The limit
 /// is low because each retry makes the node start its disk reads again.
-const MAX_CALL_INTERRUPTIONS: u32 = 3;
+const MAX_DIGEST_CALL_INTERRUPTIONS: u32 = 3;
 
 /// A range of a lane: the frames whose first offset is in `[start, end)`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,7 +49,7 @@ struct DigestResults {
     /// When a progress report or digest last arrived.
     last_progress_at: Instant,
     /// Number of times the call was interrupted since a digest was last received.
-    interruptions: u32,
+    interruption_count: u32,
     /// Whether the digests must cover batches as consumers receive them, instead of the log frames on disk.
     wants_batch_digests: bool,
 }
@@ -59,7 +59,7 @@ impl DigestResults {
         Self {
             digests: vec![None; range_count],
             last_progress_at: Instant::now(),
-            interruptions: 0,
+            interruption_count: 0,
             wants_batch_digests: false,
         }
     }
@@ -103,20 +103,20 @@ impl DigestResults {
             self.last_progress_at = Instant::now();
         }
         if received_new_digests {
-            self.interruptions = 0;
+            self.interruption_count = 0;
         }
         unavailable_reason
     }
 
     /// Whether to request the missing ranges again: the fault is retryable and there has been recent progress.
-    fn should_retry(&mut self, fault: Option<&Fault>, idle_timeout: Duration) -> bool {
+    fn should_retry(&mut self, fault: Option<&CallFailure>, idle_timeout: Duration) -> bool {
         let is_retryable = match fault {
             None => true,
-            Some(Fault::Retry { .. }) => {
-                self.interruptions += 1;
-                self.interruptions < MAX_CALL_INTERRUPTIONS
+            Some(CallFailure::Retryable { .. }) => {
+                self.interruption_count += 1;
+                self.interruption_count < MAX_DIGEST_CALL_INTERRUPTIONS
             }
-            Some(Fault::Rejected(_) | Fault::Foreign { .. }) => false,
+            Some(CallFailure::Rejected(_) | CallFailure::NonMeridianResponse { .. }) => false,
         };
         is_retryable && self.last_progress_at.elapsed() < idle_timeout
     }
@@ -169,7 +169,7 @@ impl DigestCollector<'_> {
                     Ok(Some(Err(status))) if status.code() == Code::Unauthenticated => break None,
                     Ok(Some(Err(status))) => break Some(fault::classify_status(&status)),
                     Err(_) => {
-                        break Some(Fault::from_transport_failure(format!(
+                        break Some(CallFailure::from_transport_failure(format!(
                             "no response for {:?}",
                             self.idle_timeout
                         )));
@@ -181,7 +181,7 @@ impl DigestCollector<'_> {
             }
             if !results.should_retry(fault.as_ref(), self.idle_timeout) {
                 let build_default_fault = || {
-                    Fault::from_transport_failure(
+                    CallFailure::from_transport_failure(
                         unavailable_reason.unwrap_or_else(|| "the response was interrupted".to_owned()),
                     )
                 };
@@ -210,7 +210,7 @@ impl From<SdkError> for DigestCollectionError {
 }
 
 /// Starts the `DigestLanes` call. Yields `None` if the node does not support it.
-async fn start_digests(
+async fn start_digest_lanes_call(
     mut cluster: ClusterClient,
     request: v1::DigestLanesRequest,
 ) -> Result<Response<Option<Streaming<v1::DigestLanesResponse>>>, Status> {
@@ -280,7 +280,12 @@ impl Admin {
         let send_request = |requested_indexes: Vec<usize>| {
             let ranges = requested_indexes.into_iter().map(|index| range_to_wire(ranges[index])).collect();
             let request = v1::DigestLanesRequest { stream: Some(stream_ref.clone()), ranges };
-            async move { Ok(self.call_cluster(|cluster| start_digests(cluster, request.clone())).await?.value) }
+            async move {
+                Ok(self
+                    .call_cluster_service(|cluster| start_digest_lanes_call(cluster, request.clone()))
+                    .await?
+                    .value)
+            }
         };
         let (endpoints, idle_timeout) = (client.endpoints(), client.options().retry_for);
         let collector = DigestCollector { endpoints, idle_timeout, backoff: client.backoff(), on_progress };
@@ -291,12 +296,12 @@ impl Admin {
                 results.fill_missing_with_error(&batch_digests_unsupported_error())
             }
             Err(DigestCollectionError::Unsupported) => {
-                self.digests_per_range(stream, ranges, on_progress).await
+                self.request_digests_individually(stream, ranges, on_progress).await
             }
         }
     }
 
-    async fn digests_per_range(
+    async fn request_digests_individually(
         &self,
         stream: &str,
         ranges: &[LaneRange],
@@ -304,12 +309,12 @@ impl Admin {
     ) -> Vec<Result<RangeDigest, SdkError>> {
         let digests =
             ranges.iter().copied().map(|range| self.digest(stream, range.lane, range.start, range.end));
-        collect_in_order(digests, on_progress).await
+        collect_digests_in_order(digests, on_progress).await
     }
 }
 
 /// Runs the digests with bounded concurrency, reports progress, and returns the results in order.
-pub(crate) async fn collect_in_order<E, F>(
+pub(crate) async fn collect_digests_in_order<E, F>(
     digests: impl Iterator<Item = F>,
     on_progress: &(dyn Fn(Digested) + Sync),
 ) -> Vec<Result<RangeDigest, E>>
@@ -467,7 +472,7 @@ mod tests {
             matches!(result, Err(DigestCollectionError::Failed(SdkError::Unreachable { .. }))),
             "{result:?}"
         );
-        assert!(start.elapsed() < IDLE_TIMEOUT * (MAX_CALL_INTERRUPTIONS + 1));
+        assert!(start.elapsed() < IDLE_TIMEOUT * (MAX_DIGEST_CALL_INTERRUPTIONS + 1));
         let rejection = Status::from(ApiError::new(Reason::StreamNotFound, "it was deleted"));
         let (_, result, _) = collect_scripted_digests(1, vec![vec![(Duration::ZERO, Err(rejection))]]).await;
         assert!(matches!(result, Err(DigestCollectionError::Failed(SdkError::Refused(_)))), "{result:?}");

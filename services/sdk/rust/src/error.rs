@@ -42,7 +42,7 @@ pub enum SdkError {
     },
     /// A failure outside Meridian's API that retrying cannot fix: the server is not a Meridian node, does not support
     /// the call, or one side rejected the connection.
-    #[error("{}", describe_foreign_response(endpoints, code, message))]
+    #[error("{}", describe_non_meridian_response(endpoints, code, message))]
     Foreign {
         /// The endpoints that were tried.
         endpoints: String,
@@ -75,15 +75,15 @@ impl SdkError {
 }
 
 /// Builds the error for an `action` that a node's release does not support.
-pub(crate) fn old_release_error(action: &str) -> SdkError {
+pub(crate) fn node_too_old_error(action: &str) -> SdkError {
     let message = format!("cannot {action}: a node runs a release older than 0.3.0; upgrade all nodes");
     ApiError::new(Reason::VersionUnsupported, message).into()
 }
 
-/// Replaces the error for an unimplemented call with [`old_release_error`].
+/// Replaces the error for an unimplemented call with [`node_too_old_error`].
 pub(crate) fn explain_unimplemented(error: SdkError, action: &str) -> SdkError {
     match error {
-        SdkError::Foreign { code, .. } if code == "Unimplemented" => old_release_error(action),
+        SdkError::Foreign { code, .. } if code == "Unimplemented" => node_too_old_error(action),
         error => error,
     }
 }
@@ -100,7 +100,7 @@ pub(crate) fn ambiguous_tenant_error(identity: &v1::WhoAmIResponse) -> SdkError 
     ApiError::new(Reason::InvalidArgument, message).into()
 }
 
-fn describe_foreign_response(endpoints: &str, code: &str, message: &str) -> String {
+fn describe_non_meridian_response(endpoints: &str, code: &str, message: &str) -> String {
     match code {
         "" => format!("{endpoints}: {message}"),
         code => format!(

@@ -9,7 +9,7 @@ use tonic::{Response, Status};
 
 use crate::admin::require_field;
 use crate::calls::{all_rows, call, call_delete};
-use crate::client::{CallOutcome, Channel, groups};
+use crate::client::{CallOutcome, Channel, group_client};
 use crate::groups::{scope_of, start_of};
 use crate::{Admin, GroupScope, SdkError, StartFrom};
 
@@ -36,7 +36,7 @@ impl Admin {
             start: Some(start_of(&from)),
             scope: scope_of(scope).into(),
         };
-        let response = call!(self.call_groups, create_group, request)?;
+        let response = call!(self.call_group_service, create_group, request)?;
         // If the call was retried, an interrupted earlier attempt may have created the group, so count it as new.
         let is_new = !response.value.existed || response.retried;
         Ok((require_field(response.value.group, "group")?, is_new))
@@ -89,7 +89,7 @@ impl Admin {
         &self,
         request: v1::UpdateGroupRequest,
     ) -> Result<CallOutcome<v1::UpdateGroupResponse>, SdkError> {
-        call!(self.call_groups, update_group, request)
+        call!(self.call_group_service, update_group, request)
     }
 
     /// Returns a group's members, positions and consumer lag, as seen by this region.
@@ -101,7 +101,7 @@ impl Admin {
             stream: Some(self.client().stream_ref(stream).await?),
             group: group.to_owned(),
         };
-        require_field(call!(self.call_groups, get_group, request)?.value.group, "group")
+        require_field(call!(self.call_group_service, get_group, request)?.value.group, "group")
     }
 
     /// Lists the groups of one stream, or of all streams that the principal can see. Fetches every page.
@@ -114,7 +114,7 @@ impl Admin {
             None => v1::StreamRef { tenant: self.client().tenant().await?.into(), stream: String::new() },
         };
         let request = v1::ListGroupsRequest { stream: Some(stream), ..Default::default() };
-        all_rows!(self.call_groups.value, list_groups, request, groups)
+        all_rows!(self.call_group_service.value, list_groups, request, groups)
     }
 
     /// Resets the position of a group that has no members. Reports how many events will be redelivered and how many
@@ -135,7 +135,7 @@ impl Admin {
             to: Some(start_of(&to)),
             dry_run,
         };
-        Ok(call!(self.call_groups, reset_group, request)?.value)
+        Ok(call!(self.call_group_service, reset_group, request)?.value)
     }
 
     /// Sets a group's position and note (application metadata) for each lane in the cursor. Other lanes are unchanged.
@@ -164,7 +164,7 @@ impl Admin {
             may_go_back: true,
             notes,
         };
-        Ok(call!(self.call_groups, commit, request)?.value.lost.is_empty())
+        Ok(call!(self.call_group_service, commit, request)?.value.lost.is_empty())
     }
 
     /// Deletes a group and its committed positions.
@@ -177,14 +177,17 @@ impl Admin {
             stream: Some(self.client().stream_ref(stream).await?),
             group: group.to_owned(),
         };
-        call_delete!(self.call_groups, delete_group, request, Reason::GroupNotFound).map(|_| ())
+        call_delete!(self.call_group_service, delete_group, request, Reason::GroupNotFound).map(|_| ())
     }
 
-    async fn call_groups<T, F>(&self, call: impl Fn(GroupClient) -> F) -> Result<CallOutcome<T>, SdkError>
+    async fn call_group_service<T, F>(
+        &self,
+        call: impl Fn(GroupClient) -> F,
+    ) -> Result<CallOutcome<T>, SdkError>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let timeout = self.client().options().attempt_timeout;
-        self.client().call(timeout, |channel| call(groups(channel))).await
+        self.client().call(timeout, |channel| call(group_client(channel))).await
     }
 }

@@ -12,7 +12,7 @@ use crate::error::explain_unimplemented;
 use crate::{Admin, SdkError};
 
 /// Timeout of a move. The server cancels a move well before that, and reports why.
-const MOVE_TIMEOUT: Duration = Duration::from_secs(30);
+const HOME_MOVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of a failover, which may move thousands of homes.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
@@ -77,7 +77,7 @@ impl Admin {
     ) -> Result<v1::MoveHomeResponse, SdkError> {
         let request =
             v1::MoveHomeRequest { stream: Some(self.client().stream_ref(stream).await?), ..request };
-        call!(self.call_with_moves(MOVE_TIMEOUT), move_home, request)
+        call!(self.call_waiting_for_home_moves(HOME_MOVE_TIMEOUT), move_home, request)
     }
 
     /// Moves the homes of all streams, in all tenants, from one region to another, and then its active global
@@ -89,11 +89,11 @@ impl Admin {
         &self,
         request: v1::FailOverRegionRequest,
     ) -> Result<v1::FailOverRegionResponse, SdkError> {
-        call!(self.call_with_moves(FAILOVER_TIMEOUT), fail_over_region, request)
+        call!(self.call_waiting_for_home_moves(FAILOVER_TIMEOUT), fail_over_region, request)
     }
 
     /// Makes a call that waits for moves. An attempt may take `timeout`, even if that exceeds the client's `retry_for`.
-    async fn call_with_moves<T, F>(
+    async fn call_waiting_for_home_moves<T, F>(
         &self,
         timeout: Duration,
         call: impl Fn(TopologyServiceClient<Channel>) -> F,
@@ -114,7 +114,7 @@ impl Admin {
                 }
             }
         };
-        match self.client().call_with_attempt_limits(timeout, timeout, attempt).await {
+        match self.client().call_with_min_attempt_timeout(timeout, timeout, attempt).await {
             Ok(outcome) => outcome.value.map_err(SdkError::Refused),
             Err(error) => Err(explain_unimplemented(error, "move a home")),
         }

@@ -1,7 +1,7 @@
 //! Tracks the errors of failed attempts, and selects the most informative one to report.
 
 use crate::client::NodeIndex;
-use crate::fault::Fault;
+use crate::fault::CallFailure;
 
 /// The latest error from each node, ordered from the oldest error to the newest.
 #[derive(Clone, Debug, Default)]
@@ -12,20 +12,24 @@ struct NodeError {
     node: NodeIndex,
     message: String,
     /// True if the node itself returned the error, so it is reachable but not ready.
-    is_from_node: bool,
+    is_returned_by_node: bool,
 }
 
 impl NodeErrors {
     /// Records a failed attempt at `node`, if the failure is retryable.
-    pub(crate) fn record_failure(&mut self, node: NodeIndex, fault: &Fault) {
-        if let Fault::Retry { description, reason, .. } = fault {
-            self.insert(NodeError { node, message: description.clone(), is_from_node: reason.is_some() });
+    pub(crate) fn record_failure(&mut self, node: NodeIndex, fault: &CallFailure) {
+        if let CallFailure::Retryable { description, reason, .. } = fault {
+            self.insert(NodeError {
+                node,
+                message: description.clone(),
+                is_returned_by_node: reason.is_some(),
+            });
         }
     }
 
     /// Records a transient rejection by `node`.
     pub(crate) fn record_rejection(&mut self, node: NodeIndex, message: String) {
-        self.insert(NodeError { node, message, is_from_node: true });
+        self.insert(NodeError { node, message, is_returned_by_node: true });
     }
 
     fn insert(&mut self, error: NodeError) {
@@ -39,13 +43,13 @@ impl NodeErrors {
     }
 
     /// Returns the latest error that a node returned, or else the latest connection error.
-    pub(crate) fn best_message(&self) -> Option<&str> {
+    pub(crate) fn most_informative_message(&self) -> Option<&str> {
         self.last_rejection().or_else(|| self.0.last().map(|error| error.message.as_str()))
     }
 
     /// Returns the latest error that a node returned.
     pub(crate) fn last_rejection(&self) -> Option<&str> {
-        self.0.iter().rfind(|error| error.is_from_node).map(|error| error.message.as_str())
+        self.0.iter().rfind(|error| error.is_returned_by_node).map(|error| error.message.as_str())
     }
 }
 
@@ -60,19 +64,25 @@ mod tests {
     fn prefers_node_error_over_connection_error() {
         let (first_node, second_node) = (NodeIndex(0), NodeIndex(1));
         let mut errors = NodeErrors::default();
-        assert_eq!(errors.best_message(), None);
-        errors.record_failure(first_node, &Fault::from_transport_failure("connection refused"));
-        assert_eq!((errors.best_message(), errors.last_rejection()), (Some("connection refused"), None));
+        assert_eq!(errors.most_informative_message(), None);
+        errors.record_failure(first_node, &CallFailure::from_transport_failure("connection refused"));
+        assert_eq!(
+            (errors.most_informative_message(), errors.last_rejection()),
+            (Some("connection refused"), None)
+        );
         errors.record_failure(
             second_node,
             &classify_status(&ApiError::new(Reason::NotReady, "no majority").into()),
         );
-        errors.record_failure(first_node, &Fault::from_transport_failure("connection refused"));
-        assert_eq!(errors.best_message(), Some("NOT_READY: no majority"));
+        errors.record_failure(first_node, &CallFailure::from_transport_failure("connection refused"));
+        assert_eq!(errors.most_informative_message(), Some("NOT_READY: no majority"));
         // The second node goes down.
-        errors.record_failure(second_node, &Fault::from_transport_failure("connection reset"));
-        assert_eq!((errors.best_message(), errors.last_rejection()), (Some("connection reset"), None));
+        errors.record_failure(second_node, &CallFailure::from_transport_failure("connection reset"));
+        assert_eq!(
+            (errors.most_informative_message(), errors.last_rejection()),
+            (Some("connection reset"), None)
+        );
         errors.clear();
-        assert_eq!(errors.best_message(), None);
+        assert_eq!(errors.most_informative_message(), None);
     }
 }

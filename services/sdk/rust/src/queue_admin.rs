@@ -11,7 +11,7 @@ use tonic::{Response, Status};
 use uuid::Uuid;
 
 use crate::calls::call;
-use crate::client::{CallOutcome, Channel, events, queue_client};
+use crate::client::{CallOutcome, Channel, event_client, queue_client};
 use crate::{Admin, SdkError, StartFrom};
 
 type QueueClient = QueueServiceClient<Channel>;
@@ -109,7 +109,7 @@ impl Admin {
             // Keep the request stream open until the response arrives.
             let requests = stream::iter([start_request.clone()]).chain(stream::pending());
             async move {
-                let mut responses = events(channel).subscribe(requests).await?.into_inner();
+                let mut responses = event_client(channel).subscribe(requests).await?.into_inner();
                 match responses.message().await?.and_then(|response| response.response) {
                     Some(Message::Started(started)) => Ok(Response::new(started.cursor)),
                     _ => {

@@ -6,7 +6,7 @@ use meridian_wire::{ApiError, Reason, v1};
 use crate::SdkError;
 
 /// The feature level at which nodes obey the regions and priority of a stream.
-pub(crate) const PLACEMENT_FEATURE_LEVEL: u32 = 13;
+pub(crate) const STREAM_REGIONS_FEATURE_LEVEL: u32 = 13;
 
 /// Returns the names of the regions that accept publishes, given the `regions` of a [`v1::Stream`] or [`v1::Tenant`].
 /// The result is empty if there is no restriction.
@@ -21,25 +21,28 @@ pub fn is_stored_in(regions: &[v1::StreamRegion], region: &str) -> bool {
 }
 
 /// Whether the settings have regions or a priority, which nodes older than release 0.3.0 ignore.
-pub(crate) fn has_placement(settings: &v1::StreamSettings) -> bool {
+pub(crate) fn has_regions_or_priority(settings: &v1::StreamSettings) -> bool {
     settings.regions.as_ref().is_some_and(|regions| !regions.names.is_empty())
         || matches!(settings.priority(), v1::StreamPriority::Low | v1::StreamPriority::High)
 }
 
 /// Fails if the node ignored the requested regions or priority.
-pub(crate) fn check_placement_applied(
+pub(crate) fn check_regions_and_priority_applied(
     name: &str,
     requested: Option<&v1::StreamSettings>,
     stream: Option<&v1::Stream>,
 ) -> Result<(), SdkError> {
     let applied = stream.and_then(|stream| stream.settings.as_ref());
-    if requested.is_some_and(has_placement) && !applied.is_some_and(has_placement) {
-        return Err(unsupported_error(name, "the stream exists, but is stored in ALL regions"));
+    if requested.is_some_and(has_regions_or_priority) && !applied.is_some_and(has_regions_or_priority) {
+        return Err(stream_regions_unsupported_error(
+            name,
+            "the stream exists, but is stored in ALL regions",
+        ));
     }
     Ok(())
 }
 
-pub(crate) fn unsupported_error(stream: &str, outcome: &str) -> SdkError {
+pub(crate) fn stream_regions_unsupported_error(stream: &str, outcome: &str) -> SdkError {
     let message = format!(
         "cannot set the regions or priority of stream {stream}: a node runs a release older than 0.3.0, which \
          ignores them. Upgrade all nodes; {outcome}"
@@ -57,7 +60,7 @@ mod tests {
         let restricted = v1::StreamSettings { regions, ..v1::StreamSettings::default() };
         let check = |requested: &v1::StreamSettings, applied: &v1::StreamSettings| {
             let stream = v1::Stream { settings: Some(applied.clone()), ..v1::Stream::default() };
-            check_placement_applied("orders", Some(requested), Some(&stream))
+            check_regions_and_priority_applied("orders", Some(requested), Some(&stream))
         };
         let unrestricted = v1::StreamSettings::default();
         assert_eq!((check(&restricted, &restricted), check(&unrestricted, &unrestricted)), (Ok(()), Ok(())));

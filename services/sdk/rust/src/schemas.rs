@@ -20,7 +20,7 @@ macro_rules! tenant_calls {
         /// # Errors
         /// [`SdkError`] if the request fails. [`SdkError::registry_code`] identifies the registry's errors.
         pub async fn $name(&self, mut request: v1::$request) -> Result<v1::$response, SdkError> {
-            request.tenant = self.tenant_or_own(request.tenant).await?;
+            request.tenant = self.tenant_or_default(request.tenant).await?;
             call!(self.call_schema_service, $name, request)
         }
     )+};
@@ -29,7 +29,7 @@ macro_rules! tenant_calls {
 impl Admin {
     service!(call_schema_service, SchemaServiceClient, MAX_RESPONSE_BYTES);
 
-    async fn tenant_or_own(&self, tenant: String) -> Result<String, SdkError> {
+    async fn tenant_or_default(&self, tenant: String) -> Result<String, SdkError> {
         Ok(if tenant.is_empty() { self.client().tenant().await?.into() } else { tenant })
     }
 
@@ -68,7 +68,7 @@ impl Admin {
         &self,
         mut request: v1::ListSchemaVersionsRequest,
     ) -> Result<Vec<v1::SchemaVersion>, SdkError> {
-        request.tenant = self.tenant_or_own(request.tenant).await?;
+        request.tenant = self.tenant_or_default(request.tenant).await?;
         all_rows!(self.call_schema_service, list_schema_versions, request, versions)
     }
 

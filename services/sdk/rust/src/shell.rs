@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 use futures::future::BoxFuture;
 
 /// Returns the current time on Tokio's clock, which tests can advance.
-pub(crate) fn now() -> Instant {
+pub(crate) fn tokio_now() -> Instant {
     tokio::time::Instant::now().into_std()
 }
 
 /// Awaits `call` and clears it. Never completes if it is `None`. Cancel safe.
-pub(crate) async fn await_optional<T>(call: &mut Option<BoxFuture<'static, T>>) -> T {
+pub(crate) async fn await_and_clear<T>(call: &mut Option<BoxFuture<'static, T>>) -> T {
     match call {
         None => std::future::pending().await,
         Some(future) => {

@@ -16,7 +16,7 @@ pub async fn add_region(
     admin: &Admin,
     request: v1::AddRegionRequest,
 ) -> Result<v1::AddRegionResponse, SdkError> {
-    call!(admin.call_topology, add_region, request)
+    call!(admin.call_topology_service, add_region, request)
 }
 
 /// Spreads new streams over `shards` shards in every region. Returns `false` if they already use that many.
@@ -24,7 +24,7 @@ pub async fn add_region(
 /// # Errors
 /// [`SdkError`] if the number would decrease or exceeds the limit, or if the request fails.
 pub async fn set_shard_count(admin: &Admin, shards: u32) -> Result<bool, SdkError> {
-    Ok(call!(admin.call_topology, set_shard_count, v1::SetShardCountRequest { shards })?.changed)
+    Ok(call!(admin.call_topology_service, set_shard_count, v1::SetShardCountRequest { shards })?.changed)
 }
 
 /// Starts, cancels or forces the removal of a region. A planned removal continues after the call has returned; follow
@@ -36,7 +36,7 @@ pub async fn remove_region(
     admin: &Admin,
     request: v1::RemoveRegionRequest,
 ) -> Result<v1::RegionRemoval, SdkError> {
-    call!(admin.call_topology, remove_region, request)
+    call!(admin.call_topology_service, remove_region, request)
 }
 
 /// Reports what a region's removal is waiting for or, with `preview_force`, what a forced removal would lose.
@@ -49,7 +49,7 @@ pub async fn region_removal(
     preview_force: bool,
 ) -> Result<v1::RegionRemoval, SdkError> {
     let request = v1::GetRegionRemovalRequest { name: name.to_owned(), preview_force };
-    call!(admin.call_topology, get_region_removal, request)
+    call!(admin.call_topology_service, get_region_removal, request)
 }
 
 /// Lists all regions, including witnesses and removed regions, with the progress of those that are joining.
@@ -57,5 +57,5 @@ pub async fn region_removal(
 /// # Errors
 /// [`SdkError`] if the request fails.
 pub async fn list_regions(admin: &Admin) -> Result<Vec<v1::RegionStatus>, SdkError> {
-    Ok(call!(admin.call_topology, list_regions, v1::ListRegionsRequest {})?.regions)
+    Ok(call!(admin.call_topology_service, list_regions, v1::ListRegionsRequest {})?.regions)
 }

@@ -1,6 +1,6 @@
 //! An event's W3C Trace Context, carried in its `traceparent` and `tracestate` headers.
 
-use meridian_batch::{Header, NoTraceContext, TRACEPARENT, TRACESTATE_HEADER, TraceContext};
+use meridian_batch::{Header, NoTraceContext, TRACEPARENT_HEADER, TRACESTATE_HEADER, TraceContext};
 
 /// The W3C trace context of an event.
 ///
@@ -8,8 +8,8 @@ use meridian_batch::{Header, NoTraceContext, TRACEPARENT, TRACESTATE_HEADER, Tra
 /// converts it back to a context with `Trace::to_context`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Trace {
-    parent: TraceContext,
-    state: String,
+    traceparent: TraceContext,
+    tracestate: String,
 }
 
 impl Trace {
@@ -18,7 +18,7 @@ impl Trace {
     /// # Errors
     /// [`NoTraceContext`] if `parent` is not a valid `traceparent` value.
     pub fn new(parent: &str, state: &str) -> Result<Self, NoTraceContext> {
-        Ok(Self { parent: parent.parse()?, state: state.to_owned() })
+        Ok(Self { traceparent: parent.parse()?, tracestate: state.to_owned() })
     }
 
     /// Extracts the trace from an event's headers. Returns `None` if they contain no trace.
@@ -27,28 +27,28 @@ impl Trace {
             let header = headers.iter().find(|header| header.key == key)?;
             std::str::from_utf8(header.value.as_deref()?).ok()
         };
-        Self::new(header_value(TRACEPARENT)?, header_value(TRACESTATE_HEADER).unwrap_or_default()).ok()
+        Self::new(header_value(TRACEPARENT_HEADER)?, header_value(TRACESTATE_HEADER).unwrap_or_default()).ok()
     }
 
     /// Returns the span in which the event was produced.
     pub fn parent(&self) -> TraceContext {
-        self.parent
+        self.traceparent
     }
 
     /// Returns the vendor-specific `tracestate` value, which is usually empty.
     pub fn state(&self) -> &str {
-        &self.state
+        &self.tracestate
     }
 
     /// Appends the trace headers, unless `headers` already has a `traceparent`.
     pub(crate) fn add_to_headers(&self, headers: &mut Vec<Header>) {
-        if headers.iter().any(|header| header.key == TRACEPARENT) {
+        if headers.iter().any(|header| header.key == TRACEPARENT_HEADER) {
             return;
         }
         let new_header = |key: &str, value: String| Header { key: key.to_owned(), value: Some(value.into()) };
-        headers.push(new_header(TRACEPARENT, self.parent.to_string()));
-        if !self.state.is_empty() {
-            headers.push(new_header(TRACESTATE_HEADER, self.state.clone()));
+        headers.push(new_header(TRACEPARENT_HEADER, self.traceparent.to_string()));
+        if !self.tracestate.is_empty() {
+            headers.push(new_header(TRACESTATE_HEADER, self.tracestate.clone()));
         }
     }
 }
@@ -67,26 +67,26 @@ mod with_opentelemetry {
                 let span = context.span();
                 let span = span.span_context();
                 span.is_valid().then(|| Self {
-                    parent: TraceContext {
+                    traceparent: TraceContext {
                         trace_id: u128::from_be_bytes(span.trace_id().to_bytes()),
                         span_id: u64::from_be_bytes(span.span_id().to_bytes()),
                         flags: span.trace_flags().to_u8(),
                     },
-                    state: span.trace_state().header(),
+                    tracestate: span.trace_state().header(),
                 })
             })
         }
 
         /// Returns the context of the span that produced the event, for use as a span link or parent.
         pub fn to_context(&self) -> Context {
-            let TraceContext { trace_id, span_id, flags } = self.parent;
+            let TraceContext { trace_id, span_id, flags } = self.traceparent;
             Context::new().with_remote_span_context(SpanContext::new(
                 TraceId::from_bytes(trace_id.to_be_bytes()),
                 SpanId::from_bytes(span_id.to_be_bytes()),
                 TraceFlags::new(flags),
                 true,
                 // Ignore an invalid `tracestate`.
-                self.state.parse().unwrap_or_else(|_| TraceState::default()),
+                self.tracestate.parse().unwrap_or_else(|_| TraceState::default()),
             ))
         }
     }
@@ -107,14 +107,14 @@ mod tests {
             assert_eq!(Trace::of(&headers), Some(trace));
         }
         assert_eq!(Trace::of(&[]), None);
-        let invalid_header = Header { key: TRACEPARENT.to_owned(), value: Some("nonsense".into()) };
+        let invalid_header = Header { key: TRACEPARENT_HEADER.to_owned(), value: Some("nonsense".into()) };
         assert_eq!(Trace::of(&[invalid_header]), None);
     }
 
     #[test]
     fn does_not_overwrite_existing_traceparent() {
         let existing_header = Header {
-            key: TRACEPARENT.to_owned(),
+            key: TRACEPARENT_HEADER.to_owned(),
             value: Some(SAMPLE_TRACEPARENT.replace("-01", "-00").into()),
         };
         let mut headers = vec![existing_header.clone()];

@@ -35,7 +35,7 @@ pub struct TypedConsumer<T> {
     consumer: Consumer,
     deserializer: Deserializer<T>,
     /// An event whose schema is being fetched. It is kept here so that an error or a cancellation does not skip it.
-    pending: Option<ConsumedEvent>,
+    event_awaiting_schema: Option<ConsumedEvent>,
 }
 
 impl<T> TypedConsumer<T> {
@@ -50,7 +50,11 @@ impl<T> TypedConsumer<T> {
         options: ConsumerOptions,
     ) -> Result<Self, TypedError> {
         let consumer = client.consumer(stream, options)?;
-        Ok(Self { consumer, deserializer: Deserializer::new(client, stream, schema), pending: None })
+        Ok(Self {
+            consumer,
+            deserializer: Deserializer::new(client, stream, schema),
+            event_awaiting_schema: None,
+        })
     }
 
     /// Waits for the next item. This method is cancel safe.
@@ -59,16 +63,16 @@ impl<T> TypedConsumer<T> {
     /// The errors of [`Consumer::next`], or [`TypedError::Registry`] if an event's schema could not be fetched. The next
     /// call then tries that event again.
     pub async fn next(&mut self) -> Result<TypedItem<T>, TypedError> {
-        let event = match self.pending.clone() {
+        let event = match self.event_awaiting_schema.clone() {
             Some(event) => event,
             None => match self.consumer.next().await? {
-                Item::Event(event) => self.pending.insert(event).clone(),
+                Item::Event(event) => self.event_awaiting_schema.insert(event).clone(),
                 Item::Gap(gap) => return Ok(TypedItem::Gap(gap)),
                 Item::Mark(mark) => return Ok(TypedItem::Mark(mark)),
             },
         };
         let value = self.deserializer.value(&event).await?;
-        self.pending = None;
+        self.event_awaiting_schema = None;
         Ok(match value {
             Ok(value) => TypedItem::Event { value, event },
             Err(error) => TypedItem::Undecodable { error, event },

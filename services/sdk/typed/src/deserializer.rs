@@ -12,7 +12,7 @@ use uuid::Uuid;
 use crate::error::DecodeError;
 use crate::schema::{ParsedSchema, ValueSchema, format_of};
 
-const SCHEMA_NOT_FOUND: u32 = 40403;
+const SCHEMA_NOT_FOUND_CODE: u32 = 40403;
 /// The cache is emptied when it holds this many schemas.
 const MAX_CACHED_SCHEMAS: usize = 1000;
 
@@ -25,9 +25,9 @@ pub struct Deserializer<T> {
     /// Selects the context of the schema ids.
     subject: String,
     format: Format,
-    message: Option<String>,
+    protobuf_message_name: Option<String>,
     decode: fn(&[u8]) -> Result<T, String>,
-    writers: Mutex<HashMap<SchemaId, WriterSchema>>,
+    writer_schemas: Mutex<HashMap<SchemaId, WriterSchema>>,
 }
 
 impl<T> Deserializer<T> {
@@ -37,9 +37,9 @@ impl<T> Deserializer<T> {
             admin: client.admin(),
             subject: schema.subject_for(stream),
             format: format_of(&schema.definition),
-            message: schema.message.clone(),
+            protobuf_message_name: schema.protobuf_message_name.clone(),
             decode: schema.decode,
-            writers: Mutex::default(),
+            writer_schemas: Mutex::default(),
         }
     }
 
@@ -51,8 +51,10 @@ impl<T> Deserializer<T> {
         let Some(data) = &event.value else { return Ok(Ok(None)) };
         let header = event.headers.iter().rfind(|header| header.key == VALUE_SCHEMA_ID_HEADER);
         let value = match Payload::parse(data, header.and_then(|header| header.value.as_deref())) {
-            Ok(payload) => match payload.id {
-                Some(id) => self.writer(id).await?.and_then(|writer| self.decode_payload(&writer, &payload)),
+            Ok(payload) => match payload.schema_id {
+                Some(id) => {
+                    self.writer_schema(id).await?.and_then(|writer| self.decode_payload(&writer, &payload))
+                }
                 None if self.format == Format::Json => (self.decode)(payload.body),
                 None => Err("expected the value to start with a schema id".to_owned()),
             },
@@ -63,12 +65,12 @@ impl<T> Deserializer<T> {
 
     fn decode_payload(&self, writer: &ParsedSchema, payload: &Payload<'_>) -> Result<T, String> {
         let describe = |violation: Violation| violation.to_string();
-        let Some(message) = &self.message else {
+        let Some(message) = &self.protobuf_message_name else {
             return (self.decode)(writer.schema.to_json(payload).map_err(describe)?.as_bytes());
         };
-        let (indexes, body) = payload.protobuf_message().map_err(describe)?;
+        let (indexes, body) = payload.protobuf_indexes_and_body().map_err(describe)?;
         let (expected, _) =
-            Payload::without_id(&writer.message_prefix).protobuf_message().map_err(describe)?;
+            Payload::without_id(&writer.message_prefix).protobuf_indexes_and_body().map_err(describe)?;
         if indexes != expected {
             return Err(format!(
                 "expected the message {message}, but the value is another message of its schema"
@@ -78,8 +80,8 @@ impl<T> Deserializer<T> {
     }
 
     /// An unknown id is not cached, because it may be registered later.
-    async fn writer(&self, id: SchemaId) -> Result<WriterSchema, SdkError> {
-        if let Some(cached) = self.writers.lock().get(&id) {
+    async fn writer_schema(&self, id: SchemaId) -> Result<WriterSchema, SdkError> {
+        if let Some(cached) = self.writer_schemas.lock().get(&id) {
             return Ok(cached.clone());
         }
         let mut request = v1::GetSchemaRequest { subject: self.subject.clone(), ..Default::default() };
@@ -88,13 +90,14 @@ impl<T> Deserializer<T> {
             SchemaId::Guid(guid) => request.guid = Uuid::from_bytes(guid).to_string(),
         }
         let response = match Box::pin(self.admin.get_schema(request)).await {
-            Err(error) if error.registry_code() == Some(SCHEMA_NOT_FOUND) => {
+            Err(error) if error.registry_code() == Some(SCHEMA_NOT_FOUND_CODE) => {
                 return Ok(Err(error.to_string()));
             }
             result => result?,
         };
-        let writer = ParsedSchema::new(response, self.format, self.message.as_deref()).map(Arc::new);
-        let mut writers = self.writers.lock();
+        let writer =
+            ParsedSchema::new(response, self.format, self.protobuf_message_name.as_deref()).map(Arc::new);
+        let mut writers = self.writer_schemas.lock();
         if writers.len() >= MAX_CACHED_SCHEMAS {
             writers.clear();
         }

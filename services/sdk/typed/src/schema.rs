@@ -9,8 +9,8 @@ use serde::de::DeserializeOwned;
 pub struct ValueSchema<T> {
     pub(crate) definition: v1::SchemaDefinition,
     /// The name of the Protobuf message. `None` for other formats.
-    pub(crate) message: Option<String>,
-    pub(crate) requires_registered: bool,
+    pub(crate) protobuf_message_name: Option<String>,
+    pub(crate) requires_registered_schema: bool,
     /// Converts a value to a Protobuf message, or to JSON for the other formats.
     pub(crate) encode: fn(&T) -> Result<Vec<u8>, String>,
     /// The inverse of `encode`.
@@ -35,8 +35,8 @@ impl<T: Serialize + DeserializeOwned> ValueSchema<T> {
     fn with_serde(format: v1::SchemaFormat, text: String) -> Self {
         Self {
             definition: v1::SchemaDefinition { format: format.into(), text, ..Default::default() },
-            message: None,
-            requires_registered: false,
+            protobuf_message_name: None,
+            requires_registered_schema: false,
             encode: |value| serde_json::to_vec(value).map_err(|error| error.to_string()),
             decode: |json| serde_json::from_slice(json).map_err(|error| error.to_string()),
             subject: None,
@@ -50,8 +50,8 @@ impl<T: prost::Message + Default> ValueSchema<T> {
         let format = v1::SchemaFormat::Protobuf.into();
         Self {
             definition: v1::SchemaDefinition { format, text: text.into(), ..Default::default() },
-            message: Some(message.into()),
-            requires_registered: false,
+            protobuf_message_name: Some(message.into()),
+            requires_registered_schema: false,
             encode: |value| Ok(value.encode_to_vec()),
             decode: |bytes| T::decode(bytes).map_err(|error| error.to_string()),
             subject: None,
@@ -83,7 +83,7 @@ impl<T> ValueSchema<T> {
     /// permission `manage-streams`.
     #[must_use]
     pub fn require_registered(mut self) -> Self {
-        self.requires_registered = true;
+        self.requires_registered_schema = true;
         self
     }
 

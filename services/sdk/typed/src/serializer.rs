@@ -1,20 +1,20 @@
 //! Looks up or registers a schema, and encodes values with its id.
 
 use meridian_schema::Format;
-use meridian_schema::framing::{Payload, with_id_prefix};
+use meridian_schema::framing::{Payload, prepend_schema_id};
 use meridian_sdk::{Admin, Client, Event, SdkError, v1};
 
 use crate::error::TypedError;
 use crate::schema::{ParsedSchema, ValueSchema, format_of};
 
 /// The registry's codes for an unknown subject, and for a schema that the subject does not have.
-const NOT_REGISTERED_CODES: [u32; 2] = [40401, 40403];
+const SCHEMA_NOT_REGISTERED_CODES: [u32; 2] = [40401, 40403];
 
 /// Turns values into events. It contacts the registry only when it is created.
 pub struct Serializer<T> {
     subject: String,
-    id: u32,
-    parsed: ParsedSchema,
+    schema_id: u32,
+    parsed_schema: ParsedSchema,
     encode: fn(&T) -> Result<Vec<u8>, String>,
 }
 
@@ -26,18 +26,22 @@ impl<T> Serializer<T> {
     /// [`TypedError::Schema`] if the schema lacks the Protobuf message. It is registered in that case too.
     pub async fn new(client: &Client, stream: &str, schema: &ValueSchema<T>) -> Result<Self, TypedError> {
         let (admin, subject) = (client.admin(), schema.subject_for(stream));
-        let id = Box::pin(find_or_register(&admin, &subject, schema)).await?;
+        let id = Box::pin(find_or_register_schema(&admin, &subject, schema)).await?;
         let request = v1::GetSchemaRequest { id, subject: subject.clone(), ..Default::default() };
         let response = Box::pin(admin.get_schema(request)).await?;
-        match ParsedSchema::new(response, format_of(&schema.definition), schema.message.as_deref()) {
-            Ok(parsed) => Ok(Self { subject, id, parsed, encode: schema.encode }),
+        match ParsedSchema::new(
+            response,
+            format_of(&schema.definition),
+            schema.protobuf_message_name.as_deref(),
+        ) {
+            Ok(parsed_schema) => Ok(Self { subject, schema_id: id, parsed_schema, encode: schema.encode }),
             Err(reason) => Err(TypedError::Schema { subject, reason }),
         }
     }
 
     /// Returns the schema's id.
     pub fn schema_id(&self) -> u32 {
-        self.id
+        self.schema_id
     }
 
     /// Returns an event with `value` and no key.
@@ -46,15 +50,15 @@ impl<T> Serializer<T> {
     /// [`TypedError::Encode`] if the value does not match the schema.
     pub fn event(&self, value: &T) -> Result<Event, TypedError> {
         match self.encode_body(value) {
-            Ok(body) => Ok(Event::new(with_id_prefix(self.id, &body))),
+            Ok(body) => Ok(Event::new(prepend_schema_id(self.schema_id, &body))),
             Err(reason) => Err(TypedError::Encode { subject: self.subject.clone(), reason }),
         }
     }
 
     fn encode_body(&self, value: &T) -> Result<Vec<u8>, String> {
-        let (schema, encoded) = (&self.parsed.schema, (self.encode)(value)?);
+        let (schema, encoded) = (&self.parsed_schema.schema, (self.encode)(value)?);
         let body = if schema.format() == Format::Protobuf {
-            let body = [self.parsed.message_prefix.as_slice(), encoded.as_slice()].concat();
+            let body = [self.parsed_schema.message_prefix.as_slice(), encoded.as_slice()].concat();
             let validation = schema.validate(&Payload::without_id(&body));
             validation.map(|()| body)
         } else {
@@ -65,17 +69,22 @@ impl<T> Serializer<T> {
 }
 
 /// Returns the schema's id. The lookup comes first, because it does not need the permission `manage-streams`.
-async fn find_or_register<T>(admin: &Admin, subject: &str, schema: &ValueSchema<T>) -> Result<u32, SdkError> {
+async fn find_or_register_schema<T>(
+    admin: &Admin,
+    subject: &str,
+    schema: &ValueSchema<T>,
+) -> Result<u32, SdkError> {
     let (subject, definition) = (subject.to_owned(), Some(schema.definition.clone()));
     let lookup = v1::LookupSchemaRequest {
         subject: subject.clone(),
         schema: definition.clone(),
         ..Default::default()
     };
-    let is_missing =
-        |error: &SdkError| error.registry_code().is_some_and(|code| NOT_REGISTERED_CODES.contains(&code));
+    let is_missing = |error: &SdkError| {
+        error.registry_code().is_some_and(|code| SCHEMA_NOT_REGISTERED_CODES.contains(&code))
+    };
     let version = match admin.lookup_schema(lookup).await {
-        Err(error) if is_missing(&error) && !schema.requires_registered => {
+        Err(error) if is_missing(&error) && !schema.requires_registered_schema => {
             let request = v1::RegisterSchemaRequest { subject, schema: definition, ..Default::default() };
             admin.register_schema(request).await?.version
         }

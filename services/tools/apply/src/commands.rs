@@ -4,15 +4,15 @@ use std::io::{IsTerminal as _, stderr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use meridian_connect::target::Target;
-use meridian_resources::{Cluster, Kind};
+use meridian_connect::target::ConnectionFlags;
+use meridian_resources::{ClusterReconciler, Kind};
 use meridian_sdk::ClientOptions;
-use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::{human, output, prompt};
 use meridian_types::TenantName;
 
-use crate::manifest::{Documents, NOTHING_CHANGED};
-use crate::plan::Plan;
+use crate::manifest::{NOTHING_CHANGED_MESSAGE, ParsedDocuments};
+use crate::plan::ApplyPlan;
 use crate::{files, prune};
 
 /// Arguments for `meridian apply`.
@@ -26,7 +26,7 @@ pub struct ApplyArgs {
     #[arg(long, short)]
     yes: bool,
     #[command(flatten)]
-    input: DiffArgs,
+    diff_args: DiffArgs,
 }
 
 /// Arguments for `meridian diff`.
@@ -43,52 +43,53 @@ pub struct DiffArgs {
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
-    target: Target,
+    connection: ConnectionFlags,
 }
 
 /// Makes the cluster match the files.
 ///
 /// # Errors
 /// A file is invalid, the user declines, or the cluster rejects a change.
-pub async fn apply(args: ApplyArgs) -> Outcome {
-    let (cluster, plan) = Box::pin(prepare(&args.input)).await?;
+pub async fn apply(args: ApplyArgs) -> CommandOutcome {
+    let (cluster, plan) = Box::pin(connect_and_plan(&args.diff_args)).await?;
     if args.dry_run {
-        return print_plan(&plan).map(|()| Exit::Ok);
+        return print_plan(&plan).map(|()| CommandExitCode::Ok);
     }
     let destructive_changes = plan.destructive_changes();
     if !destructive_changes.is_empty() {
         eprintln!("these changes cannot be undone:\n  {}", destructive_changes.join("\n  "));
         if !args.yes && prompt::is_interactive() {
             prompt::confirm("apply them?")?;
-        } else if !args.yes && stderr().is_terminal() && args.input.filename.contains(&PathBuf::from("-")) {
-            return Err(Failure::bad_input(format!(
+        } else if !args.yes && stderr().is_terminal() && args.diff_args.filename.contains(&PathBuf::from("-"))
+        {
+            return Err(CommandFailure::bad_input(format!(
                 "cannot ask for confirmation, because the resources come from standard input; pass --yes\n\
-                 {NOTHING_CHANGED}"
+                 {NOTHING_CHANGED_MESSAGE}"
             )));
         } else if !args.yes {
-            prompt::abort_on_piped_no()?;
+            prompt::abort_if_stdin_says_no()?;
         }
     }
     plan.execute(&cluster).await?;
-    eprintln!("{}", plan.summary(["created", "updated", "deleted"]));
-    Ok(Exit::Ok)
+    eprintln!("{}", plan.format_change_counts(["created", "updated", "deleted"]));
+    Ok(CommandExitCode::Ok)
 }
 
 /// Prints the differences between the cluster and the files.
 ///
 /// # Errors
 /// A file is invalid, or a change is impossible.
-pub async fn diff(args: DiffArgs) -> Outcome {
-    let (_, plan) = Box::pin(prepare(&args)).await?;
+pub async fn diff(args: DiffArgs) -> CommandOutcome {
+    let (_, plan) = Box::pin(connect_and_plan(&args)).await?;
     print_plan(&plan)?;
-    Ok(if plan.is_empty() { Exit::Ok } else { Exit::CheckFailed })
+    Ok(if plan.is_empty() { CommandExitCode::Ok } else { CommandExitCode::CheckFailed })
 }
 
-fn print_plan(plan: &Plan) -> Result<(), Failure> {
+fn print_plan(plan: &ApplyPlan) -> Result<(), CommandFailure> {
     match output::print_text(&plan.diff()) {
         // A closed pipe must not hide the exit code of `diff`.
-        Err(failure) if failure.exit_code != Exit::Ok => return Err(failure),
-        _ => eprintln!("{}", plan.summary(["to create", "to update", "to delete"])),
+        Err(failure) if failure.exit_code != CommandExitCode::Ok => return Err(failure),
+        _ => eprintln!("{}", plan.format_change_counts(["to create", "to update", "to delete"])),
     }
     Ok(())
 }
@@ -97,18 +98,18 @@ fn print_notice(notice: &str) {
     eprintln!("meridian: {}", human::escape_control_chars(notice));
 }
 
-async fn prepare(args: &DiffArgs) -> Result<(Cluster, Plan), Failure> {
-    let documents = Documents::parse(&files::read_all(&args.filename)?);
-    if let Some(notice) = documents.ignored_notice() {
+async fn connect_and_plan(args: &DiffArgs) -> Result<(ClusterReconciler, ApplyPlan), CommandFailure> {
+    let documents = ParsedDocuments::parse(&files::read_source_files(&args.filename)?);
+    if let Some(notice) = documents.ignored_documents_notice() {
         print_notice(&notice);
     }
     // Invalid files are reported before any connection is made.
     let mut manifest = documents.resolve(None)?;
     if documents.needs_default_tenant() {
-        let tenant = args.target.any_region_client(args.timeout)?.tenant().await?;
+        let tenant = args.connection.any_region_client(args.timeout)?.tenant().await?;
         manifest = documents.resolve(Some(&tenant))?;
     }
-    let target = args.target.in_tenant(TenantName::default());
+    let target = args.connection.with_tenant(TenantName::default());
     // Each region has its own groups.
     let client = match manifest.resources.iter().any(|resource| resource.id().kind == Kind::Group) {
         true => target.region_client(args.timeout)?,
@@ -119,14 +120,19 @@ async fn prepare(args: &DiffArgs) -> Result<(Cluster, Plan), Failure> {
     let callers = [vec![identity.principal], identity.groups].concat();
     let regions: Vec<String> =
         client.admin().topology().await?.regions.into_iter().map(|row| row.name).collect();
-    let cluster = Cluster::new(client, ClientOptions { retry_for: args.timeout, ..ClientOptions::default() });
-    let mut selection = prune::Selection::default();
+    let cluster =
+        ClusterReconciler::new(client, ClientOptions { retry_for: args.timeout, ..ClientOptions::default() });
+    let mut selection = prune::PruneSelection::default();
     if args.prune {
-        selection = prune::select(&manifest, prune::existing_objects(&cluster, &manifest).await?, &callers);
+        selection = prune::select_objects_to_prune(
+            &manifest,
+            prune::existing_objects(&cluster, &manifest).await?,
+            &callers,
+        );
     }
     for notice in &selection.notices {
         print_notice(notice);
     }
-    let plan = Plan::new(&cluster, &regions, &manifest, &selection.deletions).await?;
+    let plan = ApplyPlan::new(&cluster, &regions, &manifest, &selection.deletions).await?;
     Ok((cluster, plan))
 }

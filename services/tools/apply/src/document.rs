@@ -11,7 +11,7 @@ use serde_json::Value;
 use serde_saphyr::{MessageFormatter as _, Spanned, UserMessageFormatter};
 
 /// The fields of Kubernetes' `ObjectMeta` that have no meaning without Kubernetes.
-const IGNORED_METADATA: [&str; 13] = [
+const IGNORED_METADATA_FIELDS: [&str; 13] = [
     "annotations",
     "creationTimestamp",
     "deletionGracePeriodSeconds",
@@ -28,10 +28,10 @@ const IGNORED_METADATA: [&str; 13] = [
 ];
 
 /// A line number, and what is wrong there.
-pub(crate) type Fault = (u64, String);
+pub(crate) type LineError = (u64, String);
 
 #[derive(Debug, PartialEq)]
-pub(crate) struct Document {
+pub(crate) struct ResourceDocument {
     /// The line of `kind`.
     pub line: u64,
     pub name: String,
@@ -41,11 +41,11 @@ pub(crate) struct Document {
 
 /// The contents of one file.
 #[derive(Debug, Default)]
-pub(crate) struct Contents {
-    pub documents: Vec<Document>,
+pub(crate) struct ParsedFile {
+    pub documents: Vec<ResourceDocument>,
     /// The `kind` of each document that is not for `meridian apply`.
     pub ignored_kinds: Vec<String>,
-    pub faults: Vec<Fault>,
+    pub errors: Vec<LineError>,
 }
 
 #[derive(Default)]
@@ -57,13 +57,13 @@ struct RawDocument {
     /// The spec, if it came before `apiVersion` or `kind`.
     untyped_spec: Option<Spanned<Value>>,
     items: Vec<RawDocument>,
-    unknown_field: Option<Fault>,
+    unknown_field: Option<LineError>,
 }
 
 /// Deserialises the spec of one kind, or null.
-struct SpecOf(Kind);
+struct SpecDeserializeSeed(Kind);
 
-impl<'de> DeserializeSeed<'de> for SpecOf {
+impl<'de> DeserializeSeed<'de> for SpecDeserializeSeed {
     type Value = Option<Spec>;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Option<Spec>, D::Error> {
@@ -71,7 +71,7 @@ impl<'de> DeserializeSeed<'de> for SpecOf {
     }
 }
 
-impl<'de> de::Visitor<'de> for SpecOf {
+impl<'de> de::Visitor<'de> for SpecDeserializeSeed {
     type Value = Option<Spec>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -104,7 +104,7 @@ impl<'de> de::Visitor<'de> for DocumentVisitor {
                 "kind" => document.kind = map.next_value()?,
                 "metadata" => document.metadata = map.next_value()?,
                 "spec" => match document.resource_kind() {
-                    Some(kind) => document.spec = map.next_value_seed(SpecOf(kind))?,
+                    Some(kind) => document.spec = map.next_value_seed(SpecDeserializeSeed(kind))?,
                     None => document.untyped_spec = Some(map.next_value()?),
                 },
                 // kubectl writes `items` before `kind`.
@@ -131,7 +131,7 @@ impl<'de> Deserialize<'de> for RawDocument {
     }
 }
 
-fn text(field: &Option<Spanned<String>>) -> &str {
+fn text_or_empty(field: &Option<Spanned<String>>) -> &str {
     field.as_ref().map_or("", |field| field.value.as_str())
 }
 
@@ -141,19 +141,19 @@ fn line_of<T>(field: &Option<Spanned<T>>) -> Option<u64> {
 
 impl RawDocument {
     fn resource_kind(&self) -> Option<Kind> {
-        let kind = Kind::ALL.into_iter().find(|kind| kind.as_str() == text(&self.kind));
-        kind.filter(|_| text(&self.api_version) == API_VERSION)
+        let kind = Kind::ALL.into_iter().find(|kind| kind.as_str() == text_or_empty(&self.kind));
+        kind.filter(|_| text_or_empty(&self.api_version) == API_VERSION)
     }
 
     fn is_list(&self) -> bool {
-        text(&self.kind).ends_with("List")
+        text_or_empty(&self.kind).ends_with("List")
     }
 
-    fn add_to(self, contents: &mut Contents) {
+    fn add_to(self, contents: &mut ParsedFile) {
         if self.is_list() {
             match self.unknown_field {
-                Some(fault) if self.items.is_empty() && text(&self.kind) == "List" => {
-                    contents.faults.push(fault)
+                Some(fault) if self.items.is_empty() && text_or_empty(&self.kind) == "List" => {
+                    contents.errors.push(fault)
                 }
                 _ => self.items.into_iter().for_each(|item| item.add_to(contents)),
             }
@@ -161,15 +161,15 @@ impl RawDocument {
         }
         let result = match self.resource_kind() {
             Some(kind) => self.into_document(kind).map(|document| contents.documents.push(document)),
-            None => self.foreign_kind().map(|kind| contents.ignored_kinds.push(kind)),
+            None => self.ignorable_kind().map(|kind| contents.ignored_kinds.push(kind)),
         };
-        contents.faults.extend(result.err());
+        contents.errors.extend(result.err());
     }
 
     /// Returns the kind of a document that is to be ignored. Fails if it may be a misspelt resource, because `--prune`
     /// would delete its object.
-    fn foreign_kind(&self) -> Result<String, Fault> {
-        let (api_version, kind) = (text(&self.api_version), text(&self.kind));
+    fn ignorable_kind(&self) -> Result<String, LineError> {
+        let (api_version, kind) = (text_or_empty(&self.api_version), text_or_empty(&self.kind));
         let lines = [line_of(&self.kind), line_of(&self.api_version), line_of(&self.metadata)];
         let Some(line) = lines.into_iter().flatten().next().or(line_of(&self.untyped_spec)) else {
             return Ok("no kind".to_owned());
@@ -187,7 +187,7 @@ impl RawDocument {
         }
     }
 
-    fn into_document(self, kind: Kind) -> Result<Document, Fault> {
+    fn into_document(self, kind: Kind) -> Result<ResourceDocument, LineError> {
         if let Some(fault) = self.unknown_field {
             return Err(fault);
         }
@@ -205,7 +205,7 @@ impl RawDocument {
                         format!("metadata.{key} must be a string; put it in quotes"),
                     ));
                 }
-                (key, _) if IGNORED_METADATA.contains(&key) => {}
+                (key, _) if IGNORED_METADATA_FIELDS.contains(&key) => {}
                 _ => return Err((metadata_line, format!("unknown field {key:?} in metadata"))),
             }
         }
@@ -219,16 +219,16 @@ impl RawDocument {
                     .map_err(|error| (spec_line, format!("invalid spec: {error}")))?
             }
         };
-        Ok(Document { line, name, namespace, spec })
+        Ok(ResourceDocument { line, name, namespace, spec })
     }
 }
 
-pub(crate) fn parse(text: &str) -> Contents {
+pub(crate) fn parse_yaml_file(text: &str) -> ParsedFile {
     // The default budget allows only 1,024 documents. Its limits on aliases and nesting remain.
     let budget =
         serde_saphyr::budget! { max_documents: usize::MAX, max_nodes: usize::MAX, max_events: usize::MAX };
     let options = serde_saphyr::options! { budget: budget, with_snippet: false };
-    let mut contents = Contents::default();
+    let mut contents = ParsedFile::default();
     match serde_saphyr::from_multiple_with_options::<RawDocument>(text, options) {
         Ok(documents) => documents.into_iter().for_each(|document| document.add_to(&mut contents)),
         Err(error) => {
@@ -239,7 +239,7 @@ pub(crate) fn parse(text: &str) -> Contents {
                 }
                 _ => UserMessageFormatter.format_message(&error).into_owned(),
             };
-            contents.faults.push((line, fault));
+            contents.errors.push((line, fault));
         }
     }
     contents
@@ -262,21 +262,21 @@ mod tests {
         let expected = Spec::Stream(StreamSpec { partitions: Some(8), ..StreamSpec::default() });
         let with_empty_documents = format!("# comment\n---\n---\n{STREAM}  labels:\n---\n");
         for text in [STREAM, &STREAM.replace('\n', "\r\n"), &with_empty_documents, kubectl_list, spec_first] {
-            let contents = parse(text);
-            assert_eq!(contents.faults, [], "{text}");
+            let contents = parse_yaml_file(text);
+            assert_eq!(contents.errors, [], "{text}");
             let documents: Vec<_> =
                 contents.documents.iter().map(|row| (row.name.as_str(), &row.spec)).collect();
             assert_eq!(documents, [("orders", &expected)], "{text}");
         }
-        assert_eq!(parse(&format!("{STREAM}---\n").repeat(1100)).documents.len(), 1100);
+        assert_eq!(parse_yaml_file(&format!("{STREAM}---\n").repeat(1100)).documents.len(), 1100);
     }
 
     #[test]
     fn ignores_other_kinds() {
         let others = "apiVersion: apps/v1\nkind: Deployment\nspec: {replicas: 1}\n---\n\
              apiVersion: meridian.dev/v1alpha1\nkind: MeridianRegion\nspec: {nodes: 3}\n---\nimage: {tag: 1}\n";
-        let contents = parse(others);
-        assert_eq!((contents.documents, contents.faults), (vec![], vec![]));
+        let contents = parse_yaml_file(others);
+        assert_eq!((contents.documents, contents.errors), (vec![], vec![]));
         assert_eq!(contents.ignored_kinds, ["Deployment", "MeridianRegion", "no kind"]);
     }
 
@@ -292,10 +292,10 @@ mod tests {
             ("v1alpha1", "v2", 1, "v1alpha1"),
             ("kind", "Kind", 1, "kind is missing"),
         ] {
-            let contents = parse(&STREAM.replace(correct, mistake));
+            let contents = parse_yaml_file(&STREAM.replace(correct, mistake));
             let is_reported =
-                matches!(&contents.faults[..], [fault] if fault.0 == line && fault.1.contains(word));
-            assert!(is_reported, "{mistake}: {:?}", contents.faults);
+                matches!(&contents.errors[..], [fault] if fault.0 == line && fault.1.contains(word));
+            assert!(is_reported, "{mistake}: {:?}", contents.errors);
         }
     }
 }

@@ -3,10 +3,10 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use meridian_connect::target::ClusterTarget;
-use meridian_resources::{API_VERSION, Cluster, Error, Kind, ObjectId, Resource, Spec};
+use meridian_connect::target::ClusterConnectionFlags;
+use meridian_resources::{API_VERSION, ClusterReconciler, Error, Kind, ObjectId, Resource, Spec};
 use meridian_sdk::ClientOptions;
-use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::output;
 use meridian_types::{TenantName, counted, listed};
 use serde::Serialize;
@@ -15,19 +15,19 @@ use crate::failure::to_failure;
 use crate::json_layout;
 
 /// Leaves room for a numeric suffix within Kubernetes' limit of 253 characters.
-const MAX_NAME_LENGTH: usize = 240;
+const MAX_KUBERNETES_NAME_LENGTH: usize = 240;
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Document {
+struct ExportedDocument {
     api_version: &'static str,
     kind: &'static str,
-    metadata: Metadata,
+    metadata: ExportedMetadata,
     spec: Spec,
 }
 
 #[derive(Serialize)]
-struct Metadata {
+struct ExportedMetadata {
     name: String,
 }
 
@@ -36,23 +36,24 @@ struct Metadata {
 /// # Errors
 /// The tenant does not exist, or a call fails.
 pub async fn export(
-    target: &ClusterTarget,
+    target: &ClusterConnectionFlags,
     tenant: Option<TenantName>,
     region: Option<String>,
     timeout: Duration,
-) -> Outcome {
+) -> CommandOutcome {
     let client = match &region {
         Some(_) => target.region_client(region.clone(), timeout)?,
         None => target.tenant_client(TenantName::default(), timeout)?,
     };
     let admin = client.admin();
     let has_region = region.is_some() || target.region_client(None, timeout).is_ok();
-    let cluster = Cluster::new(client, ClientOptions { retry_for: timeout, ..ClientOptions::default() });
+    let cluster =
+        ClusterReconciler::new(client, ClientOptions { retry_for: timeout, ..ClientOptions::default() });
     let mut tenants = cluster.tenants().await.map_err(to_failure)?;
     if let Some(tenant) = &tenant {
         tenants.retain(|name| name == tenant);
         if tenants.is_empty() {
-            return Err(Failure::bad_input(format!(
+            return Err(CommandFailure::bad_input(format!(
                 "tenant {tenant} does not exist, or you have no permissions in it"
             )));
         }
@@ -62,7 +63,7 @@ pub async fn export(
         for kind in Kind::ALL {
             match Box::pin(cluster.export(tenant, kind)).await {
                 Ok(rows) => resources.extend(rows),
-                Err(error) if is_out_of_reach(&error) => {
+                Err(error) if is_denied_or_not_stored_here(&error) => {
                     eprintln!("meridian: skipped kind {} in tenant {tenant}: {error}", kind.as_str());
                 }
                 Err(error) => return Err(to_failure(error)),
@@ -90,12 +91,12 @@ pub async fn export(
             );
         }
     }
-    output::file(to_yaml(&resources)?.as_bytes())?;
-    Ok(Exit::Ok)
+    output::write_bytes_to_stdout(to_yaml(&resources)?.as_bytes())?;
+    Ok(CommandExitCode::Ok)
 }
 
 /// Whether the principal may not read the objects, or the connected region does not store them.
-fn is_out_of_reach(error: &Error) -> bool {
+fn is_denied_or_not_stored_here(error: &Error) -> bool {
     error.reason() == "PermissionDenied"
         || matches!(error, Error::Client(error) if error.allowed_regions().is_some())
 }
@@ -103,7 +104,7 @@ fn is_out_of_reach(error: &Error) -> bool {
 /// Returns a valid Kubernetes name that resembles the object's name.
 fn kubernetes_name(id: &ObjectId) -> String {
     let name = id.name.trim_start_matches("service:").to_ascii_lowercase();
-    let name: String = name.chars().take(MAX_NAME_LENGTH).collect();
+    let name: String = name.chars().take(MAX_KUBERNETES_NAME_LENGTH).collect();
     let label = |label: &str| {
         let words = label.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
         words.collect::<Vec<_>>().join("-")
@@ -112,12 +113,12 @@ fn kubernetes_name(id: &ObjectId) -> String {
     if labels.is_empty() { "unnamed".to_owned() } else { labels.join(".") }
 }
 
-fn to_yaml(resources: &[Resource]) -> Result<String, Failure> {
+fn to_yaml(resources: &[Resource]) -> Result<String, CommandFailure> {
     let (mut documents, mut names) = (Vec::new(), HashSet::new());
     for resource in resources {
         let (id, mut spec) = (resource.id(), resource.spec().clone());
         if let Spec::Schema(schema) = &mut spec
-            && let Some(text) = json_layout::indent(&schema.text)
+            && let Some(text) = json_layout::indent_json(&schema.text)
         {
             schema.text = text;
         }
@@ -141,11 +142,16 @@ fn to_yaml(resources: &[Resource]) -> Result<String, Failure> {
         if let Some(tenant) = tenant {
             *tenant = Some(id.tenant.to_string());
         }
-        let document =
-            Document { api_version: API_VERSION, kind: id.kind.as_str(), metadata: Metadata { name }, spec };
+        let document = ExportedDocument {
+            api_version: API_VERSION,
+            kind: id.kind.as_str(),
+            metadata: ExportedMetadata { name },
+            spec,
+        };
         let text = serde_saphyr::to_string(&document);
-        documents
-            .push(text.map_err(|error| Failure::bad_input(format!("cannot write {id} as YAML: {error}")))?);
+        documents.push(
+            text.map_err(|error| CommandFailure::bad_input(format!("cannot write {id} as YAML: {error}")))?,
+        );
     }
     Ok(documents.join("---\n"))
 }
@@ -156,7 +162,7 @@ mod tests {
 
     use super::*;
     use crate::files::SourceFile;
-    use crate::manifest::Documents;
+    use crate::manifest::ParsedDocuments;
 
     #[test]
     fn any_text_and_name_survives_export_and_parsing() {
@@ -188,7 +194,8 @@ mod tests {
             let resources = names.map(|name| stream(name, text));
             let yaml = to_yaml(&resources).unwrap();
             assert!(yaml.contains("name: orders-eu-2\n"), "{yaml}");
-            let manifest = Documents::parse(&[SourceFile { name: yaml.clone(), text: yaml }]).resolve(None);
+            let manifest =
+                ParsedDocuments::parse(&[SourceFile { name: yaml.clone(), text: yaml }]).resolve(None);
             assert_eq!(manifest.unwrap().resources, resources);
         }
     }

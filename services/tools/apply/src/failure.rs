@@ -3,41 +3,45 @@
 use std::fmt::Display;
 
 use meridian_resources::Error;
-use meridian_terminal::exit::{Exit, Failure};
-use meridian_terminal::human::{escape_lines, format_count};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure};
+use meridian_terminal::human::{escape_multiline_text, format_count};
 
 /// Number of problems that a command prints.
-const MAX_PROBLEMS: usize = 20;
+const MAX_PRINTED_PROBLEMS: usize = 20;
 
-pub(crate) fn to_failure(error: Error) -> Failure {
+pub(crate) fn to_failure(error: Error) -> CommandFailure {
     match error {
         Error::Client(error) => error.into(),
-        Error::Invalid(message) | Error::TenantNotAllowed(message) => Failure::bad_input(message),
-        other => Failure { exit_code: Exit::Rejected, message: other.to_string() },
+        Error::InvalidSpec(message) | Error::TenantNotAllowed(message) => CommandFailure::bad_input(message),
+        other => CommandFailure { exit_code: CommandExitCode::Rejected, message: other.to_string() },
     }
 }
 
 /// Problems that are reported together.
 #[derive(Debug, Default)]
-pub(crate) struct Problems(Vec<(String, Failure)>);
+pub(crate) struct FailureList(Vec<(String, CommandFailure)>);
 
-impl Problems {
+impl FailureList {
     /// `context` is a position in a file, or the name of an object.
     pub(crate) fn add(&mut self, context: impl Display, error: Error) {
         self.0.push((context.to_string(), to_failure(error)));
     }
 
     pub(crate) fn add_invalid(&mut self, context: impl Display, fault: impl Display) {
-        self.add(context, Error::Invalid(fault.to_string()));
+        self.add(context, Error::InvalidSpec(fault.to_string()));
     }
 
     /// Fails with all problems, followed by `consequence`, and with the exit code of the first one.
-    pub(crate) fn check(self, consequence: &str) -> Result<(), Failure> {
+    pub(crate) fn fail_if_any(self, consequence: &str) -> Result<(), CommandFailure> {
         let Some((_, first)) = self.0.first() else { return Ok(()) };
         // An outage or a missing key fails every resource in the same way. The request ID is on a later line.
         let is_one_cause =
             self.0.iter().all(|(_, failure)| failure.message.lines().next() == first.message.lines().next());
-        let shown = if is_one_cause && first.exit_code != Exit::BadInput { 1 } else { MAX_PROBLEMS };
+        let shown = if is_one_cause && first.exit_code != CommandExitCode::BadInput {
+            1
+        } else {
+            MAX_PRINTED_PROBLEMS
+        };
         let problems = self.0.iter().take(shown);
         let mut lines: Vec<String> =
             problems.map(|(context, failure)| format!("{context}: {}", failure.message)).collect();
@@ -45,6 +49,6 @@ impl Problems {
             lines.push(format!("and {} more", format_count((self.0.len() - shown) as u64)));
         }
         lines.push(consequence.to_owned());
-        Err(Failure { exit_code: first.exit_code, message: escape_lines(&lines.join("\n")) })
+        Err(CommandFailure { exit_code: first.exit_code, message: escape_multiline_text(&lines.join("\n")) })
     }
 }

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
-use meridian_terminal::exit::Failure;
+use meridian_terminal::exit::CommandFailure;
 
 pub(crate) struct SourceFile {
     /// The name in messages.
@@ -13,38 +13,40 @@ pub(crate) struct SourceFile {
 }
 
 /// Reads files, standard input (`-`), and the `.yaml` and `.yml` files below directories, each once.
-pub(crate) fn read_all(paths: &[PathBuf]) -> Result<Vec<SourceFile>, Failure> {
+pub(crate) fn read_source_files(paths: &[PathBuf]) -> Result<Vec<SourceFile>, CommandFailure> {
     let (mut files, mut visited) = (Vec::new(), HashSet::new());
     for path in paths {
         if path.as_os_str() == "-" {
             let name = "standard input".to_owned();
             let mut bytes = Vec::new();
-            let text = io::stdin().read_to_end(&mut bytes).and_then(|_| meridian_files::decode_text(&bytes));
-            files.push(SourceFile { text: text.map_err(|error| read_failure(&name, &error))?, name });
+            let text = io::stdin()
+                .read_to_end(&mut bytes)
+                .and_then(|_| meridian_files::decode_utf8_or_utf16(&bytes));
+            files.push(SourceFile { text: text.map_err(|error| to_read_failure(&name, &error))?, name });
         } else {
-            read_path(path, &mut visited, &mut files)?;
+            read_file_or_directory(path, &mut visited, &mut files)?;
         }
     }
     Ok(files)
 }
 
-fn read_failure(name: &str, error: &io::Error) -> Failure {
-    Failure::bad_input(format!("cannot read {name}: {error}"))
+fn to_read_failure(name: &str, error: &io::Error) -> CommandFailure {
+    CommandFailure::bad_input(format!("cannot read {name}: {error}"))
 }
 
-fn read_path(
+fn read_file_or_directory(
     path: &Path,
     visited: &mut HashSet<PathBuf>,
     files: &mut Vec<SourceFile>,
-) -> Result<(), Failure> {
+) -> Result<(), CommandFailure> {
     let name = path.display().to_string();
-    let failure = |error: io::Error| read_failure(&name, &error);
+    let failure = |error: io::Error| to_read_failure(&name, &error);
     // A pipe, as in `-f <(kustomize build)`, has no canonical path.
     if !visited.insert(path.canonicalize().unwrap_or_else(|_| path.to_owned())) {
         return Ok(());
     }
     if !path.is_dir() {
-        let text = meridian_files::read_text(path).map_err(failure)?;
+        let text = meridian_files::read_text_file(path).map_err(failure)?;
         files.push(SourceFile { name, text });
         return Ok(());
     }
@@ -55,7 +57,7 @@ fn read_path(
         let file_name = entry.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
         let is_yaml = file_name.ends_with(".yaml") || file_name.ends_with(".yml");
         if !file_name.starts_with('.') && (is_yaml || entry.is_dir()) {
-            read_path(&entry, visited, files)?;
+            read_file_or_directory(&entry, visited, files)?;
         }
     }
     Ok(())

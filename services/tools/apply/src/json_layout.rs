@@ -4,7 +4,7 @@
 use serde::de::IgnoredAny;
 
 /// Returns a JSON object or array with one member on each line, or `None` for any other text.
-pub(crate) fn indent(json: &str) -> Option<String> {
+pub(crate) fn indent_json(json: &str) -> Option<String> {
     if !json.trim_start().starts_with(['{', '[']) || serde_json::from_str::<IgnoredAny>(json).is_err() {
         return None;
     }
@@ -39,7 +39,10 @@ mod tests {
     #[test]
     fn changes_only_whitespace_outside_strings() {
         let expected = "{\n  \"z\": [\n    1.50,\n    {}\n  ],\n  \"a\": \"{\\\", \\\\\"\n}\n";
-        assert_eq!(indent(r#"{"z":[1.50, { }],"a":"{\", \\"}"#).as_deref(), Some(expected));
-        assert_eq!([indent("syntax = \"proto3\";"), indent("{"), indent("1")], [None, None, None]);
+        assert_eq!(indent_json(r#"{"z":[1.50, { }],"a":"{\", \\"}"#).as_deref(), Some(expected));
+        assert_eq!(
+            [indent_json("syntax = \"proto3\";"), indent_json("{"), indent_json("1")],
+            [None, None, None]
+        );
     }
 }

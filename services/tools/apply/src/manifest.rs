@@ -4,24 +4,24 @@ use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap};
 
 use meridian_resources::{Error, Kind, Resource, Spec};
-use meridian_terminal::exit::Failure;
+use meridian_terminal::exit::CommandFailure;
 use meridian_types::{TenantName, counted, listed};
 
-use crate::document::{self, Document};
-use crate::failure::Problems;
+use crate::document::{self, ResourceDocument};
+use crate::failure::FailureList;
 use crate::files::SourceFile;
 
-pub(crate) const NOTHING_CHANGED: &str = "nothing was changed";
+pub(crate) const NOTHING_CHANGED_MESSAGE: &str = "nothing was changed";
 
 /// The documents of all files.
-pub(crate) struct Documents {
+pub(crate) struct ParsedDocuments {
     /// Each document, with its position as `FILE:LINE`.
-    documents: Vec<(String, Document)>,
+    documents: Vec<(String, ResourceDocument)>,
     /// The tenants that list each namespace.
-    namespaces: HashMap<String, Vec<TenantName>>,
+    tenants_by_namespace: HashMap<String, Vec<TenantName>>,
     ignored_kinds: Vec<String>,
     /// The position and description of each syntax error.
-    faults: Vec<(String, String)>,
+    syntax_errors: Vec<(String, String)>,
 }
 
 /// The validated resources of all files.
@@ -29,58 +29,59 @@ pub(crate) struct Documents {
 pub(crate) struct Manifest {
     pub resources: Vec<Resource>,
     /// The position of each resource as `FILE:LINE`, by the text of its ID.
-    pub positions: HashMap<String, String>,
+    pub source_locations: HashMap<String, String>,
 }
 
-impl Documents {
+impl ParsedDocuments {
     pub(crate) fn parse(files: &[SourceFile]) -> Self {
-        let (mut documents, mut ignored_kinds, mut faults) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut documents, mut ignored_kinds, mut syntax_errors) = (Vec::new(), Vec::new(), Vec::new());
         for SourceFile { name, text } in files {
-            let contents = document::parse(text);
-            faults.extend(contents.faults.into_iter().map(|(line, fault)| (format!("{name}:{line}"), fault)));
+            let contents = document::parse_yaml_file(text);
+            syntax_errors
+                .extend(contents.errors.into_iter().map(|(line, fault)| (format!("{name}:{line}"), fault)));
             documents.extend(contents.documents.into_iter().map(|row| (format!("{name}:{}", row.line), row)));
             ignored_kinds.extend(contents.ignored_kinds);
         }
-        let mut namespaces: HashMap<String, Vec<TenantName>> = HashMap::new();
+        let mut tenants_by_namespace: HashMap<String, Vec<TenantName>> = HashMap::new();
         for (_, document) in &documents {
             if let Spec::Tenant(spec) = &document.spec
                 && let Ok(tenant) = TenantName::new(spec.name.as_deref().unwrap_or(document.name.as_str()))
             {
                 for namespace in BTreeSet::from_iter(&spec.namespaces) {
-                    namespaces.entry(namespace.clone()).or_default().push(tenant.clone());
+                    tenants_by_namespace.entry(namespace.clone()).or_default().push(tenant.clone());
                 }
             }
         }
-        Self { documents, namespaces, ignored_kinds, faults }
+        Self { documents, tenants_by_namespace, ignored_kinds, syntax_errors }
     }
 
-    pub(crate) fn ignored_notice(&self) -> Option<String> {
+    pub(crate) fn ignored_documents_notice(&self) -> Option<String> {
         let kinds = BTreeSet::from_iter(&self.ignored_kinds);
         let documents = counted(self.ignored_kinds.len(), "document");
         (!kinds.is_empty()).then(|| format!("ignored {documents} of other kinds: {}", listed(kinds)))
     }
 
     /// Returns the tenant that the files determine for a document, if any.
-    fn tenant_of(&self, document: &Document) -> Result<Option<TenantName>, Error> {
+    fn tenant_of(&self, document: &ResourceDocument) -> Result<Option<TenantName>, Error> {
         if let Some(namespace) = &document.namespace
             && document.spec.kind() != Kind::Tenant
         {
-            if let Some(tenants) = self.namespaces.get(namespace) {
+            if let Some(tenants) = self.tenants_by_namespace.get(namespace) {
                 return document.spec.select_tenant(namespace, tenants).map(Some);
             }
             // A misspelled namespace must not select the default tenant, which `--prune` would then empty.
-            if !self.namespaces.is_empty() && document.spec.tenant().is_none() {
-                return Err(Error::Invalid(format!(
+            if !self.tenants_by_namespace.is_empty() && document.spec.tenant().is_none() {
+                return Err(Error::InvalidSpec(format!(
                     "no MeridianTenant in the files lists namespace {namespace}; correct it, or set spec.tenant"
                 )));
             }
         }
         let tenant = document.spec.tenant().map(TenantName::new).transpose();
-        tenant.map_err(|error| Error::Invalid(format!("spec.tenant: {error}")))
+        tenant.map_err(|error| Error::InvalidSpec(format!("spec.tenant: {error}")))
     }
 
     pub(crate) fn needs_default_tenant(&self) -> bool {
-        let is_needed = |document: &Document| {
+        let is_needed = |document: &ResourceDocument| {
             document.spec.kind() != Kind::Tenant && self.tenant_of(document) == Ok(None)
         };
         self.documents.iter().any(|(_, document)| is_needed(document))
@@ -88,19 +89,19 @@ impl Documents {
 
     /// Validates all documents. Those whose tenant the files do not determine get `default_tenant`. Without one, they
     /// get the placeholder `TENANT`, and the result serves only as a check.
-    pub(crate) fn resolve(&self, default_tenant: Option<&TenantName>) -> Result<Manifest, Failure> {
+    pub(crate) fn resolve(&self, default_tenant: Option<&TenantName>) -> Result<Manifest, CommandFailure> {
         let default_tenant =
             default_tenant.cloned().unwrap_or_else(|| TenantName::new("TENANT").unwrap_or_default());
-        let (mut manifest, mut problems) = (Manifest::default(), Problems::default());
-        for (position, fault) in &self.faults {
+        let (mut manifest, mut problems) = (Manifest::default(), FailureList::default());
+        for (position, fault) in &self.syntax_errors {
             problems.add_invalid(position, fault);
         }
         for (position, document) in &self.documents {
-            let Document { name, spec, .. } = document;
+            let ResourceDocument { name, spec, .. } = document;
             let tenant =
                 self.tenant_of(document).map(|tenant| tenant.unwrap_or_else(|| default_tenant.clone()));
             match tenant.and_then(|tenant| Resource::new(name, &tenant, spec.clone())) {
-                Ok(resource) => match manifest.positions.entry(resource.id().to_string()) {
+                Ok(resource) => match manifest.source_locations.entry(resource.id().to_string()) {
                     Entry::Occupied(first) => {
                         let fault = format!(
                             "{} is already declared at {}; remove one of them",
@@ -117,11 +118,11 @@ impl Documents {
                 Err(error) => problems.add(format!("{position}: {} {name}", spec.kind().as_str()), error),
             }
         }
-        problems.check(NOTHING_CHANGED)?;
+        problems.fail_if_any(NOTHING_CHANGED_MESSAGE)?;
         if manifest.resources.is_empty() {
-            return Err(Failure::bad_input(format!(
+            return Err(CommandFailure::bad_input(format!(
                 "the files contain no Meridian resources; check --filename. In a directory, only .yaml and .yml files \
-                 are read\n{NOTHING_CHANGED}"
+                 are read\n{NOTHING_CHANGED_MESSAGE}"
             )));
         }
         Ok(manifest)
@@ -130,7 +131,7 @@ impl Documents {
 
 /// Builds a manifest from lines of the form `KIND METADATA; SPEC`, such as `Stream {name: a}; {partitions: 1}`.
 #[cfg(test)]
-pub(crate) fn test_manifest(lines: &[&str]) -> Result<Manifest, Failure> {
+pub(crate) fn test_manifest(lines: &[&str]) -> Result<Manifest, CommandFailure> {
     let document = |line: &&str| {
         let (kind, rest) = line.split_once(' ').unwrap();
         let (metadata, spec) = rest.split_once("; ").unwrap_or((rest, "{}"));
@@ -139,7 +140,7 @@ pub(crate) fn test_manifest(lines: &[&str]) -> Result<Manifest, Failure> {
         )
     };
     let file = SourceFile { name: "a.yaml".to_owned(), text: lines.iter().map(document).collect() };
-    Documents::parse(&[file]).resolve(Some(&TenantName::default()))
+    ParsedDocuments::parse(&[file]).resolve(Some(&TenantName::default()))
 }
 
 #[cfg(test)]

@@ -5,15 +5,15 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
-use meridian_resources::{Cluster, Kind, ObjectId, Resource, Spec};
-use meridian_terminal::exit::Failure;
+use meridian_resources::{ClusterReconciler, Kind, ObjectId, Resource, Spec};
+use meridian_terminal::exit::CommandFailure;
 use meridian_types::{TenantName, counted, listed};
 
 use crate::failure::to_failure;
 use crate::manifest::Manifest;
 
 #[derive(Debug, Default)]
-pub(crate) struct Selection {
+pub(crate) struct PruneSelection {
     pub deletions: Vec<Resource>,
     /// Says which undeclared objects are kept, and why.
     pub notices: Vec<String>,
@@ -21,17 +21,21 @@ pub(crate) struct Selection {
 
 /// The contents of the tenants that the files use.
 #[derive(Debug, Default)]
-pub(crate) struct Existing {
+pub(crate) struct ExistingObjects {
     objects: Vec<Resource>,
     /// Dead-letter streams of the queues in all regions. Read only for tenants that may lose a stream.
     dead_letter_streams: Vec<ObjectId>,
 }
 
 /// Reads all objects in the tenants of the files.
-pub(crate) async fn existing_objects(cluster: &Cluster, manifest: &Manifest) -> Result<Existing, Failure> {
+pub(crate) async fn existing_objects(
+    cluster: &ClusterReconciler,
+    manifest: &Manifest,
+) -> Result<ExistingObjects, CommandFailure> {
     let tenants: BTreeSet<&TenantName> = manifest.resources.iter().map(|row| &row.id().tenant).collect();
-    let (declared_kinds, mut existing) = (declared_kinds(manifest), Existing::default());
-    let may_be_pruned = |row: &Resource| !is_declared(manifest, row) && !is_generated_stream(row);
+    let (declared_kinds, mut existing) = (declared_kinds(manifest), ExistingObjects::default());
+    let may_be_pruned =
+        |row: &Resource| !is_declared_in_manifest(manifest, row) && !is_dead_letter_stream(row);
     for tenant in tenants {
         for kind in Kind::ALL.into_iter().filter(|kind| *kind != Kind::Tenant) {
             match cluster.export(tenant, kind).await {
@@ -56,12 +60,12 @@ pub(crate) async fn existing_objects(cluster: &Cluster, manifest: &Manifest) -> 
     Ok(existing)
 }
 
-fn is_declared(manifest: &Manifest, resource: &Resource) -> bool {
-    manifest.positions.contains_key(&resource.id().to_string())
+fn is_declared_in_manifest(manifest: &Manifest, resource: &Resource) -> bool {
+    manifest.source_locations.contains_key(&resource.id().to_string())
 }
 
 /// Queues create these dead-letter streams, and files do not usually declare them.
-fn is_generated_stream(resource: &Resource) -> bool {
+fn is_dead_letter_stream(resource: &Resource) -> bool {
     let Spec::Stream(stream) = resource.spec() else { return false };
     stream.dead_letters_of.is_some()
         || resource.id().name.rsplit_once('.').is_some_and(|(_, end)| end == "dead")
@@ -72,7 +76,7 @@ fn declared_kinds(manifest: &Manifest) -> HashSet<(&TenantName, Kind)> {
 }
 
 /// Returns the objects that a resource uses without needing them to exist first.
-fn used_objects(resource: &Resource) -> Vec<ObjectId> {
+fn non_blocking_dependencies(resource: &Resource) -> Vec<ObjectId> {
     let id = resource.id();
     let object = |kind: Kind, name: String| ObjectId { kind, tenant: id.tenant.clone(), name };
     match resource.spec() {
@@ -98,20 +102,25 @@ fn used_objects(resource: &Resource) -> Vec<ObjectId> {
 }
 
 /// Selects among the `existing` objects. `callers` are the principal that runs the command and its groups.
-pub(crate) fn select(manifest: &Manifest, existing: Existing, callers: &[String]) -> Selection {
+pub(crate) fn select_objects_to_prune(
+    manifest: &Manifest,
+    existing: ExistingObjects,
+    callers: &[String],
+) -> PruneSelection {
     let is_caller = |principal: &str| callers.iter().any(|caller| caller == principal);
     let declared_kinds = declared_kinds(manifest);
-    let used = manifest.resources.iter().flat_map(used_objects).chain(existing.dead_letter_streams);
+    let used =
+        manifest.resources.iter().flat_map(non_blocking_dependencies).chain(existing.dead_letter_streams);
     let needed = manifest.resources.iter().flat_map(Resource::dependencies).chain(used);
     let needed: HashSet<String> = needed.map(|id| id.to_string()).collect();
     let in_use = |tenant: &TenantName| format!("other resources of tenant {tenant} use them");
     let mut deletions = Vec::new();
     // Each undeclared object that stays, with the reason for its notice.
     let mut retained: Vec<(Resource, Option<String>)> = Vec::new();
-    for resource in existing.objects.into_iter().filter(|row| !is_declared(manifest, row)) {
+    for resource in existing.objects.into_iter().filter(|row| !is_declared_in_manifest(manifest, row)) {
         let ObjectId { kind, tenant, name } = resource.id().clone();
         let reason = match resource.spec() {
-            _ if is_generated_stream(&resource) => None,
+            _ if is_dead_letter_stream(&resource) => None,
             _ if !declared_kinds.contains(&(&tenant, kind)) => {
                 Some(format!("the files declare none in tenant {tenant}"))
             }
@@ -140,11 +149,14 @@ pub(crate) fn select(manifest: &Manifest, existing: Existing, callers: &[String]
         // A stream is deleted with its groups, and an account with its grants.
         if kind != Kind::Stream && dependencies.iter().any(|id| deleted_owners.contains(&id.to_string())) {
             // The plan then rejects the deletion before it changes anything.
-            deletions.extend(is_protected(&resource).then_some(resource));
+            deletions.extend(has_deletion_protection(&resource).then_some(resource));
             continue;
         }
         // A stream rejects events without its subjects, and a schema needs its references.
-        for id in dependencies.into_iter().chain(used_objects(&resource)).filter(|id| id.kind == Kind::Schema)
+        for id in dependencies
+            .into_iter()
+            .chain(non_blocking_dependencies(&resource))
+            .filter(|id| id.kind == Kind::Schema)
         {
             if let Some(index) = deletions.iter().position(|row| *row.id() == id) {
                 retained.push((deletions.remove(index), Some(in_use(&id.tenant))));
@@ -159,10 +171,10 @@ pub(crate) fn select(manifest: &Manifest, existing: Existing, callers: &[String]
         let count = counted(names.len(), &format!("undeclared {}", kind.noun()));
         format!("--prune keeps {count} ({}{more}): {reason}", listed(names.iter().take(3)))
     });
-    Selection { deletions, notices: notices.collect() }
+    PruneSelection { deletions, notices: notices.collect() }
 }
 
-pub(crate) fn is_protected(resource: &Resource) -> bool {
+pub(crate) fn has_deletion_protection(resource: &Resource) -> bool {
     match resource.spec() {
         Spec::Stream(stream) => stream.deletion_protection,
         Spec::Group(group) => group.deletion_protection,
@@ -175,13 +187,13 @@ mod tests {
     use super::*;
     use crate::manifest::test_manifest;
 
-    fn selection(declared: &[&str], existing: &[&str]) -> Selection {
+    fn selection(declared: &[&str], existing: &[&str]) -> PruneSelection {
         let objects = test_manifest(existing).unwrap().resources;
         let queues = objects.iter().filter(|row| row.id().kind == Kind::Group);
-        let dead_letter_streams = queues.flat_map(used_objects).collect();
-        select(
+        let dead_letter_streams = queues.flat_map(non_blocking_dependencies).collect();
+        select_objects_to_prune(
             &test_manifest(declared).unwrap(),
-            Existing { objects, dead_letter_streams },
+            ExistingObjects { objects, dead_letter_streams },
             &["service:ci".to_owned(), "group:CI jobs".to_owned()],
         )
     }

@@ -19,16 +19,18 @@ const MARKER_FILE: &str = "meridian-backup.json";
 const BACKUPS_DIR: &str = "backups";
 const STREAMS_DIR: &str = "streams";
 /// The size of the first read from a pack when only its index is needed.
-const INDEX_READ_BYTES: u64 = 64 * 1024;
+const INITIAL_INDEX_READ_BYTES: u64 = 64 * 1024;
 /// The number of objects fetched concurrently, so that the next one downloads while one is processed.
-const CONCURRENT_OBJECT_READS: usize = 2;
+const MAX_CONCURRENT_OBJECT_READS: usize = 2;
 /// The number of pack indexes that are read concurrently.
-const CONCURRENT_INDEX_READS: usize = 16;
+const MAX_CONCURRENT_INDEX_READS: usize = 16;
 
 #[derive(Debug, Serialize, Deserialize)]
 struct MarkerFile {
-    format: u32,
-    cluster: String,
+    #[serde(rename = "format")]
+    format_version: u32,
+    #[serde(rename = "cluster")]
+    cluster_id: String,
 }
 
 /// The backups of one cluster.
@@ -45,7 +47,7 @@ impl Archive {
     /// Opens the archive of `cluster`, or creates one if the location is empty.
     pub async fn open_or_create(location: &BackupLocation, cluster: &str) -> Result<Self, BackupError> {
         let name = location.name();
-        let archive = match Self::find(location).await? {
+        let archive = match Self::open_if_exists(location).await? {
             Some(archive) => archive,
             None => {
                 if let Some(foreign_entry) = location.any_entry_name().await? {
@@ -53,9 +55,9 @@ impl Archive {
                         "cannot store backups in {name}: it already contains other files, such as \
                          {foreign_entry}; choose an empty location"
                     );
-                    return Err(BackupError::Input(message));
+                    return Err(BackupError::InvalidInput(message));
                 }
-                let marker = MarkerFile { format: FORMAT_VERSION, cluster: cluster.to_owned() };
+                let marker = MarkerFile { format_version: FORMAT_VERSION, cluster_id: cluster.to_owned() };
                 let bytes = serde_json::to_vec(&marker).expect("a marker serialises to JSON");
                 location.write_if_absent(MARKER_FILE, bytes.into()).await?;
                 Self { location: location.clone(), cluster_id: cluster.to_owned() }
@@ -64,7 +66,7 @@ impl Archive {
         if archive.cluster_id == cluster {
             return Ok(archive);
         }
-        Err(BackupError::Input(format!(
+        Err(BackupError::InvalidInput(format!(
             "{name} contains backups of another cluster ({}), not of cluster {cluster}: choose another location",
             archive.cluster_id
         )))
@@ -73,21 +75,25 @@ impl Archive {
     /// Opens an existing archive.
     pub async fn open(location: &BackupLocation) -> Result<Self, BackupError> {
         let not_found_error = || {
-            BackupError::Input(format!("{} contains no backups: {MARKER_FILE} is missing", location.name()))
+            BackupError::InvalidInput(format!(
+                "{} contains no backups: {MARKER_FILE} is missing",
+                location.name()
+            ))
         };
-        Self::find(location).await?.ok_or_else(not_found_error)
+        Self::open_if_exists(location).await?.ok_or_else(not_found_error)
     }
 
-    async fn find(location: &BackupLocation) -> Result<Option<Self>, BackupError> {
+    async fn open_if_exists(location: &BackupLocation) -> Result<Option<Self>, BackupError> {
         let Some(bytes) = location.read(MARKER_FILE).await? else { return Ok(None) };
-        let invalid_marker_error =
-            |reason: String| BackupError::Input(format!("{MARKER_FILE} in {}: {reason}", location.name()));
+        let invalid_marker_error = |reason: String| {
+            BackupError::InvalidInput(format!("{MARKER_FILE} in {}: {reason}", location.name()))
+        };
         let marker: MarkerFile =
             serde_json::from_slice(&bytes).map_err(|error| invalid_marker_error(error.to_string()))?;
-        if !(1..=FORMAT_VERSION).contains(&marker.format) {
-            return Err(invalid_marker_error(newer_format_message(marker.format)));
+        if !(1..=FORMAT_VERSION).contains(&marker.format_version) {
+            return Err(invalid_marker_error(newer_format_message(marker.format_version)));
         }
-        Ok(Some(Self { location: location.clone(), cluster_id: marker.cluster }))
+        Ok(Some(Self { location: location.clone(), cluster_id: marker.cluster_id }))
     }
 
     /// Returns the numbers of the completed backups in ascending order.
@@ -109,7 +115,7 @@ impl Archive {
                 self.location.name(),
                 available_numbers.join(", ")
             );
-            return Err(BackupError::Input(message));
+            return Err(BackupError::InvalidInput(message));
         }
         match number.or(numbers.last().copied()) {
             Some(number) => self.manifest(number).await.map(Some),
@@ -124,7 +130,7 @@ impl Archive {
         Manifest::from_bytes(&bytes).map_err(|reason| match reason {
             // Tell the user to keep the manifest. If the manifest were removed, pruning would delete the data files
             // (packs) that only this backup uses.
-            ManifestError::NewerFormat(format) => BackupError::Input(format!(
+            ManifestError::NewerFormat(format) => BackupError::InvalidInput(format!(
                 "{name} in {location}: {}. Do not remove the file; you can restore earlier backups with --backup",
                 newer_format_message(format)
             )),
@@ -146,14 +152,14 @@ impl Archive {
             let archive = archive.clone();
             join_task(tokio::spawn(async move { archive.manifest(number).await }))
         };
-        stream::iter(numbers).map(read_manifest).buffered(CONCURRENT_OBJECT_READS)
+        stream::iter(numbers).map(read_manifest).buffered(MAX_CONCURRENT_OBJECT_READS)
     }
 
     /// Reads the manifest of backup `number`, or of the latest backup. Fails if there is no backup yet.
     pub async fn require_backup(&self, number: Option<u64>) -> Result<Manifest, BackupError> {
         let not_found_error = || {
             let name = self.location.name();
-            BackupError::Input(format!(
+            BackupError::InvalidInput(format!(
                 "{name} has no complete backup yet: run `meridian backup create` and let it finish"
             ))
         };
@@ -162,18 +168,21 @@ impl Archive {
 
     /// Completes a backup by writing its manifest, which must be the backup's last write.
     pub async fn commit_backup(&self, manifest: &Manifest) -> Result<(), BackupError> {
-        let (name, location) = (manifest_name(manifest.number), self.location.name());
+        let (name, location) = (manifest_name(manifest.backup_number), self.location.name());
         // Accept the backup only if its number is the highest so far. A lower number can be unused only because an
         // earlier backup with that number was pruned, and that pruning may also have deleted this backup's packs.
-        let is_newest =
-            self.backup_numbers().await?.last().is_none_or(|latest_number| *latest_number < manifest.number);
+        let is_newest = self
+            .backup_numbers()
+            .await?
+            .last()
+            .is_none_or(|latest_number| *latest_number < manifest.backup_number);
         if is_newest && self.location.write_if_absent(&name, manifest.to_bytes()).await? {
             return Ok(());
         }
-        Err(BackupError::Input(format!(
+        Err(BackupError::InvalidInput(format!(
             "cannot record this backup: another process has just created backup {} in {location}; run the \
              command again to back up newer data",
-            manifest.number
+            manifest.backup_number
         )))
     }
 
@@ -208,7 +217,7 @@ impl Archive {
     }
 
     /// Reads a pack and returns an error message if it differs from what was written.
-    pub async fn check_pack(
+    pub async fn find_pack_damage(
         &self,
         stream: StreamId,
         entry: &PackEntry,
@@ -241,13 +250,13 @@ impl Archive {
             }))
         };
         let leftover_packs =
-            stored_packs.get(&stream).into_iter().flatten().filter(|entry| entry.backup == backup);
+            stored_packs.get(&stream).into_iter().flatten().filter(|entry| entry.backup_number == backup);
         let packs: Vec<Option<_>> = stream::iter(leftover_packs.cloned().map(read_pack_index))
-            .buffered(CONCURRENT_INDEX_READS)
+            .buffered(MAX_CONCURRENT_INDEX_READS)
             .try_collect()
             .await?;
         // An unreadable pack is skipped, so its events are copied again.
-        Ok(chain::longest_chain(previous_hash, packs.into_iter().flatten().collect()))
+        Ok(chain::longest_pack_chain(previous_hash, packs.into_iter().flatten().collect()))
     }
 
     /// Reads a pack's index without verifying it against the batches. Returns `None` if the object is not a pack.
@@ -257,12 +266,12 @@ impl Archive {
         entry: &PackEntry,
     ) -> Result<Option<PackIndex>, BackupError> {
         let name = pack_name(stream, entry);
-        let mut prefix = self.location.read_prefix(&name, INDEX_READ_BYTES).await?;
+        let mut prefix = self.location.read_prefix(&name, INITIAL_INDEX_READ_BYTES).await?;
         let Ok(index_end_byte) = pack::index_end_byte(&prefix) else { return Ok(None) };
         if index_end_byte > prefix.len() {
             prefix = self.location.read_prefix(&name, index_end_byte as u64).await?;
         }
-        Ok(pack::parse_index(&prefix).ok())
+        Ok(pack::parse_pack_index(&prefix).ok())
     }
 
     /// Reads the packs of a stream in order. The outer `Result` reports a failure to read from the backup location. The
@@ -282,7 +291,9 @@ impl Archive {
                     .map_err(|reason| format!("{name}: {reason}")))
             }))
         };
-        stream::iter(stream.packs.iter().zip(predecessors)).map(read_pack).buffered(CONCURRENT_OBJECT_READS)
+        stream::iter(stream.packs.iter().zip(predecessors))
+            .map(read_pack)
+            .buffered(MAX_CONCURRENT_OBJECT_READS)
     }
 
     /// Removes the manifests of `backups`, and then `packs`.
@@ -302,7 +313,7 @@ fn verify_and_parse_pack(
     if pack.index.stream != stream {
         return Err("the backup file belongs to another stream".to_owned());
     }
-    if pack.index.after != previous_hash {
+    if pack.index.previous_pack_hash != previous_hash {
         return Err(
             "the backup is damaged: events are missing between this backup file and the previous file"
                 .to_owned(),
@@ -314,7 +325,7 @@ fn verify_and_parse_pack(
 /// Returns a pack's bytes if their length and hash match `entry`.
 fn verify_checksum(entry: &PackEntry, bytes: Option<Bytes>) -> Result<Bytes, String> {
     let bytes = bytes.ok_or("the file is missing")?;
-    if bytes.len() as u64 != entry.bytes || blake3::hash(&bytes).to_hex().as_str() != entry.blake3 {
+    if bytes.len() as u64 != entry.size_bytes || blake3::hash(&bytes).to_hex().as_str() != entry.blake3 {
         return Err("the file has changed since it was written".to_owned());
     }
     Ok(bytes)
@@ -325,13 +336,13 @@ fn manifest_name(number: u64) -> String {
 }
 
 fn pack_name(stream: StreamId, entry: &PackEntry) -> String {
-    format!("{STREAMS_DIR}/{stream}/{:08}-{}", entry.backup, entry.blake3)
+    format!("{STREAMS_DIR}/{stream}/{:08}-{}", entry.backup_number, entry.blake3)
 }
 
 /// Parses an object name under `streams/`.
-fn parse_pack_name(name: &str, bytes: u64) -> Option<(StreamId, PackEntry)> {
+fn parse_pack_name(name: &str, size_bytes: u64) -> Option<(StreamId, PackEntry)> {
     let (stream, pack) = name.split_once('/')?;
     let (backup, blake3) = pack.split_once('-')?;
-    let entry = PackEntry { backup: backup.parse().ok()?, blake3: blake3.to_owned(), bytes };
+    let entry = PackEntry { backup_number: backup.parse().ok()?, blake3: blake3.to_owned(), size_bytes };
     Some((StreamId(stream.parse().ok()?), entry))
 }

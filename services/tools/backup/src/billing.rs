@@ -64,7 +64,7 @@ macro_rules! define_terms {
             /// Retains only the resources that belong to `tenant`.
             pub fn of_tenant(mut self, tenant: &str) -> Self {
                 $(self.$field.retain(|row| row.owning_tenant() == Some(tenant));)*
-                Self { window_ms: self.window_ms.filter(|_| self.has_metered_quota()), as_of: None, ..self }
+                Self { window_ms: self.window_ms.filter(|_| self.has_storage_or_mirror_quota()), as_of: None, ..self }
             }
 
             /// Removes the resources that also exist in `existing`.
@@ -73,7 +73,7 @@ macro_rules! define_terms {
                 self.$field.retain(|row| !names.contains(&row.describe()));)*
                 // Metering is also known to be enabled if a quota limits stored or mirrored bytes. Check for such a
                 // quota too, because a tenant's owner can see quotas but not the usage stream.
-                let is_metered = existing.window_ms.is_some() || existing.has_metered_quota();
+                let is_metered = existing.window_ms.is_some() || existing.has_storage_or_mirror_quota();
                 Self { window_ms: self.window_ms.filter(|_| !is_metered), ..self }
             }
 
@@ -160,12 +160,16 @@ impl Terms {
             return Ok(None);
         }
         let can_list_all = client.admin().check_access(None, "manage-billing", "cluster").await?.allowed;
-        Ok(Some(if can_list_all { visible_config } else { Self::carry_over(previous_number, previous) }))
+        Ok(Some(if can_list_all {
+            visible_config
+        } else {
+            Self::carry_over_from_previous(previous_number, previous)
+        }))
     }
 
     /// Reuses the previous backup's billing configuration when the credentials cannot list all of it. With a partial
     /// listing, the hidden entries would look deleted.
-    fn carry_over(previous_number: u64, previous: Option<Self>) -> Self {
+    fn carry_over_from_previous(previous_number: u64, previous: Option<Self>) -> Self {
         match previous {
             Some(previous) => Self { as_of: previous.as_of.or(Some(previous_number)), ..previous },
             None => Self { as_of: Some(0), ..Self::default() },
@@ -210,7 +214,7 @@ impl Terms {
         warnings
     }
 
-    fn has_metered_quota(&self) -> bool {
+    fn has_storage_or_mirror_quota(&self) -> bool {
         self.quotas.iter().any(|quota| quota.stored_bytes.or(quota.mirrored_bytes).is_some())
     }
 
@@ -286,10 +290,12 @@ mod tests {
     #[test]
     fn carries_over_previous_config_without_permission() {
         assert_eq!(config("1").omitted_data_message(), None);
-        let twice_carried_terms = Terms::carry_over(4, Some(Terms::carry_over(3, Some(config("1")))));
+        let twice_carried_terms =
+            Terms::carry_over_from_previous(4, Some(Terms::carry_over_from_previous(3, Some(config("1")))));
         assert_eq!(twice_carried_terms.count(), config("1").count());
         assert!(twice_carried_terms.omitted_data_message().unwrap().contains("since backup 3"));
-        let never_backed_up_terms = Terms::carry_over(2, Some(Terms::carry_over(1, None)));
+        let never_backed_up_terms =
+            Terms::carry_over_from_previous(2, Some(Terms::carry_over_from_previous(1, None)));
         assert!(never_backed_up_terms.omitted_data_message().unwrap().starts_with("organisations, quotas"));
     }
 }

@@ -12,10 +12,10 @@ type IndexedPack = (PackEntry, PackIndex);
 
 /// Returns the longest chain of packs, in which each pack records the BLAKE3 hash of its predecessor. The chain begins
 /// after the pack whose hash is `previous_hash`, or at the start of the stream if that is `None`.
-pub(crate) fn longest_chain(previous_hash: Option<&str>, packs: Vec<IndexedPack>) -> Vec<IndexedPack> {
+pub(crate) fn longest_pack_chain(previous_hash: Option<&str>, packs: Vec<IndexedPack>) -> Vec<IndexedPack> {
     let mut successors: HashMap<Option<String>, Vec<IndexedPack>> = HashMap::new();
     for pack in packs {
-        successors.entry(pack.1.after.clone()).or_default().push(pack);
+        successors.entry(pack.1.previous_pack_hash.clone()).or_default().push(pack);
     }
     // The reachable packs in breadth-first order, each with the index of its predecessor.
     let mut reachable_packs: Vec<(Option<usize>, IndexedPack)> = Vec::new();
@@ -49,19 +49,19 @@ mod tests {
 
     fn select_pack_chain(previous_hash: Option<&str>, packs: &[(&str, Option<&str>)]) -> Vec<String> {
         let make_pack = |(name, previous_hash): &(&str, Option<&str>)| {
-            let entry = PackEntry { backup: 1, blake3: (*name).to_owned(), bytes: 1 };
+            let entry = PackEntry { backup_number: 1, blake3: (*name).to_owned(), size_bytes: 1 };
             let previous_hash = previous_hash.map(str::to_owned);
             (
                 entry,
                 PackIndex {
                     stream: StreamId(1),
-                    after: previous_hash,
-                    lanes: Vec::new(),
-                    lacking: Vec::new(),
+                    previous_pack_hash: previous_hash,
+                    lane_segments: Vec::new(),
+                    gaps: Vec::new(),
                 },
             )
         };
-        let chain = longest_chain(previous_hash, packs.iter().map(make_pack).collect());
+        let chain = longest_pack_chain(previous_hash, packs.iter().map(make_pack).collect());
         chain.into_iter().map(|(entry, _)| entry.blake3).collect()
     }
 

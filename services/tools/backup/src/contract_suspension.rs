@@ -8,32 +8,42 @@ use crate::BackupError;
 use crate::schemas::read_contract;
 
 /// Ends the description of a suspended contract. `meridian apply` and the operator do not change a stream that has it.
-const SUSPENSION_MARKER: &str = " (suspended by backup restore)";
+const CONTRACT_SUSPENSION_MARKER: &str = " (suspended by backup restore)";
 
 /// Returns `None` if the contract rejects no events.
-fn suspended(contract: v1::StreamContract) -> Option<v1::StreamContract> {
+fn to_suspended_contract(contract: v1::StreamContract) -> Option<v1::StreamContract> {
     let is_enforced =
         !contract.report_only && (contract.key_enforcement != 0 || contract.value_enforcement != 0);
-    let description =
-        format!("{}{SUSPENSION_MARKER}", contract.description.trim_end_matches(SUSPENSION_MARKER));
+    let description = format!(
+        "{}{CONTRACT_SUSPENSION_MARKER}",
+        contract.description.trim_end_matches(CONTRACT_SUSPENSION_MARKER)
+    );
     is_enforced.then_some(v1::StreamContract { description, report_only: true, ..contract })
 }
 
 /// Returns `None` if no restore has suspended the contract.
-fn resumed(contract: v1::StreamContract) -> Option<v1::StreamContract> {
-    let description = contract.description.strip_suffix(SUSPENSION_MARKER)?.to_owned();
+fn to_resumed_contract(contract: v1::StreamContract) -> Option<v1::StreamContract> {
+    let description = contract.description.strip_suffix(CONTRACT_SUSPENSION_MARKER)?.to_owned();
     Some(v1::StreamContract { description, report_only: false, ..contract })
 }
 
-pub(crate) async fn suspend_contract(client: &Client, tenant: &str, name: &str) -> Result<(), BackupError> {
-    update(client, tenant, name, suspended).await
+pub(crate) async fn suspend_contract_enforcement(
+    client: &Client,
+    tenant: &str,
+    name: &str,
+) -> Result<(), BackupError> {
+    update_contract(client, tenant, name, to_suspended_contract).await
 }
 
-pub(crate) async fn resume_contract(client: &Client, tenant: &str, name: &str) -> Result<(), BackupError> {
-    update(client, tenant, name, resumed).await
+pub(crate) async fn resume_contract_enforcement(
+    client: &Client,
+    tenant: &str,
+    name: &str,
+) -> Result<(), BackupError> {
+    update_contract(client, tenant, name, to_resumed_contract).await
 }
 
-async fn update(
+async fn update_contract(
     client: &Client,
     tenant: &str,
     name: &str,
@@ -44,7 +54,7 @@ async fn update(
     let report_only = contract.report_only;
     match admin.put_stream_contract(name, contract).await {
         Ok(_) => Ok(()),
-        Err(SdkError::Refused(reason)) => Err(BackupError::Input(format!(
+        Err(SdkError::Refused(reason)) => Err(BackupError::InvalidInput(format!(
             "cannot change the contract of {tenant}/{name}, which must be report-only while events are restored: \
              {reason}. Run `meridian schema contract {name} --tenant {tenant} --report-only={report_only}`, then \
              run the restore again to resume"
@@ -64,14 +74,17 @@ mod tests {
             value_enforcement: v1::SchemaEnforcement::Payload.into(),
             ..Default::default()
         };
-        let during_restore = suspended(enforced.clone()).unwrap();
+        let during_restore = to_suspended_contract(enforced.clone()).unwrap();
         assert!(during_restore.report_only);
-        assert_eq!(suspended(during_restore.clone()), None);
-        assert_eq!(resumed(during_restore), Some(enforced.clone()));
+        assert_eq!(to_suspended_contract(during_restore.clone()), None);
+        assert_eq!(to_resumed_contract(during_restore), Some(enforced.clone()));
 
         for contract in [v1::StreamContract { report_only: true, ..enforced }, v1::StreamContract::default()]
         {
-            assert_eq!((suspended(contract.clone()), resumed(contract)), (None, None));
+            assert_eq!(
+                (to_suspended_contract(contract.clone()), to_resumed_contract(contract)),
+                (None, None)
+            );
         }
     }
 }

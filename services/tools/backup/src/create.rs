@@ -12,7 +12,7 @@ use meridian_types::{Clock as _, RegionId, StreamId, SystemClock, TenantName};
 use crate::archive::Archive;
 use crate::billing::Terms;
 use crate::extents::LaneRanges;
-use crate::manifest::{AccessControl, Encoded, GrantEntry, Manifest, StreamEntry, USAGE_STREAM};
+use crate::manifest::{AccessControl, Base64Protobuf, GrantEntry, Manifest, StreamEntry, USAGE_STREAM};
 use crate::other_regions::{OtherRegion, TrimmedStream};
 use crate::pack::LaneGap;
 use crate::previous::PreviousBackup;
@@ -23,12 +23,12 @@ use crate::{
 };
 
 /// The number of streams that are queried concurrently.
-const MAX_CONCURRENT_REQUESTS: usize = 16;
+const MAX_CONCURRENT_STREAM_QUERIES: usize = 16;
 /// The reason reported if only a full backup can fill a gap in an earlier backup without losing other events.
-const UNFILLED_GAP_REASON: &str = "this backup is incomplete: an earlier backup missed some events, and only a full backup can add them. \
+const FULL_BACKUP_NEEDED_MESSAGE: &str = "this backup is incomplete: an earlier backup missed some events, and only a full backup can add them. \
  Run `meridian backup create --full`. Keep the earlier backups, because they contain events that the \
  cluster no longer stores";
-const UNCHECKED_GAP_REASON: &str =
+const GAP_CHECK_FAILED_MESSAGE: &str =
     "cannot check whether the events missing from an earlier backup are now available; run the command again";
 
 /// A summary of a newly created backup.
@@ -62,7 +62,7 @@ pub struct BackupSummary {
     pub deleted_streams: Vec<StreamEventCount>,
     /// For each other region, the number of events that the region still retains but that are too old to be in this
     /// backup.
-    pub older_events_by_region: BTreeMap<String, Vec<StreamEventCount>>,
+    pub events_older_than_backup_by_region: BTreeMap<String, Vec<StreamEventCount>>,
     /// The regions that did not respond when asked whether they retain events that are too old to be in this backup.
     pub unreachable_regions: Vec<String>,
 }
@@ -73,7 +73,7 @@ pub struct BackupSummary {
 ///
 /// # Errors
 /// [`BackupError`] if the backup fails. The next run reuses the packs stored so far.
-pub async fn create(
+pub async fn create_backup(
     location: &BackupLocation,
     client: &Client,
     is_full_backup: bool,
@@ -93,9 +93,9 @@ pub async fn create(
         .chain(&topology.removed_regions)
         .filter_map(|region| Some((RegionId(region.id.try_into().ok()?), region.name.clone())))
         .collect();
-    let (access, access_as_of) = match read_access_control(client).await? {
+    let (access, access_control_source_backup) = match read_access_control(client).await? {
         Some(access) => (Some(access), None),
-        None => previous_backup.access_and_backup_number.take().unzip(),
+        None => previous_backup.access_control_and_source_backup.take().unzip(),
     };
     let billing_terms = Box::pin(Terms::read(
         client,
@@ -108,7 +108,7 @@ pub async fn create(
         (BTreeSet::new(), std::mem::take(&mut previous_backup.tenant_regions));
     let mut kafka_defaults = std::mem::take(&mut previous_backup.kafka_defaults);
     for tenant in list_user_tenants(client).await? {
-        kafka_defaults.insert(tenant.name.clone(), Encoded(tenant.kafka_defaults.unwrap_or_default()));
+        kafka_defaults.insert(tenant.name.clone(), Base64Protobuf(tenant.kafka_defaults.unwrap_or_default()));
         tenant_regions.insert(tenant.name.clone(), active_regions(&tenant.regions));
         tenants.insert(tenant.name);
     }
@@ -119,8 +119,10 @@ pub async fn create(
     for tenant in &tenants {
         let client = tenant_client(client, tenant, idle_timeout)?;
         let streams = client.admin().list_streams().await?;
-        share_groups
-            .insert(tenant.clone(), Box::pin(crate::share_groups::read_settings(&client.admin())).await?);
+        share_groups.insert(
+            tenant.clone(),
+            Box::pin(crate::share_groups::read_share_group_settings(&client.admin())).await?,
+        );
         listed_streams.extend(streams.into_iter().map(|stream| (client.clone(), tenant.clone(), stream)));
     }
     let system_client = tenant_client(client, TenantName::system().as_str(), idle_timeout)?;
@@ -165,13 +167,14 @@ pub async fn create(
             .map(|entry| entry.tenant.clone()),
     );
     tenants.extend(billing_terms.iter().flat_map(Terms::tenants).cloned());
-    if access_as_of.is_some() {
+    if access_control_source_backup.is_some() {
         // Keep the previous backup's tenants, because the grants copied from that backup refer to those tenants.
         tenants.extend(std::mem::take(&mut previous_backup.tenants));
     }
 
     share_groups.retain(|tenant, groups| tenants.contains(tenant) && !groups.is_empty());
-    kafka_defaults.retain(|tenant, defaults| tenants.contains(tenant) && *defaults != Encoded::default());
+    kafka_defaults
+        .retain(|tenant, defaults| tenants.contains(tenant) && *defaults != Base64Protobuf::default());
     tenant_regions.retain(|tenant, regions| tenants.contains(tenant) && !regions.is_empty());
 
     let mut summary = BackupSummary {
@@ -188,7 +191,7 @@ pub async fn create(
         let stream_end = join_task(tokio::spawn(async move { task_client.latest(&task_name).await })).await;
         (client, tenant, row, name, stream_end)
     });
-    let mut stream_ends = std::pin::pin!(stream::iter(stream_ends).buffered(MAX_CONCURRENT_REQUESTS));
+    let mut stream_ends = std::pin::pin!(stream::iter(stream_ends).buffered(MAX_CONCURRENT_STREAM_QUERIES));
     while let Some((client, tenant, row, name, stream_end)) = stream_ends.next().await {
         let id = StreamId(row.id);
         let previous_entry = previous_backup.streams.remove(&id);
@@ -206,18 +209,23 @@ pub async fn create(
                 on_progress(BackupProgress {
                     completed_streams: streams.len(),
                     total_streams,
-                    events,
-                    bytes,
+                    processed_events: events,
+                    processed_bytes: bytes,
                 });
             };
             if let Some(earlier) = incremental_base_entry {
-                match Box::pin(filled_gaps::find_filled_gaps(&client, earlier, &stream_end, idle_timeout))
-                    .await
+                match Box::pin(filled_gaps::find_gaps_now_readable(
+                    &client,
+                    earlier,
+                    &stream_end,
+                    idle_timeout,
+                ))
+                .await
                 {
-                    None => unfilled_gap_reason = Some(UNCHECKED_GAP_REASON),
+                    None => unfilled_gap_reason = Some(GAP_CHECK_FAILED_MESSAGE),
                     Some(filled_lane_gaps) if filled_lane_gaps.is_empty() => {}
                     Some(filled_lane_gaps) => {
-                        let mut gap_filling_copier = Box::pin(StreamCopier::for_recopy(
+                        let mut gap_filling_copier = Box::pin(StreamCopier::for_filling_gaps(
                             &archive,
                             backup_number,
                             earlier,
@@ -237,7 +245,7 @@ pub async fn create(
                             copier = gap_filling_copier;
                             return Ok(Some(stream_end));
                         }
-                        unfilled_gap_reason = Some(UNFILLED_GAP_REASON);
+                        unfilled_gap_reason = Some(FULL_BACKUP_NEEDED_MESSAGE);
                     }
                 }
             }
@@ -253,13 +261,13 @@ pub async fn create(
         };
         let Some(mut stream_end) = stream_end else {
             // The stream was deleted. If its name has been reused, the next backup covers the new stream.
-            deleted_streams.extend(previous_entry.as_ref().map(StreamEntry::event_count));
+            deleted_streams.extend(previous_entry.as_ref().map(StreamEntry::to_stream_event_count));
             continue;
         };
         summary.new_event_count += copier.copied_events;
         summary.new_bytes += copier.copied_bytes;
         let settings = row.settings.unwrap_or_default();
-        let reported_gap_count = copier.reported_gap_count;
+        let reported_gap_count = copier.already_reported_gap_count;
         let mut copied_entry = copier.finish(&tenant, &name, &settings).await?;
         copied_entry.groups =
             previous_entry.as_ref().map(|previous_entry| previous_entry.groups.clone()).unwrap_or_default();
@@ -268,9 +276,9 @@ pub async fn create(
         omission_messages
             .extend(unfilled_gap_reason.map(|reason| format!("{}: {reason}", copied_entry.qualified_name())));
         summary.incomplete_stream_count +=
-            usize::from(unfilled_gap_reason.is_some() || !copied_entry.deferred.is_empty());
-        for LaneGap { lane, first, .. } in &copied_entry.deferred {
-            stream_end.set(lane.origin(), lane.partition, *first);
+            usize::from(unfilled_gap_reason.is_some() || !copied_entry.gaps_to_retry.is_empty());
+        for LaneGap { lane, first_offset, .. } in &copied_entry.gaps_to_retry {
+            stream_end.set(lane.origin(), lane.partition, *first_offset);
         }
         let retained_ranges = LaneRanges::from_entry(&copied_entry);
         if !retained_ranges.all_start_at_zero(&stream_end) {
@@ -286,8 +294,8 @@ pub async fn create(
         on_progress(BackupProgress {
             completed_streams: streams.len(),
             total_streams,
-            events: summary.new_event_count,
-            bytes: summary.new_bytes,
+            processed_events: summary.new_event_count,
+            processed_bytes: summary.new_bytes,
         });
     }
 
@@ -315,22 +323,26 @@ pub async fn create(
     for tenant in &tenants {
         tenant_admins.push((tenant.clone(), tenant_client(client, tenant, idle_timeout)?.admin()));
     }
-    let schemas =
-        Box::pin(schemas::back_up(tenant_admins, &mut streams, previous_backup.schemas, is_full_backup))
-            .await?;
+    let schemas = Box::pin(schemas::back_up_schemas(
+        tenant_admins,
+        &mut streams,
+        previous_backup.schemas,
+        is_full_backup,
+    ))
+    .await?;
     let manifest = Manifest {
-        number: backup_number,
-        cluster: topology.cluster_uuid.clone(),
+        backup_number,
+        cluster_id: topology.cluster_uuid.clone(),
         region: topology.region.clone(),
         begun_at_ms,
         ended_at_ms: SystemClock.now().0,
-        version: env!("CARGO_PKG_VERSION").to_owned(),
+        release_version: env!("CARGO_PKG_VERSION").to_owned(),
         regions,
         tenants: tenants.into_iter().collect(),
         tenant_regions,
-        access,
-        access_as_of,
-        terms: billing_terms,
+        access_control: access,
+        access_control_source_backup,
+        billing_config: billing_terms,
         share_groups,
         kafka_defaults,
         schemas,
@@ -340,7 +352,7 @@ pub async fn create(
     summary.stream_count = manifest.streams.len();
     summary.group_count = manifest.streams.iter().map(|entry| entry.groups.len()).sum();
     summary.schema_count = manifest.schemas.values().map(|registry| registry.versions.len()).sum();
-    summary.event_count = manifest.streams.iter().map(StreamEntry::events).sum();
+    summary.event_count = manifest.streams.iter().map(StreamEntry::total_events).sum();
     summary.omissions = manifest.permission_omissions().chain(omission_messages).collect();
     summary.deleted_streams = deleted_streams;
     if !trimmed_streams.is_empty() {
@@ -349,7 +361,7 @@ pub async fn create(
             match older_events {
                 Some(older_events) if older_events.is_empty() => {}
                 Some(older_events) => {
-                    summary.older_events_by_region.insert(region.name, older_events);
+                    summary.events_older_than_backup_by_region.insert(region.name, older_events);
                 }
                 None => summary.unreachable_regions.push(region.name),
             }
@@ -399,14 +411,14 @@ async fn classify_unlisted_streams(
     let lookups = unlisted_entries.into_iter().map(|entry| async move {
         let client = tenant_client(client, &entry.tenant, idle_timeout)?;
         let stream_lookup_result = client.admin().get_stream(&entry.name).await.map_err(BackupError::from);
-        let event_count = entry.event_count();
+        let event_count = entry.to_stream_event_count();
         Ok::<_, BackupError>((
             PreviousBackup::carry_forward_stream(previous_backup_number, entry, stream_lookup_result)?,
             event_count,
         ))
     });
     let results: Vec<(Option<StreamEntry>, StreamEventCount)> =
-        stream::iter(lookups).buffered(MAX_CONCURRENT_REQUESTS).try_collect().await?;
+        stream::iter(lookups).buffered(MAX_CONCURRENT_STREAM_QUERIES).try_collect().await?;
     let (mut inaccessible_entries, mut deleted_streams) = (Vec::new(), Vec::new());
     for (carried_entry, event_count) in results {
         match carried_entry {
@@ -432,11 +444,14 @@ async fn read_access_control(client: &Client) -> Result<Option<AccessControl>, B
         home_tenants => home_tenants?,
     };
     let to_home_entry = |v1::HomeTenant { principal, tenant, automatic }| {
-        (principal, crate::manifest::HomeRegionEntry { tenant, automatic })
+        (principal, crate::manifest::HomeTenantEntry { tenant, is_automatic: automatic })
     };
     Ok(Some(AccessControl {
         home_tenants: home_tenants.into_iter().map(to_home_entry).collect(),
-        service_accounts: accounts.into_iter().map(|account| (account.name, account.description)).collect(),
+        service_account_descriptions: accounts
+            .into_iter()
+            .map(|account| (account.name, account.description))
+            .collect(),
         grants: grants
             .map(|v1::Grant { principal, role, resource }| GrantEntry { principal, role, resource })
             .collect(),

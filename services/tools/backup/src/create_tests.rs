@@ -10,8 +10,8 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::pack::tests::batch;
-use crate::stream_copier::{OPEN_TRANSACTION_REASON, stalled_error};
-use crate::{KeepPolicy, plan_prune, prune};
+use crate::stream_copier::{OPEN_TRANSACTION_REASON, stalled_lanes_error};
+use crate::{BackupRetentionPolicy, execute_prune, plan_prune};
 
 const STREAM: StreamId = StreamId(7);
 
@@ -49,20 +49,20 @@ impl StreamCopier<'_> {
     }
 }
 
-fn test_manifest(number: u64, begun_at_ms: u64, streams: &[&StreamEntry]) -> Manifest {
+fn test_manifest(backup_number: u64, begun_at_ms: u64, streams: &[&StreamEntry]) -> Manifest {
     Manifest {
-        number,
-        cluster: "c".into(),
+        backup_number,
+        cluster_id: "c".into(),
         region: "us".into(),
         begun_at_ms,
         ended_at_ms: begun_at_ms + 1,
-        version: "v".into(),
+        release_version: "v".into(),
         regions: BTreeMap::new(),
         tenants: vec!["default".into()],
-        access: None,
-        access_as_of: None,
+        access_control: None,
+        access_control_source_backup: None,
         tenant_regions: BTreeMap::new(),
-        terms: None,
+        billing_config: None,
         share_groups: BTreeMap::new(),
         kafka_defaults: BTreeMap::new(),
         schemas: BTreeMap::new(),
@@ -165,7 +165,7 @@ async fn prune_removes_unneeded_packs_but_spares_running_backup() {
     let mut new_stream = new_copier(&archive, StreamId(9), 3, None).await;
     new_stream.store_pack(&[batch(0, 0, 4)]).await;
 
-    let keep_two_policy = KeepPolicy { latest_backup_count: NonZeroUsize::new(2), max_age: None };
+    let keep_two_policy = BackupRetentionPolicy { min_backups_to_keep: NonZeroUsize::new(2), max_age: None };
     let plan = plan_prune(location, keep_two_policy).await.unwrap();
     assert!(plan.all_backups.iter().all(|backup| backup.is_kept_by_policy));
     assert_eq!(
@@ -175,13 +175,18 @@ async fn prune_removes_unneeded_packs_but_spares_running_backup() {
     );
     let plan = plan_prune(
         location,
-        KeepPolicy { max_age: Some(Duration::from_millis(1000)), ..KeepPolicy::default() },
+        BackupRetentionPolicy {
+            max_age: Some(Duration::from_millis(1000)),
+            ..BackupRetentionPolicy::default()
+        },
     )
     .await;
     assert_eq!(plan.unwrap().removed_backups(), [0; 0]);
 
-    let keep_one_policy =
-        KeepPolicy { latest_backup_count: NonZeroUsize::new(1), max_age: Some(Duration::from_millis(999)) };
+    let keep_one_policy = BackupRetentionPolicy {
+        min_backups_to_keep: NonZeroUsize::new(1),
+        max_age: Some(Duration::from_millis(999)),
+    };
     let plan = plan_prune(location, keep_one_policy).await.unwrap();
     assert_eq!(plan.removed_backups(), [1]);
     assert_eq!(
@@ -192,8 +197,8 @@ async fn prune_removes_unneeded_packs_but_spares_running_backup() {
     archive.remove(&plan.removed_backups(), &[]).await.unwrap();
     let plan = plan_prune(location, keep_one_policy).await.unwrap();
     assert_eq!((plan.removed_backups().len(), plan.packs_to_remove.len(), plan.is_empty()), (0, 2, false));
-    prune(&plan).await.unwrap();
-    prune(&plan).await.unwrap();
+    execute_prune(&plan).await.unwrap();
+    execute_prune(&plan).await.unwrap();
     assert!(plan_prune(location, keep_one_policy).await.unwrap().is_empty());
     assert!(!dir.path().join("streams/8").exists());
 
@@ -239,7 +244,7 @@ async fn events_trimmed_before_first_backup_are_not_a_gap_in_next() {
     assert_eq!(second_backup.positions.cursor(STREAM), cursor);
     second_backup.store_pack(&[batch(1, 5, 1), batch(2, 0, 1)]).await;
     let second_backup = second_backup.into_entry().await;
-    assert_eq!((second_backup.events(), second_backup.lacking.len()), (4, 0));
+    assert_eq!((second_backup.total_events(), second_backup.gaps.len()), (4, 0));
     let expected = BTreeMap::from([(0, vec![8, 9]), (1, vec![5]), (2, vec![0])]);
     assert_eq!(read_offsets(&archive, &second_backup).await, Ok(expected));
 }
@@ -258,9 +263,9 @@ async fn full_backup_makes_earlier_packs_prunable() {
     let mut full_backup = new_copier(&archive, STREAM, 2, None).await;
     full_backup.store_pack(&[batch(0, 10, 5)]).await;
     let full_backup = full_backup.into_entry().await;
-    assert_eq!((full_backup.packs.len(), full_backup.events()), (2, 7));
+    assert_eq!((full_backup.packs.len(), full_backup.total_events()), (2, 7));
     archive.commit_backup(&test_manifest(2, 2000, &[&full_backup])).await.unwrap();
-    let plan = plan_prune(&dir_location(&dir), KeepPolicy::default()).await.unwrap();
+    let plan = plan_prune(&dir_location(&dir), BackupRetentionPolicy::default()).await.unwrap();
     assert_eq!(
         (plan.removed_backups(), plan.packs_to_remove),
         (vec![1], vec![(STREAM, first_backup.packs[0].clone())])
@@ -297,19 +302,22 @@ async fn inaccessible_stream_survives_pruning() {
             .unwrap();
     }
 
-    let plan = plan_prune(&dir_location(&dir), KeepPolicy::default()).await.unwrap();
+    let plan = plan_prune(&dir_location(&dir), BackupRetentionPolicy::default()).await.unwrap();
     assert_eq!(
         (plan.removed_backups(), &plan.packs_to_remove[..]),
         (vec![1, 2], &[(deleted_stream_id, first_backup_entries[2].packs[0].clone())][..])
     );
-    prune(&plan).await.unwrap();
+    execute_prune(&plan).await.unwrap();
     // With credentials that can see the stream, the backup resumes where it stopped.
     let latest_manifest = archive.require_backup(None).await.unwrap();
-    assert_eq!((latest_manifest.streams.len(), latest_manifest.streams[1].as_of), (2, Some(1)));
+    assert_eq!(
+        (latest_manifest.streams.len(), latest_manifest.streams[1].carried_over_from_backup),
+        (2, Some(1))
+    );
     let mut resumed_copy = new_copier(&archive, hidden_stream_id, 4, Some(&latest_manifest.streams[1])).await;
     resumed_copy.store_pack(&[batch(0, 4, 2)]).await;
     let resumed_copy = resumed_copy.into_entry().await;
-    assert_eq!((resumed_copy.as_of, resumed_copy.events()), (None, 6));
+    assert_eq!((resumed_copy.carried_over_from_backup, resumed_copy.total_events()), (None, 6));
     assert_eq!(read_offsets(&archive, &resumed_copy).await, Ok(BTreeMap::from([(0, (0..6).collect())])));
 }
 
@@ -331,10 +339,12 @@ async fn prune_keeps_last_complete_backup_and_reports_losses() {
     let full_backup = full_backup.into_entry().await;
     archive.commit_backup(&test_manifest(2, 2000, &[&full_backup])).await.unwrap();
 
-    let keep_latest_policy =
-        |backup_count| KeepPolicy { latest_backup_count: NonZeroUsize::new(backup_count), max_age: None };
+    let keep_latest_policy = |backup_count| BackupRetentionPolicy {
+        min_backups_to_keep: NonZeroUsize::new(backup_count),
+        max_age: None,
+    };
     let expected_losses = [("default/s7", 7), ("default/s8", 2)]
-        .map(|(stream, events)| StreamEventCount { stream: stream.to_owned(), events });
+        .map(|(stream, event_count)| StreamEventCount { stream: stream.to_owned(), event_count });
     assert_eq!(plan_prune(location, keep_latest_policy(1)).await.unwrap().lost_events, expected_losses);
     assert!(plan_prune(location, keep_latest_policy(2)).await.unwrap().lost_events.is_empty());
 
@@ -375,9 +385,10 @@ async fn transaction_offsets_do_not_count_as_lost_events() {
     archive.commit_backup(&test_manifest(2, 2000, &[&second_backup])).await.unwrap();
 
     assert!(
-        LaneRanges::from_entry(&second_backup).all_start_at_zero(&second_backup.positions().cursor(STREAM))
+        LaneRanges::from_entry(&second_backup)
+            .all_start_at_zero(&second_backup.lane_positions().cursor(STREAM))
     );
-    let plan = plan_prune(&dir_location(&dir), KeepPolicy::default()).await.unwrap();
+    let plan = plan_prune(&dir_location(&dir), BackupRetentionPolicy::default()).await.unwrap();
     assert_eq!(plan.removed_backups(), [1]);
     assert!(plan.lost_events.is_empty(), "{:?}", plan.lost_events);
 }
@@ -410,7 +421,7 @@ async fn next_backup_skips_trailing_transaction_offsets() {
     second_backup.add_item(StoredItem::Batch(batch(1, 5, 1)), &mut pending_lane_ends);
     second_backup.add_item(new_cursor_mark(), &mut pending_lane_ends);
     let second_backup = second_backup.into_entry().await;
-    assert_eq!((second_backup.events(), second_backup.lacking.len()), (3, 0));
+    assert_eq!((second_backup.total_events(), second_backup.gaps.len()), (3, 0));
     assert_eq!(
         read_offsets(&archive, &second_backup).await,
         Ok(BTreeMap::from([(0, vec![0, 1]), (1, vec![5])]))
@@ -442,8 +453,8 @@ async fn newer_format_is_rejected_and_not_pruned() {
     std::fs::write(dir.path().join("backups/00000002.json"), r#"{"format":3,"parts":[]}"#).unwrap();
     let message = archive.require_backup(None).await.unwrap_err().to_string();
     assert!(message.contains("format 3") && message.contains("Do not remove the file"), "{message}");
-    assert!(plan_prune(&dir_location(&dir), KeepPolicy::default()).await.is_err());
-    assert_eq!(archive.require_backup(Some(1)).await.unwrap().number, 1);
+    assert!(plan_prune(&dir_location(&dir), BackupRetentionPolicy::default()).await.is_err());
+    assert_eq!(archive.require_backup(Some(1)).await.unwrap().backup_number, 1);
 }
 
 #[tokio::test]
@@ -460,7 +471,7 @@ async fn defers_lane_blocked_by_open_transaction() {
         "it began after what is waited for"
     );
     assert!(
-        stalled_error("s", &pending_lane_ends, &regions, Duration::from_secs(9))
+        stalled_lanes_error("s", &pending_lane_ends, &regions, Duration::from_secs(9))
             .to_string()
             .contains("shard list")
     );
@@ -478,7 +489,7 @@ async fn defers_lane_blocked_by_open_transaction() {
     let mut second_backup = new_copier(&archive, STREAM, 2, Some(&first_backup)).await;
     second_backup.store_pack(&[batch(3, 4, 6)]).await;
     let second_backup = second_backup.into_entry().await;
-    assert_eq!((second_backup.events(), second_backup.omissions(0, &regions).count()), (10, 0));
+    assert_eq!((second_backup.total_events(), second_backup.omissions(0, &regions).count()), (10, 0));
 }
 
 #[tokio::test]
@@ -499,9 +510,9 @@ async fn recopies_to_fill_gap_unless_events_would_be_lost() {
     let first_backup = first_backup.into_entry().await;
     let recopy_stream = async |items: Vec<StoredItem>| {
         let mut resumed_copy =
-            StreamCopier::for_recopy(&archive, 2, &first_backup, &first_backup.lacking).await.unwrap();
+            StreamCopier::for_filling_gaps(&archive, 2, &first_backup, &first_backup.gaps).await.unwrap();
         let start_offsets: Vec<u64> =
-            resumed_copy.positions.0.values().map(|reached| reached.next.0).collect();
+            resumed_copy.positions.0.values().map(|reached| reached.next_offset.0).collect();
         assert_eq!(start_offsets, [4, 0]);
         for item in items {
             resumed_copy.add_item(item, &mut HashMap::new());
@@ -521,12 +532,9 @@ async fn recopies_to_fill_gap_unless_events_would_be_lost() {
     assert!(recopy_stream(vec![events(1, 0, 5)]).await.is_none(), "partition 0 was not read to its end");
     let (_, partly_filled) =
         recopy_stream(vec![events(0, 4, 2), new_gap_item(1, 0, 1), events(1, 1, 4)]).await.unwrap();
-    assert_eq!(partly_filled.lacking.len(), 1);
+    assert_eq!(partly_filled.gaps.len(), 1);
     let (new_events, filled_entry) = recopy_stream(vec![events(0, 4, 2), events(1, 0, 5)]).await.unwrap();
-    assert_eq!(
-        (new_events, filled_entry.lacking.len(), &filled_entry.packs[0]),
-        (2, 0, &first_backup.packs[0])
-    );
+    assert_eq!((new_events, filled_entry.gaps.len(), &filled_entry.packs[0]), (2, 0, &first_backup.packs[0]));
     let expected = BTreeMap::from([(0, (0..6).collect()), (1, (0..5).collect())]);
     assert_eq!(read_offsets(&archive, &filled_entry).await, Ok(expected));
 }

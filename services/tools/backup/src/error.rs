@@ -20,7 +20,7 @@ pub enum BackupError {
     Publish(#[from] PublishError),
     /// The request is invalid for this location or cluster.
     #[error("{0}")]
-    Input(String),
+    InvalidInput(String),
     /// No event arrived within the timeout, although more were expected.
     #[error("{0}")]
     Stalled(String),
@@ -48,7 +48,7 @@ pub enum StoreErrorKind {
     /// The credentials or the user lack permission.
     Forbidden,
     /// The store is out of space.
-    Full,
+    OutOfSpace,
     /// The connection failed or timed out.
     Unreachable,
     Other,
@@ -68,7 +68,7 @@ impl StoreErrorKind {
                     "permission denied to {operation}: {message}. The command needs {required_permissions} permissions on this location"
                 )
             }
-            Self::Full => {
+            Self::OutOfSpace => {
                 format!(
                     "cannot {operation}: the store is full ({message}). Free some space, then run the command \
                      again to resume"
@@ -95,7 +95,7 @@ impl StoreErrorKind {
         for cause in error_chain(error) {
             let io_error_kind = cause.downcast_ref::<io::Error>().map(io::Error::kind);
             match io_error_kind {
-                Some(io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => return Self::Full,
+                Some(io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => return Self::OutOfSpace,
                 Some(io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem) => {
                     return Self::Forbidden;
                 }
@@ -111,7 +111,7 @@ impl StoreErrorKind {
         let error_message = error.to_string();
         if error_message.contains("507 Insufficient Storage") {
             // Some object stores report that they are full with HTTP status 507.
-            Self::Full
+            Self::OutOfSpace
         } else if error_message.contains("(code: AccessDenied)") {
             // A bulk delete reports denied access only as a per-object error code in the text.
             Self::Forbidden
@@ -146,7 +146,7 @@ impl BackupError {
             location: location.to_owned(),
             operation,
             kind: StoreErrorKind::classify(error),
-            message: summarise_response(&message.to_string()),
+            message: summarise_store_error(&message.to_string()),
         }
     }
 
@@ -169,8 +169,8 @@ impl BackupError {
 }
 
 /// Reduces a store's error to one line: the `Code` and `Message` of an XML response, or else the truncated text.
-fn summarise_response(response_text: &str) -> String {
-    const MAX_SUMMARY_CHARS: usize = 300;
+fn summarise_store_error(response_text: &str) -> String {
+    const MAX_ERROR_SUMMARY_CHARS: usize = 300;
     let extract_xml_element = |name: &str| {
         let (_, rest) = response_text.split_once(&format!("<{name}>"))?;
         Some(rest.split_once("</")?.0)
@@ -180,7 +180,7 @@ fn summarise_response(response_text: &str) -> String {
     }
     let response_text: Vec<&str> = response_text.split_whitespace().collect();
     let response_text = response_text.join(" ");
-    match response_text.char_indices().nth(MAX_SUMMARY_CHARS) {
+    match response_text.char_indices().nth(MAX_ERROR_SUMMARY_CHARS) {
         Some((index, _)) => format!("{}…", &response_text[..index]),
         None => response_text,
     }

@@ -25,7 +25,10 @@ impl LaneRanges {
             .lanes
             .iter()
             .map(|lane_entry| {
-                (lane_entry.lane, (start_offset(lane_entry, &entry.lacking), lane_entry.reached.next))
+                (
+                    lane_entry.lane,
+                    (lane_start_offset(lane_entry, &entry.gaps), lane_entry.end_position.next_offset),
+                )
             })
             .collect()
     }
@@ -75,7 +78,7 @@ impl LaneStarts {
             entry
                 .lanes
                 .iter()
-                .map(|lane_entry| (lane_entry.lane, start_offset(lane_entry, &entry.lacking)))
+                .map(|lane_entry| (lane_entry.lane, lane_start_offset(lane_entry, &entry.gaps)))
                 .collect(),
         )
     }
@@ -88,25 +91,26 @@ impl LaneStarts {
 
     /// Returns the first offset of `lane` in the backup, skipping any gaps at the start of the lane.
     pub fn start_after_gaps(&self, lane: LaneKey, gaps: &[LaneGap]) -> Option<Offset> {
-        let skip_gap =
-            |offset: Offset, gap: &LaneGap| if gap.first <= offset { offset.max(gap.next) } else { offset };
+        let skip_gap = |offset: Offset, gap: &LaneGap| {
+            if gap.first_offset <= offset { offset.max(gap.next_offset) } else { offset }
+        };
         Some(gaps.iter().filter(|gap| gap.lane == lane).fold(*self.0.get(&lane)?, skip_gap))
     }
 }
 
-fn start_offset(entry: &LaneEntry, gaps: &[LaneGap]) -> Offset {
-    entry.first.unwrap_or_else(|| infer_start(entry.lane, entry.reached, gaps))
+fn lane_start_offset(entry: &LaneEntry, gaps: &[LaneGap]) -> Offset {
+    entry.first_offset.unwrap_or_else(|| infer_lane_start(entry.lane, entry.end_position, gaps))
 }
 
 /// Infers a lane's start from its end, its event count and its gaps, assuming that it has no transactions.
-fn infer_start(lane: LaneKey, position: LanePosition, gaps: &[LaneGap]) -> Offset {
-    let (mut offset, mut remaining_events) = (position.next.0, position.events);
+fn infer_lane_start(lane: LaneKey, position: LanePosition, gaps: &[LaneGap]) -> Offset {
+    let (mut offset, mut remaining_events) = (position.next_offset.0, position.event_count);
     for gap in gaps.iter().rev().filter(|gap| gap.lane == lane) {
-        let events_after_gap = offset.saturating_sub(gap.next.0);
+        let events_after_gap = offset.saturating_sub(gap.next_offset.0);
         if events_after_gap >= remaining_events {
             break;
         }
-        (offset, remaining_events) = (gap.first.0, remaining_events - events_after_gap);
+        (offset, remaining_events) = (gap.first_offset.0, remaining_events - events_after_gap);
     }
     Offset(offset.saturating_sub(remaining_events))
 }
@@ -132,10 +136,10 @@ mod tests {
     fn infers_lane_start_from_event_count_and_gaps() {
         let new_gap = |first, next| {
             let (first, next) = (Offset(first), Offset(next));
-            LaneGap { lane: lane(0), first, next, reason: "gone".into() }
+            LaneGap { lane: lane(0), first_offset: first, next_offset: next, reason: "gone".into() }
         };
-        let inferred_start = |next, events, gaps: &[LaneGap]| {
-            infer_start(lane(0), LanePosition { next: Offset(next), events }, gaps).0
+        let inferred_start = |next, event_count, gaps: &[LaneGap]| {
+            infer_lane_start(lane(0), LanePosition { next_offset: Offset(next), event_count }, gaps).0
         };
         assert_eq!(inferred_start(100, 100, &[]), 0);
         assert_eq!(inferred_start(100, 40, &[]), 60);
@@ -151,8 +155,8 @@ mod tests {
     fn lane_starts_at_first_read_or_after_leading_gaps() {
         let new_gap = |partition, first, next| LaneGap {
             lane: lane(partition),
-            first: Offset(first),
-            next: Offset(next),
+            first_offset: Offset(first),
+            next_offset: Offset(next),
             reason: "gone".into(),
         };
         let mut starts = LaneStarts::default();

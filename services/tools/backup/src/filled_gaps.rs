@@ -12,7 +12,7 @@ use meridian_sdk::{Client, ConsumeError, ConsumerOptions, Gap, StartFrom, Stored
 use meridian_types::{Cursor, Offset};
 use tokio::time::timeout;
 
-use crate::homes::ordered_cursor;
+use crate::homes::nearest_valid_cursor;
 use crate::manifest::StreamEntry;
 use crate::pack::{LaneGap, LaneKey};
 
@@ -21,14 +21,14 @@ const MAX_CONCURRENT_LANE_CHECKS: usize = 16;
 
 /// Returns, for each lane, the first gap in `earlier_entry` whose events have since become readable. Returns `None` if
 /// a check failed or timed out. `end_cursor` is the end of the stream.
-pub(crate) async fn find_filled_gaps(
+pub(crate) async fn find_gaps_now_readable(
     client: &Client,
     earlier_entry: &StreamEntry,
     end_cursor: &Cursor,
     check_timeout: Duration,
 ) -> Option<Vec<LaneGap>> {
     let mut lanes: BTreeMap<LaneKey, Vec<LaneGap>> = BTreeMap::new();
-    for gap in &earlier_entry.lacking {
+    for gap in &earlier_entry.gaps {
         lanes.entry(gap.lane).or_default().push(gap.clone());
     }
     let lane_checks = lanes.into_values().map(|gaps| async move {
@@ -36,7 +36,7 @@ pub(crate) async fn find_filled_gaps(
         for gap in gaps {
             // Skip gaps that an earlier check has already shown to be unreadable, for example because retention
             // deleted them.
-            if gap.next <= unreadable_end_offset {
+            if gap.next_offset <= unreadable_end_offset {
                 continue;
             }
             let gap_check =
@@ -65,7 +65,7 @@ async fn find_unreadable_range_end(
     end_cursor: &Cursor,
 ) -> Result<Option<Offset>, ConsumeError> {
     let (lane, mut from) = (gap.lane.to_lane(end_cursor.stream), end_cursor.clone());
-    from.set(lane.origin, lane.partition, gap.first);
+    from.set(lane.origin, lane.partition, gap.first_offset);
     let open = |from| {
         client
             .consumer(stream, ConsumerOptions { from: StartFrom::Cursor(from), ..ConsumerOptions::default() })
@@ -74,19 +74,21 @@ async fn find_unreadable_range_end(
     loop {
         let item = consumer.next_batch().await;
         // In a home stream, the lanes of later homes must move back too.
-        if let Some(cursor) = item.as_ref().err().and_then(ordered_cursor) {
+        if let Some(cursor) = item.as_ref().err().and_then(nearest_valid_cursor) {
             consumer = open(cursor)?;
             continue;
         }
         let reached_offset = match item? {
-            StoredItem::Batch(batch) if batch.lane == lane && batch.base < gap.next => return Ok(None),
+            StoredItem::Batch(batch) if batch.lane == lane && batch.base < gap.next_offset => {
+                return Ok(None);
+            }
             StoredItem::Batch(batch) if batch.lane == lane => batch.base,
             StoredItem::Gap(reported_gap) if reported_gap.lane == lane => reported_gap.next,
-            StoredItem::Mark(mark) if mark.caught_up => gap.next,
+            StoredItem::Mark(mark) if mark.caught_up => gap.next_offset,
             StoredItem::Mark(mark) => mark.cursor.next(lane.origin, lane.partition),
             StoredItem::Batch(_) | StoredItem::Gap(_) => continue,
         };
-        if reached_offset >= gap.next {
+        if reached_offset >= gap.next_offset {
             return Ok(Some(reached_offset));
         }
     }
@@ -96,9 +98,9 @@ async fn find_unreadable_range_end(
 pub(crate) fn overlaps_backed_up_events(earlier_entry: &StreamEntry, gap: &Gap) -> bool {
     let lane = LaneKey::from(gap.lane);
     let Some(entry) = earlier_entry.lanes.iter().find(|entry| entry.lane == lane) else { return false };
-    let known_gaps = earlier_entry.lacking.iter().filter(|known_gaps| known_gaps.lane == lane);
+    let known_gaps = earlier_entry.gaps.iter().filter(|known_gaps| known_gaps.lane == lane);
     let first_backed_up_offset = known_gaps.fold(gap.first, |offset, known_gaps| {
-        if known_gaps.first <= offset { offset.max(known_gaps.next) } else { offset }
+        if known_gaps.first_offset <= offset { offset.max(known_gaps.next_offset) } else { offset }
     });
-    first_backed_up_offset < gap.next.min(entry.reached.next)
+    first_backed_up_offset < gap.next.min(entry.end_position.next_offset)
 }

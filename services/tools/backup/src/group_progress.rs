@@ -55,23 +55,23 @@ fn lane_ranges(lanes: &BTreeMap<LaneKey, OffsetRanges>, lane: LaneKey) -> &[Rang
 /// Translates one group's progress in a backup to the restored stream. Restored events are numbered from 0 in each
 /// partition.
 #[derive(Default)]
-pub(crate) struct GroupProgress {
-    backup_handled_ranges: BTreeMap<LaneKey, OffsetRanges>,
+pub(crate) struct GroupProgressTranslator {
+    handled_ranges_in_backup: BTreeMap<LaneKey, OffsetRanges>,
     jobs_in_backup: BTreeMap<(LaneKey, u64), v1::StoredJob>,
-    restored_handled_ranges: BTreeMap<Partition, OffsetRanges>,
+    handled_ranges_after_restore: BTreeMap<Partition, OffsetRanges>,
     /// Unfinished jobs in restore order. Each job's `offset` is the index of its event among the restored events of its
     /// partition.
     pub restored_jobs: Vec<v1::StoredJob>,
 }
 
-impl GroupProgress {
+impl GroupProgressTranslator {
     pub fn new(state: &v1::GroupState) -> Self {
         let (mut progress, lost_ranges) = (Self::default(), group_by_lane(&state.lost));
         // Treat the offsets of lost jobs as unhandled, so that their events are delivered after the restore if the
         // backup contains those events.
         for (lane, handled_ranges) in group_by_lane(&state.handled) {
             let (ranges, lost_ranges) =
-                (progress.backup_handled_ranges.entry(lane).or_default(), lane_ranges(&lost_ranges, lane));
+                (progress.handled_ranges_in_backup.entry(lane).or_default(), lane_ranges(&lost_ranges, lane));
             for range in handled_ranges {
                 let mut range_start = range.start;
                 for gap in clip_ranges(lost_ranges, range.clone()) {
@@ -84,7 +84,7 @@ impl GroupProgress {
         for job in &state.jobs {
             let lane = v1::Lane { stream_id: 1, partition: job.partition, origin: job.origin };
             let Some(lane) = lane_key(&lane) else { continue };
-            let handled_ranges = lane_ranges(&progress.backup_handled_ranges, lane);
+            let handled_ranges = lane_ranges(&progress.handled_ranges_in_backup, lane);
             if job.again == clip_ranges(handled_ranges, job.offset..job.offset + 1).next().is_some() {
                 progress.jobs_in_backup.insert((lane, job.offset), job.clone());
             }
@@ -96,9 +96,9 @@ impl GroupProgress {
     /// restored partition, starting at `first_event_number`.
     pub fn add_batch(&mut self, lane: LaneKey, offsets: Range<u64>, first_event_number: u64) {
         let to_event_number = |offset: u64| offset - offsets.start + first_event_number;
-        for range in clip_ranges(lane_ranges(&self.backup_handled_ranges, lane), offsets.clone()) {
+        for range in clip_ranges(lane_ranges(&self.handled_ranges_in_backup, lane), offsets.clone()) {
             append_range(
-                self.restored_handled_ranges.entry(lane.partition).or_default(),
+                self.handled_ranges_after_restore.entry(lane.partition).or_default(),
                 to_event_number(range.start)..to_event_number(range.end),
             );
         }
@@ -108,21 +108,21 @@ impl GroupProgress {
     }
 
     /// Counts the dead letters, redriven or not, whose events are not in the backup.
-    pub fn orphaned_dead_letters(&self) -> usize {
+    pub fn orphaned_dead_letter_count(&self) -> usize {
         let saved_dead_letter_count = self.jobs_in_backup.values().filter(|job| job.again).count();
         saved_dead_letter_count.saturating_sub(self.restored_jobs.iter().filter(|job| job.again).count())
     }
 
     /// Returns the index of the first restored event in `partition` that the group has not handled.
-    pub fn position(&self, partition: Partition) -> u64 {
-        let first_range = self.restored_handled_ranges.get(&partition).and_then(|ranges| ranges.first());
+    pub fn first_unhandled_index(&self, partition: Partition) -> u64 {
+        let first_range = self.handled_ranges_after_restore.get(&partition).and_then(|ranges| ranges.first());
         first_range.filter(|range| range.start == 0).map_or(0, |range| range.end)
     }
 
     /// Returns the ranges of handled events that lie after their partition's position.
     pub fn handled_ranges_after_position(&self) -> impl Iterator<Item = (Partition, &Range<u64>)> {
         let handled_ranges = self
-            .restored_handled_ranges
+            .handled_ranges_after_restore
             .iter()
             .flat_map(|(partition, ranges)| ranges.iter().map(|range| (*partition, range)));
         handled_ranges.filter(|(_, range)| range.start > 0)
@@ -152,7 +152,7 @@ mod tests {
             again,
             ..Default::default()
         };
-        let mut progress = GroupProgress::new(&v1::GroupState {
+        let mut progress = GroupProgressTranslator::new(&v1::GroupState {
             handled: vec![
                 new_offset_range(1, 0, 999),
                 new_offset_range(2, 3, 5),
@@ -174,11 +174,11 @@ mod tests {
         for (region, offsets, number) in [(1, 100..109, 0), (2, 0..5, 9), (1, 110..113, 14)] {
             progress.add_batch(lane(region), offsets, number);
         }
-        assert_eq!([0, 1].map(|partition| progress.position(Partition(partition))), [11, 0]);
+        assert_eq!([0, 1].map(|partition| progress.first_unhandled_index(Partition(partition))), [11, 0]);
         let handled_ranges_ahead: Vec<_> =
             progress.handled_ranges_after_position().map(|(_, range)| range.clone()).collect();
         assert_eq!(handled_ranges_ahead, [12..13, 14..17]);
         assert_eq!(progress.restored_jobs.iter().map(|job| job.offset).collect::<Vec<_>>(), [11, 15]);
-        assert_eq!(progress.orphaned_dead_letters(), 1);
+        assert_eq!(progress.orphaned_dead_letter_count(), 1);
     }
 }

@@ -10,12 +10,12 @@ use tokio::time::{Instant, sleep};
 
 use crate::BackupError;
 use crate::archive::Archive;
-use crate::group_progress::GroupProgress;
+use crate::group_progress::GroupProgressTranslator;
 use crate::manifest::{GroupEntry, StreamEntry};
 use crate::merge::MergedBatches;
 
-const MAX_CONCURRENT_READS: usize = 16;
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const MAX_CONCURRENT_GROUP_READS: usize = 16;
+const MIRRORING_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Reads the groups of a tenant, by stream name. Returns `None` if the nodes' release cannot export groups.
 pub(crate) async fn export_groups(
@@ -40,13 +40,13 @@ pub(crate) async fn export_groups(
         }
     });
     let results: Vec<_> =
-        match stream::iter(group_state_requests).buffered(MAX_CONCURRENT_READS).try_collect().await {
+        match stream::iter(group_state_requests).buffered(MAX_CONCURRENT_GROUP_READS).try_collect().await {
             Err(SdkError::Foreign { code, .. }) if code == "Unimplemented" => return Ok(None),
             results => results?,
         };
     let mut groups: HashMap<String, Vec<GroupEntry>> = HashMap::new();
     for (stream, group) in
-        results.into_iter().flatten().filter(|(_, group)| has_region(group, &topology.regions))
+        results.into_iter().flatten().filter(|(_, group)| can_group_still_run(group, &topology.regions))
     {
         groups.entry(stream).or_default().push(group);
     }
@@ -54,7 +54,7 @@ pub(crate) async fn export_groups(
 }
 
 /// Whether the group can still run. A regional group ends with its region, but a global group moves to another.
-fn has_region(group: &GroupEntry, live_regions: &[v1::Region]) -> bool {
+fn can_group_still_run(group: &GroupEntry, live_regions: &[v1::Region]) -> bool {
     group.settings().scope() == v1::GroupScope::Global
         || live_regions.iter().any(|region| region.name == group.region)
 }
@@ -65,10 +65,10 @@ pub struct RestoredGroups {
     /// The number of groups and queues that were restored.
     pub restored_count: usize,
     /// The groups that will receive already handled events again, with the number of such events.
-    pub redelivered_events: BTreeMap<String, u64>,
+    pub redelivered_events_by_group: BTreeMap<String, u64>,
     /// The queues with dead letters that cannot be redriven because the backup lacks their events, with the number of
     /// such dead letters.
-    pub orphaned_dead_letters: BTreeMap<String, usize>,
+    pub orphaned_dead_letters_by_queue: BTreeMap<String, usize>,
     /// A message for each group that was not restored, with the reason.
     pub failure_messages: Vec<String>,
 }
@@ -96,7 +96,7 @@ pub(crate) struct GroupRestore<'a> {
     /// The clients through which groups are restored, keyed by the name of the group's region in the backup.
     pub region_clients: &'a BTreeMap<String, Client>,
     pub existing_group_policy: ExistingGroupPolicy,
-    pub timeout: Duration,
+    pub idle_timeout: Duration,
 }
 
 /// Maps restored events to their offsets in the new stream.
@@ -107,7 +107,7 @@ struct RestoredOffsets {
 }
 
 impl RestoredOffsets {
-    fn offset(&self, partition: Partition, number: u64) -> Offset {
+    fn offset_of_event(&self, partition: Partition, number: u64) -> Offset {
         let end = self.stream_end.cursor.next(self.stream_end.confirmed, partition);
         Offset(
             end.0.saturating_sub(self.restored_event_counts.get(&partition).copied().unwrap_or(0)) + number,
@@ -123,8 +123,8 @@ impl GroupRestore<'_> {
     /// Restores the stream's groups. `stream_end` is the end of the stream after its events were restored.
     pub async fn run(&self, stream_end: Latest, outcome: &mut RestoredGroups) -> Result<(), BackupError> {
         let groups = &self.stream_entry.groups;
-        let mut progress: Vec<GroupProgress> =
-            groups.iter().map(|group| GroupProgress::new(&group.state)).collect();
+        let mut progress: Vec<GroupProgressTranslator> =
+            groups.iter().map(|group| GroupProgressTranslator::new(&group.state)).collect();
         let mut restored_offsets = RestoredOffsets { stream_end, restored_event_counts: BTreeMap::new() };
         let mut batches = MergedBatches::new(self.archive, self.stream_entry);
         while let Some(batch) = batches.next().await? {
@@ -146,22 +146,22 @@ impl GroupRestore<'_> {
                 // automatically to the region where its members run.
                 _ if is_global => self.restore(self.client, group, progress, &restored_offsets).await,
                 (Some(client), None) => self.restore(client, group, progress, &restored_offsets).await,
-                (Some(_), Some(reason)) => Err(BackupError::Input(reason.clone())),
-                (None, _) => {
-                    Err(BackupError::Input("the cluster has no nodes in the group's region".to_owned()))
-                }
+                (Some(_), Some(reason)) => Err(BackupError::InvalidInput(reason.clone())),
+                (None, _) => Err(BackupError::InvalidInput(
+                    "the cluster has no nodes in the group's region".to_owned(),
+                )),
             };
             match result {
                 Ok(None) => {}
                 Ok(Some(redelivered_count)) => {
                     outcome.restored_count += 1;
-                    let orphaned_dead_letter_count = progress.orphaned_dead_letters();
-                    outcome.orphaned_dead_letters.extend(
+                    let orphaned_dead_letter_count = progress.orphaned_dead_letter_count();
+                    outcome.orphaned_dead_letters_by_queue.extend(
                         (orphaned_dead_letter_count > 0)
                             .then(|| (group_description.clone(), orphaned_dead_letter_count)),
                     );
                     outcome
-                        .redelivered_events
+                        .redelivered_events_by_group
                         .extend((redelivered_count > 0).then_some((group_description, redelivered_count)));
                 }
                 Err(error) => {
@@ -187,7 +187,7 @@ impl GroupRestore<'_> {
         &self,
         client: &Client,
         group: &GroupEntry,
-        progress: &GroupProgress,
+        progress: &GroupProgressTranslator,
         offsets: &RestoredOffsets,
     ) -> Result<Option<u64>, BackupError> {
         self.wait_until_mirrored(client, &offsets.stream_end.cursor).await?;
@@ -206,7 +206,7 @@ impl GroupRestore<'_> {
             cursor.set(
                 offsets.stream_end.confirmed,
                 partition,
-                offsets.offset(partition, progress.position(partition)),
+                offsets.offset_of_event(partition, progress.first_unhandled_index(partition)),
             );
         }
         let start_position = || StartFrom::Cursor(cursor.clone());
@@ -249,7 +249,7 @@ impl GroupRestore<'_> {
         &self,
         admin: &Admin,
         group: &GroupEntry,
-        progress: &GroupProgress,
+        progress: &GroupProgressTranslator,
         offsets: &RestoredOffsets,
         cursor: &Cursor,
     ) -> Result<u64, BackupError> {
@@ -261,7 +261,7 @@ impl GroupRestore<'_> {
         if committed_cursor.lanes().next().is_some()
             && !admin.set_positions(self.stream_name, &group.name, &committed_cursor, Vec::new()).await?
         {
-            return Err(BackupError::Input("the group has active members; stop them".to_owned()));
+            return Err(BackupError::InvalidInput("the group has active members; stop them".to_owned()));
         }
         Ok(progress.handled_ranges_after_position().map(|(_, range)| range.end - range.start).sum())
     }
@@ -270,12 +270,13 @@ impl GroupRestore<'_> {
         &self,
         admin: &Admin,
         queue: &str,
-        progress: &GroupProgress,
+        progress: &GroupProgressTranslator,
         offsets: &RestoredOffsets,
     ) -> Result<u64, SdkError> {
         let mut handled_offset_ranges = Vec::new();
         for (partition, range) in progress.handled_ranges_after_position() {
-            let [first, next] = [range.start, range.end].map(|number| offsets.offset(partition, number).0);
+            let [first, next] =
+                [range.start, range.end].map(|number| offsets.offset_of_event(partition, number).0);
             handled_offset_ranges.push(v1::OffsetRange {
                 lane: Some(offsets.lane(partition).into()),
                 first,
@@ -285,7 +286,7 @@ impl GroupRestore<'_> {
         let mut jobs = progress.restored_jobs.clone();
         for job in &mut jobs {
             job.origin = Some(offsets.stream_end.confirmed.into());
-            job.offset = offsets.offset(Partition(job.partition), job.offset).0;
+            job.offset = offsets.offset_of_event(Partition(job.partition), job.offset).0;
         }
         admin.restore_queue(self.stream_name, queue, &handled_offset_ranges, &jobs).await
     }
@@ -293,12 +294,12 @@ impl GroupRestore<'_> {
     /// Waits until the region of `client` has the restored events up to `end`. A work queue in that region must read
     /// those events to write its dead letters.
     async fn wait_until_mirrored(&self, client: &Client, end: &Cursor) -> Result<(), BackupError> {
-        let (mut deadline, mut last_seen) = (Instant::now() + self.timeout, None);
+        let (mut deadline, mut last_seen) = (Instant::now() + self.idle_timeout, None);
         loop {
             match client.latest(self.stream_name).await.map_err(BackupError::from) {
                 Ok(latest) if latest.cursor.has_reached(end) => return Ok(()),
                 Ok(latest) if last_seen.as_ref() != Some(&latest) => {
-                    (deadline, last_seen) = (Instant::now() + self.timeout, Some(latest));
+                    (deadline, last_seen) = (Instant::now() + self.idle_timeout, Some(latest));
                 }
                 Err(error) if !error.is_not_found() => return Err(error),
                 _ => {}
@@ -308,7 +309,7 @@ impl GroupRestore<'_> {
                     "timed out waiting for the restored events to reach the group's region".to_owned(),
                 ));
             }
-            sleep(POLL_INTERVAL).await;
+            sleep(MIRRORING_POLL_INTERVAL).await;
         }
     }
 }
@@ -326,7 +327,10 @@ mod tests {
                 settings.set_scope(v1::GroupScope::Global);
             }
             let state = v1::GroupState { settings: Some(settings), ..Default::default() };
-            has_region(&GroupEntry { name: "billing".into(), region: region.into(), state }, &regions)
+            can_group_still_run(
+                &GroupEntry { name: "billing".into(), region: region.into(), state },
+                &regions,
+            )
         };
         assert_eq!([is_saved("us", false), is_saved("eu", false), is_saved("eu", true)], [true, false, true]);
     }

@@ -12,21 +12,21 @@ use crate::BackupError;
 use crate::manifest::StreamEntry;
 
 /// The reason reported for the events that a backup cannot add after it has read past a forced cut.
-pub(crate) const PAST_CUT_REASON: &str = "the backup has events that a forced move of the stream's home has put later in the order, so it cannot \
+pub(crate) const REORDERED_BY_FORCED_MOVE_REASON: &str = "the backup has events that a forced move of the stream's home has put later in the order, so it cannot \
  be continued. Run `meridian backup create --full`. Keep the earlier backups, because they may have the only copy \
  of those events";
 
 /// The reason reported for an ordered stream's events that are stored, but that readers cannot receive yet.
-pub(crate) const UNORDERED_REASON: &str = "the events have no place in the stream's order yet, or could not be read in time; back up again once a \
+pub(crate) const EVENTS_NOT_YET_ORDERED_REASON: &str = "the events have no place in the stream's order yet, or could not be read in time; back up again once a \
  majority of the stream's voters is reachable (see `meridian stream describe`)";
 
-pub(crate) fn is_ordered(settings: &v1::StreamSettings) -> bool {
+pub(crate) fn is_ordered_stream(settings: &v1::StreamSettings) -> bool {
     settings.home.as_ref().is_some_and(|home| home.global_order)
 }
 
 /// If a read failed because its cursor is ahead of a home stream's order, returns the nearest earlier cursor that is
 /// valid.
-pub(crate) fn ordered_cursor(error: &ConsumeError) -> Option<Cursor> {
+pub(crate) fn nearest_valid_cursor(error: &ConsumeError) -> Option<Cursor> {
     match error {
         ConsumeError::Client(SdkError::Refused(error)) if error.reason == Reason::BadCursor => {
             error.metadata.get("cursor")?.parse().ok()
@@ -59,7 +59,7 @@ pub(crate) fn is_restored_in_pack_order(entry: &StreamEntry) -> bool {
 
 /// Makes `local_region` the home in the backed-up `settings`. `existing` is the settings of the stream in the cluster,
 /// if it exists. The error is the reason why the stream cannot be restored here.
-pub(crate) fn place_home(
+pub(crate) fn set_home_to_local_region(
     local_region: &str,
     settings: &mut v1::StreamSettings,
     existing: Option<&v1::StreamSettings>,
@@ -110,7 +110,7 @@ pub(crate) async fn create_stream(
 }
 
 /// Checks that a home stream has its `planned` home, and the same `term` if one is given. Returns the term.
-pub(crate) async fn check_home(
+pub(crate) async fn check_home_unchanged(
     admin: &Admin,
     (tenant, name): (&str, &str),
     planned: Option<&v1::HomeSettings>,
@@ -121,7 +121,7 @@ pub(crate) async fn check_home(
     let (home, status) =
         stream.settings.and_then(|settings| settings.home).zip(stream.home).unwrap_or_default();
     if home.region != *region || term.is_some_and(|term| term != status.term) {
-        return Err(BackupError::Input(format!(
+        return Err(BackupError::InvalidInput(format!(
             "the home of {tenant}/{name} moved during the restore. Run `meridian stream move {name} --to {region} \
              --tenant {tenant}`, and then the same command again. If it reports a conflict, delete the stream first"
         )));
@@ -149,7 +149,7 @@ mod tests {
     fn home_stream_is_restored_in_its_home() {
         let place = |in_backup: &str, in_cluster: Option<&str>| {
             let mut planned = settings(in_backup);
-            place_home("eu", &mut planned, in_cluster.map(settings).as_ref()).map(|()| planned)
+            set_home_to_local_region("eu", &mut planned, in_cluster.map(settings).as_ref()).map(|()| planned)
         };
         assert_eq!(place("us", None), Ok(settings("eu")));
         assert_eq!(place("us", Some("eu")), Ok(settings("eu")));
@@ -168,7 +168,7 @@ mod tests {
             ordered
         };
         let place = |mut planned: v1::StreamSettings, existing: Option<v1::StreamSettings>| {
-            place_home("eu", &mut planned, existing.as_ref()).map(|()| planned)
+            set_home_to_local_region("eu", &mut planned, existing.as_ref()).map(|()| planned)
         };
         assert_eq!(place(ordered("us"), None), Ok(ordered("eu")));
         assert!(place(ordered("us"), Some(ordered("ap"))).is_ok());
@@ -200,7 +200,7 @@ mod tests {
     #[test]
     fn only_a_cursor_past_a_cut_has_a_replacement() {
         let (error, cursor) = (ApiError::new(Reason::BadCursor, "no"), Cursor::start(StreamId(7)));
-        let replacement = |error| ordered_cursor(&ConsumeError::Client(SdkError::Refused(error)));
+        let replacement = |error| nearest_valid_cursor(&ConsumeError::Client(SdkError::Refused(error)));
         assert_eq!(replacement(error.clone().with("cursor", &cursor)), Some(cursor));
         assert_eq!(replacement(error), None);
     }

@@ -2,16 +2,19 @@
 
 use meridian_sdk::{Admin, SdkError};
 
-use crate::manifest::{Encoded, Manifest};
+use crate::manifest::{Base64Protobuf, Manifest};
 
 /// Restores the defaults of each tenant that has none in the cluster. Returns a message for each rejection.
-pub(crate) async fn restore(admin: &Admin, manifest: &Manifest) -> Result<Vec<String>, SdkError> {
+pub(crate) async fn restore_kafka_defaults(
+    admin: &Admin,
+    manifest: &Manifest,
+) -> Result<Vec<String>, SdkError> {
     let mut rejections = Vec::new();
     if manifest.kafka_defaults.is_empty() {
         return Ok(rejections);
     }
     for tenant in admin.list_tenants().await?.into_iter().filter(|tenant| tenant.kafka_defaults.is_none()) {
-        let Some(&Encoded(mut defaults)) = manifest.kafka_defaults.get(&tenant.name) else { continue };
+        let Some(&Base64Protobuf(mut defaults)) = manifest.kafka_defaults.get(&tenant.name) else { continue };
         let name = &tenant.name;
         let mut result = admin.set_kafka_defaults(name, defaults).await;
         if let Err(SdkError::Refused(reason)) = &result

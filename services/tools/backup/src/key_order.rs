@@ -87,21 +87,21 @@ struct PartitionLeaderClocks {
     leader_clock_readings: HashMap<Partition, (u64, Instant)>,
     /// The highest time read from any partition leader's clock, in milliseconds, and the local instant at which a
     /// leader's clock was last read.
-    newest_reading: Option<(u64, Instant)>,
+    highest_clock_reading: Option<(u64, Instant)>,
 }
 
 impl PartitionLeaderClocks {
     fn record_clock_reading(&mut self, partition: Partition, hlc: Hlc, now: Instant) {
         let time_ms = hlc.time().0;
         self.leader_clock_readings.insert(partition, (time_ms, now));
-        self.newest_reading =
-            Some((self.newest_reading.map_or(time_ms, |(newest_ms, _)| newest_ms.max(time_ms)), now));
+        self.highest_clock_reading =
+            Some((self.highest_clock_reading.map_or(time_ms, |(newest_ms, _)| newest_ms.max(time_ms)), now));
     }
 
     /// Returns the earliest instant at which an event sent to `partition` gets a later HLC timestamp than every event
     /// acknowledged so far. Returns `None` if no clock reading has been recorded.
     fn earliest_safe_send_time(&self, partition: Partition) -> Option<Instant> {
-        let (newest_ms, observed_at) = self.newest_reading?;
+        let (newest_ms, observed_at) = self.highest_clock_reading?;
         let skew_deadline = observed_at + MAX_CLOCK_SKEW;
         let estimate_catch_up_time =
             |(time_ms, instant): &(u64, Instant)| *instant + Duration::from_millis(newest_ms + 1 - time_ms);

@@ -11,7 +11,7 @@
 //!
 //! A backup exists only once its manifest does. The next run reuses the packs that an interrupted one left behind.
 //!
-//! No locking is needed, because a backup builds only on the latest backup, which [`prune`] never removes, and on packs
+//! No locking is needed, because a backup builds only on the latest backup, which [`execute_prune`] never removes, and on packs
 //! written for itself.
 
 mod archive;
@@ -48,17 +48,18 @@ mod usage;
 mod verify;
 
 pub use billing::TermsBack;
-pub use create::{BackupSummary, create};
+pub use create::{BackupSummary, create_backup};
 pub use error::{BackupError, StoreErrorKind};
 pub use groups::RestoredGroups;
 pub use location::BackupLocation;
-pub use prune::{BackupInfo, KeepPolicy, PrunePlan, plan_prune, prune};
+pub use prune::{BackupInfo, BackupRetentionPolicy, PrunePlan, execute_prune, plan_prune};
 pub use restore::{
-    RestoreOptions, RestorePlan, RestoreSummary, StreamPlan, StreamState, plan_restore, restore,
+    RestoreOptions, RestorePlan, RestoreSummary, StreamRestorePlan, StreamRestoreState, execute_restore,
+    plan_restore,
 };
-pub use schema_restore::SchemaPlan;
-pub use usage::{FrameVisitor, InvoiceNumbers, LastInvoicedMonth, read_usage};
-pub use verify::{Finding, VerifyReport, verify};
+pub use schema_restore::SchemaRestorePlan;
+pub use usage::{InvoiceNumbers, LastInvoicedMonth, UsageFrameVisitor, read_usage_from_backup};
+pub use verify::{StreamProblem, VerifyReport, verify_backup};
 
 /// Awaits a spawned task and propagates its panic. Storage requests are spawned so that they keep running, and do not
 /// time out, while the caller is busy for minutes.
@@ -71,7 +72,7 @@ async fn join_task<T: Send + 'static>(task: tokio::task::JoinHandle<T>) -> T {
 pub struct StreamEventCount {
     /// The stream's name as `TENANT/STREAM`.
     pub stream: String,
-    pub events: u64,
+    pub event_count: u64,
 }
 
 /// The progress of a backup, verification or restore.
@@ -81,9 +82,9 @@ pub struct BackupProgress {
     pub completed_streams: usize,
     pub total_streams: usize,
     /// The number of events processed so far.
-    pub events: u64,
+    pub processed_events: u64,
     /// The number of batch bytes processed so far.
-    pub bytes: u64,
+    pub processed_bytes: u64,
 }
 
 /// A callback that receives progress updates.

@@ -41,7 +41,7 @@ impl BackupLocation {
                 let message = format!(
                     "unsupported backup location {location_text}: expected a directory or {S3_SCHEME}BUCKET/PREFIX"
                 );
-                Err(BackupError::Input(message))
+                Err(BackupError::InvalidInput(message))
             }
             None => Self::open_dir(location_text),
         }
@@ -57,13 +57,13 @@ impl BackupLocation {
         }
         Self::ensure_not_file(location_text)?;
         let to_create_dir_error =
-            |error| BackupError::Input(format!("cannot create directory {location_text}: {error}"));
+            |error| BackupError::InvalidInput(format!("cannot create directory {location_text}: {error}"));
         std::fs::create_dir_all(location_text).map_err(to_create_dir_error)
     }
 
     fn ensure_not_file(location_text: &str) -> Result<(), BackupError> {
         if FilePath::new(location_text).is_file() {
-            return Err(BackupError::Input(format!(
+            return Err(BackupError::InvalidInput(format!(
                 "{location_text} is a file: specify the directory that contains the backups"
             )));
         }
@@ -73,7 +73,7 @@ impl BackupLocation {
     fn open_dir(location_text: &str) -> Result<Self, BackupError> {
         Self::ensure_not_file(location_text)?;
         if !FilePath::new(location_text).is_dir() {
-            return Err(BackupError::Input(format!("directory {location_text} does not exist")));
+            return Err(BackupError::InvalidInput(format!("directory {location_text} does not exist")));
         }
         let store = LocalFileSystem::new_with_prefix(location_text).map_err(|error| {
             BackupError::from_store_error(location_text, "open the directory".to_owned(), &error)
@@ -90,14 +90,14 @@ impl BackupLocation {
     ) -> Result<Self, BackupError> {
         let (bucket, prefix) = bucket_and_prefix.split_once('/').unwrap_or((bucket_and_prefix, ""));
         let root = Path::parse(prefix.trim_matches('/'))
-            .map_err(|error| BackupError::Input(format!("{location_text}: {error}")))?;
+            .map_err(|error| BackupError::InvalidInput(format!("{location_text}: {error}")))?;
         if bucket.is_empty() {
-            return Err(BackupError::Input(format!(
+            return Err(BackupError::InvalidInput(format!(
                 "{location_text} does not specify a bucket: expected {S3_SCHEME}BUCKET/PREFIX"
             )));
         }
         let store = S3Settings::from_env().client(bucket, idle_timeout);
-        let store = store.map_err(|error| BackupError::Input(format!("{location_text}: {error}")))?;
+        let store = store.map_err(|error| BackupError::InvalidInput(format!("{location_text}: {error}")))?;
         Ok(Self { store: Arc::new(store), root, name: location_text.into() })
     }
 
@@ -106,58 +106,63 @@ impl BackupLocation {
         &self.name
     }
 
-    fn path(&self, name: &str) -> Path {
+    fn object_path(&self, name: &str) -> Path {
         self.root.parts().chain(Path::from(name).parts()).collect()
     }
 
-    fn store_error(&self, operation: &str, name: &str) -> impl Fn(object_store::Error) -> BackupError {
+    fn store_error_mapper(&self, operation: &str, name: &str) -> impl Fn(object_store::Error) -> BackupError {
         move |error| BackupError::from_store_error(&self.name, format!("{operation} {name}"), &error)
     }
 
     /// Reads an object, or returns `None` if it does not exist.
     pub(crate) async fn read(&self, name: &str) -> Result<Option<Bytes>, BackupError> {
-        let read = async { self.store.get(&self.path(name)).await?.bytes().await };
+        let read = async { self.store.get(&self.object_path(name)).await?.bytes().await };
         match read.await {
             Ok(bytes) => Ok(Some(bytes)),
             Err(object_store::Error::NotFound { .. }) => Ok(None),
-            Err(error) => Err(self.store_error("read", name)(error)),
+            Err(error) => Err(self.store_error_mapper("read", name)(error)),
         }
     }
 
     /// Reads up to `max_bytes` from the start of an existing object.
     pub(crate) async fn read_prefix(&self, name: &str, max_bytes: u64) -> Result<Bytes, BackupError> {
         let options = GetOptions { range: Some(GetRange::Bounded(0..max_bytes)), ..GetOptions::default() };
-        let read_future = async { self.store.get_opts(&self.path(name), options).await?.bytes().await };
-        read_future.await.map_err(self.store_error("read", name))
+        let read_future =
+            async { self.store.get_opts(&self.object_path(name), options).await?.bytes().await };
+        read_future.await.map_err(self.store_error_mapper("read", name))
     }
 
     /// Writes an object, replacing any with the same name. Intended for content-addressed objects, for which a repeated
     /// write is harmless.
     pub(crate) async fn write(&self, name: &str, parts: Vec<Bytes>) -> Result<(), BackupError> {
         let payload = PutPayload::from_iter(parts.into_iter().flat_map(split_into_chunks));
-        self.store.put(&self.path(name), payload).await.map(drop).map_err(self.store_error("write", name))
+        self.store
+            .put(&self.object_path(name), payload)
+            .await
+            .map(drop)
+            .map_err(self.store_error_mapper("write", name))
     }
 
     /// Creates an object. Returns `false` if it already exists with different content.
     pub(crate) async fn write_if_absent(&self, name: &str, bytes: Bytes) -> Result<bool, BackupError> {
         let payload = PutPayload::from_iter(split_into_chunks(bytes.clone()));
-        match self.store.put_opts(&self.path(name), payload, PutOptions::from(PutMode::Create)).await {
+        match self.store.put_opts(&self.object_path(name), payload, PutOptions::from(PutMode::Create)).await {
             Ok(_) => Ok(true),
             // Identical content counts as success, because an interrupted attempt of this call may have written the
             // object.
             Err(object_store::Error::AlreadyExists { .. }) => Ok(self.read(name).await? == Some(bytes)),
-            Err(error) => Err(self.store_error("write", name)(error)),
+            Err(error) => Err(self.store_error_mapper("write", name)(error)),
         }
     }
 
     /// Removes objects. A missing object is not an error, because another process may have removed it.
     pub(crate) async fn remove(&self, names: impl Iterator<Item = String>) -> Result<(), BackupError> {
-        let paths: Vec<_> = names.map(|name| Ok(self.path(&name))).collect();
+        let paths: Vec<_> = names.map(|name| Ok(self.object_path(&name))).collect();
         let mut delete_results = self.store.delete_stream(stream::iter(paths).boxed());
         while let Some(result) = delete_results.next().await {
             match result {
                 Ok(_) | Err(object_store::Error::NotFound { .. }) => {}
-                Err(error) => return Err(self.store_error("delete", "old backups")(error)),
+                Err(error) => return Err(self.store_error_mapper("delete", "old backups")(error)),
             }
         }
         Ok(())
@@ -165,7 +170,7 @@ impl BackupLocation {
 
     /// Lists the objects under a directory, with their relative names and sizes.
     pub(crate) async fn list(&self, dir: &str) -> Result<Vec<(String, u64)>, BackupError> {
-        let dir_path = self.path(dir);
+        let dir_path = self.object_path(dir);
         let to_name_and_size = |meta: object_store::ObjectMeta| {
             let path_segments: Vec<String> =
                 meta.location.prefix_match(&dir_path)?.map(|part| part.as_ref().to_owned()).collect();
@@ -173,13 +178,14 @@ impl BackupLocation {
         };
         let entries =
             self.store.list(Some(&dir_path)).try_filter_map(|meta| async { Ok(to_name_and_size(meta)) });
-        entries.try_collect().await.map_err(self.store_error("list", dir))
+        entries.try_collect().await.map_err(self.store_error_mapper("list", dir))
     }
 
     /// Returns the name of any entry in the location, or `None` if it is empty.
     pub(crate) async fn any_entry_name(&self) -> Result<Option<String>, BackupError> {
         let root = (!self.root.is_root()).then_some(&self.root);
-        let listing = self.store.list_with_delimiter(root).await.map_err(self.store_error("list", "it"))?;
+        let listing =
+            self.store.list_with_delimiter(root).await.map_err(self.store_error_mapper("list", "it"))?;
         let names = listing.objects.iter().map(|meta| &meta.location).chain(&listing.common_prefixes);
         let names = names.filter_map(|path| path.filename());
         Ok(names.filter(|name| *name != LOST_AND_FOUND).map(str::to_owned).next())

@@ -17,11 +17,11 @@ use crate::billing::Terms;
 use crate::pack::{LaneGap, LaneKey, LanePosition, LanePositions};
 use crate::share_groups::ShareGroups;
 
-/// The format version of all written files, except the manifests that need [`RESTRICTED_FORMAT_VERSION`].
+/// The format version of all written files, except the manifests that need [`FORMAT_VERSION_WITH_REGION_RULES`].
 pub(crate) const FORMAT_VERSION: u32 = 1;
 /// The format version of a manifest with a restricted stream or tenant, or with a home stream. Releases before 0.3.0
 /// must reject it, because they would restore the data to all regions, or in another order. Newer versions are rejected.
-const RESTRICTED_FORMAT_VERSION: u32 = 2;
+const FORMAT_VERSION_WITH_REGION_RULES: u32 = 2;
 /// The stream of tenant `system` that holds usage and invoices.
 pub(crate) const USAGE_STREAM: &str = "usage";
 
@@ -31,34 +31,38 @@ pub(crate) type TenantRegions = BTreeMap<String, Vec<String>>;
 /// The stored description of one backup.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Manifest {
-    pub number: u64,
-    pub cluster: String,
+    #[serde(rename = "number")]
+    pub backup_number: u64,
+    #[serde(rename = "cluster")]
+    pub cluster_id: String,
     /// The region from which the events were read.
     pub region: String,
     pub begun_at_ms: u64,
     pub ended_at_ms: u64,
     /// The version of the release that wrote the backup.
-    pub version: String,
+    #[serde(rename = "version")]
+    pub release_version: String,
     pub regions: BTreeMap<RegionId, String>,
     pub tenants: Vec<String>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub tenant_regions: TenantRegions,
     /// The service accounts and grants, or `None` if neither this backup nor an earlier one had permission to read
     /// them.
-    pub access: Option<AccessControl>,
+    #[serde(rename = "access")]
+    pub access_control: Option<AccessControl>,
     /// The number of the earlier backup from which `access` was copied. Set only if this backup lacked permission to
     /// read the service accounts and grants.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub access_as_of: Option<u64>,
+    #[serde(rename = "access_as_of", default, skip_serializing_if = "Option::is_none")]
+    pub access_control_source_backup: Option<u64>,
     /// The billing configuration, or `None` if the cluster has none or an earlier release wrote the backup.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub terms: Option<Terms>,
+    #[serde(rename = "terms", default, skip_serializing_if = "Option::is_none")]
+    pub billing_config: Option<Terms>,
     /// The Kafka share group settings of each tenant that has any.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub share_groups: BTreeMap<String, ShareGroups>,
     /// The defaults for Kafka clients of each tenant that has any.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub kafka_defaults: BTreeMap<String, Encoded<v1::KafkaDefaults>>,
+    pub kafka_defaults: BTreeMap<String, Base64Protobuf<v1::KafkaDefaults>>,
     /// The schema registry of each tenant that uses it.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub schemas: BTreeMap<String, SchemaRegistry>,
@@ -71,27 +75,27 @@ pub(crate) struct SchemaRegistry {
     #[serde(with = "crate::billing::encoded")]
     pub versions: Vec<v1::SchemaVersion>,
     /// By subject, by context, or for the tenant under the empty string.
-    pub settings: BTreeMap<String, Encoded<v1::SchemaSettings>>,
+    pub settings: BTreeMap<String, Base64Protobuf<v1::SchemaSettings>>,
 }
 
 /// A protobuf message that is stored in base64, so that new fields need no change here.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Encoded<T>(pub T);
+pub(crate) struct Base64Protobuf<T>(pub T);
 
-impl<T: Message> Serialize for Encoded<T> {
+impl<T: Message> Serialize for Base64Protobuf<T> {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         encode_message(&self.0, serializer)
     }
 }
 
-impl<'a, T: Message + Default> Deserialize<'a> for Encoded<T> {
+impl<'a, T: Message + Default> Deserialize<'a> for Base64Protobuf<T> {
     fn deserialize<D: serde::Deserializer<'a>>(deserializer: D) -> Result<Self, D::Error> {
         decode_message(deserializer).map(Self)
     }
 }
 
 /// The reason why a backup lacks service accounts and grants.
-const OWNER_ONLY_REASON: &str = "only a cluster owner can list them";
+const CLUSTER_OWNER_REQUIRED_REASON: &str = "only a cluster owner can list them";
 
 impl Manifest {
     /// Returns whether any tenant has a stream with this name.
@@ -111,21 +115,24 @@ impl Manifest {
 
     /// Returns one message for each item that the backup omits because the credentials lacked permission to read it.
     pub fn permission_omissions(&self) -> impl Iterator<Item = String> {
-        let access = match (&self.access, self.access_as_of) {
-            (None, _) => Some(format!("service accounts and grants: {OWNER_ONLY_REASON}")),
+        let access = match (&self.access_control, self.access_control_source_backup) {
+            (None, _) => Some(format!("service accounts and grants: {CLUSTER_OWNER_REQUIRED_REASON}")),
             (_, Some(last_read_backup_number)) => Some(format!(
-                "changes to service accounts and grants since backup {last_read_backup_number}: {OWNER_ONLY_REASON}"
+                "changes to service accounts and grants since backup {last_read_backup_number}: {CLUSTER_OWNER_REQUIRED_REASON}"
             )),
             _ => None,
         };
-        let streams = self.streams.iter().filter_map(|StreamEntry { tenant, name, as_of, .. }| {
-            let last_read_backup_number = (*as_of)?;
+        let streams = self.streams.iter().filter_map(|StreamEntry { tenant, name, carried_over_from_backup, .. }| {
+            let last_read_backup_number = (*carried_over_from_backup)?;
             Some(format!(
                 "{tenant}/{name}: events since backup {last_read_backup_number}: the credentials used for the backup \
                  could not access the stream"
             ))
         });
-        access.into_iter().chain(self.terms.as_ref().and_then(Terms::omitted_data_message)).chain(streams)
+        access
+            .into_iter()
+            .chain(self.billing_config.as_ref().and_then(Terms::omitted_data_message))
+            .chain(streams)
     }
 }
 
@@ -133,11 +140,12 @@ impl Manifest {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AccessControl {
     /// The description of each service account, by name.
-    pub service_accounts: BTreeMap<String, String>,
+    #[serde(rename = "service_accounts")]
+    pub service_account_descriptions: BTreeMap<String, String>,
     pub grants: Vec<GrantEntry>,
     /// The home tenant of each principal.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub home_tenants: BTreeMap<String, HomeRegionEntry>,
+    pub home_tenants: BTreeMap<String, HomeTenantEntry>,
 }
 
 impl AccessControl {
@@ -160,7 +168,7 @@ impl AccessControl {
             };
             grants.iter().any(is_own) || (has_group_grants && may_be_member)
         };
-        self.service_accounts.retain(|name, _| is_kept(name));
+        self.service_account_descriptions.retain(|name, _| is_kept(name));
         let kept_homes = homes.iter().filter(|(name, home)| home.tenant == tenant && is_kept(name));
         self.home_tenants = kept_homes.map(|(name, home)| (name.clone(), home.clone())).collect();
         self.grants = grants;
@@ -168,9 +176,10 @@ impl AccessControl {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct HomeRegionEntry {
+pub(crate) struct HomeTenantEntry {
     pub tenant: String,
-    pub automatic: bool,
+    #[serde(rename = "automatic")]
+    pub is_automatic: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -187,24 +196,26 @@ pub(crate) struct StreamEntry {
     pub name: String,
     pub partitions: u32,
     /// `meridian.v1.StreamSettings` in base64, so that settings unknown to this version are preserved.
-    pub settings: String,
+    #[serde(rename = "settings")]
+    pub encoded_settings: String,
     pub lanes: Vec<LaneEntry>,
     /// The stream's packs, in the order in which they were written.
     pub packs: Vec<PackEntry>,
     /// The gaps recorded in the packs, in pack order.
-    pub lacking: Vec<LaneGap>,
+    #[serde(rename = "lacking")]
+    pub gaps: Vec<LaneGap>,
     /// The lane ranges that were not read because of an open transaction or a forced cut. The next backup tries again.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub deferred: Vec<LaneGap>,
+    #[serde(rename = "deferred", default, skip_serializing_if = "Vec::is_empty")]
+    pub gaps_to_retry: Vec<LaneGap>,
     /// Set if this backup's credentials could not see the stream: the number of the last backup that did read the
     /// stream.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub as_of: Option<u64>,
+    #[serde(rename = "as_of", default, skip_serializing_if = "Option::is_none")]
+    pub carried_over_from_backup: Option<u64>,
     /// The stream's consumer groups and work queues in all regions.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub groups: Vec<GroupEntry>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub contract: Option<Encoded<v1::StreamContract>>,
+    pub contract: Option<Base64Protobuf<v1::StreamContract>>,
     /// Set for a home stream whose packs may contain late events.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub may_have_late_events: bool,
@@ -242,19 +253,21 @@ pub(crate) struct LaneEntry {
     #[serde(flatten)]
     pub lane: LaneKey,
     #[serde(flatten)]
-    pub reached: LanePosition,
+    pub end_position: LanePosition,
     /// The lane's first offset, or `None` if an earlier release wrote the backup. It cannot be derived from the event
     /// count, because transaction markers and aborted events take offsets too.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub first: Option<Offset>,
+    #[serde(rename = "first", default, skip_serializing_if = "Option::is_none")]
+    pub first_offset: Option<Offset>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct PackEntry {
     /// The number of the backup that the pack was written for.
-    pub backup: u64,
+    #[serde(rename = "backup")]
+    pub backup_number: u64,
     pub blake3: String,
-    pub bytes: u64,
+    #[serde(rename = "bytes")]
+    pub size_bytes: u64,
 }
 
 impl StreamEntry {
@@ -271,22 +284,22 @@ impl StreamEntry {
         self.settings().is_ok_and(|settings| settings.home.is_some())
     }
 
-    pub fn event_count(&self) -> StreamEventCount {
-        StreamEventCount { stream: self.qualified_name(), events: self.events() }
+    pub fn to_stream_event_count(&self) -> StreamEventCount {
+        StreamEventCount { stream: self.qualified_name(), event_count: self.total_events() }
     }
 
-    pub fn positions(&self) -> LanePositions {
-        LanePositions(self.lanes.iter().map(|entry| (entry.lane, entry.reached)).collect())
+    pub fn lane_positions(&self) -> LanePositions {
+        LanePositions(self.lanes.iter().map(|entry| (entry.lane, entry.end_position)).collect())
     }
 
-    pub fn events(&self) -> u64 {
-        self.lanes.iter().map(|entry| entry.reached.events).sum()
+    pub fn total_events(&self) -> u64 {
+        self.lanes.iter().map(|entry| entry.end_position.event_count).sum()
     }
 
     /// Marks the entry as copied from the earlier backup `backup`. This happens when the backup being created cannot
     /// see the stream.
     pub fn mark_carried_over_from(self, backup: u64) -> Self {
-        Self { as_of: self.as_of.or(Some(backup)), ..self }
+        Self { carried_over_from_backup: self.carried_over_from_backup.or(Some(backup)), ..self }
     }
 
     /// Returns one message for each of the stream's gaps, starting at `first_gap_index`, and one for each range that is
@@ -296,14 +309,14 @@ impl StreamEntry {
         first_gap_index: usize,
         regions: &'a BTreeMap<RegionId, String>,
     ) -> impl Iterator<Item = String> + 'a {
-        self.lacking.iter().skip(first_gap_index).chain(&self.deferred).map(
-            |LaneGap { lane, first, next, reason }| {
+        self.gaps.iter().skip(first_gap_index).chain(&self.gaps_to_retry).map(
+            |LaneGap { lane, first_offset, next_offset, reason }| {
                 let region = regions.get(&lane.region).cloned().unwrap_or_else(|| lane.origin().to_string());
                 format!(
-                    "{}/{}: offsets {first} to {} of partition {} from {region}: {reason}",
+                    "{}/{}: offsets {first_offset} to {} of partition {} from {region}: {reason}",
                     self.tenant,
                     self.name,
-                    next.0.saturating_sub(1),
+                    next_offset.0.saturating_sub(1),
                     lane.partition
                 )
             },
@@ -311,7 +324,7 @@ impl StreamEntry {
     }
 
     pub fn settings(&self) -> Result<v1::StreamSettings, String> {
-        let bytes = STANDARD.decode(&self.settings).map_err(|error| error.to_string())?;
+        let bytes = STANDARD.decode(&self.encoded_settings).map_err(|error| error.to_string())?;
         v1::StreamSettings::decode(bytes.as_slice()).map_err(|error| error.to_string())
     }
 }
@@ -333,23 +346,25 @@ pub(crate) enum ManifestError {
 /// The format version of a manifest file, which is the one field that can be parsed before the format is known.
 #[derive(Deserialize)]
 struct FormatHeader {
-    format: u32,
+    #[serde(rename = "format")]
+    format_version: u32,
 }
 
 /// The top-level structure of a manifest file.
 #[derive(Serialize, Deserialize)]
 struct ManifestFile<'a> {
-    format: u32,
+    #[serde(rename = "format")]
+    format_version: u32,
     /// The hash of the raw JSON text of `backup`.
     blake3: String,
-    #[serde(borrow)]
-    backup: &'a RawValue,
+    #[serde(rename = "backup", borrow)]
+    body_json: &'a RawValue,
 }
 
 /// The manifest field that holds the entry of the stream `system/usage`. The entry is kept out of the stream list,
 /// because releases before 0.3.0 would try to restore the stream.
 #[derive(Serialize, Deserialize)]
-struct ManifestUsageField {
+struct ManifestUsageStream {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     usage: Option<StreamEntry>,
 }
@@ -359,14 +374,14 @@ struct ManifestBody {
     #[serde(flatten)]
     manifest: Manifest,
     #[serde(flatten)]
-    usage: ManifestUsageField,
+    usage: ManifestUsageStream,
 }
 
 impl Manifest {
     pub fn to_bytes(&self) -> Bytes {
         let mut manifest = self.clone();
         let usage = manifest.streams.extract_if(.., |entry| entry.is_usage_stream()).next();
-        let body = ManifestBody { manifest, usage: ManifestUsageField { usage } };
+        let body = ManifestBody { manifest, usage: ManifestUsageStream { usage } };
         let body_json = serde_json::to_string(&body).expect("a manifest serialises to JSON");
         let blake3 = blake3::hash(body_json.as_bytes()).to_hex().to_string();
         let backup = RawValue::from_string(body_json).expect("the text is valid JSON");
@@ -377,8 +392,9 @@ impl Manifest {
         };
         let has_restriction = !self.tenant_regions.is_empty() || self.streams.iter().any(is_restricted);
         let has_home = self.streams.iter().any(StreamEntry::is_home_stream);
-        let format = if has_restriction || has_home { RESTRICTED_FORMAT_VERSION } else { FORMAT_VERSION };
-        let file = ManifestFile { format, blake3, backup: &backup };
+        let format_version =
+            if has_restriction || has_home { FORMAT_VERSION_WITH_REGION_RULES } else { FORMAT_VERSION };
+        let file = ManifestFile { format_version, blake3, body_json: &backup };
         serde_json::to_vec(&file).expect("a manifest serialises to JSON").into()
     }
 
@@ -386,17 +402,19 @@ impl Manifest {
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, ManifestError> {
         let to_damaged_error = |error: serde_json::Error| ManifestError::Damaged(error.to_string());
         // Check the version first, because a newer format may share no other field.
-        let FormatHeader { format } = serde_json::from_slice(bytes).map_err(to_damaged_error)?;
-        if format > RESTRICTED_FORMAT_VERSION {
-            return Err(ManifestError::NewerFormat(format));
+        let FormatHeader { format_version } = serde_json::from_slice(bytes).map_err(to_damaged_error)?;
+        if format_version > FORMAT_VERSION_WITH_REGION_RULES {
+            return Err(ManifestError::NewerFormat(format_version));
         }
         let file: ManifestFile<'_> = serde_json::from_slice(bytes).map_err(to_damaged_error)?;
-        if format == 0 || blake3::hash(file.backup.get().as_bytes()).to_hex().as_str() != file.blake3 {
+        if format_version == 0
+            || blake3::hash(file.body_json.get().as_bytes()).to_hex().as_str() != file.blake3
+        {
             return Err(ManifestError::Damaged("the file has changed since it was written".to_owned()));
         }
-        let mut manifest: Self = serde_json::from_str(file.backup.get()).map_err(to_damaged_error)?;
-        let ManifestUsageField { usage } =
-            serde_json::from_str(file.backup.get()).map_err(to_damaged_error)?;
+        let mut manifest: Self = serde_json::from_str(file.body_json.get()).map_err(to_damaged_error)?;
+        let ManifestUsageStream { usage } =
+            serde_json::from_str(file.body_json.get()).map_err(to_damaged_error)?;
         manifest.streams.extend(usage);
         Ok(manifest)
     }
@@ -405,7 +423,7 @@ impl Manifest {
 /// Returns the error message for a file in a newer format.
 pub(crate) fn newer_format_message(format: u32) -> String {
     format!(
-        "the file has format {format}, but this release supports only formats up to {RESTRICTED_FORMAT_VERSION}; \
+        "the file has format {format}, but this release supports only formats up to {FORMAT_VERSION_WITH_REGION_RULES}; \
          use the release that wrote the file, or a later release"
     )
 }
@@ -424,12 +442,12 @@ mod tests {
             resource: resource.into(),
         };
         let home = |name: &str, tenant: &str| {
-            (name.to_owned(), HomeRegionEntry { tenant: tenant.into(), automatic: false })
+            (name.to_owned(), HomeTenantEntry { tenant: tenant.into(), is_automatic: false })
         };
         let accounts =
             ["service:bare", "service:cart", "service:lab", "service:lab-home", "service:shop-home"];
         let mut shop = AccessControl {
-            service_accounts: accounts.map(|name| (name.to_owned(), String::new())).into(),
+            service_account_descriptions: accounts.map(|name| (name.to_owned(), String::new())).into(),
             grants: vec![
                 grant("group:team", "shop/*"),
                 grant("service:cart", "shop/orders"),
@@ -440,14 +458,14 @@ mod tests {
         let mut lab = shop.clone();
         shop.retain_tenant("shop");
         assert_eq!(
-            Vec::from_iter(shop.service_accounts.keys()),
+            Vec::from_iter(shop.service_account_descriptions.keys()),
             ["service:bare", "service:cart", "service:shop-home"]
         );
         assert_eq!(Vec::from_iter(shop.home_tenants.keys()), ["service:shop-home"]);
         assert_eq!(shop.grants.len(), 2);
 
         lab.retain_tenant("lab");
-        assert_eq!(Vec::from_iter(lab.service_accounts.keys()), ["service:lab"]);
+        assert_eq!(Vec::from_iter(lab.service_account_descriptions.keys()), ["service:lab"]);
         assert!(lab.home_tenants.is_empty());
     }
 
@@ -460,34 +478,39 @@ mod tests {
             tenant: "default".into(),
             name: "orders".into(),
             partitions: 4,
-            settings: encode_settings(&settings),
+            encoded_settings: encode_settings(&settings),
             lanes: vec![LaneEntry {
                 lane,
-                reached: LanePosition { next: Offset(120), events: 110 },
-                first: Some(Offset::ZERO),
+                end_position: LanePosition { next_offset: Offset(120), event_count: 110 },
+                first_offset: Some(Offset::ZERO),
             }],
-            packs: vec![PackEntry { backup: 1, blake3: "00".into(), bytes: 9 }],
-            lacking: vec![LaneGap { lane, first: Offset(4), next: Offset(14), reason: "gone".into() }],
-            deferred: Vec::new(),
-            as_of: None,
+            packs: vec![PackEntry { backup_number: 1, blake3: "00".into(), size_bytes: 9 }],
+            gaps: vec![LaneGap {
+                lane,
+                first_offset: Offset(4),
+                next_offset: Offset(14),
+                reason: "gone".into(),
+            }],
+            gaps_to_retry: Vec::new(),
+            carried_over_from_backup: None,
             groups: Vec::new(),
             contract: None,
             may_have_late_events: false,
         };
         assert_eq!(stream.settings().unwrap(), settings);
         Manifest {
-            number: 3,
-            cluster: "c".into(),
+            backup_number: 3,
+            cluster_id: "c".into(),
             region: "us".into(),
             begun_at_ms: 1,
             ended_at_ms: 2,
-            version: "v".into(),
+            release_version: "v".into(),
             regions: [(RegionId(1), "us".to_owned())].into(),
             tenants: vec!["default".into()],
-            access: Some(AccessControl::default()),
-            access_as_of: None,
+            access_control: Some(AccessControl::default()),
+            access_control_source_backup: None,
             tenant_regions: BTreeMap::new(),
-            terms: None,
+            billing_config: None,
             share_groups: BTreeMap::new(),
             kafka_defaults: BTreeMap::new(),
             schemas: BTreeMap::new(),
@@ -523,10 +546,11 @@ mod tests {
         let mut manifest = manifest();
         let gap_omission = "default/orders: offsets 4 to 13 of partition 3 from us: gone";
         assert_eq!(manifest.omission_messages(), [gap_omission]);
-        manifest.access = None;
+        manifest.access_control = None;
         let access_omission_message = "service accounts and grants: only a cluster owner can list them";
         assert_eq!(manifest.omission_messages(), [access_omission_message, gap_omission]);
-        (manifest.access, manifest.access_as_of) = (Some(AccessControl::default()), Some(1));
+        (manifest.access_control, manifest.access_control_source_backup) =
+            (Some(AccessControl::default()), Some(1));
         let stream = manifest.streams.remove(0);
         manifest.streams.push(stream.mark_carried_over_from(2).mark_carried_over_from(3));
         let access_changes_omission =
@@ -540,7 +564,7 @@ mod tests {
         let tenant_regions = [("shop".to_owned(), vec!["eu".to_owned()])].into();
         let mut with_stream = manifest();
         let regions = Some(v1::StreamRegions { names: vec!["eu".to_owned()] });
-        with_stream.streams[0].settings =
+        with_stream.streams[0].encoded_settings =
             encode_settings(&v1::StreamSettings { regions, ..Default::default() });
         for restricted in [Manifest { tenant_regions, ..manifest() }, with_stream] {
             assert!(restricted.to_bytes().starts_with(br#"{"format":2,"#));
@@ -556,7 +580,7 @@ mod tests {
             let mut manifest = manifest();
             let labels = [(CleanupPolicy::LABEL.to_owned(), policy.to_owned())].into();
             let home = Some(v1::HomeSettings::default());
-            manifest.streams[0].settings =
+            manifest.streams[0].encoded_settings =
                 encode_settings(&v1::StreamSettings { labels, home, ..Default::default() });
             manifest.streams[0].may_have_late_events = may_have_late_events;
             let bytes = manifest.to_bytes();

@@ -11,7 +11,7 @@ use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
-use meridian_batch::{Limits, Record, decode};
+use meridian_batch::{BatchLimits, Record, decode_batch};
 use meridian_types::{Hlc, Origin, Partition};
 
 use crate::BackupError;
@@ -28,11 +28,11 @@ pub(crate) struct MergedBatches<'a> {
     packs: BoxStream<'a, Result<Result<Pack, String>, BackupError>>,
     lanes: LaneQueues,
     /// Set if the packs' order is kept.
-    pack_order: Option<PackOrder>,
+    sequential_reader: Option<SequentialPackReader>,
 }
 
 /// The state of reading a stream in the order of its packs.
-struct PackOrder {
+struct SequentialPackReader {
     /// The rest of the current pack.
     batches: VecDeque<PackedBatch>,
     /// The number of events that have not been read from the packs yet.
@@ -41,13 +41,15 @@ struct PackOrder {
 
 impl<'a> MergedBatches<'a> {
     pub fn new(archive: &'a Archive, entry: &'a StreamEntry) -> Self {
-        let events = entry.lanes.iter().map(|lane| (lane.lane, lane.reached.events));
-        let pack_order = is_restored_in_pack_order(entry)
-            .then(|| PackOrder { batches: VecDeque::new(), unread_event_count: entry.events() });
+        let events = entry.lanes.iter().map(|lane| (lane.lane, lane.end_position.event_count));
+        let sequential_reader = is_restored_in_pack_order(entry).then(|| SequentialPackReader {
+            batches: VecDeque::new(),
+            unread_event_count: entry.total_events(),
+        });
         Self {
             packs: archive.read_packs(entry).boxed(),
             lanes: LaneQueues::new(events, MAX_QUEUED_BYTES),
-            pack_order,
+            sequential_reader,
         }
     }
 
@@ -65,23 +67,23 @@ impl<'a> MergedBatches<'a> {
             };
             for batch in pack?.map_err(BackupError::Damaged)?.batches() {
                 let batch = batch.map_err(BackupError::Damaged)?;
-                match &mut self.pack_order {
-                    Some(PackOrder { batches, unread_event_count }) => {
+                match &mut self.sequential_reader {
+                    Some(SequentialPackReader { batches, unread_event_count }) => {
                         *unread_event_count = unread_event_count.saturating_sub(batch.event_count.into());
                         batches.push_back(batch);
                     }
-                    None => self.lanes.push(batch).map_err(spill_error)?,
+                    None => self.lanes.push(batch).map_err(spill_file_error)?,
                 }
             }
         }
-        match &mut self.pack_order {
+        match &mut self.sequential_reader {
             Some(order) => Ok(order.batches.pop_front()),
-            None => self.lanes.pop().map_err(spill_error),
+            None => self.lanes.pop().map_err(spill_file_error),
         }
     }
 
     fn needs_input(&self) -> bool {
-        match &self.pack_order {
+        match &self.sequential_reader {
             Some(order) => order.batches.is_empty() && order.unread_event_count > 0,
             None => self.lanes.needs_input(),
         }
@@ -90,12 +92,13 @@ impl<'a> MergedBatches<'a> {
 
 /// Decodes the events of a batch.
 pub(crate) fn decode_records(batch: PackedBatch) -> Result<impl Iterator<Item = Record>, BackupError> {
-    decode(batch.bytes, &Limits::FOR_STORED_BATCHES).map_err(|error| BackupError::Damaged(error.to_string()))
+    decode_batch(batch.bytes, &BatchLimits::FOR_STORED_BATCHES)
+        .map_err(|error| BackupError::Damaged(error.to_string()))
 }
 
-fn spill_error(error: io::Error) -> BackupError {
+fn spill_file_error(error: io::Error) -> BackupError {
     let dir = std::env::temp_dir();
-    BackupError::Input(format!(
+    BackupError::InvalidInput(format!(
         "cannot use a temporary file in {} to sort events: {error}. Set TMPDIR to a directory with free \
          space, and run the command again",
         dir.display()
@@ -128,7 +131,7 @@ struct LaneQueues {
     spill_file: Option<File>,
 }
 
-fn sort_key(batch: &PackedBatch) -> (Hlc, Origin, Partition, LaneKey) {
+fn batch_sort_key(batch: &PackedBatch) -> (Hlc, Origin, Partition, LaneKey) {
     (batch.hlc, batch.lane.origin(), batch.lane.partition, batch.lane)
 }
 
@@ -170,7 +173,7 @@ impl LaneQueues {
         let queue = self.lanes.entry(batch.lane).or_default();
         if queue.batches.is_empty() {
             self.lanes_awaiting_input.remove(&batch.lane);
-            self.queue_heads.insert(sort_key(&batch));
+            self.queue_heads.insert(batch_sort_key(&batch));
         }
         queue.unread_event_count = queue.unread_event_count.saturating_sub(batch.event_count.into());
         queue.batches.push_back(QueuedBatch { batch, spill_location });
@@ -185,7 +188,7 @@ impl LaneQueues {
         let QueuedBatch { mut batch, spill_location } =
             queue.batches.pop_front().expect("a head is a queued batch");
         if let Some(next) = queue.batches.front() {
-            self.queue_heads.insert(sort_key(&next.batch));
+            self.queue_heads.insert(batch_sort_key(&next.batch));
         } else if queue.unread_event_count > 0 {
             self.lanes_awaiting_input.insert(lane);
         }
@@ -237,7 +240,7 @@ mod tests {
                 let Some(batch) = queues.pop().unwrap() else { break };
                 merged.push(batch);
             }
-            batches.sort_by_key(sort_key);
+            batches.sort_by_key(batch_sort_key);
             prop_assert_eq!(merged, batches);
             prop_assert_eq!(queues.free_memory_bytes, memory);
         }

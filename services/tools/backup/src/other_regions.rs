@@ -57,7 +57,7 @@ impl OtherRegion {
             trimmed_streams.iter().cloned().map(|stream| count_older_events(stream, self.nodes.clone()));
         let older_event_counts: Vec<StreamEventCount> =
             stream::iter(requests).buffered(MAX_CONCURRENT_REQUESTS).try_collect().await.ok()?;
-        Some(older_event_counts.into_iter().filter(|count| count.events > 0).collect())
+        Some(older_event_counts.into_iter().filter(|count| count.event_count > 0).collect())
     }
 }
 
@@ -72,7 +72,7 @@ async fn count_older_events(
             "timed out reading the retention state of {tenant}/{name}"
         )));
     };
-    let events = match response.map_err(BackupError::from) {
+    let event_count = match response.map_err(BackupError::from) {
         Ok(response) if response.stream_id == end_cursor.stream.0 => {
             retained_ranges.count_older_retained_events(&end_cursor, &response.lanes)
         }
@@ -82,5 +82,5 @@ async fn count_older_events(
         Err(BackupError::Client(error)) if error.allowed_regions().is_some() => 0,
         Err(error) => return Err(error),
     };
-    Ok(StreamEventCount { stream: format!("{tenant}/{name}"), events })
+    Ok(StreamEventCount { stream: format!("{tenant}/{name}"), event_count })
 }

@@ -14,7 +14,7 @@ use meridian_types::{Cursor, Hlc, Incarnation, Lane, Offset, Origin, Partition, 
 use serde::{Deserialize, Serialize};
 
 const PACK_MAGIC: &[u8; 16] = b"MERIDIAN PACK 1\n";
-const HEADER_BYTES: usize = PACK_MAGIC.len() + 4;
+const PACK_HEADER_BYTES: usize = PACK_MAGIC.len() + 4;
 const BATCH_HEADER_BYTES: usize = 16;
 /// A pack (a backup object that holds a stream's events) is stored once it reaches this size. An interrupted backup
 /// loses at most two packs.
@@ -51,11 +51,14 @@ pub(crate) struct LaneSegment {
     #[serde(flatten)]
     pub lane: LaneKey,
     /// The offset at which this segment starts, which is where the lane ended in the previous packs.
-    pub from: Offset,
+    #[serde(rename = "from")]
+    pub start_offset: Offset,
     /// The lane's end offset in this pack. If `events` is less than `next - from`, some offsets in that range were
     /// unavailable at backup time.
-    pub next: Offset,
-    pub events: u64,
+    #[serde(rename = "next")]
+    pub next_offset: Offset,
+    #[serde(rename = "events")]
+    pub event_count: u64,
 }
 
 /// A range of events that no reachable region had at the time of the backup.
@@ -63,8 +66,10 @@ pub(crate) struct LaneSegment {
 pub(crate) struct LaneGap {
     #[serde(flatten)]
     pub lane: LaneKey,
-    pub first: Offset,
-    pub next: Offset,
+    #[serde(rename = "first")]
+    pub first_offset: Offset,
+    #[serde(rename = "next")]
+    pub next_offset: Offset,
     /// The reason that the region reported.
     pub reason: String,
 }
@@ -72,8 +77,10 @@ pub(crate) struct LaneGap {
 /// The end offset and event count of a lane in a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LanePosition {
-    pub next: Offset,
-    pub events: u64,
+    #[serde(rename = "next")]
+    pub next_offset: Offset,
+    #[serde(rename = "events")]
+    pub event_count: u64,
 }
 
 /// How far each lane of a stream has been backed up.
@@ -83,17 +90,19 @@ pub(crate) struct LanePositions(pub BTreeMap<LaneKey, LanePosition>);
 impl LanePositions {
     pub fn advance(&mut self, segments: &[LaneSegment]) {
         for segment in segments {
-            let position =
-                self.0.entry(segment.lane).or_insert(LanePosition { next: segment.from, events: 0 });
-            position.next = segment.next;
-            position.events += segment.events;
+            let position = self
+                .0
+                .entry(segment.lane)
+                .or_insert(LanePosition { next_offset: segment.start_offset, event_count: 0 });
+            position.next_offset = segment.next_offset;
+            position.event_count += segment.event_count;
         }
     }
 
     pub fn cursor(&self, stream: StreamId) -> Cursor {
         let mut cursor = Cursor::start(stream);
         for (lane, position) in &self.0 {
-            cursor.set(lane.origin(), lane.partition, position.next);
+            cursor.set(lane.origin(), lane.partition, position.next_offset);
         }
         cursor
     }
@@ -104,15 +113,18 @@ impl LanePositions {
 pub(crate) struct PackIndex {
     pub stream: StreamId,
     /// The BLAKE3 hash of the previous pack, or `None` for the first pack.
-    pub after: Option<String>,
-    pub lanes: Vec<LaneSegment>,
-    pub lacking: Vec<LaneGap>,
+    #[serde(rename = "after")]
+    pub previous_pack_hash: Option<String>,
+    #[serde(rename = "lanes")]
+    pub lane_segments: Vec<LaneSegment>,
+    #[serde(rename = "lacking")]
+    pub gaps: Vec<LaneGap>,
 }
 
 /// A pack that is being filled.
 #[derive(Debug, Default)]
 pub(crate) struct PackBuilder {
-    batches: Vec<u8>,
+    batch_bytes: Vec<u8>,
     segments: Vec<LaneSegment>,
     segment_indexes: HashMap<LaneKey, usize>,
     gaps: Vec<LaneGap>,
@@ -120,7 +132,7 @@ pub(crate) struct PackBuilder {
 
 /// A finished pack that is ready to be stored.
 #[derive(Debug)]
-pub(crate) struct SealedPack {
+pub(crate) struct FinishedPack {
     pub index: PackIndex,
     pub blake3_hash: blake3::Hash,
     /// The pack's contents in two parts: the header, which includes the pack's index, and then the batches.
@@ -132,21 +144,21 @@ impl PackBuilder {
     pub fn add_batch(&mut self, batch: &StoredBatch, positions: &LanePositions) {
         let segment_index = self.segment_index(batch.lane.into(), batch.base, positions);
         let segment = &mut self.segments[segment_index];
-        segment.next = batch.base.plus(u64::from(batch.events));
-        segment.events += u64::from(batch.events);
+        segment.next_offset = batch.base.plus(u64::from(batch.events));
+        segment.event_count += u64::from(batch.events);
         // The casts to `u32` are safe, because lane counts and batch lengths are far below 2³².
-        self.batches.extend_from_slice(&(segment_index as u32).to_le_bytes());
-        self.batches.extend_from_slice(&batch.hlc.0.to_le_bytes());
-        self.batches.extend_from_slice(&(batch.bytes.len() as u32).to_le_bytes());
-        self.batches.extend_from_slice(&batch.bytes);
+        self.batch_bytes.extend_from_slice(&(segment_index as u32).to_le_bytes());
+        self.batch_bytes.extend_from_slice(&batch.hlc.0.to_le_bytes());
+        self.batch_bytes.extend_from_slice(&(batch.bytes.len() as u32).to_le_bytes());
+        self.batch_bytes.extend_from_slice(&batch.bytes);
     }
 
     /// Records a range of unavailable events.
     pub fn add_gap(&mut self, gap: Gap, positions: &LanePositions) {
         let Gap { lane, first, next, reason } = gap;
         let segment_index = self.segment_index(lane.into(), next, positions);
-        self.segments[segment_index].next = next;
-        self.gaps.push(LaneGap { lane: lane.into(), first, next, reason });
+        self.segments[segment_index].next_offset = next;
+        self.gaps.push(LaneGap { lane: lane.into(), first_offset: first, next_offset: next, reason });
     }
 
     /// Starts each lane that is not yet in `positions` at its offset in `cursor`. Otherwise, events that were trimmed
@@ -165,18 +177,18 @@ impl PackBuilder {
     pub fn advance_to(&mut self, cursor: &Cursor, positions: &LanePositions) {
         for (lane, next) in cursor.lanes() {
             let lane = LaneKey::from(lane);
-            if next > positions.0.get(&lane).map_or(Offset::ZERO, |position| position.next) {
+            if next > positions.0.get(&lane).map_or(Offset::ZERO, |position| position.next_offset) {
                 let segment_index = self.segment_index(lane, next, positions);
                 let segment = &mut self.segments[segment_index];
-                segment.next = segment.next.max(next);
+                segment.next_offset = segment.next_offset.max(next);
             }
         }
     }
 
     fn segment_index(&mut self, lane: LaneKey, start: Offset, positions: &LanePositions) -> usize {
         *self.segment_indexes.entry(lane).or_insert_with(|| {
-            let from = positions.0.get(&lane).map_or(start, |position| position.next);
-            self.segments.push(LaneSegment { lane, from, next: from, events: 0 });
+            let start_offset = positions.0.get(&lane).map_or(start, |position| position.next_offset);
+            self.segments.push(LaneSegment { lane, start_offset, next_offset: start_offset, event_count: 0 });
             self.segments.len() - 1
         })
     }
@@ -186,18 +198,27 @@ impl PackBuilder {
     }
 
     pub fn is_full(&self) -> bool {
-        self.batches.len() >= TARGET_PACK_BYTES
+        self.batch_bytes.len() >= TARGET_PACK_BYTES
     }
 
-    pub fn seal(self, stream: StreamId, previous_hash: Option<String>) -> SealedPack {
-        let index = PackIndex { stream, after: previous_hash, lanes: self.segments, lacking: self.gaps };
+    pub fn finish(self, stream: StreamId, previous_hash: Option<String>) -> FinishedPack {
+        let index = PackIndex {
+            stream,
+            previous_pack_hash: previous_hash,
+            lane_segments: self.segments,
+            gaps: self.gaps,
+        };
         let index_json = serde_json::to_vec(&index).expect("a pack index serialises to JSON");
-        let mut header = Vec::with_capacity(HEADER_BYTES + index_json.len());
+        let mut header = Vec::with_capacity(PACK_HEADER_BYTES + index_json.len());
         header.extend_from_slice(PACK_MAGIC);
         header.extend_from_slice(&(index_json.len() as u32).to_le_bytes());
         header.extend_from_slice(&index_json);
-        let pack_hash = blake3::Hasher::new().update(&header).update(&self.batches).finalize();
-        SealedPack { index, blake3_hash: pack_hash, header_and_batches: [header.into(), self.batches.into()] }
+        let pack_hash = blake3::Hasher::new().update(&header).update(&self.batch_bytes).finalize();
+        FinishedPack {
+            index,
+            blake3_hash: pack_hash,
+            header_and_batches: [header.into(), self.batch_bytes.into()],
+        }
     }
 }
 
@@ -205,7 +226,7 @@ impl PackBuilder {
 #[derive(Clone, Debug)]
 pub(crate) struct Pack {
     pub index: PackIndex,
-    batches: Bytes,
+    batch_bytes: Bytes,
 }
 
 /// A batch in a pack.
@@ -230,13 +251,13 @@ pub(crate) fn index_end_byte(prefix: &[u8]) -> Result<usize, String> {
         .strip_prefix(PACK_MAGIC)
         .ok_or("the file is not in a backup format that this release can read")?;
     let index_length_bytes = bytes_after_magic.first_chunk().ok_or("the backup file is truncated")?;
-    Ok(HEADER_BYTES + u32::from_le_bytes(*index_length_bytes) as usize)
+    Ok(PACK_HEADER_BYTES + u32::from_le_bytes(*index_length_bytes) as usize)
 }
 
 /// Parses a pack's index from the pack's first bytes.
-pub(crate) fn parse_index(prefix: &[u8]) -> Result<PackIndex, String> {
+pub(crate) fn parse_pack_index(prefix: &[u8]) -> Result<PackIndex, String> {
     let index_json =
-        prefix.get(HEADER_BYTES..index_end_byte(prefix)?).ok_or("the backup file is truncated")?;
+        prefix.get(PACK_HEADER_BYTES..index_end_byte(prefix)?).ok_or("the backup file is truncated")?;
     serde_json::from_slice(index_json)
         .map_err(|error| format!("cannot read the backup file's index: {error}"))
 }
@@ -244,27 +265,27 @@ pub(crate) fn parse_index(prefix: &[u8]) -> Result<PackIndex, String> {
 impl Pack {
     /// Parses a pack's index. The batches are validated only when they are iterated.
     pub fn read(bytes: &Bytes) -> Result<Self, String> {
-        Ok(Self { index: parse_index(bytes)?, batches: bytes.slice(index_end_byte(bytes)?..) })
+        Ok(Self { index: parse_pack_index(bytes)?, batch_bytes: bytes.slice(index_end_byte(bytes)?..) })
     }
 
     /// Iterates over the batches in order, and ends with an error if they do not match the index.
     pub fn batches(self) -> impl Iterator<Item = Result<PackedBatch, String>> {
-        let Self { index, mut batches } = self;
-        let lanes = index.lanes.into_iter();
+        let Self { index, mut batch_bytes } = self;
+        let lanes = index.lane_segments.into_iter();
         let mut lane_progress: Vec<(LaneSegment, Offset)> =
-            lanes.map(|segment| (segment, segment.from)).collect();
+            lanes.map(|segment| (segment, segment.start_offset)).collect();
         let mut is_done = false;
         std::iter::from_fn(move || {
             if is_done {
                 return None;
             }
-            let batch = match batches.is_empty() {
+            let batch = match batch_bytes.is_empty() {
                 true => {
-                    let has_missing_events = lane_progress.iter().any(|(segment, _)| segment.events > 0);
+                    let has_missing_events = lane_progress.iter().any(|(segment, _)| segment.event_count > 0);
                     has_missing_events
                         .then(|| Err("the backup file contains fewer events than its index lists".to_owned()))
                 }
-                false => Some(next_batch(&mut batches, &mut lane_progress)),
+                false => Some(parse_next_batch(&mut batch_bytes, &mut lane_progress)),
             };
             is_done = !matches!(batch, Some(Ok(_)));
             batch
@@ -274,7 +295,7 @@ impl Pack {
 
 /// Parses the next batch of a pack. For each lane, `lane_progress` has the number of events still to be parsed and the
 /// next expected offset.
-fn next_batch(
+fn parse_next_batch(
     batches: &mut Bytes,
     lane_progress: &mut [(LaneSegment, Offset)],
 ) -> Result<PackedBatch, String> {
@@ -294,10 +315,10 @@ fn next_batch(
         .get_mut(segment_index as usize)
         .ok_or("the backup file contains a batch that its index does not list")?;
     let batch = PackedBatch { lane: segment.lane, hlc: Hlc(hlc), base_offset, event_count, bytes };
-    let events_left = segment.events.checked_sub(u64::from(event_count));
-    match events_left.filter(|_| base_offset >= *next_offset && batch.end_offset() <= segment.next) {
+    let events_left = segment.event_count.checked_sub(u64::from(event_count));
+    match events_left.filter(|_| base_offset >= *next_offset && batch.end_offset() <= segment.next_offset) {
         Some(events_left) => {
-            (segment.events, *next_offset) = (events_left, batch.end_offset());
+            (segment.event_count, *next_offset) = (events_left, batch.end_offset());
             Ok(batch)
         }
         None => Err(format!(
@@ -310,7 +331,7 @@ fn next_batch(
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use meridian_batch::{BatchBuilder, Codec, Event, stamped};
+    use meridian_batch::{BatchBuilder, Codec, Event, with_offset_and_epoch};
     use meridian_types::LogEpoch;
     use proptest::prelude::*;
 
@@ -323,11 +344,11 @@ pub(crate) mod tests {
         (0..events).for_each(|_| builder.push(&Event::default()).unwrap());
         let lane =
             Lane { stream: STREAM, partition: Partition(partition), origin: Origin::first(RegionId(1)) };
-        let bytes = stamped(builder.build().unwrap(), Offset(base), LogEpoch(1));
+        let bytes = with_offset_and_epoch(builder.build().unwrap(), Offset(base), LogEpoch(1));
         StoredBatch { lane, base: Offset(base), events, hlc: Hlc(base + 9), bytes }
     }
 
-    fn pack_bytes(sealed: &SealedPack) -> Bytes {
+    fn pack_bytes(sealed: &FinishedPack) -> Bytes {
         sealed.header_and_batches.concat().into()
     }
 
@@ -340,13 +361,13 @@ pub(crate) mod tests {
             let (mut ends, mut positions, mut builder) = ([0u64; 3], LanePositions::default(), PackBuilder::default());
             let (mut written, mut read) = (Vec::new(), Vec::new());
             let mut seal_and_read_pack = |builder: &mut PackBuilder, positions: &mut LanePositions| {
-                let sealed_pack = std::mem::take(builder).seal(STREAM, None);
+                let sealed_pack = std::mem::take(builder).finish(STREAM, None);
                 let pack = Pack::read(&pack_bytes(&sealed_pack)).unwrap();
                 assert_eq!(pack.index, sealed_pack.index);
-                for segment in &pack.index.lanes {
-                    assert!(positions.0.get(&segment.lane).is_none_or(|position| position.next == segment.from));
+                for segment in &pack.index.lane_segments {
+                    assert!(positions.0.get(&segment.lane).is_none_or(|position| position.next_offset == segment.start_offset));
                 }
-                positions.advance(&pack.index.lanes);
+                positions.advance(&pack.index.lane_segments);
                 read.extend(pack.batches().map(|batch| batch.unwrap()));
             };
             for (partition, events, gap, is_last) in steps {
@@ -367,7 +388,7 @@ pub(crate) mod tests {
                 prop_assert_eq!((LaneKey::from(written.lane), &written.bytes), (read.lane, &read.bytes));
             }
             let events: u64 = written.iter().map(|batch| u64::from(batch.events)).sum();
-            prop_assert_eq!(positions.0.values().map(|position| position.events).sum::<u64>(), events);
+            prop_assert_eq!(positions.0.values().map(|position| position.event_count).sum::<u64>(), events);
         }
     }
 
@@ -376,7 +397,7 @@ pub(crate) mod tests {
         let mut builder = PackBuilder::default();
         builder.add_batch(&batch(0, 0, 2), &LanePositions::default());
         builder.add_batch(&batch(1, 5, 3), &LanePositions::default());
-        let bytes = pack_bytes(&builder.seal(STREAM, None));
+        let bytes = pack_bytes(&builder.finish(STREAM, None));
         for length in 0..bytes.len() {
             let read_result = Pack::read(&bytes.slice(..length));
             let is_valid = read_result.is_ok_and(|pack| pack.batches().all(|batch| batch.is_ok()));
@@ -391,18 +412,24 @@ pub(crate) mod tests {
         let mut builder = PackBuilder::default();
         builder.add_gap(gap(0, 100), &LanePositions::default());
         builder.add_batch(&batch(0, 100, 2), &LanePositions::default());
-        let index = builder.seal(STREAM, None).index;
-        assert_eq!((index.lanes[0].from, index.lanes[0].next), (Offset(100), Offset(102)));
+        let index = builder.finish(STREAM, None).index;
+        assert_eq!(
+            (index.lane_segments[0].start_offset, index.lane_segments[0].next_offset),
+            (Offset(100), Offset(102))
+        );
         let mut positions = LanePositions::default();
-        positions.advance(&index.lanes);
+        positions.advance(&index.lane_segments);
         let mut builder = PackBuilder::default();
         builder.add_gap(gap(102, 110), &positions);
-        let index = builder.seal(STREAM, None).index;
-        let segment = index.lanes[0];
-        assert_eq!((segment.from, segment.next, segment.events), (Offset(102), Offset(110), 0));
-        let recorded_gap = &index.lacking[0];
+        let index = builder.finish(STREAM, None).index;
+        let segment = index.lane_segments[0];
         assert_eq!(
-            (recorded_gap.lane, recorded_gap.first, recorded_gap.next),
+            (segment.start_offset, segment.next_offset, segment.event_count),
+            (Offset(102), Offset(110), 0)
+        );
+        let recorded_gap = &index.gaps[0];
+        assert_eq!(
+            (recorded_gap.lane, recorded_gap.first_offset, recorded_gap.next_offset),
             (lane.into(), Offset(102), Offset(110))
         );
     }

@@ -1,7 +1,7 @@
 //! The previous backup. The next backup builds on it, and copies from it the entries that the current credentials
 //! cannot access.
 //!
-//! A stream that the credentials cannot see may still exist, and [`prune`](crate::prune) would remove its data once no
+//! A stream that the credentials cannot see may still exist, and [`execute_prune`](crate::prune) would remove its data once no
 //! retained backup refers to that data. A stream is therefore left out of the next backup only if it was certainly
 //! deleted.
 
@@ -12,7 +12,7 @@ use meridian_types::StreamId;
 
 use crate::BackupError;
 use crate::billing::Terms;
-use crate::manifest::{AccessControl, Encoded, Manifest, SchemaRegistry, StreamEntry, TenantRegions};
+use crate::manifest::{AccessControl, Base64Protobuf, Manifest, SchemaRegistry, StreamEntry, TenantRegions};
 use crate::share_groups::ShareGroups;
 
 /// The parts of the latest manifest that the next backup needs.
@@ -23,12 +23,12 @@ pub(crate) struct PreviousBackup {
     pub tenants: Vec<String>,
     pub tenant_regions: TenantRegions,
     /// The access control entries, and the number of the backup that read them.
-    pub access_and_backup_number: Option<(AccessControl, u64)>,
+    pub access_control_and_source_backup: Option<(AccessControl, u64)>,
     /// The organisations, quotas, budgets and rate cards.
     pub billing_config: Option<Terms>,
     /// The Kafka share group settings, by tenant.
     pub share_groups: BTreeMap<String, ShareGroups>,
-    pub kafka_defaults: BTreeMap<String, Encoded<v1::KafkaDefaults>>,
+    pub kafka_defaults: BTreeMap<String, Base64Protobuf<v1::KafkaDefaults>>,
     pub schemas: BTreeMap<String, SchemaRegistry>,
     pub streams: BTreeMap<StreamId, StreamEntry>,
 }
@@ -38,13 +38,16 @@ impl PreviousBackup {
     /// backup.
     pub fn new(latest_manifest: Option<Manifest>) -> Self {
         let Some(latest_manifest) = latest_manifest else { return Self::default() };
-        let access_backup_number = latest_manifest.access_as_of.unwrap_or(latest_manifest.number);
+        let access_backup_number =
+            latest_manifest.access_control_source_backup.unwrap_or(latest_manifest.backup_number);
         Self {
-            number: latest_manifest.number,
+            number: latest_manifest.backup_number,
             tenants: latest_manifest.tenants,
             tenant_regions: latest_manifest.tenant_regions,
-            access_and_backup_number: latest_manifest.access.map(|access| (access, access_backup_number)),
-            billing_config: latest_manifest.terms,
+            access_control_and_source_backup: latest_manifest
+                .access_control
+                .map(|access| (access, access_backup_number)),
+            billing_config: latest_manifest.billing_config,
             share_groups: latest_manifest.share_groups,
             kafka_defaults: latest_manifest.kafka_defaults,
             schemas: latest_manifest.schemas,
@@ -64,12 +67,12 @@ impl PreviousBackup {
         entry: StreamEntry,
         lookup: Result<v1::Stream, BackupError>,
     ) -> Result<Option<StreamEntry>, BackupError> {
-        Ok((!is_deleted(entry.id, lookup)?).then(|| entry.mark_carried_over_from(previous_number)))
+        Ok((!is_stream_deleted(entry.id, lookup)?).then(|| entry.mark_carried_over_from(previous_number)))
     }
 }
 
 /// Returns whether stream `id` was deleted. `lookup` is the result of looking up that stream's name in the cluster.
-fn is_deleted(id: StreamId, lookup: Result<v1::Stream, BackupError>) -> Result<bool, BackupError> {
+fn is_stream_deleted(id: StreamId, lookup: Result<v1::Stream, BackupError>) -> Result<bool, BackupError> {
     match lookup {
         // Ids increase, so a higher id means that a newer stream has taken the name.
         Ok(stream) => Ok(stream.id > id.0),
@@ -89,7 +92,7 @@ mod tests {
     fn stream_is_deleted_only_if_cluster_confirms_it() {
         let rejected_lookup = |reason| Err(SdkError::Refused(ApiError::new(reason, "no")).into());
         let found_stream_with_id = |id| Ok(v1::Stream { id, ..v1::Stream::default() });
-        let classify_as_deleted = |lookup| is_deleted(StreamId(7), lookup).ok();
+        let classify_as_deleted = |lookup| is_stream_deleted(StreamId(7), lookup).ok();
         assert_eq!(classify_as_deleted(rejected_lookup(Reason::StreamNotFound)), Some(true));
         assert_eq!(classify_as_deleted(rejected_lookup(Reason::TenantNotFound)), Some(true));
         assert_eq!(classify_as_deleted(found_stream_with_id(8)), Some(true), "its name is another's");

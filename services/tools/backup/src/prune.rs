@@ -17,9 +17,9 @@ use crate::{BackupError, BackupLocation, StreamEventCount};
 
 /// Selects the backups to keep: those that match any rule, and always the latest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct KeepPolicy {
+pub struct BackupRetentionPolicy {
     /// Keep this many of the latest complete backups.
-    pub latest_backup_count: Option<NonZeroUsize>,
+    pub min_backups_to_keep: Option<NonZeroUsize>,
     /// Keep backups at most this much older than the latest one. The current time is not used, so nothing expires while
     /// no new backups are made.
     pub max_age: Option<Duration>,
@@ -43,7 +43,7 @@ pub struct BackupInfo {
     pub is_kept_by_policy: bool,
 }
 
-/// The backups and packs that [`prune`] would remove.
+/// The backups and packs that [`execute_prune`] would remove.
 pub struct PrunePlan {
     /// All existing backups, oldest first.
     pub all_backups: Vec<BackupInfo>,
@@ -73,13 +73,13 @@ impl PrunePlan {
 
 /// Counts the events that pruning would lose, because they are in none of the remaining backups.
 #[derive(Default)]
-struct LossTracker {
+struct LostEventCounter {
     /// The offset ranges of each stream in the kept backups. Ranges that a newer backup already covers are left out.
     retained_ranges: BTreeMap<StreamId, Vec<LaneRanges>>,
     lost_events: BTreeMap<StreamId, StreamEventCount>,
 }
 
-impl LossTracker {
+impl LostEventCounter {
     fn record_retained_ranges(&mut self, entry: &StreamEntry) {
         let (extents, retained) =
             (LaneRanges::from_entry(entry), self.retained_ranges.entry(entry.id).or_default());
@@ -91,20 +91,20 @@ impl LossTracker {
     fn add_removed_entry(&mut self, entry: &StreamEntry) {
         let removed_ranges = LaneRanges::from_entry(entry);
         let retained_lane_ranges = self.retained_ranges.get(&entry.id).into_iter().flatten();
-        let events = match retained_lane_ranges
+        let event_count = match retained_lane_ranges
             .map(|retained_lane_ranges| removed_ranges.count_offsets_not_in(retained_lane_ranges))
             .min()
         {
             Some(0) => return,
-            Some(offsets) => offsets.min(entry.events()),
+            Some(offsets) => offsets.min(entry.total_events()),
             // Report the stream even if it has no events, because its settings are lost.
-            None => entry.events(),
+            None => entry.total_events(),
         };
         let stream_loss = self
             .lost_events
             .entry(entry.id)
-            .or_insert_with(|| StreamEventCount { stream: entry.qualified_name(), events });
-        stream_loss.events = stream_loss.events.max(events);
+            .or_insert_with(|| StreamEventCount { stream: entry.qualified_name(), event_count });
+        stream_loss.event_count = stream_loss.event_count.max(event_count);
     }
 }
 
@@ -113,20 +113,25 @@ impl LossTracker {
 /// # Errors
 /// [`BackupError`] if any manifest is unreadable, because the packs that the manifest uses are then unknown. Also fails
 /// if the latest backup is incomplete, because pruning could then remove the last complete backup.
-pub async fn plan_prune(location: &BackupLocation, policy: KeepPolicy) -> Result<PrunePlan, BackupError> {
+pub async fn plan_prune(
+    location: &BackupLocation,
+    policy: BackupRetentionPolicy,
+) -> Result<PrunePlan, BackupError> {
     let archive = Archive::open(location).await?;
     let backup_numbers = archive.backup_numbers().await?;
     // List packs after manifests, so that every pack of a listed backup is seen.
     let stored_packs = archive.list_packs().await?;
     let mut all_backups = Vec::new();
     let mut complete_backup_count = 0;
-    let mut loss_tracker = LossTracker::default();
+    let mut loss_tracker = LostEventCounter::default();
     let mut manifests = std::pin::pin!(archive.manifests(backup_numbers.into_iter().rev()));
     // Identify the needed packs by hash rather than by size. A needed pack that is still being copied into the backup
     // location is shorter than its recorded size, and must not be removed.
     let mut needed_packs: BTreeSet<(StreamId, u64, String)> = BTreeSet::new();
     let mut latest_backup: Option<(u64, u64)> = None;
-    while let Some(Manifest { number, region, begun_at_ms, streams, .. }) = manifests.try_next().await? {
+    while let Some(Manifest { backup_number: number, region, begun_at_ms, streams, .. }) =
+        manifests.try_next().await?
+    {
         let (_, last_begun_at_ms) = *latest_backup.get_or_insert((number, begun_at_ms));
         let is_kept_by_policy =
             policy.should_keep(complete_backup_count, last_begun_at_ms.saturating_sub(begun_at_ms));
@@ -147,7 +152,7 @@ pub async fn plan_prune(location: &BackupLocation, policy: KeepPolicy) -> Result
             is_complete &= missing_pack.is_none();
         }
         complete_backup_count += usize::from(is_complete);
-        let event_count = streams.iter().map(StreamEntry::events).sum();
+        let event_count = streams.iter().map(StreamEntry::total_events).sum();
         all_backups.push(BackupInfo {
             number,
             begun_at_ms,
@@ -160,7 +165,7 @@ pub async fn plan_prune(location: &BackupLocation, policy: KeepPolicy) -> Result
         if is_kept_by_policy {
             let packs_to_remove =
                 streams.into_iter().flat_map(|StreamEntry { id, packs: packs_to_remove, .. }| {
-                    packs_to_remove.into_iter().map(move |pack| (id, pack.backup, pack.blake3))
+                    packs_to_remove.into_iter().map(move |pack| (id, pack.backup_number, pack.blake3))
                 });
             needed_packs.extend(packs_to_remove);
         }
@@ -168,26 +173,27 @@ pub async fn plan_prune(location: &BackupLocation, policy: KeepPolicy) -> Result
     all_backups.reverse();
     // Keep the packs of any backup that is newer than the latest complete backup, because the newer backup may still
     // be running.
-    let is_from_finished_backup =
-        |pack: &PackEntry| latest_backup.is_some_and(|(latest_backup, _)| pack.backup <= latest_backup);
+    let is_from_finished_backup = |pack: &PackEntry| {
+        latest_backup.is_some_and(|(latest_backup, _)| pack.backup_number <= latest_backup)
+    };
     let packs_to_remove: Vec<_> = stored_packs
         .into_iter()
         .flat_map(|(stream, packs_to_remove)| packs_to_remove.into_iter().map(move |pack| (stream, pack)))
         .filter(|(stream, pack)| {
             is_from_finished_backup(pack)
-                && !needed_packs.contains(&(*stream, pack.backup, pack.blake3.clone()))
+                && !needed_packs.contains(&(*stream, pack.backup_number, pack.blake3.clone()))
         })
         .collect();
-    let freed_bytes = packs_to_remove.iter().map(|(_, pack)| pack.bytes).sum();
+    let freed_bytes = packs_to_remove.iter().map(|(_, pack)| pack.size_bytes).sum();
     let lost_events = loss_tracker.lost_events.into_values().collect();
     Ok(PrunePlan { all_backups, freed_bytes, lost_events, archive, packs_to_remove })
 }
 
-impl KeepPolicy {
+impl BackupRetentionPolicy {
     /// Returns whether to keep a backup. `older_by_ms` is how long before the latest backup this backup began.
     fn should_keep(self, newer_complete_backups: usize, older_by_ms: u64) -> bool {
         newer_complete_backups == 0
-            || self.latest_backup_count.is_some_and(|last| newer_complete_backups < last.get())
+            || self.min_backups_to_keep.is_some_and(|last| newer_complete_backups < last.get())
             || self.max_age.is_some_and(|within| u128::from(older_by_ms) <= within.as_millis())
     }
 }
@@ -196,6 +202,6 @@ impl KeepPolicy {
 ///
 /// # Errors
 /// [`BackupError`]. The next plan includes whatever was not removed.
-pub async fn prune(plan: &PrunePlan) -> Result<(), BackupError> {
+pub async fn execute_prune(plan: &PrunePlan) -> Result<(), BackupError> {
     plan.archive.remove(&plan.removed_backups(), &plan.packs_to_remove).await
 }

@@ -19,9 +19,9 @@ pub(crate) struct RestoreRegions {
     /// The region through which the events are published.
     local_region: String,
     cluster_regions: Vec<String>,
-    backup_tenants: TenantRegions,
+    tenant_regions_in_backup: TenantRegions,
     /// The restrictions that apply in the cluster once `tenants_to_restrict` are restricted.
-    cluster_tenants: TenantRegions,
+    tenant_regions_in_cluster: TenantRegions,
     /// The tenants that the restore must create with a restriction, or restrict while they have no streams.
     pub tenants_to_restrict: TenantRegions,
 }
@@ -35,7 +35,7 @@ pub(crate) fn wrong_region_message(allowed: &[impl AsRef<str>]) -> String {
     )
 }
 
-fn own_regions(settings: &v1::StreamSettings) -> Option<&Vec<String>> {
+fn explicit_stream_regions(settings: &v1::StreamSettings) -> Option<&Vec<String>> {
     settings.regions.as_ref().map(|regions| &regions.names).filter(|names| !names.is_empty())
 }
 
@@ -47,12 +47,12 @@ impl RestoreRegions {
         idle_timeout: Duration,
     ) -> Result<Self, BackupError> {
         let tenants = client.admin().list_tenants().await?;
-        let mut cluster_tenants: BTreeMap<String, Vec<String>> =
+        let mut tenant_regions_in_cluster: BTreeMap<String, Vec<String>> =
             tenants.iter().map(|tenant| (tenant.name.clone(), active_regions(&tenant.regions))).collect();
         let cluster_regions: Vec<String> = topology.nodes.iter().map(|node| node.region.clone()).collect();
         let mut tenants_to_restrict = TenantRegions::new();
         for (tenant, regions) in backup_tenants {
-            let can_restrict = match cluster_tenants.get(tenant) {
+            let can_restrict = match tenant_regions_in_cluster.get(tenant) {
                 None => true,
                 Some(current) if current.is_empty() => {
                     tenant_client(client, tenant, idle_timeout)?.admin().list_streams().await?.is_empty()
@@ -67,30 +67,36 @@ impl RestoreRegions {
                 tenants_to_restrict.insert(tenant.clone(), regions);
             }
         }
-        cluster_tenants.retain(|_, regions| !regions.is_empty());
-        cluster_tenants.extend(tenants_to_restrict.clone());
+        tenant_regions_in_cluster.retain(|_, regions| !regions.is_empty());
+        tenant_regions_in_cluster.extend(tenants_to_restrict.clone());
         let (local_region, backup_tenants) = (topology.region.clone(), backup_tenants.clone());
-        Ok(Self { local_region, cluster_regions, backup_tenants, cluster_tenants, tenants_to_restrict })
+        Ok(Self {
+            local_region,
+            cluster_regions,
+            tenant_regions_in_backup: backup_tenants,
+            tenant_regions_in_cluster,
+            tenants_to_restrict,
+        })
     }
 
     /// Adapts the backed-up `settings` of a stream to the cluster. `existing` is the settings of the stream in the
     /// cluster, if it exists. The error is the reason why the stream cannot be restored here.
-    pub fn place_stream(
+    pub fn adapt_stream_settings(
         &self,
         tenant: &str,
         settings: &mut v1::StreamSettings,
         existing: Option<&v1::StreamSettings>,
     ) -> Result<(), String> {
-        let tenant_regions = self.cluster_tenants.get(tenant);
+        let tenant_regions = self.tenant_regions_in_cluster.get(tenant);
         // If the tenant cannot be restricted, each of its streams is.
-        let inherited = self.backup_tenants.get(tenant).filter(|_| tenant_regions.is_none());
-        let required = own_regions(settings).or(inherited).cloned();
+        let inherited = self.tenant_regions_in_backup.get(tenant).filter(|_| tenant_regions.is_none());
+        let required = explicit_stream_regions(settings).or(inherited).cloned();
         if let Some(allowed) = tenant_regions.filter(|allowed| !allowed.contains(&self.local_region)) {
             return Err(wrong_region_message(allowed));
         }
         let Some(mut names) = required else { return Ok(()) };
         match existing {
-            Some(existing) if own_regions(existing).is_some() => Ok(()),
+            Some(existing) if explicit_stream_regions(existing).is_some() => Ok(()),
             Some(_) if tenant_regions.is_some_and(|all| all.iter().all(|region| names.contains(region))) => {
                 Ok(())
             }
@@ -107,10 +113,10 @@ impl RestoreRegions {
         }
     }
 
-    /// Checks that a new stream, with the `settings` that [`Self::place_stream`] has adapted, has enough regions for its
+    /// Checks that a new stream, with the `settings` that [`Self::adapt_stream_settings`] has adapted, has enough regions for its
     /// `min_regions`.
     pub fn check_min_regions(&self, tenant: &str, settings: &v1::StreamSettings) -> Result<(), String> {
-        let regions = own_regions(settings).or(self.cluster_tenants.get(tenant));
+        let regions = explicit_stream_regions(settings).or(self.tenant_regions_in_cluster.get(tenant));
         let regions: BTreeSet<&String> = regions.unwrap_or(&self.cluster_regions).iter().collect();
         if regions.len() >= settings.min_regions as usize {
             return Ok(());
@@ -143,7 +149,7 @@ mod tests {
     fn new_stream_needs_enough_regions_for_its_min_regions() {
         let regions = RestoreRegions {
             cluster_regions: names("us,us,eu"),
-            cluster_tenants: [("shop".to_owned(), names("eu"))].into(),
+            tenant_regions_in_cluster: [("shop".to_owned(), names("eu"))].into(),
             ..RestoreRegions::default()
         };
         let is_accepted = |tenant: &str, own_regions: &str, min_regions: u32| {
@@ -160,13 +166,19 @@ mod tests {
         let regions = RestoreRegions {
             local_region: "eu".to_owned(),
             cluster_regions: names("us,eu"),
-            backup_tenants: [("lifted".to_owned(), names("eu")), ("shop".to_owned(), names("eu"))].into(),
-            cluster_tenants: [("shop".to_owned(), names("eu")), ("american".to_owned(), names("us"))].into(),
+            tenant_regions_in_backup: [("lifted".to_owned(), names("eu")), ("shop".to_owned(), names("eu"))]
+                .into(),
+            tenant_regions_in_cluster: [
+                ("shop".to_owned(), names("eu")),
+                ("american".to_owned(), names("us")),
+            ]
+            .into(),
             ..RestoreRegions::default()
         };
         let place = |tenant: &str, in_backup: &str, in_cluster: Option<&str>| {
             let mut planned = settings(in_backup);
-            let result = regions.place_stream(tenant, &mut planned, in_cluster.map(settings).as_ref());
+            let result =
+                regions.adapt_stream_settings(tenant, &mut planned, in_cluster.map(settings).as_ref());
             result.ok().map(|()| planned.regions.unwrap().names.join(","))
         };
         assert_eq!(place("default", "", None).as_deref(), Some(""));

@@ -16,17 +16,19 @@ use meridian_types::{Cursor, Partition};
 
 use crate::archive::Archive;
 use crate::billing::{Terms, TermsBack};
-use crate::contract_suspension::{resume_contract, suspend_contract};
+use crate::contract_suspension::{resume_contract_enforcement, suspend_contract_enforcement};
 use crate::create::tenant_client;
 use crate::groups::{ExistingGroupPolicy, GroupRestore, RestoredGroups};
 use crate::key_order::KeyOrderedPublisher;
 use crate::manifest::{Manifest, StreamEntry, TenantRegions};
 use crate::merge::{MergedBatches, decode_records};
 use crate::residency::RestoreRegions;
-use crate::schema_restore::{SchemaPlan, restore_contract};
+use crate::schema_restore::{SchemaRestorePlan, restore_contract};
 use crate::size_limit::SizeLimitOverride;
 use crate::usage::{InvoiceHistory, InvoiceNumbers, LastInvoicedMonth};
-use crate::{BackupError, BackupLocation, BackupProgress, Finding, ProgressCallback, homes, kafka_defaults};
+use crate::{
+    BackupError, BackupLocation, BackupProgress, ProgressCallback, StreamProblem, homes, kafka_defaults,
+};
 
 /// Selects what to restore.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -48,7 +50,7 @@ pub struct RestoreOptions {
 /// The changes that a restore would make.
 pub struct RestorePlan {
     /// The plan for each selected stream.
-    pub streams: Vec<StreamPlan>,
+    pub streams: Vec<StreamRestorePlan>,
     /// The backup's number.
     pub backup_number: u64,
     /// The id of the backed-up cluster.
@@ -61,7 +63,7 @@ pub struct RestorePlan {
     pub billing_counts: TermsBack,
     /// Warnings about the rate cards to restore.
     pub billing_warnings: Vec<String>,
-    pub schemas: SchemaPlan,
+    pub schemas: SchemaRestorePlan,
     /// The number of consumer groups and work queues in the selected streams.
     pub group_count: usize,
     /// Messages that describe which events of the selected streams are missing from the backup, and why.
@@ -69,7 +71,7 @@ pub struct RestorePlan {
     /// The regions that the groups belong to.
     pub group_regions: BTreeSet<String>,
     /// Whether conflicting streams are skipped instead of failing the restore.
-    pub skips_conflicts: bool,
+    pub skips_conflicting_streams: bool,
     tenants_to_restrict: TenantRegions,
     archive: Archive,
     /// The manifest, filtered to the selected entries.
@@ -81,7 +83,7 @@ pub struct RestorePlan {
 
 /// The changes that a restore would make to one stream.
 #[derive(Clone, Debug, PartialEq)]
-pub struct StreamPlan {
+pub struct StreamRestorePlan {
     pub tenant: String,
     /// The stream's name after the restore.
     pub name: String,
@@ -90,13 +92,13 @@ pub struct StreamPlan {
     /// The stream's settings in the backup. Retention settings are not restored.
     pub settings: v1::StreamSettings,
     /// The stream's current state in the cluster.
-    pub state: StreamState,
+    pub state: StreamRestoreState,
     /// The stream's settings in the cluster, if it exists.
     pub existing_settings: Option<v1::StreamSettings>,
     existing_events: ExistingEvents,
     /// The cursor after the restored events. Set only for a dead-letter stream that has received more dead letters
     /// since it was restored.
-    restored_end: Option<Cursor>,
+    restored_end_cursor: Option<Cursor>,
 }
 
 /// The events that a target stream already has.
@@ -105,43 +107,45 @@ struct ExistingEvents {
     /// The number of events in each partition.
     counts_by_partition: EventCountByPartition,
     /// The number of earlier events that were deleted.
-    deleted_events: u64,
+    deleted_event_count: u64,
 }
 
 type EventCountByPartition = BTreeMap<Partition, u64>;
 
 /// The state of a restore's target stream, compared with the backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum StreamState {
+pub enum StreamRestoreState {
     /// The stream does not exist.
-    New,
+    Missing,
     /// The stream exists and has no events.
     Empty,
     /// The stream already has the first events of the backup. The value is their count.
-    Partial(u64),
+    PartlyRestored(u64),
     /// The stream has all events of the backup.
-    Complete,
+    FullyRestored,
     /// The stream cannot be restored into, for the given reason.
     Conflict(String),
     /// The backup is corrupt, for the given reason.
     Damaged(String),
 }
 
-impl StreamState {
+impl StreamRestoreState {
     /// Changes a restorable state to `Conflict` if `is_emptied` is set, or else to `Damaged` if a pack is missing.
     ///
     /// `is_emptied` means that retention or a trim deleted the stream's events and the user did not select the stream
     /// by name. `missing_pack` describes the missing file.
-    fn apply_restore_obstacles(self, is_emptied: bool, missing_pack: Option<String>) -> Self {
+    fn downgrade_if_unrestorable(self, is_emptied: bool, missing_pack: Option<String>) -> Self {
         match (self, missing_pack) {
             // Do not restore deleted events by default. The deletion was probably intentional, and the stream's
             // readers do not expect the events to reappear.
-            (Self::New | Self::Empty | Self::Partial(_), _) if is_emptied => Self::Conflict(
+            (Self::Missing | Self::Empty | Self::PartlyRestored(_), _) if is_emptied => Self::Conflict(
                 "retention or a trim deleted this stream's events from the cluster; to restore the \
                  events anyway, select the stream with --stream NAME"
                     .to_owned(),
             ),
-            (Self::New | Self::Empty | Self::Partial(_), Some(missing_pack)) => Self::Damaged(missing_pack),
+            (Self::Missing | Self::Empty | Self::PartlyRestored(_), Some(missing_pack)) => {
+                Self::Damaged(missing_pack)
+            }
             (state, _) => state,
         }
     }
@@ -155,27 +159,27 @@ pub struct RestoreSummary {
     /// The number of events that this run published.
     pub published_event_count: u64,
     /// The streams that were left unchanged because of a conflict.
-    pub skipped_streams: Vec<Finding>,
+    pub skipped_streams: Vec<StreamProblem>,
     /// The streams that were not fully restored because the backup is damaged.
-    pub damaged_streams: Vec<Finding>,
+    pub damaged_streams: Vec<StreamProblem>,
     /// The streams that were not fully restored because an event exceeded the stream's size limit and the limit could
     /// not be raised.
-    pub oversized_event_streams: Vec<Finding>,
+    pub oversized_event_streams: Vec<StreamProblem>,
     /// One message for each billing resource, setting or contract that the cluster refused to restore.
     pub rejection_messages: Vec<String>,
     /// The outcome for consumer groups and work queues.
     pub groups: RestoredGroups,
     /// The last used invoice numbers, from which the cluster continues numbering. `None` if the restore did not set
     /// them.
-    pub invoice_numbers: Option<InvoiceNumbers>,
+    pub last_invoice_numbers: Option<InvoiceNumbers>,
     /// The last month that the backed-up cluster invoiced, by organisation.
-    pub invoiced_through: BTreeMap<String, LastInvoicedMonth>,
+    pub last_invoiced_months: BTreeMap<String, LastInvoicedMonth>,
 }
 
 /// A failure that stops the restore of one stream, but not of the others.
 enum StreamFailure {
-    Damaged(String),
-    TooLarge(String),
+    BackupDamaged(String),
+    EventTooLarge(String),
 }
 
 /// Compares the backup with the cluster and plans the restore, without changing anything.
@@ -195,7 +199,7 @@ pub async fn plan_restore(
     let is_full_restore =
         options.tenant.is_none() && options.stream.is_none() && !options.restores_only_missing_streams;
     let topology = client.admin().topology().await?;
-    let is_other_cluster = topology.cluster_uuid != manifest.cluster;
+    let is_other_cluster = topology.cluster_uuid != manifest.cluster_id;
     // Treat a stream that has no events in the backup as missing from the backup, unless the user chose that backup by
     // number.
     let has_stream = |manifest: &Manifest, name: &str| {
@@ -211,17 +215,21 @@ pub async fn plan_restore(
         // The stream was probably deleted before this backup, and perhaps recreated. Look for an earlier backup that
         // has it.
         let missing_item_phrase = if manifest.has_stream(name) { "no events of stream" } else { "no stream" };
-        let earlier_backup_numbers =
-            archive.backup_numbers().await?.into_iter().rev().filter(|number| *number < manifest.number);
+        let earlier_backup_numbers = archive
+            .backup_numbers()
+            .await?
+            .into_iter()
+            .rev()
+            .filter(|number| *number < manifest.backup_number);
         let mut earlier_manifests = std::pin::pin!(archive.manifests(earlier_backup_numbers));
         while let Some(earlier_manifest) = earlier_manifests.next().await {
-            if let Some(Manifest { number, .. }) =
+            if let Some(Manifest { backup_number: number, .. }) =
                 earlier_manifest.ok().filter(|earlier_manifest| has_stream(earlier_manifest, name))
             {
-                return Err(BackupError::Input(format!(
+                return Err(BackupError::InvalidInput(format!(
                     "backup {} in {} has {missing_item_phrase} {name}; to restore the stream from backup {number}, add \
                      --backup {number}",
-                    manifest.number,
+                    manifest.backup_number,
                     location.name()
                 )));
             }
@@ -235,7 +243,7 @@ pub async fn plan_restore(
     let regions =
         Box::pin(RestoreRegions::read(client, &topology, &manifest.tenant_regions, idle_timeout)).await?;
     let stored_packs = archive.list_packs().await?;
-    let mut streams: Vec<StreamPlan> = Vec::with_capacity(manifest.streams.len());
+    let mut streams: Vec<StreamRestorePlan> = Vec::with_capacity(manifest.streams.len());
     let mut progress = BackupProgress { total_streams: manifest.streams.len(), ..BackupProgress::default() };
     let mut dead_letter_streams = BTreeSet::new();
     for stream_entry in &manifest.streams {
@@ -245,58 +253,71 @@ pub async fn plan_restore(
     for stream_entry in &manifest.streams {
         let client = tenant_client(client, &stream_entry.tenant, idle_timeout)?;
         let name = options.new_stream_name.clone().unwrap_or_else(|| stream_entry.name.clone());
-        let target =
-            RestoreTarget { archive: &archive, stream_entry, client: &client, name: &name, idle_timeout };
+        let target = RestoreTarget {
+            archive: &archive,
+            stream_entry,
+            client: &client,
+            stream_name: &name,
+            idle_timeout,
+        };
         let (mut state, existing_settings, existing_events) =
             target.inspect(&mut progress, on_progress).await?;
         let mut restored_end_cursor = None;
         // Restored queues append to their dead-letter streams, and those new events must not block a second run of the
         // restore. A dead-letter stream therefore counts as complete if it starts with the backup's events.
-        if matches!(state, StreamState::Conflict(_))
+        if matches!(state, StreamRestoreState::Conflict(_))
             && dead_letter_streams.contains(&(stream_entry.tenant.clone(), name.clone()))
-            && let Some(end) = Box::pin(target.find_restored_end(&mut progress, on_progress)).await?
+            && let Some(end) = Box::pin(target.find_restored_end_cursor(&mut progress, on_progress)).await?
         {
-            (state, restored_end_cursor) = (StreamState::Complete, Some(end));
+            (state, restored_end_cursor) = (StreamRestoreState::FullyRestored, Some(end));
         }
-        let is_emptied = existing_events.deleted_events > 0 && options.stream.is_none();
-        let mut state =
-            state.apply_restore_obstacles(is_emptied, archive.find_missing_pack(stream_entry, &stored_packs));
+        let is_emptied = existing_events.deleted_event_count > 0 && options.stream.is_none();
+        let mut state = state
+            .downgrade_if_unrestorable(is_emptied, archive.find_missing_pack(stream_entry, &stored_packs));
         progress.completed_streams += 1;
         let mut settings = stream_entry.settings().map_err(|reason| {
             BackupError::Damaged(format!("cannot read the settings of {}: {reason}", stream_entry.name))
         })?;
-        let (tenant, event_count) = (stream_entry.tenant.clone(), stream_entry.events());
+        let (tenant, event_count) = (stream_entry.tenant.clone(), stream_entry.total_events());
         let source_name = settings.dead_letters_of.clone();
         let mut source_settings = None;
-        if state == StreamState::New && !source_name.is_empty() {
-            source_settings = Box::pin(find_settings(&client, &source_name)).await?;
-            let is_source = |plan: &StreamPlan| plan.tenant == tenant && plan.name == source_name;
+        if state == StreamRestoreState::Missing && !source_name.is_empty() {
+            source_settings = Box::pin(find_stream_settings(&client, &source_name)).await?;
+            let is_source = |plan: &StreamRestorePlan| plan.tenant == tenant && plan.name == source_name;
             if source_settings.is_none() && !streams.iter().any(is_source) {
                 settings.dead_letters_of.clear();
                 if options.new_stream_name.is_none() {
-                    state = StreamState::Conflict(format!(
+                    state = StreamRestoreState::Conflict(format!(
                         "the stream follows the regions of stream {source_name}, which does not exist; restore \
                          {source_name} first"
                     ));
                 }
             }
         }
-        if matches!(state, StreamState::New | StreamState::Empty | StreamState::Partial(_))
-            && let Err(reason) = regions
-                .place_stream(&tenant, &mut settings, existing_settings.as_ref().or(source_settings.as_ref()))
-                .and_then(|()| homes::place_home(&topology.region, &mut settings, existing_settings.as_ref()))
+        if matches!(
+            state,
+            StreamRestoreState::Missing | StreamRestoreState::Empty | StreamRestoreState::PartlyRestored(_)
+        ) && let Err(reason) = regions
+            .adapt_stream_settings(
+                &tenant,
+                &mut settings,
+                existing_settings.as_ref().or(source_settings.as_ref()),
+            )
+            .and_then(|()| {
+                homes::set_home_to_local_region(&topology.region, &mut settings, existing_settings.as_ref())
+            })
         {
-            state = StreamState::Conflict(reason);
+            state = StreamRestoreState::Conflict(reason);
         }
         if let Some(source) = source_settings {
             (settings.regions, settings.priority) = (source.regions, source.priority);
         }
-        if state == StreamState::New
+        if state == StreamRestoreState::Missing
             && let Err(reason) = regions.check_min_regions(&tenant, &settings)
         {
-            state = StreamState::Conflict(reason);
+            state = StreamRestoreState::Conflict(reason);
         }
-        streams.push(StreamPlan {
+        streams.push(StreamRestorePlan {
             tenant,
             name,
             event_count,
@@ -304,14 +325,19 @@ pub async fn plan_restore(
             state,
             existing_settings,
             existing_events,
-            restored_end: restored_end_cursor,
+            restored_end_cursor,
         });
     }
-    let mut schemas = SchemaPlan::default();
+    let mut schemas = SchemaRestorePlan::default();
     for (tenant, saved) in std::mem::take(&mut manifest.schemas) {
         let to_restore = streams.iter().zip(&manifest.streams).filter(|(plan, _)| {
             plan.tenant == tenant
-                && matches!(plan.state, StreamState::New | StreamState::Empty | StreamState::Partial(_))
+                && matches!(
+                    plan.state,
+                    StreamRestoreState::Missing
+                        | StreamRestoreState::Empty
+                        | StreamRestoreState::PartlyRestored(_)
+                )
         });
         let is_partial = options.stream.is_some() || options.restores_only_missing_streams;
         let only_for: Option<Vec<_>> = is_partial.then(|| to_restore.map(|(_, entry)| entry).collect());
@@ -320,12 +346,15 @@ pub async fn plan_restore(
             Box::pin(schemas.add_tenant(&client, &tenant, saved, &archive, only_for)).await?;
         }
     }
-    if let Some(terms) = manifest.terms.take() {
-        manifest.terms = Some(Box::pin(terms.missing_from_cluster(client, idle_timeout)).await?);
+    if let Some(terms) = manifest.billing_config.take() {
+        manifest.billing_config = Some(Box::pin(terms.missing_from_cluster(client, idle_timeout)).await?);
     }
-    let billing_warnings =
-        manifest.terms.iter().flat_map(|terms| terms.unknown_region_warnings(&topology.regions)).collect();
-    let access = manifest.access.as_ref();
+    let billing_warnings = manifest
+        .billing_config
+        .iter()
+        .flat_map(|terms| terms.unknown_region_warnings(&topology.regions))
+        .collect();
+    let access = manifest.access_control.as_ref();
     let iter_groups = || manifest.streams.iter().flat_map(|stream_entry| &stream_entry.groups);
     Ok(RestorePlan {
         streams,
@@ -333,14 +362,14 @@ pub async fn plan_restore(
         gap_messages: manifest.gap_messages(),
         group_regions: iter_groups().map(|group| group.region.clone()).collect(),
         usage_stream: usage_entry.filter(|_| is_full_restore && is_other_cluster),
-        backup_number: manifest.number,
-        cluster_uuid: manifest.cluster.clone(),
-        service_account_count: access.map_or(0, |access| access.service_accounts.len()),
+        backup_number: manifest.backup_number,
+        cluster_uuid: manifest.cluster_id.clone(),
+        service_account_count: access.map_or(0, |access| access.service_account_descriptions.len()),
         grant_count: access.map_or(0, |access| access.grants.len()),
-        billing_counts: manifest.terms.as_ref().map(Terms::count).unwrap_or_default(),
+        billing_counts: manifest.billing_config.as_ref().map(Terms::count).unwrap_or_default(),
         billing_warnings,
         schemas,
-        skips_conflicts: options.restores_only_missing_streams,
+        skips_conflicting_streams: options.restores_only_missing_streams,
         tenants_to_restrict: regions.tenants_to_restrict,
         archive,
         manifest,
@@ -348,7 +377,10 @@ pub async fn plan_restore(
 }
 
 /// Returns the settings of a stream in the cluster, or `None` if there is no such stream.
-async fn find_settings(client: &Client, stream: &str) -> Result<Option<v1::StreamSettings>, BackupError> {
+async fn find_stream_settings(
+    client: &Client,
+    stream: &str,
+) -> Result<Option<v1::StreamSettings>, BackupError> {
     match client.admin().get_stream(stream).await.map_err(BackupError::from) {
         Err(error) if error.is_not_found() => Ok(None),
         result => Ok(result?.settings),
@@ -365,8 +397,8 @@ fn filter_manifest(
     let matches_stream = |entry: &StreamEntry| {
         matches_tenant(&entry.tenant) && options.stream.as_ref().is_none_or(|name| *name == entry.name)
     };
-    let input_error = |message| Err(BackupError::Input(message));
-    let backup_number = manifest.number;
+    let input_error = |message| Err(BackupError::InvalidInput(message));
+    let backup_number = manifest.backup_number;
     if let Some(tenant) = options.tenant.as_ref().filter(|tenant| !manifest.tenants.contains(tenant)) {
         let tenant_list = manifest.tenants.join(", ");
         return input_error(format!(
@@ -405,15 +437,15 @@ fn filter_manifest(
     if options.stream.is_some() || options.restores_only_missing_streams {
         // Do not restore permissions or billing in a partial restore, because they apply to a whole tenant and could
         // bring back entries that were removed since.
-        manifest.access = None;
-        manifest.terms = None;
+        manifest.access_control = None;
+        manifest.billing_config = None;
         manifest.share_groups.clear();
         manifest.kafka_defaults.clear();
     }
     if let Some(tenant) = &options.tenant {
-        manifest.terms = manifest.terms.take().map(|terms| terms.of_tenant(tenant));
+        manifest.billing_config = manifest.billing_config.take().map(|terms| terms.of_tenant(tenant));
     }
-    if let (Some(tenant), Some(access)) = (&options.tenant, &mut manifest.access) {
+    if let (Some(tenant), Some(access)) = (&options.tenant, &mut manifest.access_control) {
         access.retain_tenant(tenant);
     }
     Ok(())
@@ -424,22 +456,22 @@ struct RestoreTarget<'a> {
     archive: &'a Archive,
     stream_entry: &'a StreamEntry,
     client: &'a Client,
-    name: &'a str,
+    stream_name: &'a str,
     idle_timeout: Duration,
 }
 
 /// Counts a backup's events in each partition, over all regions.
 fn events_by_partition(entry: &StreamEntry) -> EventCountByPartition {
     let mut events = EventCountByPartition::new();
-    for lane in entry.lanes.iter().filter(|lane| lane.reached.events > 0) {
-        *events.entry(lane.lane.partition).or_default() += lane.reached.events;
+    for lane in entry.lanes.iter().filter(|lane| lane.end_position.event_count > 0) {
+        *events.entry(lane.lane.partition).or_default() += lane.end_position.event_count;
     }
     events
 }
 
 /// Returns the conflict message for a stream that has events from other regions. `has_local_events` is set if the
 /// stream also has events from this region.
-fn foreign_events_message(has_local_events: bool, other_regions: &BTreeSet<&str>) -> String {
+fn other_region_conflict_message(has_local_events: bool, other_regions: &BTreeSet<&str>) -> String {
     let mut other_regions = other_regions.iter();
     match (has_local_events, other_regions.next(), other_regions.next()) {
         (false, Some(region), None) => format!(
@@ -470,7 +502,7 @@ fn conflict_message(conflicts: &[String], has_several_streams: bool) -> String {
 /// [`BackupError`]. If a stream has a conflict and the plan does not skip conflicts, the call fails without changing
 /// anything. A stream that is damaged in the backup, or that rejects a large event, is not an error: it is reported in
 /// the summary, and the other streams are restored.
-pub async fn restore(
+pub async fn execute_restore(
     plan: &RestorePlan,
     client: &Client,
     regions: &BTreeMap<String, Client>,
@@ -479,22 +511,23 @@ pub async fn restore(
 ) -> Result<RestoreSummary, BackupError> {
     let mut conflicts = Vec::new();
     for stream in &plan.streams {
-        if let StreamState::Conflict(reason) = &stream.state {
+        if let StreamRestoreState::Conflict(reason) = &stream.state {
             conflicts.push(format!("{}/{}: {reason}", stream.tenant, stream.name));
         }
     }
-    if !conflicts.is_empty() && !plan.skips_conflicts {
-        return Err(BackupError::Input(conflict_message(&conflicts, plan.streams.len() > 1)));
+    if !conflicts.is_empty() && !plan.skips_conflicting_streams {
+        return Err(BackupError::InvalidInput(conflict_message(&conflicts, plan.streams.len() > 1)));
     }
     if let Some(message) = plan.schemas.conflict_message() {
-        return Err(BackupError::Input(message));
+        return Err(BackupError::InvalidInput(message));
     }
     let admin = client.admin();
     let existing_tenants: Vec<String> =
         admin.list_tenants().await?.into_iter().map(|tenant| tenant.name).collect();
-    let billing_tenants: BTreeSet<&String> = plan.manifest.terms.iter().flat_map(Terms::tenants).collect();
+    let billing_tenants: BTreeSet<&String> =
+        plan.manifest.billing_config.iter().flat_map(Terms::tenants).collect();
     for tenant in &plan.manifest.tenants {
-        let is_tenant_needed = plan.manifest.access.is_some()
+        let is_tenant_needed = plan.manifest.access_control.is_some()
             || billing_tenants.contains(tenant)
             || plan.manifest.share_groups.contains_key(tenant)
             || plan.manifest.kafka_defaults.contains_key(tenant)
@@ -506,8 +539,8 @@ pub async fn restore(
             admin.create_tenant(tenant).await?;
         }
     }
-    if let Some(access) = &plan.manifest.access {
-        for (stream_name, description) in &access.service_accounts {
+    if let Some(access) = &plan.manifest.access_control {
+        for (stream_name, description) in &access.service_account_descriptions {
             admin.create_service_account(stream_name, description).await?;
         }
         // Keep existing home tenants, because changing one would move running clients to another tenant.
@@ -521,7 +554,7 @@ pub async fn restore(
             access.home_tenants.iter().filter(|(stream_name, _)| !has_home_tenant(stream_name))
         {
             let (principal, tenant) = (principal.clone(), home.tenant.clone());
-            admin.set_home_tenant(v1::HomeTenant { principal, tenant, automatic: home.automatic }).await?;
+            admin.set_home_tenant(v1::HomeTenant { principal, tenant, automatic: home.is_automatic }).await?;
         }
         for grant in &access.grants {
             let (principal, role, resource) = (&grant.principal, &grant.role, &grant.resource);
@@ -530,44 +563,47 @@ pub async fn restore(
         }
     }
     let mut rejection_messages = Box::pin(plan.schemas.run(client, idle_timeout)).await?;
-    rejection_messages.extend(Box::pin(kafka_defaults::restore(&admin, &plan.manifest)).await?);
+    rejection_messages
+        .extend(Box::pin(kafka_defaults::restore_kafka_defaults(&admin, &plan.manifest)).await?);
     let mut summary = RestoreSummary { rejection_messages, ..RestoreSummary::default() };
     let mut streams_with_groups = Vec::new();
     for (stream, stream_entry) in plan.streams.iter().zip(&plan.manifest.streams) {
-        let new_finding = |reason: &String| Finding {
+        let new_finding = |reason: &String| StreamProblem {
             stream: format!("{}/{}", stream.tenant, stream.name),
             message: reason.clone(),
         };
         let stream_count_before = summary.stream_count;
         match &stream.state {
-            StreamState::Conflict(reason) => summary.skipped_streams.push(new_finding(reason)),
-            StreamState::Damaged(reason) => summary.damaged_streams.push(new_finding(reason)),
-            StreamState::Complete => {
+            StreamRestoreState::Conflict(reason) => summary.skipped_streams.push(new_finding(reason)),
+            StreamRestoreState::Damaged(reason) => summary.damaged_streams.push(new_finding(reason)),
+            StreamRestoreState::FullyRestored => {
                 let client = tenant_client(client, &stream.tenant, idle_timeout)?;
-                Box::pin(resume_contract(&client, &stream.tenant, &stream.name)).await?;
+                Box::pin(resume_contract_enforcement(&client, &stream.tenant, &stream.name)).await?;
                 summary.stream_count += 1;
             }
-            StreamState::New | StreamState::Empty | StreamState::Partial(_) => {
+            StreamRestoreState::Missing
+            | StreamRestoreState::Empty
+            | StreamRestoreState::PartlyRestored(_) => {
                 let client = tenant_client(client, &stream.tenant, idle_timeout)?;
                 let total_streams = plan.streams.len();
                 let mut progress = BackupProgress {
                     completed_streams: summary.stream_count,
                     total_streams,
-                    events: summary.published_event_count,
-                    bytes: 0,
+                    processed_events: summary.published_event_count,
+                    processed_bytes: 0,
                 };
                 let target = RestoreTarget {
                     archive: &plan.archive,
                     stream_entry,
                     client: &client,
-                    name: &stream.name,
+                    stream_name: &stream.name,
                     idle_timeout,
                 };
                 let mut size_limit_override =
                     SizeLimitOverride::new(&client, &stream.tenant, &stream.name, idle_timeout);
-                let may_have_contract = stream.state != StreamState::New && stream.event_count > 0;
+                let may_have_contract = stream.state != StreamRestoreState::Missing && stream.event_count > 0;
                 if may_have_contract {
-                    Box::pin(suspend_contract(&client, &stream.tenant, &stream.name)).await?;
+                    Box::pin(suspend_contract_enforcement(&client, &stream.tenant, &stream.name)).await?;
                 }
                 let publish_result = Box::pin(publish_missing_events(
                     &target,
@@ -582,14 +618,14 @@ pub async fn restore(
                 // mistake the temporarily raised limit for the original one.
                 Box::pin(size_limit_override.restore_original_limit()).await?;
                 if may_have_contract {
-                    Box::pin(resume_contract(&client, &stream.tenant, &stream.name)).await?;
+                    Box::pin(resume_contract_enforcement(&client, &stream.tenant, &stream.name)).await?;
                 }
-                summary.published_event_count = progress.events;
+                summary.published_event_count = progress.processed_events;
                 match publish_result? {
-                    Some(StreamFailure::Damaged(reason)) => {
+                    Some(StreamFailure::BackupDamaged(reason)) => {
                         summary.damaged_streams.push(new_finding(&reason))
                     }
-                    Some(StreamFailure::TooLarge(reason)) => {
+                    Some(StreamFailure::EventTooLarge(reason)) => {
                         summary.oversized_event_streams.push(new_finding(&reason))
                     }
                     None => summary.stream_count += 1,
@@ -597,7 +633,8 @@ pub async fn restore(
             }
         }
         // The contract follows the events, because old events may violate it.
-        let is_left_unchanged = plan.skips_conflicts && stream.state == StreamState::Complete;
+        let is_left_unchanged =
+            plan.skips_conflicting_streams && stream.state == StreamRestoreState::FullyRestored;
         if summary.stream_count > stream_count_before && !is_left_unchanged {
             let client = tenant_client(client, &stream.tenant, idle_timeout)?;
             summary
@@ -606,7 +643,7 @@ pub async fn restore(
         }
         if summary.stream_count > stream_count_before && !stream_entry.groups.is_empty() {
             let mut end = tenant_client(client, &stream.tenant, idle_timeout)?.latest(&stream.name).await?;
-            if let Some(cursor) = &stream.restored_end {
+            if let Some(cursor) = &stream.restored_end_cursor {
                 end.cursor = cursor.clone();
             }
             streams_with_groups.push((stream, stream_entry, end));
@@ -620,8 +657,8 @@ pub async fn restore(
             clients.insert(region.clone(), to_tenant_client(client)?);
         }
         let existing_group_policy = match stream.state {
-            StreamState::New => ExistingGroupPolicy::Overwrite,
-            StreamState::Empty | StreamState::Partial(_) if stream.event_count > 0 => {
+            StreamRestoreState::Missing => ExistingGroupPolicy::Overwrite,
+            StreamRestoreState::Empty | StreamRestoreState::PartlyRestored(_) if stream.event_count > 0 => {
                 ExistingGroupPolicy::SetPosition
             }
             _ => ExistingGroupPolicy::Keep,
@@ -635,30 +672,30 @@ pub async fn restore(
             client,
             region_clients: &clients,
             existing_group_policy,
-            timeout: idle_timeout,
+            idle_timeout,
         };
         Box::pin(group_restore.run(end, &mut summary.groups)).await?;
     }
     // Restore billing last, so that no quota throttles the restore. In a cluster that is not metering yet, this also
     // avoids billing the restored events a second time.
-    if let Some(terms) = &plan.manifest.terms {
+    if let Some(terms) = &plan.manifest.billing_config {
         summary.rejection_messages.extend(Box::pin(terms.put(&admin)).await?);
     }
     for (tenant, groups) in &plan.manifest.share_groups {
         let admin = tenant_client(client, tenant, idle_timeout)?.admin();
         summary
             .rejection_messages
-            .extend(Box::pin(crate::share_groups::restore_missing_settings(&admin, groups)).await?);
+            .extend(Box::pin(crate::share_groups::restore_share_group_settings(&admin, groups)).await?);
     }
     if let Some(usage) = &plan.usage_stream {
         let mut invoice_history = InvoiceHistory::default();
         match Box::pin(invoice_history.restore(&plan.archive, usage, &admin)).await {
-            Ok(numbers) => summary.invoice_numbers = numbers,
+            Ok(numbers) => summary.last_invoice_numbers = numbers,
             Err(error) => {
                 summary.rejection_messages.push(format!("cannot restore the billing state: {error}"))
             }
         }
-        summary.invoiced_through = invoice_history.last_invoiced_months;
+        summary.last_invoiced_months = invoice_history.last_invoiced_months;
     }
     Ok(summary)
 }
@@ -667,7 +704,7 @@ pub async fn restore(
 /// some events could not be restored.
 async fn publish_missing_events(
     target: &RestoreTarget<'_>,
-    stream: &StreamPlan,
+    stream: &StreamRestorePlan,
     size_limit: &mut SizeLimitOverride<'_>,
     rejection_messages: &mut Vec<String>,
     progress: &mut BackupProgress,
@@ -678,15 +715,15 @@ async fn publish_missing_events(
     let mut next_batch = batches.next().await;
     if let Err(BackupError::Damaged(reason)) = &next_batch {
         // Fail before creating the stream, because an empty stream would look as if it had been restored.
-        return Ok(Some(StreamFailure::Damaged(format!(
+        return Ok(Some(StreamFailure::BackupDamaged(format!(
             "{reason}; none of the stream's events were restored"
         ))));
     }
     let (admin, name) = (client.admin(), (stream.tenant.as_str(), stream.name.as_str()));
-    if stream.state == StreamState::New {
+    if stream.state == StreamRestoreState::Missing {
         let source = &stream.settings.dead_letters_of;
-        if !source.is_empty() && Box::pin(find_settings(client, source)).await?.is_none() {
-            return Ok(Some(StreamFailure::Damaged(format!(
+        if !source.is_empty() && Box::pin(find_stream_settings(client, source)).await?.is_none() {
+            return Ok(Some(StreamFailure::BackupDamaged(format!(
                 "the stream follows the regions of stream {source}, which was not restored; restore {source} \
                  first, or restore this stream under another name with --stream and --as"
             ))));
@@ -700,8 +737,8 @@ async fn publish_missing_events(
             ..stream.settings.clone()
         };
         match Box::pin(homes::create_stream(&admin, name, settings)).await {
-            Err(meridian_sdk::SdkError::Refused(error)) if homes::is_ordered(&stream.settings) => {
-                return Ok(Some(StreamFailure::Damaged(format!(
+            Err(meridian_sdk::SdkError::Refused(error)) if homes::is_ordered_stream(&stream.settings) => {
+                return Ok(Some(StreamFailure::BackupDamaged(format!(
                     "cannot create the ordered stream: {error}"
                 ))));
             }
@@ -709,7 +746,7 @@ async fn publish_missing_events(
         }
     }
     let home = stream.existing_settings.as_ref().unwrap_or(&stream.settings).home.as_ref();
-    let term = Box::pin(homes::check_home(&admin, name, home, None)).await?;
+    let term = Box::pin(homes::check_home_unchanged(&admin, name, home, None)).await?;
     let options = PublisherOptions { progress_timeout: idle_timeout, ..PublisherOptions::default() };
     let publisher = client.publisher(&stream.name, options).await?;
     let mut events_to_skip = stream.existing_events.counts_by_partition.clone();
@@ -734,7 +771,7 @@ async fn publish_missing_events(
                 continue;
             }
             let event_bytes = event.payload_bytes();
-            progress.bytes += event_bytes as u64;
+            progress.processed_bytes += event_bytes as u64;
             let BatchEvent { key, value, headers, timestamp } = event;
             let (timestamp, partition) = (Some(timestamp), Some(partition));
             let event = Event { key, value, headers, timestamp, partition };
@@ -746,16 +783,16 @@ async fn publish_missing_events(
                 match Box::pin(size_limit.publish(&event)).await? {
                     Ok(ack) => ordered_publisher.record_ack(ack),
                     Err(reason) => {
-                        return Ok(Some(StreamFailure::TooLarge(format_partial_restore(
+                        return Ok(Some(StreamFailure::EventTooLarge(format_partial_restore(
                             &reason,
                             restored_count,
                         ))));
                     }
                 }
             }
-            progress.events += 1;
+            progress.processed_events += 1;
             restored_count += 1;
-            if progress.events.is_multiple_of(1000) {
+            if progress.processed_events.is_multiple_of(1000) {
                 on_progress(*progress);
             }
         }
@@ -763,17 +800,17 @@ async fn publish_missing_events(
     };
     publisher.flush().await?;
     if let Some(reason) = damage_reason {
-        return Ok(Some(StreamFailure::Damaged(format_partial_restore(&reason, restored_count))));
+        return Ok(Some(StreamFailure::BackupDamaged(format_partial_restore(&reason, restored_count))));
     }
-    Box::pin(homes::check_home(&admin, name, home, term)).await?;
+    Box::pin(homes::check_home_unchanged(&admin, name, home, term)).await?;
     let end_cursor = client.latest(&stream.name).await?.cursor;
     let stored_events = end_cursor
         .lanes()
         .map(|(_, next_batch)| next_batch.0)
         .sum::<u64>()
-        .saturating_sub(stream.existing_events.deleted_events);
+        .saturating_sub(stream.existing_events.deleted_event_count);
     if stored_events != stream.event_count {
-        return Err(BackupError::Input(format!(
+        return Err(BackupError::InvalidInput(format!(
             "another client published to {}/{} during the restore: the stream has {stored_events} events, but the \
              backup has {}. Stop all publishers, then restore the stream under another name with \
              --stream and --as",

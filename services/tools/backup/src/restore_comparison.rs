@@ -8,8 +8,8 @@ use meridian_types::{Cursor, Lane, Offset, Partition};
 use tokio::time::{Instant, timeout_at};
 
 use super::{
-    EventCountByPartition, ExistingEvents, RestoreTarget, StreamState, events_by_partition,
-    foreign_events_message,
+    EventCountByPartition, ExistingEvents, RestoreTarget, StreamRestoreState, events_by_partition,
+    other_region_conflict_message,
 };
 use crate::merge::{MergedBatches, decode_records};
 use crate::other_regions::{OtherRegion, TrimmedStream};
@@ -18,7 +18,7 @@ use crate::residency::wrong_region_message;
 use crate::{BackupError, BackupProgress, ProgressCallback};
 
 /// A target stream's state, settings and existing events.
-type TargetInspection = (StreamState, Option<v1::StreamSettings>, ExistingEvents);
+type TargetInspection = (StreamRestoreState, Option<v1::StreamSettings>, ExistingEvents);
 
 impl RestoreTarget<'_> {
     pub(super) async fn inspect(
@@ -26,12 +26,12 @@ impl RestoreTarget<'_> {
         progress: &mut BackupProgress,
         on_progress: ProgressCallback<'_>,
     ) -> Result<TargetInspection, BackupError> {
-        let stream_info = match self.client.admin().get_stream(self.name).await {
+        let stream_info = match self.client.admin().get_stream(self.stream_name).await {
             Ok(stream_info) => stream_info,
             Err(error) => {
                 let error = BackupError::from(error);
                 return if error.is_not_found() {
-                    Ok((StreamState::New, None, ExistingEvents::default()))
+                    Ok((StreamRestoreState::Missing, None, ExistingEvents::default()))
                 } else {
                     Err(error)
                 };
@@ -40,12 +40,12 @@ impl RestoreTarget<'_> {
         let settings = stream_info.settings.unwrap_or_default();
         let (cluster_partitions, backup_partitions) = (settings.partitions, self.stream_entry.partitions);
         let (state, event_counts) = match cluster_partitions == backup_partitions {
-            true => self.compare(progress, on_progress).await?,
+            true => self.compare_with_backup(progress, on_progress).await?,
             false => {
                 let reason = format!(
                     "the stream has {cluster_partitions} partitions in the cluster but {backup_partitions} in the backup"
                 );
-                (StreamState::Conflict(reason), ExistingEvents::default())
+                (StreamRestoreState::Conflict(reason), ExistingEvents::default())
             }
         };
         Ok((state, Some(settings), event_counts))
@@ -53,23 +53,24 @@ impl RestoreTarget<'_> {
 
     /// Compares the stream's retained events with the backup. Events that the stream has deleted count as missing, so
     /// that a restore can undo a mistaken trim or retention setting.
-    async fn compare(
+    async fn compare_with_backup(
         &self,
         progress: &mut BackupProgress,
         on_progress: ProgressCallback<'_>,
-    ) -> Result<(StreamState, ExistingEvents), BackupError> {
-        let conflict_result = |reason: String| Ok((StreamState::Conflict(reason), ExistingEvents::default()));
-        let stream_end = self.client.latest(self.name).await;
+    ) -> Result<(StreamRestoreState, ExistingEvents), BackupError> {
+        let conflict_result =
+            |reason: String| Ok((StreamRestoreState::Conflict(reason), ExistingEvents::default()));
+        let stream_end = self.client.latest(self.stream_name).await;
         if let Some(allowed) = stream_end.as_ref().err().and_then(SdkError::allowed_regions) {
             return conflict_result(wrong_region_message(&allowed));
         }
         let stream_end = stream_end?;
         if stream_end.cursor.lanes().all(|(_, next)| next == Offset::ZERO) {
-            return Ok((StreamState::Empty, ExistingEvents::default()));
+            return Ok((StreamRestoreState::Empty, ExistingEvents::default()));
         }
         // Take each lane's start offset from its retention status, not from what is stored, because events that are
         // about to be deleted may still be on disk.
-        let lane_retention = self.client.admin().retention(self.name, None).await?.lanes;
+        let lane_retention = self.client.admin().retention(self.stream_name, None).await?.lanes;
         let lane_retention = lane_retention
             .into_iter()
             .filter_map(|retention| Some((Lane::try_from(retention.lane.as_ref()?).ok()?, retention)));
@@ -90,11 +91,11 @@ impl RestoreTarget<'_> {
             });
             let other_regions: BTreeSet<&str> =
                 remote_lanes_with_events.map(|(_, retention)| retention.origin_region.as_str()).collect();
-            return conflict_result(foreign_events_message(has_local_events, &other_regions));
+            return conflict_result(other_region_conflict_message(has_local_events, &other_regions));
         }
-        let deleted_events: u64 = lanes.iter().map(|(_, first, _)| first.0).sum();
-        if deleted_events > 0
-            && let Some(reason) = self.check_other_regions(&stream_end.cursor, &lanes).await?
+        let deleted_event_count: u64 = lanes.iter().map(|(_, first, _)| first.0).sum();
+        if deleted_event_count > 0
+            && let Some(reason) = self.find_conflict_in_other_regions(&stream_end.cursor, &lanes).await?
         {
             return conflict_result(reason);
         }
@@ -103,11 +104,14 @@ impl RestoreTarget<'_> {
             existing_counts.map(|(lane, first, next)| (lane.partition, next.0 - first.0)).collect();
         let backup_event_counts = events_by_partition(self.stream_entry);
         if existing_counts.is_empty() {
-            let stream_state =
-                if backup_event_counts.is_empty() { StreamState::Complete } else { StreamState::Empty };
+            let stream_state = if backup_event_counts.is_empty() {
+                StreamRestoreState::FullyRestored
+            } else {
+                StreamRestoreState::Empty
+            };
             return Ok((
                 stream_state,
-                ExistingEvents { counts_by_partition: existing_counts, deleted_events },
+                ExistingEvents { counts_by_partition: existing_counts, deleted_event_count },
             ));
         }
         let has_more_than_backup = existing_counts.iter().any(|(partition, events)| {
@@ -125,7 +129,7 @@ impl RestoreTarget<'_> {
         for events in [&first_event_only_counts, &existing_counts] {
             let expected_digests = match self.backup_digests(events, progress, on_progress).await {
                 Err(BackupError::Damaged(reason)) => {
-                    return Ok((StreamState::Damaged(reason), ExistingEvents::default()));
+                    return Ok((StreamRestoreState::Damaged(reason), ExistingEvents::default()));
                 }
                 expected_digests => expected_digests?,
             };
@@ -134,24 +138,24 @@ impl RestoreTarget<'_> {
             }
         }
         let stream_state = if existing_counts == backup_event_counts {
-            StreamState::Complete
+            StreamRestoreState::FullyRestored
         } else {
-            StreamState::Partial(existing_counts.values().sum())
+            StreamRestoreState::PartlyRestored(existing_counts.values().sum())
         };
-        Ok((stream_state, ExistingEvents { counts_by_partition: existing_counts, deleted_events }))
+        Ok((stream_state, ExistingEvents { counts_by_partition: existing_counts, deleted_event_count }))
     }
 
     /// Returns the cursor just after the restored events, or `None` unless this region's lanes begin with all events of
     /// the backup.
-    pub(super) async fn find_restored_end(
+    pub(super) async fn find_restored_end_cursor(
         &self,
         progress: &mut BackupProgress,
         on_progress: ProgressCallback<'_>,
     ) -> Result<Option<Cursor>, BackupError> {
         let (stream_end, backup_counts) =
-            (self.client.latest(self.name).await?, events_by_partition(self.stream_entry));
+            (self.client.latest(self.stream_name).await?, events_by_partition(self.stream_entry));
         let (local_origin, mut from) = (stream_end.confirmed, stream_end.cursor);
-        let lane_retention = self.client.admin().retention(self.name, None).await?.lanes;
+        let lane_retention = self.client.admin().retention(self.stream_name, None).await?.lanes;
         let lacks_events =
             backup_counts.iter().any(|(partition, events)| from.next(local_origin, *partition).0 < *events);
         if lacks_events || lane_retention.iter().any(|lane| lane.kept_from > 0) {
@@ -171,7 +175,7 @@ impl RestoreTarget<'_> {
 
     /// Checks that the restore would not duplicate events in another region. Returns a conflict message if another
     /// region may still have events that this region deleted.
-    async fn check_other_regions(
+    async fn find_conflict_in_other_regions(
         &self,
         end: &Cursor,
         lanes: &[(Lane, Offset, Offset)],
@@ -181,7 +185,7 @@ impl RestoreTarget<'_> {
         let trimmed_streams = [TrimmedStream {
             client: self.client.clone(),
             tenant: self.stream_entry.tenant.clone(),
-            name: self.name.to_owned(),
+            name: self.stream_name.to_owned(),
             retained_ranges,
             end_cursor: end.clone(),
         }];
@@ -196,7 +200,7 @@ impl RestoreTarget<'_> {
                     )));
                 }
                 Some([older_events, ..]) => {
-                    let (name, events) = (&region.name, older_events.events);
+                    let (name, events) = (&region.name, older_events.event_count);
                     return Ok(Some(format!(
                         "{events} events of the stream were deleted in this region, but region {name} \
                          still stores them"
@@ -217,8 +221,8 @@ impl RestoreTarget<'_> {
     ) -> Result<Vec<blake3::Hash>, BackupError> {
         let from = StartFrom::Cursor(from.clone());
         let options = ConsumerOptions { from, timeout: self.idle_timeout, ..ConsumerOptions::default() };
-        let mut consumer = self.client.consumer(self.name, options)?;
-        let mut prefix_hasher = PrefixHasher::new(event_counts);
+        let mut consumer = self.client.consumer(self.stream_name, options)?;
+        let mut prefix_hasher = LeadingEventsHasher::new(event_counts);
         let mut last_progress_at = Instant::now();
         while !prefix_hasher.is_complete() {
             let Ok(item) = timeout_at(last_progress_at + self.idle_timeout, consumer.next()).await else {
@@ -245,14 +249,15 @@ impl RestoreTarget<'_> {
         progress: &mut BackupProgress,
         on_progress: ProgressCallback<'_>,
     ) -> Result<Vec<blake3::Hash>, BackupError> {
-        let mut prefix_hasher = PrefixHasher::new(event_counts);
+        let mut prefix_hasher = LeadingEventsHasher::new(event_counts);
         let mut batches = MergedBatches::new(self.archive, self.stream_entry);
         while !prefix_hasher.is_complete()
             && let Some(batch) = batches.next().await?
         {
             let partition = batch.lane.partition;
             for record in decode_records(batch)? {
-                progress.events += u64::from(prefix_hasher.hash_if_in_prefix(partition, &record.event));
+                progress.processed_events +=
+                    u64::from(prefix_hasher.hash_if_in_prefix(partition, &record.event));
             }
             on_progress(*progress);
         }
@@ -261,11 +266,11 @@ impl RestoreTarget<'_> {
 }
 
 /// Hashes a given number of leading events in each partition.
-struct PrefixHasher {
+struct LeadingEventsHasher {
     partition_hashers: BTreeMap<Partition, (u64, blake3::Hasher)>,
 }
 
-impl PrefixHasher {
+impl LeadingEventsHasher {
     fn new(event_counts: &EventCountByPartition) -> Self {
         let partition_hashers =
             event_counts.iter().map(|(partition, events)| (*partition, (*events, blake3::Hasher::new())));

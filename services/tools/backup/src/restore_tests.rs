@@ -12,24 +12,26 @@ fn conflict_advice_deletes_no_data() {
 
 #[test]
 fn restores_into_emptied_stream_only_if_named() {
-    assert_eq!(StreamState::Empty.apply_restore_obstacles(false, None), StreamState::Empty);
+    assert_eq!(StreamRestoreState::Empty.downgrade_if_unrestorable(false, None), StreamRestoreState::Empty);
     assert!(
-        matches!(StreamState::Empty.apply_restore_obstacles(true, None), StreamState::Conflict(reason) if reason.contains("--stream"))
+        matches!(StreamRestoreState::Empty.downgrade_if_unrestorable(true, None), StreamRestoreState::Conflict(reason) if reason.contains("--stream"))
     );
     assert_eq!(
-        StreamState::Complete.apply_restore_obstacles(true, Some("a file".to_owned())),
-        StreamState::Complete
+        StreamRestoreState::FullyRestored.downgrade_if_unrestorable(true, Some("a file".to_owned())),
+        StreamRestoreState::FullyRestored
     );
     assert_eq!(
-        StreamState::New.apply_restore_obstacles(false, Some("a file".to_owned())),
-        StreamState::Damaged("a file".to_owned())
+        StreamRestoreState::Missing.downgrade_if_unrestorable(false, Some("a file".to_owned())),
+        StreamRestoreState::Damaged("a file".to_owned())
     );
 }
 
 #[test]
 fn suggests_resuming_in_region_of_interrupted_restore() {
-    assert!(foreign_events_message(false, &["eu"].into()).contains("--region eu"));
+    assert!(other_region_conflict_message(false, &["eu"].into()).contains("--region eu"));
     for (has_local, others) in [(true, vec!["eu"]), (false, vec!["ap", "eu"]), (false, vec![])] {
-        assert!(!foreign_events_message(has_local, &others.into_iter().collect()).contains("--region"));
+        assert!(
+            !other_region_conflict_message(has_local, &others.into_iter().collect()).contains("--region")
+        );
     }
 }

@@ -74,7 +74,7 @@ mod tests {
     use std::net::TcpListener;
     use std::sync::mpsc::{Receiver, channel};
 
-    use meridian_tls::{CertificateAuthority, Validity};
+    use meridian_tls::{CertificateAuthority, ValidityPeriod};
     use object_store::path::Path;
     use object_store::{ObjectStoreExt as _, PutPayload};
 
@@ -132,8 +132,9 @@ mod tests {
         let (token, ca) = (dir.path().join("token"), dir.path().join("ca.crt"));
         std::fs::write(&token, "pod-token").unwrap();
         let authority =
-            CertificateAuthority::new("test", Validity::from_now_for(Duration::from_secs(3600))).unwrap();
-        std::fs::write(&ca, authority.certificate_and_key().certificate).unwrap();
+            CertificateAuthority::new("test", ValidityPeriod::from_now_for(Duration::from_secs(3600)))
+                .unwrap();
+        std::fs::write(&ca, authority.certificate_and_key().certificate_pem).unwrap();
         let (tls_url, pod_url) = (url.replace("http:", "https:"), format!("{url}/pod"));
         let store_variables =
             [("AWS_ENDPOINT_URL", tls_url.as_str()), ("AWS_CA_BUNDLE", ca.to_str().unwrap())];

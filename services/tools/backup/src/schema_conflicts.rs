@@ -4,12 +4,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use meridian_schema_store::{referenced_versions, split_context, version_key, with_references};
+use meridian_schema_store::{
+    referenced_versions, select_with_references, split_context_and_name, version_key,
+};
 use meridian_sdk::v1::SchemaVersion;
 
 /// Returns the commands that delete each subject that has the id of a mismatch, has a `saved` version's number with
 /// another id, or references such a subject. A subject is deleted before those that it references.
-pub(crate) fn deletion_commands(
+pub(crate) fn subject_deletion_commands(
     tenant: &str,
     saved: &[SchemaVersion],
     existing: &[SchemaVersion],
@@ -18,7 +20,7 @@ pub(crate) fn deletion_commands(
     if mismatches.is_empty() {
         return Vec::new();
     }
-    let id_of = |version: &SchemaVersion| (split_context(&version.subject).0.to_owned(), version.id);
+    let id_of = |version: &SchemaVersion| (split_context_and_name(&version.subject).0.to_owned(), version.id);
     let taken_ids: BTreeSet<_> = mismatches.iter().map(id_of).collect();
     let saved_ids: BTreeMap<_, _> = saved.iter().map(|version| (version_key(version), version.id)).collect();
     let mut subjects: BTreeSet<String> = BTreeSet::new();
@@ -38,9 +40,9 @@ pub(crate) fn deletion_commands(
     }
     // Deleting version by version also works for subjects that reference each other.
     let mut commands = Vec::new();
-    for version in with_references(existing, |_| true).iter().rev() {
+    for version in select_with_references(existing, |_| true).iter().rev() {
         if subjects.contains(&version.subject) {
-            let (subject, number) = (shell_word(&version.subject), version.version);
+            let (subject, number) = (shell_quote(&version.subject), version.version);
             let command =
                 format!("meridian schema delete {subject} --version {number} --tenant {tenant} --yes");
             if !version.deleted {
@@ -52,7 +54,7 @@ pub(crate) fn deletion_commands(
     commands
 }
 
-fn shell_word(text: &str) -> String {
+fn shell_quote(text: &str) -> String {
     if text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.:/".contains(c)) {
         text.to_owned()
     } else {
@@ -62,7 +64,7 @@ fn shell_word(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use meridian_schema_store::Transfer;
+    use meridian_schema_store::SchemaTransferPlan;
     use meridian_sdk::v1::{SchemaDefinition, SchemaReference};
 
     use super::*;
@@ -94,8 +96,8 @@ mod tests {
             version("bills", 4, "bill", &["money"]),
             version("unrelated", 5, "other", &["same"]),
         ];
-        let mismatches = Transfer::plan(&saved, &existing).mismatches;
-        let commands = deletion_commands("shop", &saved, &existing, &mismatches);
+        let mismatches = SchemaTransferPlan::plan(&saved, &existing).mismatched_versions;
+        let commands = subject_deletion_commands("shop", &saved, &existing, &mismatches);
         let shorten = |command: &String| {
             command.replace("meridian schema delete ", "").replace(" --version 1 --tenant shop --yes", "")
         };
@@ -109,6 +111,6 @@ mod tests {
             "money --permanent",
         ];
         assert_eq!(commands.iter().map(shorten).collect::<Vec<_>>(), expected);
-        assert!(deletion_commands("shop", &saved, &existing, &[]).is_empty());
+        assert!(subject_deletion_commands("shop", &saved, &existing, &[]).is_empty());
     }
 }

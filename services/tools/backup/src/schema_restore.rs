@@ -5,34 +5,36 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::Duration;
 
-use meridian_batch::{Limits, decode};
+use meridian_batch::{BatchLimits, decode_batch};
 use meridian_schema::framing::{KEY_SCHEMA_ID_HEADER, Payload, SchemaId, VALUE_SCHEMA_ID_HEADER};
-use meridian_schema_store::{Transfer, import_batches, split_context, with_references};
+use meridian_schema_store::{
+    SchemaTransferPlan, select_with_references, split_context_and_name, split_into_import_batches,
+};
 use meridian_sdk::{Client, SdkError, v1};
 use uuid::Uuid;
 
 use crate::BackupError;
 use crate::archive::Archive;
 use crate::create::tenant_client;
-use crate::manifest::{Encoded, SchemaRegistry, StreamEntry};
+use crate::manifest::{Base64Protobuf, SchemaRegistry, StreamEntry};
 use crate::merge::MergedBatches;
-use crate::schema_conflicts::deletion_commands;
-use crate::schemas::{read_contract, read_registry};
+use crate::schema_conflicts::subject_deletion_commands;
+use crate::schemas::{read_contract, read_schema_registry};
 
 /// Maximum number of conflicting ids that are listed for a tenant.
 const MAX_LISTED_CONFLICTS: usize = 10;
 
 /// The schemas and settings that a restore would add.
 #[derive(Debug, Default)]
-pub struct SchemaPlan {
+pub struct SchemaRestorePlan {
     /// The reasons why the schemas cannot be restored. Any of them fails the whole restore.
     pub conflicts: Vec<String>,
     /// The commands that free the conflicting ids.
-    deletion_commands: Vec<String>,
+    subject_deletion_commands: Vec<String>,
     missing_by_tenant: BTreeMap<String, SchemaRegistry>,
 }
 
-impl SchemaPlan {
+impl SchemaRestorePlan {
     /// Returns the number of schema versions to restore.
     pub fn version_count(&self) -> usize {
         self.missing_by_tenant.values().map(|missing| missing.versions.len()).sum()
@@ -43,7 +45,7 @@ impl SchemaPlan {
         if self.conflicts.is_empty() {
             return None;
         }
-        let remedy = if self.deletion_commands.is_empty() {
+        let remedy = if self.subject_deletion_commands.is_empty() {
             "Add --skip-schemas to restore the events without their schemas".to_owned()
         } else {
             format!(
@@ -51,7 +53,7 @@ impl SchemaPlan {
                  operator and all clients, which cache ids; run these commands; restore; and apply the files again.\n\
                  {}\nOtherwise restore into another cluster. With --skip-schemas, consumers would decode the restored \
                  events with the wrong schemas",
-                self.deletion_commands.join("\n")
+                self.subject_deletion_commands.join("\n")
             )
         };
         let conflicts = self.conflicts.join("\n");
@@ -71,7 +73,7 @@ impl SchemaPlan {
         archive: &Archive,
         only_for: Option<Vec<&StreamEntry>>,
     ) -> Result<(), BackupError> {
-        let existing = match read_registry(&client.admin()).await {
+        let existing = match read_schema_registry(&client.admin()).await {
             Err(error) if error.is_not_found() => Some(SchemaRegistry::default()),
             existing => existing?,
         };
@@ -80,31 +82,33 @@ impl SchemaPlan {
                 .push(format!("{tenant}: the cluster has no schema registry; upgrade it to release 0.3.0"));
             return Ok(());
         };
-        let mut transfer = Transfer::plan(&saved.versions, &existing.versions);
+        let mut transfer = SchemaTransferPlan::plan(&saved.versions, &existing.versions);
         if let Some(streams) = only_for {
             // The events are read only if the cluster lacks some of the tenant's schemas.
-            if transfer != Transfer::default() {
-                let selected = select_versions(&saved.versions, archive, &streams).await?;
-                transfer = Transfer::plan(&selected, &existing.versions);
+            if transfer != SchemaTransferPlan::default() {
+                let selected = schema_versions_for_streams(&saved.versions, archive, &streams).await?;
+                transfer = SchemaTransferPlan::plan(&selected, &existing.versions);
             }
             let subjects: BTreeSet<&String> =
-                transfer.additions.iter().map(|version| &version.subject).collect();
+                transfer.versions_to_import.iter().map(|version| &version.subject).collect();
             saved.settings.retain(|level, _| subjects.contains(level));
         }
-        self.conflicts.extend(transfer.mismatches.iter().take(MAX_LISTED_CONFLICTS).map(|version| {
-            format!(
-                "{tenant}: the cluster uses id {} for a different schema, version {} of subject {}",
-                version.id, version.version, version.subject
-            )
-        }));
-        self.deletion_commands.extend(deletion_commands(
+        self.conflicts.extend(transfer.mismatched_versions.iter().take(MAX_LISTED_CONFLICTS).map(
+            |version| {
+                format!(
+                    "{tenant}: the cluster uses id {} for a different schema, version {} of subject {}",
+                    version.id, version.version, version.subject
+                )
+            },
+        ));
+        self.subject_deletion_commands.extend(subject_deletion_commands(
             tenant,
             &saved.versions,
             &existing.versions,
-            &transfer.mismatches,
+            &transfer.mismatched_versions,
         ));
         saved.settings.retain(|level, _| !existing.settings.contains_key(level));
-        let missing = SchemaRegistry { versions: transfer.additions, settings: saved.settings };
+        let missing = SchemaRegistry { versions: transfer.versions_to_import, settings: saved.settings };
         if missing != SchemaRegistry::default() {
             self.missing_by_tenant.insert(tenant.to_owned(), missing);
         }
@@ -120,11 +124,11 @@ impl SchemaPlan {
         let mut rejections = Vec::new();
         for (tenant, missing) in &self.missing_by_tenant {
             let admin = tenant_client(client, tenant, idle_timeout)?.admin();
-            for versions in import_batches(&missing.versions) {
+            for versions in split_into_import_batches(&missing.versions) {
                 admin.import_schemas(v1::ImportSchemasRequest { versions, ..Default::default() }).await?;
             }
             // In reverse order, a subject precedes its context and the tenant, whose read-only mode would block it.
-            for (level, Encoded(settings)) in missing.settings.iter().rev() {
+            for (level, Base64Protobuf(settings)) in missing.settings.iter().rev() {
                 let request = v1::UpdateSchemaSettingsRequest {
                     subject: level.clone(),
                     settings: Some(*settings),
@@ -146,7 +150,7 @@ impl SchemaPlan {
 }
 
 /// Returns the versions of the streams' subjects, those that their events name, and the references of both.
-async fn select_versions(
+async fn schema_versions_for_streams(
     versions: &[v1::SchemaVersion],
     archive: &Archive,
     streams: &[&StreamEntry],
@@ -158,9 +162,9 @@ async fn select_versions(
     let mut unused_ids: HashSet<SchemaId> = versions.iter().flat_map(ids_of).collect();
     let mut subjects = BTreeSet::new();
     for entry in streams {
-        let contract = with_explicit_subjects(entry);
+        let contract = contract_with_explicit_subjects(entry);
         subjects.extend([contract.key_subject, contract.value_subject]);
-        match remove_used_ids(&mut unused_ids, archive, entry).await {
+        match remove_schema_ids_used_by_stream(&mut unused_ids, archive, entry).await {
             // The restore of the stream reports the damage.
             Err(BackupError::Damaged(_)) => {}
             result => result?,
@@ -168,26 +172,28 @@ async fn select_versions(
     }
     // An id is looked up in the default context and in the contexts of the streams' subjects.
     let contexts: BTreeSet<&str> =
-        subjects.iter().map(|subject| split_context(subject).0).chain(["."]).collect();
-    Ok(with_references(versions, |version| {
+        subjects.iter().map(|subject| split_context_and_name(subject).0).chain(["."]).collect();
+    Ok(select_with_references(versions, |version| {
         let [id, guid] = ids_of(version);
         subjects.contains(&version.subject)
             || !unused_ids.contains(&guid)
-            || (!unused_ids.contains(&id) && contexts.contains(split_context(&version.subject).0))
+            || (!unused_ids.contains(&id) && contexts.contains(split_context_and_name(&version.subject).0))
     }))
 }
 
-async fn remove_used_ids(
+async fn remove_schema_ids_used_by_stream(
     ids: &mut HashSet<SchemaId>,
     archive: &Archive,
     entry: &StreamEntry,
 ) -> Result<(), BackupError> {
     let mut batches = MergedBatches::new(archive, entry);
     while let Some(batch) = batches.next().await? {
-        let Ok(records) = decode(batch.bytes, &Limits::FOR_STORED_BATCHES) else { break };
-        for event in records.borrowed([KEY_SCHEMA_ID_HEADER, VALUE_SCHEMA_ID_HEADER]) {
+        let Ok(records) = decode_batch(batch.bytes, &BatchLimits::FOR_STORED_BATCHES) else { break };
+        for event in records.borrowed_events([KEY_SCHEMA_ID_HEADER, VALUE_SCHEMA_ID_HEADER]) {
             for (data, header) in [event.key, event.value].into_iter().zip(event.headers) {
-                if let Ok(Payload { id: Some(id), .. }) = Payload::parse(data.unwrap_or_default(), header) {
+                if let Ok(Payload { schema_id: Some(id), .. }) =
+                    Payload::parse(data.unwrap_or_default(), header)
+                {
                     ids.remove(&id);
                 }
             }
@@ -197,7 +203,7 @@ async fn remove_used_ids(
 }
 
 /// Returns a stream's contract with the subjects that are otherwise derived from the stream's name.
-fn with_explicit_subjects(entry: &StreamEntry) -> v1::StreamContract {
+fn contract_with_explicit_subjects(entry: &StreamEntry) -> v1::StreamContract {
     let mut contract = entry.contract.clone().unwrap_or_default().0;
     for (subject, part) in [(&mut contract.key_subject, "key"), (&mut contract.value_subject, "value")] {
         if subject.is_empty() {
@@ -214,11 +220,11 @@ pub(crate) async fn restore_contract(
     entry: &StreamEntry,
     stream: &str,
 ) -> Result<Option<String>, BackupError> {
-    let (admin, Some(Encoded(saved))) = (client.admin(), &entry.contract) else { return Ok(None) };
+    let (admin, Some(Base64Protobuf(saved))) = (client.admin(), &entry.contract) else { return Ok(None) };
     if read_contract(&admin, stream).await? != v1::StreamContract::default() {
         return Ok(None);
     }
-    let contract = if stream == entry.name { saved.clone() } else { with_explicit_subjects(entry) };
+    let contract = if stream == entry.name { saved.clone() } else { contract_with_explicit_subjects(entry) };
     match admin.put_stream_contract(stream, contract).await {
         Ok(_) => Ok(None),
         Err(SdkError::Refused(reason)) => {

@@ -3,17 +3,17 @@
 use std::collections::BTreeMap;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use meridian_schema_store::Transfer;
+use meridian_schema_store::SchemaTransferPlan;
 use meridian_sdk::{Admin, SdkError, v1};
 
 use crate::BackupError;
-use crate::manifest::{Encoded, SchemaRegistry, StreamEntry};
+use crate::manifest::{Base64Protobuf, SchemaRegistry, StreamEntry};
 
 /// The number of contracts that are read concurrently.
 const MAX_CONCURRENT_REQUESTS: usize = 16;
 
 /// Reads the registry of the client's tenant. Returns `None` if the node runs a release that has no registry.
-pub(crate) async fn read_registry(admin: &Admin) -> Result<Option<SchemaRegistry>, BackupError> {
+pub(crate) async fn read_schema_registry(admin: &Admin) -> Result<Option<SchemaRegistry>, BackupError> {
     let request = v1::ListSchemaVersionsRequest {
         subject_prefix: ":*:".to_owned(),
         include_deleted: true,
@@ -24,7 +24,7 @@ pub(crate) async fn read_registry(admin: &Admin) -> Result<Option<SchemaRegistry
         versions => versions?,
     };
     let settings = admin.list_schema_settings(v1::ListSchemaSettingsRequest::default()).await?.settings;
-    let settings = settings.into_iter().map(|(level, settings)| (level, Encoded(settings))).collect();
+    let settings = settings.into_iter().map(|(level, settings)| (level, Base64Protobuf(settings))).collect();
     Ok(Some(SchemaRegistry { versions, settings }))
 }
 
@@ -40,7 +40,7 @@ pub(crate) async fn read_contract(admin: &Admin, stream: &str) -> Result<v1::Str
 /// copying the events, so that the backup has the schema of every event.
 ///
 /// `previous` has the previous backup's registries. They are kept for tenants that the credentials cannot access.
-pub(crate) async fn back_up(
+pub(crate) async fn back_up_schemas(
     tenants: Vec<(String, Admin)>,
     streams: &mut [StreamEntry],
     mut previous: BTreeMap<String, SchemaRegistry>,
@@ -49,7 +49,7 @@ pub(crate) async fn back_up(
     let mut registries = BTreeMap::new();
     for (tenant, admin) in tenants {
         let earlier = previous.remove(&tenant).unwrap_or_default();
-        let current = match read_registry(&admin).await {
+        let current = match read_schema_registry(&admin).await {
             Err(error) if error.is_permission_denied() || error.is_not_found() => None,
             current => current?,
         };
@@ -60,7 +60,7 @@ pub(crate) async fn back_up(
         let (mut read_streams, carried_streams): (Vec<_>, Vec<_>) = streams
             .iter_mut()
             .filter(|entry| entry.tenant == tenant)
-            .partition(|entry| entry.as_of.is_none());
+            .partition(|entry| entry.carried_over_from_backup.is_none());
         if !is_full_backup || !carried_streams.is_empty() {
             keep_deleted_schemas(&mut current.versions, &earlier.versions);
         }
@@ -70,7 +70,7 @@ pub(crate) async fn back_up(
             read_streams.iter().map(|entry| find_contract(&admin, entry.name.clone())).collect();
         let contracts: Vec<_> = stream::iter(lookups).buffered(MAX_CONCURRENT_REQUESTS).try_collect().await?;
         for (entry, contract) in read_streams.iter_mut().zip(contracts) {
-            entry.contract = contract.map(Encoded);
+            entry.contract = contract.map(Base64Protobuf);
         }
     }
     registries.retain(|_, registry| *registry != SchemaRegistry::default());
@@ -88,6 +88,6 @@ async fn find_contract(admin: &Admin, stream: String) -> Result<Option<v1::Strea
 /// Adds the `earlier` versions that were permanently deleted since, as soft-deleted versions. A backup keeps events that
 /// the cluster has deleted, and those events may use them.
 fn keep_deleted_schemas(current: &mut Vec<v1::SchemaVersion>, earlier: &[v1::SchemaVersion]) {
-    let deleted = Transfer::plan(earlier, current).additions;
+    let deleted = SchemaTransferPlan::plan(earlier, current).versions_to_import;
     current.extend(deleted.into_iter().map(|version| v1::SchemaVersion { deleted: true, ..version }));
 }

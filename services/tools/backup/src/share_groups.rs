@@ -12,31 +12,32 @@ pub(crate) type ShareGroups = BTreeMap<String, ShareGroupEntry>;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ShareGroupEntry {
     lease_ms: u64,
-    max_tries: u32,
+    #[serde(rename = "max_tries")]
+    max_delivery_attempts: u32,
 }
 
 /// Reads the share group settings of the client's tenant. The result is empty if the node runs an older release that
 /// lacks the call.
-pub(crate) async fn read_settings(admin: &Admin) -> Result<ShareGroups, SdkError> {
+pub(crate) async fn read_share_group_settings(admin: &Admin) -> Result<ShareGroups, SdkError> {
     let group_settings = match admin.list_share_group_settings().await {
         Err(SdkError::Foreign { code, .. }) if code == "Unimplemented" => Vec::new(),
         group_settings => group_settings?,
     };
     let to_named_entry = |v1::ShareGroupSettings { group, lease_ms, max_tries }| {
-        (group, ShareGroupEntry { lease_ms, max_tries })
+        (group, ShareGroupEntry { lease_ms, max_delivery_attempts: max_tries })
     };
     Ok(group_settings.into_iter().map(to_named_entry).collect())
 }
 
 /// Restores the settings of each share group that has no settings in the cluster. Returns a message for each group that
 /// the cluster rejects.
-pub(crate) async fn restore_missing_settings(
+pub(crate) async fn restore_share_group_settings(
     admin: &Admin,
     groups: &ShareGroups,
 ) -> Result<Vec<String>, SdkError> {
-    let (existing_groups, mut rejections) = (read_settings(admin).await?, Vec::new());
+    let (existing_groups, mut rejections) = (read_share_group_settings(admin).await?, Vec::new());
     for (group, entry) in groups.iter().filter(|(group, _)| !existing_groups.contains_key(*group)) {
-        let ShareGroupEntry { lease_ms, max_tries } = *entry;
+        let ShareGroupEntry { lease_ms, max_delivery_attempts: max_tries } = *entry;
         match admin
             .put_share_group_settings(v1::ShareGroupSettings { group: group.clone(), lease_ms, max_tries })
             .await

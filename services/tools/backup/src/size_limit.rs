@@ -20,12 +20,12 @@ pub(crate) struct SizeLimitOverride<'a> {
     timeout: Duration,
     is_limit_raised: bool,
     /// The value of the stream label that sets the event size limit, before the limit was raised.
-    original_label: Option<String>,
+    original_size_limit_label: Option<String>,
 }
 
 impl<'a> SizeLimitOverride<'a> {
     pub fn new(client: &'a Client, tenant: &'a str, stream_name: &'a str, timeout: Duration) -> Self {
-        Self { client, tenant, stream_name, timeout, is_limit_raised: false, original_label: None }
+        Self { client, tenant, stream_name, timeout, is_limit_raised: false, original_size_limit_label: None }
     }
 
     /// Raises the stream's size limit and publishes an oversized event. No other event may be in flight, because it
@@ -34,8 +34,10 @@ impl<'a> SizeLimitOverride<'a> {
     /// If the stream rejects the event, returns `Ok(Err(message))`, where the message gives the reason and the remedy.
     pub async fn publish(&mut self, event: &Event) -> Result<Result<Ack, String>, BackupError> {
         if !self.is_limit_raised {
-            match self.set_size_label(Some(LARGE_EVENT_BYTES.to_string())).await {
-                Ok(original_label) => (self.is_limit_raised, self.original_label) = (true, original_label),
+            match self.set_size_limit_label(Some(LARGE_EVENT_BYTES.to_string())).await {
+                Ok(original_label) => {
+                    (self.is_limit_raised, self.original_size_limit_label) = (true, original_label)
+                }
                 Err(SdkError::Refused(error)) => return Ok(Err(self.too_large_message(&error.to_string()))),
                 Err(error) => return Err(error.into()),
             }
@@ -44,7 +46,7 @@ impl<'a> SizeLimitOverride<'a> {
         loop {
             match self.send(event.clone()).await {
                 Ok(ack) => return Ok(Ok(ack)),
-                Err(error) if !is_too_large(&error) => return Err(error.into()),
+                Err(error) if !is_event_too_large(&error) => return Err(error.into()),
                 Err(error) if Instant::now() >= deadline => {
                     return Ok(Err(self.too_large_message(&error.to_string())));
                 }
@@ -58,12 +60,12 @@ impl<'a> SizeLimitOverride<'a> {
         if !self.is_limit_raised {
             return Ok(());
         }
-        self.set_size_label(self.original_label.clone()).await.map(drop).map_err(|error| {
+        self.set_size_limit_label(self.original_size_limit_label.clone()).await.map(drop).map_err(|error| {
             let (tenant, name) = (self.tenant, self.stream_name);
-            BackupError::Input(format!(
+            BackupError::InvalidInput(format!(
                 "cannot reset the event size limit of {tenant}/{name}: {error}. The restore had raised \
                  the limit temporarily. Run `{}`, then run the restore again to resume",
-                size_label_command(tenant, name, self.original_label.as_deref())
+                size_limit_label_command(tenant, name, self.original_size_limit_label.as_deref())
             ))
         })
     }
@@ -77,7 +79,7 @@ impl<'a> SizeLimitOverride<'a> {
     }
 
     /// Sets or removes the stream label that overrides the event size limit. Returns the label's previous value.
-    async fn set_size_label(&self, label: Option<String>) -> Result<Option<String>, SdkError> {
+    async fn set_size_limit_label(&self, label: Option<String>) -> Result<Option<String>, SdkError> {
         let admin = self.client.admin();
         let deadline = Instant::now() + self.timeout;
         loop {
@@ -98,7 +100,7 @@ impl<'a> SizeLimitOverride<'a> {
 
     fn too_large_message(&self, reason: &str) -> String {
         let raise_command =
-            size_label_command(self.tenant, self.stream_name, Some(&LARGE_EVENT_BYTES.to_string()));
+            size_limit_label_command(self.tenant, self.stream_name, Some(&LARGE_EVENT_BYTES.to_string()));
         format!(
             "an event exceeds the stream's size limit, and the limit could not be raised ({reason}). Run \
              `{raise_command}`, then run the restore again to resume"
@@ -106,7 +108,7 @@ impl<'a> SizeLimitOverride<'a> {
     }
 }
 
-fn is_too_large(error: &PublishError) -> bool {
+fn is_event_too_large(error: &PublishError) -> bool {
     match error {
         PublishError::Event(BatchError::EventTooLarge { .. }) => true,
         PublishError::Refused { error, .. } => error.reason == Reason::EventTooLarge,
@@ -115,7 +117,7 @@ fn is_too_large(error: &PublishError) -> bool {
 }
 
 /// Returns the CLI command that sets or removes a stream's size label.
-fn size_label_command(tenant: &str, stream_name: &str, label: Option<&str>) -> String {
+fn size_limit_label_command(tenant: &str, stream_name: &str, label: Option<&str>) -> String {
     let label_flag = match label {
         Some(bytes) => format!("--label {MESSAGE_BYTES_LABEL}={bytes}"),
         None => format!("--remove-label {MESSAGE_BYTES_LABEL}"),
@@ -133,24 +135,24 @@ mod tests {
     fn retries_only_size_errors() {
         let make_rejection =
             |reason| PublishError::Refused { error: ApiError::new(reason, "no"), stored: Stored::No };
-        assert!(is_too_large(&make_rejection(Reason::EventTooLarge)));
-        assert!(is_too_large(&PublishError::Event(BatchError::EventTooLarge {
+        assert!(is_event_too_large(&make_rejection(Reason::EventTooLarge)));
+        assert!(is_event_too_large(&PublishError::Event(BatchError::EventTooLarge {
             index: 0,
             bytes: 2,
             limit: 1
         })));
-        assert!(!is_too_large(&make_rejection(Reason::PermissionDenied)));
+        assert!(!is_event_too_large(&make_rejection(Reason::PermissionDenied)));
     }
 
     #[test]
     fn command_sets_or_removes_size_label() {
         let command_prefix = "meridian stream update big --tenant shop";
         assert_eq!(
-            size_label_command("shop", "big", Some("9")),
+            size_limit_label_command("shop", "big", Some("9")),
             format!("{command_prefix} --label kafka.max.message.bytes=9")
         );
         assert_eq!(
-            size_label_command("shop", "big", None),
+            size_limit_label_command("shop", "big", None),
             format!("{command_prefix} --remove-label kafka.max.message.bytes")
         );
     }

@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::archive::{Archive, PacksByStream};
 use crate::extents::LaneStarts;
 use crate::manifest::{LaneEntry, PackEntry, StreamEntry, encode_settings};
-use crate::pack::{LaneGap, LaneKey, LanePosition, LanePositions, PackBuilder, PackIndex, SealedPack};
+use crate::pack::{FinishedPack, LaneGap, LaneKey, LanePosition, LanePositions, PackBuilder, PackIndex};
 use crate::{BackupError, filled_gaps, homes, join_task};
 
 /// The advice given when there is no intact backup to build on.
@@ -33,12 +33,12 @@ pub(crate) struct StreamCopier<'a> {
     pub packs: Vec<PackEntry>,
     gaps: Vec<LaneGap>,
     /// The number of entries in `gaps` that an earlier backup has reported.
-    pub reported_gap_count: usize,
-    deferred_ranges: Vec<LaneGap>,
+    pub already_reported_gap_count: usize,
+    gaps_to_retry: Vec<LaneGap>,
     /// The earlier backup's entry for this stream, set only if the stream is being copied again to fill a gap.
     entry_being_recopied: Option<&'a StreamEntry>,
     /// True if the cluster has deleted events that the earlier backup has.
-    has_lost_events: bool,
+    cluster_lacks_backed_up_events: bool,
     pub pack_builder: PackBuilder,
     /// The upload of the previous pack, which runs while the next one fills.
     pending_write: Option<JoinHandle<Result<(), BackupError>>>,
@@ -79,14 +79,14 @@ impl<'a> StreamCopier<'a> {
             archive,
             stream_id,
             backup_number,
-            positions: previous.map(StreamEntry::positions).unwrap_or_default(),
+            positions: previous.map(StreamEntry::lane_positions).unwrap_or_default(),
             lane_start_offsets: previous.map(LaneStarts::from_entry).unwrap_or_default(),
             packs: previous.map(|previous| previous.packs.clone()).unwrap_or_default(),
-            gaps: previous.map(|previous| previous.lacking.clone()).unwrap_or_default(),
-            reported_gap_count: previous.map_or(0, |previous| previous.lacking.len()),
-            deferred_ranges: Vec::new(),
+            gaps: previous.map(|previous| previous.gaps.clone()).unwrap_or_default(),
+            already_reported_gap_count: previous.map_or(0, |previous| previous.gaps.len()),
+            gaps_to_retry: Vec::new(),
             entry_being_recopied: None,
-            has_lost_events: false,
+            cluster_lacks_backed_up_events: false,
             pack_builder: PackBuilder::default(),
             pending_write: None,
             copied_events: 0,
@@ -96,7 +96,7 @@ impl<'a> StreamCopier<'a> {
 
     /// Creates a copier that copies part of the stream again to fill gaps. The packs of `earlier` are reused until the
     /// first pack that records a gap in `filled_lane_gaps`.
-    pub async fn for_recopy(
+    pub async fn for_filling_gaps(
         archive: &'a Archive,
         backup: u64,
         earlier: &'a StreamEntry,
@@ -114,28 +114,30 @@ impl<'a> StreamCopier<'a> {
                     earlier.qualified_name()
                 ))
             })?;
-            is_reused &= !pack_index.lacking.iter().any(|gap| filled_lane_gaps.contains(gap));
+            is_reused &= !pack_index.gaps.iter().any(|gap| filled_lane_gaps.contains(gap));
             if is_reused {
                 copier.add_pack(entry.clone(), pack_index);
                 continue;
             }
-            let gaps = pack_index.lacking.iter().map(|gap| (gap.lane, gap.first));
-            for (lane, from) in gaps.chain(pack_index.lanes.iter().map(|part| (part.lane, part.from))) {
+            let gaps = pack_index.gaps.iter().map(|gap| (gap.lane, gap.first_offset));
+            for (lane, from) in
+                gaps.chain(pack_index.lane_segments.iter().map(|part| (part.lane, part.start_offset)))
+            {
                 start_positions.entry(lane).and_modify(|start| *start = from.min(*start)).or_insert(from);
             }
         }
-        copier.reported_gap_count = copier.gaps.len();
+        copier.already_reported_gap_count = copier.gaps.len();
         // If a lane appears only in the packs being replaced, read it from its original start. Any events that the
         // cluster has deleted since then are detected as a gap.
         let start_positions = LanePositions(
             start_positions
                 .into_iter()
-                .map(|(lane, next)| (lane, LanePosition { next, events: 0 }))
+                .map(|(lane, next_offset)| (lane, LanePosition { next_offset, event_count: 0 }))
                 .collect(),
         );
         copier.pack_builder.set_lane_starts(&start_positions.cursor(earlier.id), &copier.positions);
         for (lane, start) in start_positions.0 {
-            copier.lane_start_offsets.record_start(lane, start.next);
+            copier.lane_start_offsets.record_start(lane, start.next_offset);
             copier.positions.0.entry(lane).or_insert(start);
         }
         Ok(copier)
@@ -144,18 +146,19 @@ impl<'a> StreamCopier<'a> {
     /// Returns whether the new copy of the stream has every event of the earlier backup's copy, and can therefore
     /// replace that copy. Only events beyond the earlier copy's count are reported as newly copied.
     pub async fn can_replace_earlier_entry(&mut self) -> Result<bool, BackupError> {
-        let Some(earlier) = self.entry_being_recopied.filter(|_| !self.has_lost_events) else {
+        let Some(earlier) = self.entry_being_recopied.filter(|_| !self.cluster_lacks_backed_up_events) else {
             return Ok(false);
         };
         if !self.pack_builder.is_empty() {
             self.flush_pack().await?;
         }
-        let events: u64 = self.positions.0.values().map(|reached| reached.events).sum();
-        self.copied_events = events.saturating_sub(earlier.events());
+        let events: u64 = self.positions.0.values().map(|reached| reached.event_count).sum();
+        self.copied_events = events.saturating_sub(earlier.total_events());
         let is_lane_fully_recopied = |entry: &LaneEntry| {
-            let (new_position, old_position) = (self.positions.0.get(&entry.lane), entry.reached);
+            let (new_position, old_position) = (self.positions.0.get(&entry.lane), entry.end_position);
             new_position.is_some_and(|new_position| {
-                new_position.next >= old_position.next && new_position.events >= old_position.events
+                new_position.next_offset >= old_position.next_offset
+                    && new_position.event_count >= old_position.event_count
             })
         };
         Ok(earlier.lanes.iter().all(is_lane_fully_recopied))
@@ -167,18 +170,21 @@ impl<'a> StreamCopier<'a> {
     }
 
     fn add_pack(&mut self, entry: PackEntry, index: PackIndex) {
-        self.positions.advance(&index.lanes);
-        index.lanes.iter().for_each(|part| self.lane_start_offsets.record_start(part.lane, part.from));
-        self.gaps.extend(index.lacking);
+        self.positions.advance(&index.lane_segments);
+        index
+            .lane_segments
+            .iter()
+            .for_each(|part| self.lane_start_offsets.record_start(part.lane, part.start_offset));
+        self.gaps.extend(index.gaps);
         self.packs.push(entry);
     }
 
     /// Fails if the last pack of an earlier backup is corrupt. Packs before it are only checked by `verify`.
     pub async fn check_last_pack(&self) -> Result<(), BackupError> {
-        let Some(last_pack) = self.packs.last().filter(|pack| pack.backup < self.backup_number) else {
+        let Some(last_pack) = self.packs.last().filter(|pack| pack.backup_number < self.backup_number) else {
             return Ok(());
         };
-        match self.archive.check_pack(self.stream_id, last_pack).await? {
+        match self.archive.find_pack_damage(self.stream_id, last_pack).await? {
             Some(mismatch) => Err(BackupError::Damaged(format!("{mismatch}. {FULL_BACKUP_HINT}"))),
             None => Ok(()),
         }
@@ -196,7 +202,7 @@ impl<'a> StreamCopier<'a> {
     ) -> Result<(), BackupError> {
         let has_new_events = |(lane, next): &(Lane, Offset)| {
             let copied_position = self.positions.0.get(&(*lane).into());
-            *next > copied_position.map_or(Offset::ZERO, |copied_position| copied_position.next)
+            *next > copied_position.map_or(Offset::ZERO, |copied_position| copied_position.next_offset)
         };
         let mut pending_lane_ends: HashMap<Lane, Offset> = end.lanes().filter(has_new_events).collect();
         if pending_lane_ends.is_empty() {
@@ -220,7 +226,7 @@ impl<'a> StreamCopier<'a> {
         let options = ConsumerOptions { from, timeout: idle_timeout, ..ConsumerOptions::default() };
         let mut consumer = client.consumer(name, options)?;
         let mut last_progress_at = Instant::now();
-        while !pending_lane_ends.is_empty() && !self.has_lost_events {
+        while !pending_lane_ends.is_empty() && !self.cluster_lacks_backed_up_events {
             let Ok(item) = timeout_at(last_progress_at + idle_timeout, consumer.next_batch()).await else {
                 let open_transactions = Box::pin(timeout(idle_timeout, client.open_transactions(name))).await;
                 let open_transactions = open_transactions.ok().and_then(Result::ok).unwrap_or_default();
@@ -230,14 +236,14 @@ impl<'a> StreamCopier<'a> {
                 let admin = client.admin();
                 let stream = Box::pin(timeout(idle_timeout, admin.get_stream(name))).await;
                 let settings = stream.ok().and_then(Result::ok).and_then(|stream| stream.settings);
-                if !settings.as_ref().is_some_and(homes::is_ordered) {
-                    return Err(stalled_error(name, &pending_lane_ends, regions, idle_timeout));
+                if !settings.as_ref().is_some_and(homes::is_ordered_stream) {
+                    return Err(stalled_lanes_error(name, &pending_lane_ends, regions, idle_timeout));
                 }
-                self.defer_all(&mut pending_lane_ends, homes::UNORDERED_REASON);
+                self.defer_all_pending_lanes(&mut pending_lane_ends, homes::EVENTS_NOT_YET_ORDERED_REASON);
                 break;
             };
-            if item.as_ref().err().and_then(homes::ordered_cursor).is_some() {
-                self.defer_all(&mut pending_lane_ends, homes::PAST_CUT_REASON);
+            if item.as_ref().err().and_then(homes::nearest_valid_cursor).is_some() {
+                self.defer_all_pending_lanes(&mut pending_lane_ends, homes::REORDERED_BY_FORCED_MOVE_REASON);
                 break;
             }
             let item = item?;
@@ -283,12 +289,12 @@ impl<'a> StreamCopier<'a> {
             let Some(Ok(lane)) = stall.lane.as_ref().map(Lane::try_from) else { continue };
             let transaction_start = Offset(stall.first);
             if read_cursor.next(lane.origin, lane.partition) >= transaction_start
-                && let Some(next) = pending_lane_ends.remove(&lane)
+                && let Some(next_offset) = pending_lane_ends.remove(&lane)
             {
-                self.deferred_ranges.push(LaneGap {
+                self.gaps_to_retry.push(LaneGap {
                     lane: lane.into(),
-                    first: transaction_start,
-                    next,
+                    first_offset: transaction_start,
+                    next_offset,
                     reason: STALLED_TRANSACTION_REASON.to_owned(),
                 });
             }
@@ -306,19 +312,19 @@ impl<'a> StreamCopier<'a> {
             .iter()
             .any(|(lane, first)| pending_lane_ends.get(lane).is_some_and(|end| first < end));
         if waits_for_open_transaction {
-            self.defer_all(pending_lane_ends, OPEN_TRANSACTION_REASON);
+            self.defer_all_pending_lanes(pending_lane_ends, OPEN_TRANSACTION_REASON);
         }
         waits_for_open_transaction
     }
 
-    fn defer_all(&mut self, pending_lane_ends: &mut HashMap<Lane, Offset>, reason: &str) {
-        let to_deferred_range = |(lane, next): (Lane, Offset)| LaneGap {
+    fn defer_all_pending_lanes(&mut self, pending_lane_ends: &mut HashMap<Lane, Offset>, reason: &str) {
+        let to_deferred_range = |(lane, next_offset): (Lane, Offset)| LaneGap {
             lane: lane.into(),
-            first: Offset::ZERO,
-            next,
+            first_offset: Offset::ZERO,
+            next_offset,
             reason: reason.to_owned(),
         };
-        self.deferred_ranges.extend(pending_lane_ends.drain().map(to_deferred_range));
+        self.gaps_to_retry.extend(pending_lane_ends.drain().map(to_deferred_range));
     }
 
     /// Adds a consumed batch, gap or cursor update to the pack. Returns whether the copy made progress, which is false
@@ -330,19 +336,25 @@ impl<'a> StreamCopier<'a> {
                 self.copied_events += u64::from(batch.events);
                 self.copied_bytes += batch.bytes.len() as u64;
                 self.pack_builder.add_batch(&batch, &self.positions);
-                advance_lane(pending_lane_ends, batch.lane, batch.base.plus(u64::from(batch.events)));
+                remove_lane_if_complete(
+                    pending_lane_ends,
+                    batch.lane,
+                    batch.base.plus(u64::from(batch.events)),
+                );
                 is_lane_pending
             }
             StoredItem::Gap(gap) => {
-                self.has_lost_events |= self
+                self.cluster_lacks_backed_up_events |= self
                     .entry_being_recopied
                     .is_some_and(|earlier| filled_gaps::overlaps_backed_up_events(earlier, &gap));
-                advance_lane(pending_lane_ends, gap.lane, gap.next);
+                remove_lane_if_complete(pending_lane_ends, gap.lane, gap.next);
                 self.pack_builder.add_gap(gap, &self.positions);
                 true
             }
             StoredItem::Mark(mark) => {
-                mark.cursor.lanes().for_each(|(lane, next)| advance_lane(pending_lane_ends, lane, next));
+                mark.cursor
+                    .lanes()
+                    .for_each(|(lane, next)| remove_lane_if_complete(pending_lane_ends, lane, next));
                 self.pack_builder.advance_to(&mark.cursor, &self.positions);
                 false
             }
@@ -353,12 +365,12 @@ impl<'a> StreamCopier<'a> {
     pub async fn flush_pack(&mut self) -> Result<(), BackupError> {
         self.wait_for_write().await?;
         let previous_pack_hash = self.last_pack_hash().map(str::to_owned);
-        let SealedPack { index, blake3_hash, header_and_batches } =
-            std::mem::take(&mut self.pack_builder).seal(self.stream_id, previous_pack_hash);
+        let FinishedPack { index, blake3_hash, header_and_batches } =
+            std::mem::take(&mut self.pack_builder).finish(self.stream_id, previous_pack_hash);
         let entry = PackEntry {
-            backup: self.backup_number,
+            backup_number: self.backup_number,
             blake3: blake3_hash.to_hex().to_string(),
-            bytes: header_and_batches.iter().map(|part| part.len() as u64).sum(),
+            size_bytes: header_and_batches.iter().map(|part| part.len() as u64).sum(),
         };
         let (archive, id, pack_entry) = (self.archive.clone(), self.stream_id, entry.clone());
         self.add_pack(entry, index);
@@ -386,11 +398,11 @@ impl<'a> StreamCopier<'a> {
         self.wait_for_write().await?;
         let lanes = self.positions.0.iter().map(|(&lane, &next_offset_to_copy)| LaneEntry {
             lane,
-            reached: next_offset_to_copy,
-            first: self.lane_start_offsets.start_after_gaps(lane, &self.gaps),
+            end_position: next_offset_to_copy,
+            first_offset: self.lane_start_offsets.start_after_gaps(lane, &self.gaps),
         });
         let lanes: Vec<LaneEntry> = lanes.collect();
-        let mut deferred_ranges = std::mem::take(&mut self.deferred_ranges);
+        let mut deferred_ranges = std::mem::take(&mut self.gaps_to_retry);
         // A range that was deferred because of an open transaction may have been read since, if the transaction ended
         // while other lanes were read. Keep only the parts that are still unread.
         deferred_ranges.retain_mut(|gap| {
@@ -398,9 +410,9 @@ impl<'a> StreamCopier<'a> {
                 .positions
                 .0
                 .get(&gap.lane)
-                .map_or(Offset::ZERO, |next_offset_to_copy| next_offset_to_copy.next);
-            gap.first = gap.first.max(next_offset_to_copy);
-            gap.first < gap.next
+                .map_or(Offset::ZERO, |next_offset_to_copy| next_offset_to_copy.next_offset);
+            gap.first_offset = gap.first_offset.max(next_offset_to_copy);
+            gap.first_offset < gap.next_offset
         });
         deferred_ranges.sort_by_key(|gap| gap.lane);
         Ok(StreamEntry {
@@ -408,12 +420,12 @@ impl<'a> StreamCopier<'a> {
             tenant: tenant.to_owned(),
             name: name.to_owned(),
             partitions: settings.partitions,
-            settings: encode_settings(settings),
+            encoded_settings: encode_settings(settings),
             lanes,
             packs: self.packs,
-            lacking: self.gaps,
-            deferred: deferred_ranges,
-            as_of: None,
+            gaps: self.gaps,
+            gaps_to_retry: deferred_ranges,
+            carried_over_from_backup: None,
             groups: Vec::new(),
             contract: None,
             may_have_late_events: false,
@@ -422,7 +434,7 @@ impl<'a> StreamCopier<'a> {
 }
 
 /// Removes `lane` from `pending_lane_ends` if `next` has reached its end.
-fn advance_lane(pending_lane_ends: &mut HashMap<Lane, Offset>, lane: Lane, next: Offset) {
+fn remove_lane_if_complete(pending_lane_ends: &mut HashMap<Lane, Offset>, lane: Lane, next: Offset) {
     if pending_lane_ends.get(&lane).is_some_and(|end| next >= *end) {
         pending_lane_ends.remove(&lane);
     }
@@ -430,7 +442,7 @@ fn advance_lane(pending_lane_ends: &mut HashMap<Lane, Offset>, lane: Lane, next:
 
 /// Builds the timeout error for lanes that have unread events but deliver none, although no open transaction blocks
 /// them.
-pub(crate) fn stalled_error(
+pub(crate) fn stalled_lanes_error(
     name: &str,
     pending_lane_ends: &HashMap<Lane, Offset>,
     regions: &BTreeMap<RegionId, String>,

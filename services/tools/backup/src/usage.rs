@@ -15,25 +15,25 @@ use crate::merge::decode_records;
 use crate::{BackupError, BackupLocation};
 
 /// Receives usage frames: the lane's origin, the offset and the value.
-pub type FrameVisitor<'a> = &'a mut (dyn FnMut(Origin, Offset, &[u8]) + Send);
+pub type UsageFrameVisitor<'a> = &'a mut (dyn FnMut(Origin, Offset, &[u8]) + Send);
 
 /// Visits the usage frames of a backup, in the order that the ledger needs. Reads the latest backup if `backup_number`
 /// is `None`. Returns the backup's start time.
 ///
 /// # Errors
 /// [`BackupError`] if the backup cannot be read, or if its usage data is missing or incomplete.
-pub async fn read_usage(
+pub async fn read_usage_from_backup(
     location: &BackupLocation,
     backup_number: Option<u64>,
-    visit_frame: FrameVisitor<'_>,
+    visit_frame: UsageFrameVisitor<'_>,
 ) -> Result<Timestamp, BackupError> {
     let archive = Archive::open(location).await?;
     let manifest = archive.require_backup(backup_number).await?;
     let entry = manifest.streams.iter().find(|entry| entry.is_usage_stream()).ok_or_else(|| {
-        BackupError::Input(format!(
+        BackupError::InvalidInput(format!(
             "backup {} in {} contains no usage. Possible causes: metering was not enabled, the \
              credentials could not read system/usage, or a release before 0.3.0 wrote the backup",
-            manifest.number,
+            manifest.backup_number,
             location.name()
         ))
     })?;
@@ -42,16 +42,16 @@ pub async fn read_usage(
             "cannot compute usage totals: the backup is missing {gap}"
         )));
     }
-    visit_frames(&archive, entry, visit_frame).await?;
+    visit_usage_frames(&archive, entry, visit_frame).await?;
     Ok(Timestamp(manifest.begun_at_ms))
 }
 
 /// Visits all usage frames. Reads the packs once per region incarnation, because the ledger must process a region's
 /// incarnations in order.
-async fn visit_frames(
+async fn visit_usage_frames(
     archive: &Archive,
     entry: &StreamEntry,
-    visit_frame: FrameVisitor<'_>,
+    visit_frame: UsageFrameVisitor<'_>,
 ) -> Result<(), BackupError> {
     for incarnation in entry.lanes.iter().map(|lane| lane.lane.incarnation).collect::<BTreeSet<_>>() {
         let mut packs = std::pin::pin!(archive.read_packs(entry));
@@ -74,9 +74,9 @@ async fn visit_frames(
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct InvoiceNumbers {
     /// The highest invoice number, or 0 if no invoice was issued.
-    pub last_invoice: u64,
+    pub last_invoice_number: u64,
     /// The highest credit note number, or 0 if no credit note was issued.
-    pub last_credit_note: u64,
+    pub last_credit_note_number: u64,
 }
 
 /// The last month for which the backed-up cluster invoiced an organisation.
@@ -86,16 +86,17 @@ pub struct LastInvoicedMonth {
     pub month: String,
     /// Whether the organisation's opening balance was restored in this cluster, so that its spending commitments and
     /// credits continue.
-    pub carried_over: bool,
+    #[serde(rename = "carried_over")]
+    pub is_balance_carried_over: bool,
 }
 
 /// The organisations, invoices and credit notes in a backup. Their records may be repeated and arrive in any order.
 #[derive(Debug, Default)]
 pub(crate) struct InvoiceHistory {
-    highest_numbers: InvoiceNumbers,
+    highest_invoice_numbers: InvoiceNumbers,
     /// The newest version of each organisation, by id.
     organisations: BTreeMap<u64, v1::Organisation>,
-    deleted_organisations: BTreeSet<u64>,
+    deleted_organisation_ids: BTreeSet<u64>,
     /// Invoices by organisation id, then invoice number.
     invoices: BTreeMap<u64, BTreeMap<String, v1::Invoice>>,
     /// The last invoiced month of each organisation, by name. Set by `restore`.
@@ -112,12 +113,13 @@ impl InvoiceHistory {
         entry: &StreamEntry,
         admin: &Admin,
     ) -> Result<Option<InvoiceNumbers>, BackupError> {
-        visit_frames(archive, entry, &mut |_, _, frame| self.add_frame(frame)).await?;
-        let InvoiceNumbers { last_invoice, last_credit_note } = self.highest_numbers;
-        if last_invoice == 0 {
+        visit_usage_frames(archive, entry, &mut |_, _, frame| self.add_frame(frame)).await?;
+        let InvoiceNumbers { last_invoice_number, last_credit_note_number } = self.highest_invoice_numbers;
+        if last_invoice_number == 0 {
             return Ok(None);
         }
-        let are_numbers_restored = admin.restore_invoice_numbers(last_invoice, last_credit_note).await?;
+        let are_numbers_restored =
+            admin.restore_invoice_numbers(last_invoice_number, last_credit_note_number).await?;
         let balances = self.opening_balances()?;
         for (name, balance) in &balances {
             admin.restore_opening_balance(name, balance.clone()).await?;
@@ -126,27 +128,32 @@ impl InvoiceHistory {
         let current_balances: BTreeMap<_, _> =
             organisations.into_iter().filter_map(|row| Some((row.name, row.opening_balance?))).collect();
         for (name, balance) in balances {
-            let carried_over = current_balances.get(&name) == Some(&balance);
+            let is_balance_carried_over = current_balances.get(&name) == Some(&balance);
             self.last_invoiced_months
-                .insert(name, LastInvoicedMonth { month: balance.invoiced_through, carried_over });
+                .insert(name, LastInvoicedMonth { month: balance.invoiced_through, is_balance_carried_over });
         }
-        Ok(are_numbers_restored.then_some(self.highest_numbers))
+        Ok(are_numbers_restored.then_some(self.highest_invoice_numbers))
     }
 
     /// Returns the balances of the organisations that have been invoiced and are not deleted, keyed by organisation
     /// name.
     fn opening_balances(&self) -> Result<BTreeMap<String, v1::OpeningBalance>, BackupError> {
-        let InvoiceNumbers { last_invoice, last_credit_note } = self.highest_numbers;
+        let InvoiceNumbers { last_invoice_number, last_credit_note_number } = self.highest_invoice_numbers;
         let mut balances = BTreeMap::new();
-        for row in self.organisations.values().filter(|row| !self.deleted_organisations.contains(&row.id)) {
+        for row in self.organisations.values().filter(|row| !self.deleted_organisation_ids.contains(&row.id))
+        {
             let organisation_invoices = self.invoices.get(&row.id).into_iter().flat_map(BTreeMap::values);
             let balance = meridian_invoice::opening_balance(row, organisation_invoices).map_err(|error| {
-                BackupError::Input(format!("organisation {}: {}", row.name, error.message))
+                BackupError::InvalidInput(format!("organisation {}: {}", row.name, error.message))
             })?;
             if let Some(balance) = balance {
                 balances.insert(
                     row.name.clone(),
-                    v1::OpeningBalance { invoices: last_invoice, credit_notes: last_credit_note, ..balance },
+                    v1::OpeningBalance {
+                        invoices: last_invoice_number,
+                        credit_notes: last_credit_note_number,
+                        ..balance
+                    },
                 );
             }
         }
@@ -160,15 +167,16 @@ impl InvoiceHistory {
     }
 
     fn add_fact(&mut self, fact: Fact) {
-        let InvoiceNumbers { last_invoice, last_credit_note } = &mut self.highest_numbers;
+        let InvoiceNumbers { last_invoice_number, last_credit_note_number } =
+            &mut self.highest_invoice_numbers;
         match fact {
             Fact::Invoice(invoice) => {
                 let sequence_number: Option<u64> =
                     invoice.number.split_once('-').and_then(|(_, digits)| digits.parse().ok());
                 let highest_number = if invoice.kind() == v1::invoice::Kind::CreditNote {
-                    last_credit_note
+                    last_credit_note_number
                 } else {
-                    last_invoice
+                    last_invoice_number
                 };
                 *highest_number = sequence_number.unwrap_or(0).max(*highest_number);
                 self.invoices
@@ -178,14 +186,14 @@ impl InvoiceHistory {
             }
             Fact::Organisation(row) => {
                 if let Some(balance) = &row.opening_balance {
-                    *last_invoice = balance.invoices.max(*last_invoice);
-                    *last_credit_note = balance.credit_notes.max(*last_credit_note);
+                    *last_invoice_number = balance.invoices.max(*last_invoice_number);
+                    *last_credit_note_number = balance.credit_notes.max(*last_credit_note_number);
                 }
                 if self.organisations.get(&row.id).is_none_or(|existing| existing.version < row.version) {
                     self.organisations.insert(row.id, row);
                 }
             }
-            Fact::OrganisationDeleted(id) => _ = self.deleted_organisations.insert(id),
+            Fact::OrganisationDeleted(id) => _ = self.deleted_organisation_ids.insert(id),
             _ => {}
         }
     }
@@ -224,7 +232,10 @@ mod tests {
                 ..Default::default()
             }));
         }
-        assert_eq!(history.highest_numbers, InvoiceNumbers { last_invoice: 4, last_credit_note: 1 });
+        assert_eq!(
+            history.highest_invoice_numbers,
+            InvoiceNumbers { last_invoice_number: 4, last_credit_note_number: 1 }
+        );
         let mut balances = history.opening_balances().unwrap();
         let invoiced_through_months: Vec<_> =
             balances.iter().map(|(name, row)| (&name[..], &row.invoiced_through[..])).collect();
@@ -233,7 +244,7 @@ mod tests {
         let mut restored_history = InvoiceHistory::default();
         restored_history.add_fact(organisation(1, "acme", balances.remove("acme")));
         assert_eq!(
-            restored_history.highest_numbers, history.highest_numbers,
+            restored_history.highest_invoice_numbers, history.highest_invoice_numbers,
             "a second restore continues the numbers too"
         );
     }

@@ -27,7 +27,7 @@ pub struct VerifyReport {
     /// The number of events read.
     pub event_count: u64,
     /// The size of the batches read, in bytes.
-    pub bytes: u64,
+    pub bytes_read: u64,
     /// The number of events that are identical in the cluster, or `None` if there was no comparison.
     pub matched_event_count: Option<u64>,
     /// Messages on what the backup omits, because it was unavailable or the credentials could not read it.
@@ -35,12 +35,12 @@ pub struct VerifyReport {
     /// Whether any file of the backup is missing or corrupt.
     pub is_damaged: bool,
     /// The problems found.
-    pub findings: Vec<Finding>,
+    pub stream_problems: Vec<StreamProblem>,
 }
 
 /// A problem with one stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Finding {
+pub struct StreamProblem {
     /// The stream's name as `TENANT/STREAM`.
     pub stream: String,
     pub message: String,
@@ -51,7 +51,7 @@ pub struct Finding {
 ///
 /// # Errors
 /// [`BackupError`]. Damage is reported as a finding, not as an error.
-pub async fn verify(
+pub async fn verify_backup(
     location: &BackupLocation,
     backup_number: Option<u64>,
     comparison_client: Option<&Client>,
@@ -65,8 +65,8 @@ pub async fn verify(
         None => None,
     };
     let mut report = VerifyReport {
-        backup_number: manifest.number,
-        cluster_uuid: manifest.cluster.clone(),
+        backup_number: manifest.backup_number,
+        cluster_uuid: manifest.cluster_id.clone(),
         stream_count: manifest.streams.len(),
         matched_event_count: comparison_client.map(|_| 0),
         omissions: manifest.omission_messages(),
@@ -74,7 +74,7 @@ pub async fn verify(
     };
     for (index, entry) in manifest.streams.iter().enumerate() {
         let mut range_hasher = match &mut cluster {
-            Some(cluster) => cluster.comparable_ranges(entry).await?,
+            Some(cluster) => cluster.hasher_for_stored_ranges(entry).await?,
             None => RangeHasher::default(),
         };
         let mut findings = Vec::new();
@@ -88,26 +88,26 @@ pub async fn verify(
                     continue;
                 }
             };
-            positions.advance(&pack.index.lanes);
+            positions.advance(&pack.index.lane_segments);
             for batch in pack.batches() {
                 match batch {
                     Ok(batch) => {
                         report.event_count += u64::from(batch.event_count);
-                        report.bytes += batch.bytes.len() as u64;
+                        report.bytes_read += batch.bytes.len() as u64;
                         range_hasher.add(&batch);
                     }
                     Err(reason) => findings.push(format!("backup file {}: {reason}", pack_index + 1)),
                 }
             }
-            let (events, bytes) = (report.event_count, report.bytes);
+            let (processed_events, processed_bytes) = (report.event_count, report.bytes_read);
             on_progress(BackupProgress {
                 completed_streams: index,
                 total_streams: manifest.streams.len(),
-                events,
-                bytes,
+                processed_events,
+                processed_bytes,
             });
         }
-        if findings.is_empty() && positions != entry.positions() {
+        if findings.is_empty() && positions != entry.lane_positions() {
             findings.push(
                 "the backup is damaged: the stream's backup files do not contain the expected events"
                     .to_owned(),
@@ -119,8 +119,8 @@ pub async fn verify(
         }
         let stream = format!("{}/{}", entry.tenant, entry.name);
         report
-            .findings
-            .extend(findings.into_iter().map(|message| Finding { stream: stream.clone(), message }));
+            .stream_problems
+            .extend(findings.into_iter().map(|message| StreamProblem { stream: stream.clone(), message }));
     }
     Ok(report)
 }
@@ -140,12 +140,12 @@ impl LiveCluster {
         idle_timeout: Duration,
     ) -> Result<Self, BackupError> {
         let cluster = client.admin().topology().await?.cluster_uuid;
-        if cluster != manifest.cluster {
-            return Err(BackupError::Input(format!(
+        if cluster != manifest.cluster_id {
+            return Err(BackupError::InvalidInput(format!(
                 "cannot compare the backup with the cluster: {} contains backups of cluster {}, but you \
                  are connected to cluster {cluster}",
                 location.name(),
-                manifest.cluster
+                manifest.cluster_id
             )));
         }
         let mut streams_by_id = HashMap::new();
@@ -163,7 +163,7 @@ impl LiveCluster {
     }
 
     /// Returns a hasher that covers only those offset ranges of the stream that this region still stores.
-    async fn comparable_ranges(&mut self, entry: &StreamEntry) -> Result<RangeHasher, BackupError> {
+    async fn hasher_for_stored_ranges(&mut self, entry: &StreamEntry) -> Result<RangeHasher, BackupError> {
         let Some((client, name)) = self.streams_by_id.get(&entry.id) else {
             return Ok(RangeHasher::default());
         };
@@ -251,7 +251,7 @@ impl LiveCluster {
 }
 
 /// Returns whether a batch has the late header, which is added on delivery and is not stored in the cluster.
-fn is_late(batch: &PackedBatch) -> bool {
+fn has_late_event_header(batch: &PackedBatch) -> bool {
     let first_record = decode_records(batch.clone()).ok().and_then(|mut records| records.next());
     first_record.is_some_and(|record| record.event.headers.last().is_some_and(|last| last.key == LATE_HEADER))
 }
@@ -279,7 +279,7 @@ impl RangeHasher {
     fn add(&mut self, batch: &PackedBatch) {
         let (lane, base) = (batch.lane, batch.base_offset);
         if !self.stored_ranges.get(&lane).is_some_and(|(start, end)| (*start..*end).contains(&base))
-            || (self.is_home_stream && is_late(batch))
+            || (self.is_home_stream && has_late_event_header(batch))
         {
             return;
         }

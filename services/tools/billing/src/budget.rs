@@ -3,15 +3,15 @@
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use meridian_sdk::{Admin, v1};
-use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::output::{self, Page};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
+use meridian_terminal::output::{self, TextPage};
 use meridian_terminal::table::Column::{Number, Text};
 use meridian_terminal::{human, table};
 use serde_json::{Value, json};
 
 use super::common::{
-    ConnectionArgs, IgnoreNotFoundArgs, ResourceName, add_name_suggestions, check_organisation_exists,
-    not_found_error, to_failure,
+    ConnectionArgs, IgnoreNotFoundArgs, ResourceName, add_name_suggestions,
+    check_organisation_exists_if_list_empty, not_found_error, to_failure,
 };
 use super::text::{self, unknown_item_error};
 
@@ -19,11 +19,11 @@ use super::text::{self, unknown_item_error};
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Create or update a budget. Fields that you omit are unchanged. A budget only warns; it does not limit usage.
-    Set(Set),
+    Set(SetBudgetArgs),
     /// List the budgets you can access, with this month's spend.
-    List(List),
+    List(ListBudgetsArgs),
     /// Delete a budget.
-    Delete(Delete),
+    Delete(DeleteBudgetArgs),
 }
 
 /// Arguments that identify a budget.
@@ -38,7 +38,7 @@ struct BudgetRef {
 
 /// Arguments for `budget set`.
 #[derive(Debug, Args)]
-pub struct Set {
+pub struct SetBudgetArgs {
     #[command(flatten)]
     budget_ref: BudgetRef,
     /// Monthly amount in the currency of the organisation's rate card, such as 2500 or 99.50. Required for a new
@@ -60,7 +60,7 @@ pub struct Set {
 
 /// Arguments for `budget list`.
 #[derive(Debug, Args)]
-pub struct List {
+pub struct ListBudgetsArgs {
     /// List only the budgets of this organisation.
     organisation: Option<String>,
     /// Print JSON, one object per line.
@@ -72,7 +72,7 @@ pub struct List {
 
 /// Arguments for `budget delete`.
 #[derive(Debug, Args)]
-pub struct Delete {
+pub struct DeleteBudgetArgs {
     #[command(flatten)]
     budget_ref: BudgetRef,
     #[command(flatten)]
@@ -91,7 +91,7 @@ fn parse_percent(argument: &str) -> Result<u32, String> {
 
 impl BudgetRef {
     /// Lists all budgets of this budget's organisation.
-    async fn list_organisation_budgets(&self, admin: &Admin) -> Result<Vec<v1::Budget>, Failure> {
+    async fn list_organisation_budgets(&self, admin: &Admin) -> Result<Vec<v1::Budget>, CommandFailure> {
         let budgets = fetch_budgets(admin, &self.organisation, true).await?;
         Ok(budgets.into_iter().filter_map(|row| row.budget).collect())
     }
@@ -101,8 +101,8 @@ impl BudgetRef {
     }
 }
 
-impl Set {
-    fn build_budget(&self, organisation_budgets: Vec<v1::Budget>) -> Result<v1::Budget, Failure> {
+impl SetBudgetArgs {
+    fn build_budget(&self, organisation_budgets: Vec<v1::Budget>) -> Result<v1::Budget, CommandFailure> {
         let BudgetRef { organisation, budget: name } = &self.budget_ref;
         let mut budget = match organisation_budgets.iter().find(|budget| budget.name == *name) {
             Some(existing) => existing.clone(),
@@ -114,7 +114,7 @@ impl Set {
                     name,
                     organisation_budgets.iter().map(|budget| budget.name.as_str()),
                 );
-                return Err(Failure::bad_input(format!(
+                return Err(CommandFailure::bad_input(format!(
                     "{} does not exist{suggestion}; add --amount to create it",
                     self.budget_ref.display_name()
                 )));
@@ -141,15 +141,15 @@ async fn fetch_budgets(
     admin: &Admin,
     organisation: &str,
     without_spend: bool,
-) -> Result<Vec<v1::BudgetStanding>, Failure> {
+) -> Result<Vec<v1::BudgetStanding>, CommandFailure> {
     let request =
         v1::ListBudgetsRequest { organisation: organisation.to_owned(), without_spend, ..Default::default() };
     let budgets = admin.list_budgets(request).await.map_err(to_failure)?;
-    check_organisation_exists(admin, organisation, &budgets).await?;
+    check_organisation_exists_if_list_empty(admin, organisation, &budgets).await?;
     Ok(budgets)
 }
 
-pub async fn run(command: Command) -> Outcome {
+pub async fn run(command: Command) -> CommandOutcome {
     match command {
         Command::Set(args) => {
             let admin = args.connection.admin()?;
@@ -167,7 +167,7 @@ pub async fn run(command: Command) -> Outcome {
                 if response.changed { "was saved" } else { "is unchanged" }
             );
             if let Ok(Some(organisation)) = admin.organisation(&budget.organisation).await
-                && matches_no_tenant(&budget.labels, &organisation)
+                && labels_match_no_tenant(&budget.labels, &organisation)
             {
                 let warning = format!(
                     "this budget matches no tenant, so it tracks no cost: no tenant of organisation {} \
@@ -178,18 +178,18 @@ pub async fn run(command: Command) -> Outcome {
                 eprintln!("meridian: {}", human::escape_control_chars(&warning));
             }
         }
-        Command::List(List { organisation, json, connection }) => {
+        Command::List(ListBudgetsArgs { organisation, json, connection }) => {
             let budgets =
                 fetch_budgets(&connection.admin()?, &organisation.unwrap_or_default(), false).await?;
             match json {
-                true => budgets.iter().try_for_each(|row| output::print_json(&to_json(row)))?,
-                false => output::print_text(render_list(&budgets).print_text())?,
+                true => budgets.iter().try_for_each(|row| output::print_json(&budget_to_json(row)))?,
+                false => output::print_text(render_budget_list(&budgets).as_str())?,
             }
             if !json && budgets.iter().any(|row| !row.spent.is_empty() && row.forecast.is_empty()) {
                 eprintln!("a forecast is available once a full day of the month has been metered");
             }
         }
-        Command::Delete(Delete { budget_ref, ignore_not_found, connection }) => {
+        Command::Delete(DeleteBudgetArgs { budget_ref, ignore_not_found, connection }) => {
             let admin = connection.admin()?;
             if !admin.delete_budget(&budget_ref.organisation, &budget_ref.budget).await.map_err(to_failure)? {
                 let organisation_budgets =
@@ -206,12 +206,12 @@ pub async fn run(command: Command) -> Outcome {
             eprintln!("deleted {}", budget_ref.display_name());
         }
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 /// Returns whether `labels` is non-empty and no tenant of `organisation` has all of the labels. A tenant inherits the
 /// organisation's labels, and its `project` label defaults to its name.
-fn matches_no_tenant(labels: &text::Labels, organisation: &v1::Organisation) -> bool {
+fn labels_match_no_tenant(labels: &text::Labels, organisation: &v1::Organisation) -> bool {
     let has_all_labels = |tenant: &v1::OrganisationTenant| {
         labels.iter().all(|(key, value)| {
             let label = tenant.labels.get(key).or_else(|| organisation.labels.get(key));
@@ -221,7 +221,7 @@ fn matches_no_tenant(labels: &text::Labels, organisation: &v1::Organisation) -> 
     !labels.is_empty() && !organisation.tenants.iter().any(has_all_labels)
 }
 
-fn render_list(budgets: &[v1::BudgetStanding]) -> Page {
+fn render_budget_list(budgets: &[v1::BudgetStanding]) -> TextPage {
     let rows = budgets.iter().cloned().map(|row| {
         let budget = row.budget.unwrap_or_default();
         let reached_threshold = if row.reached == 0 { String::new() } else { format!("{}%", row.reached) };
@@ -245,7 +245,7 @@ fn render_list(budgets: &[v1::BudgetStanding]) -> Page {
     )
 }
 
-fn to_json(row: &v1::BudgetStanding) -> Value {
+fn budget_to_json(row: &v1::BudgetStanding) -> Value {
     let v1::Budget { organisation, name, amount, labels, thresholds } =
         row.budget.clone().unwrap_or_default();
     json!({
@@ -263,7 +263,7 @@ mod tests {
     #[derive(Parser)]
     struct TestCli {
         #[command(flatten)]
-        set: Set,
+        set: SetBudgetArgs,
     }
 
     fn build_from_args(args: &str, existing: &[v1::Budget]) -> Result<v1::Budget, String> {
@@ -304,14 +304,17 @@ mod tests {
             text::Labels::new(),
             make_labels("team", "all"),
         ];
-        assert_eq!(filters.map(|filters| matches_no_tenant(&filters, &acme)), [false, false, false, true]);
+        assert_eq!(
+            filters.map(|filters| labels_match_no_tenant(&filters, &acme)),
+            [false, false, false, true]
+        );
     }
 
     #[test]
     fn shows_no_spend_without_rate_card() {
         let budget = build_from_args("monthly --amount 100", &[]).ok();
-        let page = render_list(&[v1::BudgetStanding { budget, ..Default::default() }]);
-        let row: Vec<&str> = page.print_text().lines().nth(1).unwrap().split_whitespace().collect();
+        let page = render_budget_list(&[v1::BudgetStanding { budget, ..Default::default() }]);
+        let row: Vec<&str> = page.as_str().lines().nth(1).unwrap().split_whitespace().collect();
         assert_eq!(row, ["acme", "monthly", "100", "-", "-", "-", "-", "-"]);
     }
 }

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use meridian_connect::target::ClusterTarget;
+use meridian_connect::target::ClusterConnectionFlags;
 use meridian_sdk::{Admin, Client, Reason, SdkError};
-use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::suggest::{self, HasReason as _};
 use meridian_terminal::{human, prompt};
 use meridian_types::TenantName;
@@ -16,30 +16,30 @@ pub struct ConnectionArgs {
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
-    target: ClusterTarget,
+    connection: ClusterConnectionFlags,
 }
 
 impl ConnectionArgs {
     /// Returns an admin client for any node, since billing data is the same in all regions.
-    pub fn admin(&self) -> Result<Admin, Failure> {
+    pub fn admin(&self) -> Result<Admin, CommandFailure> {
         Ok(self.client()?.admin())
     }
 
     /// Returns an admin client for a node in `region`.
-    pub fn admin_in_region(&self, region: String) -> Result<Admin, Failure> {
-        Ok(self.target.region_client(Some(region), self.timeout)?.admin())
+    pub fn admin_in_region(&self, region: String) -> Result<Admin, CommandFailure> {
+        Ok(self.connection.region_client(Some(region), self.timeout)?.admin())
     }
 
     /// Returns a client for the system tenant, which holds the cluster's internal streams.
-    pub fn client(&self) -> Result<Client, Failure> {
-        self.target.tenant_client(TenantName::system(), self.timeout)
+    pub fn client(&self) -> Result<Client, CommandFailure> {
+        self.connection.tenant_client(TenantName::system(), self.timeout)
     }
 
     /// Like `client`, but connects to `region` if one is given.
-    pub fn client_in_region(&self, region: Option<String>) -> Result<Client, Failure> {
+    pub fn client_in_region(&self, region: Option<String>) -> Result<Client, CommandFailure> {
         region.map_or_else(
             || self.client(),
-            |region| self.target.tenant_region_client(TenantName::system(), region, self.timeout),
+            |region| self.connection.tenant_region_client(TenantName::system(), region, self.timeout),
         )
     }
 }
@@ -54,11 +54,11 @@ pub struct ConfirmArgs {
 
 impl ConfirmArgs {
     /// Prompts for confirmation unless `--yes` was given. Fails if the user declines.
-    pub fn confirm(&self, question: &str) -> Result<(), Failure> {
+    pub fn confirm(&self, question: &str) -> Result<(), CommandFailure> {
         match self.yes {
             true => Ok(()),
             false if prompt::is_interactive() => prompt::confirm(&human::escape_control_chars(question)),
-            false => prompt::abort_on_piped_no(),
+            false => prompt::abort_if_stdin_says_no(),
         }
     }
 }
@@ -74,12 +74,12 @@ pub struct IgnoreNotFoundArgs {
 impl IgnoreNotFoundArgs {
     /// Handles the deletion of an object that does not exist. This is an error by default, because the name may be
     /// misspelt.
-    pub fn handle_missing(&self, error: Failure) -> Outcome {
+    pub fn handle_missing(&self, error: CommandFailure) -> CommandOutcome {
         if !self.ignore_not_found {
             return Err(error);
         }
         eprintln!("{}", error.message);
-        Ok(Exit::Ok)
+        Ok(CommandExitCode::Ok)
     }
 }
 
@@ -123,7 +123,7 @@ impl<'a> ResourceName<'a> {
     }
 
     /// Builds a not-found error that suggests similar names.
-    pub async fn build_not_found_error(self, admin: &Admin) -> Failure {
+    pub async fn build_not_found_error(self, admin: &Admin) -> CommandFailure {
         let (kind, command) = match self {
             Self::Organisation(_) => ("organisation", "organisation"),
             Self::Tenant(_) => ("tenant", "tenant"),
@@ -140,11 +140,11 @@ impl<'a> ResourceName<'a> {
 
 /// Fails if `listed_items` is empty and the named organisation does not exist, so that a misspelt name produces an
 /// error instead of an empty list.
-pub async fn check_organisation_exists<T>(
+pub async fn check_organisation_exists_if_list_empty<T>(
     admin: &Admin,
     organisation: &str,
     listed_items: &[T],
-) -> Result<(), Failure> {
+) -> Result<(), CommandFailure> {
     if listed_items.is_empty()
         && !organisation.is_empty()
         && admin.organisation(organisation).await.map_err(to_failure)?.is_none()
@@ -155,16 +155,21 @@ pub async fn check_organisation_exists<T>(
 }
 
 /// Builds a not-found error for `name` that suggests similar `existing_names` and points to `meridian <command> list`.
-pub fn not_found_error(description: &str, name: &str, existing_names: &[String], command: &str) -> Failure {
+pub fn not_found_error(
+    description: &str,
+    name: &str,
+    existing_names: &[String],
+    command: &str,
+) -> CommandFailure {
     let suggestion = suggest::among(name, existing_names.iter().map(String::as_str));
     let message = format!(
         "{description} does not exist{suggestion}; run `meridian {command} list` to see the names you can access"
     );
-    Failure { exit_code: Exit::Rejected, message: human::escape_control_chars(&message) }
+    CommandFailure { exit_code: CommandExitCode::Rejected, message: human::escape_control_chars(&message) }
 }
 
-/// Converts an SDK error to a `Failure`. The message is escaped, because it may quote untrusted text.
-pub fn to_failure(error: SdkError) -> Failure {
+/// Converts an SDK error to a `CommandFailure`. The message is escaped, because it may quote untrusted text.
+pub fn to_failure(error: SdkError) -> CommandFailure {
     if let SdkError::Foreign { endpoints, code, .. } = &error
         && code == "Unimplemented"
     {
@@ -172,10 +177,10 @@ pub fn to_failure(error: SdkError) -> Failure {
             "{endpoints}: the node runs a release that does not support quotas and billing; upgrade all \
              nodes of the cluster first"
         );
-        return Failure { exit_code: Exit::Rejected, message };
+        return CommandFailure { exit_code: CommandExitCode::Rejected, message };
     }
-    let Failure { exit_code, message } = error.into();
-    Failure { exit_code, message: human::escape_lines(&message) }
+    let CommandFailure { exit_code, message } = error.into();
+    CommandFailure { exit_code, message: human::escape_multiline_text(&message) }
 }
 
 /// Converts the result of a request that refers to `names`. If one of them was not found, the error suggests similar
@@ -184,7 +189,7 @@ pub async fn add_name_suggestions<T>(
     admin: &Admin,
     names: impl IntoIterator<Item = ResourceName<'_>>,
     result: Result<T, SdkError>,
-) -> Result<T, Failure> {
+) -> Result<T, CommandFailure> {
     let error = match result {
         Ok(result) => return Ok(result),
         Err(error) => error,
@@ -221,7 +226,7 @@ mod tests {
         let unimplemented_error =
             SdkError::Foreign { endpoints: "a:1".into(), code: "Unimplemented".into(), message: "no".into() };
         let failure = to_failure(unimplemented_error);
-        assert_eq!(failure.exit_code, Exit::Rejected);
+        assert_eq!(failure.exit_code, CommandExitCode::Rejected);
         assert!(
             failure.message.starts_with("a:1: ") && failure.message.contains("upgrade all nodes"),
             "{failure:?}"
@@ -232,7 +237,7 @@ mod tests {
     fn escapes_control_characters_in_errors() {
         let error = ApiError::new(Reason::BadRateCard, "line 1: \u{1b}[2J").with("request_id", "7f");
         let failure = to_failure(error.into());
-        assert_eq!(failure.exit_code, Exit::BadInput);
+        assert_eq!(failure.exit_code, CommandExitCode::BadInput);
         assert_eq!(failure.message, "BAD_RATE_CARD: line 1: \\u{1b}[2J\nrequest id: 7f");
     }
 }

@@ -2,8 +2,8 @@
 
 use meridian_rating::Month;
 use meridian_sdk::v1;
-use meridian_terminal::exit::{Exit, Outcome};
-use meridian_terminal::output::{self, Page};
+use meridian_terminal::exit::{CommandExitCode, CommandOutcome};
+use meridian_terminal::output::{self, TextPage};
 use meridian_terminal::table::Column::{Number, Text};
 use meridian_terminal::{human, table};
 use serde_json::{Value, json};
@@ -30,7 +30,7 @@ pub struct Args {
     connection: ConnectionArgs,
 }
 
-pub async fn run(args: Args) -> Outcome {
+pub async fn run(args: Args) -> CommandOutcome {
     let dimension =
         if ["org", "organization"].contains(&args.by.as_str()) { "organisation" } else { &args.by };
     let request = v1::GetCostRequest {
@@ -48,17 +48,17 @@ pub async fn run(args: Args) -> Outcome {
     )
     .await?;
     if args.json {
-        output::print_json(&to_json(dimension, &cost))?;
+        output::print_json(&cost_to_json(dimension, &cost))?;
     } else {
-        output::print_text(render_cost(dimension, &cost).print_text())?;
+        output::print_text(render_cost(dimension, &cost).as_str())?;
         cost_notes(dimension, &cost)
             .iter()
             .for_each(|note| eprintln!("{}", human::escape_control_chars(note)));
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
-fn render_cost(dimension: &str, cost: &v1::GetCostResponse) -> Page {
+fn render_cost(dimension: &str, cost: &v1::GetCostResponse) -> TextPage {
     let rows = cost.rows.iter().cloned().map(|row| vec![row.key, row.amount, row.currency]);
     let totals = cost
         .totals
@@ -99,7 +99,7 @@ fn cost_notes(dimension: &str, cost: &v1::GetCostResponse) -> Vec<String> {
     notes
 }
 
-fn to_json(dimension: &str, cost: &v1::GetCostResponse) -> Value {
+fn cost_to_json(dimension: &str, cost: &v1::GetCostResponse) -> Value {
     let rows =
         cost.rows.iter().map(|row| json!({ "key": row.key, "currency": row.currency, "amount": row.amount }));
     json!({
@@ -132,7 +132,7 @@ web      10.50  EUR
 (total)  10.50  EUR
 (total)    300  JPY
 ";
-        assert_eq!(render_cost("team", &cost).print_text(), expected_output);
+        assert_eq!(render_cost("team", &cost).as_str(), expected_output);
         assert_eq!(cost_notes("team", &cost).len(), 1);
         cost.rows.remove(0);
         assert!(cost_notes("taem", &cost)[1].contains("cannot group the cost by taem"));

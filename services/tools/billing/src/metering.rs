@@ -5,8 +5,8 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use meridian_rating::Month;
 use meridian_sdk::v1;
-use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::output::{self, Page};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
+use meridian_terminal::output::{self, TextPage};
 use meridian_terminal::table::Column::{Number, Text};
 use meridian_terminal::{human, table, timestamp};
 use serde_json::{Value, json};
@@ -19,17 +19,17 @@ use super::text;
 pub enum Command {
     /// Enable usage metering permanently. Creating the first organisation also enables metering. Safe to repeat.
     #[command(visible_alias = "enable")]
-    Start(Start),
+    Start(StartMeteringArgs),
     /// Show whether metering is enabled, and the time up to which each region's usage is sealed (final).
-    Status(Status),
+    Status(MeteringStatusArgs),
     /// Cross-check the usage recorded by gateways, logs, mirrors and invoices. Exits with code 1 if a difference has no
     /// known cause.
-    Reconcile(Reconcile),
+    Reconcile(ReconcileUsageArgs),
 }
 
 /// Arguments for `billing start`.
 #[derive(Debug, Args)]
-pub struct Start {
+pub struct StartMeteringArgs {
     /// Length of a metering window. Must be a whole number of seconds that divides evenly into one hour. Cannot be
     /// changed later. Default: 1h.
     #[arg(long, value_name = "TIME", value_parser = parse_window_length)]
@@ -42,7 +42,7 @@ pub struct Start {
 
 /// Arguments for `billing status`.
 #[derive(Debug, Args)]
-pub struct Status {
+pub struct MeteringStatusArgs {
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -52,7 +52,7 @@ pub struct Status {
 
 /// Arguments for `billing reconcile`.
 #[derive(Debug, Args)]
-pub struct Reconcile {
+pub struct ReconcileUsageArgs {
     /// Month in UTC: YYYY-MM, `this` or `last`. Default: the current month.
     #[arg(long, value_name = "MONTH", value_parser = text::parse_month)]
     month: Option<Month>,
@@ -74,19 +74,19 @@ fn parse_window_length(text: &str) -> Result<Duration, String> {
     }
 }
 
-pub async fn run(command: Command) -> Outcome {
+pub async fn run(command: Command) -> CommandOutcome {
     match command {
-        Command::Start(args) => start(&args).await,
-        Command::Status(Status { json, connection }) => {
+        Command::Start(args) => start_metering(&args).await,
+        Command::Status(MeteringStatusArgs { json, connection }) => {
             let status = connection.admin()?.metering().await.map_err(to_failure)?;
             if json {
-                output::print_json(&status_json(&status))
+                output::print_json(&metering_status_json(&status))
             } else {
-                output::print_text(render_status(&status).print_text())
+                output::print_text(render_metering_status(&status).as_str())
             }?;
-            Ok(Exit::Ok)
+            Ok(CommandExitCode::Ok)
         }
-        Command::Reconcile(Reconcile { month, json, connection }) => {
+        Command::Reconcile(ReconcileUsageArgs { month, json, connection }) => {
             let report = connection
                 .admin()?
                 .reconciliation(&text::format_month_param(month))
@@ -95,14 +95,18 @@ pub async fn run(command: Command) -> Outcome {
             if json {
                 output::print_json(&reconciliation_json(&report))
             } else {
-                output::print_text(render_reconciliation(&report).print_text())
+                output::print_text(render_reconciliation(&report).as_str())
             }?;
-            Ok(if alarm_count(&report) == 0 { Exit::Ok } else { Exit::CheckFailed })
+            Ok(if reconciliation_alarm_count(&report) == 0 {
+                CommandExitCode::Ok
+            } else {
+                CommandExitCode::CheckFailed
+            })
         }
     }
 }
 
-async fn start(args: &Start) -> Outcome {
+async fn start_metering(args: &StartMeteringArgs) -> CommandOutcome {
     let admin = args.connection.admin()?;
     let (metering, is_new) = match admin.metering().await.map_err(to_failure)?.metering {
         Some(metering) => (metering, false),
@@ -117,14 +121,14 @@ async fn start(args: &Start) -> Outcome {
     };
     if args.window.is_some_and(|window| window != Duration::from_millis(metering.window_ms)) {
         let message = format!("{}; the window length cannot be changed", describe_metering(&metering));
-        return Err(Failure { exit_code: Exit::Rejected, message });
+        return Err(CommandFailure { exit_code: CommandExitCode::Rejected, message });
     }
     eprintln!("{}{}", if is_new { "" } else { "no change: " }, describe_metering(&metering));
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 fn describe_metering(metering: &v1::Metering) -> String {
-    let window = human::exact_time(Duration::from_millis(metering.window_ms));
+    let window = human::format_exact_duration(Duration::from_millis(metering.window_ms));
     format!(
         "usage metering is enabled from {}, in windows of {window}",
         timestamp::format_utc(metering.since_ms)
@@ -136,19 +140,19 @@ fn format_time(unix_ms: u64) -> String {
     if unix_ms == 0 { String::new() } else { timestamp::format_utc(unix_ms) }
 }
 
-fn render_status(status: &v1::GetMeteringResponse) -> Page {
-    let mut page = Page::default();
+fn render_metering_status(status: &v1::GetMeteringResponse) -> TextPage {
+    let mut page = TextPage::default();
     let Some(metering) = &status.metering else {
-        page.print_line("usage is not metered; run `meridian billing start` to enable metering");
+        page.append_line("usage is not metered; run `meridian billing start` to enable metering");
         return page;
     };
-    page.print_line(describe_metering(metering));
+    page.append_line(describe_metering(metering));
     let table_rows = status.regions.iter().map(|row| vec![row.region.clone(), format_time(row.through_ms)]);
     table::append_table(&mut page, &[Text("region"), Text("sealed through")], table_rows);
     page
 }
 
-fn status_json(status: &v1::GetMeteringResponse) -> Value {
+fn metering_status_json(status: &v1::GetMeteringResponse) -> Value {
     let regions =
         status.regions.iter().map(|row| json!({ "region": row.region, "sealed_through_ms": row.through_ms }));
     json!({
@@ -159,11 +163,11 @@ fn status_json(status: &v1::GetMeteringResponse) -> Value {
     })
 }
 
-fn alarm_count(report: &v1::GetReconciliationResponse) -> u64 {
+fn reconciliation_alarm_count(report: &v1::GetReconciliationResponse) -> u64 {
     report.differences.iter().filter(|difference| difference.alarm).count() as u64
 }
 
-fn format_location(difference: &v1::UsageDifference) -> String {
+fn format_difference_location(difference: &v1::UsageDifference) -> String {
     let v1::UsageDifference { region, tenant, stream, node, .. } = difference;
     let node = if *node == 0 { String::new() } else { format!("node {node}") };
     let resource = if stream.is_empty() { tenant.clone() } else { format!("{tenant}/{stream}") };
@@ -172,7 +176,7 @@ fn format_location(difference: &v1::UsageDifference) -> String {
     location_parts.join(", ")
 }
 
-fn render_reconciliation(report: &v1::GetReconciliationResponse) -> Page {
+fn render_reconciliation(report: &v1::GetReconciliationResponse) -> TextPage {
     let sum_rows = report.sums.iter().cloned();
     let sum_rows =
         sum_rows.map(|sum| vec![sum.check, sum.place, sum.left_name, sum.left, sum.right_name, sum.right]);
@@ -192,22 +196,23 @@ fn render_reconciliation(report: &v1::GetReconciliationResponse) -> Page {
                 status_label.to_owned(),
                 row.check.clone(),
                 format_time(row.window_ms),
-                format_location(row),
+                format_difference_location(row),
                 row.message.clone(),
             ]
         });
-        page.print_line("");
+        page.append_line("");
         table::append_table(
             &mut page,
             &[Text("state"), Text("check"), Text("window"), Text("location"), Text("difference")],
             rows,
         );
     }
-    let (month, alarms) = (human::escape_control_chars(&report.month), alarm_count(report));
-    let explained_differences_text = human::pluralise(report.differences.len() as u64 - alarms, "difference");
-    page.print_line(format_args!(
+    let (month, alarms) = (human::escape_control_chars(&report.month), reconciliation_alarm_count(report));
+    let explained_differences_text =
+        human::format_count_with_noun(report.differences.len() as u64 - alarms, "difference");
+    page.append_line(format_args!(
         "\n{month}: {}; {explained_differences_text} with a known cause",
-        human::pluralise(alarms, "alarm")
+        human::format_count_with_noun(alarms, "alarm")
     ));
     page
 }
@@ -223,7 +228,7 @@ fn reconciliation_json(report: &v1::GetReconciliationResponse) -> Value {
         })
     });
     json!({
-        "month": report.month, "alarms": alarm_count(report), "sums": sums.collect::<Value>(), "differences": differences.collect::<Value>(),
+        "month": report.month, "alarms": reconciliation_alarm_count(report), "sums": sums.collect::<Value>(), "differences": differences.collect::<Value>(),
     })
 }
 
@@ -263,15 +268,15 @@ ALARM      gateways  2024-03-04T12:00:00Z  eu, shop/orders  9 bytes more
 2024-03: 1 alarm; 1 difference with a known cause
 ";
         let page = render_reconciliation(&report);
-        assert!(page.print_text().ends_with(expected_output), "{}", page.print_text());
+        assert!(page.as_str().ends_with(expected_output), "{}", page.as_str());
         assert_eq!(reconciliation_json(&report)["alarms"], 1);
     }
 
     #[test]
     fn status_explains_how_to_enable_metering() {
         let status = v1::GetMeteringResponse::default();
-        assert!(render_status(&status).print_text().contains("meridian billing start"));
-        assert_eq!(status_json(&status)["metered"], false);
+        assert!(render_metering_status(&status).as_str().contains("meridian billing start"));
+        assert_eq!(metering_status_json(&status)["metered"], false);
         assert!(parse_window_length("0s").is_err(), "it would be taken for an hour");
     }
 }

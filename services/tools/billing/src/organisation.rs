@@ -2,8 +2,8 @@
 
 use clap::{Args, Subcommand};
 use meridian_sdk::{Admin, Reason, v1};
-use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::output::{self, Page};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
+use meridian_terminal::output::{self, TextPage};
 use meridian_terminal::suggest::HasReason as _;
 use meridian_terminal::table::Column::{Number, Text};
 use meridian_terminal::{human, table, timestamp};
@@ -21,20 +21,20 @@ const MAX_UPDATE_ATTEMPTS: usize = 5;
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Create an organisation. Creating the first organisation enables metering permanently. Safe to repeat.
-    Create(Create),
+    Create(CreateOrganisationArgs),
     /// Update an organisation. Fields that you do not specify are unchanged.
-    Update(Update),
+    Update(UpdateOrganisationArgs),
     /// List the organisations you can access.
-    List(List),
+    List(ListOrganisationsArgs),
     /// Show an organisation with its owners, tenants and labels.
-    Describe(Describe),
+    Describe(DescribeOrganisationArgs),
     /// Delete an organisation and its budgets. Its tenants and invoices are not deleted.
-    Delete(Delete),
+    Delete(DeleteOrganisationArgs),
 }
 
 /// Options that add or set fields of an organisation.
 #[derive(Debug, Args)]
-struct SetArgs {
+struct OrganisationFieldArgs {
     /// Name to print on invoices. Default: the organisation's name.
     #[arg(long, value_name = "TEXT")]
     display_name: Option<String>,
@@ -59,7 +59,7 @@ struct SetArgs {
 
 /// Options that remove items from an organisation.
 #[derive(Debug, Args)]
-struct RemoveArgs {
+struct OrganisationRemovalArgs {
     /// Remove a tenant. From today onwards, the tenant's usage is not billed to this organisation.
     #[arg(long, value_name = "TENANT", value_delimiter = ',')]
     remove_tenant: Vec<String>,
@@ -79,31 +79,31 @@ struct RemoveArgs {
 
 /// Arguments for `organisation create`.
 #[derive(Debug, Args)]
-pub struct Create {
+pub struct CreateOrganisationArgs {
     /// Name of the organisation. Cannot be changed later.
     organisation: String,
     #[command(flatten)]
-    updates: SetArgs,
+    updates: OrganisationFieldArgs,
     #[command(flatten)]
     connection: ConnectionArgs,
 }
 
 /// Arguments for `organisation update`.
 #[derive(Debug, Args)]
-pub struct Update {
+pub struct UpdateOrganisationArgs {
     /// Name of the organisation.
     organisation: String,
     #[command(flatten)]
-    updates: SetArgs,
+    updates: OrganisationFieldArgs,
     #[command(flatten)]
-    removals: RemoveArgs,
+    removals: OrganisationRemovalArgs,
     #[command(flatten)]
     connection: ConnectionArgs,
 }
 
 /// Arguments for `organisation list`.
 #[derive(Debug, Args)]
-pub struct List {
+pub struct ListOrganisationsArgs {
     /// Print JSON, one object per line.
     #[arg(long)]
     json: bool,
@@ -113,7 +113,7 @@ pub struct List {
 
 /// Arguments for `organisation describe`.
 #[derive(Debug, Args)]
-pub struct Describe {
+pub struct DescribeOrganisationArgs {
     /// Name of the organisation.
     organisation: String,
     /// Print JSON.
@@ -125,7 +125,7 @@ pub struct Describe {
 
 /// Arguments for `organisation delete`.
 #[derive(Debug, Args)]
-pub struct Delete {
+pub struct DeleteOrganisationArgs {
     /// Name of the organisation.
     organisation: String,
     /// Delete the organisation even if some of its usage has not been invoiced yet.
@@ -158,7 +158,7 @@ fn parse_tenant_label(text: &str) -> Result<(String, (String, String)), String> 
 fn tenant_mut<'a>(
     organisation: &'a mut v1::Organisation,
     name: &str,
-) -> Result<&'a mut v1::OrganisationTenant, Failure> {
+) -> Result<&'a mut v1::OrganisationTenant, CommandFailure> {
     match organisation.tenants.iter().position(|tenant| tenant.name == name) {
         Some(index) => Ok(&mut organisation.tenants[index]),
         None => {
@@ -167,8 +167,8 @@ fn tenant_mut<'a>(
     }
 }
 
-impl SetArgs {
-    fn apply_to(&self, mut organisation: v1::Organisation) -> Result<v1::Organisation, Failure> {
+impl OrganisationFieldArgs {
+    fn apply_to(&self, mut organisation: v1::Organisation) -> Result<v1::Organisation, CommandFailure> {
         organisation.display_name = self.display_name.clone().unwrap_or(organisation.display_name);
         organisation.rate_card = self.rate_card.clone().unwrap_or(organisation.rate_card);
         organisation.labels.extend(self.label.iter().cloned());
@@ -198,9 +198,9 @@ impl SetArgs {
     }
 }
 
-impl RemoveArgs {
+impl OrganisationRemovalArgs {
     /// Fails if an item to remove does not exist. Otherwise a misspelt name could silently leave an owner in place.
-    fn check_items_exist(&self, organisation: &v1::Organisation) -> Result<(), Failure> {
+    fn check_removals_exist(&self, organisation: &v1::Organisation) -> Result<(), CommandFailure> {
         let mut organisation = organisation.clone();
         if let Some(owner) = self.remove_owner.iter().find(|owner| !organisation.owners.contains(owner)) {
             return Err(unknown_item_error("owner", owner, &organisation.owners));
@@ -233,38 +233,42 @@ impl RemoveArgs {
     }
 }
 
-pub async fn run(command: Command) -> Outcome {
+pub async fn run(command: Command) -> CommandOutcome {
     match command {
-        Command::Create(args) => create(&args).await?,
-        Command::Update(args) => update(&args).await?,
-        Command::Delete(args) => return delete(&args).await,
-        Command::List(List { json, connection }) => {
+        Command::Create(args) => create_organisation(&args).await?,
+        Command::Update(args) => update_organisation(&args).await?,
+        Command::Delete(args) => return delete_organisation(&args).await,
+        Command::List(ListOrganisationsArgs { json, connection }) => {
             let organisations = connection.admin()?.list_organisations().await.map_err(to_failure)?;
             match json {
-                true => organisations.iter().try_for_each(|row| output::print_json(&to_json(row)))?,
-                false => output::print_text(render_list(&organisations).print_text())?,
+                true => {
+                    organisations.iter().try_for_each(|row| output::print_json(&organisation_to_json(row)))?
+                }
+                false => output::print_text(render_organisation_list(&organisations).as_str())?,
             }
         }
-        Command::Describe(Describe { organisation, json, connection }) => {
+        Command::Describe(DescribeOrganisationArgs { organisation, json, connection }) => {
             let details = fetch_organisation(&connection.admin()?, &organisation).await?;
             if json {
-                output::print_json(&to_json(&details))
+                output::print_json(&organisation_to_json(&details))
             } else {
-                output::print_text(render_details(&details).print_text())
+                output::print_text(render_organisation_details(&details).as_str())
             }?;
         }
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
-async fn fetch_organisation(admin: &Admin, name: &str) -> Result<v1::Organisation, Failure> {
+async fn fetch_organisation(admin: &Admin, name: &str) -> Result<v1::Organisation, CommandFailure> {
     match admin.organisation(name).await.map_err(to_failure)? {
         Some(organisation) => Ok(organisation),
         None => Err(ResourceName::Organisation(name).build_not_found_error(admin).await),
     }
 }
 
-async fn create(Create { organisation: name, updates, connection }: &Create) -> Result<(), Failure> {
+async fn create_organisation(
+    CreateOrganisationArgs { organisation: name, updates, connection }: &CreateOrganisationArgs,
+) -> Result<(), CommandFailure> {
     let admin = connection.admin()?;
     let new_organisation = updates.apply_to(v1::Organisation { name: name.clone(), ..Default::default() })?;
     let is_new = match admin.put_organisation(new_organisation, Some(0)).await {
@@ -275,7 +279,7 @@ async fn create(Create { organisation: name, updates, connection }: &Create) -> 
                     "organisation {name} already exists with different settings; use `meridian \
                      organisation update` to change it"
                 );
-                return Err(Failure { exit_code: Exit::Rejected, message });
+                return Err(CommandFailure { exit_code: CommandExitCode::Rejected, message });
             }
             false
         }
@@ -288,12 +292,12 @@ async fn create(Create { organisation: name, updates, connection }: &Create) -> 
     Ok(())
 }
 
-async fn update(
-    Update { organisation: name, updates, removals, connection }: &Update,
-) -> Result<(), Failure> {
+async fn update_organisation(
+    UpdateOrganisationArgs { organisation: name, updates, removals, connection }: &UpdateOrganisationArgs,
+) -> Result<(), CommandFailure> {
     let admin = connection.admin()?;
     let mut existing_organisation = fetch_organisation(&admin, name).await?;
-    removals.check_items_exist(&existing_organisation)?;
+    removals.check_removals_exist(&existing_organisation)?;
     let mut attempts = 1;
     let is_changed = loop {
         let version = existing_organisation.version;
@@ -316,9 +320,9 @@ async fn update(
     Ok(())
 }
 
-async fn delete(
-    Delete { organisation: name, force, ignore_not_found, confirmation, connection }: &Delete,
-) -> Outcome {
+async fn delete_organisation(
+    DeleteOrganisationArgs { organisation: name, force, ignore_not_found, confirmation, connection }: &DeleteOrganisationArgs,
+) -> CommandOutcome {
     let admin = connection.admin()?;
     if admin.organisation(name).await.map_err(to_failure)?.is_none() {
         return ignore_not_found
@@ -331,10 +335,10 @@ async fn delete(
     ))?;
     admin.delete_organisation(name, *force).await.map_err(to_failure)?;
     eprintln!("deleted organisation {name}");
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
-fn render_list(organisations: &[v1::Organisation]) -> Page {
+fn render_organisation_list(organisations: &[v1::Organisation]) -> TextPage {
     let rows = organisations.iter().map(|row| {
         let tenant_count_text = human::format_count(row.tenants.len() as u64);
         vec![
@@ -351,8 +355,8 @@ fn render_list(organisations: &[v1::Organisation]) -> Page {
     )
 }
 
-fn render_details(organisation: &v1::Organisation) -> Page {
-    let mut page = Page::default();
+fn render_organisation_details(organisation: &v1::Organisation) -> TextPage {
+    let mut page = TextPage::default();
     for (name, value) in [
         ("organisation:", organisation.name.clone()),
         ("display name:", organisation.display_name.clone()),
@@ -362,12 +366,12 @@ fn render_details(organisation: &v1::Organisation) -> Page {
         ("owners:", organisation.owners.join(", ")),
         ("labels:", text::format_labels(&organisation.labels)),
     ] {
-        page.print_line(format_args!(
+        page.append_line(format_args!(
             "{name:<13} {}",
             if value.is_empty() { "-".to_owned() } else { human::escape_control_chars(&value) }
         ));
     }
-    page.print_line("");
+    page.append_line("");
     let rows = organisation
         .tenants
         .iter()
@@ -376,7 +380,7 @@ fn render_details(organisation: &v1::Organisation) -> Page {
     page
 }
 
-fn to_json(organisation: &v1::Organisation) -> Value {
+fn organisation_to_json(organisation: &v1::Organisation) -> Value {
     let tenants =
         organisation.tenants.iter().map(|tenant| json!({ "name": tenant.name, "labels": tenant.labels }));
     json!({
@@ -395,14 +399,14 @@ mod tests {
     #[derive(Parser)]
     struct TestCli {
         #[command(flatten)]
-        update: Update,
+        update: UpdateOrganisationArgs,
     }
 
     fn apply_update(original: v1::Organisation, args: &str) -> Result<v1::Organisation, String> {
-        let Update { updates, removals, .. } =
+        let UpdateOrganisationArgs { updates, removals, .. } =
             TestCli::parse_from(format!("update acme {args}").split(' ')).update;
         let updated_organisation = removals
-            .check_items_exist(&original)
+            .check_removals_exist(&original)
             .and_then(|()| updates.apply_to(removals.remove_from(original)));
         updated_organisation.map_err(|failure| failure.message)
     }
@@ -418,7 +422,7 @@ mod tests {
             apply_update(sample_organisation(), "--tenant shop --owner user:ada"),
             Ok(sample_organisation())
         );
-        let updated_organisation = to_json(
+        let updated_organisation = organisation_to_json(
             &apply_update(
                 sample_organisation(),
                 "--remove-tenant lab --tenant-label shop:project=web --no-rate-card",
@@ -461,8 +465,11 @@ mod tests {
     fn escapes_control_characters_in_display_name() {
         let organisation =
             v1::Organisation { display_name: "Acme\nowners: \u{9b}2J".into(), ..sample_organisation() };
-        for page in [render_details(&organisation), render_list(std::slice::from_ref(&organisation))] {
-            assert!(page.print_text().contains(r"Acme\nowners: \u{9b}2J"), "{}", page.print_text());
+        for page in [
+            render_organisation_details(&organisation),
+            render_organisation_list(std::slice::from_ref(&organisation)),
+        ] {
+            assert!(page.as_str().contains(r"Acme\nowners: \u{9b}2J"), "{}", page.as_str());
         }
     }
 }

@@ -3,8 +3,8 @@
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use meridian_sdk::{Admin, v1};
-use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::output::{self, Page};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
+use meridian_terminal::output::{self, TextPage};
 use meridian_terminal::table::Column::{Number, Text};
 use meridian_terminal::{human, table};
 use serde_json::{Map, Value, json};
@@ -18,17 +18,17 @@ use super::common::{
 pub enum Command {
     /// Set limits for a tenant or a principal. Limits that you omit are unchanged. The value `none` removes a limit;
     /// the value 0 blocks all use.
-    Set(Set),
+    Set(SetQuotaArgs),
     /// List the quotas you can access, with their current usage.
-    List(List),
+    List(ListQuotasArgs),
     /// Remove all limits of a tenant or a principal.
-    Delete(Delete),
+    Delete(DeleteQuotaArgs),
 }
 
 /// The tenant or principal that a quota applies to.
 #[derive(Debug, Args)]
 #[group(required = true, multiple = false)]
-struct SubjectArgs {
+struct QuotaSubjectArgs {
     /// Tenant that the quota applies to. All clients of the tenant's streams share the quota.
     #[arg(long, value_name = "TENANT", value_parser = NonEmptyStringValueParser::new())]
     tenant: Option<String>,
@@ -46,37 +46,37 @@ struct QuotaLimitArg(Option<u64>);
 #[group(required = true, multiple = true)]
 struct QuotaLimitArgs {
     /// Maximum bytes published per second in each region, such as 10MiB.
-    #[arg(long, value_name = "SIZE", value_parser = |text: &str| parse_size(strip_per_second_suffix(text)))]
+    #[arg(long, value_name = "SIZE", value_parser = |text: &str| parse_size_limit(strip_per_second_suffix(text)))]
     ingress: Option<QuotaLimitArg>,
     /// Maximum bytes read per second in each region.
-    #[arg(long, value_name = "SIZE", value_parser = |text: &str| parse_size(strip_per_second_suffix(text)))]
+    #[arg(long, value_name = "SIZE", value_parser = |text: &str| parse_size_limit(strip_per_second_suffix(text)))]
     egress: Option<QuotaLimitArg>,
     /// Maximum requests per second in each region.
-    #[arg(long, value_name = "NUMBER", value_parser = |text: &str| parse_number(strip_per_second_suffix(text)))]
+    #[arg(long, value_name = "NUMBER", value_parser = |text: &str| parse_count_limit(strip_per_second_suffix(text)))]
     requests: Option<QuotaLimitArg>,
     /// Maximum number of connections in each region.
-    #[arg(long, value_name = "NUMBER", value_parser = parse_number)]
+    #[arg(long, value_name = "NUMBER", value_parser = parse_count_limit)]
     connections: Option<QuotaLimitArg>,
     /// Maximum number of streams in the tenant.
-    #[arg(long, value_name = "NUMBER", value_parser = parse_number)]
+    #[arg(long, value_name = "NUMBER", value_parser = parse_count_limit)]
     streams: Option<QuotaLimitArg>,
     /// Maximum number of partitions across all of the tenant's streams.
-    #[arg(long, value_name = "NUMBER", value_parser = parse_number)]
+    #[arg(long, value_name = "NUMBER", value_parser = parse_count_limit)]
     partitions: Option<QuotaLimitArg>,
     /// Maximum bytes stored for the tenant in each region. Setting this limit enables metering permanently.
-    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size_limit)]
     stored: Option<QuotaLimitArg>,
     /// Maximum bytes that the tenant can mirror between regions per month. Setting this limit enables metering
     /// permanently.
-    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size_limit)]
     mirrored: Option<QuotaLimitArg>,
 }
 
 /// Arguments for `quota set`.
 #[derive(Debug, Args)]
-pub struct Set {
+pub struct SetQuotaArgs {
     #[command(flatten)]
-    subject: SubjectArgs,
+    subject: QuotaSubjectArgs,
     #[command(flatten)]
     limits: QuotaLimitArgs,
     #[command(flatten)]
@@ -85,7 +85,7 @@ pub struct Set {
 
 /// Arguments for `quota list`.
 #[derive(Debug, Args)]
-pub struct List {
+pub struct ListQuotasArgs {
     /// List only the quota of this tenant.
     #[arg(long, value_name = "TENANT", conflicts_with = "principal")]
     tenant: Option<String>,
@@ -104,9 +104,9 @@ pub struct List {
 
 /// Arguments for `quota delete`.
 #[derive(Debug, Args)]
-pub struct Delete {
+pub struct DeleteQuotaArgs {
     #[command(flatten)]
-    subject: SubjectArgs,
+    subject: QuotaSubjectArgs,
     #[command(flatten)]
     ignore_not_found: IgnoreNotFoundArgs,
     #[command(flatten)]
@@ -117,7 +117,7 @@ fn strip_per_second_suffix(text: &str) -> &str {
     text.strip_suffix("/s").unwrap_or(text)
 }
 
-fn parse_size(text: &str) -> Result<QuotaLimitArg, String> {
+fn parse_size_limit(text: &str) -> Result<QuotaLimitArg, String> {
     if text == "none" {
         return Ok(QuotaLimitArg(None));
     }
@@ -126,7 +126,7 @@ fn parse_size(text: &str) -> Result<QuotaLimitArg, String> {
         .map_err(|error| format!("{error}; use none to remove the limit"))
 }
 
-fn parse_number(text: &str) -> Result<QuotaLimitArg, String> {
+fn parse_count_limit(text: &str) -> Result<QuotaLimitArg, String> {
     if text == "none" {
         return Ok(QuotaLimitArg(None));
     }
@@ -153,7 +153,7 @@ pub fn quota_fields(quota: &v1::Quota) -> [QuotaField; 8] {
         cli_flag,
         formatter,
     };
-    let format_byte_rate = |bytes| format!("{}/s", human::bytes(bytes));
+    let format_byte_rate = |bytes| format!("{}/s", human::format_bytes(bytes));
     [
         new_field("ingress_bytes_per_second", quota.ingress_bytes_per_second, "ingress", format_byte_rate),
         new_field("egress_bytes_per_second", quota.egress_bytes_per_second, "egress", format_byte_rate),
@@ -163,17 +163,17 @@ pub fn quota_fields(quota: &v1::Quota) -> [QuotaField; 8] {
         new_field("connections", quota.connections, "connections", human::format_count),
         new_field("streams", quota.streams, "streams", human::format_count),
         new_field("partitions", quota.partitions, "partitions", human::format_count),
-        new_field("stored_bytes", quota.stored_bytes, "stored", human::bytes),
-        new_field("mirrored_bytes", quota.mirrored_bytes, "mirrored", human::bytes),
+        new_field("stored_bytes", quota.stored_bytes, "stored", human::format_bytes),
+        new_field("mirrored_bytes", quota.mirrored_bytes, "mirrored", human::format_bytes),
     ]
 }
 
 /// Returns the quota's subject, such as `tenant:shop` or a principal.
-pub fn subject_name(quota: &v1::Quota) -> String {
+pub fn quota_subject_name(quota: &v1::Quota) -> String {
     if quota.tenant.is_empty() { quota.principal.clone() } else { format!("tenant:{}", quota.tenant) }
 }
 
-impl SubjectArgs {
+impl QuotaSubjectArgs {
     fn unlimited_quota(&self) -> v1::Quota {
         let (tenant, principal) =
             (self.tenant.clone().unwrap_or_default(), self.principal.clone().unwrap_or_default());
@@ -199,31 +199,32 @@ impl QuotaLimitArgs {
     }
 }
 
-pub async fn run(command: Command) -> Outcome {
+pub async fn run(command: Command) -> CommandOutcome {
     match command {
-        Command::Set(args) => set(&args).await?,
-        Command::List(List { tenant, principal, region, json, connection }) => {
+        Command::Set(args) => set_quota(&args).await?,
+        Command::List(ListQuotasArgs { tenant, principal, region, json, connection }) => {
             let admin =
                 region.map_or_else(|| connection.admin(), |region| connection.admin_in_region(region))?;
-            let response = fetch_quotas(&admin, &SubjectArgs { tenant, principal }.unlimited_quota()).await?;
+            let response =
+                fetch_quotas(&admin, &QuotaSubjectArgs { tenant, principal }.unlimited_quota()).await?;
             match json {
                 true => response
                     .quotas
                     .iter()
-                    .try_for_each(|row| output::print_json(&to_json(row, &response.region)))?,
-                false => output::print_text(render_list(&response).print_text())?,
+                    .try_for_each(|row| output::print_json(&quota_to_json(row, &response.region)))?,
+                false => output::print_text(render_quota_list(&response).as_str())?,
             }
         }
-        Command::Delete(Delete { subject, ignore_not_found, connection }) => {
+        Command::Delete(DeleteQuotaArgs { subject, ignore_not_found, connection }) => {
             let (admin, quota) = (connection.admin()?, subject.unlimited_quota());
-            let subject = subject_name(&quota);
+            let subject = quota_subject_name(&quota);
             if !delete_quota(&admin, &quota).await? {
                 let quotas = fetch_quotas(&admin, &v1::Quota::default())
                     .await
                     .map(|quotas| quotas.quotas)
                     .unwrap_or_default();
                 let subject_names: Vec<String> =
-                    quotas.iter().filter_map(|row| row.quota.as_ref().map(subject_name)).collect();
+                    quotas.iter().filter_map(|row| row.quota.as_ref().map(quota_subject_name)).collect();
                 return ignore_not_found.handle_missing(not_found_error(
                     &format!("quota of {subject}"),
                     &subject,
@@ -231,14 +232,14 @@ pub async fn run(command: Command) -> Outcome {
                     "quota",
                 ));
             }
-            eprintln!("{}", describe_limits(&quota));
+            eprintln!("{}", describe_quota_limits(&quota));
         }
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 /// Fetches the quota of the tenant or principal in `subject`, or all quotas if it names neither.
-async fn fetch_quotas(admin: &Admin, subject: &v1::Quota) -> Result<v1::ListQuotasResponse, Failure> {
+async fn fetch_quotas(admin: &Admin, subject: &v1::Quota) -> Result<v1::ListQuotasResponse, CommandFailure> {
     let request = v1::ListQuotasRequest {
         tenant: subject.tenant.clone(),
         principal: subject.principal.clone(),
@@ -248,13 +249,15 @@ async fn fetch_quotas(admin: &Admin, subject: &v1::Quota) -> Result<v1::ListQuot
         .await
 }
 
-async fn delete_quota(admin: &Admin, subject: &v1::Quota) -> Result<bool, Failure> {
+async fn delete_quota(admin: &Admin, subject: &v1::Quota) -> Result<bool, CommandFailure> {
     let request =
         v1::DeleteQuotaRequest { tenant: subject.tenant.clone(), principal: subject.principal.clone() };
     admin.delete_quota(request).await.map_err(to_failure)
 }
 
-async fn set(Set { subject, limits, connection }: &Set) -> Result<(), Failure> {
+async fn set_quota(
+    SetQuotaArgs { subject, limits, connection }: &SetQuotaArgs,
+) -> Result<(), CommandFailure> {
     let (admin, unlimited_quota) = (connection.admin()?, subject.unlimited_quota());
     let existing_quota =
         fetch_quotas(&admin, &unlimited_quota).await?.quotas.into_iter().find_map(|row| row.quota);
@@ -270,15 +273,15 @@ async fn set(Set { subject, limits, connection }: &Set) -> Result<(), Failure> {
             .await?
         }
     };
-    eprintln!("{}{}", if is_changed { "" } else { "quota unchanged: " }, describe_limits(&quota));
+    eprintln!("{}{}", if is_changed { "" } else { "quota unchanged: " }, describe_quota_limits(&quota));
     Ok(())
 }
 
-fn describe_limits(quota: &v1::Quota) -> String {
+fn describe_quota_limits(quota: &v1::Quota) -> String {
     let format_limit =
         |field: QuotaField| Some(format!("{} {}", field.cli_flag, (field.formatter)(field.limit?)));
     let limits: Vec<String> = quota_fields(quota).into_iter().filter_map(format_limit).collect();
-    let subject = human::escape_control_chars(&subject_name(quota));
+    let subject = human::escape_control_chars(&quota_subject_name(quota));
     if limits.is_empty() {
         format!("{subject} has no limits")
     } else {
@@ -286,7 +289,7 @@ fn describe_limits(quota: &v1::Quota) -> String {
     }
 }
 
-fn render_list(response: &v1::ListQuotasResponse) -> Page {
+fn render_quota_list(response: &v1::ListQuotasResponse) -> TextPage {
     let mut rows = Vec::new();
     for status in &response.quotas {
         let Some(quota) = &status.quota else { continue };
@@ -298,7 +301,7 @@ fn render_list(response: &v1::ListQuotasResponse) -> Page {
                 if status.reached.iter().any(|name| name == field.api_name) { "reached" } else { "" };
             let usage_text = used.limit.map(field.formatter).unwrap_or_default();
             rows.push(vec![
-                subject_name(quota),
+                quota_subject_name(quota),
                 field.cli_flag.to_owned(),
                 limit,
                 usage_text,
@@ -313,7 +316,7 @@ fn render_list(response: &v1::ListQuotasResponse) -> Page {
     )
 }
 
-fn to_json(status: &v1::QuotaStanding, region: &str) -> Value {
+fn quota_to_json(status: &v1::QuotaStanding, region: &str) -> Value {
     let to_json_map = |quota: &Option<v1::Quota>| -> Map<String, Value> {
         quota
             .iter()
@@ -337,10 +340,10 @@ mod tests {
     #[derive(Parser)]
     struct TestCli {
         #[command(flatten)]
-        set: Set,
+        set: SetQuotaArgs,
     }
 
-    fn parse_set(args: &str) -> Result<Set, clap::Error> {
+    fn parse_set(args: &str) -> Result<SetQuotaArgs, clap::Error> {
         TestCli::try_parse_from(format!("set {args}").split(' ')).map(|cli| cli.set)
     }
 
@@ -349,7 +352,7 @@ mod tests {
         let set_args = parse_set("--tenant shop --ingress 10MiB/s --requests 1000 --streams 0").unwrap();
         let quota = set_args.limits.apply_to(set_args.subject.unlimited_quota());
         assert_eq!(
-            describe_limits(&quota),
+            describe_quota_limits(&quota),
             "tenant:shop is limited to ingress 10.0 MiB/s, requests 1,000/s, streams 0"
         );
         let quota = parse_set("--tenant shop --requests none --stored 1GB").unwrap().limits.apply_to(quota);
@@ -387,7 +390,7 @@ mod tests {
             reached: vec!["egress_bytes_per_second".into()],
         };
         assert_eq!(
-            to_json(&status, "us")["limits"],
+            quota_to_json(&status, "us")["limits"],
             json!({ "egress_bytes_per_second": 2048, "connections": 5 })
         );
         let response =
@@ -397,6 +400,6 @@ SUBJECT      QUOTA            LIMIT  USED IN US  STATE
 service:etl  egress       2.0 KiB/s   2.0 KiB/s  reached
 service:etl  connections          5           -  -
 ";
-        assert_eq!(render_list(&response).print_text(), expected_output);
+        assert_eq!(render_quota_list(&response).as_str(), expected_output);
     }
 }

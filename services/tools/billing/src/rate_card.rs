@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use meridian_rating::RateCard;
 use meridian_sdk::v1;
-use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::table::Column::{Number, Text};
 use meridian_terminal::{human, output, table, timestamp};
 use serde_json::{Value, json};
@@ -15,28 +15,28 @@ use serde_json::{Value, json};
 use super::common::{ConfirmArgs, ConnectionArgs, IgnoreNotFoundArgs, ResourceName, to_failure};
 
 /// Read limit for a rate card file, far above the size of a valid card in any encoding.
-const MAX_CARD_FILE_BYTES: u64 = 1 << 20;
+const MAX_RATE_CARD_FILE_BYTES: u64 = 1 << 20;
 
 /// Subcommands of `meridian rate-card`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Validate rate card files. Does not need a cluster. Exits with code 2 if a file is invalid.
     #[command(visible_alias = "validate")]
-    Check(Check),
+    Check(CheckRateCardsArgs),
     /// Create a rate card from a file, or add a new version to an existing rate card. Safe to repeat.
-    Apply(Apply),
+    Apply(ApplyRateCardArgs),
     /// List the rate cards you can access.
-    List(List),
+    List(ListRateCardsArgs),
     /// Print the TOML source of a rate card.
-    Show(Show),
+    Show(ShowRateCardArgs),
     /// Delete a rate card. Fails if an organisation uses the rate card. `invoice replay` still works for invoices that
     /// used it.
-    Delete(Delete),
+    Delete(DeleteRateCardArgs),
 }
 
 /// Arguments for `rate-card check`.
 #[derive(Debug, Args)]
-pub struct Check {
+pub struct CheckRateCardsArgs {
     /// Rate card files in TOML, or - for standard input.
     #[arg(value_name = "FILE", required = true)]
     files: Vec<PathBuf>,
@@ -44,7 +44,7 @@ pub struct Check {
 
 /// Arguments for `rate-card apply`.
 #[derive(Debug, Args)]
-pub struct Apply {
+pub struct ApplyRateCardArgs {
     /// Name of the rate card.
     card: String,
     /// Rate card file in TOML, or - for standard input.
@@ -58,7 +58,7 @@ pub struct Apply {
 
 /// Arguments for `rate-card list`.
 #[derive(Debug, Args)]
-pub struct List {
+pub struct ListRateCardsArgs {
     /// Print JSON, one object per line.
     #[arg(long)]
     json: bool,
@@ -68,7 +68,7 @@ pub struct List {
 
 /// Arguments for `rate-card show`.
 #[derive(Debug, Args)]
-pub struct Show {
+pub struct ShowRateCardArgs {
     /// Name of the rate card.
     card: String,
     /// Version to show, as printed on an invoice. Default: the latest version.
@@ -83,7 +83,7 @@ pub struct Show {
 
 /// Arguments for `rate-card delete`.
 #[derive(Debug, Args)]
-pub struct Delete {
+pub struct DeleteRateCardArgs {
     /// Name of the rate card.
     card: String,
     #[command(flatten)]
@@ -94,15 +94,15 @@ pub struct Delete {
     connection: ConnectionArgs,
 }
 
-pub async fn run(command: Command) -> Outcome {
+pub async fn run(command: Command) -> CommandOutcome {
     match command {
-        Command::Check(Check { files }) => return validate_files(&files),
-        Command::Apply(args) => apply(&args).await?,
-        Command::Show(args) => show(&args).await?,
-        Command::List(List { json, connection }) => {
+        Command::Check(CheckRateCardsArgs { files }) => return validate_rate_card_files(&files),
+        Command::Apply(args) => apply_rate_card(&args).await?,
+        Command::Show(args) => show_rate_card(&args).await?,
+        Command::List(ListRateCardsArgs { json, connection }) => {
             let cards = connection.admin()?.list_rate_cards().await.map_err(to_failure)?;
             if json {
-                cards.iter().try_for_each(|card| output::print_json(&to_json(card)))?;
+                cards.iter().try_for_each(|card| output::print_json(&rate_card_to_json(card)))?;
             } else {
                 let to_row = |card: v1::RateCard| {
                     vec![
@@ -113,10 +113,10 @@ pub async fn run(command: Command) -> Outcome {
                     ]
                 };
                 let columns = [Text("rate card"), Number("version"), Text("currency"), Text("changed")];
-                output::print_text(table::table_page(&columns, cards.into_iter().map(to_row)).print_text())?;
+                output::print_text(table::table_page(&columns, cards.into_iter().map(to_row)).as_str())?;
             }
         }
-        Command::Delete(Delete { card, ignore_not_found, confirmation, connection }) => {
+        Command::Delete(DeleteRateCardArgs { card, ignore_not_found, confirmation, connection }) => {
             let admin = connection.admin()?;
             if admin.rate_card(&card, 0).await.map_err(to_failure)?.is_none() {
                 return ignore_not_found
@@ -127,32 +127,36 @@ pub async fn run(command: Command) -> Outcome {
             eprintln!("deleted rate card {card}");
         }
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 /// Reads a rate card file and returns its text and the parsed card.
-fn read_card(file: &Path) -> Result<(String, RateCard), Failure> {
-    let card_source =
-        if file == Path::new("-") { read_text(io::stdin()) } else { File::open(file).and_then(read_text) };
-    let input_error =
-        |reason: String| Failure::bad_input(human::escape_lines(&format!("{}: {reason}", file.display())));
+fn read_rate_card(file: &Path) -> Result<(String, RateCard), CommandFailure> {
+    let card_source = if file == Path::new("-") {
+        read_rate_card_text(io::stdin())
+    } else {
+        File::open(file).and_then(read_rate_card_text)
+    };
+    let input_error = |reason: String| {
+        CommandFailure::bad_input(human::escape_multiline_text(&format!("{}: {reason}", file.display())))
+    };
     let card_source = card_source.map_err(|error| input_error(error.to_string()))?;
     let card = RateCard::parse(&card_source).map_err(|error| input_error(error.to_string()))?;
     Ok((card_source, card))
 }
 
-fn read_text(file: impl Read) -> io::Result<String> {
+fn read_rate_card_text(file: impl Read) -> io::Result<String> {
     let mut bytes = Vec::new();
-    if file.take(MAX_CARD_FILE_BYTES + 1).read_to_end(&mut bytes)? as u64 > MAX_CARD_FILE_BYTES {
+    if file.take(MAX_RATE_CARD_FILE_BYTES + 1).read_to_end(&mut bytes)? as u64 > MAX_RATE_CARD_FILE_BYTES {
         return Err(io::Error::other("the rate card file is too large: the maximum size is 1 MiB"));
     }
-    meridian_files::decode_text(&bytes)
+    meridian_files::decode_utf8_or_utf16(&bytes)
 }
 
-fn validate_files(files: &[PathBuf]) -> Outcome {
-    let mut exit_code = Exit::Ok;
+fn validate_rate_card_files(files: &[PathBuf]) -> CommandOutcome {
+    let mut exit_code = CommandExitCode::Ok;
     for file in files {
-        match read_card(file) {
+        match read_rate_card(file) {
             Ok((_, card)) => output::print_line(format_args!(
                 "{}: valid rate card in {}",
                 file.display(),
@@ -167,8 +171,10 @@ fn validate_files(files: &[PathBuf]) -> Outcome {
     Ok(exit_code)
 }
 
-async fn apply(Apply { card: name, file, dry_run, connection }: &Apply) -> Result<(), Failure> {
-    let (text, _) = read_card(file)?;
+async fn apply_rate_card(
+    ApplyRateCardArgs { card: name, file, dry_run, connection }: &ApplyRateCardArgs,
+) -> Result<(), CommandFailure> {
+    let (text, _) = read_rate_card(file)?;
     let response = connection.admin()?.put_rate_card(name, &text, *dry_run).await.map_err(to_failure)?;
     let version = response.rate_card.unwrap_or_default().version;
     match (response.changed, dry_run) {
@@ -179,23 +185,25 @@ async fn apply(Apply { card: name, file, dry_run, connection }: &Apply) -> Resul
     Ok(())
 }
 
-async fn show(Show { card: name, version, json, connection }: &Show) -> Result<(), Failure> {
+async fn show_rate_card(
+    ShowRateCardArgs { card: name, version, json, connection }: &ShowRateCardArgs,
+) -> Result<(), CommandFailure> {
     let admin = connection.admin()?;
     match (admin.rate_card(name, version.unwrap_or(0)).await.map_err(to_failure)?, version) {
-        (Some(card), _) if *json => output::print_json(&to_json(&card)),
-        (Some(card), _) => output::file(card.text.as_bytes()),
+        (Some(card), _) if *json => output::print_json(&rate_card_to_json(&card)),
+        (Some(card), _) => output::write_bytes_to_stdout(card.text.as_bytes()),
         (None, None) => Err(ResourceName::RateCard(name).build_not_found_error(&admin).await),
         (None, Some(version)) => {
             let message = format!(
                 "version {version} of rate card {name} does not exist; run `meridian rate-card list` to \
                  see the latest versions"
             );
-            Err(Failure { exit_code: Exit::Rejected, message })
+            Err(CommandFailure { exit_code: CommandExitCode::Rejected, message })
         }
     }
 }
 
-fn to_json(card: &v1::RateCard) -> Value {
+fn rate_card_to_json(card: &v1::RateCard) -> Value {
     json!({ "name": card.name, "version": card.version, "currency": card.currency, "changed_at_ms": card.changed_at_ms, "text": card.text })
 }
 
@@ -208,8 +216,8 @@ mod tests {
         let text = "currency = \"EUR\" # €\r\n";
         let utf16: Vec<u8> =
             [0xfeff].into_iter().chain(text.encode_utf16()).flat_map(u16::to_le_bytes).collect();
-        assert_eq!(read_text(&utf16[..]).unwrap(), text);
-        assert_eq!(read_text(format!("\u{feff}{text}").as_bytes()).unwrap(), text);
-        assert!(read_text(io::repeat(b'#')).unwrap_err().to_string().contains("too large"));
+        assert_eq!(read_rate_card_text(&utf16[..]).unwrap(), text);
+        assert_eq!(read_rate_card_text(format!("\u{feff}{text}").as_bytes()).unwrap(), text);
+        assert!(read_rate_card_text(io::repeat(b'#')).unwrap_err().to_string().contains("too large"));
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use meridian_rating::{Meter, Month};
-use meridian_terminal::exit::Failure;
+use meridian_terminal::exit::CommandFailure;
 use meridian_terminal::suggest;
 use meridian_types::{Clock as _, SystemClock};
 
@@ -52,9 +52,9 @@ pub fn unknown_item_error<'a>(
     item_kind: &str,
     name: &str,
     known_names: impl IntoIterator<Item = &'a String>,
-) -> Failure {
+) -> CommandFailure {
     let suggestion = suggest::among(name, known_names.into_iter().map(String::as_str));
-    Failure::bad_input(meridian_terminal::human::escape_control_chars(&format!(
+    CommandFailure::bad_input(meridian_terminal::human::escape_control_chars(&format!(
         "cannot change or remove {item_kind} {name}: not found{suggestion}; nothing was changed"
     )))
 }

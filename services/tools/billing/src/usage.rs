@@ -3,8 +3,8 @@
 use meridian_ledger::Ledger;
 use meridian_rating::{Meter, Month};
 use meridian_sdk::v1;
-use meridian_terminal::exit::{Exit, Outcome};
-use meridian_terminal::output::{self, Page};
+use meridian_terminal::exit::{CommandExitCode, CommandOutcome};
+use meridian_terminal::output::{self, TextPage};
 use meridian_terminal::table::Column::{self, Number, Text};
 use meridian_terminal::{human, table, timestamp};
 use serde_json::{Map, Value, json};
@@ -93,7 +93,7 @@ impl UsageQuery {
     }
 
     /// Prints the usage in a locally computed ledger. `current_month` is the default month.
-    pub fn print_ledger_usage(&self, ledger: &Ledger, current_month: Month) -> Outcome {
+    pub fn print_ledger_usage(&self, ledger: &Ledger, current_month: Month) -> CommandOutcome {
         let (mut request, month) = (self.to_request(), self.month.unwrap_or(current_month));
         let read_page = |request: &v1::GetUsageRequest| {
             ledger.usage(request, month, &|_, _| true).map_err(|error| to_failure(error.into()))
@@ -108,19 +108,19 @@ impl UsageQuery {
         self.print(&usage)
     }
 
-    fn print(&self, usage: &v1::GetUsageResponse) -> Outcome {
+    fn print(&self, usage: &v1::GetUsageResponse) -> CommandOutcome {
         let dimensions: Vec<&str> = self.by.iter().map(|dimensions| dimensions.as_str()).collect();
         if self.json {
-            output::print_json(&to_json(&dimensions, usage))?;
+            output::print_json(&usage_to_json(&dimensions, usage))?;
         } else {
-            output::print_text(render_usage(&dimensions, usage).print_text())?;
+            output::print_text(render_usage(&dimensions, usage).as_str())?;
             eprintln!("{}", provisional_or_final_note(usage));
         }
-        Ok(Exit::Ok)
+        Ok(CommandExitCode::Ok)
     }
 }
 
-pub async fn run(args: Args) -> Outcome {
+pub async fn run(args: Args) -> CommandOutcome {
     let request = args.query.to_request();
     let admin = args.connection.admin()?;
     let usage = admin.usage(request.clone()).await.map_err(to_failure)?;
@@ -138,7 +138,7 @@ fn meter_quantity(row: &v1::UsageRow, meter: Meter) -> &str {
     row.counted.get(meter.as_str()).map_or("0", String::as_str)
 }
 
-fn render_usage(dimensions: &[&str], usage: &v1::GetUsageResponse) -> Page {
+fn render_usage(dimensions: &[&str], usage: &v1::GetUsageResponse) -> TextPage {
     let meter_columns = Meter::ALL.map(|meter| Number(meter.as_str()));
     let columns: Vec<Column<'_>> = dimensions.iter().copied().map(Text).chain(meter_columns).collect();
     let rows = usage.rows.iter().map(|row| {
@@ -148,7 +148,7 @@ fn render_usage(dimensions: &[&str], usage: &v1::GetUsageResponse) -> Page {
     });
     let mut page = table::table_page(&columns, rows);
     if !usage.adjustments.is_empty() {
-        page.print_line("\nAdjustments included above (usage recorded after its window was sealed):");
+        page.append_line("\nAdjustments included above (usage recorded after its window was sealed):");
         let rows = usage.adjustments.iter().cloned().map(|row| {
             let quantity = text::format_quantity(&row.meter, &row.counted);
             vec![
@@ -192,7 +192,7 @@ fn provisional_or_final_note(usage: &v1::GetUsageResponse) -> String {
     }
 }
 
-fn to_json(dimensions: &[&str], usage: &v1::GetUsageResponse) -> Value {
+fn usage_to_json(dimensions: &[&str], usage: &v1::GetUsageResponse) -> Value {
     let rows = usage.rows.iter().map(|row| {
         let dimension_values = dimensions.iter().copied().zip(row.keys.iter().map(String::as_str));
         let quantities = Meter::ALL.map(|meter| (meter.as_str(), meter_quantity(row, meter)));
@@ -233,16 +233,16 @@ mod tests {
         let dimensions = ["tenant", "principal"];
         let page = render_usage(&dimensions, &sample_usage());
         assert!(
-            page.print_text().starts_with("TENANT  PRINCIPAL  INGRESS  EGRESS  TRANSFER"),
+            page.as_str().starts_with("TENANT  PRINCIPAL  INGRESS  EGRESS  TRANSFER"),
             "{}",
-            page.print_text()
+            page.as_str()
         );
         assert!(
-            page.print_text().contains("\nshop    -          1.5 KiB     0 B       0 B"),
+            page.as_str().contains("\nshop    -          1.5 KiB     0 B       0 B"),
             "{}",
-            page.print_text()
+            page.as_str()
         );
-        let row = &to_json(&dimensions, &sample_usage())["rows"][0];
+        let row = &usage_to_json(&dimensions, &sample_usage())["rows"][0];
         assert_eq!([&row["tenant"], &row["ingress"], &row["egress"]], ["shop", "1536", "0"]);
         assert_eq!(row["requests"], u128::MAX.to_string());
     }

@@ -8,18 +8,18 @@ use meridian_sdk::v1::{
 };
 
 /// Everything collected about a cluster's regions and nodes.
-pub struct ClusterFacts {
+pub struct ClusterDiagnostics {
     /// Overview of all regions, as reported by one node.
     pub overview: GetWorldResponse,
     /// The topology and shards of each reachable region, as reported by a node in that region.
-    pub regions: Vec<RegionFacts>,
-    pub nodes: Vec<NodeFacts>,
+    pub regions: Vec<RegionDiagnostics>,
+    pub nodes: Vec<NodeDiagnostics>,
     /// Display names of the nodes.
     pub node_names: NodeNames,
 }
 
 /// A region's topology and shards, as reported by one of its nodes.
-pub struct RegionFacts {
+pub struct RegionDiagnostics {
     /// The region's name.
     pub name: String,
     /// The region's view of the cluster's nodes.
@@ -29,7 +29,7 @@ pub struct RegionFacts {
 }
 
 /// A node and its diagnostic report.
-pub struct NodeFacts {
+pub struct NodeDiagnostics {
     /// The node's entry in its region's topology.
     pub topology_entry: Node,
     /// The node's diagnostics, or the reason that they are missing.
@@ -77,8 +77,8 @@ pub struct NodeReport {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClockReading {
     /// The clock offset in milliseconds; negative if the node's clock is behind.
-    pub ahead_ms: i64,
-    /// Maximum error of `ahead_ms` in either direction.
+    pub node_clock_offset_ms: i64,
+    /// Maximum error of `node_clock_offset_ms` in either direction.
     pub uncertainty_ms: u64,
 }
 
@@ -90,20 +90,20 @@ impl ClockReading {
             [sent_ms, received_ms, replied_ms, returned_ms].map(u64::cast_signed);
         let round_trip_ms = (returned_ms - sent_ms) - (replied_ms - received_ms);
         Self {
-            ahead_ms: ((received_ms - sent_ms) + (replied_ms - returned_ms)) / 2,
+            node_clock_offset_ms: ((received_ms - sent_ms) + (replied_ms - returned_ms)) / 2,
             uncertainty_ms: round_trip_ms.max(0).cast_unsigned().div_ceil(2),
         }
     }
 }
 
-impl NodeFacts {
+impl NodeDiagnostics {
     /// Returns the node's report, if it provided one.
     pub fn report(&self) -> Option<&NodeReport> {
         self.report.as_ref().ok()
     }
 
     /// Returns the reported state of the node's process and machine.
-    pub fn runtime_condition(&self) -> Option<&NodeCondition> {
+    pub fn process_and_machine_state(&self) -> Option<&NodeCondition> {
         self.report()?.response.condition.as_ref()
     }
 
@@ -117,19 +117,19 @@ impl NodeFacts {
     }
 }
 
-impl ClusterFacts {
+impl ClusterDiagnostics {
     /// Returns the nodes of `region` that have joined and are not draining.
-    pub fn nodes_in_service<'a>(&'a self, region: &'a str) -> impl Iterator<Item = &'a NodeFacts> {
+    pub fn nodes_in_service<'a>(&'a self, region: &'a str) -> impl Iterator<Item = &'a NodeDiagnostics> {
         self.nodes.iter().filter(move |node| node.topology_entry.region == region && node.is_in_service())
     }
 
     /// Returns the topology and shards that the region reported, or `None` if it is unreachable.
-    pub fn region(&self, name: &str) -> Option<&RegionFacts> {
+    pub fn region(&self, name: &str) -> Option<&RegionDiagnostics> {
         self.regions.iter().find(|region| region.name == name)
     }
 
     /// Returns whether the overview lists the region as reachable.
-    pub fn is_reachable(&self, name: &str) -> bool {
+    pub fn is_region_reachable(&self, name: &str) -> bool {
         let matches_name = |region: &&WorldRegion| region.name == name;
         self.overview.regions.iter().find(matches_name).is_some_and(|region| region.unreachable.is_empty())
     }
@@ -143,9 +143,9 @@ mod tests {
     fn clock_offset_excludes_network_and_processing_delay() {
         // The network takes 40 ms each way, and the node takes 500 ms to reply.
         let reading = ClockReading::new(1_000, 6_040, 6_540, 1_580);
-        assert_eq!(reading, ClockReading { ahead_ms: 5_000, uncertainty_ms: 40 });
+        assert_eq!(reading, ClockReading { node_clock_offset_ms: 5_000, uncertainty_ms: 40 });
         let slow_clock_reading = ClockReading::new(10_000, 7_001, 7_001, 10_002);
-        assert_eq!(slow_clock_reading, ClockReading { ahead_ms: -3_000, uncertainty_ms: 1 });
+        assert_eq!(slow_clock_reading, ClockReading { node_clock_offset_ms: -3_000, uncertainty_ms: 1 });
         assert_eq!(ClockReading::new(9, 0, 5, 9).uncertainty_ms, 0, "a clock was corrected meanwhile");
     }
 }

@@ -61,14 +61,16 @@ pub struct Finding {
     pub node: Option<u32>,
     /// One-sentence description of what the check found, without a full stop. Mentions the threshold if the check has
     /// one.
-    pub found: String,
+    #[serde(rename = "found")]
+    pub description: String,
     /// The measured value and its warning threshold. The fields are `None` if the check is not numeric.
     #[serde(flatten)]
-    pub figure: Measurement,
+    pub measurement: Measurement,
     /// Recommended action. Empty if none is needed.
     pub advice: String,
     /// Link to the relevant section of the manual.
-    pub manual: Option<&'static str>,
+    #[serde(rename = "manual")]
+    pub manual_link: Option<&'static str>,
 }
 
 /// A measured value and its limit, both in `unit`.
@@ -88,10 +90,10 @@ impl Finding {
             verdict,
             region: None,
             node: None,
-            found: found.into(),
-            figure: Measurement::default(),
+            description: found.into(),
+            measurement: Measurement::default(),
             advice: String::new(),
-            manual: None,
+            manual_link: None,
         }
     }
 
@@ -110,7 +112,7 @@ impl Finding {
     /// Attaches the measured value and its limit.
     #[must_use]
     pub fn with_measurement(self, value: f64, limit: f64, unit: &'static str) -> Self {
-        Self { figure: Measurement { value: Some(value), limit: Some(limit), unit: Some(unit) }, ..self }
+        Self { measurement: Measurement { value: Some(value), limit: Some(limit), unit: Some(unit) }, ..self }
     }
 
     /// Attaches advice and a manual link, unless the verdict is `Ok`.
@@ -119,7 +121,7 @@ impl Finding {
         if self.verdict == Verdict::Ok {
             return self;
         }
-        Self { advice: advice.into(), manual: Some(manual), ..self }
+        Self { advice: advice.into(), manual_link: Some(manual), ..self }
     }
 }
 

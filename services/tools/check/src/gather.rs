@@ -5,37 +5,39 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures::future::{join, join_all, try_join};
-use meridian_connect::target::{RegionClient, Target};
+use meridian_connect::target::{ConnectionFlags, RegionClient};
 use meridian_node::config::NodeConfig;
 use meridian_sdk::v1::{
     GetNodeRequest, GetNodeResponse, GetTopologyResponse, GetWorldResponse, WorldNode, WorldRegion,
 };
 use meridian_sdk::{Admin, SdkError};
-use meridian_terminal::exit::Failure;
+use meridian_terminal::exit::CommandFailure;
 use meridian_types::{Clock as _, NodeId, SystemClock};
 
-use super::facts::{ClockReading, ClusterFacts, NoReportReason, NodeFacts, NodeReport, RegionFacts};
+use super::facts::{
+    ClockReading, ClusterDiagnostics, NoReportReason, NodeDiagnostics, NodeReport, RegionDiagnostics,
+};
 
 /// Maximum number of extra clock readings taken to get the uncertainty within `MAX_CLOCK_UNCERTAINTY_MS`.
 const MAX_CLOCK_READ_RETRIES: usize = 2;
 const MAX_CLOCK_UNCERTAINTY_MS: u64 = 100;
 /// How far back to look for the peak publish rate.
-const PEAK_RATE_LOOKBACK: Duration = Duration::from_secs(3600);
+const PEAK_PUBLISH_RATE_LOOKBACK: Duration = Duration::from_secs(3600);
 
 /// Collects the facts about a cluster, including `log_lines` lines of each node's log. Unreachable nodes are recorded
 /// as such.
 ///
 /// # Errors
 /// Fails if no node responds or the caller lacks permission.
-pub async fn gather_cluster_facts(
-    target: &Target,
+pub async fn gather_cluster_diagnostics(
+    target: &ConnectionFlags,
     timeout: Duration,
     log_lines: u32,
-) -> Result<ClusterFacts, Failure> {
+) -> Result<ClusterDiagnostics, CommandFailure> {
     let admin = target.any_region_client(timeout)?.admin();
     let topology = admin.topology().await?;
     let node_names = target.node_names(&topology)?;
-    let overview = match admin.world(PEAK_RATE_LOOKBACK).await {
+    let overview = match admin.world(PEAK_PUBLISH_RATE_LOOKBACK).await {
         Err(error) if is_unimplemented(&error) => overview_from_topology(topology),
         overview => overview?,
     };
@@ -48,7 +50,7 @@ pub async fn gather_cluster_facts(
         overview.regions.iter().flat_map(|region| region.nodes.iter().map(move |node| (region, node)));
     let nodes = nodes.map(|(region, node)| query_node(&admin, region, node, request));
     let (regions, nodes) = join(join_all(clients.map(query_region)), join_all(nodes)).await;
-    Ok(ClusterFacts { regions: regions.into_iter().flatten().collect(), nodes, node_names, overview })
+    Ok(ClusterDiagnostics { regions: regions.into_iter().flatten().collect(), nodes, node_names, overview })
 }
 
 fn is_unimplemented(error: &SdkError) -> bool {
@@ -73,9 +75,9 @@ fn overview_from_topology(topology: GetTopologyResponse) -> GetWorldResponse {
 }
 
 /// Fetches a region's topology and shards. Returns `None` if the region does not respond.
-async fn query_region(region: &RegionClient) -> Option<RegionFacts> {
+async fn query_region(region: &RegionClient) -> Option<RegionDiagnostics> {
     let (topology, shards) = try_join(region.admin.topology(), region.admin.list_shards()).await.ok()?;
-    Some(RegionFacts { name: region.name.clone(), topology, shards })
+    Some(RegionDiagnostics { name: region.name.clone(), topology, shards })
 }
 
 async fn query_node(
@@ -83,7 +85,7 @@ async fn query_node(
     region: &WorldRegion,
     node: &WorldNode,
     request: GetNodeRequest,
-) -> NodeFacts {
+) -> NodeDiagnostics {
     let topology_entry = node.node.clone().unwrap_or_default();
     let report = if !region.unreachable.is_empty() {
         Err(NoReportReason::RegionUnreachable)
@@ -92,12 +94,12 @@ async fn query_node(
     } else if topology_entry.live == Some(false) {
         Err(NoReportReason::Dead)
     } else {
-        fetch_report(&admin.at([NodeId(topology_entry.id)]), request).await
+        fetch_node_report(&admin.at([NodeId(topology_entry.id)]), request).await
     };
-    NodeFacts { topology_entry, report }
+    NodeDiagnostics { topology_entry, report }
 }
 
-async fn fetch_report(admin: &Admin, request: GetNodeRequest) -> Result<NodeReport, NoReportReason> {
+async fn fetch_node_report(admin: &Admin, request: GetNodeRequest) -> Result<NodeReport, NoReportReason> {
     let (response, mut clock_reading) =
         fetch_diagnostics(admin, request).await.map_err(|error| match is_unimplemented(&error) {
             true => NoReportReason::OldVersion,

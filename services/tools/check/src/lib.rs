@@ -12,15 +12,15 @@ mod rules;
 use std::time::Duration;
 
 use meridian_connect::names::NodeNames;
-use meridian_connect::target::Target;
-use meridian_terminal::exit::{Exit, Outcome};
+use meridian_connect::target::ConnectionFlags;
+use meridian_terminal::exit::{CommandExitCode, CommandOutcome};
 use meridian_terminal::{human, output};
 use serde::Serialize;
 
 use self::finding::{Check, Finding, Verdict};
 
-pub use self::facts::{ClusterFacts, NodeFacts};
-pub use self::gather::gather_cluster_facts;
+pub use self::facts::{ClusterDiagnostics, NodeDiagnostics};
+pub use self::gather::gather_cluster_diagnostics;
 
 /// Arguments for `meridian check`.
 #[derive(Debug, clap::Args)]
@@ -38,21 +38,21 @@ pub struct Args {
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
-    target: Target,
+    connection: ConnectionFlags,
 }
 
 /// The findings of all checks, worst first.
 #[derive(Debug, Serialize)]
-pub struct Report {
+pub struct CheckReport {
     /// Verdict of the worst finding.
     verdict: Verdict,
     findings: Vec<Finding>,
 }
 
-impl Report {
+impl CheckReport {
     /// Runs all checks except those in `skip`.
-    pub fn new(facts: &ClusterFacts, skip: &[Check]) -> Self {
-        let mut findings = rules::evaluate(facts, skip);
+    pub fn new(facts: &ClusterDiagnostics, skip: &[Check]) -> Self {
+        let mut findings = rules::evaluate_checks(facts, skip);
         // The sort is stable, so findings with the same verdict stay in check order.
         findings.sort_by_key(|finding| std::cmp::Reverse(finding.verdict));
         let verdict = findings.first().map_or(Verdict::Ok, |worst| worst.verdict);
@@ -61,17 +61,17 @@ impl Report {
 
     /// Formats the report as text. With `show_passed`, passed checks are included.
     pub fn render_text(&self, node_names: &NodeNames, show_passed: bool) -> String {
-        page::render(&self.findings, node_names, show_passed)
+        page::render_findings(&self.findings, node_names, show_passed)
     }
 }
 
-pub async fn run(args: Args) -> Outcome {
-    let facts = gather_cluster_facts(&args.target, args.timeout, 0).await?;
-    let report = Report::new(&facts, &args.skip);
+pub async fn run(args: Args) -> CommandOutcome {
+    let facts = gather_cluster_diagnostics(&args.connection, args.timeout, 0).await?;
+    let report = CheckReport::new(&facts, &args.skip);
     if args.json {
         output::print_json(&report)?;
     } else {
         output::print_text(&report.render_text(&facts.node_names, args.all))?;
     }
-    Ok(if report.verdict == Verdict::Problem { Exit::CheckFailed } else { Exit::Ok })
+    Ok(if report.verdict == Verdict::Problem { CommandExitCode::CheckFailed } else { CommandExitCode::Ok })
 }

@@ -2,16 +2,16 @@
 
 use clap::ValueEnum as _;
 use meridian_connect::names::NodeNames;
-use meridian_terminal::colour::Tone;
+use meridian_terminal::colour::Severity;
 use meridian_terminal::human;
 
 use super::finding::{Check, Finding, Verdict};
 
 /// Width of the verdict column, which fits the longest label.
-const LABEL_WIDTH: usize = 9;
+const VERDICT_COLUMN_WIDTH: usize = 9;
 
 /// Formats the findings as text. With `show_passed`, each passed finding gets its own line too.
-pub fn render(findings: &[Finding], names: &NodeNames, show_passed: bool) -> String {
+pub fn render_findings(findings: &[Finding], names: &NodeNames, show_passed: bool) -> String {
     let mut page = String::new();
     let visible_findings: Vec<&Finding> =
         findings.iter().filter(|finding| show_passed || finding.verdict != Verdict::Ok).collect();
@@ -20,32 +20,36 @@ pub fn render(findings: &[Finding], names: &NodeNames, show_passed: bool) -> Str
         .chunk_by(|previous, next| (previous.verdict, &previous.advice) == (next.verdict, &next.advice))
     {
         group.iter().for_each(|finding| page += &format_finding(finding, names));
-        if let Some(Finding { advice, manual: manual_link, .. }) =
+        if let Some(Finding { advice, manual_link, .. }) =
             group.first().filter(|first| !first.advice.is_empty())
         {
             let manual_link = manual_link.map(|manual_link| format!(" ({manual_link})")).unwrap_or_default();
-            page += &format!("{:LABEL_WIDTH$}{advice}{manual_link}\n", "");
+            page += &format!("{:VERDICT_COLUMN_WIDTH$}{advice}{manual_link}\n", "");
         }
     }
     let passed_check_names = passed_checks(findings);
     if !show_passed && !passed_check_names.is_empty() {
-        page += &format!("{:<LABEL_WIDTH$}{}\n", "fine", passed_check_names.join(", "));
+        page += &format!("{:<VERDICT_COLUMN_WIDTH$}{}\n", "fine", passed_check_names.join(", "));
     }
     page + &format_summary(findings) + "\n"
 }
 
 fn format_finding(finding: &Finding, names: &NodeNames) -> String {
     let (tone, label) = match finding.verdict {
-        Verdict::Ok => (Tone::Normal, "fine"),
-        Verdict::Warning => (Tone::Warning, "WARNING"),
-        Verdict::Problem => (Tone::Error, "PROBLEM"),
+        Verdict::Ok => (Severity::Normal, "fine"),
+        Verdict::Warning => (Severity::Warning, "WARNING"),
+        Verdict::Problem => (Severity::Error, "PROBLEM"),
     };
     let location = match (finding.node, &finding.region) {
-        (Some(node), _) => format!("node {}: ", names.label(node)),
+        (Some(node), _) => format!("node {}: ", names.format_node(node)),
         (None, Some(region)) => format!("region {region}: "),
         (None, None) => String::new(),
     };
-    format!("{}{location}{}\n", tone.paint(format_args!("{label:<LABEL_WIDTH$}")), finding.found)
+    format!(
+        "{}{location}{}\n",
+        tone.paint(format_args!("{label:<VERDICT_COLUMN_WIDTH$}")),
+        finding.description
+    )
 }
 
 /// Returns the names of the checks that ran without a warning or problem.
@@ -68,10 +72,14 @@ fn format_summary(findings: &[Finding]) -> String {
         |verdict| findings.iter().filter(|finding| finding.verdict == verdict).count() as u64;
     match (count_with_verdict(Verdict::Problem), count_with_verdict(Verdict::Warning)) {
         (0, 0) => "no problems or warnings".to_owned(),
-        (0, warnings) => format!("{}, no problems", human::pluralise(warnings, "warning")),
-        (problems, 0) => human::pluralise(problems, "problem"),
+        (0, warnings) => format!("{}, no problems", human::format_count_with_noun(warnings, "warning")),
+        (problems, 0) => human::format_count_with_noun(problems, "problem"),
         (problems, warnings) => {
-            format!("{}, {}", human::pluralise(problems, "problem"), human::pluralise(warnings, "warning"))
+            format!(
+                "{}, {}",
+                human::format_count_with_noun(problems, "problem"),
+                human::format_count_with_noun(warnings, "warning")
+            )
         }
     }
 }
@@ -91,13 +99,13 @@ mod tests {
         let second_slow_disk = Finding { node: Some(4), ..slow_disk.clone() };
         let findings = [slow_disk, second_slow_disk, quorum_warning, clocks_ok, quorum_ok_finding];
         assert_eq!(
-            render(&findings, &NodeNames::default(), false),
+            render_findings(&findings, &NodeNames::default(), false),
             "PROBLEM  node 3: a sync takes 200 ms\nPROBLEM  node 4: a sync takes 200 ms\n         Take a local disk (docs/operate/nodes.md)\n\
              WARNING  region eu: two nodes\n\
              fine     clocks\n\
              2 problems, 1 warning\n"
         );
-        let full_report = render(&findings, &NodeNames::default(), true);
+        let full_report = render_findings(&findings, &NodeNames::default(), true);
         assert!(
             full_report.contains("fine     they agree\nfine     region us: three nodes\n"),
             "{full_report}"

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use meridian_sdk::SettingsError;
 use meridian_sdk::settings::contexts::{Contexts, load_from, parse, path};
-use meridian_terminal::exit::Failure;
+use meridian_terminal::exit::CommandFailure;
 use meridian_terminal::private_file;
 
 /// Maximum number of symbolic links to follow.
@@ -28,12 +28,13 @@ fn resolve_symlinks(path: &Path) -> PathBuf {
 pub fn update_contexts<T>(
     env_var: &dyn Fn(&str) -> Option<String>,
     apply_change: impl FnOnce(&mut Contexts) -> Result<T, SettingsError>,
-) -> Result<T, Failure> {
-    let path = path(env_var)
-        .ok_or_else(|| Failure::bad_input("cannot locate the contexts file: set HOME or XDG_CONFIG_HOME"))?;
+) -> Result<T, CommandFailure> {
+    let path = path(env_var).ok_or_else(|| {
+        CommandFailure::bad_input("cannot locate the contexts file: set HOME or XDG_CONFIG_HOME")
+    })?;
     private_file::create_parent_dir(&path)?;
     let to_file_error =
-        |error: &dyn std::fmt::Display| Failure::bad_input(format!("{}: {error}", path.display()));
+        |error: &dyn std::fmt::Display| CommandFailure::bad_input(format!("{}: {error}", path.display()));
     // Lock the configuration directory until this function returns.
     let config_dir_lock =
         File::open(path.parent().unwrap_or(Path::new("."))).map_err(|error| to_file_error(&error))?;
@@ -42,14 +43,14 @@ pub fn update_contexts<T>(
     let mut contexts = original_contexts.clone();
     let result = apply_change(&mut contexts)?;
     if contexts != original_contexts {
-        let edited_text = edit::apply_changes(&file_text, &original_contexts, &contexts)
+        let edited_text = edit::apply_context_changes(&file_text, &original_contexts, &contexts)
             .map_err(|error| to_file_error(&error))?;
         // Keep the edited text only if it parses to the intended contexts. Otherwise rewrite the whole file.
         let file_text = match parse(&edited_text) {
             Ok(parsed_contexts) if parsed_contexts == contexts => edited_text,
             _ => toml::to_string_pretty(&contexts).map_err(|error| to_file_error(&error))?,
         };
-        private_file::replace(&resolve_symlinks(&path), &file_text)?;
+        private_file::replace_private_file(&resolve_symlinks(&path), &file_text)?;
     }
     Ok(result)
 }
@@ -106,7 +107,7 @@ mod tests {
 
         let file = Path::new(&home).join(".config/meridian/contexts.toml");
         assert_eq!(path(&env_var), Some(file.clone()));
-        private_file::replace(&file, "curent = \"prod\"").unwrap();
+        private_file::replace_private_file(&file, "curent = \"prod\"").unwrap();
         let message = load(&env_var).unwrap_err().to_string();
         assert!(message.contains("contexts.toml: unknown key curent in this file"), "{message}");
         assert!(message.contains("(did you mean current?)"), "{message}");

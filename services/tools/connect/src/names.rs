@@ -8,7 +8,7 @@ use std::str::FromStr;
 
 use meridian_sdk::settings::cluster_file::ClusterFile;
 use meridian_sdk::v1;
-use meridian_terminal::exit::Failure;
+use meridian_terminal::exit::CommandFailure;
 use meridian_terminal::suggest;
 use meridian_types::NodeId;
 
@@ -56,7 +56,7 @@ impl NodeNames {
     }
 
     /// Formats a node as `us-1 (3)`, or as `3` if it has no name.
-    pub fn label(&self, node: u32) -> String {
+    pub fn format_node(&self, node: u32) -> String {
         self.get(node).map_or_else(|| node.to_string(), |name| format!("{name} ({node})"))
     }
 
@@ -65,7 +65,7 @@ impl NodeNames {
         if nodes.is_empty() {
             return "none".to_owned();
         }
-        nodes.iter().map(|node| self.label(*node)).collect::<Vec<_>>().join(", ")
+        nodes.iter().map(|node| self.format_node(*node)).collect::<Vec<_>>().join(", ")
     }
 
     /// Formats all nodes as a comma-separated list.
@@ -74,7 +74,7 @@ impl NodeNames {
     }
 
     /// Resolves a command-line argument to a node ID.
-    pub fn resolve(&self, node: &NodeArg) -> Result<NodeId, Failure> {
+    pub fn resolve(&self, node: &NodeArg) -> Result<NodeId, CommandFailure> {
         let name = match node {
             NodeArg::Id(id) => return Ok(*id),
             NodeArg::Name(name) => name,
@@ -82,13 +82,13 @@ impl NodeNames {
         let mut matching_nodes = self.0.iter().filter(|(_, candidate)| candidate.as_ref() == Some(name));
         match (matching_nodes.next(), matching_nodes.next()) {
             (Some((id, _)), None) => Ok(NodeId(*id)),
-            (Some(_), Some(_)) => Err(Failure::bad_input(format!(
+            (Some(_), Some(_)) => Err(CommandFailure::bad_input(format!(
                 "several nodes are named {name:?}; specify one by its ID: {}",
                 self.format_all_nodes()
             ))),
             (None, _) => {
                 let suggestion = suggest::among(name, self.0.values().flatten().map(String::as_str));
-                Err(Failure::bad_input(format!(
+                Err(CommandFailure::bad_input(format!(
                     "node {name:?} does not exist{suggestion}; available nodes: {}",
                     self.format_all_nodes()
                 )))
@@ -122,18 +122,18 @@ fn unique_host_name(node: &v1::Node, nodes: &[v1::Node]) -> Option<String> {
 
 /// Returns the endpoint's host, unless it is an IP address or `localhost`.
 fn host_name(endpoint: &str) -> Option<&str> {
-    let host = host_or_address(endpoint);
+    let host = host_name_or_ip(endpoint);
     (host.parse::<IpAddr>().is_err() && !["localhost", ""].contains(&host)).then_some(host)
 }
 
 /// Returns whether the endpoint is a loopback address, as the nodes of `meridian dev` use.
 pub fn is_loopback_endpoint(endpoint: &str) -> bool {
-    let host = host_or_address(endpoint);
+    let host = host_name_or_ip(endpoint);
     host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
 }
 
 /// Returns the endpoint's host name or IP address.
-pub fn host_or_address(endpoint: &str) -> &str {
+pub fn host_name_or_ip(endpoint: &str) -> &str {
     let host_and_port = endpoint.split_once("://").map_or(endpoint, |(_, host_and_port)| host_and_port);
     let host = host_and_port.rsplit_once(':').map_or(host_and_port, |(host, _)| host);
     host.trim_start_matches('[').trim_end_matches(']')

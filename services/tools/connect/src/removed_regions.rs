@@ -14,7 +14,7 @@ const TOPOLOGY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the regions that have not been removed, or all of them if no node responds. Asks all nodes at once, so that
 /// those that are down cause no delay.
-pub(crate) async fn remaining_regions(
+pub(crate) async fn filter_out_removed_regions(
     settings: &ResolvedSettings,
     regions: &[RegionEntry],
     retry_for: Duration,
@@ -32,7 +32,7 @@ pub(crate) async fn remaining_regions(
     let nodes: Vec<Admin> = endpoints.into_iter().filter_map(connect_to_node).collect();
     let requests: Vec<_> = nodes.iter().map(Admin::topology).collect();
     let topology = first_success(requests).await;
-    without_removed(regions, &topology.unwrap_or_default())
+    without_removed_regions(regions, &topology.unwrap_or_default())
 }
 
 /// Runs the requests concurrently, and returns the first successful response.
@@ -51,7 +51,7 @@ async fn first_success<T, E>(requests: Vec<impl Future<Output = Result<T, E>>>) 
     .await
 }
 
-fn without_removed(regions: &[RegionEntry], topology: &GetTopologyResponse) -> Vec<RegionEntry> {
+fn without_removed_regions(regions: &[RegionEntry], topology: &GetTopologyResponse) -> Vec<RegionEntry> {
     let mut regions = regions.to_vec();
     regions.retain(|region| topology.removed_regions.iter().all(|removed| removed.name != region.name));
     regions
@@ -67,9 +67,9 @@ mod tests {
     fn skips_only_regions_that_are_reported_as_removed() {
         let regions = ["us", "eu"].map(|name| RegionEntry { name: name.to_owned(), nodes: Vec::new() });
         let mut topology = GetTopologyResponse::default();
-        assert_eq!(without_removed(&regions, &topology), regions.to_vec());
+        assert_eq!(without_removed_regions(&regions, &topology), regions.to_vec());
         topology.removed_regions.push(Region { name: "eu".to_owned(), ..Region::default() });
-        assert_eq!(without_removed(&regions, &topology), regions[..1].to_vec());
+        assert_eq!(without_removed_regions(&regions, &topology), regions[..1].to_vec());
     }
 
     /// Returns `result`, or never completes if there is none.

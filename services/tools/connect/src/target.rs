@@ -8,35 +8,35 @@ use meridian_sdk::settings::cluster_file::RegionEntry;
 use meridian_sdk::settings::{Destination, ResolvedSettings, env_var};
 use meridian_sdk::v1::GetTopologyResponse;
 use meridian_sdk::{Admin, Client, ClientOptions, ContextName, Settings, SettingsError};
-use meridian_terminal::exit::{Failure, set_auth_advice};
+use meridian_terminal::exit::{CommandFailure, set_auth_error_advice};
 use meridian_terminal::human;
 use meridian_types::{NodeId, TenantName};
 
 use crate::login;
 use crate::names::{NodeArg, NodeNames};
 use crate::options::{CONNECTION_HEADING, ConnectionOptions, CredentialArgs};
-use crate::removed_regions::remaining_regions;
+use crate::removed_regions::filter_out_removed_regions;
 
-/// Interval between checks for unresponsive nodes. A notice is printed after `FAILED_POLLS_BEFORE_NOTICE` consecutive
+/// Interval between checks for unresponsive nodes. A notice is printed after `FAILED_POLLS_BEFORE_UNRESPONSIVE_NOTICE` consecutive
 /// failed checks.
-const STALL_POLL_INTERVAL: Duration = Duration::from_millis(250);
-const FAILED_POLLS_BEFORE_NOTICE: u32 = 4;
+const UNRESPONSIVE_NODE_POLL_INTERVAL: Duration = Duration::from_millis(250);
+const FAILED_POLLS_BEFORE_UNRESPONSIVE_NOTICE: u32 = 4;
 
 /// Environment variable that suppresses the warning about sending an API key without TLS.
-const ALLOW_PLAIN_KEY_VAR: &str = "MERIDIAN_ALLOW_PLAIN_KEY";
+const ALLOW_UNENCRYPTED_KEY_VAR: &str = "MERIDIAN_ALLOW_PLAIN_KEY";
 /// Ensures that the warning about sending an API key without TLS is printed at most once.
 static UNENCRYPTED_KEY_WARNING_ONCE: Once = Once::new();
 
 /// Connection options that select a cluster, and optionally a region and a tenant.
 #[derive(Clone, Debug, Default, clap::Args)]
-pub struct Target {
+pub struct ConnectionFlags {
     #[command(flatten)]
     options: ConnectionOptions,
 }
 
 /// Connection options for commands that any node of the cluster can serve.
 #[derive(Clone, Debug, clap::Args)]
-pub struct ClusterTarget {
+pub struct ClusterConnectionFlags {
     /// Path to the cluster.json written by `meridian dev`. Default: the value of MERIDIAN_CLUSTER.
     #[arg(long, value_name = "FILE", conflicts_with = "endpoint", help_heading = CONNECTION_HEADING)]
     cluster: Option<PathBuf>,
@@ -52,28 +52,28 @@ pub struct ClusterTarget {
     credentials: CredentialArgs,
 }
 
-impl ClusterTarget {
+impl ClusterConnectionFlags {
     /// Returns a client for the nodes that the user specified, or for `fallback_endpoints` if there are none.
     pub fn client(
         &self,
         fallback_endpoints: Vec<String>,
         retry_timeout: Duration,
-    ) -> Result<Client, Failure> {
-        let mut target = self.target();
+    ) -> Result<Client, CommandFailure> {
+        let mut target = self.to_connection_flags();
         if target.resolve_settings()?.destination == Destination::Unspecified {
             target.options.endpoint = fallback_endpoints;
         }
         target.any_region_client(retry_timeout)
     }
 
-    /// See [`Target::preferred_region_client`].
-    pub fn preferred_region_client(&self, name: &str, retry_for: Duration) -> Result<Client, Failure> {
-        self.target().preferred_region_client(name, retry_for)
+    /// See [`ConnectionFlags::preferred_region_client`].
+    pub fn preferred_region_client(&self, name: &str, retry_for: Duration) -> Result<Client, CommandFailure> {
+        self.to_connection_flags().preferred_region_client(name, retry_for)
     }
 
     /// Returns a client for the streams of `tenant`.
-    pub fn tenant_client(&self, tenant: TenantName, retry_for: Duration) -> Result<Client, Failure> {
-        let mut target = self.target();
+    pub fn tenant_client(&self, tenant: TenantName, retry_for: Duration) -> Result<Client, CommandFailure> {
+        let mut target = self.to_connection_flags();
         target.options.tenant = Some(tenant);
         target.any_region_client(retry_for)
     }
@@ -83,16 +83,20 @@ impl ClusterTarget {
         &self,
         tenant: TenantName,
         retry_for: Duration,
-    ) -> Result<Vec<RegionClient>, Failure> {
-        let mut target = self.target();
+    ) -> Result<Vec<RegionClient>, CommandFailure> {
+        let mut target = self.to_connection_flags();
         target.options.tenant = Some(tenant);
         target.all_region_clients(retry_for).await
     }
 
     /// Returns a client for `region` that uses the default tenant instead of the selected one. Used by commands that
     /// iterate over all tenants.
-    pub fn region_client(&self, region: Option<String>, retry_for: Duration) -> Result<Client, Failure> {
-        let mut target = self.target();
+    pub fn region_client(
+        &self,
+        region: Option<String>,
+        retry_for: Duration,
+    ) -> Result<Client, CommandFailure> {
+        let mut target = self.to_connection_flags();
         target.options.region = region;
         target.options.tenant = Some(TenantName::default());
         target.region_client(retry_for)
@@ -100,18 +104,18 @@ impl ClusterTarget {
 
     /// Returns a client for region `name`, whichever region the user selected. Uses the region's endpoints in the
     /// cluster file, or else `advertised_endpoints`.
-    pub fn other_region_client(
+    pub fn named_region_client(
         &self,
         name: &str,
         advertised_endpoints: Vec<String>,
         retry_for: Duration,
-    ) -> Result<Client, Failure> {
-        let settings = self.target().in_tenant(TenantName::default()).resolve_settings()?;
+    ) -> Result<Client, CommandFailure> {
+        let settings = self.to_connection_flags().with_tenant(TenantName::default()).resolve_settings()?;
         let endpoints = match &settings.destination {
             Destination::Cluster(file) => file.region(name).ok().map(|region| region.endpoints()),
             _ => None,
         };
-        client(&settings, endpoints.unwrap_or(advertised_endpoints), retry_for)
+        create_client(&settings, endpoints.unwrap_or(advertised_endpoints), retry_for)
     }
 
     /// Returns a client for one region, for the streams of `tenant`.
@@ -120,20 +124,20 @@ impl ClusterTarget {
         tenant: TenantName,
         region: String,
         retry_for: Duration,
-    ) -> Result<Client, Failure> {
-        let mut target = self.target().in_tenant(tenant);
+    ) -> Result<Client, CommandFailure> {
+        let mut target = self.to_connection_flags().with_tenant(tenant);
         target.options.region = Some(region);
         target.region_client(retry_for)
     }
 
     /// Returns the display names of the nodes.
-    pub fn node_names(&self, topology: &GetTopologyResponse) -> Result<NodeNames, Failure> {
-        self.target().node_names(topology)
+    pub fn node_names(&self, topology: &GetTopologyResponse) -> Result<NodeNames, CommandFailure> {
+        self.to_connection_flags().node_names(topology)
     }
 
-    fn target(&self) -> Target {
+    fn to_connection_flags(&self) -> ConnectionFlags {
         let Self { cluster, endpoint, context, credentials } = self.clone();
-        Target {
+        ConnectionFlags {
             options: ConnectionOptions {
                 cluster,
                 endpoint,
@@ -154,12 +158,12 @@ pub struct RegionClient {
 /// A node given on the command line, with a client for its region.
 pub struct ResolvedNode {
     pub id: NodeId,
-    pub region: RegionClient,
+    pub region_client: RegionClient,
     /// Display names of all nodes in the cluster.
-    pub names: NodeNames,
+    pub node_names: NodeNames,
 }
 
-impl Target {
+impl ConnectionFlags {
     /// Extracts the connection options from an incomplete command line, for shell completion.
     pub fn from_partial_args(command_words: &[String]) -> Self {
         // Suppress the warning about an unencrypted API key during shell completion.
@@ -195,7 +199,7 @@ impl Target {
 
     /// Returns the same target with a different tenant.
     #[must_use]
-    pub fn in_tenant(&self, tenant: TenantName) -> Self {
+    pub fn with_tenant(&self, tenant: TenantName) -> Self {
         Self { options: ConnectionOptions { tenant: Some(tenant), ..self.options.clone() } }
     }
 
@@ -206,26 +210,26 @@ impl Target {
         }
     }
 
-    fn resolve_settings(&self) -> Result<ResolvedSettings, Failure> {
-        with_valid_login(Settings::from(self.options.clone()).resolve()?)
+    fn resolve_settings(&self) -> Result<ResolvedSettings, CommandFailure> {
+        with_token_renewal(Settings::from(self.options.clone()).resolve()?)
     }
 
     /// Like `resolve_settings`, but accepts `--region` with endpoints, which forward admin calls to any region.
-    fn resolve_settings_for_admin(&self) -> Result<ResolvedSettings, Failure> {
+    fn resolve_settings_for_admin(&self) -> Result<ResolvedSettings, CommandFailure> {
         let settings = Settings::from(self.options.clone());
         match settings.resolve() {
             Err(SettingsError::RegionWithEndpoints) => {
                 let resolved = Settings { region: None, ..settings }.resolve()?;
-                with_valid_login(ResolvedSettings { region: self.options.region.clone(), ..resolved })
+                with_token_renewal(ResolvedSettings { region: self.options.region.clone(), ..resolved })
             }
-            result => with_valid_login(result?),
+            result => with_token_renewal(result?),
         }
     }
 
     /// Returns an admin client for exactly one region. The endpoints need not be in the region that `--region` names.
-    pub async fn region_admin(&self, retry_for: Duration) -> Result<Admin, Failure> {
+    pub async fn region_admin(&self, retry_for: Duration) -> Result<Admin, CommandFailure> {
         let settings = self.resolve_settings_for_admin()?;
-        let client = client(&settings, settings.endpoints()?, retry_for)?;
+        let client = create_client(&settings, settings.endpoints()?, retry_for)?;
         let (Destination::Nodes(_), Some(name)) = (&settings.destination, &settings.region) else {
             return Ok(client.admin());
         };
@@ -234,9 +238,9 @@ impl Target {
     }
 
     /// Returns a client for exactly one region, as needed to publish or consume.
-    pub fn region_client(&self, retry_for: Duration) -> Result<Client, Failure> {
+    pub fn region_client(&self, retry_for: Duration) -> Result<Client, CommandFailure> {
         let settings = self.resolve_settings()?;
-        client(&settings, settings.endpoints()?, retry_for)
+        create_client(&settings, settings.endpoints()?, retry_for)
     }
 
     /// Returns the value of `--region`.
@@ -245,33 +249,36 @@ impl Target {
     }
 
     /// Returns whether a `cluster.json` lists every region's endpoints, so that each can be queried directly.
-    pub fn has_cluster_file(&self) -> Result<bool, Failure> {
+    pub fn has_cluster_file(&self) -> Result<bool, CommandFailure> {
         Ok(matches!(self.resolve_settings_for_admin()?.destination, Destination::Cluster(_)))
     }
 
     /// Returns a client for the selected region, or for the nodes of all regions if none is selected. Use it for data
     /// that is the same in every region.
-    pub fn any_region_client(&self, retry_for: Duration) -> Result<Client, Failure> {
+    pub fn any_region_client(&self, retry_for: Duration) -> Result<Client, CommandFailure> {
         let settings = self.resolve_settings()?;
-        client(&settings, any_region_endpoints(&settings)?, retry_for)
+        create_client(&settings, any_region_endpoints(&settings)?, retry_for)
     }
 
     /// Like `any_region_client`, but connects to region `name` if a cluster file lists it and `--region` is not given.
     /// Use it when the other regions, including the default one, may be down.
-    pub fn preferred_region_client(&self, name: &str, retry_for: Duration) -> Result<Client, Failure> {
+    pub fn preferred_region_client(&self, name: &str, retry_for: Duration) -> Result<Client, CommandFailure> {
         let settings = self.resolve_settings()?;
         if let Destination::Cluster(file) = &settings.destination
             && let Ok(region) = file.region(name)
             && self.options.region.is_none()
         {
-            return client(&settings, region.endpoints(), retry_for);
+            return create_client(&settings, region.endpoints(), retry_for);
         }
         self.any_region_client(retry_for)
     }
 
     /// Returns a client for the region that `--region` or `--endpoint` selects. With only a cluster file, returns one
     /// client per region.
-    pub async fn selected_region_clients(&self, retry_for: Duration) -> Result<Vec<RegionClient>, Failure> {
+    pub async fn selected_region_clients(
+        &self,
+        retry_for: Duration,
+    ) -> Result<Vec<RegionClient>, CommandFailure> {
         let settings = self.resolve_settings_for_admin()?;
         match &settings.destination {
             Destination::Cluster(_) if settings.region.is_none() => self.all_region_clients(retry_for).await,
@@ -284,7 +291,7 @@ impl Target {
     }
 
     /// Returns the display names of the nodes in `topology`.
-    pub fn node_names(&self, topology: &GetTopologyResponse) -> Result<NodeNames, Failure> {
+    pub fn node_names(&self, topology: &GetTopologyResponse) -> Result<NodeNames, CommandFailure> {
         let destination = self.resolve_settings_for_admin()?.destination;
         let file = if let Destination::Cluster(file) = &destination { Some(file) } else { None };
         Ok(NodeNames::new(file, &topology.nodes))
@@ -292,60 +299,67 @@ impl Target {
 
     /// Resolves a node argument and connects to the node's region. If the topology does not list the ID, uses the
     /// region that the user selected.
-    pub async fn resolve_node(&self, node: &NodeArg, retry_for: Duration) -> Result<ResolvedNode, Failure> {
+    pub async fn resolve_node(
+        &self,
+        node: &NodeArg,
+        retry_for: Duration,
+    ) -> Result<ResolvedNode, CommandFailure> {
         let topology = self.any_region_client(retry_for)?.admin().topology().await?;
-        let names = self.node_names(&topology)?;
-        let id = names.resolve(node)?;
+        let node_names = self.node_names(&topology)?;
+        let id = node_names.resolve(node)?;
         if let Some(row) = topology.nodes.iter().find(|row| row.id == id.0) {
             let regions = self.all_region_clients(retry_for).await?;
             if let Some(region) = regions.into_iter().find(|region| region.name == row.region) {
-                return Ok(ResolvedNode { id, region, names });
+                return Ok(ResolvedNode { id, region_client: region, node_names });
             }
         }
         let settings = self.resolve_settings()?;
         if matches!(settings.destination, Destination::Cluster(_)) && settings.region.is_none() {
-            return Err(Failure::bad_input(format!(
+            return Err(CommandFailure::bad_input(format!(
                 "node {id} does not exist in this cluster; available nodes: {}. If the node was removed, \
                  specify its region with --region",
-                names.format_all_nodes()
+                node_names.format_all_nodes()
             )));
         }
         let admin = self.region_client(retry_for)?.admin();
         let name = admin.topology().await?.region;
-        Ok(ResolvedNode { id, region: RegionClient { name, admin }, names })
+        Ok(ResolvedNode { id, region_client: RegionClient { name, admin }, node_names })
     }
 
     /// Returns a client for every region. With a cluster file, each client connects directly to its region. Otherwise,
     /// calls are routed through the endpoints that the user gave.
-    pub async fn all_region_clients(&self, retry_for: Duration) -> Result<Vec<RegionClient>, Failure> {
+    pub async fn all_region_clients(&self, retry_for: Duration) -> Result<Vec<RegionClient>, CommandFailure> {
         let settings = self.resolve_settings_for_admin()?;
         let file = match &settings.destination {
             Destination::Unspecified => return Err(SettingsError::NoCluster.into()),
             Destination::Cluster(file) => file,
             Destination::Nodes(nodes) => {
                 let (admin, regions) =
-                    discover_regions(client(&settings, nodes.clone(), retry_for)?, &settings).await?;
+                    discover_regions(create_client(&settings, nodes.clone(), retry_for)?, &settings).await?;
                 let to_region_client = |(name, nodes)| RegionClient { name, admin: admin.at(nodes) };
                 return Ok(regions.into_iter().map(to_region_client).collect());
             }
         };
-        let regions = remaining_regions(&settings, &file.regions, retry_for).await;
+        let regions = filter_out_removed_regions(&settings, &file.regions, retry_for).await;
         let to_region_client = |region: &RegionEntry| {
-            let admin = client(&settings, region.endpoints(), retry_for)?.admin();
+            let admin = create_client(&settings, region.endpoints(), retry_for)?.admin();
             Ok(RegionClient { name: region.name.clone(), admin })
         };
         regions.iter().map(to_region_client).collect()
     }
 
     /// Returns one client per node, grouped by region.
-    pub async fn node_clients(&self, retry_for: Duration) -> Result<Vec<(String, Vec<Admin>)>, Failure> {
+    pub async fn node_clients_by_region(
+        &self,
+        retry_for: Duration,
+    ) -> Result<Vec<(String, Vec<Admin>)>, CommandFailure> {
         let settings = self.resolve_settings_for_admin()?;
         let file = match &settings.destination {
             Destination::Unspecified => return Err(SettingsError::NoCluster.into()),
             Destination::Cluster(file) => file,
             Destination::Nodes(nodes) => {
                 let (admin, regions) =
-                    discover_regions(client(&settings, nodes.clone(), retry_for)?, &settings).await?;
+                    discover_regions(create_client(&settings, nodes.clone(), retry_for)?, &settings).await?;
                 let connect_to_nodes =
                     |nodes: Vec<NodeId>| nodes.into_iter().map(|node| admin.at([node])).collect();
                 return Ok(regions
@@ -354,14 +368,14 @@ impl Target {
                     .collect());
             }
         };
-        let regions = remaining_regions(&settings, &file.regions, retry_for).await;
+        let regions = filter_out_removed_regions(&settings, &file.regions, retry_for).await;
         let connect_to_node = |endpoint| {
             let options = ClientOptions { retry_for, discover: false, ..ClientOptions::default() };
-            Ok(connect(&settings, vec![endpoint], options)?.admin())
+            Ok(create_client_with_options(&settings, vec![endpoint], options)?.admin())
         };
         let connect_to_region = |region: &RegionEntry| {
             let nodes =
-                region.endpoints().into_iter().map(connect_to_node).collect::<Result<_, Failure>>()?;
+                region.endpoints().into_iter().map(connect_to_node).collect::<Result<_, CommandFailure>>()?;
             Ok((region.name.clone(), nodes))
         };
         regions.iter().map(connect_to_region).collect()
@@ -373,7 +387,7 @@ impl Target {
 async fn discover_regions(
     client: Client,
     settings: &ResolvedSettings,
-) -> Result<(Admin, Vec<(String, Vec<NodeId>)>), Failure> {
+) -> Result<(Admin, Vec<(String, Vec<NodeId>)>), CommandFailure> {
     let admin = client.admin();
     let topology = admin.topology().await?;
     // A region has no nodes yet just after it is added.
@@ -391,12 +405,12 @@ async fn discover_regions(
     let names: Vec<&str> = regions.iter().map(|(name, _)| name.as_str()).collect();
     if let Some(name) = settings.region.as_deref().filter(|name| !names.contains(name)) {
         let names = names.join(", ");
-        return Err(Failure::bad_input(format!(
+        return Err(CommandFailure::bad_input(format!(
             "region {name} does not exist or has no nodes; use one of: {names}"
         )));
     }
     match regions.iter().find(|(_, nodes)| nodes.is_empty()) {
-        Some((name, _)) => Err(Failure::bad_input(format!(
+        Some((name, _)) => Err(CommandFailure::bad_input(format!(
             "cannot connect to region {name}: the cluster reports no nodes in that region; use --cluster"
         ))),
         None => Ok((admin, regions)),
@@ -404,17 +418,17 @@ async fn discover_regions(
 }
 
 /// If the credentials come from `meridian login`, keeps their token valid.
-fn with_valid_login(settings: ResolvedSettings) -> Result<ResolvedSettings, Failure> {
+fn with_token_renewal(settings: ResolvedSettings) -> Result<ResolvedSettings, CommandFailure> {
     if let Some(file) =
         settings.credentials.files.api_key_file.as_deref().filter(|file| login::is_token_file(file))
     {
-        login::keep_valid(file)?;
+        login::keep_token_renewed(file)?;
     }
     Ok(settings)
 }
 
 /// Returns the endpoints of the selected region, or of all regions if none is selected.
-pub fn any_region_endpoints(settings: &ResolvedSettings) -> Result<Vec<String>, Failure> {
+pub fn any_region_endpoints(settings: &ResolvedSettings) -> Result<Vec<String>, CommandFailure> {
     match &settings.destination {
         Destination::Cluster(file) if settings.region.is_none() => {
             Ok(file.regions.iter().flat_map(|region| region.endpoints()).collect())
@@ -423,41 +437,45 @@ pub fn any_region_endpoints(settings: &ResolvedSettings) -> Result<Vec<String>, 
     }
 }
 
-fn client(
+fn create_client(
     settings: &ResolvedSettings,
     endpoints: Vec<String>,
     retry_timeout: Duration,
-) -> Result<Client, Failure> {
-    connect(settings, endpoints, ClientOptions { retry_for: retry_timeout, ..ClientOptions::default() })
+) -> Result<Client, CommandFailure> {
+    create_client_with_options(
+        settings,
+        endpoints,
+        ClientOptions { retry_for: retry_timeout, ..ClientOptions::default() },
+    )
 }
 
 /// Creates a client that prints a notice on stderr when its nodes stop responding, so that users notice a wrong address
 /// promptly. The client keeps retrying, so that scripts survive a node restart.
-fn connect(
+fn create_client_with_options(
     settings: &ResolvedSettings,
     endpoints: Vec<String>,
     options: ClientOptions,
-) -> Result<Client, Failure> {
+) -> Result<Client, CommandFailure> {
     if let Some(name) = &settings.ignored_context {
-        set_auth_advice(format!(
+        set_auth_error_advice(format!(
             "the credentials and CA of context {name} were not used, because you specified the cluster \
              directly. To use them with this cluster, add --context {name}"
         ));
     }
     let retry_timeout_text = human::format_duration(options.retry_for);
     let client = settings.connect(endpoints, options)?;
-    warn_if_key_unencrypted(&client);
+    warn_if_api_key_unencrypted(&client);
     let monitored_client = client.clone();
     tokio::spawn(async move {
         let (mut failed_polls, mut last_notice) = (0, String::new());
         loop {
-            tokio::time::sleep(STALL_POLL_INTERVAL).await;
+            tokio::time::sleep(UNRESPONSIVE_NODE_POLL_INTERVAL).await;
             let Some(error) = monitored_client.trouble() else {
                 failed_polls = 0;
                 continue;
             };
             failed_polls += 1;
-            if failed_polls == FAILED_POLLS_BEFORE_NOTICE {
+            if failed_polls == FAILED_POLLS_BEFORE_UNRESPONSIVE_NOTICE {
                 let notice = match monitored_client.refusal() {
                     Some(reason) => format!("request not completed yet ({reason})"),
                     None => format!("no response from {} yet ({error})", monitored_client.endpoints()),
@@ -474,15 +492,16 @@ fn connect(
 }
 
 /// Warns once if the API key would be sent without TLS, where it can be intercepted.
-pub fn warn_if_key_unencrypted(client: &Client) {
-    let Some(endpoint) = client.shows_key_in_plain_to().filter(|_| env_var(ALLOW_PLAIN_KEY_VAR).is_none())
+pub fn warn_if_api_key_unencrypted(client: &Client) {
+    let Some(endpoint) =
+        client.shows_key_in_plain_to().filter(|_| env_var(ALLOW_UNENCRYPTED_KEY_VAR).is_none())
     else {
         return;
     };
     UNENCRYPTED_KEY_WARNING_ONCE.call_once(|| {
         eprintln!(
             "meridian: warning: your API key is sent to {endpoint} unencrypted and can be intercepted; \
-             use https://, or set {ALLOW_PLAIN_KEY_VAR}=1 if the network is trusted"
+             use https://, or set {ALLOW_UNENCRYPTED_KEY_VAR}=1 if the network is trusted"
         );
     });
 }
@@ -495,7 +514,8 @@ mod tests {
     fn reads_target_from_partial_command_line() {
         let parse_cluster_and_endpoints = |line: &str| {
             let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
-            let ConnectionOptions { cluster, endpoint, .. } = Target::from_partial_args(&words).options;
+            let ConnectionOptions { cluster, endpoint, .. } =
+                ConnectionFlags::from_partial_args(&words).options;
             (cluster, endpoint)
         };
         assert_eq!(

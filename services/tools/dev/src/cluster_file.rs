@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use meridian_files::{ReadAccess, replace_atomically};
+use meridian_files::{FileReadAccess, replace_file_atomically};
 use meridian_types::{NodeId, RegionName};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -40,13 +40,14 @@ pub struct ClusterNode {
     /// Address of the client listener.
     pub endpoint: String,
     /// Address of the admin listener.
-    pub admin: String,
+    #[serde(rename = "admin")]
+    pub admin_address: String,
     /// Address of the Kafka listener, if it is enabled.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub kafka: Option<String>,
+    #[serde(rename = "kafka", default, skip_serializing_if = "Option::is_none")]
+    pub kafka_address: Option<String>,
     /// URL of the schema registry's REST API, if it is enabled.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub schema_registry: Option<String>,
+    #[serde(rename = "schema_registry", default, skip_serializing_if = "Option::is_none")]
+    pub schema_registry_address: Option<String>,
     pub pid: u32,
     /// The directory that contains the node's `node.toml`.
     pub dir: String,
@@ -59,7 +60,7 @@ impl ClusterFile {
     /// The file cannot be written.
     pub fn write(&self, path: &Path) -> Result<(), DevError> {
         let json_bytes = serde_json::to_vec_pretty(self).map_err(|e| io_error(path)(e.into()))?;
-        replace_atomically(path, &json_bytes, ReadAccess::SystemDefault).map_err(io_error(path))
+        replace_file_atomically(path, &json_bytes, FileReadAccess::SystemDefault).map_err(io_error(path))
     }
 
     /// Reads and parses the file.
@@ -84,14 +85,14 @@ pub(super) struct ClusterFileWriter {
     path: PathBuf,
     /// The file's contents, and whether `publish` has been called. Nothing is written before `publish`, because the
     /// file's presence signals that the cluster is up.
-    inner: Mutex<(ClusterFile, bool)>,
+    contents_and_published_flag: Mutex<(ClusterFile, bool)>,
     events: mpsc::UnboundedSender<DevEvent>,
 }
 
 impl ClusterFileWriter {
     /// Creates a writer that writes nothing until [`ClusterFileWriter::publish`] is called.
     pub(super) fn new(path: PathBuf, file: ClusterFile, events: mpsc::UnboundedSender<DevEvent>) -> Self {
-        Self { path, inner: Mutex::new((file, false)), events }
+        Self { path, contents_and_published_flag: Mutex::new((file, false)), events }
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -100,7 +101,7 @@ impl ClusterFileWriter {
 
     /// Returns the current contents.
     pub(super) fn contents(&self) -> ClusterFile {
-        self.inner.lock().0.clone()
+        self.contents_and_published_flag.lock().0.clone()
     }
 
     pub(super) fn set_pid(&self, id: NodeId, pid: u32) {
@@ -118,7 +119,7 @@ impl ClusterFileWriter {
     }
 
     fn update(&self, change: impl FnOnce(&mut ClusterFile)) {
-        let mut inner = self.inner.lock();
+        let mut inner = self.contents_and_published_flag.lock();
         change(&mut inner.0);
         if inner.1
             && let Err(error) = inner.0.write(&self.path)
@@ -128,7 +129,7 @@ impl ClusterFileWriter {
     }
 
     pub(super) fn publish(&self) -> Result<(), DevError> {
-        let mut inner = self.inner.lock();
+        let mut inner = self.contents_and_published_flag.lock();
         inner.1 = true;
         inner.0.write(&self.path)
     }

@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use meridian_node::config::{ConfigError, MAX_FOUNDERS, WanError};
+use meridian_node::config::{ConfigError, MAX_FOUNDERS, WanTableError};
 use meridian_node::data_dir::DataDirError;
 use meridian_node::lock::LockError;
 use meridian_tls::TlsError;
@@ -14,64 +14,64 @@ use meridian_types::{RegionName, counted};
 #[derive(Debug, thiserror::Error)]
 pub enum DevError {
     /// The total number of nodes is zero or too large.
-    #[error("--nodes {nodes} is out of range: {} would have {} nodes in total, but a local cluster must have 1 \
-     to {MAX_FOUNDERS}", counted(*regions, "region"), u64::from(*nodes) * *regions as u64)]
+    #[error("--nodes {nodes_per_region} is out of range: {} would have {} nodes in total, but a local cluster must have 1 \
+     to {MAX_FOUNDERS}", counted(*region_count, "region"), u64::from(*nodes_per_region) * *region_count as u64)]
     InvalidNodeCount {
         /// Nodes per region.
-        nodes: u32,
-        regions: usize,
+        nodes_per_region: u32,
+        region_count: usize,
     },
     /// The list of regions is empty or has a duplicate.
     #[error("--regions: {0}")]
     InvalidRegions(String),
     /// `--data` points to a single node's data directory instead of a cluster's directory.
     #[error("{} is the data directory of a single node; pass the directory of the whole local cluster, or a new directory", dir.display())]
-    NodeDataDir { dir: PathBuf },
+    SingleNodeDataDir { dir: PathBuf },
     /// The directory contains a cluster with different regions.
     #[error(
-        "{} contains a local cluster with regions {existing}, not {requested}: omit --regions to resume that \
+        "{} contains a local cluster with regions {existing_regions}, not {requested_regions}: omit --regions to resume that \
          cluster (`meridian dev add-region` then adds a region), or use another --data directory",
         dir.display()
     )]
-    RegionsMismatch { dir: PathBuf, existing: String, requested: String },
+    RegionsMismatch { dir: PathBuf, existing_regions: String, requested_regions: String },
     /// The directory contains a cluster with a different number of nodes.
     #[error(
-        "cannot resize the local cluster in {} with --nodes: the node count is {existing} in region \
-         {region}, not {requested}. Omit --nodes to resume the cluster, or use another --data directory",
+        "cannot resize the local cluster in {} with --nodes: the node count is {existing_count} in region \
+         {region}, not {requested_count}. Omit --nodes to resume the cluster, or use another --data directory",
         dir.display()
     )]
-    NodeCountMismatch { dir: PathBuf, region: RegionName, existing: usize, requested: u32 },
+    NodeCountMismatch { dir: PathBuf, region: RegionName, existing_count: usize, requested_count: u32 },
     /// The directory contains a cluster with a different base port.
     #[error(
-        "cannot change the ports of the local cluster in {}: it has base port {existing}, not \
-         {requested}. Omit --base-port to resume the cluster, or use another --data directory",
+        "cannot change the ports of the local cluster in {}: it has base port {existing_port}, not \
+         {requested_port}. Omit --base-port to resume the cluster, or use another --data directory",
         dir.display()
     )]
-    BasePortMismatch { dir: PathBuf, existing: u16, requested: u16 },
+    BasePortMismatch { dir: PathBuf, existing_port: u16, requested_port: u16 },
     #[error("no local cluster is running in {}: start it with `meridian dev`, or pass its directory with --data", dir.display())]
     NotRunning { dir: PathBuf },
-    #[error("region {region} {}; choose another name", if *removed { "was removed, and its name cannot be reused" } else { "already exists" })]
-    RegionExists { region: RegionName, removed: bool },
+    #[error("region {region} {}; choose another name", if *was_removed { "was removed, and its name cannot be reused" } else { "already exists" })]
+    RegionExists { region: RegionName, was_removed: bool },
     #[error(
         "cannot add region {region}: a local cluster has at most {MAX_FOUNDERS} nodes; use a smaller --nodes"
     )]
     TooManyNodes { region: RegionName },
     /// The port range would extend beyond 65535.
-    #[error("--base-port {base} is too high: {} would need ports up to {last}, but the maximum is 65535", counted(*nodes, "node"))]
+    #[error("--base-port {base_port} is too high: {} would need ports up to {last_port}, but the maximum is 65535", counted(*node_count, "node"))]
     BasePortTooHigh {
-        base: u16,
-        nodes: usize,
+        base_port: u16,
+        node_count: usize,
         /// The highest port needed.
-        last: u32,
+        last_port: u32,
     },
     #[error(
-        "port {port} ({listener} listener of {node}) is in use: {source}. Stop the process that uses the \
+        "port {port} ({listener_name} listener of {node}) is in use: {source}. Stop the process that uses the \
          port, or choose another {remedy}"
     )]
     PortInUse {
         port: u16,
         /// `client`, `peer`, `admin` or `kafka`.
-        listener: &'static str,
+        listener_name: &'static str,
         node: String,
         /// The command-line option that the user should change to avoid the port.
         remedy: &'static str,
@@ -81,7 +81,7 @@ pub enum DevError {
     NoFreePorts(usize),
     /// The table of round-trip times is invalid.
     #[error("--wan: {0}")]
-    Wan(#[from] WanError),
+    InvalidWanTable(#[from] WanTableError),
     /// The cluster's directory cannot be locked.
     #[error(transparent)]
     Lock(#[from] LockError),
@@ -106,21 +106,21 @@ pub enum DevError {
     },
     /// `dev.json`, which records the cluster's layout, cannot be read.
     #[error("{}: this release cannot read the local cluster's layout: {reason}", file.display())]
-    Plan { file: PathBuf, reason: String },
+    UnreadableClusterPlan { file: PathBuf, reason: String },
     /// A node died before it was ready.
     #[error("{node} exited before it was ready: {reason}{}", format_log_tail(log_tail))]
-    Died {
+    NodeExited {
         node: String,
         reason: String,
         /// The last lines of the node's log.
         log_tail: String,
     },
     /// A node did not become ready in time.
-    #[error("{node} was not ready after {:.0} s{}", after.as_secs_f64(), format_log_tail(log_tail))]
-    NotReady {
+    #[error("{node} was not ready after {:.0} s{}", timeout.as_secs_f64(), format_log_tail(log_tail))]
+    NodeNotReady {
         node: String,
         /// How long the node was given to become ready.
-        after: Duration,
+        timeout: Duration,
         /// The last lines of the node's log.
         log_tail: String,
     },
@@ -128,9 +128,9 @@ pub enum DevError {
     NoSuchNode(String),
     /// The operation requires the node to run as a separate process.
     #[error("{0} runs inside this process and cannot be killed separately; use --processes")]
-    NotAProcess(String),
+    NodeRunsInProcess(String),
     #[error("{0} is already running")]
-    AlreadyRunning(String),
+    NodeAlreadyRunning(String),
     #[error("{}: {source}", path.display())]
     Io { path: PathBuf, source: io::Error },
 }

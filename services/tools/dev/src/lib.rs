@@ -30,7 +30,7 @@ pub use cluster_file::{ClusterFile, ClusterNode, ClusterRegion};
 pub use error::DevError;
 pub use local_cluster::LocalCluster;
 pub use plan::{ClusterPlan, PlannedNode, PlannedRegion};
-pub use regions::RegionEditor;
+pub use regions::LocalRegionEditor;
 
 /// Options of `meridian dev`. A `None` field takes its value from the existing cluster, or the default for a new one.
 #[derive(Clone, Debug)]
@@ -45,15 +45,15 @@ pub struct DevOptions {
     /// 400. Default: free ports.
     pub base_port: Option<u16>,
     /// Simulated round-trip times between regions. Default: none.
-    pub wan_round_trips: Option<WanRoundTripTable>,
+    pub wan_round_trip_times: Option<WanRoundTripTable>,
     /// Enables TLS and API key authentication. Later runs in the same cluster directory keep both enabled.
-    pub secure: bool,
+    pub enable_tls_and_auth: bool,
     /// Enables the Kafka listeners. Later runs in the same cluster directory keep them enabled.
     pub enable_kafka: bool,
     /// Enables the schema registry's REST listeners. Later runs in the same cluster directory keep them enabled.
     pub enable_schema_registry: bool,
     /// Whether to restart a node that dies.
-    pub respawn: bool,
+    pub respawn_dead_nodes: bool,
     /// Maximum time for a node to become ready.
     pub ready_timeout: Duration,
 }
@@ -66,11 +66,11 @@ impl DevOptions {
             nodes_per_region: None,
             cluster_dir: cluster_dir.into(),
             base_port: None,
-            wan_round_trips: None,
-            secure: false,
+            wan_round_trip_times: None,
+            enable_tls_and_auth: false,
             enable_kafka: false,
             enable_schema_registry: false,
-            respawn: false,
+            respawn_dead_nodes: false,
             ready_timeout: Duration::from_secs(60),
         }
     }
@@ -88,7 +88,7 @@ pub type ServeFn = Arc<
 
 /// How nodes are started.
 #[derive(Clone)]
-pub enum Launcher {
+pub enum NodeLauncher {
     /// All nodes run in this process.
     InProcess(ServeFn),
     /// Each node runs as a child process: `exe serve --config node.toml --until-stdin-ends`.
@@ -98,7 +98,7 @@ pub enum Launcher {
     },
 }
 
-impl std::fmt::Debug for Launcher {
+impl std::fmt::Debug for NodeLauncher {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::InProcess(_) => f.write_str("InProcess"),
@@ -134,10 +134,10 @@ pub enum DevEvent {
     NotReady {
         node: String,
         /// Time since the node was started.
-        waited: Duration,
+        time_waited: Duration,
     },
     /// A node exited unexpectedly or failed to start.
-    Died { node: String, reason: String },
+    NodeExited { node: String, reason: String },
     /// A node was removed from the cluster and will not be restarted.
     Removed { node: String },
     /// A node that died will be restarted.
@@ -171,14 +171,14 @@ impl std::fmt::Display for DevEvent {
             Self::Ready { node, pid, startup_time } => {
                 write!(f, "{node}: ready after {:.1} s, process {pid}", startup_time.as_secs_f64())
             }
-            Self::NotReady { node, waited: startup_time } => {
+            Self::NotReady { node, time_waited: startup_time } => {
                 write!(
                     f,
                     "{node}: not ready after {:.0} s; still waiting. Check the node's log",
                     startup_time.as_secs_f64()
                 )
             }
-            Self::Died { node, reason } => write!(f, "{node}: died: {reason}"),
+            Self::NodeExited { node, reason } => write!(f, "{node}: died: {reason}"),
             Self::Removed { node } => write!(f, "{node}: removed from the cluster; it will not be restarted"),
             Self::Respawning { node, delay: startup_time } => {
                 write!(f, "{node}: restarting in {:.1} s", startup_time.as_secs_f64())

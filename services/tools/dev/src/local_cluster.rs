@@ -13,16 +13,16 @@ use tokio::task::JoinHandle;
 
 use super::cluster_file::ClusterFileWriter;
 use super::error::io_error;
-use super::plan::{PreparedCluster, node_configs};
+use super::plan::{PreparedCluster, load_node_configs};
 use super::supervisor::{NodeCommand, NodeSupervisor, SupervisedNodeState, read_log_tail};
 use super::{
-    ClusterFile, ClusterNode, ClusterPlan, ClusterRegion, DevError, DevEvent, DevOptions, Launcher,
+    ClusterFile, ClusterNode, ClusterPlan, ClusterRegion, DevError, DevEvent, DevOptions, NodeLauncher,
     PlannedNode, PlannedRegion, security,
 };
 
 pub(super) const LOCK_FILE: &str = "dev.lock";
 pub(super) const CLUSTER_FILE: &str = "cluster.json";
-const OWNER_KEY_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const OWNER_API_KEY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A running local cluster. Stop it with [`LocalCluster::stop`]. Dropping it also stops the nodes, but does not wait
 /// for them.
@@ -33,7 +33,7 @@ pub struct LocalCluster {
     node_handles: Vec<NodeHandle>,
     cluster_file: Arc<ClusterFileWriter>,
     options: DevOptions,
-    launcher: Launcher,
+    launcher: NodeLauncher,
     events: mpsc::UnboundedSender<DevEvent>,
     _lock: DirLock,
 }
@@ -53,11 +53,11 @@ impl LocalCluster {
     /// The options are invalid, or a node died or did not become ready in time. No node is left running.
     pub async fn start(
         options: DevOptions,
-        launcher: Launcher,
+        launcher: NodeLauncher,
         events: mpsc::UnboundedSender<DevEvent>,
     ) -> Result<Self, DevError> {
         if is_node_dir(&options.cluster_dir) {
-            return Err(DevError::NodeDataDir { dir: options.cluster_dir });
+            return Err(DevError::SingleNodeDataDir { dir: options.cluster_dir });
         }
         std::fs::create_dir_all(&options.cluster_dir).map_err(io_error(&options.cluster_dir))?;
         // Paths in `cluster.json` and in child process arguments must work from any directory.
@@ -84,8 +84,10 @@ impl LocalCluster {
         let file = build_cluster_file(&plan, &dir);
         let cluster_file = Arc::new(ClusterFileWriter::new(path, file, events.clone()));
 
-        let node_awaiting_owner_key =
-            configs.iter().find(|config| plan.secure && owner_key::has_pending_key(config)).cloned();
+        let node_awaiting_owner_key = configs
+            .iter()
+            .find(|config| plan.has_tls_and_auth && owner_key::has_pending_owner_key(config))
+            .cloned();
         let node_handles = Vec::new();
         let mut cluster =
             Self { dir, plan, node_handles, cluster_file, options, launcher, events, _lock: dir_lock };
@@ -93,7 +95,7 @@ impl LocalCluster {
         cluster.node_handles = nodes.map(|(node, config)| cluster.supervise(node, config)).collect();
         let ready_result = cluster.wait_for_founders().await;
         if let (Ok(()), Some(node)) = (&ready_result, node_awaiting_owner_key) {
-            wait_for_owner_key(&node, cluster.options.ready_timeout).await;
+            wait_for_owner_api_key(&node, cluster.options.ready_timeout).await;
         }
         match ready_result.and_then(|()| cluster.cluster_file.publish()) {
             Ok(()) => Ok(cluster),
@@ -114,7 +116,7 @@ impl LocalCluster {
             cluster_dir: self.dir.clone(),
             config,
             launcher: self.launcher.clone(),
-            should_respawn: self.options.respawn,
+            should_respawn: self.options.respawn_dead_nodes,
             ready_timeout: self.options.ready_timeout,
             cluster_file: Arc::clone(&self.cluster_file),
             events: self.events.clone(),
@@ -127,15 +129,15 @@ impl LocalCluster {
 
     /// Starts the nodes of the regions that another process has added to `dev.json`, and stops those of
     /// removed regions. Call it periodically.
-    pub async fn sync_regions(&mut self) {
+    pub async fn apply_saved_region_changes(&mut self) {
         // The nodes report a directory that has become unreadable.
         let Ok(Some(saved_plan)) = ClusterPlan::load(&self.dir) else { return };
         for saved_region in &saved_plan.regions {
             match self.plan.regions.iter().position(|region| region.name == saved_region.name) {
                 None => self.start_region(saved_region, &saved_plan),
-                Some(index) if self.plan.regions[index].removed => {}
-                Some(index) if saved_region.removed || self.has_only_removed_nodes(saved_region) => {
-                    self.plan.regions[index].removed = true;
+                Some(index) if self.plan.regions[index].is_removed => {}
+                Some(index) if saved_region.is_removed || self.has_only_removed_nodes(saved_region) => {
+                    self.plan.regions[index].is_removed = true;
                     let nodes = self.plan.nodes.iter().zip(&self.node_handles);
                     let nodes = nodes.filter(|(node, _)| node.region == saved_region.name);
                     stop_nodes(nodes.map(|(_, handle)| handle).collect()).await;
@@ -156,7 +158,7 @@ impl LocalCluster {
                 Err(error) => {
                     let _ = self
                         .events
-                        .send(DevEvent::Died { node: node.name.clone(), reason: error.to_string() });
+                        .send(DevEvent::NodeExited { node: node.name.clone(), reason: error.to_string() });
                 }
             }
         }
@@ -176,7 +178,7 @@ impl LocalCluster {
             .filter(|(node, _)| node.region == region.name)
             .all(|(_, handle)| *handle.state.borrow() == SupervisedNodeState::Removed)
             // The user may have started replacement nodes by hand.
-            && node_configs(&self.dir).iter().all(|(_, config)| config.node.region != region.name || is_removed(config))
+            && load_node_configs(&self.dir).iter().all(|(_, config)| config.node.region != region.name || is_removed(config))
     }
 
     async fn wait_for_founders(&self) -> Result<(), DevError> {
@@ -200,13 +202,15 @@ impl LocalCluster {
         let current_state = current_state.map(|s| s.clone()).unwrap_or(SupervisedNodeState::Stopped);
         match current_state {
             SupervisedNodeState::Ready | SupervisedNodeState::Removed => Ok(()),
-            SupervisedNodeState::Dead(reason, log_tail) => Err(DevError::Died { node, reason, log_tail }),
+            SupervisedNodeState::Dead(reason, log_tail) => {
+                Err(DevError::NodeExited { node, reason, log_tail })
+            }
             SupervisedNodeState::Stopped => {
-                Err(DevError::Died { node, reason: "it was stopped".into(), log_tail: String::new() })
+                Err(DevError::NodeExited { node, reason: "it was stopped".into(), log_tail: String::new() })
             }
             SupervisedNodeState::Starting | SupervisedNodeState::NotReady => {
                 let log_tail = self.log_tail(name);
-                Err(DevError::NotReady { node, after: timeout, log_tail })
+                Err(DevError::NodeNotReady { node, timeout, log_tail })
             }
         }
     }
@@ -288,10 +292,10 @@ async fn stop_nodes(handles: Vec<&NodeHandle>) {
 }
 
 /// Waits until the catalog has registered the owner key, which the user's first command needs.
-async fn wait_for_owner_key(node: &NodeConfig, timeout: Duration) {
+async fn wait_for_owner_api_key(node: &NodeConfig, timeout: Duration) {
     let wait_for_registration = async {
-        while owner_key::has_pending_key(node) {
-            tokio::time::sleep(OWNER_KEY_POLL_INTERVAL).await;
+        while owner_key::has_pending_owner_key(node) {
+            tokio::time::sleep(OWNER_API_KEY_POLL_INTERVAL).await;
         }
     };
     // Ignore a timeout, because the node logs the reason and keeps retrying the registration.
@@ -300,7 +304,7 @@ async fn wait_for_owner_key(node: &NodeConfig, timeout: Duration) {
 
 fn build_cluster_file(plan: &ClusterPlan, dir: &Path) -> ClusterFile {
     // A witness serves no clients.
-    let regions = plan.regions.iter().filter(|region| !region.removed && !region.witness);
+    let regions = plan.regions.iter().filter(|region| !region.is_removed && !region.is_witness);
     let regions = regions.filter(|region| plan.nodes_in(&region.name).next().is_some());
     let regions = regions.map(|region| ClusterRegion {
         name: region.name.clone(),
@@ -310,14 +314,14 @@ fn build_cluster_file(plan: &ClusterPlan, dir: &Path) -> ClusterFile {
                 id: node.id,
                 name: node.name.clone(),
                 endpoint: plan.endpoint(node),
-                admin: node.admin_url(),
-                kafka: node.kafka_address(),
-                schema_registry: plan.schema_registry_url(node),
+                admin_address: node.admin_url(),
+                kafka_address: node.kafka_address(),
+                schema_registry_address: plan.schema_registry_url(node),
                 pid: 0,
                 dir: node.dir(dir).display().to_string(),
             })
             .collect(),
     });
-    let (tls_ca, api_key_file) = plan.secure.then(security::client_credential_paths).unzip();
+    let (tls_ca, api_key_file) = plan.has_tls_and_auth.then(security::client_credential_paths).unzip();
     ClusterFile { regions: regions.collect(), tls_ca, api_key_file }
 }

@@ -3,10 +3,10 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use meridian_files::{ReadAccess, replace_atomically};
+use meridian_files::{FileReadAccess, replace_file_atomically};
 use meridian_node::config::{
-    AuthSection, ByteSize, ClusterSection, LimitsSection, ListenSection, MAX_FOUNDERS, NodeConfig, NodeEntry,
-    NodeSection, RaftSection, RegionEntry, RuntimeSection, Span, StorageSection, TlsSection,
+    AuthSection, ByteSize, ClusterSection, ConfigDuration, LimitsSection, ListenSection, MAX_FOUNDERS,
+    NodeConfig, NodeEntry, NodeSection, RaftSection, RegionEntry, RuntimeSection, StorageSection, TlsSection,
     WanRoundTripTable,
 };
 use meridian_node::data_dir;
@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use super::error::io_error;
 use super::{DevError, DevOptions, security};
 
-const FILE: &str = "dev.json";
+const CLUSTER_PLAN_FILE: &str = "dev.json";
 /// Offset of a node's peer port from its client port, when a base port is given. The next constants do the same for the
 /// other listeners.
 const PEER_PORT_OFFSET: u16 = 100;
@@ -35,12 +35,14 @@ pub struct ClusterPlan {
     pub regions: Vec<PlannedRegion>,
     pub nodes: Vec<PlannedNode>,
     /// Simulated round-trip times between regions.
-    pub wan: WanRoundTripTable,
+    #[serde(rename = "wan")]
+    pub wan_round_trip_times: WanRoundTripTable,
     /// Whether TLS and authentication are enabled.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub secure: bool,
+    #[serde(rename = "secure", default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_tls_and_auth: bool,
     /// Whether every node's directory has been formatted. After that, an unformatted directory means a lost disk.
-    formatted: bool,
+    #[serde(rename = "formatted")]
+    are_data_dirs_formatted: bool,
 }
 
 /// A local cluster that is ready to be started.
@@ -59,14 +61,15 @@ pub(super) struct PreparedCluster {
 pub struct PlannedRegion {
     pub id: RegionId,
     pub name: RegionName,
-    pub shards: u16,
+    #[serde(rename = "shards")]
+    pub shard_count: u16,
     /// Whether the region was added after the cluster was bootstrapped. No `[cluster]` section lists such a region.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub added: bool,
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub witness: bool,
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub removed: bool,
+    #[serde(rename = "added", default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_added_after_bootstrap: bool,
+    #[serde(rename = "witness", default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_witness: bool,
+    #[serde(rename = "removed", default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_removed: bool,
 }
 
 /// The planned identity and ports of one node of a development cluster.
@@ -132,7 +135,7 @@ impl PlannedNode {
     }
 
     /// Whether the node's ports were derived from a base port.
-    fn follows_port_pattern(&self) -> bool {
+    fn has_ports_from_base_port(&self) -> bool {
         self.peer_port.checked_sub(self.client_port) == Some(PEER_PORT_OFFSET)
             && self.admin_port.checked_sub(self.client_port) == Some(ADMIN_PORT_OFFSET)
     }
@@ -152,10 +155,10 @@ impl ClusterPlan {
             Some(plan) => plan.check_matches_options(options).map(|()| plan)?,
             None => Self::new(options)?,
         };
-        if let Some(wan) = &options.wan_round_trips {
-            plan.wan.clone_from(wan);
+        if let Some(wan) = &options.wan_round_trip_times {
+            plan.wan_round_trip_times.clone_from(wan);
         }
-        plan.secure |= options.secure;
+        plan.has_tls_and_auth |= options.enable_tls_and_auth;
         if options.enable_kafka {
             plan.assign_kafka_ports(options.base_port)?;
         }
@@ -163,17 +166,17 @@ impl ClusterPlan {
             assign_schema_registry_ports(&mut plan.nodes, &[])?;
         }
         let regions: Vec<_> = plan.founding_regions().map(|r| r.name.clone()).collect();
-        plan.wan.resolve_round_trips(&regions)?;
+        plan.wan_round_trip_times.resolve_round_trips(&regions)?;
         Ok(plan)
     }
 
     /// Reads `dev.json`. Returns `None` if it does not exist.
     pub(super) fn load(cluster_dir: &Path) -> Result<Option<Self>, DevError> {
-        let file = cluster_dir.join(FILE);
+        let file = cluster_dir.join(CLUSTER_PLAN_FILE);
         match std::fs::read(&file) {
             Ok(text) => serde_json::from_slice(&text)
                 .map(Some)
-                .map_err(|error| DevError::Plan { file, reason: error.to_string() }),
+                .map_err(|error| DevError::UnreadableClusterPlan { file, reason: error.to_string() }),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(io_error(&file)(error)),
         }
@@ -185,11 +188,11 @@ impl ClusterPlan {
 
     /// The regions with which the cluster was bootstrapped, including removed ones.
     fn founding_regions(&self) -> impl Iterator<Item = &PlannedRegion> {
-        self.regions.iter().filter(|region| !region.added)
+        self.regions.iter().filter(|region| !region.is_added_after_bootstrap)
     }
 
     pub(super) fn is_in_added_region(&self, node: &PlannedNode) -> bool {
-        self.region(&node.region).is_some_and(|region| region.added)
+        self.region(&node.region).is_some_and(|region| region.is_added_after_bootstrap)
     }
 
     fn new(options: &DevOptions) -> Result<Self, DevError> {
@@ -211,19 +214,19 @@ impl ClusterPlan {
             )));
         }
         let nodes = options.nodes_per_region.unwrap_or(1);
-        let (nodes_per_region, regions) = (nodes as usize, names.len());
-        if !(1..=MAX_FOUNDERS).contains(&nodes_per_region.saturating_mul(regions)) {
-            return Err(DevError::InvalidNodeCount { nodes, regions });
+        let (nodes_per_region, region_count) = (nodes as usize, names.len());
+        if !(1..=MAX_FOUNDERS).contains(&nodes_per_region.saturating_mul(region_count)) {
+            return Err(DevError::InvalidNodeCount { nodes_per_region: nodes, region_count });
         }
         let mut plan = Self {
             cluster: ClusterUuid(uuid::Uuid::new_v4()),
             regions: Vec::new(),
             nodes: Vec::new(),
-            wan: WanRoundTripTable::default(),
-            secure: false,
-            formatted: false,
+            wan_round_trip_times: WanRoundTripTable::default(),
+            has_tls_and_auth: false,
+            are_data_dirs_formatted: false,
         };
-        let ports = choose_ports(options.base_port, nodes_per_region * regions)?;
+        let ports = choose_ports(options.base_port, nodes_per_region * region_count)?;
         for ((region, name), ports) in (1u16..).zip(names).zip(ports.chunks_exact(nodes_per_region)) {
             for (number, &[client, peer, admin]) in (1..).zip(ports) {
                 plan.nodes.push(PlannedNode {
@@ -241,10 +244,10 @@ impl ClusterPlan {
             plan.regions.push(PlannedRegion {
                 id: RegionId(region),
                 name,
-                shards: DEFAULT_SHARDS,
-                added: false,
-                witness: false,
-                removed: false,
+                shard_count: DEFAULT_SHARDS,
+                is_added_after_bootstrap: false,
+                is_witness: false,
+                is_removed: false,
             });
         }
         Ok(plan)
@@ -252,15 +255,16 @@ impl ClusterPlan {
 
     /// Assigns a Kafka port to each node that has none.
     fn assign_kafka_ports(&mut self, base_port: Option<u16>) -> Result<(), DevError> {
-        let nodes = self.nodes.len();
+        let node_count = self.nodes.len();
         let ports: Vec<u16> = match base_port {
             Some(base_port) => {
                 let first_kafka_port = u32::from(base_port) + u32::from(KAFKA_PORT_OFFSET);
-                let ports = (first_kafka_port..).take(nodes).map(u16::try_from).collect::<Result<_, _>>();
+                let ports =
+                    (first_kafka_port..).take(node_count).map(u16::try_from).collect::<Result<_, _>>();
                 ports.map_err(|_| DevError::BasePortTooHigh {
-                    base: base_port,
-                    nodes,
-                    last: first_kafka_port + nodes as u32 - 1,
+                    base_port,
+                    node_count,
+                    last_port: first_kafka_port + node_count as u32 - 1,
                 })?
             }
             None => {
@@ -268,9 +272,9 @@ impl ClusterPlan {
                 // may return them again.
                 let assigned_ports: Vec<u16> =
                     self.nodes.iter().flat_map(PlannedNode::ports).map(|(_, port)| port).collect();
-                let ports_to_reserve = nodes + assigned_ports.len();
-                let free_ports =
-                    ports::reserve_free(ports_to_reserve).ok_or(DevError::NoFreePorts(ports_to_reserve))?;
+                let ports_to_reserve = node_count + assigned_ports.len();
+                let free_ports = ports::reserve_free_ports(ports_to_reserve)
+                    .ok_or(DevError::NoFreePorts(ports_to_reserve))?;
                 free_ports.into_iter().filter(|port| !assigned_ports.contains(port)).collect()
             }
         };
@@ -286,7 +290,7 @@ impl ClusterPlan {
             names.map(RegionName::as_str).collect::<Vec<_>>().join(",")
         };
         let existing_region_names =
-            join_names(&mut self.regions.iter().filter(|r| !r.removed && !r.witness).map(|r| &r.name));
+            join_names(&mut self.regions.iter().filter(|r| !r.is_removed && !r.is_witness).map(|r| &r.name));
         // The command that created the cluster also resumes it.
         let founding_region_names = join_names(&mut self.founding_regions().map(|r| &r.name));
         if let Some(requested_regions) = &options.regions {
@@ -294,8 +298,8 @@ impl ClusterPlan {
             if requested_regions != existing_region_names && requested_regions != founding_region_names {
                 return Err(DevError::RegionsMismatch {
                     dir: options.cluster_dir.clone(),
-                    existing: existing_region_names,
-                    requested: requested_regions,
+                    existing_regions: existing_region_names,
+                    requested_regions,
                 });
             }
         }
@@ -307,8 +311,8 @@ impl ClusterPlan {
                     return Err(DevError::NodeCountMismatch {
                         dir,
                         region,
-                        existing: existing_nodes,
-                        requested: requested_nodes,
+                        existing_count: existing_nodes,
+                        requested_count: requested_nodes,
                     });
                 }
             }
@@ -317,8 +321,8 @@ impl ClusterPlan {
             (Some(requested_port), Some(first_node)) if first_node.client_port != requested_port => {
                 Err(DevError::BasePortMismatch {
                     dir: options.cluster_dir.clone(),
-                    existing: first_node.client_port,
-                    requested: requested_port,
+                    existing_port: first_node.client_port,
+                    requested_port,
                 })
             }
             _ => Ok(()),
@@ -336,7 +340,7 @@ impl ClusterPlan {
     }
 
     fn client_url(&self, port: u16) -> String {
-        let scheme = if self.secure { "https" } else { "http" };
+        let scheme = if self.has_tls_and_auth { "https" } else { "http" };
         format!("{scheme}://127.0.0.1:{port}")
     }
 
@@ -357,7 +361,7 @@ impl ClusterPlan {
     pub(super) fn prepare(mut self, cluster_dir: &Path) -> Result<PreparedCluster, DevError> {
         let is_removed = |node: &PlannedNode| {
             data_dir::has_removed_marker(&node.dir(cluster_dir))
-                || self.region(&node.region).is_some_and(|region| region.removed)
+                || self.region(&node.region).is_some_and(|region| region.is_removed)
         };
         let mut active_plan = Self {
             nodes: self.nodes.iter().filter(|node| !is_removed(node)).cloned().collect(),
@@ -365,23 +369,23 @@ impl ClusterPlan {
         };
         let added_nodes = active_plan.find_added_nodes(cluster_dir);
         active_plan.nodes.extend(added_nodes.iter().map(|(node, _)| node.clone()));
-        active_plan.check_ports()?;
+        active_plan.check_ports_free()?;
         // Save first, so that the ports and UUID stay the same even if this run is interrupted.
         self.save(cluster_dir)?;
         let planned_nodes = self.nodes.iter().filter(|node| !is_removed(node));
         let mut configs = planned_nodes
             .map(|node| self.write_node_config(node, cluster_dir))
             .collect::<Result<Vec<_>, _>>()?;
-        if !self.formatted {
-            configs.iter().try_for_each(format_if_new)?;
+        if !self.are_data_dirs_formatted {
+            configs.iter().try_for_each(format_data_dir_if_new)?;
         }
-        let recreated_ca_path = if self.secure {
-            security::provision_credentials(cluster_dir, &configs, !self.formatted)?
+        let recreated_ca_path = if self.has_tls_and_auth {
+            security::provision_credentials(cluster_dir, &configs, !self.are_data_dirs_formatted)?
         } else {
             None
         };
-        if !self.formatted {
-            self.formatted = true;
+        if !self.are_data_dirs_formatted {
+            self.are_data_dirs_formatted = true;
             self.save(cluster_dir)?;
         }
         for config in &configs {
@@ -390,28 +394,29 @@ impl ClusterPlan {
             drop(data_dir::DataDir::open(config)?);
         }
         configs.extend(added_nodes.into_iter().map(|(_, config)| config));
-        active_plan.formatted = true;
+        active_plan.are_data_dirs_formatted = true;
         Ok(PreparedCluster { plan: active_plan, configs, recreated_ca_path })
     }
 
     /// Finds manually added nodes whose directories are in `cluster_dir`. Nodes that are already running are skipped.
     fn find_added_nodes(&self, cluster_dir: &Path) -> Vec<(PlannedNode, NodeConfig)> {
         let is_planned = |name: &String| self.nodes.iter().any(|node| node.name == *name);
-        let unplanned_configs = node_configs(cluster_dir).into_iter().filter(|(name, _)| !is_planned(name));
+        let unplanned_configs =
+            load_node_configs(cluster_dir).into_iter().filter(|(name, _)| !is_planned(name));
         let added_nodes = unplanned_configs.filter_map(|(name, config)| {
             let node = PlannedNode::from_config(name, &config);
             let is_new_member = config.cluster.uuid == self.cluster
                 && !self.nodes.iter().any(|other| other.id == node.id)
-                && !self.region(&node.region).is_some_and(|region| region.removed);
+                && !self.region(&node.region).is_some_and(|region| region.is_removed);
             (is_new_member && data_dir::is_formatted(&config).unwrap_or(false)).then_some((node, config))
         });
         added_nodes.collect()
     }
 
     pub(super) fn save(&self, cluster_dir: &Path) -> Result<(), DevError> {
-        let file = cluster_dir.join(FILE);
+        let file = cluster_dir.join(CLUSTER_PLAN_FILE);
         let json_bytes = serde_json::to_vec_pretty(self).map_err(|e| io_error(&file)(e.into()))?;
-        replace_atomically(&file, &json_bytes, ReadAccess::SystemDefault).map_err(io_error(&file))
+        replace_file_atomically(&file, &json_bytes, FileReadAccess::SystemDefault).map_err(io_error(&file))
     }
 
     /// Writes a node's `node.toml` if it is missing. Otherwise keeps the file, and updates its WAN, TLS and
@@ -462,11 +467,11 @@ impl ClusterPlan {
         config.listen.kafka = config.listen.kafka.or(planned_config.listen.kafka);
         config.listen.schema_registry =
             config.listen.schema_registry.or(planned_config.listen.schema_registry);
-        if config.wan != self.wan {
-            config.wan.clone_from(&self.wan);
-            config.raft = config.raft.adjusted_for_rtt(self.wan.max_round_trip());
+        if config.wan != self.wan_round_trip_times {
+            config.wan.clone_from(&self.wan_round_trip_times);
+            config.raft = config.raft.adjusted_for_rtt(self.wan_round_trip_times.max_round_trip());
         }
-        if self.secure && config.tls == TlsSection::default() {
+        if self.has_tls_and_auth && config.tls == TlsSection::default() {
             (config.tls, config.auth, config.cluster) =
                 (planned_config.tls, planned_config.auth, planned_config.cluster);
             if self.is_in_added_region(node) {
@@ -515,10 +520,10 @@ impl ClusterPlan {
                 uuid: self.cluster,
                 allow_founding: true,
                 // Bootstrap without delay, because the cluster UUID is new and no existing cluster can have it.
-                founding_delay: Span::millis(0),
+                founding_delay: ConfigDuration::from_millis(0),
                 founding_disks: Vec::new(),
                 regions: regions
-                    .map(|r| RegionEntry { id: r.id, name: r.name.clone(), shards: r.shards })
+                    .map(|r| RegionEntry { id: r.id, name: r.name.clone(), shards: r.shard_count })
                     .collect(),
                 nodes: nodes
                     .map(|n| NodeEntry {
@@ -538,15 +543,15 @@ impl ClusterPlan {
                 insecure_non_loopback: false,
                 extra: Vec::new(),
             },
-            tls: if self.secure { security::tls_section() } else { TlsSection::default() },
-            auth: AuthSection { required: self.secure, ..AuthSection::default() },
+            tls: if self.has_tls_and_auth { security::tls_section() } else { TlsSection::default() },
+            auth: AuthSection { required: self.has_tls_and_auth, ..AuthSection::default() },
             console: Default::default(),
             kafka: Default::default(),
             limits,
             storage,
-            raft: RaftSection::default().adjusted_for_rtt(self.wan.max_round_trip()),
+            raft: RaftSection::default().adjusted_for_rtt(self.wan_round_trip_times.max_round_trip()),
             placement: Default::default(),
-            wan: self.wan.clone(),
+            wan: self.wan_round_trip_times.clone(),
             log: Default::default(),
             telemetry: Default::default(),
             runtime,
@@ -555,13 +560,13 @@ impl ClusterPlan {
     }
 
     /// Checks that every listener's port is currently free.
-    pub(super) fn check_ports(&self) -> Result<(), DevError> {
+    pub(super) fn check_ports_free(&self) -> Result<(), DevError> {
         let remedy = "--base-port with a new --data directory";
         for node in &self.nodes {
-            for (listener, port) in node.ports() {
+            for (listener_name, port) in node.ports() {
                 ports::check_port_free(port).map_err(|source| DevError::PortInUse {
                     port,
-                    listener,
+                    listener_name,
                     node: node.name.clone(),
                     remedy,
                     source,
@@ -573,7 +578,7 @@ impl ClusterPlan {
 }
 
 /// Returns the name and the configuration of each node directory in `cluster_dir`, ordered by name.
-pub(super) fn node_configs(cluster_dir: &Path) -> Vec<(String, NodeConfig)> {
+pub(super) fn load_node_configs(cluster_dir: &Path) -> Vec<(String, NodeConfig)> {
     let Ok(entries) = std::fs::read_dir(cluster_dir) else { return Vec::new() };
     let mut names: Vec<String> =
         entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok()).collect();
@@ -585,7 +590,7 @@ pub(super) fn node_configs(cluster_dir: &Path) -> Vec<(String, NodeConfig)> {
     names.into_iter().filter_map(load).collect()
 }
 
-pub(super) fn format_if_new(config: &NodeConfig) -> Result<(), DevError> {
+pub(super) fn format_data_dir_if_new(config: &NodeConfig) -> Result<(), DevError> {
     if !data_dir::is_formatted(config)? {
         // Format without authentication, so that nodes do not each create an owner key. The cluster has one shared
         // owner key.
@@ -600,18 +605,20 @@ fn write_config(config: &NodeConfig) -> Result<(), DevError> {
         "# A node of a local cluster created by `meridian dev`. To start it manually: meridian serve \
          --config node.toml\n\n{text}"
     );
-    replace_atomically(&config.file, text.as_bytes(), ReadAccess::SystemDefault)
+    replace_file_atomically(&config.file, text.as_bytes(), FileReadAccess::SystemDefault)
         .map_err(io_error(&config.file))
 }
 
 /// Returns the client, peer, admin and Kafka ports of `node_count` more nodes, continuing the pattern of a base port.
 /// Returns `None` if no node follows that pattern, or if the ports would be too high.
-pub(super) fn next_patterned_ports<'a>(
+pub(super) fn next_ports_from_base_port<'a>(
     nodes: impl Iterator<Item = &'a PlannedNode>,
     node_count: usize,
 ) -> Option<Vec<u16>> {
-    let last_port =
-        nodes.filter(|node| node.follows_port_pattern()).map(|node| usize::from(node.client_port)).max()?;
+    let last_port = nodes
+        .filter(|node| node.has_ports_from_base_port())
+        .map(|node| usize::from(node.client_port))
+        .max()?;
     let offsets = [0, PEER_PORT_OFFSET, ADMIN_PORT_OFFSET, KAFKA_PORT_OFFSET].map(usize::from);
     let ports = (1..=node_count).flat_map(|number| offsets.map(|offset| last_port + number + offset));
     ports.map(|port| u16::try_from(port).ok()).collect()
@@ -628,9 +635,9 @@ pub(super) fn assign_schema_registry_ports(
     for node in nodes.iter_mut().filter(|node| node.schema_registry_port.is_none()) {
         let patterned_port = node.client_port.checked_add(SCHEMA_REGISTRY_PORT_OFFSET);
         let patterned_port = patterned_port
-            .filter(|port| node.follows_port_pattern() && ports::check_port_free(*port).is_ok());
+            .filter(|port| node.has_ports_from_base_port() && ports::check_port_free(*port).is_ok());
         // The ports of a stopped node look free. Each attempt reserves its port, so no port is tried twice.
-        let free_ports = std::iter::from_fn(|| ports::reserve_free(1)?.pop());
+        let free_ports = std::iter::from_fn(|| ports::reserve_free_ports(1)?.pop());
         let port = patterned_port.into_iter().chain(free_ports).find(|port| !used_ports.contains(port));
         node.schema_registry_port = Some(port.ok_or(DevError::NoFreePorts(1))?);
         used_ports.extend(port);
@@ -644,12 +651,13 @@ fn choose_ports(base_port: Option<u16>, node_count: usize) -> Result<Vec<[u16; 3
         let highest_port = u32::from(base_port) + u32::from(ADMIN_PORT_OFFSET) + node_count as u32 - 1;
         if highest_port > u32::from(u16::MAX) || node_count > usize::from(PEER_PORT_OFFSET) || base_port == 0
         {
-            return Err(DevError::BasePortTooHigh { base: base_port, nodes: node_count, last: highest_port });
+            return Err(DevError::BasePortTooHigh { base_port, node_count, last_port: highest_port });
         }
         return Ok((0..node_count as u16)
             .map(|i| [base_port + i, base_port + PEER_PORT_OFFSET + i, base_port + ADMIN_PORT_OFFSET + i])
             .collect());
     }
-    let free_ports = ports::reserve_free(3 * node_count).ok_or(DevError::NoFreePorts(3 * node_count))?;
+    let free_ports =
+        ports::reserve_free_ports(3 * node_count).ok_or(DevError::NoFreePorts(3 * node_count))?;
     Ok(free_ports.chunks_exact(3).map(|p| [p[0], p[1], p[2]]).collect())
 }

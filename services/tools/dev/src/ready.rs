@@ -6,18 +6,18 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+const READINESS_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const READINESS_PROBE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Returns once `GET /readyz` answers 200.
-pub(super) async fn wait_until_ready(admin_port: u16) {
-    while !is_ready(admin_port).await {
+pub(super) async fn wait_until_node_ready(admin_port: u16) {
+    while !is_node_ready(admin_port).await {
         tokio::time::sleep(READINESS_PROBE_INTERVAL).await;
     }
 }
 
-async fn is_ready(admin_port: u16) -> bool {
-    matches!(timeout(PROBE_TIMEOUT, readyz_status(admin_port)).await, Ok(Ok(200)))
+async fn is_node_ready(admin_port: u16) -> bool {
+    matches!(timeout(READINESS_PROBE_TIMEOUT, readyz_status(admin_port)).await, Ok(Ok(200)))
 }
 
 /// Returns the HTTP status of `/readyz`. Only the status line is parsed, so no HTTP library is needed.

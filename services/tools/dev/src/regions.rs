@@ -11,7 +11,9 @@ use meridian_node::ports;
 use meridian_types::{NodeId, RegionId, RegionName};
 
 use super::local_cluster::{CLUSTER_FILE, LOCK_FILE};
-use super::plan::{assign_schema_registry_ports, format_if_new, next_patterned_ports, node_configs};
+use super::plan::{
+    assign_schema_registry_ports, format_data_dir_if_new, load_node_configs, next_ports_from_base_port,
+};
 use super::supervisor::read_log_tail;
 use super::{ClusterFile, ClusterPlan, DevError, PlannedNode, PlannedRegion, ready, security};
 
@@ -20,15 +22,15 @@ const CLUSTER_FILE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Exclusive access to the regions of a running local cluster. The caller changes the catalog.
 #[derive(Debug)]
-pub struct RegionEditor {
+pub struct LocalRegionEditor {
     dir: PathBuf,
     plan: ClusterPlan,
-    /// The node directories that [`RegionEditor::prepare_region`] has created.
+    /// The node directories that [`LocalRegionEditor::prepare_region`] has created.
     created_dirs: Vec<PathBuf>,
     _lock: DirLock,
 }
 
-impl RegionEditor {
+impl LocalRegionEditor {
     /// # Errors
     /// No local cluster is running in `dir`, or another process is changing its regions.
     pub fn open(dir: &Path) -> Result<Self, DevError> {
@@ -54,13 +56,13 @@ impl RegionEditor {
         &mut self,
         name: &RegionName,
         node_count: Option<u32>,
-        witness: bool,
+        is_witness: bool,
     ) -> Result<Vec<PathBuf>, DevError> {
         if let Some(region) = self.plan.region(name) {
-            return Err(DevError::RegionExists { region: name.clone(), removed: region.removed });
+            return Err(DevError::RegionExists { region: name.clone(), was_removed: region.is_removed });
         }
         let first_region = &self.plan.regions[0];
-        let default_count = if witness { 1 } else { self.plan.nodes_in(&first_region.name).count() };
+        let default_count = if is_witness { 1 } else { self.plan.nodes_in(&first_region.name).count() };
         let node_count = node_count.map_or(default_count, |count| count as usize);
         if self.plan.nodes.len() + node_count > MAX_FOUNDERS {
             return Err(DevError::TooManyNodes { region: name.clone() });
@@ -68,10 +70,10 @@ impl RegionEditor {
         let region = PlannedRegion {
             id: RegionId(self.plan.regions.len() as u16 + 1),
             name: name.clone(),
-            shards: first_region.shards,
-            added: true,
-            witness,
-            removed: false,
+            shard_count: first_region.shard_count,
+            is_added_after_bootstrap: true,
+            is_witness,
+            is_removed: false,
         };
         let nodes = self.plan_nodes(name, node_count)?;
         let dirs = nodes.iter().map(|node| node.dir(&self.dir));
@@ -80,15 +82,15 @@ impl RegionEditor {
         self.plan.nodes.extend(nodes.iter().cloned());
         let configs = nodes.iter().map(|node| self.plan.write_node_config(node, &self.dir));
         let configs = configs.collect::<Result<Vec<NodeConfig>, _>>()?;
-        configs.iter().try_for_each(format_if_new)?;
-        if self.plan.secure {
+        configs.iter().try_for_each(format_data_dir_if_new)?;
+        if self.plan.has_tls_and_auth {
             security::provision_credentials(&self.dir, &configs, false)?;
         }
         Ok(configs.into_iter().map(|config| config.file).collect())
     }
 
     fn plan_nodes(&self, region: &RegionName, node_count: usize) -> Result<Vec<PlannedNode>, DevError> {
-        let existing_nodes: Vec<PlannedNode> = node_configs(&self.dir)
+        let existing_nodes: Vec<PlannedNode> = load_node_configs(&self.dir)
             .into_iter()
             .map(|(name, config)| PlannedNode::from_config(name, &config))
             .collect();
@@ -98,9 +100,9 @@ impl RegionEditor {
         let used_ports: Vec<u16> = known_nodes().flat_map(PlannedNode::ports).map(|(_, port)| port).collect();
         let port_count = 4 * node_count + used_ports.len();
         let is_free = |port: &u16| !used_ports.contains(port) && ports::check_port_free(*port).is_ok();
-        let mut free_ports = next_patterned_ports(known_nodes(), node_count)
+        let mut free_ports = next_ports_from_base_port(known_nodes(), node_count)
             .filter(|candidates| candidates.iter().all(is_free))
-            .or_else(|| ports::reserve_free(port_count))
+            .or_else(|| ports::reserve_free_ports(port_count))
             .ok_or(DevError::NoFreePorts(port_count))?;
         free_ports.retain(|port| !used_ports.contains(port));
         let has_kafka = self.plan.nodes.iter().any(|node| node.kafka_port.is_some());
@@ -126,8 +128,8 @@ impl RegionEditor {
         Ok(nodes)
     }
 
-    /// Deletes the nodes that [`RegionEditor::prepare_region`] has created.
-    pub fn discard(self) {
+    /// Deletes the nodes that [`LocalRegionEditor::prepare_region`] has created.
+    pub fn delete_created_dirs(self) {
         for dir in &self.created_dirs {
             // A directory that remains is reused by the next attempt.
             let _ = std::fs::remove_dir_all(dir);
@@ -140,19 +142,19 @@ impl RegionEditor {
     /// `dev.json` cannot be written, or a node is not ready in time.
     pub async fn start_region(&self, name: &RegionName, timeout: Duration) -> Result<(), DevError> {
         self.plan.save(&self.dir)?;
-        let is_witness = self.plan.region(name).is_some_and(|region| region.witness);
+        let is_witness = self.plan.region(name).is_some_and(|region| region.is_witness);
         for node in self.plan.nodes_in(name) {
             let is_listed = |file: &ClusterFile| {
                 let mut entries = file.regions.iter().flat_map(|region| &region.nodes);
                 is_witness || entries.any(|entry| entry.id == node.id && entry.pid != 0)
             };
             let wait_until_ready = async {
-                ready::wait_until_ready(node.admin_port).await;
+                ready::wait_until_node_ready(node.admin_port).await;
                 self.wait_for_cluster_file(is_listed).await;
             };
-            tokio::time::timeout(timeout, wait_until_ready).await.map_err(|_| DevError::NotReady {
+            tokio::time::timeout(timeout, wait_until_ready).await.map_err(|_| DevError::NodeNotReady {
                 node: node.name.clone(),
-                after: timeout,
+                timeout,
                 log_tail: read_log_tail(&node.log_file(&self.dir)),
             })?;
         }
@@ -168,7 +170,7 @@ impl RegionEditor {
         let Some(region) = self.plan.regions.iter_mut().find(|region| region.name == *name) else {
             return Ok(());
         };
-        region.removed = true;
+        region.is_removed = true;
         self.plan.save(&self.dir)?;
         let is_gone = |file: &ClusterFile| file.regions.iter().all(|region| region.name != *name);
         let wait_result = tokio::time::timeout(timeout, self.wait_for_cluster_file(is_gone)).await;

@@ -5,7 +5,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use meridian_node::certificates::{self, AuthorityDir};
+use meridian_node::certificates::{self, CertificateAuthorityDir};
 use meridian_node::config::{NodeConfig, TlsSection};
 use meridian_node::owner_key;
 use meridian_tls::{ListenerAudience, NodeName, ServerTls, TlsFiles};
@@ -15,7 +15,7 @@ use super::error::io_error;
 
 /// Directory of the CA, relative to the cluster's directory.
 const CA_DIR: &str = "pki";
-const OWNER_KEY_FILE: &str = "owner.key";
+const OWNER_API_KEY_FILE: &str = "owner.key";
 /// Directory of a node's certificates, relative to the node's directory.
 const CERTIFICATE_DIR: &str = "tls";
 /// The validity period of a local cluster's certificates: ten years, so that they never expire while the cluster is in
@@ -24,12 +24,12 @@ const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600)
 
 /// The `[tls]` section for a node of a secure cluster.
 pub(super) fn tls_section() -> TlsSection {
-    certificates::tls_section(Path::new(CERTIFICATE_DIR), &Path::new("..").join(CA_DIR))
+    certificates::build_tls_section(Path::new(CERTIFICATE_DIR), &Path::new("..").join(CA_DIR))
 }
 
 /// Paths of the CA certificate and the owner key, as listed in `cluster.json`.
 pub(super) fn client_credential_paths() -> (PathBuf, PathBuf) {
-    (Path::new(CA_DIR).join("ca.crt"), OWNER_KEY_FILE.into())
+    (Path::new(CA_DIR).join("ca.crt"), OWNER_API_KEY_FILE.into())
 }
 
 /// Creates any missing CA, certificates and owner API key. Returns the CA certificate's path if a lost CA was replaced.
@@ -41,20 +41,23 @@ pub(super) fn provision_credentials(
     is_new_cluster: bool,
 ) -> Result<Option<PathBuf>, DevError> {
     let ca_dir = cluster_dir.join(CA_DIR);
-    let authority = match AuthorityDir::exists(&ca_dir) {
+    let authority = match CertificateAuthorityDir::exists(&ca_dir) {
         true => None,
-        false => Some(AuthorityDir::create(&ca_dir, "dev.meridian.internal", CERTIFICATE_LIFETIME)?),
+        false => {
+            Some(CertificateAuthorityDir::create(&ca_dir, "dev.meridian.internal", CERTIFICATE_LIFETIME)?)
+        }
     };
     let had_ca =
         !is_new_cluster && nodes.iter().any(|node| node.resolve_path(Path::new(CERTIFICATE_DIR)).exists());
-    let replaced_ca_path = authority.as_ref().filter(|_| had_ca).map(AuthorityDir::certificate_path);
+    let replaced_ca_path =
+        authority.as_ref().filter(|_| had_ca).map(CertificateAuthorityDir::certificate_path);
     let nodes_without_certs: Vec<&NodeConfig> =
         nodes.iter().filter(|node| authority.is_some() || !has_valid_certificates(node)).collect();
     if !nodes_without_certs.is_empty() {
-        let authority = authority.map_or_else(|| AuthorityDir::open(&ca_dir), Ok)?;
+        let authority = authority.map_or_else(|| CertificateAuthorityDir::open(&ca_dir), Ok)?;
         for node in nodes_without_certs {
             let hosts = ["localhost", "127.0.0.1", "::1"].map(str::to_owned).to_vec();
-            authority.issue_node(
+            authority.issue_node_certificates(
                 node_name(node),
                 hosts,
                 CERTIFICATE_LIFETIME,
@@ -62,11 +65,12 @@ pub(super) fn provision_credentials(
             )?;
         }
     }
-    let owner_key_path = cluster_dir.join(OWNER_KEY_FILE);
+    let owner_key_path = cluster_dir.join(OWNER_API_KEY_FILE);
     if is_new_cluster || !owner_key_path.exists() {
         let Some(founder) = nodes.iter().find(|node| node.is_founder()) else { return Ok(replaced_ca_path) };
-        owner_key::create(founder).map_err(io_error(&owner_key_path))?;
-        std::fs::rename(owner_key::path(founder), &owner_key_path).map_err(io_error(&owner_key_path))?;
+        owner_key::create_owner_key(founder).map_err(io_error(&owner_key_path))?;
+        std::fs::rename(owner_key::owner_key_file_path(founder), &owner_key_path)
+            .map_err(io_error(&owner_key_path))?;
     }
     Ok(replaced_ca_path)
 }

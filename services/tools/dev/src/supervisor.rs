@@ -18,17 +18,17 @@ use tokio_util::sync::CancellationToken;
 
 use super::cluster_file::ClusterFileWriter;
 use super::error::io_error;
-use super::{DevError, DevEvent, Launcher, NodeError, PlannedNode, ready};
+use super::{DevError, DevEvent, NodeError, NodeLauncher, PlannedNode, ready};
 
 /// How long a node may drain before it is killed.
-const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+const NODE_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before restarting a dead node. It doubles while the node keeps crashing soon after startup.
 const MIN_RESPAWN_BACKOFF: Duration = Duration::from_millis(500);
 const MAX_RESPAWN_BACKOFF: Duration = Duration::from_secs(10);
 /// Uptime after which the restart backoff is reset.
-const BACKOFF_RESET_UPTIME: Duration = Duration::from_secs(60);
+const MIN_UPTIME_TO_RESET_BACKOFF: Duration = Duration::from_secs(60);
 /// Maximum bytes from the end of a node's log to include in an error.
-const LOG_TAIL_BYTES: u64 = 2048;
+const MAX_LOG_TAIL_BYTES: u64 = 2048;
 
 /// The lifecycle state of a supervised node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,7 +61,7 @@ pub(super) struct NodeSupervisor {
     pub node: PlannedNode,
     pub cluster_dir: PathBuf,
     pub config: NodeConfig,
-    pub launcher: Launcher,
+    pub launcher: NodeLauncher,
     pub should_respawn: bool,
     pub ready_timeout: Duration,
     pub cluster_file: Arc<ClusterFileWriter>,
@@ -90,7 +90,7 @@ enum RunningNode {
     },
     Task {
         task: JoinHandle<Result<(), NodeError>>,
-        stop: CancellationToken,
+        stop_token: CancellationToken,
     },
 }
 
@@ -110,7 +110,7 @@ impl RunningNode {
         }
     }
 
-    /// Asks the node to drain, and kills it after [`STOP_TIMEOUT`].
+    /// Asks the node to drain, and kills it after [`NODE_STOP_TIMEOUT`].
     async fn stop(mut self) {
         match &self {
             Self::Process { child, .. } => {
@@ -119,9 +119,9 @@ impl RunningNode {
                     let _ = kill(Pid::from_raw(pid), Signal::SIGTERM);
                 }
             }
-            Self::Task { stop, .. } => stop.cancel(),
+            Self::Task { stop_token, .. } => stop_token.cancel(),
         }
-        if timeout(STOP_TIMEOUT, self.wait_for_exit()).await.is_err() {
+        if timeout(NODE_STOP_TIMEOUT, self.wait_for_exit()).await.is_err() {
             match &mut self {
                 Self::Process { child, .. } => {
                     let _ = child.kill().await;
@@ -156,7 +156,7 @@ impl NodeSupervisor {
                         (ready_probe, ready_deadline) = (None, None);
                     }
                 }
-                () = wait_for_probe(&mut ready_probe), if ready_probe.is_some() && running_node.is_some() => {
+                () = wait_for_readiness_probe(&mut ready_probe), if ready_probe.is_some() && running_node.is_some() => {
                     (ready_probe, ready_deadline) = (None, None);
                     let pid = pid_of(running_node.as_ref());
                     self.cluster_file.set_pid(self.node.id, pid);
@@ -166,7 +166,7 @@ impl NodeSupervisor {
                 () = wait_for_deadline(ready_deadline), if ready_deadline.is_some() && running_node.is_some() => {
                     ready_deadline = None;
                     self.state.send_replace(SupervisedNodeState::NotReady);
-                    self.emit_event(DevEvent::NotReady { node: self.node.name.clone(), waited: self.ready_timeout });
+                    self.emit_event(DevEvent::NotReady { node: self.node.name.clone(), time_waited: self.ready_timeout });
                 }
                 command = self.commands.recv() => match command {
                     Some(NodeCommand::Kill(reply)) => {
@@ -178,14 +178,14 @@ impl NodeSupervisor {
                                 }
                                 Err(error) => Err(io_error(self.node.dir(&self.cluster_dir))(error)),
                             },
-                            Some(RunningNode::Task { .. }) => Err(DevError::NotAProcess(self.node.name.clone())),
+                            Some(RunningNode::Task { .. }) => Err(DevError::NodeRunsInProcess(self.node.name.clone())),
                             None => Ok(()),
                         };
                         let _ = reply.send(kill_result);
                     }
                     Some(NodeCommand::Start(reply)) => {
                         let result = if running_node.is_some() {
-                            Err(DevError::AlreadyRunning(self.node.name.clone()))
+                            Err(DevError::NodeAlreadyRunning(self.node.name.clone()))
                         } else {
                             respawn_at = None;
                             self.start().map(|node| {
@@ -224,7 +224,7 @@ impl NodeSupervisor {
                 }
                 self.report_death(reason);
                 if self.should_respawn {
-                    if started_at.elapsed() > BACKOFF_RESET_UPTIME {
+                    if started_at.elapsed() > MIN_UPTIME_TO_RESET_BACKOFF {
                         backoff = MIN_RESPAWN_BACKOFF;
                     }
                     respawn_at = Some(Instant::now() + backoff);
@@ -236,7 +236,7 @@ impl NodeSupervisor {
     }
 
     fn readiness_probe(&self) -> impl Future<Output = ()> + Send + use<> {
-        ready::wait_until_ready(self.node.admin_port)
+        ready::wait_until_node_ready(self.node.admin_port)
     }
 
     fn start_or_report_failure(&mut self) -> Option<RunningNode> {
@@ -246,12 +246,12 @@ impl NodeSupervisor {
     fn start(&mut self) -> Result<RunningNode, DevError> {
         self.log = None;
         let running_node = match self.launcher.clone() {
-            Launcher::InProcess(serve) => {
+            NodeLauncher::InProcess(serve) => {
                 let stop_token = CancellationToken::new();
                 let task = tokio::spawn(serve(self.config.clone(), stop_token.clone()));
-                RunningNode::Task { task, stop: stop_token }
+                RunningNode::Task { task, stop_token }
             }
-            Launcher::Processes { exe } => {
+            NodeLauncher::Processes { exe } => {
                 let mut child = self.spawn(&exe)?;
                 RunningNode::Process { _stdin: child.stdin.take(), child: Box::new(child) }
             }
@@ -289,11 +289,14 @@ impl NodeSupervisor {
     }
 
     fn report_death(&self, reason: String) {
-        let log_tail =
-            self.log.as_ref().map(|log| read_tail(&log.file, log.start_byte_offset)).unwrap_or_default();
-        let detailed_reason = last_error(&log_tail).map(|line| format!("{reason}; last error: {line}"));
+        let log_tail = self
+            .log
+            .as_ref()
+            .map(|log| read_last_lines(&log.file, log.start_byte_offset))
+            .unwrap_or_default();
+        let detailed_reason = last_error_line(&log_tail).map(|line| format!("{reason}; last error: {line}"));
         self.state.send_replace(SupervisedNodeState::Dead(reason.clone(), log_tail));
-        self.emit_event(DevEvent::Died {
+        self.emit_event(DevEvent::NodeExited {
             node: self.node.name.clone(),
             reason: detailed_reason.unwrap_or(reason),
         });
@@ -312,7 +315,7 @@ async fn wait_for_exit(running_node: &mut Option<RunningNode>) -> String {
     }
 }
 
-async fn wait_for_probe(ready_probe: &mut Option<std::pin::Pin<Box<impl Future<Output = ()>>>>) {
+async fn wait_for_readiness_probe(ready_probe: &mut Option<std::pin::Pin<Box<impl Future<Output = ()>>>>) {
     match ready_probe {
         Some(ready_probe) => ready_probe.await,
         None => std::future::pending().await,
@@ -335,17 +338,17 @@ fn pid_of(running_node: Option<&RunningNode>) -> u32 {
 
 /// The last lines of a log.
 pub(super) fn read_log_tail(log: &Path) -> String {
-    File::open(log).map(|file| read_tail(&file, 0)).unwrap_or_default()
+    File::open(log).map(|file| read_last_lines(&file, 0)).unwrap_or_default()
 }
 
 /// Returns the last lines of `file` after `start_byte_offset`.
-fn read_tail(mut file: &File, start_byte_offset: u64) -> String {
+fn read_last_lines(mut file: &File, start_byte_offset: u64) -> String {
     use std::io::{Read as _, Seek as _, SeekFrom};
     let mut read_tail_bytes = || -> std::io::Result<Vec<u8>> {
         let file_len = file.metadata()?.len();
-        file.seek(SeekFrom::Start(file_len.saturating_sub(LOG_TAIL_BYTES).max(start_byte_offset)))?;
+        file.seek(SeekFrom::Start(file_len.saturating_sub(MAX_LOG_TAIL_BYTES).max(start_byte_offset)))?;
         let mut bytes = Vec::new();
-        file.take(LOG_TAIL_BYTES).read_to_end(&mut bytes)?;
+        file.take(MAX_LOG_TAIL_BYTES).read_to_end(&mut bytes)?;
         Ok(bytes)
     };
     let log_tail = String::from_utf8_lossy(&read_tail_bytes().unwrap_or_default()).into_owned();
@@ -354,7 +357,7 @@ fn read_tail(mut file: &File, start_byte_offset: u64) -> String {
 }
 
 /// Finds the last line that is an error log entry (text or JSON), a panic message or the command's exit error.
-fn last_error(log: &str) -> Option<&str> {
+fn last_error_line(log: &str) -> Option<&str> {
     let is_error = |line: &&str| {
         line.starts_with("meridian: ") || line.contains("ERROR") || line.contains("panicked at")
     };
@@ -375,11 +378,14 @@ mod tests {
         let mut writer = OpenOptions::new().append(true).open(&path).unwrap();
         let file = File::open(&path).unwrap();
         let start_byte_offset = file.metadata().unwrap().len();
-        assert_eq!(last_error(&read_tail(&file, start_byte_offset)), None);
+        assert_eq!(last_error_line(&read_last_lines(&file, start_byte_offset)), None);
         drop(dir);
         writer
             .write_all(b"2024 ERROR a file is gone\nmeridian: the volume failed\n2024 INFO ended\n")
             .unwrap();
-        assert_eq!(last_error(&read_tail(&file, start_byte_offset)), Some("meridian: the volume failed"));
+        assert_eq!(
+            last_error_line(&read_last_lines(&file, start_byte_offset)),
+            Some("meridian: the volume failed")
+        );
     }
 }

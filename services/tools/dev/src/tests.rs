@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use meridian_node::certificates::AuthorityDir;
+use meridian_node::certificates::CertificateAuthorityDir;
 use meridian_node::config::ByteSize;
 use meridian_node::lock::LockError;
 use meridian_node::ports;
@@ -39,8 +39,8 @@ async fn fake_node(config: NodeConfig, stop: CancellationToken) -> Result<(), No
     }
 }
 
-fn in_process_launcher() -> Launcher {
-    Launcher::InProcess(Arc::new(|config, stop| Box::pin(fake_node(config, stop))))
+fn in_process_launcher() -> NodeLauncher {
+    NodeLauncher::InProcess(Arc::new(|config, stop| Box::pin(fake_node(config, stop))))
 }
 
 /// Writes an executable script through a child process. If this process opened the file, a child forked by another test
@@ -52,7 +52,7 @@ fn write_script(path: &Path, text: &str) {
 
 /// Returns a launcher that starts this test binary in place of `meridian serve --config X`. The binary then runs only
 /// the test `as_a_process`, which acts as the node.
-fn process_launcher(dir: &Path) -> Launcher {
+fn process_launcher(dir: &Path) -> NodeLauncher {
     let exe = dir.join("fake-meridian");
     let test_binary = std::env::current_exe().unwrap();
     let script = format!(
@@ -60,10 +60,10 @@ fn process_launcher(dir: &Path) -> Launcher {
         test_binary.display()
     );
     write_script(&exe, &script);
-    Launcher::Processes { exe }
+    NodeLauncher::Processes { exe }
 }
 
-/// Acts as a fake node when launched by [`process_launcher`], and does nothing otherwise.
+/// Acts as a fake node when launched by [`child_process_launcher`], and does nothing otherwise.
 #[tokio::test]
 async fn as_a_process() {
     let Ok(config) = std::env::var("FAKE_NODE") else { return };
@@ -98,7 +98,7 @@ type DevEventReceiver = mpsc::UnboundedReceiver<DevEvent>;
 
 async fn start_cluster(
     options: DevOptions,
-    launcher: Launcher,
+    launcher: NodeLauncher,
 ) -> Result<(LocalCluster, DevEventReceiver), DevError> {
     let (sender, events) = mpsc::unbounded_channel();
     LocalCluster::start(options, launcher, sender).await.map(|local_cluster| (local_cluster, events))
@@ -120,7 +120,7 @@ async fn wait_for_event(events: &mut DevEventReceiver, predicate: impl Fn(&DevEv
 async fn second_run_resumes_same_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let wan: WanRoundTripTable = "us-eu=80ms".parse().unwrap();
-    let dev_options = DevOptions { wan_round_trips: Some(wan.clone()), ..test_options(dir.path()) };
+    let dev_options = DevOptions { wan_round_trip_times: Some(wan.clone()), ..test_options(dir.path()) };
     let (local_cluster, _events) = start_cluster(dev_options, in_process_launcher()).await.unwrap();
     let first_plan = local_cluster.plan().clone();
     assert_eq!(ClusterFile::read(local_cluster.cluster_file_path()).unwrap(), local_cluster.cluster_file());
@@ -147,7 +147,7 @@ async fn second_run_resumes_same_cluster() {
 
     // Round-trip times may be changed on a later run.
     let dev_options =
-        DevOptions { wan_round_trips: Some("us-ap=150ms".parse().unwrap()), ..test_options(dir.path()) };
+        DevOptions { wan_round_trip_times: Some("us-ap=150ms".parse().unwrap()), ..test_options(dir.path()) };
     let (local_cluster, _events) = start_cluster(dev_options, in_process_launcher()).await.unwrap();
     local_cluster.stop().await;
     let config = NodeConfig::load(&file).unwrap();
@@ -169,7 +169,7 @@ async fn kafka_listeners_stay_enabled() {
         let plan = local_cluster.plan().clone();
         let nodes = local_cluster.cluster_file().regions.remove(0).nodes;
         local_cluster.stop().await;
-        (plan, nodes.into_iter().map(|node| node.kafka).collect::<Vec<_>>())
+        (plan, nodes.into_iter().map(|node| node.kafka_address).collect::<Vec<_>>())
     };
     let config = || NodeConfig::load(&dir.path().join("us-2/node.toml")).unwrap();
     assert_eq!(run_cluster_once(false).await.1, [None, None]);
@@ -201,7 +201,7 @@ fn schema_registry_port_follows_the_base_port_unless_it_is_in_use() {
         crate::plan::assign_schema_registry_ports(&mut nodes, &[]).unwrap();
         nodes[0].schema_registry_port.unwrap()
     };
-    let port = ports::reserve_free(1).unwrap()[0];
+    let port = ports::reserve_free_ports(1).unwrap()[0];
     assert_eq!(registry_port(port, 100), port);
     assert_ne!(registry_port(port, 1), port, "the cluster has no base port");
     let _listener = std::net::TcpListener::bind(("127.0.0.1", port)).unwrap();
@@ -213,8 +213,11 @@ async fn secure_cluster_stays_secure_after_move() {
     let dir = tempfile::tempdir().unwrap();
     let (original_dir, moved_dir) = (dir.path().join("first"), dir.path().join("second"));
     let run_with_events = async |cluster_dir: &Path, secure| {
-        let dev_options =
-            DevOptions { secure, regions: region_names(&["us", "eu"]), ..test_options(cluster_dir) };
+        let dev_options = DevOptions {
+            enable_tls_and_auth: secure,
+            regions: region_names(&["us", "eu"]),
+            ..test_options(cluster_dir)
+        };
         let (local_cluster, mut events) = start_cluster(dev_options, in_process_launcher()).await.unwrap();
         let cluster = ClusterFile::read(local_cluster.cluster_file_path()).unwrap();
         local_cluster.stop().await;
@@ -270,7 +273,8 @@ async fn secure_cluster_stays_secure_after_move() {
 
     // Simulate a manually created CA.
     let manual_ca =
-        AuthorityDir::create(&moved_dir.join("pki"), "example.com", Duration::from_secs(3600)).unwrap();
+        CertificateAuthorityDir::create(&moved_dir.join("pki"), "example.com", Duration::from_secs(3600))
+            .unwrap();
     let old_peer_cert = read_file_bytes(&moved_dir, "eu-1/tls/peer.crt");
     run_once(&moved_dir, false).await;
     assert_ne!(
@@ -300,7 +304,7 @@ async fn rejects_single_node_data_directory() {
         let Err(error) = start_cluster(test_options(dir.path()), in_process_launcher()).await else {
             panic!("a node's data directory must be rejected")
         };
-        assert!(matches!(error, DevError::NodeDataDir { .. }), "{error}");
+        assert!(matches!(error, DevError::SingleNodeDataDir { .. }), "{error}");
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "nothing is created in the directory");
     }
 }
@@ -317,7 +321,7 @@ fn added_nodes_continue_the_pattern_of_the_base_port() {
         kafka_port: None,
         schema_registry_port: None,
     };
-    let next_ports = |nodes: &[PlannedNode]| crate::plan::next_patterned_ports(nodes.iter(), 2);
+    let next_ports = |nodes: &[PlannedNode]| crate::plan::next_ports_from_base_port(nodes.iter(), 2);
     let expected_ports = vec![7403, 7503, 7603, 7703, 7404, 7504, 7604, 7704];
     assert_eq!(next_ports(&[node(7401, 100), node(7402, 100), node(20_000, 1)]), Some(expected_ports));
     assert_eq!(next_ports(&[node(20_000, 1)]), None);
@@ -335,12 +339,12 @@ async fn added_and_removed_regions_persist() {
         regions.into_iter().flat_map(|region| region.nodes).map(|node| (node.name, node.id.0)).collect()
     };
     let expected_nodes = [("us-1".to_owned(), 1), ("sa-1".to_owned(), 3)];
-    assert!(matches!(RegionEditor::open(dir.path()), Err(DevError::NotRunning { .. })));
+    assert!(matches!(LocalRegionEditor::open(dir.path()), Err(DevError::NotRunning { .. })));
     let (mut cluster, _events) = start_cluster(options(), in_process_launcher()).await.unwrap();
 
     // A second attempt reuses the node of an interrupted one.
-    let files = RegionEditor::open(dir.path()).unwrap().prepare_region(&sa, None, false).unwrap();
-    let mut editor = RegionEditor::open(dir.path()).unwrap();
+    let files = LocalRegionEditor::open(dir.path()).unwrap().prepare_region(&sa, None, false).unwrap();
+    let mut editor = LocalRegionEditor::open(dir.path()).unwrap();
     assert_eq!(editor.prepare_region(&sa, None, false).unwrap(), files);
     let config = NodeConfig::load(&files[0]).unwrap();
     assert_eq!(config.cluster, NodeConfig::load(&dir.path().join("us-1/node.toml")).unwrap().cluster);
@@ -350,7 +354,7 @@ async fn added_and_removed_regions_persist() {
     };
     let follow_edits = async {
         loop {
-            cluster.sync_regions().await;
+            cluster.apply_saved_region_changes().await;
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
@@ -383,7 +387,7 @@ async fn resumes_after_node_replacement() {
 
     // Mark the first node as removed, and add a replacement node in the cluster's directory.
     meridian_node::data_dir::DataDir::open(&first_config).unwrap().mark_removed().unwrap();
-    let ports = ports::reserve_free(3).unwrap();
+    let ports = ports::reserve_free_ports(3).unwrap();
     let listen_addresses =
         ports.iter().map(|port| std::net::SocketAddr::from(([127, 0, 0, 1], *port))).collect::<Vec<_>>();
     let mut added_config = NodeConfig { file: dir.path().join("spare/node.toml"), ..first_config.clone() };
@@ -430,9 +434,11 @@ async fn rejects_invalid_options_with_specific_errors() {
         start_error(DevOptions { regions: region_names(&["us", "eu", "us"]), ..default_options() }).await;
     assert!(duplicate_region_error.contains("us is listed twice"), "{duplicate_region_error}");
     assert!(start_error(DevOptions { base_port: Some(65_400), ..default_options() }).await.contains("65602"));
-    let wan_error =
-        start_error(DevOptions { wan_round_trips: Some("us-mars=1s".parse().unwrap()), ..default_options() })
-            .await;
+    let wan_error = start_error(DevOptions {
+        wan_round_trip_times: Some("us-mars=1s".parse().unwrap()),
+        ..default_options()
+    })
+    .await;
     assert!(wan_error.contains("--wan") && wan_error.contains("us-mars"), "{wan_error}");
     assert!(!dir.path().join("dev.json").exists(), "a rejected start writes no plan");
 
@@ -518,8 +524,8 @@ async fn starts_requested_nodes_per_region() {
 
     // Make a fake node exit by creating its `die` file, and check that the cluster survives.
     std::fs::write(dir.path().join("us-2/die"), "").unwrap();
-    let death_event = wait_for_event(&mut events, |e| matches!(e, DevEvent::Died { .. })).await;
-    assert_eq!(death_event, DevEvent::Died { node: "us-2".into(), reason: "told to die".into() });
+    let death_event = wait_for_event(&mut events, |e| matches!(e, DevEvent::NodeExited { .. })).await;
+    assert_eq!(death_event, DevEvent::NodeExited { node: "us-2".into(), reason: "told to die".into() });
     std::fs::remove_file(dir.path().join("us-2/die")).unwrap();
     local_cluster.start_node("us-2").await.unwrap();
     local_cluster.wait_ready("us-2", Duration::from_secs(20)).await.unwrap();
@@ -569,7 +575,7 @@ async fn warns_about_two_nodes_but_not_one() {
 async fn base_port_sets_every_port() {
     for _ in 0..100 {
         let dir = tempfile::tempdir().unwrap();
-        let base_port = ports::reserve_free(1).unwrap()[0];
+        let base_port = ports::reserve_free_ports(1).unwrap()[0];
         let dev_options = DevOptions {
             base_port: Some(base_port),
             regions: region_names(&["a"]),
@@ -601,17 +607,17 @@ async fn restarts_dead_node_only_on_request() {
     let (local_cluster, mut events) =
         start_cluster(test_options(dir.path()), in_process_launcher()).await.unwrap();
     std::fs::write(dir.path().join("eu-1/die"), "").unwrap();
-    let death_event = wait_for_event(&mut events, |e| matches!(e, DevEvent::Died { .. })).await;
-    assert_eq!(death_event, DevEvent::Died { node: "eu-1".into(), reason: "told to die".into() });
-    assert!(matches!(local_cluster.kill("us-1").await, Err(DevError::NotAProcess(_))));
-    assert!(matches!(local_cluster.start_node("us-1").await, Err(DevError::AlreadyRunning(_))));
+    let death_event = wait_for_event(&mut events, |e| matches!(e, DevEvent::NodeExited { .. })).await;
+    assert_eq!(death_event, DevEvent::NodeExited { node: "eu-1".into(), reason: "told to die".into() });
+    assert!(matches!(local_cluster.kill("us-1").await, Err(DevError::NodeRunsInProcess(_))));
+    assert!(matches!(local_cluster.start_node("us-1").await, Err(DevError::NodeAlreadyRunning(_))));
     assert!(matches!(local_cluster.start_node("mars-1").await, Err(DevError::NoSuchNode(_))));
     std::fs::remove_file(dir.path().join("eu-1/die")).unwrap();
     local_cluster.start_node("eu-1").await.unwrap();
     local_cluster.wait_ready("eu-1", Duration::from_secs(20)).await.unwrap();
     local_cluster.stop().await;
 
-    let dev_options = DevOptions { respawn: true, ..test_options(dir.path()) };
+    let dev_options = DevOptions { respawn_dead_nodes: true, ..test_options(dir.path()) };
     let (local_cluster, mut events) = start_cluster(dev_options, in_process_launcher()).await.unwrap();
     std::fs::write(dir.path().join("eu-1/die"), "").unwrap();
     wait_for_event(&mut events, |e| matches!(e, DevEvent::Respawning { .. })).await;
@@ -633,10 +639,10 @@ async fn kills_restarts_and_stops_processes() {
     tokio::time::sleep(Duration::from_millis(200)).await;
     assert!(events.try_recv().is_ok_and(|e| matches!(e, DevEvent::Started { .. })));
     while let Ok(event) = events.try_recv() {
-        assert!(!matches!(event, DevEvent::Died { .. }), "{event}");
+        assert!(!matches!(event, DevEvent::NodeExited { .. }), "{event}");
     }
     local_cluster.kill("us-1").await.unwrap();
-    let death_event = wait_for_event(&mut events, |e| matches!(e, DevEvent::Died { .. })).await;
+    let death_event = wait_for_event(&mut events, |e| matches!(e, DevEvent::NodeExited { .. })).await;
     assert!(death_event.to_string().contains("signal: 9"), "{death_event}");
     local_cluster.start_node("us-1").await.unwrap();
     local_cluster.wait_ready("us-1", Duration::from_secs(20)).await.unwrap();
@@ -671,8 +677,8 @@ async fn kills_and_restarts_node_by_name() {
     };
     let pids_before: Vec<u32> = read_node_pids();
     local_cluster.kill("us-2").await.unwrap();
-    let death_event = wait_for_event(&mut events, |e| matches!(e, DevEvent::Died { .. })).await;
-    assert!(matches!(&death_event, DevEvent::Died { node, .. } if node == "us-2"), "{death_event}");
+    let death_event = wait_for_event(&mut events, |e| matches!(e, DevEvent::NodeExited { .. })).await;
+    assert!(matches!(&death_event, DevEvent::NodeExited { node, .. } if node == "us-2"), "{death_event}");
     assert!(
         matches!(local_cluster.kill("us").await, Err(DevError::NoSuchNode(_))),
         "a region name is not a node name"
@@ -683,7 +689,7 @@ async fn kills_and_restarts_node_by_name() {
     assert_eq!((pids_after_restart[0], pids_after_restart[2]), (pids_before[0], pids_before[2]));
     assert_ne!(pids_after_restart[1], pids_before[1]);
     while let Ok(event) = events.try_recv() {
-        assert!(!matches!(event, DevEvent::Died { .. }), "{event}");
+        assert!(!matches!(event, DevEvent::NodeExited { .. }), "{event}");
     }
     local_cluster.stop().await;
     assert!(["us-1", "us-2", "us-3"].iter().all(|node| cluster_dir.join(node).join("drained").exists()));
@@ -695,14 +701,18 @@ async fn startup_failure_includes_log_tail() {
     let exe = dir.path().join("broken");
     write_script(&exe, "#!/bin/sh\necho 'the volume is damaged' >&2\nexit 3\n");
     let cluster_dir = dir.path().join("world");
-    let error =
-        start_cluster(test_options(&cluster_dir), Launcher::Processes { exe }).await.unwrap_err().to_string();
+    let error = start_cluster(test_options(&cluster_dir), NodeLauncher::Processes { exe })
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("us-1 exited before it was ready: exit status: 3"), "{error}");
     assert!(error.contains("the volume is damaged"), "{error}");
     assert!(!cluster_dir.join("cluster.json").exists());
 
     let exe = dir.path().join("absent");
-    let error =
-        start_cluster(test_options(&cluster_dir), Launcher::Processes { exe }).await.unwrap_err().to_string();
+    let error = start_cluster(test_options(&cluster_dir), NodeLauncher::Processes { exe })
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("absent"), "{error}");
 }

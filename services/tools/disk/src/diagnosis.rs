@@ -6,16 +6,16 @@ use std::fmt;
 use std::ops::RangeInclusive;
 
 use meridian_node::config::NodeConfig;
-use meridian_terminal::colour::Tone;
+use meridian_terminal::colour::Severity;
 use meridian_terminal::human;
-use meridian_terminal::output::Page;
+use meridian_terminal::output::TextPage;
 use meridian_types::{ShardId, listed};
 use serde::Serialize;
 
 use super::names::RegionAndStreamNames;
 use crate::inspect::{
-    Damage, DamageKind, DataDirContents, DataDirInspector, IdentityError, OpenPlan, SealedFilesReport,
-    StoreError, StoredVolume, VolumeError,
+    DamageKind, DataDirContents, DataDirInspector, FinishedFilesReport, IdentityError, InspectedVolume,
+    ShardOpenPlan, StoreError, VolumeDamage, VolumeError,
 };
 
 const STARTUP_MANUAL_LINK: &str = "docs/operate/failures.md#a-node-does-not-start";
@@ -25,11 +25,11 @@ const FULL_DISK_MANUAL_LINK: &str = "docs/operate/failures.md#a-disk-is-full";
 const FORMATS_MANUAL_LINK: &str = "docs/operate/upgrading.md#formats-on-disk";
 
 /// Width of the verdict column, which fits the longest label.
-const LABEL_WIDTH: usize = 9;
+const VERDICT_COLUMN_WIDTH: usize = 9;
 /// Maximum number of findings with the same advice in the text output.
-const MAX_FINDINGS_PER_ADVICE: usize = 10;
+const MAX_FINDINGS_WITH_SAME_ADVICE: usize = 10;
 /// Free space that a node needs for its writes during startup.
-const MIN_FREE_BYTES: u64 = 32 << 20;
+const MIN_FREE_DISK_BYTES: u64 = 32 << 20;
 
 /// Severity of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -42,60 +42,70 @@ enum Verdict {
     /// The node starts, but lacks some data until it is repaired from other replicas.
     Problem,
     /// The node cannot start.
-    Refused,
+    #[serde(rename = "refused")]
+    CannotStart,
 }
 
 /// One result of the disk check.
 #[derive(Debug, Serialize)]
 struct Finding {
     verdict: Verdict,
-    found: String,
+    #[serde(rename = "found")]
+    description: String,
     /// Recommended action. Empty if none is needed or the message already includes it.
     advice: &'static str,
     /// Link to the relevant section of the manual.
-    manual: Option<&'static str>,
+    #[serde(rename = "manual")]
+    manual_link: Option<&'static str>,
 }
 
 /// All findings for a disk, and the overall verdict.
 #[derive(Debug, Serialize)]
-pub struct Report {
+pub struct DiagnosisReport {
     node: u32,
     /// The process that currently holds the data directory, if any.
-    running: Option<String>,
+    #[serde(rename = "running")]
+    lock_holder: Option<String>,
     /// Whether the node can start with this disk. `None` if that cannot be determined while the node is running.
-    starts: Option<bool>,
+    #[serde(rename = "starts")]
+    can_start: Option<bool>,
     verdict: Verdict,
     findings: Vec<Finding>,
 }
 
 /// Diagnoses the disk of a stopped node.
-pub fn diagnose(
+pub fn diagnose_data_dir(
     data_dir: &DataDirInspector,
     contents: &DataDirContents,
     config: Option<&NodeConfig>,
     names: &RegionAndStreamNames,
-) -> Report {
+) -> DiagnosisReport {
     let mut findings = Findings::default();
     findings.check_data_dir(data_dir, config);
-    for part in &contents.lost_parts {
-        findings.add_with_advice(Verdict::Refused, part.to_string(), "", LOST_DISK_MANUAL_LINK);
+    for part in &contents.lost_subdirectories {
+        findings.add_with_advice(Verdict::CannotStart, part.to_string(), "", LOST_DISK_MANUAL_LINK);
     }
     findings.check_raft_group(contents.catalog.as_ref().err());
     findings.check_raft_group(contents.placement.as_ref().err());
     match &contents.index {
-        Ok(index) if index.format.is_none() && data_dir.last_boot.as_ref().is_ok_and(|boot| boot.0 > 0) => {
+        Ok(index)
+            if index.format_version.is_none()
+                && data_dir.boot_count.as_ref().is_ok_and(|boot| boot.0 > 0) =>
+        {
             findings.add(
                 Verdict::Ok,
                 "there is no index; the next start rebuilds it by reading the whole volume",
             );
         }
         Ok(_) => {}
-        Err(error) => findings.add_with_advice(Verdict::Refused, error.to_string(), "", FORMATS_MANUAL_LINK),
+        Err(error) => {
+            findings.add_with_advice(Verdict::CannotStart, error.to_string(), "", FORMATS_MANUAL_LINK)
+        }
     }
     match &contents.volume {
         Ok(volume) => {
             findings.check_volume(volume, names);
-            findings.check_shards(&contents.open_plans, names);
+            findings.check_shards(&contents.shard_startup_states, names);
         }
         Err(error) => findings.add_volume_error(error),
     }
@@ -105,9 +115,9 @@ pub fn diagnose(
 /// Diagnoses the disk of a running node, from its completed writes only.
 pub fn diagnose_running_node(
     data_dir: &DataDirInspector,
-    sealed_files: &Result<SealedFilesReport, VolumeError>,
+    sealed_files: &Result<FinishedFilesReport, VolumeError>,
     config: Option<&NodeConfig>,
-) -> Report {
+) -> DiagnosisReport {
     let mut findings = Findings::default();
     findings.check_data_dir(data_dir, config);
     match sealed_files {
@@ -130,7 +140,7 @@ struct Findings(Vec<Finding>);
 
 impl Findings {
     fn add(&mut self, verdict: Verdict, message: impl Into<String>) {
-        self.0.push(Finding { verdict, found: message.into(), advice: "", manual: None });
+        self.0.push(Finding { verdict, description: message.into(), advice: "", manual_link: None });
     }
 
     fn add_with_advice(
@@ -140,14 +150,14 @@ impl Findings {
         advice: &'static str,
         manual: &'static str,
     ) {
-        self.0.push(Finding { verdict, found: message.into(), advice, manual: Some(manual) });
+        self.0.push(Finding { verdict, description: message.into(), advice, manual_link: Some(manual) });
     }
 
     fn check_data_dir(&mut self, data_dir: &DataDirInspector, config: Option<&NodeConfig>) {
-        if data_dir.is_removed {
+        if data_dir.is_node_removed {
             let message = format!("node {} was permanently removed from its cluster", data_dir.identity.node);
             self.add_with_advice(
-                Verdict::Refused,
+                Verdict::CannotStart,
                 message,
                 "Delete this data directory, and use a new ID for a new node",
                 LOST_DISK_MANUAL_LINK,
@@ -156,13 +166,14 @@ impl Findings {
         if let Some(config) = config
             && let Err(error) = data_dir.identity.check_owner(config.cluster.uuid, config.node.id)
         {
-            self.add_with_advice(Verdict::Refused, error.to_string(), "", STARTUP_MANUAL_LINK);
+            self.add_with_advice(Verdict::CannotStart, error.to_string(), "", STARTUP_MANUAL_LINK);
         }
-        if let Err(error) = &data_dir.last_boot {
-            self.add_with_advice(Verdict::Refused, error.to_string(), "", LOST_DISK_MANUAL_LINK);
+        if let Err(error) = &data_dir.boot_count {
+            self.add_with_advice(Verdict::CannotStart, error.to_string(), "", LOST_DISK_MANUAL_LINK);
         }
-        if data_dir.disk_usage.free_bytes < MIN_FREE_BYTES {
-            let message = format!("the disk has only {} free", human::bytes(data_dir.disk_usage.free_bytes));
+        if data_dir.disk_usage.free_bytes < MIN_FREE_DISK_BYTES {
+            let message =
+                format!("the disk has only {} free", human::format_bytes(data_dir.disk_usage.free_bytes));
             self.add_with_advice(
                 Verdict::Warning,
                 message,
@@ -179,61 +190,62 @@ impl Findings {
             } else {
                 STARTUP_MANUAL_LINK
             };
-            self.add_with_advice(Verdict::Refused, error.to_string(), "", manual);
+            self.add_with_advice(Verdict::CannotStart, error.to_string(), "", manual);
         }
     }
 
-    fn check_sealed_files(&mut self, sealed_files: &SealedFilesReport) {
+    fn check_sealed_files(&mut self, sealed_files: &FinishedFilesReport) {
         for damage in &sealed_files.damage {
             let advice = "The node repairs the damage when the data is next read. Replace the disk if this happens again";
             self.add_with_advice(Verdict::Problem, format!("damaged: {damage}"), advice, DAMAGE_MANUAL_LINK);
         }
         if !sealed_files.missing_files.is_empty() {
-            let message = format!("missing: {}", format_files(&sealed_files.missing_files));
+            let message = format!("missing: {}", format_volume_file_ranges(&sealed_files.missing_files));
             let advice = "Stop the node and run this check again to see which data is affected";
             self.add_with_advice(Verdict::Problem, message, advice, DAMAGE_MANUAL_LINK);
         }
-        let file_count_text = human::pluralise(sealed_files.file_count as u64, "file");
-        let checked_summary = format!("{file_count_text} ({})", human::bytes(sealed_files.total_bytes));
+        let file_count_text = human::format_count_with_noun(sealed_files.file_count as u64, "file");
+        let checked_summary =
+            format!("{file_count_text} ({})", human::format_bytes(sealed_files.total_bytes));
         self.add(
             Verdict::Ok,
             format!("checked the volume files that the node has finished writing: {checked_summary}"),
         );
     }
 
-    fn into_report(self, data_dir: &DataDirInspector) -> Report {
+    fn into_report(self, data_dir: &DataDirInspector) -> DiagnosisReport {
         let mut findings = self.0;
         // The sort is stable, so findings with the same verdict keep their order.
         findings.sort_by_key(|finding| std::cmp::Reverse(finding.verdict));
         let verdict = findings.first().map_or(Verdict::Ok, |worst| worst.verdict);
-        let running = data_dir.lock_holder.clone();
-        let starts = match verdict {
-            Verdict::Refused => Some(false),
-            _ => running.is_none().then_some(true),
+        let lock_holder = data_dir.lock_holder.clone();
+        let can_start = match verdict {
+            Verdict::CannotStart => Some(false),
+            _ => lock_holder.is_none().then_some(true),
         };
-        Report { node: data_dir.identity.node.0, running, starts, verdict, findings }
+        DiagnosisReport { node: data_dir.identity.node.0, lock_holder, can_start, verdict, findings }
     }
 
     fn add_volume_error(&mut self, error: &VolumeError) {
         let manual = match error {
             VolumeError::FilesMissing
-            | VolumeError::Identity(IdentityError::Damaged(_) | IdentityError::Missing(_)) => {
+            | VolumeError::Identity(IdentityError::DamagedFile(_) | IdentityError::MissingFile(_)) => {
                 LOST_DISK_MANUAL_LINK
             }
             _ => STARTUP_MANUAL_LINK,
         };
-        self.add_with_advice(Verdict::Refused, error.to_string(), "", manual);
+        self.add_with_advice(Verdict::CannotStart, error.to_string(), "", manual);
     }
 
-    fn check_volume(&mut self, volume: &StoredVolume, names: &RegionAndStreamNames) {
-        for damage in &volume.full_recovery.damage {
+    fn check_volume(&mut self, volume: &InspectedVolume, names: &RegionAndStreamNames) {
+        for damage in &volume.full_recovery_result.damage {
             if let Some(message) = describe_missing_files(volume, damage) {
                 let advice = "Restore the missing files before the next start. Otherwise the node starts without the \
                  files, and recovers as much data as possible from other nodes";
                 self.add_with_advice(Verdict::Problem, message, advice, DAMAGE_MANUAL_LINK);
                 continue;
             }
-            let is_read_at_startup = volume.startup_recovery.damage.contains(damage);
+            let is_read_at_startup = volume.startup_recovery_result.damage.contains(damage);
             let advice = if is_read_at_startup {
                 "Replace the disk if this happens again"
             } else {
@@ -252,7 +264,7 @@ impl Findings {
             self.add_with_advice(Verdict::Problem, message, "Test the machine's memory", DAMAGE_MANUAL_LINK);
         }
         for (shard, stored_shard) in &volume.contents.shards {
-            if stored_shard.matches_index == Some(false) {
+            if stored_shard.chain_hash_matches_index == Some(false) {
                 let message =
                     format!("the index does not match the log of shard {}", names.format_shard(*shard));
                 let advice = "Run `meridian node rebuild-index`; the next start then rebuilds the index by reading \
@@ -261,7 +273,7 @@ impl Findings {
             }
         }
         for file in volume.contents.files.iter().filter(|file| file.is_truncated) {
-            let message = format!("file {} is truncated", file.number);
+            let message = format!("file {} is truncated", file.file_number);
             self.add_with_advice(
                 Verdict::Warning,
                 message,
@@ -269,19 +281,19 @@ impl Findings {
                 DAMAGE_MANUAL_LINK,
             );
         }
-        if let Some(torn_write) = &volume.startup_recovery.torn_tail {
+        if let Some(torn_write) = &volume.startup_recovery_result.torn_tail {
             self.add(
                 Verdict::Ok,
                 format!(
                     "the process exited during its last write (file {}, byte {}); that write was never \
                      acknowledged and will be discarded",
-                    torn_write.file, torn_write.byte_offset
+                    torn_write.file_number, torn_write.byte_offset
                 ),
             );
         }
     }
 
-    fn check_shards(&mut self, open_plans: &BTreeMap<ShardId, OpenPlan>, names: &RegionAndStreamNames) {
+    fn check_shards(&mut self, open_plans: &BTreeMap<ShardId, ShardOpenPlan>, names: &RegionAndStreamNames) {
         let plans_with_shard_names =
             || open_plans.iter().map(|(shard, open_plan)| (names.format_shard(*shard), open_plan));
         for (shard, open_plan) in
@@ -295,7 +307,7 @@ impl Findings {
             self.add_with_advice(Verdict::Problem, message, advice, DAMAGE_MANUAL_LINK);
         }
         for (shard, open_plan) in plans_with_shard_names() {
-            if let Some(first_missing_seq) = open_plan.doubt_from {
+            if let Some(first_missing_seq) = open_plan.doubt_start_seq {
                 let reason = open_plan.damage_reason.unwrap_or_default();
                 let message =
                     format!("shard {shard} may be missing frames from {first_missing_seq} onwards: {reason}");
@@ -304,9 +316,9 @@ impl Findings {
                 self.add_with_advice(Verdict::Problem, message, advice, DAMAGE_MANUAL_LINK);
             }
         }
-        for (shard, open_plan) in plans_with_shard_names()
-            .filter(|(_, open_plan)| open_plan.promise_maybe_lost && open_plan.doubt_from.is_none())
-        {
+        for (shard, open_plan) in plans_with_shard_names().filter(|(_, open_plan)| {
+            open_plan.epoch_promise_maybe_lost && open_plan.doubt_start_seq.is_none()
+        }) {
             let message = format!("shard {shard}: {}", open_plan.damage_reason.unwrap_or_default());
             let advice = "The node can start. Before it votes in a leader election for an affected shard, it \
                  checks with the Raft group that manages the region's shard placement";
@@ -315,44 +327,45 @@ impl Findings {
     }
 }
 
-impl Report {
+impl DiagnosisReport {
     /// Returns whether there are no findings worse than a warning.
     pub fn is_healthy(&self) -> bool {
         self.verdict < Verdict::Problem
     }
 
     /// Formats the report as text.
-    pub fn render(&self) -> Page {
-        let mut page = Page::default();
+    pub fn render(&self) -> TextPage {
+        let mut page = TextPage::default();
         // Print advice that applies to several findings only once.
         let has_same_advice = |previous: &Finding, next: &Finding| {
-            (previous.verdict, previous.advice, previous.manual) == (next.verdict, next.advice, next.manual)
+            (previous.verdict, previous.advice, previous.manual_link)
+                == (next.verdict, next.advice, next.manual_link)
         };
         for group in self.findings.chunk_by(has_same_advice) {
-            for finding in group.iter().take(MAX_FINDINGS_PER_ADVICE) {
-                page.print_line(format_args!("{}{}", verdict_label(finding.verdict), finding.found));
+            for finding in group.iter().take(MAX_FINDINGS_WITH_SAME_ADVICE) {
+                page.append_line(format_args!("{}{}", verdict_label(finding.verdict), finding.description));
             }
-            if group.len() > MAX_FINDINGS_PER_ADVICE {
-                page.print_line(format_args!(
-                    "{:LABEL_WIDTH$}and {} more; use --json to list all",
+            if group.len() > MAX_FINDINGS_WITH_SAME_ADVICE {
+                page.append_line(format_args!(
+                    "{:VERDICT_COLUMN_WIDTH$}and {} more; use --json to list all",
                     "",
-                    group.len() - MAX_FINDINGS_PER_ADVICE
+                    group.len() - MAX_FINDINGS_WITH_SAME_ADVICE
                 ));
             }
-            if let Some(Finding { advice, manual: Some(manual), .. }) = group.first() {
+            if let Some(Finding { advice, manual_link: Some(manual), .. }) = group.first() {
                 let advice =
                     if advice.is_empty() { format!("See {manual}") } else { format!("{advice} ({manual})") };
-                page.print_line(format_args!("{:LABEL_WIDTH$}{advice}", ""));
+                page.append_line(format_args!("{:VERDICT_COLUMN_WIDTH$}{advice}", ""));
             }
         }
-        page.print_line(match (self.verdict, &self.running) {
+        page.append_line(match (self.verdict, &self.lock_holder) {
             (Verdict::Ok | Verdict::Warning, None) => "all data is intact; the node can start with this disk",
             (Verdict::Problem, None) => {
                 "the node can start with this disk; damaged data will be repaired from other nodes"
             }
             (Verdict::Ok | Verdict::Warning, Some(_)) => "all completed writes are intact",
             (Verdict::Problem, Some(_)) => "some completed writes are damaged",
-            (Verdict::Refused, _) => "the node cannot start with this disk",
+            (Verdict::CannotStart, _) => "the node cannot start with this disk",
         });
         page
     }
@@ -360,20 +373,22 @@ impl Report {
 
 /// Describes write rounds (group commits) that were lost because their volume files are missing. Returns `None` for any
 /// other damage.
-fn describe_missing_files(volume: &StoredVolume, damage: &Damage) -> Option<String> {
-    let DamageKind::Rounds { first, last } = damage.kind else { return None };
-    let missing_file_ranges = volume.contents.missing_files(first, last);
+fn describe_missing_files(volume: &InspectedVolume, damage: &VolumeDamage) -> Option<String> {
+    let DamageKind::UnreadableRounds { first_round_number, last_round_number } = damage.kind else {
+        return None;
+    };
+    let missing_file_ranges = volume.contents.missing_files(first_round_number, last_round_number);
     (!missing_file_ranges.is_empty()).then(|| {
-        let rounds_noun = if first == last { "round" } else { "rounds" };
+        let rounds_noun = if first_round_number == last_round_number { "round" } else { "rounds" };
         format!(
             "missing: {}, with {rounds_noun} {}",
-            format_files(&missing_file_ranges),
-            format_range(first, last)
+            format_volume_file_ranges(&missing_file_ranges),
+            format_range(first_round_number, last_round_number)
         )
     })
 }
 
-fn format_files(files: &[RangeInclusive<u64>]) -> String {
+fn format_volume_file_ranges(files: &[RangeInclusive<u64>]) -> String {
     let is_single_file = matches!(files, [file_range] if file_range.start() == file_range.end());
     let file_numbers_text =
         listed(files.iter().map(|file_range| format_range(*file_range.start(), *file_range.end())));
@@ -387,11 +402,11 @@ fn format_range<T: PartialEq + fmt::Display>(first: T, last: T) -> String {
 
 fn verdict_label(verdict: Verdict) -> String {
     let (tone, label) = match verdict {
-        Verdict::Ok => (Tone::Normal, "fine"),
-        Verdict::Warning => (Tone::Warning, "WARNING"),
-        Verdict::Problem | Verdict::Refused => (Tone::Error, "PROBLEM"),
+        Verdict::Ok => (Severity::Normal, "fine"),
+        Verdict::Warning => (Severity::Warning, "WARNING"),
+        Verdict::Problem | Verdict::CannotStart => (Severity::Error, "PROBLEM"),
     };
-    tone.paint(format_args!("{label:<LABEL_WIDTH$}"))
+    tone.paint(format_args!("{label:<VERDICT_COLUMN_WIDTH$}"))
 }
 
 #[cfg(test)]
@@ -423,13 +438,13 @@ mod tests {
     #[test]
     fn lists_missing_files() {
         let mut findings = Findings::default();
-        findings.check_sealed_files(&SealedFilesReport {
+        findings.check_sealed_files(&FinishedFilesReport {
             missing_files: vec![2..=2, 4..=6],
-            ..SealedFilesReport::default()
+            ..FinishedFilesReport::default()
         });
         let first_finding = &findings.0[0];
         assert_eq!(
-            (first_finding.verdict, &*first_finding.found),
+            (first_finding.verdict, &*first_finding.description),
             (Verdict::Problem, "missing: files 2, 4 to 6 of the volume")
         );
     }
@@ -437,7 +452,7 @@ mod tests {
     #[test]
     fn prints_shared_advice_once() {
         let mut findings = Findings::default();
-        for number in 0..MAX_FINDINGS_PER_ADVICE + 2 {
+        for number in 0..MAX_FINDINGS_WITH_SAME_ADVICE + 2 {
             findings.add_with_advice(
                 Verdict::Problem,
                 format!("damaged: {number}"),
@@ -446,11 +461,16 @@ mod tests {
             );
         }
         let findings = findings.0;
-        let report =
-            Report { node: 1, running: None, starts: Some(true), verdict: Verdict::Problem, findings };
+        let report = DiagnosisReport {
+            node: 1,
+            lock_holder: None,
+            can_start: Some(true),
+            verdict: Verdict::Problem,
+            findings,
+        };
         let page = report.render();
-        assert_eq!(page.print_text().lines().count(), MAX_FINDINGS_PER_ADVICE + 3, "{}", page.print_text());
-        assert!(page.print_text().contains(
+        assert_eq!(page.as_str().lines().count(), MAX_FINDINGS_WITH_SAME_ADVICE + 3, "{}", page.as_str());
+        assert!(page.as_str().contains(
             "and 2 more; use --json to list all\n         Replace it (docs/operate/failures.md#data-is-damaged)\n"
         ));
         assert!(!report.is_healthy());

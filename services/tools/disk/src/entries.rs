@@ -2,15 +2,17 @@
 //! truncated later.
 
 use clap::Args;
-use meridian_terminal::colour::Tone;
-use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::output::Page;
+use meridian_terminal::colour::Severity;
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
+use meridian_terminal::output::TextPage;
 use meridian_terminal::{human, output, timestamp};
 use meridian_types::{ShardId, listed};
 use serde_json::{Value, json};
 
 use super::names::RegionAndStreamNames;
-use crate::inspect::{DataDirInspector, ScannedEntry, ScannedRound, VolumeRecord, list_files, scan_file};
+use crate::inspect::{
+    DataDirInspector, ScannedEntry, ScannedRound, VolumeRecord, list_file_numbers, scan_file,
+};
 
 /// Options that select the rounds and entries to show.
 #[derive(Debug, Args)]
@@ -40,15 +42,15 @@ pub fn print_write_rounds(
     filter: &EntryFilter,
     names: &RegionAndStreamNames,
     is_json: bool,
-) -> Outcome {
-    let to_read_failure = |error: std::io::Error| Failure {
-        exit_code: Exit::CheckFailed,
+) -> CommandOutcome {
+    let to_read_failure = |error: std::io::Error| CommandFailure {
+        exit_code: CommandExitCode::CheckFailed,
         message: format!("cannot read the volume in {}: {error}", data_dir.root.display()),
     };
     let shard = filter.shard.as_deref().map(|text| names.parse_shard(text)).transpose()?;
-    let file_numbers = list_files(data_dir.volume()).map_err(to_read_failure)?;
+    let file_numbers = list_file_numbers(data_dir.volume()).map_err(to_read_failure)?;
     if let Some(file) = filter.file.filter(|file| !file_numbers.contains(file)) {
-        return Err(Failure::bad_input(format!(
+        return Err(CommandFailure::bad_input(format!(
             "the volume has no file {file}; its files are: {}",
             listed(file_numbers.iter().map(u64::to_string))
         )));
@@ -56,7 +58,7 @@ pub fn print_write_rounds(
     let mut has_matches = false;
     for file in file_numbers.into_iter().filter(|file| filter.file.is_none_or(|filter| filter == *file)) {
         let scanned_file =
-            scan_file(data_dir.volume(), &data_dir.identity.secret, file).map_err(to_read_failure)?;
+            scan_file(data_dir.volume(), &data_dir.identity.crc_secret, file).map_err(to_read_failure)?;
         for round in scanned_file
             .rounds
             .iter()
@@ -70,14 +72,14 @@ pub fn print_write_rounds(
             if is_json {
                 output::print_json(&round_to_json(file, round, &entries, names))?;
             } else {
-                output::print_text(render_write_round(file, round, &entries, names).print_text())?;
+                output::print_text(render_write_round(file, round, &entries, names).as_str())?;
             }
         }
     }
     if !has_matches {
         eprintln!("no matching entries in the volume");
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 fn shard_entries(round: &ScannedRound, shard: Option<ShardId>) -> Vec<&ScannedEntry> {
@@ -89,22 +91,22 @@ fn render_write_round(
     round: &ScannedRound,
     entries: &[&ScannedEntry],
     names: &RegionAndStreamNames,
-) -> Page {
+) -> TextPage {
     let header = &round.header;
-    let mut page = Page::default();
-    let damaged_label = if round.is_intact { String::new() } else { Tone::Error.paint("  DAMAGED") };
-    page.print_line(format_args!(
+    let mut page = TextPage::default();
+    let damaged_label = if round.is_intact { String::new() } else { Severity::Error.paint("  DAMAGED") };
+    page.append_line(format_args!(
         "round {} in file {file} at byte {}: {}, {}{damaged_label}",
         header.round_number,
         header.byte_offset,
         format_entry_count(u64::from(header.entry_count)),
-        human::bytes(u64::from(header.body_len))
+        human::format_bytes(u64::from(header.body_len))
     ));
     for entry in entries {
-        page.print_line(format_args!("  {}", format_entry(entry, names)));
+        page.append_line(format_args!("  {}", format_entry(entry, names)));
     }
-    if round.unreadable_entries() > 0 {
-        page.print_line(format_args!("  {} unreadable", format_entry_count(round.unreadable_entries())));
+    if round.unreadable_entry_count() > 0 {
+        page.append_line(format_args!("  {} unreadable", format_entry_count(round.unreadable_entry_count())));
     }
     page
 }
@@ -124,7 +126,7 @@ fn format_entry(entry: &ScannedEntry, names: &RegionAndStreamNames) -> String {
                 header.log_epoch,
                 timestamp::format_utc(header.hlc.time().0)
             );
-            if header.events > 0 {
+            if header.event_count > 0 {
                 entry_line += &format!(
                     "{} partition {}, offsets {}..{}, ",
                     names.format_stream(header.stream),
@@ -136,26 +138,35 @@ fn format_entry(entry: &ScannedEntry, names: &RegionAndStreamNames) -> String {
                 entry_line += &format!("{:?}, ", header.kind);
             }
             entry_line +=
-                &format!("{} at byte {}", human::bytes(u64::from(location.len)), location.byte_offset);
+                &format!("{} at byte {}", human::format_bytes(u64::from(location.len)), location.byte_offset);
             if *is_moved {
                 entry_line += ", rewritten";
             }
             if !is_intact {
-                entry_line += &Tone::Error.paint("  DAMAGED");
+                entry_line += &Severity::Error.paint("  DAMAGED");
             }
             entry_line
         }
         ScannedEntry::Record(record) => match record {
-            VolumeRecord::Promise(promise) => {
-                format!("{shard} promise: rejects epochs below {}, boot {}", promise.epoch, promise.boot)
+            VolumeRecord::EpochPromise(promise) => {
+                format!(
+                    "{shard} promise: rejects epochs below {}, boot {}",
+                    promise.epoch, promise.boot_count
+                )
             }
-            VolumeRecord::Truncation { from, .. } => format!("{shard} truncation: from frame {from}"),
-            VolumeRecord::Moved { seq, .. } => format!("{shard} moved: frame {seq} is rewritten"),
-            VolumeRecord::Doubt { from: Some(from), .. } => {
+            VolumeRecord::Truncation { first_dropped_seq, .. } => {
+                format!("{shard} truncation: from frame {first_dropped_seq}")
+            }
+            VolumeRecord::MovedFrame { seq, .. } => format!("{shard} moved: frame {seq} is rewritten"),
+            VolumeRecord::InDoubtStateChange { doubt_start_seq: Some(from), .. } => {
                 format!("{shard} doubt: frames from {from} may be missing")
             }
-            VolumeRecord::Doubt { from: None, .. } => format!("{shard} doubt: resolved"),
-            VolumeRecord::Applied { through, .. } => format!("{shard} applied: up to frame {through}"),
+            VolumeRecord::InDoubtStateChange { doubt_start_seq: None, .. } => {
+                format!("{shard} doubt: resolved")
+            }
+            VolumeRecord::AppliedSeq { through_seq, .. } => {
+                format!("{shard} applied: up to frame {through_seq}")
+            }
         },
     }
 }
@@ -172,7 +183,7 @@ fn round_to_json(
         "at": round.header.byte_offset,
         "bytes": round.header.body_len,
         "whole": round.is_intact,
-        "hidden": round.unreadable_entries(),
+        "hidden": round.unreadable_entry_count(),
         "entries": entries.iter().map(|entry| entry_to_json(entry, names)).collect::<Vec<_>>(),
     })
 }
@@ -190,23 +201,25 @@ fn entry_to_json(entry: &ScannedEntry, names: &RegionAndStreamNames) -> Value {
             "stream": header.stream,
             "partition": header.partition,
             "offset": header.base_offset,
-            "events": header.events,
+            "events": header.event_count,
             "at": location.byte_offset,
             "bytes": location.len,
             "again": is_moved,
             "whole": is_intact,
         }),
         ScannedEntry::Record(record) => match record {
-            VolumeRecord::Promise(promise) => {
-                json!({"entry": "promise", "shard": shard, "epoch": promise.epoch, "boot": promise.boot})
+            VolumeRecord::EpochPromise(promise) => {
+                json!({"entry": "promise", "shard": shard, "epoch": promise.epoch, "boot": promise.boot_count})
             }
-            VolumeRecord::Truncation { from, .. } => {
-                json!({"entry": "truncation", "shard": shard, "from": from})
+            VolumeRecord::Truncation { first_dropped_seq, .. } => {
+                json!({"entry": "truncation", "shard": shard, "from": first_dropped_seq})
             }
-            VolumeRecord::Moved { seq, .. } => json!({"entry": "moved", "shard": shard, "seq": seq}),
-            VolumeRecord::Doubt { from, .. } => json!({"entry": "doubt", "shard": shard, "from": from}),
-            VolumeRecord::Applied { through, .. } => {
-                json!({"entry": "applied", "shard": shard, "seq": through})
+            VolumeRecord::MovedFrame { seq, .. } => json!({"entry": "moved", "shard": shard, "seq": seq}),
+            VolumeRecord::InDoubtStateChange { doubt_start_seq, .. } => {
+                json!({"entry": "doubt", "shard": shard, "from": doubt_start_seq})
+            }
+            VolumeRecord::AppliedSeq { through_seq, .. } => {
+                json!({"entry": "applied", "shard": shard, "seq": through_seq})
             }
         },
     }

@@ -20,16 +20,17 @@ use nix::sys::statvfs::statvfs;
 use nix::unistd::{AccessFlags, access};
 
 pub use meridian_metadata::catalog::Catalog;
-pub use meridian_metadata::{StoreError, StoredGroup};
+pub use meridian_metadata::{StoreError, StoredRaftGroup};
 pub use meridian_node::data_dir::LostSubdirectory;
-pub use meridian_shard::OpenPlan;
+pub use meridian_shard::ShardOpenPlan;
 pub use meridian_storage::index::IndexError;
 pub use meridian_storage::inspect::{
-    FileSummary, LaneContents, SealedFilesReport, StoredIndex, StoredVolume, list_files, scan_file,
+    FileSummary, FinishedFilesReport, InspectedIndex, InspectedVolume, LaneContents, list_file_numbers,
+    scan_file,
 };
 pub use meridian_storage::record::VolumeRecord;
 pub use meridian_storage::{
-    Damage, DamageKind, DiskIdentity, IdentityError, ScannedEntry, ScannedRound, VolumeError,
+    DamageKind, DiskIdentity, IdentityError, ScannedEntry, ScannedRound, VolumeDamage, VolumeError,
 };
 
 /// Maximum number of attempts to read data that a running node may be modifying.
@@ -46,7 +47,7 @@ pub enum InspectError {
     SeveralNodes {
         dir: PathBuf,
         /// Paths of the nodes' directories.
-        nodes: Vec<String>,
+        node_dirs: Vec<String>,
     },
     /// The directory contains unrelated files.
     #[error("{} is not a node's data directory: it has no `volume` subdirectory", .0.display())]
@@ -57,15 +58,15 @@ pub enum InspectError {
          lost its disk, it must rejoin as a new node: give it a new id",
         .0.display()
     )]
-    Empty(PathBuf),
+    EmptyDir(PathBuf),
     /// The volume is missing, and the rest of the data directory cannot be read without it.
-    #[error("{}: {part}", dir.display())]
-    Lost { dir: PathBuf, part: LostSubdirectory },
+    #[error("{}: {subdirectory}", dir.display())]
+    LostSubdirectory { dir: PathBuf, subdirectory: LostSubdirectory },
     #[error("permission denied for {}: run the command as the node's user, or as root", .0.display())]
     PermissionDenied(PathBuf),
     /// The disk identity is unreadable, and nothing else can be read without it.
     #[error("{}: {source}", dir.display())]
-    Identity { dir: PathBuf, source: IdentityError },
+    UnreadableIdentity { dir: PathBuf, source: IdentityError },
     #[error("{}: {source}", path.display())]
     Io { path: PathBuf, source: io::Error },
 }
@@ -90,10 +91,10 @@ pub struct DataDirInspector {
     /// The process that has locked the directory. If set, the data may change while it is read.
     pub lock_holder: Option<String>,
     /// Whether the directory is marked as belonging to a removed node.
-    pub is_removed: bool,
+    pub is_node_removed: bool,
     pub identity: DiskIdentity,
     /// The boot counter: how many times the node has started.
-    pub last_boot: Result<Boot, IdentityError>,
+    pub boot_count: Result<Boot, IdentityError>,
     pub disk_usage: DiskUsage,
     volume: Arc<ReadOnlyDisk>,
     layout: DataDirLayout,
@@ -101,18 +102,18 @@ pub struct DataDirInspector {
 
 /// The result of reading each part of a data directory.
 pub struct DataDirContents {
-    pub index: Result<StoredIndex, IndexError>,
+    pub index: Result<InspectedIndex, IndexError>,
     /// Raft groups that the node had joined but whose data is missing.
-    pub lost_parts: Vec<LostSubdirectory>,
-    /// The stored catalog, or `None` if there is none. Startup creates a missing catalog, unless `lost_parts` lists the
+    pub lost_subdirectories: Vec<LostSubdirectory>,
+    /// The stored catalog, or `None` if there is none. Startup creates a missing catalog, unless `lost_subdirectories` lists the
     /// catalog as lost.
-    pub catalog: Result<Option<StoredGroup<Catalog>>, StoreError>,
-    /// The stored placement, or `None` if there is none. Startup creates a missing placement store, unless `lost_parts`
+    pub catalog: Result<Option<StoredRaftGroup<Catalog>>, StoreError>,
+    /// The stored placement, or `None` if there is none. Startup creates a missing placement store, unless `lost_subdirectories`
     /// lists that store as lost.
-    pub placement: Result<Option<StoredGroup<Placement>>, StoreError>,
-    pub volume: Result<StoredVolume, VolumeError>,
+    pub placement: Result<Option<StoredRaftGroup<Placement>>, StoreError>,
+    pub volume: Result<InspectedVolume, VolumeError>,
     /// The state in which startup would open each shard.
-    pub open_plans: BTreeMap<ShardId, OpenPlan>,
+    pub shard_startup_states: BTreeMap<ShardId, ShardOpenPlan>,
 }
 
 impl DataDirInspector {
@@ -127,22 +128,22 @@ impl DataDirInspector {
         if !root.is_dir() {
             return Err(permission_error(root).unwrap_or_else(|| InspectError::NotFound(root.to_owned())));
         }
-        if !layout.volume.is_dir() {
+        if !layout.volume_dir.is_dir() {
             return Err(permission_error(root).unwrap_or_else(|| diagnose_non_data_dir(root)));
         }
         let disk_usage = DiskUsage::measure(&layout)?;
-        let volume = ReadOnlyDisk::open(&layout.volume).map_err(to_io_error)?;
+        let volume = ReadOnlyDisk::open(&layout.volume_dir).map_err(to_io_error)?;
         let identity = match DiskIdentity::read(&volume) {
             Ok(identity) => identity,
             Err(IdentityError::NotFormatted) => return Err(missing_volume_error(root)),
-            Err(source) => return Err(InspectError::Identity { dir: root.to_owned(), source }),
+            Err(source) => return Err(InspectError::UnreadableIdentity { dir: root.to_owned(), source }),
         };
         Ok(Self {
             root: root.to_owned(),
             lock_holder: find_lock_holder(root)?,
-            is_removed: data_dir::has_removed_marker(root),
+            is_node_removed: data_dir::has_removed_marker(root),
             identity,
-            last_boot: DiskIdentity::last_boot(&volume),
+            boot_count: DiskIdentity::last_boot_count(&volume),
             disk_usage,
             volume: Arc::new(volume),
             layout,
@@ -155,8 +156,8 @@ impl DataDirInspector {
     }
 
     /// Reads the stored catalog.
-    pub fn catalog(&self) -> Result<Option<StoredGroup<Catalog>>, StoreError> {
-        self.read_raft_group(&self.layout.catalog)
+    pub fn catalog(&self) -> Result<Option<StoredRaftGroup<Catalog>>, StoreError> {
+        self.read_raft_group(&self.layout.catalog_dir)
     }
 
     /// Reads the whole directory. `on_progress` receives the number of volume bytes read since its previous call.
@@ -165,39 +166,45 @@ impl DataDirInspector {
     /// The directory or its lock cannot be checked.
     pub fn read_contents(&mut self, on_progress: &dyn Fn(u64)) -> Result<DataDirContents, InspectError> {
         // Read the index before the volume. Otherwise the index could refer to writes made after the volume was read.
-        let index = self.read_with_retry(|| StoredIndex::read(&self.layout.index), Result::is_ok);
+        let index = self.read_with_retry(|| InspectedIndex::read(&self.layout.index_dir), Result::is_ok);
         let catalog = self.catalog();
-        let lost_parts = self.lost_raft_groups(&catalog)?;
-        let local_region = catalog
-            .as_ref()
-            .ok()
-            .and_then(|catalog| local_origin(&catalog.as_ref()?.state_machine, &self.identity));
+        let lost_subdirectories = self.lost_raft_groups(&catalog)?;
+        let local_region = catalog.as_ref().ok().and_then(|catalog| {
+            local_origin_and_shard_count(&catalog.as_ref()?.state_machine, &self.identity)
+        });
         let incarnation = local_region.map_or(Incarnation(1), |(origin, _)| origin.incarnation);
         let placement = self.read_raft_group(&self.layout.placement_dir(incarnation));
         // If the index is unusable, substitute an empty one so that the whole volume is read. A node does the same at
         // startup after its damaged index is removed.
-        let empty_index = StoredIndex::default();
+        let empty_index = InspectedIndex::default();
         let stored_index = index.as_ref().unwrap_or(&empty_index);
         let volume = self.read_with_retry(
-            || StoredVolume::read(&self.volume, stored_index, on_progress),
-            |volume| volume.as_ref().is_ok_and(|volume| !is_damaged_at_end(volume)),
+            || InspectedVolume::read(&self.volume, stored_index, on_progress),
+            |volume| volume.as_ref().is_ok_and(|volume| !is_last_file_damaged(volume)),
         );
         let shard_open_plans = volume
             .as_ref()
-            .map(|volume| plan_shard_opens(volume, stored_index, local_region))
+            .map(|volume| compute_shard_startup_states(volume, stored_index, local_region))
             .unwrap_or_default();
         // Check the lock again, because the node may have started during the read.
         self.lock_holder = self.lock_holder.take().or(find_lock_holder(&self.root)?);
-        Ok(DataDirContents { index, lost_parts, catalog, placement, volume, open_plans: shard_open_plans })
+        Ok(DataDirContents {
+            index,
+            lost_subdirectories,
+            catalog,
+            placement,
+            volume,
+            shard_startup_states: shard_open_plans,
+        })
     }
 
     fn lost_raft_groups(
         &self,
-        catalog: &Result<Option<StoredGroup<Catalog>>, StoreError>,
+        catalog: &Result<Option<StoredRaftGroup<Catalog>>, StoreError>,
     ) -> Result<Vec<LostSubdirectory>, InspectError> {
         let to_io_error = |source| InspectError::Io { path: self.root.clone(), source };
         let mut lost_group_dirs =
-            data_dir::lost_raft_groups(&self.root, &*self.volume).map_err(to_io_error)?;
+            data_dir::lost_raft_group_dirs(&self.root, &*self.volume).map_err(to_io_error)?;
         // An empty catalog counts as lost if the node has joined a cluster. An earlier start may have created the
         // empty catalog after the real one went missing.
         let is_catalog_empty = catalog.as_ref().is_ok_and(|stored_catalog| {
@@ -205,15 +212,15 @@ impl DataDirInspector {
         });
         if is_catalog_empty
             && !lost_group_dirs.contains(&LostSubdirectory::Catalog)
-            && data_dir::has_joined(&*self.volume).map_err(to_io_error)?
+            && data_dir::has_joined_cluster(&*self.volume).map_err(to_io_error)?
         {
             lost_group_dirs.push(LostSubdirectory::Catalog);
         }
         Ok(lost_group_dirs)
     }
 
-    fn read_raft_group<M: StateMachine>(&self, dir: &Path) -> Result<Option<StoredGroup<M>>, StoreError> {
-        let read_group = || StoredGroup::read(dir, self.identity.node, self.identity.disk);
+    fn read_raft_group<M: StateMachine>(&self, dir: &Path) -> Result<Option<StoredRaftGroup<M>>, StoreError> {
+        let read_group = || StoredRaftGroup::read(dir, self.identity.node, self.identity.disk);
         self.read_with_retry(read_group, Result::is_ok)
     }
 
@@ -251,17 +258,17 @@ impl DiskUsage {
     fn measure(layout: &DataDirLayout) -> Result<Self, InspectError> {
         let to_io_error = |source| InspectError::Io { path: layout.root.clone(), source };
         let fs_stats = statvfs(&layout.root).map_err(|error| to_io_error(error.into()))?;
-        let mut raft_log_bytes = total_bytes(&layout.catalog)?;
+        let mut raft_log_bytes = total_size_on_disk(&layout.catalog_dir)?;
         for entry in std::fs::read_dir(&layout.root).map_err(to_io_error)? {
             let entry = entry.map_err(to_io_error)?;
             // Each incarnation of the region has its own placement directory.
             if entry.file_name().to_string_lossy().starts_with("placement") {
-                raft_log_bytes += total_bytes(&entry.path())?;
+                raft_log_bytes += total_size_on_disk(&entry.path())?;
             }
         }
         Ok(Self {
-            volume_bytes: total_bytes(&layout.volume)?,
-            index_bytes: total_bytes(&layout.index)?,
+            volume_bytes: total_size_on_disk(&layout.volume_dir)?,
+            index_bytes: total_size_on_disk(&layout.index_dir)?,
             raft_log_bytes,
             free_bytes: fs_stats.blocks_available().saturating_mul(fs_stats.fragment_size()),
             capacity_bytes: fs_stats.blocks().saturating_mul(fs_stats.fragment_size()),
@@ -270,7 +277,7 @@ impl DiskUsage {
 }
 
 /// Total size of the files under `path`, or 0 if it does not exist.
-fn total_bytes(path: &Path) -> Result<u64, InspectError> {
+fn total_size_on_disk(path: &Path) -> Result<u64, InspectError> {
     let Ok(metadata) = path.symlink_metadata() else { return Ok(0) };
     if let Some(error) = permission_error(path) {
         return Err(error);
@@ -281,7 +288,7 @@ fn total_bytes(path: &Path) -> Result<u64, InspectError> {
     let to_io_error = |source| InspectError::Io { path: path.to_owned(), source };
     let mut size_bytes = 0;
     for entry in std::fs::read_dir(path).map_err(to_io_error)? {
-        size_bytes += total_bytes(&entry.map_err(to_io_error)?.path())?;
+        size_bytes += total_size_on_disk(&entry.map_err(to_io_error)?.path())?;
     }
     Ok(size_bytes)
 }
@@ -301,15 +308,15 @@ fn diagnose_non_data_dir(root: &Path) -> InspectError {
         .flatten()
         .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
         .collect();
-    let mut nodes: Vec<String> = entry_names
+    let mut node_dirs: Vec<String> = entry_names
         .iter()
         .map(|name| root.join(name))
         .filter(|dir| dir.is_dir() && data_dir::is_node_dir(dir))
         .map(|dir| dir.display().to_string())
         .collect();
-    nodes.sort();
-    if !nodes.is_empty() {
-        return InspectError::SeveralNodes { dir: root.to_owned(), nodes };
+    node_dirs.sort();
+    if !node_dirs.is_empty() {
+        return InspectError::SeveralNodes { dir: root.to_owned(), node_dirs };
     }
     // A new file system contains only `lost+found`.
     let is_empty = entry_names.iter().all(|name| name == "lost+found");
@@ -323,15 +330,15 @@ fn diagnose_non_data_dir(root: &Path) -> InspectError {
 fn missing_volume_error(root: &Path) -> InspectError {
     let dir = root.to_owned();
     match data_dir::non_volume_subdirs(root) {
-        Ok(parts) if parts.is_empty() => InspectError::Empty(dir),
-        Ok(_) => InspectError::Lost { dir, part: LostSubdirectory::Volume },
+        Ok(parts) if parts.is_empty() => InspectError::EmptyDir(dir),
+        Ok(_) => InspectError::LostSubdirectory { dir, subdirectory: LostSubdirectory::Volume },
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => InspectError::PermissionDenied(dir),
         Err(source) => InspectError::Io { path: dir, source },
     }
 }
 
 fn find_lock_holder(root: &Path) -> Result<Option<String>, InspectError> {
-    data_dir::lock_holder(root).map_err(|error| match error {
+    data_dir::describe_data_dir_lock_holder(root).map_err(|error| match error {
         LockError::Io { dir, source } if source.kind() == io::ErrorKind::PermissionDenied => {
             InspectError::PermissionDenied(dir)
         }
@@ -340,44 +347,45 @@ fn find_lock_holder(root: &Path) -> Result<Option<String>, InspectError> {
 }
 
 /// Whether the last file is damaged. On a running node, this may just be a write in progress.
-fn is_damaged_at_end(volume: &StoredVolume) -> bool {
-    let last_file_number = volume.contents.files.last().map(|file| file.number);
-    volume.full_recovery.damage.iter().any(|damage| Some(damage.file) == last_file_number)
+fn is_last_file_damaged(volume: &InspectedVolume) -> bool {
+    let last_file_number = volume.contents.files.last().map(|file| file.file_number);
+    volume.full_recovery_result.damage.iter().any(|damage| Some(damage.file_number) == last_file_number)
 }
 
 /// The current origin and shard count of the node's region.
-fn local_origin(catalog: &Catalog, identity: &DiskIdentity) -> Option<(Origin, u16)> {
+fn local_origin_and_shard_count(catalog: &Catalog, identity: &DiskIdentity) -> Option<(Origin, u16)> {
     let region = catalog.region(catalog.node(identity.node)?.region)?;
     Some((region.origin(), region.shard_count))
 }
 
 /// Computes how a starting node would open each shard. Covers the shards of `local_region` and every shard found in the
 /// volume or the index.
-fn plan_shard_opens(
-    volume: &StoredVolume,
-    index: &StoredIndex,
+fn compute_shard_startup_states(
+    volume: &InspectedVolume,
+    index: &InspectedIndex,
     local_region: Option<(Origin, u16)>,
-) -> BTreeMap<ShardId, OpenPlan> {
-    let recovery = &volume.startup_recovery;
+) -> BTreeMap<ShardId, ShardOpenPlan> {
+    let recovery = &volume.startup_recovery_result;
     let local_shards = local_region.into_iter().flat_map(|(origin, shards)| {
         (0..shards).map(move |shard_no| ShardId { origin, no: ShardNo(shard_no) })
     });
     let shards: BTreeSet<ShardId> = local_shards
         .chain(recovery.shards.keys().copied())
-        .chain(index.applied_marks.keys().copied())
-        .chain(recovery.promises.keys().copied())
+        .chain(index.last_applied_frames.keys().copied())
+        .chain(recovery.epoch_promises.keys().copied())
         .collect();
     let plan_shard_open = |shard: ShardId| {
-        let applied_seq = index.applied_marks.get(&shard).map_or(Seq::ZERO, |mark| mark.seq);
-        let promised_epoch = recovery.promises.get(&shard).map(|promise| promise.epoch).unwrap_or_default();
+        let applied_seq = index.last_applied_frames.get(&shard).map_or(Seq::ZERO, |mark| mark.seq);
+        let promised_epoch =
+            recovery.epoch_promises.get(&shard).map(|promise| promise.epoch).unwrap_or_default();
         let is_past_incarnation = local_region
-            .is_some_and(|(origin, _)| OpenPlan::is_past_incarnation(shard, origin, promised_epoch));
+            .is_some_and(|(origin, _)| ShardOpenPlan::is_past_incarnation(shard, origin, promised_epoch));
         (
             shard,
-            OpenPlan::new(
+            ShardOpenPlan::new(
                 recovery.shards.get(&shard),
                 applied_seq,
-                recovery.has_hidden_entries,
+                recovery.has_unidentified_damage,
                 is_past_incarnation,
             ),
         )

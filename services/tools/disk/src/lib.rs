@@ -14,13 +14,13 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use meridian_node::config::NodeConfig;
-use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::output;
 use meridian_terminal::read_progress::ReadProgress;
 
 use self::entries::EntryFilter;
 use self::inspect::{
-    DataDirContents, DataDirInspector, IdentityError, InspectError, SealedFilesReport, VolumeError,
+    DataDirContents, DataDirInspector, FinishedFilesReport, IdentityError, InspectError, VolumeError,
 };
 use self::names::RegionAndStreamNames;
 
@@ -29,15 +29,15 @@ use self::names::RegionAndStreamNames;
 pub enum Command {
     /// Show the files, shards and lanes on a node's disk. Options select individual rounds (group commits) and frames.
     /// Read-only; the node does not have to be running.
-    Inspect(Inspect),
+    Inspect(InspectArgs),
     /// Check a node's disk for damage. Reports whether the node can start, which data needs repair from other replicas,
     /// and what to do. Read-only; if the node is running, only completed writes are checked.
-    Check(Check),
+    Check(CheckArgs),
 }
 
 /// Arguments for `disk inspect`.
 #[derive(Debug, Args)]
-pub struct Inspect {
+pub struct InspectArgs {
     #[command(flatten)]
     dir: DataDirArgs,
     #[command(flatten)]
@@ -49,7 +49,7 @@ pub struct Inspect {
 
 /// Arguments for `disk check`.
 #[derive(Debug, Args)]
-pub struct Check {
+pub struct CheckArgs {
     #[command(flatten)]
     dir: DataDirArgs,
     /// Print JSON.
@@ -70,11 +70,11 @@ struct DataDirArgs {
 
 impl DataDirArgs {
     /// Opens the data directory. Also returns the configuration, if one was used to locate it.
-    fn open(&self) -> Result<(DataDirInspector, Option<NodeConfig>), Failure> {
+    fn open(&self) -> Result<(DataDirInspector, Option<NodeConfig>), CommandFailure> {
         let config = match &self.data {
             Some(_) => None,
             None => Some(NodeConfig::load(&self.config).map_err(|error| {
-                Failure::bad_input(format!(
+                CommandFailure::bad_input(format!(
                     "{error}\nuse --data DIR to read a data directory without a configuration file"
                 ))
             })?),
@@ -84,31 +84,33 @@ impl DataDirArgs {
     }
 }
 
-impl From<InspectError> for Failure {
+impl From<InspectError> for CommandFailure {
     fn from(error: InspectError) -> Self {
         let is_damage = matches!(
             error,
-            InspectError::Identity {
-                source: IdentityError::Damaged(_) | IdentityError::Missing(_) | IdentityError::Io { .. },
+            InspectError::UnreadableIdentity {
+                source: IdentityError::DamagedFile(_)
+                    | IdentityError::MissingFile(_)
+                    | IdentityError::Io { .. },
                 ..
-            } | InspectError::Lost { .. }
+            } | InspectError::LostSubdirectory { .. }
                 | InspectError::Io { .. }
         );
         Self {
-            exit_code: if is_damage { Exit::CheckFailed } else { Exit::BadInput },
+            exit_code: if is_damage { CommandExitCode::CheckFailed } else { CommandExitCode::BadInput },
             message: error.to_string(),
         }
     }
 }
 
-pub fn run(command: &Command) -> Outcome {
+pub fn run(command: &Command) -> CommandOutcome {
     match command {
         Command::Inspect(args) => inspect(args),
         Command::Check(args) => run_check(args),
     }
 }
 
-fn inspect(args: &Inspect) -> Outcome {
+fn inspect(args: &InspectArgs) -> CommandOutcome {
     let (mut data_dir, config) = args.dir.open()?;
     if let Some(holder) = &data_dir.lock_holder {
         eprintln!("the node is running ({holder}), so the data on the disk may change during this command");
@@ -120,22 +122,22 @@ fn inspect(args: &Inspect) -> Outcome {
     let contents = read_contents(&mut data_dir)?;
     let names = RegionAndStreamNames::new(&contents.catalog, config.as_ref());
     if args.json {
-        output::print_json(&overview::to_json(&data_dir, &contents, &names))?;
+        output::print_json(&overview::overview_to_json(&data_dir, &contents, &names))?;
     } else {
-        output::print_text(overview::render(&data_dir, &contents, &names).print_text())?;
+        output::print_text(overview::render_overview(&data_dir, &contents, &names).as_str())?;
     }
     // Only a volume error fails the command, because errors in the index and Raft logs are already shown in the
     // output.
-    contents.volume.map(|_| Exit::Ok).map_err(|error| {
+    contents.volume.map(|_| CommandExitCode::Ok).map_err(|error| {
         let advice = match data_dir.lock_holder {
             Some(_) => ". The running node may have just deleted the file; try again, or stop the node first",
             None => "",
         };
-        Failure { exit_code: Exit::CheckFailed, message: format!("{error}{advice}") }
+        CommandFailure { exit_code: CommandExitCode::CheckFailed, message: format!("{error}{advice}") }
     })
 }
 
-fn run_check(args: &Check) -> Outcome {
+fn run_check(args: &CheckArgs) -> CommandOutcome {
     let (mut data_dir, config) = args.dir.open()?;
     let contents = if data_dir.lock_holder.is_none() { Some(read_contents(&mut data_dir)?) } else { None };
     // Check the lock again, because the node may have started during the read, and a write in progress would look like
@@ -143,30 +145,32 @@ fn run_check(args: &Check) -> Outcome {
     let report = match (contents, &data_dir.lock_holder) {
         (Some(contents), None) => {
             let names = RegionAndStreamNames::new(&contents.catalog, config.as_ref());
-            diagnosis::diagnose(&data_dir, &contents, config.as_ref(), &names)
+            diagnosis::diagnose_data_dir(&data_dir, &contents, config.as_ref(), &names)
         }
         _ => diagnosis::diagnose_running_node(&data_dir, &read_sealed_files(&data_dir), config.as_ref()),
     };
     if args.json {
         output::print_json(&report)?;
     } else {
-        output::print_text(report.render().print_text())?;
+        output::print_text(report.render().as_str())?;
     }
-    Ok(if report.is_healthy() { Exit::Ok } else { Exit::CheckFailed })
+    Ok(if report.is_healthy() { CommandExitCode::Ok } else { CommandExitCode::CheckFailed })
 }
 
-fn read_contents(data_dir: &mut DataDirInspector) -> Result<DataDirContents, Failure> {
-    Ok(with_progress(data_dir.disk_usage.volume_bytes, |on_progress| data_dir.read_contents(on_progress))?)
+fn read_contents(data_dir: &mut DataDirInspector) -> Result<DataDirContents, CommandFailure> {
+    Ok(read_with_progress(data_dir.disk_usage.volume_bytes, |on_progress| {
+        data_dir.read_contents(on_progress)
+    })?)
 }
 
-fn read_sealed_files(data_dir: &DataDirInspector) -> Result<SealedFilesReport, VolumeError> {
-    with_progress(data_dir.disk_usage.volume_bytes, |on_progress| {
-        SealedFilesReport::read(data_dir.volume(), on_progress)
+fn read_sealed_files(data_dir: &DataDirInspector) -> Result<FinishedFilesReport, VolumeError> {
+    read_with_progress(data_dir.disk_usage.volume_bytes, |on_progress| {
+        FinishedFilesReport::read(data_dir.volume(), on_progress)
     })
 }
 
 /// Runs `read` while showing its progress towards `total_bytes`.
-fn with_progress<T>(total_bytes: u64, read: impl FnOnce(&dyn Fn(u64)) -> T) -> T {
+fn read_with_progress<T>(total_bytes: u64, read: impl FnOnce(&dyn Fn(u64)) -> T) -> T {
     let (progress, bytes_read) = (ReadProgress::new(), Cell::new(0));
     let result = read(&|read| {
         bytes_read.set(bytes_read.get() + read);

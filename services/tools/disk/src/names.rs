@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 
 use meridian_node::config::NodeConfig;
-use meridian_terminal::exit::Failure;
+use meridian_terminal::exit::CommandFailure;
 use meridian_terminal::suggest;
 use meridian_types::{Incarnation, Origin, RegionId, ShardId, StreamId, writer_name};
 
-use crate::inspect::{Catalog, StoreError, StoredGroup, region_names, stream_names};
+use crate::inspect::{Catalog, StoreError, StoredRaftGroup, region_names, stream_names};
 
 /// Region and stream names found on a node's disk.
 #[derive(Debug, Default)]
@@ -21,7 +21,7 @@ pub struct RegionAndStreamNames {
 impl RegionAndStreamNames {
     /// Collects region and stream names. Names in the catalog take precedence over those in the configuration.
     pub fn new(
-        catalog: &Result<Option<StoredGroup<Catalog>>, StoreError>,
+        catalog: &Result<Option<StoredRaftGroup<Catalog>>, StoreError>,
         config: Option<&NodeConfig>,
     ) -> Self {
         let configured_regions = config.iter().flat_map(|config| &config.cluster.regions);
@@ -58,12 +58,12 @@ impl RegionAndStreamNames {
     }
 
     /// Parses a shard in display form (`us/3`) or log form (`r1.1/3`).
-    pub fn parse_shard(&self, text: &str) -> Result<ShardId, Failure> {
+    pub fn parse_shard(&self, text: &str) -> Result<ShardId, CommandFailure> {
         if let Ok(shard) = text.parse() {
             return Ok(shard);
         }
         let invalid_shard_error = || {
-            Failure::bad_input(format!(
+            CommandFailure::bad_input(format!(
                 "invalid shard {text:?}: expected ORIGIN/NUMBER, such as us/3 or r1.1/3"
             ))
         };
@@ -75,7 +75,7 @@ impl RegionAndStreamNames {
         });
         match origins.find(|candidate| self.format_origin(*candidate) == origin) {
             Some(origin) => Ok(ShardId { origin, no: shard_no }),
-            None if self.regions.is_empty() => Err(Failure::bad_input(format!(
+            None if self.regions.is_empty() => Err(CommandFailure::bad_input(format!(
                 "cannot find the id of region {origin:?} on this disk; specify the shard as the logs do, \
                  such as r1.1/{shard_no}"
             ))),

@@ -8,26 +8,26 @@ use std::collections::HashSet;
 
 use bytes::Bytes;
 use meridian_batch::{
-    BatchBuilder, BatchError, BatchView, Codec, Limits, Record, accept_non_transactional,
-    decode_foreign_batch, layout, rewrite_producer,
+    BatchBuilder, BatchError, BatchLimits, BatchView, Codec, Record, decode_kafka_broker_batch, layout,
+    rewrite_batch_producer, validate_and_fix_non_transactional,
 };
 use meridian_types::ProducerId;
 use meridian_types::limits::EVENT_BYTES;
 
-use crate::offset_map::{KafkaOffset, OffsetRun};
+use crate::offset_map::{KafkaOffset, KafkaOffsetRun};
 
 /// Consecutive batches smaller than this are merged.
-const SMALL_BATCH_BYTES: usize = 4 * 1024;
+const MERGE_BATCHES_BELOW_BYTES: usize = 4 * 1024;
 /// Size limit of a re-encoded batch. With `MAX_REBUILT_BATCH_EVENTS`, this limit ensures that the Kafka offsets of one
 /// publish request fit in one entry of the import journal.
 const MAX_REBUILT_BATCH_BYTES: usize = 256 * 1024;
 const MAX_REBUILT_BATCH_EVENTS: u32 = 4000;
 /// Lenient limits for decoding Kafka's batches. Events over Meridian's limits are detected when they are re-encoded.
-const DECODE_LIMITS: Limits = Limits {
-    uncompressed_bytes: 256 * 1024 * 1024,
-    event_bytes: usize::MAX,
+const DECODE_LIMITS: BatchLimits = BatchLimits {
+    max_uncompressed_bytes: 256 * 1024 * 1024,
+    max_event_bytes: usize::MAX,
     max_headers_per_event: 1 << 20,
-    ..Limits::DEFAULT
+    ..BatchLimits::DEFAULT
 };
 
 /// The data that a broker returned for one partition.
@@ -46,7 +46,7 @@ pub(crate) struct ConvertedBatch {
     pub event_count: u32,
     /// The Kafka offsets of the batch's events, as runs of consecutive offsets. Event indexes in the runs are relative
     /// to the start of the batch.
-    pub offset_runs: Vec<OffsetRun>,
+    pub offset_runs: Vec<KafkaOffsetRun>,
 }
 
 /// The result of converting one fetch.
@@ -64,8 +64,8 @@ pub(crate) struct ConvertedFetch {
 /// The reason why a record or batch cannot be copied.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum ConvertError {
-    TooLarge { bytes: usize, headers: usize },
-    OldFormat,
+    EventTooLarge { event_bytes: usize, header_count: usize },
+    OldMessageFormat,
     Damaged(BatchError),
 }
 
@@ -83,11 +83,11 @@ pub(crate) fn convert_fetched_records(
     max_event_bytes: usize,
     skip_oversized: bool,
 ) -> ConvertedFetch {
-    let (output, limits) = (
+    let (output, stream_limits) = (
         ConvertedFetch { next_offset: start_offset, ..ConvertedFetch::default() },
-        Limits { event_bytes: max_event_bytes, ..Limits::DEFAULT },
+        BatchLimits { max_event_bytes, ..BatchLimits::DEFAULT },
     );
-    let mut converter = FetchConverter { output, open_batch: None, limits, skip_oversized };
+    let mut converter = FetchConverter { output, open_batch: None, stream_limits, skip_oversized };
     let convert_error = converter.convert_all(fetched).err();
     match converter.finish_open_batch() {
         Ok(()) => ConvertedFetch { error: convert_error, ..converter.output },
@@ -102,9 +102,9 @@ pub(crate) fn convert_fetched_records(
 struct FetchConverter {
     output: ConvertedFetch,
     /// The batch that is being re-encoded, and the Kafka offsets of its events.
-    open_batch: Option<(BatchBuilder, Vec<OffsetRun>)>,
+    open_batch: Option<(BatchBuilder, Vec<KafkaOffsetRun>)>,
     /// The destination stream's limits.
-    limits: Limits,
+    stream_limits: BatchLimits,
     skip_oversized: bool,
 }
 
@@ -117,8 +117,8 @@ impl FetchConverter {
         let mut aborted_producers = HashSet::new();
         while let Some(length) = first_batch_len(&records) {
             let batch = records.split_to(length);
-            if batch.get(layout::MAGIC).is_some_and(|magic| *magic < layout::MAGIC_V2) {
-                return Err(ConvertError::OldFormat);
+            if batch.get(layout::MAGIC_POSITION).is_some_and(|magic| *magic < layout::MAGIC_V2) {
+                return Err(ConvertError::OldMessageFormat);
             }
             let batch_view = BatchView::new(&batch)?;
             let first_offset = KafkaOffset(batch_view.base_offset().0);
@@ -136,12 +136,12 @@ impl FetchConverter {
             } else if !is_aborted && end_offset > self.output.next_offset && batch_view.records_count() > 0 {
                 let can_merge = self.open_batch.is_some()
                     || first_batch_len(&records)
-                        .is_some_and(|next_batch_len| next_batch_len < SMALL_BATCH_BYTES);
-                let can_reuse =
-                    first_offset >= self.output.next_offset && !(length < SMALL_BATCH_BYTES && can_merge);
+                        .is_some_and(|next_batch_len| next_batch_len < MERGE_BATCHES_BELOW_BYTES);
+                let can_reuse = first_offset >= self.output.next_offset
+                    && !(length < MERGE_BATCHES_BELOW_BYTES && can_merge);
                 if !(can_reuse && self.try_reuse_batch(&batch, first_offset)?) {
                     let codec = batch_view.codec().unwrap_or_default();
-                    decode_foreign_batch(&batch, &DECODE_LIMITS)?
+                    decode_kafka_broker_batch(&batch, &DECODE_LIMITS)?
                         .iter()
                         .try_for_each(|record| self.push_record(record, codec))?;
                 }
@@ -154,16 +154,16 @@ impl FetchConverter {
     /// Adds a Kafka batch to the output without re-encoding its records. Returns `false`, and adds nothing, if Meridian
     /// would reject the batch in that form.
     fn try_reuse_batch(&mut self, batch: &[u8], first_offset: KafkaOffset) -> Result<bool, BatchError> {
-        let Ok((batch, info)) =
-            rewrite_producer(batch, None).and_then(|batch| accept_non_transactional(batch, &self.limits))
+        let Ok((batch, info)) = rewrite_batch_producer(batch, None)
+            .and_then(|batch| validate_and_fix_non_transactional(batch, &self.stream_limits))
         else {
             return Ok(false);
         };
         self.finish_open_batch()?;
         self.output.batches.push(ConvertedBatch {
             batch,
-            event_count: info.events,
-            offset_runs: vec![OffsetRun(0, first_offset)],
+            event_count: info.event_count,
+            offset_runs: vec![KafkaOffsetRun(0, first_offset)],
         });
         Ok(true)
     }
@@ -173,21 +173,23 @@ impl FetchConverter {
         if offset < self.output.next_offset {
             return Ok(());
         }
-        let (bytes, headers) = (event.payload_bytes(), event.headers.len());
-        if bytes > self.limits.event_bytes || headers > self.limits.max_headers_per_event {
+        let (event_bytes, header_count) = (event.payload_bytes(), event.headers.len());
+        if event_bytes > self.stream_limits.max_event_bytes
+            || header_count > self.stream_limits.max_headers_per_event
+        {
             if !self.skip_oversized {
                 self.output.next_offset = offset;
-                return Err(ConvertError::TooLarge { bytes, headers });
+                return Err(ConvertError::EventTooLarge { event_bytes, header_count });
             }
             self.output.skipped_offsets.push(offset);
         } else {
-            if bytes > EVENT_BYTES {
+            if event_bytes > EVENT_BYTES {
                 // Finish the open batch first, because a large event may need a batch of its own.
                 self.finish_open_batch()?;
             }
-            let new_open_batch = || (BatchBuilder::new(codec).with_limits(self.limits), Vec::new());
+            let new_open_batch = || (BatchBuilder::new(codec).with_limits(self.stream_limits), Vec::new());
             let (builder, offset_runs) = self.open_batch.get_or_insert_with(new_open_batch);
-            OffsetRun(builder.event_count().into(), offset).append_to(offset_runs);
+            KafkaOffsetRun(builder.event_count().into(), offset).append_to(offset_runs);
             builder.push(event)?;
             if builder.uncompressed_bytes() >= MAX_REBUILT_BATCH_BYTES
                 || builder.event_count() >= MAX_REBUILT_BATCH_EVENTS
@@ -210,8 +212,8 @@ impl FetchConverter {
 
 /// Returns the length of the first batch, or `None` if it is incomplete.
 fn first_batch_len(records: &[u8]) -> Option<usize> {
-    let declared_len = u32::from_be_bytes(*records.get(layout::BATCH_LENGTH_OFFSET..)?.first_chunk()?);
-    Some(layout::LEADER_EPOCH + declared_len as usize).filter(|length| *length <= records.len())
+    let declared_len = u32::from_be_bytes(*records.get(layout::BATCH_LENGTH_POSITION..)?.first_chunk()?);
+    Some(layout::LEADER_EPOCH_POSITION + declared_len as usize).filter(|length| *length <= records.len())
 }
 
 #[cfg(test)]

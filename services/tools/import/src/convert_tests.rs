@@ -2,7 +2,7 @@
 
 use bytes::BytesMut;
 use kafka_protocol::records::{self, Compression, RecordBatchEncoder, RecordEncodeOptions, TimestampType};
-use meridian_batch::{Event, HEADER_BYTES, Header, decode};
+use meridian_batch::{Event, HEADER_BYTES, Header, decode_batch};
 use meridian_types::Timestamp;
 use meridian_types::limits::LARGE_EVENT_BYTES;
 
@@ -64,10 +64,9 @@ fn convert_batches(batches: &[Vec<u8>], start_offset: u64) -> ConvertedFetch {
 }
 
 fn decoded_events(conversion: &ConvertedFetch) -> Vec<Event> {
-    let records = conversion
-        .batches
-        .iter()
-        .flat_map(|converted| decode(converted.batch.clone(), &Limits::FOR_STORED_BATCHES).unwrap());
+    let records = conversion.batches.iter().flat_map(|converted| {
+        decode_batch(converted.batch.clone(), &BatchLimits::FOR_STORED_BATCHES).unwrap()
+    });
     records.map(|record| record.event).collect()
 }
 
@@ -151,10 +150,10 @@ fn preserves_tombstones_duplicate_headers_and_append_times() {
     let mut builder = BatchBuilder::new(Codec::None);
     builder.push(&event).unwrap();
     let mut append_time_batch = builder.build().unwrap().to_vec();
-    append_time_batch[layout::ATTRIBUTES + 1] |= layout::LOG_APPEND_TIME_FLAG as u8;
+    append_time_batch[layout::ATTRIBUTES_POSITION + 1] |= layout::LOG_APPEND_TIME_FLAG as u8;
     append_time_batch[layout::MAX_TIMESTAMP_POSITION + 7] = 99;
-    let crc = crc32c::crc32c(&append_time_batch[layout::ATTRIBUTES..]);
-    append_time_batch[layout::CRC..layout::ATTRIBUTES].copy_from_slice(&crc.to_be_bytes());
+    let crc = crc32c::crc32c(&append_time_batch[layout::ATTRIBUTES_POSITION..]);
+    append_time_batch[layout::CRC_POSITION..layout::ATTRIBUTES_POSITION].copy_from_slice(&crc.to_be_bytes());
     assert_eq!(
         decoded_events(&convert_batches(&[append_time_batch], 0)),
         [Event { timestamp: Timestamp(99), ..event }]
@@ -176,7 +175,7 @@ fn stops_at_or_skips_oversized_event() {
     );
     assert_eq!(
         conversion_without_skip.error,
-        Some(ConvertError::TooLarge { bytes: (1 << 20) + 1, headers: 0 })
+        Some(ConvertError::EventTooLarge { event_bytes: (1 << 20) + 1, header_count: 0 })
     );
     let conversion_with_skip = convert_fetched_records(
         FetchedRecords { records: kafka_batches.concat().into(), aborted_transactions: Vec::new() },
@@ -208,19 +207,23 @@ fn copies_large_events_within_raised_limit() {
     let fetched = FetchedRecords { records: kafka_batches.concat().into(), aborted_transactions: Vec::new() };
     let conversion = convert_fetched_records(fetched, KafkaOffset(0), LARGE_EVENT_BYTES, false);
     assert_eq!(checked_kafka_offsets(&conversion), [0, 1, 3]);
-    assert_eq!(conversion.error, Some(ConvertError::TooLarge { bytes: LARGE_EVENT_BYTES + 1, headers: 0 }));
+    assert_eq!(
+        conversion.error,
+        Some(ConvertError::EventTooLarge { event_bytes: LARGE_EVENT_BYTES + 1, header_count: 0 })
+    );
 }
 
 #[test]
 fn stops_at_damaged_or_old_format_batch() {
-    for (index, byte) in [(HEADER_BYTES + 6, b'x'), (layout::MAGIC, 1)] {
+    for (index, byte) in [(HEADER_BYTES + 6, b'x'), (layout::MAGIC_POSITION, 1)] {
         let mut corrupt_batch = plain_batch(&[1]);
         corrupt_batch[index] = byte;
         let conversion = convert_batches(&[plain_batch(&[0]), corrupt_batch], 0);
         assert_eq!((checked_kafka_offsets(&conversion), conversion.next_offset), (vec![0], KafkaOffset(1)));
         assert!(matches!(
             (byte, conversion.error),
-            (1, Some(ConvertError::OldFormat)) | (b'x', Some(ConvertError::Damaged(BatchError::Crc { .. })))
+            (1, Some(ConvertError::OldMessageFormat))
+                | (b'x', Some(ConvertError::Damaged(BatchError::Crc { .. })))
         ));
     }
 }

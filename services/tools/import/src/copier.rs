@@ -12,7 +12,7 @@ use crate::partition::{ImportContext, PartitionCopier};
 use crate::{ImportError, MAX_CONCURRENT_CALLS};
 
 /// The delay after a failed fetch, or when the broker leads no partition.
-const IDLE_BACKOFF: Duration = Duration::from_millis(200);
+const FETCH_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The copiers of all imported partitions, grouped by topic.
 pub(crate) type PartitionCopiers = Vec<Arc<PartitionCopier>>;
@@ -34,7 +34,7 @@ pub(crate) async fn copy_from_broker(
         partitions.rotate_left(first_partition_index);
         match fetch_and_store(&context, broker, &partitions).await {
             Ok(true) => {}
-            Ok(false) => tokio::time::sleep(IDLE_BACKOFF).await,
+            Ok(false) => tokio::time::sleep(FETCH_RETRY_DELAY).await,
             Err(error) => return error,
         }
     }

@@ -7,14 +7,14 @@ use meridian_sdk::{ConsumeError, PublishError, Reason, SdkError};
 pub enum ImportError {
     /// The arguments or configuration are invalid.
     #[error("{0}")]
-    Input(String),
+    InvalidInput(String),
     /// A requested topic is not visible in Kafka.
     #[error("topic {name} does not exist in Kafka")]
     TopicNotFound {
         /// The requested topic.
         name: String,
         /// The Kafka topics that the import's credentials can see.
-        available: Vec<String>,
+        available_topics: Vec<String>,
     },
     /// Kafka rejected a request, or continuing would be unsafe.
     #[error("{0}")]

@@ -10,7 +10,7 @@ use meridian_sdk::{GroupScope, Reason, StartFrom, v1};
 use meridian_types::{Cursor, Lane, Offset, Partition, StreamName};
 
 use crate::error::{ImportError, none_if_not_found};
-use crate::journal_entry::{GroupRecord, JournalRecord};
+use crate::journal_entry::{JournalRecord, JournalledGroupState};
 use crate::kafka::{CommittedOffset, KafkaGroup, TopicPartition};
 use crate::offset_map::KafkaOffset;
 use crate::partition::{ImportContext, PartitionCopier};
@@ -26,7 +26,7 @@ pub struct GroupStatus {
     /// The group's id in Kafka.
     pub kafka_group_id: String,
     /// Whether the group can switch to Meridian.
-    pub state: GroupState,
+    pub state: GroupMigrationState,
     /// Whether the group has members in Kafka.
     pub has_members: bool,
 }
@@ -35,29 +35,30 @@ impl GroupStatus {
     /// Returns whether publishers must not switch to Meridian yet, because this group is known to still need the topics
     /// in Kafka.
     pub(crate) fn blocks_publisher_switch(&self) -> bool {
-        self.state == GroupState::AwaitingCopy || (self.has_members && self.state != GroupState::Unknown)
+        self.state == GroupMigrationState::AwaitingEventCopy
+            || (self.has_members && self.state != GroupMigrationState::TopicsUnknown)
     }
 }
 
 /// Whether a group can switch to Meridian.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum GroupState {
+pub enum GroupMigrationState {
     /// The group has members in Kafka.
-    InKafka,
+    ActiveInKafka,
     /// The group has no members, but has read events in Kafka that are not yet copied to Meridian.
-    AwaitingCopy,
+    AwaitingEventCopy,
     /// The group has no members, and on Meridian it would resume at the same events as in Kafka.
-    Ready,
+    ReadyToSwitch,
     /// The group reads or has read from Meridian, so its positions are no longer updated.
-    Moved,
+    MovedToMeridian,
     /// The group has members in Kafka and also reads from Meridian.
-    InBoth,
+    ActiveInKafkaAndMeridian,
     /// The Kafka group id is too long for a Meridian name, or its escaped form equals another group's id.
-    BadName,
+    InvalidName,
     /// A Meridian work queue has the group's name.
-    Queue,
+    NameUsedByQueue,
     /// The group has members in Kafka but no committed offsets, so its topics are unknown.
-    Unknown,
+    TopicsUnknown,
 }
 
 /// A group's offset and commit metadata in each lane of a stream.
@@ -69,21 +70,21 @@ type LaneStarts = HashMap<Lane, Offset>;
 
 /// This run's state for synchronising group positions.
 #[derive(Default)]
-pub(crate) struct GroupSync {
+pub(crate) struct GroupPositionSyncer {
     /// The positions last set for each group, and when.
     last_set_positions: HashMap<StreamAndGroup, (Instant, GroupPositions)>,
     /// Groups that have had members on Meridian. The import no longer sets the positions of such a group, even if the
     /// group briefly has no members during a restart.
     groups_with_meridian_members: HashSet<StreamAndGroup>,
     /// Groups whose consumers have moved from Kafka to Meridian, according to the import journal.
-    switched_groups: HashSet<StreamAndGroup>,
+    groups_moved_to_meridian: HashSet<StreamAndGroup>,
     /// The cached earliest retained offsets of each stream, and when they were fetched.
     lane_starts_cache: HashMap<String, (Instant, LaneStarts)>,
     /// Groups that the user was already warned about, because their position precedes the earliest retained event.
-    warned_lagging_groups: HashSet<StreamAndGroup>,
+    groups_warned_about_deleted_events: HashSet<StreamAndGroup>,
 }
 
-impl GroupSync {
+impl GroupPositionSyncer {
     /// Updates the groups' positions in Meridian from their offsets in Kafka. `copiers` maps each imported partition to
     /// its copier and its end offset in Kafka.
     pub async fn sync_positions(
@@ -101,7 +102,7 @@ impl GroupSync {
         // Forget the groups that were deleted on Meridian, so that they are imported again.
         self.last_set_positions.retain(|group_key, _| meridian_groups.contains_key(group_key));
         self.groups_with_meridian_members.retain(|group_key| meridian_groups.contains_key(group_key));
-        self.switched_groups.retain(|group_key| meridian_groups.contains_key(group_key));
+        self.groups_moved_to_meridian.retain(|group_key| meridian_groups.contains_key(group_key));
         self.groups_with_meridian_members.extend(
             meridian_groups
                 .iter()
@@ -112,8 +113,9 @@ impl GroupSync {
         // Evict a stream's cached lane start offsets if they have expired, or if the stream has publishers besides the
         // import. In such a stream, a group's imported position stops advancing, so retention can move a lane's start
         // past that position.
-        let streams_with_other_publishers =
-            copiers.values().filter(|(copier, _)| copier.state().tail_position.first_mixed_offset.is_some());
+        let streams_with_other_publishers = copiers
+            .values()
+            .filter(|(copier, _)| copier.state().copy_position.first_interleaved_offset.is_some());
         let streams_with_other_publishers: HashSet<&str> =
             streams_with_other_publishers.map(|(copier, _)| copier.stream.as_str()).collect();
         self.lane_starts_cache.retain(|stream, (fetched_at, _)| {
@@ -125,7 +127,11 @@ impl GroupSync {
         let mut statuses = Vec::new();
         for KafkaGroup { name, has_members, positions, .. } in groups {
             if has_members && positions.is_empty() {
-                statuses.push(GroupStatus { kafka_group_id: name, state: GroupState::Unknown, has_members });
+                statuses.push(GroupStatus {
+                    kafka_group_id: name,
+                    state: GroupMigrationState::TopicsUnknown,
+                    has_members,
+                });
                 continue;
             }
             let (mut positions_by_stream, mut is_awaiting_copy) =
@@ -136,13 +142,17 @@ impl GroupSync {
                 positions_by_stream
                     .entry(&copier.stream)
                     .or_default()
-                    .insert(copier.lane, (copier.translate_offset(next_offset), metadata));
+                    .insert(copier.lane, (copier.kafka_to_stream_offset(next_offset), metadata));
             }
             if positions_by_stream.is_empty() {
                 continue;
             }
             let Some(local_name) = meridian_group_name(&name, &kafka_group_ids) else {
-                statuses.push(GroupStatus { kafka_group_id: name, state: GroupState::BadName, has_members });
+                statuses.push(GroupStatus {
+                    kafka_group_id: name,
+                    state: GroupMigrationState::InvalidName,
+                    has_members,
+                });
                 continue;
             };
             let (mut has_moved, mut is_queue) = (false, false);
@@ -152,15 +162,18 @@ impl GroupSync {
                     is_queue = true;
                     continue;
                 }
-                let is_behind_retention = !self.switched_groups.contains(&group_key)
-                    && clamp_to_retained(&mut desired_positions, self.lane_starts(context, stream).await?);
+                let is_behind_retention = !self.groups_moved_to_meridian.contains(&group_key)
+                    && clamp_to_retained_offsets(
+                        &mut desired_positions,
+                        self.lane_starts(context, stream).await?,
+                    );
                 let scope = selection.is_global_group(&name).then_some(GroupScope::Global);
                 if !self
                     .set_positions(context, group_key.clone(), scope, desired_positions, has_members)
                     .await?
                 {
                     has_moved = true;
-                } else if is_behind_retention && self.warned_lagging_groups.insert(group_key) {
+                } else if is_behind_retention && self.groups_warned_about_deleted_events.insert(group_key) {
                     context.warn(format!(
                         "group {name} resumes at the earliest retained event of stream {stream}, because \
                          some events were deleted before the group read them. Set \
@@ -170,12 +183,12 @@ impl GroupSync {
                 }
             }
             let state = match (has_moved, has_members) {
-                _ if is_queue => GroupState::Queue,
-                (true, true) => GroupState::InBoth,
-                (true, false) => GroupState::Moved,
-                (false, true) => GroupState::InKafka,
-                (false, false) if is_awaiting_copy => GroupState::AwaitingCopy,
-                (false, false) => GroupState::Ready,
+                _ if is_queue => GroupMigrationState::NameUsedByQueue,
+                (true, true) => GroupMigrationState::ActiveInKafkaAndMeridian,
+                (true, false) => GroupMigrationState::MovedToMeridian,
+                (false, true) => GroupMigrationState::ActiveInKafka,
+                (false, false) if is_awaiting_copy => GroupMigrationState::AwaitingEventCopy,
+                (false, false) => GroupMigrationState::ReadyToSwitch,
             };
             statuses.push(GroupStatus { kafka_group_id: name, state, has_members });
         }
@@ -209,7 +222,7 @@ impl GroupSync {
     ) -> Result<bool, ImportError> {
         let (admin, journal) = (context.client.admin(), &context.journal);
         let (stream, group) = (group_key.0.as_str(), group_key.1.as_str());
-        if self.switched_groups.contains(&group_key) {
+        if self.groups_moved_to_meridian.contains(&group_key) {
             return Ok(false);
         }
         let had_meridian_members = self.groups_with_meridian_members.contains(&group_key);
@@ -232,19 +245,19 @@ impl GroupSync {
             // An earlier run created the group without `--global-groups`.
             admin.set_group_scope(stream, group, scope).await?;
         }
-        let (target, created_ms) = ((stream, first_lane.stream), meridian_group.created_ms);
-        let to_journal_record = |offsets, has_moved| JournalRecord::Group {
+        let (target, created_at_ms) = ((stream, first_lane.stream), meridian_group.created_ms);
+        let to_journal_record = |offsets, has_moved_to_meridian| JournalRecord::GroupState {
             name: group.to_owned(),
-            is: GroupRecord { created_ms, at: offsets, has_moved },
+            record: JournalledGroupState { created_at_ms, imported_offsets: offsets, has_moved_to_meridian },
         };
         let journal_record = journal
             .state()
             .stream(first_lane.stream)
             .and_then(|journal_record| journal_record.groups.get(group).cloned());
         let journal_record =
-            journal_record.filter(|journal_record| !is_new && journal_record.created_ms == created_ms);
+            journal_record.filter(|journal_record| !is_new && journal_record.created_at_ms == created_at_ms);
         let (had_moved, imported_offsets) = journal_record
-            .map(|journal_record| (journal_record.has_moved, journal_record.at))
+            .map(|journal_record| (journal_record.has_moved_to_meridian, journal_record.imported_offsets))
             .unwrap_or_default();
         let committed_offsets = meridian_group
             .committed
@@ -255,12 +268,16 @@ impl GroupSync {
         if had_moved
             || (!is_new
                 && (had_meridian_members
-                    || has_moved_on_meridian(&committed_offsets, &imported_offsets, &desired_positions)))
+                    || were_offsets_changed_outside_import(
+                        &committed_offsets,
+                        &imported_offsets,
+                        &desired_positions,
+                    )))
         {
             if !had_moved {
                 journal.append(target, to_journal_record(Vec::new(), true)).await?;
             }
-            self.switched_groups.insert(group_key);
+            self.groups_moved_to_meridian.insert(group_key);
             return Ok(false);
         }
         // Record both the old and the new positions before changing them, so that the journal matches the group even
@@ -290,7 +307,7 @@ impl GroupSync {
 
 /// Moves any position that precedes the earliest retained offset up to that offset, and returns whether any moved.
 /// Otherwise Kafka clients would get an out-of-range error and by default skip to the end, missing unread events.
-fn clamp_to_retained(positions: &mut GroupPositions, lane_start_offsets: &LaneStarts) -> bool {
+fn clamp_to_retained_offsets(positions: &mut GroupPositions, lane_start_offsets: &LaneStarts) -> bool {
     let mut was_clamped = false;
     for (lane, (next_offset, _)) in positions {
         if let Some(start) = lane_start_offsets.get(lane).filter(|start| **start > *next_offset) {
@@ -303,14 +320,14 @@ fn clamp_to_retained(positions: &mut GroupPositions, lane_start_offsets: &LaneSt
 /// Returns the Meridian group name for the Kafka group `id`, using the same mapping as the Kafka listener. Returns
 /// `None` if the id is too long, or if its escaped name collides with another id in `kafka_group_ids`.
 fn meridian_group_name(id: &str, kafka_group_ids: &HashSet<String>) -> Option<StreamName> {
-    group_ids::group_name_for(id)
+    group_ids::group_name_for_kafka_id(id)
         .ok()
         .filter(|name| name.as_str() == id || !kafka_group_ids.contains(name.as_str()))
 }
 
 /// Returns whether something other than an import changed the group's offsets on Meridian, such as a commit or a reset.
 /// In a partition with no imported offset, a change is detected only if the group is further ahead than in Kafka.
-fn has_moved_on_meridian(
+fn were_offsets_changed_outside_import(
     committed_offsets: &[(Lane, Offset)],
     imported_offsets: &[(Partition, Offset)],
     desired_positions: &GroupPositions,
@@ -346,7 +363,7 @@ mod tests {
         let has_moved = |imported_offsets: &[u64], kafka_offset| {
             let imported_offsets: Vec<_> =
                 imported_offsets.iter().map(|next_offset| (lane.partition, Offset(*next_offset))).collect();
-            has_moved_on_meridian(
+            were_offsets_changed_outside_import(
                 &[(lane, Offset(10))],
                 &imported_offsets,
                 &GroupPositions::from([(lane, (Offset(kafka_offset), String::new()))]),
@@ -370,9 +387,9 @@ mod tests {
         };
         let lane_start_offsets = LaneStarts::from([(lane(0), Offset(7)), (lane(1), Offset(7))]);
         let mut positions = positions_at([3, 9, 0]);
-        assert!(clamp_to_retained(&mut positions, &lane_start_offsets));
+        assert!(clamp_to_retained_offsets(&mut positions, &lane_start_offsets));
         assert_eq!(positions, positions_at([7, 9, 0]));
-        assert!(!clamp_to_retained(&mut positions, &lane_start_offsets));
+        assert!(!clamp_to_retained_offsets(&mut positions, &lane_start_offsets));
     }
 
     #[test]
@@ -381,12 +398,13 @@ mod tests {
             GroupStatus { kafka_group_id: String::new(), state, has_members }.blocks_publisher_switch()
         };
         assert!(
-            blocks_publishers(GroupState::Queue, true)
-                && blocks_publishers(GroupState::BadName, true)
-                && blocks_publishers(GroupState::AwaitingCopy, false)
+            blocks_publishers(GroupMigrationState::NameUsedByQueue, true)
+                && blocks_publishers(GroupMigrationState::InvalidName, true)
+                && blocks_publishers(GroupMigrationState::AwaitingEventCopy, false)
         );
         assert!(
-            !blocks_publishers(GroupState::Queue, false) && !blocks_publishers(GroupState::Unknown, true)
+            !blocks_publishers(GroupMigrationState::NameUsedByQueue, false)
+                && !blocks_publishers(GroupMigrationState::TopicsUnknown, true)
         );
     }
 }

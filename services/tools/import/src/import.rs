@@ -14,19 +14,21 @@ use tokio::task::JoinSet;
 
 use crate::copier::{PartitionCopiers, copy_from_broker};
 use crate::error::none_if_not_found;
-use crate::groups::{GroupStatus, GroupSync};
+use crate::groups::{GroupPositionSyncer, GroupStatus};
 use crate::journal_entry::{JournalRecord, SourceTopic};
-use crate::kafka::{OffsetSpec, Topic, TopicPartition};
+use crate::kafka::{KafkaTopic, ListOffsetsTarget, TopicPartition};
 use crate::offset_map::KafkaOffset;
 use crate::partition::{ImportContext, PartitionCopier};
-use crate::plan::{DestinationState, ImportPlan, ImportPlanner, TopicPlan, home_conflict, topic_partitions};
+use crate::plan::{
+    DestinationState, ImportPlan, ImportPlanner, TopicPlan, home_region_conflict, topic_partitions,
+};
 use crate::readiness::{ImportPhase, ImportPhaseInputs};
 use crate::{ImportError, MAX_CONCURRENT_CALLS};
 
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const IMPORT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time for which a partition must be idle before its count of copied events is written to the journal. It must be
 /// short enough that the count is written before retention can delete all of the partition's events.
-const IDLE_TIME_BEFORE_CHECKPOINT: Duration = Duration::from_secs(30);
+const IDLE_TIME_BEFORE_SAVING_COPIED_COUNT: Duration = Duration::from_secs(30);
 /// How long a stopping import tries to write each partition's count of copied events to the journal.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -54,21 +56,21 @@ pub struct TopicProgress {
     /// The number of copied events, including those of earlier runs.
     pub copied_events: u64,
     /// The number of Kafka offsets not copied yet, which is an upper bound on the events.
-    pub uncopied_offsets: u64,
+    pub uncopied_offset_count: u64,
     /// The number of uncopied offsets that wait for an open Kafka transaction to end.
-    pub open_transaction_offset_count: u64,
+    pub offsets_blocked_by_transaction: u64,
 }
 
 /// A topic that is being imported.
 struct ImportedTopic {
     source: SourceTopic,
-    partitions: PartitionCopiers,
+    partition_copiers: PartitionCopiers,
 }
 
 impl ImportedTopic {
     /// Counts the uncopied Kafka offsets before `end_offsets`.
-    fn uncopied_offsets(&self, end_offsets: &EndOffsets) -> u64 {
-        self.partitions
+    fn uncopied_offset_count(&self, end_offsets: &EndOffsets) -> u64 {
+        self.partition_copiers
             .iter()
             .filter_map(|copier| {
                 Some(copier.state().next_kafka_offset.distance_to(*end_offsets.get(&copier.topic_partition)?))
@@ -81,24 +83,24 @@ impl ImportedTopic {
 type EndOffsets = HashMap<TopicPartition, KafkaOffset>;
 
 /// A running import.
-pub struct Import {
+pub struct RunningImport {
     planner: ImportPlanner,
     imported_topics: BTreeMap<String, ImportedTopic>,
     /// Imported topics that are no longer visible in Kafka.
     deleted_topics: BTreeSet<String>,
     skipped_topics: BTreeSet<String>,
-    group_sync: GroupSync,
-    partitions: watch::Sender<PartitionCopiers>,
+    group_sync: GroupPositionSyncer,
+    partition_copiers: watch::Sender<PartitionCopiers>,
     /// One task for each broker, and one for the schema registry.
     copy_tasks: JoinSet<ImportError>,
-    brokers_with_tasks: BTreeSet<BrokerId>,
+    brokers_with_copy_tasks: BTreeSet<BrokerId>,
     /// When Kafka's last stable offsets were read, and those offsets by partition. The import has caught up once it has
     /// copied all events before them.
     catch_up_target: Option<(Instant, EndOffsets)>,
     /// The time up to which all events committed in Kafka are copied. `None` until the import first catches up.
     caught_up_as_of: Option<Instant>,
     /// The time at which Kafka's end offsets last changed, and their current values.
-    current_end_offsets: (Instant, EndOffsets),
+    end_offsets_and_change_time: (Instant, EndOffsets),
     /// The last known end offsets, including those of deleted topics.
     last_known_end_offsets: EndOffsets,
     /// When the next poll of Kafka's metadata and offsets is due.
@@ -106,30 +108,31 @@ pub struct Import {
     last_poll_at: Instant,
 }
 
-impl Import {
+impl RunningImport {
     /// Copies the schemas, and creates the destination streams or takes them over from an earlier import run.
     ///
     /// # Errors
     /// [`ImportError`]. Nothing is changed if any topic has a conflict.
     pub async fn start(ImportPlan { topics, planner, .. }: ImportPlan) -> Result<Self, ImportError> {
-        let conflicts = topics.iter().filter_map(|plan| match &plan.state {
+        let conflicts = topics.iter().filter_map(|plan| match &plan.destination_state {
             DestinationState::Conflict(reason) => Some(format!("\ntopic {}: {reason}", plan.topic)),
             _ => None,
         });
         let conflicts: String = conflicts.collect();
         if !conflicts.is_empty() {
-            return Err(ImportError::Input(format!(
+            return Err(ImportError::InvalidInput(format!(
                 "cannot import the following topics; nothing was changed.{conflicts}"
             )));
         }
         let mut copy_tasks = JoinSet::new();
-        if let Some(schemas) = planner.context.schemas.clone() {
+        if let Some(schemas) = planner.context.schema_copier.clone() {
             schemas.copy(&[]).await?;
-            copy_tasks.spawn(async move { schemas.follow().await });
+            copy_tasks.spawn(async move { schemas.copy_periodically().await });
         }
         let mut imported_topics = BTreeMap::new();
         for plan in &topics {
-            imported_topics.insert(plan.topic.clone(), open_topic(&planner, plan, None).await?);
+            imported_topics
+                .insert(plan.topic.clone(), prepare_stream_and_copiers(&planner, plan, None).await?);
         }
         let now = Instant::now();
         Ok(Self {
@@ -137,13 +140,13 @@ impl Import {
             imported_topics,
             deleted_topics: BTreeSet::new(),
             skipped_topics: BTreeSet::new(),
-            group_sync: GroupSync::default(),
-            partitions: watch::Sender::default(),
+            group_sync: GroupPositionSyncer::default(),
+            partition_copiers: watch::Sender::default(),
             copy_tasks,
-            brokers_with_tasks: BTreeSet::new(),
+            brokers_with_copy_tasks: BTreeSet::new(),
             catch_up_target: None,
             caught_up_as_of: None,
-            current_end_offsets: (now, EndOffsets::new()),
+            end_offsets_and_change_time: (now, EndOffsets::new()),
             last_known_end_offsets: EndOffsets::new(),
             next_poll_at: now,
             last_poll_at: now,
@@ -163,16 +166,20 @@ impl Import {
             () = tokio::time::sleep_until(self.next_poll_at.into()) => {}
         }
         let result = Box::pin(self.poll()).await;
-        self.next_poll_at = Instant::now() + POLL_INTERVAL;
+        self.next_poll_at = Instant::now() + IMPORT_POLL_INTERVAL;
         let (failing_since, reason) = match result {
             Ok(progress) => {
                 self.last_poll_at = Instant::now();
-                let oldest_read_error =
-                    self.partitions.borrow().iter().filter_map(|copier| copier.state().read_error).min();
+                let oldest_read_error = self
+                    .partition_copiers
+                    .borrow()
+                    .iter()
+                    .filter_map(|copier| copier.state().read_error)
+                    .min();
                 // Ignore read errors that have lasted at most two poll intervals, such as those caused by a leader
                 // change.
                 match oldest_read_error
-                    .filter(|(failing_since, _)| failing_since.elapsed() > 2 * POLL_INTERVAL)
+                    .filter(|(failing_since, _)| failing_since.elapsed() > 2 * IMPORT_POLL_INTERVAL)
                 {
                     Some(failure) => failure,
                     None => return Ok(Ok(progress)),
@@ -193,7 +200,7 @@ impl Import {
     /// Stops the import and writes each partition's count of copied events to the journal. If that write fails, the
     /// next run recovers as it does after a kill.
     pub async fn stop(self) {
-        let partitions = self.all_partitions();
+        let partitions = self.all_partition_copiers();
         partitions.iter().for_each(|copier| copier.stop());
         let checkpoint_all: Vec<_> =
             partitions.iter().map(|copier| copier.checkpoint_copied_count(Duration::ZERO)).collect();
@@ -201,8 +208,11 @@ impl Import {
         let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, checkpoint_all).await;
     }
 
-    fn all_partitions(&self) -> PartitionCopiers {
-        self.imported_topics.values().flat_map(|imported| imported.partitions.iter().cloned()).collect()
+    fn all_partition_copiers(&self) -> PartitionCopiers {
+        self.imported_topics
+            .values()
+            .flat_map(|imported| imported.partition_copiers.iter().cloned())
+            .collect()
     }
 
     /// Takes the messages for the user that have accumulated since the last call.
@@ -212,25 +222,25 @@ impl Import {
 
     async fn poll(&mut self) -> Result<ImportProgress, ImportError> {
         let context = Arc::clone(&self.planner.context);
-        check_streams(&self.planner, &self.imported_topics).await?;
+        check_destination_streams(&self.planner, &self.imported_topics).await?;
         let kafka_topics = context.kafka.list_topics().await?;
         // Update leaders before adding topics, so that a new topic that is not ready does not delay the existing ones.
-        self.update_leaders(&kafka_topics)?;
+        self.update_partition_leaders(&kafka_topics)?;
         if self.add_new_topics(&kafka_topics).await? {
-            self.update_leaders(&kafka_topics)?;
+            self.update_partition_leaders(&kafka_topics)?;
         }
-        let partitions = self.partitions.borrow().clone();
+        let partitions = self.partition_copiers.borrow().clone();
         let leaders: Vec<_> =
             partitions.iter().map(|copier| (copier.topic_partition.clone(), copier.state().leader)).collect();
         checkpoint_partitions(&context, &partitions).await?;
         let now = Instant::now();
         // Read the end offsets before the last stable offsets. Otherwise events that arrive in between would appear
         // uncommitted.
-        let end_offsets = context.kafka.list_offsets(&leaders, OffsetSpec::End).await?;
-        let stable_offsets = context.kafka.list_offsets(&leaders, OffsetSpec::Stable).await?;
+        let end_offsets = context.kafka.list_offsets(&leaders, ListOffsetsTarget::End).await?;
+        let stable_offsets = context.kafka.list_offsets(&leaders, ListOffsetsTarget::LastStable).await?;
         self.last_known_end_offsets.extend(end_offsets.clone());
-        if self.current_end_offsets.1 != end_offsets {
-            self.current_end_offsets = (now, end_offsets.clone());
+        if self.end_offsets_and_change_time.1 != end_offsets {
+            self.end_offsets_and_change_time = (now, end_offsets.clone());
         }
         // Update the catch-up target before syncing groups, so that group positions cover all events reported as
         // copied.
@@ -258,7 +268,7 @@ impl Import {
         }
 
         let selection = &self.planner.selection;
-        let kafka_groups = if selection.no_groups {
+        let kafka_groups = if selection.skip_groups {
             Vec::new()
         } else {
             context.kafka.fetch_groups(|name| selection.includes_group(name)).await?
@@ -281,14 +291,13 @@ impl Import {
             .collect();
         let phase_inputs = ImportPhaseInputs {
             time_lag: self.caught_up_as_of.map(|caught_up_at| now - caught_up_at),
-            uncopied_offsets: topics.iter().map(|topic| topic.uncopied_offsets).sum(),
-            time_since_last_event: now - self.current_end_offsets.0,
-            has_kafka_readers: group_statuses.iter().any(GroupStatus::blocks_publisher_switch),
+            uncopied_offset_count: topics.iter().map(|topic| topic.uncopied_offset_count).sum(),
+            time_since_last_event: now - self.end_offsets_and_change_time.0,
+            has_consumers_on_kafka: group_statuses.iter().any(GroupStatus::blocks_publisher_switch),
         };
-        let incomplete_topics = self
-            .deleted_topics
-            .iter()
-            .filter(|name| self.imported_topics[*name].uncopied_offsets(&self.last_known_end_offsets) > 0);
+        let incomplete_topics = self.deleted_topics.iter().filter(|name| {
+            self.imported_topics[*name].uncopied_offset_count(&self.last_known_end_offsets) > 0
+        });
         let skipped_topics = self.skipped_topics.iter().chain(incomplete_topics).cloned().collect();
         Ok(ImportProgress {
             phase: phase_inputs.phase(),
@@ -300,7 +309,10 @@ impl Import {
     }
 
     /// Points each partition at its current leader, and starts a task for each new broker.
-    fn update_leaders(&mut self, kafka_topics: &BTreeMap<String, Topic>) -> Result<(), ImportError> {
+    fn update_partition_leaders(
+        &mut self,
+        kafka_topics: &BTreeMap<String, KafkaTopic>,
+    ) -> Result<(), ImportError> {
         let context = &self.planner.context;
         let mut all_copiers = PartitionCopiers::new();
         for (name, imported) in &self.imported_topics {
@@ -308,47 +320,55 @@ impl Import {
                 if self.deleted_topics.insert(name.clone()) {
                     context.warn(deleted_topic_message(
                         name,
-                        imported.uncopied_offsets(&self.last_known_end_offsets),
+                        imported.uncopied_offset_count(&self.last_known_end_offsets),
                     ));
                 }
                 continue;
             };
             self.deleted_topics.remove(name);
             if let Some(reason) = imported.source.mismatch_reason(&topic.source) {
-                return Err(ImportError::Input(format!(
+                return Err(ImportError::InvalidInput(format!(
                     "cannot resume the import of topic {name}, because {reason}; delete the stream, or \
                      choose another stream with --rename {name}=NAME"
                 )));
             }
-            for (index, copier) in imported.partitions.iter().enumerate() {
-                copier.set_leader(topic.leaders.get(index).copied().flatten());
+            for (index, copier) in imported.partition_copiers.iter().enumerate() {
+                copier.set_leader(topic.partition_leaders.get(index).copied().flatten());
                 all_copiers.push(Arc::clone(copier));
             }
         }
         let leaders: BTreeSet<BrokerId> =
             all_copiers.iter().filter_map(|copier| copier.state().leader).collect();
-        self.partitions.send_replace(all_copiers);
-        for broker in leaders.into_iter().filter(|broker| self.brokers_with_tasks.insert(*broker)) {
-            self.copy_tasks.spawn(copy_from_broker(Arc::clone(context), broker, self.partitions.subscribe()));
+        self.partition_copiers.send_replace(all_copiers);
+        for broker in leaders.into_iter().filter(|broker| self.brokers_with_copy_tasks.insert(*broker)) {
+            self.copy_tasks.spawn(copy_from_broker(
+                Arc::clone(context),
+                broker,
+                self.partition_copiers.subscribe(),
+            ));
         }
         Ok(())
     }
 
     /// Starts importing new topics and partitions. Returns whether there were any.
-    async fn add_new_topics(&mut self, kafka_topics: &BTreeMap<String, Topic>) -> Result<bool, ImportError> {
+    async fn add_new_topics(
+        &mut self,
+        kafka_topics: &BTreeMap<String, KafkaTopic>,
+    ) -> Result<bool, ImportError> {
         let (planner, mut has_new) = (&self.planner, false);
         self.skipped_topics.retain(|name| kafka_topics.contains_key(name));
         for (name, topic) in kafka_topics {
             let existing_topic = self.imported_topics.get(name);
-            let is_fully_tracked = existing_topic
-                .is_some_and(|imported_topic| imported_topic.partitions.len() >= topic.leaders.len());
+            let is_fully_tracked = existing_topic.is_some_and(|imported_topic| {
+                imported_topic.partition_copiers.len() >= topic.partition_leaders.len()
+            });
             if is_fully_tracked || self.skipped_topics.contains(name) || !planner.is_selected(topic) {
                 continue;
             }
             let plan = planner.plan_topic(topic, kafka_topics).await?;
-            match &plan.state {
+            match &plan.destination_state {
                 DestinationState::Conflict(reason) if existing_topic.is_some() => {
-                    return Err(ImportError::Input(format!("topic {name}: {reason}")));
+                    return Err(ImportError::InvalidInput(format!("topic {name}: {reason}")));
                 }
                 DestinationState::Conflict(reason) => {
                     planner.context.warn(format!("skipping new topic {name}: {reason}"));
@@ -356,10 +376,10 @@ impl Import {
                 }
                 _ => {
                     planner.context.warn(match existing_topic {
-                        Some(_) => format!("topic {name} now has {} partitions", plan.partitions),
+                        Some(_) => format!("topic {name} now has {} partitions", plan.partition_count),
                         None => format!("importing new topic {name}"),
                     });
-                    let imported_topic = open_topic(planner, &plan, existing_topic).await?;
+                    let imported_topic = prepare_stream_and_copiers(planner, &plan, existing_topic).await?;
                     self.imported_topics.insert(name.clone(), imported_topic);
                     has_new = true;
                 }
@@ -384,17 +404,17 @@ fn deleted_topic_message(topic: &str, uncopied_count: u64) -> String {
 
 /// Fails if a destination stream was deleted or recreated, or if its home has moved. Without this check, the import
 /// would notice only when it next stores events.
-async fn check_streams(
+async fn check_destination_streams(
     planner: &ImportPlanner,
     imported_topics: &BTreeMap<String, ImportedTopic>,
 ) -> Result<(), ImportError> {
     let admin = planner.context.client.admin();
     let streams: HashMap<u64, _> = admin.list_streams().await?.into_iter().map(|row| (row.id, row)).collect();
     for imported_topic in imported_topics.values() {
-        let Some(copier) = imported_topic.partitions.first() else { continue };
+        let Some(copier) = imported_topic.partition_copiers.first() else { continue };
         let id = copier.lane.stream.0;
         if let Some(stream) = streams.get(&id) {
-            if let Some(reason) = home_conflict(stream, &planner.region, None) {
+            if let Some(reason) = home_region_conflict(stream, &planner.region, None) {
                 return Err(ImportError::Rejected(format!("cannot continue the import: {reason}")));
             }
             continue;
@@ -420,21 +440,23 @@ async fn checkpoint_partitions(
     let new_copiers: Vec<_> = partitions.iter().filter(|copier| !copier.has_start_offset()).collect();
     let leaders: Vec<_> =
         new_copiers.iter().map(|copier| (copier.topic_partition.clone(), copier.state().leader)).collect();
-    let start_offsets = context.kafka.list_offsets(&leaders, OffsetSpec::Start).await?;
+    let start_offsets = context.kafka.list_offsets(&leaders, ListOffsetsTarget::Start).await?;
     let start_offset_writes: Vec<_> = new_copiers
         .iter()
-        .map(|copier| copier.record_start(start_offsets[&copier.topic_partition]))
+        .map(|copier| copier.record_start_offset(start_offsets[&copier.topic_partition]))
         .collect();
     stream::iter(start_offset_writes).buffer_unordered(MAX_CONCURRENT_CALLS).try_collect::<Vec<()>>().await?;
-    let checkpoints: Vec<_> =
-        partitions.iter().map(|copier| copier.checkpoint_copied_count(IDLE_TIME_BEFORE_CHECKPOINT)).collect();
+    let checkpoints: Vec<_> = partitions
+        .iter()
+        .map(|copier| copier.checkpoint_copied_count(IDLE_TIME_BEFORE_SAVING_COPIED_COUNT))
+        .collect();
     stream::iter(checkpoints).buffer_unordered(MAX_CONCURRENT_CALLS).try_collect::<Vec<()>>().await?;
     Ok(())
 }
 
 /// Prepares a topic's destination stream, and opens a copier for each partition that is not already in
 /// `existing_topic`.
-async fn open_topic(
+async fn prepare_stream_and_copiers(
     planner: &ImportPlanner,
     plan: &TopicPlan,
     existing_topic: Option<&ImportedTopic>,
@@ -442,19 +464,26 @@ async fn open_topic(
     let (context, source) = (&planner.context, plan.source.clone());
     let id = planner.prepare_stream(plan).await?;
     if existing_topic.is_none() {
-        context.journal.append((&plan.stream, id), JournalRecord::Takes(source.clone())).await?;
+        context.journal.append((&plan.stream, id), JournalRecord::ClaimStream(source.clone())).await?;
     }
     let stream_end = context.client.latest(&plan.stream).await?;
-    let mut partitions = existing_topic.map(|imported| imported.partitions.clone()).unwrap_or_default();
-    let new_copiers = topic_partitions(&plan.topic).take(plan.partitions as usize).skip(partitions.len());
+    let mut partition_copiers =
+        existing_topic.map(|imported| imported.partition_copiers.clone()).unwrap_or_default();
+    let new_copiers =
+        topic_partitions(&plan.topic).take(plan.partition_count as usize).skip(partition_copiers.len());
     let max_event_bytes = event_bytes(&plan.settings.labels);
     let new_copiers = new_copiers.map(|partition| {
-        PartitionCopier::open(context, (partition, source.id), (&plan.stream, &stream_end), max_event_bytes)
+        PartitionCopier::open(
+            context,
+            (partition, source.topic_id),
+            (&plan.stream, &stream_end),
+            max_event_bytes,
+        )
     });
     let new_copiers: PartitionCopiers =
         stream::iter(new_copiers).buffered(MAX_CONCURRENT_CALLS).try_collect().await?;
-    partitions.extend(new_copiers);
-    Ok(ImportedTopic { source, partitions })
+    partition_copiers.extend(new_copiers);
+    Ok(ImportedTopic { source, partition_copiers })
 }
 
 fn topic_progress(
@@ -464,15 +493,15 @@ fn topic_progress(
     end_offsets: &EndOffsets,
 ) -> TopicProgress {
     let mut progress = TopicProgress { topic: topic.to_owned(), ..TopicProgress::default() };
-    for copier in &imported.partitions {
+    for copier in &imported.partition_copiers {
         let copier_state = copier.state();
         progress.stream.clone_from(&copier.stream);
-        progress.copied_events += copier_state.tail_position.copied_events;
+        progress.copied_events += copier_state.copy_position.copied_events;
         if let (Some(stable_offsets), Some(end)) =
             (stable_offsets.get(&copier.topic_partition), end_offsets.get(&copier.topic_partition))
         {
-            progress.uncopied_offsets += copier_state.next_kafka_offset.distance_to(*end);
-            progress.open_transaction_offset_count +=
+            progress.uncopied_offset_count += copier_state.next_kafka_offset.distance_to(*end);
+            progress.offsets_blocked_by_transaction +=
                 copier_state.next_kafka_offset.max(*stable_offsets).distance_to(*end);
         }
     }

@@ -11,13 +11,13 @@ use uuid::Uuid;
 
 use crate::error::{ImportError, none_if_not_found};
 use crate::journal_entry::{JournalEntry, JournalRecord, JournalState};
-use crate::offset_map::OffsetMap;
+use crate::offset_map::KafkaOffsetMap;
 
 /// The stream in which imports record their progress.
 pub const JOURNAL_STREAM: &str = "_kafka-import";
 
 /// Reads and appends to this region's import journal, the stream in which imports record their progress.
-pub(crate) struct Journal {
+pub(crate) struct ImportJournal {
     client: Client,
     timeout: Duration,
     run_id: Uuid,
@@ -31,7 +31,7 @@ struct JournalReader {
     next_offset: Offset,
 }
 
-impl Journal {
+impl ImportJournal {
     /// Opens the journal and reads its existing entries, without writing anything.
     pub async fn open(client: &Client, timeout: Duration) -> Result<Self, ImportError> {
         let options = ConsumerOptions { timeout, ..ConsumerOptions::default() };
@@ -69,7 +69,7 @@ impl Journal {
         record: JournalRecord,
     ) -> Result<(), ImportError> {
         let publisher = self.publisher.get_or_try_init(|| self.create_publisher()).await?;
-        let entry_json = serde_json::to_vec(&JournalEntry { run: self.run_id, stream, says: record })
+        let entry_json = serde_json::to_vec(&JournalEntry { run_id: self.run_id, stream, record })
             .map_err(corrupt_state_error)?;
         let event = Event { partition: Some(Partition(0)), ..Event::new(entry_json) };
         let ack = publisher.send(event).await?.await?;
@@ -96,11 +96,11 @@ impl Journal {
         &self,
         stream: StreamId,
         partition: Partition,
-        query: impl FnOnce(&OffsetMap) -> T,
+        query: impl FnOnce(&KafkaOffsetMap) -> T,
     ) -> T {
         match self.state().stream(stream).and_then(|stream_state| stream_state.offset_maps.get(&partition)) {
             Some(map) => query(map),
-            None => query(&OffsetMap::default()),
+            None => query(&KafkaOffsetMap::default()),
         }
     }
 

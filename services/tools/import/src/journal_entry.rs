@@ -6,34 +6,54 @@ use meridian_types::{Offset, Partition, StreamId};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::offset_map::{OffsetMap, OffsetRun};
+use crate::offset_map::{KafkaOffsetMap, KafkaOffsetRun};
 
 /// One event of the journal stream, stored as JSON. Later releases must be able to read it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct JournalEntry {
     /// The random id of the run that wrote the entry.
-    pub run: Uuid,
+    #[serde(rename = "run")]
+    pub run_id: Uuid,
     pub stream: StreamId,
-    pub says: JournalRecord,
+    #[serde(rename = "says")]
+    pub record: JournalRecord,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum JournalRecord {
     /// The import run claims the stream for this Kafka topic. Later entries from other runs are ignored.
-    Takes(SourceTopic),
+    #[serde(rename = "takes")]
+    ClaimStream(SourceTopic),
     /// The Kafka offsets of the events that the run is about to store.
-    Offsets { partition: Partition, steps: Vec<OffsetRun> },
+    #[serde(rename = "offsets")]
+    KafkaOffsets {
+        partition: Partition,
+        #[serde(rename = "steps")]
+        offset_runs: Vec<KafkaOffsetRun>,
+    },
     /// Cancels the last `Offsets` record, because the previous import run had already stored those events.
-    Undo { partition: Partition },
+    #[serde(rename = "undo")]
+    UndoKafkaOffsets { partition: Partition },
     /// A checkpoint: exactly `copied` events have been copied. The count is normally derived from the stored batches,
     /// so this record is needed only after retention has deleted those batches. A later `Stores` record turns the count
     /// into a lower bound.
-    Rests { partition: Partition, copied: u64 },
+    #[serde(rename = "rests")]
+    Checkpoint {
+        partition: Partition,
+        #[serde(rename = "copied")]
+        copied_events: u64,
+    },
     /// More events are about to be stored, so the count in the last `Rests` checkpoint is no longer exact.
-    Stores { partition: Partition },
+    #[serde(rename = "stores")]
+    InvalidateCheckpoint { partition: Partition },
     /// The import state of one of the stream's groups.
-    Group { name: String, is: GroupRecord },
+    #[serde(rename = "group")]
+    GroupState {
+        name: String,
+        #[serde(rename = "is")]
+        record: JournalledGroupState,
+    },
 }
 
 /// The number of events copied from a partition, as recorded in the import journal.
@@ -47,33 +67,38 @@ pub(crate) struct CopiedEventCount {
 
 /// The state of a Meridian consumer group, as recorded in the import journal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct GroupRecord {
+pub(crate) struct JournalledGroupState {
     /// The group's creation time, which distinguishes it from a deleted group with the same name.
-    pub created_ms: u64,
+    #[serde(rename = "created_ms")]
+    pub created_at_ms: u64,
     /// The offsets that an import set for the group. During an update, the list contains both the old and the new
     /// offsets.
-    pub at: Vec<(Partition, Offset)>,
-    pub has_moved: bool,
+    #[serde(rename = "at")]
+    pub imported_offsets: Vec<(Partition, Offset)>,
+    #[serde(rename = "has_moved")]
+    pub has_moved_to_meridian: bool,
 }
 
 /// Identifies a Kafka topic by cluster, name and topic id, so that a recreated topic counts as a different one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SourceTopic {
-    pub cluster: String,
+    #[serde(rename = "cluster")]
+    pub kafka_cluster_id: String,
     pub topic: String,
     /// The topic id, which is nil before Kafka 2.8.
-    pub id: Uuid,
+    #[serde(rename = "id")]
+    pub topic_id: Uuid,
 }
 
 impl SourceTopic {
     /// Returns `None` if `current` is the same Kafka topic as this previously imported one. Otherwise returns the
     /// reason why the import cannot be resumed.
     pub fn mismatch_reason(&self, current: &Self) -> Option<String> {
-        if self.cluster != current.cluster {
-            Some(format!("the stream was imported from another Kafka cluster ({})", self.cluster))
+        if self.kafka_cluster_id != current.kafka_cluster_id {
+            Some(format!("the stream was imported from another Kafka cluster ({})", self.kafka_cluster_id))
         } else if self.topic != current.topic {
             Some(format!("the stream was imported from topic {}", self.topic))
-        } else if self.id != current.id && !self.id.is_nil() && !current.id.is_nil() {
+        } else if self.topic_id != current.topic_id && !self.topic_id.is_nil() && !current.topic_id.is_nil() {
             Some("the topic was deleted and recreated after it was imported".to_owned())
         } else {
             None
@@ -86,9 +111,9 @@ impl SourceTopic {
 pub(crate) struct JournalStreamState {
     pub owner_run_id: Uuid,
     pub source: SourceTopic,
-    pub offset_maps: HashMap<Partition, OffsetMap>,
+    pub offset_maps: HashMap<Partition, KafkaOffsetMap>,
     pub copied_counts: HashMap<Partition, CopiedEventCount>,
-    pub groups: HashMap<String, GroupRecord>,
+    pub groups: HashMap<String, JournalledGroupState>,
 }
 
 /// The journal's state for all streams.
@@ -113,10 +138,10 @@ impl JournalState {
         self.stream(stream).and_then(|state| state.copied_counts.get(&partition)).copied().unwrap_or_default()
     }
 
-    pub fn apply(&mut self, JournalEntry { run: owner_run_id, stream, says }: JournalEntry) {
+    pub fn apply(&mut self, JournalEntry { run_id: owner_run_id, stream, record }: JournalEntry) {
         let owned_stream = self.0.get_mut(&stream).filter(|state| state.owner_run_id == owner_run_id);
-        match (says, owned_stream) {
-            (JournalRecord::Takes(source), _) => {
+        match (record, owned_stream) {
+            (JournalRecord::ClaimStream(source), _) => {
                 let previous_state =
                     self.0.remove(&stream).filter(|state| state.source.mismatch_reason(&source).is_none());
                 let (offset_maps, copied_counts, groups) = previous_state
@@ -127,21 +152,21 @@ impl JournalState {
                     JournalStreamState { owner_run_id, source, offset_maps, copied_counts, groups },
                 );
             }
-            (JournalRecord::Offsets { partition, steps }, Some(owned_stream)) => {
-                owned_stream.offset_maps.entry(partition).or_default().apply_runs(&steps);
+            (JournalRecord::KafkaOffsets { partition, offset_runs }, Some(owned_stream)) => {
+                owned_stream.offset_maps.entry(partition).or_default().apply_runs(&offset_runs);
             }
-            (JournalRecord::Undo { partition }, Some(owned_stream)) => {
+            (JournalRecord::UndoKafkaOffsets { partition }, Some(owned_stream)) => {
                 owned_stream.offset_maps.entry(partition).or_default().undo_last_apply()
             }
-            (JournalRecord::Rests { partition, copied: copied_events }, Some(owned_stream)) => {
+            (JournalRecord::Checkpoint { partition, copied_events }, Some(owned_stream)) => {
                 owned_stream
                     .copied_counts
                     .insert(partition, CopiedEventCount { copied_events, is_exact: true });
             }
-            (JournalRecord::Stores { partition }, Some(owned_stream)) => {
+            (JournalRecord::InvalidateCheckpoint { partition }, Some(owned_stream)) => {
                 owned_stream.copied_counts.entry(partition).or_default().is_exact = false
             }
-            (JournalRecord::Group { name, is: group_record }, Some(owned_stream)) => {
+            (JournalRecord::GroupState { name, record: group_record }, Some(owned_stream)) => {
                 owned_stream.groups.insert(name, group_record);
             }
             (_, None) => {}
@@ -155,24 +180,24 @@ mod tests {
     use crate::offset_map::KafkaOffset;
 
     fn source_topic(id: u128) -> SourceTopic {
-        SourceTopic { cluster: "c".to_owned(), topic: "t".to_owned(), id: Uuid::from_u128(id) }
+        SourceTopic { kafka_cluster_id: "c".to_owned(), topic: "t".to_owned(), topic_id: Uuid::from_u128(id) }
     }
 
     #[test]
     fn ignores_entries_of_superseded_run() {
         let mut journal = JournalState::default();
-        let new_offsets_record = |number, kafka_offset| JournalRecord::Offsets {
+        let new_offsets_record = |number, kafka_offset| JournalRecord::KafkaOffsets {
             partition: Partition(0),
-            steps: vec![OffsetRun(number, KafkaOffset(kafka_offset))],
+            offset_runs: vec![KafkaOffsetRun(number, KafkaOffset(kafka_offset))],
         };
-        let ownership_claim = JournalRecord::Takes(source_topic(1));
-        for (run, says) in [
+        let ownership_claim = JournalRecord::ClaimStream(source_topic(1));
+        for (run, record) in [
             (1, ownership_claim.clone()),
             (1, new_offsets_record(0, 5)),
             (2, ownership_claim),
             (1, new_offsets_record(3, 50)),
         ] {
-            journal.apply(JournalEntry { run: Uuid::from_u128(run), stream: StreamId(9), says });
+            journal.apply(JournalEntry { run_id: Uuid::from_u128(run), stream: StreamId(9), record });
         }
         let state = journal.stream(StreamId(9)).unwrap();
         assert_eq!(state.owner_run_id, Uuid::from_u128(2));
@@ -188,41 +213,49 @@ mod tests {
     #[test]
     fn parses_entries_of_earlier_releases() {
         let nil_run_id = Uuid::nil();
-        for (text, says) in [
+        for (text, record) in [
             (
                 format!(r#"{{"takes":{{"cluster":"c","topic":"t","id":"{nil_run_id}"}}}}"#),
-                JournalRecord::Takes(source_topic(0)),
+                JournalRecord::ClaimStream(source_topic(0)),
             ),
-            (r#"{"undo":{"partition":2}}"#.to_owned(), JournalRecord::Undo { partition: Partition(2) }),
+            (
+                r#"{"undo":{"partition":2}}"#.to_owned(),
+                JournalRecord::UndoKafkaOffsets { partition: Partition(2) },
+            ),
             (
                 r#"{"offsets":{"partition":2,"steps":[[3,12]]}}"#.to_owned(),
-                JournalRecord::Offsets {
+                JournalRecord::KafkaOffsets {
                     partition: Partition(2),
-                    steps: vec![OffsetRun(3, KafkaOffset(12))],
+                    offset_runs: vec![KafkaOffsetRun(3, KafkaOffset(12))],
                 },
             ),
         ] {
             let entry: JournalEntry =
                 serde_json::from_str(&format!(r#"{{"run":"{nil_run_id}","stream":9,"says":{text}}}"#))
                     .unwrap();
-            assert_eq!(entry, JournalEntry { run: nil_run_id, stream: StreamId(9), says });
+            assert_eq!(entry, JournalEntry { run_id: nil_run_id, stream: StreamId(9), record });
         }
     }
 
     #[test]
     fn counts_and_groups_survive_takeover() {
         let (mut journal, stream, partition) = (JournalState::default(), StreamId(9), Partition(0));
-        let group_record = GroupRecord { created_ms: 1, at: vec![(partition, Offset(4))], has_moved: true };
-        let group = JournalRecord::Group { name: "g".to_owned(), is: group_record.clone() };
-        let ownership_claim = JournalRecord::Takes(source_topic(1));
-        for (run, says) in [
+        let group_record = JournalledGroupState {
+            created_at_ms: 1,
+            imported_offsets: vec![(partition, Offset(4))],
+            has_moved_to_meridian: true,
+        };
+        let group = JournalRecord::GroupState { name: "g".to_owned(), record: group_record.clone() };
+        let ownership_claim = JournalRecord::ClaimStream(source_topic(1));
+        for (run, record) in [
             (1, ownership_claim.clone()),
-            (1, JournalRecord::Rests { partition, copied: 10 }),
+            (1, JournalRecord::Checkpoint { partition, copied_events: 10 }),
             (1, group),
             (2, ownership_claim),
         ] {
             let entry_json =
-                serde_json::to_string(&JournalEntry { run: Uuid::from_u128(run), stream, says }).unwrap();
+                serde_json::to_string(&JournalEntry { run_id: Uuid::from_u128(run), stream, record })
+                    .unwrap();
             journal.apply(serde_json::from_str(&entry_json).unwrap());
         }
         assert_eq!(
@@ -235,9 +268,9 @@ mod tests {
             (vec![stream], vec![])
         );
         journal.apply(JournalEntry {
-            run: Uuid::from_u128(2),
+            run_id: Uuid::from_u128(2),
             stream,
-            says: JournalRecord::Stores { partition },
+            record: JournalRecord::InvalidateCheckpoint { partition },
         });
         assert_eq!(
             journal.copied_count(stream, partition),

@@ -36,14 +36,14 @@ mod settings;
 mod tail;
 
 pub use error::ImportError;
-pub use groups::{GroupState, GroupStatus};
-pub use import::{Import, ImportProgress, TopicProgress};
+pub use groups::{GroupMigrationState, GroupStatus};
+pub use import::{ImportProgress, RunningImport, TopicProgress};
 pub use journal::JOURNAL_STREAM;
 pub use partition::SkipOptions;
 pub use plan::{DestinationState, ImportPlan, TopicPlan};
 pub use readiness::ImportPhase;
 pub use schemas::RegistrySettings;
-pub use selection::{ImportSelection, Pattern};
+pub use selection::{ImportSelection, NamePattern};
 pub use settings::KafkaSettings;
 
 /// The concurrency limit for calls that are made per partition, topic or group.

@@ -30,9 +30,9 @@ impl KafkaOffset {
 /// The start of a run of consecutive Kafka offsets, as (index among the copied events, Kafka offset). A run extends to
 /// the start of the next run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct OffsetRun(pub u64, pub KafkaOffset);
+pub(crate) struct KafkaOffsetRun(pub u64, pub KafkaOffset);
 
-impl OffsetRun {
+impl KafkaOffsetRun {
     fn kafka_offset_of(self, event_number: u64) -> KafkaOffset {
         self.1.plus(event_number.saturating_sub(self.0))
     }
@@ -48,13 +48,13 @@ impl OffsetRun {
 /// Maps a partition's copied events to their Kafka offsets. Offsets are recorded before the events are stored, so the
 /// last runs may describe events that were never stored.
 #[derive(Debug, Default)]
-pub(crate) struct OffsetMap {
-    runs: Vec<OffsetRun>,
+pub(crate) struct KafkaOffsetMap {
+    runs: Vec<KafkaOffsetRun>,
     /// State for undoing the last `apply_runs`: the number of runs that it kept, and the runs that it removed.
-    undo_state: Option<(usize, Vec<OffsetRun>)>,
+    last_apply_undo_state: Option<(usize, Vec<KafkaOffsetRun>)>,
 }
 
-impl OffsetMap {
+impl KafkaOffsetMap {
     /// Returns the Kafka offset of the event with index `event_number` among the copied events. For the next event to
     /// copy, the result is the offset at which to resume reading.
     pub fn offset_of(&self, event_number: u64) -> Option<KafkaOffset> {
@@ -71,7 +71,7 @@ impl OffsetMap {
 
     /// Returns whether the map agrees with `runs` for every event from the start of the first run up to
     /// `last_event_number`.
-    pub fn matches_runs(&self, runs: &[OffsetRun], last_event_number: u64) -> bool {
+    pub fn matches_runs(&self, runs: &[KafkaOffsetRun], last_event_number: u64) -> bool {
         let Some((first_run, other_runs)) = runs.split_first() else { return true };
         self.offset_of(first_run.0) == Some(first_run.1)
             && self.runs.get(self.count_runs_up_to(first_run.0)..self.count_runs_up_to(last_event_number))
@@ -80,16 +80,16 @@ impl OffsetMap {
 
     /// Replaces the end of the map with `runs`: existing runs that start at or after the first of `runs` are removed.
     /// `undo_last_apply` reverts the change.
-    pub fn apply_runs(&mut self, runs: &[OffsetRun]) {
+    pub fn apply_runs(&mut self, runs: &[KafkaOffsetRun]) {
         let Some(first_run) = runs.first() else { return };
         let kept_run_count = self.runs.partition_point(|run| run.0 < first_run.0);
-        self.undo_state = Some((kept_run_count, self.runs.split_off(kept_run_count)));
+        self.last_apply_undo_state = Some((kept_run_count, self.runs.split_off(kept_run_count)));
         runs.iter().for_each(|run| run.append_to(&mut self.runs));
     }
 
     /// Reverts the last `apply_runs`.
     pub fn undo_last_apply(&mut self) {
-        if let Some((kept_run_count, removed_runs)) = self.undo_state.take() {
+        if let Some((kept_run_count, removed_runs)) = self.last_apply_undo_state.take() {
             self.runs.truncate(kept_run_count);
             self.runs.extend(removed_runs);
         }
@@ -107,17 +107,17 @@ mod tests {
 
     use super::*;
 
-    fn runs_from(first_event_number: u64, offsets: &[u64]) -> Vec<OffsetRun> {
+    fn runs_from(first_event_number: u64, offsets: &[u64]) -> Vec<KafkaOffsetRun> {
         let mut runs = Vec::new();
         (first_event_number..).zip(offsets).for_each(|(event_number, offset)| {
-            OffsetRun(event_number, KafkaOffset(*offset)).append_to(&mut runs)
+            KafkaOffsetRun(event_number, KafkaOffset(*offset)).append_to(&mut runs)
         });
         runs
     }
 
     #[test]
     fn contiguous_offsets_need_no_new_entries() {
-        let mut offset_map = OffsetMap::default();
+        let mut offset_map = KafkaOffsetMap::default();
         assert!(!offset_map.matches_runs(&runs_from(0, &[7, 8]), 1));
         offset_map.apply_runs(&runs_from(0, &[7, 8]));
         assert!(offset_map.matches_runs(&runs_from(100, &[107, 108]), 101));
@@ -126,7 +126,7 @@ mod tests {
 
     #[test]
     fn overwrites_unstored_runs_and_can_undo() {
-        let mut offset_map = OffsetMap::default();
+        let mut offset_map = KafkaOffsetMap::default();
         offset_map.apply_runs(&runs_from(0, &[0, 1, 5, 9]));
         // Offset 5 has since been compacted away.
         assert!(!offset_map.matches_runs(&runs_from(2, &[9, 10]), 3));
@@ -143,7 +143,7 @@ mod tests {
             chunk_size in 1_usize..9,
         ) {
             let offsets: Vec<u64> = offsets.into_iter().collect();
-            let mut offset_map = OffsetMap::default();
+            let mut offset_map = KafkaOffsetMap::default();
             for first in (0..offsets.len() - 1).step_by(chunk_size) {
                 let last_event_index = (first + chunk_size).min(offsets.len() - 1);
                 let runs = runs_from(first as u64, &offsets[first..=last_event_index]);

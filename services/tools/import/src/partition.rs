@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kafka_protocol::messages::BrokerId;
-use meridian_batch::rewrite_producer;
+use meridian_batch::rewrite_batch_producer;
 use meridian_sdk::{Client, Latest, Reason, SdkError};
 use meridian_types::limits::{LARGE_EVENT_BYTES, MESSAGE_BYTES_LABEL};
 use meridian_types::{Lane, Offset, StreamId};
@@ -15,12 +15,12 @@ use uuid::Uuid;
 
 use crate::ImportError;
 use crate::convert::{ConvertError, ConvertedBatch, FetchedRecords, convert_fetched_records};
-use crate::journal::Journal;
+use crate::journal::ImportJournal;
 use crate::journal_entry::{CopiedEventCount, JournalRecord};
-use crate::kafka::{FetchResult, KafkaClient, OffsetSpec, TopicPartition};
-use crate::offset_map::{KafkaOffset, OffsetRun};
+use crate::kafka::{FetchResult, KafkaClient, ListOffsetsTarget, TopicPartition};
+use crate::offset_map::{KafkaOffset, KafkaOffsetRun};
 use crate::schemas::SchemaCopier;
-use crate::tail::{self, CopyPosition, ProducerSession};
+use crate::tail::{self, CopyPosition, ImportProducerSession};
 
 /// Problems to skip that would otherwise stop the import.
 #[derive(Clone, Copy, Debug, Default)]
@@ -31,15 +31,15 @@ pub struct SkipOptions {
     pub skip_deleted_events: bool,
     /// Assume that any events already deleted from the destination stream came from the import, not from other
     /// publishers.
-    pub assume_import_only: bool,
+    pub assume_deleted_events_were_imported: bool,
 }
 
 /// The clients and options shared by all partition copiers.
 pub(crate) struct ImportContext {
     pub kafka: KafkaClient,
     pub client: Client,
-    pub journal: Journal,
-    pub schemas: Option<Arc<SchemaCopier>>,
+    pub journal: ImportJournal,
+    pub schema_copier: Option<Arc<SchemaCopier>>,
     pub timeout: Duration,
     pub skip_options: SkipOptions,
     /// Messages that have not been shown to the user yet.
@@ -60,16 +60,16 @@ pub(crate) struct PartitionCopier {
     pub lane: Lane,
     /// The largest event that the stream accepts.
     max_event_bytes: usize,
-    state: Mutex<CopierState>,
+    state: Mutex<PartitionCopyState>,
     /// Serialises the storing of fetched batches, because a partition's old and new leader may both respond. The flag
     /// is true once this import run has stored a batch.
-    store_lock: tokio::sync::Mutex<bool>,
+    has_stored_batch: tokio::sync::Mutex<bool>,
 }
 
 /// The progress of one partition's copy.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct CopierState {
-    pub tail_position: CopyPosition,
+pub(crate) struct PartitionCopyState {
+    pub copy_position: CopyPosition,
     /// The Kafka offset before which everything is copied.
     pub next_kafka_offset: KafkaOffset,
     pub leader: Option<BrokerId>,
@@ -77,7 +77,7 @@ pub(crate) struct CopierState {
     pub read_error: Option<(Instant, String)>,
     /// When the count of copied events last changed. `None` while batches that the count does not yet include may be in
     /// flight.
-    tail_unchanged_since: Option<Instant>,
+    copied_count_unchanged_since: Option<Instant>,
     /// Whether the journal may hold an exact count of copied events. That count must be invalidated before more events
     /// are stored.
     is_checkpointed: bool,
@@ -106,15 +106,15 @@ impl PartitionCopier {
             lane,
             max_event_bytes,
             state: Mutex::default(),
-            store_lock: false.into(),
+            has_stored_batch: false.into(),
         };
-        let recorded_count = copier.journalled_copied_count();
+        let recorded_count = copier.copied_count_in_journal();
         copier.state.lock().is_checkpointed = recorded_count.is_exact;
-        copier.load_tail(latest, recorded_count).await?;
+        copier.load_copy_position(latest, recorded_count).await?;
         Ok(Arc::new(copier))
     }
 
-    pub fn state(&self) -> CopierState {
+    pub fn state(&self) -> PartitionCopyState {
         self.state.lock().clone()
     }
 
@@ -125,7 +125,7 @@ impl PartitionCopier {
     /// Returns whether the journal records the Kafka offset at which copying starts. Once that offset is recorded, any
     /// later event that Kafka deletes before it is copied counts as lost.
     pub fn has_start_offset(&self) -> bool {
-        let copied_events = self.state().tail_position.copied_events;
+        let copied_events = self.state().copy_position.copied_events;
         self.context.journal.with_offset_map(self.lane.stream, self.lane.partition, |map| {
             map.offset_of(copied_events).is_some()
         })
@@ -133,8 +133,8 @@ impl PartitionCopier {
 
     /// Records the Kafka partition's start offset, unless one is already recorded. The offset is recorded even for a
     /// partition with no events.
-    pub async fn record_start(&self, start: KafkaOffset) -> Result<(), ImportError> {
-        let _guard = self.store_lock.lock().await;
+    pub async fn record_start_offset(&self, start: KafkaOffset) -> Result<(), ImportError> {
+        let _guard = self.has_stored_batch.lock().await;
         if self.has_start_offset() { Ok(()) } else { self.skip_to(start).await }
     }
 
@@ -145,10 +145,11 @@ impl PartitionCopier {
 
     /// Writes the count of copied events to the journal, if nothing was stored for `min_idle_time`.
     pub async fn checkpoint_copied_count(&self, min_idle_time: Duration) -> Result<(), ImportError> {
-        let is_checkpoint_due = |state: &CopierState| {
-            let is_recorded = self.journalled_copied_count()
-                == CopiedEventCount { copied_events: state.tail_position.copied_events, is_exact: true };
-            !is_recorded && state.tail_unchanged_since.is_some_and(|since| since.elapsed() >= min_idle_time)
+        let is_checkpoint_due = |state: &PartitionCopyState| {
+            let is_recorded = self.copied_count_in_journal()
+                == CopiedEventCount { copied_events: state.copy_position.copied_events, is_exact: true };
+            !is_recorded
+                && state.copied_count_unchanged_since.is_some_and(|since| since.elapsed() >= min_idle_time)
         };
         // If no checkpoint is due, a running copier returns without taking the lock. A stopped copier always takes the
         // lock, in order to wait for the batches in flight.
@@ -156,34 +157,38 @@ impl PartitionCopier {
         if !state_before_lock.is_stopped && !is_checkpoint_due(&state_before_lock) {
             return Ok(());
         }
-        let _guard = self.store_lock.lock().await;
+        let _guard = self.has_stored_batch.lock().await;
         let state = self.state();
         if !is_checkpoint_due(&state) {
             return Ok(());
         }
         self.context.journal.check_ownership(self.destination_stream())?;
         self.state.lock().is_checkpointed = true;
-        let record = JournalRecord::Rests {
+        let record = JournalRecord::Checkpoint {
             partition: self.lane.partition,
-            copied: state.tail_position.copied_events,
+            copied_events: state.copy_position.copied_events,
         };
         self.context.journal.append(self.destination_stream(), record).await
     }
 
-    fn journalled_copied_count(&self) -> CopiedEventCount {
+    fn copied_count_in_journal(&self) -> CopiedEventCount {
         self.context.journal.state().copied_count(self.lane.stream, self.lane.partition)
     }
 
     /// Translates a consumer's Kafka offset into a stream offset. The result is capped at the end of the copied events,
     /// and at the first event from a publisher other than the import. The consumer may therefore get duplicates, but
     /// misses no event.
-    pub fn translate_offset(&self, next_offset: KafkaOffset) -> Offset {
-        let CopyPosition { copied_events, first_mixed_offset, .. } = self.state().tail_position;
+    pub fn kafka_to_stream_offset(&self, next_offset: KafkaOffset) -> Offset {
+        let CopyPosition { copied_events, first_interleaved_offset, .. } = self.state().copy_position;
         let event_number =
             self.context.journal.with_offset_map(self.lane.stream, self.lane.partition, |map| {
                 map.event_number_at(next_offset)
             });
-        Offset(event_number.min(copied_events).min(first_mixed_offset.map_or(copied_events, |from| from.0)))
+        Offset(
+            event_number
+                .min(copied_events)
+                .min(first_interleaved_offset.map_or(copied_events, |from| from.0)),
+        )
     }
 
     /// Handles the result of a fetch from `fetch_offset`. Returns `false` if the partition is temporarily unreadable.
@@ -192,7 +197,7 @@ impl PartitionCopier {
         fetch_offset: KafkaOffset,
         fetch_result: FetchResult,
     ) -> Result<bool, ImportError> {
-        let mut has_stored_batch = self.store_lock.lock().await;
+        let mut has_stored_batch = self.has_stored_batch.lock().await;
         let store_result = match fetch_result {
             _ if self.state().next_kafka_offset != fetch_offset || self.state().is_stopped => Ok(()),
             FetchResult::Records(fetched) => {
@@ -217,11 +222,16 @@ impl PartitionCopier {
     }
 
     /// Reads the end of the destination partition, so that copying resumes after the events that it already has.
-    async fn load_tail(&self, latest: &Latest, recorded_count: CopiedEventCount) -> Result<(), ImportError> {
+    async fn load_copy_position(
+        &self,
+        latest: &Latest,
+        recorded_count: CopiedEventCount,
+    ) -> Result<(), ImportError> {
         let ImportContext { client, journal, timeout, skip_options, .. } = &*self.context;
-        let checkpoint = (recorded_count, skip_options.assume_import_only);
+        let checkpoint = (recorded_count, skip_options.assume_deleted_events_were_imported);
         let tail =
-            tail::read_tail(client, &self.stream, self.lane.partition, latest, checkpoint, *timeout).await?;
+            tail::find_copy_position(client, &self.stream, self.lane.partition, latest, checkpoint, *timeout)
+                .await?;
         let next_offset = journal
             .with_offset_map(self.lane.stream, self.lane.partition, |map| map.offset_of(tail.copied_events));
         if next_offset.is_none() && tail.copied_events > 0 {
@@ -229,11 +239,11 @@ impl PartitionCopier {
                 "cannot resume the import: stream {} contains events that were not imported from {}",
                 self.stream, self.topic_partition
             );
-            return Err(ImportError::Input(reason));
+            return Err(ImportError::InvalidInput(reason));
         }
         let mut state = self.state.lock();
-        (state.tail_position, state.next_kafka_offset) = (tail, next_offset.unwrap_or_default());
-        state.tail_unchanged_since = Some(Instant::now());
+        (state.copy_position, state.next_kafka_offset) = (tail, next_offset.unwrap_or_default());
+        state.copied_count_unchanged_since = Some(Instant::now());
         Ok(())
     }
 
@@ -249,8 +259,8 @@ impl PartitionCopier {
             self.max_event_bytes,
             self.context.skip_options.skip_oversized_events,
         );
-        if let Some(schemas) = &self.context.schemas {
-            schemas.copy_for_events(&self.topic_partition.topic, &conversion.batches).await?;
+        if let Some(schemas) = &self.context.schema_copier {
+            schemas.copy_schemas_used_by(&self.topic_partition.topic, &conversion.batches).await?;
         }
         for offset in &conversion.skipped_offsets {
             self.context.warn(format!(
@@ -289,17 +299,18 @@ impl PartitionCopier {
     /// Advances to a later Kafka offset and records the skip in the journal. Without that record, a later run would
     /// report lost events once Kafka deletes the skipped range.
     async fn skip_to(&self, next_offset: KafkaOffset) -> Result<(), ImportError> {
-        let copied_events = self.state().tail_position.copied_events;
-        self.record_offsets(vec![OffsetRun(copied_events, next_offset)], copied_events).await?;
+        let copied_events = self.state().copy_position.copied_events;
+        self.record_offsets_in_journal(vec![KafkaOffsetRun(copied_events, next_offset)], copied_events)
+            .await?;
         self.state.lock().next_kafka_offset = next_offset;
         Ok(())
     }
 
     /// Records in the journal how a range of Kafka offsets maps to the stream's offsets. Returns `false` if the journal
     /// already has this mapping.
-    async fn record_offsets(
+    async fn record_offsets_in_journal(
         &self,
-        offset_runs: Vec<OffsetRun>,
+        offset_runs: Vec<KafkaOffsetRun>,
         last_event_number: u64,
     ) -> Result<bool, ImportError> {
         let (journal, partition) = (&self.context.journal, self.lane.partition);
@@ -310,7 +321,7 @@ impl PartitionCopier {
             return Ok(false);
         }
         journal
-            .append(self.destination_stream(), JournalRecord::Offsets { partition, steps: offset_runs })
+            .append(self.destination_stream(), JournalRecord::KafkaOffsets { partition, offset_runs })
             .await
             .map(|()| true)
     }
@@ -324,40 +335,43 @@ impl PartitionCopier {
         has_stored_batch: bool,
     ) -> Result<bool, ImportError> {
         let ImportContext { client, journal, .. } = &*self.context;
-        let CopyPosition { copied_events, mut session, mut first_mixed_offset } = self.state().tail_position;
+        let CopyPosition { copied_events, mut session, mut first_interleaved_offset } =
+            self.state().copy_position;
         let (mut offset_runs, mut first_event_numbers, mut end_event_number) =
             (Vec::new(), Vec::new(), copied_events);
         for converted_batch in converted_batches {
             converted_batch
                 .offset_runs
                 .iter()
-                .for_each(|run| OffsetRun(end_event_number + run.0, run.1).append_to(&mut offset_runs));
+                .for_each(|run| KafkaOffsetRun(end_event_number + run.0, run.1).append_to(&mut offset_runs));
             first_event_numbers.push(end_event_number);
             end_event_number += u64::from(converted_batch.event_count);
         }
-        OffsetRun(end_event_number, next_offset).append_to(&mut offset_runs);
+        KafkaOffsetRun(end_event_number, next_offset).append_to(&mut offset_runs);
         if self.state().is_checkpointed {
             journal
-                .append(self.destination_stream(), JournalRecord::Stores { partition: self.lane.partition })
+                .append(
+                    self.destination_stream(),
+                    JournalRecord::InvalidateCheckpoint { partition: self.lane.partition },
+                )
                 .await?;
             self.state.lock().is_checkpointed = false;
         }
-        let has_recorded_offsets = self.record_offsets(offset_runs, end_event_number).await?;
+        let has_recorded_offsets = self.record_offsets_in_journal(offset_runs, end_event_number).await?;
         // The count of copied events is exact for now. It could become inexact only if retention deleted a batch
         // stored after this point, and no such batch exists yet.
         let checkpoint = CopiedEventCount { copied_events, is_exact: true };
-        if session.producer(end_event_number).is_none() {
-            session = ProducerSession(copied_events);
+        if session.producer_for_batch_at(end_event_number).is_none() {
+            session = ImportProducerSession(copied_events);
         }
         let stored_batches = loop {
-            let batches = converted_batches
-                .iter()
-                .zip(&first_event_numbers)
-                .map(|(item, event_number)| rewrite_producer(&item.batch, session.producer(*event_number)));
+            let batches = converted_batches.iter().zip(&first_event_numbers).map(|(item, event_number)| {
+                rewrite_batch_producer(&item.batch, session.producer_for_batch_at(*event_number))
+            });
             let batches: Vec<Bytes> = batches
                 .collect::<Result<_, _>>()
                 .map_err(|error| self.to_import_error(&error.into(), next_offset))?;
-            self.state.lock().tail_unchanged_since = None;
+            self.state.lock().copied_count_unchanged_since = None;
             let rejection = match client
                 .publish_batches(self.destination_stream(), self.lane.partition, &batches)
                 .await
@@ -378,13 +392,13 @@ impl PartitionCopier {
             journal.refresh().await?;
             journal.check_ownership(self.destination_stream())?;
             let end_cursor = client.latest(&self.stream).await?;
-            self.load_tail(&end_cursor, checkpoint).await?;
+            self.load_copy_position(&end_cursor, checkpoint).await?;
             match rejection {
                 // Nothing new was stored. If the cluster has expired the idle producer, retry with a new one.
-                Some(error) if self.state().tail_position.copied_events == copied_events => {
+                Some(error) if self.state().copy_position.copied_events == copied_events => {
                     match error.reason {
-                        Reason::ProducerExpired if session != ProducerSession(copied_events) => {
-                            session = ProducerSession(copied_events)
+                        Reason::ProducerExpired if session != ImportProducerSession(copied_events) => {
+                            session = ImportProducerSession(copied_events)
                         }
                         _ => return Err(SdkError::Refused(error).into()),
                     }
@@ -393,10 +407,10 @@ impl PartitionCopier {
                     journal
                         .append(
                             self.destination_stream(),
-                            JournalRecord::Undo { partition: self.lane.partition },
+                            JournalRecord::UndoKafkaOffsets { partition: self.lane.partition },
                         )
                         .await?;
-                    return self.load_tail(&end_cursor, checkpoint).await.map(|()| false);
+                    return self.load_copy_position(&end_cursor, checkpoint).await.map(|()| false);
                 }
                 _ => return Ok(false),
             }
@@ -410,8 +424,8 @@ impl PartitionCopier {
                 );
                 return Err(ImportError::Rejected(reason));
             }
-            if batch.first.0 != event_number && first_mixed_offset.is_none() {
-                first_mixed_offset = Some(Offset(event_number));
+            if batch.first.0 != event_number && first_interleaved_offset.is_none() {
+                first_interleaved_offset = Some(Offset(event_number));
                 self.context.warn(format!(
                     "stream {} is receiving events both from other clients and from Kafka ({}). Order \
                      between the two sources is not preserved. Any group that you switch to Meridian \
@@ -421,18 +435,21 @@ impl PartitionCopier {
             }
         }
         let mut state = self.state.lock();
-        (state.tail_position, state.next_kafka_offset) =
-            (CopyPosition { copied_events: end_event_number, session, first_mixed_offset }, next_offset);
-        state.tail_unchanged_since = Some(Instant::now());
+        (state.copy_position, state.next_kafka_offset) = (
+            CopyPosition { copied_events: end_event_number, session, first_interleaved_offset },
+            next_offset,
+        );
+        state.copied_count_unchanged_since = Some(Instant::now());
         Ok(true)
     }
 
     /// Handles an out-of-range offset by checking whether Kafka deleted or lost events.
     async fn on_out_of_range(&self, fetch_offset: KafkaOffset) -> Result<(), ImportError> {
-        let (CopierState { leader, .. }, topic_partition) = (self.state(), &self.topic_partition);
+        let (PartitionCopyState { leader, .. }, topic_partition) = (self.state(), &self.topic_partition);
         let partition_and_leader = [(topic_partition.clone(), leader)];
         let log_start_offset =
-            self.context.kafka.list_offsets(&partition_and_leader, OffsetSpec::Start).await?[topic_partition];
+            self.context.kafka.list_offsets(&partition_and_leader, ListOffsetsTarget::Start).await?
+                [topic_partition];
         if fetch_offset < log_start_offset {
             if self.has_start_offset() {
                 let message = format!(
@@ -451,7 +468,8 @@ impl PartitionCopier {
             return self.skip_to(log_start_offset).await;
         }
         let log_end_offset =
-            self.context.kafka.list_offsets(&partition_and_leader, OffsetSpec::End).await?[topic_partition];
+            self.context.kafka.list_offsets(&partition_and_leader, ListOffsetsTarget::End).await?
+                [topic_partition];
         if log_end_offset < fetch_offset {
             return Err(ImportError::Rejected(format!(
                 "{topic_partition} ends at offset {}, but the import has already reached offset {}. Either the \
@@ -469,23 +487,23 @@ impl PartitionCopier {
     fn to_import_error(&self, convert_error: &ConvertError, location: KafkaOffset) -> ImportError {
         let location = format!("offset {} in {}", location.0, self.topic_partition);
         match convert_error {
-            ConvertError::TooLarge { bytes, headers } => {
+            ConvertError::EventTooLarge { event_bytes, header_count } => {
                 let (stream, max_bytes) = (&self.stream, self.max_event_bytes);
-                let raise_limit_hint = match (max_bytes + 1..=LARGE_EVENT_BYTES).contains(bytes) {
+                let raise_limit_hint = match (max_bytes + 1..=LARGE_EVENT_BYTES).contains(event_bytes) {
                     true => format!(
                         ", or raise the limit with `meridian stream update {stream} --label \
                          {MESSAGE_BYTES_LABEL}={LARGE_EVENT_BYTES}`"
                     ),
                     false => String::new(),
                 };
-                ImportError::Input(format!(
-                    "the event at {location} has {bytes} bytes and {headers} headers, but stream {stream} \
+                ImportError::InvalidInput(format!(
+                    "the event at {location} has {event_bytes} bytes and {header_count} headers, but stream {stream} \
                      accepts at most {max_bytes} bytes and {} headers. All earlier events were copied; skip \
                      such events with --skip-too-large{raise_limit_hint}",
-                    meridian_batch::Limits::DEFAULT.max_headers_per_event
+                    meridian_batch::BatchLimits::DEFAULT.max_headers_per_event
                 ))
             }
-            ConvertError::OldFormat => ImportError::Input(format!(
+            ConvertError::OldMessageFormat => ImportError::InvalidInput(format!(
                 "the events at {location} use a message format older than Kafka 0.11: copy this topic with \
                  MirrorMaker 2"
             )),

@@ -11,9 +11,9 @@ use meridian_types::settings::{CleanupPolicy, Setting};
 use meridian_types::{Offset, Partition, StreamId};
 
 use crate::error::{ImportError, none_if_not_found};
-use crate::journal::{JOURNAL_STREAM, Journal};
+use crate::journal::{ImportJournal, JOURNAL_STREAM};
 use crate::journal_entry::SourceTopic;
-use crate::kafka::{KafkaClient, KafkaGroup, OffsetSpec, Topic, TopicConfig, TopicPartition};
+use crate::kafka::{KafkaClient, KafkaGroup, KafkaTopic, ListOffsetsTarget, TopicConfig, TopicPartition};
 use crate::partition::{ImportContext, SkipOptions};
 use crate::schemas::{RegistrySettings, SchemaCopier};
 use crate::selection::ImportSelection;
@@ -26,7 +26,7 @@ const IMPORT_REGION_LABEL: &str = "kafka-import";
 const MIN_RETENTION_MS: u64 = 60_000;
 /// Kafka's two defaults for `max.message.bytes`: the first since version 2.5, the second before. A stream's default
 /// limit is about the same, so a topic with either value needs no size limit label.
-const KAFKA_DEFAULT_MESSAGE_LIMITS: [&str; 2] = ["1048588", "1000012"];
+const KAFKA_DEFAULT_MAX_MESSAGE_BYTES: [&str; 2] = ["1048588", "1000012"];
 /// How long planning retries until all partition leaders are reachable.
 const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of topics planned concurrently, each over its own connection.
@@ -39,7 +39,7 @@ pub struct ImportPlan {
     /// The groups that have positions in these topics.
     pub groups: Vec<String>,
     /// The number of schema versions to copy, or `None` if no registry is imported.
-    pub schema_count: Option<usize>,
+    pub schema_versions_to_copy: Option<usize>,
     pub(crate) planner: ImportPlanner,
 }
 
@@ -50,11 +50,11 @@ pub struct TopicPlan {
     /// The name of the destination stream.
     pub stream: String,
     /// The topic's partition count.
-    pub partitions: u32,
+    pub partition_count: u32,
     /// The number of offsets in the topic, which is an upper bound on its events.
     pub offset_count: u64,
     /// The current state of the destination stream.
-    pub state: DestinationState,
+    pub destination_state: DestinationState,
     /// The settings that the stream has, or will be created with.
     pub settings: v1::StreamSettings,
     pub(crate) source: SourceTopic,
@@ -129,30 +129,32 @@ impl ImportPlan {
         {
             return Err(ImportError::TopicNotFound {
                 name: name.clone(),
-                available: kafka_topics.into_keys().collect(),
+                available_topics: kafka_topics.into_keys().collect(),
             });
         }
         let topology = client.admin().topology().await?;
-        if let Some(home) =
-            selection.home_region.as_ref().filter(|home| !selection.global_order && **home != topology.region)
+        if let Some(home) = selection
+            .home_region
+            .as_ref()
+            .filter(|home| !selection.creates_ordered_streams && **home != topology.region)
         {
-            return Err(ImportError::Input(format!(
+            return Err(ImportError::InvalidInput(format!(
                 "cannot import with --home {home} through region {}: an import must run in the home region, so \
                  use --region {home}",
                 topology.region
             )));
         }
-        let journal = Journal::open(&client, timeout).await?;
-        let (mut schemas, mut schema_count) = (None, None);
+        let journal = ImportJournal::open(&client, timeout).await?;
+        let (mut schema_copier, mut schema_versions_to_copy) = (None, None);
         if let Some(registry) = registry {
-            let (copier, missing_count) = Box::pin(SchemaCopier::plan(registry, client.clone())).await?;
-            (schemas, schema_count) = (Some(Arc::new(copier)), Some(missing_count));
+            let (copier, missing_count) = Box::pin(SchemaCopier::prepare(registry, client.clone())).await?;
+            (schema_copier, schema_versions_to_copy) = (Some(Arc::new(copier)), Some(missing_count));
         }
         let context = Arc::new(ImportContext {
             kafka,
             client,
             journal,
-            schemas,
+            schema_copier,
             timeout,
             skip_options,
             warnings: Default::default(),
@@ -166,7 +168,7 @@ impl ImportPlan {
         let started_at = Instant::now();
         loop {
             match planner.plan_all_topics(&kafka_topics).await {
-                Ok((topics, groups)) => return Ok(Self { topics, groups, schema_count, planner }),
+                Ok((topics, groups)) => return Ok(Self { topics, groups, schema_versions_to_copy, planner }),
                 Err(ImportError::Unreachable(_)) if started_at.elapsed() < LEADER_WAIT_TIMEOUT => {
                     tokio::time::sleep(LEADER_WAIT_TIMEOUT / 10).await;
                     kafka_topics = planner.context.kafka.list_topics().await?;
@@ -185,24 +187,24 @@ impl ImportPlan {
 impl ImportPlanner {
     pub fn take_warnings(&self) -> Vec<String> {
         let mut warnings: Vec<String> = std::mem::take(&mut self.context.warnings.lock());
-        warnings.extend(self.context.schemas.iter().flat_map(|schemas| schemas.take_warnings()));
+        warnings.extend(self.context.schema_copier.iter().flat_map(|schemas| schemas.take_warnings()));
         warnings
     }
 
-    pub fn is_selected(&self, topic: &Topic) -> bool {
+    pub fn is_selected(&self, topic: &KafkaTopic) -> bool {
         topic.source.topic != JOURNAL_STREAM
             && self.selection.includes_topic(&topic.source.topic, topic.is_internal)
     }
 
     async fn plan_all_topics(
         &self,
-        kafka_topics: &BTreeMap<String, Topic>,
+        kafka_topics: &BTreeMap<String, KafkaTopic>,
     ) -> Result<(Vec<TopicPlan>, Vec<String>), ImportError> {
         let kafka = &self.context.kafka;
-        let selected_topics: Vec<&Topic> =
+        let selected_topics: Vec<&KafkaTopic> =
             kafka_topics.values().filter(|topic| self.is_selected(topic)).collect();
         if selected_topics.is_empty() {
-            return Err(ImportError::Input(format!(
+            return Err(ImportError::InvalidInput(format!(
                 "the selection matches none of the {} topics visible to this Kafka user. A pattern is a \
                  regular expression that must match the entire name, such as 'shop\\..*'",
                 kafka_topics.len()
@@ -210,11 +212,11 @@ impl ImportPlanner {
         }
         let partitions: Vec<_> = selected_topics
             .iter()
-            .flat_map(|topic| topic_partitions(&topic.source.topic).zip(topic.leaders.clone()))
+            .flat_map(|topic| topic_partitions(&topic.source.topic).zip(topic.partition_leaders.clone()))
             .collect();
         let (start_offsets, end_offsets) = (
-            kafka.list_offsets(&partitions, OffsetSpec::Start).await?,
-            kafka.list_offsets(&partitions, OffsetSpec::End).await?,
+            kafka.list_offsets(&partitions, ListOffsetsTarget::Start).await?,
+            kafka.list_offsets(&partitions, ListOffsetsTarget::End).await?,
         );
         let mut offset_counts: BTreeMap<&str, u64> = BTreeMap::new();
         for (partition, _) in &partitions {
@@ -228,7 +230,7 @@ impl ImportPlanner {
         topics.iter_mut().for_each(|plan| {
             plan.offset_count = offset_counts.get(&*plan.topic).copied().unwrap_or_default()
         });
-        let mut groups = match self.selection.no_groups {
+        let mut groups = match self.selection.skip_groups {
             true => Vec::new(),
             false => kafka.fetch_groups(|name| self.selection.includes_group(name)).await?,
         };
@@ -248,39 +250,44 @@ impl ImportPlanner {
     /// Plans one topic. `kafka_topics` is used to detect stream name collisions.
     pub async fn plan_topic(
         &self,
-        topic: &Topic,
-        kafka_topics: &BTreeMap<String, Topic>,
+        topic: &KafkaTopic,
+        kafka_topics: &BTreeMap<String, KafkaTopic>,
     ) -> Result<TopicPlan, ImportError> {
         let ImportContext { kafka, client, journal, .. } = &*self.context;
         let name = &topic.source.topic;
-        if topic.leaders.is_empty() {
+        if topic.partition_leaders.is_empty() {
             return Err(ImportError::Unreachable(format!("topic {name} has no partitions yet")));
         }
         let mut plan = TopicPlan {
             topic: name.clone(),
             stream: name.clone(),
-            partitions: u32::try_from(topic.leaders.len()).unwrap_or(u32::MAX),
+            partition_count: u32::try_from(topic.partition_leaders.len()).unwrap_or(u32::MAX),
             offset_count: 0,
-            state: DestinationState::New,
+            destination_state: DestinationState::New,
             settings: v1::StreamSettings::default(),
             source: topic.source.clone(),
             settings_version: 0,
         };
         match self.stream_name(&plan, kafka_topics) {
             Ok(stream) => plan.stream = stream,
-            Err(reason) => return Ok(TopicPlan { state: DestinationState::Conflict(reason), ..plan }),
+            Err(reason) => {
+                return Ok(TopicPlan { destination_state: DestinationState::Conflict(reason), ..plan });
+            }
         }
         let Some(row) =
             none_if_not_found(Reason::StreamNotFound, client.admin().get_stream(&plan.stream).await)?
         else {
-            plan.settings = stream_settings(plan.partitions, &kafka.fetch_topic_config(name).await?);
-            plan.settings.home = requested_home(&self.selection, &self.region, &plan);
+            plan.settings = stream_settings_from_topic_config(
+                plan.partition_count,
+                &kafka.fetch_topic_config(name).await?,
+            );
+            plan.settings.home = requested_home_settings(&self.selection, &self.region, &plan);
             return self.check_not_imported_elsewhere(plan).await;
         };
         (plan.settings, plan.settings_version) = (row.settings.clone().unwrap_or_default(), row.version);
-        let requested_home = requested_home(&self.selection, &self.region, &plan);
-        if let Some(reason) = home_conflict(&row, &self.region, requested_home.as_ref()) {
-            return Ok(TopicPlan { state: DestinationState::Conflict(reason), ..plan });
+        let requested_home = requested_home_settings(&self.selection, &self.region, &plan);
+        if let Some(reason) = home_region_conflict(&row, &self.region, requested_home.as_ref()) {
+            return Ok(TopicPlan { destination_state: DestinationState::Conflict(reason), ..plan });
         }
         let has_events =
             client.latest(&plan.stream).await?.cursor.lanes().any(|(_, next)| next > Offset::ZERO);
@@ -288,7 +295,8 @@ impl ImportPlanner {
         journal.refresh().await?;
         let recorded_source =
             journal.state().stream(StreamId(row.id)).map(|stream_state| stream_state.source.clone());
-        plan.state = classify_stream(&plan, recorded_source.as_ref(), has_events, &self.region);
+        plan.destination_state =
+            classify_destination_stream(&plan, recorded_source.as_ref(), has_events, &self.region);
         self.check_not_imported_elsewhere(plan).await
     }
 
@@ -296,7 +304,7 @@ impl ImportPlanner {
     async fn check_not_imported_elsewhere(&self, mut plan: TopicPlan) -> Result<TopicPlan, ImportError> {
         let previously_imported_streams = self.context.journal.state().destination_streams(&plan.source);
         if previously_imported_streams.is_empty()
-            || !matches!(plan.state, DestinationState::New | DestinationState::Empty)
+            || !matches!(plan.destination_state, DestinationState::New | DestinationState::Empty)
         {
             return Ok(plan);
         }
@@ -308,7 +316,7 @@ impl ImportPlanner {
             self.selection.renames.contains_key(&plan.topic),
         ) {
             Ok(warning) => self.context.warnings.lock().extend(warning),
-            Err(reason) => plan.state = DestinationState::Conflict(reason),
+            Err(reason) => plan.destination_state = DestinationState::Conflict(reason),
         }
         Ok(plan)
     }
@@ -317,7 +325,7 @@ impl ImportPlanner {
     fn stream_name(
         &self,
         plan: &TopicPlan,
-        kafka_topics: &BTreeMap<String, Topic>,
+        kafka_topics: &BTreeMap<String, KafkaTopic>,
     ) -> Result<String, String> {
         let stream = self.selection.stream_name(&plan.topic)?;
         let has_same_stream_name = |other_topic: &&String| {
@@ -335,8 +343,11 @@ impl ImportPlanner {
             return Err(format!("stream {JOURNAL_STREAM} is reserved for import state: choose another name"));
         }
         // A region's Kafka listener reports its cluster id as `CLUSTER.REGION`.
-        let is_source_this_cluster =
-            plan.source.cluster.split_once('.').is_some_and(|(cluster, _)| cluster == self.cluster_uuid);
+        let is_source_this_cluster = plan
+            .source
+            .kafka_cluster_id
+            .split_once('.')
+            .is_some_and(|(cluster, _)| cluster == self.cluster_uuid);
         if is_source_this_cluster && name == plan.topic {
             return Err(
                 "cannot import a stream into itself: --bootstrap-server points at the destination Meridian \
@@ -344,10 +355,10 @@ impl ImportPlanner {
                     .to_owned(),
             );
         }
-        if plan.partitions > PARTITIONS {
+        if plan.partition_count > PARTITIONS {
             return Err(format!(
                 "the topic has {} partitions, but a stream can have at most {PARTITIONS}: exclude the topic",
-                plan.partitions
+                plan.partition_count
             ));
         }
         Ok(name)
@@ -358,22 +369,22 @@ impl ImportPlanner {
     pub async fn prepare_stream(&self, plan: &TopicPlan) -> Result<StreamId, ImportError> {
         let admin = self.context.client.admin();
         let mut settings = plan.settings.clone();
-        settings.partitions = settings.partitions.max(plan.partitions);
+        settings.partitions = settings.partitions.max(plan.partition_count);
         settings.labels.insert(IMPORT_REGION_LABEL.to_owned(), self.region.clone());
-        if settings.partitions > plan.partitions {
+        if settings.partitions > plan.partition_count {
             self.context.warn(format!(
                 "stream {} has more partitions than its topic: after publishers switch, keys will map to \
                  different partitions",
                 plan.stream
             ));
         }
-        let stream_info = match plan.state {
+        let stream_info = match plan.destination_state {
             DestinationState::New => admin.create_stream(&plan.stream, settings).await?.0,
             _ if settings == plan.settings => admin.get_stream(&plan.stream).await?,
             _ => admin.update_stream(&plan.stream, settings, plan.settings_version).await?,
         };
-        let requested_home = requested_home(&self.selection, &self.region, plan);
-        if let Some(reason) = home_conflict(&stream_info, &self.region, requested_home.as_ref()) {
+        let requested_home = requested_home_settings(&self.selection, &self.region, plan);
+        if let Some(reason) = home_region_conflict(&stream_info, &self.region, requested_home.as_ref()) {
             return Err(ImportError::Rejected(reason));
         }
         Ok(StreamId(stream_info.id))
@@ -381,13 +392,17 @@ impl ImportPlanner {
 }
 
 /// Returns the home that `selection` requests for the stream of `plan`, in an import through `region`.
-fn requested_home(selection: &ImportSelection, region: &str, plan: &TopicPlan) -> Option<v1::HomeSettings> {
+fn requested_home_settings(
+    selection: &ImportSelection,
+    region: &str,
+    plan: &TopicPlan,
+) -> Option<v1::HomeSettings> {
     // Kafka Streams and Kafka Connect need the offsets of what they produce, which an ordered stream does not return.
     let needs_offsets = plan.stream.ends_with("-repartition")
         || CleanupPolicy::from_list(plan.settings.labels.get(CleanupPolicy::LABEL)).compact;
-    let global_order = selection.global_order && !needs_offsets;
+    let global_order = selection.creates_ordered_streams && !needs_offsets;
     let home = selection.home_region.as_deref().filter(|_| global_order).unwrap_or(region);
-    (selection.global_order || selection.home_region.is_some()).then(|| v1::HomeSettings {
+    (selection.creates_ordered_streams || selection.home_region.is_some()).then(|| v1::HomeSettings {
         region: home.to_owned(),
         automatic_failover: global_order,
         global_order,
@@ -397,7 +412,7 @@ fn requested_home(selection: &ImportSelection, region: &str, plan: &TopicPlan) -
 /// Returns the reason why a stream's home prevents an import through `region`. An import counts events and sets group
 /// positions in its own region's lanes, so those must be the only lanes of a home stream. Every region writes its own
 /// lanes of an ordered stream, so its home does not matter.
-pub(crate) fn home_conflict(
+pub(crate) fn home_region_conflict(
     stream: &v1::Stream,
     region: &str,
     requested: Option<&v1::HomeSettings>,
@@ -480,13 +495,13 @@ pub(crate) fn topic_partitions(topic: &str) -> impl Iterator<Item = TopicPartiti
 }
 
 /// Classifies an existing stream. `recorded_source` is the topic that this region's journal says it was imported from.
-fn classify_stream(
+fn classify_destination_stream(
     plan: &TopicPlan,
     recorded_source: Option<&SourceTopic>,
     has_events: bool,
     region: &str,
 ) -> DestinationState {
-    let TopicPlan { topic, stream, partitions, settings, source, .. } = plan;
+    let TopicPlan { topic, stream, partition_count, settings, source, .. } = plan;
     let rename_hint = format!("delete the stream, or choose another stream with --rename {topic}=NAME");
     if let Some(other_region) =
         settings.labels.get(IMPORT_REGION_LABEL).filter(|other_region| *other_region != region)
@@ -507,9 +522,9 @@ fn classify_stream(
              another stream with --rename {topic}=NAME"
             ),
             None if has_events => format!("stream {stream} already contains other events; {rename_hint}"),
-            _ if settings.partitions < *partitions => format!(
-                "stream {stream} has {} partitions, but the topic has {partitions}: run `meridian stream \
-             update {stream} --partitions {partitions}`",
+            _ if settings.partitions < *partition_count => format!(
+                "stream {stream} has {} partitions, but the topic has {partition_count}: run `meridian stream \
+             update {stream} --partitions {partition_count}`",
                 settings.partitions
             ),
             _ => return DestinationState::Empty,
@@ -519,7 +534,7 @@ fn classify_stream(
 
 /// Derives stream settings with the topic's size limit and retention. A topic that is only compacted gets unlimited
 /// retention.
-fn stream_settings(partitions: u32, configs: &TopicConfig) -> v1::StreamSettings {
+fn stream_settings_from_topic_config(partitions: u32, configs: &TopicConfig) -> v1::StreamSettings {
     let policy_list = configs.get("cleanup.policy");
     let policy = CleanupPolicy::from_list(policy_list);
     let retention_limit = |name: &str| configs.get(name)?.parse::<u64>().ok().filter(|_| policy.delete);
@@ -530,7 +545,7 @@ fn stream_settings(partitions: u32, configs: &TopicConfig) -> v1::StreamSettings
         .map(|policy_list| (CleanupPolicy::LABEL.to_owned(), policy_list.clone()));
     let max_bytes = configs
         .get("max.message.bytes")
-        .filter(|bytes| !KAFKA_DEFAULT_MESSAGE_LIMITS.contains(&bytes.as_str()));
+        .filter(|bytes| !KAFKA_DEFAULT_MAX_MESSAGE_BYTES.contains(&bytes.as_str()));
     let max_bytes = max_bytes.map(|bytes| (MESSAGE_BYTES_LABEL.to_owned(), bytes.clone()));
     v1::StreamSettings {
         partitions,
@@ -550,17 +565,17 @@ mod tests {
     use super::*;
 
     fn source_topic(id: u128) -> SourceTopic {
-        SourceTopic { cluster: "c".into(), topic: "t".into(), id: Uuid::from_u128(id) }
+        SourceTopic { kafka_cluster_id: "c".into(), topic: "t".into(), topic_id: Uuid::from_u128(id) }
     }
 
     fn new_topic_plan(settings: v1::StreamSettings) -> TopicPlan {
-        let (topic, stream, state) = ("t".to_owned(), "t".to_owned(), DestinationState::New);
+        let (topic, stream, destination_state) = ("t".to_owned(), "t".to_owned(), DestinationState::New);
         TopicPlan {
             topic,
             stream,
-            partitions: 4,
+            partition_count: 4,
             offset_count: 0,
-            state,
+            destination_state,
             settings,
             source: source_topic(1),
             settings_version: 1,
@@ -603,8 +618,10 @@ mod tests {
     fn stream_inherits_topic_retention() {
         let retention_from_config = |policy: &str, ms: &str, bytes: &str| {
             let configs = [("cleanup.policy", policy), ("retention.ms", ms), ("retention.bytes", bytes)];
-            let settings =
-                stream_settings(1, &configs.map(|(name, value)| (name.into(), value.into())).into());
+            let settings = stream_settings_from_topic_config(
+                1,
+                &configs.map(|(name, value)| (name.into(), value.into())).into(),
+            );
             (settings.retention_ms, settings.retention_bytes, settings.labels.len())
         };
         assert_eq!(retention_from_config("delete", "604800000", "-1"), (Some(604_800_000), None, 0));
@@ -620,7 +637,7 @@ mod tests {
     fn stream_inherits_topic_size_limit() {
         let size_label_for = |bytes: &str| {
             let configs = [("max.message.bytes".to_owned(), bytes.to_owned())].into();
-            stream_settings(1, &configs).labels.remove(MESSAGE_BYTES_LABEL)
+            stream_settings_from_topic_config(1, &configs).labels.remove(MESSAGE_BYTES_LABEL)
         };
         assert_eq!(size_label_for("10485760").as_deref(), Some("10485760"));
         assert_eq!(size_label_for("1048588"), None);
@@ -630,7 +647,7 @@ mod tests {
     fn summarises_config_other_than_retention() {
         let summarise_config = |policy: &str, bytes: &str| {
             let configs = [("cleanup.policy", policy), ("max.message.bytes", bytes)];
-            new_topic_plan(stream_settings(
+            new_topic_plan(stream_settings_from_topic_config(
                 1,
                 &configs.map(|(name, value)| (name.into(), value.into())).into(),
             ))
@@ -656,7 +673,7 @@ mod tests {
                 home: Some(v1::HomeStatus { segments: vec![segment], ..Default::default() }),
                 ..Default::default()
             };
-            home_conflict(&stream, "us", None)
+            home_region_conflict(&stream, "us", None)
         };
         assert_eq!(conflict("us", ("eu", Kind::Planned, 0)), None);
         assert_eq!(conflict("us", ("us", Kind::Forced, 9)), None);
@@ -665,9 +682,9 @@ mod tests {
             conflict("us", ("eu", Kind::Planned, 1)).is_some()
                 && conflict("us", ("us", Kind::Late, 1)).is_some()
         );
-        assert_eq!(home_conflict(&v1::Stream::default(), "us", None), None);
+        assert_eq!(home_region_conflict(&v1::Stream::default(), "us", None), None);
         assert!(
-            home_conflict(&v1::Stream::default(), "us", Some(&v1::HomeSettings::default()))
+            home_region_conflict(&v1::Stream::default(), "us", Some(&v1::HomeSettings::default()))
                 .unwrap()
                 .contains("not a home stream")
         );
@@ -675,17 +692,20 @@ mod tests {
 
     #[test]
     fn ordered_stream_may_have_any_home_but_is_not_used_for_compacted_topics() {
-        let selection =
-            ImportSelection { home_region: Some("eu".to_owned()), global_order: true, ..Default::default() };
+        let selection = ImportSelection {
+            home_region: Some("eu".to_owned()),
+            creates_ordered_streams: true,
+            ..Default::default()
+        };
         let mut plan = new_topic_plan(v1::StreamSettings::default());
-        let ordered = requested_home(&selection, "us", &plan).unwrap();
+        let ordered = requested_home_settings(&selection, "us", &plan).unwrap();
         assert!(ordered.global_order && ordered.region == "eu");
         plan.settings.labels.insert(CleanupPolicy::LABEL.to_owned(), "compact".to_owned());
-        let home = requested_home(&selection, "us", &plan).unwrap();
+        let home = requested_home_settings(&selection, "us", &plan).unwrap();
         assert!(!home.global_order && home.region == "us");
         let conflict = |existing: &v1::HomeSettings| {
             let settings = Some(v1::StreamSettings { home: Some(existing.clone()), ..Default::default() });
-            home_conflict(&v1::Stream { settings, ..Default::default() }, "us", Some(&ordered))
+            home_region_conflict(&v1::Stream { settings, ..Default::default() }, "us", Some(&ordered))
         };
         assert_eq!(conflict(&ordered), None);
         assert!(conflict(&home).unwrap().contains("not an ordered stream"));
@@ -700,7 +720,7 @@ mod tests {
                 .into_iter()
                 .collect();
             let settings = v1::StreamSettings { partitions, labels, ..Default::default() };
-            classify_stream(
+            classify_destination_stream(
                 &new_topic_plan(settings),
                 recorded_source.map(source_topic).as_ref(),
                 has_events,

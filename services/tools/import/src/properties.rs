@@ -6,7 +6,7 @@ use std::str::Chars;
 pub(crate) type Properties = BTreeMap<String, String>;
 
 /// Parses a file as `java.util.Properties` does, and trims values as Kafka does. The last value of a key wins.
-pub(crate) fn parse(text: &str) -> Properties {
+pub(crate) fn parse_properties(text: &str) -> Properties {
     let mut properties = Properties::new();
     let mut lines = text.lines().map(str::trim_start);
     while let Some(first_line) = lines.next() {
@@ -96,13 +96,13 @@ mod tests {
         let text = "# no\r\n! nor \\\r\n\r\n  a = 1  \r\nb:x=y\nc 3\nd\ne=old\ne==\nf\\ g=C:\\\\ca\\u00e9\\ud83d\\ude00\\\\\nh=\\";
         let expected =
             [("a", "1"), ("b", "x=y"), ("c", "3"), ("d", ""), ("e", "="), ("f g", "C:\\caé😀\\"), ("h", "")];
-        assert_eq!(key_value_pairs(&parse(text)), expected);
+        assert_eq!(key_value_pairs(&parse_properties(text)), expected);
     }
 
     #[test]
     fn joins_continued_lines() {
         let text = "sasl.jaas.config=a.b.ScramLoginModule required \\\r\n   username=\"ada\" \\ \r\n  password='x y=\";#';\r\n";
-        let options = parse_jaas_options(&parse(text)["sasl.jaas.config"]);
+        let options = parse_jaas_options(&parse_properties(text)["sasl.jaas.config"]);
         assert_eq!(key_value_pairs(&options), [("password", "x y=\";#"), ("username", "ada")]);
     }
 

@@ -8,9 +8,9 @@ use regex_lite::Regex;
 
 /// A regular expression that must match a whole name, as in Kafka's tools.
 #[derive(Clone, Debug)]
-pub struct Pattern(Regex, String);
+pub struct NamePattern(Regex, String);
 
-impl FromStr for Pattern {
+impl FromStr for NamePattern {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -26,30 +26,30 @@ impl FromStr for Pattern {
 pub struct ImportSelection {
     /// Topics selected by name, which must exist.
     pub topics: Vec<String>,
-    /// Patterns that select further topics. If both `include` and `topics` are empty, all topics are selected.
-    pub include: Vec<Pattern>,
+    /// Patterns that select further topics. If both `include_patterns` and `topics` are empty, all topics are selected.
+    pub include_patterns: Vec<NamePattern>,
     /// Patterns that exclude topics, except those listed in `topics`.
-    pub exclude: Vec<Pattern>,
+    pub exclude_patterns: Vec<NamePattern>,
     /// The stream name of each topic that is renamed.
     pub renames: BTreeMap<String, StreamName>,
     /// Patterns that select groups. If empty, all groups are selected.
-    pub group_patterns: Vec<Pattern>,
+    pub group_patterns: Vec<NamePattern>,
     /// If set, no groups are imported.
-    pub no_groups: bool,
+    pub skip_groups: bool,
     /// Groups that match these patterns are created as global groups.
-    pub global_groups: Vec<Pattern>,
+    pub global_group_patterns: Vec<NamePattern>,
     /// If set, the streams are home streams with this home, which must be the region that runs the import.
-    /// With `global_order`, it is the first home of the ordered streams, and can be any region.
+    /// With `creates_ordered_streams`, it is the first home of the ordered streams, and can be any region.
     pub home_region: Option<String>,
     /// If true, the streams are ordered streams, except those whose producers need offsets, which are home streams.
-    pub global_order: bool,
+    pub creates_ordered_streams: bool,
 }
 
 impl ImportSelection {
     pub(crate) fn includes_topic(&self, name: &str, is_internal: bool) -> bool {
-        let selects_all_topics = self.topics.is_empty() && self.include.is_empty();
-        let is_matched =
-            (selects_all_topics || matches_any(&self.include, name)) && !matches_any(&self.exclude, name);
+        let selects_all_topics = self.topics.is_empty() && self.include_patterns.is_empty();
+        let is_matched = (selects_all_topics || matches_any(&self.include_patterns, name))
+            && !matches_any(&self.exclude_patterns, name);
         self.topics.iter().any(|listed_topic| listed_topic == name)
             || (is_matched && !is_internal && !is_infrastructure_topic(name))
     }
@@ -59,7 +59,7 @@ impl ImportSelection {
     }
 
     pub(crate) fn is_global_group(&self, group: &str) -> bool {
-        matches_any(&self.global_groups, group)
+        matches_any(&self.global_group_patterns, group)
     }
 
     /// Returns a warning for each pattern that matches nothing, which is probably a typo. `groups` are the groups that
@@ -72,12 +72,12 @@ impl ImportSelection {
     ) -> Vec<String> {
         let mut warnings = Vec::new();
         for (option, patterns, names, kind) in [
-            ("--include", &self.include, imported_topics, "imported topic"),
-            ("--exclude", &self.exclude, all_topics, "topic"),
+            ("--include", &self.include_patterns, imported_topics, "imported topic"),
+            ("--exclude", &self.exclude_patterns, all_topics, "topic"),
             ("--groups", &self.group_patterns, groups, "group with committed offsets in the imported topics"),
             (
                 "--global-groups",
-                &self.global_groups,
+                &self.global_group_patterns,
                 groups,
                 "group with committed offsets in the imported topics",
             ),
@@ -101,7 +101,7 @@ impl ImportSelection {
     }
 }
 
-pub(crate) fn matches_any(patterns: &[Pattern], name: &str) -> bool {
+pub(crate) fn matches_any(patterns: &[NamePattern], name: &str) -> bool {
     patterns.iter().any(|pattern| pattern.0.is_match(name))
 }
 
@@ -130,12 +130,12 @@ mod tests {
     fn patterns_match_whole_names_and_explicit_names_win() {
         let selection = ImportSelection {
             topics: vec!["__state".to_owned()],
-            include: vec!["orders.*|x".parse().unwrap()],
-            exclude: vec![".*-dead".parse().unwrap(), "__.*".parse().unwrap()],
+            include_patterns: vec!["orders.*|x".parse().unwrap()],
+            exclude_patterns: vec![".*-dead".parse().unwrap(), "__.*".parse().unwrap()],
             ..ImportSelection::default()
         };
         assert_eq!(selected_topics(&selection), ["orders", "__state"]);
-        assert!("*".parse::<Pattern>().unwrap_err().contains(".*"));
+        assert!("*".parse::<NamePattern>().unwrap_err().contains(".*"));
     }
 
     #[test]
@@ -149,7 +149,7 @@ mod tests {
     #[test]
     fn warns_about_unmatched_patterns() {
         let selection = ImportSelection {
-            include: vec!["orders".parse().unwrap(), "ordres.*".parse().unwrap()],
+            include_patterns: vec!["orders".parse().unwrap(), "ordres.*".parse().unwrap()],
             group_patterns: vec!["biling".parse().unwrap()],
             ..ImportSelection::default()
         };

@@ -58,18 +58,18 @@ impl KafkaSettings {
     /// keys of Kafka's Java client and of librdkafka, and ignores irrelevant ones.
     ///
     /// # Errors
-    /// [`ImportError::Input`].
+    /// [`ImportError::InvalidInput`].
     pub fn read(servers: Option<&str>, file: Option<&Path>) -> Result<Self, ImportError> {
         let Some(file) = file else {
-            return Self::parse_settings(servers, &Properties::new()).map_err(ImportError::Input);
+            return Self::parse_settings(servers, &Properties::new()).map_err(ImportError::InvalidInput);
         };
         Self::parse_settings(servers, &read_properties(file)?)
-            .map_err(|reason| ImportError::Input(format!("{}: {reason}", file.display())))
+            .map_err(|reason| ImportError::InvalidInput(format!("{}: {reason}", file.display())))
     }
 
     fn parse_settings(bootstrap_servers: Option<&str>, properties: &Properties) -> Result<Self, String> {
-        let bootstrap_servers =
-            bootstrap_servers.or(first_value(properties, &["bootstrap.servers", "metadata.broker.list"]));
+        let bootstrap_servers = bootstrap_servers
+            .or(first_non_empty_property(properties, &["bootstrap.servers", "metadata.broker.list"]));
         let bootstrap_servers =
             bootstrap_servers.unwrap_or_default().split(',').map(str::trim).filter(|item| !item.is_empty());
         let bootstrap_servers: Vec<BrokerAddress> =
@@ -77,9 +77,11 @@ impl KafkaSettings {
         if bootstrap_servers.is_empty() {
             return Err("no Kafka broker is specified: add --bootstrap-server HOST:PORT".to_owned());
         }
-        let protocol = first_value(properties, &["security.protocol"]).map(str::to_uppercase);
+        let protocol = first_non_empty_property(properties, &["security.protocol"]).map(str::to_uppercase);
         let (uses_sasl, uses_tls) = match protocol.as_deref() {
-            None if first_value(properties, &["sasl.jaas.config", "sasl.password"]).is_some() => {
+            None if first_non_empty_property(properties, &["sasl.jaas.config", "sasl.password"])
+                .is_some() =>
+            {
                 return Err(
                     "the configuration has a password but no security.protocol; set security.protocol to \
                      SASL_SSL or SASL_PLAINTEXT"
@@ -98,28 +100,32 @@ impl KafkaSettings {
         Ok(Self {
             bootstrap_servers,
             credentials: uses_sasl.then(|| read_credentials(properties)).transpose()?,
-            tls: uses_tls.then(|| read_tls(properties)).transpose()?,
-            client_id: first_value(properties, &["client.id"]).unwrap_or("meridian-import").to_owned(),
+            tls: uses_tls.then(|| read_tls_settings(properties)).transpose()?,
+            client_id: first_non_empty_property(properties, &["client.id"])
+                .unwrap_or("meridian-import")
+                .to_owned(),
         })
     }
 }
 
 pub(crate) fn read_properties(file: &Path) -> Result<Properties, ImportError> {
-    let bytes = std::fs::read(file)
-        .map_err(|error| ImportError::Input(format!("{}: cannot read the file: {error}", file.display())))?;
+    let bytes = std::fs::read(file).map_err(|error| {
+        ImportError::InvalidInput(format!("{}: cannot read the file: {error}", file.display()))
+    })?;
     // If the file is not valid Unicode, read it as Latin-1, as Java does.
-    let text = meridian_files::decode_text(&bytes)
+    let text = meridian_files::decode_utf8_or_utf16(&bytes)
         .unwrap_or_else(|_| bytes.iter().copied().map(char::from).collect());
-    Ok(properties::parse(&text))
+    Ok(properties::parse_properties(&text))
 }
 
 /// Returns the value of the first property in `keys` that is set and not empty.
-pub(crate) fn first_value<'a>(properties: &'a Properties, keys: &[&str]) -> Option<&'a str> {
+pub(crate) fn first_non_empty_property<'a>(properties: &'a Properties, keys: &[&str]) -> Option<&'a str> {
     keys.iter().filter_map(|key| properties.get(*key)).map(String::as_str).find(|value| !value.is_empty())
 }
 
 fn read_credentials(properties: &Properties) -> Result<SaslCredentials, String> {
-    let mechanism_name = first_value(properties, &["sasl.mechanism", "sasl.mechanisms"]).unwrap_or_default();
+    let mechanism_name =
+        first_non_empty_property(properties, &["sasl.mechanism", "sasl.mechanisms"]).unwrap_or_default();
     let supported_mechanisms = [SaslMechanism::Plain, SaslMechanism::ScramSha256, SaslMechanism::ScramSha512];
     let mechanism = supported_mechanisms
         .into_iter()
@@ -128,10 +134,13 @@ fn read_credentials(properties: &Properties) -> Result<SaslCredentials, String> 
             "missing or unsupported SASL mechanism: set sasl.mechanism to PLAIN, SCRAM-SHA-256 or \
              SCRAM-SHA-512. If Kafka accepts none of these, copy the topics with MirrorMaker 2",
         )?;
-    let jaas_options =
-        properties::parse_jaas_options(first_value(properties, &["sasl.jaas.config"]).unwrap_or_default());
-    let get_sasl_option =
-        |key: &str| first_value(&jaas_options, &[key]).or(first_value(properties, &[&format!("sasl.{key}")]));
+    let jaas_options = properties::parse_jaas_options(
+        first_non_empty_property(properties, &["sasl.jaas.config"]).unwrap_or_default(),
+    );
+    let get_sasl_option = |key: &str| {
+        first_non_empty_property(&jaas_options, &[key])
+            .or(first_non_empty_property(properties, &[&format!("sasl.{key}")]))
+    };
     let (Some(user), Some(password)) = (get_sasl_option("username"), get_sasl_option("password")) else {
         return Err("the SASL username or password is missing: set username=\"…\" password=\"…\" in \
              sasl.jaas.config (end each continued line with \\), or set sasl.username and sasl.password"
@@ -140,20 +149,20 @@ fn read_credentials(properties: &Properties) -> Result<SaslCredentials, String> 
     Ok(SaslCredentials { mechanism, user: user.to_owned(), password: password.to_owned() })
 }
 
-pub(crate) fn read_tls(properties: &Properties) -> Result<ClientTls, String> {
+pub(crate) fn read_tls_settings(properties: &Properties) -> Result<ClientTls, String> {
     for (inline_setting, file) in [
         ("ssl.truststore.certificates", "ssl.truststore.location"),
         ("ssl.ca.pem", "ssl.ca.location"),
         ("ssl.keystore.key", "ssl.keystore.location"),
         ("ssl.key.pem", "ssl.key.location"),
     ] {
-        if first_value(properties, &[inline_setting]).is_some() {
+        if first_non_empty_property(properties, &[inline_setting]).is_some() {
             return Err(format!(
                 "{inline_setting} is not supported: save its value to a file, and set {file} to the file's path"
             ));
         }
     }
-    let path_of = |keys: &[&str]| first_value(properties, keys).map(PathBuf::from);
+    let path_of = |keys: &[&str]| first_non_empty_property(properties, keys).map(PathBuf::from);
     let files = TlsFiles {
         ca: path_of(&["ssl.ca.location", "ssl.truststore.location"]),
         certificate: path_of(&["ssl.certificate.location", "ssl.keystore.location"]),
@@ -217,14 +226,20 @@ mod tests {
     use super::*;
 
     fn parse_settings(text: &str) -> Result<KafkaSettings, String> {
-        KafkaSettings::parse_settings(None, &properties::parse(&format!("bootstrap.servers=k:1\n{text}")))
+        KafkaSettings::parse_settings(
+            None,
+            &properties::parse_properties(&format!("bootstrap.servers=k:1\n{text}")),
+        )
     }
 
     #[test]
     fn parses_broker_addresses_like_kafka() {
         let server_list = Some("a, SASL_SSL://b:9093,[::1]:7,[::2],");
-        let settings =
-            KafkaSettings::parse_settings(server_list, &properties::parse("bootstrap.servers=c:1")).unwrap();
+        let settings = KafkaSettings::parse_settings(
+            server_list,
+            &properties::parse_properties("bootstrap.servers=c:1"),
+        )
+        .unwrap();
         let servers: Vec<String> = settings.bootstrap_servers.iter().map(BrokerAddress::to_string).collect();
         assert_eq!(servers, ["a:9092", "b:9093", "[::1]:7", "[::2]:9092"]);
         for invalid_address in ["", "a:b", ":1", "a:70000", "ada:secret@a:1"] {

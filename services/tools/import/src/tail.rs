@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use meridian_batch::{BatchView, Producer, Sequence};
+use meridian_batch::{BatchView, IdempotentProducer, ProducerSequence};
 use meridian_sdk::{Client, ConsumerOptions, Latest, StartFrom, StoredItem};
 use meridian_types::{Offset, Partition, ProducerEpoch, ProducerId};
 
@@ -12,22 +12,22 @@ use crate::journal_entry::CopiedEventCount;
 
 /// The first producer ID for imports, which use the range from this value to twice this value. An ID issued by a node
 /// cannot be in that range, because it has the node's ID in its higher bits.
-const PRODUCER_ID_BASE: u64 = 1 << 47;
+const FIRST_IMPORT_PRODUCER_ID: u64 = 1 << 47;
 
 /// A range of copied events that are all published under one producer id. The value is the index of the range's first
 /// event among all copied events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct ProducerSession(pub u64);
+pub(crate) struct ImportProducerSession(pub u64);
 
-impl ProducerSession {
+impl ImportProducerSession {
     /// Returns the producer and sequence of a batch that starts at `event_number`, or `None` if the sequence would
     /// overflow.
-    pub fn producer(self, event_number: u64) -> Option<Producer> {
-        let sequence = Sequence::new(i32::try_from(event_number.checked_sub(self.0)?).ok()?)?;
-        Some(Producer {
-            id: ProducerId((PRODUCER_ID_BASE + self.0).cast_signed()),
+    pub fn producer_for_batch_at(self, event_number: u64) -> Option<IdempotentProducer> {
+        let base_sequence = ProducerSequence::new(i32::try_from(event_number.checked_sub(self.0)?).ok()?)?;
+        Some(IdempotentProducer {
+            id: ProducerId((FIRST_IMPORT_PRODUCER_ID + self.0).cast_signed()),
             epoch: ProducerEpoch(0),
-            sequence,
+            base_sequence,
         })
     }
 
@@ -37,8 +37,8 @@ impl ProducerSession {
         let batch_view = BatchView::new(batch).ok()?;
         let session_start = u64::try_from(batch_view.producer_id().0)
             .ok()?
-            .checked_sub(PRODUCER_ID_BASE)
-            .filter(|session_start| *session_start < PRODUCER_ID_BASE)?;
+            .checked_sub(FIRST_IMPORT_PRODUCER_ID)
+            .filter(|session_start| *session_start < FIRST_IMPORT_PRODUCER_ID)?;
         Some((Self(session_start), session_start + u64::try_from(batch_view.base_sequence()).ok()?))
     }
 }
@@ -48,39 +48,40 @@ impl ProducerSession {
 pub(crate) struct CopyPosition {
     /// The number of copied events, which is also the index of the next event to copy.
     pub copied_events: u64,
-    pub session: ProducerSession,
+    pub session: ImportProducerSession,
     /// The stream offset at which other publishers' events start to interleave with the imported events. From this
     /// offset on, an imported event's index among the imported events differs from its stream offset.
-    pub first_mixed_offset: Option<Offset>,
+    pub first_interleaved_offset: Option<Offset>,
 }
 
 /// The state of a backward search from the end of a lane, which finds how far an earlier import copied.
 #[derive(Debug, Default)]
-struct TailSearch {
+struct CopyPositionSearch {
     /// The producer session of the last imported batch, and the number of events copied up to its end.
-    last_imported_batch: Option<(ProducerSession, u64)>,
+    last_imported_batch: Option<(ImportProducerSession, u64)>,
     /// The stream offset up to which the lane contains only imported events. It is always the end of an imported batch.
-    import_only_end_offset: Option<Offset>,
+    imported_prefix_end_offset: Option<Offset>,
     /// The lowest retained offset read. It may hold a transaction marker or an aborted event.
     lowest_retained_offset: Option<Offset>,
 }
 
-impl TailSearch {
-    fn record_retained(&mut self, offset: Offset) {
+impl CopyPositionSearch {
+    fn record_retained_offset(&mut self, offset: Offset) {
         self.lowest_retained_offset =
             Some(self.lowest_retained_offset.map_or(offset, |first_offset| first_offset.min(offset)));
     }
 
     /// Records a batch. Batches can be observed in any order.
     fn record_batch(&mut self, offset: Offset, events: u32, batch: &[u8]) {
-        self.record_retained(offset);
-        let Some((session, event_number)) = ProducerSession::from_batch(batch) else { return };
+        self.record_retained_offset(offset);
+        let Some((session, event_number)) = ImportProducerSession::from_batch(batch) else { return };
         let end_event_number = event_number + u64::from(events);
         if self.last_imported_batch.is_none_or(|(_, last_end_number)| last_end_number < end_event_number) {
             self.last_imported_batch = Some((session, end_event_number));
         }
         if event_number == offset.0 {
-            self.import_only_end_offset = self.import_only_end_offset.max(Some(Offset(end_event_number)));
+            self.imported_prefix_end_offset =
+                self.imported_prefix_end_offset.max(Some(Offset(end_event_number)));
         }
     }
 
@@ -93,11 +94,11 @@ impl TailSearch {
         assume_import_only: bool,
     ) -> Option<CopyPosition> {
         if let Some((session, copied_events)) = self.last_imported_batch {
-            let first_mixed_offset = self
-                .import_only_end_offset
+            let first_interleaved_offset = self
+                .imported_prefix_end_offset
                 .or(self.lowest_retained_offset)
-                .filter(|_| self.import_only_end_offset != Some(Offset(copied_events)));
-            return Some(CopyPosition { copied_events, session, first_mixed_offset });
+                .filter(|_| self.imported_prefix_end_offset != Some(Offset(copied_events)));
+            return Some(CopyPosition { copied_events, session, first_interleaved_offset });
         }
         // All imported events were deleted, but the deleted range may also include events of other publishers.
         let deleted_count = self.lowest_retained_offset.unwrap_or(end_offset).0;
@@ -110,15 +111,15 @@ impl TailSearch {
         };
         Some(CopyPosition {
             copied_events,
-            session: ProducerSession(copied_events),
-            first_mixed_offset: None,
+            session: ImportProducerSession(copied_events),
+            first_interleaved_offset: None,
         })
     }
 }
 
 /// Determines how many events have already been imported, by reading this region's lane backwards from its end in
 /// growing offset ranges.
-pub(crate) async fn read_tail(
+pub(crate) async fn find_copy_position(
     client: &Client,
     stream: &str,
     partition: Partition,
@@ -127,8 +128,8 @@ pub(crate) async fn read_tail(
     timeout: Duration,
 ) -> Result<CopyPosition, ImportError> {
     let end_offset = cursor.next(*origin, partition);
-    let (mut search, mut range_end, mut range_len) = (TailSearch::default(), end_offset, 1_u64);
-    while search.import_only_end_offset.is_none() && range_end > Offset::ZERO {
+    let (mut search, mut range_end, mut range_len) = (CopyPositionSearch::default(), end_offset, 1_u64);
+    while search.imported_prefix_end_offset.is_none() && range_end > Offset::ZERO {
         let range_start = Offset(range_end.0.saturating_sub(range_len));
         let mut start_cursor = cursor.clone();
         start_cursor.set(*origin, partition, range_start);
@@ -153,7 +154,7 @@ pub(crate) async fn read_tail(
         // Use the gaps that the consumer reports to find the first retained offset. A skipped offset alone does not
         // imply deletion, because consumers never receive transaction markers or aborted events.
         if retained_from < range_end {
-            search.record_retained(retained_from);
+            search.record_retained_offset(retained_from);
         }
         // Stop at the first deleted event, because everything before it is deleted too.
         let Some(lowest_offset) =
@@ -168,7 +169,7 @@ pub(crate) async fn read_tail(
             None => "If no other client has published to the stream, resume with --assume-import-only. ",
             Some(_) => "",
         };
-        ImportError::Input(format!(
+        ImportError::InvalidInput(format!(
             "cannot resume the import into partition {partition} of stream {stream}: the imported events \
              were deleted, and the previous import did not record its progress. {hint}If the migration \
              is finished, exclude the topic. Otherwise, import the topic into another stream with \
@@ -179,25 +180,26 @@ pub(crate) async fn read_tail(
 
 #[cfg(test)]
 mod tests {
-    use meridian_batch::{BatchBuilder, Codec, Event, rewrite_producer};
+    use meridian_batch::{BatchBuilder, Codec, Event, rewrite_batch_producer};
 
     use super::*;
 
-    /// Runs a `TailSearch` over consecutive batches of ten events each, starting at `first_offset`. Each element of
+    /// Runs a `CopyPositionSearch` over consecutive batches of ten events each, starting at `first_offset`. Each element of
     /// `batches` describes one batch: the index of its first event within the import, or `None` if another publisher
     /// wrote the batch.
     fn search_batches(first_offset: u64, batches: &[Option<u64>]) -> Option<(u64, Option<u64>)> {
         let mut builder = BatchBuilder::new(Codec::None);
         builder.push(&Event::default()).unwrap();
         let batch = builder.build().unwrap();
-        let mut search = TailSearch::default();
+        let mut search = CopyPositionSearch::default();
         for (index, event_number) in batches.iter().enumerate().rev() {
-            let producer = event_number
-                .map(|event_number| ProducerSession(event_number / 2).producer(event_number).unwrap());
+            let producer = event_number.map(|event_number| {
+                ImportProducerSession(event_number / 2).producer_for_batch_at(event_number).unwrap()
+            });
             search.record_batch(
                 Offset(first_offset + 10 * index as u64),
                 10,
-                &rewrite_producer(&batch, producer).unwrap(),
+                &rewrite_batch_producer(&batch, producer).unwrap(),
             );
         }
         let tail = search.to_copy_position(
@@ -205,7 +207,7 @@ mod tests {
             CopiedEventCount::default(),
             false,
         )?;
-        Some((tail.copied_events, tail.first_mixed_offset.map(|from| from.0)))
+        Some((tail.copied_events, tail.first_interleaved_offset.map(|from| from.0)))
     }
 
     #[test]
@@ -217,8 +219,10 @@ mod tests {
     #[test]
     fn deleted_events_count_only_with_journal_or_user_assumption() {
         let count_copied_events = |first_offset: Option<u64>, end_offset, is_exact, assume_import_only| {
-            let search =
-                TailSearch { lowest_retained_offset: first_offset.map(Offset), ..TailSearch::default() };
+            let search = CopyPositionSearch {
+                lowest_retained_offset: first_offset.map(Offset),
+                ..CopyPositionSearch::default()
+            };
             search
                 .to_copy_position(
                     Offset(end_offset),
@@ -253,7 +257,7 @@ mod tests {
 
     #[test]
     fn producer_session_ends_before_sequence_overflows() {
-        assert!(ProducerSession(7).producer(6 + (1 << 31)).is_some());
-        assert_eq!(ProducerSession(7).producer(7 + (1 << 31)), None);
+        assert!(ImportProducerSession(7).producer_for_batch_at(6 + (1 << 31)).is_some());
+        assert_eq!(ImportProducerSession(7).producer_for_batch_at(7 + (1 << 31)), None);
     }
 }

@@ -47,7 +47,7 @@ pub fn utf8_reader(bytes: BoxedReader) -> io::Result<BoxedReader> {
         [0, 1..=0x7f, ..] => UTF_16BE,
         _ => return Ok(bytes),
     };
-    Ok(Box::new(Transcoder::new(bytes, encoding)))
+    Ok(Box::new(Utf8Transcoder::new(bytes, encoding)))
 }
 
 /// Peeks at the input: returns up to four of its first bytes, and a reader that yields the whole input from the start.
@@ -71,7 +71,7 @@ fn peek_prefix(mut bytes: BoxedReader, signatures: &[&[u8]]) -> io::Result<(Vec<
 }
 
 /// A reader that converts text in another encoding to UTF-8.
-struct Transcoder {
+struct Utf8Transcoder {
     source: BoxedReader,
     encoding_name: &'static str,
     decoder: Decoder,
@@ -81,7 +81,7 @@ struct Transcoder {
     is_eof: bool,
 }
 
-impl Transcoder {
+impl Utf8Transcoder {
     fn new(source: BoxedReader, encoding: &'static Encoding) -> Self {
         let decoder = encoding.new_decoder_with_bom_removal();
         let (raw_buffer, decoded_text) = (vec![0; READ_BUFFER_BYTES], Cursor::default());
@@ -89,7 +89,7 @@ impl Transcoder {
     }
 }
 
-impl Read for Transcoder {
+impl Read for Utf8Transcoder {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while self.decoded_text.fill_buf()?.is_empty() && !self.is_eof {
             let read_len = self.source.read(&mut self.raw_buffer)?;

@@ -12,7 +12,7 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
-use crate::fields::{ValueError, from_json_error, raw_to_bytes};
+use crate::fields::{InputValueError, raw_json_to_bytes, value_error_from_json_error};
 
 /// Region names by ID.
 pub type RegionNames = HashMap<RegionId, String>;
@@ -23,7 +23,7 @@ fn region_name(regions: &RegionNames, region: RegionId) -> &str {
 
 /// An event in JSON output. A key or value that is not UTF-8 is printed in a `_base64` field.
 #[derive(Serialize)]
-pub struct EventRow<'a> {
+pub struct EventJson<'a> {
     partition: u32,
     origin: &'a str,
     #[serde(skip_serializing_if = "is_first_incarnation")]
@@ -38,11 +38,11 @@ pub struct EventRow<'a> {
     #[serde(flatten)]
     key: JsonEventKey<'a>,
     #[serde(flatten)]
-    value: Value<'a>,
+    value: JsonEventValue<'a>,
     #[serde(flatten)]
-    pub decoded: DecodedFields,
+    pub decoded: SchemaDecodedFields,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    headers: Vec<HeaderRow<'a>>,
+    headers: Vec<HeaderJson<'a>>,
     /// Set when consuming in a group, if another member may already have processed the event.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub may_be_repeated: bool,
@@ -51,7 +51,7 @@ pub struct EventRow<'a> {
 /// A key and a value as decoded with their registered schemas. They are printed in addition to the stored bytes, so that a
 /// row can be republished unchanged.
 #[derive(Default, Serialize)]
-pub struct DecodedFields {
+pub struct SchemaDecodedFields {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key_schema_id: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -71,7 +71,7 @@ enum JsonEventKey<'a> {
 }
 
 #[derive(Serialize)]
-enum Value<'a> {
+enum JsonEventValue<'a> {
     #[serde(rename = "value")]
     Text(Option<&'a str>),
     #[serde(rename = "value_base64")]
@@ -79,20 +79,23 @@ enum Value<'a> {
 }
 
 #[derive(Serialize)]
-struct HeaderRow<'a> {
+struct HeaderJson<'a> {
     name: &'a str,
     #[serde(flatten)]
-    value: Value<'a>,
+    value: JsonEventValue<'a>,
 }
 
 /// A range of lost offsets in JSON output.
 #[derive(Serialize)]
-pub struct GapRow<'a> {
-    gap: bool,
+pub struct GapJson<'a> {
+    #[serde(rename = "gap")]
+    is_gap: bool,
     partition: u32,
     origin: &'a str,
-    first: u64,
-    next: u64,
+    #[serde(rename = "first")]
+    first_offset: u64,
+    #[serde(rename = "next")]
+    next_offset: u64,
     reason: &'a str,
 }
 
@@ -112,11 +115,11 @@ fn text_or_base64<'a, T>(
     }
 }
 
-impl<'a> EventRow<'a> {
+impl<'a> EventJson<'a> {
     pub fn new(event: &'a ConsumedEvent, regions: &'a RegionNames) -> Self {
-        let headers = event.headers.iter().map(|header| HeaderRow {
+        let headers = event.headers.iter().map(|header| HeaderJson {
             name: &header.key,
-            value: text_or_base64(header.value.as_deref(), Value::Text, Value::Base64),
+            value: text_or_base64(header.value.as_deref(), JsonEventValue::Text, JsonEventValue::Base64),
         });
         Self {
             partition: event.lane.partition.0,
@@ -127,32 +130,32 @@ impl<'a> EventRow<'a> {
             hlc: event.hlc.to_string(),
             timestamp: event.timestamp.0,
             key: text_or_base64(event.key.as_deref(), JsonEventKey::Text, JsonEventKey::Base64),
-            value: text_or_base64(event.value.as_deref(), Value::Text, Value::Base64),
-            decoded: DecodedFields::default(),
+            value: text_or_base64(event.value.as_deref(), JsonEventValue::Text, JsonEventValue::Base64),
+            decoded: SchemaDecodedFields::default(),
             headers: headers.collect(),
             may_be_repeated: false,
         }
     }
 }
 
-impl<'a> GapRow<'a> {
+impl<'a> GapJson<'a> {
     pub fn new(gap: &'a Gap, regions: &'a RegionNames) -> Self {
         Self {
-            gap: true,
+            is_gap: true,
             partition: gap.lane.partition.0,
             origin: region_name(regions, gap.lane.origin.region),
-            first: gap.first.0,
-            next: gap.next.0,
+            first_offset: gap.first.0,
+            next_offset: gap.next.0,
             reason: &gap.reason,
         }
     }
 }
 
-/// An event in JSON input. Position fields such as `partition` and `offset`, and the [`DecodedFields`], are accepted but
+/// An event in JSON input. Position fields such as `partition` and `offset`, and the [`SchemaDecodedFields`], are accepted but
 /// ignored.
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-struct InputRow<'a> {
+struct InputEventJson<'a> {
     partition: Option<IgnoredAny>,
     origin: Option<IgnoredAny>,
     incarnation: Option<IgnoredAny>,
@@ -172,17 +175,20 @@ struct InputRow<'a> {
     value_schema_id: Option<IgnoredAny>,
     value_decoded: Option<IgnoredAny>,
     #[serde(borrow)]
-    headers: Vec<InputHeader<'a>>,
+    headers: Vec<InputHeaderJson<'a>>,
     may_be_repeated: Option<IgnoredAny>,
-    gap: bool,
-    first: Option<IgnoredAny>,
-    next: Option<IgnoredAny>,
+    #[serde(rename = "gap")]
+    is_gap: bool,
+    #[serde(rename = "first")]
+    first_offset: Option<IgnoredAny>,
+    #[serde(rename = "next")]
+    next_offset: Option<IgnoredAny>,
     reason: Option<IgnoredAny>,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct InputHeader<'a> {
+struct InputHeaderJson<'a> {
     name: String,
     #[serde(borrow, default, deserialize_with = "deserialize_raw_json")]
     value: Option<&'a RawValue>,
@@ -196,8 +202,8 @@ fn deserialize_raw_json<'de, D: Deserializer<'de>>(json: D) -> Result<Option<&'d
 }
 
 /// Returns whether `text` is a complete row of `consume --with-metadata` output.
-pub fn is_metadata_row(text: &[u8]) -> bool {
-    let Ok(row) = serde_json::from_slice::<InputRow<'_>>(text) else { return false };
+pub fn is_event_json_with_metadata(text: &[u8]) -> bool {
+    let Ok(row) = serde_json::from_slice::<InputEventJson<'_>>(text) else { return false };
     let has_event_fields = row.offset.is_some()
         && row.hlc.is_some()
         && row.timestamp.is_some()
@@ -206,63 +212,70 @@ pub fn is_metadata_row(text: &[u8]) -> bool {
     text.starts_with(b"{")
         && row.partition.is_some()
         && row.origin.is_some()
-        && (has_event_fields || (row.gap && row.reason.is_some()))
+        && (has_event_fields || (row.is_gap && row.reason.is_some()))
 }
 
 /// Parses a row of `consume --with-metadata` output into an event, or returns `None` for a gap row. For a key or value,
 /// a JSON string gives its contents, null means absent, and other JSON is kept as text.
-pub fn parse(text: &[u8]) -> Result<Option<Event>, ValueError> {
-    let text = std::str::from_utf8(text).map_err(|error| ValueError::Utf8(error.valid_up_to() + 1))?;
+pub fn parse_event_json(text: &[u8]) -> Result<Option<Event>, InputValueError> {
+    let text =
+        std::str::from_utf8(text).map_err(|error| InputValueError::InvalidUtf8(error.valid_up_to() + 1))?;
     if !text.trim_start().starts_with('{') {
-        return row_error("not a JSON object");
+        return invalid_event_json_error("not a JSON object");
     }
-    let row: InputRow<'_> = serde_json::from_str(text).map_err(|error| from_json_error(&error))?;
-    if row.gap {
+    let row: InputEventJson<'_> =
+        serde_json::from_str(text).map_err(|error| value_error_from_json_error(&error))?;
+    if row.is_gap {
         return Ok(None);
     }
     if row.value.is_none() && row.value_base64.is_none() {
-        return row_error("missing field \"value\"; use \"value\":null for an event without a value");
+        return invalid_event_json_error(
+            "missing field \"value\"; use \"value\":null for an event without a value",
+        );
     }
     let headers = row.headers.into_iter().map(|header| {
-        let value = decode_bytes(header.value, header.value_base64)?;
+        let value = decode_text_or_base64(header.value, header.value_base64)?;
         Ok(Header { key: header.name, value })
     });
     Ok(Some(Event {
-        key: decode_bytes(row.key, row.key_base64)?,
-        value: decode_bytes(row.value, row.value_base64)?,
-        headers: headers.collect::<Result<_, ValueError>>()?,
+        key: decode_text_or_base64(row.key, row.key_base64)?,
+        value: decode_text_or_base64(row.value, row.value_base64)?,
+        headers: headers.collect::<Result<_, InputValueError>>()?,
         timestamp: row.timestamp.map(parse_timestamp).transpose()?.flatten(),
         partition: None,
     }))
 }
 
-fn row_error<T>(reason: impl Into<String>) -> Result<T, ValueError> {
-    Err(ValueError::Row(reason.into()))
+fn invalid_event_json_error<T>(reason: impl Into<String>) -> Result<T, InputValueError> {
+    Err(InputValueError::InvalidEventJson(reason.into()))
 }
 
-fn decode_bytes(text: Option<&RawValue>, base64: Option<String>) -> Result<Option<Bytes>, ValueError> {
+fn decode_text_or_base64(
+    text: Option<&RawValue>,
+    base64: Option<String>,
+) -> Result<Option<Bytes>, InputValueError> {
     match (text, base64) {
         (Some(_), Some(_)) => {
-            row_error("a key or value is given both as text and in base64; use only one form")
+            invalid_event_json_error("a key or value is given both as text and in base64; use only one form")
         }
-        (Some(text), None) => raw_to_bytes(text),
+        (Some(text), None) => raw_json_to_bytes(text),
         (None, Some(base64)) => match BASE64.decode(&base64) {
             Ok(bytes) => Ok(Some(Bytes::from(bytes))),
-            Err(error) => row_error(format!("invalid base64 {base64:?}: {error}")),
+            Err(error) => invalid_event_json_error(format!("invalid base64 {base64:?}: {error}")),
         },
         (None, None) => Ok(None),
     }
 }
 
 /// Parses a row's timestamp. A number is always in milliseconds, as `consume` prints it.
-fn parse_timestamp(raw_json: &RawValue) -> Result<Option<Timestamp>, ValueError> {
+fn parse_timestamp(raw_json: &RawValue) -> Result<Option<Timestamp>, InputValueError> {
     if let Ok(ms) = raw_json.get().parse() {
         return Ok(Some(Timestamp(ms)));
     }
-    let Some(text) = raw_to_bytes(raw_json)? else { return Ok(None) };
+    let Some(text) = raw_json_to_bytes(raw_json)? else { return Ok(None) };
     match timestamp::parse_absolute_time(&String::from_utf8_lossy(&text)) {
         Ok(time) => Ok(Some(time)),
-        Err(reason) => row_error(format!("field \"timestamp\": {reason}")),
+        Err(reason) => invalid_event_json_error(format!("field \"timestamp\": {reason}")),
     }
 }
 
@@ -287,16 +300,16 @@ mod tests {
 
     fn to_json(event: &ConsumedEvent) -> String {
         let regions = RegionNames::from([(RegionId(3), "ap".to_owned())]);
-        serde_json::to_string(&EventRow::new(event, &regions)).unwrap()
+        serde_json::to_string(&EventJson::new(event, &regions)).unwrap()
     }
 
     #[test]
     fn stream_offset_is_printed_and_ignored_on_input() {
         let (event, regions) = (consumed_event(None, Some(b"v"), Vec::new()), RegionNames::new());
-        let row = EventRow { stream_offset: Some(9), ..EventRow::new(&event, &regions) };
+        let row = EventJson { stream_offset: Some(9), ..EventJson::new(&event, &regions) };
         let text = serde_json::to_string(&row).unwrap();
         assert!(text.contains(r#""offset":4,"stream_offset":9,"#), "{text}");
-        assert!(is_metadata_row(text.as_bytes()));
+        assert!(is_event_json_with_metadata(text.as_bytes()));
     }
 
     #[test]
@@ -320,18 +333,18 @@ mod tests {
     fn republishes_stored_bytes_instead_of_decoded_fields() {
         let event = consumed_event(None, Some(b"\0\0\0\0\x09\xff"), vec![]);
         let regions = RegionNames::new();
-        let mut row = EventRow::new(&event, &regions);
+        let mut row = EventJson::new(&event, &regions);
         row.decoded.value_schema_id = Some(9);
         row.decoded.value_decoded = RawValue::from_string(r#"{"a":1}"#.to_owned()).ok();
         let row = serde_json::to_string(&row).unwrap();
         assert!(row.ends_with(r#""value_schema_id":9,"value_decoded":{"a":1}}"#), "{row}");
-        assert!(is_metadata_row(row.as_bytes()));
-        assert_eq!(parse(row.as_bytes()).unwrap().unwrap().value, event.value);
+        assert!(is_event_json_with_metadata(row.as_bytes()));
+        assert_eq!(parse_event_json(row.as_bytes()).unwrap().unwrap().value, event.value);
     }
 
     #[test]
     fn parses_hand_written_rows() {
-        let parse = |text: &str| parse(text.as_bytes()).map(Option::unwrap);
+        let parse = |text: &str| parse_event_json(text.as_bytes()).map(Option::unwrap);
         let full_row = parse(
             r#"{"key":7,"value":{"a": 1},"timestamp":"2024-03-04T12:00:00Z","headers":[{"name":"h"},{"name":"h","value":""}]}"#,
         );
@@ -361,22 +374,23 @@ mod tests {
     #[test]
     fn detects_metadata_lines_and_skips_gaps() {
         let event = consumed_event(Some(b"k"), None, vec![]);
-        assert!(is_metadata_row(to_json(&event).as_bytes()));
+        assert!(is_event_json_with_metadata(to_json(&event).as_bytes()));
         let regions = RegionNames::new();
-        let mut row = EventRow::new(&event, &regions);
+        let mut row = EventJson::new(&event, &regions);
         row.may_be_repeated = true;
         let repeated_row = serde_json::to_string(&row).unwrap();
         assert!(
-            repeated_row.ends_with(r#""may_be_repeated":true}"#) && is_metadata_row(repeated_row.as_bytes()),
+            repeated_row.ends_with(r#""may_be_repeated":true}"#)
+                && is_event_json_with_metadata(repeated_row.as_bytes()),
             "{repeated_row}"
         );
         let gap = Gap { lane: event.lane, first: Offset(1), next: Offset(2), reason: "gone".into() };
-        let gap = serde_json::to_string(&GapRow::new(&gap, &regions)).unwrap();
-        assert!(is_metadata_row(gap.as_bytes()));
-        assert_eq!(parse(gap.as_bytes()), Ok(None));
+        let gap = serde_json::to_string(&GapJson::new(&gap, &regions)).unwrap();
+        assert!(is_event_json_with_metadata(gap.as_bytes()));
+        assert_eq!(parse_event_json(gap.as_bytes()), Ok(None));
         for non_row in [r#"{"key":"a","value":1}"#, r#"{"partition":1,"origin":"ap","offset":2}"#, "1", "{}"]
         {
-            assert!(!is_metadata_row(non_row.as_bytes()), "{non_row}");
+            assert!(!is_event_json_with_metadata(non_row.as_bytes()), "{non_row}");
         }
     }
 
@@ -403,10 +417,10 @@ mod tests {
             let mut event = consumed_event(key.as_deref(), value.as_deref(), headers);
             event.timestamp = Timestamp(time);
             let row = to_json(&event);
-            prop_assert!(is_metadata_row(row.as_bytes()));
+            prop_assert!(is_event_json_with_metadata(row.as_bytes()));
             let ConsumedEvent { key, value, headers, .. } = event;
             let expected = Event { key, value, headers, timestamp: Some(Timestamp(time)), partition: None };
-            prop_assert_eq!(parse(row.as_bytes()), Ok(Some(expected)));
+            prop_assert_eq!(parse_event_json(row.as_bytes()), Ok(Some(expected)));
         }
     }
 }

@@ -18,11 +18,11 @@ const MAX_CHUNK_BYTES: usize = 128 * 1024;
 const READ_BUFFER_BYTES: usize = 256 * 1024;
 /// Maximum number of events to read ahead, before publishing starts, to check that a requested field occurs in the
 /// input.
-const MAX_FIELD_SEARCH_EVENTS: usize = 1000;
-const MAX_FIELD_SEARCH_BYTES: usize = 8 * EVENT_BYTES;
+const MAX_EVENTS_SEARCHED_FOR_FIELD: usize = 1000;
+const MAX_BYTES_SEARCHED_FOR_FIELD: usize = 8 * EVENT_BYTES;
 /// Maximum ratio of an event's size in the input file to its published size. Whitespace, escapes and base64 make the
 /// event larger in the file.
-const MAX_INPUT_EXPANSION_FACTOR: usize = 8;
+const MAX_INPUT_TO_EVENT_SIZE_RATIO: usize = 8;
 
 /// Hint appended to errors for input that may be plain text.
 const PLAIN_TEXT_HINT: &str = "; use `meridian publish --text` to publish plain text lines unchanged";
@@ -52,27 +52,33 @@ pub struct EventReader {
     key_field_found: bool,
     time_field_found: bool,
     /// Whether the first events are being held back until one has the requested key and timestamp fields.
-    is_buffering: Arc<AtomicBool>,
+    is_buffering_until_field_found: Arc<AtomicBool>,
 }
 
 impl EventReader {
     /// Creates a reader. No input is read until the first chunk is requested.
-    pub fn new(bytes: decode::BoxedReader, options: ReadOptions, is_buffering: Arc<AtomicBool>) -> Self {
+    pub fn new(
+        bytes: decode::BoxedReader,
+        options: ReadOptions,
+        is_buffering_until_field_found: Arc<AtomicBool>,
+    ) -> Self {
         let max_event_bytes = options.max_event_bytes.unwrap_or(EVENT_BYTES);
         Self {
             raw_reader: Some(bytes),
             text_reader: None,
             buffer: vec![0; READ_BUFFER_BYTES],
             splitter: match options.format {
-                InputFormat::Text => ValueSplitter::for_lines(MAX_INPUT_EXPANSION_FACTOR * max_event_bytes),
+                InputFormat::Text => {
+                    ValueSplitter::for_lines(MAX_INPUT_TO_EVENT_SIZE_RATIO * max_event_bytes)
+                }
                 input_format => ValueSplitter::new(
                     input_format == InputFormat::Verbatim,
-                    MAX_INPUT_EXPANSION_FACTOR * max_event_bytes,
+                    MAX_INPUT_TO_EVENT_SIZE_RATIO * max_event_bytes,
                 ),
             },
-            key_field_found: options.allow_missing_fields || options.fields.key_field.is_none(),
-            time_field_found: options.allow_missing_fields || options.fields.time_field.is_none(),
-            is_buffering,
+            key_field_found: options.allow_missing_fields || options.field_names.key_field.is_none(),
+            time_field_found: options.allow_missing_fields || options.field_names.time_field.is_none(),
+            is_buffering_until_field_found,
             options,
             max_event_bytes,
             values_read: 0,
@@ -94,7 +100,7 @@ impl EventReader {
                     Err(input_error) => Some(ReadEndReason::Invalid(input_error)),
                 },
                 SplitResult::NeedMore if chunk.is_empty() || self.lacks_requested_field() => {
-                    self.is_buffering.store(!chunk.is_empty(), Ordering::Relaxed);
+                    self.is_buffering_until_field_found.store(!chunk.is_empty(), Ordering::Relaxed);
                     let read_error = self.fill_splitter().err();
                     read_error.map(|error| {
                         self.invalid_input(
@@ -105,23 +111,23 @@ impl EventReader {
                     })
                 }
                 SplitResult::NeedMore => return (chunk, None),
-                SplitResult::End if self.values_read < self.options.skip_events => {
-                    let ReadOptions { skip_events, .. } = self.options;
+                SplitResult::End if self.values_read < self.options.events_to_skip => {
+                    let ReadOptions { events_to_skip, .. } = self.options;
                     let reason = format!(
-                        "--skip {skip_events} is past the end of the input: {}",
+                        "--skip {events_to_skip} is past the end of the input: {}",
                         there_are(self.values_read, "event")
                     );
-                    let (line_number, events_before) = (self.splitter.line_number(), 0);
+                    let (line_number, events_before_error) = (self.splitter.line_number(), 0);
                     Some(ReadEndReason::Invalid(InputError {
                         line_number,
                         reason,
-                        events_before,
+                        events_before_error,
                         is_skippable: false,
                     }))
                 }
                 SplitResult::End => Some(ReadEndReason::Complete),
                 SplitResult::Invalid(syntax_error)
-                    if syntax_error.is_line_delimited && self.values_read < self.options.skip_events =>
+                    if syntax_error.is_line_delimited && self.values_read < self.options.events_to_skip =>
                 {
                     self.splitter.skip_line();
                     self.values_read += 1;
@@ -131,7 +137,7 @@ impl EventReader {
                     // Check for another input format only at the start of the input. Once a valid value has been read,
                     // report the error simply as invalid JSON.
                     let prefix: &[u8] = if self.values_read == 0 { self.splitter.remaining() } else { b"" };
-                    let format_hint = format::conversion_hint(prefix);
+                    let format_hint = format::format_conversion_hint(prefix);
                     let can_be_skipped = is_line_delimited && format_hint.is_none();
                     let mut reason = format_hint.map_or(reason, str::to_owned);
                     if (is_line_delimited || format_hint.is_some()) && format::may_be_text(prefix) {
@@ -141,12 +147,12 @@ impl EventReader {
                 }
             };
             let (max_events, max_bytes) = if self.lacks_requested_field() {
-                (MAX_FIELD_SEARCH_EVENTS, MAX_FIELD_SEARCH_BYTES)
+                (MAX_EVENTS_SEARCHED_FOR_FIELD, MAX_BYTES_SEARCHED_FOR_FIELD)
             } else {
                 (MAX_CHUNK_EVENTS, MAX_CHUNK_BYTES)
             };
             if read_end.is_some() || chunk.len() >= max_events || chunk_bytes >= max_bytes {
-                return self.check_fields(chunk, read_end);
+                return self.check_requested_fields_found(chunk, read_end);
             }
         }
     }
@@ -171,33 +177,35 @@ impl EventReader {
     fn parse_event(&mut self, value: RawInputValue) -> Result<Option<InputEvent>, InputError> {
         let RawInputValue { line_number, text } = value;
         self.values_read += 1;
-        if self.values_read <= self.options.skip_events {
+        if self.values_read <= self.options.events_to_skip {
             return Ok(None);
         }
         let input_error = |reason| InputError {
             line_number,
             reason,
-            events_before: self.values_read - 1,
+            events_before_error: self.values_read - 1,
             is_skippable: true,
         };
-        let ReadOptions { fields, format, headers, trace, .. } = &mut self.options;
+        let ReadOptions { field_names, format, headers, trace, .. } = &mut self.options;
         if *format == InputFormat::Auto {
             // Detect input in the format of `consume --with-metadata`, unless the user named a key or timestamp field.
             // Naming a field implies that the whole JSON object is the event's value.
-            let is_metadata_row = fields.key_field.is_none()
-                && fields.time_field.is_none()
-                && event_json::is_metadata_row(&text);
+            let is_metadata_row = field_names.key_field.is_none()
+                && field_names.time_field.is_none()
+                && event_json::is_event_json_with_metadata(&text);
             *format = if is_metadata_row { InputFormat::WithMetadata } else { InputFormat::Verbatim };
         }
         let mut event = match *format {
             InputFormat::WithMetadata => {
-                let event = event_json::parse(&text).map_err(|error| input_error(error.to_string()))?;
+                let event =
+                    event_json::parse_event_json(&text).map_err(|error| input_error(error.to_string()))?;
                 let Some(event) = event else { return Ok(None) };
                 event
             }
             InputFormat::Text => Event::new(text),
             InputFormat::Auto | InputFormat::Verbatim => {
-                let field_values = fields.extract(&text).map_err(|error| input_error(error.to_string()))?;
+                let field_values =
+                    field_names.extract(&text).map_err(|error| input_error(error.to_string()))?;
                 self.key_field_found |= field_values.has_key;
                 self.time_field_found |= field_values.has_time;
                 let value = Some(compact_json(text));
@@ -209,7 +217,7 @@ impl EventReader {
             event = event.with_trace(trace);
         }
         if event_size(&event) > self.max_event_bytes {
-            return Err(input_error(too_large_message(self.max_event_bytes)));
+            return Err(input_error(event_too_large_message(self.max_event_bytes)));
         }
         Ok(Some(InputEvent { line_number, event_number: self.values_read, event }))
     }
@@ -218,7 +226,7 @@ impl EventReader {
         ReadEndReason::Invalid(InputError {
             line_number,
             reason,
-            events_before: self.values_read,
+            events_before_error: self.values_read,
             is_skippable,
         })
     }
@@ -230,26 +238,27 @@ impl EventReader {
 
     /// Checks that the requested key and timestamp fields occur in the input. Returns `chunk` unchanged if so. If no
     /// event has one of those fields, returns no events and an error.
-    fn check_fields(
+    fn check_requested_fields_found(
         &mut self,
         chunk: Vec<InputEvent>,
         end: Option<ReadEndReason>,
     ) -> (Vec<InputEvent>, Option<ReadEndReason>) {
-        self.is_buffering.store(false, Ordering::Relaxed);
+        self.is_buffering_until_field_found.store(false, Ordering::Relaxed);
         let Some(first_event) = chunk.first().filter(|_| self.lacks_requested_field()) else {
             return (chunk, end);
         };
         let missing_field = if self.key_field_found {
-            &self.options.fields.time_field
+            &self.options.field_names.time_field
         } else {
-            &self.options.fields.key_field
+            &self.options.field_names.key_field
         };
         let missing_field = missing_field.as_deref().unwrap_or_default();
         let message_prefix = match chunk.len() {
             1 => "the first event has no".to_owned(),
             events => format!("none of the first {events} events has a"),
         };
-        let available_fields = fields::field_names(first_event.event.value.as_deref().unwrap_or_default());
+        let available_fields =
+            fields::json_field_names(first_event.event.value.as_deref().unwrap_or_default());
         let event_description = if chunk.len() == 1 { "it" } else { "the first event" };
         let available_fields_text = match available_fields[..] {
             [] => format!("{event_description} is not a JSON object"),
@@ -262,7 +271,7 @@ impl EventReader {
         let input_error = InputError {
             line_number: first_event.line_number,
             reason,
-            events_before: first_event.event_number - 1,
+            events_before_error: first_event.event_number - 1,
             is_skippable: false,
         };
         (Vec::new(), Some(ReadEndReason::Invalid(input_error)))
@@ -296,7 +305,7 @@ fn compact_json(text: Bytes) -> Bytes {
     Bytes::from(line)
 }
 
-fn too_large_message(limit: usize) -> String {
+fn event_too_large_message(limit: usize) -> String {
     let message = format!("event exceeds the size limit of {limit} bytes (key, value and headers combined)");
     if limit >= LARGE_EVENT_BYTES {
         return message;
@@ -312,7 +321,7 @@ mod tests {
     use meridian_types::Timestamp;
 
     use super::*;
-    use crate::FieldNames;
+    use crate::KeyAndTimeFieldNames;
 
     fn event_reader(bytes: impl io::Read + Send + 'static, options: ReadOptions) -> EventReader {
         EventReader::new(Box::new(bytes), options, Arc::default())
@@ -345,7 +354,7 @@ mod tests {
 
     fn with_key_field(field: &str) -> ReadOptions {
         ReadOptions {
-            fields: FieldNames { key_field: Some(field.to_owned()), time_field: None },
+            field_names: KeyAndTimeFieldNames { key_field: Some(field.to_owned()), time_field: None },
             ..ReadOptions::default()
         }
     }
@@ -371,13 +380,14 @@ mod tests {
         assert_eq!(lines, to_owned_lines(&[(1, "1"), (3, "2")]));
         let input_error = input_error.unwrap();
         assert_eq!(
-            (input_error.line_number, input_error.events_before, input_error.is_skippable),
+            (input_error.line_number, input_error.events_before_error, input_error.is_skippable),
             (4, 2, true)
         );
         assert!(input_error.reason.contains("invalid JSON"), "{}", input_error.reason);
         // Resume after fixing the line, and after skipping it.
-        let read_after_skip = |text: &str, skip_events| {
-            let (lines, input_error) = read_with(text, ReadOptions { skip_events, ..ReadOptions::default() });
+        let read_after_skip = |text: &str, events_to_skip| {
+            let (lines, input_error) =
+                read_with(text, ReadOptions { events_to_skip, ..ReadOptions::default() });
             assert_eq!(input_error, None);
             lines.iter().map(|line| (line.line_number, line.event_number)).collect::<Vec<_>>()
         };
@@ -389,7 +399,7 @@ mod tests {
         assert_eq!(
             (
                 lines.len(),
-                input_error.map(|input_error| (input_error.events_before, input_error.is_skippable))
+                input_error.map(|input_error| (input_error.events_before_error, input_error.is_skippable))
             ),
             (1, Some((1, true)))
         );
@@ -448,11 +458,14 @@ mod tests {
         assert_eq!((lines.len(), input_error), (2, None));
         let (lines, input_error) = read(format!("1\n\"{}\"\n", "x".repeat(EVENT_BYTES - 1)));
         assert_eq!(lines.len(), 1);
-        assert_eq!(input_error.map(|b| (b.line_number, b.reason)), Some((2, too_large_message(EVENT_BYTES))));
+        assert_eq!(
+            input_error.map(|b| (b.line_number, b.reason)),
+            Some((2, event_too_large_message(EVENT_BYTES)))
+        );
         // The event's key counts towards the size limit.
         let (_, input_error) =
             read_with(format!("{{\"k\":\"{}\"}}", "x".repeat(EVENT_BYTES / 2)), with_key_field("k"));
-        assert_eq!(input_error.map(|b| b.reason), Some(too_large_message(EVENT_BYTES)));
+        assert_eq!(input_error.map(|b| b.reason), Some(event_too_large_message(EVENT_BYTES)));
         // Endless input without a newline.
         let mut endless_reader = event_reader(io::repeat(b'1'), ReadOptions::default());
         assert!(
@@ -462,8 +475,8 @@ mod tests {
 
     #[test]
     fn suggests_label_if_limit_can_be_raised() {
-        assert!(too_large_message(EVENT_BYTES).contains("--max-message-bytes SIZE"));
-        assert!(!too_large_message(LARGE_EVENT_BYTES).contains("--label"));
+        assert!(event_too_large_message(EVENT_BYTES).contains("--max-message-bytes SIZE"));
+        assert!(!event_too_large_message(LARGE_EVENT_BYTES).contains("--label"));
     }
 
     #[test]
@@ -479,7 +492,7 @@ mod tests {
         assert_eq!(lines.len(), 1);
         assert_eq!(
             input_error.map(|b| (b.line_number, b.reason)),
-            Some((2, too_large_message(max_event_bytes)))
+            Some((2, event_too_large_message(max_event_bytes)))
         );
     }
 
@@ -488,7 +501,7 @@ mod tests {
         let text = "{\"customer\":1}\n".repeat(3 * MAX_CHUNK_EVENTS);
         let (lines, input_error) = read_with(&text, with_key_field("custmer"));
         let input_error = input_error.unwrap();
-        assert!(lines.is_empty() && input_error.events_before == 0);
+        assert!(lines.is_empty() && input_error.events_before_error == 0);
         assert!(
             input_error.reason.contains("\"custmer\"") && input_error.reason.contains("customer"),
             "{}",

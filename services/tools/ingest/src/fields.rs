@@ -10,16 +10,16 @@ use serde_json::value::RawValue;
 
 /// An error in an input value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ValueError {
+pub enum InputValueError {
     /// The value is not valid UTF-8.
     #[error(
         "invalid UTF-8 at byte {0}; if the input is Windows-1252 or Latin-1, convert it with iconv -f \
          WINDOWS-1252 -t UTF-8"
     )]
-    Utf8(usize),
+    InvalidUtf8(usize),
     /// The value is not valid JSON.
     #[error("invalid JSON: {reason} (column {column})")]
-    Json {
+    InvalidJson {
         /// The parser's error message.
         reason: String,
         /// Column of the error, counted from 1.
@@ -27,18 +27,18 @@ pub enum ValueError {
     },
     /// The key field is an array or an object.
     #[error("field {0:?} cannot be used as a key: expected a string, a number, true, false or null")]
-    Key(String),
+    InvalidKeyField(String),
     /// The value is not a valid event in the format of `consume --with-metadata`.
     #[error("invalid event (expected the format of consume --with-metadata): {0}")]
-    Row(String),
+    InvalidEventJson(String),
     /// The time field is not a valid time.
     #[error("field {0:?}: {1}")]
-    Time(String, String),
+    InvalidTimeField(String, String),
 }
 
 /// Names of the top-level JSON fields that provide the key and the timestamp.
 #[derive(Clone, Debug, Default)]
-pub struct FieldNames {
+pub struct KeyAndTimeFieldNames {
     /// Name of the key field.
     pub key_field: Option<String>,
     /// Name of the timestamp field.
@@ -47,7 +47,7 @@ pub struct FieldNames {
 
 /// The key and timestamp extracted from a value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct FieldValues {
+pub struct KeyAndTimeFields {
     /// The event key: the contents of a string field, or the JSON text of a number or boolean. `None` if the field is
     /// null or missing.
     pub key: Option<Bytes>,
@@ -59,30 +59,33 @@ pub struct FieldValues {
     pub has_time: bool,
 }
 
-impl FieldNames {
+impl KeyAndTimeFieldNames {
     /// Extracts the fields from a JSON value. If a field occurs twice, the last occurrence wins.
-    pub fn extract(&self, value: &[u8]) -> Result<FieldValues, ValueError> {
-        let json_text =
-            std::str::from_utf8(value).map_err(|error| ValueError::Utf8(error.valid_up_to() + 1))?;
+    pub fn extract(&self, value: &[u8]) -> Result<KeyAndTimeFields, InputValueError> {
+        let json_text = std::str::from_utf8(value)
+            .map_err(|error| InputValueError::InvalidUtf8(error.valid_up_to() + 1))?;
         let field_names = [self.key_field.as_deref(), self.time_field.as_deref()];
         if field_names == [None; 2] {
-            return Ok(FieldValues::default());
+            return Ok(KeyAndTimeFields::default());
         }
         let mut deserializer = serde_json::Deserializer::from_str(json_text);
-        let [key, time] = FieldsVisitor(field_names)
+        let [key, time] = KeyAndTimeFieldVisitor(field_names)
             .deserialize(&mut deserializer)
-            .map_err(|error| from_json_error(&error))?;
-        let mut field_values =
-            FieldValues { has_key: key.is_some(), has_time: time.is_some(), ..FieldValues::default() };
+            .map_err(|error| value_error_from_json_error(&error))?;
+        let mut field_values = KeyAndTimeFields {
+            has_key: key.is_some(),
+            has_time: time.is_some(),
+            ..KeyAndTimeFields::default()
+        };
         if let (Some(raw), Some(name)) = (key, &self.key_field) {
-            field_values.key = raw_to_bytes(raw)?;
+            field_values.key = raw_json_to_bytes(raw)?;
             if raw.get().starts_with(['{', '[']) {
-                return Err(ValueError::Key(name.clone()));
+                return Err(InputValueError::InvalidKeyField(name.clone()));
             }
         }
         if let (Some(raw), Some(name)) = (time, &self.time_field) {
-            let to_time_error = |reason| ValueError::Time(name.clone(), reason);
-            let json_text = raw_to_bytes(raw)?;
+            let to_time_error = |reason| InputValueError::InvalidTimeField(name.clone(), reason);
+            let json_text = raw_json_to_bytes(raw)?;
             let parsed_time = json_text
                 .map(|json_text| timestamp::parse_absolute_time(&String::from_utf8_lossy(&json_text)));
             field_values.event_time = parsed_time.transpose().map_err(to_time_error)?;
@@ -92,11 +95,11 @@ impl FieldNames {
 }
 
 /// Converts a JSON value to bytes: the contents of a string, `None` for null, and the JSON text otherwise.
-pub fn raw_to_bytes(raw: &RawValue) -> Result<Option<Bytes>, ValueError> {
+pub fn raw_json_to_bytes(raw: &RawValue) -> Result<Option<Bytes>, InputValueError> {
     match raw.get().as_bytes().first() {
         Some(b'"') => {
             let text = serde_json::from_str::<String>(raw.get());
-            text.map(|text| Some(Bytes::from(text))).map_err(|error| from_json_error(&error))
+            text.map(|text| Some(Bytes::from(text))).map_err(|error| value_error_from_json_error(&error))
         }
         Some(b'n') => Ok(None),
         _ => Ok(Some(Bytes::copy_from_slice(raw.get().as_bytes()))),
@@ -104,18 +107,18 @@ pub fn raw_to_bytes(raw: &RawValue) -> Result<Option<Bytes>, ValueError> {
 }
 
 /// Returns the field names of a JSON object, for error messages.
-pub fn field_names(text: &[u8]) -> Vec<String> {
+pub fn json_field_names(text: &[u8]) -> Vec<String> {
     let fields = serde_json::from_slice::<std::collections::BTreeMap<String, IgnoredAny>>(text);
     fields.map(|fields| fields.into_keys().collect()).unwrap_or_default()
 }
 
-/// Converts a JSON parser error to a `ValueError`.
-pub fn from_json_error(error: &serde_json::Error) -> ValueError {
+/// Converts a JSON parser error to a `InputValueError`.
+pub fn value_error_from_json_error(error: &serde_json::Error) -> InputValueError {
     let reason = json_error_reason(error);
     if error.is_data() {
-        ValueError::Row(reason)
+        InputValueError::InvalidEventJson(reason)
     } else {
-        ValueError::Json { reason, column: error.column() }
+        InputValueError::InvalidJson { reason, column: error.column() }
     }
 }
 
@@ -130,21 +133,21 @@ pub fn json_error_reason(error: &serde_json::Error) -> String {
 }
 
 /// Raw JSON of the key and time fields.
-type RawFields<'de> = [Option<&'de RawValue>; 2];
+type RawKeyAndTimeFields<'de> = [Option<&'de RawValue>; 2];
 
 /// Accepts any JSON and captures two fields of the top-level object. The two names may be equal.
-struct FieldsVisitor<'a>([Option<&'a str>; 2]);
+struct KeyAndTimeFieldVisitor<'a>([Option<&'a str>; 2]);
 
-impl<'de> DeserializeSeed<'de> for FieldsVisitor<'_> {
-    type Value = RawFields<'de>;
+impl<'de> DeserializeSeed<'de> for KeyAndTimeFieldVisitor<'_> {
+    type Value = RawKeyAndTimeFields<'de>;
 
     fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<Self::Value, D::Error> {
         json.deserialize_any(self)
     }
 }
 
-impl<'de> Visitor<'de> for FieldsVisitor<'_> {
-    type Value = RawFields<'de>;
+impl<'de> Visitor<'de> for KeyAndTimeFieldVisitor<'_> {
+    type Value = RawKeyAndTimeFields<'de>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("JSON")
@@ -224,18 +227,18 @@ mod tests {
 
     use super::*;
 
-    fn extract_key(line: &[u8], field: Option<&str>) -> Result<Option<Bytes>, ValueError> {
-        FieldNames { key_field: field.map(str::to_owned), time_field: None }
+    fn extract_key(line: &[u8], field: Option<&str>) -> Result<Option<Bytes>, InputValueError> {
+        KeyAndTimeFieldNames { key_field: field.map(str::to_owned), time_field: None }
             .extract(line)
             .map(|values| values.key)
     }
 
-    fn extract_key_text(line: &str) -> Result<Option<String>, ValueError> {
+    fn extract_key_text(line: &str) -> Result<Option<String>, InputValueError> {
         extract_key(line.as_bytes(), Some("k"))
             .map(|key| key.map(|key| String::from_utf8(key.to_vec()).unwrap()))
     }
 
-    fn expected_key(text: &str) -> Result<Option<String>, ValueError> {
+    fn expected_key(text: &str) -> Result<Option<String>, InputValueError> {
         Ok(Some(text.to_owned()))
     }
 
@@ -268,14 +271,15 @@ mod tests {
 
     #[test]
     fn rejects_array_or_object_as_key() {
-        assert_eq!(extract_key_text(r#"{"k":[1]}"#), Err(ValueError::Key("k".into())));
-        assert_eq!(extract_key_text(r#"{"k":{}}"#), Err(ValueError::Key("k".into())));
+        assert_eq!(extract_key_text(r#"{"k":[1]}"#), Err(InputValueError::InvalidKeyField("k".into())));
+        assert_eq!(extract_key_text(r#"{"k":{}}"#), Err(InputValueError::InvalidKeyField("k".into())));
     }
 
     #[test]
     fn extracts_timestamp_from_field() {
         let extract_fields = |line: &str, key: Option<&str>| {
-            let names = FieldNames { key_field: key.map(str::to_owned), time_field: Some("t".to_owned()) };
+            let names =
+                KeyAndTimeFieldNames { key_field: key.map(str::to_owned), time_field: Some("t".to_owned()) };
             names.extract(line.as_bytes())
         };
         for noon_text in [
@@ -312,7 +316,7 @@ mod tests {
     #[test]
     fn rejects_invalid_utf8() {
         for field in [None, Some("k")] {
-            assert_eq!(extract_key(b"{\"a\":\"\xff\"}", field), Err(ValueError::Utf8(7)));
+            assert_eq!(extract_key(b"{\"a\":\"\xff\"}", field), Err(InputValueError::InvalidUtf8(7)));
         }
     }
 

@@ -56,7 +56,7 @@ const TAR_SIGNATURE: (usize, &[u8]) = (257, b"ustar");
 type FormatDetector = fn(&[u8]) -> bool;
 
 /// Returns a conversion hint for the detected format, or `None` if the format is unknown.
-pub fn conversion_hint(text: &[u8]) -> Option<&'static str> {
+pub fn format_conversion_hint(text: &[u8]) -> Option<&'static str> {
     if text.get(TAR_SIGNATURE.0..).is_some_and(|text| text.starts_with(TAR_SIGNATURE.1)) {
         return Some(
             "the input is a tar archive; extract it with tar -xOf FILE | meridian publish STREAM --file -",
@@ -195,12 +195,12 @@ mod tests {
             (b"1709553600 WARN low\n", "jq -cR"),
             (b"10.0.0.1 - - [04/Mar/2024:12:00:00 +0000] \"GET / HTTP/1.1\" 200 5\n", "jq -cR"),
         ] {
-            let hint = conversion_hint(text).unwrap_or_default();
+            let hint = format_conversion_hint(text).unwrap_or_default();
             assert!(hint.contains(expected), "{text:?}: {hint}");
         }
         let mut tar_header = vec![b'a'; 600];
         tar_header[257..262].copy_from_slice(b"ustar");
-        assert!(conversion_hint(&tar_header).unwrap().contains("tar -xOf"));
+        assert!(format_conversion_hint(&tar_header).unwrap().contains("tar -xOf"));
     }
 
     #[test]
@@ -216,7 +216,7 @@ mod tests {
             "{\"a\":1},",
             "nul",
         ] {
-            assert_eq!(conversion_hint(text.as_bytes()), None, "{text}");
+            assert_eq!(format_conversion_hint(text.as_bytes()), None, "{text}");
         }
     }
 }

@@ -17,12 +17,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use meridian_sdk::{Event, Header, Trace};
-use meridian_terminal::exit::Failure;
+use meridian_terminal::exit::CommandFailure;
 use tokio::sync::mpsc;
 
 use self::events::{EventReader, ReadEndReason};
 
-pub use self::fields::{FieldNames, ValueError};
+pub use self::fields::{InputValueError, KeyAndTimeFieldNames};
 
 /// An event and its position in the input.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,7 +42,7 @@ pub struct InputError {
     /// Description of the error.
     pub reason: String,
     /// Number of events before the error.
-    pub events_before: u64,
+    pub events_before_error: u64,
     /// Whether `--skip` can pass over the invalid value as if it were an event.
     pub is_skippable: bool,
 }
@@ -51,8 +51,8 @@ pub struct InputError {
 #[derive(Clone, Debug, Default)]
 pub struct ReadOptions {
     /// JSON fields that provide the key and the timestamp.
-    pub fields: FieldNames,
-    /// Whether to publish even if no event has the key or timestamp field named in `fields`.
+    pub field_names: KeyAndTimeFieldNames,
+    /// Whether to publish even if no event has the key or timestamp field named in `field_names`.
     pub allow_missing_fields: bool,
     pub format: InputFormat,
     /// Headers added to every event.
@@ -60,7 +60,7 @@ pub struct ReadOptions {
     /// Trace context for events that have none.
     pub trace: Option<Trace>,
     /// Number of events to skip at the start.
-    pub skip_events: u64,
+    pub events_to_skip: u64,
     /// The stream's event size limit. `None` selects the default limit.
     pub max_event_bytes: Option<usize>,
 }
@@ -83,7 +83,7 @@ pub enum InputFormat {
 const MAX_BUFFERED_CHUNKS: usize = 8;
 
 /// An open file or stdin from which events are read.
-pub struct Input {
+pub struct InputSource {
     /// File name, or `stdin`, for messages.
     pub name: String,
     /// File size before decompression. `None` for stdin.
@@ -93,22 +93,25 @@ pub struct Input {
     /// Whether the input was detected as `consume --with-metadata` output.
     pub has_metadata: Arc<AtomicBool>,
     /// Whether the first events are being held back until one has the requested key or timestamp field.
-    pub is_holding_back_events: Arc<AtomicBool>,
+    pub is_buffering_until_field_found: Arc<AtomicBool>,
     reader: decode::BoxedReader,
 }
 
-impl Input {
+impl InputSource {
     /// Opens a file, or stdin for `-`.
-    pub fn open(path: &Path) -> Result<Self, Failure> {
+    pub fn open(path: &Path) -> Result<Self, CommandFailure> {
         let name = path.display().to_string();
         if name == "-" {
             return Ok(Self::new("stdin".to_owned(), None, io::stdin()));
         }
-        let to_read_error = |error: io::Error| Failure::bad_input(format!("cannot read {name}: {error}"));
+        let to_read_error =
+            |error: io::Error| CommandFailure::bad_input(format!("cannot read {name}: {error}"));
         let file = File::open(path).map_err(to_read_error)?;
         let metadata = file.metadata().map_err(to_read_error)?;
         if metadata.is_dir() {
-            return Err(Failure::bad_input(format!("{name} is a directory; specify a file, or - for stdin")));
+            return Err(CommandFailure::bad_input(format!(
+                "{name} is a directory; specify a file, or - for stdin"
+            )));
         }
         let file_size_bytes = metadata.is_file().then_some(metadata.len());
         Ok(Self::new(name, file_size_bytes, file))
@@ -122,7 +125,7 @@ impl Input {
             size_bytes,
             bytes_read,
             has_metadata: Arc::default(),
-            is_holding_back_events: Arc::default(),
+            is_buffering_until_field_found: Arc::default(),
             reader,
         }
     }
@@ -131,7 +134,8 @@ impl Input {
     pub fn spawn_reader(self, options: ReadOptions) -> mpsc::Receiver<Result<Vec<InputEvent>, InputError>> {
         let (sender, receiver) = mpsc::channel(MAX_BUFFERED_CHUNKS);
         std::thread::spawn(move || {
-            let mut events = EventReader::new(self.reader, options, Arc::clone(&self.is_holding_back_events));
+            let mut events =
+                EventReader::new(self.reader, options, Arc::clone(&self.is_buffering_until_field_found));
             loop {
                 let (chunk, end) = events.next_chunk();
                 self.has_metadata

@@ -79,7 +79,7 @@ pub struct ValueSplitter {
     /// Maximum length of a value's text, in bytes.
     max_value_bytes: usize,
     /// Buffer length in bytes at the last parse attempt that found no complete value.
-    last_incomplete_buffer_len: usize,
+    buffer_len_at_last_incomplete_parse: usize,
 }
 
 impl ValueSplitter {
@@ -96,7 +96,7 @@ impl ValueSplitter {
             is_line_delimited: None,
             is_plain_text_mode: false,
             max_value_bytes,
-            last_incomplete_buffer_len: 0,
+            buffer_len_at_last_incomplete_parse: 0,
         }
     }
 
@@ -132,7 +132,7 @@ impl ValueSplitter {
     /// Returns the next value, if one is complete.
     pub fn next(&mut self) -> SplitResult {
         // Avoid parsing a long value from its start again for every small piece that arrives.
-        let (buffered_len, scanned_len) = (self.buffer.len(), self.last_incomplete_buffer_len);
+        let (buffered_len, scanned_len) = (self.buffer.len(), self.buffer_len_at_last_incomplete_parse);
         let should_parse_again =
             self.is_eof || buffered_len >= 2 * scanned_len || self.buffer[scanned_len..].contains(&b'\n');
         if !should_parse_again && buffered_len <= self.max_value_bytes {
@@ -158,7 +158,7 @@ impl ValueSplitter {
                 self.array_state = ArrayState::Start;
                 continue;
             }
-            return match end_of_value(&self.buffer[value_start..]) {
+            return match end_of_json_value(&self.buffer[value_start..]) {
                 Ok(end) => self.take_value(value_start, value_start + end),
                 Err(error) if error.is_eof() && !self.is_eof => self.request_more_input(),
                 Err(_) => self.report_syntax_error(None),
@@ -177,7 +177,7 @@ impl ValueSplitter {
             };
             let line_len = self.buffer[..end].strip_suffix(b"\r").unwrap_or(&self.buffer[..end]).len();
             if line_len > 0 {
-                return self.emit(0..line_len, next_line_start);
+                return self.emit_value(0..line_len, next_line_start);
             }
             self.discard(next_line_start);
         }
@@ -237,7 +237,7 @@ impl ValueSplitter {
         if is_last_line && !self.is_eof {
             return None;
         }
-        Some(end_of_value(line).map_or_else(|error| error.is_eof(), |_| is_last_line))
+        Some(end_of_json_value(line).map_or_else(|error| error.is_eof(), |_| is_last_line))
     }
 
     /// Returns the value at `start..end`, after checking what follows it.
@@ -255,24 +255,24 @@ impl ValueSplitter {
                     trailing_bytes[..whitespace_len].iter().rev().take_while(|byte| **byte == b'\r').count();
                 let value_range =
                     if is_whole_line { 0..end + whitespace_len - line_ending_len } else { start..end };
-                self.emit(value_range, end + whitespace_len)
+                self.emit_value(value_range, end + whitespace_len)
             }
             // Objects and arrays need no separator, since some systems write them back to back.
             (ArrayState::Outside, Some(b'{' | b'[')) if matches!(self.buffer[start], b'{' | b'[') => {
                 self.is_line_delimited = Some(false);
-                self.emit(start..end, end)
+                self.emit_value(start..end, end)
             }
             (ArrayState::Outside, Some(b',')) => self.report_syntax_error(Some(COMMA_AFTER_VALUE_MESSAGE)),
             (ArrayState::Outside, Some(_)) => self.report_syntax_error(None),
             _ => {
                 self.array_state = ArrayState::AfterElement;
-                self.emit(start..end, end)
+                self.emit_value(start..end, end)
             }
         }
     }
 
     /// Returns the bytes in `value_range` as the next value, and consumes the first `consumed_len` bytes of the buffer.
-    fn emit(&mut self, value_range: std::ops::Range<usize>, consumed_len: usize) -> SplitResult {
+    fn emit_value(&mut self, value_range: std::ops::Range<usize>, consumed_len: usize) -> SplitResult {
         let line_number = self.line_number;
         self.advance_line_and_column(consumed_len);
         let text = self.buffer.split_to(consumed_len).freeze().slice(value_range);
@@ -291,7 +291,7 @@ impl ValueSplitter {
                 is_line_delimited: false,
             });
         }
-        self.last_incomplete_buffer_len = self.buffer.len();
+        self.buffer_len_at_last_incomplete_parse = self.buffer.len();
         SplitResult::NeedMore
     }
 
@@ -345,12 +345,12 @@ impl ValueSplitter {
             Some(last_newline) => byte_count - last_newline - 1,
             None => self.column + byte_count,
         };
-        self.last_incomplete_buffer_len = 0;
+        self.buffer_len_at_last_incomplete_parse = 0;
     }
 }
 
 /// Returns the byte offset at which the first JSON value in `text` ends.
-fn end_of_value(text: &[u8]) -> Result<usize, Error> {
+fn end_of_json_value(text: &[u8]) -> Result<usize, Error> {
     let mut values = Deserializer::from_slice(text).into_iter::<IgnoredAny>();
     values.next().transpose()?;
     Ok(values.byte_offset())

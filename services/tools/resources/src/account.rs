@@ -14,11 +14,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, empty_if_unsupported};
 use crate::object::DeletionPolicy;
-use crate::units::{Period, millis, non_default};
+use crate::units::{DurationText, none_if_default, parse_millis_field};
 
-pub(crate) const SERVICE_PREFIX: &str = "service:";
+pub(crate) const SERVICE_PRINCIPAL_PREFIX: &str = "service:";
 const MAX_DESCRIPTION_BYTES: usize = 256;
-const MIN_ROTATION_MS: u64 = 60_000;
+const MIN_KEY_ROTATION_INTERVAL_MS: u64 = 60_000;
 
 /// A principal for an application.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -39,19 +39,19 @@ pub struct ServiceAccountSpec {
     pub secret_name: Option<String>,
     /// How often the operator replaces the API key, such as `30d`. By default, it never does.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub rotation_period: Option<Period>,
+    pub rotation_period: Option<DurationText>,
     /// Whether deleting this resource deletes the account, with its API keys and grants. Defaults to `Delete`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub deletion_policy: Option<DeletionPolicy>,
 }
 
-pub(crate) fn principal(name: &str) -> String {
-    format!("{SERVICE_PREFIX}{name}")
+pub(crate) fn service_account_principal(name: &str) -> String {
+    format!("{SERVICE_PRINCIPAL_PREFIX}{name}")
 }
 
 /// The description of an account whose spec has none. It also marks a new account until its home tenant is set, so
 /// that an interrupted creation can be resumed.
-fn default_description(tenant: &TenantName) -> String {
+fn default_account_description(tenant: &TenantName) -> String {
     let mut description = format!("Declared in tenant {tenant}");
     description.truncate(MAX_DESCRIPTION_BYTES);
     description
@@ -62,16 +62,19 @@ impl ServiceAccountSpec {
     ///
     /// # Errors
     /// `rotationPeriod` is invalid.
-    pub fn rotation(&self) -> Result<Option<Duration>, Error> {
-        match millis("rotationPeriod", &self.rotation_period)? {
-            Some(0..MIN_ROTATION_MS) => Err(Error::invalid_field("rotationPeriod", "expected at least 1m")),
+    pub fn rotation_interval(&self) -> Result<Option<Duration>, Error> {
+        match parse_millis_field("rotationPeriod", &self.rotation_period)? {
+            Some(0..MIN_KEY_ROTATION_INTERVAL_MS) => {
+                Err(Error::invalid_field("rotationPeriod", "expected at least 1m"))
+            }
             period => Ok(period.filter(|ms| *ms != u64::MAX).map(Duration::from_millis)),
         }
     }
 
-    pub(crate) fn canonical(self, name: &str, tenant: &TenantName) -> Result<Self, Error> {
-        PrincipalName::new(principal(name)).map_err(|error| Error::invalid_field("name", error))?;
-        self.rotation()?;
+    pub(crate) fn into_canonical(self, name: &str, tenant: &TenantName) -> Result<Self, Error> {
+        PrincipalName::new(service_account_principal(name))
+            .map_err(|error| Error::invalid_field("name", error))?;
+        self.rotation_interval()?;
         let description = self.description.unwrap_or_default();
         if description.len() > MAX_DESCRIPTION_BYTES {
             return Err(Error::invalid_field("description", "expected at most 256 bytes"));
@@ -80,20 +83,21 @@ impl ServiceAccountSpec {
     }
 
     fn new(name: &str, tenant: &TenantName, description: String) -> Self {
-        let description = non_default(description).filter(|text| *text != default_description(tenant));
+        let description =
+            none_if_default(description).filter(|text| *text != default_account_description(tenant));
         Self { name: Some(name.to_owned()), description, ..Self::default() }
     }
 
     pub(crate) async fn apply(&self, admin: &Admin, tenant: &TenantName, is_new: bool) -> Result<(), Error> {
-        let principal = principal(self.name.as_deref().unwrap_or_default());
+        let principal = service_account_principal(self.name.as_deref().unwrap_or_default());
         if is_new {
-            admin.create_service_account(&principal, &default_description(tenant)).await?;
+            admin.create_service_account(&principal, &default_account_description(tenant)).await?;
             let home =
                 v1::HomeTenant { principal: principal.clone(), tenant: tenant.to_string(), automatic: false };
             admin.set_home_tenant(home).await?;
         }
         if !is_new || self.description.is_some() {
-            let description = self.description.clone().unwrap_or_else(|| default_description(tenant));
+            let description = self.description.clone().unwrap_or_else(|| default_account_description(tenant));
             admin.create_service_account(&principal, &description).await?;
         }
         Ok(())
@@ -102,14 +106,14 @@ impl ServiceAccountSpec {
 
 /// All service accounts of the cluster. Each collection is keyed by principal.
 #[derive(Debug, Default)]
-pub(crate) struct Accounts {
+pub(crate) struct ServiceAccounts {
     descriptions: HashMap<String, String>,
     home_tenants: HashMap<String, String>,
     /// Principals with a grant on the cluster, or on the system tenant, whose streams describe all tenants.
-    cluster_wide: HashSet<String>,
+    cluster_wide_principals: HashSet<String>,
 }
 
-impl Accounts {
+impl ServiceAccounts {
     pub(crate) async fn read(admin: &Admin) -> Result<Self, SdkError> {
         let accounts = admin.list_service_accounts().await?.into_iter();
         let homes = empty_if_unsupported(admin.list_home_tenants().await)?.into_iter();
@@ -120,7 +124,7 @@ impl Accounts {
                 .filter(|home| !home.automatic)
                 .map(|home| (home.principal, home.tenant))
                 .collect(),
-            cluster_wide: grants
+            cluster_wide_principals: grants
                 .filter(|grant| grant.resource == "cluster" || grant.resource.starts_with("system/"))
                 .map(|grant| grant.principal)
                 .collect(),
@@ -129,28 +133,29 @@ impl Accounts {
 
     /// Returns the tenant's account, or `None` if it may be created. Fails if it exists and is not the tenant's.
     pub(crate) fn get(&self, tenant: &TenantName, name: &str) -> Result<Option<ServiceAccountSpec>, Error> {
-        let principal = principal(name);
+        let principal = service_account_principal(name);
         let Some(description) = self.descriptions.get(&principal) else { return Ok(None) };
         let fault = match self.home_tenants.get(&principal) {
-            _ if self.cluster_wide.contains(&principal) => {
+            _ if self.cluster_wide_principals.contains(&principal) => {
                 "has a cluster-wide grant; choose another name".to_owned()
             }
             Some(home) if home == tenant.as_str() => {
                 return Ok(Some(ServiceAccountSpec::new(name, tenant, description.clone())));
             }
             Some(_) => "belongs to another tenant; choose another name".to_owned(),
-            None if *description == default_description(tenant) => return Ok(None),
+            None if *description == default_account_description(tenant) => return Ok(None),
             None => format!(
                 "has no home tenant; choose another name, or adopt it with `meridian tenant home set {principal} \
                  {tenant}`"
             ),
         };
-        Err(Error::Conflict(format!("{principal} already exists, and {fault}")))
+        Err(Error::OwnershipConflict(format!("{principal} already exists, and {fault}")))
     }
 
     /// Returns the names of the accounts that belong to the tenant.
     pub(crate) fn names(&self, tenant: &TenantName) -> Vec<String> {
-        let names = self.descriptions.keys().filter_map(|principal| principal.strip_prefix(SERVICE_PREFIX));
+        let names =
+            self.descriptions.keys().filter_map(|principal| principal.strip_prefix(SERVICE_PRINCIPAL_PREFIX));
         names.filter(|name| matches!(self.get(tenant, name), Ok(Some(_)))).map(str::to_owned).collect()
     }
 }
@@ -162,13 +167,17 @@ mod tests {
     #[test]
     fn tenant_owns_only_accounts_at_home_in_it_without_cluster_grants() {
         let shop = TenantName::new("shop").unwrap();
-        let mut accounts = Accounts::default();
+        let mut accounts = ServiceAccounts::default();
         for (name, home) in [("own", "shop"), ("foreign", "bank"), ("admin", "shop"), ("homeless", "")] {
-            accounts.descriptions.insert(principal(name), String::new());
-            accounts.home_tenants.extend(non_default(home.to_owned()).map(|home| (principal(name), home)));
+            accounts.descriptions.insert(service_account_principal(name), String::new());
+            accounts
+                .home_tenants
+                .extend(none_if_default(home.to_owned()).map(|home| (service_account_principal(name), home)));
         }
-        accounts.cluster_wide.insert(principal("admin"));
-        accounts.descriptions.insert(principal("interrupted"), default_description(&shop));
+        accounts.cluster_wide_principals.insert(service_account_principal("admin"));
+        accounts
+            .descriptions
+            .insert(service_account_principal("interrupted"), default_account_description(&shop));
 
         assert_eq!(accounts.names(&shop), ["own"]);
         for name in ["foreign", "admin", "homeless"] {

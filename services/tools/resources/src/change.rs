@@ -8,24 +8,24 @@ use serde_json::Value;
 use crate::error::Error;
 use crate::object::ObjectId;
 use crate::resource::{Resource, Spec};
-use crate::stream::StreamRevision;
+use crate::stream::StreamMetadata;
 
 /// An existing object.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Observed {
+pub(crate) struct ExistingObject {
     /// The object's settings, in canonical form.
     pub spec: Spec,
-    pub revision: StreamRevision,
+    pub stream_metadata: StreamMetadata,
 }
 
-impl Observed {
+impl ExistingObject {
     pub(crate) fn new(spec: impl Into<Spec>) -> Self {
-        Self { spec: spec.into(), revision: StreamRevision::default() }
+        Self { spec: spec.into(), stream_metadata: StreamMetadata::default() }
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Action {
+pub enum ChangeAction {
     Create,
     Update,
 }
@@ -35,40 +35,40 @@ pub enum Action {
 pub struct FieldChange {
     /// Path within the spec, such as `queue.lease`.
     pub path: String,
-    pub old: Option<String>,
-    pub new: Option<String>,
+    pub old_value: Option<String>,
+    pub new_value: Option<String>,
 }
 
 /// The creation or update of one object.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Change {
     pub id: ObjectId,
-    pub action: Action,
-    pub fields: Vec<FieldChange>,
+    pub action: ChangeAction,
+    pub field_changes: Vec<FieldChange>,
     /// Describes how the change can delete events, if it can.
-    pub data_loss: Option<&'static str>,
-    pub(crate) desired: Spec,
-    pub(crate) current: Option<Observed>,
+    pub data_loss_warning: Option<&'static str>,
+    pub(crate) desired_spec: Spec,
+    pub(crate) current_object: Option<ExistingObject>,
 }
 
 impl Change {
     /// Returns the change from `current` to `resource`, or `None` if they match.
-    pub(crate) fn plan(resource: &Resource, current: Option<Observed>) -> Result<Option<Self>, Error> {
-        const REGION_REMOVED: &str = "a removed region erases its copy, and cannot be added again";
-        let mut desired = resource.spec.clone();
-        let mut data_loss = None;
-        match (&mut desired, current.as_ref().map(|current| (&current.spec, current.revision))) {
+    pub(crate) fn plan(resource: &Resource, current: Option<ExistingObject>) -> Result<Option<Self>, Error> {
+        const REGION_REMOVAL_WARNING: &str = "a removed region erases its copy, and cannot be added again";
+        let mut desired_spec = resource.spec.clone();
+        let mut data_loss_warning = None;
+        match (&mut desired_spec, current.as_ref().map(|current| (&current.spec, current.stream_metadata))) {
             (Spec::Stream(new), Some((Spec::Stream(old), revision))) => {
                 new.dead_letters_of.clone_from(&old.dead_letters_of);
-                new.keep_home_of(old);
+                new.keep_current_home(old);
                 if *new == *old {
                     return Ok(None);
                 }
                 new.check_update(old, revision)?;
-                data_loss =
-                    removes_region(&old.regions, &new.regions).then_some(REGION_REMOVED).or_else(|| {
-                        new.shortens_retention(old).then_some("the shorter retention may delete events")
-                    });
+                data_loss_warning =
+                    removes_region(&old.regions, &new.regions).then_some(REGION_REMOVAL_WARNING).or_else(
+                        || new.shortens_retention(old).then_some("the shorter retention may delete events"),
+                    );
             }
             (Spec::Group(new), Some((Spec::Group(old), _))) => {
                 new.start = None;
@@ -77,22 +77,29 @@ impl Change {
             (Spec::Tenant(new), Some((Spec::Tenant(old), _))) => {
                 // Only a tenant without streams can be restricted for the first time.
                 let loses_region = !old.regions.is_empty() && removes_region(&old.regions, &new.regions);
-                data_loss = loses_region.then_some(REGION_REMOVED);
+                data_loss_warning = loses_region.then_some(REGION_REMOVAL_WARNING);
             }
             // A grant's ID has all its fields.
             (Spec::Grant(_), Some(_)) => return Ok(None),
             _ => {}
         }
-        if current.as_ref().is_some_and(|current| current.spec == desired) {
+        if current.as_ref().is_some_and(|current| current.spec == desired_spec) {
             return Ok(None);
         }
         let to_json = |spec: &Spec| serde_json::to_value(spec).unwrap_or_default();
         let old = current.as_ref().map(|current| to_json(&current.spec)).unwrap_or_default();
-        let mut fields = Vec::new();
-        compare("", &old, &to_json(&desired), &mut fields);
-        fields.retain(|field| field.path != "name" && field.path != "subject");
-        let action = if current.is_some() { Action::Update } else { Action::Create };
-        Ok(Some(Self { id: resource.id.clone(), action, fields, data_loss, desired, current }))
+        let mut field_changes = Vec::new();
+        collect_field_changes("", &old, &to_json(&desired_spec), &mut field_changes);
+        field_changes.retain(|field| field.path != "name" && field.path != "subject");
+        let action = if current.is_some() { ChangeAction::Update } else { ChangeAction::Create };
+        Ok(Some(Self {
+            id: resource.id.clone(),
+            action,
+            field_changes,
+            data_loss_warning,
+            desired_spec,
+            current_object: current,
+        }))
     }
 }
 
@@ -102,12 +109,12 @@ fn removes_region(old: &[String], new: &[String]) -> bool {
 }
 
 /// Appends the differences between two values. `Null` is an omitted field.
-fn compare(path: &str, old: &Value, new: &Value, fields: &mut Vec<FieldChange>) {
+fn collect_field_changes(path: &str, old: &Value, new: &Value, fields: &mut Vec<FieldChange>) {
     let keys: BTreeSet<&String> =
         [old, new].into_iter().filter_map(Value::as_object).flat_map(|map| map.keys()).collect();
     for key in &keys {
         let path = if path.is_empty() { (*key).clone() } else { format!("{path}.{key}") };
-        compare(&path, &old[key.as_str()], &new[key.as_str()], fields);
+        collect_field_changes(&path, &old[key.as_str()], &new[key.as_str()], fields);
     }
     if keys.is_empty() && old != new {
         let text = |value: &Value| match value {
@@ -115,20 +122,21 @@ fn compare(path: &str, old: &Value, new: &Value, fields: &mut Vec<FieldChange>) 
             Value::String(text) => Some(text.clone()),
             other => Some(other.to_string()),
         };
-        fields.push(FieldChange { path: path.to_owned(), old: text(old), new: text(new) });
+        fields.push(FieldChange { path: path.to_owned(), old_value: text(old), new_value: text(new) });
     }
 }
 
 /// Summarises the change in one line. Long values are left out.
 impl fmt::Display for Change {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.action == Action::Create {
+        if self.action == ChangeAction::Create {
             return write!(f, "create {}", self.id);
         }
         write!(f, "update {}", self.id)?;
-        for (index, field) in self.fields.iter().enumerate() {
+        for (index, field) in self.field_changes.iter().enumerate() {
             write!(f, "{} {}", if index == 0 { ":" } else { "," }, field.path)?;
-            let [old, new] = [&field.old, &field.new].map(|value| value.as_deref().unwrap_or("(default)"));
+            let [old, new] =
+                [&field.old_value, &field.new_value].map(|value| value.as_deref().unwrap_or("(default)"));
             if [old, new].iter().all(|value| value.len() <= 40 && !value.contains(char::is_control)) {
                 write!(f, " {old} -> {new}")?;
             }

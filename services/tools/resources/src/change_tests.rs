@@ -16,8 +16,8 @@ fn resource(kind: Kind, spec: Value) -> Result<Resource, Error> {
 
 fn plan(kind: Kind, old: Value, new: Value) -> Result<Option<Change>, Error> {
     let has_own_shards = old.get("regions").is_some();
-    let revision = StreamRevision { version: 1, has_own_shards };
-    let current = Observed { spec: resource(kind, old).unwrap().spec, revision };
+    let stream_metadata = StreamMetadata { version: 1, has_own_shards };
+    let current = ExistingObject { spec: resource(kind, old).unwrap().spec, stream_metadata };
     Change::plan(&resource(kind, new).unwrap(), Some(current))
 }
 
@@ -99,7 +99,7 @@ fn rejects_changes_that_the_object_cannot_make() {
 
 #[test]
 fn flags_changes_that_can_delete_events() {
-    let loses_data = |old, new| plan(Kind::Stream, old, new).unwrap().unwrap().data_loss.is_some();
+    let loses_data = |old, new| plan(Kind::Stream, old, new).unwrap().unwrap().data_loss_warning.is_some();
     let archive = json!({"retention": "1d", "regionRetention": {"eu": {"retention": "unlimited"}}});
     assert!(loses_data(json!({}), json!({"retentionBytes": "1GiB"})));
     assert!(loses_data(archive.clone(), json!({"retention": "1d"})));
@@ -141,7 +141,7 @@ fn grant_has_one_identity_in_both_spellings() {
     assert_eq!(grant.id().to_string(), "grant service:app consumer shop/a@b");
     let other = resource(Kind::Grant, by_principal).unwrap();
     assert_eq!((other.id(), other.dependencies()), (grant.id(), grant.dependencies()));
-    assert_eq!(Change::plan(&grant, Some(Observed::new(other.spec))), Ok(None));
+    assert_eq!(Change::plan(&grant, Some(ExistingObject::new(other.spec))), Ok(None));
 }
 
 #[test]

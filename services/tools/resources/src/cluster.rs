@@ -9,20 +9,20 @@ use meridian_sdk::{Admin, Client, ClientOptions, v1};
 use meridian_types::TenantName;
 use parking_lot::Mutex;
 
-use crate::account::{Accounts, principal};
-use crate::change::{Change, Observed};
-use crate::error::{Error, empty_if_unsupported, found};
+use crate::account::{ServiceAccounts, service_account_principal};
+use crate::change::{Change, ExistingObject};
+use crate::error::{Error, empty_if_unsupported, none_if_not_found};
 use crate::grant::parse_grant_name;
 use crate::object::{Kind, ObjectId};
-use crate::observer::Observer;
+use crate::observer::ObjectReader;
 use crate::resource::{Resource, Spec};
-use crate::stream::StreamRevision;
+use crate::stream::StreamMetadata;
 
 /// Number of concurrent calls. The catalog commits concurrent changes together.
-const CONCURRENCY: usize = 64;
+const MAX_CONCURRENT_CALLS: usize = 64;
 
 /// Runs a bounded number of futures at a time, and returns their results in order.
-pub fn concurrently<'a, I, F>(futures: I) -> BoxFuture<'a, Vec<F::Output>>
+pub fn run_concurrently<'a, I, F>(futures: I) -> BoxFuture<'a, Vec<F::Output>>
 where
     I: Iterator<Item = F> + Send + 'a,
     F: Future + Send + 'a,
@@ -30,27 +30,27 @@ where
 {
     // With `buffered`, one call that is being retried would keep all later calls from starting.
     let numbered = futures.enumerate().map(|(index, future)| future.map(move |output| (index, output)));
-    let results = stream::iter(numbered).buffer_unordered(CONCURRENCY).collect::<BTreeMap<_, _>>();
+    let results = stream::iter(numbered).buffer_unordered(MAX_CONCURRENT_CALLS).collect::<BTreeMap<_, _>>();
     results.map(|results| results.into_values().collect::<Vec<_>>()).boxed()
 }
 
 /// The reconcilers for one cluster. Regional groups belong to the region that the client connects to.
 #[derive(Clone)]
-pub struct Cluster(Arc<Inner>);
+pub struct ClusterReconciler(Arc<Inner>);
 
 struct Inner {
     client: Client,
     options: ClientOptions,
     tenant_admins: Mutex<HashMap<TenantName, Admin>>,
     /// Held while a service account is checked and changed, so that two tenants cannot both claim a name.
-    account_lock: tokio::sync::Mutex<()>,
+    service_account_lock: tokio::sync::Mutex<()>,
 }
 
-impl Cluster {
+impl ClusterReconciler {
     /// `client` must not use [`Client::in_own_tenant`]. The clients for other tenants get `options`.
     pub fn new(client: Client, options: ClientOptions) -> Self {
-        let (tenant_admins, account_lock) = Default::default();
-        Self(Arc::new(Inner { client, options, tenant_admins, account_lock }))
+        let (tenant_admins, service_account_lock) = Default::default();
+        Self(Arc::new(Inner { client, options, tenant_admins, service_account_lock }))
     }
 
     /// Returns a client for a tenant's objects of one kind.
@@ -73,7 +73,7 @@ impl Cluster {
     /// # Errors
     /// See [`Error::reason`].
     pub async fn reconcile(&self, resource: &Resource) -> Result<Option<Change>, Error> {
-        let observer = Observer::default();
+        let observer = ObjectReader::default();
         let change = self.plan_one(&observer, resource).await?;
         if let Some(change) = &change {
             self.apply(change).await?;
@@ -83,14 +83,14 @@ impl Cluster {
 
     /// Returns the change that each resource needs, in order. Only groups, schemas and contracts cost a call each.
     pub async fn plan(&self, resources: &[Resource]) -> Vec<Result<Option<Change>, Error>> {
-        let observer = Observer::for_objects(resources.iter().map(Resource::id));
-        let plans = concurrently(resources.iter().map(|resource| self.plan_one(&observer, resource)));
+        let observer = ObjectReader::for_objects(resources.iter().map(Resource::id));
+        let plans = run_concurrently(resources.iter().map(|resource| self.plan_one(&observer, resource)));
         plans.await
     }
 
     fn plan_one<'a>(
         &'a self,
-        observer: &'a Observer,
+        observer: &'a ObjectReader,
         resource: &'a Resource,
     ) -> BoxFuture<'a, Result<Option<Change>, Error>> {
         Box::pin(async move {
@@ -98,15 +98,16 @@ impl Cluster {
             let mut current = observer.read(&admin, &resource.id).await?;
             if let Spec::Schema(desired) = &resource.spec {
                 let latest = match current {
-                    Some(Observed { spec: Spec::Schema(latest), .. }) => Some(latest),
+                    Some(ExistingObject { spec: Spec::Schema(latest), .. }) => Some(latest),
                     _ => None,
                 };
-                current = Box::pin(desired.compare(&admin, latest)).await?.map(Observed::new);
+                current =
+                    Box::pin(desired.compare_with_registry(&admin, latest)).await?.map(ExistingObject::new);
             }
             if let (Spec::Grant(grant), None) = (&resource.spec, &current)
                 && let Some(accounts) = observer.visible_accounts(&admin).await?
             {
-                grant.check_account(&resource.id.tenant, accounts)?;
+                grant.own_service_account_exists(&resource.id.tenant, accounts)?;
             }
             Change::plan(resource, current)
         })
@@ -120,8 +121,8 @@ impl Cluster {
         /// Returns the current spec, which has the same kind as the desired one.
         macro_rules! current {
             ($kind:ident) => {
-                match &change.current {
-                    Some(Observed { spec: Spec::$kind(spec), .. }) => Some(spec),
+                match &change.current_object {
+                    Some(ExistingObject { spec: Spec::$kind(spec), .. }) => Some(spec),
                     _ => None,
                 }
             };
@@ -129,28 +130,30 @@ impl Cluster {
         Box::pin(async move {
             let id = &change.id;
             let admin = self.admin(id.kind, &id.tenant)?;
-            match &change.desired {
+            match &change.desired_spec {
                 Spec::Tenant(spec) => Box::pin(spec.apply(&admin, current!(Tenant))).await,
                 Spec::Schema(spec) => Box::pin(spec.apply(&admin, current!(Schema))).await,
                 Spec::Stream(spec) => {
-                    let revision =
-                        change.current.as_ref().map_or(StreamRevision::default(), |row| row.revision);
+                    let revision = change
+                        .current_object
+                        .as_ref()
+                        .map_or(StreamMetadata::default(), |row| row.stream_metadata);
                     Box::pin(spec.apply(&admin, current!(Stream), revision)).await
                 }
                 Spec::Group(spec) => Box::pin(spec.apply(&admin, current!(Group))).await,
                 Spec::ServiceAccount(spec) => {
-                    let _guard = self.0.account_lock.lock().await;
-                    let is_new = Accounts::read(&admin).await?.get(&id.tenant, &id.name)?.is_none();
+                    let _guard = self.0.service_account_lock.lock().await;
+                    let is_new = ServiceAccounts::read(&admin).await?.get(&id.tenant, &id.name)?.is_none();
                     Box::pin(spec.apply(&admin, &id.tenant, is_new)).await
                 }
                 Spec::Grant(spec) => {
                     // The account may have been created since the plan, also by another tenant.
-                    let observer = Observer::default();
+                    let observer = ObjectReader::default();
                     if let Some(name) = &spec.service_account
                         && let Some(accounts) = observer.visible_accounts(&admin).await?
-                        && !spec.check_account(&id.tenant, accounts)?
+                        && !spec.own_service_account_exists(&id.tenant, accounts)?
                     {
-                        return Err(Error::NotFound(format!(
+                        return Err(Error::DependencyNotFound(format!(
                             "service account {name} does not exist; create it"
                         )));
                     }
@@ -182,23 +185,23 @@ impl Cluster {
                     admin.delete_group(stream, group).await
                 }
                 Kind::ServiceAccount => {
-                    let _guard = self.0.account_lock.lock().await;
-                    if Accounts::read(&admin).await?.get(&id.tenant, &id.name).is_err() {
+                    let _guard = self.0.service_account_lock.lock().await;
+                    if ServiceAccounts::read(&admin).await?.get(&id.tenant, &id.name).is_err() {
                         return Ok(());
                     }
-                    admin.delete_service_account(&principal(&id.name)).await.map(drop)
+                    admin.delete_service_account(&service_account_principal(&id.name)).await.map(drop)
                 }
                 Kind::Grant => admin.delete_grant(parse_grant_name(&id.name)).await.map(drop),
             };
-            found(result)?;
+            none_if_not_found(result)?;
             Ok(())
         })
     }
 
     /// Returns the objects that certainly do not exist. An object that cannot be read is not among them.
-    pub async fn missing(&self, ids: Vec<ObjectId>) -> Vec<ObjectId> {
-        let observer = Observer::for_objects(ids.iter());
-        let lookups = concurrently(ids.iter().map(|id| self.read(&observer, id)));
+    pub async fn missing_objects(&self, ids: Vec<ObjectId>) -> Vec<ObjectId> {
+        let observer = ObjectReader::for_objects(ids.iter());
+        let lookups = run_concurrently(ids.iter().map(|id| self.read(&observer, id)));
         let objects = lookups.await;
         ids.into_iter().zip(objects).filter(|(_, object)| *object == Ok(None)).map(|(id, _)| id).collect()
     }
@@ -218,11 +221,11 @@ impl Cluster {
     /// # Errors
     /// A call fails.
     pub async fn export(&self, tenant: &TenantName, kind: Kind) -> Result<Vec<Resource>, Error> {
-        let (admin, mut observer) = (self.admin(kind, tenant)?, Observer::default());
-        let mut names = Box::pin(observer.names(&admin, tenant, kind)).await?;
+        let (admin, mut observer) = (self.admin(kind, tenant)?, ObjectReader::default());
+        let mut names = Box::pin(observer.object_names(&admin, tenant, kind)).await?;
         names.sort();
         let ids: Vec<ObjectId> = names.iter().map(|name| ObjectId::new(kind, tenant, name)).collect();
-        let lookups = concurrently(ids.iter().map(|id| self.read(&observer, id)));
+        let lookups = run_concurrently(ids.iter().map(|id| self.read(&observer, id)));
         let objects = lookups.await;
         let mut resources =
             objects.into_iter().filter_map(Result::transpose).collect::<Result<Vec<_>, _>>()?;
@@ -231,7 +234,7 @@ impl Cluster {
         {
             for resource in &mut resources {
                 if let Spec::Grant(grant) = &mut resource.spec
-                    && let Some(name) = grant.account().map(str::to_owned)
+                    && let Some(name) = grant.service_account_name().map(str::to_owned)
                     && matches!(accounts.get(tenant, &name), Ok(Some(_)))
                 {
                     (grant.service_account, grant.principal) = (Some(name), None);
@@ -255,7 +258,7 @@ impl Cluster {
         }
         let mut streams = Vec::new();
         for (stream, queue, region) in queues {
-            let state = found(Box::pin(admin.group_state(&stream, &queue, &region)).await)?;
+            let state = none_if_not_found(Box::pin(admin.group_state(&stream, &queue, &region)).await)?;
             let settings = state.and_then(|state| state.settings?.queue);
             streams.extend(settings.map(|queue| ObjectId::new(Kind::Stream, tenant, &queue.dead_letters)));
         }
@@ -264,7 +267,7 @@ impl Cluster {
 
     fn read<'a>(
         &'a self,
-        observer: &'a Observer,
+        observer: &'a ObjectReader,
         id: &'a ObjectId,
     ) -> BoxFuture<'a, Result<Option<Resource>, Error>> {
         Box::pin(async move {

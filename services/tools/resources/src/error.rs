@@ -7,19 +7,19 @@ use meridian_sdk::{Reason, SdkError};
 pub enum Error {
     /// The spec is invalid in every cluster.
     #[error("{0}")]
-    Invalid(String),
+    InvalidSpec(String),
     /// The existing object cannot be changed to match the spec.
     #[error("{0}")]
-    Immutable(String),
+    UnsupportedChange(String),
     /// The object exists, and belongs to someone else.
     #[error("{0}")]
-    Conflict(String),
+    OwnershipConflict(String),
     /// An object that this one needs does not exist yet.
     #[error("{0}")]
-    NotFound(String),
+    DependencyNotFound(String),
     /// The schema violates the compatibility mode of its subject.
     #[error("{0}")]
-    Incompatible(String),
+    IncompatibleSchema(String),
     /// The resource's namespace may not use the tenant.
     #[error("{0}")]
     TenantNotAllowed(String),
@@ -29,17 +29,17 @@ pub enum Error {
 
 impl Error {
     pub(crate) fn invalid_field(field: &str, fault: impl std::fmt::Display) -> Self {
-        Self::Invalid(format!("spec.{field}: {fault}"))
+        Self::InvalidSpec(format!("spec.{field}: {fault}"))
     }
 
     /// Returns the `reason` for a Kubernetes condition.
     pub fn reason(&self) -> &'static str {
         let refusal = match self {
-            Self::Invalid(_) | Self::Client(SdkError::Name(_)) => return "InvalidSpec",
-            Self::Immutable(_) => return "ImmutableField",
-            Self::Conflict(_) => return "Conflict",
-            Self::NotFound(_) => return "DependencyNotFound",
-            Self::Incompatible(_) => return "IncompatibleSchema",
+            Self::InvalidSpec(_) | Self::Client(SdkError::Name(_)) => return "InvalidSpec",
+            Self::UnsupportedChange(_) => return "ImmutableField",
+            Self::OwnershipConflict(_) => return "Conflict",
+            Self::DependencyNotFound(_) => return "DependencyNotFound",
+            Self::IncompatibleSchema(_) => return "IncompatibleSchema",
             Self::TenantNotAllowed(_) => return "TenantNotAllowed",
             Self::Client(SdkError::Refused(refusal)) => refusal,
             Self::Client(_) => return "ClusterUnavailable",
@@ -59,17 +59,17 @@ impl Error {
 
     /// Whether a retry is pointless until someone changes the spec or the object.
     pub fn is_permanent(&self) -> bool {
-        !matches!(self, Self::Client(_) | Self::NotFound(_))
+        !matches!(self, Self::Client(_) | Self::DependencyNotFound(_))
             || matches!(self.reason(), "InvalidSpec" | "Conflict")
     }
 }
 
 /// Converts an error about a missing object, or a missing parent, to `None`.
-pub(crate) fn found<T>(result: Result<T, SdkError>) -> Result<Option<T>, SdkError> {
+pub(crate) fn none_if_not_found<T>(result: Result<T, SdkError>) -> Result<Option<T>, SdkError> {
     /// The registry's codes for an unknown subject, version and schema, and for a soft-deleted subject.
-    const REGISTRY_NOT_FOUND: std::ops::RangeInclusive<u32> = 40401..=40404;
+    const REGISTRY_NOT_FOUND_CODES: std::ops::RangeInclusive<u32> = 40401..=40404;
     match result {
-        Err(error) if error.registry_code().is_some_and(|code| REGISTRY_NOT_FOUND.contains(&code)) => {
+        Err(error) if error.registry_code().is_some_and(|code| REGISTRY_NOT_FOUND_CODES.contains(&code)) => {
             Ok(None)
         }
         Err(SdkError::Refused(error))
@@ -107,7 +107,7 @@ mod tests {
         assert_eq!(classify(Reason::BadPartitionCount), ("InvalidSpec", true));
         assert_eq!(classify(Reason::StreamNotFound), ("DependencyNotFound", false));
         assert_eq!(classify(Reason::VersionConflict), ("Rejected", false));
-        assert!(Error::Immutable(String::new()).is_permanent());
+        assert!(Error::UnsupportedChange(String::new()).is_permanent());
         assert!(!Error::Client(SdkError::NoEndpoints).is_permanent());
     }
 }

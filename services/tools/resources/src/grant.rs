@@ -6,7 +6,7 @@ use meridian_types::TenantName;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::account::{Accounts, SERVICE_PREFIX, principal};
+use crate::account::{SERVICE_PRINCIPAL_PREFIX, ServiceAccounts, service_account_principal};
 use crate::error::Error;
 use crate::object::DeletionPolicy;
 
@@ -49,7 +49,7 @@ pub enum Role {
     Owner,
 }
 
-const ROLES: [(Role, meridian_access::Role); 7] = [
+const ACCESS_ROLE_BY_SPEC_ROLE: [(Role, meridian_access::Role); 7] = [
     (Role::Viewer, meridian_access::Role::Viewer),
     (Role::Publisher, meridian_access::Role::Publisher),
     (Role::Consumer, meridian_access::Role::Consumer),
@@ -77,10 +77,10 @@ impl GrantSpec {
     /// Validates the spec, and returns the name of its grant.
     pub(crate) fn name(&self, tenant: &TenantName) -> Result<String, Error> {
         let (field, name) = match (&self.service_account, &self.principal) {
-            (Some(account), None) => ("serviceAccount", principal(account)),
+            (Some(account), None) => ("serviceAccount", service_account_principal(account)),
             (None, Some(name)) => ("principal", name.clone()),
             _ => {
-                return Err(Error::Invalid(
+                return Err(Error::InvalidSpec(
                     "set exactly one of spec.serviceAccount and spec.principal".to_owned(),
                 ));
             }
@@ -99,10 +99,12 @@ impl GrantSpec {
         let group = self.group.as_ref().map(|group| format!("@{group}")).unwrap_or_default();
         let resource = format!("{tenant}/{}{group}", self.stream).parse::<Resource>();
         let resource = resource.map_err(|error| Error::invalid_field("stream", error))?;
-        let role =
-            ROLES.iter().find(|row| row.0 == self.role).map_or(meridian_access::Role::Viewer, |row| row.1);
+        let role = ACCESS_ROLE_BY_SPEC_ROLE
+            .iter()
+            .find(|row| row.0 == self.role)
+            .map_or(meridian_access::Role::Viewer, |row| row.1);
         let grant = Grant { principal, resource, role };
-        grant.check().map_err(|error| Error::invalid_field("role", error))?;
+        grant.check_scope().map_err(|error| Error::invalid_field("role", error))?;
         Ok(grant.to_string())
     }
 
@@ -115,7 +117,7 @@ impl GrantSpec {
         let role: meridian_access::Role = grant.role.parse().ok()?;
         Some(Self {
             principal: Some(grant.principal.clone()),
-            role: ROLES.iter().find(|row| row.1 == role)?.0,
+            role: ACCESS_ROLE_BY_SPEC_ROLE.iter().find(|row| row.1 == role)?.0,
             stream: stream.to_owned(),
             group: group.map(str::to_owned),
             ..Self::default()
@@ -123,18 +125,24 @@ impl GrantSpec {
     }
 
     /// Returns the name of the service account that gets the role, from either field.
-    pub(crate) fn account(&self) -> Option<&str> {
-        self.service_account.as_deref().or_else(|| self.principal.as_deref()?.strip_prefix(SERVICE_PREFIX))
+    pub(crate) fn service_account_name(&self) -> Option<&str> {
+        self.service_account
+            .as_deref()
+            .or_else(|| self.principal.as_deref()?.strip_prefix(SERVICE_PRINCIPAL_PREFIX))
     }
 
     /// Returns whether `serviceAccount` exists, or is not set. Fails if it is not the tenant's own account: another team
     /// may have taken the name first, and must not get the role.
-    pub(crate) fn check_account(&self, tenant: &TenantName, accounts: &Accounts) -> Result<bool, Error> {
+    pub(crate) fn own_service_account_exists(
+        &self,
+        tenant: &TenantName,
+        accounts: &ServiceAccounts,
+    ) -> Result<bool, Error> {
         let Some(name) = &self.service_account else { return Ok(true) };
         accounts.get(tenant, name).map(|account| account.is_some()).map_err(|_| {
-            Error::Conflict(format!(
+            Error::OwnershipConflict(format!(
                 "service account {name} does not belong to tenant {tenant}; to grant it the role anyway, replace \
-                 spec.serviceAccount with `principal: {SERVICE_PREFIX}{name}`"
+                 spec.serviceAccount with `principal: {SERVICE_PRINCIPAL_PREFIX}{name}`"
             ))
         })
     }

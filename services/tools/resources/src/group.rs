@@ -8,13 +8,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
 use crate::object::DeletionPolicy;
-use crate::units::{Period, check_name, is_default, millis, non_default};
+use crate::units::{
+    DurationText, check_stream_or_group_name, is_default, none_if_default, parse_millis_field,
+};
 
 const DEFAULT_LEASE_MS: u64 = 30_000;
 const DEFAULT_MAX_TRIES: u32 = 5;
-const DEFAULT_RETRY_AFTER_MS: u64 = 1000;
+const DEFAULT_QUEUE_RETRY_DELAY_MS: u64 = 1000;
 const MAX_LEASE_MS: u64 = 12 * 3_600_000;
-const MAX_DELAY_MS: u64 = 15 * 60_000;
+const MAX_QUEUE_DELAY_MS: u64 = 15 * 60_000;
 
 /// A consumer group or a work queue.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -32,7 +34,7 @@ pub struct GroupSpec {
     /// With `region` (the default), each region consumes the stream independently. With `global`, all regions share the
     /// work. A global group cannot become regional.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub scope: Option<Scope>,
+    pub scope: Option<GroupScopeSpec>,
     /// Position at which a new group starts. Defaults to `earliest`. It never moves an existing group.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub start: Option<StartPosition>,
@@ -49,7 +51,7 @@ pub struct GroupSpec {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-pub enum Scope {
+pub enum GroupScopeSpec {
     Region,
     Global,
 }
@@ -67,17 +69,17 @@ pub enum StartPosition {
 pub struct QueueSpec {
     /// Time after which an event that a worker has not settled is retried, from `1s` to `12h`. Defaults to `30s`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub lease: Option<Period>,
+    pub lease: Option<DurationText>,
     /// Number of delivery attempts before an event becomes a dead letter. Defaults to 5.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 1000))]
     pub max_tries: Option<u32>,
     /// Delay before the first retry, which doubles with each retry. Defaults to `1s`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub retry_after: Option<Period>,
+    pub retry_after: Option<DurationText>,
     /// Delay before an event's first delivery, up to `15m`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub delay: Option<Period>,
+    pub delay: Option<DurationText>,
     /// Stream for dead letters, which is created if it does not exist. Defaults to `STREAM.GROUP.dead`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dead_letters: Option<String>,
@@ -87,10 +89,15 @@ pub struct QueueSpec {
 }
 
 /// Parses a duration of a queue. Returns 0, which selects the default, if it is omitted.
-fn millis_within(field: &str, period: &Option<Period>, range: RangeInclusive<u64>) -> Result<u64, Error> {
-    match millis(field, period)? {
+fn parse_millis_in_range(
+    field: &str,
+    period: &Option<DurationText>,
+    range: RangeInclusive<u64>,
+) -> Result<u64, Error> {
+    match parse_millis_field(field, period)? {
         Some(value) if !range.contains(&value) => {
-            let (min, max) = (Period::from_millis(*range.start()), Period::from_millis(*range.end()));
+            let (min, max) =
+                (DurationText::from_millis(*range.start()), DurationText::from_millis(*range.end()));
             Err(Error::invalid_field(field, format!("expected {} to {}", min.0, max.0)))
         }
         value => Ok(value.unwrap_or_default()),
@@ -99,15 +106,16 @@ fn millis_within(field: &str, period: &Option<Period>, range: RangeInclusive<u64
 
 impl QueueSpec {
     fn from_wire(stream: &str, group: &str, settings: v1::QueueSettings) -> Self {
-        let period =
-            |value: u64, default: u64| (value != 0 && value != default).then(|| Period::from_millis(value));
+        let period = |value: u64, default: u64| {
+            (value != 0 && value != default).then(|| DurationText::from_millis(value))
+        };
         let default_dead_letters = format!("{stream}.{}.dead", group.replace('.', "_"));
         Self {
             lease: period(settings.lease_ms, DEFAULT_LEASE_MS),
-            max_tries: non_default(settings.max_tries).filter(|tries| *tries != DEFAULT_MAX_TRIES),
-            retry_after: period(settings.retry_after_ms, DEFAULT_RETRY_AFTER_MS),
+            max_tries: none_if_default(settings.max_tries).filter(|tries| *tries != DEFAULT_MAX_TRIES),
+            retry_after: period(settings.retry_after_ms, DEFAULT_QUEUE_RETRY_DELAY_MS),
             delay: period(settings.delay_ms, 0),
-            dead_letters: non_default(settings.dead_letters).filter(|name| *name != default_dead_letters),
+            dead_letters: none_if_default(settings.dead_letters).filter(|name| *name != default_dead_letters),
             ordered_by_key: settings.ordered_by_key,
         }
     }
@@ -117,23 +125,27 @@ impl QueueSpec {
             return Err(Error::invalid_field("queue.maxTries", "expected 1 to 1000"));
         }
         if let Some(stream) = &self.dead_letters {
-            check_name("queue.deadLetters", stream)?;
+            check_stream_or_group_name("queue.deadLetters", stream)?;
         }
         Ok(v1::QueueSettings {
-            lease_ms: millis_within("queue.lease", &self.lease, 1000..=MAX_LEASE_MS)?,
+            lease_ms: parse_millis_in_range("queue.lease", &self.lease, 1000..=MAX_LEASE_MS)?,
             max_tries: self.max_tries.unwrap_or_default(),
             dead_letters: self.dead_letters.clone().unwrap_or_default(),
             ordered_by_key: self.ordered_by_key,
-            retry_after_ms: millis_within("queue.retryAfter", &self.retry_after, 1..=MAX_DELAY_MS)?,
-            delay_ms: millis_within("queue.delay", &self.delay, 0..=MAX_DELAY_MS)?,
+            retry_after_ms: parse_millis_in_range(
+                "queue.retryAfter",
+                &self.retry_after,
+                1..=MAX_QUEUE_DELAY_MS,
+            )?,
+            delay_ms: parse_millis_in_range("queue.delay", &self.delay, 0..=MAX_QUEUE_DELAY_MS)?,
         })
     }
 }
 
 impl GroupSpec {
-    pub(crate) fn canonical(self, name: &str) -> Result<Self, Error> {
-        check_name("name", name)?;
-        check_name("stream", &self.stream)?;
+    pub(crate) fn into_canonical(self, name: &str) -> Result<Self, Error> {
+        check_stream_or_group_name("name", name)?;
+        check_stream_or_group_name("stream", &self.stream)?;
         let settings = self.queue.as_ref().map(QueueSpec::settings).transpose()?;
         if settings.as_ref().is_some_and(|settings| settings.dead_letters == self.stream) {
             return Err(Error::invalid_field("queue.deadLetters", "must not be the queue's own stream"));
@@ -141,7 +153,7 @@ impl GroupSpec {
         Ok(Self {
             name: Some(name.to_owned()),
             tenant: None,
-            scope: self.scope.filter(|scope| *scope == Scope::Global),
+            scope: self.scope.filter(|scope| *scope == GroupScopeSpec::Global),
             queue: settings.map(|settings| QueueSpec::from_wire(&self.stream, name, settings)),
             deletion_policy: None,
             ..self
@@ -149,7 +161,7 @@ impl GroupSpec {
     }
 
     pub(crate) fn from_wire(group: v1::Group) -> Self {
-        let scope = (group.scope() == v1::GroupScope::Global).then_some(Scope::Global);
+        let scope = (group.scope() == v1::GroupScope::Global).then_some(GroupScopeSpec::Global);
         let stream = group.stream.unwrap_or_default().stream;
         Self {
             queue: group.queue.map(|settings| QueueSpec::from_wire(&stream, &group.group, settings)),
@@ -171,7 +183,7 @@ impl GroupSpec {
             }
             _ => return Ok(()),
         };
-        Err(Error::Immutable(format!("{remedy}, or choose another name")))
+        Err(Error::UnsupportedChange(format!("{remedy}, or choose another name")))
     }
 
     pub(crate) async fn apply(&self, admin: &Admin, current: Option<&Self>) -> Result<(), Error> {

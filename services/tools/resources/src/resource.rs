@@ -105,7 +105,7 @@ impl Spec {
             (None, []) => Err(Error::TenantNotAllowed(format!(
                 "no MeridianTenant lists namespace {namespace}; ask an administrator to add it to spec.namespaces"
             ))),
-            (None, _) => Err(Error::Invalid(format!(
+            (None, _) => Err(Error::InvalidSpec(format!(
                 "namespace {namespace} belongs to several tenants; set spec.tenant to one of: {}",
                 listed(allowed)
             ))),
@@ -135,23 +135,23 @@ impl Resource {
             Spec::Tenant(spec) => {
                 tenant =
                     TenantName::new(name.as_str()).map_err(|error| Error::invalid_field("name", error))?;
-                spec.canonical(&tenant)?.into()
+                spec.into_canonical(&tenant)?.into()
             }
-            Spec::Schema(spec) => spec.canonical(&name)?.into(),
-            Spec::Stream(spec) => spec.canonical(&name)?.into(),
+            Spec::Schema(spec) => spec.into_canonical(&name)?.into(),
+            Spec::Stream(spec) => spec.into_canonical(&name)?.into(),
             Spec::Group(spec) => {
-                let spec = spec.canonical(&name)?;
+                let spec = spec.into_canonical(&name)?;
                 name = format!("{}@{name}", spec.stream);
                 spec.into()
             }
-            Spec::ServiceAccount(spec) => spec.canonical(&name, &tenant)?.into(),
+            Spec::ServiceAccount(spec) => spec.into_canonical(&name, &tenant)?.into(),
             Spec::Grant(spec) => {
                 name = spec.name(&tenant)?;
                 GrantSpec { tenant: None, deletion_policy: None, ..spec }.into()
             }
         };
         if tenant == TenantName::system() {
-            return Err(Error::Invalid(format!(
+            return Err(Error::InvalidSpec(format!(
                 "tenant {tenant} is managed by the cluster; use another tenant"
             )));
         }
@@ -177,7 +177,7 @@ impl Resource {
             Spec::Stream(spec) => (Kind::Stream, spec.dead_letters_of.as_deref().into_iter().collect()),
             Spec::Group(spec) => (Kind::Stream, vec![spec.stream.as_str()]),
             Spec::ServiceAccount(_) => (Kind::Tenant, Vec::new()),
-            Spec::Grant(spec) => (Kind::ServiceAccount, spec.account().into_iter().collect()),
+            Spec::Grant(spec) => (Kind::ServiceAccount, spec.service_account_name().into_iter().collect()),
         };
         let objects = names.into_iter().map(|name| ObjectId::new(kind, &self.id.tenant, name));
         std::iter::once(ObjectId::of_tenant(&self.id.tenant)).chain(objects).collect()

@@ -6,7 +6,7 @@ use meridian_types::TenantName;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::error::{Error, found};
+use crate::error::{Error, none_if_not_found};
 use crate::object::DeletionPolicy;
 use crate::units::is_default;
 
@@ -86,12 +86,12 @@ pub struct SchemaReference {
     pub version: u32,
 }
 
-const FORMATS: [(SchemaFormat, v1::SchemaFormat); 3] = [
+const FORMAT_WIRE_VALUES: [(SchemaFormat, v1::SchemaFormat); 3] = [
     (SchemaFormat::Avro, v1::SchemaFormat::Avro),
     (SchemaFormat::Protobuf, v1::SchemaFormat::Protobuf),
     (SchemaFormat::Json, v1::SchemaFormat::Json),
 ];
-const COMPATIBILITIES: [(Compatibility, SchemaCompatibility); 7] = [
+const COMPATIBILITY_WIRE_VALUES: [(Compatibility, SchemaCompatibility); 7] = [
     (Compatibility::None, SchemaCompatibility::None),
     (Compatibility::Backward, SchemaCompatibility::Backward),
     (Compatibility::BackwardTransitive, SchemaCompatibility::BackwardTransitive),
@@ -100,22 +100,22 @@ const COMPATIBILITIES: [(Compatibility, SchemaCompatibility); 7] = [
     (Compatibility::Full, SchemaCompatibility::Full),
     (Compatibility::FullTransitive, SchemaCompatibility::FullTransitive),
 ];
-const POLICIES: [(CompatibilityPolicy, SchemaCompatibilityPolicy); 2] = [
+const POLICY_WIRE_VALUES: [(CompatibilityPolicy, SchemaCompatibilityPolicy); 2] = [
     (CompatibilityPolicy::Strict, SchemaCompatibilityPolicy::Strict),
     (CompatibilityPolicy::Lenient, SchemaCompatibilityPolicy::Lenient),
 ];
 
 /// Returns the number of an enum value in the API, or 0 (unspecified) for `None`.
-fn to_number<T: Copy + PartialEq, W: Copy + Into<i32>>(table: &[(T, W)], value: Option<T>) -> i32 {
+fn to_wire_enum<T: Copy + PartialEq, W: Copy + Into<i32>>(table: &[(T, W)], value: Option<T>) -> i32 {
     table.iter().find(|row| Some(row.0) == value).map_or(0, |row| row.1.into())
 }
 
-fn from_number<T: Copy, W: Copy + Into<i32>>(table: &[(T, W)], number: i32) -> Option<T> {
+fn from_wire_enum<T: Copy, W: Copy + Into<i32>>(table: &[(T, W)], number: i32) -> Option<T> {
     table.iter().find(|row| Into::<i32>::into(row.1) == number).map(|row| row.0)
 }
 
 impl SchemaSpec {
-    pub(crate) fn canonical(self, subject: &str) -> Result<Self, Error> {
+    pub(crate) fn into_canonical(self, subject: &str) -> Result<Self, Error> {
         if subject.is_empty() || subject.ends_with(':') || subject.contains(char::is_control) {
             return Err(Error::invalid_field("subject", format!("invalid subject {subject:?}")));
         }
@@ -131,10 +131,12 @@ impl SchemaSpec {
     /// Reads a subject's latest version and its settings.
     pub(crate) async fn read(admin: &Admin, subject: &str) -> Result<Option<Self>, SdkError> {
         let request = v1::GetSchemaVersionRequest { subject: subject.to_owned(), ..Default::default() };
-        let Some(latest) = found(admin.get_schema_version(request).await)? else { return Ok(None) };
+        let Some(latest) = none_if_not_found(admin.get_schema_version(request).await)? else {
+            return Ok(None);
+        };
         let schema = latest.version.and_then(|version| version.schema).unwrap_or_default();
         let request = v1::GetSchemaSettingsRequest { subject: subject.to_owned(), ..Default::default() };
-        let settings = found(admin.get_schema_settings(request).await)?;
+        let settings = none_if_not_found(admin.get_schema_settings(request).await)?;
         let settings = settings.and_then(|settings| settings.own).unwrap_or_default();
         let references = schema.references.into_iter().map(|reference| SchemaReference {
             name: reference.name,
@@ -143,9 +145,9 @@ impl SchemaSpec {
         });
         Ok(Some(Self {
             subject: Some(subject.to_owned()),
-            format: from_number(&FORMATS, schema.format).unwrap_or_default(),
-            compatibility: from_number(&COMPATIBILITIES, settings.compatibility),
-            compatibility_policy: from_number(&POLICIES, settings.compatibility_policy),
+            format: from_wire_enum(&FORMAT_WIRE_VALUES, schema.format).unwrap_or_default(),
+            compatibility: from_wire_enum(&COMPATIBILITY_WIRE_VALUES, settings.compatibility),
+            compatibility_policy: from_wire_enum(&POLICY_WIRE_VALUES, settings.compatibility_policy),
             normalize: settings.normalize,
             references: references.collect(),
             text: schema.text,
@@ -164,7 +166,7 @@ impl SchemaSpec {
             version: reference.version,
         });
         v1::SchemaDefinition {
-            format: to_number(&FORMATS, Some(self.format)),
+            format: to_wire_enum(&FORMAT_WIRE_VALUES, Some(self.format)),
             text: self.text.clone(),
             references: references.collect(),
             metadata_json: String::new(),
@@ -173,8 +175,8 @@ impl SchemaSpec {
 
     fn settings(&self) -> v1::SchemaSettings {
         v1::SchemaSettings {
-            compatibility: to_number(&COMPATIBILITIES, self.compatibility),
-            compatibility_policy: to_number(&POLICIES, self.compatibility_policy),
+            compatibility: to_wire_enum(&COMPATIBILITY_WIRE_VALUES, self.compatibility),
+            compatibility_policy: to_wire_enum(&POLICY_WIRE_VALUES, self.compatibility_policy),
             normalize: self.normalize,
             ..Default::default()
         }
@@ -182,9 +184,13 @@ impl SchemaSpec {
 
     /// Asks the registry about this spec's schema. If the subject has it, in any spelling and as any version, returns
     /// `current` with this spec's schema, so that they do not differ. Otherwise fails if a registration would.
-    pub(crate) async fn compare(&self, admin: &Admin, current: Option<Self>) -> Result<Option<Self>, Error> {
+    pub(crate) async fn compare_with_registry(
+        &self,
+        admin: &Admin,
+        current: Option<Self>,
+    ) -> Result<Option<Self>, Error> {
         let Some(current) = current else {
-            self.check(admin, Some(Compatibility::None)).await?;
+            self.check_compatibility(admin, Some(Compatibility::None)).await?;
             return Ok(None);
         };
         if current.definition() == self.definition() {
@@ -203,28 +209,29 @@ impl SchemaSpec {
         let can_check = self.compatibility_policy == current.compatibility_policy
             && (self.compatibility.is_some() || current.compatibility.is_none());
         let mode = if can_check { self.compatibility } else { Some(Compatibility::None) };
-        self.check(admin, mode).await?;
+        self.check_compatibility(admin, mode).await?;
         Ok(Some(current))
     }
 
-    async fn check(&self, admin: &Admin, mode: Option<Compatibility>) -> Result<(), Error> {
+    async fn check_compatibility(&self, admin: &Admin, mode: Option<Compatibility>) -> Result<(), Error> {
         let request = v1::CheckSchemaRequest {
             subject: self.subject(),
             schema: Some(self.definition()),
-            compatibility: to_number(&COMPATIBILITIES, mode),
+            compatibility: to_wire_enum(&COMPATIBILITY_WIRE_VALUES, mode),
             ..Default::default()
         };
-        let mut result = found(admin.check_schema(request.clone()).await);
+        let mut result = none_if_not_found(admin.check_schema(request.clone()).await);
         if matches!(result, Ok(None)) {
             // The tenant does not exist yet, but the syntax can be checked in any tenant.
             let tenant = TenantName::default().into();
-            result = found(admin.check_schema(v1::CheckSchemaRequest { tenant, ..request }).await);
+            result =
+                none_if_not_found(admin.check_schema(v1::CheckSchemaRequest { tenant, ..request }).await);
         }
         match result {
             Ok(Some(response)) if !response.incompatibilities.is_empty() => {
                 let faults: Vec<&str> =
                     response.incompatibilities.iter().map(|row| row.message.as_str()).collect();
-                Err(Error::Incompatible(format!(
+                Err(Error::IncompatibleSchema(format!(
                     "the schema is incompatible: {}. Correct spec.text, or relax spec.compatibility",
                     faults.join("; ")
                 )))

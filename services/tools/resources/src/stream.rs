@@ -11,13 +11,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
 use crate::object::DeletionPolicy;
-use crate::units::{Period, Size, bytes, check_name, is_default, millis, non_default, region_set, sorted};
+use crate::units::{
+    ByteSizeText, DurationText, check_stream_or_group_name, is_default, none_if_default, parse_bytes_field,
+    parse_millis_field, sorted_unique, validate_and_sort_regions,
+};
 
 /// As in `meridian stream create`.
 const DEFAULT_PARTITIONS: u32 = 4;
 const MIN_RETENTION_MS: u64 = 60_000;
 /// Ends the description of a contract that `meridian backup restore` has made report-only.
-const SUSPENSION_MARKER: &str = " (suspended by backup restore)";
+const CONTRACT_SUSPENSION_MARKER: &str = " (suspended by backup restore)";
 
 /// A stream, which is the equivalent of a Kafka topic.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -36,10 +39,10 @@ pub struct StreamSpec {
     pub partitions: Option<u32>,
     /// How long events are retained, such as `7d`. Unlimited by default.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub retention: Option<Period>,
+    pub retention: Option<DurationText>,
     /// Maximum size of each lane, such as `10GiB`. Unlimited by default.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub retention_bytes: Option<Size>,
+    pub retention_bytes: Option<ByteSizeText>,
     /// Retention overrides, by region name.
     #[serde(default, deserialize_with = "crate::units::null_as_empty", skip_serializing_if = "is_default")]
     pub region_retention: BTreeMap<String, RegionRetention>,
@@ -60,10 +63,10 @@ pub struct StreamSpec {
     /// Makes a new stream a home stream, which one region writes, or an ordered stream. If omitted, an existing stream
     /// keeps its home.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub home: Option<Home>,
+    pub home: Option<HomeSpec>,
     /// Maximum size of an event, up to `8MiB`. Defaults to `1MiB`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub max_message_bytes: Option<Size>,
+    pub max_message_bytes: Option<ByteSizeText>,
     /// Kafka's cleanup policy: `delete` (the default), `compact` or `compact,delete`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cleanup_policy: Option<String>,
@@ -84,7 +87,7 @@ pub struct StreamSpec {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(!deny_unknown_fields)]
-pub struct Home {
+pub struct HomeSpec {
     /// The first home. Defaults to the region in which the stream is created. It is ignored once the stream exists, so
     /// that a failover is never undone.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -105,10 +108,10 @@ pub struct Home {
 pub struct RegionRetention {
     /// A duration such as `7d`, or `unlimited`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub retention: Option<Period>,
+    pub retention: Option<DurationText>,
     /// A size such as `10GiB`, or `unlimited`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub retention_bytes: Option<Size>,
+    pub retention_bytes: Option<ByteSizeText>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -155,7 +158,7 @@ pub enum Enforcement {
 
 /// The state of an existing stream that its spec does not show.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct StreamRevision {
+pub(crate) struct StreamMetadata {
     pub version: u64,
     /// Only a stream with its own shards can change its regions and priority.
     pub has_own_shards: bool,
@@ -198,13 +201,13 @@ impl Contract {
 }
 
 /// Parses and validates a pair of retention limits. `prefix` is their path in the spec.
-fn retention_limits(
+fn parse_retention_limits(
     prefix: &str,
-    time: &Option<Period>,
-    size: &Option<Size>,
+    time: &Option<DurationText>,
+    size: &Option<ByteSizeText>,
 ) -> Result<v1::RegionRetention, Error> {
     let (time_field, size_field) = (format!("{prefix}retention"), format!("{prefix}retentionBytes"));
-    match (millis(&time_field, time)?, bytes(&size_field, size)?) {
+    match (parse_millis_field(&time_field, time)?, parse_bytes_field(&size_field, size)?) {
         (Some(0..MIN_RETENTION_MS), _) => Err(Error::invalid_field(&time_field, "expected at least 1m")),
         (_, Some(0)) => {
             Err(Error::invalid_field(&size_field, "0 would retain nothing; omit it for no limit"))
@@ -214,21 +217,21 @@ fn retention_limits(
 }
 
 /// Removes the label that stores a setting, and returns the setting. An invalid value remains a label.
-fn take_setting<S: Setting>(labels: &mut Labels, is_valid: impl Fn(&S) -> bool) -> Option<S> {
+fn take_setting_from_labels<S: Setting>(labels: &mut Labels, is_valid: impl Fn(&S) -> bool) -> Option<S> {
     let setting = S::get(labels).filter(is_valid)?;
     labels.remove(S::LABEL);
     Some(setting)
 }
 
-fn is_valid_size(size: &MaxMessageBytes) -> bool {
+fn is_valid_max_message_bytes(size: &MaxMessageBytes) -> bool {
     (1..=BATCH_BYTES as u64).contains(&size.0)
 }
 
 impl StreamSpec {
-    pub(crate) fn canonical(self, name: &str) -> Result<Self, Error> {
-        check_name("name", name)?;
+    pub(crate) fn into_canonical(self, name: &str) -> Result<Self, Error> {
+        check_stream_or_group_name("name", name)?;
         if let Some(source) = &self.dead_letters_of {
-            check_name("deadLettersOf", source)?;
+            check_stream_or_group_name("deadLettersOf", source)?;
         }
         Ok(Self::from_wire(name, self.settings()?, self.contract.unwrap_or_default()))
     }
@@ -240,37 +243,44 @@ impl StreamSpec {
             StreamPriority::Normal | StreamPriority::Unspecified => None,
         };
         let region_retention = settings.region_retention.into_iter().map(|(region, limits)| {
-            let retention = limits.retention_ms.map(Period::from_millis);
+            let retention = limits.retention_ms.map(DurationText::from_millis);
             (
                 region,
-                RegionRetention { retention, retention_bytes: limits.retention_bytes.map(Size::from_bytes) },
+                RegionRetention {
+                    retention,
+                    retention_bytes: limits.retention_bytes.map(ByteSizeText::from_bytes),
+                },
             )
         });
-        let dead_letters_of = non_default(settings.dead_letters_of);
+        let dead_letters_of = none_if_default(settings.dead_letters_of);
         let has_own_placement = dead_letters_of.is_none();
         let mut labels = settings.labels;
         Self {
             name: Some(name.to_owned()),
             tenant: None,
             partitions: Some(settings.partitions),
-            retention: settings.retention_ms.filter(|ms| *ms != u64::MAX).map(Period::from_millis),
-            retention_bytes: settings.retention_bytes.filter(|size| *size != u64::MAX).map(Size::from_bytes),
+            retention: settings.retention_ms.filter(|ms| *ms != u64::MAX).map(DurationText::from_millis),
+            retention_bytes: settings
+                .retention_bytes
+                .filter(|size| *size != u64::MAX)
+                .map(ByteSizeText::from_bytes),
             region_retention: region_retention.collect(),
-            min_regions: non_default(settings.min_regions),
-            regions: sorted(settings.regions.filter(|_| has_own_placement).unwrap_or_default().names),
+            min_regions: none_if_default(settings.min_regions),
+            regions: sorted_unique(settings.regions.filter(|_| has_own_placement).unwrap_or_default().names),
             priority: priority.filter(|_| has_own_placement),
             dead_letters_of,
-            home: settings.home.map(|home| Home {
+            home: settings.home.map(|home| HomeSpec {
                 region: home.region,
                 automatic_failover: home.automatic_failover && !home.global_order,
                 global_order: home.global_order,
             }),
-            max_message_bytes: take_setting(&mut labels, is_valid_size).map(|size| Size::from_bytes(size.0)),
-            cleanup_policy: take_setting(&mut labels, |_: &CleanupPolicy| true)
+            max_message_bytes: take_setting_from_labels(&mut labels, is_valid_max_message_bytes)
+                .map(|size| ByteSizeText::from_bytes(size.0)),
+            cleanup_policy: take_setting_from_labels(&mut labels, |_: &CleanupPolicy| true)
                 .map(|policy| policy.to_string()),
             deletion_protection: settings.deletion_protection.unwrap_or_default(),
             labels,
-            contract: non_default(contract),
+            contract: none_if_default(contract),
             deletion_policy: None,
         }
     }
@@ -295,10 +305,10 @@ impl StreamSpec {
             let prefix = format!("regionRetention.{region}.");
             region_retention.insert(
                 region.clone(),
-                retention_limits(&prefix, &limits.retention, &limits.retention_bytes)?,
+                parse_retention_limits(&prefix, &limits.retention, &limits.retention_bytes)?,
             );
         }
-        let limits = retention_limits("", &self.retention, &self.retention_bytes)?;
+        let limits = parse_retention_limits("", &self.retention, &self.retention_bytes)?;
         let priority = match self.priority {
             Some(Priority::Low) => StreamPriority::Low,
             Some(Priority::High) => StreamPriority::High,
@@ -312,10 +322,10 @@ impl StreamSpec {
             region_retention,
             min_regions: self.min_regions.unwrap_or_default(),
             deletion_protection: self.deletion_protection.then_some(true),
-            regions: non_default(v1::StreamRegions { names: region_set(&self.regions)? }),
+            regions: none_if_default(v1::StreamRegions { names: validate_and_sort_regions(&self.regions)? }),
             priority: priority.into(),
             dead_letters_of: self.dead_letters_of.clone().unwrap_or_default(),
-            home: self.home.clone().map(|Home { region, automatic_failover, global_order }| {
+            home: self.home.clone().map(|HomeSpec { region, automatic_failover, global_order }| {
                 v1::HomeSettings { region, automatic_failover, global_order }
             }),
             ..v1::StreamSettings::default()
@@ -324,8 +334,10 @@ impl StreamSpec {
 
     fn labels_with_topic_settings(&self) -> Result<Labels, Error> {
         let mut labels = self.labels.clone();
-        if let Some(size) = bytes("maxMessageBytes", &self.max_message_bytes)?.map(MaxMessageBytes) {
-            if !is_valid_size(&size) {
+        if let Some(size) =
+            parse_bytes_field("maxMessageBytes", &self.max_message_bytes)?.map(MaxMessageBytes)
+        {
+            if !is_valid_max_message_bytes(&size) {
                 return Err(Error::invalid_field("maxMessageBytes", "expected 1 byte to 8MiB"));
             }
             size.set(&mut labels);
@@ -340,7 +352,7 @@ impl StreamSpec {
     }
 
     /// Adopts the current home region of an existing stream, because only a move or a failover may change it.
-    pub(crate) fn keep_home_of(&mut self, current: &Self) {
+    pub(crate) fn keep_current_home(&mut self, current: &Self) {
         if let Some(current) = &current.home {
             let home = self.home.get_or_insert_with(|| current.clone());
             home.region.clone_from(&current.region);
@@ -349,9 +361,9 @@ impl StreamSpec {
     }
 
     /// Fails if the existing stream cannot be changed to this spec.
-    pub(crate) fn check_update(&self, current: &Self, revision: StreamRevision) -> Result<(), Error> {
+    pub(crate) fn check_update(&self, current: &Self, revision: StreamMetadata) -> Result<(), Error> {
         if self.home.is_some() && current.home.is_none() {
-            return Err(Error::Immutable(
+            return Err(Error::UnsupportedChange(
                 "cannot add a home to a stream that was created without one; remove spec.home, or create a new stream"
                     .to_owned(),
             ));
@@ -359,16 +371,16 @@ impl StreamSpec {
         if let (Some(new), Some(old)) = (&self.home, &current.home)
             && new.global_order != old.global_order
         {
-            return Err(Error::Immutable(format!(
+            return Err(Error::UnsupportedChange(format!(
                 "cannot change the kind of a stream; set spec.home.globalOrder to {}, or create a new stream",
                 old.global_order
             )));
         }
         if let Some(contract) = &current.contract
             && contract.report_only
-            && contract.description.ends_with(SUSPENSION_MARKER)
+            && contract.description.ends_with(CONTRACT_SUSPENSION_MARKER)
         {
-            return Err(Error::Conflict(
+            return Err(Error::OwnershipConflict(
                 "a backup is being restored into the stream; wait for it, or run an interrupted restore again. To \
                  abandon the restore, run `meridian schema contract STREAM --report-only=false`"
                     .to_owned(),
@@ -376,13 +388,13 @@ impl StreamSpec {
         }
         let (old, new) = (current.partitions.unwrap_or_default(), self.partitions.unwrap_or_default());
         if new < old {
-            return Err(Error::Immutable(format!(
+            return Err(Error::UnsupportedChange(format!(
                 "cannot reduce the partitions from {old} to {new}; set spec.partitions to {old} or more"
             )));
         }
         let can_move = revision.has_own_shards && current.dead_letters_of.is_none();
         if !can_move && (&self.regions, self.priority) != (&current.regions, current.priority) {
-            return Err(Error::Immutable(
+            return Err(Error::UnsupportedChange(
                 "cannot change the regions or priority of a stream that was created without them; remove \
                  spec.regions and spec.priority, or create a new stream"
                     .to_owned(),
@@ -412,7 +424,7 @@ impl StreamSpec {
         &self,
         admin: &Admin,
         current: Option<&Self>,
-        revision: StreamRevision,
+        revision: StreamMetadata,
     ) -> Result<(), Error> {
         let name = self.name.as_deref().unwrap_or_default();
         let mut settings = self.settings()?;

@@ -7,7 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
 use crate::object::DeletionPolicy;
-use crate::units::{Size, bytes, is_default, non_default, region_set, sorted};
+use crate::units::{
+    ByteSizeText, is_default, none_if_default, parse_bytes_field, sorted_unique, validate_and_sort_regions,
+};
 
 /// A tenant, with its quota and the Kubernetes namespaces that may use it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -51,10 +53,10 @@ pub struct RegionRef {
 pub struct Quota {
     /// Maximum publish rate in each region, such as `10MiB`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub ingress_bytes_per_second: Option<Size>,
+    pub ingress_bytes_per_second: Option<ByteSizeText>,
     /// Maximum read rate in each region.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub egress_bytes_per_second: Option<Size>,
+    pub egress_bytes_per_second: Option<ByteSizeText>,
     /// Maximum request rate in each region.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub requests_per_second: Option<u64>,
@@ -69,10 +71,10 @@ pub struct Quota {
     pub partitions: Option<u64>,
     /// Maximum bytes stored in each region. Setting this limit enables metering permanently.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub stored_bytes: Option<Size>,
+    pub stored_bytes: Option<ByteSizeText>,
     /// Maximum bytes mirrored between regions in a calendar month. Setting this limit enables metering permanently.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub mirrored_bytes: Option<Size>,
+    pub mirrored_bytes: Option<ByteSizeText>,
 }
 
 impl Quota {
@@ -80,19 +82,26 @@ impl Quota {
         Ok(v1::Quota {
             tenant: tenant.to_owned(),
             principal: String::new(),
-            ingress_bytes_per_second: bytes("quota.ingressBytesPerSecond", &self.ingress_bytes_per_second)?,
-            egress_bytes_per_second: bytes("quota.egressBytesPerSecond", &self.egress_bytes_per_second)?,
+            ingress_bytes_per_second: parse_bytes_field(
+                "quota.ingressBytesPerSecond",
+                &self.ingress_bytes_per_second,
+            )?,
+            egress_bytes_per_second: parse_bytes_field(
+                "quota.egressBytesPerSecond",
+                &self.egress_bytes_per_second,
+            )?,
             requests_per_second: self.requests_per_second,
             connections: self.connections,
             streams: self.streams,
             partitions: self.partitions,
-            stored_bytes: bytes("quota.storedBytes", &self.stored_bytes)?,
-            mirrored_bytes: bytes("quota.mirroredBytes", &self.mirrored_bytes)?,
+            stored_bytes: parse_bytes_field("quota.storedBytes", &self.stored_bytes)?,
+            mirrored_bytes: parse_bytes_field("quota.mirroredBytes", &self.mirrored_bytes)?,
         })
     }
 
     fn from_wire(quota: &v1::Quota) -> Self {
-        let size = |limit: Option<u64>| limit.filter(|bytes| *bytes != u64::MAX).map(Size::from_bytes);
+        let size =
+            |limit: Option<u64>| limit.filter(|bytes| *bytes != u64::MAX).map(ByteSizeText::from_bytes);
         Self {
             ingress_bytes_per_second: size(quota.ingress_bytes_per_second),
             egress_bytes_per_second: size(quota.egress_bytes_per_second),
@@ -107,16 +116,16 @@ impl Quota {
 }
 
 impl TenantSpec {
-    pub(crate) fn canonical(self, name: &TenantName) -> Result<Self, Error> {
+    pub(crate) fn into_canonical(self, name: &TenantName) -> Result<Self, Error> {
         let quota = self.quota.unwrap_or_default().to_wire(name.as_str())?;
-        Ok(Self::from_wire(name.as_str(), region_set(&self.regions)?, Some(&quota)))
+        Ok(Self::from_wire(name.as_str(), validate_and_sort_regions(&self.regions)?, Some(&quota)))
     }
 
     pub(crate) fn from_wire(name: &str, regions: Vec<String>, quota: Option<&v1::Quota>) -> Self {
         Self {
             name: Some(name.to_owned()),
-            regions: sorted(regions),
-            quota: quota.map(Quota::from_wire).and_then(non_default),
+            regions: sorted_unique(regions),
+            quota: quota.map(Quota::from_wire).and_then(none_if_default),
             ..Self::default()
         }
     }

@@ -29,27 +29,27 @@ const SIZE_UNITS: [(&str, u64); 8] = [
 /// A duration, such as `30s`, `1h30m` or `7d`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(transparent)]
-pub struct Period(pub String);
+pub struct DurationText(pub String);
 
 /// A number of bytes, such as `65536`, `10GiB` or `10Gi`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(transparent)]
-pub struct Size(pub String);
+pub struct ByteSizeText(pub String);
 
 /// Formats a value in the largest unit that divides it. The last unit must be 1.
-fn format_exact(value: u64, units: &[(&str, u64)]) -> String {
+fn format_in_largest_exact_unit(value: u64, units: &[(&str, u64)]) -> String {
     match units.iter().find(|(_, factor)| value.is_multiple_of(*factor) && (value > 0 || *factor == 1)) {
         Some((unit, factor)) if value != u64::MAX => format!("{}{unit}", value / factor),
         _ => UNLIMITED.to_owned(),
     }
 }
 
-impl Period {
+impl DurationText {
     pub(crate) fn from_millis(millis: u64) -> Self {
-        Self(format_exact(millis, &TIME_UNITS))
+        Self(format_in_largest_exact_unit(millis, &TIME_UNITS))
     }
 
-    fn parse(&self) -> Option<u64> {
+    fn to_millis(&self) -> Option<u64> {
         let (mut rest, mut total) = (self.0.trim(), 0_u64);
         if rest == UNLIMITED {
             return Some(u64::MAX);
@@ -68,23 +68,23 @@ impl Period {
     }
 }
 
-impl Size {
+impl ByteSizeText {
     pub(crate) fn from_bytes(bytes: u64) -> Self {
-        Self(format_exact(bytes, &SIZE_UNITS))
+        Self(format_in_largest_exact_unit(bytes, &SIZE_UNITS))
     }
 }
 
 /// Parses an optional duration in the named field of a spec.
-pub(crate) fn millis(field: &str, period: &Option<Period>) -> Result<Option<u64>, Error> {
+pub(crate) fn parse_millis_field(field: &str, period: &Option<DurationText>) -> Result<Option<u64>, Error> {
     let Some(period) = period else { return Ok(None) };
-    period.parse().map(Some).ok_or_else(|| {
+    period.to_millis().map(Some).ok_or_else(|| {
         let fault = format!("invalid duration {:?}: expected a value such as 30s, 1h30m or 7d", period.0);
         Error::invalid_field(field, fault)
     })
 }
 
 /// Parses an optional size in the named field of a spec.
-pub(crate) fn bytes(field: &str, size: &Option<Size>) -> Result<Option<u64>, Error> {
+pub(crate) fn parse_bytes_field(field: &str, size: &Option<ByteSizeText>) -> Result<Option<u64>, Error> {
     let parsed = match size.as_ref().map(|size| size.0.trim()) {
         None => return Ok(None),
         Some(UNLIMITED) => Ok(u64::MAX),
@@ -94,27 +94,27 @@ pub(crate) fn bytes(field: &str, size: &Option<Size>) -> Result<Option<u64>, Err
     parsed.map(Some).map_err(|fault| Error::invalid_field(field, fault))
 }
 
-impl<'de> Deserialize<'de> for Size {
+impl<'de> Deserialize<'de> for ByteSizeText {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct SizeVisitor;
 
         impl de::Visitor<'_> for SizeVisitor {
-            type Value = Size;
+            type Value = ByteSizeText;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a size such as 65536 or 10GiB")
             }
 
-            fn visit_str<E: de::Error>(self, text: &str) -> Result<Size, E> {
-                Ok(Size(text.to_owned()))
+            fn visit_str<E: de::Error>(self, text: &str) -> Result<ByteSizeText, E> {
+                Ok(ByteSizeText(text.to_owned()))
             }
 
-            fn visit_u64<E: de::Error>(self, number: u64) -> Result<Size, E> {
-                Ok(Size(number.to_string()))
+            fn visit_u64<E: de::Error>(self, number: u64) -> Result<ByteSizeText, E> {
+                Ok(ByteSizeText(number.to_string()))
             }
 
-            fn visit_i64<E: de::Error>(self, number: i64) -> Result<Size, E> {
-                Ok(Size(number.to_string()))
+            fn visit_i64<E: de::Error>(self, number: i64) -> Result<ByteSizeText, E> {
+                Ok(ByteSizeText(number.to_string()))
             }
         }
 
@@ -122,7 +122,7 @@ impl<'de> Deserialize<'de> for Size {
     }
 }
 
-impl JsonSchema for Size {
+impl JsonSchema for ByteSizeText {
     fn inline_schema() -> bool {
         true
     }
@@ -148,24 +148,24 @@ pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 }
 
 /// Returns `None` for the type's default value.
-pub(crate) fn non_default<T: Default + PartialEq>(value: T) -> Option<T> {
+pub(crate) fn none_if_default<T: Default + PartialEq>(value: T) -> Option<T> {
     (!is_default(&value)).then_some(value)
 }
 
 /// Validates the name of a stream or group in the named field of a spec.
-pub(crate) fn check_name(field: &str, name: &str) -> Result<(), Error> {
+pub(crate) fn check_stream_or_group_name(field: &str, name: &str) -> Result<(), Error> {
     StreamName::new(name).map(drop).map_err(|error| Error::invalid_field(field, error))
 }
 
 /// Validates and sorts the `regions` of a spec.
-pub(crate) fn region_set(regions: &[String]) -> Result<Vec<String>, Error> {
+pub(crate) fn validate_and_sort_regions(regions: &[String]) -> Result<Vec<String>, Error> {
     for region in regions {
         RegionName::new(region.as_str()).map_err(|error| Error::invalid_field("regions", error))?;
     }
-    Ok(sorted(regions.to_vec()))
+    Ok(sorted_unique(regions.to_vec()))
 }
 
-pub(crate) fn sorted(mut names: Vec<String>) -> Vec<String> {
+pub(crate) fn sorted_unique(mut names: Vec<String>) -> Vec<String> {
     names.sort();
     names.dedup();
     names
@@ -177,7 +177,8 @@ mod tests {
 
     #[test]
     fn durations_have_one_canonical_spelling() {
-        let canonical = |text: &str| Period(text.to_owned()).parse().map(|ms| Period::from_millis(ms).0);
+        let canonical =
+            |text: &str| DurationText(text.to_owned()).to_millis().map(|ms| DurationText::from_millis(ms).0);
         for (text, expected) in
             [("168h", "7d"), ("1h30m0s", "90m"), ("5 min", "5m"), ("0s", "0ms"), ("unlimited", "unlimited")]
         {
@@ -191,8 +192,8 @@ mod tests {
     #[test]
     fn sizes_accept_numbers_and_kubernetes_suffixes() {
         let canonical = |json: &str| {
-            bytes("size", &serde_json::from_str(json).unwrap())
-                .map(|bytes| Size::from_bytes(bytes.unwrap()).0)
+            parse_bytes_field("size", &serde_json::from_str(json).unwrap())
+                .map(|bytes| ByteSizeText::from_bytes(bytes.unwrap()).0)
         };
         for (json, expected) in
             [("1048576", "1MiB"), (r#""10Gi""#, "10GiB"), (r#""10MB""#, "10MB"), ("0", "0B")]

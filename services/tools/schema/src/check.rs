@@ -2,18 +2,18 @@
 
 use std::path::{Path, PathBuf};
 
-use meridian_schema::{Incompatibility, JsonPolicy, Schema};
+use meridian_schema::{Incompatibility, JsonCompatibilityPolicy, Schema};
 use meridian_sdk::{Admin, v1};
-use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::{human, output};
 use serde_json::{Value, json};
 
 use crate::connection::ConnectionArgs;
-use crate::file::{FileArgs, SchemaFile, read_text};
+use crate::file::{SchemaFile, SchemaFileArgs, read_text_file_or_stdin};
 use crate::registry::{latest_version, missing_subject_hint, with_subject_suggestions};
 use crate::values::{Compatibility, CompatibilityPolicy, parse_version};
 
-pub const USAGE: &str = "meridian schema check [OPTIONS] <SUBJECT> <FILE>
+pub const COMMAND_USAGE_HELP: &str = "meridian schema check [OPTIONS] <SUBJECT> <FILE>
        meridian schema check [OPTIONS] <FILE> --against <FILE>";
 
 pub const EXIT_CODES_HELP: &str = "\
@@ -33,7 +33,7 @@ pub struct CheckArgs {
     #[arg(required_unless_present = "against", conflicts_with = "against")]
     file: Option<PathBuf>,
     #[command(flatten)]
-    file_options: FileArgs,
+    file_options: SchemaFileArgs,
     /// Check against only this version: a number, or `latest`. Fails if the version does not exist. Default: the versions
     /// that `schema register` would check.
     #[arg(long, value_name = "NUMBER", value_parser = parse_version)]
@@ -47,7 +47,7 @@ pub struct CheckArgs {
     against: Vec<PathBuf>,
     /// With `--against`: a file that the schemas use, under the name by which they refer to it. Can be repeated; list each
     /// file after the files that it uses.
-    #[arg(long, value_name = "NAME=FILE", value_parser = parse_dependency)]
+    #[arg(long, value_name = "NAME=FILE", value_parser = parse_dependency_arg)]
     dependency: Vec<(String, PathBuf)>,
     /// With `--against`: how JSON Schemas are compared; see `schema config`. Default: `strict`.
     #[arg(long, value_name = "POLICY", value_enum, ignore_case = true)]
@@ -59,23 +59,23 @@ pub struct CheckArgs {
     connection: ConnectionArgs,
 }
 
-fn parse_dependency(text: &str) -> Result<(String, PathBuf), String> {
+fn parse_dependency_arg(text: &str) -> Result<(String, PathBuf), String> {
     let (name, file) =
         text.rsplit_once('=').ok_or("expected NAME=FILE, such as shop.Address=address.avsc")?;
     Ok((name.to_owned(), file.into()))
 }
 
 /// The result of a check.
-pub struct Report {
+pub struct CompatibilityReport {
     file: String,
     /// The subject or the files that the schema was compared with.
-    baseline: String,
+    compared_with: String,
     compatibility: Compatibility,
     /// For a check against files, `version` is the position of the file, counted from 1.
     incompatibilities: Vec<v1::SchemaIncompatibility>,
 }
 
-pub async fn run(args: CheckArgs) -> Outcome {
+pub async fn run(args: CheckArgs) -> CommandOutcome {
     let report = match &args.file {
         Some(file) => check_against_subject(&args, file).await?,
         // With `--against`, the only positional argument is the file.
@@ -84,15 +84,15 @@ pub async fn run(args: CheckArgs) -> Outcome {
     report.print(args.json)
 }
 
-async fn check_against_subject(args: &CheckArgs, path: &Path) -> Result<Report, Failure> {
+async fn check_against_subject(args: &CheckArgs, path: &Path) -> Result<CompatibilityReport, CommandFailure> {
     let subject = &args.subject;
     if args.compatibility_policy.is_some() {
-        return Err(Failure::bad_input(
+        return Err(CommandFailure::bad_input(
             "--compatibility-policy works only with --against; set a subject's policy with `meridian schema config`",
         ));
     }
     if !args.dependency.is_empty() {
-        return Err(Failure::bad_input(
+        return Err(CommandFailure::bad_input(
             "--dependency works only with --against; for a subject, use --reference",
         ));
     }
@@ -105,7 +105,7 @@ async fn check_against_subject(args: &CheckArgs, path: &Path) -> Result<Report, 
         compatibility: args.compatibility.map_or(0, Compatibility::to_api),
         ..Default::default()
     };
-    let report = Report::fetch(&admin, file.name, request).await?;
+    let report = CompatibilityReport::fetch(&admin, file.name, request).await?;
     if latest_version(&admin, subject).await?.is_none() {
         eprintln!(
             "meridian: subject {subject:?} has no versions{}, so any valid schema is compatible; add --version latest \
@@ -116,14 +116,14 @@ async fn check_against_subject(args: &CheckArgs, path: &Path) -> Result<Report, 
     Ok(report)
 }
 
-fn check_against_files(args: &CheckArgs, path: &Path) -> Result<Report, Failure> {
+fn check_against_files(args: &CheckArgs, path: &Path) -> Result<CompatibilityReport, CommandFailure> {
     let mut dependencies = Vec::new();
     for (name, file) in &args.dependency {
-        dependencies.push(v1::SchemaDependency { name: name.clone(), text: read_text(file)? });
+        dependencies.push(v1::SchemaDependency { name: name.clone(), text: read_text_file_or_stdin(file)? });
     }
     let read = |path: &Path| {
         SchemaFile::read(path, &args.file_options)
-            .map(|file| SchemaFile { dependency_option: "--dependency NAME=FILE", ..file })
+            .map(|file| SchemaFile { dependency_flag_name: "--dependency NAME=FILE", ..file })
     };
     let file = read(path)?;
     let schema = file.parse(&dependencies)?;
@@ -134,21 +134,22 @@ fn check_against_files(args: &CheckArgs, path: &Path) -> Result<Report, Failure>
     }
     let compatibility = args.compatibility.unwrap_or(Compatibility::Backward);
     let policy = match args.compatibility_policy {
-        Some(CompatibilityPolicy::Lenient) => JsonPolicy::Lenient,
-        Some(CompatibilityPolicy::Strict) | None => JsonPolicy::Strict,
+        Some(CompatibilityPolicy::Lenient) => JsonCompatibilityPolicy::Lenient,
+        Some(CompatibilityPolicy::Strict) | None => JsonCompatibilityPolicy::Strict,
     };
-    let checked_schemas = &earlier_schemas[first_checked_index(compatibility, earlier_schemas.len())..];
+    let checked_schemas =
+        &earlier_schemas[oldest_checked_schema_index(compatibility, earlier_schemas.len())..];
     let names: Vec<&str> = checked_schemas.iter().map(|(name, _)| name.as_str()).collect();
-    Ok(Report {
+    Ok(CompatibilityReport {
         file: file.name,
-        baseline: names.join(", "),
+        compared_with: names.join(", "),
         compatibility,
-        incompatibilities: compare(&schema, &earlier_schemas, compatibility, policy),
+        incompatibilities: find_incompatibilities(&schema, &earlier_schemas, compatibility, policy),
     })
 }
 
 /// Returns the index of the oldest of `count` schemas that a mode checks.
-fn first_checked_index(compatibility: Compatibility, count: usize) -> usize {
+fn oldest_checked_schema_index(compatibility: Compatibility, count: usize) -> usize {
     use Compatibility::{BackwardTransitive, ForwardTransitive, FullTransitive};
     match compatibility {
         BackwardTransitive | ForwardTransitive | FullTransitive => 0,
@@ -157,11 +158,11 @@ fn first_checked_index(compatibility: Compatibility, count: usize) -> usize {
 }
 
 /// Compares a schema with named earlier schemas, which are ordered from oldest to newest.
-fn compare(
+fn find_incompatibilities(
     schema: &Schema,
     earlier_schemas: &[(String, Schema)],
     compatibility: Compatibility,
-    policy: JsonPolicy,
+    policy: JsonCompatibilityPolicy,
 ) -> Vec<v1::SchemaIncompatibility> {
     let directions: &[bool] = match compatibility {
         Compatibility::None => return Vec::new(),
@@ -170,14 +171,14 @@ fn compare(
         Compatibility::Full | Compatibility::FullTransitive => &[true, false],
     };
     let mut incompatibilities = Vec::new();
-    let skipped_count = first_checked_index(compatibility, earlier_schemas.len());
+    let skipped_count = oldest_checked_schema_index(compatibility, earlier_schemas.len());
     for (version, (name, earlier)) in (1..).zip(earlier_schemas).skip(skipped_count) {
         let mut report = |backward: bool, summary: String, all_found: Vec<Incompatibility>| {
             incompatibilities.extend(all_found.into_iter().map(|found| v1::SchemaIncompatibility {
                 version,
                 backward,
-                message: format!("{summary} at {found} [{}]", found.rule),
-                rule: found.rule.to_owned(),
+                message: format!("{summary} at {found} [{}]", found.rule_name),
+                rule: found.rule_name.to_owned(),
                 path: found.path,
             }));
         };
@@ -195,18 +196,18 @@ fn compare(
     incompatibilities
 }
 
-impl Report {
+impl CompatibilityReport {
     /// Has the registry check the schema from `file` against a subject.
     pub async fn fetch(
         admin: &Admin,
         file: String,
         request: v1::CheckSchemaRequest,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, CommandFailure> {
         let subject = request.subject.clone();
         let response = with_subject_suggestions(admin, &subject, admin.check_schema(request).await).await?;
         Ok(Self {
             file,
-            baseline: format!("subject {}", human::escape_control_chars(&subject)),
+            compared_with: format!("subject {}", human::escape_control_chars(&subject)),
             compatibility: Compatibility::from_api(response.compatibility).unwrap_or(Compatibility::Backward),
             incompatibilities: response.incompatibilities,
         })
@@ -217,20 +218,20 @@ impl Report {
     }
 
     /// Prints the report, and returns the exit code for its verdict.
-    pub fn print(&self, as_json: bool) -> Outcome {
+    pub fn print(&self, as_json: bool) -> CommandOutcome {
         let printed =
             if as_json { output::print_json(&self.to_json()) } else { output::print_text(&self.to_text()) };
         match printed {
             // A closed pipe must not turn an incompatible schema into a success.
-            Err(failure) if failure.exit_code != Exit::Ok => Err(failure),
-            _ => Ok(if self.is_compatible() { Exit::Ok } else { Exit::CheckFailed }),
+            Err(failure) if failure.exit_code != CommandExitCode::Ok => Err(failure),
+            _ => Ok(if self.is_compatible() { CommandExitCode::Ok } else { CommandExitCode::CheckFailed }),
         }
     }
 
     fn to_text(&self) -> String {
-        let Self { file, baseline, compatibility, incompatibilities } = self;
+        let Self { file, compared_with, compatibility, incompatibilities } = self;
         let verdict = if self.is_compatible() { "compatible" } else { "incompatible" };
-        let mut text = format!("{file} is {verdict} with {baseline} (compatibility: {compatibility})\n");
+        let mut text = format!("{file} is {verdict} with {compared_with} (compatibility: {compatibility})\n");
         for incompatibility in incompatibilities {
             text += &format!("  {}\n", human::escape_control_chars(&incompatibility.message));
         }
@@ -269,7 +270,12 @@ mod tests {
         let earlier_schemas =
             [("old".to_owned(), parse(r#""double""#)), ("new".to_owned(), parse(r#""int""#))];
         let failures = |compatibility| -> Vec<(u32, bool)> {
-            let found = compare(&parse(r#""long""#), &earlier_schemas, compatibility, JsonPolicy::Strict);
+            let found = find_incompatibilities(
+                &parse(r#""long""#),
+                &earlier_schemas,
+                compatibility,
+                JsonCompatibilityPolicy::Strict,
+            );
             found.iter().map(|found| (found.version, found.backward)).collect()
         };
         assert!(failures(Compatibility::None).is_empty() && failures(Compatibility::Backward).is_empty());
@@ -294,7 +300,12 @@ mod tests {
             (Compatibility::Forward, 1),
             (Compatibility::Full, 1),
         ] {
-            let found = compare(&schema, &earlier_schemas, compatibility, JsonPolicy::Strict);
+            let found = find_incompatibilities(
+                &schema,
+                &earlier_schemas,
+                compatibility,
+                JsonCompatibilityPolicy::Strict,
+            );
             assert_eq!(found.len(), count, "{compatibility}: {found:?}");
         }
     }

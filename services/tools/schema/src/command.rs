@@ -1,6 +1,6 @@
 //! Defines the subcommands of `meridian schema`, and dispatches each to its module.
 
-use meridian_terminal::exit::{Exit, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandOutcome};
 
 use crate::{check, config, contract, diff, versions};
 
@@ -17,7 +17,7 @@ pub enum Command {
     /// Show the differences between two versions of a subject, or between a version and a file.
     Diff(diff::DiffArgs),
     /// Check whether a schema is compatible with a subject or with other files, without registering it.
-    #[command(override_usage = check::USAGE, after_help = check::EXIT_CODES_HELP)]
+    #[command(override_usage = check::COMMAND_USAGE_HELP, after_help = check::EXIT_CODES_HELP)]
     Check(check::CheckArgs),
     /// Delete a subject or one of its versions. Existing events stay readable unless you add `--permanent`.
     Delete(versions::DeleteArgs),
@@ -26,23 +26,23 @@ pub enum Command {
     /// Show or change a stream's contract: its owner, its description and the enforcement of schemas.
     Contract(contract::ContractArgs),
     /// List the publishers and consumers of a stream, with their contract violations.
-    Clients(contract::ClientsArgs),
+    Clients(contract::ListStreamClientsArgs),
     /// Print an AsyncAPI 3.0 document of the tenant's streams, in JSON.
     Asyncapi(contract::AsyncApiArgs),
 }
 
-pub async fn run(command: Command) -> Outcome {
+pub async fn run(command: Command) -> CommandOutcome {
     match command {
         Command::Check(args) => return Box::pin(check::run(args)).await,
         Command::Diff(args) => return Box::pin(diff::run(args)).await,
-        Command::Register(args) => return Box::pin(versions::register(args)).await,
-        Command::List(args) => Box::pin(versions::list(args)).await?,
-        Command::Get(args) => Box::pin(versions::get(args)).await?,
-        Command::Delete(args) => Box::pin(versions::delete(args)).await?,
+        Command::Register(args) => return Box::pin(versions::register_schema(args)).await,
+        Command::List(args) => Box::pin(versions::list_schema_versions(args)).await?,
+        Command::Get(args) => Box::pin(versions::get_schema(args)).await?,
+        Command::Delete(args) => Box::pin(versions::delete_schema_versions(args)).await?,
         Command::Config(args) => Box::pin(config::run(args)).await?,
         Command::Contract(args) => Box::pin(contract::run(args)).await?,
-        Command::Clients(args) => Box::pin(contract::list_clients(args)).await?,
+        Command::Clients(args) => Box::pin(contract::list_stream_clients(args)).await?,
         Command::Asyncapi(args) => Box::pin(contract::export_async_api(args)).await?,
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }

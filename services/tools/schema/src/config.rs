@@ -1,7 +1,7 @@
 //! Implements `meridian schema config`, which shows and changes the registry's settings.
 
 use meridian_sdk::v1;
-use meridian_terminal::exit::Failure;
+use meridian_terminal::exit::CommandFailure;
 use meridian_terminal::table::Column::Text;
 use meridian_terminal::{output, table};
 use serde_json::{Value, json};
@@ -44,7 +44,7 @@ pub struct ConfigArgs {
     connection: ConnectionArgs,
 }
 
-pub async fn run(args: ConfigArgs) -> Result<(), Failure> {
+pub async fn run(args: ConfigArgs) -> Result<(), CommandFailure> {
     let admin = args.connection.admin()?;
     let subject = args.subject.unwrap_or_default();
     let changes = v1::SchemaSettings {
@@ -82,20 +82,21 @@ pub async fn run(args: ConfigArgs) -> Result<(), Failure> {
             if own_value.is_null() { unset_source } else { "set" }.to_owned(),
         ]
     });
-    output::print_text(
-        table::table_page(&[Text("setting"), Text("value"), Text("source")], rows).print_text(),
-    )
+    output::print_text(table::table_page(&[Text("setting"), Text("value"), Text("source")], rows).as_str())
 }
 
 /// Returns the name and value of each setting. An unset value is null.
 fn setting_values(settings: &v1::SchemaSettings) -> [(&'static str, Value); 4] {
-    fn name(value: Option<impl ToString>) -> Value {
+    fn to_json_string_or_null(value: Option<impl ToString>) -> Value {
         value.map(|value| value.to_string()).into()
     }
     [
-        ("compatibility", name(Compatibility::from_api(settings.compatibility))),
-        ("compatibility_policy", name(CompatibilityPolicy::from_api(settings.compatibility_policy))),
+        ("compatibility", to_json_string_or_null(Compatibility::from_api(settings.compatibility))),
+        (
+            "compatibility_policy",
+            to_json_string_or_null(CompatibilityPolicy::from_api(settings.compatibility_policy)),
+        ),
         ("normalize", settings.normalize.into()),
-        ("mode", name(Mode::from_api(settings.mode))),
+        ("mode", to_json_string_or_null(Mode::from_api(settings.mode))),
     ]
 }

@@ -1,7 +1,7 @@
 //! Implements `meridian schema contract`, `clients` and `asyncapi`, which describe streams.
 
 use meridian_sdk::{Admin, Reason, SdkError, v1};
-use meridian_terminal::exit::Failure;
+use meridian_terminal::exit::CommandFailure;
 use meridian_terminal::suggest::HasReason as _;
 use meridian_terminal::table::Column::{Number, Text};
 use meridian_terminal::{human, output, suggest, table, timestamp};
@@ -68,7 +68,7 @@ impl ContractChanges {
 
 /// Arguments for `schema clients`.
 #[derive(Debug, clap::Args)]
-pub struct ClientsArgs {
+pub struct ListStreamClientsArgs {
     /// Name of the stream.
     stream: String,
     /// Print JSON, one object per line.
@@ -88,14 +88,16 @@ pub struct AsyncApiArgs {
     connection: ConnectionArgs,
 }
 
-pub async fn run(ContractArgs { stream, changes, json, connection }: ContractArgs) -> Result<(), Failure> {
+pub async fn run(
+    ContractArgs { stream, changes, json, connection }: ContractArgs,
+) -> Result<(), CommandFailure> {
     let admin = connection.admin()?;
     let mut contract = with_stream_suggestions(&admin, &stream, admin.stream_contract(&stream).await).await?;
     if changes != ContractChanges::default() {
         contract = admin.put_stream_contract(&stream, changes.apply(contract)).await.map_err(to_failure)?;
     }
-    let key = describe_part(&admin, &stream, &contract, EventPart::Key).await?;
-    let value = describe_part(&admin, &stream, &contract, EventPart::Value).await?;
+    let key = describe_schema_enforcement(&admin, &stream, &contract, EventPart::Key).await?;
+    let value = describe_schema_enforcement(&admin, &stream, &contract, EventPart::Value).await?;
     if json {
         return output::print_json(&json!({
             "stream": stream,
@@ -124,24 +126,24 @@ pub async fn run(ContractArgs { stream, changes, json, connection }: ContractArg
 }
 
 /// Warns if `subject` has no schema, although the stream that it is named after enforces it. Ignores failed requests.
-pub async fn warn_if_enforced(admin: &Admin, subject: &str) {
+pub async fn warn_if_enforced_without_schema(admin: &Admin, subject: &str) {
     for part in [EventPart::Key, EventPart::Value] {
         if let Some(stream) = subject.strip_suffix(&format!("-{part}"))
             && let Ok(contract) = contract_or_default(admin, stream).await
             && part.subject(stream, &contract) == subject
         {
-            let _ = describe_part(admin, stream, &contract, part).await;
+            let _ = describe_schema_enforcement(admin, stream, &contract, part).await;
         }
     }
 }
 
 /// Describes the enforcement and the subject of keys or values. Warns if the enforced subject has no schema.
-async fn describe_part(
+async fn describe_schema_enforcement(
     admin: &Admin,
     stream: &str,
     contract: &v1::StreamContract,
     part: EventPart,
-) -> Result<String, Failure> {
+) -> Result<String, CommandFailure> {
     let (enforcement, subject) = (part.enforcement(contract), part.subject(stream, contract));
     if subject == ANY_SUBJECT {
         return Ok(format!("enforcement {enforcement}, any subject"));
@@ -163,7 +165,9 @@ async fn describe_part(
     Ok(format!("enforcement {enforcement}, subject {subject} ({latest})"))
 }
 
-pub async fn list_clients(ClientsArgs { stream, json, connection }: ClientsArgs) -> Result<(), Failure> {
+pub async fn list_stream_clients(
+    ListStreamClientsArgs { stream, json, connection }: ListStreamClientsArgs,
+) -> Result<(), CommandFailure> {
     let admin = connection.admin()?;
     let response = with_stream_suggestions(&admin, &stream, admin.list_stream_clients(&stream).await).await?;
     if !response.unreachable_nodes.is_empty() {
@@ -208,10 +212,10 @@ pub async fn list_clients(ClientsArgs { stream, json, connection }: ClientsArgs)
             client.last_violation,
         ]
     };
-    output::print_text(table::table_page(&columns, response.clients.into_iter().map(to_row)).print_text())
+    output::print_text(table::table_page(&columns, response.clients.into_iter().map(to_row)).as_str())
 }
 
-pub async fn export_async_api(AsyncApiArgs { json, connection }: AsyncApiArgs) -> Result<(), Failure> {
+pub async fn export_async_api(AsyncApiArgs { json, connection }: AsyncApiArgs) -> Result<(), CommandFailure> {
     let request = v1::ExportAsyncApiRequest::default();
     let mut document = connection.admin()?.export_async_api(request).await.map_err(to_failure)?.json;
     if json {
@@ -225,7 +229,7 @@ async fn with_stream_suggestions<T>(
     admin: &Admin,
     stream: &str,
     result: Result<T, SdkError>,
-) -> Result<T, Failure> {
+) -> Result<T, CommandFailure> {
     match result {
         Err(error) if error.reason() == Some(Reason::StreamNotFound) => {
             Err(suggest::failure_with_stream_suggestions(admin, stream, error).await)

@@ -6,26 +6,26 @@
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
 
-use meridian_ingest::event_json::DecodedFields;
+use meridian_ingest::event_json::SchemaDecodedFields;
 use meridian_schema::Schema;
 use meridian_schema::framing::{Payload, SchemaId};
 use meridian_sdk::{Admin, ConsumedEvent, SdkError, v1};
-use meridian_terminal::exit::Failure;
+use meridian_terminal::exit::CommandFailure;
 use meridian_terminal::human;
 use serde_json::value::RawValue;
 use uuid::Uuid;
 
 use crate::event_part::{EventPart, contract_or_default};
-use crate::registry::{ALL_CONTEXTS, parse_definition, to_failure};
+use crate::registry::{ALL_SCHEMA_CONTEXTS_PREFIX, parse_definition, to_failure};
 
 /// Number of unknown ids that are looked up one by one. After that, ids are first compared with a list of all registered
 /// ids, so that a stream of arbitrary binary data does not cause a request for each event.
-const MAX_UNKNOWN_ID_LOOKUPS: usize = 10;
+const MAX_UNKNOWN_SCHEMA_ID_LOOKUPS: usize = 10;
 /// Time for which the list of registered ids is used before it is fetched again.
-const ID_LIST_LIFETIME: Duration = Duration::from_secs(10);
+const REGISTERED_IDS_CACHE_TTL: Duration = Duration::from_secs(10);
 
 /// Decodes the events of one stream, and caches their schemas.
-pub struct Decoder {
+pub struct EventDecoder {
     admin: Admin,
     stream: String,
     /// Selects the schema context of the ids. Fetched when the first id is seen.
@@ -34,7 +34,7 @@ pub struct Decoder {
     schemas: HashMap<(EventPart, SchemaId), Option<CachedSchema>>,
     unknown_id_count: usize,
     /// All registered ids, and the time at which they were listed.
-    registered_ids: Option<(Instant, HashSet<SchemaId>)>,
+    cached_registered_ids: Option<(Instant, HashSet<SchemaId>)>,
 }
 
 struct CachedSchema {
@@ -44,7 +44,7 @@ struct CachedSchema {
     has_warned: bool,
 }
 
-impl Decoder {
+impl EventDecoder {
     pub fn new(admin: Admin, stream: &str) -> Self {
         Self {
             admin,
@@ -52,23 +52,26 @@ impl Decoder {
             contract: None,
             schemas: HashMap::new(),
             unknown_id_count: 0,
-            registered_ids: None,
+            cached_registered_ids: None,
         }
     }
 
     /// Returns an event's value as JSON, or `None` if it cannot be decoded. Fails if the registry is unreachable.
-    pub async fn value(&mut self, event: &ConsumedEvent) -> Result<Option<String>, Failure> {
+    pub async fn decode_value(&mut self, event: &ConsumedEvent) -> Result<Option<String>, CommandFailure> {
         Ok(self.decode(event, EventPart::Value).await?.map(|(_, json)| json))
     }
 
     /// Returns the decoded key and value for a row of `consume --with-metadata`. Fails if the registry is unreachable.
-    pub async fn fields(&mut self, event: &ConsumedEvent) -> Result<DecodedFields, Failure> {
+    pub async fn decode_key_and_value(
+        &mut self,
+        event: &ConsumedEvent,
+    ) -> Result<SchemaDecodedFields, CommandFailure> {
         let to_fields = |decoded: Option<(u32, String)>| {
             decoded.and_then(|(id, json)| Some((id, RawValue::from_string(json).ok()?))).unzip()
         };
         let (key_schema_id, key_decoded) = to_fields(self.decode(event, EventPart::Key).await?);
         let (value_schema_id, value_decoded) = to_fields(self.decode(event, EventPart::Value).await?);
-        Ok(DecodedFields { key_schema_id, key_decoded, value_schema_id, value_decoded })
+        Ok(SchemaDecodedFields { key_schema_id, key_decoded, value_schema_id, value_decoded })
     }
 
     /// Returns the schema id and the JSON of a key or value.
@@ -76,15 +79,15 @@ impl Decoder {
         &mut self,
         event: &ConsumedEvent,
         part: EventPart,
-    ) -> Result<Option<(u32, String)>, Failure> {
+    ) -> Result<Option<(u32, String)>, CommandFailure> {
         let data = if part == EventPart::Key { &event.key } else { &event.value };
         let Some(data) = data else { return Ok(None) };
         let Ok(payload) = Payload::parse(data, part.schema_id_header(&event.headers)) else {
             return Ok(None);
         };
         // Ids start at 1. Small big-endian numbers, which are common as keys, look like id 0.
-        let Some(id) = payload.id.filter(|id| *id != SchemaId::Number(0)) else { return Ok(None) };
-        if !self.schemas.contains_key(&(part, id)) && !self.is_listed_as_unknown(id) {
+        let Some(id) = payload.schema_id.filter(|id| *id != SchemaId::Number(0)) else { return Ok(None) };
+        if !self.schemas.contains_key(&(part, id)) && !self.is_known_unregistered(id) {
             Box::pin(self.load_schema(part, id)).await.map_err(to_failure)?;
         }
         let Some(Some(cached)) = self.schemas.get_mut(&(part, id)) else { return Ok(None) };
@@ -106,20 +109,20 @@ impl Decoder {
         }
     }
 
-    fn is_listed_as_unknown(&self, id: SchemaId) -> bool {
-        self.registered_ids
-            .as_ref()
-            .is_some_and(|(listed_at, ids)| !ids.contains(&id) && listed_at.elapsed() < ID_LIST_LIFETIME)
+    fn is_known_unregistered(&self, id: SchemaId) -> bool {
+        self.cached_registered_ids.as_ref().is_some_and(|(listed_at, ids)| {
+            !ids.contains(&id) && listed_at.elapsed() < REGISTERED_IDS_CACHE_TTL
+        })
     }
 
     /// Adds an id to the cache, unless the list of registered ids rules it out.
     async fn load_schema(&mut self, part: EventPart, id: SchemaId) -> Result<(), SdkError> {
-        if self.unknown_id_count >= MAX_UNKNOWN_ID_LOOKUPS
-            && self.registered_ids.as_ref().is_none_or(|(_, ids)| !ids.contains(&id))
+        if self.unknown_id_count >= MAX_UNKNOWN_SCHEMA_ID_LOOKUPS
+            && self.cached_registered_ids.as_ref().is_none_or(|(_, ids)| !ids.contains(&id))
         {
-            let ids = list_registered_ids(&self.admin).await?;
-            self.registered_ids = Some((Instant::now(), ids));
-            if self.is_listed_as_unknown(id) {
+            let ids = list_registered_schema_ids(&self.admin).await?;
+            self.cached_registered_ids = Some((Instant::now(), ids));
+            if self.is_known_unregistered(id) {
                 return Ok(());
             }
         }
@@ -127,7 +130,7 @@ impl Decoder {
             Some(contract) => contract,
             None => contract_or_default(&self.admin, &self.stream).await?,
         };
-        let subject = context_prefix(&part.subject(&self.stream, &contract)).to_owned();
+        let subject = schema_context_prefix(&part.subject(&self.stream, &contract)).to_owned();
         self.contract = Some(contract);
         let request = match id {
             SchemaId::Number(id) => v1::GetSchemaRequest { id, subject, ..Default::default() },
@@ -157,7 +160,7 @@ async fn find_schema(
     request: v1::GetSchemaRequest,
 ) -> Result<Option<v1::GetSchemaResponse>, SdkError> {
     let subject_prefix =
-        if request.guid.is_empty() { request.subject.clone() } else { ALL_CONTEXTS.to_owned() };
+        if request.guid.is_empty() { request.subject.clone() } else { ALL_SCHEMA_CONTEXTS_PREFIX.to_owned() };
     let listing = v1::ListSchemaVersionsRequest {
         subject_prefix,
         id: request.id,
@@ -173,9 +176,9 @@ async fn find_schema(
 }
 
 /// Lists the ids and GUIDs of all contexts.
-async fn list_registered_ids(admin: &Admin) -> Result<HashSet<SchemaId>, SdkError> {
+async fn list_registered_schema_ids(admin: &Admin) -> Result<HashSet<SchemaId>, SdkError> {
     let request = v1::ListSchemaVersionsRequest {
-        subject_prefix: ALL_CONTEXTS.to_owned(),
+        subject_prefix: ALL_SCHEMA_CONTEXTS_PREFIX.to_owned(),
         include_deleted: true,
         omit_text: true,
         ..Default::default()
@@ -197,7 +200,7 @@ fn none_if_rejected<T>(result: Result<T, SdkError>) -> Result<Option<T>, SdkErro
 }
 
 /// Returns `:.staging:` for `:.staging:orders-value`, and an empty string for a subject of the default context.
-fn context_prefix(subject: &str) -> &str {
+fn schema_context_prefix(subject: &str) -> &str {
     let name_length = subject.strip_prefix(":.").and_then(|rest| rest.find(':'));
     name_length.map_or("", |length| &subject[..length + 3])
 }
@@ -208,6 +211,9 @@ mod tests {
 
     #[test]
     fn finds_the_context_of_a_subject() {
-        assert_eq!([":.test:orders-value", "orders:value", "*"].map(context_prefix), [":.test:", "", ""]);
+        assert_eq!(
+            [":.test:orders-value", "orders:value", "*"].map(schema_context_prefix),
+            [":.test:", "", ""]
+        );
     }
 }

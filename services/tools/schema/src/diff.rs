@@ -4,13 +4,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use meridian_sdk::{Admin, v1};
-use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::output;
 use serde_json::json;
 use similar::TextDiff;
 
 use crate::connection::ConnectionArgs;
-use crate::file::{FileArgs, SchemaFile};
+use crate::file::{SchemaFile, SchemaFileArgs};
 use crate::registry::{
     LATEST_VERSION, RegisteredSchema, fetch_dependencies, to_failure, with_subject_suggestions,
 };
@@ -27,12 +27,12 @@ pub struct DiffArgs {
     /// Version number to compare from. Default: the version before the latest. If you give only a file, it is compared with
     /// the latest version.
     #[arg(value_parser = parse_operand)]
-    old: Option<Operand>,
+    old: Option<DiffOperand>,
     /// Version number or file to compare to, or - for standard input. Default: the latest version.
     #[arg(value_parser = parse_operand)]
-    new: Option<Operand>,
+    new: Option<DiffOperand>,
     #[command(flatten)]
-    file_options: FileArgs,
+    file_options: SchemaFileArgs,
     /// Exit with code 1 if the schemas differ.
     #[arg(long)]
     exit_code: bool,
@@ -45,41 +45,41 @@ pub struct DiffArgs {
 
 /// One side of a comparison.
 #[derive(Clone, Debug)]
-enum Operand {
+enum DiffOperand {
     Version(u32),
     File(PathBuf),
 }
 
-fn parse_operand(text: &str) -> Result<Operand, String> {
+fn parse_operand(text: &str) -> Result<DiffOperand, String> {
     if text == "latest" || text.bytes().all(|byte| byte.is_ascii_digit()) {
-        return parse_version(text).map(Operand::Version);
+        return parse_version(text).map(DiffOperand::Version);
     }
-    Ok(Operand::File(text.into()))
+    Ok(DiffOperand::File(text.into()))
 }
 
-pub async fn run(args: DiffArgs) -> Outcome {
+pub async fn run(args: DiffArgs) -> CommandOutcome {
     let (admin, subject) = (args.connection.admin()?, &args.subject);
     let has_operands = args.old.is_some();
     let (old_version, new) = match (args.old, args.new) {
-        (Some(Operand::Version(old)), new) => (old, new.unwrap_or(Operand::Version(LATEST_VERSION))),
+        (Some(DiffOperand::Version(old)), new) => (old, new.unwrap_or(DiffOperand::Version(LATEST_VERSION))),
         (Some(file), None) => (LATEST_VERSION, file),
         (Some(_), Some(_)) => {
-            return Err(Failure::bad_input(
+            return Err(CommandFailure::bad_input(
                 "only the last argument can be a file; put the version number first",
             ));
         }
-        (None, _) => (previous_version(&admin, subject).await?, Operand::Version(LATEST_VERSION)),
+        (None, _) => (previous_version(&admin, subject).await?, DiffOperand::Version(LATEST_VERSION)),
     };
-    let old = fetch(&admin, subject, old_version).await?;
+    let old = fetch_schema_version(&admin, subject, old_version).await?;
     let old_schema = old.parse()?;
-    let mut old_text = lines(&old_schema.pretty());
+    let mut old_text = with_single_trailing_newline(&old_schema.pretty());
     let (new_name, new_text) = match new {
-        Operand::Version(version) => {
-            let new = fetch(&admin, subject, version).await?;
-            old_text += &reference_lines(&old);
-            (new.name(), lines(&new.parse()?.pretty()) + &reference_lines(&new))
+        DiffOperand::Version(version) => {
+            let new = fetch_schema_version(&admin, subject, version).await?;
+            old_text += &format_references(&old);
+            (new.name(), with_single_trailing_newline(&new.parse()?.pretty()) + &format_references(&new))
         }
-        Operand::File(path) => {
+        DiffOperand::File(path) => {
             let file = SchemaFile::read(&path, &args.file_options)?;
             let references = &args.file_options.reference;
             let schema = match file.parse(&fetch_dependencies(&admin, references).await?) {
@@ -90,7 +90,10 @@ pub async fn run(args: DiffArgs) -> Outcome {
             // Agree with `register` about spellings that formatting preserves, such as the order of JSON keys.
             let is_same =
                 schema.format() == old_schema.format() && schema.identity() == old_schema.identity();
-            (file.name, if is_same { old_text.clone() } else { lines(&schema.pretty()) })
+            (
+                file.name,
+                if is_same { old_text.clone() } else { with_single_trailing_newline(&schema.pretty()) },
+            )
         }
     };
     let old_name = old.name();
@@ -102,21 +105,25 @@ pub async fn run(args: DiffArgs) -> Outcome {
             &json!({ "old": old_name, "new": new_name, "changed": is_changed, "diff": diff }),
         )?;
     } else if is_changed {
-        output::file(diff.as_bytes())?;
+        output::write_bytes_to_stdout(diff.as_bytes())?;
     } else if !has_operands && old_name == new_name {
         eprintln!("nothing to compare: {old_name} is the subject's only version");
     } else {
         eprintln!("no differences between {old_name} and {new_name}");
     }
-    Ok(if is_changed && args.exit_code { Exit::CheckFailed } else { Exit::Ok })
+    Ok(if is_changed && args.exit_code { CommandExitCode::CheckFailed } else { CommandExitCode::Ok })
 }
 
-async fn fetch(admin: &Admin, subject: &str, version: u32) -> Result<RegisteredSchema, Failure> {
+async fn fetch_schema_version(
+    admin: &Admin,
+    subject: &str,
+    version: u32,
+) -> Result<RegisteredSchema, CommandFailure> {
     with_subject_suggestions(admin, subject, RegisteredSchema::fetch(admin, subject, version).await).await
 }
 
 /// Returns the version before the latest, or the latest if the subject has no other.
-async fn previous_version(admin: &Admin, subject: &str) -> Result<u32, Failure> {
+async fn previous_version(admin: &Admin, subject: &str) -> Result<u32, CommandFailure> {
     let request =
         v1::ListSchemaVersionsRequest { subject: subject.to_owned(), omit_text: true, ..Default::default() };
     let versions = admin.list_schema_versions(request).await.map_err(to_failure)?;
@@ -124,12 +131,12 @@ async fn previous_version(admin: &Admin, subject: &str) -> Result<u32, Failure> 
 }
 
 /// Ends `text` with exactly one line break.
-fn lines(text: &str) -> String {
+fn with_single_trailing_newline(text: &str) -> String {
     format!("{}\n", text.trim_end())
 }
 
 /// Lists the references of a version, because two versions may differ only in them.
-fn reference_lines(schema: &RegisteredSchema) -> String {
+fn format_references(schema: &RegisteredSchema) -> String {
     let to_line =
         |v1::SchemaReference { name, subject, version }| format!("reference {name}={subject}@{version}\n");
     schema.definition().references.into_iter().map(to_line).collect()

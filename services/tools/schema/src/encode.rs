@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use meridian_ingest::{InputError, InputEvent};
-use meridian_schema::framing::{Payload, with_id_prefix};
+use meridian_schema::framing::{Payload, prepend_schema_id};
 use meridian_schema::{Format, Schema, Violation};
 use meridian_sdk::{Admin, Event, v1};
-use meridian_terminal::exit::Failure;
+use meridian_terminal::exit::CommandFailure;
 use meridian_terminal::human;
 use serde_json::Value;
 use serde_json::value::RawValue;
@@ -20,7 +20,7 @@ use crate::event_part::{ANY_SUBJECT, EventPart, contract_or_default};
 use crate::registry::{LATEST_VERSION, RegisteredSchema, with_subject_suggestions};
 use crate::values::{Enforcement, parse_version};
 
-const HEADING: &str = "Schema options";
+const HELP_HEADING: &str = "Schema options";
 
 type ChunkReceiver = mpsc::Receiver<Result<Vec<InputEvent>, InputError>>;
 
@@ -29,50 +29,50 @@ type ChunkReceiver = mpsc::Receiver<Result<Vec<InputEvent>, InputError>>;
 pub struct EncodeArgs {
     /// Encode each value with a schema of this subject, and prefix it with the schema's id. Default: the stream's subject if
     /// the stream enforces one, and otherwise no encoding.
-    #[arg(long, visible_alias = "value-subject", value_name = "SUBJECT", help_heading = HEADING)]
+    #[arg(long, visible_alias = "value-subject", value_name = "SUBJECT", help_heading = HELP_HEADING)]
     subject: Option<String>,
     /// Encode each value with this version of the subject. Default: the latest version.
-    #[arg(long, value_name = "NUMBER", value_parser = parse_version, help_heading = HEADING)]
+    #[arg(long, value_name = "NUMBER", value_parser = parse_version, help_heading = HELP_HEADING)]
     schema_version: Option<u32>,
     /// Protobuf message of the values. Default: the first message of the schema.
-    #[arg(long, value_name = "NAME", help_heading = HEADING)]
+    #[arg(long, value_name = "NAME", help_heading = HELP_HEADING)]
     message: Option<String>,
     /// Like `--subject`, for keys.
-    #[arg(long, value_name = "SUBJECT", help_heading = HEADING)]
+    #[arg(long, value_name = "SUBJECT", help_heading = HELP_HEADING)]
     key_subject: Option<String>,
     /// Like `--schema-version`, for keys.
-    #[arg(long, value_name = "NUMBER", value_parser = parse_version, help_heading = HEADING)]
+    #[arg(long, value_name = "NUMBER", value_parser = parse_version, help_heading = HELP_HEADING)]
     key_schema_version: Option<u32>,
     /// Like `--message`, for keys.
-    #[arg(long, value_name = "NAME", help_heading = HEADING)]
+    #[arg(long, value_name = "NAME", help_heading = HELP_HEADING)]
     key_message: Option<String>,
     /// Do not encode keys or values, even if the stream enforces a schema.
-    #[arg(long, help_heading = HEADING, conflicts_with_all = [
+    #[arg(long, help_heading = HELP_HEADING, conflicts_with_all = [
         "subject", "schema_version", "message", "key_subject", "key_schema_version", "key_message",
     ])]
     raw: bool,
 }
 
 /// Encodes the keys and values of events.
-pub struct Encoder {
-    key: Option<PartEncoder>,
-    value: Option<PartEncoder>,
+pub struct EventEncoder {
+    key_encoder: Option<EventPartEncoder>,
+    value_encoder: Option<EventPartEncoder>,
     /// Whether the input consists of plain text lines.
     is_text_input: bool,
 }
 
 /// Encodes either keys or values.
-struct PartEncoder {
+struct EventPartEncoder {
     part: EventPart,
     /// The subject and version, for messages.
-    name: String,
+    subject_and_version: String,
     /// `None` if the stream accepts plain JSON, which is then only validated.
-    id: Option<u32>,
+    schema_id: Option<u32>,
     schema: Schema,
-    message: Option<String>,
+    protobuf_message_name: Option<String>,
 }
 
-impl Encoder {
+impl EventEncoder {
     /// Fetches the schemas that the options or the stream's contract select. The contract does not apply to plain text
     /// input.
     pub async fn new(
@@ -80,24 +80,26 @@ impl Encoder {
         stream: &str,
         args: &EncodeArgs,
         is_text_input: bool,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, CommandFailure> {
         if args.raw {
-            return Ok(Self { key: None, value: None, is_text_input });
+            return Ok(Self { key_encoder: None, value_encoder: None, is_text_input });
         }
         let mut contract = contract_or_default(admin, stream).await?;
         // Report-only mode must not change what existing scripts publish.
         if contract.report_only || is_text_input {
             (contract.key_enforcement, contract.value_enforcement) = (0, 0);
         }
-        let key = Box::pin(PartEncoder::new(admin, stream, &contract, args, EventPart::Key)).await?;
-        let value = Box::pin(PartEncoder::new(admin, stream, &contract, args, EventPart::Value)).await?;
-        Ok(Self { key, value, is_text_input })
+        let key_encoder =
+            Box::pin(EventPartEncoder::new(admin, stream, &contract, args, EventPart::Key)).await?;
+        let value_encoder =
+            Box::pin(EventPartEncoder::new(admin, stream, &contract, args, EventPart::Value)).await?;
+        Ok(Self { key_encoder, value_encoder, is_text_input })
     }
 
     /// Encodes the events of `input` on a new thread, up to the first invalid one. `has_metadata` tells whether the input
     /// consists of rows with metadata.
     pub fn spawn(self, mut input: ChunkReceiver, has_metadata: Arc<AtomicBool>) -> ChunkReceiver {
-        if self.key.is_none() && self.value.is_none() {
+        if self.key_encoder.is_none() && self.value_encoder.is_none() {
             return input;
         }
         let (sender, receiver) = mpsc::channel(1);
@@ -127,8 +129,8 @@ impl Encoder {
     ) -> (Vec<InputEvent>, Option<InputError>) {
         let failure = events.iter_mut().enumerate().find_map(|(index, input)| {
             let reason = self.encode_event(&mut input.event, has_metadata).err()?;
-            let (line_number, events_before) = (input.line_number, input.event_number - 1);
-            Some((index, InputError { line_number, reason, events_before, is_skippable: true }))
+            let (line_number, events_before_error) = (input.line_number, input.event_number - 1);
+            Some((index, InputError { line_number, reason, events_before_error, is_skippable: true }))
         });
         let (valid_count, error) = failure.unzip();
         events.truncate(valid_count.unwrap_or(usize::MAX));
@@ -138,11 +140,11 @@ impl Encoder {
     fn encode_event(&self, event: &mut Event, has_metadata: bool) -> Result<(), String> {
         let Event { key, value, headers, .. } = event;
         for (encoder, data, may_be_text) in
-            [(&self.key, key, true), (&self.value, value, has_metadata || self.is_text_input)]
+            [(&self.key_encoder, key, true), (&self.value_encoder, value, has_metadata || self.is_text_input)]
         {
             let (Some(encoder), Some(data)) = (encoder, data) else { continue };
             let header = encoder.part.schema_id_header(headers);
-            if !Payload::parse(&data[..], header).is_ok_and(|payload| payload.id.is_some()) {
+            if !Payload::parse(&data[..], header).is_ok_and(|payload| payload.schema_id.is_some()) {
                 *data = encoder.encode(&data[..], may_be_text)?.into();
             }
         }
@@ -150,7 +152,7 @@ impl Encoder {
     }
 }
 
-impl PartEncoder {
+impl EventPartEncoder {
     /// Returns `None` if neither the options nor the contract ask for encoding.
     async fn new(
         admin: &Admin,
@@ -158,7 +160,7 @@ impl PartEncoder {
         contract: &v1::StreamContract,
         args: &EncodeArgs,
         part: EventPart,
-    ) -> Result<Option<Self>, Failure> {
+    ) -> Result<Option<Self>, CommandFailure> {
         let (subject, version, message, subject_option) = match part {
             EventPart::Key => {
                 (&args.key_subject, args.key_schema_version, &args.key_message, "--key-subject")
@@ -172,7 +174,7 @@ impl PartEncoder {
             return Ok(None);
         }
         if subject == ANY_SUBJECT {
-            return Err(Failure::bad_input(format!(
+            return Err(CommandFailure::bad_input(format!(
                 "stream {stream} accepts {part}s of any subject; select one with {subject_option}"
             )));
         }
@@ -182,28 +184,34 @@ impl PartEncoder {
                 Err(error) if !is_requested && error.registry_code().is_some() => return Ok(None),
                 result => with_subject_suggestions(admin, &subject, result).await?,
             };
-        let (name, schema) = (registered.name(), registered.parse()?);
+        let (subject_and_version, schema) = (registered.name(), registered.parse()?);
         if message.is_some() && schema.format() != Format::Protobuf {
-            return Err(Failure::bad_input(format!(
-                "cannot select a message: {name} uses {}, and only Protobuf has messages",
+            return Err(CommandFailure::bad_input(format!(
+                "cannot select a message: {subject_and_version} uses {}, and only Protobuf has messages",
                 schema.format()
             )));
         }
         if let Err(violation) = schema.message_prefix(message.as_deref()) {
-            return Err(Failure::bad_input(format!(
-                "{name}: {}",
+            return Err(CommandFailure::bad_input(format!(
+                "{subject_and_version}: {}",
                 human::escape_control_chars(&violation.reason)
             )));
         }
         let accepts_plain_json =
             !is_requested && enforcement == Enforcement::Payload && schema.format() == Format::Json;
-        let id = (!accepts_plain_json).then_some(registered.version.id);
-        Ok(Some(Self { part, name, id, schema, message: message.clone() }))
+        let schema_id = (!accepts_plain_json).then_some(registered.version.id);
+        Ok(Some(Self {
+            part,
+            subject_and_version,
+            schema_id,
+            schema,
+            protobuf_message_name: message.clone(),
+        }))
     }
 
     /// Encodes JSON. If `may_be_text` is set, `data` may instead be the contents of a JSON string, as keys are.
     fn encode(&self, data: &[u8], may_be_text: bool) -> Result<Vec<u8>, String> {
-        let encode_json = |json: &str| self.schema.encode_json(json, self.message.as_deref());
+        let encode_json = |json: &str| self.schema.encode_json(json, self.protobuf_message_name.as_deref());
         let result = match std::str::from_utf8(data) {
             Ok(text) => encode_json(text).or_else(|violation| {
                 let is_json = serde_json::from_str::<&RawValue>(text).is_ok();
@@ -216,12 +224,12 @@ impl PartEncoder {
             }),
             Err(_) => Err(Violation::new("expected JSON, or binary data with a schema id")),
         };
-        match (result, self.id) {
-            (Ok(body), Some(id)) => Ok(with_id_prefix(id, &body)),
+        match (result, self.schema_id) {
+            (Ok(body), Some(id)) => Ok(prepend_schema_id(id, &body)),
             (Ok(body), None) => Ok(body),
             (Err(violation), _) => Err(human::escape_control_chars(&format!(
                 "the {} is not valid for {}: {violation}",
-                self.part, self.name
+                self.part, self.subject_and_version
             ))),
         }
     }
@@ -236,15 +244,21 @@ mod tests {
 
     const ORDER: &str = r#"{"type":"record","name":"Order","fields":[{"name":"total","type":"long"}]}"#;
 
-    fn part_encoder(part: EventPart, format: Format, text: &str) -> PartEncoder {
+    fn part_encoder(part: EventPart, format: Format, text: &str) -> EventPartEncoder {
         let schema = Schema::parse(format, text, &[]).unwrap();
-        PartEncoder { part, name: "s version 1".into(), id: Some(7), schema, message: None }
+        EventPartEncoder {
+            part,
+            subject_and_version: "s version 1".into(),
+            schema_id: Some(7),
+            schema,
+            protobuf_message_name: None,
+        }
     }
 
-    fn order_encoder() -> Encoder {
-        Encoder {
-            key: Some(part_encoder(EventPart::Key, Format::Avro, r#""string""#)),
-            value: Some(part_encoder(EventPart::Value, Format::Avro, ORDER)),
+    fn order_encoder() -> EventEncoder {
+        EventEncoder {
+            key_encoder: Some(part_encoder(EventPart::Key, Format::Avro, r#""string""#)),
+            value_encoder: Some(part_encoder(EventPart::Value, Format::Avro, ORDER)),
             is_text_input: false,
         }
     }
@@ -259,19 +273,22 @@ mod tests {
         });
         let (events, error) = order_encoder().encode_chunk(events.collect(), false);
         let events: Vec<Event> = events.into_iter().map(|input| input.event).collect();
-        assert_eq!(events, [Event::new(with_id_prefix(7, &[2])).with_key(with_id_prefix(7, b"\x0417"))]);
+        assert_eq!(
+            events,
+            [Event::new(prepend_schema_id(7, &[2])).with_key(prepend_schema_id(7, b"\x0417"))]
+        );
         let error = error.unwrap();
-        assert_eq!((error.line_number, error.events_before), (20, 1));
+        assert_eq!((error.line_number, error.events_before_error), (20, 1));
         assert!(error.reason.contains("value is not valid for s version 1: at $.total"), "{}", error.reason);
     }
 
     #[test]
     fn keeps_tombstones_and_payloads_that_have_an_id() {
         let id_header =
-            Header { key: VALUE_SCHEMA_ID_HEADER.into(), value: Some(with_id_prefix(3, b"").into()) };
+            Header { key: VALUE_SCHEMA_ID_HEADER.into(), value: Some(prepend_schema_id(3, b"").into()) };
         for original in [
-            Event::default().with_key(with_id_prefix(2, b"\x02k")),
-            Event::new(with_id_prefix(3, &[0xff])),
+            Event::default().with_key(prepend_schema_id(2, b"\x02k")),
+            Event::new(prepend_schema_id(3, &[0xff])),
             Event { headers: vec![id_header], ..Event::new("2") },
         ] {
             let mut event = original.clone();
@@ -283,10 +300,10 @@ mod tests {
     #[test]
     fn text_is_encoded_as_a_string_only_where_the_input_lost_its_quotes() {
         let string = part_encoder(EventPart::Value, Format::Avro, r#""string""#);
-        assert_eq!(string.encode(b"a\"b", true), Ok(with_id_prefix(7, b"\x06a\"b")));
+        assert_eq!(string.encode(b"a\"b", true), Ok(prepend_schema_id(7, b"\x06a\"b")));
         assert!(string.encode(b"17", false).is_err());
         let long = part_encoder(EventPart::Key, Format::Avro, r#""long""#);
-        assert_eq!(long.encode(b"17", true), Ok(with_id_prefix(7, &[34])));
+        assert_eq!(long.encode(b"17", true), Ok(prepend_schema_id(7, &[34])));
         let untyped = part_encoder(EventPart::Value, Format::Json, r#"{"required":["id"]}"#);
         assert!(untyped.encode(b"{}", true).is_err());
     }

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use meridian_schema::{Format, MAX_SCHEMA_BYTES, Schema};
 use meridian_sdk::v1;
-use meridian_terminal::exit::Failure;
+use meridian_terminal::exit::CommandFailure;
 use meridian_terminal::human;
 use serde_json::Value;
 
@@ -14,7 +14,7 @@ use crate::registry::parse_definition;
 use crate::values::{SchemaFormat, parse_reference};
 
 /// Read limit for a file. A schema of the maximum size can be four times as large in UTF-16 with CRLF.
-const MAX_FILE_BYTES: u64 = 4 * MAX_SCHEMA_BYTES as u64;
+const MAX_SCHEMA_FILE_BYTES: u64 = 4 * MAX_SCHEMA_BYTES as u64;
 
 /// The values of `type` that only Avro has.
 const AVRO_TYPES: [&str; 10] =
@@ -24,7 +24,7 @@ const JSON_SCHEMA_KEYWORDS: [&str; 11] =
     ["type", "properties", "$id", "$ref", "$defs", "definitions", "oneOf", "anyOf", "allOf", "enum", "const"];
 
 /// The keywords that mark a string or an array, which both formats have, as a JSON Schema.
-const JSON_SCHEMA_CONSTRAINTS: [&str; 10] = [
+const JSON_SCHEMA_CONSTRAINT_KEYWORDS: [&str; 10] = [
     "$id",
     "enum",
     "const",
@@ -39,7 +39,7 @@ const JSON_SCHEMA_CONSTRAINTS: [&str; 10] = [
 
 /// Options that describe a schema file.
 #[derive(Debug, clap::Args)]
-pub struct FileArgs {
+pub struct SchemaFileArgs {
     /// Format of the file: avro, protobuf or json (JSON Schema). Default: inferred from the file's extension and content.
     #[arg(long, visible_alias = "type", value_enum, ignore_case = true, hide_possible_values = true)]
     pub format: Option<SchemaFormat>,
@@ -55,28 +55,31 @@ pub struct SchemaFile {
     pub name: String,
     pub definition: v1::SchemaDefinition,
     /// The option with which the command accepts the schemas that this one uses.
-    pub dependency_option: &'static str,
+    pub dependency_flag_name: &'static str,
 }
 
 impl SchemaFile {
     /// Reads a file, or standard input for `-`.
-    pub fn read(path: &Path, args: &FileArgs) -> Result<Self, Failure> {
-        let (name, text) = (display_name(path), read_text(path)?);
+    pub fn read(path: &Path, args: &SchemaFileArgs) -> Result<Self, CommandFailure> {
+        let (name, text) = (file_display_name(path), read_text_file_or_stdin(path)?);
         let format = match args.format {
             Some(format) => format,
-            None => {
-                infer_format(path, &text).map_err(|reason| Failure::bad_input(format!("{name}: {reason}")))?
-            }
+            None => infer_format(path, &text)
+                .map_err(|reason| CommandFailure::bad_input(format!("{name}: {reason}")))?,
         };
         let references = args.reference.clone();
         let definition =
             v1::SchemaDefinition { format: format.to_api(), text, references, ..Default::default() };
-        Ok(Self { name, definition, dependency_option: "--reference NAME=SUBJECT" })
+        Ok(Self { name, definition, dependency_flag_name: "--reference NAME=SUBJECT" })
     }
 
     /// Reads the file of a command whose arguments are a subject and a file. Validates the schema, which is possible
     /// without a cluster only if it has no references.
-    pub fn read_for_subject(subject: &str, path: &Path, args: &FileArgs) -> Result<Self, Failure> {
+    pub fn read_for_subject(
+        subject: &str,
+        path: &Path,
+        args: &SchemaFileArgs,
+    ) -> Result<Self, CommandFailure> {
         let file = Self::read(path, args).map_err(|mut failure| {
             if path != Path::new("-") && !path.exists() && Path::new(subject).is_file() {
                 failure.message += "; put the subject before the file";
@@ -89,19 +92,20 @@ impl SchemaFile {
         Ok(file)
     }
 
-    pub fn parse(&self, dependencies: &[v1::SchemaDependency]) -> Result<Schema, Failure> {
+    pub fn parse(&self, dependencies: &[v1::SchemaDependency]) -> Result<Schema, CommandFailure> {
         parse_definition(&self.definition, dependencies).map_err(|reason| {
             let format = Format::from(SchemaFormat::of(&self.definition));
             let mut message = format!("{} (read as {format}): {reason}", self.name);
             if reason.contains("add a reference") {
-                message += &format!("\npass each schema that this one uses with {}", self.dependency_option);
+                message +=
+                    &format!("\npass each schema that this one uses with {}", self.dependency_flag_name);
             }
-            Failure::bad_input(message)
+            CommandFailure::bad_input(message)
         })
     }
 }
 
-fn display_name(path: &Path) -> String {
+fn file_display_name(path: &Path) -> String {
     if path == Path::new("-") {
         "stdin".to_owned()
     } else {
@@ -110,24 +114,30 @@ fn display_name(path: &Path) -> String {
 }
 
 /// Reads UTF-8 or UTF-16 text from a file, or from standard input for `-`.
-pub fn read_text(path: &Path) -> Result<String, Failure> {
-    let text = if path == Path::new("-") { decode(io::stdin()) } else { File::open(path).and_then(decode) };
-    text.map_err(|error| Failure::bad_input(format!("cannot read {}: {error}", display_name(path))))
+pub fn read_text_file_or_stdin(path: &Path) -> Result<String, CommandFailure> {
+    let text = if path == Path::new("-") {
+        read_schema_text(io::stdin())
+    } else {
+        File::open(path).and_then(read_schema_text)
+    };
+    text.map_err(|error| {
+        CommandFailure::bad_input(format!("cannot read {}: {error}", file_display_name(path)))
+    })
 }
 
-fn decode(reader: impl Read) -> io::Result<String> {
+fn read_schema_text(reader: impl Read) -> io::Result<String> {
     let too_large = || {
         io::Error::other(format!(
             "the schema is larger than the limit of {}; split it into schemas that reference each other",
-            human::bytes(MAX_SCHEMA_BYTES as u64)
+            human::format_bytes(MAX_SCHEMA_BYTES as u64)
         ))
     };
     let mut bytes = Vec::new();
-    if reader.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)? as u64 > MAX_FILE_BYTES {
+    if reader.take(MAX_SCHEMA_FILE_BYTES + 1).read_to_end(&mut bytes)? as u64 > MAX_SCHEMA_FILE_BYTES {
         return Err(too_large());
     }
     // Convert line endings, so that a checkout on Windows registers the same text.
-    let text = meridian_files::decode_text(&bytes)?.replace("\r\n", "\n").replace('\r', "\n");
+    let text = meridian_files::decode_utf8_or_utf16(&bytes)?.replace("\r\n", "\n").replace('\r', "\n");
     match text.len() {
         length if length > MAX_SCHEMA_BYTES => Err(too_large()),
         _ if text.trim().is_empty() => Err(io::Error::other("it is empty")),
@@ -188,7 +198,9 @@ fn infer_json_format(json: &Value) -> Option<SchemaFormat> {
         Some(name) if AVRO_TYPES.contains(&name) || object.keys().any(is_avro_attribute) => {
             Some(SchemaFormat::Avro)
         }
-        Some("string" | "array") if has_any(&JSON_SCHEMA_CONSTRAINTS) && !json["items"].is_string() => {
+        Some("string" | "array")
+            if has_any(&JSON_SCHEMA_CONSTRAINT_KEYWORDS) && !json["items"].is_string() =>
+        {
             Some(SchemaFormat::Json)
         }
         Some("array") if json["items"].is_string() || json["items"].is_object() => {
@@ -251,7 +263,7 @@ mod tests {
         ] {
             let definition =
                 v1::SchemaDefinition { format: format.to_api(), text: text.into(), ..Default::default() };
-            let file = SchemaFile { name: "a".into(), definition, dependency_option: "--option" };
+            let file = SchemaFile { name: "a".into(), definition, dependency_flag_name: "--option" };
             let message = file.parse(&[]).map(drop).unwrap_err().message;
             assert!(message.ends_with("with --option"), "{message}");
         }
@@ -262,13 +274,15 @@ mod tests {
         let text = "\u{feff}// Größe\r\nmessage A {}\r\n";
         let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
         for bytes in [text.as_bytes(), &utf16[..], &utf16[2..]] {
-            assert_eq!(decode(bytes).unwrap(), "// Größe\nmessage A {}\n");
+            assert_eq!(read_schema_text(bytes).unwrap(), "// Größe\nmessage A {}\n");
         }
     }
 
     #[test]
     fn rejects_empty_and_endless_input() {
-        assert!(decode(&b" \n"[..]).unwrap_err().to_string().contains("empty"));
-        assert!(decode(io::repeat(b'a')).unwrap_err().to_string().contains("larger than the limit"));
+        assert!(read_schema_text(&b" \n"[..]).unwrap_err().to_string().contains("empty"));
+        assert!(
+            read_schema_text(io::repeat(b'a')).unwrap_err().to_string().contains("larger than the limit")
+        );
     }
 }

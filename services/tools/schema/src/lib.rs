@@ -16,6 +16,6 @@ mod values;
 mod versions;
 
 pub use command::{Command, run};
-pub use decode::Decoder;
-pub use encode::{EncodeArgs, Encoder};
+pub use decode::EventDecoder;
+pub use encode::{EncodeArgs, EventEncoder};
 pub use registry::subject_names;

@@ -2,7 +2,7 @@
 
 use meridian_schema::{Dependency, Format, Schema};
 use meridian_sdk::{Admin, SdkError, v1};
-use meridian_terminal::exit::{Exit, Failure};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure};
 use meridian_terminal::suggest::HasReason as _;
 use meridian_terminal::{human, suggest};
 
@@ -12,11 +12,11 @@ use crate::values::SchemaFormat;
 pub const LATEST_VERSION: u32 = 0;
 
 /// The subject prefix that selects all schema contexts.
-pub const ALL_CONTEXTS: &str = ":*:";
+pub const ALL_SCHEMA_CONTEXTS_PREFIX: &str = ":*:";
 
-pub const SUBJECT_NOT_FOUND: u32 = 40401;
-pub const VERSION_NOT_FOUND: u32 = 40402;
-pub const INCOMPATIBLE: u32 = 409;
+pub const SUBJECT_NOT_FOUND_CODE: u32 = 40401;
+pub const VERSION_NOT_FOUND_CODE: u32 = 40402;
+pub const INCOMPATIBLE_SCHEMA_CODE: u32 = 409;
 
 /// A version of a subject, with the schemas that it references.
 pub struct RegisteredSchema {
@@ -41,9 +41,9 @@ impl RegisteredSchema {
         human::escape_control_chars(&format!("{} version {}", self.version.subject, self.version.version))
     }
 
-    pub fn parse(&self) -> Result<Schema, Failure> {
-        parse_definition(&self.definition(), &self.dependencies).map_err(|reason| Failure {
-            exit_code: Exit::Rejected,
+    pub fn parse(&self) -> Result<Schema, CommandFailure> {
+        parse_definition(&self.definition(), &self.dependencies).map_err(|reason| CommandFailure {
+            exit_code: CommandExitCode::Rejected,
             message: format!("cannot parse {}: {reason}; use the same release as the cluster", self.name()),
         })
     }
@@ -65,14 +65,14 @@ pub fn parse_definition(
         .map(|dependency| Dependency { name: &dependency.name, text: &dependency.text })
         .collect();
     Schema::parse(Format::from(SchemaFormat::of(definition)), &definition.text, &dependencies)
-        .map_err(|error| human::escape_lines(&error.0))
+        .map_err(|error| human::escape_multiline_text(&error.0))
 }
 
 /// Fetches the schemas that `references` name, and their own dependencies.
 pub async fn fetch_dependencies(
     admin: &Admin,
     references: &[v1::SchemaReference],
-) -> Result<Vec<v1::SchemaDependency>, Failure> {
+) -> Result<Vec<v1::SchemaDependency>, CommandFailure> {
     let mut dependencies: Vec<v1::SchemaDependency> = Vec::new();
     for reference in references {
         let result = RegisteredSchema::fetch(admin, &reference.subject, reference.version).await;
@@ -88,7 +88,10 @@ pub async fn fetch_dependencies(
 }
 
 /// Returns a subject's latest version without its text, or `None` if it has none. Works in a disconnected region.
-pub async fn latest_version(admin: &Admin, subject: &str) -> Result<Option<v1::SchemaVersion>, Failure> {
+pub async fn latest_version(
+    admin: &Admin,
+    subject: &str,
+) -> Result<Option<v1::SchemaVersion>, CommandFailure> {
     let request = v1::ListSchemaVersionsRequest {
         subject: subject.to_owned(),
         latest_only: true,
@@ -128,9 +131,9 @@ pub async fn with_subject_suggestions<T>(
     admin: &Admin,
     subject: &str,
     result: Result<T, SdkError>,
-) -> Result<T, Failure> {
+) -> Result<T, CommandFailure> {
     match result {
-        Err(error) if error.registry_code() == Some(SUBJECT_NOT_FOUND) => {
+        Err(error) if error.registry_code() == Some(SUBJECT_NOT_FOUND_CODE) => {
             let mut failure = to_failure(error);
             if !failure.message.contains("soft-deleted") {
                 let clause_end = failure.message.find([';', '\n']).unwrap_or(failure.message.len());
@@ -142,29 +145,29 @@ pub async fn with_subject_suggestions<T>(
     }
 }
 
-/// Converts an SDK error to a `Failure`. The message is escaped, because it may quote a schema.
-pub fn to_failure(error: SdkError) -> Failure {
+/// Converts an SDK error to a `CommandFailure`. The message is escaped, because it may quote a schema.
+pub fn to_failure(error: SdkError) -> CommandFailure {
     if let SdkError::Foreign { endpoints, code, .. } = &error
         && code == "Unimplemented"
     {
         let message = format!(
             "{endpoints}: the node runs a release that has no schema registry; upgrade all nodes of the cluster first"
         );
-        return Failure { exit_code: Exit::Rejected, message };
+        return CommandFailure { exit_code: CommandExitCode::Rejected, message };
     }
     let registry_code = error.registry_code();
     // All registry errors share two general reasons, which would only distract from the message.
     let prefix = registry_code.and(error.reason()).map(|reason| format!("{reason}: ")).unwrap_or_default();
-    let failure = Failure::from(error);
+    let failure = CommandFailure::from(error);
     let exit_code = match registry_code {
         None => failure.exit_code,
-        Some(INCOMPATIBLE) => Exit::CheckFailed,
+        Some(INCOMPATIBLE_SCHEMA_CODE) => CommandExitCode::CheckFailed,
         // An invalid schema, version, compatibility mode, mode or subject name.
-        Some(42201..=42204 | 42208) => Exit::BadInput,
-        Some(_) => Exit::Rejected,
+        Some(42201..=42204 | 42208) => CommandExitCode::BadInput,
+        Some(_) => CommandExitCode::Rejected,
     };
     let message = failure.message.strip_prefix(&prefix).unwrap_or(&failure.message);
-    Failure { exit_code, message: human::escape_lines(message) }
+    CommandFailure { exit_code, message: human::escape_multiline_text(message) }
 }
 
 #[cfg(test)]
@@ -176,10 +179,10 @@ mod tests {
     #[test]
     fn registry_code_selects_exit_code() {
         for (code, exit_code) in [
-            (409, Exit::CheckFailed),
-            (42201, Exit::BadInput),
-            (40401, Exit::Rejected),
-            (42205, Exit::Rejected),
+            (409, CommandExitCode::CheckFailed),
+            (42201, CommandExitCode::BadInput),
+            (40401, CommandExitCode::Rejected),
+            (42205, CommandExitCode::Rejected),
         ] {
             for reason in [Reason::InvalidArgument, Reason::CatalogRefused] {
                 let failure =

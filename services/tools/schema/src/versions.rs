@@ -4,23 +4,24 @@ use std::path::PathBuf;
 
 use meridian_schema::Format;
 use meridian_sdk::v1;
-use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::table::Column::{Number, Text};
 use meridian_terminal::{human, output, prompt, table, timestamp};
 use serde_json::{Value, json};
 
-use crate::check::Report;
+use crate::check::CompatibilityReport;
 use crate::connection::ConnectionArgs;
-use crate::contract::warn_if_enforced;
-use crate::file::{FileArgs, SchemaFile};
+use crate::contract::warn_if_enforced_without_schema;
+use crate::file::{SchemaFile, SchemaFileArgs};
 use crate::registry::{
-    ALL_CONTEXTS, INCOMPATIBLE, LATEST_VERSION, RegisteredSchema, SUBJECT_NOT_FOUND, VERSION_NOT_FOUND,
-    missing_subject_hint, parse_definition, to_failure, with_subject_suggestions,
+    ALL_SCHEMA_CONTEXTS_PREFIX, INCOMPATIBLE_SCHEMA_CODE, LATEST_VERSION, RegisteredSchema,
+    SUBJECT_NOT_FOUND_CODE, VERSION_NOT_FOUND_CODE, missing_subject_hint, parse_definition, to_failure,
+    with_subject_suggestions,
 };
 use crate::values::{SchemaFormat, parse_version};
 
 /// The registry codes for a subject and for a version that are already soft-deleted.
-const ALREADY_DELETED: [u32; 2] = [40404, 40406];
+const ALREADY_DELETED_CODES: [u32; 2] = [40404, 40406];
 
 /// Arguments for `schema register`.
 #[derive(Debug, clap::Args)]
@@ -31,7 +32,7 @@ pub struct RegisterArgs {
     /// Avro, Protobuf or JSON Schema file, or - for standard input.
     file: PathBuf,
     #[command(flatten)]
-    file_options: FileArgs,
+    file_options: SchemaFileArgs,
     /// Normalize the schema first, so that schemas that differ only in insignificant ordering get the same id.
     #[arg(long)]
     normalize: bool,
@@ -109,7 +110,7 @@ pub struct DeleteArgs {
     connection: ConnectionArgs,
 }
 
-pub async fn register(args: RegisterArgs) -> Outcome {
+pub async fn register_schema(args: RegisterArgs) -> CommandOutcome {
     let file = SchemaFile::read_for_subject(&args.subject, &args.file, &args.file_options)?;
     let admin = args.connection.admin()?;
     let request = v1::RegisterSchemaRequest {
@@ -120,14 +121,14 @@ pub async fn register(args: RegisterArgs) -> Outcome {
     };
     let response = match admin.register_schema(request).await {
         // The error joins the reasons into one line. A check lists them separately.
-        Err(error) if error.registry_code() == Some(INCOMPATIBLE) => {
+        Err(error) if error.registry_code() == Some(INCOMPATIBLE_SCHEMA_CODE) => {
             let request = v1::CheckSchemaRequest {
                 subject: args.subject,
                 schema: Some(file.definition),
                 normalize: args.normalize,
                 ..Default::default()
             };
-            return match Report::fetch(&admin, file.name, request).await {
+            return match CompatibilityReport::fetch(&admin, file.name, request).await {
                 Ok(report) if !report.is_compatible() => report.print(args.json),
                 _ => Err(to_failure(error)),
             };
@@ -138,7 +139,7 @@ pub async fn register(args: RegisterArgs) -> Outcome {
     if args.json {
         let mut row = version_json(&version);
         row["created"] = response.created.into();
-        return output::print_json(&row).map(|()| Exit::Ok);
+        return output::print_json(&row).map(|()| CommandExitCode::Ok);
     }
     output::print_line(format_args!(
         "{} {} as {} version {} (id {})",
@@ -148,14 +149,14 @@ pub async fn register(args: RegisterArgs) -> Outcome {
         version.version,
         version.id
     ))?;
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
-pub async fn list(args: ListArgs) -> Result<(), Failure> {
+pub async fn list_schema_versions(args: ListArgs) -> Result<(), CommandFailure> {
     let admin = args.connection.admin()?;
     let request = v1::ListSchemaVersionsRequest {
         subject: args.subject.clone().unwrap_or_default(),
-        subject_prefix: args.prefix.unwrap_or_else(|| ALL_CONTEXTS.to_owned()),
+        subject_prefix: args.prefix.unwrap_or_else(|| ALL_SCHEMA_CONTEXTS_PREFIX.to_owned()),
         include_deleted: args.deleted,
         latest_only: args.subject.is_none(),
         omit_text: true,
@@ -167,7 +168,7 @@ pub async fn list(args: ListArgs) -> Result<(), Failure> {
             "subject {subject:?} has no versions{}; run `meridian schema list --deleted` to see all subjects",
             missing_subject_hint(&admin, &subject).await
         );
-        return Err(Failure { exit_code: Exit::Rejected, message });
+        return Err(CommandFailure { exit_code: CommandExitCode::Rejected, message });
     }
     if args.json {
         return versions.iter().try_for_each(|version| output::print_json(&version_json(version)));
@@ -184,10 +185,10 @@ pub async fn list(args: ListArgs) -> Result<(), Failure> {
             if version.deleted { "deleted" } else { "active" }.to_owned(),
         ]
     };
-    output::print_text(table::table_page(&columns, versions.into_iter().map(to_row)).print_text())
+    output::print_text(table::table_page(&columns, versions.into_iter().map(to_row)).as_str())
 }
 
-pub async fn get(args: GetArgs) -> Result<(), Failure> {
+pub async fn get_schema(args: GetArgs) -> Result<(), CommandFailure> {
     let admin = args.connection.admin()?;
     let subject = args.subject.unwrap_or_default();
     let (mut row, definition, dependencies) = if let Some(id) = args.id {
@@ -195,7 +196,7 @@ pub async fn get(args: GetArgs) -> Result<(), Failure> {
             (Ok(number), _) => (number, String::new()),
             (_, Ok(guid)) => (0, guid.to_string()),
             _ => {
-                return Err(Failure::bad_input(format!(
+                return Err(CommandFailure::bad_input(format!(
                     "invalid value {id:?} for --id: expected a number or a GUID"
                 )));
             }
@@ -229,10 +230,10 @@ pub async fn get(args: GetArgs) -> Result<(), Failure> {
         eprintln!("{}", human::escape_control_chars(&format!("reference {name}={subject}@{version}")));
     }
     let text = parse_definition(&definition, &dependencies).map_or(definition.text, |schema| schema.pretty());
-    output::file(format!("{}\n", text.trim_end()).as_bytes())
+    output::write_bytes_to_stdout(format!("{}\n", text.trim_end()).as_bytes())
 }
 
-pub async fn delete(args: DeleteArgs) -> Result<(), Failure> {
+pub async fn delete_schema_versions(args: DeleteArgs) -> Result<(), CommandFailure> {
     let DeleteArgs { subject, version, permanent, force, .. } = args;
     let admin = args.connection.admin()?;
     let adverb = if permanent { "permanently " } else { "" };
@@ -246,7 +247,7 @@ pub async fn delete(args: DeleteArgs) -> Result<(), Failure> {
             };
             prompt::confirm(&format!("{adverb}delete {versions} of subject {subject:?}?"))?;
         }
-        false => prompt::abort_on_piped_no()?,
+        false => prompt::abort_if_stdin_says_no()?,
     }
     // Resolve `latest` first, because a retried request would delete the version before it as well.
     let result = async {
@@ -268,14 +269,16 @@ pub async fn delete(args: DeleteArgs) -> Result<(), Failure> {
         }
         admin.delete_schema_versions(request).await
     };
-    let is_missing =
-        |code: u32| [SUBJECT_NOT_FOUND, VERSION_NOT_FOUND].contains(&code) || ALREADY_DELETED.contains(&code);
+    let is_missing = |code: u32| {
+        [SUBJECT_NOT_FOUND_CODE, VERSION_NOT_FOUND_CODE].contains(&code)
+            || ALREADY_DELETED_CODES.contains(&code)
+    };
     let versions = match Box::pin(result).await {
         Err(error) if args.ignore_not_found && error.registry_code().is_some_and(is_missing) => Vec::new(),
         result => with_subject_suggestions(&admin, &subject, result).await?.versions,
     };
     if !permanent && !versions.is_empty() {
-        Box::pin(warn_if_enforced(&admin, &subject)).await;
+        Box::pin(warn_if_enforced_without_schema(&admin, &subject)).await;
     }
     if args.json {
         return output::print_json(

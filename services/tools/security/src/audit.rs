@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use meridian_access::{AUDIT_STREAM, AuditEvent, AuditStage, PrincipalName};
-use meridian_connect::target::ClusterTarget;
+use meridian_access::{AUDIT_STREAM_NAME, AuditEvent, AuditStage, PrincipalName};
+use meridian_connect::target::ClusterConnectionFlags;
 use meridian_sdk::{Consumer, ConsumerOptions, Item, StartFrom};
-use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::human::escape_control_chars;
-use meridian_terminal::signals::Signals;
+use meridian_terminal::signals::TerminationSignals;
 use meridian_terminal::{human, output, timestamp};
 use meridian_types::{TenantName, Timestamp};
 use serde_json::Value;
@@ -32,23 +32,23 @@ pub struct Args {
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
-    target: ClusterTarget,
+    connection: ClusterConnectionFlags,
 }
 
 fn parse_start_time(text: &str) -> Result<Timestamp, String> {
-    timestamp::parse(text, jiff::Timestamp::now())
+    timestamp::parse_timestamp(text, jiff::Timestamp::now())
 }
 
-pub async fn run(args: Args) -> Outcome {
-    let client = args.target.tenant_client(TenantName::system(), args.timeout)?;
+pub async fn run(args: Args) -> CommandOutcome {
+    let client = args.connection.tenant_client(TenantName::system(), args.timeout)?;
     let start_position = StartFrom::Time(args.since);
     let options =
         ConsumerOptions { from: start_position, timeout: args.timeout, ..ConsumerOptions::default() };
-    let mut consumer = client.consumer(AUDIT_STREAM, options)?;
-    let signals = Signals::listen()?;
-    let mut call_tracker = CallTracker::default();
+    let mut consumer = client.consumer(AUDIT_STREAM_NAME, options)?;
+    let signals = TerminationSignals::listen()?;
+    let mut call_tracker = AuditCallTracker::default();
     let history = tokio::select! {
-        history = read_history(&mut consumer, &mut call_tracker, args.timeout) => history?,
+        history = read_audit_history(&mut consumer, &mut call_tracker, args.timeout) => history?,
         exit = signals.wait() => return Ok(exit),
     };
     if !args.json {
@@ -56,17 +56,17 @@ pub async fn run(args: Args) -> Outcome {
     }
     history.iter().try_for_each(|record| print_record(record, &args))?;
     if !args.follow {
-        return Ok(Exit::Ok);
+        return Ok(CommandExitCode::Ok);
     }
-    let mut stdout_closed = std::pin::pin!(output::stdout_closed());
+    let mut stdout_closed = std::pin::pin!(output::wait_for_stdout_close());
     loop {
         let item = tokio::select! {
             item = consumer.next() => item?,
             exit = signals.wait() => return Ok(exit),
-            () = &mut stdout_closed => return Ok(Exit::Ok),
+            () = &mut stdout_closed => return Ok(CommandExitCode::Ok),
         };
         if let Item::Event(event) = item
-            && let Some(record) = call_tracker.apply(event.value.as_deref().unwrap_or_default())
+            && let Some(record) = call_tracker.process_event(event.value.as_deref().unwrap_or_default())
         {
             print_record(&record, &args)?;
         }
@@ -74,28 +74,28 @@ pub async fn run(args: Args) -> Outcome {
 }
 
 /// Reads the audit records that the region already stores, sorted by time.
-async fn read_history(
+async fn read_audit_history(
     consumer: &mut Consumer,
-    call_tracker: &mut CallTracker,
+    call_tracker: &mut AuditCallTracker,
     timeout: Duration,
-) -> Result<Vec<AuditRecord>, Failure> {
+) -> Result<Vec<AuditRecord>, CommandFailure> {
     let mut history = Vec::new();
     loop {
         let item = tokio::time::timeout(timeout, consumer.next()).await.map_err(|_| {
             let message = "timed out reading the audit log; this region may not have all audit records. Run `meridian \
              node list` to check for nodes that are down";
-            Failure { exit_code: Exit::Unreachable, message: message.to_owned() }
+            CommandFailure { exit_code: CommandExitCode::Unreachable, message: message.to_owned() }
         })?;
         match item? {
             Item::Event(event) => {
-                history.extend(call_tracker.apply(event.value.as_deref().unwrap_or_default()))
+                history.extend(call_tracker.process_event(event.value.as_deref().unwrap_or_default()))
             }
             Item::Mark(mark) if mark.caught_up => break,
             Item::Mark(_) | Item::Gap(_) => {}
         }
     }
     history.extend(call_tracker.unfinished_calls());
-    history.sort_by_key(|record| record.started_ms);
+    history.sort_by_key(|record| record.started_at_ms);
     Ok(history)
 }
 
@@ -103,7 +103,7 @@ async fn read_history(
 #[derive(Clone, Debug, PartialEq)]
 struct AuditRecord {
     /// The time at which the call arrived.
-    started_ms: u64,
+    started_at_ms: u64,
     event: AuditEvent,
     /// The event as stored in the audit stream.
     json: String,
@@ -111,19 +111,19 @@ struct AuditRecord {
 
 /// Merges the request and completion audit events of each API call into one record, ignoring duplicates.
 #[derive(Debug, Default)]
-struct CallTracker {
+struct AuditCallTracker {
     /// Calls whose outcome is not known yet, by id.
     pending_calls: BTreeMap<String, AuditRecord>,
     completed_call_ids: BTreeSet<String>,
 }
 
-impl CallTracker {
+impl AuditCallTracker {
     /// Processes an audit event and returns the call that it completes, if any.
-    fn apply(&mut self, json: &[u8]) -> Option<AuditRecord> {
+    fn process_event(&mut self, json: &[u8]) -> Option<AuditRecord> {
         let event: AuditEvent = serde_json::from_slice(json).ok()?;
         let json = String::from_utf8_lossy(json).into_owned();
         let id = event.id.clone();
-        let mut record = AuditRecord { started_ms: event.time_ms, event, json };
+        let mut record = AuditRecord { started_at_ms: event.time_ms, event, json };
         if self.completed_call_ids.contains(&id) {
             return None;
         }
@@ -132,7 +132,7 @@ impl CallTracker {
             return None;
         }
         if let Some(pending_call) = self.pending_calls.remove(&id) {
-            record.started_ms = pending_call.started_ms;
+            record.started_at_ms = pending_call.started_at_ms;
         }
         self.completed_call_ids.insert(id);
         Some(record)
@@ -144,7 +144,7 @@ impl CallTracker {
     }
 }
 
-fn print_record(record: &AuditRecord, args: &Args) -> Result<(), Failure> {
+fn print_record(record: &AuditRecord, args: &Args) -> Result<(), CommandFailure> {
     if args
         .principal
         .as_ref()
@@ -158,19 +158,20 @@ fn print_record(record: &AuditRecord, args: &Args) -> Result<(), Failure> {
 fn format_record(record: &AuditRecord) -> String {
     let event = &record.event;
     // Show only the RPC method name, which is unique even without its service name.
-    let call = event.call.as_deref().map(|call| call.rsplit('.').next().unwrap_or(call));
-    let optional_columns = [event.principal.as_deref(), event.from.as_deref(), call, event.on.as_deref()];
+    let call = event.call_name.as_deref().map(|call| call.rsplit('.').next().unwrap_or(call));
+    let optional_columns =
+        [event.principal.as_deref(), event.remote_address.as_deref(), call, event.target.as_deref()];
     let [principal, source, call, resource] =
         optional_columns.map(|text| escape_control_chars(text.unwrap_or("-")));
     let mut outcome = escape_control_chars(event.outcome.as_deref().unwrap_or("unknown"));
-    if event.count > 1 {
-        outcome += &format!(" ({} times)", human::format_count(event.count));
+    if event.occurrence_count > 1 {
+        outcome += &format!(" ({} times)", human::format_count(event.occurrence_count));
     }
     if event.details != Value::Null {
         outcome += &format!("  {}", escape_control_chars(&event.details.to_string()));
     }
     format_columns(
-        [&timestamp::format_utc(record.started_ms), &principal, &source, &call, &resource],
+        [&timestamp::format_utc(record.started_at_ms), &principal, &source, &call, &resource],
         &outcome,
     )
 }
@@ -190,22 +191,22 @@ mod tests {
 
     #[test]
     fn merges_request_and_completion_into_one_record() {
-        let mut call_tracker = CallTracker::default();
-        assert_eq!(call_tracker.apply(&event("a", "requested", 1000, "")), None);
-        assert_eq!(call_tracker.apply(&event("b", "requested", 2000, "")), None);
-        assert_eq!(call_tracker.apply(b"nothing that this build knows"), None);
+        let mut call_tracker = AuditCallTracker::default();
+        assert_eq!(call_tracker.process_event(&event("a", "requested", 1000, "")), None);
+        assert_eq!(call_tracker.process_event(&event("b", "requested", 2000, "")), None);
+        assert_eq!(call_tracker.process_event(b"nothing that this build knows"), None);
         let completion_event = event("a", "completed", 9000, r#","outcome":"OK""#);
-        let record = call_tracker.apply(&completion_event).unwrap();
-        assert_eq!((record.started_ms, record.json.as_bytes()), (1000, &completion_event[..]));
+        let record = call_tracker.process_event(&completion_event).unwrap();
+        assert_eq!((record.started_at_ms, record.json.as_bytes()), (1000, &completion_event[..]));
         for duplicate in [event("a", "requested", 1000, ""), completion_event] {
-            assert_eq!(call_tracker.apply(&duplicate), None, "a duplicate is ignored");
+            assert_eq!(call_tracker.process_event(&duplicate), None, "a duplicate is ignored");
         }
         let unfinished_ids: Vec<String> =
             call_tracker.unfinished_calls().map(|record| record.event.id).collect();
         assert_eq!(unfinished_ids, ["b"]);
-        assert!(call_tracker.apply(&event("c", "refused", 3000, "")).is_some());
+        assert!(call_tracker.process_event(&event("c", "refused", 3000, "")).is_some());
         assert!(
-            call_tracker.apply(&event("d", "completed", 3000, "")).is_some(),
+            call_tracker.process_event(&event("d", "completed", 3000, "")).is_some(),
             "it began before the first that is read"
         );
     }
@@ -214,8 +215,8 @@ mod tests {
     fn formats_record_as_one_escaped_line() {
         let extra_json_fields = r#","from":"10.0.0.7:5","call":"StreamService.CreateStream","on":"default/o\n\u001b[2J\u202e\"é",
             "outcome":"OK","details":{"partitions":4},"count":1200"#;
-        let record = CallTracker::default()
-            .apply(&event("a", "completed", 1_709_553_600_000, extra_json_fields))
+        let record = AuditCallTracker::default()
+            .process_event(&event("a", "completed", 1_709_553_600_000, extra_json_fields))
             .unwrap();
         let cells: Vec<String> =
             format_record(&record).split("  ").map(|cell| cell.trim().to_owned()).collect();

@@ -6,11 +6,11 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::{Args, Subcommand};
 use meridian_access::PrincipalName;
-use meridian_node::certificates::{self, AuthorityDir, IssuedCertificate};
+use meridian_node::certificates::{self, CertificateAuthorityDir, CertificateIssueOutcome};
 use meridian_node::config::{ExtraListener, TlsSection};
-use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::{human, output, timestamp};
-use meridian_tls::{CertificateNames, CertificateSubject, NodeName};
+use meridian_tls::{CertificateInfo, CertificateSubject, NodeName};
 use meridian_types::{ClusterUuid, NodeId};
 use serde::Deserialize;
 
@@ -25,15 +25,15 @@ const LOCAL_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 pub enum Command {
     /// Create a certificate authority (CA). Do not store the CA's private key on a node, because the key can sign a
     /// certificate for any identity.
-    Init(Init),
+    Init(InitCaArgs),
     /// Issue certificates, each with a new private key readable only by you. To renew a certificate, run the command
     /// again.
     #[command(subcommand)]
-    Issue(Issue),
+    Issue(IssueCommand),
     /// Revoke certificates. Updates the revocation list ca.crl, which you must then copy to all nodes.
-    Revoke(Revoke),
+    Revoke(RevokeCertificateArgs),
     /// Show the identity and validity period of certificates.
-    Show(Show),
+    Show(ShowCertificatesArgs),
 }
 
 /// The option that selects the CA directory.
@@ -46,7 +46,7 @@ struct CaDirArgs {
 
 /// Arguments for `pki init`.
 #[derive(Debug, Args)]
-pub struct Init {
+pub struct InitCaArgs {
     #[command(flatten)]
     ca: CaDirArgs,
     /// Trust domain of the SPIFFE IDs in the certificates. Use a domain that you own.
@@ -59,16 +59,16 @@ pub struct Init {
 
 /// Subcommands of `pki issue`.
 #[derive(Debug, Subcommand)]
-pub enum Issue {
+pub enum IssueCommand {
     /// Issue node certificates and print the TLS section for node.toml. Writes one directory per node. Copy each
     /// directory to its node, next to node.toml, and name the copy `tls`.
-    Node(Node),
+    Node(NodeCertificateArgs),
     /// Issue a server certificate, for an admin listener or a proxy in front of the nodes.
-    Server(Server),
+    Server(ServerCertificateArgs),
     /// Issue a client certificate for a user.
-    User(PrincipalArgs),
+    User(PrincipalCertificateArgs),
     /// Issue a client certificate for a service account.
-    Service(PrincipalArgs),
+    Service(PrincipalCertificateArgs),
 }
 
 /// Options shared by all `pki issue` subcommands.
@@ -83,7 +83,7 @@ struct SigningArgs {
 
 /// Arguments for `pki issue node`.
 #[derive(Debug, Args)]
-pub struct Node {
+pub struct NodeCertificateArgs {
     /// IDs of the nodes. Defaults to all nodes in the configuration file.
     #[arg(value_name = "ID")]
     nodes: Vec<u32>,
@@ -102,7 +102,7 @@ pub struct Node {
 
 /// Arguments for `pki issue server`.
 #[derive(Debug, Args)]
-pub struct Server {
+pub struct ServerCertificateArgs {
     /// Host names and IP addresses of the server.
     #[arg(value_name = "HOST", required = true)]
     hosts: Vec<String>,
@@ -112,7 +112,7 @@ pub struct Server {
 
 /// Arguments for `pki issue user` and `pki issue service`.
 #[derive(Debug, Args)]
-pub struct PrincipalArgs {
+pub struct PrincipalCertificateArgs {
     /// Name of the principal as used in grants, such as ada@example.com or billing.
     #[arg(value_name = "NAME")]
     name: String,
@@ -122,7 +122,7 @@ pub struct PrincipalArgs {
 
 /// Arguments for `pki revoke`.
 #[derive(Debug, Args)]
-pub struct Revoke {
+pub struct RevokeCertificateArgs {
     /// Certificate files or serial numbers. You can also give a name, such as node-3 or service:billing, to revoke all
     /// certificates issued for that name.
     #[arg(value_name = "CERTIFICATE", required = true)]
@@ -133,7 +133,7 @@ pub struct Revoke {
 
 /// Arguments for `pki show`.
 #[derive(Debug, Args)]
-pub struct Show {
+pub struct ShowCertificatesArgs {
     /// Certificate files.
     #[arg(value_name = "FILE", required = true)]
     files: Vec<PathBuf>,
@@ -142,42 +142,44 @@ pub struct Show {
     json: bool,
 }
 
-pub fn run(command: Command) -> Outcome {
+pub fn run(command: Command) -> CommandOutcome {
     match command {
-        Command::Init(args) => init(&args),
-        Command::Issue(Issue::Node(args)) => issue_nodes(&args),
-        Command::Issue(Issue::Server(Server { hosts, signing })) => {
+        Command::Init(args) => init_ca(&args),
+        Command::Issue(IssueCommand::Node(args)) => issue_node_certificates(&args),
+        Command::Issue(IssueCommand::Server(ServerCertificateArgs { hosts, signing })) => {
             let name = format!("server-{}", hosts.first().map(String::as_str).unwrap_or_default());
             issue_certificate(&signing, &CertificateSubject::Server(hosts), &name)?;
-            Ok(Exit::Ok)
+            Ok(CommandExitCode::Ok)
         }
-        Command::Issue(Issue::User(args)) => issue_principal(&args, "user", CertificateSubject::User),
-        Command::Issue(Issue::Service(args)) => {
-            issue_principal(&args, "service", CertificateSubject::Service)
+        Command::Issue(IssueCommand::User(args)) => {
+            issue_principal_certificate(&args, "user", CertificateSubject::User)
         }
-        Command::Revoke(args) => revoke(&args),
-        Command::Show(args) => show(&args),
+        Command::Issue(IssueCommand::Service(args)) => {
+            issue_principal_certificate(&args, "service", CertificateSubject::Service)
+        }
+        Command::Revoke(args) => revoke_certificate(&args),
+        Command::Show(args) => show_certificates(&args),
     }
 }
 
 impl CaDirArgs {
-    fn open(&self) -> Result<AuthorityDir, Failure> {
-        if !AuthorityDir::exists(&self.dir) {
+    fn open(&self) -> Result<CertificateAuthorityDir, CommandFailure> {
+        if !CertificateAuthorityDir::exists(&self.dir) {
             let dir = self.dir.display();
-            return Err(Failure::bad_input(format!(
+            return Err(CommandFailure::bad_input(format!(
                 "no CA found in {dir}; create one with `meridian pki init`, or set --dir"
             )));
         }
-        Ok(AuthorityDir::open(&self.dir)?)
+        Ok(CertificateAuthorityDir::open(&self.dir)?)
     }
 
     /// Prints how to revoke replaced certificates, and warns if the CA's expiry shortened the new certificates'
     /// validity.
-    fn print_renewal_notes(&self, issued_certificates: &[IssuedCertificate]) {
+    fn print_renewal_notes(&self, issued_certificates: &[CertificateIssueOutcome]) {
         let replaced_serials = issued_certificates
             .iter()
             .filter_map(|issued_certificates| issued_certificates.replaced_certificate.as_ref());
-        let replaced_serials: Vec<String> = replaced_serials.map(CertificateNames::serial_text).collect();
+        let replaced_serials: Vec<String> = replaced_serials.map(CertificateInfo::serial_text).collect();
         if !replaced_serials.is_empty() {
             let dir = match self.dir.as_path() == Path::new(DEFAULT_CA_DIR) {
                 true => String::new(),
@@ -190,7 +192,7 @@ impl CaDirArgs {
             );
         }
         if let Some(expiry) =
-            issued_certificates.iter().find_map(|issued_certificates| issued_certificates.capped_expiry)
+            issued_certificates.iter().find_map(|issued_certificates| issued_certificates.expiry_capped_by_ca)
         {
             eprintln!(
                 "the new certificates are valid only until {}, because the CA expires then",
@@ -204,16 +206,16 @@ fn unix_millis(time: SystemTime) -> u64 {
     u64::try_from(time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
 }
 
-fn init(args: &Init) -> Outcome {
+fn init_ca(args: &InitCaArgs) -> CommandOutcome {
     let dir = &args.ca.dir;
-    if AuthorityDir::exists(dir) {
-        return Err(Failure::bad_input(format!(
+    if CertificateAuthorityDir::exists(dir) {
+        return Err(CommandFailure::bad_input(format!(
             "{} already contains a CA, and a new CA would invalidate the existing certificates; choose \
              another --dir",
             dir.display()
         )));
     }
-    let authority = AuthorityDir::create(dir, &args.trust_domain, args.valid_for)?;
+    let authority = CertificateAuthorityDir::create(dir, &args.trust_domain, args.valid_for)?;
     eprintln!(
         "{}: CA certificate; distribute it to all nodes and clients",
         authority.certificate_path().display()
@@ -223,7 +225,7 @@ fn init(args: &Init) -> Outcome {
         authority.certificate_path().with_extension("key").display()
     );
     eprintln!("{}: certificate revocation list (empty)", authority.crl_path().display());
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 /// The node list of a `node.toml`. The rest is ignored, because it may refer to files that have not been created yet.
@@ -237,8 +239,8 @@ struct PartialNodeConfig {
 
 #[derive(Debug, Default, Deserialize)]
 struct ListenSection {
-    #[serde(default)]
-    extra: Vec<ExtraListener>,
+    #[serde(rename = "extra", default)]
+    extra_listeners: Vec<ExtraListener>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -257,7 +259,8 @@ struct ClusterSection {
 #[derive(Debug, Deserialize)]
 struct NodeEntry {
     id: u32,
-    client: String,
+    #[serde(rename = "client")]
+    client_url: String,
 }
 
 /// A node to issue certificates for, and the hosts that clients use to reach it.
@@ -268,24 +271,25 @@ struct NodeCertificateRequest {
 }
 
 impl PartialNodeConfig {
-    fn read(path: &Path) -> Result<Self, Failure> {
+    fn read(path: &Path) -> Result<Self, CommandFailure> {
         let to_file_error =
-            |error: &dyn std::fmt::Display| Failure::bad_input(format!("{}: {error}", path.display()));
-        let text = meridian_files::read_text(path).map_err(|error| to_file_error(&error))?;
+            |error: &dyn std::fmt::Display| CommandFailure::bad_input(format!("{}: {error}", path.display()));
+        let text = meridian_files::read_text_file(path).map_err(|error| to_file_error(&error))?;
         toml::from_str(&text).map_err(|error| to_file_error(&error))
     }
 
     /// Returns the nodes with these IDs, or all nodes if `ids` is empty.
-    fn certificate_hosts_by_node(&self, ids: &[u32]) -> Result<Vec<NodeCertificateRequest>, Failure> {
+    fn certificate_hosts_by_node(&self, ids: &[u32]) -> Result<Vec<NodeCertificateRequest>, CommandFailure> {
         let cluster = self.cluster.uuid;
         let local_node =
             self.node.as_ref().and_then(|section| Some((section.id, section.advertise_client.as_deref()?)));
-        let nodes = self.cluster.nodes.iter().map(|node| (node.id, node.client.as_str())).chain(local_node);
+        let nodes =
+            self.cluster.nodes.iter().map(|node| (node.id, node.client_url.as_str())).chain(local_node);
         let nodes: Vec<(u32, &str)> = nodes.collect();
         let known_ids: BTreeSet<u32> = nodes.iter().map(|(id, _)| *id).collect();
         if let Some(id) = ids.iter().find(|id| !known_ids.contains(id)) {
             let known_ids = known_ids.iter().map(u32::to_string).collect::<Vec<_>>().join(", ");
-            return Err(Failure::bad_input(format!(
+            return Err(CommandFailure::bad_input(format!(
                 "node {id} is not in the configuration file, which lists nodes {known_ids}"
             )));
         }
@@ -293,12 +297,12 @@ impl PartialNodeConfig {
         let requests = requests.map(|(id, client)| {
             let mut hosts = vec![url_host(client)?];
             if self.node.as_ref().is_some_and(|section| section.id == id) {
-                for host in self.listen.extra.iter().flat_map(ExtraListener::advertised_hosts) {
+                for host in self.listen.extra_listeners.iter().flat_map(ExtraListener::advertised_hosts) {
                     if !hosts.contains(&host) {
                         hosts.push(host);
                     }
                 }
-            } else if !self.listen.extra.is_empty() {
+            } else if !self.listen.extra_listeners.is_empty() {
                 eprintln!(
                     "warning: this file does not list the extra listeners of node {id}; to include their hosts, \
                      issue that node's certificates with its own node.toml"
@@ -310,11 +314,11 @@ impl PartialNodeConfig {
     }
 }
 
-fn url_host(url: &str) -> Result<String, Failure> {
-    meridian_wire::endpoint_host(url).map_err(Failure::bad_input)
+fn url_host(url: &str) -> Result<String, CommandFailure> {
+    meridian_wire::endpoint_host(url).map_err(CommandFailure::bad_input)
 }
 
-fn issue_nodes(args: &Node) -> Outcome {
+fn issue_node_certificates(args: &NodeCertificateArgs) -> CommandOutcome {
     let certificate_requests = match &args.config {
         Some(file) => PartialNodeConfig::read(file)?.certificate_hosts_by_node(&args.nodes)?,
         None => {
@@ -339,11 +343,16 @@ fn issue_nodes(args: &Node) -> Outcome {
             }
         }
         let node_dir = args.signing.ca.dir.join(format!("node-{}", node.node));
-        issued_certificates.extend(authority.issue_node(node, hosts, args.signing.valid_for, &node_dir)?);
+        issued_certificates.extend(authority.issue_node_certificates(
+            node,
+            hosts,
+            args.signing.valid_for,
+            &node_dir,
+        )?);
         for file in [authority.certificate_path(), authority.crl_path()] {
             let destination = node_dir.join(file.file_name().unwrap_or_default());
             std::fs::copy(&file, &destination)
-                .map_err(|error| Failure::bad_input(format!("{}: {error}", destination.display())))?;
+                .map_err(|error| CommandFailure::bad_input(format!("{}: {error}", destination.display())))?;
         }
         eprintln!("{}: {summary}", node_dir.display());
     }
@@ -352,17 +361,17 @@ fn issue_nodes(args: &Node) -> Outcome {
         "copy each node's certificate directory to that node, as a directory named `{NODE_TLS_DIR}` next \
          to node.toml. Make the directory readable only by the node's user. Then add this to node.toml:"
     );
-    output::print_text(&format!("\n[tls]\n{}", tls_section()?))?;
-    Ok(Exit::Ok)
+    output::print_text(&format!("\n[tls]\n{}", tls_section_toml()?))?;
+    Ok(CommandExitCode::Ok)
 }
 
 /// Returns the `[tls]` settings for certificates in `NODE_TLS_DIR`, omitting default values.
-fn tls_section() -> Result<String, Failure> {
+fn tls_section_toml() -> Result<String, CommandFailure> {
     let to_toml = |section: &TlsSection| {
-        toml::to_string(section).map_err(|error| Failure::bad_input(error.to_string()))
+        toml::to_string(section).map_err(|error| CommandFailure::bad_input(error.to_string()))
     };
     let configured_toml =
-        to_toml(&certificates::tls_section(Path::new(NODE_TLS_DIR), Path::new(NODE_TLS_DIR)))?;
+        to_toml(&certificates::build_tls_section(Path::new(NODE_TLS_DIR), Path::new(NODE_TLS_DIR)))?;
     let default_toml = to_toml(&TlsSection::default())?;
     let non_default_lines = configured_toml
         .lines()
@@ -375,7 +384,7 @@ fn issue_certificate(
     signing_args: &SigningArgs,
     subject: &CertificateSubject,
     name: &str,
-) -> Result<(PathBuf, PathBuf), Failure> {
+) -> Result<(PathBuf, PathBuf), CommandFailure> {
     let authority = signing_args.ca.open()?;
     let issued_certificates = authority.issue_certificate(subject, signing_args.valid_for, name)?;
     let files = issued_certificates.files.clone();
@@ -386,14 +395,14 @@ fn issue_certificate(
     Ok((certificate, key))
 }
 
-fn issue_principal(
-    args: &PrincipalArgs,
+fn issue_principal_certificate(
+    args: &PrincipalCertificateArgs,
     principal_kind: &str,
     to_subject: fn(String) -> CertificateSubject,
-) -> Outcome {
+) -> CommandOutcome {
     let name = args.name.strip_prefix(&format!("{principal_kind}:")).unwrap_or(&args.name);
     let principal = PrincipalName::new(format!("{principal_kind}:{name}"))
-        .map_err(|error| Failure::bad_input(error.to_string()))?;
+        .map_err(|error| CommandFailure::bad_input(error.to_string()))?;
     let (certificate, key) =
         issue_certificate(&args.signing, &to_subject(name.to_owned()), &format!("{principal_kind}-{name}"))?;
     eprintln!(
@@ -402,10 +411,10 @@ fn issue_principal(
         certificate.display(),
         key.display()
     );
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
-fn revoke(args: &Revoke) -> Outcome {
+fn revoke_certificate(args: &RevokeCertificateArgs) -> CommandOutcome {
     let authority = args.ca.open()?;
     for names in authority.revoke(&args.certificates)? {
         eprintln!("revoked the certificate of {names}, serial number {}", names.serial_text());
@@ -416,17 +425,20 @@ fn revoke(args: &Revoke) -> Outcome {
          seconds. Copy the file to all other nodes",
         crl_path.display()
     );
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
-fn show(args: &Show) -> Outcome {
+fn show_certificates(args: &ShowCertificatesArgs) -> CommandOutcome {
     for file in &args.files {
-        let certificate_names = CertificateNames::from_file(file)?;
+        let certificate_names = CertificateInfo::from_file(file)?;
         let (valid_from_ms, valid_until_ms) =
             (unix_millis(certificate_names.not_before), unix_millis(certificate_names.not_after));
-        let is_revoked = || certificates::is_revoked(file, &certificate_names);
-        let validity_status =
-            if is_revoked() { "revoked" } else { validity_state(&certificate_names, SystemTime::now()) };
+        let is_revoked = || certificates::is_certificate_revoked(file, &certificate_names);
+        let validity_status = if is_revoked() {
+            "revoked"
+        } else {
+            certificate_validity_label(&certificate_names, SystemTime::now())
+        };
         if args.json {
             output::print_json(&serde_json::json!({
                 "file": file,
@@ -449,11 +461,11 @@ fn show(args: &Show) -> Outcome {
             certificate_names.serial_text()
         ))?;
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 /// Returns the validity state of a certificate at `now`.
-fn validity_state(names: &CertificateNames, now: SystemTime) -> &'static str {
+fn certificate_validity_label(names: &CertificateInfo, now: SystemTime) -> &'static str {
     if now < names.not_before {
         "not valid yet"
     } else if now > names.not_after {
@@ -528,7 +540,7 @@ mod tests {
         run_pki("issue user ada@example.com --dir DIR").unwrap();
         run_pki("issue server lb.example.com 10.0.0.9 --dir DIR").unwrap();
         assert!(run_pki("issue service no/name --dir DIR").unwrap_err().contains("invalid principal"));
-        let read_certificate_names = |file: &str| CertificateNames::from_file(&dir.join(file)).unwrap();
+        let read_certificate_names = |file: &str| CertificateInfo::from_file(&dir.join(file)).unwrap();
         assert_eq!(
             read_certificate_names("service-billing.crt").principal().as_deref(),
             Some("service:billing")
@@ -553,7 +565,7 @@ mod tests {
         let (billing, day) = (read_certificate_names("service-billing.crt"), Duration::from_secs(24 * 3600));
         let times_to_check = [billing.not_before - day, billing.not_before + day, billing.not_after + day];
         assert_eq!(
-            times_to_check.map(|time| validity_state(&billing, time)),
+            times_to_check.map(|time| certificate_validity_label(&billing, time)),
             ["not valid yet", "valid", "expired"]
         );
 

@@ -11,7 +11,7 @@ static COLOUR_ENABLED: LazyLock<bool> =
 
 /// Severity of a piece of output, which selects its colour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Tone {
+pub enum Severity {
     /// A healthy state, printed without colour.
     Normal,
     /// A transient or unknown state, printed in yellow.
@@ -20,7 +20,7 @@ pub enum Tone {
     Error,
 }
 
-impl Tone {
+impl Severity {
     /// Colours `text`. Pad the text first, because escape codes would count towards the width.
     pub fn paint(self, text: impl Display) -> String {
         let colour = match self {

@@ -31,7 +31,7 @@ Exit codes:
 
 /// The process exit code of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Exit {
+pub enum CommandExitCode {
     /// The command succeeded.
     Ok = 0,
     /// A check or verification found a problem.
@@ -50,46 +50,46 @@ pub enum Exit {
 
 /// The error of a failed command.
 #[derive(Debug)]
-pub struct Failure {
-    pub exit_code: Exit,
+pub struct CommandFailure {
+    pub exit_code: CommandExitCode,
     /// The problem and how to fix it. Empty if everything has already been printed.
     pub message: String,
 }
 
 /// The result of running a command.
-pub type Outcome = Result<Exit, Failure>;
+pub type CommandOutcome = Result<CommandExitCode, CommandFailure>;
 
-impl Failure {
+impl CommandFailure {
     /// Creates a failure for a usage error or invalid input.
     pub fn bad_input(message: impl Into<String>) -> Self {
-        Self { exit_code: Exit::BadInput, message: message.into() }
+        Self { exit_code: CommandExitCode::BadInput, message: message.into() }
     }
 }
 
 /// Advice appended to authentication and TLS verification errors. Set before the first request.
-static AUTH_ADVICE: OnceLock<String> = OnceLock::new();
+static AUTH_ERROR_ADVICE: OnceLock<String> = OnceLock::new();
 
 /// Sets the advice appended to errors caused by a missing API key, certificate or CA.
-pub fn set_auth_advice(advice: String) {
+pub fn set_auth_error_advice(advice: String) {
     // Ignore later calls, because all clients of a command use the same credentials.
-    let _ = AUTH_ADVICE.set(advice);
+    let _ = AUTH_ERROR_ADVICE.set(advice);
 }
 
-impl From<SdkError> for Failure {
+impl From<SdkError> for CommandFailure {
     fn from(error: SdkError) -> Self {
         Self {
             exit_code: client_exit_code(&error),
-            message: error_message(&error, Some(&error), AUTH_ADVICE.get()),
+            message: error_message(&error, Some(&error), AUTH_ERROR_ADVICE.get()),
         }
     }
 }
 
-impl From<PublishError> for Failure {
+impl From<PublishError> for CommandFailure {
     fn from(error: PublishError) -> Self {
         let client_error = if let PublishError::Client(error) = &error { Some(error) } else { None };
         Self {
             exit_code: publish_exit_code(&error),
-            message: error_message(&error, client_error, AUTH_ADVICE.get()),
+            message: error_message(&error, client_error, AUTH_ERROR_ADVICE.get()),
         }
     }
 }
@@ -117,27 +117,27 @@ fn error_message(
     full_message
 }
 
-impl From<ConsumeError> for Failure {
+impl From<ConsumeError> for CommandFailure {
     fn from(error: ConsumeError) -> Self {
         let exit_code = match &error {
             ConsumeError::Client(error) => client_exit_code(error),
-            ConsumeError::OtherStream { .. } => Exit::BadInput,
-            ConsumeError::Hole { .. } | ConsumeError::Damaged { .. } => Exit::CheckFailed,
-            ConsumeError::Protocol(_) => Exit::Rejected,
+            ConsumeError::OtherStream { .. } => CommandExitCode::BadInput,
+            ConsumeError::Hole { .. } | ConsumeError::Damaged { .. } => CommandExitCode::CheckFailed,
+            ConsumeError::Protocol(_) => CommandExitCode::Rejected,
         };
         let client_error = if let ConsumeError::Client(error) = &error { Some(error) } else { None };
-        Self { exit_code, message: error_message(&error, client_error, AUTH_ADVICE.get()) }
+        Self { exit_code, message: error_message(&error, client_error, AUTH_ERROR_ADVICE.get()) }
     }
 }
 
-impl From<TlsError> for Failure {
+impl From<TlsError> for CommandFailure {
     fn from(error: TlsError) -> Self {
         Self::bad_input(error.to_string())
     }
 }
 
 /// Rephrases settings errors to name command-line options instead of the fields of `Settings`.
-impl From<SettingsError> for Failure {
+impl From<SettingsError> for CommandFailure {
     fn from(error: SettingsError) -> Self {
         Self::bad_input(match error {
             SettingsError::Client(error) => return error.into(),
@@ -167,23 +167,23 @@ impl From<SettingsError> for Failure {
     }
 }
 
-impl From<GroupError> for Failure {
+impl From<GroupError> for CommandFailure {
     fn from(error: GroupError) -> Self {
         match error {
             GroupError::Client(error) => error.into(),
             GroupError::Consume(error) => error.into(),
-            error => Self { exit_code: Exit::Rejected, message: error.to_string() },
+            error => Self { exit_code: CommandExitCode::Rejected, message: error.to_string() },
         }
     }
 }
 
 /// Returns the exit code for an SDK error.
-pub fn client_exit_code(error: &SdkError) -> Exit {
+pub fn client_exit_code(error: &SdkError) -> CommandExitCode {
     match error {
-        SdkError::NoEndpoints | SdkError::Endpoint { .. } | SdkError::Name(_) => Exit::BadInput,
-        SdkError::Refused(error) if is_bad_input(error.reason) => Exit::BadInput,
-        SdkError::Refused(_) | SdkError::Foreign { .. } | SdkError::Protocol(_) => Exit::Rejected,
-        SdkError::Unreachable { .. } => Exit::Unreachable,
+        SdkError::NoEndpoints | SdkError::Endpoint { .. } | SdkError::Name(_) => CommandExitCode::BadInput,
+        SdkError::Refused(error) if is_bad_input(error.reason) => CommandExitCode::BadInput,
+        SdkError::Refused(_) | SdkError::Foreign { .. } | SdkError::Protocol(_) => CommandExitCode::Rejected,
+        SdkError::Unreachable { .. } => CommandExitCode::Unreachable,
     }
 }
 
@@ -200,23 +200,23 @@ fn is_bad_input(reason: Reason) -> bool {
     )
 }
 
-fn publish_exit_code(error: &PublishError) -> Exit {
+fn publish_exit_code(error: &PublishError) -> CommandExitCode {
     match error {
         PublishError::Client(error) => client_exit_code(error),
-        PublishError::Event(_) | PublishError::NoSuchPartition { .. } => Exit::BadInput,
+        PublishError::Event(_) | PublishError::NoSuchPartition { .. } => CommandExitCode::BadInput,
         PublishError::Abandoned { earlier, .. } => publish_exit_code(earlier),
-        PublishError::Stalled { .. } => Exit::Unreachable,
+        PublishError::Stalled { .. } => CommandExitCode::Unreachable,
         PublishError::ProducerExpired { .. }
         | PublishError::ProducerFenced { .. }
         | PublishError::OutOfSequence { .. }
         | PublishError::Refused { .. }
         | PublishError::Protocol(_)
-        | PublishError::Closed => Exit::Rejected,
+        | PublishError::Closed => CommandExitCode::Rejected,
     }
 }
 
 /// Prints the error, if any, and exits the process.
-pub fn exit_with_outcome(outcome: Outcome) -> ! {
+pub fn exit_with_outcome(outcome: CommandOutcome) -> ! {
     let exit = match outcome {
         Ok(exit) => exit,
         Err(failure) => {
@@ -226,7 +226,7 @@ pub fn exit_with_outcome(outcome: Outcome) -> ! {
             failure.exit_code
         }
     };
-    if exit == Exit::Terminated {
+    if exit == CommandExitCode::Terminated {
         exit_by_sigterm();
     }
     // Flush first, because `exit_immediately` would lose a buffered incomplete line.
@@ -236,7 +236,7 @@ pub fn exit_with_outcome(outcome: Outcome) -> ! {
 
 /// Exits without running exit handlers, because RocksDB's destructors abort if other threads still use the database.
 #[allow(unsafe_code, reason = "the standard library has no exit without destructors")]
-pub fn exit_immediately(exit: Exit) -> ! {
+pub fn exit_immediately(exit: CommandExitCode) -> ! {
     // SAFETY: `_exit` takes only an integer and never returns, so no process state is used afterwards.
     unsafe { nix::libc::_exit(exit as i32) }
 }
@@ -264,12 +264,15 @@ mod tests {
         let rejection = SdkError::Refused(ApiError::new(Reason::StreamNotFound, "no stream of that name"));
         let unreachable_error =
             SdkError::Unreachable { endpoints: "a".into(), waited: Duration::ZERO, last: "b".into() };
-        assert_eq!(Failure::from(rejection.clone()).exit_code, Exit::Rejected);
+        assert_eq!(CommandFailure::from(rejection.clone()).exit_code, CommandExitCode::Rejected);
         let limit_error = SdkError::Refused(ApiError::new(Reason::BadPartitionCount, "at most 1024"));
-        assert_eq!(Failure::from(limit_error).exit_code, Exit::BadInput);
-        assert_eq!(Failure::from(unreachable_error).exit_code, Exit::Unreachable);
-        assert_eq!(Failure::from(SdkError::NoEndpoints).exit_code, Exit::BadInput);
-        assert_eq!(Failure::from(PublishError::Client(rejection.clone())).exit_code, Exit::Rejected);
+        assert_eq!(CommandFailure::from(limit_error).exit_code, CommandExitCode::BadInput);
+        assert_eq!(CommandFailure::from(unreachable_error).exit_code, CommandExitCode::Unreachable);
+        assert_eq!(CommandFailure::from(SdkError::NoEndpoints).exit_code, CommandExitCode::BadInput);
+        assert_eq!(
+            CommandFailure::from(PublishError::Client(rejection.clone())).exit_code,
+            CommandExitCode::Rejected
+        );
         let abandoned_error = PublishError::Abandoned {
             earlier: std::sync::Arc::new(PublishError::Stalled {
                 waited: Duration::ZERO,
@@ -280,16 +283,16 @@ mod tests {
             }),
             stored: Stored::Unknown,
         };
-        assert_eq!(Failure::from(abandoned_error).exit_code, Exit::Unreachable);
+        assert_eq!(CommandFailure::from(abandoned_error).exit_code, CommandExitCode::Unreachable);
     }
 
     #[test]
     fn includes_request_id_in_message() {
         let rejection = ApiError::new(Reason::PermissionDenied, "no").with("request_id", "7f");
         for failure in [
-            Failure::from(SdkError::Refused(rejection.clone())),
-            Failure::from(PublishError::Client(SdkError::Refused(rejection.clone()))),
-            Failure::from(ConsumeError::Client(SdkError::Refused(rejection))),
+            CommandFailure::from(SdkError::Refused(rejection.clone())),
+            CommandFailure::from(PublishError::Client(SdkError::Refused(rejection.clone()))),
+            CommandFailure::from(ConsumeError::Client(SdkError::Refused(rejection))),
         ] {
             assert_eq!(failure.message, "PERMISSION_DENIED: no\nrequest id: 7f");
         }
@@ -311,7 +314,13 @@ mod tests {
 
     #[test]
     fn server_help_lists_its_exit_codes() {
-        for exit in [Exit::Ok, Exit::BadInput, Exit::Rejected, Exit::Unreachable, Exit::Interrupted] {
+        for exit in [
+            CommandExitCode::Ok,
+            CommandExitCode::BadInput,
+            CommandExitCode::Rejected,
+            CommandExitCode::Unreachable,
+            CommandExitCode::Interrupted,
+        ] {
             assert!(SERVER_EXIT_CODES_HELP.contains(&format!("\n  {:<3}  ", exit as u8)), "{exit:?}");
         }
     }
@@ -319,13 +328,13 @@ mod tests {
     #[test]
     fn help_lists_every_exit_code() {
         for exit in [
-            Exit::Ok,
-            Exit::CheckFailed,
-            Exit::BadInput,
-            Exit::Rejected,
-            Exit::Unreachable,
-            Exit::Interrupted,
-            Exit::Terminated,
+            CommandExitCode::Ok,
+            CommandExitCode::CheckFailed,
+            CommandExitCode::BadInput,
+            CommandExitCode::Rejected,
+            CommandExitCode::Unreachable,
+            CommandExitCode::Interrupted,
+            CommandExitCode::Terminated,
         ] {
             assert!(EXIT_CODES_HELP.contains(&format!("\n  {:<3}  ", exit as u8)), "{exit:?}");
         }
@@ -333,7 +342,7 @@ mod tests {
 
     #[test]
     fn settings_errors_name_the_options() {
-        let message = |error: SettingsError| Failure::from(error).message;
+        let message = |error: SettingsError| CommandFailure::from(error).message;
         assert!(message(SettingsError::PlaintextEndpoint("http://a:1".into())).ends_with("use https://a:1"));
         assert!(message(SettingsError::RegionWithEndpoints).starts_with("--region"));
         assert!(message(SettingsError::ConflictingVariables("A", "B")).ends_with("or --context"));

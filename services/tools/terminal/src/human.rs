@@ -18,12 +18,12 @@ pub fn format_count(number: u64) -> String {
 }
 
 /// Formats an event count, such as `1 event`.
-pub fn events(number: u64) -> String {
-    pluralise(number, "event")
+pub fn format_event_count(number: u64) -> String {
+    format_count_with_noun(number, "event")
 }
 
 /// Formats a count with a noun in singular or plural, such as `2 lanes`.
-pub fn pluralise(number: u64, noun: &str) -> String {
+pub fn format_count_with_noun(number: u64, noun: &str) -> String {
     format!("{} {noun}{}", format_count(number), if number == 1 { "" } else { "s" })
 }
 
@@ -39,14 +39,14 @@ pub fn join_with_or(words: impl IntoIterator<Item = &'static str>) -> String {
 }
 
 /// Formats a size in binary units, such as `1.5 KiB`.
-pub fn bytes(bytes: u64) -> String {
-    const MS_PER_UNIT: [&str; 5] = ["KiB", "MiB", "GiB", "TiB", "PiB"];
+pub fn format_bytes(bytes: u64) -> String {
+    const BYTE_UNITS: [&str; 5] = ["KiB", "MiB", "GiB", "TiB", "PiB"];
     if bytes < 1024 {
         return format!("{bytes} B");
     }
     let mut scaled_size = bytes as f64 / 1024.0;
-    let mut unit = MS_PER_UNIT[0];
-    for larger_unit in &MS_PER_UNIT[1..] {
+    let mut unit = BYTE_UNITS[0];
+    for larger_unit in &BYTE_UNITS[1..] {
         if scaled_size < 1024.0 {
             break;
         }
@@ -68,7 +68,7 @@ pub fn format_duration(time: Duration) -> String {
 }
 
 /// Formats a duration as [`parse_duration`] accepts it, in the largest exact unit: `7d`, `36h`, `90m`.
-pub fn exact_time(time: Duration) -> String {
+pub fn format_exact_duration(time: Duration) -> String {
     const MS_PER_UNIT: [(u128, &str); 4] = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1000, "s")];
     let duration_ms = time.as_millis();
     let (unit_ms, unit) = MS_PER_UNIT
@@ -91,7 +91,7 @@ pub fn format_approx_duration(time: Duration) -> String {
 }
 
 /// Formats a number in about six characters: `9,999`, `238k`, `1.2M`.
-pub fn short_count(number: u64) -> String {
+pub fn format_short_count(number: u64) -> String {
     match number {
         0..10_000 => format_count(number),
         10_000..1_000_000 => format!("{}k", number / 1_000),
@@ -105,7 +105,7 @@ pub fn short_count(number: u64) -> String {
 /// # Errors
 /// Returns a message that describes the accepted forms.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    let (number, unit) = split_unit(text);
+    let (number, unit) = split_number_and_unit(text);
     let unit_secs = match unit {
         "ms" => 0.001,
         "s" => 1.0,
@@ -148,12 +148,12 @@ pub fn escape_control_chars(text: &str) -> String {
 }
 
 /// Like `escape_control_chars`, but keeps line breaks and tabs.
-pub fn escape_lines(text: &str) -> String {
+pub fn escape_multiline_text(text: &str) -> String {
     let escape_line = |line: &str| line.split('\t').map(escape_control_chars).collect::<Vec<_>>().join("\t");
     text.replace("\r\n", "\n").split('\n').map(escape_line).collect::<Vec<_>>().join("\n")
 }
 
-fn split_unit(text: &str) -> (&str, &str) {
+fn split_number_and_unit(text: &str) -> (&str, &str) {
     let text = text.trim();
     let unit_start = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
     let (number, unit) = text.split_at(unit_start);
@@ -170,7 +170,10 @@ mod tests {
             [format_count(0), format_count(999), format_count(1000), format_count(336_776)],
             ["0", "999", "1,000", "336,776"]
         );
-        assert_eq!([bytes(5), bytes(1536), bytes(83 << 20)], ["5 B", "1.5 KiB", "83.0 MiB"]);
+        assert_eq!(
+            [format_bytes(5), format_bytes(1536), format_bytes(83 << 20)],
+            ["5 B", "1.5 KiB", "83.0 MiB"]
+        );
         assert_eq!(format_duration(Duration::from_micros(250)), "250 µs");
         assert_eq!(format_duration(Duration::from_millis(12)), "12.0 ms");
         assert_eq!(format_duration(Duration::from_secs(150)), "2 min 30 s");
@@ -185,19 +188,19 @@ mod tests {
         let format_approx = |seconds: f64| format_approx_duration(Duration::from_secs_f64(seconds));
         let formatted = [0.25, 9.9, 119.0, 120.0, 7_199.0, 7_200.0, 90_000.0, 1e7].map(format_approx);
         assert_eq!(formatted, ["0.2 s", "9.9 s", "119 s", "2 min", "119 min", "2 h", "25 h", "115 d"]);
-        let formatted = [7, 9_999, 10_000, 999_999, 1_250_000, 100_000_000].map(short_count);
+        let formatted = [7, 9_999, 10_000, 999_999, 1_250_000, 100_000_000].map(format_short_count);
         assert_eq!(formatted, ["7", "9,999", "10k", "999k", "1.2M", "100M"]);
     }
 
     #[test]
     fn escape_lines_keeps_newlines_and_tabs() {
-        assert_eq!(escape_lines("a\t\"é\"\r\nb\r\u{1b}[2J\n"), "a\t\"é\"\nb\\r\\u{1b}[2J\n");
+        assert_eq!(escape_multiline_text("a\t\"é\"\r\nb\r\u{1b}[2J\n"), "a\t\"é\"\nb\\r\\u{1b}[2J\n");
     }
 
     #[test]
     fn exact_time_round_trips() {
         for text in ["7d", "36h", "90m", "61s", "1500ms", "0ms"] {
-            assert_eq!(exact_time(parse_duration(text).unwrap()), text);
+            assert_eq!(format_exact_duration(parse_duration(text).unwrap()), text);
         }
     }
 

@@ -9,7 +9,7 @@ use nix::fcntl::{SpliceFFlags, tee};
 use nix::poll::{PollFd, PollFlags, poll};
 use nix::sys::socket::{MsgFlags, recv};
 
-use crate::exit::Failure;
+use crate::exit::CommandFailure;
 use crate::human;
 
 /// How long to wait for a piped answer on stdin. It is short because a script that pipes in an answer has it ready
@@ -22,29 +22,31 @@ pub fn is_interactive() -> bool {
 }
 
 /// Prompts the user, and fails unless the answer is yes.
-pub fn confirm(question: &str) -> Result<(), Failure> {
+pub fn confirm(question: &str) -> Result<(), CommandFailure> {
     eprint!("{question} [y/N] ");
     let mut answer = String::new();
     let read_result = stdin().read_line(&mut answer);
     match read_result {
         Ok(_) if is_yes(&answer) => Ok(()),
-        _ => Err(Failure::bad_input("cancelled because you did not answer \"yes\"; nothing was changed")),
+        _ => Err(CommandFailure::bad_input(
+            "cancelled because you did not answer \"yes\"; nothing was changed",
+        )),
     }
 }
 
 /// Unless `assume_yes` is set, prompts a user at the terminal, or checks that a script has not piped in "no".
-pub fn confirm_unless(assume_yes: bool, question: &str) -> Result<(), Failure> {
+pub fn confirm_unless_assume_yes(assume_yes: bool, question: &str) -> Result<(), CommandFailure> {
     match assume_yes {
         true => Ok(()),
         false if is_interactive() => confirm(&human::escape_control_chars(question)),
-        false => abort_on_piped_no(),
+        false => abort_if_stdin_says_no(),
     }
 }
 
 /// Fails if "no" was piped to a non-interactive command.
-pub fn abort_on_piped_no() -> Result<(), Failure> {
+pub fn abort_if_stdin_says_no() -> Result<(), CommandFailure> {
     match peek_stdin() {
-        Ok(answer) if is_negative_answer(&answer) => Err(Failure::bad_input(
+        Ok(answer) if is_negative_answer(&answer) => Err(CommandFailure::bad_input(
             "cancelled because standard input contains the answer \"no\"; nothing was changed. Use --yes \
              to ignore standard input",
         )),
@@ -62,11 +64,11 @@ fn peek_stdin() -> io::Result<Vec<u8>> {
     let peeked_len = if file_type.is_file() {
         let position = file.stream_position()?;
         file.read_at(&mut prefix, position)?
-    } else if file_type.is_fifo() && wait_readable(&file)? {
+    } else if file_type.is_fifo() && wait_until_readable(&file)? {
         let (mut pipe_reader, pipe_writer) = io::pipe()?;
         let copied_len = tee(&file, &pipe_writer, prefix.len(), SpliceFFlags::SPLICE_F_NONBLOCK)?;
         pipe_reader.read(&mut prefix[..copied_len])?
-    } else if file_type.is_socket() && wait_readable(&file)? {
+    } else if file_type.is_socket() && wait_until_readable(&file)? {
         recv(file.as_raw_fd(), &mut prefix, MsgFlags::MSG_PEEK | MsgFlags::MSG_DONTWAIT)?
     } else {
         0
@@ -74,7 +76,7 @@ fn peek_stdin() -> io::Result<Vec<u8>> {
     Ok(prefix[..peeked_len].to_vec())
 }
 
-fn wait_readable(file: &File) -> io::Result<bool> {
+fn wait_until_readable(file: &File) -> io::Result<bool> {
     let mut fds = [PollFd::new(file.as_fd(), PollFlags::POLLIN)];
     poll(&mut fds, PIPED_INPUT_TIMEOUT_MS)?;
     Ok(fds[0].revents().is_some_and(|events| events.contains(PollFlags::POLLIN)))

@@ -48,7 +48,11 @@ impl ReadProgress {
     /// Shows that `completed_units` of `total_units` are done, and the read rate from `bytes_read`.
     pub fn set_progress(&self, completed_units: u64, total_units: u64, bytes_read: u64) {
         let bytes_per_sec = bytes_read as f64 / self.started_at.elapsed().as_secs_f64().max(0.001);
-        let message = format!("{} read, {}/s", human::bytes(bytes_read), human::bytes(bytes_per_sec as u64));
+        let message = format!(
+            "{} read, {}/s",
+            human::format_bytes(bytes_read),
+            human::format_bytes(bytes_per_sec as u64)
+        );
         if let Some(bar) = &self.bar {
             bar.set_length(total_units);
             bar.set_position(completed_units.min(total_units));

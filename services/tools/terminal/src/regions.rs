@@ -8,15 +8,15 @@ use meridian_sdk::v1::stream_region::State;
 use meridian_sdk::v1::{RegionState, StreamRegion};
 use meridian_sdk::{Admin, SdkError};
 
-use crate::exit::{Exit, Failure};
+use crate::exit::{CommandExitCode, CommandFailure};
 use crate::prompt;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const ERASURE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The state of each region, by name. Empty if there is no restriction.
 pub type RegionStates = BTreeMap<String, &'static str>;
 
-pub fn states(regions: &[StreamRegion]) -> RegionStates {
+pub fn region_states(regions: &[StreamRegion]) -> RegionStates {
     let state_name = |row: &StreamRegion| match row.state() {
         State::Active => "active",
         State::Draining => "draining",
@@ -29,7 +29,7 @@ pub fn states(regions: &[StreamRegion]) -> RegionStates {
 }
 
 /// Formats regions such as `eu, uk (being removed: erasing)`.
-pub fn describe(states: &RegionStates) -> String {
+pub fn describe_region_states(states: &RegionStates) -> String {
     let describe_region = |(name, state): (&String, &&str)| match *state {
         "active" => name.clone(),
         state @ ("draining" | "erasing") => format!("{name} (being removed: {state})"),
@@ -42,7 +42,7 @@ pub fn describe(states: &RegionStates) -> String {
 
 /// Notes that `--region` did not restrict a new stream or tenant, because the option is easily mistaken for
 /// `--regions`. Prints nothing if the cluster has only one region.
-pub async fn note_unrestricted(admin: &Admin, kind: &str, name: &str) {
+pub async fn print_stored_in_all_regions_note(admin: &Admin, kind: &str, name: &str) {
     let Ok(topology) = admin.topology().await else { return };
     let states = topology.regions.iter().map(|row| row.state());
     if states.filter(|state| !matches!(state, RegionState::Removed | RegionState::Witness)).count() > 1 {
@@ -66,26 +66,26 @@ pub async fn warn_if_no_witness(admin: &Admin) {
 }
 
 /// Asks for confirmation if a change from `current` to `requested` makes any region erase its copy of `subject`.
-pub fn confirm_removal(
+pub fn confirm_region_removal(
     subject: &str,
     current: &[StreamRegion],
     requested: &[String],
     assume_yes: bool,
-) -> Result<(), Failure> {
+) -> Result<(), CommandFailure> {
     let mut removed = active_regions(current);
     removed.retain(|region| !requested.contains(region));
     if assume_yes || requested.is_empty() || (removed.is_empty() && !current.is_empty()) {
         return Ok(());
     }
     if !prompt::is_interactive() {
-        return prompt::abort_on_piped_no();
+        return prompt::abort_if_stdin_says_no();
     }
     let removed = if removed.is_empty() { "all other regions".to_owned() } else { removed.join(", ") };
     prompt::confirm(&format!("erase {subject} in {removed}? A removed region cannot be added again."))
 }
 
 /// Returns the cause and the remedy if a region cannot finish erasing its copy.
-pub fn blocked_erasure(regions: &[StreamRegion]) -> Option<String> {
+pub fn blocked_erasure_message(regions: &[StreamRegion]) -> Option<String> {
     let (region, node) = regions.iter().find_map(|row| Some((&row.name, row.corrupt_nodes.first()?)))?;
     Some(format!(
         "region {region} cannot erase its copy: node {node} has a corrupt volume file that may hold events. Replace \
@@ -95,26 +95,26 @@ pub fn blocked_erasure(regions: &[StreamRegion]) -> Option<String> {
 
 /// Polls `current_regions` until every removed region has erased its copy, and reports the progress. Fails if that needs
 /// an operator.
-pub async fn wait_until_erased<F>(current_regions: impl Fn() -> F) -> Result<(), Failure>
+pub async fn wait_until_copies_erased<F>(current_regions: impl Fn() -> F) -> Result<(), CommandFailure>
 where
     F: Future<Output = Result<Vec<StreamRegion>, SdkError>>,
 {
     let mut reported = RegionStates::new();
     loop {
         let mut regions = current_regions().await?;
-        if let Some(message) = blocked_erasure(&regions) {
-            return Err(Failure { exit_code: Exit::CheckFailed, message });
+        if let Some(message) = blocked_erasure_message(&regions) {
+            return Err(CommandFailure { exit_code: CommandExitCode::CheckFailed, message });
         }
         regions.retain(|row| matches!(row.state(), State::Draining | State::Erasing));
-        let pending = states(&regions);
+        let pending = region_states(&regions);
         if pending.is_empty() {
             return Ok(());
         }
         if pending != reported {
-            eprintln!("waiting for {}", describe(&pending));
+            eprintln!("waiting for {}", describe_region_states(&pending));
             reported = pending;
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(ERASURE_POLL_INTERVAL).await;
     }
 }
 
@@ -126,16 +126,19 @@ mod tests {
     fn describes_leaving_regions_as_removed() {
         let rows = [("eu", "active"), ("sa", "draining"), ("uk", "erased")];
         let states = RegionStates::from(rows.map(|(name, state)| (name.to_owned(), state)));
-        assert_eq!(describe(&states), "eu, sa (being removed: draining), uk (removed: erased)");
+        assert_eq!(describe_region_states(&states), "eu, sa (being removed: draining), uk (removed: erased)");
     }
 
     #[test]
     fn names_the_node_that_blocks_an_erasure() {
         let erasing =
             |corrupt_nodes| [StreamRegion { name: "uk".into(), state: State::Erasing.into(), corrupt_nodes }];
-        assert_eq!(blocked_erasure(&erasing(vec![])), None);
+        assert_eq!(blocked_erasure_message(&erasing(vec![])), None);
         let blocked = erasing(vec![7]);
-        assert_eq!(describe(&states(&blocked)), "uk (being removed: blocked by a corrupt disk)");
-        assert!(blocked_erasure(&blocked).unwrap().contains("`meridian node add --replaces 7`"));
+        assert_eq!(
+            describe_region_states(&region_states(&blocked)),
+            "uk (being removed: blocked by a corrupt disk)"
+        );
+        assert!(blocked_erasure_message(&blocked).unwrap().contains("`meridian node add --replaces 7`"));
     }
 }

@@ -7,7 +7,7 @@ use meridian_sdk::{Admin, ConsumeError, GroupError, PublishError, Reason, SdkErr
 
 pub use meridian_types::did_you_mean as among;
 
-use crate::exit::Failure;
+use crate::exit::CommandFailure;
 
 /// The minimum similarity, from 0 to 1, at which a name counts as a typo of a keyword. It allows about one wrong letter
 /// in seven.
@@ -16,7 +16,7 @@ const MIN_TYPO_SIMILARITY: f64 = 0.8;
 pub const SUGGESTION_LOOKUP_TIMEOUT: Duration = Duration::from_millis(900);
 
 /// An error that may carry a node's rejection reason.
-pub trait HasReason: Into<Failure> {
+pub trait HasReason: Into<CommandFailure> {
     /// Returns the reason if a node rejected the request.
     fn reason(&self) -> Option<Reason>;
 }
@@ -65,16 +65,16 @@ pub fn is_typo(word: &str, intended: &str) -> bool {
 }
 
 /// Builds the error for a region that does not exist.
-pub fn unknown_region_error(name: &str, regions: &[&str]) -> Failure {
+pub fn unknown_region_error(name: &str, regions: &[&str]) -> CommandFailure {
     meridian_sdk::settings::cluster_file::unknown_region_error(name, regions).into()
 }
 
-/// Converts a stream request's error into a `Failure` that suggests similar names if the stream does not exist.
+/// Converts a stream request's error into a `CommandFailure` that suggests similar names if the stream does not exist.
 pub async fn with_stream_suggestions<T>(
     admin: &Admin,
     name: &str,
     result: Result<T, impl HasReason>,
-) -> Result<T, Failure> {
+) -> Result<T, CommandFailure> {
     match result {
         Ok(result) => Ok(result),
         Err(error) => Err(failure_with_stream_suggestions(admin, name, error).await),
@@ -82,9 +82,13 @@ pub async fn with_stream_suggestions<T>(
 }
 
 /// Converts an error about a stream, and suggests similar names if the stream does not exist.
-pub async fn failure_with_stream_suggestions(admin: &Admin, name: &str, error: impl HasReason) -> Failure {
+pub async fn failure_with_stream_suggestions(
+    admin: &Admin,
+    name: &str,
+    error: impl HasReason,
+) -> CommandFailure {
     let is_missing = error.reason() == Some(Reason::StreamNotFound);
-    let mut failure: Failure = error.into();
+    let mut failure: CommandFailure = error.into();
     if is_missing
         && let Ok(Ok(streams)) = tokio::time::timeout(SUGGESTION_LOOKUP_TIMEOUT, admin.list_streams()).await
     {
@@ -94,20 +98,20 @@ pub async fn failure_with_stream_suggestions(admin: &Admin, name: &str, error: i
     failure
 }
 
-/// Converts the error of a request about a consumer group into a `Failure`. If the group or stream was not found, the
+/// Converts the error of a request about a consumer group into a `CommandFailure`. If the group or stream was not found, the
 /// failure suggests similar names.
 pub async fn with_group_suggestions<T>(
     admin: &Admin,
     stream: &str,
     name: &str,
     result: Result<T, SdkError>,
-) -> Result<T, Failure> {
+) -> Result<T, CommandFailure> {
     let error = match result {
         Ok(result) => return Ok(result),
         Err(error) if error.reason() == Some(Reason::GroupNotFound) => error,
         Err(error) => return Err(failure_with_stream_suggestions(admin, stream, error).await),
     };
-    let mut failure = Failure::from(error);
+    let mut failure = CommandFailure::from(error);
     if let Ok(Ok(groups)) =
         tokio::time::timeout(SUGGESTION_LOOKUP_TIMEOUT, admin.list_groups(Some(stream))).await
     {
@@ -119,11 +123,11 @@ pub async fn with_group_suggestions<T>(
 
 /// Converts the result of a request about a grant or an API key, and suggests similar names for an unknown service
 /// account or tenant.
-pub async fn suggest_for_grant<T>(
+pub async fn with_grant_suggestions<T>(
     admin: &Admin,
     grant: &Grant,
     result: Result<T, SdkError>,
-) -> Result<T, Failure> {
+) -> Result<T, CommandFailure> {
     let error = match result {
         Ok(result) => return Ok(result),
         Err(error) => error,
@@ -143,7 +147,7 @@ pub async fn suggest_for_grant<T>(
         })
     };
     let candidates = tokio::time::timeout(SUGGESTION_LOOKUP_TIMEOUT, candidates).await.ok().flatten();
-    let mut failure = Failure::from(error);
+    let mut failure = CommandFailure::from(error);
     if let Some((name, candidates)) =
         candidates.filter(|(name, candidates)| !candidates.iter().any(|candidates| candidates == name))
     {
@@ -153,7 +157,7 @@ pub async fn suggest_for_grant<T>(
 }
 
 /// Adds the candidates that resemble `name` to the failure's message.
-pub fn add_suggestions(failure: &mut Failure, name: &str, candidates: &[String]) {
+pub fn add_suggestions(failure: &mut CommandFailure, name: &str, candidates: &[String]) {
     // Insert the suggestion at the end of the message's first line, because the request ID follows on its own line.
     let line_end = failure.message.find('\n').unwrap_or(failure.message.len());
     failure.message.insert_str(line_end, &among(name, candidates.iter().map(String::as_str)));

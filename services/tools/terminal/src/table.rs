@@ -1,7 +1,7 @@
 //! Formats text tables whose columns fit their contents. Cells may contain untrusted text and are escaped.
 
 use crate::human;
-use crate::output::Page;
+use crate::output::TextPage;
 
 /// A column's heading and alignment.
 #[derive(Clone, Copy)]
@@ -13,7 +13,11 @@ pub enum Column<'a> {
 }
 
 /// Appends a table to a page. An empty cell is shown as `-`, so that scripts can count columns.
-pub fn append_table(page: &mut Page, columns: &[Column<'_>], rows: impl IntoIterator<Item = Vec<String>>) {
+pub fn append_table(
+    page: &mut TextPage,
+    columns: &[Column<'_>],
+    rows: impl IntoIterator<Item = Vec<String>>,
+) {
     let format_cell =
         |cell: &str| if cell.is_empty() { "-".to_owned() } else { human::escape_control_chars(cell) };
     let header =
@@ -31,13 +35,13 @@ pub fn append_table(page: &mut Page, columns: &[Column<'_>], rows: impl IntoIter
                 Column::Number(_) => format!("{padding}{cell}"),
             }
         });
-        page.print_line(cells.collect::<Vec<_>>().join("  ").trim_end());
+        page.append_line(cells.collect::<Vec<_>>().join("  ").trim_end());
     }
 }
 
 /// Returns a page that contains only the table.
-pub fn table_page(columns: &[Column<'_>], rows: impl IntoIterator<Item = Vec<String>>) -> Page {
-    let mut page = Page::default();
+pub fn table_page(columns: &[Column<'_>], rows: impl IntoIterator<Item = Vec<String>>) -> TextPage {
+    let mut page = TextPage::default();
     append_table(&mut page, columns, rows);
     page
 }
@@ -58,6 +62,6 @@ mod tests {
 größer          1.50  -
 a\u{1b}[2J\n  100.00  x
 ";
-        assert_eq!(page.print_text(), expected_output);
+        assert_eq!(page.as_str(), expected_output);
     }
 }

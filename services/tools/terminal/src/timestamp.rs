@@ -14,7 +14,7 @@ const ACCEPTED_TIME_FORMATS: &str =
 ///
 /// # Errors
 /// Returns a message that describes the accepted forms.
-pub fn parse(text: &str, now: jiff::Timestamp) -> Result<Timestamp, String> {
+pub fn parse_timestamp(text: &str, now: jiff::Timestamp) -> Result<Timestamp, String> {
     let text = text.trim();
     if text.eq_ignore_ascii_case("now") {
         return to_timestamp(text, now);
@@ -80,20 +80,22 @@ fn to_timestamp(text: &str, time: jiff::Timestamp) -> Result<Timestamp, String> 
 /// Parses Unix seconds, milliseconds, microseconds or nanoseconds, distinguished by magnitude. Each unit covers the
 /// years 1973 to 5138. Seconds may have a fraction.
 fn parse_unix_timestamp(text: &str) -> Option<Timestamp> {
-    const UNIX_SECONDS_LIMIT: u64 = 100_000_000_000;
-    const UNIX_MILLIS_LIMIT: u64 = UNIX_SECONDS_LIMIT * 1000;
-    const UNIX_MICROS_LIMIT: u64 = UNIX_MILLIS_LIMIT * 1000;
+    const MIN_TIMESTAMP_READ_AS_MILLIS: u64 = 100_000_000_000;
+    const MIN_TIMESTAMP_READ_AS_MICROS: u64 = MIN_TIMESTAMP_READ_AS_MILLIS * 1000;
+    const MIN_TIMESTAMP_READ_AS_NANOS: u64 = MIN_TIMESTAMP_READ_AS_MICROS * 1000;
     let (integer_part, fraction) = text.split_once('.').unwrap_or((text, "0"));
     let integer_part: u64 = integer_part.parse().ok()?;
     if !fraction.bytes().all(|byte| byte.is_ascii_digit())
-        || (text.contains('.') && integer_part >= UNIX_SECONDS_LIMIT)
+        || (text.contains('.') && integer_part >= MIN_TIMESTAMP_READ_AS_MILLIS)
     {
         return None;
     }
     let unix_ms = match integer_part {
-        ..UNIX_SECONDS_LIMIT => integer_part * 1000 + format!("{fraction:0<3}")[..3].parse::<u64>().ok()?,
-        UNIX_SECONDS_LIMIT..UNIX_MILLIS_LIMIT => integer_part,
-        UNIX_MILLIS_LIMIT..UNIX_MICROS_LIMIT => integer_part / 1000,
+        ..MIN_TIMESTAMP_READ_AS_MILLIS => {
+            integer_part * 1000 + format!("{fraction:0<3}")[..3].parse::<u64>().ok()?
+        }
+        MIN_TIMESTAMP_READ_AS_MILLIS..MIN_TIMESTAMP_READ_AS_MICROS => integer_part,
+        MIN_TIMESTAMP_READ_AS_MICROS..MIN_TIMESTAMP_READ_AS_NANOS => integer_part / 1000,
         _ => integer_part / 1_000_000,
     };
     Some(Timestamp(unix_ms))
@@ -107,7 +109,7 @@ mod tests {
     const NOON_MS: u64 = 1_709_553_600_000;
 
     fn parse_time(text: &str) -> Result<u64, String> {
-        parse(text, jiff::Timestamp::from_millisecond(NOON_MS as i64).unwrap()).map(|time| time.0)
+        parse_timestamp(text, jiff::Timestamp::from_millisecond(NOON_MS as i64).unwrap()).map(|time| time.0)
     }
 
     #[test]

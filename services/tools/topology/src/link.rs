@@ -3,11 +3,11 @@
 use std::time::{Duration, SystemTime};
 
 use clap::{ArgGroup, Args, Subcommand};
-use meridian_connect::target::Target;
+use meridian_connect::target::ConnectionFlags;
 use meridian_sdk::SdkError;
 use meridian_sdk::v1::world_link::State;
 use meridian_sdk::v1::{self, LinkSettings, LinkUpdate, WorldLink, link};
-use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::table::Column::{Number, Text};
 use meridian_terminal::table::table_page;
 use meridian_terminal::{human, output, prompt, timestamp};
@@ -18,18 +18,18 @@ use serde_json::{Value, json};
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// List each direction between two regions, with its state and settings.
-    List(Common),
+    List(CommonLinkArgs),
     /// Set the bandwidth limit or the compression of one direction. Warns first if the limit would cause gaps.
-    Set(Set),
+    Set(SetLinkArgs),
     /// Stop mirroring one region's events to another. Warns first if the pause would cause gaps.
-    Pause(Pause),
+    Pause(PauseLinkArgs),
     /// End a pause. The destination then catches up, within the link's bandwidth limit.
-    Resume(Change),
+    Resume(LinkChangeArgs),
 }
 
 /// Options of all `link` subcommands.
 #[derive(Debug, Args)]
-pub struct Common {
+pub struct CommonLinkArgs {
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -37,12 +37,12 @@ pub struct Common {
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
-    target: Target,
+    connection: ConnectionFlags,
 }
 
 /// Arguments of the subcommands that change a link.
 #[derive(Debug, Args)]
-pub struct Change {
+pub struct LinkChangeArgs {
     /// The region in which the events are published.
     from: String,
     /// The region that mirrors them.
@@ -54,26 +54,26 @@ pub struct Change {
     #[arg(long, short)]
     yes: bool,
     #[command(flatten)]
-    common: Common,
+    common_args: CommonLinkArgs,
 }
 
 /// Arguments for `link set`.
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("settings").args(["limit", "compression"]).required(true).multiple(true)))]
-pub struct Set {
+pub struct SetLinkArgs {
     /// Bandwidth limit in bytes per second, after compression, such as 10MiB. `none` removes the limit.
-    #[arg(long, value_name = "SIZE", value_parser = parse_limit)]
-    limit: Option<Limit>,
+    #[arg(long, value_name = "SIZE", value_parser = parse_bandwidth_limit)]
+    limit: Option<BandwidthLimit>,
     /// Whether to compress events on the link: on or off.
     #[arg(long, value_name = "on|off", value_parser = parse_compression)]
     compression: Option<bool>,
     #[command(flatten)]
-    change: Change,
+    change_args: LinkChangeArgs,
 }
 
 /// Arguments for `link pause`.
 #[derive(Debug, Args)]
-pub struct Pause {
+pub struct PauseLinkArgs {
     /// Resume automatically after this time, such as 2h. Default: stay paused until `link resume`.
     #[arg(long = "for", value_name = "TIME", value_parser = human::parse_duration)]
     duration: Option<Duration>,
@@ -81,17 +81,17 @@ pub struct Pause {
     #[arg(long, value_name = "TIME", value_parser = timestamp::parse_absolute_time, conflicts_with = "duration")]
     until: Option<Timestamp>,
     #[command(flatten)]
-    change: Change,
+    change_args: LinkChangeArgs,
 }
 
 /// A bandwidth limit in bytes per second. `None` means unlimited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Limit(Option<u64>);
+struct BandwidthLimit(Option<u64>);
 
-fn parse_limit(text: &str) -> Result<Limit, String> {
+fn parse_bandwidth_limit(text: &str) -> Result<BandwidthLimit, String> {
     match text {
-        "none" | "unlimited" => Ok(Limit(None)),
-        _ => parse_bytes(text.strip_suffix("/s").unwrap_or(text)).map(|bytes| Limit(Some(bytes))),
+        "none" | "unlimited" => Ok(BandwidthLimit(None)),
+        _ => parse_bytes(text.strip_suffix("/s").unwrap_or(text)).map(|bytes| BandwidthLimit(Some(bytes))),
     }
 }
 
@@ -103,19 +103,19 @@ fn parse_compression(text: &str) -> Result<bool, String> {
     }
 }
 
-pub async fn run(command: Command) -> Outcome {
+pub async fn run(command: Command) -> CommandOutcome {
     match command {
-        Command::List(args) => list(&args).await,
-        Command::Set(Set { limit, compression, change }) => {
+        Command::List(args) => list_links(&args).await,
+        Command::Set(SetLinkArgs { limit, compression, change_args }) => {
             let update = LinkUpdate {
                 max_bytes_per_second: limit.and_then(|limit| limit.0),
-                remove_limit: limit == Some(Limit(None)),
+                remove_limit: limit == Some(BandwidthLimit(None)),
                 compression,
                 ..LinkUpdate::default()
             };
-            apply(&change, || update).await
+            apply_link_update(&change_args, || update).await
         }
-        Command::Pause(Pause { duration, until, change }) => {
+        Command::Pause(PauseLinkArgs { duration, until, change_args }) => {
             let end_after = |duration: Duration| {
                 now_ms().saturating_add(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
             };
@@ -124,16 +124,16 @@ pub async fn run(command: Command) -> Outcome {
                 paused_until_ms: until.map(|until| until.0).or(duration.map(end_after)),
                 ..LinkUpdate::default()
             };
-            apply(&change, update).await
+            apply_link_update(&change_args, update).await
         }
         Command::Resume(change) => {
-            apply(&change, || LinkUpdate { paused: Some(false), ..LinkUpdate::default() }).await
+            apply_link_update(&change, || LinkUpdate { paused: Some(false), ..LinkUpdate::default() }).await
         }
     }
 }
 
 /// Returns `paused` or `throttled` if an operator's setting holds back a link that otherwise works.
-pub fn control_name(link: &v1::Link) -> Option<&'static str> {
+pub fn paused_or_throttled_label(link: &v1::Link) -> Option<&'static str> {
     match (link.state(), link.control()) {
         (link::State::Live, link::Control::Paused) => Some("paused"),
         (link::State::Live, link::Control::Throttled) => Some("throttled"),
@@ -142,8 +142,8 @@ pub fn control_name(link: &v1::Link) -> Option<&'static str> {
 }
 
 /// Returns the word for a link's state in the cluster overview.
-pub fn state_name(link: &WorldLink) -> &'static str {
-    let unless_controlled = |name| link.link.as_ref().and_then(control_name).unwrap_or(name);
+pub fn link_state_name(link: &WorldLink) -> &'static str {
+    let unless_controlled = |name| link.link.as_ref().and_then(paused_or_throttled_label).unwrap_or(name);
     match link.state() {
         State::Live => unless_controlled("live"),
         State::CatchingUp => unless_controlled("catching up"),
@@ -156,17 +156,17 @@ pub fn state_name(link: &WorldLink) -> &'static str {
     }
 }
 
-async fn list(args: &Common) -> Outcome {
-    let admin = args.target.any_region_client(args.timeout)?.admin();
+async fn list_links(args: &CommonLinkArgs) -> CommandOutcome {
+    let admin = args.connection.any_region_client(args.timeout)?.admin();
     let links = admin.list_links().await.map_err(to_failure)?;
     let overview = admin.world(Duration::ZERO).await?;
     let state_of = |link: &LinkSettings| {
         let status = overview.links.iter().find(|row| row.origin == link.origin && row.region == link.region);
-        status.map_or("unknown", state_name)
+        status.map_or("unknown", link_state_name)
     };
     if args.json {
         let to_row = |link: &LinkSettings| {
-            let mut row = to_json(link);
+            let mut row = link_settings_to_json(link);
             row["state"] = state_of(link).into();
             row
         };
@@ -183,20 +183,20 @@ async fn list(args: &Common) -> Outcome {
                 state_of(link).to_owned(),
                 link.max_bytes_per_second.map(format_rate).unwrap_or_default(),
                 on_or_off(link.compression).to_owned(),
-                pause_end(link).unwrap_or_default(),
+                describe_pause_end(link).unwrap_or_default(),
             ]
         });
-        output::print_text(table_page(&columns, rows).print_text())?;
+        output::print_text(table_page(&columns, rows).as_str())?;
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 /// Previews an update, asks for confirmation if it is harmful, and applies it. `update` is called again after the
 /// confirmation, so that a pause of a given length starts only then.
-async fn apply(args: &Change, update: impl Fn() -> LinkUpdate) -> Outcome {
-    let admin = args.common.target.any_region_client(args.common.timeout)?.admin();
+async fn apply_link_update(args: &LinkChangeArgs, update: impl Fn() -> LinkUpdate) -> CommandOutcome {
+    let admin = args.common_args.connection.any_region_client(args.common_args.timeout)?.admin();
     let preview = admin.preview_link_update(&args.from, &args.to, update()).await.map_err(to_failure)?;
-    let warnings = warnings(&preview, now_ms());
+    let warnings = link_update_warnings(&preview, now_ms());
     for warning in &warnings {
         eprintln!("meridian: warning: {warning}");
     }
@@ -206,15 +206,15 @@ async fn apply(args: &Change, update: impl Fn() -> LinkUpdate) -> Outcome {
         if can_slow_link && !warnings.is_empty() && !args.yes {
             match prompt::is_interactive() {
                 true => prompt::confirm("change the link anyway?")?,
-                false => prompt::abort_on_piped_no()?,
+                false => prompt::abort_if_stdin_says_no()?,
             }
         }
         let response = admin.update_link(&args.from, &args.to, update()).await.map_err(to_failure)?;
         (link, changed) = (response.link, response.changed);
     }
     let link = link.unwrap_or_default();
-    if args.common.json {
-        let mut row = to_json(&link);
+    if args.common_args.json {
+        let mut row = link_settings_to_json(&link);
         row["changed"] = changed.into();
         row["gap_at_ms"] = json!(preview.gap_at_ms);
         row["warnings"] = json!(warnings);
@@ -225,13 +225,13 @@ async fn apply(args: &Change, update: impl Fn() -> LinkUpdate) -> Outcome {
             (false, false) => " (unchanged)",
             (false, true) => "",
         };
-        output::print_line(format_args!("{}{note}", describe(&link)))?;
+        output::print_line(format_args!("{}{note}", describe_link_settings(&link)))?;
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 /// Describes the harm that the previewed settings can do.
-fn warnings(preview: &v1::PreviewLinkUpdateResponse, now_ms: u64) -> Vec<String> {
+fn link_update_warnings(preview: &v1::PreviewLinkUpdateResponse, now_ms: u64) -> Vec<String> {
     let Some(link) = preview.link.as_ref().filter(|link| link.paused || link.max_bytes_per_second.is_some())
     else {
         return Vec::new();
@@ -261,7 +261,7 @@ fn warnings(preview: &v1::PreviewLinkUpdateResponse, now_ms: u64) -> Vec<String>
             timestamp::format_utc(at_ms),
             format_rate(preview.published_bytes_per_second()),
             stream_name(stream),
-            human::bytes(preview.held_limit_bytes()),
+            human::format_bytes(preview.held_limit_bytes()),
         ));
     }
     if !preview.blocked_streams.is_empty() {
@@ -274,19 +274,19 @@ fn warnings(preview: &v1::PreviewLinkUpdateResponse, now_ms: u64) -> Vec<String>
     warnings
 }
 
-fn describe(link: &LinkSettings) -> String {
+fn describe_link_settings(link: &LinkSettings) -> String {
     format!(
         "link {} -> {}: {}, {}, compression {}",
         link.origin,
         link.region,
-        pause_end(link).map_or_else(|| "not paused".to_owned(), |end| format!("paused {end}")),
+        describe_pause_end(link).map_or_else(|| "not paused".to_owned(), |end| format!("paused {end}")),
         link.max_bytes_per_second
             .map_or_else(|| "no limit".to_owned(), |limit| format!("limit {}", format_rate(limit))),
         on_or_off(link.compression)
     )
 }
 
-fn to_json(link: &LinkSettings) -> Value {
+fn link_settings_to_json(link: &LinkSettings) -> Value {
     json!({
         "origin": link.origin,
         "region": link.region,
@@ -298,13 +298,13 @@ fn to_json(link: &LinkSettings) -> Value {
 }
 
 /// Describes the end of the link's pause. `None` if it is not paused.
-fn pause_end(link: &LinkSettings) -> Option<String> {
+fn describe_pause_end(link: &LinkSettings) -> Option<String> {
     let end = link.paused_until_ms.map_or_else(|| "resumed".to_owned(), timestamp::format_utc);
     link.paused.then(|| format!("until {end}"))
 }
 
 fn format_rate(bytes_per_second: u64) -> String {
-    format!("{}/s", human::bytes(bytes_per_second))
+    format!("{}/s", human::format_bytes(bytes_per_second))
 }
 
 fn on_or_off(is_on: bool) -> &'static str {
@@ -316,10 +316,10 @@ fn now_ms() -> u64 {
     u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
 }
 
-fn to_failure(error: SdkError) -> Failure {
+fn to_failure(error: SdkError) -> CommandFailure {
     match error {
-        SdkError::Foreign { code, .. } if code == "Unimplemented" => Failure {
-            exit_code: Exit::Rejected,
+        SdkError::Foreign { code, .. } if code == "Unimplemented" => CommandFailure {
+            exit_code: CommandExitCode::Rejected,
             message: "the node does not support link settings; upgrade all nodes to 0.3.0 or later"
                 .to_owned(),
         },
@@ -333,9 +333,9 @@ mod tests {
 
     #[test]
     fn limit_is_a_size_per_second_or_none() {
-        assert_eq!(parse_limit("10MiB/s"), Ok(Limit(Some(10 << 20))));
-        assert_eq!(parse_limit("none"), Ok(Limit(None)));
-        assert!(parse_limit("10Mbit").is_err());
+        assert_eq!(parse_bandwidth_limit("10MiB/s"), Ok(BandwidthLimit(Some(10 << 20))));
+        assert_eq!(parse_bandwidth_limit("none"), Ok(BandwidthLimit(None)));
+        assert!(parse_bandwidth_limit("10Mbit").is_err());
     }
 
     #[test]
@@ -343,7 +343,7 @@ mod tests {
         let name = |state: State, inner_state: link::State| {
             let control = link::Control::Paused.into();
             let link = v1::Link { state: inner_state.into(), control, ..v1::Link::default() };
-            state_name(&WorldLink { state: state.into(), link: Some(link), ..WorldLink::default() })
+            link_state_name(&WorldLink { state: state.into(), link: Some(link), ..WorldLink::default() })
         };
         assert_eq!(name(State::CatchingUp, link::State::Live), "paused");
         assert_eq!(name(State::Faulted, link::State::Faulted), "faulted");
@@ -363,11 +363,11 @@ mod tests {
             published_bytes_per_second: Some(1 << 20),
             ..Default::default()
         };
-        assert!(warnings(&preview, 0).is_empty());
+        assert!(link_update_warnings(&preview, 0).is_empty());
         preview.published_bytes_per_second = Some(2 << 20);
         preview.gap_at_ms = Some(600_000);
         preview.gap_stream = Some(v1::StreamRef { tenant: "shop".into(), stream: "orders".into() });
-        let text = warnings(&preview, 0).join("\n");
+        let text = link_update_warnings(&preview, 0).join("\n");
         for part in ["1.0 MiB/s is below", "gaps in 10 min, from 1970-01-01T00:10:00Z", "shop/orders"] {
             assert!(text.contains(part), "{text}");
         }

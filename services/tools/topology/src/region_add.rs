@@ -3,15 +3,15 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use meridian_connect::target::ClusterTarget;
+use meridian_connect::target::ClusterConnectionFlags;
 use meridian_sdk::{Admin, topology, v1};
-use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::signals::Signals;
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
+use meridian_terminal::signals::TerminationSignals;
 use meridian_terminal::{human, output, timestamp};
 
 use crate::region_list::{RegionRow, fetch_regions};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const REGION_JOIN_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const PROGRESS_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 pub const HELP: &str = "Add a region to the running cluster. No existing node is restarted or reconfigured. Safe to repeat.
@@ -28,7 +28,7 @@ list` shows the progress.";
 
 /// Reads a node's configuration file and data directory. Returns the request that admits the node, and the endpoints of
 /// the cluster's founders.
-pub type ReadNodeConfig = fn(&Path) -> Result<(v1::AddNodeRequest, Vec<String>), Failure>;
+pub type ReadNodeConfigFn = fn(&Path) -> Result<(v1::AddNodeRequest, Vec<String>), CommandFailure>;
 
 /// Arguments for `region add`.
 #[derive(Debug, clap::Args)]
@@ -48,8 +48,8 @@ pub struct Args {
     shards: Option<u32>,
     /// Copy only the events that were published from this time on: now, -7d, 2026-03-04 or 2026-03-04T12:00:00Z.
     /// Default: all events.
-    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = parse_history_start)]
-    from: Option<HistoryStart>,
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = parse_copy_start_time)]
+    from: Option<CopyStartTime>,
     /// Add a witness: a region with one node that votes on catalog changes and stores no events.
     #[arg(long, conflicts_with_all = ["from", "shards"])]
     witness: bool,
@@ -66,29 +66,29 @@ pub struct Args {
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
-    target: ClusterTarget,
+    connection: ClusterConnectionFlags,
 }
 
 /// The value of `--from`.
 #[derive(Clone, Copy, Debug)]
-struct HistoryStart {
+struct CopyStartTime {
     unix_ms: u64,
     /// Whether the time depends on when the command runs.
     is_relative: bool,
 }
 
-fn parse_history_start(text: &str) -> Result<HistoryStart, String> {
-    let unix_ms = timestamp::parse(text, jiff::Timestamp::now())?.0;
-    Ok(HistoryStart { unix_ms, is_relative: timestamp::parse_absolute_time(text).is_err() })
+fn parse_copy_start_time(text: &str) -> Result<CopyStartTime, String> {
+    let unix_ms = timestamp::parse_timestamp(text, jiff::Timestamp::now())?.0;
+    Ok(CopyStartTime { unix_ms, is_relative: timestamp::parse_absolute_time(text).is_err() })
 }
 
-pub async fn run(args: Args, read_node_config: ReadNodeConfig) -> Outcome {
+pub async fn run(args: Args, read_node_config: ReadNodeConfigFn) -> CommandOutcome {
     let name = args.name.as_str();
     let (mut nodes, mut seed_endpoints) = (Vec::new(), Vec::new());
     for file in &args.config {
         let (node, endpoints) = read_node_config(file)?;
         if node.region != name {
-            return Err(Failure::bad_input(format!(
+            return Err(CommandFailure::bad_input(format!(
                 "{} is for a node of region {}, not {name}; correct node.region or the region's name",
                 file.display(),
                 node.region
@@ -97,14 +97,14 @@ pub async fn run(args: Args, read_node_config: ReadNodeConfig) -> Outcome {
         nodes.push(node);
         seed_endpoints = endpoints;
     }
-    let client = args.target.client(seed_endpoints, args.timeout)?;
+    let client = args.connection.client(seed_endpoints, args.timeout)?;
     let admin = client.admin();
     let existing = fetch_regions(&admin).await?.into_iter().find(|region| region.name == name);
     if !nodes.is_empty() {
-        check_cluster(&admin, &nodes).await?;
+        check_nodes_match_cluster(&admin, &nodes).await?;
     }
     // A repeated command keeps the time that `--from -7d` meant when the region was added.
-    let recorded_start_ms = existing.filter(|_| !args.replace).and_then(|region| region.history_from_ms);
+    let recorded_start_ms = existing.filter(|_| !args.replace).and_then(|region| region.copy_start_time_ms);
     let history_from_ms =
         args.from.map_or(0, |from| recorded_start_ms.filter(|_| from.is_relative).unwrap_or(from.unix_ms));
     let request = v1::AddRegionRequest {
@@ -128,7 +128,7 @@ pub async fn run(args: Args, read_node_config: ReadNodeConfig) -> Outcome {
     }
     let mut region = fetch_region(&admin, name).await?;
     if args.wait {
-        let signals = Signals::listen()?;
+        let signals = TerminationSignals::listen()?;
         region = tokio::select! {
             region = wait_until_joined(&admin, region) => region?,
             exit = signals.wait() => return Ok(exit),
@@ -136,26 +136,32 @@ pub async fn run(args: Args, read_node_config: ReadNodeConfig) -> Outcome {
     }
     match region.state {
         "joining" => {
-            eprintln!("region {name} is {}; `meridian region list` shows the progress", region.progress())
+            eprintln!(
+                "region {name} is {}; `meridian region list` shows the progress",
+                region.describe_join_progress()
+            )
         }
         "witness" => eprintln!("region {name} is a witness"),
         "active" => eprintln!("region {name} is active"),
         state => {
             let message = format!("region {name} did not finish joining: its state is now {state}");
-            return Err(Failure { exit_code: Exit::Rejected, message });
+            return Err(CommandFailure { exit_code: CommandExitCode::Rejected, message });
         }
     }
     if args.json {
         output::print_json(&region)?;
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 /// Rejects nodes of another cluster before the region is added, because a region's name is never released.
-async fn check_cluster(admin: &Admin, nodes: &[v1::AddNodeRequest]) -> Result<(), Failure> {
+async fn check_nodes_match_cluster(
+    admin: &Admin,
+    nodes: &[v1::AddNodeRequest],
+) -> Result<(), CommandFailure> {
     let cluster = admin.topology().await?.cluster_uuid;
     match nodes.iter().find(|node| node.cluster_uuid != cluster) {
-        Some(node) => Err(Failure::bad_input(format!(
+        Some(node) => Err(CommandFailure::bad_input(format!(
             "node {} is configured for cluster {}, but the contacted node belongs to cluster {cluster}; contact \
              the right cluster, or correct the node's [cluster] section",
             node.node, node.cluster_uuid
@@ -164,27 +170,27 @@ async fn check_cluster(admin: &Admin, nodes: &[v1::AddNodeRequest]) -> Result<()
     }
 }
 
-async fn fetch_region(admin: &Admin, name: &str) -> Result<RegionRow, Failure> {
+async fn fetch_region(admin: &Admin, name: &str) -> Result<RegionRow, CommandFailure> {
     let region = fetch_regions(admin).await?.into_iter().find(|region| region.name == name);
-    region.ok_or_else(|| Failure {
-        exit_code: Exit::Rejected,
+    region.ok_or_else(|| CommandFailure {
+        exit_code: CommandExitCode::Rejected,
         message: format!("the contacted node does not know region {name} yet; run the command again"),
     })
 }
 
 /// Polls a region until it is no longer joining, and prints the progress periodically.
-async fn wait_until_joined(admin: &Admin, mut region: RegionRow) -> Result<RegionRow, Failure> {
+async fn wait_until_joined(admin: &Admin, mut region: RegionRow) -> Result<RegionRow, CommandFailure> {
     let (mut total_bytes, mut last_report_at) = (0, None::<Instant>);
     while region.state == "joining" {
-        total_bytes = region.missing_bytes.unwrap_or(0).max(total_bytes);
+        total_bytes = region.backlog_bytes.unwrap_or(0).max(total_bytes);
         if last_report_at.is_none_or(|time| time.elapsed() >= PROGRESS_REPORT_INTERVAL) {
             let percent =
-                region.missing_bytes.and_then(|bytes| (100 * (total_bytes - bytes)).checked_div(total_bytes));
+                region.backlog_bytes.and_then(|bytes| (100 * (total_bytes - bytes)).checked_div(total_bytes));
             let percent = percent.map(|percent| format!("{percent} % copied, ")).unwrap_or_default();
-            eprintln!("{percent}{}", region.progress());
+            eprintln!("{percent}{}", region.describe_join_progress());
             last_report_at = Some(Instant::now());
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(REGION_JOIN_POLL_INTERVAL).await;
         region = fetch_region(admin, &region.name).await?;
     }
     Ok(region)

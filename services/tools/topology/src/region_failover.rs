@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use meridian_connect::target::ClusterTarget;
+use meridian_connect::target::ClusterConnectionFlags;
 use meridian_sdk::{Admin, v1};
-use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::output::Page;
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
+use meridian_terminal::output::TextPage;
 use meridian_terminal::table::Column::Text;
 use meridian_terminal::table::append_table;
 use meridian_terminal::{human, output, prompt};
@@ -13,9 +13,9 @@ use meridian_types::RegionName;
 use serde_json::json;
 
 /// The estimate of the data at risk must not delay a failover for longer than this.
-const ESTIMATE_TIMEOUT: Duration = Duration::from_secs(3);
+const DATA_AT_RISK_ESTIMATE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of moved streams or groups in a table. It also has all listed ones that cannot be moved.
-const MAX_TABLE_MOVES: usize = 50;
+const MAX_HOME_MOVES_IN_TABLE: usize = 50;
 
 pub const HELP: &str = "\
 Move the homes of all home streams and ordered streams, in all tenants, from one region to another, and then the global \
@@ -53,18 +53,18 @@ pub struct Args {
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
-    target: ClusterTarget,
+    connection: ClusterConnectionFlags,
 }
 
 /// An estimate of the old home's events that the new home does not have. It covers all streams, because replication
 /// lag is measured per link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct DataAtRisk {
-    events: u64,
+    event_count: u64,
     /// False if the old home is unreachable, or if some shards have not reported.
-    is_complete: bool,
+    is_estimate_complete: bool,
     /// Age of the old home's last status report.
-    report_age_ms: Option<u64>,
+    status_report_age_ms: Option<u64>,
 }
 
 impl DataAtRisk {
@@ -79,87 +79,88 @@ impl DataAtRisk {
         let unmirrored =
             region.at_risk.as_ref().filter(|at_risk| at_risk.unknown_shards == 0 || at_risk.events > 0);
         Some(Self {
-            events: backlog.max(unmirrored.map(|at_risk| at_risk.events))?,
-            is_complete: is_backlog_known && region.unreachable.is_empty(),
-            report_age_ms: region.age_ms,
+            event_count: backlog.max(unmirrored.map(|at_risk| at_risk.events))?,
+            is_estimate_complete: is_backlog_known && region.unreachable.is_empty(),
+            status_report_age_ms: region.age_ms,
         })
     }
 }
 
 /// The result of a failover or of a dry run.
-struct Report {
+struct FailoverReport {
     request: v1::FailOverRegionRequest,
     response: v1::FailOverRegionResponse,
     /// The estimate from before the moves. `None` if it is unknown.
-    at_risk: Option<DataAtRisk>,
+    data_at_risk: Option<DataAtRisk>,
 }
 
-pub async fn run(args: Args) -> Outcome {
-    let admin = args.target.preferred_region_client(args.to.as_str(), args.timeout)?.admin();
+pub async fn run(args: Args) -> CommandOutcome {
+    let admin = args.connection.preferred_region_client(args.to.as_str(), args.timeout)?.admin();
     if !args.dry_run && !args.yes {
         if prompt::is_interactive() {
             let preview = Box::pin(fail_over(&admin, &args, true)).await?;
             if preview.response.moved_count + preview.response.moved_group_count > 0 {
-                eprint!("{}", preview.page().print_text());
+                eprint!("{}", preview.render().as_str());
                 prompt::confirm(&format!("Fail over region {} to {}?", args.from, args.to))?;
             }
         } else {
-            prompt::abort_on_piped_no()?;
+            prompt::abort_if_stdin_says_no()?;
         }
     }
     let report = Box::pin(fail_over(&admin, &args, args.dry_run)).await?;
     if args.json {
         output::print_json(&report.to_json())?;
     } else {
-        output::print_text(report.page().print_text())?;
+        output::print_text(report.render().as_str())?;
     }
     report.outcome()
 }
 
-async fn fail_over(admin: &Admin, args: &Args, dry_run: bool) -> Result<Report, Failure> {
+async fn fail_over(admin: &Admin, args: &Args, dry_run: bool) -> Result<FailoverReport, CommandFailure> {
     let (from, to) = (args.from.to_string(), args.to.to_string());
-    let overview = tokio::time::timeout(ESTIMATE_TIMEOUT, Box::pin(admin.world(Duration::ZERO))).await;
+    let overview =
+        tokio::time::timeout(DATA_AT_RISK_ESTIMATE_TIMEOUT, Box::pin(admin.world(Duration::ZERO))).await;
     let overview = overview.ok().and_then(Result::ok);
-    let at_risk = overview.and_then(|overview| DataAtRisk::from_overview(&overview, &from, &to));
+    let data_at_risk = overview.and_then(|overview| DataAtRisk::from_overview(&overview, &from, &to));
     let request = v1::FailOverRegionRequest { from, to, force: args.force, dry_run };
     let response = Box::pin(admin.fail_over_region(request.clone())).await?;
-    Ok(Report { request, response, at_risk })
+    Ok(FailoverReport { request, response, data_at_risk })
 }
 
-impl Report {
-    fn page(&self) -> Page {
+impl FailoverReport {
+    fn render(&self) -> TextPage {
         let v1::FailOverRegionRequest { from, to, dry_run, .. } = &self.request;
-        let (response, mut page) = (&self.response, Page::default());
+        let (response, mut page) = (&self.response, TextPage::default());
         let verb = if *dry_run { "would move" } else { "moved" };
         let stream_count = response.moved_count + response.failed_count;
         if stream_count == 0 {
-            page.print_line(format_args!("Region {from} is not the home of any stream."));
+            page.append_line(format_args!("Region {from} is not the home of any stream."));
         } else {
-            page.print_line(format_args!(
+            page.append_line(format_args!(
                 "{} failover from {from} to {to}: {verb} {} of {}.",
                 if response.forced { "Forced" } else { "Planned" },
                 human::format_count(response.moved_count),
-                human::pluralise(stream_count, "stream")
+                human::format_count_with_noun(stream_count, "stream")
             ));
-            append_moves(&mut page, "stream", &response.moves, stream_count, verb);
-            page.print_line(self.describe_risk());
+            append_home_moves_table(&mut page, "stream", &response.moves, stream_count, verb);
+            page.append_line(self.describe_data_at_risk());
         }
         let group_count =
             response.moved_group_count + response.pending_group_count + response.failed_group_count;
         if group_count == 0 {
-            page.print_line(format_args!(
+            page.append_line(format_args!(
                 "No global consumer group or queue is known to be active in {from}."
             ));
         } else {
-            page.print_line(format_args!(
+            page.append_line(format_args!(
                 "Global consumer groups and queues: {verb} {} of {}. Regional ones do not move.",
                 human::format_count(response.moved_group_count),
                 human::format_count(group_count)
             ));
-            append_moves(&mut page, "group", &response.group_moves, group_count, verb);
+            append_home_moves_table(&mut page, "group", &response.group_moves, group_count, verb);
         }
         if response.pending_group_count > 0 {
-            page.print_line(format_args!(
+            page.append_line(format_args!(
                 "Pending groups still have members in {from}. Stop their consumers and start them in {to}; each \
                  group follows when its old members have left or timed out."
             ));
@@ -167,25 +168,26 @@ impl Report {
         page
     }
 
-    fn describe_risk(&self) -> String {
+    fn describe_data_at_risk(&self) -> String {
         let v1::FailOverRegionRequest { from, to, .. } = &self.request;
         if !self.response.forced {
             return "Data at risk: none, because a planned move waits for every event.".to_owned();
         }
-        let estimate = match self.at_risk {
+        let estimate = match self.data_at_risk {
             None => format!("unknown, because the replication lag from {from} to {to} is not available."),
-            Some(DataAtRisk { events, is_complete: true, .. }) => {
+            Some(DataAtRisk { event_count, is_estimate_complete: true, .. }) => {
                 format!(
                     "about {}, the replication lag of all streams from {from} to {to}.",
-                    human::events(events)
+                    human::format_event_count(event_count)
                 )
             }
-            Some(DataAtRisk { events, report_age_ms, .. }) => {
-                let age = report_age_ms.map(|millis| human::format_duration(Duration::from_millis(millis)));
+            Some(DataAtRisk { event_count, status_report_age_ms, .. }) => {
+                let age =
+                    status_report_age_ms.map(|millis| human::format_duration(Duration::from_millis(millis)));
                 format!(
                     "not known exactly. The last known replication lag of all streams from {from} to {to} is {}, \
                      and {from} may have accepted more{}.",
-                    human::events(events),
+                    human::format_event_count(event_count),
                     age.map(|age| format!(" since its last report, {age} ago")).unwrap_or_default()
                 )
             }
@@ -208,8 +210,8 @@ impl Report {
             }
             row
         };
-        let no_risk = DataAtRisk { events: 0, is_complete: true, report_age_ms: None };
-        let at_risk = if self.response.forced { self.at_risk } else { Some(no_risk) };
+        let no_risk = DataAtRisk { event_count: 0, is_estimate_complete: true, status_report_age_ms: None };
+        let at_risk = if self.response.forced { self.data_at_risk } else { Some(no_risk) };
         json!({
             "from": self.request.from,
             "to": self.request.to,
@@ -223,19 +225,20 @@ impl Report {
             "failed_groups": self.response.failed_group_count,
             "groups": self.response.group_moves.iter().map(move_to_json).collect::<Vec<_>>(),
             "at_risk": {
-                "estimated_events": at_risk.map(|at_risk| at_risk.events),
-                "complete": at_risk.is_some_and(|at_risk| at_risk.is_complete),
-                "report_age_ms": at_risk.and_then(|at_risk| at_risk.report_age_ms),
+                "estimated_events": at_risk.map(|at_risk| at_risk.event_count),
+                "complete": at_risk.is_some_and(|at_risk| at_risk.is_estimate_complete),
+                "report_age_ms": at_risk.and_then(|at_risk| at_risk.status_report_age_ms),
             },
         })
     }
 
-    fn outcome(&self) -> Outcome {
+    fn outcome(&self) -> CommandOutcome {
         let counts = [(self.response.failed_count, "stream"), (self.response.failed_group_count, "group")];
         let failures = counts.into_iter().filter(|(count, _)| *count > 0);
-        let failures: Vec<String> = failures.map(|(count, noun)| human::pluralise(count, noun)).collect();
+        let failures: Vec<String> =
+            failures.map(|(count, noun)| human::format_count_with_noun(count, noun)).collect();
         if failures.is_empty() {
-            return Ok(Exit::Ok);
+            return Ok(CommandExitCode::Ok);
         }
         let message = format!(
             "cannot move {} from region {} to {}; fix the reported causes and run the command again, or choose \
@@ -244,15 +247,21 @@ impl Report {
             self.request.from,
             self.request.to
         );
-        Err(Failure { exit_code: Exit::Rejected, message })
+        Err(CommandFailure { exit_code: CommandExitCode::Rejected, message })
     }
 }
 
 /// Appends a table of `moves`, which lists some of `total_count` streams or groups.
-fn append_moves(page: &mut Page, noun: &'static str, moves: &[v1::HomeMove], total_count: u64, verb: &str) {
+fn append_home_moves_table(
+    page: &mut TextPage,
+    noun: &'static str,
+    moves: &[v1::HomeMove],
+    total_count: u64,
+    verb: &str,
+) {
     // The server lists the failed and pending moves first.
-    let row_limit =
-        moves.iter().filter(|entry| entry.pending || !entry.error.is_empty()).count() + MAX_TABLE_MOVES;
+    let row_limit = moves.iter().filter(|entry| entry.pending || !entry.error.is_empty()).count()
+        + MAX_HOME_MOVES_IN_TABLE;
     let rows = moves.iter().take(row_limit).map(|entry| {
         let name = entry.stream.clone().unwrap_or_default();
         let result = match entry.error.as_str() {
@@ -266,7 +275,7 @@ fn append_moves(page: &mut Page, noun: &'static str, moves: &[v1::HomeMove], tot
     append_table(page, &[Text(noun), Text("result")], rows);
     let hidden_count = total_count.saturating_sub(moves.len().min(row_limit) as u64);
     if hidden_count > 0 {
-        page.print_line(format_args!(
+        page.append_line(format_args!(
             "and {} more; --json lists up to 1,000",
             human::format_count(hidden_count)
         ));
@@ -278,14 +287,14 @@ mod tests {
     use super::*;
 
     /// Builds the report of a failover that moved `orders` and its group, but not `carts`.
-    fn report(forced: bool, at_risk: Option<DataAtRisk>) -> Report {
+    fn report(forced: bool, data_at_risk: Option<DataAtRisk>) -> FailoverReport {
         let entry = |stream: &str, error: &str| v1::HomeMove {
             stream: Some(v1::StreamRef { tenant: "shop".into(), stream: stream.into() }),
             error: error.into(),
             ..Default::default()
         };
         let moves = vec![entry("carts", "not stored in eu"), entry("orders", "")];
-        Report {
+        FailoverReport {
             request: v1::FailOverRegionRequest { from: "us".into(), to: "eu".into(), ..Default::default() },
             response: v1::FailOverRegionResponse {
                 forced,
@@ -298,7 +307,7 @@ mod tests {
                 pending_group_count: 0,
                 group_moves: vec![v1::HomeMove { group: "billing".into(), ..entry("orders", "") }],
             },
-            at_risk,
+            data_at_risk,
         }
     }
 
@@ -315,8 +324,8 @@ Global consumer groups and queues: moved 1 of 1. Regional ones do not move.
 GROUP                RESULT
 shop/orders/billing  moved
 ";
-        assert_eq!(report.page().print_text(), expected);
-        assert_eq!(report.outcome().unwrap_err().exit_code, Exit::Rejected);
+        assert_eq!(report.render().as_str(), expected);
+        assert_eq!(report.outcome().unwrap_err().exit_code, CommandExitCode::Rejected);
         let json = report.to_json();
         assert_eq!(json["streams"][1], json!({ "tenant": "shop", "stream": "orders", "error": null }));
         assert_eq!(json["at_risk"]["estimated_events"], 0);
@@ -336,7 +345,7 @@ shop/orders/billing  moved
         let response = &mut report.response;
         (response.failed_count, response.moved_group_count, response.pending_group_count) = (0, 0, 1);
         response.group_moves[0].pending = true;
-        let text = report.page().print_text().to_owned();
+        let text = report.render().as_str().to_owned();
         assert!(
             text.contains("shop/orders/billing  pending\nPending groups still have members in us."),
             "{text}"
@@ -370,7 +379,7 @@ shop/orders/billing  moved
             (7, false, "", "Data at risk: not known exactly"),
             (0, false, "timed out", "Data at risk: unknown"),
         ] {
-            let text = forced_report(events, known, unreachable).describe_risk();
+            let text = forced_report(events, known, unreachable).describe_data_at_risk();
             assert!(text.starts_with(expected), "{text}");
         }
         let unknown = json!({ "estimated_events": null, "complete": false, "report_age_ms": null });

@@ -4,24 +4,24 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::Args;
-use meridian_connect::target::ClusterTarget;
+use meridian_connect::target::ClusterConnectionFlags;
 use meridian_sdk::Client;
 use meridian_sdk::topology::{region_removal, remove_region};
 use meridian_sdk::v1::{self, RegionState};
-use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::table::Column::{Number, Text};
 use meridian_terminal::table::table_page;
 use meridian_terminal::{human, output, prompt, timestamp};
 use meridian_types::listed;
 use serde_json::json;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(300);
+const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Maximum number of lanes in the table of losses. The JSON output lists more.
-const MAX_TABLE_LANES: usize = 20;
+const MAX_LANES_IN_TABLE: usize = 20;
 
 /// Arguments for `region remove`.
 #[derive(Debug, Args)]
-pub struct Remove {
+pub struct RemoveRegionArgs {
     /// Name of the region or witness to remove.
     name: String,
     /// Return once the region has started draining. The removal continues by itself.
@@ -50,11 +50,11 @@ pub struct Remove {
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
-    target: ClusterTarget,
+    connection: ClusterConnectionFlags,
 }
 
-pub async fn run(args: Remove) -> Outcome {
-    let (client, name) = (connect_outside_region(&args).await?, &args.name);
+pub async fn run(args: RemoveRegionArgs) -> CommandOutcome {
+    let (client, name) = (connect_to_remaining_region(&args).await?, &args.name);
     let request = v1::RemoveRegionRequest {
         name: name.clone(),
         discard_history: args.discard_history,
@@ -62,12 +62,12 @@ pub async fn run(args: Remove) -> Outcome {
         force: args.force,
     };
     if args.force {
-        return force(&args, &client, request).await;
+        return force_remove_region(&args, &client, request).await;
     }
     if !args.cancel {
         let question =
             format!("Permanently remove region {name}, with its nodes and its regional groups and queues?");
-        prompt::confirm_unless(args.yes, &question)?;
+        prompt::confirm_unless_assume_yes(args.yes, &question)?;
     }
     let mut removal = remove_region(&client.admin(), request).await?;
     if !args.cancel && !args.no_wait && !removal.removed {
@@ -78,20 +78,20 @@ pub async fn run(args: Remove) -> Outcome {
         removal = wait_until_removed(&client, name).await?;
     }
     if args.json {
-        print_json(name, &removal, None)?;
+        print_removal_json(name, &removal, None)?;
     } else if removal.removed {
-        print_removed(name, &removal);
+        print_region_removed(name, &removal);
     } else if args.cancel {
         eprintln!("region {name} is not being removed, and accepts publishes");
     } else {
         eprintln!("region {name} is draining; `meridian region remove {name}` shows the progress");
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 /// Connects to another region if the selected node is in the region that is removed, because that node will exit.
-async fn connect_outside_region(args: &Remove) -> Result<Client, Failure> {
-    let client = args.target.client(Vec::new(), args.timeout)?;
+async fn connect_to_remaining_region(args: &RemoveRegionArgs) -> Result<Client, CommandFailure> {
+    let client = args.connection.client(Vec::new(), args.timeout)?;
     let topology = client.admin().topology().await?;
     let other_region = topology.regions.iter().find(|row| {
         row.name != args.name
@@ -102,13 +102,13 @@ async fn connect_outside_region(args: &Remove) -> Result<Client, Failure> {
         Some(other) => {
             let nodes = topology.nodes.iter().filter(|node| node.region == other.name);
             let endpoints = nodes.map(|node| node.endpoint.clone()).collect();
-            args.target.other_region_client(&other.name, endpoints, args.timeout)
+            args.connection.named_region_client(&other.name, endpoints, args.timeout)
         }
         None => Ok(client),
     }
 }
 
-async fn wait_until_removed(client: &Client, name: &str) -> Result<v1::RegionRemoval, Failure> {
+async fn wait_until_removed(client: &Client, name: &str) -> Result<v1::RegionRemoval, CommandFailure> {
     let (mut last_reason, mut was_not_draining) = (String::new(), false);
     loop {
         let removal = region_removal(&client.admin(), name, false).await?;
@@ -119,17 +119,21 @@ async fn wait_until_removed(client: &Client, name: &str) -> Result<v1::RegionRem
         // Ask twice, because the first answer may come from a node that has not seen the removal yet.
         if !is_draining && std::mem::replace(&mut was_not_draining, true) {
             let message = format!("the removal of region {name} was cancelled by another command");
-            return Err(Failure { exit_code: Exit::Rejected, message });
+            return Err(CommandFailure { exit_code: CommandExitCode::Rejected, message });
         }
         if removal.waiting_for != last_reason && !removal.waiting_for.is_empty() {
             eprintln!("waiting for {}", human::escape_control_chars(&removal.waiting_for));
         }
         last_reason = removal.waiting_for;
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(REMOVAL_POLL_INTERVAL).await;
     }
 }
 
-async fn force(args: &Remove, client: &Client, request: v1::RemoveRegionRequest) -> Outcome {
+async fn force_remove_region(
+    args: &RemoveRegionArgs,
+    client: &Client,
+    request: v1::RemoveRegionRequest,
+) -> CommandOutcome {
     let name = &args.name;
     let mut removal = region_removal(&client.admin(), name, true).await?;
     let mut estimate = None;
@@ -138,31 +142,31 @@ async fn force(args: &Remove, client: &Client, request: v1::RemoveRegionRequest)
             estimate = estimate_lost_events(client, name).await;
         }
         if !args.json {
-            print_losses(name, &preview, estimate)?;
+            print_removal_losses(name, &preview, estimate)?;
         }
         if !args.dry_run {
             let may_lose_events = preview.events > 0 || !preview.unreachable_nodes.is_empty();
             if may_lose_events && !args.yes && !prompt::is_interactive() {
-                return Err(Failure::bad_input(format!(
+                return Err(CommandFailure::bad_input(format!(
                     "region {name} was not removed, because events may be lost; to accept that, add --yes"
                 )));
             }
             let question = format!("Permanently remove region {name}, and lose what only it stores?");
-            prompt::confirm_unless(args.yes, &question)?;
+            prompt::confirm_unless_assume_yes(args.yes, &question)?;
             removal = remove_region(&client.admin(), request).await?;
             let losses = removal.losses.as_ref().filter(|losses| losses.events != preview.events);
             if let Some(losses) = losses.filter(|_| !args.json) {
                 output::print_line("The figures changed before the region stopped accepting publishes.")?;
-                print_losses(name, losses, estimate)?;
+                print_removal_losses(name, losses, estimate)?;
             }
         }
     }
     if args.json {
-        print_json(name, &removal, estimate)?;
+        print_removal_json(name, &removal, estimate)?;
     } else if removal.removed {
-        print_removed(name, &removal);
+        print_region_removed(name, &removal);
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 /// Estimates the events that only an unreachable region has. Its own last report is some seconds old, so also use the
@@ -175,12 +179,16 @@ async fn estimate_lost_events(client: &Client, name: &str) -> Option<u64> {
     region.at_risk.as_ref().map(|at_risk| at_risk.events).max(backlog)
 }
 
-fn print_losses(name: &str, losses: &v1::RemovalLosses, estimate: Option<u64>) -> Result<(), Failure> {
+fn print_removal_losses(
+    name: &str,
+    losses: &v1::RemovalLosses,
+    estimate: Option<u64>,
+) -> Result<(), CommandFailure> {
     let is_exact = losses.unreachable_nodes.is_empty();
     if is_exact {
         output::print_line(format_args!(
             "Forcing the removal of region {name} loses {}.",
-            human::events(losses.events)
+            human::format_event_count(losses.events)
         ))?;
     } else {
         output::print_line(format_args!(
@@ -192,7 +200,7 @@ fn print_losses(name: &str, losses: &v1::RemovalLosses, estimate: Option<u64>) -
     if let Some(events) = estimate {
         output::print_line(format_args!(
             "When it was last reachable, the region had about {} that no other region had.",
-            human::events(events)
+            human::format_event_count(events)
         ))?;
     }
     if !losses.unreachable_other_nodes.is_empty() {
@@ -223,7 +231,7 @@ fn print_losses(name: &str, losses: &v1::RemovalLosses, estimate: Option<u64>) -
         Number("EVENTS"),
         Text("LAST SURVIVING EVENT"),
     ];
-    let rows = losses.lanes.iter().take(MAX_TABLE_LANES).map(|lane| {
+    let rows = losses.lanes.iter().take(MAX_LANES_IN_TABLE).map(|lane| {
         let events = human::format_count(lane.events);
         vec![
             format!("{}/{}", lane.tenant, lane.stream),
@@ -241,15 +249,18 @@ fn print_losses(name: &str, losses: &v1::RemovalLosses, estimate: Option<u64>) -
             },
         ]
     });
-    output::print_text(table_page(&columns, rows).print_text())?;
-    let hidden_lanes = losses.lanes.len().saturating_sub(MAX_TABLE_LANES) as u64 + losses.omitted_lanes;
+    output::print_text(table_page(&columns, rows).as_str())?;
+    let hidden_lanes = losses.lanes.len().saturating_sub(MAX_LANES_IN_TABLE) as u64 + losses.omitted_lanes;
     if hidden_lanes > 0 {
-        output::print_line(format_args!("and {}; see --json", human::pluralise(hidden_lanes, "more lane")))?;
+        output::print_line(format_args!(
+            "and {}; see --json",
+            human::format_count_with_noun(hidden_lanes, "more lane")
+        ))?;
     }
     Ok(())
 }
 
-fn print_removed(name: &str, removal: &v1::RegionRemoval) {
+fn print_region_removed(name: &str, removal: &v1::RegionRemoval) {
     if removal.region.as_ref().is_some_and(|row| row.state() == RegionState::Witness) {
         eprintln!("removed witness {name}; its node can be deleted");
     } else {
@@ -260,7 +271,11 @@ fn print_removed(name: &str, removal: &v1::RegionRemoval) {
     }
 }
 
-fn print_json(name: &str, removal: &v1::RegionRemoval, estimate: Option<u64>) -> Result<(), Failure> {
+fn print_removal_json(
+    name: &str,
+    removal: &v1::RegionRemoval,
+    estimate: Option<u64>,
+) -> Result<(), CommandFailure> {
     let lane_to_json = |lane: &v1::LaneLoss| {
         json!({
             "tenant": lane.tenant,

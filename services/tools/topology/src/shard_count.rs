@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use meridian_connect::target::Target;
+use meridian_connect::target::ConnectionFlags;
 use meridian_sdk::{SdkError, topology};
-use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::human;
 
 /// Arguments for `shard grow`.
@@ -17,12 +17,12 @@ pub struct Args {
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
-    target: Target,
+    connection: ConnectionFlags,
 }
 
-pub async fn run(args: Args) -> Outcome {
-    let admin = args.target.any_region_client(args.timeout)?.admin();
-    let shards = human::pluralise(args.shards.into(), "shard");
+pub async fn run(args: Args) -> CommandOutcome {
+    let admin = args.connection.any_region_client(args.timeout)?.admin();
+    let shards = human::format_count_with_noun(args.shards.into(), "shard");
     match topology::set_shard_count(&admin, args.shards).await {
         Ok(true) => {
             eprintln!("new streams now use {shards} in each region; existing streams keep their shards")
@@ -30,9 +30,9 @@ pub async fn run(args: Args) -> Outcome {
         Ok(false) => eprintln!("new streams already use {shards}"),
         Err(SdkError::Foreign { code, .. }) if code == "Unimplemented" => {
             let message = "the contacted node runs a release that cannot add shards; upgrade every node to 0.3.0 or later";
-            return Err(Failure { exit_code: Exit::Rejected, message: message.to_owned() });
+            return Err(CommandFailure { exit_code: CommandExitCode::Rejected, message: message.to_owned() });
         }
         Err(error) => return Err(error.into()),
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }

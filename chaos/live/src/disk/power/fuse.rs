@@ -15,7 +15,7 @@ use fuser::{
 };
 
 use super::names::TRASH_DIR;
-use super::tree::{FileTree, ROOT_INODE};
+use super::tree::{FileSystemState, ROOT_INODE};
 
 /// Disables kernel caching of entries and attributes, which would be stale after a power loss.
 const KERNEL_CACHE_TTL: Duration = Duration::ZERO;
@@ -24,7 +24,7 @@ const O_DSYNC: i32 = 0o10000;
 const FALLOC_KEEP_SIZE: i32 = 1;
 
 /// Implements FUSE's `Filesystem` for a file tree.
-pub struct FuseAdapter(pub Arc<FileTree>);
+pub struct FuseAdapter(pub Arc<FileSystemState>);
 
 fn to_file_attr(metadata: &Metadata, len: u64, inode: u64) -> FileAttr {
     let kind = metadata.file_type();
@@ -82,7 +82,7 @@ impl FuseAdapter {
         &self,
         path: &Path,
         reply: ReplyEmpty,
-        sync: impl FnOnce(&FileTree) -> io::Result<()> + Send + 'static,
+        sync: impl FnOnce(&FileSystemState) -> io::Result<()> + Send + 'static,
     ) {
         let tree = Arc::clone(&self.0);
         if tree.faults.may_delay_sync(path) {

@@ -4,9 +4,9 @@
 
 use std::time::{Duration, Instant};
 
-const WINDOWS_PER_SECOND: u32 = 10;
+const IOPS_WINDOWS_PER_SECOND: u32 = 10;
 /// The largest write that counts as one operation.
-const OPERATION_BYTES: u64 = 256 << 10;
+const MAX_BYTES_PER_DISK_OPERATION: u64 = 256 << 10;
 
 #[derive(Debug)]
 pub struct IopsLimit {
@@ -18,17 +18,17 @@ pub struct IopsLimit {
 
 impl IopsLimit {
     pub fn new(iops: u32, now: Instant) -> Self {
-        let operations_per_window = u64::from(iops / WINDOWS_PER_SECOND).max(1);
+        let operations_per_window = u64::from(iops / IOPS_WINDOWS_PER_SECOND).max(1);
         Self { operations_per_window, window_start: now, operations_in_window: 0 }
     }
 
     /// Charges the writes of `dirty_bytes` and one cache flush, and returns the time for which the sync must wait.
-    pub fn charge_sync(&mut self, dirty_bytes: u64, now: Instant) -> Duration {
-        let window = Duration::from_secs(1) / WINDOWS_PER_SECOND;
+    pub fn record_sync_and_get_delay(&mut self, dirty_bytes: u64, now: Instant) -> Duration {
+        let window = Duration::from_secs(1) / IOPS_WINDOWS_PER_SECOND;
         if now >= self.window_start + window {
             (self.window_start, self.operations_in_window) = (now, 0);
         }
-        self.operations_in_window += dirty_bytes.div_ceil(OPERATION_BYTES) + 1;
+        self.operations_in_window += dirty_bytes.div_ceil(MAX_BYTES_PER_DISK_OPERATION) + 1;
         while self.operations_in_window > self.operations_per_window {
             self.operations_in_window -= self.operations_per_window;
             self.window_start += window;
@@ -45,9 +45,12 @@ mod tests {
     fn stalls_until_next_window_when_quota_is_used() {
         let (start, ms) = (Instant::now(), Duration::from_millis);
         let mut limit = IopsLimit::new(40, start);
-        let delays = [0, 10, 20, 30, 40].map(|at| limit.charge_sync(4096, start + ms(at)));
+        let delays = [0, 10, 20, 30, 40].map(|at| limit.record_sync_and_get_delay(4096, start + ms(at)));
         assert_eq!(delays, [0, 0, 80, 70, 160].map(ms));
         // An idle disk saves up no quota, so these nine operations need three windows.
-        assert_eq!(limit.charge_sync(8 * OPERATION_BYTES, start + ms(5000)), ms(200));
+        assert_eq!(
+            limit.record_sync_and_get_delay(8 * MAX_BYTES_PER_DISK_OPERATION, start + ms(5000)),
+            ms(200)
+        );
     }
 }

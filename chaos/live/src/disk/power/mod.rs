@@ -23,12 +23,12 @@ use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
 use crate::error::{ChaosError, Context as _};
-use crate::shell::run;
+use crate::shell::run_program;
 
-pub use faults::SyncReleaseMode;
+pub use faults::BlockedSyncOutcome;
 use fuse::FuseAdapter;
 use iops_limit::IopsLimit;
-use tree::FileTree;
+use tree::FileSystemState;
 
 /// File system name in the mount table, used to find leftover mounts.
 const FS_NAME: &str = "mlive-power";
@@ -38,17 +38,17 @@ const FUSE_THREADS: usize = 4;
 
 /// How much of the unsynced data a simulated power loss discards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PowerLoss {
+pub enum PowerLossMode {
     /// All unsynced data is lost.
-    All,
+    AllUnsyncedData,
     /// A random subset of the unsynced blocks is lost or torn. The value is the random seed.
-    Partial(u64),
+    RandomUnsyncedBlocks(u64),
 }
 
 /// A mounted file system that can simulate power loss. It is unmounted on drop.
 #[derive(Debug)]
 pub struct PowerLossFs {
-    tree: Arc<FileTree>,
+    state: Arc<FileSystemState>,
     mount_point: PathBuf,
     session: Option<BackgroundSession>,
 }
@@ -57,32 +57,34 @@ impl PowerLossFs {
     /// Mounts `backing` at `mount`, creating both directories if needed.
     ///
     /// # Errors
-    /// Returns [`ChaosError::Skip`] without FUSE or root.
+    /// Returns [`ChaosError::ScenarioSkipped`] without FUSE or root.
     pub fn mount(backing: &Path, mount: &Path) -> Result<Self, ChaosError> {
         if !Path::new("/dev/fuse").exists() || !rustix::process::geteuid().is_root() {
-            return Err(ChaosError::Skip("a file system of our own needs FUSE and root".to_owned()));
+            return Err(ChaosError::ScenarioSkipped(
+                "a file system of our own needs FUSE and root".to_owned(),
+            ));
         }
         std::fs::create_dir_all(backing).context(backing.display())?;
         std::fs::create_dir_all(mount).context(mount.display())?;
-        let tree = Arc::new(FileTree::new(backing).context(backing.display())?);
+        let state = Arc::new(FileSystemState::new(backing).context(backing.display())?);
         let mut config = Config::default();
         config.mount_options = vec![MountOption::FSName(FS_NAME.to_owned()), MountOption::DefaultPermissions];
         config.n_threads = Some(FUSE_THREADS);
-        let session = fuser::spawn_mount(FuseAdapter(Arc::clone(&tree)), mount, &config)
-            .map_err(|error| ChaosError::Skip(format!("FUSE cannot be mounted: {error}")))?;
-        Ok(Self { tree, mount_point: mount.to_owned(), session: Some(session) })
+        let session = fuser::spawn_mount(FuseAdapter(Arc::clone(&state)), mount, &config)
+            .map_err(|error| ChaosError::ScenarioSkipped(format!("FUSE cannot be mounted: {error}")))?;
+        Ok(Self { state, mount_point: mount.to_owned(), session: Some(session) })
     }
 
     /// Unmounts the file systems of an interrupted run.
     ///
     /// # Errors
     /// Fails if the mount table cannot be read or an unmount fails.
-    pub fn remove_leftovers() -> Result<(), ChaosError> {
+    pub fn clean_up_interrupted_runs() -> Result<(), ChaosError> {
         let mount_table = std::fs::read_to_string("/proc/self/mounts").context("the table of mounts")?;
         for line in mount_table.lines() {
             let mut fields = line.split(' ');
             if let (Some(FS_NAME), Some(mount)) = (fields.next(), fields.next()) {
-                run("umount", &["--lazy", mount])?;
+                run_program("umount", &["--lazy", mount])?;
             }
         }
         Ok(())
@@ -96,85 +98,85 @@ impl PowerLossFs {
     /// Turns in-progress syncs into no-ops, because a process that is killed during a sync otherwise exits only after
     /// the sync has completed. Call this right after killing the processes that use this file system.
     pub fn begin_power_loss(&self) {
-        self.tree.faults.begin_power_loss();
+        self.state.faults.begin_power_loss();
     }
 
     /// Discards unsynced data. All processes with files open here must have exited.
     ///
     /// # Errors
     /// Fails on an I/O error in the backing directory.
-    pub fn lose_power(&self, loss: PowerLoss) -> Result<(), ChaosError> {
+    pub fn lose_power(&self, loss: PowerLossMode) -> Result<(), ChaosError> {
         let mut rng = match loss {
-            PowerLoss::All => None,
-            PowerLoss::Partial(seed) => Some(StdRng::seed_from_u64(seed)),
+            PowerLossMode::AllUnsyncedData => None,
+            PowerLossMode::RandomUnsyncedBlocks(seed) => Some(StdRng::seed_from_u64(seed)),
         };
-        let result = self.tree.lose_power(rng.as_mut());
-        self.tree.faults.end_power_loss();
+        let result = self.state.lose_power(rng.as_mut());
+        self.state.faults.end_power_loss();
         result.context(format!("power loss of {}", self.mount_point.display()))
     }
 
     /// Makes the next `times` syncs of paths that contain `pattern` fail with EIO.
     pub fn fail_syncs(&self, pattern: &str, times: u32) {
-        self.tree.faults.fail_syncs(pattern, times);
+        self.state.faults.fail_syncs(pattern, times);
     }
 
     /// Returns the number of injected sync failures.
     pub fn injected_sync_failure_count(&self) -> u64 {
-        self.tree.faults.failed_sync_count()
+        self.state.faults.failed_sync_count()
     }
 
     /// Delays syncs of paths that contain the given text. `None` removes the delay.
     pub fn set_sync_delay(&self, slow: Option<(&str, Duration)>) {
-        self.tree.faults.delay_syncs(slow);
+        self.state.faults.delay_syncs(slow);
     }
 
     /// Limits the disk to `iops` operations per second. A sync costs one operation per 256 KiB that it writes, and one
     /// for the flush. Reads are free.
     pub fn limit_iops(&self, iops: u32) {
-        *self.tree.iops_limit.lock() = Some(IopsLimit::new(iops, Instant::now()));
+        *self.state.iops_limit.lock() = Some(IopsLimit::new(iops, Instant::now()));
     }
 
     /// Makes syncs of paths that contain `pattern` succeed without making any data durable. No application can survive
     /// this fault, so the invariant checks must detect the resulting data loss.
     pub fn ignore_syncs(&self, pattern: &str) {
-        self.tree.faults.ignore_syncs(pattern);
+        self.state.faults.ignore_syncs(pattern);
     }
 
     pub fn stop_ignoring_syncs(&self) {
-        self.tree.faults.stop_ignoring_syncs();
+        self.state.faults.stop_ignoring_syncs();
     }
 
     /// Blocks syncs of paths that contain `pattern` until `release_syncs` is called.
     pub fn block_syncs(&self, pattern: &str) {
-        self.tree.faults.block_syncs(pattern);
+        self.state.faults.block_syncs(pattern);
     }
 
     /// Returns the number of syncs that are currently blocked.
     pub fn blocked_sync_count(&self) -> u64 {
-        self.tree.faults.blocked_count()
+        self.state.faults.blocked_sync_count()
     }
 
     /// Unblocks all blocked syncs.
-    pub fn release_syncs(&self, mode: SyncReleaseMode) {
-        self.tree.faults.release(mode);
+    pub fn release_syncs(&self, mode: BlockedSyncOutcome) {
+        self.state.faults.release_blocked_syncs(mode);
     }
 
     /// Returns the unsynced bytes of files whose path contains `pattern`.
     pub fn unsynced_bytes(&self, pattern: &str) -> u64 {
-        self.tree.unsynced_bytes(pattern)
+        self.state.unsynced_bytes(pattern)
     }
 
     /// Returns the number of file syncs so far.
     pub fn sync_count(&self) -> u64 {
-        self.tree.sync_count()
+        self.state.sync_count()
     }
 }
 
 impl Drop for PowerLossFs {
     fn drop(&mut self) {
-        self.tree.faults.release(SyncReleaseMode::Sync);
+        self.state.faults.release_blocked_syncs(BlockedSyncOutcome::Proceed);
         if let Some(session) = self.session.take() {
-            let _ = run("umount", &["--lazy", &self.mount_point.to_string_lossy()]);
+            let _ = run_program("umount", &["--lazy", &self.mount_point.to_string_lossy()]);
             drop(session);
         }
     }

@@ -28,16 +28,16 @@ enum UndoAction {
 
 /// Maps inodes to paths and holds the undo log. Paths are relative to the backing directory.
 #[derive(Debug)]
-pub struct NameTable {
+pub struct DirectoryEntryTable {
     root: PathBuf,
-    paths: HashMap<u64, PathBuf>,
+    paths_by_inode: HashMap<u64, PathBuf>,
     /// The actions that revert unsynced name changes on a power loss, oldest first. Each action is paired with a
     /// directory, and is discarded when that directory is synced.
     undo_log: Vec<(PathBuf, UndoAction)>,
     trashed_file_count: u64,
 }
 
-impl NameTable {
+impl DirectoryEntryTable {
     /// Creates a table for the backing directory `root`.
     pub fn new(root: &Path) -> io::Result<Self> {
         let trash_dir = root.join(TRASH_DIR);
@@ -45,7 +45,12 @@ impl NameTable {
             fs::remove_dir_all(&trash_dir)?;
         }
         fs::create_dir(&trash_dir)?;
-        Ok(Self { root: root.to_owned(), paths: HashMap::new(), undo_log: Vec::new(), trashed_file_count: 0 })
+        Ok(Self {
+            root: root.to_owned(),
+            paths_by_inode: HashMap::new(),
+            undo_log: Vec::new(),
+            trashed_file_count: 0,
+        })
     }
 
     /// Resolves `path` against the backing directory.
@@ -55,13 +60,13 @@ impl NameTable {
 
     /// Returns the path of `inode`, if it is known.
     pub fn path(&self, inode: u64) -> Option<PathBuf> {
-        self.paths.get(&inode).cloned()
+        self.paths_by_inode.get(&inode).cloned()
     }
 
     /// Records the inode at `path` and returns it with its metadata.
     pub fn register(&mut self, path: &Path) -> io::Result<(u64, fs::Metadata)> {
         let metadata = fs::symlink_metadata(self.backing_path(path))?;
-        self.paths.insert(metadata.ino(), path.to_owned());
+        self.paths_by_inode.insert(metadata.ino(), path.to_owned());
         Ok((metadata.ino(), metadata))
     }
 
@@ -164,7 +169,7 @@ impl NameTable {
 
     /// Updates the recorded paths after a rename, including those of descendants.
     fn update_paths(&mut self, from: &Path, to: &Path) {
-        for path in self.paths.values_mut() {
+        for path in self.paths_by_inode.values_mut() {
             if let Ok(relative_path) = path.strip_prefix(from) {
                 *path =
                     if relative_path.as_os_str().is_empty() { to.to_owned() } else { to.join(relative_path) };
@@ -183,18 +188,18 @@ impl NameTable {
 mod tests {
     use super::*;
 
-    fn fixture() -> (tempfile::TempDir, NameTable) {
+    fn fixture() -> (tempfile::TempDir, DirectoryEntryTable) {
         let dir = tempfile::tempdir().unwrap();
-        let names = NameTable::new(dir.path()).unwrap();
+        let names = DirectoryEntryTable::new(dir.path()).unwrap();
         (dir, names)
     }
 
-    fn create(names: &mut NameTable, name: &str, text: &str) {
+    fn create(names: &mut DirectoryEntryTable, name: &str, text: &str) {
         fs::write(names.backing_path(Path::new(name)), text).unwrap();
         names.record_create(Path::new(name));
     }
 
-    fn list_files(names: &NameTable) -> Vec<(String, String)> {
+    fn list_files(names: &DirectoryEntryTable) -> Vec<(String, String)> {
         let entries = fs::read_dir(&names.root).unwrap().map(|entry| entry.unwrap().path());
         let mut files: Vec<_> = entries
             .filter(|path| path.is_file())
@@ -206,7 +211,7 @@ mod tests {
         files
     }
 
-    fn assert_files(names: &NameTable, expected: &[(&str, &str)]) {
+    fn assert_files(names: &DirectoryEntryTable, expected: &[(&str, &str)]) {
         let expected: Vec<_> =
             expected.iter().map(|(name, text)| ((*name).to_owned(), (*text).to_owned())).collect();
         assert_eq!(list_files(names), expected);

@@ -28,7 +28,7 @@ pub trait BackingStore {
 
 /// The unsynced blocks that a power loss discards.
 #[derive(Debug)]
-pub enum BlockLoss<'a, R> {
+pub enum UnsyncedBlockLoss<'a, R> {
     /// Every unsynced block is lost.
     All,
     /// A random subset of the unsynced blocks is lost or torn, because a disk may reorder writes.
@@ -44,7 +44,7 @@ pub struct PageCache {
     synced_len: u64,
     /// Lowest length that the file was truncated to since the last sync, or `u64::MAX`. Disk content beyond it is
     /// hidden.
-    min_truncated_len: u64,
+    shortest_len_since_sync: u64,
     /// Blocks that are written but not synced.
     dirty_blocks: BTreeMap<u64, Block>,
     /// Blocks of a failed sync, which stay readable but are never written.
@@ -57,7 +57,7 @@ impl PageCache {
         Self {
             len,
             synced_len: len,
-            min_truncated_len: u64::MAX,
+            shortest_len_since_sync: u64::MAX,
             dirty_blocks: BTreeMap::new(),
             failed_sync_blocks: BTreeMap::new(),
         }
@@ -73,7 +73,7 @@ impl PageCache {
         self.dirty_blocks.is_empty()
             && self.failed_sync_blocks.is_empty()
             && self.len == self.synced_len
-            && self.min_truncated_len == u64::MAX
+            && self.shortest_len_since_sync == u64::MAX
     }
 
     /// Returns the size of the dirty blocks.
@@ -89,7 +89,8 @@ impl PageCache {
         }
         let mut bytes = vec![0; (end - offset) as usize];
         // Read from disk in one piece, then overlay the cached blocks.
-        let disk_len = end.min(self.synced_len).min(self.min_truncated_len).saturating_sub(offset) as usize;
+        let disk_len =
+            end.min(self.synced_len).min(self.shortest_len_since_sync).saturating_sub(offset) as usize;
         disk.read(&mut bytes[..disk_len], offset)?;
         for blocks in [&self.failed_sync_blocks, &self.dirty_blocks] {
             for (block_number, block) in blocks.range(offset / BLOCK_BYTES..end.div_ceil(BLOCK_BYTES)) {
@@ -136,7 +137,7 @@ impl PageCache {
                     block[(len % BLOCK_BYTES) as usize..].fill(0);
                 }
             }
-            self.min_truncated_len = self.min_truncated_len.min(len);
+            self.shortest_len_since_sync = self.shortest_len_since_sync.min(len);
         }
         self.len = len;
     }
@@ -159,15 +160,15 @@ impl PageCache {
     pub fn lose_power(
         &mut self,
         disk: &mut impl BackingStore,
-        loss: BlockLoss<'_, impl Rng>,
+        loss: UnsyncedBlockLoss<'_, impl Rng>,
     ) -> io::Result<()> {
-        if let BlockLoss::Partial(rng) = loss {
+        if let UnsyncedBlockLoss::Partial(rng) = loss {
             let len = if rng.random_bool(0.5) {
                 self.len
             } else {
-                self.synced_len.min(self.len.min(self.min_truncated_len))
+                self.synced_len.min(self.len.min(self.shortest_len_since_sync))
             };
-            if len != self.synced_len || self.min_truncated_len != u64::MAX {
+            if len != self.synced_len || self.shortest_len_since_sync != u64::MAX {
                 self.write_len_to_disk(disk, len)?;
             }
             for (block_number, block) in std::mem::take(&mut self.dirty_blocks) {
@@ -188,15 +189,15 @@ impl PageCache {
     }
 
     fn write_len_to_disk(&mut self, disk: &mut impl BackingStore, len: u64) -> io::Result<()> {
-        if self.min_truncated_len < self.synced_len {
-            disk.set_len(self.min_truncated_len)?;
-            self.synced_len = self.min_truncated_len;
+        if self.shortest_len_since_sync < self.synced_len {
+            disk.set_len(self.shortest_len_since_sync)?;
+            self.synced_len = self.shortest_len_since_sync;
         }
         if len != self.synced_len {
             disk.set_len(len)?;
             self.synced_len = len;
         }
-        self.min_truncated_len = u64::MAX;
+        self.shortest_len_since_sync = u64::MAX;
         Ok(())
     }
 }

@@ -81,7 +81,7 @@ proptest! {
                     prop_assert!(cache.is_synced() && disk == synced);
                 }
                 CacheOperation::LosePower => {
-                    cache.lose_power(&mut disk, BlockLoss::<StdRng>::All).unwrap();
+                    cache.lose_power(&mut disk, UnsyncedBlockLoss::<StdRng>::All).unwrap();
                     visible.clone_from(&synced);
                 }
                 CacheOperation::Read { at, len } => {
@@ -105,7 +105,7 @@ proptest! {
             cache.write(&disk, &vec![2; BLOCK_BYTES as usize], block * BLOCK_BYTES).unwrap();
         }
         let cached_len = cache.len() as usize;
-        cache.lose_power(&mut disk, BlockLoss::Partial(&mut StdRng::seed_from_u64(seed))).unwrap();
+        cache.lose_power(&mut disk, UnsyncedBlockLoss::Partial(&mut StdRng::seed_from_u64(seed))).unwrap();
         prop_assert!(cache.is_synced() && cache.len() == disk.len() as u64);
         prop_assert!(disk.len() == cached_len || disk.len() == 10 * BLOCK_BYTES as usize);
         for (number, sector) in disk.chunks(SECTOR_BYTES).enumerate() {
@@ -127,6 +127,6 @@ fn write_lost_by_failed_sync_stays_readable_but_never_reaches_disk() {
     assert_eq!(cache.read(&disk, 0, 9).unwrap(), b"new");
     cache.sync(&mut disk).unwrap();
     assert_eq!((disk.as_slice(), cache.is_synced()), (&b"old"[..], false), "the next sync says yes and lies");
-    cache.lose_power(&mut disk, BlockLoss::<StdRng>::All).unwrap();
+    cache.lose_power(&mut disk, UnsyncedBlockLoss::<StdRng>::All).unwrap();
     assert_eq!(cache.read(&disk, 0, 9).unwrap(), b"old");
 }

@@ -14,8 +14,8 @@ use rand::Rng;
 
 use super::faults::{SyncFaults, SyncOutcome};
 use super::iops_limit::IopsLimit;
-use super::names::{NameTable, TRASH_DIR};
-use super::page_cache::{BackingStore, BlockLoss, PageCache};
+use super::names::{DirectoryEntryTable, TRASH_DIR};
+use super::page_cache::{BackingStore, PageCache, UnsyncedBlockLoss};
 
 /// FUSE's inode number for the root, regardless of the backing inode.
 pub const ROOT_INODE: u64 = 1;
@@ -30,8 +30,8 @@ pub struct CachedFile {
 
 /// The state of one mounted file system.
 #[derive(Debug)]
-pub struct FileTree {
-    names: Mutex<NameTable>,
+pub struct FileSystemState {
+    directory_entries: Mutex<DirectoryEntryTable>,
     files_by_inode: Mutex<HashMap<u64, Arc<CachedFile>>>,
     files_by_handle: Mutex<HashMap<u64, Arc<CachedFile>>>,
     next_handle: AtomicU64,
@@ -68,16 +68,16 @@ impl BackingStore for BackingFile<'_> {
     }
 }
 
-fn not_found() -> io::Error {
+fn not_found_error() -> io::Error {
     // ENOENT. The kernel needs an errno, which an `ErrorKind` alone does not carry.
     io::Error::from_raw_os_error(2)
 }
 
-impl FileTree {
+impl FileSystemState {
     /// Creates a tree over the backing directory `root`.
     pub fn new(root: &Path) -> io::Result<Self> {
         Ok(Self {
-            names: Mutex::new(NameTable::new(root)?),
+            directory_entries: Mutex::new(DirectoryEntryTable::new(root)?),
             files_by_inode: Mutex::default(),
             files_by_handle: Mutex::default(),
             next_handle: AtomicU64::new(1),
@@ -91,18 +91,18 @@ impl FileTree {
         if inode == ROOT_INODE {
             return Ok(PathBuf::new());
         }
-        self.names.lock().path(inode).ok_or_else(not_found)
+        self.directory_entries.lock().path(inode).ok_or_else(not_found_error)
     }
 
     /// Resolves `path` against the backing directory.
     pub fn backing_path(&self, path: &Path) -> PathBuf {
-        self.names.lock().backing_path(path)
+        self.directory_entries.lock().backing_path(path)
     }
 
     /// Returns the path of `name` in the directory `parent`.
     pub fn child_path(&self, parent: u64, name: &Path) -> io::Result<PathBuf> {
         if parent == ROOT_INODE && name == Path::new(TRASH_DIR) {
-            return Err(not_found());
+            return Err(not_found_error());
         }
         Ok(self.path(parent)?.join(name))
     }
@@ -110,8 +110,9 @@ impl FileTree {
     /// Returns the metadata and visible length of `name` in `parent`.
     pub fn lookup(&self, parent: u64, name: &Path) -> io::Result<(fs::Metadata, u64)> {
         let path = self.child_path(parent, name)?;
-        let (inode, metadata) = self.names.lock().register(&path)?;
-        Ok((self.visible_len(inode, &metadata), metadata)).map(|(len, metadata)| (metadata, len))
+        let (inode, metadata) = self.directory_entries.lock().register(&path)?;
+        Ok((self.file_len_with_unsynced_writes(inode, &metadata), metadata))
+            .map(|(len, metadata)| (metadata, len))
     }
 
     /// Returns an inode's metadata, and its length including writes that are only in the simulated page cache.
@@ -121,11 +122,11 @@ impl FileTree {
             Some(cached_file) => cached_file.file.metadata()?,
             None => fs::symlink_metadata(self.backing_path(&self.path(inode)?))?,
         };
-        let len = self.visible_len(inode, &metadata);
+        let len = self.file_len_with_unsynced_writes(inode, &metadata);
         Ok((metadata, len))
     }
 
-    fn visible_len(&self, inode: u64, metadata: &fs::Metadata) -> u64 {
+    fn file_len_with_unsynced_writes(&self, inode: u64, metadata: &fs::Metadata) -> u64 {
         let cached_file = self.files_by_inode.lock().get(&inode).cloned();
         cached_file.map_or(metadata.len(), |cached_file| cached_file.page_cache.lock().len())
     }
@@ -143,7 +144,7 @@ impl FileTree {
     pub fn create(&self, parent: u64, name: &Path, mode: u32) -> io::Result<(u64, fs::Metadata)> {
         let path = self.child_path(parent, name)?;
         let file = {
-            let mut names = self.names.lock();
+            let mut names = self.directory_entries.lock();
             let backing_path = names.backing_path(&path);
             let file =
                 OpenOptions::new().read(true).write(true).create_new(true).mode(mode).open(backing_path)?;
@@ -178,7 +179,7 @@ impl FileTree {
     }
 
     fn file_of_handle(&self, handle: u64) -> io::Result<Arc<CachedFile>> {
-        self.files_by_handle.lock().get(&handle).cloned().ok_or_else(not_found)
+        self.files_by_handle.lock().get(&handle).cloned().ok_or_else(not_found_error)
     }
 
     fn cached_file(&self, inode: u64) -> io::Result<Arc<CachedFile>> {
@@ -232,27 +233,30 @@ impl FileTree {
     /// Returns the path of an open file, for matching against the fault rules.
     pub fn path_of_handle(&self, handle: u64) -> PathBuf {
         let inode = self.files_by_handle.lock().get(&handle).map(|cached_file| cached_file.inode);
-        inode.and_then(|inode| self.names.lock().path(inode)).unwrap_or_default()
+        inode.and_then(|inode| self.directory_entries.lock().path(inode)).unwrap_or_default()
     }
 
     /// Syncs a file, subject to the fault rules.
     pub fn sync(&self, handle: u64) -> io::Result<()> {
         let cached_file = self.file_of_handle(handle)?;
         let dirty_bytes = cached_file.page_cache.lock().dirty_bytes();
-        let stall =
-            self.iops_limit.lock().as_mut().map(|limit| limit.charge_sync(dirty_bytes, Instant::now()));
+        let stall = self
+            .iops_limit
+            .lock()
+            .as_mut()
+            .map(|limit| limit.record_sync_and_get_delay(dirty_bytes, Instant::now()));
         std::thread::sleep(stall.unwrap_or_default());
         let outcome = self.faults.await_outcome(&self.path_of_handle(handle));
         self.sync_count.fetch_add(1, Ordering::Relaxed);
         let mut page_cache = cached_file.page_cache.lock();
         match outcome {
-            SyncOutcome::Sync => page_cache.sync(&mut BackingFile(&cached_file.file)),
+            SyncOutcome::Proceed => page_cache.sync(&mut BackingFile(&cached_file.file)),
             SyncOutcome::Fail => {
                 page_cache.fail_sync();
                 // 5 is EIO.
                 Err(io::Error::from_raw_os_error(5))
             }
-            SyncOutcome::Abandon => Ok(()),
+            SyncOutcome::SucceedWithoutSync => Ok(()),
         }
     }
 
@@ -262,12 +266,12 @@ impl FileTree {
         if self.faults.await_outcome(&path) == SyncOutcome::Fail {
             return Err(io::Error::from_raw_os_error(5));
         }
-        let deleted_inodes = self.names.lock().sync(&path)?;
-        self.evict(&deleted_inodes);
+        let deleted_inodes = self.directory_entries.lock().sync(&path)?;
+        self.evict_cached_files(&deleted_inodes);
         Ok(())
     }
 
-    fn evict(&self, inodes: &[u64]) {
+    fn evict_cached_files(&self, inodes: &[u64]) {
         let mut caches = self.files_by_inode.lock();
         for inode in inodes {
             caches.remove(inode);
@@ -276,7 +280,7 @@ impl FileTree {
 
     pub fn create_dir(&self, parent: u64, name: &Path, mode: u32) -> io::Result<fs::Metadata> {
         let path = self.child_path(parent, name)?;
-        let mut names = self.names.lock();
+        let mut names = self.directory_entries.lock();
         fs::create_dir(names.backing_path(&path))?;
         fs::set_permissions(names.backing_path(&path), fs::Permissions::from_mode(mode))?;
         names.record_create(&path);
@@ -286,20 +290,20 @@ impl FileTree {
     /// Removes a file or an empty directory.
     pub fn remove(&self, parent: u64, name: &Path, is_dir: bool) -> io::Result<()> {
         let path = self.child_path(parent, name)?;
-        let mut names = self.names.lock();
+        let mut names = self.directory_entries.lock();
         if is_dir { names.remove_dir(&path) } else { names.remove_file(&path) }
     }
 
     /// Renames an entry, replacing any existing file.
     pub fn rename(&self, from: (u64, &Path), to: (u64, &Path)) -> io::Result<()> {
         let (from, to) = (self.child_path(from.0, from.1)?, self.child_path(to.0, to.1)?);
-        self.names.lock().rename(&from, &to)
+        self.directory_entries.lock().rename(&from, &to)
     }
 
     /// Returns the unsynced bytes of files whose path contains `pattern`.
     pub fn unsynced_bytes(&self, pattern: &str) -> u64 {
         let cached_files: Vec<_> = self.files_by_inode.lock().values().cloned().collect();
-        let file_names = self.names.lock();
+        let file_names = self.directory_entries.lock();
         let matches_pattern = |cached_file: &&Arc<CachedFile>| {
             file_names.path(cached_file.inode).is_some_and(|path| path.to_string_lossy().contains(pattern))
         };
@@ -318,16 +322,16 @@ impl FileTree {
     /// Simulates a power loss. Unsynced changes to file names are reverted before file contents, so that a file whose
     /// name was never synced is simply dropped.
     pub fn lose_power<R: Rng>(&self, mut rng: Option<&mut R>) -> io::Result<()> {
-        let deleted_inodes = self.names.lock().lose_power()?;
-        self.evict(&deleted_inodes);
+        let deleted_inodes = self.directory_entries.lock().lose_power()?;
+        self.evict_cached_files(&deleted_inodes);
         let mut caches = self.files_by_inode.lock();
         let mut files: Vec<_> = caches.values().cloned().collect();
         // Sort so that the same seed gives the same result.
         files.sort_by_key(|cached_file| cached_file.inode);
         for cached_file in files {
             let loss = match &mut rng {
-                Some(rng) => BlockLoss::Partial(&mut **rng),
-                None => BlockLoss::All,
+                Some(rng) => UnsyncedBlockLoss::Partial(&mut **rng),
+                None => UnsyncedBlockLoss::All,
             };
             cached_file.page_cache.lock().lose_power(&mut BackingFile(&cached_file.file), loss)?;
         }

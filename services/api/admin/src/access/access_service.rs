@@ -5,12 +5,13 @@ use std::str::FromStr;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use meridian_access::{
-    ApiKey, AuditEvent, AuditStage, Grant, HomeTenant, KeyId, Permission, PrincipalKind, PrincipalName,
-    Resource, Role, StoredKey, Subject as _,
+    ApiKey, AuditEvent, AuditStage, AuthorizationSubject as _, Grant, HomeTenant, KeyId, Permission,
+    PrincipalKind, PrincipalName, Resource, Role, StoredApiKey,
 };
 use meridian_metadata::catalog::FeatureLevel;
 use meridian_metadata::catalog::{
-    Access, AccessChange, Change, HomeChange, Outcome, ServiceAccountRow, ShardSetChange,
+    AccessChange, AccessControlState, CatalogChange, CommandOutcome, HomeChange, ServiceAccountRow,
+    ShardSetChange,
 };
 use meridian_types::{TenantName, Timestamp};
 use meridian_wire::{ApiError, Reason, v1};
@@ -20,7 +21,7 @@ use super::pages::paginate;
 use crate::access::new_key::build_stored_key;
 use crate::stream_message::regions_to_wire;
 use meridian_gateway::Gateway;
-use meridian_gateway::audit::changes::CallOutcome;
+use meridian_gateway::audit::changes::AuditedCallOutcome;
 use meridian_gateway::audit::request::NewKeyId;
 use meridian_gateway::gateway::caller::{AuthMethod, Caller};
 use meridian_transport::connections::Connection;
@@ -70,13 +71,13 @@ fn unix_millis(time: SystemTime) -> u64 {
     u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
 }
 
-fn api_key_to_wire(key: &StoredKey) -> v1::ApiKey {
+fn api_key_to_wire(key: &StoredApiKey) -> v1::ApiKey {
     v1::ApiKey {
         id: key.id.to_string(),
         principal: key.principal.to_string(),
         created_at_ms: key.created_at.0,
         expires_at_ms: key.expires_at.map_or(0, |timestamp| timestamp.0),
-        last_used_ms: key.last_used.map_or(0, |timestamp| timestamp.0),
+        last_used_ms: key.last_used_at.map_or(0, |timestamp| timestamp.0),
     }
 }
 
@@ -89,14 +90,14 @@ pub async fn add_cluster_owner(
     key: &ApiKey,
     principal: PrincipalName,
 ) -> Result<(), ApiError> {
-    gateway.raise_feature_level(FeatureLevel::Access).await?;
+    gateway.raise_feature_level(FeatureLevel::AccessControl).await?;
     let grant = Grant { principal: principal.clone(), resource: Resource::Cluster, role: Role::Owner };
     let (resource, details) =
         (Some(principal.to_string()), serde_json::json!({ "new_api_key": key.id().to_string() }));
     let stored_key = build_stored_key(gateway, key, principal, None).await?;
     let apply_changes = async {
         for change in [AccessChange::CreateGrant(grant), AccessChange::CreateApiKey(stored_key)] {
-            gateway.propose_change(Change::ChangeAccess(change)).await?;
+            gateway.propose_change(CatalogChange::ChangeAccess(change)).await?;
         }
         Ok(())
     };
@@ -106,21 +107,21 @@ pub async fn add_cluster_owner(
     // Adding an owner is requested through a file, not an RPC, so the audit record names the CLI command.
     let audited_command = Some("auth new-owner".to_owned());
     let event = AuditEvent {
-        call: audited_command,
-        on: resource,
+        call_name: audited_command,
+        target: resource,
         details,
         ..gateway.audit_event(AuditStage::Requested)
     };
     // Boxed so that this rare operation does not enlarge the node's startup future.
-    Box::pin(gateway.run_audited(event, apply_changes, CallOutcome::from_result)).await?
+    Box::pin(gateway.run_audited(event, apply_changes, AuditedCallOutcome::from_result)).await?
 }
 
 impl AccessApi {
     /// Commits an access change and waits until all reachable nodes have applied it. Returns `false` for a no-op.
     async fn commit_access_change(&self, change: AccessChange) -> Result<bool, ApiError> {
-        self.0.raise_feature_level(change.required_level()).await?;
-        match self.0.commit_change(Change::ChangeAccess(change)).await? {
-            Outcome::AccessChanged(changed) => Ok(changed),
+        self.0.raise_feature_level(change.required_feature_level()).await?;
+        match self.0.commit_change(CatalogChange::ChangeAccess(change)).await? {
+            CommandOutcome::AccessChanged(changed) => Ok(changed),
             other => Err(ApiError::new(
                 Reason::Internal,
                 format!("unexpected response from the catalog: {other:?}"),
@@ -136,19 +137,19 @@ impl AccessApi {
         let state = self.0.catalog().state();
         let (grants, authentication) = (state.access().grants(), &caller.authentication);
         let names = std::iter::once(authentication.principal())
-            .chain(grants.granted_groups(&authentication.identity));
+            .chain(grants.user_groups_with_grants_for(&authentication.identity));
         let caller_grants = names.flat_map(|name| grants.for_principal(name));
         let (key, token) =
-            (authentication.key().and_then(|id| state.access().key(id)), authentication.token());
+            (authentication.api_key_id().and_then(|id| state.access().key(id)), authentication.token());
         let certificate = caller.connection.as_ref().and_then(Connection::certificate);
         let certificate = certificate.filter(|_| authentication.method == AuthMethod::Certificate);
         v1::WhoAmIResponse {
             principal: authentication.principal().to_string(),
-            api_key_id: authentication.key().map(|id| id.to_string()).unwrap_or_default(),
+            api_key_id: authentication.api_key_id().map(|id| id.to_string()).unwrap_or_default(),
             api_key_expires_at_ms: key.and_then(|key| key.expires_at).map_or(0, |timestamp| timestamp.0),
             grants: caller_grants.take(MAX_WHO_AM_I_GRANTS).map(|grant| grant_to_wire(&grant)).collect(),
             tenant,
-            certificate_expires_at_ms: certificate.map_or(0, |cert| unix_millis(cert.names().not_after)),
+            certificate_expires_at_ms: certificate.map_or(0, |cert| unix_millis(cert.info().not_after)),
             groups: authentication.identity.groups().iter().map(ToString::to_string).collect(),
             token_issuer: token.map(|token| token.issuer.to_string()).unwrap_or_default(),
             token_expires_at_ms: token.map_or(0, |token| token.expires_at.0),
@@ -182,7 +183,10 @@ impl AccessApi {
             Err(denial) => v1::CheckAccessResponse {
                 allowed: false,
                 why: denial.to_string(),
-                smallest_role: denial.smallest_role().map(|role| role.to_string()).unwrap_or_default(),
+                smallest_role: denial
+                    .smallest_sufficient_role()
+                    .map(|role| role.to_string())
+                    .unwrap_or_default(),
             },
         })
     }
@@ -193,7 +197,7 @@ impl AccessApi {
         })
     }
 
-    async fn restrict_tenant(
+    async fn restrict_tenant_regions(
         &self,
         request: &v1::SetTenantRegionsRequest,
     ) -> Result<v1::SetTenantRegionsResponse, ApiError> {
@@ -201,7 +205,9 @@ impl AccessApi {
         let regions = request.regions.iter().map(|region| parse_arg(region)).collect::<Result<_, _>>()?;
         let tenant = self.0.principal_for_tenant(name)?.tenant;
         self.0.raise_feature_level(FeatureLevel::V0_3).await?;
-        self.0.commit_change(Change::ShardSets(ShardSetChange::RestrictTenant { tenant, regions })).await?;
+        self.0
+            .commit_change(CatalogChange::ShardSets(ShardSetChange::RestrictTenant { tenant, regions }))
+            .await?;
         Ok(v1::SetTenantRegionsResponse {})
     }
 
@@ -209,11 +215,12 @@ impl AccessApi {
         &self,
         request: v1::SetKafkaDefaultsRequest,
     ) -> Result<v1::SetKafkaDefaultsResponse, ApiError> {
-        let tenant_id = self.0.admit_tenant(&request.tenant)?.tenant.0;
+        let tenant_id = self.0.authorize_tenant(&request.tenant)?.tenant.0;
         self.0.raise_feature_level(FeatureLevel::V0_3).await?;
         let change =
             HomeChange::SetKafkaDefaults(v1::CatalogKafkaDefaults { tenant_id, defaults: request.defaults });
-        let changed = self.0.commit_change(Change::home(change)).await? == Outcome::HomesChanged(true);
+        let changed = self.0.commit_change(CatalogChange::from_home_change(change)).await?
+            == CommandOutcome::HomesChanged(true);
         Ok(v1::SetKafkaDefaultsResponse { changed })
     }
 
@@ -230,7 +237,7 @@ impl AccessApi {
             state.tenants_after(last_listed_name.as_ref()).filter(|row| self.0.can_see_tenant(&row.name));
         let rows = rows.map(|row| v1::Tenant {
             name: row.name.to_string(),
-            regions: regions_to_wire(&state, row.shards),
+            regions: regions_to_wire(&state, row.shard_set_shards),
             kafka_defaults: state.homes().kafka_defaults(row.id),
         });
         let (tenants, next_page_token) = paginate(rows, request.page_size, |row| row.name.clone());
@@ -243,10 +250,12 @@ impl AccessApi {
     ) -> Result<v1::CreateServiceAccountResponse, ApiError> {
         let name: PrincipalName = parse_arg(&request.name)?;
         let clears_description = request.has_description && request.description.is_empty();
-        let has_description =
-            |access: &Access| access.account(&name).is_some_and(|row| !row.description.is_empty());
+        let has_description = |access: &AccessControlState| {
+            access.account(&name).is_some_and(|row| !row.description.is_empty())
+        };
         if clears_description && has_description(self.0.catalog().state().access()) {
-            let was_cleared = self.commit_access_change(AccessChange::ClearDescription(name.clone())).await?;
+            let was_cleared =
+                self.commit_access_change(AccessChange::ClearAccountDescription(name.clone())).await?;
             return Ok(v1::CreateServiceAccountResponse { changed: was_cleared });
         }
         let (description, created_at) = (request.description, self.0.clock().now());
@@ -310,10 +319,10 @@ impl AccessApi {
 
     /// Call before adding `grant`. If the grant gives a principal access to a second tenant, records the first tenant
     /// as the principal's home (default) tenant, so that its running clients keep using that tenant.
-    async fn preserve_home_tenant(&self, grant: &Grant) -> Result<(), ApiError> {
+    async fn preserve_default_tenant(&self, grant: &Grant) -> Result<(), ApiError> {
         let state = self.0.catalog().state();
         let (access, principal) = (state.access(), &grant.principal);
-        let Some(tenant) = access.tenant_displaced_by(grant) else { return Ok(()) };
+        let Some(tenant) = access.default_tenant_changed_by_grant(grant) else { return Ok(()) };
         let caller_is_cluster_owner = self.0.can_see(&Resource::Cluster);
         let config = self.0.config();
         let may_have_running_clients = access.keys().any(|key| key.principal == *principal)
@@ -324,7 +333,7 @@ impl AccessApi {
         if caller_is_cluster_owner && !may_have_running_clients {
             return Ok(());
         }
-        if let Some(node) = state.nodes().find(|node| !node.supports_level(FeatureLevel::V0_3)) {
+        if let Some(node) = state.nodes().find(|node| !node.supports_feature_level(FeatureLevel::V0_3)) {
             if caller_is_cluster_owner {
                 return Ok(());
             }
@@ -339,7 +348,7 @@ impl AccessApi {
         self.0.raise_feature_level(FeatureLevel::V0_3).await?;
         let change =
             AccessChange::SetHomeTenant(principal.clone(), Some(HomeTenant { tenant, is_automatic: true }));
-        self.0.propose_change(Change::ChangeAccess(change)).await.map(drop)
+        self.0.propose_change(CatalogChange::ChangeAccess(change)).await.map(drop)
     }
 
     async fn create_key(
@@ -376,8 +385,8 @@ impl AccessApi {
         let rows = state.access().keys_after(last_listed_name).map(|key| {
             // Include uses of the API key that this node has not yet recorded in the catalog, such as the current
             // call.
-            let last_used = self.0.unrecorded_key_uses().last_used(key.id).max(key.last_used);
-            api_key_to_wire(&StoredKey { last_used, ..StoredKey::clone(key) })
+            let last_used_at = self.0.used_api_keys().last_used_at(key.id).max(key.last_used_at);
+            api_key_to_wire(&StoredApiKey { last_used_at, ..StoredApiKey::clone(key) })
         });
         let (keys, next_page_token) = paginate(rows, request.page_size, |key| key.id.clone());
         Ok(v1::ListApiKeysResponse { keys, next_page_token })
@@ -388,8 +397,8 @@ impl AccessApi {
         self.0.authorize(&grant.resource)?;
         // Validate here, because the catalog would reject an invalid grant only after the cluster's feature level had
         // been raised for it.
-        grant.check().map_err(|error| ApiError::new(Reason::InvalidArgument, error.to_string()))?;
-        self.preserve_home_tenant(&grant).await?;
+        grant.check_scope().map_err(|error| ApiError::new(Reason::InvalidArgument, error.to_string()))?;
+        self.preserve_default_tenant(&grant).await?;
         let was_created = self.commit_access_change(AccessChange::CreateGrant(grant)).await?;
         Ok(v1::CreateGrantResponse { created: was_created })
     }
@@ -443,7 +452,7 @@ impl v1::access_service_server::AccessService for AccessApi {
         &self,
         request: Request<v1::SetTenantRegionsRequest>,
     ) -> Result<Response<v1::SetTenantRegionsResponse>, Status> {
-        self.0.to_grpc_response(self.restrict_tenant(request.get_ref()).await)
+        self.0.to_grpc_response(self.restrict_tenant_regions(request.get_ref()).await)
     }
 
     async fn set_kafka_defaults(

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use meridian_access::{ApiKey, PrincipalName, StoredKey};
+use meridian_access::{ApiKey, PrincipalName, StoredApiKey};
 use meridian_metadata::catalog::FeatureLevel;
 use meridian_types::Timestamp;
 use meridian_wire::{ApiError, Reason};
@@ -24,7 +24,7 @@ pub(super) async fn build_stored_key(
     key: &ApiKey,
     principal: PrincipalName,
     expires_at: Option<Timestamp>,
-) -> Result<StoredKey, ApiError> {
+) -> Result<StoredApiKey, ApiError> {
     let scram_verifiers = if gateway.catalog().state().has_feature_level(FeatureLevel::Scram) {
         let (key, principal) = (key.clone(), principal.clone());
         let verifiers = tokio::task::spawn_blocking(move || key.verifiers(&principal)).await;
@@ -35,14 +35,14 @@ pub(super) async fn build_stored_key(
         None
     };
     let (id, hash, created_at) = (key.id(), key.hash(), gateway.clock().now());
-    Ok(StoredKey {
+    Ok(StoredApiKey {
         id,
         principal,
         hash,
-        scram: scram_verifiers.map(Box::new),
+        scram_verifiers: scram_verifiers.map(Box::new),
         created_at,
         expires_at,
-        last_used: None,
+        last_used_at: None,
     })
 }
 

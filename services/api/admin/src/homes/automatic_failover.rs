@@ -11,15 +11,15 @@ use meridian_types::RegionId;
 use meridian_types::home::Move;
 use tokio::time::Instant;
 
-use super::mover::{MAX_CONCURRENT_MOVES, leads_region, move_and_wait};
-use super::probes::{UNREACHABLE_THRESHOLD, reaches};
+use super::mover::{MAX_CONCURRENT_MOVES, is_placement_leader, move_and_wait};
+use super::probes::{REGION_UNREACHABLE_TIMEOUT, observer_reaches_region};
 use crate::admin::Admin;
 
-const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+const REGION_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the region that takes over a stream. `accusers` are the voters that do not reach its home, and `candidates`
 /// are its possible homes, in the order of preference.
-fn successor(
+fn choose_next_home(
     voter_count: usize,
     accusers: &BTreeSet<RegionId>,
     mut candidates: impl Iterator<Item = RegionId>,
@@ -29,13 +29,13 @@ fn successor(
 
 /// Probes the other regions that are homes with automatic failover, and fails them over. Never returns.
 pub async fn run_automatic_failover(admin: Admin) {
-    let local_region = admin.host().local_origin().region;
+    let local_region = admin.shard_host().local_origin().region;
     let mut unreachable_since: BTreeMap<RegionId, Instant> = BTreeMap::new();
     loop {
-        tokio::time::sleep(PROBE_INTERVAL).await;
+        tokio::time::sleep(REGION_PROBE_INTERVAL).await;
         let (catalog, previous) = (admin.catalog().state(), std::mem::take(&mut unreachable_since));
-        if !leads_region(&admin) {
-            admin.unreachable_homes().lock().clear();
+        if !is_placement_leader(&admin) {
+            admin.unreachable_home_regions().lock().clear();
             continue;
         }
         let homes = catalog
@@ -45,31 +45,32 @@ pub async fn run_automatic_failover(admin: Admin) {
             .map(|(_, home)| home.origin.region);
         let regions: BTreeSet<RegionId> = homes.filter(|region| *region != local_region).collect();
         let probed_at = Instant::now();
-        let probes =
-            regions.iter().map(|region| find_accusers(&admin, *region, previous.contains_key(region)));
+        let probes = regions
+            .iter()
+            .map(|region| voters_unable_to_reach(&admin, *region, previous.contains_key(region)));
         let results = join_all(probes).await;
         let unreachable: BTreeMap<RegionId, BTreeSet<RegionId>> = regions
             .into_iter()
             .zip(results)
             .filter(|(_, accusers)| accusers.contains(&local_region))
             .collect();
-        *admin.unreachable_homes().lock() = unreachable.keys().copied().collect();
+        *admin.unreachable_home_regions().lock() = unreachable.keys().copied().collect();
         for (region, accusers) in unreachable {
             let since = previous.get(&region).copied().unwrap_or(probed_at);
             unreachable_since.insert(region, since);
-            if since.elapsed() >= UNREACHABLE_THRESHOLD {
-                Box::pin(take_over(&admin, region, &accusers)).await;
+            if since.elapsed() >= REGION_UNREACHABLE_TIMEOUT {
+                Box::pin(take_over_homes(&admin, region, &accusers)).await;
             }
         }
     }
 }
 
 /// Returns the voters that do not reach `region`. Asks other voters than this region only if `is_suspect`.
-async fn find_accusers(admin: &Admin, region: RegionId, is_suspect: bool) -> BTreeSet<RegionId> {
-    let (catalog, local_region) = (admin.catalog().state(), admin.host().local_origin().region);
+async fn voters_unable_to_reach(admin: &Admin, region: RegionId, is_suspect: bool) -> BTreeSet<RegionId> {
+    let (catalog, local_region) = (admin.catalog().state(), admin.shard_host().local_origin().region);
     let is_asked = |voter: &RegionId| *voter != region && (is_suspect || *voter == local_region);
     let voters: Vec<RegionId> = failover_voters(&catalog).map(|voter| voter.id).filter(is_asked).collect();
-    let votes = join_all(voters.iter().map(|voter| reaches(admin, *voter, region))).await;
+    let votes = join_all(voters.iter().map(|voter| observer_reaches_region(admin, *voter, region))).await;
     voters
         .into_iter()
         .zip(votes)
@@ -78,8 +79,8 @@ async fn find_accusers(admin: &Admin, region: RegionId, is_suspect: bool) -> BTr
         .collect()
 }
 
-async fn take_over(admin: &Admin, failed_region: RegionId, accusers: &BTreeSet<RegionId>) {
-    let (catalog, local_region) = (admin.catalog().state(), admin.host().local_origin().region);
+async fn take_over_homes(admin: &Admin, failed_region: RegionId, accusers: &BTreeSet<RegionId>) {
+    let (catalog, local_region) = (admin.catalog().state(), admin.shard_host().local_origin().region);
     let voter_count = failover_voters(&catalog).count();
     let mut moves = Vec::new();
     for (stream, home) in catalog.homes().iter() {
@@ -87,7 +88,7 @@ async fn take_over(admin: &Admin, failed_region: RegionId, accusers: &BTreeSet<R
             && home.automatic_failover
             && home.origin.region == failed_region
             && !home.pending_move.is_some_and(|pending_move| pending_move.is_forced)
-            && successor(voter_count, accusers, possible_homes(&catalog, row).map(|region| region.id))
+            && choose_next_home(voter_count, accusers, possible_homes(&catalog, row).map(|region| region.id))
                 == Some(local_region)
         {
             moves.push(move_and_wait(
@@ -115,7 +116,8 @@ mod tests {
     fn first_candidate_among_a_majority_takes_over() {
         let successor = |voters, accusers: &[u16], candidates: &[u16]| {
             let accusers = accusers.iter().copied().map(RegionId).collect();
-            successor(voters, &accusers, candidates.iter().copied().map(RegionId)).map(|region| region.0)
+            choose_next_home(voters, &accusers, candidates.iter().copied().map(RegionId))
+                .map(|region| region.0)
         };
         assert_eq!(successor(3, &[2, 3], &[1, 2, 3]), Some(2));
         assert_eq!(successor(3, &[2], &[1, 2, 3]), None);

@@ -7,9 +7,9 @@ use futures::StreamExt as _;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use meridian_metadata::catalog::StreamRow;
-use meridian_reads::extents::{Extent, extents_from_wire};
-use meridian_reads::gather::unserved_shards;
-use meridian_region::Route;
+use meridian_reads::extents::{StoredLaneExtent, extents_from_wire};
+use meridian_reads::gather::parse_unserved_shards;
+use meridian_region::LeaderLocation;
 use meridian_types::home::StreamHome;
 use meridian_types::{Cursor, Lane, NodeId, Offset, Origin, ShardId, StreamId};
 use meridian_wire::{ApiError, Reason};
@@ -20,14 +20,18 @@ use crate::admin::Admin;
 /// How long a node waits to learn of a move, and for its last batches to commit. Shorter than the caller's timeout.
 const FENCE_TIMEOUT: Duration = Duration::from_millis(900);
 /// How long a forced move waits for events that other regions have and the new home does not.
-const FORCED_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+const FORCED_MOVE_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a forced move waits for a node's ends. The old home's nodes usually do not respond.
-const REMOTE_ENDS_TIMEOUT: Duration = Duration::from_secs(1);
-const MIRROR_POLL_INTERVAL: Duration = Duration::from_millis(5);
+const REMOTE_END_OFFSETS_TIMEOUT: Duration = Duration::from_secs(1);
+const INITIAL_MIRROR_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_MIRROR_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const FENCE_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-fn shards_of(admin: &Admin, stream: &StreamRow, is_wanted: impl Fn(Origin) -> bool) -> BTreeSet<ShardId> {
+fn shards_of_stream(
+    admin: &Admin,
+    stream: &StreamRow,
+    is_wanted: impl Fn(Origin) -> bool,
+) -> BTreeSet<ShardId> {
     admin.reads().shards_of_stream(stream).into_iter().filter(|shard| is_wanted(shard.origin)).collect()
 }
 
@@ -36,14 +40,14 @@ fn shards_of(admin: &Admin, stream: &StreamRow, is_wanted: impl Fn(Origin) -> bo
 ///
 /// # Errors
 /// NOT_READY if this node does not learn of the move in time.
-pub(crate) async fn local_fenced_ends(
+pub(crate) async fn local_fenced_end_offsets(
     admin: &Admin,
     stream: StreamId,
     revision: u64,
-) -> Result<(Vec<Extent>, BTreeSet<ShardId>), ApiError> {
+) -> Result<(Vec<StoredLaneExtent>, BTreeSet<ShardId>), ApiError> {
     let is_fenced =
         |_: &u64| admin.catalog().state().homes().get(stream).is_some_and(|home| home.revision >= revision);
-    let mut applied = admin.catalog().watch_applied();
+    let mut applied = admin.catalog().watch_applied_entry_count();
     let is_fenced =
         timeout(FENCE_TIMEOUT, applied.wait_for(is_fenced)).await.is_ok_and(|result| result.is_ok());
     let Some(row) = admin.catalog().state().stream(stream).filter(|_| is_fenced).cloned() else {
@@ -52,32 +56,37 @@ pub(crate) async fn local_fenced_ends(
             "this node has not learnt of the move of the stream's home yet",
         ));
     };
-    let shards = shards_of(admin, &row, |origin| origin == admin.host().local_origin());
+    let shards = shards_of_stream(admin, &row, |origin| origin == admin.shard_host().local_origin());
     // The shards reject new batches from now on, but those that they accepted earlier may not be committed yet.
     let wait_for_appended = |shard: ShardId| async move {
-        let Route::Local(leader) = admin.region().route(shard) else { return None };
+        let LeaderLocation::Local(leader) = admin.region().leader_location(shard) else { return None };
         let appended = leader.appended_seq().await?;
         let mut progress = leader.watch_progress();
-        let is_applied = progress.wait_for(|progress| progress.applied >= appended);
+        let is_applied = progress.wait_for(|progress| progress.applied_seq >= appended);
         timeout(FENCE_TIMEOUT, is_applied).await.is_ok_and(|result| result.is_ok()).then_some(shard)
     };
     let settled: Vec<ShardId> =
         join_all(shards.iter().copied().map(wait_for_appended)).await.into_iter().flatten().collect();
-    let (extents, mut other_shards) = admin.reads().local_confirmed_extents(stream, &settled).await?;
+    let (extents, mut other_shards) = admin.reads().confirm_local_extents(stream, &settled).await?;
     other_shards.extend(shards.into_iter().filter(|shard| !settled.contains(shard)));
     Ok((extents, other_shards))
 }
 
 /// Asks the old home's nodes for the final ends of its lanes, until every shard's leader has responded.
-async fn fenced_ends(admin: &Admin, stream: &StreamRow, home: &StreamHome) -> BTreeMap<Lane, Offset> {
+async fn fetch_fenced_end_offsets(
+    admin: &Admin,
+    stream: &StreamRow,
+    home: &StreamHome,
+) -> BTreeMap<Lane, Offset> {
     let (mut pending_shards, mut ends) =
-        (shards_of(admin, stream, |origin| origin == home.origin), BTreeMap::new());
+        (shards_of_stream(admin, stream, |origin| origin == home.origin), BTreeMap::new());
     let query = |node: NodeId| async move {
         if node == admin.local_node().node {
-            return local_fenced_ends(admin, stream.id, home.revision).await.ok();
+            return local_fenced_end_offsets(admin, stream.id, home.revision).await.ok();
         }
-        let response = admin.reads().peers().fenced_ends(node, stream.id, home.revision).await.ok()?;
-        Some((extents_from_wire(&response).ok()?, unserved_shards(&response.not_here)))
+        let response =
+            admin.reads().peers().final_extents_of_old_home(node, stream.id, home.revision).await.ok()?;
+        Some((extents_from_wire(&response).ok()?, parse_unserved_shards(&response.not_here)))
     };
     loop {
         let nodes = admin.reads().nodes_in(|region| region == home.origin.region);
@@ -95,13 +104,22 @@ async fn fenced_ends(admin: &Admin, stream: &StreamRow, home: &StreamHome) -> BT
 }
 
 /// Returns the highest ends of the old home's lanes that the nodes of other regions report promptly.
-async fn remote_ends(admin: &Admin, stream: &StreamRow, home: &StreamHome) -> BTreeMap<Lane, Offset> {
-    let shards: Vec<ShardId> = shards_of(admin, stream, |origin| origin == home.origin).into_iter().collect();
+async fn fetch_remote_end_offsets(
+    admin: &Admin,
+    stream: &StreamRow,
+    home: &StreamHome,
+) -> BTreeMap<Lane, Offset> {
+    let shards: Vec<ShardId> =
+        shards_of_stream(admin, stream, |origin| origin == home.origin).into_iter().collect();
     let (local_region, unreachable) =
-        (admin.host().local_origin().region, admin.unreachable_homes().lock().clone());
+        (admin.shard_host().local_origin().region, admin.unreachable_home_regions().lock().clone());
     let nodes = admin.reads().nodes_in(|region| region != local_region && !unreachable.contains(&region));
-    let query =
-        |node| timeout(REMOTE_ENDS_TIMEOUT, admin.reads().peers().extents(node, stream.id, &shards, None));
+    let query = |node| {
+        timeout(
+            REMOTE_END_OFFSETS_TIMEOUT,
+            admin.reads().peers().lane_extents(node, stream.id, &shards, None),
+        )
+    };
     let mut ends: BTreeMap<Lane, Offset> = BTreeMap::new();
     for response in join_all(nodes.into_iter().map(query)).await.into_iter().flatten().flatten() {
         for extent in extents_from_wire(&response).unwrap_or_default() {
@@ -116,17 +134,18 @@ async fn remote_ends(admin: &Admin, stream: &StreamRow, home: &StreamHome) -> BT
 ///
 /// # Errors
 /// A shard is unreachable.
-pub(super) async fn stored_extents(
+pub(super) async fn stored_lane_offset_ranges(
     admin: &Admin,
     stream: &StreamRow,
     home: &StreamHome,
-) -> Result<Vec<Extent>, ApiError> {
-    let (origins, local_origin) = (home.origins(), admin.host().local_origin());
+) -> Result<Vec<StoredLaneExtent>, ApiError> {
+    let (origins, local_origin) = (home.origins(), admin.shard_host().local_origin());
     // After a restore, only the leaders know when they have recovered everything that survived.
-    let restored = shards_of(admin, stream, |origin| origin == home.origin && origin.is_past(local_origin));
-    let others = &shards_of(admin, stream, |origin| origins.contains(&origin)) - &restored;
-    let mut extents = admin.reads().extents(stream.id, others, None).await?;
-    extents.extend(admin.reads().confirmed_extents(stream.id, restored).await?);
+    let restored =
+        shards_of_stream(admin, stream, |origin| origin == home.origin && origin.is_past(local_origin));
+    let others = &shards_of_stream(admin, stream, |origin| origins.contains(&origin)) - &restored;
+    let mut extents = admin.reads().lane_extents(stream.id, others, None).await?;
+    extents.extend(admin.reads().leader_confirmed_extents(stream.id, restored).await?);
     Ok(extents)
 }
 
@@ -142,22 +161,23 @@ pub(super) async fn find_cut(
     is_forced: bool,
 ) -> Result<Cursor, ApiError> {
     let wanted_ends = if is_forced {
-        remote_ends(admin, stream, home).await
+        fetch_remote_end_offsets(admin, stream, home).await
     } else {
-        fenced_ends(admin, stream, home).await
+        fetch_fenced_end_offsets(admin, stream, home).await
     };
-    let (deadline, mut interval) = (Instant::now() + FORCED_CATCH_UP_TIMEOUT, MIRROR_POLL_INTERVAL);
+    let (deadline, mut interval) =
+        (Instant::now() + FORCED_MOVE_CATCH_UP_TIMEOUT, INITIAL_MIRROR_POLL_INTERVAL);
     loop {
-        let extents = stored_extents(admin, stream, home).await?;
-        if has_reached(&extents, &wanted_ends) || (is_forced && Instant::now() >= deadline) {
-            return Ok(choose_ends(stream.id, home, is_forced, &extents));
+        let extents = stored_lane_offset_ranges(admin, stream, home).await?;
+        if has_reached_end_offsets(&extents, &wanted_ends) || (is_forced && Instant::now() >= deadline) {
+            return Ok(choose_cut_offsets(stream.id, home, is_forced, &extents));
         }
         sleep(interval).await;
         interval = (interval * 2).min(MAX_MIRROR_POLL_INTERVAL);
     }
 }
 
-fn has_reached(extents: &[Extent], wanted_ends: &BTreeMap<Lane, Offset>) -> bool {
+fn has_reached_end_offsets(extents: &[StoredLaneExtent], wanted_ends: &BTreeMap<Lane, Offset>) -> bool {
     let ends: BTreeMap<Lane, Offset> =
         extents.iter().map(|extent| (extent.lane, extent.end_offset)).collect();
     wanted_ends.iter().all(|(lane, wanted)| ends.get(lane).copied().unwrap_or_default() >= *wanted)
@@ -165,14 +185,14 @@ fn has_reached(extents: &[Extent], wanted_ends: &BTreeMap<Lane, Offset>) -> bool
 
 /// Returns the end of each lane that has events which are not part of a segment yet. A forced cut is made before the
 /// first open transaction, because the old home may never end it.
-pub(super) fn choose_ends(
+pub(super) fn choose_cut_offsets(
     stream: StreamId,
     home: &StreamHome,
     is_forced: bool,
-    extents: &[Extent],
+    extents: &[StoredLaneExtent],
 ) -> Cursor {
     let mut ends = Cursor::start(stream);
-    for Extent { lane, end_offset, last_stable_offset, .. } in extents {
+    for StoredLaneExtent { lane, end_offset, last_stable_offset, .. } in extents {
         let end = if is_forced && lane.origin == home.origin { *last_stable_offset } else { *end_offset };
         if end > home.ordered_end(lane.partition, lane.origin) {
             ends.set(lane.origin, lane.partition, end);
@@ -190,7 +210,7 @@ mod tests {
     #[test]
     fn only_a_forced_cut_stops_at_an_open_transaction() {
         let lane = Lane { stream: StreamId(1), partition: Partition(0), origin: Origin::first(RegionId(1)) };
-        let extents = [Extent {
+        let extents = [StoredLaneExtent {
             lane,
             start_offset: Offset::ZERO,
             end_offset: Offset(9),
@@ -200,10 +220,13 @@ mod tests {
         }];
         let home = StreamHome::new(lane.origin, false);
         let cut = |is_forced| {
-            choose_ends(lane.stream, &home, is_forced, &extents).next(lane.origin, lane.partition)
+            choose_cut_offsets(lane.stream, &home, is_forced, &extents).next(lane.origin, lane.partition)
         };
         assert_eq!((cut(false), cut(true)), (Offset(9), Offset(4)));
-        assert!(has_reached(&extents, &[(lane, Offset(9))].into()));
-        assert!(!has_reached(&extents, &[(Lane { partition: Partition(1), ..lane }, Offset(1))].into()));
+        assert!(has_reached_end_offsets(&extents, &[(lane, Offset(9))].into()));
+        assert!(!has_reached_end_offsets(
+            &extents,
+            &[(Lane { partition: Partition(1), ..lane }, Offset(1))].into()
+        ));
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use meridian_groups::home_failover::take_over_groups;
 use meridian_metadata::catalog::{
-    Catalog, Change, HomeChange, Outcome, StreamRow, possible_homes, require_home,
+    Catalog, CatalogChange, CommandOutcome, HomeChange, StreamRow, possible_homes, require_stream_home,
 };
 use meridian_types::home::{Move, StreamHome};
 use meridian_types::{Cursor, RegionId, StreamId};
@@ -16,21 +16,21 @@ use meridian_wire::{ApiError, Reason, v1};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::cut::{choose_ends, find_cut, stored_extents};
-use super::voters::{VoterCheck, find_order_cut};
+use super::cut::{choose_cut_offsets, find_cut, stored_lane_offset_ranges};
+use super::voters::{OutdatedVoterDetector, find_cut_and_next_voters};
 use crate::admin::Admin;
 
 /// A move that has not finished after this time is cancelled, so that the old home can continue.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long after [`MOVE_TIMEOUT`] a request still waits for the move to be cancelled.
-const CANCEL_TIMEOUT: Duration = Duration::from_secs(3);
+const MOVE_CANCEL_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) const MAX_CONCURRENT_MOVES: usize = 32;
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
-const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// Number of streams that are checked for late events per [`POLL_INTERVAL`].
-const LATE_CHECKS_PER_POLL: usize = 100;
+const HOME_MOVE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const MOVE_RETRY_DELAY: Duration = Duration::from_millis(200);
+/// Number of streams that are checked for late events per [`HOME_MOVE_POLL_INTERVAL`].
+const STREAMS_PER_LATE_EVENT_CHECK: usize = 100;
 
-pub(super) fn leads_region(admin: &Admin) -> bool {
+pub(super) fn is_placement_leader(admin: &Admin) -> bool {
     admin.is_ready() && admin.region().placement_group_status().1 == Some(admin.local_node().node)
 }
 
@@ -46,11 +46,12 @@ async fn begin_move(
 ) -> Result<bool, ApiError> {
     let (region, forced) = (requested.to.0.into(), requested.is_forced);
     let begin = HomeChange::BeginMove(v1::CatalogBeginMove { stream_id: stream.0, region, forced, revision });
-    Ok(admin.gateway().propose_change(Change::home(begin)).await? == Outcome::HomesChanged(true))
+    Ok(admin.gateway().propose_change(CatalogChange::from_home_change(begin)).await?
+        == CommandOutcome::HomesChanged(true))
 }
 
 /// Explains that the failure of one of two regions also stops the catalog.
-pub(crate) fn explain_catalog_error(error: ApiError) -> ApiError {
+pub(crate) fn explain_catalog_unavailable(error: ApiError) -> ApiError {
     if error.reason != Reason::CatalogUnavailable {
         return error;
     }
@@ -69,14 +70,19 @@ pub(crate) async fn move_and_wait(
     requested: Move,
     revision: Option<u64>,
 ) -> Result<(), ApiError> {
-    begin_move(admin, stream.id, requested, revision).await.map_err(explain_catalog_error)?;
+    begin_move(admin, stream.id, requested, revision).await.map_err(explain_catalog_unavailable)?;
     let has_ended = |_: &u64| {
-        admin.catalog().state().homes().get_any(stream.id).is_none_or(|home| home.pending_move.is_none())
+        admin
+            .catalog()
+            .state()
+            .homes()
+            .home_of_any_stream(stream.id)
+            .is_none_or(|home| home.pending_move.is_none())
     };
-    let mut applied = admin.catalog().watch_applied();
-    let _ = tokio::time::timeout(MOVE_TIMEOUT + CANCEL_TIMEOUT, applied.wait_for(has_ended)).await;
+    let mut applied = admin.catalog().watch_applied_entry_count();
+    let _ = tokio::time::timeout(MOVE_TIMEOUT + MOVE_CANCEL_TIMEOUT, applied.wait_for(has_ended)).await;
     let catalog = admin.catalog().state();
-    let (_, home) = require_home(&catalog, stream.id)?;
+    let (_, home) = require_stream_home(&catalog, stream.id)?;
     if home.origin.region == requested.to {
         return Ok(());
     }
@@ -98,27 +104,27 @@ pub(crate) async fn move_and_wait(
 
 /// The next step that this region takes in the move of a stream's home.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Task {
+enum HomeMoveStep {
     Finish,
     Cancel,
     /// Force the home to this region, because the old home was restored or removed.
     TakeOver,
 }
 
-fn next_task(
+fn next_move_step(
     catalog: &Catalog,
     region: RegionId,
     stream: StreamId,
     home: &StreamHome,
     pending_for: Duration,
-) -> Option<Task> {
+) -> Option<HomeMoveStep> {
     match home.pending_move {
-        Some(_) if pending_for >= MOVE_TIMEOUT => Some(Task::Cancel),
-        Some(pending_move) => (pending_move.to == region).then_some(Task::Finish),
-        None if catalog.has_ended(home.origin) => {
+        Some(_) if pending_for >= MOVE_TIMEOUT => Some(HomeMoveStep::Cancel),
+        Some(pending_move) => (pending_move.to == region).then_some(HomeMoveStep::Finish),
+        None if catalog.origin_has_ended(home.origin) => {
             let candidates = possible_homes(catalog, catalog.stream(stream)?).map(|candidate| candidate.id);
             let successor = candidates.min_by_key(|candidate| *candidate != home.origin.region)?;
-            (successor == region).then_some(Task::TakeOver)
+            (successor == region).then_some(HomeMoveStep::TakeOver)
         }
         None => None,
     }
@@ -126,8 +132,8 @@ fn next_task(
 
 /// Carries out this region's part in the moves of homes. Never returns.
 pub async fn run_home_moves(admin: Admin) {
-    let region = admin.host().local_origin().region;
-    let (mut applied, mut tasks) = (admin.catalog().watch_applied(), JoinSet::new());
+    let region = admin.shard_host().local_origin().region;
+    let (mut applied, mut tasks) = (admin.catalog().watch_applied_entry_count(), JoinSet::new());
     // Both are keyed by the home's revision, so that a move does not wait for the one that it replaced.
     let mut running: BTreeSet<(StreamId, u64)> = BTreeSet::new();
     let mut pending_since: BTreeMap<(StreamId, u64), Instant> = BTreeMap::new();
@@ -135,10 +141,10 @@ pub async fn run_home_moves(admin: Admin) {
         tokio::select! {
             Ok(()) = applied.changed() => {}
             Some(Ok(key)) = tasks.join_next() => drop(running.remove(&key)),
-            () = tokio::time::sleep(POLL_INTERVAL) => {}
+            () = tokio::time::sleep(HOME_MOVE_POLL_INTERVAL) => {}
         }
         let (catalog, previously_pending) = (admin.catalog().state(), std::mem::take(&mut pending_since));
-        if !leads_region(&admin) {
+        if !is_placement_leader(&admin) {
             continue;
         }
         for (stream, home) in catalog.homes().iter() {
@@ -149,17 +155,18 @@ pub async fn run_home_moves(admin: Admin) {
                 pending_since.insert(key, since);
                 pending_for = since.elapsed();
             }
-            if let Some(task) = next_task(&catalog, region, stream, home, pending_for)
+            if let Some(task) = next_move_step(&catalog, region, stream, home, pending_for)
                 && let Some(row) = catalog.stream(stream)
-                && (task != Task::TakeOver || running.len() + previously_pending.len() < MAX_CONCURRENT_MOVES)
+                && (task != HomeMoveStep::TakeOver
+                    || running.len() + previously_pending.len() < MAX_CONCURRENT_MOVES)
                 && running.insert(key)
             {
                 let (admin, row, home) = (admin.clone(), row.clone(), home.clone());
                 tasks.spawn(async move {
                     let time_left = MOVE_TIMEOUT.saturating_sub(pending_for);
-                    if let Err(error) = Box::pin(run_task(&admin, task, &row, &home, time_left)).await {
+                    if let Err(error) = Box::pin(run_move_step(&admin, task, &row, &home, time_left)).await {
                         tracing::debug!(stream = %row.name, %error, "failed to move a stream's home; retrying");
-                        tokio::time::sleep(RETRY_DELAY).await;
+                        tokio::time::sleep(MOVE_RETRY_DELAY).await;
                     }
                     key
                 });
@@ -168,9 +175,9 @@ pub async fn run_home_moves(admin: Admin) {
     }
 }
 
-async fn run_task(
+async fn run_move_step(
     admin: &Admin,
-    task: Task,
+    task: HomeMoveStep,
     stream: &StreamRow,
     home: &StreamHome,
     time_left: Duration,
@@ -178,23 +185,25 @@ async fn run_task(
     let is_forced = home.pending_move.is_some_and(|pending_move| pending_move.is_forced);
     let mut voters = Vec::new();
     let ends = match task {
-        Task::TakeOver => {
-            let take_over = Move { to: admin.host().local_origin().region, is_forced: true };
+        HomeMoveStep::TakeOver => {
+            let take_over = Move { to: admin.shard_host().local_origin().region, is_forced: true };
             return begin_move(admin, stream.id, take_over, Some(home.revision)).await.map(drop);
         }
-        Task::Finish if home.is_ordered() => {
-            let cut =
-                tokio::time::timeout(time_left, find_order_cut(admin, stream, home)).await.ok().flatten();
+        HomeMoveStep::Finish if home.is_ordered() => {
+            let cut = tokio::time::timeout(time_left, find_cut_and_next_voters(admin, stream, home))
+                .await
+                .ok()
+                .flatten();
             cut.map(|(ends, next_voters)| {
                 voters.extend(next_voters.into_iter().map(v1::Origin::from));
                 ends
             })
         }
-        Task::Finish => tokio::time::timeout(time_left, find_cut(admin, stream, home, is_forced))
+        HomeMoveStep::Finish => tokio::time::timeout(time_left, find_cut(admin, stream, home, is_forced))
             .await
             .ok()
             .transpose()?,
-        Task::Cancel => None,
+        HomeMoveStep::Cancel => None,
     };
     let end = v1::CatalogEndMove {
         stream_id: stream.id.0,
@@ -202,13 +211,13 @@ async fn run_task(
         ends: ends.as_ref().map(Cursor::to_bytes).unwrap_or_default().into(),
         voters,
     };
-    if admin.gateway().propose_change(Change::home(HomeChange::EndMove(end))).await?
-        == Outcome::HomesChanged(true)
+    if admin.gateway().propose_change(CatalogChange::from_home_change(HomeChange::EndMove(end))).await?
+        == CommandOutcome::HomesChanged(true)
     {
         if is_forced
             && ends.is_some()
             && !home.is_ordered()
-            && home.origin.region != admin.host().local_origin().region
+            && home.origin.region != admin.shard_host().local_origin().region
         {
             let (groups, stream, old_home) = (admin.groups().clone(), stream.clone(), home.origin.region);
             tokio::spawn(async move {
@@ -222,10 +231,10 @@ async fn run_task(
             None => {
                 tracing::warn!(%stream, home = from, "cancelled the move of a stream's home, because it timed out")
             }
-            Some(_) if home.origin == admin.host().local_origin() && home.is_ordered() => {
+            Some(_) if home.origin == admin.shard_host().local_origin() && home.is_ordered() => {
                 tracing::info!(%stream, "changed the regions that vote on an ordered stream's order")
             }
-            Some(_) if home.origin == admin.host().local_origin() => {
+            Some(_) if home.origin == admin.shard_host().local_origin() => {
                 tracing::info!(%stream, "appended late events to a home stream")
             }
             Some(_) => {
@@ -238,15 +247,17 @@ async fn run_task(
 
 /// Changes the voters of this region's ordered streams when their regions change. Never returns.
 pub async fn run_voter_changes(admin: Admin) {
-    let (to_self, mut check) =
-        (Move { to: admin.host().local_origin().region, is_forced: false }, VoterCheck::default());
+    let (to_self, mut check) = (
+        Move { to: admin.shard_host().local_origin().region, is_forced: false },
+        OutdatedVoterDetector::default(),
+    );
     loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        if !leads_region(&admin) {
-            check = VoterCheck::default();
+        tokio::time::sleep(HOME_MOVE_POLL_INTERVAL).await;
+        if !is_placement_leader(&admin) {
+            check = OutdatedVoterDetector::default();
             continue;
         }
-        let (outdated, admin) = (Box::pin(check.outdated_streams(&admin)).await, &admin);
+        let (outdated, admin) = (Box::pin(check.streams_with_outdated_voters(&admin)).await, &admin);
         let change = |(stream, revision): (StreamId, u64)| async move {
             let Some(row) = admin.catalog().state().stream(stream).cloned() else { return };
             if let Err(error) = move_and_wait(admin, &row, to_self, Some(revision)).await {
@@ -258,26 +269,26 @@ pub async fn run_voter_changes(admin: Admin) {
 }
 
 /// Appends the events that arrive from the earlier homes of this region's streams. Never returns.
-pub async fn run_late_events(admin: Admin) {
+pub async fn run_late_event_appender(admin: Admin) {
     let mut last_checked = StreamId(0);
     let mut last_seen: BTreeMap<StreamId, Cursor> = BTreeMap::new();
     loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        let (catalog, origin) = (admin.catalog().state(), admin.host().local_origin());
-        if !leads_region(&admin) {
+        tokio::time::sleep(HOME_MOVE_POLL_INTERVAL).await;
+        let (catalog, origin) = (admin.catalog().state(), admin.shard_host().local_origin());
+        if !is_placement_leader(&admin) {
             continue;
         }
         let is_due = |(stream, home): &(StreamId, &Arc<StreamHome>)| {
             *stream > last_checked && home.term > 1 && !home.is_ordered() && home.accepts_events_from(origin)
         };
-        let due: Vec<_> = catalog.homes().iter().filter(is_due).take(LATE_CHECKS_PER_POLL).collect();
-        last_checked = due.get(LATE_CHECKS_PER_POLL - 1).map_or(StreamId(0), |(stream, _)| *stream);
+        let due: Vec<_> = catalog.homes().iter().filter(is_due).take(STREAMS_PER_LATE_EVENT_CHECK).collect();
+        last_checked = due.get(STREAMS_PER_LATE_EVENT_CHECK - 1).map_or(StreamId(0), |(stream, _)| *stream);
         last_seen.retain(|stream, _| catalog.homes().get(*stream).is_some());
         for (stream, home) in due {
             let (previous, Some(row)) = (last_seen.remove(&stream), catalog.stream(stream)) else { continue };
-            let Ok(mut extents) = stored_extents(&admin, row, home).await else { continue };
+            let Ok(mut extents) = stored_lane_offset_ranges(&admin, row, home).await else { continue };
             extents.retain(|extent| extent.lane.origin != origin);
-            let late_ends = choose_ends(stream, home, false, &extents);
+            let late_ends = choose_cut_offsets(stream, home, false, &extents);
             if previous.as_ref() == Some(&late_ends) {
                 // Each move pauses publishers, so it waits until no more events arrive.
                 let to_self = Move { to: origin.region, is_forced: false };

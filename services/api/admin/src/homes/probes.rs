@@ -10,20 +10,24 @@ use meridian_types::{NodeId, RegionId};
 use crate::admin::Admin;
 
 /// How long a region must be unreachable before it is replaced. One whose nodes restart quickly keeps its homes.
-pub(super) const UNREACHABLE_THRESHOLD: Duration = Duration::from_secs(3);
+pub(super) const REGION_UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(3);
 
-fn nodes_of(catalog: &Catalog, region: RegionId) -> BTreeSet<NodeId> {
-    catalog.all_nodes().filter(|node| node.region == region).map(|node| node.id).collect()
+fn nodes_of_region(catalog: &Catalog, region: RegionId) -> BTreeSet<NodeId> {
+    catalog.nodes_and_witnesses().filter(|node| node.region == region).map(|node| node.id).collect()
 }
 
 /// Returns whether the region or witness `observer` reaches a majority of the nodes of `region`, or `None` if no node
 /// of `observer` responds.
-pub(super) async fn reaches(admin: &Admin, observer: RegionId, region: RegionId) -> Option<bool> {
+pub(super) async fn observer_reaches_region(
+    admin: &Admin,
+    observer: RegionId,
+    region: RegionId,
+) -> Option<bool> {
     let catalog = admin.catalog().state();
-    let nodes = &nodes_of(&catalog, region);
-    let observers = match observer == admin.host().local_origin().region {
+    let nodes = &nodes_of_region(&catalog, region);
+    let observers = match observer == admin.shard_host().local_origin().region {
         true => BTreeSet::from([admin.local_node().node]),
-        false => nodes_of(&catalog, observer),
+        false => nodes_of_region(&catalog, observer),
     };
     if observers.is_empty() {
         return None;
@@ -36,6 +40,6 @@ pub(super) async fn reaches(admin: &Admin, observer: RegionId, region: RegionId)
 }
 
 /// Returns whether this node reaches a majority of the nodes of `region`.
-pub(crate) async fn is_reachable(admin: &Admin, region: RegionId) -> bool {
-    reaches(admin, admin.host().local_origin().region, region).await != Some(false)
+pub(crate) async fn is_region_reachable(admin: &Admin, region: RegionId) -> bool {
+    observer_reaches_region(admin, admin.shard_host().local_origin().region, region).await != Some(false)
 }

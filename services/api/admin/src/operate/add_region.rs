@@ -1,11 +1,11 @@
 //! Validates a request to add a region, and proposes the change to the catalog.
 
-use meridian_metadata::catalog::{AddRegion, Change, FeatureLevel, Outcome, RegionChange};
+use meridian_metadata::catalog::{AddRegion, CatalogChange, CommandOutcome, FeatureLevel, RegionChange};
 use meridian_types::limits::{DEFAULT_SHARDS, SHARDS};
 use meridian_types::{NodeId, RegionName, Timestamp};
 use meridian_wire::{ApiError, Reason, v1};
 
-use super::rows::region_row;
+use super::rows::region_to_wire;
 use crate::admin::Admin;
 
 /// How far the caller's clock may be ahead of this node's when it asks for the history from now on.
@@ -21,8 +21,8 @@ pub(super) async fn add_region(
     let invalid_argument = |problem: String| {
         ApiError::new(Reason::InvalidArgument, format!("cannot add region {name}: {problem}"))
     };
-    let history_from = (request.history_from_ms > 0).then_some(Timestamp(request.history_from_ms));
-    if history_from.is_some_and(|time| time.0 > admin.clock().now().0 + MAX_CLOCK_SKEW_MS) {
+    let copy_history_from = (request.history_from_ms > 0).then_some(Timestamp(request.history_from_ms));
+    if copy_history_from.is_some_and(|time| time.0 > admin.clock().now().0 + MAX_CLOCK_SKEW_MS) {
         return Err(invalid_argument("its history cannot start in the future".to_owned()));
     }
     let state = admin.catalog().state();
@@ -36,9 +36,9 @@ pub(super) async fn add_region(
         name: name.clone(),
         shard_count,
         founders: request.founders.into_iter().map(NodeId).collect(),
-        history_from,
+        copy_history_from,
         is_witness: request.witness,
-        replace: request.replace,
+        replaces_incomplete_region: request.replace,
     };
     if !state.has_feature_level(FeatureLevel::V0_3) {
         // Check the request first, because a raised feature level rules out a downgrade.
@@ -48,9 +48,9 @@ pub(super) async fn add_region(
             error
         })?;
     }
-    match admin.gateway().commit_change(Change::Region(RegionChange::Add(add))).await? {
-        Outcome::RegionChanged(row) => Ok(v1::AddRegionResponse {
-            region: Some(region_row(&row)),
+    match admin.gateway().commit_change(CatalogChange::Region(RegionChange::Add(add))).await? {
+        CommandOutcome::RegionChanged(row) => Ok(v1::AddRegionResponse {
+            region: Some(region_to_wire(&row)),
             added: existing.is_none_or(|existing| existing.added_at != row.added_at),
         }),
         other => {

@@ -30,12 +30,12 @@ use crate::admin::Admin;
 use crate::operate::root_cause::root_cause;
 use meridian_transport::metrics::AddressLabel;
 
-/// Interval between address checks. While no node responds, the delay doubles from `INITIAL_CHECK_DELAY` up to this
+/// Interval between address checks. While no node responds, the delay doubles from `INITIAL_ADDRESS_CHECK_DELAY` up to this
 /// interval.
 const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(60);
-const INITIAL_CHECK_DELAY: Duration = Duration::from_secs(1);
+const INITIAL_ADDRESS_CHECK_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of other nodes that are asked to dial this node. An address is reachable if any of them connects.
-const MAX_DIALLING_NODES: usize = 5;
+const MAX_NODES_PER_ADDRESS_CHECK: usize = 5;
 /// Timeout for dialling one advertised address.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 const ADDRESS_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -49,7 +49,7 @@ fn addresses_unreachable_from_all(responses: &[Vec<UnreachedAddress>]) -> Vec<Un
     first_response.iter().filter(is_reported_by_all).cloned().collect()
 }
 
-fn listener_audience(listener: Listener) -> &'static str {
+fn describe_who_connects_to(listener: Listener) -> &'static str {
     match listener {
         Listener::Peer => "other nodes",
         Listener::Client | Listener::Unspecified => "clients",
@@ -117,11 +117,11 @@ impl Admin {
     /// Periodically asks other nodes to dial this node's advertised addresses, and logs a warning if none can. Never
     /// returns.
     pub async fn run_address_checks(self) {
-        let mut next_check_delay = INITIAL_CHECK_DELAY;
+        let mut next_check_delay = INITIAL_ADDRESS_CHECK_DELAY;
         loop {
             match self.find_unreached_addresses().await {
                 Some(unreached) => {
-                    self.record_local_result(unreached);
+                    self.record_address_check_result(unreached);
                     next_check_delay = ADDRESS_CHECK_INTERVAL;
                 }
                 None => next_check_delay = (2 * next_check_delay).min(ADDRESS_CHECK_INTERVAL),
@@ -146,8 +146,8 @@ impl Admin {
             return Some(unreached_addresses);
         }
         other_nodes.sort_by_key(|node| (node.region != local_region, node.id));
-        let requests = other_nodes.into_iter().take(MAX_DIALLING_NODES).map(|node| async {
-            let channel = self.channels().channel(node.id).ok()?;
+        let requests = other_nodes.into_iter().take(MAX_NODES_PER_ADDRESS_CHECK).map(|node| async {
+            let channel = self.peer_channels().channel(node.id).ok()?;
             let mut client = AddressServiceClient::new(channel);
             let response =
                 tokio::time::timeout(ADDRESS_CHECK_TIMEOUT, client.check_addresses(local_node.to_hello()));
@@ -157,13 +157,13 @@ impl Admin {
         (!responses.is_empty()).then(|| addresses_unreachable_from_all(&responses))
     }
 
-    fn record_local_result(&self, unreached: Vec<UnreachedAddress>) {
+    fn record_address_check_result(&self, unreached: Vec<UnreachedAddress>) {
         let node = self.local_node().node;
         let (newly_unreachable, newly_reachable) =
             self.unreachable_addresses().record(node, unreached, Instant::now());
         for entry in &newly_unreachable {
             let (audience_name, UnreachedAddress { address, why: failure_reason, .. }) =
-                (listener_audience(entry.listener()), entry);
+                (describe_who_connects_to(entry.listener()), entry);
             tracing::warn!(
                 address,
                 failure_reason,
@@ -182,7 +182,7 @@ impl Admin {
         let Some(row) = self.catalog().state().node(node).cloned() else { return Vec::new() };
         let mut addresses = vec![(Listener::Peer, &row.peer_address)];
         // Where clients on other networks use an extra listener, the default client addresses may be private to a region.
-        let is_local = row.region == self.host().local_origin().region;
+        let is_local = row.region == self.shard_host().local_origin().region;
         if is_local || self.region().extra_listeners().iter().all(|listener| listener.client.is_empty()) {
             addresses.push((Listener::Client, &row.client_address));
         }
@@ -207,7 +207,7 @@ impl Admin {
     async fn probe_address(&self, node: &NodeRow, listener: Listener, address: &str) -> Result<(), String> {
         let channel = match listener {
             Listener::Peer => {
-                let connect_future = self.channels().connect_at(node.id, address);
+                let connect_future = self.peer_channels().connect_at(node.id, address);
                 connect_future.await.map_err(|error| error.reason)?
             }
             Listener::Client | Listener::Unspecified => connect_as_client(address).await?,
@@ -254,7 +254,9 @@ pub(crate) async fn connect_as_client(address: &str) -> Result<Channel, String> 
         let host = address.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
         let tcp_stream = TcpStream::connect((host.as_str(), address.port_u16().unwrap_or_default())).await?;
         let stream = match address.scheme_str() {
-            Some("https") => meridian_tls::probe(tcp_stream, &host).await.map_err(io::Error::other)?,
+            Some("https") => {
+                meridian_tls::probe_tls_handshake(tcp_stream, &host).await.map_err(io::Error::other)?
+            }
             _ => MaybeTlsStream::plain(tcp_stream),
         };
         Ok::<_, io::Error>(TokioIo::new(stream))

@@ -11,7 +11,7 @@ use tonic::{Request, Response, Status};
 
 use crate::admin::Admin;
 use crate::digest_stream::{DigestResponses, stream_digests};
-use crate::operate::extra_listeners::{LISTENER_METADATA_KEY, use_listener_endpoints};
+use crate::operate::extra_listeners::{LISTENER_METADATA_KEY, replace_endpoints_for_listener};
 use crate::operate::overview::get_node::describe_node;
 use crate::operate::overview::get_world::cluster_overview;
 use meridian_reads::digest_progress::DigestProgress;
@@ -26,13 +26,13 @@ impl ClusterApi {
     async fn topology(&self) -> v1::GetTopologyResponse {
         let placement_voters = self.0.placement_voters().await;
         let supported_feature_level =
-            self.0.catalog().state().all_nodes().map(|node| node.max_feature_level).min();
+            self.0.catalog().state().nodes_and_witnesses().map(|node| node.max_feature_level).min();
         v1::GetTopologyResponse {
             cluster_uuid: self.0.local_node().cluster.to_string(),
-            regions: self.0.region_rows(),
-            removed_regions: self.0.removed_region_rows(),
-            nodes: self.0.node_rows(),
-            witnesses: self.0.witness_rows(),
+            regions: self.0.regions_to_wire(),
+            removed_regions: self.0.removed_regions_to_wire(),
+            nodes: self.0.nodes_to_wire(),
+            witnesses: self.0.witnesses_to_wire(),
             node: self.0.local_node().node.0,
             region: self.0.local_node().region.to_string(),
             catalog_leader: self.0.catalog().status().leader.map(|node| node.0),
@@ -45,7 +45,7 @@ impl ClusterApi {
     /// Returns the replication lag over all shards of this region. Shards that no reachable node serves count as
     /// unknown, without waiting, because the caller may be diagnosing an outage.
     async fn replication_lag(&self) -> Result<v1::GetLagResponse, ApiError> {
-        self.0.check_readable()?;
+        self.0.check_serves_reads()?;
         let (outbound, at_risk) = self.0.report_data_at_risk().await?;
         Ok(v1::GetLagResponse { inbound: inbound_links(self.0.reads()), outbound, at_risk: Some(at_risk) })
     }
@@ -54,12 +54,15 @@ impl ClusterApi {
         &self,
         request: v1::ListLanesRequest,
     ) -> Result<v1::ListLanesResponse, ApiError> {
-        let (_, stream_row) = self.0.gateway().stream(request.stream.as_ref()).await?;
+        let (_, stream_row) = self.0.gateway().resolve_stream(request.stream.as_ref()).await?;
         let lanes = if request.this_node_only {
             extents_on_this_node(self.0.reads(), &stream_row).await?
         } else {
             self.0.check_stores_stream(&stream_row)?;
-            self.0.reads().extents(stream_row.id, self.0.reads().shards_of_stream(&stream_row), None).await?
+            self.0
+                .reads()
+                .lane_extents(stream_row.id, self.0.reads().shards_of_stream(&stream_row), None)
+                .await?
         };
         let state = self.0.catalog().state();
         let lanes = lanes
@@ -86,20 +89,26 @@ impl ClusterApi {
         &self,
         request: v1::DigestLaneRequest,
     ) -> Result<v1::DigestLaneResponse, ApiError> {
-        let stream_row = self.0.gateway().stored_stream(request.stream.as_ref(), 0).await?;
+        let stream_row = self.0.gateway().resolve_locally_stored_stream(request.stream.as_ref(), 0).await?;
         let lane = request
             .lane
             .as_ref()
             .ok_or_else(|| ApiError::new(Reason::InvalidArgument, "the request does not specify a lane"))?;
         let lane = Lane::try_from(lane)?;
         check_lane_in_stream(&stream_row, lane)?;
-        let range =
-            LaneRange { lane, start: Offset(request.start), end: Offset(request.end), batches_only: false };
+        let range = LaneRange {
+            lane,
+            start_offset: Offset(request.start),
+            end_offset: Offset(request.end),
+            hashes_batches_only: false,
+        };
         let shard = self.0.reads().shard_of(lane).ok_or_else(|| unknown_origin_error(lane))?;
         let digest_locally = |_| self.0.reads().local_digest(range);
-        let digest_remotely =
-            |node, _| async move { Ok((self.0.reads().peers().digest(node, range).await?, BTreeSet::new())) };
-        let digest = self.0.reads().gather_all([shard], digest_locally, digest_remotely).await?.pop();
+        let digest_remotely = |node, _| async move {
+            Ok((self.0.reads().peers().fetch_digest(node, range).await?, BTreeSet::new()))
+        };
+        let digest =
+            self.0.reads().gather_from_all_shards([shard], digest_locally, digest_remotely).await?.pop();
         digest.ok_or_else(|| ApiError::new(Reason::Internal, "no node returned a digest"))
     }
 
@@ -107,7 +116,7 @@ impl ClusterApi {
         &self,
         request: v1::DigestLanesRequest,
     ) -> Result<DigestResponses, ApiError> {
-        let stream_row = self.0.gateway().stored_stream(request.stream.as_ref(), 0).await?;
+        let stream_row = self.0.gateway().resolve_locally_stored_stream(request.stream.as_ref(), 0).await?;
         let ranges = parse_ranges(&request.ranges)?;
         ranges.iter().try_for_each(|range| check_lane_in_stream(&stream_row, range.lane))?;
         let (admin, progress) = (self.0.clone(), Arc::new(DigestProgress::default()));
@@ -137,7 +146,7 @@ impl v1::cluster_service_server::ClusterService for ClusterApi {
         if let Some(listener) =
             request.metadata().get(LISTENER_METADATA_KEY).and_then(|name| name.to_str().ok())
         {
-            use_listener_endpoints(&self.0, listener, &mut topology.nodes);
+            replace_endpoints_for_listener(&self.0, listener, &mut topology.nodes);
         }
         Ok(Response::new(topology))
     }
@@ -212,7 +221,7 @@ impl v1::cluster_service_server::ClusterService for ClusterApi {
         let durable = request.into_inner().durable;
         let shards = self.0.list_region_shards(durable);
         if durable {
-            self.0.host().flush_index().await;
+            self.0.shard_host().flush_index().await;
         }
         Ok(Response::new(shards))
     }
@@ -254,7 +263,7 @@ impl v1::cluster_service_server::ClusterService for ClusterApi {
         request: Request<v1::SetReplicationRequest>,
     ) -> Result<Response<v1::SetReplicationResponse>, Status> {
         let request = request.into_inner();
-        self.0.gateway().to_grpc_response(self.0.set_replication(&request).await)
+        self.0.gateway().to_grpc_response(self.0.set_replication_factor(&request).await)
     }
 
     async fn restore_region(

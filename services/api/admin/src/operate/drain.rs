@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
-use meridian_metadata::catalog::{self, NodeLogs, ShardLog};
+use meridian_metadata::catalog::{self, NodeLogReport, ReplicaLogReport};
 use meridian_reads::local_replicas::run_blocking;
 use meridian_region::GapStatus;
 use meridian_types::home::ORDER_PARTITION;
@@ -16,26 +16,26 @@ use crate::admin::Admin;
 
 /// Time that the other regions get to mirror the frames that a leaving region has reported. Groups keep committing
 /// while a region drains, so the regions may never be level at one instant.
-const MIRROR_DELAY: Duration = Duration::from_secs(1);
-const SURVEY_TIMEOUT: Duration = Duration::from_secs(4);
+const TIME_FOR_MIRRORS_TO_CATCH_UP: Duration = Duration::from_secs(1);
+const LOG_ENDS_QUERY_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The reports of the nodes that responded.
-pub(super) type Survey = BTreeMap<NodeId, v1::ReadLogEndsResponse>;
+pub(super) type LogEndsByNode = BTreeMap<NodeId, v1::ReadLogEndsResponse>;
 
 /// Checks that every node of `region` has applied the catalog's `revision`, and that the other regions have its frames
 /// of the shards that `is_included` selects. Takes at least a second.
 ///
 /// # Errors
 /// The unmet condition, as a phrase that follows "waiting for".
-pub async fn check_drained(
+pub async fn check_region_drained(
     admin: &Admin,
     region: RegionId,
     revision: u64,
     is_included: impl Fn(ShardId) -> bool,
 ) -> Result<(), String> {
-    let earlier = to_logs(&survey(admin, |other| other == region, None).await);
-    tokio::time::sleep(MIRROR_DELAY).await;
-    let mut reports = to_logs(&survey(admin, |_| true, None).await);
+    let earlier = node_log_reports_from_wire(&query_log_ends(admin, |other| other == region, None).await);
+    tokio::time::sleep(TIME_FOR_MIRRORS_TO_CATCH_UP).await;
+    let mut reports = node_log_reports_from_wire(&query_log_ends(admin, |_| true, None).await);
     let state = admin.catalog().state();
     for node in state.nodes().filter(|node| node.region == region) {
         // Use the earlier log ends, but also the later transactions: those include every frame that was mirrored.
@@ -48,39 +48,42 @@ pub async fn check_drained(
         }
         reports.insert(node.id, report);
     }
-    catalog::check_drained(&state, region, revision, &reports, is_included)
+    catalog::check_region_drained(&state, region, revision, &reports, is_included)
 }
 
 /// Asks the nodes of the regions that `is_asked` selects for their log ends, and for the lanes that would be lost with
 /// the region `lanes_of`.
-pub(super) async fn survey(
+pub(super) async fn query_log_ends(
     admin: &Admin,
     is_asked: impl Fn(RegionId) -> bool,
     lanes_of: Option<RegionId>,
-) -> Survey {
+) -> LogEndsByNode {
     let queries = admin.reads().nodes_in(is_asked).into_iter().map(|node| async move {
         let query = async {
             if node == admin.local_node().node {
                 local_log_ends(admin, lanes_of).await.ok()
             } else {
-                admin.reads().peers().log_ends(node, lanes_of).await.ok()
+                admin.reads().peers().log_end_positions(node, lanes_of).await.ok()
             }
         };
-        Some((node, tokio::time::timeout(SURVEY_TIMEOUT, query).await.ok()??))
+        Some((node, tokio::time::timeout(LOG_ENDS_QUERY_TIMEOUT, query).await.ok()??))
     });
     join_all(queries).await.into_iter().flatten().collect()
 }
 
-pub(super) fn to_logs(survey: &Survey) -> BTreeMap<NodeId, NodeLogs> {
+pub(super) fn node_log_reports_from_wire(survey: &LogEndsByNode) -> BTreeMap<NodeId, NodeLogReport> {
     let mut reports = BTreeMap::new();
     for (node, response) in survey {
         let mut shards = BTreeMap::new();
         for row in &response.shards {
             let Some(Ok(shard)) = row.shard.as_ref().map(ShardId::try_from) else { continue };
-            let (end, durable) = (Seq(row.end), Seq(row.durable));
-            shards.insert(shard, ShardLog { end, durable, has_open_transaction: row.open_transaction });
+            let (end_seq, durable_seq) = (Seq(row.end), Seq(row.durable));
+            shards.insert(
+                shard,
+                ReplicaLogReport { end_seq, durable_seq, has_open_transaction: row.open_transaction },
+            );
         }
-        reports.insert(*node, NodeLogs { revision: response.catalog_revision, shards });
+        reports.insert(*node, NodeLogReport { catalog_revision: response.catalog_revision, shards });
     }
     reports
 }
@@ -90,11 +93,11 @@ pub(crate) async fn local_log_ends(
     admin: &Admin,
     lanes_of: Option<RegionId>,
 ) -> Result<v1::ReadLogEndsResponse, ApiError> {
-    let (state, local_origin) = (admin.catalog().state(), admin.host().local_origin());
+    let (state, local_origin) = (admin.catalog().state(), admin.shard_host().local_origin());
     let mut logs = Vec::new();
     // A copy that is being erased can never be fetched.
-    let is_stored = |shard: ShardId| state.may_store(local_origin.region, shard.no);
-    for shard in admin.host().all_shards() {
+    let is_stored = |shard: ShardId| state.may_store_shard(local_origin.region, shard.no);
+    for shard in admin.shard_host().all_shards() {
         if !is_stored(shard.id) {
             continue;
         }
@@ -104,11 +107,11 @@ pub(crate) async fn local_log_ends(
             continue;
         };
         let progress = shard.progress();
-        let end = if shard.id.origin == local_origin { appended } else { progress.applied };
+        let end = if shard.id.origin == local_origin { appended } else { progress.applied_seq };
         let durable = if progress.leader_epoch.is_some() { progress.majority_durable_seq } else { Seq::ZERO };
         logs.push((shard.id, end, durable));
     }
-    let reader = admin.host().reader();
+    let reader = admin.shard_host().reader();
     let (open_transactions, lanes) = run_blocking(move || {
         let lanes = if lanes_of.is_some() { reader.all_lanes()? } else { Vec::new() };
         Ok((reader.open_transactions()?, lanes))
@@ -134,14 +137,14 @@ pub(crate) async fn local_log_ends(
         .map(|(lane, row)| v1::LaneLogEnd {
             lane: Some(lane.into()),
             start: row.start_offset.0,
-            end: row.end.0,
+            end: row.end_offset.0,
             hlc: row.last_hlc.0,
             outside_replica_set: admin.is_placed_elsewhere(row.shard),
         });
     let gap_holders =
-        admin.reads().active_gaps().into_iter().filter(|(_, status)| *status == GapStatus::Missed);
+        admin.reads().active_gaps().into_iter().filter(|(_, status)| *status == GapStatus::WithinRetention);
     let sole_gap_holders: BTreeSet<String> = gap_holders
-        .map(|(gap, _)| admin.gap_holders().regions_holding(&gap))
+        .map(|(gap, _)| admin.regions_by_gap().regions_holding(&gap))
         .filter(|holders| holders.len() == 1)
         .flatten()
         .map(|region| region.to_string())

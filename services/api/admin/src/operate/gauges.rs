@@ -5,8 +5,8 @@ use std::hash::Hash;
 use std::time::Duration;
 
 use meridian_metadata::catalog::RegionState;
-use meridian_metadata::{Role, Status};
-use meridian_mirror::{LinkControl, LinkState, LinkStatus};
+use meridian_metadata::{RaftRole, RaftStatus};
+use meridian_mirror::{LinkRestriction, LinkState, LinkStatus};
 use meridian_types::NodeId;
 use meridian_wire::v1::AtRisk;
 use prometheus_client::metrics::family::Family;
@@ -28,11 +28,11 @@ pub async fn collect_metrics(admin: &Admin) {
     for region in admin.catalog().state().regions().filter(|region| region.state == RegionState::Removed) {
         remove_link_gauges(metrics, &SourceLabel { source: region.name.to_string() });
     }
-    admin.gateway().stream_counts().export(&admin.catalog().state(), metrics);
+    admin.gateway().stream_counter_table().export(&admin.catalog().state(), metrics);
     set_raft_gauges(metrics, "catalog", &admin.catalog().status(), admin.catalog().leader());
     let (status, leader) = admin.region().placement_group_status();
     set_raft_gauges(metrics, "placement", &status, leader);
-    let in_flight_bytes = saturating_i64(admin.gateway().request_budget().used_bytes());
+    let in_flight_bytes = saturating_i64(admin.gateway().request_memory_budget().used_bytes());
     metrics.requests_in_hand_bytes.set(in_flight_bytes);
     metrics.request_bytes_in_hand.set(in_flight_bytes);
 }
@@ -41,7 +41,7 @@ pub async fn collect_metrics(admin: &Admin) {
 fn update_shard_gauges(admin: &Admin) {
     let metrics = admin.metrics();
     let (mut damaged_shards, mut quarantined_frames, mut repaired_frames, mut stored_bytes) = (0, 0, 0, 0);
-    for shard in admin.host().all_shards() {
+    for shard in admin.shard_host().all_shards() {
         let progress = shard.progress();
         damaged_shards += i64::from(progress.is_damaged && !admin.is_placed_elsewhere(shard.id));
         stored_bytes += progress.totals.payload_bytes;
@@ -55,34 +55,34 @@ fn update_shard_gauges(admin: &Admin) {
     metrics.repaired_frames.set(saturating_i64(repaired_frames));
     metrics.stored_bytes.set(saturating_i64(stored_bytes));
     metrics.leaderless_shards.set(saturating_i64(admin.region().leaderless_shard_count()));
-    metrics.disk_full.set(i64::from(admin.host().is_full()));
-    let volume = admin.host().volume_usage();
+    metrics.disk_full.set(i64::from(admin.shard_host().is_disk_full()));
+    let volume = admin.shard_host().volume_usage();
     metrics.volume_size_bytes.set(saturating_i64(volume.total_bytes));
     metrics.volume_dead_bytes.set(saturating_i64(volume.dead_bytes));
     metrics.volume_written_bytes.set(volume.written_bytes);
-    metrics.volume_reused_files.set(volume.reused_files);
-    let reader = admin.host().reader();
+    metrics.volume_reused_files.set(volume.reused_file_count);
+    let reader = admin.shard_host().reader();
     metrics.held_bytes.set(saturating_i64(reader.retention_holds().held_bytes()));
-    metrics.held_limit_bytes.set(saturating_i64(reader.retention_holds().max_bytes()));
+    metrics.held_limit_bytes.set(saturating_i64(reader.retention_holds().max_held_bytes()));
 }
 
 /// Sets the data-at-risk gauges of a region.
 pub(crate) fn set_at_risk_gauges(metrics: &Metrics, region: &str, at_risk: &AtRisk) {
     let label = RegionLabel { region: region.to_owned() };
     let oldest_event_age = (!at_risk.age_unknown).then_some(Duration::from_millis(at_risk.oldest_ms));
-    set_or_remove(&metrics.at_risk_events, &label, Some(saturating_i64(at_risk.events)));
-    set_or_remove(&metrics.at_risk_bytes, &label, Some(saturating_i64(at_risk.bytes)));
-    set_or_remove(
+    set_or_remove_gauge(&metrics.at_risk_events, &label, Some(saturating_i64(at_risk.events)));
+    set_or_remove_gauge(&metrics.at_risk_bytes, &label, Some(saturating_i64(at_risk.bytes)));
+    set_or_remove_gauge(
         &metrics.at_risk_seconds,
         &label,
         oldest_event_age.map(|oldest_event_age| oldest_event_age.as_secs_f64()),
     );
-    set_or_remove(
+    set_or_remove_gauge(
         &metrics.at_risk_ms,
         &label,
         oldest_event_age.map(|oldest_event_age| saturating_i64(oldest_event_age.as_millis())),
     );
-    set_or_remove(&metrics.at_risk_unknown_shards, &label, Some(at_risk.unknown_shards.into()));
+    set_or_remove_gauge(&metrics.at_risk_unknown_shards, &label, Some(at_risk.unknown_shards.into()));
 }
 
 fn set_link_gauges(metrics: &Metrics, links: &[LinkStatus]) {
@@ -95,27 +95,31 @@ fn set_link_gauges(metrics: &Metrics, links: &[LinkStatus]) {
             (&metrics.link_backlog_known, link.is_lag_known),
             (&metrics.link_live, link.state == LinkState::Live),
             (&metrics.link_relayed, link.relay_region.is_some()),
-            (&metrics.link_paused, link.control == LinkControl::Paused),
-            (&metrics.link_throttled, link.control == LinkControl::Throttled),
+            (&metrics.link_paused, link.restriction == LinkRestriction::Paused),
+            (&metrics.link_throttled, link.restriction == LinkRestriction::Throttled),
         ] {
             family.get_or_create(&label).set(flag.into());
         }
-        set_or_remove(&metrics.link_backlog_events, &label, gauge_if_lag_known(link.lag_events));
-        set_or_remove(&metrics.link_backlog_bytes, &label, gauge_if_lag_known(link.lag_bytes));
-        set_or_remove(
+        set_or_remove_gauge(&metrics.link_backlog_events, &label, gauge_if_lag_known(link.lag_events));
+        set_or_remove_gauge(&metrics.link_backlog_bytes, &label, gauge_if_lag_known(link.lag_bytes));
+        set_or_remove_gauge(
             &metrics.link_backlog_seconds,
             &label,
             backlog_age.map(|backlog_age| backlog_age.as_secs_f64()),
         );
-        set_or_remove(
+        set_or_remove_gauge(
             &metrics.link_backlog_ms,
             &label,
             backlog_age.map(|backlog_age| saturating_i64(backlog_age.as_millis())),
         );
-        set_or_remove(&metrics.link_round_trip_seconds, &label, link.round_trip.map(|rtt| rtt.as_secs_f64()));
+        set_or_remove_gauge(
+            &metrics.link_round_trip_seconds,
+            &label,
+            link.round_trip.map(|rtt| rtt.as_secs_f64()),
+        );
         metrics.link_faulted_shards.get_or_create(&label).set(saturating_i64(link.faults.len()));
-        metrics.link_received_bytes.get_or_create(&label).set(link.wire_bytes);
-        metrics.link_legs.get_or_create(&label).set(link.extra_connections.into());
+        metrics.link_received_bytes.get_or_create(&label).set(link.received_wire_bytes);
+        metrics.link_legs.get_or_create(&label).set(link.extra_connection_count.into());
         metrics.link_stalled_connections.get_or_create(&label).set(link.stall_count);
         metrics.link_stalls.get_or_create(&label).set(saturating_i64(link.stall_count));
         metrics.link_stalled_seconds.get_or_create(&label).set(link.stalled_time.as_secs_f64());
@@ -143,11 +147,11 @@ fn remove_link_gauges(metrics: &Metrics, label: &SourceLabel) {
     metrics.link_round_trip_seconds.remove(label);
 }
 
-fn set_raft_gauges(metrics: &Metrics, group: &'static str, status: &Status, leader: Option<NodeId>) {
+fn set_raft_gauges(metrics: &Metrics, group: &'static str, status: &RaftStatus, leader: Option<NodeId>) {
     let label = GroupLabel { group };
     metrics.raft_leader_known.get_or_create(&label).set(leader.is_some().into());
     // A stopped Raft group reports no term. Skip it, because the election counter must not decrease.
-    if status.role != Role::Stopped {
+    if status.role != RaftRole::Stopped {
         metrics.raft_elections.get_or_create(&label).set(status.term);
         let unapplied_entries =
             status.last_log_index.unwrap_or(0).saturating_sub(status.applied_index.unwrap_or(0));
@@ -156,7 +160,7 @@ fn set_raft_gauges(metrics: &Metrics, group: &'static str, status: &Status, lead
 }
 
 /// Sets a gauge, or removes it if the value is unknown, so that no stale value is exported.
-fn set_or_remove<L, N, A>(family: &Family<L, Gauge<N, A>>, label: &L, value: Option<N>)
+fn set_or_remove_gauge<L, N, A>(family: &Family<L, Gauge<N, A>>, label: &L, value: Option<N>)
 where
     L: Clone + Debug + Eq + Hash,
     A: Atomic<N> + Default,
@@ -238,7 +242,7 @@ mod tests {
     #[test]
     fn stopped_raft_group_keeps_election_count() {
         let metrics = Metrics::default();
-        let status = |role, term| Status {
+        let status = |role, term| RaftStatus {
             node: NodeId(1),
             role,
             leader: None,
@@ -250,8 +254,8 @@ mod tests {
             learners: Vec::new(),
             is_joint_consensus: false,
         };
-        set_raft_gauges(&metrics, "catalog", &status(Role::Follower, 5), Some(NodeId(2)));
-        set_raft_gauges(&metrics, "catalog", &status(Role::Stopped, 0), None);
+        set_raft_gauges(&metrics, "catalog", &status(RaftRole::Follower, 5), Some(NodeId(2)));
+        set_raft_gauges(&metrics, "catalog", &status(RaftRole::Stopped, 0), None);
         let text = metrics.encode();
         for line in ["leader_known{group=\"catalog\"} 0", "elections_total{group=\"catalog\"} 5"] {
             assert!(text.contains(&format!("meridian_raft_{line}\n")), "{text}");

@@ -27,7 +27,7 @@ const MAX_CONCURRENT_LAG_LOOKUPS: usize = 16;
 const LAG_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long a scrape waits for [`refresh_group`]. A later result appears in the next scrape.
-const REFRESH_TIMEOUT: Duration = Duration::from_millis(200);
+const GROUP_REFRESH_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// A group's position at the time when the metrics are scraped.
 struct GroupSnapshot {
@@ -36,7 +36,7 @@ struct GroupSnapshot {
     cursor: Cursor,
     /// For a work queue: the number of finished (settled) events after the queue's cursor, and the number of events in
     /// each state.
-    queue: Option<(u64, QueueCounts)>,
+    settled_and_queue_counts: Option<(u64, QueueCounts)>,
 }
 
 /// The exported values of a group.
@@ -44,8 +44,8 @@ struct GroupMetrics {
     stream_group_label: StreamGroupLabel,
     /// The number of unprocessed events, and the age of the oldest such event in milliseconds. `None` if the lag is
     /// unknown.
-    lag: Option<(u64, u64)>,
-    queue: Option<QueueCounts>,
+    lag_events_and_age_ms: Option<(u64, u64)>,
+    queue_counts: Option<QueueCounts>,
 }
 
 /// Sets the gauges of groups and queues.
@@ -56,22 +56,26 @@ pub(super) async fn update_group_gauges(admin: &Admin) {
         let refresh_future = refresh_group(admin.clone(), coordinator.clone(), id.clone(), cell.clone());
         refresh_tasks.push(tokio::spawn(refresh_future));
     }
-    let _ = tokio::time::timeout(REFRESH_TIMEOUT, join_all(refresh_tasks)).await;
+    let _ = tokio::time::timeout(GROUP_REFRESH_TIMEOUT, join_all(refresh_tasks)).await;
     let snapshots: Vec<GroupSnapshot> =
         group_cells.iter().filter_map(|(_, id, cell)| snapshot_group(admin, id, cell)).collect();
     let deadline = Instant::now() + LAG_QUERY_TIMEOUT;
     let lookups = futures::stream::iter(snapshots).map(|snapshots| async move {
-        let GroupSnapshot { label: stream_group_label, stream, cursor, queue } = snapshots;
+        let GroupSnapshot { label: stream_group_label, stream, cursor, settled_and_queue_counts } = snapshots;
         let lag = timeout_at(deadline, admin.groups().group_lag(&stream, &cursor)).await;
         let lag = lag.ok().and_then(Result::ok).map(|(_, lag)| {
-            let lag =
-                queue.map_or(lag, |(settled_events, counts)| queue_lag(lag, settled_events, counts.redriven));
+            let lag = settled_and_queue_counts
+                .map_or(lag, |(settled_events, counts)| queue_lag(lag, settled_events, counts.redriven));
             (lag.events, lag.oldest_ms)
         });
-        GroupMetrics { stream_group_label, lag, queue: queue.map(|(_, counts)| counts) }
+        GroupMetrics {
+            stream_group_label,
+            lag_events_and_age_ms: lag,
+            queue_counts: settled_and_queue_counts.map(|(_, counts)| counts),
+        }
     });
     let groups: Vec<GroupMetrics> = lookups.buffer_unordered(MAX_CONCURRENT_LAG_LOOKUPS).collect().await;
-    set_gauges(admin.metrics(), &groups);
+    set_group_gauges(admin.metrics(), &groups);
 }
 
 /// Refreshes a group's state, so that its metrics reflect deleted events or a takeover by another region even while the
@@ -88,8 +92,8 @@ async fn refresh_group(admin: Admin, coordinator: Arc<Coordinator>, id: GroupId,
     {
         return;
     }
-    admin.groups().refresh_retention(&cell).await;
-    Box::pin(admin.groups().skip_hidden_events(&coordinator, &id, &cell)).await;
+    admin.groups().refresh_first_retained_offsets(&cell).await;
+    Box::pin(admin.groups().skip_markers_and_aborted_events(&coordinator, &id, &cell)).await;
 }
 
 /// Returns the `MAX_EXPORTED_GROUPS` oldest groups, so that a new group never displaces one whose metrics are exported.
@@ -113,21 +117,22 @@ fn snapshot_group(admin: &Admin, id: &GroupId, cell: &GroupCell) -> Option<Group
     // group then gets no requests, but its lag must still be exported.
     let state = cell.lock()?;
     let Some(queue_state) = &state.queue_state else {
-        let cursor = state.group.as_ref()?.cursor(|_| true);
-        return Some(GroupSnapshot { label, stream, cursor, queue: None });
+        let cursor = state.group.as_ref()?.resume_cursor(|_| true);
+        return Some(GroupSnapshot { label, stream, cursor, settled_and_queue_counts: None });
     };
     let settled_events = queue_state.queue.settled_counts_after_cursor().into_values().sum();
-    let counts = queue_state.queue.counts(|stream| catalog.is_deleted(stream));
+    let counts = queue_state.queue.counts(|stream| catalog.is_stream_deleted(stream));
     Some(GroupSnapshot {
         label,
         stream,
-        cursor: queue_state.queue.cursor(),
-        queue: Some((settled_events, counts)),
+        cursor: queue_state.queue.settled_cursor(),
+        settled_and_queue_counts: Some((settled_events, counts)),
     })
 }
 
-fn set_gauges(metrics: &Metrics, groups: &[GroupMetrics]) {
-    let known_lags = || groups.iter().filter_map(|group| Some((&group.stream_group_label, group.lag?)));
+fn set_group_gauges(metrics: &Metrics, groups: &[GroupMetrics]) {
+    let known_lags =
+        || groups.iter().filter_map(|group| Some((&group.stream_group_label, group.lag_events_and_age_ms?)));
     metrics
         .group_lag_events
         .replace_series(known_lags().map(|(label, (events, _))| (label.clone(), events)).collect());
@@ -137,7 +142,7 @@ fn set_gauges(metrics: &Metrics, groups: &[GroupMetrics]) {
         .replace_series(known_lags().map(|(label, (_, age))| (label.clone(), ms_to_seconds(age))).collect());
     let build_queue_series = |count: fn(&QueueCounts) -> u64| -> Vec<(StreamGroupLabel, u64)> {
         let queues =
-            groups.iter().filter_map(|group| Some((&group.stream_group_label, group.queue.as_ref()?)));
+            groups.iter().filter_map(|group| Some((&group.stream_group_label, group.queue_counts.as_ref()?)));
         queues.map(|(label, counts)| (label.clone(), count(counts))).collect()
     };
     metrics.queue_leased_events.replace_series(build_queue_series(|counts| counts.leased));
@@ -153,12 +158,12 @@ mod tests {
     #[test]
     fn unknown_lag_and_deleted_groups_have_no_series() {
         let metrics = Metrics::default();
-        let group = |name: &str, lag, queue| {
+        let group = |name: &str, lag_events_and_age_ms, queue_counts| {
             let stream_group_label = StreamGroupLabel { stream: "orders".into(), group: name.into() };
-            GroupMetrics { stream_group_label, lag, queue }
+            GroupMetrics { stream_group_label, lag_events_and_age_ms, queue_counts }
         };
         let export_gauge_lines = |groups: &[GroupMetrics]| -> Vec<String> {
-            set_gauges(&metrics, groups);
+            set_group_gauges(&metrics, groups);
             let is_group_metric =
                 |line: &&str| line.starts_with("meridian_group_") || line.starts_with("meridian_queue_");
             metrics.encode().lines().filter(is_group_metric).map(str::to_owned).collect()

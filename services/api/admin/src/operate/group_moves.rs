@@ -1,7 +1,7 @@
 //! Moves global consumer groups and queues for `FailOverRegion`.
 
 use futures::StreamExt as _;
-use meridian_groups::region_failover::{ActiveGroup, GroupMove};
+use meridian_groups::region_failover::{ActiveGlobalGroup, GroupMoveOutcome};
 use meridian_metadata::catalog::RegionRow;
 use meridian_reads::residency::stores_stream;
 use meridian_wire::v1;
@@ -14,12 +14,12 @@ const MAX_CONCURRENT_GROUP_MOVES: usize = 256;
 /// Moves `groups` from `from` to `to`, and returns the result for each group whose stream still exists.
 pub(super) async fn move_groups(
     admin: &Admin,
-    groups: &[ActiveGroup],
+    groups: &[ActiveGlobalGroup],
     (from, to): (&RegionRow, &RegionRow),
     is_forced: bool,
     dry_run: bool,
 ) -> Vec<v1::HomeMove> {
-    let (catalog, manager) = (&admin.catalog().state(), &admin.groups().with_node_identity());
+    let (catalog, manager) = (&admin.catalog().state(), &admin.groups().for_internal_caller());
     let mut moves = Vec::new();
     for group in groups {
         let Some(stream) = catalog.stream(group.id.stream) else { continue };
@@ -29,7 +29,7 @@ pub(super) async fn move_groups(
                     "region {} does not store stream {}; choose another region",
                     to.name, stream.name
                 ))
-            } else if admin.host().local_origin().region != to.id {
+            } else if admin.shard_host().local_origin().region != to.id {
                 // Nodes of other regions have read-only access to a region's groups.
                 Err(format!(
                     "only a node in region {} can move it, but the request reached region {}; connect to \
@@ -39,7 +39,7 @@ pub(super) async fn move_groups(
                     to.name
                 ))
             } else if dry_run && is_forced {
-                Ok(GroupMove::Moved)
+                Ok(GroupMoveOutcome::Moved)
             } else if dry_run {
                 Ok(Box::pin(group.preview_move(manager, from)).await)
             } else {
@@ -48,7 +48,7 @@ pub(super) async fn move_groups(
             let tenant =
                 catalog.tenant(stream.tenant).map(|tenant| tenant.name.to_string()).unwrap_or_default();
             let stream = Some(v1::StreamRef { tenant, stream: stream.name.to_string() });
-            let pending = result == Ok(GroupMove::Pending);
+            let pending = result == Ok(GroupMoveOutcome::Pending);
             v1::HomeMove {
                 stream,
                 error: result.err().unwrap_or_default(),

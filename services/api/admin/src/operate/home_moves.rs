@@ -5,7 +5,7 @@ use futures::future::join;
 use meridian_gateway::catalog_changes::CATALOG_PROPOSE_TIMEOUT;
 use meridian_groups::region_failover::list_active_groups;
 use meridian_metadata::catalog::{
-    Catalog, Change, HomeChange, Outcome, RegionRow, check_home_region, require_home,
+    Catalog, CatalogChange, CommandOutcome, HomeChange, RegionRow, check_home_region, require_stream_home,
 };
 use meridian_types::home::Move;
 use meridian_types::listed;
@@ -13,15 +13,15 @@ use meridian_wire::{ApiError, Reason, v1};
 
 use super::group_moves::move_groups;
 use crate::admin::Admin;
-use crate::homes::mover::{MAX_CONCURRENT_MOVES, explain_catalog_error, move_and_wait};
-use crate::homes::probes::is_reachable;
+use crate::homes::mover::{MAX_CONCURRENT_MOVES, explain_catalog_unavailable, move_and_wait};
+use crate::homes::probes::is_region_reachable;
 use crate::stream_message::stream_to_wire;
 
 const MAX_LISTED_MOVES: usize = 1000;
 
 /// Fails if the new home is down, because publishers would be paused until the move times out.
 async fn check_target_reachable(admin: &Admin, target: &RegionRow) -> Result<(), ApiError> {
-    if is_reachable(admin, target.id).await {
+    if is_region_reachable(admin, target.id).await {
         return Ok(());
     }
     let message = format!(
@@ -36,9 +36,9 @@ pub(super) async fn move_home(
     admin: &Admin,
     request: v1::MoveHomeRequest,
 ) -> Result<v1::MoveHomeResponse, ApiError> {
-    let (principal, stream) = admin.gateway().stream(request.stream.as_ref()).await?;
+    let (principal, stream) = admin.gateway().resolve_stream(request.stream.as_ref()).await?;
     let catalog = admin.catalog().state();
-    let (_, home) = require_home(&catalog, stream.id)?;
+    let (_, home) = require_stream_home(&catalog, stream.id)?;
     let mut changed = false;
     let target = match request.region.as_str() {
         "" => None,
@@ -49,13 +49,14 @@ pub(super) async fn move_home(
             stream_id: stream.id.0,
             enabled,
         });
-        changed = admin.gateway().commit_change(Change::home(change)).await? == Outcome::HomesChanged(true);
+        changed = admin.gateway().commit_change(CatalogChange::from_home_change(change)).await?
+            == CommandOutcome::HomesChanged(true);
     }
     let destination = home.pending_move.map_or(home.origin.region, |pending_move| pending_move.to);
     if let Some(target) = target.filter(|target| target.id != home.origin.region || target.id != destination)
     {
         check_target_reachable(admin, target).await?;
-        if !request.force && !home.is_ordered() && !is_reachable(admin, home.origin.region).await {
+        if !request.force && !home.is_ordered() && !is_region_reachable(admin, home.origin.region).await {
             let message = format!(
                 "cannot move the home of stream {}: its home, region {}, is unreachable. Use --force to move it anyway; \
                  events that were not mirrored are then appended when that region returns",
@@ -73,7 +74,7 @@ pub(super) async fn move_home(
 
 fn find_region<'a>(catalog: &'a Catalog, name: &str) -> Result<&'a RegionRow, ApiError> {
     catalog.regions().find(|region| region.name.as_str() == name).map(|region| &**region).ok_or_else(|| {
-        let regions = listed(catalog.live_regions().map(|region| &region.name));
+        let regions = listed(catalog.event_storing_regions().map(|region| &region.name));
         ApiError::new(
             Reason::InvalidArgument,
             format!("there is no region {name} that stores events; the regions are: {regions}"),
@@ -86,7 +87,7 @@ pub(super) async fn fail_over_region(
     admin: &Admin,
     request: v1::FailOverRegionRequest,
 ) -> Result<v1::FailOverRegionResponse, ApiError> {
-    admin.check_readable()?;
+    admin.check_serves_reads()?;
     let catalog = &admin.catalog().state();
     let (from, to) = (find_region(catalog, &request.from)?, find_region(catalog, &request.to)?);
     if from.id == to.id {
@@ -97,12 +98,13 @@ pub(super) async fn fail_over_region(
     // This also makes a dry run fail if the moves would, and lists the homes as they are now.
     let barrier = admin.catalog().read_barrier(CATALOG_PROPOSE_TIMEOUT).await;
     barrier.map_err(|_| {
-        explain_catalog_error(
+        explain_catalog_unavailable(
             ApiError::new(Reason::CatalogUnavailable, "").retry_after(CATALOG_PROPOSE_TIMEOUT),
         )
     })?;
     let catalog = &admin.catalog().state();
-    let requested = Move { to: to.id, is_forced: request.force || !is_reachable(admin, from.id).await };
+    let requested =
+        Move { to: to.id, is_forced: request.force || !is_region_reachable(admin, from.id).await };
     let mut moves = Vec::new();
     for (stream, _) in catalog.homes().iter().filter(|(_, home)| home.origin.region == from.id) {
         let Some(stream) = catalog.stream(stream) else { continue };
@@ -135,7 +137,7 @@ pub(super) async fn fail_over_region(
     let (groups, homes_result) =
         join(Box::pin(list_active_groups(admin.groups(), from.id)), move_homes).await;
     homes_result?;
-    sort_and_truncate(&mut response.moves);
+    sort_and_truncate_moves(&mut response.moves);
     let groups = groups.map_err(|mut error| {
         let moved = if request.dry_run { 0 } else { response.moved_count };
         error.message = format!(
@@ -155,13 +157,13 @@ pub(super) async fn fail_over_region(
             response.failed_group_count += 1;
         }
     }
-    sort_and_truncate(&mut response.group_moves);
+    sort_and_truncate_moves(&mut response.group_moves);
     response.changed = response.moved_count + response.moved_group_count > 0 && !request.dry_run;
     Ok(response)
 }
 
 /// Sorts moves by name, with the failed and then the pending ones first, and keeps the first [`MAX_LISTED_MOVES`].
-fn sort_and_truncate(moves: &mut Vec<v1::HomeMove>) {
+fn sort_and_truncate_moves(moves: &mut Vec<v1::HomeMove>) {
     moves.sort_by_cached_key(|entry| {
         let stream = entry.stream.clone().map(|name| (name.tenant, name.stream));
         (entry.error.is_empty(), !entry.pending, stream, entry.group.clone())

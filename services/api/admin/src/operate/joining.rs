@@ -2,22 +2,22 @@
 
 use std::time::Duration;
 
-use meridian_metadata::catalog::{Catalog, Change, RegionChange, RegionRow, RegionState};
+use meridian_metadata::catalog::{Catalog, CatalogChange, RegionChange, RegionRow, RegionState};
 use meridian_types::{NodeId, listed};
 use meridian_wire::v1::world_link::State;
 use meridian_wire::{ApiError, v1};
 
 use super::overview::get_world::cluster_overview;
-use super::rows::region_row;
+use super::rows::region_to_wire;
 use crate::admin::Admin;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const JOIN_PROGRESS_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Makes this node's region active once it mirrors the other regions and they mirror it. Every node of a joining region runs
 /// this task, so a join survives the restart or loss of any of them.
-pub async fn activate_when_caught_up(admin: Admin) {
+pub async fn activate_region_when_caught_up(admin: Admin) {
     loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(JOIN_PROGRESS_POLL_INTERVAL).await;
         let state = admin.catalog().state();
         let Some(region) = state.region_by_name(&admin.local_node().region) else { return };
         match region.state {
@@ -27,10 +27,10 @@ pub async fn activate_when_caught_up(admin: Admin) {
             RegionState::Active | RegionState::Removed | RegionState::Witness => return,
         }
         let overview = Box::pin(cluster_overview(&admin, &v1::GetWorldRequest::default())).await;
-        if !overview.is_ok_and(|overview| waiting_for(&state, region, &overview).is_none()) {
+        if !overview.is_ok_and(|overview| reason_not_ready_to_activate(&state, region, &overview).is_none()) {
             continue;
         }
-        match admin.gateway().propose_change(Change::Region(RegionChange::Activate(region.id))).await {
+        match admin.gateway().propose_change(CatalogChange::Region(RegionChange::Activate(region.id))).await {
             Ok(_) => tracing::info!(region = %region.name, "the region has caught up and is now active"),
             Err(error) => tracing::debug!(%error, "failed to make the region active; retrying"),
         }
@@ -39,20 +39,21 @@ pub async fn activate_when_caught_up(admin: Admin) {
 
 /// Implements ListRegions.
 pub(super) async fn list_regions(admin: &Admin) -> Result<v1::ListRegionsResponse, ApiError> {
-    admin.check_readable()?;
+    admin.check_serves_reads()?;
     let state = admin.catalog().state();
-    let overview = if state.live_regions().any(|region| region.state == RegionState::Joining) {
+    let overview = if state.event_storing_regions().any(|region| region.state == RegionState::Joining) {
         Box::pin(cluster_overview(admin, &v1::GetWorldRequest::default())).await?
     } else {
         v1::GetWorldResponse::default()
     };
-    let regions = state.all_regions().map(|region| region_status(&state, region, &overview));
+    let regions = state.regions_and_witnesses().map(|region| region_status(&state, region, &overview));
     Ok(v1::ListRegionsResponse { regions: regions.collect() })
 }
 
 fn region_status(state: &Catalog, region: &RegionRow, overview: &v1::GetWorldResponse) -> v1::RegionStatus {
-    let nodes = state.all_nodes().filter(|node| node.region == region.id).map(|node| node.id.0).collect();
-    let mut row = region_row(region);
+    let nodes =
+        state.nodes_and_witnesses().filter(|node| node.region == region.id).map(|node| node.id.0).collect();
+    let mut row = region_to_wire(region);
     if region.is_removed() {
         // The catalog keeps a removed witness in the state `Witness`.
         row.set_state(v1::RegionState::Removed);
@@ -61,38 +62,45 @@ fn region_status(state: &Catalog, region: &RegionRow, overview: &v1::GetWorldRes
     if region.state != RegionState::Joining {
         return status;
     }
-    let origins = required_origins(state, region);
-    if region_report(region, overview).is_some() {
+    let origins = origins_required_for_activation(state, region);
+    if reachable_region_report(region, overview).is_some() {
         (status.backlog, status.caught_up_in_ms) = total_backlog(&inbound_links(region, &origins, overview));
     }
-    status.waiting_for = waiting_for(state, region, overview)
+    status.waiting_for = reason_not_ready_to_activate(state, region, overview)
         .unwrap_or_else(|| "a majority of the catalog's voters".to_owned());
     status
 }
 
 /// Returns what a joining region still waits for, or `None` if it can become active.
-fn waiting_for(state: &Catalog, region: &RegionRow, overview: &v1::GetWorldResponse) -> Option<String> {
-    let is_missing = |node: &&NodeId| state.node(**node).is_none() && !state.is_removed(**node);
+fn reason_not_ready_to_activate(
+    state: &Catalog,
+    region: &RegionRow,
+    overview: &v1::GetWorldResponse,
+) -> Option<String> {
+    let is_missing = |node: &&NodeId| state.node(**node).is_none() && !state.is_node_removed(**node);
     let missing_founders: Vec<_> = region.founders.iter().filter(is_missing).collect();
     if !missing_founders.is_empty() {
         return Some(format!("`meridian node add` for these founders: {}", listed(missing_founders)));
     }
-    let Some(report) = region_report(region, overview) else {
+    let Some(report) = reachable_region_report(region, overview) else {
         return Some("a majority of its nodes to start".to_owned());
     };
-    let origins = required_origins(state, region);
+    let origins = origins_required_for_activation(state, region);
     let is_mirrored_by = |other: &str| {
         let mut links = overview.links.iter().filter(|link| link.origin == region.name.as_str());
         links.any(|link| link.region == other && matches!(link.state(), State::Live | State::CatchingUp))
     };
-    join_blocker(&origins, &report.nodes, &inbound_links(region, &origins, overview)).or_else(|| {
+    reason_not_caught_up(&origins, &report.nodes, &inbound_links(region, &origins, overview)).or_else(|| {
         let other = origins.iter().find(|other| !is_mirrored_by(other))?;
         Some(format!("region {other} to connect to it"))
     })
 }
 
 /// Returns a region's current report, or `None` if the region is unreachable.
-fn region_report<'a>(region: &RegionRow, overview: &'a v1::GetWorldResponse) -> Option<&'a v1::WorldRegion> {
+fn reachable_region_report<'a>(
+    region: &RegionRow,
+    overview: &'a v1::GetWorldResponse,
+) -> Option<&'a v1::WorldRegion> {
     let report = overview.regions.iter().find(|report| report.name == region.name.as_str());
     report.filter(|report| report.age_ms.is_some() && report.unreachable.is_empty())
 }
@@ -108,16 +116,22 @@ fn inbound_links(
 
 /// Returns the names of the regions whose events `region` must have before it becomes active. A region that is joining
 /// too, or has no nodes, may never respond.
-fn required_origins<'a>(state: &'a Catalog, region: &RegionRow) -> Vec<&'a str> {
-    let others = state.live_regions().filter(|other| other.id != region.id);
+fn origins_required_for_activation<'a>(state: &'a Catalog, region: &RegionRow) -> Vec<&'a str> {
+    let others = state.event_storing_regions().filter(|other| other.id != region.id);
     others
-        .filter(|other| other.state != RegionState::Joining && !state.remaining_nodes(&other.name).is_empty())
+        .filter(|other| {
+            other.state != RegionState::Joining && !state.nodes_without_replacement(&other.name).is_empty()
+        })
         .map(|other| other.name.as_str())
         .collect()
 }
 
 /// Returns what a joining region with these nodes and inbound links still waits for, or `None` if it has caught up.
-fn join_blocker(origins: &[&str], nodes: &[v1::WorldNode], links: &[v1::WorldLink]) -> Option<String> {
+fn reason_not_caught_up(
+    origins: &[&str],
+    nodes: &[v1::WorldNode],
+    links: &[v1::WorldLink],
+) -> Option<String> {
     // A node reports only the mirrors that it leads, so the links are incomplete without its report.
     let silent_nodes = nodes.iter().filter(|node| node.usage.is_none()).filter_map(|node| node.node.as_ref());
     let mut silent_nodes = silent_nodes.filter(|node| node.live != Some(false) && node.joined != Some(false));
@@ -178,7 +192,7 @@ mod tests {
 
     #[test]
     fn region_is_caught_up_once_every_required_link_is_live() {
-        let blocker = |links: &[v1::WorldLink]| join_blocker(&["us", "eu"], &[], links);
+        let blocker = |links: &[v1::WorldLink]| reason_not_caught_up(&["us", "eu"], &[], links);
         let us = link("us", State::Live, 3, None);
         assert_eq!(blocker(&[us.clone(), link("eu", State::Live, 0, None)]), None);
         assert_eq!(blocker(std::slice::from_ref(&us)).unwrap(), "a connection to region eu");
@@ -193,8 +207,8 @@ mod tests {
     fn waits_for_reports_of_live_nodes_only() {
         let node =
             |live| v1::WorldNode { node: Some(v1::Node { id: 4, live, ..Default::default() }), usage: None };
-        assert_eq!(join_blocker(&[], &[node(Some(true))], &[]).unwrap(), "a report from node 4");
-        assert_eq!(join_blocker(&[], &[node(Some(false))], &[]), None);
+        assert_eq!(reason_not_caught_up(&[], &[node(Some(true))], &[]).unwrap(), "a report from node 4");
+        assert_eq!(reason_not_caught_up(&[], &[node(Some(false))], &[]), None);
     }
 
     #[test]

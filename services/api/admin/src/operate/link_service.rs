@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use meridian_metadata::catalog::{
-    Catalog, Change, FeatureLevel, LinkSettings, Outcome, RegionRow, StreamRow, UpdateLink,
+    Catalog, CatalogChange, CommandOutcome, FeatureLevel, LinkSettings, RegionRow, StreamRow, UpdateLink,
 };
-use meridian_overview::{FULL_RESOLUTION_MS, GapForecast};
+use meridian_overview::{FULL_RESOLUTION_RETENTION_MS, GapForecast};
 use meridian_types::{RegionId, ShardNo, Timestamp};
 use meridian_wire::{ApiError, Reason, v1};
 use tonic::{Request, Response, Status};
@@ -14,7 +14,7 @@ use super::overview::get_world::cluster_overview;
 use crate::admin::Admin;
 
 /// Maximum number of blocked streams that a preview names.
-const MAX_BLOCKED_STREAMS: usize = 10;
+const MAX_LISTED_BLOCKED_STREAMS: usize = 10;
 
 /// Implements LinkService.
 pub struct LinkApi(pub Admin);
@@ -32,7 +32,7 @@ impl v1::link_service_server::LinkService for LinkApi {
         &self,
         request: Request<v1::PreviewLinkUpdateRequest>,
     ) -> Result<Response<v1::PreviewLinkUpdateResponse>, Status> {
-        self.0.gateway().to_grpc_response(preview_update(&self.0, request.into_inner()).await)
+        self.0.gateway().to_grpc_response(compute_link_update_preview(&self.0, request.into_inner()).await)
     }
 
     async fn update_link(
@@ -44,41 +44,41 @@ impl v1::link_service_server::LinkService for LinkApi {
 }
 
 /// One direction between two regions.
-struct Direction {
-    from: Arc<RegionRow>,
-    to: Arc<RegionRow>,
+struct LinkDirection {
+    origin_region: Arc<RegionRow>,
+    mirror_region: Arc<RegionRow>,
 }
 
-impl Direction {
+impl LinkDirection {
     fn find(state: &Catalog, origin: &str, region: &str) -> Result<Self, ApiError> {
         let no_link = |reason: String| {
             let message = format!("there is no link from {origin:?} to {region:?}: {reason}");
             ApiError::new(Reason::InvalidArgument, message)
         };
         let find_region = |name: &str| {
-            state.live_regions().find(|row| row.name.as_str() == name).cloned().ok_or_else(|| {
-                let names: Vec<&str> = state.live_regions().map(|row| row.name.as_str()).collect();
+            state.event_storing_regions().find(|row| row.name.as_str() == name).cloned().ok_or_else(|| {
+                let names: Vec<&str> = state.event_storing_regions().map(|row| row.name.as_str()).collect();
                 no_link(format!("{name:?} is not one of the regions that store events: {}", names.join(", ")))
             })
         };
-        let (from, to) = (find_region(origin)?, find_region(region)?);
-        if from.id == to.id {
+        let (origin_region, mirror_region) = (find_region(origin)?, find_region(region)?);
+        if origin_region.id == mirror_region.id {
             return Err(no_link("name two different regions".to_owned()));
         }
-        Ok(Self { from, to })
+        Ok(Self { origin_region, mirror_region })
     }
 
     fn settings(&self, state: &Catalog) -> LinkSettings {
-        state.link(self.from.id, self.to.id)
+        state.link_settings(self.origin_region.id, self.mirror_region.id)
     }
 
-    fn describe(&self, settings: LinkSettings, now: Timestamp) -> v1::LinkSettings {
+    fn settings_to_wire(&self, settings: LinkSettings, now: Timestamp) -> v1::LinkSettings {
         let pause = settings.pause.filter(|_| settings.is_paused(now));
         v1::LinkSettings {
-            origin: self.from.name.to_string(),
-            region: self.to.name.to_string(),
+            origin: self.origin_region.name.to_string(),
+            region: self.mirror_region.name.to_string(),
             max_bytes_per_second: settings.max_bytes_per_second,
-            compression: settings.compression,
+            compression: settings.is_compression_enabled,
             paused: pause.is_some(),
             paused_until_ms: pause.and_then(|pause| pause.until).map(|until| until.0),
         }
@@ -86,22 +86,25 @@ impl Direction {
 
     /// Iterates over the streams whose events cross the link.
     fn streams<'a>(&'a self, state: &'a Catalog) -> impl Iterator<Item = &'a Arc<StreamRow>> {
-        state.streams().filter(|row| stores(state, self.from.id, row) && stores(state, self.to.id, row))
+        state.streams().filter(|row| {
+            region_stores_stream(state, self.origin_region.id, row)
+                && region_stores_stream(state, self.mirror_region.id, row)
+        })
     }
 
     /// Whether pausing the link would leave too few regions to acknowledge the origin's publishes to `stream`.
-    fn pause_blocks(&self, state: &Catalog, stream: &StreamRow, now: Timestamp) -> bool {
+    fn would_pause_block_publishes(&self, state: &Catalog, stream: &StreamRow, now: Timestamp) -> bool {
         let receivers = state.active_regions().filter(|row| {
-            row.id != self.to.id
-                && stores(state, row.id, stream)
-                && !state.link(self.from.id, row.id).is_paused(now)
+            row.id != self.mirror_region.id
+                && region_stores_stream(state, row.id, stream)
+                && !state.link_settings(self.origin_region.id, row.id).is_paused(now)
         });
         stream.settings.min_regions > 1 && receivers.count() < stream.settings.min_regions as usize
     }
 }
 
-fn stores(state: &Catalog, region: RegionId, stream: &StreamRow) -> bool {
-    state.may_store(region, ShardNo(stream.shards.map_or(0, |shards| shards.first)))
+fn region_stores_stream(state: &Catalog, region: RegionId, stream: &StreamRow) -> bool {
+    state.may_store_shard(region, ShardNo(stream.shard_set_shards.map_or(0, |shards| shards.first)))
 }
 
 fn stream_ref(state: &Catalog, stream: &StreamRow) -> v1::StreamRef {
@@ -110,13 +113,13 @@ fn stream_ref(state: &Catalog, stream: &StreamRow) -> v1::StreamRef {
 }
 
 fn list_links(admin: &Admin) -> Result<v1::ListLinksResponse, ApiError> {
-    admin.check_readable()?;
+    admin.check_serves_reads()?;
     let (state, now) = (admin.catalog().state(), admin.clock().now());
     let mut links = Vec::new();
-    for from in state.live_regions() {
-        for to in state.live_regions().filter(|to| to.id != from.id) {
-            let direction = Direction { from: Arc::clone(from), to: Arc::clone(to) };
-            links.push(direction.describe(direction.settings(&state), now));
+    for from in state.event_storing_regions() {
+        for to in state.event_storing_regions().filter(|to| to.id != from.id) {
+            let direction = LinkDirection { origin_region: Arc::clone(from), mirror_region: Arc::clone(to) };
+            links.push(direction.settings_to_wire(direction.settings(&state), now));
         }
     }
     Ok(v1::ListLinksResponse { links })
@@ -128,15 +131,16 @@ async fn update_link(
 ) -> Result<v1::UpdateLinkResponse, ApiError> {
     admin.check_ready()?;
     let (state, update) = (admin.catalog().state(), request.update.unwrap_or_default());
-    let direction = Direction::find(&state, &request.origin, &request.region)?;
+    let direction = LinkDirection::find(&state, &request.origin, &request.region)?;
     // Validate first, so that an invalid request does not raise the feature level.
-    direction.settings(&state).updated(&update, admin.clock().now())?;
+    direction.settings(&state).with_update(&update, admin.clock().now())?;
     admin.gateway().raise_feature_level(FeatureLevel::V0_3).await?;
-    let change = UpdateLink { from: direction.from.id, to: direction.to.id, update };
-    match admin.gateway().commit_change(Change::UpdateLink(change)).await? {
-        Outcome::LinkUpdated(changed) => {
+    let change =
+        UpdateLink { from_region: direction.origin_region.id, to_region: direction.mirror_region.id, update };
+    match admin.gateway().commit_change(CatalogChange::UpdateLink(change)).await? {
+        CommandOutcome::LinkUpdated(changed) => {
             let settings = direction.settings(&admin.catalog().state());
-            let link = Some(direction.describe(settings, admin.clock().now()));
+            let link = Some(direction.settings_to_wire(settings, admin.clock().now()));
             Ok(v1::UpdateLinkResponse { link, changed })
         }
         other => {
@@ -145,15 +149,16 @@ async fn update_link(
     }
 }
 
-async fn preview_update(
+async fn compute_link_update_preview(
     admin: &Admin,
     request: v1::PreviewLinkUpdateRequest,
 ) -> Result<v1::PreviewLinkUpdateResponse, ApiError> {
-    let overview = cluster_overview(admin, &v1::GetWorldRequest { history_ms: FULL_RESOLUTION_MS }).await?;
+    let overview =
+        cluster_overview(admin, &v1::GetWorldRequest { history_ms: FULL_RESOLUTION_RETENTION_MS }).await?;
     let (state, now) = (admin.catalog().state(), admin.clock().now());
-    let direction = Direction::find(&state, &request.origin, &request.region)?;
-    let settings = direction.settings(&state).updated(&request.update.unwrap_or_default(), now)?;
-    let link = direction.describe(settings, now);
+    let direction = LinkDirection::find(&state, &request.origin, &request.region)?;
+    let settings = direction.settings(&state).with_update(&request.update.unwrap_or_default(), now)?;
+    let link = direction.settings_to_wire(settings, now);
 
     let pause_ms = match link.paused {
         true => link.paused_until_ms.map(|until| until.saturating_sub(now.0)),
@@ -164,18 +169,20 @@ async fn preview_update(
     let forecast =
         origin.and_then(|origin| GapForecast::new(origin, status, pause_ms, link.max_bytes_per_second));
     let gaps = direction.streams(&state).filter_map(|stream| {
-        let (retention_ms, retention_bytes) = stream.settings.retention_in(&direction.from.name);
+        let (retention_ms, retention_bytes) =
+            stream.settings.retention_ms_and_bytes_in(&direction.origin_region.name);
         Some((forecast?.ms_until_gap(retention_ms, retention_bytes)?, stream))
     });
     let first_gap = gaps.min_by_key(|(ms, _)| *ms);
+    let blocked_streams = direction
+        .streams(&state)
+        .filter(|row| link.paused && direction.would_pause_block_publishes(&state, row, now));
     let blocked_streams =
-        direction.streams(&state).filter(|row| link.paused && direction.pause_blocks(&state, row, now));
-    let blocked_streams =
-        blocked_streams.take(MAX_BLOCKED_STREAMS).map(|row| stream_ref(&state, row)).collect();
+        blocked_streams.take(MAX_LISTED_BLOCKED_STREAMS).map(|row| stream_ref(&state, row)).collect();
     Ok(v1::PreviewLinkUpdateResponse {
         link: Some(link),
-        published_bytes_per_second: forecast.map(|forecast| forecast.publish_rate as u64),
-        held_limit_bytes: forecast.map(|forecast| forecast.hold_bytes),
+        published_bytes_per_second: forecast.map(|forecast| forecast.publish_bytes_per_sec as u64),
+        held_limit_bytes: forecast.map(|forecast| forecast.retention_hold_bytes),
         gap_at_ms: first_gap.map(|(ms, _)| now.0.saturating_add(ms)),
         gap_stream: first_gap.map(|(_, stream)| stream_ref(&state, stream)),
         blocked_streams,

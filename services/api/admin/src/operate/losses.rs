@@ -8,29 +8,29 @@ use meridian_reads::skipped_history::uncovered_ranges;
 use meridian_types::{Hlc, Lane, NodeId, Partition, RegionId, Seq, ShardId, TenantId, writer_name};
 use meridian_wire::v1;
 
-use super::drain::{Survey, to_logs};
+use super::drain::{LogEndsByNode, node_log_reports_from_wire};
 
 /// Maximum number of lanes in a report, so that it fits in one message.
-const MAX_REPORTED_LANES: usize = 5000;
+const MAX_LANES_PER_LOSS_REPORT: usize = 5000;
 
 /// The offsets of a lane in the leaving region and in the others.
 #[derive(Default)]
-struct LaneEnds {
+struct LaneOffsetsAtRemoval {
     /// `None` if no node of the leaving region has reported the lane.
-    leaving: Option<Range<u64>>,
-    surviving: Vec<Range<u64>>,
-    surviving_end: u64,
-    surviving_hlc: u64,
+    leaving_region_range: Option<Range<u64>>,
+    surviving_ranges: Vec<Range<u64>>,
+    surviving_end_offset: u64,
+    last_surviving_hlc: u64,
 }
 
 /// Whether region `other` is set up to do without older events of the lane that `region` may retain. Otherwise, their
 /// lanes start at different offsets only until both have deleted the same expired events.
-fn keeps_less(catalog: &Catalog, other: RegionId, region: RegionId, lane: Lane) -> bool {
+fn retains_less_history(catalog: &Catalog, other: RegionId, region: RegionId, lane: Lane) -> bool {
     let rows = (catalog.region(other), catalog.region(region), catalog.stream(lane.stream));
     let (Some(other), Some(region), Some(stream)) = rows else { return false };
     let may_skip = other.id != lane.origin.region && stream.tenant != TenantId::SYSTEM;
-    let retention = stream.settings.retention_in(&other.name);
-    let (millis, bytes) = stream.settings.retention_in(&region.name);
+    let retention = stream.settings.retention_ms_and_bytes_in(&other.name);
+    let (millis, bytes) = stream.settings.retention_ms_and_bytes_in(&region.name);
     let is_lower =
         |limit: Option<u64>, than: Option<u64>| limit.unwrap_or(u64::MAX) < than.unwrap_or(u64::MAX);
     (may_skip && other.history_start().is_some_and(|start| start > stream.created_at))
@@ -38,22 +38,26 @@ fn keeps_less(catalog: &Catalog, other: RegionId, region: RegionId, lane: Lane) 
         || is_lower(retention.1, bytes)
 }
 
-pub(super) fn losses(catalog: &Catalog, region: RegionId, survey: &Survey) -> v1::RemovalLosses {
-    let mut ends: BTreeMap<Lane, LaneEnds> = BTreeMap::new();
+pub(super) fn compute_removal_losses(
+    catalog: &Catalog,
+    region: RegionId,
+    survey: &LogEndsByNode,
+) -> v1::RemovalLosses {
+    let mut ends: BTreeMap<Lane, LaneOffsetsAtRemoval> = BTreeMap::new();
     for (node, response) in survey {
         let Some(node_region) = catalog.node(*node).map(|node| node.region) else { continue };
         for row in response.lanes.iter().filter(|row| !row.outside_replica_set) {
             let Some(Ok(lane)) = row.lane.as_ref().map(Lane::try_from) else { continue };
             let ends = ends.entry(lane).or_default();
             if node_region == region {
-                let known = ends.leaving.take().unwrap_or(row.start..row.end);
-                ends.leaving = Some(known.start.min(row.start)..known.end.max(row.end));
+                let known = ends.leaving_region_range.take().unwrap_or(row.start..row.end);
+                ends.leaving_region_range = Some(known.start.min(row.start)..known.end.max(row.end));
                 continue;
             }
-            let start = if keeps_less(catalog, node_region, region, lane) { row.start } else { 0 };
-            ends.surviving.push(start..row.end);
-            if row.end > ends.surviving_end {
-                (ends.surviving_end, ends.surviving_hlc) = (row.end, row.hlc);
+            let start = if retains_less_history(catalog, node_region, region, lane) { row.start } else { 0 };
+            ends.surviving_ranges.push(start..row.end);
+            if row.end > ends.surviving_end_offset {
+                (ends.surviving_end_offset, ends.last_surviving_hlc) = (row.end, row.hlc);
             }
         }
     }
@@ -61,17 +65,17 @@ pub(super) fn losses(catalog: &Catalog, region: RegionId, survey: &Survey) -> v1
         .nodes()
         .map(|node| node.id)
         .filter(|node| !survey.contains_key(node))
-        .partition(|node| is_in(catalog, *node, region));
+        .partition(|node| is_node_in_region(catalog, *node, region));
     let is_exact = silent_nodes.is_empty();
     let unmirrored = unmirrored_lanes(catalog, region, &ends);
-    ends.extend(unmirrored.iter().map(|lane| (*lane, LaneEnds::default())));
+    ends.extend(unmirrored.iter().map(|lane| (*lane, LaneOffsetsAtRemoval::default())));
     let mut lanes = Vec::new();
     for (lane, ends) in ends {
         let (Some(stream), Some(origin)) = (catalog.stream(lane.stream), catalog.region(lane.origin.region))
         else {
             continue;
         };
-        let leaving = ends.leaving.clone().unwrap_or_default();
+        let leaving = ends.leaving_region_range.clone().unwrap_or_default();
         let loss = |first_offset: u64, end_offset: Option<u64>, last_surviving_ms: u64| v1::LaneLoss {
             tenant: catalog.tenant(stream.tenant).map(|row| row.name.to_string()).unwrap_or_default(),
             stream: stream.name.to_string(),
@@ -82,21 +86,21 @@ pub(super) fn losses(catalog: &Catalog, region: RegionId, survey: &Survey) -> v1
             events: leaving.end.min(end_offset.unwrap_or(u64::MAX)).saturating_sub(first_offset),
             last_surviving_ms,
         };
-        for missing in uncovered_ranges(ends.surviving) {
+        for missing in uncovered_ranges(ends.surviving_ranges) {
             let older = loss(missing.start.max(leaving.start), Some(missing.end), 0);
-            if older.events > 0 || (!is_exact && ends.leaving.is_none()) {
+            if older.events > 0 || (!is_exact && ends.leaving_region_range.is_none()) {
                 lanes.push(older);
             }
         }
-        let newest = loss(ends.surviving_end, None, Hlc(ends.surviving_hlc).time().0);
+        let newest = loss(ends.surviving_end_offset, None, Hlc(ends.last_surviving_hlc).time().0);
         if newest.events > 0 || (!is_exact && (origin.id == region || unmirrored.contains(&lane))) {
             lanes.push(newest);
         }
     }
     lanes.sort_by_key(|row| std::cmp::Reverse((row.events, row.first_offset == 0, row.last_surviving_ms)));
     let events = lanes.iter().map(|lane| lane.events).sum();
-    let omitted_lanes = lanes.len().saturating_sub(MAX_REPORTED_LANES) as u64;
-    lanes.truncate(MAX_REPORTED_LANES);
+    let omitted_lanes = lanes.len().saturating_sub(MAX_LANES_PER_LOSS_REPORT) as u64;
+    lanes.truncate(MAX_LANES_PER_LOSS_REPORT);
     v1::RemovalLosses {
         events,
         lanes,
@@ -108,17 +112,21 @@ pub(super) fn losses(catalog: &Catalog, region: RegionId, survey: &Survey) -> v1
 
 /// Returns the lanes that `region` may have of its restricted streams for which no node reported a lane. This covers a
 /// stream that only `region` stored, and that got another region after `region` went down.
-fn unmirrored_lanes(catalog: &Catalog, region: RegionId, ends: &BTreeMap<Lane, LaneEnds>) -> BTreeSet<Lane> {
+fn unmirrored_lanes(
+    catalog: &Catalog,
+    region: RegionId,
+    ends: &BTreeMap<Lane, LaneOffsetsAtRemoval>,
+) -> BTreeSet<Lane> {
     let reported: BTreeSet<_> = ends.keys().map(|lane| lane.stream).collect();
     let is_surveyed = |shard: ShardId| shard.origin.region == region || catalog.shard_has_ended(shard);
     let mut lanes = BTreeSet::new();
     let Some(leaving) = catalog.region(region) else { return lanes };
     for stream in catalog.streams().filter(|stream| !reported.contains(&stream.id)) {
-        let is_restricted = catalog.set_of(stream).is_some_and(|set| set.regions.is_some());
+        let is_restricted = catalog.shard_set_of(stream).is_some_and(|set| set.regions.is_some());
         if !is_restricted || !catalog.regions_of(stream).contains(&leaving.name) {
             continue;
         }
-        for origin in catalog.all_regions().flat_map(|row| row.origins()) {
+        for origin in catalog.regions_and_witnesses().flat_map(|row| row.origins()) {
             let partitions = (0..stream.settings.partitions).map(Partition);
             let candidates = partitions.map(|partition| Lane { stream: stream.id, partition, origin });
             lanes.extend(candidates.filter(|lane| catalog.shard_of(*lane).is_some_and(is_surveyed)));
@@ -128,16 +136,21 @@ fn unmirrored_lanes(catalog: &Catalog, region: RegionId, ends: &BTreeMap<Lane, L
 }
 
 /// Returns the last seq outside `region` of each shard of which a restored region is waiting for more.
-pub(super) fn surviving_seqs(catalog: &Catalog, region: RegionId, survey: &Survey) -> BTreeMap<ShardId, Seq> {
-    let mut reports = to_logs(survey);
-    reports.retain(|node, _| !is_in(catalog, *node, region));
+pub(super) fn last_surviving_seqs(
+    catalog: &Catalog,
+    region: RegionId,
+    survey: &LogEndsByNode,
+) -> BTreeMap<ShardId, Seq> {
+    let mut reports = node_log_reports_from_wire(survey);
+    reports.retain(|node, _| !is_node_in_region(catalog, *node, region));
     let mut seqs = BTreeMap::new();
-    for row in catalog.live_regions().filter(|row| row.id != region) {
+    for row in catalog.event_storing_regions().filter(|row| row.id != region) {
         for (shard, target) in catalog.recovery_targets(row.origin()) {
-            let may_send = |id| catalog.node(id).is_some_and(|node| catalog.may_store(node.region, shard.no));
+            let may_send =
+                |id| catalog.node(id).is_some_and(|node| catalog.may_store_shard(node.region, shard.no));
             let sources = reports.iter().filter(|(node, _)| may_send(**node));
             let logs = sources.filter_map(|(_, report)| report.shards.get(&shard));
-            let surviving = logs.map(|log| log.end).max().unwrap_or_default();
+            let surviving = logs.map(|log| log.end_seq).max().unwrap_or_default();
             if surviving < target {
                 seqs.insert(shard, surviving);
             }
@@ -146,15 +159,15 @@ pub(super) fn surviving_seqs(catalog: &Catalog, region: RegionId, survey: &Surve
     seqs
 }
 
-pub(super) fn is_in(catalog: &Catalog, node: NodeId, region: RegionId) -> bool {
+pub(super) fn is_node_in_region(catalog: &Catalog, node: NodeId, region: RegionId) -> bool {
     catalog.node(node).is_some_and(|row| row.region == region)
 }
 
 #[cfg(test)]
 mod tests {
     use meridian_metadata::catalog::{
-        AddRegion, Change, Command, CreateStream, Genesis, MAX_FEATURE_LEVEL, NodeRow, RegionChange,
-        RegionRow, StreamSettings,
+        AddRegion, BootstrapCluster, CatalogChange, Command, CreateStream, MAX_FEATURE_LEVEL, NodeRow,
+        RegionChange, RegionRow, StreamSettings,
     };
     use meridian_types::{Origin, RegionName, StreamName, Timestamp};
 
@@ -171,32 +184,32 @@ mod tests {
             peer_address: format!("http://n{id}:1"),
             client_address: format!("http://n{id}:2"),
             max_feature_level: MAX_FEATURE_LEVEL,
-            added_after_genesis: false,
-            replaces: None,
+            added_after_bootstrap: false,
+            replaced_node: None,
         };
         let name = |name: &str| RegionName::new(name).unwrap();
-        let region = |id, text| RegionRow::first_incarnation(RegionId(id), name(text), 16);
+        let region = |id, text| RegionRow::at_first_incarnation(RegionId(id), name(text), 16);
         let changes = [
-            Change::Genesis(Genesis {
+            CatalogChange::BootstrapCluster(BootstrapCluster {
                 cluster: "00000000-0000-0000-0000-0000000000c1".parse().unwrap(),
                 feature_level: MAX_FEATURE_LEVEL,
                 regions: vec![region(1, "us"), region(2, "eu")],
-                nodes: vec![node(1), node(2)],
+                founders: vec![node(1), node(2)],
             }),
-            Change::CreateStream(CreateStream {
+            CatalogChange::CreateStream(CreateStream {
                 tenant: TenantId::DEFAULT,
                 name: StreamName::new("orders").unwrap(),
                 settings: StreamSettings { partitions: 1, ..StreamSettings::default() },
             }),
-            Change::Region(RegionChange::Add(AddRegion {
+            CatalogChange::Region(RegionChange::Add(AddRegion {
                 name: name("ap"),
                 shard_count: 16,
                 founders: vec![NodeId(3)],
-                history_from: Some(Timestamp(3)),
+                copy_history_from: Some(Timestamp(3)),
                 is_witness: false,
-                replace: false,
+                replaces_incomplete_region: false,
             })),
-            Change::RegisterNode(node(3)),
+            CatalogChange::RegisterNode(node(3)),
         ];
         let mut catalog = Catalog::default();
         for (ms, change) in (1..).zip(changes) {
@@ -211,12 +224,12 @@ mod tests {
         let catalog = catalog();
         let stream = catalog.streams().find(|stream| stream.tenant == TenantId::DEFAULT).unwrap().id;
         let lane = Some(Lane { stream, partition: Partition(0), origin: Origin::first(US) }.into());
-        let mut survey = Survey::new();
+        let mut survey = LogEndsByNode::new();
         for (node, Range { start, end }, outside_replica_set) in reports.iter().cloned() {
             let lanes = vec![v1::LaneLogEnd { lane, start, end, hlc: 0, outside_replica_set }];
             survey.insert(NodeId(node), v1::ReadLogEndsResponse { lanes, ..Default::default() });
         }
-        let lanes = losses(&catalog, US, &survey).lanes;
+        let lanes = compute_removal_losses(&catalog, US, &survey).lanes;
         lanes.iter().map(|row| (row.first_offset, row.end_offset, row.events)).collect()
     }
 

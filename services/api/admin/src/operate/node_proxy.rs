@@ -30,7 +30,7 @@ const LISTENER_HEADER: HeaderName = HeaderName::from_static(LISTENER_METADATA_KE
 
 /// Whether a call comes directly from a client or was forwarded by another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Caller {
+enum CallSource {
     Client,
     /// Another node's proxy. Such a call is not forwarded again.
     Peer,
@@ -41,18 +41,18 @@ enum Caller {
 #[derive(Clone)]
 pub struct NodeProxy {
     admin: Arc<OnceLock<Admin>>,
-    caller: Caller,
+    caller: CallSource,
 }
 
 impl NodeProxy {
     /// Creates the proxy for the client listener.
     pub fn for_clients(admin: Admin) -> Self {
-        Self { admin: Arc::new(OnceLock::from(admin)), caller: Caller::Client }
+        Self { admin: Arc::new(OnceLock::from(admin)), caller: CallSource::Client }
     }
 
     /// Creates the proxy for the peer listener. It rejects calls until `admin` is set during startup.
     pub fn for_peers(admin: Arc<OnceLock<Admin>>) -> Self {
-        Self { admin, caller: Caller::Peer }
+        Self { admin, caller: CallSource::Peer }
     }
 }
 
@@ -77,12 +77,12 @@ impl Service<Request<Body>> for NodeProxy {
         let caller = self.caller;
         // Reject removed nodes explicitly, because their certificates may remain valid for a long time.
         if let Some(node) = ConnectedNode::from_extensions(request.extensions())
-            && admin.catalog().state().is_removed(node)
+            && admin.catalog().state().is_node_removed(node)
         {
             let error = ApiError::new(Reason::NodeRemoved, format!("node {node} was permanently removed"));
             return Box::pin(std::future::ready(Ok(Status::from(error).into_http())));
         }
-        if caller == Caller::Client {
+        if caller == CallSource::Client {
             set_listener_header(&mut request);
         }
         Box::pin(async move {
@@ -91,8 +91,11 @@ impl Service<Request<Body>> for NodeProxy {
                 Ok(Some(node)) => match forward(&admin, &node, request).await {
                     Ok(response) => {
                         admin.gateway().record_remote_denial(&response);
-                        let revoked = Box::pin(async move { admin.gateway().until_access_revoked().await });
-                        return Ok(response.map(|body| Body::new(ForwardedBody { body, revoked })));
+                        let credential_revocation =
+                            Box::pin(async move { admin.gateway().wait_until_access_revoked().await });
+                        return Ok(
+                            response.map(|body| Body::new(ForwardedBody { body, credential_revocation }))
+                        );
                     }
                     Err(error) => Err(error),
                 },
@@ -109,7 +112,7 @@ impl Service<Request<Body>> for NodeProxy {
 /// which the serving node cannot notice, because it receives only the caller's identity.
 struct ForwardedBody {
     body: Body,
-    revoked: BoxFuture<'static, ApiError>,
+    credential_revocation: BoxFuture<'static, ApiError>,
 }
 
 impl http_body::Body for ForwardedBody {
@@ -120,11 +123,12 @@ impl http_body::Body for ForwardedBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Self::Data>, Status>>> {
-        let Poll::Ready(error) = self.revoked.as_mut().poll(context) else {
+        let Poll::Ready(error) = self.credential_revocation.as_mut().poll(context) else {
             return http_body::Body::poll_frame(Pin::new(&mut self.body), context);
         };
         // Dropping the body cancels the call on the serving node.
-        *self = Self { body: Body::empty(), revoked: Box::pin(std::future::pending::<ApiError>()) };
+        *self =
+            Self { body: Body::empty(), credential_revocation: Box::pin(std::future::pending::<ApiError>()) };
         let mut trailers = HeaderMap::new();
         let result = Status::from(error).add_header(&mut trailers);
         Poll::Ready(Some(result.map(|()| Frame::trailers(trailers))))
@@ -137,7 +141,7 @@ impl http_body::Body for ForwardedBody {
 
 /// Records which extra listener accepted a client's call, if any. A value that the client sent is discarded.
 fn set_listener_header(request: &mut Request<Body>) {
-    let listener = request.extensions().get::<Connection>().and_then(Connection::extra_listener);
+    let listener = request.extensions().get::<Connection>().and_then(Connection::extra_listener_name);
     let listener = listener.and_then(|name| HeaderValue::from_str(name).ok());
     request.headers_mut().remove(LISTENER_HEADER);
     if let Some(listener) = listener {
@@ -148,13 +152,13 @@ fn set_listener_header(request: &mut Request<Body>) {
 /// Handles a call that was authenticated by this node's client listener or by the node that forwarded it.
 async fn handle_locally(
     admin: &Admin,
-    caller: Caller,
+    caller: CallSource,
     request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
     let admin = match caller {
-        Caller::Client => admin.clone(),
-        Caller::Peer => {
-            admin.with_gateway(admin.gateway().admit_forwarded(request.uri().path(), request.headers())?)
+        CallSource::Client => admin.clone(),
+        CallSource::Peer => {
+            admin.with_gateway(admin.gateway().admit_forwarded_call(request.uri().path(), request.headers())?)
         }
     };
     let Ok(response) = ClusterServiceServer::new(ClusterApi(admin)).call(request).await;
@@ -164,7 +168,7 @@ async fn handle_locally(
 /// Returns the node to forward a call to, or `None` if the call is for this node.
 fn forward_target(
     admin: &Admin,
-    caller: Caller,
+    caller: CallSource,
     headers: &HeaderMap,
 ) -> Result<Option<Arc<NodeRow>>, ApiError> {
     let local_node = admin.local_node();
@@ -178,7 +182,7 @@ fn forward_target(
         })
     });
     let target_node = target_node.transpose()?;
-    if caller == Caller::Peer {
+    if caller == CallSource::Peer {
         let is_same_cluster =
             headers.get(CLUSTER_HEADER).is_some_and(|value| *value == local_node.cluster.to_string());
         return match target_node {
@@ -231,7 +235,7 @@ async fn forward(admin: &Admin, node: &NodeRow, request: Request<Body>) -> Resul
     forwarded_request.headers_mut().insert(CLUSTER_HEADER, cluster);
     admin.gateway().forward_identity(forwarded_request.headers_mut());
     let mut channel =
-        admin.channels().channel(node.id).map_err(|error| build_unreachable_error(error.reason))?;
+        admin.peer_channels().channel(node.id).map_err(|error| build_unreachable_error(error.reason))?;
     let response = async {
         std::future::poll_fn(|context| channel.poll_ready(context)).await?;
         channel.call(forwarded_request).await
@@ -266,7 +270,8 @@ mod tests {
     fn forwarded_stream_ends_with_the_error_that_revoked_access() {
         let (revoke, revoked) = oneshot::channel::<ApiError>();
         let revoked = Box::pin(async move { revoked.await.unwrap() });
-        let mut body = Body::new(ForwardedBody { body: Body::new(OpenStream), revoked });
+        let mut body =
+            Body::new(ForwardedBody { body: Body::new(OpenStream), credential_revocation: revoked });
         let mut next_frame = || Pin::new(&mut body).poll_frame(&mut Context::from_waker(Waker::noop()));
         assert!(next_frame().is_pending());
 

@@ -7,27 +7,27 @@ use std::time::Duration;
 use meridian_metadata::catalog::FeatureLevel;
 use meridian_metadata::catalog::{self, Command, NodeRow, PastIncarnation, RestoreRegion};
 use meridian_metadata::placement::{JoinRequest, NodeState, PlacementChange};
-use meridian_region::{Presence, find_live_suspect, survey_surviving_data};
+use meridian_region::{NodeLiveness, find_reachable_suspect, survey_surviving_data};
 use meridian_types::limits::NODE_IDS;
 use meridian_types::{DiskUuid, Incarnation, NodeId, Origin, RegionName, Seq};
 use meridian_wire::{ApiError, Reason, endpoint_host, parse_uuid, v1};
 use tokio::time::{Instant, timeout_at};
 
 use crate::admin::Admin;
-use meridian_gateway::catalog_changes::DEFAULT_PROPAGATION_TIMEOUT;
+use meridian_gateway::catalog_changes::DEFAULT_NODE_CONFIRMATION_TIMEOUT;
 
 /// Timeout for a catalog change.
-const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
+const CATALOG_PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest time that this node allows for an operator's call. Also used if the request sets no timeout.
 const MAX_CALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for asking other nodes which nodes they receive heartbeats from.
-const LIVENESS_TIMEOUT: Duration = Duration::from_secs(3);
+const LIVENESS_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for a removed node to leave the Raft groups.
 const RAFT_LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the server-side timeout for a request whose client waits `timeout_ms`. The result is shorter than the
 /// client's timeout, so that the client receives the server's error before it gives up.
-fn call_timeout(timeout_ms: u64) -> Duration {
+fn server_side_timeout(timeout_ms: u64) -> Duration {
     match timeout_ms {
         0 => MAX_CALL_TIMEOUT,
         millis => (Duration::from_millis(millis) * 4 / 5).min(MAX_CALL_TIMEOUT),
@@ -56,8 +56,8 @@ impl Admin {
     }
 
     /// Returns a node's liveness, or `None` if it is in another region.
-    pub(crate) fn node_presence(&self, node: &NodeRow) -> Option<Presence> {
-        self.is_joined_node(node).map(|_| self.region().compute_presence(node.id))
+    pub(crate) fn node_liveness(&self, node: &NodeRow) -> Option<NodeLiveness> {
+        self.is_joined_node(node).map(|_| self.region().compute_liveness(node.id))
     }
 
     /// Admits a node, or updates its addresses.
@@ -66,7 +66,7 @@ impl Admin {
         request: &v1::AddNodeRequest,
     ) -> Result<v1::AddNodeResponse, ApiError> {
         self.check_ready()?;
-        let timeout = call_timeout(request.timeout_ms);
+        let timeout = server_side_timeout(request.timeout_ms);
         let cluster = self.local_node().cluster;
         if !request.cluster_uuid.is_empty() && request.cluster_uuid != cluster.to_string() {
             return Err(ApiError::new(
@@ -95,7 +95,7 @@ impl Admin {
         let state = self.catalog().state();
         let region = RegionName::new(request.region.as_str()).ok();
         let Some(region) = region.as_ref().and_then(|name| state.region_by_name(name)) else {
-            let names: Vec<&str> = state.live_regions().map(|row| row.name.as_str()).collect();
+            let names: Vec<&str> = state.event_storing_regions().map(|row| row.name.as_str()).collect();
             return Err(ApiError::new(
                 Reason::CatalogRefused,
                 format!(
@@ -109,7 +109,7 @@ impl Admin {
         let region = region.id;
         let replaced_node_id = (request.replaces > 0).then_some(NodeId(request.replaces));
         let is_replacement_recorded = |replaced_node| {
-            state.node(NodeId(request.node)).is_some_and(|row| row.replaces == Some(replaced_node))
+            state.node(NodeId(request.node)).is_some_and(|row| row.replaced_node == Some(replaced_node))
         };
         if let Some(replaced_node) =
             replaced_node_id.filter(|replaced_node| !is_replacement_recorded(*replaced_node))
@@ -119,9 +119,9 @@ impl Admin {
                  {replaced_node}`",
                 request.node
             );
-            self.reject_if_alive([replaced_node], &suggested_action, timeout / 3).await?;
+            self.reject_if_any_node_alive([replaced_node], &suggested_action, timeout / 3).await?;
         }
-        self.enable_membership_changes(timeout / 3).await?;
+        self.enable_node_membership_changes(timeout / 3).await?;
         if let Some(replaced_node) = replaced_node_id.and_then(|replaced_node| state.node(replaced_node))
             && addresses.iter().any(|address| {
                 [&replaced_node.peer_address, &replaced_node.client_address].contains(&address)
@@ -147,10 +147,11 @@ impl Admin {
             // Provisional value: the added node reports its own feature level once it has joined.
             max_feature_level: existing_node
                 .map_or(state.feature_level(), |existing_node| existing_node.max_feature_level),
-            added_after_genesis: existing_node.is_none_or(|existing_node| existing_node.added_after_genesis),
-            replaces: replaced_node_id,
+            added_after_bootstrap: existing_node
+                .is_none_or(|existing_node| existing_node.added_after_bootstrap),
+            replaced_node: replaced_node_id,
         };
-        self.change_catalog(catalog::Change::RegisterNode(row), timeout / 3).await?;
+        self.change_catalog(catalog::CatalogChange::RegisterNode(row), timeout / 3).await?;
         Ok(v1::AddNodeResponse { added: existing_node.is_none() })
     }
 
@@ -160,10 +161,10 @@ impl Admin {
         request: &v1::DrainNodeRequest,
     ) -> Result<v1::DrainNodeResponse, ApiError> {
         let node = NodeId(request.node);
-        self.propose_placement(if request.undo {
-            PlacementChange::Undrain { node }
+        self.propose_placement_change(if request.undo {
+            PlacementChange::UndrainNode { node }
         } else {
-            PlacementChange::Drain { node }
+            PlacementChange::DrainNode { node }
         })
         .await?;
         Ok(v1::DrainNodeResponse {})
@@ -175,21 +176,24 @@ impl Admin {
         request: &v1::RemoveNodeRequest,
     ) -> Result<v1::RemoveNodeResponse, ApiError> {
         let node = NodeId(request.node);
-        match self.pending_join(node) {
+        match self.pending_join_request(node) {
             // Join, drain and remove in one proposal, so that no shard is placed on the node in between.
             Some(join) => {
                 self.check_ready()?;
                 let changes = vec![
                     PlacementChange::JoinNode(join),
-                    PlacementChange::Drain { node },
+                    PlacementChange::DrainNode { node },
                     PlacementChange::RemoveNode { node },
                 ];
-                self.region().request_changes(changes).await.map_err(|error| self.placement_error(error))?;
+                self.region()
+                    .request_placement_changes(changes)
+                    .await
+                    .map_err(|error| self.placement_error(error))?;
             }
-            None => self.propose_placement(PlacementChange::RemoveNode { node }).await?,
+            None => self.propose_placement_change(PlacementChange::RemoveNode { node }).await?,
         }
-        self.enable_membership_changes(PROPOSE_TIMEOUT).await?;
-        self.change_catalog(catalog::Change::RemoveNode(node), PROPOSE_TIMEOUT).await?;
+        self.enable_node_membership_changes(CATALOG_PROPOSAL_TIMEOUT).await?;
+        self.change_catalog(catalog::CatalogChange::RemoveNode(node), CATALOG_PROPOSAL_TIMEOUT).await?;
         if node == self.local_node().node {
             let message = format!(
                 "node {node} has been removed, so it cannot report when its removal is complete; send \
@@ -223,7 +227,7 @@ impl Admin {
         let origin_to_restore = Origin { region: region.id, incarnation: Incarnation(incarnation) };
         let legacy_past_incarnation = PastIncarnation {
             origin: origin_to_restore,
-            highest_remote_seqs: request.recovered.into_iter().map(Seq).collect(),
+            highest_seqs_in_other_regions: request.recovered.into_iter().map(Seq).collect(),
             ..PastIncarnation::default()
         };
         let past_incarnations =
@@ -232,26 +236,36 @@ impl Admin {
         let past_incarnations = past_incarnations
             .into_iter()
             .chain(
-                (!legacy_past_incarnation.highest_remote_seqs.is_empty()).then_some(legacy_past_incarnation),
+                (!legacy_past_incarnation.highest_seqs_in_other_regions.is_empty())
+                    .then_some(legacy_past_incarnation),
             )
             .collect();
         let nodes = |ids: Vec<u32>| ids.into_iter().map(NodeId).collect::<Vec<_>>();
         let restore_command = RestoreRegion {
             region: region.id,
-            incarnation: Incarnation(incarnation),
-            voters: nodes(request.voters),
+            expected_incarnation: Incarnation(incarnation),
+            voters_without_quorum: nodes(request.voters),
             lost_nodes: nodes(request.lost),
             past_incarnations,
         };
-        let timeout = call_timeout(request.timeout_ms);
+        let timeout = server_side_timeout(request.timeout_ms);
         let (region_id, lost_nodes) = (region.id, restore_command.lost_nodes.clone());
-        self.reject_if_alive(lost_nodes.clone(), "start or drain the nodes that are down", timeout / 4)
-            .await?;
+        self.reject_if_any_node_alive(
+            lost_nodes.clone(),
+            "start or drain the nodes that are down",
+            timeout / 4,
+        )
+        .await?;
         // Ask the nodes again which of the region's data has survived, because this node may reach more nodes than the
         // client did.
-        let (surveyed_incarnations, _) =
-            survey_surviving_data(&state, &restore_command, &BTreeSet::new(), self.channels(), timeout / 4)
-                .await;
+        let (surveyed_incarnations, _) = survey_surviving_data(
+            &state,
+            &restore_command,
+            &BTreeSet::new(),
+            self.peer_channels(),
+            timeout / 4,
+        )
+        .await;
         let restore_command = RestoreRegion {
             past_incarnations: merge_past_incarnations(
                 restore_command.past_incarnations,
@@ -260,29 +274,30 @@ impl Admin {
             ..restore_command
         };
         tracing::warn!(%restore_command, "restoring a region at an operator's request");
-        self.enable_membership_changes(timeout / 4).await?;
+        self.enable_node_membership_changes(timeout / 4).await?;
         let change_result =
-            self.change_catalog(catalog::Change::RestoreRegion(restore_command), timeout / 4).await;
+            self.change_catalog(catalog::CatalogChange::RestoreRegion(restore_command), timeout / 4).await;
         // Ignore an error if the region is already restored, because an earlier call may have succeeded and lost its
         // response.
         let state = self.catalog().state();
         let is_next_incarnation =
             state.region(region_id).is_some_and(|row| row.incarnation.0.checked_sub(1) == Some(incarnation));
-        if !is_next_incarnation || !lost_nodes.iter().all(|node| state.is_removed(*node)) {
+        if !is_next_incarnation || !lost_nodes.iter().all(|node| state.is_node_removed(*node)) {
             change_result?;
         }
         Ok(v1::RestoreRegionResponse { incarnation: u32::from(incarnation) + 1 })
     }
 
     /// Fails if any node can still reach one of the nodes that are declared lost.
-    async fn reject_if_alive(
+    async fn reject_if_any_node_alive(
         &self,
         lost_nodes: impl IntoIterator<Item = NodeId>,
         suggested_action: &str,
         timeout: Duration,
     ) -> Result<(), ApiError> {
-        let timeout = timeout.min(LIVENESS_TIMEOUT);
-        let Some((node, witness_node)) = find_live_suspect(self.catalog(), lost_nodes, timeout).await else {
+        let timeout = timeout.min(LIVENESS_CHECK_TIMEOUT);
+        let Some((node, witness_node)) = find_reachable_suspect(self.catalog(), lost_nodes, timeout).await
+        else {
             return Ok(());
         };
         let witness_node = if witness_node == self.local_node().node {
@@ -300,11 +315,11 @@ impl Admin {
 
     /// Builds the join request for a node that the catalog lists in this region, but that has never joined the region's
     /// placement. Returns `None` for any other node.
-    fn pending_join(&self, node: NodeId) -> Option<JoinRequest> {
+    fn pending_join_request(&self, node: NodeId) -> Option<JoinRequest> {
         let (state, catalog) = (self.region().placement(), self.catalog().state());
         let row = catalog.node(node)?;
         let is_local = state.region_info().is_some_and(|region_info| region_info.region == row.region);
-        (is_local && state.node(node).is_none() && !state.is_removed(node)).then(|| JoinRequest {
+        (is_local && state.node(node).is_none() && !state.is_node_removed(node)).then(|| JoinRequest {
             node,
             disk: row.disk,
             peer_address: row.peer_address.clone(),
@@ -313,21 +328,26 @@ impl Admin {
     }
 
     /// Raises the cluster's feature level, if necessary, until nodes can be added and removed.
-    async fn enable_membership_changes(&self, timeout: Duration) -> Result<(), ApiError> {
-        while !self.catalog().state().has_feature_level(FeatureLevel::NodeChanges) {
+    async fn enable_node_membership_changes(&self, timeout: Duration) -> Result<(), ApiError> {
+        while !self.catalog().state().has_feature_level(FeatureLevel::NodeMembershipChanges) {
             let next_level = self.catalog().state().feature_level() + 1;
-            let command = Command::new(self.clock().now(), catalog::Change::RaiseFeatureLevel(next_level));
+            let command =
+                Command::new(self.clock().now(), catalog::CatalogChange::RaiseFeatureLevel(next_level));
             self.catalog().propose(command, timeout).await??;
         }
         Ok(())
     }
 
-    async fn change_catalog(&self, change: catalog::Change, timeout: Duration) -> Result<(), ApiError> {
+    async fn change_catalog(
+        &self,
+        change: catalog::CatalogChange,
+        timeout: Duration,
+    ) -> Result<(), ApiError> {
         self.gateway()
-            .commit_change_with_limits(
+            .commit_change_with_deadlines(
                 change,
                 timeout,
-                Instant::now() + timeout.min(DEFAULT_PROPAGATION_TIMEOUT),
+                Instant::now() + timeout.min(DEFAULT_NODE_CONFIRMATION_TIMEOUT),
             )
             .await
             .map(drop)
@@ -336,13 +356,14 @@ impl Admin {
     /// Waits until `node` has left both the catalog and placement Raft groups, after which it is safe to stop.
     async fn wait_for_raft_removal(&self, node: NodeId) -> Result<(), ApiError> {
         let deadline = Instant::now() + RAFT_LEAVE_TIMEOUT;
-        let (mut catalog, mut placement) = (self.catalog().watch_applied(), self.region().watch_placement());
+        let (mut catalog, mut placement) =
+            (self.catalog().watch_applied_entry_count(), self.region().watch_placement());
         loop {
             catalog.mark_unchanged();
             placement.mark_unchanged();
             let status = self.catalog().status();
             let is_member = status.voters.contains(&node) || status.learners.contains(&node);
-            if !is_member && self.region().has_left_group(node) {
+            if !is_member && self.region().has_left_placement_group(node) {
                 return Ok(());
             }
             let raft_state_changed = async {
@@ -388,9 +409,9 @@ mod tests {
     fn merge_takes_highest_seq_from_either_report() {
         let past_incarnations = |incarnation: u16, remote_seqs: &[u64], node_seqs: &[u64]| PastIncarnation {
             origin: Origin { region: meridian_types::RegionId(1), incarnation: Incarnation(incarnation) },
-            highest_remote_seqs: remote_seqs.iter().copied().map(Seq).collect(),
+            highest_seqs_in_other_regions: remote_seqs.iter().copied().map(Seq).collect(),
             shard_seqs_by_node: [(NodeId(3), node_seqs.iter().copied().map(Seq).collect())].into(),
-            set_shards: Vec::new(),
+            shards_from_shard_sets: Vec::new(),
         };
         let reported_incarnations = vec![past_incarnations(1, &[5, 0], &[1, 9])];
         let surveyed_incarnations =
@@ -409,10 +430,10 @@ mod tests {
     #[test]
     fn call_timeout_is_shorter_than_callers() {
         for timeout in [100, 2_000, 5_000, 60_000] {
-            assert!(call_timeout(timeout) < Duration::from_millis(timeout));
+            assert!(server_side_timeout(timeout) < Duration::from_millis(timeout));
         }
         assert_eq!(
-            (call_timeout(0), call_timeout(u64::MAX)),
+            (server_side_timeout(0), server_side_timeout(u64::MAX)),
             (MAX_CALL_TIMEOUT, MAX_CALL_TIMEOUT),
             "older clients do not say"
         );

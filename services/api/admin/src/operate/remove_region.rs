@@ -5,19 +5,20 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use meridian_metadata::catalog::{
-    Catalog, Change, FeatureLevel, Outcome, RegionRow, RegionState, Removal, RemovalStep, check_removal,
+    Catalog, CatalogChange, CommandOutcome, FeatureLevel, RegionRemoval, RegionRemovalStep, RegionRow,
+    RegionState, check_region_removable,
 };
 use meridian_types::{NodeId, RegionId, ShardId, ShardNo, listed};
 use meridian_wire::{ApiError, Reason, v1};
 
-use super::drain::{check_drained, survey};
-use super::losses::{is_in, losses, surviving_seqs};
-use super::rows::region_row;
+use super::drain::{check_region_drained, query_log_ends};
+use super::losses::{compute_removal_losses, is_node_in_region, last_surviving_seqs};
+use super::rows::region_to_wire;
 use crate::admin::Admin;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Time that a drained region gets to record the usage of its last publishes, before it is closed.
-const USAGE_REPORT_DELAY: Duration = Duration::from_secs(3);
+const TIME_FOR_FINAL_USAGE_REPORT: Duration = Duration::from_secs(3);
 
 pub(super) async fn remove_region(
     admin: &Admin,
@@ -32,19 +33,21 @@ pub(super) async fn remove_region(
     let region = find_region(&state, &request.name)?;
     if request.cancel {
         if !state.has_feature_level(FeatureLevel::V0_3) {
-            return Ok(describe(&region));
+            return Ok(removal_to_wire(&region));
         }
-        return Ok(describe(&*commit(admin, region.id, RemovalStep::Cancel).await?));
+        return Ok(removal_to_wire(
+            &*commit_removal_step(admin, region.id, RegionRemovalStep::Cancel).await?,
+        ));
     }
     if region.is_removed() {
-        return Ok(describe(&region));
+        return Ok(removal_to_wire(&region));
     }
     let discard_history = request.discard_history || request.force;
     if region.removal.is_none() {
         // Check before raising the feature level, which rules out a downgrade.
-        check_removal(&state, &region, discard_history)?;
+        check_region_removable(&state, &region, discard_history)?;
         if !discard_history {
-            check_fills_no_gap(admin, &region).await?;
+            check_not_only_copy_of_gaps(admin, &region).await?;
         }
     }
     admin.gateway().raise_feature_level(FeatureLevel::V0_3).await.map_err(|mut error| {
@@ -54,13 +57,15 @@ pub(super) async fn remove_region(
     if request.force {
         return force_removal(admin, &region).await;
     }
-    Ok(describe(&*commit(admin, region.id, RemovalStep::Begin { discard_history }).await?))
+    Ok(removal_to_wire(
+        &*commit_removal_step(admin, region.id, RegionRemovalStep::Begin { discard_history }).await?,
+    ))
 }
 
 /// Fails if readers in another region get events that are missing there only from `region`.
-async fn check_fills_no_gap(admin: &Admin, region: &RegionRow) -> Result<(), ApiError> {
+async fn check_not_only_copy_of_gaps(admin: &Admin, region: &RegionRow) -> Result<(), ApiError> {
     let id = region.id;
-    let reports = survey(admin, |other| other != id, None).await;
+    let reports = query_log_ends(admin, |other| other != id, None).await;
     if !reports.values().flat_map(|report| &report.sole_gap_holders).any(|name| name == region.name.as_str())
     {
         return Ok(());
@@ -75,28 +80,28 @@ async fn check_fills_no_gap(admin: &Admin, region: &RegionRow) -> Result<(), Api
 
 async fn force_removal(admin: &Admin, region: &RegionRow) -> Result<v1::RegionRemoval, ApiError> {
     let (id, state) = (region.id, admin.catalog().state());
-    let mut reports = survey(admin, |_| true, Some(id)).await;
+    let mut reports = query_log_ends(admin, |_| true, Some(id)).await;
     let running_nodes: Vec<NodeId> =
-        reports.keys().copied().filter(|node| is_in(&state, *node, id)).collect();
+        reports.keys().copied().filter(|node| is_node_in_region(&state, *node, id)).collect();
     if !running_nodes.is_empty() {
         // Stop the publishes first, so that the report is final. A removed node exits, so the running nodes must also
         // give up their votes first.
-        commit(admin, id, RemovalStep::Begin { discard_history: true }).await?;
-        reports = survey(admin, |_| true, Some(id)).await;
-        if may_vote(admin, |node| running_nodes.contains(&node)) {
+        commit_removal_step(admin, id, RegionRemovalStep::Begin { discard_history: true }).await?;
+        reports = query_log_ends(admin, |_| true, Some(id)).await;
+        if may_be_catalog_voter(admin, |node| running_nodes.contains(&node)) {
             let message = format!(
                 "region {} has stopped accepting publishes, but its running nodes still vote in the catalog; \
                  check that the nodes of the other regions are running, then try again",
                 region.name
             );
-            return Err(ApiError::new(Reason::NotReady, message).retry_after(POLL_INTERVAL));
+            return Err(ApiError::new(Reason::NotReady, message).retry_after(REMOVAL_POLL_INTERVAL));
         }
     }
-    let losses = losses(&state, id, &reports);
-    let step = RemovalStep::Force { surviving_seqs: surviving_seqs(&state, id, &reports) };
-    let row = commit(admin, id, step).await?;
+    let losses = compute_removal_losses(&state, id, &reports);
+    let step = RegionRemovalStep::Force { surviving_seqs: last_surviving_seqs(&state, id, &reports) };
+    let row = commit_removal_step(admin, id, step).await?;
     tracing::warn!(region = %row.name, known_lost_events = losses.events, "removed a region by force");
-    Ok(v1::RegionRemoval { losses: Some(losses), ..describe(&row) })
+    Ok(v1::RegionRemoval { losses: Some(losses), ..removal_to_wire(&row) })
 }
 
 pub(super) async fn get_region_removal(
@@ -106,52 +111,58 @@ pub(super) async fn get_region_removal(
     admin.check_ready()?;
     let state = admin.catalog().state();
     let region = find_region(&state, &request.name)?;
-    let mut response = describe(&region);
+    let mut response = removal_to_wire(&region);
     if region.is_removed() {
         return Ok(response);
     }
     if request.preview_force {
-        check_removal(&state, &region, true)?;
-        response.losses = Some(losses(&state, region.id, &survey(admin, |_| true, Some(region.id)).await));
+        check_region_removable(&state, &region, true)?;
+        response.losses = Some(compute_removal_losses(
+            &state,
+            region.id,
+            &query_log_ends(admin, |_| true, Some(region.id)).await,
+        ));
     } else if let Some(removal) = region.removal {
-        response.waiting_for = check_step(admin, region.id, removal).await.err().unwrap_or_default();
+        response.waiting_for =
+            check_removal_can_advance(admin, region.id, removal).await.err().unwrap_or_default();
     }
     Ok(response)
 }
 
 /// Advances planned removals. One node of each other region does so, and a repeated step has no effect. Never returns.
 pub async fn run_region_removals(admin: Admin) {
-    let local_origin = admin.host().local_origin();
+    let local_origin = admin.shard_host().local_origin();
     loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(REMOVAL_POLL_INTERVAL).await;
         let state = admin.catalog().state();
         let mut removals = Vec::new();
-        for region in state.live_regions().filter(|region| region.id != local_origin.region) {
+        for region in state.event_storing_regions().filter(|region| region.id != local_origin.region) {
             removals.extend(region.removal.map(|removal| (region.id, removal)));
         }
         let leads_first_shard = || {
-            let shard = admin.host().get(ShardId { origin: local_origin, no: ShardNo(0) });
+            let shard = admin.shard_host().get(ShardId { origin: local_origin, no: ShardNo(0) });
             shard.is_some_and(|shard| shard.progress().leader_epoch.is_some())
         };
         if !removals.is_empty() && leads_first_shard() {
-            join_all(removals.into_iter().map(|(region, removal)| advance(&admin, region, removal))).await;
+            join_all(removals.into_iter().map(|(region, removal)| advance_removal(&admin, region, removal)))
+                .await;
         }
     }
 }
 
-async fn advance(admin: &Admin, region: RegionId, removal: Removal) {
-    if let Err(waiting_for) = check_step(admin, region, removal).await {
+async fn advance_removal(admin: &Admin, region: RegionId, removal: RegionRemoval) {
+    if let Err(waiting_for) = check_removal_can_advance(admin, region, removal).await {
         tracing::debug!(%region, waiting_for, "the removal of a region is waiting");
         return;
     }
-    let step = if removal.is_closed {
-        RemovalStep::Finish { revision: removal.revision }
+    let step = if removal.has_stopped_writes {
+        RegionRemovalStep::Finish { expected_revision: removal.last_step_revision }
     } else {
-        tokio::time::sleep(USAGE_REPORT_DELAY).await;
-        RemovalStep::Close { revision: removal.revision }
+        tokio::time::sleep(TIME_FOR_FINAL_USAGE_REPORT).await;
+        RegionRemovalStep::StopWrites { expected_revision: removal.last_step_revision }
     };
-    match admin.gateway().propose_change(Change::RemoveRegion(region, step)).await {
-        Ok(Outcome::RegionChanged(row)) if row.state == RegionState::Removed => {
+    match admin.gateway().propose_change(CatalogChange::RemoveRegion(region, step)).await {
+        Ok(CommandOutcome::RegionChanged(row)) if row.state == RegionState::Removed => {
             tracing::info!(region = %row.name, "removed a region");
         }
         Ok(_) => {}
@@ -162,28 +173,37 @@ async fn advance(admin: &Admin, region: RegionId, removal: Removal) {
 }
 
 /// Checks whether a removal can take its next step. The error says what the removal is waiting for.
-async fn check_step(admin: &Admin, region: RegionId, removal: Removal) -> Result<(), String> {
-    check_drained(admin, region, removal.revision, |_| true).await?;
+async fn check_removal_can_advance(
+    admin: &Admin,
+    region: RegionId,
+    removal: RegionRemoval,
+) -> Result<(), String> {
+    check_region_drained(admin, region, removal.last_step_revision, |_| true).await?;
     let state = admin.catalog().state();
     if let Some(row) = state.region(region).filter(|_| !removal.discards_history) {
         // A forced removal can have taken the other region that had this one's older events.
-        check_removal(&state, row, false).map_err(|error| format!("an operator: {}", error.message))?;
+        check_region_removable(&state, row, false)
+            .map_err(|error| format!("an operator: {}", error.message))?;
     }
-    if may_vote(admin, |node| is_in(&state, node, region)) {
+    if may_be_catalog_voter(admin, |node| is_node_in_region(&state, node, region)) {
         return Err("the region's catalog votes to move to the other regions".to_owned());
     }
     Ok(())
 }
 
 /// Whether the catalog may still need the vote of one of the selected nodes.
-fn may_vote(admin: &Admin, is_selected: impl Fn(NodeId) -> bool) -> bool {
+fn may_be_catalog_voter(admin: &Admin, is_selected: impl Fn(NodeId) -> bool) -> bool {
     let status = admin.catalog().status();
     status.is_joint_consensus || status.voters.into_iter().any(is_selected)
 }
 
-async fn commit(admin: &Admin, region: RegionId, step: RemovalStep) -> Result<Arc<RegionRow>, ApiError> {
-    match admin.gateway().commit_change(Change::RemoveRegion(region, step)).await? {
-        Outcome::RegionChanged(row) => Ok(row),
+async fn commit_removal_step(
+    admin: &Admin,
+    region: RegionId,
+    step: RegionRemovalStep,
+) -> Result<Arc<RegionRow>, ApiError> {
+    match admin.gateway().commit_change(CatalogChange::RemoveRegion(region, step)).await? {
+        CommandOutcome::RegionChanged(row) => Ok(row),
         other => {
             Err(ApiError::new(Reason::Internal, format!("unexpected reply from the catalog: {other:?}")))
         }
@@ -191,19 +211,19 @@ async fn commit(admin: &Admin, region: RegionId, step: RemovalStep) -> Result<Ar
 }
 
 fn find_region(catalog: &Catalog, name: &str) -> Result<Arc<RegionRow>, ApiError> {
-    catalog.all_regions().find(|row| row.name.as_str() == name).cloned().ok_or_else(|| {
-        let names = catalog.all_regions().filter(|row| !row.is_removed()).map(|row| &row.name);
+    catalog.regions_and_witnesses().find(|row| row.name.as_str() == name).cloned().ok_or_else(|| {
+        let names = catalog.regions_and_witnesses().filter(|row| !row.is_removed()).map(|row| &row.name);
         let message = format!("region {name:?} does not exist; the regions are: {}", listed(names));
         ApiError::new(Reason::CatalogRefused, message)
     })
 }
 
-fn describe(region: &RegionRow) -> v1::RegionRemoval {
+fn removal_to_wire(region: &RegionRow) -> v1::RegionRemoval {
     let removal = region.removal.unwrap_or_default();
     v1::RegionRemoval {
-        region: Some(region_row(region)),
+        region: Some(region_to_wire(region)),
         removed: region.is_removed(),
-        closed: removal.is_closed,
+        closed: removal.has_stopped_writes,
         forced: removal.is_forced,
         ..v1::RegionRemoval::default()
     }

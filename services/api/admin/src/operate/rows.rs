@@ -1,34 +1,39 @@
 //! Builds the API rows for regions and nodes from the catalog and this node's liveness data.
 
 use meridian_metadata::catalog::{Catalog, NodeRow, RegionRow};
-use meridian_region::Presence;
+use meridian_region::NodeLiveness;
 use meridian_wire::v1;
 use tokio::time::Instant;
 
 use crate::admin::Admin;
 
 impl Admin {
-    pub(crate) fn region_rows(&self) -> Vec<v1::Region> {
-        self.catalog().state().live_regions().map(|row| region_row(row)).collect()
+    pub(crate) fn regions_to_wire(&self) -> Vec<v1::Region> {
+        self.catalog().state().event_storing_regions().map(|row| region_to_wire(row)).collect()
     }
 
-    pub(crate) fn removed_region_rows(&self) -> Vec<v1::Region> {
-        self.catalog().state().regions().filter(|row| row.is_removed()).map(|row| region_row(row)).collect()
+    pub(crate) fn removed_regions_to_wire(&self) -> Vec<v1::Region> {
+        self.catalog()
+            .state()
+            .regions()
+            .filter(|row| row.is_removed())
+            .map(|row| region_to_wire(row))
+            .collect()
     }
 
-    pub(crate) fn node_rows(&self) -> Vec<v1::Node> {
+    pub(crate) fn nodes_to_wire(&self) -> Vec<v1::Node> {
         let state = self.catalog().state();
         state.nodes().map(|row| self.node_to_wire(&state, row)).collect()
     }
 
-    pub(crate) fn witness_rows(&self) -> Vec<v1::Node> {
+    pub(crate) fn witnesses_to_wire(&self) -> Vec<v1::Node> {
         let state = self.catalog().state();
         state.witness_nodes().map(|row| self.node_to_wire(&state, row)).collect()
     }
 
     fn node_to_wire(&self, state: &Catalog, row: &NodeRow) -> v1::Node {
         let region = state.region(row.region).map(|region| region.name.to_string()).unwrap_or_default();
-        let presence = self.node_presence(row);
+        let presence = self.node_liveness(row);
         let mut unreachable_addresses = self.unreachable_addresses().for_node(row.id, Instant::now());
         // Ignore addresses that the node no longer advertises.
         unreachable_addresses
@@ -40,11 +45,11 @@ impl Admin {
             disk_uuid: row.disk.to_string(),
             draining: self.is_draining_node(row.id),
             joined: self.is_joined_node(row),
-            joining: presence == Some(Presence::Joining),
+            joining: presence == Some(NodeLiveness::Joining),
             live: presence.and_then(|presence| match presence {
-                Presence::Live => Some(true),
-                Presence::Dead | Presence::Absent => Some(false),
-                Presence::Joining | Presence::Unknown => None,
+                NodeLiveness::Live => Some(true),
+                NodeLiveness::Dead | NodeLiveness::NeverConnected => Some(false),
+                NodeLiveness::Joining | NodeLiveness::Unknown => None,
             }),
             unreached: unreachable_addresses,
             cut_off: row.id == self.local_node().node && self.catalog().leader().is_none(),
@@ -52,7 +57,7 @@ impl Admin {
     }
 }
 
-pub(super) fn region_row(row: &RegionRow) -> v1::Region {
+pub(super) fn region_to_wire(row: &RegionRow) -> v1::Region {
     v1::Region {
         id: u32::from(row.id.0),
         name: row.name.to_string(),
@@ -60,7 +65,7 @@ pub(super) fn region_row(row: &RegionRow) -> v1::Region {
         shards: u32::from(row.shard_count),
         state: v1::RegionState::from(row.state).into(),
         added_at_ms: row.added_at.map_or(0, |time| time.0),
-        history_from_ms: row.history_from.map_or(0, |time| time.0),
+        history_from_ms: row.copy_history_from.map_or(0, |time| time.0),
         founders: row.founders.iter().map(|node| node.0).collect(),
     }
 }

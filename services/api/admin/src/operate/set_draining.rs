@@ -5,33 +5,40 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use meridian_metadata::catalog::{Change, Membership, ShardSetChange, check_set_history};
+use meridian_metadata::catalog::{
+    CatalogChange, ShardSetChange, ShardSetMembership, check_shard_set_keeps_history,
+};
 use meridian_types::{ShardId, ShardNo, ShardRange};
 
-use super::drain::check_drained;
+use super::drain::check_region_drained;
 use crate::admin::Admin;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Each check queries every node of the cluster.
-const MAX_CONCURRENT_CHECKS: usize = 16;
+const MAX_CONCURRENT_DRAIN_CHECKS: usize = 16;
 
 /// Finishes the draining of each set as soon as that is safe. Never returns.
-pub async fn run_set_draining(admin: Admin) {
+pub async fn run_shard_set_draining(admin: Admin) {
     let mut logged_reasons: BTreeMap<ShardNo, String> = BTreeMap::new();
     loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
         if !admin.is_ready() || admin.region().placement_group_status().1 != Some(admin.local_node().node) {
             continue;
         }
-        let (catalog, region) = (admin.catalog().state(), admin.host().local_origin().region);
+        let (catalog, region) = (admin.catalog().state(), admin.shard_host().local_origin().region);
         let mut attempts = Vec::new();
         for set in catalog.shard_sets() {
-            if set.membership(region) == Some(Membership::Draining) {
-                attempts.push(finish_draining(admin.clone(), set.shards, set.version, catalog.revision()));
+            if set.membership(region) == Some(ShardSetMembership::Draining) {
+                attempts.push(finish_draining_shard_set(
+                    admin.clone(),
+                    set.shards,
+                    set.version,
+                    catalog.revision(),
+                ));
             }
         }
         let results: Vec<_> =
-            futures::stream::iter(attempts).buffer_unordered(MAX_CONCURRENT_CHECKS).collect().await;
+            futures::stream::iter(attempts).buffer_unordered(MAX_CONCURRENT_DRAIN_CHECKS).collect().await;
         let reasons: BTreeMap<ShardNo, String> = results.into_iter().filter_map(Result::err).collect();
         for (set, waiting_for) in
             reasons.iter().filter(|(set, reason)| logged_reasons.get(*set) != Some(*reason))
@@ -46,23 +53,23 @@ pub async fn run_set_draining(admin: Admin) {
     }
 }
 
-/// Checks the set as it was at the catalog's `revision`, when it had `version`. The error is the set and what it waits
+/// Checks the set as it was at the catalog's `revision`, when it had `expected_version`. The error is the set and what it waits
 /// for.
-async fn finish_draining(
+async fn finish_draining_shard_set(
     admin: Admin,
     shards: ShardRange,
-    version: u64,
+    expected_version: u64,
     revision: u64,
 ) -> Result<(), (ShardNo, String)> {
-    let (set, region) = (ShardNo(shards.first), admin.host().local_origin().region);
+    let (set, region) = (ShardNo(shards.first), admin.shard_host().local_origin().region);
     let is_in_set = move |shard: ShardId| shards.contains(shard.no);
-    check_drained(&admin, region, revision, is_in_set).await.map_err(|reason| (set, reason))?;
+    check_region_drained(&admin, region, revision, is_in_set).await.map_err(|reason| (set, reason))?;
     let catalog = admin.catalog().state();
     if let Some(row) = catalog.shard_set(set) {
-        check_set_history(&catalog, row, admin.clock().now())
+        check_shard_set_keeps_history(&catalog, row, admin.clock().now())
             .map_err(|error| (set, format!("an operator: {}", error.message)))?;
     }
-    let change = Change::ShardSets(ShardSetChange::FinishDraining { set, region, version });
+    let change = CatalogChange::ShardSets(ShardSetChange::FinishDraining { set, region, expected_version });
     admin
         .gateway()
         .propose_change(change)

@@ -1,6 +1,6 @@
 //! Increases the number of shards over which new streams are spread.
 
-use meridian_metadata::catalog::{Change, FeatureLevel, Outcome, ShardSetChange};
+use meridian_metadata::catalog::{CatalogChange, CommandOutcome, FeatureLevel, ShardSetChange};
 use meridian_types::limits::SET_SHARDS;
 use meridian_wire::{ApiError, Reason, v1};
 
@@ -18,10 +18,10 @@ pub(super) async fn set_shard_count(
     admin.gateway().raise_feature_level(FeatureLevel::V0_3).await?;
     match admin
         .gateway()
-        .commit_change(Change::ShardSets(ShardSetChange::SetDefaultShardCount(count)))
+        .commit_change(CatalogChange::ShardSets(ShardSetChange::SetDefaultShardCount(count)))
         .await?
     {
-        Outcome::ShardSetsChanged(changed) => Ok(v1::SetShardCountResponse { changed }),
+        CommandOutcome::ShardSetsChanged(changed) => Ok(v1::SetShardCountResponse { changed }),
         other => {
             Err(ApiError::new(Reason::Internal, format!("unexpected reply from the catalog: {other:?}")))
         }

@@ -15,9 +15,9 @@ impl Admin {
     /// this node's disk but not assigned to it.
     pub(crate) fn list_region_shards(&self, include_unplaced: bool) -> v1::ListShardsResponse {
         let mut local_shards: BTreeMap<ShardId, ShardHandle> =
-            self.host().all_shards().into_iter().map(|shard| (shard.id, shard)).collect();
+            self.shard_host().all_shards().into_iter().map(|shard| (shard.id, shard)).collect();
         // Omit the replicas that are about to be erased, because a restore would wait for their frames in vain.
-        for shard in self.host().shards_to_erase() {
+        for shard in self.shard_host().shards_to_erase() {
             local_shards.remove(&shard);
         }
         let placement = self.region().placement();
@@ -37,7 +37,7 @@ impl Admin {
             let progress = handle.progress();
             let damaged = progress.is_damaged;
             let [appended, committed, applied] =
-                [progress.appended_seq, progress.committed_seq, progress.applied].map(|seq| seq.0);
+                [progress.appended_seq, progress.committed_seq, progress.applied_seq].map(|seq| seq.0);
             let (origin, number) = (Some(shard.origin.into()), u32::from(shard.no.0));
             let role = v1::shard::Role::Idle.into();
             v1::Shard { origin, number, role, appended, committed, applied, damaged, ..v1::Shard::default() }
@@ -55,13 +55,13 @@ impl Admin {
             ApiError::new(Reason::InvalidArgument, format!("shard {} does not exist", request.number))
         })?;
         let shard = ShardId { origin, no: ShardNo(shard_number) };
-        let (from, to) = (NodeId(request.from), NodeId(request.to));
-        self.propose_placement(PlacementChange::Move { shard, from, to }).await?;
+        let (from_node, to_node) = (NodeId(request.from), NodeId(request.to));
+        self.propose_placement_change(PlacementChange::MoveReplica { shard, from_node, to_node }).await?;
         Ok(v1::MoveShardResponse {})
     }
 
     /// Sets the number of replicas per shard in this region.
-    pub(crate) async fn set_replication(
+    pub(crate) async fn set_replication_factor(
         &self,
         request: &v1::SetReplicationRequest,
     ) -> Result<v1::SetReplicationResponse, ApiError> {
@@ -72,13 +72,14 @@ impl Admin {
             );
             ApiError::new(Reason::InvalidArgument, message)
         })?;
-        self.propose_placement(PlacementChange::SetReplication { replicas: replica_count }).await?;
+        self.propose_placement_change(PlacementChange::SetReplicationFactor { replicas: replica_count })
+            .await?;
         Ok(v1::SetReplicationResponse {})
     }
 
-    pub(crate) async fn propose_placement(&self, change: PlacementChange) -> Result<(), ApiError> {
+    pub(crate) async fn propose_placement_change(&self, change: PlacementChange) -> Result<(), ApiError> {
         self.check_ready()?;
-        self.region().request_change(change).await.map_err(|error| self.placement_error(error))
+        self.region().request_placement_change(change).await.map_err(|error| self.placement_error(error))
     }
 
     /// Converts a placement error to an API error. It adds region names, which placement does not know.
@@ -88,7 +89,7 @@ impl Admin {
                 Reason::PlacementRefused,
                 self.catalog().state().replace_ids_with_names(&reason),
             ),
-            PlacementChangeError::Group(error) => ApiError::from(error),
+            PlacementChangeError::ProposeFailed(error) => ApiError::from(error),
         }
     }
 }
@@ -121,12 +122,12 @@ fn shard_to_wire(
         leader: leader.map(|(node, _)| node.0),
         members: row.members.iter().map(|node| node.0).collect(),
         learner: row.learner.map(|node| node.0),
-        version: row.version.0,
+        version: row.replica_set_version.0,
         changing: row.previous_members.is_some() || row.learner.is_some() || row.pending_move.is_some(),
         role: role.into(),
         appended: local_progress.map_or(0, |progress| progress.appended_seq.0),
         committed: local_progress.map_or(0, |progress| progress.committed_seq.0),
-        applied: local_progress.map_or(0, |progress| progress.applied.0),
+        applied: local_progress.map_or(0, |progress| progress.applied_seq.0),
         damaged: local_progress.is_some_and(|progress| progress.is_damaged),
         caught_up: Some(
             leader.is_some()

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use meridian_metadata::catalog::FeatureLevel;
-use meridian_metadata::catalog::{self, Catalog, Command, SettleDeletion, StreamDeletion, StreamRow};
+use meridian_metadata::catalog::{self, Catalog, Command, RecordDeletionProgress, StreamDeletion, StreamRow};
 use meridian_types::{Cursor, Lane, NodeId, Offset, RegionId, StreamId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
@@ -18,22 +18,22 @@ use tokio::time::Instant;
 use crate::admin::Admin;
 use crate::stream_message::stream_to_wire as stream_message;
 use meridian_gateway::admission::resolve::no_pending_deletion_error;
-use meridian_transport::pages::PageBudget;
+use meridian_transport::pages::PageCapacity;
 
-const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
+const CATALOG_PROPOSAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for reading a stream's end offsets before the stream is deleted. If a lane's end stays unknown, the lane's
 /// events count as stray events (accepted after the deletion).
-const END_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
+const END_OFFSET_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often this region is checked for stray events.
-const STRAY_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+const STRAY_EVENT_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Delay between learning of a stream deletion and checking for stray events (events accepted after the deletion). The
 /// delay lets in-flight publishes be stored, and lets the deleting node record which nodes confirmed the deletion.
-const STRAY_CHECK_DELAY: Duration = Duration::from_secs(10);
-const MAX_LANES_PER_COMMAND: usize = 2000;
+const STRAY_EVENT_CHECK_DELAY: Duration = Duration::from_secs(10);
+const MAX_LANES_PER_CATALOG_COMMAND: usize = 2000;
 const MAX_PAGE_SIZE: u32 = 100;
 
 /// The offsets `[start_offset, end_offset)` of events that a lane accepted after its stream was deleted.
-struct StrayRange {
+struct StrayEventRange {
     lane: Lane,
     start_offset: Offset,
     end_offset: Offset,
@@ -41,10 +41,10 @@ struct StrayRange {
 
 impl Admin {
     /// Returns the lane end offsets of a stream that is about to be deleted.
-    pub(crate) async fn ends_before_deletion(&self, row: &StreamRow) -> Cursor {
+    pub(crate) async fn end_offsets_before_deletion(&self, row: &StreamRow) -> Cursor {
         let mut end_offsets = Cursor::start(row.id);
-        let extents = self.reads().extents(row.id, self.reads().shards_of_stream(row), None);
-        match tokio::time::timeout(END_LOOKUP_TIMEOUT, extents).await {
+        let extents = self.reads().lane_extents(row.id, self.reads().shards_of_stream(row), None);
+        match tokio::time::timeout(END_OFFSET_LOOKUP_TIMEOUT, extents).await {
             Ok(Ok(extents)) => {
                 extents.iter().for_each(|e| end_offsets.set(e.lane.origin, e.lane.partition, e.end_offset));
             }
@@ -57,14 +57,14 @@ impl Admin {
     }
 
     /// Raises the cluster's feature level so that stream deletions are tracked. Tries `Retention`, which also drops the
-    /// events of deleted streams. If a node does not support that level, falls back to `Deletions`, which only records
+    /// events of deleted streams. If a node does not support that level, falls back to `StreamDeletionTracking`, which only records
     /// deletions.
     pub(crate) async fn enable_deletion_tracking(&self) {
         let result = match self.gateway().raise_feature_level(FeatureLevel::Retention).await {
             Err(error) if error.reason == Reason::CatalogRefused => {
                 tracing::info!(%error, "cannot free the disk space of deleted streams until every node runs a release that \
                  supports this feature");
-                self.gateway().raise_feature_level(FeatureLevel::Deletions).await
+                self.gateway().raise_feature_level(FeatureLevel::StreamDeletionTracking).await
             }
             result => result,
         };
@@ -85,16 +85,16 @@ impl Admin {
         let admin = self.clone();
         let task = tokio::spawn(async move {
             let state = admin.catalog().state();
-            let Some(deletion) = state.deletion(stream).cloned() else { return };
+            let Some(deletion) = state.stream_deletion(stream).cloned() else { return };
             let regions: BTreeSet<_> = unconfirmed_nodes
                 .iter()
-                .filter_map(|node| deletion.pending_nodes.get(node))
+                .filter_map(|node| deletion.unconfirmed_nodes.get(node))
                 .copied()
                 .collect();
             let lanes: Vec<_> =
                 end_offsets.lanes().filter(|(lane, _)| regions.contains(&lane.origin.region)).collect();
             let confirmed_nodes = deletion
-                .pending_nodes
+                .unconfirmed_nodes
                 .keys()
                 .copied()
                 .filter(|node| !unconfirmed_nodes.contains(node))
@@ -102,49 +102,52 @@ impl Admin {
             // Record the lanes' end offsets before recording which nodes have applied the deletion. Otherwise, all
             // events of a lane with no recorded end offset would count as accepted after the deletion.
             let end_offset_chunks = lanes
-                .chunks(MAX_LANES_PER_COMMAND)
+                .chunks(MAX_LANES_PER_CATALOG_COMMAND)
                 .map(|lanes| (Vec::new(), Some(build_cursor(stream, lanes))));
-            for (confirmed_nodes, resolved_before) in end_offset_chunks.chain([(confirmed_nodes, None)]) {
-                let change = catalog::Change::SettleDeletion(SettleDeletion {
+            for (confirmed_nodes, stray_events_resolved_before) in
+                end_offset_chunks.chain([(confirmed_nodes, None)])
+            {
+                let change = catalog::CatalogChange::RecordDeletionProgress(RecordDeletionProgress {
                     stream,
                     acked_nodes: confirmed_nodes,
-                    resolved_before,
+                    stray_events_resolved_before,
                 });
                 while let Err(error) = admin.propose_deletion_settlement(change.clone()).await {
                     tracing::warn!(%error, %stream, "failed to record which nodes have applied a stream deletion; will retry");
                     if admin.is_draining() {
                         return;
                     }
-                    tokio::time::sleep(STRAY_CHECK_INTERVAL).await;
+                    tokio::time::sleep(STRAY_EVENT_CHECK_INTERVAL).await;
                 }
             }
         });
-        let _ = tokio::time::timeout(PROPOSE_TIMEOUT, task).await;
+        let _ = tokio::time::timeout(CATALOG_PROPOSAL_TIMEOUT, task).await;
     }
 
-    async fn propose_deletion_settlement(&self, change: catalog::Change) -> Result<(), ApiError> {
+    async fn propose_deletion_settlement(&self, change: catalog::CatalogChange) -> Result<(), ApiError> {
         let command = Command::new(self.clock().now(), change);
-        self.catalog().propose(command, PROPOSE_TIMEOUT).await??;
+        self.catalog().propose(command, CATALOG_PROPOSAL_TIMEOUT).await??;
         Ok(())
     }
 
     /// Returns the ranges of events in this region that were accepted after `deletion`.
-    async fn stray_ranges(
+    async fn stray_event_ranges(
         &self,
         deletion: &StreamDeletion,
         local_origin_only: bool,
-    ) -> Result<Vec<StrayRange>, ApiError> {
-        let local_region = self.host().local_origin().region;
+    ) -> Result<Vec<StrayEventRange>, ApiError> {
+        let local_region = self.shard_host().local_origin().region;
         let state = self.catalog().state();
         let mut shards = self.reads().shards_of_stream(&deletion.stream);
         shards.retain(|shard| {
             deletion.may_have_stray_events(shard.origin.region)
-                && (!local_origin_only || answers_for(&state, local_region, shard.origin.region))
+                && (!local_origin_only
+                    || should_check_stray_events_in(&state, local_region, shard.origin.region))
         });
-        let extents = self.reads().extents(deletion.stream.id, shards, None).await?;
+        let extents = self.reads().lane_extents(deletion.stream.id, shards, None).await?;
         let ranges_after_deletion = extents.into_iter().filter_map(|extent| {
             let first_stray_offset = deletion.first_stray_offset(extent.lane)?.max(extent.start_offset);
-            (first_stray_offset < extent.end_offset).then_some(StrayRange {
+            (first_stray_offset < extent.end_offset).then_some(StrayEventRange {
                 lane: extent.lane,
                 start_offset: first_stray_offset,
                 end_offset: extent.end_offset,
@@ -157,7 +160,7 @@ impl Admin {
         &self,
         request: &v1::ListDeletionsRequest,
     ) -> Result<v1::ListDeletionsResponse, ApiError> {
-        let principal = self.gateway().admit_tenant(&request.tenant)?;
+        let principal = self.gateway().authorize_tenant(&request.tenant)?;
         let invalid_token_error = |_| {
             ApiError::new(
                 Reason::InvalidArgument,
@@ -173,16 +176,16 @@ impl Admin {
                 as usize;
         let state = self.catalog().state();
         let rows = state
-            .deletions()
+            .stream_deletions()
             .filter(|row| row.stream.tenant == principal.tenant && row.stream.id > previous_page_end);
-        let (mut page, mut budget) = (v1::ListDeletionsResponse::default(), PageBudget::new(page_size));
+        let (mut page, mut budget) = (v1::ListDeletionsResponse::default(), PageCapacity::new(page_size));
         let mut last_listed_stream = previous_page_end;
         for deletion in rows {
             // Skip the lookup of stray events if the page is already full.
             let row = if budget.is_full() {
                 None
             } else {
-                let stray_ranges = self.stray_ranges(deletion, false).await?;
+                let stray_ranges = self.stray_event_ranges(deletion, false).await?;
                 Some(deletion_to_wire(&state, principal.tenant_name.as_str(), deletion, &stray_ranges))
             };
             let Some(row) = row.filter(|row| budget.try_reserve(row)) else {
@@ -199,7 +202,7 @@ impl Admin {
         &self,
         request: v1::SettleDeletionRequest,
     ) -> Result<v1::SettleDeletionResponse, ApiError> {
-        let principal = self.gateway().admit_tenant(&request.tenant)?;
+        let principal = self.gateway().authorize_tenant(&request.tenant)?;
         let stream = StreamId(request.stream_id);
         let row = self.gateway().deleted_stream(stream)?;
         if row.tenant != principal.tenant {
@@ -220,10 +223,11 @@ impl Admin {
             }
             lanes.push((lane, Offset(ranges_after_deletion.next)));
         }
-        for lanes in lanes.chunks(MAX_LANES_PER_COMMAND) {
-            let resolved_before = Some(build_cursor(stream, lanes));
-            let settlement = SettleDeletion { stream, acked_nodes: vec![], resolved_before };
-            self.gateway().commit_change(catalog::Change::SettleDeletion(settlement)).await?;
+        for lanes in lanes.chunks(MAX_LANES_PER_CATALOG_COMMAND) {
+            let stray_events_resolved_before = Some(build_cursor(stream, lanes));
+            let settlement =
+                RecordDeletionProgress { stream, acked_nodes: vec![], stray_events_resolved_before };
+            self.gateway().commit_change(catalog::CatalogChange::RecordDeletionProgress(settlement)).await?;
         }
         Ok(v1::SettleDeletionResponse {})
     }
@@ -233,11 +237,11 @@ impl Admin {
     pub async fn watch_deletions(self) {
         let mut deletion_seen_at: BTreeMap<StreamId, Instant> = BTreeMap::new();
         loop {
-            tokio::time::sleep(STRAY_CHECK_INTERVAL).await;
+            tokio::time::sleep(STRAY_EVENT_CHECK_INTERVAL).await;
             let state = self.catalog().state();
             let pending_deletions: Vec<_> = state
-                .deletions()
-                .map(|deletion| (deletion, self.nodes_to_confirm_for(&state, deletion)))
+                .stream_deletions()
+                .map(|deletion| (deletion, self.nodes_represented_in_deletion(&state, deletion)))
                 .filter(|(_, nodes)| !nodes.is_empty())
                 .collect();
             deletion_seen_at.retain(|stream, _| {
@@ -249,16 +253,24 @@ impl Admin {
             let (mut stray_event_count, mut is_count_known) = (0, true);
             for (deletion, nodes) in pending_deletions {
                 let stream = deletion.stream.id;
-                if deletion_seen_at.entry(stream).or_insert_with(Instant::now).elapsed() < STRAY_CHECK_DELAY {
+                if deletion_seen_at.entry(stream).or_insert_with(Instant::now).elapsed()
+                    < STRAY_EVENT_CHECK_DELAY
+                {
                     is_count_known = false;
                     continue;
                 }
-                match self.stray_ranges(deletion, true).await {
+                match self.stray_event_ranges(deletion, true).await {
                     Ok(strays) if strays.is_empty() => {
-                        let settlement = SettleDeletion { stream, acked_nodes: nodes, resolved_before: None };
+                        let settlement = RecordDeletionProgress {
+                            stream,
+                            acked_nodes: nodes,
+                            stray_events_resolved_before: None,
+                        };
                         // A failure is retried on the next poll.
                         let _ = self
-                            .propose_deletion_settlement(catalog::Change::SettleDeletion(settlement))
+                            .propose_deletion_settlement(catalog::CatalogChange::RecordDeletionProgress(
+                                settlement,
+                            ))
                             .await;
                     }
                     Ok(strays) => {
@@ -281,23 +293,25 @@ impl Admin {
 
     /// Returns the nodes for which this node confirms `deletion`: itself, and the removed nodes of its region and of
     /// removed regions.
-    fn nodes_to_confirm_for(&self, state: &Catalog, deletion: &StreamDeletion) -> Vec<NodeId> {
-        let (local_node, local_region) = (self.local_node().node, self.host().local_origin().region);
-        let unconfirmed_nodes = deletion.pending_nodes.iter();
+    fn nodes_represented_in_deletion(&self, state: &Catalog, deletion: &StreamDeletion) -> Vec<NodeId> {
+        let (local_node, local_region) = (self.local_node().node, self.shard_host().local_origin().region);
+        let unconfirmed_nodes = deletion.unconfirmed_nodes.iter();
         let represented_entries = unconfirmed_nodes.filter(|(node, region)| {
             // A region that does not store the stream cannot see a removed region's stray events.
             let holders = state.regions_of(&deletion.stream);
             let can_check =
                 **region == local_region || holders.is_empty() || holders.contains(&self.local_node().region);
             **node == local_node
-                || can_check && answers_for(state, local_region, **region) && state.node(**node).is_none()
+                || can_check
+                    && should_check_stray_events_in(state, local_region, **region)
+                    && state.node(**node).is_none()
         });
         represented_entries.map(|(node, _)| *node).collect()
     }
 }
 
 /// Whether the nodes of `local_region` check the lanes of `region` for stray events.
-fn answers_for(catalog: &Catalog, local_region: RegionId, region: RegionId) -> bool {
+fn should_check_stray_events_in(catalog: &Catalog, local_region: RegionId, region: RegionId) -> bool {
     region == local_region || catalog.region(region).is_some_and(|row| row.is_removed())
 }
 
@@ -311,11 +325,11 @@ fn deletion_to_wire(
     catalog: &Catalog,
     tenant: &str,
     deletion: &StreamDeletion,
-    stray_ranges: &[StrayRange],
+    stray_ranges: &[StrayEventRange],
 ) -> v1::Deletion {
     let region = |id| catalog.region(id).map(|row| row.name.to_string()).unwrap_or_default();
     let stream_row = &deletion.stream;
-    let unconfirmed_nodes = deletion.pending_nodes.iter();
+    let unconfirmed_nodes = deletion.unconfirmed_nodes.iter();
     v1::Deletion {
         stream: Some(stream_message(catalog, tenant, stream_row)),
         deleted_at_ms: deletion.deleted_at.0,

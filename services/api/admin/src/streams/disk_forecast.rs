@@ -11,13 +11,13 @@ use crate::admin::Admin;
 use crate::operate::overview::local_region::fetch_node_report;
 
 /// A stream's growth rate is estimated only if its oldest event is at least this old.
-const MIN_RATE_SAMPLE_MS: u64 = 60_000;
+const MIN_HISTORY_FOR_FORECAST_MS: u64 = 60_000;
 /// How far ahead the forecast looks for streams with unlimited retention.
 const FORECAST_HORIZON_MS: u64 = 365 * 24 * 3_600_000;
 
 /// A stream's current size and age, with its retention limits.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct RetentionUsage {
+pub(super) struct StreamSizeAndRetention {
     /// Bytes stored on one node.
     pub bytes_per_node: u64,
     /// Age of the oldest event.
@@ -28,10 +28,10 @@ pub(super) struct RetentionUsage {
     pub max_bytes: Option<u64>,
 }
 
-impl RetentionUsage {
+impl StreamSizeAndRetention {
     /// Estimates how long the stream takes to grow by `bytes`. Returns `None` if its rate is unknown.
     fn estimate_growth_time_ms(&self, bytes: u64) -> Option<u64> {
-        if self.bytes_per_node == 0 || self.oldest_event_age_ms < MIN_RATE_SAMPLE_MS {
+        if self.bytes_per_node == 0 || self.oldest_event_age_ms < MIN_HISTORY_FOR_FORECAST_MS {
             return None;
         }
         let duration_ms =
@@ -41,7 +41,7 @@ impl RetentionUsage {
 
     /// Estimates the time until `disk` is full. Returns `None` if the disk is not filling up, or if retention starts to
     /// delete events before the disk is full.
-    fn ms_until_full(&self, disk: &NodeUsage) -> Option<u64> {
+    fn ms_until_disk_full(&self, disk: &NodeUsage) -> Option<u64> {
         // Use the stream's growth rate as well as the disk's own forecast. A disk whose usage is constant today starts
         // to fill if the stream's retention is extended.
         let full_in_ms = [disk.full_in_ms, self.estimate_growth_time_ms(disk.disk_free_bytes)]
@@ -65,25 +65,25 @@ impl RetentionUsage {
 /// events. `usage` is the whole stream's usage, before it is divided among the nodes.
 pub(super) async fn forecast_disk_full_time(
     admin: &Admin,
-    usage: RetentionUsage,
+    usage: StreamSizeAndRetention,
     stream: &StreamRow,
     now: Timestamp,
 ) -> Option<u64> {
     let local_region_name = admin.local_node().region.as_str();
-    let nodes = admin.node_rows().into_iter().filter(|node| node.region == local_region_name);
+    let nodes = admin.nodes_to_wire().into_iter().filter(|node| node.region == local_region_name);
     let statuses = join_all(nodes.map(|node| async move { fetch_node_report(admin, &node).await })).await;
     let placement = admin.region().placement();
     let shards =
         admin.reads().shards_of_stream(stream).into_iter().filter_map(|shard| placement.shard(shard));
     let (nodes, replicas) = (statuses.len(), shards.map(|row| row.members.len()).max().unwrap_or(1));
     let to_bytes_per_node = |bytes: u64| bytes / nodes.max(1) as u64 * replicas.min(nodes) as u64;
-    let usage = RetentionUsage {
+    let usage = StreamSizeAndRetention {
         bytes_per_node: to_bytes_per_node(usage.bytes_per_node),
         max_bytes: usage.max_bytes.map(to_bytes_per_node),
         ..usage
     };
     let disk_usages = statuses.into_iter().filter_map(|status| status?.usage);
-    let ms_until_full = disk_usages.filter_map(|disk| usage.ms_until_full(&disk)).min()?;
+    let ms_until_full = disk_usages.filter_map(|disk| usage.ms_until_disk_full(&disk)).min()?;
     Some(now.0.saturating_add(ms_until_full))
 }
 
@@ -100,16 +100,22 @@ mod tests {
     }
 
     /// Returns the usage of a stream that received 10 GiB in the last ten days.
-    fn usage_with_limits(max_days: Option<u64>, max_gib: Option<u64>) -> RetentionUsage {
+    fn usage_with_limits(max_days: Option<u64>, max_gib: Option<u64>) -> StreamSizeAndRetention {
         let (max_age_ms, max_bytes) =
             (max_days.map(|days_until_full| days_until_full * DAY_MS), max_gib.map(|gib| gib * GIB));
-        RetentionUsage { bytes_per_node: 10 * GIB, oldest_event_age_ms: 10 * DAY_MS, max_age_ms, max_bytes }
+        StreamSizeAndRetention {
+            bytes_per_node: 10 * GIB,
+            oldest_event_age_ms: 10 * DAY_MS,
+            max_age_ms,
+            max_bytes,
+        }
     }
 
     #[test]
     fn forecasts_full_disk_when_retention_exceeds_capacity() {
-        let days_until_full =
-            |usage: RetentionUsage, disk: &NodeUsage| usage.ms_until_full(disk).map(|ms| ms / DAY_MS);
+        let days_until_full = |usage: StreamSizeAndRetention, disk: &NodeUsage| {
+            usage.ms_until_disk_full(disk).map(|ms| ms / DAY_MS)
+        };
         // Steady state: with ten days of retention, disk usage is constant.
         let steady_disk = disk(20, None);
         assert_eq!(days_until_full(usage_with_limits(Some(10), None), &steady_disk), None);
@@ -132,15 +138,15 @@ mod tests {
 
     #[test]
     fn new_stream_uses_only_disk_forecast() {
-        let new_stream = |max_days: u64| RetentionUsage {
+        let new_stream = |max_days: u64| StreamSizeAndRetention {
             max_age_ms: Some(max_days * DAY_MS),
-            ..RetentionUsage::default()
+            ..StreamSizeAndRetention::default()
         };
-        assert_eq!(new_stream(7).ms_until_full(&disk(20, None)), None);
-        assert_eq!(new_stream(7).ms_until_full(&disk(20, Some(3))), Some(3 * DAY_MS));
-        assert_eq!(new_stream(2).ms_until_full(&disk(20, Some(3))), None);
+        assert_eq!(new_stream(7).ms_until_disk_full(&disk(20, None)), None);
+        assert_eq!(new_stream(7).ms_until_disk_full(&disk(20, Some(3))), Some(3 * DAY_MS));
+        assert_eq!(new_stream(2).ms_until_disk_full(&disk(20, Some(3))), None);
         let young_stream =
-            RetentionUsage { bytes_per_node: GIB, oldest_event_age_ms: 1_000, ..new_stream(7) };
-        assert_eq!(young_stream.ms_until_full(&disk(20, None)), None, "a moment tells nothing");
+            StreamSizeAndRetention { bytes_per_node: GIB, oldest_event_age_ms: 1_000, ..new_stream(7) };
+        assert_eq!(young_stream.ms_until_disk_full(&disk(20, None)), None, "a moment tells nothing");
     }
 }

@@ -11,9 +11,9 @@ use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::MissedTickBehavior;
 
 use crate::admin::Admin;
-use meridian_reads::remote_ranges::RemoteRange;
+use meridian_reads::remote_ranges::RemoteOffsetRange;
 use meridian_transport::metrics::RegionLabel;
-use meridian_transport::pages::PageBudget;
+use meridian_transport::pages::PageCapacity;
 
 const MAX_PAGE_SIZE: usize = 10_000;
 /// How often other regions are queried for missing events.
@@ -22,7 +22,7 @@ const GAP_POLL_INTERVAL: Duration = Duration::from_secs(10);
 impl Admin {
     /// Lists the gaps in those of a tenant's streams that the caller may see.
     pub(crate) fn list_gaps(&self, request: &v1::ListGapsRequest) -> Result<v1::ListGapsResponse, ApiError> {
-        let principal = self.gateway().admit_tenant(&request.tenant)?;
+        let principal = self.gateway().authorize_tenant(&request.tenant)?;
         let rows_to_skip = match request.page_token.as_str() {
             "" => 0,
             token => token.parse().map_err(|_| {
@@ -44,11 +44,11 @@ impl Admin {
                 stream: name_if_visible(gap)?,
                 origin_region: origin.map(|row| row.name.to_string()).unwrap_or_default(),
                 is_expired: *status == GapStatus::Expired,
-                held_by: self.gap_holders().regions_holding(gap).iter().map(ToString::to_string).collect(),
+                held_by: self.regions_by_gap().regions_holding(gap).iter().map(ToString::to_string).collect(),
                 ..gap.to_wire()
             })
         });
-        let (mut budget, region) = (PageBudget::new(MAX_PAGE_SIZE), self.local_node().region.to_string());
+        let (mut budget, region) = (PageCapacity::new(MAX_PAGE_SIZE), self.local_node().region.to_string());
         let mut page = v1::ListGapsResponse { region, ..v1::ListGapsResponse::default() };
         for row in rows.skip(rows_to_skip) {
             if !budget.try_reserve(&row) {
@@ -62,7 +62,7 @@ impl Admin {
 
     /// Periodically checks which regions hold the events that are missing in this region's gaps. The check repeats
     /// because an unreachable region may come back. Never returns.
-    pub async fn poll_gap_holders(self) {
+    pub async fn poll_regions_storing_gaps(self) {
         let mut ticker = tokio::time::interval(GAP_POLL_INTERVAL);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -74,16 +74,16 @@ impl Admin {
             let mut gap_holders_by_stream = BTreeMap::new();
             for (stream, gaps) in gaps_by_stream {
                 let shards = gaps.iter().filter_map(|gap| self.reads().shard_of(gap.lane)).collect();
-                let remote_ranges = self.reads().remote_ranges(stream, &shards, None).await;
-                let retention_cutoff = self.reads().retained_since(stream).unwrap_or_default();
+                let remote_ranges = self.reads().remote_offset_ranges(stream, &shards, None).await;
+                let retention_cutoff = self.reads().retention_cutoff_time(stream).unwrap_or_default();
                 for gap in gaps {
                     let Gap { lane, start_offset, end_offset, .. } = gap;
                     // If the oldest missing events are past the retention limit, the other region may have dropped
                     // them too. In that case, count a region as a holder if its range includes the end of the gap.
-                    let is_expiring =
-                        gap.cause != GapCause::NeverReceived && gap.earliest_received_at() < retention_cutoff;
+                    let is_expiring = gap.cause != GapCause::NeverReceived
+                        && gap.earliest_event_received_at() < retention_cutoff;
                     let required_start = if is_expiring { end_offset } else { start_offset };
-                    let covers_gap = |range: &&RemoteRange| {
+                    let covers_gap = |range: &&RemoteOffsetRange| {
                         range.start_offset <= required_start && range.end_offset >= end_offset
                     };
                     let covering_ranges = remote_ranges.get(&lane).into_iter().flatten().filter(covers_gap);
@@ -93,14 +93,14 @@ impl Admin {
                     );
                 }
             }
-            self.gap_holders().replace_all(gap_holders_by_stream);
+            self.regions_by_gap().replace_all(gap_holders_by_stream);
         }
     }
 
     /// Sets the gauge of missing events that readers cannot get from any other region.
     pub(crate) fn update_gap_metrics(&self) {
         let unrecoverable_gaps = self.reads().active_gaps().into_iter().filter(|(gap, status)| {
-            *status == GapStatus::Missed && self.gap_holders().regions_holding(gap).is_empty()
+            *status == GapStatus::WithinRetention && self.regions_by_gap().regions_holding(gap).is_empty()
         });
         let events: u64 = unrecoverable_gaps.map(|(gap, _)| gap.event_count()).sum();
         let label = RegionLabel { region: self.local_node().region.to_string() };

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use meridian_metadata::catalog::FeatureLevel;
-use meridian_metadata::catalog::{Change, StreamRow};
+use meridian_metadata::catalog::{CatalogChange, StreamRow};
 use meridian_types::{Cursor, Hlc, Lane, Offset, ShardId, Timestamp};
 use meridian_wire::v1::get_retention_request::WhatIf;
 use meridian_wire::{ApiError, Reason, v1};
@@ -19,13 +19,13 @@ use crate::streams::disk_forecast;
 use crate::streams::disk_forecast::forecast_disk_full_time;
 use crate::streams::settings::parse_settings;
 use meridian_gateway::subscribe::latest::latest_cursor;
-use meridian_gateway::subscribe::uneven_drops::record_uneven_trim;
+use meridian_gateway::subscribe::uneven_drops::record_newest_trimmed_hlcs;
 use meridian_reads::digests::unknown_origin_error;
-use meridian_reads::extents::Extent;
+use meridian_reads::extents::StoredLaneExtent;
 use meridian_reads::lane_read::LaneBatch;
 
-const MAX_CONCURRENT_LANES: usize = 16;
-const MAX_LANES_PER_COMMAND: usize = 2000;
+const MAX_CONCURRENT_LANE_LOOKUPS: usize = 16;
+const MAX_LANES_PER_TRIM_COMMAND: usize = 2000;
 /// How long to wait for this region to catch up with a cursor from another region.
 const REGION_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -34,13 +34,13 @@ const CLOCK_SKEW_TOLERANCE_MS: u64 = 1000;
 
 /// The offset range of a stored batch and the time at which it was received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct BatchPosition {
+struct BatchOffsetsAndTime {
     base_offset: Offset,
     next_offset: Offset,
     received_at: Timestamp,
 }
 
-impl BatchPosition {
+impl BatchOffsetsAndTime {
     fn from_batch(batch: &LaneBatch) -> Self {
         Self {
             base_offset: batch.base_offset,
@@ -52,24 +52,25 @@ impl BatchPosition {
 
 /// Binary search for the first batch of a lane received at or after a given time. Batches are stored in the order
 /// received.
-struct TimeSearch {
+struct OffsetByTimeSearch {
     /// Offsets below this were received before the target time.
-    low: Offset,
+    lower_bound: Offset,
     /// Events at or above this offset were received at or after the target time.
     upper_bound: Offset,
 }
 
-impl TimeSearch {
-    /// Returns the next offset to probe, or `None` if the search has finished. The result of the search is then `low`.
+impl OffsetByTimeSearch {
+    /// Returns the next offset to probe, or `None` if the search has finished. The result of the search is then `lower_bound`.
     fn next_offset_to_probe(&self) -> Option<Offset> {
-        (self.low < self.upper_bound).then(|| Offset(self.low.0 + (self.upper_bound.0 - self.low.0) / 2))
+        (self.lower_bound < self.upper_bound)
+            .then(|| Offset(self.lower_bound.0 + (self.upper_bound.0 - self.lower_bound.0) / 2))
     }
 
     /// Narrows the range, given the batch at or after `offset`. `position` is `None` if there is no such batch.
-    fn narrow_range(&mut self, offset: Offset, position: Option<BatchPosition>, time: Timestamp) {
+    fn narrow_range(&mut self, offset: Offset, position: Option<BatchOffsetsAndTime>, time: Timestamp) {
         match position {
             Some(position) if position.received_at < time => {
-                self.low = position.next_offset.max(Offset(offset.0 + 1))
+                self.lower_bound = position.next_offset.max(Offset(offset.0 + 1))
             }
             Some(position) => self.upper_bound = position.base_offset.min(offset),
             None => self.upper_bound = offset,
@@ -78,7 +79,7 @@ impl TimeSearch {
 }
 
 /// Estimates a lane's start offset under a size limit, using its mean event size.
-fn start_for_size_limit(extent: &Extent, max_bytes: Option<u64>) -> Offset {
+fn start_offset_for_size_limit(extent: &StoredLaneExtent, max_bytes: Option<u64>) -> Offset {
     let excess_bytes = max_bytes.map_or(0, |max_bytes| extent.retained_bytes.saturating_sub(max_bytes));
     let events = extent.end_offset.0 - extent.start_offset.0;
     let dropped_events =
@@ -89,29 +90,38 @@ fn start_for_size_limit(extent: &Extent, max_bytes: Option<u64>) -> Offset {
 impl Admin {
     /// Returns the batch that contains `offset`, or else the next batch. Returns `None` if the lane ends before
     /// `offset`.
-    async fn batch_at(&self, lane: Lane, offset: Offset) -> Result<Option<BatchPosition>, ApiError> {
+    async fn batch_at(&self, lane: Lane, offset: Offset) -> Result<Option<BatchOffsetsAndTime>, ApiError> {
         let shard = self.reads().shard_of(lane).ok_or_else(|| unknown_origin_error(lane))?;
         let read_local = |_| self.reads().read_local(lane, offset, 1);
         let read_remote = |node, _| async move {
             Ok((self.reads().peers().read_lane(node, lane, offset, 1).await?, BTreeSet::new()))
         };
-        let lane_read = self.reads().gather_all([shard], read_local, read_remote).await?.pop();
+        let lane_read = self.reads().gather_from_all_shards([shard], read_local, read_remote).await?.pop();
         Ok(lane_read.and_then(|(batches, _)| {
-            batches.iter().find(|batch| batch.event_count > 0).map(BatchPosition::from_batch)
+            batches.iter().find(|batch| batch.event_count > 0).map(BatchOffsetsAndTime::from_batch)
         }))
     }
 
     /// Returns the offset of the lane's first event that was received at or after `time`.
-    async fn first_offset_since(&self, extent: Extent, time: Timestamp) -> Result<Offset, ApiError> {
-        let mut search = TimeSearch { low: extent.start_offset, upper_bound: extent.end_offset };
+    async fn first_offset_since(
+        &self,
+        extent: StoredLaneExtent,
+        time: Timestamp,
+    ) -> Result<Offset, ApiError> {
+        let mut search =
+            OffsetByTimeSearch { lower_bound: extent.start_offset, upper_bound: extent.end_offset };
         while let Some(offset) = search.next_offset_to_probe() {
             search.narrow_range(offset, self.batch_at(extent.lane, offset).await?, time);
         }
-        Ok(search.low)
+        Ok(search.lower_bound)
     }
 
     /// Returns the lane's start offset once all whole batches below `drop_before` are dropped.
-    async fn start_after_drop(&self, extent: Extent, drop_before: Offset) -> Result<Offset, ApiError> {
+    async fn start_offset_after_drop(
+        &self,
+        extent: StoredLaneExtent,
+        drop_before: Offset,
+    ) -> Result<Offset, ApiError> {
         if drop_before <= extent.start_offset || drop_before >= extent.end_offset {
             return Ok(drop_before.clamp(extent.start_offset, extent.end_offset));
         }
@@ -126,22 +136,22 @@ impl Admin {
         &self,
         request: v1::TrimStreamRequest,
     ) -> Result<v1::TrimStreamResponse, ApiError> {
-        let row = self.gateway().stored_stream(request.stream.as_ref(), 0).await?;
+        let row = self.gateway().resolve_locally_stored_stream(request.stream.as_ref(), 0).await?;
         let drop_before = parse_cursor(&row, &request.before)?;
         self.check_cursor_in_range(&row, &drop_before).await?;
         self.gateway().raise_feature_level(FeatureLevel::Retention).await?;
-        Box::pin(record_uneven_trim(self.gateway(), &row, &drop_before)).await?;
+        Box::pin(record_newest_trimmed_hlcs(self.gateway(), &row, &drop_before)).await?;
         let trim_offsets: Vec<(Lane, Offset)> = drop_before.lanes().collect();
-        let mut chunks = trim_offsets.chunks(MAX_LANES_PER_COMMAND).peekable();
+        let mut chunks = trim_offsets.chunks(MAX_LANES_PER_TRIM_COMMAND).peekable();
         while let Some(lanes) = chunks.next() {
             let mut chunk_cursor = Cursor::start(row.id);
             lanes.iter().for_each(|(lane, next)| chunk_cursor.set(lane.origin, lane.partition, *next));
             // Wait for the other nodes to apply only the last chunk. Nodes apply chunks in order, so the earlier
             // chunks are then applied too.
             if chunks.peek().is_some() {
-                self.gateway().propose_change(Change::TrimStream(chunk_cursor)).await?;
+                self.gateway().propose_change(CatalogChange::TrimStream(chunk_cursor)).await?;
             } else {
-                self.gateway().commit_change(Change::TrimStream(chunk_cursor)).await?;
+                self.gateway().commit_change(CatalogChange::TrimStream(chunk_cursor)).await?;
             }
         }
         Ok(v1::TrimStreamResponse {})
@@ -175,23 +185,23 @@ impl Admin {
         &self,
         request: v1::GetRetentionRequest,
     ) -> Result<v1::GetRetentionResponse, ApiError> {
-        self.check_readable()?;
-        let row = self.gateway().stored_stream(request.stream.as_ref(), 0).await?;
+        self.check_serves_reads()?;
+        let row = self.gateway().resolve_locally_stored_stream(request.stream.as_ref(), 0).await?;
         let (state, now) = (self.catalog().state(), self.clock().now());
-        let policy = state.retention_policy(row.id, self.host().local_origin().region);
+        let policy = state.retention_policy(row.id, self.shard_host().local_origin().region);
         let (retention_ms, bytes) =
             (policy.max_age.and_then(|age| u64::try_from(age.as_millis()).ok()), policy.max_bytes_per_lane);
         let mut bounds = RetentionBounds::new(retention_ms, bytes, policy.trim_cursor, now);
         // Deletion by age or size limit waits until other regions have mirrored the events. An explicit trim does not
         // wait.
-        let waits_for_mirroring = self.host().reader().retention_holds().max_bytes() > 0
+        let waits_for_mirroring = self.shard_host().reader().retention_holds().max_held_bytes() > 0
             && matches!(request.what_if, None | Some(WhatIf::Settings(_)));
         let mut age_and_size_limits = Some((retention_ms, bytes));
         match request.what_if {
             None => {}
             Some(WhatIf::Settings(settings)) => {
-                let (retention_ms, bytes) =
-                    parse_settings(Some(settings), &state)?.retention_in(&self.local_node().region);
+                let (retention_ms, bytes) = parse_settings(Some(settings), &state)?
+                    .retention_ms_and_bytes_in(&self.local_node().region);
                 bounds = RetentionBounds::new(retention_ms, bytes, bounds.trim_before, now);
                 age_and_size_limits = Some((retention_ms, bytes));
             }
@@ -213,21 +223,20 @@ impl Admin {
                     RetentionBounds { expire_before: Some(Timestamp(time)), ..RetentionBounds::default() };
             }
         }
-        let extents = self.reads().extents(row.id, self.reads().shards_of_stream(&row), None).await?;
-        let lane_retention = stream::iter(extents).map(|extent| self.lane_retention(extent, &bounds, now));
-        let lane_retention: Vec<LaneRetention> =
-            lane_retention.buffered(MAX_CONCURRENT_LANES).try_collect().await?;
+        let extents = self.reads().lane_extents(row.id, self.reads().shards_of_stream(&row), None).await?;
+        let lane_retention =
+            stream::iter(extents).map(|extent| self.lane_retention_effect(extent, &bounds, now));
+        let lane_retention: Vec<LaneRetentionEffect> =
+            lane_retention.buffered(MAX_CONCURRENT_LANE_LOOKUPS).try_collect().await?;
         let lagging_regions_by_shard = self.lagging_regions(&lane_retention, now).await?;
         let disk_full_at_ms = match age_and_size_limits {
             Some((max_age_ms, max_lane_bytes)) => {
-                let oldest_received_at = lane_retention
-                    .iter()
-                    .filter_map(|lane_retention| lane_retention.oldest_received_at)
-                    .min();
-                let usage = disk_forecast::RetentionUsage {
+                let oldest_received_at =
+                    lane_retention.iter().filter_map(|lane_retention| lane_retention.oldest_event_time).min();
+                let usage = disk_forecast::StreamSizeAndRetention {
                     bytes_per_node: lane_retention
                         .iter()
-                        .map(|lane_retention| lane_retention.extent.retained_bytes)
+                        .map(|lane_retention| lane_retention.stored_range.retained_bytes)
                         .sum(),
                     oldest_event_age_ms: oldest_received_at
                         .map_or(0, |oldest_received_at| now.0.saturating_sub(oldest_received_at.0)),
@@ -241,12 +250,17 @@ impl Admin {
             None => None,
         };
         let lanes = lane_retention.into_iter().map(
-            |LaneRetention { extent, oldest_received_at, new_start, newest_dropped_at }| {
+            |LaneRetentionEffect {
+                 stored_range: extent,
+                 oldest_event_time: oldest_received_at,
+                 new_start_offset,
+                 newest_dropped_event_time,
+             }| {
                 let origin_region = state.region(extent.lane.origin.region);
                 let shard_lagging_regions =
                     self.reads().shard_of(extent.lane).and_then(|shard| lagging_regions_by_shard.get(&shard));
                 let will_drop = |first: Timestamp| {
-                    newest_dropped_at.is_some_and(|last| first.0 <= last.0 + CLOCK_SKEW_TOLERANCE_MS)
+                    newest_dropped_event_time.is_some_and(|last| first.0 <= last.0 + CLOCK_SKEW_TOLERANCE_MS)
                 };
                 let shard_lagging_regions =
                     shard_lagging_regions.into_iter().flatten().filter(|(_, first)| will_drop(*first));
@@ -259,7 +273,7 @@ impl Admin {
                     next: extent.end_offset.0,
                     bytes: extent.retained_bytes,
                     oldest_ms: oldest_received_at.map(|time| time.0),
-                    kept_from: new_start.0,
+                    kept_from: new_start_offset.0,
                     is_held: waits_for_mirroring && !lagging_regions.is_empty(),
                     unread_by: lagging_regions,
                 }
@@ -276,15 +290,15 @@ impl Admin {
         })
     }
 
-    async fn lane_retention(
+    async fn lane_retention_effect(
         &self,
-        extent: Extent,
+        stored_range: StoredLaneExtent,
         bounds: &RetentionBounds,
         now: Timestamp,
-    ) -> Result<LaneRetention, ApiError> {
-        let lane = extent.lane;
-        let first_batch = if extent.start_offset < extent.end_offset {
-            self.batch_at(lane, extent.start_offset).await?
+    ) -> Result<LaneRetentionEffect, ApiError> {
+        let lane = stored_range.lane;
+        let first_batch = if stored_range.start_offset < stored_range.end_offset {
+            self.batch_at(lane, stored_range.start_offset).await?
         } else {
             None
         };
@@ -293,25 +307,29 @@ impl Admin {
             .as_ref()
             .map_or(Offset::ZERO, |cursor| cursor.next(lane.origin, lane.partition));
         let mut new_start_offset = self
-            .start_after_drop(extent, trim_offset.max(start_for_size_limit(&extent, bounds.max_lane_bytes)))
+            .start_offset_after_drop(
+                stored_range,
+                trim_offset.max(start_offset_for_size_limit(&stored_range, bounds.max_lane_bytes)),
+            )
             .await?;
         if let (Some(expire_before), Some(first_batch)) = (bounds.expire_before, first_batch)
             && first_batch.received_at < expire_before
         {
-            new_start_offset = new_start_offset.max(self.first_offset_since(extent, expire_before).await?);
+            new_start_offset =
+                new_start_offset.max(self.first_offset_since(stored_range, expire_before).await?);
         }
-        let newest_dropped_at = match new_start_offset > extent.start_offset {
+        let newest_dropped_event_time = match new_start_offset > stored_range.start_offset {
             true => {
                 let last_dropped_batch = self.batch_at(lane, Offset(new_start_offset.0 - 1)).await?;
                 Some(last_dropped_batch.map_or(now, |last_dropped_batch| last_dropped_batch.received_at))
             }
             false => None,
         };
-        Ok(LaneRetention {
-            extent,
-            oldest_received_at: first_batch.map(|first_batch| first_batch.received_at),
-            new_start: new_start_offset,
-            newest_dropped_at,
+        Ok(LaneRetentionEffect {
+            stored_range,
+            oldest_event_time: first_batch.map(|first_batch| first_batch.received_at),
+            new_start_offset,
+            newest_dropped_event_time,
         })
     }
 
@@ -319,16 +337,16 @@ impl Admin {
     /// Each region is paired with the time of the oldest event that the region has not mirrored.
     async fn lagging_regions(
         &self,
-        lane_retention: &[LaneRetention],
+        lane_retention: &[LaneRetentionEffect],
         now: Timestamp,
     ) -> Result<BTreeMap<ShardId, Vec<(String, Timestamp)>>, ApiError> {
-        let local_origin = self.host().local_origin();
+        let local_origin = self.shard_host().local_origin();
         let lanes_dropping_events = lane_retention.iter().filter(|lane_retention| {
-            lane_retention.new_start > lane_retention.extent.start_offset
-                && lane_retention.extent.lane.origin == local_origin
+            lane_retention.new_start_offset > lane_retention.stored_range.start_offset
+                && lane_retention.stored_range.lane.origin == local_origin
         });
         let shards: BTreeSet<ShardId> = lanes_dropping_events
-            .filter_map(|lane_retention| self.reads().shard_of(lane_retention.extent.lane))
+            .filter_map(|lane_retention| self.reads().shard_of(lane_retention.stored_range.lane))
             .collect();
         let mut lagging_regions_by_shard = BTreeMap::new();
         for shard in shards {
@@ -384,14 +402,14 @@ fn parse_cursor(row: &StreamRow, bytes: &[u8]) -> Result<Cursor, ApiError> {
 }
 
 /// The effect of retention on one lane.
-struct LaneRetention {
-    extent: Extent,
+struct LaneRetentionEffect {
+    stored_range: StoredLaneExtent,
     /// Receive time of the oldest stored event.
-    oldest_received_at: Option<Timestamp>,
+    oldest_event_time: Option<Timestamp>,
     /// Events before this offset are about to be dropped.
-    new_start: Offset,
+    new_start_offset: Offset,
     /// Receive time of the newest event that is about to be dropped.
-    newest_dropped_at: Option<Timestamp>,
+    newest_dropped_event_time: Option<Timestamp>,
 }
 
 #[cfg(test)]
@@ -400,9 +418,9 @@ mod tests {
 
     use super::*;
 
-    fn extent(start: u64, end: u64, retained_bytes: u64) -> Extent {
+    fn extent(start: u64, end: u64, retained_bytes: u64) -> StoredLaneExtent {
         let lane = Lane { stream: StreamId(1), partition: Partition(0), origin: Origin::first(RegionId(1)) };
-        Extent {
+        StoredLaneExtent {
             lane,
             start_offset: Offset(start),
             end_offset: Offset(end),
@@ -413,12 +431,12 @@ mod tests {
     }
 
     /// Builds consecutive batches, starting at offset 10, from `(event count, receive time)` pairs.
-    fn batches(sizes: &[(u64, u64)]) -> Vec<BatchPosition> {
+    fn batches(sizes: &[(u64, u64)]) -> Vec<BatchOffsetsAndTime> {
         let mut next_batch_offset = 10;
         let batches = sizes.iter().map(|(events, received)| {
             let batch_base_offset = next_batch_offset;
             next_batch_offset += events;
-            BatchPosition {
+            BatchOffsetsAndTime {
                 base_offset: Offset(batch_base_offset),
                 next_offset: Offset(next_batch_offset),
                 received_at: Timestamp(*received),
@@ -437,7 +455,7 @@ mod tests {
                 let expected = remaining_batches()
                     .find(|batch| batch.received_at.0 >= time)
                     .map_or(end, |batch| batch.base_offset);
-                let mut search = TimeSearch { low: Offset(start), upper_bound: end };
+                let mut search = OffsetByTimeSearch { lower_bound: Offset(start), upper_bound: end };
                 let mut probe_count = 0;
                 while let Some(offset) = search.next_offset_to_probe() {
                     search.narrow_range(
@@ -447,7 +465,7 @@ mod tests {
                     );
                     probe_count += 1;
                 }
-                assert_eq!(search.low, expected.max(Offset(start)), "{time} from {start}");
+                assert_eq!(search.lower_bound, expected.max(Offset(start)), "{time} from {start}");
                 assert!(probe_count <= 8, "{probe_count} looks among 140 offsets");
             }
         }
@@ -455,7 +473,8 @@ mod tests {
 
     #[test]
     fn oversized_lane_drops_proportional_share() {
-        let compute_new_start = |extent: Extent, max_bytes| start_for_size_limit(&extent, max_bytes).0;
+        let compute_new_start =
+            |extent: StoredLaneExtent, max_bytes| start_offset_for_size_limit(&extent, max_bytes).0;
         assert_eq!(compute_new_start(extent(100, 200, 1000), None), 100);
         assert_eq!(compute_new_start(extent(100, 200, 1000), Some(1000)), 100);
         assert_eq!(compute_new_start(extent(100, 200, 1000), Some(750)), 125);

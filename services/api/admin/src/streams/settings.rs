@@ -45,7 +45,7 @@ fn validate_settings(
         )
         .with("limit", PARTITIONS));
     }
-    check_retention(settings.retention_ms, settings.retention_bytes)?;
+    check_retention_limits(settings.retention_ms, settings.retention_bytes)?;
     for (region, retention) in &settings.region_retention {
         if !regions.iter().any(|name| name.as_str() == region) {
             let message = format!(
@@ -61,7 +61,7 @@ fn validate_settings(
             );
             return Err(invalid_argument(message));
         }
-        check_retention(retention.retention_ms, retention.retention_bytes)?;
+        check_retention_limits(retention.retention_ms, retention.retention_bytes)?;
     }
     if settings.min_regions as usize > regions.len() {
         let message = format!(
@@ -106,7 +106,7 @@ fn store_settings_as_labels(settings: &mut v1::StreamSettings) -> Result<(), Api
     Ok(())
 }
 
-fn check_retention(retention_ms: Option<u64>, bytes: Option<u64>) -> Result<(), ApiError> {
+fn check_retention_limits(retention_ms: Option<u64>, bytes: Option<u64>) -> Result<(), ApiError> {
     if let Some(retention_ms) = retention_ms.filter(|retention_ms| *retention_ms < MIN_RETENTION_MS) {
         return Err(invalid_argument(format!(
             "retention_ms {retention_ms} is less than a minute: use at least {MIN_RETENTION_MS}, such as 604800000 for 7 \

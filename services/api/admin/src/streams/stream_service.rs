@@ -6,8 +6,8 @@ use std::time::Duration;
 use meridian_access::Resource;
 use meridian_metadata::catalog::FeatureLevel;
 use meridian_metadata::catalog::{
-    Change, CreateStream, HomeChange, NodeRow, Outcome, ShardSetChange, StreamRow, StreamSettings,
-    UpdateStream,
+    CatalogChange, CommandOutcome, CreateStream, HomeChange, NodeRow, ShardSetChange, StreamRow,
+    StreamSettings, UpdateStream,
 };
 use meridian_types::limits::{EVENT_BYTES, event_bytes};
 use meridian_types::{NodeId, StreamName};
@@ -18,28 +18,32 @@ use tonic::{Request, Response, Status};
 use crate::admin::Admin;
 use crate::stream_message::{home_settings, stream_to_wire};
 use crate::streams::settings::parse_settings;
-use meridian_gateway::catalog_changes::{CATALOG_PROPOSE_TIMEOUT, DEFAULT_PROPAGATION_TIMEOUT};
+use meridian_gateway::catalog_changes::{CATALOG_PROPOSE_TIMEOUT, DEFAULT_NODE_CONFIRMATION_TIMEOUT};
 use meridian_groups::protection::check_no_protected_groups;
-use meridian_transport::pages::PageBudget;
+use meridian_transport::pages::PageCapacity;
 
 /// Maximum time that a call waits for other nodes to confirm a change.
-const MAX_PROPAGATION_WAIT: Duration = Duration::from_secs(5);
+const MAX_NODE_CONFIRMATION_WAIT: Duration = Duration::from_secs(5);
 const MAX_PAGE_SIZE: u32 = 1000;
 /// How often an unconditional update is attempted if other updates come between its read and its write.
 const MAX_UPDATE_ATTEMPTS: u32 = 10;
 
 /// Returns the deadline for other nodes' confirmations, given the call's timeout.
-fn propagation_deadline(timeout_ms: u64) -> Instant {
+fn node_confirmation_deadline(timeout_ms: u64) -> Instant {
     let wait_time = Duration::from_millis(timeout_ms) * 4 / 5;
     Instant::now()
-        + if timeout_ms == 0 { DEFAULT_PROPAGATION_TIMEOUT } else { wait_time.min(MAX_PROPAGATION_WAIT) }
+        + if timeout_ms == 0 {
+            DEFAULT_NODE_CONFIRMATION_TIMEOUT
+        } else {
+            wait_time.min(MAX_NODE_CONFIRMATION_WAIT)
+        }
 }
 
 /// Implements StreamService.
 pub struct StreamApi(pub Admin);
 
 impl StreamApi {
-    fn nodes_to_wire(&self, unconfirmed_node_ids: &BTreeSet<NodeId>) -> Vec<v1::UnheardNode> {
+    fn unconfirmed_nodes_to_wire(&self, unconfirmed_node_ids: &BTreeSet<NodeId>) -> Vec<v1::UnheardNode> {
         let state = self.0.catalog().state();
         let region = |node: &NodeRow| state.region(node.region).map(|row| row.name.to_string());
         let nodes = unconfirmed_node_ids.iter().filter_map(|node| state.node(*node));
@@ -54,8 +58,8 @@ impl StreamApi {
         requested_settings: Option<v1::StreamSettings>,
     ) -> Result<StreamSettings, ApiError> {
         let settings = parse_settings(requested_settings, &self.0.catalog().state())?;
-        if settings.required_level() > FeatureLevel::Initial {
-            self.0.gateway().raise_feature_level(settings.required_level()).await?;
+        if settings.required_feature_level() > FeatureLevel::Initial {
+            self.0.gateway().raise_feature_level(settings.required_feature_level()).await?;
         }
         if event_bytes(&settings.labels) > EVENT_BYTES {
             self.0.gateway().raise_feature_level(FeatureLevel::LargeEvents).await?;
@@ -64,7 +68,7 @@ impl StreamApi {
     }
 
     /// Checks that a new stream with these settings can be stored in the regions of `source`.
-    fn check_can_follow(
+    fn check_can_share_regions(
         &self,
         name: &StreamName,
         settings: &StreamSettings,
@@ -83,12 +87,12 @@ impl StreamApi {
 
     async fn create(&self, request: v1::CreateStreamRequest) -> Result<v1::CreateStreamResponse, ApiError> {
         let (principal, name) = self.0.gateway().authorize_stream(request.stream.as_ref())?;
-        let deadline = propagation_deadline(request.timeout_ms);
+        let deadline = node_confirmation_deadline(request.timeout_ms);
         let source_name = request.settings.as_ref().map(|settings| settings.dead_letters_of.clone());
         let mut source = None;
         if let Some(stream) = source_name.filter(|name| !name.is_empty()) {
             let reference = v1::StreamRef { stream, ..request.stream.unwrap_or_default() };
-            source = Some(self.0.gateway().stream(Some(&reference)).await?.1);
+            source = Some(self.0.gateway().resolve_stream(Some(&reference)).await?.1);
         }
         let home = request.settings.as_ref().and_then(|settings| settings.home.clone());
         if home.is_some() && source.is_some() {
@@ -99,44 +103,49 @@ impl StreamApi {
         }
         let settings = self.prepare_settings(request.settings).await?;
         if let Some(source) = &source {
-            self.check_can_follow(&name, &settings, source)?;
+            self.check_can_share_regions(&name, &settings, source)?;
         }
-        let change = match (source.filter(|source| source.shards.is_some()), home) {
+        let change = match (source.filter(|source| source.shard_set_shards.is_some()), home) {
             (_, Some(mut home)) => {
                 self.0.gateway().raise_feature_level(FeatureLevel::V0_3).await?;
                 if home.region.is_empty() {
                     home.region = self.0.local_node().region.to_string();
                 }
-                Change::home(HomeChange::CreateStream(v1::CatalogCreateHomeStream {
+                CatalogChange::from_home_change(HomeChange::CreateStream(v1::CatalogCreateHomeStream {
                     tenant_id: principal.tenant.0,
                     name: name.to_string(),
                     settings: Some(v1::StreamSettings { home: Some(home), ..(&settings).into() }),
                 }))
             }
-            (Some(source), None) => Change::ShardSets(ShardSetChange::CreateDeadLetterStream {
+            (Some(source), None) => CatalogChange::ShardSets(ShardSetChange::CreateDeadLetterStream {
                 source: source.id,
                 name,
                 settings,
             }),
-            (None, None) => Change::CreateStream(CreateStream { tenant: principal.tenant, name, settings }),
+            (None, None) => {
+                CatalogChange::CreateStream(CreateStream { tenant: principal.tenant, name, settings })
+            }
         };
         let (outcome, unconfirmed_node_ids) =
-            self.0.gateway().commit_change_with_limits(change, CATALOG_PROPOSE_TIMEOUT, deadline).await?;
+            self.0.gateway().commit_change_with_deadlines(change, CATALOG_PROPOSE_TIMEOUT, deadline).await?;
         match outcome {
-            Outcome::StreamCreated { stream, created } => {
+            CommandOutcome::StreamCreated { stream, is_new: created } => {
                 let stream =
                     Some(stream_to_wire(&self.0.catalog().state(), principal.tenant_name.as_str(), &stream));
                 Ok(v1::CreateStreamResponse {
                     stream,
                     created,
-                    unheard: self.nodes_to_wire(&unconfirmed_node_ids),
+                    unheard: self.unconfirmed_nodes_to_wire(&unconfirmed_node_ids),
                 })
             }
             other => Err(unexpected_outcome(&other)),
         }
     }
 
-    async fn update(&self, request: v1::UpdateStreamRequest) -> Result<v1::UpdateStreamResponse, ApiError> {
+    async fn update_with_retries(
+        &self,
+        request: v1::UpdateStreamRequest,
+    ) -> Result<v1::UpdateStreamResponse, ApiError> {
         for _ in 1..MAX_UPDATE_ATTEMPTS {
             match self.try_update(request.clone()).await {
                 Err(error) if error.reason == Reason::VersionConflict && request.expected_version == 0 => {}
@@ -150,7 +159,7 @@ impl StreamApi {
         &self,
         request: v1::UpdateStreamRequest,
     ) -> Result<v1::UpdateStreamResponse, ApiError> {
-        let (principal, row) = self.0.gateway().stream(request.stream.as_ref()).await?;
+        let (principal, row) = self.0.gateway().resolve_stream(request.stream.as_ref()).await?;
         let current_home = home_settings(&self.0.catalog().state(), &row);
         let requested_home = request.settings.as_ref().and_then(|settings| settings.home.clone());
         let requested_home = requested_home.map(|home| v1::HomeSettings {
@@ -169,7 +178,7 @@ impl StreamApi {
         }
         // If the request leaves the regions as they are, it must not undo a concurrent change of them.
         let keeps_regions = request.settings.as_ref().is_some_and(|settings| settings.regions.is_none());
-        let read_version = (keeps_regions && row.shards.is_some()).then_some(row.version);
+        let read_version = (keeps_regions && row.shard_set_shards.is_some()).then_some(row.version);
         let mut requested_settings = request.settings;
         if let Some(requested_settings) =
             requested_settings.as_mut().filter(|_| !request.has_region_retention)
@@ -191,9 +200,9 @@ impl StreamApi {
         let settings = self.prepare_settings(requested_settings).await?;
         let expected_version =
             (request.expected_version > 0).then_some(request.expected_version).or(read_version);
-        let change = Change::UpdateStream(UpdateStream { id: row.id, settings, expected_version });
+        let change = CatalogChange::UpdateStream(UpdateStream { id: row.id, settings, expected_version });
         match self.0.gateway().commit_change(change).await? {
-            Outcome::StreamUpdated(stream) => Ok(v1::UpdateStreamResponse {
+            CommandOutcome::StreamUpdated(stream) => Ok(v1::UpdateStreamResponse {
                 stream: Some(stream_to_wire(
                     &self.0.catalog().state(),
                     principal.tenant_name.as_str(),
@@ -205,19 +214,24 @@ impl StreamApi {
     }
 
     async fn delete(&self, request: &v1::DeleteStreamRequest) -> Result<v1::DeleteStreamResponse, ApiError> {
-        let deadline = propagation_deadline(request.timeout_ms);
-        let (_, row) = self.0.gateway().stream_with_id(request.stream.as_ref(), request.stream_id).await?;
+        let deadline = node_confirmation_deadline(request.timeout_ms);
+        let (_, row) =
+            self.0.gateway().resolve_stream_with_id(request.stream.as_ref(), request.stream_id).await?;
         Box::pin(check_no_protected_groups(self.0.groups(), &row)).await?;
         self.0.enable_deletion_tracking().await;
-        let end_offsets = self.0.ends_before_deletion(&row).await;
+        let end_offsets = self.0.end_offsets_before_deletion(&row).await;
         let (outcome, unconfirmed_node_ids) = self
             .0
             .gateway()
-            .commit_change_with_limits(Change::DeleteStream(row.id), CATALOG_PROPOSE_TIMEOUT, deadline)
+            .commit_change_with_deadlines(
+                CatalogChange::DeleteStream(row.id),
+                CATALOG_PROPOSE_TIMEOUT,
+                deadline,
+            )
             .await?;
         match outcome {
-            Outcome::StreamDeleted(stream) => {
-                let unconfirmed_nodes = self.nodes_to_wire(&unconfirmed_node_ids);
+            CommandOutcome::StreamDeleted(stream) => {
+                let unconfirmed_nodes = self.unconfirmed_nodes_to_wire(&unconfirmed_node_ids);
                 self.0.record_deletion_acks(stream.id, unconfirmed_node_ids, end_offsets).await;
                 Ok(v1::DeleteStreamResponse { unheard: unconfirmed_nodes })
             }
@@ -226,7 +240,7 @@ impl StreamApi {
     }
 
     fn list(&self, request: &v1::ListStreamsRequest) -> Result<v1::ListStreamsResponse, ApiError> {
-        let principal = self.0.gateway().admit_tenant(&request.tenant)?;
+        let principal = self.0.gateway().authorize_tenant(&request.tenant)?;
         let previous_page_end = match request.page_token.as_str() {
             "" => None,
             token => Some(StreamName::new(token).map_err(|_| {
@@ -251,7 +265,8 @@ impl StreamApi {
             names.filter(|(name, _)| should_list(name))
         };
         let rows = visible_streams(previous_page_end.as_ref()).filter_map(|(_, id)| state.stream(id));
-        let page = first_page(rows.map(|row| stream_to_wire(&state, tenant.as_str(), row)), page_size);
+        let page =
+            first_page_of_streams(rows.map(|row| stream_to_wire(&state, tenant.as_str(), row)), page_size);
         let total_streams = match can_see_all_streams && request.name_contains.is_empty() {
             true => state.stream_count(principal.tenant),
             false => visible_streams(None).count(),
@@ -266,8 +281,11 @@ pub fn contains_ignore_case(name: &str, substring: &str) -> bool {
     substring.is_empty() || name.as_bytes().windows(substring.len()).any(is_match)
 }
 
-fn first_page(streams: impl Iterator<Item = v1::Stream>, page_size: usize) -> v1::ListStreamsResponse {
-    let (mut page, mut budget) = (v1::ListStreamsResponse::default(), PageBudget::new(page_size));
+fn first_page_of_streams(
+    streams: impl Iterator<Item = v1::Stream>,
+    page_size: usize,
+) -> v1::ListStreamsResponse {
+    let (mut page, mut budget) = (v1::ListStreamsResponse::default(), PageCapacity::new(page_size));
     for stream in streams {
         if !budget.try_reserve(&stream) {
             let last_stream_name =
@@ -280,7 +298,7 @@ fn first_page(streams: impl Iterator<Item = v1::Stream>, page_size: usize) -> v1
     page
 }
 
-fn unexpected_outcome(outcome: &Outcome) -> ApiError {
+fn unexpected_outcome(outcome: &CommandOutcome) -> ApiError {
     ApiError::new(Reason::Internal, format!("unexpected response from the catalog: {outcome:?}"))
 }
 
@@ -297,7 +315,7 @@ impl v1::stream_service_server::StreamService for StreamApi {
         &self,
         request: Request<v1::GetStreamRequest>,
     ) -> Result<Response<v1::GetStreamResponse>, Status> {
-        let result = self.0.gateway().stream(request.get_ref().stream.as_ref()).await;
+        let result = self.0.gateway().resolve_stream(request.get_ref().stream.as_ref()).await;
         self.0.gateway().to_grpc_response(result.map(|(principal, row)| {
             let stream =
                 Some(stream_to_wire(&self.0.catalog().state(), principal.tenant_name.as_str(), &row));
@@ -316,7 +334,7 @@ impl v1::stream_service_server::StreamService for StreamApi {
         &self,
         request: Request<v1::UpdateStreamRequest>,
     ) -> Result<Response<v1::UpdateStreamResponse>, Status> {
-        self.0.gateway().to_grpc_response(self.update(request.into_inner()).await)
+        self.0.gateway().to_grpc_response(self.update_with_retries(request.into_inner()).await)
     }
 
     async fn delete_stream(
@@ -368,7 +386,7 @@ mod tests {
         loop {
             let remaining_streams =
                 all_streams.iter().filter(|stream| stream.name.as_ref().unwrap().stream > token);
-            let page = first_page(remaining_streams.cloned(), page_size);
+            let page = first_page_of_streams(remaining_streams.cloned(), page_size);
             assert!(page.encoded_len() < 4 << 20);
             pages.push(page.streams.len());
             token = page.next_page_token;
@@ -397,7 +415,7 @@ mod tests {
         assert_eq!(page_sizes(&[], 4), [0]);
         let large_streams: Vec<_> = (0..400).map(|number| stream(number, 20_000)).collect();
         assert_eq!(page_sizes(&large_streams, 1000), [156, 156, 88]);
-        let mut budget = PageBudget::new(5);
+        let mut budget = PageCapacity::new(5);
         assert!(budget.try_reserve(&stream(1, 2 * MAX_PAGE_BYTES)) && !budget.try_reserve(&stream(2, 1)));
     }
 }

@@ -18,7 +18,7 @@ pub struct TopicPartition {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Subscriber<'a> {
     /// The subscribed topics and their partition counts.
-    pub partition_counts: &'a BTreeMap<Uuid, i32>,
+    pub partition_count_by_topic: &'a BTreeMap<Uuid, i32>,
     /// The member's previous target assignment.
     pub previous_assignment: &'a BTreeSet<TopicPartition>,
 }
@@ -51,9 +51,9 @@ impl Assignor {
     pub(super) fn assign(self, members: &[Subscriber<'_>]) -> Vec<BTreeSet<TopicPartition>> {
         let mut topics: BTreeMap<Uuid, SubscribedTopic> = BTreeMap::new();
         for (index, member) in members.iter().enumerate() {
-            for (id, partitions) in member.partition_counts {
+            for (id, partitions) in member.partition_count_by_topic {
                 let topic = topics.entry(*id).or_default();
-                topic.partitions = topic.partitions.max(*partitions);
+                topic.partition_count = topic.partition_count.max(*partitions);
                 topic.subscriber_indices.push(index);
             }
         }
@@ -67,7 +67,7 @@ impl Assignor {
 /// A topic's partition count and the indices of its subscribers.
 #[derive(Debug, Default)]
 struct SubscribedTopic {
-    partitions: i32,
+    partition_count: i32,
     subscriber_indices: Vec<usize>,
 }
 
@@ -89,10 +89,12 @@ fn assign_by_range(
     let mut assignments = vec![BTreeSet::new(); member_count];
     for (&id, topic) in topics {
         let subscriber_count = topic.subscriber_indices.len();
-        for partition in 0..topic.partitions {
+        for partition in 0..topic.partition_count {
             // The first members get one extra partition if the count does not divide evenly.
-            let (per_member, extra_partitions) =
-                (topic.partitions as usize / subscriber_count, topic.partitions as usize % subscriber_count);
+            let (per_member, extra_partitions) = (
+                topic.partition_count as usize / subscriber_count,
+                topic.partition_count as usize % subscriber_count,
+            );
             let partition_index = partition as usize;
             let subscriber_position = if partition_index < extra_partitions * (per_member + 1) {
                 partition_index / (per_member + 1)
@@ -111,12 +113,12 @@ fn assign_uniformly(
     topics: &BTreeMap<Uuid, SubscribedTopic>,
 ) -> Vec<BTreeSet<TopicPartition>> {
     let all_partitions = topics.iter().flat_map(|(&topic, info)| {
-        (0..info.partitions).map(move |partition| TopicPartition { topic, partition })
+        (0..info.partition_count).map(move |partition| TopicPartition { topic, partition })
     });
     let mut unassigned: BTreeSet<TopicPartition> = all_partitions.collect();
     let retain_previous_partitions = |member: &Subscriber<'_>| {
         let is_subscribed =
-            |previous: &&TopicPartition| member.partition_counts.contains_key(&previous.topic);
+            |previous: &&TopicPartition| member.partition_count_by_topic.contains_key(&previous.topic);
         member
             .previous_assignment
             .iter()
@@ -131,7 +133,7 @@ fn assign_uniformly(
         let target_member = topics[&partition.topic].least_loaded_subscriber(&assignments);
         assignments[target_member].insert(partition);
     }
-    while let Some((from_member, target_member, partition)) = next_move(topics, &assignments) {
+    while let Some((from_member, target_member, partition)) = next_balancing_move(topics, &assignments) {
         assignments[from_member].remove(&partition);
         assignments[target_member].insert(partition);
     }
@@ -140,7 +142,7 @@ fn assign_uniformly(
 
 /// Returns the next `(from, to, partition)` move needed for balance. Each move goes from the most loaded to the least
 /// loaded member, to avoid unnecessary moves.
-fn next_move(
+fn next_balancing_move(
     topics: &BTreeMap<Uuid, SubscribedTopic>,
     assignments: &[BTreeSet<TopicPartition>],
 ) -> Option<(usize, usize, TopicPartition)> {
@@ -184,8 +186,8 @@ mod tests {
         let members: Vec<Subscriber<'_>> = members
             .iter()
             .zip(previous_assignment)
-            .map(|(partition_counts, previous_assignment)| Subscriber {
-                partition_counts,
+            .map(|(partition_count_by_topic, previous_assignment)| Subscriber {
+                partition_count_by_topic,
                 previous_assignment,
             })
             .collect();

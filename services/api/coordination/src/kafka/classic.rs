@@ -13,7 +13,7 @@ use kafka_protocol::ResponseError;
 use meridian_wire::v1;
 use v1::stored_classic_group::Phase as StoredPhase;
 
-use super::{MAX_MEMBERS, MEMBER_OVERHEAD_BYTES};
+use super::{MAX_MEMBERS_PER_GROUP, MEMBER_OVERHEAD_BYTES};
 use crate::queue_settings::saturating_millis;
 
 /// How long a new group waits for further members, so that instances of a service that start together join one
@@ -22,13 +22,13 @@ const INITIAL_REBALANCE_DELAY: Duration = Duration::from_millis(100);
 /// Maximum delay of a group's first rebalance, however long new members keep arriving.
 const MAX_INITIAL_REBALANCE_DELAY: Duration = Duration::from_secs(1);
 /// How long a rebalance waits for a client that was given a member ID but has not joined with it yet.
-const PENDING_MEMBER_WAIT: Duration = Duration::from_secs(1);
+const PENDING_MEMBER_JOIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The member ID and instance ID in a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberIds {
     /// The member ID assigned by the coordinator. Empty if there is none yet.
-    pub member: Arc<str>,
+    pub member_id: Arc<str>,
     /// The `group.instance.id` of a static member, which survives restarts.
     pub instance_id: Option<Arc<str>>,
 }
@@ -42,7 +42,7 @@ pub struct Protocol {
 
 /// The settings that a member reports when it joins.
 #[derive(Clone, Debug)]
-pub struct MemberProfile {
+pub struct MemberJoinSettings {
     /// The client ID.
     pub client_id: Arc<str>,
     pub client_host: Arc<str>,
@@ -67,7 +67,7 @@ pub struct JoinRequest {
     pub can_skip_assignment: bool,
     /// The group's Kafka protocol type: `consumer` for consumers, or another value for clients such as Kafka Connect.
     pub protocol_type: Arc<str>,
-    pub profile: MemberProfile,
+    pub join_settings: MemberJoinSettings,
 }
 
 /// A request from a group member.
@@ -79,7 +79,7 @@ pub enum GroupRequest {
         identity: MemberIds,
         generation: i32,
         /// The protocol type and protocol name that the member expects, if it sends them.
-        protocols: [Option<Arc<str>>; 2],
+        protocol_type_and_name: [Option<Arc<str>>; 2],
         assignments: Vec<(Arc<str>, Bytes)>,
     },
     /// Keeps the session alive and checks for a rebalance.
@@ -98,7 +98,7 @@ pub struct JoinResult {
     pub protocol: Arc<str>,
     pub leader: Arc<str>,
     /// The ID of the member that receives this result.
-    pub member: Arc<str>,
+    pub member_id: Arc<str>,
     /// Whether the leader must keep the existing assignments.
     pub skip_assignment: bool,
     /// All members with their protocol metadata. Empty unless this result is for the group's leader.
@@ -116,32 +116,32 @@ pub enum GroupResponse {
         protocol: Arc<str>,
         assignment: Bytes,
     },
-    Done,
+    Succeeded,
     Rejected(ResponseError),
 }
 
 impl From<Result<(), ResponseError>> for GroupResponse {
     fn from(result: Result<(), ResponseError>) -> Self {
-        result.map_or_else(Self::Rejected, |()| Self::Done)
+        result.map_or_else(Self::Rejected, |()| Self::Succeeded)
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Phase {
+enum ClassicGroupPhase {
     /// There are no members.
     Empty,
-    /// Waiting for all members to join. The phase does not end before `not_before`.
-    Joining { since: Instant, not_before: Instant },
+    /// Waiting for all members to join. The phase does not end before `earliest_end_at`.
+    Joining { started_at: Instant, earliest_end_at: Instant },
     /// Waiting for the leader's assignment.
-    Syncing { since: Instant },
+    Syncing { started_at: Instant },
     /// The assignment is final and members can fetch it.
-    Stable { since: Instant },
+    Stable { started_at: Instant },
 }
 
 #[derive(Clone, Debug)]
 pub struct Member<W> {
     pub instance_id: Option<Arc<str>>,
-    pub profile: MemberProfile,
+    pub join_settings: MemberJoinSettings,
     pub assignment: Bytes,
     last_seen: Instant,
     /// The member's pending join request.
@@ -154,19 +154,22 @@ pub struct Member<W> {
 
 impl<W> Member<W> {
     fn supports_protocol(&self, protocol: &str) -> bool {
-        self.profile.protocols.iter().any(|supported| *supported.name == *protocol)
+        self.join_settings.protocols.iter().any(|supported| *supported.name == *protocol)
     }
 
     /// Returns when the member's session expires, or `None` while it has a pending request.
     fn session_deadline(&self) -> Option<Instant> {
         let is_waiting = self.join_waiter.is_some() || self.sync_waiter.is_some();
-        (!is_waiting).then(|| self.last_seen + self.profile.session_timeout)
+        (!is_waiting).then(|| self.last_seen + self.join_settings.session_timeout)
     }
 
     /// Returns the member's metadata for `protocol`.
-    pub fn metadata(&self, protocol: &str) -> Bytes {
-        let supported_protocol =
-            self.profile.protocols.iter().find(|supported_protocol| *supported_protocol.name == *protocol);
+    pub fn protocol_metadata(&self, protocol: &str) -> Bytes {
+        let supported_protocol = self
+            .join_settings
+            .protocols
+            .iter()
+            .find(|supported_protocol| *supported_protocol.name == *protocol);
         supported_protocol.map(|supported_protocol| supported_protocol.metadata.clone()).unwrap_or_default()
     }
 }
@@ -181,7 +184,7 @@ struct PendingMember {
 /// A group that uses the classic protocol. `W` identifies a request that awaits its response.
 #[derive(Clone, Debug)]
 pub struct ClassicGroup<W> {
-    phase: Phase,
+    phase: ClassicGroupPhase,
     generation: i32,
     protocol_type: Arc<str>,
     protocol: Arc<str>,
@@ -189,23 +192,23 @@ pub struct ClassicGroup<W> {
     members: BTreeMap<Arc<str>, Member<W>>,
     pending_members: BTreeMap<Arc<str>, PendingMember>,
     /// Responses not yet returned to the caller.
-    responses: Vec<(W, GroupResponse)>,
+    pending_responses: Vec<(W, GroupResponse)>,
 }
 
 impl<W> ClassicGroup<W> {
     /// Creates an empty group whose first generation follows `generation`.
     pub fn new(generation: i32) -> Self {
         let (protocol_type, protocol, leader) = Default::default();
-        let (members, pending_members, responses) = Default::default();
+        let (members, pending_members, pending_responses) = Default::default();
         Self {
-            phase: Phase::Empty,
+            phase: ClassicGroupPhase::Empty,
             generation,
             protocol_type,
             protocol,
             leader,
             members,
             pending_members,
-            responses,
+            pending_responses,
         }
     }
 
@@ -213,31 +216,33 @@ impl<W> ClassicGroup<W> {
     pub fn step(&mut self, request: GroupRequest, waiter: W, now: Instant) -> Vec<(W, GroupResponse)> {
         match request {
             GroupRequest::JoinRequest(join) => self.join(join, waiter, now),
-            GroupRequest::Sync { identity, generation, protocols, assignments } => {
-                match self.check_sync_request(&identity, generation, &protocols) {
-                    Ok(()) => self.handle_sync_group(&identity.member, assignments, waiter, now),
-                    Err(error) => self.responses.push((waiter, GroupResponse::Rejected(error))),
+            GroupRequest::Sync { identity, generation, protocol_type_and_name, assignments } => {
+                match self.check_sync_request(&identity, generation, &protocol_type_and_name) {
+                    Ok(()) => self.handle_sync_group(&identity.member_id, assignments, waiter, now),
+                    Err(error) => self.pending_responses.push((waiter, GroupResponse::Rejected(error))),
                 }
             }
             GroupRequest::Heartbeat { identity, generation } => {
                 let result = self.heartbeat(&identity, generation, now);
-                self.responses.push((waiter, result.into()));
+                self.pending_responses.push((waiter, result.into()));
             }
             GroupRequest::Leave(identity) => {
                 let result = self.leave(&identity, now);
-                self.responses.push((waiter, result.into()));
+                self.pending_responses.push((waiter, result.into()));
             }
         }
         self.try_complete_join(now);
-        std::mem::take(&mut self.responses)
+        std::mem::take(&mut self.pending_responses)
     }
 
     /// Removes members whose session or sync has timed out, and returns the responses that are now ready.
     pub fn tick(&mut self, now: Instant) -> Vec<(W, GroupResponse)> {
         self.pending_members.retain(|_, pending| now < pending.expires_at);
         let is_rebalance_overdue = match self.phase {
-            Phase::Syncing { since } | Phase::Stable { since } => now >= since + self.rebalance_timeout(),
-            Phase::Empty | Phase::Joining { .. } => false,
+            ClassicGroupPhase::Syncing { started_at } | ClassicGroupPhase::Stable { started_at } => {
+                now >= started_at + self.max_rebalance_timeout()
+            }
+            ClassicGroupPhase::Empty | ClassicGroupPhase::Joining { .. } => false,
         };
         let is_expired = |member: &Member<W>| {
             member.session_deadline().is_some_and(|end| now >= end)
@@ -249,7 +254,7 @@ impl<W> ClassicGroup<W> {
             self.remove_member(&id, now);
         }
         self.try_complete_join(now);
-        std::mem::take(&mut self.responses)
+        std::mem::take(&mut self.pending_responses)
     }
 
     /// Returns when [`ClassicGroup::tick`] must next be called.
@@ -258,11 +263,15 @@ impl<W> ClassicGroup<W> {
         let pending_member_deadlines = self
             .pending_members
             .values()
-            .flat_map(|pending| [pending.pending_since + PENDING_MEMBER_WAIT, pending.expires_at]);
+            .flat_map(|pending| [pending.pending_since + PENDING_MEMBER_JOIN_TIMEOUT, pending.expires_at]);
         let phase = match self.phase {
-            Phase::Empty => None,
-            Phase::Joining { since, not_before } => Some([not_before, since + self.rebalance_timeout()]),
-            Phase::Syncing { since } | Phase::Stable { since } => Some([since + self.rebalance_timeout(); 2]),
+            ClassicGroupPhase::Empty => None,
+            ClassicGroupPhase::Joining { started_at, earliest_end_at } => {
+                Some([earliest_end_at, started_at + self.max_rebalance_timeout()])
+            }
+            ClassicGroupPhase::Syncing { started_at } | ClassicGroupPhase::Stable { started_at } => {
+                Some([started_at + self.max_rebalance_timeout(); 2])
+            }
         };
         let deadlines = session_deadlines.chain(pending_member_deadlines).chain(phase.into_iter().flatten());
         deadlines.filter(|at| *at > now).min()
@@ -287,7 +296,7 @@ impl<W> ClassicGroup<W> {
         if generation != current_generation {
             return Err(ResponseError::IllegalGeneration);
         }
-        if matches!(phase, Phase::Syncing { .. }) {
+        if matches!(phase, ClassicGroupPhase::Syncing { .. }) {
             // Reject commits until the new assignment is known, because the member may be about to lose its
             // partitions.
             return Err(ResponseError::RebalanceInProgress);
@@ -302,12 +311,12 @@ impl<W> ClassicGroup<W> {
         let members = std::mem::take(&mut self.members).into_values();
         let waiters = members.flat_map(|member| member.join_waiter.into_iter().chain(member.sync_waiter));
         let responses = waiters.map(|waiter| (waiter, GroupResponse::Rejected(error))).collect();
-        self.phase = Phase::Empty;
+        self.phase = ClassicGroupPhase::Empty;
         responses
     }
 
     /// Returns whether the group has no current or pending members.
-    pub fn is_unused(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.members.is_empty() && self.pending_members.is_empty()
     }
 
@@ -323,17 +332,17 @@ impl<W> ClassicGroup<W> {
     /// Returns Kafka's name for the group's state.
     pub fn state(&self) -> &'static str {
         match self.phase {
-            Phase::Empty => "Empty",
-            Phase::Joining { .. } => "PreparingRebalance",
-            Phase::Syncing { .. } => "CompletingRebalance",
-            Phase::Stable { .. } => "Stable",
+            ClassicGroupPhase::Empty => "Empty",
+            ClassicGroupPhase::Joining { .. } => "PreparingRebalance",
+            ClassicGroupPhase::Syncing { .. } => "CompletingRebalance",
+            ClassicGroupPhase::Stable { .. } => "Stable",
         }
     }
 
     /// Estimates the group's memory usage.
     pub fn memory_bytes(&self) -> usize {
         let member_memory_bytes = |member: &Member<W>| {
-            let protocols = member.profile.protocols.iter();
+            let protocols = member.join_settings.protocols.iter();
             MEMBER_OVERHEAD_BYTES
                 + member.assignment.len()
                 + protocols.map(|supported| supported.metadata.len()).sum::<usize>()
@@ -351,21 +360,21 @@ impl<W> ClassicGroup<W> {
     fn member(&mut self, identity: &MemberIds) -> Result<&mut Member<W>, ResponseError> {
         if let Some(instance) = &identity.instance_id {
             match self.static_member_id(instance) {
-                Some(static_id) if *static_id != identity.member => {
+                Some(static_id) if *static_id != identity.member_id => {
                     return Err(ResponseError::FencedInstanceId);
                 }
                 Some(_) => {}
                 None => return Err(ResponseError::UnknownMemberId),
             }
         }
-        self.members.get_mut(&identity.member).ok_or(ResponseError::UnknownMemberId)
+        self.members.get_mut(&identity.member_id).ok_or(ResponseError::UnknownMemberId)
     }
 
     /// Returns whether the joining member shares a protocol type and a protocol with all other members.
-    fn is_compatible(&self, join: &JoinRequest, member_id: Option<&Arc<str>>) -> bool {
+    fn has_compatible_protocols(&self, join: &JoinRequest, member_id: Option<&Arc<str>>) -> bool {
         let other_members: Vec<_> =
             self.members.iter().filter(|(id, _)| Some(*id) != member_id).map(|(_, member)| member).collect();
-        let protocols = &join.profile.protocols;
+        let protocols = &join.join_settings.protocols;
         !join.protocol_type.is_empty()
             && (other_members.is_empty() || join.protocol_type == self.protocol_type)
             && protocols
@@ -380,23 +389,25 @@ impl<W> ClassicGroup<W> {
             .as_deref()
             .and_then(|instance| self.static_member_id(instance))
             .cloned();
-        let id = join.identity.member.clone();
+        let id = join.identity.member_id.clone();
         let member_id = if id.is_empty() { static_member_id.clone() } else { Some(id.clone()) };
-        if !self.is_compatible(&join, member_id.as_ref()) {
-            self.responses.push((waiter, GroupResponse::Rejected(ResponseError::InconsistentGroupProtocol)));
+        if !self.has_compatible_protocols(&join, member_id.as_ref()) {
+            self.pending_responses
+                .push((waiter, GroupResponse::Rejected(ResponseError::InconsistentGroupProtocol)));
         } else if static_member_id.is_none() && self.pending_members.remove(&id).is_some() {
             self.add_member(id, join, waiter, now);
         } else if !id.is_empty() {
             self.rejoin(join, waiter, now);
         } else if let Some(old_id) = static_member_id {
             self.replace_static_member(&old_id, join, waiter, now);
-        } else if self.members.len() + self.pending_members.len() >= MAX_MEMBERS {
-            self.responses.push((waiter, GroupResponse::Rejected(ResponseError::GroupMaxSizeReached)));
+        } else if self.members.len() + self.pending_members.len() >= MAX_MEMBERS_PER_GROUP {
+            self.pending_responses
+                .push((waiter, GroupResponse::Rejected(ResponseError::GroupMaxSizeReached)));
         } else if join.requires_member_id && join.identity.instance_id.is_none() {
             let pending =
-                PendingMember { pending_since: now, expires_at: now + join.profile.session_timeout };
+                PendingMember { pending_since: now, expires_at: now + join.join_settings.session_timeout };
             self.pending_members.insert(join.new_member_id.clone(), pending);
-            self.responses.push((waiter, GroupResponse::MemberIdRequired(join.new_member_id)));
+            self.pending_responses.push((waiter, GroupResponse::MemberIdRequired(join.new_member_id)));
         } else {
             self.add_member(join.new_member_id.clone(), join, waiter, now);
         }
@@ -408,7 +419,7 @@ impl<W> ClassicGroup<W> {
         }
         let member = Member {
             instance_id: join.identity.instance_id,
-            profile: join.profile,
+            join_settings: join.join_settings,
             assignment: Bytes::new(),
             last_seen: now,
             join_waiter: Some(waiter),
@@ -417,58 +428,61 @@ impl<W> ClassicGroup<W> {
         };
         self.members.insert(id, member);
         self.rebalance(now);
-        if let Phase::Joining { since, not_before } = &mut self.phase
-            && now < *not_before
+        if let ClassicGroupPhase::Joining { started_at, earliest_end_at } = &mut self.phase
+            && now < *earliest_end_at
         {
-            *not_before = (now + INITIAL_REBALANCE_DELAY).min(*since + MAX_INITIAL_REBALANCE_DELAY);
+            *earliest_end_at = (now + INITIAL_REBALANCE_DELAY).min(*started_at + MAX_INITIAL_REBALANCE_DELAY);
         }
     }
 
     /// Handles a join from an existing member. The join causes a rebalance only if something has changed, such as the
     /// member's protocols.
     fn rejoin(&mut self, join: JoinRequest, waiter: W, now: Instant) {
-        let (phase, is_leader) = (self.phase, self.leader == join.identity.member);
+        let (phase, is_leader) = (self.phase, self.leader == join.identity.member_id);
         let member = match self.member(&join.identity) {
             Ok(member) => member,
-            Err(error) => return self.responses.push((waiter, GroupResponse::Rejected(error))),
+            Err(error) => return self.pending_responses.push((waiter, GroupResponse::Rejected(error))),
         };
-        let has_same_protocols = member.profile.protocols == join.profile.protocols;
-        (member.profile, member.last_seen) = (join.profile, now);
+        let has_same_protocols = member.join_settings.protocols == join.join_settings.protocols;
+        (member.join_settings, member.last_seen) = (join.join_settings, now);
         let keeps_generation = match phase {
-            Phase::Syncing { .. } => has_same_protocols,
+            ClassicGroupPhase::Syncing { .. } => has_same_protocols,
             // A rejoin by the group's leader always causes a rebalance, because the leader rejoins when the partitions
             // to assign have changed.
-            Phase::Stable { .. } => has_same_protocols && !is_leader,
-            Phase::Empty | Phase::Joining { .. } => false,
+            ClassicGroupPhase::Stable { .. } => has_same_protocols && !is_leader,
+            ClassicGroupPhase::Empty | ClassicGroupPhase::Joining { .. } => false,
         };
         if keeps_generation {
-            let join_result = self.join_result(&join.identity.member);
-            return self.responses.push((waiter, GroupResponse::JoinResult(join_result)));
+            let join_result = self.join_result(&join.identity.member_id);
+            return self.pending_responses.push((waiter, GroupResponse::JoinResult(join_result)));
         }
         if let Some(old_waiter) = member.join_waiter.replace(waiter) {
-            self.responses.push((old_waiter, GroupResponse::Rejected(ResponseError::RebalanceInProgress)));
+            self.pending_responses
+                .push((old_waiter, GroupResponse::Rejected(ResponseError::RebalanceInProgress)));
         }
         self.rebalance(now);
     }
 
     /// Replaces the member that has the same instance ID. In a stable group this needs no rebalance.
     fn replace_static_member(&mut self, old_id: &str, join: JoinRequest, waiter: W, now: Instant) {
-        let JoinRequest { new_member_id: id, can_skip_assignment, profile, .. } = join;
+        let JoinRequest { new_member_id: id, can_skip_assignment, join_settings, .. } = join;
         let leader = self.leader.clone();
         let Some(old_member) = self.members.remove(old_id) else {
-            return self.responses.push((waiter, GroupResponse::Rejected(ResponseError::UnknownMemberId)));
+            return self
+                .pending_responses
+                .push((waiter, GroupResponse::Rejected(ResponseError::UnknownMemberId)));
         };
         let waiters = old_member.join_waiter.into_iter().chain(old_member.sync_waiter);
-        self.responses
+        self.pending_responses
             .extend(waiters.map(|waiter| (waiter, GroupResponse::Rejected(ResponseError::FencedInstanceId))));
         self.members.insert(
             id.clone(),
-            Member { profile, last_seen: now, join_waiter: None, sync_waiter: None, ..old_member },
+            Member { join_settings, last_seen: now, join_waiter: None, sync_waiter: None, ..old_member },
         );
         if *leader == *old_id {
             self.leader = id.clone();
         }
-        if matches!(self.phase, Phase::Stable { .. }) && self.select_protocol() == self.protocol {
+        if matches!(self.phase, ClassicGroupPhase::Stable { .. }) && self.select_protocol() == self.protocol {
             let mut join_result = self.join_result(&id);
             if can_skip_assignment {
                 join_result.skip_assignment = self.leader == id;
@@ -477,7 +491,7 @@ impl<W> ClassicGroup<W> {
                 // leader, it would compute an assignment that no other member receives.
                 (join_result.leader, join_result.members) = (leader, Vec::new());
             }
-            return self.responses.push((waiter, GroupResponse::JoinResult(join_result)));
+            return self.pending_responses.push((waiter, GroupResponse::JoinResult(join_result)));
         }
         if let Some(member) = self.members.get_mut(&id) {
             member.join_waiter = Some(waiter);
@@ -501,7 +515,7 @@ impl<W> ClassicGroup<W> {
         if is_mismatch(protocol_type, &self.protocol_type) || is_mismatch(protocol, &self.protocol) {
             return Err(ResponseError::InconsistentGroupProtocol);
         }
-        if matches!(self.phase, Phase::Joining { .. }) {
+        if matches!(self.phase, ClassicGroupPhase::Joining { .. }) {
             return Err(ResponseError::RebalanceInProgress);
         }
         Ok(())
@@ -519,11 +533,11 @@ impl<W> ClassicGroup<W> {
         if let Some(member) = self.members.get_mut(id) {
             (member.last_seen, member.has_synced) = (now, true);
             if let Some(old_waiter) = member.sync_waiter.replace(waiter) {
-                self.responses
+                self.pending_responses
                     .push((old_waiter, GroupResponse::Rejected(ResponseError::RebalanceInProgress)));
             }
         }
-        if let Phase::Syncing { since } = self.phase
+        if let ClassicGroupPhase::Syncing { started_at } = self.phase
             && self.leader == *id
         {
             for (id, assignment) in assignments {
@@ -531,16 +545,16 @@ impl<W> ClassicGroup<W> {
                     member.assignment = assignment;
                 }
             }
-            self.phase = Phase::Stable { since };
+            self.phase = ClassicGroupPhase::Stable { started_at };
         }
-        if !matches!(self.phase, Phase::Stable { .. }) {
+        if !matches!(self.phase, ClassicGroupPhase::Stable { .. }) {
             return;
         }
         for member in self.members.values_mut() {
             let Some(waiter) = member.sync_waiter.take() else { continue };
             member.last_seen = now;
             let (protocol_type, protocol) = (self.protocol_type.clone(), self.protocol.clone());
-            self.responses.push((
+            self.pending_responses.push((
                 waiter,
                 GroupResponse::Synced { protocol_type, protocol, assignment: member.assignment.clone() },
             ));
@@ -559,18 +573,22 @@ impl<W> ClassicGroup<W> {
             return Err(ResponseError::IllegalGeneration);
         }
         member.last_seen = now;
-        if matches!(phase, Phase::Joining { .. }) { Err(ResponseError::RebalanceInProgress) } else { Ok(()) }
+        if matches!(phase, ClassicGroupPhase::Joining { .. }) {
+            Err(ResponseError::RebalanceInProgress)
+        } else {
+            Ok(())
+        }
     }
 
     /// Removes a member. An empty member ID is accepted if an instance ID is given, because admin tools send only the
     /// instance ID.
     fn leave(&mut self, identity: &MemberIds, now: Instant) -> Result<(), ResponseError> {
-        if self.pending_members.remove(&identity.member).is_some() {
+        if self.pending_members.remove(&identity.member_id).is_some() {
             return Ok(());
         }
         let id = match &identity.instance_id {
-            Some(instance) if identity.member.is_empty() => self.static_member_id(instance).cloned(),
-            _ => self.member(identity).map(|_| Some(identity.member.clone()))?,
+            Some(instance) if identity.member_id.is_empty() => self.static_member_id(instance).cloned(),
+            _ => self.member(identity).map(|_| Some(identity.member_id.clone()))?,
         };
         let id = id.ok_or(ResponseError::UnknownMemberId)?;
         self.remove_member(&id, now);
@@ -580,47 +598,50 @@ impl<W> ClassicGroup<W> {
     fn remove_member(&mut self, id: &str, now: Instant) {
         let Some(member) = self.members.remove(id) else { return };
         let waiters = member.join_waiter.into_iter().chain(member.sync_waiter);
-        self.responses
+        self.pending_responses
             .extend(waiters.map(|waiter| (waiter, GroupResponse::Rejected(ResponseError::UnknownMemberId))));
         self.rebalance(now);
     }
 
     /// Starts a rebalance, in which all members must rejoin.
     fn rebalance(&mut self, now: Instant) {
-        let not_before = match self.phase {
-            Phase::Joining { .. } => return,
-            Phase::Empty => now + INITIAL_REBALANCE_DELAY,
-            Phase::Syncing { .. } | Phase::Stable { .. } => now,
+        let earliest_end_at = match self.phase {
+            ClassicGroupPhase::Joining { .. } => return,
+            ClassicGroupPhase::Empty => now + INITIAL_REBALANCE_DELAY,
+            ClassicGroupPhase::Syncing { .. } | ClassicGroupPhase::Stable { .. } => now,
         };
-        self.phase = Phase::Joining { since: now, not_before };
+        self.phase = ClassicGroupPhase::Joining { started_at: now, earliest_end_at };
         for member in self.members.values_mut() {
             let Some(waiter) = member.sync_waiter.take() else { continue };
             member.last_seen = now;
-            self.responses.push((waiter, GroupResponse::Rejected(ResponseError::RebalanceInProgress)));
+            self.pending_responses
+                .push((waiter, GroupResponse::Rejected(ResponseError::RebalanceInProgress)));
         }
     }
 
     /// Starts the next generation once all members have joined or the rebalance has timed out.
     fn try_complete_join(&mut self, now: Instant) {
-        let Phase::Joining { since, not_before } = self.phase else { return };
-        let is_still_awaited = |pending: &PendingMember| now < pending.pending_since + PENDING_MEMBER_WAIT;
+        let ClassicGroupPhase::Joining { started_at, earliest_end_at } = self.phase else { return };
+        let is_still_awaited =
+            |pending: &PendingMember| now < pending.pending_since + PENDING_MEMBER_JOIN_TIMEOUT;
         let all_joined = self.members.values().all(|member| member.join_waiter.is_some())
             && !self.pending_members.values().any(is_still_awaited);
-        let is_rebalance_overdue = now >= since + self.rebalance_timeout();
-        if !self.members.is_empty() && (now < not_before || !all_joined && !is_rebalance_overdue) {
+        let is_rebalance_overdue = now >= started_at + self.max_rebalance_timeout();
+        if !self.members.is_empty() && (now < earliest_end_at || !all_joined && !is_rebalance_overdue) {
             return;
         }
         // Drop members that did not rejoin, except static members, which remain until their sessions expire.
         self.members.retain(|_, member| member.join_waiter.is_some() || member.instance_id.is_some());
         if self.members.is_empty() {
-            (self.phase, self.leader, self.protocol) = (Phase::Empty, Arc::default(), Arc::default());
+            (self.phase, self.leader, self.protocol) =
+                (ClassicGroupPhase::Empty, Arc::default(), Arc::default());
             return;
         }
         let has_joined = |member: &Member<W>| member.join_waiter.is_some();
         let Some(first_joined_member) =
             self.members.iter().find(|(_, member)| has_joined(member)).map(|(id, _)| id.clone())
         else {
-            self.phase = Phase::Joining { since: now, not_before: now };
+            self.phase = ClassicGroupPhase::Joining { started_at: now, earliest_end_at: now };
             return;
         };
         if !self.members.get(&self.leader).is_some_and(has_joined) {
@@ -628,16 +649,16 @@ impl<W> ClassicGroup<W> {
         }
         self.generation = self.generation.wrapping_add(1).max(1);
         self.protocol = self.select_protocol();
-        self.phase = Phase::Syncing { since: now };
+        self.phase = ClassicGroupPhase::Syncing { started_at: now };
         let joined_members = self.members.iter().filter(|(_, member)| has_joined(member));
         let results: Vec<JoinResult> = joined_members.map(|(id, _)| self.join_result(id)).collect();
         for member in self.members.values_mut() {
             (member.assignment, member.has_synced) = (Bytes::new(), false);
         }
         for join_result in results {
-            let Some(member) = self.members.get_mut(&join_result.member) else { continue };
+            let Some(member) = self.members.get_mut(&join_result.member_id) else { continue };
             member.last_seen = now;
-            self.responses.extend(
+            self.pending_responses.extend(
                 member.join_waiter.take().map(|waiter| (waiter, GroupResponse::JoinResult(join_result))),
             );
         }
@@ -646,8 +667,8 @@ impl<W> ClassicGroup<W> {
     /// Builds the join result for member `id`.
     fn join_result(&self, id: &Arc<str>) -> JoinResult {
         let to_ids_and_metadata = |(id, member): (&Arc<str>, &Member<W>)| {
-            let identity = MemberIds { member: id.clone(), instance_id: member.instance_id.clone() };
-            (identity, member.metadata(&self.protocol))
+            let identity = MemberIds { member_id: id.clone(), instance_id: member.instance_id.clone() };
+            (identity, member.protocol_metadata(&self.protocol))
         };
         let is_leader = self.leader == *id;
         JoinResult {
@@ -655,7 +676,7 @@ impl<W> ClassicGroup<W> {
             protocol_type: self.protocol_type.clone(),
             protocol: self.protocol.clone(),
             leader: self.leader.clone(),
-            member: id.clone(),
+            member_id: id.clone(),
             skip_assignment: false,
             members: if is_leader {
                 self.members.iter().map(to_ids_and_metadata).collect()
@@ -668,14 +689,14 @@ impl<W> ClassicGroup<W> {
     /// Selects the protocol that most members prefer among those that all support.
     fn select_protocol(&self) -> Arc<str> {
         let first_member_protocols =
-            self.members.values().next().into_iter().flat_map(|member| &member.profile.protocols);
+            self.members.values().next().into_iter().flat_map(|member| &member.join_settings.protocols);
         let common_protocols: BTreeSet<&Arc<str>> = first_member_protocols
             .map(|protocol| &protocol.name)
             .filter(|name| self.members.values().all(|member| member.supports_protocol(name)))
             .collect();
         let mut votes: BTreeMap<&Arc<str>, usize> = BTreeMap::new();
         for member in self.members.values() {
-            let mut protocol_names = member.profile.protocols.iter().map(|protocol| &protocol.name);
+            let mut protocol_names = member.join_settings.protocols.iter().map(|protocol| &protocol.name);
             if let Some(preferred_protocol) = protocol_names.find(|name| common_protocols.contains(name)) {
                 *votes.entry(preferred_protocol).or_default() += 1;
             }
@@ -685,8 +706,8 @@ impl<W> ClassicGroup<W> {
     }
 
     /// Returns the longest rebalance timeout of any member.
-    fn rebalance_timeout(&self) -> Duration {
-        self.members.values().map(|member| member.profile.rebalance_timeout).max().unwrap_or_default()
+    fn max_rebalance_timeout(&self) -> Duration {
+        self.members.values().map(|member| member.join_settings.rebalance_timeout).max().unwrap_or_default()
     }
 }
 
@@ -699,17 +720,17 @@ impl<W> ClassicGroup<W> {
         };
         let encode_member = |member: &Member<W>| v1::StoredClassicMember {
             instance: member.instance_id.as_deref().map(str::to_owned),
-            client_id: member.profile.client_id.to_string(),
-            host: member.profile.client_host.to_string(),
-            session_timeout_ms: saturating_millis(member.profile.session_timeout),
-            rebalance_timeout_ms: saturating_millis(member.profile.rebalance_timeout),
-            protocols: member.profile.protocols.iter().map(encode_protocol).collect(),
+            client_id: member.join_settings.client_id.to_string(),
+            host: member.join_settings.client_host.to_string(),
+            session_timeout_ms: saturating_millis(member.join_settings.session_timeout),
+            rebalance_timeout_ms: saturating_millis(member.join_settings.rebalance_timeout),
+            protocols: member.join_settings.protocols.iter().map(encode_protocol).collect(),
             assignment: member.assignment.clone(),
         };
         let phase = match self.phase {
-            Phase::Empty | Phase::Joining { .. } => StoredPhase::Joining,
-            Phase::Syncing { .. } => StoredPhase::Syncing,
-            Phase::Stable { .. } => StoredPhase::Stable,
+            ClassicGroupPhase::Empty | ClassicGroupPhase::Joining { .. } => StoredPhase::Joining,
+            ClassicGroupPhase::Syncing { .. } => StoredPhase::Syncing,
+            ClassicGroupPhase::Stable { .. } => StoredPhase::Stable,
         };
         v1::StoredClassicGroup {
             phase: phase.into(),
@@ -724,9 +745,11 @@ impl<W> ClassicGroup<W> {
     /// Restores a group. All timeouts start again at `now`.
     pub fn from_stored(stored: v1::StoredClassicGroup, now: Instant) -> Self {
         let phase = match stored.phase() {
-            StoredPhase::Unspecified | StoredPhase::Joining => Phase::Joining { since: now, not_before: now },
-            StoredPhase::Syncing => Phase::Syncing { since: now },
-            StoredPhase::Stable => Phase::Stable { since: now },
+            StoredPhase::Unspecified | StoredPhase::Joining => {
+                ClassicGroupPhase::Joining { started_at: now, earliest_end_at: now }
+            }
+            StoredPhase::Syncing => ClassicGroupPhase::Syncing { started_at: now },
+            StoredPhase::Stable => ClassicGroupPhase::Stable { started_at: now },
         };
         // Copy the metadata, so that a member does not keep the group's whole stored record in memory.
         let decode_protocol = |protocol: v1::StoredClassicProtocol| Protocol {
@@ -735,7 +758,7 @@ impl<W> ClassicGroup<W> {
         };
         let decode_member = |member: v1::StoredClassicMember| Member {
             instance_id: member.instance.map(Arc::from),
-            profile: MemberProfile {
+            join_settings: MemberJoinSettings {
                 client_id: member.client_id.into(),
                 client_host: member.host.into(),
                 session_timeout: Duration::from_millis(member.session_timeout_ms),
@@ -747,7 +770,7 @@ impl<W> ClassicGroup<W> {
             join_waiter: None,
             sync_waiter: None,
             // The members of a stable group do not send SyncGroup again.
-            has_synced: matches!(phase, Phase::Stable { .. }),
+            has_synced: matches!(phase, ClassicGroupPhase::Stable { .. }),
         };
         Self {
             phase,

@@ -8,14 +8,14 @@ const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
 const REBALANCE_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn identity(member: &str, instance: Option<&str>) -> MemberIds {
-    MemberIds { member: member.into(), instance_id: instance.map(Into::into) }
+    MemberIds { member_id: member.into(), instance_id: instance.map(Into::into) }
 }
 
 /// Builds a join request in which each protocol's metadata is its name.
 fn join_request(member_identity: MemberIds, new_id: &str, protocols: &[&str]) -> JoinRequest {
     let build_protocol =
         |name: &&str| Protocol { name: (*name).into(), metadata: Bytes::copy_from_slice(name.as_bytes()) };
-    let member_profile = MemberProfile {
+    let member_profile = MemberJoinSettings {
         client_id: "test".into(),
         client_host: "here".into(),
         session_timeout: SESSION_TIMEOUT,
@@ -28,7 +28,7 @@ fn join_request(member_identity: MemberIds, new_id: &str, protocols: &[&str]) ->
         requires_member_id: false,
         can_skip_assignment: true,
         protocol_type: "consumer".into(),
-        profile: member_profile,
+        join_settings: member_profile,
     }
 }
 
@@ -64,7 +64,7 @@ impl Fixture {
             GroupRequest::Sync {
                 identity: identity(member, None),
                 generation,
-                protocols: [None, None],
+                protocol_type_and_name: [None, None],
                 assignments,
             },
         )
@@ -136,7 +136,7 @@ fn stable_group_survives_failover_until_a_session_expires() {
         fixture.advance(SESSION_TIMEOUT / 2);
         assert_eq!(
             [fixture.heartbeat("a", 1), fixture.heartbeat("b", 1)],
-            [Some(GroupResponse::Done), Some(GroupResponse::Done)]
+            [Some(GroupResponse::Succeeded), Some(GroupResponse::Succeeded)]
         );
     }
     assert_eq!(fixture.check_commit("b", 1), Ok(()));
@@ -210,7 +210,7 @@ fn concurrent_joins_share_generation_and_get_leader_assignment() {
     assert_eq!(fixture.responses.remove("b"), Some(sync_response("b")));
     assert_eq!(
         (fixture.heartbeat("b", 1), fixture.check_commit("b", 1)),
-        (Some(GroupResponse::Done), Ok(()))
+        (Some(GroupResponse::Succeeded), Ok(()))
     );
     assert_eq!(fixture.sync("b", 1, &[]), Some(sync_response("b")), "the first answer may have been lost");
 }
@@ -229,7 +229,7 @@ fn returns_member_id_before_first_join() {
         None
     );
     fixture.advance(INITIAL_REBALANCE_DELAY);
-    assert_eq!(&*fixture.take_join_response("a").member, "a");
+    assert_eq!(&*fixture.take_join_response("a").member_id, "a");
     let unknown_member_response =
         fixture.send("b", GroupRequest::JoinRequest(join_request(identity("b", None), "x", &["range"])));
     assert_eq!(
@@ -284,7 +284,7 @@ fn removes_member_after_session_timeout() {
     );
     assert_eq!(fixture.send_join("a", &["range"]).map(|_| fixture.group.members().len()), Some(1));
     fixture.advance(SESSION_TIMEOUT + REBALANCE_TIMEOUT);
-    assert!(fixture.group.is_unused());
+    assert!(fixture.group.is_empty());
     assert_eq!(
         (fixture.group.state(), fixture.check_commit("", -1)),
         ("Empty", Ok(())),
@@ -322,7 +322,12 @@ fn static_member_restarts_without_rebalance() {
     }
     let assignments_for = |id: &str| {
         let (member_identity, assignments) = (identity(id, Some("pod-0")), Vec::new());
-        GroupRequest::Sync { identity: member_identity, generation: 2, protocols: [None, None], assignments }
+        GroupRequest::Sync {
+            identity: member_identity,
+            generation: 2,
+            protocol_type_and_name: [None, None],
+            assignments,
+        }
     };
     assert!(matches!(fixture.responses.remove("c"), Some(GroupResponse::JoinResult(_))));
     assert_eq!(fixture.send("c", assignments_for("c")), None);
@@ -333,7 +338,7 @@ fn static_member_restarts_without_rebalance() {
     else {
         panic!("it waits")
     };
-    assert_eq!((rejoined.generation, &*rejoined.member, rejoined.skip_assignment), (2, "d", false));
+    assert_eq!((rejoined.generation, &*rejoined.member_id, rejoined.skip_assignment), (2, "d", false));
     assert_eq!(
         fixture.send("d", assignments_for("d")),
         Some(sync_response("c")),
@@ -341,7 +346,7 @@ fn static_member_restarts_without_rebalance() {
     );
     assert_eq!(
         (fixture.heartbeat("a", 2), fixture.heartbeat("b", 2)),
-        (Some(GroupResponse::Done), Some(GroupResponse::Done))
+        (Some(GroupResponse::Succeeded), Some(GroupResponse::Succeeded))
     );
     let stale_heartbeat = GroupRequest::Heartbeat { identity: identity("c", Some("pod-0")), generation: 2 };
     assert_eq!(fixture.send("c", stale_heartbeat), rejection_response(ResponseError::FencedInstanceId));
@@ -360,7 +365,7 @@ fn restarted_static_leader_skips_assignment() {
     let request = GroupRequest::Sync {
         identity: identity("a", Some("pod-0")),
         generation: 1,
-        protocols: [None, None],
+        protocol_type_and_name: [None, None],
         assignments,
     };
     assert_eq!(fixture.send("a", request), Some(sync_response("all")));
@@ -458,7 +463,7 @@ impl GroupSimulation {
     /// Returns a client's identity. Client 0 is a static member.
     fn identity(&self, index: usize) -> MemberIds {
         MemberIds {
-            member: self.clients[index].id.clone(),
+            member_id: self.clients[index].id.clone(),
             instance_id: (index == 0).then(|| "pod-0".into()),
         }
     }
@@ -489,7 +494,7 @@ impl GroupSimulation {
                         GroupRequest::Sync {
                             identity: member_identity,
                             generation,
-                            protocols: [None, None],
+                            protocol_type_and_name: [None, None],
                             assignments: member_assignments.collect(),
                         }
                     }
@@ -543,12 +548,12 @@ impl GroupSimulation {
             client.is_awaiting_response = false;
             match response {
                 GroupResponse::JoinResult(joined) => {
-                    let is_leader = joined.leader == joined.member && !joined.skip_assignment;
+                    let is_leader = joined.leader == joined.member_id && !joined.skip_assignment;
                     let members =
-                        joined.members.into_iter().map(|(member_identity, _)| member_identity.member);
+                        joined.members.into_iter().map(|(member_identity, _)| member_identity.member_id);
                     client.members = if is_leader { members.collect() } else { Vec::new() };
-                    (client.id, client.generation) = (joined.member.clone(), Some(joined.generation));
-                    self.memberships.insert((joined.member, joined.generation));
+                    (client.id, client.generation) = (joined.member_id.clone(), Some(joined.generation));
+                    self.memberships.insert((joined.member_id, joined.generation));
                 }
                 GroupResponse::MemberIdRequired(id) => client.id = id,
                 GroupResponse::Synced { assignment, .. } => {
@@ -572,7 +577,7 @@ impl GroupSimulation {
                         );
                     }
                 }
-                GroupResponse::Done => {}
+                GroupResponse::Succeeded => {}
                 GroupResponse::Rejected(ResponseError::RebalanceInProgress) => {
                     (client.generation, client.assignment) = (None, None);
                 }

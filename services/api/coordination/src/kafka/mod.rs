@@ -7,6 +7,6 @@ pub mod modern;
 pub mod stored;
 
 /// Maximum number of members in a group.
-pub const MAX_MEMBERS: usize = 1000;
+pub const MAX_MEMBERS_PER_GROUP: usize = 1000;
 /// Estimated memory of a member, without its metadata and assignment.
 pub const MEMBER_OVERHEAD_BYTES: usize = 1 << 10;

@@ -17,7 +17,7 @@ use meridian_wire::v1;
 use uuid::Uuid;
 
 use super::assignors::{Assignor, Subscriber, TopicPartition};
-use super::{MAX_MEMBERS, MEMBER_OVERHEAD_BYTES};
+use super::{MAX_MEMBERS_PER_GROUP, MEMBER_OVERHEAD_BYTES};
 use crate::queue_settings::saturating_millis;
 
 /// A member is removed after this long without a heartbeat.
@@ -28,7 +28,7 @@ const SESSION_TIMEOUT: Duration = Duration::from_secs(45);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// Short heartbeat interval for a member that is waiting for its first partition. Such a member has no other request in
 /// flight.
-const FAST_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+const HEARTBEAT_INTERVAL_WHILE_UNASSIGNED: Duration = Duration::from_secs(1);
 /// The epoch that a static member sends to leave temporarily.
 pub const STATIC_LEAVE_EPOCH: i32 = -2;
 /// Highest epoch, after which the epoch wraps to 1. The epoch's first byte on the wire must be zero, because librdkafka
@@ -37,14 +37,14 @@ const MAX_EPOCH: i32 = 0xff_ffff;
 
 /// A member's subscription pattern and the topics that it matched.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PatternMatch {
+pub struct TopicPatternMatch {
     pub pattern: Arc<str>,
     /// The catalog revision at which `topic_names` was looked up.
-    pub revision: u64,
+    pub catalog_revision: u64,
     pub topic_names: Arc<[Arc<str>]>,
 }
 
-impl PatternMatch {
+impl TopicPatternMatch {
     /// Returns the approximate memory usage.
     pub fn memory_bytes(&self) -> usize {
         const NAME_OVERHEAD_BYTES: usize = 32;
@@ -56,7 +56,7 @@ impl PatternMatch {
 /// A member's heartbeat. Fields that are `None` are unchanged.
 #[derive(Clone, Debug)]
 pub struct Heartbeat {
-    pub member: Arc<str>,
+    pub member_id: Arc<str>,
     /// Epoch from the last response, or 0 if the member is joining and owns nothing.
     pub epoch: i32,
     pub instance_id: Option<Arc<str>>,
@@ -69,9 +69,9 @@ pub struct Heartbeat {
     /// Topics subscribed to by name.
     pub topic_names: Option<Vec<Arc<str>>>,
     /// Topics subscribed to by pattern. `None` if the member has no pattern.
-    pub pattern_match: Option<PatternMatch>,
+    pub pattern_match: Option<TopicPatternMatch>,
     /// Partition count of each subscribed topic that exists.
-    pub partition_counts: BTreeMap<Uuid, i32>,
+    pub partition_count_by_topic: BTreeMap<Uuid, i32>,
     pub assignor: Option<Assignor>,
     /// Partitions that the member reports as owned.
     pub owned_partitions: Option<BTreeSet<TopicPartition>>,
@@ -93,7 +93,7 @@ pub struct Member {
     pub client_id: Arc<str>,
     pub client_host: Arc<str>,
     pub topic_names: Vec<Arc<str>>,
-    pub pattern_match: Option<PatternMatch>,
+    pub pattern_match: Option<TopicPatternMatch>,
     pub epoch: i32,
     /// The partitions that the member should own once the rebalance completes.
     pub target_assignment: BTreeSet<TopicPartition>,
@@ -104,8 +104,8 @@ pub struct Member {
     /// Start of the pending revocation.
     revoking_since: Option<Instant>,
     /// Partitions that the member last reported as owned.
-    reported_partitions: BTreeSet<TopicPartition>,
-    partition_counts: BTreeMap<Uuid, i32>,
+    reported_owned_partitions: BTreeSet<TopicPartition>,
+    partition_count_by_topic: BTreeMap<Uuid, i32>,
     assignor: Option<Assignor>,
     rebalance_timeout: Duration,
     last_heartbeat: Instant,
@@ -126,7 +126,7 @@ impl Member {
     /// Whether the member has reported owning exactly its assigned partitions. Its epoch does not show this, because an
     /// assignment can change within an epoch.
     fn has_acknowledged_assignment(&self) -> bool {
-        self.reported_partitions.iter().eq(self.assigned_partitions.keys())
+        self.reported_owned_partitions.iter().eq(self.assigned_partitions.keys())
     }
 
     /// Whether the member owned the partition in `epoch` and still does.
@@ -165,14 +165,16 @@ impl Member {
                 .map(|matched| to_strings(&matched.topic_names))
                 .unwrap_or_default(),
             partition_counts: self
-                .partition_counts
+                .partition_count_by_topic
                 .iter()
                 .map(|(topic, count)| (topic.to_string(), *count))
                 .collect(),
             target: encode_partitions(self.target_assignment.iter().map(|partition| (partition, &0))),
             assigned: encode_partitions(self.assigned_partitions.iter()),
             revoking: encode_partitions(self.revoking_partitions.iter()),
-            reported: encode_partitions(self.reported_partitions.iter().map(|partition| (partition, &0))),
+            reported: encode_partitions(
+                self.reported_owned_partitions.iter().map(|partition| (partition, &0)),
+            ),
         }
     }
 
@@ -186,9 +188,9 @@ impl Member {
             client_host: stored.host.into(),
             topic_names: stored.topic_names.into_iter().map(Arc::from).collect(),
             // Set the revision to 0, so that the next heartbeat re-evaluates which topics match the pattern.
-            pattern_match: stored.pattern.map(|pattern| PatternMatch {
+            pattern_match: stored.pattern.map(|pattern| TopicPatternMatch {
                 pattern: pattern.into(),
-                revision: 0,
+                catalog_revision: 0,
                 topic_names,
             }),
             epoch: stored.epoch,
@@ -196,8 +198,8 @@ impl Member {
             assigned_partitions: decode_partition_epochs(&stored.assigned),
             revoking_partitions: decode_partition_epochs(&stored.revoking),
             revoking_since: (!stored.revoking.is_empty()).then_some(now),
-            reported_partitions: decode_partition_epochs(&stored.reported).into_keys().collect(),
-            partition_counts: stored.partition_counts.into_iter().filter_map(decode_topic).collect(),
+            reported_owned_partitions: decode_partition_epochs(&stored.reported).into_keys().collect(),
+            partition_count_by_topic: stored.partition_counts.into_iter().filter_map(decode_topic).collect(),
             assignor: Assignor::from_name(&stored.assignor),
             rebalance_timeout: Duration::from_millis(stored.rebalance_timeout_ms),
             last_heartbeat: now,
@@ -232,7 +234,7 @@ fn decode_partition_epochs(lists: &[v1::StoredKafkaPartitions]) -> BTreeMap<Topi
     epochs
 }
 
-fn next_epoch(epoch: i32) -> i32 {
+fn next_epoch_wrapping(epoch: i32) -> i32 {
     epoch % MAX_EPOCH + 1
 }
 
@@ -287,13 +289,13 @@ impl ConsumerGroup {
             || heartbeat.rebalance_timeout.is_some()
                 && has_subscription
                 && heartbeat.owned_partitions.is_some();
-        let member = self.members.get_mut(&heartbeat.member).ok_or(ResponseError::UnknownMemberId)?;
+        let member = self.members.get_mut(&heartbeat.member_id).ok_or(ResponseError::UnknownMemberId)?;
         let needs_full_response = needs_full_response || heartbeat.epoch != member.epoch;
-        let is_same_subscription = member.partition_counts == heartbeat.partition_counts;
+        let is_same_subscription = member.partition_count_by_topic == heartbeat.partition_count_by_topic;
         let assignor = heartbeat.assignor.or(member.assignor);
         let has_changed = is_new_member || !is_same_subscription || assignor != member.assignor;
-        (member.partition_counts, member.assignor, member.last_heartbeat) =
-            (heartbeat.partition_counts, assignor, now);
+        (member.partition_count_by_topic, member.assignor, member.last_heartbeat) =
+            (heartbeat.partition_count_by_topic, assignor, now);
         (member.client_id, member.client_host, member.pattern_match) =
             (heartbeat.client_id, heartbeat.client_host, heartbeat.pattern_match);
         member.rack = heartbeat.rack.or(member.rack.take());
@@ -302,10 +304,11 @@ impl ConsumerGroup {
         if has_changed {
             self.recompute_assignment();
         }
-        let assignment_changed = self.reconcile(&heartbeat.member, heartbeat.owned_partitions.as_ref(), now);
-        let member = self.members.get_mut(&heartbeat.member).ok_or(ResponseError::UnknownMemberId)?;
+        let assignment_changed =
+            self.reconcile(&heartbeat.member_id, heartbeat.owned_partitions.as_ref(), now);
+        let member = self.members.get_mut(&heartbeat.member_id).ok_or(ResponseError::UnknownMemberId)?;
         if let Some(owned) = heartbeat.owned_partitions {
-            member.reported_partitions = owned;
+            member.reported_owned_partitions = owned;
         }
         let is_reconciled = member.is_reconciled() && member.has_acknowledged_assignment();
         let is_waiting =
@@ -314,7 +317,11 @@ impl ConsumerGroup {
             epoch: member.epoch,
             assignment: (needs_full_response || assignment_changed || !is_reconciled)
                 .then(|| member.assigned_partitions.keys().copied().collect()),
-            heartbeat_interval: if is_waiting { FAST_HEARTBEAT_INTERVAL } else { HEARTBEAT_INTERVAL },
+            heartbeat_interval: if is_waiting {
+                HEARTBEAT_INTERVAL_WHILE_UNASSIGNED
+            } else {
+                HEARTBEAT_INTERVAL
+            },
         })
     }
 
@@ -337,7 +344,7 @@ impl ConsumerGroup {
             .find(|(_, member)| matches_instance(member))
             .map_or(id, |(id, _)| id)
             .clone();
-        self.check_instance(id, instance)?;
+        self.check_instance_id(id, instance)?;
         let member = self.members.get_mut(id).ok_or(ResponseError::UnknownMemberId)?;
         if is_temporary && member.instance_id.is_some() {
             (member.epoch, member.previous_epoch, member.revoking_since) =
@@ -400,7 +407,7 @@ impl ConsumerGroup {
     ///
     /// # Errors
     /// The Kafka error to return to the client.
-    pub fn check_fetch(&self, id: &str, epoch: i32) -> Result<(), ResponseError> {
+    pub fn check_offset_fetch(&self, id: &str, epoch: i32) -> Result<(), ResponseError> {
         let member = self.members.get(id).ok_or(ResponseError::UnknownMemberId)?;
         if member.epoch == epoch { Ok(()) } else { Err(ResponseError::StaleMemberEpoch) }
     }
@@ -437,17 +444,17 @@ impl ConsumerGroup {
 
     /// Returns the approximate memory usage.
     pub fn memory_bytes(&self) -> usize {
-        const PARTITION_MEMORY_BYTES: usize = 64;
+        const ESTIMATED_BYTES_PER_PARTITION: usize = 64;
         let estimate_member_bytes = |member: &Member| {
             let topic_name_bytes: usize = member.topic_names.iter().map(|name| name.len()).sum();
             MEMBER_OVERHEAD_BYTES
                 + topic_name_bytes
-                + member.pattern_match.as_ref().map_or(0, PatternMatch::memory_bytes)
-                + PARTITION_MEMORY_BYTES
+                + member.pattern_match.as_ref().map_or(0, TopicPatternMatch::memory_bytes)
+                + ESTIMATED_BYTES_PER_PARTITION
                     * (member.assigned_partitions.len()
                         + member.revoking_partitions.len()
                         + member.target_assignment.len()
-                        + member.reported_partitions.len())
+                        + member.reported_owned_partitions.len())
         };
         self.members.values().map(estimate_member_bytes).sum()
     }
@@ -459,7 +466,7 @@ impl ConsumerGroup {
             heartbeat.instance_id.as_deref().and_then(|instance| self.find_static_member(instance)).cloned();
         let mut is_new_member = false;
         if let Some(static_member_id) =
-            static_member_id.filter(|static_member_id| *static_member_id != heartbeat.member)
+            static_member_id.filter(|static_member_id| *static_member_id != heartbeat.member_id)
         {
             if self
                 .members
@@ -469,10 +476,11 @@ impl ConsumerGroup {
                 return Err(ResponseError::UnreleasedInstanceId);
             }
             let previous_member = self.members.remove(&static_member_id);
-            self.members
-                .extend(previous_member.map(|previous_member| (heartbeat.member.clone(), previous_member)));
-        } else if !self.members.contains_key(&heartbeat.member) {
-            if self.members.len() >= MAX_MEMBERS {
+            self.members.extend(
+                previous_member.map(|previous_member| (heartbeat.member_id.clone(), previous_member)),
+            );
+        } else if !self.members.contains_key(&heartbeat.member_id) {
+            if self.members.len() >= MAX_MEMBERS_PER_GROUP {
                 return Err(ResponseError::GroupMaxSizeReached);
             }
             is_new_member = true;
@@ -488,16 +496,16 @@ impl ConsumerGroup {
                 assigned_partitions: BTreeMap::new(),
                 revoking_partitions: BTreeMap::new(),
                 revoking_since: None,
-                reported_partitions: BTreeSet::new(),
-                partition_counts: BTreeMap::new(),
+                reported_owned_partitions: BTreeSet::new(),
+                partition_count_by_topic: BTreeMap::new(),
                 assignor: None,
                 rebalance_timeout: SESSION_TIMEOUT,
                 last_heartbeat: now,
                 previous_epoch: 0,
             };
-            self.members.insert(heartbeat.member.clone(), member);
+            self.members.insert(heartbeat.member_id.clone(), member);
         }
-        if let Some(member) = self.members.get_mut(&heartbeat.member) {
+        if let Some(member) = self.members.get_mut(&heartbeat.member_id) {
             (member.epoch, member.previous_epoch, member.revoking_since) = (0, 0, None);
             member.assigned_partitions.clear();
             member.revoking_partitions.clear();
@@ -511,7 +519,7 @@ impl ConsumerGroup {
         self.members.iter().find(|(_, member)| has_instance(member)).map(|(id, _)| id)
     }
 
-    fn check_instance(&self, id: &Arc<str>, instance: Option<&Arc<str>>) -> Result<(), ResponseError> {
+    fn check_instance_id(&self, id: &Arc<str>, instance: Option<&Arc<str>>) -> Result<(), ResponseError> {
         let Some(instance) = instance else { return Ok(()) };
         match self.find_static_member(instance) {
             Some(static_member_id) if static_member_id != id => Err(ResponseError::FencedInstanceId),
@@ -521,8 +529,8 @@ impl ConsumerGroup {
     }
 
     fn check_heartbeat(&self, heartbeat: &Heartbeat) -> Result<(), ResponseError> {
-        self.check_instance(&heartbeat.member, heartbeat.instance_id.as_ref())?;
-        let member = self.members.get(&heartbeat.member).ok_or(ResponseError::UnknownMemberId)?;
+        self.check_instance_id(&heartbeat.member_id, heartbeat.instance_id.as_ref())?;
+        let member = self.members.get(&heartbeat.member_id).ok_or(ResponseError::UnknownMemberId)?;
         // The member may have missed the last response. Accept its previous epoch if every partition that the member
         // claims to own is still assigned to it.
         let owns_only_assigned = |owned: &BTreeSet<TopicPartition>| {
@@ -539,7 +547,7 @@ impl ConsumerGroup {
 
     /// Increments the group epoch and recomputes the target assignment.
     fn recompute_assignment(&mut self) {
-        self.epoch = next_epoch(self.epoch);
+        self.epoch = next_epoch_wrapping(self.epoch);
         let mut assignor_votes: BTreeMap<Assignor, usize> = BTreeMap::new();
         for assignor in self.members.values().filter_map(|member| member.assignor) {
             *assignor_votes.entry(assignor).or_default() += 1;
@@ -551,7 +559,7 @@ impl ConsumerGroup {
         members
             .sort_by_cached_key(|(id, member)| member.instance_id.clone().unwrap_or_else(|| (*id).clone()));
         let subscribers = members.iter().map(|(_, member)| Subscriber {
-            partition_counts: &member.partition_counts,
+            partition_count_by_topic: &member.partition_count_by_topic,
             previous_assignment: &member.target_assignment,
         });
         let target_assignments = self.assignor.assign(&subscribers.collect::<Vec<_>>());
@@ -584,7 +592,7 @@ impl ConsumerGroup {
         if !member.revoking_partitions.is_empty() && owned.is_some_and(has_released_revoked_partitions) {
             member.revoking_partitions.clear();
             // Advance the member's epoch, so that its late commits for the released partitions are rejected.
-            (member.epoch, member.revoking_since) = (next_epoch(old_epoch), None);
+            (member.epoch, member.revoking_since) = (next_epoch_wrapping(old_epoch), None);
         }
         let target_partitions = &member.target_assignment;
         let revoked_partitions: Vec<_> = member

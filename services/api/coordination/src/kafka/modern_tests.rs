@@ -12,7 +12,7 @@ fn topic(id: u128) -> Uuid {
 
 fn heartbeat(member: &str, epoch: i32, topics: &[(u128, i32)]) -> Heartbeat {
     Heartbeat {
-        member: member.into(),
+        member_id: member.into(),
         epoch,
         instance_id: None,
         rack: None,
@@ -21,7 +21,7 @@ fn heartbeat(member: &str, epoch: i32, topics: &[(u128, i32)]) -> Heartbeat {
         rebalance_timeout: (epoch == 0).then_some(REBALANCE_TIMEOUT),
         topic_names: (epoch == 0).then(Vec::new),
         pattern_match: None,
-        partition_counts: topics.iter().map(|&(id, partitions)| (topic(id), partitions)).collect(),
+        partition_count_by_topic: topics.iter().map(|&(id, partitions)| (topic(id), partitions)).collect(),
         assignor: None,
         owned_partitions: (epoch == 0).then(BTreeSet::new),
     }
@@ -48,7 +48,7 @@ fn new_member_gets_partitions_only_after_release() {
     let response_b = group.handle_heartbeat(heartbeat("b", 0, ONE_TOPIC_FOUR_PARTITIONS), now).unwrap();
     assert_eq!(
         (response_b.epoch, partition_numbers(&response_b.assignment), response_b.heartbeat_interval),
-        (2, vec![], FAST_HEARTBEAT_INTERVAL)
+        (2, vec![], HEARTBEAT_INTERVAL_WHILE_UNASSIGNED)
     );
     let response_a = group.handle_heartbeat(heartbeat("a", 1, ONE_TOPIC_FOUR_PARTITIONS), now).unwrap();
     assert_eq!(
@@ -102,7 +102,7 @@ fn new_member_gets_partitions_only_after_release() {
             now,
         )
         .unwrap();
-    assert_eq!((group.state(), group.check_fetch("b", 2), group.epoch()), ("Stable", Ok(()), 2));
+    assert_eq!((group.state(), group.check_offset_fetch("b", 2), group.epoch()), ("Stable", Ok(()), 2));
 }
 
 #[test]
@@ -118,9 +118,9 @@ fn failover_at_any_step_changes_no_response() {
         assert_eq!(stored, group.to_stored());
         response
     };
-    let pattern_match = Some(PatternMatch {
+    let pattern_match = Some(TopicPatternMatch {
         pattern: "o.*".into(),
-        revision: 7,
+        catalog_revision: 7,
         topic_names: vec![Arc::<str>::from("orders")].into(),
     });
     let initial_join = Heartbeat {
@@ -155,7 +155,7 @@ fn failover_at_any_step_changes_no_response() {
         2
     );
     assert_eq!(
-        send_heartbeat(Heartbeat { member: "c".into(), ..initial_join }),
+        send_heartbeat(Heartbeat { member_id: "c".into(), ..initial_join }),
         Err(ResponseError::UnreleasedInstanceId)
     );
 }

@@ -18,21 +18,21 @@ use super::modern::ConsumerGroup;
 
 /// The instance ID of the proxy member in its native group. All nodes use the same ID, so that a new coordinator's
 /// proxy member replaces the old coordinator's.
-pub const PROXY_INSTANCE_ID: &str = "kafka";
+pub const PROXY_MEMBER_INSTANCE_ID: &str = "kafka";
 const MEMBERSHIP_ROW_KIND: u8 = 6;
 /// Maximum size of a row, which must fit into one frame and one message between nodes.
-pub const MAX_ROW_BYTES: usize = 3 << 20;
+pub const MAX_MEMBERSHIP_ROW_BYTES: usize = 3 << 20;
 
 /// Returns the key of a Kafka group's membership row. No other row key has it as a prefix.
-pub fn membership_key(tenant: TenantId, group: &str) -> Vec<u8> {
+pub fn membership_row_key(tenant: TenantId, group: &str) -> Vec<u8> {
     [&[MEMBERSHIP_ROW_KIND][..], &tenant.0.to_be_bytes(), group.as_bytes(), &[0]].concat()
 }
 
 /// Builds the stored membership of one Kafka group ID, versioned by a hash of its content. Returns `None` if it exceeds
-/// [`MAX_ROW_BYTES`].
-pub fn build_membership(groups: Vec<v1::StoredKafkaGroup>) -> Option<v1::StoredKafkaMembership> {
+/// [`MAX_MEMBERSHIP_ROW_BYTES`].
+pub fn build_stored_membership(groups: Vec<v1::StoredKafkaGroup>) -> Option<v1::StoredKafkaMembership> {
     let mut membership = v1::StoredKafkaMembership { version: 0, groups };
-    if membership.encoded_len() > MAX_ROW_BYTES {
+    if membership.encoded_len() > MAX_MEMBERSHIP_ROW_BYTES {
         return None;
     }
     if !membership.groups.is_empty() {
@@ -50,18 +50,18 @@ pub fn decode_membership(row: Option<&StateRow>) -> v1::StoredKafkaMembership {
 
 /// The members of a Kafka group ID that read one stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct StreamMembers {
-    pub count: usize,
+pub struct StreamMembershipSummary {
+    pub member_count: usize,
     /// Whether the group of one of these members is not in Kafka's state `Stable`.
     pub is_rebalancing: bool,
 }
 
 /// Counts the members that read each stream. Streams without members are omitted.
-pub fn members_by_stream(
+pub fn summarise_members_by_stream(
     membership: v1::StoredKafkaMembership,
     now: Instant,
-) -> BTreeMap<StreamId, StreamMembers> {
-    let mut members_by_stream: BTreeMap<StreamId, StreamMembers> = BTreeMap::new();
+) -> BTreeMap<StreamId, StreamMembershipSummary> {
+    let mut members_by_stream: BTreeMap<StreamId, StreamMembershipSummary> = BTreeMap::new();
     for v1::StoredKafkaGroup { protocol, mut clients } in membership.groups {
         // Ignore the clients that have not become members yet.
         let is_rebalancing = match protocol {
@@ -77,7 +77,7 @@ pub fn members_by_stream(
         };
         for stream in clients.values().flat_map(|client| client.streams.keys()) {
             let members = members_by_stream.entry(StreamId(*stream)).or_default();
-            members.count += 1;
+            members.member_count += 1;
             members.is_rebalancing |= is_rebalancing;
         }
     }
@@ -86,7 +86,7 @@ pub fn members_by_stream(
 
 /// Returns the row to write, or `None` if `current_version` differs from `expected_version`. A retry, whose new version
 /// is already current, also succeeds. A membership without groups encodes to an empty value, which deletes the row.
-pub fn compare_and_swap(
+pub fn compare_and_swap_membership(
     key: Vec<u8>,
     current_version: u64,
     expected_version: u64,
@@ -109,14 +109,15 @@ mod tests {
 
     #[test]
     fn key_format_is_stable() {
-        assert_eq!(membership_key(TenantId(0x0102_0304), "ab"), [6, 1, 2, 3, 4, b'a', b'b', 0]);
+        assert_eq!(membership_row_key(TenantId(0x0102_0304), "ab"), [6, 1, 2, 3, 4, b'a', b'b', 0]);
     }
 
     #[test]
     fn stale_writer_cannot_replace_the_row() {
-        let [first, second] = ["a", "b"].map(|leader| build_membership(groups_with_leader(leader)).unwrap());
+        let [first, second] =
+            ["a", "b"].map(|leader| build_stored_membership(groups_with_leader(leader)).unwrap());
         let write_membership = |current, expected, new| {
-            compare_and_swap(membership_key(TenantId(1), "app"), current, expected, new)
+            compare_and_swap_membership(membership_row_key(TenantId(1), "app"), current, expected, new)
         };
         let membership_row = write_membership(0, 0, &first).unwrap();
         assert_eq!(decode_membership(Some(&membership_row)), first);
@@ -128,8 +129,13 @@ mod tests {
     #[test]
     fn row_survives_compaction_until_the_last_member_leaves() {
         let write_membership = |groups| {
-            compare_and_swap(membership_key(TenantId(1), "app"), 0, 0, &build_membership(groups).unwrap())
-                .unwrap()
+            compare_and_swap_membership(
+                membership_row_key(TenantId(1), "app"),
+                0,
+                0,
+                &build_stored_membership(groups).unwrap(),
+            )
+            .unwrap()
         };
         assert!(CompactionPlan::default().retains(&write_membership(groups_with_leader("a"))));
         let deletion_row = write_membership(Vec::new());
@@ -155,9 +161,9 @@ mod tests {
             group(Protocol::Classic(classic), &[("a", 1), ("b", 1), ("b", 2), ("joining", 1)]),
             group(Protocol::Modern(modern), &[("c", 3)]),
         ];
-        let members = |count, is_rebalancing| StreamMembers { count, is_rebalancing };
+        let members = |member_count, is_rebalancing| StreamMembershipSummary { member_count, is_rebalancing };
         assert_eq!(
-            members_by_stream(build_membership(groups).unwrap(), Instant::now()),
+            summarise_members_by_stream(build_stored_membership(groups).unwrap(), Instant::now()),
             BTreeMap::from([
                 (StreamId(1), members(2, false)),
                 (StreamId(2), members(1, false)),
@@ -168,6 +174,6 @@ mod tests {
 
     #[test]
     fn oversized_membership_is_not_stored() {
-        assert_eq!(build_membership(groups_with_leader(&"x".repeat(MAX_ROW_BYTES))), None);
+        assert_eq!(build_stored_membership(groups_with_leader(&"x".repeat(MAX_MEMBERSHIP_ROW_BYTES))), None);
     }
 }

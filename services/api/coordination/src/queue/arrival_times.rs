@@ -9,20 +9,21 @@ use std::time::{Duration, Instant};
 
 use meridian_types::{Hlc, Offset};
 
-use crate::group::Now;
+use crate::group::CurrentTime;
 
 /// Number of arrival spans per delivery delay: arrival times are tracked at a resolution of the queue's delivery delay
 /// divided by this number. That resolution bounds the error when clocks are wrong.
-const ARRIVAL_SPANS_PER_DELAY: u32 = 25;
+const TIME_BUCKETS_PER_DELIVERY_DELAY: u32 = 25;
 /// Upper bound on the number of spans per lane.
-const MAX_SPANS_PER_LANE: usize = 32;
-/// Estimated maximum memory, in bytes, for the `ArrivalSpan`s of one lane.
-pub const MAX_SPANS_BYTES: usize = MAX_SPANS_PER_LANE * size_of::<ArrivalSpan>();
+const MAX_TIME_BUCKETS_PER_LANE: usize = 32;
+/// Estimated maximum memory, in bytes, for the `ArrivalTimeBucket`s of one lane.
+pub const ARRIVAL_TIMES_MEMORY_BYTES_PER_LANE: usize =
+    MAX_TIME_BUCKETS_PER_LANE * size_of::<ArrivalTimeBucket>();
 
 /// A range of a lane's events whose delivery delays started between `earliest_arrival` and `latest_arrival`. The range
 /// runs from the end of the previous span up to `end_offset`, exclusive.
 #[derive(Clone, Copy, Debug)]
-struct ArrivalSpan {
+struct ArrivalTimeBucket {
     end_offset: Offset,
     earliest_arrival: Instant,
     latest_arrival: Instant,
@@ -31,12 +32,12 @@ struct ArrivalSpan {
 /// The times at which a lane's events started their delivery delay. Consecutive events are grouped into spans, in
 /// offset order.
 #[derive(Debug, Default)]
-pub struct ArrivalTimes(VecDeque<ArrivalSpan>);
+pub struct ArrivalTimes(VecDeque<ArrivalTimeBucket>);
 
 impl ArrivalTimes {
     /// Records that all events before `end_offset` have arrived, and that the last of them was stored at `stored_at`.
     /// `delay` is the queue's delivery delay.
-    pub fn record(&mut self, end_offset: Offset, stored_at: Hlc, delay: Duration, now: Now) {
+    pub fn record(&mut self, end_offset: Offset, stored_at: Hlc, delay: Duration, now: CurrentTime) {
         let mut delay_start = storage_time_to_instant(stored_at, now);
         if let Some(last_span) = self.0.back_mut() {
             if end_offset <= last_span.end_offset {
@@ -44,12 +45,12 @@ impl ArrivalTimes {
             }
             // Keep the delay start times in offset order, even if the clocks disagree.
             delay_start = delay_start.max(last_span.latest_arrival);
-            if delay_start <= last_span.earliest_arrival + delay / ARRIVAL_SPANS_PER_DELAY {
+            if delay_start <= last_span.earliest_arrival + delay / TIME_BUCKETS_PER_DELIVERY_DELAY {
                 (last_span.end_offset, last_span.latest_arrival) = (end_offset, delay_start);
                 return;
             }
         }
-        self.0.push_back(ArrivalSpan {
+        self.0.push_back(ArrivalTimeBucket {
             end_offset,
             earliest_arrival: delay_start,
             latest_arrival: delay_start,
@@ -65,7 +66,7 @@ impl ArrivalTimes {
     }
 
     /// Returns the time from which an event's delivery delay is measured.
-    pub fn waiting_since(&self, offset: Offset, stored_at: Hlc, now: Now) -> Instant {
+    pub fn delivery_delay_start(&self, offset: Offset, stored_at: Hlc, now: CurrentTime) -> Instant {
         let stored_at_instant = storage_time_to_instant(stored_at, now);
         let span = self.0.get(self.0.partition_point(|span| span.end_offset <= offset));
         span.map_or(stored_at_instant, |span| {
@@ -75,7 +76,7 @@ impl ArrivalTimes {
 }
 
 /// Converts the HLC at which an event was stored to a monotonic `Instant`. A time in the future counts as now.
-fn storage_time_to_instant(stored_at: Hlc, now: Now) -> Instant {
+fn storage_time_to_instant(stored_at: Hlc, now: CurrentTime) -> Instant {
     let age = Duration::from_millis(now.wall_time.0.saturating_sub(stored_at.time().0));
     now.instant.checked_sub(age).unwrap_or(now.instant)
 }
@@ -102,16 +103,16 @@ mod tests {
             let mut delay_starts: Vec<Instant> = Vec::new();
             for (offset, (step_ms, time, stored_at)) in (0..).zip(steps) {
                 elapsed_ms += step_ms;
-                let now = Now { instant: start + Duration::from_millis(elapsed_ms), wall_time: Timestamp(START_TIME_MS + time) };
+                let now = CurrentTime { instant: start + Duration::from_millis(elapsed_ms), wall_time: Timestamp(START_TIME_MS + time) };
                 let stored_at = Hlc::at(Timestamp(START_TIME_MS + stored_at));
                 let stored_at_instant = storage_time_to_instant(stored_at, now);
                 delay_starts.push(delay_starts.last().map_or(stored_at_instant, |last| stored_at_instant.max(*last)));
                 arrivals.record(Offset(offset + 1), stored_at, DELIVERY_DELAY, now);
-                prop_assert!(arrivals.0.len() <= MAX_SPANS_PER_LANE);
+                prop_assert!(arrivals.0.len() <= MAX_TIME_BUCKETS_PER_LANE);
                 for (offset, stored_at_instant) in (0..).zip(&delay_starts) {
                     let remaining_delay = |stored_at_instant: Instant| (stored_at_instant + DELIVERY_DELAY).saturating_duration_since(now.instant);
-                    let actual_remaining = remaining_delay(arrivals.waiting_since(Offset(offset), stored_at, now));
-                    prop_assert!(actual_remaining.abs_diff(remaining_delay(*stored_at_instant)) <= DELIVERY_DELAY / ARRIVAL_SPANS_PER_DELAY, "{}: {:?}", offset, actual_remaining);
+                    let actual_remaining = remaining_delay(arrivals.delivery_delay_start(Offset(offset), stored_at, now));
+                    prop_assert!(actual_remaining.abs_diff(remaining_delay(*stored_at_instant)) <= DELIVERY_DELAY / TIME_BUCKETS_PER_DELIVERY_DELAY, "{}: {:?}", offset, actual_remaining);
                 }
             }
         }
@@ -121,16 +122,19 @@ mod tests {
     fn uses_one_span_without_delay() {
         let (start, mut arrivals) = (Instant::now(), ArrivalTimes::default());
         for offset in 1..100 {
-            let now = Now {
+            let now = CurrentTime {
                 instant: start + Duration::from_millis(offset),
                 wall_time: Timestamp(START_TIME_MS + offset),
             };
             arrivals.record(Offset(offset), Hlc::at(now.wall_time), Duration::ZERO, now);
         }
         assert_eq!(arrivals.0.len(), 1);
-        let now =
-            Now { instant: start + Duration::from_millis(200), wall_time: Timestamp(START_TIME_MS + 200) };
-        let wait_started_at = arrivals.waiting_since(Offset(50), Hlc::at(Timestamp(START_TIME_MS + 51)), now);
+        let now = CurrentTime {
+            instant: start + Duration::from_millis(200),
+            wall_time: Timestamp(START_TIME_MS + 200),
+        };
+        let wait_started_at =
+            arrivals.delivery_delay_start(Offset(50), Hlc::at(Timestamp(START_TIME_MS + 51)), now);
         assert_eq!(wait_started_at, start + Duration::from_millis(51), "right clocks are believed");
     }
 }

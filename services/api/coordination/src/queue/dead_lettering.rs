@@ -12,20 +12,25 @@ impl Queue {
     pub fn pending_dead_letters(&self, limit: usize) -> Option<(Vec<FailedJob>, Option<DeadLetterBatch>)> {
         let failed_job_at = |position: EventPosition| {
             let job = self.jobs.get(&position).filter(|job| job.state == JobState::Failed)?;
-            let (tries, reason) = (u32::from(job.tries), self.jobs.resolve_string(job.reason).to_owned());
-            Some(FailedJob { position, lease_id: job.lease_id, tries, reason })
+            let (tries, failure_reason) =
+                (u32::from(job.tries), self.jobs.resolve_string(job.last_failure_reason).to_owned());
+            Some(FailedJob { position, lease_id: job.lease_id, tries, failure_reason })
         };
-        if let Some(batch) = &self.dead_letters.last_batch {
+        if let Some(batch) = &self.dead_letter_state.last_batch {
             let find_still_failed_job = |(position, lease_id): &(EventPosition, u64)| {
                 failed_job_at(*position).filter(|failed_job| failed_job.lease_id == *lease_id)
             };
-            if batch.job_leases.iter().any(|entry| find_still_failed_job(entry).is_some()) {
+            if batch.job_positions_and_lease_ids.iter().any(|entry| find_still_failed_job(entry).is_some()) {
                 // The resent batch needs an entry for every job, so use a placeholder for each job that has already
                 // finished. The placeholders are never stored: a finished job means that the batch was published, so
                 // the resend is dropped as a duplicate.
-                let build_settled_placeholder =
-                    |position, lease_id| FailedJob { position, lease_id, tries: 0, reason: String::new() };
-                let batch_jobs = batch.job_leases.iter().map(|entry| {
+                let build_settled_placeholder = |position, lease_id| FailedJob {
+                    position,
+                    lease_id,
+                    tries: 0,
+                    failure_reason: String::new(),
+                };
+                let batch_jobs = batch.job_positions_and_lease_ids.iter().map(|entry| {
                     find_still_failed_job(entry)
                         .unwrap_or_else(|| build_settled_placeholder(entry.0, entry.1))
                 });
@@ -45,26 +50,26 @@ impl Queue {
     /// Returns the latest batch prepared for the dead-letter stream. The batch is already published, unless
     /// [`Queue::pending_dead_letters`] also returns it.
     pub fn last_dead_letter_batch(&self) -> Option<&DeadLetterBatch> {
-        self.dead_letters.last_batch.as_ref()
+        self.dead_letter_state.last_batch.as_ref()
     }
 
     /// Records the batch of dead letters that is about to be published. Passing `None` abandons the previously recorded
     /// batch.
     pub fn set_dead_letter_batch(&mut self, batch: Option<DeadLetterBatch>) {
-        (self.dead_letters.last_batch, self.dead_letters.is_dirty) = (batch, true);
+        (self.dead_letter_state.last_batch, self.dead_letter_state.is_dirty) = (batch, true);
     }
 
     /// Settles the jobs of `batch`, which is now stored in the dead-letter stream. `lane` is the lane that stores the
     /// batch, and `end` is the batch's end offset.
     pub fn on_dead_letters_stored(&mut self, batch: &DeadLetterBatch, (lane, end): (Lane, Offset)) {
-        for (position, lease_id) in &batch.job_leases {
+        for (position, lease_id) in &batch.job_positions_and_lease_ids {
             let job = self.jobs.get(position);
             if job.is_some_and(|job| job.state == JobState::Failed && job.lease_id == *lease_id) {
                 self.settle_job(*position);
-                let stream_record = self.dead_letters.stream_mut(batch.stream);
-                stream_record.count += 1;
+                let stream_record = self.dead_letter_state.stream_mut(batch.stream);
+                stream_record.dead_letter_count += 1;
                 stream_record.end_cursor.advance(lane.origin, lane.partition, end);
-                self.dead_letters.is_dirty = true;
+                self.dead_letter_state.is_dirty = true;
             }
         }
     }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use meridian_batch::{Event, Header, Sequence};
+use meridian_batch::{Event, Header, ProducerSequence};
 use meridian_types::{Cursor, Incarnation, Lane, Offset, Origin, Partition, ProducerId, RegionId, StreamId};
 
 use super::jobs::EventPosition;
@@ -15,15 +15,15 @@ const MAX_DEAD_LETTER_STREAMS: usize = 64;
 const MAX_REMEMBERED_REDRIVE_CALLS: usize = 16;
 
 /// Maximum number of queue resets that are remembered per dead-letter stream.
-const MAX_REMEMBERED_RESETS: usize = 8;
+const MAX_REMEMBERED_QUEUE_RESETS: usize = 8;
 
 /// Prefix of the headers that are added to a dead letter.
 const DEAD_LETTER_HEADER_PREFIX: &str = "meridian-dead-";
-const LANE_HEADER: &str = "meridian-dead-lane";
+const ORIGINAL_LANE_HEADER: &str = "meridian-dead-lane";
 const ORIGINAL_OFFSET_HEADER: &str = "meridian-dead-offset";
 const GROUP_HEADER: &str = "meridian-dead-group";
-const TRIES_HEADER: &str = "meridian-dead-tries";
-const REASON_HEADER: &str = "meridian-dead-reason";
+const TRY_COUNT_HEADER: &str = "meridian-dead-tries";
+const FAILURE_REASON_HEADER: &str = "meridian-dead-reason";
 
 /// A job that is to be dead-lettered.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,7 +32,7 @@ pub struct FailedJob {
     /// Id of the job's last lease.
     pub lease_id: u64,
     pub tries: u32,
-    pub reason: String,
+    pub failure_reason: String,
 }
 
 /// Dead letters that are published as one batch. The batch has its own idempotent producer, so retries create no
@@ -41,85 +41,88 @@ pub struct FailedJob {
 pub struct DeadLetterBatch {
     pub stream: StreamId,
     pub producer: ProducerId,
-    pub sequence: Sequence,
+    pub sequence: ProducerSequence,
     /// The position and last lease id of each job.
-    pub job_leases: Vec<(EventPosition, u64)>,
+    pub job_positions_and_lease_ids: Vec<(EventPosition, u64)>,
 }
 
 /// A queue reset that delivers events again. Earlier dead letters of those events become obsolete, because each event
 /// is now either handled or dead-lettered again.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct QueueReplay {
+pub struct ReplayAfterReset {
     /// The end of the dead-letter stream at the time when the queue was reset.
-    pub dead_letters_end: Cursor,
-    pub replay_start: Cursor,
+    pub dead_letter_end_cursor: Cursor,
+    pub start_cursor: Cursor,
     /// Where this replay ended: the queue's position when it was next reset. `None` if the queue has not been reset
     /// since.
-    pub replay_end: Option<Cursor>,
+    pub end_cursor: Option<Cursor>,
 }
 
 /// A queue's record of its dead letters in one stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DeadLetterStream {
+pub struct DeadLetterStreamState {
     /// Number of dead letters that have not been redriven.
-    pub count: u64,
+    pub dead_letter_count: u64,
     /// The position up to which dead letters have been redriven.
     pub redrive_cursor: Cursor,
     /// The position in the dead-letter stream just after this queue's last failed event.
     pub end_cursor: Cursor,
     /// The stream's first retained position at the last check. Not stored in the log.
-    pub retained_from: Cursor,
+    pub first_retained_cursor: Cursor,
     /// The queue's resets that made existing dead letters obsolete, oldest first.
-    pub replays: Vec<QueueReplay>,
-    /// Whether `count` still includes obsolete dead letters.
+    pub replays_after_reset: Vec<ReplayAfterReset>,
+    /// Whether `dead_letter_count` still includes obsolete dead letters.
     pub needs_recount: bool,
 }
 
-impl DeadLetterStream {
+impl DeadLetterStreamState {
     /// Creates the state of a dead-letter stream that has no dead letters yet.
     pub fn new(stream: StreamId) -> Self {
         let start_cursor = || Cursor::start(stream);
         Self {
-            count: 0,
+            dead_letter_count: 0,
             redrive_cursor: start_cursor(),
             end_cursor: start_cursor(),
-            retained_from: start_cursor(),
-            replays: Vec::new(),
+            first_retained_cursor: start_cursor(),
+            replays_after_reset: Vec::new(),
             needs_recount: false,
         }
     }
 
     /// Records that the queue is reset from `previous_cursor` to `start`.
     pub fn record_reset(&mut self, previous_cursor: &Cursor, start: &Cursor) {
-        self.replays.retain(|replay| !self.redrive_cursor.has_reached(&replay.dead_letters_end));
-        if let Some(last_replay) = self.replays.last_mut() {
-            last_replay.replay_end.get_or_insert_with(|| previous_cursor.clone());
+        self.replays_after_reset
+            .retain(|replay| !self.redrive_cursor.has_reached(&replay.dead_letter_end_cursor));
+        if let Some(last_replay) = self.replays_after_reset.last_mut() {
+            last_replay.end_cursor.get_or_insert_with(|| previous_cursor.clone());
         }
         if self.redrive_cursor.has_reached(&self.end_cursor) {
             return;
         }
-        if self.replays.len() >= MAX_REMEMBERED_RESETS {
-            self.replays.remove(0);
+        if self.replays_after_reset.len() >= MAX_REMEMBERED_QUEUE_RESETS {
+            self.replays_after_reset.remove(0);
         }
-        self.replays.push(QueueReplay {
-            dead_letters_end: self.end_cursor.clone(),
-            replay_start: start.clone(),
-            replay_end: None,
+        self.replays_after_reset.push(ReplayAfterReset {
+            dead_letter_end_cursor: self.end_cursor.clone(),
+            start_cursor: start.clone(),
+            end_cursor: None,
         });
         self.needs_recount = true;
     }
 
     /// Whether the dead letter at `letter` is obsolete, because a later reset of the queue made its original `event`
     /// deliverable again.
-    pub fn is_obsolete(&self, letter: EventPosition, event: EventPosition) -> bool {
+    pub fn is_dead_letter_obsolete(&self, letter: EventPosition, event: EventPosition) -> bool {
         let is_before_cursor = |position: EventPosition, cursor: &Cursor| {
             position.offset < cursor.next(position.lane.origin, position.lane.partition)
         };
-        self.replays.iter().any(|QueueReplay { dead_letters_end, replay_start, replay_end }| {
-            is_before_cursor(letter, dead_letters_end)
-                && !is_before_cursor(event, replay_start)
-                && replay_end.as_ref().is_none_or(|replay_end| is_before_cursor(event, replay_end))
-        })
+        self.replays_after_reset.iter().any(
+            |ReplayAfterReset { dead_letter_end_cursor, start_cursor, end_cursor: replay_end }| {
+                is_before_cursor(letter, dead_letter_end_cursor)
+                    && !is_before_cursor(event, start_cursor)
+                    && replay_end.as_ref().is_none_or(|replay_end| is_before_cursor(event, replay_end))
+            },
+        )
     }
 
     /// Returns the number of dead letters that the stream still retains. The number is an upper bound if this queue is
@@ -133,12 +136,16 @@ impl DeadLetterStream {
         let retained_in_lane = |(lane, end): (Lane, Offset)| {
             let from = |cursor: &Cursor| cursor.next(lane.origin, lane.partition);
             let first_offset =
-                first_retained.get(&lane).copied().unwrap_or_else(|| from(&self.retained_from));
+                first_retained.get(&lane).copied().unwrap_or_else(|| from(&self.first_retained_cursor));
             end.0.saturating_sub(from(&self.redrive_cursor).max(first_offset).0)
         };
         let mut retained = self.end_cursor.lanes().map(retained_in_lane).peekable();
-        // Fall back to `count` if the record was stored in the older format, which has no end position.
-        if retained.peek().is_none() { self.count } else { self.count.min(retained.sum()) }
+        // Fall back to `dead_letter_count` if the record was stored in the older format, which has no end position.
+        if retained.peek().is_none() {
+            self.dead_letter_count
+        } else {
+            self.dead_letter_count.min(retained.sum())
+        }
     }
 }
 
@@ -162,10 +169,10 @@ pub struct RedriveCall {
 
 /// A queue's dead-letter state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct DeadLetters {
+pub struct DeadLetterState {
     /// The queue's state for each dead-letter stream. There are several entries if the queue's dead-letter stream was
     /// changed.
-    pub streams: BTreeMap<StreamId, DeadLetterStream>,
+    pub streams: BTreeMap<StreamId, DeadLetterStreamState>,
     /// The last batch prepared for publishing.
     pub last_batch: Option<DeadLetterBatch>,
     /// The most recent redrive calls.
@@ -174,23 +181,26 @@ pub struct DeadLetters {
     pub is_dirty: bool,
 }
 
-impl DeadLetters {
+impl DeadLetterState {
     /// Returns a dead-letter stream's record, creating it if necessary. If `MAX_DEAD_LETTER_STREAMS` records already
     /// exist, one is evicted to make room: preferably a record without dead letters, otherwise the record with the
     /// lowest stream id.
-    pub fn stream_mut(&mut self, stream: StreamId) -> &mut DeadLetterStream {
+    pub fn stream_mut(&mut self, stream: StreamId) -> &mut DeadLetterStreamState {
         if self.streams.len() >= MAX_DEAD_LETTER_STREAMS && !self.streams.contains_key(&stream) {
-            let empty_stream =
-                self.streams.iter().find(|(_, record)| record.count == 0).map(|(stream, _)| *stream);
+            let empty_stream = self
+                .streams
+                .iter()
+                .find(|(_, record)| record.dead_letter_count == 0)
+                .map(|(stream, _)| *stream);
             if let Some(evicted) = empty_stream.or_else(|| self.streams.keys().next().copied()) {
                 self.streams.remove(&evicted);
             }
         }
-        self.streams.entry(stream).or_insert_with(|| DeadLetterStream::new(stream))
+        self.streams.entry(stream).or_insert_with(|| DeadLetterStreamState::new(stream))
     }
 
     /// Returns the redrive call with this id, creating it if necessary.
-    pub fn get_or_insert_call(&mut self, id: &Bytes) -> &mut RedriveCall {
+    pub fn get_or_insert_redrive_call(&mut self, id: &Bytes) -> &mut RedriveCall {
         let index = self.redrive_calls.iter().position(|call| call.id == *id).unwrap_or_else(|| {
             if self.redrive_calls.len() >= MAX_REMEMBERED_REDRIVE_CALLS {
                 self.redrive_calls.pop_front();
@@ -205,10 +215,10 @@ impl DeadLetters {
 /// The metadata in a dead letter's headers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeadLetterInfo {
-    pub position: EventPosition,
+    pub original_position: EventPosition,
     pub group: String,
     pub tries: u32,
-    pub reason: String,
+    pub failure_reason: String,
 }
 
 /// Adds the dead-letter headers to a failed job's event.
@@ -217,11 +227,11 @@ pub fn to_dead_letter(event: Event, failed_job: &FailedJob, stream: &str, group:
     let Origin { region, incarnation } = lane.origin;
     let added_headers = [
         ("meridian-dead-stream", stream.to_owned()),
-        (LANE_HEADER, format!("{}/{}/{region}/{incarnation}", lane.stream, lane.partition)),
+        (ORIGINAL_LANE_HEADER, format!("{}/{}/{region}/{incarnation}", lane.stream, lane.partition)),
         (ORIGINAL_OFFSET_HEADER, offset.to_string()),
         (GROUP_HEADER, group.to_owned()),
-        (TRIES_HEADER, failed_job.tries.to_string()),
-        (REASON_HEADER, failed_job.reason.clone()),
+        (TRY_COUNT_HEADER, failed_job.tries.to_string()),
+        (FAILURE_REASON_HEADER, failed_job.failure_reason.clone()),
     ];
     // Drop any existing dead-letter headers, because the event may already be a dead letter of another queue.
     let original_headers = event.headers.into_iter().filter(|header| !is_dead_letter_header(&header.key));
@@ -241,7 +251,7 @@ pub fn parse_dead_letter(headers: &[Header]) -> Option<DeadLetterInfo> {
         let value: &Bytes = headers.iter().rfind(|header| header.key == key)?.value.as_ref()?;
         std::str::from_utf8(value).ok()
     };
-    let mut lane = header_value(LANE_HEADER)?.split('/');
+    let mut lane = header_value(ORIGINAL_LANE_HEADER)?.split('/');
     let lane = Lane {
         stream: StreamId(lane.next()?.parse().ok()?),
         partition: Partition(lane.next()?.parse().ok()?),
@@ -251,10 +261,13 @@ pub fn parse_dead_letter(headers: &[Header]) -> Option<DeadLetterInfo> {
         },
     };
     Some(DeadLetterInfo {
-        position: EventPosition { lane, offset: Offset(header_value(ORIGINAL_OFFSET_HEADER)?.parse().ok()?) },
+        original_position: EventPosition {
+            lane,
+            offset: Offset(header_value(ORIGINAL_OFFSET_HEADER)?.parse().ok()?),
+        },
         group: header_value(GROUP_HEADER)?.to_owned(),
-        tries: header_value(TRIES_HEADER)?.parse().ok()?,
-        reason: header_value(REASON_HEADER).unwrap_or_default().to_owned(),
+        tries: header_value(TRY_COUNT_HEADER)?.parse().ok()?,
+        failure_reason: header_value(FAILURE_REASON_HEADER).unwrap_or_default().to_owned(),
     })
 }
 
@@ -264,12 +277,12 @@ mod tests {
 
     #[test]
     fn limits_tracked_streams_and_calls() {
-        let mut dead_letters = DeadLetters::default();
+        let mut dead_letters = DeadLetterState::default();
         for index in 0..MAX_DEAD_LETTER_STREAMS as u64 {
-            dead_letters.stream_mut(StreamId(index)).count = u64::from(index != 5);
+            dead_letters.stream_mut(StreamId(index)).dead_letter_count = u64::from(index != 5);
         }
-        dead_letters.stream_mut(StreamId(1000)).count = 1;
-        dead_letters.stream_mut(StreamId(1001)).count = 1;
+        dead_letters.stream_mut(StreamId(1000)).dead_letter_count = 1;
+        dead_letters.stream_mut(StreamId(1001)).dead_letter_count = 1;
         let remaining_stream_ids: Vec<u64> =
             dead_letters.streams.keys().map(|stream| stream.0).take(6).collect();
         assert_eq!(
@@ -279,14 +292,17 @@ mod tests {
 
         let id = |index: u8| Bytes::from(vec![index]);
         for index in 0..=MAX_REMEMBERED_REDRIVE_CALLS as u8 {
-            dead_letters.get_or_insert_call(&id(index)).result.redriven_count = u32::from(index) + 1;
+            dead_letters.get_or_insert_redrive_call(&id(index)).result.redriven_count = u32::from(index) + 1;
         }
         assert_eq!(
-            (dead_letters.get_or_insert_call(&id(1)).result.redriven_count, dead_letters.redrive_calls.len()),
+            (
+                dead_letters.get_or_insert_redrive_call(&id(1)).result.redriven_count,
+                dead_letters.redrive_calls.len()
+            ),
             (2, MAX_REMEMBERED_REDRIVE_CALLS)
         );
         assert_eq!(
-            dead_letters.get_or_insert_call(&id(0)).result,
+            dead_letters.get_or_insert_redrive_call(&id(0)).result,
             RedriveResult::default(),
             "it was long ago"
         );
@@ -296,7 +312,8 @@ mod tests {
     fn headers_identify_original_event() {
         let lane = Lane { stream: StreamId(7), partition: Partition(3), origin: Origin::first(RegionId(2)) };
         let position = EventPosition { lane, offset: Offset(99) };
-        let failed_job = FailedJob { position, lease_id: 5, tries: 4, reason: "no such customer".into() };
+        let failed_job =
+            FailedJob { position, lease_id: 5, tries: 4, failure_reason: "no such customer".into() };
         let build_header =
             |key: &str, value: &'static str| Header { key: key.into(), value: Some(value.into()) };
         let event = Event {
@@ -308,13 +325,17 @@ mod tests {
         assert_eq!(letter.headers[1], build_header("meridian-dead-stream", "orders"));
         assert_eq!(letter.headers.len(), 7, "another queue's headers are omitted");
         let parsed_info = parse_dead_letter(&letter.headers).unwrap();
-        let expected =
-            DeadLetterInfo { position, group: "billing".into(), tries: 4, reason: "no such customer".into() };
+        let expected = DeadLetterInfo {
+            original_position: position,
+            group: "billing".into(),
+            tries: 4,
+            failure_reason: "no such customer".into(),
+        };
         assert_eq!(parsed_info, expected);
         assert_eq!(parse_dead_letter(&letter.headers[..1]), None);
         assert_eq!(
             parse_dead_letter(&[
-                build_header(LANE_HEADER, "7/3/2"),
+                build_header(ORIGINAL_LANE_HEADER, "7/3/2"),
                 build_header(ORIGINAL_OFFSET_HEADER, "1")
             ]),
             None

@@ -6,7 +6,7 @@ use super::*;
 /// the offsets of the jobs that failed permanently.
 fn dead_offsets_after_crashes(max_tries: u32, poison_offsets: &[u64]) -> Vec<u64> {
     let (mut queue, start) = (queue(false), Instant::now());
-    queue.set_settings(Settings { max_tries, ..settings(false) });
+    queue.set_settings(QueueSettings { max_tries, ..settings(false) });
     feed_events(&mut queue, 0, 0, &[""; 40]);
     for round in 0..200 {
         let now = time_at(start, round * 10_000);
@@ -35,7 +35,7 @@ fn dead_letters_only_poison_jobs() {
 #[test]
 fn withholds_jobs_from_only_one_worker_to_isolate_suspect_job() {
     let (mut queue, start) = (queue(false), Instant::now());
-    queue.set_settings(Settings { max_tries: 2, ..settings(false) });
+    queue.set_settings(QueueSettings { max_tries: 2, ..settings(false) });
     feed_events(&mut queue, 0, 0, &[""; 9]);
     let lease_as_worker = |queue: &mut Queue, id: &str, millis| {
         queue
@@ -61,7 +61,7 @@ fn withholds_jobs_from_only_one_worker_to_isolate_suspect_job() {
 #[test]
 fn retries_job_alone_if_last_try_ran_alongside_others() {
     let (mut queue, start) = (queue(false), Instant::now());
-    queue.set_settings(Settings { max_tries: 2, ..settings(false) });
+    queue.set_settings(QueueSettings { max_tries: 2, ..settings(false) });
     feed_events(&mut queue, 0, 0, &[""; 2]);
     let failed_lease = lease_events(&mut queue, 1, time_at(start, 0)).remove(0);
     queue

@@ -6,7 +6,7 @@ use meridian_types::Timestamp;
 use proptest::prelude::*;
 
 use super::*;
-use crate::group::Now;
+use crate::group::CurrentTime;
 
 fn position_at(offset: u64) -> EventPosition {
     EventPosition { lane: Lane::default(), offset: Offset(offset) }
@@ -28,28 +28,28 @@ impl JobTable {
         for (position, job) in self.iter() {
             let slot = self.slot(&position).unwrap();
             match job.state {
-                JobState::Leased { worker, until } => {
-                    counts.leased += 1;
-                    timers.insert((until, slot));
+                JobState::Leased { worker, expires_at } => {
+                    counts.leased_jobs += 1;
+                    timers.insert((expires_at, slot));
                     *leases_by_worker.entry(worker).or_default() += 1;
                 }
-                JobState::Delayed { until } => {
+                JobState::Delayed { retry_at } => {
                     counts.delayed_jobs += 1;
-                    timers.insert((until, slot));
+                    timers.insert((retry_at, slot));
                 }
                 JobState::Failed => {
                     failed.insert(position);
                 }
-                JobState::Waiting | JobState::Expired { .. } => {}
+                JobState::WaitingForWorker | JobState::LeaseExpired { .. } => {}
             }
-            counts.redriven += u64::from(job.is_redriven && job.state != JobState::Failed);
+            counts.redriven_jobs += u64::from(job.is_redriven && job.state != JobState::Failed);
         }
-        assert_eq!((self.counts, &self.timers, &self.failed_jobs), (counts, &timers, &failed));
+        assert_eq!((self.counts, &self.deadlines, &self.failed_jobs), (counts, &timers, &failed));
         let tracked_leases: HashMap<StringId, u32> =
-            self.workers.iter().map(|(worker, load)| (*worker, load.lease_count)).collect();
+            self.load_by_worker.iter().map(|(worker, load)| (*worker, load.lease_count)).collect();
         assert_eq!((tracked_leases, self.job_count), (leases_by_worker, self.iter().count()));
         let has_free_slot =
-            |page: &u16| self.pages.get(page).is_none_or(|jobs| jobs.iter().any(Option::is_none));
+            |page: &u16| self.storage_pages.get(page).is_none_or(|jobs| jobs.iter().any(Option::is_none));
         assert!(self.pages_with_space.iter().all(has_free_slot), "{:?}", self.pages_with_space);
     }
 }
@@ -90,9 +90,9 @@ fn limits_job_count_and_memory() {
 fn memory_estimate_covers_job_size() {
     let btree_bytes_per_entry = |entry: usize| (11 * entry + 16) / 5 + (11 * entry + 16 + 12 * 8) / (6 * 5);
     let slot_bytes = size_of::<Option<JobEntry>>();
-    assert!(slot_bytes <= SLOT_BYTES, "{slot_bytes}");
-    let index_bytes = btree_bytes_per_entry(size_of::<Offset>() + size_of::<JobSlot>())
-        + btree_bytes_per_entry(size_of::<(Tick, JobSlot)>());
+    assert!(slot_bytes <= BYTES_PER_JOB_SLOT, "{slot_bytes}");
+    let index_bytes = btree_bytes_per_entry(size_of::<Offset>() + size_of::<JobStorageSlot>())
+        + btree_bytes_per_entry(size_of::<(MillisecondTick, JobStorageSlot)>());
     assert!(index_bytes <= OVERHEAD_BYTES_PER_JOB, "{index_bytes}");
 }
 
@@ -118,15 +118,15 @@ proptest! {
         let (mut jobs, start) = (JobTable::default(), Instant::now());
         for (lease_id, (step, offset, variant)) in (1..).zip(steps) {
             let now = start + Duration::from_millis(lease_id);
-            jobs.clock.update(Now { instant: now, wall_time: Timestamp(lease_id) });
+            jobs.clock.update(CurrentTime { instant: now, wall_time: Timestamp(lease_id) });
             let until = jobs.clock.to_tick(now + Duration::from_millis(variant));
             let name = format!("w{variant}");
             let build_job_state = |strings: &mut StringPool| match step {
-                0 | 1 => JobState::Leased { worker: strings.intern(&name), until },
-                2 => JobState::Expired { worker: strings.intern(&name) },
-                3 => JobState::Delayed { until },
+                0 | 1 => JobState::Leased { worker: strings.intern(&name), expires_at: until },
+                2 => JobState::LeaseExpired { worker: strings.intern(&name) },
+                3 => JobState::Delayed { retry_at: until },
                 4 => JobState::Failed,
-                _ => JobState::Waiting,
+                _ => JobState::WaitingForWorker,
             };
             let job_position = position_at(offset);
             if step == 7 {
@@ -134,9 +134,9 @@ proptest! {
             } else if jobs.get(&job_position).is_some() {
                 jobs.update(&job_position, |job, strings| {
                     job.state = build_job_state(strings);
-                    job.reason = strings.intern(&name);
+                    job.last_failure_reason = strings.intern(&name);
                 });
-                prop_assert_eq!(jobs.resolve_string(jobs.get(&job_position).unwrap().reason), name.as_str());
+                prop_assert_eq!(jobs.resolve_string(jobs.get(&job_position).unwrap().last_failure_reason), name.as_str());
             } else {
                 jobs.add(job_position, Job { is_redriven: variant == 0, ..job_with_lease(lease_id) });
             }

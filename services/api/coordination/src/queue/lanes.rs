@@ -9,7 +9,7 @@ use meridian_types::{Lane, Offset, Origin};
 use super::jobs::EventPosition;
 
 /// Minimum length of a polling round. A polling round is a period in which every waiting worker polls at least once.
-const POLL_ROUND_DURATION: Duration = Duration::from_secs(1);
+const MIN_POLL_PERIOD_DURATION: Duration = Duration::from_secs(1);
 
 /// The lanes from which a worker leases events. An empty set matches all lanes.
 #[derive(Clone, Debug, Default)]
@@ -27,7 +27,7 @@ impl LaneFilter {
 
 /// A FIFO list of events. It is indexed by lane, so that a filtered pop does not scan the events of other lanes.
 #[derive(Debug, Default)]
-pub(super) struct ReadyList {
+pub(super) struct ReadyEventList {
     /// Each lane's ready offsets in insertion order, each paired with a counter value that orders insertions across all
     /// lanes. A lane without ready offsets has no entry.
     entries_by_lane: BTreeMap<Lane, VecDeque<(u64, Offset)>>,
@@ -36,7 +36,7 @@ pub(super) struct ReadyList {
     last_insertion_number: u64,
 }
 
-impl ReadyList {
+impl ReadyEventList {
     pub fn push(&mut self, position: EventPosition) {
         self.last_insertion_number += 1;
         let entries = self.entries_by_lane.entry(position.lane).or_default();
@@ -70,41 +70,45 @@ impl ReadyList {
 /// Time is counted in polling rounds. A round lasts at least a second and ends only when a request arrives, so a lane
 /// still counts as requested while its worker is too busy to poll.
 #[derive(Debug, Default)]
-pub(super) struct LaneDemand {
-    poll_round_started_at: Option<Instant>,
-    poll_round: u64,
-    /// The number of the latest polling round (a period of `POLL_ROUND_DURATION`) in which a worker requested all
+pub(super) struct RequestedLanes {
+    poll_period_started_at: Option<Instant>,
+    poll_period_number: u64,
+    /// The number of the latest polling round (a period of `MIN_POLL_PERIOD_DURATION`) in which a worker requested all
     /// lanes.
-    last_all_lanes_round: u64,
-    last_poll_by_lane: BTreeMap<Lane, u64>,
-    last_round_by_origin: BTreeMap<Origin, u64>,
+    last_unfiltered_poll_period: u64,
+    last_poll_period_by_lane: BTreeMap<Lane, u64>,
+    last_poll_period_by_origin: BTreeMap<Origin, u64>,
 }
 
-impl LaneDemand {
+impl RequestedLanes {
     /// Records a worker's request. Lanes that do not exist are ignored.
     pub fn record_request(&mut self, lanes: &LaneFilter, exists: impl Fn(&Lane) -> bool, now: Instant) {
-        if self.poll_round_started_at.is_none_or(|round_start| round_start + POLL_ROUND_DURATION <= now) {
-            (self.poll_round_started_at, self.poll_round) = (Some(now), self.poll_round + 1);
+        if self.poll_period_started_at.is_none_or(|round_start| round_start + MIN_POLL_PERIOD_DURATION <= now)
+        {
+            (self.poll_period_started_at, self.poll_period_number) = (Some(now), self.poll_period_number + 1);
         }
         if lanes.matches_all() {
-            self.last_all_lanes_round = self.poll_round;
+            self.last_unfiltered_poll_period = self.poll_period_number;
         }
         for lane in lanes.0.iter().filter(|lane| exists(lane)) {
-            self.last_poll_by_lane.insert(*lane, self.poll_round);
-            self.last_round_by_origin.insert(lane.origin, self.poll_round);
+            self.last_poll_period_by_lane.insert(*lane, self.poll_period_number);
+            self.last_poll_period_by_origin.insert(lane.origin, self.poll_period_number);
         }
     }
 
     /// Whether a worker has requested any lane of `origin` in the current or the previous polling round. Tracked per
     /// origin because Kafka clients see each origin as a topic.
     pub fn is_origin_requested(&self, origin: Origin) -> bool {
-        self.last_all_lanes_round.max(self.last_round_by_origin.get(&origin).copied().unwrap_or(0)) + 1
-            >= self.poll_round
+        self.last_unfiltered_poll_period
+            .max(self.last_poll_period_by_origin.get(&origin).copied().unwrap_or(0))
+            + 1
+            >= self.poll_period_number
     }
 
     /// Whether a worker has requested the lane in the current or the previous polling round.
     pub fn is_requested(&self, lane: Lane) -> bool {
-        self.last_all_lanes_round.max(self.last_poll_by_lane.get(&lane).copied().unwrap_or(0)) + 1
-            >= self.poll_round
+        self.last_unfiltered_poll_period.max(self.last_poll_period_by_lane.get(&lane).copied().unwrap_or(0))
+            + 1
+            >= self.poll_period_number
     }
 }

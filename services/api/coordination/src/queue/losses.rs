@@ -4,7 +4,7 @@ use meridian_wire::v1;
 
 /// Maximum number of lost offset ranges per lane. Small, because the ranges are repeated in every stored record of the
 /// lane's progress.
-const MAX_LOSS_RANGES: usize = 32;
+const MAX_LOST_RANGES_PER_LANE: usize = 32;
 
 /// Whether the event at an offset in [`LostEvents`] was certainly lost, or only possibly lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,7 +15,7 @@ pub enum LossCertainty {
     Possible,
 }
 
-/// An exact count of lost offsets, and their ranges. Beyond [`MAX_LOSS_RANGES`] the oldest ranges are merged.
+/// An exact count of lost offsets, and their ranges. Beyond [`MAX_LOST_RANGES_PER_LANE`] the oldest ranges are merged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LostEvents {
     count: u64,
@@ -38,13 +38,13 @@ impl LostEvents {
             }
             _ => self.offset_ranges.insert(index, (start_offset, end_offset)),
         }
-        if self.offset_ranges.len() > MAX_LOSS_RANGES {
+        if self.offset_ranges.len() > MAX_LOST_RANGES_PER_LANE {
             self.offset_ranges[0].1 = self.offset_ranges.remove(1).1;
             self.is_first_range_merged = true;
         }
     }
 
-    pub fn find(&self, offset: u64) -> Option<LossCertainty> {
+    pub fn loss_at(&self, offset: u64) -> Option<LossCertainty> {
         let index = self
             .offset_ranges
             .iter()
@@ -94,13 +94,13 @@ mod tests {
         let mut losses = LostEvents::default();
         losses.add(0, 2);
         losses.add(2, 3);
-        assert_eq!((losses.find(2), losses.find(3)), (Some(LossCertainty::Certain), None));
-        (1..=MAX_LOSS_RANGES as u64).for_each(|range| losses.add(range * 10, range * 10 + 1));
+        assert_eq!((losses.loss_at(2), losses.loss_at(3)), (Some(LossCertainty::Certain), None));
+        (1..=MAX_LOST_RANGES_PER_LANE as u64).for_each(|range| losses.add(range * 10, range * 10 + 1));
         assert_eq!(
             (losses.count(), losses.offset_ranges.len()),
-            (3 + MAX_LOSS_RANGES as u64, MAX_LOSS_RANGES)
+            (3 + MAX_LOST_RANGES_PER_LANE as u64, MAX_LOST_RANGES_PER_LANE)
         );
-        let loss_statuses = [5, 10, 15, 20].map(|offset| losses.find(offset));
+        let loss_statuses = [5, 10, 15, 20].map(|offset| losses.loss_at(offset));
         assert_eq!(
             loss_statuses,
             [

@@ -17,9 +17,10 @@ use meridian_types::{Hlc, Lane, Offset};
 
 use super::lanes::LaneFilter;
 use super::{
-    EventContent, Queue, READ_AHEAD_BYTES, READ_AHEAD_EVENTS, ReadAction, TakeEventOutcome, UntriedEvent,
+    EventContent, MAX_READ_AHEAD_BYTES, MAX_READ_AHEAD_EVENTS, NeverLeasedEvent, Queue, StreamReaderAction,
+    TakeEventOutcome,
 };
-use crate::group::Now;
+use crate::group::CurrentTime;
 
 impl Queue {
     /// Records the end offsets of the lanes, and whether partitions were ever added to the stream.
@@ -43,29 +44,33 @@ impl Queue {
     pub(super) fn next_unblocked_event(
         &mut self,
         lanes: &LaneFilter,
-        now: Now,
+        now: CurrentTime,
         next_at: &mut Option<Instant>,
-    ) -> Option<UntriedEvent> {
+    ) -> Option<NeverLeasedEvent> {
         let (mut stalled_partitions, mut lower_bound) = (BTreeSet::new(), Bound::Unbounded);
         loop {
-            let (hlc, lane) =
-                *self.pending_lanes.range::<(Hlc, Lane), _>((lower_bound, Bound::Unbounded)).next()?;
+            let (hlc, lane) = *self
+                .unfinished_lanes_by_next_hlc
+                .range::<(Hlc, Lane), _>((lower_bound, Bound::Unbounded))
+                .next()?;
             if !stalled_partitions.contains(&lane.partition)
-                && self.lane_demand.is_origin_requested(lane.origin)
+                && self.requested_lanes.is_origin_requested(lane.origin)
             {
-                if !self.buffered_lanes.contains(&lane) && !self.stalled_lanes.contains_key(&lane) {
+                if !self.buffered_lanes.contains(&lane)
+                    && !self.lanes_suspended_to_free_buffer.contains_key(&lane)
+                {
                     // This lane may hold the earliest event, so wait until it has been read.
                     return None;
                 }
                 match if lanes.matches(lane) {
-                    self.admit(lane, now, next_at)
+                    self.take_next_buffered_event(lane, now, next_at)
                 } else {
-                    TakeEventOutcome::Stalled
+                    TakeEventOutcome::NoneAvailable
                 } {
                     TakeEventOutcome::Ready(untried) => return Some(untried),
-                    TakeEventOutcome::Blocked => continue,
-                    TakeEventOutcome::Stalled if self.has_added_partitions => return None,
-                    TakeEventOutcome::Stalled => stalled_partitions.insert(lane.partition),
+                    TakeEventOutcome::BlockedByKey => continue,
+                    TakeEventOutcome::NoneAvailable if self.has_added_partitions => return None,
+                    TakeEventOutcome::NoneAvailable => stalled_partitions.insert(lane.partition),
                 };
             }
             lower_bound = Bound::Excluded((hlc, lane));
@@ -74,20 +79,21 @@ impl Queue {
 
     /// Frees buffer space for the lane that may hold the earliest event, and resumes reading it. Returns `None` if the
     /// time-ordered merge needs nothing from the reader.
-    pub(super) fn balance_buffer(&mut self, now: Now) -> Option<ReadAction> {
+    pub(super) fn make_room_for_earliest_lane(&mut self, now: CurrentTime) -> Option<StreamReaderAction> {
         if !self.settings.ordered_by_key {
-            return (!std::mem::take(&mut self.paused_lanes).is_empty()).then_some(ReadAction::Restart);
+            return (!std::mem::take(&mut self.next_batch_bytes_by_paused_lane).is_empty())
+                .then_some(StreamReaderAction::Restart);
         }
         let (mut stalled_partitions, mut blocked_lanes, mut runnable_lanes) =
             (BTreeSet::new(), BTreeSet::new(), Vec::new());
-        for &(_, lane) in &self.pending_lanes {
+        for &(_, lane) in &self.unfinished_lanes_by_next_hlc {
             let is_held_back = stalled_partitions.contains(&lane.partition)
                 || self.has_added_partitions && !stalled_partitions.is_empty();
-            if !self.lane_demand.is_origin_requested(lane.origin) {
+            if !self.requested_lanes.is_origin_requested(lane.origin) {
                 blocked_lanes.insert(lane);
             } else if is_held_back
-                || self.stalled_lanes.contains_key(&lane)
-                || self.stalled_since(lane, now).is_some()
+                || self.lanes_suspended_to_free_buffer.contains_key(&lane)
+                || self.lane_stalled_since(lane, now).is_some()
             {
                 stalled_partitions.insert(lane.partition);
                 blocked_lanes.insert(lane);
@@ -99,11 +105,15 @@ impl Queue {
         let needs_space = awaited_lane.is_some() || !blocked_lanes.is_disjoint(&self.buffered_lanes);
         let mut has_changed =
             needs_space && self.is_buffer_full() && self.evict_newest_buffered_events(&blocked_lanes);
-        if awaited_lane.is_some_and(|lane| self.paused_lanes.contains_key(&lane)) {
+        if awaited_lane.is_some_and(|lane| self.next_batch_bytes_by_paused_lane.contains_key(&lane)) {
             self.resume_paused_lanes(&runnable_lanes);
             has_changed = true;
         }
-        if has_changed { Some(ReadAction::Restart) } else { awaited_lane.map(|_| ReadAction::Continue) }
+        if has_changed {
+            Some(StreamReaderAction::Restart)
+        } else {
+            awaited_lane.map(|_| StreamReaderAction::Continue)
+        }
     }
 
     /// Shrinks the read-ahead buffer to about half its limit by evicting the most recently stored batches, and pauses
@@ -117,9 +127,9 @@ impl Queue {
         }
         buffered_events.sort_unstable();
         let (mut last_retained, mut bytes) = (None, 0);
-        for (hlc, lane, event_bytes) in buffered_events.into_iter().take(READ_AHEAD_EVENTS / 2) {
+        for (hlc, lane, event_bytes) in buffered_events.into_iter().take(MAX_READ_AHEAD_EVENTS / 2) {
             (last_retained, bytes) = (Some((hlc, lane)), bytes + event_bytes);
-            if bytes >= READ_AHEAD_BYTES / 2 {
+            if bytes >= MAX_READ_AHEAD_BYTES / 2 {
                 break;
             }
         }
@@ -135,20 +145,22 @@ impl Queue {
                 .read_ahead_buffer
                 .range(keep_count..)
                 .take_while(|content| content.hlc == first_evicted.hlc);
-            has_paused_lane |=
-                self.paused_lanes.insert(lane, batch.map(EventContent::memory_bytes).sum()).is_none();
-            self.rewind(lane, keep_count);
+            has_paused_lane |= self
+                .next_batch_bytes_by_paused_lane
+                .insert(lane, batch.map(EventContent::memory_bytes).sum())
+                .is_none();
+            self.rewind_lane_buffer(lane, keep_count);
         }
         has_paused_lane
     }
 
     /// Resumes paused lanes in the order of `runnable_lanes`, until the next batches of the resumed lanes total
-    /// `READ_AHEAD_BYTES`.
+    /// `MAX_READ_AHEAD_BYTES`.
     fn resume_paused_lanes(&mut self, runnable_lanes: &[Lane]) {
         let mut resumed_bytes = 0;
         for lane in runnable_lanes.iter().filter(|lane| !self.buffered_lanes.contains(*lane)) {
-            resumed_bytes += self.paused_lanes.remove(lane).unwrap_or(0);
-            if resumed_bytes >= READ_AHEAD_BYTES {
+            resumed_bytes += self.next_batch_bytes_by_paused_lane.remove(lane).unwrap_or(0);
+            if resumed_bytes >= MAX_READ_AHEAD_BYTES {
                 break;
             }
         }

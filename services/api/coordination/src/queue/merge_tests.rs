@@ -14,9 +14,9 @@ fn lease_all_events(lanes: &BatchesByLane, batches_per_read: usize) -> (Vec<u64>
     let (mut cursor, mut lease_order, mut peak_buffered_events) = (queue.read_cursor(), Vec::new(), 0);
     for partition in (0..lanes.len()).cycle().take(2_000) {
         match queue.next_read_action(now) {
-            ReadAction::Restart => cursor = queue.read_cursor(),
-            ReadAction::Pause => {}
-            ReadAction::Continue => {
+            StreamReaderAction::Restart => cursor = queue.read_cursor(),
+            StreamReaderAction::Pause => {}
+            StreamReaderAction::Continue => {
                 let (lane, mut base, mut batches_left) = (lane(partition as u32), 0, batches_per_read);
                 for &(time, events) in &lanes[partition] {
                     let first_offset = cursor.next(lane.origin, lane.partition).0.max(base);
@@ -34,7 +34,7 @@ fn lease_all_events(lanes: &BatchesByLane, batches_per_read: usize) -> (Vec<u64>
                 }
             }
         }
-        peak_buffered_events = peak_buffered_events.max(queue.buffer_usage.events);
+        peak_buffered_events = peak_buffered_events.max(queue.buffer_usage.event_count);
         while let Some(leased) = lease_events(&mut queue, 1, now).pop() {
             lease_order.push(leased.content.unwrap().hlc.0);
             queue.settle(leased.position, leased.lease_id, JobOutcome::Done, now).unwrap();
@@ -53,7 +53,7 @@ fn merges_large_backlog_by_storage_time() {
         let (lease_order, peak_buffered_events) = lease_all_events(&lanes, batches_per_read);
         assert!(lease_order.is_sorted());
         assert_eq!(lease_order.len(), 12_000);
-        assert!(peak_buffered_events < 2 * READ_AHEAD_EVENTS, "{peak_buffered_events}");
+        assert!(peak_buffered_events < 2 * MAX_READ_AHEAD_EVENTS, "{peak_buffered_events}");
     }
 }
 

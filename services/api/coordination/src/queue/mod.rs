@@ -36,21 +36,21 @@ use bytes::Bytes;
 use meridian_types::{Cursor, Hlc, Lane, Offset, murmur2};
 use meridian_wire::v1;
 
-use self::arrival_times::{ArrivalTimes, MAX_SPANS_BYTES};
-use self::dead_letters::DeadLetters;
+use self::arrival_times::{ARRIVAL_TIMES_MEMORY_BYTES_PER_LANE, ArrivalTimes};
+use self::dead_letters::DeadLetterState;
 use self::jobs::{EventPosition, Job, JobState, JobTable, KeyHash};
-use self::keys::KeyOrder;
-use self::lanes::{LaneDemand, LaneFilter, ReadyList};
+use self::keys::PerKeyOrdering;
+use self::lanes::{LaneFilter, ReadyEventList, RequestedLanes};
 use self::progress::LaneProgress;
 pub use self::retention::QueueBacklog;
 pub use self::string_pool::worker_key;
 use self::workers::RecentWorkers;
-use super::group::Now;
-use super::queue_settings::Settings;
+use super::group::CurrentTime;
+use super::queue_settings::QueueSettings;
 
 /// Number of events that are buffered for future lease requests.
-const READ_AHEAD_EVENTS: usize = 4096;
-const READ_AHEAD_BYTES: usize = 1 << 20;
+const MAX_READ_AHEAD_EVENTS: usize = 4096;
+const MAX_READ_AHEAD_BYTES: usize = 1 << 20;
 /// Maximum number of events that wait for an earlier event with the same key.
 const MAX_BLOCKED_EVENTS: usize = 65_536;
 /// Maximum bytes of blocked events kept in memory. The rest are reread from the stream when unblocked.
@@ -61,20 +61,20 @@ const ESTIMATED_EVENT_BYTES: usize = 16 * 1024;
 const EVENT_OVERHEAD_BYTES: usize = 200;
 /// When the read-ahead buffer is full, a lane whose next event is delayed for longer than this has its events evicted
 /// from the buffer. The lane is read again later.
-const LONG_DELAY_THRESHOLD: Duration = Duration::from_secs(5);
+const MAX_DELAY_TO_KEEP_BUFFERED: Duration = Duration::from_secs(5);
 /// If a lane's events were evicted from the read-ahead buffer, the lane is read again this long before its next event
 /// is due.
-const PREFETCH_LEAD_TIME: Duration = Duration::from_secs(2);
+const REREAD_TIME_BEFORE_DUE: Duration = Duration::from_secs(2);
 /// Each lease id includes the queue's term (its ownership generation) modulo this number, so that leases from
 /// consecutive terms never have the same id. Must be a power of two.
-const LEASE_TERM_MODULUS: u64 = 16;
+const LEASE_ID_TERM_MODULUS: u64 = 16;
 /// Failure reasons are truncated to this length.
 const MAX_FAILURE_REASON_BYTES: usize = 500;
 /// Estimated memory used by the state of one lane.
 const LANE_OVERHEAD_BYTES: usize = 500;
 const BLOCKED_EVENT_OVERHEAD_BYTES: usize = 160;
 /// Estimated memory of one entry in `Queue::redriven_from`, which tracks the dead letters that were queued again.
-const REDRIVEN_ENTRY_MEMORY_BYTES: usize = 80;
+const ESTIMATED_BYTES_PER_REDRIVEN_JOB: usize = 80;
 
 /// An event and the HLC at which it was stored.
 #[derive(Clone, Debug, PartialEq)]
@@ -96,7 +96,7 @@ impl EventContent {
 }
 
 /// Copies an event's buffers, so that it does not keep the rest of its batch in memory.
-pub fn detach_buffers(event: &mut v1::StoredEvent) {
+pub fn copy_out_of_batch_buffer(event: &mut v1::StoredEvent) {
     let header_values = event.headers.iter_mut().map(|header| &mut header.value);
     for part in header_values.chain([&mut event.key, &mut event.value]).flatten() {
         *part = Bytes::copy_from_slice(part);
@@ -136,13 +136,13 @@ pub struct LeasedEvent {
 pub enum JobOutcome {
     Done,
     /// Extends the lease to this long from now.
-    Extend(Duration),
-    /// Retries the event after `delay`, or after the configured backoff if `delay` is `None`. If `untried` is set, this
+    ExtendLease(Duration),
+    /// Retries the event after `delay`, or after the configured backoff if `delay` is `None`. If `is_exempt_from_try_limit` is set, this
     /// delivery does not count towards the queue's maximum number of tries.
     Retry {
         delay: Option<Duration>,
         reason: String,
-        untried: bool,
+        is_exempt_from_try_limit: bool,
     },
     /// The event can never be handled, and goes to the dead-letter stream.
     Reject(String),
@@ -154,7 +154,7 @@ pub struct LeaseLost;
 
 /// The next action for the task that reads the queue's stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ReadAction {
+pub enum StreamReaderAction {
     Continue,
     /// Stop reading until a worker has leased some events.
     Pause,
@@ -164,22 +164,22 @@ pub enum ReadAction {
 
 /// An event that cannot be leased until an earlier event with the same key is settled.
 #[derive(Debug)]
-struct BlockedEvent {
-    key: KeyHash,
+struct KeyBlockedEvent {
+    key_hash: KeyHash,
     content: Option<Box<EventContent>>,
 }
 
 /// An event that is about to be leased for the first time.
-type UntriedEvent = (EventPosition, Option<KeyHash>, Option<EventContent>);
+type NeverLeasedEvent = (EventPosition, Option<KeyHash>, Option<EventContent>);
 
 /// The result of trying to take a lane's next event from the read-ahead buffer for leasing.
 enum TakeEventOutcome {
-    Ready(UntriedEvent),
+    Ready(NeverLeasedEvent),
     /// The event now waits for an earlier event with the same key.
-    Blocked,
+    BlockedByKey,
     /// No event can be taken now: the buffer is empty, or its next event must stay there, for example until its
     /// delivery delay ends.
-    Stalled,
+    NoneAvailable,
 }
 
 /// The read position, buffer and progress of one lane.
@@ -190,13 +190,13 @@ struct LaneState {
     next_read_offset: Offset,
     read_ahead_buffer: VecDeque<EventContent>,
     /// The time at which each unleased event started to wait for the queue's delivery delay.
-    arrivals: ArrivalTimes,
+    arrival_times: ArrivalTimes,
     /// The highest end offset known for the lane.
     known_end_offset: Offset,
     /// Lower bound of the storage time of the events from `next_read_offset` on.
     min_unread_hlc: Hlc,
-    /// The HLC that is this lane's sort key in `Queue::pending_lanes`. `None` if the lane is not in that collection.
-    pending_lanes_hlc: Option<Hlc>,
+    /// The HLC that is this lane's sort key in `Queue::unfinished_lanes_by_next_hlc`. `None` if the lane is not in that collection.
+    sort_key_hlc: Option<Hlc>,
     /// The lane's first offset that is still retained, as recorded by [`Queue::set_first_retained_offsets`].
     first_retained_offset: Offset,
     first_untrimmed_offset: Offset,
@@ -204,67 +204,67 @@ struct LaneState {
 
 impl LaneState {
     fn new(progress: LaneProgress) -> Self {
-        Self { next_read_offset: progress.settled_below(), progress, ..Self::default() }
+        Self { next_read_offset: progress.first_unsettled_offset(), progress, ..Self::default() }
     }
 }
 
 /// Size of the read-ahead buffers of all lanes.
 #[derive(Debug, Default)]
 struct BufferUsage {
-    events: usize,
+    event_count: usize,
     bytes: usize,
 }
 
 /// The state of a work queue on its coordinator.
 #[derive(Debug)]
 pub struct Queue {
-    pub settings: Settings,
+    pub settings: QueueSettings,
     /// The group's term (its ownership generation). Stored rows of other terms are ignored.
     pub term: u64,
     /// The start position of each lane.
     start_cursor: Cursor,
     lanes: BTreeMap<Lane, LaneState>,
     /// Memory that the lanes use to track settled events.
-    settled_bytes: usize,
+    lane_progress_memory_bytes: usize,
     /// Lanes with events in their read-ahead buffer.
     buffered_lanes: BTreeSet<Lane>,
     /// The lane that was served last, so that lanes are served in round-robin order.
     last_served_lane: Lane,
     /// Lanes whose reading is suspended to leave buffer space for other lanes, each with the time at which its next
     /// event started waiting.
-    stalled_lanes: BTreeMap<Lane, Instant>,
+    lanes_suspended_to_free_buffer: BTreeMap<Lane, Instant>,
     /// Lanes that have buffered or unread events, ordered by a lower bound of their next event's storage time.
-    pending_lanes: BTreeSet<(Hlc, Lane)>,
+    unfinished_lanes_by_next_hlc: BTreeSet<(Hlc, Lane)>,
     /// The size of the next batch of each paused lane. Reading of a lane is paused until earlier events in other lanes
     /// have been taken.
-    paused_lanes: BTreeMap<Lane, usize>,
+    next_batch_bytes_by_paused_lane: BTreeMap<Lane, usize>,
     /// Whether partitions were ever added, in which case any two lanes may share keys.
     has_added_partitions: bool,
-    lane_demand: LaneDemand,
+    requested_lanes: RequestedLanes,
     /// The worker that polled last, and the time of that poll.
-    last_poll: Option<(Arc<str>, Instant)>,
+    last_worker_poll: Option<(Arc<str>, Instant)>,
     recent_workers: RecentWorkers,
     /// When a worker last polled or settled, or a job's last lease expired.
     last_active_at: Option<Instant>,
     buffer_usage: BufferUsage,
     jobs: JobTable,
-    blocked_events: BTreeMap<EventPosition, BlockedEvent>,
-    blocked_bytes: usize,
-    key_order: KeyOrder,
+    blocked_events: BTreeMap<EventPosition, KeyBlockedEvent>,
+    blocked_event_bytes: usize,
+    per_key_ordering: PerKeyOrdering,
     /// Jobs that are ready for another try, which are leased before any untried event. Entries may be stale.
-    jobs_to_retry: ReadyList,
+    jobs_to_retry: ReadyEventList,
     /// Events that are no longer blocked, and will be leased once the job table has capacity. Entries may be stale.
-    unblocked_events: ReadyList,
+    unblocked_events: ReadyEventList,
     /// Jobs suspected of crashing their worker. Each waits for a worker that has no other jobs.
-    crash_suspects: ReadyList,
+    suspected_crashing_jobs: ReadyEventList,
     /// Workers that are running a job suspected of crashing workers, each with that job's position and lease id.
-    isolated_workers: BTreeMap<Arc<str>, (EventPosition, u64)>,
+    suspected_crashing_job_by_worker: BTreeMap<Arc<str>, (EventPosition, u64)>,
     /// The worker that is being drained, and the time of its last poll. The worker gets no new jobs, so that it can
     /// then run, on its own, a job that is suspected of crashing workers.
     draining_worker: Option<(Arc<str>, Instant)>,
-    dead_letters: DeadLetters,
+    dead_letter_state: DeadLetterState,
     /// For each redriven job, the position of its copy in the dead-letter stream.
-    redriven_from: BTreeMap<EventPosition, EventPosition>,
+    dead_letter_by_redriven_job: BTreeMap<EventPosition, EventPosition>,
     last_lease_id: u64,
     /// Lanes with progress that is not yet in the log.
     dirty_lanes: BTreeSet<Lane>,
@@ -272,35 +272,35 @@ pub struct Queue {
 
 impl Queue {
     /// Creates an empty queue that reads from `start_cursor`.
-    pub fn new(settings: Settings, term: u64, start_cursor: Cursor) -> Self {
+    pub fn new(settings: QueueSettings, term: u64, start_cursor: Cursor) -> Self {
         Self {
             settings,
             term,
             start_cursor,
             lanes: BTreeMap::new(),
-            settled_bytes: 0,
+            lane_progress_memory_bytes: 0,
             buffered_lanes: BTreeSet::new(),
             last_served_lane: Lane::default(),
-            stalled_lanes: BTreeMap::new(),
-            pending_lanes: BTreeSet::new(),
-            paused_lanes: BTreeMap::new(),
+            lanes_suspended_to_free_buffer: BTreeMap::new(),
+            unfinished_lanes_by_next_hlc: BTreeSet::new(),
+            next_batch_bytes_by_paused_lane: BTreeMap::new(),
             has_added_partitions: false,
-            lane_demand: LaneDemand::default(),
-            last_poll: None,
+            requested_lanes: RequestedLanes::default(),
+            last_worker_poll: None,
             recent_workers: RecentWorkers::default(),
             last_active_at: None,
             buffer_usage: BufferUsage::default(),
             jobs: JobTable::default(),
             blocked_events: BTreeMap::new(),
-            blocked_bytes: 0,
-            key_order: KeyOrder::default(),
-            jobs_to_retry: ReadyList::default(),
-            unblocked_events: ReadyList::default(),
-            crash_suspects: ReadyList::default(),
-            isolated_workers: BTreeMap::new(),
+            blocked_event_bytes: 0,
+            per_key_ordering: PerKeyOrdering::default(),
+            jobs_to_retry: ReadyEventList::default(),
+            unblocked_events: ReadyEventList::default(),
+            suspected_crashing_jobs: ReadyEventList::default(),
+            suspected_crashing_job_by_worker: BTreeMap::new(),
             draining_worker: None,
-            dead_letters: DeadLetters::default(),
-            redriven_from: BTreeMap::new(),
+            dead_letter_state: DeadLetterState::default(),
+            dead_letter_by_redriven_job: BTreeMap::new(),
             last_lease_id: 0,
             dirty_lanes: BTreeSet::new(),
         }
@@ -308,38 +308,42 @@ impl Queue {
 
     /// Returns a new queue that reads from `start`, and keeps this queue's settings and dead letters.
     pub fn reset_to(&self, term: u64, start: Cursor) -> Self {
-        let mut dead_letters = DeadLetters { is_dirty: true, last_batch: None, ..self.dead_letters.clone() };
-        let previous_cursor = self.cursor();
-        dead_letters.streams.values_mut().for_each(|record| record.record_reset(&previous_cursor, &start));
+        let mut dead_letter_state =
+            DeadLetterState { is_dirty: true, last_batch: None, ..self.dead_letter_state.clone() };
+        let previous_cursor = self.settled_cursor();
+        dead_letter_state
+            .streams
+            .values_mut()
+            .for_each(|record| record.record_reset(&previous_cursor, &start));
         Self {
-            dead_letters,
+            dead_letter_state,
             last_lease_id: self.last_lease_id,
             ..Self::new(self.settings.clone(), term, start)
         }
     }
 
     /// Replaces the settings, and rebuilds the lease order if key ordering was switched.
-    pub fn set_settings(&mut self, settings: Settings) {
+    pub fn set_settings(&mut self, settings: QueueSettings) {
         let ordering_changed = settings.ordered_by_key != self.settings.ordered_by_key;
         self.settings = settings;
         if ordering_changed {
-            self.rebuild_lease_order();
+            self.rebuild_key_order_and_ready_lists();
         }
     }
 
     /// Buffers a lane's `events`, which must be in offset order. Each event must first have been passed to
-    /// [`detach_buffers`].
-    pub fn on_events(&mut self, lane: Lane, hlc: Hlc, events: Vec<v1::StoredEvent>, now: Now) {
+    /// [`copy_out_of_batch_buffer`].
+    pub fn on_events(&mut self, lane: Lane, hlc: Hlc, events: Vec<v1::StoredEvent>, now: CurrentTime) {
         if let Some(last_event) = events.last() {
             let delivery_delay = self.settings.delivery_delay;
-            self.lane_state_mut(lane).arrivals.record(
+            self.lane_state_mut(lane).arrival_times.record(
                 Offset(last_event.offset).plus(1),
                 hlc,
                 delivery_delay,
                 now,
             );
         }
-        if self.is_suspended(lane) {
+        if self.is_lane_suspended(lane) {
             return;
         }
         let Some(lane_state) = self.lanes.get_mut(&lane) else { return };
@@ -359,18 +363,19 @@ impl Queue {
                 continue;
             }
             let content = EventContent { hlc, event };
-            self.buffer_usage.events += 1;
+            self.buffer_usage.event_count += 1;
             self.buffer_usage.bytes += content.memory_bytes();
             lane_state.read_ahead_buffer.push_back(content);
             self.buffered_lanes.insert(lane);
         }
-        self.settled_bytes = self.settled_bytes + lane_state.progress.memory_bytes() - bytes_before;
+        self.lane_progress_memory_bytes =
+            self.lane_progress_memory_bytes + lane_state.progress.memory_bytes() - bytes_before;
         self.update_lane_indexes(lane);
     }
 
     /// Advances a lane's read position to `next`, over offsets that hold only transaction markers and aborted events.
-    pub fn skip_to(&mut self, lane: Lane, next: Offset) {
-        if self.is_suspended(lane) {
+    pub fn advance_read_offset(&mut self, lane: Lane, next: Offset) {
+        if self.is_lane_suspended(lane) {
             return;
         }
         self.update_lane(lane, |lane_state| {
@@ -380,8 +385,9 @@ impl Queue {
     }
 
     /// Whether a lane is stalled or paused, in which case the queue ignores the lane's incoming events.
-    fn is_suspended(&self, lane: Lane) -> bool {
-        self.stalled_lanes.contains_key(&lane) || self.paused_lanes.contains_key(&lane)
+    fn is_lane_suspended(&self, lane: Lane) -> bool {
+        self.lanes_suspended_to_free_buffer.contains_key(&lane)
+            || self.next_batch_bytes_by_paused_lane.contains_key(&lane)
     }
 
     /// Returns a lane's state. A new lane is created at the queue's start position.
@@ -397,11 +403,11 @@ impl Queue {
         let bytes_before = lane_state.progress.memory_bytes();
         change(lane_state);
         let bytes_after = lane_state.progress.memory_bytes();
-        self.settled_bytes = self.settled_bytes + bytes_after - bytes_before;
+        self.lane_progress_memory_bytes = self.lane_progress_memory_bytes + bytes_after - bytes_before;
         self.update_lane_indexes(lane);
     }
 
-    /// Updates the lane's entries in `pending_lanes` and `dirty_lanes` to match its state. Call this after each change
+    /// Updates the lane's entries in `unfinished_lanes_by_next_hlc` and `dirty_lanes` to match its state. Call this after each change
     /// to the lane.
     fn update_lane_indexes(&mut self, lane: Lane) {
         let Some(lane_state) = self.lanes.get_mut(&lane) else { return };
@@ -412,18 +418,18 @@ impl Queue {
             (lane_state.next_read_offset < lane_state.known_end_offset).then_some(lane_state.min_unread_hlc);
         let pending_hlc =
             lane_state.read_ahead_buffer.front().map(|first_event| first_event.hlc).or(min_unread_hlc);
-        let previous_hlc = std::mem::replace(&mut lane_state.pending_lanes_hlc, pending_hlc);
+        let previous_hlc = std::mem::replace(&mut lane_state.sort_key_hlc, pending_hlc);
         if previous_hlc != pending_hlc {
             if let Some(hlc) = previous_hlc {
-                self.pending_lanes.remove(&(hlc, lane));
+                self.unfinished_lanes_by_next_hlc.remove(&(hlc, lane));
             }
-            self.pending_lanes.extend(pending_hlc.map(|hlc| (hlc, lane)));
+            self.unfinished_lanes_by_next_hlc.extend(pending_hlc.map(|hlc| (hlc, lane)));
         }
     }
 
     /// Drops a lane's buffered events after the first `keep_count`, and moves the read position back so that the
     /// dropped events are read again.
-    fn rewind(&mut self, lane: Lane, keep_count: usize) {
+    fn rewind_lane_buffer(&mut self, lane: Lane, keep_count: usize) {
         let Some(lane_state) = self.lanes.get_mut(&lane) else { return };
         let dropped_events = lane_state.read_ahead_buffer.split_off(keep_count);
         lane_state.read_ahead_buffer.shrink_to_fit();
@@ -432,7 +438,7 @@ impl Queue {
             (lane_state.next_read_offset, lane_state.min_unread_hlc) =
                 (Offset(first_event.event.offset), first_event.hlc);
         }
-        self.buffer_usage.events -= dropped_events.len();
+        self.buffer_usage.event_count -= dropped_events.len();
         self.buffer_usage.bytes -= dropped_events.iter().map(EventContent::memory_bytes).sum::<usize>();
         if keep_count == 0 {
             self.buffered_lanes.remove(&lane);
@@ -443,23 +449,24 @@ impl Queue {
     /// Drops the read-ahead buffers of an idle queue. The events are read again when needed.
     pub fn clear_buffers(&mut self) {
         for lane in self.buffered_lanes.clone() {
-            self.rewind(lane, 0);
+            self.rewind_lane_buffer(lane, 0);
         }
     }
 
     /// Returns the queue's estimated memory use in bytes.
     pub fn memory_bytes(&self) -> usize {
-        let arrival_span_bytes = if self.settings.delivery_delay.is_zero() { 0 } else { MAX_SPANS_BYTES };
+        let arrival_span_bytes =
+            if self.settings.delivery_delay.is_zero() { 0 } else { ARRIVAL_TIMES_MEMORY_BYTES_PER_LANE };
         let index_bytes = self.jobs.memory_bytes()
-            + self.key_order.memory_bytes()
+            + self.per_key_ordering.memory_bytes()
             + self.lanes.len() * (LANE_OVERHEAD_BYTES + arrival_span_bytes);
         let event_bytes = self.buffer_usage.bytes
             + self.blocked_events.len() * BLOCKED_EVENT_OVERHEAD_BYTES
-            + self.blocked_bytes;
+            + self.blocked_event_bytes;
         index_bytes
             + event_bytes
-            + self.settled_bytes
-            + self.redriven_from.len() * REDRIVEN_ENTRY_MEMORY_BYTES
+            + self.lane_progress_memory_bytes
+            + self.dead_letter_by_redriven_job.len() * ESTIMATED_BYTES_PER_REDRIVEN_JOB
     }
 
     /// Returns the position from which to continue reading the stream.
@@ -467,7 +474,7 @@ impl Queue {
         let mut cursor = self.start_cursor.clone();
         for (lane, lane_state) in &self.lanes {
             // Start a paused lane at its end, because events read from it would be discarded.
-            let next_offset = if self.paused_lanes.contains_key(lane) {
+            let next_offset = if self.next_batch_bytes_by_paused_lane.contains_key(lane) {
                 lane_state.known_end_offset
             } else {
                 lane_state.next_read_offset
@@ -478,99 +485,113 @@ impl Queue {
     }
 
     /// Suspends and resumes lanes as needed, and returns the reader's next action.
-    pub fn next_read_action(&mut self, now: Now) -> ReadAction {
+    pub fn next_read_action(&mut self, now: CurrentTime) -> StreamReaderAction {
         let can_resume = |(lane, since): &(&Lane, &Instant)| {
             let lane_state = self.lanes.get(*lane);
-            **since + self.settings.delivery_delay <= now.instant + PREFETCH_LEAD_TIME
-                && self.lane_demand.is_requested(**lane)
+            **since + self.settings.delivery_delay <= now.instant + REREAD_TIME_BEFORE_DUE
+                && self.requested_lanes.is_requested(**lane)
                 && self.blocked_events.len() < MAX_BLOCKED_EVENTS / 2
                 && lane_state.is_none_or(|lane_state| {
                     lane_state.progress.is_in_bitmap_range(lane_state.next_read_offset)
                 })
         };
         let resumable_lanes: Vec<Lane> =
-            self.stalled_lanes.iter().filter(can_resume).map(|(lane, _)| *lane).collect();
+            self.lanes_suspended_to_free_buffer.iter().filter(can_resume).map(|(lane, _)| *lane).collect();
         if !resumable_lanes.is_empty() {
-            self.stalled_lanes.retain(|lane, _| !resumable_lanes.contains(lane));
-            return ReadAction::Restart;
+            self.lanes_suspended_to_free_buffer.retain(|lane, _| !resumable_lanes.contains(lane));
+            return StreamReaderAction::Restart;
         }
         if self.is_buffer_full() {
             for lane in self.buffered_lanes.clone() {
-                if let Some(since) = self.stalled_since(lane, now) {
-                    self.rewind(lane, 0);
-                    self.stalled_lanes.insert(lane, since);
+                if let Some(since) = self.lane_stalled_since(lane, now) {
+                    self.rewind_lane_buffer(lane, 0);
+                    self.lanes_suspended_to_free_buffer.insert(lane, since);
                 }
             }
         }
-        let merge_action = self.balance_buffer(now);
-        merge_action.unwrap_or(if self.is_buffer_full() { ReadAction::Pause } else { ReadAction::Continue })
+        let merge_action = self.make_room_for_earliest_lane(now);
+        merge_action.unwrap_or(if self.is_buffer_full() {
+            StreamReaderAction::Pause
+        } else {
+            StreamReaderAction::Continue
+        })
     }
 
     fn is_buffer_full(&self) -> bool {
-        self.buffer_usage.events >= READ_AHEAD_EVENTS || self.buffer_usage.bytes >= READ_AHEAD_BYTES
+        self.buffer_usage.event_count >= MAX_READ_AHEAD_EVENTS
+            || self.buffer_usage.bytes >= MAX_READ_AHEAD_BYTES
     }
 
     /// Returns when a lane's next buffered event started waiting, if the lane is stalled. A lane is stalled if that
     /// event cannot be leased soon, or if no worker requests the lane.
-    fn stalled_since(&self, lane: Lane, now: Now) -> Option<Instant> {
+    fn lane_stalled_since(&self, lane: Lane, now: CurrentTime) -> Option<Instant> {
         let lane_state = self.lanes.get(&lane)?;
         let first_event = lane_state.read_ahead_buffer.front()?;
         let offset = Offset(first_event.event.offset);
         let key = key_hash(first_event.event.key.as_ref()).filter(|_| self.settings.ordered_by_key);
-        let is_blocked = key.is_some_and(|key| self.key_order.active_event_by_key(key).is_some());
+        let is_blocked = key.is_some_and(|key| self.per_key_ordering.active_event_for_key(key).is_some());
         let is_at_capacity = !lane_state.progress.is_in_bitmap_range(offset)
             || is_blocked && self.blocked_events.len() >= MAX_BLOCKED_EVENTS;
-        let waiting_since = lane_state.arrivals.waiting_since(offset, first_event.hlc, now);
+        let waiting_since = lane_state.arrival_times.delivery_delay_start(offset, first_event.hlc, now);
         let has_long_delay =
-            waiting_since + self.settings.delivery_delay > now.instant + LONG_DELAY_THRESHOLD;
-        (is_at_capacity || has_long_delay || !self.lane_demand.is_requested(lane)).then_some(waiting_since)
+            waiting_since + self.settings.delivery_delay > now.instant + MAX_DELAY_TO_KEEP_BUFFERED;
+        (is_at_capacity || has_long_delay || !self.requested_lanes.is_requested(lane))
+            .then_some(waiting_since)
     }
 
     /// Leases events to a worker. Also returns the time at which more may become available, if known.
-    pub fn lease_events(&mut self, request: &LeaseRequest, now: Now) -> (Vec<LeasedEvent>, Option<Instant>) {
+    pub fn lease_events(
+        &mut self,
+        request: &LeaseRequest,
+        now: CurrentTime,
+    ) -> (Vec<LeasedEvent>, Option<Instant>) {
         self.tick(now);
-        self.lane_demand.record_request(&request.lanes, |lane| self.lanes.contains_key(lane), now.instant);
-        self.last_poll = Some((request.worker.clone(), now.instant));
+        self.requested_lanes.record_request(
+            &request.lanes,
+            |lane| self.lanes.contains_key(lane),
+            now.instant,
+        );
+        self.last_worker_poll = Some((request.worker.clone(), now.instant));
         self.recent_workers.record_poll(&request.worker, now.instant);
         self.last_active_at = Some(now.instant);
-        if let Some(leased) = self.lease_isolated_job(request, now) {
-            return (leased, self.jobs.next_timer());
+        if let Some(leased) = self.lease_suspected_crashing_job(request, now) {
+            return (leased, self.jobs.next_deadline());
         }
         let (mut leased, mut bytes, mut next_due_at) = (Vec::new(), 0, None);
         while leased.len() < request.max_events && bytes < request.max_bytes {
-            let candidate = match self.next_available_event(&request.lanes) {
+            let candidate = match self.next_retry_or_unblocked_event(&request.lanes) {
                 Some(position) => {
                     let blocked_event = self.blocked_events.remove(&position);
-                    let key = blocked_event.as_ref().map(|blocked_event| blocked_event.key);
+                    let key = blocked_event.as_ref().map(|blocked_event| blocked_event.key_hash);
                     let content =
                         blocked_event.and_then(|blocked_event| blocked_event.content).map(|content| *content);
-                    self.blocked_bytes -= content.as_ref().map_or(0, EventContent::memory_bytes);
+                    self.blocked_event_bytes -= content.as_ref().map_or(0, EventContent::memory_bytes);
                     Some((position, key, content))
                 }
                 None if self.jobs.has_capacity() => {
-                    self.next_untried_event(&request.lanes, now, &mut next_due_at)
+                    self.next_never_leased_event(&request.lanes, now, &mut next_due_at)
                 }
                 None => None,
             };
             let Some((position, key, content)) = candidate else { break };
             bytes += content.as_ref().map_or(ESTIMATED_EVENT_BYTES, EventContent::memory_bytes);
-            leased.push(self.lease(position, key, content, request, now));
+            leased.push(self.lease_event(position, key, content, request, now));
         }
-        (leased, [next_due_at, self.jobs.next_timer()].into_iter().flatten().min())
+        (leased, [next_due_at, self.jobs.next_deadline()].into_iter().flatten().min())
     }
 
-    fn lease(
+    fn lease_event(
         &mut self,
         position: EventPosition,
         key: Option<KeyHash>,
         content: Option<EventContent>,
         request: &LeaseRequest,
-        now: Now,
+        now: CurrentTime,
     ) -> LeasedEvent {
         // Put the queue's term (ownership generation) in the low bits of the lease id, so that consecutive terms never
         // share an id, even if the clock goes back.
-        self.last_lease_id = Hlc(self.last_lease_id | (LEASE_TERM_MODULUS - 1)).tick(now.wall_time).0
-            | (self.term % LEASE_TERM_MODULUS);
+        self.last_lease_id = Hlc(self.last_lease_id | (LEASE_ID_TERM_MODULUS - 1)).tick(now.wall_time).0
+            | (self.term % LEASE_ID_TERM_MODULUS);
         let (lease_id, expires_at) = (
             self.last_lease_id,
             now.instant + request.lease_duration.unwrap_or(self.settings.lease_duration),
@@ -580,7 +601,7 @@ impl Queue {
         }
         let deadline = self.jobs.clock.to_tick(expires_at);
         let tries = self.jobs.update(&position, |job, strings| {
-            job.state = JobState::Leased { worker: strings.intern(&request.worker), until: deadline };
+            job.state = JobState::Leased { worker: strings.intern(&request.worker), expires_at: deadline };
             (job.lease_id, job.tries) = (lease_id, job.tries.saturating_add(1));
             job.tries
         });
@@ -589,11 +610,11 @@ impl Queue {
 
     /// Returns the next job to retry, or else the next unblocked event. Retries are returned even if the job table is
     /// full, because the queue would otherwise deadlock.
-    fn next_available_event(&mut self, lanes: &LaneFilter) -> Option<EventPosition> {
+    fn next_retry_or_unblocked_event(&mut self, lanes: &LaneFilter) -> Option<EventPosition> {
         while let Some(position) = self.jobs_to_retry.pop(lanes) {
-            self.jobs.set_enqueued(&position, false);
-            let job = self.jobs.get(&position).filter(Job::is_available);
-            if job.is_some_and(|job| self.is_first_for_key(position, job.key)) {
+            self.jobs.set_in_ready_list(&position, false);
+            let job = self.jobs.get(&position).filter(Job::can_be_leased);
+            if job.is_some_and(|job| self.is_first_for_key(position, job.key_hash)) {
                 return Some(position);
             }
         }
@@ -602,7 +623,7 @@ impl Queue {
         {
             let blocked_event = self.blocked_events.get(&position);
             if blocked_event
-                .is_some_and(|blocked_event| self.is_first_for_key(position, Some(blocked_event.key)))
+                .is_some_and(|blocked_event| self.is_first_for_key(position, Some(blocked_event.key_hash)))
             {
                 return Some(position);
             }
@@ -612,17 +633,17 @@ impl Queue {
 
     fn is_first_for_key(&self, position: EventPosition, key: Option<KeyHash>) -> bool {
         !self.settings.ordered_by_key
-            || key.is_none_or(|key| self.key_order.active_event_by_key(key) == Some(position))
+            || key.is_none_or(|key| self.per_key_ordering.active_event_for_key(key) == Some(position))
     }
 
     /// Returns the next event that has never been leased, visiting the lanes round-robin. Sets `next_due_at` to the
     /// time at which a delayed event is due.
-    fn next_untried_event(
+    fn next_never_leased_event(
         &mut self,
         lanes: &LaneFilter,
-        now: Now,
+        now: CurrentTime,
         next_due_at: &mut Option<Instant>,
-    ) -> Option<UntriedEvent> {
+    ) -> Option<NeverLeasedEvent> {
         if self.settings.ordered_by_key {
             return self.next_unblocked_event(lanes, now, next_due_at);
         }
@@ -632,7 +653,8 @@ impl Queue {
                 *self.buffered_lanes.range(later_lanes).next().or_else(|| self.buffered_lanes.first())?;
             self.last_served_lane = lane;
             if lanes.matches(lane)
-                && let TakeEventOutcome::Ready(untried) = self.admit(lane, now, next_due_at)
+                && let TakeEventOutcome::Ready(untried) =
+                    self.take_next_buffered_event(lane, now, next_due_at)
             {
                 return Some(untried);
             }
@@ -642,68 +664,78 @@ impl Queue {
 
     /// Takes a lane's next event out of the buffer, unless the event must wait, for example because its delivery delay
     /// has not elapsed.
-    fn admit(&mut self, lane: Lane, now: Now, next_due_at: &mut Option<Instant>) -> TakeEventOutcome {
-        let Some(lane_state) = self.lanes.get_mut(&lane) else { return TakeEventOutcome::Stalled };
+    fn take_next_buffered_event(
+        &mut self,
+        lane: Lane,
+        now: CurrentTime,
+        next_due_at: &mut Option<Instant>,
+    ) -> TakeEventOutcome {
+        let Some(lane_state) = self.lanes.get_mut(&lane) else { return TakeEventOutcome::NoneAvailable };
         let Some(first_event) = lane_state.read_ahead_buffer.front() else {
-            return TakeEventOutcome::Stalled;
+            return TakeEventOutcome::NoneAvailable;
         };
         let position = EventPosition { lane, offset: Offset(first_event.event.offset) };
         if !lane_state.progress.is_in_bitmap_range(position.offset) {
-            return TakeEventOutcome::Stalled;
+            return TakeEventOutcome::NoneAvailable;
         }
-        let due_at = lane_state.arrivals.waiting_since(position.offset, first_event.hlc, now)
+        let due_at = lane_state.arrival_times.delivery_delay_start(position.offset, first_event.hlc, now)
             + self.settings.delivery_delay;
         if due_at > now.instant {
             *next_due_at = Some(next_due_at.map_or(due_at, |earliest| earliest.min(due_at)));
-            return TakeEventOutcome::Stalled;
+            return TakeEventOutcome::NoneAvailable;
         }
         let key = key_hash(first_event.event.key.as_ref());
         let ordering_key = key.filter(|_| self.settings.ordered_by_key);
-        let is_blocked = ordering_key.is_some_and(|key| self.key_order.active_event_by_key(key).is_some());
+        let is_blocked =
+            ordering_key.is_some_and(|key| self.per_key_ordering.active_event_for_key(key).is_some());
         if is_blocked && self.blocked_events.len() >= MAX_BLOCKED_EVENTS {
-            return TakeEventOutcome::Stalled;
+            return TakeEventOutcome::NoneAvailable;
         }
         let Some(content) = lane_state.read_ahead_buffer.pop_front() else {
-            return TakeEventOutcome::Stalled;
+            return TakeEventOutcome::NoneAvailable;
         };
-        self.buffer_usage.events -= 1;
+        self.buffer_usage.event_count -= 1;
         self.buffer_usage.bytes -= content.memory_bytes();
         if lane_state.read_ahead_buffer.is_empty() {
             self.buffered_lanes.remove(&lane);
         }
         self.update_lane_indexes(lane);
         if let Some(key) = ordering_key
-            && !self.key_order.insert(key, position)
+            && !self.per_key_ordering.insert(key, position)
         {
-            let total_bytes = self.blocked_bytes + content.memory_bytes();
+            let total_bytes = self.blocked_event_bytes + content.memory_bytes();
             let content = (total_bytes <= MAX_BLOCKED_EVENT_BYTES).then(|| Box::new(content));
             if content.is_some() {
-                self.blocked_bytes = total_bytes;
+                self.blocked_event_bytes = total_bytes;
             }
-            self.blocked_events.insert(position, BlockedEvent { key, content });
-            return TakeEventOutcome::Blocked;
+            self.blocked_events.insert(position, KeyBlockedEvent { key_hash: key, content });
+            return TakeEventOutcome::BlockedByKey;
         }
         TakeEventOutcome::Ready((position, key, Some(content)))
     }
 
     /// Makes an event available for leasing.
-    fn enqueue(&mut self, position: EventPosition) {
+    fn make_leasable(&mut self, position: EventPosition) {
         if self.blocked_events.contains_key(&position) {
             self.unblocked_events.push(position);
-        } else if !self.jobs.set_enqueued(&position, true) {
-            let is_suspect = self.jobs.get(&position).is_some_and(|job| self.is_crash_suspect(&job));
-            if is_suspect { self.crash_suspects.push(position) } else { self.jobs_to_retry.push(position) }
+        } else if !self.jobs.set_in_ready_list(&position, true) {
+            let is_suspect = self.jobs.get(&position).is_some_and(|job| self.is_suspected_crashing_job(&job));
+            if is_suspect {
+                self.suspected_crashing_jobs.push(position)
+            } else {
+                self.jobs_to_retry.push(position)
+            }
         }
     }
 
     /// Rebuilds the per-key order and the lists of events that can be leased.
-    fn rebuild_lease_order(&mut self) {
-        self.key_order.clear();
-        (self.jobs_to_retry, self.unblocked_events, self.crash_suspects) = Default::default();
-        self.jobs.clear_enqueued_flags();
+    fn rebuild_key_order_and_ready_lists(&mut self) {
+        self.per_key_ordering.clear();
+        (self.jobs_to_retry, self.unblocked_events, self.suspected_crashing_jobs) = Default::default();
+        self.jobs.clear_ready_list_flags();
         let is_ordered = self.settings.ordered_by_key;
         let mut available_positions = Vec::new();
-        // Insert leased jobs into `key_order` first, so that a leased job stays ahead of the other events with its
+        // Insert leased jobs into `per_key_ordering` first, so that a leased job stays ahead of the other events with its
         // key.
         for is_leased in [true, false] {
             for (position, job) in self.jobs.iter().filter(|(_, job)| job.state != JobState::Failed) {
@@ -711,24 +743,24 @@ impl Queue {
                     continue;
                 }
                 let is_first_for_key =
-                    !is_ordered || job.key.is_none_or(|key| self.key_order.insert(key, position));
-                if is_first_for_key && job.is_available() {
+                    !is_ordered || job.key_hash.is_none_or(|key| self.per_key_ordering.insert(key, position));
+                if is_first_for_key && job.can_be_leased() {
                     available_positions.push(position);
                 }
             }
         }
         for position in available_positions {
-            self.enqueue(position);
+            self.make_leasable(position);
         }
         for (position, blocked) in &self.blocked_events {
-            if !is_ordered || self.key_order.insert(blocked.key, *position) {
+            if !is_ordered || self.per_key_ordering.insert(blocked.key_hash, *position) {
                 self.unblocked_events.push(*position);
             }
         }
     }
 }
 
-fn truncate_reason(reason: &str) -> &str {
+fn truncate_failure_reason(reason: &str) -> &str {
     &reason[..reason.floor_char_boundary(MAX_FAILURE_REASON_BYTES)]
 }
 

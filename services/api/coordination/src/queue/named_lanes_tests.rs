@@ -2,7 +2,7 @@
 
 use super::*;
 
-fn lease_from(queue: &mut Queue, partitions: &[u32], now: Now) -> Vec<LeasedEvent> {
+fn lease_from(queue: &mut Queue, partitions: &[u32], now: CurrentTime) -> Vec<LeasedEvent> {
     let lanes = LaneFilter(partitions.iter().copied().map(lane).collect());
     queue.lease_events(&LeaseRequest { lanes, ..lease_request("w", 10) }, now).0
 }
@@ -26,17 +26,20 @@ fn lane_filter_applies_to_new_events_and_retries() {
 #[test]
 fn evicts_unrequested_lane_and_resumes_on_request() {
     let (mut queue, start) = (queue(false), Instant::now());
-    feed_events(&mut queue, 0, 0, &[""; 2 * READ_AHEAD_EVENTS]);
+    feed_events(&mut queue, 0, 0, &[""; 2 * MAX_READ_AHEAD_EVENTS]);
     assert_eq!(lease_from(&mut queue, &[0], time_at(start, 0)).len(), 10);
     // The worker of lane 0 may just have been busy, so the lane is not evicted yet.
     assert_eq!(lease_from(&mut queue, &[1], time_at(start, 60_000)), []);
-    assert_eq!(queue.next_read_action(time_at(start, 60_000)), ReadAction::Pause);
+    assert_eq!(queue.next_read_action(time_at(start, 60_000)), StreamReaderAction::Pause);
     let later = time_at(start, 61_000);
     assert_eq!(lease_from(&mut queue, &[1], later), []);
-    assert_eq!([queue.next_read_action(later), queue.next_read_action(later)], [ReadAction::Continue; 2]);
+    assert_eq!(
+        [queue.next_read_action(later), queue.next_read_action(later)],
+        [StreamReaderAction::Continue; 2]
+    );
     feed_events(&mut queue, 1, 0, &[""]);
     assert_eq!(leased_positions(&lease_from(&mut queue, &[1], later)), [(1, 0)]);
     assert_eq!(lease_from(&mut queue, &[0], later).len(), 10, "those whose leases are over");
-    assert_eq!(queue.next_read_action(later), ReadAction::Restart);
+    assert_eq!(queue.next_read_action(later), StreamReaderAction::Restart);
     assert_eq!(queue.read_cursor().next(lane(0).origin, Partition(0)), Offset(10));
 }

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use super::jobs::{EventPosition, JobState, KeyHash};
-use super::string_pool::worker_name;
-use super::{JobOutcome, LeaseLost, Queue, truncate_reason};
-use crate::group::Now;
+use super::string_pool::worker_name_from_key;
+use super::{JobOutcome, LeaseLost, Queue, truncate_failure_reason};
+use crate::group::CurrentTime;
 
 /// Maximum number of leases and delays that one tick expires, so that a mass expiry does not starve other work.
-const MAX_EXPIRIES_PER_TICK: usize = 1000;
+const MAX_JOB_EXPIRIES_PER_TICK: usize = 1000;
 
 impl Queue {
     /// Applies a worker's outcome for a lease. An expired lease is accepted until the event is leased again.
@@ -17,30 +17,34 @@ impl Queue {
         position: EventPosition,
         lease_id: u64,
         outcome: JobOutcome,
-        now: Now,
+        now: CurrentTime,
     ) -> Result<(), LeaseLost> {
         self.tick(now);
         self.last_active_at = Some(now.instant);
         let job = self.jobs.get(&position).filter(|job| job.lease_id == lease_id).ok_or(LeaseLost)?;
-        let (JobState::Leased { worker, .. } | JobState::Expired { worker }) = job.state else {
+        let (JobState::Leased { worker, .. } | JobState::LeaseExpired { worker }) = job.state else {
             return Err(LeaseLost);
         };
         let tries = u32::from(job.tries);
         match outcome {
             JobOutcome::Done => self.settle_job(position),
-            JobOutcome::Extend(time) => {
+            JobOutcome::ExtendLease(time) => {
                 let lease_expires_at = self.jobs.clock.to_tick(now.instant + time);
                 self.jobs.update(&position, |job, _| {
-                    job.state = JobState::Leased { worker, until: lease_expires_at }
+                    job.state = JobState::Leased { worker, expires_at: lease_expires_at }
                 });
             }
-            JobOutcome::Retry { delay, reason, untried } => {
-                let retry_delay = if untried { Duration::ZERO } else { self.settings.retry_backoff(tries) };
-                let is_last_try = !untried && tries >= self.settings.max_tries;
+            JobOutcome::Retry { delay, reason, is_exempt_from_try_limit } => {
+                let retry_delay = if is_exempt_from_try_limit {
+                    Duration::ZERO
+                } else {
+                    self.settings.retry_backoff(tries)
+                };
+                let is_last_try = !is_exempt_from_try_limit && tries >= self.settings.max_tries;
                 self.jobs.update(&position, |job, strings| {
-                    job.tries = job.tries.saturating_sub(u16::from(untried));
+                    job.tries = job.tries.saturating_sub(u16::from(is_exempt_from_try_limit));
                     if !reason.is_empty() {
-                        job.reason = strings.intern(truncate_reason(&reason));
+                        job.last_failure_reason = strings.intern(truncate_failure_reason(&reason));
                     }
                 });
                 if is_last_try {
@@ -50,48 +54,51 @@ impl Queue {
                 }
             }
             JobOutcome::Reject(reason) => {
-                self.jobs
-                    .update(&position, |job, strings| job.reason = strings.intern(truncate_reason(&reason)));
+                self.jobs.update(&position, |job, strings| {
+                    job.last_failure_reason = strings.intern(truncate_failure_reason(&reason))
+                });
                 self.mark_failed(position);
             }
         }
         Ok(())
     }
 
-    fn schedule_retry(&mut self, position: EventPosition, retry_delay: Duration, now: Now) {
+    fn schedule_retry(&mut self, position: EventPosition, retry_delay: Duration, now: CurrentTime) {
         if retry_delay.is_zero() {
-            self.jobs.update(&position, |job, _| job.state = JobState::Waiting);
-            self.enqueue(position);
+            self.jobs.update(&position, |job, _| job.state = JobState::WaitingForWorker);
+            self.make_leasable(position);
         } else {
-            let until = self.jobs.clock.to_tick(now.instant + retry_delay);
-            self.jobs.update(&position, |job, _| job.state = JobState::Delayed { until });
+            let retry_at = self.jobs.clock.to_tick(now.instant + retry_delay);
+            self.jobs.update(&position, |job, _| job.state = JobState::Delayed { retry_at });
         }
     }
 
-    /// Expires up to `MAX_EXPIRIES_PER_TICK` leases and delays. Returns whether any expired.
-    pub fn tick(&mut self, now: Now) -> bool {
+    /// Expires up to `MAX_JOB_EXPIRIES_PER_TICK` leases and delays. Returns whether any expired.
+    pub fn tick(&mut self, now: CurrentTime) -> bool {
         self.jobs.clock.update(now);
         let (max_tries, mut has_expired) = (self.settings.max_tries, false);
-        for _ in 0..MAX_EXPIRIES_PER_TICK {
+        for _ in 0..MAX_JOB_EXPIRIES_PER_TICK {
             let Some(position) = self.jobs.next_due_job() else { break };
             has_expired = true;
-            let had_shared_worker = self.jobs.has_shared_worker(&position);
+            let had_shared_worker = self.jobs.worker_held_other_jobs(&position);
             let was_last_try = self.jobs.update_without_marking_dirty(&position, |job, strings| {
                 let JobState::Leased { worker, .. } = job.state else {
-                    job.state = JobState::Waiting;
+                    job.state = JobState::WaitingForWorker;
                     return false;
                 };
-                let reason = format!("the lease of worker {} expired", worker_name(strings.get(worker)));
-                (job.state, job.reason) = (JobState::Expired { worker }, strings.intern(&reason));
+                let reason =
+                    format!("the lease of worker {} expired", worker_name_from_key(strings.get(worker)));
+                (job.state, job.last_failure_reason) =
+                    (JobState::LeaseExpired { worker }, strings.intern(&reason));
                 u32::from(job.tries) >= max_tries
             });
             if was_last_try != Some(true) {
-                self.enqueue(position);
+                self.make_leasable(position);
             } else if had_shared_worker && max_tries > 1 {
                 // Another job may have crashed the worker, so repeat this job's last try on a worker with no other
                 // jobs.
                 self.jobs.update(&position, |job, _| job.tries -= 1);
-                self.enqueue(position);
+                self.make_leasable(position);
             } else {
                 self.last_active_at = Some(now.instant);
                 self.mark_failed(position);
@@ -112,26 +119,26 @@ impl Queue {
     pub(super) fn settle_job(&mut self, position: EventPosition) {
         let Some(job) = self.jobs.remove(&position) else { return };
         if job.is_redriven {
-            self.redriven_from.remove(&position);
+            self.dead_letter_by_redriven_job.remove(&position);
         } else {
             self.update_lane(position.lane, |lane_state| lane_state.progress.settle(position.offset));
         }
-        self.release_key(job.key, position);
+        self.release_key(job.key_hash, position);
     }
 
     /// Marks a job for dead-lettering and unblocks the next event with the same key.
     fn mark_failed(&mut self, position: EventPosition) {
         let key = self.jobs.update(&position, |job, _| {
             job.state = JobState::Failed;
-            job.key
+            job.key_hash
         });
         self.release_key(key.flatten(), position);
     }
 
     /// Removes an event from its key's queue, and makes the key's next event available.
     fn release_key(&mut self, key: Option<KeyHash>, position: EventPosition) {
-        if let Some(next) = key.and_then(|key| self.key_order.remove(key, position)) {
-            self.enqueue(next);
+        if let Some(next) = key.and_then(|key| self.per_key_ordering.remove(key, position)) {
+            self.make_leasable(next);
         }
     }
 }

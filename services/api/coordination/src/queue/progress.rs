@@ -1,8 +1,8 @@
 //! Tracks which events of a lane are settled: all events below an offset called the floor, and individual events above
 //! the floor.
 //!
-//! The shard's log stores the settled events above the floor as bitmaps of [`EVENTS_PER_CHUNK`] events each, in a ring
-//! of [`MAX_CHUNKS_PER_LANE`] rows. The ring's size limits how far workers can get ahead of the lane's oldest unsettled
+//! The shard's log stores the settled events above the floor as bitmaps of [`EVENTS_PER_BITMAP_CHUNK`] events each, in a ring
+//! of [`MAX_BITMAP_CHUNKS_PER_LANE`] rows. The ring's size limits how far workers can get ahead of the lane's oldest unsettled
 //! event.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,17 +12,17 @@ use meridian_types::Offset;
 use super::losses::{LossCertainty, LostEvents};
 
 /// Number of events covered by one chunk: a bitmap of settled events, stored as one row.
-pub const EVENTS_PER_CHUNK: u64 = 4096;
+pub const EVENTS_PER_BITMAP_CHUNK: u64 = 4096;
 /// Maximum number of stored rows per lane for the bitmap of settled events. Each row holds one chunk, and the rows are
 /// reused as a ring.
-pub const MAX_CHUNKS_PER_LANE: u64 = 256;
-const CHUNK_WORDS: usize = EVENTS_PER_CHUNK as usize / 64;
+pub const MAX_BITMAP_CHUNKS_PER_LANE: u64 = 256;
+const WORDS_PER_BITMAP_CHUNK: usize = EVENTS_PER_BITMAP_CHUNK as usize / 64;
 
 /// Estimated memory per bitmap chunk, including its map entry.
-const CHUNK_MEMORY_BYTES: usize = CHUNK_WORDS * 8 + 48;
-const MEMORY_BYTES_PER_RANGE: usize = 56;
+const BITMAP_CHUNK_MEMORY_BYTES: usize = WORDS_PER_BITMAP_CHUNK * 8 + 48;
+const MEMORY_BYTES_PER_SKIPPED_RANGE: usize = 56;
 
-type Bitmap = Box<[u64; CHUNK_WORDS]>;
+type SettledBitmap = Box<[u64; WORDS_PER_BITMAP_CHUNK]>;
 
 /// A range of offsets that has no events for workers to process, because the offsets were skipped or their events were
 /// lost.
@@ -35,67 +35,68 @@ struct SkippedRange {
 /// Tracks which events of one lane are settled, meaning that the queue has finished with them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LaneProgress {
-    settled_below: Offset,
-    /// Bitmaps of settled (finished) events by chunk number, starting at the chunk that contains `settled_below`.
-    settled_chunks: BTreeMap<u64, Bitmap>,
-    /// Number of set bits in `settled_chunks`.
-    settled_count: u64,
-    /// Disjoint ranges of skipped or lost offsets above `settled_below`, keyed by first offset. Not stored, because
+    first_unsettled_offset: Offset,
+    /// Bitmaps of settled (finished) events by chunk number, starting at the chunk that contains `first_unsettled_offset`.
+    settled_bitmap_chunks: BTreeMap<u64, SettledBitmap>,
+    /// Number of set bits in `settled_bitmap_chunks`.
+    settled_bit_count: u64,
+    /// Disjoint ranges of skipped or lost offsets above `first_unsettled_offset`, keyed by first offset. Not stored, because
     /// rereading the lane finds them again.
     skipped_ranges: BTreeMap<u64, SkippedRange>,
     /// Number of lost offsets in `skipped_ranges`. A lost offset is added to `losses` only once all earlier offsets are
     /// settled.
-    pending_lost_offsets: u64,
+    unrecorded_lost_count: u64,
     losses: LostEvents,
     /// The numbers of the bitmap chunks that have changed and must be written to the shard's log.
-    dirty_chunks: BTreeSet<u64>,
+    dirty_bitmap_chunks: BTreeSet<u64>,
 }
 
 impl LaneProgress {
-    /// Creates a state in which exactly the offsets below `settled_below` are settled.
-    pub fn new(settled_below: Offset) -> Self {
-        Self { settled_below, ..Self::default() }
+    /// Creates a state in which exactly the offsets below `first_unsettled_offset` are settled.
+    pub fn new(first_unsettled_offset: Offset) -> Self {
+        Self { first_unsettled_offset, ..Self::default() }
     }
 
-    /// Restores the state from stored chunks, as returned by [`LaneProgress::take_dirty_chunks`].
+    /// Restores the state from stored chunks, as returned by [`LaneProgress::take_dirty_bitmap_chunks`].
     pub fn from_stored_chunks<'a>(
         floor: Offset,
         losses: LostEvents,
         chunks: impl Iterator<Item = (u64, &'a [u8])>,
     ) -> Self {
         let mut progress = Self { losses, ..Self::new(floor) };
-        for (chunk, bytes) in chunks.filter(|(chunk, _)| *chunk >= floor.0 / EVENTS_PER_CHUNK) {
-            let mut bits = Box::new([0; CHUNK_WORDS]);
-            for (index, byte) in bytes.iter().take(CHUNK_WORDS * 8).enumerate() {
+        for (chunk, bytes) in chunks.filter(|(chunk, _)| *chunk >= floor.0 / EVENTS_PER_BITMAP_CHUNK) {
+            let mut bits = Box::new([0; WORDS_PER_BITMAP_CHUNK]);
+            for (index, byte) in bytes.iter().take(WORDS_PER_BITMAP_CHUNK * 8).enumerate() {
                 bits[index / 8] |= u64::from(*byte) << (index % 8 * 8);
             }
-            progress.settled_count += count_ones(&bits[..]);
-            progress.settled_chunks.insert(chunk, bits);
+            progress.settled_bit_count += count_ones(&bits[..]);
+            progress.settled_bitmap_chunks.insert(chunk, bits);
         }
-        progress.advance_settled_below();
+        progress.advance_first_unsettled_offset();
         progress
     }
 
     /// Returns the offset below which all events are settled.
-    pub fn settled_below(&self) -> Offset {
-        self.settled_below
+    pub fn first_unsettled_offset(&self) -> Offset {
+        self.first_unsettled_offset
     }
 
     /// Whether the offset is close enough to the lane's oldest unsettled event to be settled out of order.
     pub fn is_in_bitmap_range(&self, offset: Offset) -> bool {
-        offset.0 / EVENTS_PER_CHUNK < self.settled_below.0 / EVENTS_PER_CHUNK + MAX_CHUNKS_PER_LANE
+        offset.0 / EVENTS_PER_BITMAP_CHUNK
+            < self.first_unsettled_offset.0 / EVENTS_PER_BITMAP_CHUNK + MAX_BITMAP_CHUNKS_PER_LANE
     }
 
     pub fn is_settled(&self, offset: Offset) -> bool {
-        offset < self.settled_below
+        offset < self.first_unsettled_offset
             || self.has_settled_bit(offset.0)
             || self.skipped_range_at(offset.0).is_some()
     }
 
     fn has_settled_bit(&self, offset: u64) -> bool {
-        let bit_index = (offset % EVENTS_PER_CHUNK) as usize;
-        self.settled_chunks
-            .get(&(offset / EVENTS_PER_CHUNK))
+        let bit_index = (offset % EVENTS_PER_BITMAP_CHUNK) as usize;
+        self.settled_bitmap_chunks
+            .get(&(offset / EVENTS_PER_BITMAP_CHUNK))
             .is_some_and(|bits| bits[bit_index / 64] >> (bit_index % 64) & 1 == 1)
     }
 
@@ -112,50 +113,53 @@ impl LaneProgress {
         if self.is_settled(offset) {
             return;
         }
-        let (chunk, bit) = (offset.0 / EVENTS_PER_CHUNK, (offset.0 % EVENTS_PER_CHUNK) as usize);
-        let settled_bitmap = self.settled_chunks.entry(chunk).or_insert_with(|| Box::new([0; CHUNK_WORDS]));
+        let (chunk, bit) =
+            (offset.0 / EVENTS_PER_BITMAP_CHUNK, (offset.0 % EVENTS_PER_BITMAP_CHUNK) as usize);
+        let settled_bitmap =
+            self.settled_bitmap_chunks.entry(chunk).or_insert_with(|| Box::new([0; WORDS_PER_BITMAP_CHUNK]));
         settled_bitmap[bit / 64] |= 1 << (bit % 64);
-        self.settled_count += 1;
-        self.dirty_chunks.insert(chunk);
-        self.advance_settled_below();
+        self.settled_bit_count += 1;
+        self.dirty_bitmap_chunks.insert(chunk);
+        self.advance_first_unsettled_offset();
     }
 
     /// Skips the offsets in `first..next`, which hold no events for workers.
     pub fn mark_skipped(&mut self, first: Offset, next: Offset) {
-        self.skip(first, next, false);
+        self.add_skipped_range(first, next, false);
     }
 
     /// Records that the events in `first..next` were deleted. Any of these events that the queue had not finished with
     /// (settled) count as lost.
     pub fn mark_lost(&mut self, first: Offset, next: Offset) {
-        self.skip(first, next, true);
+        self.add_skipped_range(first, next, true);
     }
 
     /// Records the loss of an event that was redriven from the dead-letter stream. The lane already counts that event
     /// as settled.
-    pub fn mark_redriven_lost(&mut self, offset: Offset) {
+    pub fn mark_redriven_event_lost(&mut self, offset: Offset) {
         self.losses.add(offset.0, offset.0 + 1);
-        self.dirty_chunks.insert(self.settled_below.0 / EVENTS_PER_CHUNK);
+        self.dirty_bitmap_chunks.insert(self.first_unsettled_offset.0 / EVENTS_PER_BITMAP_CHUNK);
     }
 
-    fn skip(&mut self, first: Offset, end_offset: Offset, is_lost: bool) {
+    fn add_skipped_range(&mut self, first: Offset, end_offset: Offset, is_lost: bool) {
         if first >= end_offset {
             return;
         }
-        let previous_settled_below = self.settled_below;
+        let previous_settled_below = self.first_unsettled_offset;
         for (first, end_offset) in self.unsettled_ranges(first, end_offset) {
             self.skipped_ranges.insert(first, SkippedRange { end_offset, is_lost });
-            self.pending_lost_offsets += if is_lost { end_offset - first } else { 0 };
+            self.unrecorded_lost_count += if is_lost { end_offset - first } else { 0 };
         }
-        self.advance_settled_below();
-        if self.settled_below > previous_settled_below {
-            self.dirty_chunks.insert(self.settled_below.0 / EVENTS_PER_CHUNK);
+        self.advance_first_unsettled_offset();
+        if self.first_unsettled_offset > previous_settled_below {
+            self.dirty_bitmap_chunks.insert(self.first_unsettled_offset.0 / EVENTS_PER_BITMAP_CHUNK);
         }
     }
 
     /// Returns the ranges of unsettled offsets in `first..next`.
     pub fn unsettled_ranges(&self, first: Offset, next: Offset) -> Vec<(u64, u64)> {
-        let (mut offset, mut unsettled_runs) = (first.max(self.settled_below).0, Vec::<(u64, u64)>::new());
+        let (mut offset, mut unsettled_runs) =
+            (first.max(self.first_unsettled_offset).0, Vec::<(u64, u64)>::new());
         while offset < next.0 {
             if let Some(skipped) = self.skipped_range_at(offset) {
                 offset = skipped.end_offset;
@@ -163,8 +167,10 @@ impl LaneProgress {
             }
             let next_skipped_offset =
                 self.skipped_ranges.range(offset..).next().map_or(next.0, |(first, _)| next.0.min(*first));
-            let run_end = match self.settled_chunks.range(offset / EVENTS_PER_CHUNK..).next() {
-                Some((chunk, _)) => (chunk * EVENTS_PER_CHUNK).max(offset + 1).min(next_skipped_offset),
+            let run_end = match self.settled_bitmap_chunks.range(offset / EVENTS_PER_BITMAP_CHUNK..).next() {
+                Some((chunk, _)) => {
+                    (chunk * EVENTS_PER_BITMAP_CHUNK).max(offset + 1).min(next_skipped_offset)
+                }
                 None => next_skipped_offset,
             };
             match unsettled_runs.last_mut() {
@@ -178,14 +184,14 @@ impl LaneProgress {
     }
 
     pub fn lost_count(&self) -> u64 {
-        self.losses.count() + self.pending_lost_offsets
+        self.losses.count() + self.unrecorded_lost_count
     }
 
     /// Checks whether the event at `offset` was lost: deleted before a worker handled it. Returns `None` if it was not
     /// lost, and otherwise whether the loss is certain or only possible.
     pub fn loss_at(&self, offset: Offset) -> Option<LossCertainty> {
         let pending_loss = self.skipped_range_at(offset.0).filter(|skipped| skipped.is_lost);
-        pending_loss.map(|_| LossCertainty::Certain).or_else(|| self.losses.find(offset.0))
+        pending_loss.map(|_| LossCertainty::Certain).or_else(|| self.losses.loss_at(offset.0))
     }
 
     /// Returns the lane's lost events, as they are persisted in the shard's log. Losses after the lane's oldest
@@ -197,33 +203,34 @@ impl LaneProgress {
     /// Returns the number of settled (finished) events at or above `first_offset`, counting only those after the lane's
     /// oldest unsettled event.
     pub fn settled_count_from(&self, first_offset: Offset) -> u64 {
-        let first_offset = first_offset.max(self.settled_below).0;
-        let (chunk, bit) = (first_offset / EVENTS_PER_CHUNK, (first_offset % EVENTS_PER_CHUNK) as usize);
+        let first_offset = first_offset.max(self.first_unsettled_offset).0;
+        let (chunk, bit) =
+            (first_offset / EVENTS_PER_BITMAP_CHUNK, (first_offset % EVENTS_PER_BITMAP_CHUNK) as usize);
         let settled_in_earlier_chunks: u64 =
-            self.settled_chunks.range(..chunk).map(|(_, bits)| count_ones(&bits[..])).sum();
-        let settled_in_same_chunk = self.settled_chunks.get(&chunk).map_or(0, |bits| {
+            self.settled_bitmap_chunks.range(..chunk).map(|(_, bits)| count_ones(&bits[..])).sum();
+        let settled_in_same_chunk = self.settled_bitmap_chunks.get(&chunk).map_or(0, |bits| {
             let (words, rest) = (bit / 64, bit % 64);
             count_ones(&bits[..words]) + count_ones(&[bits[words] & !(u64::MAX << rest)])
         });
-        self.settled_count - settled_in_earlier_chunks - settled_in_same_chunk
+        self.settled_bit_count - settled_in_earlier_chunks - settled_in_same_chunk
     }
 
     /// Returns the estimated memory use in bytes.
     pub fn memory_bytes(&self) -> usize {
-        self.settled_chunks.len() * CHUNK_MEMORY_BYTES
-            + self.skipped_ranges.len() * MEMORY_BYTES_PER_RANGE
+        self.settled_bitmap_chunks.len() * BITMAP_CHUNK_MEMORY_BYTES
+            + self.skipped_ranges.len() * MEMORY_BYTES_PER_SKIPPED_RANGE
             + self.losses.memory_bytes()
     }
 
-    /// Whether [`LaneProgress::take_dirty_chunks`] has anything to return.
+    /// Whether [`LaneProgress::take_dirty_bitmap_chunks`] has anything to return.
     pub fn is_dirty(&self) -> bool {
-        !self.dirty_chunks.is_empty()
+        !self.dirty_bitmap_chunks.is_empty()
     }
 
     /// Returns the bitmaps of the chunks that have changed since the last call, without trailing zero bytes.
-    pub fn take_dirty_chunks(&mut self) -> Vec<(u64, Vec<u8>)> {
+    pub fn take_dirty_bitmap_chunks(&mut self) -> Vec<(u64, Vec<u8>)> {
         let chunk_bytes = |chunk: u64| {
-            let chunk_bitmap = self.settled_chunks.get(&chunk);
+            let chunk_bitmap = self.settled_bitmap_chunks.get(&chunk);
             let mut bytes: Vec<u8> = chunk_bitmap
                 .into_iter()
                 .flat_map(|chunk_bitmap| chunk_bitmap.iter())
@@ -232,38 +239,42 @@ impl LaneProgress {
             bytes.truncate(bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1));
             bytes
         };
-        std::mem::take(&mut self.dirty_chunks).into_iter().map(|chunk| (chunk, chunk_bytes(chunk))).collect()
+        std::mem::take(&mut self.dirty_bitmap_chunks)
+            .into_iter()
+            .map(|chunk| (chunk, chunk_bytes(chunk)))
+            .collect()
     }
 
     /// Marks all chunks for writing to the log.
     pub fn mark_all_dirty(&mut self) {
-        self.dirty_chunks.insert(self.settled_below.0 / EVENTS_PER_CHUNK);
-        self.dirty_chunks.extend(self.settled_chunks.keys());
+        self.dirty_bitmap_chunks.insert(self.first_unsettled_offset.0 / EVENTS_PER_BITMAP_CHUNK);
+        self.dirty_bitmap_chunks.extend(self.settled_bitmap_chunks.keys());
     }
 
-    fn advance_settled_below(&mut self) {
+    fn advance_first_unsettled_offset(&mut self) {
         loop {
-            let floor = self.settled_below.0;
+            let floor = self.first_unsettled_offset.0;
             if let Some(SkippedRange { end_offset, is_lost }) = self.skipped_ranges.remove(&floor) {
-                self.settled_below = Offset(end_offset);
+                self.first_unsettled_offset = Offset(end_offset);
                 if is_lost {
-                    self.pending_lost_offsets -= end_offset - floor;
+                    self.unrecorded_lost_count -= end_offset - floor;
                     self.losses.add(floor, end_offset);
                 }
                 continue;
             }
-            let (chunk, bit) = (floor / EVENTS_PER_CHUNK, (floor % EVENTS_PER_CHUNK) as usize);
-            let unset_bit = self.settled_chunks.get(&chunk).map_or(bit, |bits| first_unset_bit(bits, bit));
+            let (chunk, bit) = (floor / EVENTS_PER_BITMAP_CHUNK, (floor % EVENTS_PER_BITMAP_CHUNK) as usize);
+            let unset_bit =
+                self.settled_bitmap_chunks.get(&chunk).map_or(bit, |bits| first_unset_bit(bits, bit));
             if unset_bit == bit {
                 break;
             }
-            self.settled_below = Offset(chunk * EVENTS_PER_CHUNK + unset_bit as u64);
+            self.first_unsettled_offset = Offset(chunk * EVENTS_PER_BITMAP_CHUNK + unset_bit as u64);
         }
-        let first_unsettled_chunk = self.settled_below.0 / EVENTS_PER_CHUNK;
+        let first_unsettled_chunk = self.first_unsettled_offset.0 / EVENTS_PER_BITMAP_CHUNK;
         while let Some(entry) =
-            self.settled_chunks.first_entry().filter(|entry| *entry.key() < first_unsettled_chunk)
+            self.settled_bitmap_chunks.first_entry().filter(|entry| *entry.key() < first_unsettled_chunk)
         {
-            self.settled_count -= count_ones(&entry.remove()[..]);
+            self.settled_bit_count -= count_ones(&entry.remove()[..]);
         }
     }
 }
@@ -272,14 +283,14 @@ fn count_ones(words: &[u64]) -> u64 {
     words.iter().map(|word| u64::from(word.count_ones())).sum()
 }
 
-/// Returns the index of the first zero bit at or after `from`, or [`EVENTS_PER_CHUNK`] if there is none.
-fn first_unset_bit(bits: &[u64; CHUNK_WORDS], from: usize) -> usize {
+/// Returns the index of the first zero bit at or after `from`, or [`EVENTS_PER_BITMAP_CHUNK`] if there is none.
+fn first_unset_bit(bits: &[u64; WORDS_PER_BITMAP_CHUNK], from: usize) -> usize {
     let mut word_index = from / 64;
     let mut unset_bits = !bits[word_index] & (u64::MAX << (from % 64));
     while unset_bits == 0 {
         word_index += 1;
-        if word_index == CHUNK_WORDS {
-            return EVENTS_PER_CHUNK as usize;
+        if word_index == WORDS_PER_BITMAP_CHUNK {
+            return EVENTS_PER_BITMAP_CHUNK as usize;
         }
         unset_bits = !bits[word_index];
     }
@@ -301,16 +312,28 @@ mod tests {
     #[test]
     fn floor_advances_over_settled_offsets() {
         let mut progress = progress_with_settled(10, [11, 12, 14]);
-        assert_eq!((progress.settled_below(), progress.settled_count_from(Offset::ZERO)), (Offset(10), 3));
-        progress.settle(Offset(10));
-        assert_eq!((progress.settled_below(), progress.settled_count_from(Offset::ZERO)), (Offset(13), 1));
-        assert!(progress.is_settled(Offset(14)) && !progress.is_settled(Offset(13)));
-        let fully_settled_progress = progress_with_settled(0, (1..3 * EVENTS_PER_CHUNK).chain([0]));
         assert_eq!(
-            (fully_settled_progress.settled_below(), fully_settled_progress.settled_count_from(Offset::ZERO)),
-            (Offset(3 * EVENTS_PER_CHUNK), 0)
+            (progress.first_unsettled_offset(), progress.settled_count_from(Offset::ZERO)),
+            (Offset(10), 3)
         );
-        assert!(fully_settled_progress.settled_chunks.is_empty(), "what is behind the floor takes no memory");
+        progress.settle(Offset(10));
+        assert_eq!(
+            (progress.first_unsettled_offset(), progress.settled_count_from(Offset::ZERO)),
+            (Offset(13), 1)
+        );
+        assert!(progress.is_settled(Offset(14)) && !progress.is_settled(Offset(13)));
+        let fully_settled_progress = progress_with_settled(0, (1..3 * EVENTS_PER_BITMAP_CHUNK).chain([0]));
+        assert_eq!(
+            (
+                fully_settled_progress.first_unsettled_offset(),
+                fully_settled_progress.settled_count_from(Offset::ZERO)
+            ),
+            (Offset(3 * EVENTS_PER_BITMAP_CHUNK), 0)
+        );
+        assert!(
+            fully_settled_progress.settled_bitmap_chunks.is_empty(),
+            "what is behind the floor takes no memory"
+        );
     }
 
     #[test]
@@ -318,39 +341,42 @@ mod tests {
         let mut progress = progress_with_settled(5, [5]);
         progress.mark_skipped(Offset(8), Offset(1_000_000));
         assert!(progress.is_settled(Offset(8)) && !progress.is_settled(Offset(1_000_000)));
-        assert_eq!(progress.settled_below(), Offset(6));
+        assert_eq!(progress.first_unsettled_offset(), Offset(6));
         progress.settle(Offset(7));
         progress.settle(Offset(6));
-        assert_eq!(progress.settled_below(), Offset(1_000_000));
+        assert_eq!(progress.first_unsettled_offset(), Offset(1_000_000));
     }
 
     #[test]
     fn limits_how_far_past_oldest_unsettled_event_offsets_can_settle() {
-        let progress = LaneProgress::new(Offset(EVENTS_PER_CHUNK + 5));
-        assert!(progress.is_in_bitmap_range(Offset((MAX_CHUNKS_PER_LANE + 1) * EVENTS_PER_CHUNK - 1)));
+        let progress = LaneProgress::new(Offset(EVENTS_PER_BITMAP_CHUNK + 5));
         assert!(
-            !progress.is_in_bitmap_range(Offset((MAX_CHUNKS_PER_LANE + 1) * EVENTS_PER_CHUNK)),
+            progress
+                .is_in_bitmap_range(Offset((MAX_BITMAP_CHUNKS_PER_LANE + 1) * EVENTS_PER_BITMAP_CHUNK - 1))
+        );
+        assert!(
+            !progress.is_in_bitmap_range(Offset((MAX_BITMAP_CHUNKS_PER_LANE + 1) * EVENTS_PER_BITMAP_CHUNK)),
             "its row is that of the floor"
         );
     }
 
     proptest! {
         #[test]
-        fn round_trips_through_rows(from in 0..2 * EVENTS_PER_CHUNK, offsets in prop::collection::vec(0..4 * EVENTS_PER_CHUNK, 0..300)) {
+        fn round_trips_through_rows(from in 0..2 * EVENTS_PER_BITMAP_CHUNK, offsets in prop::collection::vec(0..4 * EVENTS_PER_BITMAP_CHUNK, 0..300)) {
             let (mut progress, mut rows, mut floor) = (LaneProgress::new(Offset(from)), BTreeMap::new(), Offset(from));
             for offset in offsets {
                 progress.settle(Offset(offset));
-                for (chunk, bytes) in progress.take_dirty_chunks() {
+                for (chunk, bytes) in progress.take_dirty_bitmap_chunks() {
                     rows.insert(chunk, bytes);
-                    floor = floor.max(progress.settled_below());
+                    floor = floor.max(progress.first_unsettled_offset());
                 }
             }
-            prop_assert_eq!(floor, progress.settled_below(), "the last row that was written knows it");
+            prop_assert_eq!(floor, progress.first_unsettled_offset(), "the last row that was written knows it");
             let restored_progress = LaneProgress::from_stored_chunks(floor, LostEvents::default(), rows.iter().map(|(chunk, bytes)| (*chunk, &bytes[..])));
-            let offsets_above_floor = progress.settled_below().0..4 * EVENTS_PER_CHUNK;
+            let offsets_above_floor = progress.first_unsettled_offset().0..4 * EVENTS_PER_BITMAP_CHUNK;
             let settled_count = offsets_above_floor.filter(|offset| progress.is_settled(Offset(*offset))).count() as u64;
             prop_assert_eq!((restored_progress.settled_count_from(Offset::ZERO), progress.settled_count_from(Offset::ZERO)), (settled_count, settled_count));
-            for offset in 0..4 * EVENTS_PER_CHUNK {
+            for offset in 0..4 * EVENTS_PER_BITMAP_CHUNK {
                 prop_assert_eq!(restored_progress.is_settled(Offset(offset)), progress.is_settled(Offset(offset)), "{}", offset);
             }
         }

@@ -1,6 +1,6 @@
 //! Example-based tests of a work queue's guarantees, and the helpers that the other work queue tests share.
 
-use meridian_batch::Sequence;
+use meridian_batch::ProducerSequence;
 use meridian_storage::StateRow;
 use meridian_types::{Origin, Partition, ProducerId, RegionId, StreamId, TenantId, Timestamp};
 use meridian_wire::Message as _;
@@ -8,8 +8,8 @@ use meridian_wire::v1::get_queued_event_response::State;
 
 use super::dead_letters::{DeadLetterBatch, RedriveResult};
 use super::jobs::MAX_JOBS;
-use super::progress::{EVENTS_PER_CHUNK, MAX_CHUNKS_PER_LANE};
-use super::redrive::{RedriveBatch, RedriveEntry, RedriveStep};
+use super::progress::{EVENTS_PER_BITMAP_CHUNK, MAX_BITMAP_CHUNKS_PER_LANE};
+use super::redrive::{DeadLetterToRedrive, RedriveBatch, RedriveNextStep};
 use super::rows::QueueLoader;
 use super::*;
 use crate::stored::GroupId;
@@ -40,13 +40,13 @@ fn position(partition: u32, offset: u64) -> EventPosition {
     EventPosition { lane: lane(partition), offset: Offset(offset) }
 }
 
-fn settings(ordered_by_key: bool) -> Settings {
-    Settings {
+fn settings(ordered_by_key: bool) -> QueueSettings {
+    QueueSettings {
         lease_duration: Duration::from_secs(10),
         max_tries: 3,
         dead_letter_stream: "dead".into(),
         ordered_by_key,
-        retry_after: Duration::from_secs(1),
+        base_retry_delay: Duration::from_secs(1),
         delivery_delay: Duration::ZERO,
     }
 }
@@ -56,8 +56,8 @@ fn queue(ordered_by_key: bool) -> Queue {
 }
 
 /// Returns the time `millis` after `start`. The test events are stored at time 0.
-fn time_at(start: Instant, millis: u64) -> Now {
-    Now { instant: start + Duration::from_millis(millis), wall_time: Timestamp(millis) }
+fn time_at(start: Instant, millis: u64) -> CurrentTime {
+    CurrentTime { instant: start + Duration::from_millis(millis), wall_time: Timestamp(millis) }
 }
 
 fn event(offset: u64, key: &str) -> v1::StoredEvent {
@@ -73,7 +73,7 @@ fn feed_events(queue: &mut Queue, partition: u32, first_offset: u64, keys: &[&st
 }
 
 /// Feeds events to partition 0 that were stored at `stored_ms` by their region's clock.
-fn feed_events_at(queue: &mut Queue, first_offset: u64, count: usize, stored_ms: u64, now: Now) {
+fn feed_events_at(queue: &mut Queue, first_offset: u64, count: usize, stored_ms: u64, now: CurrentTime) {
     let events = (first_offset..).take(count).map(|offset| event(offset, "")).collect();
     queue.on_events(lane(0), Hlc::at(Timestamp(stored_ms)), events, now);
 }
@@ -88,7 +88,7 @@ fn lease_request(worker: &str, max_events: usize) -> LeaseRequest {
     }
 }
 
-fn lease_events(queue: &mut Queue, events: usize, now: Now) -> Vec<LeasedEvent> {
+fn lease_events(queue: &mut Queue, events: usize, now: CurrentTime) -> Vec<LeasedEvent> {
     queue.lease_events(&lease_request("w", events), now).0
 }
 
@@ -105,9 +105,14 @@ fn dead_letter_failed_jobs(queue: &mut Queue, stream: StreamId, end: u64) {
     let (failed_jobs, None) = queue.pending_dead_letters(10).unwrap() else {
         panic!("the failed jobs must not be in a batch yet")
     };
-    let job_leases =
+    let job_positions_and_lease_ids =
         failed_jobs.iter().map(|failed_jobs| (failed_jobs.position, failed_jobs.lease_id)).collect();
-    let batch = DeadLetterBatch { stream, producer: ProducerId(5), sequence: Sequence::ZERO, job_leases };
+    let batch = DeadLetterBatch {
+        stream,
+        producer: ProducerId(5),
+        sequence: ProducerSequence::ZERO,
+        job_positions_and_lease_ids,
+    };
     queue.set_dead_letter_batch(Some(batch.clone()));
     queue.on_dead_letters_stored(&batch, (Lane { stream, ..lane(0) }, Offset(end)));
 }
@@ -115,26 +120,34 @@ fn dead_letter_failed_jobs(queue: &mut Queue, stream: StreamId, end: u64) {
 /// Builds a redrive batch of consecutive dead letters in the only lane of `stream`.
 fn redrive_batch(stream: StreamId, from: u64, dead_letters: &[Option<EventPosition>]) -> RedriveBatch {
     let to_redrive_entry = |position: &Option<EventPosition>| {
-        position.map(|position| RedriveEntry { position, key_hash: None, is_lost: false })
+        position.map(|position| DeadLetterToRedrive {
+            original_position: position,
+            key_hash: None,
+            is_lost: false,
+        })
     };
     let dead_letters = (from + 1..).map(Offset).zip(dead_letters.iter().map(to_redrive_entry)).collect();
     RedriveBatch { lane: Lane { stream, ..lane(0) }, start_offset: Offset(from), dead_letters }
 }
 
-fn lease_and_reject(queue: &mut Queue, now: Now) {
+fn lease_and_reject(queue: &mut Queue, now: CurrentTime) {
     let leased = lease_events(queue, 1, now);
     queue.settle(leased[0].position, leased[0].lease_id, JobOutcome::Reject("never".into()), now).unwrap();
 }
 
-fn restore_from_rows(queue: &Queue, rows: &[StateRow], now: Now) -> Queue {
+fn restore_from_rows(queue: &Queue, rows: &[StateRow], now: CurrentTime) -> Queue {
     let config = (queue.settings.clone(), 1, Cursor::start(STREAM));
     let mut loader = QueueLoader::new(config, &queue_id(), now);
     rows.iter().for_each(|row| loader.load_row(row));
     loader.finish()
 }
 
-fn retry_outcome(delay: Option<u64>, untried: bool) -> JobOutcome {
-    JobOutcome::Retry { delay: delay.map(Duration::from_millis), reason: "busy".into(), untried }
+fn retry_outcome(delay: Option<u64>, is_exempt_from_try_limit: bool) -> JobOutcome {
+    JobOutcome::Retry {
+        delay: delay.map(Duration::from_millis),
+        reason: "busy".into(),
+        is_exempt_from_try_limit,
+    }
 }
 
 #[test]
@@ -159,7 +172,7 @@ fn expired_lease_goes_to_next_worker() {
     let extend_result = queue.settle(
         first_leases[1].position,
         first_leases[1].lease_id,
-        JobOutcome::Extend(Duration::from_secs(60)),
+        JobOutcome::ExtendLease(Duration::from_secs(60)),
         time_at(start, 9_999),
     );
     assert_eq!(extend_result, Ok(()));
@@ -178,7 +191,7 @@ fn expired_lease_goes_to_next_worker() {
         queue.settle(second_leases[0].position, second_leases[0].lease_id, JobOutcome::Done, after_expiry),
         Err(LeaseLost)
     );
-    assert_eq!(queue.cursor().next(lane(0).origin, Partition(0)), Offset(1));
+    assert_eq!(queue.settled_cursor().next(lane(0).origin, Partition(0)), Offset(1));
     // This lease has expired too, but the event was not leased again, so the late result is accepted.
     let much_later = time_at(start, 80_000);
     assert_eq!(
@@ -241,16 +254,18 @@ fn dead_letters_once_after_max_tries_and_redrives() {
     let (failed_jobs, None) = queue.pending_dead_letters(10).unwrap() else {
         panic!("the failed jobs must not be in a batch yet")
     };
-    let failures: Vec<_> =
-        failed_jobs.iter().map(|failed_jobs| (failed_jobs.tries, failed_jobs.reason.as_str())).collect();
+    let failures: Vec<_> = failed_jobs
+        .iter()
+        .map(|failed_jobs| (failed_jobs.tries, failed_jobs.failure_reason.as_str()))
+        .collect();
     assert_eq!(failures, [(3, "busy"), (1, "no such customer")]);
-    let job_leases =
+    let job_positions_and_lease_ids =
         failed_jobs.iter().map(|failed_jobs| (failed_jobs.position, failed_jobs.lease_id)).collect();
     let batch = DeadLetterBatch {
         stream: DEAD_LETTER_STREAM,
         producer: ProducerId(5),
-        sequence: Sequence::ZERO,
-        job_leases,
+        sequence: ProducerSequence::ZERO,
+        job_positions_and_lease_ids,
     };
     queue.set_dead_letter_batch(Some(batch.clone()));
     assert_eq!(
@@ -262,13 +277,13 @@ fn dead_letters_once_after_max_tries_and_redrives() {
     queue.on_dead_letters_stored(&batch, dead_letter_end);
     queue.on_dead_letters_stored(&batch, dead_letter_end);
     assert_eq!((queue.pending_dead_letters(10), queue.dead_letter_count(), queue.is_idle()), (None, 2, true));
-    assert_eq!(queue.cursor().next(lane(0).origin, Partition(0)), Offset(2));
+    assert_eq!(queue.settled_cursor().next(lane(0).origin, Partition(0)), Offset(2));
 
     let mut batch_to_redrive =
         redrive_batch(DEAD_LETTER_STREAM, 0, &[Some(position(0, 0)), None, Some(position(0, 1))]);
     batch_to_redrive.dead_letters[2].1.as_mut().unwrap().is_lost = true;
     let (first_call_id, second_call_id) = (Bytes::from("one"), Bytes::from("other"));
-    assert_eq!(queue.redrive(batch_to_redrive.clone(), 1, &first_call_id), Some(RedriveStep::Done));
+    assert_eq!(queue.redrive(batch_to_redrive.clone(), 1, &first_call_id), Some(RedriveNextStep::Done));
     assert_eq!(
         queue.finish_redrive(&first_call_id),
         RedriveResult { redriven_count: 1, already_deleted_count: 0 }
@@ -283,7 +298,7 @@ fn dead_letters_once_after_max_tries_and_redrives() {
         dead_letters: batch_to_redrive.dead_letters[2..].to_vec(),
         ..batch_to_redrive
     };
-    assert_eq!(queue.redrive(remaining_batch, 9, &second_call_id), Some(RedriveStep::Continue));
+    assert_eq!(queue.redrive(remaining_batch, 9, &second_call_id), Some(RedriveNextStep::Continue));
     assert_eq!(
         (queue.finish_redrive(&second_call_id), queue.dead_letter_count()),
         (RedriveResult { redriven_count: 0, already_deleted_count: 1 }, 0)
@@ -307,13 +322,13 @@ fn redrive_stops_at_unconfirmed_dead_letter() {
     feed_events(&mut queue, 0, 0, &["a"]);
     lease_and_reject(&mut queue, now);
     let dead_letter_batch = redrive_batch(DEAD_LETTER_STREAM, 0, &[None, Some(position(0, 0))]);
-    assert_eq!(queue.redrive(dead_letter_batch, 9, &call), Some(RedriveStep::RetryLater));
+    assert_eq!(queue.redrive(dead_letter_batch, 9, &call), Some(RedriveNextStep::RetryLater));
     let next_redrive_offset = queue.redrive_cursor(DEAD_LETTER_STREAM).next(lane(0).origin, Partition(0));
     assert_eq!((next_redrive_offset, queue_counts(&queue).dead), (Offset(1), 1));
     dead_letter_failed_jobs(&mut queue, DEAD_LETTER_STREAM, 2);
     assert_eq!(
         queue.redrive(redrive_batch(DEAD_LETTER_STREAM, 1, &[Some(position(0, 0))]), 9, &call),
-        Some(RedriveStep::Continue)
+        Some(RedriveNextStep::Continue)
     );
     assert_eq!(
         queue.finish_redrive(&call),
@@ -331,7 +346,7 @@ fn tracks_old_dead_letter_stream_until_deleted() {
     lease_and_reject(&mut queue, now);
     lease_and_reject(&mut queue, now);
     dead_letter_failed_jobs(&mut queue, DEAD_LETTER_STREAM, 2);
-    queue.set_settings(Settings { dead_letter_stream: "elsewhere".into(), ..settings(false) });
+    queue.set_settings(QueueSettings { dead_letter_stream: "elsewhere".into(), ..settings(false) });
     lease_and_reject(&mut queue, now);
     dead_letter_failed_jobs(&mut queue, other_stream, 1);
     assert_eq!(
@@ -349,7 +364,7 @@ fn tracks_old_dead_letter_stream_until_deleted() {
     // no entry for it.
     let mut remaining_batch = redrive_batch(DEAD_LETTER_STREAM, 1, &[Some(position(0, 1))]);
     remaining_batch.start_offset = Offset(0);
-    assert_eq!(queue.redrive(remaining_batch, 9, &call), Some(RedriveStep::Continue));
+    assert_eq!(queue.redrive(remaining_batch, 9, &call), Some(RedriveNextStep::Continue));
     assert_eq!((queue.finish_redrive(&call).redriven_count, queue.dead_letter_count()), (1, 1));
     queue.remove_dead_letter_streams(|stream| stream == other_stream);
     assert_eq!((queue.dead_letter_streams(), queue.dead_letter_count()), (vec![DEAD_LETTER_STREAM], 0));
@@ -366,16 +381,16 @@ fn dead_letter_count_excludes_expired_events() {
     let dead_letter_start_offsets = |first_offset: u64| {
         BTreeMap::from([(Lane { stream: DEAD_LETTER_STREAM, ..lane(0) }, Offset(first_offset))])
     };
-    queue.set_dead_letters_start(DEAD_LETTER_STREAM, &dead_letter_start_offsets(1));
+    queue.set_first_retained_dead_letters(DEAD_LETTER_STREAM, &dead_letter_start_offsets(1));
     assert_eq!((queue.dead_letter_count(), queue_counts(&queue).dead), (2, 2));
     assert_eq!(
         queue.redrive(redrive_batch(DEAD_LETTER_STREAM, 1, &[Some(position(0, 1))]), 9, &call),
-        Some(RedriveStep::Continue)
+        Some(RedriveNextStep::Continue)
     );
     assert_eq!(queue.dead_letter_count(), 1, "what was driven is not dropped as well");
-    queue.set_dead_letters_start(DEAD_LETTER_STREAM, &dead_letter_start_offsets(3));
+    queue.set_first_retained_dead_letters(DEAD_LETTER_STREAM, &dead_letter_start_offsets(3));
     assert_eq!(queue.dead_letter_count(), 0);
-    queue.set_dead_letters_start(DEAD_LETTER_STREAM, &dead_letter_start_offsets(0));
+    queue.set_first_retained_dead_letters(DEAD_LETTER_STREAM, &dead_letter_start_offsets(0));
     assert_eq!(queue.dead_letter_count(), 1, "a replica that has more answers again");
 }
 
@@ -388,22 +403,22 @@ fn redrive_is_idempotent_across_failover() {
     dead_letter_failed_jobs(&mut queue, DEAD_LETTER_STREAM, 2);
     assert_eq!(
         queue.redrive(redrive_batch(DEAD_LETTER_STREAM, 0, &[Some(position(0, 0))]), 9, &call),
-        Some(RedriveStep::Continue)
+        Some(RedriveNextStep::Continue)
     );
-    let rows = queue.take_rows(&queue_id());
+    let rows = queue.take_changed_rows(&queue_id());
     let mut second_coordinator = restore_from_rows(&queue, &rows, now);
     assert_eq!(second_coordinator.dead_letter_count(), 1);
     assert_eq!(
         second_coordinator.redrive(redrive_batch(DEAD_LETTER_STREAM, 1, &[Some(position(0, 1))]), 9, &call),
-        Some(RedriveStep::Continue)
+        Some(RedriveNextStep::Continue)
     );
     let result = second_coordinator.finish_redrive(&call);
     assert_eq!(result, RedriveResult { redriven_count: 2, already_deleted_count: 0 });
-    let rows = second_coordinator.take_rows(&queue_id());
+    let rows = second_coordinator.take_changed_rows(&queue_id());
     let mut third_coordinator = restore_from_rows(&second_coordinator, &rows, now);
     assert_eq!(
         third_coordinator.redrive(redrive_batch(DEAD_LETTER_STREAM, 2, &[None]), 9, &call),
-        Some(RedriveStep::Done),
+        Some(RedriveNextStep::Done),
         "it does no more"
     );
     assert_eq!(third_coordinator.finish_redrive(&call), result);
@@ -464,12 +479,14 @@ fn million_jobs_fit_in_256_mib() {
     let (mut queue, start) = (queue(true), Instant::now());
     for offset in 0..MAX_JOBS as u64 {
         let (position, key) = (position(offset as u32 % 4, offset / 4), KeyHash::new(offset));
-        assert!(queue.jobs.add(position, Job::new(Some(key))) && queue.key_order.insert(key, position));
+        assert!(
+            queue.jobs.add(position, Job::new(Some(key))) && queue.per_key_ordering.insert(key, position)
+        );
     }
     let bytes_per_job = queue.memory_bytes() / MAX_JOBS;
     assert!(bytes_per_job <= 230, "{bytes_per_job} bytes each: docs/develop/queues.md says 230");
     // A mass expiry is spread over several ticks, so that other work can run in between.
-    queue.rebuild_lease_order();
+    queue.rebuild_key_order_and_ready_lists();
     let large_request = LeaseRequest { max_bytes: usize::MAX, ..lease_request("w", 5_000) };
     assert_eq!(queue.lease_events(&large_request, time_at(start, 0)).0.len(), 5_000);
     assert!(queue.tick(time_at(start, 10_000)));
@@ -481,22 +498,22 @@ fn million_jobs_fit_in_256_mib() {
 #[test]
 fn abandons_unreadable_job_unless_failed() {
     let (mut queue, start) = (queue(false), Instant::now());
-    queue.set_settings(Settings { max_tries: 1, ..settings(false) });
+    queue.set_settings(QueueSettings { max_tries: 1, ..settings(false) });
     feed_events(&mut queue, 0, 0, &["", ""]);
     let leased_events = lease_events(&mut queue, 2, time_at(start, 0));
-    queue.abandon(leased_events[0].position, leased_events[0].lease_id);
+    queue.mark_leased_job_lost(leased_events[0].position, leased_events[0].lease_id);
     queue.tick(time_at(start, 10_000));
-    queue.abandon(leased_events[1].position, leased_events[1].lease_id);
+    queue.mark_leased_job_lost(leased_events[1].position, leased_events[1].lease_id);
     assert!(queue.has_failed_jobs());
     dead_letter_failed_jobs(&mut queue, DEAD_LETTER_STREAM, 1);
     assert!(!queue.has_failed_jobs() && queue.is_idle());
-    assert_eq!(queue.cursor().next(lane(0).origin, Partition(0)), Offset(2));
+    assert_eq!(queue.settled_cursor().next(lane(0).origin, Partition(0)), Offset(2));
 }
 
 #[test]
 fn delay_counts_from_storage_time() {
     let (mut queue, start) = (queue(false), Instant::now());
-    queue.set_settings(Settings { delivery_delay: Duration::from_secs(5), ..settings(false) });
+    queue.set_settings(QueueSettings { delivery_delay: Duration::from_secs(5), ..settings(false) });
     feed_events_at(&mut queue, 0, 1, 0, time_at(start, 1_000));
     assert_eq!(
         queue.lease_events(&lease_request("w", 1), time_at(start, 2_000)),
@@ -508,7 +525,7 @@ fn delay_counts_from_storage_time() {
 #[test]
 fn delay_is_unaffected_by_clock_skew() {
     let (mut queue, start) = (queue(false), Instant::now());
-    queue.set_settings(Settings { delivery_delay: Duration::from_secs(5), ..settings(false) });
+    queue.set_settings(QueueSettings { delivery_delay: Duration::from_secs(5), ..settings(false) });
     let hour_ms = 3_600_000;
     // The origin region's clock once ran an hour ahead. HLC times never decrease, so both events get the same time,
     // although they arrive a second apart.
@@ -525,7 +542,8 @@ fn delay_is_unaffected_by_clock_skew() {
     assert_eq!(delay_end_of(&queue, 0, time_at(start, 5_000)), None);
     assert_eq!(leased_positions(&lease_events(&mut queue, 9, time_at(start, 5_000))), [(0, 0)]);
     // Now the coordinator's own clock jumps ahead as well.
-    let time_after_jump = |millis| Now { wall_time: Timestamp(9 * hour_ms), ..time_at(start, millis) };
+    let time_after_jump =
+        |millis| CurrentTime { wall_time: Timestamp(9 * hour_ms), ..time_at(start, millis) };
     assert_eq!(
         queue.lease_events(&lease_request("w", 9), time_after_jump(5_999)).1,
         Some(time_at(start, 6_000).instant)
@@ -537,15 +555,22 @@ fn delay_is_unaffected_by_clock_skew() {
 fn rereading_event_does_not_restart_delay() {
     let (mut queue, start) = (queue(false), Instant::now());
     let (delivery_delay, lease_duration) = (Duration::from_secs(60), Duration::from_secs(600));
-    queue.set_settings(Settings { delivery_delay, lease_duration, ..settings(false) });
-    let (hour_ms, last_offset) = (3_600_000, READ_AHEAD_EVENTS as u64);
-    feed_events_at(&mut queue, 0, READ_AHEAD_EVENTS, hour_ms, time_at(start, 0));
-    assert_eq!(queue.next_read_action(time_at(start, 0)), ReadAction::Continue, "others have their turn");
+    queue.set_settings(QueueSettings { delivery_delay, lease_duration, ..settings(false) });
+    let (hour_ms, last_offset) = (3_600_000, MAX_READ_AHEAD_EVENTS as u64);
+    feed_events_at(&mut queue, 0, MAX_READ_AHEAD_EVENTS, hour_ms, time_at(start, 0));
+    assert_eq!(
+        queue.next_read_action(time_at(start, 0)),
+        StreamReaderAction::Continue,
+        "others have their turn"
+    );
     feed_events_at(&mut queue, last_offset, 1, hour_ms, time_at(start, 10_000));
-    assert_eq!(queue.next_read_action(time_at(start, 58_000)), ReadAction::Restart);
-    feed_events_at(&mut queue, 0, READ_AHEAD_EVENTS, hour_ms, time_at(start, 58_000));
-    assert_eq!(lease_events(&mut queue, READ_AHEAD_EVENTS, time_at(start, 59_999)), []);
-    assert_eq!(lease_events(&mut queue, READ_AHEAD_EVENTS, time_at(start, 60_000)).len(), READ_AHEAD_EVENTS);
+    assert_eq!(queue.next_read_action(time_at(start, 58_000)), StreamReaderAction::Restart);
+    feed_events_at(&mut queue, 0, MAX_READ_AHEAD_EVENTS, hour_ms, time_at(start, 58_000));
+    assert_eq!(lease_events(&mut queue, MAX_READ_AHEAD_EVENTS, time_at(start, 59_999)), []);
+    assert_eq!(
+        lease_events(&mut queue, MAX_READ_AHEAD_EVENTS, time_at(start, 60_000)).len(),
+        MAX_READ_AHEAD_EVENTS
+    );
     feed_events_at(&mut queue, last_offset, 1, hour_ms, time_at(start, 60_000));
     assert_eq!(lease_events(&mut queue, 1, time_at(start, 69_999)), []);
     assert_eq!(leased_positions(&lease_events(&mut queue, 1, time_at(start, 70_000))), [(0, last_offset)]);
@@ -580,7 +605,7 @@ fn caps_restored_retry_delay_at_15_minutes() {
             time_at(start, hour_ms),
         )
         .unwrap();
-    let rows = queue.take_rows(&queue_id());
+    let rows = queue.take_changed_rows(&queue_id());
     // The next coordinator's clock is an hour behind.
     let mut restored_queue = restore_from_rows(&queue, &rows, time_at(start, 0));
     assert_eq!(lease_events(&mut restored_queue, 1, time_at(start, 899_999)), []);
@@ -601,46 +626,50 @@ fn untried_release_does_not_count_as_try() {
 #[test]
 fn stalled_lane_does_not_block_others() {
     let (mut queue, now) = (queue(false), time_at(Instant::now(), 0));
-    let max_offsets_ahead = EVENTS_PER_CHUNK * MAX_CHUNKS_PER_LANE;
+    let max_offsets_ahead = EVENTS_PER_BITMAP_CHUNK * MAX_BITMAP_CHUNKS_PER_LANE;
     feed_events(&mut queue, 0, 0, &[""]);
     let oldest_lease = lease_events(&mut queue, 1, now);
-    queue.skip_to(lane(0), Offset(max_offsets_ahead));
-    feed_events(&mut queue, 0, max_offsets_ahead, &[""; READ_AHEAD_EVENTS]);
+    queue.advance_read_offset(lane(0), Offset(max_offsets_ahead));
+    feed_events(&mut queue, 0, max_offsets_ahead, &[""; MAX_READ_AHEAD_EVENTS]);
     assert!(lease_events(&mut queue, 1, now).is_empty(), "it is too far ahead of the oldest");
-    assert_eq!(queue.next_read_action(now), ReadAction::Continue);
-    feed_events(&mut queue, 0, max_offsets_ahead + READ_AHEAD_EVENTS as u64, &[""]);
+    assert_eq!(queue.next_read_action(now), StreamReaderAction::Continue);
+    feed_events(&mut queue, 0, max_offsets_ahead + MAX_READ_AHEAD_EVENTS as u64, &[""]);
     feed_events(&mut queue, 1, 0, &[""]);
     assert_eq!(leased_positions(&lease_events(&mut queue, 9, now)), [(1, 0)]);
     queue.settle(oldest_lease[0].position, oldest_lease[0].lease_id, JobOutcome::Done, now).unwrap();
-    assert_eq!(queue.next_read_action(now), ReadAction::Restart);
+    assert_eq!(queue.next_read_action(now), StreamReaderAction::Restart);
     assert_eq!(
         queue.read_cursor().next(lane(0).origin, Partition(0)),
         Offset(max_offsets_ahead),
         "nothing was lost"
     );
-    assert_eq!(queue.next_read_action(now), ReadAction::Continue);
+    assert_eq!(queue.next_read_action(now), StreamReaderAction::Continue);
 }
 
 #[test]
 fn delayed_events_do_not_block_others() {
     let (mut queue, start) = (queue(false), Instant::now());
-    queue.set_settings(Settings { delivery_delay: Duration::from_secs(60), ..settings(false) });
-    feed_events_at(&mut queue, 0, READ_AHEAD_EVENTS, 0, time_at(start, 0));
-    assert_eq!(queue.next_read_action(time_at(start, 1_000)), ReadAction::Continue);
-    feed_events_at(&mut queue, READ_AHEAD_EVENTS as u64, 1, 0, time_at(start, 1_000));
-    assert_eq!(queue.next_read_action(time_at(start, 57_000)), ReadAction::Continue);
-    assert_eq!(queue.next_read_action(time_at(start, 58_000)), ReadAction::Restart);
+    queue.set_settings(QueueSettings { delivery_delay: Duration::from_secs(60), ..settings(false) });
+    feed_events_at(&mut queue, 0, MAX_READ_AHEAD_EVENTS, 0, time_at(start, 0));
+    assert_eq!(queue.next_read_action(time_at(start, 1_000)), StreamReaderAction::Continue);
+    feed_events_at(&mut queue, MAX_READ_AHEAD_EVENTS as u64, 1, 0, time_at(start, 1_000));
+    assert_eq!(queue.next_read_action(time_at(start, 57_000)), StreamReaderAction::Continue);
+    assert_eq!(queue.next_read_action(time_at(start, 58_000)), StreamReaderAction::Restart);
     assert_eq!(queue.read_cursor().next(lane(0).origin, Partition(0)), Offset(0), "nothing was lost");
-    feed_events_at(&mut queue, 0, READ_AHEAD_EVENTS, 0, time_at(start, 58_000));
-    assert_eq!(queue.next_read_action(time_at(start, 58_000)), ReadAction::Pause, "their time is near");
+    feed_events_at(&mut queue, 0, MAX_READ_AHEAD_EVENTS, 0, time_at(start, 58_000));
+    assert_eq!(
+        queue.next_read_action(time_at(start, 58_000)),
+        StreamReaderAction::Pause,
+        "their time is near"
+    );
     assert_eq!(leased_positions(&lease_events(&mut queue, 1, time_at(start, 60_000))), [(0, 0)]);
 }
 
 #[test]
 fn limits_read_ahead() {
     let (mut queue, now) = (queue(false), time_at(Instant::now(), 0));
-    feed_events(&mut queue, 0, 0, &[""; READ_AHEAD_EVENTS]);
-    assert_eq!(queue.next_read_action(now), ReadAction::Pause);
+    feed_events(&mut queue, 0, 0, &[""; MAX_READ_AHEAD_EVENTS]);
+    assert_eq!(queue.next_read_action(now), StreamReaderAction::Pause);
     lease_events(&mut queue, 1, now);
-    assert_eq!(queue.next_read_action(now), ReadAction::Continue);
+    assert_eq!(queue.next_read_action(now), StreamReaderAction::Continue);
 }

@@ -19,7 +19,7 @@ pub struct QueueBacklog {
     /// The position before which all events are settled.
     pub cursor: Cursor,
     /// Number of retained, settled events after the cursor.
-    pub settled_events: u64,
+    pub settled_event_count: u64,
     pub counts: v1::QueueCounts,
 }
 
@@ -31,11 +31,11 @@ impl Queue {
         first_retained: &BTreeMap<Lane, Offset>,
         is_deleted: impl Fn(StreamId) -> bool,
     ) -> QueueBacklog {
-        let (mut settled_events, mut dropped) = (0, 0);
+        let (mut settled_event_count, mut dropped) = (0, 0);
         for (lane, lane_state) in &self.lanes {
             let retained = first_retained.get(lane).copied().unwrap_or(lane_state.first_retained_offset);
             let retained = retained.max(lane_state.first_untrimmed_offset);
-            settled_events += lane_state.progress.settled_count_from(retained);
+            settled_event_count += lane_state.progress.settled_count_from(retained);
             dropped += self.count_losses(*lane, lane_state, retained);
         }
         for (lane, retained) in first_retained {
@@ -43,23 +43,23 @@ impl Queue {
                 dropped += retained.0.saturating_sub(self.start_cursor.next(lane.origin, lane.partition).0);
             }
         }
-        let records = self.dead_letters.streams.iter().filter(|(stream, _)| !is_deleted(**stream));
+        let records = self.dead_letter_state.streams.iter().filter(|(stream, _)| !is_deleted(**stream));
         let dead_letters: u64 = records.map(|(_, record)| record.retained_count_from(first_retained)).sum();
         let dead = dead_letters + self.jobs.failed_jobs().len() as u64;
         let counts = v1::QueueCounts { dead, dropped, ..self.counts(is_deleted) };
-        QueueBacklog { cursor: self.cursor(), settled_events, counts }
+        QueueBacklog { cursor: self.settled_cursor(), settled_event_count, counts }
     }
 
     /// Records a gap: the lane's events from the read position up to `next` have been deleted.
     pub fn on_gap(&mut self, lane: Lane, next: Offset) {
-        if self.is_suspended(lane) {
+        if self.is_lane_suspended(lane) {
             return;
         }
         let read_offset = self.lane_state_mut(lane).next_read_offset;
         // A deleted event that already has a job does not count as lost yet, because a worker may still finish it. If
         // none does, the job is abandoned at its next try.
         let job_offsets: Vec<Offset> =
-            self.jobs.range(lane, read_offset, next).map(|(offset, _)| offset).collect();
+            self.jobs.jobs_in_range(lane, read_offset, next).map(|(offset, _)| offset).collect();
         self.update_lane(lane, |lane_state| {
             for offset in job_offsets {
                 lane_state.progress.mark_lost(lane_state.next_read_offset, offset);
@@ -71,12 +71,12 @@ impl Queue {
     }
 
     /// Counts a leased job as lost, because its event can no longer be read.
-    pub fn abandon(&mut self, position: EventPosition, lease_id: u64) {
+    pub fn mark_leased_job_lost(&mut self, position: EventPosition, lease_id: u64) {
         // Skip a job that has failed since it was leased, because the job's dead letter reports the lost event.
         let is_unfailed_same_lease = |job: &Job| job.lease_id == lease_id && job.state != JobState::Failed;
         let Some(job) = self.jobs.get(&position).filter(is_unfailed_same_lease) else { return };
         self.update_lane(position.lane, |lane_state| match job.is_redriven {
-            true => lane_state.progress.mark_redriven_lost(position.offset),
+            true => lane_state.progress.mark_redriven_event_lost(position.offset),
             false => lane_state.progress.mark_lost(position.offset, position.offset.plus(1)),
         });
         self.settle_job(position);
@@ -97,26 +97,31 @@ impl Queue {
 
     /// Skips the offsets in `first..next`, which hold only transaction markers and aborted events. Has no effect unless
     /// the lane's read position is `first`.
-    pub fn skip_hidden(&mut self, lane: Lane, first: Offset, next: Offset) {
+    pub fn skip_markers_and_aborted_events(&mut self, lane: Lane, first: Offset, next: Offset) {
         if self.lane_state_mut(lane).next_read_offset == first {
-            self.skip_to(lane, next);
+            self.advance_read_offset(lane, next);
         }
     }
 
-    /// Like [`Queue::cursor`], but also skips deleted events that the queue's reader has not reached yet.
-    pub fn next_offsets(&self) -> Cursor {
-        let mut cursor = self.cursor();
+    /// Like [`Queue::settled_cursor`], but also skips deleted events that the queue's reader has not reached yet.
+    pub fn cursor_past_deleted_events(&self) -> Cursor {
+        let mut cursor = self.settled_cursor();
         for (lane, lane_state) in &self.lanes {
             let retained = lane_state.first_retained_offset;
-            let next_offset = self.surviving_offsets(*lane, lane_state, retained).fold(retained, Offset::min);
-            cursor.set(lane.origin, lane.partition, next_offset.max(lane_state.progress.settled_below()));
+            let next_offset =
+                self.deleted_offsets_not_lost(*lane, lane_state, retained).fold(retained, Offset::min);
+            cursor.set(
+                lane.origin,
+                lane.partition,
+                next_offset.max(lane_state.progress.first_unsettled_offset()),
+            );
         }
         cursor
     }
 
     /// Returns the number of events that were dropped before they were handled. For dropped ranges that the queue never
     /// read, the count also includes transaction markers and aborted events.
-    pub(super) fn dropped_count(&self) -> u64 {
+    pub(super) fn lost_event_count(&self) -> u64 {
         let count_lane_losses = |(lane, lane_state): (&Lane, &LaneState)| {
             self.count_losses(*lane, lane_state, lane_state.first_retained_offset)
         };
@@ -145,7 +150,8 @@ impl Queue {
     /// Counts a lane's events that the stream deleted before a worker could finish them: the recorded losses, and the
     /// unsettled offsets before `retained` for which [`Queue::find_loss`] reports a loss.
     fn count_losses(&self, lane: Lane, lane_state: &LaneState, retained: Offset) -> u64 {
-        let (floor, recorded_count) = (lane_state.progress.settled_below(), lane_state.progress.lost_count());
+        let (floor, recorded_count) =
+            (lane_state.progress.first_unsettled_offset(), lane_state.progress.lost_count());
         if retained <= floor {
             return recorded_count;
         }
@@ -155,21 +161,21 @@ impl Queue {
             .iter()
             .map(|(first, next)| next - first)
             .sum();
-        let surviving_count = self.surviving_offsets(lane, lane_state, retained).count() as u64;
+        let surviving_count = self.deleted_offsets_not_lost(lane, lane_state, retained).count() as u64;
         recorded_count + unsettled_count.saturating_sub(surviving_count)
     }
 
     /// Returns the offsets before `retained` of unfinished events that a worker can still finish.
-    fn surviving_offsets(
+    fn deleted_offsets_not_lost(
         &self,
         lane: Lane,
         lane_state: &LaneState,
         retained: Offset,
     ) -> impl Iterator<Item = Offset> {
-        let floor = lane_state.progress.settled_below();
+        let floor = lane_state.progress.first_unsettled_offset();
         let claimed_jobs = self
             .jobs
-            .range(lane, floor, retained)
+            .jobs_in_range(lane, floor, retained)
             .filter(|(_, job)| !job.is_redriven && is_leased_or_failed(job));
         // An event that is already in memory is still delivered after retention deletes it, but not after an explicit
         // trim.

@@ -15,7 +15,7 @@ fn gap_counts_unhandled_events_as_lost_once() {
     queue.settle(leased[1].position, leased[1].lease_id, JobOutcome::Done, now).unwrap();
     let mut log = BTreeMap::new();
     let mut persist_and_reload = |queue: &mut Queue| {
-        log.extend(queue.take_rows(&queue_id()).into_iter().map(|row| (row.key.clone(), row)));
+        log.extend(queue.take_changed_rows(&queue_id()).into_iter().map(|row| (row.key.clone(), row)));
         *queue = restore_from_rows(queue, &log.values().cloned().collect::<Vec<StateRow>>(), now);
     };
     for _ in 0..2 {
@@ -27,7 +27,7 @@ fn gap_counts_unhandled_events_as_lost_once() {
             [State::Leased, State::Done, State::Lost, State::Lost, State::Waiting]
         );
     }
-    queue.abandon(leased[0].position, leased[0].lease_id);
+    queue.mark_leased_job_lost(leased[0].position, leased[0].lease_id);
     persist_and_reload(&mut queue);
     queue.on_gap(lane(0), Offset(4));
     assert_eq!(queue_counts(&queue).dropped, 3);
@@ -58,25 +58,28 @@ fn backlog_applies_retention_without_recording_it() {
         dead_letter_failed_jobs(&mut queue, DEAD_LETTER_STREAM, end);
     }
     let backlog = queue.backlog(&BTreeMap::new(), |_| false);
-    assert_eq!((backlog.settled_events, backlog.counts), (3, queue_counts(&queue)));
+    assert_eq!((backlog.settled_event_count, backlog.counts), (3, queue_counts(&queue)));
 
     let dead_letter_lane = Lane { stream: DEAD_LETTER_STREAM, ..lane(0) };
     let first_retained =
         BTreeMap::from([(lane(0), Offset(2)), (lane(1), Offset(5)), (dead_letter_lane, Offset(1))]);
     let backlog = queue.backlog(&first_retained, |_| false);
-    assert_eq!((backlog.settled_events, backlog.counts.dead, backlog.counts.dropped), (2, 2, 5));
+    assert_eq!((backlog.settled_event_count, backlog.counts.dead, backlog.counts.dropped), (2, 2, 5));
 
     for partition in 0..2 {
         queue.set_first_retained_offsets(lane(partition), first_retained[&lane(partition)], Offset(0));
     }
-    queue.set_dead_letters_start(DEAD_LETTER_STREAM, &BTreeMap::from([(dead_letter_lane, Offset(1))]));
+    queue.set_first_retained_dead_letters(
+        DEAD_LETTER_STREAM,
+        &BTreeMap::from([(dead_letter_lane, Offset(1))]),
+    );
     assert_eq!(backlog.counts, queue_counts(&queue));
 }
 
 #[test]
 fn next_offset_is_first_deliverable_event() {
     let (mut queue, now) = (queue(false), time_at(Instant::now(), 0));
-    let next_offset = |queue: &Queue| queue.next_offsets().next(lane(0).origin, Partition(0)).0;
+    let next_offset = |queue: &Queue| queue.cursor_past_deleted_events().next(lane(0).origin, Partition(0)).0;
     feed_events(&mut queue, 0, 0, &[""; 2]);
     let leased_event = lease_events(&mut queue, 1, now).remove(0);
     queue.set_first_retained_offsets(lane(0), Offset(5), Offset(0));
@@ -99,7 +102,7 @@ fn dead_job_without_content_is_lost() {
         dead_letter_at.as_mut().unwrap().is_lost = true;
     }
     queue.redrive(redriven_batch, 9, &Bytes::from("call")).unwrap();
-    let rows = queue.take_rows(&queue_id());
+    let rows = queue.take_changed_rows(&queue_id());
     let queue = restore_from_rows(&queue, &rows, now);
     assert_eq!((event_states(&queue, 1), queue_counts(&queue).dropped), (vec![State::Lost], 1));
 }
@@ -107,8 +110,8 @@ fn dead_job_without_content_is_lost() {
 #[test]
 fn aborted_offsets_are_skipped_only_at_the_read_position() {
     let mut queue = queue(false);
-    queue.skip_hidden(lane(0), Offset(0), Offset(2));
-    queue.skip_hidden(lane(0), Offset(3), Offset(4));
+    queue.skip_markers_and_aborted_events(lane(0), Offset(0), Offset(2));
+    queue.skip_markers_and_aborted_events(lane(0), Offset(3), Offset(4));
     queue.set_first_retained_offsets(lane(0), Offset(4), Offset(4));
     assert_eq!(event_states(&queue, 3), [State::Done, State::Done, State::Lost]);
 }
@@ -116,8 +119,8 @@ fn aborted_offsets_are_skipped_only_at_the_read_position() {
 #[test]
 fn transaction_marker_is_not_counted_as_lost() {
     let (mut queue, now) = (queue(false), time_at(Instant::now(), 0));
-    queue.skip_to(lane(0), Offset(1));
-    let rows = queue.take_rows(&queue_id());
+    queue.advance_read_offset(lane(0), Offset(1));
+    let rows = queue.take_changed_rows(&queue_id());
     let mut queue = restore_from_rows(&queue, &rows, now);
     queue.on_gap(lane(0), Offset(1));
     assert_eq!(queue_counts(&queue).dropped, 0);
@@ -140,13 +143,17 @@ fn reset_makes_replayed_dead_letters_obsolete() {
     };
     let obsolete_flags = |queue: &Queue| {
         [0, 1, 2].map(|at| {
-            queue.dead_letter_record(DEAD_LETTER_STREAM).is_obsolete(dead_letter_at(at), position(0, at))
+            queue
+                .dead_letter_stream_state(DEAD_LETTER_STREAM)
+                .is_dead_letter_obsolete(dead_letter_at(at), position(0, at))
         })
     };
     let mut queue = queue.reset_to(1, cursor_at(1));
     assert_eq!(obsolete_flags(&queue), [false, true, true]);
     assert!(
-        !queue.dead_letter_record(DEAD_LETTER_STREAM).is_obsolete(dead_letter_at(3), position(0, 1)),
+        !queue
+            .dead_letter_stream_state(DEAD_LETTER_STREAM)
+            .is_dead_letter_obsolete(dead_letter_at(3), position(0, 1)),
         "a later letter of the same event counts"
     );
 
@@ -154,7 +161,7 @@ fn reset_makes_replayed_dead_letters_obsolete() {
     let leased_event = lease_events(&mut queue, 1, now).remove(0);
     queue.settle(leased_event.position, leased_event.lease_id, JobOutcome::Done, now).unwrap();
     let mut queue = queue.reset_to(1, cursor_at(3));
-    let rows = queue.take_rows(&queue_id());
+    let rows = queue.take_changed_rows(&queue_id());
     let queue = restore_from_rows(&queue, &rows, now);
     assert_eq!(obsolete_flags(&queue), [false, true, false], "the second reset skipped the last event");
 }

@@ -13,22 +13,22 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-use meridian_batch::Sequence;
+use meridian_batch::ProducerSequence;
 use meridian_storage::StateRow;
 use meridian_types::{Cursor, Lane, Offset, Origin, Partition, ProducerId, StreamId};
 use meridian_wire::{Message as _, v1};
 use v1::stored_job::State;
 
 use super::dead_letters::{
-    DeadLetterBatch, DeadLetterStream, DeadLetters, QueueReplay, RedriveCall, RedriveResult,
+    DeadLetterBatch, DeadLetterState, DeadLetterStreamState, RedriveCall, RedriveResult, ReplayAfterReset,
 };
 use super::jobs::{EventPosition, Job, JobState, KeyHash};
 use super::losses::LostEvents;
-use super::progress::{LaneProgress, MAX_CHUNKS_PER_LANE};
+use super::progress::{LaneProgress, MAX_BITMAP_CHUNKS_PER_LANE};
 use super::string_pool::StringId;
 use super::{LaneState, Queue};
-use crate::group::Now;
-use crate::queue_settings::{MAX_DELIVERY_DELAY_MS, Settings};
+use crate::group::CurrentTime;
+use crate::queue_settings::{MAX_DELIVERY_DELAY_MS, QueueSettings};
 use crate::stored::{GroupId, encode_row};
 
 /// Caps the remaining time of a lease loaded from the log, because the previous coordinator's clock may have differed.
@@ -37,23 +37,23 @@ const MAX_RESTORED_RETRY_DELAY: Duration = Duration::from_millis(MAX_DELIVERY_DE
 
 impl Queue {
     /// Returns the rows that have changed since the last call, to be written to the log.
-    pub fn take_rows(&mut self, id: &GroupId) -> Vec<StateRow> {
+    pub fn take_changed_rows(&mut self, id: &GroupId) -> Vec<StateRow> {
         let (term, mut rows) = (self.term, Vec::new());
         for lane in std::mem::take(&mut self.dirty_lanes) {
             let Some(lane_state) = self.lanes.get_mut(&lane) else { continue };
-            let floor = lane_state.progress.settled_below().0;
-            for (chunk, bitmap) in lane_state.progress.take_dirty_chunks() {
+            let floor = lane_state.progress.first_unsettled_offset().0;
+            for (chunk, bitmap) in lane_state.progress.take_dirty_bitmap_chunks() {
                 let mut key = id.settled_rows_key_prefix();
                 key.extend_from_slice(&lane.partition.0.to_be_bytes());
                 key.extend_from_slice(&lane.origin.to_u32().to_be_bytes());
-                key.push((chunk % MAX_CHUNKS_PER_LANE) as u8);
+                key.push((chunk % MAX_BITMAP_CHUNKS_PER_LANE) as u8);
                 let losses = lane_state.progress.losses().to_stored();
                 let stored_settled = v1::StoredSettled { term, chunk, floor, settled: bitmap.into(), losses };
                 rows.push(encode_row(key, &stored_settled));
             }
         }
         for (page, jobs) in self.jobs.take_dirty_pages() {
-            let key = [&id.jobs_prefix()[..], &page.to_be_bytes()].concat();
+            let key = [&id.jobs_key_prefix()[..], &page.to_be_bytes()].concat();
             if jobs.is_empty() {
                 rows.push(StateRow { key: key.into(), value: bytes::Bytes::new() });
                 continue;
@@ -61,8 +61,8 @@ impl Queue {
             let jobs = jobs.into_iter().map(|(position, job)| self.encode_job(position, &job)).collect();
             rows.push(encode_row(key, &v1::StoredJobs { term, jobs }));
         }
-        if std::mem::take(&mut self.dead_letters.is_dirty) {
-            rows.push(encode_row(id.dead_letters_key(), &self.dead_letters.to_stored(term)));
+        if std::mem::take(&mut self.dead_letter_state.is_dirty) {
+            rows.push(encode_row(id.dead_letters_key(), &self.dead_letter_state.to_stored(term)));
         }
         rows
     }
@@ -74,14 +74,14 @@ impl Queue {
             self.dirty_lanes.insert(*lane);
         }
         self.jobs.mark_all_dirty();
-        self.dead_letters.is_dirty = true;
+        self.dead_letter_state.is_dirty = true;
     }
 
     /// Takes over a queue that was loaded from another region's state rows. `term` is the new ownership generation.
-    pub fn take_over(&mut self, term: u64) {
+    pub fn take_over_from_other_region(&mut self, term: u64) {
         // Forget the last batch of dead letters. It cannot be retried in this region, because producer sequence
         // numbers are per region.
-        (self.term, self.dead_letters.last_batch) = (term, None);
+        (self.term, self.dead_letter_state.last_batch) = (term, None);
         self.mark_all_dirty();
     }
 
@@ -91,7 +91,7 @@ impl Queue {
         &mut self,
         completed_ranges: &[(Lane, Range<u64>)],
         jobs: &[(EventPosition, v1::StoredJob)],
-        now: Now,
+        now: CurrentTime,
     ) -> u64 {
         let mut unsettleable_count = 0;
         for (lane, offsets) in completed_ranges {
@@ -121,27 +121,27 @@ impl Queue {
             }
             let remaining_time = Duration::from_millis(stored.until_ms.saturating_sub(now.wall_time.0))
                 .min(MAX_RESTORED_RETRY_DELAY);
-            let until = self.jobs.clock.to_tick(now.instant + remaining_time);
+            let retry_at = self.jobs.clock.to_tick(now.instant + remaining_time);
             self.jobs.update(position, |job, strings| {
-                job.reason = strings.intern(super::truncate_reason(&stored.reason));
+                job.last_failure_reason = strings.intern(super::truncate_failure_reason(&stored.reason));
                 job.state = match stored.state() {
-                    State::Unspecified | State::Waiting | State::Leased => JobState::Waiting,
-                    State::Delayed => JobState::Delayed { until },
+                    State::Unspecified | State::Waiting | State::Leased => JobState::WaitingForWorker,
+                    State::Delayed => JobState::Delayed { retry_at },
                     State::Dying => JobState::Failed,
                 };
             });
         }
-        self.rebuild_lease_order();
+        self.rebuild_key_order_and_ready_lists();
         unsettleable_count
     }
 
     fn encode_job(&self, position: EventPosition, job: &Job) -> v1::StoredJob {
-        let dead_letter_position = self.redriven_from(position);
+        let dead_letter_position = self.dead_letter_position_of(position);
         let (state, until, worker) = match job.state {
-            JobState::Waiting => (State::Waiting, None, StringId::default()),
-            JobState::Leased { worker, until } => (State::Leased, Some(until), worker),
-            JobState::Expired { worker } => (State::Leased, None, worker),
-            JobState::Delayed { until } => (State::Delayed, Some(until), StringId::default()),
+            JobState::WaitingForWorker => (State::Waiting, None, StringId::default()),
+            JobState::Leased { worker, expires_at } => (State::Leased, Some(expires_at), worker),
+            JobState::LeaseExpired { worker } => (State::Leased, None, worker),
+            JobState::Delayed { retry_at } => (State::Delayed, Some(retry_at), StringId::default()),
             JobState::Failed => (State::Dying, None, StringId::default()),
         };
         v1::StoredJob {
@@ -153,8 +153,8 @@ impl Queue {
             worker: self.jobs.resolve_string(worker).to_owned(),
             tries: job.tries.into(),
             number: job.lease_id,
-            key: job.key.map(KeyHash::get),
-            reason: self.jobs.resolve_string(job.reason).to_owned(),
+            key: job.key_hash.map(KeyHash::get),
+            reason: self.jobs.resolve_string(job.last_failure_reason).to_owned(),
             again: job.is_redriven,
             letter_lane: dead_letter_position.map(|dead_letter_position| dead_letter_position.lane.into()),
             letter_offset: dead_letter_position
@@ -168,21 +168,25 @@ impl Queue {
 #[derive(Debug)]
 pub struct QueueLoader {
     queue: Queue,
-    id: GroupId,
+    group_id: GroupId,
     /// The key prefixes of the queue's rows, in ascending order.
-    pub key_prefixes: [Vec<u8>; 3],
-    now: Now,
+    pub row_key_prefixes: [Vec<u8>; 3],
+    now: CurrentTime,
     /// For each lane, the offset below which all events are settled, and the bitmaps of the settled events after that
     /// offset. The bitmaps are buffered here until all of them have been loaded.
-    settled_chunks: BTreeMap<Lane, (u64, Vec<v1::StoredSettled>)>,
+    settled_bitmap_chunks: BTreeMap<Lane, (u64, Vec<v1::StoredSettled>)>,
 }
 
 impl QueueLoader {
-    pub fn new((settings, term, start): (Settings, u64, Cursor), id: &GroupId, now: Now) -> Self {
+    pub fn new(
+        (settings, term, start): (QueueSettings, u64, Cursor),
+        id: &GroupId,
+        now: CurrentTime,
+    ) -> Self {
         let mut queue = Queue::new(settings, term, start);
         queue.jobs.clock.update(now);
-        let key_prefixes = [id.settled_rows_key_prefix(), id.jobs_prefix(), id.dead_letters_key()];
-        Self { queue, id: id.clone(), key_prefixes, now, settled_chunks: BTreeMap::new() }
+        let row_key_prefixes = [id.settled_rows_key_prefix(), id.jobs_key_prefix(), id.dead_letters_key()];
+        Self { queue, group_id: id.clone(), row_key_prefixes, now, settled_bitmap_chunks: BTreeMap::new() }
     }
 
     /// Returns the estimated memory use so far, in bytes.
@@ -192,14 +196,16 @@ impl QueueLoader {
 
     /// Loads the next row. Ignores rows written under another term (ownership generation) of the queue.
     pub fn load_row(&mut self, StateRow { key, value }: &StateRow) {
-        let (term, [settled_prefix, jobs_prefix, letters_key]) = (self.queue.term, &self.key_prefixes);
+        let (term, [settled_prefix, jobs_prefix, letters_key]) = (self.queue.term, &self.row_key_prefixes);
         if let Some(suffix) = key.strip_prefix(&settled_prefix[..]) {
             let settled_chunk =
                 v1::StoredSettled::decode(&value[..]).ok().filter(|decoded| decoded.term == term);
-            let (Some(settled_chunk), Some(lane)) = (settled_chunk, parse_lane(&self.id, suffix)) else {
+            let (Some(settled_chunk), Some(lane)) =
+                (settled_chunk, parse_lane_from_row_key(&self.group_id, suffix))
+            else {
                 return;
             };
-            let (floor, chunks) = self.settled_chunks.entry(lane).or_default();
+            let (floor, chunks) = self.settled_bitmap_chunks.entry(lane).or_default();
             *floor = settled_chunk.floor.max(*floor);
             chunks.push(settled_chunk);
         } else if let Some(suffix) = key.strip_prefix(&jobs_prefix[..]) {
@@ -212,7 +218,7 @@ impl QueueLoader {
             && let Ok(stored) = v1::StoredLetters::decode(&value[..])
             && stored.term == term
         {
-            self.queue.dead_letters = DeadLetters::from_stored(&self.id, &stored);
+            self.queue.dead_letter_state = DeadLetterState::from_stored(&self.group_id, &stored);
         }
     }
 
@@ -221,28 +227,34 @@ impl QueueLoader {
         self.restore_lanes();
         // New lease ids must exceed the lease ids in the last dead-letter batch. Otherwise, a job that fails again
         // could be mistaken for part of that batch.
-        let last_batch_letters =
-            self.queue.dead_letters.last_batch.iter().flat_map(|batch| &batch.job_leases);
+        let last_batch_letters = self
+            .queue
+            .dead_letter_state
+            .last_batch
+            .iter()
+            .flat_map(|batch| &batch.job_positions_and_lease_ids);
         let max_batch_lease_id = last_batch_letters.map(|(_, lease_id)| *lease_id).max().unwrap_or(0);
         self.queue.last_lease_id = self.queue.last_lease_id.max(max_batch_lease_id);
-        self.queue.rebuild_lease_order();
+        self.queue.rebuild_key_order_and_ready_lists();
         self.queue
     }
 
     fn restore_lanes(&mut self) {
-        for (lane, (floor, chunks)) in std::mem::take(&mut self.settled_chunks) {
+        for (lane, (floor, chunks)) in std::mem::take(&mut self.settled_bitmap_chunks) {
             let losses =
                 chunks.iter().filter_map(|stored| stored.losses.as_ref()).max_by_key(|losses| losses.count);
             let losses = losses.map(LostEvents::from_stored).unwrap_or_default();
             let chunks = chunks.iter().map(|stored| (stored.chunk, &stored.settled[..]));
             let progress = LaneProgress::from_stored_chunks(Offset(floor), losses, chunks);
-            self.queue.settled_bytes += progress.memory_bytes();
+            self.queue.lane_progress_memory_bytes += progress.memory_bytes();
             self.queue.lanes.insert(lane, LaneState::new(progress));
         }
     }
 
     fn load_job(&mut self, page: u16, stored: &v1::StoredJob) {
-        let Some(lane) = stored_lane(&self.id, stored.partition, stored.origin.as_ref()) else { return };
+        let Some(lane) = lane_from_stored(&self.group_id, stored.partition, stored.origin.as_ref()) else {
+            return;
+        };
         let position = EventPosition { lane, offset: Offset(stored.offset) };
         self.queue.last_lease_id = self.queue.last_lease_id.max(stored.number);
         let lane_state = self.queue.lanes.get(&lane);
@@ -254,7 +266,7 @@ impl QueueLoader {
         }
         if let Some(lane) = stored.letter_lane.as_ref().and_then(|lane| Lane::try_from(lane).ok()) {
             self.queue
-                .redriven_from
+                .dead_letter_by_redriven_job
                 .insert(position, EventPosition { lane, offset: Offset(stored.letter_offset) });
         }
         let max_remaining_time = if stored.state() == State::Delayed {
@@ -269,20 +281,20 @@ impl QueueLoader {
         (job.lease_id, job.is_redriven) = (stored.number, stored.again);
         job.tries = u16::try_from(stored.tries).unwrap_or(u16::MAX);
         self.queue.jobs.restore(page, position, job, |job, strings| {
-            job.reason = strings.intern(&stored.reason);
+            job.last_failure_reason = strings.intern(&stored.reason);
             job.state = match stored.state() {
-                State::Unspecified | State::Waiting => JobState::Waiting,
+                State::Unspecified | State::Waiting => JobState::WaitingForWorker,
                 State::Leased => {
-                    JobState::Leased { worker: strings.intern(&stored.worker), until: deadline_tick }
+                    JobState::Leased { worker: strings.intern(&stored.worker), expires_at: deadline_tick }
                 }
-                State::Delayed => JobState::Delayed { until: deadline_tick },
+                State::Delayed => JobState::Delayed { retry_at: deadline_tick },
                 State::Dying => JobState::Failed,
             };
         });
     }
 }
 
-impl DeadLetters {
+impl DeadLetterState {
     fn to_stored(&self, term: u64) -> v1::StoredLetters {
         let batch = self.last_batch.as_ref();
         let to_stored_letter = |(position, lease_id): &(EventPosition, u64)| v1::StoredLetter {
@@ -291,16 +303,16 @@ impl DeadLetters {
             offset: position.offset.0,
             number: *lease_id,
         };
-        let encode_replay = |replay: &QueueReplay| v1::StoredReplay {
-            letters_end: replay.dead_letters_end.to_bytes().into(),
-            from: replay.replay_start.to_bytes().into(),
-            to: replay.replay_end.as_ref().map(Cursor::to_bytes).unwrap_or_default().into(),
+        let encode_replay = |replay: &ReplayAfterReset| v1::StoredReplay {
+            letters_end: replay.dead_letter_end_cursor.to_bytes().into(),
+            from: replay.start_cursor.to_bytes().into(),
+            to: replay.end_cursor.as_ref().map(Cursor::to_bytes).unwrap_or_default().into(),
         };
-        let encode_record = |record: &DeadLetterStream| v1::StoredGrave {
-            dead: record.count,
+        let encode_record = |record: &DeadLetterStreamState| v1::StoredGrave {
+            dead: record.dead_letter_count,
             driven: record.redrive_cursor.to_bytes().into(),
             end: record.end_cursor.to_bytes().into(),
-            replays: record.replays.iter().map(encode_replay).collect(),
+            replays: record.replays_after_reset.iter().map(encode_replay).collect(),
             needs_recount: record.needs_recount,
         };
         let encode_call = |call: &RedriveCall| v1::StoredRedrive {
@@ -316,35 +328,36 @@ impl DeadLetters {
             stream_id: batch.map_or(0, |batch| batch.stream.0),
             producer: batch.map_or(0, |batch| batch.producer.0),
             sequence: batch.map_or(0, |batch| batch.sequence.get()),
-            letters: batch
-                .map_or_else(Vec::new, |batch| batch.job_leases.iter().map(to_stored_letter).collect()),
+            letters: batch.map_or_else(Vec::new, |batch| {
+                batch.job_positions_and_lease_ids.iter().map(to_stored_letter).collect()
+            }),
             ..v1::StoredLetters::default()
         }
     }
 
     fn from_stored(id: &GroupId, stored: &v1::StoredLetters) -> Self {
         let decode_replay = |replay: &v1::StoredReplay| {
-            Some(QueueReplay {
-                dead_letters_end: Cursor::from_bytes(&replay.letters_end).ok()?,
-                replay_start: Cursor::from_bytes(&replay.from).ok()?,
-                replay_end: Cursor::from_bytes(&replay.to).ok(),
+            Some(ReplayAfterReset {
+                dead_letter_end_cursor: Cursor::from_bytes(&replay.letters_end).ok()?,
+                start_cursor: Cursor::from_bytes(&replay.from).ok()?,
+                end_cursor: Cursor::from_bytes(&replay.to).ok(),
             })
         };
         let decode_record = |record: &v1::StoredGrave| {
             let redrive_cursor = Cursor::from_bytes(&record.driven).ok()?;
             let end_cursor = Cursor::from_bytes(&record.end).ok()?;
             let stream = redrive_cursor.stream;
-            let (count, needs_recount) = (record.dead, record.needs_recount);
-            let replays = record.replays.iter().filter_map(decode_replay).collect();
+            let (dead_letter_count, needs_recount) = (record.dead, record.needs_recount);
+            let replays_after_reset = record.replays.iter().filter_map(decode_replay).collect();
             Some((
                 stream,
-                DeadLetterStream {
-                    count,
+                DeadLetterStreamState {
+                    dead_letter_count,
                     redrive_cursor,
                     end_cursor,
-                    replays,
+                    replays_after_reset,
                     needs_recount,
-                    ..DeadLetterStream::new(stream)
+                    ..DeadLetterStreamState::new(stream)
                 },
             ))
         };
@@ -354,20 +367,21 @@ impl DeadLetters {
             is_finished: call.is_over,
         };
         let decode_letter = |letter: &v1::StoredLetter| {
-            let lane = stored_lane(id, letter.partition, letter.origin.as_ref())?;
+            let lane = lane_from_stored(id, letter.partition, letter.origin.as_ref())?;
             Some((EventPosition { lane, offset: Offset(letter.offset) }, letter.number))
         };
-        let job_leases: Vec<(EventPosition, u64)> = stored.letters.iter().filter_map(decode_letter).collect();
+        let job_positions_and_lease_ids: Vec<(EventPosition, u64)> =
+            stored.letters.iter().filter_map(decode_letter).collect();
         let batch = DeadLetterBatch {
             stream: StreamId(stored.stream_id),
             producer: ProducerId(stored.producer),
-            sequence: Sequence::new(stored.sequence).unwrap_or_default(),
-            job_leases,
+            sequence: ProducerSequence::new(stored.sequence).unwrap_or_default(),
+            job_positions_and_lease_ids,
         };
         let mut dead_letters = Self {
             streams: stored.graves.iter().filter_map(decode_record).collect(),
             redrive_calls: stored.redrives.iter().map(decode_call).collect(),
-            last_batch: Some(batch).filter(|batch| !batch.job_leases.is_empty()),
+            last_batch: Some(batch).filter(|batch| !batch.job_positions_and_lease_ids.is_empty()),
             is_dirty: false,
         };
         // Load the older row format, which has one dead-letter count for all streams. That count is assigned to the
@@ -381,20 +395,20 @@ impl DeadLetters {
         if let Some(newest_stream) =
             newest_stream.filter(|newest_stream| stored.dead > 0 && newest_stream.0 > 0)
         {
-            dead_letters.stream_mut(newest_stream).count = stored.dead;
+            dead_letters.stream_mut(newest_stream).dead_letter_count = stored.dead;
         }
         dead_letters
     }
 }
 
-fn stored_lane(id: &GroupId, partition: u32, origin: Option<&v1::Origin>) -> Option<Lane> {
+fn lane_from_stored(id: &GroupId, partition: u32, origin: Option<&v1::Origin>) -> Option<Lane> {
     let origin = meridian_wire::parse_origin(origin).ok()?;
     Some(Lane { stream: id.stream, partition: Partition(partition), origin })
 }
 
 /// Parses the lane from the key of a state row that records settled events. `suffix` is the end of that key, starting
 /// at the partition number.
-fn parse_lane(id: &GroupId, suffix: &[u8]) -> Option<Lane> {
+fn parse_lane_from_row_key(id: &GroupId, suffix: &[u8]) -> Option<Lane> {
     let (partition, suffix) = suffix.split_first_chunk::<4>()?;
     let origin = Origin::from_u32(u32::from_be_bytes(*suffix.first_chunk::<4>()?));
     Some(Lane { stream: id.stream, partition: Partition(u32::from_be_bytes(*partition)), origin })

@@ -57,7 +57,7 @@ impl Simulation {
         }
     }
 
-    fn now(&self) -> Now {
+    fn now(&self) -> CurrentTime {
         time_at(self.start, self.time_ms)
     }
 
@@ -69,7 +69,7 @@ impl Simulation {
     /// crash, in which case no worker gets a response.
     fn persist(&mut self, crash_after: Option<usize>) -> bool {
         let rows: BTreeMap<Bytes, Bytes> =
-            self.queue.take_rows(&queue_id()).into_iter().map(|row| (row.key, row.value)).collect();
+            self.queue.take_changed_rows(&queue_id()).into_iter().map(|row| (row.key, row.value)).collect();
         self.log.extend(rows.into_iter().take(crash_after.unwrap_or(usize::MAX)));
         if crash_after.is_some() {
             self.restart();
@@ -160,14 +160,14 @@ impl Simulation {
         }
         let is_persisted = self.persist(crash_after);
         match outcome {
-            JobOutcome::Extend(time) if is_persisted => {
+            JobOutcome::ExtendLease(time) if is_persisted => {
                 self.active_leases.insert(
                     position,
                     ActiveLease { lease_id, expires_at_ms: self.time_ms + saturating_millis(time) },
                 );
             }
             // A crash lost this lease extension. The lease is still valid until at least its previous deadline.
-            JobOutcome::Extend(_) => {}
+            JobOutcome::ExtendLease(_) => {}
             JobOutcome::Done if is_persisted => {
                 self.confirmed_done.insert(position);
                 self.active_leases.remove(&position);
@@ -182,14 +182,14 @@ impl Simulation {
 
     fn publish_dead_letters(&mut self, crash_after: Option<usize>) {
         let Some((failed_jobs, previous_batch)) = self.queue.pending_dead_letters(3) else { return };
-        let job_leases: Vec<(EventPosition, u64)> =
+        let job_positions_and_lease_ids: Vec<(EventPosition, u64)> =
             failed_jobs.iter().map(|failed_jobs| (failed_jobs.position, failed_jobs.lease_id)).collect();
         let producer = ProducerId(self.dead_letters.len() as i64 * 1_000 + self.time_ms as i64 % 1_000 + 1);
         let batch = previous_batch.clone().unwrap_or(DeadLetterBatch {
             stream: DEAD_LETTER_STREAM,
             producer,
-            sequence: Sequence::ZERO,
-            job_leases,
+            sequence: ProducerSequence::ZERO,
+            job_positions_and_lease_ids,
         });
         if previous_batch.is_none() {
             self.queue.set_dead_letter_batch(Some(batch.clone()));
@@ -197,7 +197,7 @@ impl Simulation {
                 return;
             }
         }
-        let positions = || batch.job_leases.iter().map(|(position, _)| *position).collect();
+        let positions = || batch.job_positions_and_lease_ids.iter().map(|(position, _)| *position).collect();
         self.dead_letters.entry(batch.producer.0).or_insert_with(positions);
         let dead_letter_end_offset = self.dead_letters.values().map(Vec::len).sum::<usize>() as u64;
         self.queue.on_dead_letters_stored(
@@ -217,9 +217,9 @@ impl Simulation {
     fn redrive(&mut self, limit: u32, crash: bool) {
         let lane = Lane { stream: DEAD_LETTER_STREAM, ..lane(0) };
         let start_offset = self.queue.redrive_cursor(DEAD_LETTER_STREAM).next(lane.origin, lane.partition);
-        let to_redrive_entry = |position: EventPosition| {
-            let key = key_hash(event(0, self.key(position)).key.as_ref());
-            Some(RedriveEntry { position, key_hash: key, is_lost: false })
+        let to_redrive_entry = |original_position: EventPosition| {
+            let key = key_hash(event(0, self.key(original_position)).key.as_ref());
+            Some(DeadLetterToRedrive { original_position, key_hash: key, is_lost: false })
         };
         let dead_letters = (start_offset.0 + 1..)
             .map(Offset)
@@ -238,11 +238,11 @@ impl Simulation {
         let queue = &self.queue;
         queue.jobs.check_invariants();
         let jobs = queue.jobs.iter().filter(|(_, job)| job.state != JobState::Failed);
-        let keyed_positions = jobs.filter_map(|(position, job)| Some((position, job.key?)));
+        let keyed_positions = jobs.filter_map(|(position, job)| Some((position, job.key_hash?)));
         let keyed_positions = keyed_positions
-            .chain(queue.blocked_events.iter().map(|(position, blocked)| (*position, blocked.key)));
+            .chain(queue.blocked_events.iter().map(|(position, blocked)| (*position, blocked.key_hash)));
         let is_blocked = |(position, key): &(EventPosition, KeyHash)| {
-            self.is_ordered_by_key && queue.key_order.active_event_by_key(*key) != Some(*position)
+            self.is_ordered_by_key && queue.per_key_ordering.active_event_for_key(*key) != Some(*position)
         };
         assert_eq!(queue_counts(queue).behind_keys, keyed_positions.filter(is_blocked).count() as u64);
         let settled_bytes: usize =
@@ -259,7 +259,8 @@ impl Simulation {
             .filter_map(|blocked| blocked.content.as_deref())
             .map(EventContent::memory_bytes)
             .sum();
-        let tracked_bytes = (queue.settled_bytes, queue.buffer_usage.bytes, queue.blocked_bytes);
+        let tracked_bytes =
+            (queue.lane_progress_memory_bytes, queue.buffer_usage.bytes, queue.blocked_event_bytes);
         assert_eq!(tracked_bytes, (settled_bytes, buffered_bytes, blocked_bytes));
     }
 
@@ -275,7 +276,7 @@ impl Simulation {
             self.publish_dead_letters(None);
             let end_offsets =
                 (0..2).map(|partition| (partition, self.event_keys_by_lane[partition as usize].len() as u64));
-            let cursor = self.queue.cursor();
+            let cursor = self.queue.settled_cursor();
             let is_at_end = |(partition, end): (u32, u64)| {
                 cursor.next(lane(partition).origin, Partition(partition)) == Offset(end)
             };
@@ -321,7 +322,7 @@ proptest! {
                 1 | 2 => sim.lease_events(index % 5 + 1, crash_after),
                 3 => sim.settle(index, JobOutcome::Done, crash_after),
                 4 => sim.settle(index, retry_outcome(None, number % 2 == 0), crash_after),
-                5 => sim.settle(index, JobOutcome::Extend(Duration::from_secs(20)), crash_after),
+                5 => sim.settle(index, JobOutcome::ExtendLease(Duration::from_secs(20)), crash_after),
                 6 => sim.settle(index, JobOutcome::Reject("never".into()), crash_after),
                 7 => sim.time_ms += u64::from(number) * 60,
                 8 => sim.publish_dead_letters(crash_after),

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 /// Memory limit of the pool. Once the limit is reached, new strings are replaced by the empty string, which is
 /// acceptable because they are only informational.
-const MAX_POOL_BYTES: usize = 16 << 20;
+const MAX_STRING_POOL_BYTES: usize = 16 << 20;
 /// Memory that an entry uses in all indexes, in addition to the string's bytes.
-const ENTRY_OVERHEAD_BYTES: usize = 200;
+const POOL_ENTRY_OVERHEAD_BYTES: usize = 200;
 
 /// Separates a worker's name from the id of its process.
 const WORKER_ID_SEPARATOR: char = '\u{1f}';
@@ -19,7 +19,7 @@ pub fn worker_key(name: &str, id: &str) -> Arc<str> {
 }
 
 /// Returns the worker's name from a key built by [`worker_key`], without the ID suffix.
-pub fn worker_name(key: &str) -> &str {
+pub fn worker_name_from_key(key: &str) -> &str {
     key.split_once(WORKER_ID_SEPARATOR).map_or(key, |(name, _)| name)
 }
 
@@ -28,7 +28,7 @@ pub fn worker_name(key: &str) -> &str {
 pub struct StringId(u32);
 
 #[derive(Debug)]
-struct PoolEntry {
+struct StringPoolEntry {
     text: Arc<str>,
     /// Number of references from jobs.
     ref_count: u32,
@@ -37,9 +37,9 @@ struct PoolEntry {
 /// A reference-counted string interner with a memory limit.
 #[derive(Debug, Default)]
 pub struct StringPool {
-    ids: HashMap<Arc<str>, StringId>,
+    ids_by_text: HashMap<Arc<str>, StringId>,
     /// Entries indexed by id minus 1.
-    entries: Vec<Option<PoolEntry>>,
+    entries: Vec<Option<StringPoolEntry>>,
     /// Ids that can be reused.
     free_ids: Vec<StringId>,
     used_bytes: usize,
@@ -48,16 +48,16 @@ pub struct StringPool {
 impl StringPool {
     /// Interns a string. The caller must then [acquire](StringPool::acquire) the returned id.
     pub fn intern(&mut self, text: &str) -> StringId {
-        if let Some(id) = self.ids.get(text) {
+        if let Some(id) = self.ids_by_text.get(text) {
             return *id;
         }
-        let new_used_bytes = self.used_bytes + text.len() + ENTRY_OVERHEAD_BYTES;
-        if text.is_empty() || new_used_bytes > MAX_POOL_BYTES {
+        let new_used_bytes = self.used_bytes + text.len() + POOL_ENTRY_OVERHEAD_BYTES;
+        if text.is_empty() || new_used_bytes > MAX_STRING_POOL_BYTES {
             return StringId::default();
         }
         self.used_bytes = new_used_bytes;
         let text: Arc<str> = text.into();
-        let entry = Some(PoolEntry { text: text.clone(), ref_count: 0 });
+        let entry = Some(StringPoolEntry { text: text.clone(), ref_count: 0 });
         let new_id = match self.free_ids.pop() {
             Some(new_id) => {
                 self.entries[new_id.0 as usize - 1] = entry;
@@ -68,13 +68,13 @@ impl StringPool {
                 StringId(self.entries.len() as u32)
             }
         };
-        self.ids.insert(text, new_id);
+        self.ids_by_text.insert(text, new_id);
         new_id
     }
 
     /// Returns the id of a string, if it is interned.
     pub fn find(&self, text: &str) -> Option<StringId> {
-        if text.is_empty() { Some(StringId::default()) } else { self.ids.get(text).copied() }
+        if text.is_empty() { Some(StringId::default()) } else { self.ids_by_text.get(text).copied() }
     }
 
     pub fn get(&self, id: StringId) -> &str {
@@ -99,8 +99,8 @@ impl StringPool {
         let removed_text = entry.text.clone();
         self.entries[id.0 as usize - 1] = None;
         self.free_ids.push(id);
-        self.used_bytes -= removed_text.len() + ENTRY_OVERHEAD_BYTES;
-        self.ids.remove(&removed_text);
+        self.used_bytes -= removed_text.len() + POOL_ENTRY_OVERHEAD_BYTES;
+        self.ids_by_text.remove(&removed_text);
     }
 
     /// Returns the estimated memory use in bytes.
@@ -108,7 +108,7 @@ impl StringPool {
         self.used_bytes
     }
 
-    fn entry_mut(&mut self, id: StringId) -> Option<&mut PoolEntry> {
+    fn entry_mut(&mut self, id: StringId) -> Option<&mut StringPoolEntry> {
         self.entries.get_mut((id.0 as usize).checked_sub(1)?)?.as_mut()
     }
 }
@@ -132,7 +132,7 @@ mod tests {
         pool.release(busy_string_id);
         assert_eq!(pool.get(busy_string_id), "busy");
         pool.release(busy_string_id);
-        assert_eq!(pool.memory_bytes(), "late".len() + ENTRY_OVERHEAD_BYTES);
+        assert_eq!(pool.memory_bytes(), "late".len() + POOL_ENTRY_OVERHEAD_BYTES);
         assert_eq!(
             (pool.intern("new"), pool.get(late_id)),
             (busy_string_id, "late"),
@@ -150,6 +150,6 @@ mod tests {
         let large_text = "x".repeat(1 << 20);
         let ids = (0..20).map(|number| pool.intern(&format!("{number}{large_text}")));
         assert_eq!(ids.filter(|text| *text != StringId::default()).count(), 15);
-        assert!(pool.memory_bytes() <= MAX_POOL_BYTES);
+        assert!(pool.memory_bytes() <= MAX_STRING_POOL_BYTES);
     }
 }

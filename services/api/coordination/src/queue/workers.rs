@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use meridian_types::murmur2;
 
 /// A worker counts as present for this long after its last poll. A waiting worker polls every second.
-const WORKER_TIMEOUT: Duration = Duration::from_secs(10);
+const WORKER_PRESENCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Further workers are counted only while they hold a lease.
 const MAX_TRACKED_WORKERS: usize = 1000;
 
@@ -18,7 +18,7 @@ impl RecentWorkers {
     pub fn record_poll(&mut self, worker: &str, now: Instant) {
         let hash = murmur2(worker.as_bytes());
         if !self.0.contains_key(&hash) {
-            self.0.retain(|_, polled_at| is_recent(*polled_at, now));
+            self.0.retain(|_, polled_at| has_polled_recently(*polled_at, now));
             if self.0.len() >= MAX_TRACKED_WORKERS {
                 return;
             }
@@ -29,15 +29,17 @@ impl RecentWorkers {
     /// Counts the workers that have polled recently or are among `lease_holders`.
     pub fn count<'a>(&self, lease_holders: impl Iterator<Item = &'a str>, now: Instant) -> usize {
         let has_polled = |worker: &str| {
-            self.0.get(&murmur2(worker.as_bytes())).is_some_and(|polled_at| is_recent(*polled_at, now))
+            self.0
+                .get(&murmur2(worker.as_bytes()))
+                .is_some_and(|polled_at| has_polled_recently(*polled_at, now))
         };
-        self.0.values().filter(|polled_at| is_recent(**polled_at, now)).count()
+        self.0.values().filter(|polled_at| has_polled_recently(**polled_at, now)).count()
             + lease_holders.filter(|worker| !has_polled(worker)).count()
     }
 }
 
-fn is_recent(polled_at: Instant, now: Instant) -> bool {
-    now.saturating_duration_since(polled_at) < WORKER_TIMEOUT
+fn has_polled_recently(polled_at: Instant, now: Instant) -> bool {
+    now.saturating_duration_since(polled_at) < WORKER_PRESENCE_TIMEOUT
 }
 
 #[cfg(test)]
@@ -51,7 +53,7 @@ mod tests {
             workers.record_poll(worker, start);
         }
         assert_eq!(workers.count(["busy"].into_iter(), start), 2);
-        assert_eq!(workers.count(["busy"].into_iter(), start + WORKER_TIMEOUT), 1);
+        assert_eq!(workers.count(["busy"].into_iter(), start + WORKER_PRESENCE_TIMEOUT), 1);
     }
 
     #[test]
@@ -61,7 +63,7 @@ mod tests {
             workers.record_poll(&number.to_string(), start);
         }
         assert_eq!(workers.0.len(), MAX_TRACKED_WORKERS);
-        workers.record_poll("later", start + WORKER_TIMEOUT);
+        workers.record_poll("later", start + WORKER_PRESENCE_TIMEOUT);
         assert_eq!(workers.0.len(), 1);
     }
 }

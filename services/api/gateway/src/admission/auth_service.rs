@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 use futures::future::BoxFuture;
 use http::header::USER_AGENT;
 use http::{HeaderValue, Request, Response};
-use meridian_wire::{ApiError, BOOTSTRAP_ID_KEY, Reason, is_split_brain};
+use meridian_wire::{ApiError, BOOTSTRAP_ID_KEY, Reason, are_conflicting_bootstrap_ids};
 use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
@@ -15,7 +15,7 @@ use tonic::server::NamedService;
 use tower::Service;
 
 use crate::gateway::Gateway;
-use crate::gateway::observed_clients::Client;
+use crate::gateway::observed_clients::ClientSoftware;
 use meridian_transport::connections::Connection;
 use meridian_transport::metering::grpc_timeout;
 
@@ -61,8 +61,9 @@ where
             admitted_gateway.precheck_publish_quota(request.uri().path()).map(|()| admitted_gateway)
         }) {
             Ok(gateway) => {
-                let gateway = gateway.with_deadline(deadline).with_client(client_of(&request));
-                with_bootstrap_check(gateway, request, |gateway, request| {
+                let gateway =
+                    gateway.with_deadline(deadline).with_client_software(client_software_of(&request));
+                with_split_brain_check(gateway, request, |gateway, request| {
                     gateway.dispatch_call(request, &self.make_service)
                 })
             }
@@ -72,10 +73,10 @@ where
 }
 
 /// Identifies the software that makes a call. An in-process call for another protocol has it in an extension.
-fn client_of(request: &Request<Body>) -> Arc<Client> {
-    request.extensions().get::<Arc<Client>>().cloned().unwrap_or_else(|| {
-        let client = Client::new("grpc");
-        client.set_id(
+fn client_software_of(request: &Request<Body>) -> Arc<ClientSoftware> {
+    request.extensions().get::<Arc<ClientSoftware>>().cloned().unwrap_or_else(|| {
+        let client = ClientSoftware::new("grpc");
+        client.set_client_id(
             request.headers().get(USER_AGENT).and_then(|value| value.to_str().ok()).unwrap_or_default(),
         );
         Arc::new(client)
@@ -84,7 +85,7 @@ fn client_of(request: &Request<Body>) -> Arc<Client> {
 
 /// Detects split brain: rejects a client that earlier connected to another cluster that has the same cluster ID but was
 /// bootstrapped separately. Also adds this node's bootstrap ID (the cluster ID and bootstrap time) to the response.
-fn with_bootstrap_check(
+fn with_split_brain_check(
     gateway: Gateway,
     request: Request<Body>,
     call: impl FnOnce(Gateway, Request<Body>) -> ResponseFuture,
@@ -92,7 +93,7 @@ fn with_bootstrap_check(
     let bootstrapped_at = gateway.catalog().state().bootstrapped_at().map_or(0, |at| at.0);
     let bootstrap_id = format!("{}/{bootstrapped_at}", gateway.local_node().cluster);
     if let Some(client_bootstrap_id) = request.headers().get(BOOTSTRAP_ID_KEY)
-        && is_split_brain(client_bootstrap_id.as_bytes(), bootstrap_id.as_bytes())
+        && are_conflicting_bootstrap_ids(client_bootstrap_id.as_bytes(), bootstrap_id.as_bytes())
     {
         let message = format!(
             "split brain: two clusters were bootstrapped separately. Node {} belongs to cluster \

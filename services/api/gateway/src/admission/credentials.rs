@@ -5,11 +5,12 @@ use std::time::Duration;
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, Request};
 use meridian_access::{
-    ApiKey, KeyAuthError, KeyError, KeyId, Permission, PrincipalKind, PrincipalName, Resource, is_jwt,
+    ApiKey, ApiKeyAuthError, KeyError, KeyId, Permission, PrincipalKind, PrincipalName, Resource,
+    looks_like_jwt,
 };
 use meridian_metadata::catalog::Catalog;
 use meridian_oidc::{TokenError, TokenVerifier};
-use meridian_tls::CertificateNames;
+use meridian_tls::CertificateInfo;
 use meridian_types::Timestamp;
 use meridian_wire::{ApiError, Reason};
 
@@ -25,24 +26,24 @@ pub enum AuthError {
     )]
     MissingCredentials,
     #[error("invalid authorization metadata: expected `authorization: Bearer mk_…`")]
-    NotBearer,
+    NotBearerScheme,
     #[error(transparent)]
     MalformedKey(#[from] KeyError),
     #[error(transparent)]
-    Key(#[from] KeyAuthError),
+    ApiKeyRejected(#[from] ApiKeyAuthError),
     #[error(transparent)]
-    Token(#[from] TokenError),
+    TokenRejected(#[from] TokenError),
     #[error(
         "the certificate was issued for {0}, which is not a client principal: use a certificate issued \
          for a service or a user, or an API key"
     )]
-    NotClientPrincipal(String),
+    InvalidClientPrincipal(String),
     /// The certificate or token names a service account that does not exist, for example because it was deleted.
     #[error(
         "the certificate or access token was issued for {0}, but that service account does not exist; create it with \
          `meridian service-account create {0}`"
     )]
-    UnknownAccount(PrincipalName),
+    UnknownServiceAccount(PrincipalName),
     /// The SCRAM proof is wrong. The message does not reveal whether the principal exists or which keys it has.
     #[error(
         "the password is mistyped, revoked or expired, or does not work with SCRAM. Use an API key of \
@@ -51,7 +52,7 @@ pub enum AuthError {
          clients or before all nodes supported SCRAM. For such a key, set sasl.mechanism to PLAIN, or \
          create a new key with `meridian api-key create {0}`"
     )]
-    InvalidProof(String),
+    InvalidScramProof(String),
     #[error(
         "authentication is disabled on this node, but SCRAM only works with a valid API key: disable \
          SASL in the client"
@@ -62,14 +63,19 @@ pub enum AuthError {
 impl AuthError {
     /// Whether the error could come from an outdated catalog on a node that has just started.
     pub fn may_indicate_stale_catalog(&self) -> bool {
-        matches!(self, Self::Key(KeyAuthError::Unknown(_)) | Self::UnknownAccount(_) | Self::InvalidProof(_))
+        matches!(
+            self,
+            Self::ApiKeyRejected(ApiKeyAuthError::UnknownKey(_))
+                | Self::UnknownServiceAccount(_)
+                | Self::InvalidScramProof(_)
+        )
     }
 }
 
 impl From<AuthError> for ApiError {
     fn from(error: AuthError) -> Self {
         match error {
-            AuthError::Token(TokenError::KeyPending { .. }) => {
+            AuthError::TokenRejected(TokenError::SigningKeyNotFetched { .. }) => {
                 Self::new(Reason::NotReady, error.to_string()).retry_after(Duration::from_millis(250))
             }
             _ => Self::new(Reason::Unauthenticated, error.to_string()),
@@ -84,7 +90,7 @@ fn bearer_credential(headers: &HeaderMap) -> Result<Option<&str>, AuthError> {
     let key = scheme_and_token
         .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))
         .map(|(_, key)| key.trim());
-    key.ok_or(AuthError::NotBearer).map(Some)
+    key.ok_or(AuthError::NotBearerScheme).map(Some)
 }
 
 /// Identifies the holder of an API key or access token.
@@ -97,17 +103,17 @@ pub(crate) fn authenticate_bearer(
     now: Timestamp,
     credential: &str,
 ) -> Result<Authentication, AuthError> {
-    if is_jwt(credential) || (verifier.is_enabled() && !credential.starts_with("mk_")) {
+    if looks_like_jwt(credential) || (verifier.is_enabled() && !credential.starts_with("mk_")) {
         let token = verifier.verify(credential, now)?;
-        return validated(
+        return revalidated_authentication(
             catalog,
             now,
-            Authentication { identity: token.identity.clone(), method: AuthMethod::Token(token) },
+            Authentication { identity: token.identity.clone(), method: AuthMethod::AccessToken(token) },
         );
     }
     let key: ApiKey = credential.parse()?;
     let principal = catalog.access().authenticate_key(&key, now)?.clone();
-    Ok(Authentication { identity: principal.into(), method: AuthMethod::Key(key.id()) })
+    Ok(Authentication { identity: principal.into(), method: AuthMethod::ApiKey(key.id()) })
 }
 
 /// Identifies the holder of a client certificate for `principal`.
@@ -119,13 +125,17 @@ pub(crate) fn authenticate_certificate(
     now: Timestamp,
     principal: PrincipalName,
 ) -> Result<Authentication, AuthError> {
-    validated(catalog, now, Authentication { identity: principal.into(), method: AuthMethod::Certificate })
+    revalidated_authentication(
+        catalog,
+        now,
+        Authentication { identity: principal.into(), method: AuthMethod::Certificate },
+    )
 }
 
 /// Returns the client principal that a certificate was issued for.
-fn certificate_principal(names: &CertificateNames) -> Result<PrincipalName, AuthError> {
+fn certificate_principal(names: &CertificateInfo) -> Result<PrincipalName, AuthError> {
     let caller = names.principal().and_then(|name| parse_client_principal(&name).ok());
-    caller.ok_or_else(|| AuthError::NotClientPrincipal(names.to_string()))
+    caller.ok_or_else(|| AuthError::InvalidClientPrincipal(names.to_string()))
 }
 
 /// Parses the name in a certificate as a client principal.
@@ -137,7 +147,7 @@ pub(crate) fn parse_client_principal(name: &str) -> Result<PrincipalName, AuthEr
     let caller = PrincipalName::new(name)
         .ok()
         .filter(|principal| matches!(principal.kind(), PrincipalKind::User | PrincipalKind::Service));
-    caller.ok_or_else(|| AuthError::NotClientPrincipal(name.to_owned()))
+    caller.ok_or_else(|| AuthError::InvalidClientPrincipal(name.to_owned()))
 }
 
 /// Identifies the caller. An API key or token takes precedence over a certificate, because it belongs to this call and
@@ -155,19 +165,19 @@ pub(crate) fn authenticate<B>(
         return authenticate_bearer(catalog, verifier, now, credential);
     }
     if let Some(session) = request.extensions().get::<Authentication>() {
-        return validated(catalog, now, session.clone());
+        return revalidated_authentication(catalog, now, session.clone());
     }
     let connection = request.extensions().get::<Connection>();
     let certificate = connection.and_then(Connection::certificate).ok_or(AuthError::MissingCredentials)?;
-    authenticate_certificate(catalog, now, certificate_principal(certificate.names())?)
+    authenticate_certificate(catalog, now, certificate_principal(certificate.info())?)
 }
 
-fn validated(
+fn revalidated_authentication(
     catalog: &Catalog,
     now: Timestamp,
     authentication: Authentication,
 ) -> Result<Authentication, AuthError> {
-    revalidate(catalog, now, &authentication).map(|()| authentication)
+    revalidate_authentication(catalog, now, &authentication).map(|()| authentication)
 }
 
 /// Checks that an authenticated caller's credential is still valid. The connection checks the validity of the
@@ -175,27 +185,27 @@ fn validated(
 ///
 /// # Errors
 /// [`AuthError`] if the key or token has expired, or the key or the account is gone.
-pub fn revalidate(
+pub fn revalidate_authentication(
     catalog: &Catalog,
     now: Timestamp,
     authentication: &Authentication,
 ) -> Result<(), AuthError> {
     let check_account = || match authentication.principal() {
         name if name.kind() == PrincipalKind::Service && catalog.access().account(name).is_none() => {
-            Err(AuthError::UnknownAccount(name.clone()))
+            Err(AuthError::UnknownServiceAccount(name.clone()))
         }
         _ => Ok(()),
     };
     match &authentication.method {
-        AuthMethod::Forwarded => Ok(()),
+        AuthMethod::ForwardedByPeer => Ok(()),
         AuthMethod::Certificate => check_account(),
-        AuthMethod::Token(token) => {
+        AuthMethod::AccessToken(token) => {
             token.time_left(now).map_err(AuthError::from).and_then(|_| check_account())
         }
-        AuthMethod::Key(id) => match catalog.access().key(*id) {
+        AuthMethod::ApiKey(id) => match catalog.access().key(*id) {
             Some(key) if key.is_valid_at(now) => Ok(()),
-            Some(_) => Err(KeyAuthError::Expired(*id).into()),
-            None => Err(KeyAuthError::Unknown(*id).into()),
+            Some(_) => Err(ApiKeyAuthError::Expired(*id).into()),
+            None => Err(ApiKeyAuthError::UnknownKey(*id).into()),
         },
     }
 }
@@ -205,7 +215,7 @@ pub fn revalidate(
 ///
 /// # Errors
 /// UNAUTHENTICATED, PERMISSION_DENIED, and NOT_READY while a token's signing key is fetched.
-pub fn admit_operator(
+pub fn authorize_operator_request(
     catalog: &Catalog,
     verifier: &TokenVerifier,
     now: Timestamp,
@@ -219,7 +229,7 @@ pub fn admit_operator(
         let error = ApiError::new(Reason::PermissionDenied, denial.to_string());
         error.with("principal", &denial.principal).with("resource", &denial.resource)
     })?;
-    Ok(authentication.key())
+    Ok(authentication.api_key_id())
 }
 
 #[cfg(test)]
@@ -248,7 +258,7 @@ mod tests {
 
     #[test]
     fn invalid_proof_error_starts_with_likely_cause() {
-        let message = AuthError::InvalidProof("service:billing".to_owned()).to_string();
+        let message = AuthError::InvalidScramProof("service:billing".to_owned()).to_string();
         assert!(message.starts_with("the password is mistyped, revoked or expired"), "{message}");
     }
 }

@@ -5,7 +5,7 @@
 use std::net::SocketAddr;
 
 use http::HeaderMap;
-use meridian_access::{KeyAuthError, ScramProof, Signature, redact_secrets};
+use meridian_access::{ApiKeyAuthError, ScramProof, ScramServerSignature, redact_api_key_secrets};
 use meridian_wire::ApiError;
 
 use super::credentials::{AuthError, authenticate_bearer, authenticate_certificate, parse_client_principal};
@@ -23,7 +23,7 @@ impl Gateway {
         let authentication =
             authenticate_bearer(&catalog_state, verifier, self.clock().now(), credential.trim())
                 .map_err(|auth_error| self.reject_login(auth_error, remote_addr))?;
-        if let Some(id) = authentication.key() {
+        if let Some(id) = authentication.api_key_id() {
             record_key_use(self, &catalog_state, id);
         }
         Ok(authentication)
@@ -34,22 +34,22 @@ impl Gateway {
     /// # Errors
     /// UNAUTHENTICATED if the proof is invalid, the key has expired or authentication is disabled. NOT_READY, as for
     /// [`Gateway::log_in`].
-    pub fn log_in_with_proof(
+    pub fn log_in_with_scram_proof(
         &self,
         proof: &ScramProof,
         remote_addr: SocketAddr,
-    ) -> Result<(Authentication, Signature), ApiError> {
+    ) -> Result<(Authentication, ScramServerSignature), ApiError> {
         let catalog_state = self.catalog().state();
         let auth_error = match catalog_state.access().verify_scram_proof(proof) {
             Some((key, signature)) if key.is_valid_at(self.clock().now()) => {
                 record_key_use(self, &catalog_state, key.id);
-                return Ok((Authentication::with_key(key), signature));
+                return Ok((Authentication::from_api_key(key), signature));
             }
-            Some((key, _)) => KeyAuthError::Expired(key.id).into(),
+            Some((key, _)) => ApiKeyAuthError::Expired(key.id).into(),
             // Even with authentication disabled, a SCRAM login without a matching key must fail: the client expects a
             // server signature derived from its API key.
             None if !self.config().auth_required => AuthError::AuthDisabled,
-            None => AuthError::InvalidProof(redact_secrets(proof.principal.as_str())),
+            None => AuthError::InvalidScramProof(redact_api_key_secrets(proof.principal.as_str())),
         };
         Err(self.reject_login(auth_error, remote_addr))
     }

@@ -4,13 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::{HeaderMap, HeaderValue, Request};
-use meridian_access::{Identity, PrincipalName, Requirement, Resource, Scope, requirement_for};
+use meridian_access::{
+    AccessRequirement, Identity, PermissionScope, PrincipalName, Resource, access_requirement_for,
+};
 use meridian_oidc::LoginConfig;
 use meridian_types::{StreamName, TenantName};
 use meridian_wire::{ApiError, PRINCIPAL_METADATA_KEY, Reason};
 use parking_lot::Mutex;
 
-use super::credentials::{AuthError, authenticate, revalidate};
+use super::credentials::{AuthError, authenticate, revalidate_authentication};
 use crate::admission::key_usage::record_key_use;
 use crate::gateway::Gateway;
 use crate::gateway::caller::{AuthMethod, AuthenticatedCaller, Authentication, Caller};
@@ -19,11 +21,12 @@ use meridian_transport::connections::Connection;
 /// Interval at which an open call is authorized again.
 const REAUTHORIZE_INTERVAL: Duration = Duration::from_secs(1);
 /// Metadata key for the groups of a forwarded call's principal. They are separated by tabs, which no name contains.
-const GROUPS_METADATA_KEY: &str = "meridian-groups";
+const PRINCIPAL_GROUPS_METADATA_KEY: &str = "meridian-groups";
 
 fn forwarded_identity(headers: &HeaderMap) -> Option<Identity> {
     let principal = headers.get(PRINCIPAL_METADATA_KEY)?.to_str().ok()?.parse().ok()?;
-    let groups = headers.get(GROUPS_METADATA_KEY).and_then(|value| str::from_utf8(value.as_bytes()).ok());
+    let groups =
+        headers.get(PRINCIPAL_GROUPS_METADATA_KEY).and_then(|value| str::from_utf8(value.as_bytes()).ok());
     Some(Identity::new(
         principal,
         groups.unwrap_or_default().split('\t').filter_map(|name| name.parse().ok()),
@@ -43,7 +46,7 @@ impl Gateway {
         let state = self.catalog().state();
         let authentication = authenticate(&state, &self.config().token_verifier, self.clock().now(), request)
             .map_err(|error| self.authentication_error(error))?;
-        if let Some(id) = authentication.key() {
+        if let Some(id) = authentication.api_key_id() {
             record_key_use(self, &state, id);
         }
         self.admit_principal(request.uri().path(), authentication, connection)
@@ -56,16 +59,18 @@ impl Gateway {
             Some(login) if error == AuthError::MissingCredentials => {
                 let message = format!("{error}. To use single sign-on, run `meridian login`");
                 ApiError::new(Reason::Unauthenticated, message)
-                    .with(LoginConfig::ERROR_DETAIL, login.to_json())
+                    .with(LoginConfig::API_ERROR_DETAIL_KEY, login.to_json())
             }
             _ => error.into(),
         }
     }
 
     /// Replaces the credentials of a call that is forwarded to another node with the caller's identity, which
-    /// [`Gateway::admit_forwarded`] reads.
+    /// [`Gateway::admit_forwarded_call`] reads.
     pub fn forward_identity(&self, headers: &mut HeaderMap) {
-        for name in [http::header::AUTHORIZATION.as_str(), PRINCIPAL_METADATA_KEY, GROUPS_METADATA_KEY] {
+        for name in
+            [http::header::AUTHORIZATION.as_str(), PRINCIPAL_METADATA_KEY, PRINCIPAL_GROUPS_METADATA_KEY]
+        {
             headers.remove(name);
         }
         let (Some((principal, identity)), state) =
@@ -73,11 +78,16 @@ impl Gateway {
         else {
             return;
         };
-        let groups: Vec<&str> =
-            state.access().grants().granted_groups(identity).map(PrincipalName::as_str).collect();
-        for (name, text) in
-            [(PRINCIPAL_METADATA_KEY, principal.as_str()), (GROUPS_METADATA_KEY, &groups.join("\t"))]
-        {
+        let groups: Vec<&str> = state
+            .access()
+            .grants()
+            .user_groups_with_grants_for(identity)
+            .map(PrincipalName::as_str)
+            .collect();
+        for (name, text) in [
+            (PRINCIPAL_METADATA_KEY, principal.as_str()),
+            (PRINCIPAL_GROUPS_METADATA_KEY, &groups.join("\t")),
+        ] {
             if let Ok(value) = HeaderValue::from_bytes(text.as_bytes()) {
                 headers.insert(name, value);
             }
@@ -89,17 +99,19 @@ impl Gateway {
     /// # Errors
     /// UNAUTHENTICATED if the call needs the client's identity and the other node did not forward it. Otherwise, the
     /// same errors as [`Gateway::admit_call`].
-    pub fn admit_forwarded(&self, path: &str, headers: &HeaderMap) -> Result<Self, ApiError> {
+    pub fn admit_forwarded_call(&self, path: &str, headers: &HeaderMap) -> Result<Self, ApiError> {
         if !self.config().auth_required {
             return Ok(self.on_behalf_of(Caller::Anonymous(None)));
         }
         match forwarded_identity(headers) {
-            Some(identity) => {
-                self.admit_principal(path, Authentication { identity, method: AuthMethod::Forwarded }, None)
-            }
+            Some(identity) => self.admit_principal(
+                path,
+                Authentication { identity, method: AuthMethod::ForwardedByPeer },
+                None,
+            ),
             // A call without a client identity is accepted as the other node's own call, but only if the method needs
             // no permission.
-            None if requirement_for(path) == Some(Requirement::Authenticated) => {
+            None if access_requirement_for(path) == Some(AccessRequirement::Authenticated) => {
                 Ok(self.on_behalf_of(Caller::Internal))
             }
             None => Err(ApiError::new(
@@ -121,7 +133,7 @@ impl Gateway {
         authentication: Authentication,
         connection: Option<Connection>,
     ) -> Result<Self, ApiError> {
-        let Some(requirement) = requirement_for(path) else {
+        let Some(access_requirement) = access_requirement_for(path) else {
             // Deny by default: a method that is missing from the permission table must not reach the service, even
             // though the service would also reject the call.
             return Err(ApiError::new(
@@ -129,10 +141,14 @@ impl Gateway {
                 format!("cannot call {path}: this node does not allow any client to call this method"),
             ));
         };
-        let caller =
-            AuthenticatedCaller { authentication, connection, requirement, last_resource: Mutex::new(None) };
+        let caller = AuthenticatedCaller {
+            authentication,
+            connection,
+            access_requirement,
+            last_authorized_resource: Mutex::new(None),
+        };
         let admitted_gateway = self.on_behalf_of(Caller::Authenticated(Arc::new(caller)));
-        if matches!(requirement, Requirement::Permission(_, Scope::Cluster)) {
+        if matches!(access_requirement, AccessRequirement::Permission(_, PermissionScope::Cluster)) {
             admitted_gateway.authorize(&Resource::Cluster)?;
         }
         Ok(admitted_gateway)
@@ -145,7 +161,7 @@ impl Gateway {
     pub fn authorize(&self, resource: &Resource) -> Result<(), ApiError> {
         let Caller::Authenticated(caller) = self.caller() else { return Ok(()) };
         self.check_permission(caller, resource)?;
-        let mut last_resource = caller.last_resource.lock();
+        let mut last_resource = caller.last_authorized_resource.lock();
         if last_resource.as_ref() != Some(resource) {
             *last_resource = Some(resource.clone());
         }
@@ -153,10 +169,12 @@ impl Gateway {
     }
 
     fn check_permission(&self, caller: &AuthenticatedCaller, resource: &Resource) -> Result<(), ApiError> {
-        let Requirement::Permission(permission, scope) = caller.requirement else { return Ok(()) };
+        let AccessRequirement::Permission(permission, scope) = caller.access_requirement else {
+            return Ok(());
+        };
         let state = self.catalog().state();
         let grants = state.access().grants();
-        if scope == Scope::Rows
+        if scope == PermissionScope::Rows
             && resource
                 .tenant()
                 .is_some_and(|tenant| grants.has_role_in_tenant(&caller.authentication.identity, tenant))
@@ -168,7 +186,7 @@ impl Gateway {
                 .with("principal", &denial.principal)
                 .with("permission", denial.permission)
                 .with("resource", &denial.resource);
-            match denial.smallest_role() {
+            match denial.smallest_sufficient_role() {
                 Some(role) => error.with("smallest_role", role),
                 None => error,
             }
@@ -178,7 +196,7 @@ impl Gateway {
     /// Whether `resource` is visible to the caller in list results.
     pub fn can_see(&self, resource: &Resource) -> bool {
         let Caller::Authenticated(caller) = self.caller() else { return true };
-        let Requirement::Permission(permission, _) = caller.requirement else { return true };
+        let AccessRequirement::Permission(permission, _) = caller.access_requirement else { return true };
         self.catalog()
             .state()
             .access()
@@ -200,7 +218,7 @@ impl Gateway {
     /// Returns the caller's principal, or `None` for anonymous and internal calls.
     /// Check permissions with [`Gateway::identity`] instead, because grants to groups apply too.
     pub fn principal(&self) -> Option<&PrincipalName> {
-        self.identity().map(meridian_access::Subject::principal)
+        self.identity().map(meridian_access::AuthorizationSubject::principal)
     }
 
     /// Returns the caller's principal and groups, or `None` for anonymous and internal calls.
@@ -212,7 +230,7 @@ impl Gateway {
     }
 
     /// Resolves when a long-running call loses access because its credential was revoked or expired, or a grant was removed.
-    pub async fn until_access_revoked(&self) -> ApiError {
+    pub async fn wait_until_access_revoked(&self) -> ApiError {
         let Caller::Authenticated(caller) = self.caller() else { return std::future::pending().await };
         loop {
             tokio::time::sleep(REAUTHORIZE_INTERVAL).await;
@@ -222,21 +240,21 @@ impl Gateway {
         }
     }
 
-    /// Resolves when the caller loses access (see [`Gateway::until_access_revoked`]) or its TLS connection is too old.
+    /// Resolves when the caller loses access (see [`Gateway::wait_until_access_revoked`]) or its TLS connection is too old.
     /// Use this for streaming calls that can resume on a new connection.
-    pub(crate) async fn until_reconnect_needed(&self) -> ApiError {
+    pub(crate) async fn wait_until_reconnect_needed(&self) -> ApiError {
         let connection_expired = async {
             let connection = self.caller().connection().filter(|connection| connection.is_encrypted());
             let Some(connection) = connection else { return std::future::pending().await };
             loop {
                 tokio::time::sleep(REAUTHORIZE_INTERVAL).await;
-                if let Some(expiry_error) = connection.expiry_error() {
+                if let Some(expiry_error) = connection.max_age_error() {
                     return expiry_error;
                 }
             }
         };
         tokio::select! {
-            error = self.until_access_revoked() => error,
+            error = self.wait_until_access_revoked() => error,
             expiry_error = connection_expired => expiry_error,
         }
     }
@@ -247,12 +265,12 @@ impl Gateway {
     /// UNAUTHENTICATED if the credential was revoked or has expired, or the account is gone.
     pub fn check_credential_valid(&self) -> Result<(), ApiError> {
         let Caller::Authenticated(caller) = self.caller() else { return Ok(()) };
-        Ok(revalidate(&self.catalog().state(), self.clock().now(), &caller.authentication)?)
+        Ok(revalidate_authentication(&self.catalog().state(), self.clock().now(), &caller.authentication)?)
     }
 
     fn reauthorize(&self, caller: &AuthenticatedCaller) -> Result<(), ApiError> {
-        revalidate(&self.catalog().state(), self.clock().now(), &caller.authentication)?;
-        let resource = caller.last_resource.lock().clone();
+        revalidate_authentication(&self.catalog().state(), self.clock().now(), &caller.authentication)?;
+        let resource = caller.last_authorized_resource.lock().clone();
         resource.map_or(Ok(()), |resource| self.check_permission(caller, &resource))
     }
 }

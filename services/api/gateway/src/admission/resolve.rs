@@ -6,7 +6,7 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_access::{AUDIT_STREAM, Resource, USAGE_STREAM};
+use meridian_access::{AUDIT_STREAM_NAME, Resource, USAGE_STREAM_NAME};
 use meridian_metadata::catalog::{Catalog, StreamRow};
 use meridian_types::{Principal, StreamId, StreamName, TenantName};
 use meridian_wire::{ApiError, Reason, v1};
@@ -15,7 +15,7 @@ use crate::gateway::Gateway;
 use meridian_types::Cursor;
 
 /// Maximum number of tenants listed in an error message.
-const MAX_LISTED_TENANTS: usize = 20;
+const MAX_TENANTS_IN_ERROR_MESSAGE: usize = 20;
 
 impl Gateway {
     /// Checks that the caller owns `organisation` or has the call's permission on the cluster.
@@ -37,18 +37,18 @@ impl Gateway {
     ///
     /// # Errors
     /// NOT_READY, BAD_NAME, INVALID_ARGUMENT, PERMISSION_DENIED, TENANT_NOT_FOUND.
-    pub fn admit_tenant(&self, tenant: &str) -> Result<Principal, ApiError> {
+    pub fn authorize_tenant(&self, tenant: &str) -> Result<Principal, ApiError> {
         let name = self.tenant_name(tenant)?;
         self.authorize(&Resource::Tenant(name.clone()))?;
         self.principal_for_tenant(name)
     }
 
-    /// Like [`Gateway::admit_tenant`], for a schema subject. If the subject is `NAME`, `NAME-key` or `NAME-value`, the
+    /// Like [`Gateway::authorize_tenant`], for a schema subject. If the subject is `NAME`, `NAME-key` or `NAME-value`, the
     /// call's permission on the stream `NAME` is enough.
     ///
     /// # Errors
-    /// The errors of [`Gateway::admit_tenant`].
-    pub fn admit_subject(&self, tenant: &str, subject: &str) -> Result<Principal, ApiError> {
+    /// The errors of [`Gateway::authorize_tenant`].
+    pub fn authorize_subject(&self, tenant: &str, subject: &str) -> Result<Principal, ApiError> {
         let name = self.tenant_name(tenant)?;
         let stream = subject.strip_suffix("-key").or_else(|| subject.strip_suffix("-value"));
         self.authorize(&match StreamName::new(stream.unwrap_or(subject)) {
@@ -60,7 +60,7 @@ impl Gateway {
 
     fn tenant_name(&self, tenant: &str) -> Result<TenantName, ApiError> {
         // Require only that the node serves reads. A call that needs a fully ready node makes its own check.
-        self.check_readable()?;
+        self.check_serves_reads()?;
         if tenant.is_empty() {
             return self.default_tenant();
         }
@@ -88,15 +88,19 @@ impl Gateway {
             None => {
                 // The system tenant is never chosen implicitly.
                 let tenant_names = state.tenants_after(None).map(|row| &row.name);
-                tenant_names.filter(|name| !name.is_system()).take(MAX_LISTED_TENANTS + 1).cloned().collect()
+                tenant_names
+                    .filter(|name| !name.is_system())
+                    .take(MAX_TENANTS_IN_ERROR_MESSAGE + 1)
+                    .cloned()
+                    .collect()
             }
         };
         if tenants.len() < 2 {
             return Ok(tenants.pop().unwrap_or_default());
         }
-        let ellipsis = if tenants.len() > MAX_LISTED_TENANTS { ", …" } else { "" };
+        let ellipsis = if tenants.len() > MAX_TENANTS_IN_ERROR_MESSAGE { ", …" } else { "" };
         let tenant_names: Vec<&str> =
-            tenants.iter().take(MAX_LISTED_TENANTS).map(TenantName::as_str).collect();
+            tenants.iter().take(MAX_TENANTS_IN_ERROR_MESSAGE).map(TenantName::as_str).collect();
         let message = format!(
             "the request does not specify a tenant, and {principal} has access to several tenants; \
              specify one of {}{ellipsis}",
@@ -129,32 +133,32 @@ impl Gateway {
     /// catalog is known to be current.
     ///
     /// # Errors
-    /// The errors of [`Gateway::admit_tenant`], STREAM_NOT_FOUND, CATALOG_UNAVAILABLE.
-    pub async fn stream(
+    /// The errors of [`Gateway::authorize_tenant`], STREAM_NOT_FOUND, CATALOG_UNAVAILABLE.
+    pub async fn resolve_stream(
         &self,
         stream: Option<&v1::StreamRef>,
     ) -> Result<(Principal, Arc<StreamRow>), ApiError> {
-        self.stream_with_id(stream, 0).await
+        self.resolve_stream_with_id(stream, 0).await
     }
 
-    /// Like [`Gateway::stream_with_id`], for a request that reads or writes the stream's events.
+    /// Like [`Gateway::resolve_stream_with_id`], for a request that reads or writes the stream's events.
     ///
     /// # Errors
-    /// The errors of [`Gateway::stream_with_id`], and PLACEMENT_REFUSED if this region does not store the stream.
-    pub async fn stored_stream(
+    /// The errors of [`Gateway::resolve_stream_with_id`], and PLACEMENT_REFUSED if this region does not store the stream.
+    pub async fn resolve_locally_stored_stream(
         &self,
         stream: Option<&v1::StreamRef>,
         id: u64,
     ) -> Result<Arc<StreamRow>, ApiError> {
-        let (_, row) = self.stream_with_id(stream, id).await?;
+        let (_, row) = self.resolve_stream_with_id(stream, id).await?;
         self.check_stores_stream(&row).map(|()| row)
     }
 
-    /// Like [`Gateway::stream`], but also checks the stream's id. An `id` of 0 matches any stream of that name.
+    /// Like [`Gateway::resolve_stream`], but also checks the stream's id. An `id` of 0 matches any stream of that name.
     ///
     /// # Errors
-    /// The errors of [`Gateway::stream`], and STREAM_RECREATED if the name now belongs to a newer stream.
-    pub async fn stream_with_id(
+    /// The errors of [`Gateway::resolve_stream`], and STREAM_RECREATED if the name now belongs to a newer stream.
+    pub async fn resolve_stream_with_id(
         &self,
         stream: Option<&v1::StreamRef>,
         id: u64,
@@ -164,15 +168,15 @@ impl Gateway {
         match state.stream_by_name(principal.tenant, &name) {
             Some(row) if row.id.0 >= id => check_stream_id(row, id).map(|()| (principal, row.clone())),
             _ if id > 0 && !state.is_stream_id_assigned(StreamId(id)) => {
-                self.lookup_stream_synced(stream, id).await
+                self.lookup_stream_after_leader_sync(stream, id).await
             }
-            _ => self.lookup_stream_confirmed(stream, id).await,
+            _ => self.lookup_stream_in_current_catalog(stream, id).await,
         }
     }
 
     /// Looks up a stream after confirming that this node's catalog has every acknowledged change. The confirmation is
     /// immediate while the node holds the catalog's read lease.
-    pub(crate) async fn lookup_stream_confirmed(
+    pub(crate) async fn lookup_stream_in_current_catalog(
         &self,
         stream: Option<&v1::StreamRef>,
         id: u64,
@@ -180,8 +184,8 @@ impl Gateway {
         let (principal, name) = self.authorize_stream(stream)?;
         Box::pin(self.catalog().confirm_state_current())
             .await
-            .map_err(|cause| lookup_unavailable_error(&name, &cause))?;
-        let row = self.local_stream(&principal, &name)?;
+            .map_err(|cause| catalog_unavailable_error(&name, &cause))?;
+        let row = self.lookup_stream_in_local_catalog(&principal, &name)?;
         check_stream_id(&row, id).map(|()| (principal, row))
     }
 
@@ -192,17 +196,17 @@ impl Gateway {
     /// the change is acknowledged.
     ///
     /// # Errors
-    /// The same errors as [`Gateway::stream_with_id`].
-    pub(crate) async fn lookup_stream_synced(
+    /// The same errors as [`Gateway::resolve_stream_with_id`].
+    pub(crate) async fn lookup_stream_after_leader_sync(
         &self,
         stream: Option<&v1::StreamRef>,
         id: u64,
     ) -> Result<(Principal, Arc<StreamRow>), ApiError> {
         let (principal, name) = self.authorize_stream(stream)?;
-        Box::pin(self.catalog().fail_fast_barrier())
+        Box::pin(self.catalog().read_barrier_failing_on_outage())
             .await
-            .map_err(|cause| lookup_unavailable_error(&name, &cause))?;
-        let row = self.local_stream(&principal, &name)?;
+            .map_err(|cause| catalog_unavailable_error(&name, &cause))?;
+        let row = self.lookup_stream_in_local_catalog(&principal, &name)?;
         check_stream_id(&row, id).map(|()| (principal, row))
     }
 
@@ -210,7 +214,11 @@ impl Gateway {
     ///
     /// # Errors
     /// STREAM_NOT_FOUND if this replica has no such stream in the principal's tenant.
-    pub fn local_stream(&self, principal: &Principal, name: &StreamName) -> Result<Arc<StreamRow>, ApiError> {
+    pub fn lookup_stream_in_local_catalog(
+        &self,
+        principal: &Principal,
+        name: &StreamName,
+    ) -> Result<Arc<StreamRow>, ApiError> {
         let state = self.catalog().state();
         state.stream_by_name(principal.tenant, name).cloned().ok_or_else(|| {
             let regions: Vec<&str> = state.regions().map(|region| region.name.as_str()).collect();
@@ -245,7 +253,7 @@ impl Gateway {
             let message = format!("invalid consumer group name (the rules for stream names apply): {error}");
             ApiError::new(Reason::BadName, message)
         })?;
-        self.authorize(&Resource::Group(tenant.clone(), name.clone(), group.clone()))?;
+        self.authorize(&Resource::ConsumerGroup(tenant.clone(), name.clone(), group.clone()))?;
         Ok((self.principal_for_tenant(tenant)?, name, group))
     }
 
@@ -260,12 +268,12 @@ impl Gateway {
 
     /// Returns a cursor that points, in each lane, at the first stray event: the first event that was accepted after
     /// `stream` was deleted.
-    pub(crate) async fn cursor_before_strays(&self, stream: StreamId) -> Result<Cursor, ApiError> {
+    pub(crate) async fn cursor_before_stray_events(&self, stream: StreamId) -> Result<Cursor, ApiError> {
         let state = self.catalog().state();
-        let deletion = state.deletion(stream).ok_or_else(|| no_pending_deletion_error(stream))?;
+        let deletion = state.stream_deletion(stream).ok_or_else(|| no_pending_deletion_error(stream))?;
         let mut cursor = Cursor::start(stream);
         for extent in
-            self.reads().extents(stream, self.reads().shards_of_stream(&deletion.stream), None).await?
+            self.reads().lane_extents(stream, self.reads().shards_of_stream(&deletion.stream), None).await?
         {
             let first_stray_offset = deletion
                 .first_stray_offset(extent.lane)
@@ -279,7 +287,7 @@ impl Gateway {
     pub fn deleted_stream(&self, stream: StreamId) -> Result<Arc<StreamRow>, ApiError> {
         let state = self.catalog().state();
         state
-            .deletion(stream)
+            .stream_deletion(stream)
             .map(|deletion| deletion.stream.clone())
             .ok_or_else(|| no_pending_deletion_error(stream))
     }
@@ -311,7 +319,8 @@ impl Gateway {
     /// also finds a stream whose deletion is still pending.
     pub fn readable_stream(&self, stream: StreamId, is_deleted: bool) -> Option<Arc<StreamRow>> {
         let state = self.catalog().state();
-        let deleted_stream = state.deletion(stream).filter(|_| is_deleted).map(|deletion| &deletion.stream);
+        let deleted_stream =
+            state.stream_deletion(stream).filter(|_| is_deleted).map(|deletion| &deletion.stream);
         state.stream(stream).or(deleted_stream).cloned()
     }
 }
@@ -327,7 +336,7 @@ pub fn no_pending_deletion_error(stream: StreamId) -> ApiError {
 
 /// Returns the retriable error for a lookup that cannot tell whether a stream or partition exists, because the catalog
 /// is unavailable.
-fn lookup_unavailable_error(name: &StreamName, cause: &dyn Display) -> ApiError {
+fn catalog_unavailable_error(name: &StreamName, cause: &dyn Display) -> ApiError {
     let message = format!(
         "cannot look up stream {name}: the catalog is unavailable ({cause}), and this node has no record \
          of the stream or partition. Check the name, or retry when a majority of the regions is reachable"
@@ -354,11 +363,11 @@ fn missing_stream_hint(tenant: &TenantName, name: &StreamName, regions: &[&str])
         _ if !tenant.is_system() => {
             format!("if you need a new stream, run `meridian stream create {name} --tenant {tenant}`")
         }
-        AUDIT_STREAM => {
+        AUDIT_STREAM_NAME => {
             "the audit stream is created when authentication is enabled (`auth.required`)".to_owned()
         }
-        USAGE_STREAM => "usage is not metered until you run `meridian billing start`".to_owned(),
-        _ => format!("the only system streams are {AUDIT_STREAM} and {USAGE_STREAM}"),
+        USAGE_STREAM_NAME => "usage is not metered until you run `meridian billing start`".to_owned(),
+        _ => format!("the only system streams are {AUDIT_STREAM_NAME} and {USAGE_STREAM_NAME}"),
     }
 }
 

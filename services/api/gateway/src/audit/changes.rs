@@ -16,42 +16,42 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 use tower::Service;
 
-use crate::audit::request::{AuditContext, NewKeyId, summarise, truncate};
+use crate::audit::request::{AuditContext, NewKeyId, summarise_audited_request, truncate_with_ellipsis};
 use crate::gateway::Gateway;
 use crate::gateway::call_context::CallContext;
 
 /// Maximum length of an error message in an audit record.
-const MAX_MESSAGE_CHARS: usize = 500;
+const MAX_ERROR_MESSAGE_CHARS: usize = 500;
 
 type ResponseFuture = BoxFuture<'static, Result<Response<Body>, Infallible>>;
 
 /// The outcome of a call, as written to its audit record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CallOutcome {
-    outcome: String,
-    message: Option<String>,
+pub struct AuditedCallOutcome {
+    outcome_code: String,
+    error_message: Option<String>,
 }
 
-impl CallOutcome {
+impl AuditedCallOutcome {
     pub fn from_result<T>(result: &Result<T, ApiError>) -> Self {
         result.as_ref().map_or_else(Self::from_error, |_| Self::success())
     }
 
     fn success() -> Self {
-        Self { outcome: "OK".to_owned(), message: None }
+        Self { outcome_code: "OK".to_owned(), error_message: None }
     }
 
     /// The outcome of a call that succeeded without changing anything.
     fn unchanged() -> Self {
-        Self { outcome: "UNCHANGED".to_owned(), message: None }
+        Self { outcome_code: "UNCHANGED".to_owned(), error_message: None }
     }
 
     pub fn from_error(error: &ApiError) -> Self {
         Self::failure(error.reason.as_str().to_owned(), &error.message)
     }
 
-    fn failure(outcome: String, message: &str) -> Self {
-        Self { outcome, message: Some(truncate(message, MAX_MESSAGE_CHARS)) }
+    fn failure(outcome_code: String, message: &str) -> Self {
+        Self { outcome_code, error_message: Some(truncate_with_ellipsis(message, MAX_ERROR_MESSAGE_CHARS)) }
     }
 
     fn from_status(status: &Status) -> Self {
@@ -75,23 +75,24 @@ impl CallOutcome {
         };
         let trailers = body.trailers().cloned();
         let bytes = body.to_bytes();
-        let is_unchanged = audit::is_unchanged(call.path, bytes.slice(GRPC_PREFIX_BYTES.min(bytes.len())..));
+        let is_unchanged =
+            audit::response_reports_noop(call.path, bytes.slice(GRPC_PREFIX_BYTES.min(bytes.len())..));
         let call_outcome = match trailers.as_ref().and_then(parse_error_status) {
             Some(status) => Self::from_status(&status),
             None if is_unchanged.unwrap_or(false) => Self::unchanged(),
             None => Self::success(),
         };
-        (call_outcome, Response::from_parts(parts, buffered_body(bytes, trailers)))
+        (call_outcome, Response::from_parts(parts, body_from_buffered_message(bytes, trailers)))
     }
 
     /// Sets the outcome fields of an audit event.
     pub fn apply_to_event(self, event: AuditEvent) -> AuditEvent {
-        AuditEvent { outcome: Some(self.outcome), message: self.message, ..event }
+        AuditEvent { outcome: Some(self.outcome_code), message: self.error_message, ..event }
     }
 }
 
 /// Rebuilds a response body from its buffered message and trailers.
-fn buffered_body(message: Bytes, trailers: Option<HeaderMap>) -> Body {
+fn body_from_buffered_message(message: Bytes, trailers: Option<HeaderMap>) -> Body {
     let frames = std::iter::once(Frame::data(message)).chain(trailers.map(Frame::trailers));
     Body::new(StreamBody::new(futures::stream::iter(frames.map(Ok::<_, Infallible>))))
 }
@@ -122,13 +123,14 @@ impl Gateway {
     {
         let Some(call_context) = self.call_context() else { return service(self).call(request) };
         let request_id = call_context.request_id();
-        let audited_method = call_context.rpc_method.filter(|call| call.is_change && self.is_audit_enabled());
+        let audited_method =
+            call_context.rpc_method.filter(|call| call.is_audited_change && self.is_audit_enabled());
         let response: ResponseFuture = match audited_method {
             // Call the service without the audit context. A rejection is then audited as the outcome of this change,
             // instead of as a separate denied request.
             Some(call) => {
                 let mut service = service(self.with_call_context(None));
-                Box::pin(self.handle_change(call, request, move |request| service.call(request)))
+                Box::pin(self.handle_mutating_call(call, request, move |request| service.call(request)))
             }
             // tonic services are always ready, so `poll_ready` is not needed.
             None => service(self).call(request),
@@ -144,7 +146,7 @@ impl Gateway {
     }
 
     /// Applies a change if the caller is authorized and the audit record can be stored.
-    async fn handle_change(
+    async fn handle_mutating_call(
         self,
         call: &'static RpcMethod,
         request: Request<Body>,
@@ -157,18 +159,22 @@ impl Gateway {
         };
         let message = body.slice(GRPC_PREFIX_BYTES.min(body.len())..);
         let new_key_id = NewKeyId(KeyId(rand::random()));
-        let summary = match self.authorize_change(call, message, &parts.headers, new_key_id) {
+        let summary = match self.authorize_mutating_call(call, message, &parts.headers, new_key_id) {
             Ok(summary) => summary,
             Err(error) => return Ok(self.reject_call(error)),
         };
         parts.extensions.insert(new_key_id);
-        let RequestSummary { target, details, .. } = summary;
-        let event = AuditEvent { on: Some(target), details, ..self.audit_event(AuditStage::Requested) };
+        let RequestSummary { target_description, details, .. } = summary;
+        let event = AuditEvent {
+            target: Some(target_description),
+            details,
+            ..self.audit_event(AuditStage::Requested)
+        };
         let request = Request::from_parts(parts, Body::new(Full::new(body)));
         // This future is not polled until the audit record is stored.
         let response = async move {
             let Ok(response) = handler(request).await;
-            CallOutcome::from_response(call, response).await
+            AuditedCallOutcome::from_response(call, response).await
         };
         // Spawned so that the change completes and its outcome is recorded even if the caller disconnects.
         let result = tokio::spawn(async move {
@@ -181,7 +187,7 @@ impl Gateway {
     }
 
     /// Decodes and authorizes a change. A denied request is recorded as a denial, not as a change.
-    fn authorize_change(
+    fn authorize_mutating_call(
         &self,
         call: &RpcMethod,
         message: Bytes,
@@ -195,29 +201,29 @@ impl Gateway {
         let region = target_node.and_then(|node| state.region(state.node(node)?.region)).map(|row| &row.name);
         let region = region.unwrap_or(&self.local_node().region).as_str();
         let mut summary =
-            summarise(call, message, AuditContext { catalog: &state, region, new_key: new_key_id })?;
+            summarise_audited_request(call, message, AuditContext { catalog: &state, region, new_key_id })?;
         match &summary.resource {
             RequestResource::Cluster => {}
             RequestResource::Tenant(tenant) => {
-                let principal = self.admit_tenant(tenant)?;
+                let principal = self.authorize_tenant(tenant)?;
                 if tenant.is_empty() {
-                    summary.target.insert_str(0, principal.tenant_name.as_str());
+                    summary.target_description.insert_str(0, principal.tenant_name.as_str());
                 }
             }
             RequestResource::Subject(tenant, subject) => {
-                let principal = self.admit_subject(tenant, subject)?;
+                let principal = self.authorize_subject(tenant, subject)?;
                 if tenant.is_empty() {
-                    summary.target.insert_str(0, principal.tenant_name.as_str());
+                    summary.target_description.insert_str(0, principal.tenant_name.as_str());
                 }
             }
             // The request may omit the tenant, but the audit record always names it.
             RequestResource::Stream(stream) => {
                 let (principal, name) = self.authorize_stream(stream.as_ref())?;
-                summary.target = format!("{}/{name}", principal.tenant_name);
+                summary.target_description = format!("{}/{name}", principal.tenant_name);
             }
             RequestResource::Group(stream, group) => {
                 let (principal, name, group) = self.authorize_group(stream.as_ref(), group)?;
-                summary.target = format!("{}/{name}@{group}", principal.tenant_name);
+                summary.target_description = format!("{}/{name}@{group}", principal.tenant_name);
             }
             RequestResource::Organisation(name) => self.authorize_org_owner(&state, name)?,
             RequestResource::Grant(resource) => {
@@ -237,17 +243,17 @@ impl Gateway {
         &self,
         event: AuditEvent,
         change: impl Future<Output = T>,
-        to_outcome: impl FnOnce(&T) -> CallOutcome,
+        to_outcome: impl FnOnce(&T) -> AuditedCallOutcome,
     ) -> Result<T, ApiError> {
-        if let Err(error) = self.write_audit(&event).await {
-            let error = event.on.iter().fold(error, |error, on| error.with("resource", on));
+        if let Err(error) = self.write_audit_event(&event).await {
+            let error = event.target.iter().fold(error, |error, on| error.with("resource", on));
             self.record_rejection(&error);
             return Err(error);
         }
         let result = change.await;
         let event = AuditEvent { stage: AuditStage::Completed, time_ms: self.clock().now().0, ..event };
         let event = to_outcome(&result).apply_to_event(event);
-        self.write_outcome(event).await;
+        self.write_audit_outcome(event).await;
         Ok(result)
     }
 
@@ -277,8 +283,9 @@ mod tests {
 
     async fn outcome_of(rpc_method: &str, response: Response<Body>) -> (String, String) {
         let rpc_method = RpcMethod::from_path(&format!("/meridian.v1.{rpc_method}")).unwrap();
-        let (CallOutcome { outcome, message }, _) = CallOutcome::from_response(rpc_method, response).await;
-        (outcome, message.unwrap_or_default())
+        let (AuditedCallOutcome { outcome_code, error_message }, _) =
+            AuditedCallOutcome::from_response(rpc_method, response).await;
+        (outcome_code, error_message.unwrap_or_default())
     }
 
     #[tokio::test]
@@ -286,7 +293,10 @@ mod tests {
         let drain_method = "ClusterService/DrainNode";
         let error = ApiError::new(Reason::CatalogRefused, "x".repeat(10_000));
         let (outcome, message) = outcome_of(drain_method, Status::from(error).into_http()).await;
-        assert_eq!((outcome.as_str(), message.chars().count()), ("CATALOG_REFUSED", MAX_MESSAGE_CHARS + 1));
+        assert_eq!(
+            (outcome.as_str(), message.chars().count()),
+            ("CATALOG_REFUSED", MAX_ERROR_MESSAGE_CHARS + 1)
+        );
         let unimplemented_status = Status::unimplemented("no");
         assert_eq!(
             outcome_of(drain_method, unimplemented_status.clone().into_http()).await,
@@ -297,8 +307,10 @@ mod tests {
             ("OK".into(), String::new())
         );
         // The status may also arrive in the trailers.
-        let trailer_error =
-            buffered_body(Bytes::new(), Some(unimplemented_status.into_http::<()>().into_parts().0.headers));
+        let trailer_error = body_from_buffered_message(
+            Bytes::new(),
+            Some(unimplemented_status.into_http::<()>().into_parts().0.headers),
+        );
         assert_eq!(outcome_of(drain_method, Response::new(trailer_error)).await.0, "Unimplemented");
     }
 
@@ -308,9 +320,9 @@ mod tests {
             let message = encode_grpc_frame(&v1::DeleteTenantResponse { deleted });
             let trailers = HeaderMap::from_iter([("grpc-status".parse().unwrap(), "0".parse().unwrap())]);
             let method = RpcMethod::from_path("/meridian.v1.AccessService/DeleteTenant").unwrap();
-            let response = Response::new(buffered_body(message.clone(), Some(trailers.clone())));
-            let (call_outcome, response) = CallOutcome::from_response(method, response).await;
-            assert_eq!(call_outcome.outcome, outcome);
+            let response = Response::new(body_from_buffered_message(message.clone(), Some(trailers.clone())));
+            let (call_outcome, response) = AuditedCallOutcome::from_response(method, response).await;
+            assert_eq!(call_outcome.outcome_code, outcome);
             let body = response.into_body().collect().await.unwrap();
             assert_eq!(body.trailers(), Some(&trailers));
             assert_eq!(body.to_bytes(), message);

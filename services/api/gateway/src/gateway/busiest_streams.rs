@@ -16,29 +16,29 @@ pub(crate) const MAX_STREAMS_WITH_METRICS: usize = 100;
 const STREAM_LOAD_HALF_LIFE: Duration = Duration::from_secs(600);
 /// A stream takes over another stream's metric series only when it is this many times as busy, so that similar streams
 /// do not flap.
-const REPLACEMENT_LOAD_RATIO: f64 = 2.0;
+const MIN_LOAD_RATIO_TO_DISPLACE_STREAM: f64 = 2.0;
 /// The bytes that a rejected event adds to a stream's load, so that a stream whose events are all rejected is ranked.
-const VIOLATION_LOAD_BYTES: u64 = 1024;
+const LOAD_BYTES_PER_REJECTED_EVENT: u64 = 1024;
 
 /// Events and bytes published to and delivered from a stream, and the events that violated its contract.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Throughput {
+pub(crate) struct StreamTrafficTotals {
     pub published_events: u64,
     pub published_bytes: u64,
     pub delivered_events: u64,
     pub delivered_bytes: u64,
-    pub violations_rejected: u64,
-    pub violations_reported: u64,
+    pub rejected_contract_violations: u64,
+    pub reported_contract_violations: u64,
 }
 
-impl AddAssign for Throughput {
+impl AddAssign for StreamTrafficTotals {
     fn add_assign(&mut self, other: Self) {
         self.published_events += other.published_events;
         self.published_bytes += other.published_bytes;
         self.delivered_events += other.delivered_events;
         self.delivered_bytes += other.delivered_bytes;
-        self.violations_rejected += other.violations_rejected;
-        self.violations_reported += other.violations_reported;
+        self.rejected_contract_violations += other.rejected_contract_violations;
+        self.reported_contract_violations += other.reported_contract_violations;
     }
 }
 
@@ -47,15 +47,15 @@ struct StreamLoad {
     /// Bytes of traffic, with exponential decay.
     decayed_bytes: f64,
     /// Traffic counted while the stream had its own metric series.
-    exported_total: Throughput,
-    is_exported: bool,
+    exported_traffic: StreamTrafficTotals,
+    has_own_metric_series: bool,
 }
 
 /// Tracks the load of streams and decides which ones get their own metric series.
 #[derive(Debug, Default)]
 pub(crate) struct BusiestStreams {
     streams: HashMap<StreamId, StreamLoad>,
-    unexported_total: Throughput,
+    other_streams_traffic: StreamTrafficTotals,
 }
 
 impl BusiestStreams {
@@ -63,7 +63,7 @@ impl BusiestStreams {
     /// metric series of their own.
     pub fn add_traffic(
         &mut self,
-        throughput: &[(StreamId, Throughput)],
+        throughput: &[(StreamId, StreamTrafficTotals)],
         elapsed: Duration,
         stream_exists: impl Fn(StreamId) -> bool,
     ) -> Vec<StreamId> {
@@ -71,30 +71,30 @@ impl BusiestStreams {
         for (id, throughput) in throughput.iter().filter(|(id, _)| stream_exists(*id)) {
             let load = throughput.published_bytes
                 + throughput.delivered_bytes
-                + throughput.violations_rejected * VIOLATION_LOAD_BYTES;
+                + throughput.rejected_contract_violations * LOAD_BYTES_PER_REJECTED_EVENT;
             self.streams.entry(*id).or_default().decayed_bytes += load as f64;
         }
         self.select_busiest(&mut demoted_streams);
         for (id, throughput) in throughput {
-            match self.streams.get_mut(id).filter(|stream| stream.is_exported) {
-                Some(stream) => stream.exported_total += *throughput,
-                None => self.unexported_total += *throughput,
+            match self.streams.get_mut(id).filter(|stream| stream.has_own_metric_series) {
+                Some(stream) => stream.exported_traffic += *throughput,
+                None => self.other_streams_traffic += *throughput,
             }
         }
         demoted_streams
     }
 
     /// Returns the totals of the streams that have their own metric series.
-    pub fn exported_totals(&self) -> impl Iterator<Item = (StreamId, Throughput)> {
+    pub fn exported_traffic(&self) -> impl Iterator<Item = (StreamId, StreamTrafficTotals)> {
         self.streams
             .iter()
-            .filter(|(_, stream)| stream.is_exported)
-            .map(|(id, stream)| (*id, stream.exported_total))
+            .filter(|(_, stream)| stream.has_own_metric_series)
+            .map(|(id, stream)| (*id, stream.exported_traffic))
     }
 
     /// Returns the combined traffic of the streams that have no metric series of their own.
-    pub fn unexported_total(&self) -> Throughput {
-        self.unexported_total
+    pub fn other_streams_traffic(&self) -> StreamTrafficTotals {
+        self.other_streams_traffic
     }
 
     /// Decays every stream's load. Forgets deleted streams, and idle streams that have no metric series of their own.
@@ -108,8 +108,9 @@ impl BusiestStreams {
         let mut demoted_streams = Vec::new();
         self.streams.retain(|id, stream| {
             stream.decayed_bytes *= decay_factor;
-            let is_retained = stream_exists(*id) && (stream.is_exported || stream.decayed_bytes >= 1.0);
-            if !is_retained && stream.is_exported {
+            let is_retained =
+                stream_exists(*id) && (stream.has_own_metric_series || stream.decayed_bytes >= 1.0);
+            if !is_retained && stream.has_own_metric_series {
                 demoted_streams.push(*id);
             }
             is_retained
@@ -123,7 +124,7 @@ impl BusiestStreams {
         };
         let (mut exported, mut candidates) = (Vec::new(), Vec::new());
         for (id, stream) in &self.streams {
-            let target_list = if stream.is_exported { &mut exported } else { &mut candidates };
+            let target_list = if stream.has_own_metric_series { &mut exported } else { &mut candidates };
             target_list.push((*id, stream.decayed_bytes));
         }
         if candidates.len() > MAX_STREAMS_WITH_METRICS {
@@ -136,20 +137,20 @@ impl BusiestStreams {
         for (rank, (id, load)) in candidates.into_iter().enumerate() {
             if rank >= free_slots {
                 let Some((least_busy, _)) =
-                    exported.pop().filter(|(_, a_load)| load > REPLACEMENT_LOAD_RATIO * a_load)
+                    exported.pop().filter(|(_, a_load)| load > MIN_LOAD_RATIO_TO_DISPLACE_STREAM * a_load)
                 else {
                     return;
                 };
-                self.set_exported(least_busy, false);
+                self.set_has_own_metric_series(least_busy, false);
                 demoted_streams.push(least_busy);
             }
-            self.set_exported(id, true);
+            self.set_has_own_metric_series(id, true);
         }
     }
 
-    fn set_exported(&mut self, id: StreamId, is_exported: bool) {
+    fn set_has_own_metric_series(&mut self, id: StreamId, is_exported: bool) {
         if let Some(stream) = self.streams.get_mut(&id) {
-            stream.is_exported = is_exported;
+            stream.has_own_metric_series = is_exported;
         }
     }
 }
@@ -160,13 +161,17 @@ mod tests {
 
     const SCRAPE_INTERVAL: Duration = Duration::from_secs(15);
 
-    fn sample(stream: u64, bytes: u64) -> (StreamId, Throughput) {
-        let throughput = Throughput { published_events: 1, published_bytes: bytes, ..Throughput::default() };
+    fn sample(stream: u64, bytes: u64) -> (StreamId, StreamTrafficTotals) {
+        let throughput = StreamTrafficTotals {
+            published_events: 1,
+            published_bytes: bytes,
+            ..StreamTrafficTotals::default()
+        };
         (StreamId(stream), throughput)
     }
 
     fn exported_bytes(busiest: &BusiestStreams, stream: u64) -> Option<u64> {
-        let stream_totals = busiest.exported_totals().find(|(id, _)| *id == StreamId(stream));
+        let stream_totals = busiest.exported_traffic().find(|(id, _)| *id == StreamId(stream));
         stream_totals.map(|(_, sum)| sum.published_bytes)
     }
 
@@ -175,13 +180,13 @@ mod tests {
         let mut busiest_streams = BusiestStreams::default();
         let samples: Vec<_> = (1..=300).map(|id| sample(id, 1_000 * id)).collect();
         assert_eq!(busiest_streams.add_traffic(&samples, SCRAPE_INTERVAL, |_| true), []);
-        assert_eq!(busiest_streams.exported_totals().count(), MAX_STREAMS_WITH_METRICS);
-        assert!(busiest_streams.exported_totals().all(|(id, _)| id.0 > 200));
+        assert_eq!(busiest_streams.exported_traffic().count(), MAX_STREAMS_WITH_METRICS);
+        assert!(busiest_streams.exported_traffic().all(|(id, _)| id.0 > 200));
         let exported_total =
-            busiest_streams.exported_totals().map(|(_, sum)| sum.published_bytes).sum::<u64>();
+            busiest_streams.exported_traffic().map(|(_, sum)| sum.published_bytes).sum::<u64>();
         let all_bytes: u64 = samples.iter().map(|(_, throughput)| throughput.published_bytes).sum();
-        assert_eq!(exported_total + busiest_streams.unexported_total().published_bytes, all_bytes);
-        assert_eq!(busiest_streams.unexported_total().published_events, 200);
+        assert_eq!(exported_total + busiest_streams.other_streams_traffic().published_bytes, all_bytes);
+        assert_eq!(busiest_streams.other_streams_traffic().published_events, 200);
     }
 
     #[test]
@@ -191,7 +196,7 @@ mod tests {
         busiest_streams.add_traffic(&samples, SCRAPE_INTERVAL, |_| true);
         assert_eq!(busiest_streams.add_traffic(&[sample(101, 15_000)], SCRAPE_INTERVAL, |_| true), []);
         assert_eq!(
-            (exported_bytes(&busiest_streams, 101), busiest_streams.unexported_total().published_bytes),
+            (exported_bytes(&busiest_streams, 101), busiest_streams.other_streams_traffic().published_bytes),
             (None, 15_000)
         );
         assert_eq!(
@@ -199,14 +204,14 @@ mod tests {
             [StreamId(1)]
         );
         assert_eq!(
-            (exported_bytes(&busiest_streams, 101), busiest_streams.unexported_total().published_bytes),
+            (exported_bytes(&busiest_streams, 101), busiest_streams.other_streams_traffic().published_bytes),
             (Some(15_000), 15_000)
         );
         // When a stream is busy enough to get its own metric series again, the series continues from the stream's
         // previous total.
         busiest_streams.add_traffic(&[sample(1, 100_000)], SCRAPE_INTERVAL, |_| true);
         assert_eq!(exported_bytes(&busiest_streams, 1), Some(10_001 + 100_000));
-        assert_eq!(busiest_streams.unexported_total().published_bytes, 15_000);
+        assert_eq!(busiest_streams.other_streams_traffic().published_bytes, 15_000);
     }
 
     #[test]
@@ -223,7 +228,7 @@ mod tests {
             (Some(500), None)
         );
         assert_eq!(
-            busiest_streams.unexported_total().published_bytes,
+            busiest_streams.other_streams_traffic().published_bytes,
             7,
             "what was on its way when it was deleted"
         );

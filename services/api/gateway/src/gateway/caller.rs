@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use meridian_access::{Identity, KeyId, PrincipalName, Requirement, Resource, StoredKey, Subject as _};
+use meridian_access::{
+    AccessRequirement, AuthorizationSubject as _, Identity, KeyId, PrincipalName, Resource, StoredApiKey,
+};
 use meridian_oidc::VerifiedToken;
 use meridian_types::Timestamp;
 use parking_lot::Mutex;
@@ -27,22 +29,22 @@ pub struct AuthenticatedCaller {
     pub authentication: Authentication,
     /// The client's connection, or `None` if another node forwarded the call.
     pub connection: Option<Connection>,
-    pub requirement: Requirement,
+    pub access_requirement: AccessRequirement,
     /// The resource that this call was last authorized to access. Access is rechecked while the call runs, so that the
     /// call ends if access is revoked.
-    pub last_resource: Mutex<Option<Resource>>,
+    pub last_authorized_resource: Mutex<Option<Resource>>,
 }
 
 /// The way in which a principal was authenticated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AuthMethod {
-    Key(KeyId),
+    ApiKey(KeyId),
     /// An access token from an OpenID Connect provider.
-    Token(Arc<VerifiedToken>),
+    AccessToken(Arc<VerifiedToken>),
     /// The client certificate of the connection.
     Certificate,
     /// The forwarding node authenticated the caller.
-    Forwarded,
+    ForwardedByPeer,
 }
 
 /// A caller's identity, and how it was proved. The calls of a console or Kafka session have it in their request
@@ -65,8 +67,8 @@ impl Caller {
 }
 
 impl Authentication {
-    pub fn with_key(key: &StoredKey) -> Self {
-        Self { identity: key.principal.clone().into(), method: AuthMethod::Key(key.id) }
+    pub fn from_api_key(key: &StoredApiKey) -> Self {
+        Self { identity: key.principal.clone().into(), method: AuthMethod::ApiKey(key.id) }
     }
 
     pub fn principal(&self) -> &PrincipalName {
@@ -74,19 +76,19 @@ impl Authentication {
     }
 
     /// Returns the id of the API key, if the caller authenticated with one.
-    pub fn key(&self) -> Option<KeyId> {
-        if let AuthMethod::Key(id) = self.method { Some(id) } else { None }
+    pub fn api_key_id(&self) -> Option<KeyId> {
+        if let AuthMethod::ApiKey(id) = self.method { Some(id) } else { None }
     }
 
     /// Returns the access token, if the caller authenticated with one.
     pub fn token(&self) -> Option<&Arc<VerifiedToken>> {
-        if let AuthMethod::Token(token) = &self.method { Some(token) } else { None }
+        if let AuthMethod::AccessToken(token) = &self.method { Some(token) } else { None }
     }
 
     /// Makes the access token never expire, for a caller that checks its expiry itself. Returns the original token.
-    pub fn lift_token_expiry(&mut self) -> Option<Arc<VerifiedToken>> {
+    pub fn disable_token_expiry(&mut self) -> Option<Arc<VerifiedToken>> {
         let token = self.token()?.clone();
-        self.method = AuthMethod::Token(Arc::new(VerifiedToken {
+        self.method = AuthMethod::AccessToken(Arc::new(VerifiedToken {
             expires_at: Timestamp(u64::MAX),
             ..(*token).clone()
         }));

@@ -5,9 +5,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use meridian_reads::peers::PeerError;
-use meridian_reads::reads::Reads;
+use meridian_reads::reads::ReadRouter;
 use meridian_region::{forward_result_from_wire, publish_to_wire};
-use meridian_shard::{Ack, Publish, PublishRejection};
+use meridian_shard::{PublishAck, PublishRejection, ShardPublishRequest};
 use meridian_types::{RegionId, StreamId};
 use meridian_wire::{ApiError, Reason, v1};
 use parking_lot::Mutex;
@@ -15,28 +15,28 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tonic::Streaming;
 
-const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(250);
+const RESPONSE_TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a response is awaited after the batch's deadline, or after its stream's home has moved away.
-const RESPONSE_GRACE: Duration = Duration::from_secs(1);
+const HOME_RESPONSE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// The most that the home's timeout is shortened by, so that its response arrives before the deadline.
-const MAX_RESPONSE_TRAVEL_TIME: Duration = Duration::from_secs(1);
+const MAX_TIME_RESERVED_FOR_RESPONSE: Duration = Duration::from_secs(1);
 
 /// The home's report on a forwarded batch: the regions that store it, or the error that rejected it.
-pub(crate) type HomeReport = Arc<OnceLock<Result<Vec<String>, ApiError>>>;
+pub(crate) type StoringRegionsResult = Arc<OnceLock<Result<Vec<String>, ApiError>>>;
 
 /// A batch for a stream whose home is another region.
 pub(crate) struct ForwardedBatch {
-    pub publish: Publish,
+    pub publish_request: ShardPublishRequest,
     pub min_regions: u32,
-    pub from_client: bool,
-    pub pending: PendingForward,
+    pub is_from_client: bool,
+    pub pending_forward: PendingForward,
 }
 
 /// The recipient of a forwarded batch's result. Dropping it reports that the outcome is unknown.
 pub(crate) struct PendingForward {
     pub deadline: Instant,
-    pub reply: oneshot::Sender<Result<Ack, PublishRejection>>,
-    pub report: HomeReport,
+    pub reply: oneshot::Sender<Result<PublishAck, PublishRejection>>,
+    pub storing_regions: StoringRegionsResult,
 }
 
 /// The queue to each region. The publishers' memory permits bound its size.
@@ -45,7 +45,7 @@ pub(crate) struct HomeForwarder(Mutex<HashMap<RegionId, mpsc::UnboundedSender<Fo
 
 impl HomeForwarder {
     /// Queues a batch for `home`, behind the batches that were queued earlier.
-    pub fn send(&self, reads: &Reads, home: RegionId, batch: ForwardedBatch) {
+    pub fn send(&self, reads: &ReadRouter, home: RegionId, batch: ForwardedBatch) {
         let mut queues = self.0.lock();
         let queue = queues.entry(home).or_insert_with(|| {
             let (queue, batches) = mpsc::unbounded_channel();
@@ -57,7 +57,11 @@ impl HomeForwarder {
 }
 
 /// Connects to a node of `home` whenever there is a batch and no call, until the gateway is dropped.
-async fn forward_batches(reads: Reads, home: RegionId, mut batches: mpsc::UnboundedReceiver<ForwardedBatch>) {
+async fn forward_batches(
+    reads: ReadRouter,
+    home: RegionId,
+    mut batches: mpsc::UnboundedReceiver<ForwardedBatch>,
+) {
     // Start at a different node than this region's other nodes do.
     let mut next_node = reads.local_node().node.0 as usize;
     while let Some(first_batch) = batches.recv().await {
@@ -66,7 +70,7 @@ async fn forward_batches(reads: Reads, home: RegionId, mut batches: mpsc::Unboun
         for _ in 0..nodes.len() {
             let node = nodes[next_node % nodes.len()];
             next_node += 1;
-            match reads.peers().publish_at_home(node).await {
+            match reads.peers().open_home_publish_call(node).await {
                 Ok(opened) => {
                     call = Some(opened);
                     break;
@@ -80,11 +84,12 @@ async fn forward_batches(reads: Reads, home: RegionId, mut batches: mpsc::Unboun
             }
         }
         if let Some((requests, responses)) = call {
-            let call = Call { requests, pending: BTreeMap::new(), next_id: 0 };
+            let call =
+                PublishAtHomeCall { requests, pending_by_request_id: BTreeMap::new(), next_request_id: 0 };
             call.run(&reads, home, first_batch, &mut batches, responses).await;
         } else {
             for batch in [first_batch].into_iter().chain(std::iter::from_fn(|| batches.try_recv().ok())) {
-                let _ = batch.pending.reply.send(Err(PublishRejection::NotLeader));
+                let _ = batch.pending_forward.reply.send(Err(PublishRejection::NotLeader));
             }
         }
     }
@@ -96,25 +101,25 @@ fn rejection_from_wire(error: v1::Error) -> ApiError {
 }
 
 /// An open `PublishAtHome` call.
-struct Call {
+struct PublishAtHomeCall {
     requests: mpsc::UnboundedSender<v1::PublishAtHomeRequest>,
     /// The batches without a response, by request id.
-    pending: BTreeMap<u64, (StreamId, PendingForward)>,
-    next_id: u64,
+    pending_by_request_id: BTreeMap<u64, (StreamId, PendingForward)>,
+    next_request_id: u64,
 }
 
-impl Call {
+impl PublishAtHomeCall {
     /// Forwards batches until the call breaks or the home stops responding.
     async fn run(
         mut self,
-        reads: &Reads,
+        reads: &ReadRouter,
         home: RegionId,
         first_batch: ForwardedBatch,
         batches: &mut mpsc::UnboundedReceiver<ForwardedBatch>,
         mut responses: Streaming<v1::PublishAtHomeResponse>,
     ) {
         self.send(first_batch);
-        let mut ticker = tokio::time::interval(EXPIRY_POLL_INTERVAL);
+        let mut ticker = tokio::time::interval(RESPONSE_TIMEOUT_CHECK_INTERVAL);
         ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             tokio::select! {
@@ -123,7 +128,7 @@ impl Call {
                     Ok(Some(response)) => self.complete(response),
                     Ok(None) | Err(_) => return,
                 },
-                _ = ticker.tick(), if !self.pending.is_empty() => {
+                _ = ticker.tick(), if !self.pending_by_request_id.is_empty() => {
                     if self.has_timed_out(reads, home) {
                         return;
                     }
@@ -136,14 +141,17 @@ impl Call {
         }
     }
 
-    fn send(&mut self, ForwardedBatch { publish, min_regions, from_client, pending }: ForwardedBatch) {
-        let time_left = pending.deadline.saturating_duration_since(Instant::now());
-        let timeout = time_left.saturating_sub((time_left / 10).min(MAX_RESPONSE_TRAVEL_TIME));
-        self.next_id += 1;
-        self.pending.insert(self.next_id, (publish.stream, pending));
+    fn send(
+        &mut self,
+        ForwardedBatch { publish_request, min_regions, is_from_client: from_client, pending_forward }: ForwardedBatch,
+    ) {
+        let time_left = pending_forward.deadline.saturating_duration_since(Instant::now());
+        let timeout = time_left.saturating_sub((time_left / 10).min(MAX_TIME_RESERVED_FOR_RESPONSE));
+        self.next_request_id += 1;
+        self.pending_by_request_id.insert(self.next_request_id, (publish_request.stream, pending_forward));
         let _ = self.requests.send(v1::PublishAtHomeRequest {
             call: None,
-            publish: Some(publish_to_wire(self.next_id, publish)),
+            publish: Some(publish_to_wire(self.next_request_id, publish_request)),
             min_regions,
             timeout_ms: (timeout.as_millis() as u64).max(1),
             from_client,
@@ -152,9 +160,9 @@ impl Call {
 
     fn complete(&mut self, response: v1::PublishAtHomeResponse) {
         let answer = response.answer.unwrap_or_default();
-        let Some((_, pending)) = self.pending.remove(&answer.id) else { return };
+        let Some((_, pending)) = self.pending_by_request_id.remove(&answer.id) else { return };
         let _ = pending
-            .report
+            .storing_regions
             .set(response.error.map_or(Ok(response.regions), |error| Err(rejection_from_wire(error))));
         if let Some(result) = forward_result_from_wire(answer) {
             let _ = pending.reply.send(result);
@@ -163,14 +171,15 @@ impl Call {
 
     /// Whether a response is overdue. A network partition does not close the connection, so the wait for a batch also
     /// ends soon after its stream has moved, and at once if the move was forced.
-    fn has_timed_out(&mut self, reads: &Reads, home: RegionId) -> bool {
+    fn has_timed_out(&mut self, reads: &ReadRouter, home: RegionId) -> bool {
         let (catalog, now) = (reads.catalog().state(), Instant::now());
-        self.pending.values_mut().any(|(stream, pending)| {
+        self.pending_by_request_id.values_mut().any(|(stream, pending)| {
             let moved = catalog.homes().get(*stream).filter(|current| current.origin.region != home);
             if moved.is_some() {
                 pending.deadline = pending.deadline.min(now);
             }
-            now > pending.deadline + RESPONSE_GRACE || moved.is_some_and(|moved| moved.was_moved_by_force())
+            now > pending.deadline + HOME_RESPONSE_GRACE_PERIOD
+                || moved.is_some_and(|moved| moved.was_moved_by_force())
         })
     }
 }

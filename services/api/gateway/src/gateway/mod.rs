@@ -25,7 +25,7 @@ use meridian_enforcement::SchemaCache;
 use meridian_oidc::{LoginConfig, TokenVerifier};
 use meridian_reads::context::NodeContext;
 use meridian_reads::erased_arc::ErasedArc;
-use meridian_reads::reads::Reads;
+use meridian_reads::reads::ReadRouter;
 use meridian_sequencer::{Sequencer, run_order_retention, run_order_watcher};
 use meridian_types::StreamId;
 use meridian_wire::ApiError;
@@ -34,30 +34,30 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tonic::{Response, Status};
 
-use self::budgets::{Budgets, InternalBudgets};
+use self::budgets::{InternalMemoryLimits, MemoryBudgets};
 use self::call_context::CallContext;
 use self::caller::Caller;
 use self::delivery_scheduler::DeliveryScheduler;
 use self::denials::DenialAggregator;
 use self::home_forwarder::HomeForwarder;
-use self::observed_clients::{Client, ClientRole, Observation, ObservedClients};
-use self::partition_increases::PartitionIncreases;
-use self::producer_ids::ProducerIds;
+use self::observed_clients::{ClientObservation, ClientRole, ClientSoftware, ObservedClients};
+use self::partition_increases::PartitionIncreaseTracker;
+use self::producer_ids::ProducerIdAllocator;
 use self::quota_table::QuotaTable;
-use self::shared_readers::SharedReaders;
-use self::stream_counts::StreamCounts;
+use self::shared_readers::SharedResponseCaches;
+use self::stream_counts::StreamCounterTable;
 use self::subscriber_slots::SubscriberSlots;
 use self::usage_counters::UsageCounters;
 use self::used_keys::UsedApiKeys;
 use meridian_transport::byte_budget::ByteBudget;
-use meridian_transport::metering::MeteringLayer;
+use meridian_transport::metering::RequestLimitLayer;
 
 /// Maximum number of blocking threads that compile schemas, or check or decode events with them.
 const MAX_SCHEMA_THREADS: usize = 8;
 
 /// A name and colour that distinguish this cluster from others at a glance.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Environment {
+pub struct EnvironmentBadge {
     /// The environment's name, for example `production`.
     pub name: String,
     /// The environment's colour, formatted as `#rrggbb`.
@@ -70,7 +70,7 @@ pub struct GatewayConfig {
     /// Memory for accepted requests, held until the shard has processed them.
     pub request_budget_bytes: u64,
     /// Maximum number of concurrent requests, including streaming calls.
-    pub max_requests: usize,
+    pub max_concurrent_requests: usize,
     /// Memory for batches being sent to subscribers, held until HTTP/2 has taken them.
     pub delivery_budget_bytes: u64,
     /// Maximum number of concurrent subscriptions.
@@ -79,7 +79,7 @@ pub struct GatewayConfig {
     pub subscriber_buffer_bytes: usize,
     /// Total bytes of memory for the event keys tracked by all latest-by-key reads.
     pub latest_by_key_budget_bytes: u64,
-    pub internal_budgets: InternalBudgets,
+    pub internal_memory_limits: InternalMemoryLimits,
     /// A subscriber that has credit but reads nothing for this long is disconnected.
     pub slow_reader_timeout: Duration,
     /// Whether callers must authenticate.
@@ -90,27 +90,27 @@ pub struct GatewayConfig {
     /// Whether clients can authenticate with a certificate.
     pub accepts_client_certificates: bool,
     /// The name and colour that distinguish this cluster from others, if configured.
-    pub environment: Option<Environment>,
+    pub environment: Option<EnvironmentBadge>,
 }
 
 struct Inner {
-    reads: Reads,
+    reads: ReadRouter,
     sequencer: Sequencer,
     config: GatewayConfig,
-    budgets: Budgets,
-    metering: MeteringLayer,
-    producer_ids: ProducerIds,
+    memory_budgets: MemoryBudgets,
+    metering: RequestLimitLayer,
+    producer_id_allocator: ProducerIdAllocator,
     subscriber_slots: SubscriberSlots,
-    shared_readers: SharedReaders,
+    shared_response_caches: SharedResponseCaches,
     delivery_scheduler: DeliveryScheduler,
-    partition_increases: PartitionIncreases,
+    partition_increases: PartitionIncreaseTracker,
     home_forwarder: HomeForwarder,
-    stream_counts: StreamCounts,
+    stream_counter_table: StreamCounterTable,
     observed_clients: ObservedClients,
     schema_cache: SchemaCache,
-    schema_threads: Arc<Semaphore>,
-    used_keys: UsedApiKeys,
-    denials: Mutex<DenialAggregator>,
+    schema_thread_permits: Arc<Semaphore>,
+    used_api_keys: UsedApiKeys,
+    denial_aggregator: Mutex<DenialAggregator>,
     quota_table: QuotaTable,
     usage_counters: UsageCounters,
 }
@@ -123,39 +123,44 @@ pub struct Gateway {
     caller: Caller,
     call_context: Option<Arc<CallContext>>,
     deadline: Option<Instant>,
-    client: Option<Arc<Client>>,
+    client_software: Option<Arc<ClientSoftware>>,
 }
 
 impl Gateway {
-    pub fn new(reads: Reads, config: GatewayConfig) -> Self {
-        let budgets = Budgets::new(
+    pub fn new(reads: ReadRouter, config: GatewayConfig) -> Self {
+        let memory_budgets = MemoryBudgets::new(
             config.request_budget_bytes,
             config.delivery_budget_bytes,
             config.latest_by_key_budget_bytes,
-            config.internal_budgets,
+            config.internal_memory_limits,
         );
         let inner = Inner {
-            metering: MeteringLayer::new(
-                config.max_requests,
-                budgets.request_messages.clone(),
+            metering: RequestLimitLayer::new(
+                config.max_concurrent_requests,
+                memory_budgets.request_message_memory.clone(),
                 reads.metrics().clone(),
             ),
-            budgets,
-            producer_ids: ProducerIds::new(reads.local_node().node, reads.local_node().boot_count),
+            memory_budgets,
+            producer_id_allocator: ProducerIdAllocator::new(
+                reads.local_node().node,
+                reads.local_node().boot_number,
+            ),
             subscriber_slots: SubscriberSlots::new(config.max_subscribers, reads.metrics().clone()),
-            shared_readers: SharedReaders::new(config.internal_budgets.response_cache),
+            shared_response_caches: SharedResponseCaches::new(
+                config.internal_memory_limits.response_cache_bytes,
+            ),
             delivery_scheduler: DeliveryScheduler::default(),
             sequencer: Sequencer::new(reads.clone()),
             reads,
             config,
-            partition_increases: PartitionIncreases::default(),
+            partition_increases: PartitionIncreaseTracker::default(),
             home_forwarder: HomeForwarder::default(),
-            stream_counts: StreamCounts::default(),
+            stream_counter_table: StreamCounterTable::default(),
             observed_clients: ObservedClients::default(),
             schema_cache: SchemaCache::default(),
-            schema_threads: Arc::new(Semaphore::new(MAX_SCHEMA_THREADS)),
-            used_keys: UsedApiKeys::default(),
-            denials: Mutex::default(),
+            schema_thread_permits: Arc::new(Semaphore::new(MAX_SCHEMA_THREADS)),
+            used_api_keys: UsedApiKeys::default(),
+            denial_aggregator: Mutex::default(),
             quota_table: QuotaTable::default(),
             usage_counters: UsageCounters::default(),
         };
@@ -164,11 +169,11 @@ impl Gateway {
             caller: Caller::Internal,
             call_context: None,
             deadline: None,
-            client: None,
+            client_software: None,
         }
     }
 
-    pub fn reads(&self) -> &Reads {
+    pub fn reads(&self) -> &ReadRouter {
         &self.shared.reads
     }
 
@@ -190,7 +195,7 @@ impl Gateway {
 
     /// Returns a gateway for the node's own work, which needs no permission and is not audited.
     pub fn for_internal_caller(&self) -> Self {
-        Self { caller: Caller::Internal, call_context: None, client: None, ..self.clone() }
+        Self { caller: Caller::Internal, call_context: None, client_software: None, ..self.clone() }
     }
 
     /// Returns a handle that acts for `caller`.
@@ -200,7 +205,7 @@ impl Gateway {
             caller,
             call_context: self.call_context.clone(),
             deadline: self.deadline,
-            client: self.client.clone(),
+            client_software: self.client_software.clone(),
         }
     }
 
@@ -217,34 +222,34 @@ impl Gateway {
     }
 
     /// Sets the software that makes the call, for [`Gateway::observe_client`].
-    pub fn with_client(mut self, client: Arc<Client>) -> Self {
-        self.client = Some(client);
+    pub fn with_client_software(mut self, client: Arc<ClientSoftware>) -> Self {
+        self.client_software = Some(client);
         self
     }
 
     /// Records that the caller uses a stream. Cheap enough to call for every batch.
     pub fn observe_client(&self, stream: StreamId, role: ClientRole) {
-        self.record_observation(stream, role, None);
+        self.record_client_observation(stream, role, None);
     }
 
     /// Like [`Gateway::observe_client`], but also takes a number of contract violations and the description of one.
-    pub(crate) fn record_observation(
+    pub(crate) fn record_client_observation(
         &self,
         stream: StreamId,
         role: ClientRole,
-        violations: Option<(u64, &str)>,
+        violation_count_and_example: Option<(u64, &str)>,
     ) {
-        let Some(client) = self.client.as_deref() else { return };
+        let Some(client) = self.client_software.as_deref() else { return };
         let time = self.clock().now();
-        if violations.is_some() || client.is_update_due(stream, role, time) {
+        if violation_count_and_example.is_some() || client.is_observation_due(stream, role, time) {
             let principal = self.principal().map_or("", |principal| principal.as_str());
-            self.observed_clients().record(&Observation {
+            self.observed_clients().record(&ClientObservation {
                 stream,
                 role,
                 principal,
                 client,
                 time,
-                violations,
+                violation_count_and_example,
             });
         }
     }
@@ -264,8 +269,8 @@ impl Gateway {
     }
 
     /// Denied requests that are not written to the audit stream yet.
-    pub(crate) fn denials(&self) -> &Mutex<DenialAggregator> {
-        &self.shared.denials
+    pub(crate) fn denial_aggregator(&self) -> &Mutex<DenialAggregator> {
+        &self.shared.denial_aggregator
     }
 
     pub fn caller(&self) -> &Caller {
@@ -273,26 +278,26 @@ impl Gateway {
     }
 
     /// API key uses that are not recorded in the catalog yet.
-    pub fn unrecorded_key_uses(&self) -> &UsedApiKeys {
-        &self.shared.used_keys
+    pub fn used_api_keys(&self) -> &UsedApiKeys {
+        &self.shared.used_api_keys
     }
 
     /// The layer that meters the requests of all services.
-    pub fn metering(&self) -> &MeteringLayer {
+    pub fn metering(&self) -> &RequestLimitLayer {
         &self.shared.metering
     }
 
     /// The memory budget for request messages.
-    pub fn request_budget(&self) -> &ByteBudget {
-        &self.shared.budgets.request_messages
+    pub fn request_memory_budget(&self) -> &ByteBudget {
+        &self.shared.memory_budgets.request_message_memory
     }
 
-    pub fn budgets(&self) -> &Budgets {
-        &self.shared.budgets
+    pub fn memory_budgets(&self) -> &MemoryBudgets {
+        &self.shared.memory_budgets
     }
 
-    pub fn producer_ids(&self) -> &ProducerIds {
-        &self.shared.producer_ids
+    pub fn producer_id_allocator(&self) -> &ProducerIdAllocator {
+        &self.shared.producer_id_allocator
     }
 
     pub(crate) fn subscriber_slots(&self) -> &SubscriberSlots {
@@ -300,8 +305,8 @@ impl Gateway {
     }
 
     /// The state shared by the readers of each stream.
-    pub(crate) fn shared_readers(&self) -> &SharedReaders {
-        &self.shared.shared_readers
+    pub(crate) fn shared_response_caches(&self) -> &SharedResponseCaches {
+        &self.shared.shared_response_caches
     }
 
     /// Schedules deliveries for streams with many readers.
@@ -310,7 +315,7 @@ impl Gateway {
     }
 
     /// The streams whose partition count was increased.
-    pub(crate) fn partition_increases(&self) -> &PartitionIncreases {
+    pub(crate) fn partition_increases(&self) -> &PartitionIncreaseTracker {
         &self.shared.partition_increases
     }
 
@@ -325,16 +330,16 @@ impl Gateway {
     }
 
     /// Per-stream throughput counters.
-    pub fn stream_counts(&self) -> &StreamCounts {
-        &self.shared.stream_counts
+    pub fn stream_counter_table(&self) -> &StreamCounterTable {
+        &self.shared.stream_counter_table
     }
 
     pub fn schema_cache(&self) -> &SchemaCache {
         &self.shared.schema_cache
     }
 
-    pub(crate) fn schema_threads(&self) -> &Arc<Semaphore> {
-        &self.shared.schema_threads
+    pub(crate) fn schema_thread_permits(&self) -> &Arc<Semaphore> {
+        &self.shared.schema_thread_permits
     }
 
     pub fn config(&self) -> &GatewayConfig {

@@ -11,12 +11,12 @@ use meridian_wire::v1;
 use parking_lot::Mutex;
 
 /// At this limit, a new client replaces the stream's least recently seen one.
-const MAX_CLIENTS_PER_STREAM: usize = 200;
+const MAX_OBSERVED_CLIENTS_PER_STREAM: usize = 200;
 /// At this limit, the least recently seen half of all clients is forgotten.
-const MAX_CLIENTS: usize = 20_000;
+const MAX_OBSERVED_CLIENTS: usize = 20_000;
 const MAX_CLIENT_ID_CHARS: usize = 128;
-/// Number of streams and roles for which a [`Client`] remembers its latest update of the table.
-const RECENT_UPDATE_SLOTS: usize = 16;
+/// Number of streams and roles for which a [`ClientSoftware`] remembers its latest update of the table.
+const MAX_RECENTLY_RECORDED_STREAMS: usize = 16;
 
 /// How a client uses a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,69 +27,73 @@ pub enum ClientRole {
 
 /// The software behind a gRPC call or a Kafka connection.
 #[derive(Debug)]
-pub struct Client {
+pub struct ClientSoftware {
     protocol: &'static str,
-    id: OnceLock<String>,
+    client_id: OnceLock<String>,
     /// Each slot combines a stream, a role and the second in which they were last recorded.
-    recent_updates: [AtomicU64; RECENT_UPDATE_SLOTS],
+    recently_recorded_streams: [AtomicU64; MAX_RECENTLY_RECORDED_STREAMS],
 }
 
-impl Client {
+impl ClientSoftware {
     pub fn new(protocol: &'static str) -> Self {
-        Self { protocol, id: OnceLock::new(), recent_updates: Default::default() }
+        Self { protocol, client_id: OnceLock::new(), recently_recorded_streams: Default::default() }
     }
 
     /// Sets the Kafka client id or the gRPC user agent. Only the first call has an effect.
-    pub fn set_id(&self, id: &str) {
-        self.id.get_or_init(|| id.chars().filter(|c| !c.is_control()).take(MAX_CLIENT_ID_CHARS).collect());
+    pub fn set_client_id(&self, id: &str) {
+        self.client_id
+            .get_or_init(|| id.chars().filter(|c| !c.is_control()).take(MAX_CLIENT_ID_CHARS).collect());
     }
 
     /// Returns true once per second for each stream and role, or more often if several of them share a slot.
-    pub(super) fn is_update_due(&self, stream: StreamId, role: ClientRole, now: Timestamp) -> bool {
+    pub(super) fn is_observation_due(&self, stream: StreamId, role: ClientRole, now: Timestamp) -> bool {
         let key = (stream.0 << 1) | u64::from(role == ClientRole::Publisher);
-        let (slot, update) =
-            (&self.recent_updates[key as usize % RECENT_UPDATE_SLOTS], key ^ ((now.0 / 1000) << 32));
+        let (slot, update) = (
+            &self.recently_recorded_streams[key as usize % MAX_RECENTLY_RECORDED_STREAMS],
+            key ^ ((now.0 / 1000) << 32),
+        );
         slot.load(Ordering::Relaxed) != update && slot.swap(update, Ordering::Relaxed) != update
     }
 }
 
 /// One use of a stream.
-pub(super) struct Observation<'a> {
+pub(super) struct ClientObservation<'a> {
     pub stream: StreamId,
     pub role: ClientRole,
     /// Empty if authentication is disabled.
     pub principal: &'a str,
-    pub client: &'a Client,
+    pub client: &'a ClientSoftware,
     pub time: Timestamp,
     /// The number of events that violated the stream's contract, and a description of one of them.
-    pub violations: Option<(u64, &'a str)>,
+    pub violation_count_and_example: Option<(u64, &'a str)>,
 }
 
 /// The clients of each stream.
 #[derive(Default)]
-pub struct ObservedClients(Mutex<Table>);
+pub struct ObservedClients(Mutex<ObservedClientTable>);
 
 #[derive(Default)]
-struct Table {
+struct ObservedClientTable {
     clients_by_stream: HashMap<StreamId, Vec<v1::StreamClient>>,
     client_count: usize,
 }
 
 impl ObservedClients {
     /// Returns a stream's clients, without their region.
-    pub fn of_stream(&self, stream: StreamId) -> Vec<v1::StreamClient> {
+    pub fn for_stream(&self, stream: StreamId) -> Vec<v1::StreamClient> {
         self.0.lock().clients_by_stream.get(&stream).cloned().unwrap_or_default()
     }
 
-    pub(super) fn record(&self, observation: &Observation<'_>) {
-        let Observation { stream, role, principal, client, time, violations } = *observation;
+    pub(super) fn record(&self, observation: &ClientObservation<'_>) {
+        let ClientObservation { stream, role, principal, client, time, violation_count_and_example } =
+            *observation;
         let (publishes, client_id) =
-            (role == ClientRole::Publisher, client.id.get().map_or("", String::as_str));
+            (role == ClientRole::Publisher, client.client_id.get().map_or("", String::as_str));
         let mut table = self.0.lock();
-        if table.client_count >= MAX_CLIENTS {
+        if table.client_count >= MAX_OBSERVED_CLIENTS {
             table.forget_older_half();
         }
-        let Table { clients_by_stream, client_count } = &mut *table;
+        let ObservedClientTable { clients_by_stream, client_count } = &mut *table;
         let rows = clients_by_stream.entry(stream).or_default();
         let position = rows.iter().position(|row| {
             row.publishes == publishes
@@ -98,7 +102,7 @@ impl ObservedClients {
                 && row.protocol == client.protocol
         });
         let position = position.unwrap_or_else(|| {
-            if rows.len() < MAX_CLIENTS_PER_STREAM {
+            if rows.len() < MAX_OBSERVED_CLIENTS_PER_STREAM {
                 *client_count += 1;
             } else if let Some(oldest) = (0..rows.len()).min_by_key(|index| rows[*index].last_seen_ms) {
                 rows.swap_remove(oldest);
@@ -114,14 +118,14 @@ impl ObservedClients {
         });
         let row = &mut rows[position];
         row.last_seen_ms = time.0;
-        if let Some((count, description)) = violations {
+        if let Some((count, description)) = violation_count_and_example {
             row.violations += count;
             description.clone_into(&mut row.last_violation);
         }
     }
 }
 
-impl Table {
+impl ObservedClientTable {
     fn forget_older_half(&mut self) {
         let mut times: Vec<u64> =
             self.clients_by_stream.values().flatten().map(|row| row.last_seen_ms).collect();
@@ -139,16 +143,22 @@ impl Table {
 mod tests {
     use super::*;
 
-    fn publish(table: &ObservedClients, stream: u64, id: &str, time: u64, violations: Option<(u64, &str)>) {
-        let client = Client::new("kafka");
-        client.set_id(id);
-        table.record(&Observation {
+    fn publish(
+        table: &ObservedClients,
+        stream: u64,
+        id: &str,
+        time: u64,
+        violation_count_and_example: Option<(u64, &str)>,
+    ) {
+        let client = ClientSoftware::new("kafka");
+        client.set_client_id(id);
+        table.record(&ClientObservation {
             stream: StreamId(stream),
             role: ClientRole::Publisher,
             principal: "service:shop",
             client: &client,
             time: Timestamp(time),
-            violations,
+            violation_count_and_example,
         });
     }
 
@@ -159,36 +169,36 @@ mod tests {
         publish(&table, 1, "check\x1bout", 20, Some((3, "second")));
         publish(&table, 1, "checkout", 30, None);
         publish(&table, 1, &"é".repeat(1000), 40, None);
-        let rows = table.of_stream(StreamId(1));
+        let rows = table.for_stream(StreamId(1));
         assert_eq!(
             (rows[0].violations, rows[0].last_violation.as_str(), rows[0].last_seen_ms),
             (5, "second", 30)
         );
         assert_eq!((rows.len(), rows[1].client_id.chars().count()), (2, MAX_CLIENT_ID_CHARS));
-        assert!(table.of_stream(StreamId(2)).is_empty());
+        assert!(table.for_stream(StreamId(2)).is_empty());
     }
 
     #[test]
     fn forgets_least_recently_seen_clients_at_the_limits() {
         let table = ObservedClients::default();
         (0..300).for_each(|time| publish(&table, 1, &time.to_string(), time, None));
-        let rows = table.of_stream(StreamId(1));
-        assert_eq!(rows.len(), MAX_CLIENTS_PER_STREAM);
+        let rows = table.for_stream(StreamId(1));
+        assert_eq!(rows.len(), MAX_OBSERVED_CLIENTS_PER_STREAM);
         assert!(rows.iter().all(|row| row.last_seen_ms >= 100));
 
-        let last_stream = 1000 + MAX_CLIENTS as u64;
+        let last_stream = 1000 + MAX_OBSERVED_CLIENTS as u64;
         (1000..=last_stream).for_each(|stream| publish(&table, stream, "app", stream, None));
-        assert!(table.0.lock().client_count < MAX_CLIENTS);
+        assert!(table.0.lock().client_count < MAX_OBSERVED_CLIENTS);
         assert_eq!(
-            (table.of_stream(StreamId(1)).len(), table.of_stream(StreamId(last_stream)).len()),
+            (table.for_stream(StreamId(1)).len(), table.for_stream(StreamId(last_stream)).len()),
             (0, 1)
         );
     }
 
     #[test]
     fn update_is_due_once_per_second_stream_and_role() {
-        let client = Client::new("grpc");
-        let is_due = |stream, role, time| client.is_update_due(StreamId(stream), role, Timestamp(time));
+        let client = ClientSoftware::new("grpc");
+        let is_due = |stream, role, time| client.is_observation_due(StreamId(stream), role, Timestamp(time));
         assert!(is_due(1, ClientRole::Publisher, 5000) && is_due(1, ClientRole::Consumer, 5000));
         assert!(is_due(2, ClientRole::Publisher, 5000) && !is_due(1, ClientRole::Publisher, 5999));
         assert!(is_due(1, ClientRole::Publisher, 6000) && is_due(9, ClientRole::Publisher, 6000));

@@ -10,34 +10,34 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use meridian_access::PrincipalName;
-use meridian_quota::DEBT_REPORT_TTL;
+use meridian_quota::QUOTA_DEBT_REPORT_TTL;
 use meridian_types::{NodeId, TenantId};
 use meridian_wire::v1;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use self::account::{Account, CallerQuotas};
-use self::allowance::Allowance;
+use self::account::{CallerQuotas, QuotaAccount};
+use self::allowance::QuotaLimiter;
 use meridian_transport::byte_budget::ByteBudget;
 
 /// Total memory for the first batches of throttled publish streams. These batches must be read before throttling,
 /// because they name the tenant.
-pub const THROTTLED_BATCH_BUDGET_BYTES: u64 = 16 << 20;
+pub const THROTTLED_PUBLISH_BUDGET_BYTES: u64 = 16 << 20;
 
 /// The quota demand that one node reported, keyed by quota holder (a tenant or a principal).
-pub(crate) type DemandsBySubject = HashMap<String, Vec<v1::QuotaDemand>>;
+pub(crate) type DemandsByQuotaHolder = HashMap<String, Vec<v1::QuotaDemand>>;
 
 /// The accounts of all tenants and principals that have a quota.
 #[derive(Default)]
 pub struct QuotaAccounts {
-    pub tenants: BTreeMap<TenantId, Arc<Account>>,
-    pub principals: BTreeMap<PrincipalName, Arc<Account>>,
+    pub tenants: BTreeMap<TenantId, Arc<QuotaAccount>>,
+    pub principals: BTreeMap<PrincipalName, Arc<QuotaAccount>>,
 }
 
 impl QuotaAccounts {
     /// Iterates over the allowances of every tenant account and principal account.
-    pub fn allowances(&self) -> impl Iterator<Item = &Arc<Allowance>> {
-        self.tenants.values().chain(self.principals.values()).flat_map(|account| account.allowances())
+    pub fn limiters(&self) -> impl Iterator<Item = &Arc<QuotaLimiter>> {
+        self.tenants.values().chain(self.principals.values()).flat_map(|account| account.limiters())
     }
 
     pub fn is_empty(&self) -> bool {
@@ -50,13 +50,13 @@ pub struct QuotaTable {
     accounts: ArcSwap<QuotaAccounts>,
     /// The instant from which the rate limiters measure time.
     started_at: Instant,
-    peer_demands: Mutex<BTreeMap<NodeId, (Instant, Arc<DemandsBySubject>)>>,
+    peer_demands: Mutex<BTreeMap<NodeId, (Instant, Arc<DemandsByQuotaHolder>)>>,
     throttled_publish_budget: Arc<ByteBudget>,
 }
 
 impl Default for QuotaTable {
     fn default() -> Self {
-        let throttled_batch_budget = ByteBudget::new(THROTTLED_BATCH_BUDGET_BYTES);
+        let throttled_batch_budget = ByteBudget::new(THROTTLED_PUBLISH_BUDGET_BYTES);
         Self {
             accounts: ArcSwap::default(),
             started_at: Instant::now(),
@@ -91,7 +91,7 @@ impl QuotaTable {
     }
 
     /// Returns the current time on the rate limiters' clock.
-    pub fn now(&self) -> Duration {
+    pub fn rate_limiter_time(&self) -> Duration {
         self.started_at.elapsed()
     }
 
@@ -103,7 +103,7 @@ impl QuotaTable {
 
     /// Stores the quota demands that another node of the region has reported, replacing that node's previous report.
     pub fn record_peer_demands(&self, node: NodeId, reported_demands: Vec<v1::QuotaDemand>) {
-        let mut demands = DemandsBySubject::new();
+        let mut demands = DemandsByQuotaHolder::new();
         for mut demand in reported_demands {
             demands.entry(std::mem::take(&mut demand.subject)).or_default().push(demand);
         }
@@ -111,9 +111,9 @@ impl QuotaTable {
     }
 
     /// Returns the recent demand reports of other nodes, in node id order.
-    pub fn peer_demands(&self) -> Vec<(NodeId, Arc<DemandsBySubject>)> {
+    pub fn peer_demands(&self) -> Vec<(NodeId, Arc<DemandsByQuotaHolder>)> {
         let mut peer_demands = self.peer_demands.lock();
-        peer_demands.retain(|_, (received_at, _)| received_at.elapsed() < DEBT_REPORT_TTL);
+        peer_demands.retain(|_, (received_at, _)| received_at.elapsed() < QUOTA_DEBT_REPORT_TTL);
         peer_demands.iter().map(|(node, (_, demands))| (*node, demands.clone())).collect()
     }
 }

@@ -12,10 +12,10 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use tokio::time::Instant;
 
-use super::busiest_streams::{BusiestStreams, Throughput};
+use super::busiest_streams::{BusiestStreams, StreamTrafficTotals};
 use meridian_transport::metrics::{Metrics, SettableCounter as _, StreamLabel};
 
-const STREAMS_PER_CHUNK: usize = 256;
+const STREAMS_PER_COUNTER_CHUNK: usize = 256;
 /// Enough counter chunks for about a million consecutive stream ids. Any further streams share one set of counters.
 const MAX_COUNTER_CHUNKS: usize = 4096;
 /// Label of the metric series shared by all streams that lack their own. It is not a valid stream name, so it cannot
@@ -23,19 +23,19 @@ const MAX_COUNTER_CHUNKS: usize = 4096;
 const OTHER_STREAMS_LABEL: &str = "(others)";
 
 /// Published events and bytes, then delivered events and bytes.
-pub type Traffic = [u64; 4];
+pub type TrafficSample = [u64; 4];
 
 /// A stream's traffic since the last export to the metrics, and since the last sample.
 #[derive(Debug, Default)]
 pub struct StreamCounters {
-    /// The [`Traffic`] since the last sample.
-    unsampled: [AtomicU64; 4],
+    /// The [`TrafficSample`] since the last sample.
+    traffic_since_last_sample: [AtomicU64; 4],
     published_events: AtomicU64,
     published_bytes: AtomicU64,
     delivered_events: AtomicU64,
     delivered_bytes: AtomicU64,
-    violations_rejected: AtomicU64,
-    violations_reported: AtomicU64,
+    rejected_contract_violations: AtomicU64,
+    reported_contract_violations: AtomicU64,
 }
 
 impl StreamCounters {
@@ -43,39 +43,40 @@ impl StreamCounters {
     pub fn record_published(&self, events: u64, bytes: u64) {
         self.published_events.fetch_add(events, Ordering::Relaxed);
         self.published_bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.unsampled[0].fetch_add(events, Ordering::Relaxed);
-        self.unsampled[1].fetch_add(bytes, Ordering::Relaxed);
+        self.traffic_since_last_sample[0].fetch_add(events, Ordering::Relaxed);
+        self.traffic_since_last_sample[1].fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// Counts a batch sent to a subscriber.
     pub fn record_delivered(&self, events: u64, bytes: u64) {
         self.delivered_events.fetch_add(events, Ordering::Relaxed);
         self.delivered_bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.unsampled[2].fetch_add(events, Ordering::Relaxed);
-        self.unsampled[3].fetch_add(bytes, Ordering::Relaxed);
+        self.traffic_since_last_sample[2].fetch_add(events, Ordering::Relaxed);
+        self.traffic_since_last_sample[3].fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// Counts events that violated the stream's contract.
-    pub fn record_violations(&self, events: u64, is_rejected: bool) {
-        let counter = if is_rejected { &self.violations_rejected } else { &self.violations_reported };
+    pub fn record_contract_violations(&self, events: u64, is_rejected: bool) {
+        let counter =
+            if is_rejected { &self.rejected_contract_violations } else { &self.reported_contract_violations };
         counter.fetch_add(events, Ordering::Relaxed);
     }
 
-    fn take_throughput(&self) -> Throughput {
-        Throughput {
-            published_events: take_count(&self.published_events),
-            published_bytes: take_count(&self.published_bytes),
-            delivered_events: take_count(&self.delivered_events),
-            delivered_bytes: take_count(&self.delivered_bytes),
-            violations_rejected: take_count(&self.violations_rejected),
-            violations_reported: take_count(&self.violations_reported),
+    fn take_throughput(&self) -> StreamTrafficTotals {
+        StreamTrafficTotals {
+            published_events: read_and_reset_counter(&self.published_events),
+            published_bytes: read_and_reset_counter(&self.published_bytes),
+            delivered_events: read_and_reset_counter(&self.delivered_events),
+            delivered_bytes: read_and_reset_counter(&self.delivered_bytes),
+            rejected_contract_violations: read_and_reset_counter(&self.rejected_contract_violations),
+            reported_contract_violations: read_and_reset_counter(&self.reported_contract_violations),
         }
     }
 }
 
 /// Resets a counter and returns its value. Most streams are idle, so checking for zero first avoids writing to their
 /// memory.
-fn take_count(count: &AtomicU64) -> u64 {
+fn read_and_reset_counter(count: &AtomicU64) -> u64 {
     match count.load(Ordering::Relaxed) {
         0 => 0,
         _ => count.swap(0, Ordering::Relaxed),
@@ -83,14 +84,14 @@ fn take_count(count: &AtomicU64) -> u64 {
 }
 
 /// The counters of a range of consecutive stream ids.
-struct CounterChunk {
+struct StreamCounterChunk {
     first_stream_id: u64,
-    counts: Box<[StreamCounters]>,
+    counters: Box<[StreamCounters]>,
 }
 
 /// The throughput counters of all streams.
-pub struct StreamCounts {
-    chunks: Box<[OnceLock<CounterChunk>]>,
+pub struct StreamCounterTable {
+    chunks: Box<[OnceLock<StreamCounterChunk>]>,
     overflow_counters: StreamCounters,
     export_state: Mutex<MetricsExportState>,
 }
@@ -98,15 +99,15 @@ pub struct StreamCounts {
 /// State carried from one metrics export to the next.
 struct MetricsExportState {
     exported_at: Instant,
-    busiest: BusiestStreams,
+    busiest_streams: BusiestStreams,
     labels: HashMap<StreamId, StreamLabel>,
 }
 
-impl Default for StreamCounts {
+impl Default for StreamCounterTable {
     fn default() -> Self {
         let export_state = MetricsExportState {
             exported_at: Instant::now(),
-            busiest: BusiestStreams::default(),
+            busiest_streams: BusiestStreams::default(),
             labels: HashMap::new(),
         };
         Self {
@@ -117,62 +118,72 @@ impl Default for StreamCounts {
     }
 }
 
-impl StreamCounts {
+impl StreamCounterTable {
     /// Returns the counters of a stream.
     pub fn for_stream(&self, stream: StreamId) -> &StreamCounters {
-        let index = (stream.0 % STREAMS_PER_CHUNK as u64) as usize;
+        let index = (stream.0 % STREAMS_PER_COUNTER_CHUNK as u64) as usize;
         let first_stream_id = stream.0 - index as u64;
-        let chunk_index = (first_stream_id / STREAMS_PER_CHUNK as u64) as usize % MAX_COUNTER_CHUNKS;
-        let new_chunk = || CounterChunk {
+        let chunk_index = (first_stream_id / STREAMS_PER_COUNTER_CHUNK as u64) as usize % MAX_COUNTER_CHUNKS;
+        let new_chunk = || StreamCounterChunk {
             first_stream_id,
-            counts: (0..STREAMS_PER_CHUNK).map(|_| StreamCounters::default()).collect(),
+            counters: (0..STREAMS_PER_COUNTER_CHUNK).map(|_| StreamCounters::default()).collect(),
         };
         let chunk = self.chunks[chunk_index].get_or_init(new_chunk);
-        if chunk.first_stream_id == first_stream_id { &chunk.counts[index] } else { &self.overflow_counters }
+        if chunk.first_stream_id == first_stream_id {
+            &chunk.counters[index]
+        } else {
+            &self.overflow_counters
+        }
     }
 
     /// Adds the traffic since the last export to the metrics.
     pub fn export(&self, catalog: &Catalog, metrics: &Metrics) {
         let mut export_state = self.export_state.lock();
-        let MetricsExportState { exported_at, busiest, labels } = &mut *export_state;
+        let MetricsExportState { exported_at, busiest_streams, labels } = &mut *export_state;
         let now = Instant::now();
         let elapsed = now - std::mem::replace(exported_at, now);
         for demoted_stream in
-            busiest.add_traffic(&self.take_throughput(), elapsed, |id| catalog.stream(id).is_some())
+            busiest_streams.add_traffic(&self.take_throughput(), elapsed, |id| catalog.stream(id).is_some())
         {
             if let Some(label) = labels.remove(&demoted_stream) {
                 stream_metric_families(metrics).iter().for_each(|family| _ = family.remove(&label));
             }
         }
-        for (id, sum) in busiest.exported_totals() {
-            set_counters(metrics, labels.entry(id).or_insert_with(|| stream_label(catalog, id)), sum);
+        for (id, sum) in busiest_streams.exported_traffic() {
+            set_stream_metric_counters(
+                metrics,
+                labels.entry(id).or_insert_with(|| stream_label(catalog, id)),
+                sum,
+            );
         }
-        if busiest.unexported_total() != Throughput::default() {
-            set_counters(
+        if busiest_streams.other_streams_traffic() != StreamTrafficTotals::default() {
+            set_stream_metric_counters(
                 metrics,
                 &StreamLabel { stream: OTHER_STREAMS_LABEL.to_owned() },
-                busiest.unexported_total(),
+                busiest_streams.other_streams_traffic(),
             );
         }
     }
 
     /// Returns the traffic since the last call, without idle streams. Does not affect the metrics.
-    pub fn take_sample(&self) -> Vec<(StreamId, Traffic)> {
-        let traffic = self.counters().map(|(id, counts)| (id, counts.unsampled.each_ref().map(take_count)));
+    pub fn take_traffic_sample(&self) -> Vec<(StreamId, TrafficSample)> {
+        let traffic = self.counters().map(|(id, counts)| {
+            (id, counts.traffic_since_last_sample.each_ref().map(read_and_reset_counter))
+        });
         traffic.filter(|(_, traffic)| *traffic != [0; 4]).collect()
     }
 
     fn counters(&self) -> impl Iterator<Item = (StreamId, &StreamCounters)> {
         self.chunks.iter().filter_map(OnceLock::get).flat_map(|chunk| {
-            chunk.counts.iter().zip(chunk.first_stream_id..).map(|(counts, id)| (StreamId(id), counts))
+            chunk.counters.iter().zip(chunk.first_stream_id..).map(|(counts, id)| (StreamId(id), counts))
         })
     }
 
-    fn take_throughput(&self) -> Vec<(StreamId, Throughput)> {
+    fn take_throughput(&self) -> Vec<(StreamId, StreamTrafficTotals)> {
         // Report the overflow counters under an id that no stream has.
         let counts = self.counters().chain([(StreamId(u64::MAX), &self.overflow_counters)]);
         let throughput = counts.map(|(id, counts)| (id, counts.take_throughput()));
-        throughput.filter(|(_, throughput)| *throughput != Throughput::default()).collect()
+        throughput.filter(|(_, throughput)| *throughput != StreamTrafficTotals::default()).collect()
     }
 }
 
@@ -187,14 +198,14 @@ fn stream_metric_families(metrics: &Metrics) -> [&Family<StreamLabel, Counter>; 
     ]
 }
 
-fn set_counters(metrics: &Metrics, label: &StreamLabel, sum: Throughput) {
+fn set_stream_metric_counters(metrics: &Metrics, label: &StreamLabel, sum: StreamTrafficTotals) {
     let counter_values = [
         sum.published_events,
         sum.published_bytes,
         sum.delivered_events,
         sum.delivered_bytes,
-        sum.violations_rejected,
-        sum.violations_reported,
+        sum.rejected_contract_violations,
+        sum.reported_contract_violations,
     ];
     for (family, sum) in stream_metric_families(metrics).into_iter().zip(counter_values) {
         family.get_or_create(label).set(sum);
@@ -223,20 +234,20 @@ mod tests {
 
     #[test]
     fn counts_per_stream_and_resets_on_take() {
-        let counts = StreamCounts::default();
+        let counts = StreamCounterTable::default();
         counts.for_stream(StreamId(1)).record_published(3, 300);
         counts.for_stream(StreamId(1)).record_delivered(6, 600);
         counts.for_stream(StreamId(257)).record_published(1, 100);
-        let capacity = (MAX_COUNTER_CHUNKS * STREAMS_PER_CHUNK) as u64;
+        let capacity = (MAX_COUNTER_CHUNKS * STREAMS_PER_COUNTER_CHUNK) as u64;
         counts.for_stream(StreamId(capacity)).record_published(1, 1);
         counts.for_stream(StreamId(capacity + 1)).record_published(1, 1);
         let new_throughput =
-            |published_events, published_bytes, delivered_events, delivered_bytes| Throughput {
+            |published_events, published_bytes, delivered_events, delivered_bytes| StreamTrafficTotals {
                 published_events,
                 published_bytes,
                 delivered_events,
                 delivered_bytes,
-                ..Throughput::default()
+                ..StreamTrafficTotals::default()
             };
         let taken_throughput = counts.take_throughput();
         assert_eq!(
@@ -248,7 +259,7 @@ mod tests {
             ]
         );
         assert_eq!(counts.take_throughput(), []);
-        let high_id_counts = StreamCounts::default();
+        let high_id_counts = StreamCounterTable::default();
         high_id_counts.for_stream(StreamId(695_087_001)).record_published(1, 1);
         assert_eq!(
             high_id_counts.take_throughput(),
@@ -260,12 +271,12 @@ mod tests {
 
     #[test]
     fn metrics_and_samples_each_get_all_traffic() {
-        let counts = StreamCounts::default();
+        let counts = StreamCounterTable::default();
         counts.for_stream(StreamId(1)).record_published(3, 300);
         assert_eq!(counts.take_throughput()[0].1.published_events, 3);
         counts.for_stream(StreamId(1)).record_delivered(6, 600);
-        assert_eq!(counts.take_sample(), [(StreamId(1), [3, 300, 6, 600])]);
-        assert!(counts.take_sample().is_empty());
+        assert_eq!(counts.take_traffic_sample(), [(StreamId(1), [3, 300, 6, 600])]);
+        assert!(counts.take_traffic_sample().is_empty());
         assert_eq!(counts.take_throughput()[0].1.delivered_events, 6);
     }
 

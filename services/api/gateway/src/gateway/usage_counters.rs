@@ -8,17 +8,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use meridian_access::PrincipalName;
-use meridian_shard::{Ack, PublishRejection};
+use meridian_shard::{PublishAck, PublishRejection};
 use meridian_types::{StreamId, TenantId};
 use parking_lot::Mutex;
 
 use super::caller::{AuthenticatedCaller, Caller};
 
 /// Number of per-thread counter sets (stripes). If there are more threads, they share stripes.
-const STRIPE_COUNT: usize = 64;
+const THREAD_COUNTER_SET_COUNT: usize = 64;
 /// Maximum number of per-principal usage entries in one thread's counters. Further usage is attributed to the stream
 /// only, because the number of stream-principal pairs is unbounded.
-const MAX_PRINCIPAL_ROWS: usize = 1 << 16;
+const MAX_PRINCIPAL_ROWS_PER_THREAD: usize = 1 << 16;
 
 /// One principal's usage of one stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,26 +31,27 @@ pub struct UsageRow {
     /// Bytes of acknowledged batches, excluding duplicates.
     pub ingress_bytes: u64,
     /// Published bytes in batches whose outcome is unknown, or that an earlier attempt had already stored.
-    pub doubtful_bytes: u64,
+    pub unconfirmed_or_duplicate_bytes: u64,
     pub egress_bytes: u64,
-    pub requests: u64,
+    pub request_count: u64,
 }
 
 /// The counters of a [`UsageRow`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct UsageAmounts {
     pub ingress_bytes: u64,
-    pub doubtful_bytes: u64,
+    pub unconfirmed_or_duplicate_bytes: u64,
     pub egress_bytes: u64,
-    pub requests: u64,
+    pub request_count: u64,
 }
 
 impl UsageAmounts {
     fn add(&mut self, other: Self) {
         self.ingress_bytes = self.ingress_bytes.saturating_add(other.ingress_bytes);
-        self.doubtful_bytes = self.doubtful_bytes.saturating_add(other.doubtful_bytes);
+        self.unconfirmed_or_duplicate_bytes =
+            self.unconfirmed_or_duplicate_bytes.saturating_add(other.unconfirmed_or_duplicate_bytes);
         self.egress_bytes = self.egress_bytes.saturating_add(other.egress_bytes);
-        self.requests = self.requests.saturating_add(other.requests);
+        self.request_count = self.request_count.saturating_add(other.request_count);
     }
 }
 
@@ -58,19 +59,19 @@ impl UsageAmounts {
 pub(crate) type UsageKey = (TenantId, StreamId);
 
 #[derive(Default)]
-struct StripeUsage {
+struct ThreadUsage {
     without_principal: BTreeMap<UsageKey, UsageAmounts>,
     by_principal: BTreeMap<PrincipalName, BTreeMap<UsageKey, UsageAmounts>>,
     principal_row_count: usize,
 }
 
-impl StripeUsage {
+impl ThreadUsage {
     fn add(&mut self, key: UsageKey, principal: Option<&PrincipalName>, amounts: UsageAmounts) {
         if let Some(principal) = principal {
             if let Some(row) = self.by_principal.get_mut(principal).and_then(|rows| rows.get_mut(&key)) {
                 return row.add(amounts);
             }
-            if self.principal_row_count < MAX_PRINCIPAL_ROWS {
+            if self.principal_row_count < MAX_PRINCIPAL_ROWS_PER_THREAD {
                 self.principal_row_count += 1;
                 self.by_principal.entry(principal.clone()).or_default().insert(key, amounts);
                 return;
@@ -83,18 +84,18 @@ impl StripeUsage {
 /// One thread's counters, aligned to avoid false sharing.
 #[derive(Default)]
 #[repr(align(128))]
-struct CounterStripe(Mutex<StripeUsage>);
+struct ThreadCounterSet(Mutex<ThreadUsage>);
 
 /// The node's usage counters, striped by thread.
 pub struct UsageCounters {
-    stripes: Arc<[CounterStripe]>,
+    thread_counter_sets: Arc<[ThreadCounterSet]>,
     is_enabled: AtomicBool,
 }
 
 impl Default for UsageCounters {
     fn default() -> Self {
         Self {
-            stripes: (0..STRIPE_COUNT).map(|_| CounterStripe::default()).collect(),
+            thread_counter_sets: (0..THREAD_COUNTER_SET_COUNT).map(|_| ThreadCounterSet::default()).collect(),
             is_enabled: AtomicBool::new(false),
         }
     }
@@ -115,21 +116,21 @@ impl UsageCounters {
 
     /// Adds usage to the current thread's counters.
     pub fn add(&self, key: UsageKey, principal: Option<&PrincipalName>, amounts: UsageAmounts) {
-        self.stripes[thread_stripe_index()].0.lock().add(key, principal, amounts);
+        self.thread_counter_sets[thread_counter_set_index()].0.lock().add(key, principal, amounts);
     }
 
     /// Starts tracking the usage of a batch of `bytes` bytes that is being submitted to its shard. The node's internal
     /// publishes are not metered as requests.
-    pub fn track_batch(&self, key: UsageKey, bytes: u64, caller: &Caller) -> PendingBatchUsage {
+    pub fn track_batch(&self, usage_key: UsageKey, bytes: u64, caller: &Caller) -> PendingBatchUsage {
         let (authenticated_caller, counts_as_request) = match caller {
             Caller::Internal => (None, false),
             Caller::Anonymous(_) => (None, true),
             Caller::Authenticated(identity) => (Some(identity.clone()), true),
         };
-        let amounts = UsageAmounts { doubtful_bytes: bytes, ..UsageAmounts::default() };
+        let amounts = UsageAmounts { unconfirmed_or_duplicate_bytes: bytes, ..UsageAmounts::default() };
         PendingBatchUsage {
-            stripes: self.stripes.clone(),
-            key,
+            thread_counter_sets: self.thread_counter_sets.clone(),
+            usage_key,
             caller: authenticated_caller,
             counts_as_request,
             amounts,
@@ -137,10 +138,10 @@ impl UsageCounters {
     }
 
     /// Returns all usage counted since the last call, summed by tenant, stream and principal, and resets the counters.
-    pub fn take(&self) -> Vec<UsageRow> {
+    pub fn take_usage_rows(&self) -> Vec<UsageRow> {
         let mut totals: BTreeMap<(UsageKey, Option<PrincipalName>), UsageAmounts> = BTreeMap::new();
-        for stripe in self.stripes.iter() {
-            let StripeUsage { without_principal, by_principal, .. } = std::mem::take(&mut *stripe.0.lock());
+        for stripe in self.thread_counter_sets.iter() {
+            let ThreadUsage { without_principal, by_principal, .. } = std::mem::take(&mut *stripe.0.lock());
             let by_principal = by_principal.into_iter().map(|(principal, rows)| (Some(principal), rows));
             for (principal, rows) in by_principal.chain([(None, without_principal)]) {
                 for (key, amounts) in rows {
@@ -149,27 +150,36 @@ impl UsageCounters {
             }
         }
         let rows = totals.into_iter().map(|(((tenant, stream), principal), amounts)| {
-            let UsageAmounts { ingress_bytes, doubtful_bytes, egress_bytes, requests } = amounts;
+            let UsageAmounts { ingress_bytes, unconfirmed_or_duplicate_bytes, egress_bytes, request_count } =
+                amounts;
             let stream = Some(stream);
-            UsageRow { tenant, stream, principal, ingress_bytes, doubtful_bytes, egress_bytes, requests }
+            UsageRow {
+                tenant,
+                stream,
+                principal,
+                ingress_bytes,
+                unconfirmed_or_duplicate_bytes,
+                egress_bytes,
+                request_count,
+            }
         });
         rows.collect()
     }
 }
 
-fn thread_stripe_index() -> usize {
-    static NEXT_STRIPE: AtomicUsize = AtomicUsize::new(0);
+fn thread_counter_set_index() -> usize {
+    static NEXT_COUNTER_SET_INDEX: AtomicUsize = AtomicUsize::new(0);
     thread_local! {
-        static STRIPE_INDEX: usize = NEXT_STRIPE.fetch_add(1, Ordering::Relaxed) % STRIPE_COUNT;
+        static STRIPE_INDEX: usize = NEXT_COUNTER_SET_INDEX.fetch_add(1, Ordering::Relaxed) % THREAD_COUNTER_SET_COUNT;
     }
     STRIPE_INDEX.with(|index| *index)
 }
 
 /// The usage of a batch that was submitted to its shard. The usage is recorded when this value is dropped. If the shard
-/// has not responded by then, the batch's bytes count as `doubtful_bytes`.
+/// has not responded by then, the batch's bytes count as `unconfirmed_or_duplicate_bytes`.
 pub struct PendingBatchUsage {
-    stripes: Arc<[CounterStripe]>,
-    key: UsageKey,
+    thread_counter_sets: Arc<[ThreadCounterSet]>,
+    usage_key: UsageKey,
     caller: Option<Arc<AuthenticatedCaller>>,
     counts_as_request: bool,
     amounts: UsageAmounts,
@@ -178,15 +188,16 @@ pub struct PendingBatchUsage {
 impl PendingBatchUsage {
     /// Records the batch's usage according to the shard's response: as ingress if the batch was newly stored, as
     /// doubtful if it is a duplicate or its outcome is unknown, and not at all if it was rejected.
-    pub fn record_outcome(mut self, result: &Result<Ack, PublishRejection>) {
+    pub fn record_outcome(mut self, result: &Result<PublishAck, PublishRejection>) {
         match result {
             Ok(ack) if !ack.is_duplicate => {
-                let (ingress_bytes, requests) = (self.amounts.doubtful_bytes, self.counts_as_request.into());
-                self.amounts = UsageAmounts { ingress_bytes, requests, ..UsageAmounts::default() };
+                let (ingress_bytes, request_count) =
+                    (self.amounts.unconfirmed_or_duplicate_bytes, self.counts_as_request.into());
+                self.amounts = UsageAmounts { ingress_bytes, request_count, ..UsageAmounts::default() };
             }
-            // Keep counting the bytes as `doubtful_bytes` if the batch was a duplicate, or if the next leader may
+            // Keep counting the bytes as `unconfirmed_or_duplicate_bytes` if the batch was a duplicate, or if the next leader may
             // still commit the batch.
-            Ok(_) | Err(PublishRejection::NotLeader | PublishRejection::Damaged) => {}
+            Ok(_) | Err(PublishRejection::NotLeader | PublishRejection::LogDamaged) => {}
             Err(_) => self.amounts = UsageAmounts::default(),
         }
     }
@@ -196,7 +207,11 @@ impl Drop for PendingBatchUsage {
     fn drop(&mut self) {
         if self.amounts != UsageAmounts::default() {
             let principal = self.caller.as_ref().map(|caller| caller.authentication.principal());
-            self.stripes[thread_stripe_index()].0.lock().add(self.key, principal, self.amounts);
+            self.thread_counter_sets[thread_counter_set_index()].0.lock().add(
+                self.usage_key,
+                principal,
+                self.amounts,
+            );
         }
     }
 }
@@ -222,20 +237,24 @@ mod tests {
                 });
             }
         });
-        let rows: Vec<_> = counters.take().into_iter().map(|row| (row.principal, row.egress_bytes)).collect();
+        let rows: Vec<_> =
+            counters.take_usage_rows().into_iter().map(|row| (row.principal, row.egress_bytes)).collect();
         assert_eq!(rows, [(None, 4), (Some(ada), 40)]);
-        assert_eq!(counters.take(), []);
+        assert_eq!(counters.take_usage_rows(), []);
     }
 
     #[test]
     fn overflow_rows_drop_principal_but_keep_bytes() {
         let (counters, ada) = (UsageCounters::default(), PrincipalName::new("user:ada").unwrap());
-        for stream in 0..MAX_PRINCIPAL_ROWS as u64 + 5 {
+        for stream in 0..MAX_PRINCIPAL_ROWS_PER_THREAD as u64 + 5 {
             counters.add((TenantId::DEFAULT, StreamId(stream)), Some(&ada), egress_usage(1));
         }
-        let rows = counters.take();
+        let rows = counters.take_usage_rows();
         assert_eq!(rows.iter().filter(|row| row.principal.is_none()).count(), 5);
-        assert_eq!(rows.iter().map(|row| row.egress_bytes).sum::<u64>(), MAX_PRINCIPAL_ROWS as u64 + 5);
+        assert_eq!(
+            rows.iter().map(|row| row.egress_bytes).sum::<u64>(),
+            MAX_PRINCIPAL_ROWS_PER_THREAD as u64 + 5
+        );
     }
 
     #[test]
@@ -248,8 +267,8 @@ mod tests {
         counters
             .track_batch(USAGE_KEY, 100, &Caller::Anonymous(None))
             .record_outcome(&Err(PublishRejection::ProducerExpired));
-        let row = &counters.take()[0];
-        assert_eq!((row.ingress_bytes, row.doubtful_bytes, row.requests), (0, 11, 0));
+        let row = &counters.take_usage_rows()[0];
+        assert_eq!((row.ingress_bytes, row.unconfirmed_or_duplicate_bytes, row.request_count), (0, 11, 0));
     }
 
     #[test]

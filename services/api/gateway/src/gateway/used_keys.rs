@@ -10,14 +10,14 @@ use tokio::sync::Notify;
 /// The last-use time of each API key, buffered until it is written to the catalog.
 #[derive(Debug, Default)]
 pub struct UsedApiKeys {
-    last_used: Mutex<BTreeMap<KeyId, Timestamp>>,
+    last_used_by_key: Mutex<BTreeMap<KeyId, Timestamp>>,
     first_use_notify: Notify,
 }
 
 impl UsedApiKeys {
     /// Records a use of an API key. `is_first_use` means that the catalog has no earlier use of the key.
     pub fn insert(&self, id: KeyId, now: Timestamp, is_first_use: bool) {
-        if self.last_used.lock().insert(id, now).is_none() && is_first_use {
+        if self.last_used_by_key.lock().insert(id, now).is_none() && is_first_use {
             self.first_use_notify.notify_one();
         }
     }
@@ -28,18 +28,18 @@ impl UsedApiKeys {
     }
 
     /// Returns the API key's last-use time, if that time is not in the catalog yet.
-    pub fn last_used(&self, id: KeyId) -> Option<Timestamp> {
-        self.last_used.lock().get(&id).copied()
+    pub fn last_used_at(&self, id: KeyId) -> Option<Timestamp> {
+        self.last_used_by_key.lock().get(&id).copied()
     }
 
     /// Returns the ids of the API keys that have a buffered use.
     pub fn ids(&self) -> Vec<KeyId> {
-        self.last_used.lock().keys().copied().collect()
+        self.last_used_by_key.lock().keys().copied().collect()
     }
 
     /// Stops tracking the given API keys, because the catalog has now recorded their last use.
     pub fn mark_recorded(&self, ids: &[KeyId]) {
-        let mut last_used_by_key = self.last_used.lock();
+        let mut last_used_by_key = self.last_used_by_key.lock();
         for id in ids {
             last_used_by_key.remove(id);
         }
@@ -63,8 +63,8 @@ mod tests {
         assert!(is_notified().await);
         keys.insert(KeyId(2), Timestamp(7), true);
         assert!(!is_notified().await, "the catalog may be out of reach");
-        assert_eq!((keys.ids(), keys.last_used(KeyId(2))), (vec![KeyId(1), KeyId(2)], Some(Timestamp(7))));
+        assert_eq!((keys.ids(), keys.last_used_at(KeyId(2))), (vec![KeyId(1), KeyId(2)], Some(Timestamp(7))));
         keys.mark_recorded(&[KeyId(2)]);
-        assert_eq!((keys.ids(), keys.last_used(KeyId(2))), (vec![KeyId(1)], None));
+        assert_eq!((keys.ids(), keys.last_used_at(KeyId(2))), (vec![KeyId(1)], None));
     }
 }

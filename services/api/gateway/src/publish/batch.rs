@@ -4,28 +4,33 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use meridian_batch::{
-    BatchError, BatchInfo, BatchView, Codec, HEADER_BYTES, Producer, Sequence, TransactionMarker,
-    accept_and_decode, accept_in_transaction, accept_non_transactional,
+    BatchError, BatchInfo, BatchView, Codec, HEADER_BYTES, IdempotentProducer, ProducerSequence,
+    TransactionMarker, validate_and_fix_allowing_transactional, validate_and_fix_non_transactional,
+    validate_fix_and_decode_batch,
 };
-use meridian_enforcement::Verdict;
+use meridian_enforcement::BatchVerdict;
 use meridian_metadata::catalog::StreamRow;
-use meridian_region::Route;
-use meridian_shard::{Ack, KeyPartitioning, Publish, PublishError, PublishRejection, RequestId, ShardHandle};
+use meridian_region::LeaderLocation;
+use meridian_shard::{
+    KeyPartitioning, PublishAck, PublishError, PublishRejection, RequestId, ShardHandle, ShardPublishRequest,
+};
 use meridian_types::{Partition, RegionId, ShardId, StreamId, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
-use crate::gateway::home_forwarder::{ForwardedBatch, HomeReport, PendingForward};
+use crate::gateway::home_forwarder::{ForwardedBatch, PendingForward, StoringRegionsResult};
 use crate::gateway::observed_clients::ClientRole;
-use crate::gateway::quota_table::limit::LimitKind;
+use crate::gateway::quota_table::limit::QuotaLimitKind;
 use crate::gateway::usage_counters::PendingBatchUsage;
-use crate::publish::contract::{check_inline, find_violations, has_enforced_contract, report};
+use crate::publish::contract::{
+    check_contract_inline, find_contract_violations, has_enforced_contract, report_contract_violations,
+};
 pub use crate::publish::limits::BatchSource;
 use crate::publish::limits::batch_limits;
 use crate::publish::route::{HomeRoute, explain_missing_leader, home_route, transaction_outside_home_error};
-use crate::publish::sent_batch::SentBatch;
+use crate::publish::sent_batch::SentBatchInfo;
 use crate::quotas::accounting::meter_publish;
 use meridian_transport::byte_budget::BytePermit;
 
@@ -54,12 +59,12 @@ pub(crate) fn deadline_exceeded_error() -> ApiError {
 
 /// The memory-budget permits that a batch keeps while the node has it in memory.
 #[derive(Default)]
-pub struct BatchMemory {
+pub struct BatchMemoryPermits {
     _message_permit: BytePermit,
     _events_permit: BytePermit,
 }
 
-impl BatchMemory {
+impl BatchMemoryPermits {
     /// `message` is the permit for the request's bytes. `events` is the permit for any extra memory that the decoded
     /// events need.
     pub fn new(message: BytePermit, events: BytePermit) -> Self {
@@ -70,19 +75,19 @@ impl BatchMemory {
 /// A batch in its shard's queue. Its memory stays reserved until the shard has processed it, even if the client has
 /// disconnected.
 pub struct QueuedBatch {
-    ack_rx: Option<oneshot::Receiver<Result<Ack, PublishRejection>>>,
-    memory: BatchMemory,
+    ack_rx: Option<oneshot::Receiver<Result<PublishAck, PublishRejection>>>,
+    memory: BatchMemoryPermits,
     deadline: Instant,
-    sent_batch: SentBatch,
+    sent_batch: SentBatchInfo,
     usage: Option<PendingBatchUsage>,
     /// Set if the batch was forwarded to its stream's home region.
-    home_report: Option<HomeReport>,
+    storing_regions: Option<StoringRegionsResult>,
 }
 
 impl QueuedBatch {
     /// Returns the batch's memory reservation, for reuse in another attempt. Call this only after the shard has
     /// replied.
-    pub fn into_memory(mut self) -> BatchMemory {
+    pub fn into_memory(mut self) -> BatchMemoryPermits {
         std::mem::take(&mut self.memory)
     }
 }
@@ -96,25 +101,29 @@ pub struct AckPolicy {
 }
 
 /// A valid batch that is not queued yet.
-pub struct CheckedBatch {
-    pub publish_request: Publish,
+pub struct ValidatedBatch {
+    pub publish_request: ShardPublishRequest,
     pub batch_info: BatchInfo,
     pub shard: ShardId,
     pub started_at: Instant,
     pub deadline: Instant,
-    pub memory: BatchMemory,
+    pub memory: BatchMemoryPermits,
     /// Number of regions that must store the batch before it is acknowledged.
     pub min_regions: u32,
     /// Whether a client published the batch, rather than the node itself.
-    pub from_client: bool,
+    pub is_from_client: bool,
     /// Whether the batch goes to whichever region is its stream's home when it is queued.
-    pub follows_home: bool,
+    pub routes_to_current_home: bool,
 }
 
-impl CheckedBatch {
+impl ValidatedBatch {
     /// Returns the region that must store the batch now.
     pub(crate) fn route(&self, gateway: &Gateway) -> HomeRoute {
-        if self.follows_home { home_route(gateway, self.publish_request.stream) } else { HomeRoute::Local }
+        if self.routes_to_current_home {
+            home_route(gateway, self.publish_request.stream)
+        } else {
+            HomeRoute::Local
+        }
     }
 
     pub fn size_bytes(&self) -> u32 {
@@ -122,14 +131,14 @@ impl CheckedBatch {
     }
 
     /// Returns the information about this batch that the gateway keeps until the shard replies.
-    pub fn to_sent_batch(&self, gateway: &Gateway) -> SentBatch {
+    pub fn to_sent_batch_info(&self, gateway: &Gateway) -> SentBatchInfo {
         let Self { publish_request, batch_info, started_at, min_regions, .. } = self;
-        SentBatch::new(
+        SentBatchInfo::new(
             publish_request.stream,
             batch_info,
             &publish_request.batch,
             *started_at,
-            gateway.traces(),
+            gateway.step_tracer(),
         )
         .with_min_regions(*min_regions)
     }
@@ -138,7 +147,7 @@ impl CheckedBatch {
 /// The reason why a batch was not queued.
 pub(crate) enum EnqueueError {
     /// The shard has no leader at the moment. The batch is returned for a retry.
-    NoLeader(Box<CheckedBatch>),
+    NoLeader(Box<ValidatedBatch>),
     /// The batch was rejected and must not be queued again.
     Rejected(ApiError),
 }
@@ -174,15 +183,15 @@ impl Gateway {
     ///
     /// # Errors
     /// The reason why the batch is rejected.
-    pub async fn check_publish(
+    pub async fn admit_and_validate_batch(
         &self,
         stream: &StreamRow,
         partition: Partition,
         batch: Bytes,
         ack_policy: AckPolicy,
-        memory: BatchMemory,
+        memory: BatchMemoryPermits,
         source: BatchSource,
-    ) -> Result<CheckedBatch, ApiError> {
+    ) -> Result<ValidatedBatch, ApiError> {
         self.admit_publish(stream, &batch)?;
         self.validate_admitted_batch(stream, partition, batch, ack_policy, memory, source).await
     }
@@ -199,9 +208,9 @@ impl Gateway {
             return Err(ApiError::new(Reason::PermissionDenied, message));
         }
         let quotas = self.caller_quotas(stream.tenant);
-        quotas.check_stored_and_mirrored()?;
-        quotas.consume(LimitKind::Ingress, batch.len() as u64);
-        quotas.consume(LimitKind::Requests, 1);
+        quotas.check_storage_and_mirroring_quotas()?;
+        quotas.consume(QuotaLimitKind::IngressRate, batch.len() as u64);
+        quotas.consume(QuotaLimitKind::RequestRate, 1);
         self.observe_client(stream.id, ClientRole::Publisher);
         Ok(())
     }
@@ -213,13 +222,13 @@ impl Gateway {
         partition: Partition,
         batch: Bytes,
         ack_policy: AckPolicy,
-        memory: BatchMemory,
+        memory: BatchMemoryPermits,
         source: BatchSource,
-    ) -> Result<CheckedBatch, ApiError> {
+    ) -> Result<ValidatedBatch, ApiError> {
         let limits = batch_limits(self, stream, source);
         let (allow_transactional, partitioning) = match source {
-            BatchSource::Client(partitioning) => (false, partitioning),
-            BatchSource::Kafka => {
+            BatchSource::MeridianClient(partitioning) => (false, partitioning),
+            BatchSource::KafkaClient => {
                 let is_transactional = BatchView::new(&batch).is_ok_and(|batch| batch.is_transactional());
                 if is_transactional && !self.transactions_enabled() {
                     // Another node has just issued the producer's id, but this node's catalog does not yet show that
@@ -231,23 +240,23 @@ impl Gateway {
         };
         // The shard never stores a batch with an outdated partition count. It only looks for an earlier copy.
         let may_be_stored = !partitioning.is_some_and(|partitioning| partitioning.is_outdated());
-        let mut verdict = Verdict::Valid;
+        let mut verdict = BatchVerdict::Valid;
         let validated_batch = if may_be_stored && has_enforced_contract(self, stream) {
-            accept_and_decode(batch, &limits, allow_transactional).map(|(batch, records)| {
-                verdict = check_inline(self, stream, &records);
+            validate_fix_and_decode_batch(batch, &limits, allow_transactional).map(|(batch, records)| {
+                verdict = check_contract_inline(self, stream, &records);
                 (batch, *records.info())
             })
         } else if allow_transactional {
-            accept_in_transaction(batch, &limits)
+            validate_and_fix_allowing_transactional(batch, &limits)
         } else {
-            accept_non_transactional(batch, &limits)
+            validate_and_fix_non_transactional(batch, &limits)
         };
         let checked_batch =
-            self.build_checked_batch(stream, partition, validated_batch, ack_policy, memory, partitioning)?;
-        if !matches!(verdict, Verdict::Valid) {
+            self.build_validated_batch(stream, partition, validated_batch, ack_policy, memory, partitioning)?;
+        if !matches!(verdict, BatchVerdict::Valid) {
             Box::pin(self.enforce_contract(stream, &checked_batch, verdict)).await?;
         }
-        Ok(CheckedBatch { from_client: true, ..checked_batch })
+        Ok(ValidatedBatch { is_from_client: true, ..checked_batch })
     }
 
     /// Rejects a batch that violates the stream's contract, unless it is a retry of a batch that was stored before the
@@ -255,33 +264,38 @@ impl Gateway {
     async fn enforce_contract(
         &self,
         stream: &StreamRow,
-        batch: &CheckedBatch,
-        verdict: Verdict,
+        batch: &ValidatedBatch,
+        verdict: BatchVerdict,
     ) -> Result<(), ApiError> {
-        match find_violations(self, stream, &batch.publish_request.batch, verdict).await? {
-            Some(violations) if violations.is_rejected && self.is_duplicate(stream, batch).await? => Ok(()),
-            Some(violations) => report(self, stream, &violations),
+        match find_contract_violations(self, stream, &batch.publish_request.batch, verdict).await? {
+            Some(violations) if violations.is_batch_rejected && self.is_duplicate(stream, batch).await? => {
+                Ok(())
+            }
+            Some(violations) => report_contract_violations(self, stream, &violations),
             None => Ok(()),
         }
     }
 
     /// Asks the shard's leader whether an idempotent producer's batch is already stored. Never stores the batch.
-    async fn is_duplicate(&self, stream: &StreamRow, batch: &CheckedBatch) -> Result<bool, ApiError> {
+    async fn is_duplicate(&self, stream: &StreamRow, batch: &ValidatedBatch) -> Result<bool, ApiError> {
         if batch.batch_info.producer.is_none() {
             return Ok(false);
         }
         let outdated =
             KeyPartitioning { assumed_partitions: 0, ..KeyPartitioning::new(stream.settings.partitions) };
-        let probe = CheckedBatch {
-            publish_request: Publish { partitioning: Some(outdated), ..batch.publish_request.clone() },
-            memory: BatchMemory::default(),
+        let probe = ValidatedBatch {
+            publish_request: ShardPublishRequest {
+                partitioning: Some(outdated),
+                ..batch.publish_request.clone()
+            },
+            memory: BatchMemoryPermits::default(),
             ..*batch
         };
-        let mut queued_probe = self.enqueue(probe).await?;
+        let mut queued_probe = self.enqueue_batch(probe).await?;
         match self.wait_for_ack(&mut queued_probe).await? {
             Ok(ack) => Ok(ack.is_duplicate),
             Err(PublishRejection::PartitionsChanged { .. }) => Ok(false),
-            Err(rejection) => Err(publish_error(rejection.into())),
+            Err(rejection) => Err(publish_error_to_api(rejection.into())),
         }
     }
 
@@ -289,59 +303,75 @@ impl Gateway {
     ///
     /// # Errors
     /// NO_SUCH_PARTITION if the stream does not have `partition`.
-    pub fn check_transaction_marker(
+    pub fn build_transaction_marker_batch(
         &self,
         stream: &StreamRow,
         partition: Partition,
         marker: TransactionMarker,
         ack_policy: AckPolicy,
-    ) -> Result<CheckedBatch, ApiError> {
+    ) -> Result<ValidatedBatch, ApiError> {
         let (max_timestamp, marker_producer) = (
             self.clock().now(),
-            Producer { id: marker.producer, epoch: marker.epoch, sequence: Sequence::ZERO },
+            IdempotentProducer {
+                id: marker.producer,
+                epoch: marker.epoch,
+                base_sequence: ProducerSequence::ZERO,
+            },
         );
         let validated_batch = marker.to_batch(max_timestamp).map(|batch| {
             let (producer, uncompressed_bytes) =
                 (marker.fences_previous_epoch.then_some(marker_producer), batch.len() - HEADER_BYTES);
-            (batch, BatchInfo { events: 1, producer, max_timestamp, codec: Codec::None, uncompressed_bytes })
+            (
+                batch,
+                BatchInfo { event_count: 1, producer, max_timestamp, codec: Codec::None, uncompressed_bytes },
+            )
         });
-        let batch = self.build_checked_batch(
+        let batch = self.build_validated_batch(
             stream,
             partition,
             validated_batch,
             ack_policy,
-            BatchMemory::default(),
+            BatchMemoryPermits::default(),
             None,
         )?;
         // A marker belongs in the lane that has the transaction's events, even if the home has moved since.
-        Ok(CheckedBatch { follows_home: false, ..batch })
+        Ok(ValidatedBatch { routes_to_current_home: false, ..batch })
     }
 
     /// Validates a batch that the node itself publishes. Works even before the node is ready to serve clients.
     ///
     /// # Errors
     /// The reason why the batch is rejected.
-    pub fn check_internal_batch(
+    pub fn validate_internal_batch(
         &self,
         stream: &StreamRow,
         partition: Partition,
         batch: Bytes,
         ack_policy: AckPolicy,
-    ) -> Result<CheckedBatch, ApiError> {
-        let validated_batch =
-            accept_non_transactional(batch, &batch_limits(self, stream, BatchSource::Client(None)));
-        self.build_checked_batch(stream, partition, validated_batch, ack_policy, BatchMemory::default(), None)
+    ) -> Result<ValidatedBatch, ApiError> {
+        let validated_batch = validate_and_fix_non_transactional(
+            batch,
+            &batch_limits(self, stream, BatchSource::MeridianClient(None)),
+        );
+        self.build_validated_batch(
+            stream,
+            partition,
+            validated_batch,
+            ack_policy,
+            BatchMemoryPermits::default(),
+            None,
+        )
     }
 
-    fn build_checked_batch(
+    fn build_validated_batch(
         &self,
         stream: &StreamRow,
         partition: Partition,
         validated_batch: Result<(Bytes, BatchInfo), BatchError>,
         ack_policy: AckPolicy,
-        memory: BatchMemory,
+        memory: BatchMemoryPermits,
         partitioning: Option<KeyPartitioning>,
-    ) -> Result<CheckedBatch, ApiError> {
+    ) -> Result<ValidatedBatch, ApiError> {
         if partition.0 >= stream.settings.partitions {
             return Err(ApiError::new(
                 Reason::NoSuchPartition,
@@ -353,22 +383,22 @@ impl Gateway {
             )
             .with("partitions", stream.settings.partitions));
         }
-        let (batch, batch_info) = validated_batch.map_err(batch_error)?;
-        let publish_request = Publish {
+        let (batch, batch_info) = validated_batch.map_err(batch_error_to_api)?;
+        let publish_request = ShardPublishRequest {
             // A placeholder, because the shard's task assigns the request id.
-            request: RequestId(0),
+            request_id: RequestId(0),
             tenant: stream.tenant,
             stream: stream.id,
             partition,
             batch,
-            event_count: batch_info.events,
+            event_count: batch_info.event_count,
             producer: batch_info.producer,
             partitioning,
         };
-        let shard = self.host().local_shard_id(stream.id, partition, stream.shards);
+        let shard = self.shard_host().local_shard_id(stream.id, partition, stream.shard_set_shards);
         let AckPolicy { min_regions, deadline } = ack_policy;
         let started_at = Instant::now();
-        Ok(CheckedBatch {
+        Ok(ValidatedBatch {
             publish_request,
             batch_info,
             shard,
@@ -376,8 +406,8 @@ impl Gateway {
             deadline,
             memory,
             min_regions,
-            from_client: false,
-            follows_home: self.catalog().state().homes().get(stream.id).is_some(),
+            is_from_client: false,
+            routes_to_current_home: self.catalog().state().homes().get(stream.id).is_some(),
         })
     }
 
@@ -386,10 +416,10 @@ impl Gateway {
     ///
     /// # Errors
     /// After any error, the batch is neither queued nor stored.
-    pub async fn enqueue(&self, mut batch: CheckedBatch) -> Result<QueuedBatch, ApiError> {
+    pub async fn enqueue_batch(&self, mut batch: ValidatedBatch) -> Result<QueuedBatch, ApiError> {
         let election_deadline = batch.started_at + ELECTION_WAIT_TIMEOUT;
         loop {
-            match self.try_enqueue(batch).await {
+            match self.try_enqueue_batch(batch).await {
                 Ok(queued) => return Ok(queued),
                 Err(EnqueueError::Rejected(error)) => return Err(error),
                 Err(EnqueueError::NoLeader(returned_batch))
@@ -412,10 +442,10 @@ impl Gateway {
     /// # Errors
     /// [`EnqueueError::NoLeader`] if no leader is available, because this call does not wait for an election. Otherwise
     /// the reason that the batch was rejected, such as a full disk or a full queue.
-    pub(crate) async fn try_enqueue(&self, batch: CheckedBatch) -> Result<QueuedBatch, EnqueueError> {
+    pub(crate) async fn try_enqueue_batch(&self, batch: ValidatedBatch) -> Result<QueuedBatch, EnqueueError> {
         match batch.route(self) {
             HomeRoute::Local => {}
-            HomeRoute::Paused => return Err(EnqueueError::NoLeader(Box::new(batch))),
+            HomeRoute::PausedForMove => return Err(EnqueueError::NoLeader(Box::new(batch))),
             HomeRoute::Remote(home) => {
                 return self.forward_to_home(home, batch).map_err(EnqueueError::Rejected);
             }
@@ -427,39 +457,39 @@ impl Gateway {
         match enqueue_attempt {
             Ok(reply) => {
                 let (sent_batch, usage) = (
-                    batch.to_sent_batch(self),
-                    meter_publish(self, &batch.publish_request, batch.from_client),
+                    batch.to_sent_batch_info(self),
+                    meter_publish(self, &batch.publish_request, batch.is_from_client),
                 );
-                let CheckedBatch { deadline, memory, .. } = batch;
+                let ValidatedBatch { deadline, memory, .. } = batch;
                 Ok(QueuedBatch {
                     ack_rx: Some(reply),
                     memory,
                     deadline,
                     sent_batch,
                     usage,
-                    home_report: None,
+                    storing_regions: None,
                 })
             }
             Err(PublishError::Rejected(PublishRejection::NotLeader)) => {
                 Err(EnqueueError::NoLeader(Box::new(batch)))
             }
-            Err(error) => Err(EnqueueError::Rejected(publish_error(error))),
+            Err(error) => Err(EnqueueError::Rejected(publish_error_to_api(error))),
         }
     }
 
     /// Sends a batch to the region that is its stream's home. That region meters it.
-    fn forward_to_home(&self, home: RegionId, batch: CheckedBatch) -> Result<QueuedBatch, ApiError> {
-        let sent_batch = batch.to_sent_batch(self);
-        let CheckedBatch { publish_request: publish, deadline, memory, min_regions, from_client, .. } = batch;
-        if BatchView::new(&publish.batch).is_ok_and(|batch| batch.is_transactional()) {
-            return Err(transaction_outside_home_error(self, publish.stream, home));
+    fn forward_to_home(&self, home: RegionId, batch: ValidatedBatch) -> Result<QueuedBatch, ApiError> {
+        let sent_batch = batch.to_sent_batch_info(self);
+        let ValidatedBatch { publish_request, deadline, memory, min_regions, is_from_client, .. } = batch;
+        if BatchView::new(&publish_request.batch).is_ok_and(|batch| batch.is_transactional()) {
+            return Err(transaction_outside_home_error(self, publish_request.stream, home));
         }
-        let ((reply, ack_rx), report) = (oneshot::channel(), HomeReport::default());
-        let pending = PendingForward { deadline, reply, report: report.clone() };
+        let ((reply, ack_rx), report) = (oneshot::channel(), StoringRegionsResult::default());
+        let pending_forward = PendingForward { deadline, reply, storing_regions: report.clone() };
         self.home_forwarder().send(
             self.reads(),
             home,
-            ForwardedBatch { publish, min_regions, from_client, pending },
+            ForwardedBatch { publish_request, min_regions, is_from_client, pending_forward },
         );
         Ok(QueuedBatch {
             ack_rx: Some(ack_rx),
@@ -467,7 +497,7 @@ impl Gateway {
             deadline,
             sent_batch,
             usage: None,
-            home_report: Some(report),
+            storing_regions: Some(report),
         })
     }
 
@@ -490,22 +520,22 @@ impl Gateway {
     /// DISK_FULL if there is not enough disk space to write to the shard.
     pub(crate) fn local_leader(&self, shard: ShardId) -> Result<Option<ShardHandle>, ApiError> {
         self.check_disk_space(shard)?;
-        match self.region().route(shard) {
-            Route::Local(leader) => Ok(Some(leader)),
-            Route::Remote(_) | Route::NoLeader => Ok(None),
+        match self.region().leader_location(shard) {
+            LeaderLocation::Local(leader) => Ok(Some(leader)),
+            LeaderLocation::Remote(_) | LeaderLocation::NoLeader => Ok(None),
         }
     }
 
     async fn send_to_leader(
         &self,
-        batch: &CheckedBatch,
-    ) -> Result<oneshot::Receiver<Result<Ack, PublishRejection>>, PublishError> {
-        match self.region().route(batch.shard) {
-            Route::Local(leader) => leader.begin_publish(batch.publish_request.clone()).await,
-            Route::Remote(node) => {
-                self.region().forward(node, batch.shard, batch.publish_request.clone()).await
+        batch: &ValidatedBatch,
+    ) -> Result<oneshot::Receiver<Result<PublishAck, PublishRejection>>, PublishError> {
+        match self.region().leader_location(batch.shard) {
+            LeaderLocation::Local(leader) => leader.begin_publish(batch.publish_request.clone()).await,
+            LeaderLocation::Remote(node) => {
+                self.region().forward_publish(node, batch.shard, batch.publish_request.clone()).await
             }
-            Route::NoLeader => Err(PublishError::Rejected(PublishRejection::NotLeader)),
+            LeaderLocation::NoLeader => Err(PublishError::Rejected(PublishRejection::NotLeader)),
         }
     }
 
@@ -515,23 +545,23 @@ impl Gateway {
     /// The batch was rejected, or its outcome is unknown at the deadline.
     pub async fn finish_publish(&self, mut queued: QueuedBatch) -> Result<v1::PublishedBatch, ApiError> {
         let result = self.wait_for_ack(&mut queued).await?;
-        self.finish_acknowledged(&queued, result).await
+        self.finish_acknowledged_publish(&queued, result).await
     }
 
     /// Builds the response from a shard's reply, after waiting for the required number of regions.
     ///
     /// # Errors
     /// The shard rejected the batch.
-    pub async fn finish_acknowledged(
+    pub async fn finish_acknowledged_publish(
         &self,
         queued: &QueuedBatch,
-        result: Result<Ack, PublishRejection>,
+        result: Result<PublishAck, PublishRejection>,
     ) -> Result<v1::PublishedBatch, ApiError> {
         let (frame, min_regions) =
             (result.as_ref().ok().map(|ack| self.frame_position(ack)), queued.sent_batch.min_regions);
-        let mut published = self.complete_publish(result, &queued.sent_batch)?;
+        let mut published = self.build_publish_response(result, &queued.sent_batch)?;
         if let (Some(Ok(regions)), Some(first_position)) =
-            (queued.home_report.as_ref().and_then(|report| report.get()), &mut published.first)
+            (queued.storing_regions.as_ref().and_then(|report| report.get()), &mut published.first)
         {
             first_position.regions.clone_from(regions);
             first_position.missing_regions = min_regions.saturating_sub(regions.len() as u32);
@@ -551,8 +581,8 @@ impl Gateway {
     pub async fn wait_for_ack(
         &self,
         queued: &mut QueuedBatch,
-    ) -> Result<Result<Ack, PublishRejection>, ApiError> {
-        let make_stopped_error = || publish_error(PublishError::Stopped);
+    ) -> Result<Result<PublishAck, PublishRejection>, ApiError> {
+        let make_stopped_error = || publish_error_to_api(PublishError::NodeStopping);
         let ack_rx = queued.ack_rx.as_mut().ok_or_else(make_stopped_error)?;
         let reply =
             tokio::time::timeout_at(queued.deadline, ack_rx).await.map_err(|_| deadline_exceeded_error())?;
@@ -560,7 +590,7 @@ impl Gateway {
         if let (Ok(reply), Some(usage)) = (&reply, queued.usage.take()) {
             usage.record_outcome(reply);
         }
-        reply.map_err(|_| match queued.home_report.as_ref().map(|report| report.get()) {
+        reply.map_err(|_| match queued.storing_regions.as_ref().map(|report| report.get()) {
             Some(Some(Err(error))) => error.clone(),
             Some(_) => {
                 let message =
@@ -575,21 +605,21 @@ impl Gateway {
     ///
     /// # Errors
     /// The shard rejected the batch.
-    pub(crate) fn complete_publish(
+    pub(crate) fn build_publish_response(
         &self,
-        result: Result<Ack, PublishRejection>,
-        sent: &SentBatch,
+        result: Result<PublishAck, PublishRejection>,
+        sent: &SentBatchInfo,
     ) -> Result<v1::PublishedBatch, ApiError> {
         let ack = result.map_err(|rejection| self.rejection_error(rejection, sent.stream))?;
         let metrics = self.metrics();
-        sent.record_ack(&ack, metrics, self.traces());
+        sent.record_ack(&ack, metrics, self.step_tracer());
         if ack.is_duplicate {
             metrics.duplicate_batches.inc();
         } else {
             let (events, bytes) = (u64::from(sent.event_count), sent.batch_bytes as u64);
             metrics.published_events.inc_by(events);
             metrics.published_bytes.inc_by(bytes);
-            self.stream_counts().for_stream(sent.stream).record_published(events, bytes);
+            self.stream_counter_table().for_stream(sent.stream).record_published(events, bytes);
         }
         Ok(v1::PublishedBatch {
             first: Some(v1::Position {
@@ -608,13 +638,14 @@ impl Gateway {
     /// recreated, the message says so.
     fn rejection_error(&self, rejection: PublishRejection, stream: StreamId) -> ApiError {
         let is_producer_expired = matches!(rejection, PublishRejection::ProducerExpired);
-        let mut error = publish_error(rejection.into());
+        let mut error = publish_error_to_api(rejection.into());
         if error.reason == Reason::NotLeader {
             return explain_missing_leader(self, stream, error);
         }
         let state = self.catalog().state();
         let row = state.stream(stream).filter(|_| is_producer_expired);
-        if let Some((row, old_id)) = row.and_then(|row| Some((row, state.deleted_predecessors(row).next()?)))
+        if let Some((row, old_id)) =
+            row.and_then(|row| Some((row, state.deleted_streams_with_same_name(row).next()?)))
         {
             let name = &row.name;
             error.message = format!(
@@ -629,7 +660,7 @@ impl Gateway {
 }
 
 /// Converts a batch validation error to an API error.
-pub fn batch_error(error: BatchError) -> ApiError {
+pub fn batch_error_to_api(error: BatchError) -> ApiError {
     let reason = match &error {
         BatchError::TooLarge { .. } | BatchError::Uncompressed { .. } | BatchError::TooManyEvents { .. } => {
             Reason::BatchTooLarge
@@ -644,26 +675,28 @@ pub fn batch_error(error: BatchError) -> ApiError {
     ApiError::new(reason, error.to_string())
 }
 
-pub(crate) fn publish_error(error: PublishError) -> ApiError {
+pub(crate) fn publish_error_to_api(error: PublishError) -> ApiError {
     let message = error.to_string();
     match error {
-        PublishError::Stopped => ApiError::new(Reason::NotReady, message).retry_after(SUGGESTED_RETRY_DELAY),
+        PublishError::NodeStopping => {
+            ApiError::new(Reason::NotReady, message).retry_after(SUGGESTED_RETRY_DELAY)
+        }
         PublishError::Rejected(rejection) => match rejection {
             PublishRejection::NotLeader => {
                 ApiError::new(Reason::NotLeader, message).retry_after(NOT_LEADER_RETRY_DELAY)
             }
-            PublishRejection::ProducerFenced { current, .. } => {
-                ApiError::new(Reason::ProducerFenced, message).with("epoch", current)
+            PublishRejection::ProducerFenced { current_epoch, .. } => {
+                ApiError::new(Reason::ProducerFenced, message).with("epoch", current_epoch)
             }
             PublishRejection::ProducerExpired => ApiError::new(Reason::ProducerExpired, message),
-            PublishRejection::OutOfSequence { expected, .. } => {
-                ApiError::new(Reason::OutOfSequence, message).with("expected", expected)
+            PublishRejection::OutOfSequence { expected_sequence, .. } => {
+                ApiError::new(Reason::OutOfSequence, message).with("expected", expected_sequence)
             }
-            PublishRejection::PartitionsChanged { partitions, .. } => {
-                ApiError::new(Reason::PartitionsChanged, message).with("partitions", partitions)
+            PublishRejection::PartitionsChanged { partition_count, .. } => {
+                ApiError::new(Reason::PartitionsChanged, message).with("partitions", partition_count)
             }
-            PublishRejection::Damaged => ApiError::new(Reason::Damaged, message),
-            PublishRejection::Closed => ApiError::new(Reason::NotReady, message)
+            PublishRejection::LogDamaged => ApiError::new(Reason::Damaged, message),
+            PublishRejection::RegionLeaving => ApiError::new(Reason::NotReady, message)
                 .with("closed", true)
                 .retry_after(Duration::from_secs(1)),
         },

@@ -3,7 +3,7 @@
 //! Order is preserved within a shard. A batch whose shard has no leader waits in its own task. Later batches of that
 //! shard queue behind it, while batches of other shards proceed.
 //!
-//! Requests that have already arrived are handled in a [`Burst`], and share the checks that are common to them.
+//! Requests that have already arrived are handled in a [`RequestBurst`], and share the checks that are common to them.
 //!
 //! While a client is over its quota, the node stops reading its batches. If the pause would be long, the node ends the
 //! stream, because rejecting one batch and accepting the next would break their order.
@@ -24,12 +24,12 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use crate::gateway::Gateway;
-use crate::gateway::quota_table::limit::{LimitKind, PUBLISH_LIMITS};
+use crate::gateway::quota_table::limit::{PUBLISH_RATE_LIMIT_KINDS, QuotaLimitKind};
 use crate::publish::batch::{
-    AckPolicy, BatchMemory, BatchSource, CheckedBatch, EnqueueError, QueuedBatch, deadline_from_timeout,
-    publish_error, queue_full_error,
+    AckPolicy, BatchMemoryPermits, BatchSource, EnqueueError, QueuedBatch, ValidatedBatch,
+    deadline_from_timeout, publish_error_to_api, queue_full_error,
 };
-use crate::publish::pending_responses::{BatchReply, Deadlines, PendingResponse};
+use crate::publish::pending_responses::{BatchReplyCallback, PendingResponse, ResponseDeadlines};
 use crate::publish::route::HomeRoute;
 use crate::quotas::accounting::meter_publish;
 use crate::quotas::throttle::MAX_THROTTLE_WAIT;
@@ -39,18 +39,18 @@ use meridian_transport::response_stream::ResponseStream;
 
 /// Maximum bytes of batches that one `PublishBatches` call may have waiting for a shard leader. Without this limit, a
 /// leaderless shard could use up the node's publish memory and block other publishers.
-const MAX_PARKED_BYTES: u32 = 1024 * 1024;
+const MAX_BYTES_AWAITING_LEADER: u32 = 1024 * 1024;
 
 /// Maximum bytes in a request besides its batch: names, numbers and the gRPC frame.
 const MAX_REQUEST_OVERHEAD_BYTES: u64 = 4096;
 
-/// Maximum duration of a [`Burst`].
-const MAX_BURST_DURATION: Duration = Duration::from_millis(1);
+/// Maximum duration of a [`RequestBurst`].
+const MAX_REQUEST_BURST_DURATION: Duration = Duration::from_millis(1);
 
 type ResponsePermit = mpsc::OwnedPermit<v1::PublishBatchesResponse>;
 
 /// The result of [`RequestStream::message`].
-type NextMessage = Result<Option<(v1::PublishBatchesRequest, BytePermit)>, Status>;
+type NextRequestResult = Result<Option<(v1::PublishBatchesRequest, BytePermit)>, Status>;
 
 /// Reads batches until the client closes its side or the node stops, and responds to each by its deadline.
 pub(crate) async fn serve_batch_stream(
@@ -58,26 +58,26 @@ pub(crate) async fn serve_batch_stream(
     requests: RequestStream<v1::PublishBatchesRequest>,
     responses: ResponseStream<v1::PublishBatchesResponse>,
 ) {
-    let (gateway, mut deadlines) = (Arc::new(gateway), Deadlines::default());
-    read_requests(&gateway, requests, responses, &mut deadlines).await;
+    let (gateway, mut deadlines) = (Arc::new(gateway), ResponseDeadlines::default());
+    read_publish_requests(&gateway, requests, responses, &mut deadlines).await;
     // Drop this task's handle to the gateway before waiting for the deadlines, so that only pending responses keep the
     // gateway alive.
     drop(gateway);
     deadlines.drain().await;
 }
 
-async fn read_requests(
+async fn read_publish_requests(
     gateway: &Arc<Gateway>,
     mut requests: RequestStream<v1::PublishBatchesRequest>,
     responses: ResponseStream<v1::PublishBatchesResponse>,
-    deadlines: &mut Deadlines<PendingResponse>,
+    deadlines: &mut ResponseDeadlines<PendingResponse>,
 ) {
-    let mut burst = Burst::default();
-    let mut queues = ShardQueues::default();
+    let mut burst = RequestBurst::default();
+    let mut queues = LeaderWaitQueues::default();
     let (mut cached_stream, mut throttled_tenant) = (None, None);
-    let parked_budget = Arc::new(Semaphore::new(MAX_PARKED_BYTES as usize));
+    let parked_budget = Arc::new(Semaphore::new(MAX_BYTES_AWAITING_LEADER as usize));
     let drain_started = gateway.wait_until_draining();
-    let reconnect_needed = gateway.until_reconnect_needed();
+    let reconnect_needed = gateway.wait_until_reconnect_needed();
     tokio::pin!(drain_started, reconnect_needed);
     let final_error = 'taking: loop {
         let (permit, message) = match burst.next_request(&mut requests, &responses).await {
@@ -95,9 +95,9 @@ async fn read_requests(
                         break error;
                     }
                     slot = reserve_response_slot(gateway, &responses) => match slot {
-                        ResponseSlot::Reserved(permit) => permit,
-                        ResponseSlot::Closed => return,
-                        ResponseSlot::SlowReader => {
+                        ResponseReservation::Reserved(permit) => permit,
+                        ResponseReservation::ResponseStreamClosed => return,
+                        ResponseReservation::SlowReader => {
                             let timeout = gateway.config().slow_reader_timeout;
                             return responses.end_as_slow_reader(timeout, gateway.metrics());
                         }
@@ -126,15 +126,15 @@ async fn read_requests(
             Err(status) => return responses.end_with_status(status),
         };
         let mut pending_response = PendingResponse::new(Arc::clone(gateway), permit, request.request_id);
-        let checked_batch = check_request(
+        let checked_batch = validate_batch_request(
             gateway,
             request,
             message_permit,
             &mut cached_stream,
             throttled_tenant,
-            &mut pending_response.partitions,
+            &mut pending_response.partition_count,
         );
-        let checked_batch = deadlines.run_during(checked_batch).await;
+        let checked_batch = deadlines.expire_while_awaiting(checked_batch).await;
         throttled_tenant = cached_stream
             .as_ref()
             .and_then(|cached_stream| throttle_next_batch(gateway, &requests, cached_stream.row.tenant));
@@ -147,28 +147,29 @@ async fn read_requests(
             Ok(batch) if queues.has_waiters(batch.shard) => Err(EnqueueError::NoLeader(Box::new(batch))),
             Ok(batch) => match burst.local_leader(gateway, &batch) {
                 Ok(Some(leader)) => {
-                    enqueue_local(leader, batch, pending_response, deadlines).await;
+                    enqueue_at_local_leader(leader, batch, pending_response, deadlines).await;
                     continue;
                 }
-                Ok(None) => deadlines.run_during(gateway.try_enqueue(batch)).await,
+                Ok(None) => deadlines.expire_while_awaiting(gateway.try_enqueue_batch(batch)).await,
                 Err(error) => Err(EnqueueError::Rejected(error)),
             },
         };
         match enqueue_result {
-            Ok(enqueued) => drop(tokio::spawn(finish_and_respond(pending_response, Ok(enqueued)))),
+            Ok(enqueued) => drop(tokio::spawn(finish_publish_and_respond(pending_response, Ok(enqueued)))),
             Err(EnqueueError::Rejected(error)) => pending_response.send(Err(error)),
             Err(EnqueueError::NoLeader(batch)) => {
                 // Limit the bytes of parked batches, which are waiting to be queued at their shards. At the limit,
                 // reading pauses until a parked batch is queued or rejected.
-                let parked_permit =
-                    parked_budget.clone().acquire_many_owned(batch.size_bytes().min(MAX_PARKED_BYTES));
-                let parked_permit = deadlines.run_during(parked_permit).await;
+                let parked_permit = parked_budget
+                    .clone()
+                    .acquire_many_owned(batch.size_bytes().min(MAX_BYTES_AWAITING_LEADER));
+                let parked_permit = deadlines.expire_while_awaiting(parked_permit).await;
                 let ticket = queues.push(batch.shard);
                 tokio::spawn(async move {
                     let ticket = ticket.wait_for_turn().await;
-                    let enqueued = pending_response.gateway.enqueue(*batch).await;
+                    let enqueued = pending_response.gateway.enqueue_batch(*batch).await;
                     drop((ticket, parked_permit));
-                    finish_and_respond(pending_response, enqueued).await;
+                    finish_publish_and_respond(pending_response, enqueued).await;
                 });
             }
         }
@@ -181,15 +182,15 @@ async fn read_requests(
 /// Deadlines, shutdown and loss of access are checked between bursts, and each shard's leader and disk space are looked
 /// up once per burst. A cached leader that has just been deposed rejects the batch itself.
 #[derive(Default)]
-struct Burst {
+struct RequestBurst {
     /// `None` between bursts.
     ends_at: Option<Instant>,
     local_leaders: Vec<ShardHandle>,
 }
 
-impl Burst {
+impl RequestBurst {
     fn restart(&mut self) {
-        self.ends_at = Some(Instant::now() + MAX_BURST_DURATION);
+        self.ends_at = Some(Instant::now() + MAX_REQUEST_BURST_DURATION);
     }
 
     /// Returns the next request and a slot for its response, if both are available now. Otherwise ends the burst.
@@ -197,7 +198,7 @@ impl Burst {
         &mut self,
         requests: &mut RequestStream<v1::PublishBatchesRequest>,
         responses: &ResponseStream<v1::PublishBatchesResponse>,
-    ) -> Option<(ResponsePermit, NextMessage)> {
+    ) -> Option<(ResponsePermit, NextRequestResult)> {
         if self.is_active_at(Instant::now())
             && let Ok(permit) = responses.sender.clone().try_reserve_owned()
         {
@@ -219,7 +220,7 @@ impl Burst {
     fn local_leader(
         &mut self,
         gateway: &Gateway,
-        batch: &CheckedBatch,
+        batch: &ValidatedBatch,
     ) -> Result<Option<&ShardHandle>, ApiError> {
         if batch.route(gateway) != HomeRoute::Local {
             return Ok(None);
@@ -245,10 +246,10 @@ fn throttle_next_batch(
     tenant: TenantId,
 ) -> Option<TenantId> {
     let quotas = gateway.caller_quotas(tenant);
-    quotas.limit(LimitKind::Ingress).or_else(|| quotas.limit(LimitKind::Requests))?;
+    quotas.limit(QuotaLimitKind::IngressRate).or_else(|| quotas.limit(QuotaLimitKind::RequestRate))?;
     let gateway = gateway.clone();
     requests.delay_next_message(Box::pin(async move {
-        gateway.wait_for_quota(tenant, PUBLISH_LIMITS, MAX_THROTTLE_WAIT).await
+        gateway.wait_for_quota(tenant, PUBLISH_RATE_LIMIT_KINDS, MAX_THROTTLE_WAIT).await
     }));
     Some(tenant)
 }
@@ -261,34 +262,34 @@ async fn throttle_received_batch(
     message: BytePermit,
 ) -> Result<BytePermit, ApiError> {
     let quotas = gateway.caller_quotas(tenant);
-    gateway.check_quotas(&quotas, PUBLISH_LIMITS, MAX_THROTTLE_WAIT)?;
-    if quotas.wait_time(PUBLISH_LIMITS).is_zero() {
+    gateway.check_quotas(&quotas, PUBLISH_RATE_LIMIT_KINDS, MAX_THROTTLE_WAIT)?;
+    if quotas.throttle_time(PUBLISH_RATE_LIMIT_KINDS).is_zero() {
         return Ok(message);
     }
     let Some(throttle_permit) = gateway.quota_table().throttled_publish_budget().try_acquire(message.bytes())
     else {
-        return quotas.check_rate_limits(PUBLISH_LIMITS, Duration::ZERO).map(|()| message);
+        return quotas.check_rate_limits(PUBLISH_RATE_LIMIT_KINDS, Duration::ZERO).map(|()| message);
     };
     drop(message);
-    Box::pin(gateway.wait_for_quota(tenant, PUBLISH_LIMITS, MAX_THROTTLE_WAIT))
+    Box::pin(gateway.wait_for_quota(tenant, PUBLISH_RATE_LIMIT_KINDS, MAX_THROTTLE_WAIT))
         .await
         .map(|()| throttle_permit)
 }
 
 /// Queues a batch at a shard leader on this node. The leader's task sends the response.
-async fn enqueue_local(
+async fn enqueue_at_local_leader(
     leader: &ShardHandle,
-    batch: CheckedBatch,
+    batch: ValidatedBatch,
     pending: PendingResponse,
-    deadlines: &mut Deadlines<PendingResponse>,
+    deadlines: &mut ResponseDeadlines<PendingResponse>,
 ) {
-    let sent_batch = batch.to_sent_batch(&pending.gateway);
-    let CheckedBatch { publish_request, deadline, memory, .. } = batch;
-    let mut slot = pin!(leader.reserve());
+    let sent_batch = batch.to_sent_batch_info(&pending.gateway);
+    let ValidatedBatch { publish_request, deadline, memory, .. } = batch;
+    let mut slot = pin!(leader.reserve_queue_slot());
     // Create timers only if the shard's queue is full.
     let slot = match futures::poll!(&mut slot) {
         Poll::Ready(slot) => Ok(slot),
-        Poll::Pending => deadlines.run_during(tokio::time::timeout_at(deadline, slot)).await,
+        Poll::Pending => deadlines.expire_while_awaiting(tokio::time::timeout_at(deadline, slot)).await,
     };
     match slot {
         Ok(Ok(slot)) => {
@@ -296,10 +297,10 @@ async fn enqueue_local(
             let response = deadlines.insert(pending, deadline);
             slot.publish(
                 publish_request,
-                Box::new(BatchReply::new(response, sent_batch, pending_usage, memory)),
+                Box::new(BatchReplyCallback::new(response, sent_batch, pending_usage, memory)),
             );
         }
-        Ok(Err(error)) => pending.send(Err(publish_error(error))),
+        Ok(Err(error)) => pending.send(Err(publish_error_to_api(error))),
         Err(_) => pending.send(Err(queue_full_error())),
     }
 }
@@ -315,14 +316,14 @@ struct CachedStream {
 
 /// Validates a batch, and writes its stream's partition count to `partitions`. `throttled_tenant` is the tenant whose
 /// quotas the batch has already waited for.
-async fn check_request(
+async fn validate_batch_request(
     gateway: &Gateway,
     request: v1::PublishBatchesRequest,
     mut message: BytePermit,
     cached_stream: &mut Option<CachedStream>,
     throttled_tenant: Option<TenantId>,
     partitions: &mut u32,
-) -> Result<CheckedBatch, ApiError> {
+) -> Result<ValidatedBatch, ApiError> {
     // The lookup is repeated whenever the catalog changes: while the connection is open, a stream can be deleted or
     // gain partitions, and a publisher can lose its permissions.
     let state = gateway.catalog().state();
@@ -344,11 +345,11 @@ async fn check_request(
         // The rare steps are boxed to keep this future small, because it is moved for every batch.
         None => {
             let (stream_ref, stream_id) = (request.stream.as_ref(), request.stream_id);
-            let (_, mut row) = Box::pin(gateway.stream_with_id(stream_ref, stream_id)).await?;
+            let (_, mut row) = Box::pin(gateway.resolve_stream_with_id(stream_ref, stream_id)).await?;
             if !has_partition(&row) {
                 // Look up the stream again in an up-to-date catalog, because the client may have learnt of new
                 // partitions before this node did.
-                (_, row) = Box::pin(gateway.lookup_stream_synced(stream_ref, stream_id)).await?;
+                (_, row) = Box::pin(gateway.lookup_stream_after_leader_sync(stream_ref, stream_id)).await?;
             }
             gateway.check_stores_stream(&row)?;
             *cached_stream = request.stream.map(|stream_ref| CachedStream {
@@ -374,21 +375,28 @@ async fn check_request(
     let min_regions = gateway.required_regions(request.durability.as_ref(), &row)?;
     let ack_policy = AckPolicy { min_regions, deadline: deadline_from_timeout(request.deadline_ms) };
     let partition = Partition(request.partition);
-    let batch = copy_if_small(request.batch, message.bytes());
-    let batch_memory = BatchMemory::new(message, BytePermit::default());
+    let batch = copy_batch_to_free_message(request.batch, message.bytes());
+    let batch_memory = BatchMemoryPermits::new(message, BytePermit::default());
     gateway
-        .check_publish(&row, partition, batch, ack_policy, batch_memory, BatchSource::Client(partitioning))
+        .admit_and_validate_batch(
+            &row,
+            partition,
+            batch,
+            ack_policy,
+            batch_memory,
+            BatchSource::MeridianClient(partitioning),
+        )
         .await
 }
 
 /// Copies a batch that is a small part of its request message. Batches stay cached for readers long after the message's
 /// memory reservation ends, and an uncopied batch would keep the whole message in memory.
-fn copy_if_small(batch: Bytes, message_bytes: u64) -> Bytes {
+fn copy_batch_to_free_message(batch: Bytes, message_bytes: u64) -> Bytes {
     let fills_message = message_bytes <= batch.len() as u64 + MAX_REQUEST_OVERHEAD_BYTES;
     if fills_message { batch } else { Bytes::copy_from_slice(&batch) }
 }
 
-async fn finish_and_respond(pending: PendingResponse, enqueued: Result<QueuedBatch, ApiError>) {
+async fn finish_publish_and_respond(pending: PendingResponse, enqueued: Result<QueuedBatch, ApiError>) {
     let result = match enqueued {
         Ok(enqueued) => pending.gateway.finish_publish(enqueued).await,
         Err(error) => Err(error),
@@ -398,15 +406,15 @@ async fn finish_and_respond(pending: PendingResponse, enqueued: Result<QueuedBat
 
 /// For each shard, the queue of batches that are waiting for the shard's leader.
 #[derive(Default)]
-struct ShardQueues(HashMap<ShardId, oneshot::Receiver<()>>);
+struct LeaderWaitQueues(HashMap<ShardId, oneshot::Receiver<()>>);
 
 /// A batch's place in the queue of batches that wait for a shard's leader. Dropping it lets the next batch proceed.
-struct QueueTicket {
+struct PlaceInLeaderQueue {
     predecessor: Option<oneshot::Receiver<()>>,
     _successor: oneshot::Sender<()>,
 }
 
-impl ShardQueues {
+impl LeaderWaitQueues {
     /// Returns whether any batch is waiting in the queue of `shard`, and removes that queue if it is empty.
     fn has_waiters(&mut self, shard: ShardId) -> bool {
         if self.0.is_empty() {
@@ -421,13 +429,13 @@ impl ShardQueues {
     }
 
     /// Joins the end of a shard's queue, and returns a ticket with which to wait for the front.
-    fn push(&mut self, shard: ShardId) -> QueueTicket {
+    fn push(&mut self, shard: ShardId) -> PlaceInLeaderQueue {
         let (successor, released) = oneshot::channel();
-        QueueTicket { predecessor: self.0.insert(shard, released), _successor: successor }
+        PlaceInLeaderQueue { predecessor: self.0.insert(shard, released), _successor: successor }
     }
 }
 
-impl QueueTicket {
+impl PlaceInLeaderQueue {
     /// Waits until this ticket is at the front of its queue.
     async fn wait_for_turn(mut self) -> Self {
         if let Some(predecessor) = self.predecessor.take() {
@@ -438,9 +446,9 @@ impl QueueTicket {
     }
 }
 
-enum ResponseSlot {
+enum ResponseReservation {
     Reserved(ResponsePermit),
-    Closed,
+    ResponseStreamClosed,
     SlowReader,
 }
 
@@ -449,16 +457,16 @@ enum ResponseSlot {
 async fn reserve_response_slot(
     gateway: &Arc<Gateway>,
     responses: &ResponseStream<v1::PublishBatchesResponse>,
-) -> ResponseSlot {
+) -> ResponseReservation {
     loop {
         let slot = responses.sender.clone().reserve_owned();
         match tokio::time::timeout(gateway.config().slow_reader_timeout, slot).await {
-            Ok(Ok(permit)) => return ResponseSlot::Reserved(permit),
-            Ok(Err(_)) => return ResponseSlot::Closed,
+            Ok(Ok(permit)) => return ResponseReservation::Reserved(permit),
+            Ok(Err(_)) => return ResponseReservation::ResponseStreamClosed,
             // Keep waiting while batches are in flight. Uncommitted batches also occupy response slots, so a lack of
             // slots does not prove that the client reads slowly.
             Err(_) if Arc::strong_count(gateway) > 1 => {}
-            Err(_) => return ResponseSlot::SlowReader,
+            Err(_) => return ResponseReservation::SlowReader,
         }
     }
 }
@@ -477,22 +485,23 @@ mod tests {
     fn small_batch_is_copied_out_of_large_message() {
         let message = Bytes::from(vec![7; 1 << 20]);
         let (small, large) = (message.slice(..100), message.slice(100..));
-        let shares_buffer =
-            |batch: &Bytes| copy_if_small(batch.clone(), message.len() as u64).as_ptr() == batch.as_ptr();
+        let shares_buffer = |batch: &Bytes| {
+            copy_batch_to_free_message(batch.clone(), message.len() as u64).as_ptr() == batch.as_ptr()
+        };
         assert!(!shares_buffer(&small) && shares_buffer(&large));
-        assert_eq!(copy_if_small(small.clone(), message.len() as u64), small);
+        assert_eq!(copy_batch_to_free_message(small.clone(), message.len() as u64), small);
     }
 
     #[tokio::test]
     async fn tickets_are_fifo_and_independent_per_shard() {
-        let mut queues = ShardQueues::default();
+        let mut queues = LeaderWaitQueues::default();
         assert!(!queues.has_waiters(shard(1)));
         let first_ticket = queues.push(shard(1)).wait_for_turn().await;
         let second_ticket = queues.push(shard(1));
         let third_ticket = queues.push(shard(1));
         assert!(queues.has_waiters(shard(1)) && !queues.has_waiters(shard(2)));
         let (finished_tx, mut order) = mpsc::unbounded_channel();
-        let spawn_waiter = |ticket: QueueTicket, number: u32| {
+        let spawn_waiter = |ticket: PlaceInLeaderQueue, number: u32| {
             let finished_tx = finished_tx.clone();
             tokio::spawn(async move {
                 let ticket = ticket.wait_for_turn().await;

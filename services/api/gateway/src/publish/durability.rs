@@ -4,9 +4,9 @@
 
 use std::collections::BTreeSet;
 
-use meridian_metadata::catalog::{Membership, StreamRow};
+use meridian_metadata::catalog::{ShardSetMembership, StreamRow};
 use meridian_mirror::{DurabilityWaiter, HistoryLimit};
-use meridian_shard::Ack;
+use meridian_shard::PublishAck;
 use meridian_types::{Hlc, Lane, Offset, Seq, ShardId, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::sync::oneshot;
@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use crate::gateway::Gateway;
 use crate::publish::batch::deadline_from_timeout;
 use meridian_reads::local_replicas::run_blocking;
-use meridian_reads::residency::first_shard;
+use meridian_reads::residency::first_shard_in_range;
 
 /// The position of a frame in a shard that this region writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,15 +64,16 @@ impl Gateway {
         if requested_count <= 1 {
             return Ok(());
         }
-        let (state, local_region) = (self.catalog().state(), self.host().local_origin().region);
+        let (state, local_region) = (self.catalog().state(), self.shard_host().local_origin().region);
         let other_regions = state.active_regions().filter(|region| {
             region.id != local_region
-                && state.membership(region.id, first_shard(row.shards)) == Some(Membership::Active)
+                && state.shard_set_membership(region.id, first_shard_in_range(row.shard_set_shards))
+                    == Some(ShardSetMembership::Active)
                 && state.nodes().any(|node| node.region == region.id)
         });
         let region_count = 1 + other_regions.count();
         if requested_count as usize > region_count {
-            let problem = match state.set_of(row).is_some_and(|set| set.regions.is_some()) {
+            let problem = match state.shard_set_of(row).is_some_and(|set| set.regions.is_some()) {
                 true => format!("stream {} is restricted to too few active regions", row.name),
                 false => "too few regions have nodes and are active".to_owned(),
             };
@@ -85,15 +86,15 @@ impl Gateway {
     }
 
     /// Returns the position of an acknowledged batch's frame.
-    pub fn frame_position(&self, ack: &Ack) -> FramePosition {
+    pub fn frame_position(&self, ack: &PublishAck) -> FramePosition {
         // Use the origin in the ack, because a retried batch may have been stored in the log of an earlier incarnation
         // of the region.
         let (set, tenant) = self
             .catalog()
             .state()
             .stream(ack.lane.stream)
-            .map_or((None, None), |row| (row.shards, Some(row.tenant)));
-        let local_shard = self.host().local_shard_id(ack.lane.stream, ack.lane.partition, set);
+            .map_or((None, None), |row| (row.shard_set_shards, Some(row.tenant)));
+        let local_shard = self.shard_host().local_shard_id(ack.lane.stream, ack.lane.partition, set);
         FramePosition {
             shard: ShardId { origin: ack.lane.origin, ..local_shard },
             seq: ack.seq,
@@ -104,13 +105,13 @@ impl Gateway {
     /// Returns the names of the regions that durably store `frame`: this region, followed by each region that has
     /// reported the frame as durable.
     pub fn regions_storing_frame(&self, frame: FramePosition) -> Vec<String> {
-        let mut regions = self.durable_marks().regions_with_frame(frame.shard, frame.seq);
+        let mut regions = self.mirrored_positions().regions_with_frame(frame.shard, frame.seq);
         if !regions.is_empty() {
-            let skipping_regions = self.regions_skipping_frame(frame);
+            let skipping_regions = self.regions_without_history_for(frame);
             regions.retain(|region| !skipping_regions.contains(region));
         }
         regions.insert(0, self.local_node().region.to_string());
-        if !self.is_written_here(frame) {
+        if !self.is_written_by_local_region(frame) {
             let state = self.catalog().state();
             regions.extend(state.region(frame.shard.origin.region).map(|origin| origin.name.to_string()));
         }
@@ -118,8 +119,8 @@ impl Gateway {
     }
 
     /// Whether this region wrote a frame. A retry in a stream's new home can find its batch in a mirror instead.
-    fn is_written_here(&self, frame: FramePosition) -> bool {
-        frame.shard.origin.region == self.host().local_origin().region
+    fn is_written_by_local_region(&self, frame: FramePosition) -> bool {
+        frame.shard.origin.region == self.shard_host().local_origin().region
     }
 
     /// Waits until `min_regions` regions, including this one, store a frame, or until the deadline passes.
@@ -138,12 +139,12 @@ impl Gateway {
         min_regions: u32,
         waiter: Box<dyn DurabilityWaiter>,
     ) {
-        if !self.is_written_here(frame) {
+        if !self.is_written_by_local_region(frame) {
             // Only the origin learns which other regions have the frame.
             return waiter.notify();
         }
-        let (other_regions, ignored) = (min_regions as usize - 1, self.regions_skipping_frame(frame));
-        self.durable_marks().notify_when_durable(frame.shard, frame.seq, other_regions, ignored, waiter);
+        let (other_regions, ignored) = (min_regions as usize - 1, self.regions_without_history_for(frame));
+        self.mirrored_positions().notify_when_durable(frame.shard, frame.seq, other_regions, ignored, waiter);
     }
 
     /// Fills in `position` with the regions that have durably stored `frame`, and the number of further regions needed
@@ -166,7 +167,7 @@ impl Gateway {
     ) -> Result<v1::AwaitDurableResponse, ApiError> {
         self.check_ready()?;
         let deadline = deadline_from_timeout(request.deadline_ms);
-        let row = self.stored_stream(request.stream.as_ref(), 0).await?;
+        let row = self.resolve_locally_stored_stream(request.stream.as_ref(), 0).await?;
         let invalid_argument = |message: String| api_error(Reason::InvalidArgument, message);
         let position = request
             .position
@@ -183,7 +184,7 @@ impl Gateway {
             );
             return Err(invalid_argument(message));
         }
-        if lane.origin.region != self.host().local_origin().region {
+        if lane.origin.region != self.shard_host().local_origin().region {
             let message = format!(
                 "the event was published in region {}: send the request to that region",
                 self.catalog().state().origin_name(lane.origin)
@@ -209,11 +210,13 @@ impl Gateway {
 
     /// Returns the names of the regions whose history starts after a frame. They report the frame as durable, but store
     /// only a checkpoint in its place.
-    fn regions_skipping_frame(&self, frame: FramePosition) -> Vec<String> {
+    fn regions_without_history_for(&self, frame: FramePosition) -> Vec<String> {
         let Some((tenant, hlc)) = frame.tenant_and_hlc else { return Vec::new() };
         let state = self.catalog().state();
-        let skipping_regions = state.all_regions().filter(|region| {
-            let limit = region.history_start().map(|start| HistoryLimit { region: region.id, start });
+        let skipping_regions = state.regions_and_witnesses().filter(|region| {
+            let limit = region
+                .history_start()
+                .map(|copy_history_from| HistoryLimit { region: region.id, copy_history_from });
             limit.is_some_and(|limit| limit.excludes(frame.shard.origin, tenant, hlc))
         });
         skipping_regions.map(|region| region.name.to_string()).collect()
@@ -230,7 +233,7 @@ impl Gateway {
         let find_remotely = |node, _| async move {
             Ok((self.reads().peers().find_frame(node, lane, offset).await?, BTreeSet::new()))
         };
-        let responses = self.reads().gather_all([shard], find_locally, find_remotely).await?;
+        let responses = self.reads().gather_from_all_shards([shard], find_locally, find_remotely).await?;
         Ok(responses
             .into_iter()
             .flatten()
@@ -240,7 +243,7 @@ impl Gateway {
 
     /// Returns the frame that contains an event in this node's replica.
     pub async fn find_local_frame(&self, lane: Lane, offset: Offset) -> Result<Option<(Seq, Hlc)>, ApiError> {
-        let reader = self.host().reader();
+        let reader = self.shard_host().reader();
         run_blocking(move || {
             Ok(reader.header_at_offset(lane, offset)?.map(|header| (header.seq, header.hlc)))
         })

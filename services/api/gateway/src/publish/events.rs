@@ -2,26 +2,28 @@
 
 use std::collections::BTreeMap;
 
-use meridian_batch::{BatchBuilder, Codec, Event, Header, Limits, Producer, Sequence};
-use meridian_enforcement::renumber_events;
+use meridian_batch::{BatchBuilder, BatchLimits, Codec, Event, Header, IdempotentProducer, ProducerSequence};
+use meridian_enforcement::remap_error_event_indexes;
 use meridian_metadata::catalog::StreamRow;
 use meridian_types::limits::PARTITIONS;
 use meridian_types::{Offset, Partition, ProducerEpoch, ProducerId, Timestamp};
 use meridian_wire::{
-    ApiError, MAX_PUBLISH_EVENTS, MAX_PUBLISH_HEADERS, PublishCounts, Reason, count_publish_request, decode,
-    v1,
+    ApiError, MAX_PUBLISH_EVENTS, MAX_PUBLISH_HEADERS, PublishCounts, Reason, count_events_and_headers,
+    decode_message, v1,
 };
 
 use crate::gateway::Gateway;
-use crate::gateway::budgets::InternalBudgets;
-use crate::gateway::quota_table::limit::PUBLISH_LIMITS;
-use crate::publish::batch::{AckPolicy, BatchMemory, BatchSource, batch_error, deadline_from_timeout};
+use crate::gateway::budgets::InternalMemoryLimits;
+use crate::gateway::quota_table::limit::PUBLISH_RATE_LIMIT_KINDS;
+use crate::publish::batch::{
+    AckPolicy, BatchMemoryPermits, BatchSource, batch_error_to_api, deadline_from_timeout,
+};
 use crate::publish::idempotent::publish_idempotent;
-use crate::publish::idempotent::{CandidatePartitions, partition_of};
+use crate::publish::idempotent::{CandidatePartitions, partition_of_event};
 use crate::publish::limits::batch_limits;
-use crate::quotas::throttle::UNARY_QUOTA_GRACE;
+use crate::quotas::throttle::UNARY_CALL_QUOTA_GRACE_PERIOD;
 use meridian_transport::byte_budget::BytePermit;
-use meridian_transport::call_limits::{BATCH_OVERHEAD_BYTES, RESERVED_PUBLISH_BATCHES};
+use meridian_transport::call_limits::{ASSUMED_BATCHES_PER_PUBLISH, BATCH_MEMORY_OVERHEAD_BYTES};
 use meridian_transport::request_messages::RequestMessage;
 
 /// Bytes that an event occupies in a batch besides its key, value and headers, rounded up.
@@ -32,28 +34,28 @@ const DECODED_EVENT_OVERHEAD_BYTES: u64 = 384;
 const DECODED_HEADER_OVERHEAD_BYTES: u64 = 192;
 /// Decoded events up to this size need no memory reservation, because the fixed memory allowance per request covers
 /// them.
-pub(crate) const MAX_UNBUDGETED_DECODE_BYTES: u64 = 256 * 1024;
+pub(crate) const MAX_DECODED_BYTES_WITHOUT_PERMIT: u64 = 256 * 1024;
 
 // The largest publish must fit the smallest budget, or it would be rejected on every retry.
 const _: () = assert!(
     MAX_PUBLISH_EVENTS as u64 * DECODED_EVENT_OVERHEAD_BYTES
         + MAX_PUBLISH_HEADERS as u64 * DECODED_HEADER_OVERHEAD_BYTES
-        + PARTITIONS as u64 * BATCH_OVERHEAD_BYTES
-        <= InternalBudgets::MIN.decoded_events
+        + PARTITIONS as u64 * BATCH_MEMORY_OVERHEAD_BYTES
+        <= InternalMemoryLimits::MIN.decoded_event_bytes
 );
 
 /// Reserves memory for a request's decoded events, in addition to the memory of its encoded message.
 async fn reserve_decode_memory(gateway: &Gateway, counts: PublishCounts) -> Result<BytePermit, ApiError> {
-    let (events, headers) = (counts.events as u64, counts.header_count as u64);
-    let extra_batches = events.saturating_sub(RESERVED_PUBLISH_BATCHES).min(PARTITIONS.into());
+    let (events, headers) = (counts.event_count as u64, counts.header_count as u64);
+    let extra_batches = events.saturating_sub(ASSUMED_BATCHES_PER_PUBLISH).min(PARTITIONS.into());
     let decoded_bytes = events * DECODED_EVENT_OVERHEAD_BYTES
         + headers * DECODED_HEADER_OVERHEAD_BYTES
-        + extra_batches * BATCH_OVERHEAD_BYTES;
-    if extra_batches == 0 && decoded_bytes <= MAX_UNBUDGETED_DECODE_BYTES {
+        + extra_batches * BATCH_MEMORY_OVERHEAD_BYTES;
+    if extra_batches == 0 && decoded_bytes <= MAX_DECODED_BYTES_WITHOUT_PERMIT {
         return Ok(BytePermit::default());
     }
     // Waiting here cannot deadlock, because a holder of this memory reservation never waits for another one.
-    gateway.budgets().decoded_events.acquire_with_timeout(decoded_bytes, "large publishes").await
+    gateway.memory_budgets().decoded_event_memory.acquire_with_timeout(decoded_bytes, "large publishes").await
 }
 
 /// Publishes a request's events, and returns the response with its memory permit. `keyless_partition` chooses the
@@ -63,18 +65,19 @@ pub(crate) async fn publish_events(
     message: RequestMessage,
     keyless_partition: impl FnOnce() -> u32 + Send,
 ) -> Result<(v1::PublishResponse, BytePermit), ApiError> {
-    let RequestMessage { bytes, permit: mut message_permit } = message;
-    let counts = count_publish_request(&bytes)?;
-    // Memory was reserved for `RESERVED_PUBLISH_BATCHES` batches. A request cannot have more batches than events, so
+    let RequestMessage { bytes, memory_permit: mut message_permit } = message;
+    let counts = count_events_and_headers(&bytes)?;
+    // Memory was reserved for `ASSUMED_BATCHES_PER_PUBLISH` batches. A request cannot have more batches than events, so
     // release any excess.
-    let max_batches = RESERVED_PUBLISH_BATCHES.min(counts.events as u64);
-    message_permit = message_permit.split(bytes.len() as u64 + max_batches * BATCH_OVERHEAD_BYTES);
+    let max_batches = ASSUMED_BATCHES_PER_PUBLISH.min(counts.event_count as u64);
+    message_permit = message_permit.split(bytes.len() as u64 + max_batches * BATCH_MEMORY_OVERHEAD_BYTES);
     let mut decode_permit = reserve_decode_memory(gateway, counts).await?;
-    let request: v1::PublishRequest = decode(bytes)?;
-    let mut stream = gateway.stored_stream(request.stream.as_ref(), request.stream_id).await?;
+    let request: v1::PublishRequest = decode_message(bytes)?;
+    let mut stream =
+        gateway.resolve_locally_stored_stream(request.stream.as_ref(), request.stream_id).await?;
     let quotas = gateway.caller_quotas(stream.tenant);
-    quotas.check_stored_and_mirrored()?;
-    gateway.check_quotas(&quotas, PUBLISH_LIMITS, UNARY_QUOTA_GRACE)?;
+    quotas.check_storage_and_mirroring_quotas()?;
+    gateway.check_quotas(&quotas, PUBLISH_RATE_LIMIT_KINDS, UNARY_CALL_QUOTA_GRACE_PERIOD)?;
     let min_regions = gateway.required_regions(request.durability.as_ref(), &stream)?;
     // Check only for an empty request, because a request with too many events was rejected before decoding.
     if request.events.is_empty() {
@@ -85,11 +88,13 @@ pub(crate) async fn publish_events(
     }
     let max_partition = request.events.iter().filter_map(|event| event.partition).max();
     if max_partition.is_some_and(|partition| partition >= stream.settings.partitions) {
-        (_, stream) = gateway.lookup_stream_confirmed(request.stream.as_ref(), request.stream_id).await?;
+        (_, stream) =
+            gateway.lookup_stream_in_current_catalog(request.stream.as_ref(), request.stream_id).await?;
     }
     gateway.partition_increases().wait_until_propagated(&stream, gateway.catalog(), gateway.region()).await;
     let ack_policy = AckPolicy { min_regions, deadline: deadline_from_timeout(request.deadline_ms) };
-    let (now, limits) = (gateway.clock().now(), batch_limits(gateway, &stream, BatchSource::Client(None)));
+    let (now, limits) =
+        (gateway.clock().now(), batch_limits(gateway, &stream, BatchSource::MeridianClient(None)));
     if let Some(producer) = request.producer.as_ref().map(parse_producer).transpose()? {
         // Keyless events are partitioned by producer id, so that a retry goes to the same partition as the original
         // and is detected as a duplicate.
@@ -102,10 +107,10 @@ pub(crate) async fn publish_events(
             publish_idempotent(gateway, &stream, candidates, batch, ack_policy, batch_memory_permit).await;
         let publish_result = publish_result.map(Ok)?;
         let results =
-            (0..counts.events as u64).map(|index| to_event_result(&publish_result, index)).collect();
+            (0..counts.event_count as u64).map(|index| to_event_result(&publish_result, index)).collect();
         return Ok((
             v1::PublishResponse { results },
-            decode_permit.split(counts.events as u64 * DECODED_EVENT_OVERHEAD_BYTES),
+            decode_permit.split(counts.event_count as u64 * DECODED_EVENT_OVERHEAD_BYTES),
         ));
     }
     let events_by_partition = group_by_partition(&stream, request.events, keyless_partition(), now);
@@ -117,13 +122,20 @@ pub(crate) async fn publish_events(
         let queued = match encode_batch(events, None, limits) {
             Ok(batch) => {
                 let batch_memory_permit = take_batch_memory(&batch, &mut message_permit, &mut decode_permit);
-                let source = BatchSource::Client(None);
+                let source = BatchSource::MeridianClient(None);
                 match gateway
-                    .check_publish(&stream, partition, batch, ack_policy, batch_memory_permit, source)
+                    .admit_and_validate_batch(
+                        &stream,
+                        partition,
+                        batch,
+                        ack_policy,
+                        batch_memory_permit,
+                        source,
+                    )
                     .await
                 {
-                    Ok(checked) => gateway.enqueue(checked).await,
-                    Err(error) => Err(renumber_events(error, &indices)),
+                    Ok(checked) => gateway.enqueue_batch(checked).await,
+                    Err(error) => Err(remap_error_event_indexes(error, &indices)),
                 }
             }
             Err(error) => Err(error),
@@ -147,7 +159,7 @@ pub(crate) async fn publish_events(
         }
     }
     let response = v1::PublishResponse { results: results.into_iter().flatten().collect() };
-    Ok((response, decode_permit.split(counts.events as u64 * DECODED_EVENT_OVERHEAD_BYTES)))
+    Ok((response, decode_permit.split(counts.event_count as u64 * DECODED_EVENT_OVERHEAD_BYTES)))
 }
 
 /// Groups events by partition. Each event is paired with its index in the request.
@@ -159,7 +171,7 @@ fn group_by_partition(
 ) -> BTreeMap<Partition, Vec<(usize, Event)>> {
     let mut groups: BTreeMap<Partition, Vec<(usize, Event)>> = BTreeMap::new();
     for (index, event) in events.into_iter().enumerate() {
-        let partition = partition_of(&event, keyless_partition, stream.settings.partitions);
+        let partition = partition_of_event(&event, keyless_partition, stream.settings.partitions);
         groups.entry(partition).or_default().push((index, event_from_wire(event, now)));
     }
     groups
@@ -177,17 +189,17 @@ fn take_batch_memory(
     batch: &[u8],
     message_permit: &mut BytePermit,
     decode_permit: &mut BytePermit,
-) -> BatchMemory {
-    let needed_bytes = batch.len() as u64 + BATCH_OVERHEAD_BYTES;
+) -> BatchMemoryPermits {
+    let needed_bytes = batch.len() as u64 + BATCH_MEMORY_OVERHEAD_BYTES;
     let message = message_permit.split(needed_bytes);
     let shortfall_bytes = needed_bytes - message.bytes();
-    BatchMemory::new(message, decode_permit.split(shortfall_bytes))
+    BatchMemoryPermits::new(message, decode_permit.split(shortfall_bytes))
 }
 
 fn encode_batch(
     events: Vec<Event>,
-    producer: Option<Producer>,
-    limits: Limits,
+    producer: Option<IdempotentProducer>,
+    limits: BatchLimits,
 ) -> Result<bytes::Bytes, ApiError> {
     let capacity_bytes = events.iter().map(|event| event.payload_bytes() + EVENT_OVERHEAD_BYTES).sum();
     let mut builder = BatchBuilder::new(Codec::None).with_limits(limits).with_capacity(capacity_bytes);
@@ -195,14 +207,14 @@ fn encode_batch(
         builder = builder.with_producer(producer);
     }
     for event in &events {
-        builder.push(event).map_err(batch_error)?;
+        builder.push(event).map_err(batch_error_to_api)?;
     }
-    builder.build().map_err(batch_error)
+    builder.build().map_err(batch_error_to_api)
 }
 
-fn parse_producer(producer: &v1::Producer) -> Result<Producer, ApiError> {
+fn parse_producer(producer: &v1::Producer) -> Result<IdempotentProducer, ApiError> {
     let epoch = i16::try_from(producer.epoch).ok().filter(|epoch| *epoch >= 0);
-    let (Some(epoch), Some(sequence)) = (epoch, Sequence::new(producer.sequence)) else {
+    let (Some(epoch), Some(base_sequence)) = (epoch, ProducerSequence::new(producer.sequence)) else {
         return Err(ApiError::new(
             Reason::InvalidArgument,
             "producer.epoch must be 0 to 32767, and producer.sequence must not be negative",
@@ -214,7 +226,7 @@ fn parse_producer(producer: &v1::Producer) -> Result<Producer, ApiError> {
             "producer.id must be an id that InitProducer returned",
         ));
     }
-    Ok(Producer { id: ProducerId(producer.id), epoch: ProducerEpoch(epoch), sequence })
+    Ok(IdempotentProducer { id: ProducerId(producer.id), epoch: ProducerEpoch(epoch), base_sequence })
 }
 
 fn to_event_result(published: &Result<v1::PublishedBatch, ApiError>, index: u64) -> v1::EventResult {

@@ -3,22 +3,22 @@
 use std::sync::Arc;
 
 use meridian_batch::{BatchInfo, BatchView, Codec};
-use meridian_region::{decode_publish, forward_result_to_wire};
+use meridian_region::{forward_result_to_wire, publish_from_wire};
 use meridian_shard::PublishRejection;
 use meridian_transport::byte_budget::BytePermit;
-use meridian_transport::call_limits::BATCH_OVERHEAD_BYTES;
+use meridian_transport::call_limits::BATCH_MEMORY_OVERHEAD_BYTES;
 use meridian_types::Timestamp;
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tonic::{Status, Streaming};
 
-use super::batch::{BatchMemory, CheckedBatch, EnqueueError, QueuedBatch, deadline_from_timeout};
+use super::batch::{BatchMemoryPermits, EnqueueError, QueuedBatch, ValidatedBatch, deadline_from_timeout};
 use super::route::{HomeRoute, home_route};
 use crate::gateway::Gateway;
 
 /// Maximum number of forwarded batches per call that wait for their shard or for other regions.
-pub const MAX_FORWARDED_BATCHES: usize = 4096;
+pub const MAX_PENDING_FORWARDED_BATCHES: usize = 4096;
 
 /// Implements `PublishAtHome` after its first message: queues each batch in order, and responds as they are stored.
 pub async fn store_forwarded_batches(
@@ -37,7 +37,7 @@ pub async fn store_forwarded_batches(
         let Ok(Some(request)) = request else { return };
         let id = request.publish.as_ref().map_or(0, |publish| publish.id);
         let (min_regions, deadline) = (request.min_regions, deadline_from_timeout(request.timeout_ms));
-        let queued = enqueue(&gateway, request, deadline).await;
+        let queued = enqueue_forwarded_batch(&gateway, request, deadline).await;
         let gateway = gateway.clone();
         tokio::spawn(async move {
             let mut response = v1::PublishAtHomeResponse::default();
@@ -63,13 +63,13 @@ pub async fn store_forwarded_batches(
 
 /// Queues a batch that the forwarding node has validated. Returns `None` if this region cannot store it now. Does not
 /// wait for an election, because the batches of other shards are behind this one.
-async fn enqueue(
+async fn enqueue_forwarded_batch(
     gateway: &Gateway,
     request: v1::PublishAtHomeRequest,
     deadline: Instant,
 ) -> Result<Option<QueuedBatch>, ApiError> {
     let invalid = || ApiError::new(Reason::Internal, "another region forwarded an invalid batch");
-    let publish_request = request.publish.and_then(decode_publish).ok_or_else(invalid)?;
+    let publish_request = request.publish.and_then(publish_from_wire).ok_or_else(invalid)?;
     let catalog = gateway.catalog().state();
     let Some(stream) = catalog.stream(publish_request.stream) else { return Ok(None) };
     if !gateway.is_ready()
@@ -80,27 +80,35 @@ async fn enqueue(
     }
     let view = BatchView::new(&publish_request.batch).map_err(|_| invalid())?;
     let batch_info = BatchInfo {
-        events: publish_request.event_count,
+        event_count: publish_request.event_count,
         producer: publish_request.producer,
         max_timestamp: Timestamp(view.max_timestamp().max(0).cast_unsigned()),
         codec: view.codec().unwrap_or(Codec::None),
         uncompressed_bytes: publish_request.batch.len(),
     };
-    let needed_bytes = publish_request.batch.len() as u64 + BATCH_OVERHEAD_BYTES;
-    let permit = gateway.budgets().request_messages.acquire_with_timeout(needed_bytes, "requests").await?;
-    let batch = CheckedBatch {
-        shard: gateway.host().local_shard_id(stream.id, publish_request.partition, stream.shards),
+    let needed_bytes = publish_request.batch.len() as u64 + BATCH_MEMORY_OVERHEAD_BYTES;
+    let permit = gateway
+        .memory_budgets()
+        .request_message_memory
+        .acquire_with_timeout(needed_bytes, "requests")
+        .await?;
+    let batch = ValidatedBatch {
+        shard: gateway.shard_host().local_shard_id(
+            stream.id,
+            publish_request.partition,
+            stream.shard_set_shards,
+        ),
         publish_request,
         batch_info,
         started_at: Instant::now(),
         deadline,
-        memory: BatchMemory::new(permit, BytePermit::default()),
+        memory: BatchMemoryPermits::new(permit, BytePermit::default()),
         min_regions: request.min_regions,
-        from_client: request.from_client,
+        is_from_client: request.from_client,
         // If the home has just moved again, the shard rejects the batch.
-        follows_home: false,
+        routes_to_current_home: false,
     };
-    match gateway.try_enqueue(batch).await {
+    match gateway.try_enqueue_batch(batch).await {
         Ok(queued) => Ok(Some(queued)),
         Err(EnqueueError::NoLeader(_)) => Ok(None),
         Err(EnqueueError::Rejected(error)) => Err(error),

@@ -8,19 +8,19 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use meridian_batch::{Limits, decode};
+use meridian_batch::{BatchLimits, decode_batch};
 use meridian_metadata::catalog::StreamRow;
-use meridian_shard::{Ack, KeyPartitioning, PublishRejection};
+use meridian_shard::{KeyPartitioning, PublishAck, PublishRejection};
 use meridian_types::{Partition, partition_for_key};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
-use crate::publish::batch::{AckPolicy, BatchMemory, BatchSource, CheckedBatch};
+use crate::publish::batch::{AckPolicy, BatchMemoryPermits, BatchSource, ValidatedBatch};
 use meridian_reads::lane_read::read_with_permit;
 
 /// Returns the partition of an event. `keyless_partition` is used for events that have neither a partition nor a key.
-pub(crate) fn partition_of(event: &v1::Event, keyless_partition: u32, partitions: u32) -> Partition {
+pub(crate) fn partition_of_event(event: &v1::Event, keyless_partition: u32, partitions: u32) -> Partition {
     match (event.partition, &event.key) {
         (Some(partition), _) => Partition(partition),
         (None, Some(key)) => partition_for_key(key, partitions),
@@ -28,11 +28,11 @@ pub(crate) fn partition_of(event: &v1::Event, keyless_partition: u32, partitions
     }
 }
 
-/// The partition to which all events of a publish map when the stream has `partition_count` partitions.
+/// The partition to which all events of a publish map when the stream has `stream_partition_count` partitions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct CandidatePartition {
     partition: Partition,
-    partition_count: u32,
+    stream_partition_count: u32,
 }
 
 /// The partitions that an idempotent publish maps to: one under the stream's current partition count, and others under
@@ -52,11 +52,11 @@ impl CandidatePartitions {
     pub fn new(row: &StreamRow, events: &[v1::Event], keyless_partition: u32) -> Self {
         let candidate_for_count = |partition_count: u32| {
             let mut partitions =
-                events.iter().map(|event| partition_of(event, keyless_partition, partition_count));
+                events.iter().map(|event| partition_of_event(event, keyless_partition, partition_count));
             let partition = partitions.next()?;
             partitions
                 .all(|other| other == partition)
-                .then_some(CandidatePartition { partition, partition_count })
+                .then_some(CandidatePartition { partition, stream_partition_count: partition_count })
         };
         let current_candidate = candidate_for_count(row.settings.partitions);
         let mut previous_candidates: Vec<CandidatePartition> = Vec::new();
@@ -92,18 +92,18 @@ pub(crate) async fn publish_idempotent(
     candidates: CandidatePartitions,
     batch: Bytes,
     ack_policy: AckPolicy,
-    mut memory: BatchMemory,
+    mut memory: BatchMemoryPermits,
 ) -> Result<v1::PublishedBatch, ApiError> {
     gateway.admit_publish(stream_row, &batch)?;
     let current_partitions = stream_row.settings.partitions;
-    if let Some(CandidatePartition { partition, partition_count }) = candidates.current_candidate
+    if let Some(CandidatePartition { partition, stream_partition_count }) = candidates.current_candidate
         && !candidates.previous_partitions.is_empty()
-        && !gateway.partition_increases().is_in_retry_window(stream_row, Instant::now())
+        && !gateway.partition_increases().may_retry_predate_increase(stream_row, Instant::now())
     {
         let partitioning = (!candidates.has_explicit_partition).then_some(KeyPartitioning {
-            assumed_partitions: partition_count,
+            assumed_partitions: stream_partition_count,
             current_partitions,
-            may_continue_sequence: false,
+            may_continue_producer_sequence: false,
         });
         let probe = gateway
             .validate_admitted_batch(
@@ -112,31 +112,32 @@ pub(crate) async fn publish_idempotent(
                 batch.clone(),
                 ack_policy,
                 memory,
-                BatchSource::Client(partitioning),
+                BatchSource::MeridianClient(partitioning),
             )
             .await?;
-        let mut queued_probe = gateway.enqueue(probe).await?;
+        let mut queued_probe = gateway.enqueue_batch(probe).await?;
         match gateway.wait_for_ack(&mut queued_probe).await? {
             // The batch may continue a sequence that its producer started in the key's former partition.
             Err(PublishRejection::ProducerExpired) => memory = queued_probe.into_memory(),
             result => {
                 return gateway
-                    .finish_acknowledged(&queued_probe, result)
+                    .finish_acknowledged_publish(&queued_probe, result)
                     .await
-                    .map_err(make_partitions_changed_retryable);
+                    .map_err(partitions_changed_to_not_ready);
             }
         }
     }
-    let mut may_continue_sequence = false;
-    for CandidatePartition { partition, partition_count } in candidates.previous_partitions {
-        let shard = gateway.host().local_shard_id(stream_row.id, partition, stream_row.shards);
-        if !gateway.region().supports_batch_lookup(shard) {
+    let mut may_continue_producer_sequence = false;
+    for CandidatePartition { partition, stream_partition_count } in candidates.previous_partitions {
+        let shard =
+            gateway.shard_host().local_shard_id(stream_row.id, partition, stream_row.shard_set_shards);
+        if !gateway.region().leader_supports_duplicate_check(shard) {
             continue;
         }
         let partitioning = Some(KeyPartitioning {
-            assumed_partitions: partition_count,
+            assumed_partitions: stream_partition_count,
             current_partitions,
-            may_continue_sequence: false,
+            may_continue_producer_sequence: false,
         });
         let probe = gateway
             .validate_admitted_batch(
@@ -145,26 +146,26 @@ pub(crate) async fn publish_idempotent(
                 batch.clone(),
                 ack_policy,
                 memory,
-                BatchSource::Client(partitioning),
+                BatchSource::MeridianClient(partitioning),
             )
             .await?;
         match find_duplicate(gateway, probe).await? {
-            DuplicateLookup::Found(published) => return Ok(published),
-            DuplicateLookup::NotFound { is_next_sequence, memory: returned_memory } => {
-                may_continue_sequence |= is_next_sequence;
+            DuplicateLookupResult::Found(published) => return Ok(published),
+            DuplicateLookupResult::NotFound { has_expected_sequence, memory: returned_memory } => {
+                may_continue_producer_sequence |= has_expected_sequence;
                 memory = returned_memory;
             }
         }
     }
-    let CandidatePartition { partition, partition_count } = candidates.current_candidate.ok_or_else(|| {
+    let CandidatePartition { partition, stream_partition_count } = candidates.current_candidate.ok_or_else(|| {
             let message = "a publish request with a producer session must go to one partition: specify `partition`, or \
              send one request per partition";
             ApiError::new(Reason::InvalidArgument, message)
         })?;
     let partitioning = (!candidates.has_explicit_partition).then_some(KeyPartitioning {
-        assumed_partitions: partition_count,
+        assumed_partitions: stream_partition_count,
         current_partitions,
-        may_continue_sequence,
+        may_continue_producer_sequence,
     });
     let checked_batch = gateway
         .validate_admitted_batch(
@@ -173,49 +174,57 @@ pub(crate) async fn publish_idempotent(
             batch,
             ack_policy,
             memory,
-            BatchSource::Client(partitioning),
+            BatchSource::MeridianClient(partitioning),
         )
         .await?;
     gateway
-        .finish_publish(gateway.enqueue(checked_batch).await?)
+        .finish_publish(gateway.enqueue_batch(checked_batch).await?)
         .await
-        .map_err(make_partitions_changed_retryable)
+        .map_err(partitions_changed_to_not_ready)
 }
 
 /// Checks whether a batch was already stored in the partition that its keys mapped to before the partition count
 /// changed. The check never stores the batch.
-async fn find_duplicate(gateway: &Gateway, probe: CheckedBatch) -> Result<DuplicateLookup, ApiError> {
+async fn find_duplicate(gateway: &Gateway, probe: ValidatedBatch) -> Result<DuplicateLookupResult, ApiError> {
     let batch = probe.publish_request.batch.clone();
-    let mut queued_probe = gateway.enqueue(probe).await?;
+    let mut queued_probe = gateway.enqueue_batch(probe).await?;
     match gateway.wait_for_ack(&mut queued_probe).await? {
         Err(PublishRejection::PartitionsChanged { is_next_in_sequence, .. }) => {
-            Ok(DuplicateLookup::NotFound {
-                is_next_sequence: is_next_in_sequence,
+            Ok(DuplicateLookupResult::NotFound {
+                has_expected_sequence: is_next_in_sequence,
                 memory: queued_probe.into_memory(),
             })
         }
         Ok(ack) if ack.is_duplicate && !matches_stored_batch(gateway, &ack, batch).await? => {
-            Ok(DuplicateLookup::NotFound { is_next_sequence: false, memory: queued_probe.into_memory() })
+            Ok(DuplicateLookupResult::NotFound {
+                has_expected_sequence: false,
+                memory: queued_probe.into_memory(),
+            })
         }
-        result => gateway.finish_acknowledged(&queued_probe, result).await.map(DuplicateLookup::Found),
+        result => {
+            gateway.finish_acknowledged_publish(&queued_probe, result).await.map(DuplicateLookupResult::Found)
+        }
     }
 }
 
 /// Returns whether the events stored at the acknowledged offset are those of `batch`. They can differ, because a client
 /// that numbers each partition's events from 0 may reuse a sequence number for different events.
-async fn matches_stored_batch(gateway: &Gateway, ack: &Ack, batch: Bytes) -> Result<bool, ApiError> {
+async fn matches_stored_batch(gateway: &Gateway, ack: &PublishAck, batch: Bytes) -> Result<bool, ApiError> {
     let (lane, offset) = (ack.lane, ack.base_offset);
     let Some(shard) = gateway.reads().shard_of(lane) else { return Ok(true) };
     let read_locally = |_| {
-        read_with_permit(&gateway.budgets().delivery_memory, 1, || {
+        read_with_permit(&gateway.memory_budgets().delivery_memory, 1, || {
             gateway.reads().read_local(lane, offset, 1)
         })
     };
     let read_remotely = async |node, _| {
         let read_from_peer = || gateway.reads().peers().read_lane(node, lane, offset, 1);
-        Ok((read_with_permit(&gateway.budgets().delivery_memory, 1, read_from_peer).await?, BTreeSet::new()))
+        Ok((
+            read_with_permit(&gateway.memory_budgets().delivery_memory, 1, read_from_peer).await?,
+            BTreeSet::new(),
+        ))
     };
-    let gathered = gateway.reads().gather_all([shard], read_locally, read_remotely).await?;
+    let gathered = gateway.reads().gather_from_all_shards([shard], read_locally, read_remotely).await?;
     let mut stored_batches = gathered.iter().flat_map(|(batches, ..)| batches);
     Ok(stored_batches
         .find(|stored| stored.base_offset == offset)
@@ -224,7 +233,7 @@ async fn matches_stored_batch(gateway: &Gateway, ack: &Ack, batch: Bytes) -> Res
 
 /// Converts PARTITIONS_CHANGED to the retryable NOT_READY. PARTITIONS_CHANGED means that the partition's leader knows
 /// of more partitions than this node does.
-fn make_partitions_changed_retryable(error: ApiError) -> ApiError {
+fn partitions_changed_to_not_ready(error: ApiError) -> ApiError {
     if error.reason != Reason::PartitionsChanged {
         return error;
     }
@@ -236,20 +245,22 @@ fn make_partitions_changed_retryable(error: ApiError) -> ApiError {
 /// Returns whether two batches have the same events. Timestamps are ignored, because they may be the time of the
 /// attempt.
 fn have_same_events(left: Bytes, right: Bytes) -> bool {
-    let events =
-        |batch| decode(batch, &Limits::FOR_STORED_BATCHES).map(|records| records.map(|record| record.event));
+    let events = |batch| {
+        decode_batch(batch, &BatchLimits::FOR_STORED_BATCHES)
+            .map(|records| records.map(|record| record.event))
+    };
     let (Ok(left), Ok(right)) = (events(left), events(right)) else { return false };
     left.map(|event| (event.key, event.value, event.headers))
         .eq(right.map(|event| (event.key, event.value, event.headers)))
 }
 
-enum DuplicateLookup {
+enum DuplicateLookupResult {
     Found(v1::PublishedBatch),
-    /// The partition has no copy of the batch. `is_next_sequence` is true if the batch has the sequence number that the
+    /// The partition has no copy of the batch. `has_expected_sequence` is true if the batch has the sequence number that the
     /// partition expects next from this producer.
     NotFound {
-        is_next_sequence: bool,
-        memory: BatchMemory,
+        has_expected_sequence: bool,
+        memory: BatchMemoryPermits,
     },
 }
 
@@ -269,7 +280,7 @@ mod tests {
             created_at: Timestamp(1),
             version: 1 + grown_from.len() as u64,
             past_partition_counts: grown_from.to_vec(),
-            shards: None,
+            shard_set_shards: None,
         }
     }
 
@@ -307,14 +318,14 @@ mod tests {
     fn split_keys_have_only_their_former_partition() {
         let row = stream_row(8, &[1, 8]);
         let other_partition_key = (1..).find(|key| {
-            let partition_for = |key| partition_of(&keyed_event(key), 0, 8);
+            let partition_for = |key| partition_of_event(&keyed_event(key), 0, 8);
             partition_for(*key) != partition_for(0)
         });
         let events = [keyed_event(0), keyed_event(other_partition_key.expect("another partition"))];
         let candidates = CandidatePartitions::new(&row, &events, 0);
         assert_eq!(
             (candidates.current_candidate, candidates.previous_partitions),
-            (None, vec![CandidatePartition { partition: Partition(0), partition_count: 1 }])
+            (None, vec![CandidatePartition { partition: Partition(0), stream_partition_count: 1 }])
         );
     }
 

@@ -10,7 +10,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use meridian_mirror::DurabilityWaiter;
-use meridian_shard::{Ack, PublishError, PublishRejection, PublishReply};
+use meridian_shard::{PublishAck, PublishError, PublishRejection, PublishReply};
 use meridian_wire::{ApiError, v1};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
@@ -18,15 +18,15 @@ use tokio::time::{Instant, Sleep, sleep_until};
 
 use crate::gateway::Gateway;
 use crate::gateway::usage_counters::PendingBatchUsage;
-use crate::publish::batch::{BatchMemory, deadline_exceeded_error, publish_error};
+use crate::publish::batch::{BatchMemoryPermits, deadline_exceeded_error, publish_error_to_api};
 use crate::publish::durability::FramePosition;
-use crate::publish::sent_batch::SentBatch;
+use crate::publish::sent_batch::SentBatchInfo;
 
 /// Limits the size of the deadline heap. Once the heap has more than twice this many entries, the entries of responses
 /// that were already sent are removed.
-const HEAP_CLEANUP_ENTRIES: usize = 1024;
+const DEADLINE_HEAP_CLEANUP_THRESHOLD: usize = 1024;
 /// How often a publish stream whose requests have ended checks whether any responses are still pending.
-const DRAIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const RESPONSE_DRAIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A publish response that has not been sent yet. It holds a reserved slot in the gRPC response stream.
 pub(crate) struct PendingResponse {
@@ -35,13 +35,13 @@ pub(crate) struct PendingResponse {
     permit: mpsc::OwnedPermit<v1::PublishBatchesResponse>,
     request_id: u64,
     /// The stream's partition count, or 0 if unknown.
-    pub partitions: u32,
+    pub partition_count: u32,
     /// Set once the batch is stored locally and is waiting for other regions.
     stored_batch: Option<Box<StoredBatch>>,
 }
 
 struct StoredBatch {
-    published: v1::PublishedBatch,
+    published_batch: v1::PublishedBatch,
     frame: FramePosition,
     min_regions: u32,
 }
@@ -52,7 +52,7 @@ impl PendingResponse {
         permit: mpsc::OwnedPermit<v1::PublishBatchesResponse>,
         request_id: u64,
     ) -> Self {
-        Self { gateway, permit, request_id, partitions: 0, stored_batch: None }
+        Self { gateway, permit, request_id, partition_count: 0, stored_batch: None }
     }
 
     pub fn send(self, result: Result<v1::PublishedBatch, ApiError>) {
@@ -67,7 +67,7 @@ impl PendingResponse {
         self.permit.send(v1::PublishBatchesResponse {
             request_id: self.request_id,
             result: Some(result),
-            partitions: self.partitions,
+            partitions: self.partition_count,
         });
     }
 }
@@ -75,15 +75,15 @@ impl PendingResponse {
 impl PendingResponse {
     /// Sends the acknowledgement for a stored batch, listing the regions that have stored the batch so far.
     fn acknowledge_stored_batch(self, stored: StoredBatch) {
-        let StoredBatch { mut published, frame, min_regions } = stored;
-        if let Some(first) = &mut published.first {
+        let StoredBatch { mut published_batch, frame, min_regions } = stored;
+        if let Some(first) = &mut published_batch.first {
             self.gateway.set_durable_regions(first, frame, min_regions);
         }
-        self.send(Ok(published));
+        self.send(Ok(published_batch));
     }
 }
 
-impl Expiring for PendingResponse {
+impl ExpiringResponse for PendingResponse {
     fn expire(mut self) {
         match self.stored_batch.take() {
             Some(stored) => self.acknowledge_stored_batch(*stored),
@@ -94,9 +94,9 @@ impl Expiring for PendingResponse {
 
 /// A weak handle to a response that waits for other regions to store its batch. A strong reference would form a cycle,
 /// because the response holds the gateway, which holds the waiters.
-struct ResponseWaiter(Weak<Mutex<Option<PendingResponse>>>);
+struct ResponseDurabilityWaiter(Weak<Mutex<Option<PendingResponse>>>);
 
-impl DurabilityWaiter for ResponseWaiter {
+impl DurabilityWaiter for ResponseDurabilityWaiter {
     fn is_waiting(&self) -> bool {
         self.0.upgrade().is_some_and(|response| response.lock().is_some())
     }
@@ -114,62 +114,62 @@ type SharedResponse<O> = Arc<Mutex<Option<O>>>;
 
 /// The callback through which a shard replies to a batch. It keeps the batch's memory reserved until the shard has
 /// processed the batch.
-pub(crate) struct BatchReply {
+pub(crate) struct BatchReplyCallback {
     response: SharedResponse<PendingResponse>,
-    sent_batch: SentBatch,
+    sent_batch: SentBatchInfo,
     usage: Option<PendingBatchUsage>,
-    _memory: BatchMemory,
+    _memory: BatchMemoryPermits,
 }
 
-impl BatchReply {
+impl BatchReplyCallback {
     pub fn new(
         response: SharedResponse<PendingResponse>,
-        sent_batch: SentBatch,
+        sent_batch: SentBatchInfo,
         usage: Option<PendingBatchUsage>,
-        memory: BatchMemory,
+        memory: BatchMemoryPermits,
     ) -> Self {
         Self { response, sent_batch, usage, _memory: memory }
     }
 
-    fn send(&self, result: Result<Ack, PublishRejection>) {
+    fn send(&self, result: Result<PublishAck, PublishRejection>) {
         match result {
             Ok(ack) if self.sent_batch.min_regions > 1 => self.wait_for_regions(ack),
-            result => self.send_now(result),
+            result => self.send_without_region_wait(result),
         }
     }
 
     /// Defers the response until enough regions store the batch. Its deadline still applies.
-    fn wait_for_regions(&self, ack: Ack) {
+    fn wait_for_regions(&self, ack: PublishAck) {
         let mut response = self.response.lock();
         let Some(pending) = response.as_mut() else { return };
         let (gateway, min_regions) = (pending.gateway.clone(), self.sent_batch.min_regions);
         let frame = gateway.frame_position(&ack);
-        match gateway.complete_publish(Ok(ack), &self.sent_batch) {
-            Ok(published) => {
-                pending.stored_batch = Some(Box::new(StoredBatch { published, frame, min_regions }))
+        match gateway.build_publish_response(Ok(ack), &self.sent_batch) {
+            Ok(published_batch) => {
+                pending.stored_batch = Some(Box::new(StoredBatch { published_batch, frame, min_regions }))
             }
             Err(_) => return,
         }
         drop(response);
-        let waiter = Box::new(ResponseWaiter(Arc::downgrade(&self.response)));
+        let waiter = Box::new(ResponseDurabilityWaiter(Arc::downgrade(&self.response)));
         gateway.notify_when_durable(frame, min_regions, waiter);
     }
 
-    fn send_now(&self, result: Result<Ack, PublishRejection>) {
+    fn send_without_region_wait(&self, result: Result<PublishAck, PublishRejection>) {
         let pending_response = self.response.lock().take();
         if let Some(pending_response) = pending_response {
-            let published = pending_response.gateway.complete_publish(result, &self.sent_batch);
+            let published = pending_response.gateway.build_publish_response(result, &self.sent_batch);
             pending_response.send(published);
         }
     }
 }
 
-impl PublishReply for BatchReply {
+impl PublishReply for BatchReplyCallback {
     fn is_awaited(&self) -> bool {
         self.response.lock().is_some()
     }
 
-    fn complete(mut self: Box<Self>, result: Result<Ack, PublishRejection>) {
+    fn complete(mut self: Box<Self>, result: Result<PublishAck, PublishRejection>) {
         if let Some(usage) = self.usage.take() {
             usage.record_outcome(&result);
         }
@@ -177,24 +177,24 @@ impl PublishReply for BatchReply {
     }
 }
 
-impl Drop for BatchReply {
+impl Drop for BatchReplyCallback {
     fn drop(&mut self) {
         let pending_response =
             self.response.lock().take_if(|pending_response| pending_response.stored_batch.is_none());
         if let Some(pending_response) = pending_response {
-            pending_response.send(Err(publish_error(PublishError::Stopped)));
+            pending_response.send(Err(publish_error_to_api(PublishError::NodeStopping)));
         }
     }
 }
 
 /// A pending response that must be notified when its deadline passes.
-pub(crate) trait Expiring {
+pub(crate) trait ExpiringResponse {
     /// Called when the deadline has passed.
     fn expire(self);
 }
 
 /// The deadlines of pending responses.
-pub(crate) struct Deadlines<O> {
+pub(crate) struct ResponseDeadlines<O> {
     heap: BinaryHeap<Reverse<DeadlineEntry<O>>>,
     /// Fires no later than the earliest deadline.
     timer: Option<Pin<Box<Sleep>>>,
@@ -231,13 +231,13 @@ impl<O> DeadlineEntry<O> {
     }
 }
 
-impl<O> Default for Deadlines<O> {
+impl<O> Default for ResponseDeadlines<O> {
     fn default() -> Self {
         Self { heap: BinaryHeap::new(), timer: None }
     }
 }
 
-impl<O: Expiring> Deadlines<O> {
+impl<O: ExpiringResponse> ResponseDeadlines<O> {
     /// Adds a pending response that expires at `deadline`.
     pub fn insert(&mut self, pending: O, deadline: Instant) -> SharedResponse<O> {
         let response = Arc::new(Mutex::new(Some(pending)));
@@ -252,7 +252,7 @@ impl<O: Expiring> Deadlines<O> {
         }
         // Popping removes already sent responses only from the top of the heap, so they pile up below a pending
         // response. Remove them all when the heap grows large.
-        if self.heap.len() > 2 * HEAP_CLEANUP_ENTRIES {
+        if self.heap.len() > 2 * DEADLINE_HEAP_CLEANUP_THRESHOLD {
             self.heap.retain(|Reverse(entry)| !entry.is_sent());
         }
         self.heap.peek().map(|Reverse(entry)| entry.deadline)
@@ -268,7 +268,7 @@ impl<O: Expiring> Deadlines<O> {
     }
 
     /// Awaits `future`. Meanwhile, expires each pending response whose deadline passes.
-    pub async fn run_during<T>(&mut self, future: impl Future<Output = T>) -> T {
+    pub async fn expire_while_awaiting<T>(&mut self, future: impl Future<Output = T>) -> T {
         tokio::pin!(future);
         loop {
             tokio::select! {
@@ -293,7 +293,7 @@ impl<O: Expiring> Deadlines<O> {
     /// Expires entries as they become due, until none is pending.
     pub async fn drain(mut self) {
         while let Some(next_deadline) = self.earliest_deadline() {
-            sleep_until(next_deadline.min(Instant::now() + DRAIN_POLL_INTERVAL)).await;
+            sleep_until(next_deadline.min(Instant::now() + RESPONSE_DRAIN_POLL_INTERVAL)).await;
             self.expire(Instant::now());
         }
     }
@@ -305,7 +305,7 @@ mod tests {
 
     struct ExpiryCounter(Arc<Mutex<u32>>);
 
-    impl Expiring for ExpiryCounter {
+    impl ExpiringResponse for ExpiryCounter {
         fn expire(self) {
             *self.0.lock() += 1;
         }
@@ -315,7 +315,7 @@ mod tests {
     async fn overdue_entries_expire_once() {
         let (expired_count, started) = (Arc::new(Mutex::new(0)), Instant::now());
         let instant_at_ms = |millis| started + Duration::from_millis(millis);
-        let mut deadlines = Deadlines::default();
+        let mut deadlines = ResponseDeadlines::default();
         let mut insert_deadline_at_ms =
             |millis| deadlines.insert(ExpiryCounter(expired_count.clone()), instant_at_ms(millis));
         let (latest_entry, first, completed) =
@@ -337,10 +337,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn completed_entries_are_removed_behind_pending_one() {
         let expired_count = Arc::new(Mutex::new(0));
-        let mut deadlines = Deadlines::default();
+        let mut deadlines = ResponseDeadlines::default();
         let first_deadline = Instant::now() + Duration::from_secs(1);
         let _pending = deadlines.insert(ExpiryCounter(expired_count.clone()), first_deadline);
-        for _ in 0..10 * HEAP_CLEANUP_ENTRIES {
+        for _ in 0..10 * DEADLINE_HEAP_CLEANUP_THRESHOLD {
             drop(
                 deadlines
                     .insert(ExpiryCounter(expired_count.clone()), first_deadline + Duration::from_secs(1))
@@ -348,7 +348,7 @@ mod tests {
                     .take(),
             );
             assert_eq!(deadlines.earliest_deadline(), Some(first_deadline));
-            assert!(deadlines.heap.len() <= 2 * HEAP_CLEANUP_ENTRIES);
+            assert!(deadlines.heap.len() <= 2 * DEADLINE_HEAP_CLEANUP_THRESHOLD);
         }
         deadlines.drain().await;
         assert_eq!(*expired_count.lock(), 1);

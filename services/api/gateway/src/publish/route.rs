@@ -12,20 +12,24 @@ pub(crate) enum HomeRoute {
     Local,
     Remote(RegionId),
     /// The home is moving, or must move because its region was restored or removed.
-    Paused,
+    PausedForMove,
 }
 
 pub(crate) fn home_route(gateway: &Gateway, stream: StreamId) -> HomeRoute {
     let catalog = gateway.catalog().state();
     match catalog.homes().get(stream) {
-        Some(home) if home.pending_move.is_some() || catalog.has_ended(home.origin) => HomeRoute::Paused,
-        Some(home) if home.origin != gateway.host().local_origin() => HomeRoute::Remote(home.origin.region),
+        Some(home) if home.pending_move.is_some() || catalog.origin_has_ended(home.origin) => {
+            HomeRoute::PausedForMove
+        }
+        Some(home) if home.origin != gateway.shard_host().local_origin() => {
+            HomeRoute::Remote(home.origin.region)
+        }
         _ => HomeRoute::Local,
     }
 }
 
 /// Returns the names of a stream and of a region.
-fn names(gateway: &Gateway, stream: StreamId, region: RegionId) -> (String, String) {
+fn stream_and_region_names(gateway: &Gateway, stream: StreamId, region: RegionId) -> (String, String) {
     let catalog = gateway.catalog().state();
     let stream = catalog.stream(stream).map(|row| row.name.to_string()).unwrap_or_default();
     (stream, catalog.region(region).map(|row| row.name.to_string()).unwrap_or_default())
@@ -35,9 +39,11 @@ fn names(gateway: &Gateway, stream: StreamId, region: RegionId) -> (String, Stri
 pub(crate) fn explain_missing_leader(gateway: &Gateway, stream: StreamId, error: ApiError) -> ApiError {
     let message = match home_route(gateway, stream) {
         HomeRoute::Local => return error,
-        HomeRoute::Paused => "the batch was not stored: the stream's home is moving; try again".to_owned(),
+        HomeRoute::PausedForMove => {
+            "the batch was not stored: the stream's home is moving; try again".to_owned()
+        }
         HomeRoute::Remote(region) => {
-            let (stream, region) = names(gateway, stream, region);
+            let (stream, region) = stream_and_region_names(gateway, stream, region);
             format!(
                 "the batch was not stored: region {region}, the home of stream {stream}, is unreachable or has no \
                  leader for the partition. Try again; if the region is down, run `meridian region failover {region} \
@@ -55,7 +61,7 @@ pub(crate) fn transaction_outside_home_error(
     stream: StreamId,
     home: RegionId,
 ) -> ApiError {
-    let (stream, region) = names(gateway, stream, home);
+    let (stream, region) = stream_and_region_names(gateway, stream, home);
     let message = format!(
         "a transaction can write to stream {stream} only in its home region, {region}; connect the producer to that \
          region, or move the home with `meridian stream move {stream} --to {}`",

@@ -4,15 +4,15 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use meridian_batch::{BatchInfo, CompletedStep, StepTracer, TraceStep};
-use meridian_shard::Ack;
+use meridian_batch::{BatchInfo, BatchStage, BatchStageTracer, CompletedBatchStage};
+use meridian_shard::PublishAck;
 use meridian_types::StreamId;
 use tokio::time::Instant;
 
 use meridian_transport::metrics::Metrics;
 
 /// The data about a batch that is retained until its shard replies, for metrics and tracing.
-pub struct SentBatch {
+pub struct SentBatchInfo {
     pub stream: StreamId,
     pub event_count: u32,
     pub batch_bytes: usize,
@@ -20,25 +20,25 @@ pub struct SentBatch {
     pub min_regions: u32,
     received_at: Instant,
     /// The batch's encoded bytes, kept only if tracing is enabled.
-    traced_batch: Option<Bytes>,
+    batch_for_tracing: Option<Bytes>,
 }
 
-impl SentBatch {
+impl SentBatchInfo {
     /// Creates the record of a validated batch that arrived at `received_at`.
     pub fn new(
         stream: StreamId,
         info: &BatchInfo,
         batch: &Bytes,
         received_at: Instant,
-        traces: Option<&Arc<dyn StepTracer>>,
+        traces: Option<&Arc<dyn BatchStageTracer>>,
     ) -> Self {
         Self {
             stream,
-            event_count: info.events,
+            event_count: info.event_count,
             batch_bytes: batch.len(),
             min_regions: 1,
             received_at,
-            traced_batch: traces.map(|_| batch.clone()),
+            batch_for_tracing: traces.map(|_| batch.clone()),
         }
     }
 
@@ -48,17 +48,22 @@ impl SentBatch {
     }
 
     /// Records the time from receipt to acknowledgement.
-    pub fn record_ack(&self, ack: &Ack, metrics: &Metrics, traces: Option<&Arc<dyn StepTracer>>) {
+    pub fn record_ack(
+        &self,
+        ack: &PublishAck,
+        metrics: &Metrics,
+        traces: Option<&Arc<dyn BatchStageTracer>>,
+    ) {
         let ack_latency = self.received_at.elapsed();
-        let is_traced = traces.zip(self.traced_batch.as_ref()).is_some_and(|(traces, batch)| {
-            traces.record(CompletedStep {
-                step: TraceStep::Publish,
+        let is_traced = traces.zip(self.batch_for_tracing.as_ref()).is_some_and(|(traces, batch)| {
+            traces.record(CompletedBatchStage {
+                stage: BatchStage::Publish,
                 lane: ack.lane,
                 base_offset: ack.base_offset,
                 event_count: self.event_count,
                 batch: batch.clone(),
-                from_offset: ack.base_offset,
-                not_before: None,
+                first_traced_offset: ack.base_offset,
+                min_traced_timestamp: None,
                 started_at: SystemTime::now() - ack_latency,
                 duration: ack_latency,
                 latency: Some(ack_latency),

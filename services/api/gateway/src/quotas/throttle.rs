@@ -9,12 +9,12 @@ use tokio::time::sleep_until;
 use crate::gateway::Gateway;
 use crate::gateway::caller::Caller;
 use crate::gateway::quota_table::account::{CallerQuotas, ThrottleStatus};
-use crate::gateway::quota_table::limit::{LimitKind, PUBLISH_LIMITS};
+use crate::gateway::quota_table::limit::{PUBLISH_RATE_LIMIT_KINDS, QuotaLimitKind};
 use meridian_transport::call_limits::CallKind;
 
 /// A unary call is admitted without waiting if its quota would be available within this time. Without this grace
 /// period, streaming calls would use the whole quota and starve unary calls.
-pub(crate) const UNARY_QUOTA_GRACE: Duration = Duration::from_millis(250);
+pub(crate) const UNARY_CALL_QUOTA_GRACE_PERIOD: Duration = Duration::from_millis(250);
 /// The longest quota wait before a publisher gets an error instead, because clients treat a long silence as a dead
 /// node.
 pub const MAX_THROTTLE_WAIT: Duration = Duration::from_secs(10);
@@ -41,7 +41,7 @@ impl Gateway {
     pub(crate) fn check_quotas(
         &self,
         quotas: &CallerQuotas,
-        rate_limits: &[LimitKind],
+        rate_limits: &[QuotaLimitKind],
         grace: Duration,
     ) -> Result<(), ApiError> {
         quotas.admit_connection(self.caller().connection())?;
@@ -59,13 +59,13 @@ impl Gateway {
             return Ok(());
         }
         let state = self.catalog().state();
-        let tenant = match state.access().grants().tenants_of(identity).as_deref() {
+        let tenant = match state.access().grants().tenants_with_grants_for(identity).as_deref() {
             Some([only_tenant]) => state.tenant_by_name(only_tenant).map(|row| row.id),
             _ => None,
         };
         self.quota_table()
             .quotas_for(tenant, self.principal())
-            .check_rate_limits(PUBLISH_LIMITS, UNARY_QUOTA_GRACE)
+            .check_rate_limits(PUBLISH_RATE_LIMIT_KINDS, UNARY_CALL_QUOTA_GRACE_PERIOD)
     }
 
     /// Waits until the caller's quotas in a tenant allow it to continue.
@@ -75,7 +75,7 @@ impl Gateway {
     pub async fn wait_for_quota(
         &self,
         tenant: TenantId,
-        rate_limits: &[LimitKind],
+        rate_limits: &[QuotaLimitKind],
         max_wait: Duration,
     ) -> Result<(), ApiError> {
         loop {

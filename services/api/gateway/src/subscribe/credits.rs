@@ -9,7 +9,7 @@ use meridian_transport::request_messages::RequestStream;
 /// The source of a subscription's flow-control credit.
 pub(crate) enum CreditSource {
     /// The reader grants credit on its request stream.
-    Explicit(Box<RequestStream<v1::SubscribeRequest>>),
+    GrantedByClient(Box<RequestStream<v1::SubscribeRequest>>),
     /// Credit is granted automatically, for a reader that cannot send further requests (a browser, for example). The
     /// value is the maximum number of bytes in flight. Credit is refunded as the reader consumes those bytes.
     Automatic(i64),
@@ -20,8 +20,8 @@ impl CreditSource {
     ///
     /// # Errors
     /// Fails if the next message is unreadable or is not a credit.
-    pub async fn next(&mut self) -> Result<Option<u64>, ApiError> {
-        let Self::Explicit(requests) = self else { return std::future::pending().await };
+    pub async fn next_credit(&mut self) -> Result<Option<u64>, ApiError> {
+        let Self::GrantedByClient(requests) = self else { return std::future::pending().await };
         match requests.message().await {
             Ok(Some((v1::SubscribeRequest { request: Some(RequestKind::Credit(credit)) }, _))) => {
                 Ok(Some(credit.bytes))
@@ -31,12 +31,12 @@ impl CreditSource {
                 "only the first message of a subscription may be `start`; later messages must be `credit`",
             )),
             Ok(None) => Ok(None),
-            Err(status) => Err(request_error(&status)),
+            Err(status) => Err(request_status_to_api_error(&status)),
         }
     }
 }
 
 /// Converts a failure to read a request into an API error.
-pub(crate) fn request_error(status: &Status) -> ApiError {
+pub(crate) fn request_status_to_api_error(status: &Status) -> ApiError {
     ApiError::from_status(status).unwrap_or_else(|| ApiError::new(Reason::InvalidArgument, status.message()))
 }

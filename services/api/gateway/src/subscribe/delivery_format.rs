@@ -4,7 +4,8 @@
 use std::iter::Peekable;
 
 use meridian_batch::{
-    BatchBuilder, BatchError, BatchInfo, BatchView, Codec, Limits, Producer, Record, Records, decode, stamped,
+    BatchBuilder, BatchError, BatchInfo, BatchLimits, BatchRecordIter, BatchView, Codec, IdempotentProducer,
+    Record, decode_batch, with_offset_and_epoch,
 };
 use meridian_types::limits::BATCH_BYTES;
 use meridian_types::{Hlc, Lane, LogEpoch, Offset, Timestamp};
@@ -12,8 +13,8 @@ use meridian_wire::{ApiError, Message as _, Reason, v1};
 use v1::subscribe_response::Response as ResponseKind;
 use v1::subscribe_start::{Format, From};
 
-use crate::gateway::shared_readers::ResponseForm;
-use crate::subscribe::newest_by_key::{EventPosition, NewestByKey};
+use crate::gateway::shared_readers::ResponseEncoding;
+use crate::subscribe::newest_by_key::{EventRecency, NewestEventByKey};
 use crate::subscribe::time_filter::TimeFilter;
 use meridian_reads::lane_read::LaneBatch;
 
@@ -21,7 +22,7 @@ use meridian_reads::lane_read::LaneBatch;
 const DEFAULT_MAX_MESSAGE_BYTES: u64 = 4 << 20;
 /// The smallest message size limit that a reader may set. A message of this size can hold any cursor, and any event
 /// within the default event size limit.
-const MIN_MESSAGE_SIZE_LIMIT: u64 = 2 << 20;
+const SMALLEST_ALLOWED_MESSAGE_LIMIT_BYTES: u64 = 2 << 20;
 /// Upper bound on the size of a response, excluding its batch.
 pub(crate) const RESPONSE_OVERHEAD_BYTES: usize = 96;
 /// Maximum total size of the events in one response, unless a single event is larger.
@@ -39,7 +40,7 @@ pub(crate) struct DeliveryFormat {
 
 /// A response, and the credit that it costs.
 #[derive(Debug)]
-pub(crate) struct ResponsePart {
+pub(crate) struct ResponseWithCreditCost {
     pub response: ResponseKind,
     pub credit_bytes: u64,
 }
@@ -59,12 +60,12 @@ impl DeliveryFormat {
         })?;
         let max_message_bytes = match start.max_message_bytes {
             0 => DEFAULT_MAX_MESSAGE_BYTES,
-            bytes if bytes < MIN_MESSAGE_SIZE_LIMIT => {
+            bytes if bytes < SMALLEST_ALLOWED_MESSAGE_LIMIT_BYTES => {
                 let message = format!(
                     "max_message_bytes is {bytes}, but a single event can be larger; set \
-                     max_message_bytes to at least {MIN_MESSAGE_SIZE_LIMIT}"
+                     max_message_bytes to at least {SMALLEST_ALLOWED_MESSAGE_LIMIT_BYTES}"
                 );
-                return Err(invalid_argument(message).with("least", MIN_MESSAGE_SIZE_LIMIT));
+                return Err(invalid_argument(message).with("least", SMALLEST_ALLOWED_MESSAGE_LIMIT_BYTES));
             }
             bytes => bytes,
         };
@@ -100,11 +101,11 @@ impl DeliveryFormat {
 
     /// Returns the form in which responses can be shared with other subscribers. `None` for time-filtered events, which
     /// hardly any other reader would share.
-    pub fn shareable_response_form(&self) -> Option<ResponseForm> {
+    pub fn shareable_response_encoding(&self) -> Option<ResponseEncoding> {
         match self.min_event_time() {
             Some(_) => None,
-            None if self.delivers_individual_events => Some(ResponseForm::Events),
-            None => Some(ResponseForm::Batches),
+            None if self.delivers_individual_events => Some(ResponseEncoding::Events),
+            None => Some(ResponseEncoding::Batches),
         }
     }
 
@@ -138,7 +139,7 @@ impl DeliveryFormat {
         first_offset: Offset,
     ) -> Result<BatchSplitter, BatchError> {
         let epoch = BatchView::new(&batch.batch)?.partition_leader_epoch();
-        let mut records = decode(batch.batch, &Limits::FOR_STORED_BATCHES)?;
+        let mut records = decode_batch(batch.batch, &BatchLimits::FOR_STORED_BATCHES)?;
         let batch_info = *records.info();
         for _ in batch.base_offset.0..first_offset.0 {
             records.next();
@@ -147,7 +148,7 @@ impl DeliveryFormat {
             format: self,
             lane,
             hlc: batch.hlc,
-            key_rank: batch.hlc,
+            recency_hlc: batch.hlc,
             base_offset: batch.base_offset,
             epoch,
             batch_info,
@@ -158,7 +159,7 @@ impl DeliveryFormat {
 }
 
 /// Builds the response that delivers a whole batch exactly as it is stored.
-pub(crate) fn batch_response(lane: Lane, batch: LaneBatch, first_offset: Offset) -> ResponsePart {
+pub(crate) fn batch_response(lane: Lane, batch: LaneBatch, first_offset: Offset) -> ResponseWithCreditCost {
     let credit_bytes = batch.batch.len() as u64;
     let batch = v1::Batch {
         lane: Some(lane.into()),
@@ -169,13 +170,17 @@ pub(crate) fn batch_response(lane: Lane, batch: LaneBatch, first_offset: Offset)
         batch: batch.batch,
         stream_offset_delta: None,
     };
-    ResponsePart { response: ResponseKind::Batch(batch), credit_bytes }
+    ResponseWithCreditCost { response: ResponseKind::Batch(batch), credit_bytes }
 }
 
 /// Builds the response for offsets `[first_offset, next_offset)`, which contain no events for the reader.
-pub(crate) fn skipped_response(lane: Lane, first_offset: Offset, next_offset: Offset) -> ResponsePart {
+pub(crate) fn skipped_offsets_response(
+    lane: Lane,
+    first_offset: Offset,
+    next_offset: Offset,
+) -> ResponseWithCreditCost {
     let skipped = v1::Skipped { lane: Some(lane.into()), first: first_offset.0, next: next_offset.0 };
-    ResponsePart { response: ResponseKind::Skipped(skipped), credit_bytes: 0 }
+    ResponseWithCreditCost { response: ResponseKind::Skipped(skipped), credit_bytes: 0 }
 }
 
 /// Iterator over the responses into which a batch is split.
@@ -184,12 +189,12 @@ pub(crate) struct BatchSplitter {
     lane: Lane,
     hlc: u64,
     /// The value by which latest-by-key compares the batch with those of other lanes.
-    key_rank: u64,
+    recency_hlc: u64,
     base_offset: Offset,
     epoch: LogEpoch,
     batch_info: BatchInfo,
     omitted_events: OmittedEvents,
-    records: Peekable<Records>,
+    records: Peekable<BatchRecordIter>,
 }
 
 /// The events of a batch that the reader does not receive.
@@ -208,20 +213,20 @@ impl OmittedEvents {
 
 impl BatchSplitter {
     /// Makes [`BatchSplitter::filter_superseded`] use `rank`, if there is one, instead of the batch's HLC.
-    pub fn set_key_rank(&mut self, rank: Option<Hlc>) {
-        self.key_rank = rank.map_or(self.hlc, |rank| rank.0);
+    pub fn set_recency_hlc(&mut self, rank: Option<Hlc>) {
+        self.recency_hlc = rank.map_or(self.hlc, |rank| rank.0);
     }
 
     /// Omits the events that a latest-by-key reader must not receive. Must be called before iterating.
     ///
     /// # Errors
     /// Fails if there are too many keys.
-    pub fn filter_superseded(&mut self, newest_by_key: &mut NewestByKey) -> Result<(), ApiError> {
+    pub fn filter_superseded(&mut self, newest_by_key: &mut NewestEventByKey) -> Result<(), ApiError> {
         let mut omitted = Vec::with_capacity(self.records.len());
         for record in self.records.clone() {
             omitted.push(!newest_by_key.should_deliver(
                 &record.event,
-                EventPosition::new(self.hlc, self.lane, record.offset).with_rank(Hlc(self.key_rank)),
+                EventRecency::new(self.hlc, self.lane, record.offset).with_recency_hlc(Hlc(self.recency_hlc)),
             )?);
         }
         if omitted.contains(&true) {
@@ -236,20 +241,20 @@ impl BatchSplitter {
     }
 
     /// Returns the number of the batch's events that the reader receives.
-    pub fn delivered_count(&self) -> u64 {
+    pub fn delivered_event_count(&self) -> u64 {
         let omitted_count =
             self.omitted_events.omitted_flags.iter().filter(|is_omitted| **is_omitted).count();
         (self.records.len() - omitted_count) as u64
     }
 
     /// Consumes the next run of omitted events and returns a `Skipped` response for it.
-    fn skip_omitted_events(&mut self) -> Option<ResponsePart> {
+    fn skip_omitted_events(&mut self) -> Option<ResponseWithCreditCost> {
         let first_offset = self.records.peek()?.offset;
         let mut next_offset = first_offset;
         while let Some(record) = self.records.next_if(|record| self.omitted_events.contains(record.offset)) {
             next_offset = record.offset.plus(1);
         }
-        (next_offset > first_offset).then(|| skipped_response(self.lane, first_offset, next_offset))
+        (next_offset > first_offset).then(|| skipped_offsets_response(self.lane, first_offset, next_offset))
     }
 
     /// Returns the memory needed in addition to the batch itself.
@@ -260,25 +265,27 @@ impl BatchSplitter {
     }
 
     /// Builds the next smaller batch. Events keep their producer sequences.
-    fn next_batch(&mut self) -> Option<Result<ResponsePart, BatchError>> {
+    fn next_batch_response(&mut self) -> Option<Result<ResponseWithCreditCost, BatchError>> {
         let Record { offset: first_offset, event } = self.records.next()?;
-        let batch_bytes = self.format.max_message_bytes - RESPONSE_OVERHEAD_BYTES;
-        let mut builder = BatchBuilder::new(Codec::None).with_limits(Limits::FOR_STORED_BATCHES);
+        let max_batch_bytes = self.format.max_message_bytes - RESPONSE_OVERHEAD_BYTES;
+        let mut builder = BatchBuilder::new(Codec::None).with_limits(BatchLimits::FOR_STORED_BATCHES);
         if self.omitted_events.omitted_flags.is_empty() {
-            builder = builder.with_capacity(self.batch_info.uncompressed_bytes.min(batch_bytes));
+            builder = builder.with_capacity(self.batch_info.uncompressed_bytes.min(max_batch_bytes));
         }
         if let Some(producer) = self.batch_info.producer {
             // Batches have far fewer events than `u32::MAX`.
             let preceding_events = u32::try_from(first_offset.0 - self.base_offset.0).unwrap_or(u32::MAX);
-            builder = builder
-                .with_producer(Producer { sequence: producer.sequence.plus(preceding_events), ..producer });
+            builder = builder.with_producer(IdempotentProducer {
+                base_sequence: producer.base_sequence.plus(preceding_events),
+                ..producer
+            });
         }
         // An event larger than the message limit is sent alone. The reader either accepts it or gets a gRPC error that
         // states its size.
         if let Err(error) = builder.push(&event) {
             return Some(Err(error));
         }
-        builder = builder.with_limits(Limits { batch_bytes, ..Limits::FOR_STORED_BATCHES });
+        builder = builder.with_limits(BatchLimits { max_batch_bytes, ..BatchLimits::FOR_STORED_BATCHES });
         while let Some(record) = self.records.peek()
             && !self.omitted_events.contains(record.offset)
         {
@@ -290,7 +297,7 @@ impl BatchSplitter {
         }
         let event_count = builder.event_count();
         Some(builder.build().map(|batch| {
-            let batch = stamped(batch, first_offset, self.epoch);
+            let batch = with_offset_and_epoch(batch, first_offset, self.epoch);
             batch_response(
                 self.lane,
                 LaneBatch {
@@ -305,7 +312,7 @@ impl BatchSplitter {
         }))
     }
 
-    fn next_events(&mut self) -> Option<ResponsePart> {
+    fn next_events_response(&mut self) -> Option<ResponseWithCreditCost> {
         let (mut events, mut bytes) = (Vec::new(), 0);
         while bytes < MAX_EVENTS_RESPONSE_BYTES
             && let Some(record) = self.records.peek()
@@ -328,7 +335,8 @@ impl BatchSplitter {
         let credit_bytes = bytes as u64;
         let lane = Some(self.lane.into());
         let response = v1::Events { lane, hlc: self.hlc, credit_bytes, events, stream_offset_delta: None };
-        (bytes > 0).then_some(ResponsePart { response: ResponseKind::Events(response), credit_bytes })
+        (bytes > 0)
+            .then_some(ResponseWithCreditCost { response: ResponseKind::Events(response), credit_bytes })
     }
 }
 
@@ -345,13 +353,13 @@ fn event_to_wire(record: &Record) -> v1::StoredEvent {
 }
 
 impl Iterator for BatchSplitter {
-    type Item = Result<ResponsePart, BatchError>;
+    type Item = Result<ResponseWithCreditCost, BatchError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         if self.format.delivers_individual_events {
-            return self.next_events().map(Ok);
+            return self.next_events_response().map(Ok);
         }
-        self.skip_omitted_events().map(Ok).or_else(|| self.next_batch())
+        self.skip_omitted_events().map(Ok).or_else(|| self.next_batch_response())
     }
 }
 

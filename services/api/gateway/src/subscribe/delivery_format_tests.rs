@@ -1,7 +1,7 @@
 //! Tests that every delivery format yields the same events as the stored batch.
 
 use bytes::Bytes;
-use meridian_batch::{Event, Header, Sequence, validate};
+use meridian_batch::{Event, Header, ProducerSequence, validate_batch};
 use meridian_types::{Origin, Partition, ProducerEpoch, ProducerId, RegionId, StreamId, Timestamp};
 
 use super::*;
@@ -22,10 +22,10 @@ fn event(number: u32, bytes: usize) -> Event {
 }
 
 fn lane_batch(event_count: u32, bytes: usize, codec: Codec) -> LaneBatch {
-    let producer = Producer {
+    let producer = IdempotentProducer {
         id: ProducerId(4),
         epoch: ProducerEpoch(1),
-        sequence: Sequence::new(i32::MAX - 2).unwrap(),
+        base_sequence: ProducerSequence::new(i32::MAX - 2).unwrap(),
     };
     let mut builder = BatchBuilder::new(codec).with_producer(producer);
     for number in 0..event_count {
@@ -35,7 +35,7 @@ fn lane_batch(event_count: u32, bytes: usize, codec: Codec) -> LaneBatch {
         base_offset: BASE_OFFSET,
         event_count,
         hlc: u64::MAX,
-        batch: stamped(builder.build().unwrap(), BASE_OFFSET, EPOCH),
+        batch: with_offset_and_epoch(builder.build().unwrap(), BASE_OFFSET, EPOCH),
         transaction_status: Default::default(),
     }
 }
@@ -59,7 +59,7 @@ fn sends_batch_unchanged_if_it_fits() {
     assert!(!delivery_format(0, Format::Unspecified).sends_whole_batch(&large_batch));
     assert!(delivery_format(5 << 20, Format::Unspecified).sends_whole_batch(&large_batch));
     assert!(!delivery_format(5 << 20, Format::Events).sends_whole_batch(&stored_batch));
-    let ResponsePart { response, credit_bytes } = batch_response(LANE, stored_batch, BASE_OFFSET);
+    let ResponseWithCreditCost { response, credit_bytes } = batch_response(LANE, stored_batch, BASE_OFFSET);
     assert_eq!(credit_bytes, batch_bytes);
     assert!(
         encoded_len(&response) <= batch_bytes as usize + RESPONSE_OVERHEAD_BYTES,
@@ -79,7 +79,7 @@ fn splits_large_batch_preserving_events_and_offsets() {
             assert!(parts.memory_bytes() <= delivery_format.max_split_memory_bytes(&stored_batch));
             let (mut next, mut sizes) = (first_index as u32, Vec::new());
             for part in parts {
-                let ResponsePart { response, credit_bytes } = part.unwrap();
+                let ResponseWithCreditCost { response, credit_bytes } = part.unwrap();
                 assert!(encoded_len(&response) <= 2 << 20);
                 let ResponseKind::Batch(batch) = response else { panic!("{response:?}") };
                 assert_eq!(
@@ -92,15 +92,15 @@ fn splits_large_batch_preserving_events_and_offsets() {
                 );
                 let view = BatchView::new(&batch.batch).unwrap();
                 assert_eq!((view.base_offset().0, view.partition_leader_epoch()), (batch.base_offset, EPOCH));
-                let info = validate(&batch.batch, &Limits::DEFAULT).unwrap();
+                let info = validate_batch(&batch.batch, &BatchLimits::DEFAULT).unwrap();
                 let producer = info.producer.unwrap();
-                let sequence = Sequence::new(i32::MAX - 2).unwrap().plus(next);
+                let sequence = ProducerSequence::new(i32::MAX - 2).unwrap().plus(next);
                 assert_eq!(
-                    (producer.id, producer.epoch, producer.sequence),
+                    (producer.id, producer.epoch, producer.base_sequence),
                     (ProducerId(4), ProducerEpoch(1), sequence)
                 );
-                assert_eq!(info.events, batch.events);
-                for record in decode(batch.batch, &Limits::DEFAULT).unwrap() {
+                assert_eq!(info.event_count, batch.events);
+                for record in decode_batch(batch.batch, &BatchLimits::DEFAULT).unwrap() {
                     assert_eq!(record.offset, BASE_OFFSET.plus(next.into()));
                     assert_eq!(record.event, event(next, 1000));
                     next += 1;
@@ -128,7 +128,7 @@ fn events_format_preserves_all_fields() {
                 .split_batch(LANE, stored_batch.clone(), BASE_OFFSET.plus(first_index.into()))
                 .unwrap()
             {
-                let ResponsePart { response, credit_bytes } = part.unwrap();
+                let ResponseWithCreditCost { response, credit_bytes } = part.unwrap();
                 let size = encoded_len(&response);
                 assert!(
                     size <= MAX_EVENTS_RESPONSE_BYTES + RESPONSE_OVERHEAD_BYTES || size < bytes + 200,
@@ -169,7 +169,8 @@ fn time_filter_omits_old_events_within_batch() {
             .unwrap();
         let mut offsets = Vec::new();
         for part in parts {
-            let ResponsePart { response: ResponseKind::Events(events), credit_bytes: 1.. } = part.unwrap()
+            let ResponseWithCreditCost { response: ResponseKind::Events(events), credit_bytes: 1.. } =
+                part.unwrap()
             else {
                 panic!("events")
             };
@@ -207,12 +208,12 @@ fn skips_superseded_events_and_preserves_offsets() {
     let superseded_event_numbers = [0, 4, 6, 8, 98];
     let filter_response_parts = |format, first_index: u32| {
         let mut newest_by_key =
-            NewestByKey::from_request(&start, &ByteBudget::new(1 << 20)).unwrap().unwrap();
+            NewestEventByKey::from_request(&start, &ByteBudget::new(1 << 20)).unwrap().unwrap();
         for (number, after) in superseded_event_numbers.iter().zip(100..) {
             newest_by_key
                 .should_deliver(
                     &event(*number, 10),
-                    EventPosition::new(u64::MAX, LANE, BASE_OFFSET.plus(after)),
+                    EventRecency::new(u64::MAX, LANE, BASE_OFFSET.plus(after)),
                 )
                 .unwrap();
         }
@@ -227,7 +228,7 @@ fn skips_superseded_events_and_preserves_offsets() {
             (first_index..100).filter(|number| !superseded_event_numbers.contains(number)).collect();
         let parts = filter_response_parts(Format::Unspecified, first_index);
         assert_eq!(
-            (parts.delivered_count(), parts.delivers_all_events()),
+            (parts.delivered_event_count(), parts.delivers_all_events()),
             (expected.len() as u64, first_index == 99)
         );
         let (mut next, mut delivered) = (BASE_OFFSET.0 + u64::from(first_index), Vec::new());
@@ -240,7 +241,7 @@ fn skips_superseded_events_and_preserves_offsets() {
                 ResponseKind::Batch(batch) => {
                     assert_eq!((batch.base_offset, batch.first_wanted), (next, next));
                     next += u64::from(batch.events);
-                    let records = decode(batch.batch, &Limits::DEFAULT).unwrap();
+                    let records = decode_batch(batch.batch, &BatchLimits::DEFAULT).unwrap();
                     delivered.extend(records.map(|record| (record.offset, record.event)));
                 }
                 other => panic!("{other:?}"),
@@ -252,7 +253,7 @@ fn skips_superseded_events_and_preserves_offsets() {
 
         let mut offsets = Vec::new();
         for part in filter_response_parts(Format::Events, first_index) {
-            let ResponsePart { response: ResponseKind::Events(events), .. } = part.unwrap() else {
+            let ResponseWithCreditCost { response: ResponseKind::Events(events), .. } = part.unwrap() else {
                 panic!("events")
             };
             offsets.extend(events.events.iter().map(|event| (event.offset - BASE_OFFSET.0) as u32));
@@ -263,11 +264,11 @@ fn skips_superseded_events_and_preserves_offsets() {
 
 #[test]
 fn sends_oversized_event_alone() {
-    let mut builder = BatchBuilder::new(Codec::None).with_limits(Limits::FOR_STORED_BATCHES);
+    let mut builder = BatchBuilder::new(Codec::None).with_limits(BatchLimits::FOR_STORED_BATCHES);
     for (number, bytes) in [(1, 10), (2, 10), (3, 5 << 20), (4, 10)] {
         builder.push(&event(number, bytes)).unwrap();
     }
-    let batch = stamped(builder.build().unwrap(), BASE_OFFSET, EPOCH);
+    let batch = with_offset_and_epoch(builder.build().unwrap(), BASE_OFFSET, EPOCH);
     let stored_batch = LaneBatch {
         base_offset: BASE_OFFSET,
         event_count: 4,
@@ -281,7 +282,7 @@ fn sends_oversized_event_alone() {
             let response = part.unwrap().response;
             let events = match &response {
                 ResponseKind::Batch(batch) => {
-                    decode(batch.batch.clone(), &Limits::FOR_STORED_BATCHES).unwrap().count()
+                    decode_batch(batch.batch.clone(), &BatchLimits::FOR_STORED_BATCHES).unwrap().count()
                 }
                 ResponseKind::Events(events) => events.events.len(),
                 _ => 0,
@@ -305,7 +306,9 @@ fn empty_event_costs_credit() {
     };
     let parts: Vec<_> =
         delivery_format(0, Format::Events).split_batch(LANE, stored_batch, Offset::ZERO).unwrap().collect();
-    let [Ok(ResponsePart { response: ResponseKind::Events(events), credit_bytes: 1.. })] = &parts[..] else {
+    let [Ok(ResponseWithCreditCost { response: ResponseKind::Events(events), credit_bytes: 1.. })] =
+        &parts[..]
+    else {
         panic!("{parts:?}")
     };
     assert_eq!(events.events, [v1::StoredEvent::default()]);

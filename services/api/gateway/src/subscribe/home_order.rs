@@ -9,7 +9,7 @@ use crate::late_events::is_transactional_data;
 
 /// Returns the span of `lane` that a reader at `cursor` may read, or `None` if it must first finish earlier segments of
 /// the `ordered_partitions`, or if the lane's next event is not part of the order yet.
-pub(crate) fn readable_span(
+pub(crate) fn next_readable_lane_range(
     home: &StreamHome,
     cursor: &Cursor,
     lane: Lane,
@@ -25,13 +25,13 @@ pub(crate) fn readable_span(
 }
 
 /// Whether `cursor` has events of a home that `home` does not list, because this node has not applied that move yet.
-pub(crate) fn is_ahead_of_home(home: &StreamHome, cursor: &Cursor) -> bool {
+pub(crate) fn is_cursor_from_newer_home(home: &StreamHome, cursor: &Cursor) -> bool {
     let origins = home.origins();
     cursor.lanes().any(|(lane, next)| next > Offset::ZERO && !origins.contains(&lane.origin))
 }
 
 /// Removes the batches from `limit` on from a read that started before it, and returns the end offset to report.
-pub(crate) fn truncate_at(
+pub(crate) fn truncate_batches_at(
     limit: Offset,
     from: Offset,
     batches: &mut Vec<LaneBatch>,
@@ -56,7 +56,7 @@ pub(crate) fn abort_late_transactions(home: &StreamHome, lane: Lane, batches: &m
 
 /// Returns a lane in which the reader at `cursor` has received events that now come later in the order, and the offset
 /// of the first such event.
-pub(crate) fn position_past_cut(home: &StreamHome, cursor: &Cursor) -> Option<(Lane, Offset)> {
+pub(crate) fn first_event_read_past_cut(home: &StreamHome, cursor: &Cursor) -> Option<(Lane, Offset)> {
     let prefix = home.longest_prefix(cursor);
     let ahead = cursor.lanes().map(|(lane, next)| (lane, prefix.next(lane.origin, lane.partition), next));
     // A cursor is also no prefix if it only lacks a segment's last transaction markers, which readers never receive.
@@ -103,7 +103,7 @@ mod tests {
     fn new_home_is_read_after_the_old_one() {
         let readable = |offsets, lane: Lane, ordered: &[u32]| {
             let partitions = ordered.iter().copied().map(Partition);
-            readable_span(&moved_home(), &us_cursor(offsets), lane, partitions).is_some()
+            next_readable_lane_range(&moved_home(), &us_cursor(offsets), lane, partitions).is_some()
         };
         assert!(readable([9, 0], lane(US, 0), &[0]) && !readable([9, 0], lane(EU, 0), &[0]));
         assert!(!readable([10, 0], lane(US, 0), &[0]) && readable([10, 0], lane(EU, 0), &[0]));
@@ -117,7 +117,7 @@ mod tests {
     fn gap_ends_with_its_span() {
         let span = moved_home().span_at(Partition(0), Offset(4));
         let mut batches = vec![LaneBatch::gap_before(Offset(12))];
-        assert_eq!(truncate_at(span.lane_end, Offset(4), &mut batches, Offset(15)), Offset(10));
+        assert_eq!(truncate_batches_at(span.lane_end, Offset(4), &mut batches, Offset(15)), Offset(10));
         assert_eq!(batches, [LaneBatch::gap_before(Offset(10))]);
     }
 
@@ -126,8 +126,8 @@ mod tests {
         let mut cursor = us_cursor([10, 10]);
         cursor.set(EU, Partition(0), Offset(1));
         assert!(
-            is_ahead_of_home(&StreamHome::new(US, false), &cursor)
-                && !is_ahead_of_home(&moved_home(), &cursor)
+            is_cursor_from_newer_home(&StreamHome::new(US, false), &cursor)
+                && !is_cursor_from_newer_home(&moved_home(), &cursor)
         );
     }
 
@@ -135,15 +135,18 @@ mod tests {
     fn reader_waits_while_late_events_are_appended() {
         let mut home = moved_home();
         home.begin_move(Move { to: EU.region, is_forced: false });
-        assert_eq!(readable_span(&home, &us_cursor([10, 10]), lane(EU, 0), []), None);
+        assert_eq!(next_readable_lane_range(&home, &us_cursor([10, 10]), lane(EU, 0), []), None);
     }
 
     #[test]
     fn finds_a_reader_past_the_cut() {
-        assert_eq!(position_past_cut(&moved_home(), &us_cursor([10, 3])), None);
+        assert_eq!(first_event_read_past_cut(&moved_home(), &us_cursor([10, 3])), None);
         let mut before_marker = us_cursor([9, 10]);
         before_marker.set(EU, Partition(0), Offset(3));
-        assert_eq!(position_past_cut(&moved_home(), &before_marker), None);
-        assert_eq!(position_past_cut(&moved_home(), &us_cursor([3, 12])), Some((lane(US, 1), Offset(10))));
+        assert_eq!(first_event_read_past_cut(&moved_home(), &before_marker), None);
+        assert_eq!(
+            first_event_read_past_cut(&moved_home(), &us_cursor([3, 12])),
+            Some((lane(US, 1), Offset(10)))
+        );
     }
 }

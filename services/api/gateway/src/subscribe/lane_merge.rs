@@ -16,38 +16,38 @@ use meridian_reads::lane_read::LaneBatch;
 /// `metadata.max.age.ms`.
 const MAX_PUBLISHER_METADATA_AGE_MS: u64 = 10 * 60 * 1000;
 /// The catalog keeps only this many earlier partition counts.
-const MAX_PARTITION_HISTORY: usize = 16;
+const MAX_PAST_PARTITION_COUNTS: usize = 16;
 
 /// The state of a lane's next undelivered batch.
 #[derive(Clone, Copy, Debug, Default)]
-struct LaneHead {
+struct NextBatchState {
     /// Lower bound of the batch's HLC. Exact if the batch is held back.
     hlc: Hlc,
     /// Whether the batch was read but not delivered.
     is_held_back: bool,
 }
 
-type LaneFamily = BTreeMap<Lane, LaneHead>;
+type LanesSharingKeys = BTreeMap<Lane, NextBatchState>;
 
 /// Orders the batches of lanes that may share keys.
 ///
 /// Methods take an `unread` callback, which returns a lower bound for the HLC of a lane's undelivered batches, or
 /// `None` if there are none to wait for.
 #[derive(Debug, Default)]
-pub(crate) struct LaneMerge {
+pub(crate) struct KeyOrderMerge {
     partition_count: u32,
     origin_count: usize,
-    family_modulus: u32,
+    partition_count_gcd: u32,
     /// The lowest partition number that the latest increase of the partition count added. `None` if no partitions were
     /// ever added.
     first_added_partition: Option<u32>,
-    lane_families: BTreeMap<(RegionId, u32), LaneFamily>,
+    lanes_sharing_keys: BTreeMap<(RegionId, u32), LanesSharingKeys>,
     /// For each origin, the HLC after which all batches use the current partition count. Beyond this HLC, the origin's
     /// lanes no longer need to wait for each other to keep events in key order.
-    merge_end_hlcs: BTreeMap<Origin, Hlc>,
+    merge_end_hlc_by_origin: BTreeMap<Origin, Hlc>,
 }
 
-impl LaneMerge {
+impl KeyOrderMerge {
     /// Extends the merge to the lanes of new partitions and of new region incarnations.
     pub fn update_lanes(
         &mut self,
@@ -61,12 +61,12 @@ impl LaneMerge {
         }
         (self.partition_count, self.origin_count) = (partitions, origins.len());
         self.first_added_partition = past_partition_counts.last().copied();
-        let is_history_complete = past_partition_counts.len() < MAX_PARTITION_HISTORY;
-        self.family_modulus =
+        let is_history_complete = past_partition_counts.len() < MAX_PAST_PARTITION_COUNTS;
+        self.partition_count_gcd =
             if is_history_complete { past_partition_counts.iter().copied().fold(partitions, gcd) } else { 1 };
-        self.merge_end_hlcs.clear();
-        let previous_lane_heads: LaneFamily =
-            std::mem::take(&mut self.lane_families).into_values().flatten().collect();
+        self.merge_end_hlc_by_origin.clear();
+        let previous_lane_heads: LanesSharingKeys =
+            std::mem::take(&mut self.lanes_sharing_keys).into_values().flatten().collect();
         for &origin in origins {
             let is_restored =
                 origins.iter().any(|other_lane| other_lane.region == origin.region && *other_lane != origin);
@@ -75,9 +75,9 @@ impl LaneMerge {
             }
             for partition in (0..partitions).map(Partition) {
                 let lane = Lane { stream, partition, origin };
-                let family_id = self.lane_family_key(lane);
+                let family_id = self.lane_set_id(lane);
                 let head = previous_lane_heads.get(&lane).copied().unwrap_or_default();
-                self.lane_families.entry(family_id).or_default().insert(lane, head);
+                self.lanes_sharing_keys.entry(family_id).or_default().insert(lane, head);
             }
         }
     }
@@ -87,17 +87,17 @@ impl LaneMerge {
         self.partition_count
     }
 
-    fn lane_family_key(&self, lane: Lane) -> (RegionId, u32) {
-        (lane.origin.region, lane.partition.0 % self.family_modulus.max(1))
+    fn lane_set_id(&self, lane: Lane) -> (RegionId, u32) {
+        (lane.origin.region, lane.partition.0 % self.partition_count_gcd.max(1))
     }
 
-    fn head(&self, lane: Lane) -> Option<LaneHead> {
-        self.lane_families.get(&self.lane_family_key(lane))?.get(&lane).copied()
+    fn next_batch_state(&self, lane: Lane) -> Option<NextBatchState> {
+        self.lanes_sharing_keys.get(&self.lane_set_id(lane))?.get(&lane).copied()
     }
 
     /// Returns the size of the lane's family (the lanes that may share keys with it), or 0 if the lane is not merged.
-    pub fn lane_family_size(&self, lane: Lane) -> usize {
-        self.lane_families.get(&self.lane_family_key(lane)).map_or(0, LaneFamily::len)
+    pub fn count_lanes_sharing_keys(&self, lane: Lane) -> usize {
+        self.lanes_sharing_keys.get(&self.lane_set_id(lane)).map_or(0, LanesSharingKeys::len)
     }
 
     /// Returns whether the lane's partition was added by the most recent increase of the stream's partition count.
@@ -110,15 +110,15 @@ impl LaneMerge {
     pub fn record_batch(&mut self, lane: Lane, hlc: Hlc) {
         if self.is_added_partition(lane) {
             let merge_end_hlc = Hlc::at(Timestamp(hlc.time().0 + MAX_PUBLISHER_METADATA_AGE_MS));
-            let earliest_end_hlc = self.merge_end_hlcs.entry(lane.origin).or_insert(merge_end_hlc);
+            let earliest_end_hlc = self.merge_end_hlc_by_origin.entry(lane.origin).or_insert(merge_end_hlc);
             *earliest_end_hlc = merge_end_hlc.min(*earliest_end_hlc);
         }
     }
 
     /// Returns whether the origin's merge end is known. The merge end is the HLC after which the origin's lanes no
     /// longer wait for each other.
-    pub fn has_merge_end(&self, origin: Origin) -> bool {
-        self.merge_end_hlcs.contains_key(&origin)
+    pub fn is_merge_end_hlc_known(&self, origin: Origin) -> bool {
+        self.merge_end_hlc_by_origin.contains_key(&origin)
     }
 
     /// Returns the (HLC, partition) position at which `lane` must pause, so that it does not overtake other lanes that
@@ -128,8 +128,8 @@ impl LaneMerge {
         lane: Lane,
         unread: impl Fn(Lane) -> Option<Hlc>,
     ) -> Option<(Hlc, Partition)> {
-        let family = self.lane_families.get(&self.lane_family_key(lane))?;
-        let merge_end_hlc = self.merge_end_hlcs.get(&lane.origin).copied().unwrap_or(Hlc(u64::MAX));
+        let family = self.lanes_sharing_keys.get(&self.lane_set_id(lane))?;
+        let merge_end_hlc = self.merge_end_hlc_by_origin.get(&lane.origin).copied().unwrap_or(Hlc(u64::MAX));
         let barriers = family.iter().filter_map(|(&other_lane, head)| {
             if other_lane.origin.incarnation < lane.origin.incarnation {
                 return unread(other_lane).map(|_| (Hlc::ZERO, Partition(0)));
@@ -145,18 +145,18 @@ impl LaneMerge {
 
     /// The HLC of a lane's next batch, if that was read and held back.
     pub fn held_back_hlc(&self, lane: Lane) -> Option<Hlc> {
-        self.head(lane).filter(|head| head.is_held_back).map(|head| head.hlc)
+        self.next_batch_state(lane).filter(|head| head.is_held_back).map(|head| head.hlc)
     }
 
     /// Returns whether the lane's held-back batch must still wait, in which case reading the lane is pointless.
     pub fn must_wait(&self, lane: Lane, unread: impl Fn(Lane) -> Option<Hlc>) -> bool {
-        let Some(head) = self.head(lane).filter(|head| head.is_held_back) else { return false };
+        let Some(head) = self.next_batch_state(lane).filter(|head| head.is_held_back) else { return false };
         self.delivery_barrier(lane, unread).is_some_and(|barrier| (head.hlc, lane.partition) >= barrier)
     }
 
     /// Returns how many of `batches` can be delivered now, and holds back the rest. `max_bytes` limits the total but
     /// never blocks the first batch.
-    pub fn release(
+    pub fn release_deliverable_batches(
         &mut self,
         lane: Lane,
         batches: &[LaneBatch],
@@ -177,11 +177,11 @@ impl LaneMerge {
             }
             released_count += 1;
         }
-        let key = self.lane_family_key(lane);
-        if let Some(head) = self.lane_families.get_mut(&key).and_then(|family| family.get_mut(&lane)) {
+        let key = self.lane_set_id(lane);
+        if let Some(head) = self.lanes_sharing_keys.get_mut(&key).and_then(|family| family.get_mut(&lane)) {
             let hlc =
                 batches.get(released_count).or(batches.last()).map_or(Hlc::ZERO, |batch| Hlc(batch.hlc));
-            *head = LaneHead { hlc: head.hlc.max(hlc), is_held_back: released_count < batches.len() };
+            *head = NextBatchState { hlc: head.hlc.max(hlc), is_held_back: released_count < batches.len() };
         }
         released_count
     }
@@ -189,15 +189,22 @@ impl LaneMerge {
     /// Among the lanes that may share keys with `lane` and whose delivery is held back to preserve key order, returns
     /// the lane to deliver first.
     pub fn first_held_back_lane(&self, lane: Lane) -> Option<Lane> {
-        let held_back_lanes =
-            self.lane_families.get(&self.lane_family_key(lane))?.iter().filter(|(_, head)| head.is_held_back);
+        let held_back_lanes = self
+            .lanes_sharing_keys
+            .get(&self.lane_set_id(lane))?
+            .iter()
+            .filter(|(_, head)| head.is_held_back);
         let earliest_held_back =
             held_back_lanes.min_by_key(|(lane, head)| (lane.origin.incarnation, head.hlc, lane.partition));
         earliest_held_back.map(|(lane, _)| *lane)
     }
 
     pub fn held_back_lanes(&self) -> impl Iterator<Item = Lane> + '_ {
-        self.lane_families.values().flatten().filter(|(_, head)| head.is_held_back).map(|(lane, _)| *lane)
+        self.lanes_sharing_keys
+            .values()
+            .flatten()
+            .filter(|(_, head)| head.is_held_back)
+            .map(|(lane, _)| *lane)
     }
 }
 

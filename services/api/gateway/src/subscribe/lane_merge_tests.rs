@@ -1,4 +1,4 @@
-//! Tests when `LaneMerge` holds a lane back for another lane.
+//! Tests when `KeyOrderMerge` holds a lane back for another lane.
 
 use bytes::Bytes;
 use meridian_types::{Incarnation, Offset};
@@ -14,8 +14,8 @@ fn lane(origin: Origin, partition: u32) -> Lane {
     Lane { stream: STREAM, partition: Partition(partition), origin }
 }
 
-fn new_lane_merge(origins: &[Origin], partitions: u32, grown_from: &[u32]) -> LaneMerge {
-    let mut merge = LaneMerge::default();
+fn new_lane_merge(origins: &[Origin], partitions: u32, grown_from: &[u32]) -> KeyOrderMerge {
+    let mut merge = KeyOrderMerge::default();
     merge.update_lanes(STREAM, origins, partitions, grown_from);
     merge
 }
@@ -37,14 +37,16 @@ fn batches(times: &[u64]) -> Vec<LaneBatch> {
 
 /// Offers the merge one batch of `lane` per entry in `times`, while the lanes in `unread` still have undelivered
 /// events. Returns the number of batches that the merge releases.
-fn release_batches(merge: &mut LaneMerge, lane: Lane, times: &[u64], unread: &[Lane]) -> usize {
-    merge.release(lane, &batches(times), usize::MAX, |other| unread.contains(&other).then_some(Hlc::ZERO))
+fn release_batches(merge: &mut KeyOrderMerge, lane: Lane, times: &[u64], unread: &[Lane]) -> usize {
+    merge.release_deliverable_batches(lane, &batches(times), usize::MAX, |other| {
+        unread.contains(&other).then_some(Hlc::ZERO)
+    })
 }
 
 #[test]
 fn ignores_stream_without_partition_increase() {
     let mut merge = new_lane_merge(&[US, EU], 4, &[]);
-    assert!(merge.lane_families.is_empty());
+    assert!(merge.lanes_sharing_keys.is_empty());
     assert_eq!(release_batches(&mut merge, lane(US, 0), &[5], &[lane(US, 1), lane(EU, 0)]), 1);
 }
 
@@ -94,7 +96,8 @@ fn merging_stops_after_staleness_period_and_resumes_on_next_increase() {
 fn open_transaction_holds_back_only_later_batches() {
     let (mut merge, old_lane, added_lane) = (new_lane_merge(&[US], 2, &[1]), lane(US, 0), lane(US, 1));
     assert_eq!(
-        merge.release(added_lane, &batches(&[1, 9]), usize::MAX, |other| (other == old_lane)
+        merge.release_deliverable_batches(added_lane, &batches(&[1, 9]), usize::MAX, |other| (other
+            == old_lane)
             .then_some(hlc_at(5))),
         1
     );
@@ -105,7 +108,8 @@ fn waits_for_mirrored_lane_until_confirmed_past_staleness_period() {
     let (mut merge, added_lane) = (new_lane_merge(&[US], 2, &[1]), lane(US, 1));
     let after_staleness_ms = 2 * MAX_PUBLISHER_METADATA_AGE_MS;
     let mut release_batches = |times: &[u64], confirmed| {
-        merge.release(added_lane, &batches(times), usize::MAX, |_| Some(hlc_at(confirmed)))
+        merge
+            .release_deliverable_batches(added_lane, &batches(times), usize::MAX, |_| Some(hlc_at(confirmed)))
     };
     assert_eq!(release_batches(&[5, 9], 0), 0);
     assert_eq!(release_batches(&[5, 9], 7), 1);
@@ -116,7 +120,12 @@ fn waits_for_mirrored_lane_until_confirmed_past_staleness_period() {
 #[test]
 fn releases_gaps_and_first_batch_despite_byte_limit() {
     let (mut merge, added_lane) = (new_lane_merge(&[US], 2, &[1]), lane(US, 1));
-    assert_eq!(merge.release(added_lane, &[LaneBatch::gap_before(Offset(7))], 0, |_| Some(Hlc::ZERO)), 1);
-    assert_eq!(merge.release(added_lane, &batches(&[1, 2]), 0, |_| None), 1);
+    assert_eq!(
+        merge.release_deliverable_batches(added_lane, &[LaneBatch::gap_before(Offset(7))], 0, |_| Some(
+            Hlc::ZERO
+        )),
+        1
+    );
+    assert_eq!(merge.release_deliverable_batches(added_lane, &batches(&[1, 2]), 0, |_| None), 1);
     assert!(merge.held_back_hlc(added_lane).is_some() && !merge.must_wait(added_lane, |_| None));
 }

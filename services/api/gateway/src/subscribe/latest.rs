@@ -15,21 +15,21 @@ use crate::gateway::Gateway;
 /// # Errors
 /// NOT_LEADER if a shard has no leader confirmed by a majority. SHARD_UNREACHABLE if no replica is reachable.
 pub async fn latest_cursor(gateway: &Gateway, row: &StreamRow) -> Result<Cursor, ApiError> {
-    Ok(latest_cursor_and_transactions(gateway, row).await?.0)
+    Ok(latest_cursor_and_blocking_offsets(gateway, row).await?.0)
 }
 
 /// Like [`latest_cursor`], but also returns the offsets at which open transactions block readers.
 ///
 /// # Errors
 /// Same as [`latest_cursor`].
-pub async fn latest_cursor_and_transactions(
+pub async fn latest_cursor_and_blocking_offsets(
     gateway: &Gateway,
     stream_row: &StreamRow,
 ) -> Result<(Cursor, Vec<(Lane, Offset)>), ApiError> {
-    let local_origin = gateway.host().local_origin();
+    let local_origin = gateway.shard_host().local_origin();
     // Query every shard that the stream can use, not only those of its known partitions, because the stream may have
     // gained partitions that this node does not know of yet.
-    let shard_range = gateway.catalog().state().shard_range(local_origin, stream_row.shards);
+    let shard_range = gateway.catalog().state().shard_range(local_origin, stream_row.shard_set_shards);
     let current_shards =
         shard_range.into_iter().flat_map(ShardRange::iter).map(|no| ShardId { origin: local_origin, no });
     let (local_shards, mirrored): (BTreeSet<ShardId>, BTreeSet<ShardId>) = gateway
@@ -38,9 +38,9 @@ pub async fn latest_cursor_and_transactions(
         .into_iter()
         .partition(|shard| shard.origin.region == local_origin.region);
     let confirmed_extents =
-        gateway.reads().confirmed_extents(stream_row.id, current_shards.chain(local_shards).collect());
+        gateway.reads().leader_confirmed_extents(stream_row.id, current_shards.chain(local_shards).collect());
     let (confirmed_extents, mirrored) =
-        tokio::try_join!(confirmed_extents, gateway.reads().extents(stream_row.id, mirrored, None))?;
+        tokio::try_join!(confirmed_extents, gateway.reads().lane_extents(stream_row.id, mirrored, None))?;
     let (mut cursor, mut open_transactions) = (Cursor::start(stream_row.id), Vec::new());
     for extent in confirmed_extents.into_iter().chain(mirrored) {
         cursor.set(extent.lane.origin, extent.lane.partition, extent.end_offset);
@@ -62,10 +62,10 @@ pub async fn latest_cursor_and_transactions(
 pub(crate) async fn advance_to_end_of_order(gateway: &Gateway, cursor: &mut Cursor) -> Result<(), ApiError> {
     if let Some(order) = gateway.sequencer().order_of(cursor.stream) {
         order
-            .decided()
+            .decided_order()
             .await?
-            .cut
-            .lanes()
+            .end_cut
+            .lane_offsets()
             .for_each(|(origin, partition, end)| cursor.advance(origin, partition, end));
     }
     Ok(())

@@ -14,7 +14,7 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_batch::{Event, Limits, decode};
+use meridian_batch::{BatchLimits, Event, decode_batch};
 use meridian_types::{Hlc, Lane, Offset, Origin, Partition, Timestamp};
 use meridian_wire::{ApiError, Reason, v1};
 use v1::subscribe_start::From;
@@ -26,17 +26,17 @@ use meridian_transport::byte_budget::{ByteBudget, BytePermit};
 const MEMORY_BYTES_PER_KEY: u64 = 80;
 /// Minimum and maximum size of one memory reservation for the key index. Reservations start small and double, so that
 /// many readers of small streams use little memory.
-const RESERVATION_STEP_BYTES_RANGE: (u64, u64) = (16 << 10, 1 << 20);
+const MIN_AND_MAX_BYTES_PER_RESERVATION: (u64, u64) = (16 << 10, 1 << 20);
 /// When an event arrives late, the key index is extended back to at least this long before that event, because the next
 /// event is likely to be late too.
-const MIN_LOOKBACK: Duration = Duration::from_secs(10);
+const MIN_KEY_INDEX_LOOKBACK: Duration = Duration::from_secs(10);
 
 /// When and where an event was stored. Greater means newer. Ordered by rank, with ties broken by the other fields so
 /// that all nodes agree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct EventPosition {
+pub(crate) struct EventRecency {
     /// The HLC, or for an ordered stream, the cut that ordered the event.
-    rank: Hlc,
+    recency_hlc: Hlc,
     origin: Origin,
     /// Decides between a key's events in two partitions, if one cut ordered both.
     hlc: Hlc,
@@ -44,36 +44,36 @@ pub(crate) struct EventPosition {
     offset: Offset,
 }
 
-impl EventPosition {
+impl EventRecency {
     /// Returns the position of an event in a batch stored at `hlc`.
     pub fn new(hlc: u64, lane: Lane, offset: Offset) -> Self {
-        Self { rank: Hlc(hlc), origin: lane.origin, hlc: Hlc(hlc), partition: lane.partition, offset }
+        Self { recency_hlc: Hlc(hlc), origin: lane.origin, hlc: Hlc(hlc), partition: lane.partition, offset }
     }
 
-    pub const fn with_rank(self, rank: Hlc) -> Self {
-        Self { rank, ..self }
+    pub const fn with_recency_hlc(self, recency_hlc: Hlc) -> Self {
+        Self { recency_hlc, ..self }
     }
 }
 
 /// Index of the newest known event of each key.
 #[derive(Debug)]
-pub(crate) struct NewestByKey {
+pub(crate) struct NewestEventByKey {
     /// The newest position of each event key, by the key's 128-bit hash, which is long enough to stand in for the key.
-    newest_positions: BTreeMap<u128, EventPosition>,
+    newest_positions: BTreeMap<u128, EventRecency>,
     /// The hashers for event keys. Randomly seeded, so that a publisher cannot craft colliding keys.
     hashers: [RandomState; 2],
     /// Whether the reader starts with no state, so that existing tombstones have nothing to delete.
-    starts_empty: bool,
+    reader_starts_empty: bool,
     /// The earliest HLC for which events before the start cursor are included in this key index. `None` if no event
     /// before the start cursor is included.
     indexed_since: Option<Hlc>,
-    budget: Arc<ByteBudget>,
+    memory_budget: Arc<ByteBudget>,
     /// The permits that cover `reserved_bytes`.
     permits: Vec<BytePermit>,
     reserved_bytes: u64,
 }
 
-impl NewestByKey {
+impl NewestEventByKey {
     /// Creates the index if the request sets `latest_by_key`. All such readers share `budget`.
     ///
     /// # Errors
@@ -99,15 +99,15 @@ impl NewestByKey {
         Ok(Some(Self::new(starts_empty, budget.clone())))
     }
 
-    fn new(starts_empty: bool, budget: Arc<ByteBudget>) -> Self {
+    fn new(reader_starts_empty: bool, memory_budget: Arc<ByteBudget>) -> Self {
         let hashers = [RandomState::new(), RandomState::new()];
-        let indexed_since = starts_empty.then_some(Hlc::ZERO);
+        let indexed_since = reader_starts_empty.then_some(Hlc::ZERO);
         Self {
             newest_positions: BTreeMap::new(),
             hashers,
-            starts_empty,
+            reader_starts_empty,
             indexed_since,
-            budget,
+            memory_budget,
             permits: Vec::new(),
             reserved_bytes: 0,
         }
@@ -115,13 +115,13 @@ impl NewestByKey {
 
     /// Deciding whether an event at `hlc` is the newest for its key needs an index of the events that were already
     /// read. Returns the HLC back to which that index must be extended, or `None` if it already covers `hlc`.
-    pub fn required_lookback(&self, hlc: Hlc) -> Option<Hlc> {
+    pub fn required_index_start_hlc(&self, hlc: Hlc) -> Option<Hlc> {
         if self.indexed_since.is_some_and(|since| since <= hlc) {
             return None;
         }
         // Double the lookback each time, because late lanes arrive in order.
         let lateness_ms = self.indexed_since.map_or(0, |since| since.time().0 - hlc.time().0);
-        let lookback_ms = lateness_ms.max(MIN_LOOKBACK.as_millis() as u64);
+        let lookback_ms = lateness_ms.max(MIN_KEY_INDEX_LOOKBACK.as_millis() as u64);
         Some(Hlc::at(Timestamp(hlc.time().0.saturating_sub(lookback_ms))))
     }
 
@@ -135,12 +135,12 @@ impl NewestByKey {
     /// # Errors
     /// Fails if the batch is damaged or there are too many keys.
     pub fn index_batch(&mut self, lane: Lane, rank: Hlc, batch: LaneBatch) -> Result<(), ApiError> {
-        let records = decode(batch.batch, &Limits::FOR_STORED_BATCHES);
+        let records = decode_batch(batch.batch, &BatchLimits::FOR_STORED_BATCHES);
         for record in records.map_err(|error| damaged_batch_error(lane, batch.base_offset, &error))? {
             if let Some(key) = &record.event.key {
                 self.compare_and_record(
                     key,
-                    EventPosition::new(batch.hlc, lane, record.offset).with_rank(rank),
+                    EventRecency::new(batch.hlc, lane, record.offset).with_recency_hlc(rank),
                 )?;
             }
         }
@@ -152,20 +152,20 @@ impl NewestByKey {
     ///
     /// # Errors
     /// Fails if the subscription tracks too many keys.
-    pub fn should_deliver(&mut self, event: &Event, position: EventPosition) -> Result<bool, ApiError> {
+    pub fn should_deliver(&mut self, event: &Event, position: EventRecency) -> Result<bool, ApiError> {
         let Some(key) = &event.key else { return Ok(true) };
         Ok(match self.compare_and_record(key, position)? {
             Ordering::Less => false,
             // The event was already indexed as its key's newest. Deliver it, unless it is a tombstone and the reader
             // started with no state to delete.
-            Ordering::Equal => event.value.is_some() || !self.starts_empty,
+            Ordering::Equal => event.value.is_some() || !self.reader_starts_empty,
             Ordering::Greater => true,
         })
     }
 
     /// Compares the event at `position` with the newest known event of `key`, and records the position if the event is
     /// newer. Returns `Greater` for a newer event or a new key.
-    fn compare_and_record(&mut self, key: &[u8], position: EventPosition) -> Result<Ordering, ApiError> {
+    fn compare_and_record(&mut self, key: &[u8], position: EventRecency) -> Result<Ordering, ApiError> {
         let [high, low] = self.hashers.each_ref().map(|hasher| u128::from(hasher.hash_one(key)));
         let key = high << 64 | low;
         if let Some(newest) = self.newest_positions.get_mut(&key) {
@@ -184,14 +184,15 @@ impl NewestByKey {
         if (key_count + 1) * MEMORY_BYTES_PER_KEY <= self.reserved_bytes {
             return Ok(());
         }
-        let reservation_step_bytes =
-            self.reserved_bytes.clamp(RESERVATION_STEP_BYTES_RANGE.0, RESERVATION_STEP_BYTES_RANGE.1);
-        if let Some(permit) = self.budget.try_acquire(reservation_step_bytes) {
+        let reservation_step_bytes = self
+            .reserved_bytes
+            .clamp(MIN_AND_MAX_BYTES_PER_RESERVATION.0, MIN_AND_MAX_BYTES_PER_RESERVATION.1);
+        if let Some(permit) = self.memory_budget.try_acquire(reservation_step_bytes) {
             self.reserved_bytes += reservation_step_bytes;
             self.permits.push(permit);
             return Ok(());
         }
-        let limit_bytes = self.budget.capacity_bytes();
+        let limit_bytes = self.memory_budget.capacity_bytes();
         let message = format!(
             "not enough memory for latest_by_key: this reader tracks {key_count} keys at {MEMORY_BYTES_PER_KEY} bytes \
              each, and the limit for all readers on this node is {limit_bytes} bytes. Raise \

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use meridian_batch::{BatchBuilder, Codec, stamped};
+use meridian_batch::{BatchBuilder, Codec, with_offset_and_epoch};
 use meridian_types::{LogEpoch, RegionId, StreamId};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -14,7 +14,7 @@ use super::*;
 struct LaneLog {
     lane: Lane,
     batches: Vec<LaneBatch>,
-    events: Vec<(EventPosition, Event)>,
+    events: Vec<(EventRecency, Event)>,
 }
 
 impl LaneLog {
@@ -28,7 +28,7 @@ impl LaneLog {
             let base_offset = Offset(event_count.len() as u64);
             let mut builder = BatchBuilder::new(Codec::Lz4);
             for _ in 0..rng.random_range(1..5) {
-                let position = EventPosition::new(hlc, lane, Offset(event_count.len() as u64));
+                let position = EventRecency::new(hlc, lane, Offset(event_count.len() as u64));
                 let key = rng.random_bool(0.9).then(|| Bytes::from(vec![rng.random_range(0..6)]));
                 let value = rng.random_bool(0.7).then(|| Bytes::from(format!("{position:?}")));
                 let event = Event { key, value, ..Event::default() };
@@ -36,7 +36,7 @@ impl LaneLog {
                 event_count.push((position, event));
             }
             let event_count = builder.event_count();
-            let batch = stamped(builder.build().unwrap(), base_offset, LogEpoch(1));
+            let batch = with_offset_and_epoch(builder.build().unwrap(), base_offset, LogEpoch(1));
             batches.push(LaneBatch {
                 base_offset,
                 event_count,
@@ -88,10 +88,10 @@ fn applying_delivered_events_yields_final_state() {
         };
         while !find_unfinished_logs(&read_offsets).is_empty() {
             // Each iteration resumes the reader in a region that stores at least the events that the reader has
-            // already read. The keys of those events are added to `NewestByKey` only when it needs them to judge an
+            // already read. The keys of those events are added to `NewestEventByKey` only when it needs them to judge an
             // event that arrives late.
-            let mut newest_by_key = NewestByKey::new(starts_empty, ByteBudget::new(1 << 20));
-            let mut expected_newest: BTreeMap<Bytes, EventPosition> = BTreeMap::new();
+            let mut newest_by_key = NewestEventByKey::new(starts_empty, ByteBudget::new(1 << 20));
+            let mut expected_newest: BTreeMap<Bytes, EventRecency> = BTreeMap::new();
             let (mut stored_counts, mut already_read) = (Vec::new(), Vec::new());
             for (log, read_offset) in logs.iter().zip(&read_offsets) {
                 let read_offset = Offset(*read_offset as u64);
@@ -113,8 +113,8 @@ fn applying_delivered_events_yields_final_state() {
                         .map_or(0, |batch| batch.next_offset().0 as usize),
                 );
             }
-            let record_newest = |expected_newest: &mut BTreeMap<Bytes, EventPosition>,
-                                 (position, event): &(EventPosition, Event)| {
+            let record_newest = |expected_newest: &mut BTreeMap<Bytes, EventRecency>,
+                                 (position, event): &(EventRecency, Event)| {
                 if let Some(key) = &event.key {
                     let newest_position = expected_newest.entry(key.clone()).or_insert(*position);
                     *newest_position = (*newest_position).max(*position);
@@ -138,13 +138,13 @@ fn applying_delivered_events_yields_final_state() {
                 read_offsets[log] += 1;
                 record_newest(&mut expected_newest, stored_event);
                 let (position, event) = stored_event;
-                if let Some(since) = newest_by_key.required_lookback(position.hlc) {
+                if let Some(since) = newest_by_key.required_index_start_hlc(position.hlc) {
                     let lookback_batches = already_read.iter().filter(|(_, batch)| Hlc(batch.hlc) >= since);
                     lookback_batches.for_each(|(lane, batch)| {
                         newest_by_key.index_batch(*lane, Hlc(batch.hlc), (*batch).clone()).unwrap()
                     });
                     newest_by_key.set_indexed_since(since);
-                    assert_eq!(newest_by_key.required_lookback(position.hlc), None);
+                    assert_eq!(newest_by_key.required_index_start_hlc(position.hlc), None);
                 }
                 let is_delivered = newest_by_key.should_deliver(event, *position).unwrap();
                 let is_latest = event.key.as_ref().is_none_or(|key| expected_newest[key] == *position);
@@ -172,10 +172,10 @@ fn keys_reserve_and_release_budget() {
     const BUDGET_BYTES: u64 = 64 << 10;
     let budget = ByteBudget::new(BUDGET_BYTES);
     let fill_until_rejected = || {
-        let mut newest_by_key = NewestByKey::new(true, budget.clone());
+        let mut newest_by_key = NewestEventByKey::new(true, budget.clone());
         let rejection = (0_u64..).find_map(|number| {
             let event = Event { key: Some(number.to_be_bytes().to_vec().into()), ..Event::default() };
-            newest_by_key.should_deliver(&event, EventPosition::new(1, Lane::default(), Offset(number))).err()
+            newest_by_key.should_deliver(&event, EventRecency::new(1, Lane::default(), Offset(number))).err()
         });
         (newest_by_key, rejection.unwrap())
     };
@@ -196,8 +196,10 @@ fn rejects_partial_stream_reads() {
     let budget = ByteBudget::new(1 << 20);
     let parse = |start: v1::SubscribeStart| {
         let newest_by_key =
-            NewestByKey::from_request(&v1::SubscribeStart { latest_by_key: true, ..start }, &budget);
-        newest_by_key.map(|newest_by_key| newest_by_key.unwrap().starts_empty).map_err(|error| error.reason)
+            NewestEventByKey::from_request(&v1::SubscribeStart { latest_by_key: true, ..start }, &budget);
+        newest_by_key
+            .map(|newest_by_key| newest_by_key.unwrap().reader_starts_empty)
+            .map_err(|error| error.reason)
     };
     let start_from = |from| v1::SubscribeStart { from: Some(from), ..Default::default() };
     assert_eq!(parse(v1::SubscribeStart::default()), Ok(true));
@@ -211,14 +213,14 @@ fn rejects_partial_stream_reads() {
     ] {
         assert_eq!(parse(start), Err(Reason::InvalidArgument));
     }
-    assert!(NewestByKey::from_request(&v1::SubscribeStart::default(), &budget).unwrap().is_none());
+    assert!(NewestEventByKey::from_request(&v1::SubscribeStart::default(), &budget).unwrap().is_none());
 }
 
 #[test]
 fn later_event_wins_if_one_cut_orders_a_key_in_two_partitions() {
     let position = |cut: u64, hlc: u64, partition: u32| {
         let lane = Lane { partition: Partition(partition), ..Lane::default() };
-        EventPosition::new(hlc, lane, Offset::ZERO).with_rank(Hlc(cut))
+        EventRecency::new(hlc, lane, Offset::ZERO).with_recency_hlc(Hlc(cut))
     };
     assert!(position(1, 200, 0) > position(1, 100, 1), "the key moved to a lower partition");
     assert!(position(2, 100, 0) > position(1, 200, 1), "the order decides before the clock");

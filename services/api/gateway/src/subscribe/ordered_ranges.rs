@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use meridian_order::{Cut, Window};
+use meridian_order::{ConsecutiveCuts, Cut};
 use meridian_types::home::Span;
 use meridian_types::{Cursor, Lane, Offset, Partition};
 
@@ -10,18 +10,18 @@ use meridian_types::{Cursor, Lane, Offset, Partition};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReadableRange {
     /// The events are the next ones of their partition.
-    Next(Span),
+    NextInOrder(Span),
     /// The events before this offset are in the order, but the reader does not follow it.
-    Ordered(Offset),
+    AnyOrderUpTo(Offset),
     /// The order of the events before this offset is no longer retained, so the reader gets a gap.
-    Deleted(Offset),
+    OrderDeletedUpTo(Offset),
 }
 
 impl ReadableRange {
     pub const fn end(&self) -> Offset {
         match self {
-            Self::Next(span) => span.lane_end,
-            Self::Ordered(end) | Self::Deleted(end) => *end,
+            Self::NextInOrder(span) => span.lane_end,
+            Self::AnyOrderUpTo(end) | Self::OrderDeletedUpTo(end) => *end,
         }
     }
 }
@@ -32,7 +32,7 @@ pub(crate) fn unread_lanes(
     cursor: &Cursor,
     is_read: impl Fn(Partition) -> bool,
 ) -> impl Iterator<Item = (Lane, Offset)> {
-    let lanes = cut.lanes().filter(move |(origin, partition, end)| {
+    let lanes = cut.lane_offsets().filter(move |(origin, partition, end)| {
         is_read(*partition) && cursor.next(*origin, *partition) < *end
     });
     lanes.map(|(origin, partition, end)| (Lane { stream: cursor.stream, partition, origin }, end))
@@ -40,22 +40,22 @@ pub(crate) fn unread_lanes(
 
 /// Returns the next range of each partition. With `is_lockstep`, returns only those of the earliest cut and origin, so
 /// that a key's events stay in order even if they are in several partitions.
-pub(crate) fn next_ranges(
-    window: &Window,
+pub(crate) fn next_readable_ranges(
+    window: &ConsecutiveCuts,
     cursor: &Cursor,
     is_read: impl Fn(Partition) -> bool,
     is_lockstep: bool,
 ) -> BTreeMap<Lane, ReadableRange> {
-    let deleted: BTreeMap<_, _> = unread_lanes(&window.base, cursor, &is_read)
-        .map(|(lane, end)| (lane, ReadableRange::Deleted(end)))
+    let deleted: BTreeMap<_, _> = unread_lanes(&window.preceding_cut, cursor, &is_read)
+        .map(|(lane, end)| (lane, ReadableRange::OrderDeletedUpTo(end)))
         .collect();
     if !deleted.is_empty() {
         return deleted;
     }
     let partitions: BTreeSet<Partition> =
-        unread_lanes(window.end(), cursor, &is_read).map(|(lane, _)| lane.partition).collect();
+        unread_lanes(window.end_cut(), cursor, &is_read).map(|(lane, _)| lane.partition).collect();
     let next_span = |partition: Partition| {
-        let mut spans = window.unread_spans(partition, move |origin| cursor.next(origin, partition));
+        let mut spans = window.unread_event_spans(partition, move |origin| cursor.next(origin, partition));
         let mut span = spans.next()?;
         while let Some(next) = spans.next().filter(|next| {
             !is_lockstep
@@ -69,7 +69,7 @@ pub(crate) fn next_ranges(
     let mut spans: Vec<(Lane, Span)> = partitions.into_iter().filter_map(next_span).collect();
     let earliest = spans.iter().map(|(_, span)| (span.segment_index, span.origin)).min();
     spans.retain(|(_, span)| !is_lockstep || Some((span.segment_index, span.origin)) == earliest);
-    spans.into_iter().map(|(lane, span)| (lane, ReadableRange::Next(span))).collect()
+    spans.into_iter().map(|(lane, span)| (lane, ReadableRange::NextInOrder(span))).collect()
 }
 
 #[cfg(test)]
@@ -87,8 +87,12 @@ mod tests {
         Arc::new(lanes.iter().map(|(origin, no, end)| (*origin, Partition(*no), Offset(*end))).collect())
     }
 
-    fn ends(window: &Window, is_read: fn(Partition) -> bool, is_lockstep: bool) -> Vec<(u32, Origin, u64)> {
-        let ranges = next_ranges(window, &Cursor::start(StreamId(1)), is_read, is_lockstep);
+    fn ends(
+        window: &ConsecutiveCuts,
+        is_read: fn(Partition) -> bool,
+        is_lockstep: bool,
+    ) -> Vec<(u32, Origin, u64)> {
+        let ranges = next_readable_ranges(window, &Cursor::start(StreamId(1)), is_read, is_lockstep);
         ranges.iter().map(|(lane, range)| (lane.partition.0, lane.origin, range.end().0)).collect()
     }
 
@@ -99,7 +103,7 @@ mod tests {
             cut(&[(EU, 0, 3), (US, 1, 1)]),
             cut(&[(EU, 0, 9), (US, 0, 1), (US, 1, 4)]),
         ];
-        let window = Window { base: cut(&[]), first_index: 0, cuts };
+        let window = ConsecutiveCuts { preceding_cut: cut(&[]), first_cut_index: 0, cuts };
         assert_eq!(ends(&window, |_| true, false), [(0, EU, 3), (1, US, 4)]);
         assert_eq!(ends(&window, |_| true, true), [(0, EU, 2)]);
         assert_eq!(ends(&window, |partition| partition.0 == 1, true), [(1, US, 1)]);
@@ -107,9 +111,12 @@ mod tests {
 
     #[test]
     fn events_without_a_retained_order_are_a_gap() {
-        let window =
-            Window { base: cut(&[(EU, 0, 2)]), first_index: 5, cuts: vec![cut(&[(EU, 0, 3), (US, 1, 1)])] };
-        let ranges = next_ranges(&window, &Cursor::start(StreamId(1)), |_| true, false);
-        assert_eq!(ranges.into_values().collect::<Vec<_>>(), [ReadableRange::Deleted(Offset(2))]);
+        let window = ConsecutiveCuts {
+            preceding_cut: cut(&[(EU, 0, 2)]),
+            first_cut_index: 5,
+            cuts: vec![cut(&[(EU, 0, 3), (US, 1, 1)])],
+        };
+        let ranges = next_readable_ranges(&window, &Cursor::start(StreamId(1)), |_| true, false);
+        assert_eq!(ranges.into_values().collect::<Vec<_>>(), [ReadableRange::OrderDeletedUpTo(Offset(2))]);
     }
 }

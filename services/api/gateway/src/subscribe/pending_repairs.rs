@@ -8,9 +8,9 @@ use meridian_types::Lane;
 use tokio::time::Instant;
 
 /// Delay before a damaged frame is read again.
-const DAMAGE_RETRY_INTERVAL: Duration = Duration::from_millis(250);
+const DAMAGED_LANE_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a reader waits for a repair. Then it gets an error, and can try another node.
-const REPAIR_TIMEOUT: Duration = Duration::from_secs(10);
+const DAMAGED_LANE_REPAIR_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The retry state of each damaged lane of a subscription.
 #[derive(Debug, Default)]
@@ -24,11 +24,11 @@ struct LaneDamage {
 }
 
 impl PendingRepairs {
-    /// Records that a read hit damage and schedules a retry. Returns `false` once `REPAIR_TIMEOUT` has passed.
+    /// Records that a read hit damage and schedules a retry. Returns `false` once `DAMAGED_LANE_REPAIR_TIMEOUT` has passed.
     pub fn record_damage(&mut self, lane: Lane, now: Instant) -> bool {
         let damage = self.0.entry(lane).or_insert(LaneDamage { first_seen_at: now, retry_at: None });
-        damage.retry_at = Some(now + DAMAGE_RETRY_INTERVAL);
-        now.saturating_duration_since(damage.first_seen_at) < REPAIR_TIMEOUT
+        damage.retry_at = Some(now + DAMAGED_LANE_RETRY_INTERVAL);
+        now.saturating_duration_since(damage.first_seen_at) < DAMAGED_LANE_REPAIR_TIMEOUT
     }
 
     /// Stops tracking a lane as damaged. Called after a successful read of the lane.
@@ -83,7 +83,7 @@ mod tests {
                 break now;
             }
         };
-        assert_eq!((gave_up_at - start, reads), (REPAIR_TIMEOUT, 41));
+        assert_eq!((gave_up_at - start, reads), (DAMAGED_LANE_REPAIR_TIMEOUT, 41));
     }
 
     #[test]
@@ -91,12 +91,18 @@ mod tests {
         let (mut repairs, start) = (PendingRepairs::default(), Instant::now());
         assert!(
             repairs.record_damage(lane(1), start)
-                && repairs.record_damage(lane(2), start + DAMAGE_RETRY_INTERVAL)
+                && repairs.record_damage(lane(2), start + DAMAGED_LANE_RETRY_INTERVAL)
         );
-        assert_eq!(repairs.next_retry_at(), Some(start + DAMAGE_RETRY_INTERVAL));
+        assert_eq!(repairs.next_retry_at(), Some(start + DAMAGED_LANE_RETRY_INTERVAL));
         repairs.clear(lane(1));
-        assert_eq!(repairs.next_retry_at(), Some(start + 2 * DAMAGE_RETRY_INTERVAL));
-        assert!(repairs.record_damage(lane(1), start + REPAIR_TIMEOUT), "it is damaged in another place");
-        assert!(!repairs.record_damage(lane(2), start + DAMAGE_RETRY_INTERVAL + REPAIR_TIMEOUT));
+        assert_eq!(repairs.next_retry_at(), Some(start + 2 * DAMAGED_LANE_RETRY_INTERVAL));
+        assert!(
+            repairs.record_damage(lane(1), start + DAMAGED_LANE_REPAIR_TIMEOUT),
+            "it is damaged in another place"
+        );
+        assert!(
+            !repairs
+                .record_damage(lane(2), start + DAMAGED_LANE_RETRY_INTERVAL + DAMAGED_LANE_REPAIR_TIMEOUT)
+        );
     }
 }

@@ -12,11 +12,11 @@ use meridian_storage::index::TransactionStatus;
 use meridian_types::{Cursor, Hlc, Lane, NodeId, Offset, Origin, Partition, ShardId, ShardRange};
 
 use meridian_reads::lane_read::LaneBatch;
-use meridian_reads::read_source::{ReadSource, choose_source};
+use meridian_reads::read_source::{ReadSource, choose_read_source};
 
 /// The batches of a lane read that the subscriber has not received yet, and any gap before them.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct NewBatches {
+pub(crate) struct UndeliveredBatches {
     /// The batches in order, each with the first of its offsets that is new to the reader.
     pub batches: Vec<(LaneBatch, Offset)>,
     /// The range before `batches` whose events are no longer retained.
@@ -32,7 +32,7 @@ pub(crate) struct Gap {
 
 /// A lane read that is ready to be issued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct DueRead {
+pub(crate) struct PlannedRead {
     pub lane: Lane,
     pub shard: ShardId,
     pub from_offset: Offset,
@@ -41,17 +41,17 @@ pub(crate) struct DueRead {
 
 /// A change of the replica from which a shard is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct SourceChange {
-    pub from: ReadSource,
-    pub to: ReadSource,
+pub(crate) struct ReadSourceChange {
+    pub old_source: ReadSource,
+    pub new_source: ReadSource,
 }
 
 /// The read state of one shard.
 #[derive(Debug)]
-struct ShardState {
+struct ShardReadState {
     /// The partition of each lane in this shard, in ascending order, with the highest end offset that any replica has
     /// reported for the lane.
-    lanes: Vec<(Partition, Offset)>,
+    end_offsets_by_partition: Vec<(Partition, Offset)>,
     source: ReadSource,
     /// The shard's leader when the source was last chosen.
     leader: Option<NodeId>,
@@ -66,21 +66,21 @@ pub(crate) struct ReadPlan {
     cursor: Cursor,
     /// Whether a lane that is absent from the cursor is expected to start at offset 0. If so, a lane whose first event
     /// is at a higher offset has a gap.
-    is_from_start: bool,
+    expects_start_at_offset_zero: bool,
     /// For each origin, the stream's shards and the number of partitions being read.
-    counts_by_origin: BTreeMap<Origin, (ShardRange, u32)>,
-    shards: BTreeMap<ShardId, ShardState>,
+    shards_and_partitions_by_origin: BTreeMap<Origin, (ShardRange, u32)>,
+    shards: BTreeMap<ShardId, ShardReadState>,
     /// Shards whose source has not confirmed yet that it serves them.
-    unconfirmed_shards: BTreeSet<ShardId>,
-    /// Queue of lanes that may have new events, without duplicates. Lanes of `unconfirmed_shards` are not queued.
-    due_lanes: VecDeque<Lane>,
-    queued_lanes: BTreeSet<Lane>,
+    shards_awaiting_replica_confirmation: BTreeSet<ShardId>,
+    /// Queue of lanes that may have new events, without duplicates. Lanes of `shards_awaiting_replica_confirmation` are not queued.
+    lanes_to_read: VecDeque<Lane>,
+    lanes_to_read_set: BTreeSet<Lane>,
     /// Lanes whose current source has fewer events than an earlier source had.
     lagging_lanes: BTreeSet<Lane>,
     /// Lanes whose last read stopped at a batch of an open transaction, with the offset and HLC of that batch.
-    blocked_lanes: BTreeMap<Lane, (Offset, Hlc)>,
+    transaction_blocked_lanes: BTreeMap<Lane, (Offset, Hlc)>,
     /// Lanes of a home stream or an ordered stream that wait for their turn in its order.
-    paused_lanes: BTreeSet<Lane>,
+    lanes_paused_for_order: BTreeSet<Lane>,
     /// The partitions to read. Empty means all.
     partition_filter: BTreeSet<Partition>,
 }
@@ -90,15 +90,15 @@ impl ReadPlan {
     pub fn new(cursor: Cursor) -> Self {
         Self {
             cursor,
-            is_from_start: true,
-            counts_by_origin: BTreeMap::new(),
+            expects_start_at_offset_zero: true,
+            shards_and_partitions_by_origin: BTreeMap::new(),
             shards: BTreeMap::new(),
-            unconfirmed_shards: BTreeSet::new(),
-            due_lanes: VecDeque::new(),
-            queued_lanes: BTreeSet::new(),
+            shards_awaiting_replica_confirmation: BTreeSet::new(),
+            lanes_to_read: VecDeque::new(),
+            lanes_to_read_set: BTreeSet::new(),
             lagging_lanes: BTreeSet::new(),
-            blocked_lanes: BTreeMap::new(),
-            paused_lanes: BTreeSet::new(),
+            transaction_blocked_lanes: BTreeMap::new(),
+            lanes_paused_for_order: BTreeSet::new(),
             partition_filter: BTreeSet::new(),
         }
     }
@@ -120,33 +120,34 @@ impl ReadPlan {
 
     /// Lets lanes that are absent from the cursor start at any offset without a gap.
     pub fn allow_any_start_offset(&mut self) {
-        self.is_from_start = false;
+        self.expects_start_at_offset_zero = false;
     }
 
     /// Adds an origin's lanes for the first `partitions` partitions. Existing lanes are unchanged.
     pub fn add_lanes(&mut self, origin: Origin, shards: ShardRange, partitions: u32) {
-        let (_, followed_partitions) = self.counts_by_origin.entry(origin).or_insert((shards, 0));
+        let (_, followed_partitions) =
+            self.shards_and_partitions_by_origin.entry(origin).or_insert((shards, 0));
         let added_partitions = *followed_partitions..partitions;
         *followed_partitions = partitions.max(*followed_partitions);
         for partition in added_partitions.map(Partition) {
             let lane = Lane { stream: self.cursor.stream, partition, origin };
             let Some(id) = self.shard(lane) else { continue };
             if let Some(shard) = self.shards.get_mut(&id) {
-                shard.lanes.push((partition, Offset::ZERO));
-                if !self.unconfirmed_shards.contains(&id) {
-                    self.enqueue(lane);
+                shard.end_offsets_by_partition.push((partition, Offset::ZERO));
+                if !self.shards_awaiting_replica_confirmation.contains(&id) {
+                    self.enqueue_lane(lane);
                 }
                 continue;
             }
-            let lanes = vec![(partition, Offset::ZERO)];
-            let shard = ShardState {
-                lanes,
+            let end_offsets_by_partition = vec![(partition, Offset::ZERO)];
+            let shard = ShardReadState {
+                end_offsets_by_partition,
                 source: ReadSource::Unavailable,
                 leader: None,
                 excluded_nodes: BTreeSet::new(),
             };
             self.shards.insert(id, shard);
-            self.unconfirmed_shards.insert(id);
+            self.shards_awaiting_replica_confirmation.insert(id);
         }
     }
 
@@ -157,7 +158,7 @@ impl ReadPlan {
 
     /// Returns the other nodes from which shards are being read.
     pub fn source_nodes(&self) -> BTreeSet<NodeId> {
-        let peer_of = |shard: &ShardState| match shard.source {
+        let peer_of = |shard: &ShardReadState| match shard.source {
             ReadSource::Peer(node) => Some(node),
             ReadSource::Local | ReadSource::Unavailable => None,
         };
@@ -165,8 +166,10 @@ impl ReadPlan {
     }
 
     /// Whether any shard has no replica to read from.
-    pub fn needs_source(&self) -> bool {
-        self.unconfirmed_shards.iter().any(|shard| self.source_of(*shard) == ReadSource::Unavailable)
+    pub fn has_shard_without_source(&self) -> bool {
+        self.shards_awaiting_replica_confirmation
+            .iter()
+            .any(|shard| self.source_of(*shard) == ReadSource::Unavailable)
     }
 
     fn source_of(&self, shard: ShardId) -> ReadSource {
@@ -174,14 +177,14 @@ impl ReadPlan {
     }
 
     /// Whether the reader wants a partition, even if the plan does not know the partition yet.
-    pub fn is_selected(&self, partition: Partition) -> bool {
+    pub fn is_partition_selected(&self, partition: Partition) -> bool {
         self.partition_filter.is_empty() || self.partition_filter.contains(&partition)
     }
 
     /// Returns a lane's shard, or `None` if the plan does not read the lane.
     pub fn shard(&self, lane: Lane) -> Option<ShardId> {
-        let (shards, followed_partitions) = self.counts_by_origin.get(&lane.origin)?;
-        let is_selected = self.is_selected(lane.partition);
+        let (shards, followed_partitions) = self.shards_and_partitions_by_origin.get(&lane.origin)?;
+        let is_selected = self.is_partition_selected(lane.partition);
         let is_lane_in_subscription =
             lane.stream == self.cursor.stream && lane.partition.0 < *followed_partitions && is_selected;
         let shard_number = shards.shard_of(lane.stream, lane.partition);
@@ -190,7 +193,7 @@ impl ReadPlan {
 
     /// Chooses a shard's source and returns the change, if any. A new source is not read until [`ReadPlan::on_source_confirmed`]
     /// is called.
-    pub fn update_source(&mut self, id: ShardId, replicas: &ReadableReplicas) -> Option<SourceChange> {
+    pub fn update_source(&mut self, id: ShardId, replicas: &ReadableReplicas) -> Option<ReadSourceChange> {
         let shard = self.shards.get_mut(&id)?;
         if shard.leader != replicas.leader {
             shard.leader = replicas.leader;
@@ -198,25 +201,26 @@ impl ReadPlan {
             // shard.
             shard.excluded_nodes.retain(|node| Some(*node) != replicas.leader);
         }
-        let new_source = choose_source(shard.source, replicas, &shard.excluded_nodes);
+        let new_source = choose_read_source(shard.source, replicas, &shard.excluded_nodes);
         if new_source == ReadSource::Unavailable {
             // No replica is left to read from, so try all nodes again at the next update.
             shard.excluded_nodes.clear();
         }
-        let from = std::mem::replace(&mut shard.source, new_source);
-        (from != new_source).then(|| {
+        let old_source = std::mem::replace(&mut shard.source, new_source);
+        (old_source != new_source).then(|| {
             self.stop_reading(id);
-            SourceChange { from, to: new_source }
+            ReadSourceChange { old_source, new_source }
         })
     }
 
     /// Records that `source` serves a shard, and queues all of the shard's lanes.
     pub fn on_source_confirmed(&mut self, id: ShardId, source: ReadSource) {
         let Some(shard) = self.shards.get(&id).filter(|shard| shard.source == source) else { return };
-        self.unconfirmed_shards.remove(&id);
-        let lanes: Vec<Partition> = shard.lanes.iter().map(|(partition, _)| *partition).collect();
+        self.shards_awaiting_replica_confirmation.remove(&id);
+        let lanes: Vec<Partition> =
+            shard.end_offsets_by_partition.iter().map(|(partition, _)| *partition).collect();
         for partition in lanes {
-            self.enqueue(Lane { stream: self.cursor.stream, partition, origin: id.origin });
+            self.enqueue_lane(Lane { stream: self.cursor.stream, partition, origin: id.origin });
         }
     }
 
@@ -224,9 +228,9 @@ impl ReadPlan {
     pub fn on_append(&mut self, lane: Lane, source: ReadSource) {
         if let Some(shard) = self.shard(lane)
             && self.source_of(shard) == source
-            && !self.unconfirmed_shards.contains(&shard)
+            && !self.shards_awaiting_replica_confirmation.contains(&shard)
         {
-            self.enqueue(lane);
+            self.enqueue_lane(lane);
         }
     }
 
@@ -250,53 +254,53 @@ impl ReadPlan {
     }
 
     fn stop_reading(&mut self, id: ShardId) {
-        self.unconfirmed_shards.insert(id);
-        let (origins, stream) = (&self.counts_by_origin, self.cursor.stream);
+        self.shards_awaiting_replica_confirmation.insert(id);
+        let (origins, stream) = (&self.shards_and_partitions_by_origin, self.cursor.stream);
         let is_in_shard = |lane: &Lane| {
             let shard_number =
                 origins.get(&lane.origin).map(|(shards, _)| shards.shard_of(stream, lane.partition));
             lane.origin == id.origin && shard_number == Some(id.no)
         };
-        self.due_lanes.retain(|lane| !is_in_shard(lane));
-        self.queued_lanes.retain(|lane| !is_in_shard(lane));
+        self.lanes_to_read.retain(|lane| !is_in_shard(lane));
+        self.lanes_to_read_set.retain(|lane| !is_in_shard(lane));
     }
 
-    fn enqueue(&mut self, lane: Lane) {
-        if self.queued_lanes.insert(lane) {
-            self.due_lanes.push_back(lane);
+    fn enqueue_lane(&mut self, lane: Lane) {
+        if self.lanes_to_read_set.insert(lane) {
+            self.lanes_to_read.push_back(lane);
         }
     }
 
     /// Whether there is anything to read.
-    pub fn has_due_lanes(&self) -> bool {
-        !self.due_lanes.is_empty()
+    pub fn has_lanes_to_read(&self) -> bool {
+        !self.lanes_to_read.is_empty()
     }
 
-    pub fn due_lane_count(&self) -> usize {
-        self.due_lanes.len()
+    pub fn lanes_to_read_count(&self) -> usize {
+        self.lanes_to_read.len()
     }
 
     /// Returns the next read, taking lanes in round-robin order.
-    pub fn next_read(&mut self) -> Option<DueRead> {
-        let lane = self.due_lanes.pop_front()?;
-        self.queued_lanes.remove(&lane);
+    pub fn next_read(&mut self) -> Option<PlannedRead> {
+        let lane = self.lanes_to_read.pop_front()?;
+        self.lanes_to_read_set.remove(&lane);
         let shard = self.shard(lane)?;
         let from_offset = self.cursor.next(lane.origin, lane.partition);
-        Some(DueRead { lane, shard, from_offset, source: self.source_of(shard) })
+        Some(PlannedRead { lane, shard, from_offset, source: self.source_of(shard) })
     }
 
     /// Returns whether the reader expects a specific next offset in `lane`.
-    pub fn has_known_start(&self, lane: Lane) -> bool {
-        self.is_from_start || self.cursor.has(lane.origin, lane.partition)
+    pub fn has_known_start_offset(&self, lane: Lane) -> bool {
+        self.expects_start_at_offset_zero || self.cursor.has(lane.origin, lane.partition)
     }
 
     /// Advances the cursor past the `batches` of a read, and returns those with events that the reader has not received
     /// yet. `end` is the lane's end offset at the time of the read. A lane with more events moves to the back of the
     /// read queue.
-    pub fn apply_read(&mut self, lane: Lane, batches: Vec<LaneBatch>, end: Offset) -> NewBatches {
+    pub fn apply_read(&mut self, lane: Lane, batches: Vec<LaneBatch>, end: Offset) -> UndeliveredBatches {
         let from = self.cursor.next(lane.origin, lane.partition);
-        let has_known_start = self.has_known_start(lane);
-        let (mut next, mut new_batches) = (from, NewBatches::default());
+        let has_known_start = self.has_known_start_offset(lane);
+        let (mut next, mut new_batches) = (from, UndeliveredBatches::default());
         for batch in batches {
             if batch.next_offset() <= next {
                 continue;
@@ -320,16 +324,16 @@ impl ReadPlan {
         if next > from {
             self.cursor.set(lane.origin, lane.partition, next);
         }
-        let is_behind = self.is_behind(lane, end) || (next == from && from < end);
+        let is_behind = self.is_behind_other_replica(lane, end) || (next == from && from < end);
         // A read that stops at an open transaction reports a lower end offset, but that does not mean that the replica
         // lags.
-        if is_behind && !self.blocked_lanes.contains_key(&lane) {
+        if is_behind && !self.transaction_blocked_lanes.contains_key(&lane) {
             self.lagging_lanes.insert(lane);
         } else {
             self.lagging_lanes.remove(&lane);
         }
         if from < next && next < end {
-            self.enqueue(lane);
+            self.enqueue_lane(lane);
         }
         new_batches
     }
@@ -339,34 +343,36 @@ impl ReadPlan {
     pub fn update_blocking_transaction(&mut self, lane: Lane, stored: &[LaneBatch]) {
         match stored.iter().find(|batch| batch.transaction_status == TransactionStatus::Open) {
             Some(open_batch) => {
-                self.blocked_lanes.insert(lane, (open_batch.base_offset, Hlc(open_batch.hlc)))
+                self.transaction_blocked_lanes.insert(lane, (open_batch.base_offset, Hlc(open_batch.hlc)))
             }
-            None => self.blocked_lanes.remove(&lane),
+            None => self.transaction_blocked_lanes.remove(&lane),
         };
     }
 
     /// Returns the lanes in which the reader waits for an open transaction, each with the offset and HLC of the batch
     /// that blocks the lane.
-    pub fn blocked_lanes(&self) -> impl Iterator<Item = (Lane, Offset, Hlc)> + '_ {
-        self.blocked_lanes.iter().map(|(lane, (offset, hlc))| (*lane, *offset, *hlc))
+    pub fn transaction_blocked_lanes(&self) -> impl Iterator<Item = (Lane, Offset, Hlc)> + '_ {
+        self.transaction_blocked_lanes.iter().map(|(lane, (offset, hlc))| (*lane, *offset, *hlc))
     }
 
     /// Returns the HLC of the open transaction's batch that blocks `lane`.
-    pub fn blocked_since(&self, lane: Lane) -> Option<Hlc> {
-        self.blocked_lanes.get(&lane).map(|(_, hlc)| *hlc)
+    pub fn blocking_transaction_hlc(&self, lane: Lane) -> Option<Hlc> {
+        self.transaction_blocked_lanes.get(&lane).map(|(_, hlc)| *hlc)
     }
 
     /// Returns whether the subscription reads `lane`, and the source of the lane's shard has confirmed that it serves
     /// that shard.
-    pub fn is_served(&self, lane: Lane) -> bool {
-        self.shard(lane).is_some_and(|shard| !self.unconfirmed_shards.contains(&shard))
+    pub fn has_confirmed_source(&self, lane: Lane) -> bool {
+        self.shard(lane).is_some_and(|shard| !self.shards_awaiting_replica_confirmation.contains(&shard))
     }
 
     /// Whether a subscribed lane may have unsent events. Events behind an open transaction do not count.
-    pub fn may_have_more(&self, lane: Lane) -> bool {
-        self.queued_lanes.contains(&lane)
+    pub fn may_have_unsent_events(&self, lane: Lane) -> bool {
+        self.lanes_to_read_set.contains(&lane)
             || self.lagging_lanes.contains(&lane)
-            || self.shard(lane).is_some_and(|shard| self.unconfirmed_shards.contains(&shard))
+            || self
+                .shard(lane)
+                .is_some_and(|shard| self.shards_awaiting_replica_confirmation.contains(&shard))
     }
 
     /// Records that the lane's next batch cannot be read now, so the reader has not caught up.
@@ -377,56 +383,60 @@ impl ReadPlan {
     /// Records that a lane has nothing to deliver until [`ReadPlan::resume_paused_lanes`], although it may have events.
     pub fn pause_lane(&mut self, lane: Lane) {
         self.lagging_lanes.remove(&lane);
-        self.blocked_lanes.remove(&lane);
-        self.paused_lanes.insert(lane);
+        self.transaction_blocked_lanes.remove(&lane);
+        self.lanes_paused_for_order.insert(lane);
     }
 
     pub fn is_paused(&self, lane: Lane) -> bool {
-        self.paused_lanes.contains(&lane)
+        self.lanes_paused_for_order.contains(&lane)
     }
 
     /// Ends a lane's pause, and queues it for another read.
     pub fn resume_lane(&mut self, lane: Lane) {
-        self.paused_lanes.remove(&lane);
-        self.requeue(lane);
+        self.lanes_paused_for_order.remove(&lane);
+        self.requeue_lane(lane);
     }
 
     /// Queues the paused lanes for another read.
     pub fn resume_paused_lanes(&mut self) {
-        for lane in std::mem::take(&mut self.paused_lanes) {
-            self.requeue(lane);
+        for lane in std::mem::take(&mut self.lanes_paused_for_order) {
+            self.requeue_lane(lane);
         }
     }
 
     /// Iterates over the numbers of the partitions that are read from `origin`.
     pub fn partitions(&self, origin: Origin) -> impl Iterator<Item = u32> {
-        let count = self.counts_by_origin.get(&origin).map_or(0, |(_, count)| *count);
-        (0..count).filter(|no| self.is_selected(Partition(*no)))
+        let count = self.shards_and_partitions_by_origin.get(&origin).map_or(0, |(_, count)| *count);
+        (0..count).filter(|no| self.is_partition_selected(Partition(*no)))
     }
 
     /// Queues a lane for another read, if its shard is served.
-    pub fn requeue(&mut self, lane: Lane) {
-        if self.is_served(lane) {
-            self.enqueue(lane);
+    pub fn requeue_lane(&mut self, lane: Lane) {
+        if self.has_confirmed_source(lane) {
+            self.enqueue_lane(lane);
         }
     }
 
     /// Returns whether another replica has reported an end offset above `end`.
-    fn is_behind(&mut self, lane: Lane, end: Offset) -> bool {
+    fn is_behind_other_replica(&mut self, lane: Lane, end: Offset) -> bool {
         let Some(shard) = self.shard(lane).and_then(|shard| self.shards.get_mut(&shard)) else {
             return false;
         };
-        let Ok(index) = shard.lanes.binary_search_by_key(&lane.partition, |(partition, _)| *partition) else {
+        let Ok(index) =
+            shard.end_offsets_by_partition.binary_search_by_key(&lane.partition, |(partition, _)| *partition)
+        else {
             return false;
         };
-        let highest_end = &mut shard.lanes[index].1;
+        let highest_end = &mut shard.end_offsets_by_partition[index].1;
         *highest_end = end.max(*highest_end);
         end < *highest_end
     }
 
     /// Whether the reader has been sent every event that its source replicas last reported.
     pub fn has_caught_up(&self) -> bool {
-        self.due_lanes.is_empty() && self.lagging_lanes.is_empty() && self.unconfirmed_shards.is_empty()
+        self.lanes_to_read.is_empty()
+            && self.lagging_lanes.is_empty()
+            && self.shards_awaiting_replica_confirmation.is_empty()
     }
 }
 

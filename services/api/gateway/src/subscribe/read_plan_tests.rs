@@ -35,7 +35,7 @@ fn remote_replicas(leader: Option<NodeId>, others: &[NodeId]) -> ReadableReplica
         is_locally_readable: false,
         leader,
         live_peers: others.to_vec(),
-        members: others.to_vec(),
+        replica_set_members: others.to_vec(),
     }
 }
 
@@ -53,7 +53,7 @@ fn batch(base: u64, event_count: u32) -> LaneBatch {
     }
 }
 
-fn first_offsets(new_batches: &NewBatches) -> Vec<u64> {
+fn first_offsets(new_batches: &UndeliveredBatches) -> Vec<u64> {
     new_batches.batches.iter().map(|(_, first)| first.0).collect()
 }
 
@@ -62,32 +62,32 @@ fn prefers_local_then_leader_then_current_source() {
     let node_set = |nodes: &[NodeId]| nodes.iter().copied().collect::<BTreeSet<_>>();
     let all_replicas = remote_replicas(Some(NODE_B), &[NODE_A, NODE_B, NODE_C]);
     assert_eq!(
-        choose_source(ReadSource::Peer(NODE_A), &replicas_including_local(), &node_set(&[])),
+        choose_read_source(ReadSource::Peer(NODE_A), &replicas_including_local(), &node_set(&[])),
         ReadSource::Local
     );
     assert_eq!(
-        choose_source(ReadSource::Peer(NODE_A), &all_replicas, &node_set(&[])),
+        choose_read_source(ReadSource::Peer(NODE_A), &all_replicas, &node_set(&[])),
         ReadSource::Peer(NODE_B)
     );
     assert_eq!(
-        choose_source(ReadSource::Peer(NODE_C), &all_replicas, &node_set(&[NODE_B])),
+        choose_read_source(ReadSource::Peer(NODE_C), &all_replicas, &node_set(&[NODE_B])),
         ReadSource::Peer(NODE_C)
     );
     assert_eq!(
-        choose_source(ReadSource::Unavailable, &all_replicas, &node_set(&[NODE_B])),
+        choose_read_source(ReadSource::Unavailable, &all_replicas, &node_set(&[NODE_B])),
         ReadSource::Peer(NODE_A)
     );
     assert_eq!(
-        choose_source(ReadSource::Unavailable, &all_replicas, &node_set(&[NODE_A, NODE_B])),
+        choose_read_source(ReadSource::Unavailable, &all_replicas, &node_set(&[NODE_A, NODE_B])),
         ReadSource::Peer(NODE_C)
     );
     assert_eq!(
-        choose_source(ReadSource::Peer(NODE_A), &remote_replicas(None, &[NODE_B]), &node_set(&[])),
+        choose_read_source(ReadSource::Peer(NODE_A), &remote_replicas(None, &[NODE_B]), &node_set(&[])),
         ReadSource::Peer(NODE_B),
         "it has left"
     );
     assert_eq!(
-        choose_source(ReadSource::Local, &ReadableReplicas::default(), &node_set(&[])),
+        choose_read_source(ReadSource::Local, &ReadableReplicas::default(), &node_set(&[])),
         ReadSource::Unavailable
     );
 }
@@ -95,13 +95,16 @@ fn prefers_local_then_leader_then_current_source() {
 #[test]
 fn waits_for_source_to_confirm_before_reading() {
     let mut plan = plan_with_partitions(1);
-    assert!(!plan.has_due_lanes() && !plan.has_caught_up() && plan.needs_source());
+    assert!(!plan.has_lanes_to_read() && !plan.has_caught_up() && plan.has_shard_without_source());
     let change = plan.update_source(shard(0), &remote_replicas(Some(NODE_A), &[NODE_A, NODE_B]));
-    assert_eq!(change, Some(SourceChange { from: ReadSource::Unavailable, to: ReadSource::Peer(NODE_A) }));
-    assert!(!plan.has_due_lanes() && !plan.has_caught_up() && !plan.needs_source());
+    assert_eq!(
+        change,
+        Some(ReadSourceChange { old_source: ReadSource::Unavailable, new_source: ReadSource::Peer(NODE_A) })
+    );
+    assert!(!plan.has_lanes_to_read() && !plan.has_caught_up() && !plan.has_shard_without_source());
     plan.on_append(lane(0), ReadSource::Peer(NODE_A));
     plan.on_source_confirmed(shard(0), ReadSource::Peer(NODE_B));
-    assert!(!plan.has_due_lanes(), "another replica has been queried");
+    assert!(!plan.has_lanes_to_read(), "another replica has been queried");
     plan.on_source_confirmed(shard(0), ReadSource::Peer(NODE_A));
     assert!(!plan.has_caught_up());
     let due_read = plan.next_read().unwrap();
@@ -110,7 +113,7 @@ fn waits_for_source_to_confirm_before_reading() {
         (lane(0), Offset(0), ReadSource::Peer(NODE_A))
     );
     assert_eq!(first_offsets(&plan.apply_read(lane(0), vec![batch(0, 3)], Offset(5))), [0]);
-    assert!(plan.has_due_lanes(), "there is more");
+    assert!(plan.has_lanes_to_read(), "there is more");
     assert_eq!(plan.next_read().unwrap().from_offset, Offset(3));
     assert_eq!(first_offsets(&plan.apply_read(lane(0), vec![batch(3, 2)], Offset(5))), [3]);
     assert!(plan.has_caught_up());
@@ -131,14 +134,14 @@ fn failover_drops_duplicates_and_waits_for_lagging_replica() {
     let change = plan.update_source(shard(0), &holders).unwrap();
     assert_eq!(
         change,
-        SourceChange { from: ReadSource::Unavailable, to: ReadSource::Peer(NODE_B) },
+        ReadSourceChange { old_source: ReadSource::Unavailable, new_source: ReadSource::Peer(NODE_B) },
         "a lost node is tried last"
     );
     plan.on_source_confirmed(shard(0), ReadSource::Peer(NODE_B));
     assert_eq!(plan.next_read().unwrap().from_offset, Offset(8));
     // The new source has fewer events than were delivered, so the reader has not caught up.
-    assert_eq!(plan.apply_read(lane(0), vec![], Offset(6)), NewBatches::default());
-    assert!(!plan.has_due_lanes() && !plan.has_caught_up());
+    assert_eq!(plan.apply_read(lane(0), vec![], Offset(6)), UndeliveredBatches::default());
+    assert!(!plan.has_lanes_to_read() && !plan.has_caught_up());
     plan.on_append(lane(0), ReadSource::Peer(NODE_B));
     let _ = plan.next_read().unwrap();
     // The new source has different batch boundaries. Delivered events must not be repeated.
@@ -175,8 +178,8 @@ fn unreadable_lane_is_retried_and_not_caught_up() {
     plan.on_source_confirmed(shard(0), ReadSource::Local);
     assert!(plan.next_read().is_some());
     plan.mark_lane_lagging(lane(0));
-    assert!(!plan.has_due_lanes() && !plan.has_caught_up());
-    plan.requeue(lane(0));
+    assert!(!plan.has_lanes_to_read() && !plan.has_caught_up());
+    plan.requeue_lane(lane(0));
     assert_eq!(
         plan.next_read().map(|due| (due.from_offset, due.source)),
         Some((Offset(0), ReadSource::Local))
@@ -185,8 +188,8 @@ fn unreadable_lane_is_retried_and_not_caught_up() {
     // Meanwhile, the shard's read source changes to `NODE_B`. The lane is not read until `NODE_B` confirms that it
     // serves the shard.
     let _ = plan.update_source(shard(0), &remote_replicas(Some(NODE_B), &[NODE_B]));
-    plan.requeue(lane(0));
-    assert!(!plan.has_due_lanes());
+    plan.requeue_lane(lane(0));
+    assert!(!plan.has_lanes_to_read());
     plan.on_source_confirmed(shard(0), ReadSource::Peer(NODE_B));
     assert_eq!(plan.next_read().map(|due| due.source), Some(ReadSource::Peer(NODE_B)));
     let new_batches = plan.apply_read(lane(0), vec![batch(0, 5)], Offset(5));
@@ -202,7 +205,7 @@ fn cursor_beyond_end_waits() {
     let _ = plan.update_source(shard(0), &replicas_including_local());
     plan.on_source_confirmed(shard(0), ReadSource::Local);
     assert_eq!(plan.next_read().unwrap().from_offset, Offset(8));
-    assert_eq!(plan.apply_read(lane(0), vec![], Offset(5)), NewBatches::default());
+    assert_eq!(plan.apply_read(lane(0), vec![], Offset(5)), UndeliveredBatches::default());
     assert!(plan.has_caught_up(), "the region holds no more");
 }
 
@@ -210,11 +213,11 @@ fn cursor_beyond_end_waits() {
 fn excluded_node_is_retried_if_it_leads_or_all_nodes_failed() {
     let mut plan = plan_with_partitions(1);
     let replicas = remote_replicas(None, &[NODE_A, NODE_B]);
-    assert_eq!(plan.update_source(shard(0), &replicas).unwrap().to, ReadSource::Peer(NODE_A));
+    assert_eq!(plan.update_source(shard(0), &replicas).unwrap().new_source, ReadSource::Peer(NODE_A));
     plan.on_shard_not_served(shard(0), NODE_A);
-    assert_eq!(plan.update_source(shard(0), &replicas).unwrap().to, ReadSource::Peer(NODE_B));
+    assert_eq!(plan.update_source(shard(0), &replicas).unwrap().new_source, ReadSource::Peer(NODE_B));
     assert_eq!(
-        plan.update_source(shard(0), &remote_replicas(Some(NODE_A), &[NODE_A, NODE_B])).unwrap().to,
+        plan.update_source(shard(0), &remote_replicas(Some(NODE_A), &[NODE_A, NODE_B])).unwrap().new_source,
         ReadSource::Peer(NODE_A)
     );
     plan.on_shard_not_served(shard(0), NODE_A);
@@ -224,9 +227,9 @@ fn excluded_node_is_retried_if_it_leads_or_all_nodes_failed() {
         None,
         "nobody is left"
     );
-    assert!(plan.needs_source());
+    assert!(plan.has_shard_without_source());
     assert_eq!(
-        plan.update_source(shard(0), &remote_replicas(Some(NODE_A), &[NODE_A, NODE_B])).unwrap().to,
+        plan.update_source(shard(0), &remote_replicas(Some(NODE_A), &[NODE_A, NODE_B])).unwrap().new_source,
         ReadSource::Peer(NODE_A)
     );
 }
@@ -345,7 +348,7 @@ impl RegionModel {
         ReadableReplicas {
             is_locally_readable: replica_set.contains(&ReadSource::Local),
             leader,
-            members: live_peers.clone(),
+            replica_set_members: live_peers.clone(),
             live_peers,
         }
     }
@@ -367,7 +370,7 @@ impl RegionModel {
     fn update_sources(&mut self) {
         for shard in self.plan.shards() {
             let change = self.plan.update_source(shard, &self.readable_replicas(shard));
-            if let Some(SourceChange { to: ReadSource::Local, .. }) = change {
+            if let Some(ReadSourceChange { new_source: ReadSource::Local, .. }) = change {
                 self.plan.on_source_confirmed(shard, ReadSource::Local);
             }
         }
@@ -509,7 +512,7 @@ fn blocked_reader_catches_up_and_gets_gap_after_skip() {
     );
     plan.apply_read(lane(0), Vec::new(), Offset(3));
     assert!(plan.has_caught_up(), "the end that the first read showed is out of reach");
-    assert_eq!(plan.blocked_lanes().collect::<Vec<_>>(), [(lane(0), Offset(3), Hlc(1))]);
+    assert_eq!(plan.transaction_blocked_lanes().collect::<Vec<_>>(), [(lane(0), Offset(3), Hlc(1))]);
 
     let skipped_batches = || {
         vec![LaneBatch { transaction_status: TransactionStatus::Unknown, ..LaneBatch::gap_before(Offset(5)) }]
@@ -519,7 +522,7 @@ fn blocked_reader_catches_up_and_gets_gap_after_skip() {
         plan.apply_read(lane(0), skipped_batches(), Offset(9)).gap,
         Some(Gap { first_offset: Offset(3), next_offset: Offset(5) })
     );
-    assert_eq!(plan.blocked_lanes().count(), 0);
+    assert_eq!(plan.transaction_blocked_lanes().count(), 0);
 
     // A reader that started at the end, before the lane had any events, also gets the gap.
     let mut late_reader_plan = self::plan_with_partitions(1);

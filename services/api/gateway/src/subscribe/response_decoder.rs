@@ -1,7 +1,7 @@
 //! Decodes the responses of a subscription that a queue or a search has opened within the node.
 
 use bytes::{Buf as _, Bytes};
-use meridian_wire::{ApiError, GRPC_PREFIX_BYTES, Reason, decode, v1};
+use meridian_wire::{ApiError, GRPC_PREFIX_BYTES, Reason, decode_message, v1};
 
 /// Decodes gRPC-framed messages without copying.
 ///
@@ -19,7 +19,7 @@ pub fn decode_messages(mut framed: Bytes) -> Result<Vec<v1::SubscribeResponse>, 
                 "internal error: a subscription within the node returned a truncated response",
             ));
         }
-        messages.push(decode(framed.split_to(len))?);
+        messages.push(decode_message(framed.split_to(len))?);
     }
     Ok(messages)
 }

@@ -1,15 +1,17 @@
 //! Tests that readers of a lane receive the same responses regardless of which of them encodes a batch.
 
-use meridian_batch::{BatchBuilder, Codec, Event, stamped};
+use meridian_batch::{BatchBuilder, Codec, Event, with_offset_and_epoch};
 use meridian_types::{LogEpoch, Origin, Partition, RegionId, StreamId, Timestamp};
 use meridian_wire::v1::subscribe_start::Format;
-use meridian_wire::{GRPC_PREFIX_BYTES, decode};
+use meridian_wire::{GRPC_PREFIX_BYTES, decode_message};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
-use crate::gateway::shared_readers::SharedReaders;
-use crate::subscribe::delivery_format::{DeliveryFormat, ResponsePart, batch_response, skipped_response};
+use crate::gateway::shared_readers::SharedResponseCaches;
+use crate::subscribe::delivery_format::{
+    DeliveryFormat, ResponseWithCreditCost, batch_response, skipped_offsets_response,
+};
 use meridian_reads::lane_read::LaneBatch;
 use meridian_transport::byte_budget::ByteBudget;
 
@@ -20,7 +22,7 @@ fn decode_messages(mut framed: Bytes) -> Vec<v1::SubscribeResponse> {
     while !framed.is_empty() {
         let prefix = framed.split_to(GRPC_PREFIX_BYTES);
         let message_len = u32::from_be_bytes(prefix[1..].try_into().unwrap());
-        messages.push(decode(framed.split_to(message_len as usize)).unwrap());
+        messages.push(decode_message(framed.split_to(message_len as usize)).unwrap());
     }
     messages
 }
@@ -38,7 +40,7 @@ fn random_batches(rng: &mut StdRng) -> Vec<LaneBatch> {
         }
         let base_offset = batches.last().map_or(Offset(0), LaneBatch::next_offset);
         let event_count = builder.event_count();
-        let batch = stamped(builder.build().unwrap(), base_offset, LogEpoch(1));
+        let batch = with_offset_and_epoch(builder.build().unwrap(), base_offset, LogEpoch(1));
         batches.push(LaneBatch {
             base_offset,
             event_count,
@@ -50,7 +52,7 @@ fn random_batches(rng: &mut StdRng) -> Vec<LaneBatch> {
     batches
 }
 
-fn response_parts(format: DeliveryFormat, batch: &LaneBatch) -> Vec<ResponsePart> {
+fn response_parts(format: DeliveryFormat, batch: &LaneBatch) -> Vec<ResponseWithCreditCost> {
     if format.sends_whole_batch(batch) {
         return vec![batch_response(LANE, batch.clone(), batch.base_offset)];
     }
@@ -77,11 +79,11 @@ fn encode_without_sharing(format: DeliveryFormat, batches: &[LaneBatch]) -> Read
 /// Encodes `batches` as a reader that can reuse responses encoded by other readers. Returns the reader's output, and
 /// the number of batches that the reader had to encode itself.
 fn encode_with_shared_cache(
-    stream_readers: &StreamReaders,
+    stream_readers: &StreamResponseCache,
     format: DeliveryFormat,
     batches: &[LaneBatch],
 ) -> (ReaderOutput, usize) {
-    let cache_key = format.shareable_response_form().map(|cache_key| (LANE, cache_key));
+    let cache_key = format.shareable_response_encoding().map(|cache_key| (LANE, cache_key));
     let selections: Vec<_> =
         batches.iter().map(|batch| BatchSelection::Deliver(batch.clone(), batch.base_offset)).collect();
     let mut packer = ResponsePacker::default();
@@ -89,9 +91,12 @@ fn encode_with_shared_cache(
     let (mut sent_bytes, mut consumed_credit, mut index, mut encoded_batches) = (Vec::new(), 0, 0, 0);
     loop {
         if let Some(cache_key) = cache_key {
-            let added_from_cache = packer.add_shared(stream_readers, cache_key, &selections[index..]);
-            (consumed_credit, index) =
-                (consumed_credit + added_from_cache.credit_cost, index + added_from_cache.batch_count);
+            let added_from_cache =
+                packer.add_cached_responses(stream_readers, cache_key, &selections[index..]);
+            (consumed_credit, index) = (
+                consumed_credit + added_from_cache.flow_control_credit,
+                index + added_from_cache.batch_count,
+            );
         }
         let Some(batch) = batches.get(index) else { break };
         if cache_key.is_some() {
@@ -111,7 +116,7 @@ fn encode_with_shared_cache(
         }
         (index, encoded_batches) = (index + 1, encoded_batches + 1);
     }
-    sent_bytes.extend(packer.take().into_iter().flat_map(|(last, _)| last));
+    sent_bytes.extend(packer.take_chunk().into_iter().flat_map(|(last, _)| last));
     (ReaderOutput { messages: decode_messages(sent_bytes.into()), consumed_credit }, encoded_batches)
 }
 
@@ -128,7 +133,7 @@ fn readers_with_same_format_share_encoded_responses() {
     for seed in 0..20 {
         let mut rng = StdRng::seed_from_u64(seed);
         let (stream_readers, batches) =
-            (SharedReaders::default().register_reader(LANE.stream), random_batches(&mut rng));
+            (SharedResponseCaches::default().register_reader(LANE.stream), random_batches(&mut rng));
         let mut readers: Vec<_> = formats.iter().cycle().take(16).map(|format| (*format, 0)).collect();
         let (mut total_batches, mut encoded_batches) = (0, 0);
         for end in 1..=batches.len() {
@@ -162,28 +167,28 @@ fn packs_lanes_and_permits_together() {
     };
     let mut packer = ResponsePacker::default();
     packer.start_lane(budget.try_acquire(100).unwrap(), 100);
-    assert!(packer.add(skipped_response(LANE, Offset(0), Offset(5)).response, 0).is_none());
+    assert!(packer.add(skipped_offsets_response(LANE, Offset(0), Offset(5)).response, 0).is_none());
     assert!(packer.add(batch_response(LANE, batch(60), Offset(5)).response, 60).is_none());
     packer.add_packed_bytes(60);
-    assert!(packer.add(skipped_response(LANE, Offset(7), Offset(9)).response, 0).is_none());
+    assert!(packer.add(skipped_offsets_response(LANE, Offset(7), Offset(9)).response, 0).is_none());
     packer.finish_lane();
     assert_eq!(budget.used_bytes(), 60, "the rest was read for nothing");
     packer.start_lane(budget.try_acquire(50).unwrap(), 50);
-    assert!(packer.add(skipped_response(other_lane, Offset(9), Offset(10)).response, 0).is_none());
+    assert!(packer.add(skipped_offsets_response(other_lane, Offset(9), Offset(10)).response, 0).is_none());
     assert!(packer.add(batch_response(other_lane, batch(50), Offset(5)).response, 50).is_none());
     packer.add_packed_bytes(50);
     packer.finish_lane();
-    let (chunk, permit) = packer.take().unwrap();
+    let (chunk, permit) = packer.take_chunk().unwrap();
     assert_eq!((permit.bytes(), budget.used_bytes()), (110, 110));
     let expected = [
-        skipped_response(LANE, Offset(0), Offset(5)),
+        skipped_offsets_response(LANE, Offset(0), Offset(5)),
         batch_response(LANE, batch(60), Offset(5)),
-        skipped_response(LANE, Offset(7), Offset(9)),
-        skipped_response(other_lane, Offset(9), Offset(10)),
+        skipped_offsets_response(LANE, Offset(7), Offset(9)),
+        skipped_offsets_response(other_lane, Offset(9), Offset(10)),
         batch_response(other_lane, batch(50), Offset(5)),
     ];
     let expected = expected.map(|part| v1::SubscribeResponse { response: Some(part.response) });
     assert_eq!(decode_messages(chunk), expected);
     drop(permit);
-    assert!(packer.take().is_none() && budget.used_bytes() == 0);
+    assert!(packer.take_chunk().is_none() && budget.used_bytes() == 0);
 }

@@ -29,47 +29,47 @@ use v1::subscribe_response::Response as ResponseKind;
 use v1::subscribe_start::From;
 
 use self::key_scan::KeyIndex;
-use self::merge::MergeState;
-use self::ordered::OrderState;
+use self::merge::KeyOrderMergeState;
+use self::ordered::OrderedStreamReadState;
 use crate::admission::resolve::stream_recreated_error;
 use crate::gateway::Gateway;
 use crate::gateway::observed_clients::ClientRole;
-use crate::gateway::quota_table::account::Throttle;
-use crate::gateway::quota_table::limit::LimitKind;
-use crate::gateway::shared_readers::StreamReaders;
+use crate::gateway::quota_table::account::ThrottleWait;
+use crate::gateway::quota_table::limit::QuotaLimitKind;
+use crate::gateway::shared_readers::StreamResponseCache;
 use crate::gateway::subscriber_slots::SubscriberSlot;
 use crate::quotas::accounting::charge_for_read;
-use crate::quotas::throttle::UNARY_QUOTA_GRACE;
-use crate::subscribe::credits::{CreditSource, request_error};
+use crate::quotas::throttle::UNARY_CALL_QUOTA_GRACE_PERIOD;
+use crate::subscribe::credits::{CreditSource, request_status_to_api_error};
 use crate::subscribe::delivery_format::DeliveryFormat;
 use crate::subscribe::delivery_tracker::DeliveryTracker;
 use crate::subscribe::latest::advance_to_end_of_order;
-use crate::subscribe::linger::linger_for_reader_count;
-use crate::subscribe::newest_by_key::NewestByKey;
+use crate::subscribe::linger::batching_delay_for_readers;
+use crate::subscribe::newest_by_key::NewestEventByKey;
 use crate::subscribe::pending_repairs::PendingRepairs;
-use crate::subscribe::read_plan::{ReadPlan, SourceChange};
+use crate::subscribe::read_plan::{ReadPlan, ReadSourceChange};
 use crate::subscribe::response_packer::{ResponseChunk, ResponsePacker};
-use crate::subscribe::uneven_drops::unevenly_dropped_lanes;
-use meridian_reads::extents::Extent;
+use crate::subscribe::uneven_drops::lanes_with_newer_dropped_events;
+use meridian_reads::extents::StoredLaneExtent;
 use meridian_reads::gap_search::LocalGap;
 use meridian_reads::lane_reader::RemoteRangesCache;
-use meridian_reads::lane_watch::{LaneWatch, NewEvents};
-use meridian_reads::peers::{LaneUpdates, PeerWatch};
+use meridian_reads::lane_watch::{LaneWatch, LanesWithNewEvents};
+use meridian_reads::peers::{LaneUpdates, PeerLaneWatch};
 use meridian_reads::read_source::ReadSource;
-use meridian_reads::remote_ranges::MissingHistory;
+use meridian_reads::remote_ranges::MissingOlderEvents;
 use meridian_transport::byte_budget::BytePermit;
-use meridian_transport::exchange::ResetHandle;
+use meridian_transport::exchange::CallResetHandle;
 use meridian_transport::request_messages::RequestStream;
-use meridian_transport::response_stream::{FinalStatus, ResponseStream, response_stream};
+use meridian_transport::response_stream::{FinalStatusStream, ResponseStream, response_stream};
 
 /// How often the catalog is checked for new partitions and deletion.
 const CATALOG_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How often to retry finding a source for shards that have none.
-const SOURCE_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+const READ_SOURCE_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Minimum time between two messages (marks) that tell the reader that it has caught up.
 const MIN_MARK_INTERVAL: Duration = Duration::from_millis(100);
 /// A cursor up to this size needs no memory reservation, because the fixed allowance per subscription covers it.
-const MAX_UNRESERVED_CURSOR_BYTES: usize = 64 * 1024;
+const MAX_CURSOR_BYTES_WITHOUT_PERMIT: usize = 64 * 1024;
 /// Estimated memory use of a cursor, as a multiple of its encoded size. Covers the received, decoded and re-encoded
 /// forms.
 const MEMORY_PER_CURSOR_BYTE: u64 = 6;
@@ -88,7 +88,7 @@ impl std::convert::From<ApiError> for CloseReason {
     }
 }
 
-fn stopping_error() -> CloseReason {
+fn node_stopping_error() -> CloseReason {
     ApiError::new(Reason::NotReady, "this node is stopping; resume from your cursor on another node").into()
 }
 
@@ -97,7 +97,7 @@ fn saturating_i64(bytes: u64) -> i64 {
 }
 
 /// The response stream of a subscription and its final status.
-pub type SubscriptionOutput = (ReceiverStream<(bytes::Bytes, BytePermit)>, FinalStatus);
+pub type SubscriptionOutput = (ReceiverStream<(bytes::Bytes, BytePermit)>, FinalStatusStream);
 
 /// The ordering guarantee of a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -112,16 +112,16 @@ pub enum DeliveryOrder {
 }
 
 /// Opens a subscription whose first request specifies where to start.
-pub(crate) async fn open(
+pub(crate) async fn open_subscription(
     gateway: Gateway,
     mut requests: RequestStream<v1::SubscribeRequest>,
-    reset_handle: Option<ResetHandle>,
+    reset_handle: Option<CallResetHandle>,
 ) -> Result<SubscriptionOutput, ApiError> {
-    gateway.check_readable()?;
+    gateway.check_serves_reads()?;
     let first_request = match requests.message().await {
         // Keep the permit, so that the message counts against the memory budget until the message has been decoded.
         Ok(message) => message.and_then(|(message, permit)| Some((message.request?, permit))),
-        Err(status) => return Err(request_error(&status)),
+        Err(status) => return Err(request_status_to_api_error(&status)),
     };
     let (first_request, _permit) = first_request.unzip();
     let Some(RequestKind::Start(start)) = first_request else {
@@ -134,7 +134,7 @@ pub(crate) async fn open(
         gateway,
         start,
         DeliveryOrder::ByKey,
-        CreditSource::Explicit(Box::new(requests)),
+        CreditSource::GrantedByClient(Box::new(requests)),
         reset_handle,
         false,
     )
@@ -143,13 +143,13 @@ pub(crate) async fn open(
 
 /// Opens a subscription for a reader that cannot send further requests. Such a reader cannot grant flow-control credit,
 /// so the subscription renews the credit automatically.
-pub async fn open_with_auto_credit(
+pub async fn open_auto_credit_subscription(
     gateway: Gateway,
     start: v1::SubscribeStart,
     order: DeliveryOrder,
-    reset_handle: Option<ResetHandle>,
+    reset_handle: Option<CallResetHandle>,
 ) -> Result<SubscriptionOutput, ApiError> {
-    gateway.check_readable()?;
+    gateway.check_serves_reads()?;
     let credit_bytes = match start.credit_bytes {
         0 => gateway.config().subscriber_buffer_bytes as u64,
         credit_bytes => credit_bytes,
@@ -168,11 +168,11 @@ pub async fn open_with_auto_credit(
 
 /// Opens the subscription that a search scans. Unlike other subscriptions to individual events, it reports skipped
 /// offsets. Its reads count against the egress quota, but are neither billed nor counted as deliveries.
-pub async fn open_for_search(
+pub async fn open_search_subscription(
     gateway: Gateway,
     start: v1::SubscribeStart,
 ) -> Result<SubscriptionOutput, ApiError> {
-    gateway.check_readable()?;
+    gateway.check_serves_reads()?;
     let credit_bytes = gateway.config().subscriber_buffer_bytes as u64;
     let start = v1::SubscribeStart { credit_bytes, ..start };
     let credits = CreditSource::Automatic(saturating_i64(credit_bytes));
@@ -184,53 +184,58 @@ async fn spawn_subscription(
     start: v1::SubscribeStart,
     order: DeliveryOrder,
     credits: CreditSource,
-    reset_handle: Option<ResetHandle>,
+    reset_handle: Option<CallResetHandle>,
     is_search: bool,
 ) -> Result<SubscriptionOutput, ApiError> {
     let format = DeliveryFormat::from_request(&start)?;
-    let newest_by_key = NewestByKey::from_request(&start, &gateway.budgets().latest_by_key_budget)?;
+    let newest_by_key =
+        NewestEventByKey::from_request(&start, &gateway.memory_budgets().latest_by_key_memory)?;
     let stream = match start.deleted {
         true => gateway.resolve_named_deleted_stream(start.stream.as_ref(), StreamId(start.stream_id))?,
-        false => gateway.stored_stream(start.stream.as_ref(), start.stream_id).await?,
+        false => gateway.resolve_locally_stored_stream(start.stream.as_ref(), start.stream_id).await?,
     };
-    gateway.check_quotas(&gateway.caller_quotas(stream.tenant), &[LimitKind::Requests], UNARY_QUOTA_GRACE)?;
+    gateway.check_quotas(
+        &gateway.caller_quotas(stream.tenant),
+        &[QuotaLimitKind::RequestRate],
+        UNARY_CALL_QUOTA_GRACE_PERIOD,
+    )?;
     let subscriber_slot = gateway.subscriber_slots().try_acquire()?;
     let mut subscription = Subscription {
         plan: ReadPlan::new(Cursor::start(stream.id)),
         stream: stream.id,
-        has_explicit_id: start.stream_id > 0,
-        is_deleted: start.deleted,
+        has_explicit_stream_id: start.stream_id > 0,
+        reads_deleted_stream: start.deleted,
         is_search,
         partition_count_at_assignment: start.assigned_stream_partitions,
         stream_row: stream.clone(),
         format,
-        home_state: gateway.catalog().state().homes().get(stream.id).map(|home| home::HomeState {
+        home_state: gateway.catalog().state().homes().get(stream.id).map(|home| home::HomeStreamReadState {
             home: home.clone(),
-            is_ordered: order == DeliveryOrder::ByKey,
-            has_grown: !stream.past_partition_counts.is_empty(),
-            finished_segments: 0,
-            is_reader_ahead: false,
+            delivers_in_order: order == DeliveryOrder::ByKey,
+            has_added_partitions: !stream.past_partition_counts.is_empty(),
+            finished_segment_count: 0,
+            reader_knows_newer_home: false,
         }),
         order_state: gateway
             .sequencer()
             .order_of(stream.id)
-            .map(|stream_order| OrderState::new(stream_order, order)),
-        packed_span: None,
+            .map(|stream_order| OrderedStreamReadState::new(stream_order, order)),
+        current_order_range: None,
         merge_state: (order != DeliveryOrder::ByLane && newest_by_key.is_none())
-            .then(|| MergeState::new(order)),
+            .then(|| KeyOrderMergeState::new(order)),
         key_index: newest_by_key.map(KeyIndex::new),
         credit_bytes: saturating_i64(start.credit_bytes),
-        local_watch: LaneWatch::new(stream.id, gateway.host()),
+        local_lane_watch: LaneWatch::new(stream.id, gateway.shard_host()),
         peer_watches: BTreeMap::new(),
         remote_update_notify: Arc::default(),
         pending_repairs: PendingRepairs::default(),
-        gaps: BTreeMap::new(),
+        gaps_read_remotely: BTreeMap::new(),
         remote_ranges: Arc::default(),
-        reported_stalls: Vec::new(),
-        caught_up_sent: false,
+        reported_stalled_transactions: Vec::new(),
+        has_sent_caught_up_mark: false,
         last_caught_up_at: None,
-        stream_readers: gateway.shared_readers().register_reader(stream.id),
-        packer: ResponsePacker::default(),
+        response_cache: gateway.shared_response_caches().register_reader(stream.id),
+        response_packer: ResponsePacker::default(),
         delivery_trackers: Vec::new(),
         started_at: gateway.clock().now(),
         last_mark_at: Instant::now(),
@@ -243,7 +248,7 @@ async fn spawn_subscription(
     subscription.plan.set_partitions(start.only_partitions.iter().copied().map(Partition));
     subscription.seek_start(&stream, start.from).await?;
     Box::pin(subscription.check_start_in_home_order()).await?;
-    Box::pin(subscription.await_own_events()).await;
+    Box::pin(subscription.record_local_end_offsets()).await;
     subscription.update_lanes(&stream);
     charge_for_read(&subscription.gateway, (stream.tenant, stream.id), 0, 1);
     subscription.gateway.observe_client(stream.id, ClientRole::Consumer);
@@ -260,10 +265,10 @@ struct Subscription {
     gateway: Gateway,
     stream: StreamId,
     /// Whether the request specified the stream's ID.
-    has_explicit_id: bool,
+    has_explicit_stream_id: bool,
     /// Whether the request is for a deleted stream.
-    is_deleted: bool,
-    /// Whether [`open_for_search`] opened the subscription.
+    reads_deleted_stream: bool,
+    /// Whether [`open_search_subscription`] opened the subscription.
     is_search: bool,
     /// The partition count that the stream had when a consumer group assigned this subscription's partitions. 0 if the
     /// subscription is not part of a group.
@@ -273,13 +278,13 @@ struct Subscription {
     plan: ReadPlan,
     format: DeliveryFormat,
     /// Set for a home stream.
-    home_state: Option<home::HomeState>,
+    home_state: Option<home::HomeStreamReadState>,
     /// Set for an ordered stream.
-    order_state: Option<OrderState>,
+    order_state: Option<OrderedStreamReadState>,
     /// The span of the stream's order whose events are being packed, if the stream has one order.
-    packed_span: Option<Span>,
+    current_order_range: Option<Span>,
     /// Keeps the events of each key in order across lanes. `None` if the reader or `key_index` handles that ordering.
-    merge_state: Option<MergeState>,
+    merge_state: Option<KeyOrderMergeState>,
     /// Set if the reader wants only the latest event of each key.
     key_index: Option<KeyIndex>,
     /// Remaining flow-control credit in bytes. A batch larger than the credit makes the value negative until the reader
@@ -287,25 +292,25 @@ struct Subscription {
     /// bytes allowed in flight.
     credit_bytes: i64,
     /// Watches the local replicas for new events.
-    local_watch: LaneWatch,
+    local_lane_watch: LaneWatch,
     /// A watch for lane updates on each other node from which this subscription reads.
-    peer_watches: BTreeMap<NodeId, PeerWatch>,
+    peer_watches: BTreeMap<NodeId, PeerLaneWatch>,
     /// Notified when a peer watch has updates or an origin has reported its end offsets.
     remote_update_notify: Arc<Notify>,
     pending_repairs: PendingRepairs,
     /// Lanes that are temporarily read from another region.
-    gaps: BTreeMap<Lane, LocalGap>,
+    gaps_read_remotely: BTreeMap<Lane, LocalGap>,
     remote_ranges: Arc<RemoteRangesCache>,
     /// The stalled transactions reported in the last mark (progress message) sent to the reader.
-    reported_stalls: Vec<v1::StalledTransaction>,
+    reported_stalled_transactions: Vec<v1::StalledTransaction>,
     /// Whether the reader was told that it has caught up, and no events were sent since.
-    caught_up_sent: bool,
+    has_sent_caught_up_mark: bool,
     last_caught_up_at: Option<Instant>,
     /// State shared by all readers of this stream on this node.
-    stream_readers: Arc<StreamReaders>,
+    response_cache: Arc<StreamResponseCache>,
     /// Holds the responses that are waiting to be sent.
-    packer: ResponsePacker,
-    /// Latency trackers for the batches whose last response is waiting in `packer`. Each batch's delivery latency is
+    response_packer: ResponsePacker,
+    /// Latency trackers for the batches whose last response is waiting in `response_packer`. Each batch's delivery latency is
     /// recorded when that response is sent.
     delivery_trackers: Vec<DeliveryTracker>,
     started_at: Timestamp,
@@ -315,7 +320,7 @@ struct Subscription {
     /// The memory reservation for a large cursor.
     cursor_permit: BytePermit,
     /// The subscription's current wait while it is over a quota.
-    quota_throttle: Option<Throttle>,
+    quota_throttle: Option<ThrottleWait>,
     _slot: SubscriberSlot,
 }
 
@@ -325,20 +330,20 @@ impl Subscription {
         let catalog_state = self.gateway.catalog().state();
         let origins: Vec<_> = catalog_state.origins_of(row).collect();
         for &origin in &origins {
-            if let Some(shards) = catalog_state.shard_range(origin, row.shards) {
+            if let Some(shards) = catalog_state.shard_range(origin, row.shard_set_shards) {
                 self.plan.add_lanes(origin, shards, row.settings.partitions);
             }
         }
         self.update_merge(row, &origins);
-        self.update_sources();
+        self.update_read_sources();
     }
 
     /// Chooses the replica from which each shard is read.
-    fn update_sources(&mut self) {
+    fn update_read_sources(&mut self) {
         for shard in self.plan.shards() {
             let replicas = self.gateway.region().readable_replicas(shard);
             if let Some(change) = self.plan.update_source(shard, &replicas) {
-                self.switch_source(shard, change);
+                self.switch_read_source(shard, change);
             }
         }
         let nodes = self.plan.source_nodes();
@@ -346,9 +351,9 @@ impl Subscription {
     }
 
     /// Stops watching `shard` for new events at its old source, and starts watching at the new source.
-    fn switch_source(&mut self, shard: ShardId, change: SourceChange) {
-        match change.from {
-            ReadSource::Local => self.local_watch.unwatch(shard),
+    fn switch_read_source(&mut self, shard: ShardId, change: ReadSourceChange) {
+        match change.old_source {
+            ReadSource::Local => self.local_lane_watch.unwatch(shard),
             ReadSource::Peer(node) => {
                 if let Some(watch) = self.peer_watches.get(&node) {
                     watch.remove_shard(shard);
@@ -356,10 +361,10 @@ impl Subscription {
             }
             ReadSource::Unavailable => {}
         }
-        match change.to {
+        match change.new_source {
             ReadSource::Local => {
-                if let Some(handle) = self.gateway.host().get(shard) {
-                    self.local_watch.watch_shard(&handle);
+                if let Some(handle) = self.gateway.shard_host().get(shard) {
+                    self.local_lane_watch.watch_shard(&handle);
                     self.plan.on_source_confirmed(shard, ReadSource::Local);
                 }
             }
@@ -368,7 +373,7 @@ impl Subscription {
                 let watch = self
                     .peer_watches
                     .entry(node)
-                    .or_insert_with(|| gateway.reads().peers().watch(node, stream, notify.clone()));
+                    .or_insert_with(|| gateway.reads().peers().watch_lanes(node, stream, notify.clone()));
                 watch.add_shard(shard);
             }
             ReadSource::Unavailable => {
@@ -378,20 +383,20 @@ impl Subscription {
     }
 
     /// Queues the lanes that have new events in local replicas.
-    fn on_local_append(&mut self, appended: NewEvents) {
+    fn on_local_append(&mut self, appended: LanesWithNewEvents) {
         match appended {
-            NewEvents::Lanes(lanes) => {
+            LanesWithNewEvents::Listed(lanes) => {
                 for lane in lanes {
                     self.plan.on_append(lane, ReadSource::Local);
                 }
             }
-            NewEvents::AnyOf(shard) => self.plan.on_source_confirmed(shard, ReadSource::Local),
+            LanesWithNewEvents::AnyInShard(shard) => self.plan.on_source_confirmed(shard, ReadSource::Local),
         }
     }
 
     /// Applies all pending append notifications from local replicas.
     fn drain_local_appends(&mut self) {
-        while let Some(Some(appended)) = self.local_watch.next().now_or_never() {
+        while let Some(Some(appended)) = self.local_lane_watch.next().now_or_never() {
             self.on_local_append(appended);
         }
     }
@@ -400,9 +405,9 @@ impl Subscription {
     /// region, because that node's data may be stale.
     fn needs_caught_up_mark(&self) -> bool {
         self.plan.has_caught_up()
-            && !self.caught_up_sent
+            && !self.has_sent_caught_up_mark
             && self.gateway.is_ready()
-            && self.order_state.as_ref().is_none_or(OrderState::has_caught_up)
+            && self.order_state.as_ref().is_none_or(OrderedStreamReadState::has_caught_up)
     }
 
     /// Returns the earliest time at which the reader may next be told that it has caught up. That message (a mark)
@@ -432,7 +437,7 @@ impl Subscription {
             }
         }
         if sources_changed {
-            self.update_sources();
+            self.update_read_sources();
         }
     }
 
@@ -444,8 +449,8 @@ impl Subscription {
     /// Sets the cursor to the requested start.
     async fn seek_start(&mut self, row: &StreamRow, from: Option<From>) -> Result<(), ApiError> {
         match from {
-            None | Some(From::Earliest(_)) if self.is_deleted => {
-                self.plan.start_at(self.gateway.cursor_before_strays(self.stream).await?);
+            None | Some(From::Earliest(_)) if self.reads_deleted_stream => {
+                self.plan.start_at(self.gateway.cursor_before_stray_events(self.stream).await?);
             }
             None | Some(From::Earliest(_)) => self.seek_earliest(row).await,
             Some(From::Cursor(bytes)) => {
@@ -453,7 +458,7 @@ impl Subscription {
                 let cursor = Cursor::from_bytes(&bytes)
                     .map_err(|error| ApiError::new(Reason::BadCursor, error.to_string()))?;
                 if cursor.stream != self.stream {
-                    return Err(self.foreign_cursor_error(row, cursor.stream));
+                    return Err(self.cursor_stream_mismatch_error(row, cursor.stream));
                 }
                 self.plan.start_at(cursor);
             }
@@ -464,13 +469,14 @@ impl Subscription {
     }
 
     /// Builds the error for a cursor that belongs to another stream.
-    fn foreign_cursor_error(&self, row: &StreamRow, cursor_stream: StreamId) -> ApiError {
+    fn cursor_stream_mismatch_error(&self, row: &StreamRow, cursor_stream: StreamId) -> ApiError {
         let catalog_state = self.gateway.catalog().state();
-        let hint = if catalog_state.deleted_predecessors(row).any(|earlier| earlier == cursor_stream) {
-            ". The stream was deleted and created again; read the new stream from the start"
-        } else {
-            ""
-        };
+        let hint =
+            if catalog_state.deleted_streams_with_same_name(row).any(|earlier| earlier == cursor_stream) {
+                ". The stream was deleted and created again; read the new stream from the start"
+            } else {
+                ""
+            };
         let message = format!("the cursor belongs to stream {cursor_stream}, not to stream {}{hint}", row.id);
         ApiError::new(Reason::BadCursor, message)
     }
@@ -479,7 +485,7 @@ impl Subscription {
     fn stream_deleted_error(&self) -> ApiError {
         let catalog_state = self.gateway.catalog().state();
         match catalog_state.stream_by_name(self.stream_row.tenant, &self.stream_row.name) {
-            Some(row) if self.has_explicit_id => stream_recreated_error(row, self.stream),
+            Some(row) if self.has_explicit_stream_id => stream_recreated_error(row, self.stream),
             Some(row) => ApiError::new(Reason::StreamNotFound, "the stream was deleted and created again")
                 .with("stream_id", row.id),
             None => ApiError::new(Reason::StreamNotFound, "the stream was deleted"),
@@ -487,12 +493,12 @@ impl Subscription {
     }
 
     async fn acquire_cursor_permit(&self, bytes: usize) -> Result<BytePermit, ApiError> {
-        if bytes <= MAX_UNRESERVED_CURSOR_BYTES {
+        if bytes <= MAX_CURSOR_BYTES_WITHOUT_PERMIT {
             return Ok(BytePermit::default());
         }
         self.gateway
-            .budgets()
-            .cursor_budget
+            .memory_budgets()
+            .cursor_memory
             .acquire_with_timeout(bytes as u64 * MEMORY_PER_CURSOR_BYTE, "large cursors")
             .await
     }
@@ -504,27 +510,29 @@ impl Subscription {
             return;
         }
         let shards = self.gateway.reads().shards_of_stream(row);
-        let mut extents = self.gateway.reads().extents(self.stream, shards, None).await.unwrap_or_default();
+        let mut extents =
+            self.gateway.reads().lane_extents(self.stream, shards, None).await.unwrap_or_default();
         if self.key_index.is_some() {
             // A latest-by-key read could return a stale value if one lane has dropped a key's newest event while
             // another lane still has an older event. Start each lane that may have done so at offset 0, so that the
             // reader is told of the gap. If the check fails, start all lanes at 0.
-            let unevenly_dropped = Box::pin(unevenly_dropped_lanes(&self.gateway, row, &extents)).await;
+            let unevenly_dropped =
+                Box::pin(lanes_with_newer_dropped_events(&self.gateway, row, &extents)).await;
             extents
                 .retain(|extent| unevenly_dropped.as_ref().is_ok_and(|lanes| !lanes.contains(&extent.lane)));
         }
         let missing_history = self.find_missing_history(None).await;
         let mut cursor = Cursor::start(self.stream);
-        for Extent { lane, start_offset, .. } in
+        for StoredLaneExtent { lane, start_offset, .. } in
             extents.iter().copied().filter(|extent| extent.start_offset > Offset::ZERO)
         {
             cursor.set(lane.origin, lane.partition, missing_history.reader_start_offset(lane, start_offset));
         }
-        if let Err(error) = Box::pin(self.include_events_deleted_out_of_order(&extents, &mut cursor)).await {
+        if let Err(error) = Box::pin(self.rewind_to_partition_starts(&extents, &mut cursor)).await {
             tracing::debug!(%error, "failed to find the start of an ordered stream; reading it from offset 0");
             cursor = Cursor::start(self.stream);
         }
-        self.plan.start_at(self.align_with_home(cursor));
+        self.plan.start_at(self.align_cursor_to_stream_order(cursor));
     }
 
     /// Sets the cursor to `time`, or to the end if `time` is `None`.
@@ -534,10 +542,13 @@ impl Subscription {
         self.gateway.check_ready()?;
         let shards = self.gateway.reads().shards_of_stream(row);
         let mut cursor = Cursor::start(self.stream);
-        let extents = self.gateway.reads().extents(self.stream, shards, time).await?;
-        let missing_history =
-            if time.is_some() { self.find_missing_history(time).await } else { MissingHistory::default() };
-        for Extent { lane, start_offset: start, offset_at_time, .. } in extents {
+        let extents = self.gateway.reads().lane_extents(self.stream, shards, time).await?;
+        let missing_history = if time.is_some() {
+            self.find_missing_history(time).await
+        } else {
+            MissingOlderEvents::default()
+        };
+        for StoredLaneExtent { lane, start_offset: start, offset_at_time, .. } in extents {
             // If the requested time maps to the lane's first local offset, other regions may have earlier events that
             // also match, so include those. A later offset means that this region has all matching events.
             let start_offset = if offset_at_time == start {
@@ -550,17 +561,17 @@ impl Subscription {
         if time.is_none() {
             Box::pin(advance_to_end_of_order(&self.gateway, &mut cursor)).await?;
         }
-        self.plan.start_at(self.align_with_home(cursor));
+        self.plan.start_at(self.align_cursor_to_stream_order(cursor));
         self.plan.allow_any_start_offset();
         Ok(())
     }
 
     /// Finds the stream's events that only other regions have. Finds none for a latest-by-key reader, which reads only
     /// local events.
-    async fn find_missing_history(&self, time: Option<Timestamp>) -> MissingHistory {
+    async fn find_missing_history(&self, time: Option<Timestamp>) -> MissingOlderEvents {
         match &self.key_index {
-            Some(_) => MissingHistory::default(),
-            None => self.gateway.reads().missing_history(self.stream, time).await,
+            Some(_) => MissingOlderEvents::default(),
+            None => self.gateway.reads().missing_older_events(self.stream, time).await,
         }
     }
 
@@ -602,14 +613,14 @@ impl Subscription {
         }
         let gateway = self.gateway.clone();
         let drain_started = gateway.wait_until_draining();
-        let reconnect_needed = gateway.until_reconnect_needed();
+        let reconnect_needed = gateway.wait_until_reconnect_needed();
         tokio::pin!(drain_started, reconnect_needed);
         let mut catalog_ticker = tokio::time::interval(CATALOG_POLL_INTERVAL);
         catalog_ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut source_retry_ticker = tokio::time::interval(SOURCE_RETRY_INTERVAL);
+        let mut source_retry_ticker = tokio::time::interval(READ_SOURCE_RETRY_INTERVAL);
         source_retry_ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut placement_rx = self.gateway.region().watch_placement();
-        let mut catalog_rx = self.gateway.catalog().watch_applied();
+        let mut catalog_rx = self.gateway.catalog().watch_applied_entry_count();
         catalog_rx.mark_changed();
         // A client that has closed its side still reads until its credit is used up.
         let mut requests_closed = false;
@@ -619,41 +630,42 @@ impl Subscription {
             if self.key_index.as_ref().is_some_and(KeyIndex::needs_scan) {
                 tokio::select! {
                     biased;
-                    () = &mut drain_started => return stopping_error(),
+                    () = &mut drain_started => return node_stopping_error(),
                     error = &mut reconnect_needed => return error.into(),
                     result = self.scan_keys(out) => if let Err(reason) = result {
                         return reason;
                     },
                 }
             }
-            if self.order_state.as_ref().is_some_and(OrderState::needs_ranges) {
+            if self.order_state.as_ref().is_some_and(OrderedStreamReadState::needs_next_ranges) {
                 if let Err(error) = Box::pin(self.choose_ordered_ranges()).await {
                     return error.into();
                 }
                 linger_until = None;
             }
-            let lacks_events = self.order_state.as_ref().is_some_and(|state| state.lacks_events);
+            let lacks_events = self.order_state.as_ref().is_some_and(|state| state.region_lacks_events);
             let is_lingering = linger_until.is_some();
-            let wants_to_read = !is_lingering && self.credit_bytes > 0 && self.plan.has_due_lanes();
+            let wants_to_read = !is_lingering && self.credit_bytes > 0 && self.plan.has_lanes_to_read();
             let throttled_until = if wants_to_read { self.throttled_until() } else { None };
             let can_read = wants_to_read && throttled_until.is_none();
             if requests_closed && self.credit_bytes <= 0 {
                 return CloseReason::Disconnected;
             }
             let (needs_mark, mark_at) = (!is_lingering && self.needs_caught_up_mark(), self.next_mark_at());
-            let (notify, needs_source) = (self.remote_update_notify.clone(), self.plan.needs_source());
+            let (notify, needs_source) =
+                (self.remote_update_notify.clone(), self.plan.has_shard_without_source());
             let retry_at = self.pending_repairs.next_retry_at();
             tokio::select! {
                 biased;
-                () = &mut drain_started => return stopping_error(),
+                () = &mut drain_started => return node_stopping_error(),
                 error = &mut reconnect_needed => return error.into(),
-                credit = credits.next(), if !requests_closed => match credit {
+                credit = credits.next_credit(), if !requests_closed => match credit {
                     Ok(Some(bytes)) => self.credit_bytes = self.credit_bytes.saturating_add(saturating_i64(bytes)),
                     Ok(None) => requests_closed = true,
                     Err(error) => return error.into(),
                 },
                 _ = catalog_ticker.tick() => {
-                    match self.gateway.readable_stream(self.stream, self.is_deleted) {
+                    match self.gateway.readable_stream(self.stream, self.reads_deleted_stream) {
                         Some(row) => match self.gateway.check_stores_stream(&row) {
                             Ok(()) => self.update_lanes(&row),
                             Err(error) => return error.into(),
@@ -663,8 +675,8 @@ impl Subscription {
                     if let Err(error) = self.caller_quotas().admit_connection(gateway.caller().connection()) {
                         return error.into();
                     }
-                    self.resume_skipped_lanes();
-                    if self.reported_stalls != self.stalled_transactions() {
+                    self.resume_after_skipped_transactions();
+                    if self.reported_stalled_transactions != self.stalled_transactions() {
                         let cursor_mark = self.build_mark();
                         if let Err(reason) = self.send(out, cursor_mark).await {
                             return reason;
@@ -676,22 +688,22 @@ impl Subscription {
                         return error.into();
                     }
                 }
-                Ok(()) = placement_rx.changed() => self.update_sources(),
+                Ok(()) = placement_rx.changed() => self.update_read_sources(),
                 Some(()) = OptionFuture::from(order_watch.as_mut().map(StreamOrder::changed)) => {
-                    self.order_state.iter_mut().for_each(|state| state.may_have_more = true);
+                    self.order_state.iter_mut().for_each(|state| state.may_have_more_ranges = true);
                 }
                 _ = source_retry_ticker.tick(), if needs_source || lacks_events => {
-                    self.update_sources();
+                    self.update_read_sources();
                     self.retry_ordered_ranges();
                 }
                 () = notify.notified() => {
                     self.drain_peer_updates();
-                    self.refresh_origin_ends();
+                    self.refresh_origin_end_offsets();
                 }
                 () = out.sender.closed() => return CloseReason::Disconnected,
                 () = tokio::time::sleep_until(retry_at.unwrap_or_else(Instant::now)), if retry_at.is_some() => {
                     for lane in self.pending_repairs.take_due(Instant::now()) {
-                        self.plan.requeue(lane);
+                        self.plan.requeue_lane(lane);
                     }
                 }
                 () = tokio::time::sleep_until(linger_until.unwrap_or_else(Instant::now)), if is_lingering => {
@@ -703,8 +715,8 @@ impl Subscription {
                 // Reading takes priority over append notifications, which never stop on a busy stream.
                 () = std::future::ready(()), if can_read => {
                     self.quota_throttle = None;
-                    let linger = linger_for_reader_count(self.stream_readers.reader_count());
-                    let send_future = self.send_due_lanes(out);
+                    let linger = batching_delay_for_readers(self.response_cache.reader_count());
+                    let send_future = self.deliver_queued_lanes(out);
                     let send_result = match linger {
                         Some(_) => Box::pin(gateway.delivery_scheduler().run(send_future)).await,
                         None => send_future.await,
@@ -715,18 +727,18 @@ impl Subscription {
                     // If a caught-up message (mark) is due, send it before pausing, because a busy stream always has
                     // more events after the pause.
                     let is_mark_due = self.needs_caught_up_mark() && self.next_mark_at() <= Instant::now();
-                    if !is_mark_due && !self.plan.has_due_lanes() {
+                    if !is_mark_due && !self.plan.has_lanes_to_read() {
                         linger_until = linger.map(|linger| Instant::now() + linger);
                     }
                     if let CreditSource::Automatic(bytes) = credits {
-                        if let Err(reason) = self.wait_for_drain(out).await {
+                        if let Err(reason) = self.wait_for_response_capacity(out).await {
                             return reason;
                         }
                         self.credit_bytes = *bytes;
                     }
                 }
                 () = tokio::time::sleep_until(mark_at), if needs_mark => {
-                    (self.caught_up_sent, self.last_caught_up_at) = (true, Some(Instant::now()));
+                    (self.has_sent_caught_up_mark, self.last_caught_up_at) = (true, Some(Instant::now()));
                     let cursor_mark = self.build_mark();
                     if let Err(reason) = self.send(out, cursor_mark).await {
                         return reason;
@@ -736,7 +748,7 @@ impl Subscription {
                     let cursor_mark = self.build_mark();
                     self.send_keepalive(out, cursor_mark);
                 }
-                Some(appended) = self.local_watch.next(), if !is_lingering => self.on_local_append(appended),
+                Some(appended) = self.local_lane_watch.next(), if !is_lingering => self.on_local_append(appended),
             }
         }
     }

@@ -15,12 +15,12 @@ pub(crate) enum BatchSelection {
     /// A batch to deliver, starting at the given offset.
     Deliver(LaneBatch, Offset),
     /// Offsets `[first, next)` contain no matching event.
-    Skipped { first: Offset, next: Offset },
+    Skipped { first_offset: Offset, next_offset: Offset },
 }
 
 impl BatchSelection {
     /// Returns the batch's offset range `[base, next)` if it is delivered in full.
-    pub fn whole_range(&self) -> Option<(Offset, Offset)> {
+    pub fn range_if_fully_delivered(&self) -> Option<(Offset, Offset)> {
         match self {
             Self::Deliver(batch, first) if *first == batch.base_offset => {
                 Some((batch.base_offset, batch.next_offset()))
@@ -48,13 +48,13 @@ impl TimeFilter {
     /// unread offset.
     pub fn select(self, batches: Vec<(LaneBatch, Offset)>) -> Vec<BatchSelection> {
         let mut selections = Vec::with_capacity(batches.len());
-        for (batch, first) in batches {
+        for (batch, first_offset) in batches {
             if !batch.is_marker_or_aborted() && self.may_match_batch(&batch.batch) {
-                selections.push(BatchSelection::Deliver(batch, first));
-            } else if let Some(BatchSelection::Skipped { next, .. }) = selections.last_mut() {
-                *next = batch.next_offset();
+                selections.push(BatchSelection::Deliver(batch, first_offset));
+            } else if let Some(BatchSelection::Skipped { next_offset, .. }) = selections.last_mut() {
+                *next_offset = batch.next_offset();
             } else {
-                selections.push(BatchSelection::Skipped { first, next: batch.next_offset() });
+                selections.push(BatchSelection::Skipped { first_offset, next_offset: batch.next_offset() });
             }
         }
         selections
@@ -97,9 +97,9 @@ mod tests {
         let [_, _, third, _, last] = &batches[..] else { panic!("five") };
         let selections = TimeFilter(Some(Timestamp(10))).select(batches.clone());
         let expected = [
-            BatchSelection::Skipped { first: Offset(0), next: Offset(3) },
+            BatchSelection::Skipped { first_offset: Offset(0), next_offset: Offset(3) },
             BatchSelection::Deliver(third.0.clone(), Offset(3)),
-            BatchSelection::Skipped { first: Offset(5), next: Offset(6) },
+            BatchSelection::Skipped { first_offset: Offset(5), next_offset: Offset(6) },
             BatchSelection::Deliver(last.0.clone(), Offset(6)),
         ];
         assert_eq!(selections, expected);
@@ -110,7 +110,7 @@ mod tests {
     fn skips_partly_read_batch_from_first_new_offset() {
         let (old, _) = batch_with_timestamps(4, &[1, 2, 3]);
         let selections = TimeFilter(Some(Timestamp(10))).select(vec![(old, Offset(6))]);
-        assert_eq!(selections, [BatchSelection::Skipped { first: Offset(6), next: Offset(7) }]);
+        assert_eq!(selections, [BatchSelection::Skipped { first_offset: Offset(6), next_offset: Offset(7) }]);
     }
 
     #[test]

@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use meridian_metadata::catalog::FeatureLevel;
-use meridian_metadata::catalog::{Change, StreamRow, TrimTimes};
+use meridian_metadata::catalog::{CatalogChange, StreamRow, TrimTimes};
 use meridian_types::{Cursor, Hlc, Lane, Offset};
 use meridian_wire::ApiError;
 
 use crate::gateway::Gateway;
-use meridian_reads::extents::Extent;
+use meridian_reads::extents::StoredLaneExtent;
 
 /// Whether two lanes are expected to hold events of the same key.
 fn may_share_keys(row: &StreamRow, a: Lane, b: Lane) -> bool {
@@ -22,17 +22,17 @@ fn may_share_keys(row: &StreamRow, a: Lane, b: Lane) -> bool {
 
 /// Returns the lanes in which a trim or the size limit dropped events that may be newer than events still stored in
 /// another lane. A stored event may then have been superseded by a dropped one.
-pub(crate) async fn unevenly_dropped_lanes(
+pub(crate) async fn lanes_with_newer_dropped_events(
     gateway: &Gateway,
     stream_row: &StreamRow,
-    extents: &[Extent],
+    extents: &[StoredLaneExtent],
 ) -> Result<Vec<Lane>, ApiError> {
     let state = gateway.catalog().state();
     let size_limit =
-        state.retention_policy(stream_row.id, gateway.host().local_origin().region).max_bytes_per_lane;
+        state.retention_policy(stream_row.id, gateway.shard_host().local_origin().region).max_bytes_per_lane;
     let mut newest_dropped_hlcs: BTreeMap<Lane, Hlc> = BTreeMap::new();
     for extent in extents.iter().filter(|extent| extent.start_offset > Offset::ZERO) {
-        let mut newest_dropped_hlc = state.trim_time(extent.lane);
+        let mut newest_dropped_hlc = state.newest_trimmed_hlc(extent.lane);
         if size_limit.is_some_and(|limit| extent.retained_bytes >= limit) {
             // The time of the last dropped event is not stored, so use the next event's time as an upper bound.
             newest_dropped_hlc =
@@ -40,15 +40,15 @@ pub(crate) async fn unevenly_dropped_lanes(
         }
         newest_dropped_hlcs.extend(newest_dropped_hlc.map(|hlc| (extent.lane, hlc)));
     }
-    Ok(keep_with_older_survivors(gateway, stream_row, extents, newest_dropped_hlcs)
+    Ok(keep_lanes_with_newer_dropped_events(gateway, stream_row, extents, newest_dropped_hlcs)
         .await?
         .into_keys()
         .collect())
 }
 
 /// Records in the catalog the HLC timestamp of the newest event that a trim drops from each lane, where
-/// [`unevenly_dropped_lanes`] needs that timestamp. Must be called before the events are dropped.
-pub async fn record_uneven_trim(
+/// [`lanes_with_newer_dropped_events`] needs that timestamp. Must be called before the events are dropped.
+pub async fn record_newest_trimmed_hlcs(
     gateway: &Gateway,
     stream_row: &StreamRow,
     trim_cursor: &Cursor,
@@ -56,7 +56,7 @@ pub async fn record_uneven_trim(
     let shards = gateway.reads().shards_of_stream(stream_row);
     let mut extents = gateway
         .reads()
-        .reachable_extents(stream_row.id, shards, None, Duration::ZERO)
+        .reachable_lane_extents(stream_row.id, shards, None, Duration::ZERO)
         .await?
         .responses
         .concat();
@@ -73,11 +73,12 @@ pub async fn record_uneven_trim(
         }
         extent.start_offset = extent.start_offset.max(trim_offset);
     }
-    let hlc_by_lane = keep_with_older_survivors(gateway, stream_row, &extents, newest_dropped_hlcs).await?;
+    let hlc_by_lane =
+        keep_lanes_with_newer_dropped_events(gateway, stream_row, &extents, newest_dropped_hlcs).await?;
     // If older nodes prevent raising the feature level, the trim proceeds without this record.
     if !hlc_by_lane.is_empty() && gateway.raise_feature_level(FeatureLevel::V0_3).await.is_ok() {
         gateway
-            .propose_change(Change::RecordTrimTimes(TrimTimes { stream: stream_row.id, hlc_by_lane }))
+            .propose_change(CatalogChange::RecordTrimTimes(TrimTimes { stream: stream_row.id, hlc_by_lane }))
             .await?;
     }
     Ok(())
@@ -86,10 +87,10 @@ pub async fn record_uneven_trim(
 /// Finds the lanes whose dropped events may have superseded events that are still stored. `newest_dropped` has the HLC
 /// of each lane's newest dropped event. An entry is returned only if a lane that can hold the same keys still stores an
 /// older event.
-async fn keep_with_older_survivors(
+async fn keep_lanes_with_newer_dropped_events(
     gateway: &Gateway,
     stream_row: &StreamRow,
-    extents: &[Extent],
+    extents: &[StoredLaneExtent],
     mut newest_dropped: BTreeMap<Lane, Hlc>,
 ) -> Result<BTreeMap<Lane, Hlc>, ApiError> {
     let mut oldest_retained_hlcs: Vec<(Lane, Hlc)> = Vec::new();

@@ -14,38 +14,44 @@ use meridian_wire::v1;
 use crate::manager::GroupManager;
 use crate::runtime::coordinator::{Coordinator, GroupCell};
 
-const COLOCATION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const PARTITION_INCREASE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The longest time that a publish is assumed to stay in flight after a stream's partition count increases.
 const MAX_PUBLISH_LATENCY_MS: u64 = 2000;
 
 /// The end offset of each lane.
-type LaneEnds = BTreeMap<Lane, Offset>;
+type LaneEndOffsets = BTreeMap<Lane, Offset>;
 
 /// Watches a group after its stream has gained partitions, and lifts the colocation of partitions once the group has
 /// committed all events stored before the increase. Exits when no increase is pending, or the group has fewer than two
 /// members.
-pub(super) async fn run_colocation_watch(
+pub(super) async fn run_partition_increase_watch(
     manager: GroupManager,
     coordinator: Arc<Coordinator>,
     cell: Arc<GroupCell>,
     id: GroupId,
 ) {
-    let mut target_lane_ends = LaneEnds::new();
-    while !coordinator.is_stale()
-        && let Some((increase, term, committed_cursor)) = next_colocation_check(&cell)
+    let mut target_lane_ends = LaneEndOffsets::new();
+    while !coordinator.is_deposed_or_failed()
+        && let Some((increase, term, committed_cursor)) = next_partition_increase_to_check(&cell)
     {
-        if Box::pin(check_increase_passed(&manager, increase, &committed_cursor, &mut target_lane_ends)).await
+        if Box::pin(has_committed_past_partition_increase(
+            &manager,
+            increase,
+            &committed_cursor,
+            &mut target_lane_ends,
+        ))
+        .await
             != Some(true)
         {
-            tokio::time::sleep(COLOCATION_CHECK_INTERVAL).await;
+            tokio::time::sleep(PARTITION_INCREASE_CHECK_INTERVAL).await;
             continue;
         }
         target_lane_ends.clear();
         let Some(mut state) = cell.lock() else { return };
         let partitions = state.partition_count;
         if let Some(group) = state.group.as_mut().filter(|group| group.term == term) {
-            group.colocation.complete(increase);
-            group.resume(partitions, manager.now());
+            group.partition_colocation.complete_increase(increase);
+            group.start_new_generation(partitions, manager.now());
             coordinator.persist_group(&id, &mut state, &cell);
         }
     }
@@ -53,12 +59,12 @@ pub(super) async fn run_colocation_watch(
 
 /// Returns the group's oldest pending increase of the partition count, with the group's term (its ownership generation)
 /// and cursor. Returns `None` if the task that watches these increases should exit.
-fn next_colocation_check(cell: &GroupCell) -> Option<(PartitionIncrease, u64, Cursor)> {
+fn next_partition_increase_to_check(cell: &GroupCell) -> Option<(PartitionIncrease, u64, Cursor)> {
     let mut state = cell.lock()?;
     let group = state.group.as_mut()?;
-    let partition_increase = group.colocation.oldest_increase().filter(|_| group.members.len() > 1);
-    group.colocation.has_watch_task = partition_increase.is_some();
-    Some((partition_increase?, group.term, group.cursor(|_| true)))
+    let partition_increase = group.partition_colocation.oldest_increase().filter(|_| group.members.len() > 1);
+    group.partition_colocation.is_watch_task_running = partition_increase.is_some();
+    Some((partition_increase?, group.term, group.resume_cursor(|_| true)))
 }
 
 /// Whether the group has committed all retained events that were stored before a partition increase. Returns `None` if
@@ -66,18 +72,18 @@ fn next_colocation_check(cell: &GroupCell) -> Option<(PartitionIncrease, u64, Cu
 ///
 /// Waits for the events of reachable regions to be mirrored, but not for unreachable regions. `target_ends` remembers
 /// the end offsets first seen after the increase, so that the check also finishes on a busy lane.
-async fn check_increase_passed(
+async fn has_committed_past_partition_increase(
     manager: &GroupManager,
     partition_increase: PartitionIncrease,
     committed_cursor: &Cursor,
-    target_ends: &mut LaneEnds,
+    target_ends: &mut LaneEndOffsets,
 ) -> Option<bool> {
     let stream_row = manager.gateway().readable_stream(committed_cursor.stream, false)?;
-    let (now, local_origin) = (manager.clock().now(), manager.host().local_origin());
+    let (now, local_origin) = (manager.clock().now(), manager.shard_host().local_origin());
     let origin_ends = origin_end_offsets(manager, &stream_row).await;
     let extents = manager
         .reads()
-        .extents(stream_row.id, manager.reads().shards_of_stream(&stream_row), None)
+        .lane_extents(stream_row.id, manager.reads().shards_of_stream(&stream_row), None)
         .await
         .ok()?;
     // Check each origin separately, because a region behind a network partition applies the partition increase later
@@ -105,18 +111,18 @@ async fn check_increase_passed(
         // The cursor starts the added partitions at their first events, so their lag shows how long ago they were
         // added.
         let (lags, _) = manager.group_lag(&stream_row, &cursor).await.ok()?;
-        if !is_lag_past_increase(partition_increase, &lags, now) {
+        if !is_backlog_newer_than_increase(partition_increase, &lags, now) {
             return Some(false);
         }
     }
     let local_ends = extents.iter().map(|extent| (extent.lane, extent.end_offset)).collect();
-    Some(is_mirrored(partition_increase, &local_ends, &origin_ends, target_ends))
+    Some(are_old_partitions_mirrored(partition_increase, &local_ends, &origin_ends, target_ends))
 }
 
 /// Returns the ends of remote lanes as reported by their origin regions, if those are reachable.
-async fn origin_end_offsets(manager: &GroupManager, row: &StreamRow) -> LaneEnds {
+async fn origin_end_offsets(manager: &GroupManager, row: &StreamRow) -> LaneEndOffsets {
     let remote_ranges =
-        manager.reads().remote_ranges(row.id, &manager.reads().shards_of_stream(row), None).await;
+        manager.reads().remote_offset_ranges(row.id, &manager.reads().shards_of_stream(row), None).await;
     let catalog = manager.catalog().state();
     let origin_end_offsets = remote_ranges
         .into_iter()
@@ -131,11 +137,11 @@ async fn origin_end_offsets(manager: &GroupManager, row: &StreamRow) -> LaneEnds
 
 /// Whether this region has mirrored the partitions that existed before `increase` up to `target_ends`. Each lane's
 /// target is the first end offset that its origin reported, and is recorded here.
-fn is_mirrored(
+fn are_old_partitions_mirrored(
     increase: PartitionIncrease,
-    local_ends: &LaneEnds,
-    origin_ends: &LaneEnds,
-    target_ends: &mut LaneEnds,
+    local_ends: &LaneEndOffsets,
+    origin_ends: &LaneEndOffsets,
+    target_ends: &mut LaneEndOffsets,
 ) -> bool {
     let mut is_mirrored = true;
     for (&lane, &origin_end) in origin_ends.iter().filter(|(lane, _)| lane.partition.0 < increase.old_count) {
@@ -145,7 +151,7 @@ fn is_mirrored(
     is_mirrored
 }
 
-fn is_lag_past_increase(
+fn is_backlog_newer_than_increase(
     partition_increase: PartitionIncrease,
     partition_lags: &BTreeMap<Partition, v1::GroupLag>,
     now: Timestamp,
@@ -171,17 +177,20 @@ mod tests {
     fn waits_only_for_mirrors_of_reachable_regions() {
         let origin = Origin::first(RegionId(2));
         let make_lane_ends = |end| {
-            LaneEnds::from([(Lane { stream: StreamId(1), partition: Partition(0), origin }, Offset(end))])
+            LaneEndOffsets::from([(
+                Lane { stream: StreamId(1), partition: Partition(0), origin },
+                Offset(end),
+            )])
         };
         let (increase, target_ends) =
-            (PartitionIncrease { old_count: 1, observed_at: Timestamp(0) }, &mut LaneEnds::new());
-        assert!(!is_mirrored(increase, &make_lane_ends(3), &make_lane_ends(5), target_ends));
+            (PartitionIncrease { old_count: 1, observed_at: Timestamp(0) }, &mut LaneEndOffsets::new());
+        assert!(!are_old_partitions_mirrored(increase, &make_lane_ends(3), &make_lane_ends(5), target_ends));
         assert!(
-            is_mirrored(increase, &make_lane_ends(3), &LaneEnds::new(), target_ends),
+            are_old_partitions_mirrored(increase, &make_lane_ends(3), &LaneEndOffsets::new(), target_ends),
             "the region is down"
         );
         assert!(
-            is_mirrored(increase, &make_lane_ends(5), &make_lane_ends(9), target_ends),
+            are_old_partitions_mirrored(increase, &make_lane_ends(5), &make_lane_ends(9), target_ends),
             "later events do not count"
         );
     }
@@ -191,7 +200,7 @@ mod tests {
         let build_lag = |events, oldest_ms| v1::GroupLag { events, oldest_ms, ..v1::GroupLag::default() };
         let increase = PartitionIncrease { old_count: 1, observed_at: Timestamp(100_000) };
         let is_increase_passed = |old, added_partition_ages, now| {
-            is_lag_past_increase(
+            is_backlog_newer_than_increase(
                 increase,
                 &BTreeMap::from([(Partition(0), old), (Partition(1), added_partition_ages)]),
                 Timestamp(now),

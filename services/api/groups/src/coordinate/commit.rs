@@ -2,34 +2,34 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use meridian_coordination::group::{Commit, CommittedPosition, Group};
+use meridian_coordination::group::{CommitRequest, CommittedPosition, Group};
 use meridian_types::{Cursor, Lane, Origin, Partition};
 use meridian_wire::{ApiError, Reason, v1};
 
-use super::GroupCall;
+use super::GroupRequestContext;
 use crate::errors::{CLIENT_RETRY_DELAY, commit_error_to_api, invalid_argument};
 
 /// Maximum total size of a group's offset metadata, which is returned in a single message.
-const MAX_GROUP_METADATA_BYTES: usize = 1 << 20;
+const MAX_OFFSET_METADATA_BYTES_PER_GROUP: usize = 1 << 20;
 /// Offset metadata up to this size is accepted even when memory is short, because most Kafka commits store their leader
 /// epoch in the metadata.
-const SMALL_METADATA_BYTES: usize = 16;
+const MAX_METADATA_BYTES_ON_LOW_MEMORY: usize = 16;
 
 type OffsetMetadata = BTreeMap<Lane, String>;
 
-impl GroupCall<'_> {
+impl GroupRequestContext<'_> {
     pub(super) async fn commit(&self, request: &v1::CommitRequest) -> Result<v1::CommitResponse, ApiError> {
         let cursor = Cursor::from_bytes(&request.cursor)
             .map_err(|error| ApiError::new(Reason::BadCursor, error.to_string()))?;
-        self.check_origins(&cursor)?;
+        self.check_cursor_origins_exist(&cursor)?;
         let assignments: Vec<(Partition, u64)> = request
             .holds
             .iter()
             .map(|assignment| (Partition(assignment.partition), assignment.epoch))
             .collect();
-        let metadata = parse_metadata(&request.notes)?;
-        if metadata.values().any(|note| note.len() > SMALL_METADATA_BYTES) {
-            self.coordinator.memory_budget.check_group_capacity()?;
+        let metadata = parse_offset_metadata(&request.notes)?;
+        if metadata.values().any(|note| note.len() > MAX_METADATA_BYTES_ON_LOW_MEMORY) {
+            self.coordinator.memory_budget.check_room_for_group()?;
         }
         let (lost_partitions, ticket) = {
             let mut state = self.state()?;
@@ -39,8 +39,8 @@ impl GroupCall<'_> {
                     lost: request.holds.iter().map(|assignment| assignment.partition).collect(),
                 });
             };
-            check_metadata_size(group, &metadata)?;
-            let commit = Commit {
+            check_offset_metadata_size(group, &metadata)?;
+            let commit = CommitRequest {
                 owned_partition_epochs: &assignments,
                 cursor: &cursor,
                 offset_metadata: &metadata,
@@ -73,7 +73,7 @@ impl GroupCall<'_> {
     ) -> Result<v1::CommitResponse, ApiError> {
         let cursor = Cursor::from_bytes(&request.cursor)
             .map_err(|error| ApiError::new(Reason::BadCursor, error.to_string()))?;
-        let mut metadata = parse_metadata(&request.notes)?;
+        let mut metadata = parse_offset_metadata(&request.notes)?;
         let commit_ticket = {
             let mut state = self.state()?;
             if state.queue_state.is_some() || self.remote_active_region_name(&state).is_some() {
@@ -82,10 +82,10 @@ impl GroupCall<'_> {
             }
             let (group, existed) =
                 self.get_or_create_group(&mut state, v1::GroupScope::Unspecified, Reason::Internal)?;
-            if check_metadata_size(group, &metadata).is_err() {
+            if check_offset_metadata_size(group, &metadata).is_err() {
                 metadata.clear();
             }
-            let commit = Commit {
+            let commit = CommitRequest {
                 owned_partition_epochs: &[],
                 cursor: &cursor,
                 offset_metadata: &metadata,
@@ -102,12 +102,12 @@ impl GroupCall<'_> {
             state.last_write_ticket = self.coordinator.row_writer.enqueue(rows);
             state.last_write_ticket
         };
-        self.wait_committed(commit_ticket).await.map(|()| v1::CommitResponse::default())
+        self.wait_until_write_committed(commit_ticket).await.map(|()| v1::CommitResponse::default())
     }
 
     /// Rejects a cursor that names an origin missing from the catalog. Committed positions are stored permanently, so
     /// unknown origins would waste space.
-    fn check_origins(&self, cursor: &Cursor) -> Result<(), ApiError> {
+    fn check_cursor_origins_exist(&self, cursor: &Cursor) -> Result<(), ApiError> {
         let state = self.manager.catalog().state();
         let origins: BTreeSet<Origin> = cursor.lanes().map(|(lane, _)| lane.origin).collect();
         let is_origin_known = |cursor_origin: &Origin| {
@@ -124,7 +124,7 @@ impl GroupCall<'_> {
     }
 }
 
-fn parse_metadata(metadata: &[v1::LaneNote]) -> Result<OffsetMetadata, ApiError> {
+fn parse_offset_metadata(metadata: &[v1::LaneNote]) -> Result<OffsetMetadata, ApiError> {
     let decode_entry = |entry: &v1::LaneNote| {
         let lane = entry
             .lane
@@ -135,24 +135,25 @@ fn parse_metadata(metadata: &[v1::LaneNote]) -> Result<OffsetMetadata, ApiError>
     metadata.iter().map(decode_entry).collect()
 }
 
-/// Checks that this offset metadata, plus that of the group's other lanes, fits in `MAX_GROUP_METADATA_BYTES`.
-fn check_metadata_size(group: &Group, metadata: &OffsetMetadata) -> Result<(), ApiError> {
+/// Checks that this offset metadata, plus that of the group's other lanes, fits in `MAX_OFFSET_METADATA_BYTES_PER_GROUP`.
+fn check_offset_metadata_size(group: &Group, metadata: &OffsetMetadata) -> Result<(), ApiError> {
     if metadata.is_empty() {
         return Ok(());
     }
-    let other_lanes = group.committed_lanes().filter(|position| !metadata.contains_key(&position.lane));
+    let other_lanes =
+        group.committed_lane_positions().filter(|position| !metadata.contains_key(&position.lane));
     let total_bytes = other_lanes
         .map(|position| position.offset_metadata.len())
         .chain(metadata.values().map(String::len))
         .sum::<usize>();
-    if total_bytes <= MAX_GROUP_METADATA_BYTES {
+    if total_bytes <= MAX_OFFSET_METADATA_BYTES_PER_GROUP {
         return Ok(());
     }
     let message = format!(
         "the group's offset metadata is too large: {total_bytes} bytes across all lanes, and the limit is \
-         {MAX_GROUP_METADATA_BYTES}; commit shorter metadata"
+         {MAX_OFFSET_METADATA_BYTES_PER_GROUP}; commit shorter metadata"
     );
-    Err(invalid_argument(message).with("limit_bytes", MAX_GROUP_METADATA_BYTES))
+    Err(invalid_argument(message).with("limit_bytes", MAX_OFFSET_METADATA_BYTES_PER_GROUP))
 }
 
 /// Converts the group's committed positions to API messages.
@@ -166,5 +167,5 @@ pub(super) fn committed_positions(group: &Group) -> Vec<v1::CommittedLane> {
                 note: offset_metadata.to_owned(),
             }
         };
-    group.committed_lanes().map(to_message).collect()
+    group.committed_lane_positions().map(to_message).collect()
 }

@@ -7,17 +7,17 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use meridian_coordination::group::{Group, GroupClocks, RegionVote};
+use meridian_coordination::group::{Group, TimeAndPartitionHlcs, VoteOnActiveRegion};
 use meridian_coordination::stored::GroupId;
 use meridian_metadata::catalog::RegionState;
 use meridian_types::RegionId;
 use meridian_wire::{ApiError, Reason, v1};
 
 use super::super::errors::not_leader_error;
-use super::super::lookup::highest_term;
+use super::super::lookup::highest_group_term;
 use super::super::routing::{RegionStatuses, RegionUnreachable, RemoteGroupStatus};
-use super::{GroupCall, MAX_GLOBAL_POLL_WAIT};
-use crate::home_failover::was_home_forced_from;
+use super::{GroupRequestContext, MAX_GLOBAL_GROUP_POLL_WAIT};
+use crate::home_failover::was_home_just_force_moved_from;
 use crate::manager::GroupManager;
 use crate::runtime::coordinator::{ActiveRegion, Coordinator, GroupCell, GroupState};
 
@@ -27,7 +27,7 @@ const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval at which the active region of a global group queries the other regions.
 const REGION_QUERY_INTERVAL: Duration = Duration::from_secs(1);
 
-impl GroupCall<'_> {
+impl GroupRequestContext<'_> {
     /// Checks whether another region has taken over a global (or not yet created) group, or whether this region should
     /// take over. A read-only request never triggers a takeover, so the group stays in its region while all its members
     /// restart.
@@ -37,12 +37,12 @@ impl GroupCall<'_> {
             let mut state = self.state()?;
             let is_regional = state.group.as_ref().is_some_and(|group| !group.is_global);
             let is_local = state.active_region == ActiveRegion::Local;
-            let was_just_checked = state.mirrors_checked_at.elapsed() < MAX_GLOBAL_POLL_WAIT / 2;
+            let was_just_checked = state.mirrored_rows_checked_at.elapsed() < MAX_GLOBAL_GROUP_POLL_WAIT / 2;
             if is_regional && is_local || was_just_checked && !self.is_active_region_removed(&state) {
                 return Ok(());
             }
             if is_local || !is_read_only {
-                state.mirrors_checked_at = Instant::now();
+                state.mirrored_rows_checked_at = Instant::now();
             }
             state.active_region
         };
@@ -66,7 +66,7 @@ impl GroupCall<'_> {
         }
         let Some(group_record) = group_record else { return Ok(()) };
         let (local_region, region) =
-            (self.manager.host().local_origin().region, group_record.shard.origin.region);
+            (self.manager.shard_host().local_origin().region, group_record.shard.origin.region);
         match active_region {
             ActiveRegion::Local if region != local_region => {
                 let mut state = self.state()?;
@@ -94,7 +94,7 @@ impl GroupCall<'_> {
                     return Ok(());
                 }
                 let is_forced = group_record.stored_group.queue.is_none()
-                    && was_home_forced_from(self.manager, self.id.stream, region);
+                    && was_home_just_force_moved_from(self.manager, self.id.stream, region);
                 let may_take_over = |state: &GroupState| {
                     self.may_take_over(state)
                         || (is_forced
@@ -102,8 +102,9 @@ impl GroupCall<'_> {
                 };
                 let status =
                     if is_forced { None } else { self.manager.group_status_in(region, &self.id).await };
-                if let Some(active_at) =
-                    status.filter(|status| status.is_active).and_then(|status| last_active_at(&status.group))
+                if let Some(active_at) = status
+                    .filter(|status| status.is_active)
+                    .and_then(|status| group_last_active_at(&status.group))
                 {
                     self.state()?.active_region = ActiveRegion::Remote(region, active_at);
                 }
@@ -111,15 +112,19 @@ impl GroupCall<'_> {
                     return Ok(());
                 }
                 let positions =
-                    self.manager.scan_state_rows(self.id.positions_prefix(), group_record.shard).await?;
+                    self.manager.scan_state_rows(self.id.positions_key_prefix(), group_record.shard).await?;
                 let mut group = Group::from_rows(&group_record.stored_group, &positions, Instant::now())
                     .ok_or_else(not_leader_error)?;
                 let mut queue_state = Box::pin(self.load_queue(&group, group_record.shard)).await?;
                 let (now, last_hlc) = (self.manager.now(), |partition| self.latest_hlc(partition));
                 self.apply_partition_increase(&mut group);
-                group.take_over(region, self.partition_count, GroupClocks { now, last_hlc: &last_hlc });
+                group.take_over(
+                    region,
+                    self.partition_count,
+                    TimeAndPartitionHlcs { now, last_hlc: &last_hlc },
+                );
                 if let Some(queue_state) = &mut queue_state {
-                    queue_state.queue.take_over(group.term);
+                    queue_state.queue.take_over_from_other_region(group.term);
                 }
                 let mut state = self.state()?;
                 // Check again, because the active region may have renewed its claim on the group since the first
@@ -127,7 +132,7 @@ impl GroupCall<'_> {
                 if may_take_over(&state) {
                     tracing::warn!(group = %self.id.name, from = %region, "a global group is failing over to this region, because the group has no active \
                      members in the region where it was running, or its stream's home was forced away from there");
-                    (state.group, state.active_region, state.regions_queried_at) =
+                    (state.group, state.active_region, state.active_region_queried_at) =
                         (Some(group), ActiveRegion::Local, Instant::now());
                     state.queue_state = queue_state;
                     // Write the group's main record last, because the group's other records are looked up in whichever
@@ -142,7 +147,7 @@ impl GroupCall<'_> {
 
     fn may_take_over(&self, state: &GroupState) -> bool {
         // A joining region may have mirrored only the group's oldest commits.
-        let local_region = self.manager.host().local_origin().region;
+        let local_region = self.manager.shard_host().local_origin().region;
         if self
             .manager
             .catalog()
@@ -163,7 +168,7 @@ impl GroupCall<'_> {
 
     /// Restarts this standby region's takeover timeout if `active_region_id` is the group's active region. Returns
     /// whether the timeout was restarted.
-    pub(super) fn renew_standby(&self, active_region_id: u32) -> Result<bool, ApiError> {
+    pub(super) fn restart_takeover_timeout(&self, active_region_id: u32) -> Result<bool, ApiError> {
         let mut state = self.state()?;
         let ActiveRegion::Remote(region, _) = state.active_region else { return Ok(false) };
         let is_from_active_region = u32::from(region.0) == active_region_id;
@@ -180,11 +185,11 @@ impl GroupCall<'_> {
             let mut state = self.state()?;
             let is_active_global = |group: &Group| group.is_global && !group.members.is_empty();
             if !state.group.as_ref().is_some_and(is_active_global)
-                || state.regions_queried_at.elapsed() < REGION_QUERY_INTERVAL
+                || state.active_region_queried_at.elapsed() < REGION_QUERY_INTERVAL
             {
                 return Ok(());
             }
-            state.regions_queried_at = Instant::now();
+            state.active_region_queried_at = Instant::now();
         }
         let (manager, coordinator, cell) =
             (self.manager.clone(), self.coordinator.clone(), self.group_cell.clone());
@@ -201,14 +206,14 @@ impl GroupCall<'_> {
     ///
     /// # Errors
     /// GROUP_EXISTS if a region has a regional group of that name, because the two groups would each handle all events.
-    pub(super) async fn check_regions_before_start(&self, creates_global: bool) -> Result<(), ApiError> {
+    pub(super) async fn query_regions_before_activation(&self, creates_global: bool) -> Result<(), ApiError> {
         let is_first_start = {
             let state = self.state()?;
             match &state.group {
                 Some(group) => {
                     group.is_global
                         && group.members.is_empty()
-                        && state.regions_queried_at.elapsed() >= REGION_QUERY_INTERVAL
+                        && state.active_region_queried_at.elapsed() >= REGION_QUERY_INTERVAL
                 }
                 None => creates_global && state.active_region == ActiveRegion::Local,
             }
@@ -220,19 +225,19 @@ impl GroupCall<'_> {
         apply_region_statuses((self.manager, &self.coordinator), (&self.id, &self.group_cell), &statuses);
         let same_name_groups = self.manager.same_name_groups(&self.id).await?;
         let mut state = self.state()?;
-        state.regions_queried_at = Instant::now();
+        state.active_region_queried_at = Instant::now();
         if state.group.is_some() {
             return Ok(());
         }
         if let Some((_, status)) = find_active_region(&statuses, v1::GroupScope::Region) {
-            return Err(regional_conflict_error(&status.group.active_region, &self.id.name));
+            return Err(regional_group_exists_error(&status.group.active_region, &self.id.name));
         }
         if let Some((region, _)) = find_active_region(&statuses, v1::GroupScope::Global)
             && state.active_region == ActiveRegion::Local
         {
             state.active_region = ActiveRegion::Remote(region, Instant::now());
         } else {
-            state.term = state.term.max(highest_term(&same_name_groups, &statuses));
+            state.term = state.term.max(highest_group_term(&same_name_groups, &statuses));
         }
         Ok(())
     }
@@ -251,7 +256,7 @@ impl GroupCall<'_> {
 
 /// Returns the error for a global group whose name is already used by a regional group in `region`. This is rejected
 /// because both groups would handle every event.
-pub(super) fn regional_conflict_error(region: &str, name: &str) -> ApiError {
+pub(super) fn regional_group_exists_error(region: &str, name: &str) -> ApiError {
     let message = format!(
         "region {region} has its own group or queue named {name}; delete that group or queue first, or \
          use another name"
@@ -267,11 +272,12 @@ pub(super) fn apply_region_statuses(
     statuses: &RegionStatuses,
 ) {
     let Some(mut state) = cell.lock() else { return };
-    let votes = region_votes(statuses, &manager.local_node().region.to_string());
-    let (now, last_hlc) = (manager.now(), |partition| coordinator.latest_hlcs.get(id.stream, partition));
+    let votes = active_region_votes(statuses, &manager.local_node().region.to_string());
+    let (now, last_hlc) =
+        (manager.now(), |partition| coordinator.latest_hlc_reader.hlc_upper_bound(id.stream, partition));
     if let Some(group) = &mut state.group
         && group.is_global
-        && group.on_region_votes(&votes, GroupClocks { now, last_hlc: &last_hlc })
+        && group.on_region_votes(&votes, TimeAndPartitionHlcs { now, last_hlc: &last_hlc })
     {
         coordinator.persist_group(id, &mut state, cell);
     }
@@ -279,7 +285,7 @@ pub(super) fn apply_region_statuses(
 
 /// Returns when the active region last had members, if its report shows that. For a queue, the time counts from the
 /// last worker request, because a killed worker stays a member until its leases expire.
-fn last_active_at(group: &v1::Group) -> Option<Instant> {
+fn group_last_active_at(group: &v1::Group) -> Option<Instant> {
     if !group.members.is_empty() {
         return Some(Instant::now());
     }
@@ -299,18 +305,21 @@ pub(super) fn find_active_region(
 }
 
 /// Determines for each other region whether it agrees that the global group is active in `local_region`.
-pub(super) fn region_votes(statuses: &RegionStatuses, local_region: &str) -> BTreeMap<RegionId, RegionVote> {
+pub(super) fn active_region_votes(
+    statuses: &RegionStatuses,
+    local_region: &str,
+) -> BTreeMap<RegionId, VoteOnActiveRegion> {
     let to_vote = |(region, status): &(RegionId, Result<Option<RemoteGroupStatus>, RegionUnreachable>)| {
         let vote = match status {
-            Err(RegionUnreachable) => RegionVote::Unreachable,
+            Err(RegionUnreachable) => VoteOnActiveRegion::Unreachable,
             // Only a global group that is active elsewhere conflicts with this one. A regional group of the same name
             // is a different group.
             Ok(Some(RemoteGroupStatus { group, .. }))
                 if group.scope() == v1::GroupScope::Global && group.active_region != local_region =>
             {
-                RegionVote::Denies
+                VoteOnActiveRegion::Disagrees
             }
-            Ok(_) => RegionVote::Agrees,
+            Ok(_) => VoteOnActiveRegion::Agrees,
         };
         (*region, vote)
     };

@@ -4,23 +4,23 @@
 //! group had default settings, a global group would run in every region and an ordered queue would lose its order.
 
 use meridian_coordination::queue::Queue;
-use meridian_coordination::queue_settings::Settings;
+use meridian_coordination::queue_settings::QueueSettings;
 use meridian_coordination::stored::GroupId;
 use meridian_types::StreamId;
 use meridian_wire::{ApiError, Reason, v1};
 use v1::ask_group_request::Ask;
 
-use super::GroupCall;
+use super::GroupRequestContext;
 use crate::runtime::coordinator::{ActiveRegion, QueueState};
 
 /// Maximum number of deleted streams, with the same name as the current stream, to search for group settings to
 /// inherit.
-const MAX_PREDECESSOR_STREAMS: usize = 4;
+const MAX_DELETED_STREAMS_TO_SEARCH: usize = 4;
 
-impl GroupCall<'_> {
+impl GroupRequestContext<'_> {
     /// If this request would create the group implicitly, creates the group with the scope and queue settings that it
     /// had on a deleted stream of the same name. Positions are not inherited.
-    pub(super) async fn inherit_settings(&self, operation: &Ask) -> Result<(), ApiError> {
+    pub(super) async fn inherit_from_deleted_stream(&self, operation: &Ask) -> Result<(), ApiError> {
         let (is_queue, scope) = match operation {
             Ask::Heartbeat(heartbeat) if !heartbeat.leaves => (false, heartbeat.scope()),
             // A Kafka client that commits without joining sends this request. In this case, settings are inherited
@@ -41,19 +41,21 @@ impl GroupCall<'_> {
                 && previous_group.queue.is_some() == is_queue
                 && [v1::GroupScope::Unspecified, previous_group.scope()].contains(&scope)
         };
-        let Some(previous_group) = self.find_predecessor_group().await?.filter(is_compatible) else {
+        let Some(previous_group) = self.find_group_on_deleted_stream().await?.filter(is_compatible) else {
             return Ok(());
         };
-        self.check_regions_before_start(previous_group.scope() == v1::GroupScope::Global).await?;
+        self.query_regions_before_activation(previous_group.scope() == v1::GroupScope::Global).await?;
 
         let mut state = self.state()?;
         if state.group.is_some() || state.active_region != ActiveRegion::Local {
             return Ok(());
         }
         let (group, _) = self.get_or_create_group(&mut state, previous_group.scope(), Reason::GroupExists)?;
-        group.queue = previous_group.queue.as_ref().map(Settings::from_message);
-        let queue =
-            group.queue.clone().map(|settings| Queue::new(settings, group.term, group.start_cursor.clone()));
+        group.queue_settings = previous_group.queue.as_ref().map(QueueSettings::from_message);
+        let queue = group
+            .queue_settings
+            .clone()
+            .map(|settings| Queue::new(settings, group.term, group.start_cursor.clone()));
         state.queue_state = queue.map(QueueState::new);
         self.coordinator.persist_group(&self.id, &mut state, &self.group_cell);
         tracing::info!(stream = %self.stream_name, group = %self.id.name, "a stream was deleted and created again; copied the group's settings from the deleted stream to \
@@ -70,11 +72,11 @@ impl GroupCall<'_> {
 
     /// Searches deleted streams that had this stream's name, newest first, and returns the first stored group with this
     /// group's name.
-    async fn find_predecessor_group(&self) -> Result<Option<v1::StoredGroup>, ApiError> {
+    async fn find_group_on_deleted_stream(&self) -> Result<Option<v1::StoredGroup>, ApiError> {
         let streams: Vec<StreamId> = {
             let catalog = self.manager.catalog().state();
             let Some(row) = catalog.stream(self.id.stream) else { return Ok(None) };
-            catalog.deleted_predecessors(row).take(MAX_PREDECESSOR_STREAMS).collect()
+            catalog.deleted_streams_with_same_name(row).take(MAX_DELETED_STREAMS_TO_SEARCH).collect()
         };
         for stream in streams {
             let id = GroupId { stream, ..self.id.clone() };

@@ -3,19 +3,19 @@
 use meridian_coordination::group::Group;
 use meridian_wire::{ApiError, Reason};
 
-use super::super::errors::group_not_found;
-use super::super::protection::unprotect_hint;
-use super::{GroupCall, active_elsewhere_error};
+use super::super::errors::group_not_found_error;
+use super::super::protection::disable_protection_hint;
+use super::{GroupRequestContext, active_in_other_region_error};
 
-impl GroupCall<'_> {
+impl GroupRequestContext<'_> {
     /// Turns deletion protection on or off. Returns whether the setting changed.
-    pub(super) async fn set_protection(&self, enabled: bool) -> Result<bool, ApiError> {
+    pub(super) async fn set_deletion_protection(&self, enabled: bool) -> Result<bool, ApiError> {
         let (changed, ticket) = {
             let mut state = self.state()?;
             if let Some(region) = self.remote_active_region_name(&state) {
-                return Err(active_elsewhere_error(&region));
+                return Err(active_in_other_region_error(&region));
             }
-            let group = state.group.as_mut().ok_or_else(|| group_not_found(&self.id))?;
+            let group = state.group.as_mut().ok_or_else(|| group_not_found_error(&self.id))?;
             let changed = group.deletion_protection != enabled;
             if changed {
                 group.deletion_protection = enabled;
@@ -23,16 +23,17 @@ impl GroupCall<'_> {
             }
             (changed, state.last_write_ticket)
         };
-        self.wait_committed(ticket).await?;
+        self.wait_until_write_committed(ticket).await?;
         Ok(changed)
     }
 
     /// Rejects the deletion of a protected group.
-    pub(super) fn check_unprotected(&self, group: Option<&Group>) -> Result<(), ApiError> {
+    pub(super) fn check_no_deletion_protection(&self, group: Option<&Group>) -> Result<(), ApiError> {
         let Some(group) = group.filter(|group| group.deletion_protection) else { return Ok(()) };
         let (catalog, local_region) =
-            (self.manager.catalog().state(), self.manager.host().local_origin().region);
-        let message = unprotect_hint(&catalog, &self.id, group.queue.is_some(), local_region);
+            (self.manager.catalog().state(), self.manager.shard_host().local_origin().region);
+        let message =
+            disable_protection_hint(&catalog, &self.id, group.queue_settings.is_some(), local_region);
         Err(ApiError::new(Reason::CatalogRefused, message).with("group", &self.id.name))
     }
 }

@@ -3,21 +3,21 @@
 use std::time::{Duration, Instant};
 
 use meridian_coordination::queue::Queue;
-use meridian_coordination::queue_settings::{resolve_settings, saturating_millis};
+use meridian_coordination::queue_settings::{resolve_queue_settings, saturating_millis};
 use meridian_wire::{ApiError, Reason, v1};
 
 use super::super::errors::{CLIENT_RETRY_DELAY, invalid_argument};
 use super::super::queue::handle::lease_lost_error;
-use super::{GroupCall, MAX_GLOBAL_POLL_WAIT};
-use crate::queue::exposure::exposes_dead_letters;
+use super::{GroupRequestContext, MAX_GLOBAL_GROUP_POLL_WAIT};
+use crate::queue::exposure::dlq_exposes_source_events;
 use crate::runtime::coordinator::ActiveRegion;
 
 /// A waiting worker polls every second, so it is considered gone after this long.
-const WORKER_POLL_EXPIRY: Duration = Duration::from_secs(2);
+const WAITING_WORKER_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl GroupCall<'_> {
+impl GroupRequestContext<'_> {
     /// Leases events to a worker. Creates the queue if it does not exist.
-    pub(super) async fn receive(
+    pub(super) async fn receive_from_queue(
         &self,
         mut request: v1::ReceiveRequest,
     ) -> Result<v1::ReceiveResponse, ApiError> {
@@ -31,52 +31,53 @@ impl GroupCall<'_> {
             };
             if is_standby || is_global == Some(true) {
                 // Limit the long poll, because the active region is only checked between requests.
-                request.wait_ms = request.wait_ms.min(saturating_millis(MAX_GLOBAL_POLL_WAIT));
+                request.wait_ms = request.wait_ms.min(saturating_millis(MAX_GLOBAL_GROUP_POLL_WAIT));
             }
             if is_standby {
                 tokio::time::sleep(Duration::from_millis(request.wait_ms)).await;
                 return Ok(v1::ReceiveResponse::default());
             }
             if is_global.is_none() {
-                self.check_default_dlq_exposure()?;
+                self.check_default_dlq_permissions()?;
                 self.put_queue(None).await?;
             }
             let queue_handle = self.queue_handle()?;
             match queue_handle.receive(&request).await {
                 Err(error)
                     if error.reason == Reason::GroupNotFound
-                        && self.is_superseded(queue_handle.ownership_term)? => {}
+                        && self.is_term_superseded(queue_handle.ownership_term)? => {}
                 result => return result,
             }
         }
     }
 
     /// Whether the queue was reset, or taken over by another region, since `term` (its ownership generation).
-    fn is_superseded(&self, term: u64) -> Result<bool, ApiError> {
+    fn is_term_superseded(&self, term: u64) -> Result<bool, ApiError> {
         let state = self.state()?;
         Ok(state.active_region != ActiveRegion::Local
             || state.queue_state.as_ref().is_some_and(|queue_state| queue_state.queue.term != term))
     }
 
     /// Returns whether the queue is global and was polled so recently that a worker is probably about to poll again.
-    pub(super) fn is_between_polls(&self) -> Result<bool, ApiError> {
+    pub(super) fn was_global_queue_just_polled(&self) -> Result<bool, ApiError> {
         let state = self.state()?;
         let is_global = state.group.as_ref().is_some_and(|group| group.is_global);
-        let last_poll = state.queue_state.as_ref().and_then(|queue_state| queue_state.queue.last_poll());
+        let last_poll =
+            state.queue_state.as_ref().and_then(|queue_state| queue_state.queue.last_worker_poll());
         Ok(is_global
-            && last_poll.is_some_and(|(_, polled_at)| polled_at.elapsed() < MAX_GLOBAL_POLL_WAIT / 2))
+            && last_poll.is_some_and(|(_, polled_at)| polled_at.elapsed() < MAX_GLOBAL_GROUP_POLL_WAIT / 2))
     }
 
     /// Rejects creating a queue implicitly if its default dead-letter stream would expose events to a principal that
     /// cannot read them.
-    fn check_default_dlq_exposure(&self) -> Result<(), ApiError> {
-        let settings = resolve_settings(v1::QueueSettings::default(), &self.stream_name, &self.id.name)
+    fn check_default_dlq_permissions(&self) -> Result<(), ApiError> {
+        let settings = resolve_queue_settings(v1::QueueSettings::default(), &self.stream_name, &self.id.name)
             .map_err(invalid_argument)?;
         let catalog = self.manager.catalog().state();
         let stream_row = catalog.stream(self.id.stream);
-        if !stream_row
-            .is_some_and(|stream_row| exposes_dead_letters(self.manager, stream_row, &settings.dead_letters))
-        {
+        if !stream_row.is_some_and(|stream_row| {
+            dlq_exposes_source_events(self.manager, stream_row, &settings.dead_letters)
+        }) {
             return Ok(());
         }
         let (stream, queue, dead_letters) = (&self.stream_name, &self.id.name, settings.dead_letters);
@@ -92,7 +93,10 @@ impl GroupCall<'_> {
         Err(ApiError::new(Reason::PermissionDenied, message))
     }
 
-    pub(super) async fn settle(&self, request: &v1::SettleRequest) -> Result<v1::SettleResponse, ApiError> {
+    pub(super) async fn settle_leases(
+        &self,
+        request: &v1::SettleRequest,
+    ) -> Result<v1::SettleResponse, ApiError> {
         let active_region = self.state()?.active_region;
         let ActiveRegion::Remote(region, _) = active_region else {
             return self.queue_handle()?.settle(request).await;
@@ -124,7 +128,8 @@ pub(super) fn workers_as_members(queue: &Queue, is_global: bool) -> Vec<v1::Grou
     let mut members: Vec<_> =
         queue.lease_holders().into_iter().map(|(name, (_, last_seen))| member(&name, last_seen)).collect();
     if is_global && members.is_empty() {
-        let idle_worker = queue.last_poll().filter(|(_, polled_at)| polled_at.elapsed() < WORKER_POLL_EXPIRY);
+        let idle_worker =
+            queue.last_worker_poll().filter(|(_, polled_at)| polled_at.elapsed() < WAITING_WORKER_TIMEOUT);
         members.extend(idle_worker.map(|(name, polled_at)| member(name, polled_at)));
     }
     members

@@ -7,17 +7,17 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use meridian_coordination::group::Group;
 use meridian_coordination::queue::Queue;
-use meridian_coordination::stored::tombstone;
+use meridian_coordination::stored::group_tombstone_row;
 use meridian_storage::StateRow;
 use meridian_types::Cursor;
 use meridian_wire::{ApiError, Reason};
 
-use super::{GroupCall, active_elsewhere_error};
-use crate::errors::group_not_found;
-use crate::lookup::wait_applied;
+use super::{GroupRequestContext, active_in_other_region_error};
+use crate::errors::group_not_found_error;
+use crate::lookup::wait_until_commits_applied;
 use crate::runtime::coordinator::{GroupState, QueueState};
 
-impl GroupCall<'_> {
+impl GroupRequestContext<'_> {
     /// Returns the group, or fails with GROUP_IN_USE if it has active members or workers.
     fn require_unused_group<'a>(
         &self,
@@ -25,12 +25,12 @@ impl GroupCall<'_> {
         action: &str,
     ) -> Result<&'a mut Group, ApiError> {
         if let Some(region) = self.remote_active_region_name(state) {
-            return Err(active_elsewhere_error(&region));
+            return Err(active_in_other_region_error(&region));
         }
         if let Some(queue_state) = &state.queue_state {
             self.check_queue_unused(&queue_state.queue, action)?;
         }
-        let group = state.group.as_mut().ok_or_else(|| group_not_found(&self.id))?;
+        let group = state.group.as_mut().ok_or_else(|| group_not_found_error(&self.id))?;
         if group.members.is_empty() {
             return Ok(group);
         }
@@ -83,12 +83,13 @@ impl GroupCall<'_> {
         };
         let (previous_cursor, ticket) = {
             let mut state = self.state()?;
-            let queue_cursor = state.queue_state.as_ref().map(|queue_cursor| queue_cursor.queue.cursor());
+            let queue_cursor =
+                state.queue_state.as_ref().map(|queue_cursor| queue_cursor.queue.settled_cursor());
             if let Some(group) = state.group.as_ref().filter(|_| dry_run) {
-                return Ok(queue_cursor.unwrap_or_else(|| group.cursor(|_| true)));
+                return Ok(queue_cursor.unwrap_or_else(|| group.resume_cursor(|_| true)));
             }
             let group = self.require_unused_group(&mut state, "reset")?;
-            let previous_cursor = queue_cursor.unwrap_or_else(|| group.cursor(|_| true));
+            let previous_cursor = queue_cursor.unwrap_or_else(|| group.resume_cursor(|_| true));
             group.reset_to(queue_start.clone());
             let term = group.term;
             if let Some(queue_cursor) = &mut state.queue_state {
@@ -98,35 +99,35 @@ impl GroupCall<'_> {
             (previous_cursor, state.last_write_ticket)
         };
         // Wake the waiting workers, so that they continue from the new position.
-        self.group_cell.event_available.notify_waiters();
-        self.wait_committed(ticket).await?;
+        self.group_cell.waiting_workers.notify_waiters();
+        self.wait_until_write_committed(ticket).await?;
         Ok(previous_cursor)
     }
 
     pub(super) async fn delete(&self) -> Result<bool, ApiError> {
-        self.check_unprotected(self.state()?.group.as_ref())?;
+        self.check_no_deletion_protection(self.state()?.group.as_ref())?;
         self.check_no_waiting_workers().await?;
         let last_ticket = {
             let mut state = self.state()?;
             self.require_unused_group(&mut state, "delete")?;
             state.last_write_ticket
         };
-        self.wait_committed(last_ticket).await?;
-        let dependent_keys = self.dependent_row_keys().await?;
+        self.wait_until_write_committed(last_ticket).await?;
+        let dependent_keys = self.progress_row_keys().await?;
         let ticket = {
             let mut state = self.state()?;
-            self.check_unprotected(state.group.as_ref())?;
+            self.check_no_deletion_protection(state.group.as_ref())?;
             let group = self.require_unused_group(&mut state, "delete")?;
             let (term, is_global) = (group.effective_term(), group.is_global);
             (state.group, state.queue_state, state.term) = (None, None, term);
             // Write the tombstone first, because a group that lost only its positions would restart from the
             // beginning.
-            let mut rows = vec![tombstone(&self.id, term, is_global)];
+            let mut rows = vec![group_tombstone_row(&self.id, term, is_global)];
             rows.extend(dependent_keys.into_iter().map(|key| StateRow { key, value: Bytes::new() }));
             state.last_write_ticket = self.coordinator.row_writer.enqueue(rows);
             state.last_write_ticket
         };
-        self.wait_committed(ticket).await?;
+        self.wait_until_write_committed(ticket).await?;
         Ok(true)
     }
 
@@ -134,7 +135,9 @@ impl GroupCall<'_> {
     /// stream from the start. Waits up to a second, so that the node can notice a worker that has just stopped.
     async fn check_no_waiting_workers(&self) -> Result<(), ApiError> {
         let deadline = Instant::now() + Duration::from_secs(1);
-        while self.group_cell.waiting_workers.load(Ordering::Relaxed) > 0 || self.is_between_polls()? {
+        while self.group_cell.waiting_worker_count.load(Ordering::Relaxed) > 0
+            || self.was_global_queue_just_polled()?
+        {
             if Instant::now() >= deadline {
                 let message = format!(
                     "workers are waiting for events from queue {}: stop them before you delete the queue",
@@ -149,14 +152,17 @@ impl GroupCall<'_> {
 
     /// Returns the keys of the state rows that hold the group's positions, settled events, jobs and dead-letter
     /// records. The group's main row is not included.
-    async fn dependent_row_keys(&self) -> Result<Vec<Bytes>, ApiError> {
+    async fn progress_row_keys(&self) -> Result<Vec<Bytes>, ApiError> {
         let shard = self.coordinator.shard_leader.id;
-        wait_applied(&self.coordinator.shard_leader).await?;
+        wait_until_commits_applied(&self.coordinator.shard_leader).await?;
         let mut keys = Vec::new();
         let id = &self.id;
-        for prefix in
-            [id.positions_prefix(), id.settled_rows_key_prefix(), id.jobs_prefix(), id.dead_letters_key()]
-        {
+        for prefix in [
+            id.positions_key_prefix(),
+            id.settled_rows_key_prefix(),
+            id.jobs_key_prefix(),
+            id.dead_letters_key(),
+        ] {
             let rows = self.manager.scan_state_rows(prefix, shard).await?;
             keys.extend(rows.into_iter().filter(|row| !row.value.is_empty()).map(|row| row.key));
         }

@@ -3,12 +3,12 @@
 use meridian_types::RegionId;
 use meridian_wire::{ApiError, v1};
 
-use super::super::errors::{group_not_found, invalid_argument};
-use super::super::lookup::highest_term;
-use super::GroupCall;
-use super::failover::{apply_region_statuses, find_active_region, regional_conflict_error};
+use super::super::errors::{group_not_found_error, invalid_argument};
+use super::super::lookup::highest_group_term;
+use super::GroupRequestContext;
+use super::failover::{apply_region_statuses, find_active_region, regional_group_exists_error};
 
-impl GroupCall<'_> {
+impl GroupRequestContext<'_> {
     /// Handles `UpdateGroup`.
     pub(super) async fn update_group(
         &self,
@@ -16,7 +16,7 @@ impl GroupCall<'_> {
     ) -> Result<v1::UpdateGroupResponse, ApiError> {
         let mut was_changed = self.set_scope(request.scope()).await?;
         if let Some(enabled) = request.deletion_protection {
-            was_changed |= self.set_protection(enabled).await?;
+            was_changed |= self.set_deletion_protection(enabled).await?;
         }
         Ok(v1::UpdateGroupResponse { changed: was_changed })
     }
@@ -28,7 +28,7 @@ impl GroupCall<'_> {
             match &state.group {
                 Some(group) => group.is_global,
                 None if self.remote_active_region_name(&state).is_some() => true,
-                None => return Err(group_not_found(&self.id)),
+                None => return Err(group_not_found_error(&self.id)),
             }
         };
         if is_global && scope == v1::GroupScope::Region {
@@ -43,7 +43,7 @@ impl GroupCall<'_> {
             self.make_global().await?;
         }
         let write_ticket = self.state()?.last_write_ticket;
-        self.wait_committed(write_ticket).await?;
+        self.wait_until_write_committed(write_ticket).await?;
         Ok(becomes_global)
     }
 
@@ -60,12 +60,12 @@ impl GroupCall<'_> {
             .into_iter()
             .filter_map(|scope| Some(find_active_region(&statuses, scope)?.0));
         if let Some(region) = active_regions.chain(unreachable_regions.filter(has_mirrored_group)).next() {
-            return Err(regional_conflict_error(&self.region_name(region), &self.id.name));
+            return Err(regional_group_exists_error(&self.region_name(region), &self.id.name));
         }
         {
             let mut state = self.state()?;
-            let group = state.group.as_mut().ok_or_else(|| group_not_found(&self.id))?;
-            group.make_global(highest_term(&mirrored_records, &statuses));
+            let group = state.group.as_mut().ok_or_else(|| group_not_found_error(&self.id))?;
+            group.make_global(highest_group_term(&mirrored_records, &statuses));
             self.coordinator.persist_group(&self.id, &mut state, &self.group_cell);
         }
         apply_region_statuses((self.manager, &self.coordinator), (&self.id, &self.group_cell), &statuses);

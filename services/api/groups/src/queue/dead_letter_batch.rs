@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use meridian_batch::{BatchBuilder, BatchError, Codec, Event, Header, Limits, Producer};
+use meridian_batch::{BatchBuilder, BatchError, BatchLimits, Codec, Event, Header, IdempotentProducer};
 use meridian_coordination::queue::EventContent;
 use meridian_coordination::queue::dead_letters::{FailedJob, is_dead_letter_header, to_dead_letter};
 use meridian_coordination::queue::jobs::EventPosition;
@@ -14,25 +14,25 @@ use meridian_wire::v1;
 /// The batch size in bytes at which no more dead letters are added to the batch.
 pub(super) const TARGET_BATCH_BYTES: usize = 4 << 20;
 /// Maximum size of the key that is retained when an event is too large to include whole.
-const MAX_RETAINED_KEY_BYTES: usize = 512 * 1024;
+const MAX_KEY_BYTES_KEPT_IF_OVERSIZED: usize = 512 * 1024;
 /// Header that lists the parts of the event that a dead letter omits, because they were too large or no longer
 /// retained.
 const OMITTED_PARTS_HEADER: &str = "meridian-dead-left-out";
 
 /// Dead letters that are about to be encoded and published.
-pub(super) struct DeadLetterDraft<'a> {
+pub(super) struct UnencodedDeadLetterBatch<'a> {
     /// The name of the queue's stream.
-    pub stream: &'a str,
-    pub queue: &'a str,
-    pub producer: Producer,
+    pub stream_name: &'a str,
+    pub queue_name: &'a str,
+    pub producer: IdempotentProducer,
     pub failed_jobs: &'a [FailedJob],
     /// The original events that are still retained.
     pub original_events: BTreeMap<EventPosition, Event>,
 }
 
-impl DeadLetterDraft<'_> {
+impl UnencodedDeadLetterBatch<'_> {
     /// Encodes as many dead letters as fit into one batch, and returns the batch and their number.
-    pub fn encode(&self, limits: Limits) -> Result<(Bytes, usize), BatchError> {
+    pub fn encode(&self, limits: BatchLimits) -> Result<(Bytes, usize), BatchError> {
         let mut batch = BatchBuilder::new(Codec::None).with_limits(limits).with_producer(self.producer);
         let mut encoded_count = 0;
         for letter in self.failed_jobs {
@@ -40,8 +40,12 @@ impl DeadLetterDraft<'_> {
                 break;
             }
             let retained_event = self.original_events.get(&letter.position);
-            let mut event =
-                to_dead_letter(retained_event.cloned().unwrap_or_default(), letter, self.stream, self.queue);
+            let mut event = to_dead_letter(
+                retained_event.cloned().unwrap_or_default(),
+                letter,
+                self.stream_name,
+                self.queue_name,
+            );
             if retained_event.is_none() {
                 event.headers.push(Header {
                     key: OMITTED_PARTS_HEADER.into(),
@@ -50,9 +54,10 @@ impl DeadLetterDraft<'_> {
             }
             match batch.push(&event) {
                 Err(BatchError::EventTooLarge { .. } | BatchError::TooManyHeaders { .. }) => {
-                    let key = event.key.filter(|key| key.len() <= MAX_RETAINED_KEY_BYTES);
+                    let key = event.key.filter(|key| key.len() <= MAX_KEY_BYTES_KEPT_IF_OVERSIZED);
                     let stripped_event = Event { key, timestamp: event.timestamp, ..Event::default() };
-                    let mut stripped_event = to_dead_letter(stripped_event, letter, self.stream, self.queue);
+                    let mut stripped_event =
+                        to_dead_letter(stripped_event, letter, self.stream_name, self.queue_name);
                     let omitted_header =
                         Header { key: OMITTED_PARTS_HEADER.into(), value: Some("value, headers".into()) };
                     stripped_event.headers.push(omitted_header);
@@ -69,13 +74,13 @@ impl DeadLetterDraft<'_> {
 
     /// Encodes the batch for a retry. The retry must keep all dead letters of the first attempt in one batch, even if
     /// the size limit has risen since then. Otherwise some dead letters might be stored twice.
-    pub fn encode_for_retry(&self, limits: Limits) -> Result<(Bytes, usize), BatchError> {
+    pub fn encode_for_retry(&self, limits: BatchLimits) -> Result<(Bytes, usize), BatchError> {
         let (batch, count) = self.encode(limits)?;
-        if count == self.failed_jobs.len() { Ok((batch, count)) } else { self.encode(Limits::DEFAULT) }
+        if count == self.failed_jobs.len() { Ok((batch, count)) } else { self.encode(BatchLimits::DEFAULT) }
     }
 }
 
-pub(super) fn into_event(EventContent { event, .. }: EventContent) -> Event {
+pub(super) fn stored_event_to_batch_event(EventContent { event, .. }: EventContent) -> Event {
     let to_batch_header = |header: v1::Header| Header { key: header.key, value: header.value };
     Event {
         key: event.key,
@@ -93,8 +98,11 @@ pub(super) fn is_complete_dead_letter(letter: &Event) -> bool {
 }
 
 /// Reconstructs the event at `position` from its dead letter. `None` if the dead letter is incomplete.
-pub(super) fn original_event(mut letter: EventContent, position: EventPosition) -> Option<EventContent> {
-    if !is_complete_dead_letter(&into_event(letter.clone())) {
+pub(super) fn event_from_dead_letter(
+    mut letter: EventContent,
+    position: EventPosition,
+) -> Option<EventContent> {
+    if !is_complete_dead_letter(&stored_event_to_batch_event(letter.clone())) {
         return None;
     }
     letter.event.offset = position.offset.0;
@@ -104,7 +112,7 @@ pub(super) fn original_event(mut letter: EventContent, position: EventPosition) 
 
 #[cfg(test)]
 mod tests {
-    use meridian_batch::{Sequence, decode};
+    use meridian_batch::{ProducerSequence, decode_batch};
     use meridian_types::{Lane, Offset, ProducerEpoch, ProducerId};
 
     use super::*;
@@ -120,7 +128,7 @@ mod tests {
     ) -> Vec<Option<usize>> {
         let failed_job_at = |offset| {
             let position = EventPosition { lane: Lane::default(), offset: Offset(offset) };
-            FailedJob { position, lease_id: 1, tries: 1, reason: String::new() }
+            FailedJob { position, lease_id: 1, tries: 1, failure_reason: String::new() }
         };
         let failed_jobs: Vec<FailedJob> = (0..value_sizes_mib.len() as u64).map(failed_job_at).collect();
         let event_of_mib =
@@ -130,19 +138,23 @@ mod tests {
             .zip(value_sizes_mib)
             .map(|(failed_job, size)| (failed_job.position, event_of_mib(*size)))
             .collect();
-        let producer = Producer { id: ProducerId(1), epoch: ProducerEpoch(0), sequence: Sequence::ZERO };
-        let draft = DeadLetterDraft {
-            stream: "jobs",
-            queue: "billing",
+        let producer = IdempotentProducer {
+            id: ProducerId(1),
+            epoch: ProducerEpoch(0),
+            base_sequence: ProducerSequence::ZERO,
+        };
+        let draft = UnencodedDeadLetterBatch {
+            stream_name: "jobs",
+            queue_name: "billing",
             producer,
             failed_jobs: &failed_jobs,
             original_events,
         };
-        let limits = Limits { event_bytes: limit_mib * MIB, ..Limits::DEFAULT };
+        let limits = BatchLimits { max_event_bytes: limit_mib * MIB, ..BatchLimits::DEFAULT };
         let (batch, count) =
             if is_retry { draft.encode_for_retry(limits) } else { draft.encode(limits) }.unwrap();
         let mut sizes = Vec::new();
-        for record in decode(batch, &limits).unwrap() {
+        for record in decode_batch(batch, &limits).unwrap() {
             let Event { value, headers, .. } = record.event;
             assert_eq!(headers.iter().any(|header| header.key == OMITTED_PARTS_HEADER), value.is_none());
             sizes.push(value.map(|value| value.len() / MIB));

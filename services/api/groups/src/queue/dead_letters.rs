@@ -5,56 +5,62 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use meridian_batch::{Limits, Producer, Record, Sequence, clear_transactional_flag, decode};
+use meridian_batch::{
+    BatchLimits, IdempotentProducer, ProducerSequence, Record, clear_transactional_flag, decode_batch,
+};
 use meridian_coordination::queue::dead_letters::{
-    DeadLetterBatch, DeadLetterInfo, DeadLetterStream, parse_dead_letter,
+    DeadLetterBatch, DeadLetterInfo, DeadLetterStreamState, parse_dead_letter,
 };
 use meridian_coordination::queue::jobs::EventPosition;
 use meridian_coordination::queue::key_hash;
-use meridian_coordination::queue::redrive::{RedriveBatch, RedriveEntry, RedriveStep};
+use meridian_coordination::queue::redrive::{DeadLetterToRedrive, RedriveBatch, RedriveNextStep};
 use meridian_metadata::catalog::FeatureLevel;
-use meridian_metadata::catalog::{Change, CreateStream, Outcome, ShardSetChange, StreamRow, StreamSettings};
+use meridian_metadata::catalog::{
+    CatalogChange, CommandOutcome, CreateStream, ShardSetChange, StreamRow, StreamSettings,
+};
 use meridian_types::limits::{BATCH_BYTES, EVENT_BYTES};
 use meridian_types::settings::{MaxMessageBytes, Setting};
 use meridian_types::{Cursor, Hlc, Lane, Offset, Partition, ProducerEpoch, StreamId, StreamName, Timestamp};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
-use super::dead_letter_batch::{DeadLetterDraft, TARGET_BATCH_BYTES, into_event, is_complete_dead_letter};
+use super::dead_letter_batch::{
+    TARGET_BATCH_BYTES, UnencodedDeadLetterBatch, is_complete_dead_letter, stored_event_to_batch_event,
+};
 use super::fetch::FetchedEvents;
 use super::handle::QueueHandle;
 use super::residency::check_dead_letter_regions;
-use meridian_gateway::publish::batch::{AckPolicy, BatchSource, batch_error};
+use meridian_gateway::publish::batch::{AckPolicy, BatchSource, batch_error_to_api};
 use meridian_gateway::publish::limits::batch_limits;
 use meridian_reads::lane_read::{LaneBatch, damaged_batch_error};
 
 /// Maximum number of dead letters in one batch.
-const DEAD_LETTER_BATCH_LIMIT: usize = 100;
-const PUBLISH_TIMEOUT: Duration = Duration::from_secs(10);
-const LETTER_CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_DEAD_LETTERS_PER_BATCH: usize = 100;
+const DEAD_LETTER_PUBLISH_TIMEOUT: Duration = Duration::from_secs(10);
+const DEAD_LETTER_CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which a redrive checks whether the queue has recorded a dead letter as stored.
-const LETTER_STORED_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const DEAD_LETTER_CONFIRMATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const DEAD_LETTER_RETENTION: Duration = Duration::from_secs(14 * 24 * 3600);
 
 /// A dead letter read from its stream, with the key of its event.
 struct StoredDeadLetter {
-    letter: DeadLetterInfo,
+    info: DeadLetterInfo,
     key: Option<Bytes>,
     /// Whether the dead letter contains the entire original event.
-    is_complete: bool,
+    has_complete_event: bool,
 }
 
 /// The parameters of one redrive request.
-struct RedriveCall {
-    id: Bytes,
+struct RedriveParameters {
+    call_id: Bytes,
     max_events: u32,
     /// The first retained offset of each lane of the stream that the queue reads.
     first_retained_offsets: BTreeMap<Lane, Offset>,
     /// When the redrive call stops waiting for the queue to record pending dead letters as stored.
-    confirm_deadline: Instant,
+    confirmation_deadline: Instant,
 }
 
-impl RedriveCall {
+impl RedriveParameters {
     /// Returns whether this event is no longer retained in the queue's stream.
     fn is_past_retention(&self, position: EventPosition) -> bool {
         self.first_retained_offsets.get(&position.lane).is_none_or(|start| position.offset < *start)
@@ -77,7 +83,7 @@ impl QueueHandle {
         let ((pending, last_batch, name), mut ticket) = self.update(|queue_state, _| {
             let queue = &queue_state.queue;
             (
-                queue.pending_dead_letters(DEAD_LETTER_BATCH_LIMIT),
+                queue.pending_dead_letters(MAX_DEAD_LETTERS_PER_BATCH),
                 queue.last_dead_letter_batch().cloned(),
                 queue.settings.dead_letter_stream.clone(),
             )
@@ -100,12 +106,12 @@ impl QueueHandle {
         // A retried batch must contain the same dead letters as before.
         let max_bytes = if retried_batch.is_none() { TARGET_BATCH_BYTES } else { usize::MAX };
         let positions = letters.iter().map(|letter| letter.position).collect();
-        let FetchedEvents { contents, unavailable_lanes, deferred_positions } =
+        let FetchedEvents { contents, unavailable_lanes, positions_over_byte_limit } =
             self.fetch_events(positions, max_bytes).await;
         if retried_batch.is_none() {
             letters.retain(|letter| {
                 !unavailable_lanes.contains(&letter.position.lane)
-                    && !deferred_positions.contains(&letter.position)
+                    && !positions_over_byte_limit.contains(&letter.position)
             });
         }
         if letters.is_empty() || retried_batch.is_some() && !unavailable_lanes.is_empty() {
@@ -121,48 +127,59 @@ impl QueueHandle {
         ) {
             (Some(batch), _) => (batch.producer, batch.sequence),
             // Reuse the previous producer id, because lanes remember every producer permanently.
-            (None, Some(last_batch)) => {
-                (last_batch.producer, last_batch.sequence.plus(last_batch.job_leases.len() as u32))
+            (None, Some(last_batch)) => (
+                last_batch.producer,
+                last_batch.sequence.plus(last_batch.job_positions_and_lease_ids.len() as u32),
+            ),
+            (None, None) => {
+                (self.manager.gateway().producer_id_allocator().allocate_id()?, ProducerSequence::ZERO)
             }
-            (None, None) => (self.manager.gateway().producer_ids().allocate_id()?, Sequence::ZERO),
         };
-        let batch_producer = Producer { id: producer, epoch: ProducerEpoch(0), sequence };
-        let original_events =
-            contents.into_iter().map(|(position, content)| (position, into_event(content))).collect();
-        let draft = DeadLetterDraft {
-            stream: source.name.as_str(),
-            queue: &self.id.name,
+        let batch_producer =
+            IdempotentProducer { id: producer, epoch: ProducerEpoch(0), base_sequence: sequence };
+        let original_events = contents
+            .into_iter()
+            .map(|(position, content)| (position, stored_event_to_batch_event(content)))
+            .collect();
+        let draft = UnencodedDeadLetterBatch {
+            stream_name: source.name.as_str(),
+            queue_name: &self.id.name,
             producer: batch_producer,
             failed_jobs: &letters,
             original_events,
         };
-        let limits = batch_limits(self.manager.gateway(), &dead_letter_stream, BatchSource::Client(None));
+        let limits =
+            batch_limits(self.manager.gateway(), &dead_letter_stream, BatchSource::MeridianClient(None));
         let encode_result =
             if retried_batch.is_none() { draft.encode(limits) } else { draft.encode_for_retry(limits) };
-        let (encoded_batch, count) = encode_result.map_err(batch_error)?;
+        let (encoded_batch, count) = encode_result.map_err(batch_error_to_api)?;
         // Free the events before waiting for the batch to be stored.
         drop(draft);
         letters.truncate(count);
         let letter_leases = letters.iter().map(|letter| (letter.position, letter.lease_id)).collect();
-        let batch =
-            DeadLetterBatch { stream: dead_letter_stream.id, producer, sequence, job_leases: letter_leases };
+        let batch = DeadLetterBatch {
+            stream: dead_letter_stream.id,
+            producer,
+            sequence,
+            job_positions_and_lease_ids: letter_leases,
+        };
         if retried_batch.is_none() {
             ticket =
                 self.update(|queue_state, _| queue_state.queue.set_dead_letter_batch(Some(batch.clone())))?.1;
         }
         // Wait on a retry too, because persisting the batch may have timed out on the first attempt.
         self.wait_persisted(ticket).await?;
-        let ack_policy = AckPolicy { min_regions: 1, deadline: Instant::now() + PUBLISH_TIMEOUT };
+        let ack_policy = AckPolicy { min_regions: 1, deadline: Instant::now() + DEAD_LETTER_PUBLISH_TIMEOUT };
         let manager = &self.manager;
-        let checked_batch = manager.gateway().check_internal_batch(
+        let checked_batch = manager.gateway().validate_internal_batch(
             &dead_letter_stream,
             Partition(0),
             encoded_batch,
             ack_policy,
         )?;
-        match manager.gateway().finish_publish(manager.gateway().enqueue(checked_batch).await?).await {
+        match manager.gateway().finish_publish(manager.gateway().enqueue_batch(checked_batch).await?).await {
             Ok(published) => {
-                let batch_end = end_position(&published)?;
+                let batch_end = published_batch_end(&published)?;
                 self.update(|queue_state, _| queue_state.queue.on_dead_letters_stored(&batch, batch_end))
                     .map(drop)
             }
@@ -205,31 +222,31 @@ impl QueueHandle {
 
     /// Returns the dead-letter stream, creating it if necessary.
     async fn ensure_dead_letter_stream(&self, name: &str) -> Result<Arc<StreamRow>, ApiError> {
-        let name = stream_name(name)?;
+        let name = parse_stream_name(name)?;
         if let Some(row) = self.find_dead_letter_stream(&name).await? {
             return Ok(row);
         }
-        let max_event_bytes = self
-            .source_stream()
-            .map(|row| batch_limits(self.manager.gateway(), &row, BatchSource::Client(None)).event_bytes);
+        let max_event_bytes = self.source_stream().map(|row| {
+            batch_limits(self.manager.gateway(), &row, BatchSource::MeridianClient(None)).max_event_bytes
+        });
         let retention_ms = u64::try_from(DEAD_LETTER_RETENTION.as_millis()).ok();
         let mut settings = StreamSettings { partitions: 1, retention_ms, ..StreamSettings::default() };
         if let Some(bytes) = max_event_bytes.filter(|bytes| *bytes > EVENT_BYTES) {
             MaxMessageBytes(bytes as u64).set(&mut settings.labels);
         }
-        let change = match self.source_stream().filter(|source| source.shards.is_some()) {
-            Some(source) => Change::ShardSets(ShardSetChange::CreateDeadLetterStream {
+        let change = match self.source_stream().filter(|source| source.shard_set_shards.is_some()) {
+            Some(source) => CatalogChange::ShardSets(ShardSetChange::CreateDeadLetterStream {
                 source: source.id,
                 name,
                 settings,
             }),
-            None => Change::CreateStream(CreateStream { tenant: self.id.tenant, name, settings }),
+            None => CatalogChange::CreateStream(CreateStream { tenant: self.id.tenant, name, settings }),
         };
         // The queue outlives the call that loaded it, so that call's deadline does not apply.
         let manager = self.manager.with_gateway(self.manager.gateway().clone().with_deadline(None));
         match manager.gateway().commit_change(change).await? {
-            Outcome::StreamCreated { stream, created } => {
-                if let Some(change) = self.inherit_subjects(&stream).filter(|_| created) {
+            CommandOutcome::StreamCreated { stream, is_new } => {
+                if let Some(change) = self.build_subject_inheritance_change(&stream).filter(|_| is_new) {
                     Box::pin(manager.gateway().commit_change(change)).await?;
                 }
                 Ok(stream)
@@ -243,7 +260,7 @@ impl QueueHandle {
 
     /// Returns the change that gives a dead-letter stream the subjects of the queue's stream, if one of them is in a
     /// schema context. Readers would otherwise look up the schema ids of dead letters in the default context.
-    fn inherit_subjects(&self, dead_letter_stream: &StreamRow) -> Option<Change> {
+    fn build_subject_inheritance_change(&self, dead_letter_stream: &StreamRow) -> Option<CatalogChange> {
         let catalog = self.manager.catalog().state();
         let source = catalog.schemas().tenant(self.id.tenant).contract(self.id.stream)?;
         let (key_subject, value_subject) = (source.key_subject.clone(), source.value_subject.clone());
@@ -253,7 +270,7 @@ impl QueueHandle {
         let contract = Some(v1::StreamContract { key_subject, value_subject, ..Default::default() });
         let row = v1::StoredStreamContract { stream_id: dead_letter_stream.id.0, contract };
         let change = Some(v1::schema_command::Change::PutContract(row));
-        Some(Change::Schemas(Box::new(v1::SchemaCommand { tenant_id: self.id.tenant.0, change })))
+        Some(CatalogChange::Schemas(Box::new(v1::SchemaCommand { tenant_id: self.id.tenant.0, change })))
     }
 
     /// Returns the streams that contain the queue's dead letters, oldest first. New dead letters go to the last one.
@@ -261,7 +278,7 @@ impl QueueHandle {
         let ((name, streams), _) = self.update(|queue_state, _| {
             (queue_state.queue.settings.dead_letter_stream.clone(), queue_state.queue.dead_letter_streams())
         })?;
-        let current_dead_letter_stream = self.find_dead_letter_stream(&stream_name(&name)?).await?;
+        let current_dead_letter_stream = self.find_dead_letter_stream(&parse_stream_name(&name)?).await?;
         let catalog_state = self.manager.catalog().state();
         let is_current = |id: &StreamId| {
             current_dead_letter_stream
@@ -275,8 +292,9 @@ impl QueueHandle {
 
     /// Returns the lanes that may contain the queue's dead letters: this region's, and those of regions in which a
     /// global queue was active before.
-    fn dead_letter_lanes(&self, stream_state: &DeadLetterStream) -> BTreeSet<Lane> {
-        let (state, local_origin) = (self.manager.catalog().state(), self.manager.host().local_origin());
+    fn dead_letter_lanes(&self, stream_state: &DeadLetterStreamState) -> BTreeSet<Lane> {
+        let (state, local_origin) =
+            (self.manager.catalog().state(), self.manager.shard_host().local_origin());
         let origins = state.region(local_origin.region).into_iter().flat_map(|region| region.origins());
         let local_lanes = origins.map(|origin| Lane {
             stream: stream_state.redrive_cursor.stream,
@@ -286,8 +304,8 @@ impl QueueHandle {
         local_lanes.chain(stream_state.end_cursor.lanes().map(|(lane, _)| lane)).collect()
     }
 
-    fn dead_letter_state(&self, stream: StreamId) -> Result<DeadLetterStream, ApiError> {
-        self.update(|queue_state, _| queue_state.queue.dead_letter_record(stream))
+    fn dead_letter_state(&self, stream: StreamId) -> Result<DeadLetterStreamState, ApiError> {
+        self.update(|queue_state, _| queue_state.queue.dead_letter_stream_state(stream))
             .map(|(stream_state, _)| stream_state)
     }
 
@@ -303,15 +321,16 @@ impl QueueHandle {
             return Ok(Vec::new());
         }
         let _decode_permit =
-            self.manager.gateway().budgets().unpacking_memory.acquire(BATCH_BYTES as u64).await;
+            self.manager.gateway().memory_budgets().batch_unpacking_memory.acquire(BATCH_BYTES as u64).await;
         let (stream, group, created) = (self.id.stream, self.id.name.clone(), self.created_at);
         let stream_state = self.dead_letter_state(lane.stream)?;
         let belongs_to_queue = move |letter: &DeadLetterInfo, offset: Offset, stored_at: Timestamp| {
             // Ignore dead letters that an earlier, deleted queue with the same name wrote.
-            letter.position.lane.stream == stream
+            letter.original_position.lane.stream == stream
                 && letter.group == group
                 && stored_at >= created
-                && !stream_state.is_obsolete(EventPosition { lane, offset }, letter.position)
+                && !stream_state
+                    .is_dead_letter_obsolete(EventPosition { lane, offset }, letter.original_position)
         };
         let decode_result =
             tokio::task::spawn_blocking(move || decode_dead_letters(lane, from, batches, belongs_to_queue))
@@ -323,7 +342,7 @@ impl QueueHandle {
     /// dead-letter stream.
     async fn scan_dead_letters(
         &self,
-        stream_state: &DeadLetterStream,
+        stream_state: &DeadLetterStreamState,
         mut visit: impl FnMut(EventPosition, DeadLetterInfo),
     ) -> Result<(), ApiError> {
         for lane in self.dead_letter_lanes(stream_state) {
@@ -334,7 +353,7 @@ impl QueueHandle {
                 from = *next;
                 for (next, stored) in letters {
                     let Some(stored) = stored else { continue };
-                    visit(EventPosition { lane, offset: Offset(next.0 - 1) }, stored.letter);
+                    visit(EventPosition { lane, offset: Offset(next.0 - 1) }, stored.info);
                 }
             }
         }
@@ -350,7 +369,7 @@ impl QueueHandle {
         for row in self.dead_letter_streams().await? {
             let stream_state = self.dead_letter_state(row.id)?;
             let match_dead_letter = |_: EventPosition, letter: DeadLetterInfo| {
-                if letter.position == position {
+                if letter.original_position == position {
                     dead_letter = Some(letter);
                 }
             };
@@ -395,17 +414,17 @@ impl QueueHandle {
     /// same response.
     pub async fn redrive(&self, request: &v1::RedriveRequest) -> Result<v1::RedriveResponse, ApiError> {
         let id = Some(request.call_id.clone()).filter(|id| !id.is_empty());
-        let call = RedriveCall {
-            id: id.unwrap_or_else(|| Bytes::copy_from_slice(&rand::random::<[u8; 16]>())),
+        let call = RedriveParameters {
+            call_id: id.unwrap_or_else(|| Bytes::copy_from_slice(&rand::random::<[u8; 16]>())),
             max_events: if request.max_events == 0 { u32::MAX } else { request.max_events },
             first_retained_offsets: self
                 .manager
                 .first_retained_offsets(&Cursor::start(self.id.stream))
                 .await?,
-            confirm_deadline: Instant::now() + LETTER_CONFIRM_TIMEOUT,
+            confirmation_deadline: Instant::now() + DEAD_LETTER_CONFIRMATION_TIMEOUT,
         };
         let streams = self.dead_letter_streams().await?;
-        let is_deleted = |stream| self.manager.catalog().state().is_deleted(stream);
+        let is_deleted = |stream| self.manager.catalog().state().is_stream_deleted(stream);
         self.update(|queue_state, _| queue_state.queue.remove_dead_letter_streams(is_deleted))?;
         let mut lanes: Vec<Lane> = Vec::new();
         for row in &streams {
@@ -416,13 +435,14 @@ impl QueueHandle {
                 break;
             }
         }
-        let (totals, ticket) = self.update(|queue_state, _| queue_state.queue.finish_redrive(&call.id))?;
+        let (totals, ticket) =
+            self.update(|queue_state, _| queue_state.queue.finish_redrive(&call.call_id))?;
         self.wait_persisted(ticket).await?;
         Ok(v1::RedriveResponse { redriven: totals.redriven_count, gone: totals.already_deleted_count })
     }
 
     /// Redrives the dead letters of one lane. Returns false if the redrive must stop.
-    async fn redrive_lane(&self, lane: Lane, call: &RedriveCall) -> Result<bool, ApiError> {
+    async fn redrive_lane(&self, lane: Lane, call: &RedriveParameters) -> Result<bool, ApiError> {
         loop {
             let (redriven, _) =
                 self.update(|queue_state, _| queue_state.queue.redrive_cursor(lane.stream))?;
@@ -434,15 +454,16 @@ impl QueueHandle {
             if self.coordinator.memory_budget.is_full() {
                 return Err(self.coordinator.memory_budget.memory_limit_error());
             }
-            let has_expired_originals = dead_letters
-                .iter()
-                .filter_map(|(_, stored)| stored.as_ref())
-                .any(|stored| stored.is_complete && call.is_past_retention(stored.letter.position));
+            let has_expired_originals =
+                dead_letters.iter().filter_map(|(_, stored)| stored.as_ref()).any(|stored| {
+                    stored.has_complete_event && call.is_past_retention(stored.info.original_position)
+                });
             let delivers_from_letters = has_expired_originals && self.try_enable_dlq_redrive().await?;
-            let to_redriven = |StoredDeadLetter { letter, key, is_complete }: StoredDeadLetter| {
-                let position = letter.position;
-                let is_lost = call.is_past_retention(position) && !(is_complete && delivers_from_letters);
-                RedriveEntry { position, key_hash: key_hash(key.as_ref()), is_lost }
+            let to_redriven = |StoredDeadLetter { info, key, has_complete_event }: StoredDeadLetter| {
+                let original_position = info.original_position;
+                let is_lost = call.is_past_retention(original_position)
+                    && !(has_complete_event && delivers_from_letters);
+                DeadLetterToRedrive { original_position, key_hash: key_hash(key.as_ref()), is_lost }
             };
             let dead_letters = dead_letters
                 .into_iter()
@@ -450,26 +471,27 @@ impl QueueHandle {
                 .collect();
             let redrive_batch = RedriveBatch { lane, start_offset, dead_letters };
             let (redrive_step, ticket) = self.update(|queue_state, _| {
-                queue_state.queue.redrive(redrive_batch, call.max_events, &call.id)
+                queue_state.queue.redrive(redrive_batch, call.max_events, &call.call_id)
             })?;
-            self.group_cell.event_available.notify_one();
+            self.group_cell.waiting_workers.notify_one();
             self.wait_persisted(ticket).await?;
             match redrive_step {
                 // `None` means that another request has redriven these dead letters.
-                None | Some(RedriveStep::Continue) => {}
-                Some(RedriveStep::RetryLater) if Instant::now() < call.confirm_deadline => {
-                    tokio::time::sleep(LETTER_STORED_POLL_INTERVAL).await
+                None | Some(RedriveNextStep::Continue) => {}
+                Some(RedriveNextStep::RetryLater) if Instant::now() < call.confirmation_deadline => {
+                    tokio::time::sleep(DEAD_LETTER_CONFIRMATION_POLL_INTERVAL).await
                 }
-                Some(RedriveStep::RetryLater | RedriveStep::Done) => return Ok(false),
+                Some(RedriveNextStep::RetryLater | RedriveNextStep::Done) => return Ok(false),
             }
         }
     }
 
     /// Updates the counts of lost events and dead letters, since retention may have deleted some. A count stays
     /// unchanged if its stream is unreachable.
-    pub async fn refresh_counts(&self) {
-        self.manager.refresh_retention(&self.group_cell).await;
-        Box::pin(self.manager.skip_hidden_events(&self.coordinator, &self.id, &self.group_cell)).await;
+    pub async fn refresh_lost_and_dead_letter_counts(&self) {
+        self.manager.refresh_first_retained_offsets(&self.group_cell).await;
+        Box::pin(self.manager.skip_markers_and_aborted_events(&self.coordinator, &self.id, &self.group_cell))
+            .await;
         self.recount_dead_letters().await;
         let Ok((streams, _)) = self.update(|queue_state, _| queue_state.queue.dead_letter_streams()) else {
             return;
@@ -479,25 +501,26 @@ impl QueueHandle {
             let lanes = self.lane_start_offsets(stream).await.unwrap_or_default();
             if !lanes.is_empty() {
                 // The update is irrelevant if the queue was deleted meanwhile.
-                let _ =
-                    self.update(|queue_state, _| queue_state.queue.set_dead_letters_start(stream, &lanes));
+                let _ = self.update(|queue_state, _| {
+                    queue_state.queue.set_first_retained_dead_letters(stream, &lanes)
+                });
             }
         }
     }
 
     /// Returns the first offset of each lane of a stream in this region.
     async fn lane_start_offsets(&self, stream: StreamId) -> Result<BTreeMap<Lane, Offset>, ApiError> {
-        let extents = self.manager.queue_extents(stream).await?;
+        let extents = self.manager.stream_extents(stream).await?;
         Ok(extents.iter().map(|extent| (extent.lane, extent.start_offset)).collect())
     }
 }
 
-fn stream_name(name: &str) -> Result<StreamName, ApiError> {
+fn parse_stream_name(name: &str) -> Result<StreamName, ApiError> {
     StreamName::new(name).map_err(|error| ApiError::new(Reason::BadName, error.to_string()))
 }
 
 /// Returns the lane of a published batch and the offset that follows the batch.
-fn end_position(published: &v1::PublishedBatch) -> Result<(Lane, Offset), ApiError> {
+fn published_batch_end(published: &v1::PublishedBatch) -> Result<(Lane, Offset), ApiError> {
     let first_position = published
         .first
         .as_ref()
@@ -527,17 +550,21 @@ fn decode_dead_letters(
             dead_letters.push((next, None));
             continue;
         }
-        let records = decode(clear_transactional_flag(batch.batch), &Limits::FOR_STORED_BATCHES)
+        let records = decode_batch(clear_transactional_flag(batch.batch), &BatchLimits::FOR_STORED_BATCHES)
             .map_err(|error| damaged_batch_error(lane, base, &error))?;
         for (number, Record { event, .. }) in (1..).zip(records) {
             let next_offset = base.plus(number);
             if next_offset > from {
                 let letter = parse_dead_letter(&event.headers)
                     .filter(|letter| belongs_to_queue(letter, base.plus(number - 1), stored_at));
-                let is_complete = is_complete_dead_letter(&event);
+                let has_complete_event = is_complete_dead_letter(&event);
                 dead_letters.push((
                     next_offset,
-                    letter.map(|letter| StoredDeadLetter { letter, key: event.key, is_complete }),
+                    letter.map(|letter| StoredDeadLetter {
+                        info: letter,
+                        key: event.key,
+                        has_complete_event,
+                    }),
                 ));
             }
         }

@@ -9,7 +9,7 @@ use crate::manager::GroupManager;
 
 /// Whether `dead_letter_stream` would expose the events of the source stream (`row`) to a principal that may not read
 /// the source stream.
-pub(crate) fn exposes_dead_letters(
+pub(crate) fn dlq_exposes_source_events(
     manager: &GroupManager,
     row: &StreamRow,
     dead_letter_stream: &str,
@@ -17,16 +17,21 @@ pub(crate) fn exposes_dead_letters(
     let state = manager.catalog().state();
     let tenant = state.tenant(row.tenant);
     tenant.is_some_and(|tenant| {
-        is_exposed(state.access().grants(), &tenant.name, &row.name, dead_letter_stream)
+        prefix_grant_exposes_events(state.access().grants(), &tenant.name, &row.name, dead_letter_stream)
     })
 }
 
 /// Returns whether a prefix grant lets a principal read `dead_letter_stream` although the principal may not read
 /// `stream`. Grants on the exact name of the dead-letter stream are ignored, because they are considered deliberate.
-fn is_exposed(grants: &Grants, tenant: &TenantName, stream: &StreamName, dead_letter_stream: &str) -> bool {
+fn prefix_grant_exposes_events(
+    grants: &Grants,
+    tenant: &TenantName,
+    stream: &StreamName,
+    dead_letter_stream: &str,
+) -> bool {
     let source_stream = Resource::Stream(tenant.clone(), stream.clone());
     grants.iter_after(None).any(|grant| {
-        let Resource::Prefix(grant_tenant, prefix) = &grant.resource else { return false };
+        let Resource::StreamPrefix(grant_tenant, prefix) = &grant.resource else { return false };
         grant_tenant == tenant
             && dead_letter_stream.starts_with(prefix.as_str())
             && grant.role.allows(Permission::Consume)
@@ -43,7 +48,12 @@ mod tests {
         for grant in grant_specs {
             grants.insert(&format!("service:europe {grant}").parse().unwrap());
         }
-        is_exposed(&grants, &TenantName::default(), &StreamName::new("orders").unwrap(), "orders.eu.dead")
+        prefix_grant_exposes_events(
+            &grants,
+            &TenantName::default(),
+            &StreamName::new("orders").unwrap(),
+            "orders.eu.dead",
+        )
     }
 
     #[test]

@@ -2,19 +2,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use meridian_batch::{Limits, clear_transactional_flag, decode};
+use meridian_batch::{BatchLimits, clear_transactional_flag, decode_batch};
 use meridian_coordination::queue::jobs::EventPosition;
-use meridian_coordination::queue::{EventContent, detach_buffers};
+use meridian_coordination::queue::{EventContent, copy_out_of_batch_buffer};
 use meridian_types::limits::BATCH_BYTES;
 use meridian_types::{Hlc, Lane, NodeId, Offset};
 use meridian_wire::{ApiError, Reason, v1};
 
-use super::dead_letter_batch::original_event;
+use super::dead_letter_batch::event_from_dead_letter;
 use super::handle::QueueHandle;
 use crate::manager::GroupManager;
 use meridian_reads::lane_read::{LaneBatch, LaneRead, damaged_batch_error, read_with_permit};
 use meridian_reads::peers::PeerError;
-use meridian_reads::routed_read::read_in_region;
+use meridian_reads::routed_read::read_lane_in_region;
 
 /// Size of one read. A larger batch is returned whole.
 const BYTES_PER_LANE_READ: usize = 128 * 1024;
@@ -26,7 +26,7 @@ pub(super) struct FetchedEvents {
     /// Lanes that cannot be read now.
     pub unavailable_lanes: BTreeSet<Lane>,
     /// Events that were not read because the byte limit was reached.
-    pub deferred_positions: BTreeSet<EventPosition>,
+    pub positions_over_byte_limit: BTreeSet<EventPosition>,
 }
 
 impl QueueHandle {
@@ -39,7 +39,7 @@ impl QueueHandle {
     ) -> FetchedEvents {
         let mut fetched = self.read_positions(&positions, max_bytes).await;
         positions.retain(|position| {
-            !fetched.contents.contains_key(position) && !fetched.deferred_positions.contains(position)
+            !fetched.contents.contains_key(position) && !fetched.positions_over_byte_limit.contains(position)
         });
         if positions.is_empty() {
             return fetched;
@@ -47,7 +47,9 @@ impl QueueHandle {
         let letter_by_event = self.update(|queue_state, _| {
             positions
                 .iter()
-                .filter_map(|position| Some((*position, queue_state.queue.redriven_from(*position)?)))
+                .filter_map(|position| {
+                    Some((*position, queue_state.queue.dead_letter_position_of(*position)?))
+                })
                 .collect()
         });
         let mut letter_by_event: BTreeMap<EventPosition, EventPosition> =
@@ -60,11 +62,11 @@ impl QueueHandle {
             if let Some(content) = fetched_letters
                 .contents
                 .remove(&letter)
-                .and_then(|dead_letter| original_event(dead_letter, position))
+                .and_then(|dead_letter| event_from_dead_letter(dead_letter, position))
             {
                 fetched.contents.insert(position, content);
-            } else if fetched_letters.deferred_positions.contains(&letter) {
-                fetched.deferred_positions.insert(position);
+            } else if fetched_letters.positions_over_byte_limit.contains(&letter) {
+                fetched.positions_over_byte_limit.insert(position);
             } else if fetched_letters.unavailable_lanes.contains(&letter.lane) {
                 fetched.unavailable_lanes.insert(position.lane);
             }
@@ -87,7 +89,7 @@ impl QueueHandle {
                     remaining_bytes = remaining_bytes
                         .saturating_sub(read_events.values().map(EventContent::memory_bytes).sum());
                     fetched
-                        .deferred_positions
+                        .positions_over_byte_limit
                         .extend(deferred.into_iter().map(|offset| EventPosition { lane, offset }));
                     let read_events = read_events
                         .into_iter()
@@ -107,8 +109,9 @@ impl QueueHandle {
 impl GroupManager {
     /// Reads batches of a lane from any node of the region that serves it. Also returns the lane's end.
     pub(super) async fn read_batches(&self, lane: Lane, from: Offset) -> Result<LaneRead, ApiError> {
-        let read_lane = || read_in_region(self.reads(), lane, from, BYTES_PER_LANE_READ);
-        read_with_permit(&self.gateway().budgets().delivery_memory, BYTES_PER_LANE_READ, read_lane).await
+        let read_lane = || read_lane_in_region(self.reads(), lane, from, BYTES_PER_LANE_READ);
+        read_with_permit(&self.gateway().memory_budgets().delivery_memory, BYTES_PER_LANE_READ, read_lane)
+            .await
     }
 
     /// Reads the events at `offsets` until they total `max_bytes`. Returns those events and the offsets still unread.
@@ -158,7 +161,8 @@ impl GroupManager {
     ) -> Result<BTreeMap<Offset, EventContent>, ApiError> {
         let Some(shard) = self.reads().shard_of(lane) else { return Ok(BTreeMap::new()) };
         let mut events_by_offset = BTreeMap::new();
-        let remote_ranges = self.reads().remote_ranges(lane.stream, &BTreeSet::from([shard]), None).await;
+        let remote_ranges =
+            self.reads().remote_offset_ranges(lane.stream, &BTreeSet::from([shard]), None).await;
         for offset in offsets {
             if events_by_offset.contains_key(&offset) {
                 continue;
@@ -190,7 +194,7 @@ impl GroupManager {
         from: Offset,
     ) -> Result<Vec<LaneBatch>, PeerError> {
         let read_lane = || self.reads().peers().read_lane(node, lane, from, BYTES_PER_LANE_READ as u64);
-        Ok(read_with_permit(&self.gateway().budgets().delivery_memory, BYTES_PER_LANE_READ, read_lane)
+        Ok(read_with_permit(&self.gateway().memory_budgets().delivery_memory, BYTES_PER_LANE_READ, read_lane)
             .await?
             .0)
     }
@@ -198,7 +202,8 @@ impl GroupManager {
     fn is_any_region_unreachable(&self) -> bool {
         let catalog_state = self.catalog().state();
         catalog_state.nodes().any(|node| {
-            self.reads().is_remote_node(node.id) && self.reads().unreachable_nodes().contains(node.id)
+            self.reads().is_node_in_other_region(node.id)
+                && self.reads().unreachable_nodes().contains(node.id)
         })
     }
 
@@ -209,7 +214,8 @@ impl GroupManager {
         batches: Vec<LaneBatch>,
         offsets: BTreeSet<Offset>,
     ) -> Result<Vec<(Offset, EventContent)>, ApiError> {
-        let _permit = self.gateway().budgets().unpacking_memory.acquire(BATCH_BYTES as u64).await;
+        let _permit =
+            self.gateway().memory_budgets().batch_unpacking_memory.acquire(BATCH_BYTES as u64).await;
         let extracted_events =
             tokio::task::spawn_blocking(move || extract_events(lane, batches, &offsets)).await;
         extracted_events.map_err(|_| self.not_ready_error())?
@@ -227,13 +233,13 @@ fn extract_events(
         if offsets.range(base..batch.next_offset()).next().is_none() || batch.is_marker_or_aborted() {
             continue;
         }
-        let records = decode(clear_transactional_flag(batch.batch), &Limits::FOR_STORED_BATCHES)
+        let records = decode_batch(clear_transactional_flag(batch.batch), &BatchLimits::FOR_STORED_BATCHES)
             .map_err(|error| damaged_batch_error(lane, base, &error))?;
         for (index, record) in (0..).zip(records) {
             let offset = base.plus(index);
             if offsets.contains(&offset) {
-                let mut event = stored_event(offset, record.event);
-                detach_buffers(&mut event);
+                let mut event = to_stored_event(offset, record.event);
+                copy_out_of_batch_buffer(&mut event);
                 extracted_events.push((offset, EventContent { hlc, event }));
             }
         }
@@ -241,7 +247,7 @@ fn extract_events(
     Ok(extracted_events)
 }
 
-fn stored_event(offset: Offset, event: meridian_batch::Event) -> v1::StoredEvent {
+fn to_stored_event(offset: Offset, event: meridian_batch::Event) -> v1::StoredEvent {
     let to_wire_header = |header: meridian_batch::Header| v1::Header { key: header.key, value: header.value };
     v1::StoredEvent {
         offset: offset.0,

@@ -4,19 +4,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _};
-use meridian_coordination::group::Now;
+use meridian_coordination::group::CurrentTime;
 use meridian_coordination::queue::jobs::EventPosition;
 use meridian_coordination::queue::{JobOutcome, LeaseLost};
-use meridian_coordination::queue_settings::{check_delay, check_lease_duration};
+use meridian_coordination::queue_settings::{check_delivery_or_retry_delay, check_lease_duration};
 use meridian_coordination::stored::GroupId;
 use meridian_types::{Lane, Offset, Origin, StreamId, Timestamp, murmur2};
 use meridian_wire::{ApiError, Reason, v1};
 use v1::get_queued_event_response::State;
 use v1::settlement::Outcome as WireOutcome;
 
-use super::super::errors::{commit_error_to_api, group_not_found, invalid_argument, not_leader_error};
+use super::super::errors::{commit_error_to_api, group_not_found_error, invalid_argument, not_leader_error};
 use crate::manager::GroupManager;
-use crate::queue::transactions::describe_if_transaction_withholds;
+use crate::queue::transactions::explain_if_withheld_by_transaction;
 use crate::runtime::coordinator::{Coordinator, GroupCell, QueueState};
 use crate::runtime::row_writer::WriteTicket;
 
@@ -46,13 +46,13 @@ impl QueueHandle {
     /// NOT_LEADER if this node is no longer the coordinator. GROUP_NOT_FOUND if the queue was deleted or reset.
     pub fn update<T>(
         &self,
-        change: impl FnOnce(&mut QueueState, Now) -> T,
+        change: impl FnOnce(&mut QueueState, CurrentTime) -> T,
     ) -> Result<(T, WriteTicket), ApiError> {
         let mut guard = self.group_cell.lock().ok_or_else(not_leader_error)?;
         let (state, now) = (&mut *guard, self.manager.now());
         let queue_state =
             state.queue_state.as_mut().filter(|queue_state| queue_state.queue.term == self.ownership_term);
-        let result = change(queue_state.ok_or_else(|| group_not_found(&self.id))?, now);
+        let result = change(queue_state.ok_or_else(|| group_not_found_error(&self.id))?, now);
         self.coordinator.persist_queue(&self.id, state);
         Ok((result, state.last_write_ticket))
     }
@@ -65,7 +65,7 @@ impl QueueHandle {
     pub async fn settle(&self, request: &v1::SettleRequest) -> Result<v1::SettleResponse, ApiError> {
         let state = self.manager.catalog().state();
         let parse_one_settlement =
-            |settlements| parse_settlement(&self.id, settlements, |stream| state.is_deleted(stream));
+            |settlements| parse_settlement(&self.id, settlements, |stream| state.is_stream_deleted(stream));
         let settlements =
             request.settlements.iter().map(parse_one_settlement).collect::<Result<Vec<_>, _>>()?;
         let (settle_result, ticket) = self.update(|queue_state, now| {
@@ -73,8 +73,8 @@ impl QueueHandle {
                 |(position, lease_id, outcome)| queue_state.queue.settle(position, lease_id, outcome, now);
             settlements.into_iter().map(settle).collect::<Vec<_>>()
         })?;
-        self.start_tasks(false)?;
-        self.group_cell.event_available.notify_one();
+        self.start_background_tasks(false)?;
+        self.group_cell.waiting_workers.notify_one();
         self.group_cell.maintenance_due.notify_one();
         self.wait_persisted(ticket).await?;
         let to_response = |settle_result: Result<(), LeaseLost>| v1::SettledLease {
@@ -94,23 +94,24 @@ impl QueueHandle {
             lane: Lane { stream: self.id.stream, ..Lane::try_from(lane)? },
             offset: Offset(request.offset),
         };
-        Box::pin(self.manager.refresh_retention(&self.group_cell)).await;
+        Box::pin(self.manager.refresh_first_retained_offsets(&self.group_cell)).await;
         let ((response, dead_letters, is_redriven), ticket) = self.update(|queue_state, now| {
             queue_state.queue.tick(now);
             (
                 queue_state.queue.event_status(position),
                 queue_state.queue.dead_letter_count(),
-                queue_state.queue.redriven_from(position).is_some(),
+                queue_state.queue.dead_letter_position_of(position).is_some(),
             )
         })?;
         self.wait_persisted(ticket).await?;
-        let response = self.explain_if_before_start(position, response);
+        let response = self.explain_if_before_queue_start(position, response);
         // The queue reports an event that is withheld by a transaction as waiting, and later as done. Check whether
         // that is the real reason for this state.
         if matches!(response.state(), State::Waiting | State::Done)
             && response.tries == 0
             && response.reason.is_empty()
-            && let Some(withheld) = Box::pin(describe_if_transaction_withholds(&self.manager, position)).await
+            && let Some(withheld) =
+                Box::pin(explain_if_withheld_by_transaction(&self.manager, position)).await
         {
             return Ok(withheld);
         }
@@ -119,7 +120,7 @@ impl QueueHandle {
                 Some(letter) => Ok(v1::GetQueuedEventResponse {
                     state: State::Dead.into(),
                     tries: letter.tries,
-                    reason: letter.reason,
+                    reason: letter.failure_reason,
                     ..response
                 }),
                 None => Ok(response),
@@ -151,7 +152,7 @@ impl QueueHandle {
 
     /// Adds an explanation to `response` if the event precedes the queue's start position. Such an event is reported as
     /// done although it was never processed.
-    fn explain_if_before_start(
+    fn explain_if_before_queue_start(
         &self,
         position: EventPosition,
         response: v1::GetQueuedEventResponse,
@@ -227,12 +228,13 @@ fn parse_settlement(
         }
         Some(WireOutcome::ExtendMs(time)) => {
             check_lease_duration(*time, "extend_ms").map_err(invalid_argument)?;
-            JobOutcome::Extend(Duration::from_millis(*time))
+            JobOutcome::ExtendLease(Duration::from_millis(*time))
         }
         Some(WireOutcome::GiveBack(v1::GiveBack { delay_ms, reason, untried })) => {
-            check_delay(delay_ms.unwrap_or(0), "give_back.delay_ms").map_err(invalid_argument)?;
+            check_delivery_or_retry_delay(delay_ms.unwrap_or(0), "give_back.delay_ms")
+                .map_err(invalid_argument)?;
             let delay = delay_ms.map(Duration::from_millis);
-            JobOutcome::Retry { delay, reason: reason.clone(), untried: *untried }
+            JobOutcome::Retry { delay, reason: reason.clone(), is_exempt_from_try_limit: *untried }
         }
         Some(WireOutcome::Reject(reason)) => JobOutcome::Reject(reason.clone()),
     };
@@ -292,7 +294,7 @@ mod tests {
         assert_eq!(parse_one_settlement(Some(WireOutcome::Done(true))), Ok(JobOutcome::Done));
         assert_eq!(
             parse_one_settlement(Some(WireOutcome::ExtendMs(5_000))),
-            Ok(JobOutcome::Extend(Duration::from_secs(5)))
+            Ok(JobOutcome::ExtendLease(Duration::from_secs(5)))
         );
         for invalid_outcome in [None, Some(WireOutcome::Done(false)), Some(WireOutcome::ExtendMs(10))] {
             assert_eq!(parse_one_settlement(invalid_outcome).unwrap_err().reason, Reason::InvalidArgument);

@@ -5,21 +5,21 @@ use std::sync::Arc;
 
 use meridian_coordination::queue::Queue;
 use meridian_coordination::queue::rows::QueueLoader;
-use meridian_coordination::queue_settings::Settings;
+use meridian_coordination::queue_settings::QueueSettings;
 use meridian_coordination::stored::GroupId;
 use meridian_storage::StateRow;
 use meridian_types::{Cursor, ShardId};
 use meridian_wire::ApiError;
 
 use crate::manager::GroupManager;
-use crate::runtime::memory::{GroupMemory, MemoryReservation};
+use crate::runtime::memory::{GroupMemoryBudget, MemoryReservation};
 use meridian_reads::state_rows::StateRowQuery;
 
 /// Number of a queue's state rows that are loaded per page. This many rows always fit into one message.
 const ROWS_PER_PAGE: usize = 100;
 /// Loading a queue fails for lack of memory only if its state exceeds this size. A smaller queue is subject to the same
 /// memory limit as a consumer group.
-const SMALL_QUEUE_BYTES: usize = 64 << 10;
+const LARGE_QUEUE_THRESHOLD_BYTES: usize = 64 << 10;
 
 /// Pages through the rows of a shard whose keys share a prefix.
 struct RowPager {
@@ -45,7 +45,7 @@ impl RowPager {
             after_key: self.last_key.take(),
             max_rows_per_shard: ROWS_PER_PAGE,
         };
-        let pages = if shard.origin == manager.host().local_origin() {
+        let pages = if shard.origin == manager.shard_host().local_origin() {
             manager.reads().read_local_rows(vec![shard], query).await?
         } else {
             manager.reads().read_rows([shard], &query).await?
@@ -64,21 +64,21 @@ impl RowPager {
 ///
 /// # Errors
 /// SHARD_UNREACHABLE if the log cannot be read. OVERLOADED if there is not enough memory for the queue.
-pub(crate) async fn restore_queue(
+pub(crate) async fn load_queue_from_log(
     manager: &GroupManager,
-    initial_state: (Settings, u64, Cursor),
+    initial_state: (QueueSettings, u64, Cursor),
     id: &GroupId,
     shard: ShardId,
-    memory: &Arc<GroupMemory>,
+    memory: &Arc<GroupMemoryBudget>,
 ) -> Result<Queue, ApiError> {
     let (mut loader, mut reservation) =
         (QueueLoader::new(initial_state, id, manager.now()), MemoryReservation::new(memory));
-    for prefix in loader.key_prefixes.clone() {
+    for prefix in loader.row_key_prefixes.clone() {
         let mut pager = RowPager::new(shard, prefix);
         while let Some(page) = pager.next_page(manager).await? {
             page.iter().for_each(|row| loader.load_row(row));
             reservation.resize(loader.memory_bytes());
-            if loader.memory_bytes() > SMALL_QUEUE_BYTES && !reservation.can_grow() {
+            if loader.memory_bytes() > LARGE_QUEUE_THRESHOLD_BYTES && !reservation.can_grow() {
                 return Err(memory.memory_limit_error());
             }
         }

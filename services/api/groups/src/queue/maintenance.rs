@@ -7,18 +7,18 @@ use meridian_wire::ApiError;
 use tokio::time::Instant;
 
 use super::handle::QueueHandle;
-use super::reader::run_reader;
+use super::reader::run_stream_reader;
 
 /// Maximum interval between checks of the queue's timers.
 const TIMER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of consecutive failures to publish dead letters after which a warning is logged. It is high enough that a
 /// routine leader election does not cause a warning.
-const FAILURES_BEFORE_WARNING: u32 = 10;
+const DEAD_LETTER_FAILURES_BEFORE_WARNING: u32 = 10;
 
 impl QueueHandle {
     /// Starts the background tasks that are needed and not yet running. `has_worker` is true if a worker is requesting
     /// events.
-    pub fn start_tasks(&self, has_worker: bool) -> Result<(), ApiError> {
+    pub fn start_background_tasks(&self, has_worker: bool) -> Result<(), ApiError> {
         let ((should_start_maintenance, should_start_reader), _) = self.update(|queue_state, now| {
             let should_start_maintenance = !queue_state.queue.is_idle()
                 && !std::mem::replace(&mut queue_state.has_maintenance_task, true);
@@ -32,12 +32,12 @@ impl QueueHandle {
             (should_start_maintenance, should_start_reader)
         })?;
         if should_start_maintenance {
-            self.spawn_until_drain(run_maintenance(self.clone()));
+            self.spawn_until_node_drains(run_queue_maintenance(self.clone()));
         }
         if should_start_reader {
-            self.spawn_until_drain(run_reader(self.clone()));
+            self.spawn_until_node_drains(run_stream_reader(self.clone()));
             let queue = self.clone();
-            self.spawn_until_drain(async move { Box::pin(queue.recount_dead_letters()).await });
+            self.spawn_until_node_drains(async move { Box::pin(queue.recount_dead_letters()).await });
         }
         Ok(())
     }
@@ -45,7 +45,7 @@ impl QueueHandle {
 
 impl QueueHandle {
     /// Spawns a task that is cancelled when the node drains, so that it releases the node's storage.
-    fn spawn_until_drain(&self, task: impl Future<Output = ()> + Send + 'static) {
+    fn spawn_until_node_drains(&self, task: impl Future<Output = ()> + Send + 'static) {
         let manager = self.manager.clone();
         tokio::spawn(async move {
             tokio::select! {
@@ -56,7 +56,7 @@ impl QueueHandle {
     }
 }
 
-async fn run_maintenance(queue: QueueHandle) {
+async fn run_queue_maintenance(queue: QueueHandle) {
     let mut consecutive_failures = 0_u32;
     loop {
         // Stop maintenance if the stream is deleted or has left this region, because its events cannot be read. Keep
@@ -76,9 +76,9 @@ async fn run_maintenance(queue: QueueHandle) {
         // The queue was deleted or reset.
         let Ok(((has_expired, is_active, has_dead_letters, next_timer), _)) = tick_result else { return };
         if has_expired {
-            queue.group_cell.event_available.notify_one();
+            queue.group_cell.waiting_workers.notify_one();
         }
-        if !is_active || queue.coordinator.is_stale() {
+        if !is_active || queue.coordinator.is_deposed_or_failed() {
             return;
         }
         let mut wake_at = Instant::now() + TIMER_POLL_INTERVAL;
@@ -90,7 +90,7 @@ async fn run_maintenance(queue: QueueHandle) {
                 }
                 Err(error) => {
                     consecutive_failures = consecutive_failures.saturating_add(1);
-                    if consecutive_failures == FAILURES_BEFORE_WARNING {
+                    if consecutive_failures == DEAD_LETTER_FAILURES_BEFORE_WARNING {
                         tracing::warn!(queue = %queue.id.name, %error, "cannot publish dead letters; the queue retains them and will retry");
                     }
                     tracing::debug!(queue = %queue.id.name, %error, "failed to publish dead letters; will retry");

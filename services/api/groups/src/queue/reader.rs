@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use meridian_coordination::group::Now;
-use meridian_coordination::queue::{ReadAction, detach_buffers};
+use meridian_coordination::group::CurrentTime;
+use meridian_coordination::queue::{StreamReaderAction, copy_out_of_batch_buffer};
 use meridian_types::{Cursor, Hlc, Lane, Offset};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
@@ -15,7 +15,7 @@ use v1::subscribe_start::{Format, From};
 use super::handle::QueueHandle;
 use crate::runtime::coordinator::QueueState;
 use meridian_gateway::subscribe::response_decoder::decode_messages;
-use meridian_gateway::subscribe::subscription::{DeliveryOrder, open_with_auto_credit};
+use meridian_gateway::subscribe::subscription::{DeliveryOrder, open_auto_credit_subscription};
 
 /// The reader stops after this long without a worker request. It exceeds the longest time that a worker may wait for an
 /// event.
@@ -23,39 +23,39 @@ const READER_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The subscription is closed after the buffer has been full for this long, since it would eventually be disconnected
 /// as a slow consumer.
 const BUFFER_FULL_TIMEOUT: Duration = Duration::from_secs(5);
-const DEMAND_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const READER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Flow-control credit of the subscription.
 const SUBSCRIPTION_CREDIT_BYTES: u64 = 256 * 1024;
 /// The minimum flow-control credit per lane in a key-ordered queue. Such a queue needs the next events of every lane,
 /// so it divides its credit among the lanes.
-const MIN_MERGE_CREDIT_BYTES: u64 = 8 * 1024;
+const MIN_CREDIT_BYTES_PER_LANE: u64 = 8 * 1024;
 
 /// The results of the last two lookups of the lanes' end offsets. A lookup reads the lanes at different moments, so
-/// `latest` is only guaranteed to include an event that was stored before some event in `previous_ends`.
+/// `latest_end_offsets` is only guaranteed to include an event that was stored before some event in `previous_end_offsets`.
 struct LaneEndSnapshots {
-    previous_ends: Cursor,
-    latest: Cursor,
+    previous_end_offsets: Cursor,
+    latest_end_offsets: Cursor,
 }
 
 /// Reads the stream into the queue until no worker has requested events for `READER_IDLE_TIMEOUT`.
-pub(super) async fn run_reader(queue: QueueHandle) {
+pub(super) async fn run_stream_reader(queue: QueueHandle) {
     let mut lane_ends = LaneEndSnapshots {
-        previous_ends: Cursor::start(queue.id.stream),
-        latest: Cursor::start(queue.id.stream),
+        previous_end_offsets: Cursor::start(queue.id.stream),
+        latest_end_offsets: Cursor::start(queue.id.stream),
     };
-    while let Some(from) = queue.wait_for_demand().await {
+    while let Some(from) = queue.wait_until_events_needed().await {
         if let Err(error) = Box::pin(queue.run_subscription(from, &mut lane_ends)).await {
             tracing::debug!(queue = %queue.id.name, %error, "failed to read a queue's stream; restarting the read");
-            tokio::time::sleep(DEMAND_POLL_INTERVAL).await;
+            tokio::time::sleep(READER_POLL_INTERVAL).await;
         }
     }
     // Wake waiting workers so that they notice if the queue has moved to another node or was reset.
-    queue.group_cell.event_available.notify_waiters();
+    queue.group_cell.waiting_workers.notify_waiters();
 }
 
 impl QueueHandle {
     /// Waits until the queue needs more events, and returns the cursor to read from. `None` if the reader should stop.
-    async fn wait_for_demand(&self) -> Option<Cursor> {
+    async fn wait_until_events_needed(&self) -> Option<Cursor> {
         loop {
             let next_read = self.update(|queue_state, now| {
                 let idle_time = now.instant.saturating_duration_since(queue_state.last_request_at);
@@ -65,28 +65,28 @@ impl QueueHandle {
                     return None;
                 }
                 Some(
-                    (self.next_read_action(queue_state, now) != ReadAction::Pause)
+                    (self.next_read_action(queue_state, now) != StreamReaderAction::Pause)
                         .then(|| queue_state.queue.read_cursor()),
                 )
             });
             match next_read.ok()?.0? {
-                _ if self.coordinator.is_stale() => return None,
+                _ if self.coordinator.is_deposed_or_failed() => return None,
                 Some(from) => return Some(from),
-                None => self.wait_for_lease(DEMAND_POLL_INTERVAL).await,
+                None => self.wait_until_prefetch_consumed(READER_POLL_INTERVAL).await,
             }
         }
     }
 
     /// Returns what the queue's reader should do next. The reader pauses while the node's memory budget is exhausted.
-    fn next_read_action(&self, queue_state: &mut QueueState, now: Now) -> ReadAction {
+    fn next_read_action(&self, queue_state: &mut QueueState, now: CurrentTime) -> StreamReaderAction {
         if self.coordinator.memory_budget.is_full() {
-            ReadAction::Pause
+            StreamReaderAction::Pause
         } else {
             queue_state.queue.next_read_action(now)
         }
     }
 
-    async fn wait_for_lease(&self, timeout: Duration) {
+    async fn wait_until_prefetch_consumed(&self, timeout: Duration) {
         let _ = tokio::time::timeout(timeout, self.group_cell.prefetch_consumed.notified()).await;
     }
 
@@ -99,13 +99,14 @@ impl QueueHandle {
             stream_id: self.id.stream.0,
             from: Some(From::Cursor(from.to_bytes().into())),
             credit_bytes: (SUBSCRIPTION_CREDIT_BYTES / u64::from(partitions.max(1)))
-                .max(MIN_MERGE_CREDIT_BYTES),
+                .max(MIN_CREDIT_BYTES_PER_LANE),
             format: Format::Events.into(),
             ..v1::SubscribeStart::default()
         };
         let order = if is_ordered { DeliveryOrder::MirroredByKey } else { DeliveryOrder::ByLane };
         let (mut responses, mut final_status) =
-            open_with_auto_credit(self.manager.gateway().clone(), subscribe_start, order, None).await?;
+            open_auto_credit_subscription(self.manager.gateway().clone(), subscribe_start, order, None)
+                .await?;
         let mut buffer_full_since = None;
         loop {
             let ((demand, is_ordered), _) = self.update(|queue_state, now| {
@@ -115,23 +116,23 @@ impl QueueHandle {
                 (demand, queue_state.queue.settings.ordered_by_key)
             })?;
             match demand {
-                _ if self.coordinator.is_stale() => return Ok(()),
-                None | Some(ReadAction::Restart) => return Ok(()),
-                Some(ReadAction::Pause) => {
+                _ if self.coordinator.is_deposed_or_failed() => return Ok(()),
+                None | Some(StreamReaderAction::Restart) => return Ok(()),
+                Some(StreamReaderAction::Pause) => {
                     if buffer_full_since.get_or_insert_with(Instant::now).elapsed() >= BUFFER_FULL_TIMEOUT {
                         return Ok(());
                     }
-                    self.wait_for_lease(DEMAND_POLL_INTERVAL).await;
+                    self.wait_until_prefetch_consumed(READER_POLL_INTERVAL).await;
                     continue;
                 }
-                Some(ReadAction::Continue) => buffer_full_since = None,
+                Some(StreamReaderAction::Continue) => buffer_full_since = None,
             }
             let response = tokio::select! {
                 biased;
                 response = responses.next() => response,
                 // Check again which lanes must be read: a key-ordered queue may now need events from a paused lane, or
                 // the workers may have left.
-                () = self.wait_for_lease(DEMAND_POLL_INTERVAL) => continue,
+                () = self.wait_until_prefetch_consumed(READER_POLL_INTERVAL) => continue,
             };
             let Some((framed, _permit)) = response else {
                 let status = final_status.next().await;
@@ -162,7 +163,7 @@ impl QueueHandle {
                 return false;
             };
             let known_end_offset = Lane::try_from(lane)
-                .map_or(0, |lane| known_ends.previous_ends.next(lane.origin, lane.partition).0);
+                .map_or(0, |lane| known_ends.previous_end_offsets.next(lane.origin, lane.partition).0);
             events.last().is_some_and(|last| last.offset >= known_end_offset)
         };
         if !received.iter().any(has_newer_events) {
@@ -170,16 +171,16 @@ impl QueueHandle {
         }
         let mut lane_ends = Cursor::start(self.id.stream);
         let decided = match self.manager.gateway().sequencer().order_of(self.id.stream) {
-            Some(order) => Some(order.decided().await?),
+            Some(order) => Some(order.decided_order().await?),
             None => None,
         };
-        for extent in self.manager.queue_extents(self.id.stream).await? {
+        for extent in self.manager.stream_extents(self.id.stream).await? {
             let mut known_end_offset =
                 self.manager.reads().transaction_blocking_offset(&extent).unwrap_or(extent.end_offset);
             if let Some(decided) = &decided {
                 // The queue must not wait for events that its subscription does not deliver yet.
                 known_end_offset =
-                    known_end_offset.min(decided.cut.get(extent.lane.origin, extent.lane.partition));
+                    known_end_offset.min(decided.end_cut.get(extent.lane.origin, extent.lane.partition));
             }
             lane_ends.set(extent.lane.origin, extent.lane.partition, known_end_offset);
         }
@@ -188,7 +189,7 @@ impl QueueHandle {
         self.update(|queue_state, _| {
             queue_state.queue.set_end_offsets(lane_ends.lanes(), has_added_partitions)
         })?;
-        known_ends.previous_ends = std::mem::replace(&mut known_ends.latest, lane_ends);
+        known_ends.previous_end_offsets = std::mem::replace(&mut known_ends.latest_end_offsets, lane_ends);
         Ok(())
     }
 
@@ -203,7 +204,7 @@ impl QueueHandle {
     fn buffer_responses(&self, mut responses: Vec<v1::SubscribeResponse>) -> Result<(), ApiError> {
         for response in &mut responses {
             if let Some(ResponseKind::Events(events)) = &mut response.response {
-                events.events.iter_mut().for_each(detach_buffers);
+                events.events.iter_mut().for_each(copy_out_of_batch_buffer);
             }
         }
         let (has_caught_up, _) = self.update(|queue_state, now| {
@@ -215,14 +216,16 @@ impl QueueHandle {
                     }
                     Some(ResponseKind::Gap(v1::Gap { lane: Some(lane), first, next, .. })) => {
                         let lane = Lane::try_from(&lane)?;
-                        queue_state.queue.skip_to(lane, Offset(first));
+                        queue_state.queue.advance_read_offset(lane, Offset(first));
                         queue_state.queue.on_gap(lane, Offset(next));
                     }
                     Some(ResponseKind::Mark(mark)) => {
                         // Skip to the subscription's cursor, so that transaction markers at the end of a lane do not
                         // count as lost events once retention deletes them.
                         if let Ok(cursor) = Cursor::from_bytes(&mark.cursor) {
-                            cursor.lanes().for_each(|(lane, next)| queue_state.queue.skip_to(lane, next));
+                            cursor
+                                .lanes()
+                                .for_each(|(lane, next)| queue_state.queue.advance_read_offset(lane, next));
                         }
                         has_caught_up |= mark.caught_up;
                         queue_state.stalled_transactions = mark.stalled;
@@ -235,9 +238,9 @@ impl QueueHandle {
         })?;
         if has_caught_up? {
             // Wake workers that did not ask to wait, so that they get an empty response.
-            self.group_cell.event_available.notify_waiters();
+            self.group_cell.waiting_workers.notify_waiters();
         }
-        self.group_cell.event_available.notify_one();
+        self.group_cell.waiting_workers.notify_one();
         Ok(())
     }
 }

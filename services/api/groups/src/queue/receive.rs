@@ -26,26 +26,26 @@ const TARGET_RESPONSE_BYTES: usize = 2 << 20;
 const MAX_RESPONSE_BYTES: usize = 7 << 19;
 /// While the queue has not yet read to the end of its stream, a receive request waits at least this long for events,
 /// even if the worker did not ask to wait.
-const MIN_CATCH_UP_WAIT: Duration = Duration::from_secs(1);
+const MIN_WAIT_WHILE_CATCHING_UP: Duration = Duration::from_secs(1);
 /// Delay before an event that could not be read is retried.
 const UNREADABLE_EVENT_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Interval at which a waiting request checks that the stream still exists.
-const STREAM_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const STREAM_DELETION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Counts a worker as waiting. On drop, it wakes another waiting worker to check for events.
-struct WaiterGuard(Arc<GroupCell>);
+struct WaitingWorkerGuard(Arc<GroupCell>);
 
-impl WaiterGuard {
+impl WaitingWorkerGuard {
     fn new(cell: &Arc<GroupCell>) -> Self {
-        cell.waiting_workers.fetch_add(1, Ordering::Relaxed);
+        cell.waiting_worker_count.fetch_add(1, Ordering::Relaxed);
         Self(cell.clone())
     }
 }
 
-impl Drop for WaiterGuard {
+impl Drop for WaitingWorkerGuard {
     fn drop(&mut self) {
-        self.0.waiting_workers.fetch_sub(1, Ordering::Relaxed);
-        self.0.event_available.notify_next();
+        self.0.waiting_worker_count.fetch_sub(1, Ordering::Relaxed);
+        self.0.waiting_workers.notify_any_lane_worker();
     }
 }
 
@@ -53,15 +53,17 @@ impl Drop for WaiterGuard {
 /// delivery attempts.
 struct LeaseGuard<'a> {
     queue: &'a QueueHandle,
-    leases: BTreeMap<EventPosition, u64>,
+    undelivered_lease_ids: BTreeMap<EventPosition, u64>,
 }
 
 impl Drop for LeaseGuard<'_> {
     fn drop(&mut self) {
-        if !self.leases.is_empty() {
+        if !self.undelivered_lease_ids.is_empty() {
             // Ignore a failure, which means that another coordinator now owns the leases.
-            let _ =
-                self.queue.release_without_counting_attempt(std::mem::take(&mut self.leases), Duration::ZERO);
+            let _ = self.queue.release_without_counting_attempt(
+                std::mem::take(&mut self.undelivered_lease_ids),
+                Duration::ZERO,
+            );
         }
     }
 }
@@ -70,7 +72,7 @@ impl QueueHandle {
     /// Leases events to a worker. The response is empty if no event becomes available within the request's `wait_ms`.
     /// The caller must have validated the request.
     pub async fn receive(&self, request: &v1::ReceiveRequest) -> Result<v1::ReceiveResponse, ApiError> {
-        let _waiter = WaiterGuard::new(&self.group_cell);
+        let _waiter = WaitingWorkerGuard::new(&self.group_cell);
         let started_at = Instant::now();
         let deadline = started_at + Duration::from_millis(request.wait_ms);
         let lease_request = LeaseRequest {
@@ -85,8 +87,8 @@ impl QueueHandle {
             // A new event wakes only one of the workers that accept any event. A worker that accepts only some events
             // must not compete for that wake-up, because it could consume the wake-up and leave the event unclaimed.
             let event_notification =
-                self.group_cell.event_available.notified(lease_request.lanes.matches_all() && !was_isolating);
-            self.start_tasks(true)?;
+                self.group_cell.waiting_workers.notified(lease_request.lanes.matches_all() && !was_isolating);
+            self.start_background_tasks(true)?;
             let ((leased, next_event_at, has_caught_up, stalled, is_isolating), ticket) =
                 self.update(|queue_state, now| {
                     let (leased, next_event_at) = queue_state.queue.lease_events(&lease_request, now);
@@ -95,7 +97,7 @@ impl QueueHandle {
                         next_event_at,
                         queue_state.has_caught_up,
                         queue_state.stalled_transactions.clone(),
-                        queue_state.queue.is_isolating_crash_suspects(),
+                        queue_state.queue.has_suspected_crashing_jobs(),
                     )
                 })?;
             // Wake the reader even if nothing was leased, because its prefetch buffer may have space again: an event
@@ -103,14 +105,14 @@ impl QueueHandle {
             self.group_cell.prefetch_consumed.notify_one();
             if !leased.is_empty() {
                 // Wake the next worker now, so that it need not wait for this delivery.
-                self.group_cell.event_available.notify_next();
+                self.group_cell.waiting_workers.notify_any_lane_worker();
                 let events = self.deliver_leased_events(leased, ticket).await?;
                 if !events.is_empty() {
                     return Ok(v1::ReceiveResponse { events, stalled, ..Default::default() });
                 }
             }
             if std::mem::replace(&mut was_isolating, is_isolating) != is_isolating {
-                self.group_cell.event_available.notify_next();
+                self.group_cell.waiting_workers.notify_any_lane_worker();
                 continue;
             }
             // Return an error instead of an empty response. The queue stops reading its stream while memory is full,
@@ -119,7 +121,7 @@ impl QueueHandle {
                 return Err(self.coordinator.memory_budget.memory_limit_error());
             }
             let deadline =
-                if has_caught_up { deadline } else { deadline.max(started_at + MIN_CATCH_UP_WAIT) };
+                if has_caught_up { deadline } else { deadline.max(started_at + MIN_WAIT_WHILE_CATCHING_UP) };
             if self.manager.is_draining() {
                 return Err(self.manager.not_ready_error());
             }
@@ -128,13 +130,13 @@ impl QueueHandle {
             }
             let wake_at = next_event_at
                 .map_or(deadline, |at| deadline.min(at.into()))
-                .min(Instant::now() + STREAM_CHECK_INTERVAL);
+                .min(Instant::now() + STREAM_DELETION_CHECK_INTERVAL);
             tokio::select! {
                 () = event_notification => {}
                 () = tokio::time::sleep_until(wake_at) => {}
                 () = self.manager.wait_until_draining() => {}
             }
-            if self.coordinator.is_stale() {
+            if self.coordinator.is_deposed_or_failed() {
                 return Err(not_leader_error());
             }
             if self.manager.catalog().state().stream(self.id.stream).is_none() {
@@ -152,11 +154,11 @@ impl QueueHandle {
         mut leased: Vec<LeasedEvent>,
         ticket: WriteTicket,
     ) -> Result<Vec<v1::LeasedEvent>, ApiError> {
-        let leases = leased.iter().map(|leased| (leased.position, leased.lease_id)).collect();
-        let mut lease_guard = LeaseGuard { queue: self, leases };
+        let undelivered_lease_ids = leased.iter().map(|leased| (leased.position, leased.lease_id)).collect();
+        let mut lease_guard = LeaseGuard { queue: self, undelivered_lease_ids };
         // Start the maintenance task if it is not running, because that task expires the leases that were just
         // granted.
-        self.start_tasks(true)?;
+        self.start_background_tasks(true)?;
         let mut first_untrimmed_offsets = BTreeMap::new();
         for LeasedEvent { position, content, .. } in &mut leased {
             // Discard the prefetched content if the event has been trimmed since it was prefetched.
@@ -175,17 +177,17 @@ impl QueueHandle {
             self.fetch_events(positions_to_fetch, TARGET_RESPONSE_BYTES)
         );
         persisted?;
-        let FetchedEvents { mut contents, unavailable_lanes, deferred_positions } = fetched;
+        let FetchedEvents { mut contents, unavailable_lanes, positions_over_byte_limit } = fetched;
         let (mut events, mut response_bytes, mut lost_events, mut delayed_leases) =
             (Vec::new(), 0, Vec::new(), BTreeMap::<EventPosition, u64>::new());
         let now = std::time::Instant::now();
         for LeasedEvent { position, lease_id, tries, expires_at, content } in leased {
             // If persisting was slow, the lease may have expired and gone to another worker.
-            if deferred_positions.contains(&position) || expires_at <= now {
+            if positions_over_byte_limit.contains(&position) || expires_at <= now {
                 continue;
             }
             let Some(content) = content.or_else(|| contents.remove(&position)) else {
-                lease_guard.leases.remove(&position);
+                lease_guard.undelivered_lease_ids.remove(&position);
                 if unavailable_lanes.contains(&position.lane) {
                     delayed_leases.insert(position, lease_id);
                 } else {
@@ -200,7 +202,7 @@ impl QueueHandle {
                 continue;
             }
             response_bytes += content.memory_bytes();
-            lease_guard.leases.remove(&position);
+            lease_guard.undelivered_lease_ids.remove(&position);
             events.push(v1::LeasedEvent {
                 lease: encode_lease(&self.id, position, lease_id).into(),
                 lane: Some(position.lane.into()),
@@ -216,9 +218,9 @@ impl QueueHandle {
         if !lost_events.is_empty() {
             tracing::warn!(queue = %self.id.name, events = lost_events.len(), "a queue lost events: the stream deleted them before a worker processed them");
             self.update(|queue_state, _| {
-                lost_events
-                    .into_iter()
-                    .for_each(|(position, lease_id)| queue_state.queue.abandon(position, lease_id));
+                lost_events.into_iter().for_each(|(position, lease_id)| {
+                    queue_state.queue.mark_leased_job_lost(position, lease_id)
+                });
             })?;
         }
         Ok(events)
@@ -232,12 +234,16 @@ impl QueueHandle {
     ) -> Result<(), ApiError> {
         self.update(|queue_state, now| {
             for (position, lease_id) in leases {
-                let outcome = JobOutcome::Retry { delay: Some(delay), reason: String::new(), untried: true };
+                let outcome = JobOutcome::Retry {
+                    delay: Some(delay),
+                    reason: String::new(),
+                    is_exempt_from_try_limit: true,
+                };
                 // Ignore errors, because the lease may have expired already.
                 let _ = queue_state.queue.settle(position, lease_id, outcome, now);
             }
         })?;
-        self.group_cell.event_available.notify_one();
+        self.group_cell.waiting_workers.notify_one();
         Ok(())
     }
 }

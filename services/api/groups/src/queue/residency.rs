@@ -1,6 +1,6 @@
 //! Keeps the dead letters of a restricted stream in that stream's regions.
 
-use meridian_metadata::catalog::{Membership, StreamRow};
+use meridian_metadata::catalog::{ShardSetMembership, StreamRow};
 use meridian_reads::context::NodeContext;
 use meridian_reads::residency::stores_stream;
 use meridian_types::listed;
@@ -18,11 +18,11 @@ pub(crate) fn check_dead_letter_regions(
 ) -> Result<(), ApiError> {
     node.check_stores_stream(dead_letters)?;
     let catalog = node.catalog().state();
-    let members_of = |stream| catalog.set_of(stream).and_then(|set| set.regions.as_ref());
+    let members_of = |stream| catalog.shard_set_of(stream).and_then(|set| set.regions.as_ref());
     // An unrestricted stream is never safe, because it also reaches regions that are added later.
     let is_contained = members_of(dead_letters).is_some_and(|members| {
-        catalog.live_regions().all(|region| {
-            !members.get(&region.id).copied().is_some_and(Membership::may_store)
+        catalog.event_storing_regions().all(|region| {
+            !members.get(&region.id).copied().is_some_and(ShardSetMembership::may_store_events)
                 || stores_stream(&catalog, region.id, source)
         })
     });

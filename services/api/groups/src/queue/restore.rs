@@ -39,7 +39,7 @@ impl QueueHandle {
                 format!("queue {} has active workers: stop them before you restore the queue", self.id.name);
             ApiError::new(Reason::GroupInUse, message)
         })?;
-        self.start_tasks(false)?;
+        self.start_background_tasks(false)?;
         self.group_cell.maintenance_due.notify_one();
         self.wait_persisted(ticket).await?;
         Ok(v1::RestoreQueueResponse { repeated: repeated_count })

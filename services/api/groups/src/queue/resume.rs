@@ -4,22 +4,22 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use meridian_coordination::stored::{GroupId, all_groups_prefix, decode_group};
-use meridian_region::Route;
+use meridian_coordination::stored::{GroupId, all_groups_key_prefix, decode_group};
+use meridian_region::LeaderLocation;
 use meridian_types::{LeaderEpoch, ShardId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::MissedTickBehavior;
 use v1::ask_group_request::Ask;
 
 use super::super::errors::not_leader_error;
-use super::super::lookup::wait_applied;
-use super::super::routing::group_request;
+use super::super::lookup::wait_until_commits_applied;
+use super::super::routing::build_coordinator_request;
 use crate::manager::GroupManager;
 
 /// Interval between checks for newly led shards.
 const LEADERSHIP_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for resuming one shard's queues, so that a shard without a majority cannot delay other shards.
-const SHARD_RESUME_TIMEOUT: Duration = Duration::from_secs(5);
+const RESUME_QUEUES_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Resumes the queues of each shard that this node starts to lead. Never returns.
 pub async fn run_queue_resumer(manager: GroupManager) {
@@ -28,15 +28,15 @@ pub async fn run_queue_resumer(manager: GroupManager) {
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticker.tick().await;
-        let local_origin = manager.host().local_origin();
-        for shard in manager.host().all_shards() {
+        let local_origin = manager.shard_host().local_origin();
+        for shard in manager.shard_host().all_shards() {
             let leader_epoch = shard.progress().leader_epoch.filter(|_| shard.id.origin == local_origin);
             let Some(epoch) = leader_epoch.filter(|epoch| resumed_epochs.get(&shard.id) != Some(epoch))
             else {
                 continue;
             };
             let resume_future = Box::pin(resume_queues(&manager, shard.id));
-            match tokio::time::timeout(SHARD_RESUME_TIMEOUT, resume_future).await {
+            match tokio::time::timeout(RESUME_QUEUES_TIMEOUT, resume_future).await {
                 Ok(Ok(())) => {
                     resumed_epochs.insert(shard.id, epoch);
                 }
@@ -52,17 +52,19 @@ pub async fn run_queue_resumer(manager: GroupManager) {
 
 /// Loads each queue of a shard.
 async fn resume_queues(manager: &GroupManager, shard: ShardId) -> Result<(), ApiError> {
-    let Route::Local(leader) = manager.region().route(shard) else { return Err(not_leader_error()) };
-    wait_applied(&leader).await?;
+    let LeaderLocation::Local(leader) = manager.region().leader_location(shard) else {
+        return Err(not_leader_error());
+    };
+    wait_until_commits_applied(&leader).await?;
     let mut overload_error = None;
-    for row in manager.scan_state_rows(all_groups_prefix(), shard).await? {
+    for row in manager.scan_state_rows(all_groups_key_prefix(), shard).await? {
         let is_queue = decode_group(&row.value).is_some_and(|group| !group.deleted && group.queue.is_some());
         let Some(id) = GroupId::from_group_key(&row.key).filter(|_| is_queue) else { continue };
         if manager.shard_of_group(&id) != shard {
             continue;
         }
-        let request = group_request(&id, Ask::Get(v1::GetGroupRequest::default()));
-        match manager.coordinate(id, request).await {
+        let request = build_coordinator_request(&id, Ask::Get(v1::GetGroupRequest::default()));
+        match manager.handle_as_coordinator(id, request).await {
             Err(error) if matches!(error.reason, Reason::NotLeader | Reason::NotReady) => {
                 return Err(error);
             }

@@ -8,7 +8,7 @@ use meridian_wire::ApiError;
 
 use crate::manager::GroupManager;
 use crate::runtime::coordinator::{Coordinator, GroupCell};
-use meridian_reads::extents::Extent;
+use meridian_reads::extents::StoredLaneExtent;
 
 impl GroupManager {
     /// Returns each lane's lowest offset that any reachable region retains. Other regions are queried only if this
@@ -17,7 +17,7 @@ impl GroupManager {
         &self,
         needed_from: &Cursor,
     ) -> Result<BTreeMap<Lane, Offset>, ApiError> {
-        let extents = self.queue_extents(needed_from.stream).await?;
+        let extents = self.stream_extents(needed_from.stream).await?;
         let extents_missing_needed_events = extents.iter().filter(|extent| {
             extent.start_offset > needed_from.next(extent.lane.origin, extent.lane.partition)
         });
@@ -25,9 +25,9 @@ impl GroupManager {
             extents_missing_needed_events.filter_map(|extent| self.reads().shard_of(extent.lane)).collect();
         let remote_ranges = match shards.is_empty() {
             true => BTreeMap::new(),
-            false => self.reads().remote_ranges(needed_from.stream, &shards, None).await,
+            false => self.reads().remote_offset_ranges(needed_from.stream, &shards, None).await,
         };
-        let lane_start = |extent: &Extent| {
+        let lane_start = |extent: &StoredLaneExtent| {
             let starts =
                 remote_ranges.get(&extent.lane).into_iter().flatten().map(|range| range.start_offset);
             (
@@ -41,9 +41,9 @@ impl GroupManager {
     }
 
     /// Returns the extents of all lanes of a stream, or none if it was deleted.
-    pub(super) async fn queue_extents(&self, stream: StreamId) -> Result<Vec<Extent>, ApiError> {
+    pub(super) async fn stream_extents(&self, stream: StreamId) -> Result<Vec<StoredLaneExtent>, ApiError> {
         let Some(row) = self.catalog().state().stream(stream).cloned() else { return Ok(Vec::new()) };
-        self.reads().extents(row.id, self.reads().shards_of_stream(&row), None).await
+        self.reads().lane_extents(row.id, self.reads().shards_of_stream(&row), None).await
     }
 
     /// Returns a queue's start cursor. Lanes missing from `start` begin at their first retained event, so that earlier
@@ -60,7 +60,12 @@ impl GroupManager {
 
     /// Advances a queue that has no workers past transaction markers and aborted events. Otherwise those offsets would
     /// count as lost events once retention deletes them.
-    pub async fn skip_hidden_events(&self, coordinator: &Coordinator, id: &GroupId, cell: &GroupCell) {
+    pub async fn skip_markers_and_aborted_events(
+        &self,
+        coordinator: &Coordinator,
+        id: &GroupId,
+        cell: &GroupCell,
+    ) {
         let read_cursor = cell.lock().and_then(|state| {
             state
                 .queue_state
@@ -69,7 +74,7 @@ impl GroupManager {
                 .map(|queue_state| queue_state.queue.read_cursor())
         });
         let Some(read_cursor) = read_cursor.filter(|_| self.gateway().transactions_enabled()) else { return };
-        for extent in self.queue_extents(id.stream).await.unwrap_or_default() {
+        for extent in self.stream_extents(id.stream).await.unwrap_or_default() {
             let first_offset = read_cursor.next(extent.lane.origin, extent.lane.partition);
             let next_visible_offset = if first_offset < extent.start_offset {
                 first_offset
@@ -80,7 +85,11 @@ impl GroupManager {
                 && let Some(mut state) = cell.lock()
                 && let Some(queue_state) = &mut state.queue_state
             {
-                queue_state.queue.skip_hidden(extent.lane, first_offset, next_visible_offset);
+                queue_state.queue.skip_markers_and_aborted_events(
+                    extent.lane,
+                    first_offset,
+                    next_visible_offset,
+                );
                 coordinator.persist_queue(id, &mut state);
             }
         }
@@ -88,8 +97,8 @@ impl GroupManager {
 
     /// Updates the first retained offsets of the queue in `cell`, if there is one. If the lookup fails, the previous
     /// values stay.
-    pub async fn refresh_retention(&self, cell: &GroupCell) {
-        let cursor = cell.lock().and_then(|state| Some(state.queue_state.as_ref()?.queue.cursor()));
+    pub async fn refresh_first_retained_offsets(&self, cell: &GroupCell) {
+        let cursor = cell.lock().and_then(|state| Some(state.queue_state.as_ref()?.queue.settled_cursor()));
         let Some(cursor) = cursor else { return };
         let Ok(retained) = self.first_retained_offsets(&cursor).await else { return };
         let Some(mut state) = cell.lock() else { return };

@@ -11,7 +11,7 @@ use meridian_reads::lane_read::LaneBatch;
 
 /// Returns why a transaction withholds the event at `position` from workers. `None` if no transaction does, or if the
 /// lane cannot be read.
-pub(super) async fn describe_if_transaction_withholds(
+pub(super) async fn explain_if_withheld_by_transaction(
     manager: &GroupManager,
     position: EventPosition,
 ) -> Option<v1::GetQueuedEventResponse> {
@@ -28,7 +28,8 @@ pub(super) async fn describe_if_transaction_withholds(
         let (event_state, reason) = (State::NoEvent.into(), reason.to_owned());
         return Some(v1::GetQueuedEventResponse { state: event_state, reason, ..Default::default() });
     }
-    let extents = manager.reads().extents(lane.stream, [manager.reads().shard_of(lane)?], None).await.ok()?;
+    let extents =
+        manager.reads().lane_extents(lane.stream, [manager.reads().shard_of(lane)?], None).await.ok()?;
     let blocked_offset =
         manager.reads().transaction_blocking_offset(extents.iter().find(|extent| extent.lane == lane)?)?;
     let event_state = State::BehindTransaction.into();

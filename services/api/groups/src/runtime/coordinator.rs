@@ -8,17 +8,17 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use meridian_coordination::departed::DepartedMembers;
-use meridian_coordination::group::{Group, GroupClocks, Now};
+use meridian_coordination::group::{CurrentTime, Group, TimeAndPartitionHlcs};
 use meridian_coordination::queue::Queue;
 use meridian_coordination::stored::GroupId;
-use meridian_coordination::transactions::Transactions;
+use meridian_coordination::transactions::TransactionTable;
 use meridian_shard::ShardHandle;
 use meridian_types::{Clock, LeaderEpoch, RegionId, ShardId};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, OnceCell, watch};
 
-use super::last_stored::LatestHlcs;
-use super::memory::{GroupMemory, MemoryReservation, estimate_group_bytes};
+use super::last_stored::LatestHlcReader;
+use super::memory::{GroupMemoryBudget, MemoryReservation, estimate_group_bytes};
 use super::row_writer::{COMMIT_TIMEOUT, CommitError, RowWriter, WriteTicket};
 use super::waiters::WaitingWorkers;
 
@@ -77,9 +77,9 @@ pub struct GroupState {
     pub term: u64,
     pub active_region: ActiveRegion,
     /// When the group's state rows that are mirrored from other regions were last checked.
-    pub mirrors_checked_at: Instant,
+    pub mirrored_rows_checked_at: Instant,
     /// When the other regions were last asked where the group is active.
-    pub regions_queried_at: Instant,
+    pub active_region_queried_at: Instant,
     /// Identifies the group's most recent log write, so that callers can wait for its commit.
     pub last_write_ticket: WriteTicket,
     /// The stream's last known partition count.
@@ -98,8 +98,8 @@ impl GroupState {
             departed_members: DepartedMembers::default(),
             term,
             active_region,
-            mirrors_checked_at: now,
-            regions_queried_at: now,
+            mirrored_rows_checked_at: now,
+            active_region_queried_at: now,
             last_write_ticket,
             partition_count: 0,
             last_used_at: now,
@@ -114,25 +114,25 @@ pub struct GroupCell {
     /// Notified whenever the membership or assignment changes.
     pub membership_changed: watch::Sender<()>,
     /// Wakes workers when an event may be available.
-    pub event_available: WaitingWorkers,
+    pub waiting_workers: WaitingWorkers,
     /// Notified when workers take prefetched events.
     pub prefetch_consumed: Notify,
     /// Notified when the maintenance task has new work.
     pub maintenance_due: Notify,
     /// Number of workers waiting for events.
-    pub waiting_workers: AtomicUsize,
+    pub waiting_worker_count: AtomicUsize,
 }
 
 impl Default for GroupCell {
     fn default() -> Self {
-        let (event_available, prefetch_consumed, maintenance_due, waiting_workers) = Default::default();
+        let (event_available, prefetch_consumed, maintenance_due, waiting_worker_count) = Default::default();
         Self {
             state: OnceCell::new(),
             membership_changed: watch::Sender::new(()),
-            event_available,
+            waiting_workers: event_available,
             prefetch_consumed,
             maintenance_due,
-            waiting_workers,
+            waiting_worker_count,
         }
     }
 }
@@ -152,11 +152,11 @@ pub struct Coordinator {
     epoch: LeaderEpoch,
     pub row_writer: RowWriter,
     /// The memory budget for groups and queues, shared by all coordinators on this node.
-    pub memory_budget: Arc<GroupMemory>,
-    pub latest_hlcs: Arc<LatestHlcs>,
+    pub memory_budget: Arc<GroupMemoryBudget>,
+    pub latest_hlc_reader: Arc<LatestHlcReader>,
     group_cells: Mutex<HashMap<GroupId, Arc<GroupCell>>>,
     /// The shard's transactions, loaded on first use.
-    pub transactions: OnceCell<Mutex<Transactions>>,
+    pub transactions: OnceCell<Mutex<TransactionTable>>,
     /// Notified when a transaction has ended on all its participants.
     pub transaction_ended: watch::Sender<()>,
     /// Makes updates of Kafka membership rows atomic: held from reading a row's version until the new row is queued.
@@ -181,7 +181,9 @@ impl Coordinator {
             let mut rows = vec![group.encode_row(id)];
             // Write the group and queue rows together, because queue rows are ignored if their term (ownership
             // generation) differs from the group's.
-            rows.extend(state.queue_state.iter_mut().flat_map(|queue_state| queue_state.queue.take_rows(id)));
+            rows.extend(
+                state.queue_state.iter_mut().flat_map(|queue_state| queue_state.queue.take_changed_rows(id)),
+            );
             state.last_write_ticket = self.row_writer.enqueue(rows);
             self.update_memory_usage(state);
             cell.membership_changed.send_replace(());
@@ -190,8 +192,10 @@ impl Coordinator {
 
     /// Queues the changed rows of a work queue for the log.
     pub fn persist_queue(&self, id: &GroupId, state: &mut GroupState) {
-        let rows =
-            state.queue_state.as_mut().map_or_else(Vec::new, |queue_state| queue_state.queue.take_rows(id));
+        let rows = state
+            .queue_state
+            .as_mut()
+            .map_or_else(Vec::new, |queue_state| queue_state.queue.take_changed_rows(id));
         if !rows.is_empty() {
             state.last_write_ticket = self.row_writer.enqueue(rows);
         }
@@ -213,20 +217,20 @@ impl Coordinator {
     /// cut off from the network may not know that it was replaced. The new leader reassigns the group's partitions once
     /// the members' sessions have expired on that leader.
     pub async fn confirm_leadership(&self) -> Result<(), CommitError> {
-        match tokio::time::timeout(COMMIT_TIMEOUT, self.shard_leader.read_committed_mark()).await {
-            Ok(Ok(_)) if !self.is_stale() => Ok(()),
+        match tokio::time::timeout(COMMIT_TIMEOUT, self.shard_leader.read_committed_seq()).await {
+            Ok(Ok(_)) if !self.is_deposed_or_failed() => Ok(()),
             Ok(_) => Err(CommitError::NotLeader),
             Err(_) => Err(CommitError::TimedOut),
         }
     }
 
     /// Whether this coordinator has lost its leadership or failed to write to the log.
-    pub fn is_stale(&self) -> bool {
+    pub fn is_deposed_or_failed(&self) -> bool {
         self.row_writer.has_failed() || self.shard_leader.progress().leader_epoch != Some(self.epoch)
     }
 
     /// Expires sessions and evicts idle groups. Returns `false` if nothing remains in memory.
-    fn tick(&self, now: Now) -> bool {
+    fn tick(&self, now: CurrentTime) -> bool {
         for (id, cell) in self.group_cells() {
             let Some(state) = cell.state.get() else {
                 // The group is still loading, or failed to load. Remove its entry unless a request is using it.
@@ -239,8 +243,9 @@ impl Coordinator {
             if let Some(group) = &mut state.group
                 && !group.members.is_empty()
             {
-                let lookup_last_hlc = |partition| self.latest_hlcs.get(id.stream, partition);
-                if group.tick(partitions, GroupClocks { now, last_hlc: &lookup_last_hlc }) {
+                let lookup_last_hlc =
+                    |partition| self.latest_hlc_reader.hlc_upper_bound(id.stream, partition);
+                if group.tick(partitions, TimeAndPartitionHlcs { now, last_hlc: &lookup_last_hlc }) {
                     self.persist_group(&id, &mut state, &cell);
                 }
                 continue;
@@ -276,22 +281,22 @@ impl Coordinator {
 /// The coordinators of all shards that this node leads.
 pub struct Coordinators {
     clock: Arc<dyn Clock>,
-    memory: Arc<GroupMemory>,
-    latest_hlcs: Arc<LatestHlcs>,
+    memory_budget: Arc<GroupMemoryBudget>,
+    latest_hlc_reader: Arc<LatestHlcReader>,
     by_shard: Arc<Mutex<HashMap<ShardId, Arc<Coordinator>>>>,
 }
 
 impl Coordinators {
     /// Creates an empty set of coordinators. `memory_bytes` is the approximate memory limit for all groups and queues.
-    pub fn new(clock: Arc<dyn Clock>, latest_hlcs: LatestHlcs, memory_bytes: u64) -> Self {
-        let memory = GroupMemory::new(memory_bytes);
-        Self { clock, memory, latest_hlcs: Arc::new(latest_hlcs), by_shard: Arc::default() }
+    pub fn new(clock: Arc<dyn Clock>, latest_hlcs: LatestHlcReader, memory_bytes: u64) -> Self {
+        let memory_budget = GroupMemoryBudget::new(memory_bytes);
+        Self { clock, memory_budget, latest_hlc_reader: Arc::new(latest_hlcs), by_shard: Arc::default() }
     }
 
     /// Returns the live coordinators of all shards with groups in memory.
     pub fn all(&self) -> Vec<Arc<Coordinator>> {
         let mut coordinators: Vec<_> = self.by_shard.lock().values().cloned().collect();
-        coordinators.retain(|coordinator| !coordinator.is_stale());
+        coordinators.retain(|coordinator| !coordinator.is_deposed_or_failed());
         coordinators
     }
 
@@ -301,25 +306,25 @@ impl Coordinators {
         let mut coordinators_by_shard = self.by_shard.lock();
         if let Some(existing) = coordinators_by_shard
             .get(&leader.id)
-            .filter(|existing| existing.epoch == epoch && !existing.is_stale())
+            .filter(|existing| existing.epoch == epoch && !existing.is_deposed_or_failed())
         {
             return Some(existing.clone());
         }
-        let memory_budget = self.memory.clone();
+        let memory_budget = self.memory_budget.clone();
         let row_writer = RowWriter::new(leader.clone(), epoch, memory_budget.clone());
         let coordinator = Arc::new(Coordinator {
             shard_leader: leader.clone(),
             epoch,
             row_writer,
             memory_budget,
-            latest_hlcs: self.latest_hlcs.clone(),
+            latest_hlc_reader: self.latest_hlc_reader.clone(),
             group_cells: Mutex::default(),
             transactions: OnceCell::new(),
             transaction_ended: watch::Sender::new(()),
             kafka_membership_write_lock: tokio::sync::Mutex::default(),
         });
         coordinators_by_shard.insert(leader.id, coordinator.clone());
-        tokio::spawn(run_ticker(
+        tokio::spawn(run_coordinator_ticker(
             Arc::downgrade(&coordinator),
             self.clock.clone(),
             Arc::downgrade(&self.by_shard),
@@ -330,7 +335,7 @@ impl Coordinators {
 
 /// Ticks a coordinator periodically. Stops when the node no longer leads the shard or the coordinator has no groups in
 /// memory, so that an idle shard needs no timer.
-async fn run_ticker(
+async fn run_coordinator_ticker(
     coordinator: Weak<Coordinator>,
     clock: Arc<dyn Clock>,
     coordinators_by_shard: Weak<Mutex<HashMap<ShardId, Arc<Coordinator>>>>,
@@ -339,18 +344,19 @@ async fn run_ticker(
     loop {
         tokio::time::sleep(TICK_INTERVAL).await;
         let Some(coordinator) = coordinator.upgrade() else { return };
-        let now = Now { instant: Instant::now(), wall_time: clock.now() };
+        let now = CurrentTime { instant: Instant::now(), wall_time: clock.now() };
         if coordinator.tick(now) {
             idle_since = now.instant;
         }
-        if coordinator.is_stale() || now.instant.saturating_duration_since(idle_since) > IDLE_EVICTION_TIMEOUT
+        if coordinator.is_deposed_or_failed()
+            || now.instant.saturating_duration_since(idle_since) > IDLE_EVICTION_TIMEOUT
         {
             let Some(coordinators_by_shard) = coordinators_by_shard.upgrade() else { return };
             let mut coordinators_by_shard = coordinators_by_shard.lock();
             // Keep the coordinator while a request still references it. Otherwise a second coordinator could be
             // created, and both would lease the same events. This task and the map account for two references.
             let is_in_use = Arc::strong_count(&coordinator) > 2 || coordinator.has_loaded_state();
-            if is_in_use && !coordinator.is_stale() {
+            if is_in_use && !coordinator.is_deposed_or_failed() {
                 continue;
             }
             let shard = coordinator.shard_leader.id;

@@ -5,20 +5,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use meridian_coordination::backlog::RowBacklog;
+use meridian_coordination::backlog::StateRowBacklog;
 use meridian_shard::ShardHandle;
 use meridian_storage::StateRow;
 use meridian_types::{LeaderEpoch, TenantId};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
-use super::memory::{GroupMemory, MemoryReservation};
+use super::memory::{GroupMemoryBudget, MemoryReservation};
 
 /// Approximate size of the rows in one frame.
 const TARGET_FRAME_BYTES: usize = 4 << 20;
 /// Maximum size of uncommitted state rows before new work is rejected. Without a limit, the backlog would keep growing
 /// while the region has no quorum.
-const MAX_PENDING_BYTES: usize = 64 << 20;
+const MAX_UNCOMMITTED_ROW_BYTES: usize = 64 << 20;
 /// Maximum wait for a commit, for example when the disk is full or the region has no quorum.
 pub(super) const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -43,40 +43,40 @@ enum CommitProgress {
 
 /// Rows that have not been sent to the log yet.
 struct PendingRows {
-    last_ticket: WriteTicket,
-    backlog: RowBacklog,
+    last_write_ticket: WriteTicket,
+    backlog: StateRowBacklog,
     /// Row keys changed since the current compaction rewrite began, or `None` if no rewrite is running.
-    changed_keys: Option<BTreeSet<Bytes>>,
+    keys_changed_during_rewrite: Option<BTreeSet<Bytes>>,
     /// Memory used by the rows that are being written.
     in_flight_bytes: usize,
-    reservation: Option<MemoryReservation>,
+    memory_reservation: Option<MemoryReservation>,
 }
 
 impl PendingRows {
-    fn new(reservation: Option<MemoryReservation>) -> Self {
+    fn new(memory_reservation: Option<MemoryReservation>) -> Self {
         Self {
-            last_ticket: WriteTicket(0),
-            backlog: RowBacklog::new(TARGET_FRAME_BYTES),
-            changed_keys: None,
+            last_write_ticket: WriteTicket(0),
+            backlog: StateRowBacklog::new(TARGET_FRAME_BYTES),
+            keys_changed_during_rewrite: None,
             in_flight_bytes: 0,
-            reservation,
+            memory_reservation,
         }
     }
 
     fn add(&mut self, rows: Vec<StateRow>) -> WriteTicket {
-        self.last_ticket.0 += 1;
-        if let Some(changed_keys) = &mut self.changed_keys {
+        self.last_write_ticket.0 += 1;
+        if let Some(changed_keys) = &mut self.keys_changed_during_rewrite {
             changed_keys.extend(rows.iter().map(|row| row.key.clone()));
         }
         self.backlog.add_state_change(rows);
-        self.update_reservation();
-        self.last_ticket
+        self.update_memory_reservation();
+        self.last_write_ticket
     }
 
     /// Queues the rows that compaction read back from the log, so that they are written again. Skips rows whose keys
     /// have changed since the rewrite began.
     fn add_rewritten_rows(&mut self, mut rows: Vec<StateRow>) -> WriteTicket {
-        let changed_keys = self.changed_keys.take().unwrap_or_default();
+        let changed_keys = self.keys_changed_during_rewrite.take().unwrap_or_default();
         rows.retain(|row| !changed_keys.contains(&row.key));
         self.add(rows)
     }
@@ -84,20 +84,20 @@ impl PendingRows {
     /// Takes the pending rows, split into frames. The rows count twice against the memory reservation until
     /// [`PendingRows::finish_write`] is called.
     fn take_frames(&mut self) -> (WriteTicket, Vec<Vec<StateRow>>) {
-        self.in_flight_bytes = 2 * self.backlog.bytes();
+        self.in_flight_bytes = 2 * self.backlog.size_bytes();
         let frames = self.backlog.take_rows();
-        self.update_reservation();
-        (self.last_ticket, frames)
+        self.update_memory_reservation();
+        (self.last_write_ticket, frames)
     }
 
     fn finish_write(&mut self) {
         self.in_flight_bytes = 0;
-        self.update_reservation();
+        self.update_memory_reservation();
     }
 
-    fn update_reservation(&mut self) {
-        if let Some(memory_reservation) = &mut self.reservation {
-            memory_reservation.resize(self.backlog.bytes() + self.in_flight_bytes);
+    fn update_memory_reservation(&mut self) {
+        if let Some(memory_reservation) = &mut self.memory_reservation {
+            memory_reservation.resize(self.backlog.size_bytes() + self.in_flight_bytes);
         }
     }
 }
@@ -108,17 +108,18 @@ pub struct RowWriter {
     /// Wakes the writer task, which exits when this sender is dropped.
     wake_writer_task: mpsc::Sender<()>,
     progress: watch::Receiver<CommitProgress>,
-    memory: Arc<GroupMemory>,
+    memory_budget: Arc<GroupMemoryBudget>,
 }
 
 impl RowWriter {
     /// Starts a writer for a shard that this node leads in `epoch`.
-    pub fn new(leader: ShardHandle, epoch: LeaderEpoch, memory: Arc<GroupMemory>) -> Self {
-        let pending_rows = Arc::new(Mutex::new(PendingRows::new(Some(MemoryReservation::new(&memory)))));
+    pub fn new(leader: ShardHandle, epoch: LeaderEpoch, memory_budget: Arc<GroupMemoryBudget>) -> Self {
+        let pending_rows =
+            Arc::new(Mutex::new(PendingRows::new(Some(MemoryReservation::new(&memory_budget)))));
         let (wake_writer_task, wake_rx) = mpsc::channel(1);
         let (progress_tx, progress) = watch::channel(CommitProgress::CommittedThrough(WriteTicket(0)));
-        tokio::spawn(run_writer((leader, epoch), pending_rows.clone(), wake_rx, progress_tx));
-        Self { pending_rows, wake_writer_task, progress, memory }
+        tokio::spawn(run_row_writer((leader, epoch), pending_rows.clone(), wake_rx, progress_tx));
+        Self { pending_rows, wake_writer_task, progress, memory_budget }
     }
 
     /// Queues the state rows of one change for the shard log. They are committed atomically if they fit in one log
@@ -131,14 +132,14 @@ impl RowWriter {
 
     /// Returns the ticket of the most recently queued change, which can be passed to `wait_committed`.
     pub fn last_queued_ticket(&self) -> WriteTicket {
-        self.pending_rows.lock().last_ticket
+        self.pending_rows.lock().last_write_ticket
     }
 
     /// Begins rewriting rows that are already in the log. Only one rewrite may run at a time.
     pub fn begin_rewrite(&self) -> RowRewrite<'_> {
         let mut pending = self.pending_rows.lock();
-        pending.changed_keys = Some(BTreeSet::new());
-        RowRewrite { writer: self, start_ticket: pending.last_ticket }
+        pending.keys_changed_during_rewrite = Some(BTreeSet::new());
+        RowRewrite { writer: self, write_ticket_at_start: pending.last_write_ticket }
     }
 
     fn wake_writer_task(&self) {
@@ -168,8 +169,12 @@ impl RowWriter {
 
     /// Whether the backlog is so large that new work must be rejected.
     pub fn is_backlogged(&self) -> bool {
-        let limit_bytes = if self.memory.is_exhausted() { TARGET_FRAME_BYTES } else { MAX_PENDING_BYTES };
-        self.pending_rows.lock().backlog.bytes() > limit_bytes
+        let limit_bytes = if self.memory_budget.is_full_including_headroom() {
+            TARGET_FRAME_BYTES
+        } else {
+            MAX_UNCOMMITTED_ROW_BYTES
+        };
+        self.pending_rows.lock().backlog.size_bytes() > limit_bytes
     }
 
     /// Whether a write failed, in which case the in-memory state may be ahead of the log.
@@ -182,14 +187,14 @@ impl RowWriter {
 /// A rewrite of existing rows. A row that changes between being read and being rewritten keeps its new value.
 pub struct RowRewrite<'a> {
     writer: &'a RowWriter,
-    start_ticket: WriteTicket,
+    write_ticket_at_start: WriteTicket,
 }
 
 impl RowRewrite<'_> {
     /// Waits until all changes queued before the rewrite are committed. Before reading the state rows, the caller must
     /// also wait until these changes are applied.
-    pub async fn wait_until_readable(&self) -> Result<(), CommitError> {
-        self.writer.wait_committed(self.start_ticket).await
+    pub async fn wait_for_earlier_writes(&self) -> Result<(), CommitError> {
+        self.writer.wait_committed(self.write_ticket_at_start).await
     }
 
     /// Queues the state rows that were read back from the shard log for writing again, and ends the rewrite.
@@ -202,11 +207,11 @@ impl RowRewrite<'_> {
 
 impl Drop for RowRewrite<'_> {
     fn drop(&mut self) {
-        self.writer.pending_rows.lock().changed_keys = None;
+        self.writer.pending_rows.lock().keys_changed_during_rewrite = None;
     }
 }
 
-async fn run_writer(
+async fn run_row_writer(
     (leader, epoch): (ShardHandle, LeaderEpoch),
     pending: Arc<Mutex<PendingRows>>,
     mut wake_rx: mpsc::Receiver<()>,
@@ -217,7 +222,7 @@ async fn run_writer(
         for payload in frames.into_iter().map(|rows| StateRow::encode_all(&rows)) {
             // This node may have lost and regained the shard. State from the old epoch must not overwrite newer rows.
             let has_lost_leadership = leader.progress().leader_epoch != Some(epoch);
-            if has_lost_leadership || leader.store_rows(TenantId(0), payload).await.is_err() {
+            if has_lost_leadership || leader.store_state_rows(TenantId(0), payload).await.is_err() {
                 progress_tx.send_replace(CommitProgress::Failed);
                 return;
             }
@@ -247,7 +252,8 @@ mod tests {
 
     #[test]
     fn rewrite_skips_concurrently_changed_rows() {
-        let mut pending = PendingRows { changed_keys: Some(BTreeSet::new()), ..PendingRows::new(None) };
+        let mut pending =
+            PendingRows { keys_changed_during_rewrite: Some(BTreeSet::new()), ..PendingRows::new(None) };
         pending.add(vec![state_row(1, 5)]);
         assert_eq!(
             pending.take_frames().1,

@@ -28,7 +28,7 @@ impl WaitingWorkers {
     }
 
     /// Wakes the next worker to take the events that the previous one left.
-    pub fn notify_next(&self) {
+    pub fn notify_any_lane_worker(&self) {
         self.any_lane_workers.notify_one();
     }
 

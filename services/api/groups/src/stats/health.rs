@@ -10,60 +10,65 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The figures of one sample that decide a group's health.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct HealthInput {
-    pub members: u32,
+    pub member_count: u32,
     pub is_rebalancing: bool,
     /// The part of the lag that members could process now, without a queue's delayed events. `None` if unknown.
-    pub due_events: Option<u64>,
+    pub deliverable_event_count: Option<u64>,
     /// A value that changes whenever the group makes progress.
     pub position_hash: u64,
     /// Time of the last commit, in milliseconds since the Unix epoch.
-    pub committed_ms: u64,
+    pub committed_at_ms: u64,
 }
 
 /// A group's progress, kept from one sample to the next.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Progress {
-    input: HealthInput,
+pub(super) struct GroupProgress {
+    last_health_input: HealthInput,
     /// Time of the first sample at this position since which the group has had due events.
     behind_since: Option<Instant>,
     /// Time of the last sample that found a new commit by a consumer that is not a member.
-    standalone_commit_at: Option<Instant>,
+    non_member_commit_seen_at: Option<Instant>,
 }
 
 /// Returns a group's health, and the value to pass as `previous` with its next sample.
-pub(super) fn assess(
-    input: HealthInput,
-    previous: Option<Progress>,
+pub(super) fn assess_group_health(
+    last_health_input: HealthInput,
+    previous: Option<GroupProgress>,
     now: Instant,
-) -> (GroupHealth, Progress) {
-    let HealthInput { members, is_rebalancing, due_events, position_hash, committed_ms } = input;
+) -> (GroupHealth, GroupProgress) {
+    let HealthInput { member_count, is_rebalancing, deliverable_event_count, position_hash, committed_at_ms } =
+        last_health_input;
     let was_behind_since = previous
-        .filter(|previous| previous.input.position_hash == position_hash)
+        .filter(|previous| previous.last_health_input.position_hash == position_hash)
         .and_then(|previous| previous.behind_since);
-    let behind_since = match due_events {
+    let behind_since = match deliverable_event_count {
         Some(0) => None,
         Some(_) => Some(was_behind_since.unwrap_or(now)),
         None => was_behind_since,
     };
     // Consumers that assign their own partitions, such as Flink, commit without joining the group. Both samples must have
     // no members, so that the last commit of a member that left does not count.
-    let standalone_commit_at = match previous {
-        Some(previous) if members == 0 && previous.input.members == 0 => {
-            if committed_ms > previous.input.committed_ms { Some(now) } else { previous.standalone_commit_at }
+    let non_member_commit_seen_at = match previous {
+        Some(previous) if member_count == 0 && previous.last_health_input.member_count == 0 => {
+            if committed_at_ms > previous.last_health_input.committed_at_ms {
+                Some(now)
+            } else {
+                previous.non_member_commit_seen_at
+            }
         }
         _ => None,
     };
     let is_recent = |time: Instant| now.saturating_duration_since(time) < STALL_TIMEOUT;
-    let has_consumers = members > 0 || standalone_commit_at.is_some_and(is_recent);
+    let has_consumers = member_count > 0 || non_member_commit_seen_at.is_some_and(is_recent);
     let health = match behind_since {
         Some(since) if !has_consumers || !is_recent(since) => GroupHealth::Stalled,
         // Without its lag, an empty group cannot be told from a stalled one.
-        None if members == 0 && due_events.is_none() => GroupHealth::Unspecified,
-        None if members == 0 => GroupHealth::Empty,
+        None if member_count == 0 && deliverable_event_count.is_none() => GroupHealth::Unspecified,
+        None if member_count == 0 => GroupHealth::Empty,
         _ if is_rebalancing => GroupHealth::Rebalancing,
         _ => GroupHealth::Stable,
     };
-    (health, Progress { input, behind_since, standalone_commit_at })
+    (health, GroupProgress { last_health_input, behind_since, non_member_commit_seen_at })
 }
 
 #[cfg(test)]
@@ -73,20 +78,21 @@ mod tests {
     use super::*;
 
     const BEHIND: HealthInput = HealthInput {
-        members: 2,
+        member_count: 2,
         is_rebalancing: false,
-        due_events: Some(5),
+        deliverable_event_count: Some(5),
         position_hash: 1,
-        committed_ms: 1,
+        committed_at_ms: 1,
     };
-    const CAUGHT_UP: HealthInput = HealthInput { due_events: Some(0), ..BEHIND };
-    const UNKNOWN: HealthInput = HealthInput { due_events: None, ..BEHIND };
+    const CAUGHT_UP: HealthInput = HealthInput { deliverable_event_count: Some(0), ..BEHIND };
+    const UNKNOWN: HealthInput = HealthInput { deliverable_event_count: None, ..BEHIND };
 
     /// Returns the health after each sample. A sample is a time in seconds and the figures at that time.
     fn health_over_time(samples: &[(u64, HealthInput)]) -> Vec<GroupHealth> {
         let (start, mut previous) = (Instant::now(), None);
         let assess_sample = |&(seconds, input): &(u64, HealthInput)| {
-            let (health, progress) = assess(input, previous, start + Duration::from_secs(seconds));
+            let (health, progress) =
+                assess_group_health(input, previous, start + Duration::from_secs(seconds));
             previous = Some(progress);
             health
         };
@@ -96,13 +102,13 @@ mod tests {
     #[test]
     fn group_without_members_is_stalled_as_soon_as_it_has_lag() {
         let samples =
-            [UNKNOWN, CAUGHT_UP, BEHIND, UNKNOWN].map(|input| (0, HealthInput { members: 0, ..input }));
+            [UNKNOWN, CAUGHT_UP, BEHIND, UNKNOWN].map(|input| (0, HealthInput { member_count: 0, ..input }));
         assert_eq!(health_over_time(&samples), [Unspecified, Empty, Stalled, Stalled]);
     }
 
     /// Returns the figures of a group that has lag and no members.
-    fn standalone(position_hash: u64, committed_ms: u64) -> HealthInput {
-        HealthInput { members: 0, position_hash, committed_ms, ..BEHIND }
+    fn standalone(position_hash: u64, committed_at_ms: u64) -> HealthInput {
+        HealthInput { member_count: 0, position_hash, committed_at_ms, ..BEHIND }
     }
 
     #[test]
@@ -116,7 +122,8 @@ mod tests {
 
     #[test]
     fn new_events_stall_an_idle_group_without_members_only_after_its_commits_stop() {
-        let idle = |committed_ms| HealthInput { due_events: Some(0), ..standalone(1, committed_ms) };
+        let idle =
+            |committed_ms| HealthInput { deliverable_event_count: Some(0), ..standalone(1, committed_ms) };
         assert_eq!(
             health_over_time(&[(0, idle(1)), (10, idle(2)), (60, standalone(1, 2)), (70, standalone(1, 2))]),
             [Empty, Empty, Stable, Stalled]

@@ -18,82 +18,90 @@ use futures::StreamExt as _;
 use meridian_coordination::queue::Queue;
 use meridian_coordination::queue::rows::QueueLoader;
 use meridian_coordination::queue_settings::saturating_millis;
-use meridian_coordination::stored::{GroupId, all_groups_prefix, tenant_groups_prefix};
+use meridian_coordination::stored::{GroupId, all_groups_key_prefix, tenant_groups_key_prefix};
 use meridian_metadata::catalog::Catalog;
 use meridian_reads::residency::stores_tenant;
 use meridian_types::{Cursor, LeaderEpoch, RegionId, ShardId, StreamId, TenantId};
 use meridian_wire::v1;
 
-use self::health::{HealthInput, Progress, assess};
-use self::rows::PageSource;
-use self::scan::{GroupScan, LedShard, QueueSource, ScannedGroup};
-use self::stream_lag::{LookupDeadlines, StreamCache, StreamLag};
+use self::health::{GroupProgress, HealthInput, assess_group_health};
+use self::rows::RowPageSource;
+use self::scan::{GroupScan, LocallyLedShard, QueueStateSource, ScannedGroup};
+use self::stream_lag::{LagLookupCache, LookupDeadlines, StreamLagCalculator};
 use crate::lag::queue_lag;
 use crate::manager::GroupManager;
 use crate::runtime::coordinator::GroupCell;
 
 /// Time that a sample may spend on each of three steps: reading shards that this node does not lead, looking up events,
 /// and looking up the remaining extents.
-const SAMPLE_STEP_TIMEOUT: Duration = Duration::from_secs(3);
+const SAMPLING_PHASE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The same for [`stored_group_stats`], for which a client is waiting.
-const STORED_STEP_TIMEOUT: Duration = Duration::from_secs(1);
-const MAX_CONCURRENT_STREAMS: usize = 16;
+const STORED_STATS_PHASE_TIMEOUT: Duration = Duration::from_secs(1);
+const MAX_CONCURRENT_STREAM_MEASUREMENTS: usize = 16;
 /// Number of a stream's groups after which a pass yields to other tasks.
-const GROUPS_PER_YIELD: usize = 32;
+const GROUPS_MEASURED_BETWEEN_YIELDS: usize = 32;
 
 /// Samples the groups that this node coordinates, and remembers their progress between samples.
 #[derive(Default)]
 pub struct GroupSampler {
     /// The leader epoch of each shard that this node leads, and the time of the first sample in that epoch.
-    leaderships: BTreeMap<ShardId, (LeaderEpoch, Instant)>,
-    progress: HashMap<GroupId, Progress>,
-    stream_caches: HashMap<StreamId, StreamCache>,
+    leader_since_by_shard: BTreeMap<ShardId, (LeaderEpoch, Instant)>,
+    progress_by_group: HashMap<GroupId, GroupProgress>,
+    stream_caches: HashMap<StreamId, LagLookupCache>,
 }
 
 impl GroupSampler {
     /// Returns the groups and queues of all tenants that are stored in shards this node leads and are active in this
     /// region.
     pub async fn sample(&mut self, manager: &GroupManager) -> Vec<v1::NodeGroupStats> {
-        let (catalog, region) = (manager.catalog().state(), manager.host().local_origin().region);
+        let (catalog, region) = (manager.catalog().state(), manager.shard_host().local_origin().region);
         let led_shards = self.update_led_shards(manager);
         let led_shard_ids: BTreeSet<ShardId> = led_shards.keys().copied().collect();
-        let mut shards = if led_shards.is_empty() { Vec::new() } else { past_shards(&catalog, region) };
+        let mut shards =
+            if led_shards.is_empty() { Vec::new() } else { earlier_incarnation_shards(&catalog, region) };
         shards.extend(&led_shard_ids);
         let scan = GroupScan {
             catalog: &catalog,
-            pages: PageSource::new(manager, led_shard_ids, tokio::time::Instant::now() + SAMPLE_STEP_TIMEOUT),
-            key_prefix: all_groups_prefix(),
+            page_source: RowPageSource::new(
+                manager,
+                led_shard_ids,
+                tokio::time::Instant::now() + SAMPLING_PHASE_TIMEOUT,
+            ),
+            key_prefix: all_groups_key_prefix(),
             led_shards: Some(led_shards),
-            stored_queue_bytes: AtomicUsize::new(0),
+            queue_row_bytes_read: AtomicUsize::new(0),
         };
         let groups = Box::pin(scan.run(shards)).await;
         let measured_groups =
-            measure_groups(manager, &catalog, groups, &mut self.stream_caches, SAMPLE_STEP_TIMEOUT).await;
-        let (previous_progress, now) = (std::mem::take(&mut self.progress), Instant::now());
+            measure_groups(manager, &catalog, groups, &mut self.stream_caches, SAMPLING_PHASE_TIMEOUT).await;
+        let (previous_progress, now) = (std::mem::take(&mut self.progress_by_group), Instant::now());
         let region_name = region_name(&catalog, region);
         let assess_group = |group: MeasuredGroup| {
             let (health, progress) =
-                assess(group.health_input, previous_progress.get(&group.id).copied(), now);
-            self.progress.insert(group.id.clone(), progress);
+                assess_group_health(group.health_input, previous_progress.get(&group.id).copied(), now);
+            self.progress_by_group.insert(group.id.clone(), progress);
             group.into_message(&region_name, health)
         };
         measured_groups.into_iter().map(assess_group).collect()
     }
 
     /// Returns the shards of this region that this node leads, and notes since when it has led them.
-    fn update_led_shards(&mut self, manager: &GroupManager) -> BTreeMap<ShardId, LedShard> {
-        let (previous_leaderships, now) = (std::mem::take(&mut self.leaderships), Instant::now());
+    fn update_led_shards(&mut self, manager: &GroupManager) -> BTreeMap<ShardId, LocallyLedShard> {
+        let (previous_leaderships, now) = (std::mem::take(&mut self.leader_since_by_shard), Instant::now());
         let mut led_shards = BTreeMap::new();
-        for shard in manager.host().all_shards() {
-            let is_local = shard.id.origin == manager.host().local_origin();
+        for shard in manager.shard_host().all_shards() {
+            let is_local = shard.id.origin == manager.shard_host().local_origin();
             let Some(epoch) = shard.progress().leader_epoch.filter(|_| is_local) else { continue };
             let previous =
                 previous_leaderships.get(&shard.id).filter(|(previous_epoch, _)| *previous_epoch == epoch);
             let since = previous.map_or(now, |(_, since)| *since);
-            self.leaderships.insert(shard.id, (epoch, since));
+            self.leader_since_by_shard.insert(shard.id, (epoch, since));
             led_shards.insert(
                 shard.id,
-                LedShard { led_for: now.duration_since(since), group_cells: HashMap::new() },
+                LocallyLedShard {
+                    leadership_duration: now.duration_since(since),
+                    group_cells: HashMap::new(),
+                },
             );
         }
         for coordinator in manager.coordinators().all() {
@@ -115,28 +123,29 @@ pub async fn stored_group_stats(
     tenant: TenantId,
 ) -> Vec<v1::NodeGroupStats> {
     let catalog = manager.catalog().state();
-    if !stores_tenant(&catalog, manager.host().local_origin().region, tenant) {
+    if !stores_tenant(&catalog, manager.shard_host().local_origin().region, tenant) {
         return Vec::new();
     }
     let scan = GroupScan {
         catalog: &catalog,
-        pages: PageSource::new(
+        page_source: RowPageSource::new(
             manager,
             BTreeSet::new(),
-            tokio::time::Instant::now() + 2 * STORED_STEP_TIMEOUT,
+            tokio::time::Instant::now() + 2 * STORED_STATS_PHASE_TIMEOUT,
         ),
-        key_prefix: tenant_groups_prefix(tenant),
+        key_prefix: tenant_groups_key_prefix(tenant),
         led_shards: None,
-        stored_queue_bytes: AtomicUsize::new(0),
+        queue_row_bytes_read: AtomicUsize::new(0),
     };
-    let groups = Box::pin(scan.run(catalog.group_shards(region, tenant))).await;
-    let groups = measure_groups(manager, &catalog, groups, &mut HashMap::new(), STORED_STEP_TIMEOUT).await;
+    let groups = Box::pin(scan.run(catalog.group_state_shards(region, tenant))).await;
+    let groups =
+        measure_groups(manager, &catalog, groups, &mut HashMap::new(), STORED_STATS_PHASE_TIMEOUT).await;
     let region_name = region_name(&catalog, region);
     groups.into_iter().map(|group| group.into_message(&region_name, v1::GroupHealth::Unspecified)).collect()
 }
 
 /// Returns the shards of a restored region's earlier incarnations. They store a group until it is next loaded.
-fn past_shards(catalog: &Catalog, region: RegionId) -> Vec<ShardId> {
+fn earlier_incarnation_shards(catalog: &Catalog, region: RegionId) -> Vec<ShardId> {
     let Some(row) = catalog.region(region) else { return Vec::new() };
     row.origins()
         .filter(|origin| *origin != row.origin())
@@ -167,9 +176,9 @@ impl MeasuredGroup {
             region: region.to_owned(),
             scope: scope.into(),
             health: health.into(),
-            members: self.health_input.members,
+            members: self.health_input.member_count,
             lag: self.lag,
-            committed_ms: self.health_input.committed_ms,
+            committed_ms: self.health_input.committed_at_ms,
             queue_counts: self.queue_counts,
             ..v1::GroupStats::default()
         };
@@ -189,29 +198,34 @@ async fn measure_groups(
     manager: &GroupManager,
     catalog: &Catalog,
     groups_by_stream: HashMap<StreamId, Vec<ScannedGroup>>,
-    caches: &mut HashMap<StreamId, StreamCache>,
+    caches: &mut HashMap<StreamId, LagLookupCache>,
     step_timeout: Duration,
 ) -> Vec<MeasuredGroup> {
     let now = tokio::time::Instant::now();
-    let deadlines = LookupDeadlines { events: now + step_timeout, extents: now + 2 * step_timeout };
+    let deadlines = LookupDeadlines {
+        event_lookup_deadline: now + step_timeout,
+        extent_lookup_deadline: now + 2 * step_timeout,
+    };
     let mut measurements = Vec::new();
     for (stream, groups) in groups_by_stream {
         let Some(row) = catalog.stream(stream) else { continue };
         let cache = caches.remove(&stream).unwrap_or_default();
         measurements.push(async move {
-            let mut stream_lag = StreamLag::new(manager, row, cache, deadlines).await;
+            let mut stream_lag = StreamLagCalculator::new(manager, row, cache, deadlines).await;
             let mut measured_groups = Vec::with_capacity(groups.len());
             for group in groups {
                 measured_groups.push(Box::pin(measure_group(manager, &mut stream_lag, group)).await);
-                if measured_groups.len().is_multiple_of(GROUPS_PER_YIELD) {
+                if measured_groups.len().is_multiple_of(GROUPS_MEASURED_BETWEEN_YIELDS) {
                     tokio::task::yield_now().await;
                 }
             }
             (stream, stream_lag.into_cache(), measured_groups)
         });
     }
-    let results: Vec<_> =
-        futures::stream::iter(measurements).buffer_unordered(MAX_CONCURRENT_STREAMS).collect().await;
+    let results: Vec<_> = futures::stream::iter(measurements)
+        .buffer_unordered(MAX_CONCURRENT_STREAM_MEASUREMENTS)
+        .collect()
+        .await;
     caches.clear();
     let mut all_groups = Vec::new();
     for (stream, cache, measured_groups) in results {
@@ -223,17 +237,33 @@ async fn measure_groups(
 
 async fn measure_group(
     manager: &GroupManager,
-    stream_lag: &mut StreamLag<'_>,
+    stream_lag: &mut StreamLagCalculator<'_>,
     group: ScannedGroup,
 ) -> MeasuredGroup {
-    let ScannedGroup { id, term, is_global, committed_ms, members, is_rebalancing, cursor, queue, .. } =
-        group;
+    let ScannedGroup {
+        id,
+        term,
+        is_global,
+        committed_at_ms,
+        member_count: members,
+        is_rebalancing,
+        cursor,
+        queue_state_source: queue,
+        ..
+    } = group;
     let figures = match queue {
         None => {
             stream_lag.include_remote_events(&cursor).await;
             let lag = stream_lag.lag(&cursor).await;
-            let (due_events, position_hash) = (lag.map(|lag| lag.events), hash_position(&cursor, &[term]));
-            Figures { members, lag, due_events, queue_counts: None, position_hash }
+            let (due_events, position_hash) =
+                (lag.map(|lag| lag.events), hash_group_position(&cursor, &[term]));
+            GroupMeasurements {
+                member_count: members,
+                lag,
+                deliverable_event_count: due_events,
+                queue_counts: None,
+                position_hash,
+            }
         }
         Some(source) => {
             let figures = match QueueView::open(manager, &id, cursor, source) {
@@ -241,25 +271,37 @@ async fn measure_group(
                 None => None,
             };
             // The counts must be set even if they are unknown, because they mark the group as a queue.
-            figures.unwrap_or_else(|| Figures {
+            figures.unwrap_or_else(|| GroupMeasurements {
                 queue_counts: Some(v1::QueueCounts::default()),
-                ..Figures::default()
+                ..GroupMeasurements::default()
             })
         }
     };
-    let Figures { members, lag, due_events, queue_counts, position_hash } = figures;
+    let GroupMeasurements {
+        member_count: members,
+        lag,
+        deliverable_event_count: due_events,
+        queue_counts,
+        position_hash,
+    } = figures;
     let members = u32::try_from(members).unwrap_or(u32::MAX);
-    let health_input = HealthInput { members, is_rebalancing, due_events, position_hash, committed_ms };
+    let health_input = HealthInput {
+        member_count: members,
+        is_rebalancing,
+        deliverable_event_count: due_events,
+        position_hash,
+        committed_at_ms,
+    };
     let sampled_at_ms = manager.clock().now().0;
     MeasuredGroup { id, term, is_global, sampled_at_ms, lag, queue_counts, health_input }
 }
 
 /// The figures that are computed differently for consumer groups and for queues.
 #[derive(Default)]
-struct Figures {
-    members: usize,
+struct GroupMeasurements {
+    member_count: usize,
     lag: Option<v1::GroupLag>,
-    due_events: Option<u64>,
+    deliverable_event_count: Option<u64>,
     queue_counts: Option<v1::QueueCounts>,
     position_hash: u64,
 }
@@ -267,44 +309,54 @@ struct Figures {
 /// Returns a queue's figures, or `None` if it was deleted or taken over during the pass.
 async fn measure_queue(
     manager: &GroupManager,
-    stream_lag: &mut StreamLag<'_>,
+    stream_lag: &mut StreamLagCalculator<'_>,
     queue: &QueueView,
-) -> Option<Figures> {
+) -> Option<GroupMeasurements> {
     let (cursor, dead_letter_streams) = queue.read(|queue| {
-        (queue.cursor(), if queue.dead_letter_count() > 0 { queue.dead_letter_streams() } else { Vec::new() })
+        (
+            queue.settled_cursor(),
+            if queue.dead_letter_count() > 0 { queue.dead_letter_streams() } else { Vec::new() },
+        )
     })?;
     stream_lag.include_remote_events(&cursor).await;
     let first_retained = stream_lag.first_retained_offsets(dead_letter_streams).await;
     let catalog = manager.catalog().state();
-    let (backlog, members, term, delay) = queue.read(|queue| {
-        let backlog = queue.backlog(&first_retained, |stream| catalog.is_deleted(stream));
+    let (backlog, member_count, term, delay) = queue.read(|queue| {
+        let backlog = queue.backlog(&first_retained, |stream| catalog.is_stream_deleted(stream));
         (backlog, queue.worker_count(Instant::now()), queue.term, queue.settings.delivery_delay)
     })?;
-    let (cursor, settled_events, counts) = (backlog.cursor, backlog.settled_events, backlog.counts);
+    let (cursor, settled_events, counts) = (backlog.cursor, backlog.settled_event_count, backlog.counts);
     let lag = stream_lag.lag(&cursor).await.map(|lag| queue_lag(lag, settled_events, counts.redriven));
     // An event that waits for an earlier one with the same key is due only if that one is, which is counted itself.
-    let due_events = match lag.map(|lag| lag.events.saturating_sub(counts.delayed + counts.behind_keys)) {
-        Some(events) if events > 0 && !delay.is_zero() => {
-            let recent_events = stream_lag.count_recent_events(&cursor, saturating_millis(delay)).await;
-            recent_events.map(|recent_events| events.saturating_sub(recent_events))
-        }
-        events => events,
-    };
-    let position_hash = hash_position(&cursor, &[term, settled_events, counts.redriven]);
-    Some(Figures { members, lag, due_events, queue_counts: Some(counts), position_hash })
+    let deliverable_event_count =
+        match lag.map(|lag| lag.events.saturating_sub(counts.delayed + counts.behind_keys)) {
+            Some(events) if events > 0 && !delay.is_zero() => {
+                let recent_events = stream_lag.count_recent_events(&cursor, saturating_millis(delay)).await;
+                recent_events.map(|recent_events| events.saturating_sub(recent_events))
+            }
+            events => events,
+        };
+    let position_hash = hash_group_position(&cursor, &[term, settled_events, counts.redriven]);
+    Some(GroupMeasurements {
+        member_count,
+        lag,
+        deliverable_event_count,
+        queue_counts: Some(counts),
+        position_hash,
+    })
 }
 
 /// Read access to a queue in its coordinator's memory, or to a temporary copy.
 enum QueueView {
-    Loaded(Arc<GroupCell>),
-    Temporary(Box<Queue>),
+    InCoordinator(Arc<GroupCell>),
+    TemporaryCopy(Box<Queue>),
 }
 
 impl QueueView {
-    fn open(manager: &GroupManager, id: &GroupId, start: Cursor, source: QueueSource) -> Option<Self> {
+    fn open(manager: &GroupManager, id: &GroupId, start: Cursor, source: QueueStateSource) -> Option<Self> {
         match source {
-            QueueSource::Loaded(cell) => Some(Self::Loaded(cell)),
-            QueueSource::Stored { settings, term, rows } => {
+            QueueStateSource::InCoordinator(cell) => Some(Self::InCoordinator(cell)),
+            QueueStateSource::Stored { settings, term, rows } => {
                 let mut loader = QueueLoader::new((settings, term, start), id, manager.now());
                 for row in &rows {
                     loader.load_row(row);
@@ -312,26 +364,26 @@ impl QueueView {
                 let mut queue = loader.finish();
                 // End the leases and delays that have expired since the rows were written.
                 queue.tick(manager.now());
-                Some(Self::Temporary(Box::new(queue)))
+                Some(Self::TemporaryCopy(Box::new(queue)))
             }
-            QueueSource::TooLarge => None,
+            QueueStateSource::TooLarge => None,
         }
     }
 
     fn read<T>(&self, read: impl FnOnce(&Queue) -> T) -> Option<T> {
         match self {
-            Self::Loaded(cell) => {
+            Self::InCoordinator(cell) => {
                 // `GroupCell::lock` would mark the queue as used, and so keep it in memory.
                 let state = cell.state.get()?.lock();
                 Some(read(&state.queue_state.as_ref()?.queue))
             }
-            Self::Temporary(queue) => Some(read(queue)),
+            Self::TemporaryCopy(queue) => Some(read(queue)),
         }
     }
 }
 
 /// Hashes a position together with other values that change when a group makes progress.
-fn hash_position(cursor: &Cursor, values: &[u64]) -> u64 {
+fn hash_group_position(cursor: &Cursor, values: &[u64]) -> u64 {
     let mut hasher = DefaultHasher::new();
     values.hash(&mut hasher);
     // A lane at offset 0 is the same position as an absent lane.

@@ -17,16 +17,16 @@ use crate::manager::GroupManager;
 /// Number of rows of groups, positions or queues that always fit into one message.
 pub(super) const ROWS_PER_PAGE: usize = 100;
 /// Timeout for a page of a shard that this node leads. It only guards against a stalled disk.
-const LED_PAGE_TIMEOUT: Duration = Duration::from_secs(5);
+const LOCAL_PAGE_READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a page of any other shard.
-const PAGE_TIMEOUT: Duration = Duration::from_secs(1);
+const PAGE_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A shard did not return its rows in time.
 #[derive(Debug)]
-pub(super) struct Unreadable;
+pub(super) struct ShardUnreadable;
 
 /// Reads pages of rows for one pass. A shard that fails once is not asked again.
-pub(super) struct PageSource<'a> {
+pub(super) struct RowPageSource<'a> {
     manager: &'a GroupManager,
     led_shards: BTreeSet<ShardId>,
     /// After this time, only `led_shards` are read.
@@ -34,26 +34,26 @@ pub(super) struct PageSource<'a> {
     failed_shards: Mutex<BTreeSet<ShardId>>,
 }
 
-impl<'a> PageSource<'a> {
+impl<'a> RowPageSource<'a> {
     pub fn new(manager: &'a GroupManager, led_shards: BTreeSet<ShardId>, deadline: Instant) -> Self {
         Self { manager, led_shards, deadline, failed_shards: Mutex::default() }
     }
 
-    async fn read(&self, shard: ShardId, query: &StateRowQuery) -> Result<Vec<StateRow>, Unreadable> {
+    async fn read(&self, shard: ShardId, query: &StateRowQuery) -> Result<Vec<StateRow>, ShardUnreadable> {
         let now = Instant::now();
         let deadline = if self.led_shards.contains(&shard) {
-            now + LED_PAGE_TIMEOUT
+            now + LOCAL_PAGE_READ_TIMEOUT
         } else {
-            self.deadline.min(now + PAGE_TIMEOUT)
+            self.deadline.min(now + PAGE_READ_TIMEOUT)
         };
         let has_failed = self.failed_shards.lock().contains(&shard);
         if has_failed || deadline <= now {
-            return Err(Unreadable);
+            return Err(ShardUnreadable);
         }
         let result = timeout_at(deadline, Box::pin(self.manager.reads().read_rows([shard], query))).await;
         let Some((_, rows)) = result.ok().and_then(Result::ok).and_then(|mut pages| pages.pop()) else {
             self.failed_shards.lock().insert(shard);
-            return Err(Unreadable);
+            return Err(ShardUnreadable);
         };
         Ok(rows)
     }
@@ -61,7 +61,7 @@ impl<'a> PageSource<'a> {
 
 /// The rows of one kind that have been read ahead from one shard.
 #[derive(Default)]
-struct ReadAhead {
+struct ReadAheadBuffer {
     rows: VecDeque<StateRow>,
     last_key: Option<Vec<u8>>,
     is_at_end: bool,
@@ -69,16 +69,16 @@ struct ReadAhead {
 
 /// Returns rows by key prefix. For each shard and kind of row, prefixes must be requested in ascending order.
 pub(super) struct RowReader<'a> {
-    source: &'a PageSource<'a>,
+    source: &'a RowPageSource<'a>,
     /// The number of leading bytes that all requested prefixes of one kind share. Reading ahead stays within them.
-    shared_prefix_len: usize,
+    shared_key_prefix_len: usize,
     /// Keyed by shard and by the first byte of the keys, which is the kind of row.
-    read_ahead: BTreeMap<(ShardId, u8), ReadAhead>,
+    read_ahead: BTreeMap<(ShardId, u8), ReadAheadBuffer>,
 }
 
 impl<'a> RowReader<'a> {
-    pub fn new(source: &'a PageSource<'a>, shared_prefix_len: usize) -> Self {
-        Self { source, shared_prefix_len, read_ahead: BTreeMap::new() }
+    pub fn new(source: &'a RowPageSource<'a>, shared_key_prefix_len: usize) -> Self {
+        Self { source, shared_key_prefix_len, read_ahead: BTreeMap::new() }
     }
 
     /// Returns the next row whose key starts with `prefix`, or `None` after the last.
@@ -87,7 +87,7 @@ impl<'a> RowReader<'a> {
         shard: ShardId,
         prefix: &[u8],
         page_size: usize,
-    ) -> Result<Option<StateRow>, Unreadable> {
+    ) -> Result<Option<StateRow>, ShardUnreadable> {
         let read_ahead = self.read_ahead.entry((shard, prefix[0])).or_default();
         loop {
             while read_ahead.rows.front().is_some_and(|row| row.key[..] < *prefix) {
@@ -102,9 +102,9 @@ impl<'a> RowReader<'a> {
             }
             // Skip the rows of groups that were not requested, such as the jobs of a large queue that is in memory.
             let key_before_prefix =
-                (prefix.len() > self.shared_prefix_len).then(|| prefix[..prefix.len() - 1].to_vec());
+                (prefix.len() > self.shared_key_prefix_len).then(|| prefix[..prefix.len() - 1].to_vec());
             let query = StateRowQuery {
-                key_prefix: prefix[..self.shared_prefix_len].to_vec(),
+                key_prefix: prefix[..self.shared_key_prefix_len].to_vec(),
                 after_key: read_ahead.last_key.clone().max(key_before_prefix),
                 max_rows_per_shard: page_size,
             };

@@ -9,9 +9,10 @@ use std::time::{Duration, Instant};
 use futures::StreamExt as _;
 use meridian_coordination::group::Group;
 use meridian_coordination::kafka::stored::{
-    PROXY_INSTANCE_ID, StreamMembers, decode_membership, members_by_stream, membership_key,
+    PROXY_MEMBER_INSTANCE_ID, StreamMembershipSummary, decode_membership, membership_row_key,
+    summarise_members_by_stream,
 };
-use meridian_coordination::queue_settings::Settings;
+use meridian_coordination::queue_settings::QueueSettings;
 use meridian_coordination::stored::{GroupId, decode_group};
 use meridian_metadata::catalog::Catalog;
 use meridian_reads::residency::stores_stream;
@@ -19,32 +20,32 @@ use meridian_storage::StateRow;
 use meridian_types::{Cursor, ShardId, StreamId, StreamName};
 use meridian_wire::v1;
 
-use super::rows::{PageSource, ROWS_PER_PAGE, RowReader, Unreadable};
+use super::rows::{ROWS_PER_PAGE, RowPageSource, RowReader, ShardUnreadable};
 use crate::lookup::GroupRecord;
-use crate::protection::is_superseded;
+use crate::protection::is_group_record_superseded;
 use crate::runtime::coordinator::GroupCell;
 
-const MAX_CONCURRENT_SHARDS: usize = 8;
+const MAX_CONCURRENT_SHARD_SCANS: usize = 8;
 /// Pages of Kafka memberships are small, because one such row can take megabytes.
 const MEMBERSHIP_ROWS_PER_PAGE: usize = 8;
 /// Limit on the rows of one queue that is not in memory. An idle queue has few, but a mirrored queue can have a million
 /// jobs.
-const MAX_STORED_QUEUE_BYTES: usize = 4 << 20;
+const MAX_ROW_BYTES_PER_QUEUE: usize = 4 << 20;
 /// Limit on the rows of all such queues in one pass.
-const MAX_STORED_QUEUES_TOTAL_BYTES: usize = 64 << 20;
+const MAX_QUEUE_ROW_BYTES_PER_SCAN: usize = 64 << 20;
 
 /// A shard that this node leads.
-pub(super) struct LedShard {
+pub(super) struct LocallyLedShard {
     /// How long this node has led the shard, at least.
-    pub led_for: Duration,
+    pub leadership_duration: Duration,
     pub group_cells: HashMap<GroupId, Arc<GroupCell>>,
 }
 
 /// The source of a work queue's state.
-pub(super) enum QueueSource {
-    Loaded(Arc<GroupCell>),
+pub(super) enum QueueStateSource {
+    InCoordinator(Arc<GroupCell>),
     Stored {
-        settings: Settings,
+        settings: QueueSettings,
         term: u64,
         rows: Vec<StateRow>,
     },
@@ -57,29 +58,32 @@ pub(super) struct ScannedGroup {
     pub id: GroupId,
     pub term: u64,
     pub is_global: bool,
-    pub committed_ms: u64,
+    pub committed_at_ms: u64,
     /// 0 for a queue.
-    pub members: usize,
+    pub member_count: usize,
     pub is_rebalancing: bool,
     /// The committed position of a consumer group, or the start position of a queue.
     pub cursor: Cursor,
-    pub queue: Option<QueueSource>,
-    /// Whether one of `members` is the proxy of a Kafka group.
-    has_kafka_proxy: bool,
+    pub queue_state_source: Option<QueueStateSource>,
+    /// Whether one of `member_count` is the proxy of a Kafka group.
+    has_kafka_proxy_member: bool,
 }
 
 impl ScannedGroup {
-    fn new(id: GroupId, group: &Group, queue: Option<QueueSource>) -> Self {
+    fn new(id: GroupId, group: &Group, queue_state_source: Option<QueueStateSource>) -> Self {
         Self {
             id,
             term: group.effective_term(),
             is_global: group.is_global,
-            committed_ms: group.last_commit_time().0,
-            members: group.members.len(),
+            committed_at_ms: group.last_commit_time().0,
+            member_count: group.members.len(),
             is_rebalancing: group.is_rebalancing(),
-            cursor: group.cursor(|_| true),
-            queue,
-            has_kafka_proxy: group.members.values().any(|member| member.instance_name == PROXY_INSTANCE_ID),
+            cursor: group.resume_cursor(|_| true),
+            queue_state_source,
+            has_kafka_proxy_member: group
+                .members
+                .values()
+                .any(|member| member.instance_name == PROXY_MEMBER_INSTANCE_ID),
         }
     }
 
@@ -87,7 +91,7 @@ impl ScannedGroup {
     fn from_cell(id: GroupId, cell: &Arc<GroupCell>) -> Option<Self> {
         // `GroupCell::lock` would mark the group as used, and so keep it in memory.
         let state = cell.state.get()?.lock();
-        let queue = state.queue_state.as_ref().map(|_| QueueSource::Loaded(cell.clone()));
+        let queue = state.queue_state.as_ref().map(|_| QueueStateSource::InCoordinator(cell.clone()));
         Some(Self::new(id, state.group.as_ref()?, queue))
     }
 }
@@ -95,19 +99,20 @@ impl ScannedGroup {
 /// One pass over the rows of a region's groups.
 pub(super) struct GroupScan<'a> {
     pub catalog: &'a Catalog,
-    pub pages: PageSource<'a>,
+    pub page_source: RowPageSource<'a>,
     /// The prefix of the keys of the groups to list.
     pub key_prefix: Vec<u8>,
     /// If set, only the groups that these shards coordinate are listed. Otherwise all groups are read from their rows.
-    pub led_shards: Option<BTreeMap<ShardId, LedShard>>,
-    pub stored_queue_bytes: AtomicUsize,
+    pub led_shards: Option<BTreeMap<ShardId, LocallyLedShard>>,
+    pub queue_row_bytes_read: AtomicUsize,
 }
 
 impl GroupScan<'_> {
     /// Returns the groups in `shards`, by stream. Omits the shards that cannot be read.
     pub async fn run(self, shards: Vec<ShardId>) -> HashMap<StreamId, Vec<ScannedGroup>> {
         let scans: Vec<_> = shards.into_iter().map(|shard| self.scan_shard(shard)).collect();
-        let results: Vec<_> = futures::stream::iter(scans).buffered(MAX_CONCURRENT_SHARDS).collect().await;
+        let results: Vec<_> =
+            futures::stream::iter(scans).buffered(MAX_CONCURRENT_SHARD_SCANS).collect().await;
         // Two incarnations can both list a group while it is being loaded. Keep the one from the later shard.
         let groups: BTreeMap<GroupId, ScannedGroup> =
             results.into_iter().flatten().flatten().map(|group| (group.id.clone(), group)).collect();
@@ -118,8 +123,8 @@ impl GroupScan<'_> {
         groups_by_stream
     }
 
-    async fn scan_shard(&self, shard: ShardId) -> Result<Vec<ScannedGroup>, Unreadable> {
-        let mut reader = RowReader::new(&self.pages, self.key_prefix.len());
+    async fn scan_shard(&self, shard: ShardId) -> Result<Vec<ScannedGroup>, ShardUnreadable> {
+        let mut reader = RowReader::new(&self.page_source, self.key_prefix.len());
         let mut groups = Vec::new();
         // Each page is read on another thread, so the task yields at least once per page.
         while let Some(row) = reader.next_row(shard, &self.key_prefix, ROWS_PER_PAGE).await? {
@@ -139,8 +144,8 @@ impl GroupScan<'_> {
         reader: &mut RowReader<'_>,
         id: GroupId,
         record: GroupRecord,
-    ) -> Result<Option<ScannedGroup>, Unreadable> {
-        if !self.is_listed(&id, &record) {
+    ) -> Result<Option<ScannedGroup>, ShardUnreadable> {
+        if !self.is_valid_record(&id, &record) {
             return Ok(None);
         }
         let led_shard = match &self.led_shards {
@@ -154,14 +159,14 @@ impl GroupScan<'_> {
             }
         };
         // Check this for a loaded group too, because an idle coordinator does not notice a takeover.
-        if self.has_newer_record(reader, &id, &record).await {
+        if self.is_record_superseded(reader, &id, &record).await {
             return Ok(None);
         }
         let cell = led_shard.and_then(|led_shard| led_shard.group_cells.get(&id));
         if let Some(cell) = cell.filter(|cell| cell.state.initialized()) {
             return Ok(ScannedGroup::from_cell(id, cell));
         }
-        let (prefix, mut positions) = (id.positions_prefix(), Vec::new());
+        let (prefix, mut positions) = (id.positions_key_prefix(), Vec::new());
         while let Some(row) = reader.next_row(record.shard, &prefix, ROWS_PER_PAGE).await? {
             positions.push(row);
         }
@@ -170,12 +175,12 @@ impl GroupScan<'_> {
         };
         if let Some(led_shard) = led_shard {
             // A heartbeat would have loaded the group, so none has arrived since this node became the leader.
-            group.members.retain(|_, member| member.session_timeout > led_shard.led_for);
+            group.members.retain(|_, member| member.session_timeout > led_shard.leadership_duration);
         }
-        let queue = match group.queue.clone() {
+        let queue = match group.queue_settings.clone() {
             Some(settings) => Some(match self.read_queue_rows(reader, &id, record.shard).await? {
-                Some(rows) => QueueSource::Stored { settings, term: group.term, rows },
-                None => QueueSource::TooLarge,
+                Some(rows) => QueueStateSource::Stored { settings, term: group.term, rows },
+                None => QueueStateSource::TooLarge,
             }),
             None => None,
         };
@@ -183,7 +188,7 @@ impl GroupScan<'_> {
     }
 
     /// Whether the record is that of an existing group of an existing stream, in the shard that should store it.
-    fn is_listed(&self, id: &GroupId, record: &GroupRecord) -> bool {
+    fn is_valid_record(&self, id: &GroupId, record: &GroupRecord) -> bool {
         let origin = record.shard.origin;
         !record.stored_group.deleted
             && self
@@ -203,12 +208,17 @@ impl GroupScan<'_> {
 
     /// Whether another incarnation, or for a global group another region, has replaced the record. Shards that cannot
     /// be read are ignored.
-    async fn has_newer_record(&self, reader: &mut RowReader<'_>, id: &GroupId, record: &GroupRecord) -> bool {
+    async fn is_record_superseded(
+        &self,
+        reader: &mut RowReader<'_>,
+        id: &GroupId,
+        record: &GroupRecord,
+    ) -> bool {
         let key = id.group_key();
-        for shard in self.other_shards(id, record) {
+        for shard in self.other_shards_of_group(id, record) {
             if let Ok(Some(row)) = reader.next_row(shard, &key, ROWS_PER_PAGE).await
                 && let Some(stored_group) = decode_group(&row.value)
-                && is_superseded(record, &[GroupRecord { shard, stored_group }])
+                && is_group_record_superseded(record, &[GroupRecord { shard, stored_group }])
             {
                 return true;
             }
@@ -217,7 +227,7 @@ impl GroupScan<'_> {
     }
 
     /// Returns the other shards that may have a record of the same group.
-    fn other_shards(&self, id: &GroupId, record: &GroupRecord) -> Vec<ShardId> {
+    fn other_shards_of_group(&self, id: &GroupId, record: &GroupRecord) -> Vec<ShardId> {
         let (own_origin, is_global) =
             (record.shard.origin, record.stored_group.scope() == v1::GroupScope::Global);
         self.catalog
@@ -235,11 +245,11 @@ impl GroupScan<'_> {
         reader: &mut RowReader<'_>,
         id: &GroupId,
         shard: ShardId,
-    ) -> Result<Option<Vec<StateRow>>, Unreadable> {
-        let used_bytes = self.stored_queue_bytes.load(Ordering::Relaxed);
-        let max_bytes = MAX_STORED_QUEUE_BYTES.min(MAX_STORED_QUEUES_TOTAL_BYTES.saturating_sub(used_bytes));
+    ) -> Result<Option<Vec<StateRow>>, ShardUnreadable> {
+        let used_bytes = self.queue_row_bytes_read.load(Ordering::Relaxed);
+        let max_bytes = MAX_ROW_BYTES_PER_QUEUE.min(MAX_QUEUE_ROW_BYTES_PER_SCAN.saturating_sub(used_bytes));
         let (mut rows, mut bytes) = (Vec::new(), 0);
-        for prefix in [id.settled_rows_key_prefix(), id.jobs_prefix(), id.dead_letters_key()] {
+        for prefix in [id.settled_rows_key_prefix(), id.jobs_key_prefix(), id.dead_letters_key()] {
             while let Some(row) = reader.next_row(shard, &prefix, ROWS_PER_PAGE).await? {
                 bytes += row.encoded_len();
                 if bytes > max_bytes {
@@ -248,7 +258,7 @@ impl GroupScan<'_> {
                 rows.push(row);
             }
         }
-        self.stored_queue_bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.queue_row_bytes_read.fetch_add(bytes, Ordering::Relaxed);
         Ok(Some(rows))
     }
 }
@@ -257,20 +267,20 @@ impl GroupScan<'_> {
 /// as one member if the membership is not stored or cannot be read. `groups` must be in key order.
 async fn count_kafka_members(reader: &mut RowReader<'_>, shard: ShardId, groups: &mut [ScannedGroup]) {
     let mut current_key = Vec::new();
-    let mut current_members: BTreeMap<StreamId, StreamMembers> = BTreeMap::new();
+    let mut current_members: BTreeMap<StreamId, StreamMembershipSummary> = BTreeMap::new();
     for group in groups {
-        if !group.has_kafka_proxy {
+        if !group.has_kafka_proxy_member {
             continue;
         }
         // The groups of one name share a row.
-        let key = membership_key(group.id.tenant, &group.id.name);
+        let key = membership_row_key(group.id.tenant, &group.id.name);
         if key != current_key {
             let row = reader.next_row(shard, &key, MEMBERSHIP_ROWS_PER_PAGE).await.ok().flatten();
-            current_members = members_by_stream(decode_membership(row.as_ref()), Instant::now());
+            current_members = summarise_members_by_stream(decode_membership(row.as_ref()), Instant::now());
             current_key = key;
         }
         if let Some(kafka_members) = current_members.get(&group.id.stream) {
-            group.members = group.members - 1 + kafka_members.count;
+            group.member_count = group.member_count - 1 + kafka_members.member_count;
             group.is_rebalancing |= kafka_members.is_rebalancing;
         }
     }

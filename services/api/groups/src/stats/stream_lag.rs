@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use meridian_metadata::catalog::StreamRow;
-use meridian_reads::extents::Extent;
-use meridian_reads::remote_ranges::RemoteRanges;
+use meridian_reads::extents::StoredLaneExtent;
+use meridian_reads::remote_ranges::RemoteOffsetRanges;
 use meridian_types::{Cursor, Lane, Offset, StreamId, Timestamp};
 use meridian_wire::v1;
 use parking_lot::Mutex;
@@ -19,106 +19,117 @@ use crate::manager::GroupManager;
 /// Timeout for one lookup, so that an unreachable node does not use up the time of the whole pass.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which other regions are asked for the events that only they retain.
-const REMOTE_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
+const REMOTE_RANGES_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The times after which a pass starts no further lookups.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LookupDeadlines {
     /// For lookups of single events, and for waiting for other regions.
-    pub events: Instant,
+    pub event_lookup_deadline: Instant,
     /// For lookups of extents. It is later, so that groups that need no other lookup still get their lag.
-    pub extents: Instant,
+    pub extent_lookup_deadline: Instant,
 }
 
 /// The first event at or after a position that a consumer receives.
 #[derive(Clone, Copy, Debug)]
-struct NextEvent {
+struct NextDeliverableEvent {
     /// The lane's end if there is no such event.
     offset: Offset,
     /// `None` if this region does not store the event.
     stored_at: Option<Timestamp>,
     /// The lane's last stable offset and its end at the time of the lookup.
-    lane_ends: (Offset, Offset),
+    stable_and_end_offsets: (Offset, Offset),
 }
 
-impl NextEvent {
-    fn is_valid_for(&self, extent: &Extent) -> bool {
-        let (last_stable_offset, end_offset) = self.lane_ends;
+impl NextDeliverableEvent {
+    fn is_valid_for(&self, extent: &StoredLaneExtent) -> bool {
+        let (last_stable_offset, end_offset) = self.stable_and_end_offsets;
         // An event in an open transaction can still be aborted.
         let is_same_open_transaction =
             last_stable_offset == extent.last_stable_offset && self.offset < end_offset;
         self.offset < last_stable_offset
             || is_same_open_transaction
-            || self.lane_ends == (extent.last_stable_offset, extent.end_offset)
+            || self.stable_and_end_offsets == (extent.last_stable_offset, extent.end_offset)
     }
 }
 
 /// The lookups of one stream that the next pass can reuse.
 #[derive(Default)]
-pub(super) struct StreamCache {
-    next_events: BTreeMap<(Lane, Offset), NextEvent>,
+pub(super) struct LagLookupCache {
+    next_events: BTreeMap<(Lane, Offset), NextDeliverableEvent>,
     /// Written by a background task.
-    remote_ranges: Arc<Mutex<RemoteRanges>>,
-    remote_requested_at: Option<Instant>,
+    remote_ranges: Arc<Mutex<RemoteOffsetRanges>>,
+    remote_ranges_requested_at: Option<Instant>,
 }
 
 /// Computes lags on one stream during one pass.
-pub(super) struct StreamLag<'a> {
+pub(super) struct StreamLagCalculator<'a> {
     manager: &'a GroupManager,
-    row: &'a StreamRow,
+    stream_row: &'a StreamRow,
     deadlines: LookupDeadlines,
     /// `None` if this region cannot read all lanes of the stream.
-    extents: Option<Vec<Extent>>,
+    lane_extents: Option<Vec<StoredLaneExtent>>,
     includes_remote_events: bool,
     /// The previous pass's lookups. Those that this pass does not use are dropped.
-    previous_events: BTreeMap<(Lane, Offset), NextEvent>,
-    cache: StreamCache,
+    previous_event_lookups: BTreeMap<(Lane, Offset), NextDeliverableEvent>,
+    cache: LagLookupCache,
 }
 
-impl<'a> StreamLag<'a> {
+impl<'a> StreamLagCalculator<'a> {
     pub async fn new(
         manager: &'a GroupManager,
-        row: &'a StreamRow,
-        mut cache: StreamCache,
+        stream_row: &'a StreamRow,
+        mut cache: LagLookupCache,
         deadlines: LookupDeadlines,
     ) -> Self {
-        let extents = look_up_extents(manager, row.id, None, deadlines.extents).await;
-        let previous_events = std::mem::take(&mut cache.next_events);
-        Self { manager, row, deadlines, extents, includes_remote_events: false, previous_events, cache }
+        let lane_extents =
+            look_up_lane_extents(manager, stream_row.id, None, deadlines.extent_lookup_deadline).await;
+        let previous_event_lookups = std::mem::take(&mut cache.next_events);
+        Self {
+            manager,
+            stream_row,
+            deadlines,
+            lane_extents,
+            includes_remote_events: false,
+            previous_event_lookups,
+            cache,
+        }
     }
 
-    pub fn into_cache(self) -> StreamCache {
-        match self.extents {
+    pub fn into_cache(self) -> LagLookupCache {
+        match self.lane_extents {
             Some(_) => self.cache,
-            None => StreamCache { next_events: self.previous_events, ..self.cache },
+            None => LagLookupCache { next_events: self.previous_event_lookups, ..self.cache },
         }
     }
 
     /// Extends the extents to the events that only other regions retain, if `cursor` needs any. Call this before the
     /// other methods that take the cursor.
     pub async fn include_remote_events(&mut self, cursor: &Cursor) {
-        let Some(extents) = &mut self.extents else { return };
+        let Some(extents) = &mut self.lane_extents else { return };
         if self.includes_remote_events || !self.manager.needs_remote_events(extents, &[cursor]) {
             return;
         }
         self.includes_remote_events = true;
-        let (requested_at, now) = (self.cache.remote_requested_at, Instant::now());
-        if requested_at.is_none_or(|requested_at| now >= requested_at + REMOTE_REFRESH_INTERVAL) {
-            self.cache.remote_requested_at = Some(now);
+        let (requested_at, now) = (self.cache.remote_ranges_requested_at, Instant::now());
+        if requested_at.is_none_or(|requested_at| now >= requested_at + REMOTE_RANGES_REFRESH_INTERVAL) {
+            self.cache.remote_ranges_requested_at = Some(now);
             let (manager, remote_ranges) = (self.manager.clone(), self.cache.remote_ranges.clone());
-            let (stream, shards) = (self.row.id, self.manager.reads().shards_of_stream(self.row));
+            let (stream, shards) =
+                (self.stream_row.id, self.manager.reads().shards_of_stream(self.stream_row));
             let refresh = tokio::spawn(async move {
                 tokio::select! {
-                    ranges = manager.reads().remote_ranges(stream, &shards, None) => *remote_ranges.lock() = ranges,
+                    ranges = manager.reads().remote_offset_ranges(stream, &shards, None) => *remote_ranges.lock() = ranges,
                     () = manager.wait_until_draining() => {}
                 }
             });
             // Wait only for the first response. Later passes use the previous one until the refresh has finished.
             if requested_at.is_none() {
-                let _ = timeout_at(self.deadlines.events.min(now + LOOKUP_TIMEOUT), refresh).await;
+                let _ =
+                    timeout_at(self.deadlines.event_lookup_deadline.min(now + LOOKUP_TIMEOUT), refresh).await;
             }
         }
-        self.manager.extend_to_remote_starts(extents, &self.cache.remote_ranges.lock());
+        self.manager.extend_ranges_to_remote_starts(extents, &self.cache.remote_ranges.lock());
     }
 
     /// Returns the lag of a consumer at `cursor`, or `None` if it is unknown.
@@ -132,7 +143,8 @@ impl<'a> StreamLag<'a> {
             (lag.events, lag.bytes) = (lag.events + events, lag.bytes + bytes);
             if let Some(next_event) = next_event.filter(|_| events > 0) {
                 let now = self.manager.clock().now();
-                let stored_at = next_event.stored_at.or_else(|| self.manager.retention_cutoff(self.row));
+                let stored_at =
+                    next_event.stored_at.or_else(|| self.manager.retention_cutoff(self.stream_row));
                 lag.oldest_ms = lag.oldest_ms.max(age_ms(now, stored_at.unwrap_or(now)));
                 has_confirmed_lag = true;
             }
@@ -142,20 +154,25 @@ impl<'a> StreamLag<'a> {
     }
 
     /// Returns the lanes that have offsets after `cursor`, each with the first such offset that is retained.
-    fn lagging_lanes(&self, cursor: &Cursor) -> Option<Vec<(Extent, Offset)>> {
+    fn lagging_lanes(&self, cursor: &Cursor) -> Option<Vec<(StoredLaneExtent, Offset)>> {
         let positions =
-            self.extents.as_ref()?.iter().map(|extent| (*extent, retained_position(extent, cursor)));
+            self.lane_extents.as_ref()?.iter().map(|extent| (*extent, next_retained_offset(extent, cursor)));
         Some(positions.filter(|(extent, position)| *position < extent.end_offset).collect())
     }
 
-    async fn next_event(&mut self, extent: &Extent, position: Offset) -> Option<NextEvent> {
+    async fn next_event(
+        &mut self,
+        extent: &StoredLaneExtent,
+        position: Offset,
+    ) -> Option<NextDeliverableEvent> {
         let key = (extent.lane, position);
-        let cached = self.cache.next_events.get(&key).or_else(|| self.previous_events.get(&key)).copied();
+        let cached =
+            self.cache.next_events.get(&key).or_else(|| self.previous_event_lookups.get(&key)).copied();
         let next_event = match cached.filter(|cached| cached.is_valid_for(extent)) {
             Some(cached) => cached,
             None => {
                 let start = cached.map_or(position, |cached| cached.offset);
-                let deadline = lookup_deadline(self.deadlines.events)?;
+                let deadline = lookup_deadline(self.deadlines.event_lookup_deadline)?;
                 timeout_at(deadline, Box::pin(look_up_next_event(self.manager, extent, start)))
                     .await
                     .ok()??
@@ -169,12 +186,13 @@ impl<'a> StreamLag<'a> {
     /// cannot be read are omitted.
     pub async fn first_retained_offsets(&self, dead_letter_streams: Vec<StreamId>) -> BTreeMap<Lane, Offset> {
         let mut first_offsets = BTreeMap::new();
-        for extent in self.extents.as_deref().unwrap_or_default() {
+        for extent in self.lane_extents.as_deref().unwrap_or_default() {
             let first_untrimmed = self.manager.reads().first_untrimmed_offset(extent.lane);
             first_offsets.insert(extent.lane, extent.start_offset.max(first_untrimmed));
         }
         for stream in dead_letter_streams {
-            let extents = look_up_extents(self.manager, stream, None, self.deadlines.extents).await;
+            let extents =
+                look_up_lane_extents(self.manager, stream, None, self.deadlines.extent_lookup_deadline).await;
             first_offsets
                 .extend(extents.into_iter().flatten().map(|extent| (extent.lane, extent.start_offset)));
         }
@@ -184,15 +202,25 @@ impl<'a> StreamLag<'a> {
     /// Counts the events after `cursor` that were stored less than `delay_ms` ago.
     pub async fn count_recent_events(&self, cursor: &Cursor, delay_ms: u64) -> Option<u64> {
         let since = Timestamp(self.manager.clock().now().0.saturating_sub(delay_ms));
-        let extents = look_up_extents(self.manager, self.row.id, Some(since), self.deadlines.extents).await?;
-        let count_in_lane = |extent: &Extent| {
-            remaining_events_and_bytes(extent, retained_position(extent, cursor).max(extent.offset_at_time)).0
+        let extents = look_up_lane_extents(
+            self.manager,
+            self.stream_row.id,
+            Some(since),
+            self.deadlines.extent_lookup_deadline,
+        )
+        .await?;
+        let count_in_lane = |extent: &StoredLaneExtent| {
+            remaining_events_and_bytes(
+                extent,
+                next_retained_offset(extent, cursor).max(extent.offset_at_time),
+            )
+            .0
         };
         Some(extents.iter().map(count_in_lane).sum())
     }
 }
 
-fn retained_position(extent: &Extent, cursor: &Cursor) -> Offset {
+fn next_retained_offset(extent: &StoredLaneExtent, cursor: &Cursor) -> Offset {
     cursor.next(extent.lane.origin, extent.lane.partition).max(extent.start_offset)
 }
 
@@ -203,27 +231,31 @@ fn lookup_deadline(pass_deadline: Instant) -> Option<Instant> {
 }
 
 /// Returns the extents of all lanes of a stream, or `None` if this region cannot read them all at once.
-async fn look_up_extents(
+async fn look_up_lane_extents(
     manager: &GroupManager,
     stream: StreamId,
     time: Option<Timestamp>,
     pass_deadline: Instant,
-) -> Option<Vec<Extent>> {
+) -> Option<Vec<StoredLaneExtent>> {
     let deadline = lookup_deadline(pass_deadline)?;
     let row = manager.catalog().state().stream(stream)?.clone();
     manager.check_stores_stream(&row).ok()?;
     let shards = manager.reads().shards_of_stream(&row);
-    let lookup = Box::pin(manager.reads().reachable_extents(stream, shards, time, Duration::ZERO));
+    let lookup = Box::pin(manager.reads().reachable_lane_extents(stream, shards, time, Duration::ZERO));
     let result = timeout_at(deadline, lookup).await.ok()?.ok()?;
     // The shards of a region that has only just been added have no replicas here, and no events.
     let is_complete = result
         .unreachable_shards
         .iter()
-        .all(|shard| manager.region().readable_replicas(*shard).members.is_empty());
+        .all(|shard| manager.region().readable_replicas(*shard).replica_set_members.is_empty());
     is_complete.then(|| result.responses.concat())
 }
 
-async fn look_up_next_event(manager: &GroupManager, extent: &Extent, start: Offset) -> Option<NextEvent> {
+async fn look_up_next_event(
+    manager: &GroupManager,
+    extent: &StoredLaneExtent,
+    start: Offset,
+) -> Option<NextDeliverableEvent> {
     let offset = manager.try_next_visible_offset(extent, start).await.ok()?;
     let frame = if offset < extent.end_offset {
         manager.gateway().find_frame(extent.lane, offset).await.ok()?
@@ -231,7 +263,11 @@ async fn look_up_next_event(manager: &GroupManager, extent: &Extent, start: Offs
         None
     };
     let stored_at = frame.map(|(_, hlc)| hlc.time());
-    Some(NextEvent { offset, stored_at, lane_ends: (extent.last_stable_offset, extent.end_offset) })
+    Some(NextDeliverableEvent {
+        offset,
+        stored_at,
+        stable_and_end_offsets: (extent.last_stable_offset, extent.end_offset),
+    })
 }
 
 #[cfg(test)]
@@ -241,7 +277,7 @@ mod tests {
     /// Whether an event that was found at `offset` is still the next one. The pairs are a lane's last stable offset and
     /// its end.
     fn is_valid(offset: u64, then: (u64, u64), now: (u64, u64)) -> bool {
-        let extent = Extent {
+        let extent = StoredLaneExtent {
             lane: Lane::default(),
             start_offset: Offset(0),
             end_offset: Offset(now.1),
@@ -249,8 +285,12 @@ mod tests {
             offset_at_time: Offset(now.1),
             last_stable_offset: Offset(now.0),
         };
-        NextEvent { offset: Offset(offset), stored_at: None, lane_ends: (Offset(then.0), Offset(then.1)) }
-            .is_valid_for(&extent)
+        NextDeliverableEvent {
+            offset: Offset(offset),
+            stored_at: None,
+            stable_and_end_offsets: (Offset(then.0), Offset(then.1)),
+        }
+        .is_valid_for(&extent)
     }
 
     #[test]

@@ -26,7 +26,7 @@ const MARKER_WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 /// The number of failed attempts to complete a transaction after which a warning is logged. The number is high enough
 /// that a leader election causes no warning.
-const ATTEMPTS_BEFORE_WARNING: u32 = 25;
+const COMPLETION_FAILURES_BEFORE_WARNING: u32 = 25;
 
 impl GroupManager {
     /// Completes a transaction whose outcome (commit or abort) is decided. If this node loses leadership, the next
@@ -40,7 +40,7 @@ impl GroupManager {
         async move {
             let result = tokio::select! {
                 () = self.wait_until_draining() => return,
-                result = self.apply_outcome(&coordinator, key.as_ref().map(|key| key.0), &transaction) => result,
+                result = self.apply_transaction_outcome(&coordinator, key.as_ref().map(|key| key.0), &transaction) => result,
             };
             if let (Ok(()), Some(key), Some(table)) = (result, key, coordinator.transactions.get()) {
                 self.update_transactions(&coordinator, table, |table, now| table.on_completed(key, now));
@@ -50,7 +50,7 @@ impl GroupManager {
         .boxed()
     }
 
-    async fn apply_outcome(
+    async fn apply_transaction_outcome(
         &self,
         coordinator: &Coordinator,
         tenant: Option<TenantId>,
@@ -74,8 +74,9 @@ impl GroupManager {
         };
         let mut writes: Vec<BoxFuture<'_, Result<(), CommitError>>> = Vec::new();
         for lane in &transaction.lanes {
-            let write_lane_marker =
-                move || self.write_marker(StreamId(lane.stream_id), Partition(lane.partition), marker);
+            let write_lane_marker = move || {
+                self.write_transaction_marker(StreamId(lane.stream_id), Partition(lane.partition), marker)
+            };
             writes.push(retry_until_done(coordinator, &transaction.id, write_lane_marker).boxed());
         }
         if let Some(tenant) = tenant.filter(|_| marker.is_committed) {
@@ -93,21 +94,21 @@ impl GroupManager {
         results.into_iter().collect()
     }
 
-    async fn write_marker(
+    async fn write_transaction_marker(
         &self,
         stream: StreamId,
         partition: Partition,
         marker: TransactionMarker,
     ) -> Result<(), ApiError> {
         let state = self.catalog().state();
-        let Some(row) = state.stream(stream) else { return self.ok_if_deleted(stream) };
+        let Some(row) = state.stream(stream) else { return self.check_stream_was_deleted(stream) };
         let ack_policy = AckPolicy {
             min_regions: row.settings.min_regions,
             deadline: Instant::now() + MARKER_WRITE_TIMEOUT,
         };
         let queued_marker = self
             .gateway()
-            .enqueue(self.gateway().check_transaction_marker(row, partition, marker, ack_policy)?)
+            .enqueue_batch(self.gateway().build_transaction_marker_batch(row, partition, marker, ack_policy)?)
             .await?;
         match self.gateway().finish_publish(queued_marker).await {
             // The lane already has this producer epoch or a later one, so it rejected the marker that fences the
@@ -116,14 +117,14 @@ impl GroupManager {
                 if marker.fences_previous_epoch
                     && matches!(error.reason, Reason::ProducerFenced | Reason::OutOfSequence) =>
             {
-                let non_fencing_marker = self.gateway().check_transaction_marker(
+                let non_fencing_marker = self.gateway().build_transaction_marker_batch(
                     row,
                     partition,
                     TransactionMarker { fences_previous_epoch: false, ..marker },
                     ack_policy,
                 )?;
                 self.gateway()
-                    .finish_publish(self.gateway().enqueue(non_fencing_marker).await?)
+                    .finish_publish(self.gateway().enqueue_batch(non_fencing_marker).await?)
                     .await
                     .map(drop)
             }
@@ -141,7 +142,7 @@ impl GroupManager {
             return Ok(());
         };
         if self.catalog().state().stream(stream).is_none() {
-            return self.ok_if_deleted(stream);
+            return self.check_stream_was_deleted(stream);
         }
         let (mut cursor, mut notes) = (Cursor::start(stream), Vec::new());
         for v1::CommittedLane { lane, next, note, .. } in &positions.lanes {
@@ -161,8 +162,8 @@ impl GroupManager {
     ///
     /// # Errors
     /// NOT_READY unless the stream is known to be deleted, because this node may not have applied its creation yet.
-    fn ok_if_deleted(&self, stream: StreamId) -> Result<(), ApiError> {
-        if self.catalog().state().is_deleted(stream) { Ok(()) } else { Err(self.not_ready_error()) }
+    fn check_stream_was_deleted(&self, stream: StreamId) -> Result<(), ApiError> {
+        if self.catalog().state().is_stream_deleted(stream) { Ok(()) } else { Err(self.not_ready_error()) }
     }
 }
 
@@ -172,11 +173,11 @@ async fn retry_until_done<F: Future<Output = Result<(), ApiError>>>(
     write: impl Fn() -> F,
 ) -> Result<(), CommitError> {
     for attempt in 1_u32.. {
-        if coordinator.is_stale() {
+        if coordinator.is_deposed_or_failed() {
             break;
         }
         let Err(error) = write().await else { return Ok(()) };
-        if attempt == ATTEMPTS_BEFORE_WARNING {
+        if attempt == COMPLETION_FAILURES_BEFORE_WARNING {
             tracing::warn!(transactional_id = id, %error, "failed to end a transaction; readers are blocked until a retry succeeds");
         }
         sleep(RETRY_BACKOFF).await;

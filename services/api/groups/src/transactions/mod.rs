@@ -10,9 +10,11 @@ pub mod monitor;
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_coordination::group::Now;
+use meridian_coordination::group::CurrentTime;
 use meridian_coordination::stored::GroupId;
-use meridian_coordination::transactions::{COORDINATOR_GROUP, TRANSACTION_KEY_PREFIX, Transactions};
+use meridian_coordination::transactions::{
+    TRANSACTION_COORDINATOR_GROUP_NAME, TRANSACTION_KEY_PREFIX, TransactionTable,
+};
 use meridian_metadata::catalog::Catalog;
 use meridian_types::home::SegmentKind;
 use meridian_types::{Lane, StreamId, TenantId};
@@ -25,7 +27,7 @@ use v1::transaction_response::Refusal;
 
 use super::errors::commit_error_to_api;
 use super::group_service::unexpected_response_error;
-use super::lookup::wait_applied;
+use super::lookup::wait_until_commits_applied;
 use crate::manager::GroupManager;
 use crate::runtime::coordinator::Coordinator;
 use crate::runtime::row_writer::WriteTicket;
@@ -36,7 +38,7 @@ const COMPLETION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Rejects the commit of a transaction that wrote to a home stream before its home was moved by force. Readers count its
 /// events there as aborted, so the producer must not be told that they were committed.
-fn check_not_cut_off(catalog: &Catalog, lanes: &[v1::Lane]) -> Result<(), ApiError> {
+fn check_not_aborted_by_home_move(catalog: &Catalog, lanes: &[v1::Lane]) -> Result<(), ApiError> {
     let is_cut_off = |lane: &Lane| {
         let Some(home) = catalog.homes().get(lane.stream) else { return false };
         if home.origin == lane.origin {
@@ -63,7 +65,7 @@ impl GroupManager {
         tenant: TenantId,
         request: v1::TransactionRequest,
     ) -> Result<v1::TransactionResponse, ApiError> {
-        let id = GroupId { tenant, name: COORDINATOR_GROUP.to_owned(), stream: StreamId(0) };
+        let id = GroupId { tenant, name: TRANSACTION_COORDINATOR_GROUP_NAME.to_owned(), stream: StreamId(0) };
         match self.call_coordinator(&id, Vec::new(), Ask::Transaction(request)).await? {
             Answer::Transaction(response) => Ok(response),
             other => Err(unexpected_response_error(&other)),
@@ -71,7 +73,7 @@ impl GroupManager {
     }
 
     /// Handles a request as the transaction coordinator.
-    pub(crate) async fn coordinate_transactions(
+    pub(crate) async fn handle_transaction_request(
         &self,
         coordinator: &Arc<Coordinator>,
         tenant: TenantId,
@@ -79,12 +81,15 @@ impl GroupManager {
     ) -> Result<v1::TransactionResponse, ApiError> {
         let (transactions, key) = (self.load_transactions(coordinator).await?, (tenant, request.id.clone()));
         if matches!(request.ask, Some(Operation::Init(_))) {
-            transactions
-                .lock()
-                .release_if_owner_invalid(&key, |owner| self.catalog().state().can_publish_in(owner, tenant));
+            transactions.lock().release_id_if_owner_invalid(&key, |owner| {
+                self.catalog().state().can_publish_in_tenant(owner, tenant)
+            });
         }
         if request.ask == Some(Operation::Commit(true)) {
-            check_not_cut_off(&self.catalog().state(), transactions.lock().open_lanes(&key))?;
+            check_not_aborted_by_home_move(
+                &self.catalog().state(),
+                transactions.lock().open_transaction_lanes(&key),
+            )?;
         }
         let apply_request = || {
             self.update_transactions(coordinator, transactions, |transactions, now| {
@@ -124,10 +129,10 @@ impl GroupManager {
     pub(crate) async fn load_transactions<'a>(
         &self,
         coordinator: &'a Coordinator,
-    ) -> Result<&'a Mutex<Transactions>, ApiError> {
+    ) -> Result<&'a Mutex<TransactionTable>, ApiError> {
         let load_from_log = || async {
-            wait_applied(&coordinator.shard_leader).await?;
-            let (mut transactions, now) = (Transactions::default(), self.now());
+            wait_until_commits_applied(&coordinator.shard_leader).await?;
+            let (mut transactions, now) = (TransactionTable::default(), self.now());
             for row in
                 self.scan_state_rows(TRANSACTION_KEY_PREFIX.to_vec(), coordinator.shard_leader.id).await?
             {
@@ -143,18 +148,18 @@ impl GroupManager {
     pub(crate) fn update_transactions<T>(
         &self,
         coordinator: &Arc<Coordinator>,
-        transactions: &Mutex<Transactions>,
-        change: impl FnOnce(&mut Transactions, Now) -> T,
+        transactions: &Mutex<TransactionTable>,
+        change: impl FnOnce(&mut TransactionTable, CurrentTime) -> T,
     ) -> (T, Option<WriteTicket>) {
         let mut transactions = transactions.lock();
         let result = change(&mut transactions, self.now());
-        let rows = transactions.take_rows();
+        let rows = transactions.take_unwritten_rows();
         let write_ticket = (!rows.is_empty()).then(|| coordinator.row_writer.enqueue(rows));
         for fenced in transactions.take_fenced_producers() {
-            self.transaction_log().log_fenced_producer(&fenced);
+            self.transaction_failure_logger().log_fenced_producer(&fenced);
         }
         for (key, decided) in transactions.take_decided_transactions() {
-            let manager = self.with_node_identity();
+            let manager = self.for_internal_caller();
             tokio::spawn(manager.complete_transaction(coordinator.clone(), key, decided));
         }
         (result, write_ticket)

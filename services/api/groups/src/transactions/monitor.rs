@@ -12,7 +12,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use v1::transaction_request::{Ask, Lingering};
 
 use super::super::errors::not_leader_error;
-use super::super::lookup::wait_applied;
+use super::super::lookup::wait_until_commits_applied;
 use crate::manager::GroupManager;
 use meridian_reads::local_replicas::run_blocking;
 use meridian_reads::state_rows::StateRowQuery;
@@ -20,15 +20,15 @@ use meridian_reads::state_rows::StateRowQuery;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a transaction may stay open in a lane before it is reported as lingering. Also the interval at which the
 /// report repeats.
-const LONG_TRANSACTION_THRESHOLD: Duration = Duration::from_secs(15);
+const LINGERING_TRANSACTION_THRESHOLD: Duration = Duration::from_secs(15);
 
 impl GroupManager {
     /// Monitors timeouts, lingering transactions and stalls. Never returns.
     pub async fn run_transaction_monitor(self) {
-        tokio::join!(self.watch_timeouts(), self.watch_lingering_transactions());
+        tokio::join!(self.watch_transaction_timeouts(), self.watch_lingering_transactions());
     }
 
-    async fn watch_timeouts(&self) {
+    async fn watch_transaction_timeouts(&self) {
         let mut ticker = interval(POLL_INTERVAL);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut resumed_epochs: BTreeMap<ShardId, LeaderEpoch> = BTreeMap::new();
@@ -37,8 +37,9 @@ impl GroupManager {
             if !self.gateway().transactions_enabled() {
                 continue;
             }
-            let local_origin = self.host().local_origin();
-            for shard in self.host().all_shards().into_iter().filter(|shard| shard.id.origin == local_origin)
+            let local_origin = self.shard_host().local_origin();
+            for shard in
+                self.shard_host().all_shards().into_iter().filter(|shard| shard.id.origin == local_origin)
             {
                 let Some(epoch) = shard
                     .progress()
@@ -65,7 +66,7 @@ impl GroupManager {
 
     /// Loads the transactions in a shard's log into memory, if there are any.
     async fn resume_transactions(&self, leader: &ShardHandle) -> Result<(), ApiError> {
-        wait_applied(leader).await?;
+        wait_until_commits_applied(leader).await?;
         let first_row_query = StateRowQuery {
             key_prefix: TRANSACTION_KEY_PREFIX.to_vec(),
             after_key: None,
@@ -85,7 +86,7 @@ impl GroupManager {
     }
 
     async fn watch_lingering_transactions(&self) {
-        let mut ticker = interval(LONG_TRANSACTION_THRESHOLD);
+        let mut ticker = interval(LINGERING_TRANSACTION_THRESHOLD);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticker.tick().await;
@@ -99,13 +100,14 @@ impl GroupManager {
 
     async fn report_lingering_transactions(&self) -> Result<(), ApiError> {
         let (reader, local_origin, now) =
-            (self.host().reader(), self.host().local_origin(), self.clock().now());
+            (self.shard_host().reader(), self.shard_host().local_origin(), self.clock().now());
         for (lane, open_transaction) in run_blocking(move || reader.open_transactions()).await? {
-            let is_leader =
-                |shard| self.host().get(shard).is_some_and(|shard| shard.progress().leader_epoch.is_some());
+            let is_leader = |shard| {
+                self.shard_host().get(shard).is_some_and(|shard| shard.progress().leader_epoch.is_some())
+            };
             // Use the absolute difference, because the start time can be in the future if a clock was ahead.
             let is_recent = u128::from(now.0.abs_diff(open_transaction.started_at.time().0))
-                < LONG_TRANSACTION_THRESHOLD.as_millis();
+                < LINGERING_TRANSACTION_THRESHOLD.as_millis();
             let tenant = self.catalog().state().stream(lane.stream).map(|row| row.tenant);
             let Some(tenant) = tenant.filter(|_| {
                 lane.origin == local_origin

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use kafka_protocol::ResponseError;
 use meridian_coordination::kafka::MEMBER_OVERHEAD_BYTES;
 use meridian_coordination::kafka::assignors::TopicPartition;
-use meridian_coordination::kafka::claims::{Claim, Claims, are_linked_by_claims};
+use meridian_coordination::kafka::claims::{MemberAttribute, MemberAttributes, are_members_connected};
 use meridian_coordination::kafka::classic::{
     ClassicGroup, GroupRequest, GroupResponse, JoinRequest, MemberIds,
 };
@@ -23,13 +23,13 @@ use tokio::sync::{Notify, oneshot};
 use tokio_util::sync::CancellationToken;
 use v1::stored_kafka_group::Protocol as StoredProtocol;
 
-use super::proxy_member::{MemberSession, ProxyMember, ProxyStatus};
+use super::proxy_member::{MemberSession, ProxyMember, ProxyMemberStatus};
 use super::{GROUPS_MEMORY_LIMIT_BYTES, GroupName};
 use crate::backend::Caller;
 use crate::error_codes;
 
 /// How long the first member waits for the backend to confirm that the group may run in this region.
-const ADMISSION_TIMEOUT: Duration = Duration::from_secs(3);
+const FIRST_MEMBER_ADMISSION_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a client that was told to retry still counts as joining.
 const PENDING_JOIN_TTL: Duration = Duration::from_secs(10);
 /// Backoff after a transient backend error. Other errors use `PERMANENT_ERROR_BACKOFF`.
@@ -41,16 +41,16 @@ const MIN_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum time between checks for expired members.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of Kafka members' hosts that are listed in the Meridian group that represents their Kafka group.
-const MAX_LISTED_HOSTS: usize = 5;
+const MAX_LISTED_CLIENT_HOSTS: usize = 5;
 /// The start of 2025 in Unix seconds. A group's first generation number is the number of seconds since this time, so
 /// generation numbers keep increasing when another node takes over the group.
-const GENERATION_START_UNIX_SECS: u64 = 1_735_689_600;
+const GENERATION_BASE_UNIX_SECS: u64 = 1_735_689_600;
 
 /// State shared by all groups that use the same Kafka group ID.
 #[derive(Default)]
 pub(super) struct SharedGroupState {
     /// Memory used by all groups of the node, in bytes.
-    pub used_bytes: Arc<AtomicUsize>,
+    pub node_memory_used_bytes: Arc<AtomicUsize>,
     /// Increases whenever the stored form of a group may have changed.
     pub revision: AtomicU64,
     /// Cancelled when the groups are unloaded because their state in memory is no longer authoritative. Stops the
@@ -60,7 +60,7 @@ pub(super) struct SharedGroupState {
 
 impl SharedGroupState {
     /// Spawns a task that is cancelled when the coordinator unloads its groups.
-    pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+    pub fn spawn_until_unloaded(&self, task: impl Future<Output = ()> + Send + 'static) {
         let unload_token = self.unload_token.clone();
         tokio::spawn(async move { unload_token.run_until_cancelled(task).await });
     }
@@ -79,7 +79,7 @@ pub(crate) struct MemberContext<C> {
     pub client_host: Arc<str>,
     /// Streams that the member reads.
     pub streams: BTreeMap<StreamId, StreamName>,
-    pub claims: Claims,
+    pub attributes: MemberAttributes,
 }
 
 impl<C> MemberContext<C> {
@@ -87,11 +87,13 @@ impl<C> MemberContext<C> {
         let streams = self.streams.iter().map(|(id, name)| (id.0, name.to_string())).collect();
         let mut stored_client =
             v1::StoredKafkaClient { host: self.client_host.to_string(), streams, ..Default::default() };
-        for claim in &self.claims {
+        for claim in &self.attributes {
             match claim {
-                Claim::Principal(principal) => stored_client.principal.clone_from(principal),
-                Claim::Protocol(protocol) => stored_client.protocol_type = Some(protocol.to_string()),
-                Claim::Stream(_) => {}
+                MemberAttribute::Principal(principal) => stored_client.principal.clone_from(principal),
+                MemberAttribute::Protocol(protocol) => {
+                    stored_client.protocol_type = Some(protocol.to_string())
+                }
+                MemberAttribute::Stream(_) => {}
             }
         }
         stored_client
@@ -100,45 +102,45 @@ impl<C> MemberContext<C> {
     fn from_stored(stored: v1::StoredKafkaClient) -> Self {
         let stream = |(id, name): (u64, String)| Some((StreamId(id), StreamName::new(name).ok()?));
         let streams: BTreeMap<_, _> = stored.streams.into_iter().filter_map(stream).collect();
-        let mut claims: Claims = streams.keys().copied().map(Claim::Stream).collect();
-        claims.insert(Claim::Principal(stored.principal));
-        claims.extend(stored.protocol_type.map(|protocol| Claim::Protocol(protocol.into())));
-        Self { caller: None, client_host: stored.host.into(), streams, claims }
+        let mut attributes: MemberAttributes = streams.keys().copied().map(MemberAttribute::Stream).collect();
+        attributes.insert(MemberAttribute::Principal(stored.principal));
+        attributes.extend(stored.protocol_type.map(|protocol| MemberAttribute::Protocol(protocol.into())));
+        Self { caller: None, client_host: stored.host.into(), streams, attributes }
     }
 }
 
 /// A group's membership state under one of Kafka's two group protocols.
 pub(crate) enum ProtocolMembership {
     Classic(ClassicGroup<oneshot::Sender<GroupResponse>>),
-    Modern(ConsumerGroup),
+    ConsumerProtocol(ConsumerGroup),
 }
 
 impl ProtocolMembership {
     fn contains(&self, id: &Arc<str>) -> bool {
         match self {
             Self::Classic(classic) => classic.members().contains_key(id),
-            Self::Modern(modern) => modern.members().contains_key(id),
+            Self::ConsumerProtocol(modern) => modern.members().contains_key(id),
         }
     }
 
     pub fn is_empty(&self) -> bool {
         match self {
             Self::Classic(classic) => classic.members().is_empty(),
-            Self::Modern(modern) => modern.members().is_empty(),
+            Self::ConsumerProtocol(modern) => modern.members().is_empty(),
         }
     }
 
     fn remove_all_members(&mut self, reason: ResponseError) {
         match self {
             Self::Classic(classic) => send_responses(classic.remove_all_members(reason)),
-            Self::Modern(modern) => modern.remove_all_members(),
+            Self::ConsumerProtocol(modern) => modern.remove_all_members(),
         }
     }
 
     fn memory_bytes(&self) -> usize {
         match self {
             Self::Classic(classic) => classic.memory_bytes(),
-            Self::Modern(modern) => modern.memory_bytes(),
+            Self::ConsumerProtocol(modern) => modern.memory_bytes(),
         }
     }
 }
@@ -151,18 +153,18 @@ struct GroupState<C> {
     pending_join: Option<(Instant, MemberContext<C>)>,
     /// The time at which a joining client last reserved each claim (a principal, stream or protocol). A reservation
     /// keeps the group claimed for that client until the client becomes a member.
-    reserved_claims: BTreeMap<Claim, Instant>,
+    attributes_reserved_at: BTreeMap<MemberAttribute, Instant>,
     /// For each stream, the single member that represents this Kafka group in the stream's Meridian consumer group.
     /// Includes members that are still joining.
-    proxies: BTreeMap<StreamId, Arc<ProxyMember>>,
+    proxy_members: BTreeMap<StreamId, Arc<ProxyMember>>,
     /// Memory charged for this group, in bytes.
-    charged_bytes: usize,
+    charged_memory_bytes: usize,
 }
 
 impl<C> GroupState<C> {
     /// Returns the contexts whose credentials may be used for backend calls: those of the members, and of any client
     /// that is joining.
-    fn active_contexts(&self) -> impl Iterator<Item = &MemberContext<C>> {
+    fn contexts_with_credentials(&self) -> impl Iterator<Item = &MemberContext<C>> {
         let pending_join =
             self.pending_join.iter().filter(|(recorded_at, _)| recorded_at.elapsed() < PENDING_JOIN_TTL);
         self.member_contexts
@@ -171,20 +173,20 @@ impl<C> GroupState<C> {
             .filter(|context| context.caller.is_some())
     }
 
-    fn expire_reservations(&mut self) {
-        self.reserved_claims.retain(|_, recorded_at| recorded_at.elapsed() < PENDING_JOIN_TTL);
+    fn expire_join_reservations(&mut self) {
+        self.attributes_reserved_at.retain(|_, recorded_at| recorded_at.elapsed() < PENDING_JOIN_TTL);
     }
 
     /// Removes all members, so that each must join again and have its group looked up afresh.
-    fn dissolve(&mut self) {
+    fn remove_all_members(&mut self) {
         self.members.remove_all_members(ResponseError::UnknownMemberId);
         self.member_contexts.clear();
-        self.reserved_claims.clear();
+        self.attributes_reserved_at.clear();
         self.pending_join = None;
     }
 
     fn is_subscribed(&self, stream: StreamId) -> bool {
-        self.active_contexts().any(|context| context.streams.contains_key(&stream))
+        self.contexts_with_credentials().any(|context| context.streams.contains_key(&stream))
     }
 }
 
@@ -199,12 +201,14 @@ pub(crate) struct Group<C: Caller> {
 
 impl<C: Caller> Drop for Group<C> {
     fn drop(&mut self) {
-        self.shared_state.used_bytes.fetch_sub(self.state.get_mut().charged_bytes, Ordering::Relaxed);
+        self.shared_state
+            .node_memory_used_bytes
+            .fetch_sub(self.state.get_mut().charged_memory_bytes, Ordering::Relaxed);
     }
 }
 
-fn first_generation() -> i32 {
-    i32::try_from((SystemClock.now().0 / 1000).saturating_sub(GENERATION_START_UNIX_SECS)).unwrap_or(0)
+fn initial_group_generation() -> i32 {
+    i32::try_from((SystemClock.now().0 / 1000).saturating_sub(GENERATION_BASE_UNIX_SECS)).unwrap_or(0)
 }
 
 fn send_responses(responses: Vec<(oneshot::Sender<GroupResponse>, GroupResponse)>) {
@@ -216,15 +220,15 @@ fn send_responses(responses: Vec<(oneshot::Sender<GroupResponse>, GroupResponse)
 
 impl<C: Caller> Group<C> {
     pub(super) fn new(name: GroupName, shared_state: Arc<SharedGroupState>) -> Self {
-        let members = ProtocolMembership::Classic(ClassicGroup::new(first_generation()));
-        let (member_contexts, reserved_claims, proxies) = Default::default();
+        let members = ProtocolMembership::Classic(ClassicGroup::new(initial_group_generation()));
+        let (member_contexts, attributes_reserved_at, proxy_members) = Default::default();
         let state = GroupState {
             members,
             member_contexts,
             pending_join: None,
-            reserved_claims,
-            proxies,
-            charged_bytes: 0,
+            attributes_reserved_at,
+            proxy_members,
+            charged_memory_bytes: 0,
         };
         Self { name, state: Mutex::new(state), deadline_changed: Arc::default(), shared_state }
     }
@@ -235,7 +239,7 @@ impl<C: Caller> Group<C> {
         let protocol = match &state.members {
             members if members.is_empty() => return None,
             ProtocolMembership::Classic(classic) => StoredProtocol::Classic(classic.to_stored()),
-            ProtocolMembership::Modern(modern) => StoredProtocol::Modern(modern.to_stored()),
+            ProtocolMembership::ConsumerProtocol(modern) => StoredProtocol::Modern(modern.to_stored()),
         };
         let clients =
             state.member_contexts.iter().map(|(id, context)| (id.to_string(), context.to_stored())).collect();
@@ -250,14 +254,14 @@ impl<C: Caller> Group<C> {
                 ProtocolMembership::Classic(ClassicGroup::from_stored(classic, now))
             }
             Some(StoredProtocol::Modern(modern)) => {
-                ProtocolMembership::Modern(ConsumerGroup::from_stored(modern, now))
+                ProtocolMembership::ConsumerProtocol(ConsumerGroup::from_stored(modern, now))
             }
             None => return,
         };
         let clients = stored.clients.into_iter();
         state.member_contexts =
             clients.map(|(id, client)| (id.into(), MemberContext::from_stored(client))).collect();
-        self.reconcile_proxies(&mut state);
+        self.reconcile_proxy_members(&mut state);
         self.deadline_changed.notify_one();
     }
 
@@ -268,14 +272,16 @@ impl<C: Caller> Group<C> {
 
     /// Adds a classic-protocol member and waits for its generation to start.
     pub async fn join(self: &Arc<Self>, context: MemberContext<C>, join: JoinRequest) -> GroupResponse {
-        let id = if join.identity.member.is_empty() { &join.new_member_id } else { &join.identity.member };
+        let id =
+            if join.identity.member_id.is_empty() { &join.new_member_id } else { &join.identity.member_id };
         if let Err(error) = self.admit_first_member(&context, id).await {
             return GroupResponse::Rejected(error);
         }
         {
             let mut state = self.state.lock();
-            if matches!(&state.members, ProtocolMembership::Modern(modern) if modern.members().is_empty()) {
-                state.members = ProtocolMembership::Classic(ClassicGroup::new(first_generation()));
+            if matches!(&state.members, ProtocolMembership::ConsumerProtocol(modern) if modern.members().is_empty())
+            {
+                state.members = ProtocolMembership::Classic(ClassicGroup::new(initial_group_generation()));
             }
             state.member_contexts.insert(id.clone(), context);
         }
@@ -290,7 +296,7 @@ impl<C: Caller> Group<C> {
             let mut state = self.state.lock();
             let ProtocolMembership::Classic(classic) = &mut state.members else {
                 let is_join = matches!(request, GroupRequest::JoinRequest(_));
-                self.reconcile_proxies(&mut state);
+                self.reconcile_proxy_members(&mut state);
                 return GroupResponse::Rejected(if is_join {
                     ResponseError::InconsistentGroupProtocol
                 } else {
@@ -299,7 +305,7 @@ impl<C: Caller> Group<C> {
             };
             send_responses(classic.step(request, waiter, Instant::now()));
             if !is_heartbeat {
-                self.reconcile_proxies(&mut state);
+                self.reconcile_proxy_members(&mut state);
                 self.deadline_changed.notify_one();
             }
         }
@@ -323,17 +329,18 @@ impl<C: Caller> Group<C> {
     ) -> Result<HeartbeatResponse, ResponseError> {
         let is_join = heartbeat.epoch == 0;
         if is_join {
-            self.admit_first_member(&context, &heartbeat.member).await?;
+            self.admit_first_member(&context, &heartbeat.member_id).await?;
         }
         let mut state = self.state.lock();
-        if is_join && matches!(&state.members, ProtocolMembership::Classic(classic) if classic.is_unused()) {
-            state.members = ProtocolMembership::Modern(ConsumerGroup::new(first_generation()));
+        if is_join && matches!(&state.members, ProtocolMembership::Classic(classic) if classic.is_empty()) {
+            state.members =
+                ProtocolMembership::ConsumerProtocol(ConsumerGroup::new(initial_group_generation()));
         }
-        let ProtocolMembership::Modern(modern) = &mut state.members else {
+        let ProtocolMembership::ConsumerProtocol(modern) = &mut state.members else {
             let error = if is_join { ResponseError::GroupIdNotFound } else { ResponseError::UnknownMemberId };
             return Err(error);
         };
-        let id = heartbeat.member.clone();
+        let id = heartbeat.member_id.clone();
         let member_before = modern.members().get(&id).map(Member::to_stored);
         let response = modern.handle_heartbeat(heartbeat, Instant::now())?;
         // To detect a change to the stored group, it is enough to compare the member that sent the heartbeat: a
@@ -342,12 +349,12 @@ impl<C: Caller> Group<C> {
             self.shared_state.mark_changed();
         }
         let has_same_claims = |previous_context: &MemberContext<C>| {
-            previous_context.caller.is_some() && previous_context.claims == context.claims
+            previous_context.caller.is_some() && previous_context.attributes == context.attributes
         };
         let is_same_subscription = state.member_contexts.get(&id).is_some_and(has_same_claims);
         state.member_contexts.insert(id, context);
         if !is_same_subscription {
-            self.reconcile_proxies(&mut state);
+            self.reconcile_proxy_members(&mut state);
         }
         Ok(response)
     }
@@ -358,11 +365,11 @@ impl<C: Caller> Group<C> {
     /// Returns the Kafka error to send to the client.
     pub fn leave(self: &Arc<Self>, identity: &MemberIds, is_temporary: bool) -> Result<(), ResponseError> {
         let mut state = self.state.lock();
-        let ProtocolMembership::Modern(modern) = &mut state.members else {
+        let ProtocolMembership::ConsumerProtocol(modern) = &mut state.members else {
             return Err(ResponseError::UnknownMemberId);
         };
-        modern.leave(&identity.member, identity.instance_id.as_ref(), is_temporary)?;
-        self.reconcile_proxies(&mut state);
+        modern.leave(&identity.member_id, identity.instance_id.as_ref(), is_temporary)?;
+        self.reconcile_proxy_members(&mut state);
         Ok(())
     }
 
@@ -380,8 +387,8 @@ impl<C: Caller> Group<C> {
             ProtocolMembership::Classic(classic) => {
                 classic.check_commit(identity, generation, Instant::now())
             }
-            ProtocolMembership::Modern(modern) => {
-                modern.check_commit(&identity.member, generation, partitions, Instant::now())
+            ProtocolMembership::ConsumerProtocol(modern) => {
+                modern.check_commit(&identity.member_id, generation, partitions, Instant::now())
             }
         }
     }
@@ -395,44 +402,44 @@ impl<C: Caller> Group<C> {
     ///
     /// If `caller` has the member's principal, the group uses `caller` from now on to run the proxy members for the
     /// member's streams. A restored member has no caller yet, and a reauthenticated one may be in other groups now.
-    pub(super) fn attach_caller(self: &Arc<Self>, member: &str, caller: &C) -> bool {
+    pub(super) fn refresh_member_caller(self: &Arc<Self>, member: &str, caller: &C) -> bool {
         let mut state = self.state.lock();
         let Some(context) = state.member_contexts.get_mut(member) else { return false };
-        if context.claims.contains(&Claim::Principal(caller.visibility_key().principal))
+        if context.attributes.contains(&MemberAttribute::Principal(caller.stream_visibility_key().principal))
             && context.caller.replace(caller.clone()).is_none()
         {
-            self.reconcile_proxies(&mut state);
+            self.reconcile_proxy_members(&mut state);
         }
         true
     }
 
     /// Whether a member or a joining client shares any of `claims`. Claims are the principals, streams and protocols
     /// that decide which clients belong to the same group.
-    pub(super) fn has_any_claim(&self, claims: &Claims) -> bool {
+    pub(super) fn shares_any_attribute(&self, claims: &MemberAttributes) -> bool {
         let mut state = self.state.lock();
-        state.expire_reservations();
-        claims.iter().any(|claim| state.reserved_claims.contains_key(claim))
-            || state.member_contexts.values().any(|context| !context.claims.is_disjoint(claims))
+        state.expire_join_reservations();
+        claims.iter().any(|claim| state.attributes_reserved_at.contains_key(claim))
+            || state.member_contexts.values().any(|context| !context.attributes.is_disjoint(claims))
     }
 
     /// Returns whether the group has no members and no reservations, so that any client may reuse it.
-    pub(super) fn is_unclaimed(&self) -> bool {
+    pub(super) fn has_no_members_or_reservations(&self) -> bool {
         let mut state = self.state.lock();
-        state.expire_reservations();
-        state.reserved_claims.is_empty() && state.member_contexts.is_empty()
+        state.expire_join_reservations();
+        state.attributes_reserved_at.is_empty() && state.member_contexts.is_empty()
     }
 
     /// Reserves the group for a client that is about to join.
-    pub(super) fn reserve_for_join(&self, claims: &Claims) {
+    pub(super) fn reserve_for_join(&self, claims: &MemberAttributes) {
         let now = Instant::now();
-        self.state.lock().reserved_claims.extend(claims.iter().map(|claim| (claim.clone(), now)));
+        self.state.lock().attributes_reserved_at.extend(claims.iter().map(|claim| (claim.clone(), now)));
     }
 
     /// Makes all members rejoin, so that they merge into an older group that has the same group ID.
     pub(super) fn force_members_to_rejoin(self: &Arc<Self>) {
         let mut state = self.state.lock();
-        state.dissolve();
-        self.reconcile_proxies(&mut state);
+        state.remove_all_members();
+        self.reconcile_proxy_members(&mut state);
     }
 
     /// Whether any member reads the stream.
@@ -454,16 +461,21 @@ impl<C: Caller> Group<C> {
     }
 
     /// Returns the member that represents this Kafka group in the Meridian consumer group of `stream`, if there is one.
-    pub fn proxy(&self, stream: StreamId) -> Option<Arc<ProxyMember>> {
-        self.state.lock().proxies.get(&stream).cloned()
+    pub fn proxy_member(&self, stream: StreamId) -> Option<Arc<ProxyMember>> {
+        self.state.lock().proxy_members.get(&stream).cloned()
     }
 
     /// Waits until the proxy member of each stream that no Kafka member subscribes to has left its native (Meridian)
     /// group. Admin tools can then modify those groups.
-    pub async fn wait_for_released_proxies(&self) {
-        let proxies: Vec<Arc<ProxyMember>> = self.state.lock().proxies.values().cloned().collect();
+    pub async fn wait_for_proxy_members_to_leave(&self) {
+        let proxies: Vec<Arc<ProxyMember>> = self.state.lock().proxy_members.values().cloned().collect();
         for proxy in proxies.into_iter().filter(|proxy| !self.state.lock().is_subscribed(proxy.stream)) {
-            proxy.wait_for(|status| *status == ProxyStatus::Released, ADMISSION_TIMEOUT).await;
+            proxy
+                .wait_for(
+                    |status| *status == ProxyMemberStatus::NoLongerNeeded,
+                    FIRST_MEMBER_ADMISSION_TIMEOUT,
+                )
+                .await;
         }
     }
 
@@ -475,12 +487,12 @@ impl<C: Caller> Group<C> {
                 send_responses(classic.tick(now));
                 classic.next_deadline(now)
             }
-            ProtocolMembership::Modern(modern) => {
+            ProtocolMembership::ConsumerProtocol(modern) => {
                 modern.tick(now);
                 modern.next_deadline()
             }
         };
-        self.reconcile_proxies(&mut state);
+        self.reconcile_proxy_members(&mut state);
         next_deadline.map(|next_deadline| next_deadline.min(now + EXPIRY_CHECK_INTERVAL))
     }
 
@@ -488,10 +500,10 @@ impl<C: Caller> Group<C> {
     pub(super) fn is_unused(&self) -> bool {
         let state = self.state.lock();
         let is_empty = match &state.members {
-            ProtocolMembership::Classic(classic) => classic.is_unused(),
-            ProtocolMembership::Modern(modern) => modern.members().is_empty(),
+            ProtocolMembership::Classic(classic) => classic.is_empty(),
+            ProtocolMembership::ConsumerProtocol(modern) => modern.members().is_empty(),
         };
-        is_empty && state.proxies.is_empty()
+        is_empty && state.proxy_members.is_empty()
     }
 
     /// Checks, before the Kafka group's first member joins, that the group may run in this region. The underlying
@@ -503,7 +515,7 @@ impl<C: Caller> Group<C> {
     ) -> Result<(), ResponseError> {
         let proxy = {
             let mut state = self.state.lock();
-            if self.shared_state.used_bytes.load(Ordering::Relaxed) >= GROUPS_MEMORY_LIMIT_BYTES
+            if self.shared_state.node_memory_used_bytes.load(Ordering::Relaxed) >= GROUPS_MEMORY_LIMIT_BYTES
                 && !state.members.contains(id)
             {
                 return Err(ResponseError::GroupMaxSizeReached);
@@ -515,52 +527,57 @@ impl<C: Caller> Group<C> {
                 return Ok(());
             }
             state.pending_join = Some((Instant::now(), context.clone()));
-            self.ensure_proxy(&mut state, stream, name)
+            self.ensure_proxy_member(&mut state, stream, name)
         };
-        let is_admission_decided =
-            |status: &ProxyStatus| !matches!(status, ProxyStatus::Pending | ProxyStatus::Standby);
-        match proxy.wait_for(is_admission_decided, ADMISSION_TIMEOUT).await.1 {
-            ProxyStatus::Joined { epochs, partitions } if epochs.len() >= partitions as usize => Ok(()),
-            ProxyStatus::Joined { .. } => {
+        let is_admission_decided = |status: &ProxyMemberStatus| {
+            !matches!(status, ProxyMemberStatus::JoiningOrLeaving | ProxyMemberStatus::Standby)
+        };
+        match proxy.wait_for(is_admission_decided, FIRST_MEMBER_ADMISSION_TIMEOUT).await.1 {
+            ProxyMemberStatus::Joined { partition_epochs, partition_count }
+                if partition_epochs.len() >= partition_count as usize =>
+            {
+                Ok(())
+            }
+            ProxyMemberStatus::Joined { .. } => {
                 // Refuse the join: members that use the native API own some of the partitions, so admitting the Kafka
                 // member would consume their events twice.
                 self.state.lock().pending_join = None;
-                proxy.wakeup.notify_one();
+                proxy.maybe_unneeded_signal.notify_one();
                 Err(ResponseError::InconsistentGroupProtocol)
             }
-            ProxyStatus::Rejected(reason) => Err(reason),
-            ProxyStatus::Released | ProxyStatus::Pending | ProxyStatus::Standby => {
-                Err(ResponseError::NotCoordinator)
-            }
+            ProxyMemberStatus::Rejected(reason) => Err(reason),
+            ProxyMemberStatus::NoLongerNeeded
+            | ProxyMemberStatus::JoiningOrLeaving
+            | ProxyMemberStatus::Standby => Err(ResponseError::NotCoordinator),
         }
     }
 
-    fn ensure_proxy(
+    fn ensure_proxy_member(
         self: &Arc<Self>,
         state: &mut GroupState<C>,
         stream: StreamId,
         name: &StreamName,
     ) -> Arc<ProxyMember> {
-        if let Some(existing) = state.proxies.get(&stream) {
+        if let Some(existing) = state.proxy_members.get(&stream) {
             return existing.clone();
         }
         let proxy = Arc::new(ProxyMember::new(stream, name.clone(), self.name.name.to_string()));
-        state.proxies.insert(stream, proxy.clone());
-        self.shared_state.spawn(run_proxy(Arc::downgrade(self), proxy.clone()));
+        state.proxy_members.insert(stream, proxy.clone());
+        self.shared_state.spawn_until_unloaded(run_proxy_member(Arc::downgrade(self), proxy.clone()));
         proxy
     }
 
     /// Keeps exactly one proxy member per subscribed stream, and updates the memory accounting. A proxy member
     /// represents the Kafka members in the stream's Meridian consumer group.
-    fn reconcile_proxies(self: &Arc<Self>, state: &mut GroupState<C>) {
+    fn reconcile_proxy_members(self: &Arc<Self>, state: &mut GroupState<C>) {
         let members = &state.members;
         state.member_contexts.retain(|id, _| members.contains(id));
         // Split the group if the only member that linked two unrelated sets of clients has left. This matters only in
         // the classic protocol, where one member assigns the partitions of others.
         if matches!(members, ProtocolMembership::Classic(_))
-            && !are_linked_by_claims(state.member_contexts.values().map(|context| &context.claims))
+            && !are_members_connected(state.member_contexts.values().map(|context| &context.attributes))
         {
-            state.dissolve();
+            state.remove_all_members();
         }
         if !state.member_contexts.is_empty() {
             state.pending_join = None;
@@ -569,49 +586,53 @@ impl<C: Caller> Group<C> {
         let subscribed_streams: BTreeMap<_, _> =
             contexts_with_caller.flat_map(|context| &context.streams).collect();
         let new_streams =
-            subscribed_streams.into_iter().filter(|(stream, _)| !state.proxies.contains_key(stream));
+            subscribed_streams.into_iter().filter(|(stream, _)| !state.proxy_members.contains_key(stream));
         let new_streams: Vec<(StreamId, StreamName)> =
             new_streams.map(|(stream, name)| (*stream, name.clone())).collect();
         for (stream, name) in new_streams {
-            self.ensure_proxy(state, stream, &name);
+            self.ensure_proxy_member(state, stream, &name);
         }
-        for proxy in state.proxies.values().filter(|proxy| !state.is_subscribed(proxy.stream)) {
-            proxy.wakeup.notify_one();
+        for proxy in state.proxy_members.values().filter(|proxy| !state.is_subscribed(proxy.stream)) {
+            proxy.maybe_unneeded_signal.notify_one();
         }
-        let previous_bytes =
-            std::mem::replace(&mut state.charged_bytes, MEMBER_OVERHEAD_BYTES + state.members.memory_bytes());
+        let previous_bytes = std::mem::replace(
+            &mut state.charged_memory_bytes,
+            MEMBER_OVERHEAD_BYTES + state.members.memory_bytes(),
+        );
         // Add the change in memory usage. If usage has shrunk, the difference wraps around, so adding it has the
         // effect of a subtraction.
         self.shared_state
-            .used_bytes
-            .fetch_add(state.charged_bytes.wrapping_sub(previous_bytes), Ordering::Relaxed);
+            .node_memory_used_bytes
+            .fetch_add(state.charged_memory_bytes.wrapping_sub(previous_bytes), Ordering::Relaxed);
         self.shared_state.mark_changed();
     }
 
     /// Returns the caller on whose behalf a proxy member sends its next heartbeat, and the hosts of the Kafka members
     /// that read the proxy's stream. Returns `None` if no member reads that stream any more.
-    fn heartbeat_context(&self, proxy: &ProxyMember, attempt: usize) -> Option<(C, String)> {
+    fn heartbeat_caller_and_hosts(&self, proxy: &ProxyMember, attempt: usize) -> Option<(C, String)> {
         let state = self.state.lock();
-        let contexts: Vec<&MemberContext<C>> =
-            state.active_contexts().filter(|context| context.streams.contains_key(&proxy.stream)).collect();
+        let contexts: Vec<&MemberContext<C>> = state
+            .contexts_with_credentials()
+            .filter(|context| context.streams.contains_key(&proxy.stream))
+            .collect();
         let caller = contexts.get(attempt % contexts.len().max(1))?.caller.clone()?;
         let mut hosts: Vec<&str> = contexts.iter().map(|context| &*context.client_host).collect();
         hosts.sort_unstable();
         hosts.dedup();
-        let ellipsis = if hosts.len() > MAX_LISTED_HOSTS { ", …" } else { "" };
-        hosts.truncate(MAX_LISTED_HOSTS);
+        let ellipsis = if hosts.len() > MAX_LISTED_CLIENT_HOSTS { ", …" } else { "" };
+        hosts.truncate(MAX_LISTED_CLIENT_HOSTS);
         Some((caller, format!("{}{ellipsis}", hosts.join(", "))))
     }
 
     /// Removes a proxy member that has left its native group. Keeps the proxy member and returns `false` if the Kafka
     /// group has subscribed to the stream again.
-    fn remove_proxy(&self, proxy: &ProxyMember, session: &MemberSession) -> bool {
+    fn remove_proxy_member(&self, proxy: &ProxyMember, session: &MemberSession) -> bool {
         let mut state = self.state.lock();
         if state.is_subscribed(proxy.stream) {
             return false;
         }
-        state.proxies.remove(&proxy.stream);
-        proxy.set_status(session, ProxyStatus::Released);
+        state.proxy_members.remove(&proxy.stream);
+        proxy.set_status(session, ProxyMemberStatus::NoLongerNeeded);
         true
     }
 
@@ -626,43 +647,43 @@ impl<C: Caller> Group<C> {
                 state.member_contexts.values().find(|context| context.caller.is_some()).cloned();
             state.pending_join = attached_context.map(|context| (Instant::now(), context));
             state.members.remove_all_members(ResponseError::UnknownMemberId);
-            self.reconcile_proxies(&mut state);
+            self.reconcile_proxy_members(&mut state);
         }
     }
 }
 
 /// Keeps a proxy member joined to the stream's Meridian consumer group for as long as any Kafka member reads the
 /// stream.
-async fn run_proxy<C: Caller>(group: Weak<Group<C>>, proxy: Arc<ProxyMember>) {
+async fn run_proxy_member<C: Caller>(group: Weak<Group<C>>, proxy: Arc<ProxyMember>) {
     let (mut session, mut attempt, mut last_caller) = (MemberSession::new(), 0, None);
-    proxy.set_status(&session, ProxyStatus::Pending);
+    proxy.set_status(&session, ProxyMemberStatus::JoiningOrLeaving);
     loop {
         // The group is gone if the listener has shut down. Just return: either another node takes over the group, or
         // the proxy member's session times out.
         let Some(live_group) = group.upgrade() else { return };
-        let Some((caller, hosts)) = live_group.heartbeat_context(&proxy, attempt) else {
-            // Set the status to `Pending`, so that offset commits wait until the proxy member has left the group.
-            proxy.set_status(&session, ProxyStatus::Pending);
+        let Some((caller, hosts)) = live_group.heartbeat_caller_and_hosts(&proxy, attempt) else {
+            // Set the status to `JoiningOrLeaving`, so that offset commits wait until the proxy member has left the group.
+            proxy.set_status(&session, ProxyMemberStatus::JoiningOrLeaving);
             if let Some(caller) = last_caller.take() {
                 proxy.leave::<C>(&caller, &session).await;
             }
-            if live_group.remove_proxy(&proxy, &session) {
+            if live_group.remove_proxy_member(&proxy, &session) {
                 return;
             }
             session = MemberSession::new();
-            proxy.set_status(&session, ProxyStatus::Pending);
+            proxy.set_status(&session, ProxyMemberStatus::JoiningOrLeaving);
             continue;
         };
         drop(live_group);
         last_caller = Some(caller.clone());
         let result = tokio::select! {
             result = proxy.heartbeat(&caller, hosts, &mut session) => result,
-            () = proxy.wakeup.notified() => continue,
+            () = proxy.maybe_unneeded_signal.notified() => continue,
         };
         let Some(live_group) = group.upgrade() else { return };
         match result {
             Ok(()) => {
-                if proxy.status() == ProxyStatus::Standby {
+                if proxy.status() == ProxyMemberStatus::Standby {
                     live_group.enter_standby(&proxy);
                 }
                 drop(live_group);
@@ -687,15 +708,15 @@ async fn run_proxy<C: Caller>(group: Weak<Group<C>>, proxy: Arc<ProxyMember>) {
                 };
                 // Record the rejection only if the proxy has not joined. A joined proxy keeps its partitions until its
                 // session times out.
-                if !matches!(proxy.status(), ProxyStatus::Joined { .. }) {
-                    proxy.set_status(&session, ProxyStatus::Rejected(reason));
+                if !matches!(proxy.status(), ProxyMemberStatus::Joined { .. }) {
+                    proxy.set_status(&session, ProxyMemberStatus::Rejected(reason));
                 }
                 // Use the next member's credentials for the retry, because the current member may have lost its
                 // permission.
                 attempt += 1;
                 let backoff =
                     if error.reason.is_passing() { TRANSIENT_ERROR_BACKOFF } else { PERMANENT_ERROR_BACKOFF };
-                let _ = tokio::time::timeout(backoff, proxy.wakeup.notified()).await;
+                let _ = tokio::time::timeout(backoff, proxy.maybe_unneeded_signal.notified()).await;
             }
         }
     }

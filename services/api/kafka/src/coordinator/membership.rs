@@ -1,6 +1,6 @@
 //! Loads the groups that share one Kafka group ID from the shard log, and saves their changes to that log.
 //!
-//! A response that carries a new generation or assignment must wait for [`Membership::save`]. The in-memory state is
+//! A response that carries a new generation or assignment must wait for [`GroupsSharingId::save`]. The in-memory state is
 //! only a cache of the log. The cache is dropped when another node coordinates the group ID or has changed the stored
 //! row, and is reloaded by the next request.
 
@@ -9,8 +9,8 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use kafka_protocol::ResponseError;
-use meridian_coordination::kafka::claims::Claims;
-use meridian_coordination::kafka::stored::{MAX_ROW_BYTES, build_membership};
+use meridian_coordination::kafka::claims::MemberAttributes;
+use meridian_coordination::kafka::stored::{MAX_MEMBERSHIP_ROW_BYTES, build_stored_membership};
 use meridian_wire::{Reason, v1};
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
@@ -25,11 +25,11 @@ const EMPTY_GROUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The consumer groups that share one Kafka group ID. There is more than one group only if unrelated clients use the
 /// same ID.
-pub(crate) struct Membership<C: Caller> {
+pub(crate) struct GroupsSharingId<C: Caller> {
     name: GroupName,
-    shared: Arc<SharedGroupState>,
+    shared_state: Arc<SharedGroupState>,
     /// The groups with this group ID, oldest first. Unrelated clients that use the same ID get separate groups, which
-    /// are told apart by their [`Claims`].
+    /// are told apart by their [`MemberAttributes`].
     groups: Mutex<Vec<Arc<Group<C>>>>,
     /// The version of the membership that is stored in the shard log, once loaded. The mutex is held during a write, so
     /// that concurrent changes are batched into the next write.
@@ -41,11 +41,14 @@ pub(crate) struct Membership<C: Caller> {
     last_caller: Mutex<C>,
 }
 
-impl<C: Caller> Membership<C> {
-    pub(super) fn new(name: GroupName, caller: C, used_bytes: Arc<AtomicUsize>) -> Self {
+impl<C: Caller> GroupsSharingId<C> {
+    pub(super) fn new(name: GroupName, caller: C, node_memory_used_bytes: Arc<AtomicUsize>) -> Self {
         Self {
             name,
-            shared: Arc::new(SharedGroupState { used_bytes, ..SharedGroupState::default() }),
+            shared_state: Arc::new(SharedGroupState {
+                node_memory_used_bytes,
+                ..SharedGroupState::default()
+            }),
             groups: Mutex::default(),
             stored_version: OnceCell::new(),
             saved_revision: AtomicU64::new(0),
@@ -75,7 +78,7 @@ impl<C: Caller> Membership<C> {
     /// NOT_COORDINATOR if the log is unavailable or the groups were unloaded. The client then retries with its member
     /// ID.
     pub async fn save(&self, caller: &C) -> Result<(), ResponseError> {
-        let revision = self.shared.revision.load(Ordering::SeqCst);
+        let revision = self.shared_state.revision.load(Ordering::SeqCst);
         let is_saved = || self.saved_revision.load(Ordering::SeqCst) >= revision;
         if !is_saved()
             && let Some(version) = self.stored_version.get()
@@ -83,20 +86,20 @@ impl<C: Caller> Membership<C> {
         {
             let mut version = version.lock().await;
             if !is_saved() && !self.is_unloaded() {
-                *version = self.write(caller, *version).await?;
+                *version = self.write_stored_membership(caller, *version).await?;
             }
         }
         if self.is_unloaded() { Err(ResponseError::NotCoordinator) } else { Ok(()) }
     }
 
     /// Replaces the stored row, if it differs from the groups in memory. Returns its new version.
-    async fn write(&self, caller: &C, expected_version: u64) -> Result<u64, ResponseError> {
-        let revision = self.shared.revision.load(Ordering::SeqCst);
+    async fn write_stored_membership(&self, caller: &C, expected_version: u64) -> Result<u64, ResponseError> {
+        let revision = self.shared_state.revision.load(Ordering::SeqCst);
         let groups = self.groups.lock().iter().filter_map(|group| group.to_stored()).collect();
         // If the membership is too large to store, delete the stored one so that it does not go stale.
-        let membership = build_membership(groups).unwrap_or_else(|| {
+        let membership = build_stored_membership(groups).unwrap_or_else(|| {
             if expected_version != 0 {
-                tracing::warn!(group = %self.name.name, limit_bytes = MAX_ROW_BYTES, "a Kafka consumer group is too large to store: its members will rejoin after a coordinator failover");
+                tracing::warn!(group = %self.name.name, limit_bytes = MAX_MEMBERSHIP_ROW_BYTES, "a Kafka consumer group is too large to store: its members will rejoin after a coordinator failover");
             }
             v1::StoredKafkaMembership::default()
         });
@@ -106,7 +109,7 @@ impl<C: Caller> Membership<C> {
             match caller.read_or_replace_membership(self.name.name.as_str(), request).await {
                 Ok(_) => {}
                 Err(error) if error.reason == Reason::VersionConflict => {
-                    self.shared.unload_token.cancel();
+                    self.shared_state.unload_token.cancel();
                     return Err(ResponseError::NotCoordinator);
                 }
                 Err(error) => return Err(error_codes::to_kafka_group_error(&error)),
@@ -121,14 +124,14 @@ impl<C: Caller> Membership<C> {
     pub(super) async fn save_or_unload(&self) {
         let caller = self.last_caller.lock().clone();
         if self.name.has_coordinator_moved(&caller) {
-            self.shared.unload_token.cancel();
+            self.shared_state.unload_token.cancel();
         } else if let Err(error) = self.save(&caller).await {
             tracing::debug!(group = %self.name.name, %error, "failed to store the members of a Kafka consumer group");
         }
     }
 
     pub(super) fn is_unloaded(&self) -> bool {
-        self.shared.unload_token.is_cancelled()
+        self.shared_state.unload_token.is_cancelled()
     }
 
     /// The groups in memory, including those without members.
@@ -141,16 +144,23 @@ impl<C: Caller> Membership<C> {
     ///
     /// # Errors
     /// GROUP_MAX_SIZE_REACHED if the node has no memory for another group.
-    pub fn find_or_create_group(self: &Arc<Self>, claims: &Claims) -> Result<Arc<Group<C>>, ResponseError> {
+    pub fn find_or_create_group(
+        self: &Arc<Self>,
+        claims: &MemberAttributes,
+    ) -> Result<Arc<Group<C>>, ResponseError> {
         let mut groups = self.groups.lock();
         let related_groups: Vec<_> =
-            groups.iter().filter(|group| group.has_any_claim(claims)).cloned().collect();
+            groups.iter().filter(|group| group.shares_any_attribute(claims)).cloned().collect();
         related_groups.iter().skip(1).for_each(|group| group.force_members_to_rejoin());
-        let existing_group =
-            related_groups.first().or_else(|| groups.iter().find(|group| group.is_unclaimed())).cloned();
+        let existing_group = related_groups
+            .first()
+            .or_else(|| groups.iter().find(|group| group.has_no_members_or_reservations()))
+            .cloned();
         let group = match existing_group {
             Some(group) => group,
-            None if self.shared.used_bytes.load(Ordering::Relaxed) >= GROUPS_MEMORY_LIMIT_BYTES => {
+            None if self.shared_state.node_memory_used_bytes.load(Ordering::Relaxed)
+                >= GROUPS_MEMORY_LIMIT_BYTES =>
+            {
                 return Err(ResponseError::GroupMaxSizeReached);
             }
             None => self.add_group(&mut groups),
@@ -161,14 +171,15 @@ impl<C: Caller> Membership<C> {
 
     /// Adds an empty group and starts its timers.
     fn add_group(self: &Arc<Self>, groups: &mut Vec<Arc<Group<C>>>) -> Arc<Group<C>> {
-        let group = Arc::new(Group::new(self.name.clone(), self.shared.clone()));
+        let group = Arc::new(Group::new(self.name.clone(), self.shared_state.clone()));
         groups.push(group.clone());
-        self.shared.spawn(run_timers(Arc::downgrade(self), Arc::downgrade(&group)));
+        self.shared_state
+            .spawn_until_unloaded(run_group_timeouts(Arc::downgrade(self), Arc::downgrade(&group)));
         group
     }
 
     /// Drops a group from memory unless the group is still in use. Returns whether the group is now gone.
-    fn remove_unused(&self, group: &Weak<Group<C>>) -> bool {
+    fn remove_group_if_unused(&self, group: &Weak<Group<C>>) -> bool {
         let mut groups = self.groups.lock();
         let Some(group) = group.upgrade() else { return true };
         // `groups` and this function each hold one reference. A further reference may belong to a member that is about
@@ -182,7 +193,7 @@ impl<C: Caller> Membership<C> {
 }
 
 /// Runs a group's timeouts until the group is unused.
-async fn run_timers<C: Caller>(membership: Weak<Membership<C>>, group: Weak<Group<C>>) {
+async fn run_group_timeouts<C: Caller>(membership: Weak<GroupsSharingId<C>>, group: Weak<Group<C>>) {
     loop {
         let (deadline_changed, next_deadline) = match group.upgrade() {
             Some(group) => (group.deadline_changed.clone(), group.tick()),
@@ -191,7 +202,8 @@ async fn run_timers<C: Caller>(membership: Weak<Membership<C>>, group: Weak<Grou
         let wake_at = next_deadline.unwrap_or_else(|| Instant::now() + EMPTY_GROUP_TIMEOUT);
         let was_notified = tokio::time::timeout_at(wake_at.into(), deadline_changed.notified()).await.is_ok();
         let is_idle = next_deadline.is_none() && !was_notified;
-        if is_idle && membership.upgrade().is_none_or(|membership| membership.remove_unused(&group)) {
+        if is_idle && membership.upgrade().is_none_or(|membership| membership.remove_group_if_unused(&group))
+        {
             return;
         }
     }

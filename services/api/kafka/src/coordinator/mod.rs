@@ -17,14 +17,14 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use kafka_protocol::ResponseError;
-use meridian_coordination::kafka::claims::{Claim, Claims};
+use meridian_coordination::kafka::claims::{MemberAttribute, MemberAttributes};
 use meridian_types::{StreamName, TenantName};
 use parking_lot::Mutex;
 
 use crate::backend::Caller;
 use crate::{error_codes, group_ids};
 use group::{Group, ProtocolMembership};
-use membership::Membership;
+use membership::GroupsSharingId;
 use patterns::PatternCache;
 use share::ShareGroups;
 use share::budget::MemoryBudget;
@@ -33,7 +33,7 @@ use share::budget::MemoryBudget;
 const GROUPS_MEMORY_LIMIT_BYTES: usize = 64 << 20;
 /// Memory limit for share groups, including their events. It is below the overall limit, so that some memory remains
 /// for consumer groups.
-const MAX_SHARE_GROUPS_BYTES: usize = GROUPS_MEMORY_LIMIT_BYTES / 4 * 3;
+const SHARE_GROUPS_MEMORY_LIMIT_BYTES: usize = GROUPS_MEMORY_LIMIT_BYTES / 4 * 3;
 /// How often this node checks, for each loaded group ID, whether another node has become the coordinator and whether
 /// there are unsaved changes.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
@@ -68,9 +68,9 @@ impl GroupName {
 
 /// All groups that this node coordinates.
 pub(crate) struct GroupRegistry<C: Caller> {
-    memberships_by_name: Mutex<HashMap<GroupName, Arc<Membership<C>>>>,
+    memberships_by_name: Mutex<HashMap<GroupName, Arc<GroupsSharingId<C>>>>,
     /// Total memory of all groups, as estimated by each group.
-    used_bytes: Arc<AtomicUsize>,
+    memory_used_bytes: Arc<AtomicUsize>,
     /// The topics that match members' subscription patterns.
     pub pattern_cache: PatternCache,
     pub share_groups: Arc<ShareGroups<C>>,
@@ -78,12 +78,14 @@ pub(crate) struct GroupRegistry<C: Caller> {
 
 impl<C: Caller> Default for GroupRegistry<C> {
     fn default() -> Self {
-        let used_bytes = Arc::<AtomicUsize>::default();
-        let share_groups =
-            Arc::new(ShareGroups::new(MemoryBudget::new(used_bytes.clone(), MAX_SHARE_GROUPS_BYTES)));
+        let memory_used_bytes = Arc::<AtomicUsize>::default();
+        let share_groups = Arc::new(ShareGroups::new(MemoryBudget::new(
+            memory_used_bytes.clone(),
+            SHARE_GROUPS_MEMORY_LIMIT_BYTES,
+        )));
         Self {
             memberships_by_name: Mutex::default(),
-            used_bytes,
+            memory_used_bytes,
             pattern_cache: PatternCache::default(),
             share_groups,
         }
@@ -100,13 +102,16 @@ impl<C: Caller> GroupRegistry<C> {
         self: &Arc<Self>,
         caller: &C,
         name: &GroupName,
-    ) -> Result<Arc<Membership<C>>, ResponseError> {
+    ) -> Result<Arc<GroupsSharingId<C>>, ResponseError> {
         let membership = {
             let mut memberships = self.memberships_by_name.lock();
             let loaded_membership = memberships.get(name).filter(|existing| !existing.is_unloaded()).cloned();
             loaded_membership.unwrap_or_else(|| {
-                let new_membership =
-                    Arc::new(Membership::new(name.clone(), caller.clone(), self.used_bytes.clone()));
+                let new_membership = Arc::new(GroupsSharingId::new(
+                    name.clone(),
+                    caller.clone(),
+                    self.memory_used_bytes.clone(),
+                ));
                 memberships.insert(name.clone(), new_membership.clone());
                 tokio::spawn(run_membership_maintenance(
                     Arc::downgrade(self),
@@ -138,10 +143,16 @@ impl<C: Caller> GroupRegistry<C> {
     pub fn find_for_member(&self, name: &GroupName, caller: &C, member: &str) -> Option<Arc<Group<C>>> {
         let groups = self.groups_named(name);
         let find_by_principal = || {
-            let claims = Claims::from([Claim::Principal(caller.visibility_key().principal)]);
-            groups.iter().find(|group| group.has_any_claim(&claims))
+            let claims = MemberAttributes::from([MemberAttribute::Principal(
+                caller.stream_visibility_key().principal,
+            )]);
+            groups.iter().find(|group| group.shares_any_attribute(&claims))
         };
-        groups.iter().find(|group| group.attach_caller(member, caller)).or_else(find_by_principal).cloned()
+        groups
+            .iter()
+            .find(|group| group.refresh_member_caller(member, caller))
+            .or_else(find_by_principal)
+            .cloned()
     }
 
     /// Returns all of a tenant's groups on this node.
@@ -163,11 +174,11 @@ impl<C: Caller> GroupRegistry<C> {
     }
 }
 
-/// Calls [`Membership::save_or_unload`] periodically, until the membership is dropped from memory.
+/// Calls [`GroupsSharingId::save_or_unload`] periodically, until the membership is dropped from memory.
 async fn run_membership_maintenance<C: Caller>(
     groups: Weak<GroupRegistry<C>>,
     name: GroupName,
-    membership: Weak<Membership<C>>,
+    membership: Weak<GroupsSharingId<C>>,
 ) {
     loop {
         tokio::time::sleep(MAINTENANCE_INTERVAL).await;

@@ -8,13 +8,13 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_coordination::kafka::modern::PatternMatch;
+use meridian_coordination::kafka::modern::TopicPatternMatch;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::backend::{Caller, StreamNames, StreamVisibilityKey};
+use crate::backend::{Caller, StreamVisibilityKey, VisibleStreamNames};
 use crate::topic::names;
-use crate::topic::pattern::{Pattern, PatternError};
+use crate::topic::pattern::{PatternError, TopicPattern};
 
 /// Maximum number of topics that a pattern may match, because each heartbeat checks every matched topic.
 const MAX_MATCHED_TOPICS: usize = 10_000;
@@ -26,18 +26,18 @@ const CACHE_TTL: Duration = Duration::from_secs(60);
 const MAX_CACHE_BYTES: usize = 16 << 20;
 
 /// The client's identity and the subscription pattern.
-type CacheKey = ((String, u64), Arc<str>);
+type PatternCacheKey = ((String, u64), Arc<str>);
 
 /// Cache of the topics that match each subscription pattern.
 #[derive(Default)]
 pub(crate) struct PatternCache {
-    entries: Mutex<HashMap<CacheKey, CachedPatternMatch>>,
+    entries: Mutex<HashMap<PatternCacheKey, CachedPatternMatch>>,
     /// Allows one scan of the topic names at a time.
     scan_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 struct CachedPatternMatch {
-    pattern_match: PatternMatch,
+    pattern_match: TopicPatternMatch,
     cached_at: Instant,
     size_bytes: usize,
 }
@@ -52,17 +52,19 @@ impl PatternCache {
         &self,
         caller: &C,
         pattern: Arc<str>,
-        previous_matches: Option<PatternMatch>,
-    ) -> Result<PatternMatch, PatternError> {
-        let StreamVisibilityKey { principal, identity_hash, revision } = caller.visibility_key();
+        previous_matches: Option<TopicPatternMatch>,
+    ) -> Result<TopicPatternMatch, PatternError> {
+        let StreamVisibilityKey { principal, identity_hash, revision } = caller.stream_visibility_key();
         let cache_key = ((principal, identity_hash), pattern);
         let previous_matches =
             previous_matches.filter(|previous_matches| previous_matches.pattern == cache_key.1);
         let scan_guard = match (self.lookup(&cache_key, revision), previous_matches) {
-            (_, Some(previous_matches)) if previous_matches.revision == revision => {
+            (_, Some(previous_matches)) if previous_matches.catalog_revision == revision => {
                 return Ok(previous_matches);
             }
-            (Some(cached), Some(previous_matches)) if previous_matches.revision == cached.revision => {
+            (Some(cached), Some(previous_matches))
+                if previous_matches.catalog_revision == cached.catalog_revision =>
+            {
                 return Ok(previous_matches);
             }
             (Some(cached), _) => return Ok(cached),
@@ -80,14 +82,18 @@ impl PatternCache {
         // Move `scan_guard` into the blocking task, because the scan keeps running even if the client disconnects.
         let scan_topics = move || {
             (
-                Pattern::new(&pattern)
-                    .and_then(|pattern| matching_topics(&pattern, &scan_caller.stream_names())),
+                TopicPattern::new(&pattern)
+                    .and_then(|pattern| matching_topics(&pattern, &scan_caller.visible_stream_names())),
                 scan_guard,
             )
         };
         let (names, _guard) =
             tokio::task::spawn_blocking(scan_topics).await.map_err(|_| PatternError::TooLarge)?;
-        let pattern_match = PatternMatch { pattern: cache_key.1.clone(), revision, topic_names: names? };
+        let pattern_match = TopicPatternMatch {
+            pattern: cache_key.1.clone(),
+            catalog_revision: revision,
+            topic_names: names?,
+        };
         // A caller whose API key has just expired sees no topics, so do not cache its result for other callers with
         // the same principal.
         if caller.check_credentials().is_ok() {
@@ -96,14 +102,15 @@ impl PatternCache {
         Ok(pattern_match)
     }
 
-    fn lookup(&self, cache_key: &CacheKey, revision: u64) -> Option<PatternMatch> {
+    fn lookup(&self, cache_key: &PatternCacheKey, revision: u64) -> Option<TopicPatternMatch> {
         let is_fresh = |entry: &&CachedPatternMatch| {
-            entry.pattern_match.revision == revision || entry.cached_at.elapsed() < MAX_CACHE_STALENESS
+            entry.pattern_match.catalog_revision == revision
+                || entry.cached_at.elapsed() < MAX_CACHE_STALENESS
         };
         self.entries.lock().get(cache_key).filter(is_fresh).map(|entry| entry.pattern_match.clone())
     }
 
-    fn insert(&self, cache_key: CacheKey, pattern_match: PatternMatch) {
+    fn insert(&self, cache_key: PatternCacheKey, pattern_match: TopicPatternMatch) {
         /// Bytes added to the size of each cache entry, on top of its topic names, so that the cache's size limit also
         /// bounds the number of entries.
         const ENTRY_OVERHEAD_BYTES: usize = 4 << 10;
@@ -118,12 +125,15 @@ impl PatternCache {
     }
 }
 
-fn matching_topics(pattern: &Pattern, visible_names: &StreamNames) -> Result<Arc<[Arc<str>]>, PatternError> {
+fn matching_topics(
+    pattern: &TopicPattern,
+    visible_names: &VisibleStreamNames,
+) -> Result<Arc<[Arc<str>]>, PatternError> {
     let mut matches = BTreeSet::new();
     for name in names::listed_topic_names(visible_names).filter(|name| pattern.matches(name)) {
         matches.insert(Arc::<str>::from(name));
         if matches.len() > MAX_MATCHED_TOPICS {
-            return Err(PatternError::TooMany(MAX_MATCHED_TOPICS));
+            return Err(PatternError::TooManyMatches(MAX_MATCHED_TOPICS));
         }
     }
     Ok(matches.into_iter().collect())
@@ -136,7 +146,7 @@ mod tests {
     use super::*;
     use crate::fake::FakeBackend;
 
-    fn matched_topic_names(matched: &PatternMatch) -> Vec<&str> {
+    fn matched_topic_names(matched: &TopicPatternMatch) -> Vec<&str> {
         matched.topic_names.iter().map(|name| &**name).collect()
     }
 
@@ -144,7 +154,7 @@ mod tests {
     async fn caches_matches_until_topics_change() {
         let (backend, patterns) = (FakeBackend::default(), PatternCache::default());
         let caller = backend.caller();
-        let find_topics = |previous: Option<&PatternMatch>| {
+        let find_topics = |previous: Option<&TopicPatternMatch>| {
             patterns.find_matching_topics(&caller, "(eu.)?o.*".into(), previous.cloned())
         };
         backend.create_stream("orders", 1);
@@ -178,12 +188,15 @@ mod tests {
     #[test]
     fn limits_number_of_matched_topics() {
         let streams = (0..100_000).map(|number| StreamName::new(format!("shop-{number}")).unwrap());
-        let visible_names =
-            StreamNames { streams: streams.collect(), other_regions: vec![RegionName::new("eu").unwrap()] };
+        let visible_names = VisibleStreamNames {
+            streams: streams.collect(),
+            other_regions: vec![RegionName::new("eu").unwrap()],
+        };
         let match_count = |pattern_text| {
-            matching_topics(&Pattern::new(pattern_text).unwrap(), &visible_names).map(|matches| matches.len())
+            matching_topics(&TopicPattern::new(pattern_text).unwrap(), &visible_names)
+                .map(|matches| matches.len())
         };
         assert_eq!(match_count(r".*-9999\d"), Ok(20));
-        assert_eq!(match_count(".*"), Err(PatternError::TooMany(MAX_MATCHED_TOPICS)));
+        assert_eq!(match_count(".*"), Err(PatternError::TooManyMatches(MAX_MATCHED_TOPICS)));
     }
 }

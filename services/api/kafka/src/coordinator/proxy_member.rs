@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use kafka_protocol::ResponseError;
-use meridian_coordination::kafka::stored::PROXY_INSTANCE_ID;
+use meridian_coordination::kafka::stored::PROXY_MEMBER_INSTANCE_ID;
 use meridian_types::{StreamId, StreamName};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::sync::{Notify, watch};
@@ -23,17 +23,17 @@ const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The status of a proxy member, which represents a Kafka consumer group in the corresponding native Meridian group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum ProxyStatus {
+pub(crate) enum ProxyMemberStatus {
     /// The proxy member is joining or leaving the native group.
-    Pending,
-    /// A member of the group. `epochs` has the ownership epoch of each assigned partition.
-    Joined { epochs: BTreeMap<u32, u64>, partitions: u32 },
+    JoiningOrLeaving,
+    /// A member of the group. `partition_epochs` has the ownership epoch of each assigned partition.
+    Joined { partition_epochs: BTreeMap<u32, u64>, partition_count: u32 },
     /// The group is active in another region.
     Standby,
     /// The last attempt to join failed.
     Rejected(ResponseError),
     /// The proxy member is no longer needed, because no Kafka member reads the stream.
-    Released,
+    NoLongerNeeded,
 }
 
 /// The proxy member's state in the native (Meridian) consumer group, from when it joins until it leaves.
@@ -63,12 +63,12 @@ impl MemberSession {
 ///
 /// # Errors
 /// The backend call fails.
-pub(crate) async fn default_scope<C: Caller>(
+pub(crate) async fn default_group_scope<C: Caller>(
     caller: &C,
     stream: &StreamName,
     group: &str,
 ) -> Result<v1::GroupScope, ApiError> {
-    if !caller.defaults().global_groups {
+    if !caller.tenant_defaults().global_groups {
         return Ok(v1::GroupScope::Unspecified);
     }
     let stream = Some(v1::StreamRef { tenant: String::new(), stream: stream.to_string() });
@@ -83,44 +83,44 @@ pub(crate) async fn default_scope<C: Caller>(
 pub(crate) struct ProxyMember {
     pub stream: StreamId,
     pub stream_name: StreamName,
-    group: String,
+    group_name: String,
     /// The native member id and the current status.
-    status: watch::Sender<(String, ProxyStatus)>,
+    member_id_and_status: watch::Sender<(String, ProxyMemberStatus)>,
     /// Notified when the proxy member may no longer be needed.
-    pub(super) wakeup: Notify,
+    pub(super) maybe_unneeded_signal: Notify,
 }
 
 impl ProxyMember {
-    /// Creates a proxy member in the `Pending` state.
-    pub(super) fn new(stream: StreamId, stream_name: StreamName, group: String) -> Self {
+    /// Creates a proxy member in the `JoiningOrLeaving` state.
+    pub(super) fn new(stream: StreamId, stream_name: StreamName, group_name: String) -> Self {
         Self {
             stream,
             stream_name,
-            group,
-            status: watch::Sender::new((String::new(), ProxyStatus::Pending)),
-            wakeup: Notify::new(),
+            group_name,
+            member_id_and_status: watch::Sender::new((String::new(), ProxyMemberStatus::JoiningOrLeaving)),
+            maybe_unneeded_signal: Notify::new(),
         }
     }
 
-    pub fn status(&self) -> ProxyStatus {
-        self.status.borrow().1.clone()
+    pub fn status(&self) -> ProxyMemberStatus {
+        self.member_id_and_status.borrow().1.clone()
     }
 
-    pub(super) fn set_status(&self, session: &MemberSession, status: ProxyStatus) {
-        self.status.send_replace((session.member_id.clone(), status));
+    pub(super) fn set_status(&self, session: &MemberSession, status: ProxyMemberStatus) {
+        self.member_id_and_status.send_replace((session.member_id.clone(), status));
     }
 
     /// Waits up to `timeout` for a status that satisfies `predicate`. Returns the member id and the latest status.
     pub async fn wait_for(
         &self,
-        predicate: impl Fn(&ProxyStatus) -> bool,
+        predicate: impl Fn(&ProxyMemberStatus) -> bool,
         timeout: Duration,
-    ) -> (String, ProxyStatus) {
-        let mut status = self.status.subscribe();
+    ) -> (String, ProxyMemberStatus) {
+        let mut status = self.member_id_and_status.subscribe();
         let result = tokio::time::timeout(timeout, status.wait_for(|(_, status)| predicate(status))).await;
         match result {
             Ok(Ok(result)) => result.clone(),
-            _ => self.status.borrow().clone(),
+            _ => self.member_id_and_status.borrow().clone(),
         }
     }
 
@@ -135,7 +135,7 @@ impl ProxyMember {
         session: &mut MemberSession,
     ) -> Result<(), ApiError> {
         let scope = match session.generation {
-            0 => default_scope(caller, &self.stream_name, &self.group).await?,
+            0 => default_group_scope(caller, &self.stream_name, &self.group_name).await?,
             _ => v1::GroupScope::Unspecified,
         };
         let request = v1::HeartbeatRequest {
@@ -151,7 +151,7 @@ impl ProxyMember {
             && assigned_partitions.iter().any(|assigned_partitions| assigned_partitions.give_up)
         {
             session.has_native_members = true;
-            let (group, stream) = (&self.group, &self.stream_name);
+            let (group, stream) = (&self.group_name, &self.stream_name);
             tracing::warn!(%group, %stream, "a consumer group has both Kafka clients and Meridian clients: the Meridian clients get no \
              partitions until all Kafka clients have left the group");
         }
@@ -167,9 +167,9 @@ impl ProxyMember {
             .map(|(&partition, &epoch)| v1::HeldPartition { partition, epoch })
             .collect();
         let status = if response.active_region.is_empty() {
-            ProxyStatus::Joined { epochs: partition_epochs, partitions: response.stream_partitions }
+            ProxyMemberStatus::Joined { partition_epochs, partition_count: response.stream_partitions }
         } else {
-            ProxyStatus::Standby
+            ProxyMemberStatus::Standby
         };
         self.set_status(session, status);
         Ok(())
@@ -180,16 +180,16 @@ impl ProxyMember {
         let request = v1::HeartbeatRequest { leaves: true, ..self.heartbeat_request(session) };
         let result = caller.call_rpc(request).await;
         if let Err(error) = result {
-            tracing::debug!(group = %self.group, stream = %self.stream_name, %error, "failed to report that a Kafka consumer group is empty");
+            tracing::debug!(group = %self.group_name, stream = %self.stream_name, %error, "failed to report that a Kafka consumer group is empty");
         }
     }
 
     fn heartbeat_request(&self, session: &MemberSession) -> v1::HeartbeatRequest {
         v1::HeartbeatRequest {
             stream: Some(v1::StreamRef { tenant: String::new(), stream: self.stream_name.to_string() }),
-            group: self.group.clone(),
+            group: self.group_name.clone(),
             member: session.member_id.clone(),
-            instance: PROXY_INSTANCE_ID.to_owned(),
+            instance: PROXY_MEMBER_INSTANCE_ID.to_owned(),
             holds: session.held_partitions.clone(),
             generation: session.generation,
             ..v1::HeartbeatRequest::default()
@@ -197,16 +197,16 @@ impl ProxyMember {
     }
 }
 
-impl ProxyStatus {
+impl ProxyMemberStatus {
     /// Whether offsets of these partitions can be committed now: either the proxy member owns all the partitions, or
-    /// the proxy member is no longer needed (`Released`).
+    /// the proxy member is no longer needed (`NoLongerNeeded`).
     pub fn allows_commit(&self, partitions: &BTreeSet<u32>) -> bool {
         match self {
-            Self::Released => true,
-            Self::Joined { epochs: partition_epochs, .. } => {
+            Self::NoLongerNeeded => true,
+            Self::Joined { partition_epochs, .. } => {
                 partitions.iter().all(|partition| partition_epochs.contains_key(partition))
             }
-            Self::Pending | Self::Standby | Self::Rejected(_) => false,
+            Self::JoiningOrLeaving | Self::Standby | Self::Rejected(_) => false,
         }
     }
 }

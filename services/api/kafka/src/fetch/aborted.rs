@@ -15,25 +15,28 @@ use meridian_batch::{BatchView, TransactionMarker};
 pub(super) struct AbortedTransactions {
     pub transactions: Vec<AbortedTransaction>,
     /// Producers whose batches the client is skipping at this point of the response.
-    skipped_producers: BTreeSet<i64>,
+    producers_awaiting_abort_marker: BTreeSet<i64>,
 }
 
 impl AbortedTransactions {
     /// Records the response's next batch. Returns `false` if the batch must wait for the next response, because the
     /// previous transaction's abort marker is missing.
-    pub fn admit_batch(&mut self, batch: &BatchView<'_>, is_aborted: bool) -> bool {
+    pub fn try_record_batch(&mut self, batch: &BatchView<'_>, is_aborted: bool) -> bool {
         let producer = batch.producer_id().0;
         match TransactionMarker::from_batch(batch) {
             Some(marker) if marker.is_committed => {}
-            Some(_) => drop(self.skipped_producers.remove(&producer)),
+            Some(_) => drop(self.producers_awaiting_abort_marker.remove(&producer)),
             None if is_aborted => {
-                if self.skipped_producers.insert(producer) {
+                if self.producers_awaiting_abort_marker.insert(producer) {
                     let transaction = AbortedTransaction::default().with_producer_id(ProducerId(producer));
                     self.transactions
                         .push(transaction.with_first_offset(batch.base_offset().0.cast_signed()));
                 }
             }
-            None => return !batch.is_transactional() || !self.skipped_producers.contains(&producer),
+            None => {
+                return !batch.is_transactional()
+                    || !self.producers_awaiting_abort_marker.contains(&producer);
+            }
         }
         true
     }
@@ -41,7 +44,10 @@ impl AbortedTransactions {
 
 #[cfg(test)]
 mod tests {
-    use meridian_batch::{BatchBuilder, Codec, Event, Producer, Sequence, set_transactional_flag, stamped};
+    use meridian_batch::{
+        BatchBuilder, Codec, Event, IdempotentProducer, ProducerSequence, set_transactional_flag,
+        with_offset_and_epoch,
+    };
     use meridian_types::{LogEpoch, Offset, ProducerEpoch, Timestamp};
 
     use super::*;
@@ -63,13 +69,14 @@ mod tests {
                 };
                 marker.to_batch(Timestamp(1)).unwrap()
             } else {
-                let producer_identity = Producer { id: producer, epoch, sequence: Sequence::ZERO };
+                let producer_identity =
+                    IdempotentProducer { id: producer, epoch, base_sequence: ProducerSequence::ZERO };
                 let mut batch = BatchBuilder::new(Codec::None).with_producer(producer_identity);
                 batch.push(&Event::default()).unwrap();
                 set_transactional_flag(batch.build().unwrap())
             };
-            aborted.admit_batch(
-                &BatchView::new(&stamped(batch, Offset(*offset), LogEpoch(1))).unwrap(),
+            aborted.try_record_batch(
+                &BatchView::new(&with_offset_and_epoch(batch, Offset(*offset), LogEpoch(1))).unwrap(),
                 *kind == 'a',
             )
         };

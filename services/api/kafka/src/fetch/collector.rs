@@ -15,7 +15,7 @@ use meridian_wire::v1::stalled_transaction::State;
 use crate::backend::{ReadRequest, ReadResult};
 use crate::error_codes;
 use crate::fetch::aborted::AbortedTransactions;
-use crate::fetch_response::{PartitionResponse, Records};
+use crate::fetch_response::{PartitionRecords, PartitionResponse};
 use crate::topic::names::Topic;
 
 /// Backend memory permits for the batches read, held until the response has been sent.
@@ -23,18 +23,18 @@ pub(crate) type MemoryPermits = Vec<Box<dyn Any + Send + Sync>>;
 
 /// The partitions of a fetch response, in the order in which they are served.
 pub(crate) struct FetchCollector {
-    partitions: Vec<Result<PartitionRead, ResponseError>>,
+    partitions: Vec<Result<PartitionReadState, ResponseError>>,
     /// For each read in progress: the index into `partitions`, and whether the read requests batches or only offsets.
     in_flight_reads: Vec<(usize, bool)>,
     budget: FetchByteBudget,
     memory_permits: MemoryPermits,
     /// Lanes whose requested offset is missing, each with its next available offset.
-    gaps: Vec<(Lane, Offset)>,
+    gap_resume_offsets: Vec<(Lane, Offset)>,
 }
 
 /// Read progress of one partition.
 #[derive(Debug)]
-pub(crate) struct PartitionRead {
+pub(crate) struct PartitionReadState {
     topic: Topic,
     lane: Lane,
     /// The offset that the client asked for.
@@ -51,11 +51,11 @@ pub(crate) struct PartitionRead {
     /// Stalled or skipped transactions that the reads reported.
     stalled_transactions: Vec<(State, Offset)>,
     /// Whether the response has no space for more batches of this partition.
-    is_out_of_space: bool,
+    is_response_full: bool,
     /// Whether the last read returned no batches although the partition has more data.
     has_unreadable_data: bool,
     /// Whether the requested offset has been checked against the end of the partition.
-    is_offset_checked: bool,
+    is_fetch_offset_checked: bool,
 }
 
 /// A requested offset beyond the partition's end as known on this node.
@@ -91,10 +91,10 @@ impl FetchByteBudget {
     }
 }
 
-impl PartitionRead {
+impl PartitionReadState {
     /// Starts reading up to `bytes` of a lane at the client's fetch offset.
     pub fn new(topic: Topic, lane: Lane, fetch_offset: Offset, bytes: usize) -> Self {
-        let (is_out_of_space, has_unreadable_data, is_offset_checked) = (false, false, false);
+        let (is_response_full, has_unreadable_data, is_fetch_offset_checked) = (false, false, false);
         let (batches, budget) = (Vec::new(), FetchByteBudget::new(bytes));
         let (next_offset, log_start_offset, high_watermark, last_stable_offset) =
             (fetch_offset, fetch_offset, fetch_offset, fetch_offset);
@@ -110,14 +110,14 @@ impl PartitionRead {
             last_stable_offset,
             aborted_transactions: None,
             stalled_transactions: Vec::new(),
-            is_out_of_space,
+            is_response_full,
             has_unreadable_data,
-            is_offset_checked,
+            is_fetch_offset_checked,
         }
     }
 
     /// Returns the end offset under the client's isolation level.
-    fn readable_end(&self) -> Offset {
+    fn readable_end_offset(&self) -> Offset {
         if self.aborted_transactions.is_some() { self.last_stable_offset } else { self.high_watermark }
     }
 
@@ -130,8 +130,8 @@ impl PartitionRead {
         }
     }
 
-    fn has_more(&self) -> bool {
-        !self.is_out_of_space && !self.has_unreadable_data && self.readable_end() > self.next_offset
+    fn has_more_data(&self) -> bool {
+        !self.is_response_full && !self.has_unreadable_data && self.readable_end_offset() > self.next_offset
     }
 
     /// Adds the batches that fit and returns their memory permit, or `None` if none were added.
@@ -146,7 +146,7 @@ impl PartitionRead {
             start_offset,
             end_offset,
             stable_offset,
-            aborted_offsets,
+            aborted_batch_offsets,
             stalled_transactions,
             memory_guard,
         } = result;
@@ -162,22 +162,22 @@ impl PartitionRead {
         let stalled_transactions: Vec<_> = stalled_transactions.into_iter().filter(is_reportable).collect();
         self.stalled_transactions.extend(stalled_transactions);
         self.has_unreadable_data =
-            wants_batches && batches.is_empty() && self.readable_end() > self.next_offset;
+            wants_batches && batches.is_empty() && self.readable_end_offset() > self.next_offset;
         let previous_batch_count = self.batches.len();
         for batch in batches {
             let batch_view = BatchView::new(&batch).map_err(|_| ResponseError::KafkaStorageError)?;
-            let batch_end_offset = next_offset(&batch_view).ok_or(ResponseError::KafkaStorageError)?;
+            let batch_end_offset = offset_after_batch(&batch_view).ok_or(ResponseError::KafkaStorageError)?;
             let admit_batch = |list: &mut AbortedTransactions| {
-                list.admit_batch(
+                list.try_record_batch(
                     &batch_view,
-                    aborted_offsets.binary_search(&batch_view.base_offset()).is_ok(),
+                    aborted_batch_offsets.binary_search(&batch_view.base_offset()).is_ok(),
                 )
             };
             if !self.budget.fits(batch.len())
                 || !budget.fits(batch.len())
                 || !self.aborted_transactions.as_mut().is_none_or(admit_batch)
             {
-                self.is_out_of_space = true;
+                self.is_response_full = true;
                 break;
             }
             self.budget.consume(batch.len());
@@ -185,12 +185,12 @@ impl PartitionRead {
             self.next_offset = batch_end_offset;
             self.batches.push(batch);
         }
-        self.is_out_of_space |= self.budget.remaining_bytes == 0;
+        self.is_response_full |= self.budget.remaining_bytes == 0;
         Ok((self.batches.len() > previous_batch_count).then_some(memory_guard))
     }
 
     fn into_response(self) -> PartitionResponse {
-        let records = Records { batches: self.batches, leader_epoch: self.topic.leader_epoch() };
+        let records = PartitionRecords { batches: self.batches, leader_epoch: self.topic.leader_epoch() };
         let data = PartitionData::default()
             .with_high_watermark(self.high_watermark.0 as i64)
             .with_last_stable_offset(self.last_stable_offset.0 as i64)
@@ -201,14 +201,14 @@ impl PartitionRead {
 }
 
 /// Returns the offset after a stored batch.
-fn next_offset(batch_view: &BatchView<'_>) -> Option<Offset> {
+fn offset_after_batch(batch_view: &BatchView<'_>) -> Option<Offset> {
     let last_offset_delta = u64::try_from(batch_view.last_offset_delta()).ok()?;
     batch_view.base_offset().0.checked_add(last_offset_delta + 1).map(Offset)
 }
 
 /// Maps a read error to a code that consumers expect in a fetch response. Any other code makes them stop.
 fn to_kafka_fetch_error(error: &ApiError) -> ResponseError {
-    match error_codes::error(error) {
+    match error_codes::to_kafka_error(error) {
         code @ (ResponseError::UnknownTopicOrPartition
         | ResponseError::TopicAuthorizationFailed
         | ResponseError::KafkaStorageError) => code,
@@ -219,13 +219,13 @@ fn to_kafka_fetch_error(error: &ApiError) -> ResponseError {
 
 impl FetchCollector {
     /// Creates a collector that reads up to `bytes` in total from the given partitions.
-    pub fn new(partitions: Vec<Result<PartitionRead, ResponseError>>, bytes: usize) -> Self {
+    pub fn new(partitions: Vec<Result<PartitionReadState, ResponseError>>, bytes: usize) -> Self {
         Self {
             partitions,
             in_flight_reads: Vec::new(),
             budget: FetchByteBudget::new(bytes),
             memory_permits: Vec::new(),
-            gaps: Vec::new(),
+            gap_resume_offsets: Vec::new(),
         }
     }
 
@@ -237,21 +237,22 @@ impl FetchCollector {
     }
 
     /// Returns the partitions that can take more data, with their indexes.
-    fn partitions_with_room(&self) -> impl Iterator<Item = (usize, &PartitionRead)> {
+    fn partitions_with_room(&self) -> impl Iterator<Item = (usize, &PartitionReadState)> {
         let indexed_partitions = self.partitions.iter().enumerate();
         indexed_partitions
             .filter_map(|(index, partition_read)| Some((index, partition_read.as_ref().ok()?)))
-            .filter(|(_, partition_read)| !partition_read.is_out_of_space)
+            .filter(|(_, partition_read)| !partition_read.is_response_full)
     }
 
     /// Returns the reads to issue next. If some partitions are known to have more data, only those are read; otherwise
     /// all partitions that are not full.
     pub fn next_reads(&mut self) -> Vec<ReadRequest> {
-        let has_more = self.has_more();
+        let has_more = self.has_more_data();
         let mut remaining_bytes = self.budget.remaining_bytes;
         let (mut in_flight, mut requests) = (Vec::new(), Vec::new());
-        for (index, partition_read) in
-            self.partitions_with_room().filter(|(_, partition_read)| !has_more || partition_read.has_more())
+        for (index, partition_read) in self
+            .partitions_with_room()
+            .filter(|(_, partition_read)| !has_more || partition_read.has_more_data())
         {
             // Once the byte budget is spent, request 0 bytes, which returns only the partition's offsets. A partition
             // that turns out to have data is read in the next round of reads.
@@ -280,9 +281,9 @@ impl FetchCollector {
             {
                 Ok(permit) => self.memory_permits.extend(permit),
                 // Return the batches already read. The next fetch reports the error.
-                Err(_) if !partition_read.batches.is_empty() => partition_read.is_out_of_space = true,
+                Err(_) if !partition_read.batches.is_empty() => partition_read.is_response_full = true,
                 Err(error) => {
-                    self.gaps.extend(gap);
+                    self.gap_resume_offsets.extend(gap);
                     self.partitions[index] = Err(error);
                 }
             }
@@ -290,8 +291,8 @@ impl FetchCollector {
     }
 
     /// Lanes that get OFFSET_OUT_OF_RANGE because events are missing, and the offset at which each resumes.
-    pub fn gaps(&self) -> &[(Lane, Offset)] {
-        &self.gaps
+    pub fn gap_resume_offsets(&self) -> &[(Lane, Offset)] {
+        &self.gap_resume_offsets
     }
 
     /// Tells the client of stalled or skipped transactions, by failing each affected partition with
@@ -323,14 +324,14 @@ impl FetchCollector {
     /// Whether at least `min_bytes` are available, or the response is full. As in Kafka, a partition with more data
     /// than fits counts with its whole limit, because whole batches rarely add up to a limit exactly.
     pub fn has_enough_bytes(&self, min_bytes: usize) -> bool {
-        let full_partitions = self.partitions.iter().flatten().filter(|read| read.is_out_of_space);
+        let full_partitions = self.partitions.iter().flatten().filter(|read| read.is_response_full);
         let unfilled_bytes: usize = full_partitions.map(|read| read.budget.remaining_bytes).sum();
         self.budget.used_bytes + unfilled_bytes >= min_bytes || self.budget.remaining_bytes == 0
     }
 
     /// Whether more data can be read without waiting.
-    pub fn has_more(&self) -> bool {
-        self.partitions_with_room().any(|(_, partition_read)| partition_read.has_more())
+    pub fn has_more_data(&self) -> bool {
+        self.partitions_with_room().any(|(_, partition_read)| partition_read.has_more_data())
     }
 
     /// Whether the fetch can respond without waiting: a partition has an error, or no partition can take more data.
@@ -344,7 +345,7 @@ impl FetchCollector {
     }
 
     /// Returns the lane positions at which to wait for new data.
-    pub fn pending_reads(&self) -> Vec<ReadRequest> {
+    pub fn reads_awaiting_data(&self) -> Vec<ReadRequest> {
         self.partitions_with_room()
             .map(|(_, partition_read)| partition_read.read_request(partition_read.budget.remaining_bytes))
             .collect()
@@ -356,11 +357,11 @@ impl FetchCollector {
         let indexed_partitions = self.partitions.iter_mut().enumerate();
         let offsets_past_end = indexed_partitions.filter_map(|(partition_index, partition_read)| {
             let partition_read = partition_read.as_mut().ok()?;
-            let is_past_high_watermark = partition_read.topic.is_appended_here()
+            let is_past_high_watermark = partition_read.topic.has_authoritative_end_offset()
                 && partition_read.next_offset > partition_read.high_watermark
-                && !partition_read.is_offset_checked;
+                && !partition_read.is_fetch_offset_checked;
             is_past_high_watermark.then(|| {
-                partition_read.is_offset_checked = true;
+                partition_read.is_fetch_offset_checked = true;
                 OffsetPastEnd {
                     partition_index,
                     topic: partition_read.topic.clone(),
@@ -392,11 +393,11 @@ impl FetchCollector {
     /// Returns each partition's response data, and the memory permits for that data. The caller must set each
     /// response's partition index.
     pub fn into_responses(self) -> (Vec<PartitionResponse>, MemoryPermits) {
-        let response = |partition_read: Result<PartitionRead, ResponseError>| match partition_read {
+        let response = |partition_read: Result<PartitionReadState, ResponseError>| match partition_read {
             Ok(partition_read) => partition_read.into_response(),
             Err(error) => PartitionResponse {
                 data: PartitionData::default().with_error_code(error.code()).with_high_watermark(-1),
-                records: Records::default(),
+                records: PartitionRecords::default(),
             },
         };
         (self.partitions.into_iter().map(response).collect(), self.memory_permits)
@@ -407,7 +408,7 @@ impl FetchCollector {
 mod tests {
     use kafka_protocol::messages::FetchResponse;
     use kafka_protocol::messages::fetch_response::FetchableTopicResponse;
-    use meridian_batch::stamped;
+    use meridian_batch::with_offset_and_epoch;
     use meridian_types::LogEpoch;
     use meridian_wire::Reason;
 
@@ -417,9 +418,9 @@ mod tests {
 
     /// Creates a collector with one partition per start offset.
     fn new_collector(start_offsets: &[u64], partition_bytes: usize, total_bytes: usize) -> FetchCollector {
-        let topic = Topic::local(FakeBackend::default().create_stream("orders", 4)).unwrap();
+        let topic = Topic::for_local_region(FakeBackend::default().create_stream("orders", 4)).unwrap();
         let new_partition_read = |(partition, start_offsets): (i32, &u64)| {
-            Ok(PartitionRead::new(
+            Ok(PartitionReadState::new(
                 topic.clone(),
                 topic.lane(partition).unwrap(),
                 Offset(*start_offsets),
@@ -431,7 +432,7 @@ mod tests {
 
     /// Builds a stored batch of one event with leader epoch 5.
     fn stored_batch(offset: u64) -> Bytes {
-        stamped(fake::batch(&["event"]), Offset(offset), LogEpoch(5))
+        with_offset_and_epoch(fake::build_batch(&["event"]), Offset(offset), LogEpoch(5))
     }
 
     fn read_result(offsets: std::ops::Range<u64>, end: u64) -> Result<ReadResult, ApiError> {
@@ -441,7 +442,7 @@ mod tests {
             start_offset: Offset(0),
             end_offset: Offset(end),
             stable_offset: Offset(end),
-            aborted_offsets: Vec::new(),
+            aborted_batch_offsets: Vec::new(),
             stalled_transactions: Vec::new(),
             memory_guard: Box::new(()),
         })
@@ -469,7 +470,7 @@ mod tests {
         let mut collector = new_collector(&[0, 0, 0], 1, 1);
         assert_eq!(planned_reads(&mut collector), [(0, 0, true), (1, 0, false), (2, 0, false)]);
         collector.add_results(vec![read_result(0..0, 0), read_result(0..0, 0), read_result(0..0, 2)]);
-        assert!(collector.has_more() && !collector.is_done());
+        assert!(collector.has_more_data() && !collector.is_done());
         assert_eq!(planned_reads(&mut collector), [(2, 0, true)]);
         collector.add_results(vec![read_result(0..1, 2)]);
         assert!(collector.has_enough_bytes(1));
@@ -510,7 +511,7 @@ mod tests {
         let mut collector = new_collector(&[7], 1 << 20, 1 << 20);
         collector.next_reads();
         collector.add_results(vec![read_result(7..9, 9)]);
-        assert!(!collector.has_enough_bytes(1 << 19) && !collector.has_more() && !collector.is_done());
+        assert!(!collector.has_enough_bytes(1 << 19) && !collector.has_more_data() && !collector.is_done());
         assert_eq!(planned_reads(&mut collector), [(0, 9, true)]);
         // An error after some batches were read is reported by the next fetch, not this one.
         collector.add_results(vec![Err(ApiError::new(Reason::NotLeader, ""))]);
@@ -527,12 +528,15 @@ mod tests {
             collector_before_gap.next_reads();
             collector_before_gap.add_results(vec![read]);
         }
-        assert!(collector_before_gap.gaps().is_empty());
+        assert!(collector_before_gap.gap_resume_offsets().is_empty());
         assert_eq!(batch_counts(collector_before_gap), [2]);
         let mut collector_at_gap = new_collector(&[10], 1 << 20, 1 << 20);
         collector_at_gap.next_reads();
         collector_at_gap.add_results(vec![read_with_gap()]);
-        assert_eq!(collector_at_gap.gaps().iter().map(|(_, resume)| resume.0).collect::<Vec<_>>(), [20]);
+        assert_eq!(
+            collector_at_gap.gap_resume_offsets().iter().map(|(_, resume)| resume.0).collect::<Vec<_>>(),
+            [20]
+        );
         assert_eq!(
             collector_at_gap.into_responses().0[0].data.error_code,
             ResponseError::OffsetOutOfRange.code()
@@ -544,7 +548,7 @@ mod tests {
         let mut collector = new_collector(&[0], 1 << 20, 1 << 20);
         collector.next_reads();
         collector.add_results(vec![read_result(0..0, 1)]);
-        assert!(collector.has_unreadable_data() && !collector.has_more() && !collector.is_done());
+        assert!(collector.has_unreadable_data() && !collector.has_more_data() && !collector.is_done());
         assert_eq!(planned_reads(&mut collector), [(0, 0, true)]);
     }
 
@@ -556,7 +560,7 @@ mod tests {
         collector.add_results(vec![
             read_result(0..2, 5).map(|result| ReadResult { stable_offset: Offset(2), ..result }),
         ]);
-        assert!(!collector.has_more() && !collector.has_unreadable_data());
+        assert!(!collector.has_more_data() && !collector.has_unreadable_data());
         let (responses, _) = collector.into_responses();
         assert_eq!((responses[0].data.last_stable_offset, responses[0].data.high_watermark), (2, 5));
         assert_eq!(responses[0].data.aborted_transactions, Some(Vec::new()));
@@ -570,8 +574,11 @@ mod tests {
         let (responses, _) = collector.into_responses();
         let PartitionResponse { data, records } = responses[0].clone();
         let topic = FetchableTopicResponse::default().with_partitions(vec![data]);
-        let fields = FetchResponse::default().with_responses(vec![topic]);
-        let encoded = ChunkedFetchResponse { fields, records: vec![records] }.encode(4, 0).unwrap().concat();
+        let response_without_records = FetchResponse::default().with_responses(vec![topic]);
+        let encoded = ChunkedFetchResponse { response_without_records, records: vec![records] }
+            .encode(4, 0)
+            .unwrap()
+            .concat();
         // In this version, the response ends with the last batch.
         let batch = BatchView::new(&encoded[encoded.len() - stored_batch(3).len()..]).unwrap();
         assert_eq!((batch.partition_leader_epoch(), batch.base_offset()), (LogEpoch(1), Offset(3)));

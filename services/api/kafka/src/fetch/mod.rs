@@ -18,10 +18,12 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::backend::{Caller, LaneOffsets, QuotaDirection};
-use crate::fetch::collector::{FetchCollector, MemoryPermits, PartitionRead};
+use crate::fetch::collector::{FetchCollector, MemoryPermits, PartitionReadState};
 use crate::fetch::request::{FetchOptions, to_session_request};
 use crate::fetch_response::{ChunkedFetchResponse, PartitionResponse};
-use crate::fetch_sessions::{FetchParams, FetchSessions, PartitionKey, PartitionResponses, TopicRef};
+use crate::fetch_sessions::{
+    FetchSessions, PartitionFetchParams, PartitionKey, PartitionResponses, TopicRef,
+};
 use crate::gap_notices::GapNotices;
 use crate::session::Session;
 use crate::topic::names::{self, Topic};
@@ -31,7 +33,7 @@ use crate::topic::{find, internal};
 const READ_RETRY_BACKOFF: Duration = Duration::from_millis(50);
 /// The first Fetch version in which a stalled or skipped transaction is reported as an error. Older versions get no
 /// error, because kafkajs (version 11 at most) would stop its consumer.
-const TRANSACTION_NOTICES_FROM_VERSION: i16 = 12;
+const FIRST_VERSION_WITH_STALL_ERRORS: i16 = 12;
 
 /// Handles Fetch.
 pub(crate) async fn fetch<C: Caller>(
@@ -42,7 +44,7 @@ pub(crate) async fn fetch<C: Caller>(
     let (response, permits) =
         handle_fetch(session.caller(), session.fetch_sessions(), &session.gap_notices(), version, request)
             .await;
-    permits.into_iter().for_each(|permits| session.attach_guard(permits));
+    permits.into_iter().for_each(|permits| session.attach_memory_guard(permits));
     response
 }
 
@@ -64,22 +66,25 @@ async fn handle_fetch<C: Caller>(
     let egress_limit_bytes =
         caller.egress_bytes_per_sec().and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
     let mut collector = FetchCollector::new(
-        resolve_partitions(caller, &pending_fetch.fetches),
+        resolve_partitions(caller, &pending_fetch.partition_fetches),
         options.max_bytes.min(egress_limit_bytes),
     );
     if options.read_committed {
         collector.enable_read_committed();
     }
     collect_batches(caller, &mut collector, options.min_bytes, deadline).await;
-    collector.gaps().iter().for_each(|(lane, resume_offset)| gap_notices.record_gap(*lane, *resume_offset));
-    if version >= TRANSACTION_NOTICES_FROM_VERSION {
+    collector
+        .gap_resume_offsets()
+        .iter()
+        .for_each(|(lane, resume_offset)| gap_notices.record_gap(*lane, *resume_offset));
+    if version >= FIRST_VERSION_WITH_STALL_ERRORS {
         collector.report_stalled_transactions(|lane, fetch_offset, transactions| {
-            gap_notices.record_transactions(lane, fetch_offset, transactions)
+            gap_notices.record_transaction_notices(lane, fetch_offset, transactions)
         });
     }
     let bytes_read = collector.bytes_by_stream();
     let (responses, permits) = collector.into_responses();
-    let finish_result = sessions.lock().finish(pending_fetch, responses, new_session_id());
+    let finish_result = sessions.lock().finish_fetch(pending_fetch, responses, new_session_id());
     let mut response = match finish_result {
         Ok((id, partition_responses)) => {
             bytes_read.into_iter().for_each(|(stream, bytes)| caller.record_egress(stream, bytes));
@@ -87,13 +92,13 @@ async fn handle_fetch<C: Caller>(
         }
         Err(error) => error_response(error),
     };
-    response.fields.throttle_time_ms = QuotaDirection::Fetch.throttle_ms(caller);
+    response.response_without_records.throttle_time_ms = QuotaDirection::Fetch.throttle_ms(caller);
     (response, permits)
 }
 
 fn error_response(error: ResponseError) -> ChunkedFetchResponse {
     ChunkedFetchResponse {
-        fields: FetchResponse::default().with_error_code(error.code()),
+        response_without_records: FetchResponse::default().with_error_code(error.code()),
         records: Vec::new(),
     }
 }
@@ -106,10 +111,10 @@ fn new_session_id() -> i32 {
 /// Resolves the requested partitions to lanes.
 fn resolve_partitions<C: Caller>(
     caller: &C,
-    partitions: &[(PartitionKey, FetchParams)],
-) -> Vec<Result<PartitionRead, ResponseError>> {
+    partitions: &[(PartitionKey, PartitionFetchParams)],
+) -> Vec<Result<PartitionReadState, ResponseError>> {
     let mut topics = BTreeMap::new();
-    let resolve_requested = |(key, params): &(PartitionKey, FetchParams)| {
+    let resolve_requested = |(key, params): &(PartitionKey, PartitionFetchParams)| {
         let topic =
             topics.entry(key.topic.clone()).or_insert_with_key(|topic_ref| resolve_topic(caller, topic_ref));
         topic
@@ -124,7 +129,7 @@ fn resolve_partitions<C: Caller>(
 /// through a Metadata request.
 fn resolve_topic<C: Caller>(caller: &C, topic_ref: &TopicRef) -> Result<Topic, ResponseError> {
     match topic_ref {
-        TopicRef::Name(name) => names::resolve(name, |stream| caller.cached_stream(stream))
+        TopicRef::Name(name) => names::resolve_topic_name(name, |stream| caller.cached_stream(stream))
             .ok_or(ResponseError::UnknownTopicOrPartition),
         TopicRef::Id(id) => find::topic_by_id(caller, *id).ok_or(ResponseError::UnknownTopicId),
     }
@@ -133,8 +138,8 @@ fn resolve_topic<C: Caller>(caller: &C, topic_ref: &TopicRef) -> Result<Topic, R
 fn resolve_partition(
     topic: &Topic,
     partition: i32,
-    params: &FetchParams,
-) -> Result<PartitionRead, ResponseError> {
+    params: &PartitionFetchParams,
+) -> Result<PartitionReadState, ResponseError> {
     let lane = topic.lane(partition).ok_or(ResponseError::UnknownTopicOrPartition)?;
     if params.leader_epoch > topic.leader_epoch() {
         return Err(ResponseError::UnknownLeaderEpoch);
@@ -148,7 +153,7 @@ fn resolve_partition(
     if topic.is_internal() && fetch_offset > 0 {
         return Err(ResponseError::OffsetOutOfRange);
     }
-    Ok(PartitionRead::new(
+    Ok(PartitionReadState::new(
         topic.clone(),
         lane,
         Offset(fetch_offset),
@@ -164,7 +169,7 @@ async fn collect_batches<C: Caller>(
     deadline: Instant,
 ) {
     loop {
-        let read_future = internal::read_including_internal(caller, collector.next_reads());
+        let read_future = internal::read_including_internal_lane(caller, collector.next_reads());
         let results = if collector.is_empty() {
             read_future.await
         } else {
@@ -177,7 +182,7 @@ async fn collect_batches<C: Caller>(
         if collector.has_enough_bytes(min_bytes) {
             return;
         }
-        if collector.has_more() {
+        if collector.has_more_data() {
             continue;
         }
         if collector.is_done() {
@@ -187,7 +192,9 @@ async fn collect_batches<C: Caller>(
             if collector.has_unreadable_data() {
                 sleep(READ_RETRY_BACKOFF).await;
             } else {
-                caller.wait_for_events(&internal::without_internal_lane(collector.pending_reads())).await;
+                caller
+                    .wait_for_events(&internal::without_internal_lane(collector.reads_awaiting_data()))
+                    .await;
             }
         };
         if timeout_at(deadline, wait_for_data).await.is_err() {
@@ -202,7 +209,7 @@ async fn collect_batches<C: Caller>(
 /// reset its offset, and reread or skip events.
 async fn reject_offsets_past_end<C: Caller>(caller: &C, collector: &mut FetchCollector) {
     for past_end in collector.offsets_past_end() {
-        let extents = caller.extents(past_end.topic.stream(), None).await;
+        let extents = caller.lane_offsets(past_end.topic.stream(), None).await;
         let ends_before_offset =
             |extent: &LaneOffsets| extent.lane == past_end.lane && extent.end_offset < past_end.fetch_offset;
         if extents.is_ok_and(|extents| extents.iter().any(ends_before_offset)) {
@@ -233,6 +240,7 @@ fn build_response(session_id: i32, responses: PartitionResponses) -> ChunkedFetc
         }
     }
     let topics = topics.into_iter().map(|(_, topic)| topic).collect();
-    let fields = FetchResponse::default().with_session_id(session_id).with_responses(topics);
-    ChunkedFetchResponse { fields, records: all_records }
+    let response_without_records =
+        FetchResponse::default().with_session_id(session_id).with_responses(topics);
+    ChunkedFetchResponse { response_without_records, records: all_records }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use kafka_protocol::messages::{FetchRequest, TopicName};
 use uuid::Uuid;
 
-use crate::fetch_sessions::{FetchParams, PartitionKey, SessionRequest, TopicRef};
+use crate::fetch_sessions::{FetchSessionRequest, PartitionFetchParams, PartitionKey, TopicRef};
 
 /// Maximum size of a fetch response. It bounds memory use, because a response is buffered until sent.
 const MAX_RESPONSE_BYTES: usize = 16 * 1024 * 1024;
@@ -14,7 +14,7 @@ const MAX_RESPONSE_BYTES: usize = 16 * 1024 * 1024;
 /// read.
 const MAX_FETCH_WAIT: Duration = Duration::from_secs(30);
 /// First Fetch version that identifies topics by id.
-const TOPIC_IDS_FROM_VERSION: i16 = 13;
+const FIRST_VERSION_WITH_TOPIC_IDS: i16 = 13;
 
 /// The size limits, wait time and isolation level of a fetch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,8 +43,8 @@ impl FetchOptions {
 }
 
 /// Extracts the fields of a request that update its fetch session.
-pub(crate) fn to_session_request(version: i16, request: FetchRequest) -> SessionRequest {
-    let uses_topic_ids = version >= TOPIC_IDS_FROM_VERSION;
+pub(crate) fn to_session_request(version: i16, request: FetchRequest) -> FetchSessionRequest {
+    let uses_topic_ids = version >= FIRST_VERSION_WITH_TOPIC_IDS;
     let to_topic_ref = |name: &TopicName, id: Uuid| {
         // Copy the name, because a slice would keep the whole request in memory.
         if uses_topic_ids { TopicRef::Id(id) } else { TopicRef::Name(Arc::from(name.as_str())) }
@@ -53,7 +53,7 @@ pub(crate) fn to_session_request(version: i16, request: FetchRequest) -> Session
     for topic in request.topics {
         let topic_ref = to_topic_ref(&topic.topic, topic.topic_id);
         partition_fetches.extend(topic.partitions.iter().map(|partition| {
-            let params = FetchParams {
+            let params = PartitionFetchParams {
                 offset: partition.fetch_offset,
                 max_bytes: partition.partition_max_bytes,
                 leader_epoch: partition.current_leader_epoch,
@@ -67,11 +67,11 @@ pub(crate) fn to_session_request(version: i16, request: FetchRequest) -> Session
         let to_partition_key = |partition| PartitionKey { topic: topic_ref.clone(), partition };
         forgotten_partitions.extend(topic.partitions.into_iter().map(to_partition_key));
     }
-    SessionRequest {
+    FetchSessionRequest {
         session_id: request.session_id,
         epoch: request.session_epoch,
         uses_topic_ids,
-        fetches: partition_fetches,
+        partition_fetches,
         forgotten_partitions,
     }
 }

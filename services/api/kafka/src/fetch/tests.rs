@@ -5,12 +5,12 @@ use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 use kafka_protocol::messages::fetch_response::PartitionData;
 use kafka_protocol::messages::{ApiKey, ResponseHeader};
 use kafka_protocol::protocol::Decodable as _;
-use meridian_batch::layout::{BATCH_LENGTH_OFFSET, LEADER_EPOCH};
-use meridian_batch::{Limits, decode};
+use meridian_batch::layout::{BATCH_LENGTH_POSITION, LEADER_EPOCH_POSITION};
+use meridian_batch::{BatchLimits, decode_batch};
 use meridian_types::{Lane, Partition};
 
 use super::*;
-use crate::fake::{FakeBackend, FakeCaller, LOCAL_ORIGIN, REMOTE_ORIGIN, batch};
+use crate::fake::{FakeBackend, FakeCaller, LOCAL_ORIGIN, REMOTE_ORIGIN, build_batch};
 use crate::messages::LENGTH_PREFIX_BYTES;
 
 /// A client of the stream `orders`, which has three partitions.
@@ -39,7 +39,9 @@ impl TestClient {
     }
 
     fn append(&self, partition: u32, values: &[&str]) {
-        self.backend.append(Lane { partition: Partition(partition), ..self.lane }, batch(values)).unwrap();
+        self.backend
+            .append(Lane { partition: Partition(partition), ..self.lane }, build_batch(values))
+            .unwrap();
     }
 
     async fn fetch(&self, request: FetchRequest) -> FetchResponse {
@@ -65,8 +67,13 @@ impl TestClient {
 fn decode_partition(partition_data: PartitionData) -> FetchedPartition {
     let (mut records, mut offsets) = (partition_data.records.unwrap(), Vec::new());
     while !records.is_empty() {
-        let batch_length = u32::from_be_bytes(records[BATCH_LENGTH_OFFSET..LEADER_EPOCH].try_into().unwrap());
-        let batch = decode(records.split_to(LEADER_EPOCH + batch_length as usize), &Limits::DEFAULT).unwrap();
+        let batch_length =
+            u32::from_be_bytes(records[BATCH_LENGTH_POSITION..LEADER_EPOCH_POSITION].try_into().unwrap());
+        let batch = decode_batch(
+            records.split_to(LEADER_EPOCH_POSITION + batch_length as usize),
+            &BatchLimits::DEFAULT,
+        )
+        .unwrap();
         offsets.extend(batch.map(|record| record.offset.0));
     }
     let error = ResponseError::try_from_code(partition_data.error_code);
@@ -118,7 +125,7 @@ async fn waits_for_min_bytes() {
         client.append(2, &["b"]);
     };
     let request_for_two_batches =
-        fetch_request("orders", &[(2, 0)]).with_min_bytes(batch(&["a"]).len() as i32 + 1);
+        fetch_request("orders", &[(2, 0)]).with_min_bytes(build_batch(&["a"]).len() as i32 + 1);
     let (fetched_partitions, ()) =
         tokio::join!(client.fetch_partitions(request_for_two_batches), delayed_appends);
     assert_eq!((&fetched_partitions[0].offsets[..], started_at.elapsed().as_secs()), (&[0, 1][..], 2));
@@ -136,7 +143,7 @@ async fn waits_for_min_bytes() {
 async fn rejects_out_of_range_offset_unless_mirror_may_lag() {
     let client = TestClient::new();
     client.append(0, &["a", "b"]);
-    client.backend.append(Lane { origin: REMOTE_ORIGIN, ..client.lane }, batch(&["c"])).unwrap();
+    client.backend.append(Lane { origin: REMOTE_ORIGIN, ..client.lane }, build_batch(&["c"])).unwrap();
     client.backend.trim(client.lane, Offset(1));
     let rejected_partitions =
         client.fetch_partitions(fetch_request("orders", &[(0, 0), (0, 3), (0, -1)])).await;
@@ -202,7 +209,7 @@ async fn reports_stalled_or_skipped_transaction_once_without_losing_events() {
     for (state, fetch_offset, offsets) in
         [(State::Stalled, 2, vec![]), (State::Skipped, 0, vec![0, 1]), (State::Committed, 1, vec![1])]
     {
-        client.backend.report_transaction(client.lane, state, Offset::ZERO);
+        client.backend.report_stalled_transaction(client.lane, state, Offset::ZERO);
         let error_free_response = (None, offsets);
         assert_eq!(fetch("a", 11, fetch_offset).await, error_free_response, "an old client would stop");
         assert_eq!(fetch("a", 12, fetch_offset).await, error_response, "{state:?}");
@@ -223,7 +230,7 @@ async fn alias_has_the_offsets_of_the_local_topic() {
         let past_end = client.fetch_partitions(fetch_request(name, &[(0, 3)])).await;
         assert_eq!(past_end[0].error, Some(ResponseError::OffsetOutOfRange));
         let mut request = fetch_request("", &[(0, 0)]);
-        request.topics[0].topic_id = find::by_name_locally(&client.caller, name).unwrap().id();
+        request.topics[0].topic_id = find::find_topic_in_local_catalog(&client.caller, name).unwrap().id();
         let mut response = client.fetch_with(&GapNotices::default(), 13, request).await;
         assert_eq!(decode_partition(response.responses[0].partitions.remove(0)).offsets, [0, 1]);
     }
@@ -233,7 +240,7 @@ async fn alias_has_the_offsets_of_the_local_topic() {
 async fn resolves_topics_by_id() {
     let client = TestClient::new();
     client.append(0, &["a"]);
-    let id = Topic::local(client.caller.stream("orders").await.unwrap()).unwrap().id();
+    let id = Topic::for_local_region(client.caller.stream("orders").await.unwrap()).unwrap().id();
     for (id, error) in [(id, None), (uuid::Uuid::max(), Some(ResponseError::UnknownTopicId))] {
         let mut request = fetch_request("", &[(0, 0)]);
         request.topics[0].topic_id = id;
@@ -301,7 +308,10 @@ async fn counts_response_bytes_once_and_reports_throttle_time() {
     );
     client.append(0, &["a"]);
     client.append(1, &["b"]);
-    client.backend.throttle_reading(std::time::Duration::from_secs(2));
+    client.backend.exhaust_read_quota_for(std::time::Duration::from_secs(2));
     assert_eq!(client.fetch(build_two_partition_fetch()).await.throttle_time_ms, 2000);
-    assert_eq!(client.backend.recorded_egress(), [(client.lane.stream, 2 * batch(&["a"]).len() as u64)]);
+    assert_eq!(
+        client.backend.recorded_egress(),
+        [(client.lane.stream, 2 * build_batch(&["a"]).len() as u64)]
+    );
 }

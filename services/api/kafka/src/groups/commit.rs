@@ -22,7 +22,7 @@ use super::native_groups::{run_concurrently, stream_ref};
 use super::notes::{self, CommittedOffset};
 use crate::coordinator::GroupName;
 use crate::coordinator::group::Group;
-use crate::coordinator::proxy_member::{ProxyMember, ProxyStatus, default_scope};
+use crate::coordinator::proxy_member::{ProxyMember, ProxyMemberStatus, default_group_scope};
 use crate::session::Session;
 use crate::topic::find;
 use crate::topic::names::Topic;
@@ -38,7 +38,7 @@ const MAX_COMMIT_ATTEMPTS: usize = 3;
 pub(super) struct StreamOffsets {
     pub stream: StreamId,
     pub stream_name: StreamName,
-    pub lanes: BTreeMap<Lane, (Offset, String)>,
+    pub offsets_by_lane: BTreeMap<Lane, (Offset, String)>,
 }
 
 /// Handles OffsetCommit.
@@ -48,7 +48,7 @@ pub(crate) async fn offset_commit<C: Caller>(
     request: OffsetCommitRequest,
 ) -> OffsetCommitResponse {
     let resolved_commit = ResolvedCommit::resolve(session.caller(), &request).await;
-    let result = commit_all(session, &resolved_commit).await;
+    let result = commit_all_offsets(session, &resolved_commit).await;
     let error_for_lane = |lane: &Lane| {
         result
             .as_ref()
@@ -112,16 +112,19 @@ impl<'a> ResolvedCommit<'a> {
             let offsets = offsets_by_stream.entry(stream.id).or_insert_with(|| StreamOffsets {
                 stream: stream.id,
                 stream_name: stream.name.clone(),
-                lanes: BTreeMap::new(),
+                offsets_by_lane: BTreeMap::new(),
             });
             for (partition, lane) in topic.partitions.iter().zip(lanes_by_topic) {
                 let Ok(lane) = lane else { continue };
-                let (offset, note) = notes::encode_offset_and_note(committed_offset(partition));
-                let offset = stream.limit_to_epoch(*lane, offset, partition.committed_leader_epoch);
-                let positions = stream.stored_positions(session.caller(), *lane, offset).await;
+                let (offset, note) = notes::encode_committed_offset(committed_offset(partition));
+                let offset =
+                    stream.clamp_offset_to_epoch_end(*lane, offset, partition.committed_leader_epoch);
+                let positions = stream.stored_lane_offsets(session.caller(), *lane, offset).await;
                 let positions =
                     positions.map_err(|error| error_codes::to_kafka_group_error(&error))?.into_iter();
-                offsets.lanes.extend(positions.map(|(lane, position)| (lane, (position, note.clone()))));
+                offsets
+                    .offsets_by_lane
+                    .extend(positions.map(|(lane, position)| (lane, (position, note.clone()))));
                 partitions.push(TopicPartition {
                     topic: resolved_topic.id(),
                     partition: partition.partition_index,
@@ -135,14 +138,15 @@ impl<'a> ResolvedCommit<'a> {
         }
         // A client that is not a member, such as an admin tool, commits through the group of this name that reads one
         // of the committed streams.
-        let reads_any_committed_stream =
-            |group: &Arc<Group<C>>| offsets_by_stream.keys().any(|stream| group.proxy(*stream).is_some());
+        let reads_any_committed_stream = |group: &Arc<Group<C>>| {
+            offsets_by_stream.keys().any(|stream| group.proxy_member(*stream).is_some())
+        };
         let group = session.groups().find_for_member(&name, session.caller(), &request.member_id);
         let group = group
             .or_else(|| session.groups().groups_named(&name).into_iter().find(reads_any_committed_stream));
         let generation = request.generation_id_or_member_epoch;
         let member_ids = MemberIds {
-            member: copy_to_arc_str(&request.member_id),
+            member_id: copy_to_arc_str(&request.member_id),
             instance_id: request.group_instance_id.as_deref().map(copy_to_arc_str),
         };
         match &group {
@@ -151,7 +155,7 @@ impl<'a> ResolvedCommit<'a> {
             None if generation < 0 => {}
             None => return Err(ResponseError::UnknownMemberId),
         }
-        offsets_by_stream.retain(|_, stream_offsets| !stream_offsets.lanes.is_empty());
+        offsets_by_stream.retain(|_, stream_offsets| !stream_offsets.offsets_by_lane.is_empty());
         Ok((name, group, offsets_by_stream.into_values().collect()))
     }
 
@@ -173,7 +177,7 @@ impl<'a> ResolvedCommit<'a> {
 fn committed_offset(partition: &OffsetCommitRequestPartition) -> CommittedOffset<'_> {
     CommittedOffset {
         offset: partition.committed_offset,
-        epoch: partition.committed_leader_epoch,
+        leader_epoch: partition.committed_leader_epoch,
         metadata: partition.committed_metadata.as_deref().unwrap_or_default(),
     }
 }
@@ -182,7 +186,7 @@ fn resolve_lanes(
     (topic, resolved_topic): (&OffsetCommitRequestTopic, &Result<Topic, ApiError>),
 ) -> Vec<Result<Lane, ResponseError>> {
     let lane = |partition: &OffsetCommitRequestPartition| {
-        let resolved_topic = resolved_topic.as_ref().map_err(error_codes::error)?;
+        let resolved_topic = resolved_topic.as_ref().map_err(error_codes::to_kafka_error)?;
         if !notes::is_commit_storable(committed_offset(partition)) {
             return Err(ResponseError::OffsetMetadataTooLarge);
         }
@@ -192,7 +196,7 @@ fn resolve_lanes(
 }
 
 /// Commits the offsets of all streams. Returns the errors of the partitions that failed.
-async fn commit_all<C: Caller>(
+async fn commit_all_offsets<C: Caller>(
     session: &Session<C>,
     resolved_commit: &ResolvedCommit<'_>,
 ) -> Result<BTreeMap<(StreamId, Partition), ResponseError>, ResponseError> {
@@ -205,7 +209,7 @@ async fn commit_all<C: Caller>(
         .collect();
     let mut errors = BTreeMap::new();
     for (stream_offsets, result) in streams.iter().zip(run_concurrently(result).await) {
-        let partitions = stream_offsets.lanes.keys().map(|lane| (lane.stream, lane.partition));
+        let partitions = stream_offsets.offsets_by_lane.keys().map(|lane| (lane.stream, lane.partition));
         match result {
             // Reject the commits of partitions that this coordinator no longer owns. Those partitions now belong to
             // native Meridian members, or to the group's next coordinator.
@@ -233,19 +237,21 @@ pub(super) async fn commit_stream_offsets<C: Caller>(
     name: &GroupName,
     stream_offsets: &StreamOffsets,
 ) -> Result<BTreeSet<u32>, ApiError> {
-    let partitions: BTreeSet<u32> = stream_offsets.lanes.keys().map(|lane| lane.partition.0).collect();
+    let partitions: BTreeSet<u32> =
+        stream_offsets.offsets_by_lane.keys().map(|lane| lane.partition.0).collect();
     let mut lost_partitions = partitions.clone();
     for _ in 0..MAX_COMMIT_ATTEMPTS {
-        let proxy: Option<Arc<ProxyMember>> = group.and_then(|group| group.proxy(stream_offsets.stream));
+        let proxy: Option<Arc<ProxyMember>> =
+            group.and_then(|group| group.proxy_member(stream_offsets.stream));
         let proxy_status = match &proxy {
             Some(proxy) => {
                 proxy.wait_for(|status| status.allows_commit(&partitions), PROXY_JOIN_TIMEOUT).await
             }
-            None => (String::new(), ProxyStatus::Released),
+            None => (String::new(), ProxyMemberStatus::NoLongerNeeded),
         };
         let (member, epochs) = match proxy_status {
-            (member, ProxyStatus::Joined { epochs, .. }) => (member, epochs),
-            (_, ProxyStatus::Released) => Default::default(),
+            (member, ProxyMemberStatus::Joined { partition_epochs, .. }) => (member, partition_epochs),
+            (_, ProxyMemberStatus::NoLongerNeeded) => Default::default(),
             _ => {
                 return Err(ApiError::new(
                     Reason::NotReady,
@@ -274,7 +280,9 @@ pub(super) async fn commit_stream_offsets<C: Caller>(
             let create_request = v1::CreateGroupRequest {
                 stream: Some(stream_ref(stream_offsets.stream_name.as_str())),
                 group: name.name.to_string(),
-                scope: default_scope(caller, &stream_offsets.stream_name, name.name.as_str()).await?.into(),
+                scope: default_group_scope(caller, &stream_offsets.stream_name, name.name.as_str())
+                    .await?
+                    .into(),
                 ..v1::CreateGroupRequest::default()
             };
             caller.call_rpc(create_request).await?;
@@ -292,7 +300,7 @@ fn commit_request(
 ) -> v1::CommitRequest {
     let mut cursor = Cursor::start(stream_offsets.stream);
     let mut lane_notes = Vec::new();
-    for (lane, (next_offset, note)) in &stream_offsets.lanes {
+    for (lane, (next_offset, note)) in &stream_offsets.offsets_by_lane {
         cursor.set(lane.origin, lane.partition, *next_offset);
         if !note.is_empty() {
             lane_notes.push(v1::LaneNote { lane: Some((*lane).into()), note: note.clone() });

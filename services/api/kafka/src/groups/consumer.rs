@@ -17,7 +17,7 @@ use kafka_protocol::messages::{
 use meridian_coordination::kafka::assignors::{Assignor, TopicPartition};
 use meridian_coordination::kafka::classic::MemberIds;
 use meridian_coordination::kafka::modern::{
-    Heartbeat, HeartbeatResponse, Member, PatternMatch, STATIC_LEAVE_EPOCH,
+    Heartbeat, HeartbeatResponse, Member, STATIC_LEAVE_EPOCH, TopicPatternMatch,
 };
 use uuid::Uuid;
 
@@ -30,7 +30,7 @@ use crate::topic::pattern::PatternError;
 use crate::topic::{find, names};
 
 /// The epoch that a member sends to leave the group.
-const LEAVE_EPOCH: i32 = -1;
+const LEAVE_GROUP_MEMBER_EPOCH: i32 = -1;
 
 /// A Kafka error code, with a message if the code alone is unclear.
 struct HeartbeatError {
@@ -51,7 +51,7 @@ impl From<PatternError> for HeartbeatError {
     }
 }
 
-fn invalid_request(message: &str) -> HeartbeatError {
+fn invalid_request_error(message: &str) -> HeartbeatError {
     HeartbeatError { error: ResponseError::InvalidRequest, message: Some(message.to_owned()) }
 }
 
@@ -94,23 +94,23 @@ async fn handle_heartbeat<C: Caller>(
     let name = GroupName::resolve(session.caller(), &request.group_id)?;
     let (epoch, is_join) = (request.member_epoch, request.member_epoch == 0);
     let member_ids = MemberIds {
-        member: member.clone(),
+        member_id: member.clone(),
         instance_id: request.instance_id.as_deref().map(copy_to_arc_str),
     };
     if member.is_empty() {
-        return Err(invalid_request(
+        return Err(invalid_request_error(
             "the member id is empty: the client must generate a member id and reuse it until the client exits",
         ));
     }
     let membership = session.groups().load(session.caller(), &name).await?;
-    if [LEAVE_EPOCH, STATIC_LEAVE_EPOCH].contains(&epoch) {
+    if [LEAVE_GROUP_MEMBER_EPOCH, STATIC_LEAVE_EPOCH].contains(&epoch) {
         let group = session.groups().find_for_member(&name, session.caller(), member);
         group.ok_or(ResponseError::UnknownMemberId)?.leave(&member_ids, epoch == STATIC_LEAVE_EPOCH)?;
         membership.save(session.caller()).await?;
         return Ok(HeartbeatResponse { epoch, assignment: None, heartbeat_interval: Duration::ZERO });
     }
     if epoch < 0 {
-        return Err(invalid_request(
+        return Err(invalid_request_error(
             "invalid member epoch: expected the epoch from the last response, or 0 to join",
         ));
     }
@@ -118,7 +118,7 @@ async fn handle_heartbeat<C: Caller>(
         request.subscribed_topic_names.is_some() || request.subscribed_topic_regex.is_some();
     let has_join_fields = request.rebalance_timeout_ms >= 0 && has_subscription;
     if is_join && !(has_join_fields && request.topic_partitions.as_ref().is_some_and(Vec::is_empty)) {
-        return Err(invalid_request(
+        return Err(invalid_request_error(
             "a joining member must send its subscription, a rebalance timeout and an empty list of owned \
              partitions",
         ));
@@ -135,7 +135,7 @@ async fn handle_heartbeat<C: Caller>(
     let caller = session.caller();
     let (mut topics, mut readable_topics) = (Vec::new(), HashSet::new());
     for name in all_topics {
-        let topic = names::resolve(name, |stream| caller.cached_stream(stream));
+        let topic = names::resolve_topic_name(name, |stream| caller.cached_stream(stream));
         if let Some(topic) =
             topic.filter(|topic| topic.is_internal() || context.streams.contains_key(&topic.stream().id))
         {
@@ -145,23 +145,23 @@ async fn handle_heartbeat<C: Caller>(
     }
     // A group has one position per lane, so assign each lane under one name only.
     names::remove_redundant_aliases(&mut topics);
-    let partition_counts =
+    let partition_count_by_topic =
         topics.iter().map(|topic| (topic.id(), topic.stream().partition_count.cast_signed())).collect();
     // Remove the topics that the member may see but not read from the pattern's matches, so that their permissions are
     // not checked again until the metadata changes.
     let pattern_match = pattern_match.as_ref().map(|pattern_match| {
         let names = pattern_match.topic_names.iter().filter(|name| readable_topics.contains(&***name));
-        PatternMatch { topic_names: names.cloned().collect(), ..pattern_match.clone() }
+        TopicPatternMatch { topic_names: names.cloned().collect(), ..pattern_match.clone() }
     });
     let heartbeat = Heartbeat {
-        member: member.clone(),
+        member_id: member.clone(),
         epoch,
         instance_id: member_ids.instance_id,
         rack: request.rack_id.as_deref().map(copy_to_arc_str),
         client_id: copy_to_arc_str(session.client_id()),
         client_host: context.client_host.clone(),
         rebalance_timeout: u64::try_from(request.rebalance_timeout_ms).ok().map(Duration::from_millis),
-        partition_counts,
+        partition_count_by_topic,
         topic_names: (is_join || request.subscribed_topic_names.is_some()).then(|| topic_names.clone()),
         pattern_match,
         assignor,
@@ -177,7 +177,7 @@ async fn handle_heartbeat<C: Caller>(
             owned_partitions.iter().flat_map(to_partitions).collect()
         }),
     };
-    let group = membership.find_or_create_group(&context.claims)?;
+    let group = membership.find_or_create_group(&context.attributes)?;
     let response = group.handle_heartbeat(context, heartbeat).await?;
     membership.save(caller).await?;
     Ok(response)
@@ -190,9 +190,9 @@ async fn resolve_subscription<C: Caller>(
     group: &GroupName,
     member: &Arc<str>,
     request: &ConsumerGroupHeartbeatRequest,
-) -> Result<(Vec<Arc<str>>, Option<PatternMatch>), HeartbeatError> {
+) -> Result<(Vec<Arc<str>>, Option<TopicPatternMatch>), HeartbeatError> {
     let current_subscription = |members: &ProtocolMembership| {
-        let ProtocolMembership::Modern(modern) = members else { return None };
+        let ProtocolMembership::ConsumerProtocol(modern) = members else { return None };
         modern.members().get(member).map(|member| (member.topic_names.clone(), member.pattern_match.clone()))
     };
     let (topic_names, previous_match) = if request.member_epoch == 0 {
@@ -243,7 +243,7 @@ async fn describe_group<C: Caller>(session: &Session<C>, id: &str) -> Result<Des
     let caller = session.caller();
     let name = GroupName::resolve(caller, id)?;
     let describe_members = |members: &ProtocolMembership| {
-        let ProtocolMembership::Modern(modern) = members else { return None };
+        let ProtocolMembership::ConsumerProtocol(modern) = members else { return None };
         let members =
             modern.members().iter().map(|(id, member)| describe_member(caller, id, member)).collect();
         let description = DescribedGroup::default()

@@ -15,10 +15,10 @@ use meridian_wire::{ApiError, v1};
 
 use super::commit::{StreamOffsets, commit_stream_offsets};
 use super::native_groups::{
-    delete_group, get_consumer_group, get_group_or_queue, list_consumer_groups, list_groups_and_queues,
-    resume_positions, stream_name, stream_ref,
+    delete_group, get_consumer_group, get_group_or_queue, group_stream_name, list_consumer_groups,
+    list_groups_and_queues, resume_positions, stream_ref,
 };
-use super::share::has_members;
+use super::share::share_group_has_members;
 use super::{error_code, permissions};
 use crate::coordinator::GroupName;
 use crate::session::Session;
@@ -48,13 +48,13 @@ async fn delete_idle_group<C: Caller>(session: &Session<C>, id: &str) -> Result<
         return Err(ResponseError::NonEmptyGroup);
     }
     for group in session.groups().groups_named(&name) {
-        group.wait_for_released_proxies().await;
+        group.wait_for_proxy_members_to_leave().await;
     }
     let to_group_error = |error| error_codes::to_kafka_group_error(&error);
     let (groups, queues) =
         list_groups_and_queues(caller, name.name.as_str()).await.map_err(to_group_error)?;
     // As in ListGroups, a consumer group takes precedence over another stream's queue of the same name.
-    if groups.is_empty() && has_members(session, &name) {
+    if groups.is_empty() && share_group_has_members(session, &name) {
         return Err(ResponseError::NonEmptyGroup);
     }
     let native_groups = if groups.is_empty() { queues } else { groups };
@@ -66,13 +66,13 @@ async fn delete_idle_group<C: Caller>(session: &Session<C>, id: &str) -> Result<
     // deletion fails before anything has changed.
     for group in native_groups.iter().skip(1) {
         let group_details =
-            get_group_or_queue(caller, stream_name(group), &name.name).await.map_err(to_group_error)?;
+            get_group_or_queue(caller, group_stream_name(group), &name.name).await.map_err(to_group_error)?;
         if group_details.is_some_and(|group_details| group_details.deletion_protection) {
             return Err(ResponseError::PolicyViolation);
         }
     }
     for group in &native_groups {
-        delete_group(caller, stream_name(group), &name.name).await.map_err(to_group_error)?;
+        delete_group(caller, group_stream_name(group), &name.name).await.map_err(to_group_error)?;
     }
     Ok(())
 }
@@ -122,7 +122,8 @@ async fn delete_offsets<C: Caller>(
     partitions: &[i32],
 ) -> Result<(), ResponseError> {
     let caller = session.caller();
-    let topic = find::topic_by_name(caller, topic).await.map_err(|error| error_codes::error(&error))?;
+    let topic =
+        find::topic_by_name(caller, topic).await.map_err(|error| error_codes::to_kafka_error(&error))?;
     if topic.is_internal() {
         return Ok(());
     }
@@ -130,7 +131,7 @@ async fn delete_offsets<C: Caller>(
         if group.reads_stream(topic.stream().id) {
             return Err(ResponseError::GroupSubscribedToTopic);
         }
-        group.wait_for_released_proxies().await;
+        group.wait_for_proxy_members_to_leave().await;
     }
     let lanes = partitions.iter().filter_map(|partition| topic.lane(*partition));
     let lanes = lanes.flat_map(|lane| topic.stream().stored_lanes(lane)).collect();
@@ -152,7 +153,7 @@ async fn delete_lane_offsets<C: Caller>(
     }
     let remaining_positions =
         committed_positions.into_iter().filter(|(lane, _)| !lanes_to_delete.contains(lane));
-    let lanes: BTreeMap<Lane, (Offset, String)> = remaining_positions
+    let offsets_by_lane: BTreeMap<Lane, (Offset, String)> = remaining_positions
         .map(|(lane, committed_positions)| {
             (lane, (Offset(committed_positions.next), committed_positions.note))
         })
@@ -160,7 +161,9 @@ async fn delete_lane_offsets<C: Caller>(
     // Individual offsets cannot be deleted. Instead, reset the whole group to the offsets that remain, and commit
     // those offsets again. As in Kafka, the group still exists if no offsets remain.
     let mut cursor = Cursor::start(stream.id);
-    lanes.iter().for_each(|(lane, (next_offset, _))| cursor.set(lane.origin, lane.partition, *next_offset));
+    offsets_by_lane
+        .iter()
+        .for_each(|(lane, (next_offset, _))| cursor.set(lane.origin, lane.partition, *next_offset));
     let start_position = v1::group_start::From::Cursor(cursor.to_bytes().into());
     let reset_request = v1::ResetGroupRequest {
         stream: Some(stream_ref(stream.name.as_str())),
@@ -169,12 +172,12 @@ async fn delete_lane_offsets<C: Caller>(
         dry_run: false,
     };
     caller.call_rpc(reset_request).await?;
-    if !lanes.is_empty() {
+    if !offsets_by_lane.is_empty() {
         commit_stream_offsets(
             caller,
             None,
             name,
-            &StreamOffsets { stream: stream.id, stream_name: stream.name.clone(), lanes },
+            &StreamOffsets { stream: stream.id, stream_name: stream.name.clone(), offsets_by_lane },
         )
         .await?;
     }

@@ -17,8 +17,8 @@ use meridian_types::{Lane, Partition, StreamId};
 use meridian_wire::{ApiError, Reason, v1};
 
 use super::native_groups::{
-    committed_positions, get_consumer_group, list_consumer_groups, resume_positions, run_concurrently,
-    stream_name,
+    committed_positions, get_consumer_group, group_stream_name, list_consumer_groups, resume_positions,
+    run_concurrently,
 };
 use super::notes::{self, CommittedOffset, NO_LEADER_EPOCH};
 use super::str_bytes;
@@ -64,13 +64,16 @@ impl PartitionOffset {
     }
 
     fn from_committed(topic: &Topic, partition: i32, committed_lane: &v1::CommittedLane) -> Self {
-        let CommittedOffset { offset, epoch: leader_epoch, metadata } =
+        let CommittedOffset { offset, leader_epoch, metadata } =
             notes::decode_committed_offset(committed_lane.next, &committed_lane.note);
         // Omit the leader epoch for another region's topic. After a failover the group may be ahead of this region's
         // mirror, and a client that validates its offset by epoch would assume truncation instead of waiting.
         // The same holds for a home stream, whose offset has already been limited to any forced cut.
-        let leader_epoch =
-            if topic.is_local() && topic.stream().home.is_none() { leader_epoch } else { NO_LEADER_EPOCH };
+        let leader_epoch = if topic.is_writable_by_clients() && topic.stream().home.is_none() {
+            leader_epoch
+        } else {
+            NO_LEADER_EPOCH
+        };
         Self { partition, offset, leader_epoch, metadata: str_bytes(metadata), error_code: 0 }
     }
 }
@@ -86,7 +89,7 @@ pub(crate) async fn offset_fetch<C: Caller>(
         let groups = request
             .groups
             .into_iter()
-            .map(|group| fetch_group(session, group, request.require_stable))
+            .map(|group| fetch_group_offsets(session, group, request.require_stable))
             .collect();
         return response.with_groups(run_concurrently(groups).await);
     }
@@ -113,7 +116,7 @@ pub(crate) async fn offset_fetch<C: Caller>(
     }
 }
 
-async fn fetch_group<C: Caller>(
+async fn fetch_group_offsets<C: Caller>(
     session: &Session<C>,
     group: OffsetFetchRequestGroup,
     require_stable: bool,
@@ -172,7 +175,7 @@ async fn fetch_offsets<C: Caller>(
         let group =
             session.groups().find_for_member(&name, caller, member).ok_or(ResponseError::UnknownMemberId)?;
         group.with_members(|members| match members {
-            ProtocolMembership::Modern(modern) => modern.check_fetch(member, epoch),
+            ProtocolMembership::ConsumerProtocol(modern) => modern.check_offset_fetch(member, epoch),
             // Classic members do not identify themselves in this request.
             ProtocolMembership::Classic(_) => Ok(()),
         })?;
@@ -180,7 +183,7 @@ async fn fetch_offsets<C: Caller>(
     // Look for pending transactions before reading the offsets, so that the offsets reflect any transaction that ends
     // between the two steps.
     let unstable_lanes = match require_stable {
-        true => transactions::pending_offset_lanes(caller, name.name.as_str())
+        true => transactions::lanes_with_pending_commits(caller, name.name.as_str())
             .await
             .map_err(|error| error_codes::to_kafka_group_error(&error))?,
         false => Vec::new(),
@@ -202,7 +205,7 @@ async fn fetch_offsets<C: Caller>(
         run_concurrently(streams.values().map(|stream| resume_offsets(caller, stream, &name)).collect())
             .await;
     let mut offsets_by_stream: BTreeMap<StreamId, Result<BTreeMap<Lane, v1::CommittedLane>, ApiError>> =
-        BTreeMap::from([(internal::STREAM_ID, Ok(BTreeMap::new()))]);
+        BTreeMap::from([(internal::INTERNAL_STREAM_ID, Ok(BTreeMap::new()))]);
     for (stream, group) in streams.into_keys().zip(groups) {
         if let Err(error) = &group
             && error.reason.is_passing()
@@ -215,7 +218,9 @@ async fn fetch_offsets<C: Caller>(
         let topic_and_offsets = topic.as_ref().map(|topic| (topic, &offsets_by_stream[&topic.stream().id]));
         let offset_of_partition = |partition| match topic_and_offsets {
             Ok((topic, Ok(_)))
-                if topic.lane(partition).is_some_and(|lane| is_unstable(topic, lane, &unstable_lanes)) =>
+                if topic
+                    .lane(partition)
+                    .is_some_and(|lane| has_pending_offset_commit(topic, lane, &unstable_lanes)) =>
             {
                 PartitionOffset::unstable_commit_error(partition)
             }
@@ -244,7 +249,7 @@ async fn fetch_offsets<C: Caller>(
 }
 
 /// Whether an open transaction is about to change a group's offset in a topic's lane.
-fn is_unstable(topic: &Topic, lane: Lane, unstable_lanes: &[Lane]) -> bool {
+fn has_pending_offset_commit(topic: &Topic, lane: Lane, unstable_lanes: &[Lane]) -> bool {
     !unstable_lanes.is_empty()
         && topic.stream().stored_lanes(lane).any(|stored| unstable_lanes.contains(&stored))
 }
@@ -278,7 +283,7 @@ async fn resume_offsets<C: Caller>(
     if lanes.values().any(is_uncommitted) {
         // Move each uncommitted position forward to at least the lane's start offset. Returning an offset that
         // retention has deleted would trigger the client's `auto.offset.reset`.
-        for extent in caller.extents(stream, None).await? {
+        for extent in caller.lane_offsets(stream, None).await? {
             if let Some(position) = lanes.get_mut(&extent.lane).filter(|position| is_uncommitted(position)) {
                 position.next = position.next.max(extent.start_offset.0);
             }
@@ -294,8 +299,10 @@ async fn fetch_all_offsets<C: Caller>(
     unstable_lanes: &[Lane],
 ) -> Result<Vec<TopicOffsets>, ApiError> {
     let streams = list_consumer_groups(caller, name.name.as_str()).await?;
-    let group_lookups =
-        streams.iter().map(|group| get_consumer_group(caller, stream_name(group), &name.name)).collect();
+    let group_lookups = streams
+        .iter()
+        .map(|group| get_consumer_group(caller, group_stream_name(group), &name.name))
+        .collect();
     let mut offsets_by_topic: BTreeMap<String, Vec<PartitionOffset>> = BTreeMap::new();
     for group in run_concurrently(group_lookups).await {
         let positions = committed_positions(group?);
@@ -306,7 +313,7 @@ async fn fetch_all_offsets<C: Caller>(
         for (lane, entry) in stream.topic_positions(caller, positions).await? {
             let Some(topic) = find::topic_for_lane(caller, lane.stream, lane.origin) else { continue };
             let partition = lane.partition.0.cast_signed();
-            let position = if is_unstable(&topic, lane, unstable_lanes) {
+            let position = if has_pending_offset_commit(&topic, lane, unstable_lanes) {
                 PartitionOffset::unstable_commit_error(partition)
             } else {
                 PartitionOffset::from_committed(&topic, partition, &entry)

@@ -21,7 +21,7 @@ pub(crate) async fn find_coordinator<C: Caller>(
     version: i16,
     request: FindCoordinatorRequest,
 ) -> FindCoordinatorResponse {
-    let find_broker_for = |key: &str| find_broker(session.caller(), request.key_type, key);
+    let find_broker_for = |key: &str| find_coordinator_broker(session.caller(), request.key_type, key);
     let response = FindCoordinatorResponse::default();
     if version >= 4 {
         let coordinators = request.coordinator_keys.iter().map(|key| {
@@ -57,10 +57,14 @@ fn broker_id(broker: &Broker) -> BrokerId {
     BrokerId(i32::try_from(broker.node.0).unwrap_or(i32::MAX))
 }
 
-fn find_broker<C: Caller>(caller: &C, key_type: i8, name: &str) -> Result<Broker, (ResponseError, String)> {
+fn find_coordinator_broker<C: Caller>(
+    caller: &C,
+    key_type: i8,
+    name: &str,
+) -> Result<Broker, (ResponseError, String)> {
     let name = match key_type {
         KEY_TYPE_GROUP => name,
-        KEY_TYPE_TRANSACTION => transactions::COORDINATOR_KEY,
+        KEY_TYPE_TRANSACTION => transactions::TRANSACTION_COORDINATOR_GROUP,
         _ => {
             return Err((
                 ResponseError::InvalidRequest,

@@ -16,11 +16,13 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::{Encodable as _, StrBytes};
 use meridian_coordination::kafka::modern::ConsumerGroup;
-use meridian_coordination::kafka::stored::PROXY_INSTANCE_ID;
+use meridian_coordination::kafka::stored::PROXY_MEMBER_INSTANCE_ID;
 use meridian_wire::v1;
 
-use super::native_groups::{get_consumer_group, list_consumer_groups, list_groups_and_queues, stream_name};
-use super::share::has_members;
+use super::native_groups::{
+    get_consumer_group, group_stream_name, list_consumer_groups, list_groups_and_queues,
+};
+use super::share::share_group_has_members;
 use super::{CONSUMER_PROTOCOL_TYPE, partitions_by_topic, permissions, str_bytes};
 use crate::coordinator::GroupName;
 use crate::coordinator::group::ProtocolMembership;
@@ -44,7 +46,7 @@ pub(crate) async fn list_groups<C: Caller>(
     _version: i16,
     request: ListGroupsRequest,
 ) -> ListGroupsResponse {
-    let listings = match collect_listings(session).await {
+    let listings = match collect_group_listings(session).await {
         Ok(listings) => listings,
         Err(error) => return ListGroupsResponse::default().with_error_code(error.code()),
     };
@@ -66,7 +68,7 @@ pub(crate) async fn list_groups<C: Caller>(
     ListGroupsResponse::default().with_groups(listed_groups.collect())
 }
 
-async fn collect_listings<C: Caller>(
+async fn collect_group_listings<C: Caller>(
     session: &Session<C>,
 ) -> Result<BTreeMap<String, GroupListing>, ResponseError> {
     let caller = session.caller();
@@ -74,7 +76,7 @@ async fn collect_listings<C: Caller>(
     let (local_node, tenant) = (caller.cluster_info().local_node, caller.tenant().map_err(to_group_error)?);
     // Wait for proxy members to leave, so that a group whose last Kafka member has just left is listed as empty.
     for group in session.groups().tenant_groups(&tenant) {
-        group.wait_for_released_proxies().await;
+        group.wait_for_proxy_members_to_leave().await;
     }
     let mut listings: BTreeMap<String, GroupListing> = BTreeMap::new();
     let (groups, queues) = list_groups_and_queues(caller, "").await.map_err(to_group_error)?;
@@ -100,7 +102,7 @@ async fn collect_listings<C: Caller>(
                     (classic_group.protocol_type_and_name().0.to_string(), classic_group.state());
                 Some(GroupListing { protocol_type, state, group_type: "classic" })
             }
-            ProtocolMembership::Modern(consumer_group) => Some(GroupListing {
+            ProtocolMembership::ConsumerProtocol(consumer_group) => Some(GroupListing {
                 protocol_type: CONSUMER_PROTOCOL_TYPE.to_owned(),
                 state: consumer_group.state(),
                 group_type: "consumer",
@@ -120,7 +122,7 @@ async fn collect_listings<C: Caller>(
     for queue in queues {
         // Skip queues that another node coordinates.
         let Ok(name) = GroupName::resolve(caller, &queue.group) else { continue };
-        let state = if has_members(session, &name) { "Stable" } else { "Empty" };
+        let state = if share_group_has_members(session, &name) { "Stable" } else { "Empty" };
         // Each name is listed once, and a consumer group takes precedence.
         listings.entry(queue.group).or_insert(GroupListing {
             protocol_type: SHARE_GROUP_TYPE.to_owned(),
@@ -172,7 +174,7 @@ async fn describe_group<C: Caller>(session: &Session<C>, id: &str) -> Result<Des
     }
     let mut members: BTreeMap<String, (String, Vec<TopicPartition>)> = BTreeMap::new();
     for group in listed_groups.iter().filter(|group| group.members > 0) {
-        let stream = stream_name(group);
+        let stream = group_stream_name(group);
         let Some(group) = get_consumer_group(caller, stream, &name.name).await.map_err(to_group_error)?
         else {
             continue;
@@ -181,10 +183,11 @@ async fn describe_group<C: Caller>(session: &Session<C>, id: &str) -> Result<Des
             .cached_stream(stream)
             .map(|stream| names::topics_by_name(&[stream]).into_keys().collect())
             .unwrap_or_default();
-        for member in group.members.iter().filter(|member| member.instance != PROXY_INSTANCE_ID) {
+        for member in group.members.iter().filter(|member| member.instance != PROXY_MEMBER_INSTANCE_ID) {
             let (_, assigned_partitions) =
                 members.entry(member.member.clone()).or_insert((member.host.clone(), Vec::new()));
-            assigned_partitions.extend(topics.iter().map(|topic| native_assignment(&group, member, topic)));
+            assigned_partitions
+                .extend(topics.iter().map(|topic| native_member_assignment(&group, member, topic)));
         }
     }
     let description = DescribedGroup::default()
@@ -205,7 +208,7 @@ fn describe_members<C: Caller>(caller: &C, members: &ProtocolMembership) -> Opti
     let classic_group = match members {
         _ if members.is_empty() => return None,
         ProtocolMembership::Classic(classic_group) => classic_group,
-        ProtocolMembership::Modern(consumer_group) => {
+        ProtocolMembership::ConsumerProtocol(consumer_group) => {
             return Some(describe_consumer_group(caller, consumer_group));
         }
     };
@@ -214,9 +217,9 @@ fn describe_members<C: Caller>(caller: &C, members: &ProtocolMembership) -> Opti
         DescribedGroupMember::default()
             .with_member_id(str_bytes(id))
             .with_group_instance_id(member.instance_id.as_ref().map(str_bytes))
-            .with_client_id(str_bytes(&member.profile.client_id))
-            .with_client_host(str_bytes(&member.profile.client_host))
-            .with_member_metadata(member.metadata(protocol))
+            .with_client_id(str_bytes(&member.join_settings.client_id))
+            .with_client_host(str_bytes(&member.join_settings.client_host))
+            .with_member_metadata(member.protocol_metadata(protocol))
             .with_member_assignment(member.assignment.clone())
     });
     let description = DescribedGroup::default()
@@ -248,7 +251,7 @@ fn describe_consumer_group<C: Caller>(caller: &C, consumer_group: &ConsumerGroup
 }
 
 /// Returns the partitions of a topic that a native member owns.
-fn native_assignment(group: &v1::Group, member: &v1::GroupMember, topic: &str) -> TopicPartition {
+fn native_member_assignment(group: &v1::Group, member: &v1::GroupMember, topic: &str) -> TopicPartition {
     let owned_partitions = group.partitions.iter().filter(|partition| partition.member == member.member);
     let partitions = owned_partitions.map(|partition| partition.partition.cast_signed()).collect();
     TopicPartition::default().with_topic(TopicName(str_bytes(topic))).with_partitions(partitions)
@@ -256,11 +259,11 @@ fn native_assignment(group: &v1::Group, member: &v1::GroupMember, topic: &str) -
 
 /// Encodes an assignment in the format that Kafka group leaders use.
 fn encode_assignment(assigned_partitions: Vec<TopicPartition>) -> Bytes {
-    const ASSIGNMENT_VERSION: i16 = 0;
+    const ASSIGNMENT_ENCODING_VERSION: i16 = 0;
     let mut bytes = BytesMut::new();
-    bytes.put_i16(ASSIGNMENT_VERSION);
+    bytes.put_i16(ASSIGNMENT_ENCODING_VERSION);
     let assignment = ConsumerProtocolAssignment::default().with_assigned_partitions(assigned_partitions);
     // Encoding fails only for over-long strings, which topic names never are.
-    let is_encoded = assignment.encode(&mut bytes, ASSIGNMENT_VERSION).is_ok();
+    let is_encoded = assignment.encode(&mut bytes, ASSIGNMENT_ENCODING_VERSION).is_ok();
     if is_encoded { bytes.freeze() } else { Bytes::new() }
 }

@@ -12,9 +12,9 @@ use kafka_protocol::messages::{
     LeaveGroupRequest, LeaveGroupResponse, SyncGroupRequest, SyncGroupResponse,
 };
 use kafka_protocol::protocol::StrBytes;
-use meridian_coordination::kafka::claims::Claim;
+use meridian_coordination::kafka::claims::MemberAttribute;
 use meridian_coordination::kafka::classic::{
-    GroupRequest, GroupResponse, JoinRequest, MemberIds, MemberProfile, Protocol,
+    GroupRequest, GroupResponse, JoinRequest, MemberIds, MemberJoinSettings, Protocol,
 };
 use uuid::Uuid;
 
@@ -29,9 +29,9 @@ use crate::topic::names;
 /// Session timeouts that clients may request.
 const SESSION_TIMEOUT_RANGE_MS: std::ops::RangeInclusive<i32> = 1_000..=1_800_000;
 
-fn member_identity(member: &str, instance: Option<&StrBytes>) -> MemberIds {
+fn to_member_ids(member: &str, instance: Option<&StrBytes>) -> MemberIds {
     MemberIds {
-        member: copy_to_arc_str(member),
+        member_id: copy_to_arc_str(member),
         instance_id: instance.filter(|instance| !instance.is_empty()).map(|name| copy_to_arc_str(name)),
     }
 }
@@ -59,9 +59,9 @@ async fn send_to_group<C: Caller>(
     group_response.await.unwrap_or_else(GroupResponse::Rejected)
 }
 
-fn into_result(group_response: GroupResponse) -> Result<(), ResponseError> {
+fn group_response_to_result(group_response: GroupResponse) -> Result<(), ResponseError> {
     match group_response {
-        GroupResponse::Done => Ok(()),
+        GroupResponse::Succeeded => Ok(()),
         GroupResponse::Rejected(error) => Err(error),
         _ => Err(ResponseError::UnknownServerError),
     }
@@ -78,7 +78,7 @@ pub(crate) async fn join_group<C: Caller>(
         GroupResponse::JoinResult(join_result) => {
             let members = join_result.members.into_iter().map(|(member_ids, metadata)| {
                 JoinGroupResponseMember::default()
-                    .with_member_id(str_bytes(member_ids.member))
+                    .with_member_id(str_bytes(member_ids.member_id))
                     .with_group_instance_id(member_ids.instance_id.map(str_bytes))
                     .with_metadata(metadata)
             });
@@ -88,13 +88,13 @@ pub(crate) async fn join_group<C: Caller>(
                 .with_protocol_name(Some(str_bytes(join_result.protocol)))
                 .with_leader(str_bytes(join_result.leader))
                 .with_skip_assignment(join_result.skip_assignment)
-                .with_member_id(str_bytes(join_result.member))
+                .with_member_id(str_bytes(join_result.member_id))
                 .with_members(members.collect())
         }
         GroupResponse::MemberIdRequired(id) => {
             response.with_member_id(str_bytes(id)).with_error_code(ResponseError::MemberIdRequired.code())
         }
-        outcome => response.with_error_code(error_code(into_result(outcome))),
+        outcome => response.with_error_code(error_code(group_response_to_result(outcome))),
     }
 }
 
@@ -114,7 +114,7 @@ async fn handle_join<C: Caller>(
     } else {
         request.session_timeout_ms
     };
-    let member_ids = member_identity(&request.member_id, request.group_instance_id.as_ref());
+    let member_ids = to_member_ids(&request.member_id, request.group_instance_id.as_ref());
     let id_prefix = member_ids.instance_id.as_deref().unwrap_or(session.client_id());
     let protocols = request.protocols.iter().map(|protocol| Protocol {
         name: copy_to_arc_str(&protocol.name),
@@ -125,7 +125,7 @@ async fn handle_join<C: Caller>(
         requires_member_id: version >= 4,
         can_skip_assignment: version >= 9,
         protocol_type: copy_to_arc_str(&request.protocol_type),
-        profile: MemberProfile {
+        join_settings: MemberJoinSettings {
             client_id: copy_to_arc_str(session.client_id()),
             client_host: copy_to_arc_str(&session.client_address().to_string()),
             session_timeout: ms_to_duration(request.session_timeout_ms),
@@ -138,12 +138,12 @@ async fn handle_join<C: Caller>(
     let topics: Vec<&str> = topics.iter().map(|topic| &**topic).collect();
     let membership = session.groups().load(session.caller(), &name).await?;
     let mut context =
-        permissions::authorize_member(session, &name, &join_request.identity.member, &topics).await?;
-    check_no_redundant_alias(session.caller(), &name, &topics)?;
+        permissions::authorize_member(session, &name, &join_request.identity.member_id, &topics).await?;
+    check_no_duplicate_topic_alias(session.caller(), &name, &topics)?;
     if *join_request.protocol_type != *CONSUMER_PROTOCOL_TYPE {
-        context.claims.insert(Claim::Protocol(join_request.protocol_type.clone()));
+        context.attributes.insert(MemberAttribute::Protocol(join_request.protocol_type.clone()));
     }
-    let group = membership.find_or_create_group(&context.claims)?;
+    let group = membership.find_or_create_group(&context.attributes)?;
     let group_response = group.join(context, join_request).await;
     if matches!(group_response, GroupResponse::JoinResult(_)) {
         membership.save(session.caller()).await?;
@@ -154,24 +154,26 @@ async fn handle_join<C: Caller>(
 /// Returns the topics in a member's standard consumer subscription. Empty for other protocol types.
 fn subscribed_topics(join: &JoinRequest) -> Vec<StrBytes> {
     let first_protocol =
-        join.profile.protocols.first().filter(|_| *join.protocol_type == *CONSUMER_PROTOCOL_TYPE);
+        join.join_settings.protocols.first().filter(|_| *join.protocol_type == *CONSUMER_PROTOCOL_TYPE);
     let mut protocol_metadata = first_protocol.map(|protocol| protocol.metadata.clone()).unwrap_or_default();
     // Later versions only append fields, so decode as version 0.
-    let subscription =
-        protocol_metadata.try_get_i16().ok().and_then(|_| messages::read(protocol_metadata, 0).ok());
+    let subscription = protocol_metadata
+        .try_get_i16()
+        .ok()
+        .and_then(|_| messages::decode_message(protocol_metadata, 0).ok());
     subscription.map(|subscription: ConsumerProtocolSubscription| subscription.topics).unwrap_or_default()
 }
 
 /// Rejects a subscription to two names for the same lanes. The client's assignor would assign both, so the group would
 /// process each event twice and the two topics would overwrite each other's committed offsets.
-fn check_no_redundant_alias<C: Caller>(
+fn check_no_duplicate_topic_alias<C: Caller>(
     caller: &C,
     group: &GroupName,
     topic_names: &[&str],
 ) -> Result<(), ResponseError> {
     let mut topics: Vec<_> = topic_names
         .iter()
-        .filter_map(|name| names::resolve(name, |stream| caller.cached_stream(stream)))
+        .filter_map(|name| names::resolve_topic_name(name, |stream| caller.cached_stream(stream)))
         .collect();
     let Some(alias) = names::remove_redundant_aliases(&mut topics).pop() else { return Ok(()) };
     // A JoinGroup response has no error message.
@@ -195,9 +197,9 @@ pub(crate) async fn sync_group<C: Caller>(
         (copy_to_arc_str(&assignment.member_id), Bytes::copy_from_slice(&assignment.assignment))
     });
     let sync_request = GroupRequest::Sync {
-        identity: member_identity(&request.member_id, request.group_instance_id.as_ref()),
+        identity: to_member_ids(&request.member_id, request.group_instance_id.as_ref()),
         generation: request.generation_id,
-        protocols: [&request.protocol_type, &request.protocol_name]
+        protocol_type_and_name: [&request.protocol_type, &request.protocol_name]
             .map(|value| value.as_deref().map(copy_to_arc_str)),
         assignments: assignments.collect(),
     };
@@ -207,7 +209,7 @@ pub(crate) async fn sync_group<C: Caller>(
             .with_protocol_type(Some(str_bytes(protocol_type)))
             .with_protocol_name(Some(str_bytes(protocol)))
             .with_assignment(assignment),
-        outcome => response.with_error_code(error_code(into_result(outcome))),
+        outcome => response.with_error_code(error_code(group_response_to_result(outcome))),
     }
 }
 
@@ -217,9 +219,9 @@ pub(crate) async fn heartbeat<C: Caller>(
     _version: i16,
     request: HeartbeatRequest,
 ) -> HeartbeatResponse {
-    let member_ids = member_identity(&request.member_id, request.group_instance_id.as_ref());
+    let member_ids = to_member_ids(&request.member_id, request.group_instance_id.as_ref());
     let group_request = GroupRequest::Heartbeat { identity: member_ids, generation: request.generation_id };
-    HeartbeatResponse::default().with_error_code(error_code(into_result(
+    HeartbeatResponse::default().with_error_code(error_code(group_response_to_result(
         send_to_group(session, &request.group_id, &request.member_id, group_request).await,
     )))
 }
@@ -232,8 +234,8 @@ pub(crate) async fn leave_group<C: Caller>(
 ) -> LeaveGroupResponse {
     let response = LeaveGroupResponse::default();
     if version < 3 {
-        let leave_request = GroupRequest::Leave(member_identity(&request.member_id, None));
-        return response.with_error_code(error_code(into_result(
+        let leave_request = GroupRequest::Leave(to_member_ids(&request.member_id, None));
+        return response.with_error_code(error_code(group_response_to_result(
             send_to_group(session, &request.group_id, &request.member_id, leave_request).await,
         )));
     }
@@ -262,20 +264,22 @@ async fn remove_members<C: Caller>(
     }
     let mut responses = Vec::with_capacity(members.len());
     for member in members {
-        let member_ids = member_identity(&member.member_id, member.group_instance_id.as_ref());
-        let groups = if member_ids.member.is_empty() {
+        let member_ids = to_member_ids(&member.member_id, member.group_instance_id.as_ref());
+        let groups = if member_ids.member_id.is_empty() {
             permitted_groups.clone()
         } else {
-            Vec::from_iter(session.groups().find_for_member(&name, session.caller(), &member_ids.member))
+            Vec::from_iter(session.groups().find_for_member(&name, session.caller(), &member_ids.member_id))
         };
         let mut result = Err(ResponseError::UnknownMemberId);
         for group in groups {
-            result = if group.with_members(|members| matches!(members, ProtocolMembership::Modern(_))) {
+            result = if group
+                .with_members(|members| matches!(members, ProtocolMembership::ConsumerProtocol(_)))
+            {
                 // Members of the consumer protocol (KIP-848) leave through a heartbeat, so this request comes from an
                 // admin tool that removes a member permanently.
                 group.leave(&member_ids, false)
             } else {
-                into_result(group.handle_classic(GroupRequest::Leave(member_ids.clone())).await)
+                group_response_to_result(group.handle_classic(GroupRequest::Leave(member_ids.clone())).await)
             };
             if result != Err(ResponseError::UnknownMemberId) {
                 break;

@@ -8,7 +8,7 @@ use meridian_wire::{ApiError, Reason, v1};
 
 use crate::Caller;
 
-const MAX_CONCURRENT_CALLS: usize = 16;
+const MAX_CONCURRENT_BACKEND_CALLS: usize = 16;
 
 /// Builds a reference to a stream in the caller's tenant.
 pub(super) fn stream_ref(stream: &str) -> v1::StreamRef {
@@ -62,7 +62,7 @@ pub(super) async fn list_groups_and_queues<C: Caller>(
     }
 }
 
-pub(super) fn stream_name(group: &v1::GroupSummary) -> &str {
+pub(super) fn group_stream_name(group: &v1::GroupSummary) -> &str {
     group.stream.as_ref().map_or("", |stream| &stream.stream)
 }
 
@@ -143,5 +143,5 @@ pub(super) fn resume_positions(group: Option<v1::Group>) -> BTreeMap<Lane, v1::C
 
 /// Runs futures with bounded concurrency and returns their outputs in order.
 pub(super) fn run_concurrently<F: Future>(calls: Vec<F>) -> impl Future<Output = Vec<F::Output>> {
-    stream::iter(calls).buffered(MAX_CONCURRENT_CALLS).collect()
+    stream::iter(calls).buffered(MAX_CONCURRENT_BACKEND_CALLS).collect()
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use kafka_protocol::ResponseError;
-use meridian_coordination::kafka::claims::Claim;
+use meridian_coordination::kafka::claims::MemberAttribute;
 use meridian_types::{StreamId, StreamName};
 use meridian_wire::{ApiError, v1};
 
@@ -22,11 +22,11 @@ pub(super) const CONSUME_PERMISSION: &str = "consume";
 pub(super) const VIEW_PERMISSION: &str = "view";
 /// Maximum number of a group's streams on which one check looks for the caller's permission. Further streams are
 /// ignored.
-const MAX_STREAMS_PER_CHECK: usize = 100;
+const MAX_STREAMS_PER_PERMISSION_CHECK: usize = 100;
 /// Stream name used in a denial's audit record when the client named no stream and can see none.
-const PLACEHOLDER_STREAM: &str = "__consumer_offsets";
+const AUDIT_PLACEHOLDER_STREAM: &str = "__consumer_offsets";
 
-async fn is_allowed<C: Caller>(caller: &C, permission: &str, resource: String) -> Result<bool, ApiError> {
+async fn has_permission<C: Caller>(caller: &C, permission: &str, resource: String) -> Result<bool, ApiError> {
     let (principal, permission) = (String::new(), permission.to_owned());
     let request = v1::CheckAccessRequest { principal, permission, resource };
     let result = caller.call_rpc(request).await?;
@@ -55,7 +55,7 @@ async fn audit_denial<C: Caller>(caller: &C, permission: &str, group: &GroupName
 }
 
 /// Returns the streams to check a permission on: `streams`, or all visible streams if that is empty.
-fn candidate_streams<C: Caller>(caller: &C, streams: Vec<String>) -> Vec<String> {
+fn streams_for_permission_check<C: Caller>(caller: &C, streams: Vec<String>) -> Vec<String> {
     if !streams.is_empty() {
         return streams;
     }
@@ -63,20 +63,23 @@ fn candidate_streams<C: Caller>(caller: &C, streams: Vec<String>) -> Vec<String>
 }
 
 /// Whether the client has a permission for the group on any of the streams, which need not exist.
-async fn has_permission<C: Caller>(
+async fn has_group_permission<C: Caller>(
     caller: &C,
     permission: &str,
     group: &GroupName,
     streams: &[String],
 ) -> Result<bool, ResponseError> {
-    let mut resources: Vec<String> =
-        streams.iter().take(MAX_STREAMS_PER_CHECK).map(|stream| group_resource_name(group, stream)).collect();
+    let mut resources: Vec<String> = streams
+        .iter()
+        .take(MAX_STREAMS_PER_PERMISSION_CHECK)
+        .map(|stream| group_resource_name(group, stream))
+        .collect();
     if resources.is_empty() {
         resources.push(format!("{}/*", group.tenant));
     }
     let mut check_result = Ok(false);
     for resource in resources {
-        match is_allowed(caller, permission, resource).await {
+        match has_permission(caller, permission, resource).await {
             Ok(true) => return Ok(true),
             Err(error) if error.reason.is_passing() => {
                 check_result = Err(error_codes::to_kafka_group_error(&error))
@@ -89,17 +92,18 @@ async fn has_permission<C: Caller>(
 }
 
 /// Fails, and audits the denial, unless the client has the permission for the group on one of the streams.
-async fn require_permission<C: Caller>(
+async fn require_group_permission<C: Caller>(
     caller: &C,
     permission: &str,
     group: &GroupName,
     streams: Vec<String>,
 ) -> Result<(), ResponseError> {
-    let streams = candidate_streams(caller, streams);
-    if has_permission(caller, permission, group, &streams).await? {
+    let streams = streams_for_permission_check(caller, streams);
+    if has_group_permission(caller, permission, group, &streams).await? {
         return Ok(());
     }
-    audit_denial(caller, permission, group, streams.first().map_or(PLACEHOLDER_STREAM, String::as_str)).await;
+    audit_denial(caller, permission, group, streams.first().map_or(AUDIT_PLACEHOLDER_STREAM, String::as_str))
+        .await;
     Err(ResponseError::GroupAuthorizationFailed)
 }
 
@@ -116,8 +120,9 @@ pub(super) async fn permitted_groups<C: Caller>(
     let (caller, mut allowed_groups) = (session.caller(), Vec::new());
     session.groups().load(caller, name).await?;
     for group in session.groups().active_groups(name) {
-        let streams = candidate_streams(caller, group.streams().iter().map(ToString::to_string).collect());
-        if has_permission(caller, permission, name, &streams).await? {
+        let streams =
+            streams_for_permission_check(caller, group.streams().iter().map(ToString::to_string).collect());
+        if has_group_permission(caller, permission, name, &streams).await? {
             allowed_groups.push(group);
         }
     }
@@ -133,8 +138,13 @@ pub(super) async fn check_view_permission<C: Caller>(
     group: &GroupName,
     streams: &[StreamName],
 ) -> Result<(), ResponseError> {
-    require_permission(caller, VIEW_PERMISSION, group, streams.iter().map(ToString::to_string).collect())
-        .await
+    require_group_permission(
+        caller,
+        VIEW_PERMISSION,
+        group,
+        streams.iter().map(ToString::to_string).collect(),
+    )
+    .await
 }
 
 /// Checks that the client may consume as a group that reads these streams.
@@ -146,8 +156,13 @@ pub(super) async fn check_consume_permission<C: Caller>(
     group: &GroupName,
     streams: &[StreamName],
 ) -> Result<(), ResponseError> {
-    require_permission(caller, CONSUME_PERMISSION, group, streams.iter().map(ToString::to_string).collect())
-        .await
+    require_group_permission(
+        caller,
+        CONSUME_PERMISSION,
+        group,
+        streams.iter().map(ToString::to_string).collect(),
+    )
+    .await
 }
 
 /// Builds a member's context. The context includes only the requested topics that exist and that the client may read
@@ -170,8 +185,9 @@ pub(super) async fn authorize_member<C: Caller>(
     let is_already_authorized = |stream: &StreamId| {
         previous_streams.as_ref().is_some_and(|previous_streams| previous_streams.contains_key(stream))
     };
-    let requested_topics =
-        topics.iter().filter_map(|topic| names::resolve(topic, |stream| caller.cached_stream(stream)));
+    let requested_topics = topics
+        .iter()
+        .filter_map(|topic| names::resolve_topic_name(topic, |stream| caller.cached_stream(stream)));
     let requested_topics = requested_topics.filter(|topic| !topic.is_internal());
     let mut streams: BTreeMap<StreamId, StreamName> =
         requested_topics.map(|topic| (topic.stream().id, topic.stream().name.clone())).collect();
@@ -182,7 +198,7 @@ pub(super) async fn authorize_member<C: Caller>(
         .collect();
     let permission_checks = unchecked_streams
         .iter()
-        .map(|(_, resource)| is_allowed(caller, CONSUME_PERMISSION, resource.clone()))
+        .map(|(_, resource)| has_permission(caller, CONSUME_PERMISSION, resource.clone()))
         .collect();
     let mut denied_streams = Vec::new();
     for ((stream, _), result) in unchecked_streams.iter().zip(run_concurrently(permission_checks).await) {
@@ -193,7 +209,7 @@ pub(super) async fn authorize_member<C: Caller>(
     if streams.is_empty() && previous_streams.is_none() {
         // Treat an invalid stream name as a missing topic. A group authorization error would stop the client.
         let valid_names = topics.iter().filter_map(|topic| StreamName::new(*topic).ok());
-        require_permission(
+        require_group_permission(
             caller,
             CONSUME_PERMISSION,
             group,
@@ -204,16 +220,16 @@ pub(super) async fn authorize_member<C: Caller>(
     for stream in denied_streams {
         audit_denial(caller, CONSUME_PERMISSION, group, stream.as_str()).await;
     }
-    let claims = streams
+    let attributes = streams
         .keys()
         .copied()
-        .map(Claim::Stream)
-        .chain([Claim::Principal(caller.visibility_key().principal)])
+        .map(MemberAttribute::Stream)
+        .chain([MemberAttribute::Principal(caller.stream_visibility_key().principal)])
         .collect();
     Ok(MemberContext {
         caller: Some(caller.clone()),
         client_host: copy_to_arc_str(&session.client_address().to_string()),
         streams,
-        claims,
+        attributes,
     })
 }

@@ -28,7 +28,7 @@ use parking_lot::Mutex;
 
 use super::*;
 use crate::Caller as _;
-use crate::fake::{FakeBackend, FakeCaller, LOCAL_ORIGIN, REMOTE_ORIGIN, batch};
+use crate::fake::{FakeBackend, FakeCaller, LOCAL_ORIGIN, REMOTE_ORIGIN, build_batch};
 use crate::session::Session;
 use crate::topic::find::topic_by_id;
 
@@ -300,7 +300,7 @@ async fn uncommitted_lane_resumes_at_group_start() {
     cursor.set(LOCAL_ORIGIN, Partition(0), Offset(4));
     let trimmed_lane = Lane { stream, partition: Partition(1), origin: REMOTE_ORIGIN };
     for _ in 0..3 {
-        fixture.backend.append(trimmed_lane, batch(&["old"])).unwrap();
+        fixture.backend.append(trimmed_lane, build_batch(&["old"])).unwrap();
     }
     fixture.backend.trim(trimmed_lane, Offset(2));
     let set_group = |scope: v1::GroupScope, cursor: Vec<u8>| {
@@ -452,7 +452,7 @@ async fn pattern_assigns_only_readable_topics() {
         send_heartbeat(join_request.with_subscribed_topic_regex(Some(str_bytes("o.*")))).await;
     assert_eq!(topics, ["orders"]);
     let count_access_checks =
-        || fixture.backend.calls().iter().filter(|path| path.ends_with("CheckAccess")).count();
+        || fixture.backend.called_rpc_paths().iter().filter(|path| path.ends_with("CheckAccess")).count();
     let access_checks_before = count_access_checks();
     send_heartbeat(heartbeat_request.clone()).await;
     assert_eq!(count_access_checks(), access_checks_before, "nothing has changed");
@@ -496,7 +496,7 @@ async fn pattern_matches_internal_topic_and_its_commit_is_ignored() {
         .with_generation_id_or_member_epoch(response.member_epoch)
         .with_topics(vec![topic]);
     assert_eq!(offset_commit(&fixture.session, 9, commit).await.topics[0].partitions[0].error_code, 0);
-    assert!(!fixture.backend.calls().iter().any(|path| path.ends_with("/Commit")));
+    assert!(!fixture.backend.called_rpc_paths().iter().any(|path| path.ends_with("/Commit")));
 }
 
 #[tokio::test]
@@ -565,7 +565,7 @@ async fn txn_commit_stores_leader_epoch() {
             panic!("expected an Add request")
         };
         let position = &add.positions[0].lanes[0];
-        assert_eq!(notes::decode_committed_offset(position.next, &position.note).epoch, 1);
+        assert_eq!(notes::decode_committed_offset(position.next, &position.note).leader_epoch, 1);
         Ok(v1::TransactionResponse::default())
     });
     let partition = TxnOffsetCommitRequestPartition::default().with_committed_leader_epoch(1);
@@ -577,7 +577,7 @@ async fn txn_commit_stores_leader_epoch() {
         .with_generation_id(-1)
         .with_topics(vec![topic]);
     txn_offset_commit(&fixture.session, 3, request).await;
-    assert!(fixture.backend.calls().contains(&crate::fake::TRANSACT_PATH));
+    assert!(fixture.backend.called_rpc_paths().contains(&crate::fake::FAKE_TRANSACTION_RPC_PATH));
 }
 
 #[tokio::test]

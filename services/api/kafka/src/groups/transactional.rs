@@ -17,7 +17,7 @@ use super::commit::{ResolvedCommit, StreamOffsets};
 use super::native_groups;
 use crate::coordinator::GroupName;
 use crate::coordinator::group::Group;
-use crate::coordinator::proxy_member::ProxyStatus;
+use crate::coordinator::proxy_member::ProxyMemberStatus;
 use crate::session::Session;
 use crate::transactions::TransactionalProducer;
 use crate::{Caller, error_codes};
@@ -40,7 +40,7 @@ pub(crate) async fn txn_offset_commit<C: Caller>(
         .with_generation_id_or_member_epoch(request.generation_id)
         .with_member_id(request.member_id.clone())
         .with_group_instance_id(request.group_instance_id.clone())
-        .with_topics(request.topics.iter().map(to_commit_topic).collect());
+        .with_topics(request.topics.iter().map(to_offset_commit_topic).collect());
     let resolved_commit = ResolvedCommit::resolve(session.caller(), &commit_request).await;
     // Producers before version 3, and those that are given only the group id, do not identify a member.
     let has_member = request.generation_id >= 0 || !request.member_id.is_empty();
@@ -54,7 +54,7 @@ pub(crate) async fn txn_offset_commit<C: Caller>(
         Ok((name, group, streams)) if !streams.is_empty() => {
             let add_positions = async {
                 for positions in &streams {
-                    check_group_is_local(session.caller(), group.as_deref(), &name, positions).await?;
+                    check_group_is_active_here(session.caller(), group.as_deref(), &name, positions).await?;
                 }
                 let positions =
                     streams.iter().map(|positions| to_txn_positions(name.name.as_str(), positions)).collect();
@@ -82,14 +82,14 @@ pub(crate) async fn txn_offset_commit<C: Caller>(
 
 /// Rejects offsets for a group that is active in another region or is a work queue. Failing now lets the transaction
 /// abort, instead of committing its events without the offsets.
-async fn check_group_is_local<C: Caller>(
+async fn check_group_is_active_here<C: Caller>(
     caller: &C,
     group: Option<&Group<C>>,
     name: &GroupName,
     positions: &StreamOffsets,
 ) -> Result<(), ResponseError> {
-    let proxy = group.and_then(|group| group.proxy(positions.stream));
-    if proxy.is_some_and(|proxy| matches!(proxy.status(), ProxyStatus::Joined { .. })) {
+    let proxy = group.and_then(|group| group.proxy_member(positions.stream));
+    if proxy.is_some_and(|proxy| matches!(proxy.status(), ProxyMemberStatus::Joined { .. })) {
         return Ok(());
     }
     let native_group =
@@ -102,7 +102,7 @@ async fn check_group_is_local<C: Caller>(
     if is_remote || native_group.queue.is_some() { Err(ResponseError::UnknownMemberId) } else { Ok(()) }
 }
 
-fn to_commit_topic(topic: &TxnOffsetCommitRequestTopic) -> OffsetCommitRequestTopic {
+fn to_offset_commit_topic(topic: &TxnOffsetCommitRequestTopic) -> OffsetCommitRequestTopic {
     let partitions = topic.partitions.iter().map(|partition| {
         OffsetCommitRequestPartition::default()
             .with_partition_index(partition.partition_index)
@@ -114,7 +114,7 @@ fn to_commit_topic(topic: &TxnOffsetCommitRequestTopic) -> OffsetCommitRequestTo
 }
 
 fn to_txn_positions(group: &str, positions: &StreamOffsets) -> v1::TransactionPositions {
-    let lanes = positions.lanes.iter().map(|(lane, (next_offset, note))| v1::CommittedLane {
+    let lanes = positions.offsets_by_lane.iter().map(|(lane, (next_offset, note))| v1::CommittedLane {
         lane: Some((*lane).into()),
         next: next_offset.0,
         note: note.clone(),

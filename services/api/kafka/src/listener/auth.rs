@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kafka_protocol::protocol::StrBytes;
-use meridian_access::{ScramProof, Signature};
+use meridian_access::{ScramProof, ScramServerSignature};
 use meridian_wire::ApiError;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-use super::Settings;
-use super::error::RepeatedErrorLimiter;
+use super::ListenerSettings;
+use super::error::RateLimitedErrorLog;
 use crate::backend::{Backend, Caller as _, Credentials, Peer};
 use crate::coordinator::GroupRegistry;
 use crate::gap_notices::GapNotices;
@@ -20,24 +20,25 @@ use crate::session::Session;
 /// State shared by all connections of a listener.
 pub(super) struct Listener<B: Backend> {
     pub backend: B,
-    pub settings: Settings,
+    pub settings: ListenerSettings,
     pub groups: Arc<GroupRegistry<B::Caller>>,
     pub gap_notices: GapNotices,
     /// The memory budget for requests: a semaphore with one permit for each byte that is still available.
-    pub request_budget: Arc<Semaphore>,
-    pub error_log: RepeatedErrorLimiter,
+    pub request_memory_budget: Arc<Semaphore>,
+    pub error_log: RateLimitedErrorLog,
 }
 
 impl<B: Backend> Listener<B> {
-    pub fn new(backend: B, settings: Settings) -> Self {
-        let request_budget = Arc::new(Semaphore::new(settings.max_request_bytes.min(Semaphore::MAX_PERMITS)));
+    pub fn new(backend: B, settings: ListenerSettings) -> Self {
+        let request_memory_budget =
+            Arc::new(Semaphore::new(settings.max_pending_request_bytes.min(Semaphore::MAX_PERMITS)));
         Self {
             backend,
             settings,
             groups: Arc::default(),
             gap_notices: GapNotices::default(),
-            request_budget,
-            error_log: RepeatedErrorLimiter::default(),
+            request_memory_budget,
+            error_log: RateLimitedErrorLog::default(),
         }
     }
 }
@@ -61,7 +62,7 @@ impl<B: Backend> ConnectionAuth<B> {
     }
 
     /// Returns the client's address.
-    pub fn address(&self) -> SocketAddr {
+    pub fn peer_address(&self) -> SocketAddr {
         self.peer.address
     }
 
@@ -78,7 +79,7 @@ impl<B: Backend> ConnectionAuth<B> {
     ///
     /// # Errors
     /// The proof is rejected.
-    pub fn authenticate_scram(&self, scram_proof: &ScramProof) -> Result<Signature, ApiError> {
+    pub fn authenticate_scram(&self, scram_proof: &ScramProof) -> Result<ScramServerSignature, ApiError> {
         let (caller, signature) = self.listener.backend.authenticate_scram(&self.peer, scram_proof)?;
         self.set_caller(caller);
         Ok(signature)

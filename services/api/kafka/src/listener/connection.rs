@@ -15,9 +15,9 @@ use tokio_util::sync::CancellationToken;
 use super::auth::{ConnectionAuth, Listener};
 use super::error::ConnectionError;
 use super::frames::FrameReader;
-use super::outbox::{Outbox, Response};
+use super::outbox::{Response, ResponseQueue};
 use super::sasl::SaslHandshake;
-use super::step::{FrameAction, step};
+use super::step::{FrameAction, decide_frame_action};
 use crate::backend::{Backend, Caller, Peer};
 use crate::dispatch::{DispatchError, answer};
 
@@ -27,10 +27,10 @@ const MAX_IN_FLIGHT_REQUESTS: usize = 16;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long in-flight requests may continue after their connection ends. Some clients produce and disconnect
 /// immediately.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+const REQUEST_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before sending an error to a client that does not speak the Kafka protocol. The delay lets an HTTP/2 client
 /// send its call first, because such a client shows the error only for calls already sent.
-const WRONG_PROTOCOL_DELAY: Duration = Duration::from_millis(100);
+const WRONG_PROTOCOL_ERROR_DELAY: Duration = Duration::from_millis(100);
 /// Delay before reporting failed authentication, which limits the rate of attempts.
 const AUTH_FAILURE_DELAY: Duration = Duration::from_millis(100);
 
@@ -47,19 +47,19 @@ pub(super) async fn serve<B: Backend>(
     let mut frames = FrameReader::new(reader, &auth);
     if let Err(error) = serve_requests(&mut frames, &mut writer, &auth, &shutdown).await {
         if let ConnectionError::WrongProtocol(foreign_protocol) = &error {
-            let (protocol, port) = (foreign_protocol.name(), auth.listener().settings.client_port);
+            let (protocol, port) = (foreign_protocol.name(), auth.listener().settings.grpc_port);
             let error_text =
                 format!("this port serves the Kafka protocol, not {protocol}: connect to port {port}");
-            sleep(WRONG_PROTOCOL_DELAY).await;
+            sleep(WRONG_PROTOCOL_ERROR_DELAY).await;
             let _ = writer.write_all(&foreign_protocol.error_response(&error_text)).await;
         }
         if matches!(error, ConnectionError::Unauthenticated(_)) {
             sleep(AUTH_FAILURE_DELAY).await;
         }
-        auth.listener().error_log.record(auth.address(), &error);
+        auth.listener().error_log.record(auth.peer_address(), &error);
     }
     let _ = writer.shutdown().await;
-    frames.linger().await;
+    frames.discard_input_until_close().await;
 }
 
 async fn serve_requests<B: Backend, R: AsyncRead + Unpin + Send>(
@@ -78,7 +78,7 @@ async fn serve_requests<B: Backend, R: AsyncRead + Unpin + Send>(
     let mut handshake = SaslHandshake::default();
     let mut in_flight_requests: FuturesOrdered<BoxFuture<'static, Result<Option<Response>, DispatchError>>> =
         FuturesOrdered::new();
-    let mut outbox = Outbox::default();
+    let mut outbox = ResponseQueue::default();
     let mut allows_pipelining = true;
     let connection_result = loop {
         let has_capacity = in_flight_requests.len() + outbox.len() < MAX_IN_FLIGHT_REQUESTS
@@ -98,7 +98,7 @@ async fn serve_requests<B: Backend, R: AsyncRead + Unpin + Send>(
             sent = write_responses(&mut outbox, writer), if !outbox.is_flushed() => sent?,
             () = shutdown.cancelled() => break Ok(()),
             next_frame = frames.next(), if has_capacity => match next_frame {
-                Some(Ok(frame)) => match step(frame, &mut handshake, auth) {
+                Some(Ok(frame)) => match decide_frame_action(frame, &mut handshake, auth) {
                     Ok(frame_action) => {
                         let is_last_request = matches!(frame_action, FrameAction::Reject(_));
                         allows_pipelining = frame_action.allows_pipelining();
@@ -126,7 +126,7 @@ async fn serve_requests<B: Backend, R: AsyncRead + Unpin + Send>(
         write_responses(&mut outbox, writer).await
     };
     // A failure to send the last responses does not change why the connection ended.
-    let _ = timeout(DRAIN_TIMEOUT, flush_remaining).await;
+    let _ = timeout(REQUEST_DRAIN_TIMEOUT, flush_remaining).await;
     connection_result
 }
 
@@ -140,16 +140,19 @@ async fn run_frame_action<C: Caller>(
         FrameAction::Respond(bytes) | FrameAction::Reject(bytes) => {
             Ok(Some(Response::new(vec![bytes.freeze()], Vec::new())))
         }
-        FrameAction::Dispatch { session, request, permit } => {
+        FrameAction::Dispatch { session, request, memory_permit } => {
             let response = answer(&session, request).await?;
-            drop(permit);
+            drop(memory_permit);
             Ok(response.map(|chunks| Response::new(chunks, session.into_memory_guards())))
         }
     }
 }
 
 /// Writes and flushes all queued responses. Cancel-safe: the next call continues where this one stopped.
-async fn write_responses(outbox: &mut Outbox, writer: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+async fn write_responses(
+    outbox: &mut ResponseQueue,
+    writer: &mut (impl AsyncWrite + Unpin),
+) -> io::Result<()> {
     while outbox.has_remaining() {
         match timeout(WRITE_TIMEOUT, writer.write_buf(outbox)).await {
             Ok(Ok(0)) => return Err(io::ErrorKind::WriteZero.into()),

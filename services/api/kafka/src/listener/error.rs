@@ -27,12 +27,12 @@ pub(super) enum ConnectionError {
     #[error("the client did not finish sending a request within {} s", .0.as_secs())]
     ReadTimeout(Duration),
     /// The request exceeds the size limit.
-    #[error("the request is too large: {bytes} bytes, and the limit is {limit}")]
-    TooLarge {
+    #[error("the request is too large: {request_bytes} bytes, and the limit is {limit_bytes}")]
+    RequestTooLarge {
         /// Request size that the client declared.
-        bytes: usize,
+        request_bytes: usize,
         /// Maximum request size, in bytes.
-        limit: usize,
+        limit_bytes: usize,
     },
     /// The client does not use the Kafka protocol.
     #[error("the client uses {}, which this node serves on a different port", .0.name())]
@@ -41,8 +41,10 @@ pub(super) enum ConnectionError {
     #[error("the client sent data that is not a Kafka request")]
     MalformedRequest,
     /// The request's API key or version is not among the supported ones, which the `versions` module lists.
-    #[error("Kafka API {key} version {version} is not supported; the client skipped or ignored ApiVersions")]
-    UnsupportedApi { key: i16, version: i16 },
+    #[error(
+        "Kafka API {api_key} version {version} is not supported; the client skipped or ignored ApiVersions"
+    )]
+    UnsupportedApi { api_key: i16, version: i16 },
     /// The client is not authenticated, and the response to its request has no error field in which to report the
     /// failure.
     #[error("the client was rejected: {0}")]
@@ -54,9 +56,9 @@ pub(super) enum ConnectionError {
 
 /// Logs connection errors. A repeated error is logged as a warning only once a minute.
 #[derive(Debug, Default)]
-pub(super) struct RepeatedErrorLimiter(Mutex<Option<(String, Instant)>>);
+pub(super) struct RateLimitedErrorLog(Mutex<Option<(String, Instant)>>);
 
-impl RepeatedErrorLimiter {
+impl RateLimitedErrorLog {
     pub fn record(&self, peer_address: SocketAddr, error: &ConnectionError) {
         let reason = error.to_string();
         if matches!(error, ConnectionError::Io(_) | ConnectionError::IdleTimeout(_))
@@ -86,7 +88,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn warns_of_same_error_once_a_minute() {
-        let log = RepeatedErrorLimiter::default();
+        let log = RateLimitedErrorLog::default();
         assert!(log.should_warn("a") && !log.should_warn("a"));
         tokio::time::advance(LOG_REPEAT_INTERVAL).await;
         assert!(log.should_warn("a") && log.should_warn("b"));

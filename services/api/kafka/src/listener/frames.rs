@@ -13,14 +13,14 @@ use super::auth::ConnectionAuth;
 use super::error::ConnectionError;
 use super::foreign_protocol::ForeignProtocol;
 use crate::backend::{Backend, Caller as _, QuotaDirection};
-use crate::produce_request::MIN_UNSHARED_REQUEST_BYTES;
+use crate::produce_request::DEDICATED_BUFFER_THRESHOLD_BYTES;
 
 /// Kafka's default request size limit.
-const MAX_PRODUCE_BYTES: usize = 100 * 1024 * 1024;
+const MAX_PRODUCE_REQUEST_BYTES: usize = 100 * 1024 * 1024;
 /// Size limit of requests other than Produce. It is lower because lists of names expand when decoded.
-const MAX_NON_PRODUCE_BYTES: usize = 4 * 1024 * 1024;
+const MAX_NON_PRODUCE_REQUEST_BYTES: usize = 4 * 1024 * 1024;
 /// Request size limit before the client has authenticated.
-const MAX_UNAUTHENTICATED_BYTES: usize = 64 * 1024;
+const MAX_UNAUTHENTICATED_REQUEST_BYTES: usize = 64 * 1024;
 /// A new connection that sends nothing for this long is closed, to free its slot.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time allowed for the rest of a request to arrive once it has started, before `READ_TIMEOUT_PER_MIB` is added.
@@ -35,7 +35,7 @@ const READ_BUFFER_BYTES: usize = 8 * 1024;
 /// Size of the length prefix of each request.
 const LENGTH_PREFIX_BYTES: usize = 4;
 /// Size of the Kafka API key, the first field of a request.
-const API_KEY_BYTES: usize = 2;
+const KAFKA_API_KEY_FIELD_BYTES: usize = 2;
 
 /// Returns the quota, if any, that can delay reading a request of this type from the connection. ShareFetch has none
 /// here and is throttled after it is read, because it also carries acknowledgements.
@@ -48,7 +48,7 @@ fn quota_direction(api_key: i16) -> Option<QuotaDirection> {
 }
 
 /// A raw request without its length prefix.
-pub(super) struct Frame {
+pub(super) struct RequestFrame {
     pub bytes: Bytes,
     /// The request's share of the node's request memory. `None` if the semaphore is closed.
     pub memory_permit: Option<OwnedSemaphorePermit>,
@@ -72,7 +72,7 @@ impl<'a, B: Backend, R: AsyncRead + Unpin> FrameReader<'a, B, R> {
     ///
     /// # Errors
     /// The reader can be used again after an idle timeout, but not after any other error.
-    pub async fn next(&mut self) -> Result<Option<Frame>, ConnectionError> {
+    pub async fn next(&mut self) -> Result<Option<RequestFrame>, ConnectionError> {
         let listener = self.auth.listener();
         if self.buffer.is_empty() {
             // Release the buffer, so that an idle connection holds a small one.
@@ -94,22 +94,23 @@ impl<'a, B: Backend, R: AsyncRead + Unpin> FrameReader<'a, B, R> {
         }
         let request_len = u32::from_be_bytes(length_prefix) as usize;
         let mut traffic_direction = None;
-        if request_len >= API_KEY_BYTES {
-            self.fill_with_timeout(LENGTH_PREFIX_BYTES + API_KEY_BYTES, BASE_READ_TIMEOUT).await?;
+        if request_len >= KAFKA_API_KEY_FIELD_BYTES {
+            self.fill_with_timeout(LENGTH_PREFIX_BYTES + KAFKA_API_KEY_FIELD_BYTES, BASE_READ_TIMEOUT)
+                .await?;
             traffic_direction = quota_direction(i16::from_be_bytes([
                 self.buffer[LENGTH_PREFIX_BYTES],
                 self.buffer[LENGTH_PREFIX_BYTES + 1],
             ]));
         }
-        if request_len > MAX_UNAUTHENTICATED_BYTES {
+        if request_len > MAX_UNAUTHENTICATED_REQUEST_BYTES {
             let api_limit_bytes = if traffic_direction == Some(QuotaDirection::Produce) {
-                MAX_PRODUCE_BYTES
+                MAX_PRODUCE_REQUEST_BYTES
             } else {
-                MAX_NON_PRODUCE_BYTES
+                MAX_NON_PRODUCE_REQUEST_BYTES
             };
-            let limit_bytes = api_limit_bytes.min(listener.settings.max_request_bytes);
+            let limit_bytes = api_limit_bytes.min(listener.settings.max_pending_request_bytes);
             if request_len > limit_bytes {
-                return Err(ConnectionError::TooLarge { bytes: request_len, limit: limit_bytes });
+                return Err(ConnectionError::RequestTooLarge { request_bytes: request_len, limit_bytes });
             }
             self.auth.session(None)?;
         }
@@ -126,17 +127,18 @@ impl<'a, B: Backend, R: AsyncRead + Unpin> FrameReader<'a, B, R> {
         }
         // The `bytes` requested are within the limits checked above. Acquiring fails only on a closed semaphore, and
         // this semaphore is never closed.
-        let memory_permit = listener.request_budget.clone().acquire_many_owned(request_len as u32).await.ok();
+        let memory_permit =
+            listener.request_memory_budget.clone().acquire_many_owned(request_len as u32).await.ok();
         self.buffer.advance(LENGTH_PREFIX_BYTES);
         let time_limit = BASE_READ_TIMEOUT + READ_TIMEOUT_PER_MIB * (request_len >> 20) as u32;
-        let bytes = if request_len < MIN_UNSHARED_REQUEST_BYTES {
+        let bytes = if request_len < DEDICATED_BUFFER_THRESHOLD_BYTES {
             self.fill_with_timeout(request_len, time_limit).await?;
             self.buffer.split_to(request_len)
         } else {
             let read_result = timeout(time_limit, self.read_into_new_buffer(request_len)).await;
             read_result.map_err(|_| ConnectionError::ReadTimeout(time_limit))??
         };
-        Ok(Some(Frame { bytes: bytes.freeze(), memory_permit }))
+        Ok(Some(RequestFrame { bytes: bytes.freeze(), memory_permit }))
     }
 
     /// Returns the next `len` bytes in a buffer that holds nothing else.
@@ -174,7 +176,7 @@ impl<'a, B: Backend, R: AsyncRead + Unpin> FrameReader<'a, B, R> {
     }
 
     /// Discards input until the client closes its side or `CLOSE_LINGER_TIMEOUT` elapses.
-    pub async fn linger(&mut self) {
+    pub async fn discard_input_until_close(&mut self) {
         let discard_input = async {
             self.buffer.reserve(READ_BUFFER_BYTES);
             while matches!(self.reader.read_buf(&mut self.buffer).await, Ok(1..)) {

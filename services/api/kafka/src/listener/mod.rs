@@ -27,14 +27,14 @@ use crate::backend::{Backend, Peer};
 
 /// Configuration of the Kafka listener.
 #[derive(Clone, Copy, Debug)]
-pub struct Settings {
+pub struct ListenerSettings {
     /// Maximum total size of unanswered requests across all connections. At this limit, no further request is read
     /// until memory is freed. This is also the maximum size of one request. At least 1 MiB.
-    pub max_request_bytes: usize,
+    pub max_pending_request_bytes: usize,
     /// A connection that sends no request for this long is closed.
     pub idle_timeout: Duration,
     /// The port suggested to gRPC and HTTP clients that connect here by mistake.
-    pub client_port: u16,
+    pub grpc_port: u16,
 }
 
 /// Serves connections until `shutdown` is cancelled, then waits for in-flight requests.
@@ -45,7 +45,7 @@ pub struct Settings {
 pub async fn serve<B, S, G>(
     incoming: impl Stream<Item = G> + Send,
     backend: B,
-    settings: Settings,
+    settings: ListenerSettings,
     shutdown: CancellationToken,
 ) where
     B: Backend,

@@ -11,26 +11,26 @@ pub(super) struct Response {
     /// The unsent bytes. No chunk is empty.
     chunks: VecDeque<Bytes>,
     /// Memory permits that the handler attached to the response, released on drop.
-    _permits: Vec<Box<dyn Any + Send + Sync>>,
+    _memory_permits: Vec<Box<dyn Any + Send + Sync>>,
 }
 
 impl Response {
     pub fn new(mut chunks: Vec<Bytes>, permits: Vec<Box<dyn Any + Send + Sync>>) -> Self {
         chunks.retain(|chunk| !chunk.is_empty());
-        Self { chunks: chunks.into(), _permits: permits }
+        Self { chunks: chunks.into(), _memory_permits: permits }
     }
 }
 
 /// Queue of unsent responses. Its [`Buf`] implementation yields the bytes to write.
 #[derive(Default)]
-pub(super) struct Outbox {
+pub(super) struct ResponseQueue {
     responses: VecDeque<Response>,
     unsent_bytes: usize,
     /// Set while the writer may have buffered data.
     needs_flush: bool,
 }
 
-impl Outbox {
+impl ResponseQueue {
     pub fn push(&mut self, response: Response) {
         self.needs_flush = true;
         self.unsent_bytes += response.chunks.iter().map(Bytes::len).sum::<usize>();
@@ -56,7 +56,7 @@ impl Outbox {
     }
 }
 
-impl Buf for Outbox {
+impl Buf for ResponseQueue {
     fn remaining(&self) -> usize {
         self.unsent_bytes
     }
@@ -99,7 +99,7 @@ mod tests {
     #[test]
     fn releases_permits_with_last_byte_of_response() {
         let memory_guard = Arc::new(());
-        let mut outbox = Outbox::default();
+        let mut outbox = ResponseQueue::default();
         for chunks in [["a", "bc"], ["de", ""]] {
             outbox
                 .push(Response::new(chunks.map(Bytes::from).to_vec(), vec![Box::new(memory_guard.clone())]));

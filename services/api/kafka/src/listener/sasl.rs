@@ -10,15 +10,15 @@ pub(super) const SASL_MECHANISMS: [&str; 4] = ["PLAIN", "SCRAM-SHA-256", "SCRAM-
 
 /// The kind of token that the client must send next.
 #[derive(Debug)]
-enum ExpectedToken {
+enum ExpectedSaslToken {
     Password,
     Bearer,
-    ScramUser(ScramHash),
+    ScramClientFirst(ScramHash),
     ScramProof(ScramChallenge),
 }
 
 /// Result of processing a SASL token.
-pub(super) enum TokenOutcome {
+pub(super) enum SaslTokenOutcome {
     /// The client sent its API key.
     ApiKey(String),
     /// A challenge to send to the client, which replies with another token.
@@ -30,7 +30,7 @@ pub(super) enum TokenOutcome {
 /// State of a connection's SASL exchange.
 #[derive(Debug, Default)]
 pub(super) struct SaslHandshake {
-    expected_token: Option<ExpectedToken>,
+    expected_token: Option<ExpectedSaslToken>,
     /// Whether SASL tokens arrive without a Kafka request header, as they do after a version 0 handshake.
     tokens_omit_header: bool,
 }
@@ -40,17 +40,17 @@ impl SaslHandshake {
     pub fn select_mechanism(&mut self, mechanism: &str, version: i16) -> bool {
         self.tokens_omit_header = version == 0;
         self.expected_token = match mechanism {
-            "PLAIN" => Some(ExpectedToken::Password),
-            "SCRAM-SHA-256" => Some(ExpectedToken::ScramUser(ScramHash::Sha256)),
-            "SCRAM-SHA-512" => Some(ExpectedToken::ScramUser(ScramHash::Sha512)),
-            "OAUTHBEARER" => Some(ExpectedToken::Bearer),
+            "PLAIN" => Some(ExpectedSaslToken::Password),
+            "SCRAM-SHA-256" => Some(ExpectedSaslToken::ScramClientFirst(ScramHash::Sha256)),
+            "SCRAM-SHA-512" => Some(ExpectedSaslToken::ScramClientFirst(ScramHash::Sha512)),
+            "OAUTHBEARER" => Some(ExpectedSaslToken::Bearer),
             _ => None,
         };
         self.expected_token.is_some()
     }
 
     /// Whether the next frame is a raw token instead of a request.
-    pub fn awaits_bare_token(&self) -> bool {
+    pub fn awaits_headerless_token(&self) -> bool {
         self.expected_token.is_some() && self.tokens_omit_header
     }
 
@@ -58,29 +58,29 @@ impl SaslHandshake {
     ///
     /// # Errors
     /// Returns error text to send to the client if the token is unexpected or malformed.
-    pub fn handle_token(&mut self, token: &[u8]) -> Result<TokenOutcome, &'static str> {
+    pub fn handle_token(&mut self, token: &[u8]) -> Result<SaslTokenOutcome, &'static str> {
         let expected_token =
             self.expected_token.take().ok_or("send a SaslHandshake request first to choose a mechanism")?;
         let token = std::str::from_utf8(token).map_err(|_| "the SASL token is not valid UTF-8")?;
         match expected_token {
-            ExpectedToken::Password => parse_plain(token).map(TokenOutcome::ApiKey),
-            ExpectedToken::Bearer => parse_bearer(token).map(TokenOutcome::ApiKey),
-            ExpectedToken::ScramUser(hash) => {
+            ExpectedSaslToken::Password => parse_plain_token(token).map(SaslTokenOutcome::ApiKey),
+            ExpectedSaslToken::Bearer => parse_bearer_token(token).map(SaslTokenOutcome::ApiKey),
+            ExpectedSaslToken::ScramClientFirst(hash) => {
                 let nonce = format!("{:032x}", rand::random::<u128>());
                 let challenge = ScramChallenge::new(hash, token, &nonce, Salt::for_principal)?;
                 let server_first = challenge.server_first_message().to_owned();
-                self.expected_token = Some(ExpectedToken::ScramProof(challenge));
-                Ok(TokenOutcome::Challenge(server_first))
+                self.expected_token = Some(ExpectedSaslToken::ScramProof(challenge));
+                Ok(SaslTokenOutcome::Challenge(server_first))
             }
-            ExpectedToken::ScramProof(challenge) => {
-                challenge.parse_proof(token).map(TokenOutcome::ScramProof)
+            ExpectedSaslToken::ScramProof(challenge) => {
+                challenge.parse_proof(token).map(SaslTokenOutcome::ScramProof)
             }
         }
     }
 }
 
 /// Extracts the password from a PLAIN token (RFC 4616): `[authzid] NUL authcid NUL passwd`.
-fn parse_plain(token: &str) -> Result<String, &'static str> {
+fn parse_plain_token(token: &str) -> Result<String, &'static str> {
     let password =
         token.splitn(3, '\0').nth(2).ok_or("invalid PLAIN token: expected a username and a password")?;
     if password.is_empty() {
@@ -91,7 +91,7 @@ fn parse_plain(token: &str) -> Result<String, &'static str> {
 
 /// Extracts the bearer token from an OAUTHBEARER message (RFC 7628): `n,,^A auth=Bearer <token> ^A … ^A ^A`, without
 /// the spaces around ^A.
-fn parse_bearer(token: &str) -> Result<String, &'static str> {
+fn parse_bearer_token(token: &str) -> Result<String, &'static str> {
     let credentials = token.split('\x01').find_map(|pair| pair.strip_prefix("auth="));
     let (scheme, key) = credentials
         .and_then(|credentials| credentials.split_once(' '))
@@ -108,8 +108,8 @@ mod tests {
 
     fn extract_key(mechanism: &str, token: &str) -> Result<String, &'static str> {
         let mut handshake = SaslHandshake::default();
-        assert!(handshake.select_mechanism(mechanism, 1) && !handshake.awaits_bare_token());
-        let TokenOutcome::ApiKey(key) = handshake.handle_token(token.as_bytes())? else {
+        assert!(handshake.select_mechanism(mechanism, 1) && !handshake.awaits_headerless_token());
+        let SaslTokenOutcome::ApiKey(key) = handshake.handle_token(token.as_bytes())? else {
             panic!("expected a key after one token")
         };
         Ok(key)
@@ -141,9 +141,9 @@ mod tests {
     fn requires_handshake_first_and_version_0_sends_bare_tokens() {
         let mut handshake = SaslHandshake::default();
         assert!(handshake.handle_token(b"\0app\0mk_1").is_err());
-        assert!(!handshake.select_mechanism("GSSAPI", 0) && !handshake.awaits_bare_token());
-        assert!(handshake.select_mechanism("PLAIN", 0) && handshake.awaits_bare_token());
-        assert!(handshake.handle_token(b"\0app\0mk_1").is_ok() && !handshake.awaits_bare_token());
+        assert!(!handshake.select_mechanism("GSSAPI", 0) && !handshake.awaits_headerless_token());
+        assert!(handshake.select_mechanism("PLAIN", 0) && handshake.awaits_headerless_token());
+        assert!(handshake.handle_token(b"\0app\0mk_1").is_ok() && !handshake.awaits_headerless_token());
         assert!(SASL_MECHANISMS.iter().all(|mechanism| handshake.select_mechanism(mechanism, 1)));
     }
 }

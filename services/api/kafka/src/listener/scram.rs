@@ -3,7 +3,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use meridian_access::{PrincipalName, SCRAM_ITERATIONS, Salt, ScramHash, ScramProof, Signature};
+use meridian_access::{PrincipalName, SCRAM_ITERATIONS, Salt, ScramHash, ScramProof, ScramServerSignature};
 
 /// GS2 header of a client that uses neither channel binding nor an authorization id.
 const DEFAULT_GS2_HEADER: &str = "n,,";
@@ -105,7 +105,7 @@ impl ScramChallenge {
 }
 
 /// Builds the server's final message, which follows a valid proof.
-pub(super) fn server_final_message(signature: &Signature) -> String {
+pub(super) fn server_final_message(signature: &ScramServerSignature) -> String {
     format!("v={}", BASE64.encode(&signature.0))
 }
 

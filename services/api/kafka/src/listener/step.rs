@@ -15,12 +15,12 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::auth::ConnectionAuth;
 use super::error::ConnectionError;
-use super::frames::Frame;
-use super::sasl::{SASL_MECHANISMS, SaslHandshake, TokenOutcome};
+use super::frames::RequestFrame;
+use super::sasl::{SASL_MECHANISMS, SaslHandshake, SaslTokenOutcome};
 use super::scram;
 use crate::backend::{Backend, Caller};
 use crate::dispatch::Request;
-use crate::produce_request::MAX_OVERHEAD_BYTES;
+use crate::produce_request::MAX_WASTED_BUFFER_BYTES;
 use crate::session::Session;
 use crate::versions;
 
@@ -35,7 +35,7 @@ pub(super) enum FrameAction<C: Caller> {
         session: Session<C>,
         request: Request,
         /// The frame's memory permit.
-        permit: Option<OwnedSemaphorePermit>,
+        memory_permit: Option<OwnedSemaphorePermit>,
     },
 }
 
@@ -47,7 +47,7 @@ impl<C: Caller> FrameAction<C> {
     pub fn allows_pipelining(&self) -> bool {
         match self {
             Self::Respond(_) | Self::Reject(_) => true,
-            Self::Dispatch { request, .. } => matches!(request.key, ApiKey::Produce | ApiKey::Fetch),
+            Self::Dispatch { request, .. } => matches!(request.api_key, ApiKey::Produce | ApiKey::Fetch),
         }
     }
 }
@@ -56,13 +56,13 @@ impl<C: Caller> FrameAction<C> {
 ///
 /// # Errors
 /// If the frame is rejected and no response can carry the error.
-pub(super) fn step<B: Backend>(
-    frame: Frame,
+pub(super) fn decide_frame_action<B: Backend>(
+    frame: RequestFrame,
     handshake: &mut SaslHandshake,
     auth: &ConnectionAuth<B>,
 ) -> Result<FrameAction<B::Caller>, ConnectionError> {
-    let Frame { mut bytes, memory_permit } = frame;
-    if handshake.awaits_bare_token() {
+    let RequestFrame { mut bytes, memory_permit } = frame;
+    if handshake.awaits_headerless_token() {
         let server_token = authenticate(&bytes, handshake, auth)?;
         let mut token_frame = BytesMut::new();
         // The cast is safe: the token is about as long as the client's, which fitted in a frame.
@@ -71,14 +71,14 @@ pub(super) fn step<B: Backend>(
         return Ok(FrameAction::Respond(token_frame));
     }
     let (key, version, correlation_id) =
-        read_header_prefix(&bytes).map_err(|_| ConnectionError::MalformedRequest)?;
+        read_request_header_prefix(&bytes).map_err(|_| ConnectionError::MalformedRequest)?;
     let Some(key) = versions::find_supported_api(key, version) else {
         if key != ApiKey::ApiVersions as i16 {
-            return Err(ConnectionError::UnsupportedApi { key, version });
+            return Err(ConnectionError::UnsupportedApi { api_key: key, version });
         }
         // Reply with version 0 of ApiVersions, which every client can read. The client then retries with one of the
         // versions that the reply lists (KIP-511).
-        let request = Request { key: ApiKey::ApiVersions, version: 0, correlation_id, body: bytes };
+        let request = Request { api_key: ApiKey::ApiVersions, version: 0, correlation_id, body: bytes };
         let rejection = versions::api_versions().with_error_code(ResponseError::UnsupportedVersion.code());
         return Ok(FrameAction::Respond(request.encode_response(&rejection)?));
     };
@@ -87,10 +87,10 @@ pub(super) fn step<B: Backend>(
     let client_id = header.map_err(|_| ConnectionError::MalformedRequest)?.client_id;
     // A produced batch can take over the frame's buffer, so the buffer must have no other user and little other data.
     let client_id = client_id.map(|client_id| StrBytes::from_string(client_id.to_string()));
-    if frame_len - bytes.len() > MAX_OVERHEAD_BYTES {
+    if frame_len - bytes.len() > MAX_WASTED_BUFFER_BYTES {
         bytes = Bytes::copy_from_slice(&bytes);
     }
-    let mut request = Request { key, version, correlation_id, body: bytes };
+    let mut request = Request { api_key: key, version, correlation_id, body: bytes };
     match key {
         ApiKey::ApiVersions => Ok(FrameAction::Respond(request.encode_response(&versions::api_versions())?)),
         ApiKey::SaslHandshake => {
@@ -124,7 +124,7 @@ pub(super) fn step<B: Backend>(
             let response = response.with_error_message(Some(StrBytes::from_string(message)));
             Ok(FrameAction::Reject(request.encode_response(&response)?))
         }
-        _ => Ok(FrameAction::Dispatch { session: auth.session(client_id)?, request, permit: memory_permit }),
+        _ => Ok(FrameAction::Dispatch { session: auth.session(client_id)?, request, memory_permit }),
     }
 }
 
@@ -136,15 +136,15 @@ fn authenticate<B: Backend>(
     auth: &ConnectionAuth<B>,
 ) -> Result<String, ApiError> {
     match handshake.handle_token(token).map_err(|reason| ApiError::new(Reason::Unauthenticated, reason))? {
-        TokenOutcome::ApiKey(key) => auth.authenticate_key(key).map(|()| String::new()),
-        TokenOutcome::Challenge(challenge) => Ok(challenge),
-        TokenOutcome::ScramProof(proof) => {
+        SaslTokenOutcome::ApiKey(key) => auth.authenticate_key(key).map(|()| String::new()),
+        SaslTokenOutcome::Challenge(challenge) => Ok(challenge),
+        SaslTokenOutcome::ScramProof(proof) => {
             auth.authenticate_scram(&proof).map(|signature| scram::server_final_message(&signature))
         }
     }
 }
 
 /// Reads the API key, version and correlation id at the start of every request.
-fn read_header_prefix(mut bytes: &[u8]) -> Result<(i16, i16, i32), TryGetError> {
+fn read_request_header_prefix(mut bytes: &[u8]) -> Result<(i16, i16, i32), TryGetError> {
     Ok((bytes.try_get_i16()?, bytes.try_get_i16()?, bytes.try_get_i32()?))
 }

@@ -20,12 +20,15 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use super::{Settings, serve};
+use super::{ListenerSettings, serve};
 use crate::backend::{Caller as _, Peer};
-use crate::fake::{FakeBackend, batch};
+use crate::fake::{FakeBackend, build_batch};
 
-const SETTINGS: Settings =
-    Settings { max_request_bytes: 1024 * 1024, idle_timeout: Duration::from_secs(5), client_port: 7400 };
+const SETTINGS: ListenerSettings = ListenerSettings {
+    max_pending_request_bytes: 1024 * 1024,
+    idle_timeout: Duration::from_secs(5),
+    grpc_port: 7400,
+};
 
 /// A test client with its own listener.
 struct TestClient {
@@ -40,7 +43,7 @@ impl TestClient {
         let peer = Peer {
             address: ([127, 0, 0, 1], 50_000).into(),
             certificate_identity: None,
-            extra_listener: None,
+            extra_listener_name: None,
         };
         let incoming = futures::stream::iter([ready(Some((server_io, peer)))]);
         let shutdown = CancellationToken::new();
@@ -279,7 +282,7 @@ fn fetch_request(max_wait_ms: i32) -> FetchRequest {
 async fn read_quota_delays_only_fetches() {
     let (backend, started_at) = (FakeBackend::default(), tokio::time::Instant::now());
     backend.create_stream("orders", 1);
-    backend.throttle_reading(Duration::from_secs(3));
+    backend.exhaust_read_quota_for(Duration::from_secs(3));
     let mut client = TestClient::connect(&backend);
     assert!(client.is_authenticated().await && started_at.elapsed() < Duration::from_secs(1));
     client.send(ApiKey::Fetch, 4, 1, &fetch_request(0)).await;
@@ -316,13 +319,13 @@ async fn stores_events_if_client_disconnects_immediately() {
     let backend = FakeBackend::default();
     let stream = backend.create_stream("orders", 1);
     let mut client = TestClient::connect(&backend);
-    let partition = PartitionProduceData::default().with_records(Some(batch(&["a", "b"])));
+    let partition = PartitionProduceData::default().with_records(Some(build_batch(&["a", "b"])));
     let topic = TopicProduceData::default().with_name(orders_topic()).with_partition_data(vec![partition]);
     let request = ProduceRequest::default().with_acks(0).with_timeout_ms(1000).with_topic_data(vec![topic]);
     client.send(ApiKey::Produce, 9, 1, &request).await;
     drop(client.io);
     client.listener.await.unwrap();
-    let extents = backend.caller().extents(&stream, None).await.unwrap();
+    let extents = backend.caller().lane_offsets(&stream, None).await.unwrap();
     assert_eq!(extents[0].end_offset, Offset(2));
 }
 

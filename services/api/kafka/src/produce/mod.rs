@@ -123,7 +123,7 @@ fn writable_topic<C: Caller>(caller: &C, acks: i16, name: &str) -> Result<Topic,
         let message = format!("invalid value {acks} for acks: expected 0, 1 or all (-1)");
         return Err(ProduceError::new(ResponseError::InvalidRequiredAcks, message));
     }
-    let topic = names::resolve(name, |stream| caller.cached_stream(stream)).ok_or_else(|| {
+    let topic = names::resolve_topic_name(name, |stream| caller.cached_stream(stream)).ok_or_else(|| {
         // Do not wait for a catalog query, because later requests would overtake this request in the meantime. The
         // client retries after this error.
         ProduceError::new(
@@ -137,7 +137,7 @@ fn writable_topic<C: Caller>(caller: &C, acks: i16, name: &str) -> Result<Topic,
             internal::READ_ONLY_MESSAGE.to_owned(),
         ));
     }
-    if !topic.is_local() {
+    if !topic.is_writable_by_clients() {
         let (stream, region) = (&topic.stream().name, &topic.writer_region().region);
         let message = format!(
             "topic {name} is a read-only view of the events that region {region} publishes to stream \
@@ -175,7 +175,7 @@ fn prepare_batches<C: Caller>(
         partition: lane.partition,
         batch,
         timeout: publish_timeout,
-        require_min_regions: acks == ACKS_ALL,
+        requires_min_regions: acks == ACKS_ALL,
     };
     Ok(PartitionBatches { lane, batches: batches.into_iter().map(to_publish_request).collect() })
 }
@@ -223,17 +223,17 @@ fn to_kafka_error(error: &ApiError) -> ResponseError {
         Reason::DurabilityUnavailable => ResponseError::NotEnoughReplicas,
         // The Java client drops the message of an authorization error, and the message names the allowed regions.
         Reason::PlacementRefused => ResponseError::PolicyViolation,
-        _ => error_codes::error(error),
+        _ => error_codes::to_kafka_error(error),
     }
 }
 
 async fn log_start_offset<C: Caller>(caller: &C, stream: &Arc<StreamView>, lane: Lane) -> Option<Offset> {
-    let extents = caller.extents(stream, None).await.ok()?;
+    let extents = caller.lane_offsets(stream, None).await.ok()?;
     extents.iter().find(|extent| extent.lane == lane).map(|extent| extent.start_offset)
 }
 
 /// Lists the invalid events. The first one repeats the partition's message, which librdkafka otherwise drops.
-fn record_errors(indexes: Vec<i32>, message: &str) -> Vec<BatchIndexAndErrorMessage> {
+fn build_record_errors(indexes: Vec<i32>, message: &str) -> Vec<BatchIndexAndErrorMessage> {
     let mut message = Some(message);
     let to_record_error = |index| {
         let message = message.take().map(|message| StrBytes::from_string(message.to_owned()));
@@ -253,7 +253,7 @@ fn partition_response(
             response.with_base_offset(base_offset.0 as i64).with_log_start_offset(log_start_offset.0 as i64)
         }
         Err(ProduceError { error, message, log_start_offset, invalid_event_indexes }) => response
-            .with_record_errors(record_errors(invalid_event_indexes, &message))
+            .with_record_errors(build_record_errors(invalid_event_indexes, &message))
             .with_error_code(error.code())
             .with_error_message(Some(StrBytes::from_string(message)))
             .with_base_offset(-1)

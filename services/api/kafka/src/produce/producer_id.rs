@@ -44,6 +44,6 @@ fn to_kafka_error(error: &ApiError) -> ResponseError {
         // COORDINATOR_LOAD_IN_PROGRESS is the only transient error that every producer retries.
         reason if reason.is_passing() => ResponseError::CoordinatorLoadInProgress,
         Reason::PermissionDenied => ResponseError::ClusterAuthorizationFailed,
-        _ => error_codes::error(error),
+        _ => error_codes::to_kafka_error(error),
     }
 }

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use kafka_protocol::ResponseError;
 use meridian_batch::{
-    BatchBuilder, BatchError, BatchView, Codec, Event, Limits, Records, accept_non_transactional,
-    clear_transactional_flag, decode, set_transactional_flag,
+    BatchBuilder, BatchError, BatchLimits, BatchRecordIter, BatchView, Codec, Event,
+    clear_transactional_flag, decode_batch, set_transactional_flag, validate_and_fix_non_transactional,
 };
 use meridian_types::Timestamp;
 
@@ -37,7 +37,7 @@ pub(super) fn apply_topic_rules(
     }
     let Ok(records) = decode_records(batch.clone()) else { return Ok(batch) };
     if is_compacted {
-        reject_matching(&records, |event| event.key.is_none()).map_err(|invalid_event_indexes| {
+        reject_invalid_events(&records, |event| event.key.is_none()).map_err(|invalid_event_indexes| {
             let message = format!("topic {topic} has cleanup.policy=compact: give each event a key");
             ProduceError { invalid_event_indexes, ..ProduceError::new(ResponseError::InvalidRecord, message) }
         })?;
@@ -45,21 +45,23 @@ pub(super) fn apply_topic_rules(
     if has_time_limits {
         let earliest_ms = max_timestamp_age_ms.map_or(0, |limit| now.0.saturating_sub(limit));
         let max_timestamp_ms = max_timestamp_ahead_ms.map_or(u64::MAX, |limit| now.0.saturating_add(limit));
-        reject_matching(&records, |event| !(earliest_ms..=max_timestamp_ms).contains(&event.timestamp.0))
-            .map_err(|invalid_event_indexes| {
-                let message = format!(
-                    "an event's timestamp is out of range: topic {topic} currently accepts timestamps \
+        reject_invalid_events(&records, |event| {
+            !(earliest_ms..=max_timestamp_ms).contains(&event.timestamp.0)
+        })
+        .map_err(|invalid_event_indexes| {
+            let message = format!(
+                "an event's timestamp is out of range: topic {topic} currently accepts timestamps \
                      from {earliest_ms} to {max_timestamp_ms}; check the producer's clock, or raise \
                      message.timestamp.before.max.ms or message.timestamp.after.max.ms"
-                );
-                ProduceError {
-                    invalid_event_indexes,
-                    ..ProduceError::new(ResponseError::InvalidTimestamp, message)
-                }
-            })?;
+            );
+            ProduceError {
+                invalid_event_indexes,
+                ..ProduceError::new(ResponseError::InvalidTimestamp, message)
+            }
+        })?;
     }
     let Some(codec) = codec else { return Ok(batch) };
-    let encoded_batch = encode(records, codec).map_err(|error| {
+    let encoded_batch = encode_records(records, codec).map_err(|error| {
         ProduceError::new(
             ResponseError::MessageTooLarge,
             format!("cannot encode the batch as {codec} for topic {topic}: {error}"),
@@ -68,27 +70,29 @@ pub(super) fn apply_topic_rules(
     Ok(if is_transactional { set_transactional_flag(encoded_batch) } else { encoded_batch })
 }
 
-fn decode_records(batch: Bytes) -> Result<Records, BatchError> {
-    // Decode with the permissive `Limits::STORED`, because the backend enforces the event size limit later.
-    let (batch, limits) = (clear_transactional_flag(batch), &Limits::FOR_STORED_BATCHES);
-    match decode(batch.clone(), limits) {
+fn decode_records(batch: Bytes) -> Result<BatchRecordIter, BatchError> {
+    // Decode with the permissive `BatchLimits::STORED`, because the backend enforces the event size limit later.
+    let (batch, limits) = (clear_transactional_flag(batch), &BatchLimits::FOR_STORED_BATCHES);
+    match decode_batch(batch.clone(), limits) {
         // Some clients leave the maximum timestamp for the broker to fill in.
-        Err(BatchError::MaxTimestamp { .. }) => {
-            accept_non_transactional(batch, limits).and_then(|(batch, _)| decode(batch, limits))
-        }
+        Err(BatchError::MaxTimestamp { .. }) => validate_and_fix_non_transactional(batch, limits)
+            .and_then(|(batch, _)| decode_batch(batch, limits)),
         records => records,
     }
 }
 
 /// Fails with the indexes of the events that match `is_invalid`, if there are any.
-fn reject_matching(records: &Records, is_invalid: impl Fn(&Event) -> bool) -> Result<(), Vec<i32>> {
+fn reject_invalid_events(
+    records: &BatchRecordIter,
+    is_invalid: impl Fn(&Event) -> bool,
+) -> Result<(), Vec<i32>> {
     let invalid_records = (0..).zip(records.clone()).filter(|(_, record)| is_invalid(&record.event));
     let events: Vec<i32> = invalid_records.map(|(index, _)| index).take(MAX_RECORD_ERRORS).collect();
     if events.is_empty() { Ok(()) } else { Err(events) }
 }
 
-fn encode(records: Records, codec: Codec) -> Result<Bytes, BatchError> {
-    let mut builder = BatchBuilder::new(codec).with_limits(Limits::FOR_STORED_BATCHES);
+fn encode_records(records: BatchRecordIter, codec: Codec) -> Result<Bytes, BatchError> {
+    let mut builder = BatchBuilder::new(codec).with_limits(BatchLimits::FOR_STORED_BATCHES);
     if let Some(producer) = records.info().producer {
         builder = builder.with_producer(producer);
     }
@@ -100,14 +104,17 @@ fn encode(records: Records, codec: Codec) -> Result<Bytes, BatchError> {
 
 #[cfg(test)]
 mod tests {
-    use meridian_batch::{Producer, Sequence, accept_in_transaction};
+    use meridian_batch::{IdempotentProducer, ProducerSequence, validate_and_fix_allowing_transactional};
     use meridian_types::{ProducerEpoch, ProducerId};
 
     use super::*;
 
     const NOW: Timestamp = Timestamp(1000);
-    const PRODUCER: Producer =
-        Producer { id: ProducerId(7), epoch: ProducerEpoch(2), sequence: Sequence::ZERO };
+    const PRODUCER: IdempotentProducer = IdempotentProducer {
+        id: ProducerId(7),
+        epoch: ProducerEpoch(2),
+        base_sequence: ProducerSequence::ZERO,
+    };
 
     /// Builds a batch of events with these keys and timestamps.
     fn batch(codec: Codec, events: &[(Option<&'static str>, u64)]) -> Bytes {
@@ -154,7 +161,7 @@ mod tests {
         let produced_batch = set_transactional_flag(batch(Codec::Gzip, &events));
         let stored_batch = apply_topic_rules("orders", rules, produced_batch.clone(), NOW).unwrap();
         assert_eq!(stored_batch, set_transactional_flag(batch(Codec::Zstd, &events)));
-        let (_, info) = accept_in_transaction(stored_batch, &Limits::DEFAULT).unwrap();
+        let (_, info) = validate_and_fix_allowing_transactional(stored_batch, &BatchLimits::DEFAULT).unwrap();
         assert_eq!((info.codec, info.producer), (Codec::Zstd, Some(PRODUCER)));
         let mut corrupt_batch = produced_batch.to_vec();
         *corrupt_batch.last_mut().unwrap() ^= 1;

@@ -8,8 +8,10 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::*;
-use crate::backend::{ClusterInfo, LaneOffsets, ReadRequest, ReadResult, StreamNames, StreamVisibilityKey};
-use crate::fake::{FakeBackend, FakeCaller, LOCAL_ORIGIN, batch};
+use crate::backend::{
+    ClusterInfo, LaneOffsets, ReadRequest, ReadResult, StreamVisibilityKey, VisibleStreamNames,
+};
+use crate::fake::{FakeBackend, FakeCaller, LOCAL_ORIGIN, build_batch};
 
 /// Builds a Produce request for some partitions of a topic.
 fn produce_request(topic: &'static str, partitions: Vec<(i32, Bytes)>) -> ProduceRequest {
@@ -39,21 +41,23 @@ async fn returns_base_offset_per_partition() {
     let backend = FakeBackend::default();
     backend.create_stream("orders", 3);
     let caller = backend.caller();
-    let two_batches = [&batch(&["a", "b"])[..], &batch(&["c"])[..]].concat();
-    let batches = vec![(2, two_batches.into()), (0, batch(&["d"]))];
+    let two_batches = [&build_batch(&["a", "b"])[..], &build_batch(&["c"])[..]].concat();
+    let batches = vec![(2, two_batches.into()), (0, build_batch(&["d"]))];
     assert_eq!(
         produce_and_collect_outcomes(&caller, produce_request("orders", batches)).await,
         [(2, None, 0), (0, None, 0)]
     );
     assert_eq!(
-        produce_and_collect_outcomes(&caller, produce_request("orders", vec![(2, batch(&["e"]))])).await,
+        produce_and_collect_outcomes(&caller, produce_request("orders", vec![(2, build_batch(&["e"]))]))
+            .await,
         [(2, None, 3)]
     );
 
-    let no_acks_request = produce_request("orders", vec![(2, batch(&["f"]))]).with_acks(0);
+    let no_acks_request = produce_request("orders", vec![(2, build_batch(&["f"]))]).with_acks(0);
     assert_eq!(handle_produce(&caller, no_acks_request).await, None);
     assert_eq!(
-        produce_and_collect_outcomes(&caller, produce_request("orders", vec![(2, batch(&["g"]))])).await,
+        produce_and_collect_outcomes(&caller, produce_request("orders", vec![(2, build_batch(&["g"]))]))
+            .await,
         [(2, None, 5)]
     );
 }
@@ -66,7 +70,8 @@ async fn returns_log_start_offset() {
     for log_start_offset in [0_i64, 2] {
         backend.trim(lane, Offset(log_start_offset.cast_unsigned()));
         let response =
-            handle_produce(&backend.caller(), produce_request("orders", vec![(0, batch(&["a", "b"]))])).await;
+            handle_produce(&backend.caller(), produce_request("orders", vec![(0, build_batch(&["a", "b"]))]))
+                .await;
         assert_eq!(response.unwrap().responses[0].partition_responses[0].log_start_offset, log_start_offset);
     }
 }
@@ -76,9 +81,9 @@ async fn rejects_invalid_partitions_independently() {
     let backend = FakeBackend::default();
     backend.create_stream("orders", 1);
     let caller = backend.caller();
-    let mut corrupt_batch = batch(&["a"]).to_vec();
+    let mut corrupt_batch = build_batch(&["a"]).to_vec();
     *corrupt_batch.last_mut().unwrap() ^= 1;
-    let batches = vec![(1, batch(&["b"])), (0, corrupt_batch.into()), (0, batch(&["c"]))];
+    let batches = vec![(1, build_batch(&["b"])), (0, corrupt_batch.into()), (0, build_batch(&["c"]))];
     let unknown_topic_error = Some(ResponseError::UnknownTopicOrPartition);
     let expected_outcomes =
         [(1, unknown_topic_error, -1), (0, Some(ResponseError::CorruptMessage), -1), (0, None, 0)];
@@ -87,7 +92,7 @@ async fn rejects_invalid_partitions_independently() {
         expected_outcomes
     );
 
-    let single_batch_request = |topic| produce_request(topic, vec![(0, batch(&["d"]))]);
+    let single_batch_request = |topic| produce_request(topic, vec![(0, build_batch(&["d"]))]);
     assert_eq!(
         produce_and_collect_outcomes(&caller, single_batch_request("clicks")).await,
         [(0, unknown_topic_error, -1)]
@@ -113,9 +118,10 @@ async fn compacted_topic_rejects_keyless_events() {
     let backend = FakeBackend::default();
     backend.create_stream("users", 1);
     backend.enable_compaction("users");
-    let response = handle_produce(&backend.caller(), produce_request("users", vec![(0, batch(&["a", "b"]))]))
-        .await
-        .unwrap();
+    let response =
+        handle_produce(&backend.caller(), produce_request("users", vec![(0, build_batch(&["a", "b"]))]))
+            .await
+            .unwrap();
     let rejection = &response.responses[0].partition_responses[0];
     let invalid_event_indexes: Vec<i32> =
         rejection.record_errors.iter().map(|event| event.batch_index).collect();
@@ -165,12 +171,12 @@ impl Caller for GatedCaller {
         self.inner.streams()
     }
 
-    fn stream_names(&self) -> StreamNames {
-        self.inner.stream_names()
+    fn visible_stream_names(&self) -> VisibleStreamNames {
+        self.inner.visible_stream_names()
     }
 
-    fn visibility_key(&self) -> StreamVisibilityKey {
-        self.inner.visibility_key()
+    fn stream_visibility_key(&self) -> StreamVisibilityKey {
+        self.inner.stream_visibility_key()
     }
 
     fn can_publish(&self, stream: meridian_types::StreamId) -> bool {
@@ -188,16 +194,16 @@ impl Caller for GatedCaller {
         self.inner.stream(name).await
     }
 
-    async fn extents(
+    async fn lane_offsets(
         &self,
         stream: &Arc<StreamView>,
         since: Option<Timestamp>,
     ) -> Result<Vec<LaneOffsets>, ApiError> {
-        self.inner.extents(stream, since).await
+        self.inner.lane_offsets(stream, since).await
     }
 
-    async fn offset_at(&self, lane: Lane, time: Option<Timestamp>) -> Result<Option<Offset>, ApiError> {
-        self.inner.offset_at(lane, time).await
+    async fn offset_for_time(&self, lane: Lane, time: Option<Timestamp>) -> Result<Option<Offset>, ApiError> {
+        self.inner.offset_for_time(lane, time).await
     }
 
     async fn producers(&self, lane: Lane) -> Result<Vec<v1::LaneProducer>, ApiError> {
@@ -231,13 +237,13 @@ fn gated_caller(reject_with: Option<Reason>) -> GatedCaller {
 #[tokio::test]
 async fn submits_all_batches_on_first_poll() {
     let caller = gated_caller(None);
-    let batches = (0..200).map(|partition| (partition, batch(&["a"]))).collect();
+    let batches = (0..200).map(|partition| (partition, build_batch(&["a"]))).collect();
     let mut first_produce = Box::pin(handle_produce(&caller, produce_request("orders", batches)));
     assert!(futures::poll!(&mut first_produce).is_pending());
     assert_eq!(*caller.published_partitions.lock(), (0..200).collect::<Vec<_>>());
     caller.publish_gate.close();
     let second_produce =
-        produce_and_collect_outcomes(&caller, produce_request("orders", vec![(63, batch(&["b"]))]));
+        produce_and_collect_outcomes(&caller, produce_request("orders", vec![(63, build_batch(&["b"]))]));
     let (first_produce, second_produce) = tokio::join!(first_produce, second_produce);
     assert_eq!(
         (first_produce.unwrap().responses[0].partition_responses.len(), second_produce.len()),
@@ -252,9 +258,10 @@ async fn expired_producer_gets_log_start_offset() {
     for (reason, log_start_offset) in [(Reason::ProducerExpired, 0), (Reason::OutOfSequence, -1)] {
         let caller = gated_caller(Some(reason));
         caller.publish_gate.close();
-        let response = handle_produce(&caller, produce_request("orders", vec![(7, batch(&["a"]))])).await;
+        let response =
+            handle_produce(&caller, produce_request("orders", vec![(7, build_batch(&["a"]))])).await;
         let partition = &response.unwrap().responses[0].partition_responses[0];
-        let error = error_codes::error(&ApiError::new(reason, ""));
+        let error = error_codes::to_kafka_error(&ApiError::new(reason, ""));
         assert_eq!((partition.error_code, partition.log_start_offset), (error.code(), log_start_offset));
     }
 }

@@ -16,7 +16,7 @@ use crate::{Caller, StreamView};
 /// # Errors
 /// STREAM_NOT_FOUND or PERMISSION_DENIED, from [`Caller::stream`].
 pub(crate) async fn topic_by_name<C: Caller>(caller: &C, name: &str) -> Result<Topic, ApiError> {
-    if let Some(topic) = names::resolve(name, |stream| caller.cached_stream(stream)) {
+    if let Some(topic) = names::resolve_topic_name(name, |stream| caller.cached_stream(stream)) {
         return Ok(topic);
     }
     local_topic(name, caller.stream(name).await?)
@@ -26,16 +26,16 @@ pub(crate) async fn topic_by_name<C: Caller>(caller: &C, name: &str) -> Result<T
 /// exist.
 ///
 /// # Errors
-/// As [`Caller::local_stream`].
-pub(crate) fn by_name_locally<C: Caller>(caller: &C, name: &str) -> Result<Topic, ApiError> {
-    match names::resolve(name, |stream| caller.cached_stream(stream)) {
+/// As [`Caller::require_cached_stream`].
+pub(crate) fn find_topic_in_local_catalog<C: Caller>(caller: &C, name: &str) -> Result<Topic, ApiError> {
+    match names::resolve_topic_name(name, |stream| caller.cached_stream(stream)) {
         Some(topic) => Ok(topic),
-        None => local_topic(name, caller.local_stream(name)?),
+        None => local_topic(name, caller.require_cached_stream(name)?),
     }
 }
 
 fn local_topic(name: &str, stream: Arc<StreamView>) -> Result<Topic, ApiError> {
-    Topic::local(stream).ok_or_else(|| {
+    Topic::for_local_region(stream).ok_or_else(|| {
         ApiError::new(Reason::NotReady, format!("stream {name} is not writable in any region yet"))
     })
 }
@@ -43,9 +43,11 @@ fn local_topic(name: &str, stream: Arc<StreamView>) -> Result<Topic, ApiError> {
 /// Looks up a topic by id. `None` corresponds to UNKNOWN_TOPIC_ID.
 pub(crate) fn topic_by_id<C: Caller>(caller: &C, id: Uuid) -> Option<Topic> {
     let (stream, origin) = names::parse_topic_id(id)?;
-    if stream == internal::STREAM_ID {
-        return names::resolve(internal::TOPIC_NAME, |stream| caller.cached_stream(stream))
-            .filter(|topic| topic.id() == id);
+    if stream == internal::INTERNAL_STREAM_ID {
+        return names::resolve_topic_name(internal::INTERNAL_TOPIC_NAME, |stream| {
+            caller.cached_stream(stream)
+        })
+        .filter(|topic| topic.id() == id);
     }
     topic_for_lane(caller, stream, origin).filter(|topic| topic.id() == id).or_else(|| {
         names::resolve_alias_id(id, caller.cached_stream_by_id(stream)?, |name| caller.cached_stream(name))
@@ -56,6 +58,6 @@ pub(crate) fn topic_by_id<C: Caller>(caller: &C, id: Uuid) -> Option<Topic> {
 /// mirrored and another stream has the same name as the topic.
 pub(crate) fn topic_for_lane<C: Caller>(caller: &C, stream: StreamId, origin: Origin) -> Option<Topic> {
     let topic = Topic::for_origin(caller.cached_stream_by_id(stream)?, origin)?;
-    let is_addressable = topic.is_local() || caller.cached_stream(&topic.name()).is_none();
+    let is_addressable = topic.is_writable_by_clients() || caller.cached_stream(&topic.name()).is_none();
     is_addressable.then_some(topic)
 }

@@ -13,27 +13,29 @@ use meridian_wire::ApiError;
 use crate::{Caller, LaneOffsets, ReadRequest, ReadResult, StreamView, TopicRules, WriterRegion};
 
 /// Name of the internal topic. A real stream with this name takes precedence.
-pub(crate) const TOPIC_NAME: &str = "__consumer_offsets";
+pub(crate) const INTERNAL_TOPIC_NAME: &str = "__consumer_offsets";
 /// An internal stream without events. Below feature level 13, each share group's settings are stored in a placeholder
 /// queue on this stream.
-pub(crate) const SHARE_STATE_STREAM: &str = "__share_group_state";
+pub(crate) const SHARE_GROUP_STATE_STREAM: &str = "__share_group_state";
 /// Stream id of the internal topic. No real stream has this id.
-pub(crate) const STREAM_ID: StreamId = StreamId(0);
+pub(crate) const INTERNAL_STREAM_ID: StreamId = StreamId(0);
 /// The internal topic's only lane.
 pub(super) const INTERNAL_LANE: Lane =
-    Lane { stream: STREAM_ID, partition: Partition(0), origin: Origin::first(RegionId(0)) };
+    Lane { stream: INTERNAL_STREAM_ID, partition: Partition(0), origin: Origin::first(RegionId(0)) };
 /// Error message for attempts to modify the internal topic.
 pub(crate) const READ_ONLY_MESSAGE: &str = "topic __consumer_offsets is internal and read-only; change offsets by committing them, or with \
  `meridian group reset`";
 
 /// Returns the synthetic stream behind the internal topic.
-pub(super) fn stream() -> Arc<StreamView> {
-    static STREAM: LazyLock<Arc<StreamView>> = LazyLock::new(|| {
-        let name = StreamName::new(TOPIC_NAME).expect("the internal topic name is a valid stream name");
+pub(super) fn internal_stream() -> Arc<StreamView> {
+    static INTERNAL_STREAM: LazyLock<Arc<StreamView>> = LazyLock::new(|| {
+        let name =
+            StreamName::new(INTERNAL_TOPIC_NAME).expect("the internal topic name is a valid stream name");
         let region = RegionName::new("nowhere").expect("the placeholder is a valid region name");
-        let writer_regions = vec![WriterRegion { region, origin: INTERNAL_LANE.origin, is_closed: false }];
+        let writer_regions =
+            vec![WriterRegion { region, origin: INTERNAL_LANE.origin, is_closed_incarnation: false }];
         Arc::new(StreamView {
-            id: STREAM_ID,
+            id: INTERNAL_STREAM_ID,
             name,
             partition_count: 1,
             writer_regions,
@@ -41,23 +43,23 @@ pub(super) fn stream() -> Arc<StreamView> {
             topic_rules: TopicRules::default(),
             home: None,
             is_home_region: false,
-            ordered_origins: Vec::new(),
+            ordered_lane_origins: Vec::new(),
         })
     });
-    Arc::clone(&STREAM)
+    Arc::clone(&INTERNAL_STREAM)
 }
 
-/// Like [`Caller::extents`], but also handles the internal topic `__consumer_offsets`, which is always empty.
+/// Like [`Caller::lane_offsets`], but also handles the internal topic `__consumer_offsets`, which is always empty.
 ///
 /// # Errors
-/// Any error from [`Caller::extents`].
-pub(crate) async fn extents<C: Caller>(
+/// Any error from [`Caller::lane_offsets`].
+pub(crate) async fn lane_offsets<C: Caller>(
     caller: &C,
     stream: &Arc<StreamView>,
     since: Option<Timestamp>,
 ) -> Result<Vec<LaneOffsets>, ApiError> {
-    if stream.id != STREAM_ID {
-        return caller.extents(stream, since).await;
+    if stream.id != INTERNAL_STREAM_ID {
+        return caller.lane_offsets(stream, since).await;
     }
     Ok(vec![LaneOffsets {
         lane: INTERNAL_LANE,
@@ -70,7 +72,7 @@ pub(crate) async fn extents<C: Caller>(
 }
 
 /// Like [`Caller::read`], but answers reads of the synthetic `__consumer_offsets` topic itself, with an empty result.
-pub(crate) async fn read_including_internal<C: Caller>(
+pub(crate) async fn read_including_internal_lane<C: Caller>(
     caller: &C,
     requests: Vec<ReadRequest>,
 ) -> Vec<Result<ReadResult, ApiError>> {
@@ -84,7 +86,7 @@ pub(crate) async fn read_including_internal<C: Caller>(
             start_offset,
             end_offset,
             stable_offset,
-            aborted_offsets: Vec::new(),
+            aborted_batch_offsets: Vec::new(),
             stalled_transactions: Vec::new(),
             memory_guard: Box::new(()),
         };
@@ -102,7 +104,7 @@ pub(crate) fn without_internal_lane(mut requests: Vec<ReadRequest>) -> Vec<ReadR
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fake::{FakeBackend, LOCAL_ORIGIN, batch};
+    use crate::fake::{FakeBackend, LOCAL_ORIGIN, build_batch};
     use crate::topic::find;
 
     #[tokio::test]
@@ -113,10 +115,10 @@ mod tests {
             partition: Partition(0),
             origin: LOCAL_ORIGIN,
         };
-        backend.append(orders_lane, batch(&["a", "b"])).unwrap();
+        backend.append(orders_lane, build_batch(&["a", "b"])).unwrap();
         let request =
             |lane| ReadRequest { lane, from_offset: Offset::ZERO, max_bytes: 1, read_committed: false };
-        let results = read_including_internal(
+        let results = read_including_internal_lane(
             &backend.caller(),
             [INTERNAL_LANE, orders_lane, INTERNAL_LANE].map(request).to_vec(),
         )
@@ -125,18 +127,26 @@ mod tests {
             results.into_iter().map(|results| results.unwrap().end_offset.0).collect::<Vec<_>>(),
             [0, 2, 0]
         );
-        let extents = extents(&backend.caller(), &stream(), None).await.unwrap();
+        let extents = lane_offsets(&backend.caller(), &internal_stream(), None).await.unwrap();
         assert_eq!((extents.len(), extents[0].end_offset), (1, Offset::ZERO));
     }
 
     #[tokio::test]
     async fn real_stream_shadows_internal_topic() {
         let backend = FakeBackend::default();
-        let synthetic_topic = find::topic_by_name(&backend.caller(), TOPIC_NAME).await.unwrap();
-        assert!(synthetic_topic.is_internal() && !synthetic_topic.is_local());
-        assert_eq!(find::topic_by_id(&backend.caller(), synthetic_topic.id()).unwrap().name(), TOPIC_NAME);
-        backend.create_stream(TOPIC_NAME, 2);
-        assert!(find::topic_by_name(&backend.caller(), TOPIC_NAME).await.unwrap().is_local());
+        let synthetic_topic = find::topic_by_name(&backend.caller(), INTERNAL_TOPIC_NAME).await.unwrap();
+        assert!(synthetic_topic.is_internal() && !synthetic_topic.is_writable_by_clients());
+        assert_eq!(
+            find::topic_by_id(&backend.caller(), synthetic_topic.id()).unwrap().name(),
+            INTERNAL_TOPIC_NAME
+        );
+        backend.create_stream(INTERNAL_TOPIC_NAME, 2);
+        assert!(
+            find::topic_by_name(&backend.caller(), INTERNAL_TOPIC_NAME)
+                .await
+                .unwrap()
+                .is_writable_by_clients()
+        );
         assert_eq!(find::topic_by_id(&backend.caller(), synthetic_topic.id()), None);
     }
 }

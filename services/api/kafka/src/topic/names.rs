@@ -4,7 +4,7 @@
 //! region `eu` writes form topic `eu.orders`. If a stream named `eu.orders` also exists, that stream gets the topic
 //! name, and the events that `eu` writes to `orders` have no listed topic.
 //!
-//! Two kinds of read-only [`Alias`] give the same lanes a name that is valid in every region. They resolve by name and
+//! Two kinds of read-only [`TopicAlias`] give the same lanes a name that is valid in every region. They resolve by name and
 //! by id but are never listed, so a pattern subscription matches each lane once. Each name has its own topic id,
 //! because clients map ids to names.
 //!
@@ -20,7 +20,7 @@ use meridian_types::{Lane, Origin, Partition, RegionName, StreamId, StreamName};
 use uuid::Uuid;
 
 use super::internal;
-use crate::{StreamNames, StreamView, WriterRegion};
+use crate::{StreamView, VisibleStreamNames, WriterRegion};
 
 /// A topic: the lanes of a stream that one region writes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,21 +29,21 @@ pub(crate) struct Topic {
     /// Index of the topic's origin in the stream's list of writing regions. Index 0 is this region.
     writer_region_index: usize,
     /// `None` for the topic under which the lanes are listed.
-    alias: Option<Alias>,
+    alias: Option<TopicAlias>,
 }
 
 /// An unlisted name for the lanes of a region's current incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Alias {
+enum TopicAlias {
     /// `us.orders` in region `us`: the name that the other regions list.
-    Region,
+    RegionPrefixed,
     /// `us-v1.orders` in any region: the name and id that the lanes will be listed under if `us` is restored.
-    Incarnation,
+    IncarnationPrefixed,
 }
 
 impl Topic {
     /// Returns the topic for the lanes that this region writes.
-    pub(crate) fn local(stream: Arc<StreamView>) -> Option<Self> {
+    pub(crate) fn for_local_region(stream: Arc<StreamView>) -> Option<Self> {
         Self::for_matching_writer_region(stream, |_| true)
     }
 
@@ -55,17 +55,17 @@ impl Topic {
 
     /// Returns the synthetic `__consumer_offsets` topic.
     fn internal() -> Self {
-        Self { stream: internal::stream(), writer_region_index: 0, alias: None }
+        Self { stream: internal::internal_stream(), writer_region_index: 0, alias: None }
     }
 
     /// Whether this is the internal topic, which the Kafka listener emulates and the backend does not store.
     pub(crate) fn is_internal(&self) -> bool {
-        self.stream.id == internal::STREAM_ID
+        self.stream.id == internal::INTERNAL_STREAM_ID
     }
 
     /// Whether tools and clients should omit the topic unless it is requested explicitly.
     pub(crate) fn is_hidden(&self) -> bool {
-        self.is_internal() || self.stream.name.as_str() == internal::SHARE_STATE_STREAM
+        self.is_internal() || self.stream.name.as_str() == internal::SHARE_GROUP_STATE_STREAM
     }
 
     fn for_matching_writer_region(
@@ -78,12 +78,12 @@ impl Topic {
 
     /// Returns the aliases of the topic's lanes.
     fn aliases(self) -> impl Iterator<Item = Self> {
-        let WriterRegion { region, origin, is_closed } = self.writer_region();
+        let WriterRegion { region, origin, is_closed_incarnation } = self.writer_region();
         let has_incarnation_name =
-            !is_closed && WriterRegion::for_closed_incarnation(region, *origin).is_some();
+            !is_closed_incarnation && WriterRegion::for_closed_incarnation(region, *origin).is_some();
         let aliases = [
-            self.is_written_here().then_some(Alias::Region),
-            has_incarnation_name.then_some(Alias::Incarnation),
+            self.is_written_here().then_some(TopicAlias::RegionPrefixed),
+            has_incarnation_name.then_some(TopicAlias::IncarnationPrefixed),
         ];
         let has_aliases = self.stream.home.is_none();
         aliases
@@ -104,7 +104,7 @@ impl Topic {
 
     /// Whether this is the topic with the stream's name, which clients can write and change. All other topics,
     /// including its aliases, are read-only.
-    pub(crate) fn is_local(&self) -> bool {
+    pub(crate) fn is_writable_by_clients(&self) -> bool {
         self.is_written_here() && self.alias.is_none()
     }
 
@@ -119,7 +119,7 @@ impl Topic {
     }
 
     /// Whether no other region can know of a later end of the topic than this one.
-    pub(crate) fn is_appended_here(&self) -> bool {
+    pub(crate) fn has_authoritative_end_offset(&self) -> bool {
         self.is_written_here() && (self.stream.home.is_none() || self.stream.is_home_region)
     }
 
@@ -127,8 +127,8 @@ impl Topic {
         let (stream, WriterRegion { region, origin, .. }) = (&self.stream.name, self.writer_region());
         match self.alias {
             None if self.writer_region_index == 0 => stream.to_string(),
-            None | Some(Alias::Region) => remote_name(region, stream),
-            Some(Alias::Incarnation) => format!("{region}-v{}.{stream}", origin.incarnation.0),
+            None | Some(TopicAlias::RegionPrefixed) => remote_topic_name(region, stream),
+            Some(TopicAlias::IncarnationPrefixed) => format!("{region}-v{}.{stream}", origin.incarnation.0),
         }
     }
 
@@ -139,9 +139,9 @@ impl Topic {
         // Lanes from before a region's restore get a different id prefix. Otherwise a client with a cached topic id
         // would mistake them for the live topic.
         let id_prefix = match self.alias {
-            None if !self.writer_region().is_closed => TOPIC_ID_PREFIX,
-            None | Some(Alias::Incarnation) => INCARNATION_TOPIC_ID_PREFIX,
-            Some(Alias::Region) => REGION_ALIAS_ID_PREFIX,
+            None if !self.writer_region().is_closed_incarnation => TOPIC_ID_PREFIX,
+            None | Some(TopicAlias::IncarnationPrefixed) => INCARNATION_TOPIC_ID_PREFIX,
+            Some(TopicAlias::RegionPrefixed) => REGION_ALIAS_ID_PREFIX,
         };
         // A home stream's topic has the same id in every region and term.
         let origin = if self.stream.home.is_some() { 0 } else { self.writer_region().origin.to_u32() };
@@ -157,7 +157,7 @@ impl Topic {
 
     /// Returns an error if the client's leader epoch differs from the topic's, which makes the client refresh its
     /// metadata. An `epoch` of -1 means that the client has no epoch, and is always accepted.
-    pub(crate) fn epoch_error(&self, epoch: i32) -> Option<ResponseError> {
+    pub(crate) fn leader_epoch_error(&self, epoch: i32) -> Option<ResponseError> {
         let current_epoch = self.leader_epoch();
         if epoch < 0 || epoch == current_epoch {
             None
@@ -181,13 +181,13 @@ impl Topic {
 
     /// Returns the length of the region prefix in the topic's name, or 0 for a local topic. If two topics would have
     /// the same name, the name refers to the topic with the shorter prefix.
-    fn prefix_len(&self) -> usize {
-        if self.is_local() { 0 } else { self.writer_region().region.as_str().len() }
+    fn region_prefix_len(&self) -> usize {
+        if self.is_writable_by_clients() { 0 } else { self.writer_region().region.as_str().len() }
     }
 }
 
 /// Returns the name, `REGION.STREAM`, of the Kafka topic that holds the events that a region wrote to a stream.
-fn remote_name(region: &RegionName, stream: &StreamName) -> String {
+fn remote_topic_name(region: &RegionName, stream: &StreamName) -> String {
     [region.as_str(), stream.as_str()].join(".")
 }
 
@@ -203,7 +203,7 @@ pub(crate) fn has_region_prefix(name: &str, region: &RegionName) -> bool {
 const TOPIC_ID_PREFIX: u128 = 0x6d65_7231;
 /// The first bytes of the id of a topic whose name includes an incarnation, such as `us-v1.orders`.
 const INCARNATION_TOPIC_ID_PREFIX: u128 = 0x6d65_7232;
-/// The first bytes of the id of an [`Alias::Region`].
+/// The first bytes of the id of an [`TopicAlias::RegionPrefixed`].
 const REGION_ALIAS_ID_PREFIX: u128 = 0x6d65_7233;
 
 /// Decodes the stream and origin from a [`Topic::id`]. Returns `None` for an id that Meridian did not generate.
@@ -215,23 +215,26 @@ pub(crate) fn parse_topic_id(id: Uuid) -> Option<(StreamId, Origin)> {
 
 /// Resolves a topic name to a local stream, another region's lanes of a stream (`REGION.STREAM`), an alias or the
 /// internal topic, in that order. `find_stream` looks up a stream by name.
-pub(crate) fn resolve(name: &str, find_stream: impl Fn(&str) -> Option<Arc<StreamView>>) -> Option<Topic> {
+pub(crate) fn resolve_topic_name(
+    name: &str,
+    find_stream: impl Fn(&str) -> Option<Arc<StreamView>>,
+) -> Option<Topic> {
     let find_remote_topic = || {
         name.match_indices('.').find_map(|(dot, _)| {
             let (region, stream) = (&name[..dot], &name[dot + 1..]);
             Topic::for_matching_writer_region(find_stream(stream)?, |writer| writer.region.as_str() == region)
-                .filter(|topic| !topic.is_local())
+                .filter(|topic| !topic.is_writable_by_clients())
         })
     };
     let find_alias = || {
         let streams = name.match_indices('.').filter_map(|(dot, _)| find_stream(&name[dot + 1..]));
-        streams.flat_map(stream_topics).flat_map(Topic::aliases).find(|alias| alias.name() == name)
+        streams.flat_map(topics_for_stream).flat_map(Topic::aliases).find(|alias| alias.name() == name)
     };
     find_stream(name)
-        .and_then(Topic::local)
+        .and_then(Topic::for_local_region)
         .or_else(find_remote_topic)
         .or_else(find_alias)
-        .or_else(|| (name == internal::TOPIC_NAME).then(Topic::internal))
+        .or_else(|| (name == internal::INTERNAL_TOPIC_NAME).then(Topic::internal))
 }
 
 /// Returns the alias of `stream` that has this id, unless the alias's name refers to another topic.
@@ -240,8 +243,8 @@ pub(crate) fn resolve_alias_id(
     stream: Arc<StreamView>,
     find_stream: impl Fn(&str) -> Option<Arc<StreamView>>,
 ) -> Option<Topic> {
-    let alias = stream_topics(stream).flat_map(Topic::aliases).find(|alias| alias.id() == id)?;
-    resolve(&alias.name(), find_stream).filter(|topic| topic.id() == id)
+    let alias = topics_for_stream(stream).flat_map(Topic::aliases).find(|alias| alias.id() == id)?;
+    resolve_topic_name(&alias.name(), find_stream).filter(|topic| topic.id() == id)
 }
 
 /// Removes from a subscription each topic whose lanes another of its topics also has. A listed topic is kept in
@@ -256,7 +259,7 @@ pub(crate) fn remove_redundant_aliases(topics: &mut Vec<Topic>) -> Vec<Topic> {
 }
 
 /// Returns a stream's topics, without aliases.
-fn stream_topics(stream: Arc<StreamView>) -> impl Iterator<Item = Topic> {
+fn topics_for_stream(stream: Arc<StreamView>) -> impl Iterator<Item = Topic> {
     (0..stream.writer_regions.len()).map(move |writer_region_index| Topic {
         stream: stream.clone(),
         writer_region_index,
@@ -265,18 +268,19 @@ fn stream_topics(stream: Arc<StreamView>) -> impl Iterator<Item = Topic> {
 }
 
 /// Returns the names of the topics in [`listed_topics`], unordered and possibly with duplicates.
-pub(crate) fn listed_topic_names(visible_streams: &StreamNames) -> impl Iterator<Item = String> {
+pub(crate) fn listed_topic_names(visible_streams: &VisibleStreamNames) -> impl Iterator<Item = String> {
     let names = visible_streams.streams.iter().flat_map(|stream| {
-        let remote_names = visible_streams.other_regions.iter().map(|region| remote_name(region, stream));
+        let remote_names =
+            visible_streams.other_regions.iter().map(|region| remote_topic_name(region, stream));
         remote_names.chain([stream.to_string()])
     });
-    names.filter(|name| name.len() <= NAME_BYTES).chain([internal::TOPIC_NAME.to_owned()])
+    names.filter(|name| name.len() <= NAME_BYTES).chain([internal::INTERNAL_TOPIC_NAME.to_owned()])
 }
 
 /// Returns the topics to list for a client: those of `streams`, plus `__consumer_offsets`.
 pub(crate) fn listed_topics(streams: &[Arc<StreamView>]) -> BTreeMap<String, Topic> {
     let mut topics = topics_by_name(streams);
-    topics.entry(internal::TOPIC_NAME.to_owned()).or_insert_with(Topic::internal);
+    topics.entry(internal::INTERNAL_TOPIC_NAME.to_owned()).or_insert_with(Topic::internal);
     topics
 }
 
@@ -284,7 +288,7 @@ pub(crate) fn listed_topics(streams: &[Arc<StreamView>]) -> BTreeMap<String, Top
 pub(crate) fn topics_by_name(streams: &[Arc<StreamView>]) -> BTreeMap<String, Topic> {
     let mut topics = BTreeMap::new();
     for stream in streams {
-        for topic in stream_topics(stream.clone()) {
+        for topic in topics_for_stream(stream.clone()) {
             let name = topic.name();
             if name.len() > NAME_BYTES {
                 continue;
@@ -293,7 +297,9 @@ pub(crate) fn topics_by_name(streams: &[Arc<StreamView>]) -> BTreeMap<String, To
                 Entry::Vacant(vacant) => {
                     vacant.insert(topic);
                 }
-                Entry::Occupied(mut occupied) if topic.prefix_len() < occupied.get().prefix_len() => {
+                Entry::Occupied(mut occupied)
+                    if topic.region_prefix_len() < occupied.get().region_prefix_len() =>
+                {
                     occupied.insert(topic);
                 }
                 Entry::Occupied(_) => {}
@@ -314,7 +320,7 @@ mod tests {
         let writer_region = |region: u16, name: &str, incarnation: u16| WriterRegion {
             region: RegionName::new(name).unwrap(),
             origin: Origin { region: RegionId(region), incarnation: Incarnation(incarnation) },
-            is_closed: false,
+            is_closed_incarnation: false,
         };
         Arc::new(StreamView {
             id: StreamId(id),
@@ -329,13 +335,13 @@ mod tests {
             topic_rules: crate::TopicRules::default(),
             home: None,
             is_home_region: false,
-            ordered_origins: Vec::new(),
+            ordered_lane_origins: Vec::new(),
         })
     }
 
     fn resolve_name(streams: &[Arc<StreamView>], name: &str) -> Option<(u64, String)> {
         let find_stream = |name: &str| streams.iter().find(|stream| stream.name.as_str() == name).cloned();
-        let topic = resolve(name, find_stream)?;
+        let topic = resolve_topic_name(name, find_stream)?;
         assert_eq!(topic.name(), name);
         Some((topic.stream().id.0, topic.writer_region().region.to_string()))
     }
@@ -356,7 +362,7 @@ mod tests {
     }
 
     fn find_topic(streams: &[Arc<StreamView>], name: &str) -> Option<Topic> {
-        resolve(name, |name| streams.iter().find(|stream| stream.name.as_str() == name).cloned())
+        resolve_topic_name(name, |name| streams.iter().find(|stream| stream.name.as_str() == name).cloned())
     }
 
     #[test]
@@ -370,7 +376,7 @@ mod tests {
             ("ap.east-v1.orders", "ap.east.orders"),
         ] {
             let [alias, listed] = [name, listed_name].map(|name| find_topic(&streams, name).unwrap());
-            assert_eq!((alias.name().as_str(), alias.is_local()), (name, false));
+            assert_eq!((alias.name().as_str(), alias.is_writable_by_clients()), (name, false));
             assert_eq!((alias.lane(1), alias.leader_epoch()), (listed.lane(1), listed.leader_epoch()));
             assert_eq!(parse_topic_id(alias.id()), parse_topic_id(listed.id()));
             assert!(ids.insert(alias.id()) && !listed_topics(&streams).contains_key(name), "{name}");
@@ -435,8 +441,8 @@ mod tests {
             assert_eq!(parse_topic_id(topic.id()), Some((orders.id, writer.origin)));
         }
         assert_ne!(
-            Topic::local(stream(1, "orders")).unwrap().id(),
-            Topic::local(stream(2, "orders")).unwrap().id()
+            Topic::for_local_region(stream(1, "orders")).unwrap().id(),
+            Topic::for_local_region(stream(2, "orders")).unwrap().id()
         );
         assert_eq!((parse_topic_id(Uuid::nil()), parse_topic_id(Uuid::max())), (None, None));
         assert_eq!(Topic::for_origin(orders, Origin::first(RegionId(9))), None);
@@ -444,7 +450,7 @@ mod tests {
 
     #[test]
     fn closed_incarnation_is_read_only_topic_with_new_id() {
-        let original_topic = Topic::local(stream(7, "orders")).unwrap();
+        let original_topic = Topic::for_local_region(stream(7, "orders")).unwrap();
         let mut restored_stream = StreamView::clone(original_topic.stream());
         restored_stream.writer_regions.extend(WriterRegion::for_closed_incarnation(
             &original_topic.writer_region().region,
@@ -452,7 +458,10 @@ mod tests {
         ));
         restored_stream.writer_regions[0].origin.incarnation = Incarnation(2);
         let closed_topic = topics_by_name(&[Arc::new(restored_stream)]).remove("us-v1.orders").unwrap();
-        assert_eq!((closed_topic.lane(1), closed_topic.is_local()), (original_topic.lane(1), false));
+        assert_eq!(
+            (closed_topic.lane(1), closed_topic.is_writable_by_clients()),
+            (original_topic.lane(1), false)
+        );
         assert_ne!(closed_topic.id(), original_topic.id());
         assert_eq!(parse_topic_id(closed_topic.id()), parse_topic_id(original_topic.id()));
     }
@@ -464,9 +473,9 @@ mod tests {
         let lane =
             Lane { stream: StreamId(7), partition: Partition(3), origin: orders.writer_regions[2].origin };
         assert_eq!((topic.lane(3), topic.lane(4), topic.lane(-1)), (Some(lane), None, None));
-        assert_eq!((topic.leader_epoch(), topic.is_local()), (3, false));
+        assert_eq!((topic.leader_epoch(), topic.is_writable_by_clients()), (3, false));
         let epoch_error_codes =
-            [-1, 2, 3, 4].map(|epoch| topic.epoch_error(epoch).map_or(0, |error| error.code()));
+            [-1, 2, 3, 4].map(|epoch| topic.leader_epoch_error(epoch).map_or(0, |error| error.code()));
         assert_eq!(epoch_error_codes, [0, 74, 0, 75]);
     }
 }

@@ -23,14 +23,14 @@ pub(crate) enum PatternError {
     )]
     TooLarge,
     #[error("the pattern matches more than {0} topics; narrow it")]
-    TooMany(usize),
+    TooManyMatches(usize),
 }
 
 /// A compiled topic name pattern.
 #[derive(Debug)]
-pub(crate) struct Pattern(DFA<Vec<u32>>);
+pub(crate) struct TopicPattern(DFA<Vec<u32>>);
 
-impl Pattern {
+impl TopicPattern {
     /// Compiles a pattern, which takes about 100 ms for a large one.
     ///
     /// # Errors
@@ -64,7 +64,7 @@ impl Pattern {
     }
 }
 
-/// Rewrites `\Q…\E`, as produced by Java's `Pattern.quote`, to escapes that the parser supports.
+/// Rewrites `\Q…\E`, as produced by Java's `TopicPattern.quote`, to escapes that the parser supports.
 fn expand_quoted_literals(pattern_text: &str) -> String {
     let (mut expanded, mut remaining_text) = (String::with_capacity(pattern_text.len()), pattern_text);
     while let Some((before_backslash, escaped)) = remaining_text.split_once('\\') {
@@ -90,7 +90,7 @@ mod tests {
     #[test]
     fn matches_whole_name_only() {
         let names = ["orders", "orders-2", "eu.orders", "euXorders", "Orders"];
-        let documented_pattern = Pattern::new(r"^((us|eu)\.)?orders$").unwrap();
+        let documented_pattern = TopicPattern::new(r"^((us|eu)\.)?orders$").unwrap();
         assert!(documented_pattern.matches("orders") && documented_pattern.matches("eu.orders"));
         assert!(!documented_pattern.matches("test.orders") && !documented_pattern.matches("orders-dlq"));
         for (pattern_text, expected) in [
@@ -106,7 +106,7 @@ mod tests {
             (r"eu\Q.orders", &["eu.orders"]),
             (r"\\Q|orders", &["orders"]),
         ] {
-            let pattern = Pattern::new(pattern_text).unwrap();
+            let pattern = TopicPattern::new(pattern_text).unwrap();
             let search_result: Vec<&str> = names.into_iter().filter(|name| pattern.matches(name)).collect();
             assert_eq!(search_result, expected, "{pattern_text}");
         }
@@ -115,12 +115,15 @@ mod tests {
     #[test]
     fn rejects_invalid_or_oversized_patterns() {
         for pattern_text in ["(", "a)|(b", "*", "(?!a).*", r"(a)\1", "a\\", r"\pL+"] {
-            assert!(matches!(Pattern::new(pattern_text), Err(PatternError::Syntax(_))), "{pattern_text}");
+            assert!(
+                matches!(TopicPattern::new(pattern_text), Err(PatternError::Syntax(_))),
+                "{pattern_text}"
+            );
         }
         for pattern_text in [".*a.{40}", "((a{1000}){1000}){1000}", &"a".repeat(MAX_PATTERN_BYTES + 1)] {
-            assert_eq!(Pattern::new(pattern_text).err(), Some(PatternError::TooLarge), "{pattern_text}");
+            assert_eq!(TopicPattern::new(pattern_text).err(), Some(PatternError::TooLarge), "{pattern_text}");
         }
         let names: Vec<String> = (0..100).map(|number| format!("shop-{number}.orders.created")).collect();
-        assert!(Pattern::new(&names.join("|")).unwrap().matches("shop-99.orders.created"));
+        assert!(TopicPattern::new(&names.join("|")).unwrap().matches("shop-99.orders.created"));
     }
 }

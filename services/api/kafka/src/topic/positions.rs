@@ -10,11 +10,11 @@ use crate::{Caller, StreamView};
 
 impl StreamView {
     pub(crate) fn is_ordered(&self) -> bool {
-        !self.ordered_origins.is_empty()
+        !self.ordered_lane_origins.is_empty()
     }
 
     /// Returns the stored lanes behind a topic's lane, with their positions for a reader at `offset`.
-    pub(crate) async fn stored_positions(
+    pub(crate) async fn stored_lane_offsets(
         &self,
         caller: &impl Caller,
         lane: Lane,
@@ -22,7 +22,7 @@ impl StreamView {
     ) -> Result<Vec<(Lane, Offset)>, ApiError> {
         let Some(home) = &self.home else { return Ok(vec![(lane, offset)]) };
         if self.is_ordered() {
-            let cursor = caller.ordered_positions(lane, offset).await?;
+            let cursor = caller.ordered_stream_cursor(lane, offset).await?;
             return Ok(self
                 .stored_lanes(lane)
                 .map(|lane| (lane, cursor.next(lane.origin, lane.partition)))
@@ -36,7 +36,7 @@ impl StreamView {
     pub(crate) fn stored_lanes(&self, lane: Lane) -> impl Iterator<Item = Lane> + use<> {
         let mut origins =
             self.home.as_ref().map_or_else(|| BTreeSet::from([lane.origin]), |home| home.origins());
-        origins.extend(&self.ordered_origins);
+        origins.extend(&self.ordered_lane_origins);
         origins.into_iter().map(move |origin| Lane { origin, ..lane })
     }
 
@@ -57,14 +57,14 @@ impl StreamView {
     }
 
     /// Returns the topic offset of a stored event, or `None` if this node does not know it yet.
-    pub(crate) async fn event_offset(
+    pub(crate) async fn event_topic_offset(
         &self,
         caller: &impl Caller,
         stored_lane: Lane,
         offset: Offset,
     ) -> Option<Offset> {
         match &self.home {
-            Some(_) if self.is_ordered() => caller.ordered_offset(stored_lane, offset).await,
+            Some(_) if self.is_ordered() => caller.offset_in_ordered_stream(stored_lane, offset).await,
             Some(home) => home.stream_offset(stored_lane.partition, stored_lane.origin, offset),
             None => Some(offset),
         }
@@ -72,7 +72,7 @@ impl StreamView {
 
     /// Limits an offset that a client read in an earlier leader epoch to that epoch's end. Later offsets now belong to
     /// other events, which the client has not read.
-    pub(crate) fn limit_to_epoch(&self, lane: Lane, offset: Offset, epoch: i32) -> Offset {
+    pub(crate) fn clamp_offset_to_epoch_end(&self, lane: Lane, offset: Offset, epoch: i32) -> Offset {
         let home_and_term = self.home.as_ref().zip(u16::try_from(epoch).ok());
         home_and_term
             .and_then(|(home, term)| home.end_of_term(lane.partition, term))
@@ -136,7 +136,7 @@ mod tests {
     async fn committed_offset_is_fetched_unchanged() {
         let ((stream, lane), caller) = (moved_stream(), FakeBackend::default().caller());
         for offset in [0, 9, 10, 11, 500] {
-            let stored = committed(stream.stored_positions(&caller, lane, Offset(offset)).await.unwrap());
+            let stored = committed(stream.stored_lane_offsets(&caller, lane, Offset(offset)).await.unwrap());
             assert_eq!(stream.topic_positions(&caller, stored).await.unwrap()[&lane].next, offset);
         }
     }
@@ -150,7 +150,7 @@ mod tests {
             10
         );
         assert_eq!(
-            [-1, 0, 1, 2].map(|epoch| stream.limit_to_epoch(lane, Offset(14), epoch).0),
+            [-1, 0, 1, 2].map(|epoch| stream.clamp_offset_to_epoch_end(lane, Offset(14), epoch).0),
             [14, 14, 10, 14]
         );
     }

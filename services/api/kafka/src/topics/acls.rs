@@ -15,8 +15,8 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::StrBytes;
 use meridian_wire::{ApiError, Reason, v1};
 
-use super::grants::{Acl, AclFilter, RESOURCE_TOPIC, acls_of, grants_for};
-use super::{TopicError, join_bounded, names};
+use super::grants::{Acl, AclFilter, RESOURCE_TYPE_TOPIC, acl_to_grants, grant_to_acls};
+use super::{TopicError, join_with_concurrency_limit, names};
 use crate::Caller;
 use crate::session::Session;
 
@@ -36,7 +36,7 @@ async fn caller_tenant<C: Caller>(caller: &C) -> Result<String, TopicError> {
 
 /// Converts an API error to a Kafka error. A permission denial becomes `ClusterAuthorizationFailed` instead of a topic
 /// authorisation error.
-fn to_cluster_scoped_error(error: ApiError) -> TopicError {
+fn to_acl_error(error: ApiError) -> TopicError {
     match error.reason {
         Reason::PermissionDenied => TopicError::new(ResponseError::ClusterAuthorizationFailed, error.message),
         _ => error.into(),
@@ -48,9 +48,9 @@ async fn list_grants<C: Caller>(caller: &C, tenant: &str) -> Result<Vec<(v1::Gra
     let (mut visible_grants, mut page_token) = (Vec::new(), String::new());
     loop {
         let request = v1::ListGrantsRequest { page_size: 0, page_token };
-        let response = caller.call_rpc(request).await.map_err(to_cluster_scoped_error)?;
+        let response = caller.call_rpc(request).await.map_err(to_acl_error)?;
         let grants = response.grants.into_iter().map(|grant| {
-            let acls = acls_of(&grant, tenant);
+            let acls = grant_to_acls(&grant, tenant);
             (grant, acls)
         });
         visible_grants.extend(grants.filter(|(_, acls)| !acls.is_empty()));
@@ -67,14 +67,14 @@ pub(crate) async fn describe_acls<C: Caller>(
     _version: i16,
     request: DescribeAclsRequest,
 ) -> DescribeAclsResponse {
-    describe(session.caller(), &request).await.unwrap_or_else(|rejection| {
+    describe_matching_acls(session.caller(), &request).await.unwrap_or_else(|rejection| {
         DescribeAclsResponse::default()
             .with_error_code(rejection.code())
             .with_error_message(rejection.into_message())
     })
 }
 
-async fn describe<C: Caller>(
+async fn describe_matching_acls<C: Caller>(
     caller: &C,
     request: &DescribeAclsRequest,
 ) -> Result<DescribeAclsResponse, TopicError> {
@@ -90,7 +90,8 @@ async fn describe<C: Caller>(
             .with_host(StrBytes::from_static_str(Acl::HOST))
             .with_operation(acl.operation)
             .with_permission_type(Acl::PERMISSION_TYPE);
-        let descriptions = resources.entry((acl.resource_type, acl.pattern_type, acl.name)).or_default();
+        let descriptions =
+            resources.entry((acl.resource_type, acl.pattern_type, acl.resource_name)).or_default();
         // Two grants can yield the same ACL, for example for two groups of one topic.
         if !descriptions.contains(&description) {
             descriptions.push(description);
@@ -123,8 +124,10 @@ async fn create_all_acls<C: Caller>(caller: &C, creations: &[AclCreation]) -> Cr
     } else {
         caller_tenant(caller).await
     };
-    let create_result =
-        join_bounded(creations.iter().map(|acl| create_acl(caller, acl, creations, &tenant)).collect()).await;
+    let create_result = join_with_concurrency_limit(
+        creations.iter().map(|acl| create_acl(caller, acl, creations, &tenant)).collect(),
+    )
+    .await;
     let results = create_result.into_iter().map(|create_result| match create_result {
         Ok(()) => AclCreationResult::default().with_error_message(None),
         Err(rejection) => AclCreationResult::default()
@@ -142,18 +145,20 @@ async fn create_acl<C: Caller>(
 ) -> Result<(), TopicError> {
     let tenant = tenant.as_ref().map_err(Clone::clone)?;
     // An ACL on the name of an alias is for a topic that may be created under that name later.
-    let topic = names::resolve(&acl.resource_name, |stream| caller.cached_stream(stream))
+    let topic = names::resolve_topic_name(&acl.resource_name, |stream| caller.cached_stream(stream))
         .filter(|topic| !topic.is_alias());
-    if let Some(topic) = topic.filter(|topic| acl.resource_type == RESOURCE_TOPIC && !topic.is_local()) {
+    if let Some(topic) =
+        topic.filter(|topic| acl.resource_type == RESOURCE_TYPE_TOPIC && !topic.is_writable_by_clients())
+    {
         return Err(TopicError::read_only_topic(
             &topic,
             "create the ACL on the topic that has the same name as the stream; that topic's ACLs also \
              apply to the view",
         ));
     }
-    for grant in grants_for(acl, requested_acls, tenant)? {
+    for grant in acl_to_grants(acl, requested_acls, tenant)? {
         let request = v1::CreateGrantRequest { grant: Some(grant) };
-        caller.call_rpc(request).await.map_err(to_cluster_scoped_error)?;
+        caller.call_rpc(request).await.map_err(to_acl_error)?;
     }
     Ok(())
 }
@@ -190,7 +195,7 @@ async fn delete_matching_grants<C: Caller>(
             continue;
         }
         let request = v1::DeleteGrantRequest { grant: Some(grant) };
-        let delete_result = caller.call_rpc(request).await.map_err(to_cluster_scoped_error);
+        let delete_result = caller.call_rpc(request).await.map_err(to_acl_error);
         let (error, message) = match delete_result {
             Ok(_) => (0, None),
             Err(rejection) => (rejection.code(), rejection.into_message()),
@@ -201,7 +206,7 @@ async fn delete_matching_grants<C: Caller>(
                 .with_error_message(message.clone())
                 .with_resource_type(acl.resource_type)
                 .with_pattern_type(acl.pattern_type)
-                .with_resource_name(StrBytes::from_string(acl.name))
+                .with_resource_name(StrBytes::from_string(acl.resource_name))
                 .with_principal(StrBytes::from_string(acl.principal))
                 .with_host(StrBytes::from_static_str(Acl::HOST))
                 .with_operation(acl.operation)
@@ -260,7 +265,7 @@ mod tests {
         backend.create_stream("orders", 1);
         let build_acl_creation = |name: &'static str, operation| {
             AclCreation::default()
-                .with_resource_type(RESOURCE_TOPIC)
+                .with_resource_type(RESOURCE_TYPE_TOPIC)
                 .with_resource_name(name.into())
                 .with_principal("User:ada".into())
                 .with_host("*".into())
@@ -291,7 +296,7 @@ mod tests {
             .with_resource_name_filter(None)
             .with_principal_filter(None)
             .with_host_filter(None);
-        let described_resources = describe(&caller, &match_all_request).await.unwrap();
+        let described_resources = describe_matching_acls(&caller, &match_all_request).await.unwrap();
         (1..=3).for_each(|version| described_resources.encode(&mut BytesMut::new(), version).unwrap());
         let described_resources = described_resources
             .resources
@@ -300,7 +305,7 @@ mod tests {
         assert_eq!(described_resources.collect::<Vec<_>>(), [("orders", 3), ("other", 4)]);
 
         let filter = DeleteAclsFilter::default()
-            .with_resource_type_filter(RESOURCE_TOPIC)
+            .with_resource_type_filter(RESOURCE_TYPE_TOPIC)
             .with_resource_name_filter(Some("orders".into()))
             .with_pattern_type_filter(3)
             .with_operation(1)

@@ -27,17 +27,17 @@ use uuid::Uuid;
 
 use super::configs::config_source;
 use super::names::{self, Topic};
-use super::offsets::{extents_by_lane, lane_extent};
+use super::offsets::{index_offsets_by_lane, offsets_for_lane};
 use super::permissions::check_can_manage;
 use super::replicas::{broker_id, replica_count};
-use super::settings::{self, ConfigValues, DEFAULT_PARTITIONS};
+use super::settings::{self, ConfigValues, DEFAULT_PARTITION_COUNT};
 use super::stream_catalog::{self, stream_ref};
-use super::{TopicError, find, join_bounded};
+use super::{TopicError, find, join_with_concurrency_limit};
 use crate::session::Session;
 use crate::{Caller, ClusterInfo, LaneOffsets};
 
 /// The DeleteRecords offset that deletes all records.
-const DELETE_ALL_OFFSET: i64 = -1;
+const DELETE_ALL_RECORDS_OFFSET: i64 = -1;
 /// Time to wait for a change to reach the nodes, if the request has no timeout.
 const DEFAULT_PROPAGATION_TIMEOUT_MS: u64 = 2000;
 
@@ -57,9 +57,10 @@ pub(crate) async fn create_topics<C: Caller>(
 
 async fn create_all_topics<C: Caller>(caller: &C, request: CreateTopicsRequest) -> CreateTopicsResponse {
     let timeout_ms = (!request.validate_only).then(|| propagation_timeout_ms(request.timeout_ms));
-    let create_result =
-        join_bounded(request.topics.iter().map(|topic| create_topic(caller, topic, timeout_ms)).collect())
-            .await;
+    let create_result = join_with_concurrency_limit(
+        request.topics.iter().map(|topic| create_topic(caller, topic, timeout_ms)).collect(),
+    )
+    .await;
     let topic_results = request.topics.iter().zip(create_result).map(|(topic, create_result)| {
         create_result
             .unwrap_or_else(|rejection| {
@@ -95,8 +96,10 @@ async fn create_topic<C: Caller>(
     StreamName::new(name)
         .map_err(|error| TopicError::new(ResponseError::InvalidTopicException, error.to_string()))?;
     // An alias gives way to a new topic, such as the `us.orders` that MirrorMaker 2 creates for a source named `us`.
-    match names::resolve(name, |stream| caller.cached_stream(stream)).filter(|topic| !topic.is_alias()) {
-        Some(topic) if topic.is_local() => return Err(already_exists_error(name)),
+    match names::resolve_topic_name(name, |stream| caller.cached_stream(stream))
+        .filter(|topic| !topic.is_alias())
+    {
+        Some(topic) if topic.is_writable_by_clients() => return Err(already_exists_error(name)),
         Some(topic) => {
             let rejection = TopicError::read_only_topic(&topic, "choose another name");
             return Err(TopicError { error: ResponseError::TopicAlreadyExists, ..rejection });
@@ -106,7 +109,8 @@ async fn create_topic<C: Caller>(
     let settings = stream_settings(requested_topic, &cluster)?;
     let mut id = Uuid::nil();
     if let Some(timeout_ms) = timeout_ms {
-        let v1::KafkaDefaults { home_topics, ordered_topics, automatic_failover, .. } = caller.defaults();
+        let v1::KafkaDefaults { home_topics, ordered_topics, automatic_failover, .. } =
+            caller.tenant_defaults();
         // Kafka Streams and Kafka Connect need the offsets of what they produce to their own topics.
         let needs_offsets =
             settings::topic_rules(&settings.labels).is_compacted || name.ends_with("-repartition");
@@ -120,7 +124,7 @@ async fn create_topic<C: Caller>(
         if !response.created {
             return Err(already_exists_error(name));
         }
-        id = caller.stream(name).await.ok().and_then(Topic::local).map_or(id, |topic| topic.id());
+        id = caller.stream(name).await.ok().and_then(Topic::for_local_region).map_or(id, |topic| topic.id());
     } else {
         check_can_manage(caller, name).await?;
     }
@@ -173,7 +177,7 @@ fn stream_settings(
              effect, because each region sets its own replica count";
             return Err(TopicError::new(ResponseError::InvalidReplicationFactor, message));
         }
-        (-1, _) => DEFAULT_PARTITIONS.cast_signed(),
+        (-1, _) => DEFAULT_PARTITION_COUNT.cast_signed(),
         (partitions, _) => partitions,
     };
     let mut settings = v1::StreamSettings {
@@ -187,7 +191,7 @@ fn stream_settings(
             settings::apply_config_change(
                 &mut configs,
                 &entry.name,
-                settings::OPERATION_SET,
+                settings::CONFIG_OPERATION_SET,
                 entry.value.as_deref(),
             )
         })
@@ -231,25 +235,27 @@ pub(crate) async fn create_partitions<C: Caller>(
     _version: i16,
     request: CreatePartitionsRequest,
 ) -> CreatePartitionsResponse {
-    add_partitions_to_all(session.caller(), request).await
+    add_partitions_to_all_topics(session.caller(), request).await
 }
 
-async fn add_partitions_to_all<C: Caller>(
+async fn add_partitions_to_all_topics<C: Caller>(
     caller: &C,
     request: CreatePartitionsRequest,
 ) -> CreatePartitionsResponse {
     let add_outcome =
         request.topics.iter().map(|topic| add_partitions(caller, topic, request.validate_only)).collect();
-    let results = request.topics.iter().zip(join_bounded(add_outcome).await).map(|(topic, add_outcome)| {
-        let (error, message) = add_outcome.map_or_else(
-            |rejection| (rejection.controller_error_code(), rejection.into_message()),
-            |()| (0, None),
-        );
-        CreatePartitionsTopicResult::default()
-            .with_name(topic.name.clone())
-            .with_error_code(error)
-            .with_error_message(message)
-    });
+    let results = request.topics.iter().zip(join_with_concurrency_limit(add_outcome).await).map(
+        |(topic, add_outcome)| {
+            let (error, message) = add_outcome.map_or_else(
+                |rejection| (rejection.controller_error_code(), rejection.into_message()),
+                |()| (0, None),
+            );
+            CreatePartitionsTopicResult::default()
+                .with_name(topic.name.clone())
+                .with_error_code(error)
+                .with_error_message(message)
+        },
+    );
     CreatePartitionsResponse::default().with_results(results.collect())
 }
 
@@ -259,7 +265,7 @@ async fn add_partitions<C: Caller>(
     validate_only: bool,
 ) -> Result<(), TopicError> {
     let topic = find::topic_by_name(caller, &requested_topic.name).await?;
-    if !topic.is_local() {
+    if !topic.is_writable_by_clients() {
         return Err(TopicError::read_only_topic(
             &topic,
             "add partitions to the topic that has the same name as the stream; the partitions are added \
@@ -312,8 +318,10 @@ async fn delete_requested_topics<C: Caller>(
     let named_topics =
         request.topic_names.into_iter().map(|name| DeleteTopicState::default().with_name(Some(name)));
     let topics: Vec<DeleteTopicState> = request.topics.into_iter().chain(named_topics).collect();
-    let delete_results =
-        join_bounded(topics.iter().map(|topic| delete_topic(caller, topic, timeout_ms)).collect()).await;
+    let delete_results = join_with_concurrency_limit(
+        topics.iter().map(|topic| delete_topic(caller, topic, timeout_ms)).collect(),
+    )
+    .await;
     let results =
         topics.into_iter().zip(delete_results).map(
             |(requested_topic, delete_results)| match delete_results {
@@ -342,7 +350,7 @@ async fn delete_topic<C: Caller>(
             || TopicError::new(ResponseError::UnknownTopicId, "the requested topic id does not exist");
         find::topic_by_id(caller, requested_topic.topic_id).ok_or_else(unknown_id_error)?
     };
-    if !topic.is_local() {
+    if !topic.is_writable_by_clients() {
         return Err(TopicError::read_only_topic(
             &topic,
             "a view cannot be deleted on its own. To delete the whole stream in all regions, delete the \
@@ -372,7 +380,8 @@ pub(crate) async fn delete_records<C: Caller>(
 
 async fn trim_all_topics<C: Caller>(caller: &C, request: DeleteRecordsRequest) -> DeleteRecordsResponse {
     let trim_result =
-        join_bounded(request.topics.iter().map(|topic| trim_topic(caller, topic)).collect()).await;
+        join_with_concurrency_limit(request.topics.iter().map(|topic| trim_topic(caller, topic)).collect())
+            .await;
     let results = request.topics.into_iter().zip(trim_result).map(|(topic, trim_result)| {
         let low_watermarks =
             trim_result.unwrap_or_else(|rejection| vec![Err(rejection.error); topic.partitions.len()]);
@@ -393,7 +402,7 @@ async fn trim_topic<C: Caller>(
     requested_topic: &DeleteRecordsTopic,
 ) -> Result<Vec<Result<Offset, ResponseError>>, TopicError> {
     let topic = find::topic_by_name(caller, &requested_topic.name).await?;
-    if !topic.is_local() {
+    if !topic.is_writable_by_clients() {
         return Err(TopicError::read_only_topic(
             &topic,
             "to delete records, connect to the region that published them, and use the topic that has the \
@@ -409,12 +418,12 @@ async fn trim_topic<C: Caller>(
         );
         return Err(TopicError::new(ResponseError::PolicyViolation, message));
     }
-    let extents = extents_by_lane(caller.extents(topic.stream(), None).await?);
+    let extents = index_offsets_by_lane(caller.lane_offsets(topic.stream(), None).await?);
     let (mut trim_cursor, mut trims) = (Cursor::start(topic.stream().id), Vec::new());
     let low_watermarks = requested_topic.partitions.iter().map(|entry| -> Result<Offset, ResponseError> {
         let lane = topic.lane(entry.partition_index).ok_or(ResponseError::UnknownTopicOrPartition)?;
-        let LaneOffsets { start_offset, end_offset, .. } = lane_extent(lane, &extents)?;
-        let requested_topic = if entry.offset == DELETE_ALL_OFFSET {
+        let LaneOffsets { start_offset, end_offset, .. } = offsets_for_lane(lane, &extents)?;
+        let requested_topic = if entry.offset == DELETE_ALL_RECORDS_OFFSET {
             Some(end_offset)
         } else {
             u64::try_from(entry.offset).ok().map(Offset)
@@ -430,7 +439,7 @@ async fn trim_topic<C: Caller>(
     });
     let low_watermarks = low_watermarks.collect();
     for (lane, low_watermark) in trims {
-        for (lane, position) in topic.stream().stored_positions(caller, lane, low_watermark).await? {
+        for (lane, position) in topic.stream().stored_lane_offsets(caller, lane, low_watermark).await? {
             trim_cursor.set(lane.origin, lane.partition, position);
         }
     }
@@ -452,7 +461,7 @@ mod tests {
     use meridian_wire::{ApiError, Reason};
 
     use super::*;
-    use crate::fake::{FakeBackend, LOCAL_ORIGIN, batch};
+    use crate::fake::{FakeBackend, LOCAL_ORIGIN, build_batch};
 
     fn topic_name(name: &str) -> TopicName {
         TopicName(StrBytes::from_string(name.to_owned()))
@@ -471,7 +480,7 @@ mod tests {
         let partitions =
             |topic: &CreatableTopic| stream_settings(topic, &cluster).map(|settings| settings.partitions);
         let error_code = |topic: &CreatableTopic| partitions(topic).unwrap_err().code();
-        assert_eq!(partitions(&creatable_topic("a", -1, -1)), Ok(DEFAULT_PARTITIONS));
+        assert_eq!(partitions(&creatable_topic("a", -1, -1)), Ok(DEFAULT_PARTITION_COUNT));
         assert_eq!(partitions(&creatable_topic("a", 6, 3)), Ok(6));
         assert_eq!([0, -2, 1025].map(|count| error_code(&creatable_topic("a", count, 1))), [37; 3]);
         assert_eq!([0, -2].map(|replicas| error_code(&creatable_topic("a", 1, replicas))), [38; 2]);
@@ -519,7 +528,7 @@ mod tests {
         };
         let create_result = send_create(topics).await;
         assert_eq!(create_result.iter().map(|topic| topic.error_code).collect::<Vec<_>>(), [0, 17, 40]);
-        let topic = Topic::local(backend.caller().stream("orders").await.unwrap()).unwrap();
+        let topic = Topic::for_local_region(backend.caller().stream("orders").await.unwrap()).unwrap();
         assert_eq!((create_result[0].topic_id, create_result[0].num_partitions), (topic.id(), 2));
         let duplicate_topic_results =
             send_create(vec![orders_topic(), creatable_topic("eu.orders", 1, 1)]).await;
@@ -530,7 +539,10 @@ mod tests {
         for alias in ["us.orders", "us-v1.orders"] {
             let results = send_create(vec![orders_topic().with_name(topic_name(alias))]).await;
             assert_eq!(results[0].error_code, 0, "{alias}");
-            assert!(find::by_name_locally(&backend.caller(), alias).unwrap().is_local(), "{alias}");
+            assert!(
+                find::find_topic_in_local_catalog(&backend.caller(), alias).unwrap().is_writable_by_clients(),
+                "{alias}"
+            );
         }
     }
 
@@ -553,7 +565,7 @@ mod tests {
             assert_eq!((request.stream_id, request.timeout_ms), (orders_stream.id.0, 500));
             Ok(v1::DeleteStreamResponse::default())
         });
-        let local_topic = Topic::local(backend.caller().stream("orders").await.unwrap()).unwrap();
+        let local_topic = Topic::for_local_region(backend.caller().stream("orders").await.unwrap()).unwrap();
         let delete_by_id = |id| DeleteTopicState::default().with_topic_id(id);
         let delete_state_by_name = |name| DeleteTopicState::default().with_name(Some(topic_name(name)));
         let topics = vec![
@@ -562,7 +574,7 @@ mod tests {
             delete_state_by_name("none"),
             delete_by_id(Uuid::from_u128(7)),
             delete_state_by_name("us.orders"),
-            delete_by_id(find::by_name_locally(&backend.caller(), "us-v1.orders").unwrap().id()),
+            delete_by_id(find::find_topic_in_local_catalog(&backend.caller(), "us-v1.orders").unwrap().id()),
         ];
         let request = DeleteTopicsRequest::default().with_topics(topics).with_timeout_ms(500);
         let response = delete_requested_topics(&backend.caller(), request).await;
@@ -586,7 +598,7 @@ mod tests {
                 partition: Partition(0),
                 origin: LOCAL_ORIGIN,
             };
-            backend.append(lane, batch(&["a"])).unwrap();
+            backend.append(lane, build_batch(&["a"])).unwrap();
             backend.enable_compaction("users");
             backend.on_rpc(move |_: v1::GetStreamRequest| {
                 let labels = [("kafka.cleanup.policy".to_owned(), policy.to_owned())].into();
@@ -595,7 +607,7 @@ mod tests {
                 Ok(v1::GetStreamResponse { stream })
             });
             backend.on_rpc(|_: v1::TrimStreamRequest| Ok(v1::TrimStreamResponse {}));
-            let partitions = vec![DeleteRecordsPartition::default().with_offset(DELETE_ALL_OFFSET)];
+            let partitions = vec![DeleteRecordsPartition::default().with_offset(DELETE_ALL_RECORDS_OFFSET)];
             let topic =
                 DeleteRecordsTopic::default().with_name(topic_name("users")).with_partitions(partitions);
             let response =
@@ -603,7 +615,7 @@ mod tests {
                     .await;
             assert_eq!(response.topics[0].partitions[0].error_code, error, "{policy}");
             assert_eq!(
-                backend.calls().iter().any(|path| path.ends_with("/TrimStream")),
+                backend.called_rpc_paths().iter().any(|path| path.ends_with("/TrimStream")),
                 error == 0,
                 "{policy}"
             );
@@ -616,7 +628,7 @@ mod tests {
         let stream = backend.create_stream("orders", 4);
         for partition in (0..4).map(Partition) {
             let lane = Lane { stream: stream.id, partition, origin: LOCAL_ORIGIN };
-            backend.append(lane, batch(&["a", "b", "c"])).unwrap();
+            backend.append(lane, build_batch(&["a", "b", "c"])).unwrap();
         }
         backend.on_rpc(move |request: v1::TrimStreamRequest| {
             let trim_cursor = Cursor::from_bytes(&request.before).unwrap();
@@ -624,7 +636,7 @@ mod tests {
             assert_eq!(lanes.collect::<Vec<_>>(), [(0, LOCAL_ORIGIN, 3), (1, LOCAL_ORIGIN, 2)]);
             Ok(v1::TrimStreamResponse {})
         });
-        let offsets = [(0, DELETE_ALL_OFFSET), (1, 2), (2, 0), (3, 4), (4, 0), (3, -7)];
+        let offsets = [(0, DELETE_ALL_RECORDS_OFFSET), (1, 2), (2, 0), (3, 4), (4, 0), (3, -7)];
         let partitions = offsets.map(|(partition, offset)| {
             DeleteRecordsPartition::default().with_partition_index(partition).with_offset(offset)
         });

@@ -18,16 +18,16 @@ use meridian_wire::v1;
 use super::permissions::check_can_manage;
 use super::replicas::{broker_id, replica_count};
 use super::settings::{self, ConfigEntry, ConfigValues};
-use super::{TopicError, find, group_configs, join_bounded, stream_catalog};
+use super::{TopicError, find, group_configs, join_with_concurrency_limit, stream_catalog};
 use crate::Caller;
 use crate::session::Session;
 
 /// Resource types (Kafka's `ConfigResource.Type`).
-const RESOURCE_TOPIC: i8 = 2;
-const RESOURCE_BROKER: i8 = 4;
+const RESOURCE_TYPE_TOPIC: i8 = 2;
+const RESOURCE_TYPE_BROKER: i8 = 4;
 const RESOURCE_TYPE_GROUP: i8 = 32;
 /// Kafka's `ConfigSource` code for a value that is set on the topic.
-const SOURCE_TOPIC: i8 = 1;
+const CONFIG_SOURCE_TOPIC: i8 = 1;
 const CONFIG_SOURCE_DEFAULT: i8 = 5;
 const CONFIG_SOURCE_GROUP: i8 = 8;
 
@@ -37,14 +37,19 @@ pub(crate) async fn describe_configs<C: Caller>(
     _version: i16,
     request: DescribeConfigsRequest,
 ) -> DescribeConfigsResponse {
-    describe(session.caller(), request).await
+    describe_resource_configs(session.caller(), request).await
 }
 
-async fn describe<C: Caller>(caller: &C, mut request: DescribeConfigsRequest) -> DescribeConfigsResponse {
+async fn describe_resource_configs<C: Caller>(
+    caller: &C,
+    mut request: DescribeConfigsRequest,
+) -> DescribeConfigsResponse {
     let mut seen_resources = HashSet::new();
     request.resources.retain(|item| seen_resources.insert((item.resource_type, item.resource_name.clone())));
-    let config_lookup =
-        join_bounded(request.resources.iter().map(|resource| read_configs(caller, resource)).collect()).await;
+    let config_lookup = join_with_concurrency_limit(
+        request.resources.iter().map(|resource| read_configs(caller, resource)).collect(),
+    )
+    .await;
     let resource_results =
         request.resources.into_iter().zip(config_lookup).map(|(resource, config_lookup)| {
             let result = DescribeConfigsResult::default()
@@ -69,12 +74,12 @@ async fn describe<C: Caller>(caller: &C, mut request: DescribeConfigsRequest) ->
             let explicit_source = if resource.resource_type == RESOURCE_TYPE_GROUP {
                 CONFIG_SOURCE_GROUP
             } else {
-                SOURCE_TOPIC
+                CONFIG_SOURCE_TOPIC
             };
             let entries = configs.into_iter().filter(is_requested).map(|item| {
                 let documentation =
                     request.include_documentation.then(|| StrBytes::from_static_str(item.documentation));
-                config_result(item, explicit_source, request.include_synonyms)
+                to_describe_configs_entry(item, explicit_source, request.include_synonyms)
                     .with_read_only(is_read_only)
                     .with_documentation(documentation)
             });
@@ -85,10 +90,14 @@ async fn describe<C: Caller>(caller: &C, mut request: DescribeConfigsRequest) ->
 
 /// Returns the `ConfigSource` of a topic's configuration value.
 pub(super) const fn config_source(config: &ConfigEntry) -> i8 {
-    if config.is_set { SOURCE_TOPIC } else { CONFIG_SOURCE_DEFAULT }
+    if config.is_explicitly_set { CONFIG_SOURCE_TOPIC } else { CONFIG_SOURCE_DEFAULT }
 }
 
-fn config_result(config: ConfigEntry, set_source: i8, with_synonyms: bool) -> DescribeConfigsResourceResult {
+fn to_describe_configs_entry(
+    config: ConfigEntry,
+    set_source: i8,
+    with_synonyms: bool,
+) -> DescribeConfigsResourceResult {
     let to_str_bytes = |value: &str| Some(StrBytes::from_string(value.to_owned()));
     let name = StrBytes::from_static_str(config.name);
     let build_synonym = |value: &str, source| {
@@ -97,13 +106,13 @@ fn config_result(config: ConfigEntry, set_source: i8, with_synonyms: bool) -> De
             .with_value(to_str_bytes(value))
             .with_source(source)
     };
-    let explicit_synonym = config.is_set.then(|| build_synonym(&config.value, set_source));
+    let explicit_synonym = config.is_explicitly_set.then(|| build_synonym(&config.value, set_source));
     let default = config.default.as_deref().map(|default| build_synonym(default, CONFIG_SOURCE_DEFAULT));
     let synonyms = explicit_synonym.into_iter().chain(default).filter(|_| with_synonyms).collect();
     DescribeConfigsResourceResult::default()
         .with_name(name.clone())
         .with_value(to_str_bytes(&config.value))
-        .with_config_source(if config.is_set { set_source } else { CONFIG_SOURCE_DEFAULT })
+        .with_config_source(if config.is_explicitly_set { set_source } else { CONFIG_SOURCE_DEFAULT })
         .with_synonyms(synonyms)
         .with_config_type(config.kind as i8)
 }
@@ -116,23 +125,26 @@ async fn read_configs<C: Caller>(
     let cluster = caller.cluster_info();
     let name = resource.resource_name.as_str();
     match resource.resource_type {
-        RESOURCE_TOPIC => {
+        RESOURCE_TYPE_TOPIC => {
             let topic = find::topic_by_name(caller, name).await?;
             let settings = match topic.is_internal() {
                 true => v1::StreamSettings::default(),
                 false => stream_catalog::get_stream(caller, &topic).await?.1,
             };
-            Ok((settings::describe_topic_config(&settings, replica_count(&cluster)), !topic.is_local()))
+            Ok((
+                settings::describe_topic_config(&settings, replica_count(&cluster)),
+                !topic.is_writable_by_clients(),
+            ))
         }
         RESOURCE_TYPE_GROUP => Ok((group_configs::describe_share_group_config(caller, name).await?, false)),
         // An empty name requests the dynamic defaults for all brokers, of which there are none.
-        RESOURCE_BROKER if name.is_empty() => Ok((Vec::new(), true)),
-        RESOURCE_BROKER
+        RESOURCE_TYPE_BROKER if name.is_empty() => Ok((Vec::new(), true)),
+        RESOURCE_TYPE_BROKER
             if cluster.brokers.iter().any(|broker| broker_id(broker.node).to_string() == name) =>
         {
             Ok((settings::broker_configs(replica_count(&cluster), &cluster), true))
         }
-        RESOURCE_BROKER => {
+        RESOURCE_TYPE_BROKER => {
             Err(TopicError::new(ResponseError::InvalidRequest, format!("broker {name:?} does not exist")))
         }
         _ => Err(TopicError::new(
@@ -145,7 +157,7 @@ async fn read_configs<C: Caller>(
 /// The requested changes to one resource's configuration.
 struct ConfigAlteration {
     resource_type: i8,
-    name: StrBytes,
+    resource_name: StrBytes,
     /// Whether configuration keys that are not in `changes` revert to their defaults.
     resets_unlisted_keys: bool,
     /// The key, operation and value of each change.
@@ -160,12 +172,12 @@ pub(crate) async fn alter_configs<C: Caller>(
 ) -> AlterConfigsResponse {
     let alterations = request.resources.into_iter().map(|item| ConfigAlteration {
         resource_type: item.resource_type,
-        name: item.resource_name,
+        resource_name: item.resource_name,
         resets_unlisted_keys: true,
         changes: item
             .configs
             .into_iter()
-            .map(|config| (config.name, settings::OPERATION_SET, config.value))
+            .map(|config| (config.name, settings::CONFIG_OPERATION_SET, config.value))
             .collect(),
     });
     let alter_results =
@@ -173,7 +185,7 @@ pub(crate) async fn alter_configs<C: Caller>(
     let responses = alter_results.into_iter().map(|(alterations, error, message)| {
         alter_configs_response::AlterConfigsResourceResponse::default()
             .with_resource_type(alterations.resource_type)
-            .with_resource_name(alterations.name)
+            .with_resource_name(alterations.resource_name)
             .with_error_code(error)
             .with_error_message(message)
     });
@@ -188,7 +200,7 @@ pub(crate) async fn incremental_alter_configs<C: Caller>(
 ) -> IncrementalAlterConfigsResponse {
     let alterations = request.resources.into_iter().map(|item| ConfigAlteration {
         resource_type: item.resource_type,
-        name: item.resource_name,
+        resource_name: item.resource_name,
         resets_unlisted_keys: false,
         changes: item
             .configs
@@ -201,7 +213,7 @@ pub(crate) async fn incremental_alter_configs<C: Caller>(
     let responses = alter_results.into_iter().map(|(alterations, error, message)| {
         incremental_alter_configs_response::AlterConfigsResourceResponse::default()
             .with_resource_type(alterations.resource_type)
-            .with_resource_name(alterations.name)
+            .with_resource_name(alterations.resource_name)
             .with_error_code(error)
             .with_error_message(message)
     });
@@ -214,8 +226,11 @@ async fn apply_config_alterations<C: Caller>(
     alterations: Vec<ConfigAlteration>,
     validate_only: bool,
 ) -> Vec<(ConfigAlteration, i16, Option<StrBytes>)> {
-    let alter_results = join_bounded(
-        alterations.iter().map(|alteration| alter_resource(caller, alteration, validate_only)).collect(),
+    let alter_results = join_with_concurrency_limit(
+        alterations
+            .iter()
+            .map(|alteration| alter_resource_configs(caller, alteration, validate_only))
+            .collect(),
     )
     .await;
     let results =
@@ -226,7 +241,7 @@ async fn apply_config_alterations<C: Caller>(
     results.collect()
 }
 
-async fn alter_resource<C: Caller>(
+async fn alter_resource_configs<C: Caller>(
     caller: &C,
     alteration: &ConfigAlteration,
     validate_only: bool,
@@ -234,20 +249,20 @@ async fn alter_resource<C: Caller>(
     if alteration.resource_type == RESOURCE_TYPE_GROUP {
         return group_configs::alter_group_configs(
             caller,
-            &alteration.name,
+            &alteration.resource_name,
             &alteration.changes,
             alteration.resets_unlisted_keys,
             validate_only,
         )
         .await;
     }
-    if alteration.resource_type != RESOURCE_TOPIC {
+    if alteration.resource_type != RESOURCE_TYPE_TOPIC {
         let message = "only topics and share groups can be configured through the Kafka API; configure a node in \
              its node.toml";
         return Err(TopicError::new(ResponseError::InvalidRequest, message));
     }
-    let topic = find::topic_by_name(caller, &alteration.name).await?;
-    if !topic.is_local() {
+    let topic = find::topic_by_name(caller, &alteration.resource_name).await?;
+    if !topic.is_writable_by_clients() {
         return Err(TopicError::read_only_topic(
             &topic,
             "configure the topic that has the same name as the stream; that topic's settings apply to all regions",
@@ -314,18 +329,18 @@ mod tests {
                 .with_resource_name(name.into())
                 .with_configuration_keys(None)
         };
-        let retention_resource = build_resource(RESOURCE_TOPIC, "eu.orders")
+        let retention_resource = build_resource(RESOURCE_TYPE_TOPIC, "eu.orders")
             .with_configuration_keys(Some(vec!["retention.ms".into()]));
         let resources = vec![
-            build_resource(RESOURCE_TOPIC, "orders"),
+            build_resource(RESOURCE_TYPE_TOPIC, "orders"),
             retention_resource,
-            build_resource(RESOURCE_BROKER, "1"),
-            build_resource(RESOURCE_BROKER, "9"),
-            build_resource(RESOURCE_TOPIC, "none"),
+            build_resource(RESOURCE_TYPE_BROKER, "1"),
+            build_resource(RESOURCE_TYPE_BROKER, "9"),
+            build_resource(RESOURCE_TYPE_TOPIC, "none"),
             build_resource(8, "1"),
         ];
         let request = DescribeConfigsRequest::default().with_resources(resources).with_include_synonyms(true);
-        let response = describe(&fake_backend().caller(), request).await;
+        let response = describe_resource_configs(&fake_backend().caller(), request).await;
         (1..=4).for_each(|version| response.encode(&mut BytesMut::new(), version).unwrap());
         let errors = response.results.iter().map(|item| item.error_code);
         assert_eq!(errors.collect::<Vec<_>>(), [0, 0, 0, 42, 3, 42]);
@@ -338,9 +353,9 @@ mod tests {
                 item.synonyms.len(),
             )
         };
-        assert_eq!(config_value(0, "retention.ms"), ("60000".to_owned(), SOURCE_TOPIC, false, 2));
+        assert_eq!(config_value(0, "retention.ms"), ("60000".to_owned(), CONFIG_SOURCE_TOPIC, false, 2));
         assert_eq!(config_value(0, "cleanup.policy"), ("delete".to_owned(), CONFIG_SOURCE_DEFAULT, false, 1));
-        assert_eq!(config_value(1, "retention.ms"), ("60000".to_owned(), SOURCE_TOPIC, true, 2));
+        assert_eq!(config_value(1, "retention.ms"), ("60000".to_owned(), CONFIG_SOURCE_TOPIC, true, 2));
         assert_eq!(response.results[1].configs.len(), 1);
         assert_eq!(
             config_value(2, "auto.create.topics.enable"),
@@ -357,26 +372,27 @@ mod tests {
                                 value: &'static str| {
             ConfigAlteration {
                 resource_type,
-                name: name.into(),
+                resource_name: name.into(),
                 resets_unlisted_keys,
-                changes: vec![(key.into(), settings::OPERATION_SET, Some(value.into()))],
+                changes: vec![(key.into(), settings::CONFIG_OPERATION_SET, Some(value.into()))],
             }
         };
         let alterations = vec![
-            build_alteration(RESOURCE_TOPIC, "orders", false, "retention.ms", "120000"),
-            build_alteration(RESOURCE_TOPIC, "orders", true, "retention.ms", "120000"),
+            build_alteration(RESOURCE_TYPE_TOPIC, "orders", false, "retention.ms", "120000"),
+            build_alteration(RESOURCE_TYPE_TOPIC, "orders", true, "retention.ms", "120000"),
             // The value is unchanged, so no update is sent.
-            build_alteration(RESOURCE_TOPIC, "orders", true, "retention.ms", "60000"),
-            build_alteration(RESOURCE_TOPIC, "orders", false, "retention.s", "1"),
-            build_alteration(RESOURCE_TOPIC, "eu.orders", false, "retention.ms", "120000"),
-            build_alteration(RESOURCE_BROKER, "1", false, "retention.ms", "120000"),
+            build_alteration(RESOURCE_TYPE_TOPIC, "orders", true, "retention.ms", "60000"),
+            build_alteration(RESOURCE_TYPE_TOPIC, "orders", false, "retention.s", "1"),
+            build_alteration(RESOURCE_TYPE_TOPIC, "eu.orders", false, "retention.ms", "120000"),
+            build_alteration(RESOURCE_TYPE_BROKER, "1", false, "retention.ms", "120000"),
         ];
         let backend = fake_backend();
         let alter_results = apply_config_alterations(&backend.caller(), alterations, false).await;
         let errors = alter_results.iter().map(|(_, error, message)| (*error, message.is_some()));
         let expected_errors = [(0, false), (0, false), (0, false), (40, true), (29, true), (42, true)];
         assert_eq!(errors.collect::<Vec<_>>(), expected_errors);
-        let update_calls = backend.calls().into_iter().filter(|path| path.ends_with("/UpdateStream"));
+        let update_calls =
+            backend.called_rpc_paths().into_iter().filter(|path| path.ends_with("/UpdateStream"));
         assert_eq!(update_calls.count(), 2);
     }
 }

@@ -21,32 +21,39 @@ use kafka_protocol::messages::delete_acls_request::DeleteAclsFilter;
 use meridian_wire::v1;
 
 use super::TopicError;
-use super::operations::{ANY, CREATE, IDEMPOTENT_WRITE, OPERATION_ALL, OPERATION_DESCRIBE, READ, WRITE};
+use super::operations::{
+    ACL_FILTER_ANY, OPERATION_ALL, OPERATION_CREATE, OPERATION_DESCRIBE, OPERATION_IDEMPOTENT_WRITE,
+    OPERATION_READ, OPERATION_WRITE,
+};
 use crate::group_ids;
 
 /// Resource types (Kafka's `ResourceType`).
-pub(super) const RESOURCE_TOPIC: i8 = 2;
-const RESOURCE_GROUP: i8 = 3;
+pub(super) const RESOURCE_TYPE_TOPIC: i8 = 2;
+const RESOURCE_TYPE_GROUP: i8 = 3;
 const RESOURCE_TYPE_CLUSTER: i8 = 4;
 /// Values of Kafka's `PatternType`, which says how an ACL's resource name is matched.
 const PATTERN_TYPE_MATCH: i8 = 2;
-const PATTERN_LITERAL: i8 = 3;
-const PATTERN_PREFIXED: i8 = 4;
+const PATTERN_TYPE_LITERAL: i8 = 3;
+const PATTERN_TYPE_PREFIXED: i8 = 4;
 /// The only supported `AclPermissionType`.
 const PERMISSION_ALLOW: i8 = 3;
 
 /// Matches all topics, groups or hosts.
 const WILDCARD: &str = "*";
 
-const ROLE_OPERATIONS: [(&str, i8); 4] =
-    [("viewer", OPERATION_DESCRIBE), ("publisher", WRITE), ("consumer", READ), ("developer", OPERATION_ALL)];
+const ACL_OPERATION_BY_ROLE: [(&str, i8); 4] = [
+    ("viewer", OPERATION_DESCRIBE),
+    ("publisher", OPERATION_WRITE),
+    ("consumer", OPERATION_READ),
+    ("developer", OPERATION_ALL),
+];
 
 /// An ALLOW ACL that applies to all hosts.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Acl {
     pub resource_type: i8,
     pub pattern_type: i8,
-    pub name: String,
+    pub resource_name: String,
     pub principal: String,
     pub operation: i8,
 }
@@ -78,15 +85,15 @@ fn kafka_principal(principal: &str) -> String {
 }
 
 /// Returns the ACLs that are equivalent to a grant, or none if Kafka cannot express it.
-pub(super) fn acls_of(grant: &v1::Grant, tenant: &str) -> Vec<Acl> {
+pub(super) fn grant_to_acls(grant: &v1::Grant, tenant: &str) -> Vec<Acl> {
     let operation =
-        ROLE_OPERATIONS.iter().find(|(role, _)| *role == grant.role).map(|(_, operation)| *operation);
+        ACL_OPERATION_BY_ROLE.iter().find(|(role, _)| *role == grant.role).map(|(_, operation)| *operation);
     let scope = grant.resource.strip_prefix(tenant).and_then(|resource| resource.strip_prefix('/'));
     let (Some(operation), Some(scope)) = (operation, scope) else { return Vec::new() };
     let build_acl = |resource_type, pattern_type, name: &str| Acl {
         resource_type,
         pattern_type,
-        name: name.to_owned(),
+        resource_name: name.to_owned(),
         principal: kafka_principal(&grant.principal),
         operation,
     };
@@ -96,14 +103,18 @@ pub(super) fn acls_of(grant: &v1::Grant, tenant: &str) -> Vec<Acl> {
             // for all groups.
             let id = group_ids::kafka_group_id_for(group);
             vec![
-                build_acl(RESOURCE_TOPIC, PATTERN_LITERAL, stream),
-                build_acl(RESOURCE_GROUP, PATTERN_LITERAL, if id == WILDCARD { group } else { id.as_str() }),
+                build_acl(RESOURCE_TYPE_TOPIC, PATTERN_TYPE_LITERAL, stream),
+                build_acl(
+                    RESOURCE_TYPE_GROUP,
+                    PATTERN_TYPE_LITERAL,
+                    if id == WILDCARD { group } else { id.as_str() },
+                ),
             ]
         }
         (None, Some(prefix)) if !prefix.is_empty() => {
-            vec![build_acl(RESOURCE_TOPIC, PATTERN_PREFIXED, prefix)]
+            vec![build_acl(RESOURCE_TYPE_TOPIC, PATTERN_TYPE_PREFIXED, prefix)]
         }
-        _ => vec![build_acl(RESOURCE_TOPIC, PATTERN_LITERAL, scope)],
+        _ => vec![build_acl(RESOURCE_TYPE_TOPIC, PATTERN_TYPE_LITERAL, scope)],
     }
 }
 
@@ -111,12 +122,12 @@ pub(super) fn acls_of(grant: &v1::Grant, tenant: &str) -> Vec<Acl> {
 #[derive(Clone, Debug)]
 pub(super) struct AclFilter {
     resource_type: i8,
-    name: Option<String>,
+    resource_name: Option<String>,
     pattern_type: i8,
     principal: Option<String>,
     host: Option<String>,
     operation: i8,
-    permission: i8,
+    permission_type: i8,
 }
 
 macro_rules! impl_filter_from {
@@ -125,12 +136,12 @@ macro_rules! impl_filter_from {
             fn from(message: &$message) -> Self {
                 Self {
                     resource_type: message.resource_type_filter,
-                    name: message.resource_name_filter.as_deref().map(str::to_owned),
+                    resource_name: message.resource_name_filter.as_deref().map(str::to_owned),
                     pattern_type: message.pattern_type_filter,
                     principal: message.principal_filter.as_deref().map(native_principal),
                     host: message.host_filter.as_deref().map(str::to_owned),
                     operation: message.operation,
-                    permission: message.permission_type,
+                    permission_type: message.permission_type,
                 }
             }
         }
@@ -141,20 +152,20 @@ impl_filter_from!(DeleteAclsFilter);
 
 impl AclFilter {
     pub(super) fn matches(&self, acl: &Acl) -> bool {
-        let field_matches = |requested: i8, actual: i8| requested == ANY || requested == actual;
+        let field_matches = |requested: i8, actual: i8| requested == ACL_FILTER_ANY || requested == actual;
         let name_matches = |name: &String| match (self.pattern_type, acl.pattern_type) {
             // MATCH selects every ACL that would apply to a resource with this name.
-            (PATTERN_TYPE_MATCH, PATTERN_PREFIXED) => name.starts_with(&acl.name),
-            (PATTERN_TYPE_MATCH, _) => *name == acl.name || acl.name == WILDCARD,
-            _ => *name == acl.name,
+            (PATTERN_TYPE_MATCH, PATTERN_TYPE_PREFIXED) => name.starts_with(&acl.resource_name),
+            (PATTERN_TYPE_MATCH, _) => *name == acl.resource_name || acl.resource_name == WILDCARD,
+            _ => *name == acl.resource_name,
         };
         field_matches(self.resource_type, acl.resource_type)
             && (self.pattern_type == PATTERN_TYPE_MATCH || field_matches(self.pattern_type, acl.pattern_type))
-            && self.name.as_ref().is_none_or(name_matches)
+            && self.resource_name.as_ref().is_none_or(name_matches)
             && self.principal.as_ref().is_none_or(|principal| *principal == native_principal(&acl.principal))
             && self.host.as_ref().is_none_or(|host| host == WILDCARD)
             && field_matches(self.operation, acl.operation)
-            && field_matches(self.permission, PERMISSION_ALLOW)
+            && field_matches(self.permission_type, PERMISSION_ALLOW)
     }
 }
 
@@ -162,7 +173,7 @@ impl AclFilter {
 ///
 /// # Errors
 /// If grants cannot express the ACL. The message suggests an alternative.
-pub(super) fn grants_for(
+pub(super) fn acl_to_grants(
     acl: &AclCreation,
     creations: &[AclCreation],
     tenant: &str,
@@ -187,11 +198,14 @@ pub(super) fn grants_for(
         };
         creations.iter().filter(is_related_acl).collect()
     };
-    let (topics, groups) = (find_related_acls(RESOURCE_TOPIC, READ), find_related_acls(RESOURCE_GROUP, READ));
-    let is_read_acl = acl.operation == READ || acl.resource_type == RESOURCE_GROUP;
+    let (topics, groups) = (
+        find_related_acls(RESOURCE_TYPE_TOPIC, OPERATION_READ),
+        find_related_acls(RESOURCE_TYPE_GROUP, OPERATION_READ),
+    );
+    let is_read_acl = acl.operation == OPERATION_READ || acl.resource_type == RESOURCE_TYPE_GROUP;
     match (acl.resource_type, acl.operation) {
-        (RESOURCE_TOPIC, CREATE)
-            if find_related_acls(RESOURCE_TOPIC, WRITE)
+        (RESOURCE_TYPE_TOPIC, OPERATION_CREATE)
+            if find_related_acls(RESOURCE_TYPE_TOPIC, OPERATION_WRITE)
                 .iter()
                 .any(|other_acl| other_acl.resource_name == acl.resource_name) =>
         {
@@ -200,8 +214,8 @@ pub(super) fn grants_for(
             return Ok(Vec::new());
         }
         // Every principal that can write can also write idempotently.
-        (RESOURCE_TYPE_CLUSTER, IDEMPOTENT_WRITE) => return Ok(Vec::new()),
-        (RESOURCE_TOPIC | RESOURCE_GROUP, _)
+        (RESOURCE_TYPE_CLUSTER, OPERATION_IDEMPOTENT_WRITE) => return Ok(Vec::new()),
+        (RESOURCE_TYPE_TOPIC | RESOURCE_TYPE_GROUP, _)
             if is_read_acl && !is_expressible_as_grants(&topics, &groups) =>
         {
             return fail_with_invalid_request(
@@ -209,13 +223,15 @@ pub(super) fn grants_for(
                  and the topic, or allow every group with `*`",
             );
         }
-        (RESOURCE_TOPIC, _) => {}
+        (RESOURCE_TYPE_TOPIC, _) => {}
         // A group ACL needs no grant of its own. A named group is included in the grants for the request's topics, and
         // every topic grant already allows the wildcard group.
-        (RESOURCE_GROUP, READ | OPERATION_DESCRIBE) if !topics.is_empty() || is_wildcard(acl) => {
+        (RESOURCE_TYPE_GROUP, OPERATION_READ | OPERATION_DESCRIBE)
+            if !topics.is_empty() || has_wildcard_resource(acl) =>
+        {
             return Ok(Vec::new());
         }
-        (RESOURCE_GROUP, _) => {
+        (RESOURCE_TYPE_GROUP, _) => {
             return fail_with_invalid_request(
                 "cannot create an ACL for a specific group without a topic ACL in the same request \
                  (`kafka-acls` sends them separately). Use `meridian grant create PRINCIPAL consumer \
@@ -230,7 +246,8 @@ pub(super) fn grants_for(
             );
         }
     }
-    let Some((role, _)) = ROLE_OPERATIONS.iter().find(|(_, operation)| *operation == acl.operation) else {
+    let Some((role, _)) = ACL_OPERATION_BY_ROLE.iter().find(|(_, operation)| *operation == acl.operation)
+    else {
         return fail_with_invalid_request(
             "topic ACLs support only READ, WRITE, DESCRIBE and ALL; ALL includes creating, altering and \
              deleting the topic",
@@ -238,8 +255,10 @@ pub(super) fn grants_for(
     };
     let name = acl.resource_name.as_str();
     let resources = match acl.resource_pattern_type {
-        PATTERN_LITERAL
-            if is_read_acl && !groups.is_empty() && !groups.iter().any(|group| is_wildcard(group)) =>
+        PATTERN_TYPE_LITERAL
+            if is_read_acl
+                && !groups.is_empty()
+                && !groups.iter().any(|group| has_wildcard_resource(group)) =>
         {
             let mut resources = Vec::new();
             for group in &groups {
@@ -247,8 +266,8 @@ pub(super) fn grants_for(
             }
             resources
         }
-        PATTERN_LITERAL => vec![name.to_owned()],
-        PATTERN_PREFIXED => vec![format!("{name}*")],
+        PATTERN_TYPE_LITERAL => vec![name.to_owned()],
+        PATTERN_TYPE_PREFIXED => vec![format!("{name}*")],
         _ => return fail_with_invalid_request("the pattern type of an ACL must be LITERAL or PREFIXED"),
     };
     let build_grant = |resources: String| v1::Grant {
@@ -263,17 +282,17 @@ fn fail_with_invalid_request<T>(message: &str) -> Result<T, TopicError> {
     Err(TopicError::new(ResponseError::InvalidRequest, message))
 }
 
-fn is_wildcard(acl: &AclCreation) -> bool {
-    acl.resource_pattern_type == PATTERN_LITERAL && &*acl.resource_name == WILDCARD
+fn has_wildcard_resource(acl: &AclCreation) -> bool {
+    acl.resource_pattern_type == PATTERN_TYPE_LITERAL && &*acl.resource_name == WILDCARD
 }
 
 /// Whether the topic and group ACLs can be expressed exactly as Meridian grants. They can if there are no group ACLs,
 /// if one group is the wildcard, or if every topic and group is a literal name.
 fn is_expressible_as_grants(topics: &[&AclCreation], groups: &[&AclCreation]) -> bool {
     let names_one_resource =
-        |acl: &&AclCreation| acl.resource_pattern_type == PATTERN_LITERAL && !is_wildcard(acl);
+        |acl: &&AclCreation| acl.resource_pattern_type == PATTERN_TYPE_LITERAL && !has_wildcard_resource(acl);
     groups.is_empty()
-        || groups.iter().any(|group| is_wildcard(group))
+        || groups.iter().any(|group| has_wildcard_resource(group))
         || topics.iter().chain(groups).all(names_one_resource)
 }
 
@@ -296,7 +315,7 @@ mod tests {
 
     /// Converts each ACL in `creations` to its grants, formatted as "role resource", or to a Kafka error code.
     fn grants_of_request(creations: &[AclCreation]) -> Vec<Result<Vec<String>, i16>> {
-        let grants = creations.iter().map(|acl| grants_for(acl, creations, "shop"));
+        let grants = creations.iter().map(|acl| acl_to_grants(acl, creations, "shop"));
         let summarise = |grant: v1::Grant| {
             assert_eq!(grant.principal, "user:ada");
             format!("{} {}", grant.role, grant.resource)
@@ -315,43 +334,49 @@ mod tests {
     #[test]
     fn topic_acl_maps_to_stream_role() {
         for (acl, grant) in [
-            (acl(RESOURCE_TOPIC, PATTERN_LITERAL, "orders", READ), "consumer shop/orders"),
-            (acl(RESOURCE_TOPIC, PATTERN_PREFIXED, "or", WRITE), "publisher shop/or*"),
-            (acl(RESOURCE_TOPIC, PATTERN_LITERAL, "*", OPERATION_DESCRIBE), "viewer shop/*"),
-            (acl(RESOURCE_TOPIC, PATTERN_LITERAL, "orders", OPERATION_ALL), "developer shop/orders"),
+            (
+                acl(RESOURCE_TYPE_TOPIC, PATTERN_TYPE_LITERAL, "orders", OPERATION_READ),
+                "consumer shop/orders",
+            ),
+            (acl(RESOURCE_TYPE_TOPIC, PATTERN_TYPE_PREFIXED, "or", OPERATION_WRITE), "publisher shop/or*"),
+            (acl(RESOURCE_TYPE_TOPIC, PATTERN_TYPE_LITERAL, "*", OPERATION_DESCRIBE), "viewer shop/*"),
+            (
+                acl(RESOURCE_TYPE_TOPIC, PATTERN_TYPE_LITERAL, "orders", OPERATION_ALL),
+                "developer shop/orders",
+            ),
         ] {
             assert_eq!(grants_of_request(std::slice::from_ref(&acl)), [accepted_with_grants(&[grant])]);
-            let grants = grants_for(&acl, &[], "shop").unwrap();
+            let grants = acl_to_grants(&acl, &[], "shop").unwrap();
             let expected = Acl {
-                resource_type: RESOURCE_TOPIC,
+                resource_type: RESOURCE_TYPE_TOPIC,
                 pattern_type: acl.resource_pattern_type,
-                name: acl.resource_name.to_string(),
+                resource_name: acl.resource_name.to_string(),
                 principal: "User:ada".to_owned(),
                 operation: acl.operation,
             };
-            assert_eq!(acls_of(&grants[0], "shop"), [expected]);
-            assert!(acls_of(&grants[0], "sho").is_empty());
+            assert_eq!(grant_to_acls(&grants[0], "shop"), [expected]);
+            assert!(grant_to_acls(&grants[0], "sho").is_empty());
         }
     }
 
     #[test]
     fn combined_acls_grant_no_more_than_requested() {
-        let topic_acl = |operation| acl(RESOURCE_TOPIC, PATTERN_LITERAL, "orders", operation);
-        let group = |name| acl(RESOURCE_GROUP, PATTERN_LITERAL, name, READ);
+        let topic_acl = |operation| acl(RESOURCE_TYPE_TOPIC, PATTERN_TYPE_LITERAL, "orders", operation);
+        let group = |name| acl(RESOURCE_TYPE_GROUP, PATTERN_TYPE_LITERAL, name, OPERATION_READ);
         let no_grants = accepted_with_grants(&[]);
         let invalid_request_error: Result<Vec<String>, i16> = Err(42);
         let group_consumer_grants = accepted_with_grants(&["consumer shop/orders@billing"]);
         let viewer_grants = accepted_with_grants(&["viewer shop/orders"]);
         assert_eq!(
-            grants_of_request(&[topic_acl(READ), topic_acl(OPERATION_DESCRIBE), group("billing")]),
+            grants_of_request(&[topic_acl(OPERATION_READ), topic_acl(OPERATION_DESCRIBE), group("billing")]),
             [group_consumer_grants, viewer_grants.clone(), no_grants.clone()]
         );
         assert_eq!(
             grants_of_request(&[
-                topic_acl(WRITE),
+                topic_acl(OPERATION_WRITE),
                 topic_acl(OPERATION_DESCRIBE),
-                topic_acl(CREATE),
-                acl(RESOURCE_TYPE_CLUSTER, PATTERN_LITERAL, "kafka-cluster", IDEMPOTENT_WRITE)
+                topic_acl(OPERATION_CREATE),
+                acl(RESOURCE_TYPE_CLUSTER, PATTERN_TYPE_LITERAL, "kafka-cluster", OPERATION_IDEMPOTENT_WRITE)
             ]),
             [
                 accepted_with_grants(&["publisher shop/orders"]),
@@ -361,22 +386,22 @@ mod tests {
             ]
         );
         assert_eq!(
-            grants_of_request(&[topic_acl(READ), group("*")]),
+            grants_of_request(&[topic_acl(OPERATION_READ), group("*")]),
             [accepted_with_grants(&["consumer shop/orders"]), no_grants.clone()]
         );
         assert_eq!(grants_of_request(&[group("*")]), [no_grants], "the tool asks for its topic by itself");
-        let all_topics = acl(RESOURCE_TOPIC, PATTERN_LITERAL, "*", READ);
+        let all_topics = acl(RESOURCE_TYPE_TOPIC, PATTERN_TYPE_LITERAL, "*", OPERATION_READ);
         assert_eq!(
             grants_of_request(&[all_topics, group("billing")]),
             [invalid_request_error.clone(), invalid_request_error.clone()]
         );
         assert_eq!(
-            grants_of_request(&[group("billing"), topic_acl(CREATE)]),
+            grants_of_request(&[group("billing"), topic_acl(OPERATION_CREATE)]),
             [invalid_request_error.clone(), invalid_request_error.clone()]
         );
-        let deny_acl = topic_acl(READ).with_permission_type(2);
-        let host_specific_acl = topic_acl(READ).with_host("10.0.0.1".into());
-        let any_user_acl = topic_acl(READ).with_principal("User:*".into());
+        let deny_acl = topic_acl(OPERATION_READ).with_permission_type(2);
+        let host_specific_acl = topic_acl(OPERATION_READ).with_host("10.0.0.1".into());
+        let any_user_acl = topic_acl(OPERATION_READ).with_principal("User:*".into());
         assert_eq!(
             grants_of_request(&[deny_acl, host_specific_acl, any_user_acl]),
             [invalid_request_error.clone(), invalid_request_error.clone(), invalid_request_error]
@@ -386,7 +411,8 @@ mod tests {
     #[test]
     fn rejects_wildcard_principals_of_every_kind() {
         for principal in ["User:*", "Group:*", "group:*", "service:*", "User:service:*"] {
-            let acl = acl(RESOURCE_TOPIC, PATTERN_LITERAL, "orders", READ).with_principal(principal.into());
+            let acl = acl(RESOURCE_TYPE_TOPIC, PATTERN_TYPE_LITERAL, "orders", OPERATION_READ)
+                .with_principal(principal.into());
             assert_eq!(grants_of_request(&[acl]), [Err(42)], "{principal}");
         }
     }
@@ -394,14 +420,14 @@ mod tests {
     #[test]
     fn grant_uses_native_group_name() {
         let requested_acls = [
-            acl(RESOURCE_TOPIC, PATTERN_LITERAL, "orders", READ),
-            acl(RESOURCE_GROUP, PATTERN_LITERAL, "my group", READ),
+            acl(RESOURCE_TYPE_TOPIC, PATTERN_TYPE_LITERAL, "orders", OPERATION_READ),
+            acl(RESOURCE_TYPE_GROUP, PATTERN_TYPE_LITERAL, "my group", OPERATION_READ),
         ];
         let resource = "shop/orders@_kafka.my_20group";
         assert_eq!(grants_of_request(&requested_acls)[0], Ok(vec![format!("consumer {resource}")]));
         let grant =
             v1::Grant { principal: "user:ada".into(), role: "consumer".into(), resource: resource.into() };
-        assert_eq!(acls_of(&grant, "shop")[1].name, "my group");
+        assert_eq!(grant_to_acls(&grant, "shop")[1].resource_name, "my group");
     }
 
     #[test]
@@ -419,31 +445,34 @@ mod tests {
             new_grant("developer", "cluster"),
         ]
         .iter()
-        .flat_map(|grant| acls_of(grant, "shop"))
+        .flat_map(|grant| grant_to_acls(grant, "shop"))
         .collect();
         let match_all_request = DescribeAclsRequest::default()
-            .with_resource_type_filter(ANY)
-            .with_pattern_type_filter(ANY)
+            .with_resource_type_filter(ACL_FILTER_ANY)
+            .with_pattern_type_filter(ACL_FILTER_ANY)
             .with_resource_name_filter(None)
             .with_principal_filter(None)
             .with_host_filter(None)
-            .with_operation(ANY)
-            .with_permission_type(ANY);
+            .with_operation(ACL_FILTER_ANY)
+            .with_permission_type(ACL_FILTER_ANY);
         let matching_acls = |requested: &DescribeAclsRequest| {
             let filter = AclFilter::from(requested);
-            acls.iter().filter(|acl| filter.matches(acl)).map(|acl| acl.name.as_str()).collect::<Vec<_>>()
+            acls.iter()
+                .filter(|acl| filter.matches(acl))
+                .map(|acl| acl.resource_name.as_str())
+                .collect::<Vec<_>>()
         };
         assert_eq!(matching_acls(&match_all_request), ["orders", "mail", "or", "*"]);
         let topics = match_all_request
             .clone()
-            .with_resource_type_filter(RESOURCE_TOPIC)
+            .with_resource_type_filter(RESOURCE_TYPE_TOPIC)
             .with_resource_name_filter(Some("orders".into()));
         assert_eq!(matching_acls(&topics), ["orders"]);
         assert_eq!(
             matching_acls(&topics.clone().with_pattern_type_filter(PATTERN_TYPE_MATCH)),
             ["orders", "or", "*"]
         );
-        assert_eq!(matching_acls(&match_all_request.clone().with_operation(WRITE)), ["or"]);
+        assert_eq!(matching_acls(&match_all_request.clone().with_operation(OPERATION_WRITE)), ["or"]);
         assert_eq!(
             matching_acls(&match_all_request.clone().with_principal_filter(Some("service:mail".into()))),
             [""; 0]

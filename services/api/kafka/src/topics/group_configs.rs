@@ -7,11 +7,12 @@ use meridian_wire::{Reason, v1};
 
 use super::TopicError;
 use super::permissions::check_permission;
-use super::settings::{ConfigEntry, ConfigType, DELETE_CONFIG_OPERATION, OPERATION_SET};
+use super::settings::{CONFIG_OPERATION_DELETE, CONFIG_OPERATION_SET, ConfigEntry, ConfigType};
 use crate::groups::{
-    list_queue_settings, prepare_preset_queue, put_queue_settings, store_share_group_settings, stored_preset,
+    list_queue_settings, load_share_group_settings, prepare_queue_for_settings, put_queue_settings,
+    store_share_group_settings,
 };
-use crate::topic::internal::SHARE_STATE_STREAM;
+use crate::topic::internal::SHARE_GROUP_STATE_STREAM;
 use crate::{Caller, group_ids};
 
 const OFFSET_RESET_CONFIG: &str = "share.auto.offset.reset";
@@ -33,7 +34,7 @@ pub(super) async fn describe_share_group_config<C: Caller>(
     let name = group_ids::parse_group_name(id)?;
     let queue = match list_queue_settings(caller, name.as_str()).await?.into_iter().next() {
         Some((_, settings)) => Some(settings),
-        None => stored_preset(caller, &name).await?,
+        None => load_share_group_settings(caller, &name).await?,
     };
     let definitions = [
         (
@@ -72,7 +73,7 @@ pub(super) async fn describe_share_group_config<C: Caller>(
         ConfigEntry {
             name,
             kind,
-            is_set: value != default_value,
+            is_explicitly_set: value != default_value,
             value,
             default: Some(default_value.to_owned()),
             documentation,
@@ -92,32 +93,33 @@ pub(super) async fn alter_group_configs<C: Caller>(
 ) -> Result<(), TopicError> {
     let invalid_config_error = |message| TopicError::new(ResponseError::InvalidConfig, message);
     let mut queue_changes = if replace_all {
-        QueueChanges { lease_ms: Some(0), max_tries: Some(0) }
+        QueueSettingsChanges { lease_ms: Some(0), max_tries: Some(0) }
     } else {
-        QueueChanges::default()
+        QueueSettingsChanges::default()
     };
     for (key, operation, value) in changes {
         queue_changes.record_change(key, *operation, value.as_deref()).map_err(invalid_config_error)?;
     }
-    if queue_changes == QueueChanges::default() {
+    if queue_changes == QueueSettingsChanges::default() {
         return Ok(());
     }
     let name = group_ids::parse_group_name(id)?;
     let mut queues = list_queue_settings(caller, name.as_str()).await?;
-    let preset_settings = stored_preset(caller, &name).await?;
+    let preset_settings = load_share_group_settings(caller, &name).await?;
     let sets_nonzero_value =
         [queue_changes.lease_ms, queue_changes.max_tries].into_iter().flatten().any(|number| number > 0);
     let needs_initial_settings = queues.is_empty() && preset_settings.is_none() && sets_nonzero_value;
     // The group's initial queue settings are normally stored in the catalog. A client that lacks permission for that
-    // can store the settings in a placeholder queue instead, which needs a grant on `SHARE_STATE_STREAM`.
+    // can store the settings in a placeholder queue instead, which needs a grant on `SHARE_GROUP_STATE_STREAM`.
     let may_use_placeholder_queue =
-        needs_initial_settings && caller.cached_stream(SHARE_STATE_STREAM).is_some();
+        needs_initial_settings && caller.cached_stream(SHARE_GROUP_STATE_STREAM).is_some();
     if validate_only {
         for (stream, _) in &queues {
             check_permission(caller, CONSUME_PERMISSION, &format!("{stream}@{name}")).await?;
         }
         if may_use_placeholder_queue {
-            check_permission(caller, CONSUME_PERMISSION, &format!("{SHARE_STATE_STREAM}@{name}")).await?;
+            check_permission(caller, CONSUME_PERMISSION, &format!("{SHARE_GROUP_STATE_STREAM}@{name}"))
+                .await?;
         } else if queues.is_empty() && (needs_initial_settings || preset_settings.is_some()) {
             check_permission(caller, CONSUME_PERMISSION, "*").await?;
         }
@@ -131,7 +133,7 @@ pub(super) async fn alter_group_configs<C: Caller>(
         let (is_denied, has_old_nodes) =
             (reason == Some(Reason::PermissionDenied), reason == Some(Reason::CatalogRefused));
         let result = if needs_initial_settings && has_old_nodes || may_use_placeholder_queue && is_denied {
-            prepare_preset_queue(caller).await.map(|placeholder| queues.push(placeholder))
+            prepare_queue_for_settings(caller).await.map(|placeholder| queues.push(placeholder))
         } else if is_denied && !queues.is_empty() {
             // The client may not store the preset (the settings for the group's future queues). Ignore the denial,
             // because the client can still change the group's existing queues.
@@ -156,16 +158,18 @@ pub(super) async fn alter_group_configs<C: Caller>(
 
 /// Changes to queue settings. `None` keeps a value, and 0 restores its default.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct QueueChanges {
+struct QueueSettingsChanges {
     lease_ms: Option<u32>,
     max_tries: Option<u32>,
 }
 
-impl QueueChanges {
+impl QueueSettingsChanges {
     fn record_change(&mut self, config_key: &str, operation: i8, value: Option<&str>) -> Result<(), String> {
         let value = match operation {
-            OPERATION_SET => Some(value.ok_or_else(|| format!("{config_key} requires a value"))?.trim()),
-            DELETE_CONFIG_OPERATION => None,
+            CONFIG_OPERATION_SET => {
+                Some(value.ok_or_else(|| format!("{config_key} requires a value"))?.trim())
+            }
+            CONFIG_OPERATION_DELETE => None,
             _ => return Err(format!("{config_key} is not a list: it can only be set or deleted")),
         };
         let parse_number = |check: fn(u32, &str) -> Result<(), String>| match value.map(str::parse::<u32>) {
@@ -237,7 +241,7 @@ mod tests {
                 let allowed = request.permission == "consume" && request.resource == granted_resource;
                 Ok(v1::CheckAccessResponse { allowed, ..Default::default() })
             });
-            let changes = [(LOCK_DURATION_CONFIG.into(), OPERATION_SET, Some("15000".into()))];
+            let changes = [(LOCK_DURATION_CONFIG.into(), CONFIG_OPERATION_SET, Some("15000".into()))];
             let result = alter_group_configs(&backend.caller(), "mails", &changes, false, true).await;
             assert_eq!(result.is_ok(), is_allowed, "{granted_resource}");
         }
@@ -258,15 +262,18 @@ mod tests {
                 }
                 Ok(v1::PutShareGroupSettingsResponse { changed: true })
             });
-            let changes = [(LOCK_DURATION_CONFIG.into(), OPERATION_SET, Some("15000".into()))];
+            let changes = [(LOCK_DURATION_CONFIG.into(), CONFIG_OPERATION_SET, Some("15000".into()))];
             alter_group_configs(&backend.caller(), "mails", &changes, false, false).await.unwrap();
-            assert_eq!(backend.calls().iter().any(|path| path.ends_with("/PutQueue")), has_old_nodes);
+            assert_eq!(
+                backend.called_rpc_paths().iter().any(|path| path.ends_with("/PutQueue")),
+                has_old_nodes
+            );
         }
     }
 
     #[test]
     fn accepts_only_supported_queue_settings() {
-        let mut queue_changes = QueueChanges::default();
+        let mut queue_changes = QueueSettingsChanges::default();
         let invalid_config_error = [
             (OFFSET_RESET_CONFIG, "latest"),
             (LOCK_DURATION_CONFIG, "0"),
@@ -277,16 +284,16 @@ mod tests {
             ("other", "x"),
         ];
         for (key, value) in invalid_config_error {
-            assert!(queue_changes.record_change(key, OPERATION_SET, Some(value)).is_err(), "{key}");
+            assert!(queue_changes.record_change(key, CONFIG_OPERATION_SET, Some(value)).is_err(), "{key}");
         }
         for (key, value) in [(OFFSET_RESET_CONFIG, "earliest"), (ISOLATION_LEVEL_CONFIG, "read_committed")] {
             assert_eq!(
-                (queue_changes.record_change(key, OPERATION_SET, Some(value)), &queue_changes),
-                (Ok(()), &QueueChanges::default())
+                (queue_changes.record_change(key, CONFIG_OPERATION_SET, Some(value)), &queue_changes),
+                (Ok(()), &QueueSettingsChanges::default())
             );
         }
-        queue_changes.record_change(LOCK_DURATION_CONFIG, OPERATION_SET, Some("15000")).unwrap();
-        queue_changes.record_change(DELIVERY_LIMIT_CONFIG, DELETE_CONFIG_OPERATION, None).unwrap();
+        queue_changes.record_change(LOCK_DURATION_CONFIG, CONFIG_OPERATION_SET, Some("15000")).unwrap();
+        queue_changes.record_change(DELIVERY_LIMIT_CONFIG, CONFIG_OPERATION_DELETE, None).unwrap();
         let mut settings = v1::QueueSettings { max_tries: 9, delay_ms: 7, ..Default::default() };
         queue_changes.apply_to(&mut settings);
         assert_eq!((settings.lease_ms, settings.max_tries, settings.delay_ms), (15_000, 0, 7));
@@ -294,8 +301,8 @@ mod tests {
 
     #[test]
     fn offset_reset_error_names_queue_create_flags() {
-        let message = QueueChanges::default()
-            .record_change(OFFSET_RESET_CONFIG, OPERATION_SET, Some("latest"))
+        let message = QueueSettingsChanges::default()
+            .record_change(OFFSET_RESET_CONFIG, CONFIG_OPERATION_SET, Some("latest"))
             .unwrap_err();
         for part in [
             "queue create --from",

@@ -11,9 +11,9 @@ use kafka_protocol::messages::describe_log_dirs_response::{
 use kafka_protocol::messages::{DescribeLogDirsRequest, DescribeLogDirsResponse, TopicName};
 use kafka_protocol::protocol::StrBytes;
 
-use super::join_bounded;
+use super::join_with_concurrency_limit;
 use super::names::{self, Topic};
-use super::offsets::extents_by_lane;
+use super::offsets::index_offsets_by_lane;
 use super::replicas::{broker_id, replica_nodes};
 use crate::session::Session;
 use crate::{Caller, ClusterInfo};
@@ -27,10 +27,13 @@ pub(crate) async fn describe_log_dirs<C: Caller>(
     _version: i16,
     request: DescribeLogDirsRequest,
 ) -> DescribeLogDirsResponse {
-    describe(session.caller(), request).await
+    build_log_dirs_response(session.caller(), request).await
 }
 
-async fn describe<C: Caller>(caller: &C, request: DescribeLogDirsRequest) -> DescribeLogDirsResponse {
+async fn build_log_dirs_response<C: Caller>(
+    caller: &C,
+    request: DescribeLogDirsRequest,
+) -> DescribeLogDirsResponse {
     let cluster = caller.cluster_info();
     let mut size_lookups = Vec::new();
     match request.topics {
@@ -43,7 +46,7 @@ async fn describe<C: Caller>(caller: &C, request: DescribeLogDirsRequest) -> Des
         Some(requested_topics) => {
             let mut seen_topic_ids = HashSet::new();
             for entry in requested_topics {
-                let topic = names::resolve(&entry.topic, |stream| caller.cached_stream(stream));
+                let topic = names::resolve_topic_name(&entry.topic, |stream| caller.cached_stream(stream));
                 if let Some(topic) =
                     topic.filter(|topic| !topic.is_internal() && seen_topic_ids.insert(topic.id()))
                 {
@@ -52,7 +55,7 @@ async fn describe<C: Caller>(caller: &C, request: DescribeLogDirsRequest) -> Des
             }
         }
     }
-    let mut topics = join_bounded(size_lookups).await;
+    let mut topics = join_with_concurrency_limit(size_lookups).await;
     topics.retain(|topic| !topic.partitions.is_empty());
     let dir = DescribeLogDirsResult::default().with_log_dir(StrBytes::from_static_str(LOG_DIR));
     DescribeLogDirsResponse::default().with_results(vec![dir.with_topics(topics)])
@@ -66,7 +69,7 @@ async fn partition_sizes<C: Caller>(
     topic: Topic,
     partitions: Vec<i32>,
 ) -> DescribeLogDirsTopic {
-    let extents = extents_by_lane(caller.extents(topic.stream(), None).await.unwrap_or_default());
+    let extents = index_offsets_by_lane(caller.lane_offsets(topic.stream(), None).await.unwrap_or_default());
     let partitions = partitions.into_iter().filter_map(|index| {
         let extent = extents.get(&topic.lane(index)?)?;
         let is_local =
@@ -87,7 +90,7 @@ mod tests {
     use meridian_types::{Lane, Partition};
 
     use super::*;
-    use crate::fake::{FakeBackend, LOCAL_ORIGIN, batch};
+    use crate::fake::{FakeBackend, LOCAL_ORIGIN, build_batch};
 
     #[tokio::test]
     async fn sizes_are_reported_for_all_partitions_or_the_requested_ones() {
@@ -97,10 +100,13 @@ mod tests {
             partition: Partition(1),
             origin: LOCAL_ORIGIN,
         };
-        backend.append(lane, batch(&["a"])).unwrap();
+        backend.append(lane, build_batch(&["a"])).unwrap();
         let list_sizes = async |topics: Option<Vec<DescribableLogDirTopic>>| {
-            let response =
-                describe(&backend.caller(), DescribeLogDirsRequest::default().with_topics(topics)).await;
+            let response = build_log_dirs_response(
+                &backend.caller(),
+                DescribeLogDirsRequest::default().with_topics(topics),
+            )
+            .await;
             (1..=4).for_each(|version| response.encode(&mut BytesMut::new(), version).unwrap());
             let mut size_lines = Vec::new();
             for topic in &response.results[0].topics {
@@ -111,7 +117,7 @@ mod tests {
             }
             size_lines
         };
-        let non_empty_line = format!("orders-1 {}", batch(&["a"]).len());
+        let non_empty_line = format!("orders-1 {}", build_batch(&["a"]).len());
         assert_eq!(
             list_sizes(None).await,
             ["eu.orders-0 0", "eu.orders-1 0", "orders-0 0", non_empty_line.as_str()]

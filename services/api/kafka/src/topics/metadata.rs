@@ -21,14 +21,14 @@ use kafka_protocol::protocol::StrBytes;
 use meridian_wire::{ApiError, Reason};
 
 use super::names::Topic;
-use super::permissions::Permissions;
+use super::permissions::AuthorizedOperations;
 use super::replicas::{broker_id, replica_nodes};
-use super::{admin, find, join_bounded, names};
+use super::{admin, find, join_with_concurrency_limit, names};
 use crate::session::Session;
 use crate::{Caller, ClusterInfo, error_codes};
 
 /// Maximum number of partitions in one page of DescribeTopicPartitions.
-const MAX_PAGE_PARTITIONS: i32 = 2000;
+const MAX_PARTITIONS_PER_PAGE: i32 = 2000;
 /// The DescribeCluster endpoint type for brokers, the only one supported.
 const BROKER_ENDPOINT_TYPE: i8 = 1;
 const NO_LEADER: BrokerId = BrokerId(-1);
@@ -44,7 +44,7 @@ pub(crate) async fn handle_metadata<C: Caller>(
 
 async fn build_metadata<C: Caller>(caller: &C, version: i16, request: MetadataRequest) -> MetadataResponse {
     let cluster = caller.cluster_info();
-    let permissions = Permissions::load(caller, request.include_topic_authorized_operations).await;
+    let permissions = AuthorizedOperations::load(caller, request.include_topic_authorized_operations).await;
     // In version 0, an empty list requests all topics. In later versions null does, and an empty list requests only
     // the brokers.
     let wants_all_topics = request.topics.as_ref().is_none_or(|topics| version == 0 && topics.is_empty());
@@ -61,10 +61,10 @@ async fn build_metadata<C: Caller>(caller: &C, version: i16, request: MetadataRe
         let mut seen_topics = HashSet::new();
         requested_topics.retain(|topic| seen_topics.insert((topic.topic_id, topic.name.clone())));
         let auto_create = cluster.auto_create_topics && request.allow_auto_topic_creation;
-        let lookup_result = join_bounded(
+        let lookup_result = join_with_concurrency_limit(
             requested_topics
                 .iter()
-                .map(|topic| find_or_create(caller, topic, auto_create, &cluster))
+                .map(|topic| find_or_create_topic(caller, topic, auto_create, &cluster))
                 .collect(),
         )
         .await;
@@ -79,12 +79,12 @@ async fn build_metadata<C: Caller>(caller: &C, version: i16, request: MetadataRe
             });
         }
     }
-    let permissions = Permissions::load(caller, request.include_cluster_authorized_operations)
+    let permissions = AuthorizedOperations::load(caller, request.include_cluster_authorized_operations)
         .await
         .allowed_cluster_operations()
         .await;
     MetadataResponse::default()
-        .with_brokers(brokers(&cluster))
+        .with_brokers(metadata_brokers(&cluster))
         .with_controller_id(broker_id(cluster.local_node))
         .with_cluster_id(Some(StrBytes::from_string(cluster.cluster_id)))
         .with_topics(topics)
@@ -92,13 +92,13 @@ async fn build_metadata<C: Caller>(caller: &C, version: i16, request: MetadataRe
 }
 
 /// Looks up a topic, and creates it if it is missing and `auto_create` is set.
-async fn find_or_create<C: Caller>(
+async fn find_or_create_topic<C: Caller>(
     caller: &C,
     requested: &MetadataRequestTopic,
     auto_create: bool,
     cluster: &ClusterInfo,
 ) -> Result<Topic, ResponseError> {
-    let lookup_result = find_topic_locally(caller, requested);
+    let lookup_result = find_requested_topic_in_local_catalog(caller, requested);
     let is_missing = matches!(lookup_result, Err(ResponseError::UnknownTopicOrPartition));
     // Never auto-create two kinds of name. A name with a region prefix, such as `eu.orders`, would permanently hide
     // the events from `eu` of a stream `orders` that is created later. One of Kafka's internal topics, such as
@@ -117,7 +117,7 @@ async fn find_or_create<C: Caller>(
         lookup_result => return lookup_result.map_err(|error| to_metadata_error(&error)),
     }
     match admin::create_default_topic(caller, name).await {
-        Ok(()) => find_topic_locally(caller, requested),
+        Ok(()) => find_requested_topic_in_local_catalog(caller, requested),
         Err(error) if error.is_retriable() => Err(ResponseError::LeaderNotAvailable),
         Err(error) => Err(error),
     }
@@ -125,7 +125,7 @@ async fn find_or_create<C: Caller>(
 
 /// Looks up a topic in this node's local state only, as a Kafka broker does. A remote lookup would delay every later
 /// request on the connection.
-fn find_topic_locally<C: Caller>(
+fn find_requested_topic_in_local_catalog<C: Caller>(
     caller: &C,
     requested: &MetadataRequestTopic,
 ) -> Result<Topic, ResponseError> {
@@ -133,15 +133,19 @@ fn find_topic_locally<C: Caller>(
         return find::topic_by_id(caller, requested.topic_id).ok_or(ResponseError::UnknownTopicId);
     }
     let name = requested.name.as_ref().map_or("", |name| name.as_str());
-    find::by_name_locally(caller, name).map_err(|error| to_metadata_error(&error))
+    find::find_topic_in_local_catalog(caller, name).map_err(|error| to_metadata_error(&error))
 }
 
 fn to_metadata_error(error: &ApiError) -> ResponseError {
     // LEADER_NOT_AVAILABLE is the only retriable error that all clients accept in Metadata.
-    if error.reason.is_passing() { ResponseError::LeaderNotAvailable } else { error_codes::error(error) }
+    if error.reason.is_passing() {
+        ResponseError::LeaderNotAvailable
+    } else {
+        error_codes::to_kafka_error(error)
+    }
 }
 
-fn brokers(cluster: &ClusterInfo) -> Vec<MetadataResponseBroker> {
+fn metadata_brokers(cluster: &ClusterInfo) -> Vec<MetadataResponseBroker> {
     let brokers = cluster.brokers.iter().map(|broker| {
         MetadataResponseBroker::default()
             .with_node_id(broker_id(broker.node))
@@ -152,13 +156,13 @@ fn brokers(cluster: &ClusterInfo) -> Vec<MetadataResponseBroker> {
     brokers.collect()
 }
 
-fn topic_name(name: &str) -> TopicName {
+fn to_topic_name(name: &str) -> TopicName {
     TopicName(StrBytes::from_string(name.to_owned()))
 }
 
 /// Returns a partition's error code and leader. The leader is the first of `nodes`. If `nodes` is empty, the error is
 /// LEADER_NOT_AVAILABLE.
-fn error_and_leader(nodes: &[BrokerId]) -> (i16, BrokerId) {
+fn error_code_and_leader(nodes: &[BrokerId]) -> (i16, BrokerId) {
     match nodes.first() {
         Some(leader) => (0, *leader),
         None => (ResponseError::LeaderNotAvailable.code(), NO_LEADER),
@@ -168,7 +172,7 @@ fn error_and_leader(nodes: &[BrokerId]) -> (i16, BrokerId) {
 fn topic_metadata(topic: &Topic, cluster: &ClusterInfo) -> MetadataResponseTopic {
     let partitions = (0..topic.stream().partition_count).map(|partition| {
         let nodes = replica_nodes(topic, partition, cluster);
-        let (error, leader) = error_and_leader(&nodes);
+        let (error, leader) = error_code_and_leader(&nodes);
         MetadataResponsePartition::default()
             .with_error_code(error)
             .with_partition_index(partition.cast_signed())
@@ -178,7 +182,7 @@ fn topic_metadata(topic: &Topic, cluster: &ClusterInfo) -> MetadataResponseTopic
             .with_replica_nodes(nodes)
     });
     MetadataResponseTopic::default()
-        .with_name(Some(topic_name(&topic.name())))
+        .with_name(Some(to_topic_name(&topic.name())))
         .with_topic_id(topic.id())
         .with_is_internal(topic.is_hidden())
         .with_partitions(partitions.collect())
@@ -199,11 +203,11 @@ pub(crate) async fn describe_cluster<C: Caller>(
             .with_error_message(Some(StrBytes::from_static_str(message)))
             .with_endpoint_type(request.endpoint_type);
     }
-    let permissions = Permissions::load(caller, request.include_cluster_authorized_operations)
+    let permissions = AuthorizedOperations::load(caller, request.include_cluster_authorized_operations)
         .await
         .allowed_cluster_operations()
         .await;
-    let brokers = brokers(&cluster).into_iter().map(|broker| {
+    let brokers = metadata_brokers(&cluster).into_iter().map(|broker| {
         DescribeClusterBroker::default()
             .with_broker_id(broker.node_id)
             .with_host(broker.host)
@@ -233,14 +237,14 @@ pub(crate) async fn describe_topic_partitions<C: Caller>(
     _version: i16,
     request: DescribeTopicPartitionsRequest,
 ) -> DescribeTopicPartitionsResponse {
-    describe_page(session.caller(), request).await
+    describe_partitions_page(session.caller(), request).await
 }
 
-async fn describe_page<C: Caller>(
+async fn describe_partitions_page<C: Caller>(
     caller: &C,
     request: DescribeTopicPartitionsRequest,
 ) -> DescribeTopicPartitionsResponse {
-    let (cluster, permissions) = (caller.cluster_info(), Permissions::load(caller, true).await);
+    let (cluster, permissions) = (caller.cluster_info(), AuthorizedOperations::load(caller, true).await);
     let (first_topic, mut first_partition) = match &request.cursor {
         Some(cursor) => (cursor.topic_name.to_string(), cursor.partition_index.max(0).cast_unsigned()),
         None => (String::new(), 0),
@@ -250,7 +254,8 @@ async fn describe_page<C: Caller>(
     if topic_names.is_empty() {
         topic_names = names::listed_topics(&caller.streams()).into_keys().collect();
     }
-    let mut partitions_left = request.response_partition_limit.clamp(1, MAX_PAGE_PARTITIONS).cast_unsigned();
+    let mut partitions_left =
+        request.response_partition_limit.clamp(1, MAX_PARTITIONS_PER_PAGE).cast_unsigned();
     let mut response = DescribeTopicPartitionsResponse::default();
     for name in topic_names.range(first_topic.clone()..) {
         if *name != first_topic {
@@ -259,7 +264,8 @@ async fn describe_page<C: Caller>(
         if partitions_left == 0 {
             return response.with_next_cursor(Some(page_cursor(name, first_partition)));
         }
-        let topic_entry = DescribeTopicPartitionsResponseTopic::default().with_name(Some(topic_name(name)));
+        let topic_entry =
+            DescribeTopicPartitionsResponseTopic::default().with_name(Some(to_topic_name(name)));
         let topic = match find::topic_by_name(caller, name).await {
             Ok(topic) => topic,
             Err(error) => {
@@ -289,7 +295,7 @@ async fn describe_page<C: Caller>(
 
 /// Builds the cursor at which the next page starts.
 fn page_cursor(name: &str, partition: u32) -> Cursor {
-    Cursor::default().with_topic_name(topic_name(name)).with_partition_index(partition.cast_signed())
+    Cursor::default().with_topic_name(to_topic_name(name)).with_partition_index(partition.cast_signed())
 }
 
 fn partition_description(
@@ -298,7 +304,7 @@ fn partition_description(
     cluster: &ClusterInfo,
 ) -> DescribeTopicPartitionsResponsePartition {
     let nodes = replica_nodes(topic, partition, cluster);
-    let (error, leader) = error_and_leader(&nodes);
+    let (error, leader) = error_code_and_leader(&nodes);
     DescribeTopicPartitionsResponsePartition::default()
         .with_error_code(error)
         .with_partition_index(partition.cast_signed())
@@ -323,7 +329,7 @@ mod tests {
     use crate::fake::{FakeBackend, REMOTE_ORIGIN};
 
     fn request_topic(name: &str) -> MetadataRequestTopic {
-        MetadataRequestTopic::default().with_name(Some(topic_name(name)))
+        MetadataRequestTopic::default().with_name(Some(to_topic_name(name)))
     }
 
     async fn topic_summaries(
@@ -404,11 +410,13 @@ mod tests {
         for name in ["us.orders", "us-v1.orders", "eu-v1.orders"] {
             let request = MetadataRequest::default().with_topics(Some(vec![request_topic(name)]));
             let topic = build_metadata(&backend.caller(), 12, request).await.topics.remove(0);
-            assert_eq!((topic.name, topic.partitions.len()), (Some(topic_name(name)), 2));
+            assert_eq!((topic.name, topic.partitions.len()), (Some(to_topic_name(name)), 2));
             let by_id = MetadataRequestTopic::default().with_topic_id(topic.topic_id).with_name(None);
             assert_eq!(topic_summaries(&backend, 12, Some(vec![by_id])).await, [format!("{name} 0")]);
             backend.create_stream(name, 1);
-            assert!(find::by_name_locally(&backend.caller(), name).unwrap().is_local());
+            assert!(
+                find::find_topic_in_local_catalog(&backend.caller(), name).unwrap().is_writable_by_clients()
+            );
             assert_eq!(find::topic_by_id(&backend.caller(), topic.topic_id), None);
         }
     }
@@ -426,7 +434,7 @@ mod tests {
         let [known_topic, unknown_topic] = &response.topics[..] else { panic!("{:?}", response.topics) };
         assert_eq!(
             (known_topic.name.clone(), known_topic.partitions.len()),
-            (Some(topic_name("eu.orders")), 3)
+            (Some(to_topic_name("eu.orders")), 3)
         );
         assert_eq!(
             (unknown_topic.name.clone(), unknown_topic.topic_id, unknown_topic.error_code),
@@ -442,14 +450,14 @@ mod tests {
             backend.create_stream(name, partitions);
         }
         let topics = ["c", "b", "none", "a"];
-        let topics = topics.map(|name| TopicRequest::default().with_name(topic_name(name))).to_vec();
+        let topics = topics.map(|name| TopicRequest::default().with_name(to_topic_name(name))).to_vec();
         let (mut pages, mut from) = (Vec::new(), None);
         loop {
             let request = DescribeTopicPartitionsRequest::default()
                 .with_topics(topics.clone())
                 .with_response_partition_limit(2)
                 .with_cursor(from);
-            let response = describe_page(&backend.caller(), request).await;
+            let response = describe_partitions_page(&backend.caller(), request).await;
             response.encode(&mut BytesMut::new(), 0).unwrap();
             for partition in response.topics.iter().flat_map(|topic| &topic.partitions) {
                 assert!(partition.eligible_leader_replicas.is_some() && partition.last_known_elr.is_some());

@@ -31,11 +31,11 @@ mod time_search;
 pub use settings::topic_rules;
 
 /// Maximum number of items of one request that are processed concurrently.
-const MAX_CONCURRENT_ITEMS: usize = 16;
+const MAX_CONCURRENT_REQUEST_ITEMS: usize = 16;
 
-/// Runs up to `MAX_CONCURRENT_ITEMS` futures at a time and returns their outputs in order.
-fn join_bounded<F: Future>(futures: Vec<F>) -> impl Future<Output = Vec<F::Output>> {
-    stream::iter(futures).buffered(MAX_CONCURRENT_ITEMS).collect()
+/// Runs up to `MAX_CONCURRENT_REQUEST_ITEMS` futures at a time and returns their outputs in order.
+fn join_with_concurrency_limit<F: Future>(futures: Vec<F>) -> impl Future<Output = Vec<F::Output>> {
+    stream::iter(futures).buffered(MAX_CONCURRENT_REQUEST_ITEMS).collect()
 }
 
 /// A Kafka error with a message for the client.
@@ -91,6 +91,6 @@ impl TopicError {
 
 impl From<ApiError> for TopicError {
     fn from(error: ApiError) -> Self {
-        Self::new(error_codes::error(&error), error.message)
+        Self::new(error_codes::to_kafka_error(&error), error.message)
     }
 }

@@ -20,7 +20,7 @@ use meridian_types::{Lane, Offset, Timestamp};
 use meridian_wire::ApiError;
 
 use super::names::Topic;
-use super::{find, internal, join_bounded, time_lookup};
+use super::{find, internal, join_with_concurrency_limit, time_lookup};
 use crate::gap_notices::GapNotices;
 use crate::session::Session;
 use crate::{Caller, LaneOffsets, error_codes};
@@ -34,9 +34,9 @@ const LATEST_TIERED_TIMESTAMP: i64 = -5;
 /// Kafka's `read_committed` isolation level, at which a reader sees a partition only up to its first open transaction.
 const READ_COMMITTED: i8 = 1;
 /// First ListOffsets version whose response has the leader epoch.
-const MIN_VERSION_WITH_EPOCH: i16 = 4;
+const FIRST_VERSION_WITH_LEADER_EPOCH: i16 = 4;
 /// How far a producer's clock may be ahead of the receiving node's.
-const MAX_CLOCK_SKEW_MS: i64 = 1000;
+const MAX_PRODUCER_CLOCK_SKEW_MS: i64 = 1000;
 
 /// Handles ListOffsets.
 pub(crate) async fn list_offsets<C: Caller>(
@@ -44,10 +44,10 @@ pub(crate) async fn list_offsets<C: Caller>(
     version: i16,
     request: ListOffsetsRequest,
 ) -> ListOffsetsResponse {
-    build_response(session.caller(), &session.gap_notices(), version, request).await
+    build_list_offsets_response(session.caller(), &session.gap_notices(), version, request).await
 }
 
-async fn build_response<C: Caller>(
+async fn build_list_offsets_response<C: Caller>(
     caller: &C,
     gap_notices: &GapNotices,
     version: i16,
@@ -57,18 +57,18 @@ async fn build_response<C: Caller>(
     let topics = request
         .topics
         .iter()
-        .map(|topic| topic_offsets(caller, gap_notices, (version, is_read_committed), topic))
+        .map(|topic| list_topic_offsets(caller, gap_notices, (version, is_read_committed), topic))
         .collect();
-    ListOffsetsResponse::default().with_topics(join_bounded(topics).await)
+    ListOffsetsResponse::default().with_topics(join_with_concurrency_limit(topics).await)
 }
 
-async fn topic_offsets<C: Caller>(
+async fn list_topic_offsets<C: Caller>(
     caller: &C,
     gap_notices: &GapNotices,
     options: (i16, bool),
     requested_topic: &ListOffsetsTopic,
 ) -> ListOffsetsTopicResponse {
-    let result = lookup_offsets(caller, gap_notices, options, requested_topic).await;
+    let result = look_up_partition_offsets(caller, gap_notices, options, requested_topic).await;
     let partitions = result.unwrap_or_else(|error| {
         requested_topic.partitions.iter().map(|partition| error_response(partition, error)).collect()
     });
@@ -81,7 +81,7 @@ fn error_response(requested: &ListOffsetsPartition, error: ResponseError) -> Lis
         .with_error_code(error.code())
 }
 
-async fn lookup_offsets<C: Caller>(
+async fn look_up_partition_offsets<C: Caller>(
     caller: &C,
     gap_notices: &GapNotices,
     (version, is_read_committed): (i16, bool),
@@ -91,10 +91,10 @@ async fn lookup_offsets<C: Caller>(
     let earliest_timestamp =
         requested.partitions.iter().map(|partition| partition.timestamp).filter(|time| *time >= 0).min();
     let search_start_time = earliest_timestamp
-        .map(|time| Timestamp(time.saturating_sub(MAX_CLOCK_SKEW_MS).max(0).cast_unsigned()));
-    let (topic, mut extents) = topic_extents(caller, &requested.name, search_start_time)
+        .map(|time| Timestamp(time.saturating_sub(MAX_PRODUCER_CLOCK_SKEW_MS).max(0).cast_unsigned()));
+    let (topic, mut extents) = topic_and_lane_offsets(caller, &requested.name, search_start_time)
         .await
-        .map_err(|error| error_codes::error(&error))?;
+        .map_err(|error| error_codes::to_kafka_error(&error))?;
     if is_read_committed {
         for extent in extents.values_mut() {
             (extent.end_offset, extent.offset_at_time) = (
@@ -107,58 +107,57 @@ async fn lookup_offsets<C: Caller>(
     for partition in &requested.partitions {
         // As in Kafka, a duplicate partition is an error.
         let extent = match seen_partitions.insert(partition.partition_index) {
-            true => extent_for(&topic, partition, &extents),
+            true => requested_partition_offsets(&topic, partition, &extents),
             false => Err(ResponseError::InvalidRequest),
         };
         let extent = extent.map(|extent| skip_reported_gap(extent, gap_notices));
         lookups.push(find_offset(caller, extent, partition.timestamp));
     }
-    let result =
-        requested.partitions.iter().zip(join_bounded(lookups).await).map(|(partition, lookup_result)| {
-            match lookup_result {
-                Ok((offset, timestamp)) => ListOffsetsPartitionResponse::default()
-                    .with_partition_index(partition.partition_index)
-                    .with_offset(offset)
-                    .with_timestamp(timestamp)
-                    .with_leader_epoch(if version >= MIN_VERSION_WITH_EPOCH {
-                        topic.leader_epoch()
-                    } else {
-                        -1
-                    }),
-                Err(error) => error_response(partition, error),
-            }
-        });
+    let result = requested.partitions.iter().zip(join_with_concurrency_limit(lookups).await).map(
+        |(partition, lookup_result)| match lookup_result {
+            Ok((offset, timestamp)) => ListOffsetsPartitionResponse::default()
+                .with_partition_index(partition.partition_index)
+                .with_offset(offset)
+                .with_timestamp(timestamp)
+                .with_leader_epoch(if version >= FIRST_VERSION_WITH_LEADER_EPOCH {
+                    topic.leader_epoch()
+                } else {
+                    -1
+                }),
+            Err(error) => error_response(partition, error),
+        },
+    );
     Ok(result.collect())
 }
 
 /// Looks up a topic and the extents of its stream's lanes.
-async fn topic_extents<C: Caller>(
+async fn topic_and_lane_offsets<C: Caller>(
     caller: &C,
     name: &str,
     since: Option<Timestamp>,
-) -> Result<(Topic, ExtentsByLane), ApiError> {
+) -> Result<(Topic, OffsetsByLane), ApiError> {
     let topic = find::topic_by_name(caller, name).await?;
-    let extents = extents_by_lane(internal::extents(caller, topic.stream(), since).await?);
+    let extents = index_offsets_by_lane(internal::lane_offsets(caller, topic.stream(), since).await?);
     Ok((topic, extents))
 }
 
 /// The offset range (extent) of each lane of a stream.
-pub(super) type ExtentsByLane = HashMap<Lane, LaneOffsets>;
+pub(super) type OffsetsByLane = HashMap<Lane, LaneOffsets>;
 
-pub(super) fn extents_by_lane(extents: Vec<LaneOffsets>) -> ExtentsByLane {
+pub(super) fn index_offsets_by_lane(extents: Vec<LaneOffsets>) -> OffsetsByLane {
     extents.into_iter().map(|extent| (extent.lane, extent)).collect()
 }
 
-fn extent_for(
+fn requested_partition_offsets(
     topic: &Topic,
     requested_partition: &ListOffsetsPartition,
-    extents: &ExtentsByLane,
+    extents: &OffsetsByLane,
 ) -> Result<LaneOffsets, ResponseError> {
     let lane =
         topic.lane(requested_partition.partition_index).ok_or(ResponseError::UnknownTopicOrPartition)?;
     topic
-        .epoch_error(requested_partition.current_leader_epoch)
-        .map_or_else(|| lane_extent(lane, extents), Err)
+        .leader_epoch_error(requested_partition.current_leader_epoch)
+        .map_or_else(|| offsets_for_lane(lane, extents), Err)
 }
 
 /// Moves the start of `extent` past a gap that was reported to the client, so that the client's offset reset skips the
@@ -198,7 +197,7 @@ async fn find_offset<C: Caller>(
 }
 
 /// Returns a lane's extent, or a retriable error if no reachable node has the lane.
-pub(super) fn lane_extent(lane: Lane, extents: &ExtentsByLane) -> Result<LaneOffsets, ResponseError> {
+pub(super) fn offsets_for_lane(lane: Lane, extents: &OffsetsByLane) -> Result<LaneOffsets, ResponseError> {
     extents.get(&lane).copied().ok_or(ResponseError::NotLeaderOrFollower)
 }
 
@@ -209,19 +208,20 @@ pub(crate) async fn offset_for_leader_epoch<C: Caller>(
     request: OffsetForLeaderEpochRequest,
 ) -> OffsetForLeaderEpochResponse {
     let caller = session.caller();
-    let topics = request.topics.iter().map(|topic| topic_epoch_ends(caller, topic)).collect();
-    OffsetForLeaderEpochResponse::default().with_topics(join_bounded(topics).await)
+    let topics = request.topics.iter().map(|topic| topic_epoch_end_offsets(caller, topic)).collect();
+    OffsetForLeaderEpochResponse::default().with_topics(join_with_concurrency_limit(topics).await)
 }
 
-async fn topic_epoch_ends<C: Caller>(
+async fn topic_epoch_end_offsets<C: Caller>(
     caller: &C,
     requested: &OffsetForLeaderTopic,
 ) -> OffsetForLeaderTopicResult {
-    let extents_lookup =
-        topic_extents(caller, &requested.topic, None).await.map_err(|error| error_codes::error(&error));
+    let extents_lookup = topic_and_lane_offsets(caller, &requested.topic, None)
+        .await
+        .map_err(|error| error_codes::to_kafka_error(&error));
     let partitions = requested.partitions.iter().map(|partition| {
         let epoch_end_result = match &extents_lookup {
-            Ok((topic, extents)) => epoch_end(topic, partition, extents),
+            Ok((topic, extents)) => leader_epoch_end_offset(topic, partition, extents),
             Err(error) => Err(*error),
         };
         let result = EpochEndOffset::default().with_partition(partition.partition);
@@ -240,16 +240,16 @@ async fn topic_epoch_ends<C: Caller>(
 
 /// Returns the leader epoch that the client asked about, and the offset at which that epoch ends. Returns `None` if
 /// there was no such epoch.
-fn epoch_end(
+fn leader_epoch_end_offset(
     topic: &Topic,
     partition_request: &OffsetForLeaderPartition,
-    extents: &ExtentsByLane,
+    extents: &OffsetsByLane,
 ) -> Result<Option<(i32, Offset)>, ResponseError> {
     let lane = topic.lane(partition_request.partition).ok_or(ResponseError::UnknownTopicOrPartition)?;
-    if let Some(error) = topic.epoch_error(partition_request.current_leader_epoch) {
+    if let Some(error) = topic.leader_epoch_error(partition_request.current_leader_epoch) {
         return Err(error);
     }
-    let (extent, epoch) = (lane_extent(lane, extents)?, topic.leader_epoch());
+    let (extent, epoch) = (offsets_for_lane(lane, extents)?, topic.leader_epoch());
     Ok(match partition_request.leader_epoch {
         requested_epoch if requested_epoch == epoch => Some((epoch, extent.end_offset)),
         // Clients without epoch support commit leader epoch 0, which no region ever has. Treat 0 as the current epoch,
@@ -258,7 +258,7 @@ fn epoch_end(
         // The client last read before the home moved. If it read past a forced cut, it sees that the log was truncated.
         earlier_epoch @ 1.. if earlier_epoch < epoch && topic.stream().home.is_some() => Some((
             earlier_epoch,
-            topic.stream().limit_to_epoch(lane, Offset(i64::MAX.cast_unsigned()), earlier_epoch),
+            topic.stream().clamp_offset_to_epoch_end(lane, Offset(i64::MAX.cast_unsigned()), earlier_epoch),
         )),
         // The client last read before the region was restored. Those events are in other lanes, so the client continues
         // at the start of the current lane.
@@ -275,7 +275,7 @@ mod tests {
     use meridian_types::Partition;
 
     use super::*;
-    use crate::fake::{FakeBackend, LOCAL_ORIGIN, REMOTE_ORIGIN, batch};
+    use crate::fake::{FakeBackend, LOCAL_ORIGIN, REMOTE_ORIGIN, build_batch};
 
     /// Returns the error code, offset, timestamp and epoch of each partition.
     async fn query_offsets(
@@ -290,7 +290,7 @@ mod tests {
         let topic = ListOffsetsTopic::default()
             .with_name(TopicName(topic.to_owned().into()))
             .with_partitions(partitions.collect());
-        let response = build_response(
+        let response = build_list_offsets_response(
             &backend.caller(),
             &GapNotices::default(),
             version,
@@ -311,7 +311,7 @@ mod tests {
             origin: LOCAL_ORIGIN,
         };
         for values in [&["a", "b", "c"][..], &["d"]] {
-            backend.append(lane, batch(values)).unwrap();
+            backend.append(lane, build_batch(values)).unwrap();
         }
         for version in 1..=10 {
             let epoch = if version < 4 { -1 } else { 1 };
@@ -353,7 +353,7 @@ mod tests {
         assert_eq!(origin.region, REMOTE_ORIGIN.region);
         let topic = Topic::for_origin(restored_stream.into(), origin).unwrap();
         let lane = topic.lane(0).unwrap();
-        let extents = extents_by_lane(vec![LaneOffsets {
+        let extents = index_offsets_by_lane(vec![LaneOffsets {
             lane,
             start_offset: Offset(5),
             end_offset: Offset(9),
@@ -365,7 +365,7 @@ mod tests {
             let requested = OffsetForLeaderPartition::default()
                 .with_leader_epoch(epoch)
                 .with_current_leader_epoch(current_epoch);
-            epoch_end(&topic, &requested, &extents)
+            leader_epoch_end_offset(&topic, &requested, &extents)
         };
         assert_eq!(query_epoch_end(3, 3), Ok(Some((3, Offset(9)))));
         assert_eq!(query_epoch_end(1, 3), Ok(Some((1, Offset(5)))));
@@ -373,7 +373,7 @@ mod tests {
         assert_eq!(query_epoch_end(4, -1), Ok(None));
         assert_eq!(query_epoch_end(1, 1), Err(ResponseError::FencedLeaderEpoch));
         let result_without_extents =
-            epoch_end(&topic, &OffsetForLeaderPartition::default(), &ExtentsByLane::new());
+            leader_epoch_end_offset(&topic, &OffsetForLeaderPartition::default(), &OffsetsByLane::new());
         assert_eq!(result_without_extents, Err(ResponseError::NotLeaderOrFollower));
     }
 }

@@ -6,20 +6,21 @@ use meridian_wire::v1;
 use super::TopicError;
 use super::names::Topic;
 use super::operations::{
-    ALTER, ALTER_CONFIGS, CREATE, DELETE, DESCRIBE_CONFIGS, IDEMPOTENT_WRITE, OPERATION_DESCRIBE, READ, WRITE,
+    OPERATION_ALTER, OPERATION_ALTER_CONFIGS, OPERATION_CREATE, OPERATION_DELETE, OPERATION_DESCRIBE,
+    OPERATION_DESCRIBE_CONFIGS, OPERATION_IDEMPOTENT_WRITE, OPERATION_READ, OPERATION_WRITE,
 };
 use crate::Caller;
 
 /// The authorised-operations bit mask to report if the client did not request the operations, or the backend cannot
 /// determine them.
-pub(super) const UNKNOWN_OPERATIONS: i32 = i32::MIN;
+pub(super) const UNKNOWN_OPERATIONS_MASK: i32 = i32::MIN;
 
 /// The Kafka topic operations that each native permission allows.
-const TOPIC_OPERATIONS: [(&str, &[i8]); 4] = [
-    ("view", &[OPERATION_DESCRIBE, DESCRIBE_CONFIGS]),
-    ("publish", &[WRITE]),
-    ("consume", &[READ]),
-    ("manage-streams", &[CREATE, DELETE, ALTER, ALTER_CONFIGS]),
+const TOPIC_OPERATIONS_BY_PERMISSION: [(&str, &[i8]); 4] = [
+    ("view", &[OPERATION_DESCRIBE, OPERATION_DESCRIBE_CONFIGS]),
+    ("publish", &[OPERATION_WRITE]),
+    ("consume", &[OPERATION_READ]),
+    ("manage-streams", &[OPERATION_CREATE, OPERATION_DELETE, OPERATION_ALTER, OPERATION_ALTER_CONFIGS]),
 ];
 
 const fn operation_mask(operations: &[i8]) -> i32 {
@@ -32,43 +33,46 @@ const fn operation_mask(operations: &[i8]) -> i32 {
 }
 
 /// Computes a client's authorized operations on topics and on the cluster.
-pub(super) struct Permissions<'a, C> {
+pub(super) struct AuthorizedOperations<'a, C> {
     caller: &'a C,
     /// The client's tenant. Empty if the client has several tenants, or did not ask which operations it is authorized
     /// to perform.
     tenant: String,
     /// Mask of the operations that are allowed on every topic.
-    all_topics_mask: i32,
+    all_topics_operation_mask: i32,
 }
 
-impl<'a, C: Caller> Permissions<'a, C> {
+impl<'a, C: Caller> AuthorizedOperations<'a, C> {
     /// Loads the client's permissions, unless `is_requested` is false.
     pub(super) async fn load(caller: &'a C, is_requested: bool) -> Self {
-        let mut permissions = Self { caller, tenant: String::new(), all_topics_mask: 0 };
+        let mut permissions = Self { caller, tenant: String::new(), all_topics_operation_mask: 0 };
         if is_requested {
             let identity = caller.call_rpc(v1::WhoAmIRequest {}).await;
             permissions.tenant = identity.map(|identity| identity.tenant).unwrap_or_default();
         }
         if !permissions.tenant.is_empty() {
-            permissions.all_topics_mask = permissions.allowed_operations_for_pattern("*").await;
+            permissions.all_topics_operation_mask = permissions.allowed_operations_for_pattern("*").await;
         }
         permissions
     }
 
     /// Returns the operations allowed on a topic. Another region's topic is read-only.
     pub(super) async fn allowed_topic_operations(&self, topic: &Topic) -> i32 {
-        match self.stream_operations(topic.stream().name.as_str()).await {
-            UNKNOWN_OPERATIONS => UNKNOWN_OPERATIONS,
-            allowed_mask if topic.is_local() => allowed_mask,
-            allowed_mask => allowed_mask & operation_mask(&[READ, OPERATION_DESCRIBE, DESCRIBE_CONFIGS]),
+        match self.allowed_stream_operations(topic.stream().name.as_str()).await {
+            UNKNOWN_OPERATIONS_MASK => UNKNOWN_OPERATIONS_MASK,
+            allowed_mask if topic.is_writable_by_clients() => allowed_mask,
+            allowed_mask => {
+                allowed_mask
+                    & operation_mask(&[OPERATION_READ, OPERATION_DESCRIBE, OPERATION_DESCRIBE_CONFIGS])
+            }
         }
     }
 
     /// Returns a bit mask of the operations that the client may perform on the topic for this region's events of stream
     /// `name`. The topic need not exist.
-    pub(super) async fn stream_operations(&self, name: &str) -> i32 {
+    pub(super) async fn allowed_stream_operations(&self, name: &str) -> i32 {
         if self.tenant.is_empty() {
-            UNKNOWN_OPERATIONS
+            UNKNOWN_OPERATIONS_MASK
         } else {
             self.allowed_operations_for_pattern(name).await
         }
@@ -79,19 +83,22 @@ impl<'a, C: Caller> Permissions<'a, C> {
     /// permission to write to the topic.
     pub(super) async fn allowed_cluster_operations(&self) -> i32 {
         if self.tenant.is_empty() {
-            return UNKNOWN_OPERATIONS;
+            return UNKNOWN_OPERATIONS_MASK;
         }
-        let alter_mask =
-            if self.is_allowed("manage-access", "cluster").await { operation_mask(&[ALTER]) } else { 0 };
+        let alter_mask = if self.is_allowed("manage-access", "cluster").await {
+            operation_mask(&[OPERATION_ALTER])
+        } else {
+            0
+        };
         alter_mask
-            | (self.all_topics_mask & operation_mask(&[CREATE]))
-            | operation_mask(&[OPERATION_DESCRIBE, DESCRIBE_CONFIGS, IDEMPOTENT_WRITE])
+            | (self.all_topics_operation_mask & operation_mask(&[OPERATION_CREATE]))
+            | operation_mask(&[OPERATION_DESCRIBE, OPERATION_DESCRIBE_CONFIGS, OPERATION_IDEMPOTENT_WRITE])
     }
 
     async fn allowed_operations_for_pattern(&self, pattern: &str) -> i32 {
         let resource = format!("{}/{pattern}", self.tenant);
-        let mut allowed_mask = self.all_topics_mask;
-        for (permission, operations) in TOPIC_OPERATIONS {
+        let mut allowed_mask = self.all_topics_operation_mask;
+        for (permission, operations) in TOPIC_OPERATIONS_BY_PERMISSION {
             let operations = operation_mask(operations);
             if allowed_mask & operations != operations && self.is_allowed(permission, &resource).await {
                 allowed_mask |= operations;
@@ -161,25 +168,27 @@ mod tests {
             Ok(v1::CheckAccessResponse { allowed, ..v1::CheckAccessResponse::default() })
         });
         let caller = backend.caller();
-        let permissions = Permissions::load(&caller, true).await;
-        let (view, write) =
-            (operation_mask(&[OPERATION_DESCRIBE, DESCRIBE_CONFIGS]), operation_mask(&[WRITE]));
+        let permissions = AuthorizedOperations::load(&caller, true).await;
+        let (view, write) = (
+            operation_mask(&[OPERATION_DESCRIBE, OPERATION_DESCRIBE_CONFIGS]),
+            operation_mask(&[OPERATION_WRITE]),
+        );
         assert_eq!(
-            permissions.allowed_topic_operations(&Topic::local(orders.clone()).unwrap()).await,
+            permissions.allowed_topic_operations(&Topic::for_local_region(orders.clone()).unwrap()).await,
             view | write
         );
         assert_eq!(
             permissions.allowed_topic_operations(&Topic::for_origin(orders, REMOTE_ORIGIN).unwrap()).await,
             view
         );
-        assert_eq!(permissions.stream_operations("other").await, view);
+        assert_eq!(permissions.allowed_stream_operations("other").await, view);
         assert_eq!(
             permissions.allowed_cluster_operations().await,
-            view | operation_mask(&[IDEMPOTENT_WRITE])
+            view | operation_mask(&[OPERATION_IDEMPOTENT_WRITE])
         );
         assert_eq!(
-            Permissions::load(&caller, false).await.allowed_cluster_operations().await,
-            UNKNOWN_OPERATIONS
+            AuthorizedOperations::load(&caller, false).await.allowed_cluster_operations().await,
+            UNKNOWN_OPERATIONS_MASK
         );
     }
 }

@@ -10,7 +10,7 @@ use kafka_protocol::messages::{DescribeProducersRequest, DescribeProducersRespon
 use meridian_wire::v1;
 
 use super::names::Topic;
-use super::{TopicError, find, join_bounded};
+use super::{TopicError, find, join_with_concurrency_limit};
 use crate::Caller;
 use crate::session::Session;
 
@@ -22,17 +22,17 @@ pub(crate) async fn describe_producers<C: Caller>(
 ) -> DescribeProducersResponse {
     let mut topics = Vec::new();
     for requested in &request.topics {
-        topics.push(describe_topic(session.caller(), requested).await);
+        topics.push(describe_topic_producers(session.caller(), requested).await);
     }
     DescribeProducersResponse::default().with_topics(topics)
 }
 
-async fn describe_topic<C: Caller>(caller: &C, requested: &TopicRequest) -> TopicResponse {
+async fn describe_topic_producers<C: Caller>(caller: &C, requested: &TopicRequest) -> TopicResponse {
     let topic = find::topic_by_name(caller, &requested.name).await.map_err(TopicError::from);
     let lookups =
         requested.partition_indexes.iter().map(|index| partition_producers(caller, &topic, *index)).collect();
-    let partitions =
-        requested.partition_indexes.iter().zip(join_bounded(lookups).await).map(|(index, result)| {
+    let partitions = requested.partition_indexes.iter().zip(join_with_concurrency_limit(lookups).await).map(
+        |(index, result)| {
             let partition = PartitionResponse::default().with_partition_index(*index);
             match result {
                 Ok(producers) => {
@@ -42,7 +42,8 @@ async fn describe_topic<C: Caller>(caller: &C, requested: &TopicRequest) -> Topi
                     partition.with_error_code(error.code()).with_error_message(error.into_message())
                 }
             }
-        });
+        },
+    );
     TopicResponse::default().with_name(requested.name.clone()).with_partitions(partitions.collect())
 }
 

@@ -11,11 +11,11 @@ use super::names::Topic;
 use crate::ClusterInfo;
 
 /// A region's default replication factor.
-const DEFAULT_REPLICAS: usize = 3;
+const DEFAULT_REPLICA_COUNT: usize = 3;
 
 /// Returns the number of replicas to advertise for each partition.
 pub(super) fn replica_count(cluster: &ClusterInfo) -> usize {
-    cluster.brokers.len().min(DEFAULT_REPLICAS)
+    cluster.brokers.len().min(DEFAULT_REPLICA_COUNT)
 }
 
 /// Converts a node id to a Kafka broker id.
@@ -56,7 +56,7 @@ mod tests {
         });
         let nodes = |topic: &Topic| [0, 1, 2].map(|partition| replica_nodes(topic, partition, &cluster));
         let broker_ids = |ids: [i32; 3]| ids.map(BrokerId).to_vec();
-        let local_topic = Topic::local(orders_stream.clone()).unwrap();
+        let local_topic = Topic::for_local_region(orders_stream.clone()).unwrap();
         assert_eq!(
             nodes(&local_topic),
             [broker_ids([5, 7, 2]), broker_ids([3, 5, 7]), broker_ids([5, 7, 2])]

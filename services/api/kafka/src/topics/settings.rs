@@ -14,10 +14,10 @@ use meridian_wire::v1;
 use crate::{ClusterInfo, TopicRules};
 
 /// Key prefix of the stream labels that store Kafka settings.
-const LABEL_PREFIX: &str = "kafka.";
+const KAFKA_CONFIG_LABEL_PREFIX: &str = "kafka.";
 
 /// Default partition count, the same as for `meridian stream create`.
-pub(super) const DEFAULT_PARTITIONS: u32 = 4;
+pub(super) const DEFAULT_PARTITION_COUNT: u32 = 4;
 
 /// The shortest retention that the backend accepts.
 const MIN_RETENTION_MS: u64 = 60_000;
@@ -60,7 +60,7 @@ const fn define_ignored_setting(name: &'static str, kind: ConfigType) -> ConfigD
 
 /// Defines a durability or retention setting that has no effect, because Meridian's guarantees are always at least as
 /// strong.
-const fn define_always_satisfied(name: &'static str) -> ConfigDef {
+const fn define_no_op_durability_setting(name: &'static str) -> ConfigDef {
     define_config(
         name,
         ConfigType::Long,
@@ -69,16 +69,16 @@ const fn define_always_satisfied(name: &'static str) -> ConfigDef {
     )
 }
 
-const CLEANUP_POLICY: &str = "cleanup.policy";
-const MIN_INSYNC_REPLICAS: &str = "min.insync.replicas";
+const CLEANUP_POLICY_KEY: &str = "cleanup.policy";
+const MIN_INSYNC_REPLICAS_KEY: &str = "min.insync.replicas";
 const MAX_MESSAGE_BYTES_KEY: &str = "max.message.bytes";
-const TIMESTAMP_TYPE: &str = "message.timestamp.type";
-const COMPRESSION_TYPE: &str = "compression.type";
-const TIMESTAMP_BEFORE_MAX_MS: &str = "message.timestamp.before.max.ms";
-const TIMESTAMP_AFTER_MAX_MS: &str = "message.timestamp.after.max.ms";
-const TIMESTAMP_DIFFERENCE_MAX_MS: &str = "message.timestamp.difference.max.ms";
+const TIMESTAMP_TYPE_KEY: &str = "message.timestamp.type";
+const COMPRESSION_TYPE_KEY: &str = "compression.type";
+const TIMESTAMP_BEFORE_MAX_KEY: &str = "message.timestamp.before.max.ms";
+const TIMESTAMP_AFTER_MAX_KEY: &str = "message.timestamp.after.max.ms";
+const TIMESTAMP_DIFFERENCE_MAX_KEY: &str = "message.timestamp.difference.max.ms";
 const MAX_COMPACTION_LAG_KEY: &str = "max.compaction.lag.ms";
-const REMOTE_STORAGE_ENABLE: &str = "remote.storage.enable";
+const REMOTE_STORAGE_ENABLE_KEY: &str = "remote.storage.enable";
 /// Kafka's value for "no limit".
 const UNLIMITED_CONFIG_VALUE: &str = "9223372036854775807";
 /// Kafka's default `max.message.bytes`: a batch with one event of about 1 MiB, which every stream accepts.
@@ -89,7 +89,7 @@ const RETENTION_BYTES_KEY: &str = "retention.bytes";
 /// All Kafka topic configuration keys, sorted by name.
 const CONFIG_DEFS: &[ConfigDef] = &[
     define_config(
-        CLEANUP_POLICY,
+        CLEANUP_POLICY_KEY,
         ConfigType::List,
         Some("delete"),
         "With compact alone, Meridian retains all events, and readers can request the latest event of each key.",
@@ -97,17 +97,17 @@ const CONFIG_DEFS: &[ConfigDef] = &[
     define_ignored_setting("compression.gzip.level", ConfigType::Int),
     define_ignored_setting("compression.lz4.level", ConfigType::Int),
     define_config(
-        COMPRESSION_TYPE,
+        COMPRESSION_TYPE_KEY,
         ConfigType::Text,
         Some("producer"),
         "Compression codec for storing batches from Kafka producers. To keep the codec that the producer \
          chose, specify `producer`.",
     ),
     define_ignored_setting("compression.zstd.level", ConfigType::Int),
-    define_always_satisfied("delete.retention.ms"),
+    define_no_op_durability_setting("delete.retention.ms"),
     define_ignored_setting("file.delete.delay.ms", ConfigType::Long),
-    define_always_satisfied("flush.messages"),
-    define_always_satisfied("flush.ms"),
+    define_no_op_durability_setting("flush.messages"),
+    define_no_op_durability_setting("flush.ms"),
     define_ignored_setting("follower.replication.throttled.replicas", ConfigType::List),
     define_ignored_setting("index.interval.bytes", ConfigType::Int),
     define_ignored_setting("leader.replication.throttled.replicas", ConfigType::List),
@@ -129,33 +129,33 @@ const CONFIG_DEFS: &[ConfigDef] = &[
     define_ignored_setting("message.downconversion.enable", ConfigType::Boolean),
     define_ignored_setting("message.format.version", ConfigType::Text),
     define_config(
-        TIMESTAMP_AFTER_MAX_MS,
+        TIMESTAMP_AFTER_MAX_KEY,
         ConfigType::Long,
         Some(UNLIMITED_CONFIG_VALUE),
         "Maximum time in milliseconds that an event's timestamp may be ahead of the node's clock.",
     ),
     define_config(
-        TIMESTAMP_BEFORE_MAX_MS,
+        TIMESTAMP_BEFORE_MAX_KEY,
         ConfigType::Long,
         Some(UNLIMITED_CONFIG_VALUE),
         "Maximum time in milliseconds that an event's timestamp may be behind the node's clock.",
     ),
     define_config(
-        TIMESTAMP_DIFFERENCE_MAX_MS,
+        TIMESTAMP_DIFFERENCE_MAX_KEY,
         ConfigType::Long,
         None,
         "Default for message.timestamp.before.max.ms and message.timestamp.after.max.ms.",
     ),
     define_config(
-        TIMESTAMP_TYPE,
+        TIMESTAMP_TYPE_KEY,
         ConfigType::Text,
         Some("CreateTime"),
         "Always CreateTime: events keep the timestamp that the producer set.",
     ),
     define_ignored_setting("min.cleanable.dirty.ratio", ConfigType::Double),
-    define_always_satisfied("min.compaction.lag.ms"),
+    define_no_op_durability_setting("min.compaction.lag.ms"),
     define_config(
-        MIN_INSYNC_REPLICAS,
+        MIN_INSYNC_REPLICAS_KEY,
         ConfigType::Int,
         Some("1"),
         "Regardless of this value, an event is acknowledged once a majority of its replicas has synced \
@@ -165,7 +165,7 @@ const CONFIG_DEFS: &[ConfigDef] = &[
     define_ignored_setting("remote.log.copy.disable", ConfigType::Boolean),
     define_ignored_setting("remote.log.delete.on.disable", ConfigType::Boolean),
     define_config(
-        REMOTE_STORAGE_ENABLE,
+        REMOTE_STORAGE_ENABLE_KEY,
         ConfigType::Boolean,
         None,
         "Always false: tiered storage is not supported.",
@@ -190,9 +190,9 @@ const CONFIG_DEFS: &[ConfigDef] = &[
 ];
 
 /// The operation codes in an IncrementalAlterConfigs request.
-pub(super) const OPERATION_SET: i8 = 0;
-pub(super) const DELETE_CONFIG_OPERATION: i8 = 1;
-const CONFIG_OP_APPEND: i8 = 2;
+pub(super) const CONFIG_OPERATION_SET: i8 = 0;
+pub(super) const CONFIG_OPERATION_DELETE: i8 = 1;
+const CONFIG_OPERATION_APPEND: i8 = 2;
 const CONFIG_OPERATION_SUBTRACT: i8 = 3;
 
 fn find_config_def(name: &str) -> Result<&'static ConfigDef, String> {
@@ -212,15 +212,15 @@ fn validate_config_value(name: &str, value: &str, replica_count: usize) -> Resul
     let numeric_value: i64 = value.parse().unwrap_or_default();
     match name {
         _ if !is_valid => invalid_value_error(&format!("expected {expected}")),
-        CLEANUP_POLICY => value.parse::<CleanupPolicy>().map(drop).or_else(invalid_value_error),
-        TIMESTAMP_TYPE if value != "CreateTime" => invalid_value_error(
+        CLEANUP_POLICY_KEY => value.parse::<CleanupPolicy>().map(drop).or_else(invalid_value_error),
+        TIMESTAMP_TYPE_KEY if value != "CreateTime" => invalid_value_error(
             "only CreateTime is supported: events keep the timestamp that the producer set",
         ),
         MAX_MESSAGE_BYTES_KEY => value.parse::<MaxMessageBytes>().map(drop).or_else(invalid_value_error),
-        COMPRESSION_TYPE if value != "producer" && parse_codec(value).is_none() => {
+        COMPRESSION_TYPE_KEY if value != "producer" && parse_codec(value).is_none() => {
             invalid_value_error("expected producer, uncompressed, gzip, snappy, lz4 or zstd")
         }
-        TIMESTAMP_BEFORE_MAX_MS | TIMESTAMP_AFTER_MAX_MS | TIMESTAMP_DIFFERENCE_MAX_MS
+        TIMESTAMP_BEFORE_MAX_KEY | TIMESTAMP_AFTER_MAX_KEY | TIMESTAMP_DIFFERENCE_MAX_KEY
             if numeric_value < 0 =>
         {
             invalid_value_error("expected 0 or more milliseconds")
@@ -229,10 +229,10 @@ fn validate_config_value(name: &str, value: &str, replica_count: usize) -> Resul
             "compaction never removes superseded events; to remove old events, set \
              cleanup.policy=compact,delete and retention.ms",
         ),
-        REMOTE_STORAGE_ENABLE if value == "true" => {
+        REMOTE_STORAGE_ENABLE_KEY if value == "true" => {
             invalid_value_error("tiered storage is not supported; all events are stored on the nodes")
         }
-        MIN_INSYNC_REPLICAS if !(1..=majority(replica_count) as i64).contains(&numeric_value) => {
+        MIN_INSYNC_REPLICAS_KEY if !(1..=majority(replica_count) as i64).contains(&numeric_value) => {
             invalid_value_error(&format!(
                 "expected 1 to {}. An event is acknowledged once a majority of its replicas has it. To wait \
              for other regions, set min_regions on the stream",
@@ -255,16 +255,17 @@ fn parse_codec(value: &str) -> Option<Codec> {
 
 /// Reads the rules for batches from Kafka producers (compaction, codec and timestamp limits) from a stream's labels.
 pub fn topic_rules(labels: &BTreeMap<String, String>) -> TopicRules {
-    let label_value = |name: &str| labels.get(&format!("{LABEL_PREFIX}{name}")).map(String::as_str);
+    let label_value =
+        |name: &str| labels.get(&format!("{KAFKA_CONFIG_LABEL_PREFIX}{name}")).map(String::as_str);
     let read_limit_ms =
         |name: &str| label_value(name).filter(|value| *value != UNLIMITED_CONFIG_VALUE)?.parse::<u64>().ok();
     TopicRules {
         is_compacted: CleanupPolicy::effective(labels, false).compact,
-        codec: label_value(COMPRESSION_TYPE).and_then(parse_codec),
-        max_timestamp_age_ms: read_limit_ms(TIMESTAMP_BEFORE_MAX_MS)
-            .or(read_limit_ms(TIMESTAMP_DIFFERENCE_MAX_MS)),
-        max_timestamp_ahead_ms: read_limit_ms(TIMESTAMP_AFTER_MAX_MS)
-            .or(read_limit_ms(TIMESTAMP_DIFFERENCE_MAX_MS)),
+        codec: label_value(COMPRESSION_TYPE_KEY).and_then(parse_codec),
+        max_timestamp_age_ms: read_limit_ms(TIMESTAMP_BEFORE_MAX_KEY)
+            .or(read_limit_ms(TIMESTAMP_DIFFERENCE_MAX_KEY)),
+        max_timestamp_ahead_ms: read_limit_ms(TIMESTAMP_AFTER_MAX_KEY)
+            .or(read_limit_ms(TIMESTAMP_DIFFERENCE_MAX_KEY)),
     }
 }
 
@@ -282,7 +283,7 @@ fn clamp_retention(name: &str, retention_limit: u64) -> u64 {
 /// Returns the explicitly set configuration of a stream's topic.
 pub(super) fn read_topic_configs(settings: &v1::StreamSettings) -> ConfigValues {
     let label_configs = settings.labels.iter().filter_map(|(key, value)| {
-        let definition = find_config_def(key.strip_prefix(LABEL_PREFIX)?).ok()?;
+        let definition = find_config_def(key.strip_prefix(KAFKA_CONFIG_LABEL_PREFIX)?).ok()?;
         Some((definition.name.to_owned(), value.clone()))
     });
     let mut configs: ConfigValues = label_configs.collect();
@@ -301,8 +302,8 @@ pub(super) fn read_topic_configs(settings: &v1::StreamSettings) -> ConfigValues 
     // Report the effective cleanup policy, which includes `delete` if a retention limit was set through a non-Kafka
     // API.
     let policy = cleanup_policy(settings);
-    if policy != CleanupPolicy::from_list(configs.get(CLEANUP_POLICY)) {
-        configs.insert(CLEANUP_POLICY.to_owned(), policy.to_string());
+    if policy != CleanupPolicy::from_list(configs.get(CLEANUP_POLICY_KEY)) {
+        configs.insert(CLEANUP_POLICY_KEY.to_owned(), policy.to_string());
     }
     configs
 }
@@ -322,7 +323,7 @@ pub(super) fn write_topic_configs(
     let mut changed_configs =
         configs.iter().filter(|(name, value)| previous_configs.get(*name) != Some(*value));
     changed_configs.try_for_each(|(name, value)| validate_config_value(name, value, replica_count))?;
-    let retains_all = !CleanupPolicy::from_list(configs.get(CLEANUP_POLICY)).delete;
+    let retains_all = !CleanupPolicy::from_list(configs.get(CLEANUP_POLICY_KEY)).delete;
     let retention_limit_of = |name: &str| {
         let limit: Option<i64> = configs.get(name).and_then(|value| value.parse().ok());
         limit.and_then(|limit| u64::try_from(limit).ok()).filter(|_| !retains_all)
@@ -330,14 +331,14 @@ pub(super) fn write_topic_configs(
     let effective_limit = |name: &str| retention_limit_of(name).map(|limit| clamp_retention(name, limit));
     (settings.retention_ms, settings.retention_bytes) =
         (effective_limit(RETENTION_MS_KEY), effective_limit(RETENTION_BYTES_KEY));
-    settings
-        .labels
-        .retain(|key, _| key.strip_prefix(LABEL_PREFIX).is_none_or(|name| find_config_def(name).is_err()));
+    settings.labels.retain(|key, _| {
+        key.strip_prefix(KAFKA_CONFIG_LABEL_PREFIX).is_none_or(|name| find_config_def(name).is_err())
+    });
     for (name, value) in configs {
         let equals_effective_limit =
             retention_limit_of(name).is_some() && retention_limit_of(name) == effective_limit(name);
         if !matches!(name.as_str(), RETENTION_MS_KEY | RETENTION_BYTES_KEY) || !equals_effective_limit {
-            settings.labels.insert(format!("{LABEL_PREFIX}{name}"), value.clone());
+            settings.labels.insert(format!("{KAFKA_CONFIG_LABEL_PREFIX}{name}"), value.clone());
         }
     }
     Ok(())
@@ -354,15 +355,15 @@ pub(super) fn apply_config_change(
     value: Option<&str>,
 ) -> Result<(), String> {
     let definition = find_config_def(name)?;
-    if operation == DELETE_CONFIG_OPERATION {
+    if operation == CONFIG_OPERATION_DELETE {
         configs.remove(name);
         return Ok(());
     }
     let value = value
         .ok_or_else(|| format!("{name} requires a value; to restore the default, delete the setting"))?;
     let value = match operation {
-        OPERATION_SET => value.trim().to_owned(),
-        CONFIG_OP_APPEND | CONFIG_OPERATION_SUBTRACT if definition.kind == ConfigType::List => {
+        CONFIG_OPERATION_SET => value.trim().to_owned(),
+        CONFIG_OPERATION_APPEND | CONFIG_OPERATION_SUBTRACT if definition.kind == ConfigType::List => {
             let current_list =
                 configs.get(name).map(String::as_str).or(definition.default).unwrap_or_default();
             let mut items: Vec<&str> = split_list(current_list).filter(|part| !part.is_empty()).collect();
@@ -390,7 +391,7 @@ pub(super) struct ConfigEntry {
     pub kind: ConfigType,
     pub value: String,
     /// Whether the value was set explicitly.
-    pub is_set: bool,
+    pub is_explicitly_set: bool,
     pub default: Option<String>,
     pub documentation: &'static str,
 }
@@ -400,7 +401,7 @@ pub(super) fn describe_topic_config(settings: &v1::StreamSettings, replica_count
     let mut configs = read_topic_configs(settings);
     let config_entries = CONFIG_DEFS.iter().filter_map(|definition| {
         let default = match definition.name {
-            MIN_INSYNC_REPLICAS => Some(majority(replica_count).to_string()),
+            MIN_INSYNC_REPLICAS_KEY => Some(majority(replica_count).to_string()),
             _ => definition.default.map(str::to_owned),
         };
         let explicit_value = match definition.name {
@@ -411,13 +412,13 @@ pub(super) fn describe_topic_config(settings: &v1::StreamSettings, replica_count
                 configs.remove(name).filter(|value| validate_config_value(name, value, replica_count).is_ok())
             }
         };
-        let is_set = explicit_value.is_some();
+        let is_explicitly_set = explicit_value.is_some();
         let value = explicit_value.or_else(|| default.clone())?;
         Some(ConfigEntry {
             name: definition.name,
             kind: definition.kind,
             value,
-            is_set,
+            is_explicitly_set,
             default,
             documentation: definition.documentation,
         })
@@ -484,7 +485,7 @@ pub(super) fn broker_configs(replica_count: usize, cluster: &ClusterInfo) -> Vec
             "See the topic configuration max.message.bytes.",
         ),
         (
-            MIN_INSYNC_REPLICAS,
+            MIN_INSYNC_REPLICAS_KEY,
             ConfigType::Int,
             majority(replica_count).to_string(),
             "See the topic configuration min.insync.replicas.",
@@ -492,7 +493,7 @@ pub(super) fn broker_configs(replica_count: usize, cluster: &ClusterInfo) -> Vec
         (
             "num.partitions",
             ConfigType::Int,
-            DEFAULT_PARTITIONS.to_string(),
+            DEFAULT_PARTITION_COUNT.to_string(),
             "Default partition count of new topics.",
         ),
         (
@@ -504,7 +505,7 @@ pub(super) fn broker_configs(replica_count: usize, cluster: &ClusterInfo) -> Vec
     ];
     let config_entries = entries.into_iter().map(|(name, kind, value, documentation)| {
         let default = Some(value.clone());
-        ConfigEntry { name, kind, value, is_set: false, default, documentation }
+        ConfigEntry { name, kind, value, is_explicitly_set: false, default, documentation }
     });
     config_entries.collect()
 }
@@ -611,7 +612,7 @@ mod tests {
             configs(&[("kafka.max.message.bytes", "10485760"), ("kafka.max.compaction.lag.ms", "5")]);
         let mut settings = v1::StreamSettings { labels, ..Default::default() };
         let mut entries = read_topic_configs(&settings);
-        apply_config_change(&mut entries, RETENTION_MS_KEY, OPERATION_SET, Some("60000")).unwrap();
+        apply_config_change(&mut entries, RETENTION_MS_KEY, CONFIG_OPERATION_SET, Some("60000")).unwrap();
         write_topic_configs(&entries, &mut settings, 3).unwrap();
         let config_entries = describe_topic_config(&settings, 3);
         let find_config_value =
@@ -636,14 +637,19 @@ mod tests {
         let mut entries = configs(&[("flush.ms", "9")]);
         let mut apply_change =
             |name, operation, value| apply_config_change(&mut entries, name, operation, value);
-        apply_change("cleanup.policy", CONFIG_OP_APPEND, Some("compact")).unwrap();
-        apply_change("retention.ms", OPERATION_SET, Some(" 60000 ")).unwrap();
-        apply_change("flush.ms", DELETE_CONFIG_OPERATION, None).unwrap();
-        assert!(apply_change("flush.ms", CONFIG_OP_APPEND, Some("1")).unwrap_err().contains("not a list"));
-        assert!(apply_change("flush.ms", OPERATION_SET, None).unwrap_err().contains("requires a value"));
-        assert!(apply_change("flush", DELETE_CONFIG_OPERATION, None).is_err());
+        apply_change("cleanup.policy", CONFIG_OPERATION_APPEND, Some("compact")).unwrap();
+        apply_change("retention.ms", CONFIG_OPERATION_SET, Some(" 60000 ")).unwrap();
+        apply_change("flush.ms", CONFIG_OPERATION_DELETE, None).unwrap();
+        assert!(
+            apply_change("flush.ms", CONFIG_OPERATION_APPEND, Some("1")).unwrap_err().contains("not a list")
+        );
+        assert!(
+            apply_change("flush.ms", CONFIG_OPERATION_SET, None).unwrap_err().contains("requires a value")
+        );
+        assert!(apply_change("flush", CONFIG_OPERATION_DELETE, None).is_err());
         assert_eq!(entries, configs(&[("cleanup.policy", "delete,compact"), ("retention.ms", "60000")]));
-        super::apply_config_change(&mut entries, "cleanup.policy", CONFIG_OP_APPEND, Some("delete")).unwrap();
+        super::apply_config_change(&mut entries, "cleanup.policy", CONFIG_OPERATION_APPEND, Some("delete"))
+            .unwrap();
         assert_eq!(entries["cleanup.policy"], "delete,compact");
         super::apply_config_change(&mut entries, "cleanup.policy", CONFIG_OPERATION_SUBTRACT, Some("delete"))
             .unwrap();
@@ -658,7 +664,7 @@ mod tests {
             config_entries
                 .iter()
                 .find(|item| item.name == name)
-                .map(|item| (item.value.as_str(), item.is_set))
+                .map(|item| (item.value.as_str(), item.is_explicitly_set))
         };
         assert_eq!(look_up_config("retention.ms"), Some(("60000", true)));
         assert_eq!(look_up_config("flush.ms"), Some(("9", true)));
@@ -674,19 +680,19 @@ mod tests {
         let derive_rules = |entries: &[(&str, &str)]| topic_rules(&settings_with(entries).unwrap().labels);
         assert_eq!(
             derive_rules(&[
-                (CLEANUP_POLICY, "delete"),
-                (COMPRESSION_TYPE, "producer"),
-                (TIMESTAMP_BEFORE_MAX_MS, UNLIMITED_CONFIG_VALUE)
+                (CLEANUP_POLICY_KEY, "delete"),
+                (COMPRESSION_TYPE_KEY, "producer"),
+                (TIMESTAMP_BEFORE_MAX_KEY, UNLIMITED_CONFIG_VALUE)
             ]),
             TopicRules::default()
         );
         assert!(
-            derive_rules(&[(CLEANUP_POLICY, "compact")]).is_compacted
-                && derive_rules(&[(CLEANUP_POLICY, "delete, compact")]).is_compacted
+            derive_rules(&[(CLEANUP_POLICY_KEY, "compact")]).is_compacted
+                && derive_rules(&[(CLEANUP_POLICY_KEY, "delete, compact")]).is_compacted
         );
-        assert_eq!(derive_rules(&[(COMPRESSION_TYPE, "uncompressed")]).codec, Some(Codec::None));
+        assert_eq!(derive_rules(&[(COMPRESSION_TYPE_KEY, "uncompressed")]).codec, Some(Codec::None));
         let time_limited_rules =
-            derive_rules(&[(TIMESTAMP_DIFFERENCE_MAX_MS, "9"), (TIMESTAMP_AFTER_MAX_MS, "5")]);
+            derive_rules(&[(TIMESTAMP_DIFFERENCE_MAX_KEY, "9"), (TIMESTAMP_AFTER_MAX_KEY, "5")]);
         assert_eq!(
             (time_limited_rules.max_timestamp_age_ms, time_limited_rules.max_timestamp_ahead_ms),
             (Some(9), Some(5))

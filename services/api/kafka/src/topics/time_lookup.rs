@@ -6,19 +6,19 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use kafka_protocol::ResponseError;
-use meridian_batch::{BatchView, Limits, clear_transactional_flag, decode};
+use meridian_batch::{BatchLimits, BatchView, clear_transactional_flag, decode_batch};
 use meridian_types::{Lane, Offset, Timestamp};
 
-use super::time_search::{TimestampSearch, TimestampedOffset, end_offset};
+use super::time_search::{TimestampSearch, TimestampedOffset, batch_end_offset};
 use crate::{Caller, LaneOffsets, ReadRequest, ReadResult, error_codes};
 
 /// Bytes per read in the search for the highest timestamp.
-const SCAN_READ_BYTES: usize = 256 << 10;
+const MAX_BYTES_PER_SCAN_READ: usize = 256 << 10;
 /// Approximate number of events at the end of a lane that are scanned to get a first estimate of the lane's highest
 /// timestamp.
-const TAIL_SCAN_EVENTS: u64 = 100;
+const TAIL_SCAN_EVENT_COUNT: u64 = 100;
 /// The search for the highest timestamp fails with REQUEST_TIMED_OUT after this time.
-const SCAN_TIMEOUT: Duration = Duration::from_secs(20);
+const HIGHEST_TIMESTAMP_SEARCH_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns the first event with a timestamp of at least `min_timestamp`.
 pub(super) async fn first_event_since<C: Caller>(
@@ -57,7 +57,9 @@ pub(super) async fn max_timestamp_event<C: Caller>(
         }
         let mut max_timestamp_so_far = None;
         let max_timestamp_offset = offset_at_time(caller, lane, None).await?.unwrap_or(end_offset);
-        for guessed_offset in [max_timestamp_offset, Offset(end_offset.0.saturating_sub(TAIL_SCAN_EVENTS))] {
+        for guessed_offset in
+            [max_timestamp_offset, Offset(end_offset.0.saturating_sub(TAIL_SCAN_EVENT_COUNT))]
+        {
             if guessed_offset < end_offset {
                 scan_batches(caller, extent, guessed_offset.max(start_offset), &mut max_timestamp_so_far)
                     .await?;
@@ -78,7 +80,9 @@ pub(super) async fn max_timestamp_event<C: Caller>(
         }
         Ok::<_, ResponseError>(max_timestamp_so_far)
     };
-    tokio::time::timeout(SCAN_TIMEOUT, search).await.unwrap_or(Err(ResponseError::RequestTimedOut))
+    tokio::time::timeout(HIGHEST_TIMESTAMP_SEARCH_TIMEOUT, search)
+        .await
+        .unwrap_or(Err(ResponseError::RequestTimedOut))
 }
 
 async fn offset_at_time<C: Caller>(
@@ -86,7 +90,7 @@ async fn offset_at_time<C: Caller>(
     lane: Lane,
     time: Option<Timestamp>,
 ) -> Result<Option<Offset>, ResponseError> {
-    caller.offset_at(lane, time).await.map_err(|error| error_codes::error(&error))
+    caller.offset_for_time(lane, time).await.map_err(|error| error_codes::to_kafka_error(&error))
 }
 
 /// Reads some batches and updates `max_timestamp_so_far` to the event with the highest timestamp so far. Returns the
@@ -97,18 +101,18 @@ async fn scan_batches<C: Caller>(
     from: Offset,
     max_timestamp_so_far: &mut Option<TimestampedOffset>,
 ) -> Result<Offset, ResponseError> {
-    let read_result = read_batches(caller, extent.lane, from, SCAN_READ_BYTES).await?;
+    let read_result = read_batches(caller, extent.lane, from, MAX_BYTES_PER_SCAN_READ).await?;
     let mut next_offset = extent.end_offset;
     for batch in &read_result.batches {
         let view = BatchView::new(batch).map_err(|_| ResponseError::KafkaStorageError)?;
-        next_offset = end_offset(&view);
+        next_offset = batch_end_offset(&view);
         if view.is_control()
             || max_timestamp_so_far
                 .is_some_and(|max_timestamp_so_far| view.max_timestamp() < max_timestamp_so_far.timestamp)
         {
             continue;
         }
-        let records = decode(clear_transactional_flag(batch.clone()), &Limits::FOR_STORED_BATCHES)
+        let records = decode_batch(clear_transactional_flag(batch.clone()), &BatchLimits::FOR_STORED_BATCHES)
             .map_err(|_| ResponseError::KafkaStorageError)?;
         let events = records
             .filter(|record| (extent.start_offset..extent.end_offset).contains(&record.offset))
@@ -137,7 +141,7 @@ async fn read_batches<C: Caller>(
             .pop();
         let read_result = read_result
             .ok_or(ResponseError::UnknownServerError)?
-            .map_err(|error| error_codes::error(&error))?;
+            .map_err(|error| error_codes::to_kafka_error(&error))?;
         if from_offset < read_result.start_offset {
             from_offset = read_result.start_offset;
         } else if read_result.batches.is_empty() && from_offset < read_result.end_offset {

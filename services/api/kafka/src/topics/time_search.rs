@@ -6,12 +6,12 @@
 //! cluster, the search switches to bisection, which assumes that timestamps increase.
 
 use bytes::Bytes;
-use meridian_batch::{BatchView, Limits, clear_transactional_flag, decode};
+use meridian_batch::{BatchLimits, BatchView, clear_transactional_flag, decode_batch};
 use meridian_types::Offset;
 
 /// Number of sequential reads before the search switches to bisection.
-const MAX_SCAN_READS: u32 = 16;
-const SCAN_READ_BYTES: usize = 128 << 10;
+const MAX_READS_BEFORE_BISECTING: u32 = 16;
+const MAX_BYTES_PER_SCAN_READ: usize = 128 << 10;
 
 /// The offset and timestamp of a matching event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,14 +35,14 @@ enum SearchStage {
         next_offset: Offset,
         reads_left: u32,
     },
-    /// Binary search for the first matching event, which is between `low` and `high`. If `high` is the end of the lane,
+    /// Binary search for the first matching event, which is between `low_offset` and `high_offset`. If `high_offset` is the end of the lane,
     /// there may be no matching event.
     Bisect {
-        low: Offset,
-        high: Offset,
+        low_offset: Offset,
+        high_offset: Offset,
     },
     /// The matching event is in the batch that starts at `next_offset`.
-    FinalBatch {
+    ReadMatchingBatch {
         next_offset: Offset,
     },
     Done(Option<TimestampedOffset>),
@@ -53,7 +53,7 @@ impl TimestampSearch {
     /// before `from` may match.
     pub fn first_event_since(target_timestamp: i64, from: Offset, end_offset: Offset) -> Self {
         let stage = if from < end_offset {
-            SearchStage::Scan { next_offset: from, reads_left: MAX_SCAN_READS }
+            SearchStage::Scan { next_offset: from, reads_left: MAX_READS_BEFORE_BISECTING }
         } else {
             SearchStage::Done(None)
         };
@@ -67,17 +67,24 @@ impl TimestampSearch {
 
     /// Returns the offset and approximate size in bytes of the next read.
     pub fn next_read(&self) -> (Offset, usize) {
-        let read_bytes = if matches!(self.stage, SearchStage::Scan { .. }) { SCAN_READ_BYTES } else { 1 };
+        let read_bytes =
+            if matches!(self.stage, SearchStage::Scan { .. }) { MAX_BYTES_PER_SCAN_READ } else { 1 };
         (self.next_offset(), read_bytes)
     }
 
     fn next_offset(&self) -> Offset {
         match self.stage {
-            SearchStage::Scan { next_offset, .. } | SearchStage::FinalBatch { next_offset } => next_offset,
+            SearchStage::Scan { next_offset, .. } | SearchStage::ReadMatchingBatch { next_offset } => {
+                next_offset
+            }
             // Probe the lane's last event before bisecting, because usually no event is as recent as the target
             // timestamp.
-            SearchStage::Bisect { high, .. } if high == self.end_offset => Offset(self.end_offset.0 - 1),
-            SearchStage::Bisect { low, high } => low.plus((high.0 - low.0) / 2),
+            SearchStage::Bisect { high_offset, .. } if high_offset == self.end_offset => {
+                Offset(self.end_offset.0 - 1)
+            }
+            SearchStage::Bisect { low_offset, high_offset } => {
+                low_offset.plus((high_offset.0 - low_offset.0) / 2)
+            }
             SearchStage::Done(_) => self.end_offset,
         }
     }
@@ -94,33 +101,33 @@ impl TimestampSearch {
                 let found_event = candidate_batches.find_map(|(batch, _)| self.first_match(batch, from));
                 match batch_views()
                     .next_back()
-                    .map(|(_, view)| end_offset(&view))
+                    .map(|(_, view)| batch_end_offset(&view))
                     .filter(|next_offset| *next_offset < self.end_offset)
                 {
                     Some(next_offset) if found_event.is_none() && reads_left > 1 => {
                         SearchStage::Scan { next_offset, reads_left: reads_left - 1 }
                     }
                     Some(next_offset) if found_event.is_none() => {
-                        SearchStage::Bisect { low: next_offset, high: self.end_offset }
+                        SearchStage::Bisect { low_offset: next_offset, high_offset: self.end_offset }
                     }
                     _ => SearchStage::Done(found_event),
                 }
             }
-            SearchStage::Bisect { low, high } => {
+            SearchStage::Bisect { low_offset: low, high_offset: high } => {
                 let (low, high) = match batch_views().next() {
                     Some((_, view)) if view.max_timestamp() >= self.target_timestamp => {
                         (low, view.base_offset().min(from))
                     }
-                    Some((_, view)) => (end_offset(&view), high),
+                    Some((_, view)) => (batch_end_offset(&view), high),
                     None => (from.plus(1), high),
                 };
                 match low < high {
-                    true => SearchStage::Bisect { low, high },
+                    true => SearchStage::Bisect { low_offset: low, high_offset: high },
                     false if high == self.end_offset => SearchStage::Done(None),
-                    false => SearchStage::FinalBatch { next_offset: high },
+                    false => SearchStage::ReadMatchingBatch { next_offset: high },
                 }
             }
-            SearchStage::FinalBatch { .. } => {
+            SearchStage::ReadMatchingBatch { .. } => {
                 SearchStage::Done(batches.first().and_then(|batch| self.first_match(batch, Offset::ZERO)))
             }
             done @ SearchStage::Done(_) => done,
@@ -129,7 +136,8 @@ impl TimestampSearch {
 
     /// Returns the first event in a batch that is at or after both the search time and `from`.
     fn first_match(&self, batch: &Bytes, from: Offset) -> Option<TimestampedOffset> {
-        let records = decode(clear_transactional_flag(batch.clone()), &Limits::FOR_STORED_BATCHES).ok()?;
+        let records =
+            decode_batch(clear_transactional_flag(batch.clone()), &BatchLimits::FOR_STORED_BATCHES).ok()?;
         let mut timestamped_offsets = records.map(|record| TimestampedOffset {
             offset: record.offset,
             timestamp: record.event.timestamp.0.cast_signed(),
@@ -140,13 +148,13 @@ impl TimestampSearch {
 }
 
 /// Returns the offset after a batch's last event.
-pub(super) fn end_offset(view: &BatchView<'_>) -> Offset {
+pub(super) fn batch_end_offset(view: &BatchView<'_>) -> Offset {
     view.base_offset().plus(u64::try_from(view.records_count()).unwrap_or_default().max(1))
 }
 
 #[cfg(test)]
 mod tests {
-    use meridian_batch::{BatchBuilder, Codec, Event, stamped};
+    use meridian_batch::{BatchBuilder, Codec, Event, with_offset_and_epoch};
     use meridian_types::{LogEpoch, Timestamp};
 
     use super::*;
@@ -161,7 +169,7 @@ mod tests {
             }
             let base_offset = next_offset;
             next_offset = next_offset.plus(times.len() as u64);
-            stamped(batch.build().unwrap(), base_offset, LogEpoch(1))
+            with_offset_and_epoch(batch.build().unwrap(), base_offset, LogEpoch(1))
         });
         stored_batches.collect()
     }
@@ -174,7 +182,7 @@ mod tests {
             }
             let (from, _) = search.next_read();
             let batch_index =
-                lane.iter().position(|batch| end_offset(&BatchView::new(batch).unwrap()) > from);
+                lane.iter().position(|batch| batch_end_offset(&BatchView::new(batch).unwrap()) > from);
             search.process_batches(batch_index.map_or(&[][..], |at| &lane[at..=at]));
         }
         unreachable!("the loop is unbounded")

@@ -15,13 +15,13 @@ use meridian_wire::v1;
 use v1::stored_transaction::State;
 use v1::transaction_request::{Ask, List};
 
-use super::{COORDINATOR_KEY, error_code, kafka_error};
+use super::{TRANSACTION_COORDINATOR_GROUP, error_code, kafka_error};
 use crate::Caller;
 use crate::session::Session;
 use crate::topic::find;
 
 /// Kafka's name for each transaction state.
-const STATE_NAMES: [(State, &str); 6] = [
+const KAFKA_TRANSACTION_STATE_NAMES: [(State, &str); 6] = [
     (State::Unspecified, "Empty"),
     (State::Open, "Ongoing"),
     (State::Committing, "PrepareCommit"),
@@ -30,11 +30,13 @@ const STATE_NAMES: [(State, &str); 6] = [
     (State::Aborted, "CompleteAbort"),
 ];
 /// Kafka states that never occur in Meridian.
-const KAFKA_ONLY_STATES: [&str; 2] = ["Dead", "PrepareEpochFence"];
+const KAFKA_ONLY_TRANSACTION_STATES: [&str; 2] = ["Dead", "PrepareEpochFence"];
 
-fn state_name(transaction: &v1::StoredTransaction) -> StrBytes {
-    let name =
-        STATE_NAMES.iter().find(|(state, _)| *state == transaction.state()).map_or("", |(_, name)| name);
+fn transaction_state_name(transaction: &v1::StoredTransaction) -> StrBytes {
+    let name = KAFKA_TRANSACTION_STATE_NAMES
+        .iter()
+        .find(|(state, _)| *state == transaction.state())
+        .map_or("", |(_, name)| name);
     StrBytes::from_static_str(name)
 }
 
@@ -58,7 +60,7 @@ pub(crate) async fn list_transactions<C: Caller>(
     request: ListTransactionsRequest,
 ) -> ListTransactionsResponse {
     let caller = session.caller();
-    let transactions = match caller.coordinator(COORDINATOR_KEY) {
+    let transactions = match caller.coordinator(TRANSACTION_COORDINATOR_GROUP) {
         Some(node) if node == caller.cluster_info().local_node => {
             fetch_transactions(caller, Vec::new()).await
         }
@@ -69,7 +71,7 @@ pub(crate) async fn list_transactions<C: Caller>(
     let matches_filters = |transaction: &v1::StoredTransaction| {
         let (states, producers) = (&request.state_filters, &request.producer_id_filters);
         let age_ms = now.saturating_sub(transaction.began_ms).cast_signed();
-        (states.is_empty() || states.contains(&state_name(transaction)))
+        (states.is_empty() || states.contains(&transaction_state_name(transaction)))
             && (producers.is_empty()
                 || producers.contains(&ProducerId(transaction.producer.unwrap_or_default().id)))
             && (request.duration_filter < 0 || transaction.began_ms > 0 && age_ms > request.duration_filter)
@@ -77,11 +79,12 @@ pub(crate) async fn list_transactions<C: Caller>(
     let states = transactions.unwrap_or_default().into_iter().filter(matches_filters).map(|transaction| {
         listed::TransactionState::default()
             .with_producer_id(ProducerId(transaction.producer.unwrap_or_default().id))
-            .with_transaction_state(state_name(&transaction))
+            .with_transaction_state(transaction_state_name(&transaction))
             .with_transactional_id(TransactionalId(StrBytes::from_string(transaction.id)))
     });
     let is_known_state = |name: &str| {
-        KAFKA_ONLY_STATES.contains(&name) || STATE_NAMES.iter().any(|(_, known_name)| *known_name == name)
+        KAFKA_ONLY_TRANSACTION_STATES.contains(&name)
+            || KAFKA_TRANSACTION_STATE_NAMES.iter().any(|(_, known_name)| *known_name == name)
     };
     let unknown_states = request.state_filters.iter().filter(|name| !is_known_state(name)).cloned().collect();
     let response = ListTransactionsResponse::default().with_error_code(error_code);
@@ -109,7 +112,7 @@ pub(crate) async fn describe_transactions<C: Caller>(
         let Ok(transaction) = lookup_result else { return state };
         let producer = transaction.producer.unwrap_or_default();
         state
-            .with_transaction_state(state_name(transaction))
+            .with_transaction_state(transaction_state_name(transaction))
             .with_transaction_timeout_ms(transaction.timeout_ms.cast_signed())
             .with_transaction_start_time_ms(if transaction.began_ms == 0 {
                 -1

@@ -29,11 +29,11 @@ use crate::{Caller, error_codes, group_ids};
 
 /// The group name used to find the coordinator for transactions. The node that coordinates this name also coordinates
 /// the tenant's transactions, so directing clients to that node saves a hop.
-pub(crate) const COORDINATOR_KEY: &str = "transactions";
-/// The first version of InitProducerId whose clients understand PRODUCER_FENCED. `TXN_FENCED_MIN_VERSION` is the equivalent
+pub(crate) const TRANSACTION_COORDINATOR_GROUP: &str = "transactions";
+/// The first version of InitProducerId whose clients understand PRODUCER_FENCED. `FIRST_TXN_VERSION_WITH_FENCED_ERROR` is the equivalent
 /// for the other transaction requests.
-const INIT_PRODUCER_FENCED_VERSION: i16 = 4;
-const TXN_FENCED_MIN_VERSION: i16 = 2;
+const FIRST_INIT_VERSION_WITH_FENCED_ERROR: i16 = 4;
+const FIRST_TXN_VERSION_WITH_FENCED_ERROR: i16 = 2;
 
 /// A transactional producer, as identified in its request.
 pub(crate) struct TransactionalProducer<'a> {
@@ -81,7 +81,7 @@ fn kafka_error(error: &ApiError) -> ResponseError {
         reason if reason.is_passing() => ResponseError::CoordinatorLoadInProgress,
         // The permission to publish was checked earlier, so this denial must be for a consumer group.
         Reason::PermissionDenied => ResponseError::GroupAuthorizationFailed,
-        _ => error_codes::error(error),
+        _ => error_codes::to_kafka_error(error),
     }
 }
 
@@ -105,7 +105,7 @@ pub(crate) async fn init_transactional_producer<C: Caller>(
         transactional_id,
         id,
         epoch,
-        supports_fenced_error: version >= INIT_PRODUCER_FENCED_VERSION,
+        supports_fenced_error: version >= FIRST_INIT_VERSION_WITH_FENCED_ERROR,
     };
     let init_operation = Init {
         timeout_ms: u32::try_from(request.transaction_timeout_ms).unwrap_or(0),
@@ -120,7 +120,7 @@ pub(crate) async fn init_transactional_producer<C: Caller>(
 }
 
 /// Handles AddPartitionsToTxn. Either all partitions are added or none.
-pub(crate) async fn add_partitions<C: Caller>(
+pub(crate) async fn add_partitions_to_txn<C: Caller>(
     session: &Session<C>,
     version: i16,
     request: AddPartitionsToTxnRequest,
@@ -135,7 +135,7 @@ pub(crate) async fn add_partitions<C: Caller>(
         transactional_id: &request.v3_and_below_transactional_id,
         id: request.v3_and_below_producer_id,
         epoch: request.v3_and_below_producer_epoch,
-        supports_fenced_error: version >= TXN_FENCED_MIN_VERSION,
+        supports_fenced_error: version >= FIRST_TXN_VERSION_WITH_FENCED_ERROR,
     };
     let add_result = match resolved_lanes {
         Ok(lanes) => {
@@ -160,16 +160,16 @@ async fn resolve_requested_lanes<C: Caller>(
 ) -> Vec<Result<Lane, ResponseError>> {
     let topic = match find::topic_by_name(caller, &requested.name).await {
         Err(error) if error.reason.is_passing() => Err(ResponseError::CoordinatorLoadInProgress),
-        Err(error) => Err(error_codes::error(&error)),
+        Err(error) => Err(error_codes::to_kafka_error(&error)),
         // Another region's topic is read-only. This error makes the producer abort the transaction and continue.
-        Ok(topic) if !topic.is_local() || !caller.can_publish(topic.stream().id) => {
+        Ok(topic) if !topic.is_writable_by_clients() || !caller.can_publish(topic.stream().id) => {
             Err(ResponseError::TopicAuthorizationFailed)
         }
         Ok(topic) if topic.stream().home.as_ref().is_some_and(|home| home.pending_move.is_some()) => {
             Err(ResponseError::CoordinatorLoadInProgress)
         }
         // This response cannot carry a message.
-        Ok(topic) if !topic.is_appended_here() && !topic.stream().is_ordered() => {
+        Ok(topic) if !topic.has_authoritative_end_offset() && !topic.stream().is_ordered() => {
             tracing::warn!(stream = %topic.stream().name, "rejected a Kafka transaction: it can write to a home stream only in the \
              stream's home region; connect the producer to that region, or use `meridian stream move`");
             Err(ResponseError::PolicyViolation)
@@ -192,7 +192,7 @@ pub(crate) async fn add_offsets_to_txn<C: Caller>(
     request: AddOffsetsToTxnRequest,
 ) -> AddOffsetsToTxnResponse {
     let (id, epoch, supports_fenced_error) =
-        (request.producer_id, request.producer_epoch, version >= TXN_FENCED_MIN_VERSION);
+        (request.producer_id, request.producer_epoch, version >= FIRST_TXN_VERSION_WITH_FENCED_ERROR);
     let producer = TransactionalProducer {
         transactional_id: &request.transactional_id,
         id,
@@ -213,7 +213,7 @@ pub(crate) async fn end_txn<C: Caller>(
     request: EndTxnRequest,
 ) -> EndTxnResponse {
     let (id, epoch, supports_fenced_error) =
-        (request.producer_id, request.producer_epoch, version >= TXN_FENCED_MIN_VERSION);
+        (request.producer_id, request.producer_epoch, version >= FIRST_TXN_VERSION_WITH_FENCED_ERROR);
     let producer = TransactionalProducer {
         transactional_id: &request.transactional_id,
         id,
@@ -241,7 +241,10 @@ pub(crate) async fn end_txn<C: Caller>(
 ///
 /// # Errors
 /// Fails if the backend is unavailable.
-pub(crate) async fn pending_offset_lanes<C: Caller>(caller: &C, group: &str) -> Result<Vec<Lane>, ApiError> {
+pub(crate) async fn lanes_with_pending_commits<C: Caller>(
+    caller: &C,
+    group: &str,
+) -> Result<Vec<Lane>, ApiError> {
     let operation = Some(Ask::MovingGroup(group.to_owned()));
     let response = caller
         .send_transaction_request(v1::TransactionRequest {

@@ -35,7 +35,7 @@ async fn add_partitions_to_txn(
     let request = AddPartitionsToTxnRequest::default()
         .with_v3_and_below_transactional_id(TransactionalId(StrBytes::from_static_str("t")))
         .with_v3_and_below_topics(topics.iter().map(to_topic).collect());
-    let topics = add_partitions(session, 3, request).await.results_by_topic_v3_and_below;
+    let topics = super::add_partitions_to_txn(session, 3, request).await.results_by_topic_v3_and_below;
     topics
         .iter()
         .map(|topic| ResponseError::try_from_code(topic.results_by_partition[0].partition_error_code))

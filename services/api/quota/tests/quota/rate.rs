@@ -2,14 +2,17 @@
 
 use std::time::Duration;
 
-use meridian_quota::{RateCounter, RateExceeded, RateShare, RefillClock};
+use meridian_quota::{NodeRateShare, RateCounter, RateExceeded, RateRefillClock};
 
 const fn from_millis(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }
 
-fn single_node_limiter(limit: u64) -> (RateCounter, RefillClock) {
-    (RateCounter::default(), RefillClock::new(RateShare::from_debts(limit, 0.0, &[], 1), from_millis(0)))
+fn single_node_limiter(limit: u64) -> (RateCounter, RateRefillClock) {
+    (
+        RateCounter::default(),
+        RateRefillClock::new(NodeRateShare::from_debts(limit, 0.0, &[], 1), from_millis(0)),
+    )
 }
 
 #[test]
@@ -67,11 +70,11 @@ fn changing_share_preserves_debt() {
     let (rate, clock) = single_node_limiter(1000);
     rate.consume(&clock, from_millis(0), 3000);
     let half_share_clock =
-        clock.with_share(RateShare::from_debts(1000, 2000.0, &[2000.0], 2), from_millis(1000));
+        clock.with_share(NodeRateShare::from_debts(1000, 2000.0, &[2000.0], 2), from_millis(1000));
     assert_eq!(
         (
-            half_share_clock.debt(rate.snapshot(), from_millis(1000)),
-            half_share_clock.debt(rate.snapshot(), from_millis(3000))
+            half_share_clock.units_not_yet_refilled(rate.snapshot(), from_millis(1000)),
+            half_share_clock.units_not_yet_refilled(rate.snapshot(), from_millis(3000))
         ),
         (2000.0, 1000.0)
     );
@@ -81,8 +84,8 @@ fn changing_share_preserves_debt() {
 fn ignores_invalid_peer_debts() {
     let invalid_debts = [f64::NAN, f64::INFINITY, -5.0];
     assert_eq!(
-        RateShare::from_debts(1000, 700.0, &invalid_debts, 4),
-        RateShare::from_debts(1000, 700.0, &[], 4)
+        NodeRateShare::from_debts(1000, 700.0, &invalid_debts, 4),
+        NodeRateShare::from_debts(1000, 700.0, &[], 4)
     );
 }
 
@@ -94,5 +97,5 @@ fn counts_concurrent_consumption() {
             threads.spawn(|| (0..10_000).for_each(|_| rate.consume(&clock, from_millis(0), 3)));
         }
     });
-    assert_eq!(clock.debt(rate.snapshot(), from_millis(0)), 120_000.0);
+    assert_eq!(clock.units_not_yet_refilled(rate.snapshot(), from_millis(0)), 120_000.0);
 }

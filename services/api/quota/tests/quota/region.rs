@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use meridian_quota::{DEBT_REPORT_INTERVAL, DEBT_REPORT_TTL, RateCounter, RateShare, RefillClock};
+use meridian_quota::{
+    NodeRateShare, QUOTA_DEBT_REPORT_INTERVAL, QUOTA_DEBT_REPORT_TTL, RateCounter, RateRefillClock,
+};
 use proptest::prelude::*;
 
 const LIMIT_PER_SECOND: u64 = 1_000_000;
@@ -34,7 +36,7 @@ fn scenario_strategy() -> impl Strategy<Value = Scenario> {
 
 struct SimulatedNode {
     rate: RateCounter,
-    clock: RefillClock,
+    clock: RateRefillClock,
     /// Each peer's last reported debt (the quota units that it has consumed ahead of its rate), and when the report
     /// arrived.
     peer_reports: Vec<Option<(f64, Duration)>>,
@@ -65,8 +67,10 @@ fn simulate(
     is_dead: impl Fn(usize, u64) -> bool,
 ) -> SimulationResult {
     let node_count = scenario.first_report_ms.len();
-    let clock =
-        RefillClock::new(RateShare::from_debts(LIMIT_PER_SECOND, 0.0, &[], node_count), Duration::ZERO);
+    let clock = RateRefillClock::new(
+        NodeRateShare::from_debts(LIMIT_PER_SECOND, 0.0, &[], node_count),
+        Duration::ZERO,
+    );
     let new_node = |_| SimulatedNode {
         rate: RateCounter::default(),
         clock,
@@ -85,17 +89,18 @@ fn simulate(
             nodes[to].peer_reports[from] = Some((debt, now));
         }
         for (index, node) in nodes.iter_mut().enumerate().filter(|(index, _)| !is_dead(*index, second)) {
-            if millis % DEBT_REPORT_INTERVAL.as_millis() as u64 == scenario.first_report_ms[index] {
-                let debt = node.clock.debt(node.rate.snapshot(), now);
+            if millis % QUOTA_DEBT_REPORT_INTERVAL.as_millis() as u64 == scenario.first_report_ms[index] {
+                let debt = node.clock.units_not_yet_refilled(node.rate.snapshot(), now);
                 let fresh_reports = node
                     .peer_reports
                     .iter()
                     .flatten()
-                    .filter(|(_, received_at)| now - *received_at < DEBT_REPORT_TTL);
+                    .filter(|(_, received_at)| now - *received_at < QUOTA_DEBT_REPORT_TTL);
                 let peer_debts: Vec<f64> = fresh_reports.map(|(debt, _)| *debt).collect();
-                node.clock = node
-                    .clock
-                    .with_share(RateShare::from_debts(LIMIT_PER_SECOND, debt, &peer_debts, node_count), now);
+                node.clock = node.clock.with_share(
+                    NodeRateShare::from_debts(LIMIT_PER_SECOND, debt, &peer_debts, node_count),
+                    now,
+                );
                 for to in (0..node_count).filter(|to| *to != index) {
                     reports_sent += 1;
                     if reports_sent % scenario.lose_one_report_in != 0 {

@@ -9,20 +9,20 @@ use prometheus_client::metrics::{MetricType, TypedMetric};
 
 /// A gauge that exports no series while its value is `None`.
 #[derive(Clone, Debug, Default)]
-pub struct MaybeGauge(Arc<Mutex<Option<i64>>>);
+pub struct OptionalGauge(Arc<Mutex<Option<i64>>>);
 
-impl MaybeGauge {
+impl OptionalGauge {
     /// Sets the value. `None` removes the series.
     pub fn set(&self, value: Option<u64>) {
         *self.0.lock() = value.map(|value| i64::try_from(value).unwrap_or(i64::MAX));
     }
 }
 
-impl TypedMetric for MaybeGauge {
+impl TypedMetric for OptionalGauge {
     const TYPE: MetricType = MetricType::Gauge;
 }
 
-impl EncodeMetric for MaybeGauge {
+impl EncodeMetric for OptionalGauge {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> Result<(), Error> {
         let value = *self.0.lock();
         value.map_or(Ok(()), |value| encoder.encode_gauge(&value))

@@ -21,7 +21,7 @@ use super::labels::{
     AddressLabel, BudgetLabel, BuildLabel, CertificateLabel, CheckLabel, GroupLabel, Labels, ListenerLabel,
     NodeLabel, QuotaLabel, ReasonLabel, RegionLabel, SourceLabel, StreamGroupLabel, StreamLabel, TraceLabel,
 };
-use super::maybe_gauge::MaybeGauge;
+use super::maybe_gauge::OptionalGauge;
 
 /// The description of a metric, for the manual.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,9 +36,9 @@ pub struct MetricDescription {
     pub replacement_name: Option<String>,
 }
 
-type Seconds = Gauge<f64, AtomicU64>;
+type SecondsGauge = Gauge<f64, AtomicU64>;
 /// A latency histogram with a trace exemplar in each bucket, if tracing is enabled.
-type Latency = HistogramWithExemplars<TraceLabel>;
+type LatencyHistogram = HistogramWithExemplars<TraceLabel>;
 
 macro_rules! metrics {
     (@begins) => { Default::default() };
@@ -96,10 +96,10 @@ metrics! {
         refused_connections: Counter, "Connections rejected because `limits.connections` was reached";
         requests_in_hand_bytes: Gauge, "Bytes of accepted publish requests that a shard has not finished processing; limited by \
          `limits.publish_bytes_in_flight`";
-        publish_seconds: Latency = Latency::new(bucket_bounds(0.000_1)), "Seconds from receiving a batch to acknowledging it";
+        publish_seconds: LatencyHistogram = LatencyHistogram::new(histogram_bucket_bounds(0.000_1)), "Seconds from receiving a batch to acknowledging it";
         delivered_events: Counter, "Events delivered to subscribers";
         delivered_bytes: Counter, "Bytes of batches delivered to subscribers";
-        end_to_end_seconds: Latency = Latency::new(bucket_bounds(0.001)), "Seconds from publishing an event in any region to delivering it to an already connected \
+        end_to_end_seconds: LatencyHistogram = LatencyHistogram::new(histogram_bucket_bounds(0.001)), "Seconds from publishing an event in any region to delivering it to an already connected \
          subscriber on this node. Measured with the clocks of both nodes, in whole milliseconds";
         subscribers: Gauge, "Open subscriptions";
 
@@ -116,13 +116,13 @@ metrics! {
         quota_used_ratio: GaugeSet<QuotaLabel, f64>, "Fraction of a quota limit in use, in this region or in the cluster (1 is 100%). Reported for \
          the 100 limits with the highest usage";
 
-        usage_unsealed_seconds: MaybeGauge, "Seconds since this region's oldest unsealed (not yet final) usage window ended. Reported by one \
+        usage_unsealed_seconds: OptionalGauge, "Seconds since this region's oldest unsealed (not yet final) usage window ended. Reported by one \
          node per region";
         ledger_memory_bytes: Gauge, "Estimated memory used by this node's usage totals and billing history";
         usage_reports_waiting: Gauge, "Usage reports that this node has not yet been able to write to the log";
         usage_differences: GaugeSet<CheckLabel, u64>, "Unexplained differences that usage reconciliation found in the last 24 hours. Reported by the \
          node that seals windows";
-        usage_unpriced_organisations: MaybeGauge, "Organisations with usage this month that their rate card has no price for. Reported by the node \
+        usage_unpriced_organisations: OptionalGauge, "Organisations with usage this month that their rate card has no price for. Reported by the node \
          that finalises usage";
         budget_spent_ratio: GaugeSet<BudgetLabel, f64>, "Fraction of a budget spent this month (1 is 100%), for the 1,000 budgets with the highest \
          fraction. Reported by the node that finalises usage";
@@ -142,14 +142,14 @@ metrics! {
         link_backlog_known: Family<SourceLabel, Gauge>, "1 if the link's replication lag is known; if 0, the link's backlog metrics are absent";
         link_backlog_events: Family<SourceLabel, Gauge>, "Replication lag of a link in events; absent if unknown";
         link_backlog_bytes: Family<SourceLabel, Gauge>, "Replication lag of a link in bytes; absent if unknown";
-        link_backlog_seconds: Family<SourceLabel, Seconds>, "Replication lag of a link in seconds: the age of the oldest event not yet mirrored; absent if unknown";
+        link_backlog_seconds: Family<SourceLabel, SecondsGauge>, "Replication lag of a link in seconds: the age of the oldest event not yet mirrored; absent if unknown";
         link_live: Family<SourceLabel, Gauge>, "1 if the replication link is live. A link relayed through a third region counts as live even \
          while that region waits for a lost region";
         link_relayed: Family<SourceLabel, Gauge>, "1 if events are relayed through a third region";
         link_paused: Family<SourceLabel, Gauge>, "1 if an operator has paused the link";
         link_throttled: Family<SourceLabel, Gauge>, "1 if events are waiting because of the link's bandwidth limit";
         link_received_bytes: Family<SourceLabel, Counter>, "Bytes of events received on the link, after compression";
-        link_round_trip_seconds: Family<SourceLabel, Seconds>, "Round-trip time of the link in seconds; absent until measured";
+        link_round_trip_seconds: Family<SourceLabel, SecondsGauge>, "Round-trip time of the link in seconds; absent until measured";
         link_faulted_shards: Family<SourceLabel, Gauge>, "Shards whose mirror has diverged or is damaged";
         link_stalled_connections: Family<SourceLabel, Counter>, "Link connections that were closed because they made no progress";
         link_stalled_seconds: Family<SourceLabel, Counter<f64, AtomicU64>>, "Seconds that the replication link was stalled while it had data to mirror, including across reconnects";
@@ -159,7 +159,7 @@ metrics! {
         at_risk_events: Family<RegionLabel, Gauge>, "Data at risk (RPO): events not yet mirrored to any other region, in the shards that this node \
          leads. The true number may be higher if at_risk_unknown_shards is not 0";
         at_risk_bytes: Family<RegionLabel, Gauge>, "Bytes of the batches counted in at_risk_events";
-        at_risk_seconds: Family<RegionLabel, Seconds>, "Age in seconds of the oldest event counted in at_risk_events; absent if unknown";
+        at_risk_seconds: Family<RegionLabel, SecondsGauge>, "Age in seconds of the oldest event counted in at_risk_events; absent if unknown";
         at_risk_unknown_shards: Family<RegionLabel, Gauge>, "Shards whose data at risk is unknown: other regions may not have all their events";
 
         leaderless_shards: Gauge, "Shards in this region for which this node cannot find or reach a leader";
@@ -174,15 +174,15 @@ metrics! {
          One node of the region counts each stream";
         skipped_transactions: Family<SourceLabel, Gauge>, "Stalled transactions that were skipped and whose outcome is still unknown";
         skipped_committed_transactions: Family<SourceLabel, Gauge>, "Skipped transactions that turned out to be committed, as discovered in the last 24 hours";
-        stray_events: MaybeGauge, "Events that this region accepted after their stream was deleted, and that await an operator's \
+        stray_events: OptionalGauge, "Events that this region accepted after their stream was deleted, and that await an operator's \
          decision; absent if unknown";
 
         raft_leader_known: Family<GroupLabel, Gauge>, "1 if this node has had contact with the Raft group's leader in the last few seconds";
         raft_elections: Family<GroupLabel, Counter>, "Elections since the Raft group was bootstrapped (its current term)";
         raft_unapplied_entries: Family<GroupLabel, Gauge>, "Raft log entries that this node has stored but not yet applied";
 
-        disk_size_bytes: MaybeGauge, "Size in bytes of the file system that holds the data directory";
-        disk_free_bytes: MaybeGauge, "Free bytes on the file system that holds the data directory";
+        disk_size_bytes: OptionalGauge, "Size in bytes of the file system that holds the data directory";
+        disk_free_bytes: OptionalGauge, "Free bytes on the file system that holds the data directory";
         disk_full: Gauge, "1 while the disk is too full to accept publishes";
         stored_bytes: Gauge, "Bytes of batches stored on this node, from all regions";
         dropped_events: Counter, "Events removed from this node by retention, trimming or stream deletion";
@@ -208,11 +208,11 @@ metrics! {
 
         memory_bound_bytes: Gauge, "Upper bound on the process's memory in bytes, computed from the configured limits and the size of the ledger";
         process_cpu_seconds: Counter<f64, AtomicU64>, "User and system CPU time used by the process, in seconds";
-        process_resident_memory_bytes: MaybeGauge, "Resident memory of the process in bytes";
-        process_virtual_memory_bytes: MaybeGauge, "Virtual memory of the process in bytes";
-        process_open_fds: MaybeGauge, "Open file descriptors (files and connections)";
-        process_max_fds: MaybeGauge, "Maximum number of open file descriptors";
-        process_start_time_seconds: MaybeGauge, "Start time of the process in seconds since the Unix epoch";
+        process_resident_memory_bytes: OptionalGauge, "Resident memory of the process in bytes";
+        process_virtual_memory_bytes: OptionalGauge, "Virtual memory of the process in bytes";
+        process_open_fds: OptionalGauge, "Open file descriptors (files and connections)";
+        process_max_fds: OptionalGauge, "Maximum number of open file descriptors";
+        process_start_time_seconds: OptionalGauge, "Start time of the process in seconds since the Unix epoch";
     }
     old {
         request_bytes_in_hand: Gauge, requests_in_hand_bytes;
@@ -246,12 +246,12 @@ fn build_info() -> Family<BuildLabel, Gauge> {
 }
 
 /// Returns 18 histogram bucket bounds in seconds, starting at `min_seconds` and doubling each time.
-fn bucket_bounds(min_seconds: f64) -> impl Iterator<Item = f64> {
+fn histogram_bucket_bounds(min_seconds: f64) -> impl Iterator<Item = f64> {
     exponential_buckets(min_seconds, 2.0, 18)
 }
 
 fn duration_histogram(min_seconds: f64) -> Histogram {
-    Histogram::new(bucket_bounds(min_seconds))
+    Histogram::new(histogram_bucket_bounds(min_seconds))
 }
 
 /// Adds the `meridian_` prefix, except to Prometheus's standard `process_` metrics.
@@ -280,7 +280,7 @@ impl<N, A> LabelledMetric for Counter<N, A> {}
 impl<N, A> LabelledMetric for Gauge<N, A> {}
 impl LabelledMetric for Histogram {}
 impl<S> LabelledMetric for HistogramWithExemplars<S> {}
-impl LabelledMetric for MaybeGauge {}
+impl LabelledMetric for OptionalGauge {}
 impl<L: Labels, N> LabelledMetric for GaugeSet<L, N> {
     const LABEL_NAMES: &'static [&'static str] = L::NAMES;
 }

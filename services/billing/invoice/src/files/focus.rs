@@ -5,9 +5,9 @@ use meridian_rating::{ChargeItem, Day, Decimal, Meter, Month};
 use meridian_wire::v1::invoice_line::Kind;
 use meridian_wire::{ApiError, v1};
 
-use super::sheet::Cell::{Number, Text};
-use super::sheet::{CsvSheet, ShareEntry};
-use crate::line::parse_field;
+use super::sheet::CsvCell::{Number, Text};
+use super::sheet::{CsvSheet, TenantShareCsvRow};
+use crate::line::parse_invoice_field;
 
 const SERVICE_NAME: &str = "Meridian";
 /// The region of a usage line that sums several regions under one price.
@@ -48,7 +48,7 @@ fn average_unit_price(amount: &str, quantity: &str) -> Option<String> {
     Some(price.round_dp(20).normalize().to_string())
 }
 
-fn consumed_unit(meter: Meter) -> &'static str {
+fn focus_consumed_unit(meter: Meter) -> &'static str {
     match meter {
         Meter::Ingress | Meter::Egress | Meter::Transfer => "B",
         Meter::Storage => "B-Seconds",
@@ -57,8 +57,8 @@ fn consumed_unit(meter: Meter) -> &'static str {
     }
 }
 
-pub(super) fn write(invoice: &v1::Invoice) -> Result<Vec<u8>, ApiError> {
-    let month: Month = parse_field(&invoice.month)?;
+pub(super) fn render_focus_csv(invoice: &v1::Invoice) -> Result<Vec<u8>, ApiError> {
+    let month: Month = parse_invoice_field(&invoice.month)?;
     let (period_start, period_end) =
         (format_midnight(month.first_day()), format_midnight(month.next().first_day()));
     let issuer = if invoice.issuer.is_empty() { SERVICE_NAME } else { &invoice.issuer };
@@ -69,16 +69,16 @@ pub(super) fn write(invoice: &v1::Invoice) -> Result<Vec<u8>, ApiError> {
     CsvSheet::build(
         invoice,
         FOCUS_COLUMNS.split(' '),
-        |sheet, ShareEntry { wire_line, line, tenant, raw_quantity, quantity, amount }| {
-            let subject = &line.subject;
+        |sheet, TenantShareCsvRow { wire_line, line, tenant, quantity_in_meter_units, quantity, amount }| {
+            let subject = &line.key;
             let (category, frequency) = match subject.item {
                 ChargeItem::Usage(..) => ("Usage", "Usage-Based"),
-                ChargeItem::Minimum => ("Adjustment", "Recurring"),
-                ChargeItem::Commitment(_) => ("Adjustment", "One-Time"),
+                ChargeItem::MinimumShortfall => ("Adjustment", "Recurring"),
+                ChargeItem::CommitmentShortfall(_) => ("Adjustment", "One-Time"),
                 ChargeItem::Credit(_) => ("Credit", "One-Time"),
             };
             let is_correction = matches!(wire_line.kind(), Kind::Adjustment | Kind::Correction);
-            let usage_unit = subject.meter().filter(|_| line.unit.is_some()).map_or("", consumed_unit);
+            let usage_unit = subject.meter().filter(|_| line.unit.is_some()).map_or("", focus_consumed_unit);
             let sku_price_id = line.unit.map(|_| {
                 let region = if wire_line.region.is_empty() { "*" } else { &wire_line.region };
                 format!("{}/{}/{region}/{}", invoice.rate_card, wire_line.meter, subject.first_day)
@@ -108,7 +108,7 @@ pub(super) fn write(invoice: &v1::Invoice) -> Result<Vec<u8>, ApiError> {
                 Text(frequency),
                 Text(&format_midnight(subject.last_day.next())),
                 Text(&format_midnight(subject.first_day)),
-                Number(raw_quantity),
+                Number(quantity_in_meter_units),
                 Text(usage_unit),
                 Number(amount.clone()),
                 Number(amount.clone()),

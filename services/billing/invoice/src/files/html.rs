@@ -2,7 +2,7 @@
 
 use std::fmt::{self, Write as _};
 
-use super::statement::{Row, Statement, Table};
+use super::statement::{InvoiceTable, InvoiceTableRow, PrintableInvoice};
 
 const HTML_HEAD: &str = r#"<!doctype html>
 <html lang="en">
@@ -46,7 +46,7 @@ impl fmt::Display for HtmlEscaped<'_> {
     }
 }
 
-pub(super) fn render_html(statement: &Statement) -> String {
+pub(super) fn render_html(statement: &PrintableInvoice) -> String {
     let title = HtmlEscaped(&statement.title);
     let mut html_page =
         format!("{HTML_HEAD}<title>{title}</title>\n</head>\n<body>\n<main>\n<h1>{title}</h1>\n<dl>\n");
@@ -64,11 +64,11 @@ pub(super) fn render_html(statement: &Statement) -> String {
     html_page + "</footer>\n</body>\n</html>\n"
 }
 
-fn render_table(table: &Table, statement: &Statement) -> String {
+fn render_table(table: &InvoiceTable, statement: &PrintableInvoice) -> String {
     let has_line_numbers = table.rows.iter().any(|row| !row.line_number.is_empty());
     let (heading_colspan, quantity) =
         if has_line_numbers { (2, "<th scope=\"col\" class=\"figure\">Quantity</th>") } else { (1, "") };
-    let render_row = |row: &Row| {
+    let render_row = |row: &InvoiceTableRow| {
         let pricing_steps_html: String =
             row.pricing_steps.iter().map(|step| format!("<small>{}</small>", HtmlEscaped(step))).collect();
         let mut cells_html = format!("<td>{}{pricing_steps_html}</td>", HtmlEscaped(&row.description));

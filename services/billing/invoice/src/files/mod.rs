@@ -12,7 +12,7 @@ use bytes::Bytes;
 use meridian_wire::v1;
 use meridian_wire::v1::get_invoice_request::Format;
 
-use self::statement::Statement;
+use self::statement::PrintableInvoice;
 
 /// A rendered invoice, ready to be saved or sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,18 +27,20 @@ pub struct InvoiceFile {
 }
 
 /// Renders an invoice. Returns `None` if no format is specified, or if this release cannot read the invoice.
-pub fn render(invoice: &v1::Invoice, format: Format) -> Option<InvoiceFile> {
+pub fn render_invoice_file(invoice: &v1::Invoice, format: Format) -> Option<InvoiceFile> {
     const CSV_MEDIA_TYPE: &str = "text/csv; charset=utf-8";
     let (extension, media_type, bytes) = match format {
         Format::Unspecified => return None,
         Format::Html => (
             "html",
             "text/html; charset=utf-8",
-            html::render_html(&Statement::from_invoice(invoice).ok()?).into_bytes(),
+            html::render_html(&PrintableInvoice::from_invoice(invoice).ok()?).into_bytes(),
         ),
-        Format::Pdf => ("pdf", "application/pdf", pdf::render_pdf(&Statement::from_invoice(invoice).ok()?)),
+        Format::Pdf => {
+            ("pdf", "application/pdf", pdf::render_pdf(&PrintableInvoice::from_invoice(invoice).ok()?))
+        }
         Format::Csv => ("csv", CSV_MEDIA_TYPE, sheet::render_csv(invoice).ok()?),
-        Format::Focus => ("focus.csv", CSV_MEDIA_TYPE, focus::write(invoice).ok()?),
+        Format::Focus => ("focus.csv", CSV_MEDIA_TYPE, focus::render_focus_csv(invoice).ok()?),
     };
     let file_stem = match invoice.number.as_str() {
         "" => format!("draft-{}-{}", invoice.organisation, invoice.month),

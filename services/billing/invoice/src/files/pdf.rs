@@ -6,7 +6,7 @@
 use pdf_writer::{Content, Name, Pdf, Rect, Ref, Str, TextStr};
 
 use super::pdf_font::{self, EmbeddedFont};
-use super::statement::{Row, Statement, Table};
+use super::statement::{InvoiceTable, InvoiceTableRow, PrintableInvoice};
 
 /// The page size in points. Coordinates start at the lower left corner.
 const PAGE_SIZE_PT: (f32, f32) = (595.0, 842.0);
@@ -93,9 +93,9 @@ fn win_ansi_byte(c: char) -> Option<u8> {
 }
 
 /// Lays out text top to bottom, starting new pages as needed.
-struct PageWriter {
+struct PdfPageWriter {
     finished_pages: Vec<Content>,
-    page: Content,
+    current_page: Content,
     /// The baseline of the last printed line.
     baseline_y: f32,
     /// Whether any character that the fonts lack was replaced with its code point, in the form `[U+XXXX]`.
@@ -103,7 +103,7 @@ struct PageWriter {
     font: EmbeddedFont,
 }
 
-impl PageWriter {
+impl PdfPageWriter {
     /// Replaces characters that neither font has with their code points.
     fn escape_unprintable(&mut self, text: &str) -> String {
         let mut printable_text = String::new();
@@ -124,7 +124,7 @@ impl PageWriter {
     fn ensure_space(&mut self, height: f32) -> bool {
         let is_page_full = self.baseline_y - height < CONTENT_BOTTOM_Y;
         if is_page_full {
-            self.finished_pages.push(std::mem::replace(&mut self.page, Content::new()));
+            self.finished_pages.push(std::mem::replace(&mut self.current_page, Content::new()));
             self.baseline_y = CONTENT_TOP_Y;
         }
         is_page_full
@@ -143,7 +143,7 @@ impl PageWriter {
             self.baseline_y -= style.line_height();
             for (lines, &(_, left, _, style)) in wrapped_columns.iter().zip(columns) {
                 if let Some(text) = lines.get(line) {
-                    draw_text(&mut self.page, &mut self.font, text, left, self.baseline_y, style);
+                    draw_text(&mut self.current_page, &mut self.font, text, left, self.baseline_y, style);
                 }
             }
             if line == 0 && !amount.is_empty() {
@@ -156,7 +156,7 @@ impl PageWriter {
                     ..style
                 };
                 draw_text(
-                    &mut self.page,
+                    &mut self.current_page,
                     &mut self.font,
                     &text,
                     CONTENT_RIGHT_X - text_width_in(style),
@@ -167,9 +167,9 @@ impl PageWriter {
         }
     }
 
-    fn draw_rule(&mut self, gray_level: f32) {
+    fn draw_horizontal_line(&mut self, gray_level: f32) {
         self.baseline_y -= 5.0;
-        self.page
+        self.current_page
             .set_stroke_gray(gray_level)
             .set_line_width(0.5)
             .move_to(CONTENT_LEFT_X, self.baseline_y)
@@ -177,19 +177,19 @@ impl PageWriter {
             .stroke();
     }
 
-    fn print_heading(&mut self, table: &Table, statement: &Statement) {
+    fn print_heading(&mut self, table: &InvoiceTable, statement: &PrintableInvoice) {
         self.print_columns(
             &[(&table.heading, CONTENT_LEFT_X, AMOUNT_COLUMN_X, BOLD_STYLE)],
             statement.currency.code(),
         );
-        self.draw_rule(0.0);
+        self.draw_horizontal_line(0.0);
     }
 
-    fn print_table(&mut self, table: &Table, statement: &Statement) {
+    fn print_table(&mut self, table: &InvoiceTable, statement: &PrintableInvoice) {
         self.baseline_y -= 18.0;
         self.ensure_space(6.0 * PLAIN_STYLE.line_height());
         self.print_heading(table, statement);
-        for Row { line_number, description, pricing_steps, quantity, amount } in &table.rows {
+        for InvoiceTableRow { line_number, description, pricing_steps, quantity, amount } in &table.rows {
             // Reserve space for the invoice total as well as this line, so that the total is never alone on a page.
             if self.ensure_space(
                 3.0 * PLAIN_STYLE.line_height()
@@ -213,7 +213,7 @@ impl PageWriter {
             for step in pricing_steps {
                 self.print_columns(&[(step, TEXT_COLUMN_X, AMOUNT_COLUMN_X, SMALL_STYLE)], "");
             }
-            self.draw_rule(0.85);
+            self.draw_horizontal_line(0.85);
         }
         self.print_columns(&[("Total", CONTENT_LEFT_X, AMOUNT_COLUMN_X, BOLD_STYLE)], &statement.total);
     }
@@ -239,10 +239,10 @@ fn draw_text(
         .end_text();
 }
 
-fn lay_out_pages(statement: &Statement) -> (Vec<Content>, EmbeddedFont) {
-    let mut writer = PageWriter {
+fn lay_out_pages(statement: &PrintableInvoice) -> (Vec<Content>, EmbeddedFont) {
+    let mut writer = PdfPageWriter {
         finished_pages: Vec::new(),
-        page: Content::new(),
+        current_page: Content::new(),
         baseline_y: CONTENT_TOP_Y,
         has_escaped_chars: false,
         font: EmbeddedFont::default(),
@@ -272,7 +272,7 @@ fn lay_out_pages(statement: &Statement) -> (Vec<Content>, EmbeddedFont) {
 
     let title = writer.escape_unprintable(&statement.title);
     let mut pages = writer.finished_pages;
-    pages.push(writer.page);
+    pages.push(writer.current_page);
     let page_count = pages.len();
     for (number, page) in (1..).zip(&mut pages) {
         draw_text(
@@ -287,7 +287,7 @@ fn lay_out_pages(statement: &Statement) -> (Vec<Content>, EmbeddedFont) {
     (pages, writer.font)
 }
 
-pub(super) fn render_pdf(statement: &Statement) -> Vec<u8> {
+pub(super) fn render_pdf(statement: &PrintableInvoice) -> Vec<u8> {
     let (mut pdf, mut next_ref) = (Pdf::new(), Ref::new(1));
     let [catalog, page_tree, info, plain_font, bold] = [(); 5].map(|()| next_ref.bump());
     pdf.catalog(catalog).pages(page_tree).lang(TextStr("en"));

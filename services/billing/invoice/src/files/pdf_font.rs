@@ -12,25 +12,25 @@ use std::collections::BTreeMap;
 use pdf_writer::types::{CidFontType, FontFlags, SystemInfo, UnicodeCmap};
 use pdf_writer::{Name, Pdf, Rect, Ref, Str};
 
-static FILE: &[u8] = include_bytes!("../../font/Arimo-subset.ttf");
+static FONT_FILE_BYTES: &[u8] = include_bytes!("../../font/Arimo-subset.ttf");
 const UNITS_PER_EM: f32 = 2048.0;
 /// The embedded font's name. PDF requires a prefix of six capital letters for a font subset.
 pub(super) const FONT_NAME: Name = Name(b"MERIDN+Arimo");
 
-fn read_u16(byte_offset: usize) -> u16 {
-    u16::from_be_bytes([FILE[byte_offset], FILE[byte_offset + 1]])
+fn read_font_u16(byte_offset: usize) -> u16 {
+    u16::from_be_bytes([FONT_FILE_BYTES[byte_offset], FONT_FILE_BYTES[byte_offset + 1]])
 }
 
-fn read_u32_as_offset(byte_offset: usize) -> usize {
-    (usize::from(read_u16(byte_offset)) << 16) | usize::from(read_u16(byte_offset + 2))
+fn read_font_offset(byte_offset: usize) -> usize {
+    (usize::from(read_font_u16(byte_offset)) << 16) | usize::from(read_font_u16(byte_offset + 2))
 }
 
 /// Returns the byte offset of a TrueType table in the font file.
-fn table_byte_offset(tag: &[u8; 4]) -> usize {
-    let mut table_record_offsets = (0..usize::from(read_u16(4))).map(|index| 12 + 16 * index);
-    read_u32_as_offset(
+fn font_table_byte_offset(tag: &[u8; 4]) -> usize {
+    let mut table_record_offsets = (0..usize::from(read_font_u16(4))).map(|index| 12 + 16 * index);
+    read_font_offset(
         table_record_offsets
-            .find(|record| FILE[*record..].starts_with(tag))
+            .find(|record| FONT_FILE_BYTES[*record..].starts_with(tag))
             .expect("the font has this table")
             + 8,
     )
@@ -39,29 +39,29 @@ fn table_byte_offset(tag: &[u8; 4]) -> usize {
 /// The glyph of a character, from the first `cmap` subtable, which has format 4.
 pub(super) fn glyph_id(character: char) -> Option<u16> {
     let code_point = u16::try_from(u32::from(character)).ok()?;
-    let cmap = table_byte_offset(b"cmap");
-    let subtable = cmap + read_u32_as_offset(cmap + 8);
-    let segment_array_bytes = usize::from(read_u16(subtable + 6));
+    let cmap = font_table_byte_offset(b"cmap");
+    let subtable = cmap + read_font_offset(cmap + 8);
+    let segment_array_bytes = usize::from(read_font_u16(subtable + 6));
     let end_code_offset = (subtable + 14..)
         .step_by(2)
         .take(segment_array_bytes / 2)
-        .find(|end_code_offset| read_u16(*end_code_offset) >= code_point)?;
+        .find(|end_code_offset| read_font_u16(*end_code_offset) >= code_point)?;
     let [start_code_offset, delta, range] =
         [1, 2, 3].map(|array| end_code_offset + 2 + array * segment_array_bytes);
-    let index_in_segment = code_point.checked_sub(read_u16(start_code_offset))?;
-    let glyph = match usize::from(read_u16(range)) {
+    let index_in_segment = code_point.checked_sub(read_font_u16(start_code_offset))?;
+    let glyph = match usize::from(read_font_u16(range)) {
         0 => code_point,
-        offset => {
-            Some(read_u16(range + offset + 2 * usize::from(index_in_segment))).filter(|glyph| *glyph != 0)?
-        }
+        offset => Some(read_font_u16(range + offset + 2 * usize::from(index_in_segment)))
+            .filter(|glyph| *glyph != 0)?,
     };
-    Some(glyph.wrapping_add(read_u16(delta))).filter(|glyph| *glyph != 0)
+    Some(glyph.wrapping_add(read_font_u16(delta))).filter(|glyph| *glyph != 0)
 }
 
 /// The advance of a glyph, in thousandths of the font size.
 pub(super) fn glyph_width(glyph: u16) -> f32 {
-    let last_metric_index = read_u16(table_byte_offset(b"hhea") + 34) - 1;
-    f32::from(read_u16(table_byte_offset(b"hmtx") + 4 * usize::from(glyph.min(last_metric_index)))) * 1000.0
+    let last_metric_index = read_font_u16(font_table_byte_offset(b"hhea") + 34) - 1;
+    f32::from(read_font_u16(font_table_byte_offset(b"hmtx") + 4 * usize::from(glyph.min(last_metric_index))))
+        * 1000.0
         / UNITS_PER_EM
 }
 
@@ -119,7 +119,7 @@ impl EmbeddedFont {
             .cap_height(688.0)
             .stem_v(80.0)
             .font_file2(file);
-        pdf.stream(file, FILE).pair(Name(b"Length1"), FILE.len() as i32);
+        pdf.stream(file, FONT_FILE_BYTES).pair(Name(b"Length1"), FONT_FILE_BYTES.len() as i32);
         pdf.stream(to_unicode, &unicode_map.finish());
         Some(font)
     }

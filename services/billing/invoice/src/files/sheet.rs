@@ -7,23 +7,23 @@ use std::collections::BTreeMap;
 use meridian_rating::Currency;
 use meridian_wire::{ApiError, Reason, v1};
 
-use crate::line::{Line, parse_field};
+use crate::line::{ParsedInvoiceLine, parse_invoice_field};
 
 /// The maximum number of label columns. The labels used by the most tenants are chosen.
-const MAX_LABEL_COLUMNS: usize = 100;
+const MAX_CSV_LABEL_COLUMNS: usize = 100;
 
 /// The value of a CSV cell.
-pub(super) enum Cell<'a> {
+pub(super) enum CsvCell<'a> {
     Text(&'a str),
     Number(String),
 }
 
 /// One tenant's share of an invoice line, formatted for a CSV row.
-pub(super) struct ShareEntry<'a> {
+pub(super) struct TenantShareCsvRow<'a> {
     pub(super) wire_line: &'a v1::InvoiceLine,
-    pub(super) line: &'a Line,
+    pub(super) line: &'a ParsedInvoiceLine,
     pub(super) tenant: &'a v1::InvoiceTenant,
-    pub(super) raw_quantity: String,
+    pub(super) quantity_in_meter_units: String,
     pub(super) quantity: String,
     pub(super) amount: String,
 }
@@ -37,16 +37,16 @@ fn csv_error(error: impl std::fmt::Display) -> ApiError {
 impl CsvSheet {
     pub(super) fn write_row<'a>(
         &mut self,
-        cells: impl IntoIterator<Item = Cell<'a>>,
+        cells: impl IntoIterator<Item = CsvCell<'a>>,
     ) -> Result<(), ApiError> {
         let escape_formula = |cell| match cell {
-            Cell::Text(text)
+            CsvCell::Text(text)
                 if text.trim_start_matches(' ').starts_with(['=', '+', '-', '@', '\t', '\r', '\n']) =>
             {
                 format!("'{text}")
             }
-            Cell::Text(text) => text.to_owned(),
-            Cell::Number(number) => number,
+            CsvCell::Text(text) => text.to_owned(),
+            CsvCell::Number(number) => number,
         };
         self.0.write_record(cells.into_iter().map(escape_formula)).map_err(csv_error)
     }
@@ -56,23 +56,26 @@ impl CsvSheet {
     pub(super) fn build<'a>(
         invoice: &v1::Invoice,
         columns: impl IntoIterator<Item = &'a str>,
-        mut write_share_row: impl FnMut(&mut Self, ShareEntry) -> Result<(), ApiError>,
+        mut write_share_row: impl FnMut(&mut Self, TenantShareCsvRow) -> Result<(), ApiError>,
     ) -> Result<Vec<u8>, ApiError> {
         let mut builder = csv::WriterBuilder::new();
         builder.terminator(csv::Terminator::CRLF);
         let mut sheet = Self(builder.from_writer(Vec::new()));
-        sheet.write_row(columns.into_iter().map(Cell::Text))?;
-        let currency: Currency = parse_field(&invoice.currency)?;
+        sheet.write_row(columns.into_iter().map(CsvCell::Text))?;
+        let currency: Currency = parse_invoice_field(&invoice.currency)?;
         let tenants: BTreeMap<u32, _> = invoice.tenants.iter().map(|tenant| (tenant.id, tenant)).collect();
         let unknown_tenant = v1::InvoiceTenant::default();
-        for (wire_line, line) in invoice.lines.iter().zip(&Line::parse_all(invoice)?) {
+        for (wire_line, line) in invoice.lines.iter().zip(&ParsedInvoiceLine::parse_all(invoice)?) {
             for (tenant, share) in &line.tenant_shares {
-                let share_entry = ShareEntry {
+                let share_entry = TenantShareCsvRow {
                     wire_line,
                     line,
                     tenant: tenants.get(&tenant.0).copied().unwrap_or(&unknown_tenant),
-                    raw_quantity: line.unit.map(|_| share.raw_quantity.to_string()).unwrap_or_default(),
-                    quantity: line.format_quantity(share.raw_quantity),
+                    quantity_in_meter_units: line
+                        .unit
+                        .map(|_| share.quantity_in_meter_units.to_string())
+                        .unwrap_or_default(),
+                    quantity: line.format_quantity(share.quantity_in_meter_units),
                     amount: currency.format(share.amount),
                 };
                 write_share_row(&mut sheet, share_entry)?;
@@ -89,7 +92,7 @@ pub(super) fn render_csv(invoice: &v1::Invoice) -> Result<Vec<u8>, ApiError> {
     }
     let mut label_keys: Vec<&str> = tenants_per_label.keys().copied().collect();
     label_keys.sort_by_key(|key| Reverse(tenants_per_label[key]));
-    label_keys.truncate(MAX_LABEL_COLUMNS);
+    label_keys.truncate(MAX_CSV_LABEL_COLUMNS);
     label_keys.sort_unstable();
 
     let fixed_columns = "invoice,organisation,month,line,kind,description,meter,region,first_day,last_day,tenant,quantity,unit,counted,amount,currency";
@@ -98,8 +101,8 @@ pub(super) fn render_csv(invoice: &v1::Invoice) -> Result<Vec<u8>, ApiError> {
         invoice,
         fixed_columns.split(',').chain(label_columns.iter().map(String::as_str)),
         |sheet, entry| {
-            use Cell::{Number, Text};
-            let ShareEntry { wire_line: line, tenant, .. } = entry;
+            use CsvCell::{Number, Text};
+            let TenantShareCsvRow { wire_line: line, tenant, .. } = entry;
             let kind = line.kind().as_str_name().trim_start_matches("KIND_").to_lowercase();
             let cells = [
                 Text(&invoice.number),
@@ -115,7 +118,7 @@ pub(super) fn render_csv(invoice: &v1::Invoice) -> Result<Vec<u8>, ApiError> {
                 Text(&tenant.name),
                 Number(entry.quantity),
                 Text(&line.unit),
-                Number(entry.raw_quantity),
+                Number(entry.quantity_in_meter_units),
                 Number(entry.amount),
                 Text(&invoice.currency),
             ];

@@ -7,25 +7,25 @@ use meridian_rating::{Amount, Currency, Day};
 use meridian_types::Timestamp;
 use meridian_wire::{ApiError, v1};
 
-use crate::line::{parse_amount, parse_field};
+use crate::line::{parse_amount, parse_invoice_field};
 
-pub(super) struct Statement {
+pub(super) struct PrintableInvoice {
     pub(super) title: String,
     pub(super) header_fields: Vec<(&'static str, String)>,
     pub(super) currency: Currency,
     pub(super) total: String,
     /// The invoice lines, then the cost by project and by each other label. Every table sums to the total.
-    pub(super) tables: Vec<Table>,
+    pub(super) tables: Vec<InvoiceTable>,
     pub(super) footnotes: Vec<String>,
 }
 
-pub(super) struct Table {
+pub(super) struct InvoiceTable {
     pub(super) heading: String,
-    pub(super) rows: Vec<Row>,
+    pub(super) rows: Vec<InvoiceTableRow>,
 }
 
 #[derive(Default)]
-pub(super) struct Row {
+pub(super) struct InvoiceTableRow {
     pub(super) line_number: String,
     pub(super) description: String,
     pub(super) pricing_steps: Vec<String>,
@@ -33,9 +33,9 @@ pub(super) struct Row {
     pub(super) amount: String,
 }
 
-impl Statement {
+impl PrintableInvoice {
     pub(super) fn from_invoice(invoice: &v1::Invoice) -> Result<Self, ApiError> {
-        let currency = parse_field(&invoice.currency)?;
+        let currency = parse_invoice_field(&invoice.currency)?;
         let title = match (invoice.kind(), invoice.number.as_str()) {
             (v1::invoice::Kind::CreditNote, number) => format!("Credit note {number}"),
             (_, "") => "Draft invoice".to_owned(),
@@ -58,14 +58,14 @@ impl Statement {
             ("Total", format!("{} {currency}", invoice.total)),
         ];
 
-        let to_table_row = |line: &v1::InvoiceLine| Row {
+        let to_table_row = |line: &v1::InvoiceLine| InvoiceTableRow {
             line_number: line.number.to_string(),
             description: line.description.clone(),
             pricing_steps: line.steps.clone(),
             quantity: format!("{} {}", line.quantity, line.unit).trim().to_owned(),
             amount: line.amount.clone(),
         };
-        let mut tables = vec![Table {
+        let mut tables = vec![InvoiceTable {
             heading: "Lines".to_owned(),
             rows: invoice.lines.iter().map(to_table_row).collect(),
         }];
@@ -99,7 +99,7 @@ impl Statement {
     }
 }
 
-fn cost_by_label_tables(invoice: &v1::Invoice, currency: Currency) -> Result<Vec<Table>, ApiError> {
+fn cost_by_label_tables(invoice: &v1::Invoice, currency: Currency) -> Result<Vec<InvoiceTable>, ApiError> {
     let total = parse_amount(currency, &invoice.total)?;
     let mut amounts_by_label: BTreeMap<(bool, &str), BTreeMap<&str, Amount>> = BTreeMap::new();
     for tenant in &invoice.tenants {
@@ -114,12 +114,12 @@ fn cost_by_label_tables(invoice: &v1::Invoice, currency: Currency) -> Result<Vec
         let mut amounts_by_value = Vec::from_iter(amounts_by_value);
         amounts_by_value.sort_by_key(|(_, amount)| Reverse(*amount));
         amounts_by_value.extend((unlabelled_amount != Amount::ZERO).then_some(("(none)", unlabelled_amount)));
-        let to_table_row = |(value, amount): (&str, Amount)| Row {
+        let to_table_row = |(value, amount): (&str, Amount)| InvoiceTableRow {
             description: value.to_owned(),
             amount: currency.format(amount),
-            ..Row::default()
+            ..InvoiceTableRow::default()
         };
-        Table {
+        InvoiceTable {
             heading: format!("Cost by {key}"),
             rows: amounts_by_value.into_iter().map(to_table_row).collect(),
         }

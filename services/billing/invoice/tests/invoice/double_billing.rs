@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use meridian_invoice::{check_sealable, reconcile, replay};
+use meridian_invoice::{check_sealable, recompute_and_check_invoice, reconcile_usage_with_invoices};
 use meridian_wire::v1;
 use meridian_wire::v1::billing_fact::Fact;
 use proptest::prelude::*;
@@ -44,7 +44,7 @@ fn recreated_organisation_is_not_billed_again() {
     cluster.put_organisation(organisation(2, "acme", "list", &[SHOP_TENANT_ID]));
     assert_eq!(cluster.report_requests(SHOP_TENANT_ID, 20).seal_invoice(2, "01").total, "0.00");
     let mut response = v1::GetReconciliationResponse::default();
-    reconcile(&cluster.ledger, month("01"), &mut response);
+    reconcile_usage_with_invoices(&cluster.ledger, month("01"), &mut response);
     let [difference] = &response.differences[..] else { panic!("{response:?}") };
     assert!(
         ["differs: 120", "show 100", "was deleted"]
@@ -181,7 +181,7 @@ proptest! {
                 *balances.entry((document.organisation_id, line_month)).or_default() += parse_cents(&line.amount);
             }
             prop_assert!(unbilled_requests.values().chain(balances.values()).all(|remainder| *remainder >= 0), "{unbilled_requests:?} {balances:?}");
-            prop_assert_eq!(replay(&cluster.ledger_at_cut(document, &mut |_| {}), document).differences, [""; 0]);
+            prop_assert_eq!(recompute_and_check_invoice(&cluster.ledger_at_cut(document, &mut |_| {}), document).differences, [""; 0]);
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Tests which invoice and rate card apply to usage, and the order in which months are sealed.
 
 use meridian_invoice::{
-    check_fully_billed, check_sealable, draft_invoice, final_draft, find_invoice, replay, seal,
-    unbilled_months,
+    check_fully_billed, check_sealable, draft_final_invoice, draft_invoice, find_invoice,
+    recompute_and_check_invoice, seal_invoice, unbilled_months,
 };
 use meridian_wire::v1::billing_fact::Fact;
 use meridian_wire::{Reason, v1};
@@ -210,12 +210,16 @@ fn final_invoice_bills_unexpired_spend_commitment_once() {
         error_message(&without_final_invoice)
     );
 
-    let final_invoice = seal(final_draft(&cluster.ledger, 1, month("02")).unwrap(), cluster.now, true);
+    let final_invoice =
+        seal_invoice(draft_final_invoice(&cluster.ledger, 1, month("02")).unwrap(), cluster.now, true);
     let final_invoice = cluster.store_invoice(final_invoice);
     assert_eq!(line_summaries(&final_invoice), ["Requests 2.00", "Commitment: spring 57.00"]);
     assert_eq!(check_fully_billed(&cluster.ledger, 1, month("02")), Ok(()));
     for invoice in [first_invoice, final_invoice] {
-        assert_eq!(replay(&cluster.ledger_at_cut(&invoice, &mut |_| {}), &invoice).differences, [""; 0]);
+        assert_eq!(
+            recompute_and_check_invoice(&cluster.ledger_at_cut(&invoice, &mut |_| {}), &invoice).differences,
+            [""; 0]
+        );
     }
 
     // Usage that is reported after the final invoice is covered by the commitment already billed, so the invoice for

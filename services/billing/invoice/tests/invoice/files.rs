@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use meridian_invoice::render;
+use meridian_invoice::render_invoice_file;
 use meridian_wire::v1;
 use meridian_wire::v1::get_invoice_request::Format;
 
@@ -24,7 +24,7 @@ fn invoice_with_injection_text() -> v1::Invoice {
 }
 
 fn render_text(invoice: &v1::Invoice, format: Format) -> String {
-    String::from_utf8_lossy(&render(invoice, format).unwrap().bytes).into_owned()
+    String::from_utf8_lossy(&render_invoice_file(invoice, format).unwrap().bytes).into_owned()
 }
 
 fn csv_rows(invoice: &v1::Invoice, format: Format) -> Vec<BTreeMap<String, String>> {
@@ -38,16 +38,19 @@ fn csv_rows(invoice: &v1::Invoice, format: Format) -> Vec<BTreeMap<String, Strin
 fn files_are_named_and_deterministic() {
     let (cluster, invoice) = cluster_with_two_invoices();
     let formats = [Format::Html, Format::Pdf, Format::Csv, Format::Focus];
-    let file_names = formats.map(|format| render(&invoice, format).unwrap().name);
+    let file_names = formats.map(|format| render_invoice_file(&invoice, format).unwrap().name);
     assert_eq!(file_names, ["INV-000002.html", "INV-000002.pdf", "INV-000002.csv", "INV-000002.focus.csv"]);
-    assert_eq!(render(&cluster.draft(1, "03"), Format::Pdf).unwrap().name, "draft-acme-2026-03.pdf");
-    assert!(
-        formats
-            .into_iter()
-            .all(|format| render(&invoice, format) == render(&cluster_with_two_invoices().1, format))
-    );
     assert_eq!(
-        (render(&invoice, Format::Unspecified), render(&v1::Invoice::default(), Format::Html)),
+        render_invoice_file(&cluster.draft(1, "03"), Format::Pdf).unwrap().name,
+        "draft-acme-2026-03.pdf"
+    );
+    assert!(formats.into_iter().all(|format| render_invoice_file(&invoice, format)
+        == render_invoice_file(&cluster_with_two_invoices().1, format)));
+    assert_eq!(
+        (
+            render_invoice_file(&invoice, Format::Unspecified),
+            render_invoice_file(&v1::Invoice::default(), Format::Html)
+        ),
         (None, None)
     );
 }

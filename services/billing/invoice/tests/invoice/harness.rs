@@ -1,7 +1,7 @@
 //! A simulated two-region cluster that only produces the frames of the `system/usage` stream.
 
-use meridian_invoice::{check_sealable, credit_note, draft_invoice, seal};
-use meridian_ledger::{Archive, Ledger, LedgerEvent};
+use meridian_invoice::{check_sealable, create_credit_note, draft_invoice, seal_invoice};
+use meridian_ledger::{Ledger, LedgerArchive, LedgerEvent};
 use meridian_rating::{Day, Month};
 use meridian_types::{Incarnation, Offset, Origin, RegionId, Timestamp};
 use meridian_wire::v1::billing_fact::Fact;
@@ -130,7 +130,7 @@ impl TestCluster {
     /// Creates a cluster on 1 January with one organisation, `acme` (id 1). The organisation owns the tenants `shop`
     /// and `search`, and uses the rate card `card`, stored under the name `list`.
     pub fn new(card: &str) -> Self {
-        let ledger = Ledger::with_archive(Archive::new(std::io::Cursor::new(Vec::<u8>::new())));
+        let ledger = Ledger::with_archive(LedgerArchive::new(std::io::Cursor::new(Vec::<u8>::new())));
         let mut cluster =
             Self { ledger, now: day_start("01-01"), live_regions: vec![US, EU_INDEX], ..Self::default() };
         cluster
@@ -300,7 +300,11 @@ impl TestCluster {
 
     pub fn seal_invoice(&mut self, id: u64, month_name: &str) -> v1::Invoice {
         check_sealable(&self.ledger, id, month(month_name)).unwrap();
-        self.store_invoice(seal(self.draft(id, month_name), self.now, self.now < month(month_name).end()))
+        self.store_invoice(seal_invoice(
+            self.draft(id, month_name),
+            self.now,
+            self.now < month(month_name).end(),
+        ))
     }
 
     pub fn issue_credit_note(
@@ -311,7 +315,7 @@ impl TestCluster {
         reason: &str,
     ) -> Result<v1::Invoice, ApiError> {
         let (invoice, amount, reason) = (invoice.to_owned(), amount.to_owned(), reason.to_owned());
-        let note = credit_note(
+        let note = create_credit_note(
             &self.ledger,
             &v1::CreateCreditNoteRequest { invoice, line, amount, reason },
             self.now,

@@ -1,6 +1,8 @@
 //! Tests that a cluster restored from a backup bills what the original cluster would have billed.
 
-use meridian_invoice::{check_opening_balance, final_draft, opening_balance, replay, seal};
+use meridian_invoice::{
+    check_opening_balance, draft_final_invoice, opening_balance, recompute_and_check_invoice, seal_invoice,
+};
 use meridian_wire::v1;
 
 use crate::harness::{
@@ -51,7 +53,8 @@ fn commitment_and_credit_carry_over_restore() {
         restored_cluster.report_requests(SHOP_TENANT_ID, 700).advance_to("03-01").seal_invoice(2, "02");
     assert_eq!(line_summaries(&february), ["Requests 7.00", "Credit: welcome -3.00"]);
     assert_eq!(
-        replay(&restored_cluster.ledger_at_cut(&february, &mut |_| {}), &february).differences,
+        recompute_and_check_invoice(&restored_cluster.ledger_at_cut(&february, &mut |_| {}), &february)
+            .differences,
         [""; 0]
     );
     let expected_march_lines = ["Monthly minimum 5.00", "Commitment: quarter 16.00"];
@@ -69,11 +72,11 @@ fn restore_does_not_rebill_month_sealed_early() {
         let mut original_cluster = new_cluster();
         original_cluster.advance_to("01-05").report_requests(SHOP_TENANT_ID, 100);
         let draft = if is_final {
-            final_draft(&original_cluster.ledger, 1, month("01")).unwrap()
+            draft_final_invoice(&original_cluster.ledger, 1, month("01")).unwrap()
         } else {
             original_cluster.draft(1, "01")
         };
-        original_cluster.store_invoice(seal(draft, original_cluster.now, true));
+        original_cluster.store_invoice(seal_invoice(draft, original_cluster.now, true));
         let mut restored_cluster = restore(&original_cluster, 1, "01-06");
         let seal_and_sum_months = |cluster: &mut TestCluster, id: u64, months: &[&str]| -> i64 {
             cluster.advance_to("01-07").report_requests(SHOP_TENANT_ID, requests).advance_to("04-01");

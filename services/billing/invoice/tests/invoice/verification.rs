@@ -1,6 +1,8 @@
 //! Tests verifying an invoice against its frames: replay, explanation and reconciliation.
 
-use meridian_invoice::{LineExplainer, reconcile, replay, seal};
+use meridian_invoice::{
+    InvoiceLineExplainer, recompute_and_check_invoice, reconcile_usage_with_invoices, seal_invoice,
+};
 use meridian_wire::v1::billing_fact::Fact;
 use meridian_wire::{Message as _, v1};
 
@@ -10,7 +12,7 @@ use crate::harness::{
 };
 
 fn replay_invoice(cluster: &TestCluster, invoice: &v1::Invoice) -> v1::CheckInvoiceResponse {
-    replay(&cluster.ledger_at_cut(invoice, &mut |_| {}), invoice)
+    recompute_and_check_invoice(&cluster.ledger_at_cut(invoice, &mut |_| {}), invoice)
 }
 
 fn explain_line(
@@ -26,7 +28,7 @@ fn explain_line(
         page_token: page_token.to_owned(),
         invoice: None,
     };
-    let mut explainer = LineExplainer::new(&cluster.ledger, invoice, &request).unwrap();
+    let mut explainer = InvoiceLineExplainer::new(&cluster.ledger, invoice, &request).unwrap();
     let ledger = cluster.ledger_at_cut(invoice, &mut |event| explainer.on_ledger_entry(event));
     explainer.finish(&ledger)
 }
@@ -109,7 +111,7 @@ fn replay_reports_differing_line() {
         replay_invoice(&cluster, &invoice).differences,
         ["the invoice's contents do not match its digest (checksum)", expected]
     );
-    assert_eq!(replay_invoice(&cluster, &seal(invoice, cluster.now, false)).differences, [expected]);
+    assert_eq!(replay_invoice(&cluster, &seal_invoice(invoice, cluster.now, false)).differences, [expected]);
 }
 
 #[test]
@@ -139,7 +141,9 @@ fn each_line_is_the_sum_of_its_frames() {
     let second_page = explain_line(&cluster, &january, 2, 1, &first_page.next_page_token);
     assert_eq!((first_page.count, &first_page.counted[..], &second_page.next_page_token[..]), (2, "135", ""));
     assert_eq!([&first_page.frames[0].counted, &second_page.frames[0].counted], ["95", "40"]);
-    assert!(LineExplainer::new(&cluster.ledger, &january, &v1::ListLineFramesRequest::default()).is_err());
+    assert!(
+        InvoiceLineExplainer::new(&cluster.ledger, &january, &v1::ListLineFramesRequest::default()).is_err()
+    );
 }
 
 #[test]
@@ -184,7 +188,7 @@ fn usage_without_frames_gets_explanatory_row() {
 
 fn reconcile_january(cluster: &TestCluster) -> (Vec<String>, Vec<(bool, String)>) {
     let mut response = v1::GetReconciliationResponse::default();
-    reconcile(&cluster.ledger, month("01"), &mut response);
+    reconcile_usage_with_invoices(&cluster.ledger, month("01"), &mut response);
     let formatted_sums = response
         .sums
         .iter()
@@ -240,7 +244,7 @@ fn reports_unrated_and_unowned_usage() {
 fn modified_invoice_raises_alarm() {
     let mut cluster = TestCluster::new(ONE_CENT_RATE_CARD);
     cluster.advance_to("01-09").report_requests(SHOP_TENANT_ID, 100).advance_to("02-01");
-    let sealed_invoice = seal(cluster.draft(1, "01"), cluster.now, false);
+    let sealed_invoice = seal_invoice(cluster.draft(1, "01"), cluster.now, false);
     cluster.store_invoice(v1::Invoice { total: "0.10".to_owned(), ..sealed_invoice });
     assert!(
         matches!(&reconcile_january(&cluster).1[..], [(true, message)] if message.contains("INV-000001"))

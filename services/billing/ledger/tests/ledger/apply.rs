@@ -1,6 +1,6 @@
 //! Tests the usage that each kind of frame adds, and the time at which it is recorded.
 
-use meridian_ledger::{LedgerEvent, OutOfOrderError};
+use meridian_ledger::{FrameOutOfOrderError, LedgerEvent};
 use meridian_rating::Meter::{Egress, Ingress, Storage, Streams, Transfer};
 use meridian_types::{Incarnation, Offset, Origin, Timestamp};
 use meridian_wire::v1;
@@ -147,7 +147,7 @@ fn open_window_is_visible_and_emitted_when_sealed() {
     ledger.events.clear();
     ledger.seal_and_write(US, MARCH_START_MS + 3 * HOUR_MS, []);
     let sealed_windows = ledger.events.iter().filter_map(|event| match event {
-        LedgerEvent::Sealed(usage) => Some((
+        LedgerEvent::WindowSealed(usage) => Some((
             usage.meter,
             (usage.start_time.0 - MARCH_START_MS) / HOUR_MS,
             (usage.end_time.0 - MARCH_START_MS) / HOUR_MS,
@@ -312,7 +312,7 @@ fn new_incarnation_continues_from_previous_lane() {
     assert_eq!(ledger.inner.apply(US, Offset::ZERO, &value), Ok(()));
     assert_eq!(
         ledger.inner.apply(US, ledger_before.next_offset(US), &value),
-        Err(OutOfOrderError { origin: US, later_origin: RESTORED_US })
+        Err(FrameOutOfOrderError { origin: US, later_origin: RESTORED_US })
     );
     assert_eq!(ledger.inner, ledger_before);
 }
@@ -345,7 +345,11 @@ fn prunes_stream_detail_after_thirteen_months_but_keeps_daily_totals() {
     let mut ledger = TestLedger::with_defaults();
     ledger.write(US, [readings_frame(US, MARCH_START_MS, &[lane_reading(1, 1, 10, 10)])]);
     let has_stream_detail = |ledger: &TestLedger, at| {
-        ledger.inner.detailed_usage(SHOP_TENANT, month_of(at)).iter().all(|row| row.stream.is_some())
+        ledger
+            .inner
+            .usage_by_stream_and_principal(SHOP_TENANT, month_of(at))
+            .iter()
+            .all(|row| row.stream.is_some())
     };
     ledger.seal_and_write(US, MARCH_START_MS + 400 * DAY_MS, []);
     assert!(has_stream_detail(&ledger, MARCH_START_MS));

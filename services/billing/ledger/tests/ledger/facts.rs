@@ -21,15 +21,15 @@ fn applies_facts_in_order_and_once() {
     ];
     let mut ledger = TestLedger::default();
     ledger.write(EU, frame(&all_facts[1..]));
-    assert_eq!((ledger.inner.billing_history().last_applied_number(), ledger.events.len()), (0, 0));
+    assert_eq!((ledger.inner.billing_history().last_applied_fact_number(), ledger.events.len()), (0, 0));
     ledger.write(US, frame(&all_facts));
     ledger.write(US, frame(&all_facts));
     let facts = ledger.inner.billing_history();
     assert_eq!(
-        (facts.last_applied_number(), facts.tenant_name(SHOP_TENANT), facts.invoices_of(4).len()),
+        (facts.last_applied_fact_number(), facts.tenant_name(SHOP_TENANT), facts.invoices_of(4).len()),
         (3, Some("shop"), 1)
     );
-    assert_eq!(ledger.events, [LedgerEvent::Invoice(facts.invoice("INV-000001").unwrap())]);
+    assert_eq!(ledger.events, [LedgerEvent::InvoiceSealed(facts.invoice("INV-000001").unwrap())]);
 }
 
 #[test]
@@ -99,10 +99,13 @@ fn retains_all_card_versions_even_if_unparsable() {
     let facts = ledger.inner.billing_history();
     assert_eq!(
         (
-            &facts.latest_card("list").unwrap().catalog_row,
-            &facts.card_version("list", 1).unwrap().catalog_row
+            &facts.latest_rate_card("list").unwrap().catalog_row,
+            &facts.rate_card_version("list", 1).unwrap().catalog_row
         ),
         (&card(2), &card(1))
     );
-    assert!(facts.latest_card("list").unwrap().card.is_err() && facts.card_version("list", 3).is_none());
+    assert!(
+        facts.latest_rate_card("list").unwrap().parsed_card.is_err()
+            && facts.rate_card_version("list", 3).is_none()
+    );
 }

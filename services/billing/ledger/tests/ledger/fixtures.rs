@@ -166,7 +166,8 @@ impl TestLedger {
     }
 
     pub fn add_facts(&mut self, at_ms: u64, facts: impl IntoIterator<Item = Fact>) {
-        let numbered_facts = facts.into_iter().zip(self.inner.billing_history().last_applied_number() + 1..);
+        let numbered_facts =
+            facts.into_iter().zip(self.inner.billing_history().last_applied_fact_number() + 1..);
         let facts = numbered_facts.map(|(kind, number)| build_billing_fact(number, at_ms, kind)).collect();
         self.write(US, [Frame::Facts(v1::BillingFacts { facts })]);
     }
@@ -185,7 +186,7 @@ impl TestLedger {
 
     pub fn adjustments(&self) -> Vec<(Meter, u64, i128, &'static str)> {
         let adjustment_rows = self.events.iter().filter_map(|event| match event {
-            LedgerEvent::Adjusted(adjustment) => Some((
+            LedgerEvent::AdjustmentRecorded(adjustment) => Some((
                 adjustment.meter,
                 adjustment.window_start.0,
                 adjustment.quantity,
@@ -197,39 +198,39 @@ impl TestLedger {
     }
 
     pub fn differences(&self) -> Vec<v1::UsageDifference> {
-        self.inner.reconciliation(month_of(MARCH_START_MS)).differences
+        self.inner.reconcile_month(month_of(MARCH_START_MS)).differences
     }
 
     pub fn alarms(&self) -> Vec<(String, u64)> {
-        self.inner.alarm_counts(Timestamp(0)).into_iter().collect()
+        self.inner.unexplained_difference_counts(Timestamp(0)).into_iter().collect()
     }
 
-    /// Checks that the `Added` events sum to the daily totals, and the daily totals to the detailed totals. On sealed
-    /// days, the `Sealed` and `Adjusted` events must also sum to the daily totals. No event may be emitted twice.
+    /// Checks that the `UsageAdded` events sum to the daily totals, and the daily totals to the detailed totals. On sealed
+    /// days, the `WindowSealed` and `AdjustmentRecorded` events must also sum to the daily totals. No event may be emitted twice.
     pub fn check_invariants(&self) {
         let (mut added_usage, mut exported_usage, mut seen_ids) =
             (UsageByDay::new(), UsageByDay::new(), BTreeSet::new());
         let mut events = self.events.clone();
-        self.inner.report_accruing_usage(&mut |event| events.push(event));
+        self.inner.emit_unsealed_accrued_usage(&mut |event| events.push(event));
         for event in events {
             match event {
-                LedgerEvent::Added(item) => {
+                LedgerEvent::UsageAdded(item) => {
                     *added_usage
                         .entry((item.frame.origin.region, item.tenant, item.meter, item.day))
                         .or_default() += item.quantity;
                 }
-                LedgerEvent::Sealed(item) => {
+                LedgerEvent::WindowSealed(item) => {
                     assert!(seen_ids.insert(item.id()), "{item:?} was emitted twice");
                     let day_key = (item.region, item.tenant, item.meter, Day::of(item.start_time));
                     *exported_usage.entry(day_key).or_default() += i128::try_from(item.quantity).unwrap();
                 }
-                LedgerEvent::Adjusted(item) => {
+                LedgerEvent::AdjustmentRecorded(item) => {
                     assert!(seen_ids.insert(item.id()), "{item:?} was emitted twice");
                     let day_key =
                         (item.frame.origin.region, item.tenant, item.meter, Day::of(item.window_start));
                     *exported_usage.entry(day_key).or_default() += item.quantity;
                 }
-                LedgerEvent::Invoice(invoice) => assert!(seen_ids.insert(invoice.number.clone())),
+                LedgerEvent::InvoiceSealed(invoice) => assert!(seen_ids.insert(invoice.number.clone())),
             }
         }
 
@@ -253,7 +254,7 @@ impl TestLedger {
                     days.insert((row.region, tenant, row.meter, day), i128::try_from(counted).unwrap());
                 }
             }
-            for row in self.inner.detailed_usage(tenant, month) {
+            for row in self.inner.usage_by_stream_and_principal(tenant, month) {
                 *detail_totals.entry((row.region, row.meter)).or_default() += row.quantity;
             }
             assert_eq!(detail_totals, daily_totals, "the detail of tenant {tenant} in {month}");

@@ -1,9 +1,9 @@
-//! Tests the frame producers in isolation: `UsageReporter`, `ShardUsageReader` and `UsageWriter`.
+//! Tests the frame producers in isolation: `UsageReporter`, `ShardUsageScanner` and `UsageWriter`.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_ledger::{ShardUsageReader, UsageCounts, UsageReporter, UsageWriter, UsageWriterView};
+use meridian_ledger::{ShardUsageScanner, UsageCounts, UsageReporter, UsageWriter, UsageWriterInputs};
 use meridian_rating::Meter;
 use meridian_types::{Boot, NodeId, Seq, ShardId, ShardNo, StreamId, Timestamp};
 use meridian_wire::v1::billing_fact::Fact;
@@ -86,7 +86,7 @@ fn large_reports_are_split_and_sent_less_often() {
         ingress_bytes: large_value,
         unknown_outcome_bytes: large_value,
         egress_bytes: large_value,
-        requests: large_value,
+        request_count: large_value,
     };
     reporter.add_counts(now, (0..7_000).map(build_large_counts));
     let mut ledger = TestLedger::with_defaults();
@@ -96,7 +96,7 @@ fn large_reports_are_split_and_sent_less_often() {
     assert!(reporter.due_reports(Timestamp(MARCH_START_MS + 4 * MINUTE_MS)).is_empty());
     assert!(!reporter.due_reports(Timestamp(MARCH_START_MS + 5 * MINUTE_MS)).is_empty());
 
-    let mut reader = ShardUsageReader::new(NodeId(1), SHARD, &METERING);
+    let mut reader = ShardUsageScanner::new(NodeId(1), SHARD, &METERING);
     let large_lane_reading = |number| v1::LaneReading {
         unfetched_from: large_value,
         unfetched_to: large_value,
@@ -107,16 +107,16 @@ fn large_reports_are_split_and_sent_less_often() {
         frames.iter().map(|frame| matches!(frame, Frame::Readings(scan) if scan.through_ms > 0));
     assert_eq!(completes_scan.collect::<Vec<_>>(), [false, false, true]);
     assert!(
-        !reader.is_due(Timestamp(MARCH_START_MS + MINUTE_MS))
-            && reader.is_due(Timestamp(MARCH_START_MS + 5 * MINUTE_MS))
+        !reader.is_scan_due(Timestamp(MARCH_START_MS + MINUTE_MS))
+            && reader.is_scan_due(Timestamp(MARCH_START_MS + 5 * MINUTE_MS))
     );
 }
 
 #[test]
 fn reader_reports_on_change_and_once_per_window_when_idle() {
-    let mut reader = ShardUsageReader::new(NodeId(1), SHARD, &METERING);
+    let mut reader = ShardUsageScanner::new(NodeId(1), SHARD, &METERING);
     let mut scan_at = |at_ms: u64, lanes: &[v1::LaneReading]| {
-        assert!(reader.is_due(Timestamp(at_ms)));
+        assert!(reader.is_scan_due(Timestamp(at_ms)));
         unwrap_frames(reader.scan(Timestamp(at_ms), Seq(at_ms), lanes.to_vec()))
     };
     let (first_lane, second_lane, grown_lane) =
@@ -139,16 +139,16 @@ fn reader_reports_on_change_and_once_per_window_when_idle() {
 struct WriterFixture {
     ledger: TestLedger,
     writer: UsageWriter,
-    view: UsageWriterView,
+    view: UsageWriterInputs,
 }
 
 impl WriterFixture {
     fn new(ledger: TestLedger) -> Self {
         let (nodes, shards) = ([1, 2, 3].map(NodeId).to_vec(), vec![SHARD]);
-        let view = UsageWriterView {
+        let view = UsageWriterInputs {
             node: NodeId(1),
             origin: US,
-            metering: METERING,
+            metering_config: METERING,
             nodes,
             shards,
             ..Default::default()
@@ -247,7 +247,7 @@ fn writes_facts_once_and_meters_streams_from_region_start() {
     fixture.view.last_fact_number = 12_003;
     fixture.receive_reports(&[1, 2, 3], MARCH_START_MS + 3 * MINUTE_MS);
     fixture.run_until_idle(0, MARCH_START_MS + 3 * MINUTE_MS);
-    assert_eq!(fixture.ledger.inner.billing_history().last_applied_number(), 12_003);
+    assert_eq!(fixture.ledger.inner.billing_history().last_applied_fact_number(), 12_003);
     assert_eq!(fixture.ledger.month_total(US, Meter::Streams, MARCH_START_MS), 12_000 * 60);
 
     let written_end_offset = fixture.ledger.inner.next_offset(US);

@@ -93,7 +93,7 @@ proptest! {
         let request = v1::GetUsageRequest { by: vec!["organisation".into(), "principal".into()], ..Default::default() };
         prop_assert!(ledger.inner.usage(&request, month_of(MARCH_START_MS), &|_, _| true).is_ok());
         let listed_alarms = ledger.differences().iter().filter(|difference| difference.alarm).count() as u64;
-        prop_assert!(listed_alarms <= ledger.inner.alarm_counts(Timestamp(0)).values().sum());
+        prop_assert!(listed_alarms <= ledger.inner.unexplained_difference_counts(Timestamp(0)).values().sum());
     }
 
     /// Storage usage equals the stored bytes summed minute by minute, regardless of when the usage windows are sealed.

@@ -55,7 +55,7 @@ fn reconciliation_lists_gateway_and_region_totals() {
     let mut ledger = run_with_fault(|_, _| None);
     ledger.write(EU, [readings_frame(US, MARCH_START_MS, &[lane_reading(1, 3, 300, 0)])]);
     assert_eq!(ledger.differences(), []);
-    let sums = ledger.inner.reconciliation(month_of(MARCH_START_MS)).sums;
+    let sums = ledger.inner.reconcile_month(month_of(MARCH_START_MS)).sums;
     let sums: Vec<_> =
         sums.iter().map(|sum| format!("{} {} {} {}", sum.check, sum.place, sum.left, sum.right)).collect();
     assert_eq!(
@@ -82,7 +82,7 @@ fn uncounted_bytes_raise_alarm_unless_doubtful() {
     assert!(
         run_with_doubtful_bytes(0)
             .inner
-            .alarm_counts(meridian_types::Timestamp(MARCH_START_MS + DAY_MS))
+            .unexplained_difference_counts(meridian_types::Timestamp(MARCH_START_MS + DAY_MS))
             .is_empty()
     );
     assert_eq!(run_with_doubtful_bytes(7).differences(), []);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use meridian_ledger::{UsageReporter, UsageWriter, UsageWriterView};
+use meridian_ledger::{UsageReporter, UsageWriter, UsageWriterInputs};
 use meridian_rating::{Meter, UsageQuantity};
 use meridian_types::{Boot, NodeId, Origin, RegionId, Timestamp};
 use meridian_wire::v1;
@@ -23,10 +23,10 @@ fn stream_regions(id: u64, regions: &[u32]) -> Fact {
 
 /// Runs a region's usage writer at `at_ms`, and returns the region's stream-hours so far.
 fn stream_hours(ledger: &mut TestLedger, origin: Origin, at_ms: u64) -> UsageQuantity {
-    let view = UsageWriterView {
+    let view = UsageWriterInputs {
         node: NodeId(1),
         origin,
-        metering: METERING,
+        metering_config: METERING,
         nodes: vec![NodeId(1)],
         writer_uptime: Duration::ZERO,
         ..Default::default()
@@ -94,9 +94,9 @@ fn immediate_reports_do_not_wait_for_interval() {
     let mut reporter = UsageReporter::new(NodeId(1), Boot(1), &METERING);
     let now = Timestamp(hour(1) + MINUTE_MS);
     assert_eq!(reporter.due_reports(now).len(), 1);
-    assert!(reporter.immediate_reports(now).is_empty());
-    let counts = meridian_ledger::UsageCounts { tenant: SHOP_TENANT, requests: 1, ..Default::default() };
+    assert!(reporter.flush_reports(now).is_empty());
+    let counts = meridian_ledger::UsageCounts { tenant: SHOP_TENANT, request_count: 1, ..Default::default() };
     reporter.add_counts(now, [counts]);
     assert!(reporter.due_reports(now).is_empty());
-    assert_eq!(reporter.immediate_reports(now).len(), 1);
+    assert_eq!(reporter.flush_reports(now).len(), 1);
 }

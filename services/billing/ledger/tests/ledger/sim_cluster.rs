@@ -7,7 +7,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_ledger::{Ledger, ShardUsageReader, UsageCounts, UsageReporter, UsageWriter, UsageWriterView};
+use meridian_ledger::{
+    Ledger, ShardUsageScanner, UsageCounts, UsageReporter, UsageWriter, UsageWriterInputs,
+};
 use meridian_types::{
     Boot, Incarnation, NodeId, Offset, Origin, RegionId, Seq, ShardId, ShardNo, StreamId, TenantId, Timestamp,
 };
@@ -48,7 +50,7 @@ struct SimNode {
 
 struct SimShardLeader {
     node_index: usize,
-    reader: ShardUsageReader,
+    reader: ShardUsageScanner,
     unsent_frames: VecDeque<v1::UsageFrame>,
 }
 
@@ -242,7 +244,7 @@ impl SimCluster {
                     ingress_bytes: if is_doubtful { 0 } else { bytes },
                     unknown_outcome_bytes: if is_doubtful { bytes } else { 0 },
                     egress_bytes,
-                    requests: 1,
+                    request_count: 1,
                 });
             }
             node.reporter
@@ -329,13 +331,13 @@ impl SimRegion {
         for &shard in &shards {
             if !self.leaders.contains_key(&shard) && rng.one_in(10) {
                 let node_index = running_nodes[rng.next_below(running_nodes.len() as u64) as usize];
-                let reader = ShardUsageReader::new(self.nodes[node_index].id, shard, &METERING);
+                let reader = ShardUsageScanner::new(self.nodes[node_index].id, shard, &METERING);
                 self.leaders
                     .insert(shard, SimShardLeader { node_index, reader, unsent_frames: VecDeque::new() });
             }
             let Some(leader) = self.leaders.get_mut(&shard) else { continue };
             let now = clock_of(&self.nodes[leader.node_index]);
-            if leader.unsent_frames.is_empty() && leader.reader.is_due(now) {
+            if leader.unsent_frames.is_empty() && leader.reader.is_scan_due(now) {
                 let lanes =
                     self.lanes.iter().filter(|((origin, stream), _)| shard_of(*origin, *stream) == shard);
                 let seq = Seq(lanes.clone().map(|(_, lane)| lane.end).sum());
@@ -351,10 +353,10 @@ impl SimRegion {
                 UsageWriter::default(),
             )
         });
-        let view = UsageWriterView {
+        let view = UsageWriterInputs {
             node: self.nodes[*node_index].id,
             origin,
-            metering: METERING,
+            metering_config: METERING,
             nodes: self.nodes.iter().map(|node_index| node_index.id).collect(),
             shards,
             pending_facts: facts.to_vec(),

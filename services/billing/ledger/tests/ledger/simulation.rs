@@ -109,7 +109,7 @@ fn check_totals(seed: u64, cluster: &SimCluster) -> TestLedger {
         ledger.alarms(),
         [],
         "seed {seed}: {:#?}",
-        months.map(|month_ms| inner.reconciliation(month_of(month_ms)).differences)
+        months.map(|month_ms| inner.reconcile_month(month_of(month_ms)).differences)
     );
     ledger.check_invariants();
     ledger
@@ -120,7 +120,7 @@ fn restarts_failovers_and_partitions_lose_no_usage() {
     for seed in 0..10 {
         let ledger = check_totals(seed, &SimCluster::run(seed, false)).inner;
         for month_ms in [MARCH_START_MS, APRIL_START_MS] {
-            assert_eq!(ledger.reconciliation(month_of(month_ms)).differences, [], "seed {seed}");
+            assert_eq!(ledger.reconcile_month(month_of(month_ms)).differences, [], "seed {seed}");
         }
     }
 }
@@ -135,7 +135,7 @@ fn kills_and_restore_lose_only_unreported_usage() {
             cluster.regions.iter().map(|sim_region| unreported_egress(&cluster, sim_region)).sum::<u64>();
         reasons.extend(ledger.adjustments().into_iter().map(|(.., reason)| reason));
         let differences = [MARCH_START_MS, APRIL_START_MS]
-            .map(|month_ms| ledger.inner.reconciliation(month_of(month_ms)).differences)
+            .map(|month_ms| ledger.inner.reconcile_month(month_of(month_ms)).differences)
             .concat();
         for (_, _, frame) in cluster.regions.iter().flat_map(|sim_region| &sim_region.log.frames) {
             let Some(Frame::Counts(report)) = &frame.frame else { continue };

@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io::{self, Cursor, Read, Seek, SeekFrom, Write};
 
-use meridian_ledger::{Archive, Ledger, SnapshotError};
+use meridian_ledger::{Ledger, LedgerArchive, SnapshotError};
 use meridian_rating::Month;
 use meridian_wire::v1;
 use meridian_wire::v1::billing_fact::Fact;
@@ -15,12 +15,12 @@ use crate::sim_cluster::SimCluster;
 const SOURCE: &str = "the tests";
 const JULY_START_MS: u64 = MARCH_START_MS + 122 * DAY_MS;
 
-pub fn archive_of(bytes: &[u8]) -> Archive {
-    Archive::new(Cursor::new(bytes.to_vec()))
+pub fn archive_of(bytes: &[u8]) -> LedgerArchive {
+    LedgerArchive::new(Cursor::new(bytes.to_vec()))
 }
 
 /// Archives old data, and replaces the ledger with its restored snapshot.
-pub fn save_and_restore(ledger: &mut Ledger, archive: &Archive) {
+pub fn save_and_restore(ledger: &mut Ledger, archive: &LedgerArchive) {
     ledger.archive_old_data().unwrap();
     let restored = Ledger::from_snapshot(&ledger.snapshot(SOURCE).unwrap(), SOURCE, archive).unwrap();
     assert!(restored == *ledger);
@@ -28,15 +28,18 @@ pub fn save_and_restore(ledger: &mut Ledger, archive: &Archive) {
 }
 
 pub fn assert_same_results(ledger: &Ledger, expected: &Ledger, months: impl IntoIterator<Item = Month>) {
-    assert_eq!((ledger.cut(), ledger.tenants()), (expected.cut(), expected.tenants()));
+    assert_eq!((ledger.applied_cut(), ledger.tenants()), (expected.applied_cut(), expected.tenants()));
     assert_eq!(ledger.billing_history().invoices_of(1), expected.billing_history().invoices_of(1));
     for month in months {
         for tenant in expected.tenants() {
             assert_eq!(ledger.daily_usage(tenant, month), expected.daily_usage(tenant, month));
-            assert_eq!(ledger.detailed_usage(tenant, month), expected.detailed_usage(tenant, month));
+            assert_eq!(
+                ledger.usage_by_stream_and_principal(tenant, month),
+                expected.usage_by_stream_and_principal(tenant, month)
+            );
             assert_eq!(ledger.transferred_bytes(tenant, month), expected.transferred_bytes(tenant, month));
         }
-        assert_eq!(ledger.reconciliation(month), expected.reconciliation(month));
+        assert_eq!(ledger.reconcile_month(month), expected.reconcile_month(month));
     }
     assert!(!ledger.is_damaged());
 }
@@ -97,7 +100,7 @@ fn sample_ledger(inner: Ledger) -> Ledger {
 /// Returns the snapshot and the archive of [`sample_ledger`].
 fn sample_files() -> (Vec<u8>, Vec<u8>) {
     let (mut file, mut archive): (File, _) = (tempfile::tempfile().unwrap(), Vec::new());
-    let ledger = sample_ledger(Ledger::with_archive(Archive::new(file.try_clone().unwrap())));
+    let ledger = sample_ledger(Ledger::with_archive(LedgerArchive::new(file.try_clone().unwrap())));
     let snapshot = ledger.snapshot(SOURCE).unwrap();
     file.rewind().unwrap();
     file.read_to_end(&mut archive).unwrap();
@@ -122,8 +125,10 @@ fn archived_months_with_late_usage_give_the_same_results() {
     let (snapshot, archive) = sample_files();
     let ledger = Ledger::from_snapshot(&snapshot, SOURCE, &archive_of(&archive)).unwrap();
     assert_same_results(&ledger, &sample_ledger(Ledger::default()), months_from_march(6));
-    assert!(ledger.is_last_frame(US, b"\xff") && !ledger.is_last_frame(US, b"\xfe"));
-    assert!(!ledger.is_last_frame(EU, b"\xff"));
+    assert!(
+        ledger.matches_last_applied_frame(US, b"\xff") && !ledger.matches_last_applied_frame(US, b"\xfe")
+    );
+    assert!(!ledger.matches_last_applied_frame(EU, b"\xff"));
 }
 
 #[test]
@@ -155,10 +160,13 @@ fn rejects_corrupt_and_foreign_snapshots() {
         assert!(restore(&changed, SOURCE, &archive).is_some(), "byte {index}");
         assert_eq!(restore(&snapshot[..index], SOURCE, &archive), Some(SnapshotError::Corrupt));
     }
-    assert_eq!(restore(b"MERLEDGR\x02\0\0\0", SOURCE, &archive), Some(SnapshotError::Format(2)));
-    assert_eq!(restore(&snapshot, "another cluster", &archive), Some(SnapshotError::Foreign(SOURCE.into())));
+    assert_eq!(restore(b"MERLEDGR\x02\0\0\0", SOURCE, &archive), Some(SnapshotError::UnsupportedFormat(2)));
+    assert_eq!(
+        restore(&snapshot, "another cluster", &archive),
+        Some(SnapshotError::DifferentStreamOrRelease(SOURCE.into()))
+    );
     for other_archive in [&archive[..archive.len() - 1], &archive[..0], &vec![1; archive.len()][..]] {
-        assert_eq!(restore(&snapshot, SOURCE, other_archive), Some(SnapshotError::Archive));
+        assert_eq!(restore(&snapshot, SOURCE, other_archive), Some(SnapshotError::ArchiveMismatch));
     }
 }
 
@@ -206,7 +214,7 @@ impl Seek for FullDisk {
 #[test]
 fn full_disk_leaves_old_data_in_memory() {
     for capacity in (0..400).step_by(25) {
-        let archive = Archive::new(FullDisk { file: Cursor::default(), capacity });
+        let archive = LedgerArchive::new(FullDisk { file: Cursor::default(), capacity });
         let mut ledger = TestLedger { inner: Ledger::with_archive(archive), events: Vec::new() };
         let mut unarchived = TestLedger::default();
         for ledger in [&mut ledger, &mut unarchived] {
@@ -235,9 +243,9 @@ fn memory_does_not_grow_with_archived_months() {
         // 1 April, and 1 January.
         if day == 31 || day == 306 {
             save_and_restore(&mut ledger.inner, &archive);
-            sizes.push(ledger.inner.memory_bytes());
+            sizes.push(ledger.inner.estimated_memory_bytes());
         }
     }
     assert!(sizes[1] < sizes[0] * 5 / 4, "{sizes:?}");
-    assert!(unarchived.inner.memory_bytes() > 5 * sizes[1], "{sizes:?}");
+    assert!(unarchived.inner.estimated_memory_bytes() > 5 * sizes[1], "{sizes:?}");
 }

@@ -3,10 +3,10 @@
 use meridian_wire::v1;
 use tonic::{Request, Response, Status};
 
-use crate::billing::state::Billing;
+use crate::billing::state::BillingManager;
 
 /// Implements BillingService.
-pub struct BillingApi(pub Billing);
+pub struct BillingApi(pub BillingManager);
 
 macro_rules! calls {
     ($($name:ident($request:ident) -> $response:ident;)*) => {

@@ -5,14 +5,14 @@ use meridian_rating::{Decimal, parse_amount};
 use meridian_wire::{ApiError, v1};
 
 use super::requests::{MAX_PAGE_SIZE, invalid_argument, invalid_page_token, paginate, require_field};
-use crate::billing::state::Billing;
+use crate::billing::state::BillingManager;
 use crate::billing::visibility::billing_view;
 
 /// Number of budgets evaluated each time the ledger's read lock is taken. Limited because the lock blocks ledger
 /// updates.
-const BUDGETS_PER_LEDGER_LOCK: usize = 100;
+const MAX_BUDGETS_PER_LOCK_HOLD: usize = 100;
 
-impl Billing {
+impl BillingManager {
     pub(super) async fn put_budget(
         &self,
         request: v1::PutBudgetRequest,
@@ -27,7 +27,7 @@ impl Billing {
             )));
         }
         let outcome = self.commit_billing_change(BillingChange::PutBudget(budget.clone()), None).await?;
-        Ok(v1::PutBudgetResponse { budget: Some(budget), changed: outcome.changed })
+        Ok(v1::PutBudgetResponse { budget: Some(budget), changed: outcome.has_changed_catalog })
     }
 
     pub(super) async fn list_budgets(
@@ -72,9 +72,9 @@ impl Billing {
         budgets: Vec<(u64, v1::Budget)>,
     ) -> Result<Vec<v1::BudgetStanding>, ApiError> {
         let (now, mut statuses) = (self.clock().now(), Vec::new());
-        for chunk in budgets.chunks(BUDGETS_PER_LEDGER_LOCK) {
+        for chunk in budgets.chunks(MAX_BUDGETS_PER_LOCK_HOLD) {
             let chunk = chunk.to_vec();
-            let chunk_statuses = self.meter().with_fresh_ledger(move |ledger| {
+            let chunk_statuses = self.metering_service().with_fresh_ledger(move |ledger| {
                 chunk
                     .iter()
                     .map(|(id, budget)| meridian_invoice::budget_status(ledger, *id, budget, now))

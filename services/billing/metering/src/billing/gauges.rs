@@ -10,22 +10,22 @@ use meridian_types::Timestamp;
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
-use crate::billing::state::Billing;
+use crate::billing::state::BillingManager;
 use meridian_transport::metrics::{BudgetLabel, CheckLabel};
 
 /// Interval at which a node checks whether it is the usage writer.
 const USAGE_WRITER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The gauges are refreshed once per metering window, and at least this often.
-const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
+const MAX_GAUGE_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// The delay between gauge refreshes is at least this multiple of the last refresh's duration, to limit the load that
-/// refreshes cause. `MAX_REFRESH_BACKOFF` caps the delay, because a slow refresh may have spent most of its time
+/// refreshes cause. `MAX_GAUGE_REFRESH_BACKOFF` caps the delay, because a slow refresh may have spent most of its time
 /// waiting rather than working.
-const REFRESH_BACKOFF_FACTOR: u32 = 20;
-const MAX_REFRESH_BACKOFF: Duration = Duration::from_secs(600);
+const GAUGE_REFRESH_BACKOFF_FACTOR: u32 = 20;
+const MAX_GAUGE_REFRESH_BACKOFF: Duration = Duration::from_secs(600);
 /// Maximum number of budgets that get their own metric series.
-const MAX_BUDGET_SERIES: usize = 1000;
+const MAX_BUDGETS_WITH_METRICS: usize = 1000;
 /// Number of organisations whose usage is priced each time the ledger's read lock is taken.
-const ORGANISATIONS_PER_LEDGER_LOCK: usize = 200;
+const MAX_ORGANISATIONS_PER_LOCK_HOLD: usize = 200;
 const DAY_MS: u64 = 24 * 3600 * 1000;
 /// The names of the reconciliation checks. A metric series is exported for every check, even if the check found no
 /// differences.
@@ -35,14 +35,14 @@ const RECONCILIATION_CHECKS: [&str; 4] = ["gateways", "regions", "reports", "inv
 #[derive(Default)]
 struct BillingGauges {
     /// For each budget, the fraction spent and the highest alert threshold reached.
-    budget_ratios: Vec<(BudgetLabel, f64, f64)>,
-    unpriced_organisations: Option<u64>,
-    alarm_counts: Vec<(CheckLabel, u64)>,
+    budget_spend_and_threshold_ratios: Vec<(BudgetLabel, f64, f64)>,
+    unpriced_organisation_count: Option<u64>,
+    unexplained_difference_counts: Vec<(CheckLabel, u64)>,
 }
 
 /// Returns the budgets that have spent the largest fraction of their amount, each with that fraction and its reached
 /// threshold. The values are floats because they are used only for gauges.
-fn top_budgets(statuses: Vec<v1::BudgetStanding>) -> Vec<(BudgetLabel, f64, f64)> {
+fn highest_budget_spend_ratios(statuses: Vec<v1::BudgetStanding>) -> Vec<(BudgetLabel, f64, f64)> {
     let budget_ratios = statuses.into_iter().filter_map(|status| {
         let v1::Budget { organisation, name, amount, .. } = status.budget?;
         let spent_ratio = status.spent.parse::<f64>().ok()? / amount.parse::<f64>().ok()?;
@@ -50,17 +50,17 @@ fn top_budgets(statuses: Vec<v1::BudgetStanding>) -> Vec<(BudgetLabel, f64, f64)
     });
     let mut budget_ratios: Vec<_> = budget_ratios.collect();
     budget_ratios.sort_by(|a, b| b.1.total_cmp(&a.1));
-    budget_ratios.truncate(MAX_BUDGET_SERIES);
+    budget_ratios.truncate(MAX_BUDGETS_WITH_METRICS);
     budget_ratios
 }
 
 /// Counts unexplained usage differences per reconciliation check. Includes the previous month, because a month's
 /// invoices are usually sealed after it ends.
-fn count_differences(ledger: &Ledger, now: Timestamp) -> Vec<(CheckLabel, u64)> {
-    let mut alarms = ledger.alarm_counts(Timestamp(now.0.saturating_sub(DAY_MS)));
+fn count_unexplained_differences(ledger: &Ledger, now: Timestamp) -> Vec<(CheckLabel, u64)> {
+    let mut alarms = ledger.unexplained_difference_counts(Timestamp(now.0.saturating_sub(DAY_MS)));
     for month in [Month::of(now).previous(), Month::of(now)] {
         let mut report = v1::GetReconciliationResponse::default();
-        meridian_invoice::reconcile(ledger, month, &mut report);
+        meridian_invoice::reconcile_usage_with_invoices(ledger, month, &mut report);
         for difference in report.differences.into_iter().filter(|difference| difference.alarm) {
             *alarms.entry(difference.check).or_default() += 1;
         }
@@ -71,13 +71,14 @@ fn count_differences(ledger: &Ledger, now: Timestamp) -> Vec<(CheckLabel, u64)> 
 }
 
 /// Refreshes the billing gauges for as long as the node runs.
-pub async fn run_billing_gauges(billing: Billing) {
+pub async fn run_billing_gauge_updates(billing: BillingManager) {
     let mut next_refresh = Instant::now();
     loop {
         tokio::time::sleep(USAGE_WRITER_CHECK_INTERVAL).await;
-        let window_ms = billing.catalog().state().billing().metering().map(|metering| metering.window_ms);
+        let window_ms =
+            billing.catalog().state().billing().metering_settings().map(|metering| metering.window_ms);
         let started = Instant::now();
-        let Some(window_ms) = window_ms.filter(|_| billing.meter().is_usage_writer()) else {
+        let Some(window_ms) = window_ms.filter(|_| billing.metering_service().is_usage_writer()) else {
             set_billing_gauges(&billing, BillingGauges::default());
             next_refresh = started;
             continue;
@@ -89,19 +90,22 @@ pub async fn run_billing_gauges(billing: Billing) {
         match compute_billing_gauges(&billing).await {
             Ok(gauges) => {
                 set_billing_gauges(&billing, gauges);
-                let backoff = (started.elapsed() * REFRESH_BACKOFF_FACTOR).min(MAX_REFRESH_BACKOFF);
+                let backoff =
+                    (started.elapsed() * GAUGE_REFRESH_BACKOFF_FACTOR).min(MAX_GAUGE_REFRESH_BACKOFF);
                 next_refresh =
-                    started + Duration::from_millis(window_ms).min(MAX_REFRESH_INTERVAL).max(backoff);
+                    started + Duration::from_millis(window_ms).min(MAX_GAUGE_REFRESH_INTERVAL).max(backoff);
             }
             Err(error) => tracing::debug!(%error, "failed to compute budgets"),
         }
     }
 }
 
-async fn compute_billing_gauges(billing: &Billing) -> Result<BillingGauges, ApiError> {
+async fn compute_billing_gauges(billing: &BillingManager) -> Result<BillingGauges, ApiError> {
     let (state, now) = (billing.catalog().state(), billing.clock().now());
-    let alarm_counts =
-        billing.meter().with_fresh_ledger(move |ledger| count_differences(ledger, now)).await?;
+    let unexplained_difference_counts = billing
+        .metering_service()
+        .with_fresh_ledger(move |ledger| count_unexplained_differences(ledger, now))
+        .await?;
     let (mut priced_ids, mut budgets) = (Vec::new(), Vec::new());
     for row in state.billing().organisations().filter(|row| !row.organisation.rate_card.is_empty()) {
         let id = row.organisation.id;
@@ -109,9 +113,9 @@ async fn compute_billing_gauges(billing: &Billing) -> Result<BillingGauges, ApiE
         budgets.extend(row.budgets().map(|budget| (id, v1::Budget::clone(budget))));
     }
     let mut unpriced_count = 0;
-    for chunk in priced_ids.chunks(ORGANISATIONS_PER_LEDGER_LOCK) {
+    for chunk in priced_ids.chunks(MAX_ORGANISATIONS_PER_LOCK_HOLD) {
         let chunk = chunk.to_vec();
-        let unpriced_in_chunk = billing.meter().with_fresh_ledger(move |ledger| {
+        let unpriced_in_chunk = billing.metering_service().with_fresh_ledger(move |ledger| {
             let draft_invoices =
                 chunk.iter().map(|id| meridian_invoice::draft_invoice(ledger, *id, Month::of(now)));
             draft_invoices.filter_map(Result::err).filter(|error| error.reason == Reason::BadRateCard).count()
@@ -119,23 +123,25 @@ async fn compute_billing_gauges(billing: &Billing) -> Result<BillingGauges, ApiE
         unpriced_count += unpriced_in_chunk.await? as u64;
     }
     Ok(BillingGauges {
-        budget_ratios: top_budgets(billing.budget_statuses(budgets).await?),
-        unpriced_organisations: Some(unpriced_count),
-        alarm_counts,
+        budget_spend_and_threshold_ratios: highest_budget_spend_ratios(
+            billing.budget_statuses(budgets).await?,
+        ),
+        unpriced_organisation_count: Some(unpriced_count),
+        unexplained_difference_counts,
     })
 }
 
-fn set_billing_gauges(billing: &Billing, gauges: BillingGauges) {
+fn set_billing_gauges(billing: &BillingManager, gauges: BillingGauges) {
     let metrics = billing.metrics();
     let samples = gauges
-        .budget_ratios
+        .budget_spend_and_threshold_ratios
         .into_iter()
         .map(|(label, spent, reached)| ((label.clone(), spent), (label, reached)));
     let (spent, reached) = samples.unzip();
     metrics.budget_spent_ratio.replace_series(spent);
     metrics.budget_reached_ratio.replace_series(reached);
-    metrics.usage_unpriced_organisations.set(gauges.unpriced_organisations);
-    metrics.usage_differences.replace_series(gauges.alarm_counts);
+    metrics.usage_unpriced_organisations.set(gauges.unpriced_organisation_count);
+    metrics.usage_differences.replace_series(gauges.unexplained_difference_counts);
 }
 
 #[cfg(test)]
@@ -151,9 +157,9 @@ mod tests {
             ..Default::default()
         };
         let spent_amounts = (0..=1500).map(|spent| spent.to_string()).chain([String::new()]);
-        let top_series = top_budgets(spent_amounts.map(status).collect());
-        assert_eq!(top_series.len(), MAX_BUDGET_SERIES);
+        let top_series = highest_budget_spend_ratios(spent_amounts.map(status).collect());
+        assert_eq!(top_series.len(), MAX_BUDGETS_WITH_METRICS);
         assert_eq!((top_series[0].0.budget.as_str(), top_series[0].1, top_series[0].2), ("1500", 1.5, 0.8));
-        assert_eq!(top_series[MAX_BUDGET_SERIES - 1].0.budget, "501");
+        assert_eq!(top_series[MAX_BUDGETS_WITH_METRICS - 1].0.budget, "501");
     }
 }

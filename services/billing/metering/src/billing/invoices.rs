@@ -1,15 +1,15 @@
 //! RPCs that return invoices and verify them against the ledger.
 
 use meridian_access::Resource;
-use meridian_invoice::LineExplainer;
+use meridian_invoice::InvoiceLineExplainer;
 use meridian_ledger::{Ledger, StoredInvoice};
 use meridian_wire::{ApiError, Reason, v1};
 
 use super::requests::{
     MAX_PAGE_SIZE, invalid_argument, invalid_page_token, paginate, parse_month, require_field,
 };
-use super::visibility::BillingView;
-use crate::billing::state::Billing;
+use super::visibility::CallerBillingView;
+use crate::billing::state::BillingManager;
 use crate::billing::visibility::billing_view;
 use meridian_reads::local_replicas::run_blocking;
 
@@ -22,7 +22,7 @@ fn matches_filter(filter: &str, value: &str) -> bool {
 fn list_invoice_page(
     ledger: &Ledger,
     request: &v1::ListInvoicesRequest,
-    view: &BillingView,
+    view: &CallerBillingView,
 ) -> Result<v1::ListInvoicesResponse, ApiError> {
     let (page_token, history) = (&request.page_token, ledger.billing_history());
     let end = match page_token.as_str() {
@@ -43,7 +43,7 @@ fn list_invoice_page(
             && matches_filter(&request.month, &invoice.month)
     });
     let rows = rows.skip_while(|invoice| !page_token.is_empty() && invoice.number != *page_token);
-    let summaries = rows.map(|invoice| meridian_invoice::to_summary(&invoice));
+    let summaries = rows.map(|invoice| meridian_invoice::invoice_summary(&invoice));
     let (invoices, next_page_token) =
         paginate(summaries, (request.page_size, MAX_PAGE_SIZE), |invoice| invoice.number.clone());
     if invoices.is_empty() && !page_token.is_empty() {
@@ -52,7 +52,7 @@ fn list_invoice_page(
     Ok(v1::ListInvoicesResponse { invoices, next_page_token })
 }
 
-impl Billing {
+impl BillingManager {
     /// Runs `f` on the requested invoice and the ledger that contains it.
     ///
     /// # Errors
@@ -74,20 +74,19 @@ impl Billing {
             self.parse_metered_month(&view.catalog, &invoice_ref.month)?;
             current_month = self.parse_metered_month(&view.catalog, "")?;
         }
-        let invoice_lookup =
-            self.meter().with_fresh_ledger(move |ledger| {
-                match meridian_invoice::find_invoice(ledger, &invoice_ref, current_month) {
-                    Ok(invoice) => {
-                        view.can_view_organisation(invoice.organisation_id).then(|| f(ledger, invoice))
-                    }
-                    Err(error) if invoice_ref.number.is_empty() => {
-                        let organisation_id =
-                            meridian_invoice::resolve_organisation_id(ledger, &invoice_ref, current_month);
-                        organisation_id.is_none_or(|id| view.can_view_organisation(id)).then_some(Err(error))
-                    }
-                    Err(error) => view.is_unrestricted().then_some(Err(error)),
+        let invoice_lookup = self.metering_service().with_fresh_ledger(move |ledger| {
+            match meridian_invoice::find_invoice(ledger, &invoice_ref, current_month) {
+                Ok(invoice) => {
+                    view.can_view_organisation(invoice.organisation_id).then(|| f(ledger, invoice))
                 }
-            });
+                Err(error) if invoice_ref.number.is_empty() => {
+                    let organisation_id =
+                        meridian_invoice::resolve_organisation_id(ledger, &invoice_ref, current_month);
+                    organisation_id.is_none_or(|id| view.can_view_organisation(id)).then_some(Err(error))
+                }
+                Err(error) => view.is_unrestricted().then_some(Err(error)),
+            }
+        });
         invoice_lookup.await?.unwrap_or_else(|| {
             // The invoice is not visible to the caller, so `authorize` normally fails with PERMISSION_DENIED. If it
             // succeeds, access was granted during this request, and the caller should retry.
@@ -114,20 +113,20 @@ impl Billing {
         let invoice_lookup = self.with_invoice(request.invoice, move |ledger, mut invoice| {
             if wants_final_draft && invoice.number.is_empty() {
                 let month = parse_month(&invoice.month)?;
-                invoice = meridian_invoice::final_draft(ledger, invoice.organisation_id, month)?;
+                invoice = meridian_invoice::draft_final_invoice(ledger, invoice.organisation_id, month)?;
             }
             let org_invoices = ledger.billing_history().invoices_of(invoice.organisation_id);
             let credit_note_summaries = org_invoices
                 .iter()
                 .filter(|note| !invoice.number.is_empty() && note.corrects == invoice.number);
             let credit_note_summaries =
-                credit_note_summaries.map(|note| meridian_invoice::to_summary(note)).collect();
+                credit_note_summaries.map(|note| meridian_invoice::invoice_summary(note)).collect();
             Ok((invoice, credit_note_summaries))
         });
         let (invoice, credit_notes) = invoice_lookup.await?;
         // Render outside the ledger lock, because a large file takes time.
         run_blocking(move || {
-            let file = meridian_invoice::render(&invoice, format);
+            let file = meridian_invoice::render_invoice_file(&invoice, format);
             let mut response =
                 v1::GetInvoiceResponse { invoice: Some(invoice), credit_notes, ..Default::default() };
             if let Some(file) = file {
@@ -147,10 +146,12 @@ impl Billing {
         if !request.month.is_empty() {
             parse_month(&request.month)?;
         }
-        if view.catalog.billing().metering().is_none() {
+        if view.catalog.billing().metering_settings().is_none() {
             return Ok(v1::ListInvoicesResponse::default());
         }
-        self.meter().with_fresh_ledger(move |ledger| list_invoice_page(ledger, &request, &view)).await?
+        self.metering_service()
+            .with_fresh_ledger(move |ledger| list_invoice_page(ledger, &request, &view))
+            .await?
     }
 
     pub(super) async fn check_invoice(
@@ -166,8 +167,10 @@ impl Billing {
             return Err(ApiError::new(Reason::MonthOpen, message));
         }
         let cut = sealed_invoice.cut.clone().unwrap_or_default();
-        let recompute = |invoice: v1::Invoice, ledger: &Ledger| meridian_invoice::replay(ledger, &invoice);
-        self.meter().replay_ledger(cut, sealed_invoice, |_, _| (), recompute).await
+        let recompute = |invoice: v1::Invoice, ledger: &Ledger| {
+            meridian_invoice::recompute_and_check_invoice(ledger, &invoice)
+        };
+        self.metering_service().replay_ledger(cut, sealed_invoice, |_, _| (), recompute).await
     }
 
     pub(super) async fn list_line_frames(
@@ -175,11 +178,16 @@ impl Billing {
         request: v1::ListLineFramesRequest,
     ) -> Result<v1::ListLineFramesResponse, ApiError> {
         let invoice_lookup = self.with_invoice(request.invoice.clone(), move |ledger, invoice| {
-            Ok((LineExplainer::new(ledger, &invoice, &request)?, invoice.cut.unwrap_or_default()))
+            Ok((InvoiceLineExplainer::new(ledger, &invoice, &request)?, invoice.cut.unwrap_or_default()))
         });
         let (explainer, cut) = invoice_lookup.await?;
-        self.meter()
-            .replay_ledger(cut, explainer, LineExplainer::on_ledger_entry, LineExplainer::finish)
+        self.metering_service()
+            .replay_ledger(
+                cut,
+                explainer,
+                InvoiceLineExplainer::on_ledger_entry,
+                InvoiceLineExplainer::finish,
+            )
             .await
     }
 }

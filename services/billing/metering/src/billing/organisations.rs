@@ -3,12 +3,12 @@
 use meridian_metadata::catalog::{BillingChange, check_organisation};
 use meridian_wire::{ApiError, v1};
 
-use super::proposals::retry_error;
+use super::proposals::retryable_error;
 use super::requests::{MAX_PAGE_SIZE, paginate, require_field};
-use crate::billing::state::Billing;
+use crate::billing::state::BillingManager;
 use crate::billing::visibility::billing_view;
 
-impl Billing {
+impl BillingManager {
     pub(super) async fn put_organisation(
         &self,
         request: v1::PutOrganisationRequest,
@@ -24,10 +24,10 @@ impl Billing {
         let state = self.catalog().state();
         let row = state.billing().organisation(&name);
         let row = row.ok_or_else(|| {
-            retry_error(&format!("organisation {name} was deleted by a concurrent request"))
+            retryable_error(&format!("organisation {name} was deleted by a concurrent request"))
         })?;
         let organisation = Some(v1::Organisation::clone(&row.organisation));
-        Ok(v1::PutOrganisationResponse { organisation, changed: outcome.changed })
+        Ok(v1::PutOrganisationResponse { organisation, changed: outcome.has_changed_catalog })
     }
 
     pub(super) async fn list_organisations(
@@ -50,7 +50,7 @@ impl Billing {
         let id = self.catalog().state().billing().organisation(&name).map(|row| row.organisation.id);
         if let Some(id) = id.filter(|_| !force) {
             let current_month = self.current_month();
-            self.meter()
+            self.metering_service()
                 .with_fresh_ledger(move |ledger| {
                     meridian_invoice::check_fully_billed(ledger, id, current_month)
                 })

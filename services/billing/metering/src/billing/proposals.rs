@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use meridian_metadata::catalog::FeatureLevel;
-use meridian_metadata::catalog::{BillingChange, Change, Outcome};
+use meridian_metadata::catalog::{BillingChange, CatalogChange, CommandOutcome};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
-use crate::billing::state::Billing;
+use crate::billing::state::BillingManager;
 
 /// Total time for which a change is retried after version conflicts.
 const CONFLICT_RETRY_TIMEOUT: Duration = Duration::from_secs(20);
@@ -15,29 +15,33 @@ const MAX_CONFLICT_BACKOFF_MS: u64 = 100;
 
 /// The result of a committed billing change.
 #[derive(Clone, Copy)]
-pub(super) struct BillingOutcome {
+pub(super) struct BillingChangeOutcome {
     /// `false` if the change was a no-op.
-    pub changed: bool,
+    pub has_changed_catalog: bool,
     /// Sequence number of the first invoice or credit note that the change issued.
     pub first_invoice_number: u64,
 }
 
-impl Billing {
+impl BillingManager {
     pub(super) async fn commit_billing_change(
         &self,
         change: BillingChange,
         expected_version: Option<u64>,
-    ) -> Result<BillingOutcome, ApiError> {
-        self.check_readable()?;
+    ) -> Result<BillingChangeOutcome, ApiError> {
+        self.check_serves_reads()?;
         self.gateway().raise_feature_level(FeatureLevel::Billing).await?;
-        match self.gateway().commit_change(Change::billing(change, expected_version)).await? {
-            Outcome::BillingChanged { changed, revision, first_invoice_number } => {
+        match self
+            .gateway()
+            .commit_change(CatalogChange::from_billing_change(change, expected_version))
+            .await?
+        {
+            CommandOutcome::BillingChanged { has_changed: changed, revision, first_invoice_number } => {
                 if self.catalog().state().revision() < revision {
-                    return Err(retry_error(
+                    return Err(retryable_error(
                         "the billing change was committed, but this node has not applied it yet",
                     ));
                 }
-                Ok(BillingOutcome { changed, first_invoice_number })
+                Ok(BillingChangeOutcome { has_changed_catalog: changed, first_invoice_number })
             }
             unexpected_outcome => Err(ApiError::new(
                 Reason::Internal,
@@ -67,23 +71,23 @@ impl Billing {
             v1::CatalogInvoiceNumbers { invoices, credit_notes, organisation, opening_balance };
         let change = BillingChange::ContinueNumbers(restored_numbers);
         Ok(v1::RestoreInvoiceNumbersResponse {
-            changed: self.commit_billing_change(change, None).await?.changed,
+            changed: self.commit_billing_change(change, None).await?.has_changed_catalog,
         })
     }
 
     /// Commits a deletion, and returns `false` if the object did not exist. The cluster's feature level is not raised,
     /// because no billing object can exist below the billing level.
     pub(super) async fn commit_billing_delete(&self, change: BillingChange) -> Result<bool, ApiError> {
-        self.check_readable()?;
+        self.check_serves_reads()?;
         if !self.catalog().state().has_feature_level(FeatureLevel::Billing) {
             return Ok(false);
         }
-        Ok(self.commit_billing_change(change, None).await?.changed)
+        Ok(self.commit_billing_change(change, None).await?.has_changed_catalog)
     }
 }
 
 /// Returns an error that asks the client to retry. Every `BillingService` call is safe to retry.
-pub(super) fn retry_error(reason: &str) -> ApiError {
+pub(super) fn retryable_error(reason: &str) -> ApiError {
     ApiError::new(Reason::CatalogUnavailable, format!("{reason}; retry the request"))
         .retry_after(Duration::from_secs(1))
 }
@@ -101,7 +105,7 @@ where
             result => return result,
         }
         if Instant::now() >= deadline {
-            return Err(retry_error(
+            return Err(retryable_error(
                 "the request kept conflicting with concurrent changes to organisations, rate cards or invoices",
             ));
         }

@@ -4,11 +4,11 @@ use meridian_access::PrincipalName;
 use meridian_types::TenantName;
 use meridian_wire::v1;
 
-use crate::billing::state::Billing;
+use crate::billing::state::BillingManager;
 
 /// Returns the names of the quota's stream and partition limits that `used` has reached. The catalog enforces these two
 /// limits.
-fn exhausted_limits(quota: &v1::Quota, used: &v1::Quota) -> Vec<String> {
+fn exhausted_limit_names(quota: &v1::Quota, used: &v1::Quota) -> Vec<String> {
     let limits_and_usage =
         [("streams", quota.streams.zip(used.streams)), ("partitions", quota.partitions.zip(used.partitions))];
     let exhausted_entries = limits_and_usage
@@ -18,7 +18,7 @@ fn exhausted_limits(quota: &v1::Quota, used: &v1::Quota) -> Vec<String> {
 }
 
 /// Returns a quota's usage and the limits that have been reached.
-pub(crate) fn quota_status(billing: &Billing, quota: &v1::Quota) -> v1::QuotaStanding {
+pub(crate) fn quota_status(billing: &BillingManager, quota: &v1::Quota) -> v1::QuotaStanding {
     let (state, accounts) = (billing.catalog().state(), billing.gateway().quota_table().accounts());
     let tenant = TenantName::new(quota.tenant.as_str()).ok();
     let tenant = tenant.and_then(|name| state.tenant_by_name(&name).map(|row| row.id));
@@ -33,13 +33,13 @@ pub(crate) fn quota_status(billing: &Billing, quota: &v1::Quota) -> v1::QuotaSta
         partitions: quota.partitions.and(tenant).map(|tenant| state.partition_count(tenant)),
         ..v1::Quota::default()
     };
-    let mut reached_limits = exhausted_limits(quota, &usage);
+    let mut reached_limits = exhausted_limit_names(quota, &usage);
     // Report only limits that are still in the catalog's quota, because the node's quota table may briefly lag behind.
-    let allowances = account.into_iter().flat_map(|account| account.allowances());
+    let allowances = account.into_iter().flat_map(|account| account.limiters());
     for allowance in allowances.filter(|allowance| allowance.kind.value_in(quota).is_some()) {
         let status = allowance.status();
         *allowance.kind.field_mut(&mut usage) = status.region_usage;
-        if status.is_reached {
+        if status.is_limit_reached {
             reached_limits.push(allowance.kind.name().to_owned());
         }
     }
@@ -54,9 +54,12 @@ mod tests {
     fn reports_exhausted_stream_and_partition_limits() {
         let make_quota = |streams, partitions| v1::Quota { streams, partitions, ..v1::Quota::default() };
         assert_eq!(
-            exhausted_limits(&make_quota(Some(1), Some(8)), &make_quota(Some(1), Some(7))),
+            exhausted_limit_names(&make_quota(Some(1), Some(8)), &make_quota(Some(1), Some(7))),
             ["streams"]
         );
-        assert_eq!(exhausted_limits(&make_quota(None, Some(8)), &make_quota(None, Some(9))), ["partitions"]);
+        assert_eq!(
+            exhausted_limit_names(&make_quota(None, Some(8)), &make_quota(None, Some(9))),
+            ["partitions"]
+        );
     }
 }

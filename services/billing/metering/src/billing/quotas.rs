@@ -5,25 +5,28 @@ use meridian_metadata::catalog::{BillingChange, QuotaHolder};
 use meridian_wire::{ApiError, v1};
 
 use super::requests::{MAX_PAGE_SIZE, paginate, require_field};
-use super::visibility::BillingView;
+use super::visibility::CallerBillingView;
 use crate::billing::quota_status::quota_status;
-use crate::billing::state::Billing;
+use crate::billing::state::BillingManager;
 use crate::billing::visibility::billing_view;
 
 /// Returns the key that orders quotas: tenants by name, then principals. Only principal names contain a colon.
-fn sort_key(name: &str) -> (bool, &str) {
+fn quota_sort_key(name: &str) -> (bool, &str) {
     (name.contains(':'), name)
 }
 
-fn holder_name(quota: &v1::Quota) -> &str {
+fn quota_holder_name(quota: &v1::Quota) -> &str {
     if quota.tenant.is_empty() { &quota.principal } else { &quota.tenant }
 }
 
 /// Returns the quotas that the caller can see, in list order. `holder_filter` selects a single tenant or principal.
-fn visible_quotas<'a>(view: &'a BillingView, holder_filter: Option<&QuotaHolder>) -> Vec<&'a v1::Quota> {
+fn visible_quotas<'a>(
+    view: &'a CallerBillingView,
+    holder_filter: Option<&QuotaHolder>,
+) -> Vec<&'a v1::Quota> {
     let (state, billing) = (&view.catalog, view.catalog.billing());
     let find_visible_tenant_quota =
-        |id| billing.tenant_quota(id).filter(|_| view.can_view_or_owns_tenant(id));
+        |id| billing.tenant_quota(id).filter(|_| view.can_view_tenant_or_its_organisation(id));
     let principal_quota =
         |name: &PrincipalName| billing.principal_quota(name).filter(|_| view.can_view_quota_of(name));
     let quotas: Vec<_> = match holder_filter {
@@ -41,13 +44,15 @@ fn visible_quotas<'a>(view: &'a BillingView, holder_filter: Option<&QuotaHolder>
     quotas.into_iter().map(AsRef::as_ref).collect()
 }
 
-impl Billing {
+impl BillingManager {
     pub(super) async fn put_quota(
         &self,
         request: v1::PutQuotaRequest,
     ) -> Result<v1::PutQuotaResponse, ApiError> {
         let change = BillingChange::PutQuota(require_field(request.quota, "quota")?);
-        Ok(v1::PutQuotaResponse { changed: self.commit_billing_change(change, None).await?.changed })
+        Ok(v1::PutQuotaResponse {
+            changed: self.commit_billing_change(change, None).await?.has_changed_catalog,
+        })
     }
 
     pub(super) async fn list_quotas(
@@ -59,8 +64,10 @@ impl Billing {
         let holder_filter = has_filter.then(|| QuotaHolder::from_fields(&tenant, &principal)).transpose()?;
         let view = billing_view(self)?;
         let rows = visible_quotas(&view, holder_filter.as_ref()).into_iter();
-        let rows = rows.skip_while(|quota| sort_key(holder_name(quota)) < sort_key(&page_token));
-        let page_token_of = |row: &v1::QuotaStanding| row.quota.as_ref().map_or("", holder_name).to_owned();
+        let rows =
+            rows.skip_while(|quota| quota_sort_key(quota_holder_name(quota)) < quota_sort_key(&page_token));
+        let page_token_of =
+            |row: &v1::QuotaStanding| row.quota.as_ref().map_or("", quota_holder_name).to_owned();
         let (quotas, next_page_token) =
             paginate(rows.map(|quota| quota_status(self, quota)), (page_size, MAX_PAGE_SIZE), page_token_of);
         Ok(v1::ListQuotasResponse { quotas, next_page_token, region: self.local_node().region.to_string() })

@@ -3,7 +3,7 @@
 use meridian_rating::Month;
 use meridian_wire::{ApiError, Message, Reason};
 
-use meridian_transport::pages::PageBudget;
+use meridian_transport::pages::PageCapacity;
 
 /// Maximum number of rows per page, for RPCs without their own limit.
 pub(super) const MAX_PAGE_SIZE: u32 = 1000;
@@ -32,7 +32,7 @@ pub(super) fn paginate<T: Message>(
     page_token_of: impl Fn(&T) -> String,
 ) -> (Vec<T>, String) {
     let mut page_budget =
-        PageBudget::new(if requested_size == 0 { max_size } else { requested_size.min(max_size) } as usize);
+        PageCapacity::new(if requested_size == 0 { max_size } else { requested_size.min(max_size) } as usize);
     let mut page = Vec::new();
     for row in rows {
         if !page_budget.try_reserve(&row) {

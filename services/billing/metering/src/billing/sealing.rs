@@ -19,32 +19,32 @@ use meridian_wire::{ApiError, Message as _, Reason, v1};
 use super::proposals::retry_on_conflict;
 use super::requests::invalid_argument;
 use super::usage::metered_regions;
-use crate::billing::state::Billing;
+use crate::billing::state::BillingManager;
 
 /// Size at which no more invoices are added to a catalog command. Commands are kept small because other catalog changes
 /// queue behind them.
-const TARGET_COMMAND_BYTES: usize = 512 * 1024;
-/// Maximum size of one invoice. A catalog command collects invoices until it reaches `TARGET_COMMAND_BYTES`, and must
+const TARGET_INVOICE_BATCH_BYTES: usize = 512 * 1024;
+/// Maximum size of one invoice. A catalog command collects invoices until it reaches `TARGET_INVOICE_BATCH_BYTES`, and must
 /// stay within `MAX_BILLING_COMMAND_BYTES` after its last invoice is added.
-const MAX_INVOICE_BYTES: usize = MAX_BILLING_COMMAND_BYTES - TARGET_COMMAND_BYTES - 64 * 1024;
+const MAX_INVOICE_BYTES: usize = MAX_BILLING_COMMAND_BYTES - TARGET_INVOICE_BATCH_BYTES - 64 * 1024;
 /// Maximum number of organisations billed each time the ledger's read lock is taken, because the lock blocks ledger
 /// updates.
-const MAX_ORGS_PER_BATCH: usize = 500;
+const MAX_ORGANISATIONS_PER_BATCH: usize = 500;
 
 /// The validated parameters of a `SealInvoices` call.
-struct SealRequest {
+struct InvoiceSealRequest {
     month: Month,
     /// The organisation to invoice. Empty to invoice every organisation that has a rate card.
     organisation: String,
-    allow_early: bool,
-    is_final: bool,
+    allow_before_month_end: bool,
+    is_final_invoice: bool,
 }
 
 /// The invoices that one catalog command seals.
 #[derive(Default)]
-struct SealBatch {
+struct InvoiceSealBatch {
     invoices: Vec<v1::Invoice>,
-    already_sealed_numbers: Vec<String>,
+    already_sealed_invoice_numbers: Vec<String>,
     skip_reasons: Vec<String>,
     /// The first organisation of the next batch, or `None` if this batch is the last.
     next_organisation: Option<String>,
@@ -53,7 +53,7 @@ struct SealBatch {
 /// Rejects `month` unless the recorded usage shows that the month has started. This node's clock is not enough
 /// evidence, because months are invoiced in order and invoicing a future month cannot be undone.
 fn check_month_started(state: &Catalog, ledger: &Ledger, month: Month) -> Result<(), ApiError> {
-    let metering_start = state.billing().metering().map(|metering| Timestamp(metering.since_ms));
+    let metering_start = state.billing().metering_settings().map(|metering| Timestamp(metering.since_ms));
     let mut watermarks = state.regions().map(|region| ledger.watermark(region.id)).chain(metering_start);
     if watermarks.any(|time| time >= month.start()) {
         return Ok(());
@@ -69,7 +69,8 @@ fn check_month_started(state: &Catalog, ledger: &Ledger, month: Month) -> Result
 /// waited for: any usage that it reports late is billed on the next invoice.
 fn check_month_ended(state: &Catalog, ledger: &Ledger, month: Month) -> Result<(), ApiError> {
     let mut active_regions = metered_regions(state).filter(|region| region.state == RegionState::Active);
-    let Some(region) = active_regions.find(|region| ledger.complete_through(region.id) < month.end()) else {
+    let Some(region) = active_regions.find(|region| ledger.usage_complete_through(region.id) < month.end())
+    else {
         return Ok(());
     };
     let sealing_status_text = match ledger.watermark(region.id) {
@@ -95,7 +96,7 @@ fn check_invoice_size(invoice: v1::Invoice) -> Result<v1::Invoice, ApiError> {
     }
 }
 
-impl SealRequest {
+impl InvoiceSealRequest {
     /// Builds the next batch of invoices, starting at `first_organisation`.
     fn build_batch(
         &self,
@@ -103,10 +104,10 @@ impl SealRequest {
         ledger: &Ledger,
         first_organisation: &str,
         now: Timestamp,
-    ) -> Result<SealBatch, ApiError> {
+    ) -> Result<InvoiceSealBatch, ApiError> {
         check_month_started(state, ledger, self.month)?;
         let month_end_check = check_month_ended(state, ledger, self.month);
-        let mut batch = SealBatch::default();
+        let mut batch = InvoiceSealBatch::default();
         if !self.organisation.is_empty() {
             batch.add_invoice(
                 ledger,
@@ -117,13 +118,13 @@ impl SealRequest {
             )?;
             return Ok(batch);
         }
-        if !self.allow_early {
+        if !self.allow_before_month_end {
             month_end_check.clone()?;
         }
         let mut batch_bytes = 0;
         for (count, row) in state.billing().organisations_starting_at(first_organisation).enumerate() {
             let name = &row.organisation.name;
-            if count >= MAX_ORGS_PER_BATCH || batch_bytes >= TARGET_COMMAND_BYTES {
+            if count >= MAX_ORGANISATIONS_PER_BATCH || batch_bytes >= TARGET_INVOICE_BATCH_BYTES {
                 batch.next_organisation = Some(name.clone());
                 break;
             }
@@ -140,13 +141,13 @@ impl SealRequest {
     }
 }
 
-impl SealBatch {
+impl InvoiceSealBatch {
     /// Adds an organisation's invoice to the batch and returns its encoded size.
     fn add_invoice(
         &mut self,
         ledger: &Ledger,
         row: &OrganisationRow,
-        seal_request: &SealRequest,
+        seal_request: &InvoiceSealRequest,
         month_end_check: &Result<(), ApiError>,
         now: Timestamp,
     ) -> Result<usize, ApiError> {
@@ -157,7 +158,7 @@ impl SealBatch {
             .iter()
             .find(|existing| existing.kind() == v1::invoice::Kind::Invoice && existing.month == month)
         {
-            if seal_request.is_final && !sealed_invoice.is_final {
+            if seal_request.is_final_invoice && !sealed_invoice.is_final {
                 let message = format!(
                     "cannot issue a final invoice for {month}: the month is already sealed as regular \
                      invoice {}. Wait until {} has started, then seal that month as final",
@@ -166,50 +167,53 @@ impl SealBatch {
                 );
                 return Err(ApiError::new(Reason::MonthSealed, message));
             }
-            self.already_sealed_numbers.push(sealed_invoice.number.clone());
+            self.already_sealed_invoice_numbers.push(sealed_invoice.number.clone());
             return Ok(0);
         }
-        if !seal_request.allow_early {
+        if !seal_request.allow_before_month_end {
             month_end_check.clone()?;
         }
         meridian_invoice::check_sealable(ledger, id, seal_request.month)?;
-        let draft = if seal_request.is_final {
-            meridian_invoice::final_draft
+        let draft = if seal_request.is_final_invoice {
+            meridian_invoice::draft_final_invoice
         } else {
             meridian_invoice::draft_invoice
         };
         let draft = draft(ledger, id, seal_request.month)?;
-        let invoice = check_invoice_size(meridian_invoice::seal(draft, now, month_end_check.is_err()))?;
+        let invoice =
+            check_invoice_size(meridian_invoice::seal_invoice(draft, now, month_end_check.is_err()))?;
         let invoice_bytes = invoice.encoded_len();
         self.invoices.push(invoice);
         Ok(invoice_bytes)
     }
 }
 
-impl Billing {
+impl BillingManager {
     pub(super) async fn seal_invoices(
         &self,
         request: v1::SealInvoicesRequest,
     ) -> Result<v1::SealInvoicesResponse, ApiError> {
-        let v1::SealInvoicesRequest { month, organisation, early: allow_early, final_month } = request;
-        self.check_readable()?;
-        let is_final = !final_month.is_empty();
-        if is_final && (organisation.is_empty() || !month.is_empty()) {
+        let v1::SealInvoicesRequest { month, organisation, early: allow_before_month_end, final_month } =
+            request;
+        self.check_serves_reads()?;
+        let is_final_invoice = !final_month.is_empty();
+        if is_final_invoice && (organisation.is_empty() || !month.is_empty()) {
             return Err(invalid_argument(
                 "to seal a final invoice, specify `organisation` and `final_month`, and omit `month`",
             ));
         }
-        let month = if is_final { final_month } else { month };
+        let month = if is_final_invoice { final_month } else { month };
         if month.is_empty() {
             return Err(invalid_argument(
                 "specify the month to seal, such as 2026-03; there is no default because sealing cannot be undone",
             ));
         }
         let month = self.parse_metered_month(&self.catalog().state(), &month)?;
-        if is_final {
+        if is_final_invoice {
             self.gateway().raise_feature_level(FeatureLevel::V0_3).await?;
         }
-        let seal_request = Arc::new(SealRequest { month, organisation, allow_early, is_final });
+        let seal_request =
+            Arc::new(InvoiceSealRequest { month, organisation, allow_before_month_end, is_final_invoice });
         let (mut response, mut next_organisation) =
             (v1::SealInvoicesResponse::default(), Some(String::new()));
         while let Some(first_organisation) = next_organisation {
@@ -217,7 +221,7 @@ impl Billing {
                 retry_on_conflict(|| self.seal_batch(seal_request.clone(), first_organisation.clone()))
                     .await?;
             response.sealed.extend(batch.invoices);
-            response.sealed_before.extend(batch.already_sealed_numbers);
+            response.sealed_before.extend(batch.already_sealed_invoice_numbers);
             response.left_out.extend(batch.skip_reasons);
             next_organisation = batch.next_organisation;
         }
@@ -228,13 +232,13 @@ impl Billing {
     /// invoice with its invoice number, ready for the response.
     async fn seal_batch(
         &self,
-        seal_request: Arc<SealRequest>,
+        seal_request: Arc<InvoiceSealRequest>,
         first_organisation: String,
-    ) -> Result<SealBatch, ApiError> {
+    ) -> Result<InvoiceSealBatch, ApiError> {
         let (state, now) = (self.catalog().state(), self.clock().now());
-        let terms_version = state.billing().terms_version();
+        let terms_version = state.billing().invoicing_terms_version();
         let mut batch = self
-            .meter()
+            .metering_service()
             .with_fresh_ledger(move |ledger| {
                 seal_request.build_batch(&state, ledger, &first_organisation, now)
             })
@@ -242,8 +246,8 @@ impl Billing {
         // All invoices in the batch come from one read of the ledger, so the first invoice's `cut` (its position in
         // the usage stream) applies to all of them.
         let Some(first_invoice) = batch.invoices.first() else { return Ok(batch) };
-        self.meter().wait_until_cut_mirrored(first_invoice.cut.as_ref()).await?;
-        let summarise = |invoice| v1::Invoice { cut: None, ..meridian_invoice::to_summary(invoice) };
+        self.metering_service().wait_until_cut_mirrored(first_invoice.cut.as_ref()).await?;
+        let summarise = |invoice| v1::Invoice { cut: None, ..meridian_invoice::invoice_summary(invoice) };
         let summaries = batch.invoices.iter().map(summarise).collect();
         let invoices = std::mem::replace(&mut batch.invoices, summaries);
         let outcome = self
@@ -266,14 +270,15 @@ impl Billing {
         &self,
         request: v1::CreateCreditNoteRequest,
     ) -> Result<v1::CreateCreditNoteResponse, ApiError> {
-        let (terms_version, now) = (self.catalog().state().billing().terms_version(), self.clock().now());
+        let (terms_version, now) =
+            (self.catalog().state().billing().invoicing_terms_version(), self.clock().now());
         let mut note = self
-            .meter()
-            .with_fresh_ledger(move |ledger| meridian_invoice::credit_note(ledger, &request, now))
+            .metering_service()
+            .with_fresh_ledger(move |ledger| meridian_invoice::create_credit_note(ledger, &request, now))
             .await??;
         let is_new_note = note.number.is_empty();
         if is_new_note {
-            self.meter().wait_until_cut_mirrored(note.cut.as_ref()).await?;
+            self.metering_service().wait_until_cut_mirrored(note.cut.as_ref()).await?;
             let change = BillingChange::Credit(note.clone());
             note.number = format_invoice_number(
                 note.kind(),

@@ -9,9 +9,9 @@ use meridian_types::Timestamp;
 use meridian_wire::{ApiError, v1};
 
 use crate::billing::requests::{invalid_argument, parse_month};
-use crate::billing::state::Billing;
+use crate::billing::state::BillingManager;
 use crate::billing::visibility::billing_view;
-use crate::usage::writing::not_metered_error;
+use crate::usage::writing::metering_not_started_error;
 
 /// Returns the regions that seal usage windows. A region without nodes seals none and has no usage.
 pub(super) fn metered_regions(state: &Catalog) -> impl Iterator<Item = &Arc<RegionRow>> {
@@ -28,12 +28,12 @@ fn region_watermarks(state: &Catalog, ledger: &Ledger) -> Vec<v1::RegionWatermar
 
 /// Runs all reconciliation checks for a month.
 fn run_reconciliation(ledger: &Ledger, month: Month) -> v1::GetReconciliationResponse {
-    let mut response = ledger.reconciliation(month);
-    meridian_invoice::reconcile(ledger, month, &mut response);
+    let mut response = ledger.reconcile_month(month);
+    meridian_invoice::reconcile_usage_with_invoices(ledger, month, &mut response);
     response
 }
 
-impl Billing {
+impl BillingManager {
     pub(super) fn current_month(&self) -> Month {
         Month::of(self.clock().now())
     }
@@ -44,7 +44,7 @@ impl Billing {
     /// NOT_METERED if metering has not started. INVALID_ARGUMENT if the month is malformed, in the future, or before
     /// metering started.
     pub(super) fn parse_metered_month(&self, state: &Catalog, text: &str) -> Result<Month, ApiError> {
-        let since_ms = state.billing().metering().ok_or_else(not_metered_error)?.since_ms;
+        let since_ms = state.billing().metering_settings().ok_or_else(metering_not_started_error)?.since_ms;
         let first_month = Month::of(Timestamp(since_ms));
         // Never let the current month precede the first metered month. That could happen if the node that started
         // metering has a clock ahead of this node's clock.
@@ -68,10 +68,12 @@ impl Billing {
         request: v1::StartMeteringRequest,
     ) -> Result<v1::StartMeteringResponse, ApiError> {
         let window_ms = if request.window_ms == 0 { HOUR_MS } else { request.window_ms };
-        let is_newly_started =
-            self.commit_billing_change(BillingChange::StartMetering(window_ms), None).await?.changed;
+        let is_newly_started = self
+            .commit_billing_change(BillingChange::StartMetering(window_ms), None)
+            .await?
+            .has_changed_catalog;
         Ok(v1::StartMeteringResponse {
-            metering: self.catalog().state().billing().metering().copied(),
+            metering: self.catalog().state().billing().metering_settings().copied(),
             started: is_newly_started,
         })
     }
@@ -80,12 +82,14 @@ impl Billing {
         &self,
         _: v1::GetMeteringRequest,
     ) -> Result<v1::GetMeteringResponse, ApiError> {
-        self.check_readable()?;
+        self.check_serves_reads()?;
         let state = self.catalog().state();
-        let metering = state.billing().metering().copied();
+        let metering = state.billing().metering_settings().copied();
         let regions = match metering {
             Some(_) => {
-                self.meter().with_fresh_ledger(move |ledger| region_watermarks(&state, ledger)).await?
+                self.metering_service()
+                    .with_fresh_ledger(move |ledger| region_watermarks(&state, ledger))
+                    .await?
             }
             None => Vec::new(),
         };
@@ -111,10 +115,10 @@ impl Billing {
             // Compute `sealed_through` from the metered regions only. The ledger's own value would be held back by
             // regions that no longer have nodes.
             let sealed_through =
-                metered_regions(&view.catalog).map(|region| ledger.complete_through(region.id).0);
+                metered_regions(&view.catalog).map(|region| ledger.usage_complete_through(region.id).0);
             Ok(v1::GetUsageResponse { sealed_through_ms: sealed_through.min().unwrap_or_default(), ..usage })
         };
-        self.meter().with_fresh_ledger(read_usage).await?
+        self.metering_service().with_fresh_ledger(read_usage).await?
     }
 
     pub(super) async fn get_cost(
@@ -126,7 +130,7 @@ impl Billing {
             self.gateway().authorize_org_owner(&view.catalog, &request.organisation)?;
         }
         let month = self.parse_metered_month(&view.catalog, &request.month)?;
-        self.meter()
+        self.metering_service()
             .with_fresh_ledger(move |ledger| {
                 meridian_invoice::cost_report(ledger, &request, month, &|id| view.can_view_organisation(id))
             })
@@ -137,8 +141,8 @@ impl Billing {
         &self,
         request: v1::GetReconciliationRequest,
     ) -> Result<v1::GetReconciliationResponse, ApiError> {
-        self.check_readable()?;
+        self.check_serves_reads()?;
         let month = self.parse_metered_month(&self.catalog().state(), &request.month)?;
-        self.meter().with_fresh_ledger(move |ledger| run_reconciliation(ledger, month)).await
+        self.metering_service().with_fresh_ledger(move |ledger| run_reconciliation(ledger, month)).await
     }
 }

@@ -6,23 +6,23 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use meridian_access::{Identity, Permission, PrincipalName, Resource, Subject as _};
+use meridian_access::{AuthorizationSubject as _, Identity, Permission, PrincipalName, Resource};
 use meridian_metadata::catalog::{Catalog, OrganisationRow};
 use meridian_types::TenantId;
 use meridian_wire::ApiError;
 
-use crate::billing::state::Billing;
+use crate::billing::state::BillingManager;
 
 /// The billing data visible to one call, based on a catalog snapshot.
 #[derive(Clone)]
-pub(super) struct BillingView {
+pub(super) struct CallerBillingView {
     pub catalog: Arc<Catalog>,
     /// The limit on which billing data the caller can see, or `None` if the caller can see everything.
-    restriction: Option<CallerVisibility>,
+    restriction: Option<BillingViewRestriction>,
 }
 
 #[derive(Clone)]
-struct CallerVisibility {
+struct BillingViewRestriction {
     identity: Identity,
     /// The ids of the caller's organisations. Names are not used, because a recreated organisation of the same name may
     /// belong to someone else.
@@ -34,8 +34,8 @@ struct CallerVisibility {
 ///
 /// # Errors
 /// NOT_READY if this node cannot serve billing data yet.
-pub(super) fn billing_view(billing: &Billing) -> Result<BillingView, ApiError> {
-    billing.check_readable()?;
+pub(super) fn billing_view(billing: &BillingManager) -> Result<CallerBillingView, ApiError> {
+    billing.check_serves_reads()?;
     let catalog = billing.catalog().state();
     let has_permission = |identity: &Identity, permission| {
         catalog.access().authorize(identity, permission, &Resource::Cluster).is_ok()
@@ -48,16 +48,16 @@ pub(super) fn billing_view(billing: &Billing) -> Result<BillingView, ApiError> {
             let owned_organisations =
                 catalog.billing().organisations().filter(|row| row.is_owned_by(identity.principal()));
             let owned_organisations = owned_organisations.map(|row| row.organisation.id).collect();
-            CallerVisibility {
+            BillingViewRestriction {
                 identity: identity.clone(),
                 owned_organisations,
                 can_view_all_tenants: has_permission(identity, Permission::View),
             }
         });
-    Ok(BillingView { catalog, restriction: restricted_principal })
+    Ok(CallerBillingView { catalog, restriction: restricted_principal })
 }
 
-impl BillingView {
+impl CallerBillingView {
     pub fn is_unrestricted(&self) -> bool {
         self.restriction.is_none()
     }
@@ -95,7 +95,7 @@ impl BillingView {
     }
 
     /// Whether the caller may view the tenant, or owns the tenant's current organisation.
-    pub fn can_view_or_owns_tenant(&self, tenant: TenantId) -> bool {
+    pub fn can_view_tenant_or_its_organisation(&self, tenant: TenantId) -> bool {
         let organisation = self.catalog.billing().organisation_of(tenant);
         organisation.is_some_and(|row| self.can_view_organisation(row.organisation.id))
             || self.can_view_tenant(tenant)

@@ -6,10 +6,10 @@ use meridian_ledger::Ledger;
 use meridian_wire::{ApiError, Reason};
 use tokio::time::Instant;
 
-use crate::usage::ledger_state::LedgerSync;
-use crate::usage::meter::UsageMeter;
+use crate::usage::ledger_state::LedgerSyncResult;
+use crate::usage::meter::UsageMeteringService;
 use crate::usage::replay::query_ledger;
-use crate::usage::writing::{METERING_RETRY_INTERVAL, not_metered_error};
+use crate::usage::writing::{METERING_RETRY_INTERVAL, metering_not_started_error};
 use meridian_reads::local_replicas::run_blocking;
 
 /// How long a caller waits for the ledger to catch up. Long enough to outlast a leader election.
@@ -17,7 +17,7 @@ const LEDGER_SYNC_TIMEOUT: Duration = Duration::from_secs(8);
 /// How often the ledger is refreshed while a caller is waiting.
 const LEDGER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-impl UsageMeter {
+impl UsageMeteringService {
     /// Runs `f` on a blocking thread once the ledger has all usage stored in this region and all billing facts in this
     /// node's catalog.
     ///
@@ -28,9 +28,9 @@ impl UsageMeter {
         &self,
         f: impl FnOnce(&Ledger) -> T + Send + 'static,
     ) -> Result<T, ApiError> {
-        self.check_readable()?;
+        self.check_serves_reads()?;
         let state = self.catalog().state();
-        state.billing().metering().ok_or_else(not_metered_error)?;
+        state.billing().metering_settings().ok_or_else(metering_not_started_error)?;
         let (required_fact_number, deadline) =
             (state.billing().last_fact_number(), Instant::now() + LEDGER_SYNC_TIMEOUT);
         let mut reason = "this node is still reading the usage stream".to_owned();
@@ -72,16 +72,16 @@ impl UsageMeter {
 
     /// Waits until the ledger has read the usage stream to its end, in a pass that starts after this call. Concurrent
     /// callers share one pass.
-    pub(super) async fn refresh_ledger(&self) -> LedgerSync {
+    pub(super) async fn refresh_ledger(&self) -> LedgerSyncResult {
         let mut request_id = 0;
-        self.ledger_state().sync_requests.send_modify(|count| {
+        self.ledger_state().sync_request_count.send_modify(|count| {
             *count += 1;
             request_id = *count;
         });
         let mut sync_rx = self.ledger_state().last_sync.subscribe();
         // This cannot fail, because `self` owns the sender.
         let sync_result =
-            sync_rx.wait_for(|sync_result| sync_result.requests_before_sync >= request_id).await;
+            sync_rx.wait_for(|sync_result| sync_result.satisfied_sync_requests >= request_id).await;
         sync_result.map(|sync_result| sync_result.clone()).unwrap_or_default()
     }
 }

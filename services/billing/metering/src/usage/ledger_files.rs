@@ -7,8 +7,8 @@ use std::io;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-use meridian_files::{ReadAccess, replace_atomically};
-use meridian_ledger::{Archive, Ledger};
+use meridian_files::{FileReadAccess, replace_file_atomically};
+use meridian_ledger::{Ledger, LedgerArchive};
 
 #[derive(Clone)]
 pub(super) struct LedgerFiles {
@@ -16,7 +16,7 @@ pub(super) struct LedgerFiles {
     archive_path: PathBuf,
     /// Identifies the usage stream and this release. Another release may count the same frames differently, for
     /// example because it does not know a kind of frame.
-    source: String,
+    stream_and_release_id: String,
 }
 
 impl LedgerFiles {
@@ -24,7 +24,7 @@ impl LedgerFiles {
         Self {
             snapshot_path: data_dir.join("ledger-snapshot"),
             archive_path: data_dir.join("ledger-archive"),
-            source: format!("release {} for {stream}", env!("CARGO_PKG_VERSION")),
+            stream_and_release_id: format!("release {} for {stream}", env!("CARGO_PKG_VERSION")),
         }
     }
 
@@ -34,18 +34,18 @@ impl LedgerFiles {
             if self.snapshot_path.exists() {
                 tracing::info!(%error, "ignoring the ledger snapshot; reading the usage stream from the start");
             }
-            self.create()
+            self.delete_and_create_empty()
         })
     }
 
     fn load(&self) -> io::Result<Ledger> {
-        let archive = Archive::new(OpenOptions::new().read(true).write(true).open(&self.archive_path)?);
-        Ledger::from_snapshot(&fs::read(&self.snapshot_path)?, &self.source, &archive)
+        let archive = LedgerArchive::new(OpenOptions::new().read(true).write(true).open(&self.archive_path)?);
+        Ledger::from_snapshot(&fs::read(&self.snapshot_path)?, &self.stream_and_release_id, &archive)
             .map_err(io::Error::other)
     }
 
     /// Deletes the files and returns an empty ledger. An earlier ledger can still read its deleted archive.
-    pub fn create(&self) -> Ledger {
+    pub fn delete_and_create_empty(&self) -> Ledger {
         for path in [&self.snapshot_path, &self.archive_path] {
             let _ = fs::remove_file(path);
         }
@@ -55,9 +55,9 @@ impl LedgerFiles {
 
     /// Saves a snapshot of `ledger`, and returns its size in bytes.
     pub fn save(&self, ledger: &Ledger) -> io::Result<usize> {
-        let snapshot = ledger.snapshot(&self.source)?;
+        let snapshot = ledger.snapshot(&self.stream_and_release_id)?;
         File::open(&self.archive_path)?.sync_data()?;
-        replace_atomically(&self.snapshot_path, &snapshot, ReadAccess::Owner).inspect_err(|_| {
+        replace_file_atomically(&self.snapshot_path, &snapshot, FileReadAccess::Owner).inspect_err(|_| {
             // The disk may be full, so do not keep the partial file.
             let _ = fs::remove_file(self.snapshot_path.with_extension("part"));
         })?;
@@ -71,7 +71,7 @@ pub(super) fn temporary_ledger(data_dir: &Path) -> Ledger {
 }
 
 fn empty_ledger(archive_file: io::Result<File>) -> Ledger {
-    archive_file.map(|file| Ledger::with_archive(Archive::new(file))).unwrap_or_else(|error| {
+    archive_file.map(|file| Ledger::with_archive(LedgerArchive::new(file))).unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot create the ledger's archive in the data directory; old months stay in memory");
         Ledger::default()
     })
@@ -79,18 +79,18 @@ fn empty_ledger(archive_file: io::Result<File>) -> Ledger {
 
 /// Counts the applied frames, and moves old data to a ledger's archive at intervals during a long read.
 #[derive(Default)]
-pub(super) struct ArchivePacer {
+pub(super) struct ArchivingSchedule {
     applied_bytes: usize,
 }
 
-impl ArchivePacer {
+impl ArchivingSchedule {
     /// The bytes of frames to apply between attempts, each of which visits all streams.
-    const INTERVAL_BYTES: usize = 16 << 20;
+    const APPLIED_BYTES_BETWEEN_ARCHIVING: usize = 16 << 20;
 
     /// Records that `bytes` of frames are about to be applied. Returns whether to archive afterwards.
-    pub fn is_due_after(&mut self, bytes: usize) -> bool {
+    pub fn add_bytes_and_check_due(&mut self, bytes: usize) -> bool {
         self.applied_bytes += bytes;
-        let is_due = self.applied_bytes >= Self::INTERVAL_BYTES;
+        let is_due = self.applied_bytes >= Self::APPLIED_BYTES_BETWEEN_ARCHIVING;
         if is_due {
             self.applied_bytes = 0;
         }

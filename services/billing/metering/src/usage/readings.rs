@@ -7,38 +7,38 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use meridian_ledger::ShardUsageReader;
+use meridian_ledger::ShardUsageScanner;
 use meridian_metadata::catalog::Catalog;
-use meridian_shard::{ReadError, Reader as IndexReader};
+use meridian_shard::{LogReader as IndexReader, ReadError};
 use meridian_storage::index::LaneState;
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Lane, LeaderEpoch, Seq, ShardId, Timestamp};
 use meridian_wire::v1;
 use tokio_util::sync::CancellationToken;
 
-use crate::usage::meter::UsageMeter;
-use crate::usage::writing::{MeteringContext, encode_frames, leading_batch_frames};
+use crate::usage::meter::UsageMeteringService;
+use crate::usage::writing::{MeteringContext, encode_usage_frames, frames_for_next_batch};
 
 /// The metering state of a shard during one leader epoch of this node.
-struct LedShard {
+struct ShardMeteringState {
     epoch: LeaderEpoch,
     /// The shard's applied seq, read before its lanes are scanned.
     applied_seq: Seq,
-    usage_reader: ShardUsageReader,
+    usage_scanner: ShardUsageScanner,
     /// Whether the region is about to give up the shard, so that it must be scanned at every poll.
-    is_leaving: bool,
+    is_shard_being_removed: bool,
     /// The number of the newest billing fact at the last scan. `None` if there was no scan or it failed.
     last_scan_fact_number: Option<u64>,
     /// The lanes whose last reading had retained bytes.
     non_empty_lanes: BTreeSet<Lane>,
 }
 
-type LedShards = BTreeMap<ShardId, LedShard>;
+type MeteringStateByShard = BTreeMap<ShardId, ShardMeteringState>;
 type LaneRows = Vec<(Lane, LaneState)>;
 
-impl LedShard {
-    fn is_due(&self, now: Timestamp) -> bool {
-        self.is_leaving || self.usage_reader.is_due(now)
+impl ShardMeteringState {
+    fn is_scan_due(&self, now: Timestamp) -> bool {
+        self.is_shard_being_removed || self.usage_scanner.is_scan_due(now)
     }
 
     /// Returns the lanes that changed since the last scan, or `None` if all must be reported.
@@ -50,11 +50,12 @@ impl LedShard {
     ) -> Option<BTreeSet<Lane>> {
         // Take the set of changed lanes before scanning, so that a lane that changes during a full scan is reported
         // again.
-        let mut changed_lanes = index.lane_changes().take_changed(shard)?;
+        let mut changed_lanes = index.lane_changes().take_changed_lanes(shard)?;
         if self.last_scan_fact_number? != catalog.billing().last_fact_number() {
             // Add the lanes of deleted streams explicitly, because their index entries do not change until their
             // events are dropped.
-            changed_lanes.extend(self.non_empty_lanes.iter().filter(|lane| catalog.is_deleted(lane.stream)));
+            changed_lanes
+                .extend(self.non_empty_lanes.iter().filter(|lane| catalog.is_stream_deleted(lane.stream)));
         }
         Some(changed_lanes)
     }
@@ -68,7 +69,7 @@ impl LedShard {
     ) -> Vec<v1::UsageFrame> {
         let mut readings = Vec::with_capacity(lanes.len());
         for (lane, row) in lanes.iter().filter(|(lane, _)| lane.partition != ORDER_PARTITION) {
-            let retained_bytes = if catalog.is_deleted(lane.stream) {
+            let retained_bytes = if catalog.is_stream_deleted(lane.stream) {
                 0
             } else {
                 row.total_bytes.saturating_sub(row.dropped_bytes)
@@ -77,12 +78,12 @@ impl LedShard {
                 0 => self.non_empty_lanes.remove(lane),
                 _ => self.non_empty_lanes.insert(*lane),
             };
-            let unfetched_range = index.lane_changes().last_skipped_range(*lane).unwrap_or_default();
+            let unfetched_range = index.lane_changes().last_unreceived_byte_range(*lane).unwrap_or_default();
             readings.push(v1::LaneReading {
                 tenant: row.tenant.0,
                 stream: lane.stream.0,
                 partition: lane.partition.0,
-                end: row.end.0,
+                end: row.end_offset.0,
                 bytes: row.total_bytes,
                 kept_bytes: retained_bytes,
                 predates: catalog.billing().predates_metering(lane.stream, lane.origin),
@@ -91,14 +92,14 @@ impl LedShard {
             });
         }
         self.last_scan_fact_number = Some(catalog.billing().last_fact_number());
-        self.usage_reader.scan(now, self.applied_seq, readings)
+        self.usage_scanner.scan(now, self.applied_seq, readings)
     }
 }
 
 /// Takes usage readings of the shards that are due, or of all shards if `is_final_scan`. A shard whose index rows
 /// cannot be read reports nothing, not even its progress. Blocks the thread.
 fn scan_shards(
-    led_shards: &mut LedShards,
+    led_shards: &mut MeteringStateByShard,
     index: &IndexReader,
     catalog: &Catalog,
     now: Timestamp,
@@ -106,8 +107,11 @@ fn scan_shards(
 ) -> Vec<v1::UsageFrame> {
     let mut lanes: BTreeMap<ShardId, LaneRows> = BTreeMap::new();
     let mut full_scan_shards = BTreeSet::new();
-    for (&id, shard) in led_shards.iter_mut().filter(|(_, shard)| is_final_scan || shard.is_due(now)) {
-        match shard.changed_lanes(id, index, catalog).map(|changed_lanes| read_rows(index, changed_lanes)) {
+    for (&id, shard) in led_shards.iter_mut().filter(|(_, shard)| is_final_scan || shard.is_scan_due(now)) {
+        match shard
+            .changed_lanes(id, index, catalog)
+            .map(|changed_lanes| read_lane_rows(index, changed_lanes))
+        {
             Some(Ok(rows)) => _ = lanes.insert(id, rows),
             Some(Err(_)) | None => _ = full_scan_shards.insert(id),
         }
@@ -131,33 +135,33 @@ fn scan_shards(
     frames.flatten().collect()
 }
 
-fn read_rows(index: &IndexReader, lanes: BTreeSet<Lane>) -> Result<LaneRows, ReadError> {
-    let read_lane_row = |lane| Ok(index.lane(lane)?.map(|row| (lane, row)));
+fn read_lane_rows(index: &IndexReader, lanes: BTreeSet<Lane>) -> Result<LaneRows, ReadError> {
+    let read_lane_row = |lane| Ok(index.lane_state(lane)?.map(|row| (lane, row)));
     lanes.into_iter().map(read_lane_row).filter_map(Result::transpose).collect()
 }
 
-impl UsageMeter {
+impl UsageMeteringService {
     /// Takes shard readings until the node stops, pausing while the region cannot write. Returns the readings not yet
     /// published, including those taken at shutdown. The caller saves these readings, so that their usage is dated
     /// correctly after a restart.
-    pub(super) async fn run_reading_loop(
+    pub(super) async fn run_shard_reading_loop(
         &self,
         context: &MeteringContext,
         saved_reports_sent: &CancellationToken,
     ) -> VecDeque<Bytes> {
-        let (mut led_shards, mut unsent_frames) = (LedShards::new(), VecDeque::new());
-        let shutdown_token = &self.ledger_state().final_report_due;
+        let (mut led_shards, mut unsent_frames) = (MeteringStateByShard::new(), VecDeque::new());
+        let shutdown_token = &self.ledger_state().final_report_due_signal;
         // Usage is dated by the first shard reading that reports it. Before taking new readings, therefore wait until
         // the readings saved at the last shutdown have been sent.
         shutdown_token.run_until_cancelled(saved_reports_sent.cancelled()).await;
         loop {
             let (now, is_final) = (self.clock().now(), shutdown_token.is_cancelled());
-            self.update_led_shards(context, &mut led_shards);
-            if is_final || led_shards.values().any(|shard| shard.is_due(now)) {
-                let (index, catalog) = (self.host().reader(), self.catalog().state());
+            self.update_metered_shards(context, &mut led_shards);
+            if is_final || led_shards.values().any(|shard| shard.is_scan_due(now)) {
+                let (index, catalog) = (self.shard_host().reader(), self.catalog().state());
                 let scan = tokio::task::spawn_blocking(move || {
                     let frames: Vec<Bytes> =
-                        encode_frames(scan_shards(&mut led_shards, &index, &catalog, now, is_final))
+                        encode_usage_frames(scan_shards(&mut led_shards, &index, &catalog, now, is_final))
                             .collect();
                     (led_shards, frames)
                 });
@@ -171,7 +175,7 @@ impl UsageMeter {
             }
             let send_and_wait = async {
                 while !unsent_frames.is_empty() {
-                    let batch = leading_batch_frames(&unsent_frames);
+                    let batch = frames_for_next_batch(&unsent_frames);
                     self.write_usage_with_retry(context, &batch, unsent_frames.len()).await;
                     unsent_frames.drain(..batch.len());
                 }
@@ -182,32 +186,35 @@ impl UsageMeter {
     }
 
     /// Refreshes `led_shards`. A shard is included once this node leads it and has applied all its earlier commits.
-    fn update_led_shards(&self, context: &MeteringContext, led_shards: &mut LedShards) {
+    fn update_metered_shards(&self, context: &MeteringContext, led_shards: &mut MeteringStateByShard) {
         let mut previously_led_shards = std::mem::take(led_shards);
-        let (catalog, local_region) = (self.catalog().state(), self.host().local_origin().region);
+        let (catalog, local_region) = (self.catalog().state(), self.shard_host().local_origin().region);
         let is_region_draining = self.is_region_draining();
-        for handle in self.host().all_shards() {
+        for handle in self.shard_host().all_shards() {
             let (id, progress) = (handle.id, handle.progress());
-            let Some(epoch) = progress.leader_epoch.filter(|_| progress.is_ready) else { continue };
+            let Some(epoch) = progress.leader_epoch.filter(|_| progress.accepts_writes) else { continue };
             let shard = previously_led_shards
                 .remove(&id)
                 .filter(|shard| shard.epoch == epoch)
-                .unwrap_or_else(|| LedShard {
+                .unwrap_or_else(|| ShardMeteringState {
                     epoch,
                     applied_seq: Seq::ZERO,
-                    usage_reader: ShardUsageReader::new(
+                    usage_scanner: ShardUsageScanner::new(
                         self.local_node().node,
                         id,
-                        &context.metering_settings,
+                        &context.metering_config,
                     ),
-                    is_leaving: false,
+                    is_shard_being_removed: false,
                     last_scan_fact_number: None,
                     non_empty_lanes: BTreeSet::new(),
                 });
-            let is_leaving = is_region_draining || catalog.must_erase(local_region, id.no);
-            led_shards.insert(id, LedShard { applied_seq: progress.applied, is_leaving, ..shard });
+            let is_shard_being_removed = is_region_draining || catalog.must_erase_shard(local_region, id.no);
+            led_shards.insert(
+                id,
+                ShardMeteringState { applied_seq: progress.applied_seq, is_shard_being_removed, ..shard },
+            );
         }
-        let shard_reader = self.host().reader();
+        let shard_reader = self.shard_host().reader();
         previously_led_shards.into_keys().for_each(|shard| shard_reader.lane_changes().unwatch(shard));
     }
 }

@@ -1,19 +1,19 @@
 //! Reads lanes of the usage stream into a ledger in chunks, from any node of the region that has them.
 
-use meridian_batch::{Limits, decode};
+use meridian_batch::{BatchLimits, decode_batch};
 use meridian_ledger::{Ledger, LedgerEvent};
 use meridian_types::{Lane, Offset, Origin};
 use meridian_wire::{ApiError, Reason, v1};
 
-use crate::usage::ledger_files::{ArchivePacer, archive_old_data, temporary_ledger};
-use crate::usage::meter::UsageMeter;
-use crate::usage::writing::{METERING_RETRY_INTERVAL, MeteringContext, not_metered_error};
+use crate::usage::ledger_files::{ArchivingSchedule, archive_old_data, temporary_ledger};
+use crate::usage::meter::UsageMeteringService;
+use crate::usage::writing::{METERING_RETRY_INTERVAL, MeteringContext, metering_not_started_error};
 use meridian_reads::lane_read::{LaneBatch, damaged_batch_error};
 use meridian_reads::local_replicas::run_blocking;
-use meridian_reads::routed_read::read_in_region;
+use meridian_reads::routed_read::read_lane_in_region;
 
 /// Bytes read from a lane at a time.
-const READ_CHUNK_BYTES: usize = 1 << 20;
+const MAX_BYTES_PER_LANE_READ: usize = 1 << 20;
 
 /// Consecutive batches of a lane, and the range of their offsets to apply.
 pub(super) struct LaneChunk {
@@ -23,7 +23,7 @@ pub(super) struct LaneChunk {
     /// The end of the range of offsets to apply (exclusive).
     pub next_offset: Offset,
     /// The lane's end offset at the time of the read.
-    pub lane_end: Offset,
+    pub lane_end_offset: Offset,
 }
 
 impl LaneChunk {
@@ -36,9 +36,12 @@ impl LaneChunk {
     ///
     /// # Errors
     /// DAMAGED if a batch cannot be decoded.
-    pub fn apply_all(self, mut apply: impl FnMut(Origin, Offset, &[u8]) -> bool) -> Result<bool, ApiError> {
+    pub fn try_for_each_value(
+        self,
+        mut apply: impl FnMut(Origin, Offset, &[u8]) -> bool,
+    ) -> Result<bool, ApiError> {
         for LaneBatch { base_offset, batch, .. } in self.batches {
-            let records = decode(batch, &Limits::FOR_STORED_BATCHES)
+            let records = decode_batch(batch, &BatchLimits::FOR_STORED_BATCHES)
                 .map_err(|error| damaged_batch_error(self.lane, base_offset, &error))?;
             for (offset, record) in (base_offset.0..).map(Offset).zip(records) {
                 let value = record.event.value.unwrap_or_default();
@@ -53,7 +56,7 @@ impl LaneChunk {
     }
 }
 
-impl UsageMeter {
+impl UsageMeteringService {
     /// Reads the next chunk of usage frames from `lane`, starting at `from_offset`. Returns `None` if `from_offset` has
     /// reached `until` or this region has no more frames.
     ///
@@ -68,7 +71,8 @@ impl UsageMeter {
         if from_offset >= until {
             return Ok(None);
         }
-        let (batches, lane_end) = read_in_region(self.reads(), lane, from_offset, READ_CHUNK_BYTES).await?;
+        let (batches, lane_end_offset) =
+            read_lane_in_region(self.lane_reader(), lane, from_offset, MAX_BYTES_PER_LANE_READ).await?;
         let mut next_offset = from_offset;
         for batch in &batches {
             if batch.base_offset > next_offset {
@@ -87,7 +91,7 @@ impl UsageMeter {
             batches,
             from_offset,
             next_offset: next_offset.min(until),
-            lane_end,
+            lane_end_offset,
         }))
     }
 
@@ -103,8 +107,9 @@ impl UsageMeter {
         observe: fn(&mut W, LedgerEvent),
         finish: fn(W, &Ledger) -> T,
     ) -> Result<T, ApiError> {
-        self.check_readable()?;
-        let context = MeteringContext::from_catalog(&self.catalog().state()).ok_or_else(not_metered_error)?;
+        self.check_serves_reads()?;
+        let context =
+            MeteringContext::from_catalog(&self.catalog().state()).ok_or_else(metering_not_started_error)?;
         let mut lane_end_offsets = Vec::new();
         for lane in &cut.lanes {
             lane_end_offsets.push((meridian_wire::parse_origin(lane.origin.as_ref())?, Offset(lane.end)));
@@ -113,18 +118,21 @@ impl UsageMeter {
         lane_end_offsets.sort_unstable();
         // Keep the lock guard with the ledger, so that the blocking thread still holds the lock if the caller is
         // cancelled.
-        let rebuild_guard = self.ledger_state().rebuild_lock.clone().lock_owned().await;
-        let (data_dir, mut archive_pacer) = (self.ledger_state().data_dir.clone(), ArchivePacer::default());
+        let rebuild_guard = self.ledger_state().invoice_replay_lock.clone().lock_owned().await;
+        let (data_dir, mut archive_pacer) =
+            (self.ledger_state().data_dir.clone(), ArchivingSchedule::default());
         let mut replay_state =
             run_blocking(move || Ok((temporary_ledger(&data_dir), observer, rebuild_guard))).await?;
         for (origin, end) in lane_end_offsets {
             let mut next_offset = Offset::ZERO;
-            while let Some(chunk) = self.read_usage_chunk(context.lane(origin), next_offset, end).await? {
+            while let Some(chunk) =
+                self.read_usage_chunk(context.usage_lane(origin), next_offset, end).await?
+            {
                 next_offset = chunk.next_offset;
-                let is_archiving_due = archive_pacer.is_due_after(chunk.byte_count());
+                let is_archiving_due = archive_pacer.add_bytes_and_check_due(chunk.byte_count());
                 let apply_chunk = move || {
                     let (ledger, observer, _) = &mut replay_state;
-                    let apply_result = chunk.apply_all(|origin, offset, value| {
+                    let apply_result = chunk.try_for_each_value(|origin, offset, value| {
                         ledger
                             .apply_with_watcher(origin, offset, value, &mut |entry| observe(observer, entry))
                             .is_ok()
@@ -134,7 +142,7 @@ impl UsageMeter {
                     }
                     Ok(apply_result.map(|is_in_order| is_in_order.then_some(replay_state)))
                 };
-                replay_state = run_blocking(apply_chunk).await??.ok_or_else(out_of_order_error)?;
+                replay_state = run_blocking(apply_chunk).await??.ok_or_else(frames_out_of_order_error)?;
             }
             if next_offset < end {
                 return Err(self.incomplete_cut_error(origin, next_offset, end));
@@ -171,7 +179,7 @@ pub(super) fn query_ledger<T>(ledger: &Ledger, query: impl FnOnce(&Ledger) -> T)
 
 /// Builds the internal error for usage frames that a ledger rejects as out of order during a replay from the start,
 /// which indicates a bug.
-pub(super) fn out_of_order_error() -> ApiError {
+pub(super) fn frames_out_of_order_error() -> ApiError {
     ApiError::new(
         Reason::Internal,
         "internal error: valid usage frames were rejected as out of order; please report this as a bug",

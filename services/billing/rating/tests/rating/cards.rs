@@ -127,7 +127,7 @@ fn errors_have_line_number_and_remedy() {
         (card_with_extra_line(&credit_toml.replace("= 5", "= -5")), 10, "must be greater than 0"),
     ] {
         let error = RateCard::parse(&text).unwrap_err();
-        assert!(error.line == Some(line) && error.message.contains(expected), "{error}\n{text}");
+        assert!(error.line_number == Some(line) && error.message.contains(expected), "{error}\n{text}");
     }
     assert!(RateCard::parse(&"#".repeat(70_000)).unwrap_err().to_string().contains("64 KiB"));
 }

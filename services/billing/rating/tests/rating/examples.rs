@@ -1,7 +1,7 @@
 //! Rating examples whose amounts are calculated by hand in the comments.
 
 use meridian_rating::Meter::{Egress, Ingress, Requests, Storage};
-use meridian_rating::{BillingTerms, CarryOver, ChargeItem, MonthUsage, RateError};
+use meridian_rating::{BillingCarryOver, BillingTerms, ChargeItem, MonthUsage, PricingError};
 
 use crate::support::{
     GIB, card_toml_with_price, charge_amounts, documented_cards, parse_card, rate_usage, total_amount,
@@ -144,8 +144,8 @@ fn unpriced_meter_is_free_but_uncovered_day_fails() {
     let free_charges = rate_usage(&card, "2026-01", &[(Egress, "us", "10", GIB)]);
     assert_eq!((charge_amounts(&free_charges), &free_charges[0].pricing_steps[0][..]), (vec![0], "no price"));
     for day in ["09", "21"] {
-        let error =
-            try_rate(&card, "2026-01", &[(Egress, "us", day, 1)], &mut CarryOver::default()).unwrap_err();
+        let error = try_rate(&card, "2026-01", &[(Egress, "us", day, 1)], &mut BillingCarryOver::default())
+            .unwrap_err();
         assert!(
             error
                 .to_string()
@@ -166,7 +166,10 @@ fn prorates_minimum_by_day() {
         [0, 4_333, 10_000]
     );
     let usage = MonthUsage::new("2026-05".parse().unwrap());
-    assert_eq!(card.rate(&usage, BillingTerms::UsageOnly, &mut CarryOver::default()), Ok(Vec::new()));
+    assert_eq!(
+        card.price_month(&usage, BillingTerms::UsageOnly, &mut BillingCarryOver::default()),
+        Ok(Vec::new())
+    );
 }
 
 #[test]
@@ -177,7 +180,7 @@ fn credits_carry_over_and_commitment_is_billed_in_last_month() {
         [[credit]]\nname = \"lasting\"\nfrom = 2026-01-01\namount = 45
         [[credit]]\nname = \"short\"\nfrom = 2026-01-31\nuntil = 2026-02-01\namount = 50",
     ));
-    let mut carry_over = CarryOver::default();
+    let mut carry_over = BillingCarryOver::default();
     let amounts_by_month = ["2026-01", "2026-02", "2026-03", "2026-04", "2026-05"].map(|month| {
         charge_amounts(&try_rate(&card, month, &[(Requests, "us", "02", 20)], &mut carry_over).unwrap())
     });
@@ -199,9 +202,9 @@ fn rejects_oversized_amount() {
                 &parse_card(&card_toml_with_price(price)),
                 "2026-01",
                 &usage_rows,
-                &mut CarryOver::default(),
+                &mut BillingCarryOver::default(),
             );
-            assert!(matches!(result, Err(RateError::TooLarge(_))), "{result:?}");
+            assert!(matches!(result, Err(PricingError::AmountTooLarge(_))), "{result:?}");
         }
     }
 }

@@ -1,7 +1,8 @@
 //! Helpers for building and rating cards in tests.
 
 use meridian_rating::{
-    Amount, BillingTerms, CarryOver, Charge, Day, Meter, MonthUsage, RateCard, RateError, UsageQuantity,
+    Amount, BillingCarryOver, BillingTerms, Charge, Day, Meter, MonthUsage, PricingError, RateCard,
+    UsageQuantity,
 };
 
 pub const GIB: UsageQuantity = 1 << 30;
@@ -30,17 +31,17 @@ pub fn try_rate(
     card: &RateCard,
     month: &str,
     usage_rows: &[UsageRow],
-    carry_over: &mut CarryOver,
-) -> Result<Vec<Charge>, RateError> {
+    carry_over: &mut BillingCarryOver,
+) -> Result<Vec<Charge>, PricingError> {
     let mut usage = MonthUsage::new(month.parse().unwrap());
     for &(meter, region, day, counted) in usage_rows {
         usage.add(meter, region, format!("{month}-{day}").parse::<Day>().unwrap(), counted);
     }
-    card.rate(&usage, BillingTerms::All, carry_over)
+    card.price_month(&usage, BillingTerms::WithMinimumAndCommitments, carry_over)
 }
 
 pub fn rate_usage(card: &RateCard, month: &str, usage_rows: &[UsageRow]) -> Vec<Charge> {
-    try_rate(card, month, usage_rows, &mut CarryOver::default()).unwrap()
+    try_rate(card, month, usage_rows, &mut BillingCarryOver::default()).unwrap()
 }
 
 pub fn charge_amounts(charges: &[Charge]) -> Vec<i128> {

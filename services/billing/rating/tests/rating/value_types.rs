@@ -1,6 +1,8 @@
 //! Tests days, months, meters, units and amounts.
 
-use meridian_rating::{Amount, AmountError, Currency, Day, Meter, Month, Unit, parse_amount, scale_by_ratio};
+use meridian_rating::{
+    Amount, AmountError, Currency, Day, Meter, Month, PricingUnit, parse_amount, scale_by_ratio,
+};
 use meridian_types::Timestamp;
 
 #[test]
@@ -53,14 +55,18 @@ fn formats_usage_for_display() {
     for (index, meter) in Meter::ALL.into_iter().enumerate() {
         assert_eq!((meter as usize, meter.to_string().parse()), (index, Ok(meter)));
         assert!(!meter.format_human(u128::MAX).is_empty());
-        assert_eq!(Unit::parse(meter, &Unit::default_for(meter).to_string()), Some(Unit::default_for(meter)));
+        assert_eq!(
+            PricingUnit::parse(meter, &PricingUnit::default_for(meter).to_string()),
+            Some(PricingUnit::default_for(meter))
+        );
     }
 }
 
 #[test]
 fn pricing_units_convert_to_base_units() {
     let february: Month = "2026-02".parse().unwrap();
-    let base_units_in = |meter, unit| Unit::parse(meter, unit).map(|unit| unit.size_in_base_units(february));
+    let base_units_in =
+        |meter, unit| PricingUnit::parse(meter, unit).map(|unit| unit.size_in_base_units(february));
     assert_eq!(base_units_in(Meter::Egress, "GB"), Some(1_000_000_000));
     assert_eq!(base_units_in(Meter::Storage, "KiB-months"), Some(1_024 * 28 * 86_400));
     assert_eq!(base_units_in(Meter::Streams, "stream-hour"), Some(3_600));
@@ -73,7 +79,7 @@ fn pricing_units_convert_to_base_units() {
         ],
         [None; 3]
     );
-    let gib_unit = Unit::default_for(Meter::Ingress);
+    let gib_unit = PricingUnit::default_for(Meter::Ingress);
     assert_eq!(
         [0, 100, 3 << 29].map(|counted| gib_unit.format_quantity(counted, february)),
         ["0", "0.000000093132", "1.5"]

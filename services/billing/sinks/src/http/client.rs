@@ -24,7 +24,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Response bodies are truncated after this size.
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
 /// The length of the response excerpt in error messages.
-const MAX_SUMMARY_CHARS: usize = 300;
+const MAX_RESPONSE_EXCERPT_CHARS: usize = 300;
 
 pub(super) struct HttpClient {
     client: Client<HttpDialer, Full<Bytes>>,
@@ -48,7 +48,7 @@ impl HttpClient {
         Ok(Self { client, url: url.clone(), secret: sink.secret.clone() })
     }
 
-    pub fn secret(&self) -> Result<Option<Secret>, String> {
+    pub fn read_secret(&self) -> Result<Option<Secret>, String> {
         self.secret.as_ref().map(SecretSource::read).transpose()
     }
 
@@ -59,18 +59,23 @@ impl HttpClient {
         media_type: &str,
         body: String,
     ) -> Result<HttpResponse, DeliveryError> {
-        self.try_post(path, media_type, body).await.map_err(DeliveryError::retryable)
+        self.post_once(path, media_type, body).await.map_err(DeliveryError::retryable)
     }
 
     /// Like [`Self::post`], for requests that are not retried.
-    pub async fn try_post(&self, path: &str, media_type: &str, body: String) -> Result<HttpResponse, String> {
+    pub async fn post_once(
+        &self,
+        path: &str,
+        media_type: &str,
+        body: String,
+    ) -> Result<HttpResponse, String> {
         let request = Request::post(self.url_for(path)).header(CONTENT_TYPE, media_type);
-        self.call_with_bearer(request, body).await
+        self.call_with_bearer_token(request, body).await
     }
 
     /// Fetches JSON from `path` under the service's URL.
     pub async fn get(&self, path: &str) -> Result<Value, String> {
-        let response = self.call_with_bearer(Request::get(self.url_for(path)), String::new()).await?;
+        let response = self.call_with_bearer_token(Request::get(self.url_for(path)), String::new()).await?;
         if !response.status.is_success() {
             return Err(response.error_summary);
         }
@@ -86,8 +91,12 @@ impl HttpClient {
         format!("{}{path}", self.url.to_string().trim_end_matches('/'))
     }
 
-    async fn call_with_bearer(&self, mut request: Builder, body: String) -> Result<HttpResponse, String> {
-        let secret = self.secret()?;
+    async fn call_with_bearer_token(
+        &self,
+        mut request: Builder,
+        body: String,
+    ) -> Result<HttpResponse, String> {
+        let secret = self.read_secret()?;
         if let Some(secret) = &secret {
             let bearer_header = HeaderValue::try_from(format!("Bearer {}", secret.reveal()));
             let mut bearer_header =
@@ -130,7 +139,7 @@ impl HttpClient {
         let excerpt: String = redacted_body
             .split_whitespace()
             .flat_map(|word| " ".chars().chain(word.chars()))
-            .take(MAX_SUMMARY_CHARS)
+            .take(MAX_RESPONSE_EXCERPT_CHARS)
             .collect();
         let retry_after =
             head.headers.get(RETRY_AFTER).and_then(|value| parse_retry_after(value.to_str().ok()?));

@@ -8,7 +8,7 @@ use crate::record::format_rfc3339;
 pub(super) const SINGLE_EVENT_MEDIA_TYPE: &str = "application/cloudevents+json";
 pub(super) const BATCH_MEDIA_TYPE: &str = "application/cloudevents-batch+json";
 
-pub(super) fn build_event(
+pub(super) fn build_cloud_event(
     cluster: &str,
     id: &str,
     event_type: &str,

@@ -5,14 +5,14 @@ use meridian_rating::Meter;
 use meridian_types::listed;
 use serde_json::{Value, json};
 
-use crate::config::BillingServiceMapping;
+use crate::config::BillingProviderMapping;
 use crate::outcome::RecordEligibility;
 use crate::record::{ExportRecord, ResolvedUsage};
 
 /// Value of the customer label that excludes an organisation from being billed through the external billing service.
-const NO_CUSTOMER_LABEL: &str = "none";
+const OPT_OUT_CUSTOMER_LABEL: &str = "none";
 
-pub(super) struct BillingEvent<'a> {
+pub(super) struct BillingProviderEvent<'a> {
     pub id: &'a str,
     pub customer: &'a str,
     /// The meter's name in the external billing service.
@@ -20,32 +20,37 @@ pub(super) struct BillingEvent<'a> {
     pub usage: &'a ResolvedUsage,
 }
 
-impl BillingServiceMapping {
+impl BillingProviderMapping {
     pub(super) fn billing_event<'a>(
         &self,
         record: &'a ExportRecord,
-    ) -> Result<BillingEvent<'a>, RecordEligibility> {
+    ) -> Result<BillingProviderEvent<'a>, RecordEligibility> {
         let usage = record.usage().ok_or(RecordEligibility::Skip)?;
-        let organisation = usage.organisation.as_ref().ok_or(RecordEligibility::Unassigned)?;
+        let organisation = usage.organisation.as_ref().ok_or(RecordEligibility::TenantHasNoOrganisation)?;
         let customer = match &self.customer_label {
             None => &organisation.name,
             Some(label) => match organisation.labels.get(label).filter(|customer| !customer.is_empty()) {
-                Some(customer) if customer == NO_CUSTOMER_LABEL => return Err(RecordEligibility::Skip),
+                Some(customer) if customer == OPT_OUT_CUSTOMER_LABEL => return Err(RecordEligibility::Skip),
                 Some(customer) => customer,
                 None => {
                     return Err(RecordEligibility::Ineligible(format!(
                         "organisation {} has no label {label}; set the label to the customer ID, or to \
-                         `{NO_CUSTOMER_LABEL}` to skip the organisation",
+                         `{OPT_OUT_CUSTOMER_LABEL}` to skip the organisation",
                         organisation.name
                     )));
                 }
             },
         };
-        Ok(BillingEvent { id: &record.id, customer, meter_name: self.meter_name(usage.entry.meter), usage })
+        Ok(BillingProviderEvent {
+            id: &record.id,
+            customer,
+            meter_name: self.meter_name(usage.entry.meter),
+            usage,
+        })
     }
 
     /// Converts usage records to billing events, omitting the records that are not eligible for this billing service.
-    pub(super) fn billing_events<'a>(&self, records: &'a [ExportRecord]) -> Vec<BillingEvent<'a>> {
+    pub(super) fn billing_events<'a>(&self, records: &'a [ExportRecord]) -> Vec<BillingProviderEvent<'a>> {
         records.iter().filter_map(|record| self.billing_event(record).ok()).collect()
     }
 
@@ -58,7 +63,7 @@ impl BillingServiceMapping {
     pub(super) fn check_meters(
         &self,
         meters: &[Meter],
-        remote_meters: &[RemoteMeter],
+        remote_meters: &[BillingProviderMeter],
     ) -> Result<String, String> {
         let (mut missing_meters, mut problems) = (Vec::new(), Vec::new());
         for name in meters.iter().map(|meter| self.meter_name(*meter)) {
@@ -67,13 +72,13 @@ impl BillingServiceMapping {
             match remote_meters
                 .iter()
                 .filter(|meter| meter.name == name)
-                .min_by_key(|meter| meter.problems.len())
+                .min_by_key(|meter| meter.misconfigurations.len())
             {
                 None => missing_meters.push(name),
-                Some(meter) if meter.problems.is_empty() => {}
+                Some(meter) if meter.misconfigurations.is_empty() => {}
                 Some(meter) => problems.push(format!(
                     "meter {name} is misconfigured in the billing service and would bill wrong amounts: {}",
-                    meter.problems.join(", and ")
+                    meter.misconfigurations.join(", and ")
                 )),
             }
         }
@@ -94,7 +99,7 @@ impl BillingServiceMapping {
     }
 }
 
-impl BillingEvent<'_> {
+impl BillingProviderEvent<'_> {
     /// Returns the value and its grouping dimensions as a flat object of strings.
     pub fn properties(&self) -> Value {
         let ResolvedUsage { entry, region, tenant, labels, .. } = self.usage;
@@ -103,7 +108,7 @@ impl BillingEvent<'_> {
         for (key, value) in labels {
             properties[format!("label_{key}")] = value.as_str().into();
         }
-        if let Some(reason) = &entry.reason {
+        if let Some(reason) = &entry.adjustment_reason {
             properties["adjustment"] = reason.as_str().into();
         }
         properties
@@ -111,14 +116,14 @@ impl BillingEvent<'_> {
 }
 
 /// A meter as a billing service lists it.
-pub(super) struct RemoteMeter {
+pub(super) struct BillingProviderMeter {
     name: String,
     /// Descriptions of the meter's misconfigured settings, which prevent it from summing the `value` field of usage
     /// events.
-    problems: Vec<String>,
+    misconfigurations: Vec<String>,
 }
 
-impl RemoteMeter {
+impl BillingProviderMeter {
     /// Parses a billing service's list of meters. `required_settings` pairs each setting's dotted path with the value
     /// it must have; an empty value means unset.
     pub fn parse_list(list: &Value, name_field: &str, required_settings: &[(&str, &str)]) -> Vec<Self> {
@@ -139,7 +144,7 @@ impl RemoteMeter {
                     )
                 })
             });
-            Some(Self { name: meter[name_field].as_str()?.to_owned(), problems: problems.collect() })
+            Some(Self { name: meter[name_field].as_str()?.to_owned(), misconfigurations: problems.collect() })
         };
         list.as_array().into_iter().flatten().filter_map(parse_meter).collect()
     }

@@ -3,20 +3,20 @@
 use serde_json::{Value, json};
 
 use super::client::HttpClient;
-use super::customer::RemoteMeter;
-use crate::config::BillingServiceMapping;
+use super::customer::BillingProviderMeter;
+use crate::config::BillingProviderMapping;
 use crate::outcome::DeliveryError;
 use crate::record::ExportRecord;
 
 pub(super) async fn send_records(
     client: &HttpClient,
-    mapping: &BillingServiceMapping,
+    mapping: &BillingProviderMapping,
     records: &[ExportRecord],
 ) -> Result<(), DeliveryError> {
     let events = mapping.billing_events(records).into_iter().map(|event| {
         json!({
             "transaction_id": event.id, "external_subscription_id": event.customer, "code": event.meter_name,
-            "timestamp": event.usage.entry.from.0 / 1000, "properties": event.properties(),
+            "timestamp": event.usage.entry.window_start.0 / 1000, "properties": event.properties(),
         })
     });
     let body = json!({ "events": events.collect::<Value>() });
@@ -31,9 +31,9 @@ pub(super) async fn send_records(
 }
 
 /// Lists Lago's first 100 billable metrics.
-pub(super) async fn list_meters(client: &HttpClient) -> Result<Vec<RemoteMeter>, String> {
+pub(super) async fn list_meters(client: &HttpClient) -> Result<Vec<BillingProviderMeter>, String> {
     // `recurring` must be unset, because a recurring metric carries its sum into the next billing period.
     let required_settings = [("aggregation_type", "sum_agg"), ("field_name", "value"), ("recurring", "")];
     let metrics_response = client.get("/api/v1/billable_metrics?per_page=100").await?;
-    Ok(RemoteMeter::parse_list(&metrics_response["billable_metrics"], "code", &required_settings))
+    Ok(BillingProviderMeter::parse_list(&metrics_response["billable_metrics"], "code", &required_settings))
 }

@@ -27,14 +27,14 @@ pub(crate) struct HttpReceiver {
 impl HttpReceiver {
     pub fn new(sink: &SinkConfig, url: &Uri, kind: &HttpSinkKind) -> Result<Self, String> {
         let client = HttpClient::new(sink, url)?;
-        let secret = client.secret()?;
+        let secret = client.read_secret()?;
         if let HttpSinkKind::Webhook(_) = kind {
             webhook::signing_keys(secret.as_ref())?;
         }
         Ok(Self { client, kind: kind.clone(), meters: sink.meters.clone() })
     }
 
-    pub fn batch_size(&self) -> usize {
+    pub fn max_records_per_batch(&self) -> usize {
         match self.kind {
             HttpSinkKind::Webhook(batch) => batch,
             HttpSinkKind::Stripe(_) => 1,
@@ -42,7 +42,7 @@ impl HttpReceiver {
         }
     }
 
-    pub fn classify(&self, record: &ExportRecord, now: Timestamp) -> RecordEligibility {
+    pub fn eligibility_of(&self, record: &ExportRecord, now: Timestamp) -> RecordEligibility {
         match &self.kind {
             HttpSinkKind::Webhook(_) => RecordEligibility::Eligible,
             HttpSinkKind::Stripe(mapping) => stripe::check_eligibility(mapping, record, now),
@@ -55,14 +55,16 @@ impl HttpReceiver {
     pub async fn send(&self, cluster: &str, records: &[ExportRecord]) -> Result<(), DeliveryError> {
         let client = &self.client;
         match &self.kind {
-            HttpSinkKind::Webhook(batch) => webhook::send(client, cluster, records, *batch > 1).await,
+            HttpSinkKind::Webhook(batch) => webhook::send_records(client, cluster, records, *batch > 1).await,
             HttpSinkKind::Stripe(mapping) => stripe::send_records(client, mapping, records).await,
             HttpSinkKind::Lago(mapping) => lago::send_records(client, mapping, records).await,
-            HttpSinkKind::OpenMeter(mapping) => openmeter::send(client, mapping, cluster, records).await,
+            HttpSinkKind::OpenMeter(mapping) => {
+                openmeter::send_records(client, mapping, cluster, records).await
+            }
         }
     }
 
-    pub async fn check(&self, cluster: &str) -> Result<String, String> {
+    pub async fn check_connection(&self, cluster: &str) -> Result<String, String> {
         let client = &self.client;
         let (mapping, remote_meters) = match &self.kind {
             HttpSinkKind::Webhook(batch) => {

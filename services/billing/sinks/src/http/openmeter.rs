@@ -9,8 +9,8 @@ use tokio::time::{Instant, sleep};
 
 use super::client::HttpClient;
 use super::cloud_event::{self, BATCH_MEDIA_TYPE};
-use super::customer::RemoteMeter;
-use crate::config::BillingServiceMapping;
+use super::customer::BillingProviderMeter;
+use crate::config::BillingProviderMapping;
 use crate::outcome::DeliveryError;
 use crate::record::ExportRecord;
 
@@ -18,19 +18,19 @@ use crate::record::ExportRecord;
 const TEST_EVENT_STORAGE_TIMEOUT: Duration = Duration::from_secs(60);
 const TEST_EVENT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-pub(super) async fn send(
+pub(super) async fn send_records(
     client: &HttpClient,
-    mapping: &BillingServiceMapping,
+    mapping: &BillingProviderMapping,
     cluster: &str,
     records: &[ExportRecord],
 ) -> Result<(), DeliveryError> {
     let events = mapping.billing_events(records).into_iter().map(|event| {
-        cloud_event::build_event(
+        cloud_event::build_cloud_event(
             cluster,
             event.id,
             &event.meter_name,
             event.customer,
-            event.usage.entry.from,
+            event.usage.entry.window_start,
             event.properties(),
         )
     });
@@ -41,9 +41,13 @@ pub(super) async fn send(
 }
 
 /// Lists OpenMeter's meters. Each result uses the event type that the meter counts as its name.
-pub(super) async fn list_meters(client: &HttpClient) -> Result<Vec<RemoteMeter>, String> {
+pub(super) async fn list_meters(client: &HttpClient) -> Result<Vec<BillingProviderMeter>, String> {
     let required_settings = [("aggregation", "SUM"), ("valueProperty", "$.value")];
-    Ok(RemoteMeter::parse_list(&client.get("/api/v1/meters").await?, "eventType", &required_settings))
+    Ok(BillingProviderMeter::parse_list(
+        &client.get("/api/v1/meters").await?,
+        "eventType",
+        &required_settings,
+    ))
 }
 
 /// Tests whether OpenMeter drops duplicate events, because no API shows that setting. Sends an unmetered event twice
@@ -55,9 +59,10 @@ pub(super) async fn check_deduplication(client: &HttpClient, cluster: &str) -> R
     let inconclusive_error =
         |reason: String| format!("cannot test whether OpenMeter drops duplicate events: {reason}");
     for id in [&repeated_id, &repeated_id, &marker_id] {
-        let event = cloud_event::build_event(cluster, id, "meridian.check", "meridian-check", now, json!({}));
+        let event =
+            cloud_event::build_cloud_event(cluster, id, "meridian.check", "meridian-check", now, json!({}));
         let response = client
-            .try_post("/api/v1/events", BATCH_MEDIA_TYPE, json!([event]).to_string())
+            .post_once("/api/v1/events", BATCH_MEDIA_TYPE, json!([event]).to_string())
             .await
             .map_err(inconclusive_error)?;
         if !response.status.is_success() {

@@ -31,7 +31,7 @@ pub(super) fn signing_keys(secret: Option<&Secret>) -> Result<Vec<hmac::Key>, St
     })
 }
 
-pub(super) async fn send(
+pub(super) async fn send_records(
     client: &HttpClient,
     cluster: &str,
     records: &[ExportRecord],
@@ -39,7 +39,7 @@ pub(super) async fn send(
 ) -> Result<(), DeliveryError> {
     let events = records.iter().map(|record| {
         let (kind, subject) = match &record.body {
-            RecordBody::ResolvedUsage(usage) if usage.entry.reason.is_some() => {
+            RecordBody::ResolvedUsage(usage) if usage.entry.adjustment_reason.is_some() => {
                 ("meridian.usage.adjusted", &usage.tenant)
             }
             RecordBody::ResolvedUsage(usage) => ("meridian.usage.sealed", &usage.tenant),
@@ -48,9 +48,9 @@ pub(super) async fn send(
             }
             RecordBody::Invoice(invoice) => ("meridian.invoice.sealed", &invoice.organisation),
         };
-        cloud_event::build_event(cluster, &record.id, kind, subject, record.time(), record.to_json())
+        cloud_event::build_cloud_event(cluster, &record.id, kind, subject, record.time(), record.to_json())
     });
-    post(client, events.collect(), is_batched).await.map_err(DeliveryError::retryable)?.into_result()
+    post_events(client, events.collect(), is_batched).await.map_err(DeliveryError::retryable)?.into_result()
 }
 
 /// Sends a test event, which is the only way to verify that the signature is accepted.
@@ -60,7 +60,7 @@ pub(super) async fn send_test_event(
     is_batched: bool,
 ) -> Result<String, String> {
     let now = SystemClock.now();
-    let event = cloud_event::build_event(
+    let event = cloud_event::build_cloud_event(
         cluster,
         &format!("check-{}", now.0),
         "meridian.check",
@@ -68,7 +68,7 @@ pub(super) async fn send_test_event(
         now,
         json!({}),
     );
-    let response = post(client, vec![event], is_batched).await?;
+    let response = post_events(client, vec![event], is_batched).await?;
     if response.status.is_success() {
         Ok("the endpoint accepted a signed event of type meridian.check".to_owned())
     } else {
@@ -76,7 +76,11 @@ pub(super) async fn send_test_event(
     }
 }
 
-async fn post(client: &HttpClient, events: Vec<Value>, is_batched: bool) -> Result<HttpResponse, String> {
+async fn post_events(
+    client: &HttpClient,
+    events: Vec<Value>,
+    is_batched: bool,
+) -> Result<HttpResponse, String> {
     let event_ids = events.iter().filter_map(|event| event["id"].as_str()).collect::<Vec<_>>().join(" ");
     let (id, media_type, body) = match &events[..] {
         [event] if !is_batched => (event_ids, SINGLE_EVENT_MEDIA_TYPE, event.to_string()),
@@ -85,7 +89,7 @@ async fn post(client: &HttpClient, events: Vec<Value>, is_batched: bool) -> Resu
             (format!("batch-{ids_digest}"), BATCH_MEDIA_TYPE, Value::from(events).to_string())
         }
     };
-    let secret = client.secret()?;
+    let secret = client.read_secret()?;
     let unix_seconds = SystemClock.now().0 / 1000;
     let signed_payload = format!("{id}.{unix_seconds}.{body}");
     let sign =

@@ -23,12 +23,12 @@ pub(super) struct PostgresConnector {
 }
 
 /// A connection that closes when dropped, even if the server is unresponsive.
-pub(super) struct Connection {
+pub(super) struct PostgresConnection {
     pub client: Client,
     io_task: JoinHandle<Result<(), tokio_postgres::Error>>,
 }
 
-impl Drop for Connection {
+impl Drop for PostgresConnection {
     fn drop(&mut self) {
         self.io_task.abort();
     }
@@ -51,7 +51,7 @@ impl PostgresConnector {
         Ok(Self { database: database.clone(), password: sink.secret.clone(), tls })
     }
 
-    pub async fn connect(&self) -> Result<Connection, String> {
+    pub async fn connect(&self) -> Result<PostgresConnection, String> {
         let DatabaseConfig { host, port, name, user, schema, sslmode } = &self.database;
         let mut settings = config::Config::new();
         settings.user(user).dbname(name).application_name("meridian sink").ssl_mode(match sslmode {
@@ -72,7 +72,7 @@ impl PostgresConnector {
         let handshake = TlsHandshake { tls: self.tls.clone(), host: host.clone() };
         let (client, connection) =
             settings.connect_raw(tcp_stream, handshake).await.map_err(|error| describe_error(&error))?;
-        Ok(Connection { client, io_task: tokio::spawn(connection) })
+        Ok(PostgresConnection { client, io_task: tokio::spawn(connection) })
     }
 }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tokio_postgres::Transaction;
 
-use self::connect::{Connection, PostgresConnector};
+use self::connect::{PostgresConnection, PostgresConnector};
 use crate::config::{DatabaseConfig, SinkConfig};
 use crate::error::format_with_causes;
 use crate::outcome::DeliveryError;
@@ -25,7 +25,7 @@ pub(crate) struct PostgresReceiver {
     connector: PostgresConnector,
     schema: String,
     /// A cached connection on which the tables have been checked.
-    connection: Option<Connection>,
+    connection: Option<PostgresConnection>,
 }
 
 impl From<tokio_postgres::Error> for DeliveryError {
@@ -86,7 +86,10 @@ impl PostgresReceiver {
             self.connection = Some(connection);
             Ok(())
         };
-        match Box::pin(timeout(QUERY_TIMEOUT, store_attempt)).await.unwrap_or_else(|_| Err(timeout_error())) {
+        match Box::pin(timeout(QUERY_TIMEOUT, store_attempt))
+            .await
+            .unwrap_or_else(|_| Err(query_timeout_error()))
+        {
             Err(DeliveryError::Rejected(reason)) if records.is_empty() => {
                 Err(DeliveryError::retryable(reason))
             }
@@ -95,7 +98,7 @@ impl PostgresReceiver {
     }
 
     /// Checks the database by connecting and creating or migrating the tables in a transaction that is rolled back.
-    pub async fn check(&self, cluster: &str) -> Result<String, String> {
+    pub async fn check_connection(&self, cluster: &str) -> Result<String, String> {
         let check_attempt = async {
             let mut connection = self.connector.connect().await.map_err(DeliveryError::retryable)?;
             let transaction = connection.client.transaction().await?;
@@ -112,7 +115,7 @@ impl PostgresReceiver {
         };
         Box::pin(timeout(QUERY_TIMEOUT, check_attempt))
             .await
-            .unwrap_or_else(|_| Err(timeout_error()))
+            .unwrap_or_else(|_| Err(query_timeout_error()))
             .map_err(|error| match error {
                 DeliveryError::Retryable { reason, .. } | DeliveryError::Rejected(reason) => reason,
                 DeliveryError::PositionMismatch(_) => {
@@ -131,7 +134,7 @@ impl PostgresReceiver {
         transaction
             .execute("SELECT pg_advisory_xact_lock(hashtext($1))", &[&format!("meridian sink {schema}")])
             .await?;
-        let version = match tables::read_metadata(transaction).await? {
+        let version = match tables::read_cluster_and_schema_version(transaction).await? {
             None => 0,
             Some((owning_cluster, _)) if owning_cluster != cluster => {
                 return Err(DeliveryError::retryable(format!(
@@ -147,7 +150,7 @@ impl PostgresReceiver {
             Some((_, version)) => version,
         };
         if version < tables::SCHEMA_VERSION {
-            tables::migrate(
+            tables::migrate_tables(
                 transaction,
                 schema,
                 version,
@@ -164,6 +167,6 @@ fn position_json(position: &ExportPosition) -> String {
     serde_json::json!(position).to_string()
 }
 
-fn timeout_error() -> DeliveryError {
+fn query_timeout_error() -> DeliveryError {
     DeliveryError::retryable(format!("the database did not respond within {} s", QUERY_TIMEOUT.as_secs()))
 }

@@ -11,7 +11,9 @@ pub(super) const SCHEMA_VERSION: i32 = MIGRATIONS.len() as i32;
 
 /// Returns the UUID of the Meridian cluster that owns the tables, and the schema version. `None` if the tables do not
 /// exist.
-pub(super) async fn read_metadata(transaction: &Transaction<'_>) -> Result<Option<(String, i32)>, Error> {
+pub(super) async fn read_cluster_and_schema_version(
+    transaction: &Transaction<'_>,
+) -> Result<Option<(String, i32)>, Error> {
     if !transaction.query_one("SELECT to_regclass('sink') IS NOT NULL", &[]).await?.try_get::<_, bool>(0)? {
         return Ok(None);
     }
@@ -20,7 +22,7 @@ pub(super) async fn read_metadata(transaction: &Transaction<'_>) -> Result<Optio
 }
 
 /// Migrates the tables from `from_version`, where 0 means that they do not exist.
-pub(super) async fn migrate(
+pub(super) async fn migrate_tables(
     transaction: &Transaction<'_>,
     schema: &str,
     from_version: i32,
@@ -49,7 +51,7 @@ pub(super) async fn insert_records(
         let mut row = replace_nul_chars(record.to_json());
         row["id"] = record.id.as_str().into();
         match &record.body {
-            RecordBody::ResolvedUsage(record_usage) if record_usage.entry.reason.is_some() => {
+            RecordBody::ResolvedUsage(record_usage) if record_usage.entry.adjustment_reason.is_some() => {
                 adjustments.push(row)
             }
             RecordBody::ResolvedUsage(_) => usage.push(row),

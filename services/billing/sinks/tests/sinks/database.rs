@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use meridian_tls::{CertificateAuthority, CertificateSubject, Validity};
+use meridian_tls::{CertificateAuthority, CertificateSubject, ValidityPeriod};
 use tempfile::TempDir;
 use tokio::net::TcpStream;
 use tokio_postgres::{NoTls, SimpleQueryMessage};
@@ -45,7 +45,7 @@ impl TestDatabase {
             return None;
         };
         let dir = TempDir::new_in("/tmp").unwrap();
-        let validity = Validity::from_now_for(Duration::from_secs(3600));
+        let validity = ValidityPeriod::from_now_for(Duration::from_secs(3600));
         let authority = CertificateAuthority::new("db.test", validity).unwrap();
         let server_certificate =
             authority.issue(&CertificateSubject::Server(vec!["127.0.0.1".into()]), validity).unwrap();
@@ -63,7 +63,7 @@ impl TestDatabase {
             runs_as_root,
             port,
             _port_lock,
-            ca_certificate: authority.certificate_and_key().certificate,
+            ca_certificate: authority.certificate_and_key().certificate_pem,
         };
         if runs_as_root {
             for file in ["", "db.crt", "db.key", "password"] {

@@ -103,7 +103,7 @@ async fn rejects_locked_mismatched_or_corrupt_state_file() {
         assert!(error.contains(expected), "{error}");
     };
     let second_run = async {
-        wait_until("all is sent", || fixture.status().sent == 7).await;
+        wait_until("all is sent", || fixture.status().sent_records == 7).await;
         assert_rejected(&stream, "another `meridian sink run` is using").await;
     };
     fixture.run_during(&stream, second_run).await;

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use meridian_files::ReadAccess;
-use meridian_sinks::{Config, RunOptions, SinkError, SinkEvent, SinkStatus};
+use meridian_files::FileReadAccess;
+use meridian_sinks::{SinkError, SinkEvent, SinkRunOptions, SinkStatus, SinksFileConfig};
 use tempfile::TempDir;
 
 use crate::stream::FakeUsageStream;
@@ -50,27 +50,29 @@ impl SinkFixture {
     }
 
     pub fn write_file(&self, name: &str, text: &str) {
-        meridian_files::replace_atomically(&self.path(name), text.as_bytes(), ReadAccess::Owner).unwrap();
+        meridian_files::replace_file_atomically(&self.path(name), text.as_bytes(), FileReadAccess::Owner)
+            .unwrap();
     }
 
     pub fn delete_state(&self) {
         std::fs::remove_file(self.path("sinks.state")).unwrap();
     }
 
-    pub fn config(&self) -> Result<Config, SinkError> {
-        Config::read(&self.path("sinks.toml"))
+    pub fn config(&self) -> Result<SinksFileConfig, SinkError> {
+        SinksFileConfig::read(&self.path("sinks.toml"))
     }
 
     /// Runs the sinks and returns those that failed, each with its error.
     pub async fn run(
         &self,
         stream: &FakeUsageStream,
-        run_once_timeout: Option<Duration>,
+        run_once_retry_timeout: Option<Duration>,
     ) -> Result<Vec<String>, SinkError> {
         let [poll_interval, initial_backoff, max_backoff] = [5, 2, 20].map(Duration::from_millis);
-        let options = RunOptions { run_once_timeout, poll_interval, initial_backoff, max_backoff };
+        let options = SinkRunOptions { run_once_retry_timeout, poll_interval, initial_backoff, max_backoff };
         let listener = |_: &str, event| self.sink_events.borrow_mut().push(event);
-        let failed_sinks = Box::pin(meridian_sinks::run(&self.config()?, stream, options, &listener)).await?;
+        let failed_sinks =
+            Box::pin(meridian_sinks::run_sinks(&self.config()?, stream, options, &listener)).await?;
         Ok(failed_sinks.iter().map(|(sink, error)| format!("{sink}: {error}")).collect())
     }
 
@@ -100,7 +102,7 @@ impl SinkFixture {
 
     /// Returns the status of the first sink.
     pub fn status(&self) -> SinkStatus {
-        meridian_sinks::read_statuses(&self.config().unwrap(), None).unwrap().remove(0)
+        meridian_sinks::read_sink_statuses(&self.config().unwrap(), None).unwrap().remove(0)
     }
 
     pub fn failure_count(&self) -> usize {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use meridian_tls::{CertificateAuthority, Validity};
+use meridian_tls::{CertificateAuthority, ValidityPeriod};
 
 use crate::database::TestDatabase;
 use crate::fixture::{API_KEY, SinkFixture, wait_until};
@@ -50,12 +50,12 @@ async fn stores_each_record_once_despite_crashes_and_restores() {
     // The server crashes and restarts.
     let crash_scenario = async {
         stream.add_window(US, 1, &[(SHOP_TENANT, u64::MAX)]);
-        wait_until("the records are stored", || fixture.status().sent == 8).await;
+        wait_until("the records are stored", || fixture.status().sent_records == 8).await;
         database.kill_server();
         stream.add_window(US, 2, &[(SHOP_TENANT, 100), (LAB_TENANT, 10)]);
-        wait_until("the sink fails", || fixture.status().trouble.is_some()).await;
+        wait_until("the sink fails", || fixture.status().ongoing_failure.is_some()).await;
         database.start_server(true);
-        wait_until("delivery resumes", || fixture.status().sent == 10).await;
+        wait_until("delivery resumes", || fixture.status().sent_records == 10).await;
     };
     fixture.run_during(&stream, crash_scenario).await;
     let expected_totals = format!("8|{}", u128::from(u64::MAX) + 1638);
@@ -64,7 +64,7 @@ async fn stores_each_record_once_despite_crashes_and_restores() {
     fixture.delete_state();
     fixture.run_once(&stream).await;
     assert_eq!(
-        (database.query(TOTALS_QUERY).await, fixture.status().sent),
+        (database.query(TOTALS_QUERY).await, fixture.status().sent_records),
         (expected_totals.clone(), 0),
         "the database knows where it is"
     );
@@ -83,13 +83,13 @@ async fn stores_each_record_once_despite_crashes_and_restores() {
     stream.add_window(US, 3, &[(SHOP_TENANT, 2), (LAB_TENANT, 13)]);
     fixture.run_once(&stream).await;
     assert_eq!(
-        (database.query("SELECT count(*) FROM usage").await.as_str(), fixture.status().set_aside),
+        (database.query("SELECT count(*) FROM usage").await.as_str(), fixture.status().rejected_records),
         ("8", 1)
     );
     database.query("ALTER TABLE usage DROP CONSTRAINT lucky").await;
     fixture.run_once(&stream).await;
     assert_eq!(
-        (database.query("SELECT count(*) FROM usage").await.as_str(), fixture.status().set_aside),
+        (database.query("SELECT count(*) FROM usage").await.as_str(), fixture.status().rejected_records),
         ("9", 0)
     );
 
@@ -106,8 +106,9 @@ async fn sslmode_matches_libpq() {
     let Some(database) = TestDatabase::start("sslmode_matches_libpq") else { return };
     let (fixture, stream) = (new_fixture(&database), FakeUsageStream::new());
     let other_authority =
-        CertificateAuthority::new("other.test", Validity::from_now_for(Duration::from_secs(3600))).unwrap();
-    fixture.write_file("other.crt", &other_authority.certificate_and_key().certificate);
+        CertificateAuthority::new("other.test", ValidityPeriod::from_now_for(Duration::from_secs(3600)))
+            .unwrap();
+    fixture.write_file("other.crt", &other_authority.certificate_and_key().certificate_pem);
     let assert_sink_check = async |host: &str, mode: &str, ca_name: &str, expected: &str| {
         let ca_setting = if ca_name.is_empty() { String::new() } else { format!("tls_ca = '{ca_name}.crt'") };
         fixture.write_file(

@@ -23,9 +23,9 @@ async fn ledger_ignores_frames_after_given_end_offsets() {
     let original_ledger = build_ledger(&stream, None, &mut |_| {}).await.unwrap();
     stream.add_window(RESTORED_US_ORIGIN, 1, &[(SHOP_TENANT, 5)]);
     stream.add_window(US, 1, &[(SHOP_TENANT, 6)]);
-    let (mut cut, mut invoice_count) = (original_ledger.cut(), 0);
+    let (mut cut, mut invoice_count) = (original_ledger.applied_cut(), 0);
     let replayed_ledger = build_ledger(&stream, Some(&cut), &mut |event| {
-        invoice_count += usize::from(matches!(event, LedgerEvent::Invoice(_)))
+        invoice_count += usize::from(matches!(event, LedgerEvent::InvoiceSealed(_)))
     })
     .await;
     assert!(replayed_ledger.unwrap() == original_ledger && invoice_count == 2);

@@ -38,11 +38,15 @@ async fn services_count_resent_usage_once() {
         service.state().lose_next_response = true;
         fixture.run_once(&stream).await;
         let status = fixture.status();
-        assert_eq!((status.sent, status.passed_over, status.set_aside), (4, 2, 0), "{kind}");
+        assert_eq!(
+            (status.sent_records, status.skipped_records, status.rejected_records),
+            (4, 2, 0),
+            "{kind}"
+        );
         fixture.delete_state();
         fixture.run_once(&stream).await;
         assert_eq!(
-            (service.accepted_count(), service.sum_field(value_pointer), fixture.status().set_aside),
+            (service.accepted_count(), service.sum_field(value_pointer), fixture.status().rejected_records),
             (4, 1527, 0),
             "{kind}"
         );
@@ -75,13 +79,13 @@ async fn check_detects_wrong_key_and_missing_meters() {
         let messages = [
             fixture.check(&stream).await.unwrap_err(),
             fixture.run_expecting_failure(&stream).await,
-            fixture.status().trouble.unwrap().why,
+            fixture.status().ongoing_failure.unwrap().last_error,
         ];
         assert!(
             messages.iter().all(|messages| messages.contains("401") && !messages.contains(API_KEY)),
             "{messages:?}"
         );
-        assert_eq!(fixture.status().set_aside, 0, "no record is to blame");
+        assert_eq!(fixture.status().rejected_records, 0, "no record is to blame");
     }
 }
 
@@ -94,17 +98,17 @@ async fn usage_waits_for_customer_label() {
     );
     fixture.run_once(&stream).await;
     assert!(
-        fixture.status().set_aside == 4 && fixture.event_log().contains("acme has no label payer"),
+        fixture.status().rejected_records == 4 && fixture.event_log().contains("acme has no label payer"),
         "{}",
         fixture.event_log()
     );
     stream.set_acme_labels(&[("payer", "cus_late")]);
     fixture.run_once(&stream).await;
-    assert_eq!((stripe.sum_field(STRIPE_VALUE_POINTER), fixture.status().set_aside), (1527, 0));
+    assert_eq!((stripe.sum_field(STRIPE_VALUE_POINTER), fixture.status().rejected_records), (1527, 0));
     stream.set_acme_labels(&[("payer", "none")]);
     stream.add_window(US, 1, &[(SHOP_TENANT, 5)]);
     fixture.run_once(&stream).await;
-    assert_eq!((stripe.sum_field(STRIPE_VALUE_POINTER), fixture.status().set_aside), (1527, 0));
+    assert_eq!((stripe.sum_field(STRIPE_VALUE_POINTER), fixture.status().rejected_records), (1527, 0));
 }
 
 #[tokio::test]
@@ -119,7 +123,7 @@ async fn stripe_sink_splits_large_values_and_sets_aside_old_usage() {
     fixture.run_once(&stream).await;
     assert_eq!((stripe.accepted_count(), stripe.sum_field(STRIPE_VALUE_POINTER)), (3, 2_500_000_000_000_001));
     assert!(
-        fixture.status().set_aside == 1 && fixture.event_log().contains("older than 35 days"),
+        fixture.status().rejected_records == 1 && fixture.event_log().contains("older than 35 days"),
         "{}",
         fixture.event_log()
     );
@@ -127,7 +131,7 @@ async fn stripe_sink_splits_large_values_and_sets_aside_old_usage() {
     fixture
         .write_file("sinks.toml", &sink_toml("stripe", &stripe.url, &format!("since = {export_since_day}")));
     fixture.run_once(&stream).await;
-    assert_eq!((fixture.status().set_aside, stripe.accepted_count()), (0, 3));
+    assert_eq!((fixture.status().rejected_records, stripe.accepted_count()), (0, 3));
 }
 
 #[tokio::test]
@@ -142,7 +146,7 @@ async fn lago_receives_rest_of_partly_duplicate_batch() {
         .accepted_events
         .insert(egress_record_id(LAB_TENANT), json!({ "properties": { "value": "20" } }));
     fixture.run_once(&stream).await;
-    assert_eq!((lago.sum_field("/properties/value"), fixture.status().set_aside), (1527, 0));
+    assert_eq!((lago.sum_field("/properties/value"), fixture.status().rejected_records), (1527, 0));
     let shop_event = lago.state().accepted_events[&egress_record_id(SHOP_TENANT)].clone();
     assert_eq!(
         [&shop_event["code"], &shop_event["properties"]["region"], &shop_event["properties"]["label_team"]],
@@ -195,7 +199,7 @@ async fn usage_is_sent_once_its_tenant_joins_an_organisation_that_day() {
         stream.add_window(US, 1, &[(UNASSIGNED_TENANT, 2), (SHOP_TENANT, 500)]);
         fixture
             .run_during(&stream, async {
-                wait_until("the second window is sent", || fixture.status().sent == 1).await;
+                wait_until("the second window is sent", || fixture.status().sent_records == 1).await;
                 stream.add_tenant_to_organisation();
                 wait_until("the waiting usage is sent", || {
                     service.accepted_count() == 3
@@ -216,7 +220,7 @@ async fn old_usage_without_an_organisation_is_not_kept() {
         (SinkFixture::new(&sink_toml("stripe", &stripe.url, "")), FakeUsageStream::started_days_ago(9));
     stream.add_window(US, 0, &[(UNASSIGNED_TENANT, 40)]);
     fixture.run_once(&stream).await;
-    assert!(fixture.status().passed_over == 1 && !fixture.path("sinks.state.stripe.unassigned").exists());
+    assert!(fixture.status().skipped_records == 1 && !fixture.path("sinks.state.stripe.unassigned").exists());
 }
 
 #[tokio::test]

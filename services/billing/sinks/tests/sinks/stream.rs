@@ -5,7 +5,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use meridian_sinks::{SinkError, UsageSource, UsageStreamExtent};
+use meridian_sinks::{SinkError, UsageStreamInfo, UsageStreamSource};
 use meridian_types::{Clock as _, Incarnation, Offset, Origin, RegionId, StreamId, SystemClock};
 use meridian_wire::v1::billing_fact::Fact;
 use meridian_wire::v1::usage_frame::Frame;
@@ -206,24 +206,24 @@ impl FakeUsageStream {
     }
 }
 
-impl UsageSource for FakeUsageStream {
-    async fn extent(&self) -> Result<UsageStreamExtent, SinkError> {
+impl UsageStreamSource for FakeUsageStream {
+    async fn stream_info(&self) -> Result<UsageStreamInfo, SinkError> {
         if self.is_unreachable.get() {
             return Err(SinkError::MissingFrames("no node answers".into()));
         }
         let lane_ends =
             self.lanes.borrow().iter().map(|(origin, lane)| (*origin, Offset(lane.len() as u64))).collect();
-        Ok(UsageStreamExtent {
-            cluster: self.cluster.clone(),
+        Ok(UsageStreamInfo {
+            cluster_uuid: self.cluster.clone(),
             stream: StreamId(1),
             lane_ends,
-            is_joining: self.is_joining.get(),
+            is_region_joining: self.is_joining.get(),
         })
     }
 
     async fn read(
         &self,
-        _: &UsageStreamExtent,
+        _: &UsageStreamInfo,
         origin: Origin,
         from: Offset,
         until: Offset,

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use meridian_sinks::{SinkEvent, UsageSource as _};
-use meridian_tls::{CertificateAuthority, CertificateSubject, ListenerAudience, ServerTls, Validity};
+use meridian_sinks::{SinkEvent, UsageStreamSource as _};
+use meridian_tls::{CertificateAuthority, CertificateSubject, ListenerAudience, ServerTls, ValidityPeriod};
 use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
 
@@ -61,12 +61,14 @@ async fn delivers_signed_windows_adjustments_and_invoices() {
 
     fixture.run_once(&stream).await;
     assert_eq!(webhook.state().request_count, 7, "a second run has nothing to send");
-    let status =
-        meridian_sinks::read_statuses(&fixture.config().unwrap(), Some(&stream.extent().await.unwrap()))
-            .unwrap()
-            .remove(0);
-    assert_eq!((status.sent, status.frames_behind), (7, Some(0)));
-    assert_eq!(status.through, Some(meridian_types::Timestamp(stream.start_ms + USAGE_WINDOW_MS)));
+    let status = meridian_sinks::read_sink_statuses(
+        &fixture.config().unwrap(),
+        Some(&stream.stream_info().await.unwrap()),
+    )
+    .unwrap()
+    .remove(0);
+    assert_eq!((status.sent_records, status.frames_behind), (7, Some(0)));
+    assert_eq!(status.delivered_through, Some(meridian_types::Timestamp(stream.start_ms + USAGE_WINDOW_MS)));
     fixture.delete_state();
     fixture.run_once(&stream).await;
     assert_eq!(
@@ -97,18 +99,18 @@ async fn day_long_outage_blocks_no_other_sink_and_loses_nothing() {
         assert_eq!(stream.frames_read.get(), frames_read, "nothing is read ahead for it");
     };
     fixture.run_during(&stream, outage_scenario).await;
-    assert!(fixture.status().trouble.unwrap().why.contains("503"));
+    assert!(fixture.status().ongoing_failure.unwrap().last_error.contains("503"));
     webhook.state().outage_after_events = None;
     fixture.run_once(&stream).await;
     assert_eq!((webhook.accepted_count(), webhook.sum_field(QUANTITY_JSON_POINTER)), (48, 2424));
-    assert_eq!((webhook.state().duplicate_count, fixture.status().trouble), (0, None));
+    assert_eq!((webhook.state().duplicate_count, fixture.status().ongoing_failure), (0, None));
 }
 
 #[tokio::test]
 async fn sink_survives_cluster_outage_and_waits_for_tenant_name() {
     let ((webhook, fixture), stream) = (start_webhook("").await, FakeUsageStream::new());
     let scenario = async {
-        wait_until("a round completes", || fixture.status().through.is_some()).await;
+        wait_until("a round completes", || fixture.status().delivered_through.is_some()).await;
         stream.is_unreachable.set(true);
         wait_until("the outage is logged", || fixture.event_log().contains("no node answers")).await;
         stream.is_unreachable.set(false);
@@ -157,7 +159,7 @@ async fn backoff_grows_and_honours_retry_after() {
         }
         assert!(expected_secs.contains(&retry_delays[5].as_secs()), "{retry_after}: {retry_delays:?}");
         assert!(
-            !fixture.event_log().contains("of-the-url") && fixture.status().set_aside == 0,
+            !fixture.event_log().contains("of-the-url") && fixture.status().rejected_records == 0,
             "{}",
             fixture.event_log()
         );
@@ -173,7 +175,10 @@ async fn rejected_records_are_set_aside_and_retried_by_next_run() {
         webhook.state().rejection_trigger_text = Some("\"lab\"");
         for _ in 0..2 {
             fixture.run_once(&stream).await;
-            assert_eq!((webhook.sum_field(QUANTITY_JSON_POINTER), fixture.status().set_aside), (201, 2));
+            assert_eq!(
+                (webhook.sum_field(QUANTITY_JSON_POINTER), fixture.status().rejected_records),
+                (201, 2)
+            );
         }
         assert!(
             fixture.event_log().contains("SetAside") && fixture.event_log().contains("not that one"),
@@ -181,13 +186,17 @@ async fn rejected_records_are_set_aside_and_retried_by_next_run() {
             fixture.event_log()
         );
         // Append a partial line, as a crash would leave.
-        let rejected_file = fixture.status().refused_file;
+        let rejected_file = fixture.status().rejected_records_file;
         std::fs::write(&rejected_file, std::fs::read_to_string(&rejected_file).unwrap() + "{\"id\":\"5f")
             .unwrap();
         webhook.state().rejection_trigger_text = None;
         fixture.run_once(&stream).await;
         assert_eq!(
-            (webhook.sum_field(QUANTITY_JSON_POINTER), fixture.status().set_aside, rejected_file.exists()),
+            (
+                webhook.sum_field(QUANTITY_JSON_POINTER),
+                fixture.status().rejected_records,
+                rejected_file.exists()
+            ),
             (221, 0, false)
         );
         assert_eq!(webhook.state().duplicate_count, 0);
@@ -214,11 +223,11 @@ async fn rotates_signing_key_during_run() {
 async fn https_needs_a_certificate_that_is_trusted() {
     let ((webhook, fixture), stream) =
         (start_webhook("").await, FakeUsageStream::new().with_sample_records());
-    let validity = Validity::from_now_for(Duration::from_secs(3600));
+    let validity = ValidityPeriod::from_now_for(Duration::from_secs(3600));
     let [authority, other_authority] =
         ["a.test", "b.test"].map(|domain| CertificateAuthority::new(domain, validity).unwrap());
-    fixture.write_file("ca.crt", &authority.certificate_and_key().certificate);
-    fixture.write_file("other.crt", &other_authority.certificate_and_key().certificate);
+    fixture.write_file("ca.crt", &authority.certificate_and_key().certificate_pem);
+    fixture.write_file("other.crt", &other_authority.certificate_and_key().certificate_pem);
     let server_certificate =
         authority.issue(&CertificateSubject::Server(vec!["127.0.0.1".into()]), validity).unwrap();
     let tls = ServerTls::read(

@@ -29,7 +29,7 @@ fn seaweedfs_binary() -> Option<PathBuf> {
 impl SeaweedStore {
     fn start(seaweedfs_path: &Path, dir: &Path) -> Self {
         // Avoid ephemeral ports, which an outgoing connection could take in the meantime.
-        let ports = meridian_node::ports::reserve_free(8).unwrap();
+        let ports = meridian_node::ports::reserve_free_ports(8).unwrap();
         let identity_json = |name: &str, actions: &str| {
             format!(
                 r#"{{"name":"{name}","credentials":[{{"accessKey":"{name}","secretKey":"secret"}}],"actions":[{actions}]}}"#

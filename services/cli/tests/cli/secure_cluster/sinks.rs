@@ -7,7 +7,7 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use meridian_files::ReadAccess;
+use meridian_files::FileReadAccess;
 use parking_lot::Mutex;
 use serde_json::Value;
 
@@ -63,8 +63,12 @@ fn webhook_receives_usage_and_invoice() {
     for (name, text) in
         [("sinks.toml", sinks_toml.as_str()), ("erp.secret", &secret), ("list.toml", RATE_CARD_TOML)]
     {
-        meridian_files::replace_atomically(&user.0.path().join(name), text.as_bytes(), ReadAccess::Owner)
-            .unwrap();
+        meridian_files::replace_file_atomically(
+            &user.0.path().join(name),
+            text.as_bytes(),
+            FileReadAccess::Owner,
+        )
+        .unwrap();
     }
     assert!(
         user.run_err(&add_cluster_flag("sink check --config sinks.toml")).contains("meridian billing start")

@@ -5,12 +5,12 @@ use std::io::{self, Read, Write};
 use std::process::Command;
 
 use crate::common::raw_batch;
-use meridian_batch::{BatchError, Codec, Limits, validate};
+use meridian_batch::{BatchError, BatchLimits, Codec, validate_batch};
 
 /// The environment variable that marks the child process in which the test runs alone.
 const ISOLATED_CHILD_ENV_VAR: &str = "MERIDIAN_TEST_ISOLATED";
 const GIB: u64 = 1 << 30;
-const LIMITS: Limits = Limits::DEFAULT;
+const LIMITS: BatchLimits = BatchLimits::DEFAULT;
 /// The memory that rejecting a decompression bomb may use: enough for the records up to the size limit, the decoder's
 /// window and buffer growth.
 const MAX_MEMORY_GROWTH_BYTES: u64 = 40 << 20;
@@ -106,17 +106,17 @@ fn bombs_and_forged_lengths_use_bounded_memory() {
     ];
     let growth_bytes = peak_memory_growth(|| {
         for (codec, bomb) in &bombs {
-            assert!(bomb.len() + 61 < LIMITS.batch_bytes, "{codec}: {} bytes", bomb.len());
+            assert!(bomb.len() + 61 < LIMITS.max_batch_bytes, "{codec}: {} bytes", bomb.len());
             let batch = raw_batch(i16::from(codec.id()), 1, bomb);
-            let size_limit_error = BatchError::Uncompressed { limit: LIMITS.uncompressed_bytes };
-            assert_eq!(validate(&batch, &LIMITS), Err(size_limit_error), "{codec}");
+            let size_limit_error = BatchError::Uncompressed { limit: LIMITS.max_uncompressed_bytes };
+            assert_eq!(validate_batch(&batch, &LIMITS), Err(size_limit_error), "{codec}");
         }
     });
     assert!(growth_bytes < MAX_MEMORY_GROWTH_BYTES, "the bombs took {growth_bytes} bytes");
 
     let growth_bytes = peak_memory_growth(|| {
         for (codec, forged) in forged_streams {
-            let error = validate(&raw_batch(i16::from(codec.id()), 1, forged), &LIMITS).unwrap_err();
+            let error = validate_batch(&raw_batch(i16::from(codec.id()), 1, forged), &LIMITS).unwrap_err();
             assert!(
                 matches!(error, BatchError::Decompress { .. } | BatchError::Uncompressed { .. }),
                 "{codec}: {error:?}"
@@ -125,7 +125,7 @@ fn bombs_and_forged_lengths_use_bounded_memory() {
         // Records that declare a huge count or length must be rejected without allocating memory for that size.
         for records in [&[0xfe, 0xff, 0xff, 0xff, 0x0f][..], &[12, 0, 0, 0, 1, 0xfe, 0xff, 0xff, 0xff, 0x0f]]
         {
-            assert!(validate(&raw_batch(0, LIMITS.events as i32, records), &LIMITS).is_err());
+            assert!(validate_batch(&raw_batch(0, LIMITS.max_events as i32, records), &LIMITS).is_err());
         }
     });
     assert!(growth_bytes < 1 << 20, "the lies took {growth_bytes} bytes");

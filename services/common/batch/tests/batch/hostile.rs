@@ -3,15 +3,16 @@
 use crate::common::{MINIMAL_RECORD, raw_batch, repair_header, sample_batch};
 use bytes::{BufMut, Bytes};
 use meridian_batch::layout::{
-    ATTRIBUTES, BASE_OFFSET, BASE_SEQUENCE, BASE_TIMESTAMP_POSITION, LAST_OFFSET_DELTA,
-    MAX_TIMESTAMP_POSITION, PRODUCER_EPOCH, PRODUCER_ID, RECORDS_COUNT_OFFSET,
+    ATTRIBUTES_POSITION, BASE_OFFSET_POSITION, BASE_SEQUENCE_POSITION, BASE_TIMESTAMP_POSITION,
+    LAST_OFFSET_DELTA_POSITION, MAX_TIMESTAMP_POSITION, PRODUCER_EPOCH_POSITION, PRODUCER_ID_POSITION,
+    RECORDS_COUNT_POSITION,
 };
-use meridian_batch::{BatchError, Codec, Limits, RecordFault, decode, validate};
+use meridian_batch::{BatchError, BatchLimits, Codec, RecordFault, decode_batch, validate_batch};
 
 /// Asserts that `validate` and `decode` reject `batch` with the same error, and returns that error.
 fn expect_rejected(batch: &[u8]) -> BatchError {
-    let error = validate(batch, &Limits::DEFAULT).expect_err("a lie");
-    let decode_error = decode(Bytes::copy_from_slice(batch), &Limits::DEFAULT).expect_err("a lie");
+    let error = validate_batch(batch, &BatchLimits::DEFAULT).expect_err("a lie");
+    let decode_error = decode_batch(Bytes::copy_from_slice(batch), &BatchLimits::DEFAULT).expect_err("a lie");
     assert_eq!(decode_error, error);
     assert!(!error.to_string().is_empty());
     error
@@ -71,7 +72,7 @@ fn rejects_wrong_record_counts() {
     for count in [0, -1, i32::MIN] {
         assert_eq!(expect_rejected(&raw_batch(0, count, &MINIMAL_RECORD)), BatchError::Empty(count));
     }
-    let max_events = Limits::DEFAULT.events;
+    let max_events = BatchLimits::DEFAULT.max_events;
     for count in [max_events as i32 + 1, i32::MAX] {
         assert_eq!(
             expect_rejected(&raw_batch(0, count, &MINIMAL_RECORD)),
@@ -79,7 +80,7 @@ fn rejects_wrong_record_counts() {
         );
     }
     // Test batch headers that declare the wrong event count: one too many, a million too many, and one too few.
-    let truncation_error = |index| BatchError::Record { index, fault: RecordFault::CutShort("length") };
+    let truncation_error = |index| BatchError::Record { index, fault: RecordFault::Truncated("length") };
     assert_eq!(expect_rejected(&raw_batch(0, 2, &MINIMAL_RECORD)), truncation_error(1));
     assert_eq!(expect_rejected(&raw_batch(0, max_events as i32, &MINIMAL_RECORD)), truncation_error(1));
     let second_record = [12, 0, 0, 2, 1, 1, 0];
@@ -87,14 +88,17 @@ fn rejects_wrong_record_counts() {
         expect_rejected(&raw_batch(0, 1, &[MINIMAL_RECORD, second_record].concat())),
         BatchError::RecordsTail { bytes: 7, events: 1 }
     );
-    assert!(validate(&raw_batch(0, 2, &[MINIMAL_RECORD, second_record].concat()), &Limits::DEFAULT).is_ok());
+    assert!(
+        validate_batch(&raw_batch(0, 2, &[MINIMAL_RECORD, second_record].concat()), &BatchLimits::DEFAULT)
+            .is_ok()
+    );
     // Header fields that contradict each other.
     assert_eq!(
-        error_after_overwriting_field(LAST_OFFSET_DELTA, &1i32.to_be_bytes()),
+        error_after_overwriting_field(LAST_OFFSET_DELTA_POSITION, &1i32.to_be_bytes()),
         BatchError::LastOffsetDelta { delta: 1, events: 1 }
     );
     assert_eq!(
-        error_after_overwriting_field(RECORDS_COUNT_OFFSET, &2i32.to_be_bytes()),
+        error_after_overwriting_field(RECORDS_COUNT_POSITION, &2i32.to_be_bytes()),
         BatchError::LastOffsetDelta { delta: 0, events: 2 }
     );
 }
@@ -103,16 +107,22 @@ fn rejects_wrong_record_counts() {
 fn rejects_invalid_offsets() {
     for base in [-1, i64::MIN, i64::MAX] {
         assert_eq!(
-            error_after_overwriting_field(BASE_OFFSET, &base.to_be_bytes()),
+            error_after_overwriting_field(BASE_OFFSET_POSITION, &base.to_be_bytes()),
             BatchError::BaseOffset(base)
         );
     }
-    assert_eq!(expect_record_fault(&length_prefixed(&[0, 0, 2, 1, 1, 0])), RecordFault::OffsetDelta(1));
-    assert_eq!(expect_record_fault(&length_prefixed(&[0, 0, 1, 1, 1, 0])), RecordFault::OffsetDelta(-1));
+    assert_eq!(
+        expect_record_fault(&length_prefixed(&[0, 0, 2, 1, 1, 0])),
+        RecordFault::InvalidOffsetDelta(1)
+    );
+    assert_eq!(
+        expect_record_fault(&length_prefixed(&[0, 0, 1, 1, 1, 0])),
+        RecordFault::InvalidOffsetDelta(-1)
+    );
     let duplicate_delta_batch = raw_batch(0, 2, &[MINIMAL_RECORD, MINIMAL_RECORD].concat());
     assert_eq!(
         expect_rejected(&duplicate_delta_batch),
-        BatchError::Record { index: 1, fault: RecordFault::OffsetDelta(0) }
+        BatchError::Record { index: 1, fault: RecordFault::InvalidOffsetDelta(0) }
     );
 }
 
@@ -120,9 +130,9 @@ fn rejects_invalid_offsets() {
 fn validates_producer_fields() {
     let build_batch_with_producer = |id: i64, epoch: i16, sequence: i32| {
         let mut batch = raw_batch(0, 1, &MINIMAL_RECORD);
-        batch[PRODUCER_ID..PRODUCER_ID + 8].copy_from_slice(&id.to_be_bytes());
-        batch[PRODUCER_EPOCH..PRODUCER_EPOCH + 2].copy_from_slice(&epoch.to_be_bytes());
-        batch[BASE_SEQUENCE..BASE_SEQUENCE + 4].copy_from_slice(&sequence.to_be_bytes());
+        batch[PRODUCER_ID_POSITION..PRODUCER_ID_POSITION + 8].copy_from_slice(&id.to_be_bytes());
+        batch[PRODUCER_EPOCH_POSITION..PRODUCER_EPOCH_POSITION + 2].copy_from_slice(&epoch.to_be_bytes());
+        batch[BASE_SEQUENCE_POSITION..BASE_SEQUENCE_POSITION + 4].copy_from_slice(&sequence.to_be_bytes());
         repair_header(&mut batch);
         batch
     };
@@ -136,11 +146,12 @@ fn validates_producer_fields() {
     // Without a producer id, any epoch and sequence are accepted, because kafkajs writes epoch 0, and franz-go and
     // sarama write sequences.
     for (epoch, sequence) in [(-1, -1), (-1, 0), (-1, 7), (0, 0), (0, -1)] {
-        let info = validate(&build_batch_with_producer(-1, epoch, sequence), &Limits::DEFAULT).unwrap();
+        let info =
+            validate_batch(&build_batch_with_producer(-1, epoch, sequence), &BatchLimits::DEFAULT).unwrap();
         assert_eq!(info.producer, None);
     }
     let producer_with_max_fields =
-        validate(&build_batch_with_producer(i64::MAX, i16::MAX, i32::MAX), &Limits::DEFAULT)
+        validate_batch(&build_batch_with_producer(i64::MAX, i16::MAX, i32::MAX), &BatchLimits::DEFAULT)
             .unwrap()
             .producer
             .unwrap();
@@ -148,7 +159,7 @@ fn validates_producer_fields() {
         (
             producer_with_max_fields.id.0,
             producer_with_max_fields.epoch.0,
-            producer_with_max_fields.sequence.get()
+            producer_with_max_fields.base_sequence.get()
         ),
         (i64::MAX, i16::MAX, i32::MAX)
     );
@@ -168,72 +179,81 @@ fn rejects_invalid_timestamps() {
             BatchError::MaxTimestamp { stored: max, computed: 0 }
         );
     }
-    assert_eq!(expect_record_fault(&length_prefixed(&[0, 1, 0, 1, 1, 0])), RecordFault::Timestamp(-1));
+    assert_eq!(
+        expect_record_fault(&length_prefixed(&[0, 1, 0, 1, 1, 0])),
+        RecordFault::TimestampOutOfRange(-1)
+    );
     let mut huge_timestamp_record = vec![0, 0xfe];
     huge_timestamp_record.extend([0xff; 8]);
     huge_timestamp_record.extend([1, 0, 1, 1, 0]);
     assert_eq!(
         expect_record_fault(&length_prefixed(&huge_timestamp_record)),
-        RecordFault::Timestamp(i128::from(i64::MAX))
+        RecordFault::TimestampOutOfRange(i128::from(i64::MAX))
     );
 }
 
 #[test]
 fn rejects_invalid_record_field_lengths() {
-    use RecordFault::{Beyond, CutShort, Negative, Tail, Varint};
-    assert_eq!(expect_record_fault(&[]), CutShort("length"));
-    assert_eq!(expect_record_fault(&[1]), Negative { field: "length", length: -1 });
-    assert_eq!(expect_record_fault(&[0]), CutShort("attributes"));
-    assert_eq!(expect_record_fault(&[14, 0, 0, 0, 1, 1, 0]), Beyond { field: "length", length: 7, left: 6 });
+    use RecordFault::{InvalidVarint, LengthExceedsRemaining, NegativeLength, TrailingBytes, Truncated};
+    assert_eq!(expect_record_fault(&[]), Truncated("length"));
+    assert_eq!(expect_record_fault(&[1]), NegativeLength { field: "length", length: -1 });
+    assert_eq!(expect_record_fault(&[0]), Truncated("attributes"));
+    assert_eq!(
+        expect_record_fault(&[14, 0, 0, 0, 1, 1, 0]),
+        LengthExceedsRemaining { field: "length", length: 7, remaining_bytes: 6 }
+    );
     assert_eq!(
         expect_record_fault(&[0xfe, 0xff, 0xff, 0xff, 0x0f]),
-        Beyond { field: "length", length: i32::MAX as usize, left: 0 }
+        LengthExceedsRemaining { field: "length", length: i32::MAX as usize, remaining_bytes: 0 }
     );
     assert_eq!(
         expect_record_fault(&[0xff, 0xff, 0xff, 0xff, 0x0f]),
-        Negative { field: "length", length: i32::MIN }
+        NegativeLength { field: "length", length: i32::MIN }
     );
-    assert_eq!(expect_record_fault(&[0xff, 0xff, 0xff, 0xff, 0x1f]), Varint("length"));
-    assert_eq!(expect_record_fault(&[0x80, 0x80, 0x80, 0x80, 0x80, 0x01]), Varint("length"));
+    assert_eq!(expect_record_fault(&[0xff, 0xff, 0xff, 0xff, 0x1f]), InvalidVarint("length"));
+    assert_eq!(expect_record_fault(&[0x80, 0x80, 0x80, 0x80, 0x80, 0x01]), InvalidVarint("length"));
     // Test a record length that ends before the last field, and one that leaves a trailing byte.
-    assert_eq!(expect_record_fault(&length_prefixed(&[0, 0, 0, 1, 1])), CutShort("count of headers"));
-    assert_eq!(expect_record_fault(&length_prefixed(&[0, 0, 0, 1, 1, 0, 9])), Tail(1));
-    assert_eq!(expect_record_fault(&length_prefixed(&[1, 0, 0, 1, 1, 0])), RecordFault::Attributes(1));
+    assert_eq!(expect_record_fault(&length_prefixed(&[0, 0, 0, 1, 1])), Truncated("count of headers"));
+    assert_eq!(expect_record_fault(&length_prefixed(&[0, 0, 0, 1, 1, 0, 9])), TrailingBytes(1));
+    assert_eq!(expect_record_fault(&length_prefixed(&[1, 0, 0, 1, 1, 0])), RecordFault::UnknownAttributes(1));
     assert_eq!(
         expect_record_fault(&length_prefixed(&[0, 0, 0, 3, 1, 0])),
-        Negative { field: "key length", length: -2 }
+        NegativeLength { field: "key length", length: -2 }
     );
     assert_eq!(
         expect_record_fault(&length_prefixed(&[0, 0, 0, 1, 5, 0])),
-        Negative { field: "value length", length: -3 }
+        NegativeLength { field: "value length", length: -3 }
     );
     assert_eq!(
         expect_record_fault(&length_prefixed(&[0, 0, 0, 8, 1, 0])),
-        Beyond { field: "key length", length: 4, left: 2 }
+        LengthExceedsRemaining { field: "key length", length: 4, remaining_bytes: 2 }
     );
     assert_eq!(
         expect_record_fault(&length_prefixed(&[0, 0, 0, 1, 1, 1])),
-        Negative { field: "count of headers", length: -1 }
+        NegativeLength { field: "count of headers", length: -1 }
     );
     assert_eq!(
         expect_record_fault(&length_prefixed(&[0, 0, 0, 1, 1, 4])),
-        CutShort("length of a header's key")
+        Truncated("length of a header's key")
     );
     assert_eq!(
         expect_record_fault(&length_prefixed(&[0, 0, 0, 1, 1, 2, 1, 1])),
-        Negative { field: "length of a header's key", length: -1 }
+        NegativeLength { field: "length of a header's key", length: -1 }
     );
     assert_eq!(
         expect_record_fault(&length_prefixed(&[0, 0, 0, 1, 1, 2, 2, b'h', 3])),
-        Negative { field: "length of a header's value", length: -2 }
+        NegativeLength { field: "length of a header's value", length: -2 }
     );
     assert_eq!(
         expect_record_fault(&length_prefixed(&[0, 0, 0, 1, 1, 2, 2, 0xff, 1])),
-        RecordFault::HeaderKey
+        RecordFault::HeaderKeyNotUtf8
     );
     let mut unterminated_varint_record = vec![0];
     unterminated_varint_record.extend([0xff; 12]);
-    assert_eq!(expect_record_fault(&length_prefixed(&unterminated_varint_record)), Varint("timestamp delta"));
+    assert_eq!(
+        expect_record_fault(&length_prefixed(&unterminated_varint_record)),
+        InvalidVarint("timestamp delta")
+    );
 }
 
 #[test]
@@ -245,7 +265,7 @@ fn rejects_too_many_headers() {
         BatchError::TooManyHeaders {
             index: 0,
             headers: header_count,
-            limit: Limits::DEFAULT.max_headers_per_event
+            limit: BatchLimits::DEFAULT.max_headers_per_event
         }
     );
 }
@@ -254,21 +274,25 @@ fn rejects_too_many_headers() {
 fn enforces_batch_event_and_uncompressed_size_limits() {
     let batch = sample_batch(Codec::None);
     let bytes = batch.len();
-    let batch_size_limits = Limits { batch_bytes: bytes - 1, ..Limits::DEFAULT };
-    assert_eq!(validate(&batch, &batch_size_limits), Err(BatchError::TooLarge { bytes, limit: bytes - 1 }));
-    let event_size_limits = Limits { event_bytes: 100, ..Limits::DEFAULT };
+    let batch_size_limits = BatchLimits { max_batch_bytes: bytes - 1, ..BatchLimits::DEFAULT };
+    assert_eq!(
+        validate_batch(&batch, &batch_size_limits),
+        Err(BatchError::TooLarge { bytes, limit: bytes - 1 })
+    );
+    let event_size_limits = BatchLimits { max_event_bytes: 100, ..BatchLimits::DEFAULT };
     for codec in Codec::ALL {
         let batch = sample_batch(codec);
         assert!(matches!(
-            validate(&batch, &event_size_limits),
+            validate_batch(&batch, &event_size_limits),
             Err(BatchError::EventTooLarge { index: 0, bytes: 258, limit: 100 })
         ));
-        let uncompressed_len = validate(&batch, &Limits::DEFAULT).unwrap().uncompressed_bytes;
-        let exact_limits = Limits { uncompressed_bytes: uncompressed_len, ..Limits::DEFAULT };
-        assert!(validate(&batch, &exact_limits).is_ok(), "{codec}: the cap itself is allowed");
-        let too_small_limits = Limits { uncompressed_bytes: uncompressed_len - 1, ..Limits::DEFAULT };
+        let uncompressed_len = validate_batch(&batch, &BatchLimits::DEFAULT).unwrap().uncompressed_bytes;
+        let exact_limits = BatchLimits { max_uncompressed_bytes: uncompressed_len, ..BatchLimits::DEFAULT };
+        assert!(validate_batch(&batch, &exact_limits).is_ok(), "{codec}: the cap itself is allowed");
+        let too_small_limits =
+            BatchLimits { max_uncompressed_bytes: uncompressed_len - 1, ..BatchLimits::DEFAULT };
         assert_eq!(
-            validate(&batch, &too_small_limits),
+            validate_batch(&batch, &too_small_limits),
             Err(BatchError::Uncompressed { limit: uncompressed_len - 1 }),
             "{codec}"
         );
@@ -313,7 +337,9 @@ fn accepts_unframed_snappy() {
     unframed_batch.put_u16_le(records.len() as u16 - 1);
     unframed_batch.put_slice(records);
     repair_header(&mut unframed_batch);
-    let events = |batch: Bytes| decode(batch, &Limits::DEFAULT).unwrap().map(|r| r.event).collect::<Vec<_>>();
+    let events = |batch: Bytes| {
+        decode_batch(batch, &BatchLimits::DEFAULT).unwrap().map(|r| r.event).collect::<Vec<_>>()
+    };
     assert_eq!(events(unframed_batch.into()), events(framed_batch));
 }
 
@@ -337,7 +363,7 @@ fn rejects_lz4_frames_that_kafka_cannot_read() {
 #[test]
 fn rejects_compressed_records_marked_uncompressed() {
     let mut batch = sample_batch(Codec::Zstd).to_vec();
-    batch[ATTRIBUTES + 1] = 0;
+    batch[ATTRIBUTES_POSITION + 1] = 0;
     repair_header(&mut batch);
     assert!(matches!(expect_rejected(&batch), BatchError::Record { .. }));
 }

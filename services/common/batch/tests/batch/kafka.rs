@@ -6,7 +6,9 @@ use kafka_protocol::records::{
     Compression, Record as KafkaRecord, RecordBatchDecoder, RecordBatchEncoder, RecordEncodeOptions,
     TimestampType,
 };
-use meridian_batch::{Codec, Event, Limits, Producer, decode, stamped, validate};
+use meridian_batch::{
+    BatchLimits, Codec, Event, IdempotentProducer, decode_batch, validate_batch, with_offset_and_epoch,
+};
 use meridian_types::{LogEpoch, Offset};
 use proptest::prelude::*;
 
@@ -20,7 +22,12 @@ fn kafka_compression(codec: Codec) -> Compression {
     }
 }
 
-fn kafka_record(event: &Event, index: usize, base_offset: i64, producer: Option<Producer>) -> KafkaRecord {
+fn kafka_record(
+    event: &Event,
+    index: usize,
+    base_offset: i64,
+    producer: Option<IdempotentProducer>,
+) -> KafkaRecord {
     KafkaRecord {
         transactional: false,
         control: false,
@@ -30,7 +37,7 @@ fn kafka_record(event: &Event, index: usize, base_offset: i64, producer: Option<
         producer_epoch: producer.map_or(-1, |p| p.epoch.0),
         timestamp_type: TimestampType::Creation,
         offset: base_offset + index as i64,
-        sequence: producer.map_or(-1, |p| p.sequence.get()).wrapping_add(index as i32),
+        sequence: producer.map_or(-1, |p| p.base_sequence.get()).wrapping_add(index as i32),
         timestamp: event.timestamp.0 as i64,
         key: event.key.clone(),
         value: event.value.clone(),
@@ -65,13 +72,13 @@ proptest! {
             events.iter().enumerate().map(|(i, event)| kafka_record(event, i, base, producer)).collect();
         let batch = kafka_encode(codec, &records);
 
-        let batch_info = validate(&batch, &Limits::DEFAULT).unwrap();
+        let batch_info = validate_batch(&batch, &BatchLimits::DEFAULT).unwrap();
         prop_assert_eq!(batch_info.codec, codec);
-        prop_assert_eq!(batch_info.events as usize, events.len());
+        prop_assert_eq!(batch_info.event_count as usize, events.len());
         prop_assert_eq!(batch_info.producer, producer);
         prop_assert_eq!(Some(batch_info.max_timestamp), events.iter().map(|e| e.timestamp).max());
         let (offsets, decoded_records): (Vec<_>, Vec<_>) =
-            decode(batch, &Limits::DEFAULT).unwrap().map(|r| (r.offset.0 as i64, r.event)).unzip();
+            decode_batch(batch, &BatchLimits::DEFAULT).unwrap().map(|r| (r.offset.0 as i64, r.event)).unzip();
         prop_assert_eq!(offsets, (base..base + events.len() as i64).collect::<Vec<_>>());
         prop_assert_eq!(decoded_records, events);
     }
@@ -79,7 +86,7 @@ proptest! {
     #[test]
     fn kafka_protocol_decodes_our_batches(events in events(), codec in codecs(), producer in producers(), base in 0..u64::MAX / 4) {
         let events = with_unique_header_keys(events);
-        let mut batch = stamped(build_batch(codec, producer, &events), Offset(base), LogEpoch(7));
+        let mut batch = with_offset_and_epoch(build_batch(codec, producer, &events), Offset(base), LogEpoch(7));
         let kafka_batch = RecordBatchDecoder::decode(&mut batch).unwrap();
         let expected_records: Vec<_> = events
             .iter()
@@ -101,7 +108,7 @@ fn every_codec_interoperates_both_ways() {
         let kafka_batch = RecordBatchDecoder::decode(&mut batch).unwrap();
         assert_eq!(kafka_batch.compression, kafka_compression(codec));
         let reencoded_batch = kafka_encode(codec, &kafka_batch.records);
-        let decoded_records = decode(reencoded_batch, &Limits::DEFAULT).unwrap();
+        let decoded_records = decode_batch(reencoded_batch, &BatchLimits::DEFAULT).unwrap();
         assert_eq!(decoded_records.info().codec, codec);
         assert_eq!(decoded_records.map(|r| r.event).collect::<Vec<_>>(), sample_events());
     }

@@ -6,16 +6,18 @@ use crate::common::{
 };
 use bytes::Bytes;
 use meridian_batch::layout::{
-    ATTRIBUTES, BATCH_LENGTH_OFFSET, CRC, LEADER_EPOCH, MAGIC, MAX_TIMESTAMP_POSITION,
+    ATTRIBUTES_POSITION, BATCH_LENGTH_POSITION, CRC_POSITION, LEADER_EPOCH_POSITION, MAGIC_POSITION,
+    MAX_TIMESTAMP_POSITION,
 };
 use meridian_batch::{
-    BatchBuilder, BatchError, BatchView, Codec, Event, HEADER_BYTES, Limits, accept_and_decode,
-    accept_non_transactional, decode, stamp_offset_and_epoch, stamped, validate,
+    BatchBuilder, BatchError, BatchLimits, BatchView, Codec, Event, HEADER_BYTES, decode_batch,
+    set_offset_and_epoch, validate_and_fix_non_transactional, validate_batch, validate_fix_and_decode_batch,
+    with_offset_and_epoch,
 };
 use meridian_types::{LogEpoch, Offset, Timestamp};
 use proptest::prelude::*;
 
-const LIMITS: Limits = Limits::DEFAULT;
+const LIMITS: BatchLimits = BatchLimits::DEFAULT;
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
@@ -26,9 +28,9 @@ proptest! {
             events[0].headers.push(meridian_batch::Header { key: "schema".to_owned(), value: Some(value.into()) });
         }
         let batch = build_batch(codec, None, &events);
-        let (accepted, records) = accept_and_decode(batch.clone(), &LIMITS, false).unwrap();
+        let (accepted, records) = validate_fix_and_decode_batch(batch.clone(), &LIMITS, false).unwrap();
         prop_assert_eq!(accepted, batch);
-        let borrowed: Vec<_> = records.borrowed(["schema"]).collect();
+        let borrowed: Vec<_> = records.borrowed_events(["schema"]).collect();
         prop_assert_eq!((borrowed.len(), borrowed[0].headers), (events.len(), [Some(&b"last"[..])]));
         for (borrowed, event) in borrowed.iter().zip(&events) {
             prop_assert_eq!((borrowed.key, borrowed.value), (event.key.as_deref(), event.value.as_deref()));
@@ -38,10 +40,10 @@ proptest! {
     #[test]
     fn events_round_trip(events in events(), codec in codecs(), producer in producers()) {
         let batch = build_batch(codec, producer, &events);
-        let info = validate(&batch, &LIMITS).unwrap();
-        prop_assert_eq!(info.events as usize, events.len());
+        let info = validate_batch(&batch, &LIMITS).unwrap();
+        prop_assert_eq!(info.event_count as usize, events.len());
         prop_assert_eq!(info.producer, producer);
-        let records = decode(batch, &LIMITS).unwrap();
+        let records = decode_batch(batch, &LIMITS).unwrap();
         prop_assert_eq!(records.info(), &info);
         prop_assert_eq!(records.len(), events.len());
         prop_assert_eq!(records.map(|r| r.event).collect::<Vec<_>>(), events);
@@ -61,9 +63,9 @@ proptest! {
             batch.truncate(HEADER_BYTES + cut.index(batch.len() - HEADER_BYTES));
         }
         repair_header(&mut batch);
-        if let Ok(info) = validate(&batch, &LIMITS) {
-            let records: Vec<_> = decode(batch.into(), &LIMITS).unwrap().collect();
-            prop_assert_eq!(records.len(), info.events as usize);
+        if let Ok(info) = validate_batch(&batch, &LIMITS) {
+            let records: Vec<_> = decode_batch(batch.into(), &LIMITS).unwrap().collect();
+            prop_assert_eq!(records.len(), info.event_count as usize);
             prop_assert_eq!(records.iter().map(|r| r.event.timestamp).max(), Some(info.max_timestamp));
         }
     }
@@ -76,27 +78,27 @@ proptest! {
         let mut sent_batch = correct_batch.to_vec();
         sent_batch[MAX_TIMESTAMP_POSITION..MAX_TIMESTAMP_POSITION + 8].copy_from_slice(&declared.to_be_bytes());
         repair_header(&mut sent_batch);
-        let batch_info = validate(&correct_batch, &LIMITS).unwrap();
-        prop_assert_eq!(accept_non_transactional(sent_batch.into(), &LIMITS), Ok((correct_batch.clone(), batch_info)));
-        prop_assert_eq!(accept_non_transactional(correct_batch.clone(), &LIMITS), Ok((correct_batch, batch_info)));
+        let batch_info = validate_batch(&correct_batch, &LIMITS).unwrap();
+        prop_assert_eq!(validate_and_fix_non_transactional(sent_batch.into(), &LIMITS), Ok((correct_batch.clone(), batch_info)));
+        prop_assert_eq!(validate_and_fix_non_transactional(correct_batch.clone(), &LIMITS), Ok((correct_batch, batch_info)));
     }
 
     #[test]
     fn stamping_changes_only_offset_and_epoch(codec in codecs(), base in 0..i64::MAX as u64 / 2, epoch: u32) {
         let original_batch = sample_batch(codec);
         let mut stamped_batch = original_batch.to_vec();
-        stamp_offset_and_epoch(&mut stamped_batch, Offset(base), LogEpoch(epoch));
+        set_offset_and_epoch(&mut stamped_batch, Offset(base), LogEpoch(epoch));
         prop_assert_eq!(&stamped_batch[8..12], &original_batch[8..12]);
         prop_assert_eq!(&stamped_batch[16..], &original_batch[16..]);
         let view = BatchView::new(&stamped_batch).unwrap();
         prop_assert_eq!((view.base_offset(), view.partition_leader_epoch()), (Offset(base), LogEpoch(epoch)));
-        prop_assert_eq!(validate(&stamped_batch, &LIMITS), validate(&original_batch, &LIMITS));
+        prop_assert_eq!(validate_batch(&stamped_batch, &LIMITS), validate_batch(&original_batch, &LIMITS));
 
         let shared_batch = original_batch.clone();
-        prop_assert_eq!(&stamped(original_batch, Offset(base), LogEpoch(epoch))[..], &stamped_batch[..]);
+        prop_assert_eq!(&with_offset_and_epoch(original_batch, Offset(base), LogEpoch(epoch))[..], &stamped_batch[..]);
         prop_assert_eq!(shared_batch, sample_batch(codec), "those who share the bytes see no change");
 
-        let offsets: Vec<_> = decode(stamped_batch.into(), &LIMITS).unwrap().map(|r| r.offset).collect();
+        let offsets: Vec<_> = decode_batch(stamped_batch.into(), &LIMITS).unwrap().map(|r| r.offset).collect();
         prop_assert_eq!(offsets, [Offset(base), Offset(base + 1), Offset(base + 2)]);
     }
 }
@@ -105,30 +107,34 @@ proptest! {
 fn detects_every_bit_flip_covered_by_crc() {
     for codec in Codec::ALL {
         let batch = sample_batch(codec);
-        let info = validate(&batch, &LIMITS).unwrap();
-        let events: Vec<_> = decode(batch.clone(), &LIMITS).unwrap().map(|r| r.event).collect();
+        let info = validate_batch(&batch, &LIMITS).unwrap();
+        let events: Vec<_> = decode_batch(batch.clone(), &LIMITS).unwrap().map(|r| r.event).collect();
         for bit in 0..batch.len() * 8 {
             let position = bit / 8;
             let mut corrupt_batch = batch.to_vec();
             corrupt_batch[position] ^= 1 << (bit % 8);
-            let result = validate(&corrupt_batch, &LIMITS);
+            let result = validate_batch(&corrupt_batch, &LIMITS);
             match position {
                 // A base offset is rejected if it is negative or the events would overflow it. Any other value is
                 // valid.
-                0..BATCH_LENGTH_OFFSET if result.is_err() => {
+                0..BATCH_LENGTH_POSITION if result.is_err() => {
                     assert!(matches!(result, Err(BatchError::BaseOffset(_))), "bit {bit}: {result:?}");
                 }
-                0..BATCH_LENGTH_OFFSET | LEADER_EPOCH..MAGIC => {
+                0..BATCH_LENGTH_POSITION | LEADER_EPOCH_POSITION..MAGIC_POSITION => {
                     assert_eq!(result, Ok(info), "bit {bit}");
                     let decoded_events: Vec<_> =
-                        decode(corrupt_batch.into(), &LIMITS).unwrap().map(|r| r.event).collect();
+                        decode_batch(corrupt_batch.into(), &LIMITS).unwrap().map(|r| r.event).collect();
                     assert_eq!(decoded_events, events, "bit {bit}");
                 }
-                BATCH_LENGTH_OFFSET..LEADER_EPOCH => {
+                BATCH_LENGTH_POSITION..LEADER_EPOCH_POSITION => {
                     assert!(matches!(result, Err(BatchError::Length { .. })), "bit {bit}: {result:?}");
                 }
-                MAGIC => assert!(matches!(result, Err(BatchError::Magic(_))), "bit {bit}: {result:?}"),
-                CRC.. => assert!(matches!(result, Err(BatchError::Crc { .. })), "bit {bit}: {result:?}"),
+                MAGIC_POSITION => {
+                    assert!(matches!(result, Err(BatchError::Magic(_))), "bit {bit}: {result:?}")
+                }
+                CRC_POSITION.. => {
+                    assert!(matches!(result, Err(BatchError::Crc { .. })), "bit {bit}: {result:?}")
+                }
             }
         }
     }
@@ -139,7 +145,7 @@ fn rejects_truncated_or_extended_batches() {
     for codec in Codec::ALL {
         let batch = sample_batch(codec);
         for len in 0..batch.len() {
-            let result = validate(&batch[..len], &LIMITS);
+            let result = validate_batch(&batch[..len], &LIMITS);
             assert!(
                 matches!(result, Err(BatchError::CutShort { .. } | BatchError::Length { .. })),
                 "{codec} {len}: {result:?}"
@@ -148,17 +154,20 @@ fn rejects_truncated_or_extended_batches() {
             if len >= HEADER_BYTES {
                 let mut truncated_batch = batch[..len].to_vec();
                 repair_header(&mut truncated_batch);
-                assert!(validate(&truncated_batch, &LIMITS).is_err(), "{codec} cut to {len} and sealed");
+                assert!(
+                    validate_batch(&truncated_batch, &LIMITS).is_err(),
+                    "{codec} cut to {len} and sealed"
+                );
             }
         }
         let two_batches = [&batch[..], &batch[..]].concat();
         assert!(
-            matches!(validate(&two_batches, &LIMITS), Err(BatchError::Length { .. })),
+            matches!(validate_batch(&two_batches, &LIMITS), Err(BatchError::Length { .. })),
             "two batches are not one"
         );
         let mut extended_batch = [&batch[..], &[0]].concat();
         repair_header(&mut extended_batch);
-        assert!(validate(&extended_batch, &LIMITS).is_err(), "{codec} with a byte more, sealed");
+        assert!(validate_batch(&extended_batch, &LIMITS).is_err(), "{codec} with a byte more, sealed");
     }
 }
 
@@ -166,7 +175,7 @@ fn rejects_truncated_or_extended_batches() {
 fn decoding_is_zero_copy() {
     let batch = sample_batch(Codec::None);
     let buffer_range = batch.as_ptr_range();
-    for record in decode(batch.clone(), &LIMITS).unwrap() {
+    for record in decode_batch(batch.clone(), &LIMITS).unwrap() {
         let value = record.event.value.unwrap();
         assert!(buffer_range.contains(&value.as_ptr()));
     }
@@ -185,7 +194,7 @@ fn encoding_matches_golden_bytes() {
     golden_bytes.extend([0, 0, 0, 58]); // batchLength
     golden_bytes.extend([0; 4]); // partitionLeaderEpoch
     golden_bytes.push(2); // magic
-    golden_bytes.extend(&batch[CRC..ATTRIBUTES]); // crc, recomputed below
+    golden_bytes.extend(&batch[CRC_POSITION..ATTRIBUTES_POSITION]); // crc, recomputed below
     golden_bytes.extend([0, 0]); // attributes
     golden_bytes.extend([0; 4]); // lastOffsetDelta
     golden_bytes.extend([0, 0, 0, 0, 0, 0, 0, 1]); // baseTimestamp
@@ -202,16 +211,16 @@ fn skips_compression_that_saves_nothing() {
     let event = Event { value: Some(Bytes::from_static(b"short")), ..Event::default() };
     for codec in Codec::ALL {
         let batch = build_batch(codec, None, std::slice::from_ref(&event));
-        assert_eq!(validate(&batch, &LIMITS).unwrap().codec, Codec::None);
+        assert_eq!(validate_batch(&batch, &LIMITS).unwrap().codec, Codec::None);
     }
 }
 
 #[test]
 fn full_builder_rejects_event_and_is_unchanged() {
     let event = Event { value: Some(Bytes::from(vec![7; 1000])), ..Event::default() };
-    let batch_size_limits = Limits { batch_bytes: 5_000, ..LIMITS };
-    let uncompressed_size_limits = Limits { uncompressed_bytes: 5_000, ..LIMITS };
-    let event_count_limits = Limits { events: 4, ..LIMITS };
+    let batch_size_limits = BatchLimits { max_batch_bytes: 5_000, ..LIMITS };
+    let uncompressed_size_limits = BatchLimits { max_uncompressed_bytes: 5_000, ..LIMITS };
+    let event_count_limits = BatchLimits { max_events: 4, ..LIMITS };
     for limits in [batch_size_limits, uncompressed_size_limits, event_count_limits] {
         for codec in Codec::ALL {
             let mut builder = BatchBuilder::new(codec).with_limits(limits);
@@ -225,14 +234,14 @@ fn full_builder_rejects_event_and_is_unchanged() {
             let uncompressed_size = builder.uncompressed_bytes();
             let batch = builder.build().unwrap();
             assert!(batch.len() <= uncompressed_size);
-            assert_eq!(validate(&batch, &limits).unwrap().events, 4);
+            assert_eq!(validate_batch(&batch, &limits).unwrap().event_count, 4);
         }
     }
 }
 
 #[test]
 fn builder_enforces_exact_limits() {
-    let limits = Limits { event_bytes: 100, max_headers_per_event: 1, ..LIMITS };
+    let limits = BatchLimits { max_event_bytes: 100, max_headers_per_event: 1, ..LIMITS };
     let push_to_new_builder = |event: &Event| BatchBuilder::new(Codec::None).with_limits(limits).push(event);
     let mut event = sample_events().remove(0);
     event.value = Some(Bytes::from(vec![0; 100 - 5 - 5 - 16]));
@@ -258,5 +267,5 @@ fn builder_enforces_exact_limits() {
 fn minimal_batch_is_valid() {
     let batch = raw_batch(0, 1, &MINIMAL_RECORD);
     assert_eq!(&batch[..], &build_batch(Codec::None, None, &[Event::default()])[..]);
-    assert_eq!(validate(&batch, &LIMITS).unwrap().uncompressed_bytes, MINIMAL_RECORD.len());
+    assert_eq!(validate_batch(&batch, &LIMITS).unwrap().uncompressed_bytes, MINIMAL_RECORD.len());
 }

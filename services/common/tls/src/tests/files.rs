@@ -99,7 +99,7 @@ fn extracts_subject_names() {
     let test_ca = TestCa::new();
     let issue_and_read_names = |subject: &CertificateSubject| {
         test_ca.issue("x", subject);
-        CertificateNames::from_file(&test_ca.path("x.crt")).unwrap()
+        CertificateInfo::from_file(&test_ca.path("x.crt")).unwrap()
     };
     let service_names = issue_and_read_names(&CertificateSubject::Service("billing".to_owned()));
     assert_eq!(service_names.principal().as_deref(), Some("service:billing"));
@@ -116,7 +116,7 @@ fn extracts_subject_names() {
         assert!(
             test_ca
                 .authority
-                .issue(&CertificateSubject::Server(invalid_hosts.clone()), Validity::from_now_for(DAY))
+                .issue(&CertificateSubject::Server(invalid_hosts.clone()), ValidityPeriod::from_now_for(DAY))
                 .is_err(),
             "{invalid_hosts:?}"
         );
@@ -129,9 +129,9 @@ fn reports_expiry_in_last_fifth_of_lifetime() {
     test_ca.issue_with_validity(
         "x",
         &CertificateSubject::Service("b".to_owned()),
-        Validity { not_before: time_ago(4 * DAY), not_after: time_from_now(DAY) },
+        ValidityPeriod { not_before: time_ago(4 * DAY), not_after: time_from_now(DAY) },
     );
-    let names = CertificateNames::from_file(&test_ca.path("x.crt")).unwrap();
+    let names = CertificateInfo::from_file(&test_ca.path("x.crt")).unwrap();
     let minute = Duration::from_secs(60);
     assert_eq!(names.remaining_lifetime_if_expiring(SystemTime::now() - minute), None);
     assert!(names.remaining_lifetime_if_expiring(SystemTime::now() + minute).unwrap() > DAY - 2 * minute);
@@ -147,7 +147,7 @@ fn reloaded_ca_issues_certificates() {
     let test_ca = TestCa::new();
     let reloaded_ca = CertificateAuthority::read(&test_ca.path("ca.crt"), &test_ca.path("ca.key")).unwrap();
     let issued_certificate = reloaded_ca
-        .issue(&CertificateSubject::Service("billing".to_owned()), Validity::from_now_for(DAY))
+        .issue(&CertificateSubject::Service("billing".to_owned()), ValidityPeriod::from_now_for(DAY))
         .unwrap();
     let files = TlsFiles {
         ca: Some(test_ca.path("ca.crt")),
@@ -155,7 +155,7 @@ fn reloaded_ca_issues_certificates() {
     };
     ClientTls::read(files).unwrap();
     assert_eq!(
-        CertificateNames::from_file(&test_ca.path("later.crt")).unwrap().uris,
+        CertificateInfo::from_file(&test_ca.path("later.crt")).unwrap().uris,
         ["spiffe://example.com/service/billing"]
     );
     test_ca.issue_server_files();
@@ -169,20 +169,20 @@ fn reloaded_ca_issues_certificates() {
         .unwrap()
         .to_string();
     assert_contains_all(&not_a_ca_error, &["server.crt: is not a CA"]);
-    assert!(CertificateAuthority::new("Example Inc.", Validity::from_now_for(DAY)).is_err());
+    assert!(CertificateAuthority::new("Example Inc.", ValidityPeriod::from_now_for(DAY)).is_err());
 }
 
 #[test]
 fn ca_validity_bounds_issued_certificates() {
     let create_ca = |not_before, not_after| {
-        CertificateAuthority::new("example.com", Validity { not_before, not_after }).unwrap()
+        CertificateAuthority::new("example.com", ValidityPeriod { not_before, not_after }).unwrap()
     };
     let (billing, week_validity) =
-        (CertificateSubject::Service("billing".to_owned()), Validity::from_now_for(7 * DAY));
+        (CertificateSubject::Service("billing".to_owned()), ValidityPeriod::from_now_for(7 * DAY));
     let dir = tempfile::tempdir().unwrap();
     let short_lived_ca = create_ca(time_ago(DAY), time_from_now(DAY));
     let files = short_lived_ca.issue(&billing, week_validity).unwrap().write(dir.path(), "x").unwrap();
-    let names = CertificateNames::from_file(&files.certificate.unwrap()).unwrap();
+    let names = CertificateInfo::from_file(&files.certificate.unwrap()).unwrap();
     assert!(
         names.not_after <= short_lived_ca.validity().not_after && names.not_after > time_from_now(DAY / 2)
     );
@@ -275,7 +275,7 @@ async fn a_ca_used_as_a_leaf_fails_the_check_and_the_handshake() {
 async fn a_node_reports_that_a_peer_refuses_its_certificate() {
     let test_ca = TestCa::new();
     let (local_node, peer_without_crl) = (test_ca.node_listener(1), test_ca.node_listener(2));
-    assert_eq!(local_node.rejection_reason(), None);
+    assert_eq!(local_node.peer_rejection_reason(), None);
     test_ca.revoke(&["node-1.crt"]);
     let files = TlsFiles {
         crl: Some(test_ca.path("revoked.crl")),
@@ -283,20 +283,20 @@ async fn a_node_reports_that_a_peer_refuses_its_certificate() {
     };
     let peer_with_crl = ServerTls::read(ListenerAudience::Nodes(node_name(2)), files, false).unwrap();
     assert!(
-        connect_pair(&peer_with_crl, &local_node.dialer(), &ServerIdentity::Node(node_name(2)))
+        connect_pair(&peer_with_crl, &local_node.to_client_tls(), &ServerIdentity::Node(node_name(2)))
             .await
             .1
             .is_err()
     );
     assert_contains_all(
-        &local_node.rejection_reason().unwrap(),
+        &local_node.peer_rejection_reason().unwrap(),
         &["node 2 refused the certificate", "revoked"],
     );
     assert!(
-        connect_pair(&peer_without_crl, &local_node.dialer(), &ServerIdentity::Node(node_name(2)))
+        connect_pair(&peer_without_crl, &local_node.to_client_tls(), &ServerIdentity::Node(node_name(2)))
             .await
             .1
             .is_ok()
     );
-    assert_eq!(local_node.rejection_reason(), None);
+    assert_eq!(local_node.peer_rejection_reason(), None);
 }

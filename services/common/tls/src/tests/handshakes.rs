@@ -11,14 +11,14 @@ async fn client_and_server_exchange_data() {
         let (mut server_side, mut client_side) = (server_side.unwrap(), client_side.unwrap());
         assert!(server_side.is_encrypted() && server_side.certificate().is_none());
         assert!(client_side.is_http2());
-        assert_eq!(client_side.certificate().unwrap().names().dns_names, ["localhost"]);
+        assert_eq!(client_side.certificate().unwrap().info().dns_names, ["localhost"]);
         ping_pong(&mut client_side, &mut server_side).await.unwrap();
     }
     let billing_client =
         ClientTls::read(test_ca.issue("billing", &CertificateSubject::Service("billing".to_owned())))
             .unwrap();
     let (server_side, _connected) = connect_pair(&server, &billing_client, &host_identity("localhost")).await;
-    let caller = server_side.unwrap().certificate().unwrap().names().principal();
+    let caller = server_side.unwrap().certificate().unwrap().info().principal();
     assert_eq!(caller.as_deref(), Some("service:billing"));
     let admin_listener =
         ServerTls::read(ListenerAudience::Operators, test_ca.issue_server_files(), false).unwrap();
@@ -74,9 +74,11 @@ async fn client_on_peer_port_gets_clear_error() {
         assert_contains_all(&client_error, &expected_fragments);
     }
     let (client_io, server_io) = duplex(64 * 1024);
-    let probe_result =
-        tokio::join!(peer_listener.accept(server_io, client_address()), crate::probe(client_io, "localhost"))
-            .1;
+    let probe_result = tokio::join!(
+        peer_listener.accept(server_io, client_address()),
+        crate::probe_tls_handshake(client_io, "localhost")
+    )
+    .1;
     assert_contains_all(&probe_result.err().unwrap().to_string(), &expected_fragments);
 }
 
@@ -84,8 +86,9 @@ async fn client_on_peer_port_gets_clear_error() {
 async fn rejects_expired_and_future_certificates() {
     let test_ca = TestCa::new();
     let subject = CertificateSubject::Server(vec!["localhost".to_owned()]);
-    let expired_validity = Validity { not_before: time_ago(3 * DAY), not_after: time_ago(DAY) };
-    let future_validity = Validity { not_before: time_from_now(DAY), not_after: time_from_now(2 * DAY) };
+    let expired_validity = ValidityPeriod { not_before: time_ago(3 * DAY), not_after: time_ago(DAY) };
+    let future_validity =
+        ValidityPeriod { not_before: time_from_now(DAY), not_after: time_from_now(2 * DAY) };
     let started_at = SystemTime::now();
     for (validity, expected_fragments) in
         [(expired_validity, "expired at "), (future_validity, "is not valid before ")]
@@ -117,13 +120,13 @@ async fn nodes_authenticate_each_other() {
     let test_ca = TestCa::new();
     let (node_1, node_2) = (test_ca.node_listener(1), test_ca.node_listener(2));
     let (server_side, client_side) =
-        connect_pair(&node_2, &node_1.dialer(), &ServerIdentity::Node(node_name(2))).await;
+        connect_pair(&node_2, &node_1.to_client_tls(), &ServerIdentity::Node(node_name(2))).await;
     let (mut server_side, mut client_side) = (server_side.unwrap(), client_side.unwrap());
-    assert_eq!(server_side.certificate().unwrap().names().node(), Some(node_name(1)));
+    assert_eq!(server_side.certificate().unwrap().info().node(), Some(node_name(1)));
     ping_pong(&mut client_side, &mut server_side).await.unwrap();
 
     let (_, client_error) =
-        rejection_messages(&node_2, &node_1.dialer(), &ServerIdentity::Node(node_name(3))).await;
+        rejection_messages(&node_2, &node_1.to_client_tls(), &ServerIdentity::Node(node_name(3))).await;
     assert_contains_all(
         &client_error,
         &["expected to reach node 3 of cluster", "but the certificate belongs to node 2 of cluster"],
@@ -133,7 +136,8 @@ async fn nodes_authenticate_each_other() {
     let foreign_listener =
         ServerTls::read(ListenerAudience::Nodes(foreign_node), foreign_certificate_files, false).unwrap();
     let (server_error, client_error) =
-        rejection_messages(&node_2, &foreign_listener.dialer(), &ServerIdentity::Node(node_name(2))).await;
+        rejection_messages(&node_2, &foreign_listener.to_client_tls(), &ServerIdentity::Node(node_name(2)))
+            .await;
     assert_contains_all(
         &server_error,
         &["the client's certificate belongs to node 1 of cluster", "but this is cluster"],
@@ -264,7 +268,8 @@ async fn probe_accepts_any_ca() {
     let server = client_listener_tls(TestCa::new().issue_server_files());
     let probe_host = async |host| {
         let (client_io, server_io) = duplex(64 * 1024);
-        tokio::join!(server.accept(server_io, client_address()), crate::probe(client_io, host)).1
+        tokio::join!(server.accept(server_io, client_address()), crate::probe_tls_handshake(client_io, host))
+            .1
     };
     assert!(probe_host("localhost").await.is_ok());
     let wrong_host_error = probe_host("eu.example.com").await.err().unwrap().to_string();

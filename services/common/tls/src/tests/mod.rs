@@ -14,8 +14,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
 use uuid::Uuid;
 
 use crate::{
-    CertificateAuthority, CertificateNames, CertificateSubject, ClientTls, ListenerAudience, MaybeTlsStream,
-    NodeName, ServerIdentity, ServerTls, TlsError, TlsFiles, Validity,
+    CertificateAuthority, CertificateInfo, CertificateSubject, ClientTls, ListenerAudience, MaybeTlsStream,
+    NodeName, ServerIdentity, ServerTls, TlsError, TlsFiles, ValidityPeriod,
 };
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
@@ -41,7 +41,8 @@ struct TestCa {
 impl TestCa {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let authority = CertificateAuthority::new("example.com", Validity::from_now_for(365 * DAY)).unwrap();
+        let authority =
+            CertificateAuthority::new("example.com", ValidityPeriod::from_now_for(365 * DAY)).unwrap();
         authority.certificate_and_key().write(dir.path(), "ca").unwrap();
         Self { authority, dir }
     }
@@ -52,10 +53,15 @@ impl TestCa {
 
     /// Issues a certificate that is valid for a day, and returns files that trust this CA.
     fn issue(&self, name: &str, subject: &CertificateSubject) -> TlsFiles {
-        self.issue_with_validity(name, subject, Validity::from_now_for(DAY))
+        self.issue_with_validity(name, subject, ValidityPeriod::from_now_for(DAY))
     }
 
-    fn issue_with_validity(&self, name: &str, subject: &CertificateSubject, validity: Validity) -> TlsFiles {
+    fn issue_with_validity(
+        &self,
+        name: &str,
+        subject: &CertificateSubject,
+        validity: ValidityPeriod,
+    ) -> TlsFiles {
         let files = self.authority.issue(subject, validity).unwrap().write(self.dir.path(), name).unwrap();
         TlsFiles { ca: Some(self.path("ca.crt")), ..files }
     }
@@ -80,8 +86,8 @@ impl TestCa {
 
     /// Revokes the certificates in the named files.
     fn revoke(&self, names: &[&str]) {
-        let revoked_certificates: Vec<CertificateNames> =
-            names.iter().map(|name| CertificateNames::from_file(&self.path(name)).unwrap()).collect();
+        let revoked_certificates: Vec<CertificateInfo> =
+            names.iter().map(|name| CertificateInfo::from_file(&self.path(name)).unwrap()).collect();
         let previous_crl = std::fs::read_to_string(self.path("revoked.crl")).ok();
         let revocation_list =
             self.authority.sign_revocation_list(previous_crl.as_deref(), &revoked_certificates).unwrap();

@@ -23,8 +23,8 @@ async fn reloads_certificates_repeatedly_without_failure() {
     let (mut server_side, mut client_side) = (server_side.unwrap(), client_side.unwrap());
     for count in 1..=100 {
         test_ca.issue_server_files();
-        assert_eq!(server.refresh(), Ok(true));
-        assert_eq!(server.refresh(), Ok(false));
+        assert_eq!(server.reload_if_changed(), Ok(true));
+        assert_eq!(server.reload_if_changed(), Ok(false));
         ping_pong(&mut client_side, &mut server_side).await.unwrap();
         let (server_side, client_side) = connect_pair(&server, &client, &host_identity("localhost")).await;
         ping_pong(&mut client_side.unwrap(), &mut server_side.unwrap()).await.unwrap();
@@ -40,17 +40,17 @@ async fn mismatched_key_keeps_old_certificate() {
     let initial_status = server.status();
     let other_files = test_ca.issue("other", &CertificateSubject::Server(vec!["localhost".to_owned()]));
     std::fs::copy(other_files.certificate.unwrap(), test_ca.path("server.crt")).unwrap();
-    assert!(matches!(server.refresh(), Err(TlsError::KeyMismatch { .. })));
+    assert!(matches!(server.reload_if_changed(), Err(TlsError::KeyMismatch { .. })));
     assert_eq!(server.status(), initial_status, "the other file may come in a moment");
-    assert!(server.refresh().is_err() && server.refresh().is_err());
+    assert!(server.reload_if_changed().is_err() && server.reload_if_changed().is_err());
     assert_eq!(server.status(), crate::TlsStatus { failed_reloads: 1, ..initial_status }, "one failure");
     let (server_side, client_side) =
         connect_pair(&server, &test_ca.anonymous_client(), &host_identity("localhost")).await;
     assert!(server_side.is_ok() && client_side.is_ok());
     std::fs::copy(other_files.key.unwrap(), test_ca.path("server.key")).unwrap();
-    assert_eq!(server.refresh(), Ok(true));
+    assert_eq!(server.reload_if_changed(), Ok(true));
     std::fs::remove_file(test_ca.path("server.key")).unwrap();
-    assert!(matches!(server.refresh(), Err(TlsError::Read { .. })));
+    assert!(matches!(server.reload_if_changed(), Err(TlsError::Read { .. })));
 }
 
 #[tokio::test(start_paused = true)]
@@ -66,7 +66,7 @@ async fn ca_rotation_disconnects_clients_of_removed_ca() {
     let host = host_identity("localhost");
 
     write_file(&old_pki.path("ca.crt"), &format!("{}{}", ca_pem(&old_pki), ca_pem(&new_pki)));
-    assert_eq!(server.refresh(), Ok(true));
+    assert_eq!(server.reload_if_changed(), Ok(true));
     let (server_side, client_side) = connect_pair(&server, &old_client, &host).await;
     let (mut old_server_side, mut old_client_side) = (server_side.unwrap(), client_side.unwrap());
     ping_pong(&mut old_client_side, &mut old_server_side).await.unwrap();
@@ -81,7 +81,7 @@ async fn ca_rotation_disconnects_clients_of_removed_ca() {
     ping_pong(&mut resumed_client_side, &mut resumed_server_side).await.unwrap();
 
     write_file(&old_pki.path("ca.crt"), &ca_pem(&new_pki));
-    assert_eq!(server.refresh(), Ok(true));
+    assert_eq!(server.reload_if_changed(), Ok(true));
     assert_contains_all(
         &wait_for_close_error(&mut old_server_side).await,
         &["is signed by an unknown CA (checked against the CAs in"],
@@ -108,15 +108,15 @@ async fn revocation_closes_and_blocks_connections() {
     test_ca.revoke(&["early.crt"]);
     let (node_1, node_2, node_3) = (start_node(1), start_node(2), start_node(3));
     let (server_side, client_side) =
-        connect_pair(&node_2, &node_1.dialer(), &ServerIdentity::Node(node_name(2))).await;
+        connect_pair(&node_2, &node_1.to_client_tls(), &ServerIdentity::Node(node_name(2))).await;
     let (mut stream_from_node_1, mut stream_to_node_2) = (server_side.unwrap(), client_side.unwrap());
     let (server_side, client_side) =
-        connect_pair(&node_3, &node_2.dialer(), &ServerIdentity::Node(node_name(3))).await;
+        connect_pair(&node_3, &node_2.to_client_tls(), &ServerIdentity::Node(node_name(3))).await;
     let (_from_two, mut stream_to_node_3) = (server_side.unwrap(), client_side.unwrap());
     ping_pong(&mut stream_to_node_2, &mut stream_from_node_1).await.unwrap();
 
     test_ca.revoke(&["node-1.crt", "node-3.crt"]);
-    assert_eq!(node_2.refresh(), Ok(true));
+    assert_eq!(node_2.reload_if_changed(), Ok(true));
     assert_contains_all(
         &wait_for_close_error(&mut stream_from_node_1).await,
         &["the client's certificate is revoked"],
@@ -126,13 +126,13 @@ async fn revocation_closes_and_blocks_connections() {
         &["the server's certificate is revoked"],
     );
     let (server_error, client_error) =
-        rejection_messages(&node_2, &node_1.dialer(), &ServerIdentity::Node(node_name(2))).await;
+        rejection_messages(&node_2, &node_1.to_client_tls(), &ServerIdentity::Node(node_name(2))).await;
     assert_contains_all(&server_error, &["the client's certificate is revoked; issue a new certificate"]);
     assert_contains_all(&client_error, &["the presented certificate is revoked"]);
     let (_, client_error) =
-        rejection_messages(&node_3, &node_2.dialer(), &ServerIdentity::Node(node_name(3))).await;
+        rejection_messages(&node_3, &node_2.to_client_tls(), &ServerIdentity::Node(node_name(3))).await;
     assert_contains_all(&client_error, &["the server's certificate is revoked"]);
-    assert_eq!(node_1.refresh(), Ok(true), "who is revoked reads it too");
+    assert_eq!(node_1.reload_if_changed(), Ok(true), "who is revoked reads it too");
 }
 
 #[tokio::test]
@@ -140,7 +140,7 @@ async fn a_connection_ends_when_its_certificate_expires() {
     let test_ca = TestCa::new();
     let server = client_listener_tls(test_ca.issue_server_files());
     let short_validity =
-        Validity { not_before: time_ago(DAY), not_after: time_from_now(Duration::from_millis(1500)) };
+        ValidityPeriod { not_before: time_ago(DAY), not_after: time_from_now(Duration::from_millis(1500)) };
     let client = ClientTls::read(test_ca.issue_with_validity(
         "billing",
         &CertificateSubject::Service("billing".to_owned()),

@@ -18,21 +18,21 @@
 
 use meridian_types::{LeaderEpoch, Seq};
 
-use super::{Replica, Role, ShardKind};
-use crate::Effect;
+use super::{Replica, ReplicaRole, ShardKind};
+use crate::ReplicaEffect;
 
 /// The state of a replica that is in doubt: disk damage may have destroyed its frames from `first_seq` onwards. Also
 /// tracks the progress of recovery.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct LogDoubt {
+pub(super) struct InDoubtState {
     first_seq: Seq,
     /// Whether placement has reported the latest epoch.
     knows_latest_epoch: bool,
-    stage: DoubtStage,
+    record_stage: DoubtRecordStage,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum DoubtStage {
+enum DoubtRecordStage {
     /// The volume has no record yet that frames may be missing, but recovery would find the same damage again after a
     /// restart.
     Unwritten,
@@ -45,48 +45,55 @@ enum DoubtStage {
 impl Replica {
     /// Marks the frames from `first_seq` onwards as possibly missing or stale.
     pub fn mark_in_doubt_from(&mut self, first_seq: Seq) {
-        let log_doubt = self.log_doubt.get_or_insert(LogDoubt {
+        let log_doubt = self.in_doubt_state.get_or_insert(InDoubtState {
             first_seq,
             knows_latest_epoch: false,
-            stage: DoubtStage::Unwritten,
+            record_stage: DoubtRecordStage::Unwritten,
         });
         log_doubt.first_seq = log_doubt.first_seq.min(first_seq);
     }
 
     /// Records that disk damage may have destroyed this replica's promise to reject leaders of earlier epochs, although
     /// the replica's log is intact.
-    pub fn set_promise_maybe_lost(&mut self) {
-        self.promise_maybe_lost = true;
+    pub fn set_epoch_promise_maybe_lost(&mut self) {
+        self.epoch_promise_maybe_lost = true;
     }
 
     /// Returns the first seq that damage may have destroyed.
-    pub fn doubt_from(&self) -> Option<Seq> {
-        self.log_doubt.map(|doubt| doubt.first_seq)
+    pub fn doubt_start_seq(&self) -> Option<Seq> {
+        self.in_doubt_state.map(|doubt| doubt.first_seq)
     }
 
     /// Returns the first seq that this replica may have lost, if that seq must be recorded in the volume. The record is
     /// written again with every frame, so that one lost disk write cannot erase it.
-    pub fn doubt_to_write(&self) -> Option<Seq> {
-        self.log_doubt.filter(|doubt| doubt.stage == DoubtStage::Written).map(|doubt| doubt.first_seq)
+    pub fn unwritten_doubt_start_seq(&self) -> Option<Seq> {
+        self.in_doubt_state
+            .filter(|doubt| doubt.record_stage == DoubtRecordStage::Written)
+            .map(|doubt| doubt.first_seq)
     }
 
     /// Returns whether this replica, after disk damage, must still learn the epoch of the shard's latest election
-    /// ([`crate::Input::LatestEpoch`]) before it may follow a leader.
+    /// ([`crate::ReplicaInput::LatestEpoch`]) before it may follow a leader.
     pub fn awaits_latest_epoch(&self) -> bool {
         !self.may_follow_leader()
     }
 
     pub(super) fn may_follow_leader(&self) -> bool {
-        !self.promise_maybe_lost && self.log_doubt.is_none_or(|doubt| doubt.knows_latest_epoch)
+        !self.epoch_promise_maybe_lost && self.in_doubt_state.is_none_or(|doubt| doubt.knows_latest_epoch)
     }
 
     /// Persists a promise to ignore leaders from before `epoch`, the epoch of the shard's latest election. This promise
     /// replaces any promise lost to volume damage, because no earlier promise can have a higher epoch.
-    pub(super) fn on_latest_epoch(&mut self, epoch: LeaderEpoch, never_led: bool, out: &mut Vec<Effect>) {
-        let promise_was_maybe_lost = std::mem::take(&mut self.promise_maybe_lost);
-        let Some(doubt) = &mut self.log_doubt else {
+    pub(super) fn on_latest_epoch(
+        &mut self,
+        epoch: LeaderEpoch,
+        never_led: bool,
+        out: &mut Vec<ReplicaEffect>,
+    ) {
+        let promise_was_maybe_lost = std::mem::take(&mut self.epoch_promise_maybe_lost);
+        let Some(doubt) = &mut self.in_doubt_state else {
             if promise_was_maybe_lost {
-                self.renew_promise(epoch, out);
+                self.renew_epoch_promise(epoch, out);
             }
             return;
         };
@@ -94,16 +101,16 @@ impl Replica {
         // A shard that never had a leader cannot have lost frames. This does not hold for a mirror, which may have
         // been written under another placement group.
         if never_led && self.kind == ShardKind::Origin && self.log_end().seq == Seq::ZERO {
-            self.discard_doubtful_frames(out);
+            self.discard_frames_in_doubt(out);
         }
-        self.renew_promise(epoch, out);
+        self.renew_epoch_promise(epoch, out);
     }
 
-    fn renew_promise(&mut self, epoch: LeaderEpoch, out: &mut Vec<Effect>) {
+    fn renew_epoch_promise(&mut self, epoch: LeaderEpoch, out: &mut Vec<ReplicaEffect>) {
         if epoch > self.promised_epoch {
             self.promise_epoch(epoch, out);
         } else {
-            self.write_promise(out);
+            self.write_epoch_promise(out);
         }
         if let Some(fence_epoch) = self.deferred_fence_epoch.take() {
             self.on_fence(fence_epoch, out);
@@ -112,39 +119,43 @@ impl Replica {
 
     /// Records in the volume that frames may be missing, and truncates everything after the last good frame. Called
     /// before the replica first follows a leader.
-    pub(super) fn persist_doubt(&mut self, out: &mut Vec<Effect>) {
-        if let Some(doubt) = self.log_doubt.as_mut().filter(|doubt| doubt.stage == DoubtStage::Unwritten) {
-            doubt.stage = DoubtStage::Written;
-            out.push(Effect::WriteDoubt { from: Some(doubt.first_seq) });
-            out.push(Effect::Truncate { after: self.log_end() });
+    pub(super) fn persist_doubt(&mut self, out: &mut Vec<ReplicaEffect>) {
+        if let Some(doubt) =
+            self.in_doubt_state.as_mut().filter(|doubt| doubt.record_stage == DoubtRecordStage::Unwritten)
+        {
+            doubt.record_stage = DoubtRecordStage::Written;
+            out.push(ReplicaEffect::WriteDoubtRecord { doubt_start_seq: Some(doubt.first_seq) });
+            out.push(ReplicaEffect::Truncate { last_kept_point: self.log_end() });
         }
     }
 
     /// Truncates a damaged log after its last good frame, and immediately marks the replica as no longer in doubt. This
     /// is safe for a mirror's leader, which refetches the frames from the origin, and for a shard that never had a
     /// leader.
-    pub(super) fn discard_doubtful_frames(&mut self, out: &mut Vec<Effect>) {
-        if self.log_doubt.is_some() {
+    pub(super) fn discard_frames_in_doubt(&mut self, out: &mut Vec<ReplicaEffect>) {
+        if self.in_doubt_state.is_some() {
             self.persist_doubt(out);
-            self.log_doubt = None;
-            out.push(Effect::WriteDoubt { from: None });
+            self.in_doubt_state = None;
+            out.push(ReplicaEffect::WriteDoubtRecord { doubt_start_seq: None });
         }
     }
 
     /// Writes the record that a damaged log is complete again, once this follower has caught up with its leader.
-    pub(super) fn clear_doubt_if_caught_up(&mut self, out: &mut Vec<Effect>) {
-        let is_follower = matches!(self.role, Role::Follower(_));
+    pub(super) fn clear_doubt_if_caught_up(&mut self, out: &mut Vec<ReplicaEffect>) {
+        let is_follower = matches!(self.role, ReplicaRole::Follower(_));
         let is_caught_up = is_follower && self.has_caught_up();
-        if let Some(doubt) = self.log_doubt.as_mut().filter(|doubt| doubt.stage == DoubtStage::Written)
+        if let Some(doubt) =
+            self.in_doubt_state.as_mut().filter(|doubt| doubt.record_stage == DoubtRecordStage::Written)
             && is_caught_up
         {
-            doubt.stage = DoubtStage::Clearing;
-            out.push(Effect::WriteDoubt { from: None });
+            doubt.record_stage = DoubtRecordStage::Clearing;
+            out.push(ReplicaEffect::WriteDoubtRecord { doubt_start_seq: None });
         }
     }
 
     /// Ends the replica's in-doubt state. Called when the record that clears this state has been synced.
     pub(super) fn on_doubt_cleared(&mut self) {
-        self.log_doubt = self.log_doubt.filter(|doubt| doubt.stage != DoubtStage::Clearing);
+        self.in_doubt_state =
+            self.in_doubt_state.filter(|doubt| doubt.record_stage != DoubtRecordStage::Clearing);
     }
 }

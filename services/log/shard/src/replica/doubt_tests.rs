@@ -6,14 +6,14 @@
 
 use std::collections::BTreeMap;
 
-use meridian_storage::index::AppliedMark;
+use meridian_storage::index::LastAppliedFrame;
 use meridian_types::{LogEnd, SetVersion};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
-use crate::tests_support::{SHARD, build_publish};
-use crate::{Election, ReplicaSet};
+use crate::tests_support::{TEST_SHARD, build_publish};
+use crate::{ReplicaSet, ShardElectionResult};
 
 const NODE_COUNT: usize = 3;
 const SEED_COUNT: u64 = 400;
@@ -53,9 +53,9 @@ struct SimNode {
 
 #[derive(Clone, Debug)]
 enum NetworkMessage {
-    Replica(Message),
+    Replica(ReplicaMessage),
     Fence(LeaderEpoch),
-    Elected(Election),
+    Elected(ShardElectionResult),
 }
 
 #[derive(Clone, Debug)]
@@ -85,7 +85,7 @@ struct SimCluster {
     in_flight_messages: Vec<(usize, u64, NodeId, NetworkMessage)>,
     latest_epoch: LeaderEpoch,
     fence_replies: BTreeMap<NodeId, FenceReply>,
-    elections: Vec<Election>,
+    elections: Vec<ShardElectionResult>,
     /// The chain hashes of all frames that any leader has committed.
     committed_chain_hashes: Vec<ChainHash>,
     was_ever_damaged: [bool; NODE_COUNT],
@@ -98,9 +98,9 @@ fn log_point_of(frame: &Frame) -> LogPoint {
 }
 
 fn open_replica(id: NodeId, boot: u64, disk: &PersistedState) -> Replica {
-    let applied_mark = disk.applied_seq.0.checked_sub(1).map(|node_index| {
+    let last_applied_frame = disk.applied_seq.0.checked_sub(1).map(|node_index| {
         let header = disk.log[node_index as usize].header;
-        AppliedMark {
+        LastAppliedFrame {
             seq: header.seq,
             log_epoch: header.log_epoch,
             hlc: header.hlc,
@@ -113,8 +113,9 @@ fn open_replica(id: NodeId, boot: u64, disk: &PersistedState) -> Replica {
             next_offsets.insert((frame.header.stream, frame.header.partition), frame.header.next_offset());
         }
     }
-    let recovery = RecoveredState { applied_mark, next_offsets, promised_epoch: disk.promised_epoch };
-    let mut replica = Replica::recover(SHARD, id, Boot(boot), ShardKind::Origin, recovery, 16);
+    let recovery =
+        RecoveredReplicaState { last_applied_frame, next_offsets, promised_epoch: disk.promised_epoch };
+    let mut replica = Replica::recover(TEST_SHARD, id, Boot(boot), ShardKind::Origin, recovery, 16);
     for frame in &disk.log[disk.applied_seq.0 as usize..] {
         replica.replay(frame).expect("stored frames should be contiguous");
     }
@@ -154,7 +155,7 @@ impl SimCluster {
         ReplicaSet { version: SetVersion(1), members }
     }
 
-    fn step(&mut self, node_index: usize, input: Input) {
+    fn step(&mut self, node_index: usize, input: ReplicaInput) {
         let now = Timestamp(1_000_000);
         let mut out = Vec::new();
         let previous_leader_epoch = self.nodes[node_index].replica.leader_epoch();
@@ -181,7 +182,7 @@ impl SimCluster {
         }
         // Check only the frames already in `node.log`. Executing one effect can run another step before the remaining
         // append effects are executed, so the committed seq may be ahead of the log.
-        let committed_count = node.log.len().min(node.replica.log_positions().committed.0 as usize);
+        let committed_count = node.log.len().min(node.replica.log_positions().committed_seq.0 as usize);
         for i in 0..committed_count {
             let chain_hash = node.log[i].header.chain_hash;
             match self.committed_chain_hashes.get(i) {
@@ -203,50 +204,60 @@ impl SimCluster {
         }
     }
 
-    fn execute(&mut self, node_index: usize, effect: Effect) {
+    fn execute(&mut self, node_index: usize, effect: ReplicaEffect) {
         let node = &mut self.nodes[node_index];
         match effect {
-            Effect::Append(frame) => {
+            ReplicaEffect::Append(frame) => {
                 node.log.push(frame.clone());
-                if let from @ Some(_) = node.replica.doubt_to_write() {
+                if let from @ Some(_) = node.replica.unwritten_doubt_start_seq() {
                     node.unsynced_entries.push(VolumeEntry::Doubt(from));
                 }
                 node.unsynced_entries.push(VolumeEntry::Frame(frame));
             }
-            Effect::Truncate { after } => {
-                node.log.truncate(after.seq.0 as usize);
-                node.unsynced_entries
-                    .retain(|entry| !matches!(entry, VolumeEntry::Frame(f) if f.header.seq > after.seq));
-                node.unsynced_entries.push(VolumeEntry::Truncation(after));
+            ReplicaEffect::Truncate { last_kept_point } => {
+                node.log.truncate(last_kept_point.seq.0 as usize);
+                node.unsynced_entries.retain(
+                    |entry| !matches!(entry, VolumeEntry::Frame(f) if f.header.seq > last_kept_point.seq),
+                );
+                node.unsynced_entries.push(VolumeEntry::Truncation(last_kept_point));
             }
-            Effect::Promise(promise) => node.unsynced_entries.push(VolumeEntry::Promise(promise.epoch)),
-            Effect::WriteDoubt { from } => {
+            ReplicaEffect::WriteEpochPromise(promise) => {
+                node.unsynced_entries.push(VolumeEntry::Promise(promise.epoch))
+            }
+            ReplicaEffect::WriteDoubtRecord { doubt_start_seq } => {
                 self.was_ever_damaged[node_index] = true;
-                self.coverage.doubt_records_written += u64::from(from.is_some());
-                self.coverage.doubts_cleared += u64::from(from.is_none());
-                self.nodes[node_index].unsynced_entries.push(VolumeEntry::Doubt(from));
+                self.coverage.doubt_records_written += u64::from(doubt_start_seq.is_some());
+                self.coverage.doubts_cleared += u64::from(doubt_start_seq.is_none());
+                self.nodes[node_index].unsynced_entries.push(VolumeEntry::Doubt(doubt_start_seq));
             }
-            Effect::RespondToFence(FenceResponse::Promised { epoch, end, doubt_from }) => {
+            ReplicaEffect::RespondToFence(FenceResponse::Promised {
+                epoch,
+                log_end: end,
+                doubt_start_seq,
+            }) => {
                 if epoch == self.latest_epoch {
-                    let reply = FenceReply { boot: node.boot_number, end, in_doubt: doubt_from.is_some() };
+                    let reply =
+                        FenceReply { boot: node.boot_number, end, in_doubt: doubt_start_seq.is_some() };
                     self.fence_replies.insert(node.id, reply);
                 }
             }
-            Effect::Apply { through } => {
-                self.step(node_index, Input::Applied(through));
+            ReplicaEffect::Apply { through_seq } => {
+                self.step(node_index, ReplicaInput::Applied(through_seq));
             }
-            Effect::Send { to, message } => {
+            ReplicaEffect::Send { to, message } => {
                 let (from, to) = (node.id, to.0 as usize - 1);
                 let boot = self.nodes[to].boot_number;
                 self.in_flight_messages.push((to, boot, from, NetworkMessage::Replica(message)));
             }
-            Effect::StartFeeding { to, epoch, after } => drop(node.feeds.insert(to, (epoch, after.next()))),
-            Effect::StopFeeding => node.feeds.clear(),
-            Effect::Fault(error) => panic!("seed {}: {} is faulted: {error}", self.seed, node.id),
-            Effect::RespondToFence(FenceResponse::Rejected { .. })
-            | Effect::Ack { .. }
-            | Effect::Reject { .. }
-            | Effect::ReadConfirmed { .. } => {}
+            ReplicaEffect::StartFeeding { to, epoch, after_seq } => {
+                node.feeds.insert(to, (epoch, after_seq.next()));
+            }
+            ReplicaEffect::StopFeeding => node.feeds.clear(),
+            ReplicaEffect::Fault(error) => panic!("seed {}: {} is faulted: {error}", self.seed, node.id),
+            ReplicaEffect::RespondToFence(FenceResponse::Rejected { .. })
+            | ReplicaEffect::Ack { .. }
+            | ReplicaEffect::Reject { .. }
+            | ReplicaEffect::ReadConfirmed { .. } => {}
         }
     }
 
@@ -264,15 +275,15 @@ impl SimCluster {
                 VolumeEntry::Frame(frame) => {
                     let LogPoint { seq, chain_hash, .. } = log_point_of(&frame);
                     disk.log.push(frame);
-                    inputs.push(Input::Flushed { seq, chain_hash });
+                    inputs.push(ReplicaInput::Flushed { seq, chain_hash });
                 }
                 VolumeEntry::Truncation(after) => {
                     disk.log.truncate(after.seq.0 as usize);
-                    inputs.push(Input::Flushed { seq: after.seq, chain_hash: after.chain_hash });
+                    inputs.push(ReplicaInput::Flushed { seq: after.seq, chain_hash: after.chain_hash });
                 }
                 VolumeEntry::Promise(epoch) => {
                     disk.promised_epoch = epoch;
-                    inputs.push(Input::Promised { epoch });
+                    inputs.push(ReplicaInput::PromiseSynced { epoch });
                 }
                 VolumeEntry::Doubt(Some(from)) => {
                     disk.doubt_from = Some(disk.doubt_from.map_or(from, |existing| existing.min(from)));
@@ -280,7 +291,7 @@ impl SimCluster {
                 }
                 VolumeEntry::Doubt(None) => {
                     disk.doubt_from = None;
-                    inputs.push(Input::DoubtCleared);
+                    inputs.push(ReplicaInput::DoubtCleared);
                 }
             }
         }
@@ -294,7 +305,7 @@ impl SimCluster {
     fn restart(&mut self, node_index: usize, damage: bool) {
         let committed_count = self.committed_chain_hashes.len() as u64;
         let node = &mut self.nodes[node_index];
-        let applied_seq = node.replica.log_positions().applied;
+        let applied_seq = node.replica.log_positions().applied_seq;
         node.disk.applied_seq = Seq(self.rng.random_range(node.disk.applied_seq.0..=applied_seq.0));
         if damage {
             let surviving_frames =
@@ -329,7 +340,7 @@ impl SimCluster {
         match event {
             NetworkMessage::Replica(message) => {
                 let applied_point =
-                    self.nodes[to].replica.required_index_lookup(&message).map(|(seq, epoch)| {
+                    self.nodes[to].replica.index_lookup_bound(&message).map(|(seq, epoch)| {
                         let is_within_bound =
                             |frame: &&Frame| frame.header.seq <= seq && frame.header.log_epoch <= epoch;
                         self.nodes[to]
@@ -339,28 +350,28 @@ impl SimCluster {
                             .find(is_within_bound)
                             .map_or(LogPoint::START, log_point_of)
                     });
-                self.step(to, Input::PeerMessage { node: from, message, applied_point });
+                self.step(to, ReplicaInput::PeerMessage { node: from, message, applied_point });
             }
-            NetworkMessage::Fence(epoch) => self.step(to, Input::Fence { epoch }),
-            NetworkMessage::Elected(election) => self.step(to, Input::Elected(election)),
+            NetworkMessage::Fence(epoch) => self.step(to, ReplicaInput::Fence { epoch }),
+            NetworkMessage::Elected(election) => self.step(to, ReplicaInput::Elected(election)),
         }
     }
 
     fn feed_followers(&mut self, node_index: usize) {
         let node = &mut self.nodes[node_index];
-        let committed_seq = node.replica.log_positions().committed;
+        let committed_seq = node.replica.log_positions().committed_seq;
         let mut messages = Vec::new();
         for (to, (epoch, next_seq)) in &mut node.feeds {
             let frames: Vec<Frame> = node.log.iter().skip(next_seq.0 as usize - 1).take(3).cloned().collect();
             *next_seq = Seq(next_seq.0 + frames.len() as u64);
             let message = match frames.is_empty() {
-                true => Message::Committed { epoch: *epoch, seq: committed_seq },
-                false => Message::Frames { epoch: *epoch, frames, committed: committed_seq },
+                true => ReplicaMessage::Committed { epoch: *epoch, seq: committed_seq },
+                false => ReplicaMessage::Frames { epoch: *epoch, frames, committed_seq },
             };
             messages.push((*to, message));
         }
         for (to, message) in messages {
-            self.execute(node_index, Effect::Send { to, message });
+            self.execute(node_index, ReplicaEffect::Send { to, message });
         }
     }
 
@@ -391,11 +402,11 @@ impl SimCluster {
                 let candidates =
                     self.fence_replies.iter().filter(|(_, reply)| !reply.in_doubt && has_majority(reply));
                 if let Some((leader, reply)) = candidates.max_by_key(|(_, reply)| reply.end) {
-                    let (epoch, boot) = (self.latest_epoch, Boot(reply.boot));
-                    self.elections.push(Election {
+                    let (epoch, leader_boot_count) = (self.latest_epoch, Boot(reply.boot));
+                    self.elections.push(ShardElectionResult {
                         epoch,
                         leader: *leader,
-                        boot,
+                        leader_boot_count,
                         replica_set: Self::replica_set(),
                     });
                 }
@@ -422,8 +433,8 @@ impl SimCluster {
     /// Tells the replica the latest epoch, if the replica is waiting for that information.
     fn report_latest_epoch(&mut self, node_index: usize) {
         if self.nodes[node_index].replica.awaits_latest_epoch() {
-            let (epoch, never_led) = (self.latest_epoch, self.elections.is_empty());
-            self.step(node_index, Input::LatestEpoch { epoch, never_led });
+            let (epoch, never_had_leader) = (self.latest_epoch, self.elections.is_empty());
+            self.step(node_index, ReplicaInput::LatestEpoch { epoch, never_had_leader });
         }
     }
 
@@ -436,17 +447,18 @@ impl SimCluster {
                 240..=299 => self.feed_followers(node_index),
                 300..=359 => self.step_placement(),
                 360..=389 => {
-                    if let Some(leader) = self.nodes.iter().position(|node| node.replica.is_ready()) {
-                        self.step(leader, Input::Publish(build_publish(0, 1, None)));
+                    if let Some(leader) = self.nodes.iter().position(|node| node.replica.accepts_writes()) {
+                        self.step(leader, ReplicaInput::Publish(build_publish(0, 1, None)));
                     }
                 }
-                390..=394 => self.step(node_index, Input::Connected),
+                390..=394 => self.step(node_index, ReplicaInput::ReconnectedToLeader),
                 395..=396 => self.restart(node_index, false),
                 _ => {
                     // Damage a second node only rarely. With two of three replicas in doubt, no election can succeed,
                     // which is correct but exercises little code.
-                    let is_intact =
-                        |(i, node): (usize, &SimNode)| i == node_index || node.replica.doubt_from().is_none();
+                    let is_intact = |(i, node): (usize, &SimNode)| {
+                        i == node_index || node.replica.doubt_start_seq().is_none()
+                    };
                     let are_other_nodes_intact = self.nodes.iter().enumerate().all(is_intact);
                     let damage_probability = if are_other_nodes_intact { 0.6 } else { 0.01 };
                     let should_damage = self.rng.random_bool(damage_probability);

@@ -2,45 +2,45 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use meridian_batch::{BatchView, Producer, stamped};
-use meridian_storage::index::{ProducerState, RecentBatch};
+use meridian_batch::{BatchView, IdempotentProducer, with_offset_and_epoch};
+use meridian_storage::index::{ProducerState, RecentProducerBatch};
 use meridian_storage::{ChainHash, Frame, FrameHeader, FrameKind};
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{
     Hlc, Lane, LeaderEpoch, NodeId, Offset, Origin, Partition, Seq, SetVersion, StreamId, TenantId, Timestamp,
 };
 
-use super::{Replica, Role, ShardKind};
-use crate::message::{LogPoint, Message};
+use super::{Replica, ReplicaRole, ShardKind};
+use crate::message::{LogPoint, ReplicaMessage};
 use crate::producers::ProducerKey;
 use crate::replica_set::QuorumTracker;
 use crate::{
-    Ack, Effect, Election, KeyPartitioning, ProducerCache, Publish, PublishRejection, RequestId,
-    SequenceCheck, StoreRows, invariants,
+    KeyPartitioning, ProducerCache, PublishAck, PublishRejection, ReplicaEffect, RequestId, SequenceCheck,
+    ShardElectionResult, ShardPublishRequest, StoreStateRowsRequest, invariants,
 };
 
 /// A publish whose frame is appended but not yet committed.
 #[derive(Clone, Copy, Debug)]
 struct PendingAck {
-    request: RequestId,
-    ack: Ack,
+    request_id: RequestId,
+    ack: PublishAck,
 }
 
 /// A request that waits for a majority to confirm that this replica still leads.
 #[derive(Clone, Debug)]
-struct PendingConfirmation {
-    request: RequestId,
+struct PendingLeadershipConfirmation {
+    request_id: RequestId,
     confirmation_round: u64,
     /// The effect to emit once this replica's leadership is confirmed.
-    response: Effect,
+    response: ReplicaEffect,
 }
 
 /// An unapplied batch that was already in the log when this replica became leader.
 #[derive(Clone, Copy, Debug)]
-struct InheritedBatch {
-    producer: Producer,
+struct PreviousLeaderBatch {
+    producer: IdempotentProducer,
     event_count: u32,
-    position: (Offset, Seq, Hlc),
+    offset_seq_and_hlc: (Offset, Seq, Hlc),
 }
 
 #[derive(Debug)]
@@ -52,22 +52,22 @@ pub(super) struct Leader {
     pub first_committable_seq: Seq,
     /// Once a majority has flushed this seq, the current replica set has every frame that an earlier replica set may
     /// have committed.
-    pub settled_seq: Seq,
+    pub majority_catch_up_target_seq: Seq,
     /// Producer state that covers every appended frame. It comes from the index, from batches that earlier leaders
     /// appended, and from this leader's appends. The cache is rebuilt in each epoch, so a truncation never has to roll
     /// it back.
     pub producers: ProducerCache,
-    inherited_batches: BTreeMap<ProducerKey, Vec<InheritedBatch>>,
+    previous_leader_batches: BTreeMap<ProducerKey, Vec<PreviousLeaderBatch>>,
     /// Publishes that wait for their frames to commit, sorted by seq.
     pending_acks: VecDeque<PendingAck>,
     /// Retries whose original batch is not committed yet. The list is short and unordered.
     pending_duplicate_acks: Vec<PendingAck>,
-    pending_confirmations: VecDeque<PendingConfirmation>,
+    pending_confirmations: VecDeque<PendingLeadershipConfirmation>,
     confirmation_round: u64,
     confirmed_round_by_node: BTreeMap<NodeId, u64>,
     /// The learners (non-voting replicas) that have applied more frames than this leader, each with its last applied
     /// seq. Used only in mirror shards. The leader notifies each learner once it has caught up with that learner.
-    pub learners_ahead: BTreeMap<NodeId, Seq>,
+    pub learners_ahead_of_leader: BTreeMap<NodeId, Seq>,
 }
 
 impl Leader {
@@ -84,34 +84,35 @@ impl Leader {
         self.producers.evict_if_due(applied);
         self.producers.load(stream, partition, id, state);
         if let Some(past_state) = past_state {
-            self.producers.load_past_incarnation(stream, partition, id, past_state);
+            self.producers.load_past_incarnation_state(stream, partition, id, past_state);
         }
-        for batch in self.inherited_batches.get(&key).into_iter().flatten() {
+        for batch in self.previous_leader_batches.get(&key).into_iter().flatten() {
             // Record only unapplied batches, because the producer state loaded from the index already includes the
             // applied ones.
-            if batch.position.1 > applied {
+            if batch.offset_seq_and_hlc.1 > applied {
                 self.producers.record_append(
                     (stream, partition),
                     batch.producer,
                     batch.event_count,
-                    batch.position,
+                    batch.offset_seq_and_hlc,
                 );
             }
         }
     }
 
-    pub fn evict_applied(&mut self, applied: Seq) {
+    pub fn evict_applied_producer_state(&mut self, applied: Seq) {
         self.producers.evict(applied);
         if applied >= self.first_committable_seq {
             // Forget the batches inherited from earlier leaders once they are applied, because they can then be looked
             // up in the index.
-            self.inherited_batches
-                .retain(|_, batches| batches.iter().any(|batch| batch.position.1 > applied));
+            self.previous_leader_batches
+                .retain(|_, batches| batches.iter().any(|batch| batch.offset_seq_and_hlc.1 > applied));
         }
     }
 
-    pub fn acknowledge_committed(&mut self, committed_seq: Seq, out: &mut Vec<Effect>) {
-        let to_ack_effect = |pending: &PendingAck| Effect::Ack { request: pending.request, ack: pending.ack };
+    pub fn acknowledge_committed(&mut self, committed_seq: Seq, out: &mut Vec<ReplicaEffect>) {
+        let to_ack_effect =
+            |pending: &PendingAck| ReplicaEffect::Ack { request_id: pending.request_id, ack: pending.ack };
         while let Some(pending) = self.pending_acks.pop_front_if(|pending| pending.ack.seq <= committed_seq) {
             out.push(to_ack_effect(&pending));
         }
@@ -125,62 +126,72 @@ impl Leader {
     /// Returns the IDs of all requests that await a response.
     pub fn pending_requests(&self) -> impl Iterator<Item = RequestId> {
         let awaiting_confirmation =
-            self.pending_confirmations.iter().map(|confirmation| confirmation.request);
+            self.pending_confirmations.iter().map(|confirmation| confirmation.request_id);
         self.pending_acks
             .iter()
             .chain(&self.pending_duplicate_acks)
-            .map(|pending| pending.request)
+            .map(|pending| pending.request_id)
             .chain(awaiting_confirmation)
     }
 }
 
 impl Replica {
-    pub(super) fn become_leader(&mut self, election: Election, now: Timestamp, out: &mut Vec<Effect>) {
+    pub(super) fn become_leader(
+        &mut self,
+        election: ShardElectionResult,
+        now: Timestamp,
+        out: &mut Vec<ReplicaEffect>,
+    ) {
         self.step_down(out);
-        let mut inherited_batches: BTreeMap<ProducerKey, Vec<InheritedBatch>> = BTreeMap::new();
+        let mut previous_leader_batches: BTreeMap<ProducerKey, Vec<PreviousLeaderBatch>> = BTreeMap::new();
         for frame in self.log.unapplied_frames() {
             if let (Some((stream, partition)), Some(producer)) = (frame.lane, frame.producer) {
-                let position = (frame.base_offset, frame.tip.point.seq, frame.tip.hlc);
-                let batch = InheritedBatch { producer, event_count: frame.event_count, position };
-                inherited_batches.entry((stream, partition, producer.id)).or_default().push(batch);
+                let offset_seq_and_hlc =
+                    (frame.base_offset, frame.timestamped_point.point.seq, frame.timestamped_point.hlc);
+                let batch =
+                    PreviousLeaderBatch { producer, event_count: frame.event_count, offset_seq_and_hlc };
+                previous_leader_batches.entry((stream, partition, producer.id)).or_default().push(batch);
             }
         }
         let log_end_seq = self.log_end().seq;
         let first_committable_seq = match self.kind {
             ShardKind::Origin => log_end_seq.next(),
             // A mirror's frames are already committed in the origin, whichever node leads here.
-            ShardKind::Mirror => self.log_positions.applied,
+            ShardKind::Mirror => self.log_positions.applied_seq,
         };
         let mut followers: BTreeSet<NodeId> = election.replica_set.members.iter().copied().collect();
         followers.extend(
-            std::mem::take(&mut self.early_probes)
+            std::mem::take(&mut self.probes_received_before_leading)
                 .into_iter()
                 .filter(|(_, epoch)| *epoch == election.epoch)
                 .map(|(node, _)| node),
         );
         followers.remove(&self.local_node);
         for to in followers {
-            out.push(Effect::Send { to, message: Message::NewLeader { epoch: election.epoch } });
+            out.push(ReplicaEffect::Send {
+                to,
+                message: ReplicaMessage::NewLeader { epoch: election.epoch },
+            });
         }
-        self.role = Role::Leader(Box::new(Leader {
+        self.role = ReplicaRole::Leader(Box::new(Leader {
             epoch: election.epoch,
-            quorum: QuorumTracker::new(self.local_node, election.replica_set, self.log_positions.flushed),
+            quorum: QuorumTracker::new(self.local_node, election.replica_set, self.log_positions.flushed_seq),
             first_committable_seq,
-            settled_seq: first_committable_seq.max(log_end_seq),
-            producers: ProducerCache::new(self.producer_cache_size),
-            inherited_batches,
+            majority_catch_up_target_seq: first_committable_seq.max(log_end_seq),
+            producers: ProducerCache::new(self.max_cached_producers),
+            previous_leader_batches,
             pending_acks: VecDeque::new(),
             pending_duplicate_acks: Vec::new(),
             pending_confirmations: VecDeque::new(),
             confirmation_round: 0,
             confirmed_round_by_node: BTreeMap::new(),
-            learners_ahead: BTreeMap::new(),
+            learners_ahead_of_leader: BTreeMap::new(),
         }));
         if self.kind == ShardKind::Origin {
             let header = FrameHeader {
                 kind: FrameKind::EpochStart,
                 log_epoch: election.epoch.in_origin(),
-                ..self.base_header(now)
+                ..self.frame_header_template(now)
             };
             self.append(Frame::build(header, self.log_end().chain_hash, bytes::Bytes::new()), out);
         }
@@ -190,34 +201,46 @@ impl Replica {
     /// Appends a batch, unless it is a duplicate or `may_append` is false.
     pub(super) fn publish(
         &mut self,
-        publish: Publish,
+        publish: ShardPublishRequest,
         may_append: bool,
         now: Timestamp,
-        out: &mut Vec<Effect>,
+        out: &mut Vec<ReplicaEffect>,
     ) {
-        let Publish { request, tenant, stream, partition, batch, event_count, producer, partitioning } =
-            publish;
-        let mut send_rejection = |rejection| out.push(Effect::Reject { request, reason: rejection });
-        if self.log_doubt.is_some() && matches!(self.role, Role::Idle) {
-            return send_rejection(PublishRejection::Damaged);
+        let ShardPublishRequest {
+            request_id,
+            tenant,
+            stream,
+            partition,
+            batch,
+            event_count,
+            producer,
+            partitioning,
+        } = publish;
+        let mut send_rejection =
+            |rejection| out.push(ReplicaEffect::Reject { request_id, reason: rejection });
+        if self.in_doubt_state.is_some() && matches!(self.role, ReplicaRole::Idle) {
+            return send_rejection(PublishRejection::LogDamaged);
         }
-        if !self.is_ready() || self.kind != ShardKind::Origin {
+        if !self.accepts_writes() || self.kind != ShardKind::Origin {
             return send_rejection(PublishRejection::NotLeader);
         }
-        let committed_seq = self.log_positions.committed;
-        let Role::Leader(leader) = &mut self.role else { return send_rejection(PublishRejection::NotLeader) };
+        let committed_seq = self.log_positions.committed_seq;
+        let ReplicaRole::Leader(leader) = &mut self.role else {
+            return send_rejection(PublishRejection::NotLeader);
+        };
         let epoch = leader.epoch;
         let lane = Lane { stream, partition, origin: self.shard.origin };
         let mut is_next_in_sequence = false;
         if let Some(producer) = producer {
             match leader.producers.check_sequence(stream, partition, producer, event_count) {
                 SequenceCheck::NextInSequence => is_next_in_sequence = true,
-                SequenceCheck::Expired
-                    if partitioning.is_some_and(|partitioning| partitioning.may_continue_sequence) => {}
-                SequenceCheck::Expired | SequenceCheck::OutOfSequence(_)
+                SequenceCheck::ProducerExpired
+                    if partitioning
+                        .is_some_and(|partitioning| partitioning.may_continue_producer_sequence) => {}
+                SequenceCheck::ProducerExpired | SequenceCheck::OutOfSequence(_)
                     if !may_append || partitioning.is_some_and(|c| c.is_outdated()) => {}
                 SequenceCheck::Duplicate(original_batch) => {
-                    let ack = Ack {
+                    let ack = PublishAck {
                         lane,
                         base_offset: original_batch.base_offset,
                         seq: original_batch.seq,
@@ -226,9 +249,9 @@ impl Replica {
                     };
                     // Never acknowledge a retried batch before the original batch has committed.
                     if invariants::may_acknowledge_duplicate(original_batch.seq, committed_seq) {
-                        out.push(Effect::Ack { request, ack });
+                        out.push(ReplicaEffect::Ack { request_id, ack });
                     } else {
-                        leader.pending_duplicate_acks.push(PendingAck { request, ack });
+                        leader.pending_duplicate_acks.push(PendingAck { request_id, ack });
                     }
                     return;
                 }
@@ -236,57 +259,61 @@ impl Replica {
                 // incarnation are committed, so acknowledge immediately.
                 SequenceCheck::DuplicateFromPastIncarnation(
                     origin,
-                    RecentBatch { base_offset, seq, hlc, .. },
+                    RecentProducerBatch { base_offset, seq, hlc, .. },
                 ) => {
                     let lane = Lane { origin, ..lane };
-                    let ack = Ack { lane, base_offset, seq, hlc, is_duplicate: true };
-                    return out.push(Effect::Ack { request, ack });
+                    let ack = PublishAck { lane, base_offset, seq, hlc, is_duplicate: true };
+                    return out.push(ReplicaEffect::Ack { request_id, ack });
                 }
-                SequenceCheck::Fenced(current) => {
+                SequenceCheck::Fenced(current_epoch) => {
                     return send_rejection(PublishRejection::ProducerFenced {
-                        received: producer.epoch,
-                        current,
+                        received_epoch: producer.epoch,
+                        current_epoch,
                     });
                 }
-                SequenceCheck::Expired => {
+                SequenceCheck::ProducerExpired => {
                     match leader
                         .producers
-                        .accepts_jump((stream, partition, producer.id), producer.sequence.get())
+                        .accepts_sequence_gap((stream, partition, producer.id), producer.base_sequence.get())
                     {
                         Some(true) => {}
                         Some(false) => return send_rejection(PublishRejection::NotLeader),
                         None => {
                             return self.reject_after_confirming_leadership(
-                                request,
+                                request_id,
                                 PublishRejection::ProducerExpired,
                                 out,
                             );
                         }
                     }
                 }
-                SequenceCheck::OutOfSequence(expected) => {
-                    let rejection =
-                        PublishRejection::OutOfSequence { received: producer.sequence.get(), expected };
-                    return self.reject_after_confirming_leadership(request, rejection, out);
+                SequenceCheck::OutOfSequence(expected_sequence) => {
+                    let rejection = PublishRejection::OutOfSequence {
+                        received_sequence: producer.base_sequence.get(),
+                        expected_sequence,
+                    };
+                    return self.reject_after_confirming_leadership(request_id, rejection, out);
                 }
             }
         }
         if let Some(KeyPartitioning { current_partitions, .. }) =
             partitioning.filter(KeyPartitioning::is_outdated)
         {
-            let rejection =
-                PublishRejection::PartitionsChanged { partitions: current_partitions, is_next_in_sequence };
-            return self.reject_after_confirming_leadership(request, rejection, out);
+            let rejection = PublishRejection::PartitionsChanged {
+                partition_count: current_partitions,
+                is_next_in_sequence,
+            };
+            return self.reject_after_confirming_leadership(request_id, rejection, out);
         }
         if !may_append {
-            return self.reject_after_confirming_leadership(request, PublishRejection::Closed, out);
+            return self.reject_after_confirming_leadership(request_id, PublishRejection::RegionLeaving, out);
         }
         let base_offset = self.log.next_offset((stream, partition));
         // An order record depends on the one before it, so it names its offset. Its writer may be out of date.
         if partition == ORDER_PARTITION
             && !BatchView::new(&batch).is_ok_and(|view| view.base_offset() == base_offset)
         {
-            return out.push(Effect::Reject { request, reason: PublishRejection::NotLeader });
+            return out.push(ReplicaEffect::Reject { request_id, reason: PublishRejection::NotLeader });
         }
         let log_epoch = epoch.in_origin();
         let header = FrameHeader {
@@ -296,14 +323,18 @@ impl Replica {
             stream,
             partition,
             base_offset,
-            events: event_count,
-            ..self.base_header(now)
+            event_count,
+            ..self.frame_header_template(now)
         };
-        let frame = Frame::build(header, self.log_end().chain_hash, stamped(batch, base_offset, log_epoch));
+        let frame = Frame::build(
+            header,
+            self.log_end().chain_hash,
+            with_offset_and_epoch(batch, base_offset, log_epoch),
+        );
         let FrameHeader { seq, hlc, .. } = frame.header;
-        if let Role::Leader(leader) = &mut self.role {
-            let ack = Ack { lane, base_offset, seq, hlc, is_duplicate: false };
-            leader.pending_acks.push_back(PendingAck { request, ack });
+        if let ReplicaRole::Leader(leader) = &mut self.role {
+            let ack = PublishAck { lane, base_offset, seq, hlc, is_duplicate: false };
+            leader.pending_acks.push_back(PendingAck { request_id, ack });
             if let Some(producer) = producer {
                 leader.producers.record_append(
                     (stream, partition),
@@ -320,31 +351,36 @@ impl Replica {
     /// unaware that the batch is stored, and its rejection would make the client publish a duplicate.
     fn reject_after_confirming_leadership(
         &mut self,
-        request: RequestId,
+        request_id: RequestId,
         rejection: PublishRejection,
-        out: &mut Vec<Effect>,
+        out: &mut Vec<ReplicaEffect>,
     ) {
-        self.confirm_leadership(request, Effect::Reject { request, reason: rejection }, out);
+        self.confirm_leadership(request_id, ReplicaEffect::Reject { request_id, reason: rejection }, out);
     }
 
     /// Appends a frame of state rows (such as consumer group state), which belongs to no lane. It is acknowledged like
     /// a batch.
-    pub(super) fn store_rows(&mut self, rows: StoreRows, now: Timestamp, out: &mut Vec<Effect>) {
-        let StoreRows { request, tenant, payload } = rows;
-        let is_ready = self.is_ready() && self.kind == ShardKind::Origin;
-        let (header, chain) = (self.base_header(now), self.log_end().chain_hash);
-        let Role::Leader(leader) = &mut self.role else {
-            return out.push(Effect::Reject { request, reason: PublishRejection::NotLeader });
+    pub(super) fn store_state_rows(
+        &mut self,
+        rows: StoreStateRowsRequest,
+        now: Timestamp,
+        out: &mut Vec<ReplicaEffect>,
+    ) {
+        let StoreStateRowsRequest { request_id, tenant, payload } = rows;
+        let is_ready = self.accepts_writes() && self.kind == ShardKind::Origin;
+        let (header, chain) = (self.frame_header_template(now), self.log_end().chain_hash);
+        let ReplicaRole::Leader(leader) = &mut self.role else {
+            return out.push(ReplicaEffect::Reject { request_id, reason: PublishRejection::NotLeader });
         };
         if !is_ready {
-            return out.push(Effect::Reject { request, reason: PublishRejection::NotLeader });
+            return out.push(ReplicaEffect::Reject { request_id, reason: PublishRejection::NotLeader });
         }
         let log_epoch = leader.epoch.in_origin();
         let header = FrameHeader { kind: FrameKind::CursorCommit, log_epoch, tenant, ..header };
         let frame = Frame::build(header, chain, payload);
         let FrameHeader { seq, hlc, base_offset, .. } = frame.header;
-        let ack = Ack { lane: frame.header.lane(), base_offset, seq, hlc, is_duplicate: false };
-        leader.pending_acks.push_back(PendingAck { request, ack });
+        let ack = PublishAck { lane: frame.header.lane(), base_offset, seq, hlc, is_duplicate: false };
+        leader.pending_acks.push_back(PendingAck { request_id, ack });
         self.append(frame, out);
     }
 
@@ -352,35 +388,40 @@ impl Replica {
     ///
     /// A frame that was requested in an earlier epoch is ignored, and is not treated as a gap in the log. The link
     /// requests it again once it learns of the current epoch.
-    pub(super) fn append_mirrored_frame(&mut self, epoch: LeaderEpoch, frame: Frame, out: &mut Vec<Effect>) {
+    pub(super) fn append_mirrored_frame(
+        &mut self,
+        epoch: LeaderEpoch,
+        frame: Frame,
+        out: &mut Vec<ReplicaEffect>,
+    ) {
         let is_mirror_leader = self.leader_epoch() == Some(epoch) && self.kind == ShardKind::Mirror;
         if !is_mirror_leader || self.is_faulted || frame.header.seq <= self.log_end().seq {
             // Ignore the frame if this replica must not append it, or if it is a duplicate. A duplicate needs no
             // check, because the stored copy was verified on arrival.
             return;
         }
-        if let Err(error) = self.log.check_next(&frame) {
+        if let Err(error) = self.log.check_next_frame(&frame) {
             self.is_faulted = true;
-            return out.push(Effect::Fault(error));
+            return out.push(ReplicaEffect::Fault(error));
         }
         self.append(frame, out);
-        self.notify_learners_ahead(out);
+        self.prompt_learners_to_probe_again(out);
     }
 
     /// Prompts learners (non-voting replicas) to probe this leader again. Applies to each learner whose log was longer
     /// than the leader's, once the leader's log has reached the same length.
-    pub(super) fn notify_learners_ahead(&mut self, out: &mut Vec<Effect>) {
+    pub(super) fn prompt_learners_to_probe_again(&mut self, out: &mut Vec<ReplicaEffect>) {
         let log_end_seq = self.log_end().seq;
-        if let Role::Leader(leader) = &mut self.role {
+        if let ReplicaRole::Leader(leader) = &mut self.role {
             let epoch = leader.epoch;
-            for (to, _) in leader.learners_ahead.extract_if(.., |_, seq| *seq <= log_end_seq) {
-                out.push(Effect::Send { to, message: Message::NewLeader { epoch } });
+            for (to, _) in leader.learners_ahead_of_leader.extract_if(.., |_, seq| *seq <= log_end_seq) {
+                out.push(ReplicaEffect::Send { to, message: ReplicaMessage::NewLeader { epoch } });
             }
         }
     }
 
     /// Returns the header fields that are common to every frame that this leader writes.
-    fn base_header(&self, now: Timestamp) -> FrameHeader {
+    fn frame_header_template(&self, now: Timestamp) -> FrameHeader {
         let hlc = self.log.tip().hlc;
         FrameHeader {
             kind: FrameKind::Tick,
@@ -393,33 +434,33 @@ impl Replica {
             stream: StreamId(0),
             partition: Partition(0),
             base_offset: Offset::ZERO,
-            events: 0,
+            event_count: 0,
             payload_len: 0,
             payload_crc: 0,
             chain_hash: ChainHash::GENESIS,
         }
     }
 
-    /// Responds to a follower's probe, and starts to feed the follower if the logs match at `point`.
-    pub(super) fn on_probe(
+    /// Responds to a follower's probe, and starts to feed the follower if the logs match at `last_common_point`.
+    pub(super) fn on_log_match_probe(
         &mut self,
         node: NodeId,
         epoch: LeaderEpoch,
-        (attempt, point, in_doubt): (u32, LogPoint, bool),
+        (probe_attempt, last_common_point, in_doubt): (u32, LogPoint, bool),
         applied_point: Option<LogPoint>,
-        out: &mut Vec<Effect>,
+        out: &mut Vec<ReplicaEffect>,
     ) {
         let log_end_seq = self.log_end().seq;
         // Find the newest frame that both logs may have in common. Because epochs never decrease within a log, neither
         // the seq nor the epoch of that frame can exceed those of the probed point.
-        let candidate_match_point = match point.seq {
+        let candidate_match_point = match last_common_point.seq {
             Seq::ZERO => Some(LogPoint::START),
-            seq => self.log.newest_point_up_to(seq, point.epoch).or(applied_point),
+            seq => self.log.newest_log_point_up_to(seq, last_common_point.epoch).or(applied_point),
         };
         let leader = match &mut self.role {
-            Role::Leader(leader) if leader.epoch == epoch => leader,
+            ReplicaRole::Leader(leader) if leader.epoch == epoch => leader,
             _ => {
-                self.early_probes.insert(node, epoch);
+                self.probes_received_before_leading.insert(node, epoch);
                 return;
             }
         };
@@ -428,22 +469,28 @@ impl Replica {
         }
         // Do not respond if the frame to compare with the follower's probe was trimmed or is unreadable.
         let Some(candidate_match_point) = candidate_match_point else { return };
-        if candidate_match_point != point {
-            let message = Message::Mismatch { epoch, attempt, leader_point: candidate_match_point };
-            return out.push(Effect::Send { to: node, message });
+        if candidate_match_point != last_common_point {
+            let message =
+                ReplicaMessage::LogMismatch { epoch, probe_attempt, leader_point: candidate_match_point };
+            return out.push(ReplicaEffect::Send { to: node, message });
         }
-        leader.quorum.mark_matched(node);
+        leader.quorum.mark_log_matched(node);
         let confirmation_round = leader.confirmation_round;
         let has_pending_reads = leader.pending_confirmations.back().is_some();
-        out.push(Effect::Send {
+        out.push(ReplicaEffect::Send {
             to: node,
-            message: Message::Match { epoch, attempt, point, end: Some(log_end_seq) },
+            message: ReplicaMessage::LogMatch {
+                epoch,
+                probe_attempt,
+                last_common_point,
+                leader_end_seq: Some(log_end_seq),
+            },
         });
-        out.push(Effect::StartFeeding { to: node, epoch, after: point.seq });
+        out.push(ReplicaEffect::StartFeeding { to: node, epoch, after_seq: last_common_point.seq });
         if has_pending_reads {
-            out.push(Effect::Send {
+            out.push(ReplicaEffect::Send {
                 to: node,
-                message: Message::Confirm { epoch, round: confirmation_round },
+                message: ReplicaMessage::ConfirmLeadership { epoch, confirmation_round },
             });
         }
         self.commit_and_apply(out);
@@ -455,10 +502,10 @@ impl Replica {
         epoch: LeaderEpoch,
         set: SetVersion,
         seq: Seq,
-        out: &mut Vec<Effect>,
+        out: &mut Vec<ReplicaEffect>,
     ) {
         let log_end_seq = self.log_end().seq;
-        let Role::Leader(leader) = &mut self.role else { return };
+        let ReplicaRole::Leader(leader) = &mut self.role else { return };
         let is_current_epoch_and_set = leader.epoch == epoch && leader.quorum.replica_set().version == set;
         if is_current_epoch_and_set
             && self.kind == ShardKind::Mirror
@@ -468,12 +515,13 @@ impl Replica {
             // frames than this leader. If that node is still ahead, it may have the only copy of those frames, so step
             // down to let it lead. A learner cannot lead, so for a learner only record its seq.
             if seq <= log_end_seq {
-                return out.push(Effect::Send { to: node, message: Message::NewLeader { epoch } });
+                return out
+                    .push(ReplicaEffect::Send { to: node, message: ReplicaMessage::NewLeader { epoch } });
             }
             if leader.quorum.replica_set().members.contains(&node) {
                 return self.step_down(out);
             }
-            leader.learners_ahead.insert(node, seq);
+            leader.learners_ahead_of_leader.insert(node, seq);
             return;
         }
         if is_current_epoch_and_set && node != self.local_node {
@@ -483,26 +531,38 @@ impl Replica {
     }
 
     /// Responds with the last committed seq, after a majority confirms that this replica still leads.
-    pub(super) fn read_committed_mark(&mut self, request: RequestId, out: &mut Vec<Effect>) {
-        let committed_seq = self.log_positions.committed;
-        self.confirm_leadership(request, Effect::ReadConfirmed { request, committed: committed_seq }, out);
+    pub(super) fn read_committed_seq(&mut self, request_id: RequestId, out: &mut Vec<ReplicaEffect>) {
+        let committed_seq = self.log_positions.committed_seq;
+        self.confirm_leadership(request_id, ReplicaEffect::ReadConfirmed { request_id, committed_seq }, out);
     }
 
     /// Starts a new round of leadership confirmation, and emits `response` once a majority has answered. That proves
     /// that no other replica had become leader before this call.
-    fn confirm_leadership(&mut self, request: RequestId, response: Effect, out: &mut Vec<Effect>) {
-        let (ready, local_node) = (self.is_ready(), self.local_node);
-        let Role::Leader(leader) = &mut self.role else {
-            return out.push(Effect::Reject { request, reason: PublishRejection::NotLeader });
+    fn confirm_leadership(
+        &mut self,
+        request_id: RequestId,
+        response: ReplicaEffect,
+        out: &mut Vec<ReplicaEffect>,
+    ) {
+        let (ready, local_node) = (self.accepts_writes(), self.local_node);
+        let ReplicaRole::Leader(leader) = &mut self.role else {
+            return out.push(ReplicaEffect::Reject { request_id, reason: PublishRejection::NotLeader });
         };
         if !ready {
-            return out.push(Effect::Reject { request, reason: PublishRejection::NotLeader });
+            return out.push(ReplicaEffect::Reject { request_id, reason: PublishRejection::NotLeader });
         }
         leader.confirmation_round += 1;
         let (epoch, confirmation_round) = (leader.epoch, leader.confirmation_round);
-        leader.pending_confirmations.push_back(PendingConfirmation { request, confirmation_round, response });
+        leader.pending_confirmations.push_back(PendingLeadershipConfirmation {
+            request_id,
+            confirmation_round,
+            response,
+        });
         for &to in leader.quorum.replica_set().members.iter().filter(|&&node| node != local_node) {
-            out.push(Effect::Send { to, message: Message::Confirm { epoch, round: confirmation_round } });
+            out.push(ReplicaEffect::Send {
+                to,
+                message: ReplicaMessage::ConfirmLeadership { epoch, confirmation_round },
+            });
         }
         self.on_leadership_confirmed(local_node, epoch, confirmation_round, out);
     }
@@ -512,17 +572,18 @@ impl Replica {
         node: NodeId,
         epoch: LeaderEpoch,
         confirmation_round: u64,
-        out: &mut Vec<Effect>,
+        out: &mut Vec<ReplicaEffect>,
     ) {
-        let Role::Leader(leader) = &mut self.role else { return };
+        let ReplicaRole::Leader(leader) = &mut self.role else { return };
         if leader.epoch != epoch {
             return;
         }
         let latest_confirmed_round = leader.confirmed_round_by_node.entry(node).or_default();
         *latest_confirmed_round = confirmation_round.max(*latest_confirmed_round);
         let rounds_by_node = &leader.confirmed_round_by_node;
-        let majority_confirmed_round =
-            leader.quorum.majority_value(|node| rounds_by_node.get(&node).copied().unwrap_or(0));
+        let majority_confirmed_round = leader
+            .quorum
+            .highest_value_reached_by_majority(|node| rounds_by_node.get(&node).copied().unwrap_or(0));
         while let Some(confirmation) = leader
             .pending_confirmations
             .pop_front_if(|confirmation| confirmation.confirmation_round <= majority_confirmed_round)

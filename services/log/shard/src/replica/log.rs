@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use meridian_batch::Producer;
-use meridian_storage::{ChainHash, DroppedRun, Frame, FrameHeader, FrameKind};
+use meridian_batch::IdempotentProducer;
+use meridian_storage::{ChainHash, DroppedFrameRun, Frame, FrameHeader, FrameKind};
 use meridian_types::{Hlc, LogEpoch, Offset, Partition, Seq, ShardId, StreamId};
 
 use crate::message::LogPoint;
@@ -12,42 +12,42 @@ use crate::{ReplicationError, invariants};
 
 /// The position ([`LogPoint`]) and HLC timestamp of a log's last frame.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct LogTip {
+pub(super) struct TimestampedLogPoint {
     pub point: LogPoint,
     pub hlc: Hlc,
 }
 
 /// A frame that is in the log but not yet applied to the index.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct UnappliedFrame {
-    pub tip: LogTip,
+pub(super) struct UnappliedFrameMetadata {
+    pub timestamped_point: TimestampedLogPoint,
     /// The lane of an Events frame. `None` for other frame kinds.
     pub lane: Option<(StreamId, Partition)>,
     pub base_offset: Offset,
     pub event_count: u32,
-    pub producer: Option<Producer>,
+    pub producer: Option<IdempotentProducer>,
 }
 
 #[derive(Debug)]
-pub(super) struct Log {
+pub(super) struct LogMetadata {
     shard: ShardId,
     /// The last applied frame. It is committed, so it is never truncated.
-    applied_tip: LogTip,
-    unapplied_frames: VecDeque<UnappliedFrame>,
+    applied_tip: TimestampedLogPoint,
+    unapplied_frames: VecDeque<UnappliedFrameMetadata>,
     next_offsets: BTreeMap<(StreamId, Partition), Offset>,
 }
 
-impl Log {
+impl LogMetadata {
     pub fn new(
         shard: ShardId,
-        applied_tip: LogTip,
+        applied_tip: TimestampedLogPoint,
         next_offsets: BTreeMap<(StreamId, Partition), Offset>,
     ) -> Self {
         Self { shard, applied_tip, unapplied_frames: VecDeque::new(), next_offsets }
     }
 
-    pub fn tip(&self) -> LogTip {
-        self.unapplied_frames.back().map_or(self.applied_tip, |last_frame| last_frame.tip)
+    pub fn tip(&self) -> TimestampedLogPoint {
+        self.unapplied_frames.back().map_or(self.applied_tip, |last_frame| last_frame.timestamped_point)
     }
 
     /// Returns the last applied frame.
@@ -65,34 +65,36 @@ impl Log {
             return Some(self.applied_tip.point);
         }
         let unapplied_index = usize::try_from(seq.0.checked_sub(self.applied_tip.point.seq.0 + 1)?).ok()?;
-        self.unapplied_frames.get(unapplied_index).map(|frame| frame.tip.point)
+        self.unapplied_frames.get(unapplied_index).map(|frame| frame.timestamped_point.point)
     }
 
     /// Returns the position of the newest frame at or below `seq` whose epoch is at most `epoch`. Searches only the
     /// last applied frame and later frames, and returns `None` if none of them qualifies.
-    pub fn newest_point_up_to(&self, seq: Seq, epoch: LogEpoch) -> Option<LogPoint> {
+    pub fn newest_log_point_up_to(&self, seq: Seq, epoch: LogEpoch) -> Option<LogPoint> {
         let is_within_bounds = |point: &LogPoint| point.seq <= seq && point.epoch <= epoch;
-        let unapplied_points = self.unapplied_frames.iter().rev().map(|frame| frame.tip.point);
+        let unapplied_points = self.unapplied_frames.iter().rev().map(|frame| frame.timestamped_point.point);
         unapplied_points.chain([self.applied_tip.point]).find(is_within_bounds)
     }
 
-    pub fn unapplied_frames(&self) -> impl Iterator<Item = &UnappliedFrame> {
+    pub fn unapplied_frames(&self) -> impl Iterator<Item = &UnappliedFrameMetadata> {
         self.unapplied_frames.iter()
     }
 
     /// Checks that `frame` is a valid successor of the last frame.
-    pub fn check_next(&self, frame: &Frame) -> Result<(), ReplicationError> {
+    pub fn check_next_frame(&self, frame: &Frame) -> Result<(), ReplicationError> {
         let header = &frame.header;
-        let LogTip { point: last_point, hlc } = self.tip();
+        let TimestampedLogPoint { point: last_point, hlc } = self.tip();
         let out_of_order_error = |reason| Err(ReplicationError::OutOfOrder { seq: header.seq, reason });
         if header.shard_id() != self.shard {
             return out_of_order_error("it belongs to another shard");
         }
         if header.seq != last_point.seq.next() {
-            return invariants::reject_seq_gap(out_of_order_error("its sequence number is not the next one"));
+            return invariants::enforce_seq_gap_rejection(out_of_order_error(
+                "its sequence number is not the next one",
+            ));
         }
         if !frame.directly_follows(last_point.chain_hash) {
-            return Err(ReplicationError::ChainMismatch { seq: header.seq, last: last_point.seq });
+            return Err(ReplicationError::ChainMismatch { seq: header.seq, last_local_seq: last_point.seq });
         }
         if header.log_epoch < last_point.epoch {
             return out_of_order_error("its log epoch is lower than the previous frame's");
@@ -110,7 +112,9 @@ impl Log {
             }
             // Reject an empty or overflowing event count here, because the index would reject it and crash the process
             // at every start.
-            if header.events == 0 || header.base_offset.0.checked_add(u64::from(header.events)).is_none() {
+            if header.event_count == 0
+                || header.base_offset.0.checked_add(u64::from(header.event_count)).is_none()
+            {
                 return out_of_order_error("its event count is invalid");
             }
         }
@@ -118,41 +122,41 @@ impl Log {
     }
 
     /// Returns how many of `frames` continue the log, up to and including the last checkpoint that does.
-    pub fn count_through_last_checkpoint<'a>(&self, frames: impl Iterator<Item = &'a Frame>) -> usize {
+    pub fn count_frames_through_last_checkpoint<'a>(&self, frames: impl Iterator<Item = &'a Frame>) -> usize {
         let mut log = Self::new(self.shard, self.tip(), self.next_offsets.clone());
         let mut count = 0;
         for (index, frame) in frames.enumerate() {
             let header = &frame.header;
-            if header.kind != FrameKind::Checkpoint && log.check_next(frame).is_ok() {
+            if header.kind != FrameKind::Checkpoint && log.check_next_frame(frame).is_ok() {
                 log.append(header, None);
                 log.mark_applied(header.seq);
                 continue;
             }
             let covers_next_frame = (header.seq..=header.last_seq()).contains(&log.tip().point.seq.next());
-            let Some(run) = DroppedRun::from_checkpoint(frame).ok().filter(|_| covers_next_frame) else {
+            let Some(run) = DroppedFrameRun::from_checkpoint(frame).ok().filter(|_| covers_next_frame) else {
                 break;
             };
             let point =
                 LogPoint { seq: header.last_seq(), epoch: header.log_epoch, chain_hash: header.chain_hash };
             let lane_end_offsets =
-                run.lanes().map(|(stream, partition, lane)| ((stream, partition), lane.end));
-            log.skip_to(LogTip { point, hlc: header.hlc }, lane_end_offsets);
+                run.lanes().map(|(stream, partition, lane)| ((stream, partition), lane.end_offset));
+            log.skip_to(TimestampedLogPoint { point, hlc: header.hlc }, lane_end_offsets);
             count = index + 1;
         }
         count
     }
 
-    pub fn append(&mut self, header: &FrameHeader, producer: Option<Producer>) {
+    pub fn append(&mut self, header: &FrameHeader, producer: Option<IdempotentProducer>) {
         let lane = (header.kind == FrameKind::Events).then_some((header.stream, header.partition));
         if let Some(lane) = lane {
             self.next_offsets.insert(lane, header.next_offset());
         }
         let point = LogPoint { seq: header.seq, epoch: header.log_epoch, chain_hash: header.chain_hash };
-        self.unapplied_frames.push_back(UnappliedFrame {
-            tip: LogTip { point, hlc: header.hlc },
+        self.unapplied_frames.push_back(UnappliedFrameMetadata {
+            timestamped_point: TimestampedLogPoint { point, hlc: header.hlc },
             lane,
             base_offset: header.base_offset,
-            event_count: header.events,
+            event_count: header.event_count,
             producer,
         });
     }
@@ -163,7 +167,9 @@ impl Log {
             seq >= self.applied_tip.point.seq,
             "internal error: truncating the log after frame {seq} would delete frames that are already applied"
         );
-        while let Some(frame) = self.unapplied_frames.pop_back_if(|frame| frame.tip.point.seq > seq) {
+        while let Some(frame) =
+            self.unapplied_frames.pop_back_if(|frame| frame.timestamped_point.point.seq > seq)
+        {
             match frame.lane {
                 Some(lane) if frame.base_offset == Offset::ZERO => drop(self.next_offsets.remove(&lane)),
                 Some(lane) => drop(self.next_offsets.insert(lane, frame.base_offset)),
@@ -175,7 +181,7 @@ impl Log {
     /// Advances the log past dropped frames. All earlier frames must be applied.
     pub fn skip_to(
         &mut self,
-        base: LogTip,
+        base: TimestampedLogPoint,
         lane_end_offsets: impl Iterator<Item = ((StreamId, Partition), Offset)>,
     ) {
         debug_assert!(self.unapplied_frames.is_empty(), "what comes before is applied");
@@ -187,14 +193,16 @@ impl Log {
     }
 
     pub fn mark_applied(&mut self, seq: Seq) {
-        while let Some(frame) = self.unapplied_frames.pop_front_if(|frame| frame.tip.point.seq <= seq) {
-            self.applied_tip = frame.tip;
+        while let Some(frame) =
+            self.unapplied_frames.pop_front_if(|frame| frame.timestamped_point.point.seq <= seq)
+        {
+            self.applied_tip = frame.timestamped_point;
         }
     }
 }
 
 /// The tip of an empty log.
-impl Default for LogTip {
+impl Default for TimestampedLogPoint {
     fn default() -> Self {
         Self { point: LogPoint::START, hlc: Hlc::ZERO }
     }

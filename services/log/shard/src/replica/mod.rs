@@ -1,6 +1,6 @@
 //! The sans-IO replica of one shard.
 //!
-//! `step` consumes an [`Input`] and produces an ordered list of [`Effect`]s. The replica buffers no frames. It alone
+//! `step` consumes an [`ReplicaInput`] and produces an ordered list of [`ReplicaEffect`]s. The replica buffers no frames. It alone
 //! decides what is appended, truncated, committed, applied and acknowledged.
 //!
 //! These invariants hold even if inputs are reordered, duplicated or lost:
@@ -17,23 +17,24 @@ mod removed;
 
 use std::collections::BTreeMap;
 
-use meridian_batch::Producer;
-use meridian_storage::index::{AppliedMark, ProducerState};
-use meridian_storage::{ChainHash, DroppedRun, Frame, FrameKind, Promise};
+use meridian_batch::IdempotentProducer;
+use meridian_storage::index::{LastAppliedFrame, ProducerState};
+use meridian_storage::{ChainHash, DroppedFrameRun, EpochPromise, Frame, FrameKind};
 use meridian_types::{
     Boot, Hlc, LeaderEpoch, LogEpoch, NodeId, Offset, Origin, Partition, ProducerId, Seq, ShardId, StreamId,
     Timestamp,
 };
 
-use crate::effects::batch_of;
-use crate::message::{LogPoint, Message};
+use crate::effects::batch_in_frame;
+use crate::message::{LogPoint, ReplicaMessage};
 use crate::{
-    Effect, Election, FenceResponse, Input, LogPositions, PublishRejection, ReplicationError, invariants,
+    FenceResponse, LogPositions, PublishRejection, ReplicaEffect, ReplicaInput, ReplicationError,
+    ShardElectionResult, invariants,
 };
-use doubt::LogDoubt;
+use doubt::InDoubtState;
 use follower::Follower;
 use leader::Leader;
-use log::{Log, LogTip};
+use log::{LogMetadata, TimestampedLogPoint};
 
 /// Whether this region is the shard's origin or mirrors it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,9 +47,9 @@ pub enum ShardKind {
 
 /// The persisted state from which a replica starts.
 #[derive(Clone, Debug, Default)]
-pub struct RecoveredState {
+pub struct RecoveredReplicaState {
     /// The last applied frame. `None` if nothing is applied.
-    pub applied_mark: Option<AppliedMark>,
+    pub last_applied_frame: Option<LastAppliedFrame>,
     /// The next offset of each lane, as of the applied mark.
     pub next_offsets: BTreeMap<(StreamId, Partition), Offset>,
     /// The highest promised epoch in the volume. The replica ignores leaders of earlier epochs.
@@ -56,7 +57,7 @@ pub struct RecoveredState {
 }
 
 #[derive(Debug)]
-enum Role {
+enum ReplicaRole {
     /// The replica neither leads nor follows. It appends no frames, counts towards no majority and acknowledges
     /// nothing.
     Idle,
@@ -71,32 +72,32 @@ pub struct Replica {
     local_node: NodeId,
     boot_number: Boot,
     kind: ShardKind,
-    role: Role,
+    role: ReplicaRole,
     promised_epoch: LeaderEpoch,
     /// The highest promised epoch that is synced to the volume.
     synced_promised_epoch: LeaderEpoch,
     /// Whether an election's fence request for `promised_epoch` still awaits its response.
     is_fence_response_pending: bool,
     /// An election result that is deferred until the promise for its epoch is synced to the volume.
-    pending_election: Option<Election>,
+    pending_election: Option<ShardElectionResult>,
     /// The last epoch in which this replica led. It never leads twice in one epoch.
     last_led_epoch: LeaderEpoch,
     /// The last epoch in which this replica led or followed.
     last_active_epoch: LeaderEpoch,
     /// The number of the last probe (a follower's query for where its log matches the leader's).
-    probe_attempts: u32,
-    /// Followers whose `Probe` arrived before this replica learnt that it is the leader in the probe's epoch. This
+    log_match_probe_attempts: u32,
+    /// Followers whose `ProbeLogMatch` arrived before this replica learnt that it is the leader in the probe's epoch. This
     /// replica sends each of them `NewLeader` once it starts to lead.
-    early_probes: BTreeMap<NodeId, LeaderEpoch>,
-    log: Log,
+    probes_received_before_leading: BTreeMap<NodeId, LeaderEpoch>,
+    log: LogMetadata,
     log_positions: LogPositions,
     /// Number of producers that a leader caches in memory.
-    producer_cache_size: usize,
+    max_cached_producers: usize,
     /// Set while damage may have destroyed the end of the log.
-    log_doubt: Option<LogDoubt>,
+    in_doubt_state: Option<InDoubtState>,
     /// Whether corruption may have destroyed the record of this replica's promise to ignore earlier epochs. `doubt.rs`
     /// explains how the replica recovers.
-    promise_maybe_lost: bool,
+    epoch_promise_maybe_lost: bool,
     /// The highest epoch of the fence requests that await an answer. A replica that may have lost an earlier promise
     /// defers its answer until the placement group reports the latest epoch.
     deferred_fence_epoch: Option<LeaderEpoch>,
@@ -110,12 +111,14 @@ impl Replica {
         local_node: NodeId,
         boot_number: Boot,
         kind: ShardKind,
-        recovery: RecoveredState,
-        producer_cache_size: usize,
+        recovery: RecoveredReplicaState,
+        max_cached_producers: usize,
     ) -> Self {
-        let applied_tip = recovery.applied_mark.map_or_else(LogTip::default, |mark| LogTip {
-            point: LogPoint { seq: mark.seq, epoch: mark.log_epoch, chain_hash: mark.chain_hash },
-            hlc: mark.hlc,
+        let applied_tip = recovery.last_applied_frame.map_or_else(TimestampedLogPoint::default, |mark| {
+            TimestampedLogPoint {
+                point: LogPoint { seq: mark.seq, epoch: mark.log_epoch, chain_hash: mark.chain_hash },
+                hlc: mark.hlc,
+            }
         });
         let seq = applied_tip.point.seq;
         let mut replica = Self {
@@ -123,7 +126,7 @@ impl Replica {
             local_node,
             boot_number,
             kind,
-            role: Role::Idle,
+            role: ReplicaRole::Idle,
             promised_epoch: recovery.promised_epoch,
             synced_promised_epoch: recovery.promised_epoch,
             is_fence_response_pending: false,
@@ -132,14 +135,19 @@ impl Replica {
             last_active_epoch: LeaderEpoch(0),
             // Derive the first attempt number from the boot count, so that a late response to a probe from before a
             // restart cannot match a new probe.
-            probe_attempts: (boot_number.0 as u32).wrapping_sub(1) << 16,
-            early_probes: BTreeMap::new(),
-            log: Log::new(shard, applied_tip, recovery.next_offsets),
+            log_match_probe_attempts: (boot_number.0 as u32).wrapping_sub(1) << 16,
+            probes_received_before_leading: BTreeMap::new(),
+            log: LogMetadata::new(shard, applied_tip, recovery.next_offsets),
             // Applied frames are always committed and flushed.
-            log_positions: LogPositions { appended: seq, flushed: seq, committed: seq, applied: seq },
-            producer_cache_size,
-            log_doubt: None,
-            promise_maybe_lost: false,
+            log_positions: LogPositions {
+                appended_seq: seq,
+                flushed_seq: seq,
+                committed_seq: seq,
+                applied_seq: seq,
+            },
+            max_cached_producers,
+            in_doubt_state: None,
+            epoch_promise_maybe_lost: false,
             deferred_fence_epoch: None,
             is_faulted: false,
         };
@@ -154,10 +162,10 @@ impl Replica {
     /// Fails if the frame does not continue the log. The volume is then damaged at that frame, and the replica is put
     /// in doubt.
     pub fn replay(&mut self, frame: &Frame) -> Result<(), ReplicationError> {
-        self.log.check_next(frame).inspect_err(|_| self.mark_in_doubt_from(frame.header.seq))?;
+        self.log.check_next_frame(frame).inspect_err(|_| self.mark_in_doubt_from(frame.header.seq))?;
         self.log.append(&frame.header, idempotent_producer_of(frame));
-        self.log_positions.appended = frame.header.seq;
-        self.log_positions.flushed = frame.header.seq;
+        self.log_positions.appended_seq = frame.header.seq;
+        self.log_positions.flushed_seq = frame.header.seq;
         self.restore_promise_from_log();
         self.log_positions.assert_ordered();
         Ok(())
@@ -175,13 +183,13 @@ impl Replica {
 
     /// Returns whether [`Replica::load_producer`] must be called before a batch from this producer is published.
     pub fn must_load_producer(&self, stream: StreamId, partition: Partition, id: ProducerId) -> bool {
-        matches!(&self.role, Role::Leader(leader) if !leader.producers.contains(stream, partition, id))
+        matches!(&self.role, ReplicaRole::Leader(leader) if !leader.producers.contains(stream, partition, id))
     }
 
     /// Returns the producers' state, if this replica leads the shard.
     pub(crate) fn producers_mut(&mut self) -> Option<&mut crate::producers::ProducerCache> {
         match &mut self.role {
-            Role::Leader(leader) => Some(&mut leader.producers),
+            ReplicaRole::Leader(leader) => Some(&mut leader.producers),
             _ => None,
         }
     }
@@ -196,18 +204,19 @@ impl Replica {
         state: Option<ProducerState>,
         past_state: Option<(Origin, ProducerState)>,
     ) {
-        if let Role::Leader(leader) = &mut self.role {
-            leader.load_producer((stream, partition, id), state, past_state, self.log_positions.applied);
+        if let ReplicaRole::Leader(leader) = &mut self.role {
+            leader.load_producer((stream, partition, id), state, past_state, self.log_positions.applied_seq);
         }
     }
 
     /// Returns the (seq, epoch) bound of the index lookup that `message` needs, if any. The caller must find the newest
-    /// applied frame within that bound, and pass it in [`Input::PeerMessage`].
-    pub fn required_index_lookup(&self, message: &Message) -> Option<(Seq, LogEpoch)> {
-        let Message::Probe { point, .. } = message else { return None };
-        let is_leader = matches!(self.role, Role::Leader(_));
-        let is_in_memory = self.log.newest_point_up_to(point.seq, point.epoch).is_some();
-        (is_leader && point.seq > Seq::ZERO && !is_in_memory).then_some((point.seq, point.epoch))
+    /// applied frame within that bound, and pass it in [`ReplicaInput::PeerMessage`].
+    pub fn index_lookup_bound(&self, message: &ReplicaMessage) -> Option<(Seq, LogEpoch)> {
+        let ReplicaMessage::ProbeLogMatch { probed_point, .. } = message else { return None };
+        let is_leader = matches!(self.role, ReplicaRole::Leader(_));
+        let is_in_memory = self.log.newest_log_point_up_to(probed_point.seq, probed_point.epoch).is_some();
+        (is_leader && probed_point.seq > Seq::ZERO && !is_in_memory)
+            .then_some((probed_point.seq, probed_point.epoch))
     }
 
     pub fn log_positions(&self) -> LogPositions {
@@ -237,49 +246,51 @@ impl Replica {
     /// Returns the epoch in which this replica leads, or `None` if it is not the leader.
     pub fn leader_epoch(&self) -> Option<LeaderEpoch> {
         match &self.role {
-            Role::Leader(leader) => Some(leader.epoch),
-            Role::Idle | Role::Follower(_) => None,
+            ReplicaRole::Leader(leader) => Some(leader.epoch),
+            ReplicaRole::Idle | ReplicaRole::Follower(_) => None,
         }
     }
 
     /// Returns the leader that this replica follows, and its epoch.
     pub fn followed_leader(&self) -> Option<(NodeId, LeaderEpoch)> {
         match &self.role {
-            Role::Follower(follower) => Some((follower.leader, follower.epoch)),
-            Role::Idle | Role::Leader(_) => None,
+            ReplicaRole::Follower(follower) => Some((follower.leader, follower.epoch)),
+            ReplicaRole::Idle | ReplicaRole::Leader(_) => None,
         }
     }
 
     /// Returns whether this replica leads and has applied the first frame of its epoch. Until then, it rejects
     /// publishes and its commit position may be out of date.
-    pub fn is_ready(&self) -> bool {
-        matches!(&self.role, Role::Leader(leader) if self.log_positions.applied >= leader.first_committable_seq)
-            && self.log_doubt.is_none()
+    pub fn accepts_writes(&self) -> bool {
+        matches!(&self.role, ReplicaRole::Leader(leader) if self.log_positions.applied_seq >= leader.first_committable_seq)
+            && self.in_doubt_state.is_none()
     }
 
     /// Returns whether this replica has applied everything that was acknowledged before it began to lead or follow.
     pub fn is_caught_up(&self) -> bool {
         match &self.role {
-            Role::Leader(_) => self.is_ready(),
-            Role::Follower(follower) => {
-                follower.catch_up_target.is_some_and(|target_seq| self.log_positions.applied >= target_seq)
-            }
-            Role::Idle => false,
+            ReplicaRole::Leader(_) => self.accepts_writes(),
+            ReplicaRole::Follower(follower) => follower
+                .catch_up_target_seq
+                .is_some_and(|target_seq| self.log_positions.applied_seq >= target_seq),
+            ReplicaRole::Idle => false,
         }
     }
 
     /// Whether this replica is the leader, and a majority has flushed every frame that the leader had when it was
     /// elected. Once this is true, elections need not consult any earlier replica set.
-    pub fn is_replica_set_settled(&self) -> bool {
-        matches!(&self.role, Role::Leader(leader) if leader.quorum.majority_flushed_seq() >= leader.settled_seq)
+    pub fn has_majority_caught_up(&self) -> bool {
+        matches!(&self.role, ReplicaRole::Leader(leader) if leader.quorum.majority_flushed_seq() >= leader.majority_catch_up_target_seq)
     }
 
     /// Returns the highest applied seq that the leader knows is flushed on a majority of the current replica set. This
     /// can be lower than the last applied seq, whose frame may have been committed by an earlier replica set.
     pub fn durable_seq(&self) -> Seq {
         match &self.role {
-            Role::Leader(leader) => self.log_positions.applied.min(leader.quorum.majority_flushed_seq()),
-            Role::Idle | Role::Follower(_) => self.log_positions.applied,
+            ReplicaRole::Leader(leader) => {
+                self.log_positions.applied_seq.min(leader.quorum.majority_flushed_seq())
+            }
+            ReplicaRole::Idle | ReplicaRole::Follower(_) => self.log_positions.applied_seq,
         }
     }
 
@@ -287,60 +298,62 @@ impl Replica {
     /// leader.
     pub fn flushed_seq_of(&self, node: NodeId) -> Option<Seq> {
         match &self.role {
-            Role::Leader(leader) => {
-                let log_end = leader.learners_ahead.get(&node).map(|_| self.log_end().seq);
+            ReplicaRole::Leader(leader) => {
+                let log_end = leader.learners_ahead_of_leader.get(&node).map(|_| self.log_end().seq);
                 leader.quorum.flushed_seq_of(node).max(log_end)
             }
-            Role::Idle | Role::Follower(_) => None,
+            ReplicaRole::Idle | ReplicaRole::Follower(_) => None,
         }
     }
 
     /// Handles one input and appends the resulting effects to `out`.
-    pub fn step(&mut self, input: Input, now: Timestamp, out: &mut Vec<Effect>) {
+    pub fn step(&mut self, input: ReplicaInput, now: Timestamp, out: &mut Vec<ReplicaEffect>) {
         match input {
-            Input::Fence { epoch } => self.on_fence(epoch, out),
-            Input::Promised { epoch } => self.on_promised(epoch, now, out),
-            Input::LatestEpoch { epoch, never_led } => self.on_latest_epoch(epoch, never_led, out),
-            Input::DoubtCleared => self.on_doubt_cleared(),
-            Input::RecoveredAppliedMark(seq) => self.on_recovered_applied_mark(seq, out),
-            Input::Removed { epoch } => self.on_removed(epoch, out),
-            Input::Elected(election) => self.on_elected(election, now, out),
-            Input::Connected => self.probe_again(out),
-            Input::PeerMessage { node, message, applied_point } => {
+            ReplicaInput::Fence { epoch } => self.on_fence(epoch, out),
+            ReplicaInput::PromiseSynced { epoch } => self.on_promise_synced(epoch, now, out),
+            ReplicaInput::LatestEpoch { epoch, never_had_leader } => {
+                self.on_latest_epoch(epoch, never_had_leader, out)
+            }
+            ReplicaInput::DoubtCleared => self.on_doubt_cleared(),
+            ReplicaInput::RecoveredAppliedSeq(seq) => self.on_recovered_applied_seq(seq, out),
+            ReplicaInput::RemovedFromReplicaSet { epoch } => self.on_removed(epoch, out),
+            ReplicaInput::Elected(election) => self.on_elected(election, now, out),
+            ReplicaInput::ReconnectedToLeader => self.restart_log_match_probe(out),
+            ReplicaInput::PeerMessage { node, message, applied_point } => {
                 self.on_message(node, message, applied_point, out)
             }
-            Input::Publish(publish) => self.publish(publish, true, now, out),
-            Input::PublishIfDuplicate(publish) => self.publish(publish, false, now, out),
-            Input::StoreRows(rows) => self.store_rows(rows, now, out),
-            Input::Read { request } => self.read_committed_mark(request, out),
-            Input::Mirror { epoch, frame } => self.append_mirrored_frame(epoch, frame, out),
-            Input::Flushed { seq, chain_hash } => self.on_flushed(seq, chain_hash, out),
-            Input::SkippedDroppedRun(run) => self.skip_dropped_run(&run, out),
-            Input::Applied(seq) => {
-                self.log_positions.applied = self.log_positions.applied.max(seq);
-                self.log.mark_applied(self.log_positions.applied);
-                if let Role::Leader(leader) = &mut self.role {
-                    leader.evict_applied(self.log_positions.applied);
+            ReplicaInput::Publish(publish) => self.publish(publish, true, now, out),
+            ReplicaInput::AcknowledgeIfDuplicate(publish) => self.publish(publish, false, now, out),
+            ReplicaInput::StoreStateRows(rows) => self.store_state_rows(rows, now, out),
+            ReplicaInput::ReadCommittedSeq { request_id } => self.read_committed_seq(request_id, out),
+            ReplicaInput::AppendMirrored { epoch, frame } => self.append_mirrored_frame(epoch, frame, out),
+            ReplicaInput::Flushed { seq, chain_hash } => self.on_flushed(seq, chain_hash, out),
+            ReplicaInput::CheckpointInstalled(run) => self.skip_dropped_frames(&run, out),
+            ReplicaInput::Applied(seq) => {
+                self.log_positions.applied_seq = self.log_positions.applied_seq.max(seq);
+                self.log.mark_applied(self.log_positions.applied_seq);
+                if let ReplicaRole::Leader(leader) = &mut self.role {
+                    leader.evict_applied_producer_state(self.log_positions.applied_seq);
                 }
             }
         }
         self.log_positions.assert_ordered();
     }
 
-    fn on_fence(&mut self, epoch: LeaderEpoch, out: &mut Vec<Effect>) {
-        if self.promise_maybe_lost {
+    fn on_fence(&mut self, epoch: LeaderEpoch, out: &mut Vec<ReplicaEffect>) {
+        if self.epoch_promise_maybe_lost {
             self.deferred_fence_epoch = self.deferred_fence_epoch.max(Some(epoch));
         } else if epoch > self.promised_epoch {
             self.promise_epoch(epoch, out);
             self.is_fence_response_pending = true;
         } else if epoch < self.promised_epoch
             || epoch <= self.last_active_epoch
-            || !matches!(self.role, Role::Idle)
+            || !matches!(self.role, ReplicaRole::Idle)
         {
             // Reject a fence request for a stale epoch. Also reject it if this replica has already led or followed in
             // that epoch, because the log end that the replica would report may not be synced.
             let promised_epoch = self.promised_epoch;
-            out.push(Effect::RespondToFence(FenceResponse::Rejected { epoch, promised: promised_epoch }));
+            out.push(ReplicaEffect::RespondToFence(FenceResponse::Rejected { epoch, promised_epoch }));
         } else if self.synced_promised_epoch == epoch {
             self.respond_to_fence(out);
         } else {
@@ -349,34 +362,34 @@ impl Replica {
     }
 
     /// Promises not to act in any epoch below `epoch`, and steps down.
-    fn promise_epoch(&mut self, epoch: LeaderEpoch, out: &mut Vec<Effect>) {
+    fn promise_epoch(&mut self, epoch: LeaderEpoch, out: &mut Vec<ReplicaEffect>) {
         self.promised_epoch = epoch;
         self.is_fence_response_pending = false;
         self.pending_election = None;
-        self.write_promise(out);
+        self.write_epoch_promise(out);
         self.step_down(out);
     }
 
-    fn write_promise(&self, out: &mut Vec<Effect>) {
-        out.push(Effect::Promise(Promise {
+    fn write_epoch_promise(&self, out: &mut Vec<ReplicaEffect>) {
+        out.push(ReplicaEffect::WriteEpochPromise(EpochPromise {
             shard: self.shard,
             epoch: self.promised_epoch,
-            boot: self.boot_number,
+            boot_count: self.boot_number,
         }));
     }
 
     /// Stops leading or following, and rejects pending requests. Frames that are already appended may still commit
     /// under the next leader, which then detects a retried publish as a duplicate.
-    fn step_down(&mut self, out: &mut Vec<Effect>) {
-        if let Role::Leader(leader) = std::mem::replace(&mut self.role, Role::Idle) {
-            out.push(Effect::StopFeeding);
-            for request in leader.pending_requests() {
-                out.push(Effect::Reject { request, reason: PublishRejection::NotLeader });
+    fn step_down(&mut self, out: &mut Vec<ReplicaEffect>) {
+        if let ReplicaRole::Leader(leader) = std::mem::replace(&mut self.role, ReplicaRole::Idle) {
+            out.push(ReplicaEffect::StopFeeding);
+            for request_id in leader.pending_requests() {
+                out.push(ReplicaEffect::Reject { request_id, reason: PublishRejection::NotLeader });
             }
         }
     }
 
-    fn on_promised(&mut self, epoch: LeaderEpoch, now: Timestamp, out: &mut Vec<Effect>) {
+    fn on_promise_synced(&mut self, epoch: LeaderEpoch, now: Timestamp, out: &mut Vec<ReplicaEffect>) {
         self.synced_promised_epoch = self.synced_promised_epoch.max(epoch);
         if epoch != self.promised_epoch {
             return;
@@ -393,36 +406,36 @@ impl Replica {
 
     /// Answers an election's fence request with the end of this replica's log. That end is durable, because syncing the
     /// epoch promise also synced all earlier writes, and nothing has been appended since.
-    fn respond_to_fence(&mut self, out: &mut Vec<Effect>) {
+    fn respond_to_fence(&mut self, out: &mut Vec<ReplicaEffect>) {
         self.is_fence_response_pending = false;
-        let doubt_from = self.doubt_from();
-        let intact_log_end = match doubt_from {
+        let doubt_start_seq = self.doubt_start_seq();
+        let intact_log_end = match doubt_start_seq {
             Some(from) => self.log.point_at(from.prev()).unwrap_or_else(|| self.log.applied_point()),
             None => self.log_end(),
         };
         let epoch = self.promised_epoch;
-        out.push(Effect::RespondToFence(FenceResponse::Promised {
+        out.push(ReplicaEffect::RespondToFence(FenceResponse::Promised {
             epoch,
-            end: intact_log_end.to_log_end(),
-            doubt_from,
+            log_end: intact_log_end.to_log_end(),
+            doubt_start_seq,
         }));
     }
 
-    fn on_elected(&mut self, election: Election, now: Timestamp, out: &mut Vec<Effect>) {
-        let Election { epoch, leader, boot, .. } = election;
-        if epoch < self.promised_epoch || self.is_faulted || self.promise_maybe_lost {
+    fn on_elected(&mut self, election: ShardElectionResult, now: Timestamp, out: &mut Vec<ReplicaEffect>) {
+        let ShardElectionResult { epoch, leader, leader_boot_count, .. } = election;
+        if epoch < self.promised_epoch || self.is_faulted || self.epoch_promise_maybe_lost {
             return;
         }
         if leader == self.local_node {
             // A mirror that may have lost frames can still lead, because it can fetch them from the origin again.
-            let may_lead = self.log_doubt.is_none() || self.kind == ShardKind::Mirror;
+            let may_lead = self.in_doubt_state.is_none() || self.kind == ShardKind::Mirror;
             if epoch == self.synced_promised_epoch
-                && boot == self.boot_number
+                && leader_boot_count == self.boot_number
                 && self.last_led_epoch < epoch
                 && may_lead
             {
                 (self.last_led_epoch, self.last_active_epoch) = (epoch, epoch);
-                self.discard_doubtful_frames(out);
+                self.discard_frames_in_doubt(out);
                 self.become_leader(election, now, out);
             }
         } else if epoch > self.promised_epoch {
@@ -439,37 +452,49 @@ impl Replica {
     fn on_message(
         &mut self,
         node: NodeId,
-        message: Message,
+        message: ReplicaMessage,
         applied_point: Option<LogPoint>,
-        out: &mut Vec<Effect>,
+        out: &mut Vec<ReplicaEffect>,
     ) {
         if let Some(epoch) = message.epoch()
             && epoch < self.promised_epoch
         {
             let promised_epoch = self.promised_epoch;
             return out
-                .push(Effect::Send { to: node, message: Message::Fenced { promised: promised_epoch } });
+                .push(ReplicaEffect::Send { to: node, message: ReplicaMessage::Fenced { promised_epoch } });
         }
         match message {
-            Message::NewLeader { epoch } => self.on_new_leader(node, epoch, out),
-            Message::Probe { epoch, attempt, point, in_doubt, .. } => {
-                self.on_probe(node, epoch, (attempt, point, in_doubt), applied_point, out);
+            ReplicaMessage::NewLeader { epoch } => self.on_new_leader(node, epoch, out),
+            ReplicaMessage::ProbeLogMatch { epoch, probe_attempt, probed_point, in_doubt, .. } => {
+                self.on_log_match_probe(
+                    node,
+                    epoch,
+                    (probe_attempt, probed_point, in_doubt),
+                    applied_point,
+                    out,
+                );
             }
-            Message::Flushed { epoch, set, seq } => self.on_peer_flushed(node, epoch, set, seq, out),
-            Message::Confirmed { epoch, round } => self.on_leadership_confirmed(node, epoch, round, out),
-            Message::Mismatch { epoch, attempt, leader_point } => {
-                self.on_mismatch(epoch, attempt, leader_point, out)
+            ReplicaMessage::Flushed { epoch, replica_set_version, seq } => {
+                self.on_peer_flushed(node, epoch, replica_set_version, seq, out)
             }
-            Message::Match { epoch, attempt, point, end } => {
-                self.on_log_match(epoch, attempt, point, end, out)
+            ReplicaMessage::LeadershipConfirmed { epoch, confirmation_round } => {
+                self.on_leadership_confirmed(node, epoch, confirmation_round, out)
             }
-            Message::Frames { epoch, frames, committed } => {
+            ReplicaMessage::LogMismatch { epoch, probe_attempt, leader_point } => {
+                self.on_log_mismatch(epoch, probe_attempt, leader_point, out)
+            }
+            ReplicaMessage::LogMatch { epoch, probe_attempt, last_common_point, leader_end_seq } => {
+                self.on_log_match(epoch, probe_attempt, last_common_point, leader_end_seq, out)
+            }
+            ReplicaMessage::Frames { epoch, frames, committed_seq } => {
                 self.on_frames(epoch, frames, out);
-                self.on_committed(epoch, committed, out);
+                self.on_committed(epoch, committed_seq, out);
             }
-            Message::Committed { epoch, seq } => self.on_committed(epoch, seq, out),
-            Message::Confirm { epoch, round } => self.on_confirm_leadership(node, epoch, round, out),
-            Message::Fenced { promised: promised_epoch } => {
+            ReplicaMessage::Committed { epoch, seq } => self.on_committed(epoch, seq, out),
+            ReplicaMessage::ConfirmLeadership { epoch, confirmation_round } => {
+                self.on_confirm_leadership(node, epoch, confirmation_round, out)
+            }
+            ReplicaMessage::Fenced { promised_epoch } => {
                 // Step down if the sender has promised a higher epoch. Placement announces the next leader.
                 let current_epoch = self.leader_epoch().or(self.followed_leader().map(|(_, epoch)| epoch));
                 if current_epoch.is_some_and(|epoch| epoch < promised_epoch) {
@@ -479,25 +504,26 @@ impl Replica {
         }
     }
 
-    fn on_flushed(&mut self, seq: Seq, chain: ChainHash, out: &mut Vec<Effect>) {
+    fn on_flushed(&mut self, seq: Seq, chain: ChainHash, out: &mut Vec<ReplicaEffect>) {
         // Ignore the flush report of a frame that has since been truncated. No progress is lost, because the frames
         // before the truncation point are reported as flushed when the truncation is synced.
         let is_in_log = self.log.point_at(seq).is_some_and(|point| point.matches(seq, chain));
         if !is_in_log {
             return;
         }
-        self.log_positions.flushed = self.log_positions.flushed.max(seq);
-        self.report_flushed(false, out);
+        self.log_positions.flushed_seq = self.log_positions.flushed_seq.max(seq);
+        self.report_flushed_seq(false, out);
         self.clear_doubt_if_caught_up(out);
         self.commit_and_apply(out);
     }
 
     /// Returns whether the log is known to contain the leader's frame `seq`. A follower's uncommitted frames do not
     /// count until the leader has confirmed where their logs match, because they may still be truncated.
-    pub fn contains(&self, seq: Seq) -> bool {
-        let is_probing = matches!(&self.role, Role::Follower(follower) if !follower.is_matched());
+    pub fn contains_leader_frame(&self, seq: Seq) -> bool {
+        let is_probing =
+            matches!(&self.role, ReplicaRole::Follower(follower) if !follower.has_matched_leader_log());
         seq <= if is_probing {
-            self.log_positions.committed.min(self.log_end().seq)
+            self.log_positions.committed_seq.min(self.log_end().seq)
         } else {
             self.log_end().seq
         }
@@ -508,102 +534,109 @@ impl Replica {
     /// yet matched with the leader's.
     pub fn may_install_checkpoint(&self, epoch: LeaderEpoch) -> Option<bool> {
         let log_matches_leader = match &self.role {
-            Role::Leader(leader) if leader.epoch == epoch && self.kind == ShardKind::Mirror => true,
-            Role::Follower(follower) if follower.epoch == epoch => follower.is_matched(),
-            Role::Leader(_) | Role::Follower(_) | Role::Idle => return Some(false),
+            ReplicaRole::Leader(leader) if leader.epoch == epoch && self.kind == ShardKind::Mirror => true,
+            ReplicaRole::Follower(follower) if follower.epoch == epoch => follower.has_matched_leader_log(),
+            ReplicaRole::Leader(_) | ReplicaRole::Follower(_) | ReplicaRole::Idle => return Some(false),
         };
         if self.is_faulted {
             Some(false)
         } else {
-            (log_matches_leader && self.is_all_applied()).then_some(true)
+            (log_matches_leader && self.are_all_frames_applied()).then_some(true)
         }
     }
 
     /// Returns how many of `frames` continue the log, up to and including the last checkpoint that does.
-    pub(crate) fn count_through_last_checkpoint<'a>(&self, frames: impl Iterator<Item = &'a Frame>) -> usize {
-        self.log.count_through_last_checkpoint(frames)
+    pub(crate) fn count_frames_through_last_checkpoint<'a>(
+        &self,
+        frames: impl Iterator<Item = &'a Frame>,
+    ) -> usize {
+        self.log.count_frames_through_last_checkpoint(frames)
     }
 
-    fn is_all_applied(&self) -> bool {
-        self.log_positions.applied == self.log_positions.appended
+    fn are_all_frames_applied(&self) -> bool {
+        self.log_positions.applied_seq == self.log_positions.appended_seq
     }
 
     /// Advances the log past a run of committed frames that the sending node had already deleted. The checkpoint that
     /// replaces the run must already be stored on this node.
-    fn skip_dropped_run(&mut self, run: &DroppedRun, out: &mut Vec<Effect>) {
+    fn skip_dropped_frames(&mut self, run: &DroppedFrameRun, out: &mut Vec<ReplicaEffect>) {
         let run_end = run.end();
-        if !self.is_all_applied() || run_end.seq <= self.log_positions.applied {
+        if !self.are_all_frames_applied() || run_end.seq <= self.log_positions.applied_seq {
             return;
         }
-        let lane_end_offsets = run.lanes().map(|(stream, partition, lane)| ((stream, partition), lane.end));
+        let lane_end_offsets =
+            run.lanes().map(|(stream, partition, lane)| ((stream, partition), lane.end_offset));
         let point = LogPoint { seq: run_end.seq, epoch: run_end.log_epoch, chain_hash: run_end.chain_hash };
-        self.log.skip_to(LogTip { point, hlc: run_end.hlc }, lane_end_offsets);
+        self.log.skip_to(TimestampedLogPoint { point, hlc: run_end.hlc }, lane_end_offsets);
         let seq = run_end.seq;
         self.log_positions = LogPositions {
-            appended: seq,
-            flushed: seq,
-            committed: self.log_positions.committed.max(seq),
-            applied: seq,
+            appended_seq: seq,
+            flushed_seq: seq,
+            committed_seq: self.log_positions.committed_seq.max(seq),
+            applied_seq: seq,
         };
-        if let Role::Follower(follower) = &mut self.role {
+        if let ReplicaRole::Follower(follower) = &mut self.role {
             follower.advance_matched_seq(seq);
         }
-        self.notify_learners_ahead(out);
-        self.report_flushed(false, out);
+        self.prompt_learners_to_probe_again(out);
+        self.report_flushed_seq(false, out);
         self.clear_doubt_if_caught_up(out);
         self.commit_and_apply(out);
     }
 
     /// Restores the commit position from the last applied seq recorded in the volume. This is safe because every
     /// applied frame was committed.
-    fn on_recovered_applied_mark(&mut self, seq: Seq, out: &mut Vec<Effect>) {
+    fn on_recovered_applied_seq(&mut self, seq: Seq, out: &mut Vec<ReplicaEffect>) {
         let intact_end = self
-            .doubt_from()
-            .map_or(self.log_positions.flushed, |from| self.log_positions.flushed.min(from.prev()));
-        self.log_positions.committed = self.log_positions.committed.max(seq.min(intact_end));
+            .doubt_start_seq()
+            .map_or(self.log_positions.flushed_seq, |from| self.log_positions.flushed_seq.min(from.prev()));
+        self.log_positions.committed_seq = self.log_positions.committed_seq.max(seq.min(intact_end));
         self.commit_and_apply(out);
     }
 
-    fn append(&mut self, frame: Frame, out: &mut Vec<Effect>) {
+    fn append(&mut self, frame: Frame, out: &mut Vec<ReplicaEffect>) {
         self.log.append(&frame.header, idempotent_producer_of(&frame));
-        self.log_positions.appended = frame.header.seq;
-        out.push(Effect::Append(frame));
+        self.log_positions.appended_seq = frame.header.seq;
+        out.push(ReplicaEffect::Append(frame));
     }
 
     /// On the leader, advances the committed seq and acknowledges the newly committed publishes. On any replica, then
     /// requests that the frames that are committed and flushed be applied.
-    fn commit_and_apply(&mut self, out: &mut Vec<Effect>) {
-        if let Role::Leader(leader) = &mut self.role {
-            let LogPositions { appended, flushed, .. } = self.log_positions;
-            leader.quorum.record_flush(self.local_node, invariants::local_quorum_seq(appended, flushed));
+    fn commit_and_apply(&mut self, out: &mut Vec<ReplicaEffect>) {
+        if let ReplicaRole::Leader(leader) = &mut self.role {
+            let LogPositions { appended_seq, flushed_seq, .. } = self.log_positions;
+            leader.quorum.record_flush(
+                self.local_node,
+                invariants::leader_seq_counted_in_quorum(appended_seq, flushed_seq),
+            );
             let majority_flushed_seq = leader.quorum.majority_flushed_seq();
-            if majority_flushed_seq > self.log_positions.committed
-                && invariants::may_commit(majority_flushed_seq, leader.first_committable_seq)
+            if majority_flushed_seq > self.log_positions.committed_seq
+                && invariants::leader_may_commit(majority_flushed_seq, leader.first_committable_seq)
             {
-                self.log_positions.committed = majority_flushed_seq;
+                self.log_positions.committed_seq = majority_flushed_seq;
                 leader.acknowledge_committed(majority_flushed_seq, out);
             }
         }
         let last_applicable_seq = self.log_positions.last_applicable_seq();
-        if last_applicable_seq > self.log_positions.applied {
-            out.push(Effect::Apply { through: last_applicable_seq });
+        if last_applicable_seq > self.log_positions.applied_seq {
+            out.push(ReplicaEffect::Apply { through_seq: last_applicable_seq });
         }
     }
 }
 
-impl Message {
+impl ReplicaMessage {
     /// Returns the leader epoch in which the message was sent.
     fn epoch(&self) -> Option<LeaderEpoch> {
         match self {
             Self::NewLeader { epoch }
-            | Self::Probe { epoch, .. }
-            | Self::Mismatch { epoch, .. }
-            | Self::Match { epoch, .. }
+            | Self::ProbeLogMatch { epoch, .. }
+            | Self::LogMismatch { epoch, .. }
+            | Self::LogMatch { epoch, .. }
             | Self::Frames { epoch, .. }
             | Self::Committed { epoch, .. }
             | Self::Flushed { epoch, .. }
-            | Self::Confirm { epoch, .. }
-            | Self::Confirmed { epoch, .. } => Some(*epoch),
+            | Self::ConfirmLeadership { epoch, .. }
+            | Self::LeadershipConfirmed { epoch, .. } => Some(*epoch),
             Self::Fenced { .. } => None,
         }
     }
@@ -611,14 +644,14 @@ impl Message {
 
 /// Returns the idempotent producer of a frame's batch, if any. The batch is not validated again, because a frame that
 /// passed its CRC check contains a validated batch.
-fn idempotent_producer_of(frame: &Frame) -> Option<Producer> {
+fn idempotent_producer_of(frame: &Frame) -> Option<IdempotentProducer> {
     if frame.header.kind != FrameKind::Events {
         return None;
     }
-    let view = batch_of(frame)?;
-    let sequence = meridian_batch::Sequence::new(view.base_sequence())?;
+    let view = batch_in_frame(frame)?;
+    let base_sequence = meridian_batch::ProducerSequence::new(view.base_sequence())?;
     let (id, epoch) = (view.producer_id(), view.producer_epoch());
-    id.is_some().then_some(Producer { id, epoch, sequence })
+    id.is_some().then_some(IdempotentProducer { id, epoch, base_sequence })
 }
 
 #[cfg(test)]

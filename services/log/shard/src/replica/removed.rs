@@ -5,8 +5,8 @@
 
 use meridian_types::LeaderEpoch;
 
-use super::{Replica, Role};
-use crate::Effect;
+use super::{Replica, ReplicaRole};
+use crate::ReplicaEffect;
 
 impl Replica {
     /// Truncates the uncommitted frames after this node has left the replica set. `epoch` is the latest epoch that this
@@ -14,16 +14,16 @@ impl Replica {
     ///
     /// Does nothing if the replica has promised a later epoch, because the replica then belongs to a newer replica set.
     /// Also does nothing for a learner, which follows the leader without being a member of the replica set.
-    pub(super) fn on_removed(&mut self, epoch: LeaderEpoch, out: &mut Vec<Effect>) {
+    pub(super) fn on_removed(&mut self, epoch: LeaderEpoch, out: &mut Vec<ReplicaEffect>) {
         // If the log may be damaged, do not change it.
-        let is_intact = self.log_doubt.is_none() && !self.promise_maybe_lost && !self.is_faulted;
-        if self.is_all_applied() || !is_intact {
+        let is_intact = self.in_doubt_state.is_none() && !self.epoch_promise_maybe_lost && !self.is_faulted;
+        if self.are_all_frames_applied() || !is_intact {
             return;
         }
         if epoch > self.promised_epoch {
             self.promise_epoch(epoch, out);
         }
-        let is_idle = matches!(self.role, Role::Idle) && self.pending_election.is_none();
+        let is_idle = matches!(self.role, ReplicaRole::Idle) && self.pending_election.is_none();
         if epoch < self.promised_epoch || !is_idle {
             return;
         }
@@ -34,12 +34,12 @@ impl Replica {
         // them. If applied, these frames would count as stored by the region, but they cannot be fetched from a node
         // outside the replica set.
         let last_committed =
-            self.log.point_at(self.log_positions.committed).unwrap_or_else(|| self.log.applied_point());
-        if last_committed.seq < self.log_positions.appended {
+            self.log.point_at(self.log_positions.committed_seq).unwrap_or_else(|| self.log.applied_point());
+        if last_committed.seq < self.log_positions.appended_seq {
             self.log.truncate(last_committed.seq);
-            self.log_positions.appended = last_committed.seq;
-            self.log_positions.flushed = self.log_positions.flushed.min(last_committed.seq);
-            out.push(Effect::Truncate { after: last_committed });
+            self.log_positions.appended_seq = last_committed.seq;
+            self.log_positions.flushed_seq = self.log_positions.flushed_seq.min(last_committed.seq);
+            out.push(ReplicaEffect::Truncate { last_kept_point: last_committed });
         }
     }
 }

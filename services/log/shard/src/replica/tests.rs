@@ -4,8 +4,8 @@ use meridian_storage::FrameHeader;
 use meridian_types::{Incarnation, LogEpoch, Origin, RegionId, SetVersion, ShardNo};
 
 use super::*;
-use crate::tests_support::{SHARD, build_publish};
-use crate::{Ack, KeyPartitioning, Publish, ReplicaSet};
+use crate::tests_support::{TEST_SHARD, build_publish};
+use crate::{KeyPartitioning, PublishAck, ReplicaSet, ShardPublishRequest};
 
 const LOCAL_NODE: NodeId = NodeId(1);
 const NOW: Timestamp = Timestamp(1_000_000);
@@ -14,12 +14,13 @@ const NOW: Timestamp = Timestamp(1_000_000);
 struct Fixture {
     replica: Replica,
     frames: Vec<Frame>,
-    effects: Vec<Effect>,
+    effects: Vec<ReplicaEffect>,
 }
 
 impl Fixture {
     fn new(kind: ShardKind) -> Self {
-        let replica = Replica::recover(SHARD, LOCAL_NODE, Boot(1), kind, RecoveredState::default(), 16);
+        let replica =
+            Replica::recover(TEST_SHARD, LOCAL_NODE, Boot(1), kind, RecoveredReplicaState::default(), 16);
         Self { replica, frames: Vec::new(), effects: Vec::new() }
     }
 
@@ -29,9 +30,9 @@ impl Fixture {
         fixture
     }
 
-    fn step(&mut self, input: Input) -> Vec<Effect> {
-        if let Input::Publish(publish) | Input::PublishIfDuplicate(publish) = &input
-            && let Publish { stream, partition, producer: Some(producer), .. } = publish
+    fn step(&mut self, input: ReplicaInput) -> Vec<ReplicaEffect> {
+        if let ReplicaInput::Publish(publish) | ReplicaInput::AcknowledgeIfDuplicate(publish) = &input
+            && let ShardPublishRequest { stream, partition, producer: Some(producer), .. } = publish
             && self.replica.must_load_producer(*stream, *partition, producer.id)
         {
             self.replica.load_producer(*stream, *partition, producer.id, None, None);
@@ -39,7 +40,7 @@ impl Fixture {
         let mut out = Vec::new();
         self.replica.step(input, NOW, &mut out);
         for effect in &out {
-            if let Effect::Append(frame) = effect {
+            if let ReplicaEffect::Append(frame) = effect {
                 self.frames.push(frame.clone());
             }
         }
@@ -48,37 +49,37 @@ impl Fixture {
     }
 
     /// Makes the replica the leader: fences it, syncs its promise and elects it.
-    fn make_leader(&mut self, epoch: u32, members: &[u32]) -> Vec<Effect> {
+    fn make_leader(&mut self, epoch: u32, members: &[u32]) -> Vec<ReplicaEffect> {
         let epoch = LeaderEpoch(epoch);
-        let mut out = self.step(Input::Fence { epoch });
-        out.extend(self.step(Input::Promised { epoch }));
+        let mut out = self.step(ReplicaInput::Fence { epoch });
+        out.extend(self.step(ReplicaInput::PromiseSynced { epoch }));
         out.extend(self.step(elected_input(epoch.0, 1, members)));
         out
     }
 
     /// Reports that the volume has synced up to `seq`.
-    fn flush_to(&mut self, seq: u64) -> Vec<Effect> {
+    fn flush_to(&mut self, seq: u64) -> Vec<ReplicaEffect> {
         let chain_hash =
             self.replica.log.point_at(Seq(seq)).map_or(ChainHash::GENESIS, |point| point.chain_hash);
-        self.step(Input::Flushed { seq: Seq(seq), chain_hash })
+        self.step(ReplicaInput::Flushed { seq: Seq(seq), chain_hash })
     }
 
     /// Delivers a frame from a link, requested in the current epoch.
-    fn deliver_mirrored(&mut self, frame: Frame) -> Vec<Effect> {
+    fn deliver_mirrored(&mut self, frame: Frame) -> Vec<ReplicaEffect> {
         let epoch = self.replica.leader_epoch().unwrap_or_default();
-        self.step(Input::Mirror { epoch, frame })
+        self.step(ReplicaInput::AppendMirrored { epoch, frame })
     }
 
-    fn receive(&mut self, node: u32, message: Message) -> Vec<Effect> {
-        self.step(Input::PeerMessage { node: NodeId(node), message, applied_point: None })
+    fn receive(&mut self, node: u32, message: ReplicaMessage) -> Vec<ReplicaEffect> {
+        self.step(ReplicaInput::PeerMessage { node: NodeId(node), message, applied_point: None })
     }
 
-    /// Simulates a sync of all appended frames, then completes any `Effect::Apply` that results. Returns the effects of
+    /// Simulates a sync of all appended frames, then completes any `ReplicaEffect::Apply` that results. Returns the effects of
     /// both steps.
-    fn flush_all(&mut self) -> Vec<Effect> {
-        let mut out = self.flush_to(self.replica.log_positions().appended.0);
+    fn flush_all(&mut self) -> Vec<ReplicaEffect> {
+        let mut out = self.flush_to(self.replica.log_positions().appended_seq.0);
         if let Some(through) = applied_through(&out) {
-            out.extend(self.step(Input::Applied(through)));
+            out.extend(self.step(ReplicaInput::Applied(through)));
         }
         out
     }
@@ -88,26 +89,38 @@ fn replica_set(members: &[u32]) -> ReplicaSet {
     ReplicaSet { version: SetVersion(1), members: members.iter().map(|&n| NodeId(n)).collect() }
 }
 
-fn elected_input(epoch: u32, leader: u32, members: &[u32]) -> Input {
+fn elected_input(epoch: u32, leader: u32, members: &[u32]) -> ReplicaInput {
     let (epoch, leader) = (LeaderEpoch(epoch), NodeId(leader));
-    Input::Elected(Election { epoch, leader, boot: Boot(1), replica_set: replica_set(members) })
+    ReplicaInput::Elected(ShardElectionResult {
+        epoch,
+        leader,
+        leader_boot_count: Boot(1),
+        replica_set: replica_set(members),
+    })
 }
 
-fn applied_through(effects: &[Effect]) -> Option<Seq> {
-    effects.iter().rev().find_map(|e| if let Effect::Apply { through } = e { Some(*through) } else { None })
-}
-
-fn acks_in(effects: &[Effect]) -> Vec<(u64, Ack)> {
+fn applied_through(effects: &[ReplicaEffect]) -> Option<Seq> {
     effects
         .iter()
-        .filter_map(|e| if let Effect::Ack { request, ack } = e { Some((request.0, *ack)) } else { None })
+        .rev()
+        .find_map(|e| if let ReplicaEffect::Apply { through_seq } = e { Some(*through_seq) } else { None })
+}
+
+fn acks_in(effects: &[ReplicaEffect]) -> Vec<(u64, PublishAck)> {
+    effects
+        .iter()
+        .filter_map(|e| {
+            if let ReplicaEffect::Ack { request_id, ack } = e { Some((request_id.0, *ack)) } else { None }
+        })
         .collect()
 }
 
-fn rejections_in(effects: &[Effect]) -> Vec<PublishRejection> {
+fn rejections_in(effects: &[ReplicaEffect]) -> Vec<PublishRejection> {
     effects
         .iter()
-        .filter_map(|e| if let Effect::Reject { reason, .. } = e { Some(reason.clone()) } else { None })
+        .filter_map(
+            |e| if let ReplicaEffect::Reject { reason, .. } = e { Some(reason.clone()) } else { None },
+        )
         .collect()
 }
 
@@ -115,30 +128,37 @@ fn rejections_in(effects: &[Effect]) -> Vec<PublishRejection> {
 fn new_leader_promises_and_starts_epoch_before_accepting_publishes() {
     let mut fixture = Fixture::new(ShardKind::Origin);
     assert_eq!(
-        rejections_in(&fixture.step(Input::Publish(build_publish(1, 1, None)))),
+        rejections_in(&fixture.step(ReplicaInput::Publish(build_publish(1, 1, None)))),
         [PublishRejection::NotLeader]
     );
     fixture.step(elected_input(1, 1, &[1]));
     assert!(fixture.frames.is_empty(), "nothing is led that was not promised");
-    let effects = fixture.step(Input::Fence { epoch: LeaderEpoch(1) });
-    assert!(matches!(effects[..], [Effect::Promise(p)] if p.epoch == LeaderEpoch(1) && p.boot == Boot(1)));
+    let effects = fixture.step(ReplicaInput::Fence { epoch: LeaderEpoch(1) });
+    assert!(
+        matches!(effects[..], [ReplicaEffect::WriteEpochPromise(p)] if p.epoch == LeaderEpoch(1) && p.boot_count == Boot(1))
+    );
     fixture.step(elected_input(1, 1, &[1]));
     assert!(fixture.frames.is_empty(), "nor what is not synced");
-    let effects = fixture.step(Input::Promised { epoch: LeaderEpoch(1) });
-    let [Effect::RespondToFence(FenceResponse::Promised { epoch: LeaderEpoch(1), doubt_from: None, .. })] =
-        effects[..]
+    let effects = fixture.step(ReplicaInput::PromiseSynced { epoch: LeaderEpoch(1) });
+    let [
+        ReplicaEffect::RespondToFence(FenceResponse::Promised {
+            epoch: LeaderEpoch(1),
+            doubt_start_seq: None,
+            ..
+        }),
+    ] = effects[..]
     else {
         panic!("{effects:?}")
     };
     fixture.step(elected_input(1, 1, &[1]));
     assert_eq!(fixture.frames[0].header.kind, FrameKind::EpochStart);
     assert_eq!(
-        rejections_in(&fixture.step(Input::Publish(build_publish(2, 1, None)))),
+        rejections_in(&fixture.step(ReplicaInput::Publish(build_publish(2, 1, None)))),
         [PublishRejection::NotLeader],
         "not applied yet"
     );
     fixture.flush_all();
-    fixture.step(Input::Publish(build_publish(3, 2, None)));
+    fixture.step(ReplicaInput::Publish(build_publish(3, 2, None)));
     assert_eq!(fixture.frames[1].header.seq, Seq(2));
 }
 
@@ -146,8 +166,8 @@ fn new_leader_promises_and_starts_epoch_before_accepting_publishes() {
 fn ack_waits_for_flush() {
     let mut fixture = Fixture::new_leader(ShardKind::Origin, &[1]);
     fixture.flush_all();
-    assert!(acks_in(&fixture.step(Input::Publish(build_publish(1, 3, None)))).is_empty());
-    assert!(acks_in(&fixture.step(Input::Publish(build_publish(2, 2, None)))).is_empty());
+    assert!(acks_in(&fixture.step(ReplicaInput::Publish(build_publish(1, 3, None)))).is_empty());
+    assert!(acks_in(&fixture.step(ReplicaInput::Publish(build_publish(2, 2, None)))).is_empty());
     let first_acks = acks_in(&fixture.flush_to(2));
     assert_eq!(first_acks.len(), 1);
     assert_eq!((first_acks[0].0, first_acks[0].1.base_offset), (1, Offset(0)));
@@ -160,30 +180,31 @@ fn ack_waits_for_flush() {
 fn commits_on_majority_and_applies_after_local_flush() {
     let mut fixture = Fixture::new_leader(ShardKind::Origin, &[1, 2, 3]);
     let epoch = LeaderEpoch(1);
-    let build_flushed_message = |seq| Message::Flushed { epoch, set: SetVersion(1), seq: Seq(seq) };
+    let build_flushed_message =
+        |seq| ReplicaMessage::Flushed { epoch, replica_set_version: SetVersion(1), seq: Seq(seq) };
     fixture.receive(2, build_flushed_message(1));
     fixture.receive(3, build_flushed_message(1));
     assert_eq!(
-        fixture.replica.log_positions().committed,
+        fixture.replica.log_positions().committed_seq,
         Seq(0),
         "unmatched logs are not counted (fault 32)"
     );
     for node in [2, 3] {
         let out = fixture.receive(
             node,
-            Message::Probe {
+            ReplicaMessage::ProbeLogMatch {
                 epoch,
-                attempt: 1,
-                point: LogPoint::START,
+                probe_attempt: 1,
+                probed_point: LogPoint::START,
                 in_doubt: false,
                 is_known_to_match: false,
             },
         );
-        assert!(matches!(out[1], Effect::StartFeeding { after: Seq::ZERO, .. }));
+        assert!(matches!(out[1], ReplicaEffect::StartFeeding { after_seq: Seq::ZERO, .. }));
     }
     assert!(applied_through(&fixture.receive(2, build_flushed_message(1))).is_none());
     let out = fixture.receive(3, build_flushed_message(1));
-    assert_eq!(fixture.replica.log_positions().committed, Seq(1), "two of three");
+    assert_eq!(fixture.replica.log_positions().committed_seq, Seq(1), "two of three");
     assert!(applied_through(&out).is_none(), "committed elsewhere, not flushed here: not applied (fault 31)");
     assert_eq!(applied_through(&fixture.flush_to(1)), Some(Seq(1)));
 }
@@ -194,22 +215,23 @@ fn ignores_flush_reports_from_other_epoch_or_set() {
     let epoch = LeaderEpoch(1);
     fixture.receive(
         2,
-        Message::Probe {
+        ReplicaMessage::ProbeLogMatch {
             epoch,
-            attempt: 1,
-            point: LogPoint::START,
+            probe_attempt: 1,
+            probed_point: LogPoint::START,
             in_doubt: false,
             is_known_to_match: false,
         },
     );
     fixture.flush_to(1);
-    let flushed_message = |epoch, set| Message::Flushed { epoch, set: SetVersion(set), seq: Seq(1) };
+    let flushed_message =
+        |epoch, set| ReplicaMessage::Flushed { epoch, replica_set_version: SetVersion(set), seq: Seq(1) };
     fixture.receive(2, flushed_message(LeaderEpoch(0), 1));
     fixture.receive(2, flushed_message(epoch, 0));
     fixture.receive(9, flushed_message(epoch, 1));
-    assert_eq!(fixture.replica.log_positions().committed, Seq(0));
+    assert_eq!(fixture.replica.log_positions().committed_seq, Seq(0));
     fixture.receive(2, flushed_message(epoch, 1));
-    assert_eq!(fixture.replica.log_positions().committed, Seq(1));
+    assert_eq!(fixture.replica.log_positions().committed_seq, Seq(1));
 }
 
 #[test]
@@ -217,7 +239,7 @@ fn old_epoch_frames_commit_only_with_current_epoch_frame() {
     // Build a log with one flushed but uncommitted frame of epoch 1, then elect a replica with that log in epoch 2.
     let mut old_leader = Fixture::new_leader(ShardKind::Origin, &[1]);
     old_leader.flush_all();
-    old_leader.step(Input::Publish(build_publish(1, 1, None)));
+    old_leader.step(ReplicaInput::Publish(build_publish(1, 1, None)));
     let mut fixture = Fixture::new(ShardKind::Origin);
     for frame in &old_leader.frames {
         fixture.replica.replay(frame).unwrap();
@@ -226,7 +248,7 @@ fn old_epoch_frames_commit_only_with_current_epoch_frame() {
     assert!(applied_through(&out).is_none());
     fixture.flush_to(2);
     assert_eq!(
-        fixture.replica.log_positions().committed,
+        fixture.replica.log_positions().committed_seq,
         Seq(0),
         "all of epoch 1 is flushed, none of epoch 2"
     );
@@ -239,15 +261,15 @@ fn old_epoch_frames_commit_only_with_current_epoch_frame() {
 fn acks_retry_with_original_offset_after_commit() {
     let mut fixture = Fixture::new_leader(ShardKind::Origin, &[1]);
     fixture.flush_all();
-    fixture.step(Input::Publish(build_publish(1, 4, Some((7, 0)))));
-    fixture.step(Input::Publish(build_publish(2, 2, Some((7, 4)))));
-    let retry_effects = fixture.step(Input::Publish(build_publish(3, 4, Some((7, 0)))));
+    fixture.step(ReplicaInput::Publish(build_publish(1, 4, Some((7, 0)))));
+    fixture.step(ReplicaInput::Publish(build_publish(2, 2, Some((7, 4)))));
+    let retry_effects = fixture.step(ReplicaInput::Publish(build_publish(3, 4, Some((7, 0)))));
     assert!(retry_effects.is_empty(), "the original is not committed (fault 17)");
     let all_acks = acks_in(&fixture.flush_all());
     assert_eq!(all_acks.len(), 3);
     let retry_ack = all_acks.iter().find(|(request, _)| *request == 3).unwrap().1;
     assert!(retry_ack.is_duplicate && retry_ack.base_offset == Offset(0));
-    let late_retry_acks = acks_in(&fixture.step(Input::Publish(build_publish(4, 2, Some((7, 4))))));
+    let late_retry_acks = acks_in(&fixture.step(ReplicaInput::Publish(build_publish(4, 2, Some((7, 4))))));
     assert!(late_retry_acks[0].1.is_duplicate && late_retry_acks[0].1.base_offset == Offset(4));
     assert_eq!(fixture.frames.len(), 3, "one epoch start, two batches, no twin");
 }
@@ -256,13 +278,14 @@ fn acks_retry_with_original_offset_after_commit() {
 fn closed_shard_acks_duplicates_and_rejects_new_batches() {
     let mut fixture = Fixture::new_leader(ShardKind::Origin, &[1]);
     fixture.flush_all();
-    fixture.step(Input::Publish(build_publish(1, 4, Some((7, 0)))));
+    fixture.step(ReplicaInput::Publish(build_publish(1, 4, Some((7, 0)))));
     fixture.flush_all();
-    let retry_acks = acks_in(&fixture.step(Input::PublishIfDuplicate(build_publish(2, 4, Some((7, 0))))));
+    let retry_acks =
+        acks_in(&fixture.step(ReplicaInput::AcknowledgeIfDuplicate(build_publish(2, 4, Some((7, 0))))));
     assert!(retry_acks[0].1.is_duplicate);
     for (request, producer) in [(3, Some((7, 4))), (4, Some((7, 5))), (5, Some((9, 1))), (6, None)] {
-        let effects = fixture.step(Input::PublishIfDuplicate(build_publish(request, 1, producer)));
-        assert_eq!(rejections_in(&effects), [PublishRejection::Closed], "{producer:?}");
+        let effects = fixture.step(ReplicaInput::AcknowledgeIfDuplicate(build_publish(request, 1, producer)));
+        assert_eq!(rejections_in(&effects), [PublishRejection::RegionLeaving], "{producer:?}");
     }
     assert_eq!(fixture.frames.len(), 2, "one epoch start, one batch");
 }
@@ -273,14 +296,14 @@ fn keyed_publish(
     request: u64,
     producer: Option<(i64, i32)>,
     assumed_partition_count: u32,
-    may_continue_sequence: bool,
-) -> Input {
+    may_continue_producer_sequence: bool,
+) -> ReplicaInput {
     let partitioning = Some(KeyPartitioning {
         assumed_partitions: assumed_partition_count,
         current_partitions: 8,
-        may_continue_sequence,
+        may_continue_producer_sequence,
     });
-    Input::Publish(Publish { partitioning, ..build_publish(request, 1, producer) })
+    ReplicaInput::Publish(ShardPublishRequest { partitioning, ..build_publish(request, 1, producer) })
 }
 
 #[test]
@@ -291,8 +314,9 @@ fn outdated_partitioning_acks_duplicates_and_rejects_new_batches() {
     fixture.flush_all();
     let retry_ack = acks_in(&fixture.step(keyed_publish(2, Some((7, 0)), 2, false)));
     assert!(retry_ack[0].1.is_duplicate);
-    let partitions_changed_rejection =
-        |is_next_in_sequence| [PublishRejection::PartitionsChanged { partitions: 8, is_next_in_sequence }];
+    let partitions_changed_rejection = |is_next_in_sequence| {
+        [PublishRejection::PartitionsChanged { partition_count: 8, is_next_in_sequence }]
+    };
     assert_eq!(
         rejections_in(&fixture.step(keyed_publish(3, Some((7, 1)), 2, false))),
         partitions_changed_rejection(true)
@@ -325,7 +349,8 @@ fn producer_continues_sequence_in_new_partition() {
     fixture.step(keyed_publish(2, Some((7, 5)), 8, true));
     fixture.step(keyed_publish(3, Some((7, 6)), 8, false));
     assert_eq!(acks_in(&fixture.flush_all()).len(), 2);
-    let out_of_sequence_rejection = PublishRejection::OutOfSequence { received: 8, expected: 7 };
+    let out_of_sequence_rejection =
+        PublishRejection::OutOfSequence { received_sequence: 8, expected_sequence: 7 };
     assert_eq!(
         rejections_in(&fixture.step(keyed_publish(4, Some((7, 8)), 8, true))),
         [out_of_sequence_rejection]
@@ -341,28 +366,33 @@ fn rejects_batch_only_after_majority_confirms_leader() {
     let epoch = LeaderEpoch(1);
     fixture.receive(
         2,
-        Message::Probe {
+        ReplicaMessage::ProbeLogMatch {
             epoch,
-            attempt: 1,
-            point: LogPoint::START,
+            probe_attempt: 1,
+            probed_point: LogPoint::START,
             in_doubt: false,
             is_known_to_match: false,
         },
     );
-    let out = fixture.receive(2, Message::Flushed { epoch, set: SetVersion(1), seq: Seq(1) });
-    fixture.step(Input::Applied(applied_through(&out).expect("a majority should have flushed the frame")));
+    let out = fixture
+        .receive(2, ReplicaMessage::Flushed { epoch, replica_set_version: SetVersion(1), seq: Seq(1) });
+    fixture.step(ReplicaInput::Applied(
+        applied_through(&out).expect("a majority should have flushed the frame"),
+    ));
     let effects = fixture.step(keyed_publish(1, Some((7, 0)), 2, false));
     assert_eq!(rejections_in(&effects), []);
     let confirmation_round = effects.iter().find_map(|effect| match effect {
-        Effect::Send { message: Message::Confirm { round: confirmation_round, .. }, .. } => {
-            Some(*confirmation_round)
-        }
+        ReplicaEffect::Send {
+            message: ReplicaMessage::ConfirmLeadership { confirmation_round, .. }, ..
+        } => Some(*confirmation_round),
         _ => None,
     });
-    let confirmed_message =
-        Message::Confirmed { epoch: LeaderEpoch(1), round: confirmation_round.expect("it asks") };
+    let confirmed_message = ReplicaMessage::LeadershipConfirmed {
+        epoch: LeaderEpoch(1),
+        confirmation_round: confirmation_round.expect("it asks"),
+    };
     let partitions_changed_rejection =
-        PublishRejection::PartitionsChanged { partitions: 8, is_next_in_sequence: true };
+        PublishRejection::PartitionsChanged { partition_count: 8, is_next_in_sequence: true };
     assert_eq!(rejections_in(&fixture.receive(2, confirmed_message)), [partitions_changed_rejection]);
     fixture.step(keyed_publish(2, Some((7, 0)), 2, false));
     assert_eq!(
@@ -372,7 +402,7 @@ fn rejects_batch_only_after_majority_confirms_leader() {
     );
     fixture.step(keyed_publish(4, Some((9, 0)), 8, false));
     assert_eq!(rejections_in(&fixture.step(keyed_publish(5, Some((9, 5)), 8, false))), [], "out of sequence");
-    let fence_effects = fixture.step(Input::Fence { epoch: LeaderEpoch(5) });
+    let fence_effects = fixture.step(ReplicaInput::Fence { epoch: LeaderEpoch(5) });
     assert_eq!(rejections_in(&fence_effects), vec![PublishRejection::NotLeader; 4]);
 }
 
@@ -380,7 +410,7 @@ fn rejects_batch_only_after_majority_confirms_leader() {
 fn detects_retry_in_replayed_frames() {
     let mut old_leader = Fixture::new_leader(ShardKind::Origin, &[1]);
     old_leader.flush_all();
-    old_leader.step(Input::Publish(build_publish(1, 4, Some((7, 0)))));
+    old_leader.step(ReplicaInput::Publish(build_publish(1, 4, Some((7, 0)))));
     let mut fixture = Fixture::new(ShardKind::Origin);
     for frame in &old_leader.frames {
         fixture.replica.replay(frame).unwrap();
@@ -388,7 +418,7 @@ fn detects_retry_in_replayed_frames() {
     fixture.make_leader(2, &[1]);
     fixture.replica.load_producer(StreamId(1), Partition(0), ProducerId(7), None, None);
     fixture.flush_all();
-    let all_acks = acks_in(&fixture.step(Input::Publish(build_publish(1, 4, Some((7, 0))))));
+    let all_acks = acks_in(&fixture.step(ReplicaInput::Publish(build_publish(1, 4, Some((7, 0))))));
     assert!(all_acks[0].1.is_duplicate && all_acks[0].1.seq == Seq(2));
 }
 
@@ -396,19 +426,19 @@ fn detects_retry_in_replayed_frames() {
 fn fenced_leader_stops_committing_and_returns_not_leader() {
     let mut fixture = Fixture::new_leader(ShardKind::Origin, &[1]);
     fixture.flush_all();
-    fixture.step(Input::Publish(build_publish(1, 1, None)));
-    let out = fixture.step(Input::Fence { epoch: LeaderEpoch(5) });
+    fixture.step(ReplicaInput::Publish(build_publish(1, 1, None)));
+    let out = fixture.step(ReplicaInput::Fence { epoch: LeaderEpoch(5) });
     assert_eq!(rejections_in(&out), [PublishRejection::NotLeader]);
     assert!(acks_in(&fixture.flush_to(2)).is_empty(), "a fenced leader acknowledges nothing (fault 38)");
-    assert_eq!(fixture.replica.log_positions().committed, Seq(1));
+    assert_eq!(fixture.replica.log_positions().committed_seq, Seq(1));
     assert_eq!(
-        rejections_in(&fixture.step(Input::Publish(build_publish(2, 1, None)))),
+        rejections_in(&fixture.step(ReplicaInput::Publish(build_publish(2, 1, None)))),
         [PublishRejection::NotLeader]
     );
-    let out = fixture.step(Input::Fence { epoch: LeaderEpoch(4) });
-    let rejected_response = FenceResponse::Rejected { epoch: LeaderEpoch(4), promised: LeaderEpoch(5) };
+    let out = fixture.step(ReplicaInput::Fence { epoch: LeaderEpoch(4) });
+    let rejected_response = FenceResponse::Rejected { epoch: LeaderEpoch(4), promised_epoch: LeaderEpoch(5) };
     assert!(
-        matches!(out[..], [Effect::RespondToFence(answer)] if answer == rejected_response),
+        matches!(out[..], [ReplicaEffect::RespondToFence(answer)] if answer == rejected_response),
         "a lower fence changes nothing"
     );
     fixture.step(elected_input(4, 1, &[1]));
@@ -418,12 +448,15 @@ fn fenced_leader_stops_committing_and_returns_not_leader() {
 /// Without the truncation, a removed replica's uncommitted frames would stay on its disk permanently.
 #[test]
 fn removed_replica_truncates_uncommitted_frames() {
-    let make_removed_input = |epoch| Input::Removed { epoch: LeaderEpoch(epoch) };
+    let make_removed_input = |epoch| ReplicaInput::RemovedFromReplicaSet { epoch: LeaderEpoch(epoch) };
     let mut fixture = Fixture::new_leader(ShardKind::Origin, &[1, 2, 3]);
     fixture.flush_all();
     assert!(fixture.step(make_removed_input(1)).is_empty(), "it leads in that epoch");
     let out = fixture.step(make_removed_input(2));
-    assert!(out.iter().any(|effect| matches!(effect, Effect::Truncate { after: LogPoint::START })));
+    assert!(
+        out.iter()
+            .any(|effect| matches!(effect, ReplicaEffect::Truncate { last_kept_point: LogPoint::START }))
+    );
     assert_eq!(
         (fixture.replica.log_positions(), fixture.replica.promised_epoch()),
         (LogPositions::default(), LeaderEpoch(2))
@@ -433,12 +466,12 @@ fn removed_replica_truncates_uncommitted_frames() {
     // The replica has rejoined the set, or is a learner, but its node does not know that yet.
     let mut fixture = Fixture::new_leader(ShardKind::Origin, &[1, 2, 3]);
     fixture.flush_all();
-    fixture.step(Input::Fence { epoch: LeaderEpoch(4) });
+    fixture.step(ReplicaInput::Fence { epoch: LeaderEpoch(4) });
     assert!(fixture.step(make_removed_input(3)).is_empty());
     fixture.step(elected_input(4, 2, &[2, 3]));
-    fixture.step(Input::Promised { epoch: LeaderEpoch(4) });
+    fixture.step(ReplicaInput::PromiseSynced { epoch: LeaderEpoch(4) });
     assert!(fixture.step(make_removed_input(4)).is_empty());
-    assert_eq!(fixture.replica.log_positions().flushed, Seq(1));
+    assert_eq!(fixture.replica.log_positions().flushed_seq, Seq(1));
 }
 
 #[test]
@@ -446,10 +479,10 @@ fn replica_removed_before_promise_sync_rejects_fence() {
     let epoch = LeaderEpoch(2);
     let mut fixture = Fixture::new_leader(ShardKind::Origin, &[1, 2, 3]);
     fixture.flush_all();
-    fixture.step(Input::Fence { epoch });
-    fixture.step(Input::Removed { epoch });
-    let out = fixture.step(Input::Promised { epoch });
-    assert!(matches!(out[..], [Effect::RespondToFence(FenceResponse::Rejected { .. })]), "{out:?}");
+    fixture.step(ReplicaInput::Fence { epoch });
+    fixture.step(ReplicaInput::RemovedFromReplicaSet { epoch });
+    let out = fixture.step(ReplicaInput::PromiseSynced { epoch });
+    assert!(matches!(out[..], [ReplicaEffect::RespondToFence(FenceResponse::Rejected { .. })]), "{out:?}");
 }
 
 #[test]
@@ -459,9 +492,12 @@ fn removed_mirror_replica_does_not_apply_uncommitted_frames() {
     let mut mirror = Fixture::new_leader(ShardKind::Mirror, &[1, 2, 3]);
     mirror.deliver_mirrored(origin.frames[0].clone());
     assert_eq!(applied_through(&mirror.flush_all()), None);
-    let out = mirror.step(Input::Removed { epoch: LeaderEpoch(2) });
+    let out = mirror.step(ReplicaInput::RemovedFromReplicaSet { epoch: LeaderEpoch(2) });
     assert_eq!(applied_through(&out), None);
-    assert!(out.iter().any(|effect| matches!(effect, Effect::Truncate { after: LogPoint::START })));
+    assert!(
+        out.iter()
+            .any(|effect| matches!(effect, ReplicaEffect::Truncate { last_kept_point: LogPoint::START }))
+    );
 }
 
 #[test]
@@ -469,7 +505,7 @@ fn mirror_appends_in_order_and_faults_on_divergence() {
     let mut origin = Fixture::new_leader(ShardKind::Origin, &[1]);
     origin.flush_all();
     for i in 0..4 {
-        origin.step(Input::Publish(build_publish(i, 2, Some((7, i as i32 * 2)))));
+        origin.step(ReplicaInput::Publish(build_publish(i, 2, Some((7, i as i32 * 2)))));
     }
     let mut mirror = Fixture::new_leader(ShardKind::Mirror, &[1]);
     for frame in &origin.frames[..3] {
@@ -483,12 +519,12 @@ fn mirror_appends_in_order_and_faults_on_divergence() {
     let mut diverged_origin = Fixture::new_leader(ShardKind::Origin, &[1]);
     diverged_origin.flush_all();
     for i in 0..4 {
-        diverged_origin.step(Input::Publish(build_publish(i + 10, 1, None)));
+        diverged_origin.step(ReplicaInput::Publish(build_publish(i + 10, 1, None)));
     }
     let out = mirror.deliver_mirrored(diverged_origin.frames[3].clone());
     assert!(matches!(
         out[..],
-        [Effect::Fault(ReplicationError::ChainMismatch { seq: Seq(4), last: Seq(3) })]
+        [ReplicaEffect::Fault(ReplicationError::ChainMismatch { seq: Seq(4), last_local_seq: Seq(3) })]
     ));
     assert!(mirror.deliver_mirrored(origin.frames[3].clone()).is_empty(), "a faulted copy takes nothing");
 }
@@ -500,17 +536,21 @@ fn mirror_ignores_frames_requested_in_earlier_epoch() {
     let mut origin = Fixture::new_leader(ShardKind::Origin, &[1]);
     origin.flush_all();
     for i in 0..3 {
-        origin.step(Input::Publish(build_publish(i, 1, None)));
+        origin.step(ReplicaInput::Publish(build_publish(i, 1, None)));
     }
     let mut mirror = Fixture::new_leader(ShardKind::Mirror, &[1]);
     let old_epoch = mirror.replica.leader_epoch().expect("it leads");
     mirror.deliver_mirrored(origin.frames[0].clone());
-    mirror.step(Input::Fence { epoch: LeaderEpoch(9) });
-    mirror.step(Input::Mirror { epoch: old_epoch, frame: origin.frames[1].clone() });
-    mirror.step(Input::Promised { epoch: LeaderEpoch(9) });
+    mirror.step(ReplicaInput::Fence { epoch: LeaderEpoch(9) });
+    mirror.step(ReplicaInput::AppendMirrored { epoch: old_epoch, frame: origin.frames[1].clone() });
+    mirror.step(ReplicaInput::PromiseSynced { epoch: LeaderEpoch(9) });
     mirror.step(elected_input(9, 1, &[1]));
     assert_eq!(mirror.replica.leader_epoch(), Some(LeaderEpoch(9)));
-    assert!(mirror.step(Input::Mirror { epoch: old_epoch, frame: origin.frames[2].clone() }).is_empty());
+    assert!(
+        mirror
+            .step(ReplicaInput::AppendMirrored { epoch: old_epoch, frame: origin.frames[2].clone() })
+            .is_empty()
+    );
     for frame in &origin.frames[1..] {
         mirror.deliver_mirrored(frame.clone());
     }
@@ -521,10 +561,10 @@ fn mirror_ignores_frames_requested_in_earlier_epoch() {
 fn mirror_rejects_seq_gap() {
     let mut origin = Fixture::new_leader(ShardKind::Origin, &[1]);
     origin.flush_all();
-    origin.step(Input::Publish(build_publish(1, 1, None)));
+    origin.step(ReplicaInput::Publish(build_publish(1, 1, None)));
     let mut mirror = Fixture::new_leader(ShardKind::Mirror, &[1]);
     let out = mirror.deliver_mirrored(origin.frames[1].clone());
-    assert!(matches!(out[..], [Effect::Fault(ReplicationError::OutOfOrder { .. })]));
+    assert!(matches!(out[..], [ReplicaEffect::Fault(ReplicationError::OutOfOrder { .. })]));
     assert!(mirror.frames.is_empty());
 }
 
@@ -532,17 +572,17 @@ fn mirror_rejects_seq_gap() {
 fn mirror_rejects_frame_without_events() {
     let mut origin = Fixture::new_leader(ShardKind::Origin, &[1]);
     origin.flush_all();
-    origin.step(Input::Publish(build_publish(1, 1, None)));
-    for events in [0, 1] {
+    origin.step(ReplicaInput::Publish(build_publish(1, 1, None)));
+    for event_count in [0, 1] {
         let mut mirror = Fixture::new_leader(ShardKind::Mirror, &[1]);
         mirror.deliver_mirrored(origin.frames[0].clone());
-        let header = FrameHeader { events, ..origin.frames[1].header };
+        let header = FrameHeader { event_count, ..origin.frames[1].header };
         let frame =
             Frame::build(header, origin.frames[0].header.chain_hash, origin.frames[1].payload.clone());
         let out = mirror.deliver_mirrored(frame);
         let rejected_response =
-            matches!(out[..], [Effect::Fault(ReplicationError::OutOfOrder { seq: Seq(2), .. })]);
-        assert_eq!(rejected_response, events == 0, "it would end the process at each start");
+            matches!(out[..], [ReplicaEffect::Fault(ReplicationError::OutOfOrder { seq: Seq(2), .. })]);
+        assert_eq!(rejected_response, event_count == 0, "it would end the process at each start");
     }
 }
 
@@ -550,21 +590,27 @@ fn mirror_rejects_frame_without_events() {
 fn mirror_rejects_publishes_and_frames_of_other_shards() {
     let mut mirror = Fixture::new_leader(ShardKind::Mirror, &[1]);
     assert_eq!(
-        rejections_in(&mirror.step(Input::Publish(build_publish(1, 1, None)))),
+        rejections_in(&mirror.step(ReplicaInput::Publish(build_publish(1, 1, None)))),
         [PublishRejection::NotLeader]
     );
     let other_shard =
         ShardId { origin: Origin { region: RegionId(1), incarnation: Incarnation(2) }, no: ShardNo(3) };
-    let mut origin =
-        Replica::recover(other_shard, LOCAL_NODE, Boot(1), ShardKind::Origin, RecoveredState::default(), 16);
+    let mut origin = Replica::recover(
+        other_shard,
+        LOCAL_NODE,
+        Boot(1),
+        ShardKind::Origin,
+        RecoveredReplicaState::default(),
+        16,
+    );
     let mut out = Vec::new();
-    origin.step(Input::Fence { epoch: LeaderEpoch(1) }, NOW, &mut out);
-    origin.step(Input::Promised { epoch: LeaderEpoch(1) }, NOW, &mut out);
+    origin.step(ReplicaInput::Fence { epoch: LeaderEpoch(1) }, NOW, &mut out);
+    origin.step(ReplicaInput::PromiseSynced { epoch: LeaderEpoch(1) }, NOW, &mut out);
     origin.step(elected_input(1, 1, &[1]), NOW, &mut out);
-    let Some(Effect::Append(frame)) = out.pop() else { panic!("expected an EpochStart frame") };
+    let Some(ReplicaEffect::Append(frame)) = out.pop() else { panic!("expected an EpochStart frame") };
     assert!(matches!(
         mirror.deliver_mirrored(frame)[..],
-        [Effect::Fault(ReplicationError::OutOfOrder { .. })]
+        [ReplicaEffect::Fault(ReplicationError::OutOfOrder { .. })]
     ));
 }
 
@@ -574,19 +620,22 @@ fn damaged_replica_does_not_lead() {
     fixture.replica.mark_in_doubt_from(Seq(4));
     let out = fixture.make_leader(1, &[1]);
     let reports_possible_loss = out.iter().any(|effect| {
-        matches!(effect, Effect::RespondToFence(FenceResponse::Promised { doubt_from: Some(Seq(4)), .. }))
+        matches!(
+            effect,
+            ReplicaEffect::RespondToFence(FenceResponse::Promised { doubt_start_seq: Some(Seq(4)), .. })
+        )
     });
     assert!(reports_possible_loss, "it says so to whoever elects");
     assert!(fixture.frames.is_empty());
     assert_eq!(
-        rejections_in(&fixture.step(Input::Publish(build_publish(1, 1, None)))),
-        [PublishRejection::Damaged]
+        rejections_in(&fixture.step(ReplicaInput::Publish(build_publish(1, 1, None)))),
+        [PublishRejection::LogDamaged]
     );
 }
 
 #[test]
 fn trusts_damaged_shard_that_never_had_a_leader() {
-    for (kind, stored_frames, never_led, should_lead) in [
+    for (kind, stored_frames, never_had_leader, should_lead) in [
         (ShardKind::Origin, 0, true, true),
         (ShardKind::Origin, 0, false, false),
         (ShardKind::Origin, 1, true, false),
@@ -598,8 +647,10 @@ fn trusts_damaged_shard_that_never_had_a_leader() {
             fixture.replica.replay(&old_leader.frames[0]).unwrap();
         }
         fixture.replica.mark_in_doubt_from(Seq(stored_frames + 1));
-        let out = fixture.step(Input::LatestEpoch { epoch: LeaderEpoch(1), never_led });
-        let clears_doubt = |effect: &Effect| matches!(effect, Effect::WriteDoubt { from: None });
+        let out = fixture.step(ReplicaInput::LatestEpoch { epoch: LeaderEpoch(1), never_had_leader });
+        let clears_doubt = |effect: &ReplicaEffect| {
+            matches!(effect, ReplicaEffect::WriteDoubtRecord { doubt_start_seq: None })
+        };
         assert_eq!(
             out.iter().any(clears_doubt),
             should_lead,
@@ -609,28 +660,28 @@ fn trusts_damaged_shard_that_never_had_a_leader() {
         assert_eq!(
             fixture.replica.leader_epoch().is_some(),
             should_lead,
-            "{kind:?} {stored_frames} {never_led}"
+            "{kind:?} {stored_frames} {never_had_leader}"
         );
     }
     let mut mirror = Fixture::new(ShardKind::Mirror);
     mirror.replica.mark_in_doubt_from(Seq(1));
-    mirror.step(Input::LatestEpoch { epoch: LeaderEpoch(1), never_led: true });
-    assert_eq!(mirror.replica.doubt_from(), Some(Seq(1)), "another group may have had it written");
+    mirror.step(ReplicaInput::LatestEpoch { epoch: LeaderEpoch(1), never_had_leader: true });
+    assert_eq!(mirror.replica.doubt_start_seq(), Some(Seq(1)), "another group may have had it written");
 }
 
 #[test]
 fn hlc_increases_when_new_leader_clock_is_behind() {
     let mut old_leader = Fixture::new_leader(ShardKind::Origin, &[1]);
     old_leader.flush_all();
-    old_leader.step(Input::Publish(build_publish(1, 1, None)));
+    old_leader.step(ReplicaInput::Publish(build_publish(1, 1, None)));
     let mut new_leader = Fixture::new(ShardKind::Origin);
     for frame in &old_leader.frames {
         new_leader.replica.replay(frame).unwrap();
     }
     let mut out = Vec::new();
-    new_leader.replica.step(Input::Fence { epoch: LeaderEpoch(2) }, Timestamp(5), &mut out);
-    new_leader.replica.step(Input::Promised { epoch: LeaderEpoch(2) }, Timestamp(5), &mut out);
+    new_leader.replica.step(ReplicaInput::Fence { epoch: LeaderEpoch(2) }, Timestamp(5), &mut out);
+    new_leader.replica.step(ReplicaInput::PromiseSynced { epoch: LeaderEpoch(2) }, Timestamp(5), &mut out);
     new_leader.replica.step(elected_input(2, 1, &[1]), Timestamp(5), &mut out);
-    let Some(Effect::Append(frame)) = out.pop() else { panic!("expected an EpochStart frame") };
+    let Some(ReplicaEffect::Append(frame)) = out.pop() else { panic!("expected an EpochStart frame") };
     assert!(frame.header.hlc > old_leader.frames[1].header.hlc);
 }

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use meridian_shard::ReplicaProgress;
-use meridian_storage::index::MemoryKeyValue;
-use meridian_storage::{ChainHash, DroppedRun, Frame, FrameHeader, FrameKind};
+use meridian_storage::index::MemoryKeyValueStore;
+use meridian_storage::{ChainHash, DroppedFrameRun, Frame, FrameHeader, FrameKind};
 use meridian_types::{Lane, Offset, Partition, Seq, StreamId, Timestamp};
 
 use crate::node::{MIRROR_SHARD, NodeProcess, SimNode, origin_frames, runtime};
@@ -18,11 +18,12 @@ fn log_with_checkpoints() -> Vec<Frame> {
     let frames = origin_frames(FRAME_COUNT).into_iter().map(|tick| {
         let index = tick.header.seq.0 - 1;
         let (stream, base_offset) = (StreamId(1 + index % 2), Offset(index / 2));
-        let header = FrameHeader { kind: FrameKind::Events, stream, base_offset, events: 1, ..tick.header };
+        let header =
+            FrameHeader { kind: FrameKind::Events, stream, base_offset, event_count: 1, ..tick.header };
         let frame = Frame::build(header, chain_hash, Bytes::from_static(b"event"));
         chain_hash = frame.header.chain_hash;
         if stream == StreamId(2) || base_offset == Offset(50) {
-            DroppedRun::new(&frame.header, Timestamp(0)).to_checkpoint()
+            DroppedFrameRun::new(&frame.header, Timestamp(0)).to_checkpoint()
         } else {
             frame
         }
@@ -51,8 +52,9 @@ fn installs_alternating_checkpoints_and_frames() {
         let runtime = runtime();
         let process = runtime.block_on(async {
             let process = node.start().expect("the disk should work");
-            let progress = mirror(&process, frames, |progress| progress.applied == Seq(FRAME_COUNT)).await;
-            assert_eq!(progress.totals.events, FRAME_COUNT);
+            let progress =
+                mirror(&process, frames, |progress| progress.applied_seq == Seq(FRAME_COUNT)).await;
+            assert_eq!(progress.totals.event_count, FRAME_COUNT);
             let reader = process.host.reader();
             let lane = |stream| Lane {
                 stream: StreamId(stream),
@@ -60,7 +62,10 @@ fn installs_alternating_checkpoints_and_frames() {
                 origin: MIRROR_SHARD.origin,
             };
             let range = |stream| {
-                reader.lane(lane(stream)).expect("an index").map(|lane| (lane.start_offset.0, lane.end.0))
+                reader
+                    .lane_state(lane(stream))
+                    .expect("an index")
+                    .map(|lane| (lane.start_offset.0, lane.end_offset.0))
             };
             assert_eq!([range(1), range(2)], [Some((0, 100)), Some((100, 100))]);
             for offset in [Offset(0), Offset(51), Offset(99)] {
@@ -71,7 +76,7 @@ fn installs_alternating_checkpoints_and_frames() {
         });
         drop(runtime);
         node.shut_down(process);
-        node.kv = Arc::new(MemoryKeyValue::new());
+        node.kv = Arc::new(MemoryKeyValueStore::new());
     }
 }
 

@@ -10,8 +10,10 @@ use crate::node::{
     LOCAL_ORIGIN, NodeProcess, STREAM, SimNode, build_publish, local_shard, partition_in_shard, runtime,
 };
 use meridian_batch::{BatchBuilder, Codec, Event};
-use meridian_shard::{Ack, CleanerConfig, DiskFullPolicy, LaneRetention, Publish, RetentionLookup};
-use meridian_storage::index::MemoryKeyValue;
+use meridian_shard::{
+    CleanerConfig, DiskFullPolicy, LaneRetention, PublishAck, RetentionLookup, ShardPublishRequest,
+};
+use meridian_storage::index::MemoryKeyValueStore;
 use meridian_storage::{Disk, Frame, FrameKind};
 use meridian_types::{Incarnation, Lane, Offset, Origin, RegionId, Seq, Timestamp};
 
@@ -19,7 +21,7 @@ const BATCH_COUNT: i32 = 300;
 const FAST_CLEANER: CleanerConfig = CleanerConfig {
     lane_scan_interval: Duration::from_millis(10),
     max_dead_data_age: Duration::ZERO,
-    removal_grace_period: Duration::from_millis(10),
+    file_removal_grace_period: Duration::from_millis(10),
 };
 
 fn test_lane() -> Lane {
@@ -28,7 +30,7 @@ fn test_lane() -> Lane {
 
 /// Returns a retention that keeps the newest `bytes` of each lane.
 fn size_limit_retention(bytes: u64) -> RetentionLookup {
-    Arc::new(move |_| Some(LaneRetention { retained_bytes: Some(bytes), ..LaneRetention::default() }))
+    Arc::new(move |_| Some(LaneRetention { max_retained_bytes: Some(bytes), ..LaneRetention::default() }))
 }
 
 async fn clean_until(
@@ -64,13 +66,13 @@ async fn clean_with_config_until(
 /// Returns the lane's start offset, end offset and frames.
 fn retained_lane_contents(process: &NodeProcess) -> (Offset, Offset, Vec<Frame>) {
     let reader = process.host.reader();
-    let state = reader.lane(test_lane()).expect("an index").expect("a lane");
+    let state = reader.lane_state(test_lane()).expect("an index").expect("a lane");
     let (mut frames, mut next_offset): (Vec<Frame>, _) = (Vec::new(), state.start_offset);
-    while next_offset < state.end {
+    while next_offset < state.end_offset {
         frames.extend(reader.lane_frames(test_lane(), next_offset, 1 << 20).expect("readable").frames);
         next_offset = frames.last().expect("a frame").header.next_offset();
     }
-    (state.start_offset, state.end, frames)
+    (state.start_offset, state.end_offset, frames)
 }
 
 /// Returns whether the process has all the given frames. It may have more, because expired frames are mirrored too
@@ -82,7 +84,7 @@ fn contains_all(process: &NodeProcess, (start, end, frames): &(Offset, Offset, V
 
 /// Returns whether all frames before the lane's start are dropped, so that a mirror cannot receive them.
 fn are_expired_frames_dropped(process: &NodeProcess) -> bool {
-    let dropped_range = process.index.dropped_range(local_shard(0), Seq(1)).expect("an index");
+    let dropped_range = process.index.dropped_seq_range(local_shard(0), Seq(1)).expect("an index");
     let first_retained_seq = retained_lane_contents(process).2.first().map(|frame| frame.header.seq);
     dropped_range.map(|(_, last_seq, _)| last_seq.next()) == first_retained_seq
 }
@@ -93,17 +95,20 @@ async fn catch_up_mirror(source: &NodeProcess, mirror: &NodeProcess) {
     let mirror_shard = mirror.host.get_or_open(shard).expect("a copy");
     let mut progress_rx = mirror_shard.watch_progress();
     progress_rx.wait_for(|progress| progress.leader_epoch.is_some()).await.expect("a task");
-    let source_applied_seq = source.host.get(shard).expect("open").progress().applied;
+    let source_applied_seq = source.host.get(shard).expect("open").progress().applied_seq;
     loop {
         let progress = mirror_shard.progress();
-        if progress.applied >= source_applied_seq {
+        if progress.applied_seq >= source_applied_seq {
             return;
         }
-        let frames =
-            source.host.reader().frames(shard, progress.appended_seq.next(), 20_000).expect("readable");
+        let frames = source
+            .host
+            .reader()
+            .read_applied_frames(shard, progress.appended_seq.next(), 20_000)
+            .expect("readable");
         let last_seq = frames.last().expect("a frame").header.last_seq();
         assert!(mirror_shard.append_mirrored(progress.leader_epoch.expect("it leads"), frames).await);
-        let wait_for_applied = progress_rx.wait_for(|progress| progress.applied >= last_seq);
+        let wait_for_applied = progress_rx.wait_for(|progress| progress.applied_seq >= last_seq);
         tokio::time::timeout(Duration::from_secs(20), wait_for_applied)
             .await
             .expect("the mirror should apply the frames")
@@ -145,7 +150,7 @@ fn reclaims_expired_events_and_mirrors_skip_them() {
         );
 
         let cached_frames =
-            process.host.reader().cached_lane(local_shard(0), test_lane(), Offset::ZERO, 1 << 20);
+            process.host.reader().cached_lane_frames(local_shard(0), test_lane(), Offset::ZERO, 1 << 20);
         assert!(cached_frames.is_none(), "what went is served from memory");
 
         let mirror_process = remote_node.start().expect("the disk should work");
@@ -172,7 +177,7 @@ fn reclaims_expired_events_and_mirrors_skip_them() {
     for is_index_lost in [false, true] {
         for node in [&mut node, &mut remote_node] {
             if is_index_lost {
-                node.kv = Arc::new(MemoryKeyValue::new());
+                node.kv = Arc::new(MemoryKeyValueStore::new());
             }
             let runtime = runtime();
             let process = runtime.block_on(async {
@@ -180,7 +185,7 @@ fn reclaims_expired_events_and_mirrors_skip_them() {
                 assert!(process.wait_ready().await);
                 let mut progress_rx = process.host.get(local_shard(0)).expect("open").watch_progress();
                 let wait_fully_applied = progress_rx.wait_for(|progress| {
-                    progress.leader_epoch.is_some() && progress.applied == progress.appended_seq
+                    progress.leader_epoch.is_some() && progress.applied_seq == progress.appended_seq
                 });
                 tokio::time::timeout(Duration::from_secs(20), wait_fully_applied)
                     .await
@@ -200,7 +205,7 @@ fn reclaims_expired_events_and_mirrors_skip_them() {
 #[test]
 fn detects_retry_after_its_events_are_deleted() {
     const SENT_BATCHES: i32 = 80;
-    async fn publish_last_batch(process: &NodeProcess) -> Ack {
+    async fn publish_last_batch(process: &NodeProcess) -> PublishAck {
         let shard =
             process.host.local_shard(STREAM, partition_in_shard(0)).expect("the local shard should be open");
         shard
@@ -226,7 +231,7 @@ fn detects_retry_after_its_events_are_deleted() {
         let original_ack = publish_last_batch(&process).await;
         assert!(!original_ack.is_duplicate);
         let is_deleted = |process: &NodeProcess| {
-            process.index.dropped_range(local_shard(0), original_ack.seq).expect("an index").is_some()
+            process.index.dropped_seq_range(local_shard(0), original_ack.seq).expect("an index").is_some()
         };
         clean_until(&process, size_limit_retention(0), is_deleted).await;
         let mirror_process = remote_node.start().expect("the disk should work");
@@ -238,14 +243,14 @@ fn detects_retry_after_its_events_are_deleted() {
     drop(shared_runtime);
     node.shut_down(process);
     remote_node.shut_down(mirror_process);
-    node.kv = Arc::new(MemoryKeyValue::new());
+    node.kv = Arc::new(MemoryKeyValueStore::new());
     remote_node.local_origin = Origin { incarnation: Incarnation(2), ..LOCAL_ORIGIN };
     for node in [&mut node, &mut remote_node] {
         let runtime = runtime();
         let process = runtime.block_on(async {
             let process = node.start().expect("the disk should work");
             assert!(process.wait_ready().await);
-            assert_eq!(publish_last_batch(&process).await, Ack { is_duplicate: true, ..original_ack });
+            assert_eq!(publish_last_batch(&process).await, PublishAck { is_duplicate: true, ..original_ack });
             process
         });
         drop(runtime);
@@ -267,7 +272,7 @@ fn shorter_retention_applies_immediately_despite_future_timestamps() {
         [&event, &event].into_iter().for_each(|event| batch.push(event).expect("a small event"));
         let batch = batch.build().expect("a small batch");
         let future_dated_publish =
-            Publish { batch, producer: None, ..build_publish(partition_in_shard(0), 0, 2, 0) };
+            ShardPublishRequest { batch, producer: None, ..build_publish(partition_in_shard(0), 0, 2, 0) };
         shard.publish(future_dated_publish).await.expect("an ack");
         let lookup_count = Arc::new(AtomicU32::new(0));
         let lookup_counter = lookup_count.clone();
@@ -304,7 +309,7 @@ fn files_sealed_early_by_releases_do_not_accumulate() {
             while files.len() < 3 {
                 let publish = build_publish(partition_in_shard(0), sequences.next().unwrap(), 2, 1_000);
                 shard.publish(publish).await.expect("an ack");
-                let location = process.index.location(local_shard(0), shard.progress().applied);
+                let location = process.index.frame_location(local_shard(0), shard.progress().applied_seq);
                 files.extend(location.expect("an index").map(|location| location.file_number));
             }
             let is_reclaimed = |process: &NodeProcess| {
@@ -346,11 +351,11 @@ fn deleted_stream_leaves_no_events_on_disk() {
         assert!(!is_deleted(&process), "the events are on the disk");
         clean_until(&process, deleted_retention, is_deleted).await;
         assert_eq!(
-            host.reader().lane(test_lane()).expect("an index").map(|lane| lane.start_offset),
+            host.reader().lane_state(test_lane()).expect("an index").map(|lane| lane.start_offset),
             Some(Offset(40))
         );
         let reader = host.reader();
-        let frames = reader.frames(local_shard(0), Seq(1), 1 << 20).expect("readable");
+        let frames = reader.read_applied_frames(local_shard(0), Seq(1), 1 << 20).expect("readable");
         assert!(frames.iter().any(|frame| frame.header.kind == FrameKind::Checkpoint));
         process
     });

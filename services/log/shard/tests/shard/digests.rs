@@ -8,14 +8,14 @@ use std::sync::mpsc;
 
 use bytes::Bytes;
 use meridian_shard::{
-    DigestPass, DigestPriority, DigestTotals, LaneDigest, LaneRange, ReadError, Reader, frame_effects,
+    DigestPass, DigestPriority, DigestTotals, LaneDigest, LaneRange, LogReader, ReadError, frame_index_update,
 };
 use meridian_storage::disk::{DiskObserver, ObservedDisk};
-use meridian_storage::index::{Index, MemoryKeyValue};
-use meridian_storage::volume::file_name;
+use meridian_storage::index::{Index, MemoryKeyValueStore};
+use meridian_storage::volume::volume_file_name;
 use meridian_storage::{
-    ChainHash, DiskIdentity, Entry, Frame, FrameHeader, FrameKind, FrameLocation, SimDisk, Volume,
-    VolumeConfig,
+    ChainHash, DiskIdentity, Frame, FrameHeader, FrameKind, FrameLocation, SimDisk, Volume, VolumeConfig,
+    VolumeEntry,
 };
 use meridian_types::{
     ClusterUuid, DiskUuid, Hlc, Lane, LogEpoch, NodeId, Offset, Origin, Partition, RegionId, Seq, ShardId,
@@ -25,8 +25,12 @@ use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
 
 const SHARD_COUNT: u16 = 16;
-const VOLUME_CONFIG: VolumeConfig =
-    VolumeConfig { file_bytes: 1 << 20, max_round_bytes: 128 << 10, spare_files: 1, reserve_bytes: 0 };
+const VOLUME_CONFIG: VolumeConfig = VolumeConfig {
+    file_bytes: 1 << 20,
+    max_round_bytes: 128 << 10,
+    spare_file_count: 1,
+    disk_reserve_bytes: 0,
+};
 
 /// Counts the bytes read from the disk, and can make file opens fail.
 #[derive(Default)]
@@ -62,7 +66,7 @@ struct Fixture {
 impl Fixture {
     fn new(seed: u64) -> Self {
         let disk = SimDisk::new(seed);
-        DiskIdentity::format_with_secret(
+        DiskIdentity::format_disk_with_secret(
             &disk,
             ClusterUuid::default(),
             NodeId(1),
@@ -73,14 +77,14 @@ impl Fixture {
         let read_counter = Arc::new(ReadCounter::default());
         let observed_disk = ObservedDisk::new(Arc::new(disk.clone()), read_counter.clone());
         let (volume, _) = Volume::open(Arc::new(observed_disk), VOLUME_CONFIG, &|_| Seq::ZERO).unwrap();
-        let index = Arc::new(Index::open(Arc::new(MemoryKeyValue::new())).unwrap());
+        let index = Arc::new(Index::open(Arc::new(MemoryKeyValueStore::new())).unwrap());
         let rng = Rng::seed_from_u64(seed);
         let (shard_tips, lane_end_offsets, stored_frames) = Default::default();
         Self { disk, read_counter, volume, index, rng, shard_tips, lane_end_offsets, stored_frames }
     }
 
-    fn reader(&self) -> Reader {
-        Reader::new(self.index.clone(), self.volume.reader())
+    fn reader(&self) -> LogReader {
+        LogReader::new(self.index.clone(), self.volume.reader())
     }
 
     /// Writes frames to random partitions of two streams and two origins, several in each write round.
@@ -91,14 +95,14 @@ impl Fixture {
             remaining_frames -= frames_in_round;
             let frames: Vec<Frame> =
                 (0..frames_in_round).map(|_| self.random_frame(partitions, bytes)).collect();
-            let entries: Vec<Entry> = frames.iter().cloned().map(Entry::Frame).collect();
+            let entries: Vec<VolumeEntry> = frames.iter().cloned().map(VolumeEntry::Frame).collect();
             let locations = self.volume.write_round(&entries).unwrap();
             let mut effects_by_shard: BTreeMap<ShardId, Vec<_>> = BTreeMap::new();
             for (frame, location) in frames.into_iter().zip(locations.into_iter().flatten()) {
                 effects_by_shard
                     .entry(frame.header.shard_id())
                     .or_default()
-                    .push(frame_effects(&frame, location));
+                    .push(frame_index_update(&frame, location));
                 self.stored_frames.entry(frame.header.lane()).or_default().push((frame, location));
             }
             for (shard, run) in effects_by_shard {
@@ -115,8 +119,8 @@ impl Fixture {
         let (seq, chain) = self.shard_tips.get(&shard).copied().unwrap_or((Seq::ZERO, ChainHash::GENESIS));
         let lane_end_offset = self.lane_end_offsets.entry(Lane { stream, partition, origin }).or_default();
         let base_offset = *lane_end_offset;
-        let events = self.rng.random_range(1..=9);
-        *lane_end_offset = base_offset.plus(u64::from(events));
+        let event_count = self.rng.random_range(1..=9);
+        *lane_end_offset = base_offset.plus(u64::from(event_count));
         let payload = vec![self.rng.random::<u8>(); self.rng.random_range(0..=2 * bytes)];
         let header = FrameHeader {
             kind: FrameKind::Events,
@@ -129,7 +133,7 @@ impl Fixture {
             stream,
             partition,
             base_offset,
-            events,
+            event_count,
             payload_len: 0,
             payload_crc: 0,
             chain_hash: ChainHash::GENESIS,
@@ -140,8 +144,9 @@ impl Fixture {
     }
 
     fn full_ranges(&self) -> Vec<LaneRange> {
-        let (start, end) = (Offset::ZERO, Offset(u64::MAX));
-        let full_range_of = |lane: &Lane| LaneRange { lane: *lane, start, end, batches_only: false };
+        let (start_offset, end_offset) = (Offset::ZERO, Offset(u64::MAX));
+        let full_range_of =
+            |lane: &Lane| LaneRange { lane: *lane, start_offset, end_offset, hashes_batches_only: false };
         self.stored_frames.keys().map(full_range_of).collect()
     }
 
@@ -154,7 +159,10 @@ impl Fixture {
         let digests: Vec<LaneDigest> =
             digest_pass.finish().into_iter().map(|digest| digest.unwrap()).collect();
         let sum_field = |field: fn(&LaneDigest) -> u64| digests.iter().map(field).sum::<u64>();
-        assert_eq!(progress, DigestTotals { events: sum_field(|d| d.events), bytes: sum_field(|d| d.bytes) });
+        assert_eq!(
+            progress,
+            DigestTotals { event_count: sum_field(|d| d.event_count), bytes: sum_field(|d| d.bytes) }
+        );
         (digests, self.read_counter.bytes_read.load(Ordering::Relaxed) - initial_bytes_read)
     }
 
@@ -166,27 +174,28 @@ impl Fixture {
         damaged: Option<FrameLocation>,
     ) -> (LaneDigest, Option<Offset>) {
         let mut hasher = blake3::Hasher::new();
-        let mut digest = LaneDigest { blake3: [0; 32], events: 0, frames: 0, bytes: 0, first_damage: None };
+        let mut digest =
+            LaneDigest { blake3_hash: [0; 32], event_count: 0, frame_count: 0, bytes: 0, first_damage: None };
         let mut damaged_offset = None;
         for (frame, location) in self.stored_frames.get(&range.lane).into_iter().flatten() {
             let base_offset = frame.header.base_offset;
-            if !(range.start..range.end).contains(&base_offset) {
+            if !(range.start_offset..range.end_offset).contains(&base_offset) {
                 continue;
             }
             if damaged == Some(*location) {
                 damaged_offset = Some(base_offset);
                 break;
             }
-            if range.batches_only {
+            if range.hashes_batches_only {
                 hasher.update(&frame.header.hlc.0.to_le_bytes()).update(&frame.payload);
             } else {
                 hasher.update(&frame.to_bytes());
             }
-            digest.events += u64::from(frame.header.events);
-            digest.frames += 1;
+            digest.event_count += u64::from(frame.header.event_count);
+            digest.frame_count += 1;
             digest.bytes += frame.encoded_len() as u64;
         }
-        digest.blake3 = *hasher.finalize().as_bytes();
+        digest.blake3_hash = *hasher.finalize().as_bytes();
         (digest, damaged_offset)
     }
 }
@@ -200,18 +209,18 @@ fn each_digest_covers_only_its_own_frames() {
         let mut ranges = fixture.full_ranges();
         // Use partial ranges for some lanes, and add a lane that has no data.
         for range in &mut ranges {
-            range.batches_only = fixture.rng.random();
+            range.hashes_batches_only = fixture.rng.random();
             if fixture.rng.random_bool(0.5) {
-                range.start = Offset(fixture.rng.random_range(0..60));
-                range.end = Offset(fixture.rng.random_range(0..90));
+                range.start_offset = Offset(fixture.rng.random_range(0..60));
+                range.end_offset = Offset(fixture.rng.random_range(0..90));
             }
         }
         let unknown_lane = Lane { stream: StreamId(9), ..ranges[0].lane };
         ranges.push(LaneRange {
             lane: unknown_lane,
-            start: Offset::ZERO,
-            end: Offset(5),
-            batches_only: false,
+            start_offset: Offset::ZERO,
+            end_offset: Offset(5),
+            hashes_batches_only: false,
         });
         let (digests, _) = fixture.run_digests(&ranges);
         for (range, digest) in ranges.iter().zip(&digests) {
@@ -223,7 +232,7 @@ fn each_digest_covers_only_its_own_frames() {
         let frames = &fixture.stored_frames[&lane];
         let (_, location) = frames[seed as usize % frames.len()];
         assert!(fixture.disk.flip_bits(
-            &file_name(location.file_number),
+            &volume_file_name(location.file_number),
             location.byte_offset + u64::from(location.len) / 2,
             4
         ));
@@ -250,7 +259,7 @@ fn transient_read_error_is_not_reported_as_damage() {
     while digest_pass.step() {}
     let digests = digest_pass.finish();
     assert!(digests.iter().all(|digest| digest.as_ref().is_err_and(ReadError::is_transient)), "{digests:?}");
-    assert_eq!(reader.quarantine().first_damaged_per_shard(), [], "nothing is to be repaired");
+    assert_eq!(reader.quarantine().first_damaged_seq_per_shard(), [], "nothing is to be repaired");
     fixture.read_counter.should_fail_opens.store(false, Ordering::Relaxed);
     assert!(fixture.run_digests(&ranges).0.iter().all(|digest| digest.first_damage.is_none()));
 }

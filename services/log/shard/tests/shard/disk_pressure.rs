@@ -6,7 +6,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::node::{LOCAL_ORIGIN, NodeProcess, STREAM, SimNode, build_publish, partition_in_shard, runtime};
-use meridian_shard::{CleanerConfig, DiskFullPolicy, EarlyDeletion, LaneRetention, Publish, RetentionLookup};
+use meridian_shard::{
+    CleanerConfig, DiskFullPolicy, EarlyDeletion, LaneRetention, RetentionLookup, ShardPublishRequest,
+};
 use meridian_types::{Lane, Offset, Partition, Seq, StreamId};
 
 const FILE: u64 = 64 << 10;
@@ -18,7 +20,7 @@ const ARCHIVE_STREAM: StreamId = StreamId(2);
 const FAST_CLEANER_CONFIG: CleanerConfig = CleanerConfig {
     lane_scan_interval: Duration::from_millis(10),
     max_dead_data_age: Duration::from_secs(3600),
-    removal_grace_period: Duration::from_millis(10),
+    file_removal_grace_period: Duration::from_millis(10),
 };
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -28,15 +30,18 @@ fn lane(stream: StreamId, partition: Partition) -> Lane {
 
 /// Returns a lane's start and end offsets.
 fn lane_bounds(process: &NodeProcess, lane: Lane) -> (Offset, Offset) {
-    let state = process.host.reader().lane(lane).expect("an index").expect("a lane");
-    (state.start_offset, state.end)
+    let state = process.host.reader().lane_state(lane).expect("an index").expect("a lane");
+    (state.start_offset, state.end_offset)
 }
 
 /// Publishes a two-event batch to a lane, and waits until it is stored.
 async fn publish_and_wait(process: &NodeProcess, lane: Lane, batch_index: i32) {
     let shard =
         process.host.local_shard(lane.stream, lane.partition).expect("the local shard should be open");
-    let batch = Publish { stream: lane.stream, ..build_publish(lane.partition, batch_index * 2, 2, 1_000) };
+    let batch = ShardPublishRequest {
+        stream: lane.stream,
+        ..build_publish(lane.partition, batch_index * 2, 2, 1_000)
+    };
     tokio::time::timeout(WAIT_TIMEOUT, shard.publish(batch)).await.expect("in time").expect("an ack");
 }
 
@@ -54,12 +59,12 @@ async fn wait_until(description: &str, condition: impl Fn() -> bool) {
 /// Publishes until the disk is full, and returns the number of batches.
 async fn fill_disk(process: &NodeProcess, lane: Lane) -> i32 {
     let mut batch_index = 0;
-    while !process.host.is_full() {
+    while !process.host.is_disk_full() {
         // A publish blocks while the disk is full, so stop waiting at that point. The abandoned batch may be stored
         // later, and a retry of that batch is then a duplicate.
         tokio::select! {
             () = publish_and_wait(process, lane, batch_index) => batch_index += 1,
-            () = wait_until("it is full", || process.host.is_full()) => {}
+            () = wait_until("it is full", || process.host.is_disk_full()) => {}
         }
     }
     batch_index
@@ -92,12 +97,12 @@ fn drops_oldest_events_but_not_from_streams_without_retention() {
             let early_dropped_events = early_dropped_events.clone();
             let on_report = move |report: meridian_shard::CleanupReport| {
                 assert!(
-                    report.early_drops.iter().all(|early_drop| early_drop.lane.stream
+                    report.early_deletions.iter().all(|early_drop| early_drop.lane.stream
                         == STREAM
-                        && early_drop.first_event_received_at <= early_drop.last_received_at)
+                        && early_drop.first_event_received_at <= early_drop.last_event_received_at)
                 );
                 early_dropped_events
-                    .fetch_add(report.early_drops.iter().map(EarlyDeletion::events).sum(), Ordering::Relaxed);
+                    .fetch_add(report.early_deletions.iter().map(EarlyDeletion::event_count).sum(), Ordering::Relaxed);
             };
             let policy = DiskFullPolicy::DropOldest(Arc::new(|_| None));
             async move { host.run_cleaner(FAST_CLEANER_CONFIG, one_year_retention(), policy, on_report).await }
@@ -106,7 +111,7 @@ fn drops_oldest_events_but_not_from_streams_without_retention() {
         let archive_lane = lane(ARCHIVE_STREAM, partition_in_shard(0));
         for batch_index in 0..BATCH_COUNT {
             // Wait for space before publishing, as the gateway does.
-            wait_until("there is room", || !process.host.is_full()).await;
+            wait_until("there is room", || !process.host.is_disk_full()).await;
             for lane in lanes {
                 publish_and_wait(&process, lane, batch_index).await;
             }
@@ -155,11 +160,11 @@ fn does_not_drop_unmirrored_events_early() {
         let lane = lane(STREAM, partition_in_shard(0));
         let stored_batches = fill_disk(&process, lane).await;
         tokio::time::sleep(10 * FAST_CLEANER_CONFIG.lane_scan_interval).await;
-        assert!(process.host.is_full());
+        assert!(process.host.is_disk_full());
         assert_eq!(lane_bounds(&process, lane).0, Offset::ZERO);
 
         mirrored_seq.store(u64::MAX, Ordering::Relaxed);
-        wait_until("there is room again", || !process.host.is_full()).await;
+        wait_until("there is room again", || !process.host.is_disk_full()).await;
         publish_and_wait(&process, lane, stored_batches).await;
         assert!(lane_bounds(&process, lane).0 > Offset::ZERO);
         cleaner_task.abort();
@@ -193,11 +198,11 @@ fn completely_full_disk_recovers_after_trim() {
             }
         };
         let wait_future = async {
-            wait_until("it is full", || process.host.is_full()).await;
+            wait_until("it is full", || process.host.is_disk_full()).await;
             let batch_count_when_full = stored_batches.load(Ordering::Relaxed);
             let (host, retained_bytes) = (process.host.clone(), 20_000);
             let retention: RetentionLookup = Arc::new(move |_| {
-                Some(LaneRetention { retained_bytes: Some(retained_bytes), ..LaneRetention::default() })
+                Some(LaneRetention { max_retained_bytes: Some(retained_bytes), ..LaneRetention::default() })
             });
             let cleaner_task = tokio::spawn(async move {
                 host.run_cleaner(FAST_CLEANER_CONFIG, retention, DiskFullPolicy::Reject, |_| {}).await
@@ -206,7 +211,7 @@ fn completely_full_disk_recovers_after_trim() {
                 stored_batches.load(Ordering::Relaxed) > batch_count_when_full + 20
             })
             .await;
-            wait_until("there is room again", || !process.host.is_full()).await;
+            wait_until("there is room again", || !process.host.is_disk_full()).await;
             cleaner_task.abort();
         };
         tokio::select! {

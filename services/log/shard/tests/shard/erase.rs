@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_shard::{CleanerConfig, DiskFullPolicy, OpenError, Publish};
-use meridian_storage::index::MemoryKeyValue;
-use meridian_storage::volume::file_name;
+use meridian_shard::{CleanerConfig, DiskFullPolicy, ShardOpenError, ShardPublishRequest};
+use meridian_storage::index::MemoryKeyValueStore;
+use meridian_storage::volume::volume_file_name;
 use meridian_storage::{Disk, FrameLocation};
 use meridian_types::{Lane, Offset, Partition, ShardId, ShardNo, StreamId};
 
@@ -22,7 +22,7 @@ const BATCH_COUNT: i32 = 100;
 const CLEANER: CleanerConfig = CleanerConfig {
     lane_scan_interval: Duration::from_millis(10),
     max_dead_data_age: Duration::from_secs(24 * 3600),
-    removal_grace_period: Duration::from_millis(10),
+    file_removal_grace_period: Duration::from_millis(10),
 };
 
 fn disk_has_marker(node: &SimNode) -> bool {
@@ -41,14 +41,15 @@ async fn publish_to_both_shards(process: &NodeProcess) {
     let own_shard = process.host.local_shard(STREAM, partition_in_shard(0)).expect("an open shard");
     for sequence in 0..BATCH_COUNT {
         own_shard.publish(build_publish(partition_in_shard(0), sequence, 1, 4_000)).await.expect("an ack");
-        let publish = Publish { stream: StreamId(2), ..build_publish(SET_PARTITION, sequence, 1, 0) };
+        let publish =
+            ShardPublishRequest { stream: StreamId(2), ..build_publish(SET_PARTITION, sequence, 1, 0) };
         set_shard.publish(publish).await.expect("an ack");
     }
 }
 
 async fn first_set_frame_location(process: &NodeProcess) -> FrameLocation {
     let handle = process.host.get(SET_SHARD).expect("an open shard");
-    handle.watch_progress().wait_for(|now| now.applied == now.appended_seq).await.expect("a task");
+    handle.watch_progress().wait_for(|now| now.applied_seq == now.appended_seq).await.expect("a task");
     let lane = Lane { stream: StreamId(2), partition: SET_PARTITION, origin: LOCAL_ORIGIN };
     let frame = process.index.find_frame(lane, Offset::ZERO).expect("an index");
     frame.expect("a frame").location
@@ -66,7 +67,7 @@ async fn erase_and_purge(process: &NodeProcess) -> Option<u64> {
     while let Err(error) = process.host.erase_shards(&shards).await {
         assert_eq!(error.kind(), std::io::ErrorKind::TimedOut, "{error}");
     }
-    let corrupt_file = process.host.purge_erased(shards).await.expect("the purge");
+    let corrupt_file = process.host.purge_erased_shards(shards).await.expect("the purge");
     cleaner.abort();
     corrupt_file
 }
@@ -74,23 +75,23 @@ async fn erase_and_purge(process: &NodeProcess) -> Option<u64> {
 async fn assert_only_own_shard_remains(process: &NodeProcess) {
     assert!(process.wait_ready().await);
     assert!(process.host.shards_to_erase().is_empty());
-    assert!(matches!(process.host.get_or_open(SET_SHARD), Err(OpenError::Erased)));
-    assert_eq!(process.index.applied_mark(SET_SHARD).expect("an index"), None);
+    assert!(matches!(process.host.get_or_open(SET_SHARD), Err(ShardOpenError::ShardErased)));
+    assert_eq!(process.index.last_applied_frame(SET_SHARD).expect("an index"), None);
     let own_shard = process.host.local_shard(STREAM, partition_in_shard(0)).expect("an open shard");
     own_shard
         .watch_progress()
-        .wait_for(|progress| progress.applied == progress.appended_seq)
+        .wait_for(|progress| progress.applied_seq == progress.appended_seq)
         .await
         .expect("a task");
     let [(lane, state)] = process.index.all_lanes().expect("an index")[..] else {
         panic!("expected one lane")
     };
     assert_eq!(
-        (lane.stream, state.start_offset, state.end),
+        (lane.stream, state.start_offset, state.end_offset),
         (STREAM, Offset::ZERO, Offset(BATCH_COUNT as u64))
     );
     let mut next_offset = Offset::ZERO;
-    while next_offset < state.end {
+    while next_offset < state.end_offset {
         let frames = process.host.reader().lane_frames(lane, next_offset, 1 << 20).expect("readable").frames;
         next_offset = frames.last().expect("a frame").header.next_offset();
     }
@@ -112,7 +113,7 @@ fn assert_stays_erased(node: &mut SimNode) {
     for is_index_lost in [false, true] {
         assert!(!disk_has_marker(node));
         if is_index_lost {
-            node.kv = Arc::new(MemoryKeyValue::new());
+            node.kv = Arc::new(MemoryKeyValueStore::new());
         }
         run_process(node, async |_, process| assert_only_own_shard_remains(process).await);
     }
@@ -127,7 +128,7 @@ fn erases_a_running_shard() {
         let handle = process.host.get(SET_SHARD).expect("an open shard");
         node.erased_shards.lock().push(SET_SHARD.no);
         erase_and_purge(process).await;
-        assert!(handle.read_committed_mark().await.is_err(), "a handle must not keep the shard running");
+        assert!(handle.read_committed_seq().await.is_err(), "a handle must not keep the shard running");
         assert_only_own_shard_remains(process).await;
     });
     assert_stays_erased(&mut node);
@@ -140,7 +141,7 @@ fn erases_a_shard_with_a_corrupt_event() {
         publish_to_both_shards(process).await;
         let location = first_set_frame_location(process).await;
         let last_byte = location.byte_offset + u64::from(location.len) - 1;
-        assert!(node.disk.flip_bits(&file_name(location.file_number), last_byte, 1));
+        assert!(node.disk.flip_bits(&volume_file_name(location.file_number), last_byte, 1));
         node.erased_shards.lock().push(SET_SHARD.no);
         erase_and_purge(process).await;
     });
@@ -153,7 +154,7 @@ fn reports_a_file_whose_corrupt_header_prevents_the_purge() {
     run_process(&mut node, async |node, process| {
         publish_to_both_shards(process).await;
         let location = first_set_frame_location(process).await;
-        assert!(node.disk.flip_bits(&file_name(location.file_number), location.byte_offset + 16, 1));
+        assert!(node.disk.flip_bits(&volume_file_name(location.file_number), location.byte_offset + 16, 1));
         node.erased_shards.lock().push(SET_SHARD.no);
         assert_eq!(erase_and_purge(process).await, Some(location.file_number));
     });

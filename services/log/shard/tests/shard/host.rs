@@ -11,8 +11,10 @@ use crate::node::{
     partition_in_shard, runtime,
 };
 use bytes::Bytes;
-use meridian_batch::stamped;
-use meridian_shard::{Ack, DigestPass, LaneDigest, LaneRange, OpenError, Publish, ReadError, Reader};
+use meridian_batch::with_offset_and_epoch;
+use meridian_shard::{
+    DigestPass, LaneDigest, LaneRange, LogReader, PublishAck, ReadError, ShardOpenError, ShardPublishRequest,
+};
 use meridian_storage::index::Index;
 use meridian_storage::{ChainHash, Frame, FrameKind, PowerLossMode, ReplayPoint};
 use meridian_types::{Lane, Offset, Partition, Seq, ShardId};
@@ -34,8 +36,8 @@ fn seeds(base_count: u64) -> std::ops::Range<u64> {
 
 /// A batch that was sent, and its acknowledgement if one arrived.
 struct SentBatch {
-    publish: Publish,
-    ack: Option<Ack>,
+    publish: ShardPublishRequest,
+    ack: Option<PublishAck>,
 }
 
 /// A simulated node, and the state that its clients have observed.
@@ -114,8 +116,12 @@ impl Simulation {
         let runtime = runtime();
         let process = runtime.block_on(async {
             let process = self.node.start()?;
-            self.coverage.replayed_frames +=
-                process.recovery.shards.values().map(|shard| shard.frames.len() as u64).sum::<u64>();
+            self.coverage.replayed_frames += process
+                .recovery
+                .shards
+                .values()
+                .map(|shard| shard.unapplied_frames.len() as u64)
+                .sum::<u64>();
             assert!(process.recovery.damage.is_empty(), "seed {}: {:?}", self.seed, process.recovery.damage);
             if self.run_workload(&process).await.is_none() {
                 self.coverage.mid_workload_crashes += 1;
@@ -141,7 +147,7 @@ impl Simulation {
     /// Runs a random workload in a process. Returns `None` if the disk failed.
     async fn run_workload(&mut self, process: &NodeProcess) -> Option<()> {
         // Skip the workload if the disk failed during startup, because the shards' state is then unknown.
-        if !process.wait_ready().await || self.node.disk.crashed() {
+        if !process.wait_ready().await || self.node.disk.has_crashed() {
             return None;
         }
         self.retry_batches(process).await?;
@@ -203,7 +209,7 @@ impl Simulation {
                 let retry_result =
                     process.unless_disk_fails(shard.publish(sent_batch.publish.clone())).await?;
                 let retry_result = retry_result.unwrap_or_else(|error| panic!("seed {}: {error}", self.seed));
-                let expected_ack = sent_batch.ack.map(|ack| Ack { is_duplicate: true, ..ack });
+                let expected_ack = sent_batch.ack.map(|ack| PublishAck { is_duplicate: true, ..ack });
                 assert_eq!(
                     Some(retry_result),
                     expected_ack,
@@ -222,7 +228,7 @@ impl Simulation {
                     self.coverage.unacked_and_lost += 1;
                 }
                 self.batches_by_partition[partition_index].1[index].ack =
-                    Some(Ack { is_duplicate: false, ..ack });
+                    Some(PublishAck { is_duplicate: false, ..ack });
             }
         }
         Some(())
@@ -232,7 +238,10 @@ impl Simulation {
     async fn mirror_frames(&mut self, process: &NodeProcess) -> Option<()> {
         let mirror = process.host.get_or_open(MIRROR_SHARD).expect("a copy");
         let mut progress_rx = mirror.watch_progress();
-        process.unless_disk_fails(progress_rx.wait_for(|progress| progress.is_ready)).await?.expect("a task");
+        process
+            .unless_disk_fails(progress_rx.wait_for(|progress| progress.accepts_writes))
+            .await?
+            .expect("a task");
         let appended_seq = mirror.progress().appended_seq.0;
         let start_index = appended_seq.saturating_sub(self.rng.random_range(0..3)) as usize;
         let end_index = (appended_seq as usize + self.rng.random_range(1..8)).min(self.origin_frames.len());
@@ -245,7 +254,8 @@ impl Simulation {
             "a task"
         );
         if self.rng.random_bool(0.7) {
-            let applied_future = progress_rx.wait_for(|progress| progress.applied.0 as usize >= end_index);
+            let applied_future =
+                progress_rx.wait_for(|progress| progress.applied_seq.0 as usize >= end_index);
             process.unless_disk_fails(applied_future).await?.expect("a task");
             self.durable_mirror_seq = self.durable_mirror_seq.max(Seq(end_index as u64));
         }
@@ -268,11 +278,11 @@ impl Simulation {
                 let position = (header.base_offset, header.seq, header.hlc);
                 assert_eq!(position, (ack.base_offset, ack.seq, ack.hlc), "seed {seed}: {lane}");
                 assert_eq!(
-                    (header.base_offset, header.events),
+                    (header.base_offset, header.event_count),
                     (next_offset, sent.publish.event_count),
                     "seed {seed}"
                 );
-                let stamped_batch = stamped(
+                let stamped_batch = with_offset_and_epoch(
                     Bytes::copy_from_slice(&sent.publish.batch),
                     header.base_offset,
                     header.log_epoch,
@@ -291,13 +301,17 @@ impl Simulation {
                 );
             }
             let digest = self.unwrap_unless_crashed(digest_of_lane(&reader, lane))?;
-            if digest.first_damage.is_some() && self.node.disk.crashed() {
+            if digest.first_damage.is_some() && self.node.disk.has_crashed() {
                 return None;
             }
             let expected_ack = digest_of(&stored_frames);
-            assert_eq!((digest.blake3, digest.first_damage), (expected_ack, None), "seed {seed}: {lane}");
             assert_eq!(
-                (digest.events, digest.frames),
+                (digest.blake3_hash, digest.first_damage),
+                (expected_ack, None),
+                "seed {seed}: {lane}"
+            );
+            assert_eq!(
+                (digest.event_count, digest.frame_count),
                 (next_offset.0, stored_frames.len() as u64),
                 "seed {seed}: {lane}"
             );
@@ -305,7 +319,7 @@ impl Simulation {
         for shard in process.host.all_shards() {
             let progress = shard.progress();
             let log = self.unwrap_unless_crashed(read_log(&reader, shard.id))?;
-            assert_eq!(log.len() as u64, progress.applied.0, "seed {seed}: {}", shard.id);
+            assert_eq!(log.len() as u64, progress.applied_seq.0, "seed {seed}: {}", shard.id);
             let mut chain_hash = ChainHash::GENESIS;
             for (frame, seq) in log.iter().zip(1..) {
                 assert!(
@@ -324,8 +338,8 @@ impl Simulation {
                 self.unwrap_unless_crashed(reader.chain_hash_at(shard.id, Seq(log.len() as u64 + 1)))?,
                 None
             );
-            let events: u64 = log.iter().map(|frame| u64::from(frame.header.events)).sum();
-            assert_eq!(progress.totals.events, events, "seed {seed}: {}", shard.id);
+            let events: u64 = log.iter().map(|frame| u64::from(frame.header.event_count)).sum();
+            assert_eq!(progress.totals.event_count, events, "seed {seed}: {}", shard.id);
             if shard.id == MIRROR_SHARD {
                 assert!(
                     log == self.origin_frames[..log.len()],
@@ -346,13 +360,13 @@ impl Simulation {
     fn unwrap_unless_crashed<T>(&self, result: Result<T, ReadError>) -> Option<T> {
         match result {
             Ok(result) => Some(result),
-            Err(_) if self.node.disk.crashed() => None,
+            Err(_) if self.node.disk.has_crashed() => None,
             Err(error) => panic!("seed {}: {error}", self.seed),
         }
     }
 }
 
-fn read_lane_from(reader: &Reader, lane: Lane, from: Offset) -> Result<Vec<Frame>, ReadError> {
+fn read_lane_from(reader: &LogReader, lane: Lane, from: Offset) -> Result<Vec<Frame>, ReadError> {
     let (mut frames, mut next_offset) = (Vec::new(), from);
     loop {
         let chunk = reader.lane_frames(lane, next_offset, 3_000)?.frames;
@@ -362,10 +376,10 @@ fn read_lane_from(reader: &Reader, lane: Lane, from: Offset) -> Result<Vec<Frame
     }
 }
 
-fn read_log(reader: &Reader, shard: ShardId) -> Result<Vec<Frame>, ReadError> {
+fn read_log(reader: &LogReader, shard: ShardId) -> Result<Vec<Frame>, ReadError> {
     let (mut frames, mut next_seq) = (Vec::new(), Seq(1));
     loop {
-        let chunk = reader.frames(shard, next_seq, 3_000)?;
+        let chunk = reader.read_applied_frames(shard, next_seq, 3_000)?;
         let Some(last_frame) = chunk.last() else { return Ok(frames) };
         next_seq = last_frame.header.seq.next();
         frames.extend(chunk);
@@ -373,8 +387,13 @@ fn read_log(reader: &Reader, shard: ShardId) -> Result<Vec<Frame>, ReadError> {
 }
 
 /// Computes the digest of a whole lane from the disk.
-fn digest_of_lane(reader: &Reader, lane: Lane) -> Result<LaneDigest, ReadError> {
-    let range = LaneRange { lane, start: Offset::ZERO, end: Offset(u64::MAX), batches_only: false };
+fn digest_of_lane(reader: &LogReader, lane: Lane) -> Result<LaneDigest, ReadError> {
+    let range = LaneRange {
+        lane,
+        start_offset: Offset::ZERO,
+        end_offset: Offset(u64::MAX),
+        hashes_batches_only: false,
+    };
     let mut digest_pass = DigestPass::new(reader.clone(), &[range]);
     while digest_pass.step() {}
     digest_pass.finish().remove(0)
@@ -431,7 +450,7 @@ fn closed_host_does_not_open_shards() {
     let process = test_runtime.block_on(async {
         let process = node.start().expect("the disk should work");
         process.host.close().await;
-        assert!(matches!(process.host.get_or_open(MIRROR_SHARD), Err(OpenError::Closed)));
+        assert!(matches!(process.host.get_or_open(MIRROR_SHARD), Err(ShardOpenError::HostClosed)));
         process
     });
     drop(test_runtime);

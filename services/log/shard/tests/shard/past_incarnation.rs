@@ -23,10 +23,10 @@ async fn publish_batches(process: &NodeProcess, first_batch: i32, end_batch: i32
 }
 
 fn read_log(process: &NodeProcess, shard: ShardId) -> Vec<Frame> {
-    let applied_seq = process.host.get(shard).expect("open").progress().applied;
+    let applied_seq = process.host.get(shard).expect("open").progress().applied_seq;
     let (reader, mut log) = (process.host.reader(), Vec::new());
     while log.len() < applied_seq.0 as usize {
-        log.extend(reader.frames(shard, Seq(log.len() as u64 + 1), 10_000).expect("readable"));
+        log.extend(reader.read_applied_frames(shard, Seq(log.len() as u64 + 1), 10_000).expect("readable"));
     }
     log
 }
@@ -65,7 +65,7 @@ fn discards_unapplied_frames_and_refetches_them_from_a_mirror() {
             let mut progress_rx = past_shard.watch_progress();
             progress_rx.wait_for(|progress| progress.leader_epoch.is_some()).await.expect("a task");
             let progress = past_shard.progress();
-            assert_eq!((progress.appended_seq, progress.applied), (Seq(6), Seq(6)), "life {boot}");
+            assert_eq!((progress.appended_seq, progress.applied_seq), (Seq(6), Seq(6)), "life {boot}");
             assert!(read_log(&process, local_shard(0)) == full_log[..6], "life {boot}: the same bytes");
             if boot == 2 {
                 // Refetch from a region that has one more frame.
@@ -74,7 +74,7 @@ fn discards_unapplied_frames_and_refetches_them_from_a_mirror() {
                         .append_mirrored(progress.leader_epoch.expect("it leads"), full_log[5..7].to_vec())
                         .await
                 );
-                progress_rx.wait_for(|progress| progress.applied == Seq(7)).await.expect("a task");
+                progress_rx.wait_for(|progress| progress.applied_seq == Seq(7)).await.expect("a task");
                 assert!(read_log(&process, local_shard(0)) == full_log);
                 process.host.flush_index().await;
             }
@@ -120,7 +120,7 @@ fn persists_applied_position_when_idle() {
             .get(local_shard(0))
             .expect("the past incarnation's shard should be open")
             .watch_progress();
-        let applied = progress_rx.wait_for(|progress| progress.applied == Seq(2)).await;
+        let applied = progress_rx.wait_for(|progress| progress.applied_seq == Seq(2)).await;
         applied.expect("the epoch start and one batch should be applied");
     });
 }
@@ -136,7 +136,11 @@ fn acks_retries_from_past_incarnation_and_continues_sequence() {
         assert!(process.wait_ready().await);
         let past_shard =
             process.host.get(local_shard(0)).expect("the past incarnation's shard should be open");
-        past_shard.watch_progress().wait_for(|progress| progress.applied == Seq(6)).await.expect("a task");
+        past_shard
+            .watch_progress()
+            .wait_for(|progress| progress.applied_seq == Seq(6))
+            .await
+            .expect("a task");
 
         let current_shard =
             process.host.local_shard(STREAM, partition_in_shard(0)).expect("the local shard should be open");

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use meridian_batch::{TransactionMarker, set_transactional_flag};
 use meridian_shard::ReplicaProgress;
-use meridian_storage::index::{Direction, Family, KeyRange, KeyValuePair, KeyValueStore};
-use meridian_storage::volume::file_name;
+use meridian_storage::index::{Family, KeyRange, KeyValuePair, KeyValueStore, ScanDirection};
+use meridian_storage::volume::volume_file_name;
 use meridian_storage::{
-    ChainHash, DroppedRun, Entry, Frame, FrameHeader, FrameKind, FrameLocation, StateRow, Volume,
+    ChainHash, DroppedFrameRun, Frame, FrameHeader, FrameKind, FrameLocation, StateRow, Volume, VolumeEntry,
 };
 use meridian_types::{Hlc, Offset, Partition, ProducerEpoch, Seq, ShardId, Timestamp};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
@@ -44,7 +44,7 @@ impl Log {
             key: vec![rng.random_range(0..4_u8)].into(),
             value: vec![seq as u8; rng.random_range(0..300)].into(),
         };
-        let (kind, events, payload) = match rng.random_range(0..8) {
+        let (kind, event_count, payload) = match rng.random_range(0..8) {
             0 => (FrameKind::EpochStart, 0, Bytes::new()),
             1 => (FrameKind::CursorCommit, 0, StateRow::encode_all(&[row])),
             2 => (FrameKind::Events, 1, marker.to_batch(Timestamp(seq)).expect("a marker")),
@@ -60,8 +60,8 @@ impl Log {
             hlc: Hlc(seq),
             stream: STREAM,
             partition,
-            base_offset: Offset(self.frames.iter().map(|frame| u64::from(frame.header.events)).sum()),
-            events,
+            base_offset: Offset(self.frames.iter().map(|frame| u64::from(frame.header.event_count)).sum()),
+            event_count,
             ..origin_frames(1)[0].header
         };
         let chain_hash = self.frames.last().map_or(ChainHash::GENESIS, |frame| frame.header.chain_hash);
@@ -70,31 +70,38 @@ impl Log {
         frame
     }
 
-    fn random_entry(&mut self, rng: &mut Rng) -> Entry {
+    fn random_entry(&mut self, rng: &mut Rng) -> VolumeEntry {
         match rng.random_range(0..12) {
             0 if self.applied_count < self.frames.len() => {
                 self.frames.truncate(rng.random_range(self.applied_count..self.frames.len()));
-                Entry::Truncation { shard: self.shard, from: Seq(self.frames.len() as u64 + 1) }
+                VolumeEntry::Truncation {
+                    shard: self.shard,
+                    first_dropped_seq: Seq(self.frames.len() as u64 + 1),
+                }
             }
             1 | 2 if !self.frames.is_empty() => {
                 self.applied_count = self.frames.len();
-                Entry::Applied { shard: self.shard, through: Seq(self.applied_count as u64) }
+                VolumeEntry::AppliedSeq { shard: self.shard, through_seq: Seq(self.applied_count as u64) }
             }
             choice @ (3 | 4) if self.applied_count > 0 => {
                 let frame = &self.frames[rng.random_range(0..self.applied_count)];
-                Entry::Moved(if choice == 3 { frame.clone() } else { checkpoint_of(frame) })
+                VolumeEntry::MovedFrame(if choice == 3 { frame.clone() } else { checkpoint_of(frame) })
             }
-            _ => Entry::Frame(self.append_random_frame(rng)),
+            _ => VolumeEntry::Frame(self.append_random_frame(rng)),
         }
     }
 }
 
 fn checkpoint_of(frame: &Frame) -> Frame {
-    DroppedRun::new(&frame.header, Timestamp(0)).to_checkpoint()
+    DroppedFrameRun::new(&frame.header, Timestamp(0)).to_checkpoint()
 }
 
 fn flip_bit(node: &SimNode, location: FrameLocation, byte: u32) {
-    assert!(node.disk.flip_bits(&file_name(location.file_number), location.byte_offset + u64::from(byte), 1));
+    assert!(node.disk.flip_bits(
+        &volume_file_name(location.file_number),
+        location.byte_offset + u64::from(byte),
+        1
+    ));
 }
 
 fn open_volume(node: &SimNode) -> Volume {
@@ -108,27 +115,29 @@ fn write_random_volume(seed: u64) -> (SimNode, Vec<Log>) {
     let mut logs = Vec::from([local_shard(0), local_shard(1), MIRROR_SHARD].map(Log::new));
     let mut locations = Vec::new();
     for _ in 0..40 {
-        let mut entries: Vec<Entry> =
+        let mut entries: Vec<VolumeEntry> =
             (0..4).map(|_| logs[rng.random_range(0..3_usize)].random_entry(&mut rng)).collect();
         if seed % 4 == 1
             && rng.random_bool(0.1)
-            && let Entry::Frame(frame) = &mut entries[0]
+            && let VolumeEntry::Frame(frame) = &mut entries[0]
         {
             // Corrupt the end of the payload before the write.
             let mut payload = frame.payload.to_vec();
             payload.last_mut().into_iter().for_each(|byte| *byte ^= 1);
             frame.payload = payload.into();
         }
-        volume.fill_pool().expect("space");
+        volume.fill_spare_file_pool().expect("space");
         locations.extend(volume.write_round(&entries).expect("a round").into_iter().flatten());
     }
     if rng.random_bool(0.3) {
         logs.pop();
-        volume.fill_pool().expect("space");
-        volume.write_round(&[Entry::Truncation { shard: MIRROR_SHARD, from: Seq(1) }]).expect("a round");
+        volume.fill_spare_file_pool().expect("space");
+        volume
+            .write_round(&[VolumeEntry::Truncation { shard: MIRROR_SHARD, first_dropped_seq: Seq(1) }])
+            .expect("a round");
         node.erased_shards.lock().push(MIRROR_SHARD.no);
     }
-    volume.write_idle_round().expect("a round");
+    volume.write_empty_round_if_needed().expect("a round");
     if seed % 4 == 3 {
         let location = locations[rng.random_range(0..locations.len())];
         flip_bit(&node, location, rng.random_range(0..location.len));
@@ -140,7 +149,7 @@ fn write_random_volume(seed: u64) -> (SimNode, Vec<Log>) {
 fn rebuild(mut node: SimNode) -> (Vec<Vec<KeyValuePair>>, Vec<ReplicaProgress>) {
     let runtime = runtime();
     let process = runtime.block_on(async { node.start() }).expect("the node should start");
-    let scan = |family: &Family| node.kv.scan(*family, &KeyRange::all(), Direction::Forward, usize::MAX);
+    let scan = |family: &Family| node.kv.scan(*family, &KeyRange::all(), ScanDirection::Forward, usize::MAX);
     let rows = Family::ALL.iter().map(|family| scan(family).expect("rows")).collect();
     let progress = process.host.all_shards().iter().map(|shard| shard.progress()).collect();
     drop(runtime);
@@ -159,7 +168,7 @@ fn prefixes_rebuild_the_same_index_as_whole_frames() {
         assert!(rows == expected.0, "seed {seed}: the indexes differ");
         damaged_count += progress.iter().filter(|shard| shard.is_damaged).count();
         if seed.is_multiple_of(2) {
-            let positions = progress.iter().map(|shard| (shard.applied.0, shard.appended_seq.0));
+            let positions = progress.iter().map(|shard| (shard.applied_seq.0, shard.appended_seq.0));
             let written = logs.iter().map(|log| (log.applied_count as u64, log.frames.len() as u64));
             assert_eq!(positions.collect::<Vec<_>>(), written.collect::<Vec<_>>(), "seed {seed}");
         }
@@ -171,9 +180,9 @@ fn prefixes_rebuild_the_same_index_as_whole_frames() {
 fn starts_in_doubt_if_the_frame_before_a_checkpoint_is_corrupt() {
     let (node, frames) = (SimNode::new(1), origin_frames(3));
     let mut volume = open_volume(&node);
-    let entries = [frames[0].clone(), frames[1].clone(), checkpoint_of(&frames[2])].map(Entry::Frame);
+    let entries = [frames[0].clone(), frames[1].clone(), checkpoint_of(&frames[2])].map(VolumeEntry::Frame);
     let location = volume.write_round(&entries).expect("a round")[1].expect("a location");
-    volume.write_idle_round().expect("a round");
+    volume.write_empty_round_if_needed().expect("a round");
     drop(volume);
     flip_bit(&node, location, location.len - 1);
     let mirror = rebuild(node).1.pop().expect("the mirror");

@@ -4,17 +4,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::node::{STREAM, SimNode, build_publish, local_shard, partition_in_shard, runtime};
-use meridian_shard::{Election, Placement, ReplicaSet, SingleNodePlacement};
+use meridian_shard::{ReplicaSet, ShardElectionResult, ShardPlacementView, SingleNodePlacement};
 use meridian_types::{LeaderEpoch, LogEnd, NodeId, Seq, SetVersion, ShardId};
 
 /// A placement that elects this node as leader of a two-node replica set. The other node never responds, so no frame
 /// commits.
 struct NoQuorumPlacement(SingleNodePlacement);
 
-impl Placement for NoQuorumPlacement {
-    fn start_election(&self, shard: ShardId, promised_epoch: LeaderEpoch, end: LogEnd) -> Option<Election> {
+impl ShardPlacementView for NoQuorumPlacement {
+    fn try_self_election(
+        &self,
+        shard: ShardId,
+        promised_epoch: LeaderEpoch,
+        end: LogEnd,
+    ) -> Option<ShardElectionResult> {
         let replica_set = ReplicaSet { version: SetVersion(2), members: vec![self.0.node, NodeId(9)] };
-        Some(Election { replica_set, ..self.0.start_election(shard, promised_epoch, end)? })
+        Some(ShardElectionResult { replica_set, ..self.0.try_self_election(shard, promised_epoch, end)? })
     }
 }
 
@@ -45,12 +50,12 @@ fn removed_replica_truncates_unapplied_frames_and_restarts_cleanly() {
         let leader_progress =
             progress_rx.wait_for(|shard| shard.leader_epoch.is_some() && shard.appended_seq == Seq(4)).await;
         let promised_epoch = leader_progress.expect("a task").promised_epoch;
-        let locate_frame_3 = || process.index.location(local_shard(0), Seq(3)).expect("an index");
+        let locate_frame_3 = || process.index.frame_location(local_shard(0), Seq(3)).expect("an index");
         let old_location = locate_frame_3();
         assert!(shard.notify_removed(promised_epoch.next()).await);
         let progress_after_removal =
             progress_rx.wait_for(|shard| shard.leader_epoch.is_none() && shard.appended_seq == Seq(3)).await;
-        assert_eq!(progress_after_removal.expect("a task").applied, Seq(3));
+        assert_eq!(progress_after_removal.expect("a task").applied_seq, Seq(3));
         let wait_for_rewrite = async {
             while locate_frame_3() == old_location {
                 tokio::time::sleep(Duration::from_millis(1)).await;

@@ -12,7 +12,7 @@ use meridian_types::{Cursor, Lane, Offset, Seq};
 const FAST_CLEANER_CONFIG: CleanerConfig = CleanerConfig {
     lane_scan_interval: Duration::from_millis(10),
     max_dead_data_age: Duration::ZERO,
-    removal_grace_period: Duration::from_millis(10),
+    file_removal_grace_period: Duration::from_millis(10),
 };
 
 /// Runs the cleaner until the lane's start offset is `expected_start`, then lets the cleaner run ten more passes.
@@ -30,7 +30,8 @@ async fn clean_until_lane_start(process: &NodeProcess, retention: LaneRetention,
     });
     let mut reached_at_pass = None;
     for _ in 0..2_000 {
-        let start_offset = process.host.reader().lane(lane).expect("an index").expect("a lane").start_offset;
+        let start_offset =
+            process.host.reader().lane_state(lane).expect("an index").expect("a lane").start_offset;
         assert!(start_offset <= expected_start, "{start_offset} is gone, and {expected_start} was to stay");
         let pass_count = pass_count.load(Ordering::Relaxed);
         if start_offset == expected_start && pass_count >= *reached_at_pass.get_or_insert(pass_count) + 10 {
@@ -74,7 +75,7 @@ fn retention_waits_for_other_regions_and_trimming_does_not() {
         trim_cursor.set(LOCAL_ORIGIN, partition_in_shard(0), Offset(100));
         clean_until_lane_start(
             &process,
-            LaneRetention { trimmed_to: Some(trim_cursor), ..zero_retention.clone() },
+            LaneRetention { trim_cursor: Some(trim_cursor), ..zero_retention.clone() },
             Offset(100),
         )
         .await;

@@ -17,20 +17,20 @@ pub(super) enum IoMode {
 /// Largest round (one write and fsync) that counts as small, meaning that the fsync dominates its time.
 const MAX_SMALL_WRITE_BYTES: usize = 64 * 1024;
 /// The fixed cost of an fsync, expressed as the number of bytes that take as long to write.
-const FSYNC_EQUIVALENT_BYTES: f64 = 64.0 * 1024.0;
+const FSYNC_COST_AS_BYTES: f64 = 64.0 * 1024.0;
 /// The factor by which the time of a large buffered write is weighted. Such a write spends its time on the CPU, which
 /// other work then lacks, and cannot run at the same time as another write.
-const LARGE_BUFFERED_WRITE_PENALTY: f64 = 1.5;
+const LARGE_BUFFERED_WRITE_COST_FACTOR: f64 = 1.5;
 /// Number of recent writes timed for each I/O mode. The modes alternate until both have this many samples.
 const SAMPLES_PER_MODE: usize = 8;
 /// Minimum number of writes between trials of the slower I/O mode. The slower that mode is, the longer the actual
 /// interval.
-const PROBE_INTERVAL_WRITES: f64 = 64.0;
+const MIN_WRITES_BETWEEN_MODE_TRIALS: f64 = 64.0;
 /// The I/O mode is switched when the other mode's cost falls below this fraction of the current mode's cost.
 const MODE_SWITCH_COST_RATIO: f64 = 0.9;
 /// A change of I/O mode is logged only after the new mode has been preferred for this many consecutive writes, because
 /// the choice flaps if both modes are similar.
-const MIN_STABLE_WRITES: u32 = 512;
+const MIN_WRITES_BEFORE_LOGGING_SWITCH: u32 = 512;
 
 /// Selects the faster I/O mode, separately for small and large writes.
 #[derive(Clone, Debug)]
@@ -43,7 +43,7 @@ impl Default for IoModeSelector {
     fn default() -> Self {
         Self {
             small_write_comparison: IoModeComparison::new(1.0),
-            large_write_comparison: IoModeComparison::new(LARGE_BUFFERED_WRITE_PENALTY),
+            large_write_comparison: IoModeComparison::new(LARGE_BUFFERED_WRITE_COST_FACTOR),
         }
     }
 }
@@ -55,25 +55,25 @@ pub(super) struct IoModeChange {
     pub mode: IoMode,
     /// Throughput of the new I/O mode in MB/s, for writes of the same size as the most recent write.
     pub mb_per_sec: f64,
-    pub other_mb_per_sec: f64,
+    pub other_mode_mb_per_sec: f64,
 }
 
 #[derive(Clone, Debug)]
 struct IoModeComparison {
     preferred_mode: IoMode,
-    direct_costs: CostSamples,
-    buffered_write_costs: CostSamples,
-    buffered_write_penalty: f64,
+    direct_write_costs: WriteCostSamples,
+    buffered_write_costs: WriteCostSamples,
+    buffered_write_cost_factor: f64,
     /// Number of writes since the non-preferred I/O mode was last tried.
-    writes_since_probe: u32,
+    writes_since_mode_trial: u32,
     /// Number of writes since the preferred I/O mode changed.
     writes_since_switch: u32,
-    reported_mode: Option<IoMode>,
+    last_logged_mode: Option<IoMode>,
 }
 
 /// The cost of the most recent writes in one I/O mode, in seconds per byte.
 #[derive(Clone, Debug, Default)]
-struct CostSamples {
+struct WriteCostSamples {
     samples: [f64; SAMPLES_PER_MODE],
     sample_count: usize,
 }
@@ -86,9 +86,9 @@ impl IoModeSelector {
 
     /// Records how long a write and its fsync took. Returns a change of I/O mode to log, if any.
     pub fn record_write(&mut self, mode: IoMode, bytes: usize, elapsed: Duration) -> Option<IoModeChange> {
-        let weighted_bytes = bytes as f64 + FSYNC_EQUIVALENT_BYTES;
+        let weighted_bytes = bytes as f64 + FSYNC_COST_AS_BYTES;
         let comparison = self.comparison_for_write_size(bytes);
-        comparison.cost_mut(mode).add(elapsed.as_secs_f64() / weighted_bytes);
+        comparison.cost_samples_mut(mode).add(elapsed.as_secs_f64() / weighted_bytes);
         if !comparison.update_preferred_mode() {
             return None;
         }
@@ -102,7 +102,7 @@ impl IoModeSelector {
             is_for_large_writes: bytes > MAX_SMALL_WRITE_BYTES,
             mode,
             mb_per_sec: mb_per_sec(mode),
-            other_mb_per_sec: mb_per_sec(mode.other()),
+            other_mode_mb_per_sec: mb_per_sec(mode.other()),
         })
     }
 
@@ -133,69 +133,70 @@ impl IoMode {
 }
 
 impl IoModeComparison {
-    fn new(buffered_write_penalty: f64) -> Self {
+    fn new(buffered_write_cost_factor: f64) -> Self {
         Self {
             preferred_mode: IoMode::Direct,
-            direct_costs: CostSamples::default(),
-            buffered_write_costs: CostSamples::default(),
-            buffered_write_penalty,
-            writes_since_probe: 0,
+            direct_write_costs: WriteCostSamples::default(),
+            buffered_write_costs: WriteCostSamples::default(),
+            buffered_write_cost_factor,
+            writes_since_mode_trial: 0,
             writes_since_switch: 0,
-            reported_mode: None,
+            last_logged_mode: None,
         }
     }
 
     /// Returns the cost of the other mode divided by that of the preferred mode, once both have enough samples.
-    fn other_cost_ratio(&self) -> Option<f64> {
+    fn other_to_preferred_cost_ratio(&self) -> Option<f64> {
         let cost = |mode| {
             let samples = self.cost_samples(mode);
-            let penalty = if mode == IoMode::Buffered { self.buffered_write_penalty } else { 1.0 };
+            let penalty = if mode == IoMode::Buffered { self.buffered_write_cost_factor } else { 1.0 };
             samples.has_enough_samples().then(|| samples.trimmed_mean() * penalty)
         };
         Some(cost(self.preferred_mode.other())? / cost(self.preferred_mode)?)
     }
 
     fn choose_mode(&mut self) -> IoMode {
-        self.writes_since_probe += 1;
-        let probe_interval =
-            self.other_cost_ratio().map_or(2.0, |ratio| PROBE_INTERVAL_WRITES * ratio.max(1.0));
-        if f64::from(self.writes_since_probe) < probe_interval {
+        self.writes_since_mode_trial += 1;
+        let probe_interval = self
+            .other_to_preferred_cost_ratio()
+            .map_or(2.0, |ratio| MIN_WRITES_BETWEEN_MODE_TRIALS * ratio.max(1.0));
+        if f64::from(self.writes_since_mode_trial) < probe_interval {
             return self.preferred_mode;
         }
-        self.writes_since_probe = 0;
+        self.writes_since_mode_trial = 0;
         self.preferred_mode.other()
     }
 
     /// Switches the preferred I/O mode if the other mode is clearly cheaper. Returns `true` if the preferred mode has
-    /// lasted for `MIN_STABLE_WRITES` writes and is not the mode that was last reported.
+    /// lasted for `MIN_WRITES_BEFORE_LOGGING_SWITCH` writes and is not the mode that was last reported.
     fn update_preferred_mode(&mut self) -> bool {
-        let Some(other_cost_ratio) = self.other_cost_ratio() else { return false };
+        let Some(other_cost_ratio) = self.other_to_preferred_cost_ratio() else { return false };
         if other_cost_ratio < MODE_SWITCH_COST_RATIO {
             self.preferred_mode = self.preferred_mode.other();
-            (self.writes_since_probe, self.writes_since_switch) = (0, 0);
+            (self.writes_since_mode_trial, self.writes_since_switch) = (0, 0);
             return false;
         }
         self.writes_since_switch = self.writes_since_switch.saturating_add(1);
-        self.writes_since_switch >= MIN_STABLE_WRITES
-            && self.reported_mode.replace(self.preferred_mode) != Some(self.preferred_mode)
+        self.writes_since_switch >= MIN_WRITES_BEFORE_LOGGING_SWITCH
+            && self.last_logged_mode.replace(self.preferred_mode) != Some(self.preferred_mode)
     }
 
-    fn cost_samples(&self, mode: IoMode) -> &CostSamples {
+    fn cost_samples(&self, mode: IoMode) -> &WriteCostSamples {
         match mode {
-            IoMode::Direct => &self.direct_costs,
+            IoMode::Direct => &self.direct_write_costs,
             IoMode::Buffered => &self.buffered_write_costs,
         }
     }
 
-    fn cost_mut(&mut self, mode: IoMode) -> &mut CostSamples {
+    fn cost_samples_mut(&mut self, mode: IoMode) -> &mut WriteCostSamples {
         match mode {
-            IoMode::Direct => &mut self.direct_costs,
+            IoMode::Direct => &mut self.direct_write_costs,
             IoMode::Buffered => &mut self.buffered_write_costs,
         }
     }
 }
 
-impl CostSamples {
+impl WriteCostSamples {
     fn add(&mut self, secs_per_byte: f64) {
         self.samples[self.sample_count % SAMPLES_PER_MODE] = secs_per_byte;
         self.sample_count += 1;
@@ -310,7 +311,7 @@ mod tests {
         assert!(
             changes[0].is_for_large_writes
                 && changes[0].mode == IoMode::Buffered
-                && changes[0].mb_per_sec > 2.0 * changes[0].other_mb_per_sec
+                && changes[0].mb_per_sec > 2.0 * changes[0].other_mode_mb_per_sec
         );
         assert!(!changes[1].is_for_large_writes && changes[1].mode == IoMode::Direct);
     }

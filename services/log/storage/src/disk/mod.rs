@@ -25,7 +25,7 @@ const ZEROING_CHUNK_BYTES: u64 = 1024 * 1024;
 
 /// Returns whether an error means that the disk is full or a quota is exceeded. Such an error is not a disk failure,
 /// and ends once space is freed.
-pub fn is_disk_full(error: &io::Error) -> bool {
+pub fn is_disk_full_error(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
@@ -112,13 +112,13 @@ pub trait DiskFile: Send + Sync {
     /// Writes all of `bytes` at `byte_offset`. Durable after [`DiskFile::sync_data`].
     ///
     /// # Errors
-    /// An error that matches [`is_disk_full`], or another I/O error. Any part of the data may have been written.
+    /// An error that matches [`is_disk_full_error`], or another I/O error. Any part of the data may have been written.
     fn write_at(&self, bytes: &[u8], byte_offset: u64) -> io::Result<()>;
 
     /// Extends an empty file to `len` zero bytes, and preallocates the space. Durable after [`DiskFile::sync_data`].
     ///
     /// # Errors
-    /// `Unsupported` if the file system cannot preallocate, an error that matches [`is_disk_full`], or another I/O
+    /// `Unsupported` if the file system cannot preallocate, an error that matches [`is_disk_full_error`], or another I/O
     /// error.
     fn allocate(&self, len: u64) -> io::Result<()>;
 

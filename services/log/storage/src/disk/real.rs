@@ -17,7 +17,7 @@ use parking_lot::{Mutex, RwLock};
 use super::data_dir::DataDir;
 use super::io_mode::{IoMode, IoModeChange, IoModeSelector};
 use super::{Disk, DiskFile, write_zeros};
-use crate::aligned::{AlignedBuf, BLOCK_BYTES, align_up};
+use crate::aligned::{AlignedBuf, BLOCK_BYTES, round_up_to_block};
 
 const LOCK_FILE: &str = "volume.lock";
 
@@ -27,12 +27,12 @@ pub struct RealDisk {
     data_dir: Arc<DataDir>,
     // Kept open only for its lock, which the OS releases when the process exits, even on `kill -9`.
     lock_file: File,
-    io_modes: Arc<IoModes>,
+    io_mode_state: Arc<SharedIoModeState>,
 }
 
 /// State shared by all descriptors that choose between direct and buffered I/O.
 #[derive(Debug, Default)]
-struct IoModes {
+struct SharedIoModeState {
     selector: Mutex<IoModeSelector>,
     /// Shared by direct writes, and exclusive for a buffered write. One cached folio can span two adjacent rounds. If a
     /// buffered write dirties the folio during a direct write to it, Linux fails the next fsync.
@@ -63,7 +63,7 @@ impl RealDisk {
         if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
             File::open(parent)?.sync_all()?;
         }
-        Ok(Self { data_dir: Arc::new(DataDir::open(dir)?), lock_file, io_modes: Arc::default() })
+        Ok(Self { data_dir: Arc::new(DataDir::open(dir)?), lock_file, io_mode_state: Arc::default() })
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -76,18 +76,23 @@ impl RealDisk {
         Ok((path, file))
     }
 
-    fn open_direct(&self, name: &str, io_modes: Option<Arc<IoModes>>) -> io::Result<Arc<dyn DiskFile>> {
+    fn open_direct(
+        &self,
+        name: &str,
+        io_modes: Option<Arc<SharedIoModeState>>,
+    ) -> io::Result<Arc<dyn DiskFile>> {
         let (path, file) = self.open_file(OpenOptions::new().read(true).write(true), name)?;
         let direct_writer = if is_direct_io_safe(fstatfs(&file)?.filesystem_type()) {
             match OpenOptions::new().write(true).custom_flags(OFlag::O_DIRECT.bits()).open(&path) {
-                Ok(file) => Some(DirectWriter { file, has_rejected_direct_write: AtomicBool::new(false) }),
+                Ok(file) => Some(DirectWriter { file, is_direct_io_unsupported: AtomicBool::new(false) }),
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => None,
                 Err(error) => return Err(error),
             }
         } else {
             None
         };
-        let write_timer = io_modes.map(|io_modes| WriteTimer { io_modes, unsynced_write: Mutex::default() });
+        let write_timer =
+            io_modes.map(|io_modes| WriteTimer { io_mode_state: io_modes, unsynced_write: Mutex::default() });
         Ok(Arc::new(RealFile {
             data_dir: Arc::clone(&self.data_dir),
             path,
@@ -126,7 +131,7 @@ impl Disk for RealDisk {
     }
 
     fn open_for_synced_writes(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        self.open_direct(name, Some(Arc::clone(&self.io_modes)))
+        self.open_direct(name, Some(Arc::clone(&self.io_mode_state)))
     }
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
@@ -194,7 +199,7 @@ struct RealFile {
 
 /// Times each round (one write and fsync), and feeds the result to the I/O mode selector.
 struct WriteTimer {
-    io_modes: Arc<IoModes>,
+    io_mode_state: Arc<SharedIoModeState>,
     /// The mode, size and start time of the write that is not yet synced.
     unsynced_write: Mutex<Option<(IoMode, usize, Instant)>>,
 }
@@ -202,8 +207,14 @@ struct WriteTimer {
 impl WriteTimer {
     fn record_sync(&self) {
         let Some((mode, bytes, started)) = self.unsynced_write.lock().take() else { return };
-        let mode_change = self.io_modes.selector.lock().record_write(mode, bytes, started.elapsed());
-        if let Some(IoModeChange { is_for_large_writes, mode, mb_per_sec, other_mb_per_sec }) = mode_change {
+        let mode_change = self.io_mode_state.selector.lock().record_write(mode, bytes, started.elapsed());
+        if let Some(IoModeChange {
+            is_for_large_writes,
+            mode,
+            mb_per_sec,
+            other_mode_mb_per_sec: other_mb_per_sec,
+        }) = mode_change
+        {
             let (rounds, way) = (if is_for_large_writes { "large" } else { "small" }, mode.name());
             let (mb_per_sec, other_mb_per_sec) = (mb_per_sec.round(), other_mb_per_sec.round());
             tracing::info!(
@@ -221,12 +232,12 @@ impl WriteTimer {
 struct DirectWriter {
     file: File,
     /// Set once the OS has rejected a direct write because the device's blocks are larger than `BLOCK_BYTES`.
-    has_rejected_direct_write: AtomicBool,
+    is_direct_io_unsupported: AtomicBool,
 }
 
 impl DirectWriter {
     fn can_write(&self, bytes: &[u8], byte_offset: u64) -> bool {
-        is_aligned(bytes, byte_offset) && !self.has_rejected_direct_write.load(Ordering::Relaxed)
+        is_aligned_for_direct_io(bytes, byte_offset) && !self.is_direct_io_unsupported.load(Ordering::Relaxed)
     }
 
     /// Writes with direct I/O. Returns `None` if that is not possible, and the caller must then write all the bytes
@@ -237,7 +248,7 @@ impl DirectWriter {
         }
         match self.file.write_all_at(bytes, byte_offset) {
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
-                self.has_rejected_direct_write.store(true, Ordering::Relaxed);
+                self.is_direct_io_unsupported.store(true, Ordering::Relaxed);
                 tracing::warn!(%error, "this file system does not support direct I/O with {BLOCK_BYTES}-byte blocks; using less \
                  efficient buffered I/O");
                 None
@@ -272,12 +283,12 @@ fn read_direct(data_dir: &DataDir, path: &Path, buf: &mut [u8], byte_offset: u64
     // Open the O_DIRECT descriptor on demand. That saves descriptors, and costs little compared with a disk read.
     let direct_file = OpenOptions::new().read(true).custom_flags(OFlag::O_DIRECT.bits()).open(path);
     let direct_file = direct_file.map_err(|error| data_dir.annotate_error(error))?;
-    if is_aligned(buf, byte_offset) {
+    if is_aligned_for_direct_io(buf, byte_offset) {
         return read_blocks(&direct_file, buf, byte_offset);
     }
     let block_start = byte_offset / BLOCK_BYTES as u64 * BLOCK_BYTES as u64;
     let skip_bytes = (byte_offset - block_start) as usize;
-    let mut blocks = AlignedBuf::zeroed(align_up((skip_bytes + buf.len()) as u64) as usize);
+    let mut blocks = AlignedBuf::zeroed(round_up_to_block((skip_bytes + buf.len()) as u64) as usize);
     read_blocks(&direct_file, blocks.bytes_mut(), block_start)?;
     buf.copy_from_slice(&blocks.bytes()[skip_bytes..skip_bytes + buf.len()]);
     Ok(())
@@ -303,7 +314,7 @@ fn is_direct_io_safe(fs_type: FsType) -> bool {
 }
 
 /// Returns whether the buffer address, length and offset are aligned for direct I/O.
-fn is_aligned(bytes: &[u8], byte_offset: u64) -> bool {
+fn is_aligned_for_direct_io(bytes: &[u8], byte_offset: u64) -> bool {
     let is_block_multiple = |value: u64| value.is_multiple_of(BLOCK_BYTES as u64);
     is_block_multiple(byte_offset)
         && is_block_multiple(bytes.len() as u64)
@@ -358,8 +369,8 @@ impl DiskFile for RealFile {
         let mut io_mode = IoMode::Direct;
         let _write_guards =
             self.write_timer.as_ref().filter(|_| usable_direct_writer.is_some()).map(|timer| {
-                io_mode = timer.io_modes.selector.lock().choose_mode(bytes.len());
-                let write_lock = &timer.io_modes.write_lock;
+                io_mode = timer.io_mode_state.selector.lock().choose_mode(bytes.len());
+                let write_lock = &timer.io_mode_state.write_lock;
                 let guards = match io_mode {
                     IoMode::Direct => (Some(write_lock.read()), None),
                     IoMode::Buffered => (None, Some(write_lock.write())),

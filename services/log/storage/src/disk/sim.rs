@@ -5,9 +5,9 @@
 //! - [`SimDisk::lose_power`] keeps any subset of the unsynced sectors and name changes.
 //! - [`SimDisk::kill`] ends the process. The page cache survives, unsynced.
 //! - [`SimDisk::crash_at_operation`] places either event in the middle of the n-th operation.
-//! - A failed fsync ([`SimDisk::fail_sync`]) leaves pages that are readable but not on disk, as on Linux. It also fails
+//! - A failed fsync ([`SimDisk::fail_sync_after`]) leaves pages that are readable but not on disk, as on Linux. It also fails
 //!   the next fsync of each other open descriptor of the file.
-//! - A failed write ([`SimDisk::fail_write`]) leaves any prefix of its bytes, as direct I/O can.
+//! - A failed write ([`SimDisk::fail_write_after`]) leaves any prefix of its bytes, as direct I/O can.
 //! - Tests can set a capacity ([`SimDisk::set_capacity`]) or a quota ([`SimDisk::set_quota`]), flip bits
 //!   ([`SimDisk::flip_bits`]) and lose files ([`SimDisk::lose_file`]).
 
@@ -49,8 +49,8 @@ struct SimDiskState {
     process_generation: u64,
     file_ids_by_name: BTreeMap<String, u64>,
     durable_file_ids: BTreeMap<String, u64>,
-    name_changes: Vec<DirectoryChange>,
-    files: BTreeMap<u64, FileContent>,
+    unsynced_name_changes: Vec<DirectoryChange>,
+    files: BTreeMap<u64, SimFileContent>,
     next_file_id: u64,
     capacity_bytes: u64,
     quota_bytes: u64,
@@ -63,13 +63,13 @@ struct SimDiskState {
 }
 
 enum DirectoryChange {
-    Set(String, u64),
+    Create(String, u64),
     Rename(String, String, u64),
     Remove(String),
 }
 
 #[derive(Default)]
-struct FileContent {
+struct SimFileContent {
     /// The contents as the process reads them, including unsynced writes.
     cached_bytes: Vec<u8>,
     /// The contents that survive a power loss.
@@ -78,8 +78,8 @@ struct FileContent {
     unsynced_writes: Vec<(usize, Vec<u8>)>,
     /// Sectors that a failed fsync did not write. The page cache marks them as clean, although their data never reached
     /// the disk.
-    lost_sectors: BTreeSet<usize>,
-    failed_syncs: u64,
+    sectors_lost_by_failed_sync: BTreeSet<usize>,
+    failed_sync_count: u64,
 }
 
 impl SimDisk {
@@ -90,7 +90,7 @@ impl SimDisk {
             process_generation: 0,
             file_ids_by_name: BTreeMap::new(),
             durable_file_ids: BTreeMap::new(),
-            name_changes: Vec::new(),
+            unsynced_name_changes: Vec::new(),
             files: BTreeMap::new(),
             next_file_id: 0,
             capacity_bytes: u64::MAX,
@@ -118,9 +118,9 @@ impl SimDisk {
             content.persist_random_sectors(&mut state.rng, keep_probability);
             content.cached_bytes = content.durable_bytes.clone();
             content.unsynced_writes.clear();
-            content.lost_sectors.clear();
+            content.sectors_lost_by_failed_sync.clear();
         }
-        for change in std::mem::take(&mut state.name_changes) {
+        for change in std::mem::take(&mut state.unsynced_name_changes) {
             if state.rng.random_bool(keep_probability) {
                 change.apply(&mut state.durable_file_ids);
             }
@@ -148,23 +148,23 @@ impl SimDisk {
     }
 
     /// Whether the simulated crash scheduled with [`SimDisk::crash_at_operation`] has happened.
-    pub fn crashed(&self) -> bool {
+    pub fn has_crashed(&self) -> bool {
         self.state.lock().has_crashed
     }
 
     /// Makes a data sync fail with EIO after `after_successes` successful ones. The unsynced pages stay readable and
     /// are marked clean.
-    pub fn fail_sync(&self, after_successes: u64) {
+    pub fn fail_sync_after(&self, after_successes: u64) {
         self.state.lock().syncs_until_failure = Some(after_successes);
     }
 
     /// Lets the next `after_successes` writes succeed, and makes the following write fail with EIO. The failing write
     /// still stores a random prefix of its data.
-    pub fn fail_write(&self, after_successes: u64) {
+    pub fn fail_write_after(&self, after_successes: u64) {
         self.state.lock().writes_until_failure = Some(after_successes);
     }
 
-    /// Like [`SimDisk::fail_write`], but with ENOSPC. A copy-on-write file system or a thinly provisioned disk can run
+    /// Like [`SimDisk::fail_write_after`], but with ENOSPC. A copy-on-write file system or a thinly provisioned disk can run
     /// out of space on an overwrite.
     pub fn fail_write_with_no_space(&self, after_successes: u64) {
         self.state.lock().writes_until_no_space = Some(after_successes);
@@ -225,12 +225,12 @@ impl SimDisk {
     }
 
     fn new_handle(&self, state: &SimDiskState, file_id: u64) -> Arc<dyn DiskFile> {
-        let failed_syncs = state.files.get(&file_id).map_or(0, |content| content.failed_syncs);
+        let failed_syncs = state.files.get(&file_id).map_or(0, |content| content.failed_sync_count);
         Arc::new(SimFile {
             state: Arc::clone(&self.state),
-            generation: state.process_generation,
+            process_generation: state.process_generation,
             file_id,
-            known_failed_syncs: AtomicU64::new(failed_syncs),
+            reported_sync_failure_count: AtomicU64::new(failed_syncs),
         })
     }
 }
@@ -263,7 +263,7 @@ impl SimDiskState {
             .sum()
     }
 
-    fn content_mut(&mut self, name: &str) -> Option<&mut FileContent> {
+    fn content_mut(&mut self, name: &str) -> Option<&mut SimFileContent> {
         let file = self.file_ids_by_name.get(name)?;
         self.files.get_mut(file)
     }
@@ -273,7 +273,7 @@ impl SimDiskState {
     }
 
     /// Counts an operation. Returns `Ok(true)` if the crash hits this operation, which must then be only partly done.
-    fn begin_op(&mut self) -> io::Result<bool> {
+    fn count_op_and_check_crash(&mut self) -> io::Result<bool> {
         self.check_alive()?;
         self.op_count += 1;
         self.has_crashed = self.crash_at_op.is_some_and(|crash_op| self.op_count >= crash_op);
@@ -282,13 +282,17 @@ impl SimDiskState {
 
     /// Counts an atomic disk operation. If the simulated crash happens during the operation, the operation takes effect
     /// with probability one half.
-    fn begin_atomic_op(&mut self) -> io::Result<()> {
-        if self.begin_op()? && self.rng.random_bool(0.5) { self.check_alive() } else { Ok(()) }
+    fn count_atomic_op_and_check_crash(&mut self) -> io::Result<()> {
+        if self.count_op_and_check_crash()? && self.rng.random_bool(0.5) {
+            self.check_alive()
+        } else {
+            Ok(())
+        }
     }
 
     fn apply_name_change(&mut self, change: DirectoryChange) -> io::Result<()> {
         change.apply(&mut self.file_ids_by_name);
-        self.name_changes.push(change);
+        self.unsynced_name_changes.push(change);
         self.check_alive()
     }
 }
@@ -296,7 +300,7 @@ impl SimDiskState {
 impl DirectoryChange {
     fn apply(&self, names: &mut BTreeMap<String, u64>) {
         match self {
-            Self::Set(name, file) => {
+            Self::Create(name, file) => {
                 names.insert(name.clone(), *file);
             }
             Self::Rename(from, to, file) => {
@@ -310,13 +314,13 @@ impl DirectoryChange {
     }
 }
 
-impl FileContent {
+impl SimFileContent {
     /// Makes each sector of each unsynced write durable with the given probability, in write order.
     fn persist_random_sectors(&mut self, rng: &mut Rng, keep_probability: f64) {
         for (byte_offset, bytes) in &self.unsynced_writes {
             for (sector, part) in split_into_sectors(*byte_offset, bytes) {
                 if rng.random_bool(keep_probability) {
-                    write_into(&mut self.durable_bytes, sector, part);
+                    write_bytes_at(&mut self.durable_bytes, sector, part);
                 }
             }
         }
@@ -324,7 +328,7 @@ impl FileContent {
 
     fn sync(&mut self) {
         for (byte_offset, bytes) in std::mem::take(&mut self.unsynced_writes) {
-            write_into(&mut self.durable_bytes, byte_offset, &bytes);
+            write_bytes_at(&mut self.durable_bytes, byte_offset, &bytes);
         }
     }
 
@@ -332,19 +336,19 @@ impl FileContent {
         for (byte_offset, bytes) in std::mem::take(&mut self.unsynced_writes) {
             for (position, part) in split_into_sectors(byte_offset, &bytes) {
                 if rng.random_bool(0.5) {
-                    write_into(&mut self.durable_bytes, position, part);
-                    self.lost_sectors.remove(&(position / SECTOR_BYTES));
+                    write_bytes_at(&mut self.durable_bytes, position, part);
+                    self.sectors_lost_by_failed_sync.remove(&(position / SECTOR_BYTES));
                 } else {
-                    self.lost_sectors.insert(position / SECTOR_BYTES);
+                    self.sectors_lost_by_failed_sync.insert(position / SECTOR_BYTES);
                 }
             }
         }
     }
 
     fn write(&mut self, byte_offset: usize, bytes: &[u8]) {
-        write_into(&mut self.cached_bytes, byte_offset, bytes);
+        write_bytes_at(&mut self.cached_bytes, byte_offset, bytes);
         for (position, _) in split_into_sectors(byte_offset, bytes) {
-            self.lost_sectors.remove(&(position / SECTOR_BYTES));
+            self.sectors_lost_by_failed_sync.remove(&(position / SECTOR_BYTES));
         }
         self.unsynced_writes.push((byte_offset, bytes.to_vec()));
     }
@@ -362,7 +366,7 @@ fn split_into_sectors(byte_offset: usize, bytes: &[u8]) -> impl Iterator<Item = 
     })
 }
 
-fn write_into(target: &mut Vec<u8>, byte_offset: usize, bytes: &[u8]) {
+fn write_bytes_at(target: &mut Vec<u8>, byte_offset: usize, bytes: &[u8]) {
     if target.len() < byte_offset + bytes.len() {
         target.resize(byte_offset + bytes.len(), 0);
     }
@@ -379,11 +383,11 @@ impl Disk for SimDisk {
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         let mut state = self.state.lock();
-        state.begin_atomic_op()?;
+        state.count_atomic_op_and_check_crash()?;
         let file = state.next_file_id;
         state.next_file_id += 1;
-        state.files.insert(file, FileContent::default());
-        state.apply_name_change(DirectoryChange::Set(name.to_owned(), file))?;
+        state.files.insert(file, SimFileContent::default());
+        state.apply_name_change(DirectoryChange::Create(name.to_owned(), file))?;
         Ok(self.new_handle(&state, file))
     }
 
@@ -395,14 +399,14 @@ impl Disk for SimDisk {
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let mut state = self.state.lock();
-        state.begin_atomic_op()?;
+        state.count_atomic_op_and_check_crash()?;
         let file = *state.file_ids_by_name.get(from).ok_or(io::ErrorKind::NotFound)?;
         state.apply_name_change(DirectoryChange::Rename(from.to_owned(), to.to_owned(), file))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
         let mut state = self.state.lock();
-        state.begin_atomic_op()?;
+        state.count_atomic_op_and_check_crash()?;
         if !state.file_ids_by_name.contains_key(name) {
             return Err(io::ErrorKind::NotFound.into());
         }
@@ -411,9 +415,9 @@ impl Disk for SimDisk {
 
     fn sync_dir(&self) -> io::Result<()> {
         let mut state = self.state.lock();
-        state.begin_atomic_op()?;
+        state.count_atomic_op_and_check_crash()?;
         state.durable_file_ids = state.file_ids_by_name.clone();
-        state.name_changes.clear();
+        state.unsynced_name_changes.clear();
         state.check_alive()
     }
 
@@ -426,20 +430,20 @@ impl Disk for SimDisk {
 
 struct SimFile {
     state: Arc<Mutex<SimDiskState>>,
-    generation: u64,
+    process_generation: u64,
     file_id: u64,
     /// Number of the file's failed syncs that this descriptor has reported, or that preceded it.
-    known_failed_syncs: AtomicU64,
+    reported_sync_failure_count: AtomicU64,
 }
 
 impl SimFile {
     fn with_content<T>(
         &self,
-        action: impl FnOnce(&mut SimDiskState, &mut FileContent) -> io::Result<T>,
+        action: impl FnOnce(&mut SimDiskState, &mut SimFileContent) -> io::Result<T>,
     ) -> io::Result<T> {
         let mut state = self.state.lock();
         state.check_alive()?;
-        if state.process_generation != self.generation {
+        if state.process_generation != self.process_generation {
             return Err(io::Error::other(
                 "cannot use the file handle: the simulated process that opened it has exited",
             ));
@@ -453,7 +457,7 @@ impl SimFile {
     }
 }
 
-fn read_range(source: &[u8], buf: &mut [u8], byte_offset: usize) -> io::Result<()> {
+fn read_bytes_at(source: &[u8], buf: &mut [u8], byte_offset: usize) -> io::Result<()> {
     let bytes = source.get(byte_offset..byte_offset + buf.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
     buf.copy_from_slice(bytes);
     Ok(())
@@ -461,7 +465,7 @@ fn read_range(source: &[u8], buf: &mut [u8], byte_offset: usize) -> io::Result<(
 
 /// Counts one operation against `countdown`, the number of operations left before an injected failure. Returns whether
 /// this operation must fail.
-fn should_fail(countdown: &mut Option<u64>) -> bool {
+fn count_down_to_failure(countdown: &mut Option<u64>) -> bool {
     *countdown = match *countdown {
         Some(0) => {
             *countdown = None;
@@ -474,14 +478,16 @@ fn should_fail(countdown: &mut Option<u64>) -> bool {
 
 impl DiskFile for SimFile {
     fn read_at(&self, buf: &mut [u8], byte_offset: u64) -> io::Result<()> {
-        self.with_content(|_, content| read_range(&content.cached_bytes, buf, byte_offset as usize))
+        self.with_content(|_, content| read_bytes_at(&content.cached_bytes, buf, byte_offset as usize))
     }
 
     fn read_at_uncached(&self, buf: &mut [u8], byte_offset: u64) -> io::Result<()> {
         self.with_content(|_, content| {
-            read_range(&content.cached_bytes, buf, byte_offset as usize)?;
+            read_bytes_at(&content.cached_bytes, buf, byte_offset as usize)?;
             let (from, to) = (byte_offset as usize, byte_offset as usize + buf.len());
-            for sector in content.lost_sectors.range(from / SECTOR_BYTES..to.div_ceil(SECTOR_BYTES)) {
+            for sector in
+                content.sectors_lost_by_failed_sync.range(from / SECTOR_BYTES..to.div_ceil(SECTOR_BYTES))
+            {
                 for position in (sector * SECTOR_BYTES).max(from)..((sector + 1) * SECTOR_BYTES).min(to) {
                     buf[position - from] = content.durable_bytes.get(position).copied().unwrap_or(0);
                 }
@@ -497,17 +503,17 @@ impl DiskFile for SimFile {
             // Add this file's size, because `with_content` has temporarily removed it from the state.
             let used_bytes = state.used_bytes() + content.cached_bytes.len() as u64;
             let free_bytes = state.capacity_bytes.min(state.quota_bytes).saturating_sub(used_bytes);
-            if state.begin_op()? {
+            if state.count_op_and_check_crash()? {
                 let partial_write_len = state.rng.random_range(0..=bytes.len());
                 content.write(byte_offset, &bytes[..partial_write_len]);
                 return state.check_alive();
             }
-            if should_fail(&mut state.writes_until_failure) {
+            if count_down_to_failure(&mut state.writes_until_failure) {
                 let partial_write_len = state.rng.random_range(0..=bytes.len());
                 content.write(byte_offset, &bytes[..partial_write_len]);
                 return Err(io::Error::other("simulated EIO"));
             }
-            if should_fail(&mut state.writes_until_no_space) {
+            if count_down_to_failure(&mut state.writes_until_no_space) {
                 let partial_write_len = state.rng.random_range(0..=bytes.len());
                 content.write(byte_offset, &bytes[..partial_write_len]);
                 return Err(io::ErrorKind::StorageFull.into());
@@ -533,16 +539,18 @@ impl DiskFile for SimFile {
 
     fn sync_data(&self) -> io::Result<()> {
         self.with_content(|state, content| {
-            if state.begin_op()? {
+            if state.count_op_and_check_crash()? {
                 content.persist_random_sectors(&mut state.rng, 0.5);
                 return state.check_alive();
             }
-            if should_fail(&mut state.syncs_until_failure) {
+            if count_down_to_failure(&mut state.syncs_until_failure) {
                 content.fail_sync(&mut state.rng);
-                content.failed_syncs += 1;
+                content.failed_sync_count += 1;
             }
             content.sync();
-            if self.known_failed_syncs.swap(content.failed_syncs, Ordering::Relaxed) != content.failed_syncs {
+            if self.reported_sync_failure_count.swap(content.failed_sync_count, Ordering::Relaxed)
+                != content.failed_sync_count
+            {
                 return Err(io::Error::other("simulated EIO"));
             }
             Ok(())

@@ -10,23 +10,26 @@ use meridian_types::{
 };
 
 use super::row_cache::RowCache;
-use super::rows::{IndexRow, LaneFrame, LaneRow, LocationsRow, MAX_FRAMES_PER_ROW, OffsetsRow, TimeRow};
+use super::rows::{
+    FrameLocationsRow, IndexRow, LaneFrameEntry, LaneFramesRow, LaneRow, MAX_FRAMES_PER_ROW, TimeIndexRow,
+};
 use super::state_rows::StateRowUpdates;
-use super::transactions::{TransactionStep, TransactionUpdates};
+use super::transactions::{TransactionBatchRole, TransactionUpdates};
 use super::{
-    AppliedMark, IndexError, KeyValueStore, KvBatch, LaneState, ProducerState, RecentBatch, UsageRow, keys,
+    IndexError, KeyValueStore, KvBatch, LaneState, LastAppliedFrame, ProducerState, RecentProducerBatch,
+    UsageRow, keys,
 };
 use crate::{ChainHash, FrameHeader, FrameKind, FrameLocation};
 
 /// The parts of a committed, flushed frame that the index needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FrameEffects {
+pub struct FrameIndexUpdate {
     pub header: FrameHeader,
     pub location: FrameLocation,
     /// The batch's idempotent producer, if any.
-    pub producer: Option<ProducerBatch>,
+    pub producer: Option<BatchProducerInfo>,
     /// The batch's role in a transaction, if any.
-    pub transaction: Option<TransactionStep>,
+    pub transaction: Option<TransactionBatchRole>,
     /// Highest timestamp in the batch; meaningful only for `Events` frames.
     pub max_timestamp: Timestamp,
     /// Encoded [`StateRow`](crate::StateRow)s; `None` for frame kinds that carry none.
@@ -35,7 +38,7 @@ pub struct FrameEffects {
 
 /// Idempotent producer metadata of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ProducerBatch {
+pub struct BatchProducerInfo {
     pub id: ProducerId,
     pub epoch: ProducerEpoch,
     /// The sequence of the first event.
@@ -50,7 +53,7 @@ pub(super) struct FrameApplier<'a> {
     kv: &'a dyn KeyValueStore,
     cache: &'a mut RowCache,
     shard: ShardId,
-    applied_mark: AppliedMark,
+    last_applied_frame: LastAppliedFrame,
     first_seq: Seq,
     locations: Vec<FrameLocation>,
     lanes: BTreeMap<Lane, LaneUpdate>,
@@ -65,7 +68,7 @@ pub(super) struct FrameApplier<'a> {
 struct LaneUpdate {
     state: LaneState,
     first_offset: Offset,
-    frames: Vec<LaneFrame>,
+    frames: Vec<LaneFrameEntry>,
 }
 
 impl<'a> FrameApplier<'a> {
@@ -76,19 +79,19 @@ impl<'a> FrameApplier<'a> {
         cache: &'a mut RowCache,
         shard: ShardId,
     ) -> Result<Self, IndexError> {
-        let initial_mark = AppliedMark {
+        let initial_mark = LastAppliedFrame {
             seq: Seq::ZERO,
             log_epoch: Default::default(),
             hlc: Hlc::ZERO,
             chain_hash: ChainHash::GENESIS,
         };
-        let applied_mark = cache.applied_mark(kv, shard)?.unwrap_or(initial_mark);
+        let last_applied_frame = cache.last_applied_frame(kv, shard)?.unwrap_or(initial_mark);
         Ok(Self {
             kv,
             cache,
             shard,
-            applied_mark,
-            first_seq: applied_mark.seq.next(),
+            last_applied_frame,
+            first_seq: last_applied_frame.seq.next(),
             locations: Vec::new(),
             lanes: BTreeMap::new(),
             producers: BTreeMap::new(),
@@ -100,17 +103,21 @@ impl<'a> FrameApplier<'a> {
     }
 
     /// Adds the next frame, or fails if it does not continue the log.
-    pub fn add_frame(&mut self, frame: &FrameEffects) -> Result<(), IndexError> {
+    pub fn add_frame(&mut self, frame: &FrameIndexUpdate) -> Result<(), IndexError> {
         let header = &frame.header;
         let (shard, seq) = (self.shard, header.seq);
         if header.shard_id() != shard {
-            return Err(IndexError::WrongShard { shard, got: header.shard_id(), seq });
+            return Err(IndexError::WrongShard {
+                expected_shard: shard,
+                actual_shard: header.shard_id(),
+                seq,
+            });
         }
-        let expected_seq = self.applied_mark.seq.next();
+        let expected_seq = self.last_applied_frame.seq.next();
         if seq != expected_seq {
-            return Err(IndexError::OutOfOrder { shard, expected: expected_seq, got: seq });
+            return Err(IndexError::OutOfOrder { shard, expected_seq, actual_seq: seq });
         }
-        if !header.follows_chain_hash(self.applied_mark.chain_hash) {
+        if !header.follows_chain_hash(self.last_applied_frame.chain_hash) {
             return Err(IndexError::ChainMismatch { shard, seq });
         }
         self.locations.push(frame.location);
@@ -126,68 +133,82 @@ impl<'a> FrameApplier<'a> {
         if let Some(payload) = &frame.state_rows {
             self.state_rows.add(seq, payload);
         }
-        self.applied_mark =
-            AppliedMark { seq, log_epoch: header.log_epoch, hlc: header.hlc, chain_hash: header.chain_hash };
+        self.last_applied_frame = LastAppliedFrame {
+            seq,
+            log_epoch: header.log_epoch,
+            hlc: header.hlc,
+            chain_hash: header.chain_hash,
+        };
         Ok(())
     }
 
-    fn add_to_lane(&mut self, frame: &FrameEffects) -> Result<(), IndexError> {
+    fn add_to_lane(&mut self, frame: &FrameIndexUpdate) -> Result<(), IndexError> {
         let (header, lane) = (&frame.header, frame.header.lane());
-        let (base, events, seq) = (header.base_offset, header.events, header.seq);
+        let (base, event_count, seq) = (header.base_offset, header.event_count, header.seq);
         if !self.lanes.contains_key(&lane) {
-            let state = self.cache.lane(self.kv, lane)?.unwrap_or(LaneState {
+            let state = self.cache.lane_state(self.kv, lane)?.unwrap_or(LaneState {
                 shard: self.shard,
                 tenant: header.tenant,
                 start_offset: Offset::ZERO,
-                end: Offset::ZERO,
+                end_offset: Offset::ZERO,
                 last_hlc: Hlc::ZERO,
-                last_timestamp: Timestamp(0),
+                last_batch_max_timestamp: Timestamp(0),
                 max_timestamp: Timestamp(0),
                 total_bytes: 0,
                 total_events: 0,
                 dropped_bytes: 0,
             });
-            self.lanes.insert(lane, LaneUpdate { state, first_offset: state.end, frames: Vec::new() });
+            self.lanes.insert(lane, LaneUpdate { state, first_offset: state.end_offset, frames: Vec::new() });
         }
         let Some(LaneUpdate { state, frames, .. }) = self.lanes.get_mut(&lane) else { return Ok(()) };
         if state.shard != self.shard {
-            return Err(IndexError::LaneShardMismatch { lane, home: state.shard, got: self.shard, seq });
+            return Err(IndexError::LaneShardMismatch {
+                lane,
+                expected_shard: state.shard,
+                actual_shard: self.shard,
+                seq,
+            });
         }
-        if base != state.end {
-            return Err(IndexError::LaneGap { lane, end: state.end, got: base, seq });
+        if base != state.end_offset {
+            return Err(IndexError::LaneGap {
+                lane,
+                lane_end_offset: state.end_offset,
+                batch_base_offset: base,
+                seq,
+            });
         }
-        let end_offset = match base.0.checked_add(u64::from(events)) {
-            Some(end_offset) if events > 0 => Offset(end_offset),
-            _ => return Err(IndexError::InvalidEventCount { lane, seq, events }),
+        let end_offset = match base.0.checked_add(u64::from(event_count)) {
+            Some(end_offset) if event_count > 0 => Offset(end_offset),
+            _ => return Err(IndexError::InvalidEventCount { lane, seq, event_count }),
         };
-        frames.push(LaneFrame { events, seq, location: frame.location });
+        frames.push(LaneFrameEntry { event_count, seq, location: frame.location });
         // Index a batch by time only if it raises the lane's maximum timestamp. A time lookup returns the first batch
         // at or after a given time, so it never returns any other batch.
         if state.total_events == 0 || frame.max_timestamp > state.max_timestamp {
             self.batch.put(
-                TimeRow::COLUMN_FAMILY,
-                keys::time_key(lane, frame.max_timestamp),
-                TimeRow(base).encode(),
+                TimeIndexRow::COLUMN_FAMILY,
+                keys::time_index_key(lane, frame.max_timestamp),
+                TimeIndexRow(base).encode(),
             );
             state.max_timestamp = frame.max_timestamp;
         }
-        state.end = end_offset;
+        state.end_offset = end_offset;
         state.last_hlc = header.hlc;
-        state.last_timestamp = frame.max_timestamp;
+        state.last_batch_max_timestamp = frame.max_timestamp;
         state.total_bytes = state.total_bytes.saturating_add(u64::from(header.payload_len));
-        state.total_events = state.total_events.saturating_add(u64::from(events));
+        state.total_events = state.total_events.saturating_add(u64::from(event_count));
         Ok(())
     }
 
-    fn update_producer_state(&mut self, frame: &FrameEffects) -> Result<(), IndexError> {
+    fn update_producer_state(&mut self, frame: &FrameIndexUpdate) -> Result<(), IndexError> {
         let Some(batch) = frame.producer.filter(|batch| batch.id.is_some()) else { return Ok(()) };
         let producer_key = (frame.header.lane(), batch.id);
         let producer_state = match self.producers.remove(&producer_key) {
             Some(producer_state) => Some(producer_state),
-            None => self.cache.producer(self.kv, producer_key)?,
+            None => self.cache.producer_state(self.kv, producer_key)?,
         };
         let mut producer_state = producer_state.unwrap_or_else(|| ProducerState::new(batch.epoch));
-        let recent_batch = RecentBatch {
+        let recent_batch = RecentProducerBatch {
             first_sequence: batch.first_sequence,
             last_sequence: batch.last_sequence,
             base_offset: frame.header.base_offset,
@@ -205,7 +226,7 @@ impl<'a> FrameApplier<'a> {
             Some(usage) => *usage,
             None => self.cache.usage(self.kv, (tenant, stream, self.shard))?.unwrap_or_default(),
         };
-        usage.events = usage.events.saturating_add(u64::from(header.events));
+        usage.event_count = usage.event_count.saturating_add(u64::from(header.event_count));
         usage.payload_bytes = usage.payload_bytes.saturating_add(u64::from(header.payload_len));
         self.usage.insert((tenant, stream), usage);
         Ok(())
@@ -218,7 +239,7 @@ impl<'a> FrameApplier<'a> {
             kv,
             cache,
             shard,
-            applied_mark,
+            last_applied_frame,
             first_seq,
             locations,
             lanes,
@@ -233,28 +254,36 @@ impl<'a> FrameApplier<'a> {
         let mut seq = first_seq;
         for locations in locations.chunks(MAX_FRAMES_PER_ROW) {
             batch.put(
-                LocationsRow::COLUMN_FAMILY,
-                keys::frame_location(shard, seq),
-                LocationsRow::new(locations).encode(),
+                FrameLocationsRow::COLUMN_FAMILY,
+                keys::frame_location_key(shard, seq),
+                FrameLocationsRow::new(locations).encode(),
             );
             seq = Seq(seq.0 + locations.len() as u64);
         }
         for (lane, LaneUpdate { state, first_offset: first_seq, frames }) in &lanes {
             let mut base_offset = *first_seq;
             for frames in frames.chunks(MAX_FRAMES_PER_ROW) {
-                let row = OffsetsRow { shard_no: shard.no, frames: frames.to_vec() };
-                batch.put(OffsetsRow::COLUMN_FAMILY, keys::offset(*lane, base_offset), row.encode());
-                base_offset = base_offset.plus(frames.iter().map(|frame| u64::from(frame.events)).sum());
+                let row = LaneFramesRow { shard_no: shard.no, frames: frames.to_vec() };
+                batch.put(
+                    LaneFramesRow::COLUMN_FAMILY,
+                    keys::lane_offset_key(*lane, base_offset),
+                    row.encode(),
+                );
+                base_offset = base_offset.plus(frames.iter().map(|frame| u64::from(frame.event_count)).sum());
             }
-            batch.put(LaneRow::COLUMN_FAMILY, keys::lane(*lane), LaneRow::from_state(*lane, state).encode());
+            batch.put(
+                LaneRow::COLUMN_FAMILY,
+                keys::lane_key(*lane),
+                LaneRow::from_state(*lane, state).encode(),
+            );
         }
         for ((lane, id), state) in &producers {
-            batch.put(ProducerState::COLUMN_FAMILY, keys::producer(*lane, *id), state.encode());
+            batch.put(ProducerState::COLUMN_FAMILY, keys::producer_key(*lane, *id), state.encode());
         }
         for ((tenant, stream), usage) in &usage {
             batch.put(UsageRow::COLUMN_FAMILY, keys::usage_key(*tenant, *stream, shard), usage.encode());
         }
-        batch.put(AppliedMark::COLUMN_FAMILY, keys::shard(shard), applied_mark.encode());
+        batch.put(LastAppliedFrame::COLUMN_FAMILY, keys::shard_key(shard), last_applied_frame.encode());
         if let Err(error) = kv.write(batch) {
             // Clear the cache, because the failed write may or may not have taken effect.
             cache.clear();
@@ -262,7 +291,7 @@ impl<'a> FrameApplier<'a> {
         }
         let lanes = lanes.into_iter().map(|(lane, run)| (lane, run.state));
         let usage = usage.into_iter().map(|((tenant, stream), usage)| ((tenant, stream, shard), usage));
-        cache.update((shard, applied_mark), lanes, producers, usage);
+        cache.update((shard, last_applied_frame), lanes, producers, usage);
         Ok(dead_bytes)
     }
 }

@@ -13,13 +13,13 @@ use parking_lot::Mutex;
 #[derive(Debug, Default)]
 pub struct LaneChanges {
     changed_lanes: Mutex<BTreeMap<ShardId, BTreeSet<Lane>>>,
-    skipped_ranges: Mutex<BTreeMap<Lane, Range<u64>>>,
+    unreceived_byte_ranges: Mutex<BTreeMap<Lane, Range<u64>>>,
 }
 
 impl LaneChanges {
     /// Returns the lanes that grew or were trimmed since the last call. Returns `None` and starts watching if the shard
     /// was not watched.
-    pub fn take_changed(&self, shard: ShardId) -> Option<BTreeSet<Lane>> {
+    pub fn take_changed_lanes(&self, shard: ShardId) -> Option<BTreeSet<Lane>> {
         self.changed_lanes.lock().insert(shard, BTreeSet::new())
     }
 
@@ -29,8 +29,8 @@ impl LaneChanges {
 
     /// Returns the last byte range of the lane that this replica never received, because its source had already deleted
     /// the events. Only ranges since the index was opened are known. Positions count from the lane's first byte.
-    pub fn last_skipped_range(&self, lane: Lane) -> Option<Range<u64>> {
-        self.skipped_ranges.lock().get(&lane).cloned()
+    pub fn last_unreceived_byte_range(&self, lane: Lane) -> Option<Range<u64>> {
+        self.unreceived_byte_ranges.lock().get(&lane).cloned()
     }
 
     /// Marks lanes as changed. Call this after updating the lanes in the index, because the watcher then reads the
@@ -43,8 +43,8 @@ impl LaneChanges {
 
     /// Records a byte range of the lane that this replica never received. Call this before updating the lane in the
     /// index, so that the bytes are never counted as received.
-    pub(super) fn record_skipped(&self, lane: Lane, byte_range: Range<u64>) {
-        let mut skipped_ranges = self.skipped_ranges.lock();
+    pub(super) fn record_unreceived_bytes(&self, lane: Lane, byte_range: Range<u64>) {
+        let mut skipped_ranges = self.unreceived_byte_ranges.lock();
         let adjacent_range =
             skipped_ranges.get(&lane).filter(|adjacent_range| adjacent_range.end == byte_range.start);
         let merged_start = adjacent_range.map_or(byte_range.start, |adjacent_range| adjacent_range.start);
@@ -66,25 +66,25 @@ mod tests {
     fn reports_changes_once_for_watched_shards() {
         let (changes, shard) = (LaneChanges::default(), ShardId::default());
         changes.record_changed_lanes(shard, [lane(1)]);
-        assert_eq!(changes.take_changed(shard), None);
+        assert_eq!(changes.take_changed_lanes(shard), None);
         changes.record_changed_lanes(shard, [lane(2), lane(3), lane(2)]);
-        assert_eq!(changes.take_changed(shard), Some([lane(2), lane(3)].into()));
-        assert_eq!(changes.take_changed(shard), Some([].into()));
+        assert_eq!(changes.take_changed_lanes(shard), Some([lane(2), lane(3)].into()));
+        assert_eq!(changes.take_changed_lanes(shard), Some([].into()));
         changes.unwatch(shard);
         changes.record_changed_lanes(shard, [lane(4)]);
-        assert_eq!(changes.take_changed(shard), None);
+        assert_eq!(changes.take_changed_lanes(shard), None);
     }
 
     #[test]
     fn merges_adjacent_skips() {
         let changes = LaneChanges::default();
-        changes.record_skipped(lane(1), 10..20);
-        changes.record_skipped(lane(1), 20..50);
+        changes.record_unreceived_bytes(lane(1), 10..20);
+        changes.record_unreceived_bytes(lane(1), 20..50);
         assert_eq!(
-            (changes.last_skipped_range(lane(1)), changes.last_skipped_range(lane(2))),
+            (changes.last_unreceived_byte_range(lane(1)), changes.last_unreceived_byte_range(lane(2))),
             (Some(10..50), None)
         );
-        changes.record_skipped(lane(1), 70..80);
-        assert_eq!(changes.last_skipped_range(lane(1)), Some(70..80));
+        changes.record_unreceived_bytes(lane(1), 70..80);
+        assert_eq!(changes.last_unreceived_byte_range(lane(1)), Some(70..80));
     }
 }

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 
-use super::{Direction, Family, KeyRange, KeyValuePair, KeyValueStore, KvBatch};
+use super::{Family, KeyRange, KeyValuePair, KeyValueStore, KvBatch, ScanDirection};
 
 /// A key-value store under test that can simulate a crash.
 pub(super) trait TestStore: Sized {
@@ -41,7 +41,7 @@ fn get(kv: &dyn KeyValueStore, family: Family, key: &[u8]) -> Option<Vec<u8>> {
 }
 
 fn scan_all(kv: &dyn KeyValueStore, family: Family) -> Vec<KeyValuePair> {
-    kv.scan(family, &KeyRange::all(), Direction::Forward, usize::MAX).expect("a scan")
+    kv.scan(family, &KeyRange::all(), ScanDirection::Forward, usize::MAX).expect("a scan")
 }
 
 fn starts_empty(store: impl TestStore) {
@@ -92,24 +92,30 @@ fn scans_range_in_both_directions(store: impl TestStore) {
         pairs.into_iter().map(|(key, _)| key).collect()
     };
     let keys_starting_with_b = KeyRange::prefix(b"b");
-    assert_eq!(scan_keys(&keys_starting_with_b, Direction::Forward, 9), [&b"b"[..], b"b\0", b"ba", b"b\xff"]);
-    assert_eq!(scan_keys(&keys_starting_with_b, Direction::Reverse, 9), [&b"b\xff"[..], b"ba", b"b\0", b"b"]);
-    assert_eq!(scan_keys(&keys_starting_with_b, Direction::Forward, 2), [&b"b"[..], b"b\0"]);
-    assert_eq!(scan_keys(&keys_starting_with_b, Direction::Reverse, 1), [b"b\xff"]);
-    assert!(scan_keys(&keys_starting_with_b, Direction::Reverse, 0).is_empty());
     assert_eq!(
-        scan_keys(&KeyRange::with_prefix_starting_at(b"b", b"ba"), Direction::Forward, 9),
+        scan_keys(&keys_starting_with_b, ScanDirection::Forward, 9),
+        [&b"b"[..], b"b\0", b"ba", b"b\xff"]
+    );
+    assert_eq!(
+        scan_keys(&keys_starting_with_b, ScanDirection::Reverse, 9),
+        [&b"b\xff"[..], b"ba", b"b\0", b"b"]
+    );
+    assert_eq!(scan_keys(&keys_starting_with_b, ScanDirection::Forward, 2), [&b"b"[..], b"b\0"]);
+    assert_eq!(scan_keys(&keys_starting_with_b, ScanDirection::Reverse, 1), [b"b\xff"]);
+    assert!(scan_keys(&keys_starting_with_b, ScanDirection::Reverse, 0).is_empty());
+    assert_eq!(
+        scan_keys(&KeyRange::with_prefix_starting_at(b"b", b"ba"), ScanDirection::Forward, 9),
         [&b"ba"[..], b"b\xff"]
     );
-    assert_eq!(scan_keys(&KeyRange::prefix_through(b"b", b"b"), Direction::Reverse, 9), [b"b"]);
-    assert_eq!(scan_keys(&KeyRange::prefix_through(b"b", b"bz"), Direction::Reverse, 1), [b"ba"]);
-    assert_eq!(scan_keys(&KeyRange::prefix(b"\xff"), Direction::Reverse, 9), [b"\xff\xff"]);
-    assert!(scan_keys(&KeyRange::prefix(b"d"), Direction::Reverse, 9).is_empty());
+    assert_eq!(scan_keys(&KeyRange::with_prefix_ending_at(b"b", b"b"), ScanDirection::Reverse, 9), [b"b"]);
+    assert_eq!(scan_keys(&KeyRange::with_prefix_ending_at(b"b", b"bz"), ScanDirection::Reverse, 1), [b"ba"]);
+    assert_eq!(scan_keys(&KeyRange::prefix(b"\xff"), ScanDirection::Reverse, 9), [b"\xff\xff"]);
+    assert!(scan_keys(&KeyRange::prefix(b"d"), ScanDirection::Reverse, 9).is_empty());
     assert!(
-        scan_keys(&KeyRange::with_prefix_starting_at(b"b", b"x"), Direction::Forward, 9).is_empty(),
+        scan_keys(&KeyRange::with_prefix_starting_at(b"b", b"x"), ScanDirection::Forward, 9).is_empty(),
         "it ends before it begins"
     );
-    assert_eq!(scan_keys(&KeyRange::all(), Direction::Forward, usize::MAX), keys);
+    assert_eq!(scan_keys(&KeyRange::all(), ScanDirection::Forward, usize::MAX), keys);
 }
 
 fn crash_rolls_back_to_last_flush(store: impl TestStore) {
@@ -167,7 +173,7 @@ enum StoreOperation {
     Crash,
 }
 
-fn steps_strategy() -> impl Strategy<Value = Vec<StoreOperation>> {
+fn store_operations_strategy() -> impl Strategy<Value = Vec<StoreOperation>> {
     // Use few, short keys so that they collide and are prefixes of each other.
     let any_family = || prop::sample::select(&Family::ALL[..4]);
     let any_key = || prop::collection::vec(prop::sample::select(&[0u8, 1, 0x7f, 0xff][..]), 0..3);
@@ -188,7 +194,7 @@ fn steps_strategy() -> impl Strategy<Value = Vec<StoreOperation>> {
 /// Applies the same random steps to both stores and checks that results and final contents match.
 pub(super) fn compare_stores<A: TestStore, B: TestStore>(a: impl Fn() -> A, b: impl Fn() -> B) {
     let mut runner = TestRunner::new(Config { cases: 48, source_file: Some(file!()), ..Config::default() });
-    let result = runner.run(&steps_strategy(), |steps| {
+    let result = runner.run(&store_operations_strategy(), |steps| {
         let (mut a, mut b) = (a(), b());
         for step in steps {
             match step {
@@ -207,7 +213,7 @@ pub(super) fn compare_stores<A: TestStore, B: TestStore>(a: impl Fn() -> A, b: i
                 }
                 StoreOperation::Scan(family, start_key, end_key, forward, limit) => {
                     let range = KeyRange { start_key, end_key };
-                    let direction = if forward { Direction::Forward } else { Direction::Reverse };
+                    let direction = if forward { ScanDirection::Forward } else { ScanDirection::Reverse };
                     let actual_pairs = a.kv().scan(family, &range, direction, limit);
                     prop_assert_eq!(actual_pairs, b.kv().scan(family, &range, direction, limit));
                 }

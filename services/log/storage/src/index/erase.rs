@@ -6,13 +6,13 @@ use meridian_types::{Lane, Offset, ShardId, Timestamp};
 
 use super::dead_bytes::DeadBytes;
 use super::keys::{self, Family};
-use super::rows::LocationsRow;
-use super::state_rows::row_key;
+use super::rows::FrameLocationsRow;
+use super::state_rows::state_row_key;
 use super::typed::lock_stripe_index;
-use super::{Direction, Index, IndexError, KeyRange, KvBatch, LaneState};
+use super::{Index, IndexError, KeyRange, KvBatch, LaneState, ScanDirection};
 
 /// Number of rows deleted in one write.
-const ROWS_PER_STEP: usize = 4096;
+const ROWS_DELETED_PER_WRITE: usize = 4096;
 
 impl Index {
     /// Deletes all rows of a shard and of its `lanes`, and schedules the compaction of the files that hold its frames.
@@ -29,22 +29,24 @@ impl Index {
     ) -> Result<(), IndexError> {
         for &(lane, state) in lanes {
             // Trim first, because that counts each event's dead bytes exactly once.
-            while self.trim(lane, Offset(u64::MAX), now)?.has_more {}
+            while self.trim(lane, Offset(u64::MAX), now)?.has_more_to_trim {}
             for family in [Family::Offsets, Family::Times, Family::Producers] {
-                self.delete_prefix(family, &keys::lane(lane))?;
+                self.delete_prefix(family, &keys::lane_key(lane))?;
             }
             self.delete_prefix(Family::Cursors, &keys::open_transactions_key(lane))?;
             self.delete_prefix(Family::Cursors, &keys::aborted_transaction_prefix(lane))?;
             self.delete_prefix(Family::Usage, &keys::usage_key(state.tenant, lane.stream, shard))?;
-            self.delete_prefix(Family::Lanes, &keys::lane(lane))?;
+            self.delete_prefix(Family::Lanes, &keys::lane_key(lane))?;
         }
-        self.delete_prefix(Family::Cursors, &row_key(shard, &[]))?;
-        let mut range = KeyRange::prefix(&keys::shard(shard));
+        self.delete_prefix(Family::Cursors, &state_row_key(shard, &[]))?;
+        let mut range = KeyRange::prefix(&keys::shard_key(shard));
         loop {
-            let rows =
-                self.scan_rows::<LocationsRow, _>(&range, Direction::Forward, ROWS_PER_STEP, |key| {
-                    Ok(key.to_vec())
-                })?;
+            let rows = self.scan_rows::<FrameLocationsRow, _>(
+                &range,
+                ScanDirection::Forward,
+                ROWS_DELETED_PER_WRITE,
+                |key| Ok(key.to_vec()),
+            )?;
             let (mut batch, mut files) = (KvBatch::default(), BTreeMap::new());
             let Some((last_key, _)) = rows.last() else { break };
             range.start_key.clone_from(last_key);
@@ -55,9 +57,9 @@ impl Index {
             self.add_dead_bytes(files, now, &mut batch);
             self.kv.write(batch)?;
         }
-        self.apply_locks[lock_stripe_index(shard)].lock().clear();
+        self.row_cache_stripes[lock_stripe_index(shard)].lock().clear();
         self.lane_changes().unwatch(shard);
-        self.delete_prefix(Family::Marks, &keys::shard(shard))
+        self.delete_prefix(Family::Marks, &keys::shard_key(shard))
     }
 
     /// Rewrites the index's files that hold a shard's deleted state rows, which are its only user data in the index.
@@ -65,27 +67,31 @@ impl Index {
     /// # Errors
     /// Fails if the index cannot be written.
     pub fn purge_state_rows(&self, shard: ShardId) -> Result<(), IndexError> {
-        Ok(self.kv.compact(Family::Cursors, &KeyRange::prefix(&row_key(shard, &[])))?)
+        Ok(self.kv.compact(Family::Cursors, &KeyRange::prefix(&state_row_key(shard, &[])))?)
     }
 
     /// Makes a volume file overdue for compaction, however little of it is dead.
     ///
     /// # Errors
     /// Fails if the index cannot be written.
-    pub fn mark_file_overdue(&self, file: u64) -> Result<(), IndexError> {
+    pub fn mark_file_compaction_overdue(&self, file: u64) -> Result<(), IndexError> {
         let mut dead_bytes_by_file = self.dead_bytes.lock();
         let bytes = dead_bytes_by_file.get(&file).map_or(0, |dead| dead.bytes);
-        let dead = DeadBytes { bytes, first_dead_bytes_at: DeadBytes::URGENT };
+        let dead = DeadBytes { bytes, dead_since: DeadBytes::URGENT_COMPACTION_TIMESTAMP };
         dead_bytes_by_file.insert(file, dead);
         let mut batch = KvBatch::default();
-        batch.put(Family::Cursors, keys::cursor(keys::DEAD_BYTES_KIND, &file.to_be_bytes()), dead.encode());
+        batch.put(
+            Family::Cursors,
+            keys::metadata_row_key(keys::DEAD_BYTES_KEY_TAG, &file.to_be_bytes()),
+            dead.encode(),
+        );
         Ok(self.kv.write(batch)?)
     }
 
     fn delete_prefix(&self, family: Family, prefix: &[u8]) -> Result<(), IndexError> {
         let mut range = KeyRange::prefix(prefix);
         loop {
-            let rows = self.kv.scan(family, &range, Direction::Forward, ROWS_PER_STEP)?;
+            let rows = self.kv.scan(family, &range, ScanDirection::Forward, ROWS_DELETED_PER_WRITE)?;
             let Some((last_key, _)) = rows.last() else { return Ok(()) };
             range.start_key.clone_from(last_key);
             let mut batch = KvBatch::default();

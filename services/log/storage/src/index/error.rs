@@ -14,7 +14,7 @@ pub enum IndexError {
     /// A row cannot be decoded.
     #[error(
         "the index is damaged (a row of {}, key {}: {error}): run `meridian node rebuild-index` to \
-         rebuild it from the volume, then restart the node", .family.name(), hex(.key)
+         rebuild it from the volume, then restart the node", .family.name(), to_hex(.key)
     )]
     InvalidRow { family: Family, key: Vec<u8>, error: RowError },
     /// The store has rows but no format marker: it is not an index, or it was tampered with.
@@ -22,29 +22,29 @@ pub enum IndexError {
         "the index directory contains data that is not a Meridian index (the format version is missing); use \
      an empty directory"
     )]
-    NoFormat,
+    MissingFormatVersion,
     /// The index was written by a newer version.
     #[error(
-        "the index has format {found}, but this release supports up to {supported}: run the newer release"
+        "the index has format {found_version}, but this release supports up to {supported_version}: run the newer release"
     )]
     NewerFormat {
         /// The format version stored in the index.
-        found: u32,
+        found_version: u32,
         /// The newest format that this build supports.
-        supported: u32,
+        supported_version: u32,
     },
     /// A frame is not the next one in its shard.
     #[error(
-        "internal error: frames of shard {shard} reached the index out of order: expected frame {expected}, \
-     but got frame {got}"
+        "internal error: frames of shard {shard} reached the index out of order: expected frame {expected_seq}, \
+     but got frame {actual_seq}"
     )]
     OutOfOrder {
         shard: ShardId,
         /// The seq that the frame should have: one more than the seq of the previous frame, or than the shard's last
         /// applied seq.
-        expected: Seq,
+        expected_seq: Seq,
         /// The frame's actual seq.
-        got: Seq,
+        actual_seq: Seq,
     },
     /// A frame's chain hash does not follow from the previous frame's.
     #[error(
@@ -53,58 +53,60 @@ pub enum IndexError {
     )]
     ChainMismatch { shard: ShardId, seq: Seq },
     /// The frames to apply include one from another shard.
-    #[error("internal error: cannot index frame {seq}: it belongs to shard {got}, not to shard {shard}")]
+    #[error(
+        "internal error: cannot index frame {seq}: it belongs to shard {actual_shard}, not to shard {expected_shard}"
+    )]
     WrongShard {
         /// The shard whose frames are being applied.
-        shard: ShardId,
+        expected_shard: ShardId,
         /// The shard that the frame actually belongs to.
-        got: ShardId,
+        actual_shard: ShardId,
         seq: Seq,
     },
     /// A batch does not start at its lane's end offset.
     #[error(
-        "the log is inconsistent: lane {lane} ends at offset {end}, but the next batch (frame {seq}) \
-         starts at offset {got}. This replica must stop accepting writes"
+        "the log is inconsistent: lane {lane} ends at offset {lane_end_offset}, but the next batch (frame {seq}) \
+         starts at offset {batch_base_offset}. This replica must stop accepting writes"
     )]
     LaneGap {
         lane: Lane,
         /// The lane's end offset.
-        end: Offset,
+        lane_end_offset: Offset,
         /// The batch's base offset.
-        got: Offset,
+        batch_base_offset: Offset,
         seq: Seq,
     },
     /// A lane appears in a second shard of its origin.
     #[error(
-        "the log is inconsistent: frame {seq} is in shard {got}, but its lane {lane} belongs to shard \
-         {home}. This replica must stop accepting writes"
+        "the log is inconsistent: frame {seq} is in shard {actual_shard}, but its lane {lane} belongs to shard \
+         {expected_shard}. This replica must stop accepting writes"
     )]
     LaneShardMismatch {
         lane: Lane,
         /// The shard that holds the lane's earlier frames.
-        home: ShardId,
+        expected_shard: ShardId,
         /// The shard of the rejected frame.
-        got: ShardId,
+        actual_shard: ShardId,
         seq: Seq,
     },
     /// The location of a frame cannot be updated, because the index has no applied frame at `seq`, or has a different
     /// one.
     #[error("cannot update the location of frame {seq} of shard {shard}: the frame does not match the index")]
-    NotApplied { shard: ShardId, seq: Seq },
+    FrameNotApplied { shard: ShardId, seq: Seq },
     /// An `Events` frame has no events, or would overflow the offset range.
     #[error(
-        "the log is corrupt: frame {seq} of lane {lane} has an invalid event count ({events}). This replica \
+        "the log is corrupt: frame {seq} of lane {lane} has an invalid event count ({event_count}). This replica \
      must stop accepting writes"
     )]
     InvalidEventCount {
         lane: Lane,
         seq: Seq,
         /// The event count in the frame's header.
-        events: u32,
+        event_count: u32,
     },
 }
 
-fn hex(bytes: &[u8]) -> String {
+fn to_hex(bytes: &[u8]) -> String {
     use std::fmt::Write as _;
     bytes.iter().fold(String::new(), |mut text, byte| {
         let _ = write!(text, "{byte:02x}");

@@ -56,29 +56,29 @@ use meridian_types::{
 use super::row_error::RowError;
 
 /// The newest index format version that this build supports. A higher one is rejected before any write.
-pub const LATEST_INDEX_FORMAT: u32 = 4;
+pub const LATEST_FORMAT_VERSION: u32 = 4;
 
 /// The format version of an index that has compacted frames or consumer group state, but no transactions.
-pub const COMPACTION_FORMAT_VERSION: u32 = 3;
+pub const FORMAT_VERSION_WITH_COMPACTION: u32 = 3;
 
 /// The format version of a new index, which the previous release can read. The index keeps this version until
 /// compaction removes frames or consumer group state is stored.
-pub const BASE_FORMAT: u32 = 2;
+pub const BASE_FORMAT_VERSION: u32 = 2;
 
 /// First key byte of state rows in the `cursors` column family.
-pub const STATE_ROW_KIND: u8 = 2;
+pub const STATE_ROW_KEY_TAG: u8 = 2;
 
 /// First key byte of a volume file's dead-byte count in the `cursors` column family.
-pub const DEAD_BYTES_KIND: u8 = 4;
+pub const DEAD_BYTES_KEY_TAG: u8 = 4;
 
 /// First key byte of a lane's open transactions in the `cursors` column family.
-pub const OPEN_TRANSACTIONS_KIND: u8 = 6;
+pub const OPEN_TRANSACTIONS_KEY_TAG: u8 = 6;
 
 /// First key byte of an aborted transaction in the `cursors` column family.
-pub const ABORTED_TRANSACTION_KIND: u8 = 7;
+pub const ABORTED_TRANSACTION_KEY_TAG: u8 = 7;
 
 /// The key under which the index's format version is stored, in [`Family::Default`].
-pub const FORMAT_KEY: &[u8] = b"format";
+pub const FORMAT_VERSION_KEY: &[u8] = b"format";
 
 /// Encoded length of a shard ID in an index key.
 pub const SHARD_KEY_BYTES: usize = 6;
@@ -131,7 +131,7 @@ families! {
 impl Family {
     /// Returns the length of the key prefix that groups rows, such as by shard or lane. Rows with the same prefix are
     /// written in key order.
-    pub const fn prefix_bytes(self) -> usize {
+    pub const fn key_prefix_bytes(self) -> usize {
         match self {
             Self::Places | Self::Marks => SHARD_KEY_BYTES,
             Self::Offsets | Self::Times | Self::Lanes | Self::Producers => LANE_KEY_BYTES,
@@ -142,7 +142,7 @@ impl Family {
 
 /// Encodes a shard's key in the `marks` column family. It is also the prefix of the shard's keys in the `places` column
 /// family.
-pub fn shard(shard: ShardId) -> [u8; SHARD_KEY_BYTES] {
+pub fn shard_key(shard: ShardId) -> [u8; SHARD_KEY_BYTES] {
     let mut key = [0; SHARD_KEY_BYTES];
     key[..4].copy_from_slice(&shard.origin.to_u32().to_be_bytes());
     key[4..].copy_from_slice(&shard.no.0.to_be_bytes());
@@ -150,15 +150,15 @@ pub fn shard(shard: ShardId) -> [u8; SHARD_KEY_BYTES] {
 }
 
 /// Encodes the key of a frame's location in the `places` column family: `shard ‖ seq`.
-pub fn frame_location(id: ShardId, seq: Seq) -> [u8; SHARD_KEY_BYTES + 8] {
+pub fn frame_location_key(id: ShardId, seq: Seq) -> [u8; SHARD_KEY_BYTES + 8] {
     let mut key = [0; SHARD_KEY_BYTES + 8];
-    key[..SHARD_KEY_BYTES].copy_from_slice(&shard(id));
+    key[..SHARD_KEY_BYTES].copy_from_slice(&shard_key(id));
     key[SHARD_KEY_BYTES..].copy_from_slice(&seq.0.to_be_bytes());
     key
 }
 
 /// Encodes a key of the `lanes` column family. The key is also the prefix of the lane's keys in other column families.
-pub fn lane(lane: Lane) -> [u8; LANE_KEY_BYTES] {
+pub fn lane_key(lane: Lane) -> [u8; LANE_KEY_BYTES] {
     let mut key = [0; LANE_KEY_BYTES];
     key[..8].copy_from_slice(&lane.stream.0.to_be_bytes());
     key[8..12].copy_from_slice(&lane.partition.0.to_be_bytes());
@@ -167,27 +167,27 @@ pub fn lane(lane: Lane) -> [u8; LANE_KEY_BYTES] {
 }
 
 /// Encodes the key prefix of all lanes of a stream.
-pub fn stream(stream: StreamId) -> [u8; 8] {
+pub fn stream_key_prefix(stream: StreamId) -> [u8; 8] {
     stream.0.to_be_bytes()
 }
 
 /// Encodes a key of the index's `offsets` table: the lane, followed by the base offset.
-pub fn offset(lane: Lane, base_offset: Offset) -> [u8; LANE_KEY_BYTES + 8] {
-    lane_scoped_key(lane, base_offset.0)
+pub fn lane_offset_key(lane: Lane, base_offset: Offset) -> [u8; LANE_KEY_BYTES + 8] {
+    lane_and_number_key(lane, base_offset.0)
 }
 
 /// Encodes a key of the index's `times` family: the lane followed by the timestamp.
-pub fn time_key(lane: Lane, timestamp: Timestamp) -> [u8; LANE_KEY_BYTES + 8] {
-    lane_scoped_key(lane, timestamp.0)
+pub fn time_index_key(lane: Lane, timestamp: Timestamp) -> [u8; LANE_KEY_BYTES + 8] {
+    lane_and_number_key(lane, timestamp.0)
 }
 
 /// Encodes a `producers` key: `lane ‖ producer id`. Idempotent producer ids are never negative, so they sort correctly.
-pub fn producer(lane: Lane, id: ProducerId) -> [u8; LANE_KEY_BYTES + 8] {
-    lane_scoped_key(lane, id.0.cast_unsigned())
+pub fn producer_key(lane: Lane, id: ProducerId) -> [u8; LANE_KEY_BYTES + 8] {
+    lane_and_number_key(lane, id.0.cast_unsigned())
 }
 
 /// Encodes the prefix of a stream's `usage` keys: `tenant ‖ stream`.
-pub fn usage_prefix(tenant: TenantId, stream: StreamId) -> [u8; 12] {
+pub fn usage_key_prefix(tenant: TenantId, stream: StreamId) -> [u8; 12] {
     let mut key = [0; 12];
     key[..4].copy_from_slice(&tenant.0.to_be_bytes());
     key[4..].copy_from_slice(&stream.0.to_be_bytes());
@@ -197,13 +197,13 @@ pub fn usage_prefix(tenant: TenantId, stream: StreamId) -> [u8; 12] {
 /// Encodes a `usage` key: `tenant ‖ stream ‖ shard`.
 pub fn usage_key(tenant: TenantId, stream: StreamId, id: ShardId) -> [u8; 12 + SHARD_KEY_BYTES] {
     let mut key = [0; 12 + SHARD_KEY_BYTES];
-    key[..12].copy_from_slice(&usage_prefix(tenant, stream));
-    key[12..].copy_from_slice(&shard(id));
+    key[..12].copy_from_slice(&usage_key_prefix(tenant, stream));
+    key[12..].copy_from_slice(&shard_key(id));
     key
 }
 
 /// Encodes a `cursors` key: `kind ‖ name`.
-pub fn cursor(kind: u8, name: &[u8]) -> Vec<u8> {
+pub fn metadata_row_key(kind: u8, name: &[u8]) -> Vec<u8> {
     let mut key = Vec::with_capacity(1 + name.len());
     key.push(kind);
     key.extend_from_slice(name);
@@ -213,12 +213,12 @@ pub fn cursor(kind: u8, name: &[u8]) -> Vec<u8> {
 /// Encodes the key under which a lane's open transactions are stored in `cursors`: the kind byte 6, followed by the
 /// lane.
 pub fn open_transactions_key(lane_id: Lane) -> Vec<u8> {
-    cursor(OPEN_TRANSACTIONS_KIND, &lane(lane_id))
+    metadata_row_key(OPEN_TRANSACTIONS_KEY_TAG, &lane_key(lane_id))
 }
 
-/// Encodes the key prefix of a lane's aborted transactions: the byte `ABORTED_TRANSACTION_KIND`, then the lane.
+/// Encodes the key prefix of a lane's aborted transactions: the byte `ABORTED_TRANSACTION_KEY_TAG`, then the lane.
 pub fn aborted_transaction_prefix(lane_id: Lane) -> Vec<u8> {
-    cursor(ABORTED_TRANSACTION_KIND, &lane(lane_id))
+    metadata_row_key(ABORTED_TRANSACTION_KEY_TAG, &lane_key(lane_id))
 }
 
 /// Encodes an aborted transaction's key in the `cursors` column family: `ABORTED_TRANSACTION_KIND ‖ lane ‖ end offset ‖
@@ -229,13 +229,15 @@ pub fn aborted_transaction_key(lane_id: Lane, end: Offset, id: ProducerId) -> Ve
 
 /// Parses the end offset and producer from an aborted transaction's key.
 pub fn parse_aborted_transaction_key(key: &[u8]) -> Result<(Offset, ProducerId), RowError> {
-    let (end, id) =
-        key.get(1 + LANE_KEY_BYTES..).and_then(|rest| rest.split_at_checked(8)).ok_or(RowError::Key)?;
+    let (end, id) = key
+        .get(1 + LANE_KEY_BYTES..)
+        .and_then(|rest| rest.split_at_checked(8))
+        .ok_or(RowError::MalformedKey)?;
     Ok((Offset(parse_u64(end)?), ProducerId(parse_u64(id)?.cast_signed())))
 }
 
-pub fn parse_shard(key: &[u8]) -> Result<ShardId, RowError> {
-    let key: &[u8; SHARD_KEY_BYTES] = key.try_into().map_err(|_| RowError::Key)?;
+pub fn parse_shard_key(key: &[u8]) -> Result<ShardId, RowError> {
+    let key: &[u8; SHARD_KEY_BYTES] = key.try_into().map_err(|_| RowError::MalformedKey)?;
     let [a, b, c, d, e, f] = *key;
     let origin = Origin::from_u32(u32::from_be_bytes([a, b, c, d]));
     Ok(ShardId { origin, no: ShardNo(u16::from_be_bytes([e, f])) })
@@ -243,14 +245,14 @@ pub fn parse_shard(key: &[u8]) -> Result<ShardId, RowError> {
 
 /// Parses a key that consists of a shard ID followed by a seq.
 pub fn parse_location_key(key: &[u8]) -> Result<(ShardId, Seq), RowError> {
-    let (id, seq) = key.split_at_checked(SHARD_KEY_BYTES).ok_or(RowError::Key)?;
-    Ok((parse_shard(id)?, Seq(parse_u64(seq)?)))
+    let (id, seq) = key.split_at_checked(SHARD_KEY_BYTES).ok_or(RowError::MalformedKey)?;
+    Ok((parse_shard_key(id)?, Seq(parse_u64(seq)?)))
 }
 
-pub fn parse_lane(key: &[u8]) -> Result<Lane, RowError> {
-    let (stream, rest) = key.split_first_chunk::<8>().ok_or(RowError::Key)?;
-    let (partition, origin) = rest.split_first_chunk::<4>().ok_or(RowError::Key)?;
-    let origin: [u8; 4] = origin.try_into().map_err(|_| RowError::Key)?;
+pub fn parse_lane_key(key: &[u8]) -> Result<Lane, RowError> {
+    let (stream, rest) = key.split_first_chunk::<8>().ok_or(RowError::MalformedKey)?;
+    let (partition, origin) = rest.split_first_chunk::<4>().ok_or(RowError::MalformedKey)?;
+    let origin: [u8; 4] = origin.try_into().map_err(|_| RowError::MalformedKey)?;
     Ok(Lane {
         stream: StreamId(u64::from_be_bytes(*stream)),
         partition: Partition(u32::from_be_bytes(*partition)),
@@ -259,14 +261,14 @@ pub fn parse_lane(key: &[u8]) -> Result<Lane, RowError> {
 }
 
 /// Parses a `lane ‖ number` key, where the number is a base offset, timestamp or producer id.
-pub fn parse_lane_and_number(key: &[u8]) -> Result<(Lane, u64), RowError> {
-    let (lane, number) = key.split_at_checked(LANE_KEY_BYTES).ok_or(RowError::Key)?;
-    Ok((parse_lane(lane)?, parse_u64(number)?))
+pub fn parse_lane_and_number_key(key: &[u8]) -> Result<(Lane, u64), RowError> {
+    let (lane, number) = key.split_at_checked(LANE_KEY_BYTES).ok_or(RowError::MalformedKey)?;
+    Ok((parse_lane_key(lane)?, parse_u64(number)?))
 }
 
-/// Classifies the value stored under [`FORMAT_KEY`].
+/// Classifies the value stored under [`FORMAT_VERSION_KEY`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StoredFormat {
+pub enum StoredFormatStatus {
     /// No value is stored: the index is new.
     Absent,
     /// A format that this build writes.
@@ -279,27 +281,27 @@ pub enum StoredFormat {
     Invalid,
 }
 
-impl StoredFormat {
+impl StoredFormatStatus {
     pub fn parse(value: Option<&[u8]>) -> Self {
         let Some(value) = value else { return Self::Absent };
         match value.try_into().map(u32::from_le_bytes) {
-            Ok(BASE_FORMAT..=LATEST_INDEX_FORMAT) => Self::Current,
-            Ok(1..BASE_FORMAT) => Self::Older,
+            Ok(BASE_FORMAT_VERSION..=LATEST_FORMAT_VERSION) => Self::Current,
+            Ok(1..BASE_FORMAT_VERSION) => Self::Older,
             Ok(0) | Err(_) => Self::Invalid,
             Ok(found) => Self::Newer(found),
         }
     }
 }
 
-fn lane_scoped_key(id: Lane, number: u64) -> [u8; LANE_KEY_BYTES + 8] {
+fn lane_and_number_key(id: Lane, number: u64) -> [u8; LANE_KEY_BYTES + 8] {
     let mut key = [0; LANE_KEY_BYTES + 8];
-    key[..LANE_KEY_BYTES].copy_from_slice(&lane(id));
+    key[..LANE_KEY_BYTES].copy_from_slice(&lane_key(id));
     key[LANE_KEY_BYTES..].copy_from_slice(&number.to_be_bytes());
     key
 }
 
 fn parse_u64(bytes: &[u8]) -> Result<u64, RowError> {
-    Ok(u64::from_be_bytes(bytes.try_into().map_err(|_| RowError::Key)?))
+    Ok(u64::from_be_bytes(bytes.try_into().map_err(|_| RowError::MalformedKey)?))
 }
 
 #[cfg(test)]
@@ -330,18 +332,27 @@ mod tests {
         let expected_names =
             ["default", "places", "offsets", "times", "lanes", "producers", "cursors", "usage", "marks"];
         assert_eq!(family_names, expected_names);
-        assert_eq!(FORMAT_KEY, b"format");
-        assert_eq!(hex(&shard(SHARD)), "010203040506");
-        assert_eq!(hex(&frame_location(SHARD, Seq(0xa1a2_a3a4_a5a6_a7a8))), "010203040506a1a2a3a4a5a6a7a8");
-        assert_eq!(hex(&lane(LANE)), "11121314151617182122232401020304");
-        assert_eq!(hex(&stream(LANE.stream)), "1112131415161718");
-        assert_eq!(hex(&offset(LANE, Offset(0xb1))), "1112131415161718212223240102030400000000000000b1");
-        assert_eq!(hex(&time_key(LANE, Timestamp(0xc1))), "1112131415161718212223240102030400000000000000c1");
+        assert_eq!(FORMAT_VERSION_KEY, b"format");
+        assert_eq!(hex(&shard_key(SHARD)), "010203040506");
         assert_eq!(
-            hex(&producer(LANE, ProducerId(0xd1))),
+            hex(&frame_location_key(SHARD, Seq(0xa1a2_a3a4_a5a6_a7a8))),
+            "010203040506a1a2a3a4a5a6a7a8"
+        );
+        assert_eq!(hex(&lane_key(LANE)), "11121314151617182122232401020304");
+        assert_eq!(hex(&stream_key_prefix(LANE.stream)), "1112131415161718");
+        assert_eq!(
+            hex(&lane_offset_key(LANE, Offset(0xb1))),
+            "1112131415161718212223240102030400000000000000b1"
+        );
+        assert_eq!(
+            hex(&time_index_key(LANE, Timestamp(0xc1))),
+            "1112131415161718212223240102030400000000000000c1"
+        );
+        assert_eq!(
+            hex(&producer_key(LANE, ProducerId(0xd1))),
             "1112131415161718212223240102030400000000000000d1"
         );
-        assert_eq!(hex(&cursor(2, b"name")), "026e616d65");
+        assert_eq!(hex(&metadata_row_key(2, b"name")), "026e616d65");
         assert_eq!(
             hex(&usage_key(TenantId(0x3132_3334), StreamId(0x41), SHARD)),
             "313233340000000000000041010203040506"
@@ -350,14 +361,14 @@ mod tests {
 
     #[test]
     fn parses_stored_format() {
-        assert_eq!(StoredFormat::parse(None), StoredFormat::Absent);
-        assert_eq!(StoredFormat::parse(Some(&[1, 0, 0, 0])), StoredFormat::Older);
-        assert_eq!(StoredFormat::parse(Some(&[2, 0, 0, 0])), StoredFormat::Current);
-        assert_eq!(StoredFormat::parse(Some(&[3, 0, 0, 0])), StoredFormat::Current);
-        assert_eq!(StoredFormat::parse(Some(&[4, 0, 0, 0])), StoredFormat::Current);
-        assert_eq!(StoredFormat::parse(Some(&[5, 0, 0, 0])), StoredFormat::Newer(5));
-        assert_eq!(StoredFormat::parse(Some(&[0, 0, 0, 0])), StoredFormat::Invalid);
-        assert_eq!(StoredFormat::parse(Some(&[1])), StoredFormat::Invalid);
+        assert_eq!(StoredFormatStatus::parse(None), StoredFormatStatus::Absent);
+        assert_eq!(StoredFormatStatus::parse(Some(&[1, 0, 0, 0])), StoredFormatStatus::Older);
+        assert_eq!(StoredFormatStatus::parse(Some(&[2, 0, 0, 0])), StoredFormatStatus::Current);
+        assert_eq!(StoredFormatStatus::parse(Some(&[3, 0, 0, 0])), StoredFormatStatus::Current);
+        assert_eq!(StoredFormatStatus::parse(Some(&[4, 0, 0, 0])), StoredFormatStatus::Current);
+        assert_eq!(StoredFormatStatus::parse(Some(&[5, 0, 0, 0])), StoredFormatStatus::Newer(5));
+        assert_eq!(StoredFormatStatus::parse(Some(&[0, 0, 0, 0])), StoredFormatStatus::Invalid);
+        assert_eq!(StoredFormatStatus::parse(Some(&[1])), StoredFormatStatus::Invalid);
     }
 
     fn arbitrary_shard() -> impl Strategy<Value = ShardId> {
@@ -376,24 +387,24 @@ mod tests {
     proptest! {
         #[test]
         fn shard_keys_preserve_order(a in (arbitrary_shard(), any::<u64>()), b in (arbitrary_shard(), any::<u64>())) {
-            let encode_key = |(id, seq): (ShardId, u64)| frame_location(id, Seq(seq));
+            let encode_key = |(id, seq): (ShardId, u64)| frame_location_key(id, Seq(seq));
             prop_assert_eq!(encode_key(a).cmp(&encode_key(b)), a.cmp(&b));
             prop_assert_eq!(parse_location_key(&encode_key(a)), Ok((a.0, Seq(a.1))));
         }
 
         #[test]
         fn lane_keys_preserve_order(a in (lanes(), any::<u64>()), b in (lanes(), any::<u64>())) {
-            let encode_key = |(id, number): (Lane, u64)| offset(id, Offset(number));
+            let encode_key = |(id, number): (Lane, u64)| lane_offset_key(id, Offset(number));
             prop_assert_eq!(encode_key(a).cmp(&encode_key(b)), a.cmp(&b));
-            prop_assert_eq!(parse_lane_and_number(&encode_key(a)), Ok(a));
+            prop_assert_eq!(parse_lane_and_number_key(&encode_key(a)), Ok(a));
         }
 
         #[test]
         fn rejects_keys_of_wrong_length(key in prop::collection::vec(any::<u8>(), 0..40)) {
-            prop_assert_eq!(parse_shard(&key).is_ok(), key.len() == SHARD_KEY_BYTES);
+            prop_assert_eq!(parse_shard_key(&key).is_ok(), key.len() == SHARD_KEY_BYTES);
             prop_assert_eq!(parse_location_key(&key).is_ok(), key.len() == SHARD_KEY_BYTES + 8);
-            prop_assert_eq!(parse_lane(&key).is_ok(), key.len() == LANE_KEY_BYTES);
-            prop_assert_eq!(parse_lane_and_number(&key).is_ok(), key.len() == LANE_KEY_BYTES + 8);
+            prop_assert_eq!(parse_lane_key(&key).is_ok(), key.len() == LANE_KEY_BYTES);
+            prop_assert_eq!(parse_lane_and_number_key(&key).is_ok(), key.len() == LANE_KEY_BYTES + 8);
         }
     }
 }

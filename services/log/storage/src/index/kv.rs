@@ -23,7 +23,7 @@ pub trait KeyValueStore: Send + Sync + 'static {
         &self,
         family: Family,
         range: &KeyRange,
-        direction: Direction,
+        direction: ScanDirection,
         limit: usize,
     ) -> Result<Vec<KeyValuePair>, KvError>;
 
@@ -38,7 +38,7 @@ pub trait KeyValueStore: Send + Sync + 'static {
 
 /// The key order of a scan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Direction {
+pub enum ScanDirection {
     /// Ascending, from the start of the range.
     Forward,
     /// Descending, from the end of the range.
@@ -89,16 +89,16 @@ impl KeyRange {
 
     /// The keys that begin with `prefix`.
     pub fn prefix(prefix: &[u8]) -> Self {
-        Self { start_key: prefix.to_vec(), end_key: prefix_end(prefix) }
+        Self { start_key: prefix.to_vec(), end_key: first_key_after_prefix(prefix) }
     }
 
     /// Returns the keys that start with `prefix`, from `key` onwards.
     pub fn with_prefix_starting_at(prefix: &[u8], key: &[u8]) -> Self {
-        Self { start_key: key.to_vec(), end_key: prefix_end(prefix) }
+        Self { start_key: key.to_vec(), end_key: first_key_after_prefix(prefix) }
     }
 
     /// Returns the keys that start with `prefix`, up to and including `key`.
-    pub fn prefix_through(prefix: &[u8], key: &[u8]) -> Self {
+    pub fn with_prefix_ending_at(prefix: &[u8], key: &[u8]) -> Self {
         let mut exclusive_end = key.to_vec();
         exclusive_end.push(0);
         Self { start_key: prefix.to_vec(), end_key: Some(exclusive_end) }
@@ -112,7 +112,7 @@ impl KeyRange {
 }
 
 /// Returns the smallest key above all keys with `prefix`, or `None` if there is none.
-fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
+fn first_key_after_prefix(prefix: &[u8]) -> Option<Vec<u8>> {
     let index_to_increment = prefix.iter().rposition(|&byte| byte != 0xff)?;
     let mut end_key = prefix[..=index_to_increment].to_vec();
     end_key[index_to_increment] += 1;
@@ -129,15 +129,15 @@ pub enum KvError {
     InUse { dir: String },
     /// The index was written by a newer release, and has been left unchanged.
     #[error(
-        "the index in {dir} has format {found}, but this release supports up to {supported}: run the \
+        "the index in {dir} has format {found_version}, but this release supports up to {supported_version}: run the \
          newer release; nothing was changed"
     )]
     NewerFormat {
         dir: String,
         /// The format version stored in the index.
-        found: u32,
+        found_version: u32,
         /// The newest format that this build supports.
-        supported: u32,
+        supported_version: u32,
     },
     /// The stored data is corrupt.
     #[error(
@@ -148,7 +148,7 @@ pub enum KvError {
     /// The disk or RocksDB failed. The operation may or may not have taken effect.
     #[error("the index cannot {operation}: {detail}")]
     Failed {
-        operation: Operation,
+        operation: KvOperation,
         /// The underlying error message.
         detail: String,
     },
@@ -156,14 +156,14 @@ pub enum KvError {
 
 /// The store operation that failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Operation {
+pub enum KvOperation {
     Open,
     Write,
     Read,
     Flush,
 }
 
-impl fmt::Display for Operation {
+impl fmt::Display for KvOperation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Open => "be opened",

@@ -6,11 +6,11 @@ use std::ops::Bound;
 use parking_lot::Mutex;
 
 use super::keys::Family;
-use super::{Direction, KeyRange, KeyValuePair, KeyValueStore, KvBatch, KvChange, KvError};
+use super::{KeyRange, KeyValuePair, KeyValueStore, KvBatch, KvChange, KvError, ScanDirection};
 
 /// An in-memory [`KeyValueStore`] store whose [`crash`](Self::crash) loses exactly the writes since the last flush.
 #[derive(Debug, Default)]
-pub struct MemoryKeyValue(Mutex<MemoryStoreState>);
+pub struct MemoryKeyValueStore(Mutex<MemoryStoreState>);
 
 type RowsByFamily = BTreeMap<Family, BTreeMap<Vec<u8>, Vec<u8>>>;
 
@@ -22,7 +22,7 @@ struct MemoryStoreState {
     unflushed_changes: Vec<KvChange>,
 }
 
-impl MemoryKeyValue {
+impl MemoryKeyValueStore {
     pub fn new() -> Self {
         Self::default()
     }
@@ -46,7 +46,7 @@ fn apply_change(rows: &mut RowsByFamily, change: KvChange) {
     }
 }
 
-impl KeyValueStore for MemoryKeyValue {
+impl KeyValueStore for MemoryKeyValueStore {
     fn write(&self, batch: KvBatch) -> Result<(), KvError> {
         let mut state = self.0.lock();
         for change in batch.changes {
@@ -64,7 +64,7 @@ impl KeyValueStore for MemoryKeyValue {
         &self,
         family: Family,
         range: &KeyRange,
-        direction: Direction,
+        direction: ScanDirection,
         limit: usize,
     ) -> Result<Vec<KeyValuePair>, KvError> {
         if range.is_empty() {
@@ -76,8 +76,8 @@ impl KeyValueStore for MemoryKeyValue {
         let rows = rows.range::<[u8], _>((Bound::Included(range.start_key.as_slice()), upper_bound));
         let clone_pair = |(key, value): (&Vec<u8>, &Vec<u8>)| (key.clone(), value.clone());
         Ok(match direction {
-            Direction::Forward => rows.take(limit).map(clone_pair).collect(),
-            Direction::Reverse => rows.rev().take(limit).map(clone_pair).collect(),
+            ScanDirection::Forward => rows.take(limit).map(clone_pair).collect(),
+            ScanDirection::Reverse => rows.rev().take(limit).map(clone_pair).collect(),
         })
     }
 
@@ -97,19 +97,19 @@ mod tests {
     use super::super::conformance::{self, TestStore};
     use super::*;
 
-    impl TestStore for Arc<MemoryKeyValue> {
+    impl TestStore for Arc<MemoryKeyValueStore> {
         fn kv(&self) -> &dyn KeyValueStore {
             &**self
         }
 
         fn crash(self) -> Self {
-            MemoryKeyValue::crash(&self);
+            MemoryKeyValueStore::crash(&self);
             self
         }
     }
 
     #[test]
     fn passes_conformance_suite() {
-        conformance::run_suite(Arc::<MemoryKeyValue>::default);
+        conformance::run_suite(Arc::<MemoryKeyValueStore>::default);
     }
 }

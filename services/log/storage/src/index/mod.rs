@@ -7,8 +7,8 @@
 //! each shard replays from its applied mark. The index never reads a clock, the catalog or event payloads, and never
 //! points to an unflushed frame.
 //!
-//! [`keys`] describes the on-disk format. [`KeyValueStore`] is the underlying store: [`RocksKeyValue`] in a node and
-//! [`MemoryKeyValue`] in simulations. Both run the same conformance suite.
+//! [`keys`] describes the on-disk format. [`KeyValueStore`] is the underlying store: [`RocksKeyValueStore`] in a node and
+//! [`MemoryKeyValueStore`] in simulations. Both run the same conformance suite.
 
 mod apply;
 mod changes;
@@ -31,18 +31,18 @@ mod transactions;
 mod trim;
 mod typed;
 
-pub use apply::{FrameEffects, ProducerBatch};
+pub use apply::{BatchProducerInfo, FrameIndexUpdate};
 pub use changes::LaneChanges;
 pub use dead_bytes::DeadBytes;
 pub use error::IndexError;
 pub use keys::Family;
-pub use kv::{Direction, KeyRange, KeyValuePair, KeyValueStore, KvBatch, KvChange, KvError};
-pub use memory::MemoryKeyValue;
-pub use rocks::{RocksConfig, RocksKeyValue};
+pub use kv::{KeyRange, KeyValuePair, KeyValueStore, KvBatch, KvChange, KvError, ScanDirection};
+pub use memory::MemoryKeyValueStore;
+pub use rocks::{RocksConfig, RocksKeyValueStore};
 pub use row_error::RowError;
-pub use rows::{AppliedMark, LaneState, UsageRow};
-pub use transactions::{OpenTransaction, TransactionStatus, TransactionStatuses, TransactionStep};
-pub use trim::{CompactionResult, SkipCounts, TrimResult};
-pub use typed::{CursorKind, Index, IndexedFrame};
+pub use rows::{LaneState, LastAppliedFrame, UsageRow};
+pub use transactions::{OpenTransaction, TransactionBatchRole, TransactionStatus, TransactionStatuses};
+pub use trim::{CompactionResult, SkippedDataTotals, TrimResult};
+pub use typed::{Index, IndexedFrame, MetadataRowKind};
 
-pub use crate::producer_state::{MAX_RECENT_BATCHES, ProducerState, RecentBatch};
+pub use crate::producer_state::{MAX_RECENT_BATCHES, ProducerState, RecentProducerBatch};

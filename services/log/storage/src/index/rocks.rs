@@ -6,7 +6,7 @@
 
 use std::path::Path;
 
-use meridian_files::find_hanging_rocks_log;
+use meridian_files::find_log_that_hangs_rocksdb;
 use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;
 use rocksdb::{
@@ -15,9 +15,9 @@ use rocksdb::{
 };
 use rustix::process::{Pid, setpriority_process};
 
-use super::keys::{FORMAT_KEY, Family, LATEST_INDEX_FORMAT, StoredFormat};
-use super::kv::Operation;
-use super::{Direction, KeyRange, KeyValuePair, KeyValueStore, KvBatch, KvChange, KvError};
+use super::keys::{FORMAT_VERSION_KEY, Family, LATEST_FORMAT_VERSION, StoredFormatStatus};
+use super::kv::KvOperation;
+use super::{KeyRange, KeyValuePair, KeyValueStore, KvBatch, KvChange, KvError, ScanDirection};
 use crate::disk::DirectoryMovedError;
 use crate::priority::BACKGROUND_NICE_VALUE;
 
@@ -29,7 +29,7 @@ pub struct RocksConfig {
     /// Memory for unflushed writes. RocksDB flushes automatically at this limit.
     pub memtable_bytes: usize,
     /// Threads for flushes and compactions.
-    pub background_jobs: u16,
+    pub max_background_jobs: u16,
     /// Maximum number of open files.
     pub max_open_files: u16,
 }
@@ -39,26 +39,26 @@ impl Default for RocksConfig {
         Self {
             block_cache_bytes: 32 << 20,
             memtable_bytes: 32 << 20,
-            background_jobs: 2,
+            max_background_jobs: 2,
             max_open_files: 256,
         }
     }
 }
 
 /// A [`KeyValueStore`] store backed by a RocksDB directory.
-pub struct RocksKeyValue {
+pub struct RocksKeyValueStore {
     db: DB,
     compaction_enabled: Mutex<bool>,
 }
 
-impl RocksKeyValue {
+impl RocksKeyValueStore {
     /// Opens or creates the store in `dir`. A newer format is rejected before anything is changed.
     pub fn open(dir: &Path, config: &RocksConfig) -> Result<Self, KvError> {
-        check_format(dir)?;
-        let to_open_error = |error| to_kv_error(Operation::Open, dir, error);
+        check_index_format(dir)?;
+        let to_open_error = |error| to_kv_error(KvOperation::Open, dir, error);
         let block_cache = Cache::new_lru_cache(config.block_cache_bytes);
         let write_buffers = WriteBufferManager::new_write_buffer_manager(config.memtable_bytes, false);
-        let compaction_enabled = has_room_to_compact(dir, true);
+        let compaction_enabled = dir_has_space_for_compaction(dir, true);
         let family_descriptors = Family::ALL
             .iter()
             .map(|&family| {
@@ -81,20 +81,20 @@ impl RocksKeyValue {
 
     /// Opens the flushed state of a store that a running process may be using. Changes nothing, and all writes fail.
     pub fn open_read_only(dir: &Path) -> Result<Self, KvError> {
-        check_format(dir)?;
+        check_index_format(dir)?;
         let mut options = Options::default();
         options.set_max_open_files(i32::from(RocksConfig::default().max_open_files));
         let family_descriptors = Family::ALL.iter().map(|family| family.name());
         let db = DB::open_cf_for_read_only(&options, dir, family_descriptors, false)
-            .map_err(|error| to_kv_error(Operation::Open, dir, error))?;
+            .map_err(|error| to_kv_error(KvOperation::Open, dir, error))?;
         Ok(Self { db, compaction_enabled: Mutex::new(false) })
     }
 
     /// Pauses compactions while the disk cannot fit the largest one. A compaction that fills the disk would make the
     /// index reject all writes.
-    fn throttle_compactions(&self) {
+    fn pause_compactions_if_space_low(&self) {
         let mut compaction_enabled = self.compaction_enabled.lock();
-        let has_compaction_space = has_room_to_compact(self.db.path(), *compaction_enabled);
+        let has_compaction_space = dir_has_space_for_compaction(self.db.path(), *compaction_enabled);
         if has_compaction_space == *compaction_enabled {
             return;
         }
@@ -119,12 +119,12 @@ impl RocksKeyValue {
         self.db.cf_handle(family.name()).ok_or_else(make_missing_family_error)
     }
 
-    fn to_kv_error(&self, operation: Operation, error: rocksdb::Error) -> KvError {
+    fn to_kv_error(&self, operation: KvOperation, error: rocksdb::Error) -> KvError {
         to_kv_error(operation, self.db.path(), error)
     }
 }
 
-impl KeyValueStore for RocksKeyValue {
+impl KeyValueStore for RocksKeyValueStore {
     fn write(&self, batch: KvBatch) -> Result<(), KvError> {
         let mut write_batch = WriteBatch::default();
         for change in batch.changes {
@@ -135,18 +135,18 @@ impl KeyValueStore for RocksKeyValue {
         }
         let mut options = WriteOptions::default();
         options.disable_wal(true);
-        self.db.write_opt(write_batch, &options).map_err(|error| self.to_kv_error(Operation::Write, error))
+        self.db.write_opt(write_batch, &options).map_err(|error| self.to_kv_error(KvOperation::Write, error))
     }
 
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Vec<u8>>, KvError> {
-        self.db.get_cf(self.family(family)?, key).map_err(|error| self.to_kv_error(Operation::Read, error))
+        self.db.get_cf(self.family(family)?, key).map_err(|error| self.to_kv_error(KvOperation::Read, error))
     }
 
     fn scan(
         &self,
         family: Family,
         range: &KeyRange,
-        direction: Direction,
+        direction: ScanDirection,
         limit: usize,
     ) -> Result<Vec<KeyValuePair>, KvError> {
         if range.is_empty() || limit == 0 {
@@ -159,8 +159,8 @@ impl KeyValueStore for RocksKeyValue {
         }
         let mut iterator = self.db.raw_iterator_cf_opt(self.family(family)?, options);
         match direction {
-            Direction::Forward => iterator.seek_to_first(),
-            Direction::Reverse => iterator.seek_to_last(),
+            ScanDirection::Forward => iterator.seek_to_first(),
+            ScanDirection::Reverse => iterator.seek_to_last(),
         }
         let mut pairs = Vec::new();
         while let Some((key, value)) = iterator.item() {
@@ -169,30 +169,30 @@ impl KeyValueStore for RocksKeyValue {
                 break;
             }
             match direction {
-                Direction::Forward => iterator.next(),
-                Direction::Reverse => iterator.prev(),
+                ScanDirection::Forward => iterator.next(),
+                ScanDirection::Reverse => iterator.prev(),
             }
         }
         // A corrupt block ends the iterator just as the end of the range does; only the status distinguishes them.
-        iterator.status().map_err(|error| self.to_kv_error(Operation::Read, error))?;
+        iterator.status().map_err(|error| self.to_kv_error(KvOperation::Read, error))?;
         Ok(pairs)
     }
 
     fn flush(&self) -> Result<(), KvError> {
-        self.throttle_compactions();
+        self.pause_compactions_if_space_low();
         let family_descriptors =
             Family::ALL.iter().map(|&family| self.family(family)).collect::<Result<Vec<_>, _>>()?;
         let mut options = FlushOptions::default();
         options.set_wait(true);
         self.db
             .flush_cfs_opt(&family_descriptors.iter().collect::<Vec<_>>(), &options)
-            .map_err(|error| self.to_kv_error(Operation::Flush, error))
+            .map_err(|error| self.to_kv_error(KvOperation::Flush, error))
     }
 
     fn compact(&self, family: Family, range: &KeyRange) -> Result<(), KvError> {
         if !*self.compaction_enabled.lock() {
             let detail = "the disk has too little free space to compact it".to_owned();
-            return Err(KvError::Failed { operation: Operation::Write, detail });
+            return Err(KvError::Failed { operation: KvOperation::Write, detail });
         }
         self.db.compact_range_cf(self.family(family)?, Some(&range.start_key), range.end_key.as_ref());
         Ok(())
@@ -200,13 +200,13 @@ impl KeyValueStore for RocksKeyValue {
 }
 
 /// RocksDB's upper bound on the output of one compaction.
-const MAX_COMPACTION_BYTES: u64 = 1600 << 20;
+const MAX_COMPACTION_OUTPUT_BYTES: u64 = 1600 << 20;
 /// Disk space that an index compaction must leave free, because the volume keeps growing between two space checks.
-const VOLUME_HEADROOM_BYTES: u64 = 512 << 20;
+const FREE_BYTES_KEPT_FOR_VOLUME: u64 = 512 << 20;
 
 /// Returns whether the largest possible compaction fits on the disk. While compactions are paused, 25% more space is
 /// required, so that they do not resume only to be paused again.
-fn has_room_to_compact(dir: &Path, is_compaction_enabled: bool) -> bool {
+fn dir_has_space_for_compaction(dir: &Path, is_compaction_enabled: bool) -> bool {
     let sst_files = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let sst_files =
         sst_files.filter(|entry| entry.path().extension().is_some_and(|extension| extension == "sst"));
@@ -222,34 +222,34 @@ fn has_room_to_compact(dir: &Path, is_compaction_enabled: bool) -> bool {
 }
 
 fn has_space_for_compaction(available_bytes: u64, index_bytes: u64, is_compaction_enabled: bool) -> bool {
-    let needed_bytes = index_bytes.min(MAX_COMPACTION_BYTES) + VOLUME_HEADROOM_BYTES;
+    let needed_bytes = index_bytes.min(MAX_COMPACTION_OUTPUT_BYTES) + FREE_BYTES_KEPT_FOR_VOLUME;
     available_bytes >= if is_compaction_enabled { needed_bytes } else { needed_bytes + needed_bytes / 4 }
 }
 
 /// Rejects a newer or invalid format. Opens the store read-only, since a writable open would create files.
-fn check_format(dir: &Path) -> Result<(), KvError> {
+fn check_index_format(dir: &Path) -> Result<(), KvError> {
     // RocksDB creates `CURRENT` on first open, so without it there is no store to check.
     if !dir.join("CURRENT").exists() {
         return Ok(());
     }
     // Check RocksDB's log files first, because it hangs on opening one that has a record of an unknown type.
-    let corrupt_log = find_hanging_rocks_log(dir)
-        .map_err(|error| KvError::Failed { operation: Operation::Open, detail: error.to_string() })?;
+    let corrupt_log = find_log_that_hangs_rocksdb(dir)
+        .map_err(|error| KvError::Failed { operation: KvOperation::Open, detail: error.to_string() })?;
     if let Some(log) = corrupt_log {
         let detail = format!("{} contains a record of an unknown type", log.display());
         return Err(KvError::Damaged { detail });
     }
-    let to_open_error = |error| to_kv_error(Operation::Open, dir, error);
+    let to_open_error = |error| to_kv_error(KvOperation::Open, dir, error);
     let db = DB::open_for_read_only(&Options::default(), dir, false).map_err(to_open_error)?;
-    let format_value = db.get(FORMAT_KEY).map_err(to_open_error)?;
-    match StoredFormat::parse(format_value.as_deref()) {
-        StoredFormat::Absent | StoredFormat::Older | StoredFormat::Current => Ok(()),
-        StoredFormat::Newer(found) => Err(KvError::NewerFormat {
+    let format_value = db.get(FORMAT_VERSION_KEY).map_err(to_open_error)?;
+    match StoredFormatStatus::parse(format_value.as_deref()) {
+        StoredFormatStatus::Absent | StoredFormatStatus::Older | StoredFormatStatus::Current => Ok(()),
+        StoredFormatStatus::Newer(found_version) => Err(KvError::NewerFormat {
             dir: dir.display().to_string(),
-            found,
-            supported: LATEST_INDEX_FORMAT,
+            found_version,
+            supported_version: LATEST_FORMAT_VERSION,
         }),
-        StoredFormat::Invalid => {
+        StoredFormatStatus::Invalid => {
             Err(KvError::Damaged { detail: "the stored format version is not a number".to_owned() })
         }
     }
@@ -287,7 +287,7 @@ fn database_options(
     options.create_missing_column_families(true);
     options.set_atomic_flush(true);
     options.set_write_buffer_manager(write_buffers);
-    options.set_max_background_jobs(i32::from(config.background_jobs));
+    options.set_max_background_jobs(i32::from(config.max_background_jobs));
     options.set_max_open_files(i32::from(config.max_open_files));
     options.set_log_level(LogLevel::Warn);
     options.set_keep_log_file_num(4);
@@ -308,7 +308,7 @@ fn family_options(family: Family, config: &RocksConfig, cache: &Cache) -> Result
     // Rows of a shard or lane arrive in key order, so an insert hint avoids a memtable search for each. The bindings
     // have no setter for this option.
     let insert_hint_option =
-        format!("memtable_insert_with_hint_prefix_extractor=fixed:{}", family.prefix_bytes());
+        format!("memtable_insert_with_hint_prefix_extractor=fixed:{}", family.key_prefix_bytes());
     let mut options = Options::default().get_options_from_string(&insert_hint_option)?;
     options.set_block_based_table_factory(&table_options);
     options.set_compression_type(DBCompressionType::Lz4);
@@ -319,18 +319,18 @@ fn family_options(family: Family, config: &RocksConfig, cache: &Cache) -> Result
     Ok(options)
 }
 
-fn to_kv_error(operation: Operation, dir: &Path, error: rocksdb::Error) -> KvError {
+fn to_kv_error(operation: KvOperation, dir: &Path, error: rocksdb::Error) -> KvError {
     let error_kind = error.kind();
     let detail = error.into_string();
     match error_kind {
         ErrorKind::Corruption => KvError::Damaged { detail },
         // Detect a held lock from the message text, because RocksDB has no error kind for it.
         ErrorKind::IOError
-            if operation == Operation::Open && detail.contains("lock") && detail.contains("LOCK") =>
+            if operation == KvOperation::Open && detail.contains("lock") && detail.contains("LOCK") =>
         {
             KvError::InUse { dir: dir.display().to_string() }
         }
-        ErrorKind::IOError if operation != Operation::Open && !dir.exists() => {
+        ErrorKind::IOError if operation != KvOperation::Open && !dir.exists() => {
             KvError::Failed { operation, detail: DirectoryMovedError(dir.to_owned()).to_string() }
         }
         _ => KvError::Failed { operation, detail },
@@ -344,11 +344,11 @@ mod tests {
     use std::sync::Arc;
 
     use super::super::conformance::{self, TestStore};
-    use super::super::{Index, IndexError, MemoryKeyValue};
+    use super::super::{Index, IndexError, MemoryKeyValueStore};
     use super::*;
 
     struct TempStore {
-        kv: Option<RocksKeyValue>,
+        kv: Option<RocksKeyValueStore>,
         dir: Arc<tempfile::TempDir>,
     }
 
@@ -359,8 +359,8 @@ mod tests {
         }
     }
 
-    fn open_with_small_memtable(dir: &Path) -> Result<RocksKeyValue, KvError> {
-        RocksKeyValue::open(dir, &RocksConfig { memtable_bytes: 4 << 20, ..RocksConfig::default() })
+    fn open_with_small_memtable(dir: &Path) -> Result<RocksKeyValueStore, KvError> {
+        RocksKeyValueStore::open(dir, &RocksConfig { memtable_bytes: 4 << 20, ..RocksConfig::default() })
     }
 
     impl TestStore for TempStore {
@@ -384,14 +384,14 @@ mod tests {
 
     #[test]
     fn behaves_like_in_memory_store() {
-        conformance::compare_stores(TempStore::new, Arc::<MemoryKeyValue>::default);
+        conformance::compare_stores(TempStore::new, Arc::<MemoryKeyValueStore>::default);
     }
 
     #[test]
     fn automatic_flush_persists_prefix_of_batches() {
         let dir = tempfile::tempdir().expect("create temp dir");
         let config = RocksConfig { memtable_bytes: 512 << 10, ..RocksConfig::default() };
-        let kv_store = RocksKeyValue::open(dir.path(), &config).expect("create index");
+        let kv_store = RocksKeyValueStore::open(dir.path(), &config).expect("create index");
         // Each batch writes to two families. Several MiB of batches trigger repeated automatic flushes.
         let batch_count = 20_000u32;
         for number in 0..batch_count {
@@ -401,14 +401,15 @@ mod tests {
             kv_store.write(batch).expect("a write");
         }
         drop(kv_store);
-        let kv_store = RocksKeyValue::open(dir.path(), &config).expect("reopen index after crash");
+        let kv_store = RocksKeyValueStore::open(dir.path(), &config).expect("reopen index after crash");
         let last_batch_number = kv_store
             .get(Family::Marks, b"mark")
             .expect("a read")
             .expect("RocksDB should have flushed automatically");
         let last_batch_number = u32::from_le_bytes(last_batch_number.try_into().expect("four bytes"));
-        let rows =
-            kv_store.scan(Family::Places, &KeyRange::all(), Direction::Forward, usize::MAX).expect("a scan");
+        let rows = kv_store
+            .scan(Family::Places, &KeyRange::all(), ScanDirection::Forward, usize::MAX)
+            .expect("a scan");
         let expected_pairs: Vec<KeyValuePair> = (0..=last_batch_number)
             .map(|number| (number.to_be_bytes().to_vec(), vec![number as u8; 200]))
             .collect();
@@ -425,7 +426,7 @@ mod tests {
     fn rejects_newer_format_without_writing() {
         let store = TempStore::new();
         let mut batch = KvBatch::default();
-        batch.put(Family::Default, FORMAT_KEY, (LATEST_INDEX_FORMAT + 1).to_le_bytes());
+        batch.put(Family::Default, FORMAT_VERSION_KEY, (LATEST_FORMAT_VERSION + 1).to_le_bytes());
         store.kv().write(batch).expect("a write");
         store.kv().flush().expect("a flush");
         let TempStore { kv, dir } = store;
@@ -433,7 +434,7 @@ mod tests {
         let contents_before = read_dir_contents(dir.path());
         let error = open_with_small_memtable(dir.path()).err();
         assert!(
-            matches!(error, Some(KvError::NewerFormat { found, supported: LATEST_INDEX_FORMAT, .. }) if found == LATEST_INDEX_FORMAT + 1),
+            matches!(error, Some(KvError::NewerFormat { found_version, supported_version: LATEST_FORMAT_VERSION, .. }) if found_version == LATEST_FORMAT_VERSION + 1),
             "{error:?}"
         );
         assert!(contents_before == read_dir_contents(dir.path()), "the directory was modified");
@@ -446,8 +447,8 @@ mod tests {
         let kv = Arc::new(store.kv.expect("open"));
         drop(Index::open(kv).expect("create index"));
         let reopened_store = open_with_small_memtable(dir.path()).expect("opens again");
-        let stored_format = reopened_store.get(Family::Default, FORMAT_KEY).expect("a read");
-        assert_eq!(StoredFormat::parse(stored_format.as_deref()), StoredFormat::Current);
+        let stored_format = reopened_store.get(Family::Default, FORMAT_VERSION_KEY).expect("a read");
+        assert_eq!(StoredFormatStatus::parse(stored_format.as_deref()), StoredFormatStatus::Current);
     }
 
     #[test]
@@ -481,7 +482,8 @@ mod tests {
             std::fs::write(&path, bytes).expect("a table");
         }
         let result = open_with_small_memtable(dir.path()).map_err(IndexError::from).and_then(|kv| {
-            kv.scan(Family::Marks, &KeyRange::all(), Direction::Forward, usize::MAX).map_err(IndexError::from)
+            kv.scan(Family::Marks, &KeyRange::all(), ScanDirection::Forward, usize::MAX)
+                .map_err(IndexError::from)
         });
         assert!(matches!(result, Err(IndexError::Kv(KvError::Damaged { .. }))), "{result:?}");
     }
@@ -522,14 +524,14 @@ mod tests {
         // Pretend that the disk was full; the next flush checks again.
         *kv.compaction_enabled.lock() = false;
         kv.flush().expect("a flush");
-        let has_room = has_room_to_compact(store.dir.path(), false);
+        let has_room = dir_has_space_for_compaction(store.dir.path(), false);
         assert_eq!(*kv.compaction_enabled.lock(), has_room);
     }
 
     #[test]
     fn compaction_threads_have_low_priority() {
         let dir = tempfile::tempdir().expect("create temp dir");
-        let _index = RocksKeyValue::open(dir.path(), &RocksConfig::default()).expect("an index");
+        let _index = RocksKeyValueStore::open(dir.path(), &RocksConfig::default()).expect("an index");
         // Reads a compaction thread's nice value, which is the 19th field of `/proc/<pid>/stat`.
         let parse_nice_value = |stat: &str| {
             let (name, fields) = stat.rsplit_once(')')?;

@@ -6,7 +6,7 @@ use std::hash::Hash;
 use meridian_types::{Lane, ProducerId, ShardId, StreamId, TenantId};
 
 use super::rows::{IndexRow, LaneRow, read_row};
-use super::{AppliedMark, IndexError, KeyValueStore, LaneState, ProducerState, UsageRow, keys};
+use super::{IndexError, KeyValueStore, LaneState, LastAppliedFrame, ProducerState, UsageRow, keys};
 
 /// Maximum number of entries in each of the cache's maps. A map that exceeds the limit is cleared.
 const MAX_CACHED_ROWS: usize = 128;
@@ -15,33 +15,33 @@ const MAX_CACHED_ROWS: usize = 128;
 /// without updating the cache must clear it.
 #[derive(Default)]
 pub(super) struct RowCache {
-    applied_marks: HashMap<ShardId, AppliedMark>,
+    last_applied_frames: HashMap<ShardId, LastAppliedFrame>,
     lanes: HashMap<Lane, LaneState>,
     producers: HashMap<(Lane, ProducerId), ProducerState>,
     usage: HashMap<(TenantId, StreamId, ShardId), UsageRow>,
 }
 
 impl RowCache {
-    pub fn applied_mark(
+    pub fn last_applied_frame(
         &self,
         kv: &dyn KeyValueStore,
         shard: ShardId,
-    ) -> Result<Option<AppliedMark>, IndexError> {
-        read_through_cache(&self.applied_marks, &shard, || read(kv, &keys::shard(shard)))
+    ) -> Result<Option<LastAppliedFrame>, IndexError> {
+        read_through_cache(&self.last_applied_frames, &shard, || read_stored_row(kv, &keys::shard_key(shard)))
     }
 
-    pub fn lane(&self, kv: &dyn KeyValueStore, lane: Lane) -> Result<Option<LaneState>, IndexError> {
+    pub fn lane_state(&self, kv: &dyn KeyValueStore, lane: Lane) -> Result<Option<LaneState>, IndexError> {
         read_through_cache(&self.lanes, &lane, || {
-            Ok(read::<LaneRow>(kv, &keys::lane(lane))?.map(|row| row.into_state(lane)))
+            Ok(read_stored_row::<LaneRow>(kv, &keys::lane_key(lane))?.map(|row| row.into_state(lane)))
         })
     }
 
-    pub fn producer(
+    pub fn producer_state(
         &self,
         kv: &dyn KeyValueStore,
         key: (Lane, ProducerId),
     ) -> Result<Option<ProducerState>, IndexError> {
-        read_through_cache(&self.producers, &key, || read(kv, &keys::producer(key.0, key.1)))
+        read_through_cache(&self.producers, &key, || read_stored_row(kv, &keys::producer_key(key.0, key.1)))
     }
 
     pub fn usage(
@@ -49,21 +49,21 @@ impl RowCache {
         kv: &dyn KeyValueStore,
         key: (TenantId, StreamId, ShardId),
     ) -> Result<Option<UsageRow>, IndexError> {
-        read_through_cache(&self.usage, &key, || read(kv, &keys::usage_key(key.0, key.1, key.2)))
+        read_through_cache(&self.usage, &key, || read_stored_row(kv, &keys::usage_key(key.0, key.1, key.2)))
     }
 
     /// Caches rows that were just written.
     pub fn update(
         &mut self,
-        mark: (ShardId, AppliedMark),
+        mark: (ShardId, LastAppliedFrame),
         lanes: impl IntoIterator<Item = (Lane, LaneState)>,
         producers: impl IntoIterator<Item = ((Lane, ProducerId), ProducerState)>,
         usage: impl IntoIterator<Item = ((TenantId, StreamId, ShardId), UsageRow)>,
     ) {
-        insert_all(&mut self.applied_marks, [mark]);
-        insert_all(&mut self.lanes, lanes);
-        insert_all(&mut self.producers, producers);
-        insert_all(&mut self.usage, usage);
+        insert_into_cache(&mut self.last_applied_frames, [mark]);
+        insert_into_cache(&mut self.lanes, lanes);
+        insert_into_cache(&mut self.producers, producers);
+        insert_into_cache(&mut self.usage, usage);
     }
 
     /// Clears the cache. Call this whenever the cached rows may no longer match the store.
@@ -80,11 +80,11 @@ fn read_through_cache<K: Eq + Hash, V: Clone>(
     cache.get(key).map_or_else(read_from_store, |value| Ok(Some(value.clone())))
 }
 
-fn read<R: IndexRow>(kv: &dyn KeyValueStore, key: &[u8]) -> Result<Option<R>, IndexError> {
+fn read_stored_row<R: IndexRow>(kv: &dyn KeyValueStore, key: &[u8]) -> Result<Option<R>, IndexError> {
     read_row(kv, key)
 }
 
-fn insert_all<K: Eq + Hash, V>(cache: &mut HashMap<K, V>, rows: impl IntoIterator<Item = (K, V)>) {
+fn insert_into_cache<K: Eq + Hash, V>(cache: &mut HashMap<K, V>, rows: impl IntoIterator<Item = (K, V)>) {
     for (key, value) in rows {
         if cache.len() >= MAX_CACHED_ROWS && !cache.contains_key(&key) {
             cache.clear();

@@ -5,17 +5,17 @@
 pub enum RowError {
     /// The key has the wrong length or layout for its family.
     #[error("its key is malformed")]
-    Key,
+    MalformedKey,
     /// The value is truncated.
     #[error("its value is too short")]
-    Short,
+    ValueTooShort,
     /// The value has trailing bytes.
     #[error("its value is too long")]
-    Long,
+    ValueTooLong,
     /// The value has an unsupported version.
     #[error("its value has version {0}, which this release does not support")]
-    Version(u8),
+    UnsupportedVersion(u8),
     /// A field has an invalid value.
     #[error("its value is invalid: {0}")]
-    Value(&'static str),
+    InvalidValue(&'static str),
 }

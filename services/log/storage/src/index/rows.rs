@@ -6,13 +6,13 @@ use meridian_types::{
 
 use super::keys::{self, Family};
 use super::row_error::RowError;
-use super::{Direction, IndexError, KeyRange, KeyValueStore};
-use crate::producer_state::{MAX_RECENT_BATCHES, ProducerState, RecentBatch};
+use super::{IndexError, KeyRange, KeyValueStore, ScanDirection};
+use crate::producer_state::{MAX_RECENT_BATCHES, ProducerState, RecentProducerBatch};
 use crate::{ChainHash, FrameLocation};
 
 /// Identifies the last frame of a shard that was applied to the index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct AppliedMark {
+pub struct LastAppliedFrame {
     pub seq: Seq,
     pub log_epoch: LogEpoch,
     pub hlc: Hlc,
@@ -28,11 +28,11 @@ pub struct LaneState {
     /// The first retained offset.
     pub start_offset: Offset,
     /// The offset that the next event gets.
-    pub end: Offset,
+    pub end_offset: Offset,
     /// The HLC timestamp of the lane's last batch.
     pub last_hlc: Hlc,
     /// The highest timestamp in the last batch.
-    pub last_timestamp: Timestamp,
+    pub last_batch_max_timestamp: Timestamp,
     /// The highest timestamp in any batch.
     pub max_timestamp: Timestamp,
     /// Total payload bytes since offset 0.
@@ -46,7 +46,7 @@ pub struct LaneState {
 /// The amount of data that a tenant has stored in a stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct UsageRow {
-    pub events: u64,
+    pub event_count: u64,
     /// Payload bytes.
     pub payload_bytes: u64,
 }
@@ -57,89 +57,104 @@ pub(super) const MAX_FRAMES_PER_ROW: usize = 64;
 
 /// A row of the `places` column family: the locations of consecutive frames of a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct LocationsRow {
+pub(super) struct FrameLocationsRow {
     pub locations: Vec<FrameLocation>,
     /// If the row holds a checkpoint, the last seq that it covers.
-    pub checkpoint_end: Option<Seq>,
+    pub checkpoint_last_seq: Option<Seq>,
 }
 
-impl LocationsRow {
+impl FrameLocationsRow {
     pub fn new(locations: &[FrameLocation]) -> Self {
-        Self { locations: locations.to_vec(), checkpoint_end: None }
+        Self { locations: locations.to_vec(), checkpoint_last_seq: None }
     }
 
     /// Returns the last seq that the row covers, given the seq of its first frame.
     pub fn last_seq(&self, first_seq: Seq) -> Seq {
-        self.checkpoint_end.unwrap_or(Seq(first_seq.0 + self.locations.len() as u64 - 1))
+        self.checkpoint_last_seq.unwrap_or(Seq(first_seq.0 + self.locations.len() as u64 - 1))
     }
 }
 
 /// An `offsets` row: consecutive frames of a lane.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct OffsetsRow {
+pub(super) struct LaneFramesRow {
     pub shard_no: ShardNo,
-    pub frames: Vec<LaneFrame>,
+    pub frames: Vec<LaneFrameEntry>,
 }
 
-/// One frame in an [`OffsetsRow`].
+/// One frame in an [`LaneFramesRow`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct LaneFrame {
-    pub events: u32,
+pub(super) struct LaneFrameEntry {
+    pub event_count: u32,
     pub seq: Seq,
     pub location: FrameLocation,
 }
 
 /// A row of the `times` column family: the base offset of the first batch to reach a timestamp.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct TimeRow(pub Offset);
+pub(super) struct TimeIndexRow(pub Offset);
 
 /// A lane's state as stored in the `lanes` column family. The origin is omitted, because it is in the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct LaneRow {
     pub shard_no: ShardNo,
     pub tenant: TenantId,
-    pub start: Offset,
-    pub end: Offset,
+    pub start_offset: Offset,
+    pub end_offset: Offset,
     pub last_hlc: Hlc,
-    pub last_timestamp: Timestamp,
+    pub last_batch_max_timestamp: Timestamp,
     pub max_timestamp: Timestamp,
-    pub bytes: u64,
-    pub events: u64,
+    pub total_bytes: u64,
+    pub total_events: u64,
     pub dropped_bytes: u64,
 }
 
 impl LaneRow {
     pub fn from_state(lane: Lane, state: &LaneState) -> Self {
         debug_assert_eq!(lane.origin, state.shard.origin, "a lane lives in a shard of its origin");
-        let LaneState { tenant, start_offset, end, last_hlc, last_timestamp, max_timestamp, .. } = *state;
+        let LaneState {
+            tenant,
+            start_offset,
+            end_offset,
+            last_hlc,
+            last_batch_max_timestamp,
+            max_timestamp,
+            ..
+        } = *state;
         let LaneState { shard, total_bytes, total_events, dropped_bytes, .. } = *state;
         Self {
             shard_no: shard.no,
             tenant,
-            start: start_offset,
-            end,
+            start_offset,
+            end_offset,
             last_hlc,
-            last_timestamp,
+            last_batch_max_timestamp,
             max_timestamp,
-            bytes: total_bytes,
-            events: total_events,
+            total_bytes,
+            total_events,
             dropped_bytes,
         }
     }
 
     pub fn into_state(self, lane: Lane) -> LaneState {
         let Self {
-            shard_no, tenant, start: start_offset, end, last_hlc, last_timestamp, max_timestamp, ..
+            shard_no,
+            tenant,
+            start_offset,
+            end_offset,
+            last_hlc,
+            last_batch_max_timestamp,
+            max_timestamp,
+            ..
         } = self;
-        let Self { bytes: total_bytes, events: total_events, dropped_bytes, .. } = self;
+        let Self { total_bytes, total_events, dropped_bytes, .. } = self;
         let shard = ShardId { origin: lane.origin, no: shard_no };
         LaneState {
             shard,
             tenant,
             start_offset,
-            end,
+            end_offset,
             last_hlc,
-            last_timestamp,
+            last_batch_max_timestamp,
             max_timestamp,
             total_bytes,
             total_events,
@@ -159,7 +174,7 @@ pub(super) trait IndexRow: Sized {
     fn decode_fields(fields: &mut FieldReader<'_>) -> Result<Self, RowError>;
     /// Decodes the fields of a version other than `VERSION`.
     fn decode_other_version(version: u8, _: &mut FieldReader<'_>) -> Result<Self, RowError> {
-        Err(RowError::Version(version))
+        Err(RowError::UnsupportedVersion(version))
     }
 
     /// Encodes the version byte and the fields.
@@ -172,14 +187,14 @@ pub(super) trait IndexRow: Sized {
 
     /// The inverse of [`encode`](Self::encode).
     fn decode(value: &[u8]) -> Result<Self, RowError> {
-        let (&version, rest) = value.split_first().ok_or(RowError::Short)?;
+        let (&version, rest) = value.split_first().ok_or(RowError::ValueTooShort)?;
         let mut fields = FieldReader(rest);
         let row = if version == Self::VERSION {
             Self::decode_fields(&mut fields)?
         } else {
             Self::decode_other_version(version, &mut fields)?
         };
-        if fields.0.is_empty() { Ok(row) } else { Err(RowError::Long) }
+        if fields.0.is_empty() { Ok(row) } else { Err(RowError::ValueTooLong) }
     }
 }
 
@@ -198,7 +213,7 @@ pub(super) fn read_row<R: IndexRow>(kv: &dyn KeyValueStore, key: &[u8]) -> Resul
 pub(super) fn read_rows<R: IndexRow, K>(
     kv: &dyn KeyValueStore,
     range: &KeyRange,
-    direction: Direction,
+    direction: ScanDirection,
     limit: usize,
     parse_key: impl Fn(&[u8]) -> Result<K, RowError>,
 ) -> Result<Vec<(K, R)>, IndexError> {
@@ -217,9 +232,10 @@ pub(super) fn find_locations_row(
     kv: &dyn KeyValueStore,
     shard: ShardId,
     seq: Seq,
-) -> Result<Option<(Seq, LocationsRow)>, IndexError> {
-    let range = KeyRange::prefix_through(&keys::shard(shard), &keys::frame_location(shard, seq));
-    let floor_row = read_rows(kv, &range, Direction::Reverse, 1, keys::parse_location_key)?.pop();
+) -> Result<Option<(Seq, FrameLocationsRow)>, IndexError> {
+    let range =
+        KeyRange::with_prefix_ending_at(&keys::shard_key(shard), &keys::frame_location_key(shard, seq));
+    let floor_row = read_rows(kv, &range, ScanDirection::Reverse, 1, keys::parse_location_key)?.pop();
     Ok(floor_row.map(|((_, first), row)| (first, row)))
 }
 
@@ -228,12 +244,12 @@ pub(super) struct FieldReader<'a>(&'a [u8]);
 
 impl FieldReader<'_> {
     fn read_array<const N: usize>(&mut self) -> Result<[u8; N], RowError> {
-        let (head, rest) = self.0.split_first_chunk::<N>().ok_or(RowError::Short)?;
+        let (head, rest) = self.0.split_first_chunk::<N>().ok_or(RowError::ValueTooShort)?;
         self.0 = rest;
         Ok(*head)
     }
 
-    pub fn u8(&mut self) -> Result<u8, RowError> {
+    pub fn read_u8(&mut self) -> Result<u8, RowError> {
         Ok(self.read_array::<1>()?[0])
     }
 
@@ -249,11 +265,11 @@ impl FieldReader<'_> {
         self.read_array().map(u64::from_le_bytes)
     }
 
-    pub fn i16(&mut self) -> Result<i16, RowError> {
+    pub fn read_i16(&mut self) -> Result<i16, RowError> {
         self.read_array().map(i16::from_le_bytes)
     }
 
-    pub fn i32(&mut self) -> Result<i32, RowError> {
+    pub fn read_i32(&mut self) -> Result<i32, RowError> {
         self.read_array().map(i32::from_le_bytes)
     }
 }
@@ -272,16 +288,16 @@ fn decode_location(fields: &mut FieldReader<'_>) -> Result<FrameLocation, RowErr
     })
 }
 
-fn encode_count(count: usize, out: &mut Vec<u8>) {
+fn encode_frame_count(count: usize, out: &mut Vec<u8>) {
     debug_assert!((1..=MAX_FRAMES_PER_ROW).contains(&count), "a row has frames, and not too many");
     out.extend_from_slice(&(count as u16).to_le_bytes());
 }
 
-fn decode_count(fields: &mut FieldReader<'_>) -> Result<usize, RowError> {
+fn decode_frame_count(fields: &mut FieldReader<'_>) -> Result<usize, RowError> {
     match usize::from(fields.read_u16()?) {
-        0 => Err(RowError::Value("a row of no frames")),
+        0 => Err(RowError::InvalidValue("a row of no frames")),
         count if count > MAX_FRAMES_PER_ROW => {
-            Err(RowError::Value("the frame count exceeds the maximum for one index row"))
+            Err(RowError::InvalidValue("the frame count exceeds the maximum for one index row"))
         }
         count => Ok(count),
     }
@@ -289,40 +305,40 @@ fn decode_count(fields: &mut FieldReader<'_>) -> Result<usize, RowError> {
 
 fn decode_event_count(fields: &mut FieldReader<'_>) -> Result<u32, RowError> {
     match fields.read_u32()? {
-        0 => Err(RowError::Value("a frame of no events")),
+        0 => Err(RowError::InvalidValue("a frame of no events")),
         events => Ok(events),
     }
 }
 
-impl IndexRow for LocationsRow {
+impl IndexRow for FrameLocationsRow {
     const COLUMN_FAMILY: Family = Family::Places;
     const VERSION: u8 = 2;
 
     fn encode_fields(&self, out: &mut Vec<u8>) {
-        encode_count(self.locations.len(), out);
+        encode_frame_count(self.locations.len(), out);
         self.locations.iter().for_each(|location| encode_location(location, out));
     }
 
     fn decode_fields(fields: &mut FieldReader<'_>) -> Result<Self, RowError> {
-        let batch_count = decode_count(fields)?;
+        let batch_count = decode_frame_count(fields)?;
         let locations = (0..batch_count).map(|_| decode_location(fields)).collect::<Result<_, _>>()?;
-        Ok(Self { locations, checkpoint_end: None })
+        Ok(Self { locations, checkpoint_last_seq: None })
     }
 
     fn decode_other_version(version: u8, fields: &mut FieldReader<'_>) -> Result<Self, RowError> {
         match version {
-            1 => Ok(Self { locations: vec![decode_location(fields)?], checkpoint_end: None }),
+            1 => Ok(Self { locations: vec![decode_location(fields)?], checkpoint_last_seq: None }),
             3 => Ok(Self {
-                checkpoint_end: Some(Seq(fields.read_u64()?)),
+                checkpoint_last_seq: Some(Seq(fields.read_u64()?)),
                 locations: vec![decode_location(fields)?],
             }),
-            _ => Err(RowError::Version(version)),
+            _ => Err(RowError::UnsupportedVersion(version)),
         }
     }
 
     fn encode(&self) -> Vec<u8> {
-        let mut out = vec![if self.checkpoint_end.is_some() { 3 } else { Self::VERSION }];
-        match (self.checkpoint_end, self.locations.first()) {
+        let mut out = vec![if self.checkpoint_last_seq.is_some() { 3 } else { Self::VERSION }];
+        match (self.checkpoint_last_seq, self.locations.first()) {
             (Some(checkpoint_end), Some(location)) => {
                 out.extend_from_slice(&checkpoint_end.0.to_le_bytes());
                 encode_location(location, &mut out);
@@ -333,15 +349,15 @@ impl IndexRow for LocationsRow {
     }
 }
 
-impl IndexRow for OffsetsRow {
+impl IndexRow for LaneFramesRow {
     const COLUMN_FAMILY: Family = Family::Offsets;
     const VERSION: u8 = 2;
 
     fn encode_fields(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.shard_no.0.to_le_bytes());
-        encode_count(self.frames.len(), out);
+        encode_frame_count(self.frames.len(), out);
         for frame in &self.frames {
-            out.extend_from_slice(&frame.events.to_le_bytes());
+            out.extend_from_slice(&frame.event_count.to_le_bytes());
             out.extend_from_slice(&frame.seq.0.to_le_bytes());
             encode_location(&frame.location, out);
         }
@@ -349,23 +365,27 @@ impl IndexRow for OffsetsRow {
 
     fn decode_fields(fields: &mut FieldReader<'_>) -> Result<Self, RowError> {
         let shard_no = ShardNo(fields.read_u16()?);
-        let batch_count = decode_count(fields)?;
+        let batch_count = decode_frame_count(fields)?;
         let frame = |_| {
-            let events = decode_event_count(fields)?;
-            Ok(LaneFrame { events, seq: Seq(fields.read_u64()?), location: decode_location(fields)? })
+            let event_count = decode_event_count(fields)?;
+            Ok(LaneFrameEntry {
+                event_count,
+                seq: Seq(fields.read_u64()?),
+                location: decode_location(fields)?,
+            })
         };
         Ok(Self { shard_no, frames: (0..batch_count).map(frame).collect::<Result<_, RowError>>()? })
     }
 
     fn decode_other_version(version: u8, fields: &mut FieldReader<'_>) -> Result<Self, RowError> {
         if version != 1 {
-            return Err(RowError::Version(version));
+            return Err(RowError::UnsupportedVersion(version));
         }
-        let (events, shard_no) = (decode_event_count(fields)?, ShardNo(fields.read_u16()?));
+        let (event_count, shard_no) = (decode_event_count(fields)?, ShardNo(fields.read_u16()?));
         Ok(Self {
             shard_no,
-            frames: vec![LaneFrame {
-                events,
+            frames: vec![LaneFrameEntry {
+                event_count,
                 seq: Seq(fields.read_u64()?),
                 location: decode_location(fields)?,
             }],
@@ -373,7 +393,7 @@ impl IndexRow for OffsetsRow {
     }
 }
 
-impl IndexRow for TimeRow {
+impl IndexRow for TimeIndexRow {
     const COLUMN_FAMILY: Family = Family::Times;
 
     fn encode_fields(&self, out: &mut Vec<u8>) {
@@ -392,13 +412,13 @@ impl IndexRow for LaneRow {
         out.extend_from_slice(&self.shard_no.0.to_le_bytes());
         out.extend_from_slice(&self.tenant.0.to_le_bytes());
         for number in [
-            self.start.0,
-            self.end.0,
+            self.start_offset.0,
+            self.end_offset.0,
             self.last_hlc.0,
-            self.last_timestamp.0,
+            self.last_batch_max_timestamp.0,
             self.max_timestamp.0,
-            self.bytes,
-            self.events,
+            self.total_bytes,
+            self.total_events,
         ]
         .into_iter()
         .chain((self.dropped_bytes > 0).then_some(self.dropped_bytes))
@@ -411,21 +431,21 @@ impl IndexRow for LaneRow {
         let row = Self {
             shard_no: ShardNo(fields.read_u16()?),
             tenant: TenantId(fields.read_u32()?),
-            start: Offset(fields.read_u64()?),
-            end: Offset(fields.read_u64()?),
+            start_offset: Offset(fields.read_u64()?),
+            end_offset: Offset(fields.read_u64()?),
             last_hlc: Hlc(fields.read_u64()?),
-            last_timestamp: Timestamp(fields.read_u64()?),
+            last_batch_max_timestamp: Timestamp(fields.read_u64()?),
             max_timestamp: Timestamp(fields.read_u64()?),
-            bytes: fields.read_u64()?,
-            events: fields.read_u64()?,
+            total_bytes: fields.read_u64()?,
+            total_events: fields.read_u64()?,
             // `dropped_bytes` is stored only if it is not zero.
             dropped_bytes: match fields.0.len() {
                 8 => fields.read_u64()?,
                 _ => 0,
             },
         };
-        if row.start > row.end {
-            return Err(RowError::Value("the lane's end offset is lower than its start offset"));
+        if row.start_offset > row.end_offset {
+            return Err(RowError::InvalidValue("the lane's end offset is lower than its start offset"));
         }
         Ok(row)
     }
@@ -448,16 +468,16 @@ impl IndexRow for ProducerState {
     }
 
     fn decode_fields(fields: &mut FieldReader<'_>) -> Result<Self, RowError> {
-        let epoch = ProducerEpoch(fields.i16()?);
-        let batch_count = usize::from(fields.u8()?);
+        let epoch = ProducerEpoch(fields.read_i16()?);
+        let batch_count = usize::from(fields.read_u8()?);
         if batch_count > MAX_RECENT_BATCHES {
-            return Err(RowError::Value("the producer's count of recent batches exceeds the maximum"));
+            return Err(RowError::InvalidValue("the producer's count of recent batches exceeds the maximum"));
         }
         let batches = (0..batch_count)
             .map(|_| {
-                Ok(RecentBatch {
-                    first_sequence: fields.i32()?,
-                    last_sequence: fields.i32()?,
+                Ok(RecentProducerBatch {
+                    first_sequence: fields.read_i32()?,
+                    last_sequence: fields.read_i32()?,
                     base_offset: Offset(fields.read_u64()?),
                     seq: Seq(fields.read_u64()?),
                     hlc: Hlc(fields.read_u64()?),
@@ -472,16 +492,16 @@ impl IndexRow for UsageRow {
     const COLUMN_FAMILY: Family = Family::Usage;
 
     fn encode_fields(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&self.events.to_le_bytes());
+        out.extend_from_slice(&self.event_count.to_le_bytes());
         out.extend_from_slice(&self.payload_bytes.to_le_bytes());
     }
 
     fn decode_fields(fields: &mut FieldReader<'_>) -> Result<Self, RowError> {
-        Ok(Self { events: fields.read_u64()?, payload_bytes: fields.read_u64()? })
+        Ok(Self { event_count: fields.read_u64()?, payload_bytes: fields.read_u64()? })
     }
 }
 
-impl IndexRow for AppliedMark {
+impl IndexRow for LastAppliedFrame {
     const COLUMN_FAMILY: Family = Family::Marks;
 
     fn encode_fields(&self, out: &mut Vec<u8>) {
@@ -509,10 +529,10 @@ mod tests {
 
     const LOCATION: FrameLocation = FrameLocation { file_number: 0x11, byte_offset: 0x22, len: 0x33 };
 
-    const FRAME: LaneFrame = LaneFrame { events: 0x44, seq: Seq(0x77), location: LOCATION };
+    const FRAME: LaneFrameEntry = LaneFrameEntry { event_count: 0x44, seq: Seq(0x77), location: LOCATION };
 
     fn producer(batches: usize) -> ProducerState {
-        let batch = RecentBatch {
+        let batch = RecentProducerBatch {
             first_sequence: 1,
             last_sequence: -2,
             base_offset: Offset(3),
@@ -526,19 +546,24 @@ mod tests {
         LaneRow {
             shard_no: ShardNo(0x0102),
             tenant: TenantId(3),
-            start: Offset(4),
-            end: Offset(5),
+            start_offset: Offset(4),
+            end_offset: Offset(5),
             last_hlc: Hlc(6),
-            last_timestamp: Timestamp(7),
+            last_batch_max_timestamp: Timestamp(7),
             max_timestamp: Timestamp(8),
-            bytes: 9,
-            events: 10,
+            total_bytes: 9,
+            total_events: 10,
             dropped_bytes: 0,
         }
     }
 
-    fn sample_applied_mark() -> AppliedMark {
-        AppliedMark { seq: Seq(1), log_epoch: LogEpoch(2), hlc: Hlc(3), chain_hash: ChainHash([0xcc; 16]) }
+    fn sample_applied_mark() -> LastAppliedFrame {
+        LastAppliedFrame {
+            seq: Seq(1),
+            log_epoch: LogEpoch(2),
+            hlc: Hlc(3),
+            chain_hash: ChainHash([0xcc; 16]),
+        }
     }
 
     /// Asserts that `row` round-trips through `hex`, and that shorter or longer input is rejected.
@@ -550,29 +575,33 @@ mod tests {
         );
         assert_eq!(R::decode(&encoded_row).as_ref(), Ok(&row));
         for len in 0..encoded_row.len() {
-            assert_eq!(R::decode(&encoded_row[..len]), Err(RowError::Short), "{len} bytes of {row:?}");
+            assert_eq!(
+                R::decode(&encoded_row[..len]),
+                Err(RowError::ValueTooShort),
+                "{len} bytes of {row:?}"
+            );
         }
         let mut corrupted_value = encoded_row.clone();
         corrupted_value.push(0);
-        assert_eq!(R::decode(&corrupted_value), Err(RowError::Long));
+        assert_eq!(R::decode(&corrupted_value), Err(RowError::ValueTooLong));
         corrupted_value[0] = 9;
-        assert_eq!(R::decode(&corrupted_value), Err(RowError::Version(9)));
+        assert_eq!(R::decode(&corrupted_value), Err(RowError::UnsupportedVersion(9)));
     }
 
     /// Pins the on-disk value encoding. Changing a value requires a new version and a reader for the old one.
     #[test]
     fn value_encoding_is_stable() {
         let location_hex = "1100000000000000 2200000000000000 33000000";
-        assert_golden(LocationsRow::new(&[LOCATION]), &format!("02 0100 {location_hex}"));
+        assert_golden(FrameLocationsRow::new(&[LOCATION]), &format!("02 0100 {location_hex}"));
         assert_golden(
-            LocationsRow::new(&[LOCATION; MAX_FRAMES_PER_ROW]),
+            FrameLocationsRow::new(&[LOCATION; MAX_FRAMES_PER_ROW]),
             &format!("02 4000 {}", location_hex.repeat(MAX_FRAMES_PER_ROW)),
         );
         assert_golden(
-            OffsetsRow { shard_no: ShardNo(0x5566), frames: vec![FRAME, FRAME] },
+            LaneFramesRow { shard_no: ShardNo(0x5566), frames: vec![FRAME, FRAME] },
             &format!("02 6655 0200 {}", format!("44000000 7700000000000000 {location_hex}").repeat(2)),
         );
-        assert_golden(TimeRow(Offset(0x88)), "01 8800000000000000");
+        assert_golden(TimeIndexRow(Offset(0x88)), "01 8800000000000000");
         assert_golden(
             lane(),
             "01 0201 03000000 0400000000000000 0500000000000000 0600000000000000 0700000000000000 \
@@ -589,7 +618,7 @@ mod tests {
                 "01000000 feffffff 0300000000000000 0400000000000000 0500000000000000".repeat(5)
             ),
         );
-        assert_golden(UsageRow { events: 1, payload_bytes: 2 }, "01 0100000000000000 0200000000000000");
+        assert_golden(UsageRow { event_count: 1, payload_bytes: 2 }, "01 0100000000000000 0200000000000000");
         assert_golden(
             sample_applied_mark(),
             "01 0100000000000000 02000000 0300000000000000 cccccccccccccccccccccccccccccccc",
@@ -606,36 +635,42 @@ mod tests {
     #[test]
     fn decodes_format_1_rows() {
         let location = from_hex("01 1100000000000000 2200000000000000 33000000");
-        assert_eq!(LocationsRow::decode(&location), Ok(LocationsRow::new(&[LOCATION])));
+        assert_eq!(FrameLocationsRow::decode(&location), Ok(FrameLocationsRow::new(&[LOCATION])));
         let offset = from_hex("01 44000000 6655 7700000000000000 1100000000000000 2200000000000000 33000000");
         let frames = vec![FRAME];
-        assert_eq!(OffsetsRow::decode(&offset), Ok(OffsetsRow { shard_no: ShardNo(0x5566), frames }));
+        assert_eq!(LaneFramesRow::decode(&offset), Ok(LaneFramesRow { shard_no: ShardNo(0x5566), frames }));
         for (value, is_offsets_row) in [(&location, false), (&offset, true)] {
             for len in 0..value.len() {
                 assert_eq!(
-                    LocationsRow::decode(&value[..len]).is_ok(),
+                    FrameLocationsRow::decode(&value[..len]).is_ok(),
                     is_offsets_row && len == location.len()
                 );
-                assert!(OffsetsRow::decode(&value[..len]).is_err());
+                assert!(LaneFramesRow::decode(&value[..len]).is_err());
             }
         }
     }
 
     #[test]
     fn rejects_invalid_values() {
-        let empty_frame = LaneFrame { events: 0, ..FRAME };
-        let row_with_empty_frame = OffsetsRow { shard_no: ShardNo(0), frames: vec![FRAME, empty_frame] };
-        assert!(matches!(OffsetsRow::decode(&row_with_empty_frame.encode()), Err(RowError::Value(_))));
+        let empty_frame = LaneFrameEntry { event_count: 0, ..FRAME };
+        let row_with_empty_frame = LaneFramesRow { shard_no: ShardNo(0), frames: vec![FRAME, empty_frame] };
+        assert!(matches!(
+            LaneFramesRow::decode(&row_with_empty_frame.encode()),
+            Err(RowError::InvalidValue(_))
+        ));
         for count in [0, MAX_FRAMES_PER_ROW as u16 + 1] {
-            let mut row = LocationsRow::new(&[LOCATION]).encode();
+            let mut row = FrameLocationsRow::new(&[LOCATION]).encode();
             row[1..3].copy_from_slice(&count.to_le_bytes());
-            assert!(matches!(LocationsRow::decode(&row), Err(RowError::Value(_))));
+            assert!(matches!(FrameLocationsRow::decode(&row), Err(RowError::InvalidValue(_))));
         }
-        let lane_ending_before_start = LaneRow { end: Offset(3), ..lane() };
-        assert!(matches!(LaneRow::decode(&lane_ending_before_start.encode()), Err(RowError::Value(_))));
+        let lane_ending_before_start = LaneRow { end_offset: Offset(3), ..lane() };
+        assert!(matches!(
+            LaneRow::decode(&lane_ending_before_start.encode()),
+            Err(RowError::InvalidValue(_))
+        ));
         let mut too_many_batches = producer(MAX_RECENT_BATCHES).encode();
         too_many_batches[3] += 1;
-        assert!(matches!(ProducerState::decode(&too_many_batches), Err(RowError::Value(_))));
+        assert!(matches!(ProducerState::decode(&too_many_batches), Err(RowError::InvalidValue(_))));
     }
 
     proptest! {
@@ -647,9 +682,9 @@ mod tests {
                 let is_older_version = value.first().is_some_and(|version| *version < R::VERSION);
                 R::decode(value).map_or(true, |row| row.encode() == value || is_older_version)
             }
-            prop_assert!(round_trips::<LocationsRow>(&value) && round_trips::<OffsetsRow>(&value) && round_trips::<TimeRow>(&value));
+            prop_assert!(round_trips::<FrameLocationsRow>(&value) && round_trips::<LaneFramesRow>(&value) && round_trips::<TimeIndexRow>(&value));
             prop_assert!(round_trips::<LaneRow>(&value) && round_trips::<ProducerState>(&value) && round_trips::<UsageRow>(&value));
-            prop_assert!(round_trips::<AppliedMark>(&value));
+            prop_assert!(round_trips::<LastAppliedFrame>(&value));
         }
     }
 }

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use meridian_types::ShardId;
 
 use super::keys::Family;
-use super::state_rows::{SEQ_BYTES, row_key, split_seq_and_value};
-use super::{Direction, Index, IndexError, KeyRange};
+use super::state_rows::{SEQ_PREFIX_BYTES, split_seq_and_value, state_row_key};
+use super::{Index, IndexError, KeyRange, ScanDirection};
 use crate::Frame;
 use crate::state_row::StateRow;
 
@@ -22,21 +22,21 @@ impl Index {
         after_key: Option<&[u8]>,
         limit: usize,
     ) -> Result<Vec<StateRow>, IndexError> {
-        let (key_prefix, shard_prefix_len) = (row_key(shard, prefix), row_key(shard, &[]).len());
+        let (key_prefix, shard_prefix_len) = (state_row_key(shard, prefix), state_row_key(shard, &[]).len());
         let key_range = match after_key {
             // Appending a zero byte gives the smallest key after `after_key`.
             Some(after_key) => KeyRange::with_prefix_starting_at(
                 &key_prefix,
-                &[&row_key(shard, after_key)[..], &[0]].concat(),
+                &[&state_row_key(shard, after_key)[..], &[0]].concat(),
             ),
             None => KeyRange::prefix(&key_prefix),
         };
-        let stored_entries = self.kv.scan(Family::Cursors, &key_range, Direction::Forward, limit)?;
+        let stored_entries = self.kv.scan(Family::Cursors, &key_range, ScanDirection::Forward, limit)?;
         let to_row = |(full_key, value): (Vec<u8>, Vec<u8>)| {
             split_seq_and_value(&full_key, &value)?;
             Ok(StateRow {
                 key: Bytes::from(full_key).slice(shard_prefix_len..),
-                value: Bytes::from(value).slice(SEQ_BYTES..),
+                value: Bytes::from(value).slice(SEQ_PREFIX_BYTES..),
             })
         };
         stored_entries.into_iter().map(to_row).collect()
@@ -44,11 +44,11 @@ impl Index {
 
     /// Returns whether any state row that `frame` wrote has not been overwritten since. Also true if the payload cannot
     /// be decoded.
-    pub(crate) fn has_live_rows(&self, frame: &Frame) -> Result<bool, IndexError> {
+    pub(crate) fn has_live_state_rows(&self, frame: &Frame) -> Result<bool, IndexError> {
         let shard = frame.header.shard_id();
         let Some(rows) = StateRow::decode_all(&frame.payload) else { return Ok(true) };
         for row in rows {
-            let full_key = row_key(shard, &row.key);
+            let full_key = state_row_key(shard, &row.key);
             if let Some(value) = self.kv.get(Family::Cursors, &full_key)?
                 && split_seq_and_value(&full_key, &value)?.0 == frame.header.seq
             {
@@ -68,13 +68,13 @@ mod tests {
     };
 
     use super::*;
-    use crate::index::{FrameEffects, MemoryKeyValue};
-    use crate::{ChainHash, DroppedRun, FrameHeader, FrameKind, FrameLocation};
+    use crate::index::{FrameIndexUpdate, MemoryKeyValueStore};
+    use crate::{ChainHash, DroppedFrameRun, FrameHeader, FrameKind, FrameLocation};
 
     const SHARD: ShardId = ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(0) };
 
     fn new_index() -> Index {
-        Index::open(Arc::new(MemoryKeyValue::new())).unwrap()
+        Index::open(Arc::new(MemoryKeyValueStore::new())).unwrap()
     }
 
     fn row(key: &'static str, value: &'static str) -> StateRow {
@@ -93,7 +93,7 @@ mod tests {
             stream: StreamId(0),
             partition: Partition(0),
             base_offset: Offset::ZERO,
-            events: 0,
+            event_count: 0,
             payload_len: 0,
             payload_crc: 0,
             chain_hash: ChainHash::GENESIS,
@@ -115,7 +115,7 @@ mod tests {
     }
 
     fn apply(index: &Index, frames: &[Frame]) {
-        let to_effects = |frame: &Frame| FrameEffects {
+        let to_effects = |frame: &Frame| FrameIndexUpdate {
             transaction: None,
             header: frame.header,
             location: fake_location_of(frame),
@@ -128,7 +128,7 @@ mod tests {
 
     fn stored_rows(index: &Index) -> Vec<StateRow> {
         let mut rows = index.state_rows(SHARD, &[], None, usize::MAX).unwrap();
-        rows.retain(|row| row.purges_through().is_none());
+        rows.retain(|row| row.purge_through_seq().is_none());
         rows
     }
 
@@ -137,7 +137,7 @@ mod tests {
         let payload = StateRow::encode_all(&[row("key", "value")]);
         let newer_payload = [&[payload[0] + 1], &payload[1..]].concat();
         let is_live =
-            |payload| new_index().has_live_rows(&frame(Seq(1), ChainHash::GENESIS, payload)).unwrap();
+            |payload| new_index().has_live_state_rows(&frame(Seq(1), ChainHash::GENESIS, payload)).unwrap();
         assert!(!is_live(payload), "the index has no such row");
         assert!(is_live(newer_payload.into()));
     }
@@ -156,7 +156,8 @@ mod tests {
         apply(&batched_index, &log);
         for index in [unbatched_index, batched_index] {
             assert_eq!(stored_rows(&index), expected_rows);
-            let is_live: Vec<bool> = log.iter().map(|frame| index.has_live_rows(frame).unwrap()).collect();
+            let is_live: Vec<bool> =
+                log.iter().map(|frame| index.has_live_state_rows(frame).unwrap()).collect();
             assert_eq!(is_live, [false, false, true, true]);
             let files_with_dead_bytes: Vec<u64> = index.dead_bytes_by_file().into_keys().collect();
             assert_eq!(files_with_dead_bytes, [1, 2], "their room comes back");
@@ -165,9 +166,9 @@ mod tests {
         let replica_index = new_index();
         apply(&replica_index, &log[..1]);
         replica_index
-            .skip_dropped_run(
+            .skip_dropped_frames(
                 SHARD,
-                &DroppedRun::new(&log[1].header, Timestamp(0)),
+                &DroppedFrameRun::new(&log[1].header, Timestamp(0)),
                 fake_location_of(&log[1]),
             )
             .unwrap();

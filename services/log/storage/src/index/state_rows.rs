@@ -10,14 +10,14 @@ use meridian_types::{Seq, ShardId};
 
 use super::keys::{self, Family};
 use super::rows::find_locations_row;
-use super::{Direction, IndexError, KeyRange, KeyValueStore, KvBatch, RowError};
+use super::{IndexError, KeyRange, KeyValueStore, KvBatch, RowError, ScanDirection};
 use crate::FrameLocation;
 use crate::state_row::StateRow;
 
 /// Length of the seq that precedes each stored value.
-pub(super) const SEQ_BYTES: usize = 8;
+pub(super) const SEQ_PREFIX_BYTES: usize = 8;
 /// Number of rows scanned at a time during a purge.
-const PURGE_BATCH_ROWS: usize = 1024;
+const ROWS_PER_PURGE_SCAN: usize = 1024;
 
 /// The state row changes made by the frames that are being applied. For each key, holds the latest value and the seq of
 /// the frame that wrote that value.
@@ -25,7 +25,7 @@ const PURGE_BATCH_ROWS: usize = 1024;
 pub(super) struct StateRowUpdates {
     rows: BTreeMap<Bytes, (Seq, Bytes)>,
     /// The bytes of state rows that have been overwritten, keyed by the seq of the frame that first wrote them.
-    overwritten_bytes: BTreeMap<Seq, u64>,
+    overwritten_bytes_by_seq: BTreeMap<Seq, u64>,
     /// State rows that were last written by a frame at or before this seq are deleted.
     purge_through_seq: Seq,
 }
@@ -36,11 +36,12 @@ impl StateRowUpdates {
         for row in StateRow::decode_all(payload).into_iter().flatten() {
             // A frame can purge only the rows of earlier frames.
             self.purge_through_seq =
-                self.purge_through_seq.max(row.purges_through().unwrap_or_default().min(seq.prev()));
+                self.purge_through_seq.max(row.purge_through_seq().unwrap_or_default().min(seq.prev()));
             let StateRow { key, value } = row;
             let key_len = key.len();
             if let Some((old_seq, old_value)) = self.rows.insert(key, (seq, value)) {
-                *self.overwritten_bytes.entry(old_seq).or_default() += (key_len + old_value.len()) as u64;
+                *self.overwritten_bytes_by_seq.entry(old_seq).or_default() +=
+                    (key_len + old_value.len()) as u64;
             }
         }
     }
@@ -54,27 +55,33 @@ impl StateRowUpdates {
         (first_seq, locations): (Seq, &[FrameLocation]),
         batch: &mut KvBatch,
     ) -> Result<BTreeMap<u64, u64>, IndexError> {
-        let Self { mut rows, mut overwritten_bytes, purge_through_seq } = self;
+        let Self { mut rows, mut overwritten_bytes_by_seq, purge_through_seq } = self;
         if purge_through_seq > Seq::ZERO {
             rows.retain(|key, (seq, value)| {
                 let is_retained = *seq > purge_through_seq;
                 if !is_retained {
-                    *overwritten_bytes.entry(*seq).or_default() += (key.len() + value.len()) as u64;
+                    *overwritten_bytes_by_seq.entry(*seq).or_default() += (key.len() + value.len()) as u64;
                 }
                 is_retained
             });
-            purge(kv, shard, purge_through_seq, &rows, (&mut overwritten_bytes, &mut *batch))?;
+            purge_state_rows(
+                kv,
+                shard,
+                purge_through_seq,
+                &rows,
+                (&mut overwritten_bytes_by_seq, &mut *batch),
+            )?;
         }
         for (key, (seq, value)) in rows {
-            let full_key = row_key(shard, &key);
+            let full_key = state_row_key(shard, &key);
             if let Some(old_value) = kv.get(Family::Cursors, &full_key)? {
                 let (old_seq, old_value) = split_seq_and_value(&full_key, &old_value)?;
-                *overwritten_bytes.entry(old_seq).or_default() += (key.len() + old_value.len()) as u64;
+                *overwritten_bytes_by_seq.entry(old_seq).or_default() += (key.len() + old_value.len()) as u64;
             }
             batch.put(Family::Cursors, full_key, [&seq.0.to_le_bytes()[..], &value].concat());
         }
         let mut dead_bytes = BTreeMap::new();
-        for (seq, bytes) in overwritten_bytes {
+        for (seq, bytes) in overwritten_bytes_by_seq {
             let location_if_new =
                 seq.0.checked_sub(first_seq.0).and_then(|index| locations.get(usize::try_from(index).ok()?));
             let location = match location_if_new {
@@ -93,17 +100,17 @@ impl StateRowUpdates {
 
 /// Deletes the state rows that were last written at or before `through_seq`, except for the rows whose keys are in
 /// `new_rows`.
-fn purge(
+fn purge_state_rows(
     kv: &dyn KeyValueStore,
     shard: ShardId,
     through_seq: Seq,
     new_rows: &BTreeMap<Bytes, (Seq, Bytes)>,
     (overwritten, batch): (&mut BTreeMap<Seq, u64>, &mut KvBatch),
 ) -> Result<(), IndexError> {
-    let prefix = row_key(shard, &[]);
+    let prefix = state_row_key(shard, &[]);
     let mut range = KeyRange::prefix(&prefix);
     loop {
-        let stored_entries = kv.scan(Family::Cursors, &range, Direction::Forward, PURGE_BATCH_ROWS)?;
+        let stored_entries = kv.scan(Family::Cursors, &range, ScanDirection::Forward, ROWS_PER_PURGE_SCAN)?;
         for (full_key, value) in &stored_entries {
             let ((seq, value), key) = (split_seq_and_value(full_key, value)?, &full_key[prefix.len()..]);
             if seq <= through_seq && !new_rows.contains_key(key) {
@@ -111,7 +118,8 @@ fn purge(
                 batch.delete(Family::Cursors, full_key.clone());
             }
         }
-        let Some((last_key, _)) = stored_entries.last().filter(|_| stored_entries.len() == PURGE_BATCH_ROWS)
+        let Some((last_key, _)) =
+            stored_entries.last().filter(|_| stored_entries.len() == ROWS_PER_PURGE_SCAN)
         else {
             return Ok(());
         };
@@ -120,8 +128,8 @@ fn purge(
 }
 
 /// Returns the key under which the index's key-value store holds the state row `key` of `shard`.
-pub(super) fn row_key(shard: ShardId, key: &[u8]) -> Vec<u8> {
-    keys::cursor(keys::STATE_ROW_KIND, &[&keys::shard(shard)[..], key].concat())
+pub(super) fn state_row_key(shard: ShardId, key: &[u8]) -> Vec<u8> {
+    keys::metadata_row_key(keys::STATE_ROW_KEY_TAG, &[&keys::shard_key(shard)[..], key].concat())
 }
 
 /// Splits a stored state row into the seq of the frame that wrote it, and its value.
@@ -129,10 +137,11 @@ pub(super) fn split_seq_and_value<'a>(
     full_key: &[u8],
     value: &'a [u8],
 ) -> Result<(Seq, &'a [u8]), IndexError> {
-    let (seq, value) = value.split_first_chunk::<SEQ_BYTES>().ok_or_else(|| IndexError::InvalidRow {
-        family: Family::Cursors,
-        key: full_key.to_vec(),
-        error: RowError::Short,
-    })?;
+    let (seq, value) =
+        value.split_first_chunk::<SEQ_PREFIX_BYTES>().ok_or_else(|| IndexError::InvalidRow {
+            family: Family::Cursors,
+            key: full_key.to_vec(),
+            error: RowError::ValueTooShort,
+        })?;
     Ok((Seq(u64::from_le_bytes(*seq)), value))
 }

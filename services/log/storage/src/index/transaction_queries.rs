@@ -7,10 +7,10 @@ use super::rows::{IndexRow, read_rows};
 use super::transactions::{
     AbortedTransactionRow, OpenTransaction, OpenTransactionsRow, TransactionStatuses, read_open_transactions,
 };
-use super::{Direction, Index, IndexError, KeyRange, KvBatch};
+use super::{Index, IndexError, KeyRange, KvBatch, ScanDirection};
 
 /// Number of aborted-transaction rows read per scan.
-const SCAN_BATCH_ROWS: usize = 64;
+const ROWS_PER_SCAN: usize = 64;
 
 impl Index {
     /// Returns the transaction statuses of a lane's applied batches in `[from, to)`.
@@ -36,14 +36,14 @@ impl Index {
         loop {
             let rows = self.scan_rows::<AbortedTransactionRow, _>(
                 &range,
-                Direction::Forward,
-                SCAN_BATCH_ROWS,
+                ScanDirection::Forward,
+                ROWS_PER_SCAN,
                 keys::parse_aborted_transaction_key,
             )?;
-            let is_last_page = rows.len() < SCAN_BATCH_ROWS;
+            let is_last_page = rows.len() < ROWS_PER_SCAN;
             for ((end, producer), row) in rows {
                 statuses.aborted_transactions.push((producer, end, row));
-                if row.stable_offset >= to {
+                if row.last_stable_offset >= to {
                     return Ok(statuses);
                 }
                 range.start_key = [&keys::aborted_transaction_key(lane, end, producer)[..], &[0]].concat();
@@ -58,7 +58,7 @@ impl Index {
     ///
     /// # Errors
     /// Fails if the index cannot be read.
-    pub fn first_open_offset(&self, lane: Lane) -> Result<Option<Offset>, IndexError> {
+    pub fn first_open_transaction_offset(&self, lane: Lane) -> Result<Option<Offset>, IndexError> {
         if !self.has_transactions() {
             return Ok(None);
         }
@@ -70,10 +70,10 @@ impl Index {
     /// # Errors
     /// The index cannot be read.
     pub fn open_transactions(&self) -> Result<Vec<(Lane, OpenTransaction)>, IndexError> {
-        let range = KeyRange::prefix(&[keys::OPEN_TRANSACTIONS_KIND]);
+        let range = KeyRange::prefix(&[keys::OPEN_TRANSACTIONS_KEY_TAG]);
         let rows =
-            self.scan_rows::<OpenTransactionsRow, _>(&range, Direction::Forward, usize::MAX, |key| {
-                keys::parse_lane(&key[1..])
+            self.scan_rows::<OpenTransactionsRow, _>(&range, ScanDirection::Forward, usize::MAX, |key| {
+                keys::parse_lane_key(&key[1..])
             })?;
         Ok(rows
             .into_iter()
@@ -83,13 +83,13 @@ impl Index {
 
     /// Marks the outcome of the lane's open transactions as unknown. Called when this replica skips deleted frames at
     /// `offset`, because those frames may have held the commit or abort markers.
-    pub(super) fn mark_open_as_unknown(
+    pub(super) fn mark_open_transaction_outcomes_unknown(
         &self,
         lane: Lane,
         offset: Offset,
         batch: &mut KvBatch,
     ) -> Result<(), IndexError> {
-        if self.first_open_offset(lane)?.is_none() {
+        if self.first_open_transaction_offset(lane)?.is_none() {
             return Ok(());
         }
         let mut row = read_open_transactions(&*self.kv, lane)?;
@@ -114,11 +114,13 @@ impl Index {
             start_key: keys::aborted_transaction_prefix(lane),
             end_key: Some(keys::aborted_transaction_key(lane, start, ProducerId(0))),
         };
-        for (key, _) in
-            read_rows::<AbortedTransactionRow, _>(&*self.kv, &range, Direction::Forward, usize::MAX, |key| {
-                Ok(key.to_vec())
-            })?
-        {
+        for (key, _) in read_rows::<AbortedTransactionRow, _>(
+            &*self.kv,
+            &range,
+            ScanDirection::Forward,
+            usize::MAX,
+            |key| Ok(key.to_vec()),
+        )? {
             batch.delete(AbortedTransactionRow::COLUMN_FAMILY, key);
         }
         if start == end {
@@ -135,18 +137,18 @@ mod tests {
     use meridian_types::{Hlc, ProducerEpoch};
     use proptest::prelude::*;
 
-    use super::super::transactions::{TransactionStatus, TransactionStep, TransactionUpdates};
-    use super::super::{Family, MemoryKeyValue};
+    use super::super::transactions::{TransactionBatchRole, TransactionStatus, TransactionUpdates};
+    use super::super::{Family, MemoryKeyValueStore};
     use super::*;
 
     fn new_index() -> Index {
-        let index = Index::open(Arc::new(MemoryKeyValue::default())).unwrap();
-        index.upgrade_format(keys::LATEST_INDEX_FORMAT).unwrap();
+        let index = Index::open(Arc::new(MemoryKeyValueStore::default())).unwrap();
+        index.upgrade_format(keys::LATEST_FORMAT_VERSION).unwrap();
         index
     }
 
     /// Applies `steps` at consecutive offsets, starting at `from`.
-    fn apply_transaction_steps(index: &Index, from: u64, steps: &[TransactionStep]) {
+    fn apply_transaction_steps(index: &Index, from: u64, steps: &[TransactionBatchRole]) {
         let (mut updates, mut batch) = (TransactionUpdates::default(), KvBatch::default());
         for (offset, step) in (from..).zip(steps) {
             updates
@@ -157,12 +159,12 @@ mod tests {
         index.kv.write(batch).unwrap();
     }
 
-    fn events_step(producer: i64) -> TransactionStep {
-        TransactionStep::Events(ProducerId(producer), ProducerEpoch(0))
+    fn events_step(producer: i64) -> TransactionBatchRole {
+        TransactionBatchRole::Events(ProducerId(producer), ProducerEpoch(0))
     }
 
-    fn end_step(producer: i64, transaction_number: i32, is_committed: bool) -> TransactionStep {
-        TransactionStep::End { producer: ProducerId(producer), transaction_number, is_committed }
+    fn end_step(producer: i64, transaction_number: i32, is_committed: bool) -> TransactionBatchRole {
+        TransactionBatchRole::End { producer: ProducerId(producer), transaction_number, is_committed }
     }
 
     fn status(index: &Index, producer: i64, offset: u64) -> TransactionStatus {
@@ -192,7 +194,7 @@ mod tests {
                 prop_assert_eq!(all_statuses.status(ProducerId(*producer), Offset(offset as u64)), expected_status);
                 first_open_offset = first_open_offset.or(next_marker.is_none().then_some(Offset(offset as u64)));
             }
-            prop_assert_eq!(index.first_open_offset(Lane::default()).unwrap(), first_open_offset);
+            prop_assert_eq!(index.first_open_transaction_offset(Lane::default()).unwrap(), first_open_offset);
         }
     }
 
@@ -221,7 +223,7 @@ mod tests {
         let (index, mut batch) = (new_index(), KvBatch::default());
         apply_transaction_steps(&index, 0, &[events_step(1), events_step(2)]);
         assert_eq!(index.open_transactions().unwrap().len(), 2);
-        index.mark_open_as_unknown(Lane::default(), Offset(2), &mut batch).unwrap();
+        index.mark_open_transaction_outcomes_unknown(Lane::default(), Offset(2), &mut batch).unwrap();
         index.kv.write(batch).unwrap();
         apply_transaction_steps(&index, 10, &[events_step(1), end_step(1, 5, true)]);
         assert_eq!(
@@ -236,7 +238,7 @@ mod tests {
         apply_transaction_steps(&index, 0, &[events_step(1), end_step(1, 1, false), events_step(2)]);
         index.trim_transactions(Lane::default(), (Offset(3), Offset(3)), &mut batch).unwrap();
         index.kv.write(batch).unwrap();
-        assert_eq!(index.kv.scan(Family::Cursors, &KeyRange::all(), Direction::Forward, 1).unwrap(), []);
+        assert_eq!(index.kv.scan(Family::Cursors, &KeyRange::all(), ScanDirection::Forward, 1).unwrap(), []);
     }
 
     /// Pins the on-disk encoding of transaction rows.
@@ -251,7 +253,7 @@ mod tests {
         let le_bytes = |value: u64| value.to_le_bytes().to_vec();
         let row = OpenTransactionsRow {
             open_transactions: vec![open_transaction],
-            recent_transaction_markers: vec![(ProducerId(5), 6)],
+            recently_ended_transactions: vec![(ProducerId(5), 6)],
         };
         let expected_bytes = [
             vec![1, 1, 0, 0, 0],
@@ -266,7 +268,7 @@ mod tests {
         assert_eq!(row.encode(), expected_bytes.concat());
         let row = AbortedTransactionRow {
             first_offset: Offset(7),
-            stable_offset: Offset(8),
+            last_stable_offset: Offset(8),
             is_outcome_unknown: true,
         };
         assert_eq!(row.encode(), [vec![1], le_bytes(7), le_bytes(8), vec![1]].concat());

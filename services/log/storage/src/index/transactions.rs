@@ -13,11 +13,11 @@ use super::rows::{FieldReader, IndexRow, read_row};
 use super::{IndexError, KeyValueStore, KvBatch, RowError};
 
 /// Number of commit or abort markers remembered per lane, to detect duplicates.
-const MAX_RECENT_TRANSACTION_MARKERS: usize = 64;
+const MAX_RECENTLY_ENDED_TRANSACTIONS: usize = 64;
 
 /// The role of a batch in a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TransactionStep {
+pub enum TransactionBatchRole {
     /// The batch holds transactional events.
     Events(ProducerId, ProducerEpoch),
     /// The batch is the marker that ends a transaction.
@@ -62,7 +62,7 @@ pub(super) struct OpenTransactionsRow {
     /// Open transactions, ordered by first offset.
     pub(super) open_transactions: Vec<OpenTransaction>,
     /// The producer id and transaction number of each recent commit or abort marker.
-    pub(super) recent_transaction_markers: Vec<(ProducerId, i32)>,
+    pub(super) recently_ended_transactions: Vec<(ProducerId, i32)>,
 }
 
 /// A transaction that ended without a commit. The transaction's producer and end offset are stored in the row's index
@@ -72,7 +72,7 @@ pub(super) struct AbortedTransactionRow {
     pub(super) first_offset: Offset,
     /// The last stable offset when this transaction ended: the first offset of the oldest transaction still open, or
     /// else this one's end offset. A scan for aborted transactions can stop once this offset is past the scanned range.
-    pub(super) stable_offset: Offset,
+    pub(super) last_stable_offset: Offset,
     pub(super) is_outcome_unknown: bool,
 }
 
@@ -86,11 +86,11 @@ impl OpenTransactionsRow {
         batch: &mut KvBatch,
     ) {
         let OpenTransaction { producer, first_offset, .. } = self.open_transactions.remove(index);
-        let stable_offset = self.open_transactions.first().map_or(offset, |open| open.first_offset);
+        let last_stable_offset = self.open_transactions.first().map_or(offset, |open| open.first_offset);
         batch.put(
             AbortedTransactionRow::COLUMN_FAMILY,
             keys::aborted_transaction_key(lane, offset, producer),
-            AbortedTransactionRow { first_offset, stable_offset, is_outcome_unknown }.encode(),
+            AbortedTransactionRow { first_offset, last_stable_offset, is_outcome_unknown }.encode(),
         );
     }
 }
@@ -106,7 +106,7 @@ impl TransactionUpdates {
         &mut self,
         kv: &dyn KeyValueStore,
         (lane, offset, started_at): (Lane, Offset, Hlc),
-        step: TransactionStep,
+        step: TransactionBatchRole,
         batch: &mut KvBatch,
     ) -> Result<(), IndexError> {
         let row = match self.0.entry(lane) {
@@ -117,7 +117,7 @@ impl TransactionUpdates {
             row.open_transactions.iter().position(|open| open.producer == producer)
         };
         match step {
-            TransactionStep::Events(producer, epoch) => {
+            TransactionBatchRole::Events(producer, epoch) => {
                 if find_open_transaction(row, producer).is_none() {
                     row.open_transactions.push(OpenTransaction {
                         producer,
@@ -127,13 +127,16 @@ impl TransactionUpdates {
                     });
                 }
             }
-            TransactionStep::End { producer, transaction_number, .. }
-                if row.recent_transaction_markers.contains(&(producer, transaction_number)) => {}
-            TransactionStep::End { producer, transaction_number, is_committed } => {
+            TransactionBatchRole::End { producer, transaction_number, .. }
+                if row.recently_ended_transactions.contains(&(producer, transaction_number)) => {}
+            TransactionBatchRole::End { producer, transaction_number, is_committed } => {
                 if transaction_number != 0 {
-                    row.recent_transaction_markers.push((producer, transaction_number));
-                    row.recent_transaction_markers.drain(
-                        ..row.recent_transaction_markers.len().saturating_sub(MAX_RECENT_TRANSACTION_MARKERS),
+                    row.recently_ended_transactions.push((producer, transaction_number));
+                    row.recently_ended_transactions.drain(
+                        ..row
+                            .recently_ended_transactions
+                            .len()
+                            .saturating_sub(MAX_RECENTLY_ENDED_TRANSACTIONS),
                     );
                 }
                 match find_open_transaction(row, producer) {
@@ -201,8 +204,8 @@ impl IndexRow for OpenTransactionsRow {
             out.extend_from_slice(&open.first_offset.0.to_le_bytes());
             out.extend_from_slice(&open.started_at.0.to_le_bytes());
         }
-        out.push(self.recent_transaction_markers.len() as u8);
-        for (producer, number) in &self.recent_transaction_markers {
+        out.push(self.recently_ended_transactions.len() as u8);
+        for (producer, number) in &self.recently_ended_transactions {
             out.extend_from_slice(&producer.0.to_le_bytes());
             out.extend_from_slice(&number.to_le_bytes());
         }
@@ -212,7 +215,7 @@ impl IndexRow for OpenTransactionsRow {
         let mut row = Self::default();
         for _ in 0..fields.read_u32()? {
             let (producer, epoch) =
-                (ProducerId(fields.read_u64()?.cast_signed()), ProducerEpoch(fields.i16()?));
+                (ProducerId(fields.read_u64()?.cast_signed()), ProducerEpoch(fields.read_i16()?));
             row.open_transactions.push(OpenTransaction {
                 producer,
                 epoch,
@@ -220,9 +223,9 @@ impl IndexRow for OpenTransactionsRow {
                 started_at: Hlc(fields.read_u64()?),
             });
         }
-        for _ in 0..fields.u8()? {
-            row.recent_transaction_markers
-                .push((ProducerId(fields.read_u64()?.cast_signed()), fields.i32()?));
+        for _ in 0..fields.read_u8()? {
+            row.recently_ended_transactions
+                .push((ProducerId(fields.read_u64()?.cast_signed()), fields.read_i32()?));
         }
         Ok(row)
     }
@@ -233,15 +236,15 @@ impl IndexRow for AbortedTransactionRow {
 
     fn encode_fields(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.first_offset.0.to_le_bytes());
-        out.extend_from_slice(&self.stable_offset.0.to_le_bytes());
+        out.extend_from_slice(&self.last_stable_offset.0.to_le_bytes());
         out.push(self.is_outcome_unknown.into());
     }
 
     fn decode_fields(fields: &mut FieldReader<'_>) -> Result<Self, RowError> {
         Ok(Self {
             first_offset: Offset(fields.read_u64()?),
-            stable_offset: Offset(fields.read_u64()?),
-            is_outcome_unknown: fields.u8()? != 0,
+            last_stable_offset: Offset(fields.read_u64()?),
+            is_outcome_unknown: fields.read_u8()? != 0,
         })
     }
 }

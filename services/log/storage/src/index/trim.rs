@@ -7,34 +7,36 @@ use std::collections::{BTreeMap, BTreeSet};
 use meridian_types::{Lane, Offset, Seq, ShardId, Timestamp};
 
 use super::dead_bytes::DeadBytes;
-use super::keys::{self, COMPACTION_FORMAT_VERSION, Family};
-use super::rows::{IndexRow, LaneRow, LocationsRow, MAX_FRAMES_PER_ROW, OffsetsRow, TimeRow};
+use super::keys::{self, FORMAT_VERSION_WITH_COMPACTION, Family};
+use super::rows::{FrameLocationsRow, IndexRow, LaneFramesRow, LaneRow, MAX_FRAMES_PER_ROW, TimeIndexRow};
 use super::typed::{frames_in_row, lock_stripe_index};
-use super::{AppliedMark, Direction, Index, IndexError, KeyRange, KvBatch, LaneState, ProducerState};
-use crate::checkpoint::DroppedRunEnd;
-use crate::{DroppedRun, FRAME_HEADER_BYTES, FrameHeader, FrameKind, FrameLocation};
+use super::{
+    Index, IndexError, KeyRange, KvBatch, LaneState, LastAppliedFrame, ProducerState, ScanDirection,
+};
+use crate::checkpoint::DroppedFrameRunEnd;
+use crate::{DroppedFrameRun, FRAME_HEADER_BYTES, FrameHeader, FrameKind, FrameLocation};
 
 /// Maximum number of rows that one trim step processes.
-const MAX_TRIM_STEP_ROWS: usize = 256;
+const MAX_ROWS_PER_TRIM_STEP: usize = 256;
 /// Frames at least this many seqs apart are updated in separate groups, to avoid reading the index entries of the
 /// frames between them.
-const MAX_GROUP_SEQ_GAP: u64 = 4096;
+const MAX_SEQ_GAP_IN_UPDATE_GROUP: u64 = 4096;
 
 /// The result of one trim step.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TrimResult {
     /// Number of events removed.
-    pub events: u64,
+    pub removed_events: u64,
     /// Payload bytes removed.
-    pub bytes: u64,
+    pub removed_bytes: u64,
     /// Whether another step is needed.
-    pub has_more: bool,
+    pub has_more_to_trim: bool,
 }
 
 /// The amount of data that a replica skipped without ever receiving it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct SkipCounts {
-    pub events: u64,
+pub struct SkippedDataTotals {
+    pub skipped_events: u64,
     pub skipped_bytes: u64,
 }
 
@@ -46,7 +48,7 @@ pub struct CompactionResult {
     /// Rewritten frames, with their old and new locations.
     pub moved_frames: Vec<(FrameHeader, FrameLocation, FrameLocation)>,
     /// Dropped ranges, each with the location of the checkpoint that replaces it.
-    pub dropped_runs: Vec<(DroppedRun, FrameLocation)>,
+    pub dropped_frame_runs: Vec<(DroppedFrameRun, FrameLocation)>,
 }
 
 impl Index {
@@ -59,9 +61,9 @@ impl Index {
     ///
     /// # Errors
     /// Fails if the index cannot be written.
-    pub fn remove_file(&self, file: u64) -> Result<(), IndexError> {
+    pub fn remove_dead_bytes_row(&self, file: u64) -> Result<(), IndexError> {
         let mut batch = KvBatch::default();
-        batch.delete(Family::Cursors, keys::cursor(keys::DEAD_BYTES_KIND, &file.to_be_bytes()));
+        batch.delete(Family::Cursors, keys::metadata_row_key(keys::DEAD_BYTES_KEY_TAG, &file.to_be_bytes()));
         self.dead_bytes.lock().remove(&file);
         Ok(self.kv.write(batch)?)
     }
@@ -71,25 +73,27 @@ impl Index {
     /// # Errors
     /// Fails if the index cannot be read or written.
     pub fn trim(&self, lane: Lane, before_offset: Offset, now: Timestamp) -> Result<TrimResult, IndexError> {
-        let Some(initial_state) = self.lane(lane)? else { return Ok(TrimResult::default()) };
-        if before_offset <= initial_state.start_offset || initial_state.start_offset == initial_state.end {
+        let Some(initial_state) = self.lane_state(lane)? else { return Ok(TrimResult::default()) };
+        if before_offset <= initial_state.start_offset
+            || initial_state.start_offset == initial_state.end_offset
+        {
             return Ok(TrimResult::default());
         }
-        self.upgrade_format(COMPACTION_FORMAT_VERSION)?;
-        let mut cache = self.apply_locks[lock_stripe_index(initial_state.shard)].lock();
-        let Some(mut state) = self.lane(lane)? else { return Ok(TrimResult::default()) };
-        let range = KeyRange::prefix(&keys::lane(lane));
-        let rows = self.scan_rows::<OffsetsRow, _>(
+        self.upgrade_format(FORMAT_VERSION_WITH_COMPACTION)?;
+        let mut cache = self.row_cache_stripes[lock_stripe_index(initial_state.shard)].lock();
+        let Some(mut state) = self.lane_state(lane)? else { return Ok(TrimResult::default()) };
+        let range = KeyRange::prefix(&keys::lane_key(lane));
+        let rows = self.scan_rows::<LaneFramesRow, _>(
             &range,
-            Direction::Forward,
-            MAX_TRIM_STEP_ROWS,
-            keys::parse_lane_and_number,
+            ScanDirection::Forward,
+            MAX_ROWS_PER_TRIM_STEP,
+            keys::parse_lane_and_number_key,
         )?;
         let mut batch = KvBatch::default();
         let mut trim_result =
-            TrimResult { has_more: rows.len() == MAX_TRIM_STEP_ROWS, ..TrimResult::default() };
+            TrimResult { has_more_to_trim: rows.len() == MAX_ROWS_PER_TRIM_STEP, ..TrimResult::default() };
         // Whether this step removes the lane's last remaining rows.
-        let mut reached_lane_end = !trim_result.has_more;
+        let mut reached_lane_end = !trim_result.has_more_to_trim;
         let mut dead_bytes: BTreeMap<u64, u64> = BTreeMap::new();
         for ((_, first_offset), row) in rows {
             let first_offset = Offset(first_offset);
@@ -100,38 +104,38 @@ impl Index {
                 // If offsets are missing before this index row, move the lane's start over them, but not beyond
                 // `before_offset`. Those events were deleted before this replica could receive them.
                 state.start_offset = state.start_offset.max(before_offset.min(first_offset));
-                (trim_result.has_more, reached_lane_end) = (false, false);
+                (trim_result.has_more_to_trim, reached_lane_end) = (false, false);
                 break;
             };
             for frame in &removed_frames {
                 let frame_bytes = u64::from(frame.location.len);
                 *dead_bytes.entry(frame.location.file_number).or_default() += frame_bytes;
-                trim_result.events += u64::from(frame.events);
-                trim_result.bytes += frame_bytes.saturating_sub(FRAME_HEADER_BYTES as u64);
+                trim_result.removed_events += u64::from(frame.event_count);
+                trim_result.removed_bytes += frame_bytes.saturating_sub(FRAME_HEADER_BYTES as u64);
             }
             state.start_offset = last_removed.next_offset();
-            batch.delete(OffsetsRow::COLUMN_FAMILY, keys::offset(lane, first_offset));
+            batch.delete(LaneFramesRow::COLUMN_FAMILY, keys::lane_offset_key(lane, first_offset));
             if removed_frames.len() < row.frames.len() {
-                let remaining_row = OffsetsRow {
+                let remaining_row = LaneFramesRow {
                     shard_no: row.shard_no,
                     frames: row.frames[removed_frames.len()..].to_vec(),
                 };
                 batch.put(
-                    OffsetsRow::COLUMN_FAMILY,
-                    keys::offset(lane, state.start_offset),
+                    LaneFramesRow::COLUMN_FAMILY,
+                    keys::lane_offset_key(lane, state.start_offset),
                     remaining_row.encode(),
                 );
-                (trim_result.has_more, reached_lane_end) = (false, false);
+                (trim_result.has_more_to_trim, reached_lane_end) = (false, false);
                 break;
             }
         }
         if reached_lane_end {
-            state.start_offset = state.start_offset.max(before_offset.min(state.end));
+            state.start_offset = state.start_offset.max(before_offset.min(state.end_offset));
         }
-        state.dropped_bytes = state.dropped_bytes.saturating_add(trim_result.bytes);
-        self.trim_times(lane, state.start_offset, &mut batch)?;
-        self.trim_transactions(lane, (state.start_offset, state.end), &mut batch)?;
-        batch.put(LaneRow::COLUMN_FAMILY, keys::lane(lane), LaneRow::from_state(lane, &state).encode());
+        state.dropped_bytes = state.dropped_bytes.saturating_add(trim_result.removed_bytes);
+        self.trim_time_index(lane, state.start_offset, &mut batch)?;
+        self.trim_transactions(lane, (state.start_offset, state.end_offset), &mut batch)?;
+        batch.put(LaneRow::COLUMN_FAMILY, keys::lane_key(lane), LaneRow::from_state(lane, &state).encode());
         self.add_dead_bytes(dead_bytes, now, &mut batch);
         cache.clear();
         self.kv.write(batch)?;
@@ -142,12 +146,11 @@ impl Index {
     pub(super) fn add_dead_bytes(&self, dead_bytes: BTreeMap<u64, u64>, now: Timestamp, batch: &mut KvBatch) {
         let mut dead_bytes_by_file = self.dead_bytes.lock();
         for (file, bytes) in dead_bytes {
-            let entry =
-                dead_bytes_by_file.entry(file).or_insert(DeadBytes { bytes: 0, first_dead_bytes_at: now });
+            let entry = dead_bytes_by_file.entry(file).or_insert(DeadBytes { bytes: 0, dead_since: now });
             entry.bytes += bytes;
             batch.put(
                 Family::Cursors,
-                keys::cursor(keys::DEAD_BYTES_KIND, &file.to_be_bytes()),
+                keys::metadata_row_key(keys::DEAD_BYTES_KEY_TAG, &file.to_be_bytes()),
                 entry.encode(),
             );
         }
@@ -155,18 +158,19 @@ impl Index {
 
     /// Deletes the lane's time index entries before `start`, except the last one. Without that entry, a lookup of an
     /// early time would return a much later offset.
-    fn trim_times(&self, lane: Lane, start: Offset, batch: &mut KvBatch) -> Result<(), IndexError> {
-        let range = KeyRange::prefix(&keys::lane(lane));
-        let scan_limit = MAX_TRIM_STEP_ROWS * MAX_FRAMES_PER_ROW;
-        let time_rows = self.scan_rows::<TimeRow, _>(
+    fn trim_time_index(&self, lane: Lane, start: Offset, batch: &mut KvBatch) -> Result<(), IndexError> {
+        let range = KeyRange::prefix(&keys::lane_key(lane));
+        let scan_limit = MAX_ROWS_PER_TRIM_STEP * MAX_FRAMES_PER_ROW;
+        let time_rows = self.scan_rows::<TimeIndexRow, _>(
             &range,
-            Direction::Forward,
+            ScanDirection::Forward,
             scan_limit,
-            keys::parse_lane_and_number,
+            keys::parse_lane_and_number_key,
         )?;
-        let rows_before_start = time_rows.iter().take_while(|(_, TimeRow(offset))| *offset < start).count();
+        let rows_before_start =
+            time_rows.iter().take_while(|(_, TimeIndexRow(offset))| *offset < start).count();
         for ((_, time), _) in &time_rows[..rows_before_start.saturating_sub(1)] {
-            batch.delete(TimeRow::COLUMN_FAMILY, keys::time_key(lane, Timestamp(*time)));
+            batch.delete(TimeIndexRow::COLUMN_FAMILY, keys::time_index_key(lane, Timestamp(*time)));
         }
         Ok(())
     }
@@ -182,34 +186,34 @@ impl Index {
         result: &CompactionResult,
         now: Timestamp,
     ) -> Result<(), IndexError> {
-        self.upgrade_format(COMPACTION_FORMAT_VERSION)?;
-        let mut cache = self.apply_locks[lock_stripe_index(shard)].lock();
+        self.upgrade_format(FORMAT_VERSION_WITH_COMPACTION)?;
+        let mut cache = self.row_cache_stripes[lock_stripe_index(shard)].lock();
         let mut batch = KvBatch::default();
         // Each entry is (first seq, last seq, change); sorted by first seq below.
-        let mut frame_changes: Vec<(Seq, Seq, FrameChange<'_>)> = Vec::new();
+        let mut frame_changes: Vec<(Seq, Seq, CompactionFrameChange<'_>)> = Vec::new();
         frame_changes.extend(
             result
                 .moved_frames
                 .iter()
-                .map(|moved| (moved.0.seq, moved.0.last_seq(), FrameChange::Moved(moved))),
+                .map(|moved| (moved.0.seq, moved.0.last_seq(), CompactionFrameChange::Moved(moved))),
         );
-        frame_changes.extend(result.dropped_runs.iter().map(|(run, checkpoint_location)| {
-            (run.first_seq(), run.last_seq(), FrameChange::Dropped(*checkpoint_location))
+        frame_changes.extend(result.dropped_frame_runs.iter().map(|(run, checkpoint_location)| {
+            (run.first_seq(), run.last_seq(), CompactionFrameChange::Dropped(*checkpoint_location))
         }));
         frame_changes.sort_by_key(|(first, ..)| *first);
-        let mut offsets_rows: BTreeMap<(Lane, Offset), OffsetsRow> = BTreeMap::new();
+        let mut offsets_rows: BTreeMap<(Lane, Offset), LaneFramesRow> = BTreeMap::new();
         // By file number, the bytes of old checkpoints that the new checkpoints supersede. The file being compacted is
         // excluded.
         let mut dead_bytes: BTreeMap<u64, u64> = BTreeMap::new();
-        for group in frame_changes
-            .chunk_by(|prev, next_change| next_change.0.0.saturating_sub(prev.1.0) < MAX_GROUP_SEQ_GAP)
-        {
+        for group in frame_changes.chunk_by(|prev, next_change| {
+            next_change.0.0.saturating_sub(prev.1.0) < MAX_SEQ_GAP_IN_UPDATE_GROUP
+        }) {
             let (Some(first), Some(last)) = (group.first(), group.last()) else { continue };
             let mut rows = self.load_locations(shard, first.0, last.1)?;
             let old_row_keys: BTreeSet<Seq> = rows.row_keys.clone();
             for (first, last, change) in group {
                 match change {
-                    FrameChange::Dropped(checkpoint_location) => {
+                    CompactionFrameChange::Dropped(checkpoint_location) => {
                         rows.frames.retain(|seq, (stored_location, _)| {
                             let is_replaced = (*first..=*last).contains(seq);
                             if is_replaced && stored_location.file_number != result.file_number {
@@ -220,7 +224,7 @@ impl Index {
                         });
                         rows.frames.insert(*first, (*checkpoint_location, Some(*last)));
                     }
-                    FrameChange::Moved((header, old_location, new_location)) => {
+                    CompactionFrameChange::Moved((header, old_location, new_location)) => {
                         let Some((stored_location, _)) = rows
                             .frames
                             .get_mut(first)
@@ -241,12 +245,12 @@ impl Index {
                 }
             }
             for seq in old_row_keys {
-                batch.delete(LocationsRow::COLUMN_FAMILY, keys::frame_location(shard, seq));
+                batch.delete(FrameLocationsRow::COLUMN_FAMILY, keys::frame_location_key(shard, seq));
             }
-            rows.put(shard, &mut batch);
+            rows.add_rows_to_batch(shard, &mut batch);
         }
         for ((lane, first), row) in offsets_rows {
-            batch.put(OffsetsRow::COLUMN_FAMILY, keys::offset(lane, first), row.encode());
+            batch.put(LaneFramesRow::COLUMN_FAMILY, keys::lane_offset_key(lane, first), row.encode());
         }
         self.add_dead_bytes(dead_bytes, now, &mut batch);
         cache.clear();
@@ -258,11 +262,11 @@ impl Index {
         header: &FrameHeader,
         old_location: FrameLocation,
         new_location: FrameLocation,
-        offsets_rows: &mut BTreeMap<(Lane, Offset), OffsetsRow>,
+        offsets_rows: &mut BTreeMap<(Lane, Offset), LaneFramesRow>,
     ) -> Result<(), IndexError> {
         let lane = header.lane();
         // A missing row means that the frame was trimmed in the meantime.
-        let Some((first_offset, row)) = self.find_offsets_row(lane, header.base_offset)? else {
+        let Some((first_offset, row)) = self.find_lane_frames_row(lane, header.base_offset)? else {
             return Ok(());
         };
         let row = offsets_rows.entry((lane, first_offset)).or_insert(row);
@@ -279,48 +283,52 @@ impl Index {
     ///
     /// # Errors
     /// Fails if `run` does not start directly after the last applied frame, or if the index cannot be read or written.
-    pub fn skip_dropped_run(
+    pub fn skip_dropped_frames(
         &self,
         shard: ShardId,
-        run: &DroppedRun,
+        run: &DroppedFrameRun,
         location: FrameLocation,
-    ) -> Result<SkipCounts, IndexError> {
-        self.upgrade_format(COMPACTION_FORMAT_VERSION)?;
+    ) -> Result<SkippedDataTotals, IndexError> {
+        self.upgrade_format(FORMAT_VERSION_WITH_COMPACTION)?;
         let expected_seq =
-            self.applied_mark(shard)?.map_or(Seq::ZERO, |applied_mark| applied_mark.seq).next();
+            self.last_applied_frame(shard)?.map_or(Seq::ZERO, |applied_mark| applied_mark.seq).next();
         if run.first_seq() != expected_seq {
-            return Err(IndexError::OutOfOrder { shard, expected: expected_seq, got: run.first_seq() });
+            return Err(IndexError::OutOfOrder { shard, expected_seq, actual_seq: run.first_seq() });
         }
         // Files are compacted in any order, so a rebuild can apply deleted frames before this checkpoint. Trim them,
         // or they would count as retained, and a size limit would delete newer events in their place.
         for (stream, partition, dropped) in run.lanes() {
             let lane = Lane { stream, partition, origin: shard.origin };
-            while self.trim(lane, dropped.start, run.end().hlc.time())?.has_more {}
+            while self.trim(lane, dropped.start_offset, run.end().hlc.time())?.has_more_to_trim {}
         }
-        let mut cache = self.apply_locks[lock_stripe_index(shard)].lock();
-        let (mut batch, mut skip_counts) = (KvBatch::default(), SkipCounts::default());
-        let row = LocationsRow { locations: vec![location], checkpoint_end: Some(run.last_seq()) };
-        batch.put(LocationsRow::COLUMN_FAMILY, keys::frame_location(shard, run.first_seq()), row.encode());
+        let mut cache = self.row_cache_stripes[lock_stripe_index(shard)].lock();
+        let (mut batch, mut skip_counts) = (KvBatch::default(), SkippedDataTotals::default());
+        let row = FrameLocationsRow { locations: vec![location], checkpoint_last_seq: Some(run.last_seq()) };
+        batch.put(
+            FrameLocationsRow::COLUMN_FAMILY,
+            keys::frame_location_key(shard, run.first_seq()),
+            row.encode(),
+        );
         for (stream, partition, dropped) in run.lanes() {
             let lane = Lane { stream, partition, origin: shard.origin };
             let empty_state = LaneState {
                 shard,
                 tenant: dropped.tenant,
                 start_offset: Offset::ZERO,
-                end: Offset::ZERO,
+                end_offset: Offset::ZERO,
                 last_hlc: dropped.last_hlc,
-                last_timestamp: dropped.last_timestamp,
+                last_batch_max_timestamp: dropped.last_timestamp,
                 max_timestamp: Timestamp(0),
                 total_bytes: 0,
                 total_events: 0,
                 dropped_bytes: 0,
             };
-            let mut state = self.lane(lane)?.unwrap_or(empty_state);
-            if dropped.end <= state.end {
+            let mut state = self.lane_state(lane)?.unwrap_or(empty_state);
+            if dropped.end_offset <= state.end_offset {
                 continue;
             }
-            self.mark_open_as_unknown(lane, state.end, &mut batch)?;
-            let events = dropped.end.0 - state.end.0;
+            self.mark_open_transaction_outcomes_unknown(lane, state.end_offset, &mut batch)?;
+            let events = dropped.end_offset.0 - state.end_offset.0;
             // Estimate the bytes of the missed events as their share of the checkpoint's byte count, which also covers
             // events that this replica already has.
             let bytes_times_events =
@@ -330,31 +338,35 @@ impl Index {
             if dropped.last_timestamp > state.max_timestamp {
                 // Add the deleted events' highest timestamp to the time index. Otherwise a time lookup could miss a
                 // later event that has a lower timestamp.
-                let time_key = keys::time_key(lane, dropped.last_timestamp);
-                batch.put(TimeRow::COLUMN_FAMILY, time_key, TimeRow(dropped.end).encode());
+                let time_key = keys::time_index_key(lane, dropped.last_timestamp);
+                batch.put(TimeIndexRow::COLUMN_FAMILY, time_key, TimeIndexRow(dropped.end_offset).encode());
                 state.max_timestamp = dropped.last_timestamp;
             }
-            state.start_offset = dropped.start.clamp(state.start_offset, dropped.end);
-            state.end = dropped.end;
+            state.start_offset = dropped.start_offset.clamp(state.start_offset, dropped.end_offset);
+            state.end_offset = dropped.end_offset;
             state.last_hlc = state.last_hlc.max(dropped.last_hlc);
             state.total_events = state.total_events.saturating_add(events);
             self.lane_changes()
-                .record_skipped(lane, state.total_bytes..state.total_bytes.saturating_add(bytes));
+                .record_unreceived_bytes(lane, state.total_bytes..state.total_bytes.saturating_add(bytes));
             state.total_bytes = state.total_bytes.saturating_add(bytes);
             state.dropped_bytes = state.dropped_bytes.saturating_add(bytes);
-            skip_counts.events += events;
+            skip_counts.skipped_events += events;
             skip_counts.skipped_bytes += bytes;
-            batch.put(LaneRow::COLUMN_FAMILY, keys::lane(lane), LaneRow::from_state(lane, &state).encode());
+            batch.put(
+                LaneRow::COLUMN_FAMILY,
+                keys::lane_key(lane),
+                LaneRow::from_state(lane, &state).encode(),
+            );
         }
         for (stream, partition, id, dropped) in run.producers() {
             let lane = Lane { stream, partition, origin: shard.origin };
-            let mut state = self.producer(lane, id)?.unwrap_or(ProducerState::new(dropped.epoch));
+            let mut state = self.producer_state(lane, id)?.unwrap_or(ProducerState::new(dropped.epoch));
             dropped.batches.iter().for_each(|batch| state.add(dropped.epoch, *batch));
-            batch.put(ProducerState::COLUMN_FAMILY, keys::producer(lane, id), state.encode());
+            batch.put(ProducerState::COLUMN_FAMILY, keys::producer_key(lane, id), state.encode());
         }
-        let DroppedRunEnd { seq, log_epoch, hlc, chain_hash } = run.end();
-        let applied_mark = AppliedMark { seq, log_epoch, hlc, chain_hash };
-        batch.put(AppliedMark::COLUMN_FAMILY, keys::shard(shard), applied_mark.encode());
+        let DroppedFrameRunEnd { seq, log_epoch, hlc, chain_hash } = run.end();
+        let applied_mark = LastAppliedFrame { seq, log_epoch, hlc, chain_hash };
+        batch.put(LastAppliedFrame::COLUMN_FAMILY, keys::shard_key(shard), applied_mark.encode());
         cache.clear();
         self.kv.write(batch)?;
         let lanes =
@@ -369,18 +381,18 @@ impl Index {
         shard: ShardId,
         first_seq: Seq,
         last_seq: Seq,
-    ) -> Result<FrameLocations, IndexError> {
-        let mut locations = FrameLocations::default();
-        let mut next_seq = self.locations_row(shard, first_seq)?.map_or(first_seq, |(key, _)| key);
+    ) -> Result<ExpandedLocationRows, IndexError> {
+        let mut locations = ExpandedLocationRows::default();
+        let mut next_seq = self.find_locations_row(shard, first_seq)?.map_or(first_seq, |(key, _)| key);
         while next_seq <= last_seq {
             let range = KeyRange::with_prefix_starting_at(
-                &keys::shard(shard),
-                &keys::frame_location(shard, next_seq),
+                &keys::shard_key(shard),
+                &keys::frame_location_key(shard, next_seq),
             );
-            let rows = self.scan_rows::<LocationsRow, _>(
+            let rows = self.scan_rows::<FrameLocationsRow, _>(
                 &range,
-                Direction::Forward,
-                MAX_TRIM_STEP_ROWS,
+                ScanDirection::Forward,
+                MAX_ROWS_PER_TRIM_STEP,
                 keys::parse_location_key,
             )?;
             if rows.is_empty() {
@@ -396,7 +408,7 @@ impl Index {
                     (key.0..)
                         .map(Seq)
                         .zip(row.locations)
-                        .map(|(seq, location)| (seq, (location, row.checkpoint_end))),
+                        .map(|(seq, location)| (seq, (location, row.checkpoint_last_seq))),
                 );
             }
         }
@@ -404,52 +416,51 @@ impl Index {
     }
 }
 
-enum FrameChange<'a> {
+enum CompactionFrameChange<'a> {
     Moved(&'a (FrameHeader, FrameLocation, FrameLocation)),
     Dropped(FrameLocation),
 }
 
 /// The index rows that store frame locations (the `places` column family), expanded to one entry per frame.
 #[derive(Default)]
-struct FrameLocations {
+struct ExpandedLocationRows {
     row_keys: BTreeSet<Seq>,
     /// Location of each frame and, for a checkpoint, the last seq that it covers.
     frames: BTreeMap<Seq, (FrameLocation, Option<Seq>)>,
 }
 
-impl FrameLocations {
-    fn put(self, shard: ShardId, batch: &mut KvBatch) {
+impl ExpandedLocationRows {
+    fn add_rows_to_batch(self, shard: ShardId, batch: &mut KvBatch) {
         let mut run: Vec<FrameLocation> = Vec::new();
         let mut first_seq = Seq::ZERO;
         let mut write_locations_row = |first_seq: Seq, run: &mut Vec<FrameLocation>| {
             if !run.is_empty() {
                 batch.put(
-                    LocationsRow::COLUMN_FAMILY,
-                    keys::frame_location(shard, first_seq),
-                    LocationsRow::new(run).encode(),
+                    FrameLocationsRow::COLUMN_FAMILY,
+                    keys::frame_location_key(shard, first_seq),
+                    FrameLocationsRow::new(run).encode(),
                 );
                 run.clear();
             }
         };
         let mut checkpoints = Vec::new();
-        for (seq, (location, checkpoint_end)) in self.frames {
-            if checkpoint_end.is_some()
+        for (seq, (location, checkpoint_last_seq)) in self.frames {
+            if checkpoint_last_seq.is_some()
                 || run.len() == MAX_FRAMES_PER_ROW
                 || seq.0 != first_seq.0 + run.len() as u64
             {
                 write_locations_row(first_seq, &mut run);
                 first_seq = seq;
             }
-            match checkpoint_end {
-                Some(_) => {
-                    checkpoints.push((seq, LocationsRow { locations: vec![location], checkpoint_end }))
-                }
+            match checkpoint_last_seq {
+                Some(_) => checkpoints
+                    .push((seq, FrameLocationsRow { locations: vec![location], checkpoint_last_seq })),
                 None => run.push(location),
             }
         }
         write_locations_row(first_seq, &mut run);
         for (seq, row) in checkpoints {
-            batch.put(LocationsRow::COLUMN_FAMILY, keys::frame_location(shard, seq), row.encode());
+            batch.put(FrameLocationsRow::COLUMN_FAMILY, keys::frame_location_key(shard, seq), row.encode());
         }
     }
 }

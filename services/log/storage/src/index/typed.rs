@@ -7,28 +7,30 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use meridian_types::{Lane, Offset, ProducerId, Seq, ShardId, StreamId, TenantId, Timestamp};
 use parking_lot::Mutex;
 
-use super::apply::{FrameApplier, FrameEffects};
+use super::apply::{FrameApplier, FrameIndexUpdate};
 use super::changes::LaneChanges;
 use super::dead_bytes::{DeadBytes, DeadBytesByFile};
 use super::keys::{
-    self, BASE_FORMAT, COMPACTION_FORMAT_VERSION, FORMAT_KEY, Family, LATEST_INDEX_FORMAT, StoredFormat,
+    self, BASE_FORMAT_VERSION, FORMAT_VERSION_KEY, FORMAT_VERSION_WITH_COMPACTION, Family,
+    LATEST_FORMAT_VERSION, StoredFormatStatus,
 };
 use super::row_cache::RowCache;
 use super::rows::{
-    IndexRow, LaneRow, LocationsRow, OffsetsRow, TimeRow, find_locations_row, read_row, read_rows,
+    FrameLocationsRow, IndexRow, LaneFramesRow, LaneRow, TimeIndexRow, find_locations_row, read_row,
+    read_rows,
 };
 use super::{
-    AppliedMark, Direction, IndexError, KeyRange, KeyValueStore, KvBatch, KvError, LaneState, ProducerState,
-    RowError, UsageRow,
+    IndexError, KeyRange, KeyValueStore, KvBatch, KvError, LaneState, LastAppliedFrame, ProducerState,
+    RowError, ScanDirection, UsageRow,
 };
 use crate::{FrameHeader, FrameKind, FrameLocation};
 
 /// Number of locks that serialise index updates. Each shard maps to one lock. There are more locks than threads that
 /// apply frames, so shards rarely contend.
-const LOCK_STRIPES: usize = 32;
+const LOCK_STRIPE_COUNT: usize = 32;
 
 /// Maximum number of frame rows read per scan.
-const SCAN_BATCH_ROWS: usize = 16;
+const ROWS_PER_SCAN: usize = 16;
 
 /// Stores frame locations, lanes, producers, cursors, usage and marks in a [`KeyValueStore`] store.
 ///
@@ -37,13 +39,13 @@ pub struct Index {
     pub(super) kv: Arc<dyn KeyValueStore>,
     /// Striped locks that serialise the index updates of each shard, because an update first reads and validates the
     /// entries that it then writes.
-    pub(super) apply_locks: [Mutex<RowCache>; LOCK_STRIPES],
+    pub(super) row_cache_stripes: [Mutex<RowCache>; LOCK_STRIPE_COUNT],
     /// Dead bytes in each volume file.
     pub(super) dead_bytes: Mutex<DeadBytesByFile>,
     /// Each shard's last applied frame as of the last index flush. A crash never rolls the index back further.
-    durable_marks: Mutex<BTreeMap<ShardId, AppliedMark>>,
+    last_durable_frames: Mutex<BTreeMap<ShardId, LastAppliedFrame>>,
     /// The stored format number, and a lock held while upgrading it.
-    format_version: (AtomicU32, Mutex<()>),
+    format_version_and_upgrade_lock: (AtomicU32, Mutex<()>),
     lane_changes: LaneChanges,
 }
 
@@ -53,7 +55,7 @@ pub struct IndexedFrame {
     /// Offset of the frame's first event.
     pub base_offset: Offset,
     /// Number of events in the frame.
-    pub events: u32,
+    pub event_count: u32,
     /// The frame's shard. `shard` and `seq` are used to check that the frame read from `location` is the expected one.
     pub shard: ShardId,
     pub seq: Seq,
@@ -63,58 +65,73 @@ pub struct IndexedFrame {
 impl IndexedFrame {
     /// Returns the offset after the frame's last event.
     pub fn next_offset(&self) -> Offset {
-        Offset(self.base_offset.0.saturating_add(u64::from(self.events)))
+        Offset(self.base_offset.0.saturating_add(u64::from(self.event_count)))
     }
 }
 
 /// The type of a row in the `cursors` family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
-pub enum CursorKind {
+pub enum MetadataRowKind {
     /// A mirror's position.
-    Mirror = 1,
+    MirrorPosition = 1,
     /// A consumer group's state.
-    Group = keys::STATE_ROW_KIND,
+    GroupState = keys::STATE_ROW_KEY_TAG,
     /// The point at which volume recovery starts ([`ReplayPoint`](crate::volume::ReplayPoint)).
     ReplayPoint = 3,
     /// The number of bytes in a volume file that are no longer needed.
-    DeadBytes = keys::DEAD_BYTES_KIND,
+    DeadBytes = keys::DEAD_BYTES_KEY_TAG,
     /// The time of the last retention check.
-    Clock = 5,
+    RetentionClock = 5,
 }
 
 impl Index {
     /// Opens the index on `kv`. Durably writes the format to a new store, and rejects a newer format without changing
     /// it.
     pub fn open(kv: Arc<dyn KeyValueStore>) -> Result<Self, IndexError> {
-        match StoredFormat::parse(kv.get(Family::Default, FORMAT_KEY)?.as_deref()) {
-            StoredFormat::Current => {}
+        match StoredFormatStatus::parse(kv.get(Family::Default, FORMAT_VERSION_KEY)?.as_deref()) {
+            StoredFormatStatus::Current => {}
             // Upgrade the stored format number now, before writing any row that the older release cannot read.
-            StoredFormat::Older => write_format_version(&*kv, BASE_FORMAT)?,
-            StoredFormat::Newer(found) => {
-                return Err(IndexError::NewerFormat { found, supported: LATEST_INDEX_FORMAT });
+            StoredFormatStatus::Older => write_format_version(&*kv, BASE_FORMAT_VERSION)?,
+            StoredFormatStatus::Newer(found_version) => {
+                return Err(IndexError::NewerFormat {
+                    found_version,
+                    supported_version: LATEST_FORMAT_VERSION,
+                });
             }
-            StoredFormat::Invalid => {
-                let (family, key) = (Family::Default, FORMAT_KEY.to_vec());
-                return Err(IndexError::InvalidRow { family, key, error: RowError::Value("not a format") });
+            StoredFormatStatus::Invalid => {
+                let (family, key) = (Family::Default, FORMAT_VERSION_KEY.to_vec());
+                return Err(IndexError::InvalidRow {
+                    family,
+                    key,
+                    error: RowError::InvalidValue("not a format"),
+                });
             }
-            StoredFormat::Absent => {
+            StoredFormatStatus::Absent => {
                 for &family in Family::ALL {
-                    if !kv.scan(family, &KeyRange::all(), Direction::Forward, 1)?.is_empty() {
-                        return Err(IndexError::NoFormat);
+                    if !kv.scan(family, &KeyRange::all(), ScanDirection::Forward, 1)?.is_empty() {
+                        return Err(IndexError::MissingFormatVersion);
                     }
                 }
-                write_format_version(&*kv, BASE_FORMAT)?;
+                write_format_version(&*kv, BASE_FORMAT_VERSION)?;
             }
         }
         let dead_bytes = Mutex::new(DeadBytes::read_all(&*kv)?);
-        let stored_format = kv.get(Family::Default, FORMAT_KEY)?.and_then(|value| value.try_into().ok());
-        let format_version =
-            (AtomicU32::new(stored_format.map_or(BASE_FORMAT, u32::from_le_bytes)), Mutex::default());
-        let (apply_locks, durable_marks, lane_changes) = Default::default();
-        let index = Self { kv, apply_locks, dead_bytes, durable_marks, format_version, lane_changes };
+        let stored_format =
+            kv.get(Family::Default, FORMAT_VERSION_KEY)?.and_then(|value| value.try_into().ok());
+        let format_version_and_upgrade_lock =
+            (AtomicU32::new(stored_format.map_or(BASE_FORMAT_VERSION, u32::from_le_bytes)), Mutex::default());
+        let (row_cache_stripes, last_durable_frames, lane_changes) = Default::default();
+        let index = Self {
+            kv,
+            row_cache_stripes,
+            dead_bytes,
+            last_durable_frames,
+            format_version_and_upgrade_lock,
+            lane_changes,
+        };
         // Nothing has been written since opening, so each shard's stored applied position is already durable.
-        *index.durable_marks.lock() = index.applied_marks()?.into_iter().collect();
+        *index.last_durable_frames.lock() = index.last_applied_frames()?.into_iter().collect();
         Ok(index)
     }
 
@@ -124,17 +141,17 @@ impl Index {
     /// # Errors
     /// Rejects all frames if they do not directly follow the last applied frame, break the hash chain, or include a
     /// batch that does not start at its lane's end.
-    pub fn apply(&self, shard: ShardId, frames: &[FrameEffects]) -> Result<(), IndexError> {
+    pub fn apply(&self, shard: ShardId, frames: &[FrameIndexUpdate]) -> Result<(), IndexError> {
         if frames.is_empty() {
             return Ok(());
         }
         if frames.iter().any(|frame| frame.state_rows.is_some()) {
-            self.upgrade_format(COMPACTION_FORMAT_VERSION)?;
+            self.upgrade_format(FORMAT_VERSION_WITH_COMPACTION)?;
         }
         if frames.iter().any(|frame| frame.transaction.is_some()) {
-            self.upgrade_format(LATEST_INDEX_FORMAT)?;
+            self.upgrade_format(LATEST_FORMAT_VERSION)?;
         }
-        let mut cache = self.apply_locks[lock_stripe_index(shard)].lock();
+        let mut cache = self.row_cache_stripes[lock_stripe_index(shard)].lock();
         let mut run = FrameApplier::new(&*self.kv, &mut cache, shard)?;
         for frame in frames {
             run.add_frame(frame)?;
@@ -157,21 +174,22 @@ impl Index {
         shard: ShardId,
         frames: &[(FrameHeader, FrameLocation)],
     ) -> Result<(), IndexError> {
-        let _guard = self.apply_locks[lock_stripe_index(shard)].lock();
-        let applied_seq = self.applied_mark(shard)?.map_or(Seq::ZERO, |mark| mark.seq);
+        let _guard = self.row_cache_stripes[lock_stripe_index(shard)].lock();
+        let applied_seq = self.last_applied_frame(shard)?.map_or(Seq::ZERO, |mark| mark.seq);
         let mut locations_rows = BTreeMap::new();
         let mut offsets_rows = BTreeMap::new();
         for (header, location) in frames {
             let seq = header.seq;
-            let not_applied_error = Err(IndexError::NotApplied { shard, seq });
+            let not_applied_error = Err(IndexError::FrameNotApplied { shard, seq });
             if header.shard_id() != shard || seq > applied_seq {
                 return not_applied_error;
             }
-            let existing = self.locations_row(shard, seq)?.filter(|(_, row)| row.checkpoint_end.is_none());
+            let existing =
+                self.find_locations_row(shard, seq)?.filter(|(_, row)| row.checkpoint_last_seq.is_none());
             let Some((row_start, row)) = existing else { return not_applied_error };
             let row = locations_rows.entry(row_start).or_insert(row);
             let Some(existing) =
-                index_in_row(seq.0 - row_start.0).and_then(|index| row.locations.get_mut(index))
+                frame_index_in_row(seq.0 - row_start.0).and_then(|index| row.locations.get_mut(index))
             else {
                 return not_applied_error;
             };
@@ -179,14 +197,14 @@ impl Index {
             let (lane, base) = (header.lane(), header.base_offset);
             // A trimmed frame is no longer in the offset index.
             let is_retained = |state: LaneState| header.next_offset() > state.start_offset;
-            if header.kind == FrameKind::Events && self.lane(lane)?.is_none_or(is_retained) {
-                let Some((row_start, row)) = self.find_offsets_row(lane, base)? else {
+            if header.kind == FrameKind::Events && self.lane_state(lane)?.is_none_or(is_retained) {
+                let Some((row_start, row)) = self.find_lane_frames_row(lane, base)? else {
                     return not_applied_error;
                 };
                 let row = offsets_rows.entry((lane, row_start)).or_insert(row);
                 let existing = frames_in_row(lane, row_start, row).position(|frame| {
-                    (frame.base_offset, frame.shard, frame.seq, frame.events)
-                        == (base, shard, seq, header.events)
+                    (frame.base_offset, frame.shard, frame.seq, frame.event_count)
+                        == (base, shard, seq, header.event_count)
                 });
                 let Some(existing) = existing.and_then(|index| row.frames.get_mut(index)) else {
                     return not_applied_error;
@@ -196,45 +214,51 @@ impl Index {
         }
         let mut batch = KvBatch::default();
         for (row_start, row) in locations_rows {
-            batch.put(LocationsRow::COLUMN_FAMILY, keys::frame_location(shard, row_start), row.encode());
+            batch.put(
+                FrameLocationsRow::COLUMN_FAMILY,
+                keys::frame_location_key(shard, row_start),
+                row.encode(),
+            );
         }
         for ((lane, row_start), row) in offsets_rows {
-            batch.put(OffsetsRow::COLUMN_FAMILY, keys::offset(lane, row_start), row.encode());
+            batch.put(LaneFramesRow::COLUMN_FAMILY, keys::lane_offset_key(lane, row_start), row.encode());
         }
         Ok(self.kv.write(batch)?)
     }
 
     /// The last applied frame of a shard.
-    pub fn applied_mark(&self, shard: ShardId) -> Result<Option<AppliedMark>, IndexError> {
-        read_row(&*self.kv, &keys::shard(shard))
+    pub fn last_applied_frame(&self, shard: ShardId) -> Result<Option<LastAppliedFrame>, IndexError> {
+        read_row(&*self.kv, &keys::shard_key(shard))
     }
 
     /// Returns the shard's last applied frame as of the last index flush. After a crash, the index has at least this
     /// frame.
-    pub fn durable_mark(&self, shard: ShardId) -> Option<AppliedMark> {
-        self.durable_marks.lock().get(&shard).copied()
+    pub fn last_durable_frame(&self, shard: ShardId) -> Option<LastAppliedFrame> {
+        self.last_durable_frames.lock().get(&shard).copied()
     }
 
     /// Returns the last applied frame of each shard, ordered by shard.
-    pub fn applied_marks(&self) -> Result<Vec<(ShardId, AppliedMark)>, IndexError> {
-        self.scan_rows(&KeyRange::all(), Direction::Forward, usize::MAX, keys::parse_shard)
+    pub fn last_applied_frames(&self) -> Result<Vec<(ShardId, LastAppliedFrame)>, IndexError> {
+        self.scan_rows(&KeyRange::all(), ScanDirection::Forward, usize::MAX, keys::parse_shard_key)
     }
 
-    pub fn location(&self, shard: ShardId, seq: Seq) -> Result<Option<FrameLocation>, IndexError> {
-        let row = self.locations_row(shard, seq)?;
-        Ok(row.and_then(|(first_seq, row)| row.locations.get(index_in_row(seq.0 - first_seq.0)?).copied()))
+    pub fn frame_location(&self, shard: ShardId, seq: Seq) -> Result<Option<FrameLocation>, IndexError> {
+        let row = self.find_locations_row(shard, seq)?;
+        Ok(row.and_then(|(first_seq, row)| {
+            row.locations.get(frame_index_in_row(seq.0 - first_seq.0)?).copied()
+        }))
     }
 
     /// Returns the first and last seq of the run of deleted frames that contains `seq`, and the location of the
     /// checkpoint that replaced the run. Returns `None` if no checkpoint replaced the frame.
-    pub fn dropped_range(
+    pub fn dropped_seq_range(
         &self,
         shard: ShardId,
         seq: Seq,
     ) -> Result<Option<(Seq, Seq, FrameLocation)>, IndexError> {
-        let Some((first_seq, row)) = self.locations_row(shard, seq)? else { return Ok(None) };
+        let Some((first_seq, row)) = self.find_locations_row(shard, seq)? else { return Ok(None) };
         let run = row
-            .checkpoint_end
+            .checkpoint_last_seq
             .zip(row.locations.first())
             .map(|(last_seq, location)| (first_seq, last_seq, *location));
         Ok(run.filter(|(_, last_seq, _)| seq <= *last_seq))
@@ -242,23 +266,23 @@ impl Index {
 
     /// Returns up to `limit` frame locations from `from` onwards, in seq order. A range of deleted frames appears as
     /// one checkpoint at the range's first seq, which may precede `from`.
-    pub fn locations(
+    pub fn frame_locations(
         &self,
         shard: ShardId,
         from: Seq,
         limit: usize,
     ) -> Result<Vec<(Seq, FrameLocation)>, IndexError> {
-        let mut next_seq = self.locations_row(shard, from)?.map_or(from, |(first_seq, _)| first_seq);
+        let mut next_seq = self.find_locations_row(shard, from)?.map_or(from, |(first_seq, _)| first_seq);
         let mut locations = Vec::new();
         while locations.len() < limit {
             let range = KeyRange::with_prefix_starting_at(
-                &keys::shard(shard),
-                &keys::frame_location(shard, next_seq),
+                &keys::shard_key(shard),
+                &keys::frame_location_key(shard, next_seq),
             );
-            let scan_limit = SCAN_BATCH_ROWS.min(limit);
-            let rows = self.scan_rows::<LocationsRow, _>(
+            let scan_limit = ROWS_PER_SCAN.min(limit);
+            let rows = self.scan_rows::<FrameLocationsRow, _>(
                 &range,
-                Direction::Forward,
+                ScanDirection::Forward,
                 scan_limit,
                 keys::parse_location_key,
             )?;
@@ -266,7 +290,7 @@ impl Index {
             for ((_, first_seq), row) in rows {
                 let last_seq = row.last_seq(first_seq);
                 next_seq = last_seq.next();
-                let is_checkpoint = row.checkpoint_end.is_some();
+                let is_checkpoint = row.checkpoint_last_seq.is_some();
                 let frames = (first_seq.0..).map(Seq).zip(row.locations);
                 let frames = frames.filter(|(seq, _)| *seq >= from || is_checkpoint && last_seq >= from);
                 locations.extend(frames.take(limit - locations.len()));
@@ -279,18 +303,18 @@ impl Index {
     }
 
     /// Returns the lane's state, or `None` if none of its frames has been applied.
-    pub fn lane(&self, lane: Lane) -> Result<Option<LaneState>, IndexError> {
-        Ok(read_row::<LaneRow>(&*self.kv, &keys::lane(lane))?.map(|row| row.into_state(lane)))
+    pub fn lane_state(&self, lane: Lane) -> Result<Option<LaneState>, IndexError> {
+        Ok(read_row::<LaneRow>(&*self.kv, &keys::lane_key(lane))?.map(|row| row.into_state(lane)))
     }
 
     /// The lanes of a stream, by (partition, origin).
     pub fn lanes_of(&self, stream: StreamId) -> Result<Vec<(Lane, LaneState)>, IndexError> {
-        self.lanes_in(&KeyRange::prefix(&keys::stream(stream)))
+        self.lanes_in_key_range(&KeyRange::prefix(&keys::stream_key_prefix(stream)))
     }
 
     /// All lanes, by (stream, partition, origin).
     pub fn all_lanes(&self) -> Result<Vec<(Lane, LaneState)>, IndexError> {
-        self.lanes_in(&KeyRange::all())
+        self.lanes_in_key_range(&KeyRange::all())
     }
 
     /// Returns the tracker of recently changed lanes.
@@ -300,7 +324,7 @@ impl Index {
 
     /// Returns the frame that holds `offset`, or `None` if the offset is outside the lane's range.
     pub fn find_frame(&self, lane: Lane, offset: Offset) -> Result<Option<IndexedFrame>, IndexError> {
-        let Some((first_offset, row)) = self.find_offsets_row(lane, offset)? else { return Ok(None) };
+        let Some((first_offset, row)) = self.find_lane_frames_row(lane, offset)? else { return Ok(None) };
         let contains_offset =
             |frame: &IndexedFrame| (frame.base_offset..frame.next_offset()).contains(&offset);
         Ok(frames_in_row(lane, first_offset, &row).find(contains_offset))
@@ -309,17 +333,19 @@ impl Index {
     /// Returns up to `limit` frames in order, starting with the one that holds `from`.
     pub fn read_lane(&self, lane: Lane, from: Offset, limit: usize) -> Result<Vec<IndexedFrame>, IndexError> {
         let mut next_offset =
-            self.find_offsets_row(lane, from)?.map_or(from, |(first_offset, _)| first_offset);
+            self.find_lane_frames_row(lane, from)?.map_or(from, |(first_offset, _)| first_offset);
         let mut frames: Vec<IndexedFrame> = Vec::new();
         while frames.len() < limit {
-            let range =
-                KeyRange::with_prefix_starting_at(&keys::lane(lane), &keys::offset(lane, next_offset));
-            let scan_limit = SCAN_BATCH_ROWS.min(limit);
-            let rows = self.scan_rows::<OffsetsRow, _>(
+            let range = KeyRange::with_prefix_starting_at(
+                &keys::lane_key(lane),
+                &keys::lane_offset_key(lane, next_offset),
+            );
+            let scan_limit = ROWS_PER_SCAN.min(limit);
+            let rows = self.scan_rows::<LaneFramesRow, _>(
                 &range,
-                Direction::Forward,
+                ScanDirection::Forward,
                 scan_limit,
-                keys::parse_lane_and_number,
+                keys::parse_lane_and_number_key,
             )?;
             let is_last_page = rows.len() < scan_limit;
             for ((_, first_offset), row) in rows {
@@ -340,18 +366,23 @@ impl Index {
     /// Returns the base offset of the first batch with an event at or after `time`, like Kafka's `offsetsForTimes`, but
     /// never below the lane's start. `None` if there is no such batch yet.
     pub fn offset_at_time(&self, lane: Lane, time: Timestamp) -> Result<Option<Offset>, IndexError> {
-        let range = KeyRange::with_prefix_starting_at(&keys::lane(lane), &keys::time_key(lane, time));
-        let rows =
-            self.scan_rows::<TimeRow, _>(&range, Direction::Forward, 1, keys::parse_lane_and_number)?;
-        let (Some((_, TimeRow(offset))), Some(state)) = (rows.first(), self.lane(lane)?) else {
+        let range =
+            KeyRange::with_prefix_starting_at(&keys::lane_key(lane), &keys::time_index_key(lane, time));
+        let rows = self.scan_rows::<TimeIndexRow, _>(
+            &range,
+            ScanDirection::Forward,
+            1,
+            keys::parse_lane_and_number_key,
+        )?;
+        let (Some((_, TimeIndexRow(offset))), Some(state)) = (rows.first(), self.lane_state(lane)?) else {
             return Ok(None);
         };
         Ok(Some((*offset).max(state.start_offset)))
     }
 
     /// Returns the state of a producer in a lane.
-    pub fn producer(&self, lane: Lane, id: ProducerId) -> Result<Option<ProducerState>, IndexError> {
-        read_row(&*self.kv, &keys::producer(lane, id))
+    pub fn producer_state(&self, lane: Lane, id: ProducerId) -> Result<Option<ProducerState>, IndexError> {
+        read_row(&*self.kv, &keys::producer_key(lane, id))
     }
 
     /// Returns up to `limit` producers of a lane in id order, starting at `from`.
@@ -361,42 +392,47 @@ impl Index {
         from: ProducerId,
         limit: usize,
     ) -> Result<Vec<(ProducerId, ProducerState)>, IndexError> {
-        let range = KeyRange::with_prefix_starting_at(&keys::lane(lane), &keys::producer(lane, from));
-        self.scan_rows(&range, Direction::Forward, limit, |key| {
-            Ok(ProducerId(keys::parse_lane_and_number(key)?.1.cast_signed()))
+        let range = KeyRange::with_prefix_starting_at(&keys::lane_key(lane), &keys::producer_key(lane, from));
+        self.scan_rows(&range, ScanDirection::Forward, limit, |key| {
+            Ok(ProducerId(keys::parse_lane_and_number_key(key)?.1.cast_signed()))
         })
     }
 
     /// Returns a tenant's usage of a stream on this node, summed over all shards.
     pub fn usage(&self, tenant: TenantId, stream: StreamId) -> Result<UsageRow, IndexError> {
-        let range = KeyRange::prefix(&keys::usage_prefix(tenant, stream));
-        let rows = self.scan_rows::<UsageRow, _>(&range, Direction::Forward, usize::MAX, |_| Ok(()))?;
+        let range = KeyRange::prefix(&keys::usage_key_prefix(tenant, stream));
+        let rows = self.scan_rows::<UsageRow, _>(&range, ScanDirection::Forward, usize::MAX, |_| Ok(()))?;
         Ok(rows.iter().fold(UsageRow::default(), |sum, (_, usage)| UsageRow {
-            events: sum.events.saturating_add(usage.events),
+            event_count: sum.event_count.saturating_add(usage.event_count),
             payload_bytes: sum.payload_bytes.saturating_add(usage.payload_bytes),
         }))
     }
 
     /// Stores an opaque `position` under `kind` and `name`, such as the volume's replay point. The position becomes
     /// durable at the next flush.
-    pub fn put_cursor(&self, kind: CursorKind, name: &[u8], position: &[u8]) -> Result<(), IndexError> {
+    pub fn put_metadata_row(
+        &self,
+        kind: MetadataRowKind,
+        name: &[u8],
+        position: &[u8],
+    ) -> Result<(), IndexError> {
         let mut batch = KvBatch::default();
-        batch.put(Family::Cursors, keys::cursor(kind as u8, name), position);
+        batch.put(Family::Cursors, keys::metadata_row_key(kind as u8, name), position);
         Ok(self.kv.write(batch)?)
     }
 
     /// Returns a stored cursor position.
-    pub fn cursor(&self, kind: CursorKind, name: &[u8]) -> Result<Option<Vec<u8>>, IndexError> {
-        Ok(self.kv.get(Family::Cursors, &keys::cursor(kind as u8, name))?)
+    pub fn metadata_row(&self, kind: MetadataRowKind, name: &[u8]) -> Result<Option<Vec<u8>>, IndexError> {
+        Ok(self.kv.get(Family::Cursors, &keys::metadata_row_key(kind as u8, name))?)
     }
 
     /// Makes all applied rows durable atomically, and blocks until done.
     pub fn flush(&self) -> Result<(), IndexError> {
         // Read the applied positions before flushing, because frames that are applied during the flush may not become
         // durable.
-        let applied_marks = self.applied_marks()?;
+        let applied_marks = self.last_applied_frames()?;
         self.kv.flush()?;
-        let mut durable_marks = self.durable_marks.lock();
+        let mut durable_marks = self.last_durable_frames.lock();
         for (shard, mark) in applied_marks {
             let durable_mark = durable_marks.entry(shard).or_insert(mark);
             if durable_mark.seq < mark.seq {
@@ -408,12 +444,12 @@ impl Index {
 
     /// Whether a batch of a transaction was ever applied.
     pub fn has_transactions(&self) -> bool {
-        self.format_version.0.load(Ordering::Acquire) >= LATEST_INDEX_FORMAT
+        self.format_version_and_upgrade_lock.0.load(Ordering::Acquire) >= LATEST_FORMAT_VERSION
     }
 
     /// Raises the stored format to at least `format`. Releases that lack this format can then no longer open the index.
     pub(super) fn upgrade_format(&self, format: u32) -> Result<(), IndexError> {
-        let (stored_format, format_lock) = &self.format_version;
+        let (stored_format, format_lock) = &self.format_version_and_upgrade_lock;
         if stored_format.load(Ordering::Acquire) < format {
             let _guard = format_lock.lock();
             if stored_format.load(Ordering::Acquire) < format {
@@ -424,37 +460,40 @@ impl Index {
         Ok(())
     }
 
-    fn lanes_in(&self, range: &KeyRange) -> Result<Vec<(Lane, LaneState)>, IndexError> {
-        let rows = self.scan_rows::<LaneRow, _>(range, Direction::Forward, usize::MAX, keys::parse_lane)?;
+    fn lanes_in_key_range(&self, range: &KeyRange) -> Result<Vec<(Lane, LaneState)>, IndexError> {
+        let rows =
+            self.scan_rows::<LaneRow, _>(range, ScanDirection::Forward, usize::MAX, keys::parse_lane_key)?;
         Ok(rows.into_iter().map(|(lane, row)| (lane, row.into_state(lane))).collect())
     }
 
     /// Returns the last row of frame locations that starts at or before `seq`, together with the seq at which the row
     /// starts.
-    pub(super) fn locations_row(
+    pub(super) fn find_locations_row(
         &self,
         shard: ShardId,
         seq: Seq,
-    ) -> Result<Option<(Seq, LocationsRow)>, IndexError> {
+    ) -> Result<Option<(Seq, FrameLocationsRow)>, IndexError> {
         find_locations_row(&*self.kv, shard, seq)
     }
 
-    /// Returns the lane's last `OffsetsRow` that starts at or before `offset`, together with the offset at which that
+    /// Returns the lane's last `LaneFramesRow` that starts at or before `offset`, together with the offset at which that
     /// row starts.
-    pub(super) fn find_offsets_row(
+    pub(super) fn find_lane_frames_row(
         &self,
         lane: Lane,
         offset: Offset,
-    ) -> Result<Option<(Offset, OffsetsRow)>, IndexError> {
-        let range = KeyRange::prefix_through(&keys::lane(lane), &keys::offset(lane, offset));
-        let floor_row = self.scan_rows(&range, Direction::Reverse, 1, keys::parse_lane_and_number)?.pop();
+    ) -> Result<Option<(Offset, LaneFramesRow)>, IndexError> {
+        let range =
+            KeyRange::with_prefix_ending_at(&keys::lane_key(lane), &keys::lane_offset_key(lane, offset));
+        let floor_row =
+            self.scan_rows(&range, ScanDirection::Reverse, 1, keys::parse_lane_and_number_key)?.pop();
         Ok(floor_row.map(|((_, first), row)| (Offset(first), row)))
     }
 
     pub(super) fn scan_rows<R: IndexRow, K>(
         &self,
         range: &KeyRange,
-        direction: Direction,
+        direction: ScanDirection,
         limit: usize,
         parse: impl Fn(&[u8]) -> Result<K, RowError>,
     ) -> Result<Vec<(K, R)>, IndexError> {
@@ -465,7 +504,7 @@ impl Index {
 /// Durably stores the format number.
 fn write_format_version(kv: &dyn KeyValueStore, format: u32) -> Result<(), KvError> {
     let mut batch = KvBatch::default();
-    batch.put(Family::Default, FORMAT_KEY, format.to_le_bytes());
+    batch.put(Family::Default, FORMAT_VERSION_KEY, format.to_le_bytes());
     kv.write(batch)?;
     kv.flush()
 }
@@ -474,13 +513,13 @@ fn write_format_version(kv: &dyn KeyValueStore, format: u32) -> Result<(), KvErr
 pub(super) fn frames_in_row(
     lane: Lane,
     first_offset: Offset,
-    row: &OffsetsRow,
+    row: &LaneFramesRow,
 ) -> impl Iterator<Item = IndexedFrame> {
     let shard = ShardId { origin: lane.origin, no: row.shard_no };
     row.frames.iter().scan(first_offset, move |next_offset, frame| {
         let indexed_frame = IndexedFrame {
             base_offset: *next_offset,
-            events: frame.events,
+            event_count: frame.event_count,
             shard,
             seq: frame.seq,
             location: frame.location,
@@ -491,10 +530,11 @@ pub(super) fn frames_in_row(
 }
 
 /// Returns a frame's index within a row, given the frame's seq minus the row's first seq.
-fn index_in_row(distance: u64) -> Option<usize> {
+fn frame_index_in_row(distance: u64) -> Option<usize> {
     usize::try_from(distance).ok()
 }
 
 pub(super) fn lock_stripe_index(shard: ShardId) -> usize {
-    (shard.origin.to_u32() as usize).wrapping_mul(31).wrapping_add(usize::from(shard.no.0)) % LOCK_STRIPES
+    (shard.origin.to_u32() as usize).wrapping_mul(31).wrapping_add(usize::from(shard.no.0))
+        % LOCK_STRIPE_COUNT
 }

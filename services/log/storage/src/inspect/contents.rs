@@ -10,8 +10,8 @@ use meridian_types::{Lane, LogEpoch, Offset, Seq, ShardId, TenantId};
 
 use crate::aligned::BLOCK_BYTES;
 use crate::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
-use crate::identity::VolumeSecret;
-use crate::index::AppliedMark;
+use crate::identity::VolumeCrcSecret;
+use crate::index::LastAppliedFrame;
 use crate::location::FrameLocation;
 use crate::record::VolumeRecord;
 use crate::volume::{ReleasedFiles, ScannedEntry, ScannedFile, ScannedRound};
@@ -35,7 +35,7 @@ pub struct VolumeContents {
 /// A summary of one volume file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileSummary {
-    pub number: u64,
+    pub file_number: u64,
     /// The file's generation, which distinguishes reuses of a recycled file. `None` if nothing in the file is readable.
     pub generation: Option<u64>,
     /// File length.
@@ -45,7 +45,7 @@ pub struct FileSummary {
     /// Byte position at which the file's written data ends.
     pub used_bytes: u64,
     /// Numbers of the file's first and last write round.
-    pub round_range: Option<(u64, u64)>,
+    pub first_and_last_round: Option<(u64, u64)>,
     /// Number of frames.
     pub frame_count: u64,
     /// Number of volume records (node-local metadata entries).
@@ -58,7 +58,7 @@ pub struct ShardContents {
     /// The lowest seq.
     pub first_seq: Seq,
     /// Each epoch with its first seq, excluding truncated epochs.
-    pub epochs: Vec<(LogEpoch, Seq)>,
+    pub epoch_start_seqs: Vec<(LogEpoch, Seq)>,
     /// Number of stored frames, including truncated and rewritten ones.
     pub frame_count: u64,
     /// Total size of the stored frames.
@@ -66,10 +66,10 @@ pub struct ShardContents {
     /// Number of truncations.
     pub truncation_count: u64,
     /// Number of frames rewritten by repair or compaction.
-    pub moved_frames: u64,
+    pub moved_frame_count: u64,
     /// Whether the shard's last applied frame has the chain hash that the index recorded. `None` if that frame was not
     /// found in the volume.
-    pub matches_index: Option<bool>,
+    pub chain_hash_matches_index: Option<bool>,
     last_seq: Seq,
     /// Event frames that may still be truncated, each with its lane's previous end offset.
     unapplied_frames: VecDeque<(Seq, Lane, Offset)>,
@@ -81,9 +81,9 @@ pub struct LaneContents {
     pub shard: ShardId,
     pub tenant: TenantId,
     /// The first offset.
-    pub start: Offset,
+    pub start_offset: Offset,
     /// The offset after the lane's last stored event.
-    pub end: Offset,
+    pub end_offset: Offset,
 }
 
 impl LaneContents {
@@ -92,8 +92,8 @@ impl LaneContents {
         Self {
             shard: header.shard_id(),
             tenant: header.tenant,
-            start: header.base_offset,
-            end: header.base_offset,
+            start_offset: header.base_offset,
+            end_offset: header.base_offset,
         }
     }
 }
@@ -102,30 +102,30 @@ impl VolumeContents {
     /// Adds a file to the summary. `marks` holds each shard's last applied frame.
     pub fn add_file(
         &mut self,
-        number: u64,
+        file_number: u64,
         bytes: &[u8],
-        secret: &VolumeSecret,
-        marks: &BTreeMap<ShardId, AppliedMark>,
+        secret: &VolumeCrcSecret,
+        marks: &BTreeMap<ShardId, LastAppliedFrame>,
     ) {
-        let scanned_file = ScannedFile::parse(bytes, secret, number);
+        let scanned_file = ScannedFile::parse(bytes, secret, file_number);
         let header = scanned_file.header.ok();
         if let Some(header) = &header {
             self.released_files = header.released_files.clone();
         }
         let rounds = &scanned_file.rounds;
         let mut file = FileSummary {
-            number,
+            file_number,
             generation: header
                 .as_ref()
                 .map(|header| header.generation)
-                .or(rounds.first().map(|round| round.header.generation)),
+                .or(rounds.first().map(|round| round.header.file_generation)),
             size_bytes: bytes.len() as u64,
             is_truncated: header.is_some_and(|header| header.file_len_bytes > bytes.len() as u64),
             used_bytes: rounds
                 .last()
                 .map_or(BLOCK_BYTES as u64, ScannedRound::end_byte)
                 .min(bytes.len() as u64),
-            round_range: rounds
+            first_and_last_round: rounds
                 .first()
                 .zip(rounds.last())
                 .map(|(first, last)| (first.header.round_number, last.header.round_number)),
@@ -157,9 +157,9 @@ impl VolumeContents {
     pub fn missing_files(&self, first: u64, last: u64) -> Vec<RangeInclusive<u64>> {
         let (mut next_file, mut missing_ranges) = (1, Vec::new());
         for file in &self.files {
-            missing_ranges.extend(self.released_files.unreleased_files(next_file, file.number));
-            next_file = file.number.saturating_add(1);
-            match file.round_range {
+            missing_ranges.extend(self.released_files.unreleased_files(next_file, file.file_number));
+            next_file = file.file_number.saturating_add(1);
+            match file.first_and_last_round {
                 Some((begin, end)) if begin < first && last < end => return Vec::new(),
                 // This file ends before the lost write rounds, so the files missing before it cannot have held them.
                 Some((_, end)) if end < first => missing_ranges.clear(),
@@ -175,17 +175,17 @@ impl VolumeContents {
         header: &FrameHeader,
         location: FrameLocation,
         is_moved: bool,
-        mark: Option<&AppliedMark>,
+        mark: Option<&LastAppliedFrame>,
     ) {
         let id = header.shard_id();
         let shard = self.shards.entry(id).or_default();
         shard.frame_count += 1;
         shard.bytes += u64::from(location.len);
         if let Some(mark) = mark.filter(|mark| mark.seq == header.seq) {
-            shard.matches_index = Some(mark.chain_hash == header.chain_hash);
+            shard.chain_hash_matches_index = Some(mark.chain_hash == header.chain_hash);
         }
         if is_moved {
-            shard.moved_frames += 1;
+            shard.moved_frame_count += 1;
             // Include a rewritten frame in the shard's seq range, because its original file may be gone.
             if shard.first_seq == Seq::ZERO || header.seq < shard.first_seq {
                 shard.first_seq = header.seq;
@@ -193,9 +193,9 @@ impl VolumeContents {
             if header.kind == FrameKind::Events {
                 let lane_contents =
                     self.lanes.entry(header.lane()).or_insert(LaneContents::empty_at_base_offset(header));
-                (lane_contents.start, lane_contents.end) = (
-                    lane_contents.start.min(header.base_offset),
-                    lane_contents.end.max(header.next_offset()),
+                (lane_contents.start_offset, lane_contents.end_offset) = (
+                    lane_contents.start_offset.min(header.base_offset),
+                    lane_contents.end_offset.max(header.next_offset()),
                 );
             }
             return;
@@ -210,8 +210,8 @@ impl VolumeContents {
         if shard.first_seq == Seq::ZERO {
             shard.first_seq = header.seq;
         }
-        if shard.epochs.last().is_none_or(|(epoch, _)| *epoch != header.log_epoch) {
-            shard.epochs.push((header.log_epoch, header.seq));
+        if shard.epoch_start_seqs.last().is_none_or(|(epoch, _)| *epoch != header.log_epoch) {
+            shard.epoch_start_seqs.push((header.log_epoch, header.seq));
         }
         if header.kind != FrameKind::Events {
             return;
@@ -221,31 +221,33 @@ impl VolumeContents {
         // Track the frame for a possible truncation only if it is not yet applied. Applied frames are committed and
         // are never truncated.
         if mark.is_none_or(|mark| mark.seq < header.seq) {
-            shard.unapplied_frames.push_back((header.seq, lane, lane_contents.end));
+            shard.unapplied_frames.push_back((header.seq, lane, lane_contents.end_offset));
         }
-        lane_contents.end = header.next_offset();
+        lane_contents.end_offset = header.next_offset();
     }
 
     fn add_record(&mut self, record: VolumeRecord) {
         match record {
-            VolumeRecord::Truncation { shard, from } => {
+            VolumeRecord::Truncation { shard, first_dropped_seq } => {
                 self.shards.entry(shard).or_default().truncation_count += 1;
-                self.truncate(shard, from);
+                self.truncate(shard, first_dropped_seq);
             }
-            VolumeRecord::Applied { shard, through } => {
+            VolumeRecord::AppliedSeq { shard, through_seq } => {
                 let unapplied_frames = &mut self.shards.entry(shard).or_default().unapplied_frames;
-                while unapplied_frames.pop_front_if(|(seq, _, _)| *seq <= through).is_some() {}
+                while unapplied_frames.pop_front_if(|(seq, _, _)| *seq <= through_seq).is_some() {}
             }
-            VolumeRecord::Promise(_) | VolumeRecord::Moved { .. } | VolumeRecord::Doubt { .. } => {}
+            VolumeRecord::EpochPromise(_)
+            | VolumeRecord::MovedFrame { .. }
+            | VolumeRecord::InDoubtStateChange { .. } => {}
         }
     }
 
     fn truncate(&mut self, shard: ShardId, from_seq: Seq) {
         let shard = self.shards.entry(shard).or_default();
-        while shard.epochs.pop_if(|(_, first)| *first >= from_seq).is_some() {}
+        while shard.epoch_start_seqs.pop_if(|(_, first)| *first >= from_seq).is_some() {}
         while let Some((_, lane, end)) = shard.unapplied_frames.pop_back_if(|(seq, _, _)| *seq >= from_seq) {
             match self.lanes.get_mut(&lane) {
-                Some(contents) if contents.start < end => contents.end = end,
+                Some(contents) if contents.start_offset < end => contents.end_offset = end,
                 _ => _ = self.lanes.remove(&lane),
             }
         }

@@ -6,26 +6,26 @@ use std::sync::Arc;
 
 use meridian_types::{Lane, ShardId};
 
-use crate::index::keys::{FORMAT_KEY, LATEST_INDEX_FORMAT};
+use crate::index::keys::{FORMAT_VERSION_KEY, LATEST_FORMAT_VERSION};
 use crate::index::{
-    AppliedMark, Direction, Family, Index, IndexError, KeyRange, KeyValuePair, KeyValueStore, KvBatch,
-    KvError, LaneState, RocksKeyValue,
+    Family, Index, IndexError, KeyRange, KeyValuePair, KeyValueStore, KvBatch, KvError, LaneState,
+    LastAppliedFrame, RocksKeyValueStore, ScanDirection,
 };
 use crate::volume::ReplayPoint;
 
 /// A snapshot of an on-disk index. The default represents a missing index, which the next start rebuilds.
 #[derive(Debug, Default)]
-pub struct StoredIndex {
+pub struct InspectedIndex {
     /// The format number; `None` if there is no index.
-    pub format: Option<u32>,
+    pub format_version: Option<u32>,
     /// The last applied frame of each shard.
-    pub applied_marks: BTreeMap<ShardId, AppliedMark>,
+    pub last_applied_frames: BTreeMap<ShardId, LastAppliedFrame>,
     pub lanes: BTreeMap<Lane, LaneState>,
     /// The point at which recovery starts; `None` to start at the first file.
     pub replay_point: Option<ReplayPoint>,
 }
 
-impl StoredIndex {
+impl InspectedIndex {
     /// Reads the index in `dir` as of its last flush.
     ///
     /// # Errors
@@ -35,14 +35,14 @@ impl StoredIndex {
         if !dir.join("CURRENT").exists() {
             return Ok(Self::default());
         }
-        let read_only_store = ReadOnlyKeyValue(RocksKeyValue::open_read_only(dir)?);
-        let format = read_only_store.get(Family::Default, FORMAT_KEY)?;
+        let read_only_store = ReadOnlyKeyValueStore(RocksKeyValueStore::open_read_only(dir)?);
+        let format = read_only_store.get(Family::Default, FORMAT_VERSION_KEY)?;
         let format =
-            format.and_then(|value| value.try_into().ok()).map_or(LATEST_INDEX_FORMAT, u32::from_le_bytes);
+            format.and_then(|value| value.try_into().ok()).map_or(LATEST_FORMAT_VERSION, u32::from_le_bytes);
         let index = Index::open(Arc::new(read_only_store))?;
         Ok(Self {
-            format: Some(format),
-            applied_marks: index.applied_marks()?.into_iter().collect(),
+            format_version: Some(format),
+            last_applied_frames: index.last_applied_frames()?.into_iter().collect(),
             lanes: index.all_lanes()?.into_iter().collect(),
             replay_point: ReplayPoint::load(&index)?,
         })
@@ -51,9 +51,9 @@ impl StoredIndex {
 
 /// A wrapper that discards all writes. Opening an index may write its format version, which must happen only when the
 /// node really starts, not during an inspection.
-struct ReadOnlyKeyValue(RocksKeyValue);
+struct ReadOnlyKeyValueStore(RocksKeyValueStore);
 
-impl KeyValueStore for ReadOnlyKeyValue {
+impl KeyValueStore for ReadOnlyKeyValueStore {
     fn write(&self, _: KvBatch) -> Result<(), KvError> {
         Ok(())
     }
@@ -66,7 +66,7 @@ impl KeyValueStore for ReadOnlyKeyValue {
         &self,
         family: Family,
         range: &KeyRange,
-        direction: Direction,
+        direction: ScanDirection,
         limit: usize,
     ) -> Result<Vec<KeyValuePair>, KvError> {
         self.0.scan(family, range, direction, limit)

@@ -6,35 +6,35 @@
 use std::io;
 use std::ops::RangeInclusive;
 
-use super::{list_files, scan_file};
+use super::{list_file_numbers, scan_file};
 use crate::aligned::BLOCK_BYTES;
 use crate::disk::{DirectoryMovedError, ReadOnlyDisk};
 use crate::identity::DiskIdentity;
 use crate::volume::{
-    Damage, DamageKind, FileHeaderError, ScannedEntry, ScannedFile, VolumeError, file_name,
-    read_released_files,
+    DamageKind, FileHeaderError, ScannedEntry, ScannedFile, VolumeDamage, VolumeError, read_released_files,
+    volume_file_name,
 };
 
 /// The result of checking a volume's sealed files.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SealedFilesReport {
+pub struct FinishedFilesReport {
     /// Number of files read.
     pub file_count: usize,
     /// Total size of the files read.
     pub total_bytes: u64,
-    pub damage: Vec<Damage>,
+    pub damage: Vec<VolumeDamage>,
     /// Ranges of files that are missing although they were never released.
     pub missing_files: Vec<RangeInclusive<u64>>,
 }
 
 /// The position after a file's last write round.
-struct WrittenDataEnd {
+struct LastRoundEnd {
     file_number: u64,
     byte_offset: u64,
-    next_round: u64,
+    next_round_number: u64,
 }
 
-impl SealedFilesReport {
+impl FinishedFilesReport {
     /// Checks all sealed files. `on_progress` receives the bytes read since its last call.
     ///
     /// # Errors
@@ -42,14 +42,14 @@ impl SealedFilesReport {
     pub fn read(disk: &ReadOnlyDisk, on_progress: &dyn Fn(u64)) -> Result<Self, VolumeError> {
         let list_file_numbers = || {
             let to_list_error =
-                |source| VolumeError::Io { action: "list", name: "the data directory".into(), source };
-            list_files(disk).map_err(to_list_error)
+                |source| VolumeError::Io { action: "list", file_name: "the data directory".into(), source };
+            list_file_numbers(disk).map_err(to_list_error)
         };
-        let secret = DiskIdentity::read(disk)?.secret;
+        let secret = DiskIdentity::read(disk)?.crc_secret;
         let (mut report, mut prev_end) = (Self::default(), None);
         let file_numbers = list_file_numbers()?;
         for number in &file_numbers {
-            let name = file_name(*number);
+            let file_name = volume_file_name(*number);
             let scanned_file = match scan_file(disk, &secret, *number) {
                 Ok(scanned_file) => scanned_file,
                 Err(error)
@@ -58,18 +58,26 @@ impl SealedFilesReport {
                 {
                     continue;
                 }
-                Err(source) => return Err(VolumeError::Io { action: "read", name, source }),
+                Err(source) => return Err(VolumeError::Io { action: "read", file_name, source }),
             };
-            if let Err(FileHeaderError::Newer(version)) = scanned_file.header {
-                return Err(VolumeError::Newer { name, detail: format!("on-disk format {version}") });
+            if let Err(FileHeaderError::NewerFormat(version)) = scanned_file.header {
+                return Err(VolumeError::NewerFormat {
+                    file_name,
+                    detail: format!("on-disk format {version}"),
+                });
             }
             // Report any write rounds missing between the previous file and this one, because a file is started only
             // after all earlier rounds are synced.
-            if let (Some(WrittenDataEnd { file_number, byte_offset, next_round }), Ok(header)) =
+            if let (Some(LastRoundEnd { file_number, byte_offset, next_round_number }), Ok(header)) =
                 (prev_end.take(), &scanned_file.header)
                 && file_number + 1 == *number
             {
-                report.record_lost_rounds(file_number, byte_offset, next_round, header.first_round);
+                report.record_lost_rounds(
+                    file_number,
+                    byte_offset,
+                    next_round_number,
+                    header.first_round_number,
+                );
             }
             if Some(number) == file_numbers.last() {
                 break;
@@ -82,7 +90,7 @@ impl SealedFilesReport {
         }
         // A file released during the scan may already have been reused, so ignore its damage.
         let existing_files = list_file_numbers()?;
-        report.damage.retain(|damage| existing_files.contains(&damage.file));
+        report.damage.retain(|damage| existing_files.contains(&damage.file_number));
         // Read the list of released files last. A file is removed only after a newer file header lists it as released,
         // so the list then includes every file that was removed before the scan.
         let released_files = read_released_files(disk, &secret, &existing_files);
@@ -96,20 +104,29 @@ impl SealedFilesReport {
 
     /// Records a file's damage, and returns the position after its last write round. `None` if the file's round numbers
     /// are unknown.
-    fn check_file(&mut self, number: u64, scanned_file: &ScannedFile) -> Option<WrittenDataEnd> {
+    fn check_file(&mut self, number: u64, scanned_file: &ScannedFile) -> Option<LastRoundEnd> {
         let header = scanned_file.header.as_ref().ok();
         if header.is_none() {
-            self.damage.push(Damage { file: number, byte_offset: 0, kind: DamageKind::FileHeader });
+            self.damage.push(VolumeDamage {
+                file_number: number,
+                byte_offset: 0,
+                kind: DamageKind::DamagedFileHeader,
+            });
         }
         let first_round = scanned_file.rounds.first().map(|round| round.header.round_number);
-        let mut data_end = WrittenDataEnd {
+        let mut data_end = LastRoundEnd {
             file_number: number,
             byte_offset: BLOCK_BYTES as u64,
-            next_round: header.map(|header| header.first_round).or(first_round)?,
+            next_round_number: header.map(|header| header.first_round_number).or(first_round)?,
         };
         for round in &scanned_file.rounds {
             let header = &round.header;
-            self.record_lost_rounds(number, data_end.byte_offset, data_end.next_round, header.round_number);
+            self.record_lost_rounds(
+                number,
+                data_end.byte_offset,
+                data_end.next_round_number,
+                header.round_number,
+            );
             if !round.is_intact {
                 let damaged_frames = round.entries.iter().filter_map(|entry| match entry {
                     ScannedEntry::Frame { header, is_intact: false, .. } => {
@@ -117,26 +134,31 @@ impl SealedFilesReport {
                     }
                     _ => None,
                 });
-                let (frames, hidden) = (damaged_frames.collect(), round.unreadable_entries() > 0);
-                let kind = DamageKind::Round { number: header.round_number, frames, hidden };
-                self.damage.push(Damage { file: number, byte_offset: header.byte_offset, kind });
+                let (frames, has_unidentified_entries) =
+                    (damaged_frames.collect(), round.unreadable_entry_count() > 0);
+                let kind = DamageKind::DamagedRound {
+                    round_number: header.round_number,
+                    damaged_frames: frames,
+                    has_unidentified_entries,
+                };
+                self.damage.push(VolumeDamage { file_number: number, byte_offset: header.byte_offset, kind });
             }
-            data_end = WrittenDataEnd {
+            data_end = LastRoundEnd {
                 file_number: number,
                 byte_offset: round.end_byte(),
-                next_round: header.round_number + 1,
+                next_round_number: header.round_number + 1,
             };
         }
         Some(data_end)
     }
 
     /// Records the write rounds numbered `first..next` as lost, unless that range is empty.
-    fn record_lost_rounds(&mut self, file: u64, byte_offset: u64, first: u64, next: u64) {
-        if first < next {
-            self.damage.push(Damage {
-                file,
+    fn record_lost_rounds(&mut self, file_number: u64, byte_offset: u64, first_round_number: u64, next: u64) {
+        if first_round_number < next {
+            self.damage.push(VolumeDamage {
+                file_number,
                 byte_offset,
-                kind: DamageKind::Rounds { first, last: next - 1 },
+                kind: DamageKind::UnreadableRounds { first_round_number, last_round_number: next - 1 },
             });
         }
     }

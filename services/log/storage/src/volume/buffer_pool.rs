@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use crate::aligned::AlignedBuf;
 
 /// Maximum total size of the unused buffers.
-const MAX_IDLE_BYTES: usize = 12 << 20;
+const MAX_TOTAL_IDLE_BUFFER_BYTES: usize = 12 << 20;
 
 /// The unused buffers, least recently used first.
 #[derive(Default)]
@@ -19,7 +19,7 @@ pub(super) struct BufferPool(Mutex<VecDeque<AlignedBuf>>);
 impl BufferPool {
     /// Returns `len` bytes that `fill` has written. Their buffer is at most a quarter larger, and returns to the pool
     /// when the last slice of it is dropped. `fill` must overwrite every byte, because the buffer holds earlier data.
-    pub fn read(
+    pub fn fill_buffer(
         self: &Arc<Self>,
         len: usize,
         fill: impl FnOnce(&mut [u8]) -> io::Result<()>,
@@ -59,7 +59,7 @@ impl Drop for PooledBuffer {
     fn drop(&mut self) {
         let mut buffers = self.pool.0.lock();
         buffers.extend(self.buffer.take());
-        while buffers.iter().map(AlignedBuf::len).sum::<usize>() > MAX_IDLE_BYTES {
+        while buffers.iter().map(AlignedBuf::len).sum::<usize>() > MAX_TOTAL_IDLE_BUFFER_BYTES {
             buffers.pop_front();
         }
     }
@@ -74,7 +74,7 @@ mod tests {
             buffer.fill(value);
             Ok(())
         };
-        pool.read(len, fill).unwrap()
+        pool.fill_buffer(len, fill).unwrap()
     }
 
     #[test]
@@ -95,6 +95,6 @@ mod tests {
     fn limits_idle_memory() {
         let pool = Arc::<BufferPool>::default();
         drop([0; 4].map(|value| read_filled(&pool, 4 << 20, value)));
-        assert_eq!(pool.0.lock().len(), MAX_IDLE_BYTES / (4 << 20));
+        assert_eq!(pool.0.lock().len(), MAX_TOTAL_IDLE_BUFFER_BYTES / (4 << 20));
     }
 }

@@ -18,12 +18,12 @@ pub enum VolumeError {
     Identity(#[from] IdentityError),
     /// The configuration is invalid.
     #[error("volume configuration: {0}")]
-    Config(&'static str),
+    InvalidConfig(&'static str),
     /// Written by a newer version of Meridian.
-    #[error("{name} was written by a newer release ({detail}): upgrade the node; nothing was written")]
-    Newer {
+    #[error("{file_name} was written by a newer release ({detail}): upgrade the node; nothing was written")]
+    NewerFormat {
         /// The file name.
-        name: String,
+        file_name: String,
         /// The unsupported format or version.
         detail: String,
     },
@@ -37,12 +37,12 @@ pub enum VolumeError {
     #[error("not enough disk space for a volume file: free some space, then restart the node")]
     NoSpace,
     /// A disk operation failed.
-    #[error("cannot {action} {name}: {source}")]
+    #[error("cannot {action} {file_name}: {source}")]
     Io {
         /// The operation that failed.
         action: &'static str,
         /// The file name.
-        name: String,
+        file_name: String,
         source: io::Error,
     },
 }
@@ -57,24 +57,24 @@ pub enum WriteError {
     #[error("the disk failed and its contents are unknown, so this process must exit: {0}")]
     Fatal(#[source] io::Error),
     /// An entry that no file can hold. Nothing was written.
-    #[error("a write of {bytes} bytes does not fit in a volume file; the maximum is {max} bytes")]
+    #[error("a write of {bytes} bytes does not fit in a volume file; the maximum is {max_bytes} bytes")]
     TooLarge {
         /// Size of the rejected write in bytes.
         bytes: u64,
         /// Size in bytes of the largest write that fits in a file.
-        max: u64,
+        max_bytes: u64,
     },
     /// A frame does not follow the last one of its shard, which is a bug in the caller. Nothing was written.
     #[error(
-        "internal error: cannot write frame {found} of shard {shard}: it is out of order, because the \
-         last frame written is {last}"
+        "internal error: cannot write frame {found_seq} of shard {shard}: it is out of order, because the \
+         last frame written is {last_seq}"
     )]
     OutOfOrder {
         shard: ShardId,
         /// Seq of the shard's last frame.
-        last: Seq,
+        last_seq: Seq,
         /// Seq of the rejected frame.
-        found: Seq,
+        found_seq: Seq,
     },
 }
 
@@ -93,18 +93,18 @@ pub enum ReadError {
     /// The frame's file was freed to reclaim disk space. Frames that are still needed were moved, and the index has
     /// their new locations.
     #[error("cannot read the frame at {0:?}: the file that contained it was freed to reclaim disk space")]
-    Released(FrameLocation),
+    FileReleased(FrameLocation),
     /// The location holds a different frame, so the index is wrong.
     #[error(
-        "the index is corrupt: it lists frame {shard}:{seq} at {location:?}, but that location contains \
+        "the index is corrupt: it lists frame {expected_shard}:{expected_seq} at {location:?}, but that location contains \
      frame {found_shard}:{found_seq}"
     )]
     WrongFrame {
         location: FrameLocation,
         /// The requested shard.
-        shard: ShardId,
+        expected_shard: ShardId,
         /// The requested seq.
-        seq: Seq,
+        expected_seq: Seq,
         found_shard: ShardId,
         found_seq: Seq,
     },
@@ -115,6 +115,6 @@ impl ReadError {
     /// directory was moved, or the file was released.
     pub fn is_transient(&self) -> bool {
         matches!(self, Self::Io { source, .. } if is_out_of_descriptors(source) || DirectoryMovedError::is_cause_of(source))
-            || matches!(self, Self::Released(_))
+            || matches!(self, Self::FileReleased(_))
     }
 }

@@ -7,12 +7,12 @@ use bytes::Bytes;
 
 use super::error::ReadError;
 use super::reader::VolumeReader;
-use crate::aligned::{AlignedBuf, BLOCK_BYTES, align_up};
+use crate::aligned::{AlignedBuf, BLOCK_BYTES, round_up_to_block};
 use crate::frame::Frame;
 use crate::location::FrameLocation;
 
-/// A buffered byte range of a volume file, returned by [`VolumeReader::read_extent`].
-pub struct Extent {
+/// A buffered byte range of a volume file, returned by [`VolumeReader::read_file_range`].
+pub struct BufferedFileRange {
     reader: VolumeReader,
     file_number: u64,
     byte_offset: u64,
@@ -22,11 +22,11 @@ pub struct Extent {
 
 impl VolumeReader {
     /// Reads from the start of `first` to the end of `last`, in the same file, bypassing the page cache where possible.
-    pub fn read_extent(&self, first: FrameLocation, last: FrameLocation) -> Extent {
+    pub fn read_file_range(&self, first: FrameLocation, last: FrameLocation) -> BufferedFileRange {
         let aligned_byte_offset = first.byte_offset / BLOCK_BYTES as u64 * BLOCK_BYTES as u64;
         let end_byte = last.byte_offset.saturating_add(u64::from(last.len));
         let bytes = self.read_blocks(first.file_number, aligned_byte_offset, end_byte).unwrap_or_default();
-        Extent {
+        BufferedFileRange {
             reader: self.clone(),
             file_number: first.file_number,
             byte_offset: aligned_byte_offset,
@@ -40,14 +40,14 @@ impl VolumeReader {
         if byte_offset < BLOCK_BYTES as u64 || end_byte > volume_file.synced_len() {
             return None;
         }
-        let read_len = usize::try_from(align_up(end_byte).checked_sub(byte_offset)?).ok()?;
+        let read_len = usize::try_from(round_up_to_block(end_byte).checked_sub(byte_offset)?).ok()?;
         let mut blocks = AlignedBuf::zeroed(read_len);
         volume_file.read_at_uncached(blocks.bytes_mut(), byte_offset).ok()?;
         Some(Bytes::from_owner(blocks))
     }
 }
 
-impl Extent {
+impl BufferedFileRange {
     /// Returns the frame at `location`.
     ///
     /// # Errors

@@ -12,13 +12,13 @@ use nix::errno::Errno;
 use nix::sys::resource::{Resource, getrlimit};
 use parking_lot::{Mutex, RwLock};
 
-use super::file_header::file_name;
+use super::file_header::volume_file_name;
 use crate::disk::{Disk, DiskFile};
 
 /// The cache of open files uses 1/32 of the file descriptor limit, clamped to `MIN_OPEN_FILES` and `MAX_OPEN_FILES`.
 /// The share is small because reopening a file takes only microseconds, whereas a connection is rejected if no
 /// descriptor is free.
-const FDS_PER_CACHED_FILE: u64 = 32;
+const ALLOWED_FDS_PER_CACHED_FILE: u64 = 32;
 const MIN_OPEN_FILES: u64 = 16;
 const MAX_OPEN_FILES: u64 = 128;
 
@@ -34,7 +34,7 @@ impl VolumeFiles {
     pub fn new(disk: Arc<dyn Disk>) -> Self {
         let max_descriptors = getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(soft, _)| soft);
         let max_open_files =
-            (max_descriptors / FDS_PER_CACHED_FILE).clamp(MIN_OPEN_FILES, MAX_OPEN_FILES) as usize;
+            (max_descriptors / ALLOWED_FDS_PER_CACHED_FILE).clamp(MIN_OPEN_FILES, MAX_OPEN_FILES) as usize;
         Self {
             files_by_number: RwLock::default(),
             removed_files: RwLock::default(),
@@ -43,10 +43,13 @@ impl VolumeFiles {
     }
 
     /// Registers a file whose first `synced_len` bytes are durable.
-    pub fn add(&self, number: u64, synced_len: u64) {
-        let file =
-            VolumeFile { number, synced_len: AtomicU64::new(synced_len), cache: Arc::clone(&self.cache) };
-        self.files_by_number.write().insert(number, Arc::new(file));
+    pub fn add(&self, file_number: u64, synced_len: u64) {
+        let file = VolumeFile {
+            file_number,
+            synced_len: AtomicU64::new(synced_len),
+            cache: Arc::clone(&self.cache),
+        };
+        self.files_by_number.write().insert(file_number, Arc::new(file));
     }
 
     /// Unregisters a volume file that compaction has released. Reads in progress still complete. Returns `true` if the
@@ -66,7 +69,7 @@ impl VolumeFiles {
 
     /// Returns each file's number and synced length in ascending order. The last is the current file.
     pub fn synced_lengths(&self) -> Vec<(u64, u64)> {
-        self.files_by_number.read().values().map(|file| (file.number(), file.synced_len())).collect()
+        self.files_by_number.read().values().map(|file| (file.file_number(), file.synced_len())).collect()
     }
 
     pub fn get(&self, number: u64) -> Option<Arc<VolumeFile>> {
@@ -92,15 +95,15 @@ impl VolumeFiles {
 
 /// A volume file as readers see it.
 pub(super) struct VolumeFile {
-    number: u64,
+    file_number: u64,
     /// Length in bytes of the file's durable prefix. The writer advances it after each sync.
     synced_len: AtomicU64,
     cache: Arc<OpenFileCache>,
 }
 
 impl VolumeFile {
-    pub fn number(&self) -> u64 {
-        self.number
+    pub fn file_number(&self) -> u64 {
+        self.file_number
     }
 
     pub fn synced_len(&self) -> u64 {
@@ -113,12 +116,12 @@ impl VolumeFile {
 
     /// Fills `buf` with the file's bytes, starting at `byte_offset`. Behaves like [`DiskFile::read_at`].
     pub fn read_at(&self, buf: &mut [u8], byte_offset: u64) -> io::Result<()> {
-        self.cache.get(self.number)?.read_at(buf, byte_offset)
+        self.cache.get(self.file_number)?.read_at(buf, byte_offset)
     }
 
     /// Fills `buf` from `byte_offset`, bypassing the page cache. See [`DiskFile::read_at_uncached`].
     pub fn read_at_uncached(&self, buf: &mut [u8], byte_offset: u64) -> io::Result<()> {
-        let file = self.cache.get(self.number)?;
+        let file = self.cache.get(self.file_number)?;
         // An uncached read may open an extra descriptor.
         self.cache.retry_on_fd_limit(|| file.read_at_uncached(buf, byte_offset))
     }
@@ -138,7 +141,7 @@ impl OpenFileCache {
         if let Some(file) = self.touch(number) {
             return Ok(file);
         }
-        let file = self.retry_on_fd_limit(|| self.disk.open(&file_name(number)))?;
+        let file = self.retry_on_fd_limit(|| self.disk.open(&volume_file_name(number)))?;
         let mut lru = self.open_files.lock();
         lru.push_back((number, Arc::clone(&file)));
         let evicted_file = if lru.len() > self.max_open_files { lru.pop_front() } else { None };
@@ -208,7 +211,7 @@ mod tests {
         for (max_open_files, max_descriptors) in [(4, 1000), (50, 4), (4, 1)] {
             let disk = SimDisk::new(1);
             for number in 0..40u64 {
-                disk.create(&file_name(number)).unwrap().write_at(&number.to_le_bytes(), 0).unwrap();
+                disk.create(&volume_file_name(number)).unwrap().write_at(&number.to_le_bytes(), 0).unwrap();
             }
             let fd_limit = Arc::new(FdLimit { open_count: AtomicUsize::new(0), limit: max_descriptors });
             let disk = Arc::new(ObservedDisk::new(Arc::new(disk), fd_limit.clone()));

@@ -21,17 +21,17 @@
 //! A released file may be recycled. Its old contents have another generation and count as free space, because the
 //! generation is the file number and numbers are never reused.
 
-use super::released::{ENCODED_RANGE_BYTES, MAX_RELEASED_RANGES, ReleasedFiles};
+use super::released::{ENCODED_FILE_RANGE_BYTES, MAX_RELEASED_FILE_RANGES, ReleasedFiles};
 use crate::aligned::{AlignedBuf, BLOCK_BYTES};
 use crate::disk::DiskFile;
-use crate::identity::{DISK_FORMAT, VolumeSecret};
+use crate::identity::{DISK_FORMAT_VERSION, VolumeCrcSecret};
 
 /// Format version of a file header that also lists the volume files that have been released (freed for removal or
 /// reuse).
-const RELEASED_FILES_FORMAT_VERSION: u32 = 2;
-const RELEASED_RANGES_POSITION: usize = 56;
+const FORMAT_VERSION_WITH_RELEASED_FILES: u32 = 2;
+const RELEASED_FILES_BYTE_OFFSET: usize = 56;
 const _: () = assert!(
-    RELEASED_RANGES_POSITION + MAX_RELEASED_RANGES * ENCODED_RANGE_BYTES <= HEADER_CRC_POSITION,
+    RELEASED_FILES_BYTE_OFFSET + MAX_RELEASED_FILE_RANGES * ENCODED_FILE_RANGE_BYTES <= HEADER_CRC_POSITION,
     "all runs have room"
 );
 
@@ -50,7 +50,7 @@ pub struct FileHeader {
     /// left over from an earlier use, and counts as free space. Always equal to `file_number`.
     pub generation: u64,
     /// Number of the first write round in this file. All earlier rounds were synced before the file was created.
-    pub first_round: u64,
+    pub first_round_number: u64,
     /// The file's length in bytes.
     pub file_len_bytes: u64,
     /// The earlier volume files that compaction has released for deletion or reuse.
@@ -63,12 +63,12 @@ pub enum FileHeaderError {
     /// The header is corrupt.
     Damaged,
     /// Written by a newer version of Meridian.
-    Newer(u32),
+    NewerFormat(u32),
 }
 
 impl FileHeader {
     /// Encodes the blocks at the start of a volume file, each of which holds one copy of this header.
-    pub fn to_blocks(&self, secret: &VolumeSecret) -> Vec<u8> {
+    pub fn to_blocks(&self, secret: &VolumeCrcSecret) -> Vec<u8> {
         self.encode(secret).repeat(self.header_copy_count())
     }
 
@@ -84,11 +84,11 @@ impl FileHeader {
     /// Returns the first intact header of file `number` at the start of `bytes`.
     ///
     /// # Errors
-    /// [`FileHeaderError::Damaged`] if no copy is an intact header of that file. [`FileHeaderError::Newer`] if a newer
+    /// [`FileHeaderError::Damaged`] if no copy is an intact header of that file. [`FileHeaderError::NewerFormat`] if a newer
     /// version of Meridian wrote the header.
     pub fn decode_first_valid_copy(
         bytes: &[u8],
-        secret: &VolumeSecret,
+        secret: &VolumeCrcSecret,
         number: u64,
     ) -> Result<Self, FileHeaderError> {
         let mut header_copies =
@@ -101,26 +101,27 @@ impl FileHeader {
     }
 
     /// Like [`FileHeader::find`], but reads from disk. `None` if no copy is readable.
-    pub(super) fn read(file: &dyn DiskFile, secret: &VolumeSecret, number: u64) -> Option<Self> {
+    pub(super) fn read(file: &dyn DiskFile, secret: &VolumeCrcSecret, number: u64) -> Option<Self> {
         let mut blocks = AlignedBuf::zeroed(MAX_HEADER_COPIES * BLOCK_BYTES);
         file.read_at_uncached(blocks.bytes_mut(), 0).ok()?;
         Self::decode_first_valid_copy(blocks.bytes(), secret, number).ok()
     }
 
     /// Encodes one copy of the header.
-    pub fn encode(&self, secret: &VolumeSecret) -> [u8; BLOCK_BYTES] {
+    pub fn encode(&self, secret: &VolumeCrcSecret) -> [u8; BLOCK_BYTES] {
         let mut block = [0u8; BLOCK_BYTES];
         block[..8].copy_from_slice(FILE_MAGIC);
         let encoded_ranges = self.released_files.encode();
         let format_version =
-            if encoded_ranges.is_empty() { DISK_FORMAT } else { RELEASED_FILES_FORMAT_VERSION };
+            if encoded_ranges.is_empty() { DISK_FORMAT_VERSION } else { FORMAT_VERSION_WITH_RELEASED_FILES };
         block[8..12].copy_from_slice(&format_version.to_le_bytes());
-        block[48..52].copy_from_slice(&((encoded_ranges.len() / ENCODED_RANGE_BYTES) as u32).to_le_bytes());
-        block[RELEASED_RANGES_POSITION..RELEASED_RANGES_POSITION + encoded_ranges.len()]
+        block[48..52]
+            .copy_from_slice(&((encoded_ranges.len() / ENCODED_FILE_RANGE_BYTES) as u32).to_le_bytes());
+        block[RELEASED_FILES_BYTE_OFFSET..RELEASED_FILES_BYTE_OFFSET + encoded_ranges.len()]
             .copy_from_slice(&encoded_ranges);
         block[16..24].copy_from_slice(&self.file_number.to_le_bytes());
         block[24..32].copy_from_slice(&self.generation.to_le_bytes());
-        block[32..40].copy_from_slice(&self.first_round.to_le_bytes());
+        block[32..40].copy_from_slice(&self.first_round_number.to_le_bytes());
         block[40..48].copy_from_slice(&self.file_len_bytes.to_le_bytes());
         let crc = header_crc(secret, &block[..HEADER_CRC_POSITION]);
         block[HEADER_CRC_POSITION..].copy_from_slice(&crc.to_le_bytes());
@@ -128,7 +129,7 @@ impl FileHeader {
     }
 
     /// Reads a header block.
-    pub fn decode(bytes: &[u8], secret: &VolumeSecret) -> Result<Self, FileHeaderError> {
+    pub fn decode(bytes: &[u8], secret: &VolumeCrcSecret) -> Result<Self, FileHeaderError> {
         let block = bytes.first_chunk::<BLOCK_BYTES>().ok_or(FileHeaderError::Damaged)?;
         let read_u64_at =
             |offset: usize| block[offset..offset + 8].iter().rev().fold(0u64, |n, b| n << 8 | u64::from(*b));
@@ -143,38 +144,38 @@ impl FileHeader {
             return Err(FileHeaderError::Damaged);
         }
         match read_u32_at(8) {
-            DISK_FORMAT | RELEASED_FILES_FORMAT_VERSION => Ok(Self {
+            DISK_FORMAT_VERSION | FORMAT_VERSION_WITH_RELEASED_FILES => Ok(Self {
                 file_number: read_u64_at(16),
                 generation: read_u64_at(24),
-                first_round: read_u64_at(32),
+                first_round_number: read_u64_at(32),
                 file_len_bytes: read_u64_at(40),
                 released_files: ReleasedFiles::decode(
-                    &block[RELEASED_RANGES_POSITION..HEADER_CRC_POSITION],
+                    &block[RELEASED_FILES_BYTE_OFFSET..HEADER_CRC_POSITION],
                     read_u32_at(48) as usize,
                 )
                 .ok_or(FileHeaderError::Damaged)?,
             }),
-            newer_format => Err(FileHeaderError::Newer(newer_format)),
+            newer_format => Err(FileHeaderError::NewerFormat(newer_format)),
         }
     }
 }
 
-fn header_crc(secret: &VolumeSecret, bytes: &[u8]) -> u32 {
+fn header_crc(secret: &VolumeCrcSecret, bytes: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&secret.0), bytes)
 }
 
 /// The name of a volume file.
-pub fn file_name(number: u64) -> String {
+pub fn volume_file_name(number: u64) -> String {
     format!("volume-{number:016x}.rounds")
 }
 
 /// The number in a volume file's name; `None` for other files.
-pub fn file_number(name: &str) -> Option<u64> {
+pub fn parse_volume_file_number(name: &str) -> Option<u64> {
     let hex_digits = name.strip_prefix("volume-")?.strip_suffix(".rounds")?;
     if hex_digits.len() != 16 {
         return None;
     }
-    u64::from_str_radix(hex_digits, 16).ok().filter(|number| file_name(*number) == name)
+    u64::from_str_radix(hex_digits, 16).ok().filter(|number| volume_file_name(*number) == name)
 }
 
 #[cfg(test)]
@@ -184,10 +185,10 @@ mod tests {
     #[test]
     fn parses_only_volume_file_names() {
         for number in [1, 0xabc, u64::MAX] {
-            assert_eq!(file_number(&file_name(number)), Some(number));
+            assert_eq!(parse_volume_file_number(&volume_file_name(number)), Some(number));
         }
         for name in ["volume-1.rounds", "volume.meta", "volume-+00000000000000a.rounds", "stock-1"] {
-            assert_eq!(file_number(name), None, "{name}");
+            assert_eq!(parse_volume_file_number(name), None, "{name}");
         }
     }
 }

@@ -5,17 +5,17 @@ use std::thread;
 
 use super::error::VolumeError;
 use super::file_cache::OpenFileCache;
-use super::file_header::file_name;
+use super::file_header::volume_file_name;
 use crate::aligned::{AlignedBuf, BLOCK_BYTES};
 use crate::disk::DiskFile;
 
 /// Read-ahead starts only if at least this many bytes remain. It needs a second buffer, whose page faults take as long
 /// as checking several files.
-pub(super) const MIN_READ_AHEAD_BYTES: u64 = 384 * 1024 * 1024;
+pub(super) const MIN_REMAINING_BYTES_FOR_READ_AHEAD: u64 = 384 * 1024 * 1024;
 
 /// A volume file that is synced and in memory.
 pub(super) struct LoadedFile {
-    pub number: u64,
+    pub file_number: u64,
     pub file: Arc<dyn DiskFile>,
     pub file_len: u64,
     /// The file's whole blocks.
@@ -50,9 +50,14 @@ pub(super) fn load_files(
     process(&current)
 }
 
-fn load_file(cache: &OpenFileCache, number: u64, mut buf: AlignedBuf) -> Result<LoadedFile, VolumeError> {
-    let wrap_io_error = |action| move |source| VolumeError::Io { action, name: file_name(number), source };
-    let file = cache.get(number).map_err(wrap_io_error("open"))?;
+fn load_file(
+    cache: &OpenFileCache,
+    file_number: u64,
+    mut buf: AlignedBuf,
+) -> Result<LoadedFile, VolumeError> {
+    let wrap_io_error =
+        |action| move |source| VolumeError::Io { action, file_name: volume_file_name(file_number), source };
+    let file = cache.get(file_number).map_err(wrap_io_error("open"))?;
     // Sync before reading, because an earlier process may have died before its fsync and recovery must see only
     // durable data.
     file.sync_data().map_err(wrap_io_error("sync"))?;
@@ -60,7 +65,7 @@ fn load_file(cache: &OpenFileCache, number: u64, mut buf: AlignedBuf) -> Result<
     buf.clear();
     buf.set_len((file_len - file_len % BLOCK_BYTES as u64) as usize);
     file.read_at_uncached(buf.bytes_mut(), 0).map_err(wrap_io_error("read"))?;
-    Ok(LoadedFile { number, file, file_len, buf })
+    Ok(LoadedFile { file_number, file, file_len, buf })
 }
 
 #[cfg(test)]
@@ -74,16 +79,16 @@ mod tests {
         let contents = |number: u64| vec![number as u8; (1 + number as usize % 3) * BLOCK_BYTES];
         let disk = SimDisk::new(1);
         for number in 1..=6 {
-            disk.create(&file_name(number)).unwrap().write_at(&contents(number), 0).unwrap();
+            disk.create(&volume_file_name(number)).unwrap().write_at(&contents(number), 0).unwrap();
         }
         let files = VolumeFiles::new(Arc::new(disk));
         for min_read_ahead_bytes in [0, u64::MAX] {
             let load = |numbers: &[u64], rejected_number: u64| {
                 let mut processed = Vec::new();
                 let result = load_files(files.cache(), numbers, min_read_ahead_bytes, |loaded| {
-                    assert_eq!(loaded.buf.bytes(), contents(loaded.number));
-                    processed.push(loaded.number);
-                    if loaded.number == rejected_number { Err(VolumeError::NoSpace) } else { Ok(()) }
+                    assert_eq!(loaded.buf.bytes(), contents(loaded.file_number));
+                    processed.push(loaded.file_number);
+                    if loaded.file_number == rejected_number { Err(VolumeError::NoSpace) } else { Ok(()) }
                 });
                 (processed, result.is_ok())
             };

@@ -23,39 +23,39 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::error::WriteError;
 use super::file_cache::is_out_of_descriptors;
-use super::file_header::file_name;
-use super::fill_rate::FillRate;
+use super::file_header::volume_file_name;
+use super::fill_rate::VolumeWriteRate;
 use super::reserve::SpaceReserve;
 use super::zeroing::ZeroingBenefitEstimator;
 use crate::aligned::AlignedBuf;
-use crate::disk::{Disk, is_disk_full};
+use crate::disk::{Disk, is_disk_full_error};
 
 const SPARE_FILE_PREFIX: &str = "stock-";
-const PARTIAL_SUFFIX: &str = ".part";
+const PARTIAL_FILE_SUFFIX: &str = ".part";
 /// Name suffix of a recycled file, which may still contain old events.
-const RECYCLED_SUFFIX: &str = "-used";
+const RECYCLED_FILE_SUFFIX: &str = "-used";
 /// Recycled files may occupy at most the disk's free space divided by this value.
-const FREE_TO_RECYCLED_RATIO: u64 = 8;
+const MIN_FREE_BYTES_PER_RECYCLED_BYTE: u64 = 8;
 /// Bytes zeroed per write; small enough not to delay the volume's own writes.
-const ZERO_CHUNK_BYTES: u64 = 256 * 1024;
+const ZEROED_BYTES_PER_WRITE: u64 = 256 * 1024;
 /// Number of bytes of a spare file that are zeroed between two syncs. This is also the size of each write while a
 /// caller is waiting for the file.
 const ZEROED_BYTES_PER_SYNC: u64 = 1024 * 1024;
 /// Sets how early the next spare file should be fully zeroed: while 1/N of the current volume file is still unwritten.
-const READY_MARGINS_PER_FILE: u64 = 4;
+const ZEROING_HEAD_START_DIVISOR: u64 = 4;
 /// Size from which a round (one write and fsync) counts as large.
-const LARGE_ROUND_BYTES: u64 = 256 * 1024;
+const MIN_LARGE_ROUND_BYTES: u64 = 256 * 1024;
 /// Number of consecutive small rounds after which zeroing resumes. Heavy writes include some small rounds.
-const SMALL_ROUNDS_TO_RESUME: u64 = 8;
+const SMALL_ROUNDS_TO_RESUME_ZEROING: u64 = 8;
 /// Zeroing of spare files pauses while the volume's writes are large. This is the interval between checks of whether
 /// zeroing can resume.
 const PAUSED_ZEROING_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Free space, in files, that the writer needs to create a file while another is being zeroed: one file each, and one
 /// more so that the disk does not count as full afterwards.
-const MIN_FILES_FOR_PARALLEL_CREATION: u64 = 3;
+const MIN_FREE_FILES_FOR_PARALLEL_CREATION: u64 = 3;
 
 /// The spare files, shared by the volume and the thread that refills the pool.
-pub struct FilePool {
+pub struct SpareFilePool {
     disk: Arc<dyn Disk>,
     file_bytes: u64,
     space_reserve: SpaceReserve,
@@ -67,22 +67,22 @@ pub struct FilePool {
     file_taken_signal: Condvar,
     /// The number of spare files that have been prepared since startup.
     filled_file_count: AtomicU64,
-    filled_at_last_release: AtomicU64,
+    files_filled_before_last_release: AtomicU64,
     /// Serialises file creation, because creating two files at once would need twice the space on a nearly full disk.
     file_creation_lock: Mutex<()>,
     next_file_id: AtomicU64,
     is_disk_full: AtomicBool,
-    has_large_rounds: AtomicBool,
-    small_rounds_in_a_row: AtomicU64,
+    has_recent_large_rounds: AtomicBool,
+    consecutive_small_rounds: AtomicU64,
     /// Bytes written to the volume since startup.
     written_bytes: AtomicU64,
-    bytes_left_in_file: AtomicU64,
+    bytes_left_in_current_file: AtomicU64,
     /// Whether the current volume file is believed to have been filled with zeros in advance, not merely preallocated.
     is_current_file_zeroed: AtomicBool,
-    zeroing_benefit: Mutex<ZeroingBenefitEstimator>,
+    zeroing_benefit_estimator: Mutex<ZeroingBenefitEstimator>,
     /// Whether a caller is waiting for the file being zeroed. Zeroing then runs at full speed.
-    has_waiter: AtomicBool,
-    stopped: AtomicBool,
+    is_spare_file_awaited: AtomicBool,
+    is_stopped: AtomicBool,
 }
 
 /// The way in which a new file's space is allocated.
@@ -94,7 +94,7 @@ enum AllocationMethod {
     Preallocate,
 }
 
-impl FilePool {
+impl SpareFilePool {
     /// Opens the pool, and keeps the existing spare files that are complete and have the right size. Deletes all other
     /// spare files, including recycled files, which may hold old events.
     pub fn open(
@@ -107,13 +107,15 @@ impl FilePool {
         let mut next_id = 0;
         for name in disk.list()? {
             let Some(name_suffix) = name.strip_prefix(SPARE_FILE_PREFIX) else { continue };
-            let spare_file_id =
-                name_suffix.trim_end_matches(PARTIAL_SUFFIX).trim_end_matches(RECYCLED_SUFFIX).parse::<u64>();
+            let spare_file_id = name_suffix
+                .trim_end_matches(PARTIAL_FILE_SUFFIX)
+                .trim_end_matches(RECYCLED_FILE_SUFFIX)
+                .parse::<u64>();
             next_id = next_id.max(spare_file_id.map_or(0, |n| n + 1));
             // A spare file loses its `.part` suffix only after a sync, so its contents need no check. Check its
             // length, because the configured file size may have changed.
-            if !name_suffix.ends_with(PARTIAL_SUFFIX)
-                && !name_suffix.ends_with(RECYCLED_SUFFIX)
+            if !name_suffix.ends_with(PARTIAL_FILE_SUFFIX)
+                && !name_suffix.ends_with(RECYCLED_FILE_SUFFIX)
                 && disk.open(&name)?.len()? == file_bytes
             {
                 ready_files.push_back(name);
@@ -121,7 +123,7 @@ impl FilePool {
                 disk.remove(&name)?;
             }
         }
-        let space_reserve = SpaceReserve::open_reserve(Arc::clone(&disk), reserve_bytes, file_bytes / 2)?;
+        let space_reserve = SpaceReserve::open(Arc::clone(&disk), reserve_bytes, file_bytes / 2)?;
         Ok(Self {
             disk,
             file_bytes,
@@ -132,22 +134,22 @@ impl FilePool {
             reused_file_count: AtomicU64::new(0),
             file_taken_signal: Condvar::new(),
             filled_file_count: AtomicU64::new(0),
-            filled_at_last_release: AtomicU64::new(0),
+            files_filled_before_last_release: AtomicU64::new(0),
             file_creation_lock: Mutex::new(()),
             next_file_id: AtomicU64::new(next_id),
             is_disk_full: AtomicBool::new(false),
-            has_large_rounds: AtomicBool::new(false),
-            small_rounds_in_a_row: AtomicU64::new(0),
+            has_recent_large_rounds: AtomicBool::new(false),
+            consecutive_small_rounds: AtomicU64::new(0),
             written_bytes: AtomicU64::new(0),
-            bytes_left_in_file: AtomicU64::new(0),
+            bytes_left_in_current_file: AtomicU64::new(0),
             is_current_file_zeroed: AtomicBool::new(true),
-            zeroing_benefit: Mutex::default(),
-            has_waiter: AtomicBool::new(false),
-            stopped: AtomicBool::new(false),
+            zeroing_benefit_estimator: Mutex::default(),
+            is_spare_file_awaited: AtomicBool::new(false),
+            is_stopped: AtomicBool::new(false),
         })
     }
 
-    /// Creates zero-filled spare files until the pool is full or [`FilePool::stop`] is called. If `duty_percent` is
+    /// Creates zero-filled spare files until the pool is full or [`SpareFilePool::stop`] is called. If `duty_percent` is
     /// below 100, zeroing is throttled: it runs for at most that percentage of the time, and its pace follows the
     /// volume's write rate.
     pub fn fill(&self, duty_percent: u32) -> Result<(), WriteError> {
@@ -162,7 +164,7 @@ impl FilePool {
 
     /// Creates a zeroed file if the pool is empty. Zeroing is not throttled, because this runs at startup, when it
     /// cannot delay any write.
-    pub fn ensure_one_ready(&self) -> Result<(), WriteError> {
+    pub fn ensure_one_spare_file(&self) -> Result<(), WriteError> {
         if self.ready_files.lock().is_empty() { self.add_zeroed_file(100) } else { Ok(()) }
     }
 
@@ -172,8 +174,9 @@ impl FilePool {
             // On a nearly full disk, wait for the file that is being zeroed. Competing with it for the remaining space
             // would report a full disk just before that file becomes ready.
             let is_empty = self.ready_files.lock().is_empty();
-            let is_nearly_full = is_empty && !self.has_room_for_files(MIN_FILES_FOR_PARALLEL_CREATION)?;
-            let creation_guard = is_nearly_full.then(|| self.lock_file_creation_urgently());
+            let is_nearly_full =
+                is_empty && !self.has_room_for_files(MIN_FREE_FILES_FOR_PARALLEL_CREATION)?;
+            let creation_guard = is_nearly_full.then(|| self.hurry_zeroing_and_lock());
             let ready_file = self.ready_files.lock().pop_front();
             if let Some(name) = ready_file {
                 self.file_taken_signal.notify_all();
@@ -198,7 +201,7 @@ impl FilePool {
                 Err(error) => {
                     // Resume the background zeroing thread. After a large write the thread pauses until the next small
                     // write, which would never happen on a full disk.
-                    self.has_large_rounds.store(false, Ordering::Relaxed);
+                    self.has_recent_large_rounds.store(false, Ordering::Relaxed);
                     return Err(error);
                 }
             }
@@ -210,7 +213,7 @@ impl FilePool {
     /// using it as a spare.
     pub fn borrow_from_reserve(&self, min_spare_bytes: u64) -> Result<String, WriteError> {
         let id = self.next_file_id.fetch_add(1, Ordering::Relaxed);
-        let partial_name = format!("{SPARE_FILE_PREFIX}{id:010}{PARTIAL_SUFFIX}");
+        let partial_name = format!("{SPARE_FILE_PREFIX}{id:010}{PARTIAL_FILE_SUFFIX}");
         let create_borrowed_file = || {
             let file = self.disk.create(&partial_name)?;
             match file.allocate(self.file_bytes) {
@@ -225,7 +228,7 @@ impl FilePool {
             Ok(()) => Ok(partial_name),
             Err(error) => {
                 let _ = self.disk.remove(&partial_name);
-                Err(if is_disk_full(&error) { WriteError::NoSpace } else { WriteError::Fatal(error) })
+                Err(if is_disk_full_error(&error) { WriteError::NoSpace } else { WriteError::Fatal(error) })
             }
         }
     }
@@ -247,15 +250,15 @@ impl FilePool {
     /// compaction last released files, minus `target_spare_files`.
     pub fn update_recycle_limit(&self) {
         let filled_file_count = self.filled_file_count();
-        let newly_filled_count =
-            filled_file_count - self.filled_at_last_release.swap(filled_file_count, Ordering::Relaxed);
+        let newly_filled_count = filled_file_count
+            - self.files_filled_before_last_release.swap(filled_file_count, Ordering::Relaxed);
         self.max_recycled_files
             .store((newly_filled_count as usize).saturating_sub(self.target_spare_files), Ordering::Relaxed);
     }
 
     /// Adds a released file to the pool if it will be needed soon and has no readers; otherwise deletes it.
     pub fn recycle(&self, number: u64, has_no_readers: bool) -> io::Result<()> {
-        let name = file_name(number);
+        let name = volume_file_name(number);
         let should_reuse = has_no_readers && self.should_recycle(&name)?;
         let result = if should_reuse { self.recycle_as_spare(&name) } else { self.disk.remove(&name) };
         match result {
@@ -269,15 +272,15 @@ impl FilePool {
         if recycled_count >= self.max_recycled_files.load(Ordering::Relaxed) {
             return Ok(false);
         }
-        let required_bytes = FREE_TO_RECYCLED_RATIO * (recycled_count as u64 + 1) * self.file_bytes;
+        let required_bytes = MIN_FREE_BYTES_PER_RECYCLED_BYTE * (recycled_count as u64 + 1) * self.file_bytes;
         let len = self.disk.open(name).and_then(|file| file.len());
         Ok(len.is_ok_and(|len| len == self.file_bytes)
-            && self.space_reserve.leaves_room_for(required_bytes)?)
+            && self.space_reserve.has_room_beyond_reserve(required_bytes)?)
     }
 
     fn recycle_as_spare(&self, name: &str) -> io::Result<()> {
         let id = self.next_file_id.fetch_add(1, Ordering::Relaxed);
-        let spare_name = format!("{SPARE_FILE_PREFIX}{id:010}{RECYCLED_SUFFIX}");
+        let spare_name = format!("{SPARE_FILE_PREFIX}{id:010}{RECYCLED_FILE_SUFFIX}");
         self.disk.rename(name, &spare_name)?;
         // Sync the rename now. Otherwise a crash could leave the file under both its old name and the name that it
         // gets when it is reused.
@@ -310,30 +313,32 @@ impl FilePool {
     }
 
     /// Records a volume write of `bytes`. `remaining_bytes` is the space that the file had left before the write.
-    pub fn record_round(&self, bytes: u64, elapsed: Duration, remaining_bytes: u64) {
-        if bytes >= LARGE_ROUND_BYTES {
-            self.small_rounds_in_a_row.store(0, Ordering::Relaxed);
-            self.has_large_rounds.store(true, Ordering::Relaxed);
-            self.zeroing_benefit.lock().record_round(
+    pub fn record_round_write(&self, bytes: u64, elapsed: Duration, remaining_bytes: u64) {
+        if bytes >= MIN_LARGE_ROUND_BYTES {
+            self.consecutive_small_rounds.store(0, Ordering::Relaxed);
+            self.has_recent_large_rounds.store(true, Ordering::Relaxed);
+            self.zeroing_benefit_estimator.lock().record_round(
                 self.is_current_file_zeroed.load(Ordering::Relaxed),
                 bytes,
                 elapsed,
             );
-        } else if self.small_rounds_in_a_row.fetch_add(1, Ordering::Relaxed) + 1 >= SMALL_ROUNDS_TO_RESUME {
-            self.has_large_rounds.store(false, Ordering::Relaxed);
+        } else if self.consecutive_small_rounds.fetch_add(1, Ordering::Relaxed) + 1
+            >= SMALL_ROUNDS_TO_RESUME_ZEROING
+        {
+            self.has_recent_large_rounds.store(false, Ordering::Relaxed);
         }
         self.written_bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.bytes_left_in_file.store(remaining_bytes.saturating_sub(bytes), Ordering::Relaxed);
+        self.bytes_left_in_current_file.store(remaining_bytes.saturating_sub(bytes), Ordering::Relaxed);
     }
 
     /// Records that the volume has nothing to write, so that zeroing resumes.
-    pub fn record_idle(&self) {
-        self.has_large_rounds.store(false, Ordering::Relaxed);
+    pub fn record_volume_idle(&self) {
+        self.has_recent_large_rounds.store(false, Ordering::Relaxed);
     }
 
     /// Returns an unused file to the pool. A file borrowed from the reserve is deleted instead.
     pub fn put_back(&self, name: String) {
-        if name.ends_with(PARTIAL_SUFFIX) {
+        if name.ends_with(PARTIAL_FILE_SUFFIX) {
             // If this fails, the next start removes the file.
             let _ = self.disk.remove(&name);
         } else {
@@ -342,7 +347,7 @@ impl FilePool {
     }
 
     /// Waits up to `timeout` for the pool to fall below its target. Returns whether it is below.
-    pub fn wait_for_spare_shortage(&self, timeout: Duration) -> bool {
+    pub fn wait_until_below_target(&self, timeout: Duration) -> bool {
         let mut ready_files = self.ready_files.lock();
         if ready_files.len() >= self.target_spare_files {
             self.file_taken_signal.wait_for(&mut ready_files, timeout);
@@ -356,15 +361,16 @@ impl FilePool {
 
     /// Stops background filling. The next process removes any partial file left behind.
     pub fn stop(&self) {
-        self.stopped.store(true, Ordering::Relaxed);
-        self.has_large_rounds.store(false, Ordering::Relaxed);
+        self.is_stopped.store(true, Ordering::Relaxed);
+        self.has_recent_large_rounds.store(false, Ordering::Relaxed);
         self.file_taken_signal.notify_all();
     }
 
     /// Returns how many bytes must be freed before the volume can take `bytes` more.
-    pub fn shortfall_bytes(&self, bytes: u64) -> io::Result<u64> {
+    pub fn space_shortfall_bytes(&self, bytes: u64) -> io::Result<u64> {
         let ready_file_bytes = self.ready_files.lock().len() as u64 * self.file_bytes;
-        let missing_bytes = self.space_reserve.shortfall_bytes(bytes.saturating_sub(ready_file_bytes))?;
+        let missing_bytes =
+            self.space_reserve.space_shortfall_bytes(bytes.saturating_sub(ready_file_bytes))?;
         // If file creation ran out of space, report a shortfall of at least `bytes`. A disk quota may have been
         // reached, which the file system's free space does not show.
         Ok(if self.is_exhausted() { missing_bytes.max(bytes) } else { missing_bytes })
@@ -376,25 +382,22 @@ impl FilePool {
     }
 
     fn has_room_for_files(&self, count: u64) -> Result<bool, WriteError> {
-        self.space_reserve.leaves_room_for(count * self.file_bytes).map_err(WriteError::Fatal)
+        self.space_reserve.has_room_beyond_reserve(count * self.file_bytes).map_err(WriteError::Fatal)
     }
 
     /// Takes `file_creation_lock`. The background zeroing thread, which may hold the lock while it pauses, is told to
     /// finish its file at full speed.
-    fn lock_file_creation_urgently(&self) -> MutexGuard<'_, ()> {
-        self.has_large_rounds.store(false, Ordering::Relaxed);
-        self.has_waiter.store(true, Ordering::Relaxed);
+    fn hurry_zeroing_and_lock(&self) -> MutexGuard<'_, ()> {
+        self.has_recent_large_rounds.store(false, Ordering::Relaxed);
+        self.is_spare_file_awaited.store(true, Ordering::Relaxed);
         let guard = self.file_creation_lock.lock();
-        self.has_waiter.store(false, Ordering::Relaxed);
+        self.is_spare_file_awaited.store(false, Ordering::Relaxed);
         guard
     }
 
     fn add_zeroed_file(&self, duty_percent: u32) -> Result<(), WriteError> {
-        let _guard = if duty_percent == 100 {
-            self.lock_file_creation_urgently()
-        } else {
-            self.file_creation_lock.lock()
-        };
+        let _guard =
+            if duty_percent == 100 { self.hurry_zeroing_and_lock() } else { self.file_creation_lock.lock() };
         if self.ready_files.lock().len() >= self.target_spare_files.max(1) {
             return Ok(()); // another thread created it in the meantime
         }
@@ -406,7 +409,7 @@ impl FilePool {
     fn create_file(&self, method: AllocationMethod) -> Result<String, WriteError> {
         let id = self.next_file_id.fetch_add(1, Ordering::Relaxed);
         let name = format!("{SPARE_FILE_PREFIX}{id:010}");
-        let partial_name = format!("{name}{PARTIAL_SUFFIX}");
+        let partial_name = format!("{name}{PARTIAL_FILE_SUFFIX}");
         let result =
             self.allocate_file(&partial_name, method).and_then(|()| self.disk.rename(&partial_name, &name));
         match result {
@@ -415,7 +418,7 @@ impl FilePool {
                 Ok(name)
             }
             Err(error) => {
-                let is_out_of_space = is_disk_full(&error);
+                let is_out_of_space = is_disk_full_error(&error);
                 if is_out_of_space
                     && self
                         .disk
@@ -435,7 +438,7 @@ impl FilePool {
     }
 
     fn allocate_file(&self, name: &str, method: AllocationMethod) -> io::Result<()> {
-        if !self.space_reserve.leaves_room_for(self.file_bytes)? {
+        if !self.space_reserve.has_room_beyond_reserve(self.file_bytes)? {
             return Err(io::ErrorKind::StorageFull.into());
         }
         // Clear `is_disk_full` before zeroing, because rate-limited zeroing can take seconds.
@@ -453,10 +456,10 @@ impl FilePool {
     fn write_zeros(&self, name: &str, duty_percent: u32) -> io::Result<()> {
         // Bypass the page cache, since the zeros are never read.
         let file = self.disk.open_uncached(name)?;
-        let chunk_bytes =
-            if duty_percent < 100 { ZERO_CHUNK_BYTES } else { ZEROED_BYTES_PER_SYNC }.min(self.file_bytes);
+        let chunk_bytes = if duty_percent < 100 { ZEROED_BYTES_PER_WRITE } else { ZEROED_BYTES_PER_SYNC }
+            .min(self.file_bytes);
         let zeros = AlignedBuf::zeroed(chunk_bytes as usize);
-        let mut fill_rate = FillRate::default();
+        let mut fill_rate = VolumeWriteRate::default();
         let (mut zeroed_bytes, mut last_written, mut last_sample_at) =
             (0, self.written_bytes.load(Ordering::Relaxed), Instant::now());
         while zeroed_bytes < self.file_bytes {
@@ -468,17 +471,18 @@ impl FilePool {
                 file.sync_data()?;
             }
             let elapsed = start.elapsed();
-            self.zeroing_benefit.lock().record_zeroing(write_bytes, elapsed);
+            self.zeroing_benefit_estimator.lock().record_zeroing(write_bytes, elapsed);
             if duty_percent >= 100
                 || zeroed_bytes == self.file_bytes
-                || self.has_waiter.load(Ordering::Relaxed)
+                || self.is_spare_file_awaited.load(Ordering::Relaxed)
             {
                 continue;
             }
-            let remaining_bytes = self.bytes_left_in_file.load(Ordering::Relaxed)
+            let remaining_bytes = self.bytes_left_in_current_file.load(Ordering::Relaxed)
                 + self.ready_files.lock().len() as u64 * self.file_bytes;
-            let remaining_bytes = remaining_bytes.saturating_sub(self.file_bytes / READY_MARGINS_PER_FILE);
-            thread::sleep(fill_rate.pause_after_chunk(
+            let remaining_bytes =
+                remaining_bytes.saturating_sub(self.file_bytes / ZEROING_HEAD_START_DIVISOR);
+            thread::sleep(fill_rate.pause_after_zeroing_chunk(
                 write_bytes,
                 elapsed,
                 self.file_bytes - zeroed_bytes,
@@ -489,7 +493,7 @@ impl FilePool {
             fill_rate.record(written_bytes - last_written, last_sample_at.elapsed());
             (last_written, last_sample_at) = (written_bytes, Instant::now());
             self.wait_until_zeroing_worthwhile(self.file_bytes - zeroed_bytes)?;
-            if self.stopped.load(Ordering::Relaxed) {
+            if self.is_stopped.load(Ordering::Relaxed) {
                 return Err(io::ErrorKind::Interrupted.into());
             }
         }
@@ -499,8 +503,10 @@ impl FilePool {
     /// Pauses the zero-filling of a new file while the volume's writes are too large to benefit from a zero-filled
     /// file. After a pause, checks that the disk still has space for `missing_bytes`.
     fn wait_until_zeroing_worthwhile(&self, missing_bytes: u64) -> io::Result<()> {
-        let should_zero_now =
-            || !self.has_large_rounds.load(Ordering::Relaxed) || self.zeroing_benefit.lock().is_worthwhile();
+        let should_zero_now = || {
+            !self.has_recent_large_rounds.load(Ordering::Relaxed)
+                || self.zeroing_benefit_estimator.lock().is_worthwhile()
+        };
         if should_zero_now() {
             return Ok(());
         }
@@ -508,7 +514,7 @@ impl FilePool {
             thread::sleep(PAUSED_ZEROING_POLL_INTERVAL);
         }
         // Other files may have used up the free disk space during the pause.
-        if self.space_reserve.leaves_room_for(missing_bytes)? {
+        if self.space_reserve.has_room_beyond_reserve(missing_bytes)? {
             Ok(())
         } else {
             Err(io::ErrorKind::StorageFull.into())
@@ -518,7 +524,7 @@ impl FilePool {
 
 /// Returns whether a spare file is recycled, and so may contain old events.
 pub(super) fn is_recycled_file(name: &str) -> bool {
-    name.ends_with(RECYCLED_SUFFIX)
+    name.ends_with(RECYCLED_FILE_SUFFIX)
 }
 
 #[cfg(test)]
@@ -532,17 +538,17 @@ mod tests {
     /// refills the pool until that fails.
     fn pool_with_paused_zeroing(
         disk: &SimDisk,
-    ) -> (Arc<FilePool>, thread::JoinHandle<Result<(), WriteError>>) {
-        let pool = Arc::new(FilePool::open(Arc::new(disk.clone()), FILE, 0, 1).unwrap());
-        pool.record_round(LARGE_ROUND_BYTES, Duration::ZERO, FILE);
+    ) -> (Arc<SpareFilePool>, thread::JoinHandle<Result<(), WriteError>>) {
+        let pool = Arc::new(SpareFilePool::open(Arc::new(disk.clone()), FILE, 0, 1).unwrap());
+        pool.record_round_write(MIN_LARGE_ROUND_BYTES, Duration::ZERO, FILE);
         let fill_thread = thread::spawn({
             let pool = pool.clone();
             move || loop {
-                pool.wait_for_spare_shortage(PAUSED_ZEROING_POLL_INTERVAL);
+                pool.wait_until_below_target(PAUSED_ZEROING_POLL_INTERVAL);
                 pool.fill(50)?;
             }
         });
-        while disk.used_bytes() < ZERO_CHUNK_BYTES {
+        while disk.used_bytes() < ZEROED_BYTES_PER_WRITE {
             thread::sleep(PAUSED_ZEROING_POLL_INTERVAL);
         }
         (pool, fill_thread)
@@ -552,7 +558,7 @@ mod tests {
     fn disk_is_not_full_while_the_last_file_is_being_zeroed() {
         let disk = SimDisk::new(1);
         let (pool, fill_thread) = pool_with_paused_zeroing(&disk);
-        disk.set_capacity(FILE + ZERO_CHUNK_BYTES / 2);
+        disk.set_capacity(FILE + ZEROED_BYTES_PER_WRITE / 2);
         pool.take_spare_file().expect("the partly zeroed file fits");
         assert!(matches!(fill_thread.join().unwrap(), Err(WriteError::NoSpace)));
         assert!(pool.is_exhausted());
@@ -562,7 +568,7 @@ mod tests {
     fn detects_full_disk_early_with_large_rounds() {
         let disk = SimDisk::new(1);
         let (pool, fill_thread) = pool_with_paused_zeroing(&disk);
-        disk.set_capacity(ZERO_CHUNK_BYTES + 2 * FILE);
+        disk.set_capacity(ZEROED_BYTES_PER_WRITE + 2 * FILE);
         pool.take_spare_file().unwrap();
         assert!(!pool.is_exhausted(), "one more fits");
         pool.take_spare_file().unwrap();
@@ -575,7 +581,7 @@ mod tests {
     #[test]
     fn clears_full_flag_before_next_file_is_ready() {
         let disk = SimDisk::new(1);
-        let pool = Arc::new(FilePool::open(Arc::new(disk.clone()), 16 * FILE, 0, 1).unwrap());
+        let pool = Arc::new(SpareFilePool::open(Arc::new(disk.clone()), 16 * FILE, 0, 1).unwrap());
         disk.set_capacity(FILE);
         assert!(matches!(pool.fill(50), Err(WriteError::NoSpace)));
         assert!(pool.is_exhausted());
@@ -595,8 +601,8 @@ mod tests {
     #[test]
     fn waiting_caller_or_stop_lifts_zeroing_rate_limit() {
         let disk = SimDisk::new(1);
-        let pool = Arc::new(FilePool::open(Arc::new(disk.clone()), 16 * FILE, 0, 1).unwrap());
-        let spawn_filler = |pool: &Arc<FilePool>| {
+        let pool = Arc::new(SpareFilePool::open(Arc::new(disk.clone()), 16 * FILE, 0, 1).unwrap());
+        let spawn_filler = |pool: &Arc<SpareFilePool>| {
             let (pool, used_bytes) = (Arc::clone(pool), disk.used_bytes());
             let filler = thread::spawn(move || pool.fill(50));
             while disk.used_bytes() == used_bytes {
@@ -606,13 +612,13 @@ mod tests {
         };
         let start = Instant::now();
         let first_filler_thread = spawn_filler(&pool);
-        pool.ensure_one_ready().unwrap();
+        pool.ensure_one_spare_file().unwrap();
         first_filler_thread.join().unwrap().unwrap();
         pool.take_spare_file().unwrap();
         let second_filler = spawn_filler(&pool);
         pool.stop();
         second_filler.join().unwrap().unwrap();
-        // `ensure_one_ready` and `stop` must cut short the pauses in filling a file. With the pauses, each file would
+        // `ensure_one_spare_file` and `stop` must cut short the pauses in filling a file. With the pauses, each file would
         // take eight seconds.
         assert!(start.elapsed() < Duration::from_secs(6), "{:?}", start.elapsed());
         assert_eq!(disk.used_bytes(), 16 * FILE, "what is half made is gone");

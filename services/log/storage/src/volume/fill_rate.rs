@@ -8,32 +8,32 @@ use std::time::Duration;
 /// Minimum zeroing rate, so that spare files are ready for a burst.
 const MIN_ZEROING_BYTES_PER_SEC: f64 = 8e6;
 /// Time constant of the write rate's exponential moving average.
-const RATE_TIME_CONSTANT: Duration = Duration::from_millis(250);
+const RATE_SMOOTHING_TIME_CONSTANT: Duration = Duration::from_millis(250);
 
 /// The volume's recent write rate, in bytes per second.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct FillRate {
+pub struct VolumeWriteRate {
     bytes_per_sec: f64,
 }
 
-impl FillRate {
+impl VolumeWriteRate {
     /// Records that `bytes` were written in `elapsed`.
     pub fn record(&mut self, bytes: u64, elapsed: Duration) {
         let sample_bytes_per_sec = bytes as f64 / elapsed.as_secs_f64().max(1e-6);
-        let weight = 1.0 - (-elapsed.as_secs_f64() / RATE_TIME_CONSTANT.as_secs_f64()).exp();
+        let weight = 1.0 - (-elapsed.as_secs_f64() / RATE_SMOOTHING_TIME_CONSTANT.as_secs_f64()).exp();
         self.bytes_per_sec += (sample_bytes_per_sec - self.bytes_per_sec) * weight;
     }
 
     /// Returns the zeroing rate, in bytes per second, needed to zero `remaining_bytes` by the time another
     /// `bytes_until_needed` are written to the volume.
-    pub fn zeroing_rate(self, remaining_bytes: u64, bytes_until_needed: u64) -> f64 {
+    pub fn required_zeroing_rate(self, remaining_bytes: u64, bytes_until_needed: u64) -> f64 {
         let required_bytes_per_sec =
             self.bytes_per_sec * remaining_bytes as f64 / (bytes_until_needed as f64).max(1.0);
         required_bytes_per_sec.max(MIN_ZEROING_BYTES_PER_SEC)
     }
 
     /// Returns the pause after zeroing one chunk. At most `duty_percent` of the time is spent writing.
-    pub fn pause_after_chunk(
+    pub fn pause_after_zeroing_chunk(
         self,
         chunk_bytes: u64,
         write_time: Duration,
@@ -42,7 +42,7 @@ impl FillRate {
         duty_percent: u32,
     ) -> Duration {
         let target_chunk_duration = Duration::from_secs_f64(
-            chunk_bytes as f64 / self.zeroing_rate(remaining_bytes, bytes_until_needed),
+            chunk_bytes as f64 / self.required_zeroing_rate(remaining_bytes, bytes_until_needed),
         );
         target_chunk_duration
             .saturating_sub(write_time)
@@ -61,11 +61,11 @@ mod tests {
     /// seconds taken and the fraction of disk time used.
     fn simulate_zeroing(write_bytes_per_sec: f64, bytes_until_needed: u64) -> (f64, f64) {
         let write_time = Duration::from_secs_f64(CHUNK_BYTES as f64 / 1e9);
-        let (mut fill_rate, mut seconds, mut busy_secs) = (FillRate::default(), 0.0, 0.0);
+        let (mut fill_rate, mut seconds, mut busy_secs) = (VolumeWriteRate::default(), 0.0, 0.0);
         for chunk in 0..FILE / CHUNK_BYTES {
             let bytes_until_needed =
                 bytes_until_needed.saturating_sub((write_bytes_per_sec * seconds) as u64 + FILE / 4);
-            let pause = fill_rate.pause_after_chunk(
+            let pause = fill_rate.pause_after_zeroing_chunk(
                 CHUNK_BYTES,
                 write_time,
                 FILE - chunk * CHUNK_BYTES,
@@ -108,11 +108,23 @@ mod tests {
         assert!((7.0..10.0).contains(&seconds) && busy_time_share < 0.01, "{seconds} s, {busy_time_share}");
         let write_time = Duration::from_millis(90);
         assert_eq!(
-            FillRate { bytes_per_sec: 1e12 }.pause_after_chunk(CHUNK_BYTES, write_time, FILE, 0, 50),
+            VolumeWriteRate { bytes_per_sec: 1e12 }.pause_after_zeroing_chunk(
+                CHUNK_BYTES,
+                write_time,
+                FILE,
+                0,
+                50
+            ),
             write_time
         );
         assert_eq!(
-            FillRate { bytes_per_sec: 1e12 }.pause_after_chunk(CHUNK_BYTES, write_time, FILE, 0, 100),
+            VolumeWriteRate { bytes_per_sec: 1e12 }.pause_after_zeroing_chunk(
+                CHUNK_BYTES,
+                write_time,
+                FILE,
+                0,
+                100
+            ),
             Duration::ZERO
         );
     }

@@ -12,16 +12,16 @@ use parking_lot::Mutex;
 
 use super::buffer_pool::BufferPool;
 use super::file_cache::VolumeFiles;
-use crate::aligned::{BLOCK_BYTES, align_up};
-use crate::frame::{FRAME_HEADER_BYTES, FRAME_PAYLOAD_BYTES_MAX, Frame};
+use crate::aligned::{BLOCK_BYTES, round_up_to_block};
+use crate::frame::{FRAME_HEADER_BYTES, Frame, MAX_FRAME_PAYLOAD_BYTES};
 use crate::location::FrameLocation;
 
 /// Smaller frames are read through the page cache, whose read-ahead combines them into fewer disk operations.
 pub(super) const MIN_LARGE_FRAME_BYTES: u32 = 128 << 10;
 /// Maximum total size of the frames that are cached or scheduled for read-ahead.
-const CAPACITY_BYTES: u64 = 16 << 20;
+const FRAME_CACHE_CAPACITY_BYTES: u64 = 16 << 20;
 /// Size of the table that recognises a repeated disk read.
-const HISTORY_SLOTS: usize = 8192;
+const DISK_READ_HISTORY_LEN: usize = 8192;
 
 /// The kind of reader, which determines whether the page cache is worth filling.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,24 +35,24 @@ pub enum ReadPurpose {
 pub(super) struct FrameCache {
     buffers: Arc<BufferPool>,
     /// Oldest first.
-    entries: Mutex<VecDeque<CacheEntry>>,
+    entries: Mutex<VecDeque<FrameCacheEntry>>,
     /// Hashes of the locations that were read from the disk for delivery. A hash replaces an older one in its slot.
-    history: Mutex<Vec<u64>>,
+    disk_read_history: Mutex<Vec<u64>>,
 }
 
 /// The first thread that needs the frame loads it, while other threads wait. `None` if the read failed.
-type FrameSlot = Arc<OnceLock<Option<Frame>>>;
+type LazyFrame = Arc<OnceLock<Option<Frame>>>;
 
-struct CacheEntry {
+struct FrameCacheEntry {
     location: FrameLocation,
-    frame: FrameSlot,
-    stage: Stage,
+    frame: LazyFrame,
+    stage: CacheEntryStage,
     /// Whether the entry has been unused since the last call to [`FrameCache::evict_idle`].
     is_idle: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Stage {
+enum CacheEntryStage {
     /// Waiting for [`FrameCache::read_ahead`].
     Scheduled(ReadPurpose),
     /// Loaded or being loaded, but not yet requested by a reader.
@@ -64,30 +64,36 @@ enum Stage {
 
 impl FrameCache {
     pub fn new(buffers: Arc<BufferPool>) -> Self {
-        Self { buffers, entries: Mutex::default(), history: Mutex::new(vec![0; HISTORY_SLOTS]) }
+        Self {
+            buffers,
+            entries: Mutex::default(),
+            disk_read_history: Mutex::new(vec![0; DISK_READ_HISTORY_LEN]),
+        }
     }
 
     /// Returns the verified frame at `location`, or `None` if it cannot be read.
     pub fn get(&self, files: &VolumeFiles, location: FrameLocation, purpose: ReadPurpose) -> Option<Frame> {
-        let slot = find_or_insert(&mut self.entries.lock(), location, Stage::Used).map(|entry| {
-            (entry.stage, entry.is_idle) = (Stage::Used, false);
-            Arc::clone(&entry.frame)
-        });
+        let slot = find_or_insert_cache_entry(&mut self.entries.lock(), location, CacheEntryStage::Used).map(
+            |entry| {
+                (entry.stage, entry.is_idle) = (CacheEntryStage::Used, false);
+                Arc::clone(&entry.frame)
+            },
+        );
         slot.unwrap_or_default().get_or_init(|| self.load(files, location, purpose)).clone()
     }
 
     /// Schedules a frame for [`Self::read_ahead`], unless it is already cached or the cache has no room.
-    pub fn schedule(&self, location: FrameLocation, purpose: ReadPurpose) {
-        find_or_insert(&mut self.entries.lock(), location, Stage::Scheduled(purpose));
+    pub fn schedule_read_ahead(&self, location: FrameLocation, purpose: ReadPurpose) {
+        find_or_insert_cache_entry(&mut self.entries.lock(), location, CacheEntryStage::Scheduled(purpose));
     }
 
-    pub fn has_scheduled(&self) -> bool {
-        self.entries.lock().iter().any(|entry| matches!(entry.stage, Stage::Scheduled(_)))
+    pub fn has_pending_read_ahead(&self) -> bool {
+        self.entries.lock().iter().any(|entry| matches!(entry.stage, CacheEntryStage::Scheduled(_)))
     }
 
     /// Loads the scheduled frames. Concurrent calls share the work.
     pub fn read_ahead(&self, files: &VolumeFiles) {
-        while let Some((location, purpose, slot)) = self.claim_scheduled() {
+        while let Some((location, purpose, slot)) = self.take_scheduled_read() {
             slot.get_or_init(|| self.load(files, location, purpose));
         }
     }
@@ -99,10 +105,10 @@ impl FrameCache {
         entries.is_empty()
     }
 
-    fn claim_scheduled(&self) -> Option<(FrameLocation, ReadPurpose, FrameSlot)> {
+    fn take_scheduled_read(&self) -> Option<(FrameLocation, ReadPurpose, LazyFrame)> {
         self.entries.lock().iter_mut().find_map(|entry| {
-            let Stage::Scheduled(purpose) = entry.stage else { return None };
-            entry.stage = Stage::Prefetched;
+            let CacheEntryStage::Scheduled(purpose) = entry.stage else { return None };
+            entry.stage = CacheEntryStage::Prefetched;
             Some((entry.location, purpose, Arc::clone(&entry.frame)))
         })
     }
@@ -111,19 +117,20 @@ impl FrameCache {
     fn load(&self, files: &VolumeFiles, location: FrameLocation, purpose: ReadPurpose) -> Option<Frame> {
         let (file, len) = (files.get(location.file_number)?, location.len as usize);
         let end_byte = location.byte_offset.checked_add(u64::from(location.len))?;
-        if end_byte > file.synced_len() || len > FRAME_HEADER_BYTES + FRAME_PAYLOAD_BYTES_MAX {
+        if end_byte > file.synced_len() || len > FRAME_HEADER_BYTES + MAX_FRAME_PAYLOAD_BYTES {
             return None;
         }
         let start_in_block = location.byte_offset % BLOCK_BYTES as u64;
         let start_byte = location.byte_offset - start_in_block;
         let uses_page_cache = purpose == ReadPurpose::Delivery && self.record_disk_read(location);
-        let blocks = self.buffers.read((align_up(end_byte) - start_byte) as usize, |buffer| {
-            if uses_page_cache {
-                file.read_at(buffer, start_byte)
-            } else {
-                file.read_at_uncached(buffer, start_byte)
-            }
-        });
+        let blocks =
+            self.buffers.fill_buffer((round_up_to_block(end_byte) - start_byte) as usize, |buffer| {
+                if uses_page_cache {
+                    file.read_at(buffer, start_byte)
+                } else {
+                    file.read_at_uncached(buffer, start_byte)
+                }
+            });
         Frame::parse(blocks.ok()?.slice(start_in_block as usize..start_in_block as usize + len)).ok()
     }
 
@@ -132,26 +139,27 @@ impl FrameCache {
         let mut hasher = DefaultHasher::new();
         location.hash(&mut hasher);
         let hash = hasher.finish();
-        std::mem::replace(&mut self.history.lock()[hash as usize % HISTORY_SLOTS], hash) == hash
+        std::mem::replace(&mut self.disk_read_history.lock()[hash as usize % DISK_READ_HISTORY_LEN], hash)
+            == hash
     }
 }
 
 /// Returns the entry for `location`, which is inserted at `stage` if it is missing. `None` if there is no room for it.
-fn find_or_insert(
-    entries: &mut VecDeque<CacheEntry>,
+fn find_or_insert_cache_entry(
+    entries: &mut VecDeque<FrameCacheEntry>,
     location: FrameLocation,
-    stage: Stage,
-) -> Option<&mut CacheEntry> {
+    stage: CacheEntryStage,
+) -> Option<&mut FrameCacheEntry> {
     if let Some(index) = entries.iter().position(|entry| entry.location == location) {
         return entries.get_mut(index);
     }
-    let size_of_entry = |entry: &CacheEntry| u64::from(entry.location.len);
+    let size_of_entry = |entry: &FrameCacheEntry| u64::from(entry.location.len);
     let mut total_bytes = entries.iter().map(size_of_entry).sum::<u64>() + u64::from(location.len);
-    while total_bytes > CAPACITY_BYTES {
-        let oldest_used = entries.iter().position(|entry| entry.stage == Stage::Used)?;
+    while total_bytes > FRAME_CACHE_CAPACITY_BYTES {
+        let oldest_used = entries.iter().position(|entry| entry.stage == CacheEntryStage::Used)?;
         total_bytes -= size_of_entry(&entries.remove(oldest_used)?);
     }
-    entries.push_back(CacheEntry { location, frame: FrameSlot::default(), stage, is_idle: false });
+    entries.push_back(FrameCacheEntry { location, frame: LazyFrame::default(), stage, is_idle: false });
     entries.back_mut()
 }
 
@@ -163,13 +171,18 @@ mod tests {
     fn full_cache_evicts_only_used_frames() {
         let location = |file_number| FrameLocation { file_number, byte_offset: 4096, len: 4 << 20 };
         let mut entries = VecDeque::new();
-        let stages = [Stage::Prefetched, Stage::Used, Stage::Prefetched, Stage::Used];
+        let stages = [
+            CacheEntryStage::Prefetched,
+            CacheEntryStage::Used,
+            CacheEntryStage::Prefetched,
+            CacheEntryStage::Used,
+        ];
         for (file_number, stage) in (0..).zip(stages) {
-            assert!(find_or_insert(&mut entries, location(file_number), stage).is_some());
+            assert!(find_or_insert_cache_entry(&mut entries, location(file_number), stage).is_some());
         }
-        let scheduled = Stage::Scheduled(ReadPurpose::Delivery);
-        let inserted =
-            [4, 5, 6].map(|file| find_or_insert(&mut entries, location(file), scheduled).is_some());
+        let scheduled = CacheEntryStage::Scheduled(ReadPurpose::Delivery);
+        let inserted = [4, 5, 6]
+            .map(|file| find_or_insert_cache_entry(&mut entries, location(file), scheduled).is_some());
         assert_eq!(inserted, [true, true, false]);
         assert_eq!(entries.iter().map(|entry| entry.location.file_number).collect::<Vec<_>>(), [0, 2, 4, 5]);
     }

@@ -16,34 +16,36 @@ use crate::frame::{FRAME_HEADER_BYTES, Frame, FrameHeader, FrameKind};
 use crate::location::FrameLocation;
 
 /// Prefix length of an `Events` frame. It covers the batch header and, in a control batch, the transaction marker.
-const EVENTS_PREFIX_BYTES: usize = FRAME_HEADER_BYTES + 80;
+const EVENTS_FRAME_PREFIX_BYTES: usize = FRAME_HEADER_BYTES + 80;
 /// Memory limit, enough for over a million `Events` frames. Prefixes beyond the limit are read from the disk again.
-const MAX_MEMORY_BYTES: usize = 256 * 1024 * 1024;
+const MAX_TOTAL_PREFIX_BYTES: usize = 256 * 1024 * 1024;
 
 /// The prefixes of the unapplied frames that recovery has read.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct FramePrefixes {
     /// Each prefix's frame location and start in `bytes`, in the order of the volume.
-    starts: Vec<(FrameLocation, usize)>,
+    prefix_start_positions: Vec<(FrameLocation, usize)>,
     bytes: Vec<u8>,
     /// The first frame that exceeded the memory limit. No later prefix is kept.
-    first_omitted: Option<FrameLocation>,
+    first_omitted_frame: Option<FrameLocation>,
     corrupt_frames: BTreeSet<FrameLocation>,
 }
 
 impl fmt::Debug for FramePrefixes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("FramePrefixes").field("count", &self.starts.len()).finish_non_exhaustive()
+        f.debug_struct("FramePrefixes")
+            .field("count", &self.prefix_start_positions.len())
+            .finish_non_exhaustive()
     }
 }
 
 impl FramePrefixes {
     /// Verifies and adds the next frame of the volume. `frame_bytes` is the whole encoded frame.
     pub(super) fn add(&mut self, header: &FrameHeader, location: FrameLocation, frame_bytes: &[u8]) {
-        self.add_within(MAX_MEMORY_BYTES, header, location, frame_bytes);
+        self.add_within_limit(MAX_TOTAL_PREFIX_BYTES, header, location, frame_bytes);
     }
 
-    fn add_within(
+    fn add_within_limit(
         &mut self,
         max_bytes: usize,
         header: &FrameHeader,
@@ -55,13 +57,13 @@ impl FramePrefixes {
             self.corrupt_frames.insert(location);
             return;
         }
-        let prefix = &frame_bytes[..prefix_len(header)];
-        let used_bytes = size_of_val(self.starts.as_slice()) + self.bytes.len();
-        if self.first_omitted.is_some() || used_bytes + prefix.len() > max_bytes {
-            self.first_omitted.get_or_insert(location);
+        let prefix = &frame_bytes[..frame_prefix_len(header)];
+        let used_bytes = size_of_val(self.prefix_start_positions.as_slice()) + self.bytes.len();
+        if self.first_omitted_frame.is_some() || used_bytes + prefix.len() > max_bytes {
+            self.first_omitted_frame.get_or_insert(location);
             return;
         }
-        self.starts.push((location, self.bytes.len()));
+        self.prefix_start_positions.push((location, self.bytes.len()));
         self.bytes.extend_from_slice(prefix);
     }
 
@@ -84,31 +86,33 @@ impl FramePrefixes {
 
     /// Returns the prefix of a verified frame, or `None` if the whole frame must be read.
     fn find(&self, volume: &VolumeReader, location: FrameLocation) -> Option<Frame> {
-        if let Ok(index) = self.starts.binary_search_by_key(&location, |(location, _)| *location) {
-            return decode_prefix(&self.bytes[self.starts[index].1..]);
+        if let Ok(index) =
+            self.prefix_start_positions.binary_search_by_key(&location, |(location, _)| *location)
+        {
+            return decode_frame_prefix(&self.bytes[self.prefix_start_positions[index].1..]);
         }
         let len = location.len as usize;
-        if location < self.first_omitted? || self.corrupt_frames.contains(&location) {
+        if location < self.first_omitted_frame? || self.corrupt_frames.contains(&location) {
             return None;
         }
-        let mut buf = [0; EVENTS_PREFIX_BYTES];
-        let buf = &mut buf[..len.min(EVENTS_PREFIX_BYTES)];
+        let mut buf = [0; EVENTS_FRAME_PREFIX_BYTES];
+        let buf = &mut buf[..len.min(EVENTS_FRAME_PREFIX_BYTES)];
         volume.file(location.file_number)?.read_at(buf, location.byte_offset).ok()?;
-        decode_prefix(buf)
+        decode_frame_prefix(buf)
     }
 }
 
-fn prefix_len(header: &FrameHeader) -> usize {
+fn frame_prefix_len(header: &FrameHeader) -> usize {
     match header.kind {
-        FrameKind::Events => header.frame_len().min(EVENTS_PREFIX_BYTES),
+        FrameKind::Events => header.frame_len().min(EVENTS_FRAME_PREFIX_BYTES),
         _ => header.frame_len(),
     }
 }
 
 /// Decodes the prefix at the start of `bytes`. Returns `None` if it is incomplete.
-fn decode_prefix(bytes: &[u8]) -> Option<Frame> {
+fn decode_frame_prefix(bytes: &[u8]) -> Option<Frame> {
     let header = FrameHeader::decode(bytes).ok()?;
-    let payload = Bytes::copy_from_slice(bytes.get(FRAME_HEADER_BYTES..prefix_len(&header))?);
+    let payload = Bytes::copy_from_slice(bytes.get(FRAME_HEADER_BYTES..frame_prefix_len(&header))?);
     Some(Frame { header, payload })
 }
 
@@ -121,7 +125,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::{ChainHash, DiskIdentity, Entry, SimDisk, Volume, VolumeConfig};
+    use crate::{ChainHash, DiskIdentity, SimDisk, Volume, VolumeConfig, VolumeEntry};
 
     fn frame(seq: u64, kind: FrameKind, payload_len: usize) -> Frame {
         let shard = ShardId::default();
@@ -136,7 +140,7 @@ mod tests {
             stream: StreamId(1),
             partition: Partition(0),
             base_offset: Offset(seq),
-            events: 1,
+            event_count: 1,
             payload_len: 0,
             payload_crc: 0,
             chain_hash: ChainHash::GENESIS,
@@ -147,7 +151,7 @@ mod tests {
     #[test]
     fn returns_the_same_prefixes_under_any_memory_limit() {
         let disk = SimDisk::new(1);
-        DiskIdentity::format_with_secret(
+        DiskIdentity::format_disk_with_secret(
             &disk,
             ClusterUuid::default(),
             NodeId(1),
@@ -158,8 +162,8 @@ mod tests {
         let config = VolumeConfig {
             file_bytes: 64 << 10,
             max_round_bytes: 16 << 10,
-            spare_files: 1,
-            reserve_bytes: 0,
+            spare_file_count: 1,
+            disk_reserve_bytes: 0,
         };
         let (mut volume, _) = Volume::open(Arc::new(disk), config, &|_| Seq::ZERO).unwrap();
         let frames = [
@@ -170,13 +174,13 @@ mod tests {
             frame(5, FrameKind::Events, 500),
             Frame { payload: vec![0; 500].into(), ..frame(6, FrameKind::Events, 500) },
         ];
-        let locations = volume.write_round(&frames.clone().map(Entry::Frame)).unwrap();
+        let locations = volume.write_round(&frames.clone().map(VolumeEntry::Frame)).unwrap();
         let stored = || frames.iter().zip(locations.iter().copied().flatten());
         let reader = volume.reader();
-        for max_bytes in [0, 400, MAX_MEMORY_BYTES] {
+        for max_bytes in [0, 400, MAX_TOTAL_PREFIX_BYTES] {
             let mut prefixes = FramePrefixes::default();
             for (frame, location) in stored() {
-                prefixes.add_within(max_bytes, &frame.header, location, &frame.to_bytes());
+                prefixes.add_within_limit(max_bytes, &frame.header, location, &frame.to_bytes());
             }
             assert!(prefixes.bytes.len() <= max_bytes);
             for ((frame, location), len) in

@@ -6,7 +6,7 @@
 use crc32c::{crc32c_append, crc32c_combine};
 
 use crate::frame::{FRAME_HEADER_BYTES, FrameHeader};
-use crate::record::{FIXED_RECORD_BYTES, MIN_RECORD_KIND_BYTE};
+use crate::record::{MIN_RECORD_KIND_BYTE, VOLUME_RECORD_BYTES};
 use crate::round::{CrcSeed, RoundHeader};
 
 /// The extent to which a round's entries are intact.
@@ -23,7 +23,7 @@ pub(super) enum RoundIntegrity {
 impl RoundIntegrity {
     /// Classifies a round whose CRC does not match.
     pub fn classify_damaged(header: &RoundHeader, seed: CrcSeed, body: &[u8]) -> Self {
-        if crc_from_headers(seed, body) == Some(header.body_crc) {
+        if body_crc_from_frame_headers(seed, body) == Some(header.body_crc) {
             Self::PayloadsDamaged
         } else {
             Self::Unknown
@@ -33,13 +33,13 @@ impl RoundIntegrity {
 
 /// Computes the CRC of the entries in `body`, using the payload CRC in each frame header instead of reading the
 /// payload. Returns `None` if a header is invalid or an entry is truncated.
-fn crc_from_headers(seed: CrcSeed, body: &[u8]) -> Option<u32> {
+fn body_crc_from_frame_headers(seed: CrcSeed, body: &[u8]) -> Option<u32> {
     let (mut crc, mut byte_offset) = (seed.crc(&[]), 0);
     while let Some(kind) = body.get(byte_offset) {
         let remaining_bytes = &body[byte_offset..];
         if *kind >= MIN_RECORD_KIND_BYTE {
-            crc = crc32c_append(crc, remaining_bytes.get(..FIXED_RECORD_BYTES)?);
-            byte_offset += FIXED_RECORD_BYTES;
+            crc = crc32c_append(crc, remaining_bytes.get(..VOLUME_RECORD_BYTES)?);
+            byte_offset += VOLUME_RECORD_BYTES;
             continue;
         }
         let frame = FrameHeader::decode(remaining_bytes)
@@ -61,8 +61,8 @@ mod tests {
     };
 
     use super::*;
-    use crate::identity::VolumeSecret;
-    use crate::record::{Entry, Promise};
+    use crate::identity::VolumeCrcSecret;
+    use crate::record::{EpochPromise, VolumeEntry};
     use crate::round::{ROUND_HEADER_BYTES, RoundBuilder};
     use crate::{ChainHash, Frame, FrameKind};
 
@@ -80,21 +80,25 @@ mod tests {
             stream: StreamId(1),
             partition: Partition(0),
             base_offset: Offset(0),
-            events: 1,
+            event_count: 1,
             payload_len: 0,
             payload_crc: 0,
             chain_hash: ChainHash::GENESIS,
         };
         let frame = |payload| {
-            Entry::Frame(Frame::build(header_fields, ChainHash::GENESIS, Bytes::from_static(payload)))
+            VolumeEntry::Frame(Frame::build(header_fields, ChainHash::GENESIS, Bytes::from_static(payload)))
         };
-        let secret = VolumeSecret([7; 16]);
+        let secret = VolumeCrcSecret([7; 16]);
         let mut round = RoundBuilder::new(4096);
         round.push(&frame(b"one payload"));
-        round.push(&Entry::Promise(Promise { shard, epoch: LeaderEpoch(2), boot: Boot(3) }));
+        round.push(&VolumeEntry::EpochPromise(EpochPromise {
+            shard,
+            epoch: LeaderEpoch(2),
+            boot_count: Boot(3),
+        }));
         round.push(&frame(b"another"));
         round.push(&frame(b""));
-        let round_bytes = round.seal(&secret, 5, 6, 4096).to_vec();
+        let round_bytes = round.finalise(&secret, 5, 6, 4096).to_vec();
         let header = RoundHeader::decode(&round_bytes, &secret, 5, 4096).unwrap();
         let body_end = ROUND_HEADER_BYTES + header.body_len as usize;
         let seed = CrcSeed::new(&secret, 5);

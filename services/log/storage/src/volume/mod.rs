@@ -38,42 +38,42 @@ use std::sync::Arc;
 use meridian_types::{Seq, ShardId};
 
 pub use error::{ReadError, VolumeError, WriteError};
-pub use extent::Extent;
-pub use file_header::{FileHeader, FileHeaderError, file_name, file_number};
-pub(crate) use file_pool::FilePool;
+pub use extent::BufferedFileRange;
+pub use file_header::{FileHeader, FileHeaderError, parse_volume_file_number, volume_file_name};
+pub(crate) use file_pool::SpareFilePool;
 pub use frame_cache::ReadPurpose;
 pub use frame_prefixes::FramePrefixes;
 pub use reader::VolumeReader;
-pub use recovery::{Damage, DamageKind, RecoveredVolume, TornTail};
+pub use recovery::{DamageKind, RecoveredVolume, TornTail, VolumeDamage};
 pub use released::ReleasedFiles;
 pub use replay::RecoveredShard;
 pub use replay_point::{PendingReplayPoints, ReplayPoint};
-pub(crate) use reserve::free_space_for_startup;
+pub(crate) use reserve::release_reserve_for_startup;
 pub use round_write::{RoundTiming, RoundWrite};
-pub(crate) use rounds::entries_that_fit;
+pub(crate) use rounds::entry_count_and_bytes_that_fit;
 pub use scan::{ScannedEntry, ScannedFile, ScannedRound};
-pub use span_reader::SpanReader;
+pub use span_reader::FileSpanReader;
 pub(crate) use survey::read_released_files;
-pub use survey::survey_volume;
+pub use survey::recover_volume_read_only;
 
 use crate::aligned::BLOCK_BYTES;
-use crate::disk::{Disk, is_disk_full};
+use crate::disk::{Disk, is_disk_full_error};
 use crate::identity::DiskIdentity;
 use crate::location::FrameLocation;
-use crate::record::Promise;
+use crate::record::EpochPromise;
 use crate::round::RoundBuilder;
 use file_cache::VolumeFiles;
 use reader::ReadCaches;
-use recovery::{Recovery, WritePosition, max_round_len, padded_round_len};
-use reserve_loan::ReserveLoan;
+use recovery::{VolumeRecovery, WritePosition, max_round_len, padded_round_len};
+use reserve_loan::ReserveBorrowState;
 use rounds::RoundInFlight;
-use survey::DirListing;
+use survey::VolumeDirListing;
 
 /// The marker file shows that the directory once had volume files, which distinguishes data loss from a new volume.
-use crate::identity::VOLUME_MARKER_FILE;
+use crate::identity::VOLUME_CREATED_MARKER_FILE;
 
 /// Maximum number of metadata records rewritten in one write when files are released.
-const MAX_RECORDS_PER_ROUND: usize = 1024;
+const MAX_METADATA_RECORDS_PER_ROUND: usize = 1024;
 
 /// Size settings of a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,10 +83,10 @@ pub struct VolumeConfig {
     /// Maximum bytes batched into one round (one write and fsync). A larger entry is written alone.
     pub max_round_bytes: usize,
     /// Number of prewritten (zeroed or recycled) files to keep ready.
-    pub spare_files: usize,
+    pub spare_file_count: usize,
     /// Disk space that is never used for volume files, so that index flushes and Raft can still write. Most of this
     /// space is held in reserve files.
-    pub reserve_bytes: u64,
+    pub disk_reserve_bytes: u64,
 }
 
 impl Default for VolumeConfig {
@@ -94,8 +94,8 @@ impl Default for VolumeConfig {
         Self {
             file_bytes: 64 * 1024 * 1024,
             max_round_bytes: 4 * 1024 * 1024,
-            spare_files: 2,
-            reserve_bytes: 256 * 1024 * 1024,
+            spare_file_count: 2,
+            disk_reserve_bytes: 256 * 1024 * 1024,
         }
     }
 }
@@ -103,12 +103,16 @@ impl Default for VolumeConfig {
 impl VolumeConfig {
     fn validate(&self) -> Result<(), VolumeError> {
         if !self.file_bytes.is_multiple_of(BLOCK_BYTES as u64) || self.file_bytes < 8 * BLOCK_BYTES as u64 {
-            return Err(VolumeError::Config("file_bytes must be a multiple of 4 KiB and at least 32 KiB"));
+            return Err(VolumeError::InvalidConfig(
+                "file_bytes must be a multiple of 4 KiB and at least 32 KiB",
+            ));
         }
         if self.max_round_bytes == 0
             || padded_round_len(self.max_round_bytes as u64) > max_round_len(self.file_bytes)
         {
-            return Err(VolumeError::Config("max_round_bytes must be greater than 0 and fit in file_bytes"));
+            return Err(VolumeError::InvalidConfig(
+                "max_round_bytes must be greater than 0 and fit in file_bytes",
+            ));
         }
         Ok(())
     }
@@ -128,20 +132,20 @@ pub struct Volume {
     config: VolumeConfig,
     identity: DiskIdentity,
     files: Arc<VolumeFiles>,
-    file_pool: Arc<FilePool>,
+    file_pool: Arc<SpareFilePool>,
     /// The end of the last synced round. `None` until a file is open for writing.
     write_position: Option<WritePosition>,
     next_file_number: u64,
-    next_round: u64,
+    next_round_number: u64,
     last_round_empty: bool,
     /// Whether the current file uses disk space borrowed from the reserve.
-    reserve_loan: ReserveLoan,
+    reserve_borrow_state: ReserveBorrowState,
     /// The last frame of each shard that has frames here.
     log_ends: HashMap<ShardId, ShardLogEnd>,
-    promises: BTreeMap<ShardId, Promise>,
+    epoch_promises: BTreeMap<ShardId, EpochPromise>,
     /// Shards whose last election promise may have been lost to disk damage. A shard leaves the set when it writes a
     /// new promise.
-    shards_with_hidden_promise: BTreeSet<ShardId>,
+    shards_that_may_have_lost_promise: BTreeSet<ShardId>,
     /// For each shard that may have lost flushed frames to damage, the first such seq.
     doubt_start_seqs: BTreeMap<ShardId, Seq>,
     first_file_number: u64,
@@ -149,13 +153,13 @@ pub struct Volume {
     first_round_by_file: BTreeMap<u64, u64>,
     released_files: ReleasedFiles,
     /// Whether the volume has no damage and no possibly lost frames.
-    is_clean: bool,
+    is_undamaged: bool,
     replay_points: PendingReplayPoints,
     read_caches: Arc<ReadCaches>,
     /// The rounds that have begun and are not yet reported as synced, oldest first. At most two.
     rounds_in_flight: VecDeque<RoundInFlight>,
     /// Round buffers that are not in use.
-    spare_builders: Vec<RoundBuilder>,
+    spare_round_builders: Vec<RoundBuilder>,
     /// Called with the timing of each non-empty round.
     round_observer: Option<Box<dyn Fn(RoundTiming) + Send>>,
     /// The first fatal error. Once set, all writes fail.
@@ -164,12 +168,12 @@ pub struct Volume {
 
 impl std::fmt::Debug for Volume {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Volume").field("next_round", &self.next_round).finish_non_exhaustive()
+        f.debug_struct("Volume").field("next_round", &self.next_round_number).finish_non_exhaustive()
     }
 }
 
 impl Volume {
-    /// Opens and recovers the volume in a formatted directory ([`DiskIdentity::format`]), creating the volume if
+    /// Opens and recovers the volume in a formatted directory ([`DiskIdentity::format_disk`]), creating the volume if
     /// needed. `applied_seq_of` returns a shard's last applied seq; the result may omit the shard's frames up to that
     /// seq.
     ///
@@ -199,14 +203,19 @@ impl Volume {
     ) -> Result<(Self, RecoveredVolume), VolumeError> {
         config.validate()?;
         let dir_error_mapper =
-            |action| move |source| VolumeError::Io { action, name: "the data directory".into(), source };
-        let DirListing { identity, has_volume_marker, file_numbers, files_awaiting_removal, released_files } =
-            DirListing::read(&*disk)?;
+            |action| move |source| VolumeError::Io { action, file_name: "the data directory".into(), source };
+        let VolumeDirListing {
+            identity,
+            has_volume_marker,
+            file_numbers,
+            files_awaiting_removal,
+            released_files,
+        } = VolumeDirListing::read(&*disk)?;
         // Recovery relies on the file names, so make them durable first.
         disk.sync_dir().map_err(dir_error_mapper("sync"))?;
-        let recovery_outcome = Recovery::run(
+        let recovery_outcome = VolumeRecovery::run(
             &disk,
-            &identity.secret,
+            &identity.crc_secret,
             &file_numbers,
             &released_files,
             replay_point,
@@ -215,34 +224,43 @@ impl Volume {
         )?;
         // Remove files that an earlier process released but did not get to delete.
         for number in files_awaiting_removal {
-            let name = file_name(number);
-            disk.remove(&name).map_err(|source| VolumeError::Io { action: "remove", name, source })?;
+            let file_name = volume_file_name(number);
+            disk.remove(&file_name).map_err(|source| VolumeError::Io {
+                action: "remove",
+                file_name,
+                source,
+            })?;
         }
 
-        let pool =
-            FilePool::open(Arc::clone(&disk), config.file_bytes, config.reserve_bytes, config.spare_files)
-                .map_err(dir_error_mapper("tidy"))?;
-        let reserve_loan = ReserveLoan::detect(recovery_outcome.has_new_frames, pool.space_reserve())
-            .map_err(dir_error_mapper("measure"))?;
+        let pool = SpareFilePool::open(
+            Arc::clone(&disk),
+            config.file_bytes,
+            config.disk_reserve_bytes,
+            config.spare_file_count,
+        )
+        .map_err(dir_error_mapper("tidy"))?;
+        let reserve_borrow_state =
+            ReserveBorrowState::detect(recovery_outcome.has_new_frames, pool.space_reserve())
+                .map_err(dir_error_mapper("measure"))?;
         // A shard's log ends at the highest seq ever applied or rewritten on this node, even if that frame has since
         // been lost.
         let to_log_end = |(id, recovered_shard): (&ShardId, &RecoveredShard)| {
             let last_seq = recovered_shard.last_header.map_or(Seq::ZERO, |header| header.last_seq());
-            let last_listed_seq = recovered_shard.frames.last().map_or(Seq::ZERO, |(seq, _)| *seq);
+            let last_listed_seq = recovered_shard.unapplied_frames.last().map_or(Seq::ZERO, |(seq, _)| *seq);
             let seq = last_seq.max(last_listed_seq).max(applied_seq_of(*id));
             (*id, ShardLogEnd { seq, location: recovered_shard.last_location.filter(|_| last_seq == seq) })
         };
-        let recovered = &recovery_outcome.recovered;
+        let recovered = &recovery_outcome.recovered_volume;
         let log_ends = recovered.shards.iter().map(to_log_end).collect();
         let shards_with_uncertain_promise =
-            recovered.shards.iter().filter(|(_, recovered_shard)| recovered_shard.promise_maybe_lost);
+            recovered.shards.iter().filter(|(_, recovered_shard)| recovered_shard.epoch_promise_maybe_lost);
         let shards_with_uncertain_promise = shards_with_uncertain_promise.map(|(shard, _)| *shard).collect();
         let doubt_start_seqs = recovered
             .shards
             .iter()
-            .filter_map(|(shard, recovered_shard)| Some((*shard, recovered_shard.doubt_from?)))
+            .filter_map(|(shard, recovered_shard)| Some((*shard, recovered_shard.recorded_doubt_start_seq?)))
             .collect();
-        let is_clean = recovered.damage.is_empty()
+        let is_undamaged = recovered.damage.is_empty()
             && recovered.shards.values().all(RecoveredShard::is_complete_and_undamaged);
         let mut volume = Self {
             disk,
@@ -252,26 +270,26 @@ impl Volume {
             file_pool: Arc::new(pool),
             write_position: recovery_outcome.next_write_position,
             next_file_number: file_numbers.last().map_or(1, |last_seq| last_seq + 1),
-            next_round: recovery_outcome.next_round,
+            next_round_number: recovery_outcome.next_round_number,
             last_round_empty: recovery_outcome.last_round_empty,
-            reserve_loan,
+            reserve_borrow_state,
             log_ends,
-            promises: recovered.promises.clone(),
-            shards_with_hidden_promise: shards_with_uncertain_promise,
+            epoch_promises: recovered.epoch_promises.clone(),
+            shards_that_may_have_lost_promise: shards_with_uncertain_promise,
             doubt_start_seqs,
             first_file_number: file_numbers.first().copied().unwrap_or(1),
             first_round_by_file: recovery_outcome.first_round_by_file,
             released_files: recovery_outcome.released_files,
-            is_clean,
+            is_undamaged,
             replay_points: PendingReplayPoints::default(),
             read_caches: Arc::new(ReadCaches::new(config.file_bytes)),
             rounds_in_flight: VecDeque::new(),
-            spare_builders: Vec::new(),
+            spare_round_builders: Vec::new(),
             round_observer: None,
             fatal_error: None,
         };
         volume.perform_startup_writes(has_volume_marker)?;
-        Ok((volume, recovery_outcome.recovered))
+        Ok((volume, recovery_outcome.recovered_volume))
     }
 
     /// Performs the startup writes: creates a file if needed and appends an empty round.
@@ -279,23 +297,23 @@ impl Volume {
         let to_volume_error = |error| match error {
             WriteError::NoSpace => VolumeError::NoSpace,
             WriteError::Fatal(source) => {
-                VolumeError::Io { action: "write to", name: "the volume".into(), source }
+                VolumeError::Io { action: "write to", file_name: "the volume".into(), source }
             }
             other => VolumeError::Io {
                 action: "write to",
-                name: "the volume".into(),
+                file_name: "the volume".into(),
                 source: io::Error::other(other),
             },
         };
         if self.write_position.is_none() {
-            self.file_pool.ensure_one_ready().map_err(to_volume_error)?;
+            self.file_pool.ensure_one_spare_file().map_err(to_volume_error)?;
             self.roll_file().map_err(to_volume_error)?;
         }
         if !has_marker {
-            let result = self.disk.create(VOLUME_MARKER_FILE).and_then(|_| self.disk.sync_dir());
+            let result = self.disk.create(VOLUME_CREATED_MARKER_FILE).and_then(|_| self.disk.sync_dir());
             result.map_err(|source| VolumeError::Io {
                 action: "create",
-                name: VOLUME_MARKER_FILE.into(),
+                file_name: VOLUME_CREATED_MARKER_FILE.into(),
                 source,
             })?;
         }
@@ -313,7 +331,7 @@ impl Volume {
 
     /// Returns a reader that can be used from any thread.
     pub fn reader(&self) -> VolumeReader {
-        VolumeReader::new(Arc::clone(&self.files), Arc::clone(&self.read_caches), self.identity.secret)
+        VolumeReader::new(Arc::clone(&self.files), Arc::clone(&self.read_caches), self.identity.crc_secret)
     }
 
     /// Returns a handle to the replay points that the volume produces as it grows. A replay point is a position from
@@ -328,16 +346,16 @@ impl Volume {
     }
 
     /// Returns the number of the first round that is not synced.
-    pub fn next_round(&self) -> u64 {
-        self.next_round
+    pub fn next_round_number(&self) -> u64 {
+        self.next_round_number
     }
 
     /// Whether the disk has no room for another volume file. The rest of the current file can still be written.
-    pub fn is_full(&self) -> bool {
+    pub fn is_disk_full(&self) -> bool {
         self.file_pool.is_exhausted()
     }
 
-    pub(crate) fn file_pool(&self) -> Arc<FilePool> {
+    pub(crate) fn file_pool(&self) -> Arc<SpareFilePool> {
         Arc::clone(&self.file_pool)
     }
 
@@ -345,7 +363,7 @@ impl Volume {
     ///
     /// # Errors
     /// Fails on an I/O error. Recycling is then retried at the next startup.
-    pub fn recycle(&self, file: u64) -> io::Result<()> {
+    pub fn recycle_file(&self, file: u64) -> io::Result<()> {
         self.file_pool.recycle(file, self.files.remove(file))
     }
 
@@ -355,16 +373,16 @@ impl Volume {
     /// # Errors
     /// [`WriteError::Fatal`] if the disk fails.
     pub fn erase_recycled_data(&mut self) -> Result<(), WriteError> {
-        self.erase_current_recycled_data()?;
+        self.erase_stale_data_in_current_file()?;
         self.file_pool.remove_recycled_files()
     }
 
     /// Zeroes the unused part of the current file, which may still contain data from before the file was recycled.
     /// Other files are not touched.
-    pub(crate) fn erase_current_recycled_data(&mut self) -> Result<(), WriteError> {
-        self.check_poison()?;
+    pub(crate) fn erase_stale_data_in_current_file(&mut self) -> Result<(), WriteError> {
+        self.check_no_fatal_error()?;
         let result = self.zero_unused_space();
-        self.poison_if_fatal(result)
+        self.record_error_if_fatal(result)
     }
 
     fn zero_unused_space(&mut self) -> Result<(), WriteError> {
@@ -378,7 +396,7 @@ impl Volume {
         match zeroing_result.and_then(|()| position.file.sync_data()) {
             Ok(()) => position.may_have_stale_data = false,
             // Zeroing can itself need space. Ignore a full disk, so as not to block work that frees space.
-            Err(error) if is_disk_full(&error) => {}
+            Err(error) if is_disk_full_error(&error) => {}
             Err(error) => return Err(WriteError::Fatal(error)),
         }
         Ok(())
@@ -389,10 +407,10 @@ impl Volume {
     /// # Errors
     /// [`WriteError::NoSpace`] if the disk is full, which may be temporary, or [`WriteError::Fatal`] if the volume can
     /// no longer be written.
-    pub fn fill_pool(&mut self) -> Result<(), WriteError> {
-        self.check_poison()?;
+    pub fn fill_spare_file_pool(&mut self) -> Result<(), WriteError> {
+        self.check_no_fatal_error()?;
         let result = self.file_pool.fill(100);
-        self.poison_if_fatal(result)
+        self.record_error_if_fatal(result)
     }
 
     /// Returns whether the last write round is empty, which proves to recovery that the previous round was synced.
@@ -405,14 +423,14 @@ impl Volume {
         self.write_position.as_ref().is_some_and(|position| position.byte_offset + bytes < position.file_len)
     }
 
-    pub(crate) fn check_poison(&self) -> Result<(), WriteError> {
+    pub(crate) fn check_no_fatal_error(&self) -> Result<(), WriteError> {
         match &self.fatal_error {
             Some((kind, message)) => Err(WriteError::Fatal(io::Error::new(*kind, message.clone()))),
             None => Ok(()),
         }
     }
 
-    fn poison_if_fatal<T>(&mut self, result: Result<T, WriteError>) -> Result<T, WriteError> {
+    fn record_error_if_fatal<T>(&mut self, result: Result<T, WriteError>) -> Result<T, WriteError> {
         if let Err(WriteError::Fatal(error)) = &result {
             self.fatal_error.get_or_insert((error.kind(), error.to_string()));
             self.rounds_in_flight.clear();

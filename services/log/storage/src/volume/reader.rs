@@ -13,10 +13,10 @@ use super::error::ReadError;
 use super::file_cache::{VolumeFile, VolumeFiles};
 use super::frame_cache::{FrameCache, MIN_LARGE_FRAME_BYTES, ReadPurpose};
 use super::scan::ScannedFile;
-use super::span_cache::{MAX_SPAN_BYTES, SpanCache};
-use crate::aligned::{AlignedBuf, BLOCK_BYTES, align_up};
-use crate::frame::{FRAME_HEADER_BYTES, FRAME_PAYLOAD_BYTES_MAX, Frame, FrameHeader};
-use crate::identity::VolumeSecret;
+use super::span_cache::{FileSpanCache, MAX_FILE_SPAN_BYTES};
+use crate::aligned::{AlignedBuf, BLOCK_BYTES, round_up_to_block};
+use crate::frame::{FRAME_HEADER_BYTES, Frame, FrameHeader, MAX_FRAME_PAYLOAD_BYTES};
+use crate::identity::VolumeCrcSecret;
 use crate::location::FrameLocation;
 
 /// Bytes read at a time when scanning a file, so that writes do not wait behind a whole-file read.
@@ -24,7 +24,7 @@ const SCAN_CHUNK_BYTES: usize = 1024 * 1024;
 
 /// The memory that all readers of a volume share.
 pub(super) struct ReadCaches {
-    spans: SpanCache,
+    file_spans: FileSpanCache,
     frames: FrameCache,
     buffers: Arc<BufferPool>,
 }
@@ -33,8 +33,8 @@ impl ReadCaches {
     /// Creates empty caches for volume files of size `file_bytes`.
     pub fn new(file_bytes: u64) -> Self {
         let buffers = Arc::<BufferPool>::default();
-        let spans = SpanCache::new(file_bytes, Arc::clone(&buffers));
-        Self { spans, frames: FrameCache::new(Arc::clone(&buffers)), buffers }
+        let file_spans = FileSpanCache::new(file_bytes, Arc::clone(&buffers));
+        Self { file_spans, frames: FrameCache::new(Arc::clone(&buffers)), buffers }
     }
 }
 
@@ -43,7 +43,7 @@ impl ReadCaches {
 pub struct VolumeReader {
     files: Arc<VolumeFiles>,
     caches: Arc<ReadCaches>,
-    secret: VolumeSecret,
+    crc_secret: VolumeCrcSecret,
 }
 
 impl std::fmt::Debug for VolumeReader {
@@ -54,12 +54,12 @@ impl std::fmt::Debug for VolumeReader {
 
 impl VolumeReader {
     /// Maximum size of a span, the aligned chunk of a file that is read and cached as a unit.
-    pub const SPAN_BYTES_MAX: u64 = MAX_SPAN_BYTES;
+    pub const MAX_FILE_SPAN_BYTES: u64 = MAX_FILE_SPAN_BYTES;
     /// Minimum size of a frame that [`VolumeReader::read_cached_frame`] caches and that can be read ahead.
-    pub const LARGE_FRAME_BYTES: u32 = MIN_LARGE_FRAME_BYTES;
+    pub const MIN_LARGE_FRAME_BYTES: u32 = MIN_LARGE_FRAME_BYTES;
 
-    pub(super) fn new(files: Arc<VolumeFiles>, caches: Arc<ReadCaches>, secret: VolumeSecret) -> Self {
-        Self { files, caches, secret }
+    pub(super) fn new(files: Arc<VolumeFiles>, caches: Arc<ReadCaches>, crc_secret: VolumeCrcSecret) -> Self {
+        Self { files, caches, crc_secret }
     }
 
     /// Returns each file's number and length in ascending order. The last file is still being written.
@@ -79,7 +79,7 @@ impl VolumeReader {
     /// Fails on an I/O error.
     pub fn scan(&self, number: u64) -> io::Result<Option<ScannedFile>> {
         let Some(file) = self.files.get(number) else { return Ok(None) };
-        let aligned_file_len = align_up(file.synced_len());
+        let aligned_file_len = round_up_to_block(file.synced_len());
         let mut bytes = AlignedBuf::with_capacity(0);
         bytes.set_len(aligned_file_len as usize);
         for (chunk, byte_offset) in
@@ -87,22 +87,22 @@ impl VolumeReader {
         {
             file.read_at_uncached(chunk, byte_offset)?;
         }
-        Ok(Some(ScannedFile::parse(bytes.bytes(), &self.secret, number)))
+        Ok(Some(ScannedFile::parse(bytes.bytes(), &self.crc_secret, number)))
     }
 
     /// Returns the size in bytes of a span, the unit in which the span cache reads volume files. Spans start at
     /// multiples of this size.
-    pub fn span_bytes(&self) -> u64 {
-        self.caches.spans.span_bytes
+    pub fn file_span_bytes(&self) -> u64 {
+        self.caches.file_spans.span_bytes
     }
 
     /// Returns the number of spans (aligned chunks of a file) that are cached in memory.
-    pub fn cached_span_count(&self) -> usize {
-        self.caches.spans.cached_count()
+    pub fn cached_file_span_count(&self) -> usize {
+        self.caches.file_spans.cached_count()
     }
 
-    pub(super) fn span_cache(&self) -> &SpanCache {
-        &self.caches.spans
+    pub(super) fn file_span_cache(&self) -> &FileSpanCache {
+        &self.caches.file_spans
     }
 
     pub(super) fn file(&self, number: u64) -> Option<Arc<VolumeFile>> {
@@ -160,14 +160,14 @@ impl VolumeReader {
     }
 
     /// Schedules a frame for [`VolumeReader::read_scheduled_frames`], if it is large and the frame cache has room.
-    pub fn schedule_read(&self, location: FrameLocation, purpose: ReadPurpose) {
+    pub fn schedule_read_ahead(&self, location: FrameLocation, purpose: ReadPurpose) {
         if location.len >= MIN_LARGE_FRAME_BYTES {
-            self.caches.frames.schedule(location, purpose);
+            self.caches.frames.schedule_read_ahead(location, purpose);
         }
     }
 
-    pub fn has_scheduled_reads(&self) -> bool {
-        self.caches.frames.has_scheduled()
+    pub fn has_pending_read_ahead(&self) -> bool {
+        self.caches.frames.has_pending_read_ahead()
     }
 
     /// Reads and verifies the scheduled frames, so that [`VolumeReader::read_cached_frame`] finds them in memory.
@@ -177,7 +177,7 @@ impl VolumeReader {
 
     /// Returns the newest file's number and synced length, which advance with every write.
     pub fn write_position(&self) -> (u64, u64) {
-        self.files.current_file().map_or((0, 0), |file| (file.number(), file.synced_len()))
+        self.files.current_file().map_or((0, 0), |file| (file.file_number(), file.synced_len()))
     }
 
     /// Returns the bytes stored in the volume, excluding spare files.
@@ -186,14 +186,14 @@ impl VolumeReader {
     }
 
     /// Prefetches the next span (a large aligned chunk of a volume file). Call this while processing the previous read.
-    pub fn prefetch_next_span(&self) {
-        self.caches.spans.read_ahead(|file| self.file(file));
+    pub fn prefetch_next_file_span(&self) {
+        self.caches.file_spans.read_ahead(|file| self.file(file));
     }
 
     /// Frees the cached spans and frames that were not used since the last call.
-    pub fn evict_idle_spans(&self) {
+    pub fn evict_idle_file_spans(&self) {
         let (has_no_spans, has_no_frames) =
-            (self.caches.spans.evict_if_idle(), self.caches.frames.evict_idle());
+            (self.caches.file_spans.evict_if_idle(), self.caches.frames.evict_idle());
         if has_no_spans && has_no_frames {
             self.caches.buffers.clear();
         }
@@ -203,7 +203,7 @@ impl VolumeReader {
     ///
     /// # Errors
     /// Fails if the frame cannot be read, or with [`ReadError::WrongFrame`] if it has another shard or seq.
-    pub fn read_expecting_uncached(
+    pub fn read_expected_frame_uncached(
         &self,
         location: FrameLocation,
         shard: ShardId,
@@ -217,7 +217,7 @@ impl VolumeReader {
     ///
     /// # Errors
     /// Same as [`VolumeReader::read_expected_frame`].
-    pub fn read_header_expecting(
+    pub fn read_expected_header(
         &self,
         location: FrameLocation,
         shard: ShardId,
@@ -247,7 +247,7 @@ impl VolumeReader {
         let Some(file) = self.files.get(location.file_number) else {
             let was_removed = self.files.was_removed(location.file_number);
             return Err(if was_removed {
-                ReadError::Released(location)
+                ReadError::FileReleased(location)
             } else {
                 ReadError::OutOfBounds(location)
             });
@@ -255,7 +255,7 @@ impl VolumeReader {
         let frame_len = location.len as usize;
         let end_byte =
             location.byte_offset.checked_add(frame_len as u64).ok_or(ReadError::OutOfBounds(location))?;
-        let valid_lengths = FRAME_HEADER_BYTES..=FRAME_HEADER_BYTES + FRAME_PAYLOAD_BYTES_MAX;
+        let valid_lengths = FRAME_HEADER_BYTES..=FRAME_HEADER_BYTES + MAX_FRAME_PAYLOAD_BYTES;
         if location.byte_offset < BLOCK_BYTES as u64
             || end_byte > file.synced_len()
             || !valid_lengths.contains(&frame_len)
@@ -271,13 +271,13 @@ impl VolumeReader {
 pub(super) fn check_shard_and_seq(
     header: FrameHeader,
     location: FrameLocation,
-    shard: ShardId,
-    seq: Seq,
+    expected_shard: ShardId,
+    expected_seq: Seq,
 ) -> Result<(), ReadError> {
     let (found_shard, found_seq) = (header.shard_id(), header.seq);
-    if (found_shard, found_seq) == (shard, seq) {
+    if (found_shard, found_seq) == (expected_shard, expected_seq) {
         Ok(())
     } else {
-        Err(ReadError::WrongFrame { location, shard, seq, found_shard, found_seq })
+        Err(ReadError::WrongFrame { location, expected_shard, expected_seq, found_shard, found_seq })
     }
 }

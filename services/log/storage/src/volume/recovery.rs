@@ -16,20 +16,20 @@ use meridian_types::{Seq, ShardId, counted};
 
 use super::error::VolumeError;
 use super::file_cache::VolumeFiles;
-use super::file_header::{FileHeader, FileHeaderError, file_name};
-use super::file_loader::{LoadedFile, MIN_READ_AHEAD_BYTES, load_files};
+use super::file_header::{FileHeader, FileHeaderError, volume_file_name};
+use super::file_loader::{LoadedFile, MIN_REMAINING_BYTES_FOR_READ_AHEAD, load_files};
 use super::frame_prefixes::FramePrefixes;
 use super::integrity::RoundIntegrity;
 use super::released::ReleasedFiles;
-use super::replay::{RecoveredShard, Replay};
-use super::replay_point::{EMPTY_LOG_TAIL, ReplayPoint};
-use crate::aligned::{BLOCK_BYTES, align_up};
+use super::replay::{RecoveredShard, VolumeReplay};
+use super::replay_point::{LAST_FRAME_PLACEHOLDER, ReplayPoint};
+use crate::aligned::{BLOCK_BYTES, round_up_to_block};
 use crate::disk::{Disk, DiskFile};
 use crate::frame::{FRAME_HEADER_BYTES, FrameError, FrameHeader};
-use crate::identity::VolumeSecret;
+use crate::identity::VolumeCrcSecret;
 use crate::location::FrameLocation;
-use crate::record::{FIXED_RECORD_BYTES, MIN_RECORD_KIND_BYTE, Promise, RecordError, VolumeRecord};
-use crate::round::{CrcSeed, ROUND_HEADER_BYTES, RoundError, RoundHeader};
+use crate::record::{EpochPromise, MIN_RECORD_KIND_BYTE, RecordError, VOLUME_RECORD_BYTES, VolumeRecord};
+use crate::round::{CrcSeed, ROUND_HEADER_BYTES, RoundHeader, RoundHeaderError};
 
 /// The result of recovering a volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -38,16 +38,16 @@ pub struct RecoveredVolume {
     /// The parts of the shards' unapplied frames that the index needs.
     pub frame_prefixes: FramePrefixes,
     /// Each shard's last promise to reject lower leader epochs.
-    pub promises: BTreeMap<ShardId, Promise>,
+    pub epoch_promises: BTreeMap<ShardId, EpochPromise>,
     /// All damage found; empty on a healthy disk.
-    pub damage: Vec<Damage>,
+    pub damage: Vec<VolumeDamage>,
     /// Whether damage left some entries of the volume unidentifiable. The lost entries may include promises to reject
     /// lower leader epochs, truncations or all frames of a shard.
-    pub has_hidden_entries: bool,
+    pub has_unidentified_damage: bool,
     /// Number of intact write rounds read.
-    pub intact_rounds: u64,
+    pub intact_round_count: u64,
     /// Number of files not read because the index fully covers them.
-    pub files_skipped: usize,
+    pub skipped_file_count: usize,
     /// The incomplete, unacknowledged write that the previous process left when it stopped, if any.
     pub torn_tail: Option<TornTail>,
 }
@@ -55,17 +55,17 @@ pub struct RecoveredVolume {
 /// The volume's final write, if it reached the disk only partly.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TornTail {
-    pub file: u64,
+    pub file_number: u64,
     /// Byte offset of the round in the file.
     pub byte_offset: u64,
     /// The intended length of the partly written round, as far as recovery can determine it.
-    pub intended_bytes: u64,
+    pub intended_round_bytes: u64,
 }
 
 /// A part of the volume that was once intact on disk and is now corrupt.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Damage {
-    pub file: u64,
+pub struct VolumeDamage {
+    pub file_number: u64,
     /// Byte offset at which the damage starts.
     pub byte_offset: u64,
     pub kind: DamageKind,
@@ -75,27 +75,33 @@ pub struct Damage {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DamageKind {
     /// A file's header block is damaged. The write rounds in the file were read nevertheless.
-    FileHeader,
+    DamagedFileHeader,
     /// A range of rounds that is completely unreadable, possibly because their file is missing.
-    Rounds { first: u64, last: u64 },
+    UnreadableRounds { first_round_number: u64, last_round_number: u64 },
     /// A write round whose header is intact, but some of whose entries are damaged.
-    Round {
-        number: u64,
+    DamagedRound {
+        round_number: u64,
         /// The damaged frames. The other frames of the same write are kept.
-        frames: Vec<(ShardId, Seq)>,
-        /// Whether the damage also made some entries of the round unidentifiable, so that `frames` may be incomplete.
-        hidden: bool,
+        damaged_frames: Vec<(ShardId, Seq)>,
+        /// Whether the damage also made some entries of the round unidentifiable, so that `damaged_frames` may be incomplete.
+        has_unidentified_entries: bool,
     },
 }
 
-impl fmt::Display for Damage {
+impl fmt::Display for VolumeDamage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.kind {
-            DamageKind::FileHeader => f.write_str("the header")?,
-            DamageKind::Rounds { first, last } => write!(f, "rounds {first} to {last}")?,
-            DamageKind::Round { number, frames, hidden: has_hidden_entries } => {
-                write!(f, "{} of round {number}", counted(frames.len(), "frame"))?;
-                for (index, (shard, seq)) in frames.iter().enumerate() {
+            DamageKind::DamagedFileHeader => f.write_str("the header")?,
+            DamageKind::UnreadableRounds { first_round_number, last_round_number } => {
+                write!(f, "rounds {first_round_number} to {last_round_number}")?
+            }
+            DamageKind::DamagedRound {
+                round_number,
+                damaged_frames,
+                has_unidentified_entries: has_hidden_entries,
+            } => {
+                write!(f, "{} of round {round_number}", counted(damaged_frames.len(), "frame"))?;
+                for (index, (shard, seq)) in damaged_frames.iter().enumerate() {
                     write!(f, "{} {shard} at {seq}", if index == 0 { ":" } else { "," })?;
                 }
                 if *has_hidden_entries {
@@ -103,7 +109,7 @@ impl fmt::Display for Damage {
                 }
             }
         }
-        write!(f, ", in file {} starting at byte {}", self.file, self.byte_offset)
+        write!(f, ", in file {} starting at byte {}", self.file_number, self.byte_offset)
     }
 }
 
@@ -114,22 +120,22 @@ pub(super) struct WritePosition {
     /// The descriptor of the newest round.
     pub file: Arc<dyn DiskFile>,
     /// A second descriptor of the file, opened when rounds first overlap in it.
-    pub other_descriptor: Option<Arc<dyn DiskFile>>,
+    pub second_descriptor: Option<Arc<dyn DiskFile>>,
     pub byte_offset: u64,
     pub file_len: u64,
     /// Whether the rest of the file may hold old data from before the file was recycled.
     pub may_have_stale_data: bool,
     /// The offsets of discarded rounds whose headers are not yet erased: an overlapping round whose predecessor was
     /// torn, or the rounds that were in flight when the disk became full.
-    pub discarded_round_offsets: Vec<u64>,
+    pub discarded_round_byte_offsets: Vec<u64>,
 }
 
 pub(super) struct RecoveryOutcome {
-    pub recovered: RecoveredVolume,
+    pub recovered_volume: RecoveredVolume,
     pub files: Arc<VolumeFiles>,
     /// The position of the next write. `None` if the volume must roll to a new file first.
     pub next_write_position: Option<WritePosition>,
-    pub next_round: u64,
+    pub next_round_number: u64,
     pub last_round_empty: bool,
     /// Whether the last file holds newly appended frames, not only copies of older frames.
     pub has_new_frames: bool,
@@ -140,53 +146,53 @@ pub(super) struct RecoveryOutcome {
 
 /// Bytes that are not an intact write round. They are damage if a later round follows, and otherwise a torn write or
 /// free space.
-struct SuspectRange {
-    file: u64,
+struct PossiblyDamagedRange {
+    file_number: u64,
     byte_offset: u64,
     /// The header and body of the damaged write round. `None` if the header is also damaged.
     bad_round: Option<(RoundHeader, Vec<u8>)>,
 }
 
-pub(super) struct Recovery<'a> {
-    secret: &'a VolumeSecret,
+pub(super) struct VolumeRecovery<'a> {
+    crc_secret: &'a VolumeCrcSecret,
     files: VolumeFiles,
-    replay: Replay<'a>,
-    recovered: RecoveredVolume,
+    replay: VolumeReplay<'a>,
+    recovered_volume: RecoveredVolume,
     /// Number of the next write round that recovery expects to find.
     expected_round_number: u64,
-    suspect_range: Option<SuspectRange>,
+    possibly_damaged_range: Option<PossiblyDamagedRange>,
     last_round_empty: bool,
     /// Whether the file being read holds new frames.
-    has_new_frames: bool,
+    current_file_has_new_frames: bool,
     first_round_by_file: BTreeMap<u64, u64>,
     released_files: ReleasedFiles,
     /// Called with the number and contents of each file read.
-    on_file: &'a dyn Fn(u64, &[u8]),
+    on_file_read: &'a dyn Fn(u64, &[u8]),
 }
 
-impl<'a> Recovery<'a> {
+impl<'a> VolumeRecovery<'a> {
     /// Reads the files in `file_numbers` (ascending), starting at `replay_point` if that is valid.
     pub fn run(
         disk: &Arc<dyn Disk>,
-        secret: &'a VolumeSecret,
+        crc_secret: &'a VolumeCrcSecret,
         file_numbers: &[u64],
         released: &ReleasedFiles,
         replay_point: Option<&ReplayPoint>,
         applied_seq_of: &'a dyn Fn(ShardId) -> Seq,
-        on_file: &'a dyn Fn(u64, &[u8]),
+        on_file_read: &'a dyn Fn(u64, &[u8]),
     ) -> Result<RecoveryOutcome, VolumeError> {
         let create_recovery = || Self {
-            secret,
+            crc_secret,
             files: VolumeFiles::new(Arc::clone(disk)),
-            replay: Replay::new(applied_seq_of),
-            recovered: RecoveredVolume::default(),
+            replay: VolumeReplay::new(applied_seq_of),
+            recovered_volume: RecoveredVolume::default(),
             expected_round_number: 1,
-            suspect_range: None,
+            possibly_damaged_range: None,
             last_round_empty: false,
-            has_new_frames: false,
+            current_file_has_new_frames: false,
             first_round_by_file: BTreeMap::new(),
             released_files: released.clone(),
-            on_file,
+            on_file_read,
         };
         let mut recovery = create_recovery();
         let replay_point = replay_point.filter(|replay_point| replay_point.is_fully_applied(applied_seq_of));
@@ -195,15 +201,17 @@ impl<'a> Recovery<'a> {
         }
         let mut position = None;
         let cache = Arc::clone(recovery.files.cache());
-        let unread_files = &file_numbers[recovery.recovered.files_skipped..];
-        load_files(&cache, unread_files, MIN_READ_AHEAD_BYTES, |loaded| {
-            position = recovery.recover_file(loaded, file_numbers.last() == Some(&loaded.number))?;
+        let unread_files = &file_numbers[recovery.recovered_volume.skipped_file_count..];
+        load_files(&cache, unread_files, MIN_REMAINING_BYTES_FOR_READ_AHEAD, |loaded| {
+            position = recovery.recover_file(loaded, file_numbers.last() == Some(&loaded.file_number))?;
             Ok(())
         })?;
         if let Some(position) = &mut position {
-            let name = file_name(position.file_number);
-            let open_result = recovery.files.cache().retry_on_fd_limit(|| disk.open_for_synced_writes(&name));
-            position.file = open_result.map_err(|source| VolumeError::Io { action: "open", name, source })?;
+            let file_name = volume_file_name(position.file_number);
+            let open_result =
+                recovery.files.cache().retry_on_fd_limit(|| disk.open_for_synced_writes(&file_name));
+            position.file =
+                open_result.map_err(|source| VolumeError::Io { action: "open", file_name, source })?;
         }
         Ok(recovery.finish(position))
     }
@@ -220,36 +228,38 @@ impl<'a> Recovery<'a> {
         }
         for number in &file_numbers[..skipped_file_count] {
             let header = self.read_file_header(*number)?;
-            self.first_round_by_file.insert(*number, header.first_round);
+            self.first_round_by_file.insert(*number, header.first_round_number);
             self.files.add(*number, header.file_len_bytes - header.file_len_bytes % BLOCK_BYTES as u64);
         }
         let header = self.read_file_header(replay_point.replay_start_file)?;
-        if (header.generation, header.first_round) != (replay_point.generation, replay_point.first_round) {
+        if (header.generation, header.first_round_number)
+            != (replay_point.start_file_generation, replay_point.first_round_number)
+        {
             return None;
         }
-        for (shard, (seq, location)) in &replay_point.log_tails {
-            if (*seq, *location) == EMPTY_LOG_TAIL {
+        for (shard, (seq, location)) in &replay_point.last_frame_by_shard {
+            if (*seq, *location) == LAST_FRAME_PLACEHOLDER {
                 self.replay.start_empty_log(*shard);
                 continue;
             }
-            let header = read_header(&self.files, *location)?;
+            let header = reread_frame_header(&self.files, *location)?;
             if (header.shard_id(), header.last_seq()) != (*shard, *seq) {
                 return None;
             }
             self.replay.start_log_after(header, *location);
         }
-        for promise in replay_point.promises.values() {
-            self.replay.add_record(VolumeRecord::Promise(*promise), &|_| None);
+        for promise in replay_point.epoch_promises.values() {
+            self.replay.add_record(VolumeRecord::EpochPromise(*promise), &|_| None);
         }
-        self.expected_round_number = replay_point.first_round;
-        self.recovered.files_skipped = skipped_file_count;
+        self.expected_round_number = replay_point.first_round_number;
+        self.recovered_volume.skipped_file_count = skipped_file_count;
         Some(())
     }
 
     /// Returns the file's header if it is intact and matches the file's length.
     fn read_file_header(&self, number: u64) -> Option<FileHeader> {
         let file = self.files.cache().get(number).ok()?;
-        let header = FileHeader::read(&*file, self.secret, number)?;
+        let header = FileHeader::read(&*file, self.crc_secret, number)?;
         (file.len().ok()? == header.file_len_bytes).then_some(header)
     }
 
@@ -259,32 +269,35 @@ impl<'a> Recovery<'a> {
         loaded: &LoadedFile,
         is_last: bool,
     ) -> Result<Option<WritePosition>, VolumeError> {
-        let (file_number, file_len, buf) = (loaded.number, loaded.file_len, &loaded.buf);
-        let (name, file) = (file_name(file_number), Arc::clone(&loaded.file));
-        (self.on_file)(file_number, buf.bytes());
+        let (file_number, file_len, buf) = (loaded.file_number, loaded.file_len, &loaded.buf);
+        let (file_name, file) = (volume_file_name(file_number), Arc::clone(&loaded.file));
+        (self.on_file_read)(file_number, buf.bytes());
         self.files.add(file_number, buf.len() as u64);
 
-        let header = match FileHeader::decode_first_valid_copy(buf.bytes(), self.secret, file_number) {
+        let header = match FileHeader::decode_first_valid_copy(buf.bytes(), self.crc_secret, file_number) {
             Ok(header) => header,
-            Err(FileHeaderError::Newer(version)) => {
-                return Err(VolumeError::Newer { name, detail: format!("on-disk format {version}") });
+            Err(FileHeaderError::NewerFormat(version)) => {
+                return Err(VolumeError::NewerFormat {
+                    file_name,
+                    detail: format!("on-disk format {version}"),
+                });
             }
             Err(FileHeaderError::Damaged) => {
-                self.record_damage(file_number, 0, DamageKind::FileHeader);
+                self.record_damage(file_number, 0, DamageKind::DamagedFileHeader);
                 self.recover_without_header(file_number, buf.bytes())?;
                 return Ok(None);
             }
         };
-        self.first_round_by_file.insert(file_number, header.first_round);
-        self.confirm_rounds_before(header.first_round, file_number, 0);
-        self.has_new_frames = false;
+        self.first_round_by_file.insert(file_number, header.first_round_number);
+        self.report_damage_before_round(header.first_round_number, file_number, 0);
+        self.current_file_has_new_frames = false;
         // If the file is shorter than the length in its header, recovery still reads the file, but no further rounds
         // are written to it.
         let has_full_length = header.file_len_bytes == file_len;
         let (start_byte, may_end_torn) = (header.data_start_byte() as usize, is_last && has_full_length);
         let orphaned_round_offset =
             self.replay_rounds(file_number, header.generation, start_byte, buf.bytes(), may_end_torn)?;
-        let byte_offset = match &self.suspect_range {
+        let byte_offset = match &self.possibly_damaged_range {
             Some(pending) => pending.byte_offset,
             None => buf.len() as u64,
         };
@@ -299,8 +312,8 @@ impl<'a> Recovery<'a> {
             byte_offset,
             file_len,
             may_have_stale_data: has_leftover_data,
-            other_descriptor: None,
-            discarded_round_offsets: orphaned_round_offset.into_iter().collect(),
+            second_descriptor: None,
+            discarded_round_byte_offsets: orphaned_round_offset.into_iter().collect(),
         }))
     }
 
@@ -309,14 +322,14 @@ impl<'a> Recovery<'a> {
     fn recover_without_header(&mut self, number: u64, bytes: &[u8]) -> Result<(), VolumeError> {
         let mut blocks = bytes.chunks_exact(BLOCK_BYTES).zip(0u64..);
         let is_round_header = |(block, i): (&[u8], u64)| {
-            RoundHeader::decode(block, self.secret, number, i * BLOCK_BYTES as u64).is_ok()
+            RoundHeader::decode(block, self.crc_secret, number, i * BLOCK_BYTES as u64).is_ok()
         };
         if blocks.any(is_round_header) {
             return self.replay_rounds(number, number, BLOCK_BYTES, bytes, false).map(drop);
         }
-        let next_round = self.min_next_round();
-        self.confirm_rounds_before(next_round, number, 0);
-        self.record_hidden_entries();
+        let next_round = self.min_next_round_number();
+        self.report_damage_before_round(next_round, number, 0);
+        self.record_unidentified_damage();
         Ok(())
     }
 
@@ -324,57 +337,68 @@ impl<'a> Recovery<'a> {
     /// returns the offset of the final round.
     fn replay_rounds(
         &mut self,
-        file: u64,
+        file_number: u64,
         generation: u64,
         mut byte_offset: usize,
         bytes: &[u8],
         may_end_torn: bool,
     ) -> Result<Option<u64>, VolumeError> {
-        let seed = CrcSeed::new(self.secret, generation);
+        let seed = CrcSeed::new(self.crc_secret, generation);
         while byte_offset < bytes.len() {
-            let header =
-                match RoundHeader::decode(&bytes[byte_offset..], self.secret, generation, byte_offset as u64)
-                {
-                    Ok(header) if header.round_number >= self.min_next_round() => header,
-                    Err(RoundError::Version(version)) => {
-                        let detail = format!("round version {version}");
-                        return Err(VolumeError::Newer { name: file_name(file), detail });
-                    }
-                    Ok(_) | Err(RoundError::NotARound) => {
-                        self.suspect_range.get_or_insert(SuspectRange {
-                            file,
-                            byte_offset: byte_offset as u64,
-                            bad_round: None,
-                        });
-                        byte_offset += BLOCK_BYTES;
-                        continue;
-                    }
-                };
+            let header = match RoundHeader::decode(
+                &bytes[byte_offset..],
+                self.crc_secret,
+                generation,
+                byte_offset as u64,
+            ) {
+                Ok(header) if header.round_number >= self.min_next_round_number() => header,
+                Err(RoundHeaderError::UnsupportedVersion(version)) => {
+                    let detail = format!("round version {version}");
+                    return Err(VolumeError::NewerFormat {
+                        file_name: volume_file_name(file_number),
+                        detail,
+                    });
+                }
+                Ok(_) | Err(RoundHeaderError::NotARound) => {
+                    self.possibly_damaged_range.get_or_insert(PossiblyDamagedRange {
+                        file_number,
+                        byte_offset: byte_offset as u64,
+                        bad_round: None,
+                    });
+                    byte_offset += BLOCK_BYTES;
+                    continue;
+                }
+            };
             if may_end_torn && self.follows_torn_round(&header, bytes) {
                 return Ok(Some(header.byte_offset));
             }
-            self.confirm_rounds_before(header.round_number, file, byte_offset as u64);
+            self.report_damage_before_round(header.round_number, file_number, byte_offset as u64);
             let body_offset = byte_offset + ROUND_HEADER_BYTES;
             let body_end = body_offset.saturating_add(header.body_len as usize).min(bytes.len());
             let body = &bytes[body_offset..body_end];
             if body.len() == header.body_len as usize && seed.crc(body) == header.body_crc {
-                let damage = self.replay_entries(file, body_offset as u64, body, RoundIntegrity::Intact)?;
+                let damage =
+                    self.replay_entries(file_number, body_offset as u64, body, RoundIntegrity::Intact)?;
                 if damage.1 {
-                    self.record_hidden_entries();
+                    self.record_unidentified_damage();
                 }
                 if damage != (Vec::new(), false) {
                     // The CRC of the whole write matches but an entry's CRC does not, so that entry was corrupted in
                     // memory before it was written.
-                    let detail =
-                        DamageKind::Round { number: header.round_number, frames: damage.0, hidden: damage.1 };
-                    self.record_damage(file, byte_offset as u64, detail);
+                    let detail = DamageKind::DamagedRound {
+                        round_number: header.round_number,
+                        damaged_frames: damage.0,
+                        has_unidentified_entries: damage.1,
+                    };
+                    self.record_damage(file_number, byte_offset as u64, detail);
                 }
                 self.expected_round_number = header.round_number + 1;
-                self.recovered.intact_rounds += 1;
+                self.recovered_volume.intact_round_count += 1;
                 self.last_round_empty = header.entry_count == 0;
             } else {
                 let bad_round = Some((header, body.to_vec()));
-                self.suspect_range = Some(SuspectRange { file, byte_offset: byte_offset as u64, bad_round });
+                self.possibly_damaged_range =
+                    Some(PossiblyDamagedRange { file_number, byte_offset: byte_offset as u64, bad_round });
             }
             byte_offset += header.padded_len() as usize;
         }
@@ -385,55 +409,59 @@ impl<'a> Recovery<'a> {
     fn follows_torn_round(&self, header: &RoundHeader, bytes: &[u8]) -> bool {
         let is_later_round = |byte_offset: usize| match RoundHeader::decode(
             &bytes[byte_offset..],
-            self.secret,
-            header.generation,
+            self.crc_secret,
+            header.file_generation,
             byte_offset as u64,
         ) {
             Ok(later) => later.round_number > header.round_number,
-            Err(error) => error != RoundError::NotARound,
+            Err(error) => error != RoundHeaderError::NotARound,
         };
         let end_byte = (header.byte_offset + header.padded_len()) as usize;
-        header.overlaps_previous
-            && self.suspect_range.is_some()
+        header.overlaps_previous_round
+            && self.possibly_damaged_range.is_some()
             && self.expected_round_number + 1 == header.round_number
             && !(end_byte..bytes.len()).step_by(BLOCK_BYTES).any(is_later_round)
     }
 
     /// Returns the lowest round number that the next write round read from disk may have.
-    fn min_next_round(&self) -> u64 {
-        match &self.suspect_range {
-            Some(SuspectRange { bad_round: Some((header, _)), .. }) => header.round_number + 1,
+    fn min_next_round_number(&self) -> u64 {
+        match &self.possibly_damaged_range {
+            Some(PossiblyDamagedRange { bad_round: Some((header, _)), .. }) => header.round_number + 1,
             _ => self.expected_round_number,
         }
     }
 
     /// Reports corrupt or missing write rounds before round `number` as damage. The earlier rounds must have been
     /// synced, because recovery has found round `number` or a file created for it.
-    fn confirm_rounds_before(&mut self, number: u64, file: u64, byte_offset: u64) {
+    fn report_damage_before_round(&mut self, number: u64, file: u64, byte_offset: u64) {
         let mut damage_start = (file, byte_offset);
-        if let Some(pending) = self.suspect_range.take() {
-            damage_start = (pending.file, pending.byte_offset);
+        if let Some(pending) = self.possibly_damaged_range.take() {
+            damage_start = (pending.file_number, pending.byte_offset);
             // If the next file reuses this write round's number, the write failed and was never acknowledged, so it is
             // not damage.
             if let Some((header, body)) = pending.bad_round.filter(|(header, _)| header.round_number < number)
             {
                 self.report_lost_rounds(header.round_number, damage_start);
                 let body_offset = pending.byte_offset + ROUND_HEADER_BYTES as u64;
-                let seed = CrcSeed::new(self.secret, header.generation);
+                let seed = CrcSeed::new(self.crc_secret, header.file_generation);
                 let integrity = RoundIntegrity::classify_damaged(&header, seed, &body);
                 // Treat a failure to parse the entries as damage. The write round's header is intact and has a
                 // supported version, so an entry that claims a newer version must be corrupt.
-                let (frames, mut has_hidden_entries) = self
-                    .replay_entries(pending.file, body_offset, &body, integrity)
+                let (damaged_frames, mut has_hidden_entries) = self
+                    .replay_entries(pending.file_number, body_offset, &body, integrity)
                     .unwrap_or((Vec::new(), true));
                 has_hidden_entries |= integrity == RoundIntegrity::Unknown;
                 if has_hidden_entries {
-                    self.record_hidden_entries();
+                    self.record_unidentified_damage();
                 }
                 self.record_damage(
                     damage_start.0,
                     damage_start.1,
-                    DamageKind::Round { number: header.round_number, frames, hidden: has_hidden_entries },
+                    DamageKind::DamagedRound {
+                        round_number: header.round_number,
+                        damaged_frames,
+                        has_unidentified_entries: has_hidden_entries,
+                    },
                 );
                 self.expected_round_number = header.round_number + 1;
                 damage_start.1 += header.padded_len();
@@ -445,7 +473,8 @@ impl<'a> Recovery<'a> {
     /// Reports the write rounds in `expected_round..end_round` as lost, except for the rounds in released files.
     fn report_lost_rounds(&mut self, end_round: u64, (file, byte_offset): (u64, u64)) {
         while self.expected_round_number < end_round {
-            if let Some(last) = self.released_files.range_end_for_round(self.expected_round_number) {
+            if let Some(last) = self.released_files.last_round_of_range_containing(self.expected_round_number)
+            {
                 self.expected_round_number = last + 1;
                 continue;
             }
@@ -456,20 +485,23 @@ impl<'a> Recovery<'a> {
             self.record_damage(
                 file,
                 byte_offset,
-                DamageKind::Rounds { first: self.expected_round_number, last: lost_rounds_end - 1 },
+                DamageKind::UnreadableRounds {
+                    first_round_number: self.expected_round_number,
+                    last_round_number: lost_rounds_end - 1,
+                },
             );
-            self.record_hidden_entries();
+            self.record_unidentified_damage();
             self.expected_round_number = lost_rounds_end;
         }
     }
 
-    fn record_hidden_entries(&mut self) {
-        self.recovered.has_hidden_entries = true;
-        self.replay.record_hidden_entries();
+    fn record_unidentified_damage(&mut self) {
+        self.recovered_volume.has_unidentified_damage = true;
+        self.replay.record_unidentified_damage();
     }
 
-    fn record_damage(&mut self, file: u64, byte_offset: u64, kind: DamageKind) {
-        self.recovered.damage.push(Damage { file, byte_offset, kind });
+    fn record_damage(&mut self, file_number: u64, byte_offset: u64, kind: DamageKind) {
+        self.recovered_volume.damage.push(VolumeDamage { file_number, byte_offset, kind });
     }
 
     /// Replays the entries of one write round. Returns the damaged frames, and whether replay stopped before the last
@@ -486,23 +518,28 @@ impl<'a> Recovery<'a> {
     ) -> Result<(Vec<(ShardId, Seq)>, bool), VolumeError> {
         let mut damaged_frames = Vec::new();
         let mut byte_offset = 0;
-        // The shard and seq from the preceding `Moved` record, which marks the next frame as a rewritten copy.
+        // The shard and seq from the preceding `MovedFrame` record, which marks the next frame as a rewritten copy.
         let mut pending_moved_frame: Option<(ShardId, Seq)> = None;
-        let newer_format_error = |detail: String| VolumeError::Newer { name: file_name(file_number), detail };
+        let newer_format_error =
+            |detail: String| VolumeError::NewerFormat { file_name: volume_file_name(file_number), detail };
         let may_have_stale_entries = integrity == RoundIntegrity::Unknown && !self.released_files.is_empty();
         while let Some(kind) = body.get(byte_offset) {
             let remaining_bytes = &body[byte_offset..];
             let files = &self.files;
-            let read_frame_header = |location: FrameLocation| read_header(files, location);
+            let read_frame_header = |location: FrameLocation| reread_frame_header(files, location);
             if *kind < MIN_RECORD_KIND_BYTE {
                 let header = match FrameHeader::decode(remaining_bytes) {
                     Ok(header) if header.frame_len() <= remaining_bytes.len() => header,
-                    Err(error @ (FrameError::Version(_) | FrameError::Kind(_) | FrameError::Reserved)) => {
+                    Err(
+                        error @ (FrameError::UnsupportedVersion(_)
+                        | FrameError::UnsupportedKind(_)
+                        | FrameError::ReservedFieldSet),
+                    ) => {
                         return Err(newer_format_error(error.to_string()));
                     }
                     Ok(_) | Err(_) => return Ok((damaged_frames, true)),
                 };
-                if may_have_stale_entries && !self.replay.advances_log(&header) {
+                if may_have_stale_entries && !self.replay.is_past_log_end(&header) {
                     return Ok((damaged_frames, true));
                 }
                 let frame_len = header.frame_len();
@@ -520,7 +557,7 @@ impl<'a> Recovery<'a> {
                 };
                 match pending_moved_frame.take() {
                     None => {
-                        self.has_new_frames = true;
+                        self.current_file_has_new_frames = true;
                         self.replay.add_frame(header, location, is_intact, &read_frame_header);
                     }
                     Some(announced) if announced == (header.shard_id(), header.seq) => {
@@ -529,26 +566,32 @@ impl<'a> Recovery<'a> {
                     Some(_) => return Ok((damaged_frames, true)),
                 }
                 if !self.replay.is_applied(&header) {
-                    self.recovered.frame_prefixes.add(&header, location, &remaining_bytes[..frame_len]);
+                    self.recovered_volume.frame_prefixes.add(
+                        &header,
+                        location,
+                        &remaining_bytes[..frame_len],
+                    );
                 }
                 byte_offset += frame_len;
             } else {
                 match VolumeRecord::decode(remaining_bytes) {
                     // An applied mark precedes its shard's frames. Ignore one that may be stale, and keep the frames.
-                    Ok(VolumeRecord::Applied { .. })
+                    Ok(VolumeRecord::AppliedSeq { .. })
                         if may_have_stale_entries && pending_moved_frame.is_none() => {}
                     Ok(_) if may_have_stale_entries => return Ok((damaged_frames, true)),
-                    // A `Moved` record must be followed by the moved frame, so another record here means that the
+                    // A `MovedFrame` record must be followed by the moved frame, so another record here means that the
                     // round is damaged.
                     Ok(_) if pending_moved_frame.is_some() => return Ok((damaged_frames, true)),
-                    Ok(VolumeRecord::Moved { shard, seq }) => pending_moved_frame = Some((shard, seq)),
+                    Ok(VolumeRecord::MovedFrame { shard, seq }) => pending_moved_frame = Some((shard, seq)),
                     Ok(record) => self.replay.add_record(record, &read_frame_header),
-                    Err(error @ RecordError::Unknown { .. }) => {
+                    Err(error @ RecordError::Unsupported { .. }) => {
                         return Err(newer_format_error(error.to_string()));
                     }
-                    Err(RecordError::Short(_) | RecordError::Crc) => return Ok((damaged_frames, true)),
+                    Err(RecordError::Truncated(_) | RecordError::CrcMismatch) => {
+                        return Ok((damaged_frames, true));
+                    }
                 }
-                byte_offset += FIXED_RECORD_BYTES;
+                byte_offset += VOLUME_RECORD_BYTES;
             }
         }
         Ok((damaged_frames, pending_moved_frame.is_some()))
@@ -557,33 +600,37 @@ impl<'a> Recovery<'a> {
     fn finish(mut self, next_write_position: Option<WritePosition>) -> RecoveryOutcome {
         if let Some(next_write_position) = &next_write_position {
             // No later write follows these corrupt bytes, so they are a torn write. Readers must not see them.
-            let (file, byte_offset) = (next_write_position.file_number, next_write_position.byte_offset);
-            let torn_len = match &self.suspect_range {
-                Some(SuspectRange { bad_round: Some((header, _)), .. }) => Some(header.padded_len()),
-                _ => (next_write_position.discarded_round_offsets.first())
+            let (file_number, byte_offset) =
+                (next_write_position.file_number, next_write_position.byte_offset);
+            let torn_len = match &self.possibly_damaged_range {
+                Some(PossiblyDamagedRange { bad_round: Some((header, _)), .. }) => Some(header.padded_len()),
+                _ => (next_write_position.discarded_round_byte_offsets.first())
                     .map(|orphan| orphan.saturating_sub(byte_offset)),
             };
-            self.recovered.torn_tail =
-                torn_len.map(|intended_bytes| TornTail { file, byte_offset, intended_bytes });
+            self.recovered_volume.torn_tail = torn_len.map(|intended_round_bytes| TornTail {
+                file_number,
+                byte_offset,
+                intended_round_bytes,
+            });
             if let Some(volume_file) = self.files.get(next_write_position.file_number) {
                 volume_file.set_synced_len(next_write_position.byte_offset);
             }
         } else {
             // Report the last file's unreadable tail as damage now. The tail is never overwritten, so a later recovery
             // would report it anyway.
-            let next_round = self.min_next_round();
-            self.confirm_rounds_before(next_round, 0, 0);
+            let next_round = self.min_next_round_number();
+            self.report_damage_before_round(next_round, 0, 0);
         }
         let (shards, promises) = self.replay.finish();
-        self.recovered.shards = shards;
-        self.recovered.promises = promises;
+        self.recovered_volume.shards = shards;
+        self.recovered_volume.epoch_promises = promises;
         RecoveryOutcome {
-            recovered: self.recovered,
+            recovered_volume: self.recovered_volume,
             files: Arc::new(self.files),
             next_write_position,
-            next_round: self.expected_round_number,
+            next_round_number: self.expected_round_number,
             last_round_empty: self.last_round_empty,
-            has_new_frames: self.has_new_frames,
+            has_new_frames: self.current_file_has_new_frames,
             first_round_by_file: self.first_round_by_file,
             released_files: self.released_files,
         }
@@ -591,7 +638,7 @@ impl<'a> Recovery<'a> {
 }
 
 /// Re-reads a frame header from disk. Returns `None` if the header is unreadable.
-fn read_header(files: &VolumeFiles, location: FrameLocation) -> Option<FrameHeader> {
+fn reread_frame_header(files: &VolumeFiles, location: FrameLocation) -> Option<FrameHeader> {
     let mut bytes = [0u8; FRAME_HEADER_BYTES];
     files.get(location.file_number)?.read_at_uncached(&mut bytes, location.byte_offset).ok()?;
     FrameHeader::decode(&bytes).ok()
@@ -605,5 +652,5 @@ pub(super) fn max_round_len(file_len: u64) -> u64 {
 
 /// Returns the block-padded size on disk of a write round with `body` bytes of entries.
 pub(super) fn padded_round_len(body: u64) -> u64 {
-    align_up(ROUND_HEADER_BYTES as u64 + body)
+    round_up_to_block(ROUND_HEADER_BYTES as u64 + body)
 }

@@ -4,18 +4,18 @@
 use std::ops::RangeInclusive;
 
 /// Encoded size of one range in a file header.
-pub(super) const ENCODED_RANGE_BYTES: usize = 32;
-/// Maximum number of [`ReleasedRange`]s that fit in a volume file's header.
-pub(super) const MAX_RELEASED_RANGES: usize = 126;
+pub(super) const ENCODED_FILE_RANGE_BYTES: usize = 32;
+/// Maximum number of [`ReleasedFileRange`]s that fit in a volume file's header.
+pub(super) const MAX_RELEASED_FILE_RANGES: usize = 126;
 /// A volume file's header has a limited number of slots for released ranges. When only this many are free, the files
 /// between ranges are compacted, so that the ranges merge.
-const MIN_FREE_RANGE_SLOTS: usize = 26;
+const RELEASED_RANGES_HEADROOM: usize = 26;
 
 /// Consecutive released files and the rounds that they held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ReleasedRange {
+pub struct ReleasedFileRange {
     /// Numbers of the first and last released file.
-    pub files: (u64, u64),
+    pub first_and_last_file: (u64, u64),
     /// Numbers of the first and last write round in those files.
     pub first_and_last_round: (u64, u64),
 }
@@ -23,7 +23,7 @@ pub struct ReleasedRange {
 /// The numbers of all volume files that were released after compaction, as sorted ranges that are neither adjacent nor
 /// overlapping.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ReleasedFiles(Vec<ReleasedRange>);
+pub struct ReleasedFiles(Vec<ReleasedFileRange>);
 
 impl ReleasedFiles {
     pub fn is_empty(&self) -> bool {
@@ -31,13 +31,17 @@ impl ReleasedFiles {
     }
 
     pub fn has_file(&self, number: u64) -> bool {
-        self.0.iter().any(|range| (range.files.0..=range.files.1).contains(&number))
+        self.0
+            .iter()
+            .any(|range| (range.first_and_last_file.0..=range.first_and_last_file.1).contains(&number))
     }
 
     /// Returns the files in `from..to` that were not released.
     pub fn unreleased_files(&self, from: u64, to: u64) -> Vec<RangeInclusive<u64>> {
         let (mut next_file, mut unreleased) = (from, Vec::new());
-        for (first_file, last_file) in self.0.iter().map(|range| range.files).filter(|files| files.0 < to) {
+        for (first_file, last_file) in
+            self.0.iter().map(|range| range.first_and_last_file).filter(|files| files.0 < to)
+        {
             if next_file < first_file {
                 unreleased.push(next_file..=first_file - 1);
             }
@@ -51,7 +55,7 @@ impl ReleasedFiles {
 
     /// Returns the last write round of the range of released files that contains `round`, or `None` if no range
     /// contains it.
-    pub(super) fn range_end_for_round(&self, round: u64) -> Option<u64> {
+    pub(super) fn last_round_of_range_containing(&self, round: u64) -> Option<u64> {
         self.0
             .iter()
             .find(|range| (range.first_and_last_round.0..=range.first_and_last_round.1).contains(&round))
@@ -66,40 +70,54 @@ impl ReleasedFiles {
 
     /// Returns the shortest run of unreleased files between two released ranges, or `None` unless the list of ranges is
     /// nearly full. Releasing those files merges the two ranges, which makes room in the list.
-    pub(super) fn smallest_gap(&self) -> Option<RangeInclusive<u64>> {
-        if self.0.len() + MIN_FREE_RANGE_SLOTS < MAX_RELEASED_RANGES {
+    pub(super) fn files_to_compact_for_header_space(&self) -> Option<RangeInclusive<u64>> {
+        if self.0.len() + RELEASED_RANGES_HEADROOM < MAX_RELEASED_FILE_RANGES {
             return None;
         }
-        let unreleased_ranges = self.0.windows(2).map(|pair| pair[0].files.1 + 1..=pair[1].files.0 - 1);
+        let unreleased_ranges = self
+            .0
+            .windows(2)
+            .map(|pair| pair[0].first_and_last_file.1 + 1..=pair[1].first_and_last_file.0 - 1);
         unreleased_ranges.min_by_key(|files| files.end() - files.start())
     }
 
     /// Records `file` as released, with its first and last write round. Returns `false` if the list of ranges is full.
     pub(super) fn try_add_file(&mut self, file: u64, first_and_last_round: (u64, u64)) -> bool {
         let preceding_index = self.0.iter().position(|range| {
-            range.files.1 + 1 == file && range.first_and_last_round.1 + 1 == first_and_last_round.0
+            range.first_and_last_file.1 + 1 == file
+                && range.first_and_last_round.1 + 1 == first_and_last_round.0
         });
         let following_index = self.0.iter().position(|range| {
-            file + 1 == range.files.0 && first_and_last_round.1 + 1 == range.first_and_last_round.0
+            file + 1 == range.first_and_last_file.0
+                && first_and_last_round.1 + 1 == range.first_and_last_round.0
         });
         match (preceding_index, following_index) {
             (Some(preceding_index), Some(following_index)) => {
                 let following_range = self.0.remove(following_index);
-                (self.0[preceding_index].files.1, self.0[preceding_index].first_and_last_round.1) =
-                    (following_range.files.1, following_range.first_and_last_round.1);
+                (
+                    self.0[preceding_index].first_and_last_file.1,
+                    self.0[preceding_index].first_and_last_round.1,
+                ) = (following_range.first_and_last_file.1, following_range.first_and_last_round.1);
             }
             (Some(preceding_index), None) => {
-                (self.0[preceding_index].files.1, self.0[preceding_index].first_and_last_round.1) =
-                    (file, first_and_last_round.1)
+                (
+                    self.0[preceding_index].first_and_last_file.1,
+                    self.0[preceding_index].first_and_last_round.1,
+                ) = (file, first_and_last_round.1)
             }
             (None, Some(following_index)) => {
-                (self.0[following_index].files.0, self.0[following_index].first_and_last_round.0) =
-                    (file, first_and_last_round.0)
+                (
+                    self.0[following_index].first_and_last_file.0,
+                    self.0[following_index].first_and_last_round.0,
+                ) = (file, first_and_last_round.0)
             }
-            (None, None) if self.0.len() >= MAX_RELEASED_RANGES => return false,
+            (None, None) if self.0.len() >= MAX_RELEASED_FILE_RANGES => return false,
             (None, None) => {
-                let index = self.0.partition_point(|range| range.files.0 < file);
-                self.0.insert(index, ReleasedRange { files: (file, file), first_and_last_round });
+                let index = self.0.partition_point(|range| range.first_and_last_file.0 < file);
+                self.0.insert(
+                    index,
+                    ReleasedFileRange { first_and_last_file: (file, file), first_and_last_round },
+                );
             }
         }
         true
@@ -107,7 +125,12 @@ impl ReleasedFiles {
 
     pub(super) fn encode(&self) -> Vec<u8> {
         let range_bounds = self.0.iter().flat_map(|range| {
-            [range.files.0, range.files.1, range.first_and_last_round.0, range.first_and_last_round.1]
+            [
+                range.first_and_last_file.0,
+                range.first_and_last_file.1,
+                range.first_and_last_round.0,
+                range.first_and_last_round.1,
+            ]
         });
         range_bounds.flat_map(u64::to_le_bytes).collect()
     }
@@ -115,14 +138,14 @@ impl ReleasedFiles {
     pub(super) fn decode(bytes: &[u8], count: usize) -> Option<Self> {
         let decode_u64 =
             |bytes: &[u8]| bytes.iter().rev().fold(0u64, |value, byte| value << 8 | u64::from(*byte));
-        let decode_range = |range_bytes: &[u8]| ReleasedRange {
-            files: (decode_u64(&range_bytes[..8]), decode_u64(&range_bytes[8..16])),
+        let decode_range = |range_bytes: &[u8]| ReleasedFileRange {
+            first_and_last_file: (decode_u64(&range_bytes[..8]), decode_u64(&range_bytes[8..16])),
             first_and_last_round: (decode_u64(&range_bytes[16..24]), decode_u64(&range_bytes[24..])),
         };
         Some(Self(
             bytes
-                .get(..count * ENCODED_RANGE_BYTES)?
-                .chunks_exact(ENCODED_RANGE_BYTES)
+                .get(..count * ENCODED_FILE_RANGE_BYTES)?
+                .chunks_exact(ENCODED_FILE_RANGE_BYTES)
                 .map(decode_range)
                 .collect(),
         ))
@@ -140,8 +163,8 @@ mod tests {
             assert!(released_files.try_add_file(file, rounds));
         }
         let ranges = [
-            ReleasedRange { files: (1, 1), first_and_last_round: (1, 9) },
-            ReleasedRange { files: (3, 5), first_and_last_round: (20, 49) },
+            ReleasedFileRange { first_and_last_file: (1, 1), first_and_last_round: (1, 9) },
+            ReleasedFileRange { first_and_last_file: (3, 5), first_and_last_round: (20, 49) },
         ];
         assert_eq!(released_files.0, ranges);
         assert_eq!(ReleasedFiles::decode(&released_files.encode(), 2), Some(released_files.clone()));
@@ -153,8 +176,8 @@ mod tests {
         );
         assert_eq!(
             (
-                released_files.range_end_for_round(25),
-                released_files.range_end_for_round(10),
+                released_files.last_round_of_range_containing(25),
+                released_files.last_round_of_range_containing(10),
                 released_files.next_released_round(10)
             ),
             (Some(49), None, Some(20))
@@ -162,6 +185,6 @@ mod tests {
         let add_non_adjacent_file =
             |file: u64| released_files.try_add_file(2 * file + 10, (100 * file, 100 * file));
         assert!(!(1..200).all(add_non_adjacent_file), "there is room for no more");
-        assert_eq!(released_files.smallest_gap(), Some(2..=2));
+        assert_eq!(released_files.files_to_compact_for_header_space(), Some(2..=2));
     }
 }

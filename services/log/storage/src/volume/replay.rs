@@ -10,7 +10,7 @@ use meridian_types::{Seq, ShardId};
 
 use crate::frame::{FrameHeader, FrameKind};
 use crate::location::FrameLocation;
-use crate::record::{Promise, VolumeRecord};
+use crate::record::{EpochPromise, VolumeRecord};
 use crate::seq_ranges::SeqRanges;
 
 /// The recovered state of one shard's log.
@@ -22,47 +22,48 @@ pub struct RecoveredShard {
     /// The log's last seq, as given by the most recent frame or truncation record in the volume.
     pub end_seq: Seq,
     /// The intact frames that the index has not applied yet, in seq order.
-    pub frames: Vec<(Seq, FrameLocation)>,
+    pub unapplied_frames: Vec<(Seq, FrameLocation)>,
     /// Damaged frames, in order. They must be quarantined and fetched from another replica.
     pub missing_seqs: Vec<RangeInclusive<Seq>>,
     /// The first seq from which damage may have destroyed frames or truncation records.
     ///
     /// Frames from this seq on must not be applied until another replica confirms their chain hash. Until then, the
     /// replica answers a fence request by reporting that its log is uncertain.
-    pub in_doubt_from: Option<Seq>,
+    pub first_in_doubt_seq: Option<Seq>,
     /// The seq up to which the log is recorded as committed and applied. The index may be behind it.
     pub applied_seq: Seq,
     /// Whether damage may have destroyed the replica's record of the leader epoch that it promised. Intact frames after
     /// the damage do not rule this out, because they may belong to an earlier epoch than the promise.
-    pub promise_maybe_lost: bool,
+    pub epoch_promise_maybe_lost: bool,
     /// New locations of applied frames that were rewritten, in case the index lost these locations in a crash.
     pub moved_frames: Vec<(Seq, FrameLocation)>,
     /// The first seq that this node lost before its last restart, but may already have reported as flushed. Cleared
     /// once the replica has caught up with a leader.
-    pub doubt_from: Option<Seq>,
+    pub recorded_doubt_start_seq: Option<Seq>,
 }
 
 impl RecoveredShard {
     /// Whether the log has no damaged frames and no frames that may have been lost.
     pub(super) fn is_complete_and_undamaged(&self) -> bool {
-        let is_intact =
-            self.missing_seqs.is_empty() && self.in_doubt_from.is_none() && !self.promise_maybe_lost;
-        is_intact && self.doubt_from.is_none()
+        let is_intact = self.missing_seqs.is_empty()
+            && self.first_in_doubt_seq.is_none()
+            && !self.epoch_promise_maybe_lost;
+        is_intact && self.recorded_doubt_start_seq.is_none()
     }
 }
 
 /// Re-reads a frame's header, to find the new last frame after a truncation.
 pub(super) type ReadHeaderFn<'a> = &'a dyn Fn(FrameLocation) -> Option<FrameHeader>;
 
-pub(super) struct Replay<'a> {
+pub(super) struct VolumeReplay<'a> {
     applied_seq_of: &'a dyn Fn(ShardId) -> Seq,
     shards: BTreeMap<ShardId, ShardReplay>,
-    promises: BTreeMap<ShardId, Promise>,
-    /// For each shard, the value of `hidden_damage_count` when the shard's last epoch promise was replayed. Damage
+    epoch_promises: BTreeMap<ShardId, EpochPromise>,
+    /// For each shard, the value of `unidentified_damage_count` when the shard's last epoch promise was replayed. Damage
     /// found after that point may have destroyed a newer promise.
-    damage_count_at_promise: BTreeMap<ShardId, u64>,
+    damage_count_at_last_epoch_promise: BTreeMap<ShardId, u64>,
     /// The number of damaged areas of the volume found so far whose entries could not be identified.
-    hidden_damage_count: u64,
+    unidentified_damage_count: u64,
 }
 
 struct ShardReplay {
@@ -74,16 +75,16 @@ struct ShardReplay {
     missing_seqs: SeqRanges,
     /// Frames that were rewritten at a new location, for example by compaction, and whose latest copy is intact.
     moved_frames: BTreeMap<Seq, (FrameHeader, FrameLocation)>,
-    unsure_from: Option<Seq>,
-    doubt_from: Option<Seq>,
+    first_in_doubt_seq: Option<Seq>,
+    recorded_doubt_start_seq: Option<Seq>,
     recorded_applied_seq: Seq,
     /// Frames whose chain hash does not follow from the frame that was read before them. Such a mismatch does not
     /// always mean damage: compaction may have copied the real predecessor to a later file, and deleted the file that
     /// recorded the truncation of the frame read in its place.
-    unchained_frames: Vec<FrameHeader>,
-    /// The value of `hidden_damage_count` when this shard's last frame was read. If the count has grown since, the new
+    chain_mismatched_frames: Vec<FrameHeader>,
+    /// The value of `unidentified_damage_count` when this shard's last frame was read. If the count has grown since, the new
     /// damage may hide later frames of the shard.
-    damage_count_at_tail: u64,
+    damage_count_at_last_frame: u64,
 }
 
 #[derive(Clone, Copy)]
@@ -93,14 +94,14 @@ struct ReplayedFrame {
     is_intact: bool,
 }
 
-impl<'a> Replay<'a> {
+impl<'a> VolumeReplay<'a> {
     pub fn new(applied_seq_of: &'a dyn Fn(ShardId) -> Seq) -> Self {
         Self {
             applied_seq_of,
             shards: BTreeMap::new(),
-            promises: BTreeMap::new(),
-            damage_count_at_promise: BTreeMap::new(),
-            hidden_damage_count: 0,
+            epoch_promises: BTreeMap::new(),
+            damage_count_at_last_epoch_promise: BTreeMap::new(),
+            unidentified_damage_count: 0,
         }
     }
 
@@ -120,7 +121,7 @@ impl<'a> Replay<'a> {
 
     /// Returns whether a frame's seq is past the end of its shard's log as replayed so far. Always false for a stale
     /// frame left over in a recycled file.
-    pub fn advances_log(&self, header: &FrameHeader) -> bool {
+    pub fn is_past_log_end(&self, header: &FrameHeader) -> bool {
         let shard_replay = self.shards.get(&header.shard_id());
         shard_replay.is_none_or(|shard| {
             header.seq
@@ -136,8 +137,8 @@ impl<'a> Replay<'a> {
     }
 
     /// Records that damage at this point in the volume destroyed entries whose shards and seqs are unknown.
-    pub fn record_hidden_entries(&mut self) {
-        self.hidden_damage_count += 1;
+    pub fn record_unidentified_damage(&mut self) {
+        self.unidentified_damage_count += 1;
     }
 
     /// Adds the next frame. If `is_intact` is false, its payload is lost.
@@ -148,7 +149,7 @@ impl<'a> Replay<'a> {
         is_intact: bool,
         read_header: ReadHeaderFn<'_>,
     ) {
-        let hidden_damage_count = self.hidden_damage_count;
+        let hidden_damage_count = self.unidentified_damage_count;
         self.shard(header.shard_id()).add_frame(
             header,
             location,
@@ -174,7 +175,7 @@ impl<'a> Replay<'a> {
             return;
         }
         // A checkpoint replaces all the frames that it covers.
-        remove_range(&mut shard.moved_frames, header.seq..=header.last_seq());
+        remove_seq_range(&mut shard.moved_frames, header.seq..=header.last_seq());
         if is_intact {
             shard.moved_frames.insert(header.seq, (header, location));
         } else {
@@ -191,64 +192,64 @@ impl<'a> Replay<'a> {
             end_seq: Seq::ZERO,
             missing_seqs: SeqRanges::default(),
             moved_frames: BTreeMap::new(),
-            unsure_from: None,
-            doubt_from: None,
+            first_in_doubt_seq: None,
+            recorded_doubt_start_seq: None,
             recorded_applied_seq: Seq::ZERO,
-            unchained_frames: Vec::new(),
+            chain_mismatched_frames: Vec::new(),
             // Start at 0 rather than at the current damage count, because damage found before this shard's first
             // readable frame may have hidden earlier frames of the shard.
-            damage_count_at_tail: 0,
+            damage_count_at_last_frame: 0,
         })
     }
 
     pub fn add_record(&mut self, record: VolumeRecord, read_header: ReadHeaderFn<'_>) {
         match record {
-            VolumeRecord::Promise(promise) => {
-                self.promises.insert(promise.shard, promise);
-                self.damage_count_at_promise.insert(promise.shard, self.hidden_damage_count);
+            VolumeRecord::EpochPromise(promise) => {
+                self.epoch_promises.insert(promise.shard, promise);
+                self.damage_count_at_last_epoch_promise.insert(promise.shard, self.unidentified_damage_count);
             }
-            VolumeRecord::Truncation { shard, from } => {
-                let hidden_damage_count = self.hidden_damage_count;
+            VolumeRecord::Truncation { shard, first_dropped_seq } => {
+                let hidden_damage_count = self.unidentified_damage_count;
                 let shard = self.shard(shard);
-                shard.truncate(from, read_header);
-                shard.end_seq = from.prev();
+                shard.truncate(first_dropped_seq, read_header);
+                shard.end_seq = first_dropped_seq.prev();
                 if hidden_damage_count > 0 {
                     // Frames before the truncation point must have existed, so mark any that were not read as missing.
                     let first_missing_seq =
                         shard.last_header.map_or(Seq::ZERO, |last_header| last_header.last_seq()).next();
-                    shard.mark_missing(first_missing_seq..=from.prev());
+                    shard.mark_missing(first_missing_seq..=first_dropped_seq.prev());
                 }
             }
-            VolumeRecord::Doubt { shard, from } => {
-                let hidden_damage_count = self.hidden_damage_count;
-                self.shard(shard).apply_doubt_record(from, hidden_damage_count);
+            VolumeRecord::InDoubtStateChange { shard, doubt_start_seq } => {
+                let hidden_damage_count = self.unidentified_damage_count;
+                self.shard(shard).apply_doubt_record(doubt_start_seq, hidden_damage_count);
             }
-            VolumeRecord::Applied { shard, through } => {
+            VolumeRecord::AppliedSeq { shard, through_seq } => {
                 let shard = self.shard(shard);
-                shard.recorded_applied_seq = shard.recorded_applied_seq.max(through);
+                shard.recorded_applied_seq = shard.recorded_applied_seq.max(through_seq);
             }
             // Nothing to do for this record: recovery passes the moved frame, which follows the record, to
             // `add_moved_frame`.
-            VolumeRecord::Moved { .. } => {}
+            VolumeRecord::MovedFrame { .. } => {}
         }
     }
 
-    pub fn finish(self) -> (BTreeMap<ShardId, RecoveredShard>, BTreeMap<ShardId, Promise>) {
-        let hidden_damage_count = self.hidden_damage_count;
-        let damage_count_at_promise = self.damage_count_at_promise;
+    pub fn finish(self) -> (BTreeMap<ShardId, RecoveredShard>, BTreeMap<ShardId, EpochPromise>) {
+        let hidden_damage_count = self.unidentified_damage_count;
+        let damage_count_at_promise = self.damage_count_at_last_epoch_promise;
         let to_recovered_shard = |(id, shard): (ShardId, ShardReplay)| {
             let is_promise_maybe_hidden =
                 damage_count_at_promise.get(&id).copied().unwrap_or(0) < hidden_damage_count;
             (
                 id,
                 RecoveredShard {
-                    promise_maybe_lost: is_promise_maybe_hidden,
+                    epoch_promise_maybe_lost: is_promise_maybe_hidden,
                     ..shard.finish(hidden_damage_count)
                 },
             )
         };
         let shards = self.shards.into_iter().map(to_recovered_shard).collect();
-        (shards, self.promises)
+        (shards, self.epoch_promises)
     }
 }
 
@@ -262,7 +263,7 @@ impl ShardReplay {
         read_header: ReadHeaderFn<'_>,
     ) {
         let seq = header.seq;
-        let has_new_hidden_damage = self.damage_count_at_tail < hidden_damage_count;
+        let has_new_hidden_damage = self.damage_count_at_last_frame < hidden_damage_count;
         if self.last_header.is_some_and(|last_header| seq <= last_header.last_seq()) {
             // Only a truncation makes a log's seq go backwards, so damage must have hidden a truncation record.
             self.truncate(seq, read_header);
@@ -270,7 +271,7 @@ impl ShardReplay {
         match self.last_header {
             Some(last_header) if seq == last_header.last_seq().next() => {
                 if !header.follows_chain_hash(last_header.chain_hash) {
-                    self.unchained_frames.push(header);
+                    self.chain_mismatched_frames.push(header);
                 }
             }
             Some(last_header) => {
@@ -282,7 +283,7 @@ impl ShardReplay {
                     && last_header.log_epoch != header.log_epoch
                     && seq.prev() > self.applied_seq
                 {
-                    self.mark_unapplied_as_unsure();
+                    self.mark_unapplied_frames_in_doubt();
                 }
             }
             None => {
@@ -299,7 +300,7 @@ impl ShardReplay {
         }
         self.frames.push(ReplayedFrame { seq, location, is_intact });
         if is_intact {
-            // This frame is intact, so clear any mark that it is missing. An earlier `Doubt` record (a record of
+            // This frame is intact, so clear any mark that it is missing. An earlier `InDoubtStateChange` record (a record of
             // possibly lost frames) may have marked the frame's seq as missing, because such records outlive
             // truncations.
             self.missing_seqs.remove(seq..=header.last_seq());
@@ -307,7 +308,7 @@ impl ShardReplay {
             self.mark_missing(seq..=header.last_seq());
         }
         (self.last_header, self.end_seq) = (Some(header), header.last_seq());
-        self.damage_count_at_tail = hidden_damage_count;
+        self.damage_count_at_last_frame = hidden_damage_count;
     }
 
     fn truncate(&mut self, from: Seq, read_header: ReadHeaderFn<'_>) {
@@ -319,31 +320,32 @@ impl ShardReplay {
         self.missing_seqs.remove(from..=Seq(u64::MAX));
         self.moved_frames.retain(|seq, _| *seq < from);
         if from <= self.applied_seq.next() {
-            self.unchained_frames.clear();
+            self.chain_mismatched_frames.clear();
         }
-        self.unsure_from = self.unsure_from.filter(|unsure_seq| *unsure_seq < from);
+        self.first_in_doubt_seq = self.first_in_doubt_seq.filter(|unsure_seq| *unsure_seq < from);
     }
 
-    /// Applies a `Doubt` record, which says that frames starting at seq `from` may be lost. If `from` is `None`, the
+    /// Applies a `InDoubtStateChange` record, which says that frames starting at seq `from` may be lost. If `from` is `None`, the
     /// doubt has ended.
     ///
-    /// A record with a seq also clears `unsure_from`, because the process that wrote the record had seen all earlier
+    /// A record with a seq also clears `first_in_doubt_seq`, because the process that wrote the record had seen all earlier
     /// damage. Data that is damaged later is still reported as missing.
     fn apply_doubt_record(&mut self, from: Option<Seq>, hidden_damage_count: u64) {
         let Some(from) = from else {
             // The replica has caught up with its leader, so it is no longer in doubt. Seqs past the log's end are
             // therefore not missing.
             self.missing_seqs.remove(self.end_seq.next()..=Seq(u64::MAX));
-            self.doubt_from = None;
+            self.recorded_doubt_start_seq = None;
             return;
         };
         let first_missing_seq =
             self.last_header.map_or(Seq::ZERO, |last_header| last_header.last_seq()).next();
         self.mark_missing(first_missing_seq..=from.prev());
-        self.doubt_from = Some(self.doubt_from.map_or(from, |existing| existing.min(from)));
-        self.unsure_from = None;
-        self.unchained_frames.clear();
-        self.damage_count_at_tail = hidden_damage_count;
+        self.recorded_doubt_start_seq =
+            Some(self.recorded_doubt_start_seq.map_or(from, |existing| existing.min(from)));
+        self.first_in_doubt_seq = None;
+        self.chain_mismatched_frames.clear();
+        self.damage_count_at_last_frame = hidden_damage_count;
     }
 
     fn mark_missing(&mut self, range: RangeInclusive<Seq>) {
@@ -352,9 +354,10 @@ impl ShardReplay {
 
     /// Marks all frames after the applied seq as unsure: damage may have hidden their truncation, so another replica
     /// must confirm them. Applied frames are exempt, because they are committed and never truncated.
-    fn mark_unapplied_as_unsure(&mut self) {
+    fn mark_unapplied_frames_in_doubt(&mut self) {
         let from = self.applied_seq.next();
-        self.unsure_from = Some(self.unsure_from.map_or(from, |unsure_seq| unsure_seq.min(from)));
+        self.first_in_doubt_seq =
+            Some(self.first_in_doubt_seq.map_or(from, |unsure_seq| unsure_seq.min(from)));
     }
 
     fn finish(mut self, hidden_damage_count: u64) -> RecoveredShard {
@@ -370,10 +373,10 @@ impl ShardReplay {
                         && header.follows_chain_hash(previous_header.chain_hash))
             })
         };
-        if self.damage_count_at_tail < hidden_damage_count
-            || !self.unchained_frames.iter().all(follows_moved_frame)
+        if self.damage_count_at_last_frame < hidden_damage_count
+            || !self.chain_mismatched_frames.iter().all(follows_moved_frame)
         {
-            self.mark_unapplied_as_unsure();
+            self.mark_unapplied_frames_in_doubt();
         }
         if hidden_damage_count > 0
             && let Some(newest_moved_seq) = self.moved_frames.keys().next_back().copied()
@@ -405,7 +408,7 @@ impl ShardReplay {
             .map(|frame| (frame.seq, frame.location))
             .collect();
         for (seq, (header, location)) in unapplied_moved_frames {
-            remove_range(&mut frames, seq..=header.last_seq());
+            remove_seq_range(&mut frames, seq..=header.last_seq());
             frames.insert(seq, location);
         }
         RecoveredShard {
@@ -413,18 +416,18 @@ impl ShardReplay {
             last_location,
             end_seq: self.end_seq,
             applied_seq: self.recorded_applied_seq.max(self.applied_seq),
-            frames: frames.into_iter().collect(),
+            unapplied_frames: frames.into_iter().collect(),
             missing_seqs: self.missing_seqs.iter().collect(),
-            in_doubt_from: self.unsure_from,
-            promise_maybe_lost: false,
+            first_in_doubt_seq: self.first_in_doubt_seq,
+            epoch_promise_maybe_lost: false,
             moved_frames: self.moved_frames.into_iter().map(|(seq, (_, location))| (seq, location)).collect(),
-            doubt_from: self.doubt_from,
+            recorded_doubt_start_seq: self.recorded_doubt_start_seq,
         }
     }
 }
 
 /// Removes a range of seqs, without visiting the map's other entries.
-fn remove_range<T>(map: &mut BTreeMap<Seq, T>, seqs: RangeInclusive<Seq>) {
+fn remove_seq_range<T>(map: &mut BTreeMap<Seq, T>, seqs: RangeInclusive<Seq>) {
     while let Some(seq) = map.range(*seqs.start()..).next().map(|(seq, _)| *seq)
         && seq <= *seqs.end()
     {

@@ -16,9 +16,9 @@ use bytes::{Buf, BufMut};
 use meridian_types::{Boot, LeaderEpoch, Origin, Seq, ShardId, ShardNo};
 use parking_lot::Mutex;
 
-use crate::index::{CursorKind, Index, IndexError};
+use crate::index::{Index, IndexError, MetadataRowKind};
 use crate::location::FrameLocation;
-use crate::record::Promise;
+use crate::record::EpochPromise;
 
 const REPLAY_POINT_VERSION: u8 = 1;
 /// Maximum number of unsaved replay points. It is more than the number of files that fill up between two index flushes.
@@ -26,7 +26,7 @@ const REPLAY_POINT_VERSION: u8 = 1;
 const MAX_PENDING_REPLAY_POINTS: usize = 256;
 /// The placeholder for the last frame of a log whose frames have all been truncated. Older Meridian versions find no
 /// frame at this location, and fall back to reading the whole volume.
-pub(super) const EMPTY_LOG_TAIL: (Seq, FrameLocation) =
+pub(super) const LAST_FRAME_PLACEHOLDER: (Seq, FrameLocation) =
     (Seq::ZERO, FrameLocation { file_number: 0, byte_offset: 0, len: 0 });
 
 /// A summary of all volume files before `replay_start_file`, so that recovery can start at that file instead of
@@ -38,14 +38,14 @@ pub struct ReplayPoint {
     /// The file at which recovery starts.
     pub(super) replay_start_file: u64,
     /// Generation of `replay_start_file`, which distinguishes reuses of a recycled file.
-    pub(super) generation: u64,
+    pub(super) start_file_generation: u64,
     /// Number of the first write round in `replay_start_file`.
-    pub(super) first_round: u64,
-    /// Seq and location of each shard's last frame before `replay_start_file`, or [`EMPTY_LOG_TAIL`].
-    pub(super) log_tails: BTreeMap<ShardId, (Seq, FrameLocation)>,
+    pub(super) first_round_number: u64,
+    /// Seq and location of each shard's last frame before `replay_start_file`, or [`LAST_FRAME_PLACEHOLDER`].
+    pub(super) last_frame_by_shard: BTreeMap<ShardId, (Seq, FrameLocation)>,
     /// For each shard, the last promise to ignore leaders of earlier epochs that was written before
     /// `replay_start_file`.
-    pub(super) promises: BTreeMap<ShardId, Promise>,
+    pub(super) epoch_promises: BTreeMap<ShardId, EpochPromise>,
 }
 
 impl ReplayPoint {
@@ -54,7 +54,7 @@ impl ReplayPoint {
     /// # Errors
     /// Fails if the index cannot be read.
     pub fn load(index: &Index) -> Result<Option<Self>, IndexError> {
-        Ok(index.cursor(CursorKind::ReplayPoint, &[])?.and_then(|bytes| Self::decode(&bytes)))
+        Ok(index.metadata_row(MetadataRowKind::ReplayPoint, &[])?.and_then(|bytes| Self::decode(&bytes)))
     }
 
     /// Records in the index's replay point that a shard is erased. Otherwise the point would refer to frames that the
@@ -62,35 +62,40 @@ impl ReplayPoint {
     ///
     /// # Errors
     /// Fails if the index cannot be read or written.
-    pub fn clear_log(index: &Index, shard: ShardId) -> Result<(), IndexError> {
+    pub fn record_erased_shard(index: &Index, shard: ShardId) -> Result<(), IndexError> {
         let Some(mut point) = Self::load(index)? else { return Ok(()) };
-        point.log_tails.entry(shard).and_modify(|tail| *tail = EMPTY_LOG_TAIL);
-        index.put_cursor(CursorKind::ReplayPoint, &[], &point.encode())
+        point.last_frame_by_shard.entry(shard).and_modify(|tail| *tail = LAST_FRAME_PLACEHOLDER);
+        index.put_metadata_row(MetadataRowKind::ReplayPoint, &[], &point.encode())
     }
 
     /// Returns whether all frames before this point are applied.
     pub(super) fn is_fully_applied(&self, applied_seq_of: &dyn Fn(ShardId) -> Seq) -> bool {
-        self.log_tails.iter().all(|(shard, (seq, _))| *seq <= applied_seq_of(*shard))
+        self.last_frame_by_shard.iter().all(|(shard, (seq, _))| *seq <= applied_seq_of(*shard))
     }
 
     fn encode(&self) -> Vec<u8> {
         let mut out = vec![REPLAY_POINT_VERSION];
-        for number in [self.first_volume_file, self.replay_start_file, self.generation, self.first_round] {
+        for number in [
+            self.first_volume_file,
+            self.replay_start_file,
+            self.start_file_generation,
+            self.first_round_number,
+        ] {
             out.put_u64_le(number);
         }
-        out.put_u32_le(self.log_tails.len() as u32);
-        for (shard, (seq, location)) in &self.log_tails {
-            put_shard(&mut out, *shard);
+        out.put_u32_le(self.last_frame_by_shard.len() as u32);
+        for (shard, (seq, location)) in &self.last_frame_by_shard {
+            encode_shard_id(&mut out, *shard);
             out.put_u64_le(seq.0);
             out.put_u64_le(location.file_number);
             out.put_u64_le(location.byte_offset);
             out.put_u32_le(location.len);
         }
-        out.put_u32_le(self.promises.len() as u32);
-        for promise in self.promises.values() {
-            put_shard(&mut out, promise.shard);
+        out.put_u32_le(self.epoch_promises.len() as u32);
+        for promise in self.epoch_promises.values() {
+            encode_shard_id(&mut out, promise.shard);
             out.put_u64_le(u64::from(promise.epoch.0));
-            out.put_u64_le(promise.boot.0);
+            out.put_u64_le(promise.boot_count.0);
         }
         out
     }
@@ -104,32 +109,32 @@ impl ReplayPoint {
         for number in &mut header_fields {
             *number = bytes.try_get_u64_le().ok()?;
         }
-        let [first_volume_file, file_number, generation, first_round] = header_fields;
-        let (mut log_tails, mut promises) = (BTreeMap::new(), BTreeMap::new());
+        let [first_volume_file, file_number, start_file_generation, first_round_number] = header_fields;
+        let (mut last_frame_by_shard, mut epoch_promises) = (BTreeMap::new(), BTreeMap::new());
         for _ in 0..bytes.try_get_u32_le().ok()? {
             let (shard, seq) = (decode_shard_id(bytes)?, Seq(bytes.try_get_u64_le().ok()?));
             let (file_number, byte_offset) = (bytes.try_get_u64_le().ok()?, bytes.try_get_u64_le().ok()?);
             let location = FrameLocation { file_number, byte_offset, len: bytes.try_get_u32_le().ok()? };
-            log_tails.insert(shard, (seq, location));
+            last_frame_by_shard.insert(shard, (seq, location));
         }
         for _ in 0..bytes.try_get_u32_le().ok()? {
             let shard = decode_shard_id(bytes)?;
             let epoch = LeaderEpoch(bytes.try_get_u64_le().ok()?.try_into().ok()?);
-            let boot = Boot(bytes.try_get_u64_le().ok()?);
-            promises.insert(shard, Promise { shard, epoch, boot });
+            let boot_count = Boot(bytes.try_get_u64_le().ok()?);
+            epoch_promises.insert(shard, EpochPromise { shard, epoch, boot_count });
         }
         bytes.is_empty().then_some(Self {
             first_volume_file,
             replay_start_file: file_number,
-            generation,
-            first_round,
-            log_tails,
-            promises,
+            start_file_generation,
+            first_round_number,
+            last_frame_by_shard,
+            epoch_promises,
         })
     }
 }
 
-fn put_shard(out: &mut Vec<u8>, shard: ShardId) {
+fn encode_shard_id(out: &mut Vec<u8>, shard: ShardId) {
     out.put_u32_le(shard.origin.to_u32());
     out.put_u16_le(shard.no.0);
 }
@@ -172,10 +177,10 @@ impl PendingReplayPoints {
     ///
     /// # Errors
     /// Fails if the index cannot be read or written.
-    pub fn save_to(&self, index: &Index, is_damaged: bool) -> Result<(), IndexError> {
+    pub fn save_latest_to_index(&self, index: &Index, is_damaged: bool) -> Result<(), IndexError> {
         if is_damaged {
             self.0.lock().clear();
-            return index.put_cursor(CursorKind::ReplayPoint, &[], &[]);
+            return index.put_metadata_row(MetadataRowKind::ReplayPoint, &[], &[]);
         }
         if self.0.lock().is_empty() {
             return Ok(());
@@ -183,7 +188,7 @@ impl PendingReplayPoints {
         // Read the applied seqs from the index, which also stores the replay point. The seqs therefore become durable
         // no later than the replay point.
         let applied_seqs: BTreeMap<ShardId, Seq> =
-            index.applied_marks()?.into_iter().map(|(shard, mark)| (shard, mark.seq)).collect();
+            index.last_applied_frames()?.into_iter().map(|(shard, mark)| (shard, mark.seq)).collect();
         let applied_seq_of = |shard: ShardId| applied_seqs.get(&shard).copied().unwrap_or(Seq::ZERO);
         let mut pending_points = self.0.lock();
         // Search from the newest replay point backwards. An older point may never become fully applied, because frames
@@ -195,7 +200,9 @@ impl PendingReplayPoints {
         // Release the lock, so that the writer does not wait for the index when it starts a new file.
         drop(pending_points);
         match latest_applied_index {
-            Some(replay_point) => index.put_cursor(CursorKind::ReplayPoint, &[], &replay_point.encode()),
+            Some(replay_point) => {
+                index.put_metadata_row(MetadataRowKind::ReplayPoint, &[], &replay_point.encode())
+            }
             None => Ok(()),
         }
     }
@@ -213,15 +220,19 @@ mod tests {
             origin: Origin { region: RegionId(2), incarnation: Incarnation(3) },
             no: ShardNo(no),
         };
-        let promise_for_shard = |no| Promise { shard: shard(no), epoch: LeaderEpoch(7), boot: Boot(9) };
+        let promise_for_shard =
+            |no| EpochPromise { shard: shard(no), epoch: LeaderEpoch(7), boot_count: Boot(9) };
         let replay_point = ReplayPoint {
             first_volume_file: 1,
             replay_start_file: 5,
-            generation: 6,
-            first_round: 77,
-            log_tails: [(shard(0), (Seq(8), FrameLocation { file_number: 4, byte_offset: 4096, len: 100 }))]
-                .into(),
-            promises: [(shard(0), promise_for_shard(0)), (shard(1), promise_for_shard(1))].into(),
+            start_file_generation: 6,
+            first_round_number: 77,
+            last_frame_by_shard: [(
+                shard(0),
+                (Seq(8), FrameLocation { file_number: 4, byte_offset: 4096, len: 100 }),
+            )]
+            .into(),
+            epoch_promises: [(shard(0), promise_for_shard(0)), (shard(1), promise_for_shard(1))].into(),
         };
         let bytes = replay_point.encode();
         assert_eq!(ReplayPoint::decode(&bytes), Some(replay_point));

@@ -12,22 +12,22 @@ use std::time::Duration;
 use parking_lot::{Condvar, Mutex};
 
 use crate::aligned::BLOCK_BYTES;
-use crate::disk::{Disk, is_disk_full};
+use crate::disk::{Disk, is_disk_full_error};
 
 const RESERVE_FILE_PREFIX: &str = "reserve-";
 /// Temporary file used to test an allocation, because free-space figures ignore quotas.
-const ALLOCATION_PROBE_FILE: &str = "reserve-probe";
-/// The number of equal parts into which the disk reserve is split. `UNALLOCATED_RESERVE_PARTS` parts are left as free space, and the
+const ALLOCATION_TEST_FILE: &str = "reserve-probe";
+/// The number of equal parts into which the disk reserve is split. `RESERVE_FILES_LEFT_AS_FREE_SPACE` parts are left as free space, and the
 /// other parts are preallocated files.
-const RESERVE_PARTS: u64 = 8;
-const UNALLOCATED_RESERVE_PARTS: u64 = 2;
+const RESERVE_FILE_SIZE_DIVISOR: u64 = 8;
+const RESERVE_FILES_LEFT_AS_FREE_SPACE: u64 = 2;
 /// The disk counts as full when its free space is less than the size of one reserve file divided by this number.
-const FULL_DISK_THRESHOLD_DIVISOR: u64 = 8;
-/// Interval between free-space checks while the free space is ample: about `AMPLE_SPACE_RESERVE_MULTIPLE` times the reserve or
+const DISK_FULL_THRESHOLD_DIVISOR: u64 = 8;
+/// Interval between free-space checks while the free space is ample: about `AMPLE_FREE_SPACE_RESERVE_MULTIPLE` times the reserve or
 /// more.
 const AMPLE_SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const LOW_SPACE_POLL_INTERVAL: Duration = Duration::from_millis(50);
-const AMPLE_SPACE_RESERVE_MULTIPLE: u64 = 8;
+const AMPLE_FREE_SPACE_RESERVE_MULTIPLE: u64 = 8;
 /// Space needed before the volume opens: the boot counter, and the databases' startup writes.
 const MIN_STARTUP_FREE_BYTES: u64 = 32 << 20;
 
@@ -60,9 +60,10 @@ enum ReserveAction {
 impl SpaceReserve {
     /// Adopts existing reserve files, and creates missing ones if there is space. If `max_piece_bytes` limits the size
     /// of the files, the rest of the reserve is left as free disk space.
-    pub fn open_reserve(disk: Arc<dyn Disk>, total_bytes: u64, max_piece_bytes: u64) -> io::Result<Self> {
-        let reserve_file_bytes =
-            (total_bytes / RESERVE_PARTS).min(max_piece_bytes) / BLOCK_BYTES as u64 * BLOCK_BYTES as u64;
+    pub fn open(disk: Arc<dyn Disk>, total_bytes: u64, max_piece_bytes: u64) -> io::Result<Self> {
+        let reserve_file_bytes = (total_bytes / RESERVE_FILE_SIZE_DIVISOR).min(max_piece_bytes)
+            / BLOCK_BYTES as u64
+            * BLOCK_BYTES as u64;
         let piece_names = list_reserve_files(&*disk)?;
         let is_piece_complete = |number: &u64| {
             let name = reserve_file_name(*number);
@@ -70,8 +71,9 @@ impl SpaceReserve {
                 && piece_names.contains(&name)
                 && disk.open(&name).and_then(|file| file.len()).is_ok_and(|len| len == reserve_file_bytes)
         };
-        let piece_count =
-            (0..RESERVE_PARTS - UNALLOCATED_RESERVE_PARTS).take_while(is_piece_complete).count() as u64;
+        let piece_count = (0..RESERVE_FILE_SIZE_DIVISOR - RESERVE_FILES_LEFT_AS_FREE_SPACE)
+            .take_while(is_piece_complete)
+            .count() as u64;
         for name in piece_names
             .iter()
             .filter(|name| !(0..piece_count).any(|number| reserve_file_name(number) == **name))
@@ -89,15 +91,15 @@ impl SpaceReserve {
             is_stopped: Mutex::default(),
             stop_signal: Condvar::new(),
         };
-        reserve.recreate_pieces()?;
+        reserve.recreate_reserve_files()?;
         Ok(reserve)
     }
 
     /// Returns whether the disk has room for `bytes` more of volume data in addition to the whole reserve.
-    pub fn leaves_room_for(&self, bytes: u64) -> io::Result<bool> {
-        self.recreate_pieces()?;
+    pub fn has_room_beyond_reserve(&self, bytes: u64) -> io::Result<bool> {
+        self.recreate_reserve_files()?;
         let piece_count = self.reserve_file_count.load(Ordering::Acquire);
-        let is_reserve_complete = piece_count == self.target_piece_count()
+        let is_reserve_complete = piece_count == self.target_reserve_file_count()
             || self.preallocation_unsupported.load(Ordering::Relaxed);
         Ok(is_reserve_complete
             && self.disk.available_bytes()?
@@ -106,7 +108,7 @@ impl SpaceReserve {
 
     /// Returns how many bytes must be freed on the disk to fit both `bytes` of new data and the part of the reserve
     /// that is not allocated.
-    pub fn shortfall_bytes(&self, bytes: u64) -> io::Result<u64> {
+    pub fn space_shortfall_bytes(&self, bytes: u64) -> io::Result<u64> {
         let allocated_bytes = self.reserve_file_count.load(Ordering::Acquire) * self.reserve_file_bytes;
         Ok(bytes
             .saturating_add(self.total_bytes - allocated_bytes)
@@ -121,11 +123,11 @@ impl SpaceReserve {
 
     /// Runs `write`, first deleting a reserve file if the disk is full. No reserve file is recreated while `write`
     /// runs.
-    pub fn with_free_space<T>(&self, write: impl FnOnce() -> T) -> T {
+    pub fn with_reserve_if_full<T>(&self, write: impl FnOnce() -> T) -> T {
         let _guard = self.resize_lock.lock();
         if self.reserve_file_count.load(Ordering::Relaxed) > 0 && !self.can_allocate(self.reserve_file_bytes)
         {
-            self.release_last_piece();
+            self.release_last_reserve_file();
         }
         write()
     }
@@ -148,7 +150,7 @@ impl SpaceReserve {
             return Err(io::ErrorKind::StorageFull.into());
         }
         while self.reserve_file_count.load(Ordering::Relaxed) > 0 && !self.can_allocate(bytes) {
-            self.release_last_piece();
+            self.release_last_reserve_file();
         }
         write()
     }
@@ -173,13 +175,13 @@ impl SpaceReserve {
             match self.next_action(available_bytes, was_exhausted) {
                 ReserveAction::Release => {
                     let _guard = self.resize_lock.lock();
-                    self.release_last_piece();
+                    self.release_last_reserve_file();
                 }
                 // Ignore errors, because the volume writer will hit the same disk fault and end the process.
-                ReserveAction::Allocate => _ = self.recreate_pieces(),
+                ReserveAction::Allocate => _ = self.recreate_reserve_files(),
                 ReserveAction::Wait => {}
             }
-            was_exhausted = self.is_exhausted(available_bytes);
+            was_exhausted = self.is_disk_full(available_bytes);
         }
     }
 
@@ -189,22 +191,26 @@ impl SpaceReserve {
         self.stop_signal.notify_all();
     }
 
-    fn target_piece_count(&self) -> u64 {
-        if self.reserve_file_bytes > 0 { RESERVE_PARTS - UNALLOCATED_RESERVE_PARTS } else { 0 }
+    fn target_reserve_file_count(&self) -> u64 {
+        if self.reserve_file_bytes > 0 {
+            RESERVE_FILE_SIZE_DIVISOR - RESERVE_FILES_LEFT_AS_FREE_SPACE
+        } else {
+            0
+        }
     }
 
-    fn is_exhausted(&self, available_bytes: u64) -> bool {
-        available_bytes < self.reserve_file_bytes / FULL_DISK_THRESHOLD_DIVISOR
+    fn is_disk_full(&self, available_bytes: u64) -> bool {
+        available_bytes < self.reserve_file_bytes / DISK_FULL_THRESHOLD_DIVISOR
     }
 
     /// Decides whether to delete or recreate a reserve file. A reserve file is deleted only if the disk is full at two
     /// consecutive checks, so that a process that is still filling the disk does not take the freed space too.
     fn next_action(&self, available_bytes: u64, was_exhausted: bool) -> ReserveAction {
         let piece_count = self.reserve_file_count.load(Ordering::Acquire);
-        if piece_count > 0 && was_exhausted && self.is_exhausted(available_bytes) {
+        if piece_count > 0 && was_exhausted && self.is_disk_full(available_bytes) {
             ReserveAction::Release
-        } else if piece_count < self.target_piece_count()
-            && available_bytes >= (UNALLOCATED_RESERVE_PARTS + 1) * self.reserve_file_bytes
+        } else if piece_count < self.target_reserve_file_count()
+            && available_bytes >= (RESERVE_FILES_LEFT_AS_FREE_SPACE + 1) * self.reserve_file_bytes
         {
             ReserveAction::Allocate
         } else {
@@ -213,26 +219,25 @@ impl SpaceReserve {
     }
 
     fn poll_interval(&self) -> Duration {
-        let has_ample_space = self
-            .disk
-            .available_bytes()
-            .is_ok_and(|available_bytes| available_bytes / AMPLE_SPACE_RESERVE_MULTIPLE >= self.total_bytes);
+        let has_ample_space = self.disk.available_bytes().is_ok_and(|available_bytes| {
+            available_bytes / AMPLE_FREE_SPACE_RESERVE_MULTIPLE >= self.total_bytes
+        });
         if has_ample_space { AMPLE_SPACE_POLL_INTERVAL } else { LOW_SPACE_POLL_INTERVAL }
     }
 
-    /// Recreates missing reserve files, as long as the disk's remaining free space is at least `UNALLOCATED_RESERVE_PARTS` times the
+    /// Recreates missing reserve files, as long as the disk's remaining free space is at least `RESERVE_FILES_LEFT_AS_FREE_SPACE` times the
     /// size of one reserve file.
-    fn recreate_pieces(&self) -> io::Result<()> {
+    fn recreate_reserve_files(&self) -> io::Result<()> {
         // Do nothing if another thread is using the space of a deleted reserve file.
         let Some(_guard) = self.resize_lock.try_lock() else { return Ok(()) };
         while self.next_action(self.disk.available_bytes()?, false) == ReserveAction::Allocate
             && !self.preallocation_unsupported.load(Ordering::Relaxed)
-            && self.can_allocate((UNALLOCATED_RESERVE_PARTS + 1) * self.reserve_file_bytes)
+            && self.can_allocate((RESERVE_FILES_LEFT_AS_FREE_SPACE + 1) * self.reserve_file_bytes)
         {
             let piece_count = self.reserve_file_count.load(Ordering::Relaxed);
             match self.allocate(&reserve_file_name(piece_count), self.reserve_file_bytes) {
                 Ok(()) => self.reserve_file_count.store(piece_count + 1, Ordering::Release),
-                Err(error) if is_disk_full(&error) => break,
+                Err(error) if is_disk_full_error(&error) => break,
                 Err(error) if error.kind() == io::ErrorKind::Unsupported => {
                     self.preallocation_unsupported.store(true, Ordering::Relaxed);
                 }
@@ -248,8 +253,8 @@ impl SpaceReserve {
         self.disk.available_bytes().is_ok_and(|available_bytes| available_bytes >= bytes)
             && (!self.is_disk_quota_detected.load(Ordering::Relaxed)
                 || self
-                    .allocate(ALLOCATION_PROBE_FILE, bytes)
-                    .and_then(|()| self.disk.remove(ALLOCATION_PROBE_FILE))
+                    .allocate(ALLOCATION_TEST_FILE, bytes)
+                    .and_then(|()| self.disk.remove(ALLOCATION_TEST_FILE))
                     .is_ok())
     }
 
@@ -259,7 +264,7 @@ impl SpaceReserve {
         result.inspect_err(|_| _ = self.disk.remove(name))
     }
 
-    fn release_last_piece(&self) {
+    fn release_last_reserve_file(&self) {
         let Some(last_piece) = self.reserve_file_count.load(Ordering::Relaxed).checked_sub(1) else { return };
         match self.disk.remove(&reserve_file_name(last_piece)) {
             Ok(()) => {
@@ -278,7 +283,7 @@ impl SpaceReserve {
 }
 
 /// Deletes reserve files until the disk has enough free space for startup.
-pub(crate) fn free_space_for_startup(disk: &dyn Disk) -> io::Result<()> {
+pub(crate) fn release_reserve_for_startup(disk: &dyn Disk) -> io::Result<()> {
     let mut reserve_pieces = list_reserve_files(disk)?;
     while disk.available_bytes()? < MIN_STARTUP_FREE_BYTES
         && let Some(last_piece) = reserve_pieces.pop()
@@ -306,10 +311,10 @@ mod tests {
     use crate::disk::SimDisk;
 
     const RESERVE_PART_BYTES: u64 = 4 * BLOCK_BYTES as u64;
-    const RESERVE_BYTES: u64 = RESERVE_PARTS * RESERVE_PART_BYTES;
+    const RESERVE_BYTES: u64 = RESERVE_FILE_SIZE_DIVISOR * RESERVE_PART_BYTES;
 
     fn open_reserve(disk: &SimDisk) -> SpaceReserve {
-        SpaceReserve::open_reserve(Arc::new(disk.clone()), RESERVE_BYTES, RESERVE_BYTES).unwrap()
+        SpaceReserve::open(Arc::new(disk.clone()), RESERVE_BYTES, RESERVE_BYTES).unwrap()
     }
 
     #[test]
@@ -317,36 +322,39 @@ mod tests {
         let disk = SimDisk::new(1);
         disk.set_capacity(2 * RESERVE_BYTES);
         let reserve = open_reserve(&disk);
-        assert_eq!(disk.used_bytes(), (RESERVE_PARTS - UNALLOCATED_RESERVE_PARTS) * RESERVE_PART_BYTES);
-        assert!(reserve.leaves_room_for(RESERVE_BYTES).unwrap());
-        assert!(!reserve.leaves_room_for(RESERVE_BYTES + 1).unwrap());
         assert_eq!(
-            [0, RESERVE_BYTES, RESERVE_BYTES + 1].map(|bytes| reserve.shortfall_bytes(bytes).unwrap()),
+            disk.used_bytes(),
+            (RESERVE_FILE_SIZE_DIVISOR - RESERVE_FILES_LEFT_AS_FREE_SPACE) * RESERVE_PART_BYTES
+        );
+        assert!(reserve.has_room_beyond_reserve(RESERVE_BYTES).unwrap());
+        assert!(!reserve.has_room_beyond_reserve(RESERVE_BYTES + 1).unwrap());
+        assert_eq!(
+            [0, RESERVE_BYTES, RESERVE_BYTES + 1].map(|bytes| reserve.space_shortfall_bytes(bytes).unwrap()),
             [0, 0, 1]
         );
         // Another process fills the disk.
         let other_file = disk.create("other").unwrap();
         let available_bytes = disk.available_bytes().unwrap();
         other_file.write_at(&vec![1; available_bytes as usize], 0).unwrap();
-        assert!(is_disk_full(&other_file.write_at(&[1], available_bytes).unwrap_err()));
-        assert!(!reserve.leaves_room_for(0).unwrap());
-        for piece in 1..=RESERVE_PARTS - UNALLOCATED_RESERVE_PARTS {
-            reserve.with_free_space(|| {
+        assert!(is_disk_full_error(&other_file.write_at(&[1], available_bytes).unwrap_err()));
+        assert!(!reserve.has_room_beyond_reserve(0).unwrap());
+        for piece in 1..=RESERVE_FILE_SIZE_DIVISOR - RESERVE_FILES_LEFT_AS_FREE_SPACE {
+            reserve.with_reserve_if_full(|| {
                 assert_eq!(disk.available_bytes().unwrap(), RESERVE_PART_BYTES);
                 // The deleted reserve file is not recreated while its space is in use.
-                assert!(!reserve.leaves_room_for(0).unwrap());
+                assert!(!reserve.has_room_beyond_reserve(0).unwrap());
                 let index_table_file = disk.create(&format!("table-{piece}")).unwrap();
                 index_table_file.write_at(&vec![2; RESERVE_PART_BYTES as usize], 0).unwrap();
             });
         }
         assert_eq!(disk.available_bytes().unwrap(), 0);
-        assert_eq!(reserve.shortfall_bytes(1).unwrap(), RESERVE_BYTES + 1);
-        reserve.with_free_space(|| {});
+        assert_eq!(reserve.space_shortfall_bytes(1).unwrap(), RESERVE_BYTES + 1);
+        reserve.with_reserve_if_full(|| {});
         disk.remove("other").unwrap();
-        assert!(reserve.leaves_room_for(0).unwrap(), "made again");
+        assert!(reserve.has_room_beyond_reserve(0).unwrap(), "made again");
         assert_eq!(
             open_reserve(&disk).reserve_file_count.load(Ordering::Relaxed),
-            RESERVE_PARTS - UNALLOCATED_RESERVE_PARTS,
+            RESERVE_FILE_SIZE_DIVISOR - RESERVE_FILES_LEFT_AS_FREE_SPACE,
             "and found by the next process"
         );
     }
@@ -355,15 +363,15 @@ mod tests {
     fn releases_piece_only_after_disk_stays_full() {
         let disk = SimDisk::new(1);
         let reserve = open_reserve(&disk);
-        let few_free_bytes = RESERVE_PART_BYTES / FULL_DISK_THRESHOLD_DIVISOR - 1;
+        let few_free_bytes = RESERVE_PART_BYTES / DISK_FULL_THRESHOLD_DIVISOR - 1;
         assert_eq!(reserve.next_action(few_free_bytes, false), ReserveAction::Wait);
         assert_eq!(reserve.next_action(few_free_bytes, true), ReserveAction::Release);
         assert_eq!(reserve.next_action(RESERVE_PART_BYTES, true), ReserveAction::Wait);
-        reserve.release_last_piece();
+        reserve.release_last_reserve_file();
         // A deleted reserve file is recreated only when more space is free than its deletion released.
         assert_eq!(reserve.next_action(few_free_bytes + RESERVE_PART_BYTES, false), ReserveAction::Wait);
         assert_eq!(
-            reserve.next_action((UNALLOCATED_RESERVE_PARTS + 1) * RESERVE_PART_BYTES, false),
+            reserve.next_action((RESERVE_FILES_LEFT_AS_FREE_SPACE + 1) * RESERVE_PART_BYTES, false),
             ReserveAction::Allocate
         );
         reserve.reserve_file_count.store(0, Ordering::Relaxed);
@@ -375,18 +383,18 @@ mod tests {
         let disk = SimDisk::new(1);
         drop(open_reserve(&disk));
         disk.set_capacity(disk.used_bytes() + MIN_STARTUP_FREE_BYTES);
-        free_space_for_startup(&disk).unwrap();
+        release_reserve_for_startup(&disk).unwrap();
         assert_eq!(
             disk.used_bytes(),
-            (RESERVE_PARTS - UNALLOCATED_RESERVE_PARTS) * RESERVE_PART_BYTES,
+            (RESERVE_FILE_SIZE_DIVISOR - RESERVE_FILES_LEFT_AS_FREE_SPACE) * RESERVE_PART_BYTES,
             "there is room"
         );
         disk.set_capacity(disk.used_bytes() + MIN_STARTUP_FREE_BYTES - 2 * RESERVE_PART_BYTES);
-        free_space_for_startup(&disk).unwrap();
+        release_reserve_for_startup(&disk).unwrap();
         assert_eq!(disk.available_bytes().unwrap(), MIN_STARTUP_FREE_BYTES);
         assert_eq!(
             open_reserve(&disk).reserve_file_count.load(Ordering::Relaxed),
-            RESERVE_PARTS - UNALLOCATED_RESERVE_PARTS,
+            RESERVE_FILE_SIZE_DIVISOR - RESERVE_FILES_LEFT_AS_FREE_SPACE,
             "then it is made again"
         );
     }
@@ -398,21 +406,21 @@ mod tests {
         let disk = SimDisk::new(1);
         let reserve = open_reserve(&disk);
         disk.set_quota(disk.used_bytes());
-        reserve.with_free_space(|| {});
+        reserve.with_reserve_if_full(|| {});
         assert_eq!(
             reserve.reserve_file_count.load(Ordering::Relaxed),
-            RESERVE_PARTS - UNALLOCATED_RESERVE_PARTS,
+            RESERVE_FILE_SIZE_DIVISOR - RESERVE_FILES_LEFT_AS_FREE_SPACE,
             "nobody knows yet"
         );
-        assert!(is_disk_full(&reserve.allocate("volume", RESERVE_BYTES).unwrap_err()));
+        assert!(is_disk_full_error(&reserve.allocate("volume", RESERVE_BYTES).unwrap_err()));
         reserve.record_quota_detected();
-        reserve.with_free_space(|| {});
+        reserve.with_reserve_if_full(|| {});
         assert_eq!(
             reserve.reserve_file_count.load(Ordering::Relaxed),
-            RESERVE_PARTS - UNALLOCATED_RESERVE_PARTS - 1
+            RESERVE_FILE_SIZE_DIVISOR - RESERVE_FILES_LEFT_AS_FREE_SPACE - 1
         );
-        assert!(!reserve.leaves_room_for(0).unwrap(), "nor is it taken back");
+        assert!(!reserve.has_room_beyond_reserve(0).unwrap(), "nor is it taken back");
         disk.set_quota(u64::MAX);
-        assert!(reserve.leaves_room_for(0).unwrap());
+        assert!(reserve.has_room_beyond_reserve(0).unwrap());
     }
 }

@@ -7,28 +7,28 @@ use meridian_types::{Seq, ShardId};
 
 use super::error::WriteError;
 use super::file_cache::is_out_of_descriptors;
-use super::file_header::{FileHeader, file_name};
+use super::file_header::{FileHeader, volume_file_name};
 use super::file_pool::is_recycled_file;
 use super::recovery::WritePosition;
 use super::released::ReleasedFiles;
-use super::replay_point::{EMPTY_LOG_TAIL, ReplayPoint};
-use super::reserve_loan::ReserveLoan;
-use super::{MAX_RECORDS_PER_ROUND, ShardLogEnd, Volume};
-use crate::disk::is_disk_full;
+use super::replay_point::{LAST_FRAME_PLACEHOLDER, ReplayPoint};
+use super::reserve_loan::ReserveBorrowState;
+use super::{MAX_METADATA_RECORDS_PER_ROUND, ShardLogEnd, Volume};
+use crate::disk::is_disk_full_error;
 use crate::invariants;
-use crate::record::Entry;
+use crate::record::VolumeEntry;
 
 impl Volume {
     /// Switches to a new volume file: syncs its header, renames the file, and syncs the rename before any entries are
     /// written.
     pub(super) fn roll_file(&mut self) -> Result<(), WriteError> {
         let spare_name = self.file_pool.take_spare_file()?;
-        self.roll_to(spare_name)?;
-        self.reserve_loan = ReserveLoan::NotBorrowed;
+        self.roll_to_spare_file(spare_name)?;
+        self.reserve_borrow_state = ReserveBorrowState::NotBorrowed;
         Ok(())
     }
 
-    pub(super) fn roll_to(&mut self, spare_name: String) -> Result<(), WriteError> {
+    pub(super) fn roll_to_spare_file(&mut self, spare_name: String) -> Result<(), WriteError> {
         assert!(!self.has_round_in_flight(), "a round is in flight");
         if let Err(error) = self.erase_discarded_rounds() {
             self.file_pool.put_back(spare_name);
@@ -38,19 +38,19 @@ impl Volume {
         let header = FileHeader {
             file_number: self.next_file_number,
             generation: self.next_file_number,
-            first_round: self.next_round,
+            first_round_number: self.next_round_number,
             file_len_bytes: self.config.file_bytes,
             released_files: self.released_files.clone(),
         };
-        let name = file_name(header.file_number);
+        let name = volume_file_name(header.file_number);
         let open_result = self.files.cache().retry_on_fd_limit(|| self.disk.open(&spare_name));
         let result = open_result.and_then(|file| {
-            file.write_at(&header.to_blocks(&self.identity.secret), 0)?;
+            file.write_at(&header.to_blocks(&self.identity.crc_secret), 0)?;
             file.sync_data()?;
             self.disk.rename(&spare_name, &name)
         });
         match result {
-            Err(error) if is_disk_full(&error) || is_out_of_descriptors(&error) => {
+            Err(error) if is_disk_full_error(&error) || is_out_of_descriptors(&error) => {
                 self.file_pool.put_back(spare_name);
                 return Err(WriteError::NoSpace);
             }
@@ -65,7 +65,7 @@ impl Volume {
             .map_err(WriteError::Fatal)?;
         let (file_number, byte_offset) = (header.file_number, header.data_start_byte());
         self.files.add(file_number, byte_offset);
-        self.first_round_by_file.insert(file_number, header.first_round);
+        self.first_round_by_file.insert(file_number, header.first_round_number);
         self.next_file_number += 1;
         if let Some(replay_point) = self.replay_point_at(&header) {
             self.replay_points.push(replay_point);
@@ -79,8 +79,8 @@ impl Volume {
             byte_offset,
             file_len,
             may_have_stale_data,
-            other_descriptor: None,
-            discarded_round_offsets: Vec::new(),
+            second_descriptor: None,
+            discarded_round_byte_offsets: Vec::new(),
         });
         Ok(())
     }
@@ -91,18 +91,18 @@ impl Volume {
         // Include logs that were truncated to empty, so that recovery from this replay point does not treat their
         // truncated frames as valid.
         let resolve_location = |(shard, tail): (&ShardId, &ShardLogEnd)| match tail.seq {
-            Seq::ZERO => Some((*shard, EMPTY_LOG_TAIL)),
+            Seq::ZERO => Some((*shard, LAST_FRAME_PLACEHOLDER)),
             seq => Some((*shard, (seq, tail.location?))),
         };
         let log_tails = self.log_ends.iter().map(resolve_location).collect::<Option<BTreeMap<_, _>>>();
-        let log_tails = log_tails.filter(|_| self.is_clean)?;
+        let log_tails = log_tails.filter(|_| self.is_undamaged)?;
         Some(ReplayPoint {
             first_volume_file: self.first_file_number,
             replay_start_file: header.file_number,
-            generation: header.generation,
-            first_round: header.first_round,
-            log_tails,
-            promises: self.promises.clone(),
+            start_file_generation: header.generation,
+            first_round_number: header.first_round_number,
+            last_frame_by_shard: log_tails,
+            epoch_promises: self.epoch_promises.clone(),
         })
     }
 
@@ -120,14 +120,14 @@ impl Volume {
         files: &[(u64, u64)],
         applied: &[(ShardId, Seq)],
     ) -> Result<Vec<u64>, WriteError> {
-        self.check_poison()?;
+        self.check_no_fatal_error()?;
         let (mut released, mut released_files) = (self.released_files.clone(), Vec::new());
         for &(file, last_round) in files {
             // Keep the file if it has writes that compaction did not see, or if a corrupt part of the volume may hold
             // a replica's promise to ignore earlier epochs. Releasing the file would lose that data.
             let file_round_range =
                 self.first_and_last_round(file).filter(|file_round_range| file_round_range.1 == last_round);
-            if self.shards_with_hidden_promise.is_empty()
+            if self.shards_that_may_have_lost_promise.is_empty()
                 && file_round_range
                     .is_some_and(|file_round_range| released.try_add_file(file, file_round_range))
             {
@@ -137,7 +137,7 @@ impl Volume {
         if released_files.is_empty() && !files.is_empty() {
             return Ok(released_files);
         }
-        self.write_file_release(released, applied)?;
+        self.persist_file_release(released, applied)?;
         if !released_files.is_empty() {
             self.file_pool.update_recycle_limit();
         }
@@ -147,40 +147,41 @@ impl Volume {
         Ok(released_files)
     }
 
-    fn write_file_release(
+    fn persist_file_release(
         &mut self,
         released: ReleasedFiles,
         applied_entries: &[(ShardId, Seq)],
     ) -> Result<(), WriteError> {
-        let promises = self.promises.values().map(|promise| Entry::Promise(*promise));
-        let log_ends = self.log_ends.iter().filter(|_| invariants::must_rewrite_log_ends());
+        let promises = self.epoch_promises.values().map(|promise| VolumeEntry::EpochPromise(*promise));
+        let log_ends =
+            self.log_ends.iter().filter(|_| invariants::must_record_log_ends_before_file_release());
         let log_ends = log_ends.map(|(shard, tail)| (*shard, tail.seq.next()));
-        let log_ends = log_ends.map(|(shard, from)| Entry::Truncation { shard, from });
-        let doubt_entries = self
-            .doubt_start_seqs
-            .iter()
-            .map(|(shard, from)| Entry::Doubt { shard: *shard, from: Some(*from) });
+        let log_ends =
+            log_ends.map(|(shard, from)| VolumeEntry::Truncation { shard, first_dropped_seq: from });
+        let doubt_entries = self.doubt_start_seqs.iter().map(|(shard, from)| {
+            VolumeEntry::InDoubtStateChange { shard: *shard, doubt_start_seq: Some(*from) }
+        });
         let applied_entries = applied_entries
             .iter()
-            .map(|(shard, through)| Entry::Applied { shard: *shard, through: *through });
-        let records: Vec<Entry> =
+            .map(|(shard, through)| VolumeEntry::AppliedSeq { shard: *shard, through_seq: *through });
+        let records: Vec<VolumeEntry> =
             promises.chain(log_ends).chain(doubt_entries).chain(applied_entries).collect();
-        for entries in records.chunks(MAX_RECORDS_PER_ROUND) {
+        for entries in records.chunks(MAX_METADATA_RECORDS_PER_ROUND) {
             match self.write_round(entries) {
                 Err(WriteError::NoSpace) => {
-                    self.roll_to_free_space().and_then(|()| self.write_round(entries))
+                    self.roll_file_using_reserve_if_full().and_then(|()| self.write_round(entries))
                 }
                 write_result => write_result,
             }?;
         }
         let previous_released_files = std::mem::replace(&mut self.released_files, released);
-        self.roll_to_free_space().inspect_err(|_| self.released_files = previous_released_files)
+        self.roll_file_using_reserve_if_full().inspect_err(|_| self.released_files = previous_released_files)
     }
 
     /// Returns the live files to compact when the file header's list of released file ranges is almost full. These
     /// files lie between two released ranges, so releasing the files merges the ranges and shortens the list.
-    pub fn files_blocking_release(&self) -> Option<RangeInclusive<u64>> {
-        self.released_files.smallest_gap()
+    pub fn files_to_compact_for_header_space(&self) -> Option<RangeInclusive<u64>> {
+        self.released_files.files_to_compact_for_header_space()
     }
 
     /// Returns the last seq of each known shard's log; 0 if it was fully truncated.
@@ -188,14 +189,16 @@ impl Volume {
         self.log_ends.iter().map(|(shard, tail)| (*shard, tail.seq)).collect()
     }
 
-    fn roll_to_free_space(&mut self) -> Result<(), WriteError> {
+    fn roll_file_using_reserve_if_full(&mut self) -> Result<(), WriteError> {
         let (spare_name, loan) = match self.file_pool.take_spare_file() {
-            Err(WriteError::NoSpace) => (self.file_pool.borrow_from_reserve(0), ReserveLoan::ThisProcess),
-            taken => (taken, ReserveLoan::NotBorrowed),
+            Err(WriteError::NoSpace) => {
+                (self.file_pool.borrow_from_reserve(0), ReserveBorrowState::BorrowedByThisProcess)
+            }
+            taken => (taken, ReserveBorrowState::NotBorrowed),
         };
-        let roll_result = spare_name.and_then(|spare_name| self.roll_to(spare_name));
-        self.reserve_loan = if roll_result.is_ok() { loan } else { self.reserve_loan };
-        self.poison_if_fatal(roll_result)
+        let roll_result = spare_name.and_then(|spare_name| self.roll_to_spare_file(spare_name));
+        self.reserve_borrow_state = if roll_result.is_ok() { loan } else { self.reserve_borrow_state };
+        self.record_error_if_fatal(roll_result)
     }
 
     /// Returns the first and last round of a sealed file, or `None` if they are unknown.

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use super::error::WriteError;
 use crate::aligned::BLOCK_BYTES;
-use crate::disk::{DiskFile, is_disk_full};
+use crate::disk::{DiskFile, is_disk_full_error};
 use crate::round::RoundBuilder;
 
 /// The duration of a non-empty round (one write and fsync).
@@ -23,7 +23,7 @@ pub struct RoundTiming {
 pub struct RoundWrite {
     pub(super) file: Arc<dyn DiskFile>,
     pub(super) builder: RoundBuilder,
-    pub(super) number: u64,
+    pub(super) round_number: u64,
     pub(super) byte_offset: u64,
     /// `None` until the round has run.
     pub(super) result: Option<Result<RoundTiming, WriteError>>,
@@ -31,7 +31,7 @@ pub struct RoundWrite {
 
 impl std::fmt::Debug for RoundWrite {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RoundWrite").field("number", &self.number).finish_non_exhaustive()
+        f.debug_struct("RoundWrite").field("number", &self.round_number).finish_non_exhaustive()
     }
 }
 
@@ -44,7 +44,7 @@ impl RoundWrite {
     }
 
     fn write_and_sync(&self) -> Result<RoundTiming, WriteError> {
-        let bytes = self.builder.sealed_bytes();
+        let bytes = self.builder.finalised_bytes();
         // Check the alignment, because a misaligned write would silently fall back to the page cache.
         debug_assert!(
             self.byte_offset.is_multiple_of(BLOCK_BYTES as u64)
@@ -70,5 +70,5 @@ pub(super) fn zero_durably(file: &dyn DiskFile, byte_offset: u64, len: u64) -> R
 /// A copy-on-write file system can run out of space on an overwrite. That is not fatal, because the blocks have no
 /// acknowledged data.
 fn classify_write_error(error: std::io::Error) -> WriteError {
-    if is_disk_full(&error) { WriteError::NoSpace } else { WriteError::Fatal(error) }
+    if is_disk_full_error(&error) { WriteError::NoSpace } else { WriteError::Fatal(error) }
 }

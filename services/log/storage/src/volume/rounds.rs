@@ -11,32 +11,32 @@ use std::sync::Arc;
 use meridian_types::{Seq, ShardId};
 
 use super::error::WriteError;
-use super::file_header::file_name;
+use super::file_header::volume_file_name;
 use super::recovery::{WritePosition, max_round_len, padded_round_len};
 use super::round_write::{RoundWrite, zero_durably};
 use super::{ShardLogEnd, Volume};
 use crate::aligned::BLOCK_BYTES;
 use crate::invariants;
 use crate::location::FrameLocation;
-use crate::record::{Entry, Promise};
+use crate::record::{EpochPromise, VolumeEntry};
 use crate::round::RoundBuilder;
 
 /// A round that has begun, and its effects on the volume. Locations are relative to the start of the round.
 #[derive(Default)]
 pub(super) struct RoundInFlight {
-    state: RoundState,
+    state: RoundWriteState,
     padded_len: u64,
     /// Whether another round was in flight at any time during this one.
-    shared_the_disk: bool,
+    overlapped_another_round: bool,
     /// One item per entry; `None` for an entry that is not a frame.
     locations: Vec<Option<FrameLocation>>,
     log_ends: BTreeMap<ShardId, ShardLogEnd>,
-    promises: Vec<Promise>,
-    doubts: Vec<(ShardId, Option<Seq>)>,
+    epoch_promises: Vec<EpochPromise>,
+    doubt_changes: Vec<(ShardId, Option<Seq>)>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum RoundState {
+enum RoundWriteState {
     #[default]
     Running,
     Synced,
@@ -44,12 +44,12 @@ enum RoundState {
 }
 
 /// Returns the number and size of the leading entries that fit in `limit_bytes`. The first entry always fits.
-pub(crate) fn entries_that_fit<'a>(
-    entries: impl IntoIterator<Item = &'a Entry>,
+pub(crate) fn entry_count_and_bytes_that_fit<'a>(
+    entries: impl IntoIterator<Item = &'a VolumeEntry>,
     limit_bytes: usize,
 ) -> (usize, usize) {
     let (mut count, mut bytes) = (0, 0);
-    for len in entries.into_iter().map(Entry::encoded_len) {
+    for len in entries.into_iter().map(VolumeEntry::encoded_len) {
         if count > 0 && bytes + len > limit_bytes {
             break;
         }
@@ -64,11 +64,11 @@ impl Volume {
     ///
     /// # Errors
     /// After [`WriteError::Fatal`] every later call fails too. After any other error nothing was written.
-    pub fn write_round(&mut self, entries: &[Entry]) -> Result<Vec<Option<FrameLocation>>, WriteError> {
+    pub fn write_round(&mut self, entries: &[VolumeEntry]) -> Result<Vec<Option<FrameLocation>>, WriteError> {
         if entries.is_empty() {
-            return self.check_poison().map(|()| Vec::new());
+            return self.check_no_fatal_error().map(|()| Vec::new());
         }
-        self.write_alone(entries)
+        self.write_round_without_overlap(entries)
     }
 
     /// Appends an empty write round, as proof for recovery that the previous rounds were synced. Does nothing if the
@@ -76,8 +76,8 @@ impl Volume {
     ///
     /// # Errors
     /// [`WriteError::Fatal`].
-    pub fn write_idle_round(&mut self) -> Result<bool, WriteError> {
-        self.check_poison()?;
+    pub fn write_empty_round_if_needed(&mut self) -> Result<bool, WriteError> {
+        self.check_no_fatal_error()?;
         if self.last_round_empty || self.has_round_in_flight() {
             return Ok(false);
         }
@@ -90,10 +90,13 @@ impl Volume {
         if !self.fits_in_file(BLOCK_BYTES as u64) {
             return Ok(false);
         }
-        self.write_alone(&[]).map(|_| true)
+        self.write_round_without_overlap(&[]).map(|_| true)
     }
 
-    fn write_alone(&mut self, entries: &[Entry]) -> Result<Vec<Option<FrameLocation>>, WriteError> {
+    fn write_round_without_overlap(
+        &mut self,
+        entries: &[VolumeEntry],
+    ) -> Result<Vec<Option<FrameLocation>>, WriteError> {
         assert!(!self.has_round_in_flight(), "a round is in flight");
         let mut write = self.begin_round(entries)?;
         write.run();
@@ -108,9 +111,9 @@ impl Volume {
     /// Returns whether a round with `body_bytes` of entries can begin while the current round is in flight.
     ///
     /// Release 0.2.0 cannot read a volume with such a round.
-    pub fn can_overlap(&mut self, body_bytes: usize) -> bool {
+    pub fn can_start_overlapping_round(&mut self, body_bytes: usize) -> bool {
         self.rounds_in_flight.len() == 1
-            && self.rounds_in_flight[0].state == RoundState::Running
+            && self.rounds_in_flight[0].state == RoundWriteState::Running
             && self.fits_in_file(padded_round_len(body_bytes as u64) + BLOCK_BYTES as u64)
             && self.open_second_descriptor()
     }
@@ -119,61 +122,61 @@ impl Volume {
     /// shared one, a round could consume the other round's error.
     fn open_second_descriptor(&mut self) -> bool {
         let Some(position) = &mut self.write_position else { return false };
-        if position.other_descriptor.is_none() {
-            position.other_descriptor =
-                self.disk.open_for_synced_writes(&file_name(position.file_number)).ok();
+        if position.second_descriptor.is_none() {
+            position.second_descriptor =
+                self.disk.open_for_synced_writes(&volume_file_name(position.file_number)).ok();
         }
-        position.other_descriptor.is_some()
+        position.second_descriptor.is_some()
     }
 
-    /// Assembles the entries as the next round. If a round is in flight, [`Volume::can_overlap`] must have allowed this
+    /// Assembles the entries as the next round. If a round is in flight, [`Volume::can_start_overlapping_round`] must have allowed this
     /// one.
     ///
     /// # Errors
     /// Same as [`Volume::write_round`].
     pub fn begin_round<'a>(
         &mut self,
-        entries: impl IntoIterator<Item = &'a Entry>,
+        entries: impl IntoIterator<Item = &'a VolumeEntry>,
     ) -> Result<RoundWrite, WriteError> {
-        self.check_poison()?;
+        self.check_no_fatal_error()?;
         let mut builder =
-            self.spare_builders.pop().unwrap_or_else(|| RoundBuilder::new(self.config.max_round_bytes));
+            self.spare_round_builders.pop().unwrap_or_else(|| RoundBuilder::new(self.config.max_round_bytes));
         builder.clear();
         let mut round = RoundInFlight::default();
         let result = entries
             .into_iter()
-            .try_for_each(|entry| self.stage(entry, &mut builder, &mut round))
+            .try_for_each(|entry| self.add_entry_to_round(entry, &mut builder, &mut round))
             .and_then(|()| self.make_room_for(&builder));
-        if let Err(error) = self.poison_if_fatal(result) {
-            self.spare_builders.push(builder);
+        if let Err(error) = self.record_error_if_fatal(result) {
+            self.spare_round_builders.push(builder);
             return Err(error);
         }
-        let number = self.next_round + self.rounds_in_flight.len() as u64;
+        let round_number = self.next_round_number + self.rounds_in_flight.len() as u64;
         let bytes_in_flight = self.bytes_in_flight();
         let position = self.write_position.as_mut().expect("the volume has room for the round");
         if let Some(previous) = self.rounds_in_flight.back_mut() {
-            let other_descriptor = position.other_descriptor.as_mut().expect("`can_overlap` opened it");
+            let other_descriptor = position.second_descriptor.as_mut().expect("`can_overlap` opened it");
             std::mem::swap(&mut position.file, other_descriptor);
-            (previous.shared_the_disk, round.shared_the_disk) = (true, true);
-            builder.set_overlaps_previous(true);
+            (previous.overlapped_another_round, round.overlapped_another_round) = (true, true);
+            builder.set_overlaps_previous_round(true);
         }
         let byte_offset = position.byte_offset + bytes_in_flight;
-        builder.seal(&self.identity.secret, position.file_generation, number, byte_offset);
+        builder.finalise(&self.identity.crc_secret, position.file_generation, round_number, byte_offset);
         round.padded_len = builder.padded_len();
         self.rounds_in_flight.push_back(round);
-        Ok(RoundWrite { file: Arc::clone(&position.file), builder, number, byte_offset, result: None })
+        Ok(RoundWrite { file: Arc::clone(&position.file), builder, round_number, byte_offset, result: None })
     }
 
-    fn stage(
+    fn add_entry_to_round(
         &mut self,
-        entry: &Entry,
+        entry: &VolumeEntry,
         builder: &mut RoundBuilder,
         round: &mut RoundInFlight,
     ) -> Result<(), WriteError> {
         let bytes = padded_round_len((builder.body_len() + entry.encoded_len()) as u64);
-        let max = max_round_len(self.config.file_bytes);
-        if bytes > max {
-            return Err(WriteError::TooLarge { bytes, max });
+        let max_bytes = max_round_len(self.config.file_bytes);
+        if bytes > max_bytes {
+            return Err(WriteError::TooLarge { bytes, max_bytes });
         }
         let shard = entry.shard();
         let last_seq = (round.log_ends.get(&shard))
@@ -183,13 +186,13 @@ impl Volume {
         let byte_offset = builder.push(entry);
         let mut location = None;
         match entry {
-            Entry::Frame(frame) | Entry::Moved(frame) => {
-                let (is_new, found) = (matches!(entry, Entry::Frame(_)), frame.header.seq);
+            VolumeEntry::Frame(frame) | VolumeEntry::MovedFrame(frame) => {
+                let (is_new, found_seq) = (matches!(entry, VolumeEntry::Frame(_)), frame.header.seq);
                 // A last seq of 0 means that the log is empty or fully truncated, so it may start at any seq.
                 if let Some(last) = last_seq.filter(|last| is_new && *last > Seq::ZERO)
-                    && found != last.next()
+                    && found_seq != last.next()
                 {
-                    return Err(WriteError::OutOfOrder { shard, last, found });
+                    return Err(WriteError::OutOfOrder { shard, last_seq: last, found_seq });
                 }
                 location =
                     Some(FrameLocation { file_number: 0, byte_offset, len: frame.encoded_len() as u32 });
@@ -198,17 +201,19 @@ impl Volume {
                     round.log_ends.insert(shard, ShardLogEnd { seq: frame.header.last_seq(), location });
                 }
             }
-            Entry::Truncation { from, .. } => {
-                if last_seq.is_some_and(|last| *from <= last) {
-                    round.log_ends.insert(shard, ShardLogEnd { seq: from.prev(), location: None });
+            VolumeEntry::Truncation { first_dropped_seq, .. } => {
+                if last_seq.is_some_and(|last| *first_dropped_seq <= last) {
+                    round
+                        .log_ends
+                        .insert(shard, ShardLogEnd { seq: first_dropped_seq.prev(), location: None });
                 }
             }
-            Entry::Promise(promise) => round.promises.push(*promise),
-            Entry::Doubt { from, .. } => {
-                round.doubts.push((shard, *from));
-                self.is_clean = false;
+            VolumeEntry::EpochPromise(promise) => round.epoch_promises.push(*promise),
+            VolumeEntry::InDoubtStateChange { doubt_start_seq, .. } => {
+                round.doubt_changes.push((shard, *doubt_start_seq));
+                self.is_undamaged = false;
             }
-            Entry::Applied { .. } => {}
+            VolumeEntry::AppliedSeq { .. } => {}
         }
         round.locations.push(location);
         Ok(())
@@ -242,9 +247,9 @@ impl Volume {
     /// and recovery could then accept a discarded round as part of the log.
     pub(super) fn erase_discarded_rounds(&mut self) -> Result<(), WriteError> {
         let Some(position) = &mut self.write_position else { return Ok(()) };
-        while let Some(&byte_offset) = position.discarded_round_offsets.last() {
+        while let Some(&byte_offset) = position.discarded_round_byte_offsets.last() {
             zero_durably(&*position.file, byte_offset, BLOCK_BYTES as u64)?;
-            position.discarded_round_offsets.pop();
+            position.discarded_round_byte_offsets.pop();
         }
         Ok(())
     }
@@ -254,31 +259,32 @@ impl Volume {
     /// # Errors
     /// [`WriteError::Fatal`]. No round in flight is then reported as synced.
     pub fn end_round(&mut self, write: RoundWrite) -> Result<(), WriteError> {
-        self.check_poison()?;
-        let RoundWrite { builder, number, byte_offset, result, .. } = write;
+        self.check_no_fatal_error()?;
+        let RoundWrite { builder, round_number, byte_offset, result, .. } = write;
         let is_empty = builder.entry_count() == 0;
-        self.spare_builders.push(builder);
+        self.spare_round_builders.push(builder);
         let result =
             result.unwrap_or_else(|| Err(WriteError::Fatal(io::Error::other("a round ended before it ran"))));
-        let timing = match self.poison_if_fatal(result) {
+        let timing = match self.record_error_if_fatal(result) {
             Ok(timing) => Some(timing),
             Err(WriteError::NoSpace) => None,
             Err(error) => return Err(error),
         };
-        let index = number.checked_sub(self.next_round);
+        let index = round_number.checked_sub(self.next_round_number);
         let Some(round) = index.and_then(|index| self.rounds_in_flight.get_mut(index as usize)) else {
             return Ok(());
         };
         let Some(timing) = timing else {
-            round.state = RoundState::NoSpace;
+            round.state = RoundWriteState::NoSpace;
             return Ok(());
         };
-        round.state = RoundState::Synced;
-        let disk_time = if round.shared_the_disk { timing.total_time / 2 } else { timing.total_time };
+        round.state = RoundWriteState::Synced;
+        let disk_time =
+            if round.overlapped_another_round { timing.total_time / 2 } else { timing.total_time };
         let file_len = self.write_position.as_ref().map_or(0, |position| position.file_len);
-        self.file_pool.record_round(round.padded_len, disk_time, file_len.saturating_sub(byte_offset));
+        self.file_pool.record_round_write(round.padded_len, disk_time, file_len.saturating_sub(byte_offset));
         if is_empty {
-            self.file_pool.record_idle();
+            self.file_pool.record_volume_idle();
         } else if let Some(observer) = &self.round_observer {
             observer(timing);
         }
@@ -292,20 +298,22 @@ impl Volume {
     /// [`WriteError::NoSpace`] if the oldest round did not fit on the disk. All rounds in flight are then discarded, and
     /// their entries can be written again.
     pub fn take_synced_round(&mut self) -> Result<Option<Vec<Option<FrameLocation>>>, WriteError> {
-        self.check_poison()?;
+        self.check_no_fatal_error()?;
         let (Some(oldest), Some(newest), Some(position)) =
             (self.rounds_in_flight.front(), self.rounds_in_flight.back(), &mut self.write_position)
         else {
             return Ok(None);
         };
         match (oldest.state, newest.state) {
-            (RoundState::Synced, _) => {}
-            (_, RoundState::Synced) if !invariants::must_await_earlier_rounds() => {}
-            (RoundState::Running, _) | (RoundState::NoSpace, RoundState::Running) => return Ok(None),
-            (RoundState::NoSpace, _) => {
-                position.discarded_round_offsets.push(position.byte_offset);
+            (RoundWriteState::Synced, _) => {}
+            (_, RoundWriteState::Synced) if !invariants::must_ack_rounds_in_order() => {}
+            (RoundWriteState::Running, _) | (RoundWriteState::NoSpace, RoundWriteState::Running) => {
+                return Ok(None);
+            }
+            (RoundWriteState::NoSpace, _) => {
+                position.discarded_round_byte_offsets.push(position.byte_offset);
                 if self.rounds_in_flight.len() > 1 {
-                    position.discarded_round_offsets.push(position.byte_offset + oldest.padded_len);
+                    position.discarded_round_byte_offsets.push(position.byte_offset + oldest.padded_len);
                 }
                 self.rounds_in_flight.clear();
                 return Err(WriteError::NoSpace);
@@ -333,16 +341,16 @@ impl Volume {
                 ..location
             })
         };
-        self.next_round += 1;
+        self.next_round_number += 1;
         self.last_round_empty = round.locations.is_empty();
         for (shard, log_end) in round.log_ends {
             self.log_ends.insert(shard, ShardLogEnd { location: resolve(log_end.location), ..log_end });
         }
-        for promise in round.promises {
-            self.shards_with_hidden_promise.remove(&promise.shard);
-            self.promises.insert(promise.shard, promise);
+        for promise in round.epoch_promises {
+            self.shards_that_may_have_lost_promise.remove(&promise.shard);
+            self.epoch_promises.insert(promise.shard, promise);
         }
-        for (shard, from) in round.doubts {
+        for (shard, from) in round.doubt_changes {
             match from {
                 Some(from) => self.doubt_start_seqs.insert(shard, from),
                 None => self.doubt_start_seqs.remove(&shard),

@@ -9,9 +9,9 @@ use super::file_header::{FileHeader, FileHeaderError};
 use super::integrity::RoundIntegrity;
 use crate::aligned::BLOCK_BYTES;
 use crate::frame::{FRAME_HEADER_BYTES, FrameHeader};
-use crate::identity::VolumeSecret;
+use crate::identity::VolumeCrcSecret;
 use crate::location::FrameLocation;
-use crate::record::{FIXED_RECORD_BYTES, MIN_RECORD_KIND_BYTE, VolumeRecord};
+use crate::record::{MIN_RECORD_KIND_BYTE, VOLUME_RECORD_BYTES, VolumeRecord};
 use crate::round::{CrcSeed, ROUND_HEADER_BYTES, RoundHeader};
 
 /// The parsed contents of a volume file.
@@ -45,14 +45,14 @@ pub enum ScannedEntry {
         /// Whether the payload is undamaged.
         is_intact: bool,
     },
-    /// A volume record of any kind except `Moved`. A `Moved` record is instead reported by setting `is_moved` on the
+    /// A volume record of any kind except `MovedFrame`. A `MovedFrame` record is instead reported by setting `is_moved` on the
     /// frame that it refers to.
     Record(VolumeRecord),
 }
 
 impl ScannedFile {
     /// Parses the contents of file `number`.
-    pub fn parse(bytes: &[u8], secret: &VolumeSecret, number: u64) -> Self {
+    pub fn parse(bytes: &[u8], secret: &VolumeCrcSecret, number: u64) -> Self {
         let header = FileHeader::decode_first_valid_copy(bytes, secret, number);
         let (generation, mut byte_offset) = header
             .as_ref()
@@ -76,9 +76,9 @@ impl ScannedFile {
     /// Returns the number of the round that follows the scanned ones. `None` if the file is damaged outside its
     /// payloads, so that the scan may have missed entries.
     pub fn next_round_number(&self) -> Option<u64> {
-        let first_round = self.header.as_ref().ok()?.first_round;
+        let first_round = self.header.as_ref().ok()?.first_round_number;
         self.rounds.iter().try_fold(first_round, |number, round| {
-            let is_complete = round.has_intact_headers && round.unreadable_entries() == 0;
+            let is_complete = round.has_intact_headers && round.unreadable_entry_count() == 0;
             (is_complete && round.header.round_number == number).then_some(number + 1)
         })
     }
@@ -88,12 +88,12 @@ impl ScannedEntry {
     pub fn shard(&self) -> ShardId {
         match self {
             Self::Frame { header, .. } => header.shard_id(),
-            Self::Record(VolumeRecord::Promise(promise)) => promise.shard,
+            Self::Record(VolumeRecord::EpochPromise(promise)) => promise.shard,
             Self::Record(
                 VolumeRecord::Truncation { shard, .. }
-                | VolumeRecord::Moved { shard, .. }
-                | VolumeRecord::Doubt { shard, .. }
-                | VolumeRecord::Applied { shard, .. },
+                | VolumeRecord::MovedFrame { shard, .. }
+                | VolumeRecord::InDoubtStateChange { shard, .. }
+                | VolumeRecord::AppliedSeq { shard, .. },
             ) => *shard,
         }
     }
@@ -106,7 +106,7 @@ impl ScannedRound {
     }
 
     /// Returns the number of entries that cannot be parsed because their header, or an earlier one, is damaged.
-    pub fn unreadable_entries(&self) -> u64 {
+    pub fn unreadable_entry_count(&self) -> u64 {
         u64::from(self.header.entry_count).saturating_sub(self.entries.len() as u64)
     }
 
@@ -114,13 +114,13 @@ impl ScannedRound {
         bytes: &[u8],
         byte_offset: usize,
         header: RoundHeader,
-        secret: &VolumeSecret,
+        secret: &VolumeCrcSecret,
         file: u64,
     ) -> Self {
         let body_start = byte_offset + ROUND_HEADER_BYTES;
         let body_end = body_start.saturating_add(header.body_len as usize).min(bytes.len());
         let body = &bytes[body_start..body_end];
-        let seed = CrcSeed::new(secret, header.generation);
+        let seed = CrcSeed::new(secret, header.file_generation);
         let is_intact = body.len() == header.body_len as usize && seed.crc(body) == header.body_crc;
         let has_intact_headers = is_intact
             || RoundIntegrity::classify_damaged(&header, seed, body) == RoundIntegrity::PayloadsDamaged;
@@ -158,11 +158,11 @@ fn parse_entries(
             (is_moved, byte_offset) = (false, byte_offset + frame_len);
         } else {
             let Ok(record) = VolumeRecord::decode(remaining_bytes) else { break };
-            is_moved = matches!(record, VolumeRecord::Moved { .. });
+            is_moved = matches!(record, VolumeRecord::MovedFrame { .. });
             if !is_moved {
                 entries.push(ScannedEntry::Record(record));
             }
-            byte_offset += FIXED_RECORD_BYTES;
+            byte_offset += VOLUME_RECORD_BYTES;
         }
     }
     entries

@@ -11,23 +11,23 @@ use super::reader::{VolumeReader, check_shard_and_seq};
 use crate::frame::{FRAME_HEADER_BYTES, Frame};
 use crate::location::FrameLocation;
 
-/// Reads a sequence of nearby frames; created by [`VolumeReader::span_reader`].
-pub struct SpanReader {
+/// Reads a sequence of nearby frames; created by [`VolumeReader::file_span_reader`].
+pub struct FileSpanReader {
     reader: VolumeReader,
     /// The spans (aligned file chunks) read so far, as file number, span number and contents. The contents are `None`
     /// if the read failed.
-    spans: Vec<(u64, u64, Option<Bytes>)>,
+    loaded_spans: Vec<(u64, u64, Option<Bytes>)>,
 }
 
 impl VolumeReader {
     /// Returns a reader for many nearby frames. The reader fetches and briefly caches the whole span (region of a
     /// volume file) around each frame.
-    pub fn span_reader(&self) -> SpanReader {
-        SpanReader { reader: self.clone(), spans: Vec::new() }
+    pub fn file_span_reader(&self) -> FileSpanReader {
+        FileSpanReader { reader: self.clone(), loaded_spans: Vec::new() }
     }
 }
 
-impl SpanReader {
+impl FileSpanReader {
     /// Like [`VolumeReader::read_expected_frame`], but reads from cached spans (large aligned chunks of a volume file) where
     /// possible.
     ///
@@ -44,7 +44,7 @@ impl SpanReader {
     /// Returns a frame's bytes from cached spans (fixed-size ranges of a volume file). Returns `None` if the frame
     /// covers more than two spans, or if a span is unavailable.
     fn frame_bytes(&mut self, location: FrameLocation) -> Option<Bytes> {
-        let (len, span_bytes) = (location.len as usize, self.reader.span_bytes());
+        let (len, span_bytes) = (location.len as usize, self.reader.file_span_bytes());
         if len < FRAME_HEADER_BYTES {
             return None;
         }
@@ -54,7 +54,7 @@ impl SpanReader {
             return None;
         }
         let first_span_bytes = self.get_span(location.file_number, first_span)?;
-        self.reader.span_cache().record_use(location.file_number, last_span);
+        self.reader.file_span_cache().record_use(location.file_number, last_span);
         let start_in_span = (location.byte_offset % span_bytes) as usize;
         if first_span == last_span {
             return Some(first_span_bytes.slice(start_in_span..start_in_span + len));
@@ -67,15 +67,17 @@ impl SpanReader {
     }
 
     fn get_span(&mut self, file: u64, number: u64) -> Option<Bytes> {
-        if let Some((_, _, bytes)) =
-            self.spans.iter().find(|(span_file, span_number, _)| (*span_file, *span_number) == (file, number))
+        if let Some((_, _, bytes)) = self
+            .loaded_spans
+            .iter()
+            .find(|(span_file, span_number, _)| (*span_file, *span_number) == (file, number))
         {
             return bytes.clone();
         }
         let volume_file = self.reader.file(file);
         let bytes =
-            volume_file.and_then(|volume_file| self.reader.span_cache().get(file, number, &volume_file));
-        self.spans.push((file, number, bytes.clone()));
+            volume_file.and_then(|volume_file| self.reader.file_span_cache().get(file, number, &volume_file));
+        self.loaded_spans.push((file, number, bytes.clone()));
         bytes
     }
 }

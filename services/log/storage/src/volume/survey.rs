@@ -5,15 +5,15 @@ use std::sync::Arc;
 use meridian_types::{Seq, ShardId};
 
 use super::error::VolumeError;
-use super::file_header::{FileHeader, file_name, file_number};
-use super::recovery::{RecoveredVolume, Recovery};
+use super::file_header::{FileHeader, parse_volume_file_number, volume_file_name};
+use super::recovery::{RecoveredVolume, VolumeRecovery};
 use super::released::ReleasedFiles;
 use super::replay_point::ReplayPoint;
 use crate::disk::{Disk, ReadOnlyDisk};
-use crate::identity::{DiskIdentity, VOLUME_MARKER_FILE, VolumeSecret};
+use crate::identity::{DiskIdentity, VOLUME_CREATED_MARKER_FILE, VolumeCrcSecret};
 
 /// The files found in a volume's directory.
-pub(super) struct DirListing {
+pub(super) struct VolumeDirListing {
     pub identity: DiskIdentity,
     /// Whether a marker file shows that the directory has held volume files before.
     pub has_volume_marker: bool,
@@ -24,22 +24,23 @@ pub(super) struct DirListing {
     pub released_files: ReleasedFiles,
 }
 
-impl DirListing {
+impl VolumeDirListing {
     /// Lists the directory. Fails if it has lost all its volume files.
     pub fn read(disk: &dyn Disk) -> Result<Self, VolumeError> {
         let identity = DiskIdentity::read(disk)?;
         let file_names = disk.list().map_err(|source| VolumeError::Io {
             action: "list",
-            name: "the data directory".into(),
+            file_name: "the data directory".into(),
             source,
         })?;
-        let has_volume_marker = file_names.iter().any(|name| name == VOLUME_MARKER_FILE);
-        let mut file_numbers: Vec<u64> = file_names.iter().filter_map(|name| file_number(name)).collect();
+        let has_volume_marker = file_names.iter().any(|name| name == VOLUME_CREATED_MARKER_FILE);
+        let mut file_numbers: Vec<u64> =
+            file_names.iter().filter_map(|name| parse_volume_file_number(name)).collect();
         file_numbers.sort_unstable();
         if has_volume_marker && file_numbers.is_empty() {
             return Err(VolumeError::FilesMissing);
         }
-        let released_files = read_released_files(disk, &identity.secret, &file_numbers);
+        let released_files = read_released_files(disk, &identity.crc_secret, &file_numbers);
         let (files_awaiting_removal, file_numbers) =
             file_numbers.into_iter().partition(|number| released_files.has_file(*number));
         Ok(Self { identity, has_volume_marker, file_numbers, files_awaiting_removal, released_files })
@@ -51,16 +52,16 @@ impl DirListing {
 ///
 /// # Errors
 /// Fails whenever a starting node would reject the volume.
-pub fn survey_volume(
+pub fn recover_volume_read_only(
     disk: &Arc<ReadOnlyDisk>,
     replay_point: Option<&ReplayPoint>,
     applied_seq_of: &dyn Fn(ShardId) -> Seq,
     on_file_read: &dyn Fn(u64, &[u8]),
 ) -> Result<RecoveredVolume, VolumeError> {
     let disk: Arc<dyn Disk> = disk.clone();
-    let DirListing { identity, file_numbers, released_files, .. } = DirListing::read(&*disk)?;
-    let secret = &identity.secret;
-    let recovery_outcome = Recovery::run(
+    let VolumeDirListing { identity, file_numbers, released_files, .. } = VolumeDirListing::read(&*disk)?;
+    let secret = &identity.crc_secret;
+    let recovery_outcome = VolumeRecovery::run(
         &disk,
         secret,
         &file_numbers,
@@ -69,12 +70,16 @@ pub fn survey_volume(
         applied_seq_of,
         on_file_read,
     )?;
-    Ok(recovery_outcome.recovered)
+    Ok(recovery_outcome.recovered_volume)
 }
 
 /// Returns the list of released files from the header of the newest volume file in `numbers` whose header is readable.
-pub(crate) fn read_released_files(disk: &dyn Disk, secret: &VolumeSecret, numbers: &[u64]) -> ReleasedFiles {
+pub(crate) fn read_released_files(
+    disk: &dyn Disk,
+    secret: &VolumeCrcSecret,
+    numbers: &[u64],
+) -> ReleasedFiles {
     let read_header =
-        |number: &u64| FileHeader::read(&*disk.open(&file_name(*number)).ok()?, secret, *number);
+        |number: &u64| FileHeader::read(&*disk.open(&volume_file_name(*number)).ok()?, secret, *number);
     numbers.iter().rev().find_map(read_header).map(|header| header.released_files).unwrap_or_default()
 }

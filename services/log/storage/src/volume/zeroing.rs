@@ -9,27 +9,29 @@ use std::time::Duration;
 /// Weight of the newest sample in the moving average.
 const NEWEST_SAMPLE_WEIGHT: f64 = 1.0 / 16.0;
 /// A write-cost sample is capped at this multiple of the average cost, to limit the effect of unrelated stalls.
-const MAX_SAMPLE_TO_AVERAGE: f64 = 4.0;
+const MAX_COST_SAMPLE_TO_AVERAGE_RATIO: f64 = 4.0;
 /// Zeroing a file in advance is worthwhile only if zeroing and then writing costs less than this fraction of writing to
 /// preallocated space.
-const MAX_ZEROING_COST_RATIO: f64 = 0.9;
+const MAX_RELATIVE_COST_OF_ZEROING: f64 = 0.9;
 
 /// Measured write costs, in seconds per byte.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ZeroingBenefitEstimator {
-    zeroed_write_cost: AverageCost,
-    preallocated_write_cost: AverageCost,
-    zeroing_cost: AverageCost,
+    zeroed_write_cost: AverageWriteCost,
+    preallocated_write_cost: AverageWriteCost,
+    zeroing_cost: AverageWriteCost,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct AverageCost(Option<f64>);
+struct AverageWriteCost(Option<f64>);
 
-impl AverageCost {
+impl AverageWriteCost {
     fn add_sample(&mut self, bytes: u64, elapsed: Duration) {
         let secs_per_byte = elapsed.as_secs_f64() / (bytes as f64).max(1.0);
         self.0 = Some(self.0.map_or(secs_per_byte, |average| {
-            average + (secs_per_byte.min(average * MAX_SAMPLE_TO_AVERAGE) - average) * NEWEST_SAMPLE_WEIGHT
+            average
+                + (secs_per_byte.min(average * MAX_COST_SAMPLE_TO_AVERAGE_RATIO) - average)
+                    * NEWEST_SAMPLE_WEIGHT
         }));
     }
 }
@@ -52,7 +54,7 @@ impl ZeroingBenefitEstimator {
     pub fn is_worthwhile(&self) -> bool {
         match (self.zeroed_write_cost.0, self.preallocated_write_cost.0, self.zeroing_cost.0) {
             (Some(zeroed_cost), Some(preallocated_cost), Some(zeroing_cost)) => {
-                zeroed_cost + zeroing_cost < preallocated_cost * MAX_ZEROING_COST_RATIO
+                zeroed_cost + zeroing_cost < preallocated_cost * MAX_RELATIVE_COST_OF_ZEROING
             }
             _ => false,
         }

@@ -10,27 +10,27 @@
 use std::time::{Duration, Instant};
 
 /// Minimum time over which rounds are counted for one decision.
-const WINDOW: Duration = Duration::from_secs(1);
+const MIN_MEASUREMENT_DURATION: Duration = Duration::from_secs(1);
 /// Duration from which a small round counts as a stall.
-const STALL_DURATION: Duration = Duration::from_millis(3);
+const MIN_STALL_DURATION: Duration = Duration::from_millis(3);
 /// Number of stalls in a window that suggests throttling.
-const MIN_STALLS: u32 = 3;
+const MIN_STALLS_TO_DETECT_DISK_THROTTLING: u32 = 3;
 /// While a limit is set, fewer stalls also suggest throttling if they take this fraction of the window.
-const MIN_STALLED_FRACTION: f64 = 0.05;
+const MIN_STALLED_TIME_FRACTION: f64 = 0.05;
 /// After a throttled window, the limit is this fraction of the window's rate of rounds.
-const RATE_REDUCTION: f64 = 0.75;
+const ROUND_RATE_REDUCTION_FACTOR: f64 = 0.75;
 /// A new limit is dropped if fewer than this fraction of the previous frames per second are written.
-const MIN_THROUGHPUT_FRACTION: f64 = 0.8;
+const MIN_THROUGHPUT_FRACTION_WHEN_PACED: f64 = 0.8;
 /// Longest interval between rounds, and so the most latency that pacing adds.
-const MAX_INTERVAL: Duration = Duration::from_millis(3);
+const MAX_ROUND_INTERVAL: Duration = Duration::from_millis(3);
 /// A limit ends once its interval is shorter than this.
-const MIN_INTERVAL: Duration = Duration::from_micros(50);
+const MIN_ROUND_INTERVAL: Duration = Duration::from_micros(50);
 /// Number of rounds that may start ahead of the limit, so that a light load is never delayed.
-const BURST_ROUNDS: u32 = 8;
+const MAX_BURST_ROUNDS: u32 = 8;
 /// The interval shrinks by 1 % in each of this many windows without throttling, and then by 10 % per window.
-const CAUTIOUS_WINDOWS: u32 = 30;
+const MEASUREMENTS_BEFORE_FAST_RAMP_UP: u32 = 30;
 /// Time without pacing after a limit did not help. Doubles each time, up to `MAX_BACKOFF_EXPONENT` times.
-const BASE_BACKOFF: Duration = Duration::from_secs(15);
+const INITIAL_PACING_BACKOFF: Duration = Duration::from_secs(15);
 const MAX_BACKOFF_EXPONENT: u32 = 5;
 
 #[derive(Clone, Copy, Debug)]
@@ -43,93 +43,100 @@ pub(super) struct SyncedRound {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Pacer {
-    limit: Option<RateLimit>,
-    window: Option<Window>,
+pub(super) struct RoundPacer {
+    limit: Option<RoundRateLimit>,
+    window: Option<MeasurementWindow>,
     disabled_until: Option<Instant>,
     backoff_exponent: u32,
 }
 
-/// A token bucket that holds `BURST_ROUNDS` and gains one round per `interval`.
+/// A token bucket that holds `MAX_BURST_ROUNDS` and gains one round per `round_interval`.
 #[derive(Debug)]
-struct RateLimit {
-    interval: Duration,
+struct RoundRateLimit {
+    round_interval: Duration,
     bucket_full_at: Instant,
-    windows_without_throttling: u32,
+    measurements_without_throttling: u32,
     /// Frames per second in the window before this limit was set.
-    previous_frame_rate: f64,
+    frames_per_sec_before_limit: f64,
 }
 
 #[derive(Debug)]
-struct Window {
+struct MeasurementWindow {
     started_at: Instant,
-    rounds: u32,
-    frames: u64,
-    stalls: u32,
+    round_count: u32,
+    frame_count: u64,
+    stall_count: u32,
     stalled_time: Duration,
 }
 
-impl Pacer {
+impl RoundPacer {
     /// Returns the earliest time for the next small round, or `None` if there is no limit.
     pub fn next_round_at(&self) -> Option<Instant> {
         let limit = self.limit.as_ref()?;
-        limit.bucket_full_at.checked_sub(limit.interval * BURST_ROUNDS)
+        limit.bucket_full_at.checked_sub(limit.round_interval * MAX_BURST_ROUNDS)
     }
 
     pub fn record(&mut self, round: SyncedRound) {
         let SyncedRound { started_at, ended_at, frame_count, is_small } = round;
         if let Some(limit) = &mut self.limit {
             // Large rounds are not delayed. The upper bound keeps them from building up a debt.
-            let empty_bucket_full_at = started_at + limit.interval * BURST_ROUNDS;
+            let empty_bucket_full_at = started_at + limit.round_interval * MAX_BURST_ROUNDS;
             limit.bucket_full_at =
-                limit.bucket_full_at.clamp(started_at, empty_bucket_full_at) + limit.interval;
+                limit.bucket_full_at.clamp(started_at, empty_bucket_full_at) + limit.round_interval;
         }
-        let empty_window =
-            Window { started_at, rounds: 0, frames: 0, stalls: 0, stalled_time: Duration::ZERO };
+        let empty_window = MeasurementWindow {
+            started_at,
+            round_count: 0,
+            frame_count: 0,
+            stall_count: 0,
+            stalled_time: Duration::ZERO,
+        };
         let window = self.window.get_or_insert(empty_window);
-        window.rounds += 1;
-        window.frames += frame_count;
-        if is_small && ended_at - started_at >= STALL_DURATION {
-            window.stalls += 1;
+        window.round_count += 1;
+        window.frame_count += frame_count;
+        if is_small && ended_at - started_at >= MIN_STALL_DURATION {
+            window.stall_count += 1;
             window.stalled_time += ended_at - started_at;
         }
-        if let Some(window) = self.window.take_if(|window| ended_at >= window.started_at + WINDOW) {
+        if let Some(window) =
+            self.window.take_if(|window| ended_at >= window.started_at + MIN_MEASUREMENT_DURATION)
+        {
             self.adjust_limit(&window, ended_at);
         }
     }
 
-    fn adjust_limit(&mut self, window: &Window, now: Instant) {
+    fn adjust_limit(&mut self, window: &MeasurementWindow, now: Instant) {
         let elapsed = now - window.started_at;
-        let frame_rate = window.frames as f64 / elapsed.as_secs_f64();
-        let is_throttled = window.stalls >= MIN_STALLS
-            || self.limit.is_some() && window.stalled_time >= elapsed.mul_f64(MIN_STALLED_FRACTION);
-        let longer_interval = (elapsed / window.rounds).div_f64(RATE_REDUCTION);
+        let frame_rate = window.frame_count as f64 / elapsed.as_secs_f64();
+        let is_throttled = window.stall_count >= MIN_STALLS_TO_DETECT_DISK_THROTTLING
+            || self.limit.is_some() && window.stalled_time >= elapsed.mul_f64(MIN_STALLED_TIME_FRACTION);
+        let longer_interval = (elapsed / window.round_count).div_f64(ROUND_RATE_REDUCTION_FACTOR);
         let can_slow_down =
-            longer_interval <= MAX_INTERVAL && self.disabled_until.is_none_or(|until| until <= now);
+            longer_interval <= MAX_ROUND_INTERVAL && self.disabled_until.is_none_or(|until| until <= now);
         let has_lost_throughput = self.limit.as_ref().is_some_and(|limit| {
-            limit.windows_without_throttling == 0
-                && frame_rate < limit.previous_frame_rate * MIN_THROUGHPUT_FRACTION
+            limit.measurements_without_throttling == 0
+                && frame_rate < limit.frames_per_sec_before_limit * MIN_THROUGHPUT_FRACTION_WHEN_PACED
         });
         if has_lost_throughput || self.limit.is_some() && is_throttled && !can_slow_down {
             self.limit = None;
-            self.disabled_until = Some(now + BASE_BACKOFF * (1 << self.backoff_exponent));
+            self.disabled_until = Some(now + INITIAL_PACING_BACKOFF * (1 << self.backoff_exponent));
             self.backoff_exponent = (self.backoff_exponent + 1).min(MAX_BACKOFF_EXPONENT);
         } else if is_throttled && can_slow_down {
-            self.limit = Some(RateLimit {
-                interval: longer_interval,
+            self.limit = Some(RoundRateLimit {
+                round_interval: longer_interval,
                 bucket_full_at: now,
-                windows_without_throttling: 0,
-                previous_frame_rate: frame_rate,
+                measurements_without_throttling: 0,
+                frames_per_sec_before_limit: frame_rate,
             });
         } else if let Some(limit) = &mut self.limit {
-            limit.windows_without_throttling += 1;
-            if limit.windows_without_throttling <= CAUTIOUS_WINDOWS {
-                limit.interval = limit.interval.mul_f64(0.99);
+            limit.measurements_without_throttling += 1;
+            if limit.measurements_without_throttling <= MEASUREMENTS_BEFORE_FAST_RAMP_UP {
+                limit.round_interval = limit.round_interval.mul_f64(0.99);
             } else {
-                limit.interval = limit.interval.mul_f64(0.9);
+                limit.round_interval = limit.round_interval.mul_f64(0.9);
                 self.backoff_exponent = 0;
             }
-            self.limit.take_if(|limit| limit.interval < MIN_INTERVAL);
+            self.limit.take_if(|limit| limit.round_interval < MIN_ROUND_INTERVAL);
         }
     }
 }
@@ -190,7 +197,7 @@ mod tests {
 
     /// Writes an event every `event_interval` for `seconds`.
     fn simulate(
-        pacer: &mut Pacer,
+        pacer: &mut RoundPacer,
         mut disk: impl FnMut(u64) -> u64,
         event_interval: u64,
         seconds: u64,
@@ -224,8 +231,8 @@ mod tests {
     #[test]
     fn stays_below_iops_limit() {
         for outcome in [
-            simulate(&mut Pacer::default(), sliced_disk(), HEAVY_LOAD, 90),
-            simulate(&mut Pacer::default(), token_bucket_disk(), HEAVY_LOAD, 90),
+            simulate(&mut RoundPacer::default(), sliced_disk(), HEAVY_LOAD, 90),
+            simulate(&mut RoundPacer::default(), token_bucket_disk(), HEAVY_LOAD, 90),
         ] {
             assert!(outcome.p99_latency < 1_500, "{outcome:?}");
         }
@@ -234,11 +241,11 @@ mod tests {
     #[test]
     fn delays_nothing_without_throttling() {
         for outcome in [
-            simulate(&mut Pacer::default(), |now| now + ROUND_TIME, HEAVY_LOAD, 10),
-            simulate(&mut Pacer::default(), |now| now + 8_000, HEAVY_LOAD, 10),
-            simulate(&mut Pacer::default(), stalling_disk(700_000), HEAVY_LOAD, 10),
-            simulate(&mut Pacer::default(), sliced_disk(), 1_000, 10),
-            simulate(&mut Pacer::default(), stalling_disk(BUDGET_PERIOD), 5_000, 10),
+            simulate(&mut RoundPacer::default(), |now| now + ROUND_TIME, HEAVY_LOAD, 10),
+            simulate(&mut RoundPacer::default(), |now| now + 8_000, HEAVY_LOAD, 10),
+            simulate(&mut RoundPacer::default(), stalling_disk(700_000), HEAVY_LOAD, 10),
+            simulate(&mut RoundPacer::default(), sliced_disk(), 1_000, 10),
+            simulate(&mut RoundPacer::default(), stalling_disk(BUDGET_PERIOD), 5_000, 10),
         ] {
             assert_eq!(outcome.delayed_rounds, 0, "{outcome:?}");
         }
@@ -246,19 +253,19 @@ mod tests {
 
     #[test]
     fn keeps_throughput_of_sequential_client() {
-        let outcome = simulate(&mut Pacer::default(), sliced_disk(), SEQUENTIAL_CLIENT, 90);
+        let outcome = simulate(&mut RoundPacer::default(), sliced_disk(), SEQUENTIAL_CLIENT, 90);
         assert!(outcome.rounds > 90 * 1_450, "the disk allows 1,500 rounds per second: {outcome:?}");
     }
 
     #[test]
     fn gives_up_if_stalls_have_another_cause() {
-        let outcome = simulate(&mut Pacer::default(), stalling_disk(BUDGET_PERIOD), HEAVY_LOAD, 90);
+        let outcome = simulate(&mut RoundPacer::default(), stalling_disk(BUDGET_PERIOD), HEAVY_LOAD, 90);
         assert!(outcome.delayed_rounds < outcome.rounds / 5, "{outcome:?}");
     }
 
     #[test]
     fn ends_limit_after_throttling_ends() {
-        let (mut pacer, mut limited_disk) = (Pacer::default(), sliced_disk());
+        let (mut pacer, mut limited_disk) = (RoundPacer::default(), sliced_disk());
         let disk = |now: u64| if now < 5 * SECOND { limited_disk(now) } else { now + ROUND_TIME };
         let outcome = simulate(&mut pacer, disk, HEAVY_LOAD, 70);
         assert!(outcome.delayed_rounds > 0 && pacer.next_round_at().is_none(), "{outcome:?}, {pacer:?}");

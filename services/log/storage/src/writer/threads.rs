@@ -10,24 +10,24 @@ use std::time::Instant;
 
 use parking_lot::MutexGuard;
 
-use super::inline::MAX_INLINE_BYTES;
+use super::inline::MAX_INLINE_WRITE_BYTES;
 use super::pacer::SyncedRound;
 use super::round_writer::RoundWriter;
-use super::{Shared, WriterConfig, into_io_error};
+use super::{SharedWriterState, WriterConfig, into_io_error};
 use crate::volume::WriteError;
 
 type RoundWriterGuard<'a> = MutexGuard<'a, Option<RoundWriter>>;
 
-/// Writes the next round, and unlocks `round_writer` during the I/O. The caller holds `Shared::round_gate`. Returns
+/// Writes the next round, and unlocks `round_writer` during the I/O. The caller holds `SharedWriterState::rounds_in_flight_lock`. Returns
 /// whether a round was written.
 fn write_next_round(
-    shared: &Shared,
+    shared: &SharedWriterState,
     round_writer: &mut RoundWriterGuard<'_>,
     only_if_large: bool,
 ) -> Result<bool, WriteError> {
     let Some(writer_state) = round_writer.as_mut() else { return Ok(false) };
     let Some(mut round) = writer_state.begin_round(shared, only_if_large)? else { return Ok(false) };
-    if round.leaves_backlog && shared.may_overlap.load(Ordering::Relaxed) {
+    if round.has_leftover_entries && shared.may_overlap_rounds.load(Ordering::Relaxed) {
         let _queue = shared.queue.lock();
         shared.wake_one_thread(true);
     }
@@ -38,30 +38,31 @@ fn write_next_round(
     writer_state.end_round(round.write, shared)?;
     let mut queue = shared.queue.lock();
     queue.last_write_at = Some(ended_at);
-    let is_small = round.body_bytes as u64 <= MAX_INLINE_BYTES;
+    let is_small = round.body_bytes as u64 <= MAX_INLINE_WRITE_BYTES;
     queue.pacer.record(SyncedRound { started_at, ended_at, frame_count: round.frame_count, is_small });
     Ok(true)
 }
 
 /// Runs the writer thread until shutdown or a failure.
-pub(super) fn run_writer(shared: &Shared, config: WriterConfig) -> io::Result<()> {
+pub(super) fn run_writer(shared: &SharedWriterState, config: WriterConfig) -> io::Result<()> {
     loop {
-        let gate = shared.round_gate.read();
+        let gate = shared.rounds_in_flight_lock.read();
         let mut round_writer = shared.round_writer.lock();
         let Some(writer_state) = round_writer.as_mut() else { return Ok(()) };
         let mut queue = shared.queue.lock();
-        if queue.stopped {
+        if queue.is_stopped {
             return Ok(());
         }
         let is_drained = writer_state.is_drained();
         if is_drained && queue.submissions.is_empty() {
             let needs_empty_round = !writer_state.volume.last_round_is_empty();
-            let idle_at = queue.last_write_at.map_or_else(Instant::now, |at| at + config.empty_round_delay);
+            let idle_at =
+                queue.last_write_at.map_or_else(Instant::now, |at| at + config.idle_time_before_empty_round);
             let is_stopping = queue.is_stop_requested;
             if is_stopping || needs_empty_round && idle_at <= Instant::now() {
                 // Do not hold the queue lock during disk I/O.
                 drop(queue);
-                match writer_state.volume.write_idle_round() {
+                match writer_state.volume.write_empty_round_if_needed() {
                     // Skip the empty round on a full disk. Any later round is the same proof of a sync.
                     Ok(_) | Err(WriteError::NoSpace) => {}
                     Err(error) => return Err(into_io_error(error)),
@@ -76,13 +77,13 @@ pub(super) fn run_writer(shared: &Shared, config: WriterConfig) -> io::Result<()
             if needs_empty_round {
                 shared.writer_wakeup.wait_until(&mut queue, idle_at);
             } else {
-                queue.is_parked = true;
+                queue.is_writer_thread_parked = true;
                 shared.writer_wakeup.wait(&mut queue);
-                queue.is_parked = false;
+                queue.is_writer_thread_parked = false;
             }
             continue;
         }
-        if let Some(due_at) = queue.paced_until().filter(|_| is_drained) {
+        if let Some(due_at) = queue.rate_limited_until().filter(|_| is_drained) {
             drop((round_writer, gate));
             shared.writer_wakeup.wait_until(&mut queue, due_at);
             continue;
@@ -97,7 +98,7 @@ pub(super) fn run_writer(shared: &Shared, config: WriterConfig) -> io::Result<()
                 let mut queue = shared.queue.lock();
                 drop((round_writer, gate));
                 // The overlap thread has the round in flight, and wakes this thread when it stops writing.
-                if is_blocked && queue.submissions.is_empty() && !queue.stopped {
+                if is_blocked && queue.submissions.is_empty() && !queue.is_stopped {
                     shared.writer_wakeup.wait(&mut queue);
                 }
             }
@@ -115,21 +116,21 @@ pub(super) fn run_writer(shared: &Shared, config: WriterConfig) -> io::Result<()
 }
 
 /// Runs the overlap thread, which writes large rounds while the writer thread is busy, until the writer has stopped.
-pub(super) fn run_overlap_writer(shared: &Shared) {
+pub(super) fn run_overlapping_round_writer(shared: &SharedWriterState) {
     let mut queue = shared.queue.lock();
-    while !queue.stopped {
-        shared.overlap_wakeup.wait(&mut queue);
+    while !queue.is_stopped {
+        shared.overlapping_writer_wakeup.wait(&mut queue);
         MutexGuard::unlocked(&mut queue, || while write_large_round(shared) {});
         shared.writer_wakeup.notify_one();
     }
 }
 
 /// Returns whether a round was written. After an error, the writer thread meets the same error when it retries.
-fn write_large_round(shared: &Shared) -> bool {
-    let _gate = shared.round_gate.read();
+fn write_large_round(shared: &SharedWriterState) -> bool {
+    let _gate = shared.rounds_in_flight_lock.read();
     let mut round_writer = shared.round_writer.lock();
     let mut queue = shared.queue.lock();
-    let Some(writer_state) = round_writer.as_mut().filter(|_| !queue.stopped) else { return false };
+    let Some(writer_state) = round_writer.as_mut().filter(|_| !queue.is_stopped) else { return false };
     writer_state.enqueue_all(queue.take());
     drop(queue);
     write_next_round(shared, &mut round_writer, true).unwrap_or(false)
@@ -137,20 +138,22 @@ fn write_large_round(shared: &Shared) -> bool {
 
 /// Writes the queued submissions on the calling thread, if they are small and can be written quickly. Returns whether
 /// the writer thread must be woken, or `None` once the writer has stopped.
-pub(super) fn write_inline(shared: &Shared) -> Option<bool> {
-    let Some(_gate) = shared.round_gate.try_write() else { return Some(true) };
+pub(super) fn write_on_calling_thread(shared: &SharedWriterState) -> Option<bool> {
+    let Some(_gate) = shared.rounds_in_flight_lock.try_write() else { return Some(true) };
     let Some(mut round_writer) = shared.round_writer.try_lock() else { return Some(true) };
     let writer_state = round_writer.as_mut()?;
     let mut queue = shared.queue.lock();
     // If another thread saw the disk fail, no queued submission may be written or reported as durable.
-    if queue.stopped || !writer_state.is_drained() {
+    if queue.is_stopped || !writer_state.is_drained() {
         return Some(true);
     }
     if queue.submissions.is_empty() {
         return Some(false);
     }
     // Rolling to a new file takes several syncs, which is too slow to do inline.
-    if queue.total_bytes > MAX_INLINE_BYTES || !writer_state.volume.has_room_in_file(2 * MAX_INLINE_BYTES) {
+    if queue.total_bytes > MAX_INLINE_WRITE_BYTES
+        || !writer_state.volume.has_room_in_file(2 * MAX_INLINE_WRITE_BYTES)
+    {
         return Some(true);
     }
     writer_state.enqueue_all(queue.take());
@@ -160,7 +163,7 @@ pub(super) fn write_inline(shared: &Shared) -> Option<bool> {
     let ended_at = Instant::now();
     let is_drained = round_writer.as_ref()?.is_drained();
     let mut queue = shared.queue.lock();
-    queue.inline_writer.record_round(ended_at - started_at, ended_at);
+    queue.inline_write_policy.record_round(ended_at - started_at, ended_at);
     // Wake the writer thread if it must retry, report a failure, write more, or start its idle timer.
-    Some(result.is_err() || !is_drained || !queue.submissions.is_empty() || queue.is_parked)
+    Some(result.is_err() || !is_drained || !queue.submissions.is_empty() || queue.is_writer_thread_parked)
 }

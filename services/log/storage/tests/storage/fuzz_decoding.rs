@@ -4,9 +4,9 @@ use crate::common::{formatted_disk, header_fields, shard};
 use bytes::Bytes;
 use meridian_storage::record::VolumeRecord;
 use meridian_storage::round::{CrcSeed, RoundBuilder, RoundHeader};
-use meridian_storage::volume::{FileHeader, file_name};
+use meridian_storage::volume::{FileHeader, volume_file_name};
 use meridian_storage::{
-    ChainHash, Disk, DiskIdentity, Entry, Frame, FrameHeader, Promise, Volume, VolumeConfig,
+    ChainHash, Disk, DiskIdentity, EpochPromise, Frame, FrameHeader, Volume, VolumeConfig, VolumeEntry,
 };
 use meridian_types::{Boot, LeaderEpoch, LogEpoch, Seq};
 use proptest::collection::vec;
@@ -24,27 +24,38 @@ fn frame_strategy() -> impl Strategy<Value = Frame> {
     )
 }
 
-fn entry_strategy() -> impl Strategy<Value = Entry> {
+fn entry_strategy() -> impl Strategy<Value = VolumeEntry> {
     prop_oneof![
-        frame_strategy().prop_map(Entry::Frame),
+        frame_strategy().prop_map(VolumeEntry::Frame),
         (any::<u16>(), any::<u32>(), any::<u64>()).prop_map(|(no, epoch, boot)| {
-            Entry::Promise(Promise { shard: shard(no), epoch: LeaderEpoch(epoch), boot: Boot(boot) })
+            VolumeEntry::EpochPromise(EpochPromise {
+                shard: shard(no),
+                epoch: LeaderEpoch(epoch),
+                boot_count: Boot(boot),
+            })
         }),
-        (any::<u16>(), any::<u64>())
-            .prop_map(|(no, from)| Entry::Truncation { shard: shard(no), from: Seq(from) }),
-        frame_strategy().prop_map(Entry::Moved),
+        (any::<u16>(), any::<u64>()).prop_map(|(no, from)| VolumeEntry::Truncation {
+            shard: shard(no),
+            first_dropped_seq: Seq(from)
+        }),
+        frame_strategy().prop_map(VolumeEntry::MovedFrame),
         (any::<u16>(), any::<u64>()).prop_map(|(no, from)| {
-            Entry::Doubt { shard: shard(no), from: (from > 0).then_some(Seq(from)) }
+            VolumeEntry::InDoubtStateChange {
+                shard: shard(no),
+                doubt_start_seq: (from > 0).then_some(Seq(from)),
+            }
         }),
-        (any::<u16>(), any::<u64>())
-            .prop_map(|(no, through)| Entry::Applied { shard: shard(no), through: Seq(through) }),
+        (any::<u16>(), any::<u64>()).prop_map(|(no, through)| VolumeEntry::AppliedSeq {
+            shard: shard(no),
+            through_seq: Seq(through)
+        }),
     ]
 }
 
 proptest! {
     #[test]
     fn decoders_never_panic(bytes in vec(any::<u8>(), 0..300), offset in any::<u64>()) {
-        let secret = DiskIdentity::read(&*formatted_disk(1)).unwrap().secret;
+        let secret = DiskIdentity::read(&*formatted_disk(1)).unwrap().crc_secret;
         let _ = Frame::parse(Bytes::from(bytes.clone()));
         let _ = FrameHeader::decode(&bytes);
         let _ = VolumeRecord::decode(&bytes);
@@ -72,12 +83,12 @@ proptest! {
         bit in 0..8u8,
         number in any::<u64>(),
     ) {
-        let secret = DiskIdentity::read(&*formatted_disk(1)).unwrap().secret;
+        let secret = DiskIdentity::read(&*formatted_disk(1)).unwrap().crc_secret;
         let mut round = RoundBuilder::new(10);
         for entry in &round_entries {
             round.push(entry);
         }
-        let mut bytes = round.seal(&secret, 3, number, 4096).to_vec();
+        let mut bytes = round.finalise(&secret, 3, number, 4096).to_vec();
         prop_assert_eq!(bytes.len() as u64, round.padded_len());
         let checksummed_len = 64 + round.body_len();
         prop_assert!(bytes[checksummed_len..].iter().all(|byte| *byte == 0));
@@ -97,18 +108,18 @@ proptest! {
         bodies in vec((vec(any::<u8>(), 0..300), any::<u32>()), 0..3),
     ) {
         let disk = formatted_disk(1);
-        let config = VolumeConfig { file_bytes: 8 * 4096, max_round_bytes: 4096, spare_files: 0, reserve_bytes: 0 };
+        let config = VolumeConfig { file_bytes: 8 * 4096, max_round_bytes: 4096, spare_file_count: 0, disk_reserve_bytes: 0 };
         let (volume, _) = Volume::open(disk.clone(), config, &|_| Seq::ZERO).unwrap();
-        let secret = volume.identity().secret;
-        let (file, next) = (disk.open(&file_name(1)).unwrap(), volume.next_round());
+        let secret = volume.identity().crc_secret;
+        let (file, next) = (disk.open(&volume_file_name(1)).unwrap(), volume.next_round_number());
         // Add rounds to the file that have valid CRCs, but arbitrary entries and lengths.
         for (i, (body, len)) in bodies.iter().enumerate() {
             let byte_offset = (2 + i as u64) * 4096;
             let seed = CrcSeed::new(&secret, 1);
             let body_len = if i == 0 { *len } else { body.len() as u32 };
             let header = RoundHeader {
-                generation: 1, round_number: next + i as u64, byte_offset, body_len, entry_count: 1, body_crc: seed.crc(body),
-                overlaps_previous: len % 2 == 1,
+                file_generation: 1, round_number: next + i as u64, byte_offset, body_len, entry_count: 1, body_crc: seed.crc(body),
+                overlaps_previous_round: len % 2 == 1,
             };
             file.write_at(&[&header.encode(seed)[..], body].concat(), byte_offset).unwrap();
         }
@@ -118,7 +129,7 @@ proptest! {
             file.write_at(&bytes, byte_offset).unwrap();
         }
         if let Ok((mut volume, _)) = Volume::open(disk.clone(), config, &|_| Seq::ZERO) {
-            let result = volume.write_round(&[Entry::Truncation { shard: shard(0), from: Seq(1) }]);
+            let result = volume.write_round(&[VolumeEntry::Truncation { shard: shard(0), first_dropped_seq: Seq(1) }]);
             prop_assert!(result.is_ok(), "{:?}", result);
         }
     }

@@ -7,13 +7,13 @@ use std::path::PathBuf;
 
 use crate::common::{VOLUME_SECRET, VolumeModel, formatted_disk, header_fields, shard};
 use bytes::Bytes;
-use meridian_storage::index::RecentBatch;
+use meridian_storage::index::RecentProducerBatch;
 use meridian_storage::record::VolumeRecord;
 use meridian_storage::round::{CrcSeed, RoundBuilder, RoundHeader};
-use meridian_storage::volume::{FileHeader, ReleasedFiles, file_name};
+use meridian_storage::volume::{FileHeader, ReleasedFiles, volume_file_name};
 use meridian_storage::{
-    ChainHash, Disk, DiskIdentity, DroppedRun, Entry, Frame, FrameHeader, FrameKind, Promise, Volume,
-    VolumeConfig,
+    ChainHash, Disk, DiskIdentity, DroppedFrameRun, EpochPromise, Frame, FrameHeader, FrameKind, Volume,
+    VolumeConfig, VolumeEntry,
 };
 use meridian_types::{
     Boot, Hlc, LeaderEpoch, LogEpoch, Offset, Origin, Partition, ProducerEpoch, ProducerId, Seq, StreamId,
@@ -76,7 +76,7 @@ fn sample_frame(kind: FrameKind) -> Frame {
         stream: StreamId(0x1f20_2122_2324_2526),
         partition: Partition(0x2728_292a),
         base_offset: Offset(0x2b2c_2d2e_2f30_3132),
-        events: 0x3334_3536,
+        event_count: 0x3334_3536,
         payload_len: 0,
         payload_crc: 0,
         chain_hash: ChainHash::GENESIS,
@@ -100,8 +100,9 @@ fn frame_encoding_is_stable() {
 
 #[test]
 fn checkpoint_encoding_is_stable() {
-    let mut run = DroppedRun::new(&sample_frame(FrameKind::Events).header, Timestamp(0x4142_4344_4546_4748));
-    let batch = RecentBatch {
+    let mut run =
+        DroppedFrameRun::new(&sample_frame(FrameKind::Events).header, Timestamp(0x4142_4344_4546_4748));
+    let batch = RecentProducerBatch {
         first_sequence: 0x5152_5354,
         last_sequence: 0x5556_5758,
         base_offset: Offset(0x595a_5b5c_5d5e_5f60),
@@ -109,24 +110,34 @@ fn checkpoint_encoding_is_stable() {
         hlc: Hlc(0x6162_6364_6566_6768),
     };
     let producer = (StreamId(0x6970), Partition(0x7172), ProducerId(0x7374_7576_7778_797a));
-    run.record_batch(producer, ProducerEpoch(0x7b7c), batch);
+    run.record_producer_batch(producer, ProducerEpoch(0x7b7c), batch);
     assert_golden("checkpoint", &run.to_checkpoint().to_bytes());
 }
 
 #[test]
 fn record_encoding_is_stable() {
-    let promise =
-        Promise { shard: shard(3), epoch: LeaderEpoch(0x0102_0304), boot: Boot(0x0506_0708_090a_0b0c) };
-    let truncation = VolumeRecord::Truncation { shard: shard(4), from: Seq(0x0d0e_0f10_1112_1314) };
-    let moved_record = VolumeRecord::Moved { shard: shard(5), seq: Seq(0x1516_1718_191a_1b1c) };
-    let doubt_record = VolumeRecord::Doubt { shard: shard(6), from: Some(Seq(0x1d1e_1f20_2122_2324)) };
+    let promise = EpochPromise {
+        shard: shard(3),
+        epoch: LeaderEpoch(0x0102_0304),
+        boot_count: Boot(0x0506_0708_090a_0b0c),
+    };
+    let truncation =
+        VolumeRecord::Truncation { shard: shard(4), first_dropped_seq: Seq(0x0d0e_0f10_1112_1314) };
+    let moved_record = VolumeRecord::MovedFrame { shard: shard(5), seq: Seq(0x1516_1718_191a_1b1c) };
+    let doubt_record = VolumeRecord::InDoubtStateChange {
+        shard: shard(6),
+        doubt_start_seq: Some(Seq(0x1d1e_1f20_2122_2324)),
+    };
     let cases = [
-        ("record_promise", VolumeRecord::Promise(promise)),
+        ("record_promise", VolumeRecord::EpochPromise(promise)),
         ("record_truncation", truncation),
         ("record_moved", moved_record),
         ("record_doubt", doubt_record),
-        ("record_applied", VolumeRecord::Applied { shard: shard(7), through: Seq(0x2526_2728_292a_2b2c) }),
-        ("record_doubt_over", VolumeRecord::Doubt { shard: shard(6), from: None }),
+        (
+            "record_applied",
+            VolumeRecord::AppliedSeq { shard: shard(7), through_seq: Seq(0x2526_2728_292a_2b2c) },
+        ),
+        ("record_doubt_over", VolumeRecord::InDoubtStateChange { shard: shard(6), doubt_start_seq: None }),
     ];
     for (name, record) in cases {
         assert_golden(name, &record.encode());
@@ -136,17 +147,21 @@ fn record_encoding_is_stable() {
 
 #[test]
 fn write_round_encoding_is_stable() {
-    let secret = DiskIdentity::read(&*formatted_disk(1)).unwrap().secret;
+    let secret = DiskIdentity::read(&*formatted_disk(1)).unwrap().crc_secret;
     let mut round = RoundBuilder::new(4096);
-    assert_golden("round_empty", round.seal(&secret, 5, 6, 4096));
-    round.push(&Entry::Promise(Promise { shard: shard(1), epoch: LeaderEpoch(2), boot: Boot(3) }));
-    round.push(&Entry::Truncation { shard: shard(1), from: Seq(1) });
-    round.push(&Entry::Frame(Frame::build(
+    assert_golden("round_empty", round.finalise(&secret, 5, 6, 4096));
+    round.push(&VolumeEntry::EpochPromise(EpochPromise {
+        shard: shard(1),
+        epoch: LeaderEpoch(2),
+        boot_count: Boot(3),
+    }));
+    round.push(&VolumeEntry::Truncation { shard: shard(1), first_dropped_seq: Seq(1) });
+    round.push(&VolumeEntry::Frame(Frame::build(
         header_fields(shard(1), Seq(1), LogEpoch(2)),
         ChainHash::GENESIS,
         Bytes::from_static(b"an event"),
     )));
-    let bytes = round.seal(&secret, 5, 7, 8192);
+    let bytes = round.finalise(&secret, 5, 7, 8192);
     assert_golden("round", bytes);
     let header = RoundHeader::decode(bytes, &secret, 5, 8192).unwrap();
     assert_eq!((header.round_number, header.entry_count, header.body_len), (7, 3, 32 + 32 + 88 + 8));
@@ -157,26 +172,26 @@ fn write_round_encoding_is_stable() {
 
 #[test]
 fn overlapping_round_encoding_is_stable() {
-    let secret = DiskIdentity::read(&*formatted_disk(1)).unwrap().secret;
+    let secret = DiskIdentity::read(&*formatted_disk(1)).unwrap().crc_secret;
     let mut round = RoundBuilder::new(4096);
-    round.set_overlaps_previous(true);
-    let bytes = round.seal(&secret, 5, 6, 4096);
+    round.set_overlaps_previous_round(true);
+    let bytes = round.finalise(&secret, 5, 6, 4096);
     assert_golden("round_overlapping", bytes);
-    assert!(RoundHeader::decode(bytes, &secret, 5, 4096).unwrap().overlaps_previous);
+    assert!(RoundHeader::decode(bytes, &secret, 5, 4096).unwrap().overlaps_previous_round);
 }
 
 #[test]
 fn moved_frame_encoding_is_stable() {
-    let secret = DiskIdentity::read(&*formatted_disk(1)).unwrap().secret;
+    let secret = DiskIdentity::read(&*formatted_disk(1)).unwrap().crc_secret;
     let mut round = RoundBuilder::new(4096);
-    round.push(&Entry::Doubt { shard: shard(1), from: Some(Seq(9)) });
+    round.push(&VolumeEntry::InDoubtStateChange { shard: shard(1), doubt_start_seq: Some(Seq(9)) });
     let moved_entry = Frame::build(
         header_fields(shard(1), Seq(3), LogEpoch(2)),
         ChainHash([7; 16]),
         Bytes::from_static(b"again"),
     );
-    assert_eq!(round.push(&Entry::Moved(moved_entry)), 64 + 32 + 32, "the place is the frame's");
-    let bytes = round.seal(&secret, 5, 7, 8192);
+    assert_eq!(round.push(&VolumeEntry::MovedFrame(moved_entry)), 64 + 32 + 32, "the place is the frame's");
+    let bytes = round.finalise(&secret, 5, 7, 8192);
     assert_golden("round_moved", bytes);
     let header = RoundHeader::decode(bytes, &secret, 5, 8192).unwrap();
     assert_eq!((header.entry_count, header.body_len), (2, 32 + 32 + 88 + 5));
@@ -184,11 +199,11 @@ fn moved_frame_encoding_is_stable() {
 
 #[test]
 fn file_header_encoding_is_stable() {
-    let secret = DiskIdentity::read(&*formatted_disk(1)).unwrap().secret;
+    let secret = DiskIdentity::read(&*formatted_disk(1)).unwrap().crc_secret;
     let header = FileHeader {
         file_number: 0x0102_0304_0506_0708,
         generation: 0x090a_0b0c_0d0e_0f10,
-        first_round: 0x1112_1314_1516_1718,
+        first_round_number: 0x1112_1314_1516_1718,
         file_len_bytes: 0x191a_1b1c_1d1e_1f20,
         released_files: ReleasedFiles::default(),
     };
@@ -201,8 +216,12 @@ fn file_header_encoding_is_stable() {
 #[test]
 fn released_files_encoding_is_stable() {
     let disk = formatted_disk(1);
-    let config =
-        VolumeConfig { file_bytes: 8 * 4096, max_round_bytes: 4096, spare_files: 0, reserve_bytes: 0 };
+    let config = VolumeConfig {
+        file_bytes: 8 * 4096,
+        max_round_bytes: 4096,
+        spare_file_count: 0,
+        disk_reserve_bytes: 0,
+    };
     let (mut volume, _) = Volume::open(disk.clone(), config, &|_| Seq::ZERO).unwrap();
     assert!(volume.release_files(&[], &[]).unwrap().is_empty());
     assert_eq!(volume.release_files(&[(1, 1)], &[]).unwrap(), [1]);
@@ -214,38 +233,46 @@ fn released_files_encoding_is_stable() {
 #[test]
 fn volume_layout_is_stable() {
     let disk = formatted_disk(1);
-    let config =
-        VolumeConfig { file_bytes: 8 * 4096, max_round_bytes: 4096, spare_files: 0, reserve_bytes: 0 };
-    assert_eq!(DiskIdentity::increment_boot(&*disk).unwrap(), Boot(1));
+    let config = VolumeConfig {
+        file_bytes: 8 * 4096,
+        max_round_bytes: 4096,
+        spare_file_count: 0,
+        disk_reserve_bytes: 0,
+    };
+    assert_eq!(DiskIdentity::increment_boot_count(&*disk).unwrap(), Boot(1));
     let (mut volume, _) = Volume::open(disk.clone(), config, &|_| Seq::ZERO).unwrap();
     let frame = Frame::build(
         header_fields(shard(0), Seq(1), LogEpoch(1)),
         ChainHash::GENESIS,
         Bytes::from_static(b"x"),
     );
-    volume.write_round(&[Entry::Frame(frame)]).unwrap();
-    volume.write_idle_round().unwrap();
+    volume.write_round(&[VolumeEntry::Frame(frame)]).unwrap();
+    volume.write_empty_round_if_needed().unwrap();
     let file_names = disk.list().unwrap();
     assert_eq!(file_names, ["volume-0000000000000001.rounds", "volume.boot", "volume.made", "volume.meta"]);
     assert_golden("volume", &disk.contents(&file_names[0]).unwrap());
     assert_golden("boot", &disk.contents("volume.boot").unwrap());
     assert_golden("meta", &disk.contents("volume.meta").unwrap());
-    assert_eq!(volume.identity().secret, DiskIdentity::read(&*disk).unwrap().secret);
+    assert_eq!(volume.identity().crc_secret, DiskIdentity::read(&*disk).unwrap().crc_secret);
     assert!(!format!("{:?}", volume.identity()).contains("48"), "the secret {VOLUME_SECRET:?} is not shown");
 }
 
 /// Volume format 3: three rounds of one frame each, of which the second and third overlap their predecessors.
 #[test]
 fn volume_with_overlapping_rounds_is_stable_and_readable() {
-    let config =
-        VolumeConfig { file_bytes: 8 * 4096, max_round_bytes: 4096, spare_files: 0, reserve_bytes: 0 };
+    let config = VolumeConfig {
+        file_bytes: 8 * 4096,
+        max_round_bytes: 4096,
+        spare_file_count: 0,
+        disk_reserve_bytes: 0,
+    };
     let disk = formatted_disk(1);
     let (mut volume, _) = Volume::open(disk.clone(), config, &|_| Seq::ZERO).unwrap();
     let (mut model, mut previous_write) = (VolumeModel::default(), None);
     for _ in 0..3 {
-        let entries = [Entry::Frame(model.next_frame(shard(0), LogEpoch(1), b"x".to_vec()))];
+        let entries = [VolumeEntry::Frame(model.next_frame(shard(0), LogEpoch(1), b"x".to_vec()))];
         model.apply(&entries, None);
-        assert_eq!(volume.can_overlap(89), previous_write.is_some());
+        assert_eq!(volume.can_start_overlapping_round(89), previous_write.is_some());
         let mut write = volume.begin_round(&entries).unwrap();
         write.run();
         if let Some(write) = previous_write.replace(write) {
@@ -253,13 +280,13 @@ fn volume_with_overlapping_rounds_is_stable_and_readable() {
             assert!(volume.take_synced_round().unwrap().is_some());
         }
     }
-    assert_golden("volume_overlapping", &disk.contents(&file_name(1)).unwrap());
+    assert_golden("volume_overlapping", &disk.contents(&volume_file_name(1)).unwrap());
 
     let open_stored = |torn_round_offset: Option<u64>| {
         let disk = formatted_disk(1);
-        disk.create(&file_name(1)).unwrap().write_at(&read_golden("volume_overlapping"), 0).unwrap();
+        disk.create(&volume_file_name(1)).unwrap().write_at(&read_golden("volume_overlapping"), 0).unwrap();
         if let Some(byte_offset) = torn_round_offset {
-            disk.zero_range(&file_name(1), byte_offset, 512);
+            disk.zero_range(&volume_file_name(1), byte_offset, 512);
         }
         Volume::open(disk, config, &|_| Seq::ZERO).unwrap()
     };
@@ -267,5 +294,5 @@ fn volume_with_overlapping_rounds_is_stable_and_readable() {
     assert_eq!(model.first_difference(&recovered, &volume.reader(), &|_| Seq::ZERO), None);
     // The third round does not prove that the second was synced.
     let (_, recovered) = open_stored(Some(3 * 4096));
-    assert_eq!((recovered.shards[&shard(0)].frames.len(), recovered.damage.len()), (1, 0));
+    assert_eq!((recovered.shards[&shard(0)].unapplied_frames.len(), recovered.damage.len()), (1, 0));
 }

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::index_model::{Workload, shards};
-use meridian_storage::index::{Index, RocksConfig, RocksKeyValue};
+use meridian_storage::index::{Index, RocksConfig, RocksKeyValueStore};
 use meridian_types::Seq;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -41,7 +41,7 @@ fn open_index(dir: &Path) -> Index {
     // Small memtables make RocksDB also flush on its own, at arbitrary moments.
     let config =
         RocksConfig { memtable_bytes: 256 << 10, block_cache_bytes: 1 << 20, ..RocksConfig::default() };
-    let kv = RocksKeyValue::open(dir, &config).expect("open RocksDB");
+    let kv = RocksKeyValueStore::open(dir, &config).expect("open RocksDB");
     Index::open(Arc::new(kv)).expect("open index")
 }
 
@@ -55,7 +55,7 @@ fn run_child(dir: &Path, seed: u64, kill_number: u64) -> ! {
     let mut out = std::io::stdout().lock();
     writeln!(out, "\n{START_MARKER}").expect("write to parent");
     let applied_seq_of =
-        |shard| index.applied_mark(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
+        |shard| index.last_applied_frame(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
     loop {
         let shard_index = rng.random_range(0..shards.len());
         let from = applied_seq_of(shards[shard_index]).next();
@@ -68,7 +68,7 @@ fn run_child(dir: &Path, seed: u64, kill_number: u64) -> ! {
             for (shard_index, &shard) in shards.iter().enumerate() {
                 let progress_line = format!(
                     "flushed {shard_index} {}\n",
-                    index.durable_mark(shard).map_or(0, |mark| mark.seq.0)
+                    index.last_durable_frame(shard).map_or(0, |mark| mark.seq.0)
                 );
                 out.write_all(progress_line.as_bytes()).expect("write to parent");
             }
@@ -99,7 +99,8 @@ fn flushed_rows_survive_kills() {
             run_and_kill(dir.path(), seed, kill_number, wait_for_first_apply, kill_delay);
         let index = open_index(dir.path());
         for (shard_index, shard) in shards().into_iter().enumerate() {
-            let recovered_seq = index.applied_mark(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
+            let recovered_seq =
+                index.last_applied_frame(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
             let shard_seq_in =
                 |reported_seqs: &AppliedSeqs| reported_seqs.get(&shard_index).copied().unwrap_or(Seq::ZERO);
             let durable_seq = shard_seq_in(&flushed_marks).max(shard_seq_in(&marks_at_open));

@@ -11,11 +11,12 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use meridian_storage::index::{CursorKind, FrameEffects, Index, MemoryKeyValue};
-use meridian_storage::volume::file_name;
+use meridian_storage::index::{FrameIndexUpdate, Index, MemoryKeyValueStore, MetadataRowKind};
+use meridian_storage::volume::volume_file_name;
 use meridian_storage::{
-    ChainHash, Disk, DiskIdentity, Entry, Frame, FrameHeader, FrameKind, FrameLocation, PendingReplayPoints,
-    PowerLossMode, Promise, ReadError, ReplayPoint, SimDisk, Volume, VolumeConfig, WriteError,
+    ChainHash, Disk, DiskIdentity, EpochPromise, Frame, FrameHeader, FrameKind, FrameLocation,
+    PendingReplayPoints, PowerLossMode, ReadError, ReplayPoint, SimDisk, Volume, VolumeConfig, VolumeEntry,
+    WriteError,
 };
 use meridian_types::{
     Boot, ClusterUuid, DiskUuid, Hlc, LeaderEpoch, LogEpoch, NodeId, Offset, Origin, Partition, RegionId,
@@ -27,8 +28,12 @@ use rand::{RngExt, SeedableRng};
 const SHARD_COUNT: u16 = 3;
 const SEED_COUNT: u64 = 500;
 const RESTARTS_PER_SEED: u64 = 4;
-const VOLUME_CONFIG: VolumeConfig =
-    VolumeConfig { file_bytes: 64 << 10, max_round_bytes: 32 << 10, spare_files: 1, reserve_bytes: 0 };
+const VOLUME_CONFIG: VolumeConfig = VolumeConfig {
+    file_bytes: 64 << 10,
+    max_round_bytes: 32 << 10,
+    spare_file_count: 1,
+    disk_reserve_bytes: 0,
+};
 
 /// A shard's synced or replayed frames, by seq.
 type ShardLog = BTreeMap<Seq, (FrameHeader, FrameLocation)>;
@@ -37,7 +42,7 @@ struct Harness {
     seed: u64,
     rng: StdRng,
     disk: SimDisk,
-    kv_store: Arc<MemoryKeyValue>,
+    kv_store: Arc<MemoryKeyValueStore>,
     index: Index,
     /// Frames that are synced and not truncated.
     logs: BTreeMap<ShardId, ShardLog>,
@@ -121,17 +126,19 @@ fn ignores_invalid_replay_point() {
     type Sabotage = fn(&Harness) -> bool;
     let cases: [(&str, Sabotage); 6] = [
         ("nothing", |_| true),
-        ("a file is lost", |harness| harness.disk.lose_file(&file_name(1))),
-        ("a header is damaged", |harness| harness.disk.flip_bits(&file_name(1), 9, 1)),
+        ("a file is lost", |harness| harness.disk.lose_file(&volume_file_name(1))),
+        ("a header is damaged", |harness| harness.disk.flip_bits(&volume_file_name(1), 9, 1)),
         ("the file to begin at has another header", |harness| {
             let mut file_names: Vec<String> = harness.disk.list().expect("list files");
             file_names.retain(|name| name.ends_with(".rounds"));
             file_names.iter().skip(1).all(|name| harness.disk.flip_bits(name, 9, 1))
         }),
         ("the index holds another thing", |harness| {
-            harness.index.put_cursor(CursorKind::ReplayPoint, &[], &[7; 90]).is_ok()
+            harness.index.put_metadata_row(MetadataRowKind::ReplayPoint, &[], &[7; 90]).is_ok()
         }),
-        ("a read has found damage", |harness| harness.replay_points.save_to(&harness.index, true).is_ok()),
+        ("a read has found damage", |harness| {
+            harness.replay_points.save_latest_to_index(&harness.index, true).is_ok()
+        }),
     ];
     for (case, sabotage) in cases {
         let mut harness = Harness::new(3, Coverage::default());
@@ -139,7 +146,7 @@ fn ignores_invalid_replay_point() {
         while ReplayPoint::load(&harness.index).expect("an index").is_none() {
             harness.append(&mut volume).expect("append");
             shards().for_each(|shard| harness.apply(shard));
-            harness.replay_points.save_to(&harness.index, false).expect("save replay point");
+            harness.replay_points.save_latest_to_index(&harness.index, false).expect("save replay point");
         }
         drop(volume);
         assert!(sabotage(&harness), "{case}");
@@ -157,11 +164,11 @@ fn ignores_invalid_replay_point() {
         };
         let (partial_recovery, full_recovery) = (recover_from(replay_point.as_ref()), recover_from(None));
         assert_eq!(
-            (&partial_recovery.shards, &partial_recovery.promises),
-            (&full_recovery.shards, &full_recovery.promises),
+            (&partial_recovery.shards, &partial_recovery.epoch_promises),
+            (&full_recovery.shards, &full_recovery.epoch_promises),
             "{case}"
         );
-        assert_eq!(partial_recovery.files_skipped > 0, case == "nothing", "{case}");
+        assert_eq!(partial_recovery.skipped_file_count > 0, case == "nothing", "{case}");
         let corruption_cases =
             ["a file is lost", "a header is damaged", "the file to begin at has another header"];
         assert_eq!(
@@ -179,7 +186,7 @@ fn ignores_invalid_replay_point() {
             replay_point.as_ref(),
             &nothing_applied,
         );
-        assert_eq!(open_result.expect(case).1.files_skipped, 0, "{case}");
+        assert_eq!(open_result.expect(case).1.skipped_file_count, 0, "{case}");
     }
 }
 
@@ -187,8 +194,8 @@ impl Harness {
     fn new(seed: u64, coverage: Coverage) -> Self {
         let disk = SimDisk::new(seed);
         let (cluster, uuid) = (ClusterUuid::default(), DiskUuid::default());
-        DiskIdentity::format_with_secret(&disk, cluster, NodeId(1), uuid, [7; 16]).expect("format disk");
-        let kv_store = Arc::new(MemoryKeyValue::new());
+        DiskIdentity::format_disk_with_secret(&disk, cluster, NodeId(1), uuid, [7; 16]).expect("format disk");
+        let kv_store = Arc::new(MemoryKeyValueStore::new());
         let index = Index::open(kv_store.clone()).expect("create index");
         Self {
             seed,
@@ -203,7 +210,7 @@ impl Harness {
     }
 
     fn applied_seq(&self, shard: ShardId) -> Seq {
-        self.index.applied_mark(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq)
+        self.index.last_applied_frame(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq)
     }
 
     /// Simulates one run of a node: recovers the volume, then applies and appends frames until the simulated disk
@@ -220,7 +227,7 @@ impl Harness {
                 }
             }
             if self.rng.random_bool(0.2) {
-                self.replay_points.save_to(&self.index, false).expect("save replay point");
+                self.replay_points.save_latest_to_index(&self.index, false).expect("save replay point");
                 self.index.flush().expect("a flush");
             }
             if self.append(&mut volume).is_err() {
@@ -239,15 +246,15 @@ impl Harness {
             let log = logs.entry(shard).or_default();
             let last_seq = log.keys().next_back().copied().unwrap_or(Seq::ZERO);
             if last_seq > applied_seq && self.rng.random_bool(0.1) {
-                let from = Seq(self.rng.random_range(applied_seq.0 + 1..=last_seq.0));
-                entries.push(Entry::Truncation { shard, from });
+                let first_dropped_seq = Seq(self.rng.random_range(applied_seq.0 + 1..=last_seq.0));
+                entries.push(VolumeEntry::Truncation { shard, first_dropped_seq });
                 headers.push(None);
-                log.retain(|seq, _| *seq < from);
+                log.retain(|seq, _| *seq < first_dropped_seq);
                 self.coverage.truncations += 1;
             }
             if self.rng.random_bool(0.1) {
-                let (epoch, boot) = (LeaderEpoch(self.rng.random()), Boot(self.rng.random()));
-                entries.push(Entry::Promise(Promise { shard, epoch, boot }));
+                let (epoch, boot_count) = (LeaderEpoch(self.rng.random()), Boot(self.rng.random()));
+                entries.push(VolumeEntry::EpochPromise(EpochPromise { shard, epoch, boot_count }));
                 headers.push(None);
             }
             for _ in 0..self.rng.random_range(0..4) {
@@ -258,7 +265,7 @@ impl Harness {
                     (frame.header, FrameLocation { file_number: 0, byte_offset: 0, len: 0 }),
                 );
                 headers.push(Some(frame.header));
-                entries.push(Entry::Frame(frame));
+                entries.push(VolumeEntry::Frame(frame));
             }
         }
         let locations = volume.write_round(&entries)?;
@@ -275,7 +282,7 @@ impl Harness {
         let Some(log) = self.logs.get(&shard) else { return };
         let unapplied_frames = log.range((Bound::Excluded(self.applied_seq(shard)), Bound::Unbounded));
         let frame_count = self.rng.random_range(0..6);
-        let frames_to_apply: Vec<FrameEffects> = unapplied_frames
+        let frames_to_apply: Vec<FrameIndexUpdate> = unapplied_frames
             .take(frame_count)
             .map(|(_, (header, location))| frame_effects(header, *location))
             .collect();
@@ -298,7 +305,7 @@ impl Harness {
     /// Opens the volume, checks the index against it, and replays the frames that the index has not applied.
     fn recover(&mut self) -> Volume {
         let applied_seq_of =
-            |shard| self.index.applied_mark(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
+            |shard| self.index.last_applied_frame(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
         let disk = || Arc::new(self.disk.clone());
         let replay_point = ReplayPoint::load(&self.index).expect("an index");
         let (_, full_recovery) =
@@ -308,9 +315,13 @@ impl Harness {
             Volume::open_from_replay_point(disk(), VOLUME_CONFIG, replay_point.as_ref(), &applied_seq_of)
                 .expect("open volume at replay point");
         assert_eq!(partial_recovery.shards, full_recovery.shards, "seed {}, {replay_point:?}", self.seed);
-        assert_eq!(partial_recovery.promises, full_recovery.promises, "seed {}, {replay_point:?}", self.seed);
-        self.coverage.partial_recoveries += u64::from(partial_recovery.files_skipped > 0);
-        self.coverage.full_recoveries += u64::from(partial_recovery.files_skipped == 0);
+        assert_eq!(
+            partial_recovery.epoch_promises, full_recovery.epoch_promises,
+            "seed {}, {replay_point:?}",
+            self.seed
+        );
+        self.coverage.partial_recoveries += u64::from(partial_recovery.skipped_file_count > 0);
+        self.coverage.full_recoveries += u64::from(partial_recovery.skipped_file_count == 0);
         let (volume, recovered) = if self.rng.random_bool(0.8) {
             (partial_volume, partial_recovery)
         } else {
@@ -322,7 +333,7 @@ impl Harness {
         let seed = self.seed;
         assert!(recovered.damage.is_empty(), "seed {seed}: {:?}", recovered.damage);
 
-        for (shard, mark) in self.index.applied_marks().expect("marks") {
+        for (shard, mark) in self.index.last_applied_frames().expect("marks") {
             let last_seq =
                 recovered.shards.get(&shard).and_then(|shard| shard.last_header).map(|header| header.seq);
             assert!(
@@ -330,7 +341,7 @@ impl Harness {
                 "seed {seed}: {shard} is applied to {}, stored to {last_seq:?}",
                 mark.seq
             );
-            let locations = self.index.locations(shard, Seq(1), usize::MAX).expect("places");
+            let locations = self.index.frame_locations(shard, Seq(1), usize::MAX).expect("places");
             assert_eq!(locations.len() as u64, mark.seq.0, "seed {seed}: {shard}");
             let mut chain_hash = ChainHash::GENESIS;
             for (seq, location) in locations {
@@ -350,14 +361,14 @@ impl Harness {
         for (&shard, recovered_shard) in &recovered.shards {
             let mut log: ShardLog = previous_logs.get(&shard).cloned().unwrap_or_default();
             log.retain(|seq, _| *seq <= applied_seq_of(shard));
-            for &(seq, location) in &recovered_shard.frames {
+            for &(seq, location) in &recovered_shard.unapplied_frames {
                 let frame = reader.read_expected_frame(location, shard, seq).expect("read recovered frame");
                 log.insert(seq, (frame.header, location));
                 self.coverage.replayed_frames += 1;
             }
-            self.coverage.index_behind_count += u64::from(!recovered_shard.frames.is_empty());
-            let frames_to_apply: Vec<FrameEffects> = recovered_shard
-                .frames
+            self.coverage.index_behind_count += u64::from(!recovered_shard.unapplied_frames.is_empty());
+            let frames_to_apply: Vec<FrameIndexUpdate> = recovered_shard
+                .unapplied_frames
                 .iter()
                 .map(|(seq, location)| frame_effects(&log[seq].0, *location))
                 .collect();
@@ -387,7 +398,7 @@ fn next_frame(shard: ShardId, last_header: Option<&FrameHeader>, rng: &mut StdRn
         stream: StreamId(u64::from(shard.no.0) + 1),
         partition: Partition(0),
         base_offset: last_header.map_or(Offset::ZERO, FrameHeader::next_offset),
-        events: rng.random_range(1..9),
+        event_count: rng.random_range(1..9),
         payload_len: 0,
         payload_crc: 0,
         chain_hash: ChainHash::GENESIS,
@@ -400,8 +411,8 @@ fn next_frame(shard: ShardId, last_header: Option<&FrameHeader>, rng: &mut StdRn
     )
 }
 
-fn frame_effects(header: &FrameHeader, location: FrameLocation) -> FrameEffects {
-    FrameEffects {
+fn frame_effects(header: &FrameHeader, location: FrameLocation) -> FrameIndexUpdate {
+    FrameIndexUpdate {
         transaction: None,
         header: *header,
         location,

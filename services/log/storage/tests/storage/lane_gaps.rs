@@ -1,8 +1,8 @@
 //! Tests lanes with a gap: frames that the source dropped before this replica fetched them.
 
 use bytes::Bytes;
-use meridian_storage::index::{FrameEffects, Index, MemoryKeyValue};
-use meridian_storage::{ChainHash, DroppedRun, Frame, FrameHeader, FrameKind, FrameLocation};
+use meridian_storage::index::{FrameIndexUpdate, Index, MemoryKeyValueStore};
+use meridian_storage::{ChainHash, DroppedFrameRun, Frame, FrameHeader, FrameKind, FrameLocation};
 use meridian_types::{
     Hlc, Incarnation, Lane, LogEpoch, Offset, Origin, Partition, RegionId, Seq, ShardId, ShardNo, StreamId,
     TenantId, Timestamp,
@@ -35,7 +35,7 @@ fn build_headers(count: u64) -> Vec<FrameHeader> {
             stream: lane().stream,
             partition: lane().partition,
             base_offset: Offset((seq - 1) * EVENTS_PER_FRAME),
-            events: EVENTS_PER_FRAME as u32,
+            event_count: EVENTS_PER_FRAME as u32,
             payload_len: 0,
             payload_crc: 0,
             chain_hash: ChainHash::GENESIS,
@@ -47,8 +47,8 @@ fn build_headers(count: u64) -> Vec<FrameHeader> {
     (1..=count).map(build_header).collect()
 }
 
-fn frame_effects(header: FrameHeader, time: u64) -> FrameEffects {
-    FrameEffects {
+fn frame_effects(header: FrameHeader, time: u64) -> FrameIndexUpdate {
+    FrameIndexUpdate {
         transaction: None,
         header,
         location: frame_location_for(header.seq),
@@ -61,17 +61,17 @@ fn frame_effects(header: FrameHeader, time: u64) -> FrameEffects {
 /// Builds an index with frames 1 to 3, a checkpoint frame that replaces the deleted frames 4 to 6, and `extra_frames`
 /// more frames from a producer with a slow clock.
 fn index_with_gap(extra_frames: u64) -> Index {
-    let index = Index::open(std::sync::Arc::new(MemoryKeyValue::new())).unwrap();
+    let index = Index::open(std::sync::Arc::new(MemoryKeyValueStore::new())).unwrap();
     let headers = build_headers(9);
     let frame_effects = |seq: u64, time| frame_effects(headers[seq as usize - 1], time);
     index.apply(SHARD, &[frame_effects(1, 1), frame_effects(2, 2), frame_effects(3, 3)]).unwrap();
     // On the source replica, one checkpoint frame covers frames 1 to 6.
-    let mut dropped_run = DroppedRun::new(&headers[0], Timestamp(1));
+    let mut dropped_run = DroppedFrameRun::new(&headers[0], Timestamp(1));
     (2..=6).for_each(|seq| dropped_run.add(&headers[seq as usize - 1], Timestamp(seq)));
-    let dropped_run = dropped_run.trim_for_replica(Seq(4), |_, _| Some(Offset::ZERO));
-    let skip_counts = index.skip_dropped_run(SHARD, &dropped_run, frame_location_for(Seq(4))).unwrap();
+    let dropped_run = dropped_run.narrow_to_missing_frames(Seq(4), |_, _| Some(Offset::ZERO));
+    let skip_counts = index.skip_dropped_frames(SHARD, &dropped_run, frame_location_for(Seq(4))).unwrap();
     assert_eq!(
-        (skip_counts.events, skip_counts.skipped_bytes),
+        (skip_counts.skipped_events, skip_counts.skipped_bytes),
         (3 * EVENTS_PER_FRAME, 30),
         "what it had is not counted again"
     );
@@ -85,16 +85,16 @@ fn lane_can_start_inside_gap() {
     for extra_frames in [0, 1] {
         let index = index_with_gap(extra_frames);
         let now = Timestamp(100);
-        assert_eq!(index.trim(lane(), Offset(45), now).unwrap().events, 3 * EVENTS_PER_FRAME);
+        assert_eq!(index.trim(lane(), Offset(45), now).unwrap().removed_events, 3 * EVENTS_PER_FRAME);
         assert_eq!(
-            index.lane(lane()).unwrap().unwrap().start_offset,
+            index.lane_state(lane()).unwrap().unwrap().start_offset,
             Offset(45),
             "{extra_frames} frames follow"
         );
         index.trim(lane(), Offset(u64::MAX), now).unwrap();
-        let lane_state = index.lane(lane()).unwrap().unwrap();
+        let lane_state = index.lane_state(lane()).unwrap().unwrap();
         assert_eq!(
-            (lane_state.start_offset, lane_state.end),
+            (lane_state.start_offset, lane_state.end_offset),
             (Offset(60 + extra_frames * EVENTS_PER_FRAME), Offset(60 + extra_frames * EVENTS_PER_FRAME))
         );
     }
@@ -103,15 +103,15 @@ fn lane_can_start_inside_gap() {
 /// Frames 1 to 301 are deleted, but only the file with frame 301 has been compacted when the index is rebuilt.
 #[test]
 fn rebuild_does_not_count_frames_before_a_checkpoint_as_retained() {
-    let index = Index::open(std::sync::Arc::new(MemoryKeyValue::new())).unwrap();
+    let index = Index::open(std::sync::Arc::new(MemoryKeyValueStore::new())).unwrap();
     let headers = build_headers(302);
     for header in &headers[..300] {
         index.apply(SHARD, &[frame_effects(*header, 1)]).unwrap();
     }
-    let dropped_run = DroppedRun::new(&headers[300], Timestamp(1));
-    index.skip_dropped_run(SHARD, &dropped_run, frame_location_for(Seq(301))).unwrap();
+    let dropped_run = DroppedFrameRun::new(&headers[300], Timestamp(1));
+    index.skip_dropped_frames(SHARD, &dropped_run, frame_location_for(Seq(301))).unwrap();
     index.apply(SHARD, &[frame_effects(headers[301], 1)]).unwrap();
-    let state = index.lane(lane()).unwrap().unwrap();
+    let state = index.lane_state(lane()).unwrap().unwrap();
     assert_eq!((state.start_offset, state.total_bytes - state.dropped_bytes), (Offset(3010), 10));
     assert_eq!(index.dead_bytes_by_file()[&1].bytes, 300 * 98, "their file can be compacted");
 }
@@ -125,14 +125,14 @@ fn time_lookup_finds_earlier_events_after_gap() {
 #[test]
 fn reports_skipped_bytes_and_trimmed_lanes() {
     let index = index_with_gap(1);
-    assert_eq!(index.lane_changes().last_skipped_range(lane()), Some(30..60));
-    assert_eq!(index.lane_changes().take_changed(SHARD), None);
+    assert_eq!(index.lane_changes().last_unreceived_byte_range(lane()), Some(30..60));
+    assert_eq!(index.lane_changes().take_changed_lanes(SHARD), None);
     index.trim(lane(), Offset(u64::MAX), Timestamp(100)).unwrap();
-    assert_eq!(index.lane_changes().take_changed(SHARD), Some([lane()].into()));
-    let lane_state = index.lane(lane()).unwrap().unwrap();
+    assert_eq!(index.lane_changes().take_changed_lanes(SHARD), Some([lane()].into()));
+    let lane_state = index.lane_state(lane()).unwrap().unwrap();
     assert_eq!(
         (lane_state.total_bytes, lane_state.start_offset),
-        (70, lane_state.end),
+        (70, lane_state.end_offset),
         "what it adds up to stays"
     );
 }

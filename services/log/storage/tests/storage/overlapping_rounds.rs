@@ -8,16 +8,20 @@ use std::time::{Duration, Instant};
 
 use crate::common::{VolumeModel, formatted_disk, shard};
 use meridian_storage::disk::{DiskObserver, ObservedDisk};
-use meridian_storage::volume::file_name;
+use meridian_storage::volume::volume_file_name;
 use meridian_storage::{
-    Entry, PowerLossMode, RecoveredVolume, RoundWrite, SimDisk, Submission, Volume, VolumeConfig,
-    VolumeWriter, WriteError, WriterConfig,
+    PowerLossMode, RecoveredVolume, RoundWrite, SimDisk, Volume, VolumeConfig, VolumeEntry, VolumeWriter,
+    WriteError, WriteSubmission, WriterConfig,
 };
 use meridian_types::{LogEpoch, Seq};
 use parking_lot::Mutex;
 
-const CONFIG: VolumeConfig =
-    VolumeConfig { file_bytes: 1 << 20, max_round_bytes: 256 << 10, spare_files: 0, reserve_bytes: 0 };
+const CONFIG: VolumeConfig = VolumeConfig {
+    file_bytes: 1 << 20,
+    max_round_bytes: 256 << 10,
+    spare_file_count: 0,
+    disk_reserve_bytes: 0,
+};
 /// The first round with entries follows the file header and the empty round of startup.
 const FIRST_ROUND_BYTE: u64 = 2 * 4096;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -26,8 +30,8 @@ fn open(disk: &Arc<SimDisk>) -> (Volume, RecoveredVolume) {
     Volume::open(disk.clone(), CONFIG, &|_| Seq::ZERO).unwrap()
 }
 
-fn next_entry(model: &mut VolumeModel, payload_bytes: usize) -> Entry {
-    let entry = Entry::Frame(model.next_frame(shard(0), LogEpoch(1), vec![7; payload_bytes]));
+fn next_entry(model: &mut VolumeModel, payload_bytes: usize) -> VolumeEntry {
+    let entry = VolumeEntry::Frame(model.next_frame(shard(0), LogEpoch(1), vec![7; payload_bytes]));
     model.apply(std::slice::from_ref(&entry), None);
     entry
 }
@@ -36,9 +40,9 @@ fn next_entry(model: &mut VolumeModel, payload_bytes: usize) -> Entry {
 fn begin_pair(volume: &mut Volume) -> (RoundWrite, RoundWrite) {
     let mut model = VolumeModel::default();
     let first = volume.begin_round([&next_entry(&mut model, 1000)]).unwrap();
-    assert!(volume.can_overlap(1088));
+    assert!(volume.can_start_overlapping_round(1088));
     let second = volume.begin_round([&next_entry(&mut model, 1000)]).unwrap();
-    assert!(!volume.can_overlap(1088), "at most two rounds are in flight");
+    assert!(!volume.can_start_overlapping_round(1088), "at most two rounds are in flight");
     (first, second)
 }
 
@@ -50,7 +54,7 @@ fn finish(volume: &mut Volume, mut write: RoundWrite) -> usize {
 }
 
 fn frame_count(recovered: &RecoveredVolume) -> usize {
-    recovered.shards.get(&shard(0)).map_or(0, |shard| shard.frames.len())
+    recovered.shards.get(&shard(0)).map_or(0, |shard| shard.unapplied_frames.len())
 }
 
 #[test]
@@ -70,7 +74,7 @@ fn failed_sync_fails_both_rounds() {
     let disk = formatted_disk(1);
     let (mut volume, _) = open(&disk);
     let (mut first, mut second) = begin_pair(&mut volume);
-    disk.fail_sync(0);
+    disk.fail_sync_after(0);
     first.run();
     second.run();
     assert!(matches!(volume.end_round(second), Err(WriteError::Fatal(_))), "each has its own descriptor");
@@ -88,7 +92,7 @@ fn erases_complete_round_after_torn_round() {
         let (mut first, mut second) = begin_pair(&mut volume);
         first.run();
         second.run();
-        disk.zero_range(&file_name(1), FIRST_ROUND_BYTE + lost_sector * 512, 512);
+        disk.zero_range(&volume_file_name(1), FIRST_ROUND_BYTE + lost_sector * 512, 512);
         disk.kill();
         disk.crash_at_operation(disk.op_count() + crash_step);
         if let Ok((_, recovered)) = Volume::open(disk.clone(), CONFIG, &|_| Seq::ZERO) {
@@ -113,9 +117,9 @@ fn reports_corruption_of_overlapped_round_once_a_later_write_proves_its_sync() {
         if starts_new_file {
             volume.release_files(&[], &[]).unwrap();
         } else {
-            assert!(volume.write_idle_round().unwrap());
+            assert!(volume.write_empty_round_if_needed().unwrap());
         }
-        assert!(disk.flip_bits(&file_name(1), FIRST_ROUND_BYTE + 600, 1));
+        assert!(disk.flip_bits(&volume_file_name(1), FIRST_ROUND_BYTE + 600, 1));
         disk.kill();
         let (_, recovered) = open(&disk);
         assert_eq!((recovered.damage.len(), recovered.torn_tail), (1, None));
@@ -188,7 +192,7 @@ fn survives_crash_during_retry_after_full_disk() {
         for _ in 0..2 {
             disk.lose_power(PowerLossMode::KeepRandom);
             let (_, recovered) = open(&disk);
-            let frames = recovered.shards.values().flat_map(|shard| &shard.frames);
+            let frames = recovered.shards.values().flat_map(|shard| &shard.unapplied_frames);
             let frame_lens: Vec<u32> = frames.map(|(_, location)| location.len).collect();
             assert_eq!(recovered.damage, Vec::new(), "seed {seed}, step {crash_step}");
             assert!(frame_lens.len() >= acknowledged_count, "seed {seed}, step {crash_step}");
@@ -242,14 +246,14 @@ fn write_overlapping_submissions(first_runs_out_of_space: bool) -> [u64; 2] {
     let (handle, thread) = VolumeWriter::spawn(volume, WriterConfig::default(), on_fatal).unwrap();
     handle.enable_overlapping_rounds();
     let (mut model, (ack_sender, acks)) = (VolumeModel::default(), channel());
-    let submit = |entries: Vec<Entry>| {
+    let submit = |entries: Vec<VolumeEntry>| {
         let (ack_sender, has_entries) = (ack_sender.clone(), !entries.is_empty());
         let on_flushed = Box::new(move |flushed: meridian_storage::FlushedSubmission| {
             if has_entries {
                 ack_sender.send(flushed.locations[0].unwrap().byte_offset).unwrap();
             }
         });
-        handle.submit(Submission { shard: shard(0), entries, on_flushed });
+        handle.submit(WriteSubmission { shard: shard(0), entries, on_flushed });
     };
     let wait_for_syncs = |count: u64| {
         let started_at = Instant::now();
@@ -264,7 +268,7 @@ fn write_overlapping_submissions(first_runs_out_of_space: bool) -> [u64; 2] {
     let mut first_entries = vec![next_entry(&mut model, 360)];
     if first_runs_out_of_space {
         // The record starts a new sector, so the round zeroes and syncs its space. It is blocked before its write.
-        first_entries.push(Entry::Applied { shard: shard(0), through: Seq::ZERO });
+        first_entries.push(VolumeEntry::AppliedSeq { shard: shard(0), through_seq: Seq::ZERO });
     }
     submit(first_entries);
     wait_for_syncs(1);

@@ -4,20 +4,20 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::common::{copy_files_to_dir, formatted_disk, frame, seeds_to_run, shard};
-use meridian_storage::inspect::{StoredIndex, StoredVolume};
+use meridian_storage::inspect::{InspectedIndex, InspectedVolume};
 use meridian_storage::round::RoundHeader;
-use meridian_storage::volume::{file_name, file_number};
+use meridian_storage::volume::{parse_volume_file_number, volume_file_name};
 use meridian_storage::{
-    BLOCK_BYTES, ChainHash, Disk as _, DiskIdentity, Entry, Frame, PowerLossMode, Promise, ReadOnlyDisk,
-    RecoveredVolume, SimDisk, Volume, VolumeConfig, VolumeSecret, WriteError,
+    BLOCK_BYTES, ChainHash, Disk as _, DiskIdentity, EpochPromise, Frame, PowerLossMode, ReadOnlyDisk,
+    RecoveredVolume, SimDisk, Volume, VolumeConfig, VolumeCrcSecret, VolumeEntry, WriteError,
 };
 use meridian_types::{Boot, LeaderEpoch, LogEpoch, Seq, ShardId};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
 
 const CONFIG: VolumeConfig =
-    VolumeConfig { file_bytes: 16 * 4096, max_round_bytes: 8192, spare_files: 0, reserve_bytes: 0 };
-/// A payload size chosen so that one volume write takes two blocks, and the write's `Promise` record starts the second
+    VolumeConfig { file_bytes: 16 * 4096, max_round_bytes: 8192, spare_file_count: 0, disk_reserve_bytes: 0 };
+/// A payload size chosen so that one volume write takes two blocks, and the write's `EpochPromise` record starts the second
 /// block.
 const PAYLOAD_BYTES: usize = BLOCK_BYTES - 64 - 88;
 
@@ -25,7 +25,7 @@ const PAYLOAD_BYTES: usize = BLOCK_BYTES - 64 - 88;
 struct TestLog {
     disk: Arc<SimDisk>,
     frames: Vec<Frame>,
-    promise: Option<Promise>,
+    promise: Option<EpochPromise>,
     /// The seq that is reported to the volume as applied. It covers every frame in the released files.
     applied_seq: Seq,
 }
@@ -34,8 +34,8 @@ fn shard_id() -> ShardId {
     shard(0)
 }
 
-fn secret() -> VolumeSecret {
-    DiskIdentity::read(&*formatted_disk(0)).expect("an identity").secret
+fn secret() -> VolumeCrcSecret {
+    DiskIdentity::read(&*formatted_disk(0)).expect("an identity").crc_secret
 }
 
 impl TestLog {
@@ -44,7 +44,7 @@ impl TestLog {
     }
 
     /// Builds the entries of the next write: two frames, and a leader-epoch promise to go between them.
-    fn build_next_round(&self, payload_bytes: usize) -> (Vec<Frame>, Promise) {
+    fn build_next_round(&self, payload_bytes: usize) -> (Vec<Frame>, EpochPromise) {
         let mut chain_hash = self.frames.last().map_or(ChainHash::GENESIS, |last| last.header.chain_hash);
         let mut next_frame = |seq: u64| {
             let new_frame =
@@ -54,13 +54,16 @@ impl TestLog {
         };
         let log_len = self.frames.len() as u64;
         let frames = vec![next_frame(log_len + 1), next_frame(log_len + 2)];
-        (frames, Promise { shard: shard_id(), epoch: LeaderEpoch(log_len as u32 + 2), boot: Boot(1) })
+        (
+            frames,
+            EpochPromise { shard: shard_id(), epoch: LeaderEpoch(log_len as u32 + 2), boot_count: Boot(1) },
+        )
     }
 
     fn write_next_round(&mut self, volume: &mut Volume, payload_bytes: usize) -> Result<(), WriteError> {
         let (frames, promise) = self.build_next_round(payload_bytes);
-        let [first, second] = [0, 1].map(|index| Entry::Frame(frames[index].clone()));
-        volume.write_round(&[first, Entry::Promise(promise), second])?;
+        let [first, second] = [0, 1].map(|index| VolumeEntry::Frame(frames[index].clone()));
+        volume.write_round(&[first, VolumeEntry::EpochPromise(promise), second])?;
         self.frames.extend(frames);
         self.promise = Some(promise);
         Ok(())
@@ -74,13 +77,13 @@ impl TestLog {
         files.pop();
         let with_last_round = |(file, _): (u64, u64)| {
             let scanned_file = reader.scan(file).ok().flatten()?;
-            let previous_round = scanned_file.header.ok()?.first_round - 1;
+            let previous_round = scanned_file.header.ok()?.first_round_number - 1;
             Some((file, scanned_file.rounds.last().map_or(previous_round, |round| round.header.round_number)))
         };
         let files: Vec<(u64, u64)> = files.into_iter().filter_map(with_last_round).collect();
         self.applied_seq = Seq(self.frames.len() as u64);
         for file in volume.release_files(&files, &[(shard_id(), self.applied_seq)])? {
-            volume.recycle(file).map_err(WriteError::Fatal)?;
+            volume.recycle_file(file).map_err(WriteError::Fatal)?;
         }
         Ok(())
     }
@@ -92,27 +95,27 @@ impl TestLog {
 
     /// Returns whether the recovered state matches this log exactly.
     fn matches_recovered(&self, volume: &Volume, recovered: &RecoveredVolume) -> bool {
-        assert!(recovered.damage.is_empty() && !recovered.has_hidden_entries, "{:?}", recovered.damage);
+        assert!(recovered.damage.is_empty() && !recovered.has_unidentified_damage, "{:?}", recovered.damage);
         let recovered_state = recovered.shards.get(&shard_id()).cloned().unwrap_or_default();
-        assert!(recovered_state.missing_seqs.is_empty() && recovered_state.in_doubt_from.is_none());
+        assert!(recovered_state.missing_seqs.is_empty() && recovered_state.first_in_doubt_seq.is_none());
         let read_frame = |(seq, location): &(Seq, _)| {
             volume.reader().read_expected_frame(*location, shard_id(), *seq).ok()
         };
-        let frames: Option<Vec<Frame>> = recovered_state.frames.iter().map(read_frame).collect();
+        let frames: Option<Vec<Frame>> = recovered_state.unapplied_frames.iter().map(read_frame).collect();
         frames.as_deref() == Some(&self.frames[self.applied_seq.0 as usize..])
-            && recovered.promises.get(&shard_id()).copied() == self.promise
+            && recovered.epoch_promises.get(&shard_id()).copied() == self.promise
     }
 
     /// Counts the write rounds that remain in recycled files from their earlier use.
     fn count_stale_rounds(&self) -> usize {
         let file_names = self.disk.list().expect("list files");
-        let file_numbers = file_names.iter().filter_map(|name| file_number(name));
+        let file_numbers = file_names.iter().filter_map(|name| parse_volume_file_number(name));
         let rounds = file_numbers.flat_map(|number| {
-            let bytes = self.disk.contents(&file_name(number)).expect("a file");
+            let bytes = self.disk.contents(&volume_file_name(number)).expect("a file");
             let decode_round_at =
                 |offset| RoundHeader::decode_any_generation(&bytes[offset..], &secret(), offset as u64).ok();
             let rounds: Vec<_> = (0..bytes.len()).step_by(BLOCK_BYTES).filter_map(decode_round_at).collect();
-            rounds.into_iter().filter(move |round| round.generation != number)
+            rounds.into_iter().filter(move |round| round.file_generation != number)
         });
         rounds.count()
     }
@@ -124,9 +127,9 @@ fn inspect_volume(disk: &SimDisk) -> RecoveredVolume {
     copy_files_to_dir(disk, dir.path());
     let read_only_disk = Arc::new(ReadOnlyDisk::open(dir.path()).expect("open the directory"));
     let recovered_state =
-        StoredVolume::read(&read_only_disk, &StoredIndex::default(), &|_| {}).expect("inspect volume");
+        InspectedVolume::read(&read_only_disk, &InspectedIndex::default(), &|_| {}).expect("inspect volume");
     assert!(recovered_state.contents.corrupt_frames.is_empty());
-    recovered_state.full_recovery
+    recovered_state.full_recovery_result
 }
 
 /// After a power cut at any step, recovery finds exactly the synced writes, plus at most the write in flight.
@@ -157,7 +160,7 @@ fn stale_writes_in_recycled_files_never_reappear() {
                 }
                 let result = match rng.random_range(0..12) {
                     0 => log.release_old_files(&mut volume),
-                    1 => volume.write_idle_round().map(drop),
+                    1 => volume.write_empty_round_if_needed().map(drop),
                     2 if rng.random_bool(0.1) => volume.erase_recycled_data(),
                     _ => log.write_next_round(&mut volume, payload_bytes),
                 };
@@ -165,7 +168,7 @@ fn stale_writes_in_recycled_files_never_reappear() {
                     break;
                 }
             }
-            assert!(log.disk.crashed(), "seed {seed}");
+            assert!(log.disk.has_crashed(), "seed {seed}");
             let power_loss = [PowerLossMode::KeepNone, PowerLossMode::KeepAll, PowerLossMode::KeepRandom]
                 [rng.random_range(0..3)];
             log.disk.lose_power(power_loss);
@@ -208,7 +211,7 @@ fn build_recycled_file_log() -> (TestLog, u64, Vec<u8>) {
             log.write_next_round(&mut volume, PAYLOAD_BYTES).expect("write round");
         }
         current_file = volume.reader().write_position().0;
-        let new_contents = log.disk.contents(&file_name(current_file)).expect("a file");
+        let new_contents = log.disk.contents(&volume_file_name(current_file)).expect("a file");
         // Pick a recycled file whose old and new writes start at the same offsets, after a two-block header.
         let tail_range = 8 * BLOCK_BYTES..;
         let is_same_file = |bytes: &&Vec<u8>| {
@@ -225,7 +228,7 @@ fn build_recycled_file_log() -> (TestLog, u64, Vec<u8>) {
                 log.write_next_round(&mut volume, PAYLOAD_BYTES).expect("write round");
             }
             assert_eq!(volume.reader().write_position().0, current_file);
-            volume.write_idle_round().expect("write idle round");
+            volume.write_empty_round_if_needed().expect("write idle round");
             return (log, current_file, old_contents.clone());
         }
     }
@@ -236,7 +239,7 @@ fn build_recycled_file_log() -> (TestLog, u64, Vec<u8>) {
 #[test]
 fn stale_entries_are_not_accepted_after_lost_write() {
     let (log, file, old_contents) = build_recycled_file_log();
-    let name = file_name(file);
+    let name = volume_file_name(file);
     let new_contents = log.disk.contents(&name).expect("a file");
     let has_block_changed = |block: &usize| {
         new_contents[block * BLOCK_BYTES..][..BLOCK_BYTES]
@@ -245,7 +248,7 @@ fn stale_entries_are_not_accepted_after_lost_write() {
     let written_blocks: Vec<usize> =
         (2..new_contents.len() / BLOCK_BYTES).filter(has_block_changed).collect();
     assert!(written_blocks.len() >= 6);
-    let intact_frames = inspect_volume(&log.disk).shards[&shard_id()].frames.clone();
+    let intact_frames = inspect_volume(&log.disk).shards[&shard_id()].unapplied_frames.clone();
     let mut blocks_with_stale_record = 0;
     // Skip the last block (an empty write round), because recovery can detect a lost write only if a later write
     // follows.
@@ -260,30 +263,31 @@ fn stale_entries_are_not_accepted_after_lost_write() {
         let inspected_state = inspect_volume(&log.disk);
         write_block(&new_contents);
         assert!(
-            inspected_state.has_hidden_entries && !inspected_state.damage.is_empty(),
+            inspected_state.has_unidentified_damage && !inspected_state.damage.is_empty(),
             "block {block}: {:?}",
             inspected_state.damage
         );
         let recovered_state = &inspected_state.shards[&shard_id()];
-        let recovered_promise = inspected_state.promises.get(&shard_id()).copied();
+        let recovered_promise = inspected_state.epoch_promises.get(&shard_id()).copied();
         assert!(
-            recovered_promise == log.promise || recovered_state.promise_maybe_lost,
+            recovered_promise == log.promise || recovered_state.epoch_promise_maybe_lost,
             "block {block}: {recovered_promise:?}"
         );
         // Only the frames of the dropped write are lost, and the loss is reported.
         let lost_seqs: Vec<Seq> = intact_frames
             .iter()
-            .filter(|frame| !recovered_state.frames.contains(frame))
+            .filter(|frame| !recovered_state.unapplied_frames.contains(frame))
             .map(|(seq, _)| *seq)
             .collect();
         assert!(
-            lost_seqs.len() <= 2 && recovered_state.frames.len() + lost_seqs.len() == intact_frames.len(),
+            lost_seqs.len() <= 2
+                && recovered_state.unapplied_frames.len() + lost_seqs.len() == intact_frames.len(),
             "block {block}: {lost_seqs:?}"
         );
         for seq in lost_seqs {
             let is_missing = recovered_state.missing_seqs.iter().any(|missing| missing.contains(&seq));
             assert!(
-                is_missing || recovered_state.in_doubt_from.is_some_and(|from| from <= seq),
+                is_missing || recovered_state.first_in_doubt_seq.is_some_and(|from| from <= seq),
                 "block {block}: {seq}"
             );
         }
@@ -307,7 +311,7 @@ fn erases_old_data_from_recycled_files() {
         // Only the current file may still contain data from before it was recycled.
         let newest_file = volume.reader().write_position().0;
         for (file, _) in volume.reader().file_numbers_and_lengths() {
-            let file_contents = log.disk.contents(&file_name(file)).expect("a file");
+            let file_contents = log.disk.contents(&volume_file_name(file)).expect("a file");
             let end = volume.reader().scan(file).expect("a file").expect("a file");
             let end = end.rounds.last().map_or(2 * BLOCK_BYTES, |last| last.end_byte() as usize);
             assert!(file == newest_file || file_contents[end..].iter().all(|byte| *byte == 0), "file {file}");
@@ -335,7 +339,7 @@ fn released_list_survives_damaged_header_copy() {
     }
     log.release_old_files(&mut volume).expect("release files");
     log.write_next_round(&mut volume, PAYLOAD_BYTES).expect("write round");
-    let name = file_name(volume.reader().write_position().0);
+    let name = volume_file_name(volume.reader().write_position().0);
     drop(volume);
     for header_copy_start in [0, BLOCK_BYTES as u64] {
         for offset in [0, 9, 17, 50, 60, 4094] {
@@ -349,11 +353,12 @@ fn released_list_survives_damaged_header_copy() {
 
 #[test]
 fn stale_records_do_not_complete_torn_write() {
-    let promises_for_epoch = |epoch| -> Vec<Entry> {
-        let new_promise = |no| Promise { shard: shard(no), epoch: LeaderEpoch(epoch), boot: Boot(1) };
-        (0..40).map(new_promise).map(Entry::Promise).collect()
+    let promises_for_epoch = |epoch| -> Vec<VolumeEntry> {
+        let new_promise =
+            |no| EpochPromise { shard: shard(no), epoch: LeaderEpoch(epoch), boot_count: Boot(1) };
+        (0..40).map(new_promise).map(VolumeEntry::EpochPromise).collect()
     };
-    let file = file_name(1);
+    let file = volume_file_name(1);
     for seed in seeds_to_run(200) {
         let disk = formatted_disk(seed);
         let (mut volume, _) = Volume::open(disk.clone(), CONFIG, &|_| Seq::ZERO).unwrap();
@@ -372,7 +377,7 @@ fn stale_records_do_not_complete_torn_write() {
         drop(volume);
         disk.lose_power(PowerLossMode::KeepRandom);
         let (_, recovered) = Volume::open(disk, CONFIG, &|_| Seq::ZERO).unwrap();
-        let epochs: Vec<u32> = recovered.promises.values().map(|promise| promise.epoch.0).collect();
+        let epochs: Vec<u32> = recovered.epoch_promises.values().map(|promise| promise.epoch.0).collect();
         assert!(epochs == [2; 40] || epochs == [3; 40], "seed {seed}: {epochs:?}");
     }
 }

@@ -8,15 +8,19 @@ use std::time::Duration;
 
 use crate::common::{VolumeModel, formatted_disk, shard};
 use meridian_storage::{
-    Entry, FlushedSubmission, Frame, SimDisk, Submission, Volume, VolumeConfig, VolumeReader, VolumeWriter,
-    WriterConfig, WriterHandle,
+    FlushedSubmission, Frame, SimDisk, Volume, VolumeConfig, VolumeEntry, VolumeReader, VolumeWriter,
+    WriteSubmission, WriterConfig, WriterHandle,
 };
 use meridian_types::{LogEpoch, Seq};
 
 const FILE: u64 = 64 * 4096;
 /// A volume whose disk reserve is six files, each half the size of a volume file.
-const CONFIG: VolumeConfig =
-    VolumeConfig { file_bytes: FILE, max_round_bytes: 8 * 4096, spare_files: 1, reserve_bytes: 4 * FILE };
+const CONFIG: VolumeConfig = VolumeConfig {
+    file_bytes: FILE,
+    max_round_bytes: 8 * 4096,
+    spare_file_count: 1,
+    disk_reserve_bytes: 4 * FILE,
+};
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(20);
 
 struct RunningWriter {
@@ -47,15 +51,15 @@ impl RunningWriter {
     /// Submits frames and returns a receiver that fires once all are stored.
     fn publish(&self, frames: &[Frame]) -> Receiver<FlushedSubmission> {
         let (sender, receiver) = channel();
-        let entries = frames.iter().cloned().map(Entry::Frame).collect();
+        let entries = frames.iter().cloned().map(VolumeEntry::Frame).collect();
         let on_flushed = Box::new(move |flushed| drop(sender.send(flushed)));
-        self.handle.submit(Submission { shard: shard(0), entries, on_flushed });
+        self.handle.submit(WriteSubmission { shard: shard(0), entries, on_flushed });
         receiver
     }
 
     /// Rewrites `frames` repeatedly until space runs out. Returns the file number of each copy.
     fn rewrite_until_full(&self, frames: &[Frame], may_borrow: bool) -> Vec<u64> {
-        let moved_entries: Vec<Entry> = frames.iter().cloned().map(Entry::Moved).collect();
+        let moved_entries: Vec<VolumeEntry> = frames.iter().cloned().map(VolumeEntry::MovedFrame).collect();
         let written_locations =
             std::iter::from_fn(|| self.handle.write_priority_entries(&moved_entries, may_borrow).unwrap());
         written_locations.flatten().flatten().map(|location| location.file_number).collect()
@@ -71,7 +75,7 @@ fn build_log(frames: usize) -> Vec<Frame> {
     let mut model = VolumeModel::default();
     let build_frame = |_| {
         let frame = model.next_frame(shard(0), LogEpoch(1), vec![7; 2000]);
-        model.apply(&[Entry::Frame(frame.clone())], None);
+        model.apply(&[VolumeEntry::Frame(frame.clone())], None);
         frame
     };
     (0..frames).map(build_frame).collect()
@@ -85,7 +89,7 @@ fn blocked_writes_do_not_use_borrowed_file() {
     // Another process has filled the disk.
     disk.set_capacity(disk.used_bytes());
     let flush_rx = writer.publish(&frames);
-    assert!(is_blocked(&flush_rx) && writer.handle.is_full());
+    assert!(is_blocked(&flush_rx) && writer.handle.is_disk_full());
 
     let files_without_loan = writer.rewrite_until_full(&frames[..8], false);
     let files_with_loan = writer.rewrite_until_full(&frames[..8], true);
@@ -120,10 +124,10 @@ fn borrowed_file_stays_reserved_after_restart() {
     writer.publish(&frames[..1_000]).recv_timeout(FLUSH_TIMEOUT).unwrap();
     disk.set_capacity(disk.used_bytes());
     let flush_rx = writer.publish(&frames[1_000..]);
-    assert!(is_blocked(&flush_rx) && writer.handle.is_full());
+    assert!(is_blocked(&flush_rx) && writer.handle.is_disk_full());
     let (last_file, _) = writer.reader.write_position();
     while writer.reader.write_position().0 == last_file {
-        let moved_entry = Entry::Moved(frames[0].clone());
+        let moved_entry = VolumeEntry::MovedFrame(frames[0].clone());
         writer
             .handle
             .write_priority_entries(&[moved_entry], true)
@@ -136,7 +140,10 @@ fn borrowed_file_stays_reserved_after_restart() {
     for _ in 0..3 {
         let writer = RunningWriter::start(&disk);
         let flush_rx = writer.publish(&frames[writer.next_seq.0 as usize - 1..][..1]);
-        assert!(is_blocked(&flush_rx) && writer.handle.is_full(), "a publish must not use the lent file");
+        assert!(
+            is_blocked(&flush_rx) && writer.handle.is_disk_full(),
+            "a publish must not use the lent file"
+        );
         files_with_loan.extend(writer.rewrite_until_full(&frames[..8], true));
         writer.stop();
     }
@@ -157,7 +164,7 @@ fn borrowed_file_stays_reserved_after_restart() {
     assert_eq!(released_files.len(), files.len());
     assert!(is_blocked(&flush_rx));
     for file in released_files {
-        writer.handle.recycle(&writer.reader, file).unwrap();
+        writer.handle.recycle_file(&writer.reader, file).unwrap();
     }
     flush_rx.recv_timeout(FLUSH_TIMEOUT).expect("publish should resume after space is freed");
     writer.stop();

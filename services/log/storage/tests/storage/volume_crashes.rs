@@ -10,7 +10,8 @@ use std::sync::Arc;
 
 use crate::common::{VolumeModel, formatted_disk, seeds_to_run, shard};
 use meridian_storage::{
-    Disk, DiskFile, Entry, PowerLossMode, Promise, SimDisk, Volume, VolumeConfig, VolumeError, WriteError,
+    Disk, DiskFile, EpochPromise, PowerLossMode, SimDisk, Volume, VolumeConfig, VolumeEntry, VolumeError,
+    WriteError,
 };
 use meridian_types::{Boot, LeaderEpoch, LogEpoch, Seq, ShardId};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
@@ -58,8 +59,8 @@ impl Harness {
         let config = VolumeConfig {
             file_bytes: blocks_per_file * 4096,
             max_round_bytes: 4096,
-            spare_files: rng.random_range(0..3),
-            reserve_bytes: [0, 16 * 4096][rng.random_range(0..2)],
+            spare_file_count: rng.random_range(0..3),
+            disk_reserve_bytes: [0, 16 * 4096][rng.random_range(0..2)],
         };
         let shard_count = rng.random_range(1..5);
         let disk = formatted_disk(seed);
@@ -115,13 +116,18 @@ impl Harness {
     }
 
     /// Writes the entries as two rounds in flight, which run in either order. Returns `false` after a fatal error.
-    fn write_overlapping(&mut self, volume: &mut Volume, entries: &[Entry], coverage: &mut Coverage) -> bool {
+    fn write_overlapping(
+        &mut self,
+        volume: &mut Volume,
+        entries: &[VolumeEntry],
+        coverage: &mut Coverage,
+    ) -> bool {
         let (first_entries, second_entries) = entries.split_at(self.rng.random_range(1..entries.len()));
         let mut writes = match volume.begin_round(first_entries) {
             Ok(write) => vec![write],
             Err(error) => return !matches!(error, WriteError::Fatal(_)),
         };
-        if volume.can_overlap(second_entries.iter().map(Entry::encoded_len).sum()) {
+        if volume.can_start_overlapping_round(second_entries.iter().map(VolumeEntry::encoded_len).sum()) {
             writes.push(volume.begin_round(second_entries).unwrap());
             coverage.overlapping_writes += 1;
         }
@@ -149,7 +155,7 @@ impl Harness {
         !has_failed
     }
 
-    fn random_entries(&mut self, coverage: &mut Coverage) -> Vec<Entry> {
+    fn random_entries(&mut self, coverage: &mut Coverage) -> Vec<VolumeEntry> {
         let mut updated_model = self.acked_model.clone();
         let mut entries = Vec::new();
         for _ in 0..self.rng.random_range(1..6) {
@@ -157,17 +163,19 @@ impl Harness {
             let id = shard(shard_no as u16);
             let log_len = updated_model.shards.get(&id).map_or(0, |log| log.len() as u64);
             let entry = match self.rng.random_range(0..20) {
-                0 => Entry::Promise(Promise {
+                0 => VolumeEntry::EpochPromise(EpochPromise {
                     shard: id,
                     epoch: LeaderEpoch(self.rng.random()),
-                    boot: Boot(self.rng.random()),
+                    boot_count: Boot(self.rng.random()),
                 }),
                 1 | 2 if log_len > self.applied_seqs[shard_no] => {
                     self.epoch += 1;
                     coverage.truncations += 1;
-                    Entry::Truncation {
+                    VolumeEntry::Truncation {
                         shard: id,
-                        from: Seq(self.rng.random_range(self.applied_seqs[shard_no] + 1..=log_len + 1)),
+                        first_dropped_seq: Seq(self
+                            .rng
+                            .random_range(self.applied_seqs[shard_no] + 1..=log_len + 1)),
                     }
                 }
                 _ => {
@@ -175,7 +183,7 @@ impl Harness {
                     let payload = (0..self.rng.random_range(0..=max_payload_bytes))
                         .map(|_| self.rng.random())
                         .collect();
-                    Entry::Frame(updated_model.next_frame(id, LogEpoch(self.epoch), payload))
+                    VolumeEntry::Frame(updated_model.next_frame(id, LogEpoch(self.epoch), payload))
                 }
             };
             updated_model.apply(std::slice::from_ref(&entry), None);
@@ -188,8 +196,8 @@ impl Harness {
     fn write(&mut self, volume: &mut Volume, coverage: &mut Coverage) {
         for _ in 0..self.rng.random_range(0..12) {
             match self.rng.random_range(0..8) {
-                0 if volume.write_idle_round().is_err() => return,
-                1 if matches!(volume.fill_pool(), Err(WriteError::Fatal(_))) => return,
+                0 if volume.write_empty_round_if_needed().is_err() => return,
+                1 if matches!(volume.fill_spare_file_pool(), Err(WriteError::Fatal(_))) => return,
                 2 => {
                     for (shard_no, applied) in self.applied_seqs.iter_mut().enumerate() {
                         let log_len =
@@ -228,7 +236,10 @@ impl Harness {
                         "seed {}: {retry_result:?}",
                         self.seed
                     );
-                    assert!(volume.write_idle_round().is_err() && volume.fill_pool().is_err());
+                    assert!(
+                        volume.write_empty_round_if_needed().is_err()
+                            && volume.fill_spare_file_pool().is_err()
+                    );
                     return;
                 }
                 Err(error) => panic!("seed {}: {error}", self.seed),
@@ -240,13 +251,13 @@ impl Harness {
         let fault_kind = self.rng.random_range(0..5);
         match fault_kind {
             0 => self.disk.crash_at_operation(self.disk.op_count() + self.rng.random_range(1..60)),
-            1 => self.disk.fail_sync(self.rng.random_range(0..20)),
-            2 => self.disk.fail_write(self.rng.random_range(0..20)),
+            1 => self.disk.fail_sync_after(self.rng.random_range(0..20)),
+            2 => self.disk.fail_write_after(self.rng.random_range(0..20)),
             _ => {}
         }
         if let Some(mut volume) = self.open(coverage) {
             self.write(&mut volume, coverage);
-            coverage.crashes_during_write += u64::from(self.disk.crashed());
+            coverage.crashes_during_write += u64::from(self.disk.has_crashed());
             coverage.sync_errors += u64::from(fault_kind == 1 && !self.in_flight_models.is_empty());
             coverage.write_errors += u64::from(fault_kind == 2 && !self.in_flight_models.is_empty());
         } else {
@@ -429,8 +440,12 @@ fn model_detects_injected_disk_bugs() {
 /// Crashes at each disk operation of creating a volume and rolling to a new file, with every kind of power loss.
 #[test]
 fn survives_crash_at_each_step_of_file_roll() {
-    let config =
-        VolumeConfig { file_bytes: 8 * 4096, max_round_bytes: 4096, spare_files: 1, reserve_bytes: 0 };
+    let config = VolumeConfig {
+        file_bytes: 8 * 4096,
+        max_round_bytes: 4096,
+        spare_file_count: 1,
+        disk_reserve_bytes: 0,
+    };
     let applied_seq_of = |_: ShardId| Seq::ZERO;
     for seed in seeds_to_run(12) {
         for step in 1.. {
@@ -440,7 +455,8 @@ fn survives_crash_at_each_step_of_file_roll() {
             let mut in_flight_model = None;
             if let Ok((mut volume, _)) = Volume::open(disk.clone(), config, &applied_seq_of) {
                 for _ in 0..14 {
-                    let entries = [Entry::Frame(model.next_frame(shard(0), LogEpoch(1), vec![7; 3000]))];
+                    let entries =
+                        [VolumeEntry::Frame(model.next_frame(shard(0), LogEpoch(1), vec![7; 3000]))];
                     let mut updated_model = model.clone();
                     updated_model.apply(&entries, None);
                     match volume.write_round(&entries) {
@@ -452,7 +468,7 @@ fn survives_crash_at_each_step_of_file_roll() {
                     }
                 }
             }
-            let has_crashed = disk.crashed();
+            let has_crashed = disk.has_crashed();
             let power_loss_modes =
                 [PowerLossMode::KeepNone, PowerLossMode::KeepAll, PowerLossMode::KeepRandom];
             match (seed % 4) as usize {
@@ -474,7 +490,8 @@ fn survives_crash_at_each_step_of_file_roll() {
                 }
                 in_flight_model = None;
                 for _ in 0..8 {
-                    let entries = [Entry::Frame(model.next_frame(shard(0), LogEpoch(2), vec![8; 3000]))];
+                    let entries =
+                        [VolumeEntry::Frame(model.next_frame(shard(0), LogEpoch(2), vec![8; 3000]))];
                     let locations = volume.write_round(&entries).unwrap();
                     model.apply(&entries, Some(&locations));
                 }
@@ -491,8 +508,12 @@ fn survives_crash_at_each_step_of_file_roll() {
 /// Truncates frames as after an election and replaces them in a later epoch, with a crash at each disk operation.
 #[test]
 fn truncated_frame_never_reappears() {
-    let config =
-        VolumeConfig { file_bytes: 8 * 4096, max_round_bytes: 4096, spare_files: 1, reserve_bytes: 0 };
+    let config = VolumeConfig {
+        file_bytes: 8 * 4096,
+        max_round_bytes: 4096,
+        spare_file_count: 1,
+        disk_reserve_bytes: 0,
+    };
     let applied_seq_of = |_: ShardId| Seq(2);
     for seed in seeds_to_run(30) {
         for step in 1..40 {
@@ -507,7 +528,7 @@ fn truncated_frame_never_reappears() {
                 let mut updated_model = model.clone();
                 let mut round = Vec::new();
                 for _ in 0..4 {
-                    let frame = Entry::Frame(updated_model.next_frame(
+                    let frame = VolumeEntry::Frame(updated_model.next_frame(
                         shard(0),
                         LogEpoch(epoch),
                         vec![epoch as u8; 900],
@@ -519,10 +540,14 @@ fn truncated_frame_never_reappears() {
                 epoch += 1;
                 // Write the truncation either on its own or in the same write as the replacement frame.
                 let last_seq = updated_model.shards[&shard(0)].len() as u64;
-                let truncation = Entry::Truncation { shard: shard(0), from: Seq(last_seq - 1) };
+                let truncation =
+                    VolumeEntry::Truncation { shard: shard(0), first_dropped_seq: Seq(last_seq - 1) };
                 updated_model.apply(std::slice::from_ref(&truncation), None);
-                let replacement =
-                    Entry::Frame(updated_model.next_frame(shard(0), LogEpoch(epoch), vec![epoch as u8; 700]));
+                let replacement = VolumeEntry::Frame(updated_model.next_frame(
+                    shard(0),
+                    LogEpoch(epoch),
+                    vec![epoch as u8; 700],
+                ));
                 if seed % 2 == 0 {
                     rounds.push(vec![truncation, replacement]);
                 } else {

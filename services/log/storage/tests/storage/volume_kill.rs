@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use crate::common::{frame, seeds_to_run, shard};
 use meridian_storage::{
-    ChainHash, DiskIdentity, Entry, Frame, RealDisk, RecoveredVolume, Submission, Volume, VolumeConfig,
-    VolumeWriter, WriterConfig,
+    ChainHash, DiskIdentity, Frame, RealDisk, RecoveredVolume, Volume, VolumeConfig, VolumeEntry,
+    VolumeWriter, WriteSubmission, WriterConfig,
 };
 use meridian_types::{Boot, ClusterUuid, LogEpoch, NodeId, Seq, ShardId};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
@@ -19,8 +19,12 @@ use rand::{RngExt, SeedableRng};
 
 const CHILD_DIR_ENV_VAR: &str = "MERIDIAN_TEST_KILLED_CHILD";
 const SHARD_COUNT: u16 = 4;
-const VOLUME_CONFIG: VolumeConfig =
-    VolumeConfig { file_bytes: 512 * 1024, max_round_bytes: 64 * 1024, spare_files: 1, reserve_bytes: 0 };
+const VOLUME_CONFIG: VolumeConfig = VolumeConfig {
+    file_bytes: 512 * 1024,
+    max_round_bytes: 64 * 1024,
+    spare_file_count: 1,
+    disk_reserve_bytes: 0,
+};
 
 fn open_volume(dir: &Path) -> (Volume, RecoveredVolume) {
     let disk = Arc::new(RealDisk::open(dir).unwrap());
@@ -37,7 +41,7 @@ fn payload(shard: ShardId, seq: Seq, epoch: LogEpoch) -> Vec<u8> {
 /// Appends to the recovered volume until the process is killed.
 fn run_child(dir: &Path) {
     let disk = RealDisk::open(dir).unwrap();
-    let epoch = LogEpoch(DiskIdentity::increment_boot(&disk).unwrap().0 as u32);
+    let epoch = LogEpoch(DiskIdentity::increment_boot_count(&disk).unwrap().0 as u32);
     drop(disk);
     let (volume, recovered) = open_volume(dir);
     let on_fatal = Box::new(|error| panic!("{error}"));
@@ -61,16 +65,16 @@ fn run_child(dir: &Path) {
             if rng.random_range(0..20) == 0 && chain_hashes.len() > 1 {
                 chain_hashes.pop();
                 *seq = seq.prev();
-                entries.push(Entry::Truncation { shard: *id, from: seq.next() });
+                entries.push(VolumeEntry::Truncation { shard: *id, first_dropped_seq: seq.next() });
             }
             for _ in 0..rng.random_range(1..4) {
                 *seq = seq.next();
                 let previous_chain_hash = *chain_hashes.last().unwrap();
                 let next_frame = frame(*id, *seq, epoch, previous_chain_hash, payload(*id, *seq, epoch));
                 chain_hashes.push(next_frame.header.chain_hash);
-                entries.push(Entry::Frame(next_frame));
+                entries.push(VolumeEntry::Frame(next_frame));
             }
-            let (id, last, truncates) = (*id, *seq, matches!(entries[0], Entry::Truncation { .. }));
+            let (id, last, truncates) = (*id, *seq, matches!(entries[0], VolumeEntry::Truncation { .. }));
             let first_seq = Seq(last.0 + 1 - (entries.len() - usize::from(truncates)) as u64);
             let line = format!("{} {} {} {}", id.no, first_seq, last, u8::from(truncates));
             println!("TRY {line}");
@@ -78,7 +82,7 @@ fn run_child(dir: &Path) {
                 // Use a single write, so that the line is atomic.
                 let _ = std::io::stdout().lock().write_all(format!("ACK {line}\n").as_bytes());
             });
-            handle.submit(Submission { shard: id, entries, on_flushed });
+            handle.submit(WriteSubmission { shard: id, entries, on_flushed });
         }
         while handle.queued_bytes() > 256 * 1024 {
             std::thread::sleep(Duration::from_millis(1));
@@ -104,7 +108,7 @@ fn kill_minus_nine() {
     let kill_count = seeds_to_run(32).end;
     let dir = tempfile::tempdir().unwrap();
     let disk = RealDisk::open(dir.path()).unwrap();
-    DiskIdentity::format(&disk, ClusterUuid::default(), NodeId(1)).unwrap();
+    DiskIdentity::format_disk(&disk, ClusterUuid::default(), NodeId(1)).unwrap();
     drop(disk);
     let seed =
         std::env::var("VOLUME_KILL_SEED").map_or_else(|_| rand::random(), |seed| seed.parse().unwrap());
@@ -181,7 +185,7 @@ fn kill_minus_nine() {
 /// Checks the volume left by the killed child. Returns the number of unacknowledged submissions that were lost.
 fn verify_volume(dir: &Path, logs: &mut BTreeMap<u16, ShardModel>, seed: u64, kill: u64) -> u64 {
     let disk = RealDisk::open(dir).unwrap();
-    let epoch = DiskIdentity::increment_boot(&disk).unwrap(); // a separate boot, so that no epoch is reused
+    let epoch = DiskIdentity::increment_boot_count(&disk).unwrap(); // a separate boot, so that no epoch is reused
     drop(disk);
     let epoch = Boot(epoch.0 - 1).0 as u32;
     let (volume, recovered) = open_volume(dir);
@@ -194,11 +198,11 @@ fn verify_volume(dir: &Path, logs: &mut BTreeMap<u16, ShardModel>, seed: u64, ki
         let log = logs.entry(no).or_default();
         let recovered_shard = recovered.shards.get(&id).cloned().unwrap_or_default();
         assert!(
-            recovered_shard.missing_seqs.is_empty() && recovered_shard.in_doubt_from.is_none(),
+            recovered_shard.missing_seqs.is_empty() && recovered_shard.first_in_doubt_seq.is_none(),
             "{context}: {recovered_shard:?}"
         );
         let recovered_epochs: BTreeMap<u64, u32> = recovered_shard
-            .frames
+            .unapplied_frames
             .iter()
             .map(|(seq, location)| {
                 let frame: Frame =

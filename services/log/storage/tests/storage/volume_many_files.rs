@@ -5,15 +5,19 @@ use std::process::Command;
 use std::sync::Arc;
 
 use crate::common::{VolumeModel, shard};
-use meridian_storage::{Disk, DiskIdentity, Entry, RealDisk, Volume, VolumeConfig};
+use meridian_storage::{Disk, DiskIdentity, RealDisk, Volume, VolumeConfig, VolumeEntry};
 use meridian_types::{ClusterUuid, LogEpoch, NodeId, Seq};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use uuid::Uuid;
 
 /// Environment variable that tells the test that it is already running in its own child process.
 const CHILD_PROCESS_ENV_VAR: &str = "MERIDIAN_TEST_ISOLATED";
-const CONFIG: VolumeConfig =
-    VolumeConfig { file_bytes: 8 * 4096, max_round_bytes: 16 * 1024, spare_files: 1, reserve_bytes: 0 };
+const CONFIG: VolumeConfig = VolumeConfig {
+    file_bytes: 8 * 4096,
+    max_round_bytes: 16 * 1024,
+    spare_file_count: 1,
+    disk_reserve_bytes: 0,
+};
 /// Enough descriptors for the harness and one volume, but far fewer than the number of files.
 const FD_LIMIT: u64 = 64;
 const FILE_COUNT: u64 = 3 * FD_LIMIT;
@@ -41,11 +45,11 @@ fn is_written_opened_and_read() {
     let tmpfs = Path::new("/dev/shm");
     let dir = if tmpfs.is_dir() { tempfile::tempdir_in(tmpfs) } else { tempfile::tempdir() }.unwrap();
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::open(dir.path()).unwrap());
-    DiskIdentity::format(&*disk, ClusterUuid(Uuid::from_u128(7)), NodeId(1)).unwrap();
+    DiskIdentity::format_disk(&*disk, ClusterUuid(Uuid::from_u128(7)), NodeId(1)).unwrap();
     let mut model = VolumeModel::default();
     let (mut volume, _) = Volume::open(disk.clone(), CONFIG, &|_| Seq::ZERO).unwrap();
     for _ in 0..FILE_COUNT {
-        let entries = [Entry::Frame(model.next_frame(shard(0), LogEpoch(1), vec![7; 15 * 1024]))];
+        let entries = [VolumeEntry::Frame(model.next_frame(shard(0), LogEpoch(1), vec![7; 15 * 1024]))];
         let locations = volume.write_round(&entries).unwrap();
         model.apply(&entries, Some(&locations));
     }

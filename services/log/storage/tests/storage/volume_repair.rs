@@ -1,4 +1,4 @@
-//! Tests frame repair (faults 4 and 6), and the records of possibly lost frames (`Doubt` records), across crashes.
+//! Tests frame repair (faults 4 and 6), and the records of possibly lost frames (`InDoubtStateChange` records), across crashes.
 //!
 //! A damaged frame is always either quarantined or repaired. Wrong data is never served, and an acknowledged repair is
 //! never lost.
@@ -7,23 +7,23 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::common::{formatted_disk, frame, header_fields, seeds_to_run, shard};
-use meridian_storage::index::{FrameEffects, Index, MemoryKeyValue};
-use meridian_storage::volume::file_name;
+use meridian_storage::index::{FrameIndexUpdate, Index, MemoryKeyValueStore};
+use meridian_storage::volume::volume_file_name;
 use meridian_storage::{
-    BLOCK_BYTES, ChainHash, Entry, FRAME_HEADER_BYTES, Frame, FrameKind, FrameLocation, PowerLossMode,
-    RecoveredVolume, SimDisk, Volume, VolumeConfig, VolumeError,
+    BLOCK_BYTES, ChainHash, FRAME_HEADER_BYTES, Frame, FrameKind, FrameLocation, PowerLossMode,
+    RecoveredVolume, SimDisk, Volume, VolumeConfig, VolumeEntry, VolumeError,
 };
 use meridian_types::{LogEpoch, Offset, Seq, ShardId, Timestamp};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
 
 const VOLUME_CONFIG: VolumeConfig =
-    VolumeConfig { file_bytes: 16 * 4096, max_round_bytes: 8192, spare_files: 1, reserve_bytes: 0 };
+    VolumeConfig { file_bytes: 16 * 4096, max_round_bytes: 8192, spare_file_count: 1, disk_reserve_bytes: 0 };
 
 /// A shard log that is stored in several disk writes and partly applied to an index.
 struct Fixture {
     disk: Arc<SimDisk>,
-    kv_store: Arc<MemoryKeyValue>,
+    kv_store: Arc<MemoryKeyValueStore>,
     shard_id: ShardId,
     log: Vec<(Frame, FrameLocation)>,
 }
@@ -35,14 +35,16 @@ impl Fixture {
 
     fn open(&self) -> Result<(Volume, RecoveredVolume, Index), VolumeError> {
         let index = self.index();
-        let applied_seq_of =
-            |id| index.applied_mark(id).expect("a mark").map_or(Seq::ZERO, |applied_mark| applied_mark.seq);
+        let applied_seq_of = |id| {
+            index.last_applied_frame(id).expect("a mark").map_or(Seq::ZERO, |applied_mark| applied_mark.seq)
+        };
         let (volume, recovered) = Volume::open(self.disk.clone(), VOLUME_CONFIG, &applied_seq_of)?;
         Ok((volume, recovered, index))
     }
 
     fn new(seed: u64, rng: &mut Rng, frames: u64, applied_count: u64, flushed_count: u64) -> Self {
-        let (disk, kv_store, shard_id) = (formatted_disk(seed), Arc::new(MemoryKeyValue::new()), shard(0));
+        let (disk, kv_store, shard_id) =
+            (formatted_disk(seed), Arc::new(MemoryKeyValueStore::new()), shard(0));
         let mut fixture = Self { disk, kv_store, shard_id, log: Vec::new() };
         let (mut volume, _, index) = fixture.open().expect("create volume");
         let mut chain_hash = ChainHash::GENESIS;
@@ -55,11 +57,11 @@ impl Fixture {
             let payload = vec![seq as u8; rng.random_range(10..1500)];
             let next_frame = Frame::build(fields, chain_hash, bytes::Bytes::from(payload));
             chain_hash = next_frame.header.chain_hash;
-            let location = volume.write_round(&[Entry::Frame(next_frame.clone())]).unwrap()[0].unwrap();
+            let location = volume.write_round(&[VolumeEntry::Frame(next_frame.clone())]).unwrap()[0].unwrap();
             fixture.log.push((next_frame, location));
         }
-        volume.write_idle_round().unwrap();
-        let effects = |(frame, location): &(Frame, FrameLocation)| FrameEffects {
+        volume.write_empty_round_if_needed().unwrap();
+        let effects = |(frame, location): &(Frame, FrameLocation)| FrameIndexUpdate {
             transaction: None,
             header: frame.header,
             location: *location,
@@ -80,14 +82,14 @@ impl Fixture {
         if destroy_header {
             // Destroy the header of the frame's write round, so that recovery cannot identify any entry of that write.
             self.disk.zero_range(
-                &file_name(location.file_number),
+                &volume_file_name(location.file_number),
                 location.byte_offset - location.byte_offset % BLOCK_BYTES as u64,
                 64,
             );
         } else {
             let offset =
                 location.byte_offset + rng.random_range(FRAME_HEADER_BYTES as u64..u64::from(location.len));
-            self.disk.flip_bits(&file_name(location.file_number), offset, 1 << rng.random_range(0..8));
+            self.disk.flip_bits(&volume_file_name(location.file_number), offset, 1 << rng.random_range(0..8));
         }
     }
 
@@ -110,15 +112,15 @@ impl Fixture {
                 .expect("relocate applied frame");
         }
         let recovered_locations: BTreeMap<Seq, FrameLocation> =
-            recovered_shard.frames.iter().copied().collect();
+            recovered_shard.unapplied_frames.iter().copied().collect();
         (1..=self.log.len() as u64)
             .map(|seq| {
                 let seq = Seq(seq);
-                let is_unsure = recovered_shard.in_doubt_from.is_some_and(|from| from <= seq);
+                let is_unsure = recovered_shard.first_in_doubt_seq.is_some_and(|from| from <= seq);
                 let is_missing =
                     is_unsure || recovered_shard.missing_seqs.iter().any(|range| range.contains(&seq));
                 let location = index
-                    .location(self.shard_id, seq)
+                    .frame_location(self.shard_id, seq)
                     .unwrap()
                     .or_else(|| recovered_locations.get(&seq).copied());
                 (seq, location.filter(|_| !is_missing))
@@ -160,8 +162,10 @@ fn damaged_frame_is_always_quarantined_or_repaired() {
         // The damage is found while the process runs, so the index has lost nothing yet.
         let (mut volume, _, index) = fixture.open().expect("open damaged volume");
         fixture.disk.crash_at_operation(fixture.disk.op_count() + rng.random_range(1..12));
-        let repair_entries: Vec<Entry> =
-            damaged_seqs.iter().map(|seq| Entry::Moved(fixture.log[*seq as usize - 1].0.clone())).collect();
+        let repair_entries: Vec<VolumeEntry> = damaged_seqs
+            .iter()
+            .map(|seq| VolumeEntry::MovedFrame(fixture.log[*seq as usize - 1].0.clone()))
+            .collect();
         let repair_result = volume.write_round(&repair_entries);
         if let Ok(locations) = &repair_result {
             let relocations: Vec<_> = damaged_seqs
@@ -186,7 +190,9 @@ fn damaged_frame_is_always_quarantined_or_repaired() {
                 last.header.chain_hash,
                 vec![1; 50],
             );
-            let _ = volume.write_round(&[Entry::Frame(next_frame)]).and_then(|_| volume.write_idle_round());
+            let _ = volume
+                .write_round(&[VolumeEntry::Frame(next_frame)])
+                .and_then(|_| volume.write_empty_round_if_needed());
         } else {
             crashed_runs += 1;
         }
@@ -198,8 +204,10 @@ fn damaged_frame_is_always_quarantined_or_repaired() {
         );
 
         let (volume, recovered, index) = fixture.open().expect("open damaged volume");
-        let applied_mark =
-            index.applied_mark(fixture.shard_id).unwrap().map_or(Seq::ZERO, |applied_mark| applied_mark.seq);
+        let applied_mark = index
+            .last_applied_frame(fixture.shard_id)
+            .unwrap()
+            .map_or(Seq::ZERO, |applied_mark| applied_mark.seq);
         rolled_back += u64::from(
             applied_mark < Seq(applied_count)
                 && repair_result.is_ok()
@@ -219,7 +227,7 @@ fn damaged_frame_is_always_quarantined_or_repaired() {
         if let (Ok(_), Some(seq)) = (&repair_result, damaged_seqs.first()) {
             let location = frame_locations[&Seq(*seq)].expect("checked above");
             fixture.disk.flip_bits(
-                &file_name(location.file_number),
+                &volume_file_name(location.file_number),
                 location.byte_offset + FRAME_HEADER_BYTES as u64 + 1,
                 4,
             );
@@ -229,7 +237,7 @@ fn damaged_frame_is_always_quarantined_or_repaired() {
             if frame_locations[&Seq(*seq)].is_none() {
                 repaired_twice += 1;
                 let original_frame = fixture.log[*seq as usize - 1].0.clone();
-                volume.write_round(&[Entry::Moved(original_frame)]).expect("write repair");
+                volume.write_round(&[VolumeEntry::MovedFrame(original_frame)]).expect("write repair");
                 drop((volume, index));
                 let (volume, recovered, index) = fixture.open().expect("open damaged volume");
                 let frame_locations = fixture.frame_locations(&volume, &recovered, &index);
@@ -257,21 +265,21 @@ fn rewritten_frames_replace_lost_writes() {
         let (mut volume, recovered, _) = fixture.open().expect("open damaged volume");
         let recovered_shard = &recovered.shards[&fixture.shard_id];
         assert_eq!(recovered_shard.missing_seqs, [Seq(4)..=Seq(5), Seq(9)..=Seq(9)], "seed {seed}");
-        let repair_entries = [4, 5, 9].map(|seq| Entry::Moved(fixture.log[seq - 1].0.clone()));
+        let repair_entries = [4, 5, 9].map(|seq| VolumeEntry::MovedFrame(fixture.log[seq - 1].0.clone()));
         volume.write_round(&repair_entries).expect("write repairs");
         let (_, recovered, _) = fixture.open().expect("open damaged volume");
         let recovered_shard = &recovered.shards[&fixture.shard_id];
         assert!(
-            recovered_shard.missing_seqs.is_empty() && recovered_shard.in_doubt_from.is_none(),
+            recovered_shard.missing_seqs.is_empty() && recovered_shard.first_in_doubt_seq.is_none(),
             "seed {seed}: {recovered_shard:?}"
         );
         // A rebuilt index replays all the frames.
         let (volume, recovered) =
             Volume::open(fixture.disk.clone(), VOLUME_CONFIG, &|_| Seq::ZERO).expect("a volume");
         let recovered_shard = &recovered.shards[&fixture.shard_id];
-        let seqs: Vec<u64> = recovered_shard.frames.iter().map(|(seq, _)| seq.0).collect();
+        let seqs: Vec<u64> = recovered_shard.unapplied_frames.iter().map(|(seq, _)| seq.0).collect();
         assert_eq!(seqs, (1..=10).collect::<Vec<_>>(), "seed {seed}");
-        for (seq, location) in &recovered_shard.frames {
+        for (seq, location) in &recovered_shard.unapplied_frames {
             let reread_frame =
                 volume.reader().read_expected_frame(*location, fixture.shard_id, *seq).expect("a frame");
             assert_eq!(reread_frame, fixture.log[seq.0 as usize - 1].0, "seed {seed}");
@@ -285,12 +293,14 @@ fn truncation_drops_later_rewritten_frames() {
     let fixture = Fixture::new(1, &mut rng, 6, 6, 2);
     fixture.damage_frame(5, &mut rng, false);
     let (mut volume, _, _) = fixture.open().expect("open damaged volume");
-    volume.write_round(&[Entry::Moved(fixture.log[4].0.clone())]).unwrap();
-    volume.write_round(&[Entry::Truncation { shard: fixture.shard_id, from: Seq(4) }]).unwrap();
+    volume.write_round(&[VolumeEntry::MovedFrame(fixture.log[4].0.clone())]).unwrap();
+    volume
+        .write_round(&[VolumeEntry::Truncation { shard: fixture.shard_id, first_dropped_seq: Seq(4) }])
+        .unwrap();
     fixture.kv_store.crash();
     let (_, recovered, _) = fixture.open().expect("open damaged volume");
     let recovered_shard = &recovered.shards[&fixture.shard_id];
-    assert_eq!(recovered_shard.frames.iter().map(|(seq, _)| seq.0).collect::<Vec<_>>(), [3]);
+    assert_eq!(recovered_shard.unapplied_frames.iter().map(|(seq, _)| seq.0).collect::<Vec<_>>(), [3]);
     assert!(
         recovered_shard.missing_seqs.is_empty() && recovered_shard.moved_frames.is_empty(),
         "{recovered_shard:?}"
@@ -309,21 +319,22 @@ fn possible_loss_record_covers_earlier_damage_until_cleared() {
         let recovered_shard = &recovered.shards[&fixture.shard_id];
         assert!(
             recovered_shard.missing_seqs.contains(&(Seq(8)..=Seq(8)))
-                && recovered_shard.in_doubt_from.is_some(),
+                && recovered_shard.first_in_doubt_seq.is_some(),
             "{recovered_shard:?}"
         );
 
-        let doubt_entry = |from| Entry::Doubt { shard: fixture.shard_id, from };
+        let doubt_entry =
+            |doubt_start_seq| VolumeEntry::InDoubtStateChange { shard: fixture.shard_id, doubt_start_seq };
         volume
             .write_round(&[
                 doubt_entry(Some(Seq(8))),
-                Entry::Truncation { shard: fixture.shard_id, from: Seq(8) },
+                VolumeEntry::Truncation { shard: fixture.shard_id, first_dropped_seq: Seq(8) },
             ])
             .unwrap();
         let (mut volume, recovered, _) = fixture.open().expect("open damaged volume");
         let recovered_shard = &recovered.shards[&fixture.shard_id];
         assert_eq!(
-            (recovered_shard.doubt_from, recovered_shard.in_doubt_from),
+            (recovered_shard.recorded_doubt_start_seq, recovered_shard.first_in_doubt_seq),
             (Some(Seq(8)), None),
             "seed {seed}"
         );
@@ -333,18 +344,22 @@ fn possible_loss_record_covers_earlier_damage_until_cleared() {
         // The replica follows a new leader, whose log differs from seq 8 on.
         let next_frame =
             frame(fixture.shard_id, Seq(8), LogEpoch(2), fixture.log[6].0.header.chain_hash, vec![9; 40]);
-        volume.write_round(&[doubt_entry(Some(Seq(8))), Entry::Frame(next_frame.clone())]).unwrap();
+        volume.write_round(&[doubt_entry(Some(Seq(8))), VolumeEntry::Frame(next_frame.clone())]).unwrap();
         let (mut volume, recovered, _) = fixture.open().expect("open damaged volume");
         let recovered_shard = &recovered.shards[&fixture.shard_id];
         assert_eq!(
-            (recovered_shard.doubt_from, recovered_shard.last_header),
+            (recovered_shard.recorded_doubt_start_seq, recovered_shard.last_header),
             (Some(Seq(8)), Some(next_frame.header)),
             "seed {seed}"
         );
         volume.write_round(&[doubt_entry(None)]).unwrap();
         let (_, recovered, _) = fixture.open().expect("open damaged volume");
         let recovered_shard = &recovered.shards[&fixture.shard_id];
-        assert_eq!((recovered_shard.doubt_from, recovered_shard.in_doubt_from), (None, None), "seed {seed}");
+        assert_eq!(
+            (recovered_shard.recorded_doubt_start_seq, recovered_shard.first_in_doubt_seq),
+            (None, None),
+            "seed {seed}"
+        );
         assert!(recovered_shard.missing_seqs.is_empty(), "seed {seed}: {recovered_shard:?}");
     }
 }
@@ -360,8 +375,11 @@ fn log_continues_after_lost_applied_frames() {
     assert_eq!(recovered.shards[&fixture.shard_id].last_header.map(|last| last.seq), Some(Seq(5)));
     let next_frame =
         frame(fixture.shard_id, Seq(9), LogEpoch(1), fixture.log[7].0.header.chain_hash, vec![9; 40]);
-    let doubt_entry = Entry::Doubt { shard: fixture.shard_id, from: Some(Seq(9)) };
-    volume.write_round(&[doubt_entry, Entry::Frame(next_frame)]).expect("append after the applied mark");
+    let doubt_entry =
+        VolumeEntry::InDoubtStateChange { shard: fixture.shard_id, doubt_start_seq: Some(Seq(9)) };
+    volume
+        .write_round(&[doubt_entry, VolumeEntry::Frame(next_frame)])
+        .expect("append after the applied mark");
     let (_, recovered, _) = fixture.open().expect("open damaged volume");
     let recovered_shard = &recovered.shards[&fixture.shard_id];
     assert_eq!(recovered_shard.missing_seqs, [Seq(6)..=Seq(8)]);
@@ -374,8 +392,8 @@ fn reports_hidden_frame_before_repaired_frame() {
     let fixture = Fixture::new(0, &mut rng, 5, 5, 5);
     fixture.damage_frame(5, &mut rng, false);
     let (mut volume, _, _) = fixture.open().unwrap();
-    volume.write_round(&[Entry::Moved(fixture.log[4].0.clone())]).unwrap();
-    volume.write_idle_round().unwrap();
+    volume.write_round(&[VolumeEntry::MovedFrame(fixture.log[4].0.clone())]).unwrap();
+    volume.write_empty_round_if_needed().unwrap();
     drop(volume);
     fixture.damage_frame(4, &mut rng, true);
     fixture.damage_frame(5, &mut rng, true);
@@ -388,15 +406,21 @@ fn clearing_possible_loss_after_truncation_leaves_nothing_missing() {
     let fixture = Fixture::new(0, &mut Rng::seed_from_u64(0), 5, 2, 2);
     let (mut volume, _, _) = fixture.open().unwrap();
     let shard = fixture.shard_id;
-    let doubt_entry = Entry::Doubt { shard, from: Some(Seq(6)) };
-    volume.write_round(&[doubt_entry.clone(), Entry::Truncation { shard, from: Seq(3) }]).unwrap();
-    volume.write_round(&[doubt_entry, Entry::Frame(fixture.log[2].0.clone())]).unwrap();
-    volume.write_round(&[Entry::Doubt { shard, from: None }]).unwrap();
+    let doubt_entry = VolumeEntry::InDoubtStateChange { shard, doubt_start_seq: Some(Seq(6)) };
+    volume
+        .write_round(&[doubt_entry.clone(), VolumeEntry::Truncation { shard, first_dropped_seq: Seq(3) }])
+        .unwrap();
+    volume.write_round(&[doubt_entry, VolumeEntry::Frame(fixture.log[2].0.clone())]).unwrap();
+    volume.write_round(&[VolumeEntry::InDoubtStateChange { shard, doubt_start_seq: None }]).unwrap();
     drop(volume);
     let (_, recovered, _) = fixture.open().unwrap();
     let recovered_shard = &recovered.shards[&shard];
     assert_eq!(
-        (recovered_shard.end_seq, recovered_shard.doubt_from, recovered_shard.missing_seqs.as_slice()),
+        (
+            recovered_shard.end_seq,
+            recovered_shard.recorded_doubt_start_seq,
+            recovered_shard.missing_seqs.as_slice()
+        ),
         (Seq(3), None, &[][..])
     );
 }

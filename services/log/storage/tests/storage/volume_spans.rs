@@ -5,15 +5,19 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::common::{VolumeModel, formatted_disk, shard};
 use meridian_storage::disk::{DiskObserver, ObservedDisk};
-use meridian_storage::volume::{ReadPurpose, file_name};
-use meridian_storage::{Entry, FrameLocation, ReadError, SimDisk, Volume, VolumeConfig, VolumeReader};
+use meridian_storage::volume::{ReadPurpose, volume_file_name};
+use meridian_storage::{FrameLocation, ReadError, SimDisk, Volume, VolumeConfig, VolumeEntry, VolumeReader};
 use meridian_types::{LogEpoch, Seq, ShardId};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 
-const CONFIG: VolumeConfig =
-    VolumeConfig { file_bytes: 4 << 20, max_round_bytes: 1 << 20, spare_files: 1, reserve_bytes: 0 };
+const CONFIG: VolumeConfig = VolumeConfig {
+    file_bytes: 4 << 20,
+    max_round_bytes: 1 << 20,
+    spare_file_count: 1,
+    disk_reserve_bytes: 0,
+};
 
 type WrittenFrameLocations = Vec<(ShardId, Seq, FrameLocation)>;
 
@@ -28,7 +32,7 @@ fn build_volume(disk: &Arc<SimDisk>) -> (Volume, WrittenFrameLocations) {
         let payload = vec![rng.random(); rng.random_range(0..max_payload_bytes)];
         let frame = model.next_frame(shard(rng.random_range(0..3)), LogEpoch(1), payload);
         let (id, seq) = (frame.header.shard_id(), frame.header.seq);
-        let entries = [Entry::Frame(frame)];
+        let entries = [VolumeEntry::Frame(frame)];
         let locations = volume.write_round(&entries).unwrap();
         model.apply(&entries, Some(&locations));
         frames.push((id, seq, locations[0].unwrap()));
@@ -42,12 +46,12 @@ fn concurrent_span_reads_match_single_reads() {
     let disk = formatted_disk(1);
     let (volume, frames) = build_volume(&disk);
     let reader = volume.reader();
-    let span_bytes = reader.span_bytes();
+    let span_bytes = reader.file_span_bytes();
     std::thread::scope(|scope| {
         for thread in 0..3 {
             let (reader, mut frames) = (reader.clone(), frames.clone());
             scope.spawn(move || {
-                let mut span_reader = reader.span_reader();
+                let mut span_reader = reader.file_span_reader();
                 for pass in 0..4 {
                     if pass > 0 {
                         frames.shuffle(&mut Rng::seed_from_u64(thread * 10 + pass));
@@ -55,26 +59,29 @@ fn concurrent_span_reads_match_single_reads() {
                     for &(id, seq, location) in &frames {
                         let expected_frame = reader.read_expected_frame(location, id, seq).unwrap();
                         if seq.0 % 3 == thread {
-                            reader.prefetch_next_span();
-                            span_reader = reader.span_reader();
+                            reader.prefetch_next_file_span();
+                            span_reader = reader.file_span_reader();
                         }
                         assert_eq!(span_reader.read(location, id, seq).unwrap(), expected_frame);
                         assert!(
                             pass > 0
                                 || location.byte_offset / span_bytes > 14
-                                || reader.cached_span_count() > 0
+                                || reader.cached_file_span_count() > 0
                         );
                     }
-                    reader.evict_idle_spans();
+                    reader.evict_idle_file_spans();
                 }
             });
         }
     });
     for &(id, seq, location) in &frames {
-        let wrong_seq_result = reader.span_reader().read(location, id, seq.next());
+        let wrong_seq_result = reader.file_span_reader().read(location, id, seq.next());
         assert!(matches!(wrong_seq_result, Err(ReadError::WrongFrame { .. })), "{wrong_seq_result:?}");
         let unknown_file = FrameLocation { file_number: location.file_number + 99, ..location };
-        assert!(matches!(reader.span_reader().read(unknown_file, id, seq), Err(ReadError::OutOfBounds(_))));
+        assert!(matches!(
+            reader.file_span_reader().read(unknown_file, id, seq),
+            Err(ReadError::OutOfBounds(_))
+        ));
     }
 }
 
@@ -85,25 +92,25 @@ fn damage_affects_only_the_damaged_frame() {
     let reader = volume.reader();
     let (_, _, damaged_location) = frames[1];
     assert!(disk.flip_bits(
-        &file_name(damaged_location.file_number),
+        &volume_file_name(damaged_location.file_number),
         damaged_location.byte_offset + u64::from(damaged_location.len) - 1,
         4
     ));
     for (number, &(id, seq, location)) in frames.iter().enumerate() {
-        let read_result = reader.span_reader().read(location, id, seq);
+        let read_result = reader.file_span_reader().read(location, id, seq);
         assert_eq!(read_result.is_err(), number == 1, "{read_result:?}");
     }
     // A cached span (a chunk of a volume file) keeps serving the bytes that it read, and is evicted once idle.
     let (id, seq, location) = frames[0];
-    assert!(reader.span_reader().read(location, id, seq).is_ok());
-    assert!(disk.flip_bits(&file_name(location.file_number), location.byte_offset + 40, 4));
+    assert!(reader.file_span_reader().read(location, id, seq).is_ok());
+    assert!(disk.flip_bits(&volume_file_name(location.file_number), location.byte_offset + 40, 4));
     assert!(reader.read_expected_frame(location, id, seq).is_err());
-    assert!(reader.span_reader().read(location, id, seq).is_ok(), "from memory");
-    reader.evict_idle_spans();
-    assert!(reader.cached_span_count() > 0, "it was used");
-    reader.evict_idle_spans();
-    assert_eq!(reader.cached_span_count(), 0);
-    assert!(reader.span_reader().read(location, id, seq).is_err());
+    assert!(reader.file_span_reader().read(location, id, seq).is_ok(), "from memory");
+    reader.evict_idle_file_spans();
+    assert!(reader.cached_file_span_count() > 0, "it was used");
+    reader.evict_idle_file_spans();
+    assert_eq!(reader.cached_file_span_count(), 0);
+    assert!(reader.file_span_reader().read(location, id, seq).is_err());
 }
 
 #[test]
@@ -115,12 +122,12 @@ fn does_not_cache_unsynced_spans() {
     for _ in 0..40 {
         let frame = model.next_frame(shard(0), LogEpoch(1), vec![7; 60_000]);
         let seq = frame.header.seq;
-        let entries = [Entry::Frame(frame.clone())];
+        let entries = [VolumeEntry::Frame(frame.clone())];
         let locations = volume.write_round(&entries).unwrap();
         model.apply(&entries, Some(&locations));
         // The frame is in a file chunk that is still being written. If that chunk were cached, it would lack the later
         // frames.
-        assert_eq!(reader.span_reader().read(locations[0].unwrap(), shard(0), seq).unwrap(), frame);
+        assert_eq!(reader.file_span_reader().read(locations[0].unwrap(), shard(0), seq).unwrap(), frame);
     }
 }
 
@@ -129,12 +136,12 @@ fn cached_reads_match_single_reads_and_report_damage() {
     let disk = formatted_disk(4);
     let (volume, frames) = build_volume(&disk);
     let reader = volume.reader();
-    let is_large = |location: &FrameLocation| location.len >= VolumeReader::LARGE_FRAME_BYTES;
+    let is_large = |location: &FrameLocation| location.len >= VolumeReader::MIN_LARGE_FRAME_BYTES;
     let damaged = frames.iter().map(|(_, _, location)| *location).find(is_large).unwrap();
-    assert!(disk.flip_bits(&file_name(damaged.file_number), damaged.byte_offset + 1000, 4));
+    assert!(disk.flip_bits(&volume_file_name(damaged.file_number), damaged.byte_offset + 1000, 4));
     for &(id, seq, location) in &frames {
         if seq.0 % 2 == 0 {
-            reader.schedule_read(location, ReadPurpose::Delivery);
+            reader.schedule_read_ahead(location, ReadPurpose::Delivery);
             reader.read_scheduled_frames();
         }
         let read = |location, seq| reader.read_cached_frame(location, id, seq, ReadPurpose::Delivery);
@@ -164,20 +171,20 @@ fn large_frame_is_read_ahead_directly_and_reread_through_page_cache() {
     let disk = Arc::new(ObservedDisk::new(formatted_disk(5), direct_reads.clone()));
     let (mut volume, _) = Volume::open(disk, CONFIG, &|_| Seq::ZERO).unwrap();
     let frame = VolumeModel::default().next_frame(shard(0), LogEpoch(1), vec![7; 200_000]);
-    let location = volume.write_round(&[Entry::Frame(frame.clone())]).unwrap()[0].unwrap();
+    let location = volume.write_round(&[VolumeEntry::Frame(frame.clone())]).unwrap()[0].unwrap();
     let reader = volume.reader();
     let count_direct_reads = |purpose| {
         direct_reads.0.store(0, Ordering::Relaxed);
         assert_eq!(reader.read_cached_frame(location, shard(0), frame.header.seq, purpose).unwrap(), frame);
         direct_reads.0.load(Ordering::Relaxed)
     };
-    let evict = || (0..2).for_each(|_| reader.evict_idle_spans());
+    let evict = || (0..2).for_each(|_| reader.evict_idle_file_spans());
 
     direct_reads.0.store(0, Ordering::Relaxed);
-    reader.schedule_read(location, ReadPurpose::Delivery);
-    assert!(reader.has_scheduled_reads());
+    reader.schedule_read_ahead(location, ReadPurpose::Delivery);
+    assert!(reader.has_pending_read_ahead());
     reader.read_scheduled_frames();
-    assert_eq!((reader.has_scheduled_reads(), direct_reads.0.load(Ordering::Relaxed)), (false, 1));
+    assert_eq!((reader.has_pending_read_ahead(), direct_reads.0.load(Ordering::Relaxed)), (false, 1));
     assert_eq!(count_direct_reads(ReadPurpose::Replication), 0, "the frame is cached");
     evict();
     assert_eq!(count_direct_reads(ReadPurpose::Delivery), 0, "a consumer's second read fills the page cache");

@@ -9,13 +9,17 @@ use std::time::{Duration, Instant};
 
 use crate::common::{VolumeModel, formatted_disk, shard};
 use meridian_storage::{
-    Disk, Entry, FlushedSubmission, Frame, PowerLossMode, SimDisk, Submission, Volume, VolumeConfig,
-    VolumeWriter, WriterConfig, WriterHandle,
+    Disk, FlushedSubmission, Frame, PowerLossMode, SimDisk, Volume, VolumeConfig, VolumeEntry, VolumeWriter,
+    WriteSubmission, WriterConfig, WriterHandle,
 };
 use meridian_types::{LogEpoch, Seq, ShardId};
 
-const VOLUME_CONFIG: VolumeConfig =
-    VolumeConfig { file_bytes: 64 * 4096, max_round_bytes: 8 * 4096, spare_files: 1, reserve_bytes: 0 };
+const VOLUME_CONFIG: VolumeConfig = VolumeConfig {
+    file_bytes: 64 * 4096,
+    max_round_bytes: 8 * 4096,
+    spare_file_count: 1,
+    disk_reserve_bytes: 0,
+};
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 struct WriterFixture {
@@ -30,7 +34,7 @@ struct WriterFixture {
 enum WriteMode {
     /// The volume's writer thread performs every write.
     Thread,
-    /// A separate thread performs small writes by calling `write_inline`.
+    /// A separate thread performs small writes by calling `write_on_calling_thread`.
     Inline,
     /// The overlap thread also writes rounds.
     Overlap,
@@ -61,12 +65,12 @@ test_both_modes! {
     out_of_order_frame_is_fatal,
 }
 
-/// Starts a thread that calls `write_inline` whenever the volume writer notifies it.
+/// Starts a thread that calls `write_on_calling_thread` whenever the volume writer notifies it.
 fn spawn_inline_writer(handle: &WriterHandle) {
     let (notify_tx, notify_rx) = channel();
-    handle.set_inline_writer(move || _ = notify_tx.send(()));
+    handle.enable_inline_writes(move || _ = notify_tx.send(()));
     let handle = handle.clone();
-    let inline_write_loop = move || while notify_rx.recv().is_ok() && handle.write_inline() {};
+    let inline_write_loop = move || while notify_rx.recv().is_ok() && handle.write_on_calling_thread() {};
     std::thread::Builder::new().name("inline".into()).spawn(inline_write_loop).unwrap();
 }
 
@@ -83,11 +87,11 @@ fn start_writer(disk: Arc<SimDisk>, mode: WriteMode) -> WriterFixture {
     WriterFixture { disk, handle, thread, fatal_errors }
 }
 
-fn submit(handle: &WriterHandle, shard: ShardId, entries: Vec<Entry>) -> Receiver<FlushedSubmission> {
+fn submit(handle: &WriterHandle, shard: ShardId, entries: Vec<VolumeEntry>) -> Receiver<FlushedSubmission> {
     let (sender, receiver) = channel();
     // The receiver may have been dropped.
     let on_flushed = Box::new(move |flushed| drop(sender.send(flushed)));
-    handle.submit(Submission { shard, entries, on_flushed });
+    handle.submit(WriteSubmission { shard, entries, on_flushed });
     receiver
 }
 
@@ -95,7 +99,8 @@ fn submit(handle: &WriterHandle, shard: ShardId, entries: Vec<Entry>) -> Receive
 fn build_log(shard: ShardId, frame_count: u64, payload_bytes: usize) -> Vec<Frame> {
     let mut model = VolumeModel::default();
     for _ in 0..frame_count {
-        let frame = Entry::Frame(model.next_frame(shard, LogEpoch(1), vec![shard.no.0 as u8; payload_bytes]));
+        let frame =
+            VolumeEntry::Frame(model.next_frame(shard, LogEpoch(1), vec![shard.no.0 as u8; payload_bytes]));
         model.apply(&[frame], None);
     }
     model.shards.remove(&shard).unwrap_or_default().into_iter().map(|(frame, _)| frame).collect()
@@ -125,7 +130,7 @@ fn batches_submissions_into_few_rounds(mode: WriteMode) {
             scope.spawn(move || {
                 let mut ack_receivers = Vec::new();
                 for frame in log {
-                    ack_receivers.push(submit(&handle, *id, vec![Entry::Frame(frame.clone())]));
+                    ack_receivers.push(submit(&handle, *id, vec![VolumeEntry::Frame(frame.clone())]));
                 }
                 for receiver in ack_receivers {
                     let flush_report = receiver.recv_timeout(WAIT_TIMEOUT).unwrap();
@@ -137,7 +142,7 @@ fn batches_submissions_into_few_rounds(mode: WriteMode) {
     });
     assert_eq!(acknowledged_count.load(Ordering::Relaxed), 800);
     assert_eq!(fixture.handle.queued_bytes(), 0);
-    assert!(fixture.handle.synced_rounds() < 800, "{} rounds", fixture.handle.synced_rounds());
+    assert!(fixture.handle.synced_round_count() < 800, "{} rounds", fixture.handle.synced_round_count());
     // Everything was acknowledged, so it must survive losing the page cache.
     fixture.handle.shutdown();
     fixture.thread.join().unwrap();
@@ -168,8 +173,8 @@ fn acknowledges_only_after_sync(mode: WriteMode) {
                     sender.send(()).unwrap();
                 }
             });
-            let entries = vec![Entry::Frame(frame.clone())];
-            fixture.handle.submit(Submission { shard: shard(0), entries, on_flushed });
+            let entries = vec![VolumeEntry::Frame(frame.clone())];
+            fixture.handle.submit(WriteSubmission { shard: shard(0), entries, on_flushed });
         }
         receiver.recv_timeout(WAIT_TIMEOUT).unwrap();
         fixture.handle.shutdown();
@@ -184,15 +189,17 @@ fn acknowledges_only_after_sync(mode: WriteMode) {
 fn failed_sync_stops_writer_without_acknowledging(mode: WriteMode) {
     let fixture = start_writer(formatted_disk(1), mode);
     let log = build_log(shard(0), 3, 10);
-    submit(&fixture.handle, shard(0), vec![Entry::Frame(log[0].clone())]).recv_timeout(WAIT_TIMEOUT).unwrap();
+    submit(&fixture.handle, shard(0), vec![VolumeEntry::Frame(log[0].clone())])
+        .recv_timeout(WAIT_TIMEOUT)
+        .unwrap();
     // Wait for the file pool thread to finish, so that the injected sync failure hits the writer.
     wait_for_spare_file(&fixture);
-    fixture.disk.fail_sync(0);
-    let second_ack = submit(&fixture.handle, shard(0), vec![Entry::Frame(log[1].clone())]);
+    fixture.disk.fail_sync_after(0);
+    let second_ack = submit(&fixture.handle, shard(0), vec![VolumeEntry::Frame(log[1].clone())]);
     assert_eq!(fixture.fatal_errors.recv_timeout(WAIT_TIMEOUT).unwrap().to_string(), "simulated EIO");
     fixture.thread.join().unwrap();
     // The disk works again, but the stopped writer must not acknowledge new submissions.
-    let third_ack = submit(&fixture.handle, shard(0), vec![Entry::Frame(log[2].clone())]);
+    let third_ack = submit(&fixture.handle, shard(0), vec![VolumeEntry::Frame(log[2].clone())]);
     assert_eq!(second_ack.recv_timeout(WAIT_TIMEOUT), Err(RecvTimeoutError::Disconnected));
     assert_eq!(third_ack.recv_timeout(WAIT_TIMEOUT), Err(RecvTimeoutError::Disconnected));
     assert!(fixture.fatal_errors.try_recv().is_err(), "the error is reported once");
@@ -205,9 +212,9 @@ fn blocks_on_full_disk_and_resumes(mode: WriteMode) {
     fixture.disk.set_capacity(fixture.disk.used_bytes());
     let receivers: Vec<_> = log
         .iter()
-        .map(|frame| submit(&fixture.handle, shard(0), vec![Entry::Frame(frame.clone())]))
+        .map(|frame| submit(&fixture.handle, shard(0), vec![VolumeEntry::Frame(frame.clone())]))
         .collect();
-    wait_for("full", || fixture.handle.is_full());
+    wait_for("full", || fixture.handle.is_disk_full());
     wait_for("the room left is used", || {
         let queued_bytes = fixture.handle.queued_bytes();
         queued_bytes > 0 && queued_bytes < 400 * 1500
@@ -222,7 +229,7 @@ fn blocks_on_full_disk_and_resumes(mode: WriteMode) {
         receiver.recv_timeout(WAIT_TIMEOUT).unwrap();
     }
     last_ack.recv_timeout(WAIT_TIMEOUT).unwrap();
-    wait_for("room again", || !fixture.handle.is_full());
+    wait_for("room again", || !fixture.handle.is_disk_full());
     assert!(fixture.fatal_errors.try_recv().is_err());
     fixture.handle.shutdown();
     fixture.thread.join().unwrap();
@@ -235,24 +242,27 @@ fn skips_queued_frames_dropped_by_truncation(mode: WriteMode) {
     let old_frames = build_log(shard(0), 6, 100);
     // Block the writer in a flush callback, so that the following submissions queue up.
     let (resume_tx, resume_rx) = channel::<()>();
-    let entries = old_frames[..2].iter().cloned().map(Entry::Frame).collect();
+    let entries = old_frames[..2].iter().cloned().map(VolumeEntry::Frame).collect();
     let on_flushed = Box::new(move |_| resume_rx.recv().unwrap());
-    fixture.handle.submit(Submission { shard: shard(0), entries, on_flushed });
-    wait_for("the first round", || fixture.handle.synced_rounds() == 1);
-    let frames: Vec<_> = old_frames[2..5].iter().cloned().map(Entry::Frame).collect();
+    fixture.handle.submit(WriteSubmission { shard: shard(0), entries, on_flushed });
+    wait_for("the first round", || fixture.handle.synced_round_count() == 1);
+    let frames: Vec<_> = old_frames[2..5].iter().cloned().map(VolumeEntry::Frame).collect();
     let third_ack = submit(&fixture.handle, shard(0), frames);
-    let other_shard_ack =
-        submit(&fixture.handle, shard(1), build_log(shard(1), 2, 10).into_iter().map(Entry::Frame).collect());
+    let other_shard_ack = submit(
+        &fixture.handle,
+        shard(1),
+        build_log(shard(1), 2, 10).into_iter().map(VolumeEntry::Frame).collect(),
+    );
     let mut model = VolumeModel::default();
-    model.apply(&old_frames[..3].iter().cloned().map(Entry::Frame).collect::<Vec<_>>(), None);
+    model.apply(&old_frames[..3].iter().cloned().map(VolumeEntry::Frame).collect::<Vec<_>>(), None);
     let replacement = model.next_frame(shard(0), LogEpoch(2), vec![9; 50]);
     let truncation_ack = submit(
         &fixture.handle,
         shard(0),
         vec![
-            Entry::Frame(old_frames[5].clone()),
-            Entry::Truncation { shard: shard(0), from: Seq(4) },
-            Entry::Frame(replacement.clone()),
+            VolumeEntry::Frame(old_frames[5].clone()),
+            VolumeEntry::Truncation { shard: shard(0), first_dropped_seq: Seq(4) },
+            VolumeEntry::Frame(replacement.clone()),
         ],
     );
     resume_tx.send(()).unwrap();
@@ -265,7 +275,10 @@ fn skips_queued_frames_dropped_by_truncation(mode: WriteMode) {
     fixture.thread.join().unwrap();
     let (volume, recovered) = Volume::open(fixture.disk, VOLUME_CONFIG, &|_| Seq::ZERO).unwrap();
     let recovered_shard = &recovered.shards[&shard(0)];
-    assert_eq!(recovered_shard.frames.last(), Some(&(Seq(4), truncation_ack_locations[2].unwrap())));
+    assert_eq!(
+        recovered_shard.unapplied_frames.last(),
+        Some(&(Seq(4), truncation_ack_locations[2].unwrap()))
+    );
     assert_eq!(volume.reader().read(third_ack[0].unwrap()).unwrap(), old_frames[2]);
     assert_eq!(volume.reader().read(truncation_ack_locations[2].unwrap()).unwrap(), replacement);
 }
@@ -277,12 +290,12 @@ fn writes_one_empty_round_when_idle(mode: WriteMode) {
     let frame = build_log(shard(0), 1, 10).remove(0);
     wait_for_spare_file(&fixture);
     let disk_ops_before = fixture.disk.op_count();
-    submit(&fixture.handle, shard(0), vec![Entry::Frame(frame)]).recv_timeout(WAIT_TIMEOUT).unwrap();
+    submit(&fixture.handle, shard(0), vec![VolumeEntry::Frame(frame)]).recv_timeout(WAIT_TIMEOUT).unwrap();
     // Expect four disk operations: a write and an fsync for the frame, and again for the empty write round.
     wait_for("the empty round", || fixture.disk.op_count() == disk_ops_before + 4);
     std::thread::sleep(Duration::from_millis(120));
     assert_eq!(fixture.disk.op_count(), disk_ops_before + 4);
-    assert_eq!(fixture.handle.synced_rounds(), 1);
+    assert_eq!(fixture.handle.synced_round_count(), 1);
     fixture.handle.shutdown();
     fixture.thread.join().unwrap();
 }
@@ -290,8 +303,10 @@ fn writes_one_empty_round_when_idle(mode: WriteMode) {
 fn out_of_order_frame_is_fatal(mode: WriteMode) {
     let fixture = start_writer(formatted_disk(1), mode);
     let log = build_log(shard(0), 3, 10);
-    submit(&fixture.handle, shard(0), vec![Entry::Frame(log[0].clone())]).recv_timeout(WAIT_TIMEOUT).unwrap();
-    let out_of_order_ack = submit(&fixture.handle, shard(0), vec![Entry::Frame(log[2].clone())]);
+    submit(&fixture.handle, shard(0), vec![VolumeEntry::Frame(log[0].clone())])
+        .recv_timeout(WAIT_TIMEOUT)
+        .unwrap();
+    let out_of_order_ack = submit(&fixture.handle, shard(0), vec![VolumeEntry::Frame(log[2].clone())]);
     assert!(fixture.fatal_errors.recv_timeout(WAIT_TIMEOUT).unwrap().to_string().contains(&format!(
         "frame 3 of shard {}: it is out of order, because the last frame written is 1",
         shard(0)
@@ -305,8 +320,8 @@ fn submit_and_name_thread(handle: &WriterHandle, frames: &[Frame]) -> String {
     let (sender, receiver) = channel();
     let send_thread_name =
         move |_| sender.send(std::thread::current().name().unwrap_or_default().to_owned()).unwrap();
-    let entries = frames.iter().cloned().map(Entry::Frame).collect();
-    handle.submit(Submission { shard: shard(0), entries, on_flushed: Box::new(send_thread_name) });
+    let entries = frames.iter().cloned().map(VolumeEntry::Frame).collect();
+    handle.submit(WriteSubmission { shard: shard(0), entries, on_flushed: Box::new(send_thread_name) });
     receiver.recv_timeout(WAIT_TIMEOUT).unwrap()
 }
 
@@ -315,7 +330,7 @@ fn performs_only_small_writes_inline() {
     let fixture = start_writer(formatted_disk(1), WriteMode::Inline);
     let log = build_log(shard(0), 80, 1000);
     // Wait for the writer thread to park, because a running thread would take the submission from the inline writer.
-    wait_for("the parking of the thread", || fixture.handle.is_parked());
+    wait_for("the parking of the thread", || fixture.handle.is_writer_thread_parked());
     assert_eq!(submit_and_name_thread(&fixture.handle, &log[..1]), "inline");
     // Do not check which thread writes these frames. The writer thread may take them instead of the caller, because
     // the first write woke that thread, and because a slow write pauses inline writing.
@@ -336,9 +351,10 @@ fn performs_only_small_writes_inline() {
 fn reports_failed_inline_write_without_another_submission() {
     let fixture = start_writer(formatted_disk(1), WriteMode::Inline);
     wait_for_spare_file(&fixture);
-    wait_for("the parking of the thread", || fixture.handle.is_parked());
-    fixture.disk.fail_sync(0);
-    let ack = submit(&fixture.handle, shard(0), vec![Entry::Frame(build_log(shard(0), 1, 10).remove(0))]);
+    wait_for("the parking of the thread", || fixture.handle.is_writer_thread_parked());
+    fixture.disk.fail_sync_after(0);
+    let ack =
+        submit(&fixture.handle, shard(0), vec![VolumeEntry::Frame(build_log(shard(0), 1, 10).remove(0))]);
     assert_eq!(fixture.fatal_errors.recv_timeout(WAIT_TIMEOUT).unwrap().to_string(), "simulated EIO");
     fixture.thread.join().unwrap();
     assert_eq!(ack.recv_timeout(WAIT_TIMEOUT), Err(RecvTimeoutError::Disconnected));
@@ -348,11 +364,11 @@ fn reports_failed_inline_write_without_another_submission() {
 fn notifies_inline_writer_on_shutdown() {
     let fixture = start_writer(formatted_disk(1), WriteMode::Thread);
     let (notify_tx, notify_rx) = channel();
-    fixture.handle.set_inline_writer(move || _ = notify_tx.send(()));
+    fixture.handle.enable_inline_writes(move || _ = notify_tx.send(()));
     fixture.handle.shutdown();
     fixture.thread.join().unwrap();
     notify_rx.recv_timeout(WAIT_TIMEOUT).unwrap();
-    assert!(!fixture.handle.write_inline());
+    assert!(!fixture.handle.write_on_calling_thread());
     assert!(notify_rx.recv_timeout(WAIT_TIMEOUT).is_err(), "nobody can call any more");
 }
 
@@ -361,11 +377,11 @@ fn busy_writer_thread_takes_new_submissions() {
     let fixture = start_writer(formatted_disk(1), WriteMode::Inline);
     let log = build_log(shard(0), 80, 1000);
     let (resume_tx, resume_rx) = channel::<()>();
-    let entries = log[..70].iter().cloned().map(Entry::Frame).collect();
+    let entries = log[..70].iter().cloned().map(VolumeEntry::Frame).collect();
     let on_flushed = Box::new(move |_| resume_rx.recv().unwrap());
-    fixture.handle.submit(Submission { shard: shard(0), entries, on_flushed });
-    wait_for("a round", || fixture.handle.synced_rounds() > 0);
-    let small_write_ack = submit(&fixture.handle, shard(0), vec![Entry::Frame(log[70].clone())]);
+    fixture.handle.submit(WriteSubmission { shard: shard(0), entries, on_flushed });
+    wait_for("a round", || fixture.handle.synced_round_count() > 0);
+    let small_write_ack = submit(&fixture.handle, shard(0), vec![VolumeEntry::Frame(log[70].clone())]);
     // The inline writer finds the volume locked and does not wait for it.
     assert!(small_write_ack.recv_timeout(Duration::from_millis(100)).is_err());
     resume_tx.send(()).unwrap();

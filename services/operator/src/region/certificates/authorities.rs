@@ -8,20 +8,22 @@
 
 use serde::{Deserialize, Serialize};
 
-pub const DAY: i64 = 24 * 3600;
-pub const CA_LIFETIME: i64 = 3650 * DAY;
+pub const SECONDS_PER_DAY: i64 = 24 * 3600;
+pub const CA_LIFETIME_SECONDS: i64 = 3650 * SECONDS_PER_DAY;
 /// A CA that nobody rotates gets a successor when it has twice this time left, and stops signing with this time left.
-const CA_RESERVE: i64 = 365 * DAY;
+const MIN_SIGNING_CA_VALIDITY_SECONDS: i64 = 365 * SECONDS_PER_DAY;
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Authority {
+pub struct TrustedAuthority {
     /// In PEM format.
     pub certificate: String,
     /// `None` for the CA of a cert-manager issuer.
-    pub key: Option<String>,
+    #[serde(rename = "key")]
+    pub private_key: Option<String>,
     pub added_at: i64,
-    pub signs_from: i64,
+    #[serde(rename = "signsFrom")]
+    pub signing_starts_at: i64,
     pub expires_at: i64,
     /// When the region stops trusting this CA. It is set once no node has a certificate from the CA.
     pub retires_at: Option<i64>,
@@ -30,105 +32,120 @@ pub struct Authority {
 /// The CAs that a region trusts, oldest first.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Authorities {
+pub struct TrustedAuthorities {
     /// UUID of the cluster.
-    pub cluster: String,
+    #[serde(rename = "cluster")]
+    pub cluster_uuid: String,
     /// The last value of `spec.certificates.caGeneration` that was acted on.
-    pub generation: u32,
-    pub list: Vec<Authority>,
+    #[serde(rename = "generation")]
+    pub ca_generation: u32,
+    #[serde(rename = "list")]
+    pub authorities: Vec<TrustedAuthority>,
 }
 
 /// The certificate that a node has.
 #[derive(Clone)]
-pub struct Leaf {
+pub struct LeafCertificate {
     /// Certificate of the CA that signed it.
-    pub issuer: String,
+    pub issuer_certificate: String,
     /// Whether it has the node's identity and exactly the node's host names.
-    pub has_current_names: bool,
+    pub has_expected_names: bool,
     pub issued_at: i64,
     pub expires_at: i64,
 }
 
-impl Authorities {
+impl TrustedAuthorities {
     /// Key of the list in the CA Secret and in the join Secret.
-    pub const SECRET_KEY: &'static str = "authorities.json";
+    pub const SECRET_ENTRY: &'static str = "authorities.json";
 
     pub fn trust_bundle(&self) -> String {
-        self.list.iter().map(|authority| format!("{}\n", authority.certificate.trim_end())).collect()
+        self.authorities.iter().map(|authority| format!("{}\n", authority.certificate.trim_end())).collect()
     }
 
-    pub fn find(&self, certificate: &str) -> Option<&Authority> {
-        self.list.iter().find(|authority| authority.certificate == certificate)
+    pub fn find(&self, certificate: &str) -> Option<&TrustedAuthority> {
+        self.authorities.iter().find(|authority| authority.certificate == certificate)
     }
 
     /// Adds the CAs that another region has added since this list was last extended. A stale copy adds nothing.
-    pub fn follow(&mut self, other: &Self) {
-        let newest = self.list.last().map_or(i64::MIN, |authority| authority.added_at);
-        for authority in &other.list {
+    pub fn add_newer_from(&mut self, other: &Self) {
+        let newest = self.authorities.last().map_or(i64::MIN, |authority| authority.added_at);
+        for authority in &other.authorities {
             if authority.added_at >= newest && self.find(&authority.certificate).is_none() {
-                self.list.push(Authority { retires_at: None, ..authority.clone() });
+                self.authorities.push(TrustedAuthority { retires_at: None, ..authority.clone() });
             }
         }
     }
 
     /// When a CA that is added now may start to sign: at once if no valid CA has to be replaced.
     pub fn earliest_signing_time(&self, overlap: i64, now: i64) -> i64 {
-        let valid_until = self.list.iter().map(|authority| authority.expires_at).max().unwrap_or(now);
+        let valid_until = self.authorities.iter().map(|authority| authority.expires_at).max().unwrap_or(now);
         now + overlap.min((valid_until - now) / 2).max(0)
     }
 
     /// If the operator should create a CA now, returns the time from which that CA signs.
-    pub fn next_rotation(&self, generation: u32, is_automatic: bool, overlap: i64, now: i64) -> Option<i64> {
+    pub fn new_ca_signing_time_if_due(
+        &self,
+        generation: u32,
+        is_automatic: bool,
+        overlap: i64,
+        now: i64,
+    ) -> Option<i64> {
         let earliest = self.earliest_signing_time(overlap, now);
-        let Some(newest) = self.list.last() else { return Some(earliest) };
-        if generation > self.generation || (is_automatic && newest.key.is_none()) {
+        let Some(newest) = self.authorities.last() else { return Some(earliest) };
+        if generation > self.ca_generation || (is_automatic && newest.private_key.is_none()) {
             return Some(earliest);
         }
-        (is_automatic && newest.expires_at - now <= 2 * CA_RESERVE)
-            .then(|| earliest.max(newest.expires_at - CA_RESERVE))
+        (is_automatic && newest.expires_at - now <= 2 * MIN_SIGNING_CA_VALIDITY_SECONDS)
+            .then(|| earliest.max(newest.expires_at - MIN_SIGNING_CA_VALIDITY_SECONDS))
     }
 
     /// Returns the CA with which the operator signs. It is one that does not sign yet only if there is no other.
-    pub fn signer(&self, now: i64) -> Option<&Authority> {
-        let usable =
-            self.list.iter().filter(|authority| authority.key.is_some() && authority.expires_at > now);
+    pub fn signing_authority(&self, now: i64) -> Option<&TrustedAuthority> {
+        let usable = self
+            .authorities
+            .iter()
+            .filter(|authority| authority.private_key.is_some() && authority.expires_at > now);
         let mut newest_first = usable.rev();
-        newest_first.clone().find(|authority| authority.signs_from <= now).or_else(|| newest_first.next())
+        newest_first
+            .clone()
+            .find(|authority| authority.signing_starts_at <= now)
+            .or_else(|| newest_first.next())
     }
 
     /// Removes each CA that has expired, or that has had a successor and no certificate in `leaves` for `delay`.
-    pub fn retire(&mut self, leaves: &[Leaf], delay: i64, now: i64) {
-        let Some(current) = self.list.iter().rposition(|authority| authority.signs_from <= now) else {
+    pub fn retire_superseded(&mut self, leaves: &[LeafCertificate], delay: i64, now: i64) {
+        let Some(current) = self.authorities.iter().rposition(|authority| authority.signing_starts_at <= now)
+        else {
             return;
         };
-        let mut superseded: Vec<Authority> = self.list.drain(..current).collect();
+        let mut superseded: Vec<TrustedAuthority> = self.authorities.drain(..current).collect();
         for authority in &mut superseded {
-            let is_in_use = leaves.iter().any(|leaf| leaf.issuer == authority.certificate);
+            let is_in_use = leaves.iter().any(|leaf| leaf.issuer_certificate == authority.certificate);
             authority.retires_at = (!is_in_use).then(|| authority.retires_at.unwrap_or(now + delay));
         }
         superseded.retain(|authority| {
             authority.expires_at > now && authority.retires_at.is_none_or(|time| time > now)
         });
-        superseded.append(&mut self.list);
-        self.list = superseded;
+        superseded.append(&mut self.authorities);
+        self.authorities = superseded;
     }
 }
 
-impl Leaf {
+impl LeafCertificate {
     /// Whether the operator should replace this certificate with one from `signer`.
-    pub fn needs_renewal(&self, signer: &Authority, now: i64) -> bool {
+    pub fn needs_renewal(&self, signer: &TrustedAuthority, now: i64) -> bool {
         let renews_at = self.expires_at - (self.expires_at - self.issued_at) / 3;
         // A certificate cannot outlive its CA.
         let can_be_extended = self.expires_at < signer.expires_at;
-        !self.has_current_names
-            || (self.issuer != signer.certificate && signer.signs_from <= now)
+        !self.has_expected_names
+            || (self.issuer_certificate != signer.certificate && signer.signing_starts_at <= now)
             || (now >= renews_at && can_be_extended)
     }
 
     /// Whether this certificate should stay in use although cert-manager has issued one from `issuer`, because other
     /// nodes and clients may not trust that CA yet.
-    pub fn should_wait_for(&self, issuer: &Authority, now: i64) -> bool {
+    pub fn should_defer_switch_to_ca(&self, issuer: &TrustedAuthority, now: i64) -> bool {
         let last_moment = self.expires_at - (self.expires_at - self.issued_at) / 6;
-        self.has_current_names && now < issuer.signs_from.min(last_moment)
+        self.has_expected_names && now < issuer.signing_starts_at.min(last_moment)
     }
 }

@@ -11,29 +11,33 @@ use kube::core::GroupVersionKind;
 use kube::{Api, ResourceExt as _};
 use serde_json::{Value, json};
 
-use super::node_secret::{NodeCertificates, NodeIdentity, key_pair};
+use super::node_secret::{NodeCertificateNames, NodeCertificates, read_key_pair};
 use crate::context::OPERATOR_NAME;
 use crate::region::crd::{IssuerRef, MeridianRegion};
 use crate::region::render;
 use crate::region::secrets::{self, SecretError};
 
 /// Name of a node's Certificate, and of the Secret that cert-manager writes.
-pub fn issued_name(region: &MeridianRegion, id: u32) -> String {
+pub fn certificate_resource_name(region: &MeridianRegion, id: u32) -> String {
     format!("{}-issued", render::node_name(region, id))
 }
 
-fn api(client: &kube::Client, region: &MeridianRegion) -> Api<DynamicObject> {
+fn certificate_api(client: &kube::Client, region: &MeridianRegion) -> Api<DynamicObject> {
     let resource = ApiResource::from_gvk(&GroupVersionKind::gvk("cert-manager.io", "v1", "Certificate"));
     Api::namespaced_with(client.clone(), &region.namespace().unwrap_or_default(), &resource)
 }
 
-pub fn certificate(region: &MeridianRegion, issuer: &IssuerRef, node: &NodeIdentity) -> Value {
-    let id = node.name.node.get();
-    let name = issued_name(region, id);
-    let metadata = render::owned_metadata(region, &name, Some(id));
+pub fn certificate_manifest(
+    region: &MeridianRegion,
+    issuer: &IssuerRef,
+    node: &NodeCertificateNames,
+) -> Value {
+    let id = node.node_name.node.get();
+    let name = certificate_resource_name(region, id);
+    let metadata = render::owned_object_metadata(region, &name, Some(id));
     let (ips, mut dns_names): (Vec<String>, Vec<String>) =
         node.hosts.iter().cloned().partition(|host| host.parse::<IpAddr>().is_ok());
-    dns_names.push(node.name.dns_name());
+    dns_names.push(node.node_name.dns_name());
     let hours = u64::from(region.spec.certificates.lifetime_days) * 24;
     let spec = json!({
         "secretName": name,
@@ -49,15 +53,16 @@ pub fn certificate(region: &MeridianRegion, issuer: &IssuerRef, node: &NodeIdent
     json!({"apiVersion": "cert-manager.io/v1", "kind": "Certificate", "metadata": metadata, "spec": spec})
 }
 
-pub async fn request(
+pub async fn request_certificate(
     client: &kube::Client,
     region: &MeridianRegion,
     issuer: &IssuerRef,
-    node: &NodeIdentity,
+    node: &NodeCertificateNames,
 ) -> Result<(), SecretError> {
-    let (api, name) = (api(client, region), issued_name(region, node.name.node.get()));
+    let (api, name) =
+        (certificate_api(client, region), certificate_resource_name(region, node.node_name.node.get()));
     let (params, patch) =
-        (PatchParams::apply(OPERATOR_NAME).force(), Patch::Apply(certificate(region, issuer, node)));
+        (PatchParams::apply(OPERATOR_NAME).force(), Patch::Apply(certificate_manifest(region, issuer, node)));
     match Box::pin(api.patch(&name, &params, &patch)).await {
         Ok(_) => Ok(()),
         Err(kube::Error::Api(status)) if status.code == 404 => Err(SecretError::Invalid(format!(
@@ -68,8 +73,12 @@ pub async fn request(
 }
 
 /// Deletes a Certificate, if it exists.
-pub async fn delete(client: &kube::Client, region: &MeridianRegion, name: &str) -> Result<(), SecretError> {
-    let (api, params) = (api(client, region), DeleteParams::default());
+pub async fn delete_certificate(
+    client: &kube::Client,
+    region: &MeridianRegion,
+    name: &str,
+) -> Result<(), SecretError> {
+    let (api, params) = (certificate_api(client, region), DeleteParams::default());
     match Box::pin(api.delete(name, &params)).await {
         Ok(_) => Ok(()),
         Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
@@ -78,8 +87,8 @@ pub async fn delete(client: &kube::Client, region: &MeridianRegion, name: &str) 
 }
 
 /// Reads a Secret of cert-manager. Returns `None` until it has a certificate and its CA.
-pub fn read_issued(secret: &Secret) -> Option<NodeCertificates> {
-    let pair = key_pair(secret, "tls")?;
-    let issuer = secrets::text(secret, "ca.crt")?.to_owned();
-    Some(NodeCertificates { peer: pair.clone(), server: pair, issuer })
+pub fn read_issued_certificates(secret: &Secret) -> Option<NodeCertificates> {
+    let pair = read_key_pair(secret, "tls")?;
+    let issuer_certificate = secrets::entry_text(secret, "ca.crt")?.to_owned();
+    Some(NodeCertificates { peer_certificate: pair.clone(), server_certificate: pair, issuer_certificate })
 }

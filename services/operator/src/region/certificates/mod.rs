@@ -19,9 +19,9 @@ use meridian_tls::NodeName;
 use meridian_types::{ClusterUuid, NodeId};
 use serde_json::json;
 
-pub use self::authorities::{Authorities, Authority, Leaf};
-use self::node_secret::{NodeCertificates, NodeIdentity};
-use self::plan::NodeSlot;
+pub use self::authorities::{LeafCertificate, TrustedAuthorities, TrustedAuthority};
+use self::node_secret::{NodeCertificateNames, NodeCertificates};
+use self::plan::NodeCertificateState;
 pub use self::report::CertificateReport;
 use crate::region::crd::{MeridianRegion, NODE_ID_LABEL, REGION_LABEL};
 use crate::region::render;
@@ -34,10 +34,10 @@ pub async fn reconcile(
     region: &MeridianRegion,
     cluster_uuid: &str,
     ids: &[u32],
-    joined: Option<&Authorities>,
+    joined: Option<&TrustedAuthorities>,
     now: Timestamp,
 ) -> Result<CertificateReport, SecretError> {
-    let api = secrets::api(client, region);
+    let api = secrets::secret_api(client, region);
     let cluster: ClusterUuid = cluster_uuid
         .parse()
         .map_err(|_| SecretError::Invalid(format!("invalid cluster UUID {cluster_uuid:?}")))?;
@@ -50,13 +50,18 @@ pub async fn reconcile(
     // The region's own join Secret has a copy of the list, which replaces a deleted CA Secret.
     let stored = ca_secret.as_ref().or_else(|| find(render::join_secret_name(&region.name_any())));
     let mut authorities = load_authorities(region, &ca_name, stored, cluster_uuid, joined)?;
-    let mut nodes: Vec<NodeSlot> = Vec::new();
+    let mut nodes: Vec<NodeCertificateState> = Vec::new();
     for &id in ids {
         let name = NodeName { cluster, node: NodeId(id) };
-        nodes.push(NodeSlot {
-            identity: NodeIdentity { name, hosts: render::server_hosts(region, id) },
-            installed: find(render::tls_secret_name(region, id)).and_then(NodeCertificates::from_secret),
-            issued: find(cert_manager::issued_name(region, id)).and_then(cert_manager::read_issued),
+        nodes.push(NodeCertificateState {
+            names: NodeCertificateNames {
+                node_name: name,
+                hosts: render::server_certificate_hosts(region, id),
+            },
+            installed_certificates: find(render::tls_secret_name(region, id))
+                .and_then(NodeCertificates::from_secret),
+            cert_manager_certificates: find(cert_manager::certificate_resource_name(region, id))
+                .and_then(cert_manager::read_issued_certificates),
         });
     }
     // During a deletion, a request would remove the Certificate's owner reference and leave the Certificate behind.
@@ -64,24 +69,25 @@ pub async fn reconcile(
         && region.metadata.deletion_timestamp.is_none()
     {
         for node in &nodes {
-            cert_manager::request(client, region, issuer, &node.identity).await?;
+            cert_manager::request_certificate(client, region, issuer, &node.names).await?;
         }
     }
-    plan::advance(&region.spec, &mut authorities, joined, &mut nodes, now.as_second())?;
+    plan::update_certificates(&region.spec, &mut authorities, joined, &mut nodes, now.as_second())?;
 
     // A CA is stored before any certificate that it has signed.
     let list = json!(authorities).to_string();
-    let metadata = render::retained_metadata(region, &ca_name, None);
-    secrets::write(&api, ca_secret.as_ref(), metadata, &[(Authorities::SECRET_KEY, list.as_str())]).await?;
+    let metadata = render::retained_object_metadata(region, &ca_name, None);
+    secrets::write(&api, ca_secret.as_ref(), metadata, &[(TrustedAuthorities::SECRET_ENTRY, list.as_str())])
+        .await?;
     let trust_bundle = authorities.trust_bundle();
     for node in &nodes {
-        let Some(certificates) = &node.installed else { continue };
-        let id = node.identity.name.node.get();
+        let Some(certificates) = &node.installed_certificates else { continue };
+        let id = node.names.node_name.node.get();
         let name = render::tls_secret_name(region, id);
-        let metadata = render::owned_metadata(region, &name, Some(id));
+        let metadata = render::owned_object_metadata(region, &name, Some(id));
         secrets::write(&api, find(name), metadata, &certificates.secret_data(&trust_bundle)).await?;
     }
-    delete_unused(client, &api, region, ids, &existing).await?;
+    delete_unused_certificates(client, &api, region, ids, &existing).await?;
     Ok(CertificateReport::new(&region.spec, authorities, joined, &nodes, now.as_second()))
 }
 
@@ -90,23 +96,24 @@ fn load_authorities(
     ca_name: &str,
     stored: Option<&Secret>,
     cluster_uuid: &str,
-    joined: Option<&Authorities>,
-) -> Result<Authorities, SecretError> {
+    joined: Option<&TrustedAuthorities>,
+) -> Result<TrustedAuthorities, SecretError> {
     if let Some(joined) = joined
-        && joined.cluster != cluster_uuid
+        && joined.cluster_uuid != cluster_uuid
     {
         return Err(SecretError::Invalid(format!(
             "the Secret in spec.join belongs to cluster {}, but this region is in cluster {cluster_uuid}: name the \
              join Secret of one of its regions",
-            joined.cluster
+            joined.cluster_uuid
         )));
     }
-    let empty = Authorities { cluster: cluster_uuid.to_owned(), ..Authorities::default() };
+    let empty = TrustedAuthorities { cluster_uuid: cluster_uuid.to_owned(), ..TrustedAuthorities::default() };
     match stored {
         Some(secret) => {
-            let stored: Authorities = secrets::required_json(secret, Authorities::SECRET_KEY)?;
+            let stored: TrustedAuthorities =
+                secrets::required_entry_json(secret, TrustedAuthorities::SECRET_ENTRY)?;
             // An earlier region of the same name may have left the Secret behind.
-            Ok(if stored.cluster == cluster_uuid { stored } else { empty })
+            Ok(if stored.cluster_uuid == cluster_uuid { stored } else { empty })
         }
         None if joined.is_none() && (region.spec.join.is_some() || secrets::has_formatted_disk(region)) => {
             Err(SecretError::Invalid(format!(
@@ -118,7 +125,7 @@ fn load_authorities(
 }
 
 /// Deletes the keys of removed nodes, and cert-manager's objects if the region no longer uses them.
-async fn delete_unused(
+async fn delete_unused_certificates(
     client: &kube::Client,
     api: &Api<Secret>,
     region: &MeridianRegion,
@@ -131,12 +138,12 @@ async fn delete_unused(
             continue;
         };
         let name = secret.name_any();
-        let is_from_cert_manager = name == cert_manager::issued_name(region, id);
+        let is_from_cert_manager = name == cert_manager::certificate_resource_name(region, id);
         if ids.contains(&id) && (!is_from_cert_manager || region.spec.certificates.issuer_ref.is_some()) {
             continue;
         }
         if is_from_cert_manager {
-            cert_manager::delete(client, region, &name).await?;
+            cert_manager::delete_certificate(client, region, &name).await?;
         }
         Box::pin(api.delete_opt(&name, &params)).await?;
     }

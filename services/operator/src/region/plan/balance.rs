@@ -4,22 +4,25 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::input::Input;
-use super::step::{Plan, ReplicaMove, Step};
+use super::input::PlannerInput;
+use super::step::{ReconcileStep, RegionPlan, ReplicaMove};
 use crate::region::observation::{PlacementView, ShardView};
 use crate::region::state::RegionState;
 
 /// Maximum number of replicas that are copied at a time.
-const MAX_MOVES: usize = 16;
+const MAX_CONCURRENT_REPLICA_MOVES: usize = 16;
 
-pub fn rebalance(input: Input<'_>) -> Option<Plan> {
-    let Input { state, observed, .. } = input;
-    let placement = observed.placement.as_ref().filter(|_| observed.deletion.is_none())?;
+pub fn rebalance_replicas(input: PlannerInput<'_>) -> Option<RegionPlan> {
+    let PlannerInput { state, observation, .. } = input;
+    let placement = observation.placement.as_ref().filter(|_| observation.deletion.is_none())?;
     let replicas = placement.replication_factor as usize;
-    let unsettled =
-        placement.shards.iter().filter(|shard| shard.is_changing || shard.members.len() != replicas).count();
+    let unsettled = placement
+        .shards
+        .iter()
+        .filter(|shard| shard.is_changing_replicas || shard.members.len() != replicas)
+        .count();
     if unsettled > 0 {
-        return Some(Plan::wait(
+        return Some(RegionPlan::wait(
             "Rebalancing",
             format!("waiting for the replicas of {unsettled} shards to move"),
         ));
@@ -27,18 +30,20 @@ pub fn rebalance(input: Input<'_>) -> Option<Plan> {
     if !state.needs_rebalance || !input.has_stable_membership() || input.unhealthy_member(None).is_some() {
         return None;
     }
-    let moves = choose_moves(state, placement);
+    let moves = choose_replica_moves(state, placement);
     if moves.is_empty() {
-        return Some(Plan::save_quietly(state.with(|state| state.needs_rebalance = false)));
+        return Some(RegionPlan::save_state_without_message(
+            state.with_change(|state| state.needs_rebalance = false),
+        ));
     }
     let message = format!("moving {} replicas to the nodes that have the fewest", moves.len());
-    Some(Plan::execute(Step::MoveReplicas(moves), "Rebalancing", message))
+    Some(RegionPlan::execute(ReconcileStep::MoveReplicas(moves), "Rebalancing", message))
 }
 
 /// Chooses at most one move per shard. No move reduces the number of zones that a shard is stored in.
-fn choose_moves(state: &RegionState, placement: &PlacementView) -> Vec<ReplicaMove> {
-    let nodes = state.nodes.iter().map(|node| node.id).filter(|id| !placement.draining.contains(id));
-    let mut loads: BTreeMap<u32, usize> = nodes.map(|id| (id, placement.replicas_on(id))).collect();
+fn choose_replica_moves(state: &RegionState, placement: &PlacementView) -> Vec<ReplicaMove> {
+    let nodes = state.nodes.iter().map(|node| node.id).filter(|id| !placement.draining_nodes.contains(id));
+    let mut loads: BTreeMap<u32, usize> = nodes.map(|id| (id, placement.replica_count_on(id))).collect();
     let zone = |id: u32| state.node(id).and_then(|node| node.zone.as_deref());
     let keeps_zones = |shard: &ShardView, from: u32, to: u32| {
         let before: BTreeSet<_> = shard.members.iter().map(|id| zone(*id)).collect();
@@ -58,8 +63,8 @@ fn choose_moves(state: &RegionState, placement: &PlacementView) -> Vec<ReplicaMo
         let Some((_, from, to)) = best else { continue };
         loads.entry(from).and_modify(|load| *load -= 1);
         loads.entry(to).and_modify(|load| *load += 1);
-        moves.push(ReplicaMove { shard: shard.key, from, to });
-        if moves.len() == MAX_MOVES {
+        moves.push(ReplicaMove { shard: shard.key, from_node: from, to_node: to });
+        if moves.len() == MAX_CONCURRENT_REPLICA_MOVES {
             break;
         }
     }

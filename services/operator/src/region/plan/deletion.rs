@@ -1,33 +1,41 @@
 //! Removes the region from its cluster before its resource is deleted. The last region is only stopped.
 
-use super::input::Input;
-use super::step::{Plan, Step};
+use super::input::PlannerInput;
+use super::step::{ReconcileStep, RegionPlan};
 use crate::region::crd::SKIP_REMOVAL_ANNOTATION;
-use crate::region::observation::Lifecycle;
-use crate::region::state::Phase;
+use crate::region::observation::RegionLifecycle;
+use crate::region::state::RegionPhase;
 
-const REASON: &str = "Deleting";
+const DELETING_REASON: &str = "Deleting";
 
-pub fn delete(input: Input<'_>) -> Option<Plan> {
-    let Input { state, observed, .. } = input;
-    let deletion = observed.deletion.as_ref()?;
+pub fn plan_region_deletion(input: PlannerInput<'_>) -> Option<RegionPlan> {
+    let PlannerInput { state, observation, .. } = input;
+    let deletion = observation.deletion.as_ref()?;
     let name = &state.region_name;
-    if state.is_finishing {
-        return Some(Plan::execute(Step::Finish, REASON, format!("stopping the nodes of region {name}")));
+    if state.is_finishing_deletion {
+        return Some(RegionPlan::execute(
+            ReconcileStep::FinishDeletion,
+            DELETING_REASON,
+            format!("stopping the nodes of region {name}"),
+        ));
     }
     // Stopping the nodes makes the cluster unreachable, so the decision is saved first.
-    let finish = || Some(Plan::save_quietly(state.with(|state| state.is_finishing = true)));
+    let finish = || {
+        Some(RegionPlan::save_state_without_message(
+            state.with_change(|state| state.is_finishing_deletion = true),
+        ))
+    };
     let wait = |what: &str| {
         let message = format!(
             "waiting for {what}. To delete the resource and leave the region in the cluster, set the annotation \
              {SKIP_REMOVAL_ANNOTATION}=true"
         );
-        Some(Plan::wait(REASON, message))
+        Some(RegionPlan::wait(DELETING_REASON, message))
     };
-    if state.phase == Phase::Removed || state.founders.is_empty() {
+    if state.phase == RegionPhase::Removed || state.founders.is_empty() {
         return finish();
     }
-    let Some(catalog) = &observed.catalog else {
+    let Some(catalog) = &observation.catalog else {
         return if state.remote_endpoints.is_empty() {
             finish()
         } else {
@@ -35,30 +43,33 @@ pub fn delete(input: Input<'_>) -> Option<Plan> {
         };
     };
     let Some(region) = input.own_region() else {
-        return if state.phase == Phase::Registering {
+        return if state.phase == RegionPhase::Registering {
             finish()
         } else {
             wait("the cluster to list the region")
         };
     };
-    let is_foreign = state.phase == Phase::Registering && region.founders != state.founders;
-    if is_foreign || region.lifecycle == Lifecycle::Removed {
+    let is_foreign = state.phase == RegionPhase::Registering && region.founders != state.founders;
+    if is_foreign || region.lifecycle == RegionLifecycle::Removed {
         return finish();
     }
-    if region.lifecycle == Lifecycle::Draining {
-        return wait(deletion.waiting_for.as_deref().unwrap_or("the other regions to copy the last events"));
+    if region.lifecycle == RegionLifecycle::Draining {
+        return wait(deletion.wait_reason.as_deref().unwrap_or("the other regions to copy the last events"));
     }
     let others = || {
-        catalog.regions.iter().filter(|(other, row)| *other != name && row.lifecycle != Lifecycle::Removed)
+        catalog
+            .regions
+            .iter()
+            .filter(|(other, row)| *other != name && row.lifecycle != RegionLifecycle::Removed)
     };
-    if others().any(|(_, row)| row.lifecycle == Lifecycle::Active) {
-        return Some(Plan::execute(
-            Step::RemoveRegion,
-            REASON,
+    if others().any(|(_, row)| row.lifecycle == RegionLifecycle::Active) {
+        return Some(RegionPlan::execute(
+            ReconcileStep::RemoveRegion,
+            DELETING_REASON,
             format!("removing region {name} from the cluster"),
         ));
     }
-    match (others().next(), &deletion.unconfirmed_removal) {
+    match (others().next(), &deletion.region_awaiting_removal_confirmation) {
         (Some((other, _)), _) => wait(&format!("region {other} to finish joining or leaving")),
         (None, Some(other)) => wait(&format!("the resource of region {other} to be deleted")),
         (None, None) => finish(),

@@ -2,35 +2,35 @@
 
 use meridian_types::limits::NODE_IDS;
 
-use super::input::{Input, list};
-use super::step::{Plan, Step};
+use super::input::{PlannerInput, format_node_ids};
+use super::step::{ReconcileStep, RegionPlan};
 use crate::region::crd::{NodeRecord, NodeState};
-use crate::region::observation::{Lifecycle, PodView};
-use crate::region::state::{Phase, RegionState};
+use crate::region::observation::{PodView, RegionLifecycle};
+use crate::region::state::{RegionPhase, RegionState};
 
 /// Founders stay Raft voters until they are removed, so a larger region adds its other nodes afterwards.
 const MAX_FOUNDERS: u32 = 3;
 /// A joining region starts in a block of node IDs of its own, so that regions rarely compete for an ID.
-const ID_BLOCK: u32 = 100;
+const NODE_ID_BLOCK_SIZE: u32 = 100;
 
-pub fn found(input: Input<'_>) -> Option<Plan> {
-    let Input { state, observed, .. } = input;
+pub fn bootstrap_region(input: PlannerInput<'_>) -> Option<RegionPlan> {
+    let PlannerInput { state, observation, .. } = input;
     match state.phase {
-        Phase::Formatting | Phase::Registering if observed.deletion.is_some() => None,
-        Phase::Formatting | Phase::Registering if observed.spec_error.is_some() => None,
-        Phase::Formatting => format_founders(input),
-        Phase::Registering => register_region(input),
-        Phase::Starting => {
-            let founder = state.nodes_in(NodeState::Pending).find(|node| input.has_lost_disk(node))?;
+        RegionPhase::Formatting | RegionPhase::Registering if observation.deletion.is_some() => None,
+        RegionPhase::Formatting | RegionPhase::Registering if observation.spec_error.is_some() => None,
+        RegionPhase::Formatting => format_founder_disks(input),
+        RegionPhase::Registering => register_region(input),
+        RegionPhase::Starting => {
+            let founder = state.nodes_in_state(NodeState::Pending).find(|node| input.has_lost_disk(node))?;
             let message = format!(
                 "founder {} lost its disk while the region was starting; if the region does not start, delete \
                  this resource and its volume claims, and create it again",
                 founder.id
             );
-            Some(Plan::blocked("DiskLost", message))
+            Some(RegionPlan::blocked("DiskLost", message))
         }
-        Phase::Running => None,
-        Phase::Removed => Some(Plan::blocked(
+        RegionPhase::Running => None,
+        RegionPhase::Removed => Some(RegionPlan::blocked(
             "RegionRemoved",
             format!(
                 "region {} was removed from its cluster, and cannot return; delete this resource and its volume \
@@ -43,95 +43,111 @@ pub fn found(input: Input<'_>) -> Option<Plan> {
 
 /// Gives the waiting founders the list of disks. This repeats, because the kubelet may refresh a pod's files before it
 /// has seen the new ConfigMap.
-pub fn deliver_founding_disks(input: Input<'_>) -> Option<Plan> {
-    let Input { state, observed, .. } = input;
+pub fn send_disk_list_to_founders(input: PlannerInput<'_>) -> Option<RegionPlan> {
+    let PlannerInput { state, observation, .. } = input;
     if state.founding_disks.is_empty() {
         return None;
     }
-    let is_waiting =
-        |pod: &PodView| pod.is_current && pod.is_running && !pod.is_terminating && !pod.is_refreshing;
-    let mut ids = state.nodes_in(NodeState::Pending).map(|node| node.id);
-    let id = ids.find(|id| state.founders.contains(id) && observed.pods.get(id).is_some_and(is_waiting))?;
-    Some(Plan::execute(Step::RefreshConfig(id), "", String::new()))
+    let is_waiting = |pod: &PodView| {
+        pod.has_current_spec && pod.is_running && !pod.is_terminating && !pod.is_refreshing_config
+    };
+    let mut ids = state.nodes_in_state(NodeState::Pending).map(|node| node.id);
+    let id =
+        ids.find(|id| state.founders.contains(id) && observation.pods.get(id).is_some_and(is_waiting))?;
+    Some(RegionPlan::execute(ReconcileStep::RefreshConfig(id), "", String::new()))
 }
 
-fn format_founders(input: Input<'_>) -> Option<Plan> {
-    let Input { spec, state, .. } = input;
+fn format_founder_disks(input: PlannerInput<'_>) -> Option<RegionPlan> {
+    let PlannerInput { spec, state, .. } = input;
     if state.founders.is_empty() {
         return Some(choose_founders(input, state.last_node_id + 1));
     }
     if let Some(&surplus) = state.founders.get(spec.nodes as usize) {
-        let mut smaller = state.with_node(surplus, |node| node.state = NodeState::Removed);
+        let mut smaller = state.with_node_change(surplus, |node| node.state = NodeState::Removed);
         smaller.founders.retain(|id| *id != surplus);
-        return Some(Plan::save_quietly(smaller));
+        return Some(RegionPlan::save_state_without_message(smaller));
     }
     let disks: Vec<String> =
-        state.nodes_in(NodeState::Pending).map(|node| node.disk.clone()).collect::<Option<_>>()?;
-    let starting = state.with(|state| (state.founding_disks, state.phase) = (disks, Phase::Starting));
-    Some(Plan::save(starting, "Bootstrapping", "the founders have formatted their disks".to_owned()))
+        state.nodes_in_state(NodeState::Pending).map(|node| node.disk.clone()).collect::<Option<_>>()?;
+    let starting =
+        state.with_change(|state| (state.founding_disks, state.phase) = (disks, RegionPhase::Starting));
+    Some(RegionPlan::save_state(
+        starting,
+        "Bootstrapping",
+        "the founders have formatted their disks".to_owned(),
+    ))
 }
 
-fn register_region(input: Input<'_>) -> Option<Plan> {
-    let Input { state, observed, .. } = input;
+fn register_region(input: PlannerInput<'_>) -> Option<RegionPlan> {
+    let PlannerInput { state, observation, .. } = input;
     let name = &state.region_name;
-    let Some(catalog) = &observed.catalog else {
-        let error = observed.connect_error.as_deref().unwrap_or("no node responded");
+    let Some(catalog) = &observation.catalog else {
+        let error = observation.connect_error.as_deref().unwrap_or("no node responded");
         let message = format!("cannot reach the cluster that spec.join.secretName names: {error}");
-        return Some(Plan::blocked("ClusterUnreachable", message));
+        return Some(RegionPlan::blocked("ClusterUnreachable", message));
     };
     if let Some(region) = input.own_region() {
-        if region.lifecycle == Lifecycle::Joining
+        if region.lifecycle == RegionLifecycle::Joining
             && !state.founders.is_empty()
             && region.founders == state.founders
         {
-            return Some(Plan::save_quietly(state.with(|state| state.phase = Phase::Starting)));
+            return Some(RegionPlan::save_state_without_message(
+                state.with_change(|state| state.phase = RegionPhase::Starting),
+            ));
         }
-        let holder = if region.lifecycle == Lifecycle::Removed { "a removed" } else { "another" };
+        let holder = if region.lifecycle == RegionLifecycle::Removed { "a removed" } else { "another" };
         let message = format!(
             "the name {name} belongs to {holder} region of the cluster; create the resource with another \
              spec.regionName"
         );
-        return Some(Plan::blocked("RegionNameTaken", message));
+        return Some(RegionPlan::blocked("RegionNameTaken", message));
     }
-    let used_ids = catalog.used_ids();
+    let used_ids = catalog.used_node_ids();
     if state.founders.iter().any(|id| used_ids.contains(id)) {
-        return Some(Plan::save_quietly(state.without_founders()));
+        return Some(RegionPlan::save_state_without_message(state.with_founders_reset()));
     }
     if !state.founders.is_empty() {
-        return Some(Plan::execute(
-            Step::AddRegion,
+        return Some(RegionPlan::execute(
+            ReconcileStep::AddRegion,
             "Joining",
             format!("adding region {name} to the cluster"),
         ));
     }
-    let is_free =
-        |block: &u32| !used_ids.iter().chain(observed.claims.keys()).any(|id| id / ID_BLOCK == *block);
-    let free_blocks: Vec<u32> = (1..NODE_IDS / ID_BLOCK).filter(is_free).collect();
+    let is_free = |block: &u32| {
+        !used_ids.iter().chain(observation.volume_claims.keys()).any(|id| id / NODE_ID_BLOCK_SIZE == *block)
+    };
+    let free_blocks: Vec<u32> = (1..NODE_IDS / NODE_ID_BLOCK_SIZE).filter(is_free).collect();
     if free_blocks.is_empty() {
-        return Some(Plan::blocked("NoNodeIds", "the cluster has no unused block of node IDs".to_owned()));
+        return Some(RegionPlan::blocked(
+            "NoNodeIds",
+            "the cluster has no unused block of node IDs".to_owned(),
+        ));
     }
-    Some(choose_founders(input, free_blocks[state.id_seed as usize % free_blocks.len()] * ID_BLOCK + 1))
+    Some(choose_founders(
+        input,
+        free_blocks[state.node_id_block_selector as usize % free_blocks.len()] * NODE_ID_BLOCK_SIZE + 1,
+    ))
 }
 
-fn choose_founders(input: Input<'_>, first_id: u32) -> Plan {
+fn choose_founders(input: PlannerInput<'_>, first_id: u32) -> RegionPlan {
     let mut state = input.state.clone();
     for id in first_id..first_id + input.spec.nodes.min(MAX_FOUNDERS) {
-        state = with_new_node(Input { state: &state, ..input }, id);
+        state = state_with_pending_node(PlannerInput { state: &state, ..input }, id);
         state.founders.push(id);
     }
-    let reason = if state.joined_seed.is_some() { "Joining" } else { "Bootstrapping" };
-    let message = format!("allocated the node IDs {}", list(state.founders.iter().copied()));
-    Plan::save(state, reason, message)
+    let reason = if state.seed_of_joined_cluster.is_some() { "Joining" } else { "Bootstrapping" };
+    let message = format!("allocated the node IDs {}", format_node_ids(state.founders.iter().copied()));
+    RegionPlan::save_state(state, reason, message)
 }
 
 /// Returns the state with a pending node in the zone that has the fewest nodes.
-pub fn with_new_node(input: Input<'_>, id: u32) -> RegionState {
-    input.state.with(|state| {
-        state.nodes.push(NodeRecord::pending(id, emptiest_zone(input)));
+pub fn state_with_pending_node(input: PlannerInput<'_>, id: u32) -> RegionState {
+    input.state.with_change(|state| {
+        state.nodes.push(NodeRecord::pending(id, zone_with_fewest_nodes(input)));
         state.last_node_id = id;
     })
 }
 
-pub fn emptiest_zone(input: Input<'_>) -> Option<String> {
-    input.spec.zones.iter().min_by_key(|zone| input.nodes_in_zone(Some(*zone))).cloned()
+pub fn zone_with_fewest_nodes(input: PlannerInput<'_>) -> Option<String> {
+    input.spec.zones.iter().min_by_key(|zone| input.node_count_in_zone(Some(*zone))).cloned()
 }

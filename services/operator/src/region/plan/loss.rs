@@ -5,15 +5,15 @@
 
 use std::collections::BTreeSet;
 
-use super::input::{Input, is_majority, list};
-use super::membership::with_next_node;
-use super::step::Plan;
+use super::input::{PlannerInput, format_node_ids, holds_for_majority};
+use super::membership::state_with_next_pending_node;
+use super::step::RegionPlan;
 use crate::region::crd::{ACCEPT_DATA_LOSS_ANNOTATION, NodeRecord, NodeState};
-use crate::region::state::Phase;
+use crate::region::state::RegionPhase;
 
-pub fn handle_lost_disks(input: Input<'_>) -> Option<Plan> {
-    let Input { state, observed, .. } = input;
-    if state.phase != Phase::Running {
+pub fn handle_lost_disks(input: PlannerInput<'_>) -> Option<RegionPlan> {
+    let PlannerInput { state, observation, .. } = input;
+    if state.phase != RegionPhase::Running {
         return None;
     }
     let is_in_cluster = |node: &&NodeRecord| !matches!(node.state, NodeState::Pending | NodeState::Removed);
@@ -21,52 +21,59 @@ pub fn handle_lost_disks(input: Input<'_>) -> Option<Plan> {
     let is_lost = |node: &&NodeRecord| node.state == NodeState::Lost || input.has_lost_disk(node);
     let lost: BTreeSet<u32> = nodes().filter(is_lost).map(|node| node.id).collect();
     if lost.is_empty() {
-        return retire_deleted_claim(input);
+        return replace_node_with_deleted_volume(input);
     }
     let survives =
-        |members: &BTreeSet<u32>| members.is_empty() || is_majority(members, |id| !lost.contains(&id));
-    let has_majorities = match &observed.placement {
+        |members: &BTreeSet<u32>| members.is_empty() || holds_for_majority(members, |id| !lost.contains(&id));
+    let has_majorities = match &observation.placement {
         Some(placement) => {
             placement.voter_sets.iter().all(survives)
                 && placement.shards.iter().all(|shard| survives(&shard.members))
         }
         None => survives(&nodes().map(|node| node.id).collect()),
     };
-    let ids = list(lost.iter().copied());
+    let ids = format_node_ids(lost.iter().copied());
     if has_majorities {
         let newly_lost = nodes().filter(is_lost).find(|node| node.state != NodeState::Lost);
-        let Some(id) = newly_lost.map(|node| node.id) else { return retire_deleted_claim(input) };
-        if observed.placement.is_none() {
+        let Some(id) = newly_lost.map(|node| node.id) else { return replace_node_with_deleted_volume(input) };
+        if observation.placement.is_none() {
             let message = format!("node {id} lost its disk; waiting for a majority of the other nodes");
-            return Some(Plan::wait("DiskLost", message));
+            return Some(RegionPlan::wait("DiskLost", message));
         }
-        let marked = state.with_node(id, |node| node.state = NodeState::Lost);
-        return Some(Plan::save(
+        let marked = state.with_node_change(id, |node| node.state = NodeState::Lost);
+        return Some(RegionPlan::save_state(
             marked,
             "ReplacingNode",
             format!("node {id} lost its disk, and is replaced"),
         ));
     }
-    if !lost.is_subset(&observed.accepted_losses) {
+    if !lost.is_subset(&observation.nodes_with_accepted_data_loss) {
         let message = format!(
             "nodes {ids} lost their disks, and with them the majority of a shard or of the region. Restore the \
              volumes, or set the annotation {ACCEPT_DATA_LOSS_ANNOTATION}=\"{ids}\" to restore the region from \
              the remaining data"
         );
-        return Some(Plan::blocked("MajorityLost", message));
+        return Some(RegionPlan::blocked("MajorityLost", message));
     }
     let id = lost.into_iter().find(|id| !state.active_nodes().any(|node| node.replaces == Some(*id)))?;
-    let mut replaced = with_next_node(input);
-    replaced = replaced.with_node(replaced.last_node_id, |node| node.replaces = Some(id));
-    replaced = replaced.with_node(id, |node| node.state = NodeState::Lost);
-    Some(Plan::save(replaced, "RestoringRegion", format!("replacing node {id}, whose loss was accepted")))
+    let mut replaced = state_with_next_pending_node(input);
+    replaced = replaced.with_node_change(replaced.last_node_id, |node| node.replaces = Some(id));
+    replaced = replaced.with_node_change(id, |node| node.state = NodeState::Lost);
+    Some(RegionPlan::save_state(
+        replaced,
+        "RestoringRegion",
+        format!("replacing node {id}, whose loss was accepted"),
+    ))
 }
 
 /// Replaces a node whose claim was deleted while its pod still holds the volume.
-fn retire_deleted_claim(input: Input<'_>) -> Option<Plan> {
-    let id =
-        input.state.nodes_in(NodeState::Member).map(|node| node.id).find(|id| input.is_losing_disk(*id))?;
-    let leaving = input.state.with_node(id, |node| node.state = NodeState::Leaving);
+fn replace_node_with_deleted_volume(input: PlannerInput<'_>) -> Option<RegionPlan> {
+    let id = input
+        .state
+        .nodes_in_state(NodeState::Member)
+        .map(|node| node.id)
+        .find(|id| input.would_lose_disk_on_restart(*id))?;
+    let leaving = input.state.with_node_change(id, |node| node.state = NodeState::Leaving);
     let message = format!("the volume claim of node {id} was deleted, so the node is replaced");
-    Some(Plan::save(leaving, "ReplacingNode", message))
+    Some(RegionPlan::save_state(leaving, "ReplacingNode", message))
 }

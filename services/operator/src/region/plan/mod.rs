@@ -20,45 +20,47 @@ mod step;
 #[cfg(test)]
 mod tests;
 
-pub use input::Input;
-pub use step::{Action, Plan, ReplicaMove, Step};
+pub use input::PlannerInput;
+pub use step::{PlannedAction, ReconcileStep, RegionPlan, ReplicaMove};
 
-type Stage = fn(Input<'_>) -> Option<Plan>;
+type PlannerStage = fn(PlannerInput<'_>) -> Option<RegionPlan>;
 
-const STAGES: [Stage; 18] = [
-    records::track_cluster,
-    deletion::delete,
-    records::track_nodes,
-    founding::found,
+const PLANNER_STAGES: [PlannerStage; 18] = [
+    records::record_cluster_changes,
+    deletion::plan_region_deletion,
+    records::record_node_changes,
+    founding::bootstrap_region,
     loss::handle_lost_disks,
-    rollout::prove_spec,
-    membership::scale,
-    pods::remove_obsolete,
-    pods::create_missing,
+    rollout::record_proven_spec,
+    membership::scale_region,
+    pods::remove_obsolete_objects,
+    pods::create_missing_objects,
     rollout::restart_stopped_node,
-    founding::deliver_founding_disks,
-    membership::admit,
+    founding::send_disk_list_to_founders,
+    membership::admit_pending_node,
     membership::set_replication_factor,
-    membership::retire,
+    membership::drain_and_remove_nodes,
     rollout::restart_next_node,
-    health::check,
-    balance::rebalance,
-    disks::grow,
+    health::check_region_health,
+    balance::rebalance_replicas,
+    disks::grow_volume_claims,
 ];
 
-pub fn plan(input: Input<'_>) -> Plan {
-    let mut report: Option<Plan> = None;
-    for plan in STAGES.iter().filter_map(|stage| stage(input)) {
+pub fn plan_next_step(input: PlannerInput<'_>) -> RegionPlan {
+    let mut report: Option<RegionPlan> = None;
+    for plan in PLANNER_STAGES.iter().filter_map(|stage| stage(input)) {
         match (&plan.action, report.as_ref().map(|report| &report.action)) {
-            (Action::Execute(_), _) => return plan,
+            (PlannedAction::Execute(_), _) => return plan,
             (_, None) => report = Some(plan),
             // A deletion reports its own progress.
-            (Action::Blocked, Some(Action::Wait)) if input.observed.deletion.is_none() => report = Some(plan),
+            (PlannedAction::Blocked, Some(PlannedAction::Wait)) if input.observation.deletion.is_none() => {
+                report = Some(plan)
+            }
             _ => {}
         }
     }
-    report.unwrap_or_else(|| Plan {
-        action: Action::Done,
+    report.unwrap_or_else(|| RegionPlan {
+        action: PlannedAction::Done,
         reason: "Ready",
         message: "all nodes are healthy and match the spec".to_owned(),
     })

@@ -6,12 +6,12 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use serde_json::json;
 
-use super::input::{Input, is_majority};
-use super::step::{Action, Plan, Step};
+use super::input::{PlannerInput, holds_for_majority};
+use super::step::{PlannedAction, ReconcileStep, RegionPlan};
 use crate::region::crd::{NodeState, RegionSpec};
 use crate::region::observation::{
-    CatalogNode, CatalogRegion, CatalogView, ClaimView, Lifecycle, Observation, PlacementView, PodView,
-    ShardKey, ShardView,
+    CatalogNode, CatalogRegion, CatalogView, PlacementView, PodView, RegionLifecycle, RegionObservation,
+    ShardKey, ShardView, VolumeClaimView,
 };
 use crate::region::quantity;
 use crate::region::state::RegionState;
@@ -31,7 +31,7 @@ pub struct Pod {
 
 #[derive(Default)]
 pub struct Claim {
-    pub view: ClaimView,
+    pub view: VolumeClaimView,
     pub disk: Option<String>,
 }
 
@@ -54,11 +54,11 @@ pub struct World {
     draining: BTreeSet<u32>,
     used_ids: BTreeSet<u32>,
     disk_count: u32,
-    planner: fn(Input<'_>) -> Plan,
+    planner: fn(PlannerInput<'_>) -> RegionPlan,
 }
 
 impl World {
-    pub fn new(seed: u64, planner: fn(Input<'_>) -> Plan) -> Self {
+    pub fn new(seed: u64, planner: fn(PlannerInput<'_>) -> RegionPlan) -> Self {
         let spec = json!({"image": "v1", "storage": {"size": "1Gi"}});
         Self {
             rng: StdRng::seed_from_u64(seed),
@@ -78,7 +78,9 @@ impl World {
     /// Returns the nodes that run with the disk that the cluster knows.
     pub fn live(&self) -> BTreeSet<u32> {
         let is_live = |id: &u32, disk: &String| {
-            self.pods.get(id).is_some_and(|pod| pod.view.is_ready && pod.view.disk.as_ref() == Some(disk))
+            self.pods
+                .get(id)
+                .is_some_and(|pod| pod.view.is_ready && pod.view.disk_uuid.as_ref() == Some(disk))
         };
         self.nodes.iter().filter(|&(id, disk)| is_live(id, disk)).map(|(id, _)| *id).collect()
     }
@@ -96,58 +98,63 @@ impl World {
         }
     }
 
-    pub fn observe(&self) -> Observation {
+    pub fn observe(&self) -> RegionObservation {
         let (live, voters) = (self.live(), self.voters());
-        let pod_view = |pod: &Pod| PodView { is_current: pod.image == self.spec.image, ..pod.view.clone() };
+        let pod_view =
+            |pod: &Pod| PodView { has_current_spec: pod.image == self.spec.image, ..pod.view.clone() };
         let catalog_node = |disk: &String| CatalogNode {
             region: "eu".to_owned(),
-            disk: disk.clone(),
+            disk_uuid: disk.clone(),
             endpoint: None,
-            is_managed: true,
+            is_operator_managed: true,
         };
         let shard_view = |(number, shard): (usize, &Shard)| ShardView {
-            key: ShardKey { number: number as u32, ..ShardKey::default() },
+            key: ShardKey { shard_number: number as u32, ..ShardKey::default() },
             leader: shard.in_sync.first().copied(),
             members: shard.members.clone(),
-            in_sync: shard.in_sync.clone(),
-            is_changing: shard.pending_move.is_some(),
+            in_sync_members: shard.in_sync.clone(),
+            is_changing_replicas: shard.pending_move.is_some(),
         };
-        Observation {
+        RegionObservation {
             pods: self.pods.iter().map(|(id, pod)| (*id, pod_view(pod))).collect(),
-            claims: self.claims.iter().map(|(id, claim)| (*id, claim.view.clone())).collect(),
+            volume_claims: self.claims.iter().map(|(id, claim)| (*id, claim.view.clone())).collect(),
             catalog: (!live.is_empty()).then(|| CatalogView {
                 nodes: self.nodes.iter().map(|(id, disk)| (*id, catalog_node(disk))).collect(),
                 regions: [(
                     "eu".to_owned(),
-                    CatalogRegion { lifecycle: Lifecycle::Active, founders: Vec::new() },
+                    CatalogRegion { lifecycle: RegionLifecycle::Active, founders: Vec::new() },
                 )]
                 .into(),
             }),
-            placement: is_majority(&voters, |id| live.contains(&id)).then(|| PlacementView {
+            placement: holds_for_majority(&voters, |id| live.contains(&id)).then(|| PlacementView {
                 replication_factor: 3,
-                joined: self.nodes.keys().copied().collect(),
-                draining: self.draining.clone(),
-                live: live.clone(),
+                joined_nodes: self.nodes.keys().copied().collect(),
+                draining_nodes: self.draining.clone(),
+                live_nodes: live.clone(),
                 voter_sets: vec![voters.clone()],
                 catalog_voters: voters.clone(),
                 shards: self.shards.iter().enumerate().map(shard_view).collect(),
                 ..PlacementView::default()
             }),
-            responding: live,
-            is_spec_proven: self.state.proven_spec.as_ref().is_some_and(|spec| spec.image == self.spec.image),
-            ..Observation::default()
+            responding_nodes: live,
+            matches_proven_spec: self
+                .state
+                .proven_spec
+                .as_ref()
+                .is_some_and(|spec| spec.image == self.spec.image),
+            ..RegionObservation::default()
         }
     }
 
-    pub fn plan(&self, observed: &Observation) -> Plan {
-        (self.planner)(Input { spec: &self.spec, state: &self.state, observed })
+    pub fn plan(&self, observation: &RegionObservation) -> RegionPlan {
+        (self.planner)(PlannerInput { spec: &self.spec, state: &self.state, observation })
     }
 
     /// Runs one reconciliation. The world moves on after the observation, and the operator is sometimes killed.
-    pub fn reconcile(&mut self) -> Plan {
+    pub fn reconcile(&mut self) -> RegionPlan {
         let plan = self.plan(&self.observe());
         self.tick();
-        if let Action::Execute(step) = &plan.action
+        if let PlannedAction::Execute(step) = &plan.action
             && self.rng.random_bool(0.8)
         {
             self.execute(step);
@@ -156,18 +163,18 @@ impl World {
     }
 
     /// Reconciles until the region is ready, or else for long enough that nothing changes any more.
-    pub fn settle(&mut self) -> Plan {
+    pub fn settle(&mut self) -> RegionPlan {
         for _ in 0..1000 {
-            if self.reconcile().action == Action::Done {
+            if self.reconcile().action == PlannedAction::Done {
                 break;
             }
         }
         self.plan(&self.observe())
     }
 
-    fn execute(&mut self, step: &Step) {
+    fn execute(&mut self, step: &ReconcileStep) {
         match step {
-            Step::Save(state) => {
+            ReconcileStep::SaveState(state) => {
                 for node in state.nodes.iter().filter(|node| self.state.node(node.id).is_none()) {
                     let is_new = self.used_ids.insert(node.id);
                     assert!(is_new || node.state == NodeState::Leaving, "node ID {} is reused", node.id);
@@ -176,38 +183,41 @@ impl World {
                 assert!(disks.is_empty() || *disks == state.founding_disks, "the founding disks changed");
                 self.state = RegionState::clone(state);
             }
-            Step::CreateClaim(id) => {
+            ReconcileStep::CreateVolumeClaim(id) => {
                 assert!(!self.nodes.contains_key(id), "member {id} gets an empty disk");
-                let requested_bytes = quantity::bytes(&self.spec.storage.size);
-                let view = ClaimView { requested_bytes, ..ClaimView::default() };
+                let requested_bytes = quantity::parse_quantity_bytes(&self.spec.storage.size);
+                let view = VolumeClaimView { requested_bytes, ..VolumeClaimView::default() };
                 self.claims.insert(*id, Claim { view, disk: None });
             }
-            Step::ResizeClaim(id) => {
+            ReconcileStep::ResizeVolumeClaim(id) => {
                 self.claims.get_mut(id).unwrap().view.requested_bytes =
-                    quantity::bytes(&self.spec.storage.size);
+                    quantity::parse_quantity_bytes(&self.spec.storage.size);
             }
-            Step::CreatePod { node, from_proven_spec } => {
+            ReconcileStep::CreatePod { node, from_proven_spec } => {
                 let spec =
                     if *from_proven_spec { self.state.proven_spec.as_ref().unwrap() } else { &self.spec };
                 let view =
                     PodView { zone: self.state.node(*node).unwrap().zone.clone(), ..PodView::default() };
                 self.pods.insert(*node, Pod { image: spec.image.clone(), view, has_founding_disks: false });
             }
-            Step::RefreshConfig(id) => {
+            ReconcileStep::RefreshConfig(id) => {
                 let pod = self.pods.get_mut(id).unwrap();
-                (pod.has_founding_disks, pod.view.is_refreshing) = (true, true);
+                (pod.has_founding_disks, pod.view.is_refreshing_config) = (true, true);
             }
-            Step::DeletePod(id) => self.delete_pod(*id),
-            Step::RestartPod(id) => {
+            ReconcileStep::DeletePod(id) => self.delete_pod(*id),
+            ReconcileStep::RestartPod(id) => {
                 // A node that was down when it was observed may have just started.
                 let serves = self.shards.iter().any(|shard| shard.in_sync.contains(id));
                 for shard in self.shards.iter().filter(|shard| serves && shard.members.contains(id)) {
                     let remains = |member: u32| member != *id && shard.in_sync.contains(&member);
-                    assert!(is_majority(&shard.members, remains), "restarting node {id} stops a shard");
+                    assert!(
+                        holds_for_majority(&shard.members, remains),
+                        "restarting node {id} stops a shard"
+                    );
                 }
                 self.delete_pod(*id);
             }
-            Step::Forget(id) => {
+            ReconcileStep::ForgetNode(id) => {
                 assert!(
                     self.shards.iter().all(|shard| !shard.members.contains(id)),
                     "node {id} has replicas"
@@ -217,19 +227,19 @@ impl World {
                     self.state.nodes.retain(|node| node.id != *id);
                 }
             }
-            Step::Admit(id) => {
+            ReconcileStep::AdmitNode(id) => {
                 let node = self.state.node(*id).unwrap();
                 assert_eq!(node.replaces, None, "a replacement can restore the region");
                 self.nodes.insert(*id, node.disk.clone().unwrap());
             }
-            Step::Drain(id) => {
+            ReconcileStep::DrainNode(id) => {
                 self.draining.insert(*id);
                 assert!(
                     self.nodes.len() - self.draining.len() >= 3,
                     "too few nodes remain without node {id}"
                 );
             }
-            Step::Remove(id) => {
+            ReconcileStep::RemoveNode(id) => {
                 assert!(
                     self.shards.iter().all(|shard| !shard.members.contains(id)),
                     "node {id} has replicas"
@@ -237,10 +247,10 @@ impl World {
                 self.nodes.remove(id);
                 self.draining.remove(id);
             }
-            Step::MoveReplicas(moves) => {
+            ReconcileStep::MoveReplicas(moves) => {
                 for replica in moves {
-                    self.shards[replica.shard.number as usize].pending_move =
-                        Some((replica.from, replica.to));
+                    self.shards[replica.shard.shard_number as usize].pending_move =
+                        Some((replica.from_node, replica.to_node));
                 }
             }
             other => panic!("unexpected step {other:?}"),
@@ -277,14 +287,14 @@ impl World {
         if pod.view.is_terminating {
             self.pods.remove(&id);
         } else if pod.image == BAD_IMAGE {
-            pod.view.problem = Some("ErrImagePull".to_owned());
+            pod.view.startup_problem = Some("ErrImagePull".to_owned());
         } else if pod.image == HUNG_IMAGE {
             // The pod makes no progress, and reports no problem.
         } else if pod.view.is_running {
-            pod.view.is_ready = self.nodes.get(&id) == pod.view.disk.as_ref();
+            pod.view.is_ready = self.nodes.get(&id) == pod.view.disk_uuid.as_ref();
         } else if let Some(claim) = self.claims.get_mut(&id) {
             self.disk_count += 1;
-            pod.view.disk = Some(claim.disk.get_or_insert(format!("disk-{}", self.disk_count)).clone());
+            pod.view.disk_uuid = Some(claim.disk.get_or_insert(format!("disk-{}", self.disk_count)).clone());
             (pod.view.is_running, claim.view.is_bound) = (true, true);
         }
     }

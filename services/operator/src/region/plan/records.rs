@@ -1,105 +1,127 @@
 //! Keeps the saved state in line with what was observed.
 
-use super::input::Input;
-use super::step::Plan;
+use super::input::PlannerInput;
+use super::step::RegionPlan;
 use crate::region::crd::{NodeRecord, NodeState};
-use crate::region::observation::Lifecycle;
-use crate::region::state::Phase;
+use crate::region::observation::RegionLifecycle;
+use crate::region::state::RegionPhase;
 
-pub fn track_cluster(input: Input<'_>) -> Option<Plan> {
-    let Input { state, observed, .. } = input;
-    let catalog = observed.catalog.as_ref()?;
+pub fn record_cluster_changes(input: PlannerInput<'_>) -> Option<RegionPlan> {
+    let PlannerInput { state, observation, .. } = input;
+    let catalog = observation.catalog.as_ref()?;
     let name = &state.region_name;
-    if !matches!(state.phase, Phase::Starting | Phase::Running) {
+    if !matches!(state.phase, RegionPhase::Starting | RegionPhase::Running) {
         return None;
     }
-    if input.own_region().is_some_and(|region| region.lifecycle == Lifecycle::Removed) {
-        let removed = state.with(|state| state.phase = Phase::Removed);
-        return Some(Plan::save(removed, "RegionRemoved", format!("the cluster has removed region {name}")));
+    if input.own_region().is_some_and(|region| region.lifecycle == RegionLifecycle::Removed) {
+        let removed = state.with_change(|state| state.phase = RegionPhase::Removed);
+        return Some(RegionPlan::save_state(
+            removed,
+            "RegionRemoved",
+            format!("the cluster has removed region {name}"),
+        ));
     }
-    let placement = observed.placement.as_ref()?;
+    let placement = observation.placement.as_ref()?;
     let remote_nodes = catalog.nodes.values().filter(|node| node.region != *name);
-    let updated = state.with(|state| {
-        state.phase = Phase::Running;
+    let updated = state.with_change(|state| {
+        state.phase = RegionPhase::Running;
         state.feature_level = state.feature_level.max(Some(placement.feature_level));
         state.remote_endpoints = remote_nodes.filter_map(|node| node.endpoint.clone()).collect();
     });
-    (updated != *state).then(|| Plan::save_quietly(updated))
+    (updated != *state).then(|| RegionPlan::save_state_without_message(updated))
 }
 
-pub fn track_nodes(input: Input<'_>) -> Option<Plan> {
+pub fn record_node_changes(input: PlannerInput<'_>) -> Option<RegionPlan> {
     let track = |node: &NodeRecord| match node.state {
-        NodeState::Pending => track_pending_node(input, node),
-        NodeState::Member | NodeState::Leaving | NodeState::Lost => track_removal(input, node),
+        NodeState::Pending => update_pending_node(input, node),
+        NodeState::Member | NodeState::Leaving | NodeState::Lost => record_node_removal(input, node),
         NodeState::Removed => None,
     };
     input.state.nodes.iter().find_map(track).or_else(|| adopt_unrecorded_node(input))
 }
 
-fn track_pending_node(input: Input<'_>, node: &NodeRecord) -> Option<Plan> {
-    let Input { state, observed, .. } = input;
+fn update_pending_node(input: PlannerInput<'_>, node: &NodeRecord) -> Option<RegionPlan> {
+    let PlannerInput { state, observation, .. } = input;
     let id = node.id;
     if input.is_registered(node) == Some(true) {
-        let mut admitted = state.with_node(id, |node| node.state = NodeState::Member);
+        let mut admitted = state.with_node_change(id, |node| node.state = NodeState::Member);
         admitted.needs_rebalance |= !state.founders.contains(&id);
-        return Some(Plan::save(admitted, "AddingNode", format!("node {id} is a member of the cluster")));
+        return Some(RegionPlan::save_state(
+            admitted,
+            "AddingNode",
+            format!("node {id} is a member of the cluster"),
+        ));
     }
     let is_founder = state.founders.contains(&id);
     let discard = |why: &str| {
-        let discarded = state.with_node(id, |node| node.state = NodeState::Removed);
-        Plan::save(discarded, "AddingNode", format!("discarding the new node {id}: {why}"))
+        let discarded = state.with_node_change(id, |node| node.state = NodeState::Removed);
+        RegionPlan::save_state(discarded, "AddingNode", format!("discarding the new node {id}: {why}"))
     };
-    if !is_founder && observed.catalog.as_ref().is_some_and(|catalog| catalog.used_ids().contains(&id)) {
+    if !is_founder
+        && observation.catalog.as_ref().is_some_and(|catalog| catalog.used_node_ids().contains(&id))
+    {
         return Some(discard("another node has taken its ID"));
     }
     if node.disk.is_none() {
-        let pod = observed.pods.get(&id).filter(|pod| !pod.is_terminating && !input.is_losing_disk(id))?;
-        let disk = pod.disk.clone()?;
-        return Some(Plan::save_quietly(state.with_node(id, |node| node.disk = Some(disk))));
+        let pod = observation
+            .pods
+            .get(&id)
+            .filter(|pod| !pod.is_terminating && !input.would_lose_disk_on_restart(id))?;
+        let disk = pod.disk_uuid.clone()?;
+        return Some(RegionPlan::save_state_without_message(
+            state.with_node_change(id, |node| node.disk = Some(disk)),
+        ));
     }
     if !input.has_lost_disk(node) {
         return None;
     }
     // A founder keeps its ID for as long as no cluster can know its disk.
     let is_unregistered = input.is_registered(node) == Some(false);
-    if state.phase == Phase::Formatting || (is_founder && is_unregistered && state.joined_seed.is_some()) {
-        return Some(Plan::save_quietly(state.with_node(id, |node| node.disk = None)));
+    if state.phase == RegionPhase::Formatting
+        || (is_founder && is_unregistered && state.seed_of_joined_cluster.is_some())
+    {
+        return Some(RegionPlan::save_state_without_message(
+            state.with_node_change(id, |node| node.disk = None),
+        ));
     }
     (!is_founder && is_unregistered).then(|| discard("its disk is lost"))
 }
 
 /// Notices that the cluster has removed a node. The node keeps running while a Raft group counts on its vote.
-fn track_removal(input: Input<'_>, node: &NodeRecord) -> Option<Plan> {
-    let Input { state, observed, .. } = input;
-    let placement = observed.placement.as_ref()?;
+fn record_node_removal(input: PlannerInput<'_>, node: &NodeRecord) -> Option<RegionPlan> {
+    let PlannerInput { state, observation, .. } = input;
+    let placement = observation.placement.as_ref()?;
     let id = node.id;
     let is_voter =
         placement.voter_sets.iter().chain([&placement.catalog_voters]).any(|set| set.contains(&id));
     // A member is removed only by hand. The responding nodes may also not have heard of a new member yet.
-    let may_be_new = node.state == NodeState::Member && observed.is_serving(id);
-    if input.is_registered(node)? || is_voter || may_be_new || placement.replicas_on(id) > 0 {
+    let may_be_new = node.state == NodeState::Member && observation.is_node_serving(id);
+    if input.is_registered(node)? || is_voter || may_be_new || placement.replica_count_on(id) > 0 {
         return None;
     }
-    let removed = state.with_node(id, |node| node.state = NodeState::Removed);
-    Some(Plan::save(removed, "RemovingNode", format!("the cluster has removed node {id}")))
+    let removed = state.with_node_change(id, |node| node.state = NodeState::Removed);
+    Some(RegionPlan::save_state(removed, "RemovingNode", format!("the cluster has removed node {id}")))
 }
 
 /// Takes back a node that was discarded although its admission had succeeded, so that it is removed properly.
-fn adopt_unrecorded_node(input: Input<'_>) -> Option<Plan> {
-    let Input { state, observed, .. } = input;
-    observed.placement.as_ref()?;
-    let (id, row) =
-        observed.catalog.as_ref()?.nodes.iter().find(|(id, row)| {
-            row.is_managed && row.region == state.region_name && state.node(**id).is_none()
-        })?;
+fn adopt_unrecorded_node(input: PlannerInput<'_>) -> Option<RegionPlan> {
+    let PlannerInput { state, observation, .. } = input;
+    observation.placement.as_ref()?;
+    let (id, row) = observation.catalog.as_ref()?.nodes.iter().find(|(id, row)| {
+        row.is_operator_managed && row.region == state.region_name && state.node(**id).is_none()
+    })?;
     let record = NodeRecord {
         state: NodeState::Leaving,
-        disk: Some(row.disk.clone()),
+        disk: Some(row.disk_uuid.clone()),
         ..NodeRecord::pending(*id, None)
     };
-    let adopted = state.with(|state| {
+    let adopted = state.with_change(|state| {
         state.nodes.push(record);
         state.last_node_id = state.last_node_id.max(*id);
     });
-    Some(Plan::save(adopted, "RemovingNode", format!("removing node {id}, which the region no longer uses")))
+    Some(RegionPlan::save_state(
+        adopted,
+        "RemovingNode",
+        format!("removing node {id}, which the region no longer uses"),
+    ))
 }

@@ -5,12 +5,12 @@ use crate::region::state::RegionState;
 
 /// One change to the state, to Kubernetes or to the cluster. Every step is safe to repeat.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Step {
-    Save(Box<RegionState>),
-    CreateClaim(u32),
+pub enum ReconcileStep {
+    SaveState(Box<RegionState>),
+    CreateVolumeClaim(u32),
     /// Deletes a claim that was never bound, unless it has changed since it was observed.
-    DeleteUnboundClaim(u32),
-    ResizeClaim(u32),
+    DeleteUnboundVolumeClaim(u32),
+    ResizeVolumeClaim(u32),
     CreatePod {
         node: u32,
         from_proven_spec: bool,
@@ -21,28 +21,28 @@ pub enum Step {
     /// Deletes a pod, provided that the API server would accept its successor.
     RestartPod(u32),
     /// Deletes the objects of a removed node, and then its record.
-    Forget(u32),
+    ForgetNode(u32),
     AddRegion,
-    Admit(u32),
+    AdmitNode(u32),
     SetReplicationFactor(u32),
-    Drain(u32),
-    Remove(u32),
+    DrainNode(u32),
+    RemoveNode(u32),
     MoveReplicas(Vec<ReplicaMove>),
     RemoveRegion,
     /// Deletes the region's objects and releases the resource.
-    Finish,
+    FinishDeletion,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplicaMove {
     pub shard: ShardKey,
-    pub from: u32,
-    pub to: u32,
+    pub from_node: u32,
+    pub to_node: u32,
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub enum Action {
-    Execute(Step),
+pub enum PlannedAction {
+    Execute(ReconcileStep),
     /// The region is expected to make progress by itself.
     Wait,
     /// The region probably needs a person.
@@ -52,31 +52,31 @@ pub enum Action {
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub struct Plan {
-    pub action: Action,
+pub struct RegionPlan {
+    pub action: PlannedAction,
     /// Reason of the `Ready` condition and of the event. Empty for bookkeeping that users need not see.
     pub reason: &'static str,
     pub message: String,
 }
 
-impl Plan {
-    pub fn execute(step: Step, reason: &'static str, message: String) -> Self {
-        Self { action: Action::Execute(step), reason, message }
+impl RegionPlan {
+    pub fn execute(step: ReconcileStep, reason: &'static str, message: String) -> Self {
+        Self { action: PlannedAction::Execute(step), reason, message }
     }
 
-    pub fn save(state: RegionState, reason: &'static str, message: String) -> Self {
-        Self::execute(Step::Save(Box::new(state)), reason, message)
+    pub fn save_state(state: RegionState, reason: &'static str, message: String) -> Self {
+        Self::execute(ReconcileStep::SaveState(Box::new(state)), reason, message)
     }
 
-    pub fn save_quietly(state: RegionState) -> Self {
-        Self::save(state, "", String::new())
+    pub fn save_state_without_message(state: RegionState) -> Self {
+        Self::save_state(state, "", String::new())
     }
 
     pub fn wait(reason: &'static str, message: String) -> Self {
-        Self { action: Action::Wait, reason, message }
+        Self { action: PlannedAction::Wait, reason, message }
     }
 
     pub fn blocked(reason: &'static str, message: String) -> Self {
-        Self { action: Action::Blocked, reason, message }
+        Self { action: PlannedAction::Blocked, reason, message }
     }
 }

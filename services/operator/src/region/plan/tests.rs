@@ -3,16 +3,17 @@
 use rand::RngExt as _;
 
 use super::model_tests::{BAD_IMAGE, HUNG_IMAGE, World};
-use super::{Action, Plan, Step, plan};
+use super::{PlannedAction, ReconcileStep, RegionPlan, plan_next_step};
 use crate::region::crd::NodeState;
 use crate::region::observation::{
-    CatalogNode, CatalogRegion, CatalogView, Deletion, Lifecycle, Observation, PodView, Problem,
+    CatalogNode, CatalogRegion, CatalogView, ConditionProblem, DeletionProgress, PodView, RegionLifecycle,
+    RegionObservation,
 };
-use crate::region::render::ClusterSeed;
-use crate::region::state::Phase;
+use crate::region::render::ClusterSeedConfig;
+use crate::region::state::RegionPhase;
 
 fn running(seed: u64) -> World {
-    let mut world = World::new(seed, plan);
+    let mut world = World::new(seed, plan_next_step);
     assert_eq!(world.settle().reason, "Ready");
     world
 }
@@ -27,33 +28,38 @@ fn lose_volume(world: &mut World, id: u32) {
 }
 
 /// Plans once, and applies the plan if it only saves the state.
-fn decide(world: &mut World, observed: &Observation) -> Plan {
+fn decide(world: &mut World, observed: &RegionObservation) -> RegionPlan {
     let plan = world.plan(observed);
-    if let Action::Execute(Step::Save(state)) = &plan.action {
+    if let PlannedAction::Execute(ReconcileStep::SaveState(state)) = &plan.action {
         world.state = (**state).clone();
     }
     plan
 }
 
 /// Returns the first plan that does more than save the state.
-fn decide_beyond_saves(world: &mut World, observed: &Observation) -> Plan {
+fn decide_beyond_saves(world: &mut World, observed: &RegionObservation) -> RegionPlan {
     let mut plans = (0..20).map(|_| decide(world, observed));
     plans
-        .find(|plan| !matches!(plan.action, Action::Execute(Step::Save(_))))
+        .find(|plan| !matches!(plan.action, PlannedAction::Execute(ReconcileStep::SaveState(_))))
         .expect("the planner keeps saving")
 }
 
 /// Makes a pod unready for longer than the progress deadline.
-fn make_overdue(observed: &mut Observation, id: u32, is_running: bool) {
+fn make_overdue(observed: &mut RegionObservation, id: u32, is_running: bool) {
     let pod = observed.pods.get_mut(&id).unwrap();
-    *pod = PodView { is_running, is_ready: false, overdue: Some("too slow".to_owned()), ..pod.clone() };
-    observed.responding.remove(&id);
+    *pod = PodView {
+        is_running,
+        is_ready: false,
+        progress_deadline_problem: Some("too slow".to_owned()),
+        ..pod.clone()
+    };
+    observed.responding_nodes.remove(&id);
     if let Some(placement) = &mut observed.placement {
-        placement.live.remove(&id);
+        placement.live_nodes.remove(&id);
     }
 }
 
-fn region(lifecycle: Lifecycle, founders: &[u32]) -> CatalogRegion {
+fn region(lifecycle: RegionLifecycle, founders: &[u32]) -> CatalogRegion {
     CatalogRegion { lifecycle, founders: founders.to_vec() }
 }
 
@@ -63,7 +69,7 @@ fn scales_up_evenly_and_down_without_reusing_ids() {
     world.spec.nodes = 5;
     assert_eq!(world.settle().reason, "Ready");
     let placement = world.observe().placement.unwrap();
-    assert_eq!([1, 2, 3, 4, 5].map(|id| placement.replicas_on(id)), [6; 5]);
+    assert_eq!([1, 2, 3, 4, 5].map(|id| placement.replica_count_on(id)), [6; 5]);
 
     world.spec.nodes = 3;
     world.settle();
@@ -75,11 +81,11 @@ fn scales_up_evenly_and_down_without_reusing_ids() {
 
 #[test]
 fn keeps_every_shard_in_three_zones() {
-    let mut world = World::new(1, plan);
+    let mut world = World::new(1, plan_next_step);
     world.spec.zones = ["a", "b", "c"].map(str::to_owned).to_vec();
     world.spec.nodes = 5;
     assert_eq!(world.settle().reason, "Ready");
-    assert!(world.observe().placement.unwrap().replicas_on(5) > 0);
+    assert!(world.observe().placement.unwrap().replica_count_on(5) > 0);
     for shard in &world.shards {
         let mut zones: Vec<_> =
             shard.members.iter().map(|id| world.state.node(*id).unwrap().zone.clone().unwrap()).collect();
@@ -93,7 +99,7 @@ fn bad_image_stops_one_node_even_if_other_pods_are_deleted() {
     let mut world = running(1);
     world.spec.image = BAD_IMAGE.to_owned();
     let stopped = world.settle();
-    assert_eq!((stopped.action, stopped.reason), (Action::Blocked, "RolloutStopped"));
+    assert_eq!((stopped.action, stopped.reason), (PlannedAction::Blocked, "RolloutStopped"));
     assert!(stopped.message.contains("ErrImagePull"), "{}", stopped.message);
 
     world.delete_pod(2);
@@ -111,13 +117,13 @@ fn hung_pod_stops_the_rollout_at_the_deadline_and_a_corrected_spec_does_not_wait
         let mut world = running(1);
         world.spec.image = HUNG_IMAGE.to_owned();
         let waiting = world.settle();
-        assert_eq!((waiting.action, waiting.reason), (Action::Wait, "Updating"));
+        assert_eq!((waiting.action, waiting.reason), (PlannedAction::Wait, "Updating"));
 
         for is_running in [false, true] {
             let mut observed = world.observe();
             make_overdue(&mut observed, 1, is_running);
             let stopped = world.plan(&observed);
-            assert_eq!((stopped.action, stopped.reason), (Action::Blocked, "RolloutStopped"));
+            assert_eq!((stopped.action, stopped.reason), (PlannedAction::Blocked, "RolloutStopped"));
             assert!(stopped.message.contains("too slow"), "{}", stopped.message);
         }
 
@@ -136,16 +142,19 @@ fn deadline_never_restarts_a_running_node() {
     make_overdue(&mut observed, 4, true);
     make_overdue(&mut observed, 5, false);
     let failing = world.plan(&observed);
-    assert_eq!((failing.action, failing.reason), (Action::Blocked, "NodeFailing"));
+    assert_eq!((failing.action, failing.reason), (PlannedAction::Blocked, "NodeFailing"));
     assert_eq!(failing.message, "node 5 is not ready: too slow");
 
     world.spec.image = "v2".to_owned();
     let mut observed = world.observe();
     make_overdue(&mut observed, 4, true);
     make_overdue(&mut observed, 5, true);
-    assert_eq!(world.plan(&observed).action, Action::Blocked);
+    assert_eq!(world.plan(&observed).action, PlannedAction::Blocked);
     make_overdue(&mut observed, 5, false);
-    assert_eq!(decide_beyond_saves(&mut world, &observed).action, Action::Execute(Step::RestartPod(5)));
+    assert_eq!(
+        decide_beyond_saves(&mut world, &observed).action,
+        PlannedAction::Execute(ReconcileStep::RestartPod(5))
+    );
 }
 
 #[test]
@@ -156,30 +165,34 @@ fn restart_waits_for_the_catalog_voters_of_other_regions() {
     observed.placement.as_mut().unwrap().catalog_voters.extend([101, 102]);
     assert!(decide_beyond_saves(&mut world, &observed).message.contains("the catalog"));
 
-    observed.placement.as_mut().unwrap().live.insert(101);
-    assert_eq!(decide_beyond_saves(&mut world, &observed).action, Action::Execute(Step::RestartPod(1)));
+    observed.placement.as_mut().unwrap().live_nodes.insert(101);
+    assert_eq!(
+        decide_beyond_saves(&mut world, &observed).action,
+        PlannedAction::Execute(ReconcileStep::RestartPod(1))
+    );
 }
 
 #[test]
 fn unreachable_cluster_is_not_a_reason_to_restart_ready_pods() {
     let mut world = running(1);
     world.spec.image = "v2".to_owned();
-    let observed = Observation { catalog: None, placement: None, responding: [].into(), ..world.observe() };
-    assert_eq!(world.plan(&observed).action, Action::Wait);
+    let observed =
+        RegionObservation { catalog: None, placement: None, responding_nodes: [].into(), ..world.observe() };
+    assert_eq!(world.plan(&observed).action, PlannedAction::Wait);
 }
 
 #[test]
 fn invalid_spec_restarts_nothing_but_deleted_pods_return() {
     let mut world = running(1);
     let mut observed = world.observe();
-    observed.spec_error = Some(Problem { reason: "DowngradeRefused", message: String::new() });
-    observed.is_spec_proven = false;
+    observed.spec_error = Some(ConditionProblem { reason: "DowngradeRefused", message: String::new() });
+    observed.matches_proven_spec = false;
     assert_eq!(decide(&mut world, &observed).reason, "DowngradeRefused");
 
     observed.pods.remove(&2);
     assert_eq!(
         world.plan(&observed).action,
-        Action::Execute(Step::CreatePod { node: 2, from_proven_spec: true })
+        PlannedAction::Execute(ReconcileStep::CreatePod { node: 2, from_proven_spec: true })
     );
 }
 
@@ -206,15 +219,15 @@ fn lost_majority_needs_the_users_consent() {
     lose_volume(&mut world, 1);
     lose_volume(&mut world, 2);
     assert_eq!(world.settle().reason, "MajorityLost");
-    assert_eq!(world.state.nodes_in(NodeState::Member).count(), 3);
+    assert_eq!(world.state.nodes_in_state(NodeState::Member).count(), 3);
 
     let mut observed = world.observe();
-    observed.accepted_losses = [1].into();
+    observed.nodes_with_accepted_data_loss = [1].into();
     assert_eq!(decide(&mut world, &observed).reason, "MajorityLost");
-    observed.accepted_losses = [1, 2].into();
+    observed.nodes_with_accepted_data_loss = [1, 2].into();
     decide_beyond_saves(&mut world, &observed);
     let replacements: Vec<_> =
-        world.state.nodes_in(NodeState::Pending).map(|node| (node.id, node.replaces)).collect();
+        world.state.nodes_in_state(NodeState::Pending).map(|node| (node.id, node.replaces)).collect();
     assert_eq!(replacements, [(4, Some(1)), (5, Some(2))]);
 }
 
@@ -223,12 +236,15 @@ fn corrected_storage_class_replaces_only_unbound_claims() {
     let mut world = running(1);
     world.spec.storage.storage_class_name = Some("fast".to_owned());
     let mut observed = world.observe();
-    assert_eq!(decide(&mut world, &observed).action, Action::Done);
+    assert_eq!(decide(&mut world, &observed).action, PlannedAction::Done);
 
     world.spec.nodes = 4;
-    observed.claims.insert(4, Default::default());
+    observed.volume_claims.insert(4, Default::default());
     world.state.nodes.push(crate::region::crd::NodeRecord::pending(4, None));
-    assert_eq!(world.plan(&observed).action, Action::Execute(Step::DeleteUnboundClaim(4)));
+    assert_eq!(
+        world.plan(&observed).action,
+        PlannedAction::Execute(ReconcileStep::DeleteUnboundVolumeClaim(4))
+    );
 }
 
 #[test]
@@ -237,26 +253,37 @@ fn gives_up_an_id_that_another_region_took() {
     world.spec.nodes = 4;
     let mut observed = world.observe();
     decide(&mut world, &observed);
-    let taken = CatalogNode { region: "us".to_owned(), disk: "other".to_owned(), ..CatalogNode::default() };
+    let taken =
+        CatalogNode { region: "us".to_owned(), disk_uuid: "other".to_owned(), ..CatalogNode::default() };
     observed.catalog.as_mut().unwrap().nodes.extend([(4, taken.clone()), (5, taken)]);
-    assert_eq!(decide_beyond_saves(&mut world, &observed).action, Action::Execute(Step::Forget(4)));
-    assert_eq!(world.state.nodes_in(NodeState::Pending).map(|node| node.id).collect::<Vec<_>>(), [6]);
+    assert_eq!(
+        decide_beyond_saves(&mut world, &observed).action,
+        PlannedAction::Execute(ReconcileStep::ForgetNode(4))
+    );
+    assert_eq!(world.state.nodes_in_state(NodeState::Pending).map(|node| node.id).collect::<Vec<_>>(), [6]);
 }
 
 #[test]
 fn joining_region_takes_a_free_block_and_not_another_regions_name() {
-    let mut world = World::new(1, plan);
-    world.state.phase = Phase::Registering;
-    world.state.joined_seed =
-        Some(ClusterSeed { uuid: String::new(), region: String::new(), shards: 1, founders: Vec::new() });
+    let mut world = World::new(1, plan_next_step);
+    world.state.phase = RegionPhase::Registering;
+    world.state.seed_of_joined_cluster = Some(ClusterSeedConfig {
+        uuid: String::new(),
+        first_region: String::new(),
+        first_region_shard_count: 1,
+        founders: Vec::new(),
+    });
     let observe = |name: &str, founders: &[u32]| {
-        let regions = [(name.to_owned(), region(Lifecycle::Joining, founders))].into();
-        Observation {
+        let regions = [(name.to_owned(), region(RegionLifecycle::Joining, founders))].into();
+        RegionObservation {
             catalog: Some(CatalogView { regions, ..CatalogView::default() }),
-            ..Observation::default()
+            ..RegionObservation::default()
         }
     };
-    assert_eq!(decide_beyond_saves(&mut world, &observe("us", &[])).action, Action::Execute(Step::AddRegion));
+    assert_eq!(
+        decide_beyond_saves(&mut world, &observe("us", &[])).action,
+        PlannedAction::Execute(ReconcileStep::AddRegion)
+    );
     assert_eq!(world.state.founders, [101, 102, 103]);
 
     decide_beyond_saves(&mut world, &observe("ap", &[101]));
@@ -264,38 +291,54 @@ fn joining_region_takes_a_free_block_and_not_another_regions_name() {
     assert_eq!(decide(&mut world, &observe("eu", &[901])).reason, "RegionNameTaken");
 
     let added = observe("eu", &[301, 302, 303]);
-    assert_eq!(decide_beyond_saves(&mut world, &added).action, Action::Execute(Step::CreateClaim(301)));
+    assert_eq!(
+        decide_beyond_saves(&mut world, &added).action,
+        PlannedAction::Execute(ReconcileStep::CreateVolumeClaim(301))
+    );
 }
 
 #[test]
 fn deletion_removes_the_region_unless_it_is_the_last() {
-    let decide_with = |own: Lifecycle, other: Lifecycle| {
+    let decide_with = |own: RegionLifecycle, other: RegionLifecycle| {
         let mut world = running(1);
-        let mut observed = Observation { deletion: Some(Deletion::default()), ..world.observe() };
+        let mut observed =
+            RegionObservation { deletion: Some(DeletionProgress::default()), ..world.observe() };
         observed.catalog.as_mut().unwrap().regions =
             [("eu".to_owned(), region(own, &[])), ("us".to_owned(), region(other, &[]))].into();
         decide_beyond_saves(&mut world, &observed).action
     };
-    assert_eq!(decide_with(Lifecycle::Active, Lifecycle::Active), Action::Execute(Step::RemoveRegion));
-    assert_eq!(decide_with(Lifecycle::Draining, Lifecycle::Active), Action::Wait);
-    assert_eq!(decide_with(Lifecycle::Removed, Lifecycle::Active), Action::Execute(Step::Finish));
-    assert_eq!(decide_with(Lifecycle::Active, Lifecycle::Draining), Action::Wait);
-    assert_eq!(decide_with(Lifecycle::Active, Lifecycle::Removed), Action::Execute(Step::Finish));
+    assert_eq!(
+        decide_with(RegionLifecycle::Active, RegionLifecycle::Active),
+        PlannedAction::Execute(ReconcileStep::RemoveRegion)
+    );
+    assert_eq!(decide_with(RegionLifecycle::Draining, RegionLifecycle::Active), PlannedAction::Wait);
+    assert_eq!(
+        decide_with(RegionLifecycle::Removed, RegionLifecycle::Active),
+        PlannedAction::Execute(ReconcileStep::FinishDeletion)
+    );
+    assert_eq!(decide_with(RegionLifecycle::Active, RegionLifecycle::Draining), PlannedAction::Wait);
+    assert_eq!(
+        decide_with(RegionLifecycle::Active, RegionLifecycle::Removed),
+        PlannedAction::Execute(ReconcileStep::FinishDeletion)
+    );
 }
 
 #[test]
 fn deletion_of_an_unreachable_region_waits_only_for_other_regions() {
     let mut world = running(1);
-    let observed = Observation {
+    let observed = RegionObservation {
         catalog: None,
         placement: None,
-        deletion: Some(Deletion::default()),
+        deletion: Some(DeletionProgress::default()),
         ..world.observe()
     };
     world.state.remote_endpoints = vec!["https://us:7401".to_owned()];
     assert!(decide(&mut world, &observed).message.contains("skip-region-removal"));
     world.state.remote_endpoints.clear();
-    assert_eq!(decide_beyond_saves(&mut world, &observed).action, Action::Execute(Step::Finish));
+    assert_eq!(
+        decide_beyond_saves(&mut world, &observed).action,
+        PlannedAction::Execute(ReconcileStep::FinishDeletion)
+    );
 }
 
 /// Changes the spec and injects faults at random moments. `MODEL_SEED=N` runs only that seed.
@@ -313,13 +356,13 @@ fn random_histories_keep_the_invariants_and_converge() {
             for _ in 0..world.rng.random_range(0..60) {
                 world.reconcile();
                 let has_bad_image = |id: &u32| world.pods.get(id).is_some_and(|pod| pod.image == BAD_IMAGE);
-                let members = world.state.nodes_in(NodeState::Member).map(|node| node.id);
+                let members = world.state.nodes_in_state(NodeState::Member).map(|node| node.id);
                 assert!(members.filter(has_bad_image).count() <= 1, "a bad image reached two members");
             }
         }
         world.spec.image = "final".to_owned();
         let plan = world.settle();
-        assert_eq!(plan.action, Action::Done, "{}", plan.message);
+        assert_eq!(plan.action, PlannedAction::Done, "{}", plan.message);
         assert_eq!(ids(&world), world.state.nodes.iter().map(|node| node.id).collect::<Vec<_>>());
         assert_eq!(world.live().len(), world.spec.nodes as usize);
         assert!(world.live().iter().all(|id| world.pods[id].image == "final"));

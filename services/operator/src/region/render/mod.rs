@@ -13,34 +13,41 @@ use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolumeClaim, Pod};
 use serde_json::json;
 
 pub use self::error::RenderError;
-use self::names::object;
+use self::names::object_from_manifest;
 pub use self::names::{
-    KAFKA_PORT, client_url, endpoint, join_endpoint, join_secret_name, node_name, owned_metadata,
-    owner_secret_name, peer_url, query_url, retained_metadata, server_hosts, tls_secret_name,
+    KAFKA_PORT, client_url, in_cluster_endpoint, join_endpoint, join_secret_name, node_name,
+    operator_query_url, owned_object_metadata, owner_secret_name, peer_url, retained_object_metadata,
+    server_certificate_hosts, tls_secret_name,
 };
-pub use self::seed::{ClusterSeed, SeedNode};
-pub use self::services::{disruption_budget, services};
-use crate::region::crd::{MeridianRegion, NodeRecord, REVISION_ANNOTATION};
+pub use self::seed::{ClusterSeedConfig, SeedNode};
+pub use self::services::{disruption_budget, region_services};
+use crate::region::crd::{MeridianRegion, NodeRecord, POD_REVISION_ANNOTATION};
 
 /// Renders the objects that exist once for each node.
 #[derive(Clone, Copy)]
-pub struct Renderer<'a> {
+pub struct NodeManifestRenderer<'a> {
     pub region: &'a MeridianRegion,
-    pub seed: &'a ClusterSeed,
+    pub cluster_seed: &'a ClusterSeedConfig,
     /// UUIDs of the disks that may bootstrap the cluster.
     pub founding_disks: &'a [String],
 }
 
-impl Renderer<'_> {
+impl NodeManifestRenderer<'_> {
     pub fn node_toml(&self, id: u32) -> Result<String, RenderError> {
-        let mut table = node_toml::settings(self.region, id)?;
-        node_toml::add_membership(&mut table, self.region, id, self.seed, self.founding_disks);
+        let mut table = node_toml::node_settings(self.region, id)?;
+        node_toml::add_membership_settings(
+            &mut table,
+            self.region,
+            id,
+            self.cluster_seed,
+            self.founding_disks,
+        );
         Ok(table.to_string())
     }
 
     pub fn config_map(&self, id: u32) -> Result<ConfigMap, RenderError> {
         Ok(ConfigMap {
-            metadata: owned_metadata(self.region, &node_name(self.region, id), Some(id)),
+            metadata: owned_object_metadata(self.region, &node_name(self.region, id), Some(id)),
             data: Some([("node.toml".to_owned(), self.node_toml(id)?)].into()),
             ..ConfigMap::default()
         })
@@ -48,12 +55,12 @@ impl Renderer<'_> {
 
     /// Hashes the settings and the pod fields that take effect only in a new pod. The region's membership, zones,
     /// disks and certificates are not part of the hash.
-    pub fn revision(&self, id: u32) -> Result<String, RenderError> {
+    pub fn pod_revision(&self, id: u32) -> Result<String, RenderError> {
         let options = &self.region.spec.pod;
         let mut inputs = json!([
-            node_toml::settings(self.region, id)?,
+            node_toml::node_settings(self.region, id)?,
             peer_url(self.region, id),
-            pod::spec(self.region, id, None, false),
+            pod::pod_spec(self.region, id, None, false),
             options.labels,
             options.annotations,
         ]);
@@ -63,23 +70,25 @@ impl Renderer<'_> {
 
     pub fn pod(&self, node: &NodeRecord) -> Result<Pod, RenderError> {
         let options = &self.region.spec.pod;
-        let mut metadata = owned_metadata(self.region, &node_name(self.region, node.id), Some(node.id));
+        let mut metadata =
+            owned_object_metadata(self.region, &node_name(self.region, node.id), Some(node.id));
         // The operator's labels come last, so that they replace the user's: selectors depend on them.
         let labels = options.labels.clone().into_iter().chain(metadata.labels.take().unwrap_or_default());
         metadata.labels = Some(labels.collect());
         let annotations = metadata.annotations.insert(options.annotations.clone());
-        annotations.insert(REVISION_ANNOTATION.to_owned(), self.revision(node.id)?);
+        annotations.insert(POD_REVISION_ANNOTATION.to_owned(), self.pod_revision(node.id)?);
         annotations
             .insert("kubectl.kubernetes.io/default-container".to_owned(), pod::NODE_CONTAINER.to_owned());
-        let spec = pod::spec(self.region, node.id, node.zone.as_deref(), self.seed.is_founder(node.id));
-        Ok(Pod { metadata, spec: Some(object(spec)), status: None })
+        let spec =
+            pod::pod_spec(self.region, node.id, node.zone.as_deref(), self.cluster_seed.is_founder(node.id));
+        Ok(Pod { metadata, spec: Some(object_from_manifest(spec)), status: None })
     }
 
-    pub fn claim(&self, node: &NodeRecord) -> PersistentVolumeClaim {
+    pub fn volume_claim(&self, node: &NodeRecord) -> PersistentVolumeClaim {
         let storage = &self.region.spec.storage;
         PersistentVolumeClaim {
-            metadata: retained_metadata(self.region, &node_name(self.region, node.id), Some(node.id)),
-            spec: Some(object(json!({
+            metadata: retained_object_metadata(self.region, &node_name(self.region, node.id), Some(node.id)),
+            spec: Some(object_from_manifest(json!({
                 "accessModes": ["ReadWriteOnce"],
                 "storageClassName": storage.storage_class_name,
                 "resources": {"requests": {"storage": storage.size}},

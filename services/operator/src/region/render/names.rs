@@ -55,12 +55,12 @@ pub fn external_host(external: &ExternalListener, name: &str) -> String {
 }
 
 /// Returns the external listener if other nodes connect through it.
-fn external_for_peers(region: &MeridianRegion) -> Option<&ExternalListener> {
+fn external_listener_for_peers(region: &MeridianRegion) -> Option<&ExternalListener> {
     region.spec.listeners.external.as_ref().filter(|external| external.peers)
 }
 
 pub fn peer_url(region: &MeridianRegion, id: u32) -> String {
-    let host = external_for_peers(region).map_or_else(
+    let host = external_listener_for_peers(region).map_or_else(
         || internal_host(region, id),
         |external| external_host(external, &node_name(region, id)),
     );
@@ -73,26 +73,26 @@ pub fn client_url(region: &MeridianRegion, id: u32) -> String {
 
 /// The address at which the operator queries a node. If regions connect through their external names, it is that of the
 /// external listener, which reports addresses of the other regions that work from here.
-pub fn query_url(region: &MeridianRegion, id: u32) -> String {
-    let port = if external_for_peers(region).is_some() { EXTERNAL_CLIENT_PORT } else { CLIENT_PORT };
+pub fn operator_query_url(region: &MeridianRegion, id: u32) -> String {
+    let port = if external_listener_for_peers(region).is_some() { EXTERNAL_CLIENT_PORT } else { CLIENT_PORT };
     format!("https://{}:{port}", internal_host(region, id))
 }
 
 /// The address for clients in this Kubernetes cluster. It resolves to the ready nodes.
-pub fn endpoint(region: &MeridianRegion) -> String {
+pub fn in_cluster_endpoint(region: &MeridianRegion) -> String {
     format!("https://{}:{CLIENT_PORT}", service_host(region, &region.name_any()))
 }
 
 /// The address at which the operator of a joining region reaches this region.
 pub fn join_endpoint(region: &MeridianRegion) -> String {
-    external_for_peers(region).map_or_else(
-        || endpoint(region),
+    external_listener_for_peers(region).map_or_else(
+        || in_cluster_endpoint(region),
         |external| format!("https://{}:{CLIENT_PORT}", external_host(external, &region.name_any())),
     )
 }
 
 /// The host names that a node's server certificate covers. `localhost` is for `kubectl port-forward`.
-pub fn server_hosts(region: &MeridianRegion, id: u32) -> Vec<String> {
+pub fn server_certificate_hosts(region: &MeridianRegion, id: u32) -> Vec<String> {
     let name = region.name_any();
     let mut hosts = vec![name.clone(), "localhost".to_owned()];
     for host in [
@@ -110,7 +110,7 @@ pub fn server_hosts(region: &MeridianRegion, id: u32) -> Vec<String> {
 }
 
 /// Selects the pods of the region, or the pod of one node.
-pub fn selector(region: &MeridianRegion, id: Option<u32>) -> BTreeMap<String, String> {
+pub fn selector_labels(region: &MeridianRegion, id: Option<u32>) -> BTreeMap<String, String> {
     let mut labels = BTreeMap::from([
         ("app.kubernetes.io/name".to_owned(), "meridian".to_owned()),
         (REGION_LABEL.to_owned(), region.name_any()),
@@ -122,8 +122,8 @@ pub fn selector(region: &MeridianRegion, id: Option<u32>) -> BTreeMap<String, St
 /// Metadata of an object that outlives the `MeridianRegion`.
 ///
 /// It has neither the resource's labels nor `app.kubernetes.io/instance`, because Argo CD prunes objects by them.
-pub fn retained_metadata(region: &MeridianRegion, name: &str, id: Option<u32>) -> ObjectMeta {
-    let mut labels = selector(region, id);
+pub fn retained_object_metadata(region: &MeridianRegion, name: &str, id: Option<u32>) -> ObjectMeta {
+    let mut labels = selector_labels(region, id);
     labels.insert("app.kubernetes.io/managed-by".to_owned(), OPERATOR_NAME.to_owned());
     ObjectMeta {
         name: Some(name.to_owned()),
@@ -136,12 +136,15 @@ pub fn retained_metadata(region: &MeridianRegion, name: &str, id: Option<u32>) -
 /// Metadata of an object that Kubernetes deletes with the `MeridianRegion`.
 ///
 /// A region that is being deleted owns no new objects, because foreground deletion would remove them while it drains.
-pub fn owned_metadata(region: &MeridianRegion, name: &str, id: Option<u32>) -> ObjectMeta {
+pub fn owned_object_metadata(region: &MeridianRegion, name: &str, id: Option<u32>) -> ObjectMeta {
     let owner = region.controller_owner_ref(&()).filter(|_| region.metadata.deletion_timestamp.is_none());
-    ObjectMeta { owner_references: owner.map(|owner| vec![owner]), ..retained_metadata(region, name, id) }
+    ObjectMeta {
+        owner_references: owner.map(|owner| vec![owner]),
+        ..retained_object_metadata(region, name, id)
+    }
 }
 
 /// Converts a manifest that is written as JSON in this module to its Kubernetes type.
-pub fn object<T: DeserializeOwned>(manifest: serde_json::Value) -> T {
+pub fn object_from_manifest<T: DeserializeOwned>(manifest: serde_json::Value) -> T {
     serde_json::from_value(manifest).expect("the manifest matches its Kubernetes type")
 }

@@ -7,7 +7,7 @@ use super::names::{
     ADMIN_PORT, CLIENT_PORT, DATA_DIR, EXTERNAL_CLIENT_PORT, EXTERNAL_KAFKA_PORT, KAFKA_PORT, PEER_PORT,
     REGISTRY_PORT, TLS_DIR, client_url, external_host, internal_host, node_name, peer_url,
 };
-use super::seed::ClusterSeed;
+use super::seed::ClusterSeedConfig;
 use crate::region::crd::MeridianRegion;
 use crate::region::quantity;
 
@@ -15,12 +15,12 @@ use crate::region::quantity;
 const MIN_MEMORY_BYTES: u64 = 256 << 20;
 
 /// Returns the user's settings, and those of the operator's that need a restart when they change.
-pub fn settings(region: &MeridianRegion, id: u32) -> Result<Table, RenderError> {
+pub fn node_settings(region: &MeridianRegion, id: u32) -> Result<Table, RenderError> {
     let mut settings = parse_user_settings(region.spec.config.as_deref().unwrap_or_default())?;
-    set(&mut settings, "node", "id", id);
-    set(&mut settings, "node", "region", region.region_name());
-    set(&mut settings, "node", "data", DATA_DIR);
-    set(&mut settings, "auth", "required", true);
+    set_setting(&mut settings, "node", "id", id);
+    set_setting(&mut settings, "node", "region", region.region_name());
+    set_setting(&mut settings, "node", "data", DATA_DIR);
+    set_setting(&mut settings, "auth", "required", true);
     for (key, file) in [
         ("peer_cert", "peer.crt"),
         ("peer_key", "peer.key"),
@@ -30,60 +30,68 @@ pub fn settings(region: &MeridianRegion, id: u32) -> Result<Table, RenderError> 
         ("admin_cert", "server.crt"),
         ("admin_key", "server.key"),
     ] {
-        set(&mut settings, "tls", key, format!("{TLS_DIR}/{file}"));
+        set_setting(&mut settings, "tls", key, format!("{TLS_DIR}/{file}"));
     }
-    add_listeners(&mut settings, region, id);
+    add_listener_settings(&mut settings, region, id);
     // The node cannot read its limit from the cgroup under every container runtime.
     if let Some(bytes) = memory_limit(region)?
         && settings.get("limits").and_then(|limits| limits.get("memory")).is_none()
     {
-        set(&mut settings, "limits", "memory", format!("{bytes}B"));
+        set_setting(&mut settings, "limits", "memory", format!("{bytes}B"));
     }
     Ok(settings)
 }
 
 /// Adds the keys that a node needs only to bootstrap or find its cluster. They may change without a restart.
-pub fn add_membership(
+pub fn add_membership_settings(
     settings: &mut Table,
     region: &MeridianRegion,
     id: u32,
-    seed: &ClusterSeed,
+    seed: &ClusterSeedConfig,
     founding_disks: &[String],
 ) {
-    let first_region =
-        table([("id", 1_u32.into()), ("name", seed.region.as_str().into()), ("shards", seed.shards.into())]);
+    let first_region = toml_table([
+        ("id", 1_u32.into()),
+        ("name", seed.first_region.as_str().into()),
+        ("shards", seed.first_region_shard_count.into()),
+    ]);
     let founders = seed.founders.iter().map(|founder| {
-        table([
+        toml_table([
             ("id", founder.id.into()),
-            ("region", seed.region.as_str().into()),
-            ("peer", founder.peer.as_str().into()),
-            ("client", founder.client.as_str().into()),
+            ("region", seed.first_region.as_str().into()),
+            ("peer", founder.peer_address.as_str().into()),
+            ("client", founder.client_address.as_str().into()),
         ])
     });
-    set(settings, "cluster", "uuid", seed.uuid.as_str());
-    set(settings, "cluster", "regions", Value::Array(vec![first_region]));
-    set(settings, "cluster", "nodes", Value::Array(founders.collect()));
-    set(settings, "placement", "replication", region.spec.replication_factor);
+    set_setting(settings, "cluster", "uuid", seed.uuid.as_str());
+    set_setting(settings, "cluster", "regions", Value::Array(vec![first_region]));
+    set_setting(settings, "cluster", "nodes", Value::Array(founders.collect()));
+    set_setting(settings, "placement", "replication", region.spec.replication_factor);
     if !seed.is_founder(id) {
-        set(settings, "node", "advertise_peer", peer_url(region, id));
-        set(settings, "node", "advertise_client", client_url(region, id));
+        set_setting(settings, "node", "advertise_peer", peer_url(region, id));
+        set_setting(settings, "node", "advertise_client", client_url(region, id));
     } else if !founding_disks.is_empty() {
-        set(settings, "cluster", "founding_disks", founding_disks.to_vec());
+        set_setting(settings, "cluster", "founding_disks", founding_disks.to_vec());
     }
 }
 
-fn add_listeners(settings: &mut Table, region: &MeridianRegion, id: u32) {
+fn add_listener_settings(settings: &mut Table, region: &MeridianRegion, id: u32) {
     let listeners = &region.spec.listeners;
     let any_address = |port: u16| format!("0.0.0.0:{port}");
     for (key, port) in [("client", CLIENT_PORT), ("peer", PEER_PORT), ("admin", ADMIN_PORT)] {
-        set(settings, "listen", key, any_address(port));
+        set_setting(settings, "listen", key, any_address(port));
     }
     if listeners.kafka {
-        set(settings, "listen", "kafka", any_address(KAFKA_PORT));
-        set(settings, "node", "advertise_kafka", format!("{}:{KAFKA_PORT}", internal_host(region, id)));
+        set_setting(settings, "listen", "kafka", any_address(KAFKA_PORT));
+        set_setting(
+            settings,
+            "node",
+            "advertise_kafka",
+            format!("{}:{KAFKA_PORT}", internal_host(region, id)),
+        );
     }
     if listeners.schema_registry {
-        set(settings, "listen", "schema_registry", any_address(REGISTRY_PORT));
+        set_setting(settings, "listen", "schema_registry", any_address(REGISTRY_PORT));
     }
     if let Some(external) = &listeners.external {
         let host = external_host(external, &node_name(region, id));
@@ -96,14 +104,14 @@ fn add_listeners(settings: &mut Table, region: &MeridianRegion, id: u32) {
             keys.push(("kafka", any_address(EXTERNAL_KAFKA_PORT).into()));
             keys.push(("advertise_kafka", format!("{host}:{KAFKA_PORT}").into()));
         }
-        set(settings, "listen", "extra", Value::Array(vec![table(keys)]));
+        set_setting(settings, "listen", "extra", Value::Array(vec![toml_table(keys)]));
     }
 }
 
 fn memory_limit(region: &MeridianRegion) -> Result<Option<u64>, RenderError> {
     let limits = region.spec.resources.as_ref().and_then(|resources| resources.limits.as_ref());
     let Some(limit) = limits.and_then(|limits| limits.get("memory")) else { return Ok(None) };
-    match quantity::bytes(&limit.0) {
+    match quantity::parse_quantity_bytes(&limit.0) {
         bytes if bytes >= MIN_MEMORY_BYTES => Ok(Some(bytes)),
         _ => Err(RenderError::InvalidMemoryLimit(limit.0.clone())),
     }
@@ -119,7 +127,7 @@ fn parse_user_settings(text: &str) -> Result<Table, RenderError> {
     for (section, value) in &settings {
         let keys = value.as_table().ok_or_else(|| RenderError::NotATable(section.clone()))?;
         for key in keys.keys() {
-            if let Some(remedy) = remedy_if_reserved(section, key) {
+            if let Some(remedy) = remedy_for_reserved_setting(section, key) {
                 return Err(RenderError::ReservedKey { key: format!("{section}.{key}"), remedy });
             }
         }
@@ -127,7 +135,7 @@ fn parse_user_settings(text: &str) -> Result<Table, RenderError> {
     Ok(settings)
 }
 
-fn remedy_if_reserved(section: &str, key: &str) -> Option<&'static str> {
+fn remedy_for_reserved_setting(section: &str, key: &str) -> Option<&'static str> {
     match (section, key) {
         ("tls", "connection_age") | ("auth", "oidc") => None,
         ("tls", _) => Some("use spec.certificates"),
@@ -139,12 +147,12 @@ fn remedy_if_reserved(section: &str, key: &str) -> Option<&'static str> {
     }
 }
 
-fn set(settings: &mut Table, section: &str, key: &str, value: impl Into<Value>) {
+fn set_setting(settings: &mut Table, section: &str, key: &str, value: impl Into<Value>) {
     if let Value::Table(keys) = settings.entry(section).or_insert_with(|| Value::Table(Table::new())) {
         keys.insert(key.to_owned(), value.into());
     }
 }
 
-fn table(keys: impl IntoIterator<Item = (&'static str, Value)>) -> Value {
+fn toml_table(keys: impl IntoIterator<Item = (&'static str, Value)>) -> Value {
     Value::Table(keys.into_iter().map(|(key, value)| (key.to_owned(), value)).collect())
 }

@@ -5,13 +5,14 @@ use serde_json::{Value, json};
 
 use super::names::{
     ADMIN_PORT, CLIENT_PORT, DATA_DIR, EXTERNAL_CLIENT_PORT, EXTERNAL_KAFKA_PORT, KAFKA_PORT, PEER_PORT,
-    REGISTRY_PORT, TLS_DIR, node_name, nodes_service_name, owner_secret_name, selector, tls_secret_name,
+    REGISTRY_PORT, TLS_DIR, node_name, nodes_service_name, owner_secret_name, selector_labels,
+    tls_secret_name,
 };
-use crate::region::crd::{FORMAT_CONTAINER, MeridianRegion};
+use crate::region::crd::{DISK_FORMAT_CONTAINER, MeridianRegion};
 
 pub const NODE_CONTAINER: &str = "meridian";
 /// The user and group of the image.
-const USER_ID: u32 = 7401;
+const POD_USER_ID: u32 = 7401;
 const CONFIG_DIR: &str = "/etc/meridian";
 const OWNER_KEY_DIR: &str = "/etc/meridian-owner";
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
@@ -22,11 +23,11 @@ const STARTUP_TIMEOUT_SECONDS: u32 = 3600;
 const SERVICE_ACCOUNT_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount/";
 
 /// Returns the pod's `spec`. Only a founder's init container can read the owner key.
-pub fn spec(region: &MeridianRegion, id: u32, zone: Option<&str>, is_founder: bool) -> Value {
+pub fn pod_spec(region: &MeridianRegion, id: u32, zone: Option<&str>, is_founder: bool) -> Value {
     let options = &region.spec.pod;
     let mut node_selector = options.node_selector.clone();
     node_selector.extend(zone.map(|zone| (ZONE_LABEL.to_owned(), zone.to_owned())));
-    let region_pods = json!({"matchLabels": selector(region, None)});
+    let region_pods = json!({"matchLabels": selector_labels(region, None)});
     let one_per_machine = json!({"podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [{
         "weight": 100,
         "podAffinityTerm": {"topologyKey": "kubernetes.io/hostname", "labelSelector": region_pods},
@@ -39,9 +40,9 @@ pub fn spec(region: &MeridianRegion, id: u32, zone: Option<&str>, is_founder: bo
     });
     let security_context = json!({
         "runAsNonRoot": true,
-        "runAsUser": USER_ID,
-        "runAsGroup": USER_ID,
-        "fsGroup": USER_ID,
+        "runAsUser": POD_USER_ID,
+        "runAsGroup": POD_USER_ID,
+        "fsGroup": POD_USER_ID,
         "fsGroupChangePolicy": "OnRootMismatch",
         "seccompProfile": {"type": "RuntimeDefault"},
     });
@@ -61,13 +62,13 @@ pub fn spec(region: &MeridianRegion, id: u32, zone: Option<&str>, is_founder: bo
         "tolerations": options.tolerations,
         "priorityClassName": options.priority_class_name,
         "imagePullSecrets": options.image_pull_secrets,
-        "initContainers": [format_container(region, is_founder)],
+        "initContainers": [disk_format_container(region, is_founder)],
         "containers": [node_container(region)],
-        "volumes": volumes(region, id, is_founder),
+        "volumes": pod_volumes(region, id, is_founder),
     })
 }
 
-fn volumes(region: &MeridianRegion, id: u32, is_founder: bool) -> Vec<Value> {
+fn pod_volumes(region: &MeridianRegion, id: u32, is_founder: bool) -> Vec<Value> {
     let name = node_name(region, id);
     let mut volumes = vec![
         json!({"name": "data", "persistentVolumeClaim": {"claimName": name}}),
@@ -84,7 +85,7 @@ fn volumes(region: &MeridianRegion, id: u32, is_founder: bool) -> Vec<Value> {
     volumes
 }
 
-fn format_container(region: &MeridianRegion, is_founder: bool) -> Value {
+fn disk_format_container(region: &MeridianRegion, is_founder: bool) -> Value {
     let key_file = format!("{OWNER_KEY_DIR}/api-key");
     let mut arguments = vec!["format", "--if-empty", "--report", "/dev/termination-log"];
     let mut mounts = Vec::new();
@@ -92,7 +93,7 @@ fn format_container(region: &MeridianRegion, is_founder: bool) -> Value {
         arguments.extend(["--owner-key-file", key_file.as_str()]);
         mounts.push(json!({"name": "owner", "mountPath": OWNER_KEY_DIR, "readOnly": true}));
     }
-    container(region, FORMAT_CONTAINER, &arguments, mounts)
+    container_manifest(region, DISK_FORMAT_CONTAINER, &arguments, mounts)
 }
 
 fn node_container(region: &MeridianRegion) -> Value {
@@ -108,16 +109,16 @@ fn node_container(region: &MeridianRegion) -> Value {
         ("kafka-external", EXTERNAL_KAFKA_PORT, is_external && listeners.kafka),
     ];
     let ports = ports.into_iter().filter(|(_, _, is_enabled)| *is_enabled);
-    let mut node = container(region, NODE_CONTAINER, &["serve"], Vec::new());
+    let mut node = container_manifest(region, NODE_CONTAINER, &["serve"], Vec::new());
     node["ports"] = ports.map(|(name, port, _)| json!({"name": name, "containerPort": port})).collect();
     // `/healthz` succeeds while a node waits for admission or for a majority, so neither causes a restart.
-    node["startupProbe"] = probe("/healthz", 1, STARTUP_TIMEOUT_SECONDS);
-    node["livenessProbe"] = probe("/healthz", 10, 12);
-    node["readinessProbe"] = probe("/readyz", 1, 3);
+    node["startupProbe"] = http_probe("/healthz", 1, STARTUP_TIMEOUT_SECONDS);
+    node["livenessProbe"] = http_probe("/healthz", 10, 12);
+    node["readinessProbe"] = http_probe("/readyz", 1, 3);
     node
 }
 
-fn probe(path: &str, period_seconds: u32, failure_threshold: u32) -> Value {
+fn http_probe(path: &str, period_seconds: u32, failure_threshold: u32) -> Value {
     json!({
         "httpGet": {"scheme": "HTTPS", "port": "admin", "path": path},
         "periodSeconds": period_seconds,
@@ -126,7 +127,12 @@ fn probe(path: &str, period_seconds: u32, failure_threshold: u32) -> Value {
     })
 }
 
-fn container(region: &MeridianRegion, name: &str, arguments: &[&str], mut mounts: Vec<Value>) -> Value {
+fn container_manifest(
+    region: &MeridianRegion,
+    name: &str,
+    arguments: &[&str],
+    mut mounts: Vec<Value>,
+) -> Value {
     let config_file = format!("{CONFIG_DIR}/node.toml");
     let mut arguments = arguments.to_vec();
     arguments.extend(["--config", config_file.as_str()]);

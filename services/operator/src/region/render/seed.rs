@@ -7,30 +7,38 @@ use crate::region::crd::MeridianRegion;
 
 /// The `[cluster]` section of `node.toml`, which is the same in every region.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ClusterSeed {
+pub struct ClusterSeedConfig {
     pub uuid: String,
     /// Name of the cluster's first region.
-    pub region: String,
+    #[serde(rename = "region")]
+    pub first_region: String,
     /// Number of shards that the first region started with.
-    pub shards: u32,
+    #[serde(rename = "shards")]
+    pub first_region_shard_count: u32,
     pub founders: Vec<SeedNode>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SeedNode {
     pub id: u32,
-    pub peer: String,
-    pub client: String,
+    #[serde(rename = "peer")]
+    pub peer_address: String,
+    #[serde(rename = "client")]
+    pub client_address: String,
 }
 
-impl ClusterSeed {
+impl ClusterSeedConfig {
     /// The seed of a new cluster whose first region is `region`.
-    pub fn founding(region: &MeridianRegion, uuid: &str, founder_ids: &[u32]) -> Self {
-        let founder = |&id: &u32| SeedNode { id, peer: peer_url(region, id), client: client_url(region, id) };
+    pub fn for_new_cluster(region: &MeridianRegion, uuid: &str, founder_ids: &[u32]) -> Self {
+        let founder = |&id: &u32| SeedNode {
+            id,
+            peer_address: peer_url(region, id),
+            client_address: client_url(region, id),
+        };
         Self {
             uuid: uuid.to_owned(),
-            region: region.region_name().to_owned(),
-            shards: region.spec.shards,
+            first_region: region.region_name().to_owned(),
+            first_region_shard_count: region.spec.shards,
             founders: founder_ids.iter().map(founder).collect(),
         }
     }

@@ -7,7 +7,8 @@ use serde_json::{Value, json};
 
 use super::names::{
     ADMIN_PORT, CLIENT_PORT, EXTERNAL_CLIENT_PORT, EXTERNAL_KAFKA_PORT, KAFKA_PORT, PEER_PORT, REGISTRY_PORT,
-    external_host, node_name, nodes_service_name, object, owned_metadata, selector,
+    external_host, node_name, nodes_service_name, object_from_manifest, owned_object_metadata,
+    selector_labels,
 };
 use crate::region::crd::{ExternalListener, MeridianRegion};
 
@@ -15,12 +16,17 @@ use crate::region::crd::{ExternalListener, MeridianRegion};
 const HOSTNAME_ANNOTATION: &str = "external-dns.alpha.kubernetes.io/hostname";
 
 /// Returns all Services of a region whose nodes are `ids`.
-pub fn services(region: &MeridianRegion, ids: &[u32]) -> Vec<Service> {
+pub fn region_services(region: &MeridianRegion, ids: &[u32]) -> Vec<Service> {
     let mut client_ports = client_ports(region, CLIENT_PORT, KAFKA_PORT);
-    client_ports.push(port("admin", ADMIN_PORT, ADMIN_PORT));
+    client_ports.push(service_port("admin", ADMIN_PORT, ADMIN_PORT));
     let mut services = vec![
         // Nodes must resolve each other's names before they can become ready.
-        headless_service(region, &nodes_service_name(region), &[port("peer", PEER_PORT, PEER_PORT)], true),
+        headless_service(
+            region,
+            &nodes_service_name(region),
+            &[service_port("peer", PEER_PORT, PEER_PORT)],
+            true,
+        ),
         // Clients connect to the nodes directly after their first call, so a virtual IP address would add nothing.
         headless_service(region, &region.name_any(), &client_ports, false),
     ];
@@ -34,11 +40,11 @@ pub fn services(region: &MeridianRegion, ids: &[u32]) -> Vec<Service> {
 /// Allows the eviction of one node at a time.
 pub fn disruption_budget(region: &MeridianRegion, node_count: usize) -> PodDisruptionBudget {
     PodDisruptionBudget {
-        metadata: owned_metadata(region, &region.name_any(), None),
-        spec: Some(object(json!({
+        metadata: owned_object_metadata(region, &region.name_any(), None),
+        spec: Some(object_from_manifest(json!({
             // `maxUnavailable` and percentages are reliable only for pods of the built-in controllers.
             "minAvailable": node_count.saturating_sub(1),
-            "selector": {"matchLabels": selector(region, None)},
+            "selector": {"matchLabels": selector_labels(region, None)},
         }))),
         status: None,
     }
@@ -46,11 +52,11 @@ pub fn disruption_budget(region: &MeridianRegion, node_count: usize) -> PodDisru
 
 fn headless_service(region: &MeridianRegion, name: &str, ports: &[Value], includes_unready: bool) -> Service {
     Service {
-        metadata: owned_metadata(region, name, None),
-        spec: Some(object(json!({
+        metadata: owned_object_metadata(region, name, None),
+        spec: Some(object_from_manifest(json!({
             "clusterIP": "None",
             "publishNotReadyAddresses": includes_unready,
-            "selector": selector(region, None),
+            "selector": selector_labels(region, None),
             "ports": ports,
         }))),
         status: None,
@@ -63,19 +69,19 @@ fn external_service(region: &MeridianRegion, external: &ExternalListener, id: Op
         Some(id) => (node_name(region, id), external_host(external, &node_name(region, id))),
         None => (format!("{}-external", region.name_any()), external_host(external, &region.name_any())),
     };
-    let mut metadata = owned_metadata(region, &name, id);
+    let mut metadata = owned_object_metadata(region, &name, id);
     let annotations = metadata.annotations.insert(external.annotations.clone());
     annotations.insert(HOSTNAME_ANNOTATION.to_owned(), host);
     let mut ports = client_ports(region, EXTERNAL_CLIENT_PORT, EXTERNAL_KAFKA_PORT);
     if external.peers && id.is_some() {
-        ports.push(port("peer", PEER_PORT, PEER_PORT));
+        ports.push(service_port("peer", PEER_PORT, PEER_PORT));
     }
     Service {
         metadata,
-        spec: Some(object(json!({
+        spec: Some(object_from_manifest(json!({
             "type": external.service_type,
             "publishNotReadyAddresses": id.is_some(),
-            "selector": selector(region, id),
+            "selector": selector_labels(region, id),
             "ports": ports,
         }))),
         status: None,
@@ -84,17 +90,17 @@ fn external_service(region: &MeridianRegion, external: &ExternalListener, id: Op
 
 fn client_ports(region: &MeridianRegion, grpc_target: u16, kafka_target: u16) -> Vec<Value> {
     let listeners = &region.spec.listeners;
-    let mut ports = vec![port("grpc", CLIENT_PORT, grpc_target)];
+    let mut ports = vec![service_port("grpc", CLIENT_PORT, grpc_target)];
     if listeners.kafka {
-        ports.push(port("kafka", KAFKA_PORT, kafka_target));
+        ports.push(service_port("kafka", KAFKA_PORT, kafka_target));
     }
     if listeners.schema_registry {
-        ports.push(port("registry", REGISTRY_PORT, REGISTRY_PORT));
+        ports.push(service_port("registry", REGISTRY_PORT, REGISTRY_PORT));
     }
     ports
 }
 
 /// `appProtocol` stops a service mesh from treating the TLS connections as plaintext gRPC.
-fn port(name: &str, port: u16, target: u16) -> Value {
+fn service_port(name: &str, port: u16, target: u16) -> Value {
     json!({"name": name, "port": port, "targetPort": target, "protocol": "TCP", "appProtocol": "tls"})
 }

@@ -15,7 +15,7 @@ fn region(fields: Value) -> MeridianRegion {
     spec.as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
     let metadata =
         json!({"name": "eu", "namespace": "bus", "uid": "1", "labels": {"app.kubernetes.io/instance": "a"}});
-    object(
+    object_from_manifest(
         json!({"apiVersion": "meridian.dev/v1alpha1", "kind": "MeridianRegion", "metadata": metadata, "spec": spec}),
     )
 }
@@ -24,9 +24,9 @@ fn all_listeners() -> Value {
     json!({"kafka": true, "schemaRegistry": true, "external": {"domain": "example.com", "peers": true}})
 }
 
-fn render<T>(region: &MeridianRegion, render: impl FnOnce(Renderer<'_>) -> T) -> T {
-    let seed = ClusterSeed::founding(region, UUID, &[1, 2, 3]);
-    render(Renderer { region, seed: &seed, founding_disks: &[UUID.to_owned()] })
+fn render<T>(region: &MeridianRegion, render: impl FnOnce(NodeManifestRenderer<'_>) -> T) -> T {
+    let seed = ClusterSeedConfig::for_new_cluster(region, UUID, &[1, 2, 3]);
+    render(NodeManifestRenderer { region, cluster_seed: &seed, founding_disks: &[UUID.to_owned()] })
 }
 
 fn parse(text: &str) -> NodeConfig {
@@ -39,7 +39,7 @@ fn config(fields: Value, id: u32) -> NodeConfig {
 }
 
 fn node(id: u32) -> NodeRecord {
-    object(json!({"id": id, "state": "Member", "zone": "b"}))
+    object_from_manifest(json!({"id": id, "state": "Member", "zone": "b"}))
 }
 
 #[test]
@@ -60,10 +60,13 @@ fn founders_and_later_nodes_get_valid_configurations() {
 
 #[test]
 fn joined_region_lists_only_the_first_region() {
-    let seed = ClusterSeed::founding(&region(json!({})), UUID, &[1]);
+    let seed = ClusterSeedConfig::for_new_cluster(&region(json!({})), UUID, &[1]);
     let joined = region(json!({"regionName": "us", "shards": 4, "join": {"secretName": "eu-join"}}));
-    let config =
-        parse(&Renderer { region: &joined, seed: &seed, founding_disks: &[] }.node_toml(101).unwrap());
+    let config = parse(
+        &NodeManifestRenderer { region: &joined, cluster_seed: &seed, founding_disks: &[] }
+            .node_toml(101)
+            .unwrap(),
+    );
     assert_eq!(config.node.region.to_string(), "us");
     let regions: Vec<_> =
         config.cluster.regions.iter().map(|entry| (entry.name.to_string(), entry.shards)).collect();
@@ -99,7 +102,7 @@ fn invalid_settings_name_the_key_or_the_line() {
         ("[log]\nlevel = debug", "line 2"),
     ] {
         let error =
-            render(&region(json!({"config": settings})), |renderer| renderer.revision(1)).unwrap_err();
+            render(&region(json!({"config": settings})), |renderer| renderer.pod_revision(1)).unwrap_err();
         assert!(error.to_string().contains(expected), "{error}");
     }
 }
@@ -113,14 +116,15 @@ fn memory_limit_is_passed_to_the_node() {
     assert_eq!(memory(json!({"resources": limit("2e9")})), Some(2_000_000_000));
     assert_eq!(memory(json!({"resources": limit("4Gi"), "config": "limits.memory = '3GiB'"})), Some(3 << 30));
     for quantity in ["512m", "100Mi", "2GB", "-1Gi", ""] {
-        let result = render(&region(json!({"resources": limit(quantity)})), |renderer| renderer.revision(1));
+        let result =
+            render(&region(json!({"resources": limit(quantity)})), |renderer| renderer.pod_revision(1));
         assert_eq!(result, Err(RenderError::InvalidMemoryLimit(quantity.to_owned())));
     }
 }
 
 #[test]
 fn revision_changes_only_if_a_restart_is_needed() {
-    let revision = |fields: Value| render(&region(fields), |renderer| renderer.revision(1)).unwrap();
+    let revision = |fields: Value| render(&region(fields), |renderer| renderer.pod_revision(1)).unwrap();
     let base = revision(json!({}));
     for fields in [
         json!({"nodes": 5, "replicationFactor": 5, "zones": ["a"], "deletionPolicy": "Delete"}),
@@ -144,8 +148,13 @@ fn revision_changes_only_if_a_restart_is_needed() {
         revision(json!({"config": "[log]\nformat = \"json\"\nlevel = \"warn\""}))
     );
     let region = region(json!({}));
-    let seed = ClusterSeed::founding(&region, UUID, &[7]);
-    assert_eq!(Renderer { region: &region, seed: &seed, founding_disks: &[] }.revision(1).unwrap(), base);
+    let seed = ClusterSeedConfig::for_new_cluster(&region, UUID, &[7]);
+    assert_eq!(
+        NodeManifestRenderer { region: &region, cluster_seed: &seed, founding_disks: &[] }
+            .pod_revision(1)
+            .unwrap(),
+        base
+    );
 }
 
 #[test]
@@ -167,7 +176,7 @@ fn only_the_init_container_of_a_founder_mounts_the_owner_key() {
 
 #[test]
 fn claim_is_not_deleted_with_the_resource() {
-    let metadata = render(&region(json!({})), |renderer| renderer.claim(&node(1))).metadata;
+    let metadata = render(&region(json!({})), |renderer| renderer.volume_claim(&node(1))).metadata;
     let labels = metadata.labels.unwrap();
     assert_eq!(metadata.owner_references, None);
     assert!(labels[REGION_LABEL] == "eu" && !labels.contains_key("app.kubernetes.io/instance"));
@@ -176,7 +185,7 @@ fn claim_is_not_deleted_with_the_resource() {
 #[test]
 fn external_services_target_the_external_listener() {
     let region = region(json!({"listeners": all_listeners()}));
-    let services = json!(services(&region, &[4]));
+    let services = json!(region_services(&region, &[4]));
     let summary: Vec<String> = services
         .as_array()
         .unwrap()
@@ -193,7 +202,7 @@ fn external_services_target_the_external_listener() {
     );
     assert_eq!(services[3]["spec"]["selector"][NODE_ID_LABEL], "4");
     assert_eq!(join_endpoint(&region), "https://eu.example.com:7401");
-    let hosts = server_hosts(&region, 4);
+    let hosts = server_certificate_hosts(&region, 4);
     for host in ["eu.example.com", "eu-4.example.com", "eu.bus.svc", "eu-4.eu-nodes.bus.svc"] {
         assert!(hosts.iter().any(|name| name == host), "{host}");
     }

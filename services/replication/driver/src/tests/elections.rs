@@ -13,7 +13,13 @@ fn harness_in_election() -> Harness {
 /// Sorts `nodes` by shard 0's leader ranking, best first.
 fn sort_by_leader_rank(nodes: &[u32]) -> Vec<u32> {
     let mut nodes = nodes.to_vec();
-    nodes.sort_by_key(|node| std::cmp::Reverse(rank::rank(rank::Ranking::Leader, shard(0), NodeId(*node))));
+    nodes.sort_by_key(|node| {
+        std::cmp::Reverse(rank::node_rank_for_shard(
+            rank::NodeRankingPurpose::Leader,
+            shard(0),
+            NodeId(*node),
+        ))
+    });
     nodes
 }
 
@@ -75,7 +81,7 @@ fn damaged_replica_supports_no_candidate() {
 fn mirror_elects_longest_damaged_log_after_all_respond() {
     for (home, expects_leader) in [(RegionId(1), false), (RegionId(2), true)] {
         let mut harness = harness_in_election();
-        let config = Config { home_origin: Some(Origin::first(home)), ..Config::default() };
+        let config = DriverConfig { local_origin: Some(Origin::first(home)), ..DriverConfig::default() };
         harness.driver = PlacementDriver::new(config, Timestamp(harness.now_ms));
         harness.heartbeat_all();
         harness.run_for_ms(1_000, &[1, 2, 3]);
@@ -92,7 +98,7 @@ fn mirror_elects_longest_damaged_log_after_all_respond() {
 /// Returns a harness in the first election of a mirrored shard, with heartbeats received from all nodes.
 fn harness_in_mirror_election() -> Harness {
     let mut harness = harness_in_election();
-    let config = Config { home_origin: Some(Origin::first(RegionId(2))), ..Config::default() };
+    let config = DriverConfig { local_origin: Some(Origin::first(RegionId(2))), ..DriverConfig::default() };
     harness.driver = PlacementDriver::new(config, Timestamp(harness.now_ms));
     harness.heartbeat_all();
     harness.run_for_ms(1_000, &[1, 2, 3]);
@@ -132,13 +138,18 @@ fn first_past_shard_election_waits_for_live_replicas() {
 fn draining_node_leads_past_shard_until_others_catch_up() {
     let mut harness = harness_in_mirror_election();
     harness.apply(PlacementChange::JoinNode(join_request(4)));
-    harness.apply(PlacementChange::Drain { node: NodeId(3) });
+    harness.apply(PlacementChange::DrainNode { node: NodeId(3) });
     for epoch in 1..=2 {
         harness.promise_with_intact_log(1, log_end(0, 0));
         harness.promise_with_intact_log(2, log_end(0, 0));
         harness.promise_with_intact_log(3, log_end(1, 9));
-        let elected_leader = ElectedLeader { epoch: LeaderEpoch(epoch), node: NodeId(3), boot: Boot(1) };
-        assert_eq!(harness.shard_row().last_elected, Some(elected_leader), "even when it is to give way");
+        let elected_leader =
+            ElectedLeader { epoch: LeaderEpoch(epoch), node: NodeId(3), boot_number: Boot(1) };
+        assert_eq!(
+            harness.shard_row().last_elected_leader,
+            Some(elected_leader),
+            "even when it is to give way"
+        );
     }
     harness.run_for_ms(6_000, &[1, 2, 3]);
     assert_eq!(harness.epochs_begun(), 3, "the leadership transfer is retried");
@@ -191,7 +202,7 @@ fn discards_promise_after_restart() {
     harness.run_for_ms(100, &[1, 2, 3]);
     assert_eq!(
         harness.leader(),
-        Some(ElectedLeader { epoch: LeaderEpoch(1), node: NodeId(1), boot: Boot(2) })
+        Some(ElectedLeader { epoch: LeaderEpoch(1), node: NodeId(1), boot_number: Boot(2) })
     );
 }
 
@@ -231,9 +242,13 @@ fn ignores_response_for_older_epoch() {
     let promised_outcome = FenceOutcome::Promised { log_end: log_end(0, 0), damaged_from_seq: None };
     let responses = vec![FenceResponse { shard: shard(0), epoch: LeaderEpoch(1), outcome: promised_outcome }];
     harness.apply(PlacementChange::BeginEpoch { shard: shard(0), epoch: LeaderEpoch(2) });
-    harness.step(Input::StateChanged);
+    harness.step(DriverInput::PlacementChanged);
     for node in [1, 2, 3] {
-        harness.step(Input::Fenced { node: NodeId(node), boot: Boot(1), responses: responses.clone() });
+        harness.step(DriverInput::FenceResponses {
+            node: NodeId(node),
+            boot_number: Boot(1),
+            responses: responses.clone(),
+        });
     }
     harness.run_for_ms(200, &[1, 2, 3]);
     assert_eq!(harness.leader(), None);
@@ -242,8 +257,8 @@ fn ignores_response_for_older_epoch() {
 #[test]
 fn new_driver_continues_started_epoch() {
     let mut harness = harness_in_election();
-    harness.driver = PlacementDriver::new(Config::default(), Timestamp(harness.now_ms));
-    harness.step(Input::Tick);
+    harness.driver = PlacementDriver::new(DriverConfig::default(), Timestamp(harness.now_ms));
+    harness.step(DriverInput::Tick);
     assert_eq!(harness.fence_request_count(1), 2);
     for node in 1..=3 {
         harness.promise_with_intact_log(node, log_end(0, 0));
@@ -261,7 +276,7 @@ fn retries_proposal_only_after_timeout() {
     assert_eq!(harness.epochs_begun(), 1);
     harness.run_for_ms(200, &[1, 2, 3]);
     assert_eq!(harness.epochs_begun(), 2, "the proposal is retried after the timeout");
-    harness.step(Input::ProposalFailed);
+    harness.step(DriverInput::ProposalFailed);
     assert_eq!(harness.epochs_begun(), 2, "a failing group is not hammered");
     harness.run_for_ms(60, &[]);
     assert_eq!(harness.epochs_begun(), 3);
@@ -272,16 +287,16 @@ fn election_during_set_change_needs_old_and_new_sets() {
     let mut harness = Harness::with_leader(4, &[1, 2, 3], 1);
     harness.apply(PlacementChange::SetLearner {
         shard: shard(0),
-        version: harness.shard_row().version,
+        replica_set_version: harness.shard_row().replica_set_version,
         node: Some(NodeId(4)),
     });
-    let version = harness.shard_row().version;
+    let replica_set_version = harness.shard_row().replica_set_version;
     harness.apply(PlacementChange::ChangeReplicaSet {
         shard: shard(0),
-        version,
+        replica_set_version,
         members: node_ids(&[1, 2, 3, 4]),
     });
-    harness.step(Input::StateChanged);
+    harness.step(DriverInput::PlacementChanged);
     assert_eq!((1..=4).map(|node| harness.fence_request_count(node)).collect::<Vec<_>>(), [1, 1, 1, 1]);
     harness.promise_with_intact_log(4, log_end(1, 9));
     harness.promise_with_intact_log(3, log_end(1, 9));
@@ -295,9 +310,13 @@ fn election_during_set_change_needs_old_and_new_sets() {
 #[test]
 fn removed_member_is_fenced_and_cannot_win() {
     let mut harness = Harness::with_leader(4, &[1, 2, 3], 1);
-    let version = harness.shard_row().version;
-    harness.apply(PlacementChange::ChangeReplicaSet { shard: shard(0), version, members: node_ids(&[2, 3]) });
-    harness.step(Input::StateChanged);
+    let replica_set_version = harness.shard_row().replica_set_version;
+    harness.apply(PlacementChange::ChangeReplicaSet {
+        shard: shard(0),
+        replica_set_version,
+        members: node_ids(&[2, 3]),
+    });
+    harness.step(DriverInput::PlacementChanged);
     assert_eq!(harness.fence_request_count(1), 1);
     harness.promise_with_intact_log(1, log_end(1, 20));
     harness.promise_with_intact_log(2, log_end(1, 9));
@@ -314,9 +333,13 @@ fn removed_member_is_fenced_and_cannot_win() {
 #[test]
 fn reverts_change_if_only_removed_member_can_lead() {
     let mut harness = Harness::with_leader(3, &[1, 2, 3], 1);
-    let version = harness.shard_row().version;
-    harness.apply(PlacementChange::ChangeReplicaSet { shard: shard(0), version, members: node_ids(&[2, 3]) });
-    harness.step(Input::StateChanged);
+    let replica_set_version = harness.shard_row().replica_set_version;
+    harness.apply(PlacementChange::ChangeReplicaSet {
+        shard: shard(0),
+        replica_set_version,
+        members: node_ids(&[2, 3]),
+    });
+    harness.step(DriverInput::PlacementChanged);
     harness.promise_with_intact_log(1, log_end(1, 20));
     harness.promise_with_intact_log(2, log_end(1, 9));
     harness.run_for_ms(1_000, &[1, 2, 3]);
@@ -339,12 +362,12 @@ fn quorum_of_new_replica_set_alone_elects_no_leader() {
     let mut harness = Harness::with_leader(4, &[1, 2, 3], 1);
     harness.apply(PlacementChange::SetLearner {
         shard: shard(0),
-        version: harness.shard_row().version,
+        replica_set_version: harness.shard_row().replica_set_version,
         node: Some(NodeId(4)),
     });
-    let (version, members) = (harness.shard_row().version, node_ids(&[1, 2, 3, 4]));
-    harness.apply(PlacementChange::ChangeReplicaSet { shard: shard(0), version, members });
-    harness.step(Input::StateChanged);
+    let (replica_set_version, members) = (harness.shard_row().replica_set_version, node_ids(&[1, 2, 3, 4]));
+    harness.apply(PlacementChange::ChangeReplicaSet { shard: shard(0), replica_set_version, members });
+    harness.step(DriverInput::PlacementChanged);
     harness.promise_with_intact_log(3, log_end(1, 9));
     harness.promise_with_intact_log(4, log_end(1, 9));
     harness.run_for_ms(3_000, &[1, 2, 3, 4]);
@@ -361,9 +384,9 @@ fn quorum_of_new_replica_set_alone_elects_no_leader() {
 #[test]
 fn half_of_even_replica_set_can_elect_leader() {
     let mut harness = Harness::with_leader(2, &[1, 2], 1);
-    let (version, members) = (harness.shard_row().version, node_ids(&[2]));
-    harness.apply(PlacementChange::ChangeReplicaSet { shard: shard(0), version, members });
-    harness.step(Input::StateChanged);
+    let (replica_set_version, members) = (harness.shard_row().replica_set_version, node_ids(&[2]));
+    harness.apply(PlacementChange::ChangeReplicaSet { shard: shard(0), replica_set_version, members });
+    harness.step(DriverInput::PlacementChanged);
     harness.promise_with_intact_log(1, log_end(1, 20));
     harness.promise_with_intact_log(2, log_end(1, 9));
     harness.run_for_ms(3_000, &[1, 2]);

@@ -20,7 +20,7 @@ fn replaces_dead_leader_once() {
 fn new_driver_waits_for_startup_grace() {
     let mut harness = Harness::with_leader(3, &[1, 2, 3], 1);
     harness.now_ms += 10_000;
-    harness.driver = PlacementDriver::new(Config::default(), Timestamp(harness.now_ms));
+    harness.driver = PlacementDriver::new(DriverConfig::default(), Timestamp(harness.now_ms));
     harness.run_for_ms(400, &[2, 3]);
     assert_eq!(harness.epochs_begun(), 0);
     harness.run_for_ms(200, &[2, 3]);
@@ -31,34 +31,34 @@ fn new_driver_waits_for_startup_grace() {
 fn new_driver_uses_seeded_heartbeats() {
     let mut harness = Harness::with_leader(3, &[1, 2, 3], 1);
     harness.now_ms += 10_000;
-    harness.driver = PlacementDriver::new(Config::default(), Timestamp(harness.now_ms));
+    harness.driver = PlacementDriver::new(DriverConfig::default(), Timestamp(harness.now_ms));
     for (node, heartbeat_age_ms) in [(1, 1200), (2, 90), (3, 10)] {
         let heartbeat = Heartbeat {
             node: NodeId(node),
-            boot: Boot(1),
+            boot_number: Boot(1),
             is_disk_full: false,
             is_stopping: false,
             led_shards: Vec::new(),
-            unplaced_logs: Default::default(),
+            unplaced_shard_end_seqs: Default::default(),
         };
-        harness.driver.seed_heartbeat(heartbeat, Timestamp(harness.now_ms - heartbeat_age_ms));
+        harness.driver.record_heartbeat_before_start(heartbeat, Timestamp(harness.now_ms - heartbeat_age_ms));
     }
-    harness.step(Input::Tick);
+    harness.step(DriverInput::Tick);
     assert_eq!(harness.epochs_begun(), 1, "it has been silent for long enough");
 
     // A new driver measures a node's timeout from the heartbeat that the driver was seeded with.
     let mut harness = Harness::with_leader(3, &[1, 2, 3], 1);
     harness.now_ms += 10_000;
-    harness.driver = PlacementDriver::new(Config::default(), Timestamp(harness.now_ms));
+    harness.driver = PlacementDriver::new(DriverConfig::default(), Timestamp(harness.now_ms));
     let heartbeat = Heartbeat {
         node: NodeId(1),
-        boot: Boot(1),
+        boot_number: Boot(1),
         is_disk_full: false,
         is_stopping: false,
         led_shards: Vec::new(),
-        unplaced_logs: Default::default(),
+        unplaced_shard_end_seqs: Default::default(),
     };
-    harness.driver.seed_heartbeat(heartbeat, Timestamp(harness.now_ms - 300));
+    harness.driver.record_heartbeat_before_start(heartbeat, Timestamp(harness.now_ms - 300));
     harness.run_for_ms(600, &[2, 3]);
     assert_eq!(harness.epochs_begun(), 0);
     harness.run_for_ms(200, &[2, 3]);
@@ -69,11 +69,11 @@ fn new_driver_uses_seeded_heartbeats() {
 fn heartbeat_clears_suspicion_after_broken_connection() {
     let mut harness = Harness::with_leader(3, &[1, 2, 3], 1);
     harness.now_ms = 50;
-    harness.step(Input::Suspect { node: NodeId(1) });
+    harness.step(DriverInput::ConnectionBroken { node: NodeId(1) });
     harness.run_for_ms(50, &[1, 2, 3]);
     harness.run_for_ms(300, &[1, 2, 3]);
     assert_eq!(harness.epochs_begun(), 0);
-    harness.step(Input::Suspect { node: NodeId(1) });
+    harness.step(DriverInput::ConnectionBroken { node: NodeId(1) });
     harness.run_for_ms(150, &[2, 3]);
     assert_eq!(harness.epochs_begun(), 0);
     harness.run_for_ms(60, &[2, 3]);
@@ -87,7 +87,7 @@ fn restarted_leader_needs_new_election() {
     harness.send_heartbeat(1);
     assert_eq!((harness.epochs_begun(), harness.shard_row().latest_epoch), (1, LeaderEpoch(2)));
     harness.promise_with_intact_log(1, log_end(1, 4));
-    assert_eq!(harness.leader().unwrap().boot, Boot(2), "in a region of one node too");
+    assert_eq!(harness.leader().unwrap().boot_number, Boot(2), "in a region of one node too");
 }
 
 #[test]
@@ -113,7 +113,7 @@ fn resends_announcement_until_elected_node_leads() {
         harness
             .announcements
             .iter()
-            .all(|(node, election)| *node == NodeId(1) && election.elected.node == NodeId(1))
+            .all(|(node, election)| *node == NodeId(1) && election.elected_leader.node == NodeId(1))
     );
     harness.non_leading_nodes.clear();
     harness.run_for_ms(200, &[1, 2, 3]);
@@ -175,8 +175,8 @@ fn never_replaces_leader_that_is_the_only_replica() {
 #[test]
 fn draining_leader_steps_down() {
     let mut harness = Harness::with_leader(4, &[1, 2, 3], 1);
-    harness.apply(PlacementChange::Drain { node: NodeId(1) });
-    harness.step(Input::StateChanged);
+    harness.apply(PlacementChange::DrainNode { node: NodeId(1) });
+    harness.step(DriverInput::PlacementChanged);
     assert_eq!(harness.epochs_begun(), 1);
     harness.promise_with_intact_log(1, log_end(1, 12));
     harness.promise_with_intact_log(2, log_end(1, 9));
@@ -188,7 +188,7 @@ fn draining_leader_steps_down() {
 fn draining_leader_stays_without_live_successor() {
     let mut harness = Harness::with_leader(4, &[1, 2, 3], 1);
     harness.run_for_ms(2_000, &[1, 4]);
-    harness.apply(PlacementChange::Drain { node: NodeId(1) });
+    harness.apply(PlacementChange::DrainNode { node: NodeId(1) });
     harness.run_for_ms(2_000, &[1, 4]);
     assert_eq!(harness.epochs_begun(), 0);
 }
@@ -230,17 +230,17 @@ fn replica_set_change_completes_after_leader_commits() {
     let mut harness = Harness::with_leader(4, &[1, 2, 3], 1);
     harness.apply(PlacementChange::SetLearner {
         shard: shard(0),
-        version: harness.shard_row().version,
+        replica_set_version: harness.shard_row().replica_set_version,
         node: Some(NodeId(4)),
     });
-    let version = harness.shard_row().version;
+    let replica_set_version = harness.shard_row().replica_set_version;
     harness.apply(PlacementChange::ChangeReplicaSet {
         shard: shard(0),
-        version,
+        replica_set_version,
         members: node_ids(&[1, 2, 3, 4]),
     });
     harness.reports_commit_in_epoch = false;
-    harness.step(Input::StateChanged);
+    harness.step(DriverInput::PlacementChanged);
     for node in 1..=4 {
         harness.promise_with_intact_log(node, log_end(1, 9));
     }
@@ -257,9 +257,9 @@ fn replica_set_change_completes_after_leader_commits() {
                 shard: shard(0),
                 epoch: LeaderEpoch(2),
                 node: harness.leader().unwrap().node,
-                boot: Boot(1)
+                boot_number: Boot(1)
             },
-            PlacementChange::FinishSetChange { shard: shard(0), epoch: LeaderEpoch(2) }
+            PlacementChange::FinishReplicaSetChange { shard: shard(0), epoch: LeaderEpoch(2) }
         ]
     );
 }
@@ -267,7 +267,7 @@ fn replica_set_change_completes_after_leader_commits() {
 #[test]
 fn local_node_is_always_live() {
     let mut harness = Harness::with_leader(1, &[1], 1);
-    let config = Config { local_node: Some(NodeId(1)), ..Config::default() };
+    let config = DriverConfig { local_node: Some(NodeId(1)), ..DriverConfig::default() };
     harness.driver = PlacementDriver::new(config, Timestamp(harness.now_ms));
     harness.run_for_ms(5_000, &[]);
     harness.send_heartbeat(1);

@@ -16,7 +16,7 @@ use meridian_types::{
 
 use super::*;
 use meridian_metadata::placement::{
-    Bootstrap, ElectedLeader, JoinRequest, Placement, PlacementChange, ShardRow,
+    BootstrapPlacement, ElectedLeader, JoinRequest, Placement, PlacementChange, ShardRow,
 };
 
 const TEST_CLUSTER_UUID: meridian_types::ClusterUuid =
@@ -49,7 +49,7 @@ pub(super) fn bootstrapped_region(nodes: u32) -> Placement {
     let mut state = Placement::default();
     let nodes = (1..=nodes).map(join_request).collect();
     state
-        .apply_change(PlacementChange::Bootstrap(Bootstrap {
+        .apply_change(PlacementChange::Bootstrap(BootstrapPlacement {
             cluster: TEST_CLUSTER_UUID,
             region: RegionId(1),
             replication_factor: 3,
@@ -87,7 +87,7 @@ pub(super) struct Harness {
 impl Harness {
     pub fn new(nodes: u32) -> Self {
         Self {
-            driver: PlacementDriver::new(Config::default(), Timestamp(0)),
+            driver: PlacementDriver::new(DriverConfig::default(), Timestamp(0)),
             placement: bootstrapped_region(nodes),
             now_ms: 0,
             hold_proposals: false,
@@ -116,7 +116,12 @@ impl Harness {
         let mut harness = Self::with_shard(nodes, members);
         harness.apply(PlacementChange::BeginEpoch { shard: shard(0), epoch: LeaderEpoch(1) });
         let node = NodeId(leader);
-        harness.apply(PlacementChange::Elect { shard: shard(0), epoch: LeaderEpoch(1), node, boot: Boot(1) });
+        harness.apply(PlacementChange::Elect {
+            shard: shard(0),
+            epoch: LeaderEpoch(1),
+            node,
+            boot_number: Boot(1),
+        });
         harness.heartbeat_all();
         harness
     }
@@ -133,7 +138,7 @@ impl Harness {
         self.shard_row().leader()
     }
 
-    pub fn step(&mut self, input: Input) {
+    pub fn step(&mut self, input: DriverInput) {
         let mut effects = Vec::new();
         self.driver.step(&self.placement, input, Timestamp(self.now_ms), &mut effects);
         let mut proposal_count = 0;
@@ -147,13 +152,13 @@ impl Harness {
                         for change in changes {
                             self.placement.apply_change(change).unwrap();
                         }
-                        self.step(Input::StateChanged);
+                        self.step(DriverInput::PlacementChanged);
                     }
                 }
                 Effect::Fence { node, epochs } => {
                     self.fence_requests.extend(epochs.into_iter().map(|(shard, epoch)| (node, shard, epoch)));
                 }
-                Effect::Announce { node, elections } => {
+                Effect::AnnounceElections { node, elections } => {
                     self.announcements.extend(elections.into_iter().map(|election| (node, election)));
                 }
             }
@@ -161,29 +166,29 @@ impl Harness {
     }
 
     pub fn send_heartbeat(&mut self, node: u32) {
-        let boot = Boot(self.boot_numbers[&node]);
+        let boot_number = Boot(self.boot_numbers[&node]);
         let led_shards = self
             .placement
             .shards()
             .filter_map(|(shard, row)| Some((shard, row.leader()?)))
-            .filter(|(_, leader)| *leader == ElectedLeader { node: NodeId(node), boot, ..*leader })
+            .filter(|(_, leader)| *leader == ElectedLeader { node: NodeId(node), boot_number, ..*leader })
             .filter(|_| !self.non_leading_nodes.contains(&node))
             .map(|(shard, leader)| LeaderReport {
                 shard,
                 epoch: leader.epoch,
-                committed_in_epoch: self.reports_commit_in_epoch,
+                has_committed_in_epoch: self.reports_commit_in_epoch,
                 durable_seq: Seq(self.reported_durable_seq),
                 caught_up_learner: self.caught_up_learner.map(NodeId),
             })
             .collect();
         let is_disk_full = self.disk_full_nodes.contains(&node);
-        self.step(Input::Heartbeat(Heartbeat {
+        self.step(DriverInput::Heartbeat(Heartbeat {
             node: NodeId(node),
-            boot,
+            boot_number,
             is_disk_full,
             is_stopping: self.stopping_nodes.contains(&node),
             led_shards,
-            unplaced_logs: Default::default(),
+            unplaced_shard_end_seqs: Default::default(),
         }));
     }
 
@@ -202,7 +207,7 @@ impl Harness {
                     self.send_heartbeat(*node);
                 }
             }
-            self.step(Input::Tick);
+            self.step(DriverInput::Tick);
         }
     }
 
@@ -218,8 +223,8 @@ impl Harness {
 
     pub fn respond_to_fence(&mut self, node: u32, outcome: FenceOutcome) {
         let response = FenceResponse { shard: shard(0), epoch: self.shard_row().latest_epoch, outcome };
-        let boot = Boot(self.boot_numbers[&node]);
-        self.step(Input::Fenced { node: NodeId(node), boot, responses: vec![response] });
+        let boot_number = Boot(self.boot_numbers[&node]);
+        self.step(DriverInput::FenceResponses { node: NodeId(node), boot_number, responses: vec![response] });
     }
 
     pub fn epochs_begun(&self) -> usize {
@@ -238,8 +243,9 @@ impl Harness {
 fn leader_ranking_spreads_shards_evenly_over_nodes() {
     let mut top_rank_counts = [0usize; 5];
     for no in 0..320 {
-        let best_node =
-            (0..5u32).max_by_key(|node| rank::rank(rank::Ranking::Leader, shard(no), NodeId(node + 1)));
+        let best_node = (0..5u32).max_by_key(|node| {
+            rank::node_rank_for_shard(rank::NodeRankingPurpose::Leader, shard(no), NodeId(node + 1))
+        });
         top_rank_counts[best_node.unwrap() as usize] += 1;
     }
     assert!(top_rank_counts.iter().all(|count| (40..90).contains(count)), "{top_rank_counts:?}");
@@ -247,10 +253,10 @@ fn leader_ranking_spreads_shards_evenly_over_nodes() {
 
 #[test]
 fn default_timeouts_are_consistent() {
-    let config = Config::default();
+    let config = DriverConfig::default();
     assert!(
         config.broken_connection_timeout < config.heartbeat_timeout
-            && config.startup_grace < config.heartbeat_timeout
+            && config.first_heartbeat_timeout < config.heartbeat_timeout
     );
     assert!(
         config.fence_retry_interval < config.max_fence_retry_interval

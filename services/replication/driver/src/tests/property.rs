@@ -30,21 +30,25 @@ fn inject_fault(cluster: &mut SimCluster) {
         10 => cluster.max_delay_ms = cluster.rng.random_range(0..150),
         11 => cluster.loss_percent = cluster.rng.random_range(0..15),
         12 => {
-            let _ = cluster.placement.apply_change(PlacementChange::Drain { node });
+            let _ = cluster.placement.apply_change(PlacementChange::DrainNode { node });
         }
         13 => {
-            let _ = cluster.placement.apply_change(PlacementChange::Undrain { node });
+            let _ = cluster.placement.apply_change(PlacementChange::UndrainNode { node });
         }
         14 => {
             let shard_count = cluster.placement.shards().count() as u16;
             let shard = shard(cluster.rng.random_range(0..shard_count));
-            let _ =
-                cluster.placement.apply_change(PlacementChange::Move { shard, from: node, to: other_node });
+            let _ = cluster.placement.apply_change(PlacementChange::MoveReplica {
+                shard,
+                from_node: node,
+                to_node: other_node,
+            });
         }
         15 => {
             let replica_count = cluster.rng.random_range(1..=3);
-            let _ =
-                cluster.placement.apply_change(PlacementChange::SetReplication { replicas: replica_count });
+            let _ = cluster
+                .placement
+                .apply_change(PlacementChange::SetReplicationFactor { replicas: replica_count });
         }
         _ => cluster.repair_logs(),
     }

@@ -29,7 +29,7 @@ fn creates_desired_shards_on_live_nodes() {
     let mut harness = Harness::new(4);
     harness.disk_full_nodes = vec![4];
     harness.hold_proposals = true;
-    harness.step(Input::DesiredShards((0..20).map(shard).collect()));
+    harness.step(DriverInput::DesiredShards((0..20).map(shard).collect()));
     harness.run_for_ms(400, &[1, 2, 4]);
     assert_eq!(harness.proposed_changes, [], "node 3 may still report");
     harness.run_for_ms(200, &[1, 2, 4]);
@@ -44,8 +44,8 @@ fn creates_desired_shards_on_live_nodes() {
 fn places_shards_even_if_all_nodes_are_draining() {
     let mut harness = Harness::new(2);
     harness.hold_proposals = true;
-    harness.apply(PlacementChange::Drain { node: NodeId(1) });
-    harness.step(Input::DesiredShards(vec![shard(0)]));
+    harness.apply(PlacementChange::DrainNode { node: NodeId(1) });
+    harness.step(DriverInput::DesiredShards(vec![shard(0)]));
     harness.run_for_ms(600, &[1, 2]);
     assert_eq!(
         harness.proposed_changes,
@@ -54,9 +54,9 @@ fn places_shards_even_if_all_nodes_are_draining() {
     );
 
     let mut harness = Harness::new(2);
-    harness.apply(PlacementChange::Drain { node: NodeId(1) });
-    harness.apply(PlacementChange::Drain { node: NodeId(2) });
-    harness.step(Input::DesiredShards(vec![shard(0)]));
+    harness.apply(PlacementChange::DrainNode { node: NodeId(1) });
+    harness.apply(PlacementChange::DrainNode { node: NodeId(2) });
+    harness.step(DriverInput::DesiredShards(vec![shard(0)]));
     harness.run_for_ms(600, &[1, 2]);
     assert_eq!(harness.placement.shard(shard(0)).unwrap().members, node_ids(&[1, 2]));
 }
@@ -66,12 +66,15 @@ fn places_shards_even_if_all_nodes_are_draining() {
 fn restored_region(seqs_by_holder: &[(u32, u64)]) -> Harness {
     let mut harness = Harness::new(6);
     let seqs_by_holder = seqs_by_holder.iter().map(|(node, seq)| (NodeId(*node), Seq(*seq))).collect();
-    let home_origin = Some(Origin { incarnation: meridian_types::Incarnation(2), ..shard(0).origin });
-    let config =
-        Config { home_origin, past_shard_holders: [(shard(0), seqs_by_holder)].into(), ..Config::default() };
+    let local_origin = Some(Origin { incarnation: meridian_types::Incarnation(2), ..shard(0).origin });
+    let config = DriverConfig {
+        local_origin,
+        past_shard_seqs_by_node: [(shard(0), seqs_by_holder)].into(),
+        ..DriverConfig::default()
+    };
     harness.driver = PlacementDriver::new(config, Timestamp(0));
     harness.hold_proposals = true;
-    harness.step(Input::DesiredShards(vec![shard(0), shard(1)]));
+    harness.step(DriverInput::DesiredShards(vec![shard(0), shard(1)]));
     harness
 }
 
@@ -90,7 +93,13 @@ fn initial_replica_sets(harness: &Harness) -> [Option<Vec<NodeId>>; 2] {
 #[test]
 fn past_shard_is_placed_on_nodes_that_store_it() {
     let mut nodes: Vec<u32> = (1..=6).collect();
-    nodes.sort_by_key(|node| std::cmp::Reverse(rank::rank(rank::Ranking::Replica, shard(0), NodeId(*node))));
+    nodes.sort_by_key(|node| {
+        std::cmp::Reverse(rank::node_rank_for_shard(
+            rank::NodeRankingPurpose::Replica,
+            shard(0),
+            NodeId(*node),
+        ))
+    });
     let (top_ranked, low_ranked) = (nodes[0], &nodes[3..]);
     let sorted_node_ids = |holders: &[u32]| {
         let mut replica_set = node_ids(holders);
@@ -126,19 +135,19 @@ fn mirror_of_another_region_is_placed_on_the_survivor_that_stores_it() {
         let others: Vec<u32> = (1..=6).filter(|node| *node != survivor).collect();
         let waiting_region = || {
             let mut harness = restored_region(&[(survivor, 9)]);
-            harness.step(Input::DesiredShards(vec![mirror]));
+            harness.step(DriverInput::DesiredShards(vec![mirror]));
             harness.run_for_ms(1_000, &others);
             assert_eq!(members(&harness), None);
             harness
         };
         let mut harness = waiting_region();
-        harness.step(Input::Heartbeat(Heartbeat {
+        harness.step(DriverInput::Heartbeat(Heartbeat {
             node: NodeId(survivor),
-            boot: Boot(1),
+            boot_number: Boot(1),
             is_disk_full: false,
             is_stopping: false,
             led_shards: Vec::new(),
-            unplaced_logs: [(mirror, Seq(5))].into(),
+            unplaced_shard_end_seqs: [(mirror, Seq(5))].into(),
         }));
         harness.run_for_ms(200, &others);
         assert!(members(&harness).unwrap().contains(&NodeId(survivor)));
@@ -155,10 +164,14 @@ fn colocates_new_shard_with_past_shard() {
     for (no, holder) in (0..4).flat_map(|no| (1..=6).map(move |holder| (no, holder))) {
         let (past, current) = (shard(no), ShardId { origin: home_origin, ..shard(no) });
         let mut harness = Harness::new(6);
-        let past_shard_holders = [(past, [(NodeId(holder), Seq(9))].into())].into();
-        let config = Config { home_origin: Some(home_origin), past_shard_holders, ..Config::default() };
+        let past_shard_seqs_by_node = [(past, [(NodeId(holder), Seq(9))].into())].into();
+        let config = DriverConfig {
+            local_origin: Some(home_origin),
+            past_shard_seqs_by_node,
+            ..DriverConfig::default()
+        };
         harness.driver = PlacementDriver::new(config, Timestamp(0));
-        harness.step(Input::DesiredShards(vec![past, current]));
+        harness.step(DriverInput::DesiredShards(vec![past, current]));
         let other_nodes: Vec<u32> = (1..=6).filter(|node| *node != holder).collect();
         harness.run_for_ms(1_000, &other_nodes);
         assert!(
@@ -180,7 +193,7 @@ fn waits_for_node_with_longest_log_until_removed() {
         initial_replica_sets(&harness)[0].is_none() && initial_replica_sets(&harness)[1].is_some(),
         "other shards wait for nobody"
     );
-    harness.apply(PlacementChange::Drain { node: NodeId(5) });
+    harness.apply(PlacementChange::DrainNode { node: NodeId(5) });
     harness.run_for_ms(1_000, &[1, 2, 3, 4, 6]);
     assert_eq!(initial_replica_sets(&harness)[0], None, "it may yet come");
     harness.run_for_ms(200, &[1, 2, 3, 4, 5, 6]);
@@ -190,7 +203,7 @@ fn waits_for_node_with_longest_log_until_removed() {
     );
 
     let mut harness = restored_region(&[(5, 9), (6, 7)]);
-    harness.apply(PlacementChange::Drain { node: NodeId(5) });
+    harness.apply(PlacementChange::DrainNode { node: NodeId(5) });
     harness.apply(PlacementChange::RemoveNode { node: NodeId(5) });
     harness.run_for_ms(1_000, &[1, 2, 3, 4, 6]);
     assert!(initial_replica_sets(&harness)[0].as_ref().unwrap().contains(&NodeId(6)));
@@ -232,7 +245,7 @@ fn past_shard_follows_current_shard() {
         let mut harness = Harness::with_leader(5, &[1, 2, 3], 2);
         let home_origin = Origin { incarnation: meridian_types::Incarnation(2), ..shard(0).origin };
         harness.driver = PlacementDriver::new(
-            Config { home_origin: Some(home_origin), ..Config::default() },
+            DriverConfig { local_origin: Some(home_origin), ..DriverConfig::default() },
             Timestamp(0),
         );
         let current_shard = ShardId { origin: home_origin, ..shard(0) };
@@ -263,8 +276,9 @@ fn harness_with_full_disks(nodes: u32, current_members: &[u32], disk_full_nodes:
     let mut harness = Harness::with_leader(nodes, &[1, 2, 3], 2);
     harness.disk_full_nodes = disk_full_nodes;
     let home_origin = Origin { incarnation: meridian_types::Incarnation(2), ..shard(0).origin };
-    let past_shard_holders = [(shard(0), [(NodeId(1), Seq(10))].into())].into();
-    let config = Config { home_origin: Some(home_origin), past_shard_holders, ..Config::default() };
+    let past_shard_seqs_by_node = [(shard(0), [(NodeId(1), Seq(10))].into())].into();
+    let config =
+        DriverConfig { local_origin: Some(home_origin), past_shard_seqs_by_node, ..DriverConfig::default() };
     harness.driver = PlacementDriver::new(config, Timestamp(0));
     harness.apply(PlacementChange::CreateShard {
         shard: ShardId { origin: home_origin, ..shard(0) },
@@ -278,7 +292,7 @@ fn harness_with_full_disks(nodes: u32, current_members: &[u32], disk_full_nodes:
 fn keeps_replica_with_longest_log_until_majority_catches_up() {
     for (settled, durable, keeps_holder) in [(true, 9, true), (false, 10, true), (true, 10, false)] {
         let mut harness = past_shard_harness(3, &[2, 3]);
-        harness.apply(PlacementChange::SetReplication { replicas: 2 });
+        harness.apply(PlacementChange::SetReplicationFactor { replicas: 2 });
         (harness.reports_commit_in_epoch, harness.reported_durable_seq) = (settled, durable);
         harness.run_for_ms(3_000, &[1, 2, 3]);
         let removed_member = harness
@@ -293,14 +307,14 @@ fn keeps_replica_with_longest_log_until_majority_catches_up() {
 fn keeps_only_holder_of_another_regions_ended_shard() {
     for (durable, members) in [(9, [1, 2, 3].as_slice()), (10, &[2, 3])] {
         let mut harness = Harness::with_leader(3, &[1, 2, 3], 2);
-        let home_origin = Some(Origin::first(meridian_types::RegionId(9)));
-        let past_shard_holders = [(shard(0), [(NodeId(1), Seq(10))].into())].into();
-        let config = Config { home_origin, past_shard_holders, ..Config::default() };
+        let local_origin = Some(Origin::first(meridian_types::RegionId(9)));
+        let past_shard_seqs_by_node = [(shard(0), [(NodeId(1), Seq(10))].into())].into();
+        let config = DriverConfig { local_origin, past_shard_seqs_by_node, ..DriverConfig::default() };
         harness.driver = PlacementDriver::new(config, Timestamp(0));
         harness.reported_durable_seq = durable;
         harness.heartbeat_all();
         harness.run_until_stable(&[2, 3]);
-        harness.apply(PlacementChange::SetReplication { replicas: 2 });
+        harness.apply(PlacementChange::SetReplicationFactor { replicas: 2 });
         harness.run_until_stable(&[2, 3]);
         assert_eq!(harness.shard_row().members, node_ids(members), "durable up to {durable}");
     }
@@ -316,7 +330,7 @@ fn removes_dead_replica_with_longest_log_only_if_drained() {
     assert_eq!(harness.shard_row().members, node_ids(&[1, 2, 3, 4]), "dead for long");
     // Node 1 returns, is drained, and restarts during the drain.
     harness.run_for_ms(1_000, &[1, 2, 3, 4]);
-    harness.apply(PlacementChange::Drain { node: NodeId(1) });
+    harness.apply(PlacementChange::DrainNode { node: NodeId(1) });
     harness.run_until_stable(&[2, 3, 4]);
     assert_eq!(harness.shard_row().members, node_ids(&[1, 2, 3, 4]), "it may come back with what it holds");
     harness.run_for_ms(DEAD_MEMBER_GRACE_MS, &[2, 3, 4]);
@@ -332,11 +346,15 @@ fn shard_of_past_incarnation_removes_draining_member_first() {
     // Remove node 4 from the replica set of the current incarnation's shard.
     let home_origin = Origin { incarnation: meridian_types::Incarnation(2), ..shard(0).origin };
     let current_incarnation_shard = ShardId { origin: home_origin, ..shard(0) };
-    let (version, members) =
-        (harness.placement.shard(current_incarnation_shard).unwrap().version, node_ids(&[2, 3]));
-    harness.apply(PlacementChange::ChangeReplicaSet { shard: current_incarnation_shard, version, members });
+    let (replica_set_version, members) =
+        (harness.placement.shard(current_incarnation_shard).unwrap().replica_set_version, node_ids(&[2, 3]));
+    harness.apply(PlacementChange::ChangeReplicaSet {
+        shard: current_incarnation_shard,
+        replica_set_version,
+        members,
+    });
     harness.reported_durable_seq = 10;
-    harness.apply(PlacementChange::Drain { node: NodeId(4) });
+    harness.apply(PlacementChange::DrainNode { node: NodeId(4) });
     harness.run_until_stable(&[1, 2, 3, 4]);
     assert_eq!(harness.shard_row().members, node_ids(&[1, 2, 3]));
 }
@@ -348,7 +366,7 @@ fn places_past_incarnation_shard_elsewhere_while_nodes_are_full() {
     let all_nodes = [1, 2, 3, 4, 5];
     harness.run_until_stable(&all_nodes);
     assert_eq!(harness.shard_row().members, node_ids(&[1, 2, 3]), "it lacks nobody");
-    harness.apply(PlacementChange::Drain { node: NodeId(1) });
+    harness.apply(PlacementChange::DrainNode { node: NodeId(1) });
     harness.run_until_stable(&all_nodes);
     assert_eq!(harness.shard_row().members, node_ids(&[2, 3, 5]));
     harness.disk_full_nodes = vec![];
@@ -364,7 +382,7 @@ fn unremovable_member_causes_no_repeated_set_changes() {
         let mut harness = harness_with_full_disks(5, &[2, 3, 4], vec![4]);
         harness.reported_durable_seq = 9;
         if is_drained {
-            harness.apply(PlacementChange::Drain { node: NodeId(1) });
+            harness.apply(PlacementChange::DrainNode { node: NodeId(1) });
             harness.run_for_ms(10_000, &[2, 3, 4, 5]);
         } else {
             harness.run_for_ms(DEAD_MEMBER_GRACE_MS, &[2, 3, 4, 5]);
@@ -380,7 +398,7 @@ fn unremovable_member_causes_no_repeated_set_changes() {
 #[test]
 fn cancels_move_of_past_shard() {
     let mut harness = past_shard_harness(4, &[1, 2, 3]);
-    harness.apply(PlacementChange::Move { shard: shard(0), from: NodeId(1), to: NodeId(4) });
+    harness.apply(PlacementChange::MoveReplica { shard: shard(0), from_node: NodeId(1), to_node: NodeId(4) });
     harness.run_until_stable(&[1, 2, 3, 4]);
     assert_eq!(
         (harness.shard_row().members.clone(), harness.shard_row().pending_move),
@@ -392,7 +410,7 @@ fn cancels_move_of_past_shard() {
 fn drain_moves_current_shard_before_past_incarnation_shard() {
     let mut harness = past_shard_harness(4, &[1, 2, 3]);
     harness.reported_durable_seq = 10;
-    harness.apply(PlacementChange::Drain { node: NodeId(1) });
+    harness.apply(PlacementChange::DrainNode { node: NodeId(1) });
     harness.run_for_ms(5_000, &[1, 2, 3, 4]);
     let is_past_shard_change = |change: &&PlacementChange| matches!(change, PlacementChange::SetLearner { shard: target, .. } | PlacementChange::ChangeReplicaSet { shard: target, .. } if *target == shard(0));
     assert_eq!(
@@ -418,7 +436,7 @@ fn keeps_member_that_returns_in_time() {
 fn no_learner_on_a_full_or_draining_node() {
     let mut harness = Harness::with_leader(5, &[1, 2, 3], 1);
     harness.disk_full_nodes = vec![4];
-    harness.apply(PlacementChange::Drain { node: NodeId(5) });
+    harness.apply(PlacementChange::DrainNode { node: NodeId(5) });
     harness.run_for_ms(DEAD_MEMBER_GRACE_MS + 1_000, &[1, 2, 4, 5]);
     assert_eq!(harness.shard_row().learner, None);
 }
@@ -426,7 +444,7 @@ fn no_learner_on_a_full_or_draining_node() {
 #[test]
 fn replaces_draining_member_immediately() {
     let mut harness = Harness::with_leader(4, &[1, 2, 3], 1);
-    harness.apply(PlacementChange::Drain { node: NodeId(1) });
+    harness.apply(PlacementChange::DrainNode { node: NodeId(1) });
     harness.run_until_stable(&[1, 2, 3, 4]);
     assert_eq!(harness.shard_row().members, node_ids(&[2, 3, 4]));
     harness.apply(PlacementChange::RemoveNode { node: NodeId(1) });
@@ -442,7 +460,7 @@ fn adds_replicas_to_undersized_replica_set() {
 #[test]
 fn executes_operator_move() {
     let mut harness = Harness::with_leader(5, &[1, 2, 3], 1);
-    harness.apply(PlacementChange::Move { shard: shard(0), from: NodeId(1), to: NodeId(5) });
+    harness.apply(PlacementChange::MoveReplica { shard: shard(0), from_node: NodeId(1), to_node: NodeId(5) });
     harness.run_until_stable(&[1, 2, 3, 4, 5]);
     assert_eq!(
         (harness.shard_row().members.clone(), harness.shard_row().pending_move),
@@ -453,8 +471,8 @@ fn executes_operator_move() {
 #[test]
 fn cancels_move_to_draining_node() {
     let mut harness = Harness::with_leader(5, &[1, 2, 3], 1);
-    harness.apply(PlacementChange::Move { shard: shard(0), from: NodeId(1), to: NodeId(5) });
-    harness.apply(PlacementChange::Drain { node: NodeId(5) });
+    harness.apply(PlacementChange::MoveReplica { shard: shard(0), from_node: NodeId(1), to_node: NodeId(5) });
+    harness.apply(PlacementChange::DrainNode { node: NodeId(5) });
     harness.run_until_stable(&[1, 2, 3, 4, 5]);
     assert_eq!(
         (harness.shard_row().members.clone(), harness.shard_row().pending_move),
@@ -465,7 +483,7 @@ fn cancels_move_to_draining_node() {
 #[test]
 fn new_set_needs_live_majority() {
     let mut harness = Harness::with_leader(4, &[1, 2, 3], 1);
-    harness.apply(PlacementChange::Drain { node: NodeId(2) });
+    harness.apply(PlacementChange::DrainNode { node: NodeId(2) });
     harness.run_for_ms(3_000, &[1, 2, 4]);
     assert_eq!(harness.shard_row().learner, Some(NodeId(4)));
     // Node 4 joins and then dies. Without node 2, only node 1 of {1, 3, 4} would be live.
@@ -484,10 +502,10 @@ fn limits_concurrent_replica_set_changes() {
     for no in 0..20 {
         harness.apply(PlacementChange::CreateShard { shard: shard(no), members: node_ids(&[1, 2, 3]) });
         harness.apply(PlacementChange::BeginEpoch { shard: shard(no), epoch: LeaderEpoch(1) });
-        let (node, boot) = (NodeId(1), Boot(1));
-        harness.apply(PlacementChange::Elect { shard: shard(no), epoch: LeaderEpoch(1), node, boot });
+        let (node, boot_number) = (NodeId(1), Boot(1));
+        harness.apply(PlacementChange::Elect { shard: shard(no), epoch: LeaderEpoch(1), node, boot_number });
     }
-    harness.apply(PlacementChange::Drain { node: NodeId(3) });
+    harness.apply(PlacementChange::DrainNode { node: NodeId(3) });
     harness.run_for_ms(3_000, &[1, 2, 3, 4]);
     let changing_shards =
         harness.placement.shards().filter(|(_, shard_row)| shard_row.learner.is_some()).count();
@@ -499,7 +517,7 @@ fn replica_sets_follow_replication_factor() {
     let mut harness = Harness::with_leader(5, &[1, 2, 3], 1);
     let all_nodes = [1, 2, 3, 4, 5];
     for replicas in [5, 3, 1, 3] {
-        harness.apply(PlacementChange::SetReplication { replicas });
+        harness.apply(PlacementChange::SetReplicationFactor { replicas });
         harness.run_until_stable(&all_nodes);
         let shard_row = harness.shard_row();
         assert_eq!(

@@ -31,7 +31,7 @@ pub(super) struct Replica {
 
 #[derive(Clone, Debug)]
 pub(super) enum Message {
-    ToDriver(usize, Input),
+    ToDriver(usize, DriverInput),
     Fence(usize, Vec<(ShardId, LeaderEpoch)>),
     Announce(Vec<ElectionResult>),
     Append { shard: ShardId, epoch: u32, log: SimLog },
@@ -55,7 +55,7 @@ impl SimCluster {
                 Some(LeaderReport {
                     shard: *shard,
                     epoch: LeaderEpoch(epoch),
-                    committed_in_epoch: has_committed_in_epoch,
+                    has_committed_in_epoch,
                     durable_seq: Seq::ZERO,
                     caught_up_learner,
                 })
@@ -63,11 +63,11 @@ impl SimCluster {
             .collect();
         let heartbeat = Heartbeat {
             node: id,
-            boot: Boot(node.boot_number),
+            boot_number: Boot(node.boot_number),
             is_disk_full: false,
             is_stopping: false,
             led_shards,
-            unplaced_logs: Default::default(),
+            unplaced_shard_end_seqs: Default::default(),
         };
         for (driver_id, driver_node) in self
             .drivers
@@ -75,7 +75,11 @@ impl SimCluster {
             .map(|(driver_id, driver_node)| (*driver_id, driver_node.node))
             .collect::<Vec<_>>()
         {
-            self.send(id, driver_node, Message::ToDriver(driver_id, Input::Heartbeat(heartbeat.clone())));
+            self.send(
+                id,
+                driver_node,
+                Message::ToDriver(driver_id, DriverInput::Heartbeat(heartbeat.clone())),
+            );
         }
     }
 
@@ -135,15 +139,18 @@ impl SimCluster {
                 self.send(
                     to,
                     from,
-                    Message::ToDriver(driver_id, Input::Fenced { node: to, boot: Boot(boot), responses }),
+                    Message::ToDriver(
+                        driver_id,
+                        DriverInput::FenceResponses { node: to, boot_number: Boot(boot), responses },
+                    ),
                 );
             }
             Message::Announce(elections) => {
                 for election in elections {
                     let replica = node.replicas.entry(election.shard).or_default();
-                    let epoch = election.elected.epoch.0;
-                    if election.elected.node != to
-                        || election.elected.boot.0 != boot
+                    let epoch = election.elected_leader.epoch.0;
+                    if election.elected_leader.node != to
+                        || election.elected_leader.boot_number.0 != boot
                         || epoch < replica.promised_epoch
                     {
                         continue;

@@ -40,7 +40,7 @@ pub(super) struct DriverInstance {
 pub(super) struct SimCluster {
     pub rng: Rng,
     pub now_ms: u64,
-    pub config: Config,
+    pub config: DriverConfig,
     pub placement: Placement,
     pub nodes: BTreeMap<NodeId, Node>,
     pub drivers: BTreeMap<usize, DriverInstance>,
@@ -72,10 +72,10 @@ impl SimCluster {
         Self {
             rng,
             now_ms: 0,
-            config: Config {
-                dead_member_grace: Duration::from_millis(2_500),
+            config: DriverConfig {
+                dead_member_replacement_delay: Duration::from_millis(2_500),
                 dead_learner_timeout: Duration::from_millis(1_500),
-                ..Config::default()
+                ..DriverConfig::default()
             },
             placement,
             nodes: (1..=nodes).map(|id| (NodeId(id), node.clone())).collect(),
@@ -198,7 +198,7 @@ impl SimCluster {
                 self.drivers.get_mut(&driver_id).unwrap().placement_view = self.placement.clone();
             }
             if self.now_ms.is_multiple_of(20) {
-                self.step_driver(driver_id, Input::Tick);
+                self.step_driver(driver_id, DriverInput::Tick);
             }
         }
         if self.now_ms.is_multiple_of(100) {
@@ -217,7 +217,7 @@ impl SimCluster {
         self.nodes.iter().filter(|(_, node)| node.is_up).map(|(id, _)| *id).collect()
     }
 
-    pub(super) fn step_driver(&mut self, driver_id: usize, input: Input) {
+    pub(super) fn step_driver(&mut self, driver_id: usize, input: DriverInput) {
         let mut effects = Vec::new();
         let Some(instance) = self.drivers.get_mut(&driver_id) else { return };
         if !instance.is_deposed {
@@ -231,7 +231,7 @@ impl SimCluster {
                 Effect::Fence { node, epochs } => {
                     self.send(driver_node, node, Message::Fence(driver_id, epochs))
                 }
-                Effect::Announce { node, elections } => {
+                Effect::AnnounceElections { node, elections } => {
                     self.send(driver_node, node, Message::Announce(elections))
                 }
             }
@@ -253,7 +253,7 @@ impl SimCluster {
     /// Applies a proposal from any driver, in arrival order.
     pub(super) fn apply_proposal(&mut self, driver_id: usize, changes: Vec<PlacementChange>) {
         if self.rng.random_ratio(self.loss_percent, 200) {
-            return self.step_driver(driver_id, Input::ProposalFailed);
+            return self.step_driver(driver_id, DriverInput::ProposalFailed);
         }
         for change in changes {
             if self.placement.apply_change(change.clone()).is_err() {
@@ -262,14 +262,14 @@ impl SimCluster {
             match change {
                 PlacementChange::BeginEpoch { .. } => self.begun_epoch_count += 1,
                 PlacementChange::ChangeReplicaSet { .. } => self.set_change_count += 1,
-                PlacementChange::Elect { shard, epoch, node, boot } => {
-                    self.check_elected(shard, epoch, node, boot)
+                PlacementChange::Elect { shard, epoch, node, boot_number } => {
+                    self.check_elected(shard, epoch, node, boot_number)
                 }
                 _ => {}
             }
         }
         for driver_id in self.drivers.keys().copied().collect::<Vec<_>>() {
-            self.step_driver(driver_id, Input::StateChanged);
+            self.step_driver(driver_id, DriverInput::PlacementChanged);
         }
     }
 

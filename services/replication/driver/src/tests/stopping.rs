@@ -19,7 +19,7 @@ fn stopping_leader_is_replaced_and_keeps_its_replica() {
     let mirroring_origin = Origin::first(RegionId(2));
     for home_origin in [shard(0).origin, mirroring_origin] {
         let mut harness = Harness::with_leader(4, &[1, 2, 3], 1);
-        harness.driver.config.home_origin = Some(home_origin);
+        harness.driver.config.local_origin = Some(home_origin);
         stop(&mut harness, 1);
         assert_eq!(harness.epochs_begun(), 1);
         promise_all(&mut harness, 1);

@@ -4,8 +4,8 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use meridian_access::{
-    AccessDenied, ApiKey, Grant, Grants, HomeTenant, KeyAuthError, KeyId, Permission, PrincipalKind,
-    PrincipalName, Resource, ScramProof, Signature, StoredKey,
+    AccessDenied, ApiKey, ApiKeyAuthError, Grant, Grants, HomeTenant, KeyId, Permission, PrincipalKind,
+    PrincipalName, Resource, ScramProof, ScramServerSignature, StoredApiKey,
 };
 use meridian_types::{TenantName, Timestamp};
 use rpds::RedBlackTreeMapSync;
@@ -14,22 +14,22 @@ use super::error::{CatalogError, CatalogErrorCode as Code};
 use super::rows::ServiceAccountRow;
 
 /// Size limit of a service account's description, because every node keeps all accounts in memory.
-const MAX_DESCRIPTION_BYTES: usize = 256;
+const MAX_ACCOUNT_DESCRIPTION_BYTES: usize = 256;
 
 /// Service accounts, API keys and grants. Cheap to clone, because versions share unchanged data.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Access {
+pub struct AccessControlState {
     accounts: RedBlackTreeMapSync<PrincipalName, Arc<ServiceAccountRow>>,
-    keys: RedBlackTreeMapSync<KeyId, Arc<StoredKey>>,
+    keys: RedBlackTreeMapSync<KeyId, Arc<StoredApiKey>>,
     pub(super) grants: Grants,
     home_tenants: RedBlackTreeMapSync<PrincipalName, HomeTenant>,
 }
 
-impl Access {
+impl AccessControlState {
     /// Rebuilds the access control state from the records in a catalog snapshot.
     pub(super) fn from_rows(
         accounts: impl IntoIterator<Item = ServiceAccountRow>,
-        keys: impl IntoIterator<Item = StoredKey>,
+        keys: impl IntoIterator<Item = StoredApiKey>,
         grants: impl IntoIterator<Item = Grant>,
         home_tenants: impl IntoIterator<Item = (PrincipalName, HomeTenant)>,
     ) -> Self {
@@ -50,15 +50,18 @@ impl Access {
     ///
     /// # Errors
     /// Fails if the key is unknown or not valid at `now`.
-    pub fn authenticate_key(&self, key: &ApiKey, now: Timestamp) -> Result<&PrincipalName, KeyAuthError> {
-        self.keys.get(&key.id()).ok_or(KeyAuthError::Unknown(key.id()))?.authenticate(key, now)
+    pub fn authenticate_key(&self, key: &ApiKey, now: Timestamp) -> Result<&PrincipalName, ApiKeyAuthError> {
+        self.keys.get(&key.id()).ok_or(ApiKeyAuthError::UnknownKey(key.id()))?.authenticate(key, now)
     }
 
     /// Finds the principal's API key that matches a SCRAM proof, and returns that key with the server signature.
     /// Expired keys match too. Returns `None` if no key matches.
-    pub fn verify_scram_proof(&self, proof: &ScramProof) -> Option<(&Arc<StoredKey>, Signature)> {
+    pub fn verify_scram_proof(
+        &self,
+        proof: &ScramProof,
+    ) -> Option<(&Arc<StoredApiKey>, ScramServerSignature)> {
         let mut principal_keys = self.keys().filter(|key| key.principal == proof.principal);
-        principal_keys.find_map(|key| Some((key, key.scram.as_ref()?.verify_proof(proof)?)))
+        principal_keys.find_map(|key| Some((key, key.scram_verifiers.as_ref()?.verify_proof(proof)?)))
     }
 
     /// Checks that `subject` has `permission` on `resource`.
@@ -67,7 +70,7 @@ impl Access {
     /// [`AccessDenied`] names the missing permission.
     pub fn authorize(
         &self,
-        subject: &impl meridian_access::Subject,
+        subject: &impl meridian_access::AuthorizationSubject,
         permission: Permission,
         resource: &Resource,
     ) -> Result<(), AccessDenied> {
@@ -110,33 +113,34 @@ impl Access {
     }
 
     /// Returns the principal's current default tenant if adding `grant` would change that default, or `None` otherwise.
-    pub fn tenant_displaced_by(&self, grant: &Grant) -> Option<TenantName> {
-        let [current_tenant] = <[TenantName; 1]>::try_from(self.grants.tenants_of(&grant.principal)?).ok()?;
+    pub fn default_tenant_changed_by_grant(&self, grant: &Grant) -> Option<TenantName> {
+        let [current_tenant] =
+            <[TenantName; 1]>::try_from(self.grants.tenants_with_grants_for(&grant.principal)?).ok()?;
         // A grant on the whole cluster names no tenant, so treat it as a grant in the default tenant.
         let granted_tenant = grant.resource.tenant().cloned().unwrap_or_default();
-        let is_group = grant.principal.kind() == PrincipalKind::Group;
+        let is_group = grant.principal.kind() == PrincipalKind::UserGroup;
         (!is_group && granted_tenant != current_tenant && self.home_tenant(&grant.principal).is_none())
             .then_some(current_tenant)
     }
 
-    pub fn key(&self, id: KeyId) -> Option<&Arc<StoredKey>> {
+    pub fn key(&self, id: KeyId) -> Option<&Arc<StoredApiKey>> {
         self.keys.get(&id)
     }
 
     /// Iterates over API keys in id order.
-    pub fn keys(&self) -> impl Iterator<Item = &Arc<StoredKey>> {
+    pub fn keys(&self) -> impl Iterator<Item = &Arc<StoredApiKey>> {
         self.keys.values()
     }
 
     /// Iterates over API keys in id order, starting after `id` if it is given.
-    pub fn keys_after(&self, id: Option<KeyId>) -> impl Iterator<Item = &Arc<StoredKey>> {
+    pub fn keys_after(&self, id: Option<KeyId>) -> impl Iterator<Item = &Arc<StoredApiKey>> {
         let range_bounds = (id.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
         self.keys.range::<KeyId, _>(range_bounds).map(|(_, key)| key)
     }
 
     /// Whether any principal that can manage access has an API key that is valid at `now`.
-    pub fn has_owner(&self, now: Timestamp) -> bool {
-        let is_owner = |key: &Arc<StoredKey>| {
+    pub fn has_owner_with_valid_key(&self, now: Timestamp) -> bool {
+        let is_owner = |key: &Arc<StoredApiKey>| {
             self.authorize(&key.principal, Permission::ManageAccess, &Resource::Cluster).is_ok()
         };
         self.keys().any(|key| key.is_valid_at(now) && is_owner(key))
@@ -154,7 +158,7 @@ impl Access {
                 Code::Malformed,
                 format!("{name} is a node; nodes need no grants and cannot have API keys"),
             ),
-            PrincipalKind::Group => reject(
+            PrincipalKind::UserGroup => reject(
                 Code::Malformed,
                 format!("{name} is a group, which can only have grants; name a user or a service instead"),
             ),
@@ -167,12 +171,13 @@ impl Access {
         row: ServiceAccountRow,
         now: Timestamp,
     ) -> Result<bool, CatalogError> {
-        if row.name.kind() != PrincipalKind::Service || row.description.len() > MAX_DESCRIPTION_BYTES {
+        if row.name.kind() != PrincipalKind::Service || row.description.len() > MAX_ACCOUNT_DESCRIPTION_BYTES
+        {
             return Err(CatalogError::new(
                 Code::Malformed,
                 format!(
                     "a service account must be named service:NAME and have a description of at most \
-                     {MAX_DESCRIPTION_BYTES} bytes"
+                     {MAX_ACCOUNT_DESCRIPTION_BYTES} bytes"
                 ),
             ));
         }
@@ -198,7 +203,7 @@ impl Access {
         self.accounts.remove_mut(name)
     }
 
-    pub(super) fn clear_description(&mut self, name: &PrincipalName) -> bool {
+    pub(super) fn clear_account_description(&mut self, name: &PrincipalName) -> bool {
         let Some(row) = self.account(name).filter(|row| !row.description.is_empty()) else { return false };
         let row = ServiceAccountRow { description: String::new(), ..ServiceAccountRow::clone(row) };
         self.accounts.insert_mut(name.clone(), Arc::new(row));
@@ -239,7 +244,7 @@ impl Access {
             remaining_homes.map(|(principal, home)| (principal.clone(), home.clone())).collect();
     }
 
-    pub(super) fn create_key(&mut self, key: StoredKey, now: Timestamp) -> Result<bool, CatalogError> {
+    pub(super) fn create_key(&mut self, key: StoredApiKey, now: Timestamp) -> Result<bool, CatalogError> {
         self.check_principal(&key.principal)?;
         match self.key(key.id) {
             Some(existing) if existing.hash == key.hash && existing.principal == key.principal => Ok(false),
@@ -248,7 +253,10 @@ impl Access {
                 format!("a different API key with id {} already exists", key.id),
             )),
             None => {
-                self.keys.insert_mut(key.id, Arc::new(StoredKey { created_at: now, last_used: None, ..key }));
+                self.keys.insert_mut(
+                    key.id,
+                    Arc::new(StoredApiKey { created_at: now, last_used_at: None, ..key }),
+                );
                 Ok(true)
             }
         }
@@ -263,9 +271,9 @@ impl Access {
         for id in ids {
             // Skip API keys that were revoked after their use was recorded.
             if let Some(key) =
-                self.key(*id).filter(|key| key.last_used.is_none_or(|last_used| last_used < now))
+                self.key(*id).filter(|key| key.last_used_at.is_none_or(|last_used| last_used < now))
             {
-                let key = StoredKey { last_used: Some(now), ..StoredKey::clone(key) };
+                let key = StoredApiKey { last_used_at: Some(now), ..StoredApiKey::clone(key) };
                 self.keys.insert_mut(*id, Arc::new(key));
                 changed = true;
             }

@@ -8,32 +8,32 @@ use meridian_types::{TenantId, TenantName, Timestamp};
 use super::command::AccessChange;
 use super::error::{CatalogError, CatalogErrorCode as Code};
 use super::metering::LifecycleChange;
-use super::reply::{Outcome, Reply};
+use super::reply::{CommandOutcome, Reply};
 use super::rows::TenantRow;
 use super::state::Catalog;
 use crate::catalog::FeatureLevel;
 
 impl AccessChange {
     /// The feature level that this change needs. Older builds lack some roles, group grants and SCRAM.
-    pub fn required_level(&self) -> FeatureLevel {
+    pub fn required_feature_level(&self) -> FeatureLevel {
         match self {
             Self::CreateGrant(grant) | Self::DeleteGrant(grant)
-                if grant.principal.kind() == PrincipalKind::Group =>
+                if grant.principal.kind() == PrincipalKind::UserGroup =>
             {
                 FeatureLevel::V0_3
             }
             Self::CreateGrant(grant) | Self::DeleteGrant(grant) if grant.role == Role::Billing => {
                 FeatureLevel::Billing
             }
-            Self::CreateGrant(grant) | Self::DeleteGrant(grant) if grant.resource.is_group() => {
-                FeatureLevel::Groups
+            Self::CreateGrant(grant) | Self::DeleteGrant(grant) if grant.resource.is_consumer_group() => {
+                FeatureLevel::ConsumerGroups
             }
             Self::CreateGrant(grant) | Self::DeleteGrant(grant) if grant.role == Role::Auditor => {
                 FeatureLevel::Audit
             }
-            Self::CreateApiKey(key) if key.scram.is_some() => FeatureLevel::Scram,
-            Self::SetHomeTenant(..) | Self::ClearDescription(_) => FeatureLevel::V0_3,
-            _ => FeatureLevel::Access,
+            Self::CreateApiKey(key) if key.scram_verifiers.is_some() => FeatureLevel::Scram,
+            Self::SetHomeTenant(..) | Self::ClearAccountDescription(_) => FeatureLevel::V0_3,
+            _ => FeatureLevel::AccessControl,
         }
     }
 }
@@ -50,13 +50,13 @@ pub(super) fn system_tenant_error() -> CatalogError {
 impl Catalog {
     /// Whether `principal` may publish to at least one stream of `tenant`. False if the principal or the tenant was
     /// deleted. Only tokens say who is in a group, so the grants of all groups count.
-    pub fn can_publish_in(&self, principal: &str, tenant: TenantId) -> bool {
+    pub fn can_publish_in_tenant(&self, principal: &str, tenant: TenantId) -> bool {
         let principal_and_tenant = principal.parse::<PrincipalName>().ok().zip(self.tenant(tenant));
         principal_and_tenant.is_some_and(|(principal, tenant)| {
             let grants = &self.access.grants;
-            grants.allows_any_in(&principal, Permission::Publish, &tenant.name)
+            grants.allows_anything_in_tenant(&principal, Permission::Publish, &tenant.name)
                 || (self.access.check_principal(&principal).is_ok()
-                    && grants.allows_any_group_in(Permission::Publish, &tenant.name))
+                    && grants.allows_any_user_group_in_tenant(Permission::Publish, &tenant.name))
         })
     }
 
@@ -72,10 +72,10 @@ impl Catalog {
             AccessChange::CreateApiKey(key) => access.create_key(key, now)?,
             AccessChange::RevokeApiKey(id) => access.revoke_key(id),
             AccessChange::CreateGrant(grant) => {
-                if grant.principal.kind() != PrincipalKind::Group {
+                if grant.principal.kind() != PrincipalKind::UserGroup {
                     access.check_principal(&grant.principal)?;
                 }
-                grant.check().map_err(|error| CatalogError::new(Code::Malformed, error.to_string()))?;
+                grant.check_scope().map_err(|error| CatalogError::new(Code::Malformed, error.to_string()))?;
                 if let Some(tenant) = grant.resource.tenant() {
                     self.require_tenant(tenant)?;
                 }
@@ -89,9 +89,9 @@ impl Catalog {
                 }
                 access.set_home_tenant(principal, home)?
             }
-            AccessChange::ClearDescription(name) => access.clear_description(&name),
+            AccessChange::ClearAccountDescription(name) => access.clear_account_description(&name),
         };
-        if changed && self.access.has_owner(now) && !access.has_owner(now) {
+        if changed && self.access.has_owner_with_valid_key(now) && !access.has_owner_with_valid_key(now) {
             return Err(CatalogError::new(
                 Code::LastOwner,
                 "this change would leave the cluster without an owner that has a valid API key; first \
@@ -102,9 +102,9 @@ impl Catalog {
         self.access = access;
         if let Some(account) = deleted_account.filter(|_| changed) {
             self.billing.remove_principal_quota(&account);
-            self.billing.remove_owner(&account, now);
+            self.billing.remove_organisation_owner(&account, now);
         }
-        Ok(Outcome::AccessChanged(changed))
+        Ok(CommandOutcome::AccessChanged(changed))
     }
 
     pub(super) fn insert_tenant(&mut self, row: TenantRow) {
@@ -126,18 +126,18 @@ impl Catalog {
             return Err(system_tenant_error());
         }
         if self.tenant_by_name(&name).is_some() {
-            return Ok(Outcome::AccessChanged(false));
+            return Ok(CommandOutcome::AccessChanged(false));
         }
-        self.billing.outbox.check_capacity()?;
-        let row = TenantRow { id: TenantId(self.next_tenant_id), name, shards: None };
+        self.billing.fact_outbox.check_capacity()?;
+        let row = TenantRow { id: TenantId(self.next_tenant_id), name, shard_set_shards: None };
         self.next_tenant_id += 1;
-        self.billing.record_tenant(&row, LifecycleChange::Created, now);
+        self.billing.record_tenant_fact(&row, LifecycleChange::Created, now);
         self.insert_tenant(row);
-        Ok(Outcome::AccessChanged(true))
+        Ok(CommandOutcome::AccessChanged(true))
     }
 
     fn delete_tenant(&mut self, name: &TenantName, now: Timestamp) -> Reply {
-        let Ok(id) = self.require_tenant(name) else { return Ok(Outcome::AccessChanged(false)) };
+        let Ok(id) = self.require_tenant(name) else { return Ok(CommandOutcome::AccessChanged(false)) };
         if id == TenantId::SYSTEM {
             return Err(system_tenant_error());
         }
@@ -149,7 +149,7 @@ impl Catalog {
         if self.streams_of(id, None).next().is_some() {
             return tenant_in_use_error("has streams; delete them first");
         }
-        if self.deletions().any(|deletion| deletion.stream.tenant == id) {
+        if self.stream_deletions().any(|deletion| deletion.stream.tenant == id) {
             return tenant_in_use_error(
                 "has a deleted stream that is still retained; check `meridian stream list --deleted`, \
                  then try again. A deleted stream is retained until all nodes have applied the deletion. \
@@ -163,9 +163,9 @@ impl Catalog {
         self.share_groups.remove_tenant(id);
         self.schemas.remove_tenant(id);
         self.billing.remove_tenant_quota(id);
-        self.billing.remove_tenant_membership(id, now);
-        let row = TenantRow { id, name: name.clone(), shards: None };
-        self.billing.record_tenant(&row, LifecycleChange::Deleted, now);
-        Ok(Outcome::AccessChanged(true))
+        self.billing.remove_tenant_from_organisation(id, now);
+        let row = TenantRow { id, name: name.clone(), shard_set_shards: None };
+        self.billing.record_tenant_fact(&row, LifecycleChange::Deleted, now);
+        Ok(CommandOutcome::AccessChanged(true))
     }
 }

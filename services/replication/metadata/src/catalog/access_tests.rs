@@ -1,7 +1,7 @@
 //! Tests of access control changes in the catalog.
 
 use meridian_access::{
-    ApiKey, Grant, HomeTenant, KeyId, PrincipalName, Salt, ScramHash, ScramProof, StoredKey,
+    ApiKey, Grant, HomeTenant, KeyId, PrincipalName, Salt, ScramHash, ScramProof, StoredApiKey,
 };
 
 use super::*;
@@ -19,15 +19,15 @@ fn grant(principal: &str, role: &str, resource: &str) -> Grant {
     }
 }
 
-fn stored_key(id: u64, principal: &str, expires_at_ms: Option<u64>) -> StoredKey {
-    StoredKey {
+fn stored_key(id: u64, principal: &str, expires_at_ms: Option<u64>) -> StoredApiKey {
+    StoredApiKey {
         id: KeyId(id),
         principal: principal_name(principal),
         hash: ApiKey::new(KeyId(id), [id as u8; 32]).hash(),
-        scram: None,
+        scram_verifiers: None,
         created_at: Timestamp(0),
         expires_at: expires_at_ms.map(Timestamp),
-        last_used: None,
+        last_used_at: None,
     }
 }
 
@@ -42,10 +42,10 @@ fn apply_access_change(
     now_ms: u64,
     change: AccessChange,
 ) -> Result<bool, CatalogErrorCode> {
-    let command = command_at(now_ms, Change::ChangeAccess(change));
+    let command = command_at(now_ms, CatalogChange::ChangeAccess(change));
     let reply = StateMachine::apply(catalog, &command.to_bytes()).unwrap();
     match reply_from_bytes(&reply).unwrap() {
-        Ok(Outcome::AccessChanged(changed)) => Ok(changed),
+        Ok(CommandOutcome::AccessChanged(changed)) => Ok(changed),
         Ok(other) => panic!("{other:?}"),
         Err(error) => Err(error.code),
     }
@@ -80,7 +80,7 @@ fn changes_are_idempotent_and_survive_snapshot() {
             assert_eq!(apply_access_change(&mut catalog, 9, change.clone()), Ok(expected), "{change:?}");
         }
     }
-    assert_eq!(catalog.access().key(KeyId(2)).unwrap().last_used, Some(Timestamp(9)));
+    assert_eq!(catalog.access().key(KeyId(2)).unwrap().last_used_at, Some(Timestamp(9)));
     // Creating the account again without a description keeps the existing one.
     let account_without_description = ServiceAccountRow {
         name: principal_name("service:billing"),
@@ -176,20 +176,20 @@ fn rejects_invalid_or_dangling_references() {
     let shop_tenant_id = catalog.tenant_by_name(&tenant("shop")).unwrap().id;
     let request =
         CreateStream { tenant: shop_tenant_id, name: StreamName::new("x").unwrap(), settings: settings(1) };
-    catalog.apply(command_at(9, Change::CreateStream(request))).unwrap();
+    catalog.apply(command_at(9, CatalogChange::CreateStream(request))).unwrap();
     assert_eq!(
         apply_access_change(&mut catalog, 9, AccessChange::DeleteTenant(tenant("shop"))),
         Err(CatalogErrorCode::TenantInUse)
     );
 
-    catalog.feature_level = FeatureLevel::Groups.number() - 1;
+    catalog.feature_level = FeatureLevel::ConsumerGroups.number() - 1;
     for (resource, expected) in
         [("default/x@y", Err(CatalogErrorCode::FeatureLevel)), ("default/x", Ok(true))]
     {
         let change = AccessChange::CreateGrant(grant("user:bob", "consumer", resource));
         assert_eq!(apply_access_change(&mut catalog, 9, change), expected, "{resource}");
     }
-    catalog.feature_level = FeatureLevel::Access.number() - 1;
+    catalog.feature_level = FeatureLevel::AccessControl.number() - 1;
     assert_eq!(
         apply_access_change(&mut catalog, 9, create_account("service:x")),
         Err(CatalogErrorCode::FeatureLevel)
@@ -202,8 +202,8 @@ fn verifies_only_keys_created_with_scram() {
     let api_key_for = |id: u64| ApiKey::new(KeyId(id), [id as u8; 32]);
     let create_scram_key = |id| {
         let scram_verifiers = Some(Box::new(api_key_for(id).verifiers(&billing_account)));
-        AccessChange::CreateApiKey(StoredKey {
-            scram: scram_verifiers,
+        AccessChange::CreateApiKey(StoredApiKey {
+            scram_verifiers,
             ..stored_key(id, "service:billing", None)
         })
     };
@@ -306,13 +306,17 @@ fn publishing_in_tenant_requires_publish_grant() {
         apply_access_change(&mut catalog, 6, create_account("service:job")).unwrap();
         apply_access_change(&mut catalog, 6, AccessChange::CreateGrant(grant("service:job", role, resource)))
             .unwrap();
-        assert_eq!(catalog.can_publish_in("service:job", TenantId::DEFAULT), is_allowed, "{role} {resource}");
+        assert_eq!(
+            catalog.can_publish_in_tenant("service:job", TenantId::DEFAULT),
+            is_allowed,
+            "{role} {resource}"
+        );
         apply_access_change(
             &mut catalog,
             6,
             AccessChange::DeleteServiceAccount(principal_name("service:job")),
         )
         .unwrap();
-        assert!(!catalog.can_publish_in("service:job", TenantId::DEFAULT));
+        assert!(!catalog.can_publish_in_tenant("service:job", TenantId::DEFAULT));
     }
 }

@@ -4,13 +4,13 @@ use std::fmt::Display;
 use std::str::FromStr;
 
 use meridian_access::{
-    Grant, HomeTenant, KeyHash, KeyId, PrincipalName, ScramVerifier, ScramVerifiers, StoredKey,
+    ApiKeyHash, Grant, HomeTenant, KeyId, PrincipalName, ScramVerifier, ScramVerifiers, StoredApiKey,
 };
 use meridian_types::Timestamp;
 use meridian_wire::v1;
 use meridian_wire::v1::catalog_change_access::Change as WireChange;
 
-use super::access::Access;
+use super::access::AccessControlState;
 use super::command::AccessChange;
 use super::error::{CatalogError, CatalogErrorCode};
 use super::rows::ServiceAccountRow;
@@ -19,7 +19,7 @@ fn parse_field<T: FromStr<Err: Display>>(text: &str) -> Result<T, CatalogError> 
     text.parse().map_err(|error: T::Err| CatalogError::new(CatalogErrorCode::Malformed, error.to_string()))
 }
 
-fn optional_timestamp(ms: u64) -> Option<Timestamp> {
+fn nonzero_timestamp(ms: u64) -> Option<Timestamp> {
     (ms > 0).then_some(Timestamp(ms))
 }
 
@@ -40,7 +40,7 @@ impl From<&AccessChange> for v1::CatalogChangeAccess {
             AccessChange::SetHomeTenant(principal, home) => {
                 WireChange::SetHomeTenant(home_tenant_to_wire(principal, home.as_ref()))
             }
-            AccessChange::ClearDescription(name) => WireChange::ClearDescription(name.to_string()),
+            AccessChange::ClearAccountDescription(name) => WireChange::ClearDescription(name.to_string()),
         };
         Self { change: Some(change) }
     }
@@ -75,7 +75,7 @@ impl TryFrom<v1::CatalogChangeAccess> for AccessChange {
                 let (principal, home) = home_tenant_from_wire(&row)?;
                 Self::SetHomeTenant(principal, Some(home))
             }
-            WireChange::ClearDescription(name) => Self::ClearDescription(parse_field(&name)?),
+            WireChange::ClearDescription(name) => Self::ClearAccountDescription(parse_field(&name)?),
         })
     }
 }
@@ -99,7 +99,7 @@ impl TryFrom<v1::CatalogServiceAccount> for ServiceAccountRow {
     }
 }
 
-fn key_to_wire(key: &StoredKey) -> v1::CatalogApiKey {
+fn key_to_wire(key: &StoredApiKey) -> v1::CatalogApiKey {
     let encode_verifier = |verifier: &ScramVerifier| v1::CatalogScramVerifier {
         stored_key: verifier.stored_key.clone().into(),
         server_key: verifier.server_key.clone().into(),
@@ -110,13 +110,13 @@ fn key_to_wire(key: &StoredKey) -> v1::CatalogApiKey {
         blake3: key.hash.0.to_vec().into(),
         created_at_ms: key.created_at.0,
         expires_at_ms: key.expires_at.map_or(0, |at| at.0),
-        last_used_ms: key.last_used.map_or(0, |at| at.0),
-        scram_sha256: key.scram.as_ref().map(|scram| encode_verifier(&scram.sha256)),
-        scram_sha512: key.scram.as_ref().map(|scram| encode_verifier(&scram.sha512)),
+        last_used_ms: key.last_used_at.map_or(0, |at| at.0),
+        scram_sha256: key.scram_verifiers.as_ref().map(|scram| encode_verifier(&scram.sha256)),
+        scram_sha512: key.scram_verifiers.as_ref().map(|scram| encode_verifier(&scram.sha512)),
     }
 }
 
-fn key_from_wire(wire: &v1::CatalogApiKey) -> Result<StoredKey, CatalogError> {
+fn key_from_wire(wire: &v1::CatalogApiKey) -> Result<StoredApiKey, CatalogError> {
     let key_hash = wire.blake3.as_ref().try_into();
     let key_hash = key_hash
         .map_err(|_| CatalogError::new(CatalogErrorCode::Malformed, "an API key hash must have 32 bytes"))?;
@@ -128,14 +128,14 @@ fn key_from_wire(wire: &v1::CatalogApiKey) -> Result<StoredKey, CatalogError> {
         })
     };
     let scram_verifiers = verifier_from_wire(&wire.scram_sha256).zip(verifier_from_wire(&wire.scram_sha512));
-    Ok(StoredKey {
+    Ok(StoredApiKey {
         id: KeyId(wire.id),
         principal: parse_field(&wire.principal)?,
-        hash: KeyHash(key_hash),
-        scram: scram_verifiers.map(|(sha256, sha512)| Box::new(ScramVerifiers { sha256, sha512 })),
+        hash: ApiKeyHash(key_hash),
+        scram_verifiers: scram_verifiers.map(|(sha256, sha512)| Box::new(ScramVerifiers { sha256, sha512 })),
         created_at: Timestamp(wire.created_at_ms),
-        expires_at: optional_timestamp(wire.expires_at_ms),
-        last_used: optional_timestamp(wire.last_used_ms),
+        expires_at: nonzero_timestamp(wire.expires_at_ms),
+        last_used_at: nonzero_timestamp(wire.last_used_ms),
     })
 }
 
@@ -171,7 +171,7 @@ fn home_tenant_from_wire(wire: &v1::CatalogHomeTenant) -> Result<(PrincipalName,
 }
 
 /// Writes all access control rows into a snapshot.
-pub(super) fn write_access_to_snapshot(access: &Access, state: &mut v1::CatalogState) {
+pub(super) fn write_access_to_snapshot(access: &AccessControlState, state: &mut v1::CatalogState) {
     state.service_accounts = access.accounts().map(|row| row.as_ref().into()).collect();
     state.api_keys = access.keys().map(|key| key_to_wire(key)).collect();
     state.grants = access.grants().iter_after(None).map(|grant| grant_to_wire(&grant)).collect();
@@ -180,12 +180,14 @@ pub(super) fn write_access_to_snapshot(access: &Access, state: &mut v1::CatalogS
 }
 
 /// Reads the access control rows from a snapshot.
-pub(super) fn read_snapshot(state: &mut v1::CatalogState) -> Result<Access, CatalogError> {
+pub(super) fn read_access_from_snapshot(
+    state: &mut v1::CatalogState,
+) -> Result<AccessControlState, CatalogError> {
     let accounts = std::mem::take(&mut state.service_accounts).into_iter().map(TryInto::try_into);
     let accounts: Vec<_> = accounts.collect::<Result<_, _>>()?;
     let keys: Vec<_> = state.api_keys.iter().map(key_from_wire).collect::<Result<_, _>>()?;
     let grants: Vec<_> = state.grants.iter().map(grant_from_wire).collect::<Result<_, _>>()?;
     let home_tenants: Vec<_> =
         state.home_tenants.iter().map(home_tenant_from_wire).collect::<Result<_, _>>()?;
-    Ok(Access::from_rows(accounts, keys, grants, home_tenants))
+    Ok(AccessControlState::from_rows(accounts, keys, grants, home_tenants))
 }

@@ -13,24 +13,24 @@ use meridian_wire::v1;
 use super::MAX_FEATURE_LEVEL;
 use super::access_changes::system_tenant_error;
 use super::audit::apply_audit_change;
-use super::billing_changes::{change_billing, required_billing_level};
-use super::command::{Change, Command, CreateStream, Genesis, HomeChange, UpdateStream};
+use super::billing_changes::{change_billing, required_billing_feature_level};
+use super::command::{BootstrapCluster, CatalogChange, Command, CreateStream, HomeChange, UpdateStream};
 use super::convert::settings_from_wire;
-use super::deletions::{record_deletion, settle_deletion};
+use super::deletions::{record_deletion_progress, record_stream_deletion};
 use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error, malformed_error};
 use super::fields::{check_labels, invalid_name_error};
-use super::home_changes::{add_home, change_homes};
+use super::home_changes::{add_stream_home, change_homes};
 use super::metering::{LifecycleChange, TopologySnapshot, record_stream_creation};
 use super::nodes::check_node;
-use super::quotas::{check_stream_quota, update_partition_count};
+use super::quotas::{check_stream_quota, update_tenant_partition_count};
 use super::regions::change_region;
 use super::removal::remove_region;
-use super::reply::{Outcome, Reply};
+use super::reply::{CommandOutcome, Reply};
 use super::rows::{NodeRow, RegionRow, StreamRow, StreamSettings, TenantRow};
 use super::schemas::change_schemas;
 use super::shard_set_changes::{
-    assign_shards, finish_draining, record_erasure, restrict_tenant, set_default_shard_count,
-    settle_shard_sets, update_stream_set,
+    advance_shard_set_retirement, assign_shards_to_stream, finish_shard_set_draining,
+    record_shard_set_erasure_result, restrict_tenant, set_default_shard_count, update_stream_shard_set,
 };
 use super::shard_set_wire::ShardSetChange;
 use super::state::{BootstrapInfo, Catalog, MAX_RECORDED_REPLIES, RecordedReply};
@@ -43,36 +43,36 @@ const STREAM_ID_RANGE_SIZE: u64 = 1_000;
 
 /// Maximum number of earlier partition counts recorded per stream, for deduplicating retried publishes. The limit is
 /// enough, because a retry arrives long before the partition count can increase this many times.
-const MAX_PARTITION_HISTORY: usize = 16;
+const MAX_PAST_PARTITION_COUNTS: usize = 16;
 
 /// Returns the feature level that `change` needs. A new kind of change must require the next unreleased feature level.
-fn required_feature_level(change: &Change) -> FeatureLevel {
+fn required_feature_level(change: &CatalogChange) -> FeatureLevel {
     match change {
-        Change::CreateStream(CreateStream { settings, .. })
-        | Change::UpdateStream(UpdateStream { settings, .. }) => settings.required_level(),
-        Change::TrimStream(_) => FeatureLevel::Retention,
-        Change::RecordTrimTimes(_) => FeatureLevel::V0_3,
-        Change::PutShareGroup(_) => FeatureLevel::V0_3,
-        Change::Region(_) | Change::RemoveRegion(..) => FeatureLevel::V0_3,
-        Change::UpdateLink(_) => FeatureLevel::V0_3,
-        Change::ShardSets(_) => FeatureLevel::V0_3,
-        Change::Schemas(_) | Change::Homes(_) => FeatureLevel::V0_3,
-        Change::Genesis(_)
-        | Change::DeleteStream(_)
-        | Change::RegisterNode(_)
-        | Change::RaiseFeatureLevel(_) => FeatureLevel::Initial,
-        Change::RemoveNode(_) | Change::RestoreRegion(_) => FeatureLevel::NodeChanges,
-        Change::SettleDeletion(_) => FeatureLevel::Deletions,
-        Change::ChangeAccess(change) => change.required_level(),
-        Change::Audit(_) => FeatureLevel::Audit,
-        Change::Billing(command) => required_billing_level(command),
+        CatalogChange::CreateStream(CreateStream { settings, .. })
+        | CatalogChange::UpdateStream(UpdateStream { settings, .. }) => settings.required_feature_level(),
+        CatalogChange::TrimStream(_) => FeatureLevel::Retention,
+        CatalogChange::RecordTrimTimes(_) => FeatureLevel::V0_3,
+        CatalogChange::PutShareGroup(_) => FeatureLevel::V0_3,
+        CatalogChange::Region(_) | CatalogChange::RemoveRegion(..) => FeatureLevel::V0_3,
+        CatalogChange::UpdateLink(_) => FeatureLevel::V0_3,
+        CatalogChange::ShardSets(_) => FeatureLevel::V0_3,
+        CatalogChange::Schemas(_) | CatalogChange::Homes(_) => FeatureLevel::V0_3,
+        CatalogChange::BootstrapCluster(_)
+        | CatalogChange::DeleteStream(_)
+        | CatalogChange::RegisterNode(_)
+        | CatalogChange::RaiseFeatureLevel(_) => FeatureLevel::Initial,
+        CatalogChange::RemoveNode(_) | CatalogChange::RestoreRegion(_) => FeatureLevel::NodeMembershipChanges,
+        CatalogChange::RecordDeletionProgress(_) => FeatureLevel::StreamDeletionTracking,
+        CatalogChange::ChangeAccess(change) => change.required_feature_level(),
+        CatalogChange::Audit(_) => FeatureLevel::Audit,
+        CatalogChange::Billing(command) => required_billing_feature_level(command),
     }
 }
 
 /// Returns the id of a cluster's first stream. The id differs between most clusters, so that a cluster restored from a
 /// backup rejects the cursors of the original cluster.
 fn first_stream_id(cluster: ClusterUuid, feature_level: u32) -> u64 {
-    if feature_level < FeatureLevel::MinRegions.number() {
+    if feature_level < FeatureLevel::MinRegionsSetting.number() {
         return 1;
     }
     let (uuid_high_bits, _) = cluster.0.as_u64_pair();
@@ -93,15 +93,15 @@ impl Catalog {
         let Command { request_id, proposed_at, change } = command;
         let metered_topology = TopologySnapshot::take(self);
         let outcome = match change {
-            Change::Genesis(genesis) => self.bootstrap(genesis, proposed_at)?,
+            CatalogChange::BootstrapCluster(genesis) => self.bootstrap(genesis, proposed_at)?,
             change => {
                 self.check_change_supported(&change)?;
                 self.apply_change(change, proposed_at)?
             }
         };
-        settle_shard_sets(self);
+        advance_shard_set_retirement(self);
         if let Some(topology) = metered_topology {
-            topology.record_changes(self, proposed_at);
+            topology.record_facts_for_changes(self, proposed_at);
         }
         self.revision += 1;
         self.recent_replies.push_back(Arc::new(RecordedReply { request_id, outcome: outcome.clone() }));
@@ -111,7 +111,7 @@ impl Catalog {
         Ok(outcome)
     }
 
-    fn check_change_supported(&self, change: &Change) -> Result<(), CatalogError> {
+    fn check_change_supported(&self, change: &CatalogChange) -> Result<(), CatalogError> {
         if self.bootstrap_info.is_none() {
             return Err(catalog_error(
                 Code::NotFounded,
@@ -132,39 +132,43 @@ impl Catalog {
         Ok(())
     }
 
-    fn apply_change(&mut self, change: Change, at: Timestamp) -> Reply {
+    fn apply_change(&mut self, change: CatalogChange, at: Timestamp) -> Reply {
         match change {
-            Change::Genesis(genesis) => self.bootstrap(genesis, at),
-            Change::CreateStream(request) => self.create_stream(request, at),
-            Change::UpdateStream(update) => self.update_stream(update, at),
-            Change::DeleteStream(id) => self.delete_stream(id, at),
-            Change::TrimStream(trim_cursor) => self.trim_stream(&trim_cursor),
-            Change::RecordTrimTimes(times) => self.record_trim_times(times),
-            Change::PutShareGroup(row) if self.tenant(TenantId(row.tenant_id)).is_none() => {
+            CatalogChange::BootstrapCluster(genesis) => self.bootstrap(genesis, at),
+            CatalogChange::CreateStream(request) => self.create_stream(request, at),
+            CatalogChange::UpdateStream(update) => self.update_stream(update, at),
+            CatalogChange::DeleteStream(id) => self.delete_stream(id, at),
+            CatalogChange::TrimStream(trim_cursor) => self.trim_stream(&trim_cursor),
+            CatalogChange::RecordTrimTimes(times) => self.record_trim_times(times),
+            CatalogChange::PutShareGroup(row) if self.tenant(TenantId(row.tenant_id)).is_none() => {
                 Err(catalog_error(Code::TenantNotFound, format!("tenant {} does not exist", row.tenant_id)))
             }
-            Change::PutShareGroup(row) => self.share_groups.put(row).map(Outcome::ShareGroupStored),
-            Change::UpdateLink(update) => self.links.update(&update, at).map(Outcome::LinkUpdated),
-            Change::ShardSets(change) => self.change_shard_sets(change, at),
-            Change::SettleDeletion(settle) => settle_deletion(self, settle),
-            Change::RegisterNode(node) => self.register_node(node),
-            Change::RemoveNode(id) => self.remove_node(id),
-            Change::RestoreRegion(restore) => self.restore_region(restore),
-            Change::RemoveRegion(region, step) => remove_region(self, region, step),
-            Change::Region(change) => change_region(self, change, at),
-            Change::ChangeAccess(change) => self.change_access(change, at),
-            Change::Audit(change) => apply_audit_change(self, change, at),
-            Change::Billing(change) => change_billing(self, *change, at),
-            Change::Schemas(command) => change_schemas(self, *command, at),
-            Change::Homes(command) => match command.change {
+            CatalogChange::PutShareGroup(row) => {
+                self.share_groups.put(row).map(CommandOutcome::ShareGroupStored)
+            }
+            CatalogChange::UpdateLink(update) => {
+                self.link_settings.update(&update, at).map(CommandOutcome::LinkUpdated)
+            }
+            CatalogChange::ShardSets(change) => self.change_shard_sets(change, at),
+            CatalogChange::RecordDeletionProgress(settle) => record_deletion_progress(self, settle),
+            CatalogChange::RegisterNode(node) => self.register_node(node),
+            CatalogChange::RemoveNode(id) => self.remove_node(id),
+            CatalogChange::RestoreRegion(restore) => self.restore_region(restore),
+            CatalogChange::RemoveRegion(region, step) => remove_region(self, region, step),
+            CatalogChange::Region(change) => change_region(self, change, at),
+            CatalogChange::ChangeAccess(change) => self.change_access(change, at),
+            CatalogChange::Audit(change) => apply_audit_change(self, change, at),
+            CatalogChange::Billing(change) => change_billing(self, *change, at),
+            CatalogChange::Schemas(command) => change_schemas(self, *command, at),
+            CatalogChange::Homes(command) => match command.change {
                 Some(HomeChange::CreateStream(create)) => self.create_home_stream(create, at),
                 change => change_homes(self, change, at),
             },
-            Change::RaiseFeatureLevel(level) => self.raise_feature_level(level),
+            CatalogChange::RaiseFeatureLevel(level) => self.raise_feature_level(level),
         }
     }
 
-    fn bootstrap(&mut self, genesis: Genesis, bootstrapped_at: Timestamp) -> Reply {
+    fn bootstrap(&mut self, genesis: BootstrapCluster, bootstrapped_at: Timestamp) -> Reply {
         if let Some(bootstrap) = self.bootstrap_info {
             return Err(catalog_error(
                 Code::AlreadyFounded,
@@ -186,17 +190,17 @@ impl Catalog {
         for region in genesis.regions {
             self.regions.insert_mut(region.id, Arc::new(region));
         }
-        for node in genesis.nodes {
+        for node in genesis.founders {
             self.nodes.insert_mut(
                 node.id,
-                Arc::new(NodeRow { added_after_genesis: false, replaces: None, ..node }),
+                Arc::new(NodeRow { added_after_bootstrap: false, replaced_node: None, ..node }),
             );
         }
-        let tenant = TenantRow { id: TenantId::DEFAULT, name: TenantName::default(), shards: None };
+        let tenant = TenantRow { id: TenantId::DEFAULT, name: TenantName::default(), shard_set_shards: None };
         self.insert_tenant(tenant);
         self.next_tenant_id = TenantId::DEFAULT.0 + 1;
         self.next_stream_id = first_stream_id(genesis.cluster, genesis.feature_level);
-        Ok(Outcome::Bootstrapped(genesis.cluster))
+        Ok(CommandOutcome::Bootstrapped(genesis.cluster))
     }
 
     fn create_stream(&mut self, request: CreateStream, at: Timestamp) -> Reply {
@@ -213,7 +217,7 @@ impl Catalog {
         // The stream's regions are known only once it exists, so create it in a copy that can be discarded.
         let mut catalog = self.clone();
         let outcome = catalog.create_stream(CreateStream { tenant, name, settings }, at)?;
-        add_home(&mut catalog, &outcome, &home)?;
+        add_stream_home(&mut catalog, &outcome, &home)?;
         *self = catalog;
         Ok(outcome)
     }
@@ -221,21 +225,26 @@ impl Catalog {
     fn change_shard_sets(&mut self, change: ShardSetChange, at: Timestamp) -> Reply {
         let changed = match change {
             ShardSetChange::CreateDeadLetterStream { source, name, settings } => {
-                let source = self.require_user_stream(source)?;
-                let (tenant, settings) = (source.tenant, settings.placed_like(&source.settings));
+                let source = self.require_non_system_stream(source)?;
+                let (tenant, settings) =
+                    (source.tenant, settings.with_regions_and_priority_of(&source.settings));
                 return self.insert_stream(CreateStream { tenant, name, settings }, Some(&source), at);
             }
             ShardSetChange::RestrictTenant { tenant, regions } => {
                 restrict_tenant(self, tenant, &regions, at)?
             }
             ShardSetChange::SetDefaultShardCount(count) => set_default_shard_count(self, count)?,
-            ShardSetChange::FinishDraining { set, region, version } => {
-                finish_draining(self, set, region, version)
+            ShardSetChange::FinishDraining { set, region, expected_version } => {
+                finish_shard_set_draining(self, set, region, expected_version)
             }
-            ShardSetChange::ConfirmErased { node, sets } => record_erasure(self, node, &sets, true),
-            ShardSetChange::ReportCorrupt { node, sets } => record_erasure(self, node, &sets, false),
+            ShardSetChange::ConfirmErased { node, sets } => {
+                record_shard_set_erasure_result(self, node, &sets, true)
+            }
+            ShardSetChange::ReportCorruptVolume { node, sets } => {
+                record_shard_set_erasure_result(self, node, &sets, false)
+            }
         };
-        Ok(Outcome::ShardSetsChanged(changed))
+        Ok(CommandOutcome::ShardSetsChanged(changed))
     }
 
     /// Creates a system stream, and the system tenant if necessary. The stream has one partition, so each region's events stay in order.
@@ -246,7 +255,11 @@ impl Catalog {
         at: Timestamp,
     ) -> Reply {
         let name = StreamName::new(name).map_err(|error| invalid_name_error(&error))?;
-        self.insert_tenant(TenantRow { id: TenantId::SYSTEM, name: TenantName::system(), shards: None });
+        self.insert_tenant(TenantRow {
+            id: TenantId::SYSTEM,
+            name: TenantName::system(),
+            shard_set_shards: None,
+        });
         let settings = StreamSettings { partitions: 1, ..settings };
         self.insert_stream(CreateStream { tenant: TenantId::SYSTEM, name, settings }, None, at)
     }
@@ -254,7 +267,7 @@ impl Catalog {
     /// Creates a stream. A dead-letter stream passes its `source`, whose shards it shares.
     fn insert_stream(&mut self, request: CreateStream, source: Option<&StreamRow>, at: Timestamp) -> Reply {
         let CreateStream { tenant, name, settings } = request;
-        self.check_settings(&settings)?;
+        self.check_stream_settings(&settings)?;
         if self.tenant(tenant).is_none() {
             return Err(catalog_error(Code::TenantNotFound, format!("tenant {tenant} does not exist")));
         }
@@ -273,11 +286,11 @@ impl Catalog {
                     ),
                 ));
             }
-            return Ok(Outcome::StreamCreated { stream: Arc::clone(stream), created: false });
+            return Ok(CommandOutcome::StreamCreated { stream: Arc::clone(stream), is_new: false });
         }
         if tenant != TenantId::SYSTEM {
             check_stream_quota(self, tenant, 1, settings.partitions)?;
-            self.billing.outbox.check_capacity()?;
+            self.billing.fact_outbox.check_capacity()?;
         }
         let id = StreamId(self.next_stream_id);
         let past_partition_counts = vec![];
@@ -290,22 +303,25 @@ impl Catalog {
             created_at,
             version,
             past_partition_counts,
-            shards: None,
+            shard_set_shards: None,
         };
-        let stream = Arc::new(StreamRow { shards: assign_shards(self, &stream, source)?, ..stream });
+        let stream = Arc::new(StreamRow {
+            shard_set_shards: assign_shards_to_stream(self, &stream, source)?,
+            ..stream
+        });
         self.next_stream_id += 1;
         self.streams.insert_mut(id, Arc::clone(&stream));
         let ids_by_name = self.stream_ids_by_name.get(&tenant).cloned().unwrap_or_default().insert(name, id);
         self.stream_ids_by_name.insert_mut(tenant, ids_by_name);
-        update_partition_count(self, tenant, 0, stream.settings.partitions);
+        update_tenant_partition_count(self, tenant, 0, stream.settings.partitions);
         record_stream_creation(self, &stream, at);
-        Ok(Outcome::StreamCreated { stream, created: true })
+        Ok(CommandOutcome::StreamCreated { stream, is_new: true })
     }
 
     fn update_stream(&mut self, update: UpdateStream, at: Timestamp) -> Reply {
         let UpdateStream { id, settings, expected_version } = update;
-        self.check_settings(&settings)?;
-        let stream = self.require_user_stream(id)?;
+        self.check_stream_settings(&settings)?;
+        let stream = self.require_non_system_stream(id)?;
         if let Some(expected_stream_version) = expected_version
             && expected_stream_version != stream.version
         {
@@ -329,26 +345,26 @@ impl Catalog {
             ));
         }
         if settings == stream.settings {
-            return Ok(Outcome::StreamUpdated(stream));
+            return Ok(CommandOutcome::StreamUpdated(stream));
         }
         check_stream_quota(self, stream.tenant, 0, settings.partitions - stream.settings.partitions)?;
-        update_stream_set(self, &stream, &settings, at)?;
-        update_partition_count(self, stream.tenant, stream.settings.partitions, settings.partitions);
+        update_stream_shard_set(self, &stream, &settings, at)?;
+        update_tenant_partition_count(self, stream.tenant, stream.settings.partitions, settings.partitions);
         let mut past_partition_counts = stream.past_partition_counts.clone();
         if settings.partitions > stream.settings.partitions {
             past_partition_counts.push(stream.settings.partitions);
-            let excess_entries = past_partition_counts.len().saturating_sub(MAX_PARTITION_HISTORY);
+            let excess_entries = past_partition_counts.len().saturating_sub(MAX_PAST_PARTITION_COUNTS);
             past_partition_counts.drain(..excess_entries);
         }
         let version = stream.version + 1;
         let stream =
             Arc::new(StreamRow { settings, version, past_partition_counts, ..StreamRow::clone(&stream) });
         self.streams.insert_mut(id, Arc::clone(&stream));
-        Ok(Outcome::StreamUpdated(stream))
+        Ok(CommandOutcome::StreamUpdated(stream))
     }
 
     fn delete_stream(&mut self, id: StreamId, at: Timestamp) -> Reply {
-        let stream = self.require_user_stream(id)?;
+        let stream = self.require_non_system_stream(id)?;
         if stream.settings.deletion_protection {
             let name = &stream.name;
             let tenant = self.tenant(stream.tenant).map(|row| row.name.to_string()).unwrap_or_default();
@@ -373,14 +389,14 @@ impl Catalog {
                 self.stream_ids_by_name.insert_mut(stream.tenant, ids_by_name);
             }
         }
-        update_partition_count(self, stream.tenant, stream.settings.partitions, 0);
+        update_tenant_partition_count(self, stream.tenant, stream.settings.partitions, 0);
         self.billing.record_stream_fact(&stream, LifecycleChange::Deleted, at);
-        record_deletion(self, &stream, at);
-        Ok(Outcome::StreamDeleted(stream))
+        record_stream_deletion(self, &stream, at);
+        Ok(CommandOutcome::StreamDeleted(stream))
     }
 
     /// Returns the stream, or an error if it does not exist or belongs to the system tenant.
-    pub(super) fn require_user_stream(&self, id: StreamId) -> Result<Arc<StreamRow>, CatalogError> {
+    pub(super) fn require_non_system_stream(&self, id: StreamId) -> Result<Arc<StreamRow>, CatalogError> {
         match self.stream(id) {
             Some(stream) if stream.tenant == TenantId::SYSTEM => Err(system_tenant_error()),
             Some(stream) => Ok(stream.clone()),
@@ -388,7 +404,7 @@ impl Catalog {
         }
     }
 
-    fn check_settings(&self, settings: &StreamSettings) -> Result<(), CatalogError> {
+    fn check_stream_settings(&self, settings: &StreamSettings) -> Result<(), CatalogError> {
         check_partitions_and_labels(settings)?;
         match settings.region_retention.keys().find(|name| self.region_by_name(name).is_none()) {
             Some(name) => Err(catalog_error(Code::RegionNotFound, format!("region {name} does not exist"))),
@@ -398,7 +414,7 @@ impl Catalog {
 
     fn raise_feature_level(&mut self, level: u32) -> Reply {
         if level == self.feature_level {
-            return Ok(Outcome::FeatureLevelRaised(level));
+            return Ok(CommandOutcome::FeatureLevelRaised(level));
         }
         if level != self.feature_level + 1 {
             return Err(catalog_error(
@@ -409,7 +425,7 @@ impl Catalog {
                 ),
             ));
         }
-        if let Some(node) = self.all_nodes().find(|node| node.max_feature_level < level) {
+        if let Some(node) = self.nodes_and_witnesses().find(|node| node.max_feature_level < level) {
             return Err(catalog_error(
                 Code::FeatureLevel,
                 format!(
@@ -419,7 +435,7 @@ impl Catalog {
             ));
         }
         self.feature_level = level;
-        Ok(Outcome::FeatureLevelRaised(level))
+        Ok(CommandOutcome::FeatureLevelRaised(level))
     }
 }
 
@@ -456,13 +472,13 @@ fn check_regions(regions: &[RegionRow]) -> Result<(), CatalogError> {
     Ok(())
 }
 
-fn check_founders(genesis: &Genesis, regions: &BTreeSet<RegionId>) -> Result<(), CatalogError> {
-    if genesis.nodes.is_empty() {
+fn check_founders(genesis: &BootstrapCluster, regions: &BTreeSet<RegionId>) -> Result<(), CatalogError> {
+    if genesis.founders.is_empty() {
         return Err(malformed_error("the bootstrap configuration must list at least one node"));
     }
     let mut ids = BTreeSet::new();
     let mut seen_disks = BTreeSet::new();
-    for node in &genesis.nodes {
+    for node in &genesis.founders {
         check_node(node)?;
         if !ids.insert(node.id) || !seen_disks.insert(node.disk) {
             return Err(malformed_error(format!(

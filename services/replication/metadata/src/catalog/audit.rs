@@ -4,12 +4,12 @@
 //! can be changed, the change can therefore be audited, whatever state the region is in.
 
 use bytes::Bytes;
-use meridian_access::AUDIT_STREAM;
+use meridian_access::AUDIT_STREAM_NAME;
 use meridian_types::Timestamp;
 
 use super::command::AuditChange;
 use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error};
-use super::reply::{Outcome, Reply};
+use super::reply::{CommandOutcome, Reply};
 use super::rows::StreamSettings;
 use super::state::Catalog;
 
@@ -20,26 +20,26 @@ const MAX_AUDIT_EVENT_BYTES: usize = 16 * 1024;
 pub(super) fn apply_audit_change(catalog: &mut Catalog, change: AuditChange, now: Timestamp) -> Reply {
     match change {
         AuditChange::CreateStream => return ensure_audit_stream(catalog, now),
-        AuditChange::Buffer(event) => {
+        AuditChange::BufferEvent(event) => {
             check_audit_event_limits(&event, catalog.pending_audit_events.size())?;
             // Key the pending event by the catalog's next revision. The key is unique, because every successful
             // command increments the revision.
             catalog.pending_audit_events.insert_mut(catalog.revision + 1, event);
         }
-        AuditChange::Published(event_numbers) => {
+        AuditChange::RemovePublishedEvents(event_numbers) => {
             for number in event_numbers {
                 catalog.pending_audit_events.remove_mut(&number);
             }
         }
     }
-    Ok(Outcome::AuditUpdated)
+    Ok(CommandOutcome::AuditUpdated)
 }
 
 fn ensure_audit_stream(catalog: &mut Catalog, now: Timestamp) -> Reply {
     if let Some(stream) = catalog.audit_stream() {
-        return Ok(Outcome::StreamCreated { stream: stream.clone(), created: false });
+        return Ok(CommandOutcome::StreamCreated { stream: stream.clone(), is_new: false });
     }
-    catalog.create_system_stream(AUDIT_STREAM, StreamSettings::default(), now)
+    catalog.create_system_stream(AUDIT_STREAM_NAME, StreamSettings::default(), now)
 }
 
 fn check_audit_event_limits(event: &Bytes, pending_count: usize) -> Result<(), CatalogError> {

@@ -7,13 +7,13 @@ use super::*;
 use crate::catalog::FeatureLevel;
 
 /// Applies a change in the encoded form that the log stores.
-fn apply_encoded(catalog: &mut Catalog, change: Change) -> Reply {
+fn apply_encoded(catalog: &mut Catalog, change: CatalogChange) -> Reply {
     let reply = StateMachine::apply(catalog, &command_at(5, change).to_bytes()).unwrap();
     reply_from_bytes(&reply).unwrap()
 }
 
 fn apply_audit_change(catalog: &mut Catalog, change: AuditChange) -> Reply {
-    apply_encoded(catalog, Change::Audit(change))
+    apply_encoded(catalog, CatalogChange::Audit(change))
 }
 
 fn pending_events(catalog: &Catalog) -> Vec<Bytes> {
@@ -24,7 +24,7 @@ fn pending_events(catalog: &Catalog) -> Vec<Bytes> {
 fn audit_stream_is_created_once_and_immutable() {
     let mut catalog = bootstrapped_catalog();
     assert!(catalog.audit_stream().is_none());
-    let Ok(Outcome::StreamCreated { stream, created: true }) =
+    let Ok(CommandOutcome::StreamCreated { stream, is_new: true }) =
         apply_audit_change(&mut catalog, AuditChange::CreateStream)
     else {
         panic!("not opened");
@@ -34,18 +34,21 @@ fn audit_stream_is_created_once_and_immutable() {
         (TenantId::SYSTEM, "audit", 1)
     );
     let second_create_outcome = apply_audit_change(&mut catalog, AuditChange::CreateStream).unwrap();
-    assert_eq!(second_create_outcome, Outcome::StreamCreated { stream: stream.clone(), created: false });
+    assert_eq!(
+        second_create_outcome,
+        CommandOutcome::StreamCreated { stream: stream.clone(), is_new: false }
+    );
 
     let parse_name = |name: &str| StreamName::new(name).unwrap();
     let create_request = |name| CreateStream { tenant: TenantId::SYSTEM, name, settings: settings(1) };
     let update_request = UpdateStream { id: stream.id, settings: settings(2), expected_version: None };
     for change in [
-        Change::CreateStream(create_request(parse_name("audit"))),
-        Change::CreateStream(create_request(parse_name("other"))),
-        Change::UpdateStream(update_request),
-        Change::DeleteStream(stream.id),
-        Change::ChangeAccess(AccessChange::DeleteTenant(TenantName::system())),
-        Change::ChangeAccess(AccessChange::CreateTenant(TenantName::system())),
+        CatalogChange::CreateStream(create_request(parse_name("audit"))),
+        CatalogChange::CreateStream(create_request(parse_name("other"))),
+        CatalogChange::UpdateStream(update_request),
+        CatalogChange::DeleteStream(stream.id),
+        CatalogChange::ChangeAccess(AccessChange::DeleteTenant(TenantName::system())),
+        CatalogChange::ChangeAccess(AccessChange::CreateTenant(TenantName::system())),
     ] {
         let catalog_before = catalog.clone();
         assert_eq!(
@@ -57,7 +60,7 @@ fn audit_stream_is_created_once_and_immutable() {
     }
     // The system tenant does not use up a tenant id.
     let create_shop_tenant = AccessChange::CreateTenant(TenantName::new("shop").unwrap());
-    apply_encoded(&mut catalog, Change::ChangeAccess(create_shop_tenant)).unwrap();
+    apply_encoded(&mut catalog, CatalogChange::ChangeAccess(create_shop_tenant)).unwrap();
     assert_eq!(catalog.tenant_by_name(&TenantName::new("shop").unwrap()).unwrap().id, TenantId(2));
 }
 
@@ -67,8 +70,8 @@ fn buffers_events_in_order_until_published() {
     let encode_event = |number: usize| Bytes::from(format!("{{\"id\":\"{number}\"}}"));
     for number in 0..3 {
         assert_eq!(
-            apply_audit_change(&mut catalog, AuditChange::Buffer(encode_event(number))),
-            Ok(Outcome::AuditUpdated)
+            apply_audit_change(&mut catalog, AuditChange::BufferEvent(encode_event(number))),
+            Ok(CommandOutcome::AuditUpdated)
         );
     }
     assert_eq!(pending_events(&catalog), [0, 1, 2].map(encode_event));
@@ -76,10 +79,10 @@ fn buffers_events_in_order_until_published() {
     let first_two_numbers: Vec<u64> =
         catalog.pending_audit_events().map(|(number, _)| number).take(2).collect();
     for _ in 0..2 {
-        let published_change = AuditChange::Published(first_two_numbers.clone());
+        let published_change = AuditChange::RemovePublishedEvents(first_two_numbers.clone());
         assert_eq!(
             apply_audit_change(&mut catalog, published_change),
-            Ok(Outcome::AuditUpdated),
+            Ok(CommandOutcome::AuditUpdated),
             "the same again is no error"
         );
         assert_eq!(pending_events(&catalog), [encode_event(2)]);
@@ -89,7 +92,7 @@ fn buffers_events_in_order_until_published() {
 #[test]
 fn limits_size_and_number_of_pending_events() {
     let mut catalog = bootstrapped_catalog();
-    let build_buffer_change = |bytes: usize| AuditChange::Buffer(vec![b'x'; bytes].into());
+    let build_buffer_change = |bytes: usize| AuditChange::BufferEvent(vec![b'x'; bytes].into());
     assert_eq!(
         error_code(apply_audit_change(&mut catalog, build_buffer_change(20_000))),
         CatalogErrorCode::Malformed
@@ -113,9 +116,9 @@ fn rejects_audit_changes_below_feature_level() {
         resource: "cluster".parse().unwrap(),
     };
     for change in [
-        Change::Audit(AuditChange::CreateStream),
-        Change::ChangeAccess(AccessChange::CreateGrant(grant_with_role(Role::Auditor))),
-        Change::ChangeAccess(AccessChange::DeleteGrant(grant_with_role(Role::Auditor))),
+        CatalogChange::Audit(AuditChange::CreateStream),
+        CatalogChange::ChangeAccess(AccessChange::CreateGrant(grant_with_role(Role::Auditor))),
+        CatalogChange::ChangeAccess(AccessChange::DeleteGrant(grant_with_role(Role::Auditor))),
     ] {
         assert_eq!(
             error_code(apply_encoded(&mut catalog, change.clone())),
@@ -125,7 +128,7 @@ fn rejects_audit_changes_below_feature_level() {
     }
     apply_encoded(
         &mut catalog,
-        Change::ChangeAccess(AccessChange::CreateGrant(grant_with_role(Role::Viewer))),
+        CatalogChange::ChangeAccess(AccessChange::CreateGrant(grant_with_role(Role::Viewer))),
     )
     .unwrap();
 }

@@ -11,38 +11,38 @@ use meridian_wire::v1::billing_fact::Fact;
 use rpds::RedBlackTreeMapSync;
 
 use super::error::{CatalogError, malformed_error};
-use super::fields::{parse_principal, to_u16};
-use super::outbox::Outbox;
+use super::fields::{field_to_u16, parse_principal};
+use super::outbox::BillingFactOutbox;
 
 /// The catalog's billing state. Cheap to clone, because versions share unchanged data.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Billing {
+pub struct BillingState {
     pub(super) metering_start: Option<Arc<MeteringStart>>,
-    pub(super) outbox: Outbox,
+    pub(super) fact_outbox: BillingFactOutbox,
     pub(super) organisations: RedBlackTreeMapSync<String, OrganisationRow>,
     /// The name of each tenant's organisation.
     pub(super) tenant_organisations: RedBlackTreeMapSync<TenantId, String>,
     pub(super) rate_cards: RedBlackTreeMapSync<String, RateCardRow>,
     /// The last version of each deleted rate card. Invoices refer to a card by name and version, so a new card with the
     /// same name continues the numbering.
-    pub(super) deleted_card_versions: RedBlackTreeMapSync<String, u64>,
+    pub(super) deleted_rate_card_versions: RedBlackTreeMapSync<String, u64>,
     pub(super) tenant_quotas: RedBlackTreeMapSync<TenantId, Arc<v1::Quota>>,
     pub(super) principal_quotas: RedBlackTreeMapSync<PrincipalName, Arc<v1::Quota>>,
     pub(super) quota_version: u64,
-    pub(super) terms_version: u64,
+    pub(super) invoicing_terms_version: u64,
     /// Number of organisations ever created, which is also the last id assigned.
-    pub(super) organisations_created: u64,
+    pub(super) created_organisation_count: u64,
     pub(super) invoice_count: u64,
     pub(super) credit_note_count: u64,
 }
 
 /// Implementing `Eq` is sound because the protobuf messages contain no floats.
-impl Eq for Billing {}
+impl Eq for BillingState {}
 
 /// The metering settings, and the streams and incarnations that existed when metering started.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct MeteringStart {
-    pub metering: v1::Metering,
+    pub settings: v1::Metering,
     /// The first stream id that was unassigned when metering started.
     pub first_metered_stream: StreamId,
     pub initial_incarnations: BTreeMap<RegionId, Incarnation>,
@@ -87,10 +87,10 @@ fn rows_starting_at<'a, T>(
     rows.range::<String, _>((Bound::Included(name.to_owned()), Bound::Unbounded)).map(|(_, row)| row)
 }
 
-impl Billing {
+impl BillingState {
     /// The start time and window length of metering. `None` if usage is not metered.
-    pub fn metering(&self) -> Option<&v1::Metering> {
-        self.metering_start.as_ref().map(|start| &start.metering)
+    pub fn metering_settings(&self) -> Option<&v1::Metering> {
+        self.metering_start.as_ref().map(|start| &start.settings)
     }
 
     /// Whether both the stream and the origin existed before metering started.
@@ -105,19 +105,19 @@ impl Billing {
 
     /// Sequence number of the newest billing fact (a record of a billing change), or 0 if there is none.
     pub fn last_fact_number(&self) -> u64 {
-        self.outbox.last_fact_number()
+        self.fact_outbox.last_fact_number()
     }
 
     /// Iterates over the billing facts (records of billing changes) not yet known to be durable in the usage stream,
     /// oldest first.
     pub fn pending_facts(&self) -> impl Iterator<Item = &Arc<v1::BillingFact>> {
-        self.outbox.pending_facts()
+        self.fact_outbox.pending_facts()
     }
 
     /// Returns a counter that increases with each change to an organisation or rate card, and with each invoice and
     /// credit note. Billing commands carry it, so that the catalog can reject a command computed from outdated data.
-    pub fn terms_version(&self) -> u64 {
-        self.terms_version
+    pub fn invoicing_terms_version(&self) -> u64 {
+        self.invoicing_terms_version
     }
 
     pub fn organisation(&self, name: &str) -> Option<&OrganisationRow> {
@@ -142,19 +142,22 @@ impl Billing {
         rows_starting_at(&self.organisations, name)
     }
 
-    pub fn card(&self, name: &str) -> Option<&RateCardRow> {
+    pub fn rate_card(&self, name: &str) -> Option<&RateCardRow> {
         self.rate_cards.get(name)
     }
 
     /// Iterates over rate cards in name order, starting at `name`.
-    pub fn cards_from<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a RateCardRow> + use<'a> {
+    pub fn rate_cards_starting_at<'a>(
+        &'a self,
+        name: &str,
+    ) -> impl Iterator<Item = &'a RateCardRow> + use<'a> {
         rows_starting_at(&self.rate_cards, name)
     }
 
     /// Returns the version that the next rate card called `name` will get.
-    pub fn next_card_version(&self, name: &str) -> u64 {
-        let last_version = self.card(name).map(|row| row.card.version);
-        last_version.or_else(|| self.deleted_card_versions.get(name).copied()).unwrap_or(0) + 1
+    pub fn next_rate_card_version(&self, name: &str) -> u64 {
+        let last_version = self.rate_card(name).map(|row| row.card.version);
+        last_version.or_else(|| self.deleted_rate_card_versions.get(name).copied()).unwrap_or(0) + 1
     }
 
     pub fn tenant_quota(&self, tenant: TenantId) -> Option<&Arc<v1::Quota>> {
@@ -183,13 +186,13 @@ impl Billing {
     /// Queues a billing fact (a record of a billing change) for the usage stream, if usage is metered.
     pub(super) fn record_fact(&mut self, fact: Fact, now: Timestamp) {
         if self.metering_start.is_some() {
-            self.outbox.push(fact, now);
+            self.fact_outbox.push(fact, now);
         }
     }
 
-    /// Queues a billing fact that affects invoices, and increments `terms_version`.
-    pub(super) fn record_terms_fact(&mut self, fact: Fact, now: Timestamp) {
-        self.terms_version += 1;
+    /// Queues a billing fact that affects invoices, and increments `invoicing_terms_version`.
+    pub(super) fn record_invoicing_terms_fact(&mut self, fact: Fact, now: Timestamp) {
+        self.invoicing_terms_version += 1;
         self.record_fact(fact, now);
     }
 }
@@ -200,7 +203,7 @@ fn clone_row<T: Clone>(row: &Arc<T>) -> T {
 
 /// Converts the billing state for a snapshot. Returns `None` if billing was never used, so that the snapshot has the
 /// same bytes as older builds write.
-pub(super) fn to_snapshot(billing: &Billing) -> Option<v1::CatalogBillingState> {
+pub(super) fn billing_to_snapshot(billing: &BillingState) -> Option<v1::CatalogBillingState> {
     let metering_start = billing.metering_start.as_deref();
     let origin = |(region, incarnation): (&RegionId, &Incarnation)| v1::Origin {
         region: region.0.into(),
@@ -216,8 +219,8 @@ pub(super) fn to_snapshot(billing: &Billing) -> Option<v1::CatalogBillingState> 
         card: Some(clone_row(&row.card)),
         sealed_through: row.last_invoiced_month.clone(),
     };
-    (*billing != Billing::default()).then(|| v1::CatalogBillingState {
-        metering: billing.metering().copied(),
+    (*billing != BillingState::default()).then(|| v1::CatalogBillingState {
+        metering: billing.metering_settings().copied(),
         first_metered_stream_id: metering_start
             .map_or(0, |metering_start| metering_start.first_metered_stream.0),
         origins_at_start: metering_start
@@ -230,44 +233,46 @@ pub(super) fn to_snapshot(billing: &Billing) -> Option<v1::CatalogBillingState> 
         organisations: billing.organisations().map(organisation).collect(),
         rate_cards: billing.rate_cards.values().map(card).collect(),
         deleted_rate_cards: billing
-            .deleted_card_versions
+            .deleted_rate_card_versions
             .iter()
             .map(|(name, last_version)| (name.clone(), *last_version))
             .collect(),
         tenant_quotas: billing.tenant_quotas().map(|(tenant, quota)| (tenant.0, clone_row(quota))).collect(),
         principal_quotas: billing.principal_quotas.values().map(clone_row).collect(),
         quota_version: billing.quota_version,
-        terms_version: billing.terms_version,
-        organisations_made: billing.organisations_created,
+        terms_version: billing.invoicing_terms_version,
+        organisations_made: billing.created_organisation_count,
         invoices: billing.invoice_count,
         credit_notes: billing.credit_note_count,
     })
 }
 
 /// Restores the billing state from a snapshot.
-pub(super) fn from_snapshot(state: Option<v1::CatalogBillingState>) -> Result<Billing, CatalogError> {
+pub(super) fn billing_from_snapshot(
+    state: Option<v1::CatalogBillingState>,
+) -> Result<BillingState, CatalogError> {
     let state = state.unwrap_or_default();
     let incarnation = |origin: &v1::Origin| {
-        let region = RegionId(to_u16("region", origin.region)?);
-        Ok((region, Incarnation(to_u16("incarnation", origin.incarnation)?)))
+        let region = RegionId(field_to_u16("region", origin.region)?);
+        Ok((region, Incarnation(field_to_u16("incarnation", origin.incarnation)?)))
     };
     let initial_incarnations =
         state.origins_at_start.iter().map(incarnation).collect::<Result<_, CatalogError>>()?;
     let first_metered_stream = StreamId(state.first_metered_stream_id);
     let tenant_quotas = state.tenant_quotas.into_iter();
-    let mut billing = Billing {
+    let mut billing = BillingState {
         metering_start: state
             .metering
-            .map(|metering| Arc::new(MeteringStart { metering, first_metered_stream, initial_incarnations })),
-        outbox: Outbox::from_rows(state.last_fact, state.waiting),
-        deleted_card_versions: state.deleted_rate_cards.into_iter().collect(),
+            .map(|settings| Arc::new(MeteringStart { settings, first_metered_stream, initial_incarnations })),
+        fact_outbox: BillingFactOutbox::from_rows(state.last_fact, state.waiting),
+        deleted_rate_card_versions: state.deleted_rate_cards.into_iter().collect(),
         tenant_quotas: tenant_quotas.map(|(tenant, quota)| (TenantId(tenant), Arc::new(quota))).collect(),
         quota_version: state.quota_version,
-        terms_version: state.terms_version,
-        organisations_created: state.organisations_made,
+        invoicing_terms_version: state.terms_version,
+        created_organisation_count: state.organisations_made,
         invoice_count: state.invoices,
         credit_note_count: state.credit_notes,
-        ..Billing::default()
+        ..BillingState::default()
     };
     for v1::CatalogOrganisation { organisation, sealed_through: last_invoiced_month, currency, budgets } in
         state.organisations

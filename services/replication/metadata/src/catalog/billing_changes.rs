@@ -11,19 +11,19 @@ use meridian_types::Timestamp;
 use meridian_wire::v1;
 use meridian_wire::v1::billing_fact::Fact;
 
-use super::billing::{Billing, RateCardRow};
+use super::billing::{BillingState, RateCardRow};
 use super::command::BillingChange;
 use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error, malformed_error};
 use super::fields::{check_labels, check_name};
 use super::metering::start_metering;
 use super::organisations::put_organisation;
 use super::quotas::{delete_quota, put_quota};
-use super::reply::{Outcome, Reply};
+use super::reply::{CommandOutcome, Reply};
 use super::state::Catalog;
 use crate::catalog::FeatureLevel;
 
 /// Size limit of a rate card's text.
-pub const MAX_CARD_BYTES: usize = 64 * 1024;
+pub const MAX_RATE_CARD_BYTES: usize = 64 * 1024;
 /// Maximum number of rate cards. The limit exists because every node keeps all rate cards in memory.
 const MAX_RATE_CARDS: usize = 1000;
 
@@ -40,7 +40,7 @@ pub fn format_invoice_number(kind: v1::invoice::Kind, count: u64) -> String {
 }
 
 /// The feature level that a billing command requires.
-pub(super) fn required_billing_level(command: &v1::CatalogBilling) -> FeatureLevel {
+pub(super) fn required_billing_feature_level(command: &v1::CatalogBilling) -> FeatureLevel {
     match command.change {
         Some(BillingChange::ContinueNumbers(_)) => FeatureLevel::V0_3,
         _ => FeatureLevel::Billing,
@@ -58,7 +58,7 @@ pub(super) fn change_billing(catalog: &mut Catalog, command: v1::CatalogBilling,
         })
     };
     let mut first_invoice_number = 0;
-    let changed = match change.ok_or_else(|| malformed_error("the billing change is empty"))? {
+    let has_changed = match change.ok_or_else(|| malformed_error("the billing change is empty"))? {
         BillingChange::StartMetering(window_ms) => start_metering(catalog, window_ms, now)?,
         BillingChange::PutOrganisation(organisation) => {
             put_organisation(catalog, organisation, expected_version, now)?
@@ -73,7 +73,7 @@ pub(super) fn change_billing(catalog: &mut Catalog, command: v1::CatalogBilling,
         BillingChange::PutRateCard(card) => {
             catalog.billing.put_rate_card(card, require_terms_version()?, now)?
         }
-        BillingChange::DeleteRateCard(name) => catalog.billing.delete_card(&name)?,
+        BillingChange::DeleteRateCard(name) => catalog.billing.delete_rate_card(&name)?,
         BillingChange::Seal(invoice_batch) => {
             first_invoice_number = catalog.billing.invoice_count + 1;
             catalog.billing.seal_invoices(invoice_batch.invoices, require_terms_version()?, now)?
@@ -83,7 +83,7 @@ pub(super) fn change_billing(catalog: &mut Catalog, command: v1::CatalogBilling,
             catalog.billing.issue_credit_note(note, require_terms_version()?, now)?
         }
         BillingChange::Published(last_published_fact) => {
-            catalog.billing.outbox.remove_through(last_published_fact)
+            catalog.billing.fact_outbox.remove_published_facts(last_published_fact)
         }
         BillingChange::ContinueNumbers(restored_numbers) => {
             let v1::CatalogInvoiceNumbers { invoices, credit_notes, organisation, opening_balance } =
@@ -99,13 +99,13 @@ pub(super) fn change_billing(catalog: &mut Catalog, command: v1::CatalogBilling,
             continues_numbering || balance_changed
         }
     };
-    Ok(Outcome::BillingChanged { changed, revision: catalog.revision + 1, first_invoice_number })
+    Ok(CommandOutcome::BillingChanged { has_changed, revision: catalog.revision + 1, first_invoice_number })
 }
 
-impl Billing {
-    fn check_terms_version(&self, terms_version: u64) -> Result<(), CatalogError> {
-        if terms_version == self.terms_version {
-            return self.outbox.check_capacity();
+impl BillingState {
+    fn check_invoicing_terms_version(&self, terms_version: u64) -> Result<(), CatalogError> {
+        if terms_version == self.invoicing_terms_version {
+            return self.fact_outbox.check_capacity();
         }
         let message = "an organisation, rate card or invoice was changed concurrently; try again";
         Err(catalog_error(Code::VersionConflict, message))
@@ -115,14 +115,15 @@ impl Billing {
     ///
     /// # Errors
     /// [`CatalogError`] if the card would be rejected.
-    pub fn check_card(&self, card: &v1::RateCard) -> Result<(), CatalogError> {
+    pub fn check_rate_card(&self, card: &v1::RateCard) -> Result<(), CatalogError> {
         let v1::RateCard { name, text, currency, .. } = card;
         check_name("a rate card", name)?;
-        if text.len() > MAX_CARD_BYTES {
-            let message = format!("the rate card has {} bytes; the maximum is {MAX_CARD_BYTES}", text.len());
+        if text.len() > MAX_RATE_CARD_BYTES {
+            let message =
+                format!("the rate card has {} bytes; the maximum is {MAX_RATE_CARD_BYTES}", text.len());
             return Err(malformed_error(message));
         }
-        let Some(existing) = self.card(name) else {
+        let Some(existing) = self.rate_card(name) else {
             let message =
                 format!("the limit of {MAX_RATE_CARDS} rate cards is reached; delete an unused one");
             return if self.rate_cards.size() < MAX_RATE_CARDS {
@@ -155,25 +156,26 @@ impl Billing {
         terms_version: u64,
         now: Timestamp,
     ) -> Result<bool, CatalogError> {
-        let existing_card = self.card(&card.name);
+        let existing_card = self.rate_card(&card.name);
         if existing_card.is_some_and(|existing_card| existing_card.card.text == card.text) {
             return Ok(false);
         }
-        self.check_card(&card)?;
-        self.check_terms_version(terms_version)?;
+        self.check_rate_card(&card)?;
+        self.check_invoicing_terms_version(terms_version)?;
         let last_invoiced_month =
             existing_card.map(|existing_card| existing_card.last_invoiced_month.clone()).unwrap_or_default();
-        let card = v1::RateCard { version: self.next_card_version(&card.name), changed_at_ms: now.0, ..card };
+        let card =
+            v1::RateCard { version: self.next_rate_card_version(&card.name), changed_at_ms: now.0, ..card };
         // If metering has not started, this call records no fact, because `start_metering` will record all rate cards.
-        self.record_terms_fact(Fact::RateCard(card.clone()), now);
-        self.deleted_card_versions.remove_mut(&card.name);
+        self.record_invoicing_terms_fact(Fact::RateCard(card.clone()), now);
+        self.deleted_rate_card_versions.remove_mut(&card.name);
         self.rate_cards
             .insert_mut(card.name.clone(), RateCardRow { card: Arc::new(card), last_invoiced_month });
         Ok(true)
     }
 
-    fn delete_card(&mut self, name: &str) -> Result<bool, CatalogError> {
-        let Some(version) = self.card(name).map(|row| row.card.version) else { return Ok(false) };
+    fn delete_rate_card(&mut self, name: &str) -> Result<bool, CatalogError> {
+        let Some(version) = self.rate_card(name).map(|row| row.card.version) else { return Ok(false) };
         if let Some(row) = self.organisations().find(|row| row.organisation.rate_card == name) {
             let message = format!(
                 "rate card {name} is assigned to organisation {}; assign another rate card to the \
@@ -183,8 +185,8 @@ impl Billing {
             return Err(catalog_error(Code::CardInUse, message));
         }
         self.rate_cards.remove_mut(name);
-        self.deleted_card_versions.insert_mut(name.to_owned(), version);
-        self.terms_version += 1;
+        self.deleted_rate_card_versions.insert_mut(name.to_owned(), version);
+        self.invoicing_terms_version += 1;
         Ok(true)
     }
 
@@ -230,7 +232,7 @@ impl Billing {
     }
 
     fn check_metering_started(&self) -> Result<(), CatalogError> {
-        self.metering()
+        self.metering_settings()
             .map(drop)
             .ok_or_else(|| malformed_error("cannot bill before usage metering has started"))
     }
@@ -242,7 +244,7 @@ impl Billing {
         now: Timestamp,
     ) -> Result<bool, CatalogError> {
         self.check_metering_started()?;
-        self.check_terms_version(terms_version)?;
+        self.check_invoicing_terms_version(terms_version)?;
         let mut billed_organisations = BTreeSet::new();
         for invoice in &invoices {
             let v1::Invoice { organisation: name, month, .. } = invoice;
@@ -273,7 +275,7 @@ impl Billing {
             }
             self.invoice_count += 1;
             let number = format_invoice_number(invoice.kind(), self.invoice_count);
-            self.record_terms_fact(Fact::Invoice(v1::Invoice { number, ..invoice }), now);
+            self.record_invoicing_terms_fact(Fact::Invoice(v1::Invoice { number, ..invoice }), now);
         }
         Ok(has_changed)
     }
@@ -286,13 +288,16 @@ impl Billing {
         now: Timestamp,
     ) -> Result<bool, CatalogError> {
         self.check_metering_started()?;
-        self.check_terms_version(terms_version)?;
+        self.check_invoicing_terms_version(terms_version)?;
         if note.kind() != v1::invoice::Kind::CreditNote || note.corrects.is_empty() {
             return Err(malformed_error("a credit note must specify the invoice that it corrects"));
         }
         self.credit_note_count += 1;
         let credit_note_number = format_invoice_number(note.kind(), self.credit_note_count);
-        self.record_terms_fact(Fact::Invoice(v1::Invoice { number: credit_note_number, ..note }), now);
+        self.record_invoicing_terms_fact(
+            Fact::Invoice(v1::Invoice { number: credit_note_number, ..note }),
+            now,
+        );
         Ok(true)
     }
 }

@@ -9,7 +9,7 @@ use crate::catalog::FeatureLevel;
 
 /// Applies an encoded change. Asserts that a rejection leaves the state unchanged and that the state survives a
 /// snapshot.
-fn apply_checked(catalog: &mut Catalog, change: Change) -> Reply {
+fn apply_checked(catalog: &mut Catalog, change: CatalogChange) -> Reply {
     let catalog_before = catalog.clone();
     let reply =
         reply_from_bytes(&StateMachine::apply(catalog, &command_at(5, change).to_bytes()).unwrap()).unwrap();
@@ -28,14 +28,18 @@ fn apply_billing_at_version(
     change: BillingChange,
     version: Option<u64>,
 ) -> Result<bool, CatalogErrorCode> {
-    match apply_checked(catalog, Change::billing(change, version)).map_err(|error| error.code)? {
-        Outcome::BillingChanged { changed, revision, .. } if revision == catalog.revision() => Ok(changed),
+    match apply_checked(catalog, CatalogChange::from_billing_change(change, version))
+        .map_err(|error| error.code)?
+    {
+        CommandOutcome::BillingChanged { has_changed, revision, .. } if revision == catalog.revision() => {
+            Ok(has_changed)
+        }
         other => panic!("{other:?}"),
     }
 }
 
 fn apply_access(catalog: &mut Catalog, change: AccessChange) {
-    apply_checked(catalog, Change::ChangeAccess(change)).unwrap();
+    apply_checked(catalog, CatalogChange::ChangeAccess(change)).unwrap();
 }
 
 fn catalog_with_tenants(names: &[&str]) -> Catalog {
@@ -48,7 +52,7 @@ fn catalog_with_tenants(names: &[&str]) -> Catalog {
 
 fn create_stream(catalog: &mut Catalog, name: &str, partitions: u32) -> StreamId {
     match apply_checked(catalog, create_stream_change(name, partitions)) {
-        Ok(Outcome::StreamCreated { stream, .. }) => stream.id,
+        Ok(CommandOutcome::StreamCreated { stream, .. }) => stream.id,
         other => panic!("{other:?}"),
     }
 }
@@ -69,7 +73,7 @@ fn put_card(catalog: &mut Catalog, name: &str, text: &str, currency: &str) -> Re
     apply_billing_at_version(
         catalog,
         BillingChange::PutRateCard(card),
-        Some(catalog.billing().terms_version()),
+        Some(catalog.billing().invoicing_terms_version()),
     )
 }
 
@@ -91,7 +95,7 @@ fn seal_invoices(catalog: &mut Catalog, invoices: &[(&str, &str)]) -> Result<boo
     apply_billing_at_version(
         catalog,
         BillingChange::Seal(v1::CatalogInvoices { invoices }),
-        Some(catalog.billing().terms_version()),
+        Some(catalog.billing().invoicing_terms_version()),
     )
 }
 
@@ -124,7 +128,7 @@ fn drain_facts(catalog: &mut Catalog) -> Vec<String> {
 fn snapshot_omits_unused_billing_state() {
     let mut catalog = catalog_with_tenants(&["shop"]);
     let orders = create_stream(&mut catalog, "orders", 2);
-    apply_checked(&mut catalog, Change::DeleteStream(orders)).unwrap();
+    apply_checked(&mut catalog, CatalogChange::DeleteStream(orders)).unwrap();
     apply_access(&mut catalog, AccessChange::DeleteTenant("shop".parse().unwrap()));
     assert_eq!(v1::CatalogState::decode(catalog.snapshot()).unwrap().billing, None);
 
@@ -133,7 +137,7 @@ fn snapshot_omits_unused_billing_state() {
     assert_eq!(apply_billing(&mut catalog, start_metering), Err(CatalogErrorCode::FeatureLevel));
     let grant = AccessChange::CreateGrant("user:ada billing cluster".parse().unwrap());
     assert_eq!(
-        error_code(apply_checked(&mut catalog, Change::ChangeAccess(grant))),
+        error_code(apply_checked(&mut catalog, CatalogChange::ChangeAccess(grant))),
         CatalogErrorCode::FeatureLevel
     );
 }
@@ -141,7 +145,7 @@ fn snapshot_omits_unused_billing_state() {
 #[test]
 fn metering_starts_once_and_records_existing_objects() {
     let mut catalog = catalog_with_tenants(&["shop"]);
-    apply_checked(&mut catalog, Change::Audit(AuditChange::CreateStream)).unwrap();
+    apply_checked(&mut catalog, CatalogChange::Audit(AuditChange::CreateStream)).unwrap();
     let old_stream = create_stream(&mut catalog, "old", 1);
     assert_eq!(put_card(&mut catalog, "list", "a", "EUR"), Ok(true));
     let start_metering = BillingChange::StartMetering;
@@ -175,13 +179,13 @@ fn metering_starts_once_and_records_existing_objects() {
     assert!(meridian_types::limits::event_bytes(&usage_stream.settings.labels) > MAX_BILLING_COMMAND_BYTES);
     assert_eq!(usage_stream.settings.labels["window.ms"], "1000");
     assert_eq!(
-        error_code(apply_checked(&mut catalog, Change::DeleteStream(usage_stream.id))),
+        error_code(apply_checked(&mut catalog, CatalogChange::DeleteStream(usage_stream.id))),
         CatalogErrorCode::TenantInUse
     );
     assert_ne!(catalog.audit_stream(), Some(&usage_stream));
 
     let new_stream = create_stream(&mut catalog, "new", 1);
-    apply_checked(&mut catalog, Change::DeleteStream(old_stream)).unwrap();
+    apply_checked(&mut catalog, CatalogChange::DeleteStream(old_stream)).unwrap();
     assert_eq!(drain_facts(&mut catalog), ["stream new", "stream old deleted"]);
     let first_origin = Origin::first(RegionId(1));
     let restored_origin = Origin { incarnation: Incarnation(2), ..first_origin };
@@ -300,7 +304,7 @@ fn enforces_stream_and_partition_quotas() {
     let first_stream_id = create_stream(&mut catalog, "one", 3);
     assert_eq!(apply_billing(&mut catalog, put_quota_change(Some(2), Some(5))), Ok(true));
     assert_eq!(apply_billing(&mut catalog, put_quota_change(Some(2), Some(5))), Ok(false));
-    assert_eq!((catalog.billing().quota_version(), catalog.billing().metering()), (1, None));
+    assert_eq!((catalog.billing().quota_version(), catalog.billing().metering_settings()), (1, None));
 
     let quota_error =
         ApiError::from(apply_checked(&mut catalog, create_stream_change("two", 4)).unwrap_err());
@@ -315,8 +319,9 @@ fn enforces_stream_and_partition_quotas() {
         error_code(apply_checked(&mut catalog, create_stream_change("three", 1))),
         CatalogErrorCode::QuotaUsedUp
     );
-    let update_stream_change =
-        |settings| Change::UpdateStream(UpdateStream { id: second_stream, settings, expected_version: None });
+    let update_stream_change = |settings| {
+        CatalogChange::UpdateStream(UpdateStream { id: second_stream, settings, expected_version: None })
+    };
     assert_eq!(
         error_code(apply_checked(&mut catalog, update_stream_change(settings(3)))),
         CatalogErrorCode::QuotaUsedUp
@@ -331,7 +336,7 @@ fn enforces_stream_and_partition_quotas() {
         update_stream_change(StreamSettings { retention_ms: Some(9), ..settings(2) }),
     )
     .unwrap();
-    apply_checked(&mut catalog, Change::DeleteStream(first_stream_id)).unwrap();
+    apply_checked(&mut catalog, CatalogChange::DeleteStream(first_stream_id)).unwrap();
     assert_eq!(catalog.partition_count(TenantId::DEFAULT), 2);
 }
 
@@ -379,7 +384,7 @@ fn deleting_tenant_or_account_removes_its_quota_and_ownership() {
 fn never_reuses_rate_card_version() {
     let mut catalog = bootstrapped_catalog();
     assert_eq!(
-        put_card(&mut catalog, "list", &"x".repeat(MAX_CARD_BYTES + 1), "EUR"),
+        put_card(&mut catalog, "list", &"x".repeat(MAX_RATE_CARD_BYTES + 1), "EUR"),
         Err(CatalogErrorCode::Malformed)
     );
     let changed = ["a", "a", "b"].map(|text| put_card(&mut catalog, "list", text, "EUR"));
@@ -396,7 +401,7 @@ fn never_reuses_rate_card_version() {
         (Ok(true), Ok(false))
     );
     put_card(&mut catalog, "list", "b", "USD").unwrap();
-    assert_eq!(catalog.billing().card("list").unwrap().card.version, 3);
+    assert_eq!(catalog.billing().rate_card("list").unwrap().card.version, 3);
 }
 
 #[test]
@@ -408,7 +413,7 @@ fn numbers_invoices_without_gaps_and_rejects_stale_terms() {
         apply_billing(&mut catalog, put_organisation(organisation(name, "list", &[]))).unwrap();
     }
     let (invoices, terms_version) =
-        (vec![invoice(&catalog, "a", "2026-01")], catalog.billing().terms_version());
+        (vec![invoice(&catalog, "a", "2026-01")], catalog.billing().invoicing_terms_version());
     put_card(&mut catalog, "list", "b", "EUR").unwrap();
     assert_eq!(
         apply_billing_at_version(
@@ -420,7 +425,7 @@ fn numbers_invoices_without_gaps_and_rejects_stale_terms() {
     );
     drain_facts(&mut catalog);
 
-    let terms_version = catalog.billing().terms_version();
+    let terms_version = catalog.billing().invoicing_terms_version();
     assert_eq!(seal_invoices(&mut catalog, &[("a", "2026-01"), ("b", "2026-01")]), Ok(true));
     let card = v1::RateCard { name: "list".into(), currency: "EUR".into(), ..Default::default() };
     assert_eq!(
@@ -431,7 +436,7 @@ fn numbers_invoices_without_gaps_and_rejects_stale_terms() {
         assert_eq!(seal_invoices(&mut catalog, &duplicates), Err(CatalogErrorCode::MonthSealed));
     }
     assert_eq!(seal_invoices(&mut catalog, &[("b", "2026-02")]), Ok(true));
-    assert_eq!(catalog.billing().card("list").unwrap().last_invoiced_month, "2026-02");
+    assert_eq!(catalog.billing().rate_card("list").unwrap().last_invoiced_month, "2026-02");
 
     let credit_note_kind = v1::invoice::Kind::CreditNote.into();
     let credit_note = v1::Invoice {
@@ -439,7 +444,8 @@ fn numbers_invoices_without_gaps_and_rejects_stale_terms() {
         corrects: "INV-000001".into(),
         ..invoice(&catalog, "a", "2026-01")
     };
-    let (credit, version) = (BillingChange::Credit(credit_note), Some(catalog.billing().terms_version()));
+    let (credit, version) =
+        (BillingChange::Credit(credit_note), Some(catalog.billing().invoicing_terms_version()));
     assert_eq!(
         apply_billing(&mut catalog, credit.clone(),),
         Err(CatalogErrorCode::Malformed),
@@ -467,17 +473,19 @@ fn full_billing_outbox_blocks_creation_but_not_deletion() {
     apply_billing(&mut catalog, BillingChange::StartMetering(1000)).unwrap();
     let oversized_card = v1::RateCard { text: "x".repeat(64 << 20), ..Default::default() };
     catalog.billing.record_fact(Fact::RateCard(oversized_card), Timestamp(5));
-    let create_shop_tenant = Change::ChangeAccess(AccessChange::CreateTenant("shop".parse().unwrap()));
+    let create_shop_tenant = CatalogChange::ChangeAccess(AccessChange::CreateTenant("shop".parse().unwrap()));
     for creation in [
         create_stream_change("more", 1),
         create_shop_tenant,
-        Change::billing(put_organisation(organisation("acme", "", &[])), None),
+        CatalogChange::from_billing_change(put_organisation(organisation("acme", "", &[])), None),
     ] {
         assert_eq!(error_code(catalog.apply(command_at(6, creation))), CatalogErrorCode::FactsFull);
     }
-    catalog.apply(command_at(6, Change::Audit(AuditChange::CreateStream))).unwrap();
-    catalog.apply(command_at(6, Change::DeleteStream(orders))).unwrap();
-    catalog.apply(command_at(7, Change::billing(BillingChange::Published(u64::MAX), None))).unwrap();
+    catalog.apply(command_at(6, CatalogChange::Audit(AuditChange::CreateStream))).unwrap();
+    catalog.apply(command_at(6, CatalogChange::DeleteStream(orders))).unwrap();
+    catalog
+        .apply(command_at(7, CatalogChange::from_billing_change(BillingChange::Published(u64::MAX), None)))
+        .unwrap();
     create_stream(&mut catalog, "more", 1);
     assert_eq!(drain_facts(&mut catalog), ["stream more"]);
 }
@@ -486,7 +494,7 @@ fn full_billing_outbox_blocks_creation_but_not_deletion() {
 fn only_billing_commands_may_be_large() {
     let max_command_bytes_for = |change| Catalog::max_command_bytes(&command_at(1, change).to_bytes());
     assert_eq!(
-        max_command_bytes_for(Change::billing(BillingChange::Published(1), None)),
+        max_command_bytes_for(CatalogChange::from_billing_change(BillingChange::Published(1), None)),
         MAX_BILLING_COMMAND_BYTES
     );
     assert_eq!(max_command_bytes_for(create_stream_change("orders", 1)), 48 * 1024);
@@ -530,11 +538,11 @@ fn add_region(catalog: &mut Catalog, name: &str, founder: u32, is_witness: bool)
         name: RegionName::new(name).unwrap(),
         shard_count: 4,
         founders: vec![NodeId(founder)],
-        history_from: None,
+        copy_history_from: None,
         is_witness,
-        replace: false,
+        replaces_incomplete_region: false,
     };
-    apply_checked(catalog, Change::Region(RegionChange::Add(add))).unwrap();
+    apply_checked(catalog, CatalogChange::Region(RegionChange::Add(add))).unwrap();
 }
 
 #[test]
@@ -545,15 +553,15 @@ fn records_added_and_removed_regions_but_no_witness() {
     assert_eq!(drain_facts(&mut catalog), ["metering 1000", "region us", "region eu", "tenant default"]);
 
     add_region(&mut catalog, "ap", 4, false);
-    apply_checked(&mut catalog, Change::RegisterNode(node_row(3, 3, 0xD3))).unwrap();
+    apply_checked(&mut catalog, CatalogChange::RegisterNode(node_row(3, 3, 0xD3))).unwrap();
     assert!(drain_facts(&mut catalog).is_empty());
-    apply_checked(&mut catalog, Change::RegisterNode(node_row(4, 4, 0xD4))).unwrap();
-    apply_checked(&mut catalog, Change::RegisterNode(node_row(5, 4, 0xD5))).unwrap();
+    apply_checked(&mut catalog, CatalogChange::RegisterNode(node_row(4, 4, 0xD4))).unwrap();
+    apply_checked(&mut catalog, CatalogChange::RegisterNode(node_row(5, 4, 0xD5))).unwrap();
     assert_eq!(drain_facts(&mut catalog), ["region ap"]);
 
     for region in [3, 4, 4] {
-        let force = RemovalStep::Force { surviving_seqs: BTreeMap::new() };
-        apply_checked(&mut catalog, Change::RemoveRegion(RegionId(region), force)).unwrap();
+        let force = RegionRemovalStep::Force { surviving_seqs: BTreeMap::new() };
+        apply_checked(&mut catalog, CatalogChange::RemoveRegion(RegionId(region), force)).unwrap();
     }
     assert_eq!(drain_facts(&mut catalog), ["region 4 removed"]);
 }
@@ -567,20 +575,22 @@ fn records_regions_that_store_restricted_stream() {
         |region: &str| StreamSettings { regions: [RegionName::new(region).unwrap()].into(), ..settings(1) };
     let name = StreamName::new("orders").unwrap();
     let create = CreateStream { tenant: TenantId::DEFAULT, name, settings: settings_in("eu") };
-    let Ok(Outcome::StreamCreated { stream, .. }) = apply_checked(&mut catalog, Change::CreateStream(create))
+    let Ok(CommandOutcome::StreamCreated { stream, .. }) =
+        apply_checked(&mut catalog, CatalogChange::CreateStream(create))
     else {
         panic!("the stream was not created")
     };
     assert_eq!(drain_facts(&mut catalog), ["stream regions [2]", "stream orders"]);
 
     let update = UpdateStream { id: stream.id, settings: settings_in("us"), expected_version: None };
-    apply_checked(&mut catalog, Change::UpdateStream(update)).unwrap();
+    apply_checked(&mut catalog, CatalogChange::UpdateStream(update)).unwrap();
     assert_eq!(drain_facts(&mut catalog), ["stream regions [1, 2]"], "eu stores the stream while it drains");
-    let set = catalog.set_of(&stream).unwrap();
-    let finish = ShardSetChange::FinishDraining { set: set.id(), region: RegionId(2), version: set.version };
-    apply_checked(&mut catalog, Change::ShardSets(finish)).unwrap();
+    let set = catalog.shard_set_of(&stream).unwrap();
+    let finish =
+        ShardSetChange::FinishDraining { set: set.id(), region: RegionId(2), expected_version: set.version };
+    apply_checked(&mut catalog, CatalogChange::ShardSets(finish)).unwrap();
     assert_eq!(drain_facts(&mut catalog), ["stream regions [1]"]);
 
-    apply_checked(&mut catalog, Change::DeleteStream(stream.id)).unwrap();
+    apply_checked(&mut catalog, CatalogChange::DeleteStream(stream.id)).unwrap();
     assert_eq!(drain_facts(&mut catalog), ["stream orders deleted"]);
 }

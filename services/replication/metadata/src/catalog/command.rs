@@ -3,7 +3,7 @@
 use std::fmt;
 
 use bytes::Bytes;
-use meridian_access::{Grant, HomeTenant, KeyId, PrincipalName, StoredKey};
+use meridian_access::{Grant, HomeTenant, KeyId, PrincipalName, StoredApiKey};
 use meridian_types::{
     ClusterUuid, Cursor, Incarnation, NodeId, RegionId, StreamId, StreamName, TenantId, TenantName,
     Timestamp, listed,
@@ -16,7 +16,7 @@ use uuid::Uuid;
 use super::links::UpdateLink;
 use super::past_incarnation::PastIncarnation;
 use super::region_change::RegionChange;
-use super::removal_step::RemovalStep;
+use super::removal_step::RegionRemovalStep;
 use super::rows::{NodeRow, RegionRow, ServiceAccountRow, StreamSettings};
 use super::shard_set_wire::ShardSetChange;
 use super::trim_times::TrimTimes;
@@ -38,21 +38,21 @@ pub struct Command {
     pub request_id: RequestId,
     /// Time of the proposal, by the proposer's clock.
     pub proposed_at: Timestamp,
-    pub change: Change,
+    pub change: CatalogChange,
 }
 
 impl Command {
     /// Creates a command with a random request id.
-    pub fn new(proposed_at: Timestamp, change: Change) -> Self {
+    pub fn new(proposed_at: Timestamp, change: CatalogChange) -> Self {
         Self { request_id: RequestId::random(), proposed_at, change }
     }
 }
 
 /// A change to the catalog.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Change {
+pub enum CatalogChange {
     /// Bootstraps the cluster. Valid only as the first command.
-    Genesis(Genesis),
+    BootstrapCluster(BootstrapCluster),
     /// Creates a stream, or returns the existing one if it has the same settings.
     CreateStream(CreateStream),
     /// Changes a stream's settings.
@@ -78,10 +78,10 @@ pub enum Change {
     /// Adds a region, or changes a region's state.
     Region(RegionChange),
     /// Starts, advances, cancels or forces the removal of a region.
-    RemoveRegion(RegionId, RemovalStep),
+    RemoveRegion(RegionId, RegionRemovalStep),
     /// Records which nodes have seen a stream's deletion, and which events published after the deletion were discarded
     /// or republished.
-    SettleDeletion(SettleDeletion),
+    RecordDeletionProgress(RecordDeletionProgress),
     /// Changes tenants or access control.
     ChangeAccess(AccessChange),
     /// Creates the audit stream or updates its pending events.
@@ -97,11 +97,11 @@ pub enum Change {
 }
 
 /// Implementing `Eq` is sound because the billing and schema messages contain no floats.
-impl Eq for Change {}
+impl Eq for CatalogChange {}
 
-impl Change {
+impl CatalogChange {
     /// A command for home streams.
-    pub fn home(change: HomeChange) -> Self {
+    pub fn from_home_change(change: HomeChange) -> Self {
         Self::Homes(Box::new(v1::CatalogHomeChange { change: Some(change) }))
     }
 
@@ -114,7 +114,7 @@ impl Change {
     }
 
     /// A billing command. `CatalogBilling` in catalog.proto describes which changes need an `expected_version`.
-    pub fn billing(change: BillingChange, expected_version: Option<u64>) -> Self {
+    pub fn from_billing_change(change: BillingChange, expected_version: Option<u64>) -> Self {
         Self::Billing(Box::new(v1::CatalogBilling { expected_version, change: Some(change) }))
     }
 }
@@ -130,7 +130,7 @@ pub enum AccessChange {
     CreateServiceAccount(ServiceAccountRow),
     /// Deletes a service account with its keys and grants.
     DeleteServiceAccount(PrincipalName),
-    CreateApiKey(StoredKey),
+    CreateApiKey(StoredApiKey),
     RevokeApiKey(KeyId),
     CreateGrant(Grant),
     DeleteGrant(Grant),
@@ -140,7 +140,7 @@ pub enum AccessChange {
     /// existing home tenant.
     SetHomeTenant(PrincipalName, Option<HomeTenant>),
     /// Clears a service account's description.
-    ClearDescription(PrincipalName),
+    ClearAccountDescription(PrincipalName),
 }
 
 /// A change to the audit stream, or to the audit events that the catalog buffers until they can be published.
@@ -149,14 +149,14 @@ pub enum AuditChange {
     /// Creates the audit stream if it does not exist.
     CreateStream,
     /// Stores an audit event in the catalog until its region can publish it.
-    Buffer(Bytes),
+    BufferEvent(Bytes),
     /// Removes the buffered audit events with these numbers, because they are now in the audit stream.
-    Published(Vec<u64>),
+    RemovePublishedEvents(Vec<u64>),
 }
 
 /// The command that bootstraps a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Genesis {
+pub struct BootstrapCluster {
     /// Permanent identity of the cluster.
     pub cluster: ClusterUuid,
     /// Initial feature level, at least 1.
@@ -164,7 +164,7 @@ pub struct Genesis {
     /// The regions, each at incarnation 1.
     pub regions: Vec<RegionRow>,
     /// The cluster's founding nodes, which are the catalog's first Raft voters.
-    pub nodes: Vec<NodeRow>,
+    pub founders: Vec<NodeRow>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -185,14 +185,14 @@ pub struct UpdateStream {
 
 /// The command that records the progress of a stream deletion.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SettleDeletion {
+pub struct RecordDeletionProgress {
     pub stream: StreamId,
     /// Nodes that have seen the deletion, and that hold no unresolved events published after it. An operator resolves
     /// such events by discarding or republishing them.
     pub acked_nodes: Vec<NodeId>,
     /// The cursor before which an operator has discarded or republished the stray events (those published after the
     /// deletion).
-    pub resolved_before: Option<Cursor>,
+    pub stray_events_resolved_before: Option<Cursor>,
 }
 
 /// The command that restores a region under a new incarnation.
@@ -200,10 +200,10 @@ pub struct SettleDeletion {
 pub struct RestoreRegion {
     pub region: RegionId,
     /// Must match the region's current incarnation, so that concurrent requests restore it only once.
-    pub incarnation: Incarnation,
+    pub expected_incarnation: Incarnation,
     /// The voter set that lost a majority of its members. It is the set of either the region's placement group or one
     /// of the region's shards.
-    pub voters: Vec<NodeId>,
+    pub voters_without_quorum: Vec<NodeId>,
     /// Nodes whose disks are lost or abandoned. Their ids and disks are rejected permanently.
     pub lost_nodes: Vec<NodeId>,
     /// The data that survives from ended incarnations of this region and of other regions.
@@ -216,11 +216,11 @@ pub struct RestoreRegion {
 
 impl fmt::Display for RestoreRegion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { region, incarnation, voters, lost_nodes, .. } = self;
+        let Self { region, expected_incarnation, voters_without_quorum, lost_nodes, .. } = self;
         write!(
             f,
-            "region {region} after incarnation {incarnation}; voters: {}; lost: {}",
-            listed(voters),
+            "region {region} after incarnation {expected_incarnation}; voters: {}; lost: {}",
+            listed(voters_without_quorum),
             listed(lost_nodes)
         )
     }

@@ -14,74 +14,85 @@ use meridian_wire::v1::catalog_reply::Reply as WireReply;
 use uuid::Uuid;
 
 use super::command::{
-    AuditChange, Change, Command, CreateStream, Genesis, RequestId, RestoreRegion, SettleDeletion,
-    UpdateStream,
+    AuditChange, BootstrapCluster, CatalogChange, Command, CreateStream, RecordDeletionProgress, RequestId,
+    RestoreRegion, UpdateStream,
 };
 use super::error::{CatalogError, CatalogErrorCode, malformed_error};
-use super::fields::{invalid_name_error, parse_cursor, parse_uuid, to_u16};
-use super::past_incarnation::{PastIncarnation, from_legacy_field};
+use super::fields::{field_to_u16, invalid_name_error, parse_cursor, parse_uuid};
+use super::past_incarnation::{PastIncarnation, past_incarnation_from_legacy_seqs};
 use super::region_state::RegionState;
 use super::removal_step::{removal_from_wire, removal_to_wire};
-use super::reply::{Outcome, Reply};
+use super::reply::{CommandOutcome, Reply};
 use super::rows::{
     NodeRow, RegionRetention, RegionRow, StreamDeletion, StreamRow, StreamSettings, TenantRow,
 };
 use super::shard_set_wire::{
-    priority_from_wire, priority_to_wire, range_from_wire, range_to_wire, region_names_from_wire,
+    priority_from_wire, priority_to_wire, region_names_from_wire, shard_range_from_wire, shard_range_to_wire,
 };
 
 impl From<&Command> for v1::CatalogCommand {
     fn from(command: &Command) -> Self {
         let change = match &command.change {
-            Change::Genesis(genesis) => WireChange::Genesis(v1::CatalogGenesis {
+            CatalogChange::BootstrapCluster(genesis) => WireChange::Genesis(v1::CatalogGenesis {
                 cluster_uuid: genesis.cluster.to_string(),
                 feature_level: genesis.feature_level,
                 regions: genesis.regions.iter().map(Into::into).collect(),
-                nodes: genesis.nodes.iter().map(Into::into).collect(),
+                nodes: genesis.founders.iter().map(Into::into).collect(),
             }),
-            Change::CreateStream(create) => WireChange::CreateStream(v1::CatalogCreateStream {
+            CatalogChange::CreateStream(create) => WireChange::CreateStream(v1::CatalogCreateStream {
                 tenant_id: create.tenant.0,
                 name: create.name.to_string(),
                 settings: Some((&create.settings).into()),
             }),
-            Change::UpdateStream(update) => WireChange::UpdateStream(v1::CatalogUpdateStream {
+            CatalogChange::UpdateStream(update) => WireChange::UpdateStream(v1::CatalogUpdateStream {
                 stream_id: update.id.0,
                 settings: Some((&update.settings).into()),
                 expected_version: update.expected_version.unwrap_or(0),
             }),
-            Change::RecordTrimTimes(times) => WireChange::NoteTrimTimes(times.into()),
-            Change::PutShareGroup(row) => WireChange::PutShareGroup(row.clone()),
-            Change::UpdateLink(update) => WireChange::UpdateLink(update.into()),
-            Change::ShardSets(change) => WireChange::ChangeShardSets(change.into()),
-            Change::TrimStream(trim_cursor) => {
+            CatalogChange::RecordTrimTimes(times) => WireChange::NoteTrimTimes(times.into()),
+            CatalogChange::PutShareGroup(row) => WireChange::PutShareGroup(row.clone()),
+            CatalogChange::UpdateLink(update) => WireChange::UpdateLink(update.into()),
+            CatalogChange::ShardSets(change) => WireChange::ChangeShardSets(change.into()),
+            CatalogChange::TrimStream(trim_cursor) => {
                 WireChange::TrimStream(v1::CatalogTrimStream { before: trim_cursor.to_bytes().into() })
             }
-            Change::DeleteStream(id) => WireChange::DeleteStream(v1::CatalogDeleteStream { stream_id: id.0 }),
-            Change::RegisterNode(node) => {
+            CatalogChange::DeleteStream(id) => {
+                WireChange::DeleteStream(v1::CatalogDeleteStream { stream_id: id.0 })
+            }
+            CatalogChange::RegisterNode(node) => {
                 WireChange::RegisterNode(v1::CatalogRegisterNode { node: Some(node.into()) })
             }
-            Change::RemoveNode(id) => WireChange::RemoveNode(v1::CatalogRemoveNode { id: id.0 }),
-            Change::RestoreRegion(restore) => WireChange::RestoreRegion(v1::CatalogRestoreRegion {
+            CatalogChange::RemoveNode(id) => WireChange::RemoveNode(v1::CatalogRemoveNode { id: id.0 }),
+            CatalogChange::RestoreRegion(restore) => WireChange::RestoreRegion(v1::CatalogRestoreRegion {
                 region: u32::from(restore.region.0),
-                incarnation: u32::from(restore.incarnation.0),
-                voters: restore.voters.iter().map(|node| node.0).collect(),
+                incarnation: u32::from(restore.expected_incarnation.0),
+                voters: restore.voters_without_quorum.iter().map(|node| node.0).collect(),
                 lost: restore.lost_nodes.iter().map(|node| node.0).collect(),
                 recovered: Vec::new(),
                 past: restore.past_incarnations.iter().map(Into::into).collect(),
             }),
-            Change::SettleDeletion(settle) => WireChange::SettleDeletion(v1::CatalogSettleDeletion {
-                stream_id: settle.stream.0,
-                heard: settle.acked_nodes.iter().map(|node| node.0).collect(),
-                decided: settle.resolved_before.as_ref().map(Cursor::to_bytes).unwrap_or_default().into(),
-            }),
-            Change::ChangeAccess(change) => WireChange::ChangeAccess(change.into()),
-            Change::Region(change) => WireChange::ChangeRegion(change.into()),
-            Change::RemoveRegion(region, step) => WireChange::RemoveRegion(removal_to_wire(*region, step)),
-            Change::Audit(change) => WireChange::Audit(change.into()),
-            Change::Billing(change) => WireChange::Billing(v1::CatalogBilling::clone(change)),
-            Change::Homes(change) => WireChange::ChangeHomes(v1::CatalogHomeChange::clone(change)),
-            Change::Schemas(change) => WireChange::ChangeSchemas(v1::SchemaCommand::clone(change)),
-            Change::RaiseFeatureLevel(level) => {
+            CatalogChange::RecordDeletionProgress(settle) => {
+                WireChange::SettleDeletion(v1::CatalogSettleDeletion {
+                    stream_id: settle.stream.0,
+                    heard: settle.acked_nodes.iter().map(|node| node.0).collect(),
+                    decided: settle
+                        .stray_events_resolved_before
+                        .as_ref()
+                        .map(Cursor::to_bytes)
+                        .unwrap_or_default()
+                        .into(),
+                })
+            }
+            CatalogChange::ChangeAccess(change) => WireChange::ChangeAccess(change.into()),
+            CatalogChange::Region(change) => WireChange::ChangeRegion(change.into()),
+            CatalogChange::RemoveRegion(region, step) => {
+                WireChange::RemoveRegion(removal_to_wire(*region, step))
+            }
+            CatalogChange::Audit(change) => WireChange::Audit(change.into()),
+            CatalogChange::Billing(change) => WireChange::Billing(v1::CatalogBilling::clone(change)),
+            CatalogChange::Homes(change) => WireChange::ChangeHomes(v1::CatalogHomeChange::clone(change)),
+            CatalogChange::Schemas(change) => WireChange::ChangeSchemas(v1::SchemaCommand::clone(change)),
+            CatalogChange::RaiseFeatureLevel(level) => {
                 WireChange::RaiseFeatureLevel(v1::CatalogRaiseFeatureLevel { level: *level })
             }
         };
@@ -98,70 +109,72 @@ impl TryFrom<v1::CatalogCommand> for Command {
 
     fn try_from(wire: v1::CatalogCommand) -> Result<Self, CatalogError> {
         let change = match wire.change.ok_or_else(|| malformed_error("the command contains no change"))? {
-            WireChange::Genesis(genesis) => Change::Genesis(Genesis {
+            WireChange::Genesis(genesis) => CatalogChange::BootstrapCluster(BootstrapCluster {
                 cluster: ClusterUuid(parse_uuid("cluster uuid", &genesis.cluster_uuid)?),
                 feature_level: genesis.feature_level,
                 regions: genesis.regions.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
-                nodes: genesis.nodes.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
+                founders: genesis.nodes.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
             }),
-            WireChange::CreateStream(create) => Change::CreateStream(CreateStream {
+            WireChange::CreateStream(create) => CatalogChange::CreateStream(CreateStream {
                 tenant: TenantId(create.tenant_id),
                 name: StreamName::new(create.name).map_err(|e| invalid_name_error(&e))?,
                 settings: settings_from_wire(create.settings)?,
             }),
-            WireChange::UpdateStream(update) => Change::UpdateStream(UpdateStream {
+            WireChange::UpdateStream(update) => CatalogChange::UpdateStream(UpdateStream {
                 id: StreamId(update.stream_id),
                 settings: settings_from_wire(update.settings)?,
                 expected_version: (update.expected_version > 0).then_some(update.expected_version),
             }),
-            WireChange::TrimStream(trim) => Change::TrimStream(parse_cursor(&trim.before)?),
-            WireChange::NoteTrimTimes(times) => Change::RecordTrimTimes(times.try_into()?),
-            WireChange::PutShareGroup(row) => Change::PutShareGroup(row),
-            WireChange::UpdateLink(update) => Change::UpdateLink(update.try_into()?),
-            WireChange::ChangeShardSets(change) => Change::ShardSets(change.try_into()?),
-            WireChange::DeleteStream(delete) => Change::DeleteStream(StreamId(delete.stream_id)),
-            WireChange::RegisterNode(register) => Change::RegisterNode(
+            WireChange::TrimStream(trim) => CatalogChange::TrimStream(parse_cursor(&trim.before)?),
+            WireChange::NoteTrimTimes(times) => CatalogChange::RecordTrimTimes(times.try_into()?),
+            WireChange::PutShareGroup(row) => CatalogChange::PutShareGroup(row),
+            WireChange::UpdateLink(update) => CatalogChange::UpdateLink(update.try_into()?),
+            WireChange::ChangeShardSets(change) => CatalogChange::ShardSets(change.try_into()?),
+            WireChange::DeleteStream(delete) => CatalogChange::DeleteStream(StreamId(delete.stream_id)),
+            WireChange::RegisterNode(register) => CatalogChange::RegisterNode(
                 register
                     .node
                     .ok_or_else(|| malformed_error("the registration contains no node"))?
                     .try_into()?,
             ),
-            WireChange::RemoveNode(remove) => Change::RemoveNode(NodeId(remove.id)),
+            WireChange::RemoveNode(remove) => CatalogChange::RemoveNode(NodeId(remove.id)),
             WireChange::RestoreRegion(restore) => {
-                let region = RegionId(to_u16("region", restore.region)?);
-                let incarnation = Incarnation(to_u16("incarnation", restore.incarnation)?);
-                Change::RestoreRegion(RestoreRegion {
+                let region = RegionId(field_to_u16("region", restore.region)?);
+                let expected_incarnation = Incarnation(field_to_u16("incarnation", restore.incarnation)?);
+                CatalogChange::RestoreRegion(RestoreRegion {
                     region,
-                    incarnation,
-                    voters: restore.voters.into_iter().map(NodeId).collect(),
+                    expected_incarnation,
+                    voters_without_quorum: restore.voters.into_iter().map(NodeId).collect(),
                     lost_nodes: restore.lost.into_iter().map(NodeId).collect(),
                     past_incarnations: past_incarnations_from_wire(
                         region,
-                        incarnation.0,
+                        expected_incarnation.0,
                         restore.recovered,
                         restore.past,
                     )?,
                 })
             }
-            WireChange::SettleDeletion(settle) => Change::SettleDeletion(SettleDeletion {
-                stream: StreamId(settle.stream_id),
-                acked_nodes: settle.heard.into_iter().map(NodeId).collect(),
-                resolved_before: Some(settle.decided)
-                    .filter(|bytes| !bytes.is_empty())
-                    .map(|b| parse_cursor(&b))
-                    .transpose()?,
-            }),
-            WireChange::ChangeAccess(change) => Change::ChangeAccess(change.try_into()?),
-            WireChange::ChangeRegion(change) => Change::Region(change.try_into()?),
+            WireChange::SettleDeletion(settle) => {
+                CatalogChange::RecordDeletionProgress(RecordDeletionProgress {
+                    stream: StreamId(settle.stream_id),
+                    acked_nodes: settle.heard.into_iter().map(NodeId).collect(),
+                    stray_events_resolved_before: Some(settle.decided)
+                        .filter(|bytes| !bytes.is_empty())
+                        .map(|b| parse_cursor(&b))
+                        .transpose()?,
+                })
+            }
+            WireChange::ChangeAccess(change) => CatalogChange::ChangeAccess(change.try_into()?),
+            WireChange::ChangeRegion(change) => CatalogChange::Region(change.try_into()?),
             WireChange::RemoveRegion(removal) => {
                 let (region, step) = removal_from_wire(removal)?;
-                Change::RemoveRegion(region, step)
+                CatalogChange::RemoveRegion(region, step)
             }
-            WireChange::Audit(change) => Change::Audit(change.try_into()?),
-            WireChange::Billing(change) => Change::Billing(Box::new(change)),
-            WireChange::ChangeHomes(change) => Change::Homes(Box::new(change)),
-            WireChange::ChangeSchemas(change) => Change::Schemas(Box::new(change)),
-            WireChange::RaiseFeatureLevel(raise) => Change::RaiseFeatureLevel(raise.level),
+            WireChange::Audit(change) => CatalogChange::Audit(change.try_into()?),
+            WireChange::Billing(change) => CatalogChange::Billing(Box::new(change)),
+            WireChange::ChangeHomes(change) => CatalogChange::Homes(Box::new(change)),
+            WireChange::ChangeSchemas(change) => CatalogChange::Schemas(Box::new(change)),
+            WireChange::RaiseFeatureLevel(raise) => CatalogChange::RaiseFeatureLevel(raise.level),
         };
         Ok(Self {
             request_id: parse_request_id(&wire.request_id)?,
@@ -175,8 +188,8 @@ impl From<&AuditChange> for v1::CatalogAudit {
     fn from(change: &AuditChange) -> Self {
         let change = match change {
             AuditChange::CreateStream => WireAudit::Open(v1::CatalogOpenAudit {}),
-            AuditChange::Buffer(event) => WireAudit::Keep(event.clone()),
-            AuditChange::Published(numbers) => {
+            AuditChange::BufferEvent(event) => WireAudit::Keep(event.clone()),
+            AuditChange::RemovePublishedEvents(numbers) => {
                 WireAudit::Published(v1::CatalogAuditPublished { numbers: numbers.clone() })
             }
         };
@@ -193,8 +206,8 @@ impl TryFrom<v1::CatalogAudit> for AuditChange {
                 malformed_error("internal error: a request to change the audit stream specifies no operation")
             })? {
                 WireAudit::Open(_) => Self::CreateStream,
-                WireAudit::Keep(event) => Self::Buffer(event),
-                WireAudit::Published(published) => Self::Published(published.numbers),
+                WireAudit::Keep(event) => Self::BufferEvent(event),
+                WireAudit::Published(published) => Self::RemovePublishedEvents(published.numbers),
             },
         )
     }
@@ -209,7 +222,7 @@ fn past_incarnations_from_wire(
     wire: Vec<v1::PastShards>,
 ) -> Result<Vec<PastIncarnation>, CatalogError> {
     let past_incarnations = wire.into_iter().map(PastIncarnation::try_from);
-    from_legacy_field(region, ended_incarnation, legacy_recovered_seqs)
+    past_incarnation_from_legacy_seqs(region, ended_incarnation, legacy_recovered_seqs)
         .map(Ok)
         .into_iter()
         .chain(past_incarnations)
@@ -294,7 +307,7 @@ impl From<&RegionRow> for v1::CatalogRegion {
             },
             added_at_ms: region.added_at.map(|time| time.0),
             activated_at_ms: region.activated_at.map(|time| time.0),
-            history_from_ms: region.history_from.map(|time| time.0),
+            history_from_ms: region.copy_history_from.map(|time| time.0),
             removal: region.removal.map(Into::into),
         }
     }
@@ -304,17 +317,18 @@ impl TryFrom<v1::CatalogRegion> for RegionRow {
     type Error = CatalogError;
 
     fn try_from(wire: v1::CatalogRegion) -> Result<Self, CatalogError> {
-        let (id, incarnation) = (to_u16("region", wire.id)?, to_u16("incarnation", wire.incarnation)?);
+        let (id, incarnation) =
+            (field_to_u16("region", wire.id)?, field_to_u16("incarnation", wire.incarnation)?);
         Ok(Self {
             id: RegionId(id),
             state: wire.state().into(),
             added_at: wire.added_at_ms.map(Timestamp),
             activated_at: wire.activated_at_ms.map(Timestamp),
-            history_from: wire.history_from_ms.map(Timestamp),
+            copy_history_from: wire.history_from_ms.map(Timestamp),
             removal: wire.removal.map(Into::into),
             name: RegionName::new(wire.name).map_err(|e| invalid_name_error(&e))?,
             incarnation: Incarnation(incarnation),
-            shard_count: to_u16("shards", wire.shards)?,
+            shard_count: field_to_u16("shards", wire.shards)?,
             founders: wire.founders.into_iter().map(NodeId).collect(),
             past_incarnations: past_incarnations_from_wire(
                 RegionId(id),
@@ -335,8 +349,8 @@ impl From<&NodeRow> for v1::CatalogNode {
             peer_address: node.peer_address.clone(),
             client_address: node.client_address.clone(),
             max_feature_level: node.max_feature_level,
-            added: node.added_after_genesis,
-            replaces: node.replaces.map_or(0, |replaced_node| replaced_node.0),
+            added: node.added_after_bootstrap,
+            replaces: node.replaced_node.map_or(0, |replaced_node| replaced_node.0),
         }
     }
 }
@@ -347,20 +361,24 @@ impl TryFrom<v1::CatalogNode> for NodeRow {
     fn try_from(wire: v1::CatalogNode) -> Result<Self, CatalogError> {
         Ok(Self {
             id: NodeId(wire.id),
-            region: RegionId(to_u16("region", wire.region)?),
+            region: RegionId(field_to_u16("region", wire.region)?),
             disk: DiskUuid(parse_uuid("disk uuid", &wire.disk_uuid)?),
             peer_address: wire.peer_address,
             client_address: wire.client_address,
             max_feature_level: wire.max_feature_level,
-            added_after_genesis: wire.added,
-            replaces: (wire.replaces > 0).then_some(NodeId(wire.replaces)),
+            added_after_bootstrap: wire.added,
+            replaced_node: (wire.replaces > 0).then_some(NodeId(wire.replaces)),
         })
     }
 }
 
 impl From<&TenantRow> for v1::CatalogTenant {
     fn from(tenant: &TenantRow) -> Self {
-        Self { id: tenant.id.0, name: tenant.name.to_string(), shards: tenant.shards.map(range_to_wire) }
+        Self {
+            id: tenant.id.0,
+            name: tenant.name.to_string(),
+            shards: tenant.shard_set_shards.map(shard_range_to_wire),
+        }
     }
 }
 
@@ -371,7 +389,7 @@ impl TryFrom<v1::CatalogTenant> for TenantRow {
         Ok(Self {
             id: TenantId(wire.id),
             name: TenantName::new(wire.name).map_err(|e| invalid_name_error(&e))?,
-            shards: wire.shards.map(range_from_wire).transpose()?,
+            shard_set_shards: wire.shards.map(shard_range_from_wire).transpose()?,
         })
     }
 }
@@ -386,7 +404,7 @@ impl From<&StreamRow> for v1::CatalogStream {
             created_at_ms: stream.created_at.0,
             version: stream.version,
             grown_from: stream.past_partition_counts.clone(),
-            shards: stream.shards.map(range_to_wire),
+            shards: stream.shard_set_shards.map(shard_range_to_wire),
         }
     }
 }
@@ -403,21 +421,21 @@ impl TryFrom<v1::CatalogStream> for StreamRow {
             created_at: Timestamp(wire.created_at_ms),
             version: wire.version,
             past_partition_counts: wire.grown_from,
-            shards: wire.shards.map(range_from_wire).transpose()?,
+            shard_set_shards: wire.shards.map(shard_range_from_wire).transpose()?,
         })
     }
 }
 
 impl From<&StreamDeletion> for v1::CatalogDeletion {
     fn from(deletion: &StreamDeletion) -> Self {
-        let pending_nodes = deletion.pending_nodes.iter();
+        let pending_nodes = deletion.unconfirmed_nodes.iter();
         Self {
             stream: Some(deletion.stream.as_ref().into()),
             at_ms: deletion.deleted_at.0,
             unheard: pending_nodes
                 .map(|(node, region)| v1::CatalogUnheard { node: node.0, region: u32::from(region.0) })
                 .collect(),
-            decided: deletion.resolved_before.to_bytes().into(),
+            decided: deletion.stray_events_resolved_before.to_bytes().into(),
         }
     }
 }
@@ -435,67 +453,71 @@ impl TryFrom<v1::CatalogDeletion> for StreamDeletion {
         Ok(Self {
             stream: Arc::new(stream.try_into()?),
             deleted_at: Timestamp(wire.at_ms),
-            pending_nodes: pending_nodes
-                .map(|row| Ok((NodeId(row.node), RegionId(to_u16("region", row.region)?))))
+            unconfirmed_nodes: pending_nodes
+                .map(|row| Ok((NodeId(row.node), RegionId(field_to_u16("region", row.region)?))))
                 .collect::<Result<_, CatalogError>>()?,
-            resolved_before: parse_cursor(&wire.decided)?,
+            stray_events_resolved_before: parse_cursor(&wire.decided)?,
         })
     }
 }
 
-impl From<&Outcome> for v1::CatalogReply {
-    fn from(outcome: &Outcome) -> Self {
+impl From<&CommandOutcome> for v1::CatalogReply {
+    fn from(outcome: &CommandOutcome) -> Self {
         let reply = match outcome {
-            Outcome::Bootstrapped(cluster) => {
+            CommandOutcome::Bootstrapped(cluster) => {
                 WireReply::Founded(v1::CatalogFounded { cluster_uuid: cluster.to_string() })
             }
-            Outcome::StreamCreated { stream, created } => {
+            CommandOutcome::StreamCreated { stream, is_new } => {
                 WireReply::StreamCreated(v1::CatalogStreamCreated {
                     stream: Some(stream.as_ref().into()),
-                    created: *created,
+                    created: *is_new,
                 })
             }
-            Outcome::StreamUpdated(stream) => {
+            CommandOutcome::StreamUpdated(stream) => {
                 WireReply::StreamUpdated(v1::CatalogStreamUpdated { stream: Some(stream.as_ref().into()) })
             }
-            Outcome::StreamDeleted(stream) => {
+            CommandOutcome::StreamDeleted(stream) => {
                 WireReply::StreamDeleted(v1::CatalogStreamDeleted { stream: Some(stream.as_ref().into()) })
             }
-            Outcome::StreamTrimmed(stream) => {
+            CommandOutcome::StreamTrimmed(stream) => {
                 WireReply::StreamTrimmed(v1::CatalogStreamTrimmed { stream_id: stream.0 })
             }
-            Outcome::NodeRegistered(node) => {
+            CommandOutcome::NodeRegistered(node) => {
                 WireReply::NodeRegistered(v1::CatalogNodeRegistered { node: Some(node.as_ref().into()) })
             }
-            Outcome::NodeRemoved(id) => WireReply::NodeRemoved(v1::CatalogNodeRemoved { id: id.0 }),
-            Outcome::RegionRestored(region) => {
+            CommandOutcome::NodeRemoved(id) => WireReply::NodeRemoved(v1::CatalogNodeRemoved { id: id.0 }),
+            CommandOutcome::RegionRestored(region) => {
                 WireReply::RegionRestored(v1::CatalogRegionRestored { region: Some(region.as_ref().into()) })
             }
-            Outcome::RegionChanged(region) => WireReply::RegionChanged(region.as_ref().into()),
-            Outcome::DeletionSettled(stream) => {
+            CommandOutcome::RegionChanged(region) => WireReply::RegionChanged(region.as_ref().into()),
+            CommandOutcome::DeletionProgressRecorded(stream) => {
                 WireReply::DeletionSettled(v1::CatalogDeletionSettled { stream_id: stream.0 })
             }
-            Outcome::AccessChanged(changed) => {
+            CommandOutcome::AccessChanged(changed) => {
                 WireReply::AccessChanged(v1::CatalogAccessChanged { changed: *changed })
             }
-            Outcome::AuditUpdated => WireReply::AuditNoted(v1::CatalogAuditNoted {}),
-            &Outcome::LinkUpdated(changed) => WireReply::LinkUpdated(v1::CatalogLinkUpdated { changed }),
-            &Outcome::ShardSetsChanged(changed) => {
+            CommandOutcome::AuditUpdated => WireReply::AuditNoted(v1::CatalogAuditNoted {}),
+            &CommandOutcome::LinkUpdated(changed) => {
+                WireReply::LinkUpdated(v1::CatalogLinkUpdated { changed })
+            }
+            &CommandOutcome::ShardSetsChanged(changed) => {
                 WireReply::ShardSetsChanged(v1::CatalogShardSetChanged { changed })
             }
-            Outcome::ShareGroupStored(changed) => {
+            CommandOutcome::ShareGroupStored(changed) => {
                 WireReply::ShareGroupStored(v1::CatalogShareGroupStored { changed: *changed })
             }
-            &Outcome::BillingChanged { changed, revision, first_invoice_number } => {
+            &CommandOutcome::BillingChanged { has_changed: changed, revision, first_invoice_number } => {
                 WireReply::BillingChanged(v1::CatalogBillingChanged {
                     changed,
                     revision,
                     first_number: first_invoice_number,
                 })
             }
-            &Outcome::HomesChanged(changed) => WireReply::HomesChanged(v1::CatalogHomeChanged { changed }),
-            Outcome::SchemasChanged(reply) => WireReply::SchemasChanged(*reply),
-            Outcome::FeatureLevelRaised(level) => {
+            &CommandOutcome::HomesChanged(changed) => {
+                WireReply::HomesChanged(v1::CatalogHomeChanged { changed })
+            }
+            CommandOutcome::SchemasChanged(reply) => WireReply::SchemasChanged(*reply),
+            CommandOutcome::FeatureLevelRaised(level) => {
                 WireReply::FeatureLevelRaised(v1::CatalogFeatureLevelRaised { level: *level })
             }
         };
@@ -527,35 +549,37 @@ pub(super) fn reply_from_wire(wire: v1::CatalogReply) -> Result<Reply, CatalogEr
             return Ok(Err(CatalogError { code, message: refused.message, details: refused.details }));
         }
         WireReply::Founded(founded) => {
-            Outcome::Bootstrapped(ClusterUuid(parse_uuid("cluster uuid", &founded.cluster_uuid)?))
+            CommandOutcome::Bootstrapped(ClusterUuid(parse_uuid("cluster uuid", &founded.cluster_uuid)?))
         }
         WireReply::StreamCreated(created) => {
-            Outcome::StreamCreated { stream: decode_stream(created.stream)?, created: created.created }
+            CommandOutcome::StreamCreated { stream: decode_stream(created.stream)?, is_new: created.created }
         }
-        WireReply::StreamUpdated(updated) => Outcome::StreamUpdated(decode_stream(updated.stream)?),
-        WireReply::StreamDeleted(deleted) => Outcome::StreamDeleted(decode_stream(deleted.stream)?),
-        WireReply::StreamTrimmed(trimmed) => Outcome::StreamTrimmed(StreamId(trimmed.stream_id)),
-        WireReply::NodeRegistered(registered) => Outcome::NodeRegistered(Arc::new(
+        WireReply::StreamUpdated(updated) => CommandOutcome::StreamUpdated(decode_stream(updated.stream)?),
+        WireReply::StreamDeleted(deleted) => CommandOutcome::StreamDeleted(decode_stream(deleted.stream)?),
+        WireReply::StreamTrimmed(trimmed) => CommandOutcome::StreamTrimmed(StreamId(trimmed.stream_id)),
+        WireReply::NodeRegistered(registered) => CommandOutcome::NodeRegistered(Arc::new(
             registered.node.ok_or_else(|| malformed_error("the reply contains no node"))?.try_into()?,
         )),
-        WireReply::NodeRemoved(removed) => Outcome::NodeRemoved(NodeId(removed.id)),
-        WireReply::RegionRestored(restored) => Outcome::RegionRestored(Arc::new(
+        WireReply::NodeRemoved(removed) => CommandOutcome::NodeRemoved(NodeId(removed.id)),
+        WireReply::RegionRestored(restored) => CommandOutcome::RegionRestored(Arc::new(
             restored.region.ok_or_else(|| malformed_error("the reply contains no region"))?.try_into()?,
         )),
-        WireReply::RegionChanged(region) => Outcome::RegionChanged(Arc::new(region.try_into()?)),
-        WireReply::DeletionSettled(settled) => Outcome::DeletionSettled(StreamId(settled.stream_id)),
-        WireReply::AccessChanged(access) => Outcome::AccessChanged(access.changed),
-        WireReply::AuditNoted(_) => Outcome::AuditUpdated,
-        WireReply::ShareGroupStored(reply) => Outcome::ShareGroupStored(reply.changed),
-        WireReply::LinkUpdated(reply) => Outcome::LinkUpdated(reply.changed),
-        WireReply::ShardSetsChanged(reply) => Outcome::ShardSetsChanged(reply.changed),
+        WireReply::RegionChanged(region) => CommandOutcome::RegionChanged(Arc::new(region.try_into()?)),
+        WireReply::DeletionSettled(settled) => {
+            CommandOutcome::DeletionProgressRecorded(StreamId(settled.stream_id))
+        }
+        WireReply::AccessChanged(access) => CommandOutcome::AccessChanged(access.changed),
+        WireReply::AuditNoted(_) => CommandOutcome::AuditUpdated,
+        WireReply::ShareGroupStored(reply) => CommandOutcome::ShareGroupStored(reply.changed),
+        WireReply::LinkUpdated(reply) => CommandOutcome::LinkUpdated(reply.changed),
+        WireReply::ShardSetsChanged(reply) => CommandOutcome::ShardSetsChanged(reply.changed),
         WireReply::BillingChanged(v1::CatalogBillingChanged {
             changed,
             revision,
             first_number: first_invoice_number,
-        }) => Outcome::BillingChanged { changed, revision, first_invoice_number },
-        WireReply::HomesChanged(reply) => Outcome::HomesChanged(reply.changed),
-        WireReply::SchemasChanged(reply) => Outcome::SchemasChanged(reply),
-        WireReply::FeatureLevelRaised(raised) => Outcome::FeatureLevelRaised(raised.level),
+        }) => CommandOutcome::BillingChanged { has_changed: changed, revision, first_invoice_number },
+        WireReply::HomesChanged(reply) => CommandOutcome::HomesChanged(reply.changed),
+        WireReply::SchemasChanged(reply) => CommandOutcome::SchemasChanged(reply),
+        WireReply::FeatureLevelRaised(raised) => CommandOutcome::FeatureLevelRaised(raised.level),
     }))
 }

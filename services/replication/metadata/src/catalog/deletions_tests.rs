@@ -8,7 +8,7 @@ use crate::catalog::FeatureLevel;
 fn tracks_deletion_until_every_node_acknowledges() {
     let mut catalog = bootstrapped_catalog();
     catalog.apply(command_at(5, create_stream_change("orders", 4))).unwrap();
-    catalog.apply(command_at(6, Change::DeleteStream(StreamId(1)))).unwrap();
+    catalog.apply(command_at(6, CatalogChange::DeleteStream(StreamId(1)))).unwrap();
     catalog.apply(command_at(7, create_stream_change("orders", 4))).unwrap();
     let settle = |catalog: &mut Catalog, acked_nodes: &[u32], resolved_offsets: &[(u16, u64)]| {
         let mut cursor = Cursor::start(StreamId(1));
@@ -16,48 +16,52 @@ fn tracks_deletion_until_every_node_acknowledges() {
             cursor.set(Origin::first(RegionId(*region)), Partition(0), Offset(*next_offset));
         }
         let acked_nodes = acked_nodes.iter().copied().map(NodeId).collect();
-        let settlement = SettleDeletion { stream: StreamId(1), acked_nodes, resolved_before: Some(cursor) };
-        catalog.apply(command_at(8, Change::SettleDeletion(settlement))).unwrap();
+        let settlement = RecordDeletionProgress {
+            stream: StreamId(1),
+            acked_nodes,
+            stray_events_resolved_before: Some(cursor),
+        };
+        catalog.apply(command_at(8, CatalogChange::RecordDeletionProgress(settlement))).unwrap();
     };
     let lane = |region, partition| Lane {
         stream: StreamId(1),
         partition: Partition(partition),
         origin: Origin::first(RegionId(region)),
     };
-    let deletion = catalog.deletion(StreamId(1)).unwrap();
+    let deletion = catalog.stream_deletion(StreamId(1)).unwrap();
     assert_eq!(
-        (deletion.deleted_at, deletion.pending_nodes.len()),
+        (deletion.deleted_at, deletion.unconfirmed_nodes.len()),
         (Timestamp(6), 2),
         "no node has reported yet"
     );
 
     // Region 1 has seen the deletion. At that point it had mirrored region 2's events only up to offset 30.
     settle(&mut catalog, &[1], &[(1, 50), (2, 30)]);
-    let deletion = catalog.deletion(StreamId(1)).unwrap();
+    let deletion = catalog.stream_deletion(StreamId(1)).unwrap();
     assert_eq!(deletion.first_stray_offset(lane(1, 0)), None, "it takes nothing any more");
     assert_eq!(deletion.first_stray_offset(lane(2, 0)), Some(Offset(30)));
     assert_eq!(deletion.first_stray_offset(lane(2, 1)), Some(Offset(0)));
     assert_eq!(deletion.first_stray_offset(Lane { stream: StreamId(2), ..lane(2, 0) }), None);
-    assert_eq!(deletion.resolved_before.lanes().count(), 1, "what is settled is not kept");
+    assert_eq!(deletion.stray_events_resolved_before.lanes().count(), 1, "what is settled is not kept");
 
     settle(&mut catalog, &[], &[(2, 20)]);
     let next_offset_of =
-        |catalog: &Catalog| catalog.deletion(StreamId(1)).unwrap().first_stray_offset(lane(2, 0));
+        |catalog: &Catalog| catalog.stream_deletion(StreamId(1)).unwrap().first_stray_offset(lane(2, 0));
     assert_eq!(next_offset_of(&catalog), Some(Offset(30)), "a decision is not taken back");
     settle(&mut catalog, &[], &[(2, 130)]);
     assert_eq!(next_offset_of(&catalog), Some(Offset(130)));
     assert_eq!(Catalog::restore(&catalog.snapshot()).unwrap(), catalog);
     settle(&mut catalog, &[2], &[]);
-    assert_eq!(catalog.deletions().count(), 0);
+    assert_eq!(catalog.stream_deletions().count(), 0);
     settle(&mut catalog, &[2], &[]);
 
-    let wrong_stream_report = SettleDeletion {
+    let wrong_stream_report = RecordDeletionProgress {
         stream: StreamId(1),
         acked_nodes: vec![],
-        resolved_before: Some(Cursor::start(StreamId(2))),
+        stray_events_resolved_before: Some(Cursor::start(StreamId(2))),
     };
     assert_eq!(
-        error_code(catalog.apply(command_at(9, Change::SettleDeletion(wrong_stream_report)))),
+        error_code(catalog.apply(command_at(9, CatalogChange::RecordDeletionProgress(wrong_stream_report)))),
         CatalogErrorCode::Malformed
     );
 }
@@ -65,14 +69,19 @@ fn tracks_deletion_until_every_node_acknowledges() {
 #[test]
 fn does_not_track_deletions_below_feature_level() {
     let mut catalog = Catalog::default();
-    let old_genesis = Genesis { feature_level: FeatureLevel::NodeChanges.number(), ..genesis() };
-    catalog.apply(command_at(1, Change::Genesis(old_genesis))).unwrap();
+    let old_genesis =
+        BootstrapCluster { feature_level: FeatureLevel::NodeMembershipChanges.number(), ..genesis() };
+    catalog.apply(command_at(1, CatalogChange::BootstrapCluster(old_genesis))).unwrap();
     catalog.apply(command_at(5, create_stream_change("orders", 4))).unwrap();
-    catalog.apply(command_at(6, Change::DeleteStream(StreamId(1)))).unwrap();
-    assert_eq!(catalog.deletions().count(), 0);
-    let settle_deletion = SettleDeletion { stream: StreamId(1), acked_nodes: vec![], resolved_before: None };
+    catalog.apply(command_at(6, CatalogChange::DeleteStream(StreamId(1)))).unwrap();
+    assert_eq!(catalog.stream_deletions().count(), 0);
+    let settle_deletion = RecordDeletionProgress {
+        stream: StreamId(1),
+        acked_nodes: vec![],
+        stray_events_resolved_before: None,
+    };
     assert_eq!(
-        error_code(catalog.apply(command_at(7, Change::SettleDeletion(settle_deletion)))),
+        error_code(catalog.apply(command_at(7, CatalogChange::RecordDeletionProgress(settle_deletion)))),
         CatalogErrorCode::FeatureLevel
     );
 }
@@ -84,11 +93,12 @@ fn lists_deleted_streams_with_same_name() {
         catalog.apply(command_at(1, create_stream_change("orders", 1))).unwrap();
         catalog.apply(command_at(1, create_stream_change("other", 1))).unwrap();
         let id = catalog.stream_by_name(TenantId::DEFAULT, &StreamName::new("orders").unwrap()).unwrap().id;
-        catalog.apply(command_at(2, Change::DeleteStream(id))).unwrap();
+        catalog.apply(command_at(2, CatalogChange::DeleteStream(id))).unwrap();
     }
     catalog.apply(command_at(1, create_stream_change("orders", 1))).unwrap();
-    let deleted_predecessors_of =
-        |id| catalog.deleted_predecessors(catalog.stream(StreamId(id)).unwrap()).collect::<Vec<_>>();
+    let deleted_predecessors_of = |id| {
+        catalog.deleted_streams_with_same_name(catalog.stream(StreamId(id)).unwrap()).collect::<Vec<_>>()
+    };
     assert_eq!(deleted_predecessors_of(5), [StreamId(4), StreamId(3), StreamId(1)]);
     assert_eq!(deleted_predecessors_of(2), []);
 }

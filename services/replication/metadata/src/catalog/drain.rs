@@ -5,25 +5,25 @@ use std::collections::BTreeMap;
 use meridian_types::{NodeId, RegionId, Seq, ShardId, counted, listed};
 
 use super::region_state::RegionState;
-use super::shard_set_rows::Membership;
+use super::shard_set_rows::ShardSetMembership;
 use super::state::Catalog;
 
 /// A node's report on its logs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct NodeLogs {
+pub struct NodeLogReport {
     /// The catalog revision that the node had applied before it looked at its logs.
-    pub revision: u64,
-    pub shards: BTreeMap<ShardId, ShardLog>,
+    pub catalog_revision: u64,
+    pub shards: BTreeMap<ShardId, ReplicaLogReport>,
 }
 
 /// A node's report on one replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ShardLog {
+pub struct ReplicaLogReport {
     /// The last frame that is or may yet be committed: the last appended frame in the shard's origin, and the last
     /// applied frame in a mirror.
-    pub end: Seq,
+    pub end_seq: Seq,
     /// On the leader, the last applied frame that a majority of the replicas has. Zero on other nodes.
-    pub durable: Seq,
+    pub durable_seq: Seq,
     /// Whether a lane has an open transaction. Reported only in the shard's origin.
     pub has_open_transaction: bool,
 }
@@ -36,17 +36,17 @@ pub struct ShardLog {
 ///
 /// # Errors
 /// The unmet condition, as a phrase that follows "waiting for".
-pub fn check_drained(
+pub fn check_region_drained(
     catalog: &Catalog,
     region: RegionId,
     revision: u64,
-    reports: &BTreeMap<NodeId, NodeLogs>,
+    reports: &BTreeMap<NodeId, NodeLogReport>,
     is_included: impl Fn(ShardId) -> bool,
 ) -> Result<(), String> {
     let name = |id: RegionId| catalog.region(id).map(|row| row.name.to_string()).unwrap_or_default();
     let nodes_of = |id: RegionId| catalog.nodes().filter(move |node| node.region == id).map(|node| node.id);
     let silent_nodes: Vec<NodeId> = nodes_of(region)
-        .filter(|node| reports.get(node).is_none_or(|report| report.revision < revision))
+        .filter(|node| reports.get(node).is_none_or(|report| report.catalog_revision < revision))
         .collect();
     if !silent_nodes.is_empty() {
         let is_being_removed = catalog.region(region).is_some_and(|row| row.removal.is_some());
@@ -67,15 +67,15 @@ pub fn check_drained(
     let has_active_origin = |shard: ShardId| {
         let origin = shard.origin.region;
         origin != region
-            && !catalog.has_ended(shard.origin)
+            && !catalog.origin_has_ended(shard.origin)
             && catalog.region(origin).is_some_and(|row| row.state != RegionState::Draining)
-            && catalog.membership(origin, shard.no) == Some(Membership::Active)
+            && catalog.shard_set_membership(origin, shard.no) == Some(ShardSetMembership::Active)
     };
     let mut ends: BTreeMap<ShardId, Seq> = BTreeMap::new();
     for (&shard, log) in
         nodes_of(region).filter_map(|node| reports.get(&node)).flat_map(|report| &report.shards)
     {
-        if !is_included(shard) || has_active_origin(shard) || !catalog.may_store(region, shard.no) {
+        if !is_included(shard) || has_active_origin(shard) || !catalog.may_store_shard(region, shard.no) {
             continue;
         }
         if log.has_open_transaction {
@@ -85,12 +85,13 @@ pub fn check_drained(
             ));
         }
         let end = ends.entry(shard).or_default();
-        *end = log.end.max(*end);
+        *end = log.end_seq.max(*end);
     }
     let others =
         || catalog.active_regions().filter(|row| row.id != region && nodes_of(row.id).next().is_some());
-    let is_member =
-        |id: RegionId, shard: &ShardId| catalog.membership(id, shard.no) == Some(Membership::Active);
+    let is_member = |id: RegionId, shard: &ShardId| {
+        catalog.shard_set_membership(id, shard.no) == Some(ShardSetMembership::Active)
+    };
     // A stream's regions can change after the removal has begun.
     if ends.iter().any(|(shard, end)| *end > Seq::ZERO && !others().any(|row| is_member(row.id, shard))) {
         return Err(format!(
@@ -99,10 +100,11 @@ pub fn check_drained(
         ));
     }
     for other in others() {
-        let responses: Vec<&NodeLogs> = nodes_of(other.id).filter_map(|node| reports.get(&node)).collect();
+        let responses: Vec<&NodeLogReport> =
+            nodes_of(other.id).filter_map(|node| reports.get(&node)).collect();
         let is_missing = |(shard, end): &(&ShardId, &Seq)| {
             let logs = responses.iter().filter_map(|report| report.shards.get(*shard));
-            is_member(other.id, shard) && logs.map(|log| log.durable).max().unwrap_or_default() < **end
+            is_member(other.id, shard) && logs.map(|log| log.durable_seq).max().unwrap_or_default() < **end
         };
         let missing_count = ends.iter().filter(is_missing).count();
         if missing_count == 0 {
@@ -110,7 +112,7 @@ pub fn check_drained(
         }
         let cause = if responses.is_empty() {
             " (the region is unreachable)"
-        } else if catalog.link(region, other.id).pause.is_some() {
+        } else if catalog.link_settings(region, other.id).pause.is_some() {
             " (the link may be paused; see `meridian link list`)"
         } else {
             ""

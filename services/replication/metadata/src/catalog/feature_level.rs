@@ -8,20 +8,20 @@
 pub enum FeatureLevel {
     Initial = 1,
     /// Nodes can be added to a running cluster and removed from it.
-    NodeChanges = 2,
+    NodeMembershipChanges = 2,
     /// The catalog remembers a deleted stream until every node has applied the deletion.
-    Deletions = 3,
+    StreamDeletionTracking = 3,
     /// Tenants, principals and grants.
-    Access = 4,
+    AccessControl = 4,
     /// The audit stream and the auditor role.
     Audit = 5,
     /// Events can be deleted: by retention, by a trim, or with their stream.
     Retention = 6,
     /// Adds the stream setting `min_regions`. Also, a cluster that is bootstrapped at this level or later derives its
     /// stream IDs from the cluster's UUID.
-    MinRegions = 7,
+    MinRegionsSetting = 7,
     /// Consumer groups, work queues, and grants on a single group.
-    Groups = 8,
+    ConsumerGroups = 8,
     /// New API keys are stored with SCRAM credentials.
     Scram = 9,
     /// Transactional batches and their commit or abort markers.

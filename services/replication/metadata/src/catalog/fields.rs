@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use meridian_access::{PrincipalError, PrincipalName};
+use meridian_access::{PrincipalName, PrincipalNameError};
 use meridian_types::{Cursor, NameError, TenantName};
 use uuid::Uuid;
 
@@ -47,14 +47,14 @@ pub fn check_name(subject: &str, name: &str) -> Result<(), CatalogError> {
 }
 
 pub(super) fn parse_principal(name: &str) -> Result<PrincipalName, CatalogError> {
-    name.parse().map_err(|error: PrincipalError| malformed_error(error.to_string()))
+    name.parse().map_err(|error: PrincipalNameError| malformed_error(error.to_string()))
 }
 
 pub(super) fn invalid_name_error(error: &NameError) -> CatalogError {
     CatalogError::new(CatalogErrorCode::BadName, error.to_string())
 }
 
-pub(super) fn to_u16(field: &str, value: u32) -> Result<u16, CatalogError> {
+pub(super) fn field_to_u16(field: &str, value: u32) -> Result<u16, CatalogError> {
     u16::try_from(value).map_err(|_| malformed_error(format!("{field} {value} is out of range")))
 }
 

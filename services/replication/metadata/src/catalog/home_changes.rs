@@ -10,18 +10,18 @@ use meridian_wire::v1;
 use meridian_wire::v1::catalog_home_change::Change as HomeChange;
 
 use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error, malformed_error};
-use super::fields::{parse_cursor, to_u16};
+use super::fields::{field_to_u16, parse_cursor};
 use super::homes::voters_from_wire;
 use super::region_state::RegionState;
-use super::reply::{Outcome, Reply};
+use super::reply::{CommandOutcome, Reply};
 use super::rows::{RegionRow, StreamRow};
-use super::shard_set_rows::Membership;
+use super::shard_set_rows::ShardSetMembership;
 use super::state::Catalog;
 
 /// The fewest regions and witnesses of which a majority remains when one is lost.
 const MIN_FAILOVER_LOCATIONS: usize = 3;
 
-fn home_error(message: String) -> CatalogError {
+fn stream_home_error(message: String) -> CatalogError {
     catalog_error(Code::Home, message)
 }
 
@@ -30,18 +30,18 @@ pub fn possible_homes<'a>(
     catalog: &'a Catalog,
     stream: &StreamRow,
 ) -> impl Iterator<Item = &'a Arc<RegionRow>> + use<'a> {
-    let shard = ShardNo(stream.shards.map_or(0, |shards| shards.first));
+    let shard = ShardNo(stream.shard_set_shards.map_or(0, |shards| shards.first));
     catalog.active_regions().filter(move |region| {
-        catalog.membership(region.id, shard) == Some(Membership::Active)
+        catalog.shard_set_membership(region.id, shard) == Some(ShardSetMembership::Active)
             && catalog.nodes().any(|node| node.region == region.id)
     })
 }
 
 /// Iterates over the regions and witnesses that take part in the decision to fail over.
 pub fn failover_voters(catalog: &Catalog) -> impl Iterator<Item = &Arc<RegionRow>> {
-    catalog.all_regions().filter(|region| {
+    catalog.regions_and_witnesses().filter(|region| {
         matches!(region.state, RegionState::Active | RegionState::Witness)
-            && catalog.all_nodes().any(|node| node.region == region.id)
+            && catalog.nodes_and_witnesses().any(|node| node.region == region.id)
     })
 }
 
@@ -55,7 +55,7 @@ pub fn check_home_region<'a>(
     name: &str,
 ) -> Result<&'a Arc<RegionRow>, CatalogError> {
     possible_homes(catalog, stream).find(|region| region.name.as_str() == name).ok_or_else(|| {
-        home_error(format!(
+        stream_home_error(format!(
             "region {name} cannot be the home of stream {}: it is not an active region of the stream; choose one of: {}",
             stream.name,
             listed(possible_homes(catalog, stream).map(|region| &region.name))
@@ -66,7 +66,7 @@ pub fn check_home_region<'a>(
 fn check_automatic_failover(catalog: &Catalog, is_enabled: bool) -> Result<(), CatalogError> {
     let locations = failover_voters(catalog).count();
     if is_enabled && locations < MIN_FAILOVER_LOCATIONS {
-        return Err(home_error(format!(
+        return Err(stream_home_error(format!(
             "automatic failover needs {MIN_FAILOVER_LOCATIONS} regions or witnesses, so that a majority remains when one \
              fails, but the cluster has {locations}; add a region or a witness with `meridian region add`"
         )));
@@ -80,9 +80,9 @@ pub fn survives_region_loss(catalog: &Catalog) -> bool {
 }
 
 /// Checks that the loss of one of `region_count` regions would not stop an ordered stream's readers in the others.
-fn check_can_order(catalog: &Catalog, region_count: usize) -> Result<(), CatalogError> {
+fn check_ordered_stream_regions(catalog: &Catalog, region_count: usize) -> Result<(), CatalogError> {
     if region_count > 1 && !survives_region_loss(catalog) {
-        return Err(home_error(
+        return Err(stream_home_error(
             "an ordered stream in two regions needs a witness, because its readers would otherwise stop whenever either \
              region is down; add a region or a witness with `meridian region add`, or use a home stream"
                 .to_owned(),
@@ -92,16 +92,16 @@ fn check_can_order(catalog: &Catalog, region_count: usize) -> Result<(), Catalog
 }
 
 /// Checks that a stream's home, and the region to which it is moving, are among the `regions` that stay.
-pub(super) fn check_keeps_home(
+pub(super) fn check_regions_include_home(
     catalog: &Catalog,
     stream: &StreamRow,
     regions: &BTreeSet<RegionId>,
 ) -> Result<(), CatalogError> {
-    let Some(home) = catalog.homes.get_any(stream.id) else { return Ok(()) };
+    let Some(home) = catalog.homes.home_of_any_stream(stream.id) else { return Ok(()) };
     let needed =
         [home.origin.region].into_iter().chain(home.pending_move.map(|pending_move| pending_move.to));
     match needed.filter(|id| !regions.contains(id)).find_map(|id| catalog.region(id)) {
-        Some(region) => Err(home_error(format!(
+        Some(region) => Err(stream_home_error(format!(
             "cannot remove region {0} from stream {1}: it is the stream's home. Move the home first, with `meridian \
              stream move {1} --to REGION`, or all of the region's homes with `meridian region failover {0} --to REGION`",
             region.name, stream.name
@@ -111,23 +111,27 @@ pub(super) fn check_keeps_home(
 }
 
 /// Gives a home to the stream that `outcome` has created, or checks that an existing stream is of the requested kind.
-pub(super) fn add_home(
+pub(super) fn add_stream_home(
     catalog: &mut Catalog,
-    outcome: &Outcome,
+    outcome: &CommandOutcome,
     settings: &v1::HomeSettings,
 ) -> Result<(), CatalogError> {
-    let Outcome::StreamCreated { stream, created } = outcome else { return Ok(()) };
-    if *created {
+    let CommandOutcome::StreamCreated { stream, is_new } = outcome else { return Ok(()) };
+    if *is_new {
         let origin = check_home_region(catalog, stream, &settings.region)?.origin();
         let mut home = StreamHome::new(origin, settings.automatic_failover || settings.global_order);
         if settings.global_order {
             home.voters = possible_homes(catalog, stream).map(|region| region.origin()).collect();
-            check_can_order(catalog, home.voters.len())?;
+            check_ordered_stream_regions(catalog, home.voters.len())?;
         } else {
             check_automatic_failover(catalog, settings.automatic_failover)?;
         }
         catalog.homes.insert(stream.id, home);
-    } else if catalog.homes.get_any(stream.id).is_none_or(|home| home.is_ordered() != settings.global_order) {
+    } else if catalog
+        .homes
+        .home_of_any_stream(stream.id)
+        .is_none_or(|home| home.is_ordered() != settings.global_order)
+    {
         let kind = if settings.global_order { "an ordered" } else { "a home" };
         let message = format!(
             "stream {} already exists and is not {kind} stream; a stream's kind cannot change, so choose another name",
@@ -142,12 +146,15 @@ pub(super) fn add_home(
 ///
 /// # Errors
 /// The stream does not exist, or has no home.
-pub fn require_home(catalog: &Catalog, id: StreamId) -> Result<(Arc<StreamRow>, StreamHome), CatalogError> {
+pub fn require_stream_home(
+    catalog: &Catalog,
+    id: StreamId,
+) -> Result<(Arc<StreamRow>, StreamHome), CatalogError> {
     let stream = catalog
         .stream(id)
         .ok_or_else(|| catalog_error(Code::StreamNotFound, format!("stream {id} does not exist")))?;
-    let home = catalog.homes.get_any(id).ok_or_else(|| {
-        home_error(format!(
+    let home = catalog.homes.home_of_any_stream(id).ok_or_else(|| {
+        stream_home_error(format!(
             "stream {} has no home; only a stream that was created with `--home REGION` or `--order global` has one",
             stream.name
         ))
@@ -158,13 +165,13 @@ pub fn require_home(catalog: &Catalog, id: StreamId) -> Result<(Arc<StreamRow>, 
 /// Applies any command except the creation of a stream.
 pub(super) fn change_homes(catalog: &mut Catalog, change: Option<HomeChange>, now: Timestamp) -> Reply {
     let changed = match change {
-        Some(HomeChange::BeginMove(begin)) => begin_move(catalog, begin)?,
-        Some(HomeChange::EndMove(end)) => end_move(catalog, &end, now)?,
+        Some(HomeChange::BeginMove(begin)) => begin_home_move(catalog, begin)?,
+        Some(HomeChange::EndMove(end)) => end_home_move(catalog, &end, now)?,
         Some(HomeChange::SetAutomaticFailover(v1::CatalogAutomaticFailover { stream_id, enabled })) => {
-            let (stream, home) = require_home(catalog, StreamId(stream_id))?;
+            let (stream, home) = require_stream_home(catalog, StreamId(stream_id))?;
             let changed = home.automatic_failover != enabled;
             if changed && home.is_ordered() {
-                return Err(home_error(format!(
+                return Err(stream_home_error(format!(
                     "cannot switch off the automatic failover of stream {}: an ordered stream always has it, because \
                      moving its home loses nothing",
                     stream.name
@@ -179,12 +186,12 @@ pub(super) fn change_homes(catalog: &mut Catalog, change: Option<HomeChange>, no
             return Err(malformed_error("the command contains no change of a home"));
         }
     };
-    Ok(Outcome::HomesChanged(changed))
+    Ok(CommandOutcome::HomesChanged(changed))
 }
 
-fn begin_move(catalog: &mut Catalog, begin: v1::CatalogBeginMove) -> Result<bool, CatalogError> {
-    let (stream, mut home) = require_home(catalog, StreamId(begin.stream_id))?;
-    let requested = Move { to: RegionId(to_u16("region", begin.region)?), is_forced: begin.forced };
+fn begin_home_move(catalog: &mut Catalog, begin: v1::CatalogBeginMove) -> Result<bool, CatalogError> {
+    let (stream, mut home) = require_stream_home(catalog, StreamId(begin.stream_id))?;
+    let requested = Move { to: RegionId(field_to_u16("region", begin.region)?), is_forced: begin.forced };
     if begin.revision.is_some_and(|revision| revision != home.revision)
         || home.pending_move == Some(requested)
     {
@@ -197,7 +204,7 @@ fn begin_move(catalog: &mut Catalog, begin: v1::CatalogBeginMove) -> Result<bool
     if let Some(other) =
         home.pending_move.filter(|other| other.to != home.origin.region && !requested.is_forced)
     {
-        return Err(home_error(format!(
+        return Err(stream_home_error(format!(
             "the home of stream {} is already moving to region {}; wait for that move, or replace it with --force",
             stream.name,
             name_of(other.to)
@@ -208,15 +215,19 @@ fn begin_move(catalog: &mut Catalog, begin: v1::CatalogBeginMove) -> Result<bool
             "the home of stream {} has moved too often; copy its events to a new stream",
             stream.name
         );
-        return Err(home_error(message));
+        return Err(stream_home_error(message));
     }
     home.begin_move(requested);
     catalog.homes.insert(stream.id, home);
     Ok(true)
 }
 
-fn end_move(catalog: &mut Catalog, end: &v1::CatalogEndMove, now: Timestamp) -> Result<bool, CatalogError> {
-    let (stream, mut home) = require_home(catalog, StreamId(end.stream_id))?;
+fn end_home_move(
+    catalog: &mut Catalog,
+    end: &v1::CatalogEndMove,
+    now: Timestamp,
+) -> Result<bool, CatalogError> {
+    let (stream, mut home) = require_stream_home(catalog, StreamId(end.stream_id))?;
     let Some(pending_move) = home.pending_move.filter(|_| home.revision == end.revision) else {
         return Ok(false);
     };
@@ -268,7 +279,7 @@ fn set_kafka_defaults(catalog: &mut Catalog, row: v1::CatalogKafkaDefaults) -> R
                 "`ordered_topics` requires `home_topics`, which applies to compacted topics",
             ));
         }
-        check_can_order(catalog, catalog.active_regions().count())?;
+        check_ordered_stream_regions(catalog, catalog.active_regions().count())?;
     }
     check_automatic_failover(catalog, defaults.automatic_failover)?;
     if defaults == v1::KafkaDefaults::default() {

@@ -10,39 +10,39 @@ use meridian_wire::{parse_origin, v1};
 use rpds::RedBlackTreeMapSync;
 
 use super::error::{CatalogError, malformed_error};
-use super::fields::to_u16;
+use super::fields::field_to_u16;
 
 /// The state of all home streams and ordered streams, and the tenants' defaults.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Homes {
+pub struct StreamHomes {
     home_streams: RedBlackTreeMapSync<StreamId, Arc<StreamHome>>,
     ordered_streams: RedBlackTreeMapSync<StreamId, Arc<StreamHome>>,
     pub(super) kafka_defaults: RedBlackTreeMapSync<TenantId, v1::KafkaDefaults>,
 }
 
-impl Homes {
+impl StreamHomes {
     /// Returns a stream's home, or `None` if it is not a home stream.
     pub fn get(&self, stream: StreamId) -> Option<&Arc<StreamHome>> {
         self.home_streams.get(&stream)
     }
 
     /// Returns a stream's home, or `None` if it is not an ordered stream.
-    pub fn get_ordered(&self, stream: StreamId) -> Option<&Arc<StreamHome>> {
+    pub fn home_of_ordered_stream(&self, stream: StreamId) -> Option<&Arc<StreamHome>> {
         self.ordered_streams.get(&stream)
     }
 
     /// Returns the home of a stream of either kind.
-    pub fn get_any(&self, stream: StreamId) -> Option<&Arc<StreamHome>> {
-        self.get(stream).or_else(|| self.get_ordered(stream))
+    pub fn home_of_any_stream(&self, stream: StreamId) -> Option<&Arc<StreamHome>> {
+        self.get(stream).or_else(|| self.home_of_ordered_stream(stream))
     }
 
     /// Iterates over the home streams and then the ordered streams, each in id order.
     pub fn iter(&self) -> impl Iterator<Item = (StreamId, &Arc<StreamHome>)> {
-        self.home_streams.iter().map(|(stream, home)| (*stream, home)).chain(self.iter_ordered())
+        self.home_streams.iter().map(|(stream, home)| (*stream, home)).chain(self.iter_ordered_streams())
     }
 
     /// Iterates over the ordered streams in id order.
-    pub fn iter_ordered(&self) -> impl Iterator<Item = (StreamId, &Arc<StreamHome>)> {
+    pub fn iter_ordered_streams(&self) -> impl Iterator<Item = (StreamId, &Arc<StreamHome>)> {
         self.ordered_streams.iter().map(|(stream, home)| (*stream, home))
     }
 
@@ -124,7 +124,7 @@ fn home_from_wire(home: &v1::CatalogHome) -> Result<StreamHome, CatalogError> {
     let segment = |segment: &v1::CatalogSegment| {
         Ok(Segment {
             origin: origin(segment.origin.as_ref())?,
-            term: to_u16("term", segment.term)?,
+            term: field_to_u16("term", segment.term)?,
             kind: match segment.kind() {
                 WireKind::Planned => SegmentKind::Planned,
                 WireKind::Forced => SegmentKind::Forced,
@@ -137,10 +137,10 @@ fn home_from_wire(home: &v1::CatalogHome) -> Result<StreamHome, CatalogError> {
             ended_at: Timestamp(segment.ended_at_ms),
         })
     };
-    let moving_to = home.moving_to.map(|region| to_u16("region", region)).transpose()?;
+    let moving_to = home.moving_to.map(|region| field_to_u16("region", region)).transpose()?;
     Ok(StreamHome {
         origin: origin(home.origin.as_ref())?,
-        term: to_u16("term", home.term)?,
+        term: field_to_u16("term", home.term)?,
         revision: home.revision,
         automatic_failover: home.automatic_failover,
         pending_move: moving_to.map(|to| Move { to: RegionId(to), is_forced: home.move_is_forced }),

@@ -12,16 +12,17 @@ const UK: RegionId = RegionId(3);
 
 fn catalog_with(region_count: usize) -> Catalog {
     let mut regions = vec![region_row(1, "us"), region_row(2, "eu"), region_row(3, "uk")];
-    let mut nodes = vec![node_row(1, 1, 0xD1), node_row(2, 2, 0xD2), node_row(3, 3, 0xD3)];
+    let mut founders = vec![node_row(1, 1, 0xD1), node_row(2, 2, 0xD2), node_row(3, 3, 0xD3)];
     regions.truncate(region_count);
-    nodes.truncate(region_count);
+    founders.truncate(region_count);
     let mut catalog = Catalog::default();
-    apply(&mut catalog, Change::Genesis(Genesis { regions, nodes, ..genesis() })).unwrap();
+    apply(&mut catalog, CatalogChange::BootstrapCluster(BootstrapCluster { regions, founders, ..genesis() }))
+        .unwrap();
     catalog
 }
 
 /// Applies a change through its encoded form. Checks that a rejection changes nothing, and that a snapshot is complete.
-fn apply(catalog: &mut Catalog, change: Change) -> Result<Outcome, String> {
+fn apply(catalog: &mut Catalog, change: CatalogChange) -> Result<CommandOutcome, String> {
     let before = catalog.clone();
     let reply = StateMachine::apply(catalog, &command_at(5, change).to_bytes()).unwrap();
     let reply = reply_from_bytes(&reply).unwrap();
@@ -47,14 +48,15 @@ fn create(
         name: "orders".to_owned(),
         settings: Some(settings),
     };
-    match apply(catalog, Change::home(HomeChange::CreateStream(create)))? {
-        Outcome::StreamCreated { stream, .. } => Ok(stream.id),
+    match apply(catalog, CatalogChange::from_home_change(HomeChange::CreateStream(create)))? {
+        CommandOutcome::StreamCreated { stream, .. } => Ok(stream.id),
         other => panic!("{other:?}"),
     }
 }
 
 fn change(catalog: &mut Catalog, change: HomeChange) -> Result<bool, String> {
-    apply(catalog, Change::home(change)).map(|outcome| outcome == Outcome::HomesChanged(true))
+    apply(catalog, CatalogChange::from_home_change(change))
+        .map(|outcome| outcome == CommandOutcome::HomesChanged(true))
 }
 
 fn begin(catalog: &mut Catalog, stream: StreamId, to: RegionId, forced: bool) -> Result<bool, String> {
@@ -153,13 +155,13 @@ fn cancelled_move_keeps_the_home_and_its_term() {
 fn home_region_cannot_be_removed() {
     let mut catalog = catalog_with(3);
     let stream = create(&mut catalog, "us", false, &["us", "eu"]).unwrap();
-    let removal = || Change::RemoveRegion(US, RemovalStep::Begin { discard_history: false });
+    let removal = || CatalogChange::RemoveRegion(US, RegionRemovalStep::Begin { discard_history: false });
     assert!(apply(&mut catalog, removal()).unwrap_err().contains("it is the home of 1 stream"));
     let settings = StreamSettings { regions: [RegionName::new("eu").unwrap()].into(), ..settings(2) };
-    let update = Change::UpdateStream(UpdateStream { id: stream, settings, expected_version: None });
+    let update = CatalogChange::UpdateStream(UpdateStream { id: stream, settings, expected_version: None });
     assert!(apply(&mut catalog, update).unwrap_err().contains("it is the stream's home"));
 
-    apply(&mut catalog, Change::DeleteStream(stream)).unwrap();
+    apply(&mut catalog, CatalogChange::DeleteStream(stream)).unwrap();
     assert_eq!(catalog.homes().iter().count(), 0);
     apply(&mut catalog, removal()).unwrap();
 }
@@ -168,6 +170,7 @@ fn home_region_cannot_be_removed() {
 fn existing_stream_cannot_become_a_home_stream() {
     let mut catalog = catalog_with(2);
     let (tenant, name) = (TenantId::DEFAULT, StreamName::new("orders").unwrap());
-    apply(&mut catalog, Change::CreateStream(CreateStream { tenant, name, settings: settings(2) })).unwrap();
+    apply(&mut catalog, CatalogChange::CreateStream(CreateStream { tenant, name, settings: settings(2) }))
+        .unwrap();
     assert!(create(&mut catalog, "us", false, &[]).unwrap_err().contains("is not a home stream"));
 }

@@ -5,14 +5,14 @@ use meridian_wire::v1;
 use rpds::RedBlackTreeMapSync;
 
 use super::error::{CatalogError, malformed_error};
-use super::fields::to_u16;
+use super::fields::field_to_u16;
 
 /// Lowest bandwidth limit of a link, in bytes per second.
-const MIN_BYTES_PER_SECOND: u64 = 1024;
+const MIN_LINK_BYTES_PER_SECOND: u64 = 1024;
 
 /// A period in which a link mirrors no events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Pause {
+pub struct LinkPause {
     /// `None` if the link stays paused until it is resumed.
     pub until: Option<Timestamp>,
 }
@@ -22,9 +22,9 @@ pub struct Pause {
 pub struct LinkSettings {
     /// Limit on the bytes on the wire, for all nodes of the destination together.
     pub max_bytes_per_second: Option<u64>,
-    pub compression: bool,
+    pub is_compression_enabled: bool,
     /// The last pause, which may have ended: see [`Self::is_paused`].
-    pub pause: Option<Pause>,
+    pub pause: Option<LinkPause>,
 }
 
 impl LinkSettings {
@@ -36,26 +36,26 @@ impl LinkSettings {
     ///
     /// # Errors
     /// Fails if a value is out of range or the fields contradict each other.
-    pub fn updated(mut self, update: &v1::LinkUpdate, now: Timestamp) -> Result<Self, CatalogError> {
+    pub fn with_update(mut self, update: &v1::LinkUpdate, now: Timestamp) -> Result<Self, CatalogError> {
         match (update.max_bytes_per_second, update.remove_limit) {
             (Some(_), true) => {
                 return Err(malformed_error("cannot both set and remove a link's bandwidth limit"));
             }
-            (Some(limit), false) if limit < MIN_BYTES_PER_SECOND => {
+            (Some(limit), false) if limit < MIN_LINK_BYTES_PER_SECOND => {
                 return Err(malformed_error(format!(
-                    "invalid bandwidth limit of {limit} bytes per second: the minimum is {MIN_BYTES_PER_SECOND}; to stop \
+                    "invalid bandwidth limit of {limit} bytes per second: the minimum is {MIN_LINK_BYTES_PER_SECOND}; to stop \
                      mirroring, pause the link"
                 )));
             }
             (None, false) => {}
             (limit, _) => self.max_bytes_per_second = limit,
         }
-        self.compression = update.compression.unwrap_or(self.compression);
+        self.is_compression_enabled = update.compression.unwrap_or(self.is_compression_enabled);
         match (update.paused, update.paused_until_ms.map(Timestamp)) {
             (Some(true), Some(until)) if until <= now => {
                 return Err(malformed_error("the end of the pause is in the past; choose a later time"));
             }
-            (Some(true), until) => self.pause = Some(Pause { until }),
+            (Some(true), until) => self.pause = Some(LinkPause { until }),
             (_, Some(_)) => return Err(malformed_error("`paused_until_ms` requires `paused` to be true")),
             (Some(false), None) => self.pause = None,
             (None, None) => {}
@@ -67,14 +67,18 @@ impl LinkSettings {
 /// A partial update of one link, so that operators who change different settings do not undo each other's work.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct UpdateLink {
-    pub from: RegionId,
-    pub to: RegionId,
+    pub from_region: RegionId,
+    pub to_region: RegionId,
     pub update: v1::LinkUpdate,
 }
 
 impl From<&UpdateLink> for v1::CatalogLink {
     fn from(change: &UpdateLink) -> Self {
-        Self { origin: change.from.0.into(), region: change.to.0.into(), update: Some(change.update) }
+        Self {
+            origin: change.from_region.0.into(),
+            region: change.to_region.0.into(),
+            update: Some(change.update),
+        }
     }
 }
 
@@ -83,8 +87,8 @@ impl TryFrom<v1::CatalogLink> for UpdateLink {
 
     fn try_from(wire: v1::CatalogLink) -> Result<Self, CatalogError> {
         Ok(Self {
-            from: RegionId(to_u16("origin", wire.origin)?),
-            to: RegionId(to_u16("region", wire.region)?),
+            from_region: RegionId(field_to_u16("origin", wire.origin)?),
+            to_region: RegionId(field_to_u16("region", wire.region)?),
             update: wire.update.unwrap_or_default(),
         })
     }
@@ -92,36 +96,36 @@ impl TryFrom<v1::CatalogLink> for UpdateLink {
 
 /// The settings of all links, by source and destination. A link with the default settings has no entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Links(RedBlackTreeMapSync<(RegionId, RegionId), LinkSettings>);
+pub(crate) struct LinkSettingsTable(RedBlackTreeMapSync<(RegionId, RegionId), LinkSettings>);
 
-impl Links {
+impl LinkSettingsTable {
     pub(super) fn get(&self, from: RegionId, to: RegionId) -> LinkSettings {
         self.0.get(&(from, to)).copied().unwrap_or_default()
     }
 
     /// Applies an update, and returns whether anything changed.
     pub(super) fn update(&mut self, change: &UpdateLink, now: Timestamp) -> Result<bool, CatalogError> {
-        let before = self.get(change.from, change.to);
-        let after = before.updated(&change.update, now)?;
+        let before = self.get(change.from_region, change.to_region);
+        let after = before.with_update(&change.update, now)?;
         if after == LinkSettings::default() {
-            self.0.remove_mut(&(change.from, change.to));
+            self.0.remove_mut(&(change.from_region, change.to_region));
         } else {
-            self.0.insert_mut((change.from, change.to), after);
+            self.0.insert_mut((change.from_region, change.to_region), after);
         }
         Ok(after != before)
     }
 
     /// Encodes each link as the update that produces its settings from the defaults.
     pub(super) fn to_wire(&self) -> Vec<v1::CatalogLink> {
-        let to_wire = |(&(from, to), settings): (&(RegionId, RegionId), &LinkSettings)| {
+        let to_wire = |(&(from_region, to_region), settings): (&(RegionId, RegionId), &LinkSettings)| {
             let update = v1::LinkUpdate {
                 max_bytes_per_second: settings.max_bytes_per_second,
                 remove_limit: false,
-                compression: Some(settings.compression),
+                compression: Some(settings.is_compression_enabled),
                 paused: Some(settings.pause.is_some()),
                 paused_until_ms: settings.pause.and_then(|pause| pause.until).map(|until| until.0),
             };
-            v1::CatalogLink::from(&UpdateLink { from, to, update })
+            v1::CatalogLink::from(&UpdateLink { from_region, to_region, update })
         };
         self.0.iter().map(to_wire).collect()
     }
@@ -143,8 +147,8 @@ mod tests {
     const US: RegionId = RegionId(1);
     const EU: RegionId = RegionId(2);
 
-    fn apply(links: &mut Links, update: v1::LinkUpdate) -> Result<bool, CatalogError> {
-        links.update(&UpdateLink { from: US, to: EU, update }, NOW)
+    fn apply(links: &mut LinkSettingsTable, update: v1::LinkUpdate) -> Result<bool, CatalogError> {
+        links.update(&UpdateLink { from_region: US, to_region: EU, update }, NOW)
     }
 
     fn limit(bytes_per_second: u64) -> v1::LinkUpdate {
@@ -157,7 +161,7 @@ mod tests {
 
     #[test]
     fn update_changes_only_its_fields_and_direction() {
-        let mut links = Links::default();
+        let mut links = LinkSettingsTable::default();
         assert_eq!(apply(&mut links, limit(4096)), Ok(true));
         assert_eq!(apply(&mut links, pause(Some(2_000))), Ok(true));
         assert_eq!(apply(&mut links, limit(4096)), Ok(false));
@@ -165,16 +169,16 @@ mod tests {
         assert_eq!(settings.max_bytes_per_second, Some(4096));
         assert!(settings.is_paused(Timestamp(1_999)) && !settings.is_paused(Timestamp(2_000)));
         assert_eq!(links.get(EU, US), LinkSettings::default());
-        assert_eq!(Links::from_wire(links.to_wire()).as_ref(), Ok(&links));
+        assert_eq!(LinkSettingsTable::from_wire(links.to_wire()).as_ref(), Ok(&links));
 
         let reset = v1::LinkUpdate { remove_limit: true, paused: Some(false), ..Default::default() };
         assert_eq!(apply(&mut links, reset), Ok(true));
-        assert_eq!(links, Links::default());
+        assert_eq!(links, LinkSettingsTable::default());
     }
 
     #[test]
     fn invalid_updates_change_nothing() {
-        let mut links = Links::default();
+        let mut links = LinkSettingsTable::default();
         for update in [
             limit(0),
             v1::LinkUpdate { remove_limit: true, ..limit(4096) },
@@ -183,6 +187,6 @@ mod tests {
         ] {
             assert!(apply(&mut links, update).is_err(), "{update:?}");
         }
-        assert_eq!(links, Links::default());
+        assert_eq!(links, LinkSettingsTable::default());
     }
 }

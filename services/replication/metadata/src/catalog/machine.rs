@@ -11,7 +11,7 @@ use super::convert::{reply_from_wire, reply_to_wire};
 use super::reply::Reply;
 use super::state::Catalog;
 use super::{MAX_BILLING_COMMAND_BYTES, MAX_FEATURE_LEVEL, MAX_SCHEMA_COMMAND_BYTES};
-use crate::machine::{MAX_COMMAND_BYTES, StateMachine, UnsupportedError};
+use crate::machine::{MAX_COMMAND_BYTES, StateMachine, UnsupportedDataError};
 
 impl Command {
     /// Encodes the command for the Raft log.
@@ -21,17 +21,18 @@ impl Command {
 }
 
 /// Decodes a reply of [`StateMachine::apply`].
-pub(crate) fn reply_from_bytes(bytes: &[u8]) -> Result<Reply, UnsupportedError> {
+pub(crate) fn reply_from_bytes(bytes: &[u8]) -> Result<Reply, UnsupportedDataError> {
     let wire_reply = v1::CatalogReply::decode(bytes)
-        .map_err(|e| UnsupportedError(format!("cannot decode the catalog leader's reply: {e}")))?;
+        .map_err(|e| UnsupportedDataError(format!("cannot decode the catalog leader's reply: {e}")))?;
     reply_from_wire(wire_reply).map_err(|error| {
-        UnsupportedError(format!("this release does not understand the catalog leader's reply: {error}"))
+        UnsupportedDataError(format!("this release does not understand the catalog leader's reply: {error}"))
     })
 }
 
-fn decode_command(command: &[u8]) -> Result<v1::CatalogCommand, UnsupportedError> {
-    let command = v1::CatalogCommand::decode(command)
-        .map_err(|e| UnsupportedError(format!("cannot decode a catalog command: {e}; upgrade this node")))?;
+fn decode_command(command: &[u8]) -> Result<v1::CatalogCommand, UnsupportedDataError> {
+    let command = v1::CatalogCommand::decode(command).map_err(|e| {
+        UnsupportedDataError(format!("cannot decode a catalog command: {e}; upgrade this node"))
+    })?;
     let is_known_change = match &command.change {
         Some(Change::ChangeAccess(access)) => access.change.is_some(),
         Some(Change::Audit(audit)) => audit.change.is_some(),
@@ -42,7 +43,7 @@ fn decode_command(command: &[u8]) -> Result<v1::CatalogCommand, UnsupportedError
     if !is_known_change {
         // A command that only a newer release knows decodes as `None`. Such a command is proposed only if the
         // cluster's feature level allows it, so this node must be upgraded.
-        return Err(UnsupportedError("unknown catalog command; upgrade this node".into()));
+        return Err(UnsupportedDataError("unknown catalog command; upgrade this node".into()));
     }
     Ok(command)
 }
@@ -50,7 +51,7 @@ fn decode_command(command: &[u8]) -> Result<v1::CatalogCommand, UnsupportedError
 impl StateMachine for Catalog {
     const RAFT_GROUP_NAME: &'static str = "catalog";
 
-    fn check_supported(command: &[u8]) -> Result<(), UnsupportedError> {
+    fn check_supported(command: &[u8]) -> Result<(), UnsupportedDataError> {
         decode_command(command).map(|_| ())
     }
 
@@ -62,13 +63,13 @@ impl StateMachine for Catalog {
         }
     }
 
-    fn apply(&mut self, command: &[u8]) -> Result<Bytes, UnsupportedError> {
+    fn apply(&mut self, command: &[u8]) -> Result<Bytes, UnsupportedDataError> {
         let reply = match Command::try_from(decode_command(command)?) {
             Ok(command) => Catalog::apply(self, command),
             Err(error) => Err(error),
         };
         if self.feature_level > MAX_FEATURE_LEVEL {
-            return Err(UnsupportedError(format!(
+            return Err(UnsupportedDataError(format!(
                 "the cluster is at feature level {}, but this release supports only level \
                  {MAX_FEATURE_LEVEL}; upgrade this node",
                 self.feature_level
@@ -81,10 +82,10 @@ impl StateMachine for Catalog {
         self.to_bytes()
     }
 
-    fn restore(snapshot: &[u8]) -> Result<Self, UnsupportedError> {
+    fn restore(snapshot: &[u8]) -> Result<Self, UnsupportedDataError> {
         let catalog = Self::from_bytes(snapshot)?;
         if catalog.feature_level > MAX_FEATURE_LEVEL {
-            return Err(UnsupportedError(format!(
+            return Err(UnsupportedDataError(format!(
                 "the cluster is at feature level {}, but this release supports only level \
                  {MAX_FEATURE_LEVEL}; upgrade this node",
                 catalog.feature_level
@@ -105,7 +106,7 @@ impl StateMachine for Catalog {
         self.node(node).map(|row| row.disk).or_else(|| self.removed_nodes.get(&node).copied())
     }
 
-    fn is_removed(&self, node: NodeId) -> bool {
-        Catalog::is_removed(self, node)
+    fn is_node_removed(&self, node: NodeId) -> bool {
+        Catalog::is_node_removed(self, node)
     }
 }

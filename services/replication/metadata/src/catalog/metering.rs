@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use meridian_access::USAGE_STREAM;
+use meridian_access::USAGE_STREAM_NAME;
 use meridian_types::settings::{MaxMessageBytes, MeteringWindow, Setting};
 use meridian_types::{NodeId, RegionId, ShardNo, StreamId, TenantId, Timestamp};
 use meridian_wire::v1;
@@ -10,11 +10,11 @@ use meridian_wire::v1::billing_fact::Fact;
 use rpds::RedBlackTreeMapSync;
 
 use super::MAX_BILLING_COMMAND_BYTES;
-use super::billing::{Billing, MeteringStart};
+use super::billing::{BillingState, MeteringStart};
 use super::error::{CatalogError, malformed_error};
 use super::region_state::RegionState;
 use super::rows::{NodeRow, RegionRow, StreamRow, StreamSettings, TenantRow};
-use super::shard_set_rows::{SetUsers, ShardSetRow};
+use super::shard_set_rows::{ShardSetOwner, ShardSetRow};
 use super::state::Catalog;
 
 /// The default and maximum length of a usage window.
@@ -40,12 +40,12 @@ pub(super) fn start_metering(
     // Store the metering window's length as a stream label. Backups can then read it without calling `GetMetering`,
     // which makes a node read all usage.
     window.set(&mut settings.labels);
-    catalog.create_system_stream(USAGE_STREAM, settings, now)?;
+    catalog.create_system_stream(USAGE_STREAM_NAME, settings, now)?;
     let metering = v1::Metering { since_ms: now.0, window_ms };
     let initial_incarnations = catalog.regions().map(|region| (region.id, region.incarnation)).collect();
     let first_metered_stream = StreamId(catalog.next_stream_id);
     catalog.billing.metering_start =
-        Some(Arc::new(MeteringStart { metering, first_metered_stream, initial_incarnations }));
+        Some(Arc::new(MeteringStart { settings: metering, first_metered_stream, initial_incarnations }));
 
     catalog.billing.record_fact(Fact::Metering(metering), now);
     let region_facts = catalog.regions().flat_map(|region| {
@@ -56,7 +56,7 @@ pub(super) fn start_metering(
         catalog.billing.record_fact(fact, now);
     }
     for tenant in catalog.tenants.values() {
-        catalog.billing.record_tenant(tenant, LifecycleChange::Created, now);
+        catalog.billing.record_tenant_fact(tenant, LifecycleChange::Created, now);
     }
     for stream in catalog.streams.clone().values() {
         record_stream_creation(catalog, stream, now);
@@ -72,8 +72,8 @@ fn region_fact(region: &RegionRow) -> Fact {
 }
 
 /// Returns the ids of the regions that store a set, or none if all regions do.
-fn storing_regions(set: &ShardSetRow) -> Vec<u32> {
-    let members = set.regions.iter().flatten().filter(|(_, membership)| membership.may_store());
+fn regions_storing_shard_set(set: &ShardSetRow) -> Vec<u32> {
+    let members = set.regions.iter().flatten().filter(|(_, membership)| membership.may_store_events());
     members.map(|(region, _)| region.0.into()).collect()
 }
 
@@ -83,7 +83,7 @@ fn stream_regions_fact(stream: &StreamRow, regions: Vec<u32>) -> Fact {
 
 /// Records a stream's creation, preceded by its regions if the stream is restricted.
 pub(super) fn record_stream_creation(catalog: &mut Catalog, stream: &StreamRow, now: Timestamp) {
-    let regions = catalog.set_of(stream).map(|set| storing_regions(set)).unwrap_or_default();
+    let regions = catalog.shard_set_of(stream).map(|set| regions_storing_shard_set(set)).unwrap_or_default();
     if !regions.is_empty() {
         catalog.billing.record_fact(stream_regions_fact(stream, regions), now);
     }
@@ -109,7 +109,7 @@ impl TopologySnapshot {
     }
 
     /// Records a billing fact for each change since this snapshot.
-    pub(super) fn record_changes(self, catalog: &mut Catalog, now: Timestamp) {
+    pub(super) fn record_facts_for_changes(self, catalog: &mut Catalog, now: Timestamp) {
         let mut facts = Vec::new();
         for region in catalog.regions() {
             let is_member = |node: &Arc<NodeRow>| node.region == region.id;
@@ -133,9 +133,9 @@ impl TopologySnapshot {
             else {
                 continue;
             };
-            let regions = storing_regions(set);
-            if regions != storing_regions(previous) {
-                let streams = streams_in(catalog, set).into_iter();
+            let regions = regions_storing_shard_set(set);
+            if regions != regions_storing_shard_set(previous) {
+                let streams = streams_in_shard_set(catalog, set).into_iter();
                 facts.extend(streams.map(|stream| stream_regions_fact(stream, regions.clone())));
             }
         }
@@ -146,13 +146,14 @@ impl TopologySnapshot {
 }
 
 /// Returns the streams of a set whose regions can change.
-fn streams_in<'a>(catalog: &'a Catalog, set: &ShardSetRow) -> Vec<&'a Arc<StreamRow>> {
-    match &set.users {
-        SetUsers::Streams(ids) => ids.iter().filter_map(|id| catalog.stream(*id)).collect(),
-        SetUsers::Tenant(tenant) => {
-            catalog.streams_of(*tenant, None).filter(|stream| stream.shards == Some(set.shards)).collect()
-        }
-        SetUsers::Shared { .. } | SetUsers::Retired => Vec::new(),
+fn streams_in_shard_set<'a>(catalog: &'a Catalog, set: &ShardSetRow) -> Vec<&'a Arc<StreamRow>> {
+    match &set.owner {
+        ShardSetOwner::Streams(ids) => ids.iter().filter_map(|id| catalog.stream(*id)).collect(),
+        ShardSetOwner::Tenant(tenant) => catalog
+            .streams_of(*tenant, None)
+            .filter(|stream| stream.shard_set_shards == Some(set.shards))
+            .collect(),
+        ShardSetOwner::Shared { .. } | ShardSetOwner::Retired => Vec::new(),
     }
 }
 
@@ -165,8 +166,13 @@ pub(super) enum LifecycleChange {
 
 /// Records the creation and deletion of tenants and streams for billing. Skips the system tenant, which is never
 /// metered.
-impl Billing {
-    pub(super) fn record_tenant(&mut self, tenant: &TenantRow, lifecycle: LifecycleChange, now: Timestamp) {
+impl BillingState {
+    pub(super) fn record_tenant_fact(
+        &mut self,
+        tenant: &TenantRow,
+        lifecycle: LifecycleChange,
+        now: Timestamp,
+    ) {
         if tenant.id != TenantId::SYSTEM {
             let (name, deleted) = (tenant.name.to_string(), lifecycle == LifecycleChange::Deleted);
             self.record_fact(Fact::Tenant(v1::TenantFact { id: tenant.id.0, name, deleted }), now);

@@ -52,40 +52,40 @@ mod trim_times;
 
 pub(crate) use machine::reply_from_bytes;
 
-pub use access::Access;
-pub use billing::{Billing, OrganisationRow, RateCardRow};
-pub use billing_changes::{MAX_CARD_BYTES, format_invoice_number};
+pub use access::AccessControlState;
+pub use billing::{BillingState, OrganisationRow, RateCardRow};
+pub use billing_changes::{MAX_RATE_CARD_BYTES, format_invoice_number};
 pub use command::{
-    AccessChange, AuditChange, BillingChange, Change, Command, CreateStream, Genesis, HomeChange, RequestId,
-    RestoreRegion, SettleDeletion, UpdateStream,
+    AccessChange, AuditChange, BillingChange, BootstrapCluster, CatalogChange, Command, CreateStream,
+    HomeChange, RecordDeletionProgress, RequestId, RestoreRegion, UpdateStream,
 };
-pub use drain::{NodeLogs, ShardLog, check_drained};
+pub use drain::{NodeLogReport, ReplicaLogReport, check_region_drained};
 pub use error::{CatalogError, CatalogErrorCode};
 pub use feature_level::{FeatureLevel, MAX_FEATURE_LEVEL};
 pub use fields::check_name;
 pub use home_changes::{
-    check_home_region, failover_voters, possible_homes, require_home, survives_region_loss,
+    check_home_region, failover_voters, possible_homes, require_stream_home, survives_region_loss,
 };
-pub use homes::{Homes, segment_kind_to_wire};
-pub use links::{LinkSettings, Pause, UpdateLink};
+pub use homes::{StreamHomes, segment_kind_to_wire};
+pub use links::{LinkPause, LinkSettings, UpdateLink};
 pub use metering::HOUR_MS;
 pub use organisations::check_organisation;
 pub use past_incarnation::PastIncarnation;
 pub use quotas::QuotaHolder;
 pub use region_change::{AddRegion, RegionChange};
 pub use region_state::RegionState;
-pub use removal::{ShardWrite, accepts_write, check_removal};
-pub use removal_step::{Removal, RemovalStep};
-pub use reply::{Outcome, Reply};
-pub use restore::has_recovered;
+pub use removal::{ShardWriteKind, check_region_removable, shard_accepts_write};
+pub use removal_step::{RegionRemoval, RegionRemovalStep};
+pub use reply::{CommandOutcome, Reply};
+pub use restore::has_applied_recovery_targets;
 pub use retention::RetentionPolicy;
 pub use rows::{
     NodeRow, RegionRetention, RegionRow, ServiceAccountRow, StreamDeletion, StreamRow, StreamSettings,
     TenantRow,
 };
 pub use schemas::MAX_SCHEMA_COMMAND_BYTES;
-pub use shard_set_changes::check_set_history;
-pub use shard_set_rows::{Membership, SetUsers, ShardSetRow};
+pub use shard_set_changes::check_shard_set_keeps_history;
+pub use shard_set_rows::{ShardSetMembership, ShardSetOwner, ShardSetRow};
 pub use shard_set_wire::ShardSetChange;
 pub use share_groups::ShareGroups;
 pub use state::Catalog;

@@ -46,7 +46,7 @@ mod tests {
     fn replaces_origin_ids_with_names() {
         let mut catalog = Catalog::default();
         for (id, name, incarnation) in [(1, "us", 2), (2, "eu", 1)] {
-            let row = RegionRow::first_incarnation(RegionId(id), RegionName::new(name).unwrap(), 16);
+            let row = RegionRow::at_first_incarnation(RegionId(id), RegionName::new(name).unwrap(), 16);
             let row = RegionRow { incarnation: Incarnation(incarnation), ..row };
             catalog.regions.insert_mut(row.id, Arc::new(row));
         }

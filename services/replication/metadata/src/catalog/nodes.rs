@@ -6,7 +6,7 @@ use meridian_types::{NodeId, listed};
 
 use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error, malformed_error};
 use super::regions::check_node_id;
-use super::reply::{Outcome, Reply};
+use super::reply::{CommandOutcome, Reply};
 use super::rows::{NodeRow, RegionRow};
 use super::state::Catalog;
 use crate::catalog::FeatureLevel;
@@ -36,11 +36,11 @@ impl Catalog {
                 ),
             ));
         }
-        self.check_id_and_disk(&node)?;
+        self.check_node_id_and_disk(&node)?;
         check_node_id(self, node.region, node.id)?;
         self.check_addresses(&node)?;
-        let (added_after_genesis, existing_entry) = match self.node(node.id) {
-            Some(existing_entry) => (existing_entry.added_after_genesis, existing_entry.replaces),
+        let (added_after_bootstrap, existing_entry) = match self.node(node.id) {
+            Some(existing_entry) => (existing_entry.added_after_bootstrap, existing_entry.replaced_node),
             None => (true, None),
         };
         let replaced_node_id = self.check_replaced_node(&node, existing_entry)?;
@@ -48,16 +48,16 @@ impl Catalog {
             // A witness stores no events, so a replaced node has nothing to drain.
             match replaced_node_id {
                 Some(replaced_node) => drop(self.remove_node(replaced_node)?),
-                None => check_witness_founder(self, &node)?,
+                None => check_node_may_join_witness(self, &node)?,
             }
         }
-        let node = Arc::new(NodeRow { added_after_genesis, replaces: replaced_node_id, ..node });
+        let node = Arc::new(NodeRow { added_after_bootstrap, replaced_node: replaced_node_id, ..node });
         self.nodes.insert_mut(node.id, Arc::clone(&node));
-        Ok(Outcome::NodeRegistered(node))
+        Ok(CommandOutcome::NodeRegistered(node))
     }
 
-    fn check_id_and_disk(&self, node: &NodeRow) -> Result<(), CatalogError> {
-        if self.is_removed(node.id) {
+    fn check_node_id_and_disk(&self, node: &NodeRow) -> Result<(), CatalogError> {
+        if self.is_node_removed(node.id) {
             return Err(catalog_error(
                 Code::NodeRemoved,
                 format!(
@@ -77,8 +77,9 @@ impl Catalog {
                 ),
             ));
         }
-        if let Some(other_node) =
-            self.all_nodes().find(|other_node| other_node.disk == node.disk && other_node.id != node.id)
+        if let Some(other_node) = self
+            .nodes_and_witnesses()
+            .find(|other_node| other_node.disk == node.disk && other_node.id != node.id)
         {
             return Err(catalog_error(
                 Code::NodeChanged,
@@ -102,7 +103,7 @@ impl Catalog {
                 ),
             )),
             Some(_) => Ok(()),
-            None if !self.has_feature_level(FeatureLevel::NodeChanges) => Err(catalog_error(
+            None if !self.has_feature_level(FeatureLevel::NodeMembershipChanges) => Err(catalog_error(
                 Code::FeatureLevel,
                 format!(
                     "adding a node needs feature level 2, but the cluster is at level {}; \
@@ -121,7 +122,7 @@ impl Catalog {
         recorded_replaced: Option<NodeId>,
     ) -> Result<Option<NodeId>, CatalogError> {
         let Some(replaced_node) =
-            node.replaces.filter(|replaced_node| recorded_replaced != Some(*replaced_node))
+            node.replaced_node.filter(|replaced_node| recorded_replaced != Some(*replaced_node))
         else {
             return Ok(recorded_replaced);
         };
@@ -135,7 +136,7 @@ impl Catalog {
         }
         match self.node(replaced_node) {
             Some(row) if replaced_node != node.id && row.region == node.region => {}
-            _ if self.is_removed(replaced_node) => {
+            _ if self.is_node_removed(replaced_node) => {
                 let message = format!(
                     "node {replaced_node} was already removed; add node {} without --replaces",
                     node.id
@@ -150,7 +151,9 @@ impl Catalog {
                 return Err(catalog_error(Code::NodeNotFound, message));
             }
         }
-        if let Some(other_node) = self.nodes().find(|other_node| other_node.replaces == Some(replaced_node)) {
+        if let Some(other_node) =
+            self.nodes().find(|other_node| other_node.replaced_node == Some(replaced_node))
+        {
             return Err(catalog_error(
                 Code::NodeChanged,
                 format!(
@@ -168,7 +171,7 @@ impl Catalog {
     fn check_addresses(&self, node: &NodeRow) -> Result<(), CatalogError> {
         // Skip the address checks until the cluster reaches this feature level, because older builds lack the checks
         // and every node must get the same result.
-        if !self.has_feature_level(FeatureLevel::NodeChanges) {
+        if !self.has_feature_level(FeatureLevel::NodeMembershipChanges) {
             return Ok(());
         }
         if node.peer_address == node.client_address {
@@ -179,7 +182,7 @@ impl Catalog {
         }
         let is_replaced = |id: NodeId| {
             self.has_feature_level(FeatureLevel::V0_3)
-                && (node.replaces == Some(id) || self.nodes().any(|row| row.replaces == Some(id)))
+                && (node.replaced_node == Some(id) || self.nodes().any(|row| row.replaced_node == Some(id)))
         };
         for address in [&node.peer_address, &node.client_address] {
             let has_conflicting_address = |other_node: &&Arc<NodeRow>| {
@@ -187,7 +190,7 @@ impl Catalog {
                     && [&other_node.peer_address, &other_node.client_address].contains(&address)
                     && !is_replaced(other_node.id)
             };
-            if let Some(other_node) = self.all_nodes().find(has_conflicting_address) {
+            if let Some(other_node) = self.nodes_and_witnesses().find(has_conflicting_address) {
                 return Err(catalog_error(
                     Code::AddressTaken,
                     format!(
@@ -202,8 +205,8 @@ impl Catalog {
     }
 
     pub(super) fn remove_node(&mut self, id: NodeId) -> Reply {
-        if self.is_removed(id) {
-            return Ok(Outcome::NodeRemoved(id));
+        if self.is_node_removed(id) {
+            return Ok(CommandOutcome::NodeRemoved(id));
         }
         let Some(node) = self.node(id).cloned() else {
             return Err(catalog_error(
@@ -229,12 +232,12 @@ impl Catalog {
             row.past_incarnations.iter_mut().for_each(|past| drop(past.shard_seqs_by_node.remove(&id)));
             self.regions.insert_mut(row.id, Arc::new(row));
         }
-        Ok(Outcome::NodeRemoved(id))
+        Ok(CommandOutcome::NodeRemoved(id))
     }
 }
 
 /// Rejects any node for a witness other than the one that was named when the witness was added.
-fn check_witness_founder(catalog: &Catalog, node: &NodeRow) -> Result<(), CatalogError> {
+fn check_node_may_join_witness(catalog: &Catalog, node: &NodeRow) -> Result<(), CatalogError> {
     let Some(witness) = catalog.region(node.region) else { return Ok(()) };
     let remedy = match catalog.witness_nodes().find(|other| other.region == witness.id) {
         Some(other) => format!("if node {0} is lost, add the new node with `--replaces {0}`", other.id),
@@ -266,36 +269,36 @@ mod tests {
     use meridian_types::{RegionName, Timestamp};
 
     use super::*;
-    use crate::catalog::{AddRegion, Change, Command, Genesis, RegionChange};
-    use crate::tests_support::{genesis, node_row};
+    use crate::catalog::{AddRegion, BootstrapCluster, CatalogChange, Command, RegionChange};
+    use crate::tests_support::{bootstrap_command, node_row};
 
     #[test]
     fn witness_has_one_node_that_is_replaced_at_once() {
         let mut catalog = Catalog::default();
-        let mut apply_change = |change: Change| {
+        let mut apply_change = |change: CatalogChange| {
             catalog.apply(Command::new(Timestamp(1), change)).map(drop).map_err(|error| error.code)
         };
         let register = |id: u32, replaces: Option<u32>| {
-            Change::RegisterNode(NodeRow { replaces: replaces.map(NodeId), ..node_row(id, 2) })
+            CatalogChange::RegisterNode(NodeRow { replaced_node: replaces.map(NodeId), ..node_row(id, 2) })
         };
-        apply_change(Change::Genesis(genesis(&[1]))).unwrap();
+        apply_change(CatalogChange::BootstrapCluster(bootstrap_command(&[1]))).unwrap();
         let add = AddRegion {
             name: RegionName::new("tiebreak").unwrap(),
             shard_count: 1,
             founders: vec![NodeId(7)],
-            history_from: None,
+            copy_history_from: None,
             is_witness: true,
-            replace: false,
+            replaces_incomplete_region: false,
         };
-        apply_change(Change::Region(RegionChange::Add(add))).unwrap();
+        apply_change(CatalogChange::Region(RegionChange::Add(add))).unwrap();
         assert_eq!(apply_change(register(8, None)), Err(Code::NodeChanged), "not the founder");
         assert_eq!(apply_change(register(7, None)), Ok(()));
         assert_eq!(apply_change(register(8, None)), Err(Code::NodeChanged), "a second node");
-        assert_eq!(apply_change(Change::RemoveNode(NodeId(1))), Err(Code::LastNode));
+        assert_eq!(apply_change(CatalogChange::RemoveNode(NodeId(1))), Err(Code::LastNode));
         for _ in 0..2 {
             assert_eq!(apply_change(register(8, Some(7))), Ok(()));
         }
-        assert!(catalog.is_removed(NodeId(7)));
+        assert!(catalog.is_node_removed(NodeId(7)));
         assert!(catalog.nodes().map(|node| node.id.0).eq([1]));
         assert!(catalog.witness_nodes().map(|node| node.id.0).eq([8]));
     }
@@ -303,27 +306,32 @@ mod tests {
     #[test]
     fn replacement_node_may_reuse_addresses_of_replaced_node() {
         let mut catalog = Catalog::default();
-        let mut apply_change = |change: Change| {
+        let mut apply_change = |change: CatalogChange| {
             catalog.apply(Command::new(Timestamp(1), change)).map(drop).map_err(|error| error.code)
         };
         let make_colliding_registration = |id: u32, other_node: u32, replaces: Option<u32>| {
             let NodeRow { peer_address, client_address, .. } = node_row(other_node, 1);
             let replaces = replaces.map(NodeId);
-            Change::RegisterNode(NodeRow { peer_address, client_address, replaces, ..node_row(id, 1) })
+            CatalogChange::RegisterNode(NodeRow {
+                peer_address,
+                client_address,
+                replaced_node: replaces,
+                ..node_row(id, 1)
+            })
         };
-        apply_change(Change::Genesis(Genesis {
+        apply_change(CatalogChange::BootstrapCluster(BootstrapCluster {
             feature_level: FeatureLevel::V0_3.number() - 1,
-            ..genesis(&[1])
+            ..bootstrap_command(&[1])
         }))
         .unwrap();
-        apply_change(Change::RegisterNode(node_row(3, 1))).unwrap();
+        apply_change(CatalogChange::RegisterNode(node_row(3, 1))).unwrap();
         assert_eq!(
             apply_change(make_colliding_registration(4, 3, Some(3))),
             Err(Code::AddressTaken),
             "as older releases judge it"
         );
 
-        apply_change(Change::RaiseFeatureLevel(FeatureLevel::V0_3.number())).unwrap();
+        apply_change(CatalogChange::RaiseFeatureLevel(FeatureLevel::V0_3.number())).unwrap();
         assert_eq!(apply_change(make_colliding_registration(4, 3, None)), Err(Code::AddressTaken));
         assert_eq!(
             apply_change(make_colliding_registration(4, 1, Some(3))),

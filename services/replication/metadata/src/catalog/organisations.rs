@@ -9,7 +9,7 @@ use meridian_wire::v1;
 use meridian_wire::v1::billing_fact::Fact;
 
 use super::access_changes::system_tenant_error;
-use super::billing::{Billing, OrganisationRow, RateCardRow};
+use super::billing::{BillingState, OrganisationRow, RateCardRow};
 use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error, malformed_error};
 use super::fields::{check_labels, check_name, invalid_name_error, parse_principal};
 use super::metering::{HOUR_MS, start_metering};
@@ -93,11 +93,11 @@ pub(super) fn put_organisation(
     if requested == *existing.organisation {
         return Ok(false);
     }
-    catalog.billing.outbox.check_capacity()?;
+    catalog.billing.fact_outbox.check_capacity()?;
     start_metering(catalog, HOUR_MS, now)?;
     if version == 0 {
-        catalog.billing.organisations_created += 1;
-        (requested.id, requested.created_at_ms) = (catalog.billing.organisations_created, now.0);
+        catalog.billing.created_organisation_count += 1;
+        (requested.id, requested.created_at_ms) = (catalog.billing.created_organisation_count, now.0);
     }
     catalog.billing.update_organisation(existing, requested, now);
     Ok(true)
@@ -110,7 +110,7 @@ fn resolve_tenants(catalog: &Catalog, organisation: &mut v1::Organisation) -> Re
         return Err(malformed_error(format!("tenant {} is listed twice", duplicate[0].name)));
     }
     for tenant in &mut organisation.tenants {
-        let id = require_user_tenant(catalog, &tenant.name)?;
+        let id = require_non_system_tenant(catalog, &tenant.name)?;
         if let Some(other) =
             catalog.billing.tenant_organisations.get(&id).filter(|other| **other != organisation.name)
         {
@@ -126,12 +126,12 @@ fn resolve_tenants(catalog: &Catalog, organisation: &mut v1::Organisation) -> Re
 }
 
 /// Returns the id of an existing tenant other than the system tenant.
-pub(super) fn require_user_tenant(catalog: &Catalog, name: &str) -> Result<TenantId, CatalogError> {
+pub(super) fn require_non_system_tenant(catalog: &Catalog, name: &str) -> Result<TenantId, CatalogError> {
     let name = TenantName::new(name).map_err(|error| invalid_name_error(&error))?;
     if name.is_system() { Err(system_tenant_error()) } else { catalog.require_tenant(&name) }
 }
 
-impl Billing {
+impl BillingState {
     /// Looks up an organisation by name.
     ///
     /// # Errors
@@ -154,7 +154,7 @@ impl Billing {
             return Ok(());
         }
         check_name("a rate card", rate_card)?;
-        let Some(RateCardRow { card, .. }) = self.card(rate_card) else {
+        let Some(RateCardRow { card, .. }) = self.rate_card(rate_card) else {
             let message = format!("rate card {rate_card} does not exist; see `meridian rate-card list`");
             return Err(catalog_error(Code::BillingNotFound, message));
         };
@@ -181,7 +181,7 @@ impl Billing {
             row.last_invoiced_month.is_empty() && row.organisation.opening_balance.as_ref() != Some(&balance)
         });
         let Some(row) = row.cloned() else { return Ok(false) };
-        self.outbox.check_capacity()?;
+        self.fact_outbox.check_capacity()?;
         let mut organisation = v1::Organisation::clone(&row.organisation);
         organisation.opening_balance = Some(balance);
         self.update_organisation(row, organisation, now);
@@ -196,8 +196,8 @@ impl Billing {
         now: Timestamp,
     ) {
         organisation.version += 1;
-        self.record_terms_fact(Fact::Organisation(organisation.clone()), now);
-        self.release_tenants(&row);
+        self.record_invoicing_terms_fact(Fact::Organisation(organisation.clone()), now);
+        self.unassign_tenants(&row);
         self.insert_organisation(OrganisationRow { organisation: Arc::new(organisation), ..row });
     }
 
@@ -208,7 +208,7 @@ impl Billing {
         self.organisations.insert_mut(row.organisation.name.clone(), row);
     }
 
-    fn release_tenants(&mut self, row: &OrganisationRow) {
+    fn unassign_tenants(&mut self, row: &OrganisationRow) {
         for tenant in &row.organisation.tenants {
             self.tenant_organisations.remove_mut(&TenantId(tenant.id));
         }
@@ -216,13 +216,13 @@ impl Billing {
 
     pub(super) fn delete_organisation(&mut self, name: &str, now: Timestamp) -> bool {
         let Some(row) = self.organisation(name).cloned() else { return false };
-        self.release_tenants(&row);
-        self.record_terms_fact(Fact::OrganisationDeleted(row.organisation.id), now);
+        self.unassign_tenants(&row);
+        self.record_invoicing_terms_fact(Fact::OrganisationDeleted(row.organisation.id), now);
         self.organisations.remove_mut(name)
     }
 
     /// Removes a deleted tenant from its organisation.
-    pub(super) fn remove_tenant_membership(&mut self, tenant: TenantId, now: Timestamp) {
+    pub(super) fn remove_tenant_from_organisation(&mut self, tenant: TenantId, now: Timestamp) {
         if let Some(row) = self.organisation_of(tenant).cloned() {
             let mut organisation = v1::Organisation::clone(&row.organisation);
             organisation.tenants.retain(|member| member.id != tenant.0);
@@ -231,7 +231,7 @@ impl Billing {
     }
 
     /// Removes a deleted account from all owner lists, so that a new account of that name inherits nothing.
-    pub(super) fn remove_owner(&mut self, account: &PrincipalName, now: Timestamp) {
+    pub(super) fn remove_organisation_owner(&mut self, account: &PrincipalName, now: Timestamp) {
         let owned_organisations = self.organisations().filter(|row| row.is_owned_by(account));
         for row in owned_organisations.cloned().collect::<Vec<_>>() {
             let mut organisation = v1::Organisation::clone(&row.organisation);

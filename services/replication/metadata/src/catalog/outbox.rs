@@ -12,13 +12,13 @@ use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error};
 
 /// Once this many bytes of billing facts are pending, creating objects is rejected, because every node keeps the facts
 /// in memory.
-const MAX_PENDING_BYTES: usize = 64 * 1024 * 1024;
+const MAX_PENDING_FACT_BYTES: usize = 64 * 1024 * 1024;
 /// Estimated memory overhead of a pending billing fact, on top of its encoded size.
 const FACT_OVERHEAD_BYTES: usize = 256;
 
 /// Billing facts that are not yet durable in the usage stream, numbered from 1 without gaps.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct Outbox {
+pub(super) struct BillingFactOutbox {
     pending_facts: RedBlackTreeMapSync<u64, Arc<v1::BillingFact>>,
     last_fact_number: u64,
     pending_bytes: usize,
@@ -28,7 +28,7 @@ fn fact_memory_bytes(fact: &v1::BillingFact) -> usize {
     fact.encoded_len() + FACT_OVERHEAD_BYTES
 }
 
-impl Outbox {
+impl BillingFactOutbox {
     /// Rebuilds the outbox from a snapshot.
     pub fn from_rows(last_fact_number: u64, pending: Vec<v1::BillingFact>) -> Self {
         let pending_bytes = pending.iter().map(fact_memory_bytes).sum();
@@ -52,7 +52,7 @@ impl Outbox {
     /// Fails if the outbox is full. Deletions skip this check: they may be needed to free disk space, and are bounded
     /// by the number of existing objects.
     pub fn check_capacity(&self) -> Result<(), CatalogError> {
-        if self.pending_bytes < MAX_PENDING_BYTES {
+        if self.pending_bytes < MAX_PENDING_FACT_BYTES {
             return Ok(());
         }
         let message = format!(
@@ -72,7 +72,7 @@ impl Outbox {
     }
 
     /// Removes the billing facts numbered up to and including `last_published`. Returns false if there were none.
-    pub fn remove_through(&mut self, last_published: u64) -> bool {
+    pub fn remove_published_facts(&mut self, last_published: u64) -> bool {
         let facts_before = self.pending_facts.clone();
         for (number, fact) in facts_before.range(..=last_published) {
             self.pending_bytes -= fact_memory_bytes(fact);

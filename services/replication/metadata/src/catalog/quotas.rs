@@ -6,11 +6,11 @@ use meridian_access::PrincipalName;
 use meridian_types::{TenantId, TenantName, Timestamp};
 use meridian_wire::v1;
 
-use super::billing::Billing;
+use super::billing::BillingState;
 use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error, malformed_error};
 use super::fields::{invalid_name_error, parse_principal};
 use super::metering::{HOUR_MS, start_metering};
-use super::organisations::require_user_tenant;
+use super::organisations::require_non_system_tenant;
 use super::state::Catalog;
 
 /// The tenant or principal that a quota applies to.
@@ -37,7 +37,7 @@ impl QuotaHolder {
 }
 
 /// Updates a tenant's partition total when one of its streams goes from `old_partitions` to `new_partitions`.
-pub(super) fn update_partition_count(
+pub(super) fn update_tenant_partition_count(
     catalog: &mut Catalog,
     tenant: TenantId,
     old_partitions: u32,
@@ -90,7 +90,7 @@ pub(super) fn put_quota(
     let quota = Arc::new(quota);
     match QuotaHolder::from_fields(&quota.tenant, &quota.principal)? {
         QuotaHolder::Tenant(name) => {
-            let tenant = require_user_tenant(catalog, name.as_str())?;
+            let tenant = require_non_system_tenant(catalog, name.as_str())?;
             if catalog.billing.tenant_quota(tenant) == Some(&quota) {
                 return Ok(false);
             }
@@ -133,7 +133,7 @@ pub(super) fn delete_quota(
     })
 }
 
-impl Billing {
+impl BillingState {
     pub(super) fn remove_tenant_quota(&mut self, tenant: TenantId) -> bool {
         let existed = self.tenant_quotas.remove_mut(&tenant);
         self.quota_version += u64::from(existed);

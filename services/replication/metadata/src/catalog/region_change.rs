@@ -5,7 +5,7 @@ use meridian_wire::v1;
 use meridian_wire::v1::catalog_change_region::Change as WireChange;
 
 use super::error::{CatalogError, malformed_error};
-use super::fields::{invalid_name_error, to_u16};
+use super::fields::{field_to_u16, invalid_name_error};
 
 /// A change to the cluster's set of regions.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,11 +24,11 @@ pub struct AddRegion {
     /// The nodes that will bootstrap the region's placement group. They are registered afterwards.
     pub founders: Vec<NodeId>,
     /// The region copies only the events that were received from this time on. `None` copies all events.
-    pub history_from: Option<Timestamp>,
+    pub copy_history_from: Option<Timestamp>,
     /// Whether the region is a witness.
     pub is_witness: bool,
     /// Whether to replace the settings of an earlier command whose founders are not all registered yet.
-    pub replace: bool,
+    pub replaces_incomplete_region: bool,
 }
 
 impl From<&RegionChange> for v1::CatalogChangeRegion {
@@ -38,9 +38,9 @@ impl From<&RegionChange> for v1::CatalogChangeRegion {
                 name: add.name.to_string(),
                 shards: add.shard_count.into(),
                 founders: add.founders.iter().map(|node| node.0).collect(),
-                history_from_ms: add.history_from.map(|time| time.0),
+                history_from_ms: add.copy_history_from.map(|time| time.0),
                 witness: add.is_witness,
-                replace: add.replace,
+                replace: add.replaces_incomplete_region,
             }),
             RegionChange::Activate(region) => WireChange::Activate(region.0.into()),
         };
@@ -55,13 +55,13 @@ impl TryFrom<v1::CatalogChangeRegion> for RegionChange {
         Ok(match wire.change.ok_or_else(|| malformed_error("the command contains no change"))? {
             WireChange::Add(add) => Self::Add(AddRegion {
                 name: RegionName::new(add.name).map_err(|error| invalid_name_error(&error))?,
-                shard_count: to_u16("shards", add.shards)?,
+                shard_count: field_to_u16("shards", add.shards)?,
                 founders: add.founders.into_iter().map(NodeId).collect(),
-                history_from: add.history_from_ms.map(Timestamp),
+                copy_history_from: add.history_from_ms.map(Timestamp),
                 is_witness: add.witness,
-                replace: add.replace,
+                replaces_incomplete_region: add.replace,
             }),
-            WireChange::Activate(region) => Self::Activate(RegionId(to_u16("region", region)?)),
+            WireChange::Activate(region) => Self::Activate(RegionId(field_to_u16("region", region)?)),
         })
     }
 }

@@ -21,7 +21,7 @@ pub enum RegionState {
 
 impl RegionState {
     /// Whether a region in this state has nodes that store events.
-    pub const fn is_live(self) -> bool {
+    pub const fn stores_events(self) -> bool {
         matches!(self, Self::Active | Self::Joining | Self::Draining)
     }
 }

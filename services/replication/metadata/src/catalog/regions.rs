@@ -8,7 +8,7 @@ use meridian_types::{NodeId, RegionId, Timestamp, listed};
 use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error, malformed_error};
 use super::region_change::{AddRegion, RegionChange};
 use super::region_state::RegionState;
-use super::reply::{Outcome, Reply};
+use super::reply::{CommandOutcome, Reply};
 use super::rows::RegionRow;
 use super::state::Catalog;
 
@@ -19,7 +19,7 @@ pub(super) fn change_region(catalog: &mut Catalog, change: RegionChange, now: Ti
     };
     let row = Arc::new(row);
     catalog.regions.insert_mut(row.id, Arc::clone(&row));
-    Ok(Outcome::RegionChanged(row))
+    Ok(CommandOutcome::RegionChanged(row))
 }
 
 impl AddRegion {
@@ -36,20 +36,26 @@ impl RegionRow {
     /// Returns the time before which the region gets no events of other regions, except those of the system tenant. It
     /// is never later than the region's addition, because the region counts as a copy of every later event.
     pub fn history_start(&self) -> Option<Timestamp> {
-        self.history_from.zip(self.added_at).map(|(from, added_at)| from.min(added_at))
+        self.copy_history_from.zip(self.added_at).map(|(from, added_at)| from.min(added_at))
     }
 }
 
 fn add_region(catalog: &Catalog, mut add: AddRegion, now: Timestamp) -> Result<RegionRow, CatalogError> {
     add.founders.sort_unstable();
-    check_settings(&add)?;
+    check_region_settings(&add)?;
     let id = match catalog.region_by_name(&add.name) {
         Some(existing) if existing.is_removed() => return Err(region_exists_error(catalog, existing, &add)),
-        Some(existing) if was_added_by(existing, &add) => return Ok(RegionRow::clone(existing)),
-        Some(existing) if add.replace && is_replaceable(catalog, existing, &add) => existing.id,
+        Some(existing) if was_region_added_by_command(existing, &add) => {
+            return Ok(RegionRow::clone(existing));
+        }
+        Some(existing)
+            if add.replaces_incomplete_region && can_replace_incomplete_region(catalog, existing, &add) =>
+        {
+            existing.id
+        }
         Some(existing) => return Err(region_exists_error(catalog, existing, &add)),
         None => {
-            let last_id = catalog.all_regions().map(|region| region.id.0).max().unwrap_or(0);
+            let last_id = catalog.regions_and_witnesses().map(|region| region.id.0).max().unwrap_or(0);
             RegionId(last_id.checked_add(1).ok_or_else(|| {
                 malformed_error(format!("cannot add region {}: all region ids are used", add.name))
             })?)
@@ -61,20 +67,20 @@ fn add_region(catalog: &Catalog, mut add: AddRegion, now: Timestamp) -> Result<R
     Ok(RegionRow {
         state: if add.is_witness { RegionState::Witness } else { RegionState::Joining },
         added_at: Some(now),
-        history_from: add.history_from,
+        copy_history_from: add.copy_history_from,
         founders: add.founders,
-        ..RegionRow::first_incarnation(id, add.name, add.shard_count)
+        ..RegionRow::at_first_incarnation(id, add.name, add.shard_count)
     })
 }
 
-fn check_settings(add: &AddRegion) -> Result<(), CatalogError> {
+fn check_region_settings(add: &AddRegion) -> Result<(), CatalogError> {
     let problem = if !(1..=SHARDS).contains(&add.shard_count) {
         format!("it must have 1 to {SHARDS} shards, not {}", add.shard_count)
     } else if add.founders.is_empty() {
         "it needs at least one founder; list the ids of its first nodes".to_owned()
     } else if add.is_witness && add.founders.len() > 1 {
         "a witness has exactly one node".to_owned()
-    } else if add.is_witness && add.history_from.is_some() {
+    } else if add.is_witness && add.copy_history_from.is_some() {
         "a witness stores no events, so its history cannot be limited".to_owned()
     } else if let Some(node) = add.founders.iter().find(|node| !(1..=NODE_IDS).contains(&node.0)) {
         format!("invalid node id {node}: expected 1 to {NODE_IDS}")
@@ -88,7 +94,7 @@ fn check_settings(add: &AddRegion) -> Result<(), CatalogError> {
 
 /// Whether `add` repeats the command that added `region`. A restore changes a region's founders, so they are compared
 /// only in the first incarnation.
-fn was_added_by(region: &RegionRow, add: &AddRegion) -> bool {
+fn was_region_added_by_command(region: &RegionRow, add: &AddRegion) -> bool {
     let is_same_kind = match region.state {
         RegionState::Joining | RegionState::Active => !add.is_witness,
         RegionState::Witness => add.is_witness,
@@ -96,17 +102,17 @@ fn was_added_by(region: &RegionRow, add: &AddRegion) -> bool {
     };
     is_same_kind
         && region.added_at.is_some()
-        && (region.shard_count, region.history_from) == (add.shard_count, add.history_from)
+        && (region.shard_count, region.copy_history_from) == (add.shard_count, add.copy_history_from)
         && (region.incarnation.0 > 1 || region.founders == add.founders)
 }
 
 /// Whether `add` may replace the settings of `region`. A region cannot start until all its founders are registered. The
 /// shard count is fixed, because the other regions have already created mirrors of the shards.
-fn is_replaceable(catalog: &Catalog, region: &RegionRow, add: &AddRegion) -> bool {
+fn can_replace_incomplete_region(catalog: &Catalog, region: &RegionRow, add: &AddRegion) -> bool {
     let expected_state = if add.is_witness { RegionState::Witness } else { RegionState::Joining };
     region.state == expected_state
         && region.shard_count == add.shard_count
-        && region.founders.iter().any(|node| catalog.node(*node).is_none() && !catalog.is_removed(*node))
+        && region.founders.iter().any(|node| catalog.node(*node).is_none() && !catalog.is_node_removed(*node))
 }
 
 fn region_exists_error(catalog: &Catalog, region: &RegionRow, add: &AddRegion) -> CatalogError {
@@ -122,8 +128,8 @@ fn region_exists_error(catalog: &Catalog, region: &RegionRow, add: &AddRegion) -
              history: {}); {}",
             listed(&region.founders),
             region.shard_count,
-            if region.history_from.is_some() { "limited by --from" } else { "all" },
-            if is_replaceable(catalog, region, add) {
+            if region.copy_history_from.is_some() { "limited by --from" } else { "all" },
+            if can_replace_incomplete_region(catalog, region, add) {
                 "it has not started yet, so you can change them with --replace"
             } else {
                 "choose another name"
@@ -135,7 +141,7 @@ fn region_exists_error(catalog: &Catalog, region: &RegionRow, add: &AddRegion) -
 
 /// Checks that a node of `region` can have this id. The ids of another region's founders are reserved.
 pub(super) fn check_node_id(catalog: &Catalog, region: RegionId, id: NodeId) -> Result<(), CatalogError> {
-    if catalog.is_removed(id) {
+    if catalog.is_node_removed(id) {
         let message = format!("node {id} was permanently removed; give the new node an unused id");
         return Err(catalog_error(Code::NodeRemoved, message));
     }
@@ -143,7 +149,7 @@ pub(super) fn check_node_id(catalog: &Catalog, region: RegionId, id: NodeId) -> 
         Some(node) => node.region == other.id,
         None => !other.is_removed() && other.founders.contains(&id),
     };
-    match catalog.all_regions().find(|other| other.id != region && has_node(other)) {
+    match catalog.regions_and_witnesses().find(|other| other.id != region && has_node(other)) {
         Some(other) => Err(catalog_error(
             Code::NodeChanged,
             format!("node id {id} belongs to region {}; give the new node an unused id", other.name),

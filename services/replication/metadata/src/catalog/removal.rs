@@ -11,85 +11,98 @@ use meridian_types::{RegionId, Seq, ShardId, ShardNo, TenantId, Timestamp, count
 
 use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error};
 use super::region_state::RegionState;
-use super::removal_step::{Removal, RemovalStep};
-use super::reply::{Outcome, Reply};
+use super::removal_step::{RegionRemoval, RegionRemovalStep};
+use super::reply::{CommandOutcome, Reply};
 use super::rows::{RegionRow, StreamRow};
-use super::shard_set_rows::Membership;
+use super::shard_set_rows::ShardSetMembership;
 use super::state::Catalog;
 
 /// The kinds of write to a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ShardWrite {
+pub enum ShardWriteKind {
     /// New events in a user's stream.
-    Events,
+    UserEvents,
     /// A transaction marker, the state of a group, or events in a system stream.
     Internal,
 }
 
 /// Whether the shard's origin may still append a write of this kind.
-pub fn accepts_write(catalog: &Catalog, shard: ShardId, write: ShardWrite) -> bool {
+pub fn shard_accepts_write(catalog: &Catalog, shard: ShardId, write: ShardWriteKind) -> bool {
     let region = shard.origin.region;
     let removal = catalog.region(region).and_then(|row| row.removal);
-    if removal.is_some_and(|removal| removal.is_closed) || catalog.must_erase(region, shard.no) {
+    if removal.is_some_and(|removal| removal.has_stopped_writes) || catalog.must_erase_shard(region, shard.no)
+    {
         return false;
     }
-    write == ShardWrite::Internal
-        || (removal.is_none() && catalog.membership(region, shard.no) != Some(Membership::Draining))
+    write == ShardWriteKind::Internal
+        || (removal.is_none()
+            && catalog.shard_set_membership(region, shard.no) != Some(ShardSetMembership::Draining))
 }
 
-pub(super) fn remove_region(catalog: &mut Catalog, id: RegionId, step: RemovalStep) -> Reply {
+pub(super) fn remove_region(catalog: &mut Catalog, id: RegionId, step: RegionRemovalStep) -> Reply {
     let region = catalog
         .region(id)
         .cloned()
         .ok_or_else(|| catalog_error(Code::RegionNotFound, format!("region {id} does not exist")))?;
-    let next = Removal {
-        revision: catalog.revision() + 1,
-        ..region
-            .removal
-            .unwrap_or(Removal { was_joining: region.state == RegionState::Joining, ..Removal::default() })
+    let next = RegionRemoval {
+        last_step_revision: catalog.revision() + 1,
+        ..region.removal.unwrap_or(RegionRemoval {
+            was_joining: region.state == RegionState::Joining,
+            ..RegionRemoval::default()
+        })
     };
     let is_at = |revision, is_closed| {
-        region.removal.is_some_and(|removal| (removal.revision, removal.is_closed) == (revision, is_closed))
+        region.removal.is_some_and(|removal| {
+            (removal.last_step_revision, removal.has_stopped_writes) == (revision, is_closed)
+        })
     };
     match step {
-        RemovalStep::Cancel => cancel(catalog, &region)?,
+        RegionRemovalStep::Cancel => cancel_region_removal(catalog, &region)?,
         _ if region.is_removed() => {}
-        RemovalStep::Begin { discard_history } if region.removal.is_none() => {
-            check_removal(catalog, &region, discard_history)?;
-            check_has_no_homes(catalog, &region)?;
-            let next = Removal { discards_history: discard_history, ..next };
-            if region.state == RegionState::Witness || has_never_started(catalog, &region) {
-                finish(catalog, id, next)?;
+        RegionRemovalStep::Begin { discard_history } if region.removal.is_none() => {
+            check_region_removable(catalog, &region, discard_history)?;
+            check_region_has_no_home_streams(catalog, &region)?;
+            let next = RegionRemoval { discards_history: discard_history, ..next };
+            if region.state == RegionState::Witness || has_region_never_started(catalog, &region) {
+                finish_region_removal(catalog, id, next)?;
             } else {
-                update(catalog, id, |row| (row.state, row.removal) = (RegionState::Draining, Some(next)));
+                update_region_row(catalog, id, |row| {
+                    (row.state, row.removal) = (RegionState::Draining, Some(next))
+                });
             }
         }
-        RemovalStep::Begin { discard_history: true } => {
-            update(catalog, id, |row| row.removal.get_or_insert(next).discards_history = true);
+        RegionRemovalStep::Begin { discard_history: true } => {
+            update_region_row(catalog, id, |row| row.removal.get_or_insert(next).discards_history = true);
         }
-        RemovalStep::Close { revision } if is_at(revision, false) => {
-            update(catalog, id, |row| row.removal = Some(Removal { is_closed: true, ..next }));
+        RegionRemovalStep::StopWrites { expected_revision } if is_at(expected_revision, false) => {
+            update_region_row(catalog, id, |row| {
+                row.removal = Some(RegionRemoval { has_stopped_writes: true, ..next })
+            });
         }
-        RemovalStep::Finish { revision } if is_at(revision, true) => finish(catalog, id, next)?,
-        RemovalStep::Force { surviving_seqs } => {
-            check_removal(catalog, &region, true)?;
-            finish(catalog, id, Removal { is_forced: true, ..next })?;
+        RegionRemovalStep::Finish { expected_revision } if is_at(expected_revision, true) => {
+            finish_region_removal(catalog, id, next)?
+        }
+        RegionRemovalStep::Force { surviving_seqs } => {
+            check_region_removable(catalog, &region, true)?;
+            finish_region_removal(catalog, id, RegionRemoval { is_forced: true, ..next })?;
             lower_recovery_targets(catalog, &surviving_seqs);
         }
-        RemovalStep::Begin { .. } | RemovalStep::Close { .. } | RemovalStep::Finish { .. } => {}
+        RegionRemovalStep::Begin { .. }
+        | RegionRemovalStep::StopWrites { .. }
+        | RegionRemovalStep::Finish { .. } => {}
     }
-    Ok(Outcome::RegionChanged(catalog.region(id).cloned().unwrap_or(region)))
+    Ok(CommandOutcome::RegionChanged(catalog.region(id).cloned().unwrap_or(region)))
 }
 
-fn update(catalog: &mut Catalog, id: RegionId, change: impl FnOnce(&mut RegionRow)) {
+fn update_region_row(catalog: &mut Catalog, id: RegionId, change: impl FnOnce(&mut RegionRow)) {
     if let Some(row) = catalog.regions.get_mut(&id) {
         change(Arc::make_mut(row));
     }
 }
 
-fn cancel(catalog: &mut Catalog, region: &RegionRow) -> Result<(), CatalogError> {
+fn cancel_region_removal(catalog: &mut Catalog, region: &RegionRow) -> Result<(), CatalogError> {
     let Some(removal) = region.removal else { return Ok(()) };
-    if removal.is_closed {
+    if removal.has_stopped_writes {
         let progress = if region.is_removed() { "has been removed" } else { "is closed to all writes" };
         let message = format!(
             "cannot cancel the removal of region {}: the region {progress}; add a region with a new name \
@@ -99,18 +112,22 @@ fn cancel(catalog: &mut Catalog, region: &RegionRow) -> Result<(), CatalogError>
         return Err(catalog_error(Code::RegionNotRemovable, message));
     }
     let state = if removal.was_joining { RegionState::Joining } else { RegionState::Active };
-    update(catalog, region.id, |row| (row.state, row.removal) = (state, None));
+    update_region_row(catalog, region.id, |row| (row.state, row.removal) = (state, None));
     Ok(())
 }
 
 /// Removes the region's nodes. A witness keeps its state, because it has no lanes.
-fn finish(catalog: &mut Catalog, id: RegionId, removal: Removal) -> Result<(), CatalogError> {
+fn finish_region_removal(
+    catalog: &mut Catalog,
+    id: RegionId,
+    removal: RegionRemoval,
+) -> Result<(), CatalogError> {
     let nodes: Vec<_> = catalog.nodes.values().filter(|node| node.region == id).map(|node| node.id).collect();
     for node in nodes {
         catalog.remove_node(node)?;
     }
-    update(catalog, id, |row| {
-        row.removal = Some(Removal { is_closed: true, ..removal });
+    update_region_row(catalog, id, |row| {
+        row.removal = Some(RegionRemoval { has_stopped_writes: true, ..removal });
         if row.state != RegionState::Witness {
             row.state = RegionState::Removed;
         }
@@ -121,7 +138,7 @@ fn finish(catalog: &mut Catalog, id: RegionId, removal: Removal) -> Result<(), C
 /// Lets restored regions accept publishes without the frames that only a forcibly removed region had.
 fn lower_recovery_targets(catalog: &mut Catalog, surviving_seqs: &BTreeMap<ShardId, Seq>) {
     for (shard, seq) in surviving_seqs {
-        update(catalog, shard.origin.region, |row| {
+        update_region_row(catalog, shard.origin.region, |row| {
             let records = row.past_incarnations.iter_mut().filter(|past| past.origin == shard.origin);
             records.for_each(|past| past.limit_remote_seq(shard.no, *seq));
         });
@@ -129,7 +146,7 @@ fn lower_recovery_targets(catalog: &mut Catalog, surviving_seqs: &BTreeMap<Shard
 }
 
 /// Checks that a region can stop accepting events. After a forced removal, other regions take over its homes instead.
-fn check_has_no_homes(catalog: &Catalog, region: &RegionRow) -> Result<(), CatalogError> {
+fn check_region_has_no_home_streams(catalog: &Catalog, region: &RegionRow) -> Result<(), CatalogError> {
     let homes = catalog.homes().iter().filter(|(_, home)| home.origin.region == region.id).count();
     if homes == 0 {
         return Ok(());
@@ -144,9 +161,9 @@ fn check_has_no_homes(catalog: &Catalog, region: &RegionRow) -> Result<(), Catal
 }
 
 /// An added region starts only once all its founders are registered.
-fn has_never_started(catalog: &Catalog, region: &RegionRow) -> bool {
+fn has_region_never_started(catalog: &Catalog, region: &RegionRow) -> bool {
     region.state == RegionState::Joining
-        && region.founders.iter().any(|node| catalog.node(*node).is_none() && !catalog.is_removed(*node))
+        && region.founders.iter().any(|node| catalog.node(*node).is_none() && !catalog.is_node_removed(*node))
 }
 
 /// Checks that the cluster can do without `region`.
@@ -154,7 +171,7 @@ fn has_never_started(catalog: &Catalog, region: &RegionRow) -> bool {
 /// # Errors
 /// The region is the last one of the cluster, a stream or a tenant, or a stream's `min_regions` needs it. Unless
 /// `discard_history` is set, also if the region retains events that no other region does.
-pub fn check_removal(
+pub fn check_region_removable(
     catalog: &Catalog,
     region: &RegionRow,
     discard_history: bool,
@@ -176,12 +193,13 @@ pub fn check_removal(
         );
     }
     let remaining_for = |no: ShardNo| -> Vec<&RegionRow> {
-        let is_member = |row: &&RegionRow| catalog.membership(row.id, no) == Some(Membership::Active);
+        let is_member =
+            |row: &&RegionRow| catalog.shard_set_membership(row.id, no) == Some(ShardSetMembership::Active);
         others.iter().copied().filter(is_member).collect()
     };
-    let stores = |no: ShardNo| region.state.is_live() && catalog.may_store(region.id, no);
+    let stores = |no: ShardNo| region.state.stores_events() && catalog.may_store_shard(region.id, no);
     for tenant in catalog.tenants.values() {
-        let set = tenant.shards.map(|shards| ShardNo(shards.first));
+        let set = tenant.shard_set_shards.map(|shards| ShardNo(shards.first));
         if set.is_some_and(|no| stores(no) && remaining_for(no).is_empty()) {
             return reject(format!(
                 "it is the last active region of tenant {}; add another region to the tenant first",
@@ -190,7 +208,7 @@ pub fn check_removal(
         }
     }
     for stream in catalog.streams().filter(|stream| stream.tenant != TenantId::SYSTEM) {
-        let no = ShardNo(stream.shards.map_or(0, |shards| shards.first));
+        let no = ShardNo(stream.shard_set_shards.map_or(0, |shards| shards.first));
         if !stores(no) {
             continue;
         }
@@ -216,8 +234,8 @@ pub fn check_removal(
             ));
         }
         if !discard_history
-            && !has_never_started(catalog, region)
-            && !remaining.iter().any(|other| retains_as_much(other, region, stream, None))
+            && !has_region_never_started(catalog, region)
+            && !remaining.iter().any(|other| retains_all_events_of_region(other, region, stream, None))
         {
             return reject(format!(
                 "it retains older events of {} than any other region, because of a retention override or \
@@ -232,14 +250,14 @@ pub fn check_removal(
 
 /// Whether `other` is set up to retain every event of the stream that `region` retains. If `now` is given, events that
 /// have expired in `region` by then do not count.
-pub(super) fn retains_as_much(
+pub(super) fn retains_all_events_of_region(
     other: &RegionRow,
     region: &RegionRow,
     stream: &StreamRow,
     now: Option<Timestamp>,
 ) -> bool {
     let limits = |row: &RegionRow| {
-        let (millis, bytes) = stream.settings.retention_in(&row.name);
+        let (millis, bytes) = stream.settings.retention_ms_and_bytes_in(&row.name);
         let first_time = row.history_start().map_or(stream.created_at, |time| time.max(stream.created_at));
         (millis.unwrap_or(u64::MAX), bytes.unwrap_or(u64::MAX), first_time)
     };

@@ -4,14 +4,14 @@ use super::*;
 
 const US: RegionId = RegionId(1);
 const EU: RegionId = RegionId(2);
-const BEGIN: RemovalStep = RemovalStep::Begin { discard_history: false };
+const BEGIN: RegionRemovalStep = RegionRemovalStep::Begin { discard_history: false };
 
 fn shard(region: RegionId) -> ShardId {
     ShardId { origin: Origin::first(region), no: ShardNo(0) }
 }
 
 /// Applies a change through its encoded form. Checks that a rejection changes nothing, and that a snapshot is complete.
-fn apply(catalog: &mut Catalog, change: Change) -> Result<(), String> {
+fn apply(catalog: &mut Catalog, change: CatalogChange) -> Result<(), String> {
     let before = catalog.clone();
     let reply = StateMachine::apply(catalog, &command_at(5, change).to_bytes()).unwrap();
     let reply = reply_from_bytes(&reply).unwrap();
@@ -20,31 +20,33 @@ fn apply(catalog: &mut Catalog, change: Change) -> Result<(), String> {
     reply.map(drop).map_err(|error| error.message)
 }
 
-fn step(catalog: &mut Catalog, region: RegionId, step: RemovalStep) -> Result<(), String> {
-    apply(catalog, Change::RemoveRegion(region, step))
+fn step(catalog: &mut Catalog, region: RegionId, step: RegionRemovalStep) -> Result<(), String> {
+    apply(catalog, CatalogChange::RemoveRegion(region, step))
 }
 
-fn force() -> RemovalStep {
-    RemovalStep::Force { surviving_seqs: BTreeMap::new() }
+fn force() -> RegionRemovalStep {
+    RegionRemovalStep::Force { surviving_seqs: BTreeMap::new() }
 }
 
 /// Returns a catalog with node N in region N, and a stream with these settings.
 fn catalog_with(nodes: &[u32], settings: StreamSettings) -> Catalog {
     let mut catalog = Catalog::default();
-    apply(&mut catalog, Change::Genesis(crate::tests_support::genesis(nodes))).unwrap();
+    apply(&mut catalog, CatalogChange::BootstrapCluster(crate::tests_support::bootstrap_command(nodes)))
+        .unwrap();
     let name = StreamName::new("orders").unwrap();
     let create = CreateStream { tenant: TenantId::DEFAULT, name, settings };
-    apply(&mut catalog, Change::CreateStream(create)).unwrap();
+    apply(&mut catalog, CatalogChange::CreateStream(create)).unwrap();
     catalog
 }
 
 fn revision(catalog: &Catalog) -> u64 {
-    catalog.region(EU).unwrap().removal.unwrap().revision
+    catalog.region(EU).unwrap().removal.unwrap().last_step_revision
 }
 
 /// Whether eu accepts events, and internal writes.
 fn accepted_writes(catalog: &Catalog) -> [bool; 2] {
-    [ShardWrite::Events, ShardWrite::Internal].map(|write| accepts_write(catalog, shard(EU), write))
+    [ShardWriteKind::UserEvents, ShardWriteKind::Internal]
+        .map(|write| shard_accepts_write(catalog, shard(EU), write))
 }
 
 #[test]
@@ -53,25 +55,25 @@ fn planned_removal_drains_closes_and_keeps_the_lanes() {
     step(&mut catalog, EU, BEGIN).unwrap();
     let cancelled_revision = revision(&catalog);
     assert_eq!(accepted_writes(&catalog), [false, true]);
-    step(&mut catalog, EU, RemovalStep::Cancel).unwrap();
+    step(&mut catalog, EU, RegionRemovalStep::Cancel).unwrap();
     assert_eq!(accepted_writes(&catalog), [true, true]);
 
     step(&mut catalog, EU, BEGIN).unwrap();
     let draining_revision = revision(&catalog);
     step(&mut catalog, EU, BEGIN).unwrap();
-    step(&mut catalog, EU, RemovalStep::Close { revision: cancelled_revision }).unwrap();
-    step(&mut catalog, EU, RemovalStep::Finish { revision: draining_revision }).unwrap();
+    step(&mut catalog, EU, RegionRemovalStep::StopWrites { expected_revision: cancelled_revision }).unwrap();
+    step(&mut catalog, EU, RegionRemovalStep::Finish { expected_revision: draining_revision }).unwrap();
     assert_eq!((accepted_writes(&catalog), revision(&catalog)), ([false, true], draining_revision));
     assert!(step(&mut catalog, US, force()).unwrap_err().contains("no other region is active"));
 
-    step(&mut catalog, EU, RemovalStep::Close { revision: draining_revision }).unwrap();
+    step(&mut catalog, EU, RegionRemovalStep::StopWrites { expected_revision: draining_revision }).unwrap();
     assert_eq!(accepted_writes(&catalog), [false, false]);
-    assert!(step(&mut catalog, EU, RemovalStep::Cancel).unwrap_err().contains("closed to all writes"));
+    assert!(step(&mut catalog, EU, RegionRemovalStep::Cancel).unwrap_err().contains("closed to all writes"));
     let closed_revision = revision(&catalog);
-    step(&mut catalog, EU, RemovalStep::Finish { revision: closed_revision }).unwrap();
-    assert!(catalog.has_ended(Origin::first(EU)) && catalog.is_removed(NodeId(2)));
+    step(&mut catalog, EU, RegionRemovalStep::Finish { expected_revision: closed_revision }).unwrap();
+    assert!(catalog.origin_has_ended(Origin::first(EU)) && catalog.is_node_removed(NodeId(2)));
     assert!(catalog.servable_shards(Origin::first(US)).contains(&shard(EU)));
-    let new_node = Change::RegisterNode(node_row(9, 2, 0xE9));
+    let new_node = CatalogChange::RegisterNode(node_row(9, 2, 0xE9));
     assert!(apply(&mut catalog, new_node).unwrap_err().contains("region r2 was removed"));
     step(&mut catalog, EU, force()).unwrap();
     assert!(!catalog.region(EU).unwrap().removal.unwrap().is_forced);
@@ -98,7 +100,7 @@ fn rejects_removing_a_region_that_a_stream_needs() {
         let mut catalog = catalog_with(&[1, 2], settings);
         let message = step(&mut catalog, EU, BEGIN).unwrap_err();
         assert!(message.contains(problem), "{message}");
-        for discarding_step in [RemovalStep::Begin { discard_history: true }, force()] {
+        for discarding_step in [RegionRemovalStep::Begin { discard_history: true }, force()] {
             assert_eq!(step(&mut catalog.clone(), EU, discarding_step).is_ok(), may_discard, "{problem}");
         }
     }
@@ -108,15 +110,15 @@ fn rejects_removing_a_region_that_a_stream_needs() {
 fn draining_region_is_needed_again_once_the_other_full_copy_is_lost() {
     let mut catalog = catalog_with(&[1, 2, 3], settings(1));
     let from = Some(Timestamp(9));
-    let limited = RegionRow { history_from: from, added_at: from, ..region_row(3, "r3") };
+    let limited = RegionRow { copy_history_from: from, added_at: from, ..region_row(3, "r3") };
     catalog.regions.insert_mut(limited.id, Arc::new(limited));
     step(&mut catalog, EU, BEGIN).unwrap();
     assert!(step(&mut catalog, US, BEGIN).unwrap_err().contains("--discard-history"));
     step(&mut catalog, US, force()).unwrap();
     let eu = catalog.region(EU).cloned().unwrap();
-    assert!(!eu.removal.unwrap().discards_history && check_removal(&catalog, &eu, false).is_err());
-    step(&mut catalog, EU, RemovalStep::Begin { discard_history: true }).unwrap();
-    let expected = Removal { discards_history: true, ..eu.removal.unwrap() };
+    assert!(!eu.removal.unwrap().discards_history && check_region_removable(&catalog, &eu, false).is_err());
+    step(&mut catalog, EU, RegionRemovalStep::Begin { discard_history: true }).unwrap();
+    let expected = RegionRemoval { discards_history: true, ..eu.removal.unwrap() };
     assert_eq!(catalog.region(EU).unwrap().removal, Some(expected));
 }
 
@@ -128,36 +130,37 @@ fn region_that_never_started_and_witness_are_removed_at_once() {
             name: RegionName::new("eu").unwrap(),
             shard_count: 4,
             founders: if is_witness { vec![NodeId(2)] } else { vec![NodeId(2), NodeId(3)] },
-            history_from: None,
+            copy_history_from: None,
             is_witness,
-            replace: false,
+            replaces_incomplete_region: false,
         };
-        apply(&mut catalog, Change::Region(RegionChange::Add(add))).unwrap();
-        apply(&mut catalog, Change::RegisterNode(node_row(2, 2, 0xE2))).unwrap();
+        apply(&mut catalog, CatalogChange::Region(RegionChange::Add(add))).unwrap();
+        apply(&mut catalog, CatalogChange::RegisterNode(node_row(2, 2, 0xE2))).unwrap();
         step(&mut catalog, EU, BEGIN).unwrap();
         let region = catalog.region(EU).unwrap();
-        assert!(region.state == state && region.is_removed() && catalog.is_removed(NodeId(2)));
+        assert!(region.state == state && region.is_removed() && catalog.is_node_removed(NodeId(2)));
     }
 }
 
 #[test]
 fn restored_region_stops_waiting_for_frames_that_a_forced_removal_loses() {
     let mut catalog = catalog_with(&[1, 2], settings(1));
-    apply(&mut catalog, Change::RegisterNode(node_row(3, 1, 0xE3))).unwrap();
+    apply(&mut catalog, CatalogChange::RegisterNode(node_row(3, 1, 0xE3))).unwrap();
     let past = PastIncarnation {
         origin: Origin::first(US),
-        highest_remote_seqs: vec![Seq(7); 16],
+        highest_seqs_in_other_regions: vec![Seq(7); 16],
         ..PastIncarnation::default()
     };
     let restore = RestoreRegion {
         region: US,
-        incarnation: Incarnation(1),
-        voters: vec![NodeId(1)],
+        expected_incarnation: Incarnation(1),
+        voters_without_quorum: vec![NodeId(1)],
         lost_nodes: vec![NodeId(1)],
         past_incarnations: vec![past],
     };
-    apply(&mut catalog, Change::RestoreRegion(restore)).unwrap();
-    step(&mut catalog, EU, RemovalStep::Force { surviving_seqs: [(shard(US), Seq(3))].into() }).unwrap();
+    apply(&mut catalog, CatalogChange::RestoreRegion(restore)).unwrap();
+    step(&mut catalog, EU, RegionRemovalStep::Force { surviving_seqs: [(shard(US), Seq(3))].into() })
+        .unwrap();
     let us = catalog.region(US).unwrap();
     assert_eq!(us.recovery_targets(ShardId { origin: us.origin(), no: ShardNo(0) }), [(shard(US), Seq(3))]);
 }
@@ -170,18 +173,25 @@ fn drain_waits_for_every_node_transaction_and_frame() {
     step(&mut catalog, EU, BEGIN).unwrap();
     let revision = revision(&catalog);
     let report = |revision, seqs: [u64; 3], has_open_transaction| {
-        let logs = seqs.map(|seq| ShardLog { end: Seq(seq), durable: Seq(seq), has_open_transaction });
-        NodeLogs { revision, shards: [US, EU, removed].map(shard).into_iter().zip(logs).collect() }
+        let logs = seqs.map(|seq| ReplicaLogReport {
+            end_seq: Seq(seq),
+            durable_seq: Seq(seq),
+            has_open_transaction,
+        });
+        NodeLogReport {
+            catalog_revision: revision,
+            shards: [US, EU, removed].map(shard).into_iter().zip(logs).collect(),
+        }
     };
-    let check = |us: NodeLogs, eu: NodeLogs| {
+    let check = |us: NodeLogReport, eu: NodeLogReport| {
         let reports = [(NodeId(1), us), (NodeId(2), eu)].into();
-        check_drained(&catalog, EU, revision, &reports, |_| true)
+        check_region_drained(&catalog, EU, revision, &reports, |_| true)
     };
     let (us, eu) = (|| report(0, [0, 5, 5], false), || report(revision, [5; 3], false));
     assert_eq!(check(us(), eu()), Ok(()), "an active region's shards need no handover");
     assert!(check(us(), report(revision - 1, [5; 3], false)).unwrap_err().contains("not confirmed: 2"));
     assert!(!check(us(), report(revision - 1, [5; 3], false)).unwrap_err().contains("--force"));
-    let unreachable = check_drained(&catalog, EU, revision, &[(NodeId(1), us())].into(), |_| true);
+    let unreachable = check_region_drained(&catalog, EU, revision, &[(NodeId(1), us())].into(), |_| true);
     assert!(unreachable.unwrap_err().contains("`meridian region remove r2 --force`"));
     assert!(check(us(), report(revision, [5; 3], true)).unwrap_err().contains("open transactions"));
     for behind in [[5, 4, 5], [5, 5, 4]] {
@@ -197,8 +207,8 @@ fn drain_waits_while_no_other_region_stores_a_shard() {
     let only_eu = StreamSettings { regions: [RegionName::new("r2").unwrap()].into(), ..settings(1) };
     let catalog = catalog_with(&[1, 2], only_eu);
     let shard = ShardId { no: ShardNo(1024), ..shard(EU) };
-    let log = ShardLog { end: Seq(5), ..ShardLog::default() };
-    let reports = [(NodeId(2), NodeLogs { revision: 0, shards: [(shard, log)].into() })].into();
-    let waiting_for = check_drained(&catalog, EU, 0, &reports, |_| true).unwrap_err();
+    let log = ReplicaLogReport { end_seq: Seq(5), ..ReplicaLogReport::default() };
+    let reports = [(NodeId(2), NodeLogReport { catalog_revision: 0, shards: [(shard, log)].into() })].into();
+    let waiting_for = check_region_drained(&catalog, EU, 0, &reports, |_| true).unwrap_err();
     assert!(waiting_for.contains("that only region r2 stores"), "{waiting_for}");
 }

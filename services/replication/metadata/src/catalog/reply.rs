@@ -9,16 +9,16 @@ use super::error::CatalogError;
 use super::rows::{NodeRow, RegionRow, StreamRow};
 
 /// The result of a command.
-pub type Reply = Result<Outcome, CatalogError>;
+pub type Reply = Result<CommandOutcome, CatalogError>;
 
 /// The effect of a successful command.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum CommandOutcome {
     Bootstrapped(ClusterUuid),
     StreamCreated {
         stream: Arc<StreamRow>,
         /// False if the stream already existed with the same settings.
-        created: bool,
+        is_new: bool,
     },
     /// Contains the stream after the update.
     StreamUpdated(Arc<StreamRow>),
@@ -33,7 +33,7 @@ pub enum Outcome {
     RegionChanged(Arc<RegionRow>),
     /// Progress of a stream deletion was recorded: nodes acknowledged the deletion, or the stream's stray events were
     /// discarded or republished.
-    DeletionSettled(StreamId),
+    DeletionProgressRecorded(StreamId),
     /// An access control change was applied. Contains `false` if the change was a no-op.
     AccessChanged(bool),
     /// Audit events were added to, or removed from, the queue of events waiting to be published.
@@ -48,7 +48,7 @@ pub enum Outcome {
     HomesChanged(bool),
     BillingChanged {
         /// False if the change was a no-op.
-        changed: bool,
+        has_changed: bool,
         /// The first catalog revision that includes the change.
         revision: u64,
         /// Number of the first invoice or credit note that the command issued. Further documents are numbered

@@ -8,7 +8,7 @@ use meridian_types::{Incarnation, NodeId, Origin, RegionId, RegionName, Seq, Sha
 use super::command::RestoreRegion;
 use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error, malformed_error};
 use super::past_incarnation::PastIncarnation;
-use super::reply::{Outcome, Reply};
+use super::reply::{CommandOutcome, Reply};
 use super::rows::{NodeRow, RegionRow};
 use super::state::Catalog;
 
@@ -17,7 +17,10 @@ use super::state::Catalog;
 ///
 /// The data must be on this node, because deduplication looks up producers only locally. The placement driver therefore
 /// puts the replicas of a shard's past incarnations on the same nodes as those of its current incarnation.
-pub fn has_recovered(required_seqs: &[(ShardId, Seq)], applied: impl Fn(ShardId) -> Option<Seq>) -> bool {
+pub fn has_applied_recovery_targets(
+    required_seqs: &[(ShardId, Seq)],
+    applied: impl Fn(ShardId) -> Option<Seq>,
+) -> bool {
     required_seqs.iter().all(|(required_seqs, required_seq)| {
         applied(*required_seqs).is_some_and(|applied| applied >= *required_seq)
     })
@@ -31,17 +34,17 @@ impl Catalog {
         let origins = self.regions().flat_map(|region| region.origins());
         let shards =
             origins.filter(|origin| !home_origin.is_past(*origin)).flat_map(|origin| self.shards_of(origin));
-        shards.filter(|shard| self.may_store(home_origin.region, shard.no)).collect()
+        shards.filter(|shard| self.may_store_shard(home_origin.region, shard.no)).collect()
     }
 
     /// Returns the shards that can be mirrored from region `source`, each paired with whether its log has ended. The
     /// list has the current shards of `source` and the ended shards of all regions, because any region may hold the
     /// longest copy of such a shard. The destination must skip the shards that it may not store.
-    pub fn mirrored_shards(&self, source: RegionId) -> Vec<(ShardId, bool)> {
+    pub fn shards_mirrorable_from(&self, source: RegionId) -> Vec<(ShardId, bool)> {
         let shards =
             self.regions().flat_map(|region| region.origins()).flat_map(|origin| self.shards_of(origin));
         shards
-            .filter(|shard| self.may_store(source, shard.no))
+            .filter(|shard| self.may_store_shard(source, shard.no))
             .map(|shard| (shard, self.shard_has_ended(shard)))
             .filter(|(shard, has_ended)| *has_ended || shard.origin.region == source)
             .collect()
@@ -59,13 +62,13 @@ impl Catalog {
         let region = self.region(restore.region).cloned().ok_or_else(|| {
             catalog_error(Code::RegionNotFound, format!("region {} does not exist", restore.region))
         })?;
-        if region.incarnation != restore.incarnation {
+        if region.incarnation != restore.expected_incarnation {
             return Err(catalog_error(
                 Code::VersionConflict,
                 format!(
                     "cannot restore region {}: another restore completed first (the region is at \
                      incarnation {}, but this request expected {}); check the region's status again",
-                    region.name, region.incarnation, restore.incarnation
+                    region.name, region.incarnation, restore.expected_incarnation
                 ),
             ));
         }
@@ -87,7 +90,7 @@ impl Catalog {
         let row = RegionRow { incarnation, founders, past_incarnations, ..RegionRow::clone(&region) };
         let row = Arc::new(row);
         self.regions.insert_mut(row.id, Arc::clone(&row));
-        Ok(Outcome::RegionRestored(row))
+        Ok(CommandOutcome::RegionRestored(row))
     }
 
     /// Returns the surviving data of each past incarnation, combining the reports in `restore` with the records of the
@@ -106,10 +109,11 @@ impl Catalog {
             let row = self
                 .region(region_id)
                 .ok_or_else(|| malformed_error(format!("region {region_id} does not exist")))?;
-            let covers_all_shards =
-                |seqs: &Vec<Seq>| seqs.len() == usize::from(row.shard_count) + past.set_shards.len();
+            let covers_all_shards = |seqs: &Vec<Seq>| {
+                seqs.len() == usize::from(row.shard_count) + past.shards_from_shard_sets.len()
+            };
             if !self.has_ended_shards_after_restore(past.origin, region.id)
-                || !covers_all_shards(&past.highest_remote_seqs)
+                || !covers_all_shards(&past.highest_seqs_in_other_regions)
                 || !past.shard_seqs_by_node.values().all(covers_all_shards)
             {
                 return Err(malformed_error(format!(
@@ -131,13 +135,13 @@ impl Catalog {
     /// Whether any of the origin's shards will have ended once `region` is restored. The origin cannot supply such a
     /// shard again, so the restored region must know which of its nodes have it.
     fn has_ended_shards_after_restore(&self, origin: Origin, region: RegionId) -> bool {
-        self.has_ended(origin)
+        self.origin_has_ended(origin)
             || self.region(region).is_some_and(|row| row.origin() == origin)
             || self.shards_of(origin).any(|shard| self.shard_has_ended(shard))
     }
 
     /// Returns every incarnation that will have ended shards once `region` is restored, with its own shard count.
-    pub fn past_origins_after_restore(&self, region: RegionId) -> Vec<(Origin, u16)> {
+    pub fn origins_with_ended_shards_after_restore(&self, region: RegionId) -> Vec<(Origin, u16)> {
         let origins =
             self.regions().flat_map(|row| row.origins().map(move |origin| (origin, row.shard_count)));
         origins.filter(|(origin, _)| self.has_ended_shards_after_restore(*origin, region)).collect()
@@ -147,12 +151,12 @@ impl Catalog {
     pub fn replaced_nodes(&self, region: &RegionName) -> BTreeSet<NodeId> {
         let Some(region) = self.region_by_name(region).map(|row| row.id) else { return BTreeSet::new() };
         let region_nodes = || self.nodes().filter(|row| row.region == region);
-        let replaced_ids: BTreeSet<NodeId> = region_nodes().filter_map(|row| row.replaces).collect();
+        let replaced_ids: BTreeSet<NodeId> = region_nodes().filter_map(|row| row.replaced_node).collect();
         region_nodes().map(|row| row.id).filter(|id| replaced_ids.contains(id)).collect()
     }
 
     /// Returns the region's nodes that have not been replaced.
-    pub fn remaining_nodes(&self, region: &RegionName) -> BTreeSet<NodeId> {
+    pub fn nodes_without_replacement(&self, region: &RegionName) -> BTreeSet<NodeId> {
         let lost_nodes = self.replaced_nodes(region);
         let region_id = self.region_by_name(region).map(|row| row.id);
         let region_nodes = self.nodes().filter(|row| Some(row.region) == region_id);
@@ -161,7 +165,11 @@ impl Catalog {
 
     /// Returns the nodes to query for surviving data before a restore: all except the lost nodes and `new_nodes`, which
     /// are replacements that have not joined the placement Raft group.
-    pub fn nodes_to_query(&self, restore: &RestoreRegion, new_nodes: &BTreeSet<NodeId>) -> Vec<Arc<NodeRow>> {
+    pub fn nodes_to_query_for_restore(
+        &self,
+        restore: &RestoreRegion,
+        new_nodes: &BTreeSet<NodeId>,
+    ) -> Vec<Arc<NodeRow>> {
         let may_store_data =
             |row: &&Arc<NodeRow>| !restore.lost_nodes.contains(&row.id) && !new_nodes.contains(&row.id);
         self.nodes().filter(may_store_data).cloned().collect()
@@ -175,9 +183,9 @@ impl Catalog {
         restore: &RestoreRegion,
     ) -> Result<Vec<NodeId>, CatalogError> {
         let lost_nodes: BTreeSet<NodeId> = restore.lost_nodes.iter().copied().collect();
-        let voters: BTreeSet<NodeId> = restore.voters.iter().copied().collect();
+        let voters: BTreeSet<NodeId> = restore.voters_without_quorum.iter().copied().collect();
         let is_in_region = |id: &NodeId| self.node(*id).is_some_and(|row| row.region == region.id);
-        if let Some(id) = lost_nodes.iter().find(|id| !is_in_region(id) && !self.is_removed(**id)) {
+        if let Some(id) = lost_nodes.iter().find(|id| !is_in_region(id) && !self.is_node_removed(**id)) {
             return Err(catalog_error(
                 Code::NodeNotFound,
                 format!("node {id} is not in region {}; see `meridian node list`", region.name),

@@ -2,17 +2,22 @@
 
 use super::*;
 
-fn restore_change(incarnation: u16, voters: &[u32], lost_node_ids: &[u32], recovered: usize) -> Change {
+fn restore_change(
+    incarnation: u16,
+    voters: &[u32],
+    lost_node_ids: &[u32],
+    recovered: usize,
+) -> CatalogChange {
     let to_node_ids = |nodes: &[u32]| nodes.iter().map(|&id| NodeId(id)).collect::<Vec<_>>();
     let origin = Origin { region: RegionId(1), incarnation: Incarnation(incarnation) };
-    Change::RestoreRegion(RestoreRegion {
+    CatalogChange::RestoreRegion(RestoreRegion {
         region: RegionId(1),
-        incarnation: Incarnation(incarnation),
-        voters: to_node_ids(voters),
+        expected_incarnation: Incarnation(incarnation),
+        voters_without_quorum: to_node_ids(voters),
         lost_nodes: to_node_ids(lost_node_ids),
         past_incarnations: vec![PastIncarnation {
             origin,
-            highest_remote_seqs: vec![Seq(7); recovered],
+            highest_seqs_in_other_regions: vec![Seq(7); recovered],
             ..PastIncarnation::default()
         }],
     })
@@ -20,12 +25,13 @@ fn restore_change(incarnation: u16, voters: &[u32], lost_node_ids: &[u32], recov
 
 /// Returns a catalog whose region 1 has founders 1, 3 and 4, and nodes 5 and 6 to replace two lost disks.
 fn catalog_with_replacements() -> Catalog {
-    let nodes = vec![node_row(1, 1, 0xD1), node_row(3, 1, 0xD3), node_row(4, 1, 0xD4), node_row(2, 2, 0xD2)];
+    let founders =
+        vec![node_row(1, 1, 0xD1), node_row(3, 1, 0xD3), node_row(4, 1, 0xD4), node_row(2, 2, 0xD2)];
     let mut catalog = Catalog::default();
-    let genesis = Genesis { nodes, ..genesis() };
-    catalog.apply(command_at(1, Change::Genesis(genesis))).unwrap();
+    let genesis = BootstrapCluster { founders, ..genesis() };
+    catalog.apply(command_at(1, CatalogChange::BootstrapCluster(genesis))).unwrap();
     for (id, disk) in [(5, 0xD5), (6, 0xD6)] {
-        catalog.apply(command_at(2, Change::RegisterNode(node_row(id, 1, disk)))).unwrap();
+        catalog.apply(command_at(2, CatalogChange::RegisterNode(node_row(id, 1, disk)))).unwrap();
     }
     catalog
 }
@@ -35,21 +41,21 @@ fn restore_starts_next_incarnation() {
     let mut catalog = catalog_with_replacements();
     let restore_outcome = catalog.apply(command_at(3, restore_change(1, &[1, 3, 4], &[3, 4], 16))).unwrap();
     let restored_region = Arc::clone(catalog.region(RegionId(1)).unwrap());
-    assert_eq!(restore_outcome, Outcome::RegionRestored(Arc::clone(&restored_region)));
+    assert_eq!(restore_outcome, CommandOutcome::RegionRestored(Arc::clone(&restored_region)));
     assert_eq!(
         (
             restored_region.incarnation,
             restored_region.shard_count,
-            restored_region.past_incarnations[0].highest_remote_seqs.len()
+            restored_region.past_incarnations[0].highest_seqs_in_other_regions.len()
         ),
         (Incarnation(2), 16, 16)
     );
     assert_eq!(restored_region.founders, [NodeId(1), NodeId(5), NodeId(6)]);
     assert_eq!(restored_region.origins().map(|origin| origin.incarnation.0).collect::<Vec<_>>(), [1, 2]);
     for lost in [3, 4] {
-        assert!(catalog.is_removed(NodeId(lost)) && catalog.node(NodeId(lost)).is_none());
+        assert!(catalog.is_node_removed(NodeId(lost)) && catalog.node(NodeId(lost)).is_none());
     }
-    let reused_disk_reply = catalog.apply(command_at(4, Change::RegisterNode(node_row(9, 1, 0xD3))));
+    let reused_disk_reply = catalog.apply(command_at(4, CatalogChange::RegisterNode(node_row(9, 1, 0xD3))));
     assert_eq!(error_code(reused_disk_reply), CatalogErrorCode::NodeRemoved, "given up for ever");
     let snapshot_bytes = catalog.snapshot();
     assert_eq!(Catalog::restore(&snapshot_bytes).unwrap(), catalog, "and all of it is in a snapshot");
@@ -58,7 +64,7 @@ fn restore_starts_next_incarnation() {
 #[test]
 fn rejects_repeated_or_unneeded_restore() {
     let catalog = catalog_with_replacements();
-    let rejection_code = |change: Change| error_code(catalog.clone().apply(command_at(3, change)));
+    let rejection_code = |change: CatalogChange| error_code(catalog.clone().apply(command_at(3, change)));
     assert_eq!(rejection_code(restore_change(1, &[1, 3, 4], &[3], 16)), CatalogErrorCode::RegionHealthy);
     assert_eq!(rejection_code(restore_change(1, &[], &[3, 4], 16)), CatalogErrorCode::RegionHealthy);
     assert_eq!(rejection_code(restore_change(2, &[1, 3, 4], &[3, 4], 16)), CatalogErrorCode::VersionConflict);
@@ -88,20 +94,20 @@ fn records_surviving_data_per_incarnation() {
     let us_origin = |incarnation: u16| Origin { region: RegionId(1), incarnation: Incarnation(incarnation) };
     let past_incarnation = |origin: Origin, remote_seq: u64, node_seqs: &[(u32, u64)]| PastIncarnation {
         origin,
-        highest_remote_seqs: vec![Seq(remote_seq); 16],
+        highest_seqs_in_other_regions: vec![Seq(remote_seq); 16],
         shard_seqs_by_node: node_seqs
             .iter()
             .map(|(node, seq)| (NodeId(*node), vec![Seq(*seq); 16]))
             .collect(),
-        set_shards: Vec::new(),
+        shards_from_shard_sets: Vec::new(),
     };
     let restore_region =
         |catalog: &mut Catalog, incarnation: u16, lost: &[u32], past_incarnations: Vec<PastIncarnation>| {
-            let Change::RestoreRegion(restore) = restore_change(incarnation, lost, lost, 16) else {
+            let CatalogChange::RestoreRegion(restore) = restore_change(incarnation, lost, lost, 16) else {
                 unreachable!()
             };
             let command =
-                command_at(9, Change::RestoreRegion(RestoreRegion { past_incarnations, ..restore }));
+                command_at(9, CatalogChange::RestoreRegion(RestoreRegion { past_incarnations, ..restore }));
             let wire_message = meridian_wire::v1::CatalogCommand::from(&command);
             assert_eq!(Command::try_from(wire_message).unwrap(), command);
             catalog.apply(command).map(|_| catalog.region(RegionId(1)).unwrap().clone())
@@ -115,7 +121,7 @@ fn records_surviving_data_per_incarnation() {
     assert_eq!(row.recovery_targets(shard(us_origin(1))), [], "what is over waits for nothing");
     let expected_holders = BTreeMap::from([(NodeId(1), Seq(6))]);
     assert_eq!(
-        row.past_shard_holders().get(&shard(us_origin(1))),
+        row.past_shard_seqs_by_node().get(&shard(us_origin(1))),
         Some(&expected_holders),
         "not who is lost, nor who has nothing"
     );
@@ -141,7 +147,7 @@ fn records_surviving_data_per_incarnation() {
         Seq(6),
         "node 1 omitted the shard from this report, but still stores it"
     );
-    restored_twice.apply(command_at(9, Change::RemoveNode(NodeId(1)))).unwrap();
+    restored_twice.apply(command_at(9, CatalogChange::RemoveNode(NodeId(1)))).unwrap();
     let row = restored_twice.region(RegionId(1)).unwrap();
     let remaining_targets = [(shard(us_origin(1)), Seq(5)), (shard(us_origin(2)), Seq(4))];
     assert_eq!(
@@ -150,7 +156,7 @@ fn records_surviving_data_per_incarnation() {
         "what a removed node alone held is waited for no more"
     );
     assert_eq!(
-        (row.past_shard_holders().get(&shard(us_origin(1))), row.past_shard_holders().len()),
+        (row.past_shard_seqs_by_node().get(&shard(us_origin(1))), row.past_shard_seqs_by_node().len()),
         (None, 16)
     );
     let mut restored_twice = catalog.clone();
@@ -167,7 +173,7 @@ fn records_surviving_data_per_incarnation() {
         "less is left by now"
     );
     assert_eq!(
-        row.past_shard_holders().get(&shard(us_origin(1))),
+        row.past_shard_seqs_by_node().get(&shard(us_origin(1))),
         Some(&BTreeMap::from([(NodeId(6), Seq(7))]))
     );
     for invalid in [

@@ -8,7 +8,7 @@ use std::time::Duration;
 use meridian_types::{Cursor, Hlc, Lane, Offset, Partition, RegionId, StreamId};
 
 use super::error::malformed_error;
-use super::reply::{Outcome, Reply};
+use super::reply::{CommandOutcome, Reply};
 use super::rows::StreamDeletion;
 use super::state::Catalog;
 use super::trim_times::TrimTimes;
@@ -24,7 +24,7 @@ pub struct RetentionPolicy {
     /// Events before this cursor are deleted. The cursor may point past the end of a lane.
     pub trim_cursor: Option<Cursor>,
     /// Whether the stream is permanently deleted, so that nothing is retained.
-    pub deleted: bool,
+    pub is_stream_deleted: bool,
 }
 
 impl Catalog {
@@ -35,7 +35,7 @@ impl Catalog {
 
     /// Returns the offset before which a lane was explicitly trimmed. Age or size limits may have deleted later events
     /// too.
-    pub fn trimmed_before(&self, lane: Lane) -> Offset {
+    pub fn trimmed_before_offset(&self, lane: Lane) -> Offset {
         self.trim_cursors
             .get(&lane.stream)
             .map_or(Offset::ZERO, |cutoff| cutoff.next(lane.origin, lane.partition))
@@ -48,28 +48,32 @@ impl Catalog {
             return RetentionPolicy::default();
         }
         if let Some(row) = self.stream(stream) {
-            let retention = self.region(region).map(|region| row.settings.retention_in(&region.name));
+            let retention =
+                self.region(region).map(|region| row.settings.retention_ms_and_bytes_in(&region.name));
             let (max_age_ms, max_bytes_per_lane) = retention.unwrap_or_default();
             let trim_cursor = self.trim_cursors.get(&stream).map(|cutoff| Cursor::clone(cutoff));
             return RetentionPolicy {
                 max_age: max_age_ms.map(Duration::from_millis),
                 max_bytes_per_lane,
                 trim_cursor,
-                deleted: false,
+                is_stream_deleted: false,
             };
         }
-        match self.deletion(stream) {
+        match self.stream_deletion(stream) {
             Some(deletion) => RetentionPolicy {
-                trim_cursor: Some(self.deletable_before(deletion)),
+                trim_cursor: Some(self.deletable_before_cursor(deletion)),
                 ..RetentionPolicy::default()
             },
-            None => RetentionPolicy { deleted: self.is_deleted(stream), ..RetentionPolicy::default() },
+            None => RetentionPolicy {
+                is_stream_deleted: self.is_stream_deleted(stream),
+                ..RetentionPolicy::default()
+            },
         }
     }
 
     /// Returns the cursor before which a deleted stream's events can be dropped. Events published after the deletion
     /// are excluded until an operator discards or republishes them.
-    fn deletable_before(&self, deletion: &StreamDeletion) -> Cursor {
+    fn deletable_before_cursor(&self, deletion: &StreamDeletion) -> Cursor {
         let stream = deletion.stream.id;
         let origins = self.regions().flat_map(|region| region.origins());
         let mut deletable_cursor = Cursor::start(stream);
@@ -84,12 +88,12 @@ impl Catalog {
 
     /// Returns the HLC timestamp of a lane's newest trimmed event. The timestamp is recorded only if another lane kept
     /// older events after the trim.
-    pub fn trim_time(&self, lane: Lane) -> Option<Hlc> {
+    pub fn newest_trimmed_hlc(&self, lane: Lane) -> Option<Hlc> {
         self.trim_times.get(&lane.stream)?.hlc_by_lane.get(&lane).copied()
     }
 
     pub(super) fn record_trim_times(&mut self, mut trim_times: TrimTimes) -> Reply {
-        let stream = self.require_user_stream(trim_times.stream)?.id;
+        let stream = self.require_non_system_stream(trim_times.stream)?.id;
         for (lane, existing) in
             self.trim_times.get(&stream).into_iter().flat_map(|existing| &existing.hlc_by_lane)
         {
@@ -97,12 +101,12 @@ impl Catalog {
             *hlc = (*hlc).max(*existing);
         }
         self.trim_times.insert_mut(stream, Arc::new(trim_times));
-        Ok(Outcome::StreamTrimmed(stream))
+        Ok(CommandOutcome::StreamTrimmed(stream))
     }
 
     /// Advances a stream's trim cursor. The cursor never moves back.
     pub(super) fn trim_stream(&mut self, cutoff: &Cursor) -> Reply {
-        let stream = self.require_user_stream(cutoff.stream)?;
+        let stream = self.require_non_system_stream(cutoff.stream)?;
         let mut trim_cursor = self
             .trim_cursors
             .get(&stream.id)
@@ -117,6 +121,6 @@ impl Catalog {
             trim_cursor.advance(lane.origin, lane.partition, next_offset);
         }
         self.trim_cursors.insert_mut(stream.id, Arc::new(trim_cursor));
-        Ok(Outcome::StreamTrimmed(stream.id))
+        Ok(CommandOutcome::StreamTrimmed(stream.id))
     }
 }

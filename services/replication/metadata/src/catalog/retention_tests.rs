@@ -26,8 +26,8 @@ fn settings_with_retention(region_retention: &[(&str, RegionRetention)]) -> Stre
     }
 }
 
-fn update_stream_change(settings: StreamSettings) -> Change {
-    Change::UpdateStream(UpdateStream { id: StreamId(1), settings, expected_version: None })
+fn update_stream_change(settings: StreamSettings) -> CatalogChange {
+    CatalogChange::UpdateStream(UpdateStream { id: StreamId(1), settings, expected_version: None })
 }
 
 #[test]
@@ -36,7 +36,7 @@ fn region_retention_overrides_stream_retention() {
     catalog.apply(command_at(1, create_stream_change("orders", 2))).unwrap();
     let retention_limits_in = |catalog: &Catalog, region| {
         let policy = catalog.retention_policy(StreamId(1), region);
-        assert!(!policy.deleted && policy.trim_cursor.is_none());
+        assert!(!policy.is_stream_deleted && policy.trim_cursor.is_none());
         (policy.max_age.map(|age| age.as_millis()), policy.max_bytes_per_lane)
     };
     assert_eq!(retention_limits_in(&catalog, EU), (None, None), "for ever");
@@ -77,14 +77,14 @@ fn trim_applies_to_all_regions_and_only_advances() {
     let mut catalog = bootstrapped_catalog();
     catalog.apply(command_at(1, create_stream_change("orders", 2))).unwrap();
     for before in [&[(US, 0, 5), (EU, 1, 7)][..], &[(US, 0, 3), (EU, 1, 9)]] {
-        let trim_reply = catalog.apply(command_at(2, Change::TrimStream(build_cursor(1, before))));
-        assert_eq!(trim_reply, Ok(Outcome::StreamTrimmed(StreamId(1))));
+        let trim_reply = catalog.apply(command_at(2, CatalogChange::TrimStream(build_cursor(1, before))));
+        assert_eq!(trim_reply, Ok(CommandOutcome::StreamTrimmed(StreamId(1))));
     }
     let expected_cursor = Some(build_cursor(1, &[(US, 0, 5), (EU, 1, 9)]));
     catalog = Catalog::restore(&catalog.snapshot()).unwrap();
     assert_eq!(catalog.retention_policy(StreamId(1), US).trim_cursor, expected_cursor);
     for (lane, before) in expected_cursor.iter().flat_map(|trim_reply| trim_reply.lanes()) {
-        assert_eq!(catalog.trimmed_before(lane), before);
+        assert_eq!(catalog.trimmed_before_offset(lane), before);
     }
     assert_eq!(catalog.retention_policy(StreamId(1), EU).trim_cursor, expected_cursor);
     let catalog_before = catalog.clone();
@@ -93,10 +93,10 @@ fn trim_applies_to_all_regions_and_only_advances() {
         (build_cursor(1, &[(RegionId(9), 0, 1)]), CatalogErrorCode::Malformed),
         (build_cursor(2, &[]), CatalogErrorCode::StreamNotFound),
     ] {
-        assert_eq!(error_code(catalog.apply(command_at(3, Change::TrimStream(lanes)))), expected_code);
+        assert_eq!(error_code(catalog.apply(command_at(3, CatalogChange::TrimStream(lanes)))), expected_code);
     }
     assert_eq!(catalog, catalog_before);
-    catalog.apply(command_at(4, Change::DeleteStream(StreamId(1)))).unwrap();
+    catalog.apply(command_at(4, CatalogChange::DeleteStream(StreamId(1)))).unwrap();
     assert!(catalog.trim_cursors.is_empty());
 }
 
@@ -105,16 +105,19 @@ fn trim_applies_to_all_regions_and_only_advances() {
 fn deleted_stream_retains_only_unresolved_events() {
     let mut catalog = bootstrapped_catalog();
     catalog.apply(command_at(1, create_stream_change("orders", 2))).unwrap();
-    catalog.apply(command_at(2, Change::DeleteStream(StreamId(1)))).unwrap();
+    catalog.apply(command_at(2, CatalogChange::DeleteStream(StreamId(1)))).unwrap();
     let settle_deletion = |catalog: &mut Catalog, acked_nodes: &[u32], resolved_before: Cursor| {
         let acked_nodes = acked_nodes.iter().copied().map(NodeId).collect();
-        let settlement =
-            SettleDeletion { stream: StreamId(1), acked_nodes, resolved_before: Some(resolved_before) };
-        catalog.apply(command_at(3, Change::SettleDeletion(settlement))).unwrap();
+        let settlement = RecordDeletionProgress {
+            stream: StreamId(1),
+            acked_nodes,
+            stray_events_resolved_before: Some(resolved_before),
+        };
+        catalog.apply(command_at(3, CatalogChange::RecordDeletionProgress(settlement))).unwrap();
     };
     let next_offset = |catalog: &Catalog, region, partition| {
         let policy = catalog.retention_policy(StreamId(1), US);
-        assert!(!policy.deleted);
+        assert!(!policy.is_stream_deleted);
         policy.trim_cursor.unwrap().next(Origin::first(region), Partition(partition)).0
     };
     assert_eq!(
@@ -128,7 +131,7 @@ fn deleted_stream_retains_only_unresolved_events() {
     settle_deletion(&mut catalog, &[2], build_cursor(1, &[]));
     assert_eq!(
         catalog.retention_policy(StreamId(1), EU),
-        RetentionPolicy { deleted: true, ..RetentionPolicy::default() }
+        RetentionPolicy { is_stream_deleted: true, ..RetentionPolicy::default() }
     );
 }
 
@@ -137,15 +140,16 @@ fn retains_all_events_below_retention_feature_level() {
     let mut catalog = bootstrapped_catalog();
     catalog.apply(command_at(1, create_stream_change("orders", 2))).unwrap();
     catalog.apply(command_at(1, create_stream_change("gone", 2))).unwrap();
-    catalog.apply(command_at(1, Change::DeleteStream(StreamId(2)))).unwrap();
+    catalog.apply(command_at(1, CatalogChange::DeleteStream(StreamId(2)))).unwrap();
     let acked_nodes = vec![NodeId(1), NodeId(2)];
-    let settle_deletion = SettleDeletion { stream: StreamId(2), acked_nodes, resolved_before: None };
-    catalog.apply(command_at(1, Change::SettleDeletion(settle_deletion))).unwrap();
-    assert!(catalog.retention_policy(StreamId(2), US).deleted);
+    let settle_deletion =
+        RecordDeletionProgress { stream: StreamId(2), acked_nodes, stray_events_resolved_before: None };
+    catalog.apply(command_at(1, CatalogChange::RecordDeletionProgress(settle_deletion))).unwrap();
+    assert!(catalog.retention_policy(StreamId(2), US).is_stream_deleted);
     catalog.feature_level = FeatureLevel::Retention.number() - 1;
     assert_eq!(catalog.retention_policy(StreamId(2), US), RetentionPolicy::default());
     for change in
-        [update_stream_change(settings_with_retention(&[])), Change::TrimStream(build_cursor(1, &[]))]
+        [update_stream_change(settings_with_retention(&[])), CatalogChange::TrimStream(build_cursor(1, &[]))]
     {
         assert_eq!(error_code(catalog.apply(command_at(2, change))), CatalogErrorCode::FeatureLevel);
     }

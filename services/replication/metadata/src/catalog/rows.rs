@@ -11,7 +11,7 @@ use meridian_types::{
 
 use super::past_incarnation::PastIncarnation;
 use super::region_state::RegionState;
-use super::removal_step::Removal;
+use super::removal_step::RegionRemoval;
 use crate::catalog::FeatureLevel;
 
 /// A region, which is a failure domain.
@@ -33,14 +33,14 @@ pub struct RegionRow {
     /// When an added region became active, having copied the other regions' events.
     pub activated_at: Option<Timestamp>,
     /// The region copies only the events that were received from this time on. `None` if it copies all events.
-    pub history_from: Option<Timestamp>,
+    pub copy_history_from: Option<Timestamp>,
     /// Set while the region is being removed, and afterwards.
-    pub removal: Option<Removal>,
+    pub removal: Option<RegionRemoval>,
 }
 
 impl RegionRow {
     /// Creates a region at incarnation 1.
-    pub const fn first_incarnation(id: RegionId, name: RegionName, shard_count: u16) -> RegionRow {
+    pub const fn at_first_incarnation(id: RegionId, name: RegionName, shard_count: u16) -> RegionRow {
         RegionRow {
             id,
             name,
@@ -51,7 +51,7 @@ impl RegionRow {
             state: RegionState::Active,
             added_at: None,
             activated_at: None,
-            history_from: None,
+            copy_history_from: None,
             removal: None,
         }
     }
@@ -88,7 +88,7 @@ impl RegionRow {
 
     /// Returns, for each shard of a past incarnation, the region's nodes that stored the shard's frames when the region
     /// was restored, and the highest seq on each node.
-    pub fn past_shard_holders(&self) -> BTreeMap<ShardId, BTreeMap<NodeId, Seq>> {
+    pub fn past_shard_seqs_by_node(&self) -> BTreeMap<ShardId, BTreeMap<NodeId, Seq>> {
         let mut node_seqs_by_shard: BTreeMap<ShardId, BTreeMap<NodeId, Seq>> = BTreeMap::new();
         for past in &self.past_incarnations {
             for (node, seqs) in &past.shard_seqs_by_node {
@@ -122,14 +122,14 @@ pub struct NodeRow {
     pub max_feature_level: u32,
     /// Whether the node joined after the cluster was bootstrapped. The catalog sets this field and ignores the value in
     /// a command.
-    pub added_after_genesis: bool,
+    pub added_after_bootstrap: bool,
     /// The id of a node with a lost or abandoned disk that this node replaces.
-    pub replaces: Option<NodeId>,
+    pub replaced_node: Option<NodeId>,
 }
 
 impl NodeRow {
     /// Whether the node's build supports the feature level `level`.
-    pub fn supports_level(&self, level: FeatureLevel) -> bool {
+    pub fn supports_feature_level(&self, level: FeatureLevel) -> bool {
         self.max_feature_level >= level.number()
     }
 }
@@ -139,7 +139,7 @@ pub struct TenantRow {
     pub id: TenantId,
     pub name: TenantName,
     /// The tenant's shard set. `None` if the tenant has never been restricted to regions.
-    pub shards: Option<ShardRange>,
+    pub shard_set_shards: Option<ShardRange>,
 }
 
 /// The identity of an application.
@@ -195,23 +195,23 @@ impl StreamSettings {
     }
 
     /// Returns these settings with the regions and priority of `other`.
-    pub(super) fn placed_like(self, other: &Self) -> Self {
+    pub(super) fn with_regions_and_priority_of(self, other: &Self) -> Self {
         Self { regions: other.regions.clone(), priority: other.priority, ..self }
     }
 
     /// The feature level that these settings need.
-    pub fn required_level(&self) -> FeatureLevel {
+    pub fn required_feature_level(&self) -> FeatureLevel {
         match self {
             Self { deletion_protection: true, .. } => FeatureLevel::V0_3,
             _ if self.needs_own_shards() => FeatureLevel::V0_3,
-            Self { min_regions: 1.., .. } => FeatureLevel::MinRegions,
+            Self { min_regions: 1.., .. } => FeatureLevel::MinRegionsSetting,
             _ if self.has_retention() => FeatureLevel::Retention,
             _ => FeatureLevel::Initial,
         }
     }
 
     /// Returns the retention in `region`, as milliseconds and bytes per lane. `None` means unlimited.
-    pub fn retention_in(&self, region: &RegionName) -> (Option<u64>, Option<u64>) {
+    pub fn retention_ms_and_bytes_in(&self, region: &RegionName) -> (Option<u64>, Option<u64>) {
         let region_override = self.region_retention.get(region).copied().unwrap_or_default();
         let effective_limit = |region_override: Option<u64>, default: Option<u64>| {
             region_override.or(default).filter(|limit| *limit < u64::MAX)
@@ -288,7 +288,7 @@ pub struct StreamRow {
     /// retried event was first published.
     pub past_partition_counts: Vec<u32>,
     /// The stream's shard set, which never changes. `None` if the stream is on the regions' own shards.
-    pub shards: Option<ShardRange>,
+    pub shard_set_shards: Option<ShardRange>,
 }
 
 /// A deleted stream, and the nodes that may not have seen the deletion.
@@ -299,10 +299,10 @@ pub struct StreamDeletion {
     /// Deletion time, by the proposer's clock.
     pub deleted_at: Timestamp,
     /// Nodes that may have accepted events for the stream since its deletion, with their regions.
-    pub pending_nodes: BTreeMap<NodeId, RegionId>,
+    pub unconfirmed_nodes: BTreeMap<NodeId, RegionId>,
     /// The cursor up to which stray events (those published after the deletion) have been discarded or republished.
-    /// Covers only the lanes of regions that have a node in `pending_nodes`.
-    pub resolved_before: Cursor,
+    /// Covers only the lanes of regions that have a node in `unconfirmed_nodes`.
+    pub stray_events_resolved_before: Cursor,
 }
 
 impl StreamDeletion {
@@ -310,11 +310,11 @@ impl StreamDeletion {
     pub fn first_stray_offset(&self, lane: Lane) -> Option<Offset> {
         let may_have_late_events =
             lane.stream == self.stream.id && self.may_have_stray_events(lane.origin.region);
-        may_have_late_events.then(|| self.resolved_before.next(lane.origin, lane.partition))
+        may_have_late_events.then(|| self.stray_events_resolved_before.next(lane.origin, lane.partition))
     }
 
     /// Whether `region` may hold events published after the deletion.
     pub fn may_have_stray_events(&self, region: RegionId) -> bool {
-        self.pending_nodes.values().any(|node_region| *node_region == region)
+        self.unconfirmed_nodes.values().any(|node_region| *node_region == region)
     }
 }

@@ -7,7 +7,7 @@ use meridian_wire::{Reason, v1};
 
 use super::access_changes::system_tenant_error;
 use super::error::{CatalogError, CatalogErrorCode as Code};
-use super::reply::{Outcome, Reply};
+use super::reply::{CommandOutcome, Reply};
 use super::state::Catalog;
 
 /// Size limit of a schema command. It holds the largest schema with its references, or one part of an import.
@@ -29,7 +29,7 @@ pub(super) fn change_schemas(catalog: &mut Catalog, command: v1::SchemaCommand, 
             format!("stream {} does not exist", row.stream_id),
         ));
     }
-    catalog.schemas.apply(command, at).map(Outcome::SchemasChanged).map_err(to_catalog_error)
+    catalog.schemas.apply(command, at).map(CommandOutcome::SchemasChanged).map_err(to_catalog_error)
 }
 
 fn to_catalog_error(error: RegistryError) -> CatalogError {

@@ -5,8 +5,8 @@ use meridian_wire::{ApiError, Reason, v1};
 
 use super::*;
 
-fn schema_change(tenant: TenantId, change: SchemaChange) -> Change {
-    Change::Schemas(Box::new(v1::SchemaCommand { tenant_id: tenant.0, change: Some(change) }))
+fn schema_change(tenant: TenantId, change: SchemaChange) -> CatalogChange {
+    CatalogChange::Schemas(Box::new(v1::SchemaCommand { tenant_id: tenant.0, change: Some(change) }))
 }
 
 /// Imports version 1 of the subject `a` with id 1.
@@ -47,7 +47,7 @@ fn commands_need_the_feature_level_and_a_tenant_and_are_applied_once() {
     let first = command(TenantId::DEFAULT, 1);
     assert_eq!(Catalog::max_command_bytes(&first.to_bytes()), MAX_SCHEMA_COMMAND_BYTES);
     for _ in 0..2 {
-        let expected = Outcome::SchemasChanged(v1::SchemaReply { changes: 1, ..Default::default() });
+        let expected = CommandOutcome::SchemasChanged(v1::SchemaReply { changes: 1, ..Default::default() });
         assert_eq!(apply(&mut catalog, &first), Ok(expected));
     }
     let error = ApiError::from(apply(&mut catalog, &command(TenantId::DEFAULT, 2)).unwrap_err());
@@ -57,15 +57,15 @@ fn commands_need_the_feature_level_and_a_tenant_and_are_applied_once() {
 #[test]
 fn contracts_are_deleted_with_their_stream_and_schemas_with_their_tenant() {
     let mut catalog = bootstrapped_catalog();
-    let commit = |catalog: &mut Catalog, change: Change| apply(catalog, &command_at(5, change));
+    let commit = |catalog: &mut Catalog, change: CatalogChange| apply(catalog, &command_at(5, change));
     let shop_name = TenantName::new("shop").unwrap();
-    commit(&mut catalog, Change::ChangeAccess(AccessChange::CreateTenant(shop_name.clone()))).unwrap();
+    commit(&mut catalog, CatalogChange::ChangeAccess(AccessChange::CreateTenant(shop_name.clone()))).unwrap();
     let shop = catalog.tenant_by_name(&shop_name).unwrap().id;
     commit(&mut catalog, schema_change(shop, import(1))).unwrap();
 
     let (tenant, name) = (TenantId::DEFAULT, StreamName::new("orders").unwrap());
     let create = CreateStream { tenant, name: name.clone(), settings: settings(1) };
-    commit(&mut catalog, Change::CreateStream(create)).unwrap();
+    commit(&mut catalog, CatalogChange::CreateStream(create)).unwrap();
     let stream = catalog.stream_by_name(tenant, &name).unwrap().id;
     let put_contract = |tenant| {
         let contract = Some(v1::StreamContract { owner: "sales".into(), ..Default::default() });
@@ -78,9 +78,9 @@ fn contracts_are_deleted_with_their_stream_and_schemas_with_their_tenant() {
     commit(&mut catalog, put_contract(tenant)).unwrap();
     assert_eq!(catalog.schemas().tenant(tenant).contract(stream).unwrap().owner, "sales");
 
-    commit(&mut catalog, Change::DeleteStream(stream)).unwrap();
+    commit(&mut catalog, CatalogChange::DeleteStream(stream)).unwrap();
     assert!(catalog.schemas().tenant(tenant).contract(stream).is_none());
     assert!(catalog.schemas().tenant(shop).schema(".", 1).is_some());
-    commit(&mut catalog, Change::ChangeAccess(AccessChange::DeleteTenant(shop_name))).unwrap();
+    commit(&mut catalog, CatalogChange::ChangeAccess(AccessChange::DeleteTenant(shop_name))).unwrap();
     assert!(catalog.schemas().tenant(shop).schema(".", 1).is_none());
 }

@@ -10,32 +10,35 @@ use meridian_types::{
 };
 
 use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error, malformed_error};
-use super::home_changes::check_keeps_home;
+use super::home_changes::check_regions_include_home;
 use super::past_incarnation::PastIncarnation;
 use super::region_state::RegionState;
-use super::removal::retains_as_much;
+use super::removal::retains_all_events_of_region;
 use super::rows::{RegionRow, StreamRow, StreamSettings, TenantRow};
-use super::shard_set_rows::{Membership, SetUsers, ShardSetRow};
+use super::shard_set_rows::{ShardSetMembership, ShardSetOwner, ShardSetRow};
 use super::state::Catalog;
 
 /// Number of shards in a tenant's set, and the maximum in a stream's set.
 const SHARDS_PER_SET: u16 = 4;
 
 /// The regions that should store a set. `None` means all.
-type Regions = Option<BTreeSet<RegionId>>;
+type RegionRestriction = Option<BTreeSet<RegionId>>;
 
-fn placement_error(message: String) -> CatalogError {
+fn shard_set_error(message: String) -> CatalogError {
     catalog_error(Code::ShardSet, message)
 }
 
-fn region_names(catalog: &Catalog, regions: &BTreeSet<RegionId>) -> String {
+fn format_region_names(catalog: &Catalog, regions: &BTreeSet<RegionId>) -> String {
     listed(regions.iter().filter_map(|id| catalog.region(*id)).map(|row| &row.name))
 }
 
-fn resolve_regions(catalog: &Catalog, names: &BTreeSet<RegionName>) -> Result<Regions, CatalogError> {
+fn resolve_regions(
+    catalog: &Catalog,
+    names: &BTreeSet<RegionName>,
+) -> Result<RegionRestriction, CatalogError> {
     let resolve = |name: &RegionName| {
-        catalog.live_regions().find(|row| row.name == *name).map(|row| row.id).ok_or_else(|| {
-            let regions = listed(catalog.live_regions().map(|row| &row.name));
+        catalog.event_storing_regions().find(|row| row.name == *name).map(|row| row.id).ok_or_else(|| {
+            let regions = listed(catalog.event_storing_regions().map(|row| &row.name));
             let message = format!("there is no region {name} that stores events; the regions are: {regions}");
             catalog_error(Code::RegionNotFound, message)
         })
@@ -45,7 +48,7 @@ fn resolve_regions(catalog: &Catalog, names: &BTreeSet<RegionName>) -> Result<Re
     if names.is_empty() {
         Ok(None)
     } else if names.iter().all(is_leaving) {
-        Err(placement_error(format!(
+        Err(shard_set_error(format!(
             "cannot store data only in regions that are being removed from the cluster ({}); list another region too, or \
              cancel the removal",
             listed(names)
@@ -55,35 +58,37 @@ fn resolve_regions(catalog: &Catalog, names: &BTreeSet<RegionName>) -> Result<Re
     }
 }
 
-fn active_regions(catalog: &Catalog, set: &ShardSetRow) -> Regions {
-    let is_active = |id: &RegionId| set.membership(*id) == Some(Membership::Active);
-    set.regions.as_ref().map(|_| catalog.live_regions().map(|row| row.id).filter(is_active).collect())
+fn active_regions_of_shard_set(catalog: &Catalog, set: &ShardSetRow) -> RegionRestriction {
+    let is_active = |id: &RegionId| set.membership(*id) == Some(ShardSetMembership::Active);
+    set.regions
+        .as_ref()
+        .map(|_| catalog.event_storing_regions().map(|row| row.id).filter(is_active).collect())
 }
 
-fn tenant_set(catalog: &Catalog, tenant: TenantId) -> Option<&Arc<ShardSetRow>> {
-    catalog.shard_set(ShardNo(catalog.tenant(tenant)?.shards?.first))
+fn tenant_shard_set(catalog: &Catalog, tenant: TenantId) -> Option<&Arc<ShardSetRow>> {
+    catalog.shard_set(ShardNo(catalog.tenant(tenant)?.shard_set_shards?.first))
 }
 
 /// Returns the regions of a stream that asks for `requested` in a tenant that is restricted to `allowed`.
-fn stream_regions(
+fn resolve_stream_regions(
     catalog: &Catalog,
     stream: &str,
-    requested: Regions,
-    allowed: &Regions,
-) -> Result<Regions, CatalogError> {
+    requested: RegionRestriction,
+    allowed: &RegionRestriction,
+) -> Result<RegionRestriction, CatalogError> {
     match (requested, allowed) {
-        (Some(requested), Some(allowed)) if !requested.is_subset(allowed) => Err(placement_error(format!(
+        (Some(requested), Some(allowed)) if !requested.is_subset(allowed) => Err(shard_set_error(format!(
             "stream {stream} cannot be stored in {} while its tenant is restricted to {}; the stream's regions must be \
              among the tenant's",
-            region_names(catalog, &(&requested - allowed)),
-            region_names(catalog, allowed)
+            format_region_names(catalog, &(&requested - allowed)),
+            format_region_names(catalog, allowed)
         ))),
         (requested, allowed) => Ok(requested.or_else(|| allowed.clone())),
     }
 }
 
 /// Returns `regions` without those that are being removed from the cluster.
-fn lasting_regions(catalog: &Catalog, regions: &BTreeSet<RegionId>) -> BTreeSet<RegionId> {
+fn regions_not_being_removed(catalog: &Catalog, regions: &BTreeSet<RegionId>) -> BTreeSet<RegionId> {
     let is_lasting = |id: &RegionId| catalog.region(*id).is_some_and(|row| row.removal.is_none());
     regions.iter().copied().filter(is_lasting).collect()
 }
@@ -92,10 +97,10 @@ fn check_min_regions(
     catalog: &Catalog,
     stream: &str,
     settings: &StreamSettings,
-    regions: &Regions,
+    regions: &RegionRestriction,
 ) -> Result<(), CatalogError> {
-    match regions.as_ref().map(|regions| lasting_regions(catalog, regions)) {
-        Some(regions) if settings.min_regions as usize > regions.len() => Err(placement_error(format!(
+    match regions.as_ref().map(|regions| regions_not_being_removed(catalog, regions)) {
+        Some(regions) if settings.min_regions as usize > regions.len() => Err(shard_set_error(format!(
             "stream {stream} has min_regions {}, but would be stored in only {}; lower min_regions or allow more regions",
             settings.min_regions,
             counted(regions.len(), "region")
@@ -105,28 +110,28 @@ fn check_min_regions(
 }
 
 /// Checks that a stream with the regions `regions` keeps its home, and a region that retains as much of its history as any that leaves.
-fn check_history(
+fn check_stream_keeps_history(
     catalog: &Catalog,
     stream: &StreamRow,
-    regions: &Regions,
+    regions: &RegionRestriction,
     now: Timestamp,
 ) -> Result<(), CatalogError> {
-    let (Some(regions), Some(set)) = (regions, catalog.set_of(stream)) else { return Ok(()) };
-    check_keeps_home(catalog, stream, regions)?;
-    let remaining = lasting_regions(catalog, regions);
+    let (Some(regions), Some(set)) = (regions, catalog.shard_set_of(stream)) else { return Ok(()) };
+    check_regions_include_home(catalog, stream, regions)?;
+    let remaining = regions_not_being_removed(catalog, regions);
     let is_covered = |region: &RegionRow| {
         let mut others = remaining.iter().filter_map(|id| catalog.region(*id));
-        others.any(|other| retains_as_much(other, region, stream, Some(now)))
+        others.any(|other| retains_all_events_of_region(other, region, stream, Some(now)))
     };
-    let is_leaving = |id: RegionId| catalog.may_store(id, set.id()) && !regions.contains(&id);
-    match catalog.live_regions().find(|row| is_leaving(row.id) && !is_covered(row)) {
-        Some(region) => Err(placement_error(format!(
+    let is_leaving = |id: RegionId| catalog.may_store_shard(id, set.id()) && !regions.contains(&id);
+    match catalog.event_storing_regions().find(|row| is_leaving(row.id) && !is_covered(row)) {
+        Some(region) => Err(shard_set_error(format!(
             "cannot remove region {} from stream {}: the remaining regions ({}) lack the stream's older events, because \
              of a retention override or because they were added with --from. Keep a region that has the events, change \
              the override first, wait until the events expire, or copy them to a new stream",
             region.name,
             stream.name,
-            region_names(catalog, &remaining)
+            format_region_names(catalog, &remaining)
         ))),
         None => Ok(()),
     }
@@ -136,73 +141,91 @@ fn check_history(
 ///
 /// # Errors
 /// A draining region has older events of a stream than the active regions.
-pub fn check_set_history(catalog: &Catalog, set: &ShardSetRow, now: Timestamp) -> Result<(), CatalogError> {
-    let regions = active_regions(catalog, set);
-    let mut streams = catalog.streams().filter(|stream| stream.shards == Some(set.shards));
-    streams.try_for_each(|stream| check_history(catalog, stream, &regions, now))
+pub fn check_shard_set_keeps_history(
+    catalog: &Catalog,
+    set: &ShardSetRow,
+    now: Timestamp,
+) -> Result<(), CatalogError> {
+    let regions = active_regions_of_shard_set(catalog, set);
+    let mut streams = catalog.streams().filter(|stream| stream.shard_set_shards == Some(set.shards));
+    streams.try_for_each(|stream| check_stream_keeps_history(catalog, stream, &regions, now))
 }
 
-fn store(catalog: &mut Catalog, set: ShardSetRow) {
+fn store_shard_set(catalog: &mut Catalog, set: ShardSetRow) {
     catalog.shard_sets.rows.insert_mut(set.id(), Arc::new(set));
 }
 
-fn create_set(
+fn create_shard_set(
     catalog: &mut Catalog,
     count: u16,
-    regions: Regions,
+    regions: RegionRestriction,
     priority: Priority,
-    users: SetUsers,
+    owner: ShardSetOwner,
 ) -> Result<ShardRange, CatalogError> {
-    let live_sets = catalog.shard_sets().filter(|set| set.users != SetUsers::Retired);
+    let live_sets = catalog.shard_sets().filter(|set| set.owner != ShardSetOwner::Retired);
     let in_use: u16 = live_sets.map(|set| set.shards.count).sum();
     if in_use + count > SET_SHARDS {
-        return Err(placement_error(format!(
+        return Err(shard_set_error(format!(
             "cannot add {}: shard sets already use {in_use} of {SET_SHARDS} shards. Delete streams that have their own \
              regions or priority, or put such streams in a restricted tenant, where they share shards",
             counted(count, "shard")
         )));
     }
-    let first = SHARDS + catalog.shard_sets.allocated_shards;
+    let first = SHARDS + catalog.shard_sets.allocated_shard_count;
     if first.checked_add(count).is_none() {
-        return Err(placement_error(
+        return Err(shard_set_error(
             "cannot add shards: the cluster has used all shard numbers. Create the stream without its own regions and \
              priority"
                 .to_owned(),
         ));
     }
-    catalog.shard_sets.allocated_shards += count;
+    catalog.shard_sets.allocated_shard_count += count;
     let shards = ShardRange { first, count };
-    let regions = regions.map(|regions| regions.into_iter().map(|id| (id, Membership::Active)).collect());
-    let (erased_nodes, corrupt_nodes) = Default::default();
-    store(catalog, ShardSetRow { shards, regions, priority, users, version: 1, erased_nodes, corrupt_nodes });
+    let regions =
+        regions.map(|regions| regions.into_iter().map(|id| (id, ShardSetMembership::Active)).collect());
+    let (nodes_done_erasing, nodes_with_corrupt_volume) = Default::default();
+    store_shard_set(
+        catalog,
+        ShardSetRow {
+            shards,
+            regions,
+            priority,
+            owner,
+            version: 1,
+            nodes_done_erasing,
+            nodes_with_corrupt_volume,
+        },
+    );
     Ok(shards)
 }
 
 /// Returns the state of each region that has lanes in the set.
-fn members(catalog: &Catalog, set: &ShardSetRow) -> BTreeMap<RegionId, Membership> {
+fn membership_by_region(catalog: &Catalog, set: &ShardSetRow) -> BTreeMap<RegionId, ShardSetMembership> {
     catalog.regions().filter_map(|row| Some((row.id, set.membership(row.id)?))).collect()
 }
 
 /// Returns `set` with `wanted` as its active regions. `subject` names the set's user in errors.
-fn with_regions(
+fn shard_set_with_active_regions(
     catalog: &Catalog,
     set: &ShardSetRow,
-    wanted: &Regions,
+    wanted: &RegionRestriction,
     subject: &str,
 ) -> Result<ShardSetRow, CatalogError> {
-    let mut members = members(catalog, set);
-    for region in catalog.live_regions() {
+    let mut members = membership_by_region(catalog, set);
+    for region in catalog.event_storing_regions() {
         let is_wanted = wanted.as_ref().is_none_or(|wanted| wanted.contains(&region.id));
         match (members.get(&region.id).copied(), is_wanted) {
-            (Some(Membership::Erasing | Membership::Erased), true) => {
-                return Err(placement_error(format!(
+            (Some(ShardSetMembership::Erasing | ShardSetMembership::Erased), true) => {
+                return Err(shard_set_error(format!(
                     "region {} was removed from {subject} and cannot be added again; list the regions without it, or \
                      copy the events to a new stream",
                     region.name
                 )));
             }
-            (_, true) => members.insert(region.id, Membership::Active),
-            (Some(Membership::Active), false) => members.insert(region.id, Membership::Draining),
+            (_, true) => members.insert(region.id, ShardSetMembership::Active),
+            (Some(ShardSetMembership::Active), false) => {
+                members.insert(region.id, ShardSetMembership::Draining)
+            }
             (_, false) => None,
         };
     }
@@ -212,29 +235,36 @@ fn with_regions(
 
 /// Chooses the shards of the stream that is being created, and creates or joins a set if necessary. Nothing may fail
 /// after this call. A dead-letter stream passes its `source`.
-pub(super) fn assign_shards(
+pub(super) fn assign_shards_to_stream(
     catalog: &mut Catalog,
     stream: &StreamRow,
     source: Option<&StreamRow>,
 ) -> Result<Option<ShardRange>, CatalogError> {
-    if let Some(set) = source.and_then(|source| catalog.set_of(source))
-        && let SetUsers::Streams(streams) = &set.users
+    if let Some(set) = source.and_then(|source| catalog.shard_set_of(source))
+        && let ShardSetOwner::Streams(streams) = &set.owner
     {
-        let users = SetUsers::Streams([&streams[..], &[stream.id]].concat());
-        let set = ShardSetRow { users, ..ShardSetRow::clone(set) };
+        let owner = ShardSetOwner::Streams([&streams[..], &[stream.id]].concat());
+        let set = ShardSetRow { owner, ..ShardSetRow::clone(set) };
         let shards = set.shards;
-        store(catalog, set);
+        store_shard_set(catalog, set);
         return Ok(Some(shards));
     }
     let (name, settings) = (stream.name.as_str(), &stream.settings);
-    let tenant_set = tenant_set(catalog, stream.tenant).cloned();
-    let allowed = tenant_set.as_ref().and_then(|set| active_regions(catalog, set));
-    let regions = stream_regions(catalog, name, resolve_regions(catalog, &settings.regions)?, &allowed)?;
+    let tenant_set = tenant_shard_set(catalog, stream.tenant).cloned();
+    let allowed = tenant_set.as_ref().and_then(|set| active_regions_of_shard_set(catalog, set));
+    let regions =
+        resolve_stream_regions(catalog, name, resolve_regions(catalog, &settings.regions)?, &allowed)?;
     check_min_regions(catalog, name, settings, &regions)?;
     if settings.needs_own_shards() {
         let count = settings.partitions.min(SHARDS_PER_SET.into()) as u16;
-        return create_set(catalog, count, regions, settings.priority, SetUsers::Streams(vec![stream.id]))
-            .map(Some);
+        return create_shard_set(
+            catalog,
+            count,
+            regions,
+            settings.priority,
+            ShardSetOwner::Streams(vec![stream.id]),
+        )
+        .map(Some);
     }
     let default_shards = catalog.default_shards().filter(|_| stream.tenant != TenantId::SYSTEM);
     Ok(tenant_set.map(|set| set.shards).or(default_shards))
@@ -242,24 +272,24 @@ pub(super) fn assign_shards(
 
 /// Applies a stream's new regions and priority to its set and to its dead-letter streams. Nothing may fail after this
 /// call.
-pub(super) fn update_stream_set(
+pub(super) fn update_stream_shard_set(
     catalog: &mut Catalog,
     stream: &StreamRow,
     settings: &StreamSettings,
     now: Timestamp,
 ) -> Result<(), CatalogError> {
-    let (name, set) = (stream.name.as_str(), catalog.set_of(stream).cloned());
+    let (name, set) = (stream.name.as_str(), catalog.shard_set_of(stream).cloned());
     let has_same_regions = settings.regions == stream.settings.regions;
-    let current_regions = set.as_ref().and_then(|set| active_regions(catalog, set));
+    let current_regions = set.as_ref().and_then(|set| active_regions_of_shard_set(catalog, set));
     if has_same_regions && settings.priority == stream.settings.priority {
         return check_min_regions(catalog, name, settings, &current_regions);
     }
-    let Some(set @ ShardSetRow { users: SetUsers::Streams(ids), .. }) = set.as_deref() else {
-        let tenant_hint = match tenant_set(catalog, stream.tenant) {
+    let Some(set @ ShardSetRow { owner: ShardSetOwner::Streams(ids), .. }) = set.as_deref() else {
+        let tenant_hint = match tenant_shard_set(catalog, stream.tenant) {
             Some(_) => ". To change the regions of the whole tenant, use `meridian tenant update`",
             None => "",
         };
-        return Err(placement_error(format!(
+        return Err(shard_set_error(format!(
             "cannot change the regions or priority of stream {name}: it was created without either, so it shares its \
              shards with other streams. Create a new stream with `--regions` or `--priority`, and copy the \
              events{tenant_hint}"
@@ -267,25 +297,28 @@ pub(super) fn update_stream_set(
     };
     let streams: Vec<Arc<StreamRow>> = ids.iter().filter_map(|id| catalog.stream(*id).cloned()).collect();
     if let Some(source) = streams.first().filter(|source| source.id != stream.id) {
-        return Err(placement_error(format!(
+        return Err(shard_set_error(format!(
             "stream {name} has the regions and priority of stream {0}, whose shards it shares; update {0} instead",
             source.name
         )));
     }
-    let allowed = tenant_set(catalog, stream.tenant).and_then(|set| active_regions(catalog, set));
+    let allowed =
+        tenant_shard_set(catalog, stream.tenant).and_then(|set| active_regions_of_shard_set(catalog, set));
     let regions = match has_same_regions {
         true => current_regions,
-        false => stream_regions(catalog, name, resolve_regions(catalog, &settings.regions)?, &allowed)?,
+        false => {
+            resolve_stream_regions(catalog, name, resolve_regions(catalog, &settings.regions)?, &allowed)?
+        }
     };
     check_min_regions(catalog, name, settings, &regions)?;
-    streams.iter().try_for_each(|row| check_history(catalog, row, &regions, now))?;
+    streams.iter().try_for_each(|row| check_stream_keeps_history(catalog, row, &regions, now))?;
     let dead_letter_streams = || streams.iter().skip(1);
     dead_letter_streams()
         .try_for_each(|row| check_min_regions(catalog, row.name.as_str(), &row.settings, &regions))?;
-    let set = with_regions(catalog, set, &regions, &format!("stream {name}"))?;
-    store(catalog, ShardSetRow { priority: settings.priority, ..set });
+    let set = shard_set_with_active_regions(catalog, set, &regions, &format!("stream {name}"))?;
+    store_shard_set(catalog, ShardSetRow { priority: settings.priority, ..set });
     for row in dead_letter_streams() {
-        let settings = row.settings.clone().placed_like(settings);
+        let settings = row.settings.clone().with_regions_and_priority_of(settings);
         let row = StreamRow { settings, version: row.version + 1, ..StreamRow::clone(row) };
         catalog.streams.insert_mut(row.id, Arc::new(row));
     }
@@ -304,7 +337,7 @@ pub(super) fn restrict_tenant(
         return Err(catalog_error(Code::TenantNotFound, message));
     };
     let allowed = resolve_regions(catalog, names)?;
-    let Some(set) = tenant_set(catalog, tenant) else {
+    let Some(set) = tenant_shard_set(catalog, tenant) else {
         if allowed.is_none() {
             return Ok(false);
         }
@@ -316,36 +349,43 @@ pub(super) fn restrict_tenant(
             );
             return Err(catalog_error(Code::TenantInUse, message));
         }
-        let shards =
-            create_set(catalog, SHARDS_PER_SET, allowed, Priority::Normal, SetUsers::Tenant(tenant))?;
-        catalog
-            .tenants
-            .insert_mut(tenant, Arc::new(TenantRow { shards: Some(shards), ..TenantRow::clone(&row) }));
+        let shards = create_shard_set(
+            catalog,
+            SHARDS_PER_SET,
+            allowed,
+            Priority::Normal,
+            ShardSetOwner::Tenant(tenant),
+        )?;
+        catalog.tenants.insert_mut(
+            tenant,
+            Arc::new(TenantRow { shard_set_shards: Some(shards), ..TenantRow::clone(&row) }),
+        );
         return Ok(true);
     };
-    let mut sets = vec![with_regions(catalog, set, &allowed, &format!("tenant {}", row.name))?];
+    let mut sets =
+        vec![shard_set_with_active_regions(catalog, set, &allowed, &format!("tenant {}", row.name))?];
     if sets[0] == **set {
         return Ok(false);
     }
     for stream in catalog.streams_of(tenant, None) {
         let name = stream.name.as_str();
-        let own_set = catalog.set_of(stream).filter(|own_set| own_set.id() != set.id());
+        let own_set = catalog.shard_set_of(stream).filter(|own_set| own_set.id() != set.id());
         let requested = own_set.filter(|_| !stream.settings.regions.is_empty());
-        let requested = requested.and_then(|own_set| active_regions(catalog, own_set));
-        let regions = stream_regions(catalog, name, requested, &allowed)?;
+        let requested = requested.and_then(|own_set| active_regions_of_shard_set(catalog, own_set));
+        let regions = resolve_stream_regions(catalog, name, requested, &allowed)?;
         check_min_regions(catalog, name, &stream.settings, &regions)?;
-        check_history(catalog, stream, &regions, now)?;
+        check_stream_keeps_history(catalog, stream, &regions, now)?;
         if let Some(own_set) = own_set {
-            sets.push(with_regions(catalog, own_set, &regions, &format!("stream {name}"))?);
+            sets.push(shard_set_with_active_regions(catalog, own_set, &regions, &format!("stream {name}"))?);
         }
     }
-    sets.into_iter().for_each(|set| store(catalog, set));
+    sets.into_iter().for_each(|set| store_shard_set(catalog, set));
     Ok(true)
 }
 
 /// Gives new streams `count` shards of their own. Returns whether anything changed.
 pub(super) fn set_default_shard_count(catalog: &mut Catalog, count: u16) -> Result<bool, CatalogError> {
-    let own_shards = catalog.live_regions().map(|row| row.shard_count).min().unwrap_or_default();
+    let own_shards = catalog.event_storing_regions().map(|row| row.shard_count).min().unwrap_or_default();
     let current = catalog.default_shards().map_or(own_shards, |shards| shards.count);
     if count == current {
         return Ok(false);
@@ -356,43 +396,54 @@ pub(super) fn set_default_shard_count(catalog: &mut Catalog, count: u16) -> Resu
             counted(count, "shard")
         )));
     }
-    let users = SetUsers::Shared { from: StreamId(catalog.next_stream_id) };
-    catalog.shard_sets.default_shards = Some(create_set(catalog, count, None, Priority::Normal, users)?);
+    let users = ShardSetOwner::Shared { min_stream_id: StreamId(catalog.next_stream_id) };
+    catalog.shard_sets.default_shards =
+        Some(create_shard_set(catalog, count, None, Priority::Normal, users)?);
     Ok(true)
 }
 
 /// Lets a draining region erase the set, unless the set's regions have changed since `version`, or no active region
 /// remains to store the events.
-pub(super) fn finish_draining(catalog: &mut Catalog, set: ShardNo, region: RegionId, version: u64) -> bool {
+pub(super) fn finish_shard_set_draining(
+    catalog: &mut Catalog,
+    set: ShardNo,
+    region: RegionId,
+    version: u64,
+) -> bool {
     let is_current = |row: &&Arc<ShardSetRow>| {
-        row.version == version && row.membership(region) == Some(Membership::Draining)
+        row.version == version && row.membership(region) == Some(ShardSetMembership::Draining)
     };
     let Some(mut row) = catalog.shard_set(set).filter(is_current).map(|row| ShardSetRow::clone(row)) else {
         return false;
     };
-    if !catalog.active_regions().any(|other| row.membership(other.id) == Some(Membership::Active)) {
+    if !catalog.active_regions().any(|other| row.membership(other.id) == Some(ShardSetMembership::Active)) {
         return false;
     }
-    row.regions.get_or_insert_default().insert(region, Membership::Erasing);
-    store(catalog, row);
+    row.regions.get_or_insert_default().insert(region, ShardSetMembership::Erasing);
+    store_shard_set(catalog, row);
     true
 }
 
 /// Records that a node has erased `sets`, or else that it cannot. Returns whether anything changed.
-pub(super) fn record_erasure(catalog: &mut Catalog, node: NodeId, sets: &[ShardNo], is_erased: bool) -> bool {
+pub(super) fn record_shard_set_erasure_result(
+    catalog: &mut Catalog,
+    node: NodeId,
+    sets: &[ShardNo],
+    is_erased: bool,
+) -> bool {
     let Some(region) = catalog.node(node).map(|row| row.region) else { return false };
     let mut changed = false;
     for set in sets {
         if let Some(row) =
-            catalog.shard_set(*set).filter(|row| row.membership(region) == Some(Membership::Erasing))
+            catalog.shard_set(*set).filter(|row| row.membership(region) == Some(ShardSetMembership::Erasing))
         {
             let mut row = ShardSetRow::clone(row);
             changed |= if is_erased {
-                row.corrupt_nodes.remove(&node) | row.erased_nodes.insert(node)
+                row.nodes_with_corrupt_volume.remove(&node) | row.nodes_done_erasing.insert(node)
             } else {
-                row.corrupt_nodes.insert(node)
+                row.nodes_with_corrupt_volume.insert(node)
             };
-            store(catalog, row);
+            store_shard_set(catalog, row);
         }
     }
     changed
@@ -400,41 +451,44 @@ pub(super) fn record_erasure(catalog: &mut Catalog, node: NodeId, sets: &[ShardN
 
 /// Whether a stream or tenant still needs the set. A deleted stream does until its deletion is settled, because it may
 /// have stray events.
-fn is_in_use(catalog: &Catalog, set: &ShardSetRow) -> bool {
+fn is_shard_set_in_use(catalog: &Catalog, set: &ShardSetRow) -> bool {
     let shards = Some(set.shards);
-    match &set.users {
-        SetUsers::Streams(ids) => {
-            ids.iter().any(|id| catalog.stream(*id).is_some() || catalog.deletion(*id).is_some())
+    match &set.owner {
+        ShardSetOwner::Streams(ids) => {
+            ids.iter().any(|id| catalog.stream(*id).is_some() || catalog.stream_deletion(*id).is_some())
         }
-        SetUsers::Tenant(tenant) => catalog.tenant(*tenant).is_some(),
-        SetUsers::Shared { from } => {
+        ShardSetOwner::Tenant(tenant) => catalog.tenant(*tenant).is_some(),
+        ShardSetOwner::Shared { min_stream_id } => {
             catalog.default_shards() == shards
-                || catalog.streams.range(*from..).any(|(_, row)| row.shards == shards)
-                || catalog.deletions().any(|deletion| deletion.stream.shards == shards)
+                || catalog.streams.range(*min_stream_id..).any(|(_, row)| row.shard_set_shards == shards)
+                || catalog.stream_deletions().any(|deletion| deletion.stream.shard_set_shards == shards)
         }
-        SetUsers::Retired => false,
+        ShardSetOwner::Retired => false,
     }
 }
 
 /// Retires unused sets, marks regions as erased once all of their nodes are, and forgets the retired sets that no
 /// region stores. Runs after every command, because the removal of a stream, tenant, node or region can cause each.
-pub(super) fn settle_shard_sets(catalog: &mut Catalog) {
+pub(super) fn advance_shard_set_retirement(catalog: &mut Catalog) {
     for set in catalog.shard_sets.rows.clone().values() {
-        let is_retired = !is_in_use(catalog, set);
-        if !is_retired && !set.regions.iter().flatten().any(|(_, state)| *state == Membership::Erasing) {
+        let is_retired = !is_shard_set_in_use(catalog, set);
+        if !is_retired
+            && !set.regions.iter().flatten().any(|(_, state)| *state == ShardSetMembership::Erasing)
+        {
             continue;
         }
-        let (mut members, mut erased_nodes) = (members(catalog, set), BTreeSet::new());
+        let (mut members, mut nodes_done_erasing) = (membership_by_region(catalog, set), BTreeSet::new());
         let mut is_erased_everywhere = is_retired;
-        for region in catalog.live_regions() {
+        for region in catalog.event_storing_regions() {
             let Some(state) = members.get_mut(&region.id) else { continue };
-            if *state == Membership::Erasing || (is_retired && state.may_store()) {
+            if *state == ShardSetMembership::Erasing || (is_retired && state.may_store_events()) {
                 let nodes = catalog.nodes().filter(|row| row.region == region.id).map(|row| row.id);
                 let (erased, pending): (Vec<_>, Vec<_>) =
-                    nodes.partition(|node| set.erased_nodes.contains(node));
-                *state = if pending.is_empty() { Membership::Erased } else { Membership::Erasing };
+                    nodes.partition(|node| set.nodes_done_erasing.contains(node));
+                *state =
+                    if pending.is_empty() { ShardSetMembership::Erased } else { ShardSetMembership::Erasing };
                 if !pending.is_empty() {
-                    erased_nodes.extend(erased);
+                    nodes_done_erasing.extend(erased);
                     is_erased_everywhere = false;
                 }
             }
@@ -442,10 +496,10 @@ pub(super) fn settle_shard_sets(catalog: &mut Catalog) {
         if is_erased_everywhere {
             catalog.shard_sets.rows.remove_mut(&set.id());
         } else {
-            let users = if is_retired { SetUsers::Retired } else { set.users.clone() };
-            store(
+            let owner = if is_retired { ShardSetOwner::Retired } else { set.owner.clone() };
+            store_shard_set(
                 catalog,
-                ShardSetRow { regions: Some(members), erased_nodes, users, ..ShardSetRow::clone(set) },
+                ShardSetRow { regions: Some(members), nodes_done_erasing, owner, ..ShardSetRow::clone(set) },
             );
         }
     }
@@ -455,10 +509,10 @@ pub(super) fn settle_shard_sets(catalog: &mut Catalog) {
 /// Removes erased shards from the records of restores, so that no node is retained for them.
 fn forget_erased_past_shards(catalog: &mut Catalog) {
     for region in catalog.regions.clone().values() {
-        let is_erased = |no: &ShardNo| catalog.must_erase(region.id, *no);
-        if region.past_incarnations.iter().any(|past| past.set_shards.iter().any(is_erased)) {
+        let is_erased = |no: &ShardNo| catalog.must_erase_shard(region.id, *no);
+        if region.past_incarnations.iter().any(|past| past.shards_from_shard_sets.iter().any(is_erased)) {
             let prune = |past: &PastIncarnation| {
-                past.covering(&past.shard_numbers().filter(|no| !is_erased(no)).collect())
+                past.for_shards(&past.shard_numbers().filter(|no| !is_erased(no)).collect())
             };
             let past_incarnations = region.past_incarnations.iter().map(prune).collect();
             catalog

@@ -8,7 +8,7 @@ use rpds::RedBlackTreeMapSync;
 
 /// The state of a region in a shard set. A region that has started erasing cannot rejoin the set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Membership {
+pub enum ShardSetMembership {
     Active,
     /// The region rejects publishes, and waits until the active regions have its events.
     Draining,
@@ -16,22 +16,22 @@ pub enum Membership {
     Erased,
 }
 
-impl Membership {
+impl ShardSetMembership {
     /// Whether the region may store the set's events.
-    pub const fn may_store(self) -> bool {
+    pub const fn may_store_events(self) -> bool {
         matches!(self, Self::Active | Self::Draining)
     }
 }
 
 /// The users of a shard set.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum SetUsers {
+pub enum ShardSetOwner {
     /// A stream with its own regions or priority, followed by its dead-letter streams.
     Streams(Vec<StreamId>),
     /// A restricted tenant's group state, and those of its streams that have no set of their own.
     Tenant(TenantId),
-    /// The streams that were created while the set was the default. None has a lower ID than `from`.
-    Shared { from: StreamId },
+    /// The streams that were created while the set was the default. None has a lower ID than `min_stream_id`.
+    Shared { min_stream_id: StreamId },
     /// The set is unused. Its row is removed once every region has erased it.
     Retired,
 }
@@ -41,15 +41,15 @@ pub enum SetUsers {
 pub struct ShardSetRow {
     pub shards: ShardRange,
     /// `None` if all regions store the set. Entries of regions that were removed from the cluster no longer change.
-    pub regions: Option<BTreeMap<RegionId, Membership>>,
+    pub regions: Option<BTreeMap<RegionId, ShardSetMembership>>,
     pub priority: Priority,
-    pub users: SetUsers,
+    pub owner: ShardSetOwner,
     /// Increases when a region joins the set or starts to leave it.
     pub version: u64,
     /// The nodes of erasing regions that have finished.
-    pub erased_nodes: BTreeSet<NodeId>,
+    pub nodes_done_erasing: BTreeSet<NodeId>,
     /// The nodes that could not erase the set, because a volume file is corrupt. Some may have been removed since.
-    pub corrupt_nodes: BTreeSet<NodeId>,
+    pub nodes_with_corrupt_volume: BTreeSet<NodeId>,
 }
 
 impl ShardSetRow {
@@ -59,13 +59,15 @@ impl ShardSetRow {
     }
 
     /// Returns the region's state. `None` if the region never stored the set.
-    pub fn membership(&self, region: RegionId) -> Option<Membership> {
-        self.regions.as_ref().map_or(Some(Membership::Active), |regions| regions.get(&region).copied())
+    pub fn membership(&self, region: RegionId) -> Option<ShardSetMembership> {
+        self.regions
+            .as_ref()
+            .map_or(Some(ShardSetMembership::Active), |regions| regions.get(&region).copied())
     }
 
     /// Whether the set's shards exist for the origins of `region`.
     pub fn has_lanes_of(&self, region: RegionId) -> bool {
-        self.users != SetUsers::Retired && self.membership(region).is_some()
+        self.owner != ShardSetOwner::Retired && self.membership(region).is_some()
     }
 }
 
@@ -74,7 +76,7 @@ impl ShardSetRow {
 pub(crate) struct ShardSets {
     pub rows: RedBlackTreeMapSync<ShardNo, Arc<ShardSetRow>>,
     /// Number of shard numbers that have been given to sets. They are never reused.
-    pub allocated_shards: u16,
+    pub allocated_shard_count: u16,
     /// The shards for new streams. `None` if these are the regions' own shards.
     pub default_shards: Option<ShardRange>,
 }

@@ -11,9 +11,9 @@ use meridian_wire::v1::catalog_shard_set_change::Change as WireChange;
 use meridian_wire::v1::stream_region::State;
 
 use super::error::{CatalogError, malformed_error};
-use super::fields::{invalid_name_error, to_u16};
+use super::fields::{field_to_u16, invalid_name_error};
 use super::rows::StreamSettings;
-use super::shard_set_rows::{Membership, SetUsers, ShardSetRow, ShardSets};
+use super::shard_set_rows::{ShardSetMembership, ShardSetOwner, ShardSetRow, ShardSets};
 
 /// A change to shard sets. A stream's own regions and priority change with its other settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,12 +24,12 @@ pub enum ShardSetChange {
     SetDefaultShardCount(u16),
     /// Creates a stream in the tenant of `source`, with the regions and priority of `source`.
     CreateDeadLetterStream { source: StreamId, name: StreamName, settings: StreamSettings },
-    /// Records that the active regions have a draining region's events. Ignored unless the set is at `version`.
-    FinishDraining { set: ShardNo, region: RegionId, version: u64 },
+    /// Records that the active regions have a draining region's events. Ignored unless the set is at `expected_version`.
+    FinishDraining { set: ShardNo, region: RegionId, expected_version: u64 },
     /// Records that a node's disk no longer holds any data of these sets.
     ConfirmErased { node: NodeId, sets: Vec<ShardNo> },
     /// Records that a node cannot erase these sets, because a volume file is corrupt.
-    ReportCorrupt { node: NodeId, sets: Vec<ShardNo> },
+    ReportCorruptVolume { node: NodeId, sets: Vec<ShardNo> },
 }
 
 impl From<&ShardSetChange> for v1::CatalogShardSetChange {
@@ -47,7 +47,7 @@ impl From<&ShardSetChange> for v1::CatalogShardSetChange {
                     settings: Some(settings.into()),
                 })
             }
-            &ShardSetChange::FinishDraining { set, region, version } => {
+            &ShardSetChange::FinishDraining { set, region, expected_version: version } => {
                 WireChange::FinishDraining(v1::CatalogFinishDraining {
                     set: set.0.into(),
                     region: region.0.into(),
@@ -58,7 +58,7 @@ impl From<&ShardSetChange> for v1::CatalogShardSetChange {
                 let sets = sets.iter().map(|set| set.0.into()).collect();
                 WireChange::ConfirmErased(v1::CatalogConfirmErased { node: node.0, sets })
             }
-            ShardSetChange::ReportCorrupt { node, sets } => {
+            ShardSetChange::ReportCorruptVolume { node, sets } => {
                 let sets = sets.iter().map(|set| set.0.into()).collect();
                 WireChange::ReportCorrupt(v1::CatalogConfirmErased { node: node.0, sets })
             }
@@ -71,7 +71,7 @@ impl TryFrom<v1::CatalogShardSetChange> for ShardSetChange {
     type Error = CatalogError;
 
     fn try_from(wire: v1::CatalogShardSetChange) -> Result<Self, CatalogError> {
-        let set_id = |set| to_u16("shard set", set).map(ShardNo);
+        let set_id = |set| field_to_u16("shard set", set).map(ShardNo);
         Ok(
             match wire
                 .change
@@ -82,7 +82,7 @@ impl TryFrom<v1::CatalogShardSetChange> for ShardSetChange {
                     regions: region_names_from_wire(restrict.regions)?,
                 },
                 WireChange::SetDefaultShardCount(count) => {
-                    Self::SetDefaultShardCount(to_u16("shards", count)?)
+                    Self::SetDefaultShardCount(field_to_u16("shards", count)?)
                 }
                 WireChange::CreateDeadLetterStream(create) => Self::CreateDeadLetterStream {
                     source: StreamId(create.source_stream_id),
@@ -91,10 +91,10 @@ impl TryFrom<v1::CatalogShardSetChange> for ShardSetChange {
                 },
                 WireChange::FinishDraining(finish) => Self::FinishDraining {
                     set: set_id(finish.set)?,
-                    region: RegionId(to_u16("region", finish.region)?),
-                    version: finish.version,
+                    region: RegionId(field_to_u16("region", finish.region)?),
+                    expected_version: finish.version,
                 },
-                WireChange::ReportCorrupt(report) => Self::ReportCorrupt {
+                WireChange::ReportCorrupt(report) => Self::ReportCorruptVolume {
                     node: NodeId(report.node),
                     sets: report.sets.into_iter().map(set_id).collect::<Result<_, _>>()?,
                 },
@@ -131,94 +131,101 @@ pub(super) fn priority_from_wire(priority: i32) -> Result<Priority, CatalogError
     }
 }
 
-pub(super) fn range_to_wire(range: ShardRange) -> v1::ShardRange {
+pub(super) fn shard_range_to_wire(range: ShardRange) -> v1::ShardRange {
     v1::ShardRange { first: range.first.into(), count: range.count.into() }
 }
 
-pub(super) fn range_from_wire(wire: v1::ShardRange) -> Result<ShardRange, CatalogError> {
-    Ok(ShardRange { first: to_u16("first shard", wire.first)?, count: to_u16("shards", wire.count)? })
+pub(super) fn shard_range_from_wire(wire: v1::ShardRange) -> Result<ShardRange, CatalogError> {
+    Ok(ShardRange {
+        first: field_to_u16("first shard", wire.first)?,
+        count: field_to_u16("shards", wire.count)?,
+    })
 }
 
-impl From<Membership> for State {
-    fn from(membership: Membership) -> Self {
+impl From<ShardSetMembership> for State {
+    fn from(membership: ShardSetMembership) -> Self {
         match membership {
-            Membership::Active => Self::Active,
-            Membership::Draining => Self::Draining,
-            Membership::Erasing => Self::Erasing,
-            Membership::Erased => Self::Erased,
+            ShardSetMembership::Active => Self::Active,
+            ShardSetMembership::Draining => Self::Draining,
+            ShardSetMembership::Erasing => Self::Erasing,
+            ShardSetMembership::Erased => Self::Erased,
         }
     }
 }
 
-fn member_from_wire((region, state): (u32, i32)) -> Result<(RegionId, Membership), CatalogError> {
+fn region_membership_from_wire(
+    (region, state): (u32, i32),
+) -> Result<(RegionId, ShardSetMembership), CatalogError> {
     let membership = match State::try_from(state) {
-        Ok(State::Active) => Membership::Active,
-        Ok(State::Draining) => Membership::Draining,
-        Ok(State::Erasing) => Membership::Erasing,
-        Ok(State::Erased) => Membership::Erased,
+        Ok(State::Active) => ShardSetMembership::Active,
+        Ok(State::Draining) => ShardSetMembership::Draining,
+        Ok(State::Erasing) => ShardSetMembership::Erasing,
+        Ok(State::Erased) => ShardSetMembership::Erased,
         _ => {
             return Err(malformed_error(format!(
                 "region {region} has the unknown state {state} in a shard set"
             )));
         }
     };
-    Ok((RegionId(to_u16("region", region)?), membership))
+    Ok((RegionId(field_to_u16("region", region)?), membership))
 }
 
-fn set_to_wire(set: &ShardSetRow) -> v1::CatalogShardSet {
+fn shard_set_to_wire(set: &ShardSetRow) -> v1::CatalogShardSet {
     let members = set.regions.iter().flatten();
     let mut wire = v1::CatalogShardSet {
-        shards: Some(range_to_wire(set.shards)),
+        shards: Some(shard_range_to_wire(set.shards)),
         regions: members.map(|(id, state)| (u32::from(id.0), i32::from(State::from(*state)))).collect(),
         priority: priority_to_wire(set.priority),
         version: set.version,
-        erased_nodes: set.erased_nodes.iter().map(|node| node.0).collect(),
-        corrupt_nodes: set.corrupt_nodes.iter().map(|node| node.0).collect(),
+        erased_nodes: set.nodes_done_erasing.iter().map(|node| node.0).collect(),
+        corrupt_nodes: set.nodes_with_corrupt_volume.iter().map(|node| node.0).collect(),
         ..Default::default()
     };
-    match &set.users {
-        SetUsers::Streams(ids) => wire.stream_ids = ids.iter().map(|id| id.0).collect(),
-        SetUsers::Tenant(tenant) => wire.tenant_id = Some(tenant.0),
-        SetUsers::Shared { from } => wire.shared_from_stream_id = Some(from.0),
-        SetUsers::Retired => {}
+    match &set.owner {
+        ShardSetOwner::Streams(ids) => wire.stream_ids = ids.iter().map(|id| id.0).collect(),
+        ShardSetOwner::Tenant(tenant) => wire.tenant_id = Some(tenant.0),
+        ShardSetOwner::Shared { min_stream_id } => wire.shared_from_stream_id = Some(min_stream_id.0),
+        ShardSetOwner::Retired => {}
     }
     wire
 }
 
-fn set_from_wire(wire: v1::CatalogShardSet) -> Result<ShardSetRow, CatalogError> {
-    let users = match (wire.tenant_id, wire.shared_from_stream_id) {
-        (Some(tenant), _) => SetUsers::Tenant(TenantId(tenant)),
-        (_, Some(from)) => SetUsers::Shared { from: StreamId(from) },
-        _ if wire.stream_ids.is_empty() => SetUsers::Retired,
-        _ => SetUsers::Streams(wire.stream_ids.into_iter().map(StreamId).collect()),
+fn shard_set_from_wire(wire: v1::CatalogShardSet) -> Result<ShardSetRow, CatalogError> {
+    let owner = match (wire.tenant_id, wire.shared_from_stream_id) {
+        (Some(tenant), _) => ShardSetOwner::Tenant(TenantId(tenant)),
+        (_, Some(from)) => ShardSetOwner::Shared { min_stream_id: StreamId(from) },
+        _ if wire.stream_ids.is_empty() => ShardSetOwner::Retired,
+        _ => ShardSetOwner::Streams(wire.stream_ids.into_iter().map(StreamId).collect()),
     };
     let members = Some(wire.regions).filter(|members| !members.is_empty());
     Ok(ShardSetRow {
-        shards: range_from_wire(wire.shards.unwrap_or_default())?,
-        regions: members.map(|members| members.into_iter().map(member_from_wire).collect()).transpose()?,
+        shards: shard_range_from_wire(wire.shards.unwrap_or_default())?,
+        regions: members
+            .map(|members| members.into_iter().map(region_membership_from_wire).collect())
+            .transpose()?,
         priority: priority_from_wire(wire.priority)?,
-        users,
+        owner,
         version: wire.version,
-        corrupt_nodes: wire.corrupt_nodes.into_iter().map(NodeId).collect(),
-        erased_nodes: wire.erased_nodes.into_iter().map(NodeId).collect(),
+        nodes_with_corrupt_volume: wire.corrupt_nodes.into_iter().map(NodeId).collect(),
+        nodes_done_erasing: wire.erased_nodes.into_iter().map(NodeId).collect(),
     })
 }
 
 /// Returns `None` if the cluster has never had a set.
-pub(super) fn sets_to_wire(sets: &ShardSets) -> Option<v1::CatalogShardSets> {
-    (sets.allocated_shards > 0).then(|| v1::CatalogShardSets {
-        sets: sets.rows.values().map(|set| set_to_wire(set)).collect(),
-        allocated_shards: sets.allocated_shards.into(),
-        default_shards: sets.default_shards.map(range_to_wire),
+pub(super) fn shard_sets_to_wire(sets: &ShardSets) -> Option<v1::CatalogShardSets> {
+    (sets.allocated_shard_count > 0).then(|| v1::CatalogShardSets {
+        sets: sets.rows.values().map(|set| shard_set_to_wire(set)).collect(),
+        allocated_shards: sets.allocated_shard_count.into(),
+        default_shards: sets.default_shards.map(shard_range_to_wire),
     })
 }
 
-pub(super) fn sets_from_wire(wire: Option<v1::CatalogShardSets>) -> Result<ShardSets, CatalogError> {
+pub(super) fn shard_sets_from_wire(wire: Option<v1::CatalogShardSets>) -> Result<ShardSets, CatalogError> {
     let wire = wire.unwrap_or_default();
-    let entry = |set| set_from_wire(set).map(|set| (set.id(), Arc::new(set)));
+    let entry = |set| shard_set_from_wire(set).map(|set| (set.id(), Arc::new(set)));
     Ok(ShardSets {
         rows: wire.sets.into_iter().map(entry).collect::<Result<_, _>>()?,
-        allocated_shards: to_u16("allocated shards", wire.allocated_shards)?,
-        default_shards: wire.default_shards.map(range_from_wire).transpose()?,
+        allocated_shard_count: field_to_u16("allocated shards", wire.allocated_shards)?,
+        default_shards: wire.default_shards.map(shard_range_from_wire).transpose()?,
     })
 }

@@ -9,7 +9,7 @@ use meridian_types::limits::SHARDS;
 use meridian_types::{Lane, Origin, Priority, RegionId, RegionName, ShardId, ShardNo, ShardRange, TenantId};
 
 use super::rows::StreamRow;
-use super::shard_set_rows::{Membership, ShardSetRow};
+use super::shard_set_rows::{ShardSetMembership, ShardSetRow};
 use super::state::Catalog;
 
 impl Catalog {
@@ -28,8 +28,8 @@ impl Catalog {
     }
 
     /// Returns the set of a stream. `None` if the stream is on the regions' own shards.
-    pub fn set_of(&self, stream: &StreamRow) -> Option<&Arc<ShardSetRow>> {
-        self.shard_set(ShardNo(stream.shards?.first))
+    pub fn shard_set_of(&self, stream: &StreamRow) -> Option<&Arc<ShardSetRow>> {
+        self.shard_set(ShardNo(stream.shard_set_shards?.first))
     }
 
     /// The shards for new streams that are not restricted. `None` if these are the regions' own shards.
@@ -55,20 +55,21 @@ impl Catalog {
     /// A stream that the catalog has forgotten maps to the region's own shards, so a writer must use
     /// [`Catalog::shard_range`] with the stream's row instead.
     pub fn shard_of(&self, lane: Lane) -> Option<ShardId> {
-        let row = self.stream(lane.stream).or_else(|| self.deletion(lane.stream).map(|row| &row.stream));
-        let range = self.shard_range(lane.origin, row.and_then(|row| row.shards))?;
+        let row =
+            self.stream(lane.stream).or_else(|| self.stream_deletion(lane.stream).map(|row| &row.stream));
+        let range = self.shard_range(lane.origin, row.and_then(|row| row.shard_set_shards))?;
         Some(ShardId { origin: lane.origin, no: range.shard_of(lane.stream, lane.partition) })
     }
 
     /// Returns the shard in which `origin` stores the state of a group, queue or transaction.
     pub fn shard_of_group(&self, origin: Origin, tenant: TenantId, name: &str) -> Option<ShardId> {
-        let range = self.shard_range(origin, self.tenant(tenant).and_then(|row| row.shards))?;
+        let range = self.shard_range(origin, self.tenant(tenant).and_then(|row| row.shard_set_shards))?;
         Some(ShardId { origin, no: range.shard_of_group(tenant, name) })
     }
 
     /// Returns all shards in which the incarnations of `region` store the state of a tenant's groups.
-    pub fn group_shards(&self, region: RegionId, tenant: TenantId) -> Vec<ShardId> {
-        let shards = self.tenant(tenant).and_then(|row| row.shards);
+    pub fn group_state_shards(&self, region: RegionId, tenant: TenantId) -> Vec<ShardId> {
+        let shards = self.tenant(tenant).and_then(|row| row.shard_set_shards);
         let origins = self.region(region).into_iter().flat_map(|region| region.origins());
         let ranges = origins.filter_map(|origin| Some((origin, self.shard_range(origin, shards)?)));
         ranges.flat_map(|(origin, range)| range.iter().map(move |no| ShardId { origin, no })).collect()
@@ -76,7 +77,7 @@ impl Catalog {
 
     /// Iterates over the origins that have or had lanes of the stream.
     pub fn origins_of<'a>(&'a self, stream: &StreamRow) -> impl Iterator<Item = Origin> + use<'a> {
-        let shards = stream.shards;
+        let shards = stream.shard_set_shards;
         let origins = self.regions().flat_map(|region| region.origins());
         origins.filter(move |origin| self.shard_range(*origin, shards).is_some())
     }
@@ -90,43 +91,50 @@ impl Catalog {
 
     /// Returns the state of `region` for a shard number. `None` if the region never stored the shard, if the set is
     /// unknown, or if the shard is in a set and the region has no nodes that store events.
-    pub fn membership(&self, region: RegionId, no: ShardNo) -> Option<Membership> {
+    pub fn shard_set_membership(&self, region: RegionId, no: ShardNo) -> Option<ShardSetMembership> {
         if !no.is_in_set() {
-            return Some(Membership::Active);
+            return Some(ShardSetMembership::Active);
         }
-        self.shard_set(no)?.membership(region).filter(|_| self.live_regions().any(|row| row.id == region))
+        self.shard_set(no)?
+            .membership(region)
+            .filter(|_| self.event_storing_regions().any(|row| row.id == region))
     }
 
     /// Whether `region` may hold data of the shards with this number. False for an unknown or retired set.
-    pub fn may_store(&self, region: RegionId, no: ShardNo) -> bool {
-        self.membership(region, no).is_some_and(Membership::may_store)
+    pub fn may_store_shard(&self, region: RegionId, no: ShardNo) -> bool {
+        self.shard_set_membership(region, no).is_some_and(ShardSetMembership::may_store_events)
     }
 
     /// Whether `region` must never hold data of the shards with this number again. Unlike the opposite of
-    /// [`Catalog::may_store`], this is final, so it is also correct on a lagging replica of the catalog.
-    pub fn must_erase(&self, region: RegionId, no: ShardNo) -> bool {
+    /// [`Catalog::may_store_shard`], this is final, so it is also correct on a lagging replica of the catalog.
+    pub fn must_erase_shard(&self, region: RegionId, no: ShardNo) -> bool {
         match self.shard_set(no) {
-            Some(set) => set.membership(region).is_some_and(|membership| !membership.may_store()),
-            None => no.is_in_set() && no.0 - SHARDS < self.shard_sets.allocated_shards,
+            Some(set) => set.membership(region).is_some_and(|membership| !membership.may_store_events()),
+            None => no.is_in_set() && no.0 - SHARDS < self.shard_sets.allocated_shard_count,
         }
     }
 
     /// Whether the shard's log is complete, because its origin has ended or has left the shard's set.
     pub fn shard_has_ended(&self, shard: ShardId) -> bool {
-        self.has_ended(shard.origin) || self.must_erase(shard.origin.region, shard.no)
+        self.origin_has_ended(shard.origin) || self.must_erase_shard(shard.origin.region, shard.no)
     }
 
     /// Returns the names of the live regions that store the stream.
     pub fn regions_of(&self, stream: &StreamRow) -> Vec<RegionName> {
-        let no = ShardNo(stream.shards.map_or(0, |shards| shards.first));
-        self.live_regions().filter(|row| self.may_store(row.id, no)).map(|row| row.name.clone()).collect()
+        let no = ShardNo(stream.shard_set_shards.map_or(0, |shards| shards.first));
+        self.event_storing_regions()
+            .filter(|row| self.may_store_shard(row.id, no))
+            .map(|row| row.name.clone())
+            .collect()
     }
 
     /// Returns the names of the regions to which a tenant is restricted. `None` if it is not restricted.
     pub fn tenant_regions(&self, tenant: TenantId) -> Option<Vec<RegionName>> {
-        let set = self.shard_set(ShardNo(self.tenant(tenant)?.shards?.first))?;
+        let set = self.shard_set(ShardNo(self.tenant(tenant)?.shard_set_shards?.first))?;
         let members = set.regions.as_ref()?;
-        let active = self.live_regions().filter(|row| members.get(&row.id) == Some(&Membership::Active));
+        let active = self
+            .event_storing_regions()
+            .filter(|row| members.get(&row.id) == Some(&ShardSetMembership::Active));
         Some(active.map(|row| row.name.clone()).collect())
     }
 

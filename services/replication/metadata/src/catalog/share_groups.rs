@@ -9,7 +9,7 @@ use rpds::RedBlackTreeMapSync;
 use super::error::{CatalogError, malformed_error};
 
 /// Maximum number of share groups with settings in one tenant, so that all of them fit in one response.
-const MAX_GROUPS_PER_TENANT: usize = 10_000;
+const MAX_SHARE_GROUPS_PER_TENANT: usize = 10_000;
 
 /// The settings of share groups, by tenant and group name. A tenant without settings has no entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -17,7 +17,7 @@ pub struct ShareGroups(RedBlackTreeMapSync<TenantId, BTreeMap<String, v1::ShareG
 
 impl ShareGroups {
     /// Returns the settings of a tenant's groups, sorted by name.
-    pub fn of_tenant(&self, tenant: TenantId) -> impl Iterator<Item = &v1::ShareGroupSettings> {
+    pub fn settings_of_tenant(&self, tenant: TenantId) -> impl Iterator<Item = &v1::ShareGroupSettings> {
         self.0.get(&tenant).into_iter().flat_map(BTreeMap::values)
     }
 
@@ -31,9 +31,9 @@ impl ShareGroups {
         let has_settings = settings.lease_ms > 0 || settings.max_tries > 0;
         let settings_changed = groups.remove(&settings.group).as_ref() != has_settings.then_some(&settings);
         if has_settings {
-            if groups.len() >= MAX_GROUPS_PER_TENANT {
+            if groups.len() >= MAX_SHARE_GROUPS_PER_TENANT {
                 return Err(malformed_error(format!(
-                    "cannot store the settings of share group {}: the tenant already has settings for {MAX_GROUPS_PER_TENANT} \
+                    "cannot store the settings of share group {}: the tenant already has settings for {MAX_SHARE_GROUPS_PER_TENANT} \
                      groups; delete those of unused groups",
                     settings.group
                 )));

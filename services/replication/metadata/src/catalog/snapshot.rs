@@ -13,12 +13,12 @@ use super::command::RequestId;
 use super::convert::{parse_request_id, reply_from_wire};
 use super::error::CatalogError;
 use super::fields::parse_cursor;
-use super::quotas::update_partition_count;
+use super::quotas::update_tenant_partition_count;
 use super::rows::{NodeRow, RegionRow, StreamDeletion, StreamRow, TenantRow};
-use super::shard_set_wire::{sets_from_wire, sets_to_wire};
+use super::shard_set_wire::{shard_sets_from_wire, shard_sets_to_wire};
 use super::state::{BootstrapInfo, Catalog, RecordedReply};
 use super::{access_wire, billing};
-use crate::machine::UnsupportedError;
+use crate::machine::UnsupportedDataError;
 
 /// Version of the [`v1::CatalogState`] layout. Adding a field keeps the version; changing a field's meaning increments
 /// it.
@@ -49,7 +49,7 @@ impl Catalog {
                 .iter()
                 .map(|(id, disk)| v1::CatalogRemovedNode { id: id.0, disk_uuid: disk.to_string() })
                 .collect(),
-            deletions: self.deletions.values().map(|deletion| deletion.as_ref().into()).collect(),
+            deletions: self.stream_deletions.values().map(|deletion| deletion.as_ref().into()).collect(),
             audit_waiting: self
                 .pending_audit_events
                 .iter()
@@ -58,9 +58,9 @@ impl Catalog {
             trimmed: self.trim_cursors.values().map(|trim_cursor| trim_cursor.to_bytes().into()).collect(),
             trim_times: self.trim_times.values().map(|trim_times| trim_times.as_ref().into()).collect(),
             share_groups: self.share_groups.to_wire(),
-            links: self.links.to_wire(),
-            shard_sets: sets_to_wire(&self.shard_sets),
-            billing: billing::to_snapshot(&self.billing),
+            links: self.link_settings.to_wire(),
+            shard_sets: shard_sets_to_wire(&self.shard_sets),
+            billing: billing::billing_to_snapshot(&self.billing),
             schemas: self.schemas.to_snapshot(),
             ..v1::CatalogState::default()
         };
@@ -72,13 +72,13 @@ impl Catalog {
     /// The inverse of [`Catalog::to_bytes`].
     ///
     /// # Errors
-    /// [`UnsupportedError`] if the bytes are damaged or have a newer layout.
-    pub fn from_bytes(bytes: &[u8]) -> Result<Self, UnsupportedError> {
+    /// [`UnsupportedDataError`] if the bytes are damaged or have a newer layout.
+    pub fn from_bytes(bytes: &[u8]) -> Result<Self, UnsupportedDataError> {
         let damaged_error =
-            |reason: &str| UnsupportedError(format!("the catalog snapshot is damaged: {reason}"));
+            |reason: &str| UnsupportedDataError(format!("the catalog snapshot is damaged: {reason}"));
         let mut state = v1::CatalogState::decode(bytes).map_err(|e| damaged_error(&e.to_string()))?;
         if state.version != SNAPSHOT_LAYOUT_VERSION {
-            return Err(UnsupportedError(format!(
+            return Err(UnsupportedDataError(format!(
                 "the catalog snapshot has layout {}, but this release supports layout {SNAPSHOT_LAYOUT_VERSION}; run the \
                  newer release",
                 state.version
@@ -92,9 +92,9 @@ impl Catalog {
             next_tenant_id: state.next_tenant_id,
             ..Self::default()
         };
-        catalog.homes = super::homes::Homes::from_snapshot(&state).map_err(to_unsupported_error)?;
-        catalog.access = access_wire::read_snapshot(&mut state).map_err(to_unsupported_error)?;
-        catalog.billing = billing::from_snapshot(state.billing).map_err(to_unsupported_error)?;
+        catalog.homes = super::homes::StreamHomes::from_snapshot(&state).map_err(to_unsupported_error)?;
+        catalog.access = access_wire::read_access_from_snapshot(&mut state).map_err(to_unsupported_error)?;
+        catalog.billing = billing::billing_from_snapshot(state.billing).map_err(to_unsupported_error)?;
         catalog.schemas = SchemaStore::from_snapshot(state.schemas).map_err(|e| damaged_error(&e.message))?;
         if !state.cluster_uuid.is_empty() {
             let cluster =
@@ -126,12 +126,12 @@ impl Catalog {
             let mut ids_by_name = catalog.stream_ids_by_name.get(&stream.tenant).cloned().unwrap_or_default();
             ids_by_name.insert_mut(stream.name.clone(), stream.id);
             catalog.stream_ids_by_name.insert_mut(stream.tenant, ids_by_name);
-            update_partition_count(&mut catalog, stream.tenant, 0, stream.settings.partitions);
+            update_tenant_partition_count(&mut catalog, stream.tenant, 0, stream.settings.partitions);
             catalog.streams.insert_mut(stream.id, Arc::new(stream));
         }
         for deletion in state.deletions {
             let deletion = StreamDeletion::try_from(deletion).map_err(to_unsupported_error)?;
-            catalog.deletions.insert_mut(deletion.stream.id, Arc::new(deletion));
+            catalog.stream_deletions.insert_mut(deletion.stream.id, Arc::new(deletion));
         }
         for trim_cursor in state.trimmed {
             let trim_cursor = parse_cursor(&trim_cursor).map_err(to_unsupported_error)?;
@@ -142,8 +142,9 @@ impl Catalog {
                 super::trim_times::TrimTimes::try_from(trim_times).map_err(to_unsupported_error)?;
             catalog.trim_times.insert_mut(trim_times.stream, Arc::new(trim_times));
         }
-        catalog.links = super::links::Links::from_wire(state.links).map_err(to_unsupported_error)?;
-        catalog.shard_sets = sets_from_wire(state.shard_sets).map_err(to_unsupported_error)?;
+        catalog.link_settings =
+            super::links::LinkSettingsTable::from_wire(state.links).map_err(to_unsupported_error)?;
+        catalog.shard_sets = shard_sets_from_wire(state.shard_sets).map_err(to_unsupported_error)?;
         for row in state.share_groups {
             catalog.share_groups.put(row).map_err(to_unsupported_error)?;
         }

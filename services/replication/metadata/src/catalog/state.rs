@@ -5,7 +5,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use meridian_access::{AUDIT_STREAM, USAGE_STREAM};
+use meridian_access::{AUDIT_STREAM_NAME, USAGE_STREAM_NAME};
 use meridian_schema_store::SchemaStore;
 use meridian_types::{
     ClusterUuid, Cursor, DiskUuid, NodeId, RegionId, RegionName, StreamId, StreamName, TenantId, TenantName,
@@ -13,14 +13,14 @@ use meridian_types::{
 };
 use rpds::RedBlackTreeMapSync;
 
-use super::access::Access;
-use super::billing::Billing;
+use super::access::AccessControlState;
+use super::billing::BillingState;
 use super::command::RequestId;
 use super::feature_level::FeatureLevel;
-use super::homes::Homes;
-use super::links::{LinkSettings, Links};
+use super::homes::StreamHomes;
+use super::links::{LinkSettings, LinkSettingsTable};
 use super::region_state::RegionState;
-use super::reply::Outcome;
+use super::reply::CommandOutcome;
 use super::rows::{NodeRow, RegionRow, StreamDeletion, StreamRow, TenantRow};
 use super::shard_set_rows::ShardSets;
 use super::share_groups::ShareGroups;
@@ -43,9 +43,9 @@ pub struct Catalog {
     pub(crate) removed_nodes: RedBlackTreeMapSync<NodeId, DiskUuid>,
     pub(crate) tenants: RedBlackTreeMapSync<TenantId, Arc<TenantRow>>,
     pub(crate) tenant_ids_by_name: RedBlackTreeMapSync<TenantName, TenantId>,
-    pub(crate) access: Access,
+    pub(crate) access: AccessControlState,
     pub(crate) streams: RedBlackTreeMapSync<StreamId, Arc<StreamRow>>,
-    pub(crate) deletions: RedBlackTreeMapSync<StreamId, Arc<StreamDeletion>>,
+    pub(crate) stream_deletions: RedBlackTreeMapSync<StreamId, Arc<StreamDeletion>>,
     /// Trim cursor of each trimmed stream. It is not in `StreamRow`, because replies include that struct and a cursor
     /// can be large.
     pub(crate) trim_cursors: RedBlackTreeMapSync<StreamId, Arc<Cursor>>,
@@ -53,10 +53,10 @@ pub struct Catalog {
     pub(crate) stream_ids_by_name: RedBlackTreeMapSync<TenantId, RedBlackTreeMapSync<StreamName, StreamId>>,
     /// Encoded audit events that no region has published yet, keyed by sequence number.
     pub(crate) pending_audit_events: RedBlackTreeMapSync<u64, Bytes>,
-    pub(crate) billing: Billing,
+    pub(crate) billing: BillingState,
     pub(crate) share_groups: ShareGroups,
-    pub(crate) links: Links,
-    pub(crate) homes: Homes,
+    pub(crate) link_settings: LinkSettingsTable,
+    pub(crate) homes: StreamHomes,
     pub(crate) shard_sets: ShardSets,
     pub(crate) schemas: SchemaStore,
     /// Total number of partitions in each tenant's streams.
@@ -77,7 +77,7 @@ pub(crate) struct BootstrapInfo {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RecordedReply {
     pub request_id: RequestId,
-    pub outcome: Outcome,
+    pub outcome: CommandOutcome,
 }
 
 impl Catalog {
@@ -87,7 +87,7 @@ impl Catalog {
     }
 
     /// The homes of home streams, and tenants' defaults for Kafka clients.
-    pub fn homes(&self) -> &Homes {
+    pub fn homes(&self) -> &StreamHomes {
         &self.homes
     }
 
@@ -97,8 +97,8 @@ impl Catalog {
     }
 
     /// The settings of the link on which `to` mirrors the events of `from`.
-    pub fn link(&self, from: RegionId, to: RegionId) -> LinkSettings {
-        self.links.get(from, to)
+    pub fn link_settings(&self, from: RegionId, to: RegionId) -> LinkSettings {
+        self.link_settings.get(from, to)
     }
 
     /// The cluster's UUID. `None` before bootstrap.
@@ -135,27 +135,27 @@ impl Catalog {
     }
 
     /// Iterates over all regions in id order, including witnesses.
-    pub fn all_regions(&self) -> impl Iterator<Item = &Arc<RegionRow>> {
+    pub fn regions_and_witnesses(&self) -> impl Iterator<Item = &Arc<RegionRow>> {
         self.regions.values()
     }
 
     /// Iterates over the regions that have lanes, including removed regions.
     pub fn regions(&self) -> impl Iterator<Item = &Arc<RegionRow>> {
-        self.all_regions().filter(|region| region.state != RegionState::Witness)
+        self.regions_and_witnesses().filter(|region| region.state != RegionState::Witness)
     }
 
     /// Iterates over the regions that have nodes which store events.
-    pub fn live_regions(&self) -> impl Iterator<Item = &Arc<RegionRow>> {
-        self.all_regions().filter(|region| region.state.is_live())
+    pub fn event_storing_regions(&self) -> impl Iterator<Item = &Arc<RegionRow>> {
+        self.regions_and_witnesses().filter(|region| region.state.stores_events())
     }
 
     /// Iterates over the regions that publishes and groups may depend on.
     pub fn active_regions(&self) -> impl Iterator<Item = &Arc<RegionRow>> {
-        self.all_regions().filter(|region| region.state == RegionState::Active)
+        self.regions_and_witnesses().filter(|region| region.state == RegionState::Active)
     }
 
     /// Whether nothing is appended to the origin's lanes any more, because its region was restored or removed.
-    pub fn has_ended(&self, origin: meridian_types::Origin) -> bool {
+    pub fn origin_has_ended(&self, origin: meridian_types::Origin) -> bool {
         self.region(origin.region).is_some_and(|region| {
             origin.incarnation < region.incarnation || region.state == RegionState::Removed
         })
@@ -166,18 +166,18 @@ impl Catalog {
     }
 
     /// Iterates over all nodes in id order, including witnesses.
-    pub fn all_nodes(&self) -> impl Iterator<Item = &Arc<NodeRow>> {
+    pub fn nodes_and_witnesses(&self) -> impl Iterator<Item = &Arc<NodeRow>> {
         self.nodes.values()
     }
 
     /// Iterates over the nodes that store events, in id order.
     pub fn nodes(&self) -> impl Iterator<Item = &Arc<NodeRow>> {
-        self.all_nodes().filter(|node| !self.is_witness(node.region))
+        self.nodes_and_witnesses().filter(|node| !self.is_witness(node.region))
     }
 
     /// Iterates over the nodes that take part only in the catalog's Raft group.
     pub fn witness_nodes(&self) -> impl Iterator<Item = &Arc<NodeRow>> {
-        self.all_nodes().filter(|node| self.is_witness(node.region))
+        self.nodes_and_witnesses().filter(|node| self.is_witness(node.region))
     }
 
     pub(super) fn is_witness(&self, region: RegionId) -> bool {
@@ -185,7 +185,7 @@ impl Catalog {
     }
 
     /// Whether the node was permanently removed.
-    pub fn is_removed(&self, id: NodeId) -> bool {
+    pub fn is_node_removed(&self, id: NodeId) -> bool {
         self.removed_nodes.contains_key(&id)
     }
 
@@ -212,7 +212,7 @@ impl Catalog {
         tenant_ids.filter_map(|(_, id)| self.tenants.get(id))
     }
 
-    pub fn access(&self) -> &Access {
+    pub fn access(&self) -> &AccessControlState {
         &self.access
     }
 
@@ -263,16 +263,16 @@ impl Catalog {
 
     /// Whether the stream existed and was deleted. Returns false for an ID that is not assigned yet, because this
     /// catalog replica may be lagging and not know of the stream's creation.
-    pub fn is_deleted(&self, id: StreamId) -> bool {
+    pub fn is_stream_deleted(&self, id: StreamId) -> bool {
         self.is_stream_id_assigned(id) && !self.streams.contains_key(&id)
     }
 
     /// Iterates over the deleted streams that had the same name as `stream`, newest first. Only deletions that are
     /// still in `recent_replies` are found.
-    pub fn deleted_predecessors(&self, stream: &StreamRow) -> impl Iterator<Item = StreamId> {
+    pub fn deleted_streams_with_same_name(&self, stream: &StreamRow) -> impl Iterator<Item = StreamId> {
         let deleted_stream =
             self.recent_replies.iter().rev().filter_map(|recorded| match &recorded.outcome {
-                Outcome::StreamDeleted(deleted_stream) => Some(deleted_stream),
+                CommandOutcome::StreamDeleted(deleted_stream) => Some(deleted_stream),
                 _ => None,
             });
         let is_predecessor = |row: &&Arc<StreamRow>| {
@@ -287,7 +287,7 @@ impl Catalog {
     }
 
     /// Metering, organisations, quotas, budgets and rate cards.
-    pub fn billing(&self) -> &Billing {
+    pub fn billing(&self) -> &BillingState {
         &self.billing
     }
 
@@ -298,12 +298,12 @@ impl Catalog {
 
     /// The usage stream, if metering has started.
     pub fn usage_stream(&self) -> Option<&Arc<StreamRow>> {
-        self.system_stream(USAGE_STREAM)
+        self.system_stream(USAGE_STREAM_NAME)
     }
 
     /// The audit stream, if it has been created.
     pub fn audit_stream(&self) -> Option<&Arc<StreamRow>> {
-        self.system_stream(AUDIT_STREAM)
+        self.system_stream(AUDIT_STREAM_NAME)
     }
 
     /// Iterates over the audit events that no region has published yet, oldest first. Each event is paired with its
@@ -313,12 +313,12 @@ impl Catalog {
     }
 
     /// Iterates, in stream id order, over the stream deletions that some node has not acknowledged yet.
-    pub fn deletions(&self) -> impl Iterator<Item = &Arc<StreamDeletion>> {
-        self.deletions.values()
+    pub fn stream_deletions(&self) -> impl Iterator<Item = &Arc<StreamDeletion>> {
+        self.stream_deletions.values()
     }
 
     /// Returns the stream's deletion, if some node has not acknowledged it yet.
-    pub fn deletion(&self, stream: StreamId) -> Option<&Arc<StreamDeletion>> {
-        self.deletions.get(&stream)
+    pub fn stream_deletion(&self, stream: StreamId) -> Option<&Arc<StreamDeletion>> {
+        self.stream_deletions.get(&stream)
     }
 }

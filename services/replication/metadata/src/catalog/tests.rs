@@ -37,7 +37,7 @@ use crate::catalog::FeatureLevel;
 use crate::machine::StateMachine;
 
 fn region_row(id: u16, name: &str) -> RegionRow {
-    RegionRow::first_incarnation(RegionId(id), RegionName::new(name).unwrap(), 16)
+    RegionRow::at_first_incarnation(RegionId(id), RegionName::new(name).unwrap(), 16)
 }
 
 fn node_row(id: u32, region: u16, disk: u128) -> NodeRow {
@@ -48,27 +48,27 @@ fn node_row(id: u32, region: u16, disk: u128) -> NodeRow {
         peer_address: format!("127.0.0.1:{}", 7000 + id),
         client_address: format!("http://127.0.0.1:{}", 8000 + id),
         max_feature_level: MAX_FEATURE_LEVEL,
-        added_after_genesis: false,
-        replaces: None,
+        added_after_bootstrap: false,
+        replaced_node: None,
     }
 }
 
-fn genesis() -> Genesis {
-    Genesis {
+fn genesis() -> BootstrapCluster {
+    BootstrapCluster {
         cluster: ClusterUuid(Uuid::from_u128(0xC1)),
         feature_level: MAX_FEATURE_LEVEL,
         regions: vec![region_row(1, "us"), region_row(2, "eu")],
-        nodes: vec![node_row(1, 1, 0xD1), node_row(2, 2, 0xD2)],
+        founders: vec![node_row(1, 1, 0xD1), node_row(2, 2, 0xD2)],
     }
 }
 
-fn command_at(ms: u64, change: Change) -> Command {
+fn command_at(ms: u64, change: CatalogChange) -> Command {
     Command::new(Timestamp(ms), change)
 }
 
 fn bootstrapped_catalog() -> Catalog {
     let mut catalog = Catalog::default();
-    catalog.apply(command_at(1, Change::Genesis(genesis()))).unwrap();
+    catalog.apply(command_at(1, CatalogChange::BootstrapCluster(genesis()))).unwrap();
     catalog
 }
 
@@ -76,8 +76,8 @@ fn settings(partitions: u32) -> StreamSettings {
     StreamSettings { partitions, ..StreamSettings::default() }
 }
 
-fn create_stream_change(name: &str, partitions: u32) -> Change {
-    Change::CreateStream(CreateStream {
+fn create_stream_change(name: &str, partitions: u32) -> CatalogChange {
+    CatalogChange::CreateStream(CreateStream {
         tenant: TenantId::DEFAULT,
         name: StreamName::new(name).unwrap(),
         settings: settings(partitions),
@@ -95,7 +95,7 @@ fn stream_ids_differ_between_clusters() {
         (genesis.cluster, genesis.feature_level) =
             (ClusterUuid(Uuid::parse_str(uuid).unwrap()), feature_level);
         let mut catalog = Catalog::default();
-        catalog.apply(Command::new(Timestamp(1), Change::Genesis(genesis))).unwrap();
+        catalog.apply(Command::new(Timestamp(1), CatalogChange::BootstrapCluster(genesis))).unwrap();
         catalog.next_stream_id
     };
     let (uuid_a, uuid_b) = ("6f71486f-ab92-4814-8514-c13f427dfde7", "00318c3e-bba2-4fca-b528-5c03d70f69da");
@@ -105,7 +105,7 @@ fn stream_ids_differ_between_clusters() {
     ];
     assert_eq!(ids, [695_087_001, 247_166_001]);
     assert_eq!(
-        create_first_stream_id(uuid_a, FeatureLevel::MinRegions.number() - 1),
+        create_first_stream_id(uuid_a, FeatureLevel::MinRegionsSetting.number() - 1),
         1,
         "as nodes of earlier releases have it"
     );
@@ -119,9 +119,9 @@ fn genesis_must_be_first_and_only_once() {
         CatalogErrorCode::NotFounded
     );
     assert_eq!(catalog, Catalog::default(), "a refusal changes nothing");
-    catalog.apply(command_at(2, Change::Genesis(genesis()))).unwrap();
+    catalog.apply(command_at(2, CatalogChange::BootstrapCluster(genesis()))).unwrap();
     assert_eq!(
-        error_code(catalog.apply(command_at(3, Change::Genesis(genesis())))),
+        error_code(catalog.apply(command_at(3, CatalogChange::BootstrapCluster(genesis())))),
         CatalogErrorCode::AlreadyFounded
     );
     assert_eq!(catalog.cluster(), Some(genesis().cluster));
@@ -132,47 +132,47 @@ fn genesis_must_be_first_and_only_once() {
 
 #[test]
 fn rejects_invalid_genesis() {
-    let is_rejected = |change: fn(&mut Genesis)| {
+    let is_rejected = |change: fn(&mut BootstrapCluster)| {
         let mut genesis = genesis();
         change(&mut genesis);
         let mut catalog = Catalog::default();
-        let rejected = catalog.apply(command_at(1, Change::Genesis(genesis))).is_err();
+        let rejected = catalog.apply(command_at(1, CatalogChange::BootstrapCluster(genesis))).is_err();
         assert_eq!(rejected, catalog == Catalog::default(), "a refusal changes nothing");
         rejected
     };
     assert!(is_rejected(|g| g.regions.clear()));
-    assert!(is_rejected(|g| g.nodes.clear()));
+    assert!(is_rejected(|g| g.founders.clear()));
     assert!(is_rejected(|g| g.feature_level = 0));
     assert!(is_rejected(|g| g.feature_level = MAX_FEATURE_LEVEL + 1));
     assert!(is_rejected(|g| g.regions[1].id = RegionId(1)));
     assert!(is_rejected(|g| g.regions[1].name = g.regions[0].name.clone()));
     assert!(is_rejected(|g| g.regions[0].shard_count = 0));
     assert!(is_rejected(|g| g.regions[0].incarnation = Incarnation(2)));
-    assert!(is_rejected(|g| g.nodes[1].id = NodeId(1)));
-    assert!(is_rejected(|g| g.nodes[1].disk = g.nodes[0].disk));
-    assert!(is_rejected(|g| g.nodes[0].region = RegionId(9)));
-    assert!(is_rejected(|g| g.nodes[0].peer_address.clear()));
+    assert!(is_rejected(|g| g.founders[1].id = NodeId(1)));
+    assert!(is_rejected(|g| g.founders[1].disk = g.founders[0].disk));
+    assert!(is_rejected(|g| g.founders[0].region = RegionId(9)));
+    assert!(is_rejected(|g| g.founders[0].peer_address.clear()));
     assert!(!is_rejected(|_| ()));
 }
 
 #[test]
 fn stream_lifecycle_never_reuses_ids() {
     let mut catalog = bootstrapped_catalog();
-    let Ok(Outcome::StreamCreated { stream, created: true }) =
+    let Ok(CommandOutcome::StreamCreated { stream, is_new: true }) =
         catalog.apply(command_at(5, create_stream_change("orders", 4)))
     else {
         panic!("not created");
     };
     assert_eq!((stream.id, stream.version, stream.created_at), (StreamId(1), 1, Timestamp(5)));
     let repeated_create = catalog.apply(command_at(9, create_stream_change("orders", 4))).unwrap();
-    assert_eq!(repeated_create, Outcome::StreamCreated { stream: stream.clone(), created: false });
+    assert_eq!(repeated_create, CommandOutcome::StreamCreated { stream: stream.clone(), is_new: false });
     assert_eq!(
         error_code(catalog.apply(command_at(9, create_stream_change("orders", 5)))),
         CatalogErrorCode::StreamExists
     );
 
     let build_update_change = |partitions, expected_version| {
-        Change::UpdateStream(UpdateStream {
+        CatalogChange::UpdateStream(UpdateStream {
             id: StreamId(1),
             settings: settings(partitions),
             expected_version,
@@ -186,12 +186,14 @@ fn stream_lifecycle_never_reuses_ids() {
         error_code(catalog.apply(command_at(9, build_update_change(8, Some(2))))),
         CatalogErrorCode::VersionConflict
     );
-    let Ok(Outcome::StreamUpdated(updated)) = catalog.apply(command_at(9, build_update_change(8, Some(1))))
+    let Ok(CommandOutcome::StreamUpdated(updated)) =
+        catalog.apply(command_at(9, build_update_change(8, Some(1))))
     else {
         panic!("not updated");
     };
     assert_eq!((updated.version, updated.settings.partitions), (2, 8));
-    let Ok(Outcome::StreamUpdated(updated)) = catalog.apply(command_at(9, build_update_change(9, None)))
+    let Ok(CommandOutcome::StreamUpdated(updated)) =
+        catalog.apply(command_at(9, build_update_change(9, None)))
     else {
         panic!("not updated");
     };
@@ -204,15 +206,15 @@ fn stream_lifecycle_never_reuses_ids() {
     let restored_catalog = Catalog::from_bytes(&catalog.to_bytes()).expect("a snapshot");
     assert_eq!(restored_catalog, catalog);
 
-    catalog.apply(command_at(10, Change::DeleteStream(StreamId(1)))).unwrap();
+    catalog.apply(command_at(10, CatalogChange::DeleteStream(StreamId(1)))).unwrap();
     assert_eq!(
-        error_code(catalog.apply(command_at(11, Change::DeleteStream(StreamId(1))))),
+        error_code(catalog.apply(command_at(11, CatalogChange::DeleteStream(StreamId(1))))),
         CatalogErrorCode::StreamNotFound
     );
-    assert!(catalog.is_deleted(StreamId(1)));
-    assert!(!catalog.is_deleted(StreamId(2)), "not given yet is not deleted");
+    assert!(catalog.is_stream_deleted(StreamId(1)));
+    assert!(!catalog.is_stream_deleted(StreamId(2)), "not given yet is not deleted");
     assert!(catalog.stream_by_name(TenantId::DEFAULT, &stream.name).is_none());
-    let Ok(Outcome::StreamCreated { stream, .. }) =
+    let Ok(CommandOutcome::StreamCreated { stream, .. }) =
         catalog.apply(command_at(12, create_stream_change("orders", 1)))
     else {
         panic!("not created");
@@ -230,7 +232,7 @@ fn rejects_invalid_streams() {
         );
     }
     let build_create_change = |settings: StreamSettings, tenant: u32| {
-        Change::CreateStream(CreateStream {
+        CatalogChange::CreateStream(CreateStream {
             tenant: TenantId(tenant),
             name: StreamName::new("a").unwrap(),
             settings,
@@ -264,30 +266,33 @@ fn bootstrapped_with_replies_of(catalog: &Catalog) -> Catalog {
 #[test]
 fn rejects_deleting_protected_stream() {
     let mut catalog = bootstrapped_catalog();
-    let Ok(Outcome::StreamCreated { stream, .. }) =
+    let Ok(CommandOutcome::StreamCreated { stream, .. }) =
         catalog.apply(command_at(1, create_stream_change("orders", 1)))
     else {
         panic!()
     };
     let set_protection_command = |deletion_protection| {
         let settings = StreamSettings { deletion_protection, ..settings(1) };
-        command_at(2, Change::UpdateStream(UpdateStream { id: stream.id, settings, expected_version: None }))
+        command_at(
+            2,
+            CatalogChange::UpdateStream(UpdateStream { id: stream.id, settings, expected_version: None }),
+        )
     };
     catalog.apply(set_protection_command(true)).unwrap();
     // Creating the stream again must still succeed, because applications do so at every start, unaware of the
     // protection.
     let repeated_create = catalog.apply(command_at(3, create_stream_change("orders", 1)));
     assert!(
-        matches!(repeated_create, Ok(Outcome::StreamCreated { created: false, .. })),
+        matches!(repeated_create, Ok(CommandOutcome::StreamCreated { is_new: false, .. })),
         "{repeated_create:?}"
     );
     let mut catalog = Catalog::from_bytes(&catalog.to_bytes()).unwrap();
     assert_eq!(
-        error_code(catalog.apply(command_at(4, Change::DeleteStream(stream.id)))),
+        error_code(catalog.apply(command_at(4, CatalogChange::DeleteStream(stream.id)))),
         CatalogErrorCode::StreamProtected
     );
     catalog.apply(set_protection_command(false)).unwrap();
-    catalog.apply(command_at(5, Change::DeleteStream(stream.id))).unwrap();
+    catalog.apply(command_at(5, CatalogChange::DeleteStream(stream.id))).unwrap();
 }
 
 #[test]
@@ -312,18 +317,19 @@ fn rejects_node_with_changed_disk_or_region() {
     let mut catalog = bootstrapped_catalog();
     let mut readdressed_node = node_row(1, 1, 0xD1);
     readdressed_node.peer_address = "10.0.0.1:7000".into();
-    catalog.apply(command_at(1, Change::RegisterNode(readdressed_node.clone()))).unwrap();
+    catalog.apply(command_at(1, CatalogChange::RegisterNode(readdressed_node.clone()))).unwrap();
     assert_eq!(**catalog.node(NodeId(1)).unwrap(), readdressed_node);
-    let registration_error =
-        |catalog: &mut Catalog, node| error_code(catalog.apply(command_at(1, Change::RegisterNode(node))));
+    let registration_error = |catalog: &mut Catalog, node| {
+        error_code(catalog.apply(command_at(1, CatalogChange::RegisterNode(node))))
+    };
     assert_eq!(registration_error(&mut catalog, node_row(1, 1, 0xEE)), CatalogErrorCode::NodeChanged);
     assert_eq!(registration_error(&mut catalog, node_row(1, 2, 0xD1)), CatalogErrorCode::NodeChanged);
     assert_eq!(registration_error(&mut catalog, node_row(3, 1, 0xD1)), CatalogErrorCode::NodeChanged);
     assert_eq!(registration_error(&mut catalog, node_row(3, 9, 0xD3)), CatalogErrorCode::RegionNotFound);
     assert_eq!(registration_error(&mut catalog, node_row(0, 1, 0xD3)), CatalogErrorCode::Malformed);
-    catalog.apply(command_at(1, Change::RegisterNode(node_row(3, 1, 0xD3)))).unwrap();
+    catalog.apply(command_at(1, CatalogChange::RegisterNode(node_row(3, 1, 0xD3)))).unwrap();
     assert_eq!(catalog.disk_of(NodeId(3)), Some(DiskUuid(Uuid::from_u128(0xD3))));
-    let was_added_later = |id| catalog.node(NodeId(id)).unwrap().added_after_genesis;
+    let was_added_later = |id| catalog.node(NodeId(id)).unwrap().added_after_bootstrap;
     assert_eq!((was_added_later(1), was_added_later(3)), (false, true), "who founded is never forgotten");
 }
 
@@ -332,36 +338,40 @@ fn feature_level_gates_commands_and_needs_upgraded_nodes() {
     const UNSUPPORTED_FEATURE_LEVEL: u32 = MAX_FEATURE_LEVEL + 1;
     let mut catalog = bootstrapped_catalog();
     assert_eq!(
-        error_code(catalog.apply(command_at(1, Change::RaiseFeatureLevel(UNSUPPORTED_FEATURE_LEVEL + 1)))),
+        error_code(
+            catalog.apply(command_at(1, CatalogChange::RaiseFeatureLevel(UNSUPPORTED_FEATURE_LEVEL + 1)))
+        ),
         CatalogErrorCode::FeatureLevel
     );
     assert_eq!(
-        error_code(catalog.apply(command_at(1, Change::RaiseFeatureLevel(UNSUPPORTED_FEATURE_LEVEL)))),
+        error_code(catalog.apply(command_at(1, CatalogChange::RaiseFeatureLevel(UNSUPPORTED_FEATURE_LEVEL)))),
         CatalogErrorCode::FeatureLevel,
         "nodes of this level are there"
     );
-    let same_level_reply = catalog.apply(command_at(1, Change::RaiseFeatureLevel(MAX_FEATURE_LEVEL)));
-    assert_eq!(same_level_reply, Ok(Outcome::FeatureLevelRaised(MAX_FEATURE_LEVEL)));
+    let same_level_reply = catalog.apply(command_at(1, CatalogChange::RaiseFeatureLevel(MAX_FEATURE_LEVEL)));
+    assert_eq!(same_level_reply, Ok(CommandOutcome::FeatureLevelRaised(MAX_FEATURE_LEVEL)));
 
     for id in [1, 2] {
         let upgraded_node = NodeRow {
             max_feature_level: UNSUPPORTED_FEATURE_LEVEL,
             ..node_row(id, id as u16, 0xD0 + u128::from(id))
         };
-        catalog.apply(command_at(1, Change::RegisterNode(upgraded_node))).unwrap();
+        catalog.apply(command_at(1, CatalogChange::RegisterNode(upgraded_node))).unwrap();
     }
     let catalog_before = catalog.clone();
-    let raise_reply = catalog.apply(command_at(1, Change::RaiseFeatureLevel(UNSUPPORTED_FEATURE_LEVEL)));
-    assert_eq!(raise_reply, Ok(Outcome::FeatureLevelRaised(UNSUPPORTED_FEATURE_LEVEL)));
+    let raise_reply =
+        catalog.apply(command_at(1, CatalogChange::RaiseFeatureLevel(UNSUPPORTED_FEATURE_LEVEL)));
+    assert_eq!(raise_reply, Ok(CommandOutcome::FeatureLevelRaised(UNSUPPORTED_FEATURE_LEVEL)));
     assert_eq!(
-        error_code(catalog.apply(command_at(1, Change::RegisterNode(node_row(3, 1, 0xD3))))),
+        error_code(catalog.apply(command_at(1, CatalogChange::RegisterNode(node_row(3, 1, 0xD3))))),
         CatalogErrorCode::FeatureLevel
     );
 
     // This build does not support `UNSUPPORTED_FEATURE_LEVEL`, so applying the command that raises the feature level must
     // fail.
     let mut old_catalog = catalog_before;
-    let raise_command_bytes = command_at(1, Change::RaiseFeatureLevel(UNSUPPORTED_FEATURE_LEVEL)).to_bytes();
+    let raise_command_bytes =
+        command_at(1, CatalogChange::RaiseFeatureLevel(UNSUPPORTED_FEATURE_LEVEL)).to_bytes();
     assert!(StateMachine::apply(&mut old_catalog, &raise_command_bytes).is_err());
     assert!(Catalog::restore(&catalog.snapshot()).is_err());
 
@@ -373,15 +383,17 @@ fn feature_level_gates_commands_and_needs_upgraded_nodes() {
     );
     // In a cluster bootstrapped by older builds, nodes can update their addresses but cannot be added or removed.
     old_feature_level_catalog.feature_level = 1;
-    old_feature_level_catalog.apply(command_at(1, Change::RegisterNode(node_row(1, 1, 0xD1)))).unwrap();
+    old_feature_level_catalog
+        .apply(command_at(1, CatalogChange::RegisterNode(node_row(1, 1, 0xD1))))
+        .unwrap();
     assert_eq!(
         error_code(
-            old_feature_level_catalog.apply(command_at(1, Change::RegisterNode(node_row(3, 1, 0xD3))))
+            old_feature_level_catalog.apply(command_at(1, CatalogChange::RegisterNode(node_row(3, 1, 0xD3))))
         ),
         CatalogErrorCode::FeatureLevel
     );
     assert_eq!(
-        error_code(old_feature_level_catalog.apply(command_at(1, Change::RemoveNode(NodeId(2))))),
+        error_code(old_feature_level_catalog.apply(command_at(1, CatalogChange::RemoveNode(NodeId(2))))),
         CatalogErrorCode::FeatureLevel
     );
 }
@@ -390,25 +402,25 @@ fn feature_level_gates_commands_and_needs_upgraded_nodes() {
 fn rejects_id_and_disk_of_removed_node() {
     let mut catalog = bootstrapped_catalog();
     assert_eq!(
-        error_code(catalog.apply(command_at(1, Change::RemoveNode(NodeId(9))))),
+        error_code(catalog.apply(command_at(1, CatalogChange::RemoveNode(NodeId(9))))),
         CatalogErrorCode::NodeNotFound
     );
     for repeated in 0..2 {
-        let remove_reply = catalog.apply(command_at(repeated, Change::RemoveNode(NodeId(2))));
-        assert_eq!(remove_reply, Ok(Outcome::NodeRemoved(NodeId(2))));
+        let remove_reply = catalog.apply(command_at(repeated, CatalogChange::RemoveNode(NodeId(2))));
+        assert_eq!(remove_reply, Ok(CommandOutcome::NodeRemoved(NodeId(2))));
     }
     catalog = Catalog::restore(&catalog.snapshot()).unwrap();
-    assert!(catalog.node(NodeId(2)).is_none() && catalog.is_removed(NodeId(2)));
+    assert!(catalog.node(NodeId(2)).is_none() && catalog.is_node_removed(NodeId(2)));
     for returning in [node_row(2, 2, 0xD2), node_row(2, 2, 0xD9), node_row(9, 2, 0xD2)] {
-        let rejection = catalog.apply(command_at(5, Change::RegisterNode(returning)));
+        let rejection = catalog.apply(command_at(5, CatalogChange::RegisterNode(returning)));
         assert_eq!(error_code(rejection), CatalogErrorCode::NodeRemoved);
     }
     assert_eq!(
-        error_code(catalog.apply(command_at(1, Change::RemoveNode(NodeId(1))))),
+        error_code(catalog.apply(command_at(1, CatalogChange::RemoveNode(NodeId(1))))),
         CatalogErrorCode::LastNode
     );
-    catalog.apply(command_at(1, Change::RegisterNode(node_row(3, 1, 0xD3)))).unwrap();
-    catalog.apply(command_at(1, Change::RemoveNode(NodeId(1)))).unwrap();
+    catalog.apply(command_at(1, CatalogChange::RegisterNode(node_row(3, 1, 0xD3)))).unwrap();
+    catalog.apply(command_at(1, CatalogChange::RemoveNode(NodeId(1)))).unwrap();
 }
 
 #[test]
@@ -426,17 +438,17 @@ fn rejects_duplicate_addresses() {
             NodeRow { peer_address: peer.clone(), client_address: client.clone(), ..new_node.clone() };
         let catalog_before = catalog.clone();
         assert_eq!(
-            error_code(catalog.apply(command_at(1, Change::RegisterNode(conflicting_node)))),
+            error_code(catalog.apply(command_at(1, CatalogChange::RegisterNode(conflicting_node)))),
             CatalogErrorCode::AddressTaken
         );
         assert_eq!(catalog, catalog_before);
     }
     let same_address_node = NodeRow { client_address: new_node.peer_address.clone(), ..new_node.clone() };
     assert_eq!(
-        error_code(catalog.apply(command_at(1, Change::RegisterNode(same_address_node)))),
+        error_code(catalog.apply(command_at(1, CatalogChange::RegisterNode(same_address_node)))),
         CatalogErrorCode::Malformed
     );
-    catalog.apply(command_at(1, Change::RegisterNode(new_node))).unwrap();
+    catalog.apply(command_at(1, CatalogChange::RegisterNode(new_node))).unwrap();
 }
 
 #[test]
@@ -444,7 +456,7 @@ fn deduplicates_retried_command() {
     let mut catalog = bootstrapped_catalog();
     let create_command = command_at(1, create_stream_change("a", 1));
     let first_reply = catalog.apply(create_command.clone());
-    catalog.apply(command_at(2, Change::DeleteStream(StreamId(1)))).unwrap();
+    catalog.apply(command_at(2, CatalogChange::DeleteStream(StreamId(1)))).unwrap();
     let catalog_before = catalog.clone();
     assert_eq!(catalog.apply(create_command), first_reply);
     assert_eq!(catalog, catalog_before);
@@ -465,7 +477,7 @@ fn rejects_undecodable_or_malformed_command() {
     assert_eq!(catalog, bootstrapped_with_replies_of(&catalog));
 }
 
-fn any_change() -> impl Strategy<Value = Change> {
+fn any_change() -> impl Strategy<Value = CatalogChange> {
     let name = "[a-d]{1,2}".prop_map(|name| StreamName::new(name).unwrap());
     let settings = (
         0u32..6,
@@ -490,33 +502,33 @@ fn any_change() -> impl Strategy<Value = Change> {
             ..StreamSettings::default()
         });
     prop_oneof![
-        6 => (1u32..3, name, settings.clone()).prop_map(|(tenant, name, settings)| Change::CreateStream(
+        6 => (1u32..3, name, settings.clone()).prop_map(|(tenant, name, settings)| CatalogChange::CreateStream(
             CreateStream { tenant: TenantId(tenant), name, settings }
         )),
         4 => (0u64..12, settings, proptest::option::of(1u64..4)).prop_map(|(id, settings, expected_version)| {
-            Change::UpdateStream(UpdateStream { id: StreamId(id), settings, expected_version })
+            CatalogChange::UpdateStream(UpdateStream { id: StreamId(id), settings, expected_version })
         }),
-        3 => (0u64..12).prop_map(|id| Change::DeleteStream(StreamId(id))),
+        3 => (0u64..12).prop_map(|id| CatalogChange::DeleteStream(StreamId(id))),
         2 => any_trim(),
-        2 => (0u32..5, 1u16..4, 0xD0u128..0xD6).prop_map(|(id, r, d)| Change::RegisterNode(node_row(id, r, d))),
-        2 => (0u32..5).prop_map(|id| Change::RemoveNode(NodeId(id))),
+        2 => (0u32..5, 1u16..4, 0xD0u128..0xD6).prop_map(|(id, r, d)| CatalogChange::RegisterNode(node_row(id, r, d))),
+        2 => (0u32..5).prop_map(|id| CatalogChange::RemoveNode(NodeId(id))),
         2 => any_deletion_progress(),
-        1 => (0u32..4).prop_map(Change::RaiseFeatureLevel),
-        1 => Just(Change::Genesis(genesis())),
+        1 => (0u32..4).prop_map(CatalogChange::RaiseFeatureLevel),
+        1 => Just(CatalogChange::BootstrapCluster(genesis())),
     ]
 }
 
-fn any_trim() -> impl Strategy<Value = Change> {
+fn any_trim() -> impl Strategy<Value = CatalogChange> {
     (0u64..12, proptest::collection::vec((1u16..4, 0u32..2, 0u64..9), 0..3)).prop_map(|(id, lanes)| {
         let mut trim_cursor = Cursor::start(StreamId(id));
         for (region, partition, next_offset) in lanes {
             trim_cursor.set(Origin::first(RegionId(region)), Partition(partition), Offset(next_offset));
         }
-        Change::TrimStream(trim_cursor)
+        CatalogChange::TrimStream(trim_cursor)
     })
 }
 
-fn any_deletion_progress() -> impl Strategy<Value = Change> {
+fn any_deletion_progress() -> impl Strategy<Value = CatalogChange> {
     let lanes = proptest::collection::vec((1u16..4, 0u32..2, 0u64..9), 0..3);
     (0u64..12, proptest::collection::vec(0u32..5, 0..5), proptest::option::of(lanes)).prop_map(
         |(id, acked_nodes, resolved_before)| {
@@ -529,7 +541,11 @@ fn any_deletion_progress() -> impl Strategy<Value = Change> {
                 cursor
             });
             let acked_nodes = acked_nodes.into_iter().map(NodeId).collect();
-            Change::SettleDeletion(SettleDeletion { stream, acked_nodes, resolved_before })
+            CatalogChange::RecordDeletionProgress(RecordDeletionProgress {
+                stream,
+                acked_nodes,
+                stray_events_resolved_before: resolved_before,
+            })
         },
     )
 }
@@ -567,7 +583,7 @@ proptest! {
             prop_assert_eq!(&snapshotted_catalog.apply(command.clone()), &reply);
             match reply {
                 Err(_) => prop_assert_eq!(&catalog_before, &directly_applied_catalog, "a refusal changes nothing"),
-                Ok(Outcome::StreamCreated { stream, created: true }) if catalog_before != directly_applied_catalog => {
+                Ok(CommandOutcome::StreamCreated { stream, is_new: true }) if catalog_before != directly_applied_catalog => {
                     prop_assert!(ids.insert(stream.id), "an id given twice");
                 }
                 Ok(_) => {}
@@ -598,7 +614,7 @@ fn node_replaces_one_other_node_of_its_region() {
     let mut catalog = bootstrapped_catalog();
     let register_replacement = |id: u32, replaces: u32| {
         let row = node_row(id, 1, 0xD0 + u128::from(id));
-        Change::RegisterNode(NodeRow { replaces: Some(NodeId(replaces)), ..row })
+        CatalogChange::RegisterNode(NodeRow { replaced_node: Some(NodeId(replaces)), ..row })
     };
     let rejection_code =
         |catalog: &mut Catalog, change| catalog.apply(command_at(9, change)).unwrap_err().code;
@@ -620,12 +636,19 @@ fn node_replaces_one_other_node_of_its_region() {
         CatalogErrorCode::NodeChanged,
         "node 9 does already"
     );
-    let Change::RegisterNode(replacement_node) = register_replacement(9, 1) else { unreachable!() };
+    let CatalogChange::RegisterNode(replacement_node) = register_replacement(9, 1) else { unreachable!() };
     catalog
-        .apply(command_at(9, Change::RegisterNode(NodeRow { replaces: None, ..replacement_node })))
+        .apply(command_at(
+            9,
+            CatalogChange::RegisterNode(NodeRow { replaced_node: None, ..replacement_node }),
+        ))
         .unwrap();
-    assert_eq!(catalog.node(NodeId(9)).unwrap().replaces, Some(NodeId(1)), "`replaces` is never cleared");
-    catalog.apply(command_at(9, Change::RemoveNode(NodeId(1)))).unwrap();
+    assert_eq!(
+        catalog.node(NodeId(9)).unwrap().replaced_node,
+        Some(NodeId(1)),
+        "`replaces` is never cleared"
+    );
+    catalog.apply(command_at(9, CatalogChange::RemoveNode(NodeId(1)))).unwrap();
     catalog.apply(command_at(9, register_replacement(9, 1))).unwrap();
     assert_eq!(rejection_code(&mut catalog, register_replacement(8, 1)), CatalogErrorCode::NodeRemoved);
 }
@@ -636,11 +659,16 @@ fn share_group_settings_survive_a_snapshot_and_are_deleted_with_their_tenant() {
     let put_group_settings = |catalog: &mut Catalog, tenant_id, lease_ms| {
         let settings =
             Some(meridian_wire::v1::ShareGroupSettings { group: "mails".into(), lease_ms, max_tries: 0 });
-        let change = Change::PutShareGroup(meridian_wire::v1::CatalogShareGroup { tenant_id, settings });
+        let change =
+            CatalogChange::PutShareGroup(meridian_wire::v1::CatalogShareGroup { tenant_id, settings });
         reply_from_bytes(&StateMachine::apply(catalog, &command_at(5, change).to_bytes()).unwrap()).unwrap()
     };
     let stored_lease_ms = |catalog: &Catalog, tenant| -> Vec<u64> {
-        catalog.share_groups().of_tenant(TenantId(tenant)).map(|settings| settings.lease_ms).collect()
+        catalog
+            .share_groups()
+            .settings_of_tenant(TenantId(tenant))
+            .map(|settings| settings.lease_ms)
+            .collect()
     };
     catalog.feature_level = 12;
     assert_eq!(
@@ -651,7 +679,9 @@ fn share_group_settings_survive_a_snapshot_and_are_deleted_with_their_tenant() {
     assert_eq!(error_code(put_group_settings(&mut catalog, 77, 1000)), CatalogErrorCode::TenantNotFound);
 
     let name = TenantName::new("shop").unwrap();
-    catalog.apply(command_at(5, Change::ChangeAccess(AccessChange::CreateTenant(name.clone())))).unwrap();
+    catalog
+        .apply(command_at(5, CatalogChange::ChangeAccess(AccessChange::CreateTenant(name.clone()))))
+        .unwrap();
     let (shop, default) = (catalog.tenant_by_name(&name).unwrap().id.0, TenantId::DEFAULT.0);
     put_group_settings(&mut catalog, default, 1000).unwrap();
     put_group_settings(&mut catalog, shop, 2000).unwrap();
@@ -662,6 +692,6 @@ fn share_group_settings_survive_a_snapshot_and_are_deleted_with_their_tenant() {
     assert_eq!(Catalog::from_bytes(&catalog.to_bytes()).unwrap(), catalog);
 
     put_group_settings(&mut catalog, default, 0).unwrap();
-    catalog.apply(command_at(6, Change::ChangeAccess(AccessChange::DeleteTenant(name)))).unwrap();
+    catalog.apply(command_at(6, CatalogChange::ChangeAccess(AccessChange::DeleteTenant(name)))).unwrap();
     assert_eq!(catalog.share_groups, Default::default());
 }

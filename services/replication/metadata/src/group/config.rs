@@ -7,14 +7,14 @@ use std::time::Duration;
 use meridian_types::{DiskUuid, NodeId};
 use openraft::SnapshotPolicy;
 
-use super::StartError;
+use super::RaftStartError;
 use crate::store::NodeIdentity;
 
 /// Called with the reason when Raft or its storage fails. Must end the process.
-pub type FatalHandler = Arc<dyn Fn(&str) + Send + Sync>;
+pub type FatalErrorHandler = Arc<dyn Fn(&str) + Send + Sync>;
 
-/// Returns the production [`FatalHandler`], which aborts the process.
-pub fn abort_handler() -> FatalHandler {
+/// Returns the production [`FatalErrorHandler`], which aborts the process.
+pub fn aborting_fatal_error_handler() -> FatalErrorHandler {
     Arc::new(|reason| {
         tracing::error!(reason, "Raft failed; aborting the process");
         std::process::abort();
@@ -23,7 +23,7 @@ pub fn abort_handler() -> FatalHandler {
 
 /// Identity, storage and timing settings of a Raft group.
 #[derive(Clone, Debug)]
-pub struct Config {
+pub struct RaftGroupConfig {
     /// The local node.
     pub node: NodeId,
     /// The UUID of the local node's disk.
@@ -32,42 +32,42 @@ pub struct Config {
     pub dir: PathBuf,
     /// Numbers successive Raft groups of the same name, starting at 1. Each incarnation of a region bootstraps a new
     /// placement group, which rejects messages from the previous group.
-    pub generation: u16,
+    pub group_generation: u16,
     pub heartbeat_interval: Duration,
     pub min_election_timeout: Duration,
     /// Each election timeout is drawn at random between the minimum and this value.
     pub max_election_timeout: Duration,
-    pub entries_per_snapshot: u64,
+    pub entries_between_snapshots: u64,
     /// Number of entries retained after a snapshot covers them, so that a node that was briefly down needs no snapshot.
-    pub retained_entries: u64,
+    pub entries_retained_after_snapshot: u64,
     /// Worker threads of the Raft runtime, at least 2.
     pub worker_threads: usize,
 }
 
-impl Config {
+impl RaftGroupConfig {
     /// Defaults for the catalog group, which spans a WAN.
-    pub fn catalog(node: NodeId, disk: DiskUuid, dir: impl Into<PathBuf>) -> Self {
+    pub fn for_catalog(node: NodeId, disk: DiskUuid, dir: impl Into<PathBuf>) -> Self {
         Self {
             node,
             disk,
             dir: dir.into(),
-            generation: 1,
+            group_generation: 1,
             heartbeat_interval: Duration::from_millis(500),
             min_election_timeout: Duration::from_secs(2),
             max_election_timeout: Duration::from_secs(4),
-            entries_per_snapshot: 10_000,
-            retained_entries: 50_000,
+            entries_between_snapshots: 10_000,
+            entries_retained_after_snapshot: 50_000,
             worker_threads: 2,
         }
     }
 
     /// Defaults for a placement group, which stays within a region.
-    pub fn placement(node: NodeId, disk: DiskUuid, dir: impl Into<PathBuf>) -> Self {
+    pub fn for_placement(node: NodeId, disk: DiskUuid, dir: impl Into<PathBuf>) -> Self {
         Self {
             heartbeat_interval: Duration::from_millis(100),
             min_election_timeout: Duration::from_millis(400),
             max_election_timeout: Duration::from_millis(800),
-            ..Self::catalog(node, disk, dir)
+            ..Self::for_catalog(node, disk, dir)
         }
     }
 
@@ -75,7 +75,7 @@ impl Config {
         NodeIdentity { node: self.node, disk: self.disk }
     }
 
-    pub(super) fn to_openraft_config(&self, group: &str) -> Result<openraft::Config, StartError> {
+    pub(super) fn to_openraft_config(&self, group: &str) -> Result<openraft::Config, RaftStartError> {
         let to_millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         openraft::Config {
             cluster_name: group.to_owned(),
@@ -84,9 +84,11 @@ impl Config {
             election_timeout_max: to_millis(self.max_election_timeout),
             install_snapshot_timeout: 120_000,
             max_payload_entries: 256,
-            replication_lag_threshold: self.retained_entries.max(2 * self.entries_per_snapshot),
-            snapshot_policy: SnapshotPolicy::LogsSinceLast(self.entries_per_snapshot),
-            max_in_snapshot_log_to_keep: self.retained_entries,
+            replication_lag_threshold: self
+                .entries_retained_after_snapshot
+                .max(2 * self.entries_between_snapshots),
+            snapshot_policy: SnapshotPolicy::LogsSinceLast(self.entries_between_snapshots),
+            max_in_snapshot_log_to_keep: self.entries_retained_after_snapshot,
             // Pre-vote stops a candidate that cannot win from disrupting the current leader.
             enable_pre_vote: Some(true),
             // A follower that was restored from a disk snapshot lacks entries that it acknowledged. Without this setting, the leader
@@ -95,6 +97,6 @@ impl Config {
             ..openraft::Config::default()
         }
         .validate()
-        .map_err(|error| StartError::Config(error.to_string()))
+        .map_err(|error| RaftStartError::InvalidConfig(error.to_string()))
     }
 }

@@ -11,22 +11,22 @@ use openraft::errors::{InitializeError, RaftError};
 use openraft::{BasicNode, ServerState};
 use tokio::sync::watch;
 
-use super::StartError;
+use super::RaftStartError;
 use super::propose::{BootstrapError, ProposeError};
 use super::session::SharedGroupState;
-use super::stray::StrayMessage;
-use crate::catalog::{self, Catalog, CatalogErrorCode, Change, Command, Reply};
+use super::stray::MisaddressedMessage;
+use crate::catalog::{self, Catalog, CatalogChange, CatalogErrorCode, Command, Reply};
 use crate::machine::StateMachine;
 use crate::placement::{self, Placement};
 
-pub type CatalogHandle = GroupHandle<Catalog>;
+pub type CatalogHandle = RaftGroupHandle<Catalog>;
 
-pub type PlacementHandle = GroupHandle<Placement>;
+pub type PlacementHandle = RaftGroupHandle<Placement>;
 
 /// A handle to a Raft group, usable on any runtime.
-pub struct GroupHandle<M: StateMachine>(pub(super) Arc<SharedGroupState<M>>);
+pub struct RaftGroupHandle<M: StateMachine>(pub(super) Arc<SharedGroupState<M>>);
 
-impl<M: StateMachine> Clone for GroupHandle<M> {
+impl<M: StateMachine> Clone for RaftGroupHandle<M> {
     fn clone(&self) -> Self {
         Self(Arc::clone(&self.0))
     }
@@ -34,7 +34,7 @@ impl<M: StateMachine> Clone for GroupHandle<M> {
 
 /// This node's current Raft role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Role {
+pub enum RaftRole {
     Leader,
     Follower,
     Candidate,
@@ -46,16 +46,16 @@ pub enum Role {
 
 /// A group's Raft status, as seen by this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Status {
+pub struct RaftStatus {
     /// The local node.
     pub node: NodeId,
-    pub role: Role,
+    pub role: RaftRole,
     /// The current leader, if known.
     pub leader: Option<NodeId>,
     pub term: u64,
     /// Index of the last entry in the local log.
     pub last_log_index: Option<u64>,
-    /// Index of the last log entry applied to [`GroupHandle::state`].
+    /// Index of the last log entry applied to [`RaftGroupHandle::state`].
     pub applied_index: Option<u64>,
     /// Index of the last entry in the local snapshot.
     pub snapshot_index: Option<u64>,
@@ -65,19 +65,19 @@ pub struct Status {
     pub is_joint_consensus: bool,
 }
 
-impl<M: StateMachine> GroupHandle<M> {
+impl<M: StateMachine> RaftGroupHandle<M> {
     pub(super) fn new(shared: Arc<SharedGroupState<M>>) -> Self {
         Self(shared)
     }
 
     /// Returns the last state that this node has applied. Never blocks, but may be stale.
     pub fn state(&self) -> Arc<M> {
-        Arc::clone(&self.0.store.published_state.version().state_machine)
+        Arc::clone(&self.0.store.published_state.latest_state().state_machine)
     }
 
     /// Watches the number of applied log entries. The number changes only after the state includes those entries.
-    pub fn watch_applied(&self) -> watch::Receiver<u64> {
-        self.0.store.published_state.watch_applied()
+    pub fn watch_applied_entry_count(&self) -> watch::Receiver<u64> {
+        self.0.store.published_state.watch_applied_entry_count()
     }
 
     /// Whether Raft has ever stored anything on this node. If not, the cluster may not be bootstrapped yet.
@@ -92,8 +92,8 @@ impl<M: StateMachine> GroupHandle<M> {
     }
 
     /// Watches the latest Raft message that reached this node but was addressed to another disk UUID.
-    pub fn watch_stray_messages(&self) -> watch::Receiver<Option<StrayMessage>> {
-        self.0.peers.stray_message.subscribe()
+    pub fn watch_misaddressed_messages(&self) -> watch::Receiver<Option<MisaddressedMessage>> {
+        self.0.peers.last_misaddressed_message.subscribe()
     }
 
     /// Proposes an encoded command and returns the encoded reply.
@@ -107,7 +107,7 @@ impl<M: StateMachine> GroupHandle<M> {
         Ok(reply)
     }
 
-    /// Waits until [`GroupHandle::state`] includes every change acknowledged on any node before this call.
+    /// Waits until [`RaftGroupHandle::state`] includes every change acknowledged on any node before this call.
     ///
     /// # Errors
     /// [`ProposeError`] if no leader with a majority responded in time.
@@ -115,17 +115,17 @@ impl<M: StateMachine> GroupHandle<M> {
         self.run_on_runtime(move |shared| async move { shared.read_barrier(timeout).await }).await?
     }
 
-    pub fn status(&self) -> Status {
-        let version = self.0.store.published_state.version();
+    pub fn status(&self) -> RaftStatus {
+        let version = self.0.store.published_state.latest_state();
         let applied_index = version.last_applied_id.map(|id| id.index);
         let to_node_id = |id: u64| u32::try_from(id).ok().map(NodeId);
         let voters = version.membership.voter_ids().filter_map(to_node_id).collect();
         let learners = version.membership.membership().learner_ids().filter_map(to_node_id).collect();
         let is_joint_consensus = version.membership.membership().get_joint_config().len() > 1;
         let Some(raft) = self.0.running_raft() else {
-            return Status {
+            return RaftStatus {
                 node: self.0.config.node,
-                role: Role::Stopped,
+                role: RaftRole::Stopped,
                 leader: None,
                 term: 0,
                 last_log_index: None,
@@ -138,14 +138,14 @@ impl<M: StateMachine> GroupHandle<M> {
         };
         // Clone the metrics immediately, because a borrow of the watch channel blocks the Raft core.
         let metrics = raft.metrics().borrow_watched().clone();
-        Status {
+        RaftStatus {
             node: self.0.config.node,
             role: match metrics.state {
-                ServerState::Leader => Role::Leader,
-                ServerState::Follower => Role::Follower,
-                ServerState::Candidate => Role::Candidate,
-                ServerState::Learner => Role::Learner,
-                ServerState::Shutdown => Role::Stopped,
+                ServerState::Leader => RaftRole::Leader,
+                ServerState::Follower => RaftRole::Follower,
+                ServerState::Candidate => RaftRole::Candidate,
+                ServerState::Learner => RaftRole::Learner,
+                ServerState::Shutdown => RaftRole::Stopped,
             },
             leader: metrics.current_leader.and_then(|id| u32::try_from(id).ok().map(NodeId)),
             term: metrics.current_term,
@@ -163,14 +163,14 @@ impl<M: StateMachine> GroupHandle<M> {
         let _ = self.run_on_runtime(|shared| async move { shared.stop().await }).await;
     }
 
-    /// Restarts Raft after [`GroupHandle::stop`].
+    /// Restarts Raft after [`RaftGroupHandle::stop`].
     ///
     /// # Errors
-    /// [`StartError`] if Raft rejects its storage.
-    pub async fn start(&self) -> Result<(), StartError> {
+    /// [`RaftStartError`] if Raft rejects its storage.
+    pub async fn start(&self) -> Result<(), RaftStartError> {
         self.run_on_runtime(|shared| async move { shared.start().await })
             .await
-            .map_err(|error| StartError::Raft(error.to_string()))?
+            .map_err(|error| RaftStartError::Raft(error.to_string()))?
     }
 
     /// Runs `work` on the group's runtime.
@@ -183,11 +183,11 @@ impl<M: StateMachine> GroupHandle<M> {
         F: Future<Output = T> + Send + 'static,
     {
         let task = self.0.runtime.spawn(work(Arc::clone(&self.0)));
-        task.await.map_err(|_| ProposeError::Stopped { group: M::RAFT_GROUP_NAME })
+        task.await.map_err(|_| ProposeError::Stopped { group_name: M::RAFT_GROUP_NAME })
     }
 }
 
-impl GroupHandle<Catalog> {
+impl RaftGroupHandle<Catalog> {
     /// Proposes a command through the leader, retrying while there is none. On return the local state includes it. A
     /// repeated [`catalog::RequestId`] gets the recorded reply.
     ///
@@ -198,11 +198,11 @@ impl GroupHandle<Catalog> {
         Ok(self.propose_with_index(command, timeout).await?.0)
     }
 
-    /// Like [`GroupHandle::propose`], and also returns the number of log entries up to and including the command, for
-    /// [`GroupHandle::wait_for_propagation`].
+    /// Like [`RaftGroupHandle::propose`], and also returns the number of log entries up to and including the command, for
+    /// [`RaftGroupHandle::wait_for_propagation`].
     ///
     /// # Errors
-    /// As [`GroupHandle::propose`].
+    /// As [`RaftGroupHandle::propose`].
     pub async fn propose_with_index(
         &self,
         command: Command,
@@ -215,18 +215,18 @@ impl GroupHandle<Catalog> {
         Ok((catalog::reply_from_bytes(&reply)?, index + 1))
     }
 
-    /// Bootstraps the cluster: makes the founders the voters, and commits `command`, which must be a `Genesis`, as the
+    /// Bootstraps the cluster: makes the founders the voters, and commits `command`, which must be a `BootstrapCluster`, as the
     /// first command.
     ///
     /// Call this on the founder with the lowest id, once that node has contacted all other founders. After a crash,
-    /// call it again until the state has a cluster UUID. Such a retry must pass either the same `Genesis`, or one with
-    /// the UUID from [`GroupHandle::cluster`].
+    /// call it again until the state has a cluster UUID. Such a retry must pass either the same `BootstrapCluster`, or one with
+    /// the UUID from [`RaftGroupHandle::cluster`].
     ///
     /// # Errors
     /// [`BootstrapError`] if this node is not a founder, the store fails, no quorum responds or the command is
     /// rejected.
     pub async fn bootstrap(&self, command: Command, timeout: Duration) -> Result<(), BootstrapError> {
-        let Change::Genesis(genesis) = &command.change else {
+        let CatalogChange::BootstrapCluster(genesis) = &command.change else {
             return Err(BootstrapError::NotAFounder { node: self.0.config.node });
         };
         let cluster = genesis.cluster;
@@ -234,14 +234,15 @@ impl GroupHandle<Catalog> {
             return Ok(());
         }
         let config = &self.0.config;
-        if !genesis.nodes.iter().any(|node| node.id == config.node && node.disk == config.disk) {
+        if !genesis.founders.iter().any(|node| node.id == config.node && node.disk == config.disk) {
             return Err(BootstrapError::NotAFounder { node: config.node });
         }
         // Apply the genesis command to an empty catalog first, so that the Raft group is not initialised if the
         // command is invalid.
-        let dry_run_command = Command::new(meridian_types::Timestamp(0), Change::Genesis(genesis.clone()));
+        let dry_run_command =
+            Command::new(meridian_types::Timestamp(0), CatalogChange::BootstrapCluster(genesis.clone()));
         Catalog::default().apply(dry_run_command)?;
-        let founders = genesis.nodes.iter().map(|node| (node.id, node.peer_address.clone())).collect();
+        let founders = genesis.founders.iter().map(|node| (node.id, node.peer_address.clone())).collect();
         self.run_on_runtime(move |shared| async move { initialize_raft(&shared, cluster, founders).await })
             .await??;
         match self.propose(command, timeout).await? {
@@ -257,7 +258,7 @@ impl GroupHandle<Catalog> {
     }
 }
 
-impl GroupHandle<Placement> {
+impl RaftGroupHandle<Placement> {
     /// Bootstraps the region's placement, with the listed nodes as voters.
     ///
     /// Call this method after the cluster is bootstrapped, and again after a crash if the placement is still not
@@ -267,7 +268,7 @@ impl GroupHandle<Placement> {
     /// A [`BootstrapError`], for example if this node is not one of the listed nodes.
     pub async fn bootstrap(
         &self,
-        bootstrap: placement::Bootstrap,
+        bootstrap: placement::BootstrapPlacement,
         timeout: Duration,
     ) -> Result<(), BootstrapError> {
         if self.state().region_info().is_some() {
@@ -306,7 +307,7 @@ async fn initialize_raft<M: StateMachine>(
     let members: BTreeMap<u64, BasicNode> =
         founders.into_iter().map(|(node, addr)| (u64::from(node.0), BasicNode { addr })).collect();
     let Some(raft) = shared.running_raft() else {
-        return Err(ProposeError::Stopped { group: M::RAFT_GROUP_NAME }.into());
+        return Err(ProposeError::Stopped { group_name: M::RAFT_GROUP_NAME }.into());
     };
     match raft.initialize(members).await {
         // `NotAllowed` means that a process that crashed during bootstrap already initialised Raft.

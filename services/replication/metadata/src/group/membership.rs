@@ -10,24 +10,24 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::{BasicNode, ChangeMembers, Instant as _, ServerState};
 use tokio::time::timeout;
 
-use super::handle::GroupHandle;
+use super::handle::RaftGroupHandle;
 use super::session::SharedGroupState;
 use crate::machine::StateMachine;
 use crate::members::{
-    DesiredMember, LeaderView, MemberState, MembershipStep, VoterPolicy, next_membership_step,
+    DesiredMember, LeaderMembershipView, MemberState, MembershipStep, VoterPolicy, next_membership_step,
 };
 
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const MEMBERSHIP_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long to wait for a membership change. A change that times out continues in the background, and the next poll
 /// sees its progress.
 const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A member that lags by at most this many entries counts as caught up.
-const MAX_CAUGHT_UP_LAG_ENTRIES: u64 = 64;
+const CAUGHT_UP_THRESHOLD_ENTRIES: u64 = 64;
 
 /// Returns the nodes that a group should currently have.
 pub type DesiredMembersFn = Arc<dyn Fn() -> BTreeMap<NodeId, DesiredMember> + Send + Sync>;
 
-impl<M: StateMachine> GroupHandle<M> {
+impl<M: StateMachine> RaftGroupHandle<M> {
     /// Whenever this node leads the Raft group, changes the group's membership step by step to match `desired_members`.
     /// Never returns.
     pub async fn reconcile_members(self, voter_policy: VoterPolicy, desired_members: DesiredMembersFn) {
@@ -41,15 +41,17 @@ impl<M: StateMachine> GroupHandle<M> {
     pub async fn reconcile_members_with(
         self,
         desired_members: DesiredMembersFn,
-        next_step: impl Fn(&BTreeMap<NodeId, DesiredMember>, &LeaderView) -> Option<MembershipStep>,
+        next_step: impl Fn(&BTreeMap<NodeId, DesiredMember>, &LeaderMembershipView) -> Option<MembershipStep>,
     ) {
         let local_node = self.0.config.node;
-        let mut ticks = tokio::time::interval(POLL_INTERVAL);
+        let mut ticks = tokio::time::interval(MEMBERSHIP_POLL_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
             // A leader that has left the group is about to step down, and must not add itself again.
-            let Some(view) = self.leader_view().filter(|view| view.members.contains_key(&local_node)) else {
+            let Some(view) =
+                self.leader_membership_view().filter(|view| view.members.contains_key(&local_node))
+            else {
                 continue;
             };
             let desired_members = desired_members();
@@ -82,7 +84,7 @@ impl<M: StateMachine> GroupHandle<M> {
     }
 
     /// Returns the leader's view of the group. `None` if this node is not the leader or a change is uncommitted.
-    pub fn leader_view(&self) -> Option<LeaderView> {
+    pub fn leader_membership_view(&self) -> Option<LeaderMembershipView> {
         let shared = &self.0;
         // Clone the metrics immediately, because a borrow of the watch channel blocks the Raft core.
         let metrics = shared.running_raft()?.metrics().borrow_watched().clone();
@@ -104,19 +106,19 @@ impl<M: StateMachine> GroupHandle<M> {
             }
             let matched_index =
                 matched_log_ids.get(id).and_then(Option::as_ref).map_or(0, |log_id| log_id.index);
-            let is_caught_up = matched_index + MAX_CAUGHT_UP_LAG_ENTRIES
+            let is_caught_up = matched_index + CAUGHT_UP_THRESHOLD_ENTRIES
                 >= metrics.last_log_index.unwrap_or(0)
                 && matched_index > 0;
             if is_caught_up { MemberState::CaughtUp } else { MemberState::Lagging }
         };
         let to_node_id = |id: u64| u32::try_from(id).ok().map(NodeId);
-        Some(LeaderView {
+        Some(LeaderMembershipView {
             voters: membership.voter_ids().filter_map(to_node_id).collect(),
             members: membership
                 .nodes()
                 .filter_map(|(id, _)| Some((to_node_id(*id)?, member_state_of(id))))
                 .collect(),
-            is_joint: membership.get_joint_config().len() > 1,
+            is_joint_consensus: membership.get_joint_config().len() > 1,
         })
     }
 }
@@ -131,7 +133,7 @@ impl<M: StateMachine> SharedGroupState<M> {
         let raft = self.running_raft().ok_or("Raft is stopped")?;
         let to_raft_id = |node: NodeId| u64::from(node.0);
         let change = match step {
-            MembershipStep::FinishJoint => ChangeMembers::AddVoterIds(BTreeSet::new()),
+            MembershipStep::FinishJointConsensus => ChangeMembers::AddVoterIds(BTreeSet::new()),
             MembershipStep::AddLearner(node) => {
                 ChangeMembers::AddNodes(BTreeMap::from([(to_raft_id(node), BasicNode { addr: address })]))
             }

@@ -24,19 +24,19 @@ use std::time::Duration;
 
 use tokio::runtime::Runtime;
 
-pub use config::{Config, FatalHandler, abort_handler};
-pub use handle::{CatalogHandle, GroupHandle, PlacementHandle, Role, Status};
+pub use config::{FatalErrorHandler, RaftGroupConfig, aborting_fatal_error_handler};
+pub use handle::{CatalogHandle, PlacementHandle, RaftGroupHandle, RaftRole, RaftStatus};
 pub use lease::StaleStateError;
 pub use membership::DesiredMembersFn;
 pub use peers::{ConnectError, PeerChannels};
 pub use propose::{BootstrapError, ProposeError};
 pub use server::{RaftRouter, RaftServer};
-pub use stray::StrayMessage;
+pub use stray::MisaddressedMessage;
 
 use crate::catalog::Catalog;
 use crate::machine::StateMachine;
 use crate::placement::Placement;
-use crate::store::{Store, StoreError};
+use crate::store::{RaftStore, StoreError};
 use session::SharedGroupState;
 
 /// The Raft group that replicates the catalog.
@@ -49,16 +49,16 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An error from starting a group.
 #[derive(Debug, thiserror::Error)]
-pub enum StartError {
+pub enum RaftStartError {
     /// The stored data is invalid, or the disk failed.
     #[error(transparent)]
     Store(#[from] StoreError),
     /// The settings are inconsistent.
     #[error("invalid Raft settings: {0}")]
-    Config(String),
+    InvalidConfig(String),
     /// The runtime's threads could not be spawned.
     #[error("cannot start Raft threads: {0}")]
-    Threads(std::io::Error),
+    SpawnThreads(std::io::Error),
     /// openraft failed to start.
     #[error("cannot start Raft: {0}")]
     Raft(String),
@@ -73,44 +73,44 @@ pub struct RaftGroup<M: StateMachine> {
 impl<M: StateMachine> RaftGroup<M> {
     /// Opens the store and starts Raft. The state is readable on return, even without a quorum.
     ///
-    /// `on_fatal` is called once if Raft or its storage fails. It must end the process, as [`abort_handler`] does,
+    /// `on_fatal` is called once if Raft or its storage fails. It must end the process, as [`aborting_fatal_error_handler`] does,
     /// because the disk's contents are then unknown.
     ///
     /// # Errors
-    /// [`StartError`]. The stored data is then unchanged.
+    /// [`RaftStartError`]. The stored data is then unchanged.
     pub async fn start(
-        config: Config,
+        config: RaftGroupConfig,
         channels: Arc<dyn PeerChannels>,
-        on_fatal: FatalHandler,
-    ) -> Result<Self, StartError> {
+        on_fatal: FatalErrorHandler,
+    ) -> Result<Self, RaftStartError> {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(config.worker_threads.max(2))
             .thread_name(format!("raft-{}", M::RAFT_GROUP_NAME))
             .enable_all()
             .build()
-            .map_err(StartError::Threads)?;
+            .map_err(RaftStartError::SpawnThreads)?;
         let runtime_handle = runtime.handle().clone();
         // The guard shuts the runtime down in the background if opening the store fails.
         let mut runtime_guard = RuntimeGuard(Some(runtime));
         let result = runtime_handle
             .spawn(async move {
-                let store = Store::<M>::open(&config.dir, config.node_identity())?;
+                let store = RaftStore::<M>::open(&config.dir, config.node_identity())?;
                 let runtime = tokio::runtime::Handle::current();
                 let shared = SharedGroupState::new(config, store, channels, on_fatal, runtime);
                 if let Err(error) = shared.start().await {
-                    shared.store.disk.close();
+                    shared.store.files.close();
                     return Err(error);
                 }
                 Ok(shared)
             })
             .await
-            .map_err(|error| StartError::Raft(error.to_string()))?;
+            .map_err(|error| RaftStartError::Raft(error.to_string()))?;
         Ok(Self { shared: result?, runtime: runtime_guard.0.take() })
     }
 
     /// Returns a handle that is cheap to clone and usable on any runtime.
-    pub fn handle(&self) -> GroupHandle<M> {
-        GroupHandle::new(Arc::clone(&self.shared))
+    pub fn handle(&self) -> RaftGroupHandle<M> {
+        RaftGroupHandle::new(Arc::clone(&self.shared))
     }
 
     /// Returns the server for the other nodes' Raft RPCs.
@@ -121,7 +121,7 @@ impl<M: StateMachine> RaftGroup<M> {
     /// Stops Raft and closes the files. Existing handles can still read the last applied state.
     pub async fn close(mut self) {
         self.handle().stop().await;
-        self.shared.store.disk.close();
+        self.shared.store.files.close();
         if let Some(runtime) = self.runtime.take() {
             let _ = tokio::task::spawn_blocking(move || runtime.shutdown_timeout(SHUTDOWN_TIMEOUT)).await;
         }

@@ -18,7 +18,7 @@ use openraft::raft::{
 };
 use tonic::{Code, Response, Status};
 
-use super::peers::Peers;
+use super::peers::RaftPeers;
 use crate::machine::StateMachine;
 use crate::raft::{
     InvalidMessageError, Snapshot, TypeConfig, Vote, entry_to_wire, log_id_from_wire, log_id_to_wire,
@@ -27,37 +27,37 @@ use crate::raft::{
 
 const SNAPSHOT_CHUNK_BYTES: usize = 512 * 1024;
 
-/// Creates a [`Peer`] for each node that Raft talks to.
-pub(super) struct Network<M> {
-    peers: Arc<Peers<M>>,
+/// Creates a [`RaftPeerClient`] for each node that Raft talks to.
+pub(super) struct RaftPeerFactory<M> {
+    peers: Arc<RaftPeers<M>>,
     append_timeout: Duration,
 }
 
-impl<M> Network<M> {
+impl<M> RaftPeerFactory<M> {
     /// Creates the factory of Raft clients. `append_timeout` limits each AppendEntries request. It replaces openraft's
     /// default of one heartbeat interval, which is too short for a remote region.
-    pub(super) fn new(peers: Arc<Peers<M>>, append_timeout: Duration) -> Self {
+    pub(super) fn new(peers: Arc<RaftPeers<M>>, append_timeout: Duration) -> Self {
         Self { peers, append_timeout }
     }
 }
 
-impl<M: StateMachine> RaftNetworkFactory<TypeConfig> for Network<M> {
-    type Network = Peer<M>;
+impl<M: StateMachine> RaftNetworkFactory<TypeConfig> for RaftPeerFactory<M> {
+    type Network = RaftPeerClient<M>;
 
-    async fn new_client(&mut self, target_node_id: u64, _node: &BasicNode) -> Peer<M> {
-        Peer { peers: Arc::clone(&self.peers), target_node_id, append_timeout: self.append_timeout }
+    async fn new_client(&mut self, target_node_id: u64, _node: &BasicNode) -> RaftPeerClient<M> {
+        RaftPeerClient { peers: Arc::clone(&self.peers), target_node_id, append_timeout: self.append_timeout }
     }
 }
 
 /// The Raft client for one other node.
-pub(super) struct Peer<M> {
-    peers: Arc<Peers<M>>,
+pub(super) struct RaftPeerClient<M> {
+    peers: Arc<RaftPeers<M>>,
     target_node_id: u64,
     append_timeout: Duration,
 }
 
-impl<M: StateMachine> Peer<M> {
-    fn node(&self) -> Result<NodeId, RPCError<TypeConfig>> {
+impl<M: StateMachine> RaftPeerClient<M> {
+    fn target_node(&self) -> Result<NodeId, RPCError<TypeConfig>> {
         u32::try_from(self.target_node_id)
             .map(NodeId)
             .map_err(|_| unreachable_error("the node id exceeds 32 bits"))
@@ -87,7 +87,7 @@ impl<M: StateMachine> Peer<M> {
         option: RPCOption,
         pre_vote: bool,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let node = self.node()?;
+        let node = self.target_node()?;
         let mut client = self.peers.client(node).map_err(unreachable_error)?;
         let request = v1::RaftVoteRequest {
             header: Some(self.peers.build_header(node)),
@@ -104,7 +104,7 @@ impl<M: StateMachine> Peer<M> {
     }
 }
 
-impl<M: StateMachine> RaftNetworkV2<TypeConfig> for Peer<M> {
+impl<M: StateMachine> RaftNetworkV2<TypeConfig> for RaftPeerClient<M> {
     type SnapshotData = Bytes;
 
     async fn append_entries(
@@ -112,7 +112,7 @@ impl<M: StateMachine> RaftNetworkV2<TypeConfig> for Peer<M> {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let node = self.node()?;
+        let node = self.target_node()?;
         let mut client = self.peers.client(node).map_err(unreachable_error)?;
         let request = v1::RaftAppendRequest {
             header: Some(self.peers.build_header(node)),
@@ -160,7 +160,7 @@ impl<M: StateMachine> RaftNetworkV2<TypeConfig> for Peer<M> {
         rpc: TransferLeaderRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let node = self.node()?;
+        let node = self.target_node()?;
         let mut client = self.peers.client(node).map_err(unreachable_error)?;
         let request = v1::RaftTransferLeaderRequest {
             header: Some(self.peers.build_header(node)),
@@ -178,7 +178,7 @@ impl<M: StateMachine> RaftNetworkV2<TypeConfig> for Peer<M> {
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let node = self.node()?;
+        let node = self.target_node()?;
         let mut client = self.peers.client(node).map_err(unreachable_error)?;
         let snapshot_bytes = snapshot.snapshot;
         let snapshot_header = v1::RaftSnapshotBegin {

@@ -11,9 +11,9 @@ use tokio::sync::watch;
 use tonic::transport::Channel;
 use uuid::Uuid;
 
-use super::stray::StrayMessage;
+use super::stray::MisaddressedMessage;
 use crate::machine::StateMachine;
-use crate::store::{NodeIdentity, Store};
+use crate::store::{NodeIdentity, RaftStore};
 
 /// Size limit of a Raft RPC message. It is larger than any snapshot chunk. It is also larger than any batch of entries,
 /// because the size of a command is limited.
@@ -49,23 +49,29 @@ pub struct ConnectError {
 }
 
 /// The local node's identity and its channels to the other members.
-pub(super) struct Peers<M> {
+pub(super) struct RaftPeers<M> {
     local_identity: NodeIdentity,
-    generation: u16,
+    group_generation: u16,
     channels: Arc<dyn PeerChannels>,
-    store: Store<M>,
+    store: RaftStore<M>,
     /// The latest Raft message that reached this node but was addressed to another disk UUID.
-    pub(super) stray_message: watch::Sender<Option<StrayMessage>>,
+    pub(super) last_misaddressed_message: watch::Sender<Option<MisaddressedMessage>>,
 }
 
-impl<M: StateMachine> Peers<M> {
+impl<M: StateMachine> RaftPeers<M> {
     pub(super) fn new(
         local_identity: NodeIdentity,
-        generation: u16,
+        group_generation: u16,
         channels: Arc<dyn PeerChannels>,
-        store: Store<M>,
+        store: RaftStore<M>,
     ) -> Self {
-        Self { local_identity, generation, channels, store, stray_message: watch::Sender::new(None) }
+        Self {
+            local_identity,
+            group_generation,
+            channels,
+            store,
+            last_misaddressed_message: watch::Sender::new(None),
+        }
     }
 
     pub(super) fn local_node(&self) -> NodeId {
@@ -74,7 +80,7 @@ impl<M: StateMachine> Peers<M> {
 
     /// Returns the cluster UUID from the state machine or, before bootstrap, from the store.
     pub(super) fn cluster(&self) -> Option<ClusterUuid> {
-        self.store.published_state.version().state_machine.cluster().or_else(|| self.store.cluster())
+        self.store.published_state.latest_state().state_machine.cluster().or_else(|| self.store.cluster())
     }
 
     pub(super) fn client(&self, to: NodeId) -> Result<RaftServiceClient<Channel>, ConnectError> {
@@ -85,7 +91,7 @@ impl<M: StateMachine> Peers<M> {
     }
 
     pub(super) fn build_header(&self, to: NodeId) -> RaftHeader {
-        let machine = Arc::clone(&self.store.published_state.version().state_machine);
+        let machine = Arc::clone(&self.store.published_state.latest_state().state_machine);
         let target_disk = machine.disk_of(to);
         RaftHeader {
             group: M::RAFT_GROUP_NAME.to_owned(),
@@ -95,22 +101,22 @@ impl<M: StateMachine> Peers<M> {
             to_node: to.0,
             to_disk: target_disk.map_or_else(String::new, |disk| disk.to_string()),
             // Send generation 1 as 0, which is the value that older builds without this field imply.
-            generation: if self.generation == 1 { 0 } else { u32::from(self.generation) },
+            generation: if self.group_generation == 1 { 0 } else { u32::from(self.group_generation) },
             founded_at_ms: machine.bootstrapped_at().map_or(0, |bootstrapped_at| bootstrapped_at.0),
         }
     }
 
     /// Records a Raft message that was addressed to another disk than the one this node now has. Ignores messages from
     /// removed nodes.
-    fn record_stray_message(&self, header: &RaftHeader) {
+    fn record_misaddressed_message(&self, header: &RaftHeader) {
         let from_node = NodeId(header.from_node);
         if let Some(cluster) = parse_uuid(&header.cluster_uuid).map(ClusterUuid)
-            && !self.store.published_state.version().state_machine.is_removed(from_node)
+            && !self.store.published_state.latest_state().state_machine.is_node_removed(from_node)
         {
             let bootstrapped_at = (header.founded_at_ms > 0).then_some(Timestamp(header.founded_at_ms));
             let message =
-                StrayMessage { cluster, bootstrapped_at, from_node, to_node: NodeId(header.to_node) };
-            self.stray_message.send_replace(Some(message));
+                MisaddressedMessage { cluster, bootstrapped_at, from_node, to_node: NodeId(header.to_node) };
+            self.last_misaddressed_message.send_replace(Some(message));
         }
     }
 
@@ -127,18 +133,18 @@ impl<M: StateMachine> Peers<M> {
             ));
         }
         let generation = header.generation.max(1);
-        if generation != u32::from(self.generation) {
+        if generation != u32::from(self.group_generation) {
             return reject(format!(
                 "rejected a Raft message from before or after a region restore: this node runs \
                  generation {} of the {} Raft group, but the sender runs generation {generation}",
-                self.generation,
+                self.group_generation,
                 M::RAFT_GROUP_NAME
             ));
         }
         let is_for_other_disk =
             !header.to_disk.is_empty() && header.to_disk != self.local_identity.disk.to_string();
         if is_for_other_disk {
-            self.record_stray_message(header);
+            self.record_misaddressed_message(header);
         }
         if header.to_node != self.local_identity.node.0 {
             return reject(format!(
@@ -157,14 +163,14 @@ impl<M: StateMachine> Peers<M> {
         let from = NodeId(header.from_node);
         // Reject messages from a removed node, whatever its Raft term. Make an exception while the node is still a
         // Raft member, because committing its removal may need its vote.
-        let applied_version = self.store.published_state.version();
+        let applied_version = self.store.published_state.latest_state();
         let is_member = applied_version.membership.nodes().any(|(id, _)| *id == u64::from(from.0));
-        if applied_version.state_machine.is_removed(from) && !is_member {
+        if applied_version.state_machine.is_node_removed(from) && !is_member {
             let message = format!("node {from} was permanently removed");
             return Err(ApiError::new(Reason::NodeRemoved, message));
         }
         let disk = parse_uuid(&header.from_disk).map(DiskUuid);
-        let registered_disk = self.store.published_state.version().state_machine.disk_of(from);
+        let registered_disk = self.store.published_state.latest_state().state_machine.disk_of(from);
         if disk.is_none() || registered_disk.is_some() && registered_disk != disk {
             return reject(format!(
                 "node {from} has disk {:?}, which is not its registered disk: a node that lost its disk \

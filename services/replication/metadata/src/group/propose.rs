@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::session::{GroupRaft, SharedGroupState};
 use crate::catalog::CatalogError;
-use crate::machine::{StateMachine, UnsupportedError};
+use crate::machine::{StateMachine, UnsupportedDataError};
 use crate::raft::CommandBytes;
 use crate::store::StoreError;
 
@@ -27,26 +27,26 @@ const PROPOSE_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// Raft is stopped on this node.
-    #[error("the {group} Raft group is stopped on this node")]
-    Stopped { group: &'static str },
+    #[error("the {group_name} Raft group is stopped on this node")]
+    Stopped { group_name: &'static str },
     /// No leader accepted the request, so it had no effect.
     #[error(
-        "the {group} group has no reachable leader after {waited:?} ({last_error}); a majority of its voters \
+        "the {group_name} group has no reachable leader after {time_waited:?} ({last_error}); a majority of its voters \
          must be running and able to reach each other. Nothing was changed"
     )]
-    NoLeader { group: &'static str, waited: Duration, last_error: String },
+    NoLeader { group_name: &'static str, time_waited: Duration, last_error: String },
     /// A leader may have accepted the command, so it may still be applied.
     #[error(
-        "the {group} group did not respond within {waited:?} ({last_error}); the change may still have been \
+        "the {group_name} group did not respond within {time_waited:?} ({last_error}); the change may still have been \
          applied: retry with the same request id, or check the current state"
     )]
-    OutcomeUnknown { group: &'static str, waited: Duration, last_error: String },
+    OutcomeUnknown { group_name: &'static str, time_waited: Duration, last_error: String },
     /// This version of Meridian does not support the command.
     #[error(transparent)]
-    Unsupported(#[from] UnsupportedError),
+    Unsupported(#[from] UnsupportedDataError),
     /// The command is too large for the log.
-    #[error("the metadata change is too large: {bytes} bytes, maximum {max_bytes}")]
-    TooLarge { bytes: usize, max_bytes: usize },
+    #[error("the metadata change is too large: {command_bytes} bytes, maximum {max_bytes}")]
+    TooLarge { command_bytes: usize, max_bytes: usize },
 }
 
 impl From<ProposeError> for ApiError {
@@ -89,7 +89,7 @@ pub enum BootstrapError {
 }
 
 /// The result of one attempt to reach the leader.
-pub(super) enum AttemptOutcome<T> {
+pub(super) enum LeaderRequestOutcome<T> {
     Done(T),
     /// The contacted node is not the leader. Contains the leader that the node knows of, if any.
     NotLeader(Option<NodeId>),
@@ -103,7 +103,7 @@ pub(super) enum AttemptOutcome<T> {
 #[derive(Clone)]
 enum LeaderRequest {
     Command(Bytes),
-    Barrier,
+    ReadBarrier,
 }
 
 /// The Raft leader's response to a request: the log index that the caller must wait to apply, and the state machine's
@@ -120,28 +120,28 @@ impl<M: StateMachine> SharedGroupState<M> {
         M::check_supported(&command)?;
         let max_bytes = M::max_command_bytes(&command);
         if command.len() > max_bytes {
-            return Err(ProposeError::TooLarge { bytes: command.len(), max_bytes });
+            return Err(ProposeError::TooLarge { command_bytes: command.len(), max_bytes });
         }
         let deadline = Instant::now() + timeout;
         let (index, reply) = self.send_to_leader(LeaderRequest::Command(command), timeout, deadline).await?;
         // The command is committed, so a timeout while waiting for the local replica is not an error.
-        let _ = self.wait_for_index(index, deadline).await;
+        let _ = self.wait_until_index_applied(index, deadline).await;
         Ok((index, reply))
     }
 
     /// Waits until the local state includes every change acknowledged before this call.
     pub(super) async fn read_barrier(&self, timeout: Duration) -> Result<(), ProposeError> {
         let deadline = Instant::now() + timeout;
-        let (index, _) = self.send_to_leader(LeaderRequest::Barrier, timeout, deadline).await?;
-        if self.wait_for_index(index, deadline).await {
+        let (index, _) = self.send_to_leader(LeaderRequest::ReadBarrier, timeout, deadline).await?;
+        if self.wait_until_index_applied(index, deadline).await {
             return Ok(());
         }
         let last_error = format!("this node has not yet caught up to Raft log entry {index}");
-        Err(ProposeError::NoLeader { group: M::RAFT_GROUP_NAME, waited: timeout, last_error })
+        Err(ProposeError::NoLeader { group_name: M::RAFT_GROUP_NAME, time_waited: timeout, last_error })
     }
 
-    async fn wait_for_index(&self, index: u64, deadline: Instant) -> bool {
-        let mut applied_count_rx = self.store.published_state.watch_applied();
+    async fn wait_until_index_applied(&self, index: u64, deadline: Instant) -> bool {
+        let mut applied_count_rx = self.store.published_state.watch_applied_entry_count();
         let wait_for_apply = applied_count_rx.wait_for(|count| *count > index);
         matches!(timeout_at(deadline, wait_for_apply).await, Ok(Ok(_)))
     }
@@ -152,45 +152,45 @@ impl<M: StateMachine> SharedGroupState<M> {
         timeout: Duration,
         deadline: Instant,
     ) -> Result<LogIndexAndReply, ProposeError> {
-        let group = M::RAFT_GROUP_NAME;
+        let group_name = M::RAFT_GROUP_NAME;
         let mut outcome_unknown = false;
         let mut last_error = String::from("no leader is known");
         let mut leader_hint = None;
         loop {
-            let Some(raft) = self.running_raft() else { return Err(ProposeError::Stopped { group }) };
+            let Some(raft) = self.running_raft() else { return Err(ProposeError::Stopped { group_name }) };
             let leader = leader_hint.take().or_else(|| current_leader(&raft));
             let attempt = match leader {
-                None => AttemptOutcome::NotLeader(None),
+                None => LeaderRequestOutcome::NotLeader(None),
                 Some(leader) if leader == self.peers.local_node() => {
                     self.handle_locally(&raft, request.clone(), deadline).await
                 }
                 Some(leader) => tokio::select! {
                     biased;
                     attempt = self.forward_to_leader(leader, request.clone(), deadline) => attempt,
-                    () = wait_until_replaced(&raft, leader) => {
-                        AttemptOutcome::OutcomeUnknown(format!("node {leader} was replaced as the leader"))
+                    () = wait_until_leader_replaced(&raft, leader) => {
+                        LeaderRequestOutcome::OutcomeUnknown(format!("node {leader} was replaced as the leader"))
                     }
                 },
             };
             match attempt {
-                AttemptOutcome::Done(response) => return Ok(response),
-                AttemptOutcome::NotLeader(redirect) => {
+                LeaderRequestOutcome::Done(response) => return Ok(response),
+                LeaderRequestOutcome::NotLeader(redirect) => {
                     if let Some(leader) = leader {
                         last_error = format!("node {leader} is no longer the leader");
                     }
                     // Follow only one redirect, so that two nodes that name each other as leader cannot cause a loop.
                     leader_hint = redirect.filter(|_| leader.is_some() && leader == current_leader(&raft));
                 }
-                AttemptOutcome::Failed(error) => last_error = error,
-                AttemptOutcome::OutcomeUnknown(error) => {
+                LeaderRequestOutcome::Failed(error) => last_error = error,
+                LeaderRequestOutcome::OutcomeUnknown(error) => {
                     outcome_unknown = true;
                     last_error = error;
                 }
             }
             if Instant::now() + PROPOSE_RETRY_INTERVAL >= deadline {
                 return Err(match outcome_unknown && matches!(request, LeaderRequest::Command(_)) {
-                    true => ProposeError::OutcomeUnknown { group, waited: timeout, last_error },
-                    false => ProposeError::NoLeader { group, waited: timeout, last_error },
+                    true => ProposeError::OutcomeUnknown { group_name, time_waited: timeout, last_error },
+                    false => ProposeError::NoLeader { group_name, time_waited: timeout, last_error },
                 });
             }
             tokio::time::sleep(PROPOSE_RETRY_INTERVAL).await;
@@ -202,14 +202,14 @@ impl<M: StateMachine> SharedGroupState<M> {
         raft: &GroupRaft<M>,
         request: LeaderRequest,
         deadline: Instant,
-    ) -> AttemptOutcome<LogIndexAndReply> {
+    ) -> LeaderRequestOutcome<LogIndexAndReply> {
         match request {
             LeaderRequest::Command(command) => self.propose_locally(raft, command, deadline).await,
-            LeaderRequest::Barrier => match self.local_read_index(raft, deadline).await {
-                AttemptOutcome::Done(index) => AttemptOutcome::Done((index, Bytes::new())),
-                AttemptOutcome::NotLeader(leader) => AttemptOutcome::NotLeader(leader),
-                AttemptOutcome::Failed(error) | AttemptOutcome::OutcomeUnknown(error) => {
-                    AttemptOutcome::Failed(error)
+            LeaderRequest::ReadBarrier => match self.local_read_index(raft, deadline).await {
+                LeaderRequestOutcome::Done(index) => LeaderRequestOutcome::Done((index, Bytes::new())),
+                LeaderRequestOutcome::NotLeader(leader) => LeaderRequestOutcome::NotLeader(leader),
+                LeaderRequestOutcome::Failed(error) | LeaderRequestOutcome::OutcomeUnknown(error) => {
+                    LeaderRequestOutcome::Failed(error)
                 }
             },
         }
@@ -221,18 +221,20 @@ impl<M: StateMachine> SharedGroupState<M> {
         raft: &GroupRaft<M>,
         command: Bytes,
         deadline: Instant,
-    ) -> AttemptOutcome<LogIndexAndReply> {
+    ) -> LeaderRequestOutcome<LogIndexAndReply> {
         let write_result = timeout_at(deadline, raft.client_write(CommandBytes(command))).await;
         match write_result {
-            Err(_) => AttemptOutcome::OutcomeUnknown(
+            Err(_) => LeaderRequestOutcome::OutcomeUnknown(
                 "this node is the leader, but cannot reach a majority of the voters".into(),
             ),
-            Ok(Ok(write_result)) => AttemptOutcome::Done((write_result.log_id.index, write_result.data.0)),
+            Ok(Ok(write_result)) => {
+                LeaderRequestOutcome::Done((write_result.log_id.index, write_result.data.0))
+            }
             Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(redirect)))) => {
-                AttemptOutcome::NotLeader(redirect.leader_id.and_then(to_node_id))
+                LeaderRequestOutcome::NotLeader(redirect.leader_id.and_then(to_node_id))
             }
             // The entry may still commit, if the next leader's log contains it.
-            Ok(Err(error)) => AttemptOutcome::OutcomeUnknown(error.to_string()),
+            Ok(Err(error)) => LeaderRequestOutcome::OutcomeUnknown(error.to_string()),
         }
     }
 
@@ -241,16 +243,16 @@ impl<M: StateMachine> SharedGroupState<M> {
         &self,
         raft: &GroupRaft<M>,
         deadline: Instant,
-    ) -> AttemptOutcome<u64> {
+    ) -> LeaderRequestOutcome<u64> {
         match timeout_at(deadline, raft.get_read_log_id(ReadPolicy::ReadIndex)).await {
-            Err(_) => AttemptOutcome::Failed(
+            Err(_) => LeaderRequestOutcome::Failed(
                 "this node is the leader, but cannot reach a majority of the voters".into(),
             ),
-            Ok(Ok((id, _))) => AttemptOutcome::Done(id.index()),
+            Ok(Ok((id, _))) => LeaderRequestOutcome::Done(id.index()),
             Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(redirect)))) => {
-                AttemptOutcome::NotLeader(redirect.leader_id.and_then(to_node_id))
+                LeaderRequestOutcome::NotLeader(redirect.leader_id.and_then(to_node_id))
             }
-            Ok(Err(error)) => AttemptOutcome::Failed(error.to_string()),
+            Ok(Err(error)) => LeaderRequestOutcome::Failed(error.to_string()),
         }
     }
 
@@ -259,10 +261,10 @@ impl<M: StateMachine> SharedGroupState<M> {
         leader: NodeId,
         request: LeaderRequest,
         deadline: Instant,
-    ) -> AttemptOutcome<LogIndexAndReply> {
+    ) -> LeaderRequestOutcome<LogIndexAndReply> {
         let mut client = match self.peers.client(leader) {
             Ok(client) => client,
-            Err(error) => return AttemptOutcome::Failed(error.to_string()),
+            Err(error) => return LeaderRequestOutcome::Failed(error.to_string()),
         };
         // A leader that does not respond within an election timeout has been replaced.
         let deadline = deadline.min(Instant::now() + self.config.max_election_timeout);
@@ -270,10 +272,12 @@ impl<M: StateMachine> SharedGroupState<M> {
         let timeout_ms = u64::try_from(time_left.as_millis()).unwrap_or(u64::MAX);
         let header = Some(self.peers.build_header(leader));
         let timeout_outcome = || {
-            AttemptOutcome::OutcomeUnknown(format!("node {leader}, the last known leader, is unreachable"))
+            LeaderRequestOutcome::OutcomeUnknown(format!(
+                "node {leader}, the last known leader, is unreachable"
+            ))
         };
         let to_failure_outcome = |status: tonic::Status| {
-            AttemptOutcome::OutcomeUnknown(format!(
+            LeaderRequestOutcome::OutcomeUnknown(format!(
                 "node {leader}, the last known leader: {}",
                 status.message()
             ))
@@ -286,28 +290,30 @@ impl<M: StateMachine> SharedGroupState<M> {
                     Ok(Err(status)) => to_failure_outcome(status),
                     Ok(Ok(response)) => match response.into_inner().result {
                         Some(ProposeResult::Proposed(proposed)) => {
-                            AttemptOutcome::Done((proposed.index, proposed.reply))
+                            LeaderRequestOutcome::Done((proposed.index, proposed.reply))
                         }
                         Some(ProposeResult::NotLeader(redirect)) => {
-                            AttemptOutcome::NotLeader(redirect.leader.map(NodeId))
+                            LeaderRequestOutcome::NotLeader(redirect.leader.map(NodeId))
                         }
-                        None => {
-                            AttemptOutcome::OutcomeUnknown(format!("node {leader} sent an empty response"))
-                        }
+                        None => LeaderRequestOutcome::OutcomeUnknown(format!(
+                            "node {leader} sent an empty response"
+                        )),
                     },
                 }
             }
-            LeaderRequest::Barrier => {
+            LeaderRequest::ReadBarrier => {
                 let rpc_call = client.barrier(v1::RaftBarrierRequest { header, timeout_ms });
                 match timeout_at(deadline, rpc_call).await {
                     Err(_) => timeout_outcome(),
                     Ok(Err(status)) => to_failure_outcome(status),
                     Ok(Ok(response)) => match response.into_inner().result {
-                        Some(BarrierResult::ReadIndex(index)) => AttemptOutcome::Done((index, Bytes::new())),
-                        Some(BarrierResult::NotLeader(redirect)) => {
-                            AttemptOutcome::NotLeader(redirect.leader.map(NodeId))
+                        Some(BarrierResult::ReadIndex(index)) => {
+                            LeaderRequestOutcome::Done((index, Bytes::new()))
                         }
-                        None => AttemptOutcome::Failed(format!("node {leader} sent an empty response")),
+                        Some(BarrierResult::NotLeader(redirect)) => {
+                            LeaderRequestOutcome::NotLeader(redirect.leader.map(NodeId))
+                        }
+                        None => LeaderRequestOutcome::Failed(format!("node {leader} sent an empty response")),
                     },
                 }
             }
@@ -317,7 +323,7 @@ impl<M: StateMachine> SharedGroupState<M> {
 
 /// Returns shortly after this node learns of a new leader other than `leader`. A frozen or disconnected leader neither
 /// responds nor closes its connections.
-async fn wait_until_replaced<M: StateMachine>(raft: &GroupRaft<M>, leader: NodeId) {
+async fn wait_until_leader_replaced<M: StateMachine>(raft: &GroupRaft<M>, leader: NodeId) {
     let known_leader = current_leader(raft);
     loop {
         let current = current_leader(raft);

@@ -11,7 +11,7 @@ use meridian_wire::v1;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::{Instant as _, ServerState};
 
-use super::handle::{GroupHandle, Role};
+use super::handle::{RaftGroupHandle, RaftRole};
 use super::session::{GroupRaft, SharedGroupState};
 use crate::machine::StateMachine;
 use crate::members::QuorumStatus;
@@ -21,16 +21,20 @@ use crate::members::QuorumStatus;
 const MAX_LEADER_CONTACT_AGE: Duration = Duration::from_secs(3);
 /// Timeout for the probes that this node sends to other nodes on behalf of a requesting node. The requesting node's own
 /// timeout is slightly longer.
-pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const REACHABILITY_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl<M: StateMachine> SharedGroupState<M> {
     /// Returns the local view of the group. A leader is reported only if it recently had a quorum or contacted this
     /// node.
     pub(super) fn quorum_status(&self, raft: &GroupRaft<M>) -> QuorumStatus {
-        self.quorum_status_within(raft, MAX_LEADER_CONTACT_AGE)
+        self.quorum_status_with_max_contact_age(raft, MAX_LEADER_CONTACT_AGE)
     }
 
-    fn quorum_status_within(&self, raft: &GroupRaft<M>, max_contact_age: Duration) -> QuorumStatus {
+    fn quorum_status_with_max_contact_age(
+        &self,
+        raft: &GroupRaft<M>,
+        max_contact_age: Duration,
+    ) -> QuorumStatus {
         let metrics = raft.metrics().borrow_watched().clone();
         let leader = if metrics.state == ServerState::Leader {
             let has_quorum =
@@ -51,16 +55,20 @@ impl<M: StateMachine> SharedGroupState<M> {
     }
 
     /// Returns those of `nodes` that respond within `timeout`.
-    pub(super) async fn probe_nodes(&self, nodes: &BTreeSet<NodeId>, timeout: Duration) -> Vec<NodeId> {
+    pub(super) async fn find_reachable_nodes(
+        &self,
+        nodes: &BTreeSet<NodeId>,
+        timeout: Duration,
+    ) -> Vec<NodeId> {
         let probes = nodes.iter().map(|node| async move {
-            let is_reachable =
-                *node == self.config.node || self.request_status(*node, Vec::new(), timeout).await.is_some();
+            let is_reachable = *node == self.config.node
+                || self.request_quorum_status(*node, Vec::new(), timeout).await.is_some();
             is_reachable.then_some(*node)
         });
         join_all(probes).await.into_iter().flatten().collect()
     }
 
-    async fn request_status(
+    async fn request_quorum_status(
         &self,
         node: NodeId,
         probe: Vec<u32>,
@@ -73,7 +81,7 @@ impl<M: StateMachine> SharedGroupState<M> {
     }
 }
 
-impl<M: StateMachine> GroupHandle<M> {
+impl<M: StateMachine> RaftGroupHandle<M> {
     /// Returns the leader, if it was recently in contact. Never blocks.
     pub fn leader(&self) -> Option<NodeId> {
         self.recently_seen_leader(MAX_LEADER_CONTACT_AGE)
@@ -82,12 +90,14 @@ impl<M: StateMachine> GroupHandle<M> {
     /// Returns the leader if, within the last `max_contact_age`, the leader contacted this node or, if this node leads,
     /// a quorum acknowledged this node.
     pub(super) fn recently_seen_leader(&self, max_contact_age: Duration) -> Option<NodeId> {
-        let recent_leader =
-            self.0.running_raft().and_then(|raft| self.0.quorum_status_within(&raft, max_contact_age).leader);
+        let recent_leader = self
+            .0
+            .running_raft()
+            .and_then(|raft| self.0.quorum_status_with_max_contact_age(&raft, max_contact_age).leader);
         // A leader that is the only voter needs no acknowledgements, so it counts as the leader even without recent
         // contact with other nodes.
         let status = self.status();
-        let is_sole_voter = status.role == Role::Leader && status.voters == [status.node];
+        let is_sole_voter = status.role == RaftRole::Leader && status.voters == [status.node];
         recent_leader.or(is_sole_voter.then_some(status.node))
     }
 
@@ -100,10 +110,16 @@ impl<M: StateMachine> GroupHandle<M> {
     ) -> Option<Vec<NodeId>> {
         let task = self.run_on_runtime(move |shared| async move {
             if observer == shared.config.node {
-                return Some(shared.probe_nodes(&nodes, PROBE_TIMEOUT).await);
+                return Some(shared.find_reachable_nodes(&nodes, REACHABILITY_PROBE_TIMEOUT).await);
             }
             let probe = nodes.iter().map(|node| node.0).collect();
-            let response = shared.request_status(observer, probe, PROBE_TIMEOUT + PROBE_TIMEOUT / 2).await?;
+            let response = shared
+                .request_quorum_status(
+                    observer,
+                    probe,
+                    REACHABILITY_PROBE_TIMEOUT + REACHABILITY_PROBE_TIMEOUT / 2,
+                )
+                .await?;
             Some(response.heard.into_iter().map(NodeId).collect())
         });
         task.await.ok().flatten()
@@ -116,7 +132,7 @@ impl<M: StateMachine> GroupHandle<M> {
             if node == shared.config.node {
                 return shared.running_raft().map(|raft| shared.quorum_status(&raft));
             }
-            Some(QuorumStatus::from_wire(shared.request_status(node, Vec::new(), timeout).await?))
+            Some(QuorumStatus::from_wire(shared.request_quorum_status(node, Vec::new(), timeout).await?))
         });
         task.await.ok().flatten()
     }
@@ -129,7 +145,7 @@ impl<M: StateMachine> GroupHandle<M> {
     /// Whether `node` responds within `timeout` that leadership may be transferred to it.
     pub async fn accepts_leadership(&self, node: NodeId, timeout: Duration) -> bool {
         let probe = self.run_on_runtime(move |shared| async move {
-            shared.request_status(node, Vec::new(), timeout).await
+            shared.request_quorum_status(node, Vec::new(), timeout).await
         });
         matches!(probe.await, Ok(Some(status)) if status.accepts_leadership)
     }
@@ -143,7 +159,7 @@ impl<M: StateMachine> GroupHandle<M> {
 
     /// Probes the nodes in `suspects` from this node and from each node in `witnesses`. Returns a map from each
     /// reachable suspect to a node that reached it. A suspect counts as dead only if no node reaches it.
-    pub async fn find_reachable(
+    pub async fn find_reachable_suspected_nodes(
         &self,
         suspects: BTreeSet<NodeId>,
         witnesses: Vec<NodeId>,
@@ -151,10 +167,10 @@ impl<M: StateMachine> GroupHandle<M> {
     ) -> BTreeMap<NodeId, NodeId> {
         let task = self.run_on_runtime(move |shared| async move {
             let local_node = shared.config.node;
-            let local_probe = async { (local_node, shared.probe_nodes(&suspects, timeout).await) };
+            let local_probe = async { (local_node, shared.find_reachable_nodes(&suspects, timeout).await) };
             let suspect_ids: Vec<u32> = suspects.iter().map(|node| node.0).collect();
             let remote_probes = witnesses.into_iter().filter(|node| *node != local_node).map(|witness| {
-                let response = shared.request_status(witness, suspect_ids.clone(), timeout);
+                let response = shared.request_quorum_status(witness, suspect_ids.clone(), timeout);
                 async move {
                     let reachable_nodes = response.await.map(|response| response.heard).unwrap_or_default();
                     (witness, reachable_nodes.into_iter().map(NodeId).collect())

@@ -18,10 +18,10 @@ use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeader
 use tokio::time::Instant;
 use tonic::{Extensions, Request, Response, Status, Streaming};
 
-use super::handle::GroupHandle;
+use super::handle::RaftGroupHandle;
 use super::peers::MAX_MESSAGE_BYTES;
-use super::propose::AttemptOutcome;
-use super::quorum_status::PROBE_TIMEOUT;
+use super::propose::LeaderRequestOutcome;
+use super::quorum_status::REACHABILITY_PROBE_TIMEOUT;
 use super::session::{GroupRaft, SharedGroupState};
 use crate::catalog::Catalog;
 use crate::machine::StateMachine;
@@ -37,7 +37,7 @@ const MAX_SNAPSHOT_BYTES: u64 = 1024 * 1024 * 1024;
 const MAX_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Handles the Raft RPCs of one group.
-pub struct RaftServer<M: StateMachine>(GroupHandle<M>);
+pub struct RaftServer<M: StateMachine>(RaftGroupHandle<M>);
 
 impl<M: StateMachine> Clone for RaftServer<M> {
     fn clone(&self) -> Self {
@@ -46,11 +46,14 @@ impl<M: StateMachine> Clone for RaftServer<M> {
 }
 
 impl<M: StateMachine> RaftServer<M> {
-    pub(super) fn new(handle: GroupHandle<M>) -> Self {
+    pub(super) fn new(handle: RaftGroupHandle<M>) -> Self {
         Self(handle)
     }
 
-    async fn run<T, F>(&self, work: impl FnOnce(Arc<SharedGroupState<M>>) -> F) -> Result<Response<T>, Status>
+    async fn run_on_runtime<T, F>(
+        &self,
+        work: impl FnOnce(Arc<SharedGroupState<M>>) -> F,
+    ) -> Result<Response<T>, Status>
     where
         T: Send + 'static,
         F: Future<Output = Result<T, Status>> + Send + 'static,
@@ -67,11 +70,11 @@ fn group_stopped_error<M: StateMachine>() -> Status {
         .into()
 }
 
-fn invalid_argument(error: InvalidMessageError) -> Status {
+fn invalid_argument_status(error: InvalidMessageError) -> Status {
     ApiError::new(Reason::InvalidArgument, error.0).into()
 }
 
-fn raft_error(error: impl std::fmt::Display) -> Status {
+fn raft_error_status(error: impl std::fmt::Display) -> Status {
     ApiError::new(Reason::NotReady, format!("Raft on this node: {error}")).into()
 }
 
@@ -94,21 +97,21 @@ impl<M: StateMachine> RaftServer<M> {
         &self,
         request: v1::RaftAppendRequest,
     ) -> Result<Response<v1::RaftAppendResponse>, Status> {
-        self.run(|shared| async move {
+        self.run_on_runtime(|shared| async move {
             let raft = validate_request(&shared, request.header.as_ref())?;
             let from = NodeId(request.header.as_ref().map_or(0, |header| header.from_node));
             let append_request = AppendEntriesRequest {
-                vote: vote_from_wire(request.vote.as_ref()).map_err(invalid_argument)?,
+                vote: vote_from_wire(request.vote.as_ref()).map_err(invalid_argument_status)?,
                 prev_log_id: request.prev_log_id.as_ref().map(log_id_from_wire),
                 entries: request
                     .entries
                     .into_iter()
                     .map(entry_from_wire)
                     .collect::<Result<_, _>>()
-                    .map_err(invalid_argument)?,
+                    .map_err(invalid_argument_status)?,
                 leader_commit: request.leader_commit.as_ref().map(log_id_from_wire),
             };
-            let response = raft.append_entries(append_request).await.map_err(raft_error)?;
+            let response = raft.append_entries(append_request).await.map_err(raft_error_status)?;
             if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
                 *shared.last_leader_contact.lock() = Some((from, std::time::Instant::now()));
             }
@@ -126,10 +129,10 @@ impl<M: StateMachine> RaftServer<M> {
     }
 
     async fn vote(&self, request: v1::RaftVoteRequest) -> Result<Response<v1::RaftVoteResponse>, Status> {
-        self.run(|shared| async move {
+        self.run_on_runtime(|shared| async move {
             let raft = validate_request(&shared, request.header.as_ref())?;
             let mut vote_request = VoteRequest::new(
-                vote_from_wire(request.vote.as_ref()).map_err(invalid_argument)?,
+                vote_from_wire(request.vote.as_ref()).map_err(invalid_argument_status)?,
                 request.last_log_id.as_ref().map(log_id_from_wire),
             );
             vote_request.leadership_transfer = request.leadership_transfer;
@@ -137,7 +140,7 @@ impl<M: StateMachine> RaftServer<M> {
                 true => raft.pre_vote(vote_request).await,
                 false => raft.vote(vote_request).await,
             }
-            .map_err(raft_error)?;
+            .map_err(raft_error_status)?;
             Ok(v1::RaftVoteResponse {
                 vote: Some(vote_to_wire(&response.vote)),
                 granted: response.vote_granted,
@@ -152,7 +155,7 @@ impl<M: StateMachine> RaftServer<M> {
         snapshot_header: v1::RaftSnapshotBegin,
         mut chunks: Streaming<v1::RaftSnapshotChunk>,
     ) -> Result<Response<v1::RaftSnapshotResponse>, Status> {
-        self.run(|shared| async move {
+        self.run_on_runtime(|shared| async move {
             let raft = validate_request(&shared, snapshot_header.header.as_ref())?;
             let _permit = shared.snapshot_install_permit.try_acquire().map_err(|_| {
                 Status::from(
@@ -165,12 +168,12 @@ impl<M: StateMachine> RaftServer<M> {
                 snapshot_header
                     .meta
                     .ok_or(InvalidMessageError("the snapshot has no position"))
-                    .map_err(invalid_argument)?,
+                    .map_err(invalid_argument_status)?,
             )
-            .map_err(invalid_argument)?;
-            let vote = vote_from_wire(snapshot_header.vote.as_ref()).map_err(invalid_argument)?;
+            .map_err(invalid_argument_status)?;
+            let vote = vote_from_wire(snapshot_header.vote.as_ref()).map_err(invalid_argument_status)?;
             let snapshot = Snapshot { meta, snapshot: snapshot.into() };
-            let response = raft.install_full_snapshot(vote, snapshot).await.map_err(raft_error)?;
+            let response = raft.install_full_snapshot(vote, snapshot).await.map_err(raft_error_status)?;
             Ok(v1::RaftSnapshotResponse { vote: Some(vote_to_wire(&response.vote)) })
         })
         .await
@@ -180,21 +183,21 @@ impl<M: StateMachine> RaftServer<M> {
         &self,
         request: v1::RaftProposeRequest,
     ) -> Result<Response<v1::RaftProposeResponse>, Status> {
-        self.run(|shared| async move {
+        self.run_on_runtime(|shared| async move {
             let raft = validate_request(&shared, request.header.as_ref())?;
             M::check_supported(&request.command)
                 .map_err(|error| Status::from(ApiError::new(Reason::VersionUnsupported, error.0)))?;
             let propose_result =
                 shared.propose_locally(&raft, request.command, capped_deadline(request.timeout_ms)).await;
             let result = match propose_result {
-                AttemptOutcome::Done((index, reply)) => {
+                LeaderRequestOutcome::Done((index, reply)) => {
                     ProposeResult::Proposed(v1::RaftProposed { index, reply })
                 }
-                AttemptOutcome::NotLeader(leader) => {
+                LeaderRequestOutcome::NotLeader(leader) => {
                     ProposeResult::NotLeader(v1::RaftNotLeader { leader: leader.map(|node| node.0) })
                 }
-                AttemptOutcome::Failed(reason) | AttemptOutcome::OutcomeUnknown(reason) => {
-                    return Err(raft_error(reason));
+                LeaderRequestOutcome::Failed(reason) | LeaderRequestOutcome::OutcomeUnknown(reason) => {
+                    return Err(raft_error_status(reason));
                 }
             };
             Ok(v1::RaftProposeResponse { result: Some(result) })
@@ -202,19 +205,19 @@ impl<M: StateMachine> RaftServer<M> {
         .await
     }
 
-    async fn barrier(
+    async fn read_barrier(
         &self,
         request: v1::RaftBarrierRequest,
     ) -> Result<Response<v1::RaftBarrierResponse>, Status> {
-        self.run(|shared| async move {
+        self.run_on_runtime(|shared| async move {
             let raft = validate_request(&shared, request.header.as_ref())?;
             let result = match shared.local_read_index(&raft, capped_deadline(request.timeout_ms)).await {
-                AttemptOutcome::Done(index) => BarrierResult::ReadIndex(index),
-                AttemptOutcome::NotLeader(leader) => {
+                LeaderRequestOutcome::Done(index) => BarrierResult::ReadIndex(index),
+                LeaderRequestOutcome::NotLeader(leader) => {
                     BarrierResult::NotLeader(v1::RaftNotLeader { leader: leader.map(|node| node.0) })
                 }
-                AttemptOutcome::Failed(reason) | AttemptOutcome::OutcomeUnknown(reason) => {
-                    return Err(raft_error(reason));
+                LeaderRequestOutcome::Failed(reason) | LeaderRequestOutcome::OutcomeUnknown(reason) => {
+                    return Err(raft_error_status(reason));
                 }
             };
             Ok(v1::RaftBarrierResponse { result: Some(result) })
@@ -226,10 +229,11 @@ impl<M: StateMachine> RaftServer<M> {
         &self,
         request: v1::RaftStandingRequest,
     ) -> Result<Response<v1::RaftStandingResponse>, Status> {
-        self.run(|shared| async move {
+        self.run_on_runtime(|shared| async move {
             let raft = validate_request(&shared, request.header.as_ref())?;
             let nodes_to_probe: BTreeSet<NodeId> = request.probe.into_iter().map(NodeId).collect();
-            let reachable_node_ids = shared.probe_nodes(&nodes_to_probe, PROBE_TIMEOUT).await;
+            let reachable_node_ids =
+                shared.find_reachable_nodes(&nodes_to_probe, REACHABILITY_PROBE_TIMEOUT).await;
             let reachable_node_ids = reachable_node_ids.into_iter().map(|node| node.0).collect();
             Ok(v1::RaftStandingResponse {
                 heard: reachable_node_ids,
@@ -244,25 +248,29 @@ impl<M: StateMachine> RaftServer<M> {
         &self,
         request: v1::RaftTransferLeaderRequest,
     ) -> Result<Response<v1::RaftEmpty>, Status> {
-        self.run(|shared| async move {
+        self.run_on_runtime(|shared| async move {
             let raft = validate_request(&shared, request.header.as_ref())?;
-            let vote = vote_from_wire(request.vote.as_ref()).map_err(invalid_argument)?;
+            let vote = vote_from_wire(request.vote.as_ref()).map_err(invalid_argument_status)?;
             let last_log_id = request.last_log_id.as_ref().map(log_id_from_wire);
             let transfer = TransferLeaderRequest::new(vote, request.target, last_log_id);
-            raft.handle_transfer_leader(transfer).await.map_err(raft_error)?.map_err(raft_error)?;
+            raft.handle_transfer_leader(transfer)
+                .await
+                .map_err(raft_error_status)?
+                .map_err(raft_error_status)?;
             Ok(v1::RaftEmpty {})
         })
         .await
     }
 
-    async fn catch_up(
+    async fn wait_for_applied(
         &self,
         request: v1::RaftCatchUpRequest,
     ) -> Result<Response<v1::RaftCatchUpResponse>, Status> {
-        self.run(|shared| async move {
+        self.run_on_runtime(|shared| async move {
             validate_request(&shared, request.header.as_ref())?;
-            let applied_entries =
-                shared.wait_for_applied(request.entries, capped_deadline(request.timeout_ms)).await;
+            let applied_entries = shared
+                .wait_for_applied_entry_count(request.entries, capped_deadline(request.timeout_ms))
+                .await;
             Ok(v1::RaftCatchUpResponse { entries: applied_entries })
         })
         .await
@@ -337,7 +345,7 @@ impl RaftService for RaftRouter {
         let (_, extensions, mut chunks) = request.into_parts();
         let Some(Chunk::Begin(snapshot_header)) = chunks.message().await?.and_then(|message| message.chunk)
         else {
-            return Err(invalid_argument(InvalidMessageError(
+            return Err(invalid_argument_status(InvalidMessageError(
                 "the received Raft snapshot is invalid: it does not start with a header",
             )));
         };
@@ -358,7 +366,7 @@ impl RaftService for RaftRouter {
         &self,
         request: Request<v1::RaftBarrierRequest>,
     ) -> Result<Response<v1::RaftBarrierResponse>, Status> {
-        dispatch!(self, barrier, request)
+        dispatch!(self, read_barrier, request)
     }
 
     async fn standing(
@@ -372,7 +380,7 @@ impl RaftService for RaftRouter {
         &self,
         request: Request<v1::RaftCatchUpRequest>,
     ) -> Result<Response<v1::RaftCatchUpResponse>, Status> {
-        dispatch!(self, catch_up, request)
+        dispatch!(self, wait_for_applied, request)
     }
 
     async fn transfer_leader(
@@ -389,17 +397,17 @@ async fn receive_snapshot(
     snapshot_header: &v1::RaftSnapshotBegin,
 ) -> Result<Vec<u8>, Status> {
     if snapshot_header.length > MAX_SNAPSHOT_BYTES {
-        return Err(invalid_argument(InvalidMessageError("the snapshot exceeds 1 GiB")));
+        return Err(invalid_argument_status(InvalidMessageError("the snapshot exceeds 1 GiB")));
     }
     let mut snapshot_bytes = Vec::new();
     while let Some(message) = chunks.message().await? {
         let Some(Chunk::Data(data)) = message.chunk else {
-            return Err(invalid_argument(InvalidMessageError(
+            return Err(invalid_argument_status(InvalidMessageError(
                 "the received Raft snapshot is invalid: one of its chunks has no data",
             )));
         };
         if (snapshot_bytes.len() + data.len()) as u64 > snapshot_header.length {
-            return Err(invalid_argument(InvalidMessageError(
+            return Err(invalid_argument_status(InvalidMessageError(
                 "the received Raft snapshot is longer than its declared size",
             )));
         }
@@ -408,7 +416,7 @@ async fn receive_snapshot(
     if snapshot_bytes.len() as u64 != snapshot_header.length
         || crc32c::crc32c(&snapshot_bytes) != snapshot_header.crc32c
     {
-        return Err(invalid_argument(InvalidMessageError(
+        return Err(invalid_argument_status(InvalidMessageError(
             "the snapshot was truncated or corrupted in transit",
         )));
     }

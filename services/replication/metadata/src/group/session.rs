@@ -12,31 +12,31 @@ use openraft::errors::Fatal;
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, Semaphore};
 
-use super::StartError;
-use super::config::{Config, FatalHandler};
-use super::network::Network;
-use super::peers::{PeerChannels, Peers};
+use super::RaftStartError;
+use super::config::{FatalErrorHandler, RaftGroupConfig};
+use super::network::RaftPeerFactory;
+use super::peers::{PeerChannels, RaftPeers};
 use crate::machine::StateMachine;
 use crate::raft::TypeConfig;
-use crate::store::{StateMachineStore, Store};
+use crate::store::{RaftStore, StateMachineStore};
 
 pub(super) type GroupRaft<M> = Raft<TypeConfig, StateMachineStore<M>>;
 
 /// State shared by all handles of a group.
 pub(super) struct SharedGroupState<M: StateMachine> {
-    pub config: Config,
-    pub store: Store<M>,
-    pub peers: Arc<Peers<M>>,
+    pub config: RaftGroupConfig,
+    pub store: RaftStore<M>,
+    pub peers: Arc<RaftPeers<M>>,
     pub runtime: Handle,
     /// Allows one incoming snapshot at a time, because each is buffered in memory.
     pub snapshot_install_permit: Semaphore,
     /// The leader whose append was last accepted, and when. Tracked here because Raft's own metrics keep naming a dead
     /// leader until a later vote, which may never come.
     pub last_leader_contact: parking_lot::Mutex<Option<(NodeId, Instant)>>,
-    pub lease: parking_lot::Mutex<ReadLease>,
+    pub read_lease: parking_lot::Mutex<ReadLease>,
     pub accepts_leadership: AtomicBool,
-    on_fatal: FatalHandler,
-    session: ArcSwapOption<RaftSession<M>>,
+    on_fatal: FatalErrorHandler,
+    running_raft: ArcSwapOption<RunningRaft<M>>,
     lifecycle_lock: Mutex<()>,
 }
 
@@ -48,21 +48,26 @@ pub(super) struct ReadLease {
     pub renewal_failed_in_term: Option<u64>,
 }
 
-struct RaftSession<M: StateMachine> {
+struct RunningRaft<M: StateMachine> {
     raft: GroupRaft<M>,
     /// Set before Raft is stopped deliberately.
-    stopping: Arc<AtomicBool>,
+    is_stopping: Arc<AtomicBool>,
 }
 
 impl<M: StateMachine> SharedGroupState<M> {
     pub(super) fn new(
-        config: Config,
-        store: Store<M>,
+        config: RaftGroupConfig,
+        store: RaftStore<M>,
         channels: Arc<dyn PeerChannels>,
-        on_fatal: FatalHandler,
+        on_fatal: FatalErrorHandler,
         runtime: Handle,
     ) -> Arc<Self> {
-        let peers = Arc::new(Peers::new(config.node_identity(), config.generation, channels, store.clone()));
+        let peers = Arc::new(RaftPeers::new(
+            config.node_identity(),
+            config.group_generation,
+            channels,
+            store.clone(),
+        ));
         Arc::new(Self {
             config,
             store,
@@ -70,42 +75,42 @@ impl<M: StateMachine> SharedGroupState<M> {
             runtime,
             snapshot_install_permit: Semaphore::new(1),
             last_leader_contact: parking_lot::Mutex::new(None),
-            lease: parking_lot::Mutex::default(),
+            read_lease: parking_lot::Mutex::default(),
             accepts_leadership: AtomicBool::new(true),
             on_fatal,
-            session: ArcSwapOption::empty(),
+            running_raft: ArcSwapOption::empty(),
             lifecycle_lock: Mutex::new(()),
         })
     }
 
     /// Returns the Raft instance, or `None` if it is stopped.
     pub(super) fn running_raft(&self) -> Option<GroupRaft<M>> {
-        self.session.load().as_ref().map(|session| session.raft.clone())
+        self.running_raft.load().as_ref().map(|session| session.raft.clone())
     }
 
     /// Starts Raft if it is stopped. Must run on the group's runtime.
-    pub(super) async fn start(&self) -> Result<(), StartError> {
+    pub(super) async fn start(&self) -> Result<(), RaftStartError> {
         let _guard = self.lifecycle_lock.lock().await;
-        if self.session.load().is_some() {
+        if self.running_raft.load().is_some() {
             return Ok(());
         }
         let config = Arc::new(self.config.to_openraft_config(M::RAFT_GROUP_NAME)?);
-        let network = Network::new(Arc::clone(&self.peers), self.config.min_election_timeout);
+        let network = RaftPeerFactory::new(Arc::clone(&self.peers), self.config.min_election_timeout);
         let id = u64::from(self.config.node.0);
-        let raft = Raft::new(id, config, network, self.store.log_store(), self.store.machine_store())
+        let raft = Raft::new(id, config, network, self.store.log_store(), self.store.state_machine_store())
             .await
-            .map_err(|error| StartError::Raft(error.to_string()))?;
+            .map_err(|error| RaftStartError::Raft(error.to_string()))?;
         let is_stopping = Arc::new(AtomicBool::new(false));
         self.runtime.spawn(monitor_raft(raft.clone(), Arc::clone(&is_stopping), Arc::clone(&self.on_fatal)));
-        self.session.store(Some(Arc::new(RaftSession { raft, stopping: is_stopping })));
+        self.running_raft.store(Some(Arc::new(RunningRaft { raft, is_stopping })));
         Ok(())
     }
 
     /// Stops Raft. Must run on the group's runtime.
     pub(super) async fn stop(&self) {
         let _guard = self.lifecycle_lock.lock().await;
-        if let Some(session) = self.session.swap(None) {
-            session.stopping.store(true, Ordering::SeqCst);
+        if let Some(session) = self.running_raft.swap(None) {
+            session.is_stopping.store(true, Ordering::SeqCst);
             if let Err(error) = session.raft.shutdown().await {
                 tracing::warn!(group = M::RAFT_GROUP_NAME, %error, "Raft did not shut down cleanly");
             }
@@ -114,8 +119,8 @@ impl<M: StateMachine> SharedGroupState<M> {
 
     /// Marks the session as stopping, so that the imminent runtime shutdown is not reported as a failure.
     pub(super) fn mark_stopping(&self) {
-        if let Some(session) = self.session.swap(None) {
-            session.stopping.store(true, Ordering::SeqCst);
+        if let Some(session) = self.running_raft.swap(None) {
+            session.is_stopping.store(true, Ordering::SeqCst);
         }
     }
 }
@@ -124,7 +129,7 @@ impl<M: StateMachine> SharedGroupState<M> {
 async fn monitor_raft<M: StateMachine>(
     raft: GroupRaft<M>,
     stopping: Arc<AtomicBool>,
-    on_fatal: FatalHandler,
+    on_fatal: FatalErrorHandler,
 ) {
     let mut metrics = raft.metrics();
     drop(raft);

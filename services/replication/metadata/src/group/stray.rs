@@ -5,7 +5,7 @@ use meridian_types::{ClusterUuid, NodeId, Timestamp};
 
 /// The sender and addressee of a Raft message that was rejected because it was addressed to another disk UUID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct StrayMessage {
+pub struct MisaddressedMessage {
     /// The sender's cluster.
     pub cluster: ClusterUuid,
     /// When the sender's cluster was bootstrapped. `None` if the sender runs release 0.2.0 or earlier.
@@ -14,7 +14,7 @@ pub struct StrayMessage {
     pub to_node: NodeId,
 }
 
-impl StrayMessage {
+impl MisaddressedMessage {
     /// Returns whether the sender belongs to an earlier bootstrap of `cluster` than the local node does.
     /// `bootstrapped_at` is the time of the local node's bootstrap.
     pub fn is_from_earlier_bootstrap(
@@ -42,7 +42,7 @@ mod tests {
     #[test]
     fn detects_only_earlier_bootstrap_of_same_cluster() {
         let is_earlier_bootstrap = |cluster: u128, bootstrapped_at: Option<u64>, to: u32| {
-            let message = StrayMessage {
+            let message = MisaddressedMessage {
                 cluster: ClusterUuid(Uuid::from_u128(cluster)),
                 bootstrapped_at: bootstrapped_at.map(Timestamp),
                 from_node: NodeId(2),

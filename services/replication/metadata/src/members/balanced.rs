@@ -7,15 +7,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use meridian_types::{NodeId, RegionId};
 
-use super::{DesiredMember, LeaderView, MemberState, VoterPolicy};
+use super::{DesiredMember, LeaderMembershipView, MemberState, VoterPolicy};
 
 /// Returns the largest odd set of voters from `voting_regions` in which, if there are three or more regions, no region
 /// has half of the votes. Only current voters and caught-up learners qualify. If there are none, the voters stay.
-pub fn balanced_voters(
+pub fn region_balanced_voters(
     voting_regions: &BTreeSet<RegionId>,
     desired_members: &BTreeMap<NodeId, DesiredMember>,
     leader: NodeId,
-    view: &LeaderView,
+    view: &LeaderMembershipView,
 ) -> BTreeSet<NodeId> {
     // Prefer the current voters, so that the result is stable. Among them, prefer the leader, because demoting it
     // causes an election.
@@ -59,7 +59,7 @@ mod tests {
     struct Cluster {
         members: BTreeMap<NodeId, DesiredMember>,
         voting_regions: BTreeSet<RegionId>,
-        view: LeaderView,
+        view: LeaderMembershipView,
     }
 
     impl Cluster {
@@ -71,16 +71,17 @@ mod tests {
                     members.insert(NodeId(u32::from(region) * 10 + index), member);
                 }
             }
-            let view = LeaderView {
+            let view = LeaderMembershipView {
                 voters: voters.iter().copied().map(NodeId).collect(),
                 members: members.keys().map(|node| (*node, MemberState::CaughtUp)).collect(),
-                is_joint: false,
+                is_joint_consensus: false,
             };
             Self { voting_regions: members.values().map(|member| member.region).collect(), members, view }
         }
 
         fn voters(&self, leader: u32) -> Vec<u32> {
-            let voters = balanced_voters(&self.voting_regions, &self.members, NodeId(leader), &self.view);
+            let voters =
+                region_balanced_voters(&self.voting_regions, &self.members, NodeId(leader), &self.view);
             voters.into_iter().map(|node| node.0).collect()
         }
     }

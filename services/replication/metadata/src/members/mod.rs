@@ -13,7 +13,7 @@ use std::fmt;
 
 use meridian_types::{NodeId, RegionId, listed};
 
-pub use balanced::balanced_voters;
+pub use balanced::region_balanced_voters;
 pub use quorum_status::QuorumStatus;
 
 /// Determines how many nodes of a group vote.
@@ -56,15 +56,15 @@ pub enum MemberState {
 
 /// The group's membership, as seen by the leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct LeaderView {
+pub struct LeaderMembershipView {
     pub voters: BTreeSet<NodeId>,
     /// All voters and learners, including the leader.
     pub members: BTreeMap<NodeId, MemberState>,
     /// Whether an interrupted change left the group in joint consensus.
-    pub is_joint: bool,
+    pub is_joint_consensus: bool,
 }
 
-impl LeaderView {
+impl LeaderMembershipView {
     fn has_state(&self, node: NodeId, state: MemberState) -> bool {
         self.members.get(&node) == Some(&state)
     }
@@ -78,7 +78,7 @@ impl LeaderView {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MembershipStep {
     /// Completes a membership change that was interrupted in joint consensus.
-    FinishJoint,
+    FinishJointConsensus,
     AddLearner(NodeId),
     /// Replaces the voter set.
     SetVoters(BTreeSet<NodeId>),
@@ -88,7 +88,7 @@ pub enum MembershipStep {
 impl fmt::Display for MembershipStep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::FinishJoint => f.write_str("finish the previous change"),
+            Self::FinishJointConsensus => f.write_str("finish the previous change"),
             Self::AddLearner(node) => write!(f, "add node {node} as a learner"),
             Self::SetVoters(voters) => write!(f, "voters: {}", listed(voters)),
             Self::RemoveLearner(node) => write!(f, "remove learner {node}"),
@@ -100,23 +100,23 @@ impl fmt::Display for MembershipStep {
 pub fn next_membership_step(
     policy: VoterPolicy,
     desired_members: &BTreeMap<NodeId, DesiredMember>,
-    view: &LeaderView,
+    view: &LeaderMembershipView,
 ) -> Option<MembershipStep> {
-    step_towards(desired_voters(policy, desired_members, view), desired_members, view)
+    next_step_towards_voters(desired_voters(policy, desired_members, view), desired_members, view)
 }
 
 /// Returns the next membership change towards `voters`, or `None` if none is needed or possible now.
-pub fn step_towards(
+pub fn next_step_towards_voters(
     voters: BTreeSet<NodeId>,
     desired_members: &BTreeMap<NodeId, DesiredMember>,
-    view: &LeaderView,
+    view: &LeaderMembershipView,
 ) -> Option<MembershipStep> {
     // No desired nodes means that the state machine is not bootstrapped yet, so change nothing.
     if desired_members.is_empty() {
         return None;
     }
-    if view.is_joint {
-        return Some(MembershipStep::FinishJoint);
+    if view.is_joint_consensus {
+        return Some(MembershipStep::FinishJointConsensus);
     }
     if let Some((node, _)) = desired_members.iter().find(|(node, _)| !view.members.contains_key(node)) {
         return Some(MembershipStep::AddLearner(*node));
@@ -137,7 +137,7 @@ pub fn step_towards(
 fn desired_voters(
     policy: VoterPolicy,
     desired_members: &BTreeMap<NodeId, DesiredMember>,
-    view: &LeaderView,
+    view: &LeaderMembershipView,
 ) -> BTreeSet<NodeId> {
     let regions: BTreeSet<RegionId> = desired_members.values().map(|node| node.region).collect();
     let max_per_region = policy.voters_per_region(regions.len());

@@ -16,7 +16,12 @@ fn node_set(nodes: &[u32]) -> BTreeSet<NodeId> {
     nodes.iter().map(|&id| NodeId(id)).collect()
 }
 
-fn leader_view(voters: &[u32], caught_up: &[u32], lagging: &[u32], unreachable: &[u32]) -> LeaderView {
+fn leader_view(
+    voters: &[u32],
+    caught_up: &[u32],
+    lagging: &[u32],
+    unreachable: &[u32],
+) -> LeaderMembershipView {
     let pair_with_state = |nodes: &[u32], member_state| {
         nodes.iter().map(move |&id| (NodeId(id), member_state)).collect::<Vec<_>>()
     };
@@ -25,7 +30,11 @@ fn leader_view(voters: &[u32], caught_up: &[u32], lagging: &[u32], unreachable: 
         pair_with_state(lagging, MemberState::Lagging),
         pair_with_state(unreachable, MemberState::Unreachable),
     ];
-    LeaderView { voters: node_set(voters), members: members.into_iter().flatten().collect(), is_joint: false }
+    LeaderMembershipView {
+        voters: node_set(voters),
+        members: members.into_iter().flatten().collect(),
+        is_joint_consensus: false,
+    }
 }
 
 const THREE_US_NODES: &[(u32, u16)] = &[(1, 1), (2, 1), (3, 1)];
@@ -173,11 +182,11 @@ fn no_region_gains_half_of_catalog_votes() {
 #[test]
 fn finishes_joint_change_first_and_removes_learners_last() {
     let mut joint_view = leader_view(&[1, 2, 3, 4], &[1, 2, 3, 4], &[], &[]);
-    joint_view.is_joint = true;
+    joint_view.is_joint_consensus = true;
     let four_desired_nodes = desired_with_extra(THREE_US_NODES, &[(4, 1)]);
     assert_eq!(
         next_membership_step(VoterPolicy::Placement, &four_desired_nodes, &joint_view),
-        Some(MembershipStep::FinishJoint)
+        Some(MembershipStep::FinishJointConsensus)
     );
     let view_with_obsolete_learner = leader_view(&[1, 2, 3], &[1, 2, 3], &[], &[4]);
     assert_eq!(
@@ -238,7 +247,7 @@ proptest! {
                 step_count += 1;
                 prop_assert!(step_count < 40, "it does not come to rest: {step:?}, {view:?}");
                 match step {
-                    MembershipStep::FinishJoint => prop_assert!(false, "no change was cut short"),
+                    MembershipStep::FinishJointConsensus => prop_assert!(false, "no change was cut short"),
                     MembershipStep::AddLearner(node) => {
                         let member_state = if dead_nodes.contains(&node.0) { MemberState::Unreachable } else { MemberState::CaughtUp };
                         prop_assert_eq!(view.members.insert(node, member_state), None);

@@ -4,7 +4,7 @@
 use meridian_types::{NodeId, ShardId};
 
 use super::command::{Command, PlacementChange};
-use super::reply::{Outcome, PlacementError, PlacementErrorCode as Code, Reply, placement_error};
+use super::reply::{ChangeOutcome, PlacementError, PlacementErrorCode as Code, Reply, placement_error};
 use super::rows::{NodeRow, ShardRow};
 use super::state::Placement;
 
@@ -18,7 +18,7 @@ impl Placement {
     ///
     /// # Errors
     /// [`PlacementError`] if the change is rejected. The state is then unchanged.
-    pub fn apply_change(&mut self, change: PlacementChange) -> Outcome {
+    pub fn apply_change(&mut self, change: PlacementChange) -> ChangeOutcome {
         if self.region_info.is_none() && !matches!(change, PlacementChange::Bootstrap(_)) {
             return Err(placement_error(
                 Code::NotFounded,
@@ -28,29 +28,37 @@ impl Placement {
         match change {
             PlacementChange::Bootstrap(bootstrap) => self.bootstrap(bootstrap),
             PlacementChange::JoinNode(join) => self.join(join),
-            PlacementChange::Drain { node } => self.drain(node),
-            PlacementChange::Undrain { node } => self.undrain(node),
+            PlacementChange::DrainNode { node } => self.drain(node),
+            PlacementChange::UndrainNode { node } => self.undrain(node),
             PlacementChange::RemoveNode { node } => self.remove_node(node),
-            PlacementChange::SetReplication { replicas } => self.set_replication(replicas),
+            PlacementChange::SetReplicationFactor { replicas } => self.set_replication_factor(replicas),
             PlacementChange::CreateShard { shard, members } => self.create_shard(shard, members),
             PlacementChange::RemoveShard(shard) => {
                 self.shards.remove(&shard);
                 Ok(())
             }
             PlacementChange::BeginEpoch { shard, epoch } => self.begin_epoch(shard, epoch),
-            PlacementChange::Elect { shard, epoch, node, boot } => self.elect(shard, epoch, node, boot),
-            PlacementChange::SetLearner { shard, version, node } => self.set_learner(shard, version, node),
-            PlacementChange::ChangeReplicaSet { shard, version, members } => {
-                self.change_members(shard, version, members)
+            PlacementChange::Elect { shard, epoch, node, boot_number } => {
+                self.elect(shard, epoch, node, boot_number)
             }
-            PlacementChange::FinishSetChange { shard, epoch } => self.finish_set_change(shard, epoch),
-            PlacementChange::Move { shard, from, to } => self.begin_move(shard, from, to),
-            PlacementChange::CancelMove { shard } => self.cancel_move(shard),
-            PlacementChange::PutSkip(skip) => {
-                self.put_skip(skip);
+            PlacementChange::SetLearner { shard, replica_set_version, node } => {
+                self.set_learner(shard, replica_set_version, node)
+            }
+            PlacementChange::ChangeReplicaSet { shard, replica_set_version, members } => {
+                self.change_replica_set(shard, replica_set_version, members)
+            }
+            PlacementChange::FinishReplicaSetChange { shard, epoch } => {
+                self.finish_replica_set_change(shard, epoch)
+            }
+            PlacementChange::MoveReplica { shard, from_node, to_node } => {
+                self.begin_replica_move(shard, from_node, to_node)
+            }
+            PlacementChange::CancelReplicaMove { shard } => self.cancel_replica_move(shard),
+            PlacementChange::PutSkippedTransaction(skip) => {
+                self.put_skipped_transaction(skip);
                 Ok(())
             }
-            PlacementChange::RemoveSkip(skip) => {
+            PlacementChange::RemoveSkippedTransaction(skip) => {
                 self.skipped_transactions.remove(&(skip.lane, skip.first_offset));
                 Ok(())
             }
@@ -58,7 +66,7 @@ impl Placement {
     }
 
     pub(super) fn require_node(&mut self, id: NodeId) -> Result<&mut NodeRow, PlacementError> {
-        self.nodes.get_mut(&id).ok_or_else(|| node_not_found(id))
+        self.nodes.get_mut(&id).ok_or_else(|| node_not_found_error(id))
     }
 
     pub(super) fn require_shard(&self, id: ShardId) -> Result<&ShardRow, PlacementError> {
@@ -72,7 +80,7 @@ impl Placement {
     }
 }
 
-pub(super) fn node_not_found(id: NodeId) -> PlacementError {
+pub(super) fn node_not_found_error(id: NodeId) -> PlacementError {
     placement_error(
         Code::NodeNotFound,
         format!("node {id} is not in this region: add it first, or choose a node from `meridian node list`"),

@@ -15,17 +15,17 @@ pub struct Command {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PlacementChange {
     /// Bootstraps the region. Valid only as the first change.
-    Bootstrap(Bootstrap),
+    Bootstrap(BootstrapPlacement),
     /// Adds a node, or updates a known node's addresses.
     JoinNode(JoinRequest),
     /// Moves all replicas off a node.
-    Drain { node: NodeId },
+    DrainNode { node: NodeId },
     /// Lets a node take replicas again.
-    Undrain { node: NodeId },
+    UndrainNode { node: NodeId },
     /// Removes a drained node. Its id and disk are rejected permanently.
     RemoveNode { node: NodeId },
     /// Sets the replication factor. Replica sets adjust one node at a time.
-    SetReplication {
+    SetReplicationFactor {
         /// The number of replicas per shard. At least 1, and at most the number of active nodes.
         replicas: u8,
     },
@@ -50,13 +50,13 @@ pub enum PlacementChange {
         /// The new leader, which must be a member.
         node: NodeId,
         /// The node's boot number when it promised the epoch. The election becomes void once the node restarts.
-        boot: Boot,
+        boot_number: Boot,
     },
     /// Sets or clears the shard's learner.
     SetLearner {
         shard: ShardId,
         /// Must match the replica set's current version.
-        version: SetVersion,
+        replica_set_version: SetVersion,
         /// `None` clears the learner.
         node: Option<NodeId>,
     },
@@ -64,37 +64,37 @@ pub enum PlacementChange {
     ChangeReplicaSet {
         shard: ShardId,
         /// The version of the replica set to be changed. Must match the set's current version.
-        version: SetVersion,
+        replica_set_version: SetVersion,
         /// The new replica set.
         members: Vec<NodeId>,
     },
     /// Completes a replica set change by dropping the previous set, once a leader elected by the new set has committed
     /// a frame.
-    FinishSetChange {
+    FinishReplicaSetChange {
         shard: ShardId,
         /// The epoch of the leader that the new set elected, and that has committed a frame.
         epoch: LeaderEpoch,
     },
     /// An operator's request to move a replica.
-    Move {
+    MoveReplica {
         shard: ShardId,
         /// The member to replace.
-        from: NodeId,
+        from_node: NodeId,
         /// The node that receives the replica.
-        to: NodeId,
+        to_node: NodeId,
     },
-    /// Cancels a [`PlacementChange::Move`].
-    CancelMove { shard: ShardId },
+    /// Cancels a [`PlacementChange::MoveReplica`].
+    CancelReplicaMove { shard: ShardId },
     /// Creates or updates the record of a skipped transaction: an open transaction of another region for which readers
     /// no longer wait.
-    PutSkip(SkippedTransaction),
+    PutSkippedTransaction(SkippedTransaction),
     /// Removes the record of a skipped transaction.
-    RemoveSkip(SkippedTransaction),
+    RemoveSkippedTransaction(SkippedTransaction),
 }
 
 /// The change that bootstraps a region's placement.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Bootstrap {
+pub struct BootstrapPlacement {
     /// The cluster that the region belongs to.
     pub cluster: ClusterUuid,
     pub region: RegionId,

@@ -5,7 +5,7 @@ use meridian_wire::v1;
 use meridian_wire::v1::placement_change::Change as Wire;
 use uuid::Uuid;
 
-use super::command::{Bootstrap, Command, JoinRequest, PlacementChange};
+use super::command::{BootstrapPlacement, Command, JoinRequest, PlacementChange};
 use super::reply::{PlacementError, PlacementErrorCode, Reply, malformed_error};
 
 pub(super) fn parse_uuid(field: &str, text: &str) -> Result<Uuid, PlacementError> {
@@ -15,7 +15,7 @@ pub(super) fn parse_uuid(field: &str, text: &str) -> Result<Uuid, PlacementError
     }
 }
 
-pub(super) fn narrow_int<T: TryFrom<u32>>(field: &str, value: u32) -> Result<T, PlacementError> {
+pub(super) fn narrow_int_field<T: TryFrom<u32>>(field: &str, value: u32) -> Result<T, PlacementError> {
     T::try_from(value).map_err(|_| malformed_error(format!("{field} {value} is out of range")))
 }
 
@@ -44,10 +44,10 @@ impl From<&PlacementChange> for v1::PlacementChange {
         let change = match change {
             PlacementChange::Bootstrap(bootstrap) => Wire::Found(bootstrap.into()),
             PlacementChange::JoinNode(join) => Wire::Join(join.into()),
-            PlacementChange::Drain { node } => Wire::Drain(v1::PlacementDrain { node: node.0 }),
-            PlacementChange::Undrain { node } => Wire::Undrain(v1::PlacementUndrain { node: node.0 }),
+            PlacementChange::DrainNode { node } => Wire::Drain(v1::PlacementDrain { node: node.0 }),
+            PlacementChange::UndrainNode { node } => Wire::Undrain(v1::PlacementUndrain { node: node.0 }),
             PlacementChange::RemoveNode { node } => Wire::Remove(v1::PlacementRemove { node: node.0 }),
-            PlacementChange::SetReplication { replicas } => {
+            PlacementChange::SetReplicationFactor { replicas } => {
                 Wire::SetReplication(v1::PlacementSetReplication { replicas: u32::from(*replicas) })
             }
             PlacementChange::CreateShard { shard, members } => Wire::Create(v1::PlacementCreate {
@@ -57,36 +57,40 @@ impl From<&PlacementChange> for v1::PlacementChange {
             PlacementChange::BeginEpoch { shard, epoch } => {
                 Wire::Begin(v1::PlacementBegin { shard: Some((*shard).into()), epoch: epoch.0 })
             }
-            PlacementChange::Elect { shard, epoch, node, boot } => Wire::Elect(v1::PlacementElect {
+            PlacementChange::Elect { shard, epoch, node, boot_number } => Wire::Elect(v1::PlacementElect {
                 shard: Some((*shard).into()),
                 epoch: epoch.0,
                 node: node.0,
-                boot: boot.0,
+                boot: boot_number.0,
             }),
-            PlacementChange::SetLearner { shard, version, node } => Wire::Learner(v1::PlacementLearner {
-                shard: Some((*shard).into()),
-                version: version.0,
-                node: node.map(|node| node.0),
-            }),
-            PlacementChange::ChangeReplicaSet { shard, version, members } => {
+            PlacementChange::SetLearner { shard, replica_set_version, node } => {
+                Wire::Learner(v1::PlacementLearner {
+                    shard: Some((*shard).into()),
+                    version: replica_set_version.0,
+                    node: node.map(|node| node.0),
+                })
+            }
+            PlacementChange::ChangeReplicaSet { shard, replica_set_version, members } => {
                 Wire::ChangeSet(v1::PlacementChangeSet {
                     shard: Some((*shard).into()),
-                    version: version.0,
+                    version: replica_set_version.0,
                     members: nodes_to_wire(members),
                 })
             }
-            PlacementChange::FinishSetChange { shard, epoch } => {
+            PlacementChange::FinishReplicaSetChange { shard, epoch } => {
                 Wire::Settle(v1::PlacementSettle { shard: Some((*shard).into()), epoch: epoch.0 })
             }
-            PlacementChange::Move { shard, from, to } => {
-                Wire::Move(v1::PlacementMove { shard: Some((*shard).into()), from: from.0, to: to.0 })
-            }
-            PlacementChange::CancelMove { shard } => {
+            PlacementChange::MoveReplica { shard, from_node, to_node } => Wire::Move(v1::PlacementMove {
+                shard: Some((*shard).into()),
+                from: from_node.0,
+                to: to_node.0,
+            }),
+            PlacementChange::CancelReplicaMove { shard } => {
                 Wire::CancelMove(v1::PlacementCancelMove { shard: Some((*shard).into()) })
             }
             PlacementChange::RemoveShard(shard) => Wire::RemoveShard((*shard).into()),
-            PlacementChange::PutSkip(skip) => Wire::PutSkip(skip.into()),
-            PlacementChange::RemoveSkip(skip) => Wire::ForgetSkip(skip.into()),
+            PlacementChange::PutSkippedTransaction(skip) => Wire::PutSkip(skip.into()),
+            PlacementChange::RemoveSkippedTransaction(skip) => Wire::ForgetSkip(skip.into()),
         };
         Self { change: Some(change) }
     }
@@ -99,11 +103,11 @@ impl TryFrom<v1::PlacementChange> for PlacementChange {
         Ok(match wire.change.ok_or_else(|| malformed_error("the change is empty"))? {
             Wire::Found(bootstrap) => Self::Bootstrap(bootstrap.try_into()?),
             Wire::Join(join) => Self::JoinNode(join.try_into()?),
-            Wire::Drain(drain) => Self::Drain { node: NodeId(drain.node) },
-            Wire::Undrain(undrain) => Self::Undrain { node: NodeId(undrain.node) },
+            Wire::Drain(drain) => Self::DrainNode { node: NodeId(drain.node) },
+            Wire::Undrain(undrain) => Self::UndrainNode { node: NodeId(undrain.node) },
             Wire::Remove(remove) => Self::RemoveNode { node: NodeId(remove.node) },
             Wire::SetReplication(set) => {
-                Self::SetReplication { replicas: narrow_int("replicas", set.replicas)? }
+                Self::SetReplicationFactor { replicas: narrow_int_field("replicas", set.replicas)? }
             }
             Wire::Create(create) => Self::CreateShard {
                 shard: shard_from_wire_ref(create.shard)?,
@@ -116,37 +120,37 @@ impl TryFrom<v1::PlacementChange> for PlacementChange {
                 shard: shard_from_wire_ref(elect.shard)?,
                 epoch: LeaderEpoch(elect.epoch),
                 node: NodeId(elect.node),
-                boot: Boot(elect.boot),
+                boot_number: Boot(elect.boot),
             },
             Wire::Learner(learner) => Self::SetLearner {
                 shard: shard_from_wire_ref(learner.shard)?,
-                version: SetVersion(learner.version),
+                replica_set_version: SetVersion(learner.version),
                 node: learner.node.map(NodeId),
             },
             Wire::ChangeSet(change) => Self::ChangeReplicaSet {
                 shard: shard_from_wire_ref(change.shard)?,
-                version: SetVersion(change.version),
+                replica_set_version: SetVersion(change.version),
                 members: nodes_from_wire(change.members),
             },
-            Wire::Settle(settle) => Self::FinishSetChange {
+            Wire::Settle(settle) => Self::FinishReplicaSetChange {
                 shard: shard_from_wire_ref(settle.shard)?,
                 epoch: LeaderEpoch(settle.epoch),
             },
-            Wire::Move(move_request) => Self::Move {
+            Wire::Move(move_request) => Self::MoveReplica {
                 shard: shard_from_wire_ref(move_request.shard)?,
-                from: NodeId(move_request.from),
-                to: NodeId(move_request.to),
+                from_node: NodeId(move_request.from),
+                to_node: NodeId(move_request.to),
             },
-            Wire::CancelMove(cancel) => Self::CancelMove { shard: shard_from_wire_ref(cancel.shard)? },
+            Wire::CancelMove(cancel) => Self::CancelReplicaMove { shard: shard_from_wire_ref(cancel.shard)? },
             Wire::RemoveShard(shard) => Self::RemoveShard(shard_from_wire_ref(Some(shard))?),
-            Wire::PutSkip(skip) => Self::PutSkip(skip.try_into()?),
-            Wire::ForgetSkip(skip) => Self::RemoveSkip(skip.try_into()?),
+            Wire::PutSkip(skip) => Self::PutSkippedTransaction(skip.try_into()?),
+            Wire::ForgetSkip(skip) => Self::RemoveSkippedTransaction(skip.try_into()?),
         })
     }
 }
 
-impl From<&Bootstrap> for v1::PlacementFound {
-    fn from(bootstrap: &Bootstrap) -> Self {
+impl From<&BootstrapPlacement> for v1::PlacementFound {
+    fn from(bootstrap: &BootstrapPlacement) -> Self {
         Self {
             cluster_uuid: bootstrap.cluster.to_string(),
             region: u32::from(bootstrap.region.0),
@@ -156,14 +160,14 @@ impl From<&Bootstrap> for v1::PlacementFound {
     }
 }
 
-impl TryFrom<v1::PlacementFound> for Bootstrap {
+impl TryFrom<v1::PlacementFound> for BootstrapPlacement {
     type Error = PlacementError;
 
     fn try_from(wire: v1::PlacementFound) -> Result<Self, PlacementError> {
         Ok(Self {
             cluster: ClusterUuid(parse_uuid("cluster uuid", &wire.cluster_uuid)?),
-            region: RegionId(narrow_int("region", wire.region)?),
-            replication_factor: narrow_int("replication", wire.replication)?,
+            region: RegionId(narrow_int_field("region", wire.region)?),
+            replication_factor: narrow_int_field("replication", wire.replication)?,
             nodes: wire.nodes.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
         })
     }

@@ -45,20 +45,20 @@ pub(super) fn node_from_wire(wire: v1::PlacementNode) -> Result<(NodeId, NodeRow
 pub(super) fn shard_to_wire(id: ShardId, row: &ShardRow) -> v1::PlacementShard {
     v1::PlacementShard {
         shard: Some(id.into()),
-        version: row.version.0,
+        version: row.replica_set_version.0,
         members: nodes_to_wire(&row.members),
         learner: row.learner.map(|node| node.0),
         previous: row.previous_members.as_deref().map(nodes_to_wire).unwrap_or_default(),
         changed_in: row.replica_set_change_epoch.0,
         begun: row.latest_epoch.0,
-        elected: row.last_elected.map(|elected| v1::PlacementElected {
+        elected: row.last_elected_leader.map(|elected| v1::PlacementElected {
             epoch: elected.epoch.0,
             node: elected.node.0,
-            boot: elected.boot.0,
+            boot: elected.boot_number.0,
         }),
         moving: row.pending_move.map(|requested_move| v1::PlacementMoving {
-            from: requested_move.from.0,
-            to: requested_move.to.0,
+            from: requested_move.from_node.0,
+            to: requested_move.to_node.0,
         }),
     }
 }
@@ -81,20 +81,20 @@ pub(super) fn shard_from_wire(wire: v1::PlacementShard) -> Result<(ShardId, Shar
         return Err(malformed_error(format!("shard {id} has no members")));
     }
     let row = ShardRow {
-        version: SetVersion(wire.version),
+        replica_set_version: SetVersion(wire.version),
         members,
         learner: wire.learner.map(NodeId),
         previous_members: (!previous_members.is_empty()).then_some(previous_members),
         replica_set_change_epoch: LeaderEpoch(wire.changed_in),
         latest_epoch: LeaderEpoch(wire.begun),
-        last_elected: wire.elected.map(|elected| ElectedLeader {
+        last_elected_leader: wire.elected.map(|elected| ElectedLeader {
             epoch: LeaderEpoch(elected.epoch),
             node: NodeId(elected.node),
-            boot: Boot(elected.boot),
+            boot_number: Boot(elected.boot),
         }),
         pending_move: wire.moving.map(|requested_move| ReplicaMove {
-            from: NodeId(requested_move.from),
-            to: NodeId(requested_move.to),
+            from_node: NodeId(requested_move.from),
+            to_node: NodeId(requested_move.to),
         }),
     };
     Ok((id, row))

@@ -6,14 +6,14 @@
 
 use meridian_types::{Boot, LeaderEpoch, NodeId, SetVersion, ShardId, counted};
 
-use super::apply::node_not_found;
-use super::reply::{Outcome, PlacementErrorCode as Code, placement_error};
+use super::apply::node_not_found_error;
+use super::reply::{ChangeOutcome, PlacementErrorCode as Code, placement_error};
 use super::rows::{ElectedLeader, ShardRow};
 use super::sets::sorted_members;
 use super::state::Placement;
 
 impl Placement {
-    pub(super) fn create_shard(&mut self, shard: ShardId, members: Vec<NodeId>) -> Outcome {
+    pub(super) fn create_shard(&mut self, shard: ShardId, members: Vec<NodeId>) -> ChangeOutcome {
         if self.shards.contains_key(&shard) {
             return Err(placement_error(
                 Code::AlreadyThere,
@@ -32,23 +32,23 @@ impl Placement {
             ));
         }
         if let Some(unknown_node) = members.iter().find(|node| !self.nodes.contains_key(node)) {
-            return Err(node_not_found(*unknown_node));
+            return Err(node_not_found_error(*unknown_node));
         }
         let row = ShardRow {
-            version: SetVersion(1),
+            replica_set_version: SetVersion(1),
             members,
             learner: None,
             previous_members: None,
             replica_set_change_epoch: LeaderEpoch(0),
             latest_epoch: LeaderEpoch(0),
-            last_elected: None,
+            last_elected_leader: None,
             pending_move: None,
         };
         self.shards.insert(shard, row);
         Ok(())
     }
 
-    pub(super) fn begin_epoch(&mut self, shard: ShardId, epoch: LeaderEpoch) -> Outcome {
+    pub(super) fn begin_epoch(&mut self, shard: ShardId, epoch: LeaderEpoch) -> ChangeOutcome {
         let row = self.shard_mut(shard)?;
         if epoch <= row.latest_epoch {
             return Err(placement_error(
@@ -64,7 +64,13 @@ impl Placement {
         Ok(())
     }
 
-    pub(super) fn elect(&mut self, shard: ShardId, epoch: LeaderEpoch, node: NodeId, boot: Boot) -> Outcome {
+    pub(super) fn elect(
+        &mut self,
+        shard: ShardId,
+        epoch: LeaderEpoch,
+        node: NodeId,
+        boot_number: Boot,
+    ) -> ChangeOutcome {
         let row = self.shard_mut(shard)?;
         if epoch != row.latest_epoch || epoch == LeaderEpoch(0) {
             return Err(placement_error(
@@ -75,7 +81,7 @@ impl Placement {
                 ),
             ));
         }
-        let elected = ElectedLeader { epoch, node, boot };
+        let elected = ElectedLeader { epoch, node, boot_number };
         match row.leader() {
             Some(leader) if leader == elected => return Ok(()),
             Some(leader) => {
@@ -96,11 +102,11 @@ impl Placement {
                 format!("node {node} has no replica of shard {shard} and cannot lead it; elect a member"),
             ));
         }
-        row.last_elected = Some(elected);
+        row.last_elected_leader = Some(elected);
         Ok(())
     }
 
-    pub(super) fn finish_set_change(&mut self, shard: ShardId, epoch: LeaderEpoch) -> Outcome {
+    pub(super) fn finish_replica_set_change(&mut self, shard: ShardId, epoch: LeaderEpoch) -> ChangeOutcome {
         let row = self.shard_mut(shard)?;
         if row.leader().is_none_or(|leader| leader.epoch != epoch) || epoch < row.replica_set_change_epoch {
             return Err(placement_error(

@@ -9,7 +9,7 @@ use super::command::{Command, PlacementChange};
 use super::convert::{reply_from_wire, reply_to_wire};
 use super::reply::Reply;
 use super::state::Placement;
-use crate::machine::{StateMachine, UnsupportedError};
+use crate::machine::{StateMachine, UnsupportedDataError};
 
 impl Command {
     /// Encodes the command for the Raft log.
@@ -21,20 +21,20 @@ impl Command {
 /// Decodes a reply of [`StateMachine::apply`].
 ///
 /// # Errors
-/// [`UnsupportedError`] if the bytes are not a reply.
-pub fn reply_from_bytes(bytes: &[u8]) -> Result<Reply, UnsupportedError> {
+/// [`UnsupportedDataError`] if the bytes are not a reply.
+pub fn reply_from_bytes(bytes: &[u8]) -> Result<Reply, UnsupportedDataError> {
     let wire_reply = v1::PlacementReply::decode(bytes)
-        .map_err(|e| UnsupportedError(format!("cannot decode the placement leader's reply: {e}")))?;
+        .map_err(|e| UnsupportedDataError(format!("cannot decode the placement leader's reply: {e}")))?;
     Ok(reply_from_wire(wire_reply))
 }
 
-fn decode_command(command: &[u8]) -> Result<v1::PlacementCommand, UnsupportedError> {
+fn decode_command(command: &[u8]) -> Result<v1::PlacementCommand, UnsupportedDataError> {
     let command = v1::PlacementCommand::decode(command).map_err(|e| {
-        UnsupportedError(format!("cannot decode a placement command: {e}; upgrade this node"))
+        UnsupportedDataError(format!("cannot decode a placement command: {e}; upgrade this node"))
     })?;
     if command.changes.iter().any(|change| change.change.is_none()) {
         // A change from a newer build decodes as `None`. Skipping it would make the replicas diverge.
-        return Err(UnsupportedError("unknown placement change; upgrade this node".into()));
+        return Err(UnsupportedDataError("unknown placement change; upgrade this node".into()));
     }
     Ok(command)
 }
@@ -42,11 +42,11 @@ fn decode_command(command: &[u8]) -> Result<v1::PlacementCommand, UnsupportedErr
 impl StateMachine for Placement {
     const RAFT_GROUP_NAME: &'static str = "placement";
 
-    fn check_supported(command: &[u8]) -> Result<(), UnsupportedError> {
+    fn check_supported(command: &[u8]) -> Result<(), UnsupportedDataError> {
         decode_command(command).map(|_| ())
     }
 
-    fn apply(&mut self, command: &[u8]) -> Result<Bytes, UnsupportedError> {
+    fn apply(&mut self, command: &[u8]) -> Result<Bytes, UnsupportedDataError> {
         let reply: Reply = decode_command(command)?
             .changes
             .into_iter()
@@ -59,7 +59,7 @@ impl StateMachine for Placement {
         self.to_bytes()
     }
 
-    fn restore(snapshot: &[u8]) -> Result<Self, UnsupportedError> {
+    fn restore(snapshot: &[u8]) -> Result<Self, UnsupportedDataError> {
         Self::from_bytes(snapshot)
     }
 
@@ -71,7 +71,7 @@ impl StateMachine for Placement {
         self.node(node).map(|row| row.disk)
     }
 
-    fn is_removed(&self, node: NodeId) -> bool {
-        Placement::is_removed(self, node)
+    fn is_node_removed(&self, node: NodeId) -> bool {
+        Placement::is_node_removed(self, node)
     }
 }

@@ -19,9 +19,9 @@ mod state;
 #[cfg(test)]
 mod tests;
 
-pub use command::{Bootstrap, Command, JoinRequest, PlacementChange};
+pub use command::{BootstrapPlacement, Command, JoinRequest, PlacementChange};
 pub use machine::reply_from_bytes;
-pub use reply::{Outcome, PlacementError, PlacementErrorCode, Reply};
+pub use reply::{ChangeOutcome, PlacementError, PlacementErrorCode, Reply};
 pub use rows::{
     ElectedLeader, NodeRow, NodeState, RegionInfo, ReplicaMove, ShardRow, SkippedTransaction, majority_size,
 };

@@ -4,9 +4,11 @@ use std::collections::BTreeSet;
 
 use meridian_types::{NodeId, counted, there_are};
 
-use super::apply::node_not_found;
-use super::command::{Bootstrap, JoinRequest};
-use super::reply::{Outcome, PlacementError, PlacementErrorCode as Code, malformed_error, placement_error};
+use super::apply::node_not_found_error;
+use super::command::{BootstrapPlacement, JoinRequest};
+use super::reply::{
+    ChangeOutcome, PlacementError, PlacementErrorCode as Code, malformed_error, placement_error,
+};
 use super::rows::{NodeRow, NodeState, RegionInfo};
 use super::state::Placement;
 
@@ -14,7 +16,7 @@ use super::state::Placement;
 const MAX_ADDRESS_BYTES: usize = 300;
 
 impl Placement {
-    pub(super) fn bootstrap(&mut self, request: Bootstrap) -> Outcome {
+    pub(super) fn bootstrap(&mut self, request: BootstrapPlacement) -> ChangeOutcome {
         if let Some(info) = self.region_info {
             return Err(placement_error(
                 Code::AlreadyFounded,
@@ -32,19 +34,22 @@ impl Placement {
         let mut seen_ids = BTreeSet::new();
         let mut seen_disks = BTreeSet::new();
         for node in &request.nodes {
-            check_join(node)?;
+            check_join_request(node)?;
             if !seen_ids.insert(node.node) || !seen_disks.insert(node.disk) {
                 return Err(malformed_error(format!("node {} or its disk is listed twice", node.node)));
             }
         }
-        let Bootstrap { cluster, region, replication_factor, nodes } = request;
+        let BootstrapPlacement { cluster, region, replication_factor, nodes } = request;
         self.region_info = Some(RegionInfo { cluster, region, replication_factor });
-        self.nodes = nodes.into_iter().map(|join| (join.node, node_row(join, NodeState::Active))).collect();
+        self.nodes = nodes
+            .into_iter()
+            .map(|join| (join.node, node_row_from_join_request(join, NodeState::Active)))
+            .collect();
         Ok(())
     }
 
-    pub(super) fn join(&mut self, join: JoinRequest) -> Outcome {
-        check_join(&join)?;
+    pub(super) fn join(&mut self, join: JoinRequest) -> ChangeOutcome {
+        check_join_request(&join)?;
         if self.removed_nodes.contains(&join.node) {
             return Err(placement_error(
                 Code::UsedId,
@@ -87,11 +92,11 @@ impl Placement {
             Some(existing) => existing.state,
             None => NodeState::Active,
         };
-        self.nodes.insert(join.node, node_row(join, node_state));
+        self.nodes.insert(join.node, node_row_from_join_request(join, node_state));
         Ok(())
     }
 
-    pub(super) fn drain(&mut self, node: NodeId) -> Outcome {
+    pub(super) fn drain(&mut self, node: NodeId) -> ChangeOutcome {
         if self.require_node(node)?.state == NodeState::Draining {
             return Ok(());
         }
@@ -126,7 +131,7 @@ impl Placement {
         Ok(())
     }
 
-    pub(super) fn set_replication(&mut self, replicas: u8) -> Outcome {
+    pub(super) fn set_replication_factor(&mut self, replicas: u8) -> ChangeOutcome {
         let active_node_count = self.nodes().filter(|(_, row)| row.state == NodeState::Active).count();
         if replicas == 0 {
             return Err(malformed_error(
@@ -149,16 +154,16 @@ impl Placement {
         Ok(())
     }
 
-    pub(super) fn undrain(&mut self, node: NodeId) -> Outcome {
+    pub(super) fn undrain(&mut self, node: NodeId) -> ChangeOutcome {
         self.require_node(node)?.state = NodeState::Active;
         Ok(())
     }
 
-    pub(super) fn remove_node(&mut self, node: NodeId) -> Outcome {
+    pub(super) fn remove_node(&mut self, node: NodeId) -> ChangeOutcome {
         if self.removed_nodes.contains(&node) {
             return Ok(());
         }
-        let row = self.nodes.get(&node).ok_or_else(|| node_not_found(node))?;
+        let row = self.nodes.get(&node).ok_or_else(|| node_not_found_error(node))?;
         let (state, disk) = (row.state, row.disk);
         if self.shards.values().any(|row| row.members == [node]) {
             let sole_replica_count = self.shards.values().filter(|row| row.members == [node]).count();
@@ -193,12 +198,12 @@ impl Placement {
     }
 }
 
-fn node_row(join: JoinRequest, state: NodeState) -> NodeRow {
+fn node_row_from_join_request(join: JoinRequest, state: NodeState) -> NodeRow {
     let JoinRequest { node: _, disk, peer_address, client_address } = join;
     NodeRow { disk, peer_address, client_address, state }
 }
 
-fn check_join(join: &JoinRequest) -> Result<(), PlacementError> {
+fn check_join_request(join: &JoinRequest) -> Result<(), PlacementError> {
     if join.node.0 == 0 || join.disk.0.is_nil() {
         return Err(malformed_error("a node needs an id of at least 1 and a disk UUID"));
     }

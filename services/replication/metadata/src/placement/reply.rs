@@ -3,10 +3,10 @@
 use meridian_wire::v1;
 
 /// The result of a command: one outcome per change, in order.
-pub type Reply = Vec<Outcome>;
+pub type Reply = Vec<ChangeOutcome>;
 
 /// The result of one change.
-pub type Outcome = Result<(), PlacementError>;
+pub type ChangeOutcome = Result<(), PlacementError>;
 
 /// Machine-readable reason for a rejected change.
 pub type PlacementErrorCode = v1::placement_refused::Code;

@@ -40,23 +40,23 @@ pub struct NodeRow {
 pub struct ElectedLeader {
     pub epoch: LeaderEpoch,
     pub node: NodeId,
-    pub boot: Boot,
+    pub boot_number: Boot,
 }
 
 /// An operator's request to move a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplicaMove {
     /// The member to replace.
-    pub from: NodeId,
+    pub from_node: NodeId,
     /// The node that receives the replica.
-    pub to: NodeId,
+    pub to_node: NodeId,
 }
 
 /// A shard's replica set and its leadership.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardRow {
     /// Version of the replica set, starting at 1.
-    pub version: SetVersion,
+    pub replica_set_version: SetVersion,
     /// The replica set, sorted and never empty.
     pub members: Vec<NodeId>,
     /// A node that replicates the log but does not count towards a majority yet.
@@ -69,7 +69,7 @@ pub struct ShardRow {
     /// The highest epoch started, or 0 if there is none.
     pub latest_epoch: LeaderEpoch,
     /// The last elected leader. Superseded if [`ShardRow::latest_epoch`] is higher.
-    pub last_elected: Option<ElectedLeader>,
+    pub last_elected_leader: Option<ElectedLeader>,
     /// A replica move that an operator requested and that has not finished.
     pub pending_move: Option<ReplicaMove>,
 }
@@ -77,7 +77,7 @@ pub struct ShardRow {
 impl ShardRow {
     /// Returns the leader elected in the latest epoch, if that election has finished.
     pub fn leader(&self) -> Option<ElectedLeader> {
-        self.last_elected.filter(|elected| elected.epoch == self.latest_epoch)
+        self.last_elected_leader.filter(|elected| elected.epoch == self.latest_epoch)
     }
 
     /// Whether the node is in the current or the previous replica set.
@@ -91,7 +91,7 @@ impl ShardRow {
     pub fn involves_node(&self, node: NodeId) -> bool {
         self.is_voter(node)
             || self.learner == Some(node)
-            || self.pending_move.is_some_and(|pending| pending.from == node || pending.to == node)
+            || self.pending_move.is_some_and(|pending| pending.from_node == node || pending.to_node == node)
     }
 
     /// Returns the members of the current and previous replica sets, sorted.
@@ -117,7 +117,7 @@ pub struct SkippedTransaction {
     pub lane_end_offset: Offset,
     pub skipped_at: Timestamp,
     /// When this region learned that the skipped transaction had committed after all. `None` if it has not.
-    pub committed_at: Option<Timestamp>,
+    pub commit_discovered_at: Option<Timestamp>,
 }
 
 /// Returns the size of a majority of `members`.

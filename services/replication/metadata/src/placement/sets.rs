@@ -2,8 +2,10 @@
 
 use meridian_types::{LeaderEpoch, NodeId, SetVersion, ShardId};
 
-use super::apply::node_not_found;
-use super::reply::{Outcome, PlacementError, PlacementErrorCode as Code, malformed_error, placement_error};
+use super::apply::node_not_found_error;
+use super::reply::{
+    ChangeOutcome, PlacementError, PlacementErrorCode as Code, malformed_error, placement_error,
+};
 use super::rows::{NodeState, ReplicaMove, ShardRow};
 use super::state::Placement;
 
@@ -13,7 +15,7 @@ impl Placement {
         shard: ShardId,
         version: SetVersion,
         node: Option<NodeId>,
-    ) -> Outcome {
+    ) -> ChangeOutcome {
         let row = self.require_shard(shard)?;
         check_replica_set_version(shard, row, version)?;
         if let Some(node) = node {
@@ -23,12 +25,12 @@ impl Placement {
         Ok(())
     }
 
-    pub(super) fn change_members(
+    pub(super) fn change_replica_set(
         &mut self,
         shard: ShardId,
         version: SetVersion,
         members: Vec<NodeId>,
-    ) -> Outcome {
+    ) -> ChangeOutcome {
         let members = sorted_members(shard, members)?;
         let row = self.require_shard(shard)?;
         check_replica_set_version(shard, row, version)?;
@@ -70,47 +72,52 @@ impl Placement {
                 ));
             }
             if is_revert {
-                self.node(*added_members).ok_or_else(|| node_not_found(*added_members))?;
+                self.node(*added_members).ok_or_else(|| node_not_found_error(*added_members))?;
             } else {
                 self.check_new_member(shard, row, *added_members)?;
             }
         }
-        if row.latest_epoch.0 == u32::MAX || row.version.0 == u32::MAX {
+        if row.latest_epoch.0 == u32::MAX || row.replica_set_version.0 == u32::MAX {
             return Err(malformed_error(format!(
                 "shard {shard} has reached the maximum leader epoch; restore the region to start a new \
                  incarnation"
             )));
         }
         let row = self.shard_mut(shard)?;
-        row.version = row.version.next();
+        row.replica_set_version = row.replica_set_version.next();
         row.latest_epoch = LeaderEpoch(row.latest_epoch.0 + 1);
         row.replica_set_change_epoch = row.latest_epoch;
         row.previous_members = Some(std::mem::replace(&mut row.members, members));
         row.learner = row.learner.filter(|learner| !added_members.contains(learner));
         row.pending_move =
-            row.pending_move.filter(|requested_move| !removed_members.contains(&requested_move.from));
+            row.pending_move.filter(|requested_move| !removed_members.contains(&requested_move.from_node));
         Ok(())
     }
 
-    pub(super) fn begin_move(&mut self, shard: ShardId, from: NodeId, to: NodeId) -> Outcome {
+    pub(super) fn begin_replica_move(
+        &mut self,
+        shard: ShardId,
+        from_node: NodeId,
+        to_node: NodeId,
+    ) -> ChangeOutcome {
         let row = self.require_shard(shard)?;
-        let requested_move = Some(ReplicaMove { from, to });
+        let requested_move = Some(ReplicaMove { from_node, to_node });
         if row.pending_move == requested_move {
             return Ok(());
         }
-        self.check_move(shard, from, to)?;
+        self.check_replica_move(shard, from_node, to_node)?;
         self.shard_mut(shard)?.pending_move = requested_move;
         Ok(())
     }
 
-    pub(super) fn cancel_move(&mut self, shard: ShardId) -> Outcome {
+    pub(super) fn cancel_replica_move(&mut self, shard: ShardId) -> ChangeOutcome {
         self.shard_mut(shard)?.pending_move = None;
         Ok(())
     }
 
     /// Validates a replica move against the placement. Whether the target is live and has disk space is left to the
     /// driver.
-    pub(crate) fn check_move(&self, shard: ShardId, from: NodeId, to: NodeId) -> Outcome {
+    pub(crate) fn check_replica_move(&self, shard: ShardId, from: NodeId, to: NodeId) -> ChangeOutcome {
         let row = self.require_shard(shard)?;
         if !row.members.contains(&from) {
             return Err(placement_error(
@@ -127,7 +134,7 @@ impl Placement {
                 Code::Busy,
                 format!(
                     "shard {shard} is already being moved from node {} to {}; wait, or cancel that move",
-                    pending_move.from, pending_move.to
+                    pending_move.from_node, pending_move.to_node
                 ),
             ));
         }
@@ -142,8 +149,8 @@ impl Placement {
         Ok(())
     }
 
-    fn check_new_member(&self, shard: ShardId, row: &ShardRow, node: NodeId) -> Outcome {
-        let node_row = self.node(node).ok_or_else(|| node_not_found(node))?;
+    fn check_new_member(&self, shard: ShardId, row: &ShardRow, node: NodeId) -> ChangeOutcome {
+        let node_row = self.node(node).ok_or_else(|| node_not_found_error(node))?;
         if node_row.state != NodeState::Active {
             return Err(placement_error(
                 Code::Draining,
@@ -181,8 +188,8 @@ pub(super) fn sorted_members(
     Ok(members)
 }
 
-fn check_replica_set_version(shard: ShardId, row: &ShardRow, version: SetVersion) -> Outcome {
-    if row.version == version {
+fn check_replica_set_version(shard: ShardId, row: &ShardRow, version: SetVersion) -> ChangeOutcome {
+    if row.replica_set_version == version {
         return Ok(());
     }
     Err(placement_error(
@@ -190,7 +197,7 @@ fn check_replica_set_version(shard: ShardId, row: &ShardRow, version: SetVersion
         format!(
             "the replica set of shard {shard} is at version {}, not {version}; fetch the current replica \
              set and retry",
-            row.version
+            row.replica_set_version
         ),
     ))
 }

@@ -18,28 +18,28 @@ impl Placement {
     }
 
     /// The skipped transactions of one lane, by offset.
-    pub fn skips_in_lane(&self, lane: Lane) -> impl Iterator<Item = &SkippedTransaction> {
+    pub fn skipped_transactions_in_lane(&self, lane: Lane) -> impl Iterator<Item = &SkippedTransaction> {
         self.skipped_transactions.range((lane, Offset::ZERO)..=(lane, Offset(u64::MAX))).map(|(_, skip)| skip)
     }
 
     /// The offset of a lane before which readers do not wait for open transactions.
-    pub fn skipped_transactions_end(&self, lane: Lane) -> Offset {
-        self.skips_in_lane(lane).map(|skip| skip.lane_end_offset).max().unwrap_or(Offset::ZERO)
+    pub fn skipped_transactions_end_offset(&self, lane: Lane) -> Offset {
+        self.skipped_transactions_in_lane(lane).map(|skip| skip.lane_end_offset).max().unwrap_or(Offset::ZERO)
     }
 
     /// Whether a node whose highest supported feature level is `max_feature_level` can apply this region's placement
     /// log.
-    pub fn is_supported_by_level(&self, max_feature_level: u32) -> bool {
-        !self.has_skipped_transactions || max_feature_level >= FeatureLevel::V0_3.number()
+    pub fn is_readable_at_feature_level(&self, max_feature_level: u32) -> bool {
+        !self.has_ever_skipped_transactions || max_feature_level >= FeatureLevel::V0_3.number()
     }
 
     /// Merges `skip` into any existing record of the same transaction, so that a repeated or late proposal never undoes
     /// progress.
-    pub(super) fn put_skip(&mut self, skip: SkippedTransaction) {
-        self.has_skipped_transactions = true;
+    pub(super) fn put_skipped_transaction(&mut self, skip: SkippedTransaction) {
+        self.has_ever_skipped_transactions = true;
         let existing = self.skipped_transactions.entry((skip.lane, skip.first_offset)).or_insert(skip);
         existing.lane_end_offset = existing.lane_end_offset.max(skip.lane_end_offset);
-        existing.committed_at = existing.committed_at.or(skip.committed_at);
+        existing.commit_discovered_at = existing.commit_discovered_at.or(skip.commit_discovered_at);
     }
 }
 
@@ -51,7 +51,7 @@ impl From<&SkippedTransaction> for v1::PlacementSkip {
             first: skip.first_offset.0,
             next: skip.lane_end_offset.0,
             skipped_at_ms: skip.skipped_at.0,
-            committed_at_ms: skip.committed_at.map(|at| at.0),
+            committed_at_ms: skip.commit_discovered_at.map(|at| at.0),
         }
     }
 }
@@ -71,7 +71,7 @@ impl TryFrom<v1::PlacementSkip> for SkippedTransaction {
             first_offset: Offset(wire.first),
             lane_end_offset: Offset(wire.next),
             skipped_at: Timestamp(wire.skipped_at_ms),
-            committed_at: wire.committed_at_ms.map(Timestamp),
+            commit_discovered_at: wire.committed_at_ms.map(Timestamp),
         })
     }
 }

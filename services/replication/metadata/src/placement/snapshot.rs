@@ -5,12 +5,12 @@ use meridian_types::{ClusterUuid, DiskUuid, NodeId, RegionId};
 use meridian_wire::v1;
 use prost::Message as _;
 
-use super::convert::{narrow_int, parse_uuid};
+use super::convert::{narrow_int_field, parse_uuid};
 use super::convert_rows::{node_from_wire, node_to_wire, shard_from_wire, shard_to_wire};
 use super::reply::PlacementError;
 use super::rows::{RegionInfo, SkippedTransaction};
 use super::state::Placement;
-use crate::machine::UnsupportedError;
+use crate::machine::UnsupportedDataError;
 
 /// Version of the [`v1::PlacementState`] layout. Adding a field keeps the version; changing a field's meaning
 /// increments it.
@@ -29,7 +29,7 @@ impl Placement {
             removed_disks: self.removed_disks.iter().map(ToString::to_string).collect(),
             shards: self.shards().map(|(id, row)| shard_to_wire(id, row)).collect(),
             skips: self.skipped_transactions().map(Into::into).collect(),
-            has_skipped: self.has_skipped_transactions,
+            has_skipped: self.has_ever_skipped_transactions,
         };
         wire_state.encode_to_vec().into()
     }
@@ -37,16 +37,16 @@ impl Placement {
     /// The inverse of [`Placement::to_bytes`].
     ///
     /// # Errors
-    /// [`UnsupportedError`] if the bytes are damaged or have a newer layout.
-    pub fn from_bytes(bytes: &[u8]) -> Result<Self, UnsupportedError> {
+    /// [`UnsupportedDataError`] if the bytes are damaged or have a newer layout.
+    pub fn from_bytes(bytes: &[u8]) -> Result<Self, UnsupportedDataError> {
         let damaged_error = |reason: &str| {
-            UnsupportedError(format!(
+            UnsupportedDataError(format!(
                 "the placement snapshot is damaged or was written by a newer release: {reason}"
             ))
         };
         let wire_state = v1::PlacementState::decode(bytes).map_err(|e| damaged_error(&e.to_string()))?;
         if wire_state.version != SNAPSHOT_LAYOUT_VERSION {
-            return Err(UnsupportedError(format!(
+            return Err(UnsupportedDataError(format!(
                 "the placement snapshot has layout {}, but this release supports layout {SNAPSHOT_LAYOUT_VERSION}; run \
                  the newer release",
                 wire_state.version
@@ -60,8 +60,10 @@ impl Placement {
                 cluster: ClusterUuid(
                     parse_uuid("cluster uuid", &wire_state.cluster_uuid).map_err(to_unsupported_error)?,
                 ),
-                region: RegionId(narrow_int("region", wire_state.region).map_err(to_unsupported_error)?),
-                replication_factor: narrow_int("replication", wire_state.replication)
+                region: RegionId(
+                    narrow_int_field("region", wire_state.region).map_err(to_unsupported_error)?,
+                ),
+                replication_factor: narrow_int_field("replication", wire_state.replication)
                     .map_err(to_unsupported_error)?,
             })
         };
@@ -86,7 +88,7 @@ impl Placement {
                 .map(shard_from_wire)
                 .collect::<Result<_, _>>()
                 .map_err(to_unsupported_error)?,
-            has_skipped_transactions: wire_state.has_skipped || !wire_state.skips.is_empty(),
+            has_ever_skipped_transactions: wire_state.has_skipped || !wire_state.skips.is_empty(),
             skipped_transactions: wire_state
                 .skips
                 .into_iter()

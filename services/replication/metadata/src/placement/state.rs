@@ -20,7 +20,7 @@ pub struct Placement {
     pub(crate) skipped_transactions: BTreeMap<(Lane, Offset), SkippedTransaction>,
     /// Whether any transaction was ever skipped. It remains set after the last record is removed, because the Raft log
     /// may still contain changes that older builds cannot apply.
-    pub(crate) has_skipped_transactions: bool,
+    pub(crate) has_ever_skipped_transactions: bool,
 }
 
 impl Placement {
@@ -49,12 +49,12 @@ impl Placement {
     }
 
     /// Whether the node exists and is not draining.
-    pub fn is_active(&self, id: NodeId) -> bool {
+    pub fn is_node_active(&self, id: NodeId) -> bool {
         self.node(id).is_some_and(|row| row.state == NodeState::Active)
     }
 
     /// Whether the node was permanently removed.
-    pub fn is_removed(&self, id: NodeId) -> bool {
+    pub fn is_node_removed(&self, id: NodeId) -> bool {
         self.removed_nodes.contains(&id)
     }
 

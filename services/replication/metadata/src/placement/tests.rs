@@ -23,7 +23,7 @@ fn join_request(node: u32) -> JoinRequest {
 
 fn bootstrap_change(nodes: &[u32], replication_factor: u8) -> PlacementChange {
     let nodes = nodes.iter().map(|node| join_request(*node)).collect();
-    PlacementChange::Bootstrap(Bootstrap {
+    PlacementChange::Bootstrap(BootstrapPlacement {
         cluster: TEST_CLUSTER_UUID,
         region: RegionId(1),
         replication_factor,
@@ -52,32 +52,36 @@ fn election_change(epoch: u32, node: u32, boot: u64) -> PlacementChange {
         shard: shard(0),
         epoch: LeaderEpoch(epoch),
         node: NodeId(node),
-        boot: Boot(boot),
+        boot_number: Boot(boot),
     }
 }
 
 fn set_learner(version: u32, node: Option<u32>) -> PlacementChange {
-    PlacementChange::SetLearner { shard: shard(0), version: SetVersion(version), node: node.map(NodeId) }
+    PlacementChange::SetLearner {
+        shard: shard(0),
+        replica_set_version: SetVersion(version),
+        node: node.map(NodeId),
+    }
 }
 
 fn change_members(version: u32, members: &[u32]) -> PlacementChange {
     PlacementChange::ChangeReplicaSet {
         shard: shard(0),
-        version: SetVersion(version),
+        replica_set_version: SetVersion(version),
         members: node_ids(members),
     }
 }
 
 fn finish_set_change(epoch: u32) -> PlacementChange {
-    PlacementChange::FinishSetChange { shard: shard(0), epoch: LeaderEpoch(epoch) }
+    PlacementChange::FinishReplicaSetChange { shard: shard(0), epoch: LeaderEpoch(epoch) }
 }
 
 fn move_replica(from: u32, to: u32) -> PlacementChange {
-    PlacementChange::Move { shard: shard(0), from: NodeId(from), to: NodeId(to) }
+    PlacementChange::MoveReplica { shard: shard(0), from_node: NodeId(from), to_node: NodeId(to) }
 }
 
 fn drain_change(node: u32) -> PlacementChange {
-    PlacementChange::Drain { node: NodeId(node) }
+    PlacementChange::DrainNode { node: NodeId(node) }
 }
 
 fn remove_node(node: u32) -> PlacementChange {
@@ -143,7 +147,7 @@ fn node_id_is_permanently_bound_to_disk() {
     );
     state.apply_change(drain_change(4)).unwrap();
     state.apply_change(PlacementChange::JoinNode(join_request(4))).unwrap();
-    assert!(!state.is_active(NodeId(4)), "a restart does not end a drain");
+    assert!(!state.is_node_active(NodeId(4)), "a restart does not end a drain");
     state.apply_change(remove_node(4)).unwrap();
     state.apply_change(remove_node(4)).unwrap();
     assert_eq!(
@@ -168,7 +172,7 @@ fn drain_needs_enough_other_active_nodes() {
     state.apply_change(drain_change(4)).unwrap();
     state.apply_change(drain_change(4)).unwrap();
     assert_eq!(assert_rejected(&mut state, drain_change(1)), PlacementErrorCode::NoRoom);
-    state.apply_change(PlacementChange::Undrain { node: NodeId(4) }).unwrap();
+    state.apply_change(PlacementChange::UndrainNode { node: NodeId(4) }).unwrap();
     state.apply_change(drain_change(1)).unwrap();
 
     let mut single_node = Placement::default();
@@ -228,10 +232,10 @@ fn elects_one_leader_in_latest_epoch_only() {
     state.apply_change(election_change(3, 1, 7)).unwrap();
     assert_eq!(assert_rejected(&mut state, election_change(3, 1, 8)), PlacementErrorCode::AlreadyElected);
     assert_eq!(assert_rejected(&mut state, election_change(3, 2, 7)), PlacementErrorCode::AlreadyElected);
-    assert_eq!(shard_row(&state).leader().unwrap().boot, Boot(7));
+    assert_eq!(shard_row(&state).leader().unwrap().boot_number, Boot(7));
     state.apply_change(begin_epoch(4)).unwrap();
     assert_eq!(shard_row(&state).leader(), None, "superseded");
-    assert_eq!(shard_row(&state).last_elected.unwrap().epoch, LeaderEpoch(3), "but remembered");
+    assert_eq!(shard_row(&state).last_elected_leader.unwrap().epoch, LeaderEpoch(3), "but remembered");
 }
 
 #[test]
@@ -253,7 +257,7 @@ fn replica_set_changes_by_one_node_and_starts_new_epoch() {
     state.apply_change(change_members(1, &[1, 2, 3, 4])).unwrap();
     let updated_row = shard_row(&state);
     assert_eq!(
-        (updated_row.version, updated_row.latest_epoch, updated_row.replica_set_change_epoch),
+        (updated_row.replica_set_version, updated_row.latest_epoch, updated_row.replica_set_change_epoch),
         (SetVersion(2), LeaderEpoch(6), LeaderEpoch(6))
     );
     assert_eq!((updated_row.learner, updated_row.previous_members), (None, Some(node_ids(&[1, 2, 3]))));
@@ -288,7 +292,7 @@ fn reverts_leaderless_change_and_keeps_both_sets() {
     state.apply_change(change_members(2, &[1, 2, 3])).unwrap();
     let updated_row = shard_row(&state);
     assert_eq!(
-        (updated_row.version, updated_row.latest_epoch, updated_row.replica_set_change_epoch),
+        (updated_row.replica_set_version, updated_row.latest_epoch, updated_row.replica_set_change_epoch),
         (SetVersion(3), LeaderEpoch(7), LeaderEpoch(7))
     );
     assert_eq!(
@@ -320,7 +324,7 @@ fn rejects_concurrent_moves_of_shard() {
     state.apply_change(move_replica(1, 4)).unwrap();
     state.apply_change(move_replica(1, 4)).unwrap();
     assert_eq!(assert_rejected(&mut state, move_replica(2, 5)), PlacementErrorCode::Busy);
-    state.apply_change(PlacementChange::CancelMove { shard: shard(0) }).unwrap();
+    state.apply_change(PlacementChange::CancelReplicaMove { shard: shard(0) }).unwrap();
     state.apply_change(move_replica(2, 5)).unwrap();
     state.apply_change(change_members(1, &[1, 3])).unwrap();
     assert_eq!(shard_row(&state).pending_move, None, "what it was to leave, it left");
@@ -371,20 +375,20 @@ fn any_change() -> impl Strategy<Value = PlacementChange> {
     let any_replica_set = || proptest::collection::vec((1u32..7).prop_map(NodeId), 0..5);
     prop_oneof![
         2 => (0u32..7, 0u32..7).prop_map(|(id, d)| PlacementChange::JoinNode(JoinRequest { disk: disk_uuid(d), ..join_request(id) })),
-        1 => any_node().prop_map(|node| PlacementChange::Drain { node }),
-        1 => any_node().prop_map(|node| PlacementChange::Undrain { node }),
+        1 => any_node().prop_map(|node| PlacementChange::DrainNode { node }),
+        1 => any_node().prop_map(|node| PlacementChange::UndrainNode { node }),
         1 => any_node().prop_map(|node| PlacementChange::RemoveNode { node }),
         2 => (any_shard(), any_replica_set()).prop_map(|(shard, members)| PlacementChange::CreateShard { shard, members }),
         4 => (any_shard(), any_epoch()).prop_map(|(shard, epoch)| PlacementChange::BeginEpoch { shard, epoch }),
         6 => (any_shard(), any_epoch(), any_node(), 1u64..3)
-            .prop_map(|(shard, epoch, node, boot)| PlacementChange::Elect { shard, epoch, node, boot: Boot(boot) }),
+            .prop_map(|(shard, epoch, node, boot)| PlacementChange::Elect { shard, epoch, node, boot_number: Boot(boot) }),
         6 => (any_shard(), any_version(), proptest::option::of(any_node()))
-            .prop_map(|(shard, version, node)| PlacementChange::SetLearner { shard, version, node }),
-        8 => (any_shard(), any_version(), any_replica_set()).prop_map(|(shard, version, members)| PlacementChange::ChangeReplicaSet { shard, version, members }),
-        4 => (any_shard(), any_epoch()).prop_map(|(shard, epoch)| PlacementChange::FinishSetChange { shard, epoch }),
-        2 => (any_shard(), any_node(), any_node()).prop_map(|(shard, from, to)| PlacementChange::Move { shard, from, to }),
-        1 => any_shard().prop_map(|shard| PlacementChange::CancelMove { shard }),
-        1 => (0u8..6).prop_map(|replicas| PlacementChange::SetReplication { replicas }),
+            .prop_map(|(shard, version, node)| PlacementChange::SetLearner { shard, replica_set_version: version, node }),
+        8 => (any_shard(), any_version(), any_replica_set()).prop_map(|(shard, version, members)| PlacementChange::ChangeReplicaSet { shard, replica_set_version: version, members }),
+        4 => (any_shard(), any_epoch()).prop_map(|(shard, epoch)| PlacementChange::FinishReplicaSetChange { shard, epoch }),
+        2 => (any_shard(), any_node(), any_node()).prop_map(|(shard, from, to)| PlacementChange::MoveReplica { shard, from_node: from, to_node: to }),
+        1 => any_shard().prop_map(|shard| PlacementChange::CancelReplicaMove { shard }),
+        1 => (0u8..6).prop_map(|replicas| PlacementChange::SetReplicationFactor { replicas }),
         1 => Just(bootstrap_change(&[1, 2], 3)),
     ]
 }
@@ -418,7 +422,7 @@ proptest! {
         for (_, row) in directly_applied_state.shards() {
             prop_assert!(!row.members.is_empty() && row.members.is_sorted_by(|a, b| a < b));
             prop_assert!(row.voters().iter().all(|node| directly_applied_state.node(*node).is_some()));
-            prop_assert!(row.last_elected.is_none_or(|elected| elected.epoch <= row.latest_epoch));
+            prop_assert!(row.last_elected_leader.is_none_or(|elected| elected.epoch <= row.latest_epoch));
             prop_assert!(row.learner.is_none_or(|node| !row.members.contains(&node)));
         }
     }
@@ -447,7 +451,7 @@ fn rejects_nil_uuid_and_node_zero() {
         ),
         PlacementErrorCode::Malformed
     );
-    let nil_cluster = PlacementChange::Bootstrap(Bootstrap {
+    let nil_cluster = PlacementChange::Bootstrap(BootstrapPlacement {
         cluster: ClusterUuid(Uuid::nil()),
         region: RegionId(1),
         replication_factor: 3,
@@ -461,15 +465,19 @@ fn replication_factor_is_bounded_by_active_nodes() {
     let mut state = Placement::default();
     state.apply_change(bootstrap_change(&[1, 2, 3, 4, 5], 3)).unwrap();
     for replicas in [5, 5, 3, 1] {
-        state.apply_change(PlacementChange::SetReplication { replicas }).unwrap();
+        state.apply_change(PlacementChange::SetReplicationFactor { replicas }).unwrap();
         assert_eq!(state.replication_factor(), usize::from(replicas));
     }
     let state_before = state.clone();
     let error_code = |replicas| {
-        state_before.clone().apply_change(PlacementChange::SetReplication { replicas }).unwrap_err().code
+        state_before
+            .clone()
+            .apply_change(PlacementChange::SetReplicationFactor { replicas })
+            .unwrap_err()
+            .code
     };
     assert_eq!((error_code(0), error_code(6)), (PlacementErrorCode::Malformed, PlacementErrorCode::NoRoom));
-    state.apply_change(PlacementChange::SetReplication { replicas: 6 }).unwrap_err();
+    state.apply_change(PlacementChange::SetReplicationFactor { replicas: 6 }).unwrap_err();
     assert_eq!(state, state_before, "a refusal changes nothing");
 }
 
@@ -484,26 +492,27 @@ fn skipped_transaction_record_only_advances_and_survives_snapshot() {
         first_offset: Offset(3),
         lane_end_offset: Offset(9),
         skipped_at: Timestamp(1),
-        committed_at: None,
+        commit_discovered_at: None,
     };
     let later_skip = SkippedTransaction {
         lane_end_offset: Offset(12),
-        committed_at: Some(Timestamp(5)),
+        commit_discovered_at: Some(Timestamp(5)),
         ..skipped_transaction
     };
     let mut state = placement_with_shard();
-    let changes =
-        [skipped_transaction, later_skip, skipped_transaction].map(PlacementChange::PutSkip).to_vec();
+    let changes = [skipped_transaction, later_skip, skipped_transaction]
+        .map(PlacementChange::PutSkippedTransaction)
+        .to_vec();
     StateMachine::apply(&mut state, &Command { changes }.to_bytes()).unwrap();
     let mut state = Placement::from_bytes(&state.to_bytes()).unwrap();
     assert_eq!(state.skipped_transactions().collect::<Vec<_>>(), [&later_skip]);
-    assert_eq!(state.skipped_transactions_end(lane), Offset(12));
-    assert_eq!(state.skipped_transactions_end(Lane { partition: Partition(1), ..lane }), Offset::ZERO);
+    assert_eq!(state.skipped_transactions_end_offset(lane), Offset(12));
+    assert_eq!(state.skipped_transactions_end_offset(Lane { partition: Partition(1), ..lane }), Offset::ZERO);
     StateMachine::apply(
         &mut state,
-        &Command { changes: vec![PlacementChange::RemoveSkip(skipped_transaction)] }.to_bytes(),
+        &Command { changes: vec![PlacementChange::RemoveSkippedTransaction(skipped_transaction)] }.to_bytes(),
     )
     .unwrap();
     let state = Placement::from_bytes(&state.to_bytes()).unwrap();
-    assert_eq!(state, Placement { has_skipped_transactions: true, ..placement_with_shard() });
+    assert_eq!(state, Placement { has_ever_skipped_transactions: true, ..placement_with_shard() });
 }

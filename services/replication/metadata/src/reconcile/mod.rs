@@ -5,4 +5,4 @@
 
 mod nodes;
 
-pub use nodes::{RequiredNodeChanges, check_removal, required_node_changes};
+pub use nodes::{RequiredNodeChanges, check_node_removal_loses_no_data, required_node_changes};

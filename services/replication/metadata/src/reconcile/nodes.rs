@@ -6,20 +6,20 @@ use std::collections::BTreeMap;
 use meridian_types::{NodeId, Seq, ShardId, counted};
 
 use crate::catalog::Catalog;
-use crate::members::{LeaderView, MemberState};
+use crate::members::{LeaderMembershipView, MemberState};
 use crate::placement::{
-    JoinRequest, NodeState, Outcome, Placement, PlacementChange, PlacementError, PlacementErrorCode,
+    ChangeOutcome, JoinRequest, NodeState, Placement, PlacementChange, PlacementError, PlacementErrorCode,
 };
 
 /// The changes needed for the catalog and a placement to agree on nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RequiredNodeChanges {
     /// Placement changes for nodes that join or whose addresses changed.
-    pub joins: Vec<PlacementChange>,
+    pub join_changes: Vec<PlacementChange>,
     /// Placement changes that drain replaced nodes and remove them once they are empty.
     pub removal_steps: Vec<PlacementChange>,
     /// Nodes that placement has permanently removed but the catalog still lists.
-    pub removed_from_placement: Vec<NodeId>,
+    pub nodes_removed_from_placement: Vec<NodeId>,
 }
 
 /// Computes the node changes that bring the placement in line with the catalog. A node joins the placement only once
@@ -28,13 +28,13 @@ pub struct RequiredNodeChanges {
 pub fn required_node_changes(
     catalog: &Catalog,
     placement: &Placement,
-    view: &LeaderView,
+    view: &LeaderMembershipView,
 ) -> RequiredNodeChanges {
     let Some(info) = placement.region_info() else { return RequiredNodeChanges::default() };
     let mut changes = RequiredNodeChanges::default();
     for node in catalog.nodes().filter(|node| node.region == info.region) {
-        if placement.is_removed(node.id) {
-            changes.removed_from_placement.push(node.id);
+        if placement.is_node_removed(node.id) {
+            changes.nodes_removed_from_placement.push(node.id);
             continue;
         }
         let needs_join = match placement.node(node.id) {
@@ -44,7 +44,7 @@ pub fn required_node_changes(
             }
         };
         if needs_join {
-            changes.joins.push(PlacementChange::JoinNode(JoinRequest {
+            changes.join_changes.push(PlacementChange::JoinNode(JoinRequest {
                 node: node.id,
                 disk: node.disk,
                 peer_address: node.peer_address.clone(),
@@ -58,10 +58,10 @@ pub fn required_node_changes(
     // Such a node is therefore removed only while it is unreachable.
     let is_reachable = |node| view.members.get(&node).is_some_and(|state| *state != MemberState::Unreachable);
     let past_shard_holders =
-        || catalog.region(info.region).map(|region| region.past_shard_holders()).unwrap_or_default();
+        || catalog.region(info.region).map(|region| region.past_shard_seqs_by_node()).unwrap_or_default();
     changes.removal_steps.retain(|change| match *change {
         PlacementChange::RemoveNode { node } if is_reachable(node) => {
-            check_removal(&past_shard_holders(), placement, node).is_ok()
+            check_node_removal_loses_no_data(&past_shard_holders(), placement, node).is_ok()
         }
         _ => true,
     });
@@ -72,19 +72,19 @@ pub fn required_node_changes(
 /// removal, because it does not know which nodes store an earlier incarnation's shard until that shard has a replica
 /// set.
 ///
-/// `holders` is [`crate::catalog::RegionRow::past_shard_holders`]. A stale `placement` is safe, because a shard never
+/// `holders` is [`crate::catalog::RegionRow::past_shard_seqs_by_node`]. A stale `placement` is safe, because a shard never
 /// loses its replica set.
 ///
 /// # Errors
 /// [`PlacementError`] if removing the node could lose events.
-pub fn check_removal(
+pub fn check_node_removal_loses_no_data(
     holders: &BTreeMap<ShardId, BTreeMap<NodeId, Seq>>,
     placement: &Placement,
     node: NodeId,
-) -> Outcome {
+) -> ChangeOutcome {
     let held_shards = holders.iter().filter(|(_, held_shards)| held_shards.contains_key(&node));
     let unplaced_count = held_shards.filter(|(shard, _)| placement.shard(**shard).is_none()).count();
-    if unplaced_count == 0 || placement.is_removed(node) {
+    if unplaced_count == 0 || placement.is_node_removed(node) {
         return Ok(());
     }
     Err(PlacementError::new(
@@ -101,13 +101,13 @@ pub fn check_removal(
 /// Iterates over the nodes whose replacements have joined the placement.
 fn replaced_nodes(catalog: &Catalog, placement: &Placement) -> impl Iterator<Item = NodeId> {
     let joined_nodes = catalog.nodes().filter(|row| placement.node(row.id).is_some());
-    joined_nodes.filter_map(|row| row.replaces).filter(|old_node| placement.node(*old_node).is_some())
+    joined_nodes.filter_map(|row| row.replaced_node).filter(|old_node| placement.node(*old_node).is_some())
 }
 
 /// Returns the next change that takes `node` out of the region. `None` while its replicas are still moving.
 fn next_removal_step(placement: &Placement, node: NodeId) -> Option<PlacementChange> {
     if placement.node(node)?.state != NodeState::Draining {
-        return Some(PlacementChange::Drain { node });
+        return Some(PlacementChange::DrainNode { node });
     }
     let has_replicas = placement.shards().any(|(_, row)| row.involves_node(node));
     (!has_replicas).then_some(PlacementChange::RemoveNode { node })
@@ -119,8 +119,8 @@ mod tests {
 
     use super::*;
     use crate::catalog::{self, NodeRow, PastIncarnation, RestoreRegion};
-    use crate::placement::Bootstrap;
-    use crate::tests_support::{TEST_CLUSTER_UUID, genesis, node_row};
+    use crate::placement::BootstrapPlacement;
+    use crate::tests_support::{TEST_CLUSTER_UUID, bootstrap_command, node_row};
 
     fn join_request(node: &NodeRow) -> JoinRequest {
         JoinRequest {
@@ -137,15 +137,15 @@ mod tests {
         let apply = |catalog: &mut Catalog, change| {
             catalog.apply(catalog::Command::new(Timestamp(1), change)).unwrap();
         };
-        apply(&mut catalog, catalog::Change::Genesis(genesis(&[1, 2])));
+        apply(&mut catalog, catalog::CatalogChange::BootstrapCluster(bootstrap_command(&[1, 2])));
         let mut placement = Placement::default();
-        let mut view = LeaderView::default();
+        let mut view = LeaderMembershipView::default();
         assert_eq!(
             required_node_changes(&catalog, &placement, &view),
             RequiredNodeChanges::default(),
             "the region is not founded"
         );
-        let bootstrap = Bootstrap {
+        let bootstrap = BootstrapPlacement {
             cluster: TEST_CLUSTER_UUID,
             region: RegionId(1),
             replication_factor: 3,
@@ -159,7 +159,7 @@ mod tests {
         );
 
         let mut third_node = node_row(3, 1);
-        apply(&mut catalog, catalog::Change::RegisterNode(third_node.clone()));
+        apply(&mut catalog, catalog::CatalogChange::RegisterNode(third_node.clone()));
         for state in [MemberState::Unreachable, MemberState::Lagging] {
             view.members = BTreeMap::from([(NodeId(3), state)]);
             assert_eq!(
@@ -173,31 +173,34 @@ mod tests {
         assert_eq!(
             changes,
             RequiredNodeChanges {
-                joins: vec![PlacementChange::JoinNode(join_request(&third_node))],
+                join_changes: vec![PlacementChange::JoinNode(join_request(&third_node))],
                 ..RequiredNodeChanges::default()
             }
         );
-        placement.apply_change(changes.joins[0].clone()).unwrap();
+        placement.apply_change(changes.join_changes[0].clone()).unwrap();
         assert_eq!(required_node_changes(&catalog, &placement, &view), RequiredNodeChanges::default());
 
-        placement.apply_change(PlacementChange::Drain { node: NodeId(3) }).unwrap();
+        placement.apply_change(PlacementChange::DrainNode { node: NodeId(3) }).unwrap();
         third_node.client_address = "http://127.0.0.1:1".to_owned();
-        apply(&mut catalog, catalog::Change::RegisterNode(third_node.clone()));
-        let changes = required_node_changes(&catalog, &placement, &LeaderView::default());
+        apply(&mut catalog, catalog::CatalogChange::RegisterNode(third_node.clone()));
+        let changes = required_node_changes(&catalog, &placement, &LeaderMembershipView::default());
         assert_eq!(
-            changes.joins,
+            changes.join_changes,
             [PlacementChange::JoinNode(join_request(&third_node))],
             "where it is counts, also while it is silent"
         );
-        placement.apply_change(changes.joins[0].clone()).unwrap();
+        placement.apply_change(changes.join_changes[0].clone()).unwrap();
         assert_eq!(placement.node(NodeId(3)).unwrap().state, NodeState::Draining, "it drains all the same");
 
         placement.apply_change(PlacementChange::RemoveNode { node: NodeId(3) }).unwrap();
         assert_eq!(
             required_node_changes(&catalog, &placement, &view),
-            RequiredNodeChanges { removed_from_placement: vec![NodeId(3)], ..RequiredNodeChanges::default() }
+            RequiredNodeChanges {
+                nodes_removed_from_placement: vec![NodeId(3)],
+                ..RequiredNodeChanges::default()
+            }
         );
-        apply(&mut catalog, catalog::Change::RemoveNode(NodeId(3)));
+        apply(&mut catalog, catalog::CatalogChange::RemoveNode(NodeId(3)));
         assert_eq!(required_node_changes(&catalog, &placement, &view), RequiredNodeChanges::default());
     }
 
@@ -207,19 +210,23 @@ mod tests {
         let apply = |catalog: &mut Catalog, change| {
             catalog.apply(catalog::Command::new(Timestamp(1), change)).unwrap();
         };
-        apply(&mut catalog, catalog::Change::Genesis(genesis(&[1, 2])));
+        apply(&mut catalog, catalog::CatalogChange::BootstrapCluster(bootstrap_command(&[1, 2])));
         let old_node = NodeRow { region: RegionId(1), ..node_row(3, 1) };
-        let new_node = NodeRow { replaces: Some(NodeId(3)), ..node_row(4, 1) };
-        apply(&mut catalog, catalog::Change::RegisterNode(old_node.clone()));
+        let new_node = NodeRow { replaced_node: Some(NodeId(3)), ..node_row(4, 1) };
+        apply(&mut catalog, catalog::CatalogChange::RegisterNode(old_node.clone()));
         let mut placement = Placement::default();
         let nodes = [node_row(1, 1), old_node].iter().map(join_request).collect();
-        let bootstrap =
-            Bootstrap { cluster: TEST_CLUSTER_UUID, region: RegionId(1), replication_factor: 1, nodes };
+        let bootstrap = BootstrapPlacement {
+            cluster: TEST_CLUSTER_UUID,
+            region: RegionId(1),
+            replication_factor: 1,
+            nodes,
+        };
         placement.apply_change(PlacementChange::Bootstrap(bootstrap)).unwrap();
-        apply(&mut catalog, catalog::Change::RegisterNode(new_node.clone()));
-        let view = LeaderView {
+        apply(&mut catalog, catalog::CatalogChange::RegisterNode(new_node.clone()));
+        let view = LeaderMembershipView {
             members: BTreeMap::from([(NodeId(4), MemberState::Lagging)]),
-            ..LeaderView::default()
+            ..LeaderMembershipView::default()
         };
         assert_eq!(
             required_node_changes(&catalog, &placement, &view),
@@ -229,16 +236,16 @@ mod tests {
 
         placement.apply_change(PlacementChange::JoinNode(join_request(&new_node))).unwrap();
         let changes = required_node_changes(&catalog, &placement, &view);
-        assert_eq!(changes.removal_steps, [PlacementChange::Drain { node: NodeId(3) }]);
+        assert_eq!(changes.removal_steps, [PlacementChange::DrainNode { node: NodeId(3) }]);
         placement.apply_change(changes.removal_steps[0].clone()).unwrap();
         let mut placement_with_replica = placement.clone();
         let origin = Origin { region: RegionId(1), incarnation: Incarnation(1) };
         let shard = ShardId { origin, no: ShardNo(0) };
-        placement_with_replica.apply_change(PlacementChange::Undrain { node: NodeId(3) }).unwrap();
+        placement_with_replica.apply_change(PlacementChange::UndrainNode { node: NodeId(3) }).unwrap();
         placement_with_replica
             .apply_change(PlacementChange::CreateShard { shard, members: vec![NodeId(3)] })
             .unwrap();
-        placement_with_replica.apply_change(PlacementChange::Drain { node: NodeId(3) }).unwrap();
+        placement_with_replica.apply_change(PlacementChange::DrainNode { node: NodeId(3) }).unwrap();
         assert_eq!(
             required_node_changes(&catalog, &placement_with_replica, &view).removal_steps,
             [],
@@ -252,8 +259,8 @@ mod tests {
         );
         placement.apply_change(changes.removal_steps[0].clone()).unwrap();
         let changes = required_node_changes(&catalog, &placement, &view);
-        assert_eq!((changes.removal_steps, changes.removed_from_placement), (vec![], vec![NodeId(3)]));
-        apply(&mut catalog, catalog::Change::RemoveNode(NodeId(3)));
+        assert_eq!((changes.removal_steps, changes.nodes_removed_from_placement), (vec![], vec![NodeId(3)]));
+        apply(&mut catalog, catalog::CatalogChange::RemoveNode(NodeId(3)));
         assert_eq!(required_node_changes(&catalog, &placement, &view), RequiredNodeChanges::default());
     }
 
@@ -266,47 +273,58 @@ mod tests {
         seq_by_shard[0] = Seq(7);
         let past_incarnation = PastIncarnation {
             origin: PAST_INCARNATION_SHARD.origin,
-            highest_remote_seqs: vec![Seq::ZERO; 16],
+            highest_seqs_in_other_regions: vec![Seq::ZERO; 16],
             shard_seqs_by_node: [(NodeId(3), seq_by_shard)].into(),
-            set_shards: Vec::new(),
+            shards_from_shard_sets: Vec::new(),
         };
         let restore = RestoreRegion {
             region: RegionId(1),
-            incarnation: Incarnation(1),
-            voters: vec![NodeId(1), NodeId(3)],
+            expected_incarnation: Incarnation(1),
+            voters_without_quorum: vec![NodeId(1), NodeId(3)],
             lost_nodes: vec![NodeId(1)],
             past_incarnations: vec![past_incarnation],
         };
         let mut catalog = Catalog::default();
         for change in [
-            catalog::Change::Genesis(genesis(&[1, 2])),
-            catalog::Change::RegisterNode(node_row(3, 1)),
-            catalog::Change::RestoreRegion(restore),
-            catalog::Change::RegisterNode(NodeRow { replaces: Some(NodeId(3)), ..node_row(4, 1) }),
+            catalog::CatalogChange::BootstrapCluster(bootstrap_command(&[1, 2])),
+            catalog::CatalogChange::RegisterNode(node_row(3, 1)),
+            catalog::CatalogChange::RestoreRegion(restore),
+            catalog::CatalogChange::RegisterNode(NodeRow {
+                replaced_node: Some(NodeId(3)),
+                ..node_row(4, 1)
+            }),
         ] {
             catalog.apply(catalog::Command::new(Timestamp(1), change)).unwrap();
         }
         let mut placement = Placement::default();
         let nodes = [node_row(3, 1), node_row(4, 1)].iter().map(join_request).collect();
-        let bootstrap =
-            Bootstrap { cluster: TEST_CLUSTER_UUID, region: RegionId(1), replication_factor: 1, nodes };
+        let bootstrap = BootstrapPlacement {
+            cluster: TEST_CLUSTER_UUID,
+            region: RegionId(1),
+            replication_factor: 1,
+            nodes,
+        };
         placement.apply_change(PlacementChange::Bootstrap(bootstrap)).unwrap();
-        placement.apply_change(PlacementChange::Drain { node: NodeId(3) }).unwrap();
+        placement.apply_change(PlacementChange::DrainNode { node: NodeId(3) }).unwrap();
         (catalog, placement)
     }
 
     #[test]
     fn rejects_removing_node_that_stores_unplaced_shards() {
         let (catalog, mut placement) = restored_region();
-        let past_shard_holders = catalog.region(RegionId(1)).unwrap().past_shard_holders();
-        let error = check_removal(&past_shard_holders, &placement, NodeId(3)).unwrap_err();
+        let past_shard_holders = catalog.region(RegionId(1)).unwrap().past_shard_seqs_by_node();
+        let error = check_node_removal_loses_no_data(&past_shard_holders, &placement, NodeId(3)).unwrap_err();
         assert!(error.message.contains("node 3 still stores 1 shard from before"), "{error}");
-        assert_eq!(check_removal(&past_shard_holders, &placement, NodeId(4)), Ok(()), "node 4 holds nothing");
+        assert_eq!(
+            check_node_removal_loses_no_data(&past_shard_holders, &placement, NodeId(4)),
+            Ok(()),
+            "node 4 holds nothing"
+        );
 
         let mut placement_after_removal = placement.clone();
         placement_after_removal.apply_change(PlacementChange::RemoveNode { node: NodeId(3) }).unwrap();
         assert_eq!(
-            check_removal(&past_shard_holders, &placement_after_removal, NodeId(3)),
+            check_node_removal_loses_no_data(&past_shard_holders, &placement_after_removal, NodeId(3)),
             Ok(()),
             "a removal can be repeated"
         );
@@ -317,7 +335,7 @@ mod tests {
                 members: vec![NodeId(3)],
             })
             .unwrap();
-        assert_eq!(check_removal(&past_shard_holders, &placement, NodeId(3)), Ok(()));
+        assert_eq!(check_node_removal_loses_no_data(&past_shard_holders, &placement, NodeId(3)), Ok(()));
         assert!(
             placement.apply_change(PlacementChange::RemoveNode { node: NodeId(3) }).is_err(),
             "now placement refuses it"
@@ -328,7 +346,10 @@ mod tests {
     fn removes_replaced_node_with_data_only_while_unreachable() {
         let (catalog, placement) = restored_region();
         let removal_steps_for = |state| {
-            let view = LeaderView { members: BTreeMap::from([(NodeId(3), state)]), ..LeaderView::default() };
+            let view = LeaderMembershipView {
+                members: BTreeMap::from([(NodeId(3), state)]),
+                ..LeaderMembershipView::default()
+            };
             required_node_changes(&catalog, &placement, &view).removal_steps
         };
         assert_eq!(removal_steps_for(MemberState::CaughtUp), []);

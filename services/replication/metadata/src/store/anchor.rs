@@ -32,8 +32,8 @@ use super::error::StoreError;
 const ANCHOR_MAGIC: &[u8; 8] = b"MRDNANCH";
 const ANCHOR_FORMAT_VERSION: u32 = 1;
 const ANCHOR_SLOT_BYTES: usize = 4096;
-const SLOT_HEADER_BYTES: usize = 20;
-const CRC_RANGE: std::ops::Range<usize> = 16..20;
+const ANCHOR_SLOT_HEADER_BYTES: usize = 20;
+const CRC_BYTE_RANGE: std::ops::Range<usize> = 16..20;
 /// The unit that a disk writes atomically.
 const SECTOR_BYTES: usize = 512;
 
@@ -41,19 +41,19 @@ const SECTOR_BYTES: usize = 512;
 #[derive(Debug)]
 pub(crate) struct AnchorFile {
     path: PathBuf,
-    file: Box<dyn SlotFile>,
+    file: Box<dyn AnchorSlotFile>,
     anchor: RaftAnchor,
 }
 
 /// The operations on the anchor file. Tests substitute a fake file whose cached contents can differ from its contents
 /// on disk.
-trait SlotFile: fmt::Debug + Send + Sync {
+trait AnchorSlotFile: fmt::Debug + Send + Sync {
     fn read(&self) -> io::Result<Vec<u8>>;
     fn write(&self, bytes: &[u8], byte_offset: u64) -> io::Result<()>;
     fn sync(&self) -> io::Result<()>;
 }
 
-impl SlotFile for File {
+impl AnchorSlotFile for File {
     fn read(&self) -> io::Result<Vec<u8>> {
         // Read one extra byte to detect an oversized file.
         let mut bytes = vec![0; self.metadata()?.len().min(2 * ANCHOR_SLOT_BYTES as u64 + 1) as usize];
@@ -78,7 +78,7 @@ impl AnchorFile {
         let mut bytes = Vec::with_capacity(2 * ANCHOR_SLOT_BYTES);
         for generation in [0, 1] {
             anchor.generation = generation;
-            bytes.extend_from_slice(&encode_slot(path, &anchor)?);
+            bytes.extend_from_slice(&encode_anchor_slot(path, &anchor)?);
         }
         let file = OpenOptions::new()
             .read(true)
@@ -107,7 +107,7 @@ impl AnchorFile {
 
     /// Reads the anchor's state without opening the file for writing, so that the call works while another process owns
     /// the store. Returns `None` if the file does not exist.
-    pub(crate) fn read_state_only(path: &Path) -> Result<Option<RaftAnchor>, StoreError> {
+    pub(crate) fn read_without_write_access(path: &Path) -> Result<Option<RaftAnchor>, StoreError> {
         match File::open(path) {
             Ok(file) => Self::read(path, Box::new(file)).map(|anchor| Some(anchor.anchor)),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
@@ -115,7 +115,7 @@ impl AnchorFile {
         }
     }
 
-    fn read(path: &Path, file: Box<dyn SlotFile>) -> Result<Self, StoreError> {
+    fn read(path: &Path, file: Box<dyn AnchorSlotFile>) -> Result<Self, StoreError> {
         let bytes = file.read().map_err(StoreError::io(path))?;
         if bytes.len() != 2 * ANCHOR_SLOT_BYTES {
             return Err(StoreError::damaged(
@@ -124,8 +124,8 @@ impl AnchorFile {
             ));
         }
         let slots = [
-            decode_slot(path, &bytes[..ANCHOR_SLOT_BYTES])?,
-            decode_slot(path, &bytes[ANCHOR_SLOT_BYTES..])?,
+            decode_anchor_slot(path, &bytes[..ANCHOR_SLOT_BYTES])?,
+            decode_anchor_slot(path, &bytes[ANCHOR_SLOT_BYTES..])?,
         ];
         for (slot, anchor) in slots.iter().enumerate() {
             if anchor.generation % 2 != slot as u64 {
@@ -184,7 +184,7 @@ impl AnchorFile {
             return Ok(());
         }
         next_state.generation = self.anchor.generation + 1;
-        let slot = encode_slot(&self.path, &next_state)?;
+        let slot = encode_anchor_slot(&self.path, &next_state)?;
         self.write_slot(&slot, (next_state.generation % 2) * ANCHOR_SLOT_BYTES as u64)?;
         self.anchor = next_state;
         Ok(())
@@ -197,9 +197,9 @@ pub(crate) fn sync_parent_dir(path: &Path) -> Result<(), StoreError> {
     File::open(dir).and_then(|dir| dir.sync_all()).map_err(StoreError::io(dir))
 }
 
-fn encode_slot(path: &Path, state: &RaftAnchor) -> Result<Vec<u8>, StoreError> {
+fn encode_anchor_slot(path: &Path, state: &RaftAnchor) -> Result<Vec<u8>, StoreError> {
     let encoded_state = state.encode_to_vec();
-    if SLOT_HEADER_BYTES + encoded_state.len() > SECTOR_BYTES {
+    if ANCHOR_SLOT_HEADER_BYTES + encoded_state.len() > SECTOR_BYTES {
         return Err(StoreError::Io {
             path: path.to_owned(),
             source: std::io::Error::other("internal error: the Raft state does not fit in one disk sector"),
@@ -209,13 +209,14 @@ fn encode_slot(path: &Path, state: &RaftAnchor) -> Result<Vec<u8>, StoreError> {
     slot[..8].copy_from_slice(ANCHOR_MAGIC);
     slot[8..12].copy_from_slice(&ANCHOR_FORMAT_VERSION.to_le_bytes());
     slot[12..16].copy_from_slice(&(encoded_state.len() as u32).to_le_bytes());
-    slot[SLOT_HEADER_BYTES..SLOT_HEADER_BYTES + encoded_state.len()].copy_from_slice(&encoded_state);
+    slot[ANCHOR_SLOT_HEADER_BYTES..ANCHOR_SLOT_HEADER_BYTES + encoded_state.len()]
+        .copy_from_slice(&encoded_state);
     let crc = crc32c::crc32c(&slot);
-    slot[CRC_RANGE].copy_from_slice(&crc.to_le_bytes());
+    slot[CRC_BYTE_RANGE].copy_from_slice(&crc.to_le_bytes());
     Ok(slot)
 }
 
-fn decode_slot(path: &Path, slot: &[u8]) -> Result<RaftAnchor, StoreError> {
+fn decode_anchor_slot(path: &Path, slot: &[u8]) -> Result<RaftAnchor, StoreError> {
     let read_u32 = |byte_offset: usize| {
         u32::from_le_bytes([
             slot[byte_offset],
@@ -226,8 +227,8 @@ fn decode_slot(path: &Path, slot: &[u8]) -> Result<RaftAnchor, StoreError> {
     };
     let damaged_error = |reason: &str| StoreError::damaged(path, reason);
     let mut slot_without_crc = slot.to_vec();
-    slot_without_crc[CRC_RANGE].fill(0);
-    if &slot[..8] != ANCHOR_MAGIC || crc32c::crc32c(&slot_without_crc) != read_u32(CRC_RANGE.start) {
+    slot_without_crc[CRC_BYTE_RANGE].fill(0);
+    if &slot[..8] != ANCHOR_MAGIC || crc32c::crc32c(&slot_without_crc) != read_u32(CRC_BYTE_RANGE.start) {
         return Err(damaged_error("a slot fails its checksum"));
     }
     if read_u32(8) != ANCHOR_FORMAT_VERSION {
@@ -237,7 +238,7 @@ fn decode_slot(path: &Path, slot: &[u8]) -> Result<RaftAnchor, StoreError> {
         });
     }
     let body = slot
-        .get(SLOT_HEADER_BYTES..SLOT_HEADER_BYTES + read_u32(12) as usize)
+        .get(ANCHOR_SLOT_HEADER_BYTES..ANCHOR_SLOT_HEADER_BYTES + read_u32(12) as usize)
         .ok_or_else(|| damaged_error("a stored copy of the Raft state has an invalid length"))?;
     RaftAnchor::decode(body).map_err(|error| damaged_error(&error.to_string()))
 }
@@ -283,7 +284,7 @@ mod tests {
         fail_next_sync: bool,
     }
 
-    impl SlotFile for FakeFile {
+    impl AnchorSlotFile for FakeFile {
         fn read(&self) -> io::Result<Vec<u8>> {
             Ok(self.0.lock().cache.clone())
         }
@@ -377,9 +378,9 @@ mod tests {
         let mut bytes = std::fs::read(&path).unwrap();
         for slot in bytes.chunks_mut(ANCHOR_SLOT_BYTES) {
             slot[8..12].copy_from_slice(&2u32.to_le_bytes());
-            slot[CRC_RANGE].fill(0);
+            slot[CRC_BYTE_RANGE].fill(0);
             let crc = crc32c::crc32c(slot);
-            slot[CRC_RANGE].copy_from_slice(&crc.to_le_bytes());
+            slot[CRC_BYTE_RANGE].copy_from_slice(&crc.to_le_bytes());
         }
         std::fs::write(&path, &bytes).unwrap();
         assert!(matches!(AnchorFile::open(&path), Err(StoreError::NewerVersion { .. })));

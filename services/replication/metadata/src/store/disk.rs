@@ -9,7 +9,8 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 
 use super::anchor::AnchorFile;
 use super::codec::{
-    ENTRIES_END_KEY, decode_entry, encode_entry, encode_last_purged, entry_key, index_from_key,
+    KEY_AFTER_LOG_ENTRIES, decode_entry, encode_entry, encode_last_purged_id, log_entry_key,
+    log_index_from_key,
 };
 use super::error::StoreError;
 use crate::raft::{Entry, LogId, log_id_to_wire};
@@ -18,24 +19,24 @@ use crate::raft::{Entry, LogId, log_id_to_wire};
 const MEMTABLE_BYTES: usize = 8 * 1024 * 1024;
 
 /// The open log, anchor and snapshot files of one Raft group.
-pub(crate) struct GroupFiles {
+pub(crate) struct RaftGroupFiles {
     /// The group's directory.
     pub(super) dir: PathBuf,
     db: RwLock<Option<DB>>,
-    writer: Mutex<WriterState>,
+    writer_state: Mutex<LogWriterState>,
 }
 
 /// State guarded by the write lock.
-pub(super) struct WriterState {
+pub(super) struct LogWriterState {
     pub anchor: AnchorFile,
     /// Id of the last entry, or the last purged id if the log is empty.
     pub last_log_id: Option<LogId>,
     pub last_purged_id: Option<LogId>,
 }
 
-impl GroupFiles {
-    pub(super) fn new(dir: PathBuf, db: DB, writer: WriterState) -> Self {
-        Self { dir, db: RwLock::new(Some(db)), writer: Mutex::new(writer) }
+impl RaftGroupFiles {
+    pub(super) fn new(dir: PathBuf, db: DB, writer: LogWriterState) -> Self {
+        Self { dir, db: RwLock::new(Some(db)), writer_state: Mutex::new(writer) }
     }
 
     /// The RocksDB directory.
@@ -51,8 +52,8 @@ impl GroupFiles {
         dir.join("snapshots")
     }
 
-    pub(super) fn writer(&self) -> MutexGuard<'_, WriterState> {
-        self.writer.lock()
+    pub(super) fn lock_writer_state(&self) -> MutexGuard<'_, LogWriterState> {
+        self.writer_state.lock()
     }
 
     /// Closes RocksDB and releases its directory lock. Later calls fail with [`StoreError::Closed`].
@@ -87,10 +88,10 @@ impl GroupFiles {
     pub(super) fn append(&self, entries: &[Entry]) -> Result<(), StoreError> {
         let Some(last_id) = entries.last().map(|entry| entry.log_id) else { return Ok(()) };
         run_blocking(|| {
-            let mut writer = self.writer();
+            let mut writer = self.lock_writer_state();
             let mut batch = WriteBatch::default();
             for entry in entries {
-                batch.put(entry_key(entry.log_id.index), encode_entry(entry));
+                batch.put(log_entry_key(entry.log_id.index), encode_entry(entry));
             }
             self.write(batch)?;
             writer.last_log_id = Some(last_id);
@@ -101,7 +102,7 @@ impl GroupFiles {
     /// Deletes the log entries after `last_kept_id`, or all entries if it is `None`.
     pub(super) fn truncate(&self, last_kept_id: Option<LogId>) -> Result<(), StoreError> {
         run_blocking(|| {
-            let mut writer = self.writer();
+            let mut writer = self.lock_writer_state();
             let first_deleted_index = last_kept_id.map_or(0, |id| id.index + 1);
             if writer.last_log_id.is_none_or(|new_last_id| new_last_id.index < first_deleted_index) {
                 return Ok(());
@@ -111,7 +112,7 @@ impl GroupFiles {
             // entries, never missing ones.
             writer.anchor.update(|anchor| anchor.last_log_id = new_last_id.as_ref().map(log_id_to_wire))?;
             let mut batch = WriteBatch::default();
-            batch.delete_range(entry_key(first_deleted_index).as_slice(), ENTRIES_END_KEY);
+            batch.delete_range(log_entry_key(first_deleted_index).as_slice(), KEY_AFTER_LOG_ENTRIES);
             self.write(batch)?;
             writer.last_log_id = new_last_id;
             Ok(())
@@ -121,13 +122,14 @@ impl GroupFiles {
     /// Deletes the log entries up to and including `purge_through`.
     pub(super) fn purge(&self, purge_through: LogId) -> Result<(), StoreError> {
         run_blocking(|| {
-            let mut writer = self.writer();
+            let mut writer = self.lock_writer_state();
             if writer.last_purged_id.is_some_and(|purged| purged >= purge_through) {
                 return Ok(());
             }
             let mut batch = WriteBatch::default();
-            batch.delete_range(entry_key(0).as_slice(), entry_key(purge_through.index + 1).as_slice());
-            batch.put(super::codec::LAST_PURGED_KEY, encode_last_purged(&purge_through));
+            batch
+                .delete_range(log_entry_key(0).as_slice(), log_entry_key(purge_through.index + 1).as_slice());
+            batch.put(super::codec::LAST_PURGED_ID_KEY, encode_last_purged_id(&purge_through));
             self.write(batch)?;
             writer.last_purged_id = Some(purge_through);
             if writer.last_log_id.is_none_or(|last| last.index <= purge_through.index) {
@@ -140,7 +142,7 @@ impl GroupFiles {
 
     /// Reads the existing entries in `start..end`, up to `max_bytes` if given. The first entry is returned even if it
     /// is larger.
-    pub(super) fn read(
+    pub(super) fn read_entries(
         &self,
         start: u64,
         end: u64,
@@ -151,9 +153,9 @@ impl GroupFiles {
         let path = Self::log_dir(&self.dir);
         let mut entries: Vec<Entry> = Vec::new();
         let mut total_bytes = 0;
-        for item in entries_from(db, start) {
+        for item in log_entries_from(db, start) {
             let (key, value) = item.map_err(|error| rocksdb_error(&self.dir, &error))?;
-            if index_from_key(&key).is_none_or(|index| index >= end) {
+            if log_index_from_key(&key).is_none_or(|index| index >= end) {
                 break;
             }
             total_bytes += value.len();
@@ -182,17 +184,17 @@ impl GroupFiles {
 type KeyValue = (Box<[u8]>, Box<[u8]>);
 
 /// Iterates over the entry records from index `start`, in order.
-pub(super) fn entries_from(
+pub(super) fn log_entries_from(
     db: &DB,
     start: u64,
 ) -> impl Iterator<Item = Result<KeyValue, rocksdb::Error>> + '_ {
     let mut options = rocksdb::ReadOptions::default();
-    options.set_iterate_range(entry_key(start).to_vec()..ENTRIES_END_KEY.to_vec());
+    options.set_iterate_range(log_entry_key(start).to_vec()..KEY_AFTER_LOG_ENTRIES.to_vec());
     db.iterator_opt(rocksdb::IteratorMode::Start, options)
 }
 
 pub(super) fn rocksdb_error(dir: &Path, error: &rocksdb::Error) -> StoreError {
-    let path = GroupFiles::log_dir(dir);
+    let path = RaftGroupFiles::log_dir(dir);
     match error.kind() {
         rocksdb::ErrorKind::Corruption => StoreError::damaged(path, error.to_string()),
         _ => StoreError::RocksDb { path, message: error.to_string() },

@@ -20,13 +20,13 @@ pub enum StoreError {
     )]
     Damaged { path: PathBuf, detail: String },
     /// The directory belongs to another node, disk, group or cluster.
-    #[error("{} belongs to {found}, not to {expected}; start the node that owns this data, or use another directory", path.display())]
+    #[error("{} belongs to {found_owner}, not to {expected_owner}; start the node that owns this data, or use another directory", path.display())]
     WrongOwner {
         path: PathBuf,
         /// The owner recorded in the directory.
-        found: String,
+        found_owner: String,
         /// The identity of the node that tried to open the store.
-        expected: String,
+        expected_owner: String,
     },
     /// The data was written by a newer build.
     #[error("{} was written by a newer release ({detail}); run that release. Nothing was changed", path.display())]

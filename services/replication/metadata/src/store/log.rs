@@ -1,4 +1,4 @@
-//! Implements openraft's log storage on top of [`GroupFiles`].
+//! Implements openraft's log storage on top of [`RaftGroupFiles`].
 
 use std::fmt::Debug;
 use std::io;
@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 
-use super::disk::{GroupFiles, run_blocking};
+use super::disk::{RaftGroupFiles, run_blocking};
 use crate::raft::{
     Entry, LogId, TypeConfig, Vote, log_id_from_wire, log_id_to_wire, vote_from_wire, vote_to_wire,
 };
@@ -18,12 +18,12 @@ const MAX_ENTRY_BATCH_BYTES: usize = 256 * 1024;
 /// Stores the Raft log and the vote.
 #[derive(Clone)]
 pub(crate) struct LogStore {
-    disk: Arc<GroupFiles>,
+    files: Arc<RaftGroupFiles>,
 }
 
 impl LogStore {
-    pub(super) fn new(disk: Arc<GroupFiles>) -> Self {
-        Self { disk }
+    pub(super) fn new(files: Arc<RaftGroupFiles>) -> Self {
+        Self { files }
     }
 }
 
@@ -42,15 +42,15 @@ impl RaftLogReader<TypeConfig> for LogStore {
             Bound::Excluded(index) => *index,
             Bound::Unbounded => u64::MAX,
         };
-        Ok(run_blocking(|| self.disk.read(start_index, end_index, None))?)
+        Ok(run_blocking(|| self.files.read_entries(start_index, end_index, None))?)
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
-        Ok(run_blocking(|| self.disk.read(start, end, Some(MAX_ENTRY_BATCH_BYTES)))?)
+        Ok(run_blocking(|| self.files.read_entries(start, end, Some(MAX_ENTRY_BATCH_BYTES)))?)
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
-        let writer = self.disk.writer();
+        let writer = self.files.lock_writer_state();
         writer
             .anchor
             .anchor()
@@ -66,7 +66,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
-        let writer = self.disk.writer();
+        let writer = self.files.lock_writer_state();
         Ok(LogState { last_purged_log_id: writer.last_purged_id, last_log_id: writer.last_log_id })
     }
 
@@ -76,16 +76,18 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let vote = vote_to_wire(vote);
-        Ok(run_blocking(|| self.disk.writer().anchor.update(|anchor| anchor.vote = Some(vote)))?)
+        Ok(run_blocking(|| self.files.lock_writer_state().anchor.update(|anchor| anchor.vote = Some(vote)))?)
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         let committed = committed.as_ref().map(log_id_to_wire);
-        Ok(run_blocking(|| self.disk.writer().anchor.update(|anchor| anchor.committed = committed))?)
+        Ok(run_blocking(|| {
+            self.files.lock_writer_state().anchor.update(|anchor| anchor.committed = committed)
+        })?)
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
-        Ok(self.disk.writer().anchor.anchor().committed.as_ref().map(log_id_from_wire))
+        Ok(self.files.lock_writer_state().anchor.anchor().committed.as_ref().map(log_id_from_wire))
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> Result<(), io::Error>
@@ -94,7 +96,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I::IntoIter: Send,
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
-        match self.disk.append(&entries) {
+        match self.files.append(&entries) {
             Ok(()) => {
                 callback.io_completed(Ok(()));
                 Ok(())
@@ -107,10 +109,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
-        Ok(self.disk.truncate(last_log_id)?)
+        Ok(self.files.truncate(last_log_id)?)
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
-        Ok(self.disk.purge(log_id)?)
+        Ok(self.files.purge(log_id)?)
     }
 }

@@ -9,20 +9,20 @@ use futures::{Stream, StreamExt as _};
 use openraft::EntryPayload;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 
-use super::disk::{GroupFiles, run_blocking};
-use super::published::{PublishedState, StateVersion};
-use crate::machine::{StateMachine, UnsupportedError};
+use super::disk::{RaftGroupFiles, run_blocking};
+use super::published::{AppliedState, PublishedState};
+use crate::machine::{StateMachine, UnsupportedDataError};
 use crate::raft::{Entry, LogId, ReplyBytes, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 
 /// Applies Raft log entries, makes each resulting state visible to readers, and stores snapshots.
 pub(crate) struct StateMachineStore<M> {
-    disk: Arc<GroupFiles>,
+    files: Arc<RaftGroupFiles>,
     published: Arc<PublishedState<M>>,
 }
 
 impl<M> StateMachineStore<M> {
-    pub(super) fn new(disk: Arc<GroupFiles>, published: Arc<PublishedState<M>>) -> Self {
-        Self { disk, published }
+    pub(super) fn new(files: Arc<RaftGroupFiles>, published: Arc<PublishedState<M>>) -> Self {
+        Self { files, published }
     }
 }
 
@@ -31,7 +31,7 @@ pub(super) fn apply_entry<M: StateMachine>(
     machine: &mut M,
     membership: &mut StoredMembership,
     entry: &Entry,
-) -> Result<Bytes, UnsupportedError> {
+) -> Result<Bytes, UnsupportedDataError> {
     match &entry.payload {
         EntryPayload::Blank => Ok(Bytes::new()),
         EntryPayload::Normal(command) => machine.apply(&command.0),
@@ -47,7 +47,7 @@ impl<M: StateMachine> RaftStateMachine<TypeConfig> for StateMachineStore<M> {
     type SnapshotBuilder = SnapshotBuilder<M>;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
-        let version = self.published.version();
+        let version = self.published.latest_state();
         Ok((version.last_applied_id, version.membership.clone()))
     }
 
@@ -62,7 +62,7 @@ impl<M: StateMachine> RaftStateMachine<TypeConfig> for StateMachineStore<M> {
         let mut replies = Vec::new();
         {
             let _guard = self.published.update_lock.lock();
-            let previous_version = self.published.version();
+            let previous_version = self.published.latest_state();
             let mut machine = M::clone(&previous_version.state_machine);
             let mut membership = previous_version.membership.clone();
             let mut last_applied_id = previous_version.last_applied_id;
@@ -77,7 +77,7 @@ impl<M: StateMachine> RaftStateMachine<TypeConfig> for StateMachineStore<M> {
                 last_applied_id = Some(entry.log_id);
                 replies.extend(responder.map(|responder| (responder, reply)));
             }
-            self.published.publish(StateVersion {
+            self.published.publish(AppliedState {
                 state_machine: Arc::new(machine),
                 last_applied_id,
                 membership,
@@ -91,15 +91,15 @@ impl<M: StateMachine> RaftStateMachine<TypeConfig> for StateMachineStore<M> {
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder<M> {
-        SnapshotBuilder { disk: Arc::clone(&self.disk), version: self.published.version() }
+        SnapshotBuilder { files: Arc::clone(&self.files), applied_state: self.published.latest_state() }
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Bytes) -> Result<(), io::Error> {
         let machine = M::restore(&snapshot).map_err(io::Error::other)?;
-        self.disk.save_snapshot(meta, snapshot)?;
+        self.files.save_snapshot(meta, snapshot)?;
         let _guard = self.published.update_lock.lock();
-        if self.published.version().last_applied_id < meta.last_log_id {
-            self.published.publish(StateVersion {
+        if self.published.latest_state().last_applied_id < meta.last_log_id {
+            self.published.publish(AppliedState {
                 state_machine: Arc::new(machine),
                 last_applied_id: meta.last_log_id,
                 membership: meta.last_membership.clone(),
@@ -109,14 +109,14 @@ impl<M: StateMachine> RaftStateMachine<TypeConfig> for StateMachineStore<M> {
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
-        Ok(self.disk.load_snapshot()?)
+        Ok(self.files.load_snapshot()?)
     }
 }
 
 /// Builds a snapshot of one version of the state while later log entries are applied.
 pub(crate) struct SnapshotBuilder<M> {
-    disk: Arc<GroupFiles>,
-    version: Arc<StateVersion<M>>,
+    files: Arc<RaftGroupFiles>,
+    applied_state: Arc<AppliedState<M>>,
 }
 
 impl<M: StateMachine> RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder<M> {
@@ -124,11 +124,11 @@ impl<M: StateMachine> RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder<M> {
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         let meta = SnapshotMeta {
-            last_log_id: self.version.last_applied_id,
-            last_membership: self.version.membership.clone(),
+            last_log_id: self.applied_state.last_applied_id,
+            last_membership: self.applied_state.membership.clone(),
         };
-        let snapshot_bytes = run_blocking(|| self.version.state_machine.snapshot());
-        self.disk.save_snapshot(&meta, snapshot_bytes.clone())?;
+        let snapshot_bytes = run_blocking(|| self.applied_state.state_machine.snapshot());
+        self.files.save_snapshot(&meta, snapshot_bytes.clone())?;
         Ok(Snapshot { meta, snapshot: snapshot_bytes })
     }
 }

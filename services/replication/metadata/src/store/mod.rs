@@ -28,5 +28,5 @@ mod tests;
 
 pub use error::StoreError;
 pub(crate) use machine::StateMachineStore;
-pub(crate) use open::{NodeIdentity, Store};
-pub use stored::StoredGroup;
+pub(crate) use open::{NodeIdentity, RaftStore};
+pub use stored::StoredRaftGroup;

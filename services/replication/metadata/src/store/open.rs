@@ -4,19 +4,21 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use meridian_files::find_hanging_rocks_log;
+use meridian_files::find_log_that_hangs_rocksdb;
 use meridian_types::{ClusterUuid, DiskUuid, NodeId};
 use meridian_wire::v1::RaftAnchor;
 use rocksdb::DB;
 use uuid::Uuid;
 
 use super::anchor::{AnchorFile, sync_parent_dir};
-use super::codec::{LAST_PURGED_KEY, decode_entry, decode_last_purged_id};
-use super::disk::{GroupFiles, WriterState, db_options, entries_from, rocksdb_error, run_blocking};
+use super::codec::{LAST_PURGED_ID_KEY, decode_entry, decode_last_purged_id};
+use super::disk::{
+    LogWriterState, RaftGroupFiles, db_options, log_entries_from, rocksdb_error, run_blocking,
+};
 use super::error::StoreError;
 use super::log::LogStore;
 use super::machine::{StateMachineStore, apply_entry};
-use super::published::{PublishedState, StateVersion, entry_count_through};
+use super::published::{AppliedState, PublishedState, entry_count_through};
 use super::snapshots::read_snapshot_file;
 use crate::machine::StateMachine;
 use crate::raft::{LogId, StoredMembership, log_id_from_wire, vote_from_wire};
@@ -29,22 +31,22 @@ pub(crate) struct NodeIdentity {
 }
 
 /// One group's storage on one node.
-pub(crate) struct Store<M> {
-    pub disk: Arc<GroupFiles>,
+pub(crate) struct RaftStore<M> {
+    pub files: Arc<RaftGroupFiles>,
     pub published_state: Arc<PublishedState<M>>,
 }
 
-impl<M> Clone for Store<M> {
+impl<M> Clone for RaftStore<M> {
     fn clone(&self) -> Self {
-        Self { disk: Arc::clone(&self.disk), published_state: Arc::clone(&self.published_state) }
+        Self { files: Arc::clone(&self.files), published_state: Arc::clone(&self.published_state) }
     }
 }
 
-impl<M: StateMachine> Store<M> {
+impl<M: StateMachine> RaftStore<M> {
     /// Opens the store in `dir`, creating it if needed, and recovers the applied state.
     pub(crate) fn open(dir: &Path, owner: NodeIdentity) -> Result<Self, StoreError> {
-        fs::create_dir_all(GroupFiles::snapshot_dir(dir)).map_err(StoreError::io(dir))?;
-        match AnchorFile::open(&GroupFiles::anchor_path(dir))? {
+        fs::create_dir_all(RaftGroupFiles::snapshot_dir(dir)).map_err(StoreError::io(dir))?;
+        match AnchorFile::open(&RaftGroupFiles::anchor_path(dir))? {
             Some(anchor) => Self::reopen(dir, owner, anchor),
             None => Self::create(dir, owner),
         }
@@ -52,10 +54,10 @@ impl<M: StateMachine> Store<M> {
 
     fn create(dir: &Path, owner: NodeIdentity) -> Result<Self, StoreError> {
         check_log_is_empty::<M>(dir)?;
-        let log_dir = GroupFiles::log_dir(dir);
+        let log_dir = RaftGroupFiles::log_dir(dir);
         let db = DB::open(&db_options(true), &log_dir).map_err(|e| rocksdb_error(dir, &e))?;
         let anchor = AnchorFile::create(
-            &GroupFiles::anchor_path(dir),
+            &RaftGroupFiles::anchor_path(dir),
             RaftAnchor {
                 group: M::RAFT_GROUP_NAME.to_owned(),
                 node: owner.node.0,
@@ -65,14 +67,14 @@ impl<M: StateMachine> Store<M> {
         )?;
         // The directory itself must be durable, or a vote stored in it could be lost.
         sync_parent_dir(dir)?;
-        let writer = WriterState { anchor, last_log_id: None, last_purged_id: None };
-        let version = StateVersion {
+        let writer = LogWriterState { anchor, last_log_id: None, last_purged_id: None };
+        let version = AppliedState {
             state_machine: Arc::new(M::default()),
             last_applied_id: None,
             membership: StoredMembership::default(),
         };
         Ok(Self {
-            disk: Arc::new(GroupFiles::new(dir.to_owned(), db, writer)),
+            files: Arc::new(RaftGroupFiles::new(dir.to_owned(), db, writer)),
             published_state: Arc::new(PublishedState::new(version)),
         })
     }
@@ -82,42 +84,42 @@ impl<M: StateMachine> Store<M> {
         // Reopen the log for writing to make its entries durable, because they may exist only in the page cache. When
         // RocksDB opens for writing, it flushes the entries to an SST file and writes a new manifest.
         let db =
-            DB::open(&db_options(false), GroupFiles::log_dir(dir)).map_err(|e| rocksdb_error(dir, &e))?;
+            DB::open(&db_options(false), RaftGroupFiles::log_dir(dir)).map_err(|e| rocksdb_error(dir, &e))?;
         anchor.rewrite_slots()?;
-        let writer = WriterState {
+        let writer = LogWriterState {
             anchor,
             last_log_id: recovered_state.last_log_id,
             last_purged_id: recovered_state.last_purged_id,
         };
         Ok(Self {
-            disk: Arc::new(GroupFiles::new(dir.to_owned(), db, writer)),
-            published_state: Arc::new(PublishedState::new(recovered_state.version)),
+            files: Arc::new(RaftGroupFiles::new(dir.to_owned(), db, writer)),
+            published_state: Arc::new(PublishedState::new(recovered_state.applied_state)),
         })
     }
 
     pub(crate) fn log_store(&self) -> LogStore {
-        LogStore::new(Arc::clone(&self.disk))
+        LogStore::new(Arc::clone(&self.files))
     }
 
-    pub(crate) fn machine_store(&self) -> StateMachineStore<M> {
-        StateMachineStore::new(Arc::clone(&self.disk), Arc::clone(&self.published_state))
+    pub(crate) fn state_machine_store(&self) -> StateMachineStore<M> {
+        StateMachineStore::new(Arc::clone(&self.files), Arc::clone(&self.published_state))
     }
 
     /// The UUID of the cluster that this store belongs to. It is known before the cluster's first command is applied.
     pub(crate) fn cluster(&self) -> Option<ClusterUuid> {
-        Uuid::parse_str(&self.disk.writer().anchor.anchor().cluster_uuid).ok().map(ClusterUuid)
+        Uuid::parse_str(&self.files.lock_writer_state().anchor.anchor().cluster_uuid).ok().map(ClusterUuid)
     }
 
     /// Binds the store to a cluster permanently.
     pub(crate) fn bind_to_cluster(&self, cluster: ClusterUuid) -> Result<(), StoreError> {
         run_blocking(|| {
-            let mut writer = self.disk.writer();
+            let mut writer = self.files.lock_writer_state();
             let stored_cluster_uuid = writer.anchor.anchor().cluster_uuid.clone();
             if !stored_cluster_uuid.is_empty() && stored_cluster_uuid != cluster.to_string() {
                 return Err(StoreError::WrongOwner {
-                    path: self.disk.dir.clone(),
-                    found: format!("cluster {stored_cluster_uuid}"),
-                    expected: format!("cluster {cluster}"),
+                    path: self.files.dir.clone(),
+                    found_owner: format!("cluster {stored_cluster_uuid}"),
+                    expected_owner: format!("cluster {cluster}"),
                 });
             }
             writer.anchor.update(|anchor| anchor.cluster_uuid = cluster.to_string())
@@ -126,7 +128,7 @@ impl<M: StateMachine> Store<M> {
 
     /// Whether Raft has ever written a log entry, a vote or a snapshot to this store.
     pub(crate) fn is_initialized(&self) -> bool {
-        let writer = self.disk.writer();
+        let writer = self.files.lock_writer_state();
         let anchor = writer.anchor.anchor();
         writer.last_log_id.is_some() || anchor.vote.is_some() || anchor.snapshot.is_some()
     }
@@ -135,14 +137,14 @@ impl<M: StateMachine> Store<M> {
 /// Checks that the Raft log is empty in a directory that has no anchor file (the record of the vote and log extent). A
 /// crash while the store is being created leaves an empty log, so any log entry means that the anchor file was lost.
 pub(super) fn check_log_is_empty<M: StateMachine>(dir: &Path) -> Result<(), StoreError> {
-    let log_dir = GroupFiles::log_dir(dir);
+    let log_dir = RaftGroupFiles::log_dir(dir);
     if log_dir.join("CURRENT").exists() {
         check_wal_files(&log_dir)?;
         let db = DB::open_for_read_only(&db_options(false), &log_dir, false)
             .map_err(|e| rocksdb_error(dir, &e))?;
         if replay_log::<M>(dir, &db, &RaftAnchor::default())?.has_log() {
             return Err(StoreError::damaged(
-                GroupFiles::anchor_path(dir),
+                RaftGroupFiles::anchor_path(dir),
                 "it is missing, but the log is not empty",
             ));
         }
@@ -157,7 +159,7 @@ pub(super) fn read_store<M: StateMachine>(
     anchor: &RaftAnchor,
 ) -> Result<RecoveredState<M>, StoreError> {
     check_store_owner::<M>(dir, owner, anchor)?;
-    let log_dir = GroupFiles::log_dir(dir);
+    let log_dir = RaftGroupFiles::log_dir(dir);
     if !log_dir.join("CURRENT").exists() {
         return Err(StoreError::damaged(log_dir, "it is missing"));
     }
@@ -170,7 +172,7 @@ pub(super) fn read_store<M: StateMachine>(
 
 /// Rejects WAL files with a kind of damage that would make RocksDB hang on opening.
 fn check_wal_files(log_dir: &Path) -> Result<(), StoreError> {
-    match find_hanging_rocks_log(log_dir).map_err(StoreError::io(log_dir))? {
+    match find_log_that_hangs_rocksdb(log_dir).map_err(StoreError::io(log_dir))? {
         Some(log) => Err(StoreError::damaged(log, "it contains a record of an unknown type")),
         None => Ok(()),
     }
@@ -181,8 +183,8 @@ fn check_store_owner<M: StateMachine>(
     owner: NodeIdentity,
     anchor: &RaftAnchor,
 ) -> Result<(), StoreError> {
-    let wrong_owner_error = |found: String, expected: String| {
-        Err(StoreError::WrongOwner { path: PathBuf::from(dir), found, expected })
+    let wrong_owner_error = |found_owner: String, expected_owner: String| {
+        Err(StoreError::WrongOwner { path: PathBuf::from(dir), found_owner, expected_owner })
     };
     if anchor.group != M::RAFT_GROUP_NAME {
         return wrong_owner_error(
@@ -203,7 +205,7 @@ fn check_store_owner<M: StateMachine>(
 pub(super) struct RecoveredState<M> {
     pub last_log_id: Option<LogId>,
     pub last_purged_id: Option<LogId>,
-    pub version: StateVersion<M>,
+    pub applied_state: AppliedState<M>,
 }
 
 impl<M> RecoveredState<M> {
@@ -219,15 +221,15 @@ fn replay_log<M: StateMachine>(
     db: &DB,
     anchor: &RaftAnchor,
 ) -> Result<RecoveredState<M>, StoreError> {
-    let log_dir = GroupFiles::log_dir(dir);
+    let log_dir = RaftGroupFiles::log_dir(dir);
     let damaged_error = |detail: String| StoreError::damaged(&log_dir, detail);
     if let Some(vote) = &anchor.vote {
-        vote_from_wire(Some(vote)).map_err(|e| StoreError::damaged(GroupFiles::anchor_path(dir), e.0))?;
+        vote_from_wire(Some(vote)).map_err(|e| StoreError::damaged(RaftGroupFiles::anchor_path(dir), e.0))?;
     }
     let required_last_id = anchor.last_log_id.as_ref().map(log_id_from_wire);
     let committed_id = anchor.committed.as_ref().map(log_id_from_wire);
     let snapshot_id = anchor.snapshot.as_ref().map(log_id_from_wire);
-    let last_purged_id = match db.get(LAST_PURGED_KEY).map_err(|e| rocksdb_error(dir, &e))? {
+    let last_purged_id = match db.get(LAST_PURGED_ID_KEY).map_err(|e| rocksdb_error(dir, &e))? {
         Some(bytes) => Some(decode_last_purged_id(&log_dir, &bytes)?),
         None => None,
     };
@@ -238,7 +240,7 @@ fn replay_log<M: StateMachine>(
         )));
     }
 
-    let newer_version_error = |detail: crate::machine::UnsupportedError| StoreError::NewerVersion {
+    let newer_version_error = |detail: crate::machine::UnsupportedDataError| StoreError::NewerVersion {
         path: log_dir.clone(),
         detail: detail.0,
     };
@@ -252,7 +254,7 @@ fn replay_log<M: StateMachine>(
     };
 
     let mut last_log_id = last_purged_id;
-    for item in entries_from(db, 0) {
+    for item in log_entries_from(db, 0) {
         let (key, value) = item.map_err(|e| rocksdb_error(dir, &e))?;
         let entry = decode_entry(&log_dir, &key, &value)?;
         let id = entry.log_id;
@@ -289,6 +291,6 @@ fn replay_log<M: StateMachine>(
     Ok(RecoveredState {
         last_log_id,
         last_purged_id,
-        version: StateVersion { state_machine: Arc::new(state_machine), last_applied_id, membership },
+        applied_state: AppliedState { state_machine: Arc::new(state_machine), last_applied_id, membership },
     })
 }

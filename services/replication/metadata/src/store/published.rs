@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use crate::raft::{LogId, StoredMembership};
 
 /// A version of the state machine and its position in the log.
-pub(crate) struct StateVersion<M> {
+pub(crate) struct AppliedState<M> {
     pub state_machine: Arc<M>,
     pub last_applied_id: Option<LogId>,
     pub membership: StoredMembership,
@@ -17,31 +17,35 @@ pub(crate) struct StateVersion<M> {
 
 /// The latest version of the state, and a watch channel for newer ones.
 pub(crate) struct PublishedState<M> {
-    version: ArcSwap<StateVersion<M>>,
+    latest_state: ArcSwap<AppliedState<M>>,
     /// Number of applied log entries, which is the last applied index plus one.
-    applied_count: watch::Sender<u64>,
+    applied_entry_count: watch::Sender<u64>,
     /// Serialises updates: locked while the next version of the state is built.
     pub(super) update_lock: Mutex<()>,
 }
 
 impl<M> PublishedState<M> {
-    pub(super) fn new(version: StateVersion<M>) -> Self {
-        let applied_count = watch::Sender::new(entry_count_through(version.last_applied_id.as_ref()));
-        Self { version: ArcSwap::from_pointee(version), applied_count, update_lock: Mutex::new(()) }
+    pub(super) fn new(version: AppliedState<M>) -> Self {
+        let applied_entry_count = watch::Sender::new(entry_count_through(version.last_applied_id.as_ref()));
+        Self {
+            latest_state: ArcSwap::from_pointee(version),
+            applied_entry_count,
+            update_lock: Mutex::new(()),
+        }
     }
 
-    pub(crate) fn version(&self) -> Arc<StateVersion<M>> {
-        self.version.load_full()
+    pub(crate) fn latest_state(&self) -> Arc<AppliedState<M>> {
+        self.latest_state.load_full()
     }
 
-    pub(crate) fn watch_applied(&self) -> watch::Receiver<u64> {
-        self.applied_count.subscribe()
+    pub(crate) fn watch_applied_entry_count(&self) -> watch::Receiver<u64> {
+        self.applied_entry_count.subscribe()
     }
 
-    pub(super) fn publish(&self, version: StateVersion<M>) {
+    pub(super) fn publish(&self, version: AppliedState<M>) {
         let applied_count = entry_count_through(version.last_applied_id.as_ref());
-        self.version.store(Arc::new(version));
-        self.applied_count.send_replace(applied_count);
+        self.latest_state.store(Arc::new(version));
+        self.applied_entry_count.send_replace(applied_count);
     }
 }
 

@@ -17,7 +17,7 @@ use meridian_wire::v1::RaftSnapshotFile;
 use prost::Message as _;
 
 use super::anchor::sync_parent_dir;
-use super::disk::{GroupFiles, run_blocking};
+use super::disk::{RaftGroupFiles, run_blocking};
 use super::error::StoreError;
 use crate::raft::{
     LogId, Snapshot, SnapshotMeta, log_id_from_wire, log_id_to_wire, snapshot_meta_from_wire,
@@ -27,14 +27,14 @@ use crate::raft::{
 const SNAPSHOT_MAGIC: &[u8; 8] = b"MRDNSNAP";
 const SNAPSHOT_FORMAT_VERSION: u32 = 1;
 const SNAPSHOT_HEADER_BYTES: usize = 24;
-const CRC_RANGE: std::ops::Range<usize> = 12..16;
+const CRC_BYTE_RANGE: std::ops::Range<usize> = 12..16;
 
-impl GroupFiles {
+impl RaftGroupFiles {
     /// Saves a snapshot and deletes the previous one. Ignores a snapshot that is not newer than the stored one.
     pub(super) fn save_snapshot(&self, meta: &SnapshotMeta, state: Bytes) -> Result<(), StoreError> {
         let Some(id) = meta.last_log_id else { return Ok(()) };
         run_blocking(|| {
-            let mut writer = self.writer();
+            let mut writer = self.lock_writer_state();
             let previous_id = writer.anchor.anchor().snapshot.as_ref().map(log_id_from_wire);
             if previous_id.is_some_and(|previous_id| previous_id >= id) {
                 return Ok(());
@@ -52,7 +52,7 @@ impl GroupFiles {
     /// Loads the current snapshot, if there is one.
     pub(super) fn load_snapshot(&self) -> Result<Option<Snapshot>, StoreError> {
         run_blocking(|| {
-            let writer = self.writer();
+            let writer = self.lock_writer_state();
             let id = writer.anchor.anchor().snapshot.as_ref().map(log_id_from_wire);
             id.map(|id| read_snapshot_file(&self.dir, &id)).transpose()
         })
@@ -61,7 +61,7 @@ impl GroupFiles {
 
 fn snapshot_path(dir: &Path, id: &LogId) -> PathBuf {
     let name = format!("{:020}-{}-{}.snapshot", id.index, id.leader_id.term, id.leader_id.node_id);
-    GroupFiles::snapshot_dir(dir).join(name)
+    RaftGroupFiles::snapshot_dir(dir).join(name)
 }
 
 fn write_snapshot_file(path: &Path, meta: &SnapshotMeta, state: Bytes) -> Result<(), StoreError> {
@@ -71,7 +71,7 @@ fn write_snapshot_file(path: &Path, meta: &SnapshotMeta, state: Bytes) -> Result
     header[8..12].copy_from_slice(&SNAPSHOT_FORMAT_VERSION.to_le_bytes());
     header[16..].copy_from_slice(&(body.len() as u64).to_le_bytes());
     let crc = crc32c::crc32c_append(crc32c::crc32c(&header), &body);
-    header[CRC_RANGE].copy_from_slice(&crc.to_le_bytes());
+    header[CRC_BYTE_RANGE].copy_from_slice(&crc.to_le_bytes());
 
     let temp_path = path.with_extension("new");
     let mut file = File::create(&temp_path).map_err(StoreError::io(&temp_path))?;
@@ -108,10 +108,13 @@ pub(super) fn read_snapshot_file(dir: &Path, id: &LogId) -> Result<Snapshot, Sto
         ])
     };
     let body_len = u64::from(read_u32(16)) | u64::from(read_u32(20)) << 32;
-    header[CRC_RANGE].fill(0);
+    header[CRC_BYTE_RANGE].fill(0);
     let body = bytes.slice(SNAPSHOT_HEADER_BYTES..);
     let crc = crc32c::crc32c_append(crc32c::crc32c(&header), &body);
-    if &header[..8] != SNAPSHOT_MAGIC || body.len() as u64 != body_len || crc != read_u32(CRC_RANGE.start) {
+    if &header[..8] != SNAPSHOT_MAGIC
+        || body.len() as u64 != body_len
+        || crc != read_u32(CRC_BYTE_RANGE.start)
+    {
         return Err(damaged_error("it is truncated or fails its checksum"));
     }
     if read_u32(8) != SNAPSHOT_FORMAT_VERSION {

@@ -17,8 +17,8 @@ use uuid::Uuid;
 use super::StoreError;
 use super::log::LogStore;
 use super::machine::StateMachineStore;
-use super::open::{NodeIdentity, Store};
-use crate::catalog::{self, Catalog, Change, Command};
+use super::open::{NodeIdentity, RaftStore};
+use crate::catalog::{self, Catalog, CatalogChange, Command};
 use crate::raft::{CommandBytes, Entry, LeaderId, LogId, TypeConfig, Vote};
 
 const OWNER: NodeIdentity = NodeIdentity { node: NodeId(1), disk: DiskUuid(Uuid::from_u128(0xD1)) };
@@ -30,8 +30,8 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachineStore<Catalog>, TempDir> for
         &self,
     ) -> Result<(TempDir, LogStore, StateMachineStore<Catalog>), StorageError<TypeConfig>> {
         let dir = TempDir::new().unwrap();
-        let store = Store::<Catalog>::open(dir.path(), OWNER).unwrap();
-        Ok((dir, store.log_store(), store.machine_store()))
+        let store = RaftStore::<Catalog>::open(dir.path(), OWNER).unwrap();
+        Ok((dir, store.log_store(), store.state_machine_store()))
     }
 }
 
@@ -44,7 +44,7 @@ fn log_id(term: u64, index: u64) -> LogId {
     LogId::new(LeaderId { term, node_id: 1 }, index)
 }
 
-fn raft_entry(term: u64, index: u64, change: Change) -> Entry {
+fn raft_entry(term: u64, index: u64, change: CatalogChange) -> Entry {
     let command = Command {
         request_id: catalog::RequestId(Uuid::from_u128(u128::from(index) + 1)),
         proposed_at: Timestamp(index),
@@ -53,12 +53,12 @@ fn raft_entry(term: u64, index: u64, change: Change) -> Entry {
     Entry::new(log_id(term, index), EntryPayload::Normal(CommandBytes(command.to_bytes())))
 }
 
-fn genesis_change() -> Change {
-    Change::Genesis(crate::tests_support::genesis(&[1, 2, 3]))
+fn genesis_change() -> CatalogChange {
+    CatalogChange::BootstrapCluster(crate::tests_support::bootstrap_command(&[1, 2, 3]))
 }
 
-fn create_stream(name: String) -> Change {
-    Change::CreateStream(catalog::CreateStream {
+fn create_stream(name: String) -> CatalogChange {
+    CatalogChange::CreateStream(catalog::CreateStream {
         tenant: TenantId::DEFAULT,
         name: StreamName::new(name).unwrap(),
         settings: catalog::StreamSettings { partitions: 4, ..Default::default() },
@@ -77,10 +77,10 @@ struct StoreContents {
     snapshot_log_id: Option<LogId>,
 }
 
-async fn read_contents(store: &Store<Catalog>) -> Result<StoreContents, std::io::Error> {
+async fn read_contents(store: &RaftStore<Catalog>) -> Result<StoreContents, std::io::Error> {
     let mut log = store.log_store();
     let log_state = log.get_log_state().await?;
-    let version = store.published_state.version();
+    let version = store.published_state.latest_state();
     Ok(StoreContents {
         vote: log.read_vote().await?,
         last_log_id: log_state.last_log_id,
@@ -88,43 +88,47 @@ async fn read_contents(store: &Store<Catalog>) -> Result<StoreContents, std::io:
         last_applied_id: version.last_applied_id,
         entries: log.try_get_log_entries(0..).await?.iter().map(|e| e.log_id).collect(),
         catalog: Catalog::clone(&version.state_machine),
-        snapshot_log_id: store.machine_store().get_current_snapshot().await?.and_then(|s| s.meta.last_log_id),
+        snapshot_log_id: store
+            .state_machine_store()
+            .get_current_snapshot()
+            .await?
+            .and_then(|s| s.meta.last_log_id),
     })
 }
 
 /// Fills a store with a vote, a purged prefix, a snapshot, committed entries after it and an uncommitted tail.
 async fn populate_store(dir: &Path) -> StoreContents {
-    let store = Store::<Catalog>::open(dir, OWNER).unwrap();
+    let store = RaftStore::<Catalog>::open(dir, OWNER).unwrap();
     let mut log = store.log_store();
     log.save_vote(&Vote::new_committed(1, 1)).await.unwrap();
     let mut entries = vec![raft_entry(1, 0, genesis_change())];
     entries.extend((1..40).map(|i| raft_entry(1, i, create_stream(format!("s{i}")))));
-    store.disk.append(&entries[..20]).unwrap();
+    store.files.append(&entries[..20]).unwrap();
     log.save_committed(Some(log_id(1, 19))).await.unwrap();
     drop(log);
-    store.disk.close();
+    store.files.close();
     drop(store);
     // The recovered entries are now in a table file. Later ones go to the write-ahead log.
-    let store = Store::<Catalog>::open(dir, OWNER).unwrap();
+    let store = RaftStore::<Catalog>::open(dir, OWNER).unwrap();
     let mut log = store.log_store();
-    assert_eq!(store.published_state.version().last_applied_id, Some(log_id(1, 19)));
-    store.machine_store().get_snapshot_builder().await.build_snapshot().await.unwrap();
+    assert_eq!(store.published_state.latest_state().last_applied_id, Some(log_id(1, 19)));
+    store.state_machine_store().get_snapshot_builder().await.build_snapshot().await.unwrap();
     log.purge(log_id(1, 9)).await.unwrap();
-    store.disk.append(&entries[20..]).unwrap();
+    store.files.append(&entries[20..]).unwrap();
     log.save_vote(&Vote::new(2, 3)).await.unwrap();
     log.save_committed(Some(log_id(1, 29))).await.unwrap();
-    store.disk.close();
-    let store = Store::<Catalog>::open(dir, OWNER).unwrap();
+    store.files.close();
+    let store = RaftStore::<Catalog>::open(dir, OWNER).unwrap();
     // Append more entries to the write-ahead log.
     store
-        .disk
+        .files
         .append(&(40..50).map(|i| raft_entry(1, i, create_stream(format!("s{i}")))).collect::<Vec<_>>())
         .unwrap();
     store.log_store().save_committed(Some(log_id(1, 44))).await.unwrap();
-    store.disk.close();
-    let store = Store::<Catalog>::open(dir, OWNER).unwrap();
+    store.files.close();
+    let store = RaftStore::<Catalog>::open(dir, OWNER).unwrap();
     let contents = read_contents(&store).await.unwrap();
-    store.disk.close();
+    store.files.close();
     contents
 }
 
@@ -146,20 +150,20 @@ async fn reopen_recovers_log_and_state_without_quorum() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn truncation_survives_reopen() {
     let dir = TempDir::new().unwrap();
-    let store = Store::<Catalog>::open(dir.path(), OWNER).unwrap();
+    let store = RaftStore::<Catalog>::open(dir.path(), OWNER).unwrap();
     let entries: Vec<_> = (0..10).map(|i| raft_entry(1, i, create_stream(format!("a{i}")))).collect();
-    store.disk.append(&entries).unwrap();
+    store.files.append(&entries).unwrap();
     store.log_store().truncate_after(Some(log_id(1, 5))).await.unwrap();
-    store.disk.append(&[raft_entry(2, 6, create_stream("b".into()))]).unwrap();
-    store.disk.close();
-    let store = Store::<Catalog>::open(dir.path(), OWNER).unwrap();
+    store.files.append(&[raft_entry(2, 6, create_stream("b".into()))]).unwrap();
+    store.files.close();
+    let store = RaftStore::<Catalog>::open(dir.path(), OWNER).unwrap();
     let contents = read_contents(&store).await.unwrap();
     assert_eq!(contents.last_log_id, Some(log_id(2, 6)));
     assert_eq!(contents.entries.len(), 7);
     store.log_store().truncate_after(None).await.unwrap();
-    store.disk.close();
+    store.files.close();
     assert!(
-        Store::<Catalog>::open(dir.path(), OWNER)
+        RaftStore::<Catalog>::open(dir.path(), OWNER)
             .unwrap()
             .log_store()
             .get_log_state()
@@ -173,17 +177,17 @@ async fn truncation_survives_reopen() {
 #[test]
 fn rejects_directory_of_other_owner() {
     let dir = TempDir::new().unwrap();
-    Store::<Catalog>::open(dir.path(), OWNER).unwrap().disk.close();
+    RaftStore::<Catalog>::open(dir.path(), OWNER).unwrap().files.close();
     for other_cluster in [
         NodeIdentity { node: NodeId(2), ..OWNER },
         NodeIdentity { disk: DiskUuid(Uuid::from_u128(0xEE)), ..OWNER },
     ] {
         assert!(matches!(
-            Store::<Catalog>::open(dir.path(), other_cluster),
+            RaftStore::<Catalog>::open(dir.path(), other_cluster),
             Err(StoreError::WrongOwner { .. })
         ));
     }
-    let store = Store::<Catalog>::open(dir.path(), OWNER).unwrap();
+    let store = RaftStore::<Catalog>::open(dir.path(), OWNER).unwrap();
     store.bind_to_cluster(crate::tests_support::TEST_CLUSTER_UUID).unwrap();
     store.bind_to_cluster(crate::tests_support::TEST_CLUSTER_UUID).unwrap();
     let other_cluster = meridian_types::ClusterUuid(Uuid::from_u128(0xBAD));
@@ -222,7 +226,7 @@ fn restore_files(dir: &Path, intact_files: &BTreeMap<PathBuf, Vec<u8>>) {
 /// opened one is complete.
 async fn is_rejected(dir: &Path, expected: &StoreContents, case: &str) -> bool {
     let files_before = read_files(dir);
-    match Store::<Catalog>::open(dir, OWNER) {
+    match RaftStore::<Catalog>::open(dir, OWNER) {
         Err(error) => {
             let mut files_after = read_files(dir);
             for (path, bytes) in files_before.iter().filter(|(path, _)| is_data_file(path)) {
@@ -238,7 +242,7 @@ async fn is_rejected(dir: &Path, expected: &StoreContents, case: &str) -> bool {
         }
         Ok(store) => {
             let store_contents = read_contents(&store).await;
-            store.disk.close();
+            store.files.close();
             let store_contents =
                 store_contents.unwrap_or_else(|error| panic!("{case}: opened, then {error}"));
             assert_eq!(&store_contents, expected, "{case}: opened with something else");
@@ -253,18 +257,18 @@ async fn rejects_corruption_without_modifying_files() {
     let store_dir = dir.path().join("store");
     let contents = populate_store(&store_dir).await;
     // Without a clean close the last entries are in the write-ahead log alone.
-    let store = Store::<Catalog>::open(&store_dir, OWNER).unwrap();
+    let store = RaftStore::<Catalog>::open(&store_dir, OWNER).unwrap();
     store
-        .disk
+        .files
         .append(&(50..60).map(|i| raft_entry(1, i, create_stream(format!("s{i}")))).collect::<Vec<_>>())
         .unwrap();
     let intact_files = read_files(&store_dir);
-    store.disk.close();
+    store.files.close();
     let contents = {
         restore_files(&store_dir, &intact_files);
-        let store = Store::<Catalog>::open(&store_dir, OWNER).unwrap();
+        let store = RaftStore::<Catalog>::open(&store_dir, OWNER).unwrap();
         let reopened_contents = self::read_contents(&store).await.unwrap();
-        store.disk.close();
+        store.files.close();
         assert_eq!(reopened_contents.last_log_id, Some(log_id(1, 59)));
         assert_eq!(reopened_contents.last_applied_id, contents.last_applied_id);
         reopened_contents

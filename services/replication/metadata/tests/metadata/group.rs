@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use crate::common::*;
 use futures::FutureExt as _;
-use meridian_metadata::catalog::{CatalogErrorCode, Change, Outcome};
-use meridian_metadata::{BootstrapError, ProposeError, Role};
+use meridian_metadata::catalog::{CatalogChange, CatalogErrorCode, CommandOutcome};
+use meridian_metadata::{BootstrapError, ProposeError, RaftRole};
 use meridian_types::{NodeId, StreamName, TenantId};
 use meridian_wire::v1::raft_service_client::RaftServiceClient;
 use meridian_wire::v1::{RaftBarrierRequest, RaftHeader, RaftProposeRequest};
@@ -44,7 +44,7 @@ async fn any_node_accepts_commands_and_reads_own_writes() {
     }
     let second_genesis_reply = nodes[2]
         .handle()
-        .propose(command_at(9, Change::Genesis(make_genesis(&net, &[1, 2, 3]))), TEST_TIMEOUT)
+        .propose(command_at(9, CatalogChange::BootstrapCluster(make_genesis(&net, &[1, 2, 3]))), TEST_TIMEOUT)
         .await;
     assert_eq!(second_genesis_reply.unwrap().unwrap_err().code, CatalogErrorCode::AlreadyFounded);
     // Bootstrapping again, as a founder would after a crash, changes nothing.
@@ -54,9 +54,9 @@ async fn any_node_accepts_commands_and_reads_own_writes() {
     let first_reply = nodes[0].handle().propose(command.clone(), TEST_TIMEOUT).await.unwrap();
     let retried_reply = nodes[1].handle().propose(command, TEST_TIMEOUT).await.unwrap();
     assert_eq!(first_reply, retried_reply);
-    assert!(matches!(first_reply, Ok(Outcome::StreamCreated { created: true, .. })));
+    assert!(matches!(first_reply, Ok(CommandOutcome::StreamCreated { is_new: true, .. })));
 
-    let mut applied_rx = nodes[1].handle().watch_applied();
+    let mut applied_rx = nodes[1].handle().watch_applied_entry_count();
     applied_rx.mark_unchanged();
     create_stream(&nodes[0].handle(), "word-of-it").await;
     tokio::time::timeout(TEST_TIMEOUT, applied_rx.changed()).await.unwrap().unwrap();
@@ -74,7 +74,9 @@ async fn node_is_alive_if_any_other_node_reaches_it() {
         let suspected_nodes = suspected_nodes.iter().map(|id| NodeId(*id)).collect();
         let witnesses = (1..=4).map(NodeId).collect();
         let handle = nodes[0].handle();
-        async move { handle.find_reachable(suspected_nodes, witnesses, Duration::from_secs(5)).await }
+        async move {
+            handle.find_reachable_suspected_nodes(suspected_nodes, witnesses, Duration::from_secs(5)).await
+        }
     };
     assert!(find_reachable(&[1, 4]).await.contains_key(&NodeId(1)), "whoever asks is alive itself");
     net.cut_links(1, 4);
@@ -84,8 +86,9 @@ async fn node_is_alive_if_any_other_node_reaches_it() {
     nodes[3].stop().await;
     let handle = nodes[0].handle();
     let live_witnesses = (1..=3).map(NodeId).collect();
-    let reachable =
-        handle.find_reachable([NodeId(3), NodeId(4)].into(), live_witnesses, Duration::from_secs(5)).await;
+    let reachable = handle
+        .find_reachable_suspected_nodes([NodeId(3), NodeId(4)].into(), live_witnesses, Duration::from_secs(5))
+        .await;
     assert_eq!(reachable.into_keys().collect::<Vec<_>>(), [NodeId(3)]);
     for node in &mut nodes {
         node.stop().await;
@@ -161,8 +164,8 @@ async fn leader_failures_lose_no_commands() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_behind_purged_log_receives_snapshot() {
     let (_net, mut nodes) = start_cluster(3, |config| {
-        config.entries_per_snapshot = 20;
-        config.retained_entries = 5;
+        config.entries_between_snapshots = 20;
+        config.entries_retained_after_snapshot = 5;
     })
     .await;
     create_stream(&nodes[0].handle(), "before").await;
@@ -204,7 +207,7 @@ async fn serves_reads_and_times_out_commands_without_quorum() {
     wait_for_convergence(&nodes).await;
     for node in &nodes[..2] {
         node.handle().stop().await;
-        assert_eq!(node.handle().status().role, Role::Stopped);
+        assert_eq!(node.handle().status().role, RaftRole::Stopped);
     }
     let third_handle = nodes[2].handle();
     for phase in ["now", "after a restart"] {
@@ -277,7 +280,7 @@ async fn resumes_interrupted_bootstrap() {
     let (net, mut nodes) = start_nodes(3, |_| ()).await;
     nodes[1].stop().await;
     nodes[2].stop().await;
-    let command = command_at(1, Change::Genesis(make_genesis(&net, &[1, 2, 3])));
+    let command = command_at(1, CatalogChange::BootstrapCluster(make_genesis(&net, &[1, 2, 3])));
     let error = nodes[0].handle().bootstrap(command.clone(), Duration::from_secs(1)).await.unwrap_err();
     assert!(matches!(error, BootstrapError::Propose(_)), "{error}");
     nodes[0].stop().await;
@@ -295,7 +298,7 @@ async fn resumes_interrupted_bootstrap() {
     let mut foreign_genesis = make_genesis(&net, &[1, 2, 3]);
     foreign_genesis.cluster = meridian_types::ClusterUuid(uuid::Uuid::from_u128(0xBAD));
     let error = first_handle
-        .bootstrap(command_at(1, Change::Genesis(foreign_genesis)), TEST_TIMEOUT)
+        .bootstrap(command_at(1, CatalogChange::BootstrapCluster(foreign_genesis)), TEST_TIMEOUT)
         .await
         .unwrap_err();
     assert!(matches!(error, BootstrapError::Store(_)), "{error}");
@@ -310,8 +313,8 @@ async fn resumes_interrupted_bootstrap() {
 async fn concurrent_bootstraps_apply_once() {
     let (net, mut nodes) = start_nodes(3, |_| ()).await;
     nodes[0].stop().await;
-    let command = command_at(1, Change::Genesis(make_genesis(&net, &[1, 2, 3])));
-    let other_command = command_at(2, Change::Genesis(make_genesis(&net, &[1, 2, 3])));
+    let command = command_at(1, CatalogChange::BootstrapCluster(make_genesis(&net, &[1, 2, 3])));
+    let other_command = command_at(2, CatalogChange::BootstrapCluster(make_genesis(&net, &[1, 2, 3])));
     let (second_handle, third_handle) = (nodes[1].handle(), nodes[2].handle());
     let (second_result, third_result) = tokio::join!(
         second_handle.bootstrap(command.clone(), TEST_TIMEOUT),
@@ -379,7 +382,7 @@ async fn rejects_foreign_nodes_and_wrong_disks() {
     let mut client = RaftServiceClient::connect(format!("http://{}", net.address(3))).await.unwrap();
     let old_disk_header = RaftHeader { to_node: 3, to_disk: disk_uuid(3).to_string(), ..valid_raft_header() };
     client.barrier(barrier_request(Some(old_disk_header))).await.expect_err("it has another disk");
-    let stray_message = *nodes[2].handle().watch_stray_messages().borrow();
+    let stray_message = *nodes[2].handle().watch_misaddressed_messages().borrow();
     let stray_message = stray_message.expect("a message for its old disk is recorded");
     assert_eq!(
         (stray_message.to_node.0, Some(stray_message.cluster)),
@@ -396,7 +399,7 @@ async fn change_propagates_to_all_reachable_nodes() {
     let (net, mut nodes) = start_cluster(3, |_| ()).await;
     wait_for_leader(&nodes).await;
     let wait_for_propagation = async || {
-        let applied_count = *nodes[0].handle().watch_applied().borrow();
+        let applied_count = *nodes[0].handle().watch_applied_entry_count().borrow();
         nodes[0]
             .handle()
             .wait_for_propagation(applied_count, [1, 2, 3].map(NodeId).into(), Instant::now() + TEST_TIMEOUT)
@@ -427,13 +430,13 @@ async fn read_lease_confirms_state_locally_until_network_partition() {
     wait_for_leader(&nodes).await;
     let handle = nodes[2].handle();
     let poll_current = || handle.confirm_state_current().now_or_never();
-    let renewal_task = tokio::spawn(handle.clone().renew_lease_loop());
+    let renewal_task = tokio::spawn(handle.clone().renew_read_lease_loop());
     wait_until("the node holds a lease", || poll_current() == Some(Ok(()))).await;
 
     net.cut_links(1, 3);
     net.cut_links(2, 3);
     create_stream(&nodes[0].handle(), "missed").await;
-    tokio::time::sleep(handle.lease_duration()).await;
+    tokio::time::sleep(handle.read_lease_duration()).await;
     assert!(
         handle.confirm_state_current().await.is_err(),
         "no lease outlasts a change by more than its duration"

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use crate::common::{abort_on_fatal, command_at, disk_uuid};
 use meridian_metadata::catalog::{
-    Change, CreateStream, Genesis, NodeRow, Outcome, RegionRow, StreamSettings,
+    BootstrapCluster, CatalogChange, CommandOutcome, CreateStream, NodeRow, RegionRow, StreamSettings,
 };
-use meridian_metadata::{CatalogGroup, Config, ConnectError, PeerChannels};
+use meridian_metadata::{CatalogGroup, ConnectError, PeerChannels, RaftGroupConfig};
 use meridian_types::{NodeId, RegionId, RegionName, StreamId, StreamName, TenantId};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -33,31 +33,31 @@ impl PeerChannels for NoPeers {
 
 /// Starts a group that snapshots and purges often, so that kills hit those paths too.
 async fn start_group(dir: &Path) -> CatalogGroup {
-    let config = Config {
+    let config = RaftGroupConfig {
         heartbeat_interval: Duration::from_millis(50),
         min_election_timeout: Duration::from_millis(150),
         max_election_timeout: Duration::from_millis(300),
-        entries_per_snapshot: 15,
-        retained_entries: 5,
-        ..Config::catalog(NodeId(1), disk_uuid(1), dir)
+        entries_between_snapshots: 15,
+        entries_retained_after_snapshot: 5,
+        ..RaftGroupConfig::for_catalog(NodeId(1), disk_uuid(1), dir)
     };
     CatalogGroup::start(config, Arc::new(NoPeers), abort_on_fatal()).await.unwrap()
 }
 
-fn genesis() -> Genesis {
-    Genesis {
+fn genesis() -> BootstrapCluster {
+    BootstrapCluster {
         cluster: crate::common::CLUSTER,
         feature_level: 1,
-        regions: vec![RegionRow::first_incarnation(RegionId(1), RegionName::new("only").unwrap(), 1)],
-        nodes: vec![NodeRow {
+        regions: vec![RegionRow::at_first_incarnation(RegionId(1), RegionName::new("only").unwrap(), 1)],
+        founders: vec![NodeRow {
             id: NodeId(1),
             region: RegionId(1),
             disk: disk_uuid(1),
             peer_address: "127.0.0.1:1".into(),
             client_address: "http://127.0.0.1:2".into(),
             max_feature_level: 1,
-            added_after_genesis: false,
-            replaces: None,
+            added_after_bootstrap: false,
+            replaced_node: None,
         }],
     }
 }
@@ -80,7 +80,10 @@ fn child() {
         let group = start_group(Path::new(&dir)).await;
         let handle = group.handle();
         print_line("open");
-        handle.bootstrap(command_at(1, Change::Genesis(genesis())), STEP_TIMEOUT).await.unwrap();
+        handle
+            .bootstrap(command_at(1, CatalogChange::BootstrapCluster(genesis())), STEP_TIMEOUT)
+            .await
+            .unwrap();
         print_line("founded");
         // Wait until all logged commands are applied before choosing the next stream name. The killed process may have
         // logged a command without acknowledging it.
@@ -92,12 +95,12 @@ fn child() {
                 settings: StreamSettings { partitions: 1, ..StreamSettings::default() },
             };
             match handle
-                .propose(command_at(n, Change::CreateStream(create_request)), STEP_TIMEOUT)
+                .propose(command_at(n, CatalogChange::CreateStream(create_request)), STEP_TIMEOUT)
                 .await
                 .unwrap()
                 .unwrap()
             {
-                Outcome::StreamCreated { stream, created: true } => {
+                CommandOutcome::StreamCreated { stream, is_new: true } => {
                     print_line(&format!("ack {} {}", stream.id, stream.name))
                 }
                 other => panic!("{other:?}"),

@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use crate::common::*;
-use meridian_metadata::catalog::{Change, MAX_FEATURE_LEVEL, NodeRow};
-use meridian_metadata::members::{DesiredMember, VoterPolicy, step_towards};
-use meridian_metadata::{DesiredMembersFn, Role};
+use meridian_metadata::catalog::{CatalogChange, MAX_FEATURE_LEVEL, NodeRow};
+use meridian_metadata::members::{DesiredMember, VoterPolicy, next_step_towards_voters};
+use meridian_metadata::{DesiredMembersFn, RaftRole};
 use meridian_types::{NodeId, RegionId};
 use meridian_wire::v1::raft_service_client::RaftServiceClient;
 use meridian_wire::v1::{RaftBarrierRequest, RaftHeader};
@@ -32,20 +32,20 @@ fn spawn_reconciler(node: &TestNode) {
     tokio::spawn(node.handle().reconcile_members(VoterPolicy::Catalog, catalog_members(node)));
 }
 
-fn register_node_change(net: &TestNetwork, id: u32, region: u16) -> Change {
-    Change::RegisterNode(NodeRow {
+fn register_node_change(net: &TestNetwork, id: u32, region: u16) -> CatalogChange {
+    CatalogChange::RegisterNode(NodeRow {
         id: NodeId(id),
         region: RegionId(region),
         disk: disk_uuid(id),
         peer_address: net.address(id).to_string(),
         client_address: format!("http://127.0.0.1:{}", 8000 + id),
         max_feature_level: MAX_FEATURE_LEVEL,
-        added_after_genesis: false,
-        replaces: None,
+        added_after_bootstrap: false,
+        replaced_node: None,
     })
 }
 
-async fn propose(node: &TestNode, change: Change) {
+async fn propose(node: &TestNode, change: CatalogChange) {
     node.handle().propose(command_at(5, change), TEST_TIMEOUT).await.unwrap().unwrap();
 }
 
@@ -75,7 +75,7 @@ async fn membership_changes_survive_leader_failures() {
     propose(&nodes[1], register_node_change(&net, 4, 1)).await;
     wait_for_members(&nodes, None, &[1, 2, 3], &[4]).await;
     wait_until("it knows itself", || nodes[3].handle().state().node(NodeId(4)).is_some()).await;
-    assert_eq!(nodes[3].handle().status().role, Role::Learner);
+    assert_eq!(nodes[3].handle().status().role, RaftRole::Learner);
     create_stream(&nodes[3].handle(), "asked-of-a-learner").await;
 
     // Stop the leader and add a fifth node. Nodes 4 and 5 must both become voters despite the leader's failure.
@@ -94,12 +94,12 @@ async fn membership_changes_survive_leader_failures() {
     // Remove a permanently lost node, and then the leader.
     nodes[stopped_leader_index].stop().await;
     let lost_id = nodes[stopped_leader_index].id;
-    propose(&nodes[other_index], Change::RemoveNode(NodeId(lost_id))).await;
+    propose(&nodes[other_index], CatalogChange::RemoveNode(NodeId(lost_id))).await;
     let remaining_ids: Vec<u32> = (1..=5).filter(|id| *id != lost_id).collect();
     wait_for_members(&nodes, None, &remaining_ids, &[]).await;
     let leader_index = wait_for_leader(&nodes).await;
     let removed_id = nodes[leader_index].id;
-    propose(&nodes[leader_index], Change::RemoveNode(NodeId(removed_id))).await;
+    propose(&nodes[leader_index], CatalogChange::RemoveNode(NodeId(removed_id))).await;
     let remaining_ids: Vec<u32> = remaining_ids.into_iter().filter(|id| *id != removed_id).collect();
     wait_for_members(&nodes, Some(removed_id), &remaining_ids, &[]).await;
     nodes[leader_index].stop().await;
@@ -141,7 +141,7 @@ async fn shrinks_from_two_voters_to_one() {
     let (_net, mut nodes) = start_cluster(2, |_| ()).await;
     nodes.iter().for_each(spawn_reconciler);
     let leader_index = wait_for_leader(&nodes).await;
-    propose(&nodes[leader_index], Change::RemoveNode(NodeId(nodes[leader_index].id))).await;
+    propose(&nodes[leader_index], CatalogChange::RemoveNode(NodeId(nodes[leader_index].id))).await;
     let (removed_id, survivor_index) = (nodes[leader_index].id, 1 - leader_index);
     wait_for_members(&nodes, Some(removed_id), &[nodes[survivor_index].id], &[]).await;
     nodes[leader_index].stop().await;
@@ -183,7 +183,11 @@ async fn demoted_followers_and_leader_end_as_learners() {
     for node in &nodes {
         let sole_voter = sole_voter.clone();
         tokio::spawn(node.handle().reconcile_members_with(catalog_members(node), move |members, view| {
-            step_towards(BTreeSet::from([NodeId(sole_voter.load(Ordering::Relaxed))]), members, view)
+            next_step_towards_voters(
+                BTreeSet::from([NodeId(sole_voter.load(Ordering::Relaxed))]),
+                members,
+                view,
+            )
         }));
     }
     for voter in [first_leader, first_leader % 3 + 1] {
@@ -192,7 +196,7 @@ async fn demoted_followers_and_leader_end_as_learners() {
         wait_for_members(&nodes, None, &[voter], &learners).await;
     }
     let former_leader = nodes.iter().find(|node| node.id == first_leader).unwrap().handle();
-    wait_until("the demoted leader steps down", || former_leader.status().role == Role::Learner).await;
+    wait_until("the demoted leader steps down", || former_leader.status().role == RaftRole::Learner).await;
     create_stream(&former_leader, "asked-of-the-former-leader").await;
     for node in &mut nodes {
         node.stop().await;

@@ -71,8 +71,10 @@ async fn requests_channels_only_on_raft_threads() {
     }
     // Make the group request channels: `bootstrap` asks the other two nodes for votes, and `read_barrier` contacts the
     // leader if one is known.
-    let genesis_command =
-        command_at(1, meridian_metadata::catalog::Change::Genesis(make_genesis(&net, &[1, 2, 3])));
+    let genesis_command = command_at(
+        1,
+        meridian_metadata::catalog::CatalogChange::BootstrapCluster(make_genesis(&net, &[1, 2, 3])),
+    );
     assert!(group.handle().bootstrap(genesis_command, Duration::from_secs(3)).await.is_err(), "alone");
     assert!(group.handle().read_barrier(Duration::from_millis(100)).await.is_err(), "alone");
     let thread_names = channels.0.lock().unwrap().clone();

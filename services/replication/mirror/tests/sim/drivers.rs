@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use meridian_mirror::{
-    ConnectionId, ConnectionsEffect, ConnectionsInput, Feed, FeedEffect, FeedInput, LinkEffect, LinkInput,
-    RejectReason,
+    ConnectionId, ConnectionsEffect, ConnectionsInput, Feed, FeedEffect, FeedInput, FetchRejectReason,
+    LinkEffect, LinkInput,
 };
 use meridian_types::NodeId;
 use rand::RngExt;
@@ -72,7 +72,7 @@ impl Simulation {
             self.coverage.extra_connections_opened += 1;
             self.on_connected(ConnectionId::Extra(node), node);
         } else {
-            self.step_link(ConnectionsInput::Lost(ConnectionId::Extra(node)));
+            self.step_link(ConnectionsInput::Disconnected(ConnectionId::Extra(node)));
         }
     }
 
@@ -98,7 +98,7 @@ impl Simulation {
             let (delay_ms, generation) = (50 + self.random_up_to(200), self.mirror_restart_count);
             self.schedule(delay_ms, SimEvent::Connect(generation));
         }
-        self.step_link(ConnectionsInput::Lost(connection.id));
+        self.step_link(ConnectionsInput::Disconnected(connection.id));
     }
 
     pub(super) fn is_connection_working(&self, connection: u64) -> bool {
@@ -121,7 +121,7 @@ impl Simulation {
         let mut stalled_connection_id = None;
         for effect in effects {
             match effect {
-                ConnectionsEffect::On(_, LinkEffect::Append(shard, epoch, frames)) => {
+                ConnectionsEffect::ForConnection(_, LinkEffect::Append(shard, epoch, frames)) => {
                     let shard_index = usize::from(shard.no.0);
                     self.invariants.record_buffered(shard_index, &frames);
                     let (delay_ms, generation) = (self.random_up_to(8), self.mirror_restart_count);
@@ -131,14 +131,14 @@ impl Simulation {
                         SimEvent::Append(generation, shard_index, epoch, frames),
                     );
                 }
-                ConnectionsEffect::On(connection_id, LinkEffect::Reconnect) => {
+                ConnectionsEffect::ForConnection(connection_id, LinkEffect::Reconnect) => {
                     stalled_connection_id = self.mirror_conns.get(&connection_id).copied()
                 }
-                ConnectionsEffect::On(connection_id, request) => {
+                ConnectionsEffect::ForConnection(connection_id, request) => {
                     let Some(id) = self.mirror_conns.get(&connection_id).copied() else {
                         panic!("seed {}: {request:?} without a connection", self.seed)
                     };
-                    if let (LinkEffect::Credit(bytes), Some(connection)) =
+                    if let (LinkEffect::GrantCredit(bytes), Some(connection)) =
                         (&request, self.connections.get_mut(&id))
                     {
                         connection.granted_bytes += bytes;
@@ -146,7 +146,7 @@ impl Simulation {
                     let delay_ms = self.latency_ms / 2 + self.random_up_to(self.latency_ms);
                     self.schedule_in_order(("to source", id), delay_ms, SimEvent::Request(id, request));
                 }
-                ConnectionsEffect::Open(node, max_jitter) => {
+                ConnectionsEffect::OpenExtraConnection(node, max_jitter) => {
                     self.last_connection_id += 1;
                     self.pending_dials.insert(node, self.last_connection_id);
                     let delay_ms = self.random_up_to(max_jitter.as_millis() as u64) + self.random_up_to(100);
@@ -155,7 +155,7 @@ impl Simulation {
                         SimEvent::Open(self.mirror_restart_count, node, self.last_connection_id),
                     );
                 }
-                ConnectionsEffect::Close(node) => {
+                ConnectionsEffect::CloseExtraConnection(node) => {
                     self.pending_dials.remove(&node);
                     if let Some(id) = self.mirror_conns.remove(&ConnectionId::Extra(node)) {
                         self.connections.remove(&id);
@@ -187,18 +187,24 @@ impl Simulation {
                 }
                 self.step_feed(
                     connection,
-                    FeedInput::Fetch { shard, from: from_seq, through_seq: None, prev_chain_hash, mark },
+                    FeedInput::Fetch {
+                        shard,
+                        from_seq,
+                        through_seq: None,
+                        prev_chain_hash,
+                        source_position: mark,
+                    },
                 );
                 self.notify_watchers(shard_index);
             }
-            LinkEffect::Credit(bytes) => {
+            LinkEffect::GrantCredit(bytes) => {
                 if let Some(session) = self.session(connection) {
                     session.granted_bytes += bytes;
                 }
-                self.step_feed(connection, FeedInput::Credit(bytes));
+                self.step_feed(connection, FeedInput::CreditGranted(bytes));
             }
-            LinkEffect::Withdraw(bytes) => self.step_feed(connection, FeedInput::Withdraw(bytes)),
-            LinkEffect::Durable(shard, mark) => {
+            LinkEffect::WithdrawCredit(bytes) => self.step_feed(connection, FeedInput::WithdrawCredit(bytes)),
+            LinkEffect::ReportDurable(shard, mark) => {
                 let mirror = &self.mirror_shards[usize::from(shard.no.0)];
                 assert!(
                     mark.seq.0 <= mirror.durable_frames.len() as u64,
@@ -216,7 +222,7 @@ impl Simulation {
                     SimEvent::Response(connection, SourceReply::Pong(round_trip)),
                 );
             }
-            LinkEffect::Stop(shard) => self.step_feed(connection, FeedInput::Stop(shard)),
+            LinkEffect::CancelFetch(shard) => self.step_feed(connection, FeedInput::CancelFetch(shard)),
             LinkEffect::Append(..) | LinkEffect::Reconnect => {}
         }
     }
@@ -268,13 +274,13 @@ impl Simulation {
         session.feed.step(input, &|_| true, &mut effects);
         for effect in effects {
             match effect {
-                FeedEffect::LookUp { .. } | FeedEffect::Read { .. } => {
+                FeedEffect::LookUpChainHash { .. } | FeedEffect::ReadFrames { .. } => {
                     let delay_ms = if self.rng.random_bool(0.5) { 0 } else { self.random_up_to(15) };
                     self.schedule(delay_ms, SimEvent::DiskRead(connection, effect));
                 }
                 effect => {
                     match &effect {
-                        FeedEffect::Push { shard, frames } => {
+                        FeedEffect::PushFrames { shard, frames } => {
                             let seed = self.seed;
                             let Some(session) = self.session(connection) else { return };
                             assert!(
@@ -286,7 +292,7 @@ impl Simulation {
                             self.coverage.credit_overdrafts += u64::from(is_credit_overdrawn);
                             self.invariants.check_pushed_are_committed(usize::from(shard.no.0), frames);
                         }
-                        FeedEffect::Withdrawn(bytes) => {
+                        FeedEffect::ReturnCredit(bytes) => {
                             let Some(session) = self.session(connection) else { return };
                             session.granted_bytes -= bytes;
                             self.coverage.credit_withdrawals += u64::from(*bytes > 0);
@@ -310,13 +316,13 @@ impl Simulation {
             return;
         }
         let input = match effect {
-            FeedEffect::LookUp { shard, fetch_id, seq } => {
+            FeedEffect::LookUpChainHash { shard, fetch_id, seq } => {
                 let chain_hash = Ok(self.source_shards[usize::from(shard.no.0)].chain_hash_at(seq));
-                FeedInput::LookedUp { shard, fetch_id, chain_hash }
+                FeedInput::ChainHashLookedUp { shard, fetch_id, chain_hash }
             }
-            FeedEffect::Read { shard, fetch_id, from, max_bytes } => {
-                let frames = Ok(self.source_shards[usize::from(shard.no.0)].read(from, max_bytes));
-                FeedInput::Read { shard, fetch_id, frames }
+            FeedEffect::ReadFrames { shard, fetch_id, from_seq, max_bytes } => {
+                let frames = Ok(self.source_shards[usize::from(shard.no.0)].read(from_seq, max_bytes));
+                FeedInput::ReadCompleted { shard, fetch_id, frames }
             }
             _ => return,
         };
@@ -342,21 +348,21 @@ impl Simulation {
             SourceReply::Feed(feed_effect) => feed_effect,
         };
         let input = match feed_effect {
-            FeedEffect::Mark(shard, mark) => LinkInput::Mark(shard, mark),
-            FeedEffect::Push { shard, frames } => {
+            FeedEffect::SendPosition(shard, mark) => LinkInput::PositionReported(shard, mark),
+            FeedEffect::PushFrames { shard, frames } => {
                 if let Some(connection) = self.connections.get_mut(&id) {
                     connection.received_bytes += total_bytes(&frames);
                 }
                 LinkInput::Frames { shard, frames }
             }
-            FeedEffect::Withdrawn(bytes) => {
+            FeedEffect::ReturnCredit(bytes) => {
                 if let Some(connection) = self.connections.get_mut(&id) {
                     connection.granted_bytes -= bytes;
                 }
-                LinkInput::Withdrawn(bytes)
+                LinkInput::CreditReturned(bytes)
             }
-            FeedEffect::Reject { shard, reason, last_seq, message } => {
-                self.coverage.behind_rejections += u64::from(reason == RejectReason::Behind);
+            FeedEffect::RejectFetch { shard, reason, source_last_seq, message } => {
+                self.coverage.behind_rejections += u64::from(reason == FetchRejectReason::SourceBehindMirror);
                 let replica_nodes = &self.replica_nodes[usize::from(shard.no.0)];
                 let other_replica_nodes =
                     replica_nodes.iter().copied().filter(|holder| *holder != node).collect();
@@ -364,12 +370,12 @@ impl Simulation {
                     connection: connection_id,
                     shard,
                     reason,
-                    last_seq,
+                    source_last_seq,
                     message,
-                    holders: other_replica_nodes,
+                    nodes_with_shard: other_replica_nodes,
                 });
             }
-            FeedEffect::LookUp { .. } | FeedEffect::Read { .. } => return,
+            FeedEffect::LookUpChainHash { .. } | FeedEffect::ReadFrames { .. } => return,
         };
         self.step_link(ConnectionsInput::Received(connection_id, input));
     }

@@ -1,6 +1,6 @@
 //! Checks the link's part of invariants 1, 3, 4, 5 and 8 (docs/internals/invariants.md) after every step.
 
-use meridian_shard::Ack;
+use meridian_shard::PublishAck;
 use meridian_storage::Frame;
 
 use super::SHARD_COUNT;
@@ -55,7 +55,7 @@ impl InvariantChecker {
     }
 
     /// Invariant 1: every acknowledged frame is on disk.
-    pub fn check_ack(&self, shard_index: usize, ack: Ack, origin: &SimShard) {
+    pub fn check_ack(&self, shard_index: usize, ack: PublishAck, origin: &SimShard) {
         let stored_frame = origin.durable_frames.get(ack.seq.0 as usize - 1);
         let stored_frame = stored_frame.unwrap_or_else(|| {
             panic!("seed {}: {shard_index}/{} acknowledged unflushed", self.seed, ack.seq)

@@ -17,9 +17,9 @@ use bytes::Bytes;
 use meridian_batch::{BatchBuilder, Codec, Event as BatchEvent};
 use meridian_mirror::{
     ConnectionId, ConnectionsInput, FaultReason, Feed, FeedEffect, FeedInput, LinkConfig, LinkConnections,
-    LinkEffect, MirrorState, SourceMark,
+    LinkEffect, MirrorState, SourcePosition,
 };
-use meridian_shard::{Input, Publish, RequestId, ShardKind};
+use meridian_shard::{ReplicaInput, RequestId, ShardKind, ShardPublishRequest};
 use meridian_storage::Frame;
 use meridian_types::{
     LeaderEpoch, NodeId, Origin, Partition, RegionId, Seq, ShardId, ShardNo, StreamId, TenantId, Timestamp,
@@ -84,7 +84,7 @@ enum SimEvent {
     Response(u64, SourceReply),
     /// A disk read that the source's feed requested.
     DiskRead(u64, FeedEffect),
-    SourceAdvanced(u64, usize, SourceMark),
+    SourceAdvanced(u64, usize, SourcePosition),
     SendMarks(u64, u64),
     /// The mirror polls the state of one of its local shards.
     PollMirror(u64, usize),
@@ -173,7 +173,7 @@ impl Simulation {
         let config = LinkConfig {
             credit_bytes: [600, 4_000, 30_000][rng.random_range(0..3)],
             stall_timeout_ms: 3_000,
-            retry_delay_ms: 200,
+            fetch_retry_delay_ms: 200,
             local_incarnation: 1,
         };
         let source_node_count = rng.random_range(1..=3);
@@ -269,8 +269,8 @@ impl Simulation {
         let status = self.link.status(self.skewed_time(LinkSide::Sink));
         let fault = status.faults.iter().find(|fault| fault.shard == self.mirror_shards[shard_index].id);
         match fault.map(|fault| fault.reason) {
-            Some(FaultReason::ChainDiffers) => self.coverage.divergence_faults += 1,
-            Some(FaultReason::OriginShorter) => self.coverage.origin_shorter_faults += 1,
+            Some(FaultReason::ChainHashMismatch) => self.coverage.divergence_faults += 1,
+            Some(FaultReason::OriginLogShorter) => self.coverage.origin_shorter_faults += 1,
             other => panic!("seed {}: the link should be faulted, but is {other:?}", self.seed),
         }
         assert_eq!(status.faults.len(), 1, "seed {}: {:?}", self.seed, status.faults);
@@ -412,7 +412,7 @@ impl Simulation {
             SimEvent::DiskRead(conn, effect) => self.complete_read(conn, effect),
             SimEvent::SourceAdvanced(conn, shard_index, mark) => {
                 let shard = self.source_shards[shard_index].id;
-                self.step_feed(conn, FeedInput::Advanced(shard, mark));
+                self.step_feed(conn, FeedInput::PositionAdvanced(shard, mark));
             }
             SimEvent::Open(generation, node, attempt) if generation == self.mirror_restart_count => {
                 self.finish_dial(node, attempt)
@@ -422,7 +422,7 @@ impl Simulation {
                     self.reject_moved_shards(conn);
                     self.step_feed(
                         conn,
-                        FeedInput::SendMarks { include_unchanged: count.is_multiple_of(10) },
+                        FeedInput::SendPositions { include_unchanged: count.is_multiple_of(10) },
                     );
                     self.schedule(100, SimEvent::SendMarks(conn, count + 1));
                 }
@@ -449,7 +449,11 @@ impl Simulation {
                 if generation == self.mirror_restart_count =>
             {
                 for frame in frames {
-                    self.step_shard(LinkSide::Sink, shard_index, Input::Mirror { epoch, frame });
+                    self.step_shard(
+                        LinkSide::Sink,
+                        shard_index,
+                        ReplicaInput::AppendMirrored { epoch, frame },
+                    );
                 }
             }
             SimEvent::Tick(generation) if generation == self.mirror_restart_count => {
@@ -551,7 +555,7 @@ impl Simulation {
         self.schedule(delay_ms, SimEvent::Start(side));
     }
 
-    fn step_shard(&mut self, side: LinkSide, shard_index: usize, input: Input) {
+    fn step_shard(&mut self, side: LinkSide, shard_index: usize, input: ReplicaInput) {
         let now = self.skewed_time(side).0;
         let mut observations = Vec::new();
         self.shards(side)[shard_index].step(input, now, &mut observations);
@@ -616,8 +620,8 @@ impl Simulation {
         for _ in 0..=self.random_up_to(3) {
             let shard_index = self.rng.random_range(0..SHARD_COUNT);
             let (batch, event_count) = self.batches[self.rng.random_range(0..self.batches.len())].clone();
-            let publish = Publish {
-                request: RequestId(self.next_event_id),
+            let publish = ShardPublishRequest {
+                request_id: RequestId(self.next_event_id),
                 tenant: TenantId(1),
                 stream: StreamId(1),
                 partition: Partition(shard_index as u32),

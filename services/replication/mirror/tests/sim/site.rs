@@ -4,12 +4,13 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use meridian_mirror::{FaultReason, MirrorState, ShardFault, SourceMark};
+use meridian_mirror::{FaultReason, MirrorState, ShardFault, SourcePosition};
 use meridian_shard::{
-    Ack, Effect, Election, Input, Placement, Publish, RecoveredState, Replica, ReplicationError, ShardKind,
-    ShardTotals, SingleNodePlacement,
+    PublishAck, RecoveredReplicaState, Replica, ReplicaEffect, ReplicaInput, ReplicationError,
+    ShardElectionResult, ShardKind, ShardPlacementView, ShardPublishRequest, ShardTotals,
+    SingleNodePlacement,
 };
-use meridian_storage::{AppliedMark, ChainHash, Frame, FrameKind};
+use meridian_storage::{ChainHash, Frame, FrameKind, LastAppliedFrame};
 use meridian_types::{Boot, Hlc, LeaderEpoch, NodeId, Offset, Partition, Seq, ShardId, StreamId, Timestamp};
 
 const NODE: NodeId = NodeId(1);
@@ -19,7 +20,7 @@ pub enum ReplicaOutput {
     /// A frame was appended to the log.
     Appended(Frame),
     /// A publish was acknowledged.
-    Acked(Ack),
+    Acked(PublishAck),
 }
 
 enum QueuedWrite {
@@ -29,7 +30,7 @@ enum QueuedWrite {
 
 #[derive(Clone, Default)]
 struct Index {
-    applied_mark: Option<AppliedMark>,
+    applied_mark: Option<LastAppliedFrame>,
     lane_end_offsets: BTreeMap<(StreamId, Partition), Offset>,
     totals: ShardTotals,
 }
@@ -40,10 +41,10 @@ impl Index {
         assert_eq!(header.seq, self.seq().next(), "the index takes frame after frame");
         if header.kind == FrameKind::Events {
             self.lane_end_offsets.insert((header.stream, header.partition), header.next_offset());
-            self.totals.events += u64::from(header.events);
+            self.totals.event_count += u64::from(header.event_count);
             self.totals.payload_bytes += u64::from(header.payload_len);
         }
-        self.applied_mark = Some(AppliedMark {
+        self.applied_mark = Some(LastAppliedFrame {
             seq: header.seq,
             log_epoch: header.log_epoch,
             hlc: header.hlc,
@@ -65,7 +66,7 @@ struct VolatileState {
     replica: Replica,
     queued_writes: VecDeque<QueuedWrite>,
     index: Index,
-    election: Election,
+    election: ShardElectionResult,
     fault: Option<ReplicationError>,
 }
 
@@ -90,8 +91,8 @@ impl SimShard {
     /// Opens the shard, replays the frames missing from its index and starts an election.
     pub fn start(&mut self, boot: u64, now_ms: u64, observations: &mut Vec<ReplicaOutput>) {
         let index = self.checkpointed_index.clone();
-        let recovery = RecoveredState {
-            applied_mark: index.applied_mark,
+        let recovery = RecoveredReplicaState {
+            last_applied_frame: index.applied_mark,
             next_offsets: index.lane_end_offsets.clone(),
             promised_epoch: self.promised_epoch,
         };
@@ -99,13 +100,13 @@ impl SimShard {
         for frame in &self.durable_frames[index.seq().0 as usize..] {
             replica.replay(frame).expect("the frames on disk are in order");
         }
-        let election = SingleNodePlacement { node: NODE, boot: Boot(boot) }
-            .start_election(self.id, replica.promised_epoch(), replica.log_end().to_log_end())
+        let election = SingleNodePlacement { node: NODE, boot_count: Boot(boot) }
+            .try_self_election(self.id, replica.promised_epoch(), replica.log_end().to_log_end())
             .expect("the only node elects itself");
         let epoch = election.epoch;
         self.volatile_state =
             Some(VolatileState { replica, queued_writes: VecDeque::new(), index, election, fault: None });
-        self.step(Input::Fence { epoch }, now_ms, observations);
+        self.step(ReplicaInput::Fence { epoch }, now_ms, observations);
     }
 
     /// Crashes the process. The first `retained_count` queued writes reach the disk without being confirmed.
@@ -119,46 +120,52 @@ impl SimShard {
         }
     }
 
-    pub fn step(&mut self, input: Input, now_ms: u64, observations: &mut Vec<ReplicaOutput>) {
+    pub fn step(&mut self, input: ReplicaInput, now_ms: u64, observations: &mut Vec<ReplicaOutput>) {
         let Some(process) = &mut self.volatile_state else { return };
         let mut effects = Vec::new();
         process.replica.step(input, Timestamp(now_ms), &mut effects);
         for effect in effects {
             let Some(process) = &mut self.volatile_state else { return };
             match effect {
-                Effect::Append(frame) => {
+                ReplicaEffect::Append(frame) => {
                     observations.push(ReplicaOutput::Appended(frame.clone()));
                     process.queued_writes.push_back(QueuedWrite::Frame(frame));
                 }
-                Effect::Promise(promise) => {
+                ReplicaEffect::WriteEpochPromise(promise) => {
                     process.queued_writes.push_back(QueuedWrite::Promise(promise.epoch))
                 }
-                Effect::Apply { through } => {
-                    for frame in &self.durable_frames[process.index.seq().0 as usize..through.0 as usize] {
+                ReplicaEffect::Apply { through_seq } => {
+                    for frame in &self.durable_frames[process.index.seq().0 as usize..through_seq.0 as usize]
+                    {
                         process.index.apply(frame);
                     }
-                    self.step(Input::Applied(through), now_ms, observations);
+                    self.step(ReplicaInput::Applied(through_seq), now_ms, observations);
                 }
-                Effect::Ack { ack, .. } => observations.push(ReplicaOutput::Acked(ack)),
-                Effect::RespondToFence(_) => {
+                ReplicaEffect::Ack { ack, .. } => observations.push(ReplicaOutput::Acked(ack)),
+                ReplicaEffect::RespondToFence(_) => {
                     let election = process.election.clone();
-                    self.step(Input::Elected(election), now_ms, observations);
+                    self.step(ReplicaInput::Elected(election), now_ms, observations);
                 }
-                Effect::Reject { .. } | Effect::ReadConfirmed { .. } => {}
-                Effect::WriteDoubt { .. }
-                | Effect::Truncate { .. }
-                | Effect::Send { .. }
-                | Effect::StartFeeding { .. }
-                | Effect::StopFeeding => {
+                ReplicaEffect::Reject { .. } | ReplicaEffect::ReadConfirmed { .. } => {}
+                ReplicaEffect::WriteDoubtRecord { .. }
+                | ReplicaEffect::Truncate { .. }
+                | ReplicaEffect::Send { .. }
+                | ReplicaEffect::StartFeeding { .. }
+                | ReplicaEffect::StopFeeding => {
                     panic!("a single-node region has no followers")
                 }
-                Effect::Fault(fault) => process.fault = Some(fault),
+                ReplicaEffect::Fault(fault) => process.fault = Some(fault),
             }
         }
     }
 
-    pub fn publish(&mut self, publish: Publish, now_ms: u64, observations: &mut Vec<ReplicaOutput>) {
-        self.step(Input::Publish(publish), now_ms, observations);
+    pub fn publish(
+        &mut self,
+        publish: ShardPublishRequest,
+        now_ms: u64,
+        observations: &mut Vec<ReplicaOutput>,
+    ) {
+        self.step(ReplicaInput::Publish(publish), now_ms, observations);
     }
 
     /// Simulates syncing the oldest queued write to disk. Returns `false` if no write was queued.
@@ -169,12 +176,12 @@ impl SimShard {
                 let (seq, chain_hash) = (frame.header.seq, frame.header.chain_hash);
                 self.durable_frames.push(frame);
                 assert_eq!(self.durable_frames.len() as u64, seq.0, "a log has no hole and no twin");
-                self.step(Input::Flushed { seq, chain_hash }, now_ms, observations);
+                self.step(ReplicaInput::Flushed { seq, chain_hash }, now_ms, observations);
                 true
             }
             Some(QueuedWrite::Promise(epoch)) => {
                 self.promised_epoch = epoch;
-                self.step(Input::Promised { epoch }, now_ms, observations);
+                self.step(ReplicaInput::PromiseSynced { epoch }, now_ms, observations);
                 true
             }
             None => false,
@@ -193,7 +200,7 @@ impl SimShard {
     }
 
     pub fn committed_seq(&self) -> u64 {
-        self.volatile_state.as_ref().map_or(0, |process| process.replica.log_positions().committed.0)
+        self.volatile_state.as_ref().map_or(0, |process| process.replica.log_positions().committed_seq.0)
     }
 
     pub fn applied_seq(&self) -> u64 {
@@ -203,13 +210,13 @@ impl SimShard {
     /// Returns the seq of the last appended frame. While the process is down, returns the seq of the last frame on
     /// disk.
     pub fn appended_seq(&self) -> u64 {
-        self.volatile_state
-            .as_ref()
-            .map_or(self.durable_frames.len() as u64, |process| process.replica.log_positions().appended.0)
+        self.volatile_state.as_ref().map_or(self.durable_frames.len() as u64, |process| {
+            process.replica.log_positions().appended_seq.0
+        })
     }
 
     pub fn is_ready(&self) -> bool {
-        self.volatile_state.as_ref().is_some_and(|process| process.replica.is_ready())
+        self.volatile_state.as_ref().is_some_and(|process| process.replica.accepts_writes())
     }
 
     pub fn has_faulted(&self) -> bool {
@@ -217,14 +224,14 @@ impl SimShard {
     }
 
     /// Returns the position that this shard reports when it is a link's source.
-    pub fn source_mark(&self) -> SourceMark {
+    pub fn source_mark(&self) -> SourcePosition {
         let index = self.volatile_state.as_ref().map(|process| &process.index);
-        SourceMark {
-            seq: Seq(self.applied_seq()),
+        SourcePosition {
+            last_readable_seq: Seq(self.applied_seq()),
             totals: index.map(|index| index.totals).unwrap_or_default(),
-            hlc: index.map(Index::hlc).unwrap_or_default(),
+            last_frame_hlc: index.map(Index::hlc).unwrap_or_default(),
             is_origin_leader: self.is_ready(),
-            is_complete: self.is_ready(),
+            is_up_to_date: self.is_ready(),
         }
     }
 
@@ -233,19 +240,19 @@ impl SimShard {
         let process = self.volatile_state.as_ref()?;
         let log_positions = process.replica.log_positions();
         Some(MirrorState {
-            appended_seq: log_positions.appended,
+            appended_seq: log_positions.appended_seq,
             chain_hash: process.replica.chain_hash(),
-            durable_seq: log_positions.applied,
-            applied_seq: log_positions.applied,
+            durable_seq: log_positions.applied_seq,
+            applied_seq: log_positions.applied_seq,
             is_past_incarnation: false,
             totals: process.index.totals,
-            hlc: process.index.hlc(),
+            last_applied_hlc: process.index.hlc(),
             leader_epoch: process.replica.leader_epoch(),
             is_follower: false,
             fault: process.fault.as_ref().map(|fault| ShardFault {
                 shard: self.id,
-                seq: log_positions.appended.next(),
-                reason: FaultReason::ChainDiffers,
+                seq: log_positions.appended_seq.next(),
+                reason: FaultReason::ChainHashMismatch,
                 message: fault.to_string(),
             }),
         })

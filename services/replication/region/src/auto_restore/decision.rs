@@ -10,7 +10,7 @@ use meridian_types::{NodeId, RegionName};
 /// Returns the restore command that the region needs if a majority of its voters were replaced. The command's
 /// `past_incarnations` is left empty. `statuses` must come from *every* remaining node, because any one node may know
 /// of a voter set that still has a majority.
-pub fn required_restore(
+pub fn plan_restore_for_lost_voters(
     catalog: &Catalog,
     region: &RegionName,
     statuses: &BTreeMap<NodeId, QuorumStatus>,
@@ -47,15 +47,15 @@ pub fn required_restore(
         // other node. A restore is needed only if all those nodes are lost.
         None => {
             let original_nodes =
-                catalog.nodes().filter(|node| node.region == region_row.id && node.replaces.is_none());
+                catalog.nodes().filter(|node| node.region == region_row.id && node.replaced_node.is_none());
             let original_ids: BTreeSet<NodeId> = original_nodes.map(|node| node.id).collect();
             Some(original_ids).filter(|original_ids| original_ids.is_subset(&lost_nodes))?
         }
     };
     Some(RestoreRegion {
         region: region_row.id,
-        incarnation: region_row.incarnation,
-        voters: voters.into_iter().collect(),
+        expected_incarnation: region_row.incarnation,
+        voters_without_quorum: voters.into_iter().collect(),
         lost_nodes: lost_nodes.into_iter().collect(),
         past_incarnations: Vec::new(),
     })
@@ -67,7 +67,7 @@ pub fn required_restore(
 ///
 /// `unreachable_nodes` lists the replaced nodes that no node can reach. A replaced node is drained without a restore if
 /// it is reachable, or if its replica sets keep a majority without it.
-pub fn required_shard_restore(
+pub fn plan_restore_for_lost_replicas(
     catalog: &Catalog,
     region: &RegionName,
     placement: &Placement,
@@ -76,7 +76,7 @@ pub fn required_shard_restore(
     let row = catalog.region_by_name(region)?;
     // A node counts as lost only after its replacement has joined.
     let joined_nodes = catalog.nodes().filter(|node| placement.node(node.id).is_some());
-    let replaced_ids: BTreeSet<NodeId> = joined_nodes.filter_map(|node| node.replaces).collect();
+    let replaced_ids: BTreeSet<NodeId> = joined_nodes.filter_map(|node| node.replaced_node).collect();
     let lost_nodes: BTreeSet<NodeId> = catalog
         .replaced_nodes(region)
         .into_iter()
@@ -90,8 +90,8 @@ pub fn required_shard_restore(
         local_shards.flat_map(|(_, row)| std::iter::once(&row.members).chain(&row.previous_members));
     Some(RestoreRegion {
         region: row.id,
-        incarnation: row.incarnation,
-        voters: voter_sets.find(has_lost_majority)?.clone(),
+        expected_incarnation: row.incarnation,
+        voters_without_quorum: voter_sets.find(has_lost_majority)?.clone(),
         lost_nodes: lost_nodes.into_iter().collect(),
         past_incarnations: Vec::new(),
     })

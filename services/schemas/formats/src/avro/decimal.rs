@@ -4,33 +4,38 @@
 const MAX_PRECISION: usize = 1000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Decimal {
+pub(super) struct DecimalType {
     /// Maximum number of digits.
     pub precision: usize,
     /// Number of digits after the decimal point.
     pub scale: usize,
 }
 
-impl Decimal {
-    pub fn is_convertible(self) -> bool {
+impl DecimalType {
+    pub fn has_supported_precision(self) -> bool {
         self.precision <= MAX_PRECISION
     }
 
     /// Returns whether the integer in `bytes` has at most `precision` digits.
-    pub fn admits(self, bytes: &[u8]) -> bool {
+    pub fn fits_precision(self, bytes: &[u8]) -> bool {
         let bytes = without_sign_extension(bytes);
         if bytes.len() > 16 {
             // A byte holds more than two digits.
-            return bytes.len() <= self.precision / 2 + 1 && digits(bytes).len() <= self.precision;
+            return bytes.len() <= self.precision / 2 + 1
+                && absolute_value_digits(bytes).len() <= self.precision;
         }
         let sign = if is_negative(bytes) { -1 } else { 0 };
         let value = bytes.iter().fold(sign, |value: i128, byte| (value << 8) | i128::from(*byte));
         10_u128.checked_pow(self.precision as u32).is_none_or(|limit| value.unsigned_abs() < limit)
     }
 
-    /// Formats a value that [`Self::admits`] accepts, with exactly `scale` digits after the point.
+    /// Formats a value that [`Self::fits_precision`] accepts, with exactly `scale` digits after the point.
     pub fn format(self, bytes: &[u8]) -> String {
-        let mut text = format!("{:0>width$}", digits(without_sign_extension(bytes)), width = self.scale + 1);
+        let mut text = format!(
+            "{:0>width$}",
+            absolute_value_digits(without_sign_extension(bytes)),
+            width = self.scale + 1
+        );
         if self.scale > 0 {
             text.insert(text.len() - self.scale, '.');
         }
@@ -61,7 +66,7 @@ impl Decimal {
             }
         }
         if text.starts_with('-') {
-            negate(&mut bytes);
+            negate_twos_complement(&mut bytes);
         }
         let shortest = without_sign_extension(&bytes);
         let padding = size.unwrap_or(shortest.len()).checked_sub(shortest.len())?;
@@ -82,7 +87,7 @@ fn without_sign_extension(mut bytes: &[u8]) -> &[u8] {
     bytes
 }
 
-fn negate(bytes: &mut [u8]) {
+fn negate_twos_complement(bytes: &mut [u8]) {
     let mut carry = true;
     for byte in bytes.iter_mut().rev() {
         (*byte, carry) = (!*byte).overflowing_add(u8::from(carry));
@@ -90,18 +95,18 @@ fn negate(bytes: &mut [u8]) {
 }
 
 /// Returns the digits of the absolute value, without leading zeros. Zero has no digits.
-fn digits(bytes: &[u8]) -> String {
-    const GROUP: u64 = 10_u64.pow(16);
+fn absolute_value_digits(bytes: &[u8]) -> String {
+    const DIGIT_GROUP_BASE: u64 = 10_u64.pow(16);
     let mut magnitude = bytes.to_vec();
     if is_negative(bytes) {
-        negate(&mut magnitude);
+        negate_twos_complement(&mut magnitude);
     }
     let mut groups = Vec::new();
     while magnitude.iter().any(|byte| *byte != 0) {
         let mut remainder = 0_u64;
         for byte in &mut magnitude {
             remainder = (remainder << 8) | u64::from(*byte);
-            (*byte, remainder) = ((remainder / GROUP) as u8, remainder % GROUP);
+            (*byte, remainder) = ((remainder / DIGIT_GROUP_BASE) as u8, remainder % DIGIT_GROUP_BASE);
         }
         groups.push(format!("{remainder:016}"));
     }

@@ -2,58 +2,62 @@
 
 use serde_json::{Map, Value};
 
-use super::decimal::Decimal;
-use super::model::{JsonType, Kind, Record, Type, TypeId, Types, Union};
-use super::parse::quote;
-use super::validate::too_deep;
+use super::decimal::DecimalType;
+use super::model::{JsonType, Record, Type, TypeId, TypeKind, TypeTable, Union};
+use super::parse::quote_for_error;
+use super::validate::too_deep_violation;
 use crate::error::Violation;
-use crate::source::MAX_DEPTH;
+use crate::source::MAX_NESTING_DEPTH;
 
-/// Encoding may take this many steps, plus `STEPS_PER_INPUT_BYTE` for each byte of JSON. Without a limit, nested defaults
+/// Encoding may take this many steps, plus `ENCODING_STEPS_PER_INPUT_BYTE` for each byte of JSON. Without a limit, nested defaults
 /// and the search for union branches could take exponential time.
-const BASE_STEPS: usize = 1_000_000;
-const STEPS_PER_INPUT_BYTE: usize = 8;
+const BASE_ENCODING_STEP_LIMIT: usize = 1_000_000;
+const ENCODING_STEPS_PER_INPUT_BYTE: usize = 8;
 /// Number of bytes of a string that count as one step.
-const BYTES_PER_STEP: usize = 4;
+const STRING_BYTES_PER_ENCODING_STEP: usize = 4;
 /// Number of digits that a JSON number with a fraction keeps when it is parsed.
-const EXACT_FLOAT_DIGITS: usize = 15;
+const MAX_EXACT_FLOAT_DIGITS: usize = 15;
 /// Maximum number of symbols or branches that a message lists.
-const MAX_LISTED_NAMES: usize = 10;
+const MAX_NAMES_LISTED_IN_ERROR: usize = 10;
 
-pub(super) fn encode_json(types: &Types, root: TypeId, json: &str) -> Result<Vec<u8>, Violation> {
+pub(super) fn encode_json(types: &TypeTable, root: TypeId, json: &str) -> Result<Vec<u8>, Violation> {
     let value: Value =
         serde_json::from_str(json).map_err(|error| Violation::new(format!("expected JSON: {error}")))?;
     let mut encoder = Encoder::new(types, json.len());
-    encoder.value(&types[root], &value, Position { depth: 0, is_default: false })?;
-    Ok(encoder.body)
+    encoder.encode_value(&types[root], &value, EncodeContext { depth: 0, is_in_field_default: false })?;
+    Ok(encoder.encoded_body)
 }
 
 #[derive(Clone, Copy)]
-struct Position {
+struct EncodeContext {
     /// Number of enclosing records, arrays and maps.
     depth: usize,
     /// Whether the value is in a field's default, where unions are never tagged and decimals are written as bytes.
-    is_default: bool,
+    is_in_field_default: bool,
 }
 
 pub(super) struct Encoder<'a> {
-    types: &'a Types,
-    body: Vec<u8>,
+    types: &'a TypeTable,
+    encoded_body: Vec<u8>,
     remaining_steps: usize,
 }
 
 impl<'a> Encoder<'a> {
-    pub fn new(types: &'a Types, input_bytes: usize) -> Self {
-        Self { types, body: Vec::new(), remaining_steps: BASE_STEPS + STEPS_PER_INPUT_BYTE * input_bytes }
+    pub fn new(types: &'a TypeTable, input_bytes: usize) -> Self {
+        Self {
+            types,
+            encoded_body: Vec::new(),
+            remaining_steps: BASE_ENCODING_STEP_LIMIT + ENCODING_STEPS_PER_INPUT_BYTE * input_bytes,
+        }
     }
 
     /// Checks that `default` is a valid default for the type `expected`. All calls share the limit of steps.
     pub fn check_default(&mut self, expected: &Type, default: &Value) -> Result<(), Violation> {
-        self.body.clear();
-        self.value(expected, default, Position { depth: 0, is_default: true })
+        self.encoded_body.clear();
+        self.encode_value(expected, default, EncodeContext { depth: 0, is_in_field_default: true })
     }
 
-    fn spend(&mut self, steps: usize) -> Result<(), Violation> {
+    fn spend_steps(&mut self, steps: usize) -> Result<(), Violation> {
         self.remaining_steps = self.remaining_steps.saturating_sub(steps);
         if self.remaining_steps == 0 {
             return Err(Violation::new(
@@ -63,96 +67,104 @@ impl<'a> Encoder<'a> {
         Ok(())
     }
 
-    fn value(&mut self, expected: &Type, value: &Value, position: Position) -> Result<(), Violation> {
-        self.spend(1 + value.as_str().map_or(0, str::len) / BYTES_PER_STEP)?;
-        if position.depth > MAX_DEPTH {
-            return Err(too_deep());
+    fn encode_value(
+        &mut self,
+        expected: &Type,
+        value: &Value,
+        position: EncodeContext,
+    ) -> Result<(), Violation> {
+        self.spend_steps(1 + value.as_str().map_or(0, str::len) / STRING_BYTES_PER_ENCODING_STEP)?;
+        if position.depth > MAX_NESTING_DEPTH {
+            return Err(too_deep_violation());
         }
-        let (types, inner) = (self.types, Position { depth: position.depth + 1, ..position });
+        let (types, inner) = (self.types, EncodeContext { depth: position.depth + 1, ..position });
         match (&expected.kind, value) {
-            (Kind::Union(union), _) => return self.branch(expected, union, value, position),
-            (Kind::Record(record), Value::Object(entries)) => return self.record(record, entries, inner),
-            (Kind::Array(item), Value::Array(items)) => {
+            (TypeKind::Union(union), _) => return self.encode_union(expected, union, value, position),
+            (TypeKind::Record(record), Value::Object(entries)) => {
+                return self.encode_record(record, entries, inner);
+            }
+            (TypeKind::Array(item), Value::Array(items)) => {
                 self.write_long(items.len() as i64);
                 for (index, value) in items.iter().enumerate() {
-                    self.value(&types[*item], value, inner).map_err(|violation| violation.in_item(index))?;
+                    self.encode_value(&types[*item], value, inner)
+                        .map_err(|violation| violation.prepend_index_to_path(index))?;
                 }
-                self.body.extend((!items.is_empty()).then_some(0_u8));
+                self.encoded_body.extend((!items.is_empty()).then_some(0_u8));
             }
-            (Kind::Map(item), Value::Object(entries)) => {
+            (TypeKind::Map(item), Value::Object(entries)) => {
                 self.write_long(entries.len() as i64);
                 for (key, value) in entries {
-                    self.spend(key.len() / BYTES_PER_STEP)?;
+                    self.spend_steps(key.len() / STRING_BYTES_PER_ENCODING_STEP)?;
                     self.write_bytes(key.as_bytes());
-                    self.value(&types[*item], value, inner)
-                        .map_err(|violation| violation.in_field(&quote(key)))?;
+                    self.encode_value(&types[*item], value, inner)
+                        .map_err(|violation| violation.prepend_field_to_path(&quote_for_error(key)))?;
                 }
-                self.body.extend((!entries.is_empty()).then_some(0_u8));
+                self.encoded_body.extend((!entries.is_empty()).then_some(0_u8));
             }
             _ => {
-                if self.scalar(expected, value, position).is_none() {
-                    return Err(mismatch(types, expected, position));
+                if self.encode_scalar(expected, value, position).is_none() {
+                    return Err(type_mismatch_violation(types, expected, position));
                 }
             }
         }
         Ok(())
     }
 
-    fn scalar(&mut self, expected: &Type, value: &Value, position: Position) -> Option<()> {
+    fn encode_scalar(&mut self, expected: &Type, value: &Value, position: EncodeContext) -> Option<()> {
         match &expected.kind {
-            Kind::Null => value.as_null()?,
-            Kind::Boolean => self.body.push(value.as_bool()?.into()),
-            Kind::Int => self.write_long(i32::try_from(value.as_i64()?).ok()?.into()),
-            Kind::Long => self.write_long(value.as_i64()?),
-            Kind::Float => {
-                let wide = to_float(value, position)?;
+            TypeKind::Null => value.as_null()?,
+            TypeKind::Boolean => self.encoded_body.push(value.as_bool()?.into()),
+            TypeKind::Int => self.write_long(i32::try_from(value.as_i64()?).ok()?.into()),
+            TypeKind::Long => self.write_long(value.as_i64()?),
+            TypeKind::Float => {
+                let wide = json_to_float(value, position)?;
                 let narrow = Some(wide as f32).filter(|narrow| narrow.is_finite() == wide.is_finite())?;
-                self.body.extend(narrow.to_le_bytes());
+                self.encoded_body.extend(narrow.to_le_bytes());
             }
-            Kind::Double => self.body.extend(to_float(value, position)?.to_le_bytes()),
-            Kind::String => self.write_bytes(value.as_str()?.as_bytes()),
-            Kind::Enum(enumeration) => self.write_long(enumeration.find(value.as_str()?)? as i64),
-            Kind::Bytes => {
-                let bytes = self.bytes_of(expected, value, None, position)?;
+            TypeKind::Double => self.encoded_body.extend(json_to_float(value, position)?.to_le_bytes()),
+            TypeKind::String => self.write_bytes(value.as_str()?.as_bytes()),
+            TypeKind::Enum(enumeration) => self.write_long(enumeration.find(value.as_str()?)? as i64),
+            TypeKind::Bytes => {
+                let bytes = self.json_to_bytes(expected, value, None, position)?;
                 self.write_bytes(&bytes);
             }
-            Kind::Fixed(size) => {
-                let bytes = self.bytes_of(expected, value, Some(*size), position)?;
-                self.body.extend(bytes);
+            TypeKind::Fixed(size) => {
+                let bytes = self.json_to_bytes(expected, value, Some(*size), position)?;
+                self.encoded_body.extend(bytes);
             }
-            Kind::Array(_) | Kind::Map(_) | Kind::Union(_) | Kind::Record(_) => return None,
+            TypeKind::Array(_) | TypeKind::Map(_) | TypeKind::Union(_) | TypeKind::Record(_) => return None,
         }
         Some(())
     }
 
-    fn bytes_of(
+    fn json_to_bytes(
         &mut self,
         expected: &Type,
         value: &Value,
         size: Option<usize>,
-        position: Position,
+        position: EncodeContext,
     ) -> Option<Vec<u8>> {
-        if let Some(decimal) = expected.decimal().filter(|_| !position.is_default) {
-            self.spend((decimal.scale + size.unwrap_or(0)) / BYTES_PER_STEP).ok()?;
-            return to_decimal(decimal, value, size);
+        if let Some(decimal) = expected.decimal().filter(|_| !position.is_in_field_default) {
+            self.spend_steps((decimal.scale + size.unwrap_or(0)) / STRING_BYTES_PER_ENCODING_STEP).ok()?;
+            return json_to_decimal_bytes(decimal, value, size);
         }
         let bytes: Vec<u8> =
             value.as_str()?.chars().map(|next| u8::try_from(next).ok()).collect::<Option<_>>()?;
         size.is_none_or(|size| size == bytes.len()).then_some(bytes)
     }
 
-    fn record(
+    fn encode_record(
         &mut self,
         record: &Record,
         entries: &Map<String, Value>,
-        position: Position,
+        position: EncodeContext,
     ) -> Result<(), Violation> {
-        if !position.is_default {
-            self.spend(entries.len())?;
+        if !position.is_in_field_default {
+            self.spend_steps(entries.len())?;
             if let Some(key) = entries.keys().find(|key| record.find(key).is_none()) {
                 return Err(Violation::new(format!(
                     "expected only the record's fields, but found {}",
-                    quote(key)
+                    quote_for_error(key)
                 )));
             }
         }
@@ -160,67 +172,72 @@ impl<'a> Encoder<'a> {
         for field in &record.fields {
             let field_type = &types[field.type_id];
             let result = match (entries.get(&field.name), &field.default) {
-                (Some(value), _) => self.value(field_type, value, position),
-                (None, Some(default)) => {
-                    self.value(field_type, default, Position { is_default: true, ..position })
-                }
+                (Some(value), _) => self.encode_value(field_type, value, position),
+                (None, Some(default)) => self.encode_value(
+                    field_type,
+                    default,
+                    EncodeContext { is_in_field_default: true, ..position },
+                ),
                 (None, None) => Err(Violation::new("expected a value, because the field has no default")),
             };
-            result.map_err(|violation| violation.in_field(&field.name))?;
+            result.map_err(|violation| violation.prepend_field_to_path(&field.name))?;
         }
         Ok(())
     }
 
     /// Encodes a value as the first branch that accepts it: the one that its tag names, then those of its JSON type, and
     /// then the others, because a decimal also accepts a number, and a float accepts `"NaN"`.
-    fn branch(
+    fn encode_union(
         &mut self,
         expected: &Type,
         union: &Union,
         value: &Value,
-        position: Position,
+        position: EncodeContext,
     ) -> Result<(), Violation> {
         let (types, json_type) = (self.types, json_type_of(value));
-        self.spend(union.branches.len() / 8)?;
+        self.spend_steps(union.branches.len() / 8)?;
         let tagged = value
             .as_object()
-            .filter(|entries| entries.len() == 1 && !position.is_default)
+            .filter(|entries| entries.len() == 1 && !position.is_in_field_default)
             .and_then(|entries| entries.iter().next())
             .and_then(|(tag, value)| Some((types.find_branch(union, tag)?, value)));
         let has_json_type = |index: &usize| types[union.branches[*index]].kind.json_type() == json_type;
         // A double keeps digits that a float would lose.
         let is_lossy = |index: &usize| {
-            matches!(types[union.branches[*index]].kind, Kind::Float)
-                && !position.is_default
+            matches!(types[union.branches[*index]].kind, TypeKind::Float)
+                && !position.is_in_field_default
                 && types.find_branch(union, "double").is_some()
         };
         let indexes = (0..union.branches.len()).filter(|index| !is_lossy(index));
         let untagged =
             indexes.clone().filter(has_json_type).chain(indexes.filter(|index| !has_json_type(index)));
-        let (start, mut first_violation) = (self.body.len(), None);
+        let (start, mut first_violation) = (self.encoded_body.len(), None);
         for (index, value) in tagged.into_iter().chain(untagged.map(|index| (index, value))) {
             self.write_long(index as i64);
-            match self.value(&types[union.branches[index]], value, position) {
+            match self.encode_value(&types[union.branches[index]], value, position) {
                 Err(violation) if self.remaining_steps > 0 => {
                     first_violation = first_violation.or(Some(violation))
                 }
                 result => return result,
             }
-            self.body.truncate(start);
+            self.encoded_body.truncate(start);
         }
-        let is_branch_clear = tagged.is_some() || union.branch_counts[json_type as usize] == 1;
+        let is_branch_clear = tagged.is_some() || union.branch_counts_by_json_type[json_type as usize] == 1;
         Err(first_violation
             .filter(|_| is_branch_clear)
-            .unwrap_or_else(|| mismatch(types, expected, position)))
+            .unwrap_or_else(|| type_mismatch_violation(types, expected, position)))
     }
 
     fn write_long(&mut self, value: i64) {
-        prost::encoding::encode_varint(((value << 1) ^ (value >> 63)).cast_unsigned(), &mut self.body);
+        prost::encoding::encode_varint(
+            ((value << 1) ^ (value >> 63)).cast_unsigned(),
+            &mut self.encoded_body,
+        );
     }
 
     fn write_bytes(&mut self, bytes: &[u8]) {
         self.write_long(bytes.len() as i64);
-        self.body.extend_from_slice(bytes);
+        self.encoded_body.extend_from_slice(bytes);
     }
 }
 
@@ -236,59 +253,59 @@ fn json_type_of(value: &Value) -> JsonType {
 }
 
 /// A default may be any number in quotes, as in Avro's Java library.
-fn to_float(value: &Value, position: Position) -> Option<f64> {
+fn json_to_float(value: &Value, position: EncodeContext) -> Option<f64> {
     match value.as_str() {
-        Some(text) if position.is_default || matches!(text, "NaN" | "Infinity" | "-Infinity") => {
+        Some(text) if position.is_in_field_default || matches!(text, "NaN" | "Infinity" | "-Infinity") => {
             text.parse().ok()
         }
         _ => value.as_f64(),
     }
 }
 
-fn to_decimal(decimal: Decimal, value: &Value, size: Option<usize>) -> Option<Vec<u8>> {
+fn json_to_decimal_bytes(decimal: DecimalType, value: &Value, size: Option<usize>) -> Option<Vec<u8>> {
     match value {
         Value::String(text) => decimal.parse(text, size),
         Value::Number(number) if number.is_f64() => {
             let text = number.as_f64()?.to_string();
             let digits = text.trim_start_matches(['-', '0', '.']).bytes().filter(u8::is_ascii_digit).count();
-            decimal.parse(&text, size).filter(|_| digits <= EXACT_FLOAT_DIGITS)
+            decimal.parse(&text, size).filter(|_| digits <= MAX_EXACT_FLOAT_DIGITS)
         }
         Value::Number(number) => decimal.parse(&number.to_string(), size),
         _ => None,
     }
 }
 
-fn mismatch(types: &Types, expected: &Type, position: Position) -> Violation {
-    let json = match (&expected.kind, expected.decimal().filter(|_| !position.is_default)) {
-        (_, Some(Decimal { precision, scale })) => format!(
+fn type_mismatch_violation(types: &TypeTable, expected: &Type, position: EncodeContext) -> Violation {
+    let json = match (&expected.kind, expected.decimal().filter(|_| !position.is_in_field_default)) {
+        (_, Some(DecimalType { precision, scale })) => format!(
             "a number with at most {} digits before the point and {scale} after it, in quotes if it has more \
-             than {EXACT_FLOAT_DIGITS} digits",
+             than {MAX_EXACT_FLOAT_DIGITS} digits",
             precision - scale
         ),
-        (Kind::Null | Kind::String | Kind::Array(_), _) => {
+        (TypeKind::Null | TypeKind::String | TypeKind::Array(_), _) => {
             return Violation::new(format!("expected {}", expected.describe()));
         }
-        (Kind::Boolean, _) => "true or false".to_owned(),
-        (Kind::Int, _) => "an integer of at most 32 bits".to_owned(),
-        (Kind::Long, _) => "an integer of at most 64 bits".to_owned(),
-        (Kind::Float | Kind::Double, _) => "a number in its range".to_owned(),
-        (Kind::Bytes, _) => "a string of code points up to U+00FF".to_owned(),
-        (Kind::Fixed(size), _) => format!("a string of {size} code points up to U+00FF"),
-        (Kind::Map(_) | Kind::Record(_), _) => "an object".to_owned(),
-        (Kind::Enum(enumeration), _) => {
-            format!("one of {}", list(enumeration.symbols.iter().map(String::as_str)))
+        (TypeKind::Boolean, _) => "true or false".to_owned(),
+        (TypeKind::Int, _) => "an integer of at most 32 bits".to_owned(),
+        (TypeKind::Long, _) => "an integer of at most 64 bits".to_owned(),
+        (TypeKind::Float | TypeKind::Double, _) => "a number in its range".to_owned(),
+        (TypeKind::Bytes, _) => "a string of code points up to U+00FF".to_owned(),
+        (TypeKind::Fixed(size), _) => format!("a string of {size} code points up to U+00FF"),
+        (TypeKind::Map(_) | TypeKind::Record(_), _) => "an object".to_owned(),
+        (TypeKind::Enum(enumeration), _) => {
+            format!("one of {}", format_name_list(enumeration.symbols.iter().map(String::as_str)))
         }
-        (Kind::Union(union), _) => {
-            format!("one of {}", list(union.branches.iter().map(|id| types[*id].name())))
+        (TypeKind::Union(union), _) => {
+            format!("one of {}", format_name_list(union.branches.iter().map(|id| types[*id].name())))
         }
     };
     Violation::new(format!("expected {}: {json}", expected.describe()))
 }
 
 /// Joins the first few names with commas.
-pub(super) fn list<'a>(names: impl Iterator<Item = &'a str>) -> String {
-    let mut names: Vec<&str> = names.take(MAX_LISTED_NAMES + 1).collect();
-    if let Some(extra) = names.get_mut(MAX_LISTED_NAMES) {
+pub(super) fn format_name_list<'a>(names: impl Iterator<Item = &'a str>) -> String {
+    let mut names: Vec<&str> = names.take(MAX_NAMES_LISTED_IN_ERROR + 1).collect();
+    if let Some(extra) = names.get_mut(MAX_NAMES_LISTED_IN_ERROR) {
         *extra = "…";
     }
     names.join(", ")

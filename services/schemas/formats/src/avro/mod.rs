@@ -12,32 +12,35 @@ mod tests;
 mod to_json;
 mod validate;
 
-use self::model::{TypeId, Types};
-use self::render::Style;
+use self::model::{TypeId, TypeTable};
+use self::render::RenderStyle;
 use crate::error::{Incompatibility, SchemaError, Violation};
 use crate::source::Dependency;
 
 #[derive(Debug)]
 pub(crate) struct AvroSchema {
-    types: Types,
+    types: TypeTable,
     root: TypeId,
     /// The types before this one are defined by dependencies.
-    first_own_type: TypeId,
+    first_own_type_id: TypeId,
     text: String,
 }
 
 impl AvroSchema {
     pub fn parse(text: &str, dependencies: &[Dependency<'_>]) -> Result<Self, SchemaError> {
-        let mut types = Types::default();
+        let mut types = TypeTable::default();
         for dependency in dependencies {
             parse::parse_document(&mut types, dependency.text).map_err(|reason| {
-                SchemaError(format!("in the referenced schema {}: {reason}", parse::quote(dependency.name)))
+                SchemaError(format!(
+                    "in the referenced schema {}: {reason}",
+                    parse::quote_for_error(dependency.name)
+                ))
             })?;
         }
-        let first_own_type = types.next_id();
+        let first_own_type_id = types.next_id();
         let root = parse::parse_document(&mut types, text).map_err(SchemaError)?;
-        let text = render::render(&types, root, first_own_type, Style::Stored);
-        Ok(Self { types, root, first_own_type, text })
+        let text = render::render_schema(&types, root, first_own_type_id, RenderStyle::Compact);
+        Ok(Self { types, root, first_own_type_id, text })
     }
 
     pub fn text(&self) -> &str {
@@ -45,32 +48,32 @@ impl AvroSchema {
     }
 
     pub fn identity(&self) -> String {
-        self.render(Style::Identity)
+        self.render(RenderStyle::Identity)
     }
 
     pub fn normalized(&self) -> String {
-        self.render(Style::Normalized)
+        self.render(RenderStyle::Normalized)
     }
 
     pub fn pretty(&self) -> String {
-        self.render(Style::Pretty)
+        self.render(RenderStyle::Pretty)
     }
 
-    fn render(&self, style: Style) -> String {
-        render::render(&self.types, self.root, self.first_own_type, style)
+    fn render(&self, style: RenderStyle) -> String {
+        render::render_schema(&self.types, self.root, self.first_own_type_id, style)
     }
 
     pub fn incompatibilities_with_writer(&self, writer: &Self) -> Vec<Incompatibility> {
-        resolution::incompatibilities((&self.types, self.root), (&writer.types, writer.root))
+        resolution::find_incompatibilities((&self.types, self.root), (&writer.types, writer.root))
     }
 
     pub fn validate(&self, body: &[u8]) -> Result<(), Violation> {
-        validate::validate(&self.types, self.root, body)
+        validate::validate_payload(&self.types, self.root, body)
     }
 
     pub fn to_json(&self, body: &[u8]) -> Result<String, Violation> {
         self.validate(body)?;
-        to_json::to_json(&self.types, self.root, body)
+        to_json::payload_to_json(&self.types, self.root, body)
     }
 
     pub fn encode_json(&self, json: &str) -> Result<Vec<u8>, Violation> {

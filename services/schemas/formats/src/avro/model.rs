@@ -5,56 +5,56 @@ use std::ops::{Index, IndexMut};
 
 use serde_json::{Map, Value};
 
-use super::decimal::Decimal;
+use super::decimal::DecimalType;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct TypeId(usize);
 
 /// The types of a schema and of its dependencies, in the order in which their definitions start.
 #[derive(Debug, Default)]
-pub(super) struct Types {
-    all: Vec<Type>,
+pub(super) struct TypeTable {
+    types: Vec<Type>,
     pub by_full_name: HashMap<String, TypeId>,
 }
 
-impl Types {
+impl TypeTable {
     pub fn next_id(&self) -> TypeId {
-        TypeId(self.all.len())
+        TypeId(self.types.len())
     }
 
     pub fn push(&mut self, new_type: Type) -> TypeId {
-        self.all.push(new_type);
-        TypeId(self.all.len() - 1)
+        self.types.push(new_type);
+        TypeId(self.types.len() - 1)
     }
 
     /// Returns the position of the branch of `union` whose [`Type::name`] is `name`.
     pub fn find_branch(&self, union: &Union, name: &str) -> Option<usize> {
-        union.index.find(name, |position| self[union.branches[position]].name())
+        union.branch_name_index.find(name, |position| self[union.branches[position]].name())
     }
 }
 
-impl Index<TypeId> for Types {
+impl Index<TypeId> for TypeTable {
     type Output = Type;
 
     #[inline]
     fn index(&self, id: TypeId) -> &Type {
-        &self.all[id.0]
+        &self.types[id.0]
     }
 }
 
-impl IndexMut<TypeId> for Types {
+impl IndexMut<TypeId> for TypeTable {
     fn index_mut(&mut self, id: TypeId) -> &mut Type {
-        &mut self.all[id.0]
+        &mut self.types[id.0]
     }
 }
 
 #[derive(Debug)]
 pub(super) struct Type {
-    pub kind: Kind,
+    pub kind: TypeKind,
     /// Set for records, enums and fixed types.
-    pub named: Option<Box<Named>>,
+    pub name_info: Option<Box<TypeNameInfo>>,
     /// `None` also if the logical type is unknown or invalid, because readers must then ignore it.
-    pub logical: Option<LogicalType>,
+    pub logical_type: Option<LogicalType>,
     /// Whether a value is encoded as no bytes. Every value of any other type takes at least one byte.
     pub is_zero_width: bool,
     /// The attributes that have no field here, including those of the logical type.
@@ -62,20 +62,20 @@ pub(super) struct Type {
 }
 
 impl Type {
-    pub fn new(kind: Kind) -> Self {
-        let is_zero_width = matches!(kind, Kind::Null);
-        Self { kind, named: None, logical: None, is_zero_width, properties: Map::new() }
+    pub fn new(kind: TypeKind) -> Self {
+        let is_zero_width = matches!(kind, TypeKind::Null);
+        Self { kind, name_info: None, logical_type: None, is_zero_width, properties: Map::new() }
     }
 
     /// Returns the name that identifies the type in a union.
     pub fn name(&self) -> &str {
-        self.named.as_ref().map_or(self.kind.keyword(), |named| named.full_name.as_str())
+        self.name_info.as_ref().map_or(self.kind.keyword(), |named| named.full_name.as_str())
     }
 
     /// Returns a description for messages, such as `long` or `record shop.Order`.
     pub fn describe(&self) -> String {
         let keyword = self.kind.keyword();
-        match (&self.named, self.logical) {
+        match (&self.name_info, self.logical_type) {
             (Some(named), _) => format!("{keyword} {}", named.full_name),
             (None, Some(logical)) => format!("{keyword} ({})", logical.describe()),
             (None, None) => keyword.to_owned(),
@@ -84,16 +84,16 @@ impl Type {
 
     /// Returns the decimal type, unless it is too large to convert, in which case its values are treated as bytes.
     #[inline]
-    pub fn decimal(&self) -> Option<Decimal> {
-        match self.logical {
-            Some(LogicalType::Decimal(decimal)) if decimal.is_convertible() => Some(decimal),
+    pub fn decimal(&self) -> Option<DecimalType> {
+        match self.logical_type {
+            Some(LogicalType::Decimal(decimal)) if decimal.has_supported_precision() => Some(decimal),
             _ => None,
         }
     }
 }
 
 #[derive(Debug)]
-pub(super) enum Kind {
+pub(super) enum TypeKind {
     Null,
     Boolean,
     Int,
@@ -111,7 +111,7 @@ pub(super) enum Kind {
     Record(Box<Record>),
 }
 
-impl Kind {
+impl TypeKind {
     pub fn primitive(name: &str) -> Option<Self> {
         [
             Self::Null,
@@ -171,39 +171,39 @@ pub(super) enum JsonType {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LogicalType {
-    Decimal(Decimal),
+    Decimal(DecimalType),
     /// A logical type that has no parameters.
-    Simple(&'static str),
+    Parameterless(&'static str),
 }
 
 impl LogicalType {
     pub fn describe(self) -> String {
         match self {
-            Self::Decimal(Decimal { precision, scale }) => {
+            Self::Decimal(DecimalType { precision, scale }) => {
                 format!("decimal with precision {precision} and scale {scale}")
             }
-            Self::Simple(name) => name.to_owned(),
+            Self::Parameterless(name) => name.to_owned(),
         }
     }
 }
 
 #[derive(Debug)]
-pub(super) struct Named {
+pub(super) struct TypeNameInfo {
     pub full_name: String,
     pub doc: Option<String>,
     /// An alias in the type's own namespace is stored without the namespace.
     pub aliases: Vec<String>,
 }
 
-impl Named {
+impl TypeNameInfo {
     /// Returns the namespace, which may be empty, and the unqualified name.
-    pub fn split(&self) -> (&str, &str) {
+    pub fn namespace_and_name(&self) -> (&str, &str) {
         self.full_name.rsplit_once('.').unwrap_or(("", &self.full_name))
     }
 }
 
 /// Returns the full name that `name` stands for in `namespace`.
-pub(super) fn qualify(name: &str, namespace: &str) -> String {
+pub(super) fn qualify_name(name: &str, namespace: &str) -> String {
     if name.contains('.') || namespace.is_empty() {
         name.strip_prefix('.').unwrap_or(name).to_owned()
     } else {
@@ -214,38 +214,40 @@ pub(super) fn qualify(name: &str, namespace: &str) -> String {
 #[derive(Debug)]
 pub(super) struct Enum {
     pub symbols: Vec<String>,
-    pub index: NameIndex,
+    pub symbol_name_index: NameIndex,
     /// The symbol that replaces a writer's unknown symbols.
     pub default: Option<String>,
 }
 
 impl Enum {
     pub fn find(&self, symbol: &str) -> Option<usize> {
-        self.index.find(symbol, |position| &self.symbols[position])
+        self.symbol_name_index.find(symbol, |position| &self.symbols[position])
     }
 }
 
 #[derive(Debug)]
 pub(super) struct Union {
     pub branches: Vec<TypeId>,
-    pub index: NameIndex,
+    pub branch_name_index: NameIndex,
     /// Number of branches of each [`JsonType`].
-    pub branch_counts: [usize; 6],
+    pub branch_counts_by_json_type: [usize; 6],
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Record {
     pub fields: Vec<Field>,
-    pub index: NameIndex,
+    pub field_name_index: NameIndex,
     /// The type and the position of each field that is not zero-width.
-    pub encoded_fields: Vec<(TypeId, usize)>,
+    pub non_zero_width_fields: Vec<(TypeId, usize)>,
     /// Whether the schema calls the type an `error`, which is a record in all other respects.
-    pub is_error: bool,
+    pub is_declared_as_error: bool,
 }
 
 impl Record {
     pub fn find(&self, name: &str) -> Option<&Field> {
-        self.index.find(name, |position| &self.fields[position].name).map(|position| &self.fields[position])
+        self.field_name_index
+            .find(name, |position| &self.fields[position].name)
+            .map(|position| &self.fields[position])
     }
 }
 
@@ -257,7 +259,7 @@ pub(super) struct Field {
     /// May be invalid for the type. Other registries accept such schemas, so a default is checked only when it is used.
     pub default: Option<Value>,
     /// `None` means ascending.
-    pub order: Option<String>,
+    pub sort_order: Option<String>,
     pub aliases: Vec<String>,
     pub properties: Map<String, Value>,
 }

@@ -2,19 +2,20 @@
 
 use serde_json::{Map, Value};
 
-use super::decimal::Decimal;
+use super::decimal::DecimalType;
 use super::model::{
-    Enum, Field, Kind, LogicalType, NameIndex, Named, Record, Type, TypeId, Types, Union, qualify,
+    Enum, Field, LogicalType, NameIndex, Record, Type, TypeId, TypeKind, TypeNameInfo, TypeTable, Union,
+    qualify_name,
 };
 use super::render::render_definition;
 
 /// Maximum length of a name, including its namespace.
 const MAX_NAME_BYTES: usize = 512;
 /// Maximum number of characters of the schema that a message quotes.
-const MAX_QUOTED_CHARS: usize = 80;
+const MAX_CHARS_QUOTED_IN_ERROR: usize = 80;
 
 /// The logical types without parameters, each with its underlying type.
-const SIMPLE_LOGICAL_TYPES: [(&str, &str); 11] = [
+const PARAMETERLESS_LOGICAL_TYPES: [(&str, &str); 11] = [
     ("big-decimal", "bytes"),
     ("uuid", "string"),
     ("date", "int"),
@@ -31,7 +32,7 @@ const SIMPLE_LOGICAL_TYPES: [(&str, &str); 11] = [
 type Attributes = Map<String, Value>;
 
 /// Adds the types of one schema to `types`, and returns its top-level type.
-pub(super) fn parse_document(types: &mut Types, text: &str) -> Result<TypeId, String> {
+pub(super) fn parse_document(types: &mut TypeTable, text: &str) -> Result<TypeId, String> {
     let json = serde_json::from_str(text).map_err(|error| {
         if error.to_string().starts_with("recursion limit") {
             "the schema is nested too deeply: its JSON may have at most 127 levels".to_owned()
@@ -39,7 +40,7 @@ pub(super) fn parse_document(types: &mut Types, text: &str) -> Result<TypeId, St
             format!("the schema is not valid JSON: {error}")
         }
     })?;
-    let mut parser = Parser { first_own_type: types.next_id(), types, field_path: Vec::new() };
+    let mut parser = Parser { first_own_type_id: types.next_id(), types, field_path: Vec::new() };
     let root = parser.parse_type(json, "");
     root.map_err(|reason| {
         if parser.field_path.is_empty() {
@@ -51,16 +52,16 @@ pub(super) fn parse_document(types: &mut Types, text: &str) -> Result<TypeId, St
 }
 
 /// Quotes text for a message, truncated and with control characters escaped.
-pub(super) fn quote(text: &str) -> String {
-    match text.char_indices().nth(MAX_QUOTED_CHARS) {
+pub(super) fn quote_for_error(text: &str) -> String {
+    match text.char_indices().nth(MAX_CHARS_QUOTED_IN_ERROR) {
         Some((end, _)) => format!("\"{}…\"", text[..end].escape_debug()),
         None => format!("\"{}\"", text.escape_debug()),
     }
 }
 
 struct Parser<'a> {
-    types: &'a mut Types,
-    first_own_type: TypeId,
+    types: &'a mut TypeTable,
+    first_own_type_id: TypeId,
     /// The names of the fields that are being parsed. After an error, it is the error's location.
     field_path: Vec<String>,
 }
@@ -85,34 +86,38 @@ impl Parser<'_> {
         mut attributes: Attributes,
         namespace: &str,
     ) -> Result<TypeId, String> {
-        let kind = match (Kind::primitive(type_name), type_name) {
+        let kind = match (TypeKind::primitive(type_name), type_name) {
             (Some(kind), _) => kind,
             // Without attributes, a keyword can be the name of a type.
-            (None, _) if attributes.is_empty() && self.find(type_name, namespace).is_some() => {
+            (None, _) if attributes.is_empty() && self.find_named_type(type_name, namespace).is_some() => {
                 return self.resolve(type_name, namespace);
             }
-            (None, "array") => Kind::Array(self.parse_type(require(&mut attributes, "items")?, namespace)?),
-            (None, "map") => Kind::Map(self.parse_type(require(&mut attributes, "values")?, namespace)?),
+            (None, "array") => TypeKind::Array(
+                self.parse_type(take_required_attribute(&mut attributes, "items")?, namespace)?,
+            ),
+            (None, "map") => TypeKind::Map(
+                self.parse_type(take_required_attribute(&mut attributes, "values")?, namespace)?,
+            ),
             (None, "record" | "error" | "enum" | "fixed") => {
-                return self.parse_named(type_name, attributes, namespace);
+                return self.parse_named_type(type_name, attributes, namespace);
             }
             (None, _) => return self.resolve(type_name, namespace),
         };
-        let logical = logical_type(&kind, &attributes);
-        Ok(self.types.push(Type { logical, properties: attributes, ..Type::new(kind) }))
+        let logical_type = parse_logical_type(&kind, &attributes);
+        Ok(self.types.push(Type { logical_type, properties: attributes, ..Type::new(kind) }))
     }
 
     /// Looks up a name in `namespace`, and then outside any namespace, as Avro's Java library does.
-    fn find(&self, name: &str, namespace: &str) -> Option<TypeId> {
+    fn find_named_type(&self, name: &str, namespace: &str) -> Option<TypeId> {
         let by_full_name = &self.types.by_full_name;
-        by_full_name.get(&qualify(name, namespace)).or_else(|| by_full_name.get(name)).copied()
+        by_full_name.get(&qualify_name(name, namespace)).or_else(|| by_full_name.get(name)).copied()
     }
 
     fn resolve(&self, name: &str, namespace: &str) -> Result<TypeId, String> {
-        self.find(name, namespace).ok_or_else(|| {
+        self.find_named_type(name, namespace).ok_or_else(|| {
             format!(
                 "unknown type {}: define it before its first use, or add a reference to a schema that defines it",
-                quote(&qualify(name, namespace))
+                quote_for_error(&qualify_name(name, namespace))
             )
         })
     }
@@ -126,28 +131,34 @@ impl Parser<'_> {
             .map(|branch| self.parse_type(branch, namespace))
             .collect::<Result<_, _>>()?;
         let types = &*self.types;
-        let index = NameIndex::new(branches.len(), |position| types[branches[position]].name())
-            .map_err(|name| format!("the union has two branches of type {name}; remove one"))?;
-        let mut branch_counts = [0; 6];
+        let branch_name_index =
+            NameIndex::new(branches.len(), |position| types[branches[position]].name())
+                .map_err(|name| format!("the union has two branches of type {name}; remove one"))?;
+        let mut branch_counts_by_json_type = [0; 6];
         for branch in &branches {
-            branch_counts[types[*branch].kind.json_type() as usize] += 1;
+            branch_counts_by_json_type[types[*branch].kind.json_type() as usize] += 1;
         }
-        Ok(self.types.push(Type::new(Kind::Union(Box::new(Union { branches, index, branch_counts })))))
+        Ok(self.types.push(Type::new(TypeKind::Union(Box::new(Union {
+            branches,
+            branch_name_index,
+            branch_counts_by_json_type,
+        })))))
     }
 
-    fn parse_named(
+    fn parse_named_type(
         &mut self,
         keyword: &str,
         mut attributes: Attributes,
         enclosing_namespace: &str,
     ) -> Result<TypeId, String> {
         let named = parse_name(&mut attributes, enclosing_namespace)?;
-        let (full_name, namespace) = (named.full_name.clone(), named.split().0.to_owned());
+        let (full_name, namespace) = (named.full_name.clone(), named.namespace_and_name().0.to_owned());
         // The name is defined before the fields are parsed, because they may refer to it.
-        let id =
-            self.types.push(Type { named: Some(Box::new(named)), ..Type::new(Kind::Record(Box::default())) });
+        let id = self
+            .types
+            .push(Type { name_info: Some(Box::new(named)), ..Type::new(TypeKind::Record(Box::default())) });
         let earlier_definition = self.types.by_full_name.insert(full_name.clone(), id);
-        if earlier_definition.is_some_and(|earlier| earlier >= self.first_own_type) {
+        if earlier_definition.is_some_and(|earlier| earlier >= self.first_own_type_id) {
             return Err(format!(
                 "type {full_name} is defined twice; replace the second definition with its name"
             ));
@@ -161,15 +172,15 @@ impl Parser<'_> {
                     return Err(in_type("expected the attribute \"fields\" with an array".to_owned()));
                 };
                 let record = self.parse_record(fields, &full_name, &namespace)?;
-                Kind::Record(Box::new(Record { is_error: keyword == "error", ..record }))
+                TypeKind::Record(Box::new(Record { is_declared_as_error: keyword == "error", ..record }))
             }
         };
         let defined = &mut self.types[id];
         defined.is_zero_width = match &kind {
-            Kind::Record(record) => record.encoded_fields.is_empty(),
-            kind => matches!(kind, Kind::Fixed(0)),
+            TypeKind::Record(record) => record.non_zero_width_fields.is_empty(),
+            kind => matches!(kind, TypeKind::Fixed(0)),
         };
-        defined.logical = logical_type(&kind, &attributes);
+        defined.logical_type = parse_logical_type(&kind, &attributes);
         defined.properties = attributes;
         defined.kind = kind;
         let types = &*self.types;
@@ -198,15 +209,15 @@ impl Parser<'_> {
             fields.push(self.parse_field(name, attributes, namespace)?);
             self.field_path.pop();
         }
-        let index = NameIndex::new(fields.len(), |position| &fields[position].name)
+        let field_name_index = NameIndex::new(fields.len(), |position| &fields[position].name)
             .map_err(|name| format!("record {full_name} has two fields named {name}; rename one"))?;
-        let encoded_fields = fields
+        let non_zero_width_fields = fields
             .iter()
             .enumerate()
             .filter(|(_, field)| !self.types[field.type_id].is_zero_width)
             .map(|(position, field)| (field.type_id, position))
             .collect();
-        Ok(Record { fields, index, encoded_fields, is_error: false })
+        Ok(Record { fields, field_name_index, non_zero_width_fields, is_declared_as_error: false })
     }
 
     fn parse_field(
@@ -221,31 +232,31 @@ impl Parser<'_> {
         }
         Ok(Field {
             name,
-            type_id: self.parse_type(require(&mut attributes, "type")?, namespace)?,
+            type_id: self.parse_type(take_required_attribute(&mut attributes, "type")?, namespace)?,
             doc: take_string(&mut attributes, "doc")?,
             default: attributes.remove("default"),
-            order: order.filter(|order| order != "ascending"),
+            sort_order: order.filter(|order| order != "ascending"),
             aliases: take_strings(&mut attributes, "aliases")?.unwrap_or_default(),
             properties: attributes,
         })
     }
 }
 
-fn parse_name(attributes: &mut Attributes, enclosing_namespace: &str) -> Result<Named, String> {
+fn parse_name(attributes: &mut Attributes, enclosing_namespace: &str) -> Result<TypeNameInfo, String> {
     let name = take_string(attributes, "name")?.ok_or("the attribute \"name\" is missing")?;
     let own_namespace = take_string(attributes, "namespace")?;
-    let full_name = qualify(&name, own_namespace.as_deref().unwrap_or(enclosing_namespace));
+    let full_name = qualify_name(&name, own_namespace.as_deref().unwrap_or(enclosing_namespace));
     let (namespace, name) = full_name.rsplit_once('.').unwrap_or(("", &full_name));
     check_name("type name", name)?;
-    if Kind::primitive(name).is_some() {
+    if TypeKind::primitive(name).is_some() {
         return Err(format!("invalid type name \"{name}\": it is the name of a primitive type"));
     }
     // Hyphens are allowed because Kafka Connect derives namespaces from server and topic names.
-    let is_valid_part = |part: &str| is_name(&part.replace('-', "_"));
+    let is_valid_part = |part: &str| is_valid_name(&part.replace('-', "_"));
     if full_name.len() > MAX_NAME_BYTES || (full_name != name && !namespace.split('.').all(is_valid_part)) {
         return Err(format!(
             "invalid namespace {}: expected names separated by dots, and a full name of at most {MAX_NAME_BYTES} bytes",
-            quote(namespace)
+            quote_for_error(namespace)
         ));
     }
     let shorten = |alias: String| match alias.rsplit_once('.') {
@@ -253,69 +264,70 @@ fn parse_name(attributes: &mut Attributes, enclosing_namespace: &str) -> Result<
         _ => alias,
     };
     let aliases = take_strings(attributes, "aliases")?.unwrap_or_default().into_iter().map(shorten).collect();
-    Ok(Named { doc: take_string(attributes, "doc")?, aliases, full_name })
+    Ok(TypeNameInfo { doc: take_string(attributes, "doc")?, aliases, full_name })
 }
 
-fn parse_fixed(attributes: &mut Attributes) -> Result<Kind, String> {
-    let size = to_size(&require(attributes, "size")?).ok_or("expected \"size\" to be a number of bytes")?;
-    Ok(Kind::Fixed(size))
+fn parse_fixed(attributes: &mut Attributes) -> Result<TypeKind, String> {
+    let size = json_to_size(&take_required_attribute(attributes, "size")?)
+        .ok_or("expected \"size\" to be a number of bytes")?;
+    Ok(TypeKind::Fixed(size))
 }
 
-fn parse_enum(attributes: &mut Attributes) -> Result<Kind, String> {
+fn parse_enum(attributes: &mut Attributes) -> Result<TypeKind, String> {
     let symbols = take_strings(attributes, "symbols")?.ok_or("the attribute \"symbols\" is missing")?;
     symbols.iter().try_for_each(|symbol| check_name("symbol", symbol))?;
-    let index = NameIndex::new(symbols.len(), |position| &symbols[position])
+    let symbol_name_index = NameIndex::new(symbols.len(), |position| &symbols[position])
         .map_err(|symbol| format!("the symbol {symbol} is listed twice"))?;
     let default = take_string(attributes, "default")?;
     if let Some(default) = default.as_ref().filter(|default| !symbols.contains(default)) {
-        return Err(format!("the default {} is not one of the symbols", quote(default)));
+        return Err(format!("the default {} is not one of the symbols", quote_for_error(default)));
     }
-    Ok(Kind::Enum(Box::new(Enum { symbols, index, default })))
+    Ok(TypeKind::Enum(Box::new(Enum { symbols, symbol_name_index, default })))
 }
 
-fn logical_type(kind: &Kind, attributes: &Attributes) -> Option<LogicalType> {
+fn parse_logical_type(kind: &TypeKind, attributes: &Attributes) -> Option<LogicalType> {
     match (attributes.get("logicalType")?.as_str()?, kind) {
-        ("decimal", Kind::Bytes | Kind::Fixed(_)) => {
-            let precision = to_size(attributes.get("precision")?)?;
-            let scale = attributes.get("scale").map_or(Some(0), to_size)?;
+        ("decimal", TypeKind::Bytes | TypeKind::Fixed(_)) => {
+            let precision = json_to_size(attributes.get("precision")?)?;
+            let scale = attributes.get("scale").map_or(Some(0), json_to_size)?;
             let max_precision = match kind {
-                Kind::Fixed(size) => ((8.0 * *size as f64 - 1.0) * std::f64::consts::LOG10_2) as usize,
+                TypeKind::Fixed(size) => ((8.0 * *size as f64 - 1.0) * std::f64::consts::LOG10_2) as usize,
                 _ => usize::MAX,
             };
             let is_valid = (1..=max_precision).contains(&precision) && scale <= precision;
-            is_valid.then_some(LogicalType::Decimal(Decimal { precision, scale }))
+            is_valid.then_some(LogicalType::Decimal(DecimalType { precision, scale }))
         }
-        ("uuid", Kind::Fixed(16)) => Some(LogicalType::Simple("uuid")),
-        ("duration", Kind::Fixed(12)) => Some(LogicalType::Simple("duration")),
-        (name, _) => SIMPLE_LOGICAL_TYPES
+        ("uuid", TypeKind::Fixed(16)) => Some(LogicalType::Parameterless("uuid")),
+        ("duration", TypeKind::Fixed(12)) => Some(LogicalType::Parameterless("duration")),
+        (name, _) => PARAMETERLESS_LOGICAL_TYPES
             .into_iter()
             .find(|(known, underlying)| *known == name && *underlying == kind.keyword())
-            .map(|(known, _)| LogicalType::Simple(known)),
+            .map(|(known, _)| LogicalType::Parameterless(known)),
     }
 }
 
-fn to_size(json: &Value) -> Option<usize> {
+fn json_to_size(json: &Value) -> Option<usize> {
     usize::try_from(i32::try_from(json.as_u64()?).ok()?).ok()
 }
 
 /// Accepts the letters and digits of any script, as Avro's Java library does.
-fn is_name(name: &str) -> bool {
+fn is_valid_name(name: &str) -> bool {
     name.starts_with(|first: char| first.is_alphabetic() || first == '_')
         && name.chars().all(|next| next.is_alphanumeric() || next == '_')
         && name.len() <= MAX_NAME_BYTES
 }
 
 fn check_name(role: &str, name: &str) -> Result<(), String> {
-    if is_name(name) {
+    if is_valid_name(name) {
         return Ok(());
     }
     Err(format!(
         "invalid {role} {}: expected at most {MAX_NAME_BYTES} letters, digits and underscores, not starting with a digit",
-        quote(name)
+        quote_for_error(name)
     ))
 }
 
-fn require(attributes: &mut Attributes, key: &str) -> Result<Value, String> {
+fn take_required_attribute(attributes: &mut Attributes, key: &str) -> Result<Value, String> {
     attributes.remove(key).ok_or_else(|| format!("the attribute \"{key}\" is missing"))
 }
 

@@ -6,57 +6,63 @@ use std::collections::HashSet;
 use serde::{Serialize, Serializer};
 use serde_json::{Map, Value};
 
-use super::model::{Field, Kind, Named, Type, TypeId, Types, qualify};
+use super::model::{Field, Type, TypeId, TypeKind, TypeNameInfo, TypeTable, qualify_name};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Style {
-    Stored,
-    /// Like `Stored`, but indented.
+pub(super) enum RenderStyle {
+    Compact,
+    /// Like `Compact`, but indented.
     Pretty,
-    /// Like `Stored`, but with sorted aliases.
+    /// Like `Compact`, but with sorted aliases.
     Normalized,
     /// Like `Normalized`, but without the details that client libraries add, drop or reformat.
     Identity,
 }
 
-/// Writes the type `root`. Named types before `first_own_type` are written as references.
-pub(super) fn render(types: &Types, root: TypeId, first_own_type: TypeId, style: Style) -> String {
-    let json = Renderer { types, first_own_type, style, defined: HashSet::new() }.render_type(root, "");
+/// Writes the type `root`. Named types before `first_own_type_id` are written as references.
+pub(super) fn render_schema(
+    types: &TypeTable,
+    root: TypeId,
+    first_own_type_id: TypeId,
+    style: RenderStyle,
+) -> String {
+    let json = Renderer { types, first_own_type_id, style, rendered_definitions: HashSet::new() }
+        .render_type(root, "");
     json.to_text(style)
 }
 
 /// Writes the identity of one named type, with all other named types as references.
-pub(super) fn render_definition(types: &Types, id: TypeId) -> String {
-    let (first_own_type, style) = (types.next_id(), Style::Identity);
-    Renderer { types, first_own_type, style, defined: HashSet::new() }
-        .definition(&types[id], "")
+pub(super) fn render_definition(types: &TypeTable, id: TypeId) -> String {
+    let (first_own_type_id, style) = (types.next_id(), RenderStyle::Identity);
+    Renderer { types, first_own_type_id, style, rendered_definitions: HashSet::new() }
+        .render_definition(&types[id], "")
         .to_text(style)
 }
 
 /// JSON whose objects keep the order of their keys.
-enum Json<'a> {
+enum OrderedJson<'a> {
     Value(Value),
-    Array(Vec<Json<'a>>),
-    Object(Entries<'a>),
+    Array(Vec<OrderedJson<'a>>),
+    Object(ObjectEntries<'a>),
 }
 
-type Entries<'a> = Vec<(&'a str, Json<'a>)>;
+type ObjectEntries<'a> = Vec<(&'a str, OrderedJson<'a>)>;
 
-impl Json<'_> {
+impl OrderedJson<'_> {
     fn of(value: impl Into<Value>) -> Self {
         Self::Value(value.into())
     }
 
-    fn to_text(&self, style: Style) -> String {
+    fn to_text(&self, style: RenderStyle) -> String {
         let text = match style {
-            Style::Pretty => serde_json::to_string_pretty(self),
+            RenderStyle::Pretty => serde_json::to_string_pretty(self),
             _ => serde_json::to_string(self),
         };
         text.expect("JSON values serialise")
     }
 }
 
-impl Serialize for Json<'_> {
+impl Serialize for OrderedJson<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self {
             Self::Value(value) => value.serialize(serializer),
@@ -67,63 +73,67 @@ impl Serialize for Json<'_> {
 }
 
 struct Renderer<'a> {
-    types: &'a Types,
-    first_own_type: TypeId,
-    style: Style,
+    types: &'a TypeTable,
+    first_own_type_id: TypeId,
+    style: RenderStyle,
     /// The named types whose definitions have been written.
-    defined: HashSet<TypeId>,
+    rendered_definitions: HashSet<TypeId>,
 }
 
 impl<'a> Renderer<'a> {
-    fn render_type(&mut self, id: TypeId, namespace: &str) -> Json<'a> {
+    fn render_type(&mut self, id: TypeId, namespace: &str) -> OrderedJson<'a> {
         let types = self.types;
-        if let Some(named) = &types[id].named
-            && (id < self.first_own_type || !self.defined.insert(id))
+        if let Some(named) = &types[id].name_info
+            && (id < self.first_own_type_id || !self.rendered_definitions.insert(id))
         {
-            return Json::of(self.reference(named, namespace));
+            return OrderedJson::of(self.render_reference(named, namespace));
         }
-        self.definition(&types[id], namespace)
+        self.render_definition(&types[id], namespace)
     }
 
-    fn reference(&self, named: &Named, namespace: &str) -> String {
-        match named.split() {
+    fn render_reference(&self, named: &TypeNameInfo, namespace: &str) -> String {
+        match named.namespace_and_name() {
             (own_namespace, name) if own_namespace == namespace => name.to_owned(),
-            ("", name) if self.types.by_full_name.contains_key(&qualify(name, namespace)) => {
+            ("", name) if self.types.by_full_name.contains_key(&qualify_name(name, namespace)) => {
                 format!(".{name}")
             }
             _ => named.full_name.clone(),
         }
     }
 
-    fn definition(&mut self, defined: &'a Type, enclosing_namespace: &str) -> Json<'a> {
+    fn render_definition(&mut self, defined: &'a Type, enclosing_namespace: &str) -> OrderedJson<'a> {
         let keyword = match &defined.kind {
-            Kind::Record(record) if record.is_error => "error",
+            TypeKind::Record(record) if record.is_declared_as_error => "error",
             kind => kind.keyword(),
         };
-        let mut entries = vec![("type", Json::of(keyword))];
+        let mut entries = vec![("type", OrderedJson::of(keyword))];
         let mut namespace = enclosing_namespace;
-        if let Some(named) = &defined.named {
-            namespace = named.split().0;
-            entries.push(("name", Json::of(named.split().1)));
-            entries.extend((namespace != enclosing_namespace).then(|| ("namespace", Json::of(namespace))));
-            entries.extend(named.doc.as_deref().map(|doc| ("doc", Json::of(doc))));
+        if let Some(named) = &defined.name_info {
+            namespace = named.namespace_and_name().0;
+            entries.push(("name", OrderedJson::of(named.namespace_and_name().1)));
+            entries.extend(
+                (namespace != enclosing_namespace).then(|| ("namespace", OrderedJson::of(namespace))),
+            );
+            entries.extend(named.doc.as_deref().map(|doc| ("doc", OrderedJson::of(doc))));
         }
         match &defined.kind {
-            Kind::Union(union) => {
-                return Json::Array(
+            TypeKind::Union(union) => {
+                return OrderedJson::Array(
                     union.branches.iter().map(|id| self.render_type(*id, namespace)).collect(),
                 );
             }
-            Kind::Array(items) => entries.push(("items", self.render_type(*items, namespace))),
-            Kind::Map(values) => entries.push(("values", self.render_type(*values, namespace))),
-            Kind::Fixed(size) => entries.push(("size", Json::of(*size))),
-            Kind::Enum(enumeration) => {
-                entries.push(("symbols", Json::of(enumeration.symbols.clone())));
-                entries.extend(enumeration.default.as_deref().map(|symbol| ("default", Json::of(symbol))));
+            TypeKind::Array(items) => entries.push(("items", self.render_type(*items, namespace))),
+            TypeKind::Map(values) => entries.push(("values", self.render_type(*values, namespace))),
+            TypeKind::Fixed(size) => entries.push(("size", OrderedJson::of(*size))),
+            TypeKind::Enum(enumeration) => {
+                entries.push(("symbols", OrderedJson::of(enumeration.symbols.clone())));
+                entries.extend(
+                    enumeration.default.as_deref().map(|symbol| ("default", OrderedJson::of(symbol))),
+                );
             }
-            Kind::Record(record) => {
-                let fields = record.fields.iter().map(|field| self.field(field, namespace)).collect();
-                entries.push(("fields", Json::Array(fields)));
+            TypeKind::Record(record) => {
+                let fields = record.fields.iter().map(|field| self.render_field(field, namespace)).collect();
+                entries.push(("fields", OrderedJson::Array(fields)));
             }
             _ => {}
         }
@@ -134,59 +144,59 @@ impl<'a> Renderer<'a> {
             "scale" => defined.decimal().is_some() && value.as_u64() == Some(0),
             _ => false,
         };
-        entries.extend(self.properties(&defined.properties, is_insignificant));
-        entries.extend(defined.named.as_ref().and_then(|named| self.aliases(&named.aliases)));
-        if entries.len() == 1 { Json::of(keyword) } else { Json::Object(entries) }
+        entries.extend(self.render_properties(&defined.properties, is_insignificant));
+        entries.extend(defined.name_info.as_ref().and_then(|named| self.render_aliases(&named.aliases)));
+        if entries.len() == 1 { OrderedJson::of(keyword) } else { OrderedJson::Object(entries) }
     }
 
-    fn field(&mut self, field: &'a Field, namespace: &str) -> Json<'a> {
+    fn render_field(&mut self, field: &'a Field, namespace: &str) -> OrderedJson<'a> {
         let mut entries = vec![
-            ("name", Json::of(field.name.as_str())),
+            ("name", OrderedJson::of(field.name.as_str())),
             ("type", self.render_type(field.type_id, namespace)),
         ];
-        entries.extend(field.doc.as_deref().map(|doc| ("doc", Json::of(doc))));
-        entries.extend(field.default.as_ref().map(|default| ("default", self.value(default))));
-        entries.extend(field.order.as_deref().map(|order| ("order", Json::of(order))));
-        entries.extend(self.aliases(&field.aliases));
-        entries.extend(self.properties(&field.properties, |key, _| key == "avro.java.string"));
-        Json::Object(entries)
+        entries.extend(field.doc.as_deref().map(|doc| ("doc", OrderedJson::of(doc))));
+        entries.extend(field.default.as_ref().map(|default| ("default", self.render_value(default))));
+        entries.extend(field.sort_order.as_deref().map(|order| ("order", OrderedJson::of(order))));
+        entries.extend(self.render_aliases(&field.aliases));
+        entries.extend(self.render_properties(&field.properties, |key, _| key == "avro.java.string"));
+        OrderedJson::Object(entries)
     }
 
-    fn properties(
+    fn render_properties(
         &self,
         properties: &'a Map<String, Value>,
         is_insignificant: impl Fn(&str, &Value) -> bool,
-    ) -> Entries<'a> {
+    ) -> ObjectEntries<'a> {
         properties
             .iter()
-            .filter(|(key, value)| self.style != Style::Identity || !is_insignificant(key, value))
-            .map(|(key, value)| (key.as_str(), self.value(value)))
+            .filter(|(key, value)| self.style != RenderStyle::Identity || !is_insignificant(key, value))
+            .map(|(key, value)| (key.as_str(), self.render_value(value)))
             .collect()
     }
 
-    fn aliases(&self, aliases: &[String]) -> Option<(&'a str, Json<'a>)> {
+    fn render_aliases(&self, aliases: &[String]) -> Option<(&'a str, OrderedJson<'a>)> {
         let mut aliases = aliases.to_vec();
-        if matches!(self.style, Style::Normalized | Style::Identity) {
+        if matches!(self.style, RenderStyle::Normalized | RenderStyle::Identity) {
             aliases.sort_unstable();
             aliases.dedup();
         }
-        (!aliases.is_empty()).then(|| ("aliases", Json::of(aliases)))
+        (!aliases.is_empty()).then(|| ("aliases", OrderedJson::of(aliases)))
     }
 
-    fn value(&self, value: &Value) -> Json<'a> {
+    fn render_value(&self, value: &Value) -> OrderedJson<'a> {
         let mut value = value.clone();
-        if self.style == Style::Identity {
-            drop_zero_fractions(&mut value);
+        if self.style == RenderStyle::Identity {
+            convert_whole_floats_to_integers(&mut value);
         }
-        Json::Value(value)
+        OrderedJson::Value(value)
     }
 }
 
 /// Turns `1.0` into `1`, as JavaScript clients do.
-fn drop_zero_fractions(value: &mut Value) {
+fn convert_whole_floats_to_integers(value: &mut Value) {
     match value {
-        Value::Array(items) => items.iter_mut().for_each(drop_zero_fractions),
-        Value::Object(entries) => entries.values_mut().for_each(drop_zero_fractions),
+        Value::Array(items) => items.iter_mut().for_each(convert_whole_floats_to_integers),
+        Value::Object(entries) => entries.values_mut().for_each(convert_whole_floats_to_integers),
         _ => {
             if let Some(number) = value.as_f64().filter(|number| number.fract() == 0.0 && number.abs() < 1e15)
             {

@@ -6,143 +6,162 @@
 use std::collections::HashSet;
 use std::mem::discriminant;
 
-use super::encode::{Encoder, list};
-use super::model::{Enum, Field, Kind, LogicalType, Record, Type, TypeId, Types, Union, qualify};
+use super::encode::{Encoder, format_name_list};
+use super::model::{
+    Enum, Field, LogicalType, Record, Type, TypeId, TypeKind, TypeTable, Union, qualify_name,
+};
 use crate::error::{Incompatibility, Violation};
-use crate::source::MAX_DEPTH;
+use crate::source::MAX_NESTING_DEPTH;
 
 /// Maximum number of types, fields, symbols and aliases to visit. The number of pairs can be quadratic.
-const MAX_STEPS: usize = 2_000_000;
-const MAX_INCOMPATIBILITIES: usize = 100;
+const MAX_COMPARISON_STEPS: usize = 2_000_000;
+const MAX_REPORTED_INCOMPATIBILITIES: usize = 100;
 
-pub(super) fn incompatibilities(
-    (reader_types, reader): (&Types, TypeId),
-    (writer_types, writer): (&Types, TypeId),
+pub(super) fn find_incompatibilities(
+    (reader_types, reader): (&TypeTable, TypeId),
+    (writer_types, writer): (&TypeTable, TypeId),
 ) -> Vec<Incompatibility> {
-    let root_name = reader_types[reader].named.as_ref().map_or("$", |named| named.split().1);
-    let mut resolver = Resolver {
+    let root_name = reader_types[reader].name_info.as_ref().map_or("$", |named| named.namespace_and_name().1);
+    let mut resolver = AvroCompatibilityChecker {
         reader_types,
         writer_types,
-        default_encoder: Encoder::new(reader_types, 0),
-        pairs: vec![Pair { reader, writer, parent: None, segment: Segment::Root(root_name) }],
-        seen: HashSet::from([(reader, writer)]),
-        current: 0,
-        steps: 0,
-        found: Vec::new(),
+        field_default_encoder: Encoder::new(reader_types, 0),
+        pairs: vec![TypePair {
+            reader,
+            writer,
+            parent_index: None,
+            path_segment: PathSegment::Root(root_name),
+        }],
+        seen_pairs: HashSet::from([(reader, writer)]),
+        current_pair_index: 0,
+        steps_used: 0,
+        incompatibilities: Vec::new(),
     };
-    while resolver.current < resolver.pairs.len() && resolver.found.len() < MAX_INCOMPATIBILITIES {
-        resolver.compare();
-        if resolver.steps > MAX_STEPS {
+    while resolver.current_pair_index < resolver.pairs.len()
+        && resolver.incompatibilities.len() < MAX_REPORTED_INCOMPATIBILITIES
+    {
+        resolver.compare_current_pair();
+        if resolver.steps_used > MAX_COMPARISON_STEPS {
             let reason =
                 "the schemas have too many combinations of types to compare; give the types distinct names";
-            resolver.report(None, "TOO_COMPLEX", reason.to_owned());
+            resolver.report_incompatibility(None, "TOO_COMPLEX", reason.to_owned());
             break;
         }
-        resolver.current += 1;
+        resolver.current_pair_index += 1;
     }
-    resolver.found
+    resolver.incompatibilities
 }
 
 #[derive(Clone, Copy)]
-struct Pair<'a> {
+struct TypePair<'a> {
     reader: TypeId,
     writer: TypeId,
     /// The index of the pair that led to this one.
-    parent: Option<usize>,
-    segment: Segment<'a>,
+    parent_index: Option<usize>,
+    path_segment: PathSegment<'a>,
 }
 
 /// The step in a path from a type to one that it contains.
 #[derive(Clone, Copy)]
-enum Segment<'a> {
+enum PathSegment<'a> {
     Root(&'a str),
     Field(&'a str),
-    Items,
-    Values,
-    Branch,
+    ArrayItems,
+    MapValues,
+    UnionBranch,
 }
 
-struct Resolver<'a> {
-    reader_types: &'a Types,
-    writer_types: &'a Types,
-    default_encoder: Encoder<'a>,
-    pairs: Vec<Pair<'a>>,
-    seen: HashSet<(TypeId, TypeId)>,
+struct AvroCompatibilityChecker<'a> {
+    reader_types: &'a TypeTable,
+    writer_types: &'a TypeTable,
+    field_default_encoder: Encoder<'a>,
+    pairs: Vec<TypePair<'a>>,
+    seen_pairs: HashSet<(TypeId, TypeId)>,
     /// The index of the pair that is being compared.
-    current: usize,
-    steps: usize,
-    found: Vec<Incompatibility>,
+    current_pair_index: usize,
+    steps_used: usize,
+    incompatibilities: Vec<Incompatibility>,
 }
 
-impl<'a> Resolver<'a> {
-    fn enqueue(&mut self, reader: TypeId, writer: TypeId, segment: Segment<'a>) {
-        self.steps += 1;
-        if self.seen.insert((reader, writer)) {
-            self.pairs.push(Pair { reader, writer, parent: Some(self.current), segment });
+impl<'a> AvroCompatibilityChecker<'a> {
+    fn enqueue_pair(&mut self, reader: TypeId, writer: TypeId, path_segment: PathSegment<'a>) {
+        self.steps_used += 1;
+        if self.seen_pairs.insert((reader, writer)) {
+            self.pairs.push(TypePair {
+                reader,
+                writer,
+                parent_index: Some(self.current_pair_index),
+                path_segment,
+            });
         }
     }
 
     /// Records an incompatibility of the current pair, or of one of its fields.
-    fn report(&mut self, field: Option<&str>, rule: &'static str, reason: String) {
-        if self.found.len() >= MAX_INCOMPATIBILITIES {
+    fn report_incompatibility(&mut self, field: Option<&str>, rule_name: &'static str, reason: String) {
+        if self.incompatibilities.len() >= MAX_REPORTED_INCOMPATIBILITIES {
             return;
         }
-        let ancestors =
-            std::iter::successors(Some(&self.pairs[self.current]), |pair| Some(&self.pairs[pair.parent?]));
-        let segments = field.map(Segment::Field).into_iter().chain(ancestors.map(|pair| pair.segment));
+        let ancestors = std::iter::successors(Some(&self.pairs[self.current_pair_index]), |pair| {
+            Some(&self.pairs[pair.parent_index?])
+        });
+        let segments =
+            field.map(PathSegment::Field).into_iter().chain(ancestors.map(|pair| pair.path_segment));
         let mut path = String::new();
-        for segment in segments.take(MAX_DEPTH) {
+        for segment in segments.take(MAX_NESTING_DEPTH) {
             match segment {
-                Segment::Root(name) => path.insert_str(0, name),
-                Segment::Field(name) => path.insert_str(0, &format!(".{name}")),
-                Segment::Items => path.insert_str(0, "[]"),
-                Segment::Values => path.insert_str(0, "{}"),
-                Segment::Branch => {}
+                PathSegment::Root(name) => path.insert_str(0, name),
+                PathSegment::Field(name) => path.insert_str(0, &format!(".{name}")),
+                PathSegment::ArrayItems => path.insert_str(0, "[]"),
+                PathSegment::MapValues => path.insert_str(0, "{}"),
+                PathSegment::UnionBranch => {}
             }
         }
-        self.found.push(Incompatibility { path, rule, reason });
+        self.incompatibilities.push(Incompatibility { path, rule_name, reason });
     }
 
-    fn compare(&mut self) {
+    fn compare_current_pair(&mut self) {
         let (pair, reader_types, writer_types) =
-            (self.pairs[self.current], self.reader_types, self.writer_types);
+            (self.pairs[self.current_pair_index], self.reader_types, self.writer_types);
         let (reader, writer) = (&reader_types[pair.reader], &writer_types[pair.writer]);
         match (&reader.kind, &writer.kind) {
-            (_, Kind::Union(union)) => {
-                union.branches.iter().for_each(|branch| self.enqueue(pair.reader, *branch, Segment::Branch));
+            (_, TypeKind::Union(union)) => {
+                union
+                    .branches
+                    .iter()
+                    .for_each(|branch| self.enqueue_pair(pair.reader, *branch, PathSegment::UnionBranch));
             }
-            (Kind::Union(union), _) => match self.select_branch(union, writer) {
-                Some(branch) => self.enqueue(branch, pair.writer, Segment::Branch),
+            (TypeKind::Union(union), _) => match self.select_branch(union, writer) {
+                Some(branch) => self.enqueue_pair(branch, pair.writer, PathSegment::UnionBranch),
                 None => {
                     let reason = format!(
                         "the writer can write {}, but the reader's union has no such branch; add it to the union",
                         writer.describe()
                     );
-                    self.report(None, "MISSING_UNION_BRANCH", reason);
+                    self.report_incompatibility(None, "MISSING_UNION_BRANCH", reason);
                 }
             },
-            _ if !is_same_kind(reader, writer) && !is_promotion(reader, writer) => {
+            _ if !is_same_kind(reader, writer) && !is_type_promotion(reader, writer) => {
                 let reason = format!(
                     "the writer can write {}, which the reader cannot read as {}; keep the type, or add a new field",
                     writer.describe(),
                     reader.describe()
                 );
-                self.report(None, "TYPE_MISMATCH", reason);
+                self.report_incompatibility(None, "TYPE_MISMATCH", reason);
             }
-            _ => self.compare_matching(reader, writer),
+            _ => self.compare_matching_kinds(reader, writer),
         }
     }
 
     /// Compares types of the same kind, or primitives of which the writer's can be promoted to the reader's.
-    fn compare_matching(&mut self, reader: &'a Type, writer: &'a Type) {
+    fn compare_matching_kinds(&mut self, reader: &'a Type, writer: &'a Type) {
         if !self.names_match(reader, writer) {
             let (reader, writer) = (reader.describe(), writer.name());
             let reason = format!(
                 "the reader's {reader} is named {writer} by the writer; add that name to its aliases"
             );
-            return self.report(None, "NAME_MISMATCH", reason);
+            return self.report_incompatibility(None, "NAME_MISMATCH", reason);
         }
-        if let (Some(read), Some(written)) = (reader.logical, writer.logical)
+        if let (Some(read), Some(written)) = (reader.logical_type, writer.logical_type)
             && read != written
         {
             let rule = match (read, written) {
@@ -154,18 +173,22 @@ impl<'a> Resolver<'a> {
                 written.describe(),
                 read.describe()
             );
-            self.report(None, rule, reason);
+            self.report_incompatibility(None, rule, reason);
         }
         match (&reader.kind, &writer.kind) {
-            (Kind::Array(read), Kind::Array(written)) => self.enqueue(*read, *written, Segment::Items),
-            (Kind::Map(read), Kind::Map(written)) => self.enqueue(*read, *written, Segment::Values),
-            (Kind::Record(read), Kind::Record(written)) => self.compare_records(read, written),
-            (Kind::Enum(read), Kind::Enum(written)) => self.compare_enums(read, written),
-            (Kind::Fixed(read), Kind::Fixed(written)) if read != written => {
+            (TypeKind::Array(read), TypeKind::Array(written)) => {
+                self.enqueue_pair(*read, *written, PathSegment::ArrayItems)
+            }
+            (TypeKind::Map(read), TypeKind::Map(written)) => {
+                self.enqueue_pair(*read, *written, PathSegment::MapValues)
+            }
+            (TypeKind::Record(read), TypeKind::Record(written)) => self.compare_records(read, written),
+            (TypeKind::Enum(read), TypeKind::Enum(written)) => self.compare_enums(read, written),
+            (TypeKind::Fixed(read), TypeKind::Fixed(written)) if read != written => {
                 let reason = format!(
                     "the reader expects {read} bytes, but the writer writes {written}; keep the size"
                 );
-                self.report(None, "FIXED_SIZE_MISMATCH", reason);
+                self.report_incompatibility(None, "FIXED_SIZE_MISMATCH", reason);
             }
             _ => {}
         }
@@ -173,19 +196,23 @@ impl<'a> Resolver<'a> {
 
     fn compare_records(&mut self, reader: &'a Record, writer: &Record) {
         for field in &reader.fields {
-            self.steps += 1 + field.aliases.len();
+            self.steps_used += 1 + field.aliases.len();
             match std::iter::once(&field.name).chain(&field.aliases).find_map(|name| writer.find(name)) {
-                Some(written) => self.enqueue(field.type_id, written.type_id, Segment::Field(&field.name)),
-                None => self.require_default(field),
+                Some(written) => {
+                    self.enqueue_pair(field.type_id, written.type_id, PathSegment::Field(&field.name))
+                }
+                None => self.require_field_default(field),
             }
         }
     }
 
     /// Checks a field that only the reader has.
-    fn require_default(&mut self, field: &Field) {
+    fn require_field_default(&mut self, field: &Field) {
         let field_type = &self.reader_types[field.type_id];
-        let result =
-            field.default.as_ref().map(|default| self.default_encoder.check_default(field_type, default));
+        let result = field
+            .default
+            .as_ref()
+            .map(|default| self.field_default_encoder.check_default(field_type, default));
         let fault = match result {
             Some(Ok(())) => return,
             Some(Err(Violation { path, reason })) => {
@@ -195,19 +222,20 @@ impl<'a> Resolver<'a> {
             None => "the reader has no default for it; give the field a default".to_owned(),
         };
         let reason = format!("the writer does not have this field, and {fault}");
-        self.report(Some(&field.name), "READER_FIELD_MISSING_DEFAULT_VALUE", reason);
+        self.report_incompatibility(Some(&field.name), "READER_FIELD_MISSING_DEFAULT_VALUE", reason);
     }
 
     fn compare_enums(&mut self, reader: &Enum, writer: &Enum) {
-        self.steps += writer.symbols.len();
-        let missing =
-            list(writer.symbols.iter().map(String::as_str).filter(|symbol| reader.find(symbol).is_none()));
+        self.steps_used += writer.symbols.len();
+        let missing = format_name_list(
+            writer.symbols.iter().map(String::as_str).filter(|symbol| reader.find(symbol).is_none()),
+        );
         if !missing.is_empty() && reader.default.is_none() {
             let reason = format!(
                 "the writer can write symbols that the reader's enum lacks ({missing}); add them, or give the enum a \
                  default"
             );
-            self.report(None, "MISSING_ENUM_SYMBOLS", reason);
+            self.report_incompatibility(None, "MISSING_ENUM_SYMBOLS", reason);
         }
     }
 
@@ -216,19 +244,20 @@ impl<'a> Resolver<'a> {
         let types = self.reader_types;
         let namesake = types.find_branch(union, writer.name()).map(|position| union.branches[position]);
         namesake.into_iter().chain(union.branches.iter().copied()).find(|id| {
-            self.steps += 1;
+            self.steps_used += 1;
             let branch = &types[*id];
-            is_promotion(branch, writer) || (is_same_kind(branch, writer) && self.names_match(branch, writer))
+            is_type_promotion(branch, writer)
+                || (is_same_kind(branch, writer) && self.names_match(branch, writer))
         })
     }
 
     /// Returns whether the unqualified names are equal, or the writer's name is an alias of the reader's type.
     fn names_match(&mut self, reader: &Type, writer: &Type) -> bool {
-        let (Some(reader), Some(writer)) = (&reader.named, &writer.named) else { return true };
-        self.steps += reader.aliases.len();
-        let (namespace, name) = reader.split();
-        name == writer.split().1
-            || reader.aliases.iter().any(|alias| qualify(alias, namespace) == writer.full_name)
+        let (Some(reader), Some(writer)) = (&reader.name_info, &writer.name_info) else { return true };
+        self.steps_used += reader.aliases.len();
+        let (namespace, name) = reader.namespace_and_name();
+        name == writer.namespace_and_name().1
+            || reader.aliases.iter().any(|alias| qualify_name(alias, namespace) == writer.full_name)
     }
 }
 
@@ -236,13 +265,13 @@ fn is_same_kind(reader: &Type, writer: &Type) -> bool {
     discriminant(&reader.kind) == discriminant(&writer.kind)
 }
 
-fn is_promotion(reader: &Type, writer: &Type) -> bool {
+fn is_type_promotion(reader: &Type, writer: &Type) -> bool {
     matches!(
         (&writer.kind, &reader.kind),
-        (Kind::Int, Kind::Long)
-            | (Kind::Int | Kind::Long, Kind::Float)
-            | (Kind::Int | Kind::Long | Kind::Float, Kind::Double)
-            | (Kind::String, Kind::Bytes)
-            | (Kind::Bytes, Kind::String)
+        (TypeKind::Int, TypeKind::Long)
+            | (TypeKind::Int | TypeKind::Long, TypeKind::Float)
+            | (TypeKind::Int | TypeKind::Long | TypeKind::Float, TypeKind::Double)
+            | (TypeKind::String, TypeKind::Bytes)
+            | (TypeKind::Bytes, TypeKind::String)
     )
 }

@@ -263,7 +263,8 @@ fn applies_resolution_rules() {
     for case in cases {
         let (reader, writer) = (schema(&case["reader"]), schema(&case["writer"]));
         let found = reader.incompatibilities_with_writer(&writer);
-        let found: Vec<String> = found.iter().map(|found| format!("{} {}", found.rule, found.path)).collect();
+        let found: Vec<String> =
+            found.iter().map(|found| format!("{} {}", found.rule_name, found.path)).collect();
         assert_eq!(json!(found), case["expected"], "{}", case["name"]);
         assert!(reader.incompatibilities_with_writer(&reader).is_empty(), "{}", case["name"]);
     }

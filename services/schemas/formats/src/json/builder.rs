@@ -9,133 +9,142 @@ use std::sync::Arc;
 use jsonschema::{Draft, Registry, Uri};
 use serde_json::{Map, Value};
 
-use super::graph::{ANY, Assertions, Graph, NEVER, Node, NodeId};
-use super::keywords::{Bound, Count, Divisor, Types, canonical_text};
-use super::pattern::Patterns;
+use super::graph::{ACCEPT_ALL_NODE, Assertions, NodeId, REJECT_ALL_NODE, SchemaGraph, SchemaNode};
+use super::keywords::{CountRange, Divisor, JsonTypeSet, NumericBound, canonical_json_text};
+use super::pattern::PatternCache;
 use super::references::{ROOT_URI, draft_of, reference_error};
-use super::text::quote;
+use super::text::quote_for_error;
 use crate::error::SchemaError;
 
 /// Maximum number of subschemas that a schema uses, including those of its dependencies.
 const MAX_SUBSCHEMAS: usize = 50_000;
 /// Maximum nesting of subschemas without a `$ref`. The validator compiles several such nests on one stack.
-pub(super) const MAX_INLINE_DEPTH: usize = 32;
+pub(super) const MAX_NESTING_DEPTH_WITHOUT_REF: usize = 32;
 
-pub(super) fn build_graph<'r>(registry: &'r Registry<'r>) -> Result<Graph, SchemaError> {
-    let never =
-        Node { assertions: Assertions { types: Types::NONE, ..Assertions::default() }, ..Node::default() };
-    let mut builder = Builder {
+pub(super) fn build_graph<'r>(registry: &'r Registry<'r>) -> Result<SchemaGraph, SchemaError> {
+    let never = SchemaNode {
+        assertions: Assertions { allowed_types: JsonTypeSet::NONE, ..Assertions::default() },
+        ..SchemaNode::default()
+    };
+    let mut builder = GraphBuilder {
         registry,
-        nodes: vec![Node::default(), never],
-        ids: HashMap::new(),
-        pending: Vec::new(),
-        patterns: Patterns::default(),
+        nodes: vec![SchemaNode::default(), never],
+        node_ids: HashMap::new(),
+        unbuilt_subschemas: Vec::new(),
+        patterns: PatternCache::default(),
     };
     let root = builder.resolve("#", &jsonschema::uri::from_str(ROOT_URI).map_err(reference_error)?)?;
-    while let Some((id, source)) = builder.pending.pop() {
+    while let Some((id, source)) = builder.unbuilt_subschemas.pop() {
         builder.nodes[id] = builder.build_node(&source)?;
     }
     builder.nodes.shrink_to_fit();
-    Ok(Graph { nodes: builder.nodes, root })
+    Ok(SchemaGraph { nodes: builder.nodes, root })
 }
 
 /// A subschema in its document.
-struct Source<'r> {
+struct SubschemaSource<'r> {
     contents: &'r Value,
     base_uri: Arc<Uri<String>>,
     draft: Draft,
     /// Number of enclosing subschemas since the last `$ref`.
-    depth: usize,
+    depth_since_last_ref: usize,
 }
 
-impl<'r> Source<'r> {
+impl<'r> SubschemaSource<'r> {
     /// Returns a keyword's value, unless the draft does not have the keyword.
     fn get(&self, keyword: &str) -> Option<&'r Value> {
         self.contents.get(keyword).filter(|_| self.draft.is_known_keyword(keyword))
     }
 
-    fn members(&self, keyword: &str) -> impl Iterator<Item = (&'r String, &'r Value)> + use<'r> {
+    fn object_entries_of(&self, keyword: &str) -> impl Iterator<Item = (&'r String, &'r Value)> + use<'r> {
         self.get(keyword).and_then(Value::as_object).into_iter().flat_map(Map::iter)
     }
 
-    fn count(&self, min_keyword: &str, max_keyword: &str) -> Count {
+    fn count_range(&self, min_keyword: &str, max_keyword: &str) -> CountRange {
         let read = |keyword: &str| {
             let limit = self.get(keyword)?;
             limit.as_u64().or(limit.as_f64().map(|float| float as u64))
         };
-        Count { min: read(min_keyword).unwrap_or(0), max: read(max_keyword).unwrap_or(u64::MAX) }
+        CountRange { min: read(min_keyword).unwrap_or(0), max: read(max_keyword).unwrap_or(u64::MAX) }
     }
 
-    fn types(&self) -> Types {
+    fn allowed_types(&self) -> JsonTypeSet {
         match self.get("type") {
-            Some(Value::String(name)) => Types::named(name),
-            Some(Value::Array(names)) => {
-                names.iter().filter_map(Value::as_str).map(Types::named).fold(Types::NONE, Types::or)
-            }
-            _ => Types::ALL,
+            Some(Value::String(name)) => JsonTypeSet::from_name(name),
+            Some(Value::Array(names)) => names
+                .iter()
+                .filter_map(Value::as_str)
+                .map(JsonTypeSet::from_name)
+                .fold(JsonTypeSet::NONE, JsonTypeSet::union),
+            _ => JsonTypeSet::ALL,
         }
     }
 
     /// Returns the values that both `enum` and `const` allow.
-    fn values(&self) -> Option<BTreeSet<String>> {
-        let canonical =
-            |values: &[Value]| -> BTreeSet<String> { values.iter().cloned().map(canonical_text).collect() };
+    fn allowed_values(&self) -> Option<BTreeSet<String>> {
+        let canonical = |values: &[Value]| -> BTreeSet<String> {
+            values.iter().cloned().map(canonical_json_text).collect()
+        };
         let listed = self.get("enum").and_then(Value::as_array).map(|values| canonical(values));
         let constant = self.get("const").map(|value| canonical(std::slice::from_ref(value)));
         listed.into_iter().chain(constant).reduce(|listed, constant| &listed & &constant)
     }
 
-    fn bounds(&self) -> Vec<Bound> {
+    fn numeric_bounds(&self) -> Vec<NumericBound> {
         let mut bounds = Vec::new();
-        for (inclusive, exclusive, side) in [
+        for (inclusive, exclusive, allowed_side_of_limit) in [
             ("minimum", "exclusiveMinimum", Ordering::Greater),
             ("maximum", "exclusiveMaximum", Ordering::Less),
         ] {
             if let Some(Value::Number(limit)) = self.get(inclusive) {
                 let is_exclusive = self.get(exclusive) == Some(&Value::Bool(true));
-                bounds.push(Bound { limit: limit.clone(), side, is_exclusive });
+                bounds.push(NumericBound { limit: limit.clone(), allowed_side_of_limit, is_exclusive });
             }
             if let Some(Value::Number(limit)) = self.get(exclusive).filter(|_| self.draft != Draft::Draft4) {
-                bounds.push(Bound { limit: limit.clone(), side, is_exclusive: true });
+                bounds.push(NumericBound { limit: limit.clone(), allowed_side_of_limit, is_exclusive: true });
             }
         }
         bounds
     }
 }
 
-fn names(list: &Value) -> BTreeSet<String> {
+fn string_set_from_array(list: &Value) -> BTreeSet<String> {
     list.as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
-struct Builder<'r> {
+struct GraphBuilder<'r> {
     registry: &'r Registry<'r>,
-    nodes: Vec<Node>,
-    ids: HashMap<*const Value, NodeId>,
+    nodes: Vec<SchemaNode>,
+    node_ids: HashMap<*const Value, NodeId>,
     /// Subschemas that have an id, but whose node is still empty.
-    pending: Vec<(NodeId, Source<'r>)>,
-    patterns: Patterns,
+    unbuilt_subschemas: Vec<(NodeId, SubschemaSource<'r>)>,
+    patterns: PatternCache,
 }
 
-impl<'r> Builder<'r> {
-    fn add(&mut self, source: Source<'r>) -> Result<NodeId, SchemaError> {
+impl<'r> GraphBuilder<'r> {
+    fn add_subschema(&mut self, source: SubschemaSource<'r>) -> Result<NodeId, SchemaError> {
         if source.contents.as_object().is_none_or(Map::is_empty) {
-            return Ok(if source.contents.as_bool() == Some(false) { NEVER } else { ANY });
+            return Ok(if source.contents.as_bool() == Some(false) {
+                REJECT_ALL_NODE
+            } else {
+                ACCEPT_ALL_NODE
+            });
         }
-        if source.depth > MAX_INLINE_DEPTH {
+        if source.depth_since_last_ref > MAX_NESTING_DEPTH_WITHOUT_REF {
             return Err(SchemaError(format!(
-                "subschemas are nested more than {MAX_INLINE_DEPTH} levels deep; move nested parts to \
+                "subschemas are nested more than {MAX_NESTING_DEPTH_WITHOUT_REF} levels deep; move nested parts to \
                  definitions, and use $ref"
             )));
         }
-        let id = *self.ids.entry(std::ptr::from_ref(source.contents)).or_insert(self.nodes.len());
+        let id = *self.node_ids.entry(std::ptr::from_ref(source.contents)).or_insert(self.nodes.len());
         if id == MAX_SUBSCHEMAS {
             return Err(SchemaError(format!(
                 "the schema has more than {MAX_SUBSCHEMAS} subschemas; share repeated parts with $ref"
             )));
         }
         if id == self.nodes.len() {
-            self.nodes.push(Node::default());
-            self.pending.push((id, source));
+            self.nodes.push(SchemaNode::default());
+            self.unbuilt_subschemas.push((id, source));
         }
         Ok(id)
     }
@@ -146,37 +155,54 @@ impl<'r> Builder<'r> {
         if !contents.is_object() && !contents.is_boolean() {
             return Err(SchemaError(format!(
                 "invalid $ref {}: expected it to point to a schema",
-                quote(reference)
+                quote_for_error(reference)
             )));
         }
-        self.add(Source {
+        self.add_subschema(SubschemaSource {
             contents,
             base_uri: resolver.base_uri(),
             draft: draft_of(contents, draft)?,
-            depth: 0,
+            depth_since_last_ref: 0,
         })
     }
 
-    fn child(&mut self, parent: &Source<'r>, contents: &'r Value) -> Result<NodeId, SchemaError> {
+    fn add_child(
+        &mut self,
+        parent: &SubschemaSource<'r>,
+        contents: &'r Value,
+    ) -> Result<NodeId, SchemaError> {
         let draft = draft_of(contents, parent.draft)?;
         let base_uri = match draft.create_resource_ref(contents).id() {
             Some(id) => self.registry.resolve_uri(&parent.base_uri.borrow(), id).map_err(reference_error)?,
             None => Arc::clone(&parent.base_uri),
         };
-        self.add(Source { contents, base_uri, draft, depth: parent.depth + 1 })
+        self.add_subschema(SubschemaSource {
+            contents,
+            base_uri,
+            draft,
+            depth_since_last_ref: parent.depth_since_last_ref + 1,
+        })
     }
 
-    fn single(&mut self, source: &Source<'r>, keyword: &str) -> Result<Option<NodeId>, SchemaError> {
-        source.get(keyword).map(|contents| self.child(source, contents)).transpose()
+    fn add_keyword_subschema(
+        &mut self,
+        source: &SubschemaSource<'r>,
+        keyword: &str,
+    ) -> Result<Option<NodeId>, SchemaError> {
+        source.get(keyword).map(|contents| self.add_child(source, contents)).transpose()
     }
 
-    fn list(&mut self, source: &Source<'r>, keyword: &str) -> Result<Vec<NodeId>, SchemaError> {
+    fn add_keyword_subschemas(
+        &mut self,
+        source: &SubschemaSource<'r>,
+        keyword: &str,
+    ) -> Result<Vec<NodeId>, SchemaError> {
         let list = source.get(keyword).and_then(Value::as_array);
-        list.into_iter().flatten().map(|contents| self.child(source, contents)).collect()
+        list.into_iter().flatten().map(|contents| self.add_child(source, contents)).collect()
     }
 
-    fn build_node(&mut self, source: &Source<'r>) -> Result<Node, SchemaError> {
-        let mut node = Node::default();
+    fn build_node(&mut self, source: &SubschemaSource<'r>) -> Result<SchemaNode, SchemaError> {
+        let mut node = SchemaNode::default();
         if let Some(reference) = source.get("$ref").and_then(Value::as_str) {
             node.all_of.push(self.resolve(reference, &source.base_uri)?);
             // These drafts ignore the other keywords of a schema that has `$ref`.
@@ -191,77 +217,91 @@ impl<'r> Builder<'r> {
         }
         let pattern = source.get("pattern").and_then(Value::as_str);
         let divisor = source.get("multipleOf").and_then(Value::as_number);
-        node.has_strict_integers = source.draft == Draft::Draft4;
+        node.requires_integer_syntax = source.draft == Draft::Draft4;
         node.assertions = Assertions {
-            types: source.types(),
-            values: source.values(),
-            bounds: source.bounds(),
+            allowed_types: source.allowed_types(),
+            allowed_values: source.allowed_values(),
+            bounds: source.numeric_bounds(),
             multiple_of: divisor.map(|divisor| Box::new(Divisor::new(divisor.clone()))),
-            length: source.count("minLength", "maxLength"),
+            string_length: source.count_range("minLength", "maxLength"),
             pattern: pattern.map(|pattern| self.patterns.compile(pattern)).transpose()?,
             format: source.get("format").and_then(Value::as_str).map(str::to_owned),
-            item_count: source.count("minItems", "maxItems"),
+            item_count: source.count_range("minItems", "maxItems"),
             unique_items: source.get("uniqueItems") == Some(&Value::Bool(true)),
-            property_count: source.count("minProperties", "maxProperties"),
-            required: source.get("required").map(names).unwrap_or_default(),
+            property_count: source.count_range("minProperties", "maxProperties"),
+            required_properties: source.get("required").map(string_set_from_array).unwrap_or_default(),
             ..Assertions::default()
         };
-        node.all_of.extend(self.list(source, "allOf")?);
-        node.any_of = self.list(source, "anyOf")?;
-        node.one_of = self.list(source, "oneOf")?;
-        node.not = self.single(source, "not")?;
-        if let Some(condition) = self.single(source, "if")? {
-            let (then, otherwise) = (self.single(source, "then")?, self.single(source, "else")?);
-            node.conditional = Some([condition, then.unwrap_or(ANY), otherwise.unwrap_or(ANY)]);
+        node.all_of.extend(self.add_keyword_subschemas(source, "allOf")?);
+        node.any_of = self.add_keyword_subschemas(source, "anyOf")?;
+        node.one_of = self.add_keyword_subschemas(source, "oneOf")?;
+        node.not = self.add_keyword_subschema(source, "not")?;
+        if let Some(condition) = self.add_keyword_subschema(source, "if")? {
+            let (then, otherwise) =
+                (self.add_keyword_subschema(source, "then")?, self.add_keyword_subschema(source, "else")?);
+            node.if_then_else =
+                Some([condition, then.unwrap_or(ACCEPT_ALL_NODE), otherwise.unwrap_or(ACCEPT_ALL_NODE)]);
         }
         self.add_object_keywords(source, &mut node)?;
         self.add_array_keywords(source, &mut node)?;
         Ok(node)
     }
 
-    fn add_object_keywords(&mut self, source: &Source<'r>, node: &mut Node) -> Result<(), SchemaError> {
-        for (name, contents) in source.members("properties") {
-            node.properties.insert(name.clone(), self.child(source, contents)?);
+    fn add_object_keywords(
+        &mut self,
+        source: &SubschemaSource<'r>,
+        node: &mut SchemaNode,
+    ) -> Result<(), SchemaError> {
+        for (name, contents) in source.object_entries_of("properties") {
+            node.properties.insert(name.clone(), self.add_child(source, contents)?);
         }
-        for (pattern, contents) in source.members("patternProperties") {
-            node.pattern_properties.push((self.patterns.compile(pattern)?, self.child(source, contents)?));
+        for (pattern, contents) in source.object_entries_of("patternProperties") {
+            node.pattern_properties
+                .push((self.patterns.compile(pattern)?, self.add_child(source, contents)?));
         }
-        node.additional_properties = self.single(source, "additionalProperties")?;
-        node.unevaluated_properties = self.single(source, "unevaluatedProperties")?;
-        node.property_names = self.single(source, "propertyNames")?;
+        node.additional_properties = self.add_keyword_subschema(source, "additionalProperties")?;
+        node.unevaluated_properties = self.add_keyword_subschema(source, "unevaluatedProperties")?;
+        node.property_names = self.add_keyword_subschema(source, "propertyNames")?;
         for keyword in ["dependencies", "dependentRequired", "dependentSchemas"] {
-            for (name, dependency) in source.members(keyword) {
+            for (name, dependency) in source.object_entries_of(keyword) {
                 if dependency.is_array() {
                     node.assertions
                         .dependent_required
                         .entry(name.clone())
                         .or_default()
-                        .extend(names(dependency));
+                        .extend(string_set_from_array(dependency));
                 } else {
-                    node.dependent_schemas.push((name.clone(), self.child(source, dependency)?));
+                    node.dependent_schemas.push((name.clone(), self.add_child(source, dependency)?));
                 }
             }
         }
         Ok(())
     }
 
-    fn add_array_keywords(&mut self, source: &Source<'r>, node: &mut Node) -> Result<(), SchemaError> {
+    fn add_array_keywords(
+        &mut self,
+        source: &SubschemaSource<'r>,
+        node: &mut SchemaNode,
+    ) -> Result<(), SchemaError> {
         let (prefix, rest) = match source.get("items") {
             Some(Value::Array(_)) => ("items", "additionalItems"),
             _ => ("prefixItems", "items"),
         };
-        node.prefix_items = self.list(source, prefix)?;
-        node.items = self.single(source, rest)?;
-        node.contains = self.single(source, "contains")?;
+        node.prefix_items = self.add_keyword_subschemas(source, prefix)?;
+        node.items = self.add_keyword_subschema(source, rest)?;
+        node.contains = self.add_keyword_subschema(source, "contains")?;
         if node.contains.is_some() {
-            node.assertions.contains_evaluates = source.draft >= Draft::Draft202012;
-            node.assertions.contains_count = source.count("minContains", "maxContains");
+            node.assertions.contains_affects_unevaluated_items = source.draft >= Draft::Draft202012;
+            node.assertions.contains_count = source.count_range("minContains", "maxContains");
             if source.get("minContains").is_none() {
                 node.assertions.contains_count.min = 1;
             }
         }
-        node.unevaluated_items = self.single(source, "unevaluatedItems")?;
-        if node.items.is_none() && node.contains.is_none() && node.in_place_edges().next().is_none() {
+        node.unevaluated_items = self.add_keyword_subschema(source, "unevaluatedItems")?;
+        if node.items.is_none()
+            && node.contains.is_none()
+            && node.edges_applied_to_same_value().next().is_none()
+        {
             node.items = node.unevaluated_items.take();
         }
         Ok(())

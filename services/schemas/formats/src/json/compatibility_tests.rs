@@ -3,10 +3,10 @@
 use serde_json::{Value, json};
 
 use super::tests::{DRAFT_4, DRAFT_2020, chain, parse};
-use crate::source::JsonPolicy::{self, Lenient, Strict};
+use crate::source::JsonCompatibilityPolicy::{self, Lenient, Strict};
 
 /// Returns the path and the rule of each incompatibility. Schemas default to 2020-12.
-fn issues(policy: JsonPolicy, reader: &Value, writer: &Value) -> String {
+fn issues(policy: JsonCompatibilityPolicy, reader: &Value, writer: &Value) -> String {
     let [reader, writer] = [reader, writer].map(|schema| {
         let mut schema = schema.clone();
         if let Some(keywords) = schema.as_object_mut() {
@@ -15,7 +15,7 @@ fn issues(policy: JsonPolicy, reader: &Value, writer: &Value) -> String {
         parse(&schema)
     });
     let issues = reader.incompatibilities_with_writer(&writer, policy);
-    issues.iter().map(|issue| format!("{} {}", issue.path, issue.rule)).collect::<Vec<_>>().join(", ")
+    issues.iter().map(|issue| format!("{} {}", issue.path, issue.rule_name)).collect::<Vec<_>>().join(", ")
 }
 
 /// Asserts that `wide` can read `narrow`, and that the opposite direction has the `expected` issues.

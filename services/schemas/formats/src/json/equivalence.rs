@@ -2,33 +2,39 @@
 
 use std::collections::{HashMap, HashSet};
 
-use super::budget::Budget;
+use super::budget::AnalysisStepBudget;
 use super::graph::Subschema;
 
 /// Caches the results by the addresses of the two subschemas.
 #[derive(Default)]
-pub(super) struct Equivalence(HashMap<(usize, usize), bool>);
+pub(super) struct EquivalenceCache(HashMap<(usize, usize), bool>);
 
-impl Equivalence {
-    pub(super) fn is_same(&mut self, left: Subschema<'_>, right: Subschema<'_>, budget: &Budget) -> bool {
+impl EquivalenceCache {
+    pub(super) fn is_equivalent(
+        &mut self,
+        left: Subschema<'_>,
+        right: Subschema<'_>,
+        budget: &AnalysisStepBudget,
+    ) -> bool {
         // Breadth-first search for a difference. Each pair has the index of the pair that led to it.
         let mut pairs: Vec<(Subschema<'_>, Subschema<'_>, Option<usize>)> = vec![(left, right, None)];
-        let mut seen = HashSet::from([(left.address(), right.address())]);
+        let mut seen = HashSet::from([(left.node_address(), right.node_address())]);
         let mut next = 0;
         while let Some(&(left, right, _)) = pairs.get(next) {
-            let known = self.0.get(&(left.address(), right.address())).copied();
+            let known = self.0.get(&(left.node_address(), right.node_address())).copied();
             if !budget.spend(1) || !known.unwrap_or_else(|| has_same_keywords(left, right, budget)) {
                 let mut ancestor = Some(next);
                 while let Some((left, right, parent)) = ancestor.map(|index| pairs[index]) {
-                    self.0.insert((left.address(), right.address()), false);
+                    self.0.insert((left.node_address(), right.node_address()), false);
                     ancestor = parent;
                 }
                 return false;
             }
             if known.is_none() {
                 for (left_edge, right_edge) in left.node.edges().zip(right.node.edges()) {
-                    let (left, right) = (left.at(left_edge.target), right.at(right_edge.target));
-                    if seen.insert((left.address(), right.address())) {
+                    let (left, right) =
+                        (left.subschema_at(left_edge.target), right.subschema_at(right_edge.target));
+                    if seen.insert((left.node_address(), right.node_address())) {
                         pairs.push((left, right, Some(next)));
                     }
                 }
@@ -44,21 +50,30 @@ impl Equivalence {
         &mut self,
         left: Subschema<'_>,
         right: Subschema<'_>,
-        budget: &Budget,
+        budget: &AnalysisStepBudget,
     ) -> bool {
         has_same_edges(left, right, budget)
-            && left.node.assertions.contains_evaluates == right.node.assertions.contains_evaluates
+            && left.node.assertions.contains_affects_unevaluated_items
+                == right.node.assertions.contains_affects_unevaluated_items
             && left.node.edges().zip(right.node.edges()).all(|(left_edge, right_edge)| {
-                self.is_same(left.at(left_edge.target), right.at(right_edge.target), budget)
+                self.is_equivalent(
+                    left.subschema_at(left_edge.target),
+                    right.subschema_at(right_edge.target),
+                    budget,
+                )
             })
     }
 }
 
-fn has_same_keywords(left: Subschema<'_>, right: Subschema<'_>, budget: &Budget) -> bool {
+fn has_same_keywords(left: Subschema<'_>, right: Subschema<'_>, budget: &AnalysisStepBudget) -> bool {
     left.node.assertions == right.node.assertions && has_same_edges(left, right, budget)
 }
 
-fn has_same_edges(left: Subschema<'_>, right: Subschema<'_>, budget: &Budget) -> bool {
-    let labels = left.node.edges().take_while(|_| budget.spend(1)).map(|edge| (edge.keyword, edge.name));
-    labels.eq(right.node.edges().map(|edge| (edge.keyword, edge.name)))
+fn has_same_edges(left: Subschema<'_>, right: Subschema<'_>, budget: &AnalysisStepBudget) -> bool {
+    let labels = left
+        .node
+        .edges()
+        .take_while(|_| budget.spend(1))
+        .map(|edge| (edge.keyword, edge.property_or_pattern));
+    labels.eq(right.node.edges().map(|edge| (edge.keyword, edge.property_or_pattern)))
 }

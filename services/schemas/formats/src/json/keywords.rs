@@ -10,27 +10,27 @@ use serde_json::{Number, Value, json};
 
 /// A set of JSON types, in which numbers are divided into integers and fractions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Types(pub(super) u8);
+pub(super) struct JsonTypeSet(pub(super) u8);
 
-impl Default for Types {
+impl Default for JsonTypeSet {
     fn default() -> Self {
         Self::ALL
     }
 }
 
-impl Types {
+impl JsonTypeSet {
     pub(super) const NONE: Self = Self(0);
     pub(super) const NULL: Self = Self(1);
     pub(super) const BOOLEAN: Self = Self(2);
     pub(super) const INTEGER: Self = Self(4);
-    pub(super) const FRACTION: Self = Self(8);
+    pub(super) const NON_INTEGER: Self = Self(8);
     pub(super) const NUMBER: Self = Self(4 | 8);
     pub(super) const STRING: Self = Self(16);
     pub(super) const ARRAY: Self = Self(32);
     pub(super) const OBJECT: Self = Self(64);
     pub(super) const ALL: Self = Self(127);
 
-    pub(super) fn named(name: &str) -> Self {
+    pub(super) fn from_name(name: &str) -> Self {
         match name {
             "null" => Self::NULL,
             "boolean" => Self::BOOLEAN,
@@ -45,17 +45,17 @@ impl Types {
 
     pub(super) fn of(value: JsonTextNode<'_>) -> Self {
         match value.as_number() {
-            Some(number) if number.as_f64().is_some_and(|float| float.fract() != 0.0) => Self::FRACTION,
+            Some(number) if number.as_f64().is_some_and(|float| float.fract() != 0.0) => Self::NON_INTEGER,
             Some(_) => Self::INTEGER,
-            None => Self::named(value.json_type().as_str()),
+            None => Self::from_name(value.json_type().as_str()),
         }
     }
 
-    pub(super) fn and(self, other: Self) -> Self {
+    pub(super) fn intersection(self, other: Self) -> Self {
         Self(self.0 & other.0)
     }
 
-    pub(super) fn or(self, other: Self) -> Self {
+    pub(super) fn union(self, other: Self) -> Self {
         Self(self.0 | other.0)
     }
 
@@ -68,15 +68,15 @@ impl Types {
     }
 
     pub(super) fn intersects(self, other: Self) -> bool {
-        !self.and(other).is_empty()
+        !self.intersection(other).is_empty()
     }
 
-    pub(super) fn each(self) -> impl Iterator<Item = Self> {
+    pub(super) fn iter(self) -> impl Iterator<Item = Self> {
         (0..7).map(|bit| Self(1 << bit)).filter(move |single| self.intersects(*single))
     }
 }
 
-impl fmt::Display for Types {
+impl fmt::Display for JsonTypeSet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut remaining = *self;
         let mut names = Vec::new();
@@ -87,11 +87,11 @@ impl fmt::Display for Types {
             (Self::STRING, "a string"),
             (Self::NUMBER, "a number"),
             (Self::INTEGER, "an integer"),
-            (Self::FRACTION, "a number with a fraction"),
+            (Self::NON_INTEGER, "a number with a fraction"),
             (Self::BOOLEAN, "a boolean"),
             (Self::NULL, "null"),
         ] {
-            if remaining.and(types) == types {
+            if remaining.intersection(types) == types {
                 remaining = remaining.without(types);
                 names.push(name);
             }
@@ -102,47 +102,54 @@ impl fmt::Display for Types {
 
 /// A minimum or a maximum.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Bound {
+pub(super) struct NumericBound {
     pub(super) limit: Number,
     /// How the allowed numbers compare with the limit: `Greater` for a minimum.
-    pub(super) side: Ordering,
+    pub(super) allowed_side_of_limit: Ordering,
     pub(super) is_exclusive: bool,
 }
 
-impl Bound {
+impl NumericBound {
     pub(super) fn allows(&self, number: &Number) -> bool {
-        match compare(number, &self.limit) {
+        match compare_numbers(number, &self.limit) {
             Ordering::Equal => !self.is_exclusive,
-            side => side == self.side,
+            side => side == self.allowed_side_of_limit,
         }
     }
 
     /// Whether every number within this bound is also within `other`.
     pub(super) fn implies(&self, other: &Self) -> bool {
-        self.side == other.side
-            && (other.allows(&self.limit) || self.is_exclusive && compare(&self.limit, &other.limit).is_eq())
+        self.allowed_side_of_limit == other.allowed_side_of_limit
+            && (other.allows(&self.limit)
+                || self.is_exclusive && compare_numbers(&self.limit, &other.limit).is_eq())
     }
 
     /// Returns the bound that allows exactly the other numbers.
     pub(super) fn negated(&self) -> Self {
-        Self { limit: self.limit.clone(), side: self.side.reverse(), is_exclusive: !self.is_exclusive }
+        Self {
+            limit: self.limit.clone(),
+            allowed_side_of_limit: self.allowed_side_of_limit.reverse(),
+            is_exclusive: !self.is_exclusive,
+        }
     }
 
     /// Returns an inclusive bound that allows the same integers, if the limit is an integer.
-    pub(super) fn for_integers(&self) -> Self {
-        let next = self.limit.as_i64().and_then(|limit| limit.checked_add(self.side as i64));
+    pub(super) fn to_inclusive_integer_bound(&self) -> Self {
+        let next = self.limit.as_i64().and_then(|limit| limit.checked_add(self.allowed_side_of_limit as i64));
         match next {
-            Some(next) if self.is_exclusive => {
-                Self { limit: next.into(), side: self.side, is_exclusive: false }
-            }
+            Some(next) if self.is_exclusive => Self {
+                limit: next.into(),
+                allowed_side_of_limit: self.allowed_side_of_limit,
+                is_exclusive: false,
+            },
             _ => self.clone(),
         }
     }
 }
 
-impl fmt::Display for Bound {
+impl fmt::Display for NumericBound {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let relation = match (self.side, self.is_exclusive) {
+        let relation = match (self.allowed_side_of_limit, self.is_exclusive) {
             (Ordering::Greater, true) => "greater than",
             (Ordering::Greater, false) => "of at least",
             (_, true) => "less than",
@@ -152,7 +159,7 @@ impl fmt::Display for Bound {
     }
 }
 
-fn compare(left: &Number, right: &Number) -> Ordering {
+fn compare_numbers(left: &Number, right: &Number) -> Ordering {
     let float = |number: &Number| number.as_f64().unwrap_or_default();
     let integer = |number: &Number| number.as_i128().unwrap_or(float(number) as i128);
     // Large integers can differ although they round to the same float.
@@ -188,28 +195,28 @@ impl Divisor {
 
 /// The allowed numbers of characters, items or properties, both inclusive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Count {
+pub(super) struct CountRange {
     pub(super) min: u64,
     pub(super) max: u64,
 }
 
-impl Default for Count {
+impl Default for CountRange {
     fn default() -> Self {
         Self { min: 0, max: u64::MAX }
     }
 }
 
-impl Count {
+impl CountRange {
     pub(super) fn exactly(count: usize) -> Self {
         Self { min: count as u64, max: count as u64 }
     }
 
-    pub(super) fn and(self, other: Self) -> Self {
+    pub(super) fn intersection(self, other: Self) -> Self {
         Self { min: self.min.max(other.min), max: self.max.min(other.max) }
     }
 
     /// Describes the limit that `actual` can exceed, if there is one. `unit` has the singular and the plural.
-    pub(super) fn exceeded_by(self, actual: Self, unit: [&str; 2]) -> Option<String> {
+    pub(super) fn describe_exceeded_limit(self, actual: Self, unit: [&str; 2]) -> Option<String> {
         let describe =
             |relation: &str, limit: u64| format!("{relation} {limit} {}", unit[usize::from(limit != 1)]);
         if actual.min < self.min {
@@ -220,12 +227,12 @@ impl Count {
     }
 }
 
-pub(super) const CHARACTERS: [&str; 2] = ["character", "characters"];
-pub(super) const ITEMS: [&str; 2] = ["item", "items"];
-pub(super) const PROPERTIES: [&str; 2] = ["property", "properties"];
+pub(super) const CHARACTER_SINGULAR_AND_PLURAL: [&str; 2] = ["character", "characters"];
+pub(super) const ITEM_SINGULAR_AND_PLURAL: [&str; 2] = ["item", "items"];
+pub(super) const PROPERTY_SINGULAR_AND_PLURAL: [&str; 2] = ["property", "properties"];
 
 /// Returns JSON text that is the same for equal values, such as `1` and `1.0`.
-pub(super) fn canonical_text(mut value: Value) -> String {
+pub(super) fn canonical_json_text(mut value: Value) -> String {
     let mut pending = vec![&mut value];
     while let Some(value) = pending.pop() {
         match value {

@@ -1,19 +1,22 @@
 //! Refuses schemas whose validation could loop, take exponential time or overflow the stack.
 
-use super::graph::{Graph, NodeId};
+use super::graph::{NodeId, SchemaGraph};
 use crate::error::SchemaError;
 
 /// Maximum number of subschemas that one subschema applies to the same value, counting repetitions.
-const MAX_FAN_OUT: usize = 10_000;
+const MAX_SUBSCHEMAS_PER_VALUE: usize = 10_000;
 /// Maximum number of subschemas that are in progress at once, for the most deeply nested payload.
 pub(super) const MAX_EVALUATION_DEPTH: usize = 1_200;
 /// The JSON parser rejects payloads that are nested more deeply.
 pub(super) const MAX_PAYLOAD_DEPTH: usize = 127;
 
-pub(super) fn check(graph: &Graph) -> Result<(), SchemaError> {
-    let in_place: Vec<Vec<NodeId>> =
-        graph.nodes.iter().map(|node| node.in_place_edges().map(|edge| edge.target).collect()).collect();
-    let order = targets_first(&in_place).ok_or_else(|| {
+pub(super) fn check_graph_limits(graph: &SchemaGraph) -> Result<(), SchemaError> {
+    let in_place: Vec<Vec<NodeId>> = graph
+        .nodes
+        .iter()
+        .map(|node| node.edges_applied_to_same_value().map(|edge| edge.target).collect())
+        .collect();
+    let order = reverse_topological_order(&in_place).ok_or_else(|| {
         SchemaError(
             "a $ref cycle applies a schema to the same value forever; a recursive $ref must be inside \
              properties or items"
@@ -24,9 +27,9 @@ pub(super) fn check(graph: &Graph) -> Result<(), SchemaError> {
     let mut fan_out = vec![0; in_place.len()];
     for &id in &order {
         fan_out[id] = in_place[id].iter().fold(1, |sum: usize, &target| sum.saturating_add(fan_out[target]));
-        if fan_out[id] > MAX_FAN_OUT {
+        if fan_out[id] > MAX_SUBSCHEMAS_PER_VALUE {
             return Err(SchemaError(format!(
-                "the schema applies more than {MAX_FAN_OUT} subschemas to one value; use fewer nested allOf, \
+                "the schema applies more than {MAX_SUBSCHEMAS_PER_VALUE} subschemas to one value; use fewer nested allOf, \
                  anyOf, oneOf and $ref"
             )));
         }
@@ -57,7 +60,7 @@ pub(super) fn check(graph: &Graph) -> Result<(), SchemaError> {
 }
 
 /// Orders nodes so that each comes after its targets. Returns `None` if there is a cycle.
-fn targets_first(targets: &[Vec<NodeId>]) -> Option<Vec<NodeId>> {
+fn reverse_topological_order(targets: &[Vec<NodeId>]) -> Option<Vec<NodeId>> {
     let mut incoming = vec![0_usize; targets.len()];
     for &target in targets.iter().flatten() {
         incoming[target] += 1;

@@ -1,6 +1,6 @@
 //! JSON Schema, drafts 4 to 2020-12.
 //!
-//! The `jsonschema` crate decides whether a payload is valid. A schema is also compiled into a [`Graph`], which has the
+//! The `jsonschema` crate decides whether a payload is valid. A schema is also compiled into a [`SchemaGraph`], which has the
 //! same form for all drafts and no references. Limits, compatibility and the descriptions of violations use the graph.
 
 mod budget;
@@ -28,16 +28,16 @@ use jsonschema::json::JsonText;
 use jsonschema::{Draft, Registry, ValidationError, Validator};
 use serde_json::Value;
 
-use self::graph::Graph;
+use self::graph::SchemaGraph;
 use self::references::ROOT_URI;
 use crate::error::{Incompatibility, SchemaError, Violation};
-use crate::source::{Dependency, JsonPolicy};
+use crate::source::{Dependency, JsonCompatibilityPolicy};
 
 #[derive(Debug)]
 pub(crate) struct JsonSchema {
     /// The source, without whitespace.
     text: String,
-    graph: Graph,
+    graph: SchemaGraph,
     validator: Validator<JsonText>,
 }
 
@@ -46,8 +46,8 @@ impl JsonSchema {
         let (document, draft) = references::parse_document(text)?;
         let registry = references::build_registry(&document, draft, dependencies)?;
         let graph = builder::build_graph(&registry)?;
-        limits::check(&graph)?;
-        let validator = compile(&document, draft, &registry)?;
+        limits::check_graph_limits(&graph)?;
+        let validator = compile_validator(&document, draft, &registry)?;
         Ok(Self { text: text::minify(text), graph, validator })
     }
 
@@ -64,15 +64,15 @@ impl JsonSchema {
     }
 
     pub(crate) fn pretty(&self) -> String {
-        text::indent(&self.text)
+        text::indent_json(&self.text)
     }
 
     pub(crate) fn incompatibilities_with_writer(
         &self,
         writer: &Self,
-        policy: JsonPolicy,
+        policy: JsonCompatibilityPolicy,
     ) -> Vec<Incompatibility> {
-        compatibility::compare(self.graph.root(), writer.graph.root(), policy)
+        compatibility::find_incompatibilities(self.graph.root(), writer.graph.root(), policy)
     }
 
     pub(crate) fn validate(&self, body: &[u8]) -> Result<(), Violation> {
@@ -93,7 +93,7 @@ impl JsonSchema {
 }
 
 /// Checks a schema against its meta-schema, and compiles it. Formats and content types are annotations in all drafts.
-fn compile(
+fn compile_validator(
     document: &Value,
     draft: Draft,
     registry: &Registry<'_>,
@@ -103,7 +103,7 @@ fn compile(
         .with_draft(draft)
         .with_base_uri(ROOT_URI)
         .with_registry(registry)
-        .with_pattern_options(pattern::options(pattern::MAX_LARGE_BYTES))
+        .with_pattern_options(pattern::regex_options(pattern::MAX_LARGE_PATTERN_COMPILED_BYTES))
         .should_validate_formats(false)
         .without_content_media_type_support("application/json");
     for encoding in ["base64", "base64url", "base32", "base32hex", "base16"] {
@@ -111,13 +111,13 @@ fn compile(
     }
     options.build(document).map_err(|error| {
         let error = innermost_cause(&error);
-        let value = text::excerpt(&error.instance().to_string());
+        let value = text::excerpt_for_error(&error.instance().to_string());
         let reason = match error.kind() {
             // The library's message lists only the first two options.
             ValidationErrorKind::Enum { options } => format!("{value} is not one of {options}"),
-            _ => text::excerpt(&error.masked_with(value).to_string()),
+            _ => text::excerpt_for_error(&error.masked_with(value).to_string()),
         };
-        let path = text::excerpt(error.instance_path().as_str());
+        let path = text::excerpt_for_error(error.instance_path().as_str());
         SchemaError(format!("invalid JSON Schema at #{path}: {reason}"))
     })
 }

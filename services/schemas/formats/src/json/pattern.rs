@@ -6,21 +6,21 @@ use std::sync::Arc;
 use jsonschema::{PatternOptions, Regex, Validator};
 use serde_json::{Value, json};
 
-use super::text::quote;
+use super::text::quote_for_error;
 use crate::error::SchemaError;
 
 /// Maximum number of different patterns in a schema and its dependencies.
 const MAX_PATTERNS: usize = 500;
-const MAX_SOURCE_BYTES: usize = 8 * 1024;
+const MAX_PATTERN_SOURCE_BYTES: usize = 8 * 1024;
 /// Maximum compiled size of a pattern, except for [`MAX_LARGE_PATTERNS`] of them.
-const MAX_SMALL_BYTES: usize = 64 * 1024;
-pub(super) const MAX_LARGE_BYTES: usize = 2 * 1024 * 1024;
+const MAX_SMALL_PATTERN_COMPILED_BYTES: usize = 64 * 1024;
+pub(super) const MAX_LARGE_PATTERN_COMPILED_BYTES: usize = 2 * 1024 * 1024;
 const MAX_LARGE_PATTERNS: usize = 8;
 /// Size of a pattern's cache of matching states, on each thread.
-const CACHE_BYTES: usize = 256 * 1024;
+const MAX_DFA_CACHE_BYTES: usize = 256 * 1024;
 
-pub(super) fn options(max_compiled_bytes: usize) -> PatternOptions<Regex> {
-    PatternOptions::regex().size_limit(max_compiled_bytes).dfa_size_limit(CACHE_BYTES)
+pub(super) fn regex_options(max_compiled_bytes: usize) -> PatternOptions<Regex> {
+    PatternOptions::regex().size_limit(max_compiled_bytes).dfa_size_limit(MAX_DFA_CACHE_BYTES)
 }
 
 #[derive(Clone, Debug)]
@@ -37,7 +37,7 @@ impl PartialEq for Pattern {
 
 impl Pattern {
     fn compile(source: &str, max_compiled_bytes: usize) -> Option<Self> {
-        let options = jsonschema::options().with_pattern_options(options(max_compiled_bytes));
+        let options = jsonschema::options().with_pattern_options(regex_options(max_compiled_bytes));
         let matcher = options.build(&json!({ "pattern": source })).ok()?;
         Some(Self { source: source.into(), matcher: Arc::new(matcher) })
     }
@@ -64,36 +64,36 @@ impl Pattern {
 
 /// The patterns of one schema.
 #[derive(Default)]
-pub(super) struct Patterns {
-    compiled: HashMap<String, Pattern>,
-    large_count: usize,
+pub(super) struct PatternCache {
+    patterns_by_source: HashMap<String, Pattern>,
+    large_pattern_count: usize,
 }
 
-impl Patterns {
+impl PatternCache {
     pub(super) fn compile(&mut self, source: &str) -> Result<Pattern, SchemaError> {
-        if let Some(pattern) = self.compiled.get(source) {
+        if let Some(pattern) = self.patterns_by_source.get(source) {
             return Ok(pattern.clone());
         }
         let unsupported =
-            |reason: &str| SchemaError(format!("unsupported pattern {}: {reason}", quote(source)));
-        if self.compiled.len() == MAX_PATTERNS {
+            |reason: &str| SchemaError(format!("unsupported pattern {}: {reason}", quote_for_error(source)));
+        if self.patterns_by_source.len() == MAX_PATTERNS {
             return Err(unsupported(&format!("a schema may have at most {MAX_PATTERNS} different patterns")));
         }
-        if source.len() > MAX_SOURCE_BYTES {
-            return Err(unsupported(&format!("a pattern may have at most {MAX_SOURCE_BYTES} bytes")));
+        if source.len() > MAX_PATTERN_SOURCE_BYTES {
+            return Err(unsupported(&format!("a pattern may have at most {MAX_PATTERN_SOURCE_BYTES} bytes")));
         }
-        let mut pattern = Pattern::compile(source, MAX_SMALL_BYTES);
-        if pattern.is_none() && self.large_count < MAX_LARGE_PATTERNS {
-            self.large_count += 1;
-            pattern = Pattern::compile(source, MAX_LARGE_BYTES);
+        let mut pattern = Pattern::compile(source, MAX_SMALL_PATTERN_COMPILED_BYTES);
+        if pattern.is_none() && self.large_pattern_count < MAX_LARGE_PATTERNS {
+            self.large_pattern_count += 1;
+            pattern = Pattern::compile(source, MAX_LARGE_PATTERN_COMPILED_BYTES);
         }
-        let pattern = pattern.ok_or_else(|| unsupported(rejection_reason(source)))?;
-        self.compiled.insert(source.to_owned(), pattern.clone());
+        let pattern = pattern.ok_or_else(|| unsupported(pattern_rejection_reason(source)))?;
+        self.patterns_by_source.insert(source.to_owned(), pattern.clone());
         Ok(pattern)
     }
 }
 
-fn rejection_reason(source: &str) -> &'static str {
+fn pattern_rejection_reason(source: &str) -> &'static str {
     if ["(?=", "(?!", "(?<=", "(?<!"].iter().any(|opening| source.contains(opening)) {
         "look-ahead and look-behind cannot be matched in linear time; combine simpler patterns with allOf and not"
     } else if source.as_bytes().windows(2).any(|pair| matches!(pair, [b'\\', b'1'..=b'9' | b'k'])) {

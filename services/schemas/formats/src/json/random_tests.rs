@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use super::JsonSchema;
 use super::evaluate::find_violation;
 use super::tests::DRAFT_2020;
-use crate::source::JsonPolicy;
+use crate::source::JsonCompatibilityPolicy;
 
 const NAMES: [&str; 4] = ["a", "b", "ab", "c"];
 const PATTERNS: [&str; 3] = ["^a", "b$", "^c"];
@@ -158,12 +158,12 @@ fn a_compatible_reader_accepts_every_payload_of_the_writer() {
             generator.mutate(&mut second);
         }
         let (Some(first), Some(second)) = (try_parse(&first), try_parse(&second)) else { continue };
-        assert_eq!(first.incompatibilities_with_writer(&first, JsonPolicy::Strict), []);
+        assert_eq!(first.incompatibilities_with_writer(&first, JsonCompatibilityPolicy::Strict), []);
         for (reader, writer) in [(&first, &second), (&second, &first)] {
             let rejected =
                 payloads.iter().find(|payload| is_valid(writer, payload) && !is_valid(reader, payload));
             refuted += usize::from(rejected.is_some());
-            if reader.incompatibilities_with_writer(writer, JsonPolicy::Strict).is_empty() {
+            if reader.incompatibilities_with_writer(writer, JsonCompatibilityPolicy::Strict).is_empty() {
                 compatible += 1;
                 assert_eq!(rejected, None, "{} reading {}", reader.text(), writer.text());
             }
@@ -196,7 +196,7 @@ fn damaged_schemas_and_payloads_do_not_panic() {
         let text = generator.damage(&original.to_string());
         if let Ok(damaged) = JsonSchema::parse(&String::from_utf8_lossy(&text), &[]) {
             assert_eq!(JsonSchema::parse(&damaged.pretty(), &[]).unwrap().identity(), damaged.identity());
-            damaged.incompatibilities_with_writer(&schema, JsonPolicy::Lenient);
+            damaged.incompatibilities_with_writer(&schema, JsonCompatibilityPolicy::Lenient);
         }
         for _ in 0..20 {
             let index = generator.below(payloads.len());

@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use jsonschema::{Draft, ReferencingError, Registry, Retrieve, Uri};
 use serde_json::Value;
 
-use super::text::{excerpt, nesting_depth, quote};
+use super::text::{excerpt_for_error, nesting_depth, quote_for_error};
 use crate::error::SchemaError;
-use crate::source::{Dependency, MAX_DEPTH};
+use crate::source::{Dependency, MAX_NESTING_DEPTH};
 
 /// The base of relative URLs in a schema without an `$id`.
 pub(super) const ROOT_URI: &str = "schema:///";
@@ -20,9 +20,9 @@ const DEFAULT_DRAFT_URI: &str = "http://json-schema.org/draft-07/schema#";
 const MAX_URLS_PER_DEPENDENCY: usize = 8;
 
 pub(super) fn parse_document(text: &str) -> Result<(Value, Draft), SchemaError> {
-    if nesting_depth(text) > MAX_DEPTH {
+    if nesting_depth(text) > MAX_NESTING_DEPTH {
         return Err(SchemaError(format!(
-            "the schema is nested more than {MAX_DEPTH} levels deep; move nested parts to definitions, and use $ref"
+            "the schema is nested more than {MAX_NESTING_DEPTH} levels deep; move nested parts to definitions, and use $ref"
         )));
     }
     let document: Value = serde_json::from_str(text)
@@ -37,16 +37,16 @@ pub(super) fn parse_document(text: &str) -> Result<(Value, Draft), SchemaError> 
 /// Returns the draft that a schema declares, or else `inherited`.
 pub(super) fn draft_of(schema: &Value, inherited: Draft) -> Result<Draft, SchemaError> {
     match inherited.detect(schema) {
-        Draft::Unknown => Err(unsupported_draft(schema["$schema"].as_str().unwrap_or_default())),
+        Draft::Unknown => Err(unsupported_draft_error(schema["$schema"].as_str().unwrap_or_default())),
         draft => Ok(draft),
     }
 }
 
-fn unsupported_draft(uri: &str) -> SchemaError {
+fn unsupported_draft_error(uri: &str) -> SchemaError {
     SchemaError(format!(
         "unsupported $schema {}: expected the URL of draft 4, 6, 7, 2019-09 or 2020-12, such as \
          \"{DEFAULT_DRAFT_URI}\"",
-        quote(uri)
+        quote_for_error(uri)
     ))
 }
 
@@ -56,9 +56,9 @@ pub(super) fn build_registry<'a>(
     draft: Draft,
     dependencies: &[Dependency<'_>],
 ) -> Result<Registry<'a>, SchemaError> {
-    let dependencies = dependencies.iter().map(Document::parse).collect::<Result<_, _>>()?;
+    let dependencies = dependencies.iter().map(DependencyDocument::parse).collect::<Result<_, _>>()?;
     Registry::new()
-        .retriever(Dependencies(dependencies))
+        .retriever(DependencyDocuments(dependencies))
         .draft(draft)
         .add(ROOT_URI, draft.create_resource_ref(document))
         .and_then(|builder| builder.prepare())
@@ -70,36 +70,37 @@ pub(super) fn reference_error(error: ReferencingError) -> SchemaError {
         ReferencingError::Unretrievable { uri, .. } => SchemaError(format!(
             "cannot resolve $ref {}: schemas are never fetched from URLs or files; register that schema, and add a \
              reference with this name",
-            quote(uri.strip_prefix(ROOT_URI).unwrap_or(&uri))
+            quote_for_error(uri.strip_prefix(ROOT_URI).unwrap_or(&uri))
         )),
-        ReferencingError::UnknownSpecification { specification } => unsupported_draft(&specification),
-        error => SchemaError(format!("invalid $ref or $id: {}", excerpt(&error.to_string()))),
+        ReferencingError::UnknownSpecification { specification } => unsupported_draft_error(&specification),
+        error => SchemaError(format!("invalid $ref or $id: {}", excerpt_for_error(&error.to_string()))),
     }
 }
 
 /// A parsed dependency.
-struct Document {
+struct DependencyDocument {
     /// The reference's name, normalised as a URL or a relative path.
     name: String,
     id: Option<String>,
     contents: Value,
-    loads: AtomicUsize,
+    load_count: AtomicUsize,
 }
 
-impl Document {
+impl DependencyDocument {
     fn parse(dependency: &Dependency<'_>) -> Result<Self, SchemaError> {
-        let (mut contents, draft) = parse_document(dependency.text)
-            .map_err(|error| SchemaError(format!("in reference {}: {error}", quote(dependency.name))))?;
+        let (mut contents, draft) = parse_document(dependency.text).map_err(|error| {
+            SchemaError(format!("in reference {}: {error}", quote_for_error(dependency.name)))
+        })?;
         // A dependency must not inherit the draft of the schema that refers to it.
         if let Some(keywords) = contents.as_object_mut() {
             keywords.entry("$schema").or_insert_with(|| DEFAULT_DRAFT_URI.into());
         }
-        let id = draft.create_resource_ref(&contents).id().map(normalize);
-        Ok(Self { name: normalize(dependency.name), id, contents, loads: AtomicUsize::new(0) })
+        let id = draft.create_resource_ref(&contents).id().map(normalize_url);
+        Ok(Self { name: normalize_url(dependency.name), id, contents, load_count: AtomicUsize::new(0) })
     }
 
     /// Ranks how well `url` names this document: by its whole name, by its `$id`, or by ending with its name.
-    fn rank(&self, url: &str) -> Option<usize> {
+    fn url_match_rank(&self, url: &str) -> Option<usize> {
         if url == self.name {
             Some(usize::MAX)
         } else if self.id.as_deref() == Some(url) {
@@ -111,23 +112,25 @@ impl Document {
 }
 
 /// Removes dot segments and an empty fragment. A relative URL stays relative.
-fn normalize(url: &str) -> String {
+fn normalize_url(url: &str) -> String {
     let url = url.trim_end_matches('#');
     let parsed = jsonschema::uri::from_str(url);
     let url = parsed.as_ref().map_or(url, |parsed| parsed.as_str());
     url.strip_prefix("json-schema:///").or(url.strip_prefix(ROOT_URI)).unwrap_or(url).to_owned()
 }
 
-struct Dependencies(Vec<Document>);
+struct DependencyDocuments(Vec<DependencyDocument>);
 
-impl Retrieve for Dependencies {
+impl Retrieve for DependencyDocuments {
     fn retrieve(&self, uri: &Uri<String>) -> Result<Value, Box<dyn Error + Send + Sync>> {
-        let url = normalize(uri.as_str());
+        let url = normalize_url(uri.as_str());
         self.0
             .iter()
-            .filter_map(|document| Some((document.rank(&url)?, document)))
+            .filter_map(|document| Some((document.url_match_rank(&url)?, document)))
             .max_by_key(|(rank, _)| *rank)
-            .filter(|(_, document)| document.loads.fetch_add(1, Ordering::Relaxed) < MAX_URLS_PER_DEPENDENCY)
+            .filter(|(_, document)| {
+                document.load_count.fetch_add(1, Ordering::Relaxed) < MAX_URLS_PER_DEPENDENCY
+            })
             .map(|(_, document)| document.contents.clone())
             .ok_or_else(|| "no reference has this name".into())
     }

@@ -3,9 +3,9 @@
 use serde_json::{Map, Value, json};
 
 use super::JsonSchema;
-use super::builder::MAX_INLINE_DEPTH;
+use super::builder::MAX_NESTING_DEPTH_WITHOUT_REF;
 use super::limits::{MAX_EVALUATION_DEPTH, MAX_PAYLOAD_DEPTH};
-use crate::source::{Dependency, JsonPolicy};
+use crate::source::{Dependency, JsonCompatibilityPolicy};
 
 pub(super) const DRAFT_4: &str = "http://json-schema.org/draft-04/schema#";
 pub(super) const DRAFT_2020: &str = "https://json-schema.org/draft/2020-12/schema";
@@ -162,8 +162,8 @@ fn a_change_in_a_dependency_is_compared() {
     let version =
         |text| JsonSchema::parse(r#"{"items": {"$ref": "id"}}"#, &[Dependency { name: "id", text }]).unwrap();
     let (old, new) = (version(r#"{"type": "number"}"#), version(r#"{"type": "integer"}"#));
-    assert_eq!(old.incompatibilities_with_writer(&new, JsonPolicy::Strict), []);
-    assert_eq!(new.incompatibilities_with_writer(&old, JsonPolicy::Strict)[0].path, "$[]");
+    assert_eq!(old.incompatibilities_with_writer(&new, JsonCompatibilityPolicy::Strict), []);
+    assert_eq!(new.incompatibilities_with_writer(&old, JsonCompatibilityPolicy::Strict)[0].path, "$[]");
 }
 
 #[test]
@@ -191,10 +191,14 @@ fn refuses_schemas_that_could_exhaust_a_node() {
 
 #[test]
 fn schemas_at_the_limits_fit_on_the_stack() {
-    let nest = |next| (0..MAX_INLINE_DEPTH).fold(next, |inner: Value, _| json!({ "items": inner }));
+    let nest =
+        |next| (0..MAX_NESTING_DEPTH_WITHOUT_REF).fold(next, |inner: Value, _| json!({ "items": inner }));
     let (deep, changed) = (parse(&chain(12, json!({}), nest)), parse(&chain(12, json!(false), nest)));
     assert_eq!(violation(&deep, &nested_arrays(MAX_PAYLOAD_DEPTH, "1")), None);
-    assert_eq!(changed.incompatibilities_with_writer(&deep, JsonPolicy::Strict)[0].rule, "TOO_COMPLEX");
+    assert_eq!(
+        changed.incompatibilities_with_writer(&deep, JsonCompatibilityPolicy::Strict)[0].rule_name,
+        "TOO_COMPLEX"
+    );
 
     // Each level of the payload passes through the root, the links with their `$ref`, and the last definition's two.
     let links = (MAX_EVALUATION_DEPTH / (MAX_PAYLOAD_DEPTH + 1) - 3) / 2;

@@ -6,10 +6,10 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 /// Maximum number of characters that a message quotes.
-const MAX_EXCERPT_CHARS: usize = 200;
+const MAX_ERROR_EXCERPT_CHARS: usize = 200;
 
 /// Returns each character of JSON text, and whether it belongs to a string.
-fn characters(json: &str) -> impl Iterator<Item = (char, bool)> {
+fn chars_with_in_string_flag(json: &str) -> impl Iterator<Item = (char, bool)> {
     let (mut in_string, mut is_escaped) = (false, false);
     json.chars().map(move |character| {
         let was_in_string = in_string;
@@ -21,7 +21,7 @@ fn characters(json: &str) -> impl Iterator<Item = (char, bool)> {
 
 pub(super) fn nesting_depth(json: &str) -> usize {
     let (mut depth, mut deepest) = (0_usize, 0);
-    for character in characters(json) {
+    for character in chars_with_in_string_flag(json) {
         match character {
             ('{' | '[', false) => depth += 1,
             ('}' | ']', false) => depth = depth.saturating_sub(1),
@@ -33,18 +33,18 @@ pub(super) fn nesting_depth(json: &str) -> usize {
 }
 
 pub(super) fn minify(json: &str) -> String {
-    characters(json)
+    chars_with_in_string_flag(json)
         .filter(|(character, in_string)| *in_string || !character.is_ascii_whitespace())
         .map(|(character, _)| character)
         .collect()
 }
 
 /// Puts each member and item of minified JSON on its own line.
-pub(super) fn indent(json: &str) -> String {
+pub(super) fn indent_json(json: &str) -> String {
     let mut indented = String::new();
     let mut depth = 0_usize;
     let mut previous = (' ', false);
-    for current in characters(json) {
+    for current in chars_with_in_string_flag(json) {
         let follows_opening = matches!(previous, ('{' | '[', false));
         let is_closing = matches!(current, ('}' | ']', false));
         depth = (depth + usize::from(follows_opening)).saturating_sub(usize::from(is_closing));
@@ -81,32 +81,36 @@ pub(super) fn sort_keys(json: &str) -> String {
 }
 
 /// Returns the start of `text`, without control characters.
-pub(super) fn excerpt(text: &str) -> String {
+pub(super) fn excerpt_for_error(text: &str) -> String {
     let mut characters =
         text.chars().map(|character| if character.is_control() { '\u{fffd}' } else { character });
-    let mut start: String = characters.by_ref().take(MAX_EXCERPT_CHARS).collect();
+    let mut start: String = characters.by_ref().take(MAX_ERROR_EXCERPT_CHARS).collect();
     start.extend(characters.next().map(|_| '…'));
     start
 }
 
-pub(super) fn quote(text: &str) -> String {
-    format!("\"{}\"", excerpt(text))
+pub(super) fn quote_for_error(text: &str) -> String {
+    format!("\"{}\"", excerpt_for_error(text))
 }
 
 /// Returns a property's name as it appears in a path.
-pub(super) fn path_segment(name: &str) -> String {
+pub(super) fn property_path_segment(name: &str) -> String {
     let is_plain = |character: char| character.is_alphanumeric() || "_-$@".contains(character);
-    if !name.is_empty() && name.chars().take(MAX_EXCERPT_CHARS).all(is_plain) {
-        excerpt(name)
+    if !name.is_empty() && name.chars().take(MAX_ERROR_EXCERPT_CHARS).all(is_plain) {
+        excerpt_for_error(name)
     } else {
-        quote(name)
+        quote_for_error(name)
     }
 }
 
 /// Lists the first few of some JSON values.
-pub(super) fn list_values<'a>(values: impl ExactSizeIterator<Item = &'a str>) -> String {
-    const MAX_LISTED: usize = 10;
+pub(super) fn format_value_list<'a>(values: impl ExactSizeIterator<Item = &'a str>) -> String {
+    const MAX_LISTED_VALUES: usize = 10;
     let count = values.len();
-    let listed = values.take(MAX_LISTED).map(excerpt).collect::<Vec<_>>().join(", ");
-    if count > MAX_LISTED { format!("{listed} and {} more", count - MAX_LISTED) } else { listed }
+    let listed = values.take(MAX_LISTED_VALUES).map(excerpt_for_error).collect::<Vec<_>>().join(", ");
+    if count > MAX_LISTED_VALUES {
+        format!("{listed} and {} more", count - MAX_LISTED_VALUES)
+    } else {
+        listed
+    }
 }

@@ -3,10 +3,10 @@
 //! The definitions have only what the wire format and JSON need: names, numbers and types.
 
 /// The file that defines Confluent's options, such as `(confluent.field_meta)`.
-pub(super) const CONFLUENT_OPTIONS: &str = "confluent/meta.proto";
+pub(super) const CONFLUENT_OPTIONS_FILE: &str = "confluent/meta.proto";
 
 /// The path of each file in `google/type`, without that prefix and `.proto`, and its declarations.
-const GOOGLE_TYPES: &[(&str, &str)] = &[
+const GOOGLE_TYPE_SOURCES: &[(&str, &str)] = &[
     (
         "calendar_period",
         "enum CalendarPeriod { CALENDAR_PERIOD_UNSPECIFIED = 0; DAY = 1; WEEK = 2; FORTNIGHT = 3; MONTH = 4;
@@ -69,7 +69,7 @@ const GOOGLE_TYPES: &[(&str, &str)] = &[
     ),
 ];
 
-const META: &str = "import 'google/protobuf/descriptor.proto';
+const CONFLUENT_META_SOURCE: &str = "import 'google/protobuf/descriptor.proto';
     message Meta { string doc = 1; map<string, string> params = 2; repeated string tags = 3; }
     extend google.protobuf.FileOptions { Meta file_meta = 1088; }
     extend google.protobuf.MessageOptions { Meta message_meta = 1088; }
@@ -78,16 +78,16 @@ const META: &str = "import 'google/protobuf/descriptor.proto';
     extend google.protobuf.EnumValueOptions { Meta enum_value_meta = 1088; }";
 
 /// Returns the source of the built-in file `path`.
-pub(super) fn source(path: &str) -> Option<String> {
+pub(super) fn builtin_file_source(path: &str) -> Option<String> {
     let (package, declarations) = match path {
-        CONFLUENT_OPTIONS => ("confluent", META),
+        CONFLUENT_OPTIONS_FILE => ("confluent", CONFLUENT_META_SOURCE),
         // Confluent's Java client uses the first path, and its other clients the second.
         "confluent/type/decimal.proto" | "confluent/types/decimal.proto" => {
             ("confluent.type", "message Decimal { bytes value = 1; uint32 precision = 2; int32 scale = 3; }")
         }
         _ => {
             let name = path.strip_prefix("google/type/")?.strip_suffix(".proto")?;
-            ("google.type", GOOGLE_TYPES.iter().find(|(file, _)| *file == name)?.1)
+            ("google.type", GOOGLE_TYPE_SOURCES.iter().find(|(file, _)| *file == name)?.1)
         }
     };
     Some(format!("syntax = 'proto3'; package {package}; {declarations}"))
@@ -95,5 +95,5 @@ pub(super) fn source(path: &str) -> Option<String> {
 
 #[cfg(test)]
 pub(super) fn google_type_paths() -> impl Iterator<Item = String> {
-    GOOGLE_TYPES.iter().map(|(name, _)| format!("google/type/{name}.proto"))
+    GOOGLE_TYPE_SOURCES.iter().map(|(name, _)| format!("google/type/{name}.proto"))
 }

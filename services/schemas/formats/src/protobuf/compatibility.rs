@@ -12,10 +12,13 @@ use prost_reflect::{
 use crate::error::Incompatibility;
 
 /// The comparison stops after this many incompatibilities.
-const MAX_REPORTED: usize = 100;
+const MAX_REPORTED_INCOMPATIBILITIES: usize = 100;
 
-pub(super) fn check(reader: &FileDescriptor, writer: &FileDescriptor) -> Vec<Incompatibility> {
-    let mut comparison = Comparison::default();
+pub(super) fn find_incompatibilities(
+    reader: &FileDescriptor,
+    writer: &FileDescriptor,
+) -> Vec<Incompatibility> {
+    let mut comparison = ProtobufCompatibilityChecker::default();
     if reader.package_name() != writer.package_name() {
         let reason = format!(
             "the reader's package is {:?} and the writer's is {:?}, which renames every message; keep the package",
@@ -23,7 +26,7 @@ pub(super) fn check(reader: &FileDescriptor, writer: &FileDescriptor) -> Vec<Inc
             writer.package_name()
         );
         comparison.report("package", "PACKAGE_CHANGED", reason);
-        return comparison.found;
+        return comparison.incompatibilities;
     }
     // Any message can be the type of an event, except those that a map or a group declares.
     let messages = all_messages(writer);
@@ -35,26 +38,29 @@ pub(super) fn check(reader: &FileDescriptor, writer: &FileDescriptor) -> Vec<Inc
         messages.iter().filter(|message| !message.is_map_entry() && !groups.contains(message.full_name()))
     {
         match reader.parent_pool().get_message_by_name(written.full_name()) {
-            Some(read) => comparison.enqueue(read, written.clone(), message_path(written)),
+            Some(read) => comparison.enqueue(read, written.clone(), message_name_without_package(written)),
             None => comparison.report(
-                &message_path(written),
+                &message_name_without_package(written),
                 "MESSAGE_MISSING",
                 "the writer can publish this message, but the reader does not define it; keep the message",
             ),
         }
     }
-    while comparison.found.len() < MAX_REPORTED
-        && let Some((read, written, path)) = comparison.queue.pop_front()
+    while comparison.incompatibilities.len() < MAX_REPORTED_INCOMPATIBILITIES
+        && let Some((read, written, path)) = comparison.pending_message_pairs.pop_front()
     {
         comparison.compare_messages(&read, &written, &path);
     }
-    comparison.found
+    comparison.incompatibilities
 }
 
-/// Returns the fields and enum values of `new` whose numbers `previous` reserves. This is not part of [`check`], where a
+/// Returns the fields and enum values of `new` whose numbers `previous` reserves. This is not part of [`find_incompatibilities`], where a
 /// writer that reserves a reader's field may be the version that removed it.
-pub(super) fn reused_numbers(new: &FileDescriptor, previous: &FileDescriptor) -> Vec<Incompatibility> {
-    let mut comparison = Comparison::default();
+pub(super) fn find_reused_reserved_numbers(
+    new: &FileDescriptor,
+    previous: &FileDescriptor,
+) -> Vec<Incompatibility> {
+    let mut comparison = ProtobufCompatibilityChecker::default();
     let mut report = |path: String, number: i64| {
         let reason = format!(
             "the earlier version reserves the number {number}, which old events may still use; choose another number"
@@ -65,40 +71,47 @@ pub(super) fn reused_numbers(new: &FileDescriptor, previous: &FileDescriptor) ->
     for message in all_messages(new) {
         enums.extend(message.child_enums());
         let Some(earlier) = previous.parent_pool().get_message_by_name(message.full_name()) else { continue };
-        for field in message.fields().filter(|field| reserves(&earlier, field.number())) {
-            report(format!("{}.{}", message_path(&message), field.name()), field.number().into());
+        for field in message.fields().filter(|field| message_reserves_number(&earlier, field.number())) {
+            report(
+                format!("{}.{}", message_name_without_package(&message), field.name()),
+                field.number().into(),
+            );
         }
     }
     for values in enums {
         let Some(earlier) = previous.parent_pool().get_enum_by_name(values.full_name()) else { continue };
-        for value in values.values().filter(|value| enum_reserves(&earlier, value.number())) {
-            report(format!("{}.{}", enum_path(&values), value.name()), value.number().into());
+        for value in values.values().filter(|value| enum_reserves_number(&earlier, value.number())) {
+            report(format!("{}.{}", enum_name_without_package(&values), value.name()), value.number().into());
         }
     }
-    comparison.found
+    comparison.incompatibilities
 }
 
 #[derive(Default)]
-struct Comparison {
-    found: Vec<Incompatibility>,
+struct ProtobufCompatibilityChecker {
+    incompatibilities: Vec<Incompatibility>,
     /// The reader's and the writer's messages that are still to be compared, with their path.
-    queue: VecDeque<(MessageDescriptor, MessageDescriptor, String)>,
+    pending_message_pairs: VecDeque<(MessageDescriptor, MessageDescriptor, String)>,
     /// The full names of the pairs of types that were seen. Each pair is compared once, so recursive types terminate.
-    seen: HashSet<(String, String)>,
+    seen_type_pairs: HashSet<(String, String)>,
     /// For pairs of enums that were seen, the name of a writer's value that the reader lacks.
-    missing_values: HashMap<(String, String), String>,
+    missing_enum_values: HashMap<(String, String), String>,
 }
 
-impl Comparison {
-    fn report(&mut self, path: &str, rule: &'static str, reason: impl Into<String>) {
-        if self.found.len() < MAX_REPORTED {
-            self.found.push(Incompatibility { path: path.to_owned(), rule, reason: reason.into() });
+impl ProtobufCompatibilityChecker {
+    fn report(&mut self, path: &str, rule_name: &'static str, reason: impl Into<String>) {
+        if self.incompatibilities.len() < MAX_REPORTED_INCOMPATIBILITIES {
+            self.incompatibilities.push(Incompatibility {
+                path: path.to_owned(),
+                rule_name,
+                reason: reason.into(),
+            });
         }
     }
 
     fn enqueue(&mut self, reader: MessageDescriptor, writer: MessageDescriptor, path: String) {
-        if self.seen.insert((reader.full_name().to_owned(), writer.full_name().to_owned())) {
-            self.queue.push_back((reader, writer, path));
+        if self.seen_type_pairs.insert((reader.full_name().to_owned(), writer.full_name().to_owned())) {
+            self.pending_message_pairs.push_back((reader, writer, path));
         }
     }
 
@@ -113,8 +126,8 @@ impl Comparison {
             }
             if let Some(namesake) = writer.get_field_by_name(read.name())
                 && namesake.number() != read.number()
-                && !reserves(reader, namesake.number())
-                && !reserves(writer, read.number())
+                && !message_reserves_number(reader, namesake.number())
+                && !message_reserves_number(writer, read.number())
             {
                 let reason = format!(
                     "the field has the number {} in the reader and {} in the writer; keep the number, or reserve \
@@ -171,7 +184,7 @@ impl Comparison {
                 if (read.is_map_entry() || written.is_map_entry()) && is_entry(&read) && is_entry(&written) {
                     self.enqueue(read, written, path.to_owned());
                 } else if read.full_name() == written.full_name() {
-                    let path = message_path(&read);
+                    let path = message_name_without_package(&read);
                     self.enqueue(read, written, path);
                 } else {
                     return false;
@@ -208,12 +221,12 @@ impl Comparison {
     /// Reports renumbered values, and returns the name of a writer's value that the reader lacks.
     fn compare_enums(&mut self, reader: &EnumDescriptor, writer: &EnumDescriptor) -> Option<String> {
         let names = (reader.full_name().to_owned(), writer.full_name().to_owned());
-        if self.seen.insert(names.clone()) {
+        if self.seen_type_pairs.insert(names.clone()) {
             for written in writer.values() {
                 if let Some(read) = reader.get_value_by_name(written.name())
                     && read.number() != written.number()
-                    && !enum_reserves(reader, written.number())
-                    && !enum_reserves(writer, read.number())
+                    && !enum_reserves_number(reader, written.number())
+                    && !enum_reserves_number(writer, read.number())
                 {
                     let reason = format!(
                         "the value has the number {} in the reader and {} in the writer; keep the number",
@@ -221,17 +234,17 @@ impl Comparison {
                         written.number()
                     );
                     self.report(
-                        &format!("{}.{}", enum_path(reader), read.name()),
+                        &format!("{}.{}", enum_name_without_package(reader), read.name()),
                         "ENUM_NUMBER_CHANGED",
                         reason,
                     );
                 }
             }
             if let Some(missing) = writer.values().find(|value| reader.get_value(value.number()).is_none()) {
-                self.missing_values.insert(names.clone(), missing.name().to_owned());
+                self.missing_enum_values.insert(names.clone(), missing.name().to_owned());
             }
         }
-        self.missing_values.get(&names).cloned()
+        self.missing_enum_values.get(&names).cloned()
     }
 
     fn compare_oneofs(&mut self, reader: &MessageDescriptor, writer: &MessageDescriptor, path: &str) {
@@ -257,7 +270,9 @@ impl Comparison {
                 continue;
             }
             for field in oneof.fields() {
-                if reader.get_field(field.number()).is_none() && !reserves(reader, field.number()) {
+                if reader.get_field(field.number()).is_none()
+                    && !message_reserves_number(reader, field.number())
+                {
                     let reason = format!(
                         "the reader lacks this alternative of the writer's oneof {}, and would see the oneof as \
                          unset; keep the field, or reserve the number {} in the reader",
@@ -282,19 +297,19 @@ fn all_messages(file: &FileDescriptor) -> Vec<MessageDescriptor> {
     messages
 }
 
-fn reserves(message: &MessageDescriptor, number: u32) -> bool {
+fn message_reserves_number(message: &MessageDescriptor, number: u32) -> bool {
     message.reserved_ranges().any(|range| range.contains(&number))
 }
 
-fn enum_reserves(values: &EnumDescriptor, number: i32) -> bool {
+fn enum_reserves_number(values: &EnumDescriptor, number: i32) -> bool {
     values.reserved_ranges().any(|range| range.contains(&number))
 }
 
-fn message_path(message: &MessageDescriptor) -> String {
+fn message_name_without_package(message: &MessageDescriptor) -> String {
     without_package(message.full_name(), message.package_name())
 }
 
-fn enum_path(values: &EnumDescriptor) -> String {
+fn enum_name_without_package(values: &EnumDescriptor) -> String {
     without_package(values.full_name(), values.package_name())
 }
 

@@ -12,12 +12,12 @@ use prost_types::{FileDescriptorProto, SourceCodeInfo};
 
 use super::builtin;
 use super::limits::{self, ExtensionNumbers};
-use super::print::{Order, print};
+use super::print::{DeclarationOrder, print_proto_source};
 use crate::error::SchemaError;
 use crate::source::{Dependency, MAX_SCHEMA_BYTES};
 
 /// The file name of the schema itself, which Confluent's clients also use.
-const SCHEMA_FILE: &str = "default";
+const ROOT_SCHEMA_FILE_NAME: &str = "default";
 const DESCRIPTOR_FILE: &str = "google/protobuf/descriptor.proto";
 /// The parser's messages quote the input, which can be long.
 const MAX_ERROR_CHARS: usize = 600;
@@ -28,7 +28,7 @@ pub(super) struct CompiledFile {
     pub text: String,
     pub file: FileDescriptor,
     /// Number of the file's imports that are in its source. The linker adds the files that these import publicly.
-    declared_imports: usize,
+    declared_import_count: usize,
 }
 
 impl CompiledFile {
@@ -39,25 +39,34 @@ impl CompiledFile {
         if let Some(imports) =
             descriptor.get_field_by_name_mut("dependency").and_then(|list| list.as_list_mut())
         {
-            imports.truncate(self.declared_imports);
+            imports.truncate(self.declared_import_count);
         }
         descriptor
     }
 }
 
-pub(super) fn compile(text: &str, dependencies: &[Dependency<'_>]) -> Result<CompiledFile, SchemaError> {
+pub(super) fn compile_proto_schema(
+    text: &str,
+    dependencies: &[Dependency<'_>],
+) -> Result<CompiledFile, SchemaError> {
     let error = |message: String| SchemaError(message.chars().take(MAX_ERROR_CHARS).collect());
     let mut linker = Linker::default();
     for &Dependency { name, text } in dependencies {
-        if name == SCHEMA_FILE {
+        if name == ROOT_SCHEMA_FILE_NAME {
             return Err(error(format!("a reference must not be named {name:?}; use the path of the import")));
         }
         if !linker.contains(name) && well_known_file(name).is_none() {
-            linker.add(name, text).map_err(|reason| error(format!("in reference {name:?}: {reason}")))?;
+            linker
+                .add_file(name, text)
+                .map_err(|reason| error(format!("in reference {name:?}: {reason}")))?;
         }
     }
-    let (text, declared_imports) = linker.add(SCHEMA_FILE, text).map_err(error)?;
-    Ok(CompiledFile { text: text.into_owned(), file: linker.file(SCHEMA_FILE), declared_imports })
+    let (text, declared_import_count) = linker.add_file(ROOT_SCHEMA_FILE_NAME, text).map_err(error)?;
+    Ok(CompiledFile {
+        text: text.into_owned(),
+        file: linker.file(ROOT_SCHEMA_FILE_NAME),
+        declared_import_count,
+    })
 }
 
 #[derive(Clone, Default)]
@@ -66,7 +75,7 @@ struct Linker {
     /// For each file, the files that it imports publicly, directly or not. prost-reflect misses indirect public imports
     /// and can take exponential time on them, so the linker turns them into direct imports.
     public_imports: HashMap<String, BTreeSet<String>>,
-    extensions: ExtensionNumbers,
+    extension_numbers: ExtensionNumbers,
 }
 
 impl Linker {
@@ -79,7 +88,7 @@ impl Linker {
     }
 
     /// Adds source text or a descriptor in base64. Returns the file's text and its number of imports.
-    fn add<'a>(&mut self, name: &str, input: &'a str) -> Result<(Cow<'a, str>, usize), String> {
+    fn add_file<'a>(&mut self, name: &str, input: &'a str) -> Result<(Cow<'a, str>, usize), String> {
         // Source text has `;` or `{`, so it is never base64.
         let text = match BASE64_STANDARD.decode(input.trim()) {
             Ok(descriptor) => Cow::Owned(self.descriptor_to_text(name, &descriptor)?),
@@ -97,22 +106,22 @@ impl Linker {
         };
         let descriptor = decode(&DescriptorPool::new())?;
         if descriptor.get_field_by_name("syntax").is_some_and(|syntax| syntax.as_str() == Some("editions")) {
-            return Err(limits::EDITIONS_UNSUPPORTED.to_owned());
+            return Err(limits::EDITIONS_UNSUPPORTED_MESSAGE.to_owned());
         }
-        let mut printed = print(&descriptor, Order::Declared);
-        if printed.unknown_option.is_some() && printed.text.len() <= MAX_SCHEMA_BYTES {
+        let mut printed = print_proto_source(&descriptor, DeclarationOrder::Original);
+        if printed.omitted_option_number.is_some() && printed.text.len() <= MAX_SCHEMA_BYTES {
             // The file or its imports define the custom options, so link it without them to get their definitions.
             let mut trial = self.clone();
             trial.add_text(name, &printed.text)?;
-            printed = print(&decode(&trial.pool)?, Order::Declared);
+            printed = print_proto_source(&decode(&trial.pool)?, DeclarationOrder::Original);
         }
         if printed.text.len() > MAX_SCHEMA_BYTES {
             return Err(format!(
                 "the schema has more than {MAX_SCHEMA_BYTES} bytes as text; split it into files that import each other"
             ));
         }
-        match printed.unknown_option {
-            Some(number) if !is_descriptor_proto(&parse(&printed.text)?) => Err(format!(
+        match printed.omitted_option_number {
+            Some(number) if !is_descriptor_proto(&parse_proto_source(&printed.text)?) => Err(format!(
                 "the descriptor sets option number {number}, which is not defined; import the file that defines it"
             )),
             _ => Ok(printed.text),
@@ -120,10 +129,10 @@ impl Linker {
     }
 
     fn add_text(&mut self, name: &str, text: &str) -> Result<usize, String> {
-        let mut file = parse(text)?;
+        let mut file = parse_proto_source(text)?;
         if is_descriptor_proto(&file) {
             // Some serializers register this file like any other import. The built-in version replaces it.
-            self.import(DESCRIPTOR_FILE)?;
+            self.ensure_import_linked(DESCRIPTOR_FILE)?;
             file = FileDescriptorProto {
                 package: file.package,
                 dependency: vec![DESCRIPTOR_FILE.to_owned()],
@@ -131,11 +140,11 @@ impl Linker {
                 ..FileDescriptorProto::default()
             };
         }
-        limits::check_declarations(&file, &mut self.extensions)?;
+        limits::check_declarations(&file, &mut self.extension_numbers)?;
         // Confluent's registry accepts its own options without an import.
-        let lacks_options = !file.dependency.iter().any(|import| import == builtin::CONFLUENT_OPTIONS);
-        if lacks_options && name != builtin::CONFLUENT_OPTIONS && uses_confluent_options(text) {
-            file.dependency.push(builtin::CONFLUENT_OPTIONS.to_owned());
+        let lacks_options = !file.dependency.iter().any(|import| import == builtin::CONFLUENT_OPTIONS_FILE);
+        if lacks_options && name != builtin::CONFLUENT_OPTIONS_FILE && uses_confluent_options(text) {
+            file.dependency.push(builtin::CONFLUENT_OPTIONS_FILE.to_owned());
         }
         let declared_imports = file.dependency.len();
         self.link(name, file)?;
@@ -150,7 +159,7 @@ impl Linker {
             if import == name || !direct.insert(import.clone()) {
                 return Err(format!("import {import:?} is cyclic or listed twice; remove it"));
             }
-            self.import(import)?;
+            self.ensure_import_linked(import)?;
             let through_import = self.public_imports.get(import).into_iter().flatten();
             indirect.extend(through_import.clone().cloned());
             if public.contains(&index) {
@@ -158,7 +167,7 @@ impl Linker {
             }
         }
         file.dependency.extend(indirect.difference(&direct).cloned());
-        if name != SCHEMA_FILE {
+        if name != ROOT_SCHEMA_FILE_NAME {
             file.public_dependency.clear();
         }
         self.public_imports.insert(name.to_owned(), exported);
@@ -170,12 +179,12 @@ impl Linker {
     }
 
     /// Makes sure that the file `name` is linked. Dependencies already are, so this adds only built-in files.
-    fn import(&mut self, name: &str) -> Result<(), String> {
+    fn ensure_import_linked(&mut self, name: &str) -> Result<(), String> {
         if self.contains(name) {
             Ok(())
         } else if let Some(file) = well_known_file(name) {
             self.link(name, file.file_descriptor_proto().clone())
-        } else if let Some(text) = builtin::source(name) {
+        } else if let Some(text) = builtin::builtin_file_source(name) {
             self.add_text(name, &text).map(drop)
         } else {
             Err(format!("import {name:?} is not found; register it, and add a reference with that name"))
@@ -183,12 +192,12 @@ impl Linker {
     }
 }
 
-fn parse(text: &str) -> Result<FileDescriptorProto, String> {
-    limits::check_text(text)?;
+fn parse_proto_source(text: &str) -> Result<FileDescriptorProto, String> {
+    limits::check_source_limits(text)?;
     // Only the `Debug` form of the error has its position, as in `line:3:7: expected …`.
     let file = protox::file::File::from_source("line", text)
         .map_err(|error| format!("{error:?}").replacen("line:", "line ", 1))
-        .map_err(|message| match unexpected_character(text) {
+        .map_err(|message| match find_control_or_non_ascii_char(text) {
             Some(character) if message.ends_with("invalid token") => {
                 format!("{message}; remove the character U+{:04X}", u32::from(character))
             }
@@ -198,8 +207,8 @@ fn parse(text: &str) -> Result<FileDescriptorProto, String> {
 }
 
 /// Returns the first control or non-ASCII character outside comments and strings. An editor may not show it.
-fn unexpected_character(text: &str) -> Option<char> {
-    let token = limits::tokens(text.as_bytes()).find(|token| !token[0].is_ascii_graphic())?;
+fn find_control_or_non_ascii_char(text: &str) -> Option<char> {
+    let token = limits::tokenise_source(text.as_bytes()).find(|token| !token[0].is_ascii_graphic())?;
     text.get(token.as_ptr().addr() - text.as_ptr().addr()..)?.chars().next()
 }
 
@@ -221,7 +230,7 @@ fn is_descriptor_proto(file: &FileDescriptorProto) -> bool {
 }
 
 fn uses_confluent_options(text: &str) -> bool {
-    limits::tokens(text.as_bytes())
+    limits::tokenise_source(text.as_bytes())
         .scan([&b""[..]; 3], |last, token| {
             *last = [last[1], last[2], token];
             Some(*last)

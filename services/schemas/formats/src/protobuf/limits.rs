@@ -1,6 +1,6 @@
 //! Rejects the files on which protox or prost-reflect would panic, overflow the stack, or need unbounded time or memory.
 //!
-//! Both libraries assume trusted input. A file passes [`check_text`] before it is parsed, [`check_declarations`] before
+//! Both libraries assume trusted input. A file passes [`check_source_limits`] before it is parsed, [`check_declarations`] before
 //! it is linked, and [`check_map_entries`] before it is used.
 
 use std::collections::HashSet;
@@ -10,32 +10,32 @@ use prost_types::{DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, Fi
 
 /// Maximum depth of brackets, and maximum number of dots in a name. An option nests by both, and their sum must stay
 /// below prost's recursion limit of 100.
-const MAX_NESTING: usize = 40;
+const MAX_NESTING_DEPTH: usize = 40;
 const MAX_NAME_BYTES: usize = 512;
 /// Maximum number of non-ASCII bytes in a string literal. The lexer recurses for each of them.
-const MAX_NON_ASCII_BYTES: usize = 4096;
+const MAX_NON_ASCII_BYTES_PER_LITERAL: usize = 4096;
 /// Maximum number of fields, enum values and options in a file.
-const MAX_ASSIGNMENTS: usize = 20_000;
+const MAX_FIELDS_ENUM_VALUES_AND_OPTIONS: usize = 20_000;
 /// Maximum number of ranges in one `extensions` statement. The parser copies the statement's options to each range.
-const MAX_RANGES_PER_STATEMENT: usize = 32;
+const MAX_EXTENSION_RANGES_PER_STATEMENT: usize = 32;
 /// Maximum number of reserved and extension ranges in a message or an enum.
-const MAX_RANGES: usize = 1000;
+const MAX_NUMBER_RANGES_PER_TYPE: usize = 1000;
 /// Maximum number of extensions in a schema and its imports.
 const MAX_EXTENSIONS: usize = 500;
 
-pub(super) const EDITIONS_UNSUPPORTED: &str =
+pub(super) const EDITIONS_UNSUPPORTED_MESSAGE: &str =
     "Protobuf editions are not supported; use syntax = \"proto3\" or syntax = \"proto2\"";
 
 /// The extensions of all files so far, as the extended message's unqualified name and the field number.
 pub(super) type ExtensionNumbers = HashSet<(String, i32)>;
 
 /// Checks the limits that must hold before a file is parsed. Syntax errors are left to the parser.
-pub(super) fn check_text(text: &str) -> Result<(), String> {
+pub(super) fn check_source_limits(text: &str) -> Result<(), String> {
     let (mut depth, mut dots, mut name_bytes, mut assignments) = (0, 0, 0, 0);
     let mut extension_ranges = None;
-    for (index, token) in tokens(text.as_bytes()).enumerate() {
+    for (index, token) in tokenise_source(text.as_bytes()).enumerate() {
         match token {
-            b"edition" if index == 0 => return Err(EDITIONS_UNSUPPORTED.to_owned()),
+            b"edition" if index == 0 => return Err(EDITIONS_UNSUPPORTED_MESSAGE.to_owned()),
             b"extensions" => extension_ranges = Some(1),
             b"," => extension_ranges = extension_ranges.map(|ranges| ranges + 1),
             b";" | b"=" | b":" | b"{" | b"[" => extension_ranges = None,
@@ -50,21 +50,24 @@ pub(super) fn check_text(text: &str) -> Result<(), String> {
         match token {
             b"." => dots += 1,
             b"(" | b")" => {}
-            _ if token.first().is_some_and(is_word_byte) => name_bytes += token.len(),
+            _ if token.first().is_some_and(is_identifier_byte) => name_bytes += token.len(),
             _ => (dots, name_bytes) = (0, 0),
         }
-        let (limit, what) = if depth > MAX_NESTING {
-            (MAX_NESTING, "levels of nesting; move nested types to the top level")
-        } else if dots > MAX_NESTING {
-            (MAX_NESTING, "parts in a name; shorten the name")
+        let (limit, what) = if depth > MAX_NESTING_DEPTH {
+            (MAX_NESTING_DEPTH, "levels of nesting; move nested types to the top level")
+        } else if dots > MAX_NESTING_DEPTH {
+            (MAX_NESTING_DEPTH, "parts in a name; shorten the name")
         } else if name_bytes > MAX_NAME_BYTES {
             (MAX_NAME_BYTES, "bytes of names in a declaration; shorten the names")
-        } else if token.iter().filter(|byte| !byte.is_ascii()).count() > MAX_NON_ASCII_BYTES {
-            (MAX_NON_ASCII_BYTES, "non-ASCII bytes in a string; shorten the string")
-        } else if assignments > MAX_ASSIGNMENTS {
-            (MAX_ASSIGNMENTS, "fields, enum values and options; split it into files that import each other")
-        } else if extension_ranges > Some(MAX_RANGES_PER_STATEMENT) {
-            (MAX_RANGES_PER_STATEMENT, "ranges in an extensions statement; split the statement")
+        } else if token.iter().filter(|byte| !byte.is_ascii()).count() > MAX_NON_ASCII_BYTES_PER_LITERAL {
+            (MAX_NON_ASCII_BYTES_PER_LITERAL, "non-ASCII bytes in a string; shorten the string")
+        } else if assignments > MAX_FIELDS_ENUM_VALUES_AND_OPTIONS {
+            (
+                MAX_FIELDS_ENUM_VALUES_AND_OPTIONS,
+                "fields, enum values and options; split it into files that import each other",
+            )
+        } else if extension_ranges > Some(MAX_EXTENSION_RANGES_PER_STATEMENT) {
+            (MAX_EXTENSION_RANGES_PER_STATEMENT, "ranges in an extensions statement; split the statement")
         } else {
             continue;
         };
@@ -73,12 +76,12 @@ pub(super) fn check_text(text: &str) -> Result<(), String> {
     Ok(())
 }
 
-fn is_word_byte(byte: &u8) -> bool {
+fn is_identifier_byte(byte: &u8) -> bool {
     byte.is_ascii_alphanumeric() || *byte == b'_'
 }
 
 /// Splits source text into words, strings and single bytes, without whitespace and comments.
-pub(super) fn tokens(mut rest: &[u8]) -> impl Iterator<Item = &[u8]> {
+pub(super) fn tokenise_source(mut rest: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         loop {
             let (length, is_token) = match rest {
@@ -96,8 +99,8 @@ pub(super) fn tokens(mut rest: &[u8]) -> impl Iterator<Item = &[u8]> {
                     });
                     (end.map(|end| end + 2), true)
                 }
-                [first, ..] if is_word_byte(first) => {
-                    (rest.iter().position(|byte| !is_word_byte(byte)), true)
+                [first, ..] if is_identifier_byte(first) => {
+                    (rest.iter().position(|byte| !is_identifier_byte(byte)), true)
                 }
                 [first, ..] => (Some(1), !first.is_ascii_whitespace() && *first != 0x0b),
             };
@@ -115,10 +118,10 @@ pub(super) fn check_declarations(
     file: &FileDescriptorProto,
     extensions: &mut ExtensionNumbers,
 ) -> Result<(), String> {
-    check_scope(file.package(), &file.message_type, &file.enum_type, &file.extension, extensions)
+    check_scope_declarations(file.package(), &file.message_type, &file.enum_type, &file.extension, extensions)
 }
 
-fn check_scope(
+fn check_scope_declarations(
     scope: &str,
     messages: &[DescriptorProto],
     enums: &[EnumDescriptorProto],
@@ -142,7 +145,7 @@ fn check_scope(
     }
     for declaration in enums {
         let ranges = declaration.reserved_range.iter().map(|range| (range.start(), range.end()));
-        check_ranges(declaration.name(), ranges.collect())?;
+        check_number_ranges(declaration.name(), ranges.collect())?;
     }
     for message in messages {
         let name =
@@ -159,16 +162,24 @@ fn check_scope(
         }
         let reserved = message.reserved_range.iter().map(|range| (range.start(), range.end() - 1));
         let extendable = message.extension_range.iter().map(|range| (range.start(), range.end() - 1));
-        check_ranges(&name, reserved.chain(extendable).collect())?;
-        check_scope(&name, &message.nested_type, &message.enum_type, &message.extension, extensions)?;
+        check_number_ranges(&name, reserved.chain(extendable).collect())?;
+        check_scope_declarations(
+            &name,
+            &message.nested_type,
+            &message.enum_type,
+            &message.extension,
+            extensions,
+        )?;
     }
     Ok(())
 }
 
 /// Checks the inclusive ranges of the message or enum `name`.
-fn check_ranges(name: &str, mut ranges: Vec<(i32, i32)>) -> Result<(), String> {
-    if ranges.len() > MAX_RANGES {
-        return Err(format!("{name} has more than {MAX_RANGES} reserved and extension ranges; merge them"));
+fn check_number_ranges(name: &str, mut ranges: Vec<(i32, i32)>) -> Result<(), String> {
+    if ranges.len() > MAX_NUMBER_RANGES_PER_TYPE {
+        return Err(format!(
+            "{name} has more than {MAX_NUMBER_RANGES_PER_TYPE} reserved and extension ranges; merge them"
+        ));
     }
     ranges.sort_unstable();
     let mut previous_end = None;

@@ -15,7 +15,7 @@ use prost::Message as _;
 use prost_reflect::MessageDescriptor;
 
 use self::compile::CompiledFile;
-use self::print::Order;
+use self::print::DeclarationOrder;
 use self::validate::Validator;
 use crate::error::{Incompatibility, SchemaError, Violation};
 use crate::source::Dependency;
@@ -29,7 +29,7 @@ pub(crate) struct ProtobufSchema {
 
 impl ProtobufSchema {
     pub(crate) fn parse(text: &str, dependencies: &[Dependency<'_>]) -> Result<Self, SchemaError> {
-        let compiled = compile::compile(text, dependencies)?;
+        let compiled = compile::compile_proto_schema(text, dependencies)?;
         Ok(Self { validator: Validator::new(&compiled.file), compiled })
     }
 
@@ -38,11 +38,11 @@ impl ProtobufSchema {
     }
 
     pub(crate) fn identity(&self) -> String {
-        print::print(&self.compiled.descriptor(), Order::Declared).text
+        print::print_proto_source(&self.compiled.descriptor(), DeclarationOrder::Original).text
     }
 
     pub(crate) fn normalized(&self) -> String {
-        print::print(&self.compiled.descriptor(), Order::Sorted).text
+        print::print_proto_source(&self.compiled.descriptor(), DeclarationOrder::Sorted).text
     }
 
     pub(crate) fn serialized(&self) -> String {
@@ -60,12 +60,12 @@ impl ProtobufSchema {
     }
 
     pub(crate) fn incompatibilities_with_writer(&self, writer: &Self) -> Vec<Incompatibility> {
-        compatibility::check(&self.compiled.file, &writer.compiled.file)
+        compatibility::find_incompatibilities(&self.compiled.file, &writer.compiled.file)
     }
 
     /// Returns the fields and enum values of this schema that use a number that `previous` reserves.
-    pub(crate) fn reused_numbers(&self, previous: &Self) -> Vec<Incompatibility> {
-        compatibility::reused_numbers(&self.compiled.file, &previous.compiled.file)
+    pub(crate) fn reused_reserved_numbers(&self, previous: &Self) -> Vec<Incompatibility> {
+        compatibility::find_reused_reserved_numbers(&self.compiled.file, &previous.compiled.file)
     }
 
     pub(crate) fn validate(&self, indexes: &[u32], body: &[u8]) -> Result<(), Violation> {
@@ -74,11 +74,11 @@ impl ProtobufSchema {
 
     pub(crate) fn to_json(&self, indexes: &[u32], body: &[u8]) -> Result<String, Violation> {
         self.validate(indexes, body)?;
-        json::decode(self.validator.message(indexes)?, body)
+        json::decode_to_json(self.validator.message_descriptor(indexes)?, body)
     }
 
     pub(crate) fn encode_json(&self, indexes: &[u32], json: &str) -> Result<Vec<u8>, Violation> {
-        let body = json::encode(self.validator.message(indexes)?, json)?;
+        let body = json::encode_from_json(self.validator.message_descriptor(indexes)?, json)?;
         self.validate(indexes, &body)?;
         Ok(body)
     }

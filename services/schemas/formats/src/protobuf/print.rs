@@ -14,36 +14,36 @@ const MAX_FIELD_NUMBER: i32 = 536_870_911;
 
 /// The order of the declarations whose order has no meaning.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Order {
-    Declared,
+pub(super) enum DeclarationOrder {
+    Original,
     Sorted,
 }
 
-pub(super) struct Printed {
+pub(super) struct PrintedFile {
     pub text: String,
     /// The number of an option that was left out, because the descriptor's pool does not define it.
-    pub unknown_option: Option<u32>,
+    pub omitted_option_number: Option<u32>,
 }
 
-pub(super) fn print(file: &DynamicMessage, order: Order) -> Printed {
-    let file = Node(file);
-    let package = file.text("package");
+pub(super) fn print_proto_source(file: &DynamicMessage, order: DeclarationOrder) -> PrintedFile {
+    let file = DescriptorNode(file);
+    let package = file.string_field("package");
     let mut printer = Printer {
-        printed: Printed { text: String::new(), unknown_option: None },
+        output: PrintedFile { text: String::new(), omitted_option_number: None },
         order,
-        is_proto3: file.text("syntax") == "proto3",
-        depth: 0,
-        scope: if package.is_empty() { ".".to_owned() } else { format!(".{package}.") },
+        is_proto3: file.string_field("syntax") == "proto3",
+        indent_level: 0,
+        current_scope_name: if package.is_empty() { ".".to_owned() } else { format!(".{package}.") },
     };
-    printer.file(file);
-    printer.printed
+    printer.print_file(file);
+    printer.output
 }
 
 /// A message of `descriptor.proto`. It is dynamic, because generated types drop custom options.
 #[derive(Clone, Copy)]
-struct Node<'a>(&'a DynamicMessage);
+struct DescriptorNode<'a>(&'a DynamicMessage);
 
-impl<'a> Node<'a> {
+impl<'a> DescriptorNode<'a> {
     fn get(self, name: &str) -> Option<&'a Value> {
         match self.0.get_field_by_name(name)? {
             Cow::Borrowed(value) => Some(value),
@@ -52,61 +52,63 @@ impl<'a> Node<'a> {
         }
     }
 
-    fn text(self, name: &str) -> &'a str {
+    fn string_field(self, name: &str) -> &'a str {
         self.get(name).and_then(Value::as_str).unwrap_or_default()
     }
 
     /// Returns an integer or an enum.
-    fn number(self, name: &str) -> i32 {
+    fn int_field(self, name: &str) -> i32 {
         self.get(name).and_then(|value| value.as_i32().or(value.as_enum_number())).unwrap_or_default()
     }
 
-    fn flag(self, name: &str) -> bool {
+    fn bool_field(self, name: &str) -> bool {
         self.get(name).and_then(Value::as_bool).unwrap_or_default()
     }
 
-    fn list(self, name: &str) -> &'a [Value] {
+    fn repeated_field(self, name: &str) -> &'a [Value] {
         self.get(name).and_then(Value::as_list).unwrap_or_default()
     }
 
     fn children(self, name: &str) -> Vec<Self> {
-        self.list(name).iter().filter_map(Value::as_message).map(Node).collect()
+        self.repeated_field(name).iter().filter_map(Value::as_message).map(DescriptorNode).collect()
     }
 
     fn options(self) -> Option<Self> {
-        self.get("options").and_then(Value::as_message).map(Node)
+        self.get("options").and_then(Value::as_message).map(DescriptorNode)
     }
 
     /// Returns the index of a field's oneof, unless that only stands for proto3's `optional`.
     fn oneof_index(self) -> Option<i32> {
-        self.get("oneof_index").and_then(Value::as_i32).filter(|_| !self.flag("proto3_optional"))
+        self.get("oneof_index").and_then(Value::as_i32).filter(|_| !self.bool_field("proto3_optional"))
     }
 
     fn is_group(self) -> bool {
-        self.number("type") == Type::Group as i32
+        self.int_field("type") == Type::Group as i32
     }
 
     fn is_repeated(self) -> bool {
-        self.number("label") == Label::Repeated as i32
+        self.int_field("label") == Label::Repeated as i32
     }
 
     /// Returns whether `map<…>` in this field's place would generate `entry`.
-    fn is_map_of(self, entry: Self) -> bool {
-        let name = camel_case(&format!("_{}", self.text("name"))) + "Entry";
+    fn is_map_field_for(self, entry: Self) -> bool {
+        let name = default_json_name(&format!("_{}", self.string_field("name"))) + "Entry";
         let is_field = |field: &Value, name: &str, number: i32| {
-            field.as_message().map(Node).is_some_and(|field| {
-                field.text("name") == name && field.number("number") == number && !field.is_repeated()
+            field.as_message().map(DescriptorNode).is_some_and(|field| {
+                field.string_field("name") == name
+                    && field.int_field("number") == number
+                    && !field.is_repeated()
             })
         };
         self.is_repeated()
-            && self.text("extendee").is_empty()
-            && entry.text("name") == name
-            && entry.options().is_some_and(|options| options.flag("map_entry"))
-            && matches!(entry.list("field"), [key, value] if is_field(key, "key", 1) && is_field(value, "value", 2))
+            && self.string_field("extendee").is_empty()
+            && entry.string_field("name") == name
+            && entry.options().is_some_and(|options| options.bool_field("map_entry"))
+            && matches!(entry.repeated_field("field"), [key, value] if is_field(key, "key", 1) && is_field(value, "value", 2))
     }
 
     fn type_name(self) -> Cow<'a, str> {
-        match (self.text("type_name"), Type::try_from(self.number("type"))) {
+        match (self.string_field("type_name"), Type::try_from(self.int_field("type"))) {
             ("", Ok(scalar)) => scalar.as_str_name().trim_start_matches("TYPE_").to_ascii_lowercase().into(),
             (name, _) => name.into(),
         }
@@ -114,113 +116,123 @@ impl<'a> Node<'a> {
 }
 
 /// The messages of one scope that are not printed yet.
-struct Messages<'a> {
+struct UnprintedMessages<'a> {
     /// In index order. `None` stands for a map entry or a group, which its field declares.
-    slots: VecDeque<Option<Node<'a>>>,
+    messages_in_index_order: VecDeque<Option<DescriptorNode<'a>>>,
     /// The map entries and groups, by the name of their field.
-    by_field: HashMap<&'a str, Node<'a>>,
+    map_entries_and_groups_by_field: HashMap<&'a str, DescriptorNode<'a>>,
 }
 
-impl<'a> Messages<'a> {
-    fn new(scope: &str, messages: Vec<Node<'a>>, fields: impl Iterator<Item = Node<'a>>) -> Self {
-        let indexes: HashMap<&str, usize> =
-            messages.iter().enumerate().map(|(index, message)| (message.text("name"), index)).collect();
-        let mut slots: VecDeque<_> = messages.into_iter().map(Some).collect();
-        let mut by_field = HashMap::new();
+impl<'a> UnprintedMessages<'a> {
+    fn new(
+        scope: &str,
+        messages: Vec<DescriptorNode<'a>>,
+        fields: impl Iterator<Item = DescriptorNode<'a>>,
+    ) -> Self {
+        let indexes: HashMap<&str, usize> = messages
+            .iter()
+            .enumerate()
+            .map(|(index, message)| (message.string_field("name"), index))
+            .collect();
+        let mut messages_in_index_order: VecDeque<_> = messages.into_iter().map(Some).collect();
+        let mut map_entries_and_groups_by_field = HashMap::new();
         for field in fields {
-            let name = field.text("type_name");
+            let name = field.string_field("type_name");
             if let Some(&index) = indexes.get(name.strip_prefix(scope).unwrap_or(name))
-                && let Some(message) =
-                    slots[index].take_if(|message| field.is_group() || field.is_map_of(*message))
+                && let Some(message) = messages_in_index_order[index]
+                    .take_if(|message| field.is_group() || field.is_map_field_for(*message))
             {
-                by_field.insert(field.text("name"), message);
+                map_entries_and_groups_by_field.insert(field.string_field("name"), message);
             }
         }
-        Self { slots, by_field }
+        Self { messages_in_index_order, map_entries_and_groups_by_field }
     }
 }
 
 struct Printer {
-    printed: Printed,
-    order: Order,
+    output: PrintedFile,
+    order: DeclarationOrder,
     is_proto3: bool,
-    depth: usize,
+    indent_level: usize,
     /// The full name of the current message or package, with a dot at each end.
-    scope: String,
+    current_scope_name: String,
 }
 
 impl Printer {
-    fn line(&mut self, line: &str) {
-        self.printed.text.extend(std::iter::repeat_n("  ", self.depth).chain([line, "\n"]));
+    fn print_line(&mut self, line: &str) {
+        self.output.text.extend(std::iter::repeat_n("  ", self.indent_level).chain([line, "\n"]));
     }
 
-    fn blank_line(&mut self) {
-        let text = &mut self.printed.text;
+    fn print_blank_line(&mut self) {
+        let text = &mut self.output.text;
         if !text.ends_with("\n\n") && !text.ends_with("{\n") {
             text.push('\n');
         }
     }
 
-    fn block(&mut self, head: &str, body: impl FnOnce(&mut Self)) {
-        self.line(&format!("{head} {{"));
-        self.depth += 1;
+    fn print_block(&mut self, head: &str, body: impl FnOnce(&mut Self)) {
+        self.print_line(&format!("{head} {{"));
+        self.indent_level += 1;
         body(self);
-        self.depth -= 1;
-        self.line("}");
+        self.indent_level -= 1;
+        self.print_line("}");
     }
 
-    fn ordered<T, K: Ord>(&self, mut items: Vec<T>, key: impl FnMut(&T) -> K) -> Vec<T> {
-        if self.order == Order::Sorted {
+    fn in_print_order<T, K: Ord>(&self, mut items: Vec<T>, key: impl FnMut(&T) -> K) -> Vec<T> {
+        if self.order == DeclarationOrder::Sorted {
             items.sort_by_cached_key(key);
         }
         items
     }
 
-    fn file(&mut self, file: Node<'_>) {
-        let syntax = Some(file.text("syntax")).filter(|syntax| !syntax.is_empty()).unwrap_or("proto2");
-        self.line(&format!("syntax = {};", quote(syntax)));
-        if !file.text("package").is_empty() {
-            self.line(&format!("package {};", file.text("package")));
+    fn print_file(&mut self, file: DescriptorNode<'_>) {
+        let syntax =
+            Some(file.string_field("syntax")).filter(|syntax| !syntax.is_empty()).unwrap_or("proto2");
+        self.print_line(&format!("syntax = {};", string_literal(syntax)));
+        if !file.string_field("package").is_empty() {
+            self.print_line(&format!("package {};", file.string_field("package")));
         }
-        let indexes =
-            |name: &str| -> HashSet<i32> { file.list(name).iter().filter_map(Value::as_i32).collect() };
+        let indexes = |name: &str| -> HashSet<i32> {
+            file.repeated_field(name).iter().filter_map(Value::as_i32).collect()
+        };
         let (public, weak) = (indexes("public_dependency"), indexes("weak_dependency"));
         let imports: Vec<(&str, i32)> =
-            file.list("dependency").iter().filter_map(Value::as_str).zip(0..).collect();
+            file.repeated_field("dependency").iter().filter_map(Value::as_str).zip(0..).collect();
         if !imports.is_empty() {
-            self.blank_line();
+            self.print_blank_line();
         }
-        for (path, index) in self.ordered(imports, |import| import.0) {
+        for (path, index) in self.in_print_order(imports, |import| import.0) {
             let kind = match (public.contains(&index), weak.contains(&index)) {
                 (true, _) => "public ",
                 (_, true) => "weak ",
                 _ => "",
             };
-            self.line(&format!("import {kind}{};", quote(path)));
+            self.print_line(&format!("import {kind}{};", string_literal(path)));
         }
-        if !self.options(file).is_empty() {
-            self.blank_line();
-            self.option_statements(file);
+        if !self.format_options(file).is_empty() {
+            self.print_blank_line();
+            self.print_option_statements(file);
         }
-        self.declarations(file, "message_type");
-        for service in self.ordered(file.children("service"), |service| service.text("name")) {
-            self.service(service);
+        self.print_declarations(file, "message_type");
+        for service in self.in_print_order(file.children("service"), |service| service.string_field("name")) {
+            self.print_service(service);
         }
     }
 
     /// Prints the fields, extensions, messages and enums of a file or a message.
-    fn declarations(&mut self, parent: Node<'_>, messages_field: &str) {
-        let fields = self.ordered(parent.children("field"), |field| field.number("number"));
-        let extensions = self
-            .ordered(parent.children("extension"), |field| (field.text("extendee"), field.number("number")));
-        let mut messages = Messages::new(
-            &self.scope,
+    fn print_declarations(&mut self, parent: DescriptorNode<'_>, messages_field: &str) {
+        let fields = self.in_print_order(parent.children("field"), |field| field.int_field("number"));
+        let extensions = self.in_print_order(parent.children("extension"), |field| {
+            (field.string_field("extendee"), field.int_field("number"))
+        });
+        let mut messages = UnprintedMessages::new(
+            &self.current_scope_name,
             parent.children(messages_field),
             fields.iter().chain(&extensions).copied(),
         );
 
         let oneofs = parent.children("oneof_decl");
-        let mut members: HashMap<i32, Vec<Node<'_>>> = HashMap::new();
+        let mut members: HashMap<i32, Vec<DescriptorNode<'_>>> = HashMap::new();
         for field in &fields {
             if let Some(index) = field.oneof_index() {
                 members.entry(index).or_default().push(*field);
@@ -228,173 +240,207 @@ impl Printer {
         }
         for field in fields {
             let Some(index) = field.oneof_index() else {
-                self.messages_before(&[field], &mut messages);
-                self.field(field, &mut messages);
+                self.print_preceding_messages(&[field], &mut messages);
+                self.print_field(field, &mut messages);
                 continue;
             };
             let Some(members) = members.remove(&index) else { continue };
             let oneof = usize::try_from(index).ok().and_then(|index| oneofs.get(index)).copied();
-            self.messages_before(&members, &mut messages);
-            self.block(&format!("oneof {}", oneof.map_or("", |oneof| oneof.text("name"))), |printer| {
-                if let Some(oneof) = oneof {
-                    printer.option_statements(oneof);
-                }
-                for member in members {
-                    printer.field(member, &mut messages);
-                }
-            });
+            self.print_preceding_messages(&members, &mut messages);
+            self.print_block(
+                &format!("oneof {}", oneof.map_or("", |oneof| oneof.string_field("name"))),
+                |printer| {
+                    if let Some(oneof) = oneof {
+                        printer.print_option_statements(oneof);
+                    }
+                    for member in members {
+                        printer.print_field(member, &mut messages);
+                    }
+                },
+            );
         }
         for extension in extensions {
-            self.messages_before(&[extension], &mut messages);
-            self.blank_line();
-            let head = format!("extend {}", extension.text("extendee"));
-            self.block(&head, |printer| printer.field(extension, &mut messages));
+            self.print_preceding_messages(&[extension], &mut messages);
+            self.print_blank_line();
+            let head = format!("extend {}", extension.string_field("extendee"));
+            self.print_block(&head, |printer| printer.print_field(extension, &mut messages));
         }
-        for message in messages.slots.into_iter().flatten() {
-            self.message(message);
+        for message in messages.messages_in_index_order.into_iter().flatten() {
+            self.print_message(message);
         }
-        for declaration in self.ordered(parent.children("enum_type"), |declaration| declaration.text("name"))
+        for declaration in
+            self.in_print_order(parent.children("enum_type"), |declaration| declaration.string_field("name"))
         {
-            self.enumeration(declaration);
+            self.print_enum(declaration);
         }
     }
 
     /// If one of `fields` declares a message, prints the messages whose indexes are lower.
-    fn messages_before(&mut self, fields: &[Node<'_>], messages: &mut Messages<'_>) {
-        if fields.iter().any(|field| messages.by_field.contains_key(field.text("name"))) {
-            while let Some(&Some(message)) = messages.slots.front() {
-                messages.slots.pop_front();
-                self.message(message);
+    fn print_preceding_messages(
+        &mut self,
+        fields: &[DescriptorNode<'_>],
+        messages: &mut UnprintedMessages<'_>,
+    ) {
+        if fields
+            .iter()
+            .any(|field| messages.map_entries_and_groups_by_field.contains_key(field.string_field("name")))
+        {
+            while let Some(&Some(message)) = messages.messages_in_index_order.front() {
+                messages.messages_in_index_order.pop_front();
+                self.print_message(message);
             }
         }
     }
 
-    fn message(&mut self, message: Node<'_>) {
-        self.blank_line();
-        self.message_block(&format!("message {}", message.text("name")), message);
+    fn print_message(&mut self, message: DescriptorNode<'_>) {
+        self.print_blank_line();
+        self.print_message_block(&format!("message {}", message.string_field("name")), message);
     }
 
-    fn message_block(&mut self, head: &str, message: Node<'_>) {
-        let outer_scope = self.scope.len();
-        self.scope.extend([message.text("name"), "."]);
-        self.block(head, |printer| {
-            printer.option_statements(message);
-            printer.reserved(message, 1, MAX_FIELD_NUMBER);
-            for range in printer.ordered(message.children("extension_range"), |range| range.number("start")) {
-                let end = range_end(range.number("end").saturating_sub(1), MAX_FIELD_NUMBER);
-                let options = bracketed(&printer.options(range));
-                printer.line(&format!("extensions {} to {end}{options};", range.number("start")));
+    fn print_message_block(&mut self, head: &str, message: DescriptorNode<'_>) {
+        let outer_scope = self.current_scope_name.len();
+        self.current_scope_name.extend([message.string_field("name"), "."]);
+        self.print_block(head, |printer| {
+            printer.print_option_statements(message);
+            printer.print_reserved(message, 1, MAX_FIELD_NUMBER);
+            for range in
+                printer.in_print_order(message.children("extension_range"), |range| range.int_field("start"))
+            {
+                let end = format_range_end(range.int_field("end").saturating_sub(1), MAX_FIELD_NUMBER);
+                let options = format_bracketed_options(&printer.format_options(range));
+                printer.print_line(&format!("extensions {} to {end}{options};", range.int_field("start")));
             }
-            printer.declarations(message, "nested_type");
+            printer.print_declarations(message, "nested_type");
         });
-        self.scope.truncate(outer_scope);
+        self.current_scope_name.truncate(outer_scope);
     }
 
     /// Prints reserved numbers and names. `excess` is 1 if the ranges exclude their end.
-    fn reserved(&mut self, parent: Node<'_>, excess: i32, max: i32) {
-        for range in self.ordered(parent.children("reserved_range"), |range| range.number("start")) {
-            match (range.number("start"), range.number("end").saturating_sub(excess)) {
-                (start, end) if start == end => self.line(&format!("reserved {start};")),
-                (start, end) => self.line(&format!("reserved {start} to {};", range_end(end, max))),
+    fn print_reserved(&mut self, parent: DescriptorNode<'_>, excess: i32, max: i32) {
+        for range in self.in_print_order(parent.children("reserved_range"), |range| range.int_field("start"))
+        {
+            match (range.int_field("start"), range.int_field("end").saturating_sub(excess)) {
+                (start, end) if start == end => self.print_line(&format!("reserved {start};")),
+                (start, end) => {
+                    self.print_line(&format!("reserved {start} to {};", format_range_end(end, max)))
+                }
             }
         }
-        let names: Vec<&str> = parent.list("reserved_name").iter().filter_map(Value::as_str).collect();
-        for name in self.ordered(names, |name| *name) {
-            self.line(&format!("reserved {};", quote(name)));
+        let names: Vec<&str> =
+            parent.repeated_field("reserved_name").iter().filter_map(Value::as_str).collect();
+        for name in self.in_print_order(names, |name| *name) {
+            self.print_line(&format!("reserved {};", string_literal(name)));
         }
     }
 
-    fn field(&mut self, field: Node<'_>, messages: &mut Messages<'_>) {
-        let (name, number) = (field.text("name"), field.number("number"));
+    fn print_field(&mut self, field: DescriptorNode<'_>, messages: &mut UnprintedMessages<'_>) {
+        let (name, number) = (field.string_field("name"), field.int_field("number"));
         let label = if field.is_repeated() {
             "repeated "
-        } else if field.number("label") == Label::Required as i32 {
+        } else if field.int_field("label") == Label::Required as i32 {
             "required "
-        } else if field.flag("proto3_optional") || (!self.is_proto3 && field.oneof_index().is_none()) {
+        } else if field.bool_field("proto3_optional") || (!self.is_proto3 && field.oneof_index().is_none()) {
             "optional "
         } else {
             ""
         };
         let mut options = Vec::new();
         if let Some(default) = field.get("default_value").and_then(Value::as_str) {
-            options.push(format!("default = {}", default_literal(field, default)));
+            options.push(format!("default = {}", default_value_literal(field, default)));
         }
         if let Some(json_name) = field.get("json_name").and_then(Value::as_str)
-            && json_name != camel_case(name)
+            && json_name != default_json_name(name)
         {
-            options.push(format!("json_name = {}", quote(json_name)));
+            options.push(format!("json_name = {}", string_literal(json_name)));
         }
-        options.extend(self.options(field));
-        let tail = format!(" = {number}{}", bracketed(&options));
+        options.extend(self.format_options(field));
+        let tail = format!(" = {number}{}", format_bracketed_options(&options));
 
-        let Some(message) = messages.by_field.remove(name) else {
-            self.line(&format!("{label}{} {name}{tail};", field.type_name()));
+        let Some(message) = messages.map_entries_and_groups_by_field.remove(name) else {
+            self.print_line(&format!("{label}{} {name}{tail};", field.type_name()));
             return;
         };
-        if matches!(messages.slots.front(), Some(None)) {
-            messages.slots.pop_front();
+        if matches!(messages.messages_in_index_order.front(), Some(None)) {
+            messages.messages_in_index_order.pop_front();
         }
         if field.is_group() {
-            self.message_block(&format!("{label}group {}{tail}", message.text("name")), message);
+            self.print_message_block(
+                &format!("{label}group {}{tail}", message.string_field("name")),
+                message,
+            );
         } else {
-            let types: Vec<_> = message.children("field").into_iter().map(Node::type_name).collect();
-            self.line(&format!("map<{}> {name}{tail};", types.join(", ")));
+            let types: Vec<_> =
+                message.children("field").into_iter().map(DescriptorNode::type_name).collect();
+            self.print_line(&format!("map<{}> {name}{tail};", types.join(", ")));
         }
     }
 
-    fn enumeration(&mut self, declaration: Node<'_>) {
-        self.blank_line();
-        self.block(&format!("enum {}", declaration.text("name")), |printer| {
-            printer.option_statements(declaration);
-            printer.reserved(declaration, 0, i32::MAX);
+    fn print_enum(&mut self, declaration: DescriptorNode<'_>) {
+        self.print_blank_line();
+        self.print_block(&format!("enum {}", declaration.string_field("name")), |printer| {
+            printer.print_option_statements(declaration);
+            printer.print_reserved(declaration, 0, i32::MAX);
             let values: Vec<_> = declaration.children("value").into_iter().enumerate().collect();
             // The first value is the default, so it keeps its place.
-            for (_, value) in printer.ordered(values, |(index, value)| (*index > 0, value.number("number"))) {
-                let options = bracketed(&printer.options(value));
-                printer.line(&format!("{} = {}{options};", value.text("name"), value.number("number")));
+            for (_, value) in
+                printer.in_print_order(values, |(index, value)| (*index > 0, value.int_field("number")))
+            {
+                let options = format_bracketed_options(&printer.format_options(value));
+                printer.print_line(&format!(
+                    "{} = {}{options};",
+                    value.string_field("name"),
+                    value.int_field("number")
+                ));
             }
         });
     }
 
-    fn service(&mut self, service: Node<'_>) {
-        self.blank_line();
-        self.block(&format!("service {}", service.text("name")), |printer| {
-            printer.option_statements(service);
-            for method in printer.ordered(service.children("method"), |method| method.text("name")) {
-                let stream = |flag: &str| if method.flag(flag) { "stream " } else { "" };
+    fn print_service(&mut self, service: DescriptorNode<'_>) {
+        self.print_blank_line();
+        self.print_block(&format!("service {}", service.string_field("name")), |printer| {
+            printer.print_option_statements(service);
+            for method in
+                printer.in_print_order(service.children("method"), |method| method.string_field("name"))
+            {
+                let stream = |flag: &str| if method.bool_field(flag) { "stream " } else { "" };
                 let head = format!(
                     "rpc {}({}{}) returns ({}{})",
-                    method.text("name"),
+                    method.string_field("name"),
                     stream("client_streaming"),
-                    method.text("input_type"),
+                    method.string_field("input_type"),
                     stream("server_streaming"),
-                    method.text("output_type")
+                    method.string_field("output_type")
                 );
-                if printer.options(method).is_empty() {
-                    printer.line(&format!("{head};"));
+                if printer.format_options(method).is_empty() {
+                    printer.print_line(&format!("{head};"));
                 } else {
-                    printer.block(&head, |printer| printer.option_statements(method));
+                    printer.print_block(&head, |printer| printer.print_option_statements(method));
                 }
             }
         });
     }
 
-    fn option_statements(&mut self, parent: Node<'_>) {
-        for option in self.options(parent) {
-            self.line(&format!("option {option};"));
+    fn print_option_statements(&mut self, parent: DescriptorNode<'_>) {
+        for option in self.format_options(parent) {
+            self.print_line(&format!("option {option};"));
         }
     }
 
     /// Returns the options of a declaration, each as `name = value`.
-    fn options(&mut self, parent: Node<'_>) -> Vec<String> {
-        let options = parent.options().map(|options| self.assignments(options.0, ["(.", ")"], " = "));
+    fn format_options(&mut self, parent: DescriptorNode<'_>) -> Vec<String> {
+        let options = parent.options().map(|options| self.format_assignments(options.0, ["(.", ")"], " = "));
         options.unwrap_or_default()
     }
 
     /// Returns an assignment for each value in `message`. `brackets` enclose the name of an extension.
-    fn assignments(&mut self, message: &DynamicMessage, brackets: [&str; 2], operator: &str) -> Vec<String> {
+    fn format_assignments(
+        &mut self,
+        message: &DynamicMessage,
+        brackets: [&str; 2],
+        operator: &str,
+    ) -> Vec<String> {
         if let Some(unknown) = message.unknown_fields().next() {
-            self.printed.unknown_option = Some(unknown.number());
+            self.output.omitted_option_number = Some(unknown.number());
         }
         let fields = message.fields().map(|(field, value)| match field.kind() {
             Kind::Message(group) if field.is_group() => (group.name().to_owned(), field.kind(), value),
@@ -406,30 +452,32 @@ impl Printer {
             .map(|(field, value)| (format!("{open}{}{close}", field.full_name()), field.kind(), value));
         let mut assignments = Vec::new();
         for (name, kind, value) in fields.chain(extensions) {
-            let literals = self.literals(value, &kind);
+            let literals = self.format_literals(value, &kind);
             assignments.extend(literals.into_iter().map(|literal| format!("{name}{operator}{literal}")));
         }
         assignments
     }
 
     /// Returns a value in the text format, or each item of a list or a map.
-    fn literals(&mut self, value: &Value, kind: &Kind) -> Vec<String> {
+    fn format_literals(&mut self, value: &Value, kind: &Kind) -> Vec<String> {
         vec![match value {
-            Value::List(items) => return items.iter().flat_map(|item| self.literals(item, kind)).collect(),
+            Value::List(items) => {
+                return items.iter().flat_map(|item| self.format_literals(item, kind)).collect();
+            }
             Value::Map(map) => {
                 let Some(field) = kind.as_message().and_then(|entry| entry.get_field(2)) else {
                     return Vec::new();
                 };
                 let mut entries = Vec::new();
                 for (key, value) in map {
-                    let key = self.literals(&Value::from(key.clone()), kind).concat();
-                    let value = self.literals(value, &field.kind()).concat();
+                    let key = self.format_literals(&Value::from(key.clone()), kind).concat();
+                    let value = self.format_literals(value, &field.kind()).concat();
                     entries.push(format!("{{ key: {key}, value: {value} }}"));
                 }
                 entries.sort_unstable();
                 return entries;
             }
-            Value::Message(message) => match self.assignments(message, ["[", "]"], ": ").join(", ") {
+            Value::Message(message) => match self.format_assignments(message, ["[", "]"], ": ").join(", ") {
                 fields if fields.is_empty() => "{}".to_owned(),
                 fields => format!("{{ {fields} }}"),
             },
@@ -437,7 +485,7 @@ impl Printer {
                 Some(value) => value.name().to_owned(),
                 None => number.to_string(),
             },
-            Value::String(text) => quote(text),
+            Value::String(text) => string_literal(text),
             Value::Bytes(bytes) => format!("\"{}\"", bytes.escape_ascii()),
             Value::F32(number) => float_literal(number),
             Value::F64(number) => float_literal(number),
@@ -450,9 +498,9 @@ impl Printer {
     }
 }
 
-fn default_literal(field: Node<'_>, default: &str) -> String {
-    let literal = match Type::try_from(field.number("type")) {
-        Ok(Type::String) => Some(quote(default)),
+fn default_value_literal(field: DescriptorNode<'_>, default: &str) -> String {
+    let literal = match Type::try_from(field.int_field("type")) {
+        Ok(Type::String) => Some(string_literal(default)),
         // The descriptor has the bytes in escaped form.
         Ok(Type::Bytes) => Some(format!("\"{default}\"")),
         Ok(Type::Float) => default.parse::<f32>().ok().map(float_literal),
@@ -467,15 +515,15 @@ fn float_literal(number: impl std::fmt::Debug) -> String {
     format!("{number:?}").to_ascii_lowercase()
 }
 
-fn range_end(end: i32, max: i32) -> String {
+fn format_range_end(end: i32, max: i32) -> String {
     if end >= max { "max".to_owned() } else { end.to_string() }
 }
 
-fn bracketed(options: &[String]) -> String {
+fn format_bracketed_options(options: &[String]) -> String {
     if options.is_empty() { String::new() } else { format!(" [{}]", options.join(", ")) }
 }
 
-fn quote(text: &str) -> String {
+fn string_literal(text: &str) -> String {
     let mut quoted = String::from('"');
     for character in text.chars() {
         if character.is_ascii() || character.is_control() {
@@ -488,7 +536,7 @@ fn quote(text: &str) -> String {
 }
 
 /// Returns the default JSON name of the field `name`.
-fn camel_case(name: &str) -> String {
+fn default_json_name(name: &str) -> String {
     let mut result = String::new();
     let mut follows_underscore = false;
     for character in name.chars() {

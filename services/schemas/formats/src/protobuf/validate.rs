@@ -8,89 +8,89 @@ use prost::encoding::WireType;
 use prost_reflect::{EnumDescriptor, FileDescriptor, Kind, MessageDescriptor, Syntax};
 
 use crate::error::Violation;
-use crate::source::MAX_DEPTH;
+use crate::source::MAX_NESTING_DEPTH;
 
 /// The violation is boxed so that results are returned in registers.
-type Checked<T> = Result<T, Box<Violation>>;
+type ProtobufValidationResult<T> = Result<T, Box<Violation>>;
 
 #[derive(Debug, Default)]
 pub(super) struct Validator {
     /// The file's messages, and all messages that their fields use.
-    messages: Vec<Message>,
+    messages: Vec<MessageRules>,
     /// The positions in `messages` of the file's top-level messages.
-    top_level: Vec<usize>,
+    top_level_message_indexes: Vec<usize>,
     /// The sorted numbers of each proto2 enum. A proto3 enum accepts every number.
-    closed_enums: Vec<Vec<i32>>,
+    closed_enum_numbers: Vec<Vec<i32>>,
 }
 
 #[derive(Debug)]
-struct Message {
+struct MessageRules {
     descriptor: MessageDescriptor,
     /// Sorted by number. Includes extensions.
-    fields: Vec<Field>,
-    required_fields: usize,
+    fields: Vec<FieldRule>,
+    required_field_count: usize,
     /// The positions of the nested messages.
-    nested: Vec<usize>,
+    nested_message_indexes: Vec<usize>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Field {
+struct FieldRule {
     number: u32,
     wire_type: WireType,
-    content: Content,
+    constraint: ValueConstraint,
     is_repeated: bool,
     /// The position among the message's required fields.
-    required_index: Option<u32>,
+    index_among_required_fields: Option<u32>,
 }
 
 /// What a value must satisfy in addition to its wire type.
 #[derive(Clone, Copy, Debug)]
-enum Content {
-    Any,
+enum ValueConstraint {
+    Unconstrained,
     Utf8,
     ClosedEnum(usize),
     Message(usize),
 }
 
 /// The positions of the messages and enums in a [`Validator`] that is being built, by full name.
-type Positions = HashMap<String, usize>;
+type TypeIndexByName = HashMap<String, usize>;
 
 impl Validator {
     pub fn new(file: &FileDescriptor) -> Self {
-        let (mut validator, mut positions) = (Self::default(), Positions::new());
-        validator.top_level =
+        let (mut validator, mut positions) = (Self::default(), TypeIndexByName::new());
+        validator.top_level_message_indexes =
             file.messages().map(|message| validator.add_message(message, &mut positions)).collect();
         // Filling a table appends the messages that it uses.
         let mut position = 0;
         while position < validator.messages.len() {
-            validator.fill_table(position, &mut positions);
+            validator.fill_message_rules(position, &mut positions);
             position += 1;
         }
         validator
     }
 
-    fn add_message(&mut self, descriptor: MessageDescriptor, positions: &mut Positions) -> usize {
+    fn add_message(&mut self, descriptor: MessageDescriptor, positions: &mut TypeIndexByName) -> usize {
         *positions.entry(descriptor.full_name().to_owned()).or_insert_with(|| {
-            self.messages.push(Message {
+            self.messages.push(MessageRules {
                 descriptor,
                 fields: Vec::new(),
-                required_fields: 0,
-                nested: Vec::new(),
+                required_field_count: 0,
+                nested_message_indexes: Vec::new(),
             });
             self.messages.len() - 1
         })
     }
 
-    fn add_closed_enum(&mut self, descriptor: &EnumDescriptor, positions: &mut Positions) -> usize {
+    fn add_closed_enum(&mut self, descriptor: &EnumDescriptor, positions: &mut TypeIndexByName) -> usize {
         *positions.entry(descriptor.full_name().to_owned()).or_insert_with(|| {
             let mut numbers: Vec<i32> = descriptor.values().map(|value| value.number()).collect();
             numbers.sort_unstable();
-            self.closed_enums.push(numbers);
-            self.closed_enums.len() - 1
+            self.closed_enum_numbers.push(numbers);
+            self.closed_enum_numbers.len() - 1
         })
     }
 
-    fn fill_table(&mut self, position: usize, positions: &mut Positions) {
+    fn fill_message_rules(&mut self, position: usize, positions: &mut TypeIndexByName) {
         let descriptor = self.messages[position].descriptor.clone();
         let declared = descriptor.fields().map(|field| {
             (
@@ -107,64 +107,74 @@ impl Validator {
         let (mut fields, mut required_fields) = (Vec::new(), 0);
         for (number, kind, is_group, is_repeated, is_required) in declared.chain(extensions) {
             let wire_type = if is_group { WireType::StartGroup } else { kind.wire_type() };
-            let content = match kind {
-                Kind::String => Content::Utf8,
-                Kind::Message(message) => Content::Message(self.add_message(message, positions)),
+            let constraint = match kind {
+                Kind::String => ValueConstraint::Utf8,
+                Kind::Message(message) => ValueConstraint::Message(self.add_message(message, positions)),
                 Kind::Enum(values) if values.parent_file().syntax() == Syntax::Proto2 => {
-                    Content::ClosedEnum(self.add_closed_enum(&values, positions))
+                    ValueConstraint::ClosedEnum(self.add_closed_enum(&values, positions))
                 }
-                _ => Content::Any,
+                _ => ValueConstraint::Unconstrained,
             };
-            let required_index = is_required.then_some(required_fields);
+            let index_among_required_fields = is_required.then_some(required_fields);
             required_fields += u32::from(is_required);
-            fields.push(Field { number, wire_type, content, is_repeated, required_index });
+            fields.push(FieldRule {
+                number,
+                wire_type,
+                constraint,
+                is_repeated,
+                index_among_required_fields,
+            });
         }
         fields.sort_unstable_by_key(|field| field.number);
-        let nested =
+        let nested_message_indexes =
             descriptor.child_messages().map(|message| self.add_message(message, positions)).collect();
-        self.messages[position] =
-            Message { descriptor, fields, required_fields: required_fields as usize, nested };
+        self.messages[position] = MessageRules {
+            descriptor,
+            fields,
+            required_field_count: required_fields as usize,
+            nested_message_indexes,
+        };
     }
 
     /// Returns the message that a payload's indexes name.
-    pub fn message(&self, indexes: &[u32]) -> Result<&MessageDescriptor, Violation> {
-        Ok(&self.table(indexes)?.descriptor)
+    pub fn message_descriptor(&self, indexes: &[u32]) -> Result<&MessageDescriptor, Violation> {
+        Ok(&self.message_rules(indexes)?.descriptor)
     }
 
-    fn table(&self, indexes: &[u32]) -> Result<&Message, Violation> {
+    fn message_rules(&self, indexes: &[u32]) -> Result<&MessageRules, Violation> {
         let unknown = || Violation::new("expected the message indexes to name a message of the schema");
-        let (mut candidates, mut found) = (&self.top_level, None);
+        let (mut candidates, mut found) = (&self.top_level_message_indexes, None);
         for index in indexes {
             let message = &self.messages[*candidates.get(*index as usize).ok_or_else(unknown)?];
-            (candidates, found) = (&message.nested, Some(message));
+            (candidates, found) = (&message.nested_message_indexes, Some(message));
         }
         found.ok_or_else(unknown)
     }
 
     pub fn validate(&self, indexes: &[u32], mut body: &[u8]) -> Result<(), Violation> {
-        self.check_message(self.table(indexes)?, &mut body, None, 1).map_err(|violation| *violation)
+        self.check_message(self.message_rules(indexes)?, &mut body, None, 1).map_err(|violation| *violation)
     }
 
     /// Reads fields up to the end of `input`, or up to the end of the group with the number `group`.
     fn check_message(
         &self,
-        message: &Message,
+        message: &MessageRules,
         input: &mut &[u8],
         group: Option<u32>,
         depth: usize,
-    ) -> Checked<()> {
-        if depth > MAX_DEPTH {
-            return Err(Box::new(too_deep()));
+    ) -> ProtobufValidationResult<()> {
+        if depth > MAX_NESTING_DEPTH {
+            return Err(Box::new(too_deep_violation()));
         }
         let (mut one_word, mut many_words) = ([0_u64], Vec::new());
-        let present: &mut [u64] = if message.required_fields <= 64 {
+        let present: &mut [u64] = if message.required_field_count <= 64 {
             &mut one_word
         } else {
-            many_words.resize(message.required_fields.div_ceil(64), 0);
+            many_words.resize(message.required_field_count.div_ceil(64), 0);
             &mut many_words
         };
         let start = *input;
-        while let Some((number, wire_type)) = next_field(input, group)? {
+        while let Some((number, wire_type)) = read_field_tag(input, group)? {
             let Some(field) = message.field(number) else {
                 skip_value(input, number, wire_type, depth)?;
                 continue;
@@ -172,19 +182,21 @@ impl Validator {
             let remaining = input.len();
             if let Err(violation) = self.check_value(field, wire_type, input, depth) {
                 let before = &start[..start.len() - remaining];
-                return Err(Box::new(message.locate(*violation, field, wire_type, before)));
+                return Err(Box::new(message.add_field_to_violation(*violation, field, wire_type, before)));
             }
-            if let Some(index) = field.required_index {
+            if let Some(index) = field.index_among_required_fields {
                 present[index as usize / 64] |= 1 << (index % 64);
             }
         }
-        if message.required_fields > 0 {
+        if message.required_field_count > 0 {
             let is_absent = |index: u32| present[index as usize / 64] & (1 << (index % 64)) == 0;
             if let Some(field) =
-                message.fields.iter().find(|field| field.required_index.is_some_and(is_absent))
+                message.fields.iter().find(|field| field.index_among_required_fields.is_some_and(is_absent))
             {
                 let violation = Violation::new("expected a value, because the field is required");
-                return Err(Box::new(violation.in_field(&message.describe(field.number).0)));
+                return Err(Box::new(
+                    violation.prepend_field_to_path(&message.field_name_and_type(field.number).0),
+                ));
             }
         }
         Ok(())
@@ -193,50 +205,58 @@ impl Validator {
     #[inline(always)]
     fn check_value(
         &self,
-        field: &Field,
+        field: &FieldRule,
         wire_type: WireType,
         input: &mut &[u8],
         depth: usize,
-    ) -> Checked<()> {
+    ) -> ProtobufValidationResult<()> {
         if wire_type != field.wire_type {
             return self.check_packed(field, wire_type, input);
         }
-        match (field.content, wire_type) {
+        match (field.constraint, wire_type) {
             (_, WireType::Varint) => self.check_varint(field, input),
-            (Content::Utf8, _) => {
-                let text = read_delimited(input)?;
+            (ValueConstraint::Utf8, _) => {
+                let text = read_length_delimited(input)?;
                 let is_valid = text.is_ascii() || str::from_utf8(text).is_ok();
-                if is_valid { Ok(()) } else { Err(invalid("expected a string in UTF-8")) }
+                if is_valid { Ok(()) } else { Err(boxed_violation("expected a string in UTF-8")) }
             }
-            (Content::Message(position), WireType::StartGroup) => {
+            (ValueConstraint::Message(position), WireType::StartGroup) => {
                 self.check_message(&self.messages[position], input, Some(field.number), depth + 1)
             }
-            (Content::Message(position), _) => {
-                self.check_message(&self.messages[position], &mut read_delimited(input)?, None, depth + 1)
-            }
+            (ValueConstraint::Message(position), _) => self.check_message(
+                &self.messages[position],
+                &mut read_length_delimited(input)?,
+                None,
+                depth + 1,
+            ),
             _ => skip_value(input, field.number, wire_type, depth),
         }
     }
 
     #[inline]
-    fn check_varint(&self, field: &Field, input: &mut &[u8]) -> Checked<()> {
+    fn check_varint(&self, field: &FieldRule, input: &mut &[u8]) -> ProtobufValidationResult<()> {
         let value = read_varint(input)?;
-        match field.content {
-            Content::ClosedEnum(position)
-                if self.closed_enums[position].binary_search(&(value as i32)).is_err() =>
+        match field.constraint {
+            ValueConstraint::ClosedEnum(position)
+                if self.closed_enum_numbers[position].binary_search(&(value as i32)).is_err() =>
             {
-                Err(invalid("expected a number that the enum defines"))
+                Err(boxed_violation("expected a number that the enum defines"))
             }
             _ => Ok(()),
         }
     }
 
     /// Checks a value whose wire type is not the field's. Only a packed list may have another one.
-    fn check_packed(&self, field: &Field, wire_type: WireType, input: &mut &[u8]) -> Checked<()> {
+    fn check_packed(
+        &self,
+        field: &FieldRule,
+        wire_type: WireType,
+        input: &mut &[u8],
+    ) -> ProtobufValidationResult<()> {
         let is_packed = field.is_repeated && wire_type == WireType::LengthDelimited;
         let item_bytes = match field.wire_type {
             WireType::Varint if is_packed => {
-                let mut items = read_delimited(input)?;
+                let mut items = read_length_delimited(input)?;
                 while !items.is_empty() {
                     self.check_varint(field, &mut items)?;
                 }
@@ -246,20 +266,20 @@ impl Validator {
             WireType::SixtyFourBit if is_packed => 8,
             expected => {
                 let (expected, found) = (wire_type_name(expected), wire_type_name(wire_type));
-                return Err(invalid(&format!("expected wire type {expected}, found {found}")));
+                return Err(boxed_violation(&format!("expected wire type {expected}, found {found}")));
             }
         };
-        if read_delimited(input)?.len().is_multiple_of(item_bytes) {
+        if read_length_delimited(input)?.len().is_multiple_of(item_bytes) {
             Ok(())
         } else {
-            Err(invalid(&format!("expected a packed list of {item_bytes}-byte values")))
+            Err(boxed_violation(&format!("expected a packed list of {item_bytes}-byte values")))
         }
     }
 }
 
-impl Message {
+impl MessageRules {
     #[inline]
-    fn field(&self, number: u32) -> Option<&Field> {
+    fn field(&self, number: u32) -> Option<&FieldRule> {
         // Most messages number their fields from 1 without gaps.
         self.fields.get(number as usize - 1).filter(|field| field.number == number).or_else(|| {
             let index = self.fields.binary_search_by_key(&number, |field| field.number).ok()?;
@@ -268,7 +288,7 @@ impl Message {
     }
 
     /// Returns the name and the type of a field or an extension.
-    fn describe(&self, number: u32) -> (String, Option<Kind>) {
+    fn field_name_and_type(&self, number: u32) -> (String, Option<Kind>) {
         match (self.descriptor.get_field(number), self.descriptor.get_extension(number)) {
             (Some(field), _) => (field.name().to_owned(), Some(field.kind())),
             (_, Some(extension)) => (extension.json_name().to_owned(), Some(extension.kind())),
@@ -278,76 +298,84 @@ impl Message {
 
     /// Adds a field to the path of a violation. `before` is the message up to the field's invalid value.
     #[cold]
-    fn locate(
+    fn add_field_to_violation(
         &self,
         mut violation: Violation,
-        field: &Field,
+        field: &FieldRule,
         wire_type: WireType,
         mut before: &[u8],
     ) -> Violation {
-        let (name, kind) = self.describe(field.number);
+        let (name, kind) = self.field_name_and_type(field.number);
         let may_be_packed = field.is_repeated && wire_type == WireType::LengthDelimited;
         if let Some(kind) = kind.filter(|_| wire_type != field.wire_type && !may_be_packed) {
             violation.reason += &format!("; the field's type is {kind:?}");
         }
         if field.is_repeated && wire_type == field.wire_type {
             let mut index = 0;
-            while let Ok(Some((number, wire_type))) = next_field(&mut before, None)
+            while let Ok(Some((number, wire_type))) = read_field_tag(&mut before, None)
                 && skip_value(&mut before, number, wire_type, 0).is_ok()
             {
                 index += usize::from(number == field.number);
             }
-            violation = violation.in_item(index);
+            violation = violation.prepend_index_to_path(index);
         }
-        violation.in_field(&name)
+        violation.prepend_field_to_path(&name)
     }
 }
 
 /// Reads the number and the wire type of the next field. Returns `None` at the end of the message or of `group`.
 #[inline(always)]
-fn next_field(input: &mut &[u8], group: Option<u32>) -> Checked<Option<(u32, WireType)>> {
+fn read_field_tag(
+    input: &mut &[u8],
+    group: Option<u32>,
+) -> ProtobufValidationResult<Option<(u32, WireType)>> {
     if input.is_empty() && group.is_none() {
         return Ok(None);
     }
     let tag = u32::try_from(read_varint(input)?).unwrap_or(0);
     let number = tag >> 3;
     let wire_type = match tag & 7 {
-        _ if number == 0 => return Err(invalid("expected a field number from 1 to 536870911")),
+        _ if number == 0 => return Err(boxed_violation("expected a field number from 1 to 536870911")),
         0 => WireType::Varint,
         1 => WireType::SixtyFourBit,
         2 => WireType::LengthDelimited,
         3 => WireType::StartGroup,
         4 if group == Some(number) => return Ok(None),
         5 => WireType::ThirtyTwoBit,
-        _ => return Err(invalid("expected the tag of a Protobuf field")),
+        _ => return Err(boxed_violation("expected the tag of a Protobuf field")),
     };
     Ok(Some((number, wire_type)))
 }
 
 /// Reads a value, and checks only that it is complete.
 #[inline(always)]
-fn skip_value(input: &mut &[u8], number: u32, wire_type: WireType, depth: usize) -> Checked<()> {
+fn skip_value(
+    input: &mut &[u8],
+    number: u32,
+    wire_type: WireType,
+    depth: usize,
+) -> ProtobufValidationResult<()> {
     match wire_type {
         WireType::Varint => read_varint(input).map(drop),
         WireType::SixtyFourBit => read_bytes(input, 8).map(drop),
         WireType::ThirtyTwoBit => read_bytes(input, 4).map(drop),
-        WireType::LengthDelimited => read_delimited(input).map(drop),
+        WireType::LengthDelimited => read_length_delimited(input).map(drop),
         WireType::StartGroup | WireType::EndGroup => skip_group(input, number, depth + 1),
     }
 }
 
-fn skip_group(input: &mut &[u8], group: u32, depth: usize) -> Checked<()> {
-    if depth > MAX_DEPTH {
-        return Err(Box::new(too_deep()));
+fn skip_group(input: &mut &[u8], group: u32, depth: usize) -> ProtobufValidationResult<()> {
+    if depth > MAX_NESTING_DEPTH {
+        return Err(Box::new(too_deep_violation()));
     }
-    while let Some((number, wire_type)) = next_field(input, Some(group))? {
+    while let Some((number, wire_type)) = read_field_tag(input, Some(group))? {
         skip_value(input, number, wire_type, depth)?;
     }
     Ok(())
 }
 
 #[inline(always)]
-fn read_varint(input: &mut &[u8]) -> Checked<u64> {
+fn read_varint(input: &mut &[u8]) -> ProtobufValidationResult<u64> {
     let bytes = *input;
     if let [byte @ 0..0x80, rest @ ..] = bytes {
         *input = rest;
@@ -356,7 +384,7 @@ fn read_varint(input: &mut &[u8]) -> Checked<u64> {
     let mut value = 0;
     for (index, byte) in bytes.iter().enumerate() {
         if index == 9 && *byte > 1 {
-            return Err(invalid("expected a varint of at most 64 bits"));
+            return Err(boxed_violation("expected a varint of at most 64 bits"));
         }
         value |= u64::from(byte & 0x7f) << (7 * index);
         if *byte < 0x80 {
@@ -364,18 +392,18 @@ fn read_varint(input: &mut &[u8]) -> Checked<u64> {
             return Ok(value);
         }
     }
-    Err(truncated())
+    Err(truncated_violation())
 }
 
 #[inline(always)]
-fn read_delimited<'a>(input: &mut &'a [u8]) -> Checked<&'a [u8]> {
+fn read_length_delimited<'a>(input: &mut &'a [u8]) -> ProtobufValidationResult<&'a [u8]> {
     let length = usize::try_from(read_varint(input)?).unwrap_or(usize::MAX);
     read_bytes(input, length)
 }
 
 #[inline]
-fn read_bytes<'a>(input: &mut &'a [u8], length: usize) -> Checked<&'a [u8]> {
-    let (bytes, rest) = input.split_at_checked(length).ok_or_else(truncated)?;
+fn read_bytes<'a>(input: &mut &'a [u8], length: usize) -> ProtobufValidationResult<&'a [u8]> {
+    let (bytes, rest) = input.split_at_checked(length).ok_or_else(truncated_violation)?;
     *input = rest;
     Ok(bytes)
 }
@@ -393,16 +421,16 @@ fn wire_type_name(wire_type: WireType) -> &'static str {
 }
 
 #[cold]
-fn invalid(reason: &str) -> Box<Violation> {
+fn boxed_violation(reason: &str) -> Box<Violation> {
     Box::new(Violation::new(reason))
 }
 
 #[cold]
-fn truncated() -> Box<Violation> {
-    invalid("expected more bytes; the payload is truncated")
+fn truncated_violation() -> Box<Violation> {
+    boxed_violation("expected more bytes; the payload is truncated")
 }
 
 #[cold]
-pub(super) fn too_deep() -> Violation {
-    Violation::new(format!("expected at most {MAX_DEPTH} levels of nesting"))
+pub(super) fn too_deep_violation() -> Violation {
+    Violation::new(format!("expected at most {MAX_NESTING_DEPTH} levels of nesting"))
 }

@@ -8,7 +8,7 @@ use axum::body::Body;
 use axum::http::{HeaderMap, Request};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use meridian_registry_rest::{RestApi, Session};
+use meridian_registry_rest::{AuthenticatedSession, RestApi};
 use meridian_wire::{ApiError, Message, Reason, Rpc, v1};
 use serde_json::{Value, json};
 
@@ -18,7 +18,7 @@ type ExpectedCall = (&'static str, Vec<u8>, Result<Vec<u8>, ApiError>);
 #[derive(Clone, Default)]
 struct Script(Arc<Mutex<VecDeque<ExpectedCall>>>);
 
-impl Session for Script {
+impl AuthenticatedSession for Script {
     async fn call<R: Rpc>(&self, request: R) -> Result<R::Response, ApiError> {
         let (path, expected, response) = self.0.lock().unwrap().pop_front().expect(R::PATH);
         assert_eq!(R::PATH, path);

@@ -17,7 +17,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::super::region::parse_cursor;
 use super::super::stream::ORIGIN;
-use super::{FakeService, unsupported};
+use super::{FakeService, unimplemented_error};
 use crate::StartFrom;
 
 const RESPONSE_QUEUE_LEN: usize = 16;
@@ -31,7 +31,7 @@ impl EventService for FakeService {
     type SubscribeStream = ResponseStream<v1::SubscribeResponse>;
 
     async fn publish(&self, _: Request<v1::PublishRequest>) -> Result<Response<v1::PublishResponse>, Status> {
-        unsupported("encode batches; use a Publisher")
+        unimplemented_error("encode batches; use a Publisher")
     }
 
     async fn publish_batches(
@@ -44,7 +44,7 @@ impl EventService for FakeService {
             let (result, partitions) = region.with_state(|state, now| {
                 let result = state.publish(&request, now);
                 let stream = state.stream(request.stream.as_ref());
-                (result, stream.map_or(0, |stream| stream.partitions()))
+                (result, stream.map_or(0, |stream| stream.partition_count()))
             });
             let result = Some(result.map_or_else(|error| Outcome::Error(error.into()), Outcome::Published));
             Ok::<_, Status>(v1::PublishBatchesResponse { request_id: request.request_id, result, partitions })
@@ -56,7 +56,7 @@ impl EventService for FakeService {
         &self,
         _: Request<v1::InitProducerRequest>,
     ) -> Result<Response<v1::InitProducerResponse>, Status> {
-        let id = self.0.with_state(|state, _| state.new_producer());
+        let id = self.0.with_state(|state, _| state.allocate_producer_id());
         Ok(Response::new(v1::InitProducerResponse { id, epoch: 0 }))
     }
 
@@ -85,7 +85,7 @@ impl EventService for FakeService {
         };
         let (start_cursor, partitions) = self.0.with_state(|state, _| {
             let stream = state.stream_with_id(start.stream.as_ref(), start.stream_id)?;
-            Ok::<_, ApiError>((stream.start_cursor(&from)?, stream.partitions()))
+            Ok::<_, ApiError>((stream.start_cursor(&from)?, stream.partition_count()))
         })?;
         let started_message = v1::SubscribeStarted {
             stream_id: start_cursor.stream.0,
@@ -105,7 +105,7 @@ impl EventService for FakeService {
     }
 
     async fn read(&self, _: Request<v1::SubscribeStart>) -> Result<Response<Self::ReadStream>, Status> {
-        unsupported("support reads without flow control; use a Consumer")
+        unimplemented_error("support reads without flow control; use a Consumer")
     }
 
     async fn latest(
@@ -115,7 +115,7 @@ impl EventService for FakeService {
         let stream_ref = request.into_inner().stream;
         let (end_cursor, partitions) = self.0.with_state(|state, _| {
             let stream = state.stream(stream_ref.as_ref())?;
-            Ok::<_, ApiError>((stream.end_cursor(), stream.partitions()))
+            Ok::<_, ApiError>((stream.end_cursor(), stream.partition_count()))
         })?;
         Ok(Response::new(v1::LatestResponse {
             stream_id: end_cursor.stream.0,
@@ -130,12 +130,12 @@ impl EventService for FakeService {
         &self,
         _: Request<v1::AwaitDurableRequest>,
     ) -> Result<Response<v1::AwaitDurableResponse>, Status> {
-        unsupported("support multiple regions")
+        unimplemented_error("support multiple regions")
     }
 }
 
 /// Returns whether every event of the batch is older than `time_ms`.
-fn is_before(batch: &v1::Batch, time_ms: u64) -> bool {
+fn is_batch_older_than(batch: &v1::Batch, time_ms: u64) -> bool {
     BatchView::new(&batch.batch).is_ok_and(|view| view.max_timestamp().unsigned_abs() < time_ms)
 }
 
@@ -149,7 +149,7 @@ async fn serve_subscription(
 ) -> Option<()> {
     let send_message =
         async |message| response_tx.send(Ok(v1::SubscribeResponse { response: Some(message) })).await.ok();
-    let mut change_rx = service.0.subscribe();
+    let mut change_rx = service.0.watch_changes();
     let mut credit_bytes = start.credit_bytes as i64;
     let mut last_reported_cursor: Option<Cursor> = None;
     send_message(Message::Started(started_message)).await?;
@@ -163,7 +163,7 @@ async fn serve_subscription(
                 (stream.id() == next.stream).then(|| stream.next_batch(&mut next, &start.only_partitions))
             })?;
             let Some(batch) = batch else { break };
-            if start.not_before_ms.is_some_and(|time| is_before(&batch, time)) {
+            if start.not_before_ms.is_some_and(|time| is_batch_older_than(&batch, time)) {
                 let (first, next) = (batch.first_wanted, batch.base_offset + u64::from(batch.events));
                 send_message(Message::Skipped(v1::Skipped { lane: batch.lane, first, next })).await?;
                 continue;

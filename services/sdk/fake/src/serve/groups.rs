@@ -4,7 +4,7 @@ use meridian_wire::v1;
 use meridian_wire::v1::group_service_server::GroupService;
 use tonic::{Request, Response, Status};
 
-use super::super::group::events_between;
+use super::super::group::count_events_between;
 use super::super::region::PollResult;
 use super::FakeService;
 
@@ -85,8 +85,8 @@ impl GroupService for FakeService {
         let (previous_cursor, new_cursor) =
             self.0.with_state(|state, now| state.reset_group(&request, now))?;
         Ok(Response::new(v1::ResetGroupResponse {
-            again: events_between(&new_cursor, &previous_cursor, None),
-            skipped: events_between(&previous_cursor, &new_cursor, None),
+            again: count_events_between(&new_cursor, &previous_cursor, None),
+            skipped: count_events_between(&previous_cursor, &new_cursor, None),
             before: previous_cursor.to_bytes().into(),
             after: new_cursor.to_bytes().into(),
         }))

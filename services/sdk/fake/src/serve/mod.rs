@@ -15,6 +15,6 @@ use super::region::Region;
 #[derive(Clone)]
 pub(super) struct FakeService(pub(super) Arc<Region>);
 
-fn unsupported<T>(action: &str) -> Result<T, Status> {
+fn unimplemented_error<T>(action: &str) -> Result<T, Status> {
     Err(Status::unimplemented(format!("the fake bus does not {action}")))
 }

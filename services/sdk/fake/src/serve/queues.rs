@@ -67,7 +67,7 @@ impl QueueService for FakeService {
             state.with_queue((stream.as_ref(), &group), now, |queue| {
                 let lease_validity = settlements
                     .into_iter()
-                    .map(|settlement| !simulates_lease_loss && queue.settle(settlement, now));
+                    .map(|settlement| !simulates_lease_loss && queue.apply_lease_outcome(settlement, now));
                 let lease_lost_error = || {
                     ApiError::new(Reason::LeaseLost, "the lease has expired or was already settled").into()
                 };
@@ -104,7 +104,7 @@ impl QueueService for FakeService {
         })?;
         let response = self.0.with_state(|state, now| {
             let queue_ref = (stream.as_ref(), group.as_str());
-            state.with_queue(queue_ref, now, |queue| queue.explain(lane, Offset(offset), now))
+            state.with_queue(queue_ref, now, |queue| queue.describe_event(lane, Offset(offset), now))
         })?;
         Ok(Response::new(response))
     }

@@ -4,10 +4,10 @@ use meridian_wire::v1;
 use meridian_wire::v1::stream_service_server::StreamService;
 use tonic::{Request, Response, Status};
 
-use super::{FakeService, unsupported};
+use super::{FakeService, unimplemented_error};
 
 /// The page size of list calls when test hooks are installed. It is small so that tests exercise paging.
-const TEST_PAGE_SIZE: usize = 2;
+const PAGE_SIZE_WITH_TEST_HOOKS: usize = 2;
 
 #[tonic::async_trait]
 impl StreamService for FakeService {
@@ -46,8 +46,11 @@ impl StreamService for FakeService {
             state.streams.values().map(|stream| stream.metadata.clone()).filter(matches_name_filter).collect()
         });
         let stream_count = streams.len();
-        let page_size =
-            if self.0.with_state(|state, _| state.hooks.is_some()) { TEST_PAGE_SIZE } else { stream_count };
+        let page_size = if self.0.with_state(|state, _| state.test_hooks.is_some()) {
+            PAGE_SIZE_WITH_TEST_HOOKS
+        } else {
+            stream_count
+        };
         let page_start: usize = page_token.parse().unwrap_or(0);
         let page_end = page_start + page_size;
         let next_page_token = if page_end < stream_count { page_end.to_string() } else { String::new() };
@@ -82,7 +85,7 @@ impl StreamService for FakeService {
         if is_recorded_by_hooks {
             Ok(Response::new(v1::TrimStreamResponse {}))
         } else {
-            unsupported("trim streams")
+            unimplemented_error("trim streams")
         }
     }
 
@@ -90,13 +93,13 @@ impl StreamService for FakeService {
         &self,
         _: Request<v1::ListDeletionsRequest>,
     ) -> Result<Response<v1::ListDeletionsResponse>, Status> {
-        unsupported("track stream deletions")
+        unimplemented_error("track stream deletions")
     }
 
     async fn settle_deletion(
         &self,
         _: Request<v1::SettleDeletionRequest>,
     ) -> Result<Response<v1::SettleDeletionResponse>, Status> {
-        unsupported("track stream deletions")
+        unimplemented_error("track stream deletions")
     }
 }

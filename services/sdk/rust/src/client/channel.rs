@@ -8,24 +8,24 @@ use tonic::body::Body;
 use tonic::codegen::{Service, StdError, http};
 use tonic::{Code, Status, transport};
 
-use super::cluster_pin::ClusterPin;
-use super::dial::{ConnectErrorSlot, LazyConnection, TLS_REQUIRED_MESSAGE};
+use super::cluster_pin::PinnedBootstrapId;
+use super::dial::{LazyConnection, SharedConnectError, TLS_REQUIRED_MESSAGE};
 
 /// A transport channel and the credentials sent on it.
 #[derive(Clone)]
 pub(crate) struct Channel {
     connection: LazyConnection,
     authorization: Option<http::HeaderValue>,
-    cluster_pin: ClusterPin,
+    pinned_bootstrap_id: PinnedBootstrapId,
 }
 
 impl Channel {
     pub(super) fn new(
         connection: LazyConnection,
         authorization: Option<http::HeaderValue>,
-        cluster_pin: ClusterPin,
+        pinned_bootstrap_id: PinnedBootstrapId,
     ) -> Self {
-        Self { connection, authorization, cluster_pin }
+        Self { connection, authorization, pinned_bootstrap_id }
     }
 
     /// Returns the `Authorization` header sent on this channel.
@@ -42,8 +42,8 @@ impl Channel {
 /// The pending response of a call on a [`Channel`].
 pub(crate) struct ResponseFuture {
     inner: <transport::Channel as Service<http::Request<Body>>>::Future,
-    connect_error: ConnectErrorSlot,
-    cluster_pin: ClusterPin,
+    connect_error: SharedConnectError,
+    pinned_bootstrap_id: PinnedBootstrapId,
 }
 
 impl Future for ResponseFuture {
@@ -53,14 +53,14 @@ impl Future for ResponseFuture {
         let result = ready!(Pin::new(&mut self.inner).poll(context));
         let result = result.map_err(|error| explain_transport_error(error, &self.connect_error));
         Poll::Ready(result.and_then(|response| {
-            self.cluster_pin.check_and_pin(response.headers())?;
+            self.pinned_bootstrap_id.check_and_pin(response.headers())?;
             Ok(response)
         }))
     }
 }
 
 /// Replaces a generic "transport error" with its cause, if known.
-fn explain_transport_error(error: transport::Error, connect_error: &ConnectErrorSlot) -> StdError {
+fn explain_transport_error(error: transport::Error, connect_error: &SharedConnectError) -> StdError {
     let status = Status::from_error(error.into());
     // tonic reports HTTP/2's INADEQUATE_SECURITY as `PermissionDenied`, which here means that the port requires TLS.
     if status.code() == Code::PermissionDenied {
@@ -88,12 +88,12 @@ impl Service<http::Request<Body>> for Channel {
         if let Some(authorization) = &self.authorization {
             request.headers_mut().insert(http::header::AUTHORIZATION, authorization.clone());
         }
-        self.cluster_pin.add_bootstrap_id_header(request.headers_mut());
+        self.pinned_bootstrap_id.add_bootstrap_id_header(request.headers_mut());
         let result = self.connection.transport.call(request);
         ResponseFuture {
             inner: result,
             connect_error: self.connection.connect_error.clone(),
-            cluster_pin: self.cluster_pin.clone(),
+            pinned_bootstrap_id: self.pinned_bootstrap_id.clone(),
         }
     }
 }

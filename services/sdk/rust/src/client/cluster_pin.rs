@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use meridian_wire::{BOOTSTRAP_ID_KEY, is_split_brain};
+use meridian_wire::{BOOTSTRAP_ID_KEY, are_conflicting_bootstrap_ids};
 use parking_lot::Mutex;
 use tonic::Status;
 use tonic::codegen::http::{HeaderMap, HeaderValue};
@@ -11,9 +11,9 @@ use tonic::codegen::http::{HeaderMap, HeaderValue};
 /// The bootstrap ID that a client first received, which all its connections then require. The ID distinguishes clusters
 /// that have the same UUID but were bootstrapped separately (split brain).
 #[derive(Clone, Default)]
-pub(crate) struct ClusterPin(Arc<Mutex<Option<HeaderValue>>>);
+pub(crate) struct PinnedBootstrapId(Arc<Mutex<Option<HeaderValue>>>);
 
-impl ClusterPin {
+impl PinnedBootstrapId {
     /// Adds the pinned bootstrap ID to a request, so that a node rejects the request if its cluster was bootstrapped
     /// separately (split brain).
     pub(super) fn add_bootstrap_id_header(&self, request: &mut HeaderMap) {
@@ -27,10 +27,9 @@ impl ClusterPin {
     pub(super) fn check_and_pin(&self, response: &HeaderMap) -> Result<(), Status> {
         let Some(received_id) = response.get(BOOTSTRAP_ID_KEY) else { return Ok(()) };
         let mut pinned_id = self.0.lock();
-        if pinned_id
-            .as_ref()
-            .is_some_and(|pinned_id| is_split_brain(pinned_id.as_bytes(), received_id.as_bytes()))
-        {
+        if pinned_id.as_ref().is_some_and(|pinned_id| {
+            are_conflicting_bootstrap_ids(pinned_id.as_bytes(), received_id.as_bytes())
+        }) {
             return Err(Status::unavailable(
                 "split brain: this node and the node contacted earlier belong to two clusters that were \
                  bootstrapped separately with the same UUID",
@@ -47,7 +46,7 @@ mod tests {
 
     #[test]
     fn rejects_second_bootstrap_but_accepts_other_cluster() {
-        let pin = ClusterPin::default();
+        let pin = PinnedBootstrapId::default();
         let simulate_response = |value: &'static str| {
             let (mut response, mut request) = (HeaderMap::new(), HeaderMap::new());
             response.insert(BOOTSTRAP_ID_KEY, HeaderValue::from_static(value));

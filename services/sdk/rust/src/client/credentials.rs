@@ -8,34 +8,38 @@ use tokio::time::Instant;
 use tonic::codegen::http::HeaderValue;
 
 use crate::ApiKeyError;
-use crate::api_key::{parse_bearer, read_secret};
+use crate::api_key::{parse_api_key_or_jwt, read_secret};
 
 /// How often the source of the credentials is read again.
 const KEY_RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
-type Source = dyn Fn() -> Result<String, ApiKeyError> + Send + Sync;
+type SecretLoader = dyn Fn() -> Result<String, ApiKeyError> + Send + Sync;
 
 /// The current `Authorization` header, and its source.
 #[derive(Clone, Default)]
 pub(super) struct Credentials {
     auth_header: Option<HeaderValue>,
-    source: Option<Arc<Source>>,
+    secret_loader: Option<Arc<SecretLoader>>,
     next_reload_at: Option<Instant>,
     /// Whether the last reload failed, so that the warning is logged only once.
-    is_invalid: bool,
+    last_reload_failed: bool,
 }
 
 impl Credentials {
     /// Uses the key or token that `source` returns. The first call is made when it is needed.
     pub fn from_source(source: impl Fn() -> String + Send + Sync + 'static) -> Self {
-        Self { source: Some(Arc::new(move || Ok(source()))), ..Self::default() }
+        Self { secret_loader: Some(Arc::new(move || Ok(source()))), ..Self::default() }
     }
 
     /// Uses the key or token in a file, which must be valid now.
     pub fn from_file(path: &Path) -> Result<Self, ApiKeyError> {
         let path = path.to_owned();
-        let read = move || read_secret(&path, parse_bearer);
-        Ok(Self { auth_header: bearer_header(&read()?), source: Some(Arc::new(read)), ..Self::default() })
+        let read = move || read_secret(&path, parse_api_key_or_jwt);
+        Ok(Self {
+            auth_header: bearer_header(&read()?),
+            secret_loader: Some(Arc::new(read)),
+            ..Self::default()
+        })
     }
 
     /// Returns the `Authorization` header, reloading it if that is due.
@@ -53,13 +57,13 @@ impl Credentials {
     }
 
     fn reload(&mut self) {
-        let Some(source) = &self.source else { return };
+        let Some(source) = &self.secret_loader else { return };
         self.next_reload_at = Some(Instant::now() + KEY_RELOAD_INTERVAL);
         match source() {
-            Ok(secret) => (self.auth_header, self.is_invalid) = (bearer_header(&secret), false),
+            Ok(secret) => (self.auth_header, self.last_reload_failed) = (bearer_header(&secret), false),
             // Keep the previous key, because the file may be only partly written.
             Err(error) => {
-                if !std::mem::replace(&mut self.is_invalid, true) {
+                if !std::mem::replace(&mut self.last_reload_failed, true) {
                     tracing::warn!(%error, "failed to reload the API key; using the previous key");
                 }
             }

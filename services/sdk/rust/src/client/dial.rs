@@ -33,16 +33,16 @@ const TCP_USER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The client's TLS configuration. The system's root CAs are loaded on first use.
 #[derive(Clone, Default)]
-pub(super) struct LazyTls(Arc<Mutex<Option<ClientTls>>>);
+pub(super) struct LazyTlsConfig(Arc<Mutex<Option<ClientTls>>>);
 
-impl LazyTls {
+impl LazyTlsConfig {
     /// Loads the certificate files named in `options`.
     pub fn new(options: &TlsOptions) -> Result<Self, CertificateError> {
         let tls = ClientTls::read(options.files.clone())?;
         Ok(Self(Arc::new(Mutex::new(Some(tls)))))
     }
 
-    fn client(&self) -> Result<ClientTls, TlsError> {
+    fn client_tls(&self) -> Result<ClientTls, TlsError> {
         let mut cached_tls = self.0.lock();
         match &*cached_tls {
             Some(tls) => Ok(tls.clone()),
@@ -53,19 +53,19 @@ impl LazyTls {
 
 /// The known cause, if any, of failing connections to a node.
 #[derive(Clone, Default)]
-pub(super) struct ConnectErrorSlot(Arc<Mutex<Option<ConnectError>>>);
+pub(super) struct SharedConnectError(Arc<Mutex<Option<ConnectError>>>);
 
-impl ConnectErrorSlot {
+impl SharedConnectError {
     /// Records why connecting failed. The error is cleared when a connection succeeds, or when a later TCP connect
     /// fails.
     pub fn record_error(&self, message: impl Into<String>) {
-        *self.0.lock() = Some(ConnectError { advice: message.into(), is_client_cert: false });
+        *self.0.lock() = Some(ConnectError { message: message.into(), is_client_cert_error: false });
     }
 
     fn record_tls_error(&self, error: &TlsError) {
         *self.0.lock() = Some(ConnectError {
-            advice: describe_tls_error(error),
-            is_client_cert: error.is_local_certificate_error(),
+            message: describe_tls_error(error),
+            is_client_cert_error: error.is_local_certificate_error(),
         });
     }
 
@@ -83,14 +83,14 @@ impl ConnectErrorSlot {
 #[derive(Clone)]
 pub(super) struct LazyConnection {
     pub transport: transport::Channel,
-    pub connect_error: ConnectErrorSlot,
+    pub connect_error: SharedConnectError,
 }
 
 impl LazyConnection {
     pub fn new(
         endpoint: &Endpoint,
-        (tls, in_process): (&LazyTls, Option<&InProcessConnector>),
-        connect_error: &ConnectErrorSlot,
+        (tls, in_process): (&LazyTlsConfig, Option<&InProcessConnector>),
+        connect_error: &SharedConnectError,
     ) -> Self {
         let connect_error = connect_error.clone();
         if let Some(in_process) = in_process {
@@ -114,12 +114,12 @@ impl LazyConnection {
 
 struct Connector {
     tcp_connector: HttpConnector,
-    tls: LazyTls,
-    connect_error: ConnectErrorSlot,
+    tls: LazyTlsConfig,
+    connect_error: SharedConnectError,
 }
 
 impl Service<Uri> for Connector {
-    type Response = TokioIo<DiagnosingStream>;
+    type Response = TokioIo<MisconfigurationDetectingStream>;
     type Error = StdError;
     type Future = BoxFuture<'static, Result<Self::Response, StdError>>;
 
@@ -135,13 +135,13 @@ impl Service<Uri> for Connector {
         let connect_future = async move {
             let tcp = tcp.await.inspect_err(|_| connect_error.clear())?.into_inner();
             let stream = if is_tls {
-                let handshake = async { tls.client()?.connect(tcp, &ServerIdentity::Host(host)).await };
+                let handshake = async { tls.client_tls()?.connect(tcp, &ServerIdentity::Host(host)).await };
                 handshake.await.inspect_err(|error| connect_error.record_tls_error(error))?
             } else {
                 MaybeTlsStream::plain(tcp)
             };
             connect_error.clear();
-            Ok(TokioIo::new(DiagnosingStream { stream, connect_error, has_read_bytes: false }))
+            Ok(TokioIo::new(MisconfigurationDetectingStream { stream, connect_error, has_read_bytes: false }))
         };
         connect_future.boxed()
     }
@@ -161,9 +161,9 @@ fn describe_tls_error(error: &TlsError) -> String {
 }
 
 /// A stream that inspects its first bytes and its errors to diagnose misconfiguration.
-struct DiagnosingStream {
+struct MisconfigurationDetectingStream {
     stream: MaybeTlsStream<TcpStream>,
-    connect_error: ConnectErrorSlot,
+    connect_error: SharedConnectError,
     has_read_bytes: bool,
 }
 
@@ -184,7 +184,7 @@ fn diagnose_first_bytes(first_bytes: &[u8]) -> Option<&'static str> {
 pub(super) const TLS_REQUIRED_MESSAGE: &str =
     "this port requires TLS, but the client connected in plaintext; use https://";
 
-impl DiagnosingStream {
+impl MisconfigurationDetectingStream {
     fn record_io_error(&self, io_error: &io::Error) {
         let error = io_error.get_ref().and_then(|inner| inner.downcast_ref::<TlsError>());
         if let Some(error) = error {
@@ -193,7 +193,7 @@ impl DiagnosingStream {
     }
 }
 
-impl AsyncRead for DiagnosingStream {
+impl AsyncRead for MisconfigurationDetectingStream {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -213,7 +213,7 @@ impl AsyncRead for DiagnosingStream {
     }
 }
 
-impl AsyncWrite for DiagnosingStream {
+impl AsyncWrite for MisconfigurationDetectingStream {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         let write_result = ready!(Pin::new(&mut this.stream).poll_write(context, bytes));

@@ -15,47 +15,47 @@ use super::nodes::NodeIndex;
 use super::{Client, Inner, cluster_client};
 use crate::fault;
 
-const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
+const MIN_TOPOLOGY_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 /// If a node has not responded after this long, the next one is queried as well.
-const HEDGE_DELAY: Duration = Duration::from_millis(250);
+const DELAY_BEFORE_QUERYING_NEXT_NODE: Duration = Duration::from_millis(250);
 /// Total time allowed for one refresh.
-const REFRESH_TIMEOUT: Duration = Duration::from_secs(5);
+const TOPOLOGY_REFRESH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for probing a discovered address.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+const ADDRESS_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The state of topology refreshes.
 #[derive(Default)]
-pub(super) struct Discovery {
+pub(super) struct DiscoveryState {
     is_refreshing: bool,
     last_refresh_at: Option<Instant>,
     /// Number of refreshes started. Each refresh begins at a different node, because a node that is cut off from its
     /// region has stale information.
-    refresh_count: usize,
+    topology_refresh_count: usize,
 }
 
 /// Marks a refresh as finished when dropped, even if the runtime shuts down first.
-struct RefreshGuard(Arc<Inner>);
+struct TopologyRefreshGuard(Arc<Inner>);
 
-impl Drop for RefreshGuard {
+impl Drop for TopologyRefreshGuard {
     fn drop(&mut self) {
         self.0.discovery.lock().is_refreshing = false;
-        self.0.discovery_version.send_modify(|version| *version += 1);
+        self.0.discovery_update_count.send_modify(|version| *version += 1);
     }
 }
 
 /// Ends an address probe when dropped, even if the runtime shuts down first. The probe counts as failed unless it has
 /// succeeded.
-struct ProbeGuard(Arc<Inner>, NodeIndex);
+struct AddressProbeGuard(Arc<Inner>, NodeIndex);
 
-impl Drop for ProbeGuard {
+impl Drop for AddressProbeGuard {
     fn drop(&mut self) {
         {
             let mut state = self.0.state.lock();
-            if state.nodes.is_being_probed(self.1) {
+            if state.nodes.is_address_being_probed(self.1) {
                 state.mark_failed(self.1);
             }
         }
-        self.0.discovery_version.send_modify(|version| *version += 1);
+        self.0.discovery_update_count.send_modify(|version| *version += 1);
     }
 }
 
@@ -65,7 +65,7 @@ impl Client {
     /// Starts the initial discovery in the background. Returns true if this call started it.
     pub(crate) fn start_discovery(&self) -> bool {
         let is_first_discovery =
-            self.inner.options.discover && self.inner.discovery.lock().refresh_count == 0;
+            self.inner.options.discover && self.inner.discovery.lock().topology_refresh_count == 0;
         if is_first_discovery {
             self.refresh_topology();
         }
@@ -85,17 +85,20 @@ impl Client {
             let now = Instant::now();
             let refresh_at = discovery
                 .last_refresh_at
-                .map_or(now, |last_refresh_at| (last_refresh_at + MIN_REFRESH_INTERVAL).max(now));
+                .map_or(now, |last_refresh_at| (last_refresh_at + MIN_TOPOLOGY_REFRESH_INTERVAL).max(now));
             discovery.is_refreshing = true;
             discovery.last_refresh_at = Some(refresh_at);
-            discovery.refresh_count += 1;
-            (refresh_at, discovery.refresh_count - 1)
+            discovery.topology_refresh_count += 1;
+            (refresh_at, discovery.topology_refresh_count - 1)
         };
-        let guard = RefreshGuard(Arc::clone(&self.inner));
+        let guard = TopologyRefreshGuard(Arc::clone(&self.inner));
         let client = self.clone();
         tokio::spawn(async move {
             tokio::time::sleep_until(refresh_at).await;
-            if tokio::time::timeout(REFRESH_TIMEOUT, client.query_nodes(refresh_index)).await.is_err() {
+            if tokio::time::timeout(TOPOLOGY_REFRESH_TIMEOUT, client.query_topology_from_nodes(refresh_index))
+                .await
+                .is_err()
+            {
                 tracing::debug!(endpoints = client.endpoints(), "failed to discover the shard leaders");
             }
             drop(guard);
@@ -104,7 +107,7 @@ impl Client {
 
     /// Returns a receiver that is notified whenever a refresh or probe ends.
     pub(crate) fn discovery_updates(&self) -> watch::Receiver<u64> {
-        self.inner.discovery_version.subscribe()
+        self.inner.discovery_update_count.subscribe()
     }
 
     /// Briefly waits for the first discovery and for the probes of the leaders' addresses, so that a stream's first
@@ -118,18 +121,18 @@ impl Client {
         // Wait only briefly for the first discovery of the shard leaders. Without it, a batch may go to the wrong
         // node, but that costs just one extra hop.
         if *updates.borrow_and_update() == 0 {
-            let _ = tokio::time::timeout(HEDGE_DELAY, updates.changed()).await;
+            let _ = tokio::time::timeout(DELAY_BEFORE_QUERYING_NEXT_NODE, updates.changed()).await;
         }
         self.partition_targets(stream, partitions);
-        let is_probing = || self.inner.state.lock().nodes.has_active_probe();
+        let is_probing = || self.inner.state.lock().nodes.has_active_address_probe();
         let wait_for_probes = async { while is_probing() && updates.changed().await.is_ok() {} };
-        let _ = tokio::time::timeout(HEDGE_DELAY, wait_for_probes).await;
+        let _ = tokio::time::timeout(DELAY_BEFORE_QUERYING_NEXT_NODE, wait_for_probes).await;
     }
 
     /// Checks in the background that a discovered address reaches the expected node. Behind a port mapping or load
     /// balancer, the address may reach another one. Publishing does not wait for the check.
     pub(super) fn probe_address(&self, node: NodeIndex) {
-        let (client, guard) = (self.clone(), ProbeGuard(Arc::clone(&self.inner), node));
+        let (client, guard) = (self.clone(), AddressProbeGuard(Arc::clone(&self.inner), node));
         tokio::spawn(async move {
             let probe = async {
                 // Use a temporary connection, because most consumers do not need a connection to every node.
@@ -138,8 +141,10 @@ impl Client {
                     cluster_client(channel).get_topology(v1::GetTopologyRequest {}).await?.into_inner(),
                 )
             };
-            let reason = match tokio::time::timeout(PROBE_TIMEOUT, probe).await {
-                Ok(Ok(topology)) if client.inner.state.lock().nodes.matches_identity(node, &topology) => {
+            let reason = match tokio::time::timeout(ADDRESS_PROBE_TIMEOUT, probe).await {
+                Ok(Ok(topology))
+                    if client.inner.state.lock().nodes.is_from_expected_node(node, &topology) =>
+                {
                     client.mark_healthy(node);
                     return drop(guard);
                 }
@@ -151,7 +156,7 @@ impl Client {
         });
     }
 
-    async fn query_nodes(&self, refresh_index: usize) {
+    async fn query_topology_from_nodes(&self, refresh_index: usize) {
         let mut candidates = self.inner.state.lock().nodes.nodes_by_preference(Instant::now());
         let usable_node_count = {
             let state = self.inner.state.lock();
@@ -164,13 +169,15 @@ impl Client {
         loop {
             if let Some(node) = candidates.next() {
                 pending_queries.push((node, Instant::now()));
-                responses.push(self.query_node(node));
+                responses.push(self.query_topology_from_node(node));
             }
-            let response = tokio::time::timeout(HEDGE_DELAY, responses.next()).await;
+            let response = tokio::time::timeout(DELAY_BEFORE_QUERYING_NEXT_NODE, responses.next()).await;
             let Ok(response) = response else { continue };
             let Some((node, result)) = response else { return };
             match result {
-                Ok((topology, _)) if !self.inner.state.lock().nodes.matches_identity(node, &topology) => {
+                Ok((topology, _))
+                    if !self.inner.state.lock().nodes.is_from_expected_node(node, &topology) =>
+                {
                     pending_queries.retain(|(queried_node, _)| *queried_node != node);
                     self.mark_failed(node);
                 }
@@ -178,7 +185,7 @@ impl Client {
                     let options = &self.inner.options;
                     self.inner.state.lock().apply_topology(node, topology, shards.as_ref(), options);
                     pending_queries.retain(|(queried_node, sent_at)| {
-                        *queried_node != node && sent_at.elapsed() >= HEDGE_DELAY
+                        *queried_node != node && sent_at.elapsed() >= DELAY_BEFORE_QUERYING_NEXT_NODE
                     });
                     // Mark as failed the nodes that were queried earlier and have not responded.
                     pending_queries.into_iter().for_each(|(slow_node, _)| self.mark_failed(slow_node));
@@ -193,7 +200,7 @@ impl Client {
         }
     }
 
-    async fn query_node(&self, node: NodeIndex) -> (NodeIndex, TopologyResult) {
+    async fn query_topology_from_node(&self, node: NodeIndex) -> (NodeIndex, TopologyResult) {
         let (mut topology_client, mut shards_client) =
             (cluster_client(self.shared_channel(node)), cluster_client(self.shared_channel(node)));
         let (topology, shards) = futures::join!(

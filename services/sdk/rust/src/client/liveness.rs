@@ -22,7 +22,7 @@ const PING_TIMEOUT: Duration = Duration::from_secs(20);
 /// A node that has sent nothing for this long is probed.
 const IDLE_TIME_BEFORE_PROBE: Duration = Duration::from_secs(5);
 /// How long a node may take to respond to a probe.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+const LIVENESS_PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Configures an endpoint's HTTP/2 pings.
 pub(super) fn configure_keep_alive(endpoint: Endpoint) -> Endpoint {
@@ -43,7 +43,7 @@ pub(crate) struct LivenessMonitor {
 impl LivenessMonitor {
     /// Starts monitoring the node behind `channel`.
     pub(crate) fn new(channel: Channel) -> Self {
-        Self::with_probe(move || probe_node(channel.clone()).boxed())
+        Self::with_probe(move || send_liveness_probe(channel.clone()).boxed())
     }
 
     fn with_probe(send_probe: impl Fn() -> BoxFuture<'static, ()> + Send + 'static) -> Self {
@@ -63,7 +63,7 @@ impl LivenessMonitor {
             }
             let send_probe = &self.send_probe;
             let probe = self.pending_probe.get_or_insert_with(|| {
-                let result = tokio::time::timeout(PROBE_TIMEOUT, send_probe());
+                let result = tokio::time::timeout(LIVENESS_PROBE_TIMEOUT, send_probe());
                 result.map(|result| result.is_ok()).boxed()
             });
             if !probe.await {
@@ -76,7 +76,7 @@ impl LivenessMonitor {
 }
 
 /// Sends a cheap request. Any response, even an error, shows that the node is alive.
-async fn probe_node(channel: Channel) {
+async fn send_liveness_probe(channel: Channel) {
     let _ = cluster_client(channel).get_topology(v1::GetTopologyRequest {}).await;
 }
 
@@ -92,7 +92,7 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
     use tonic::codegen::{Service, http};
 
-    use super::super::dial::{ConnectErrorSlot, LazyConnection};
+    use super::super::dial::{LazyConnection, SharedConnectError};
     use super::*;
 
     const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -146,8 +146,8 @@ mod tests {
         let endpoint = configure_keep_alive(Endpoint::from_static("http://node"));
         let channel = endpoint.connect_with_connector_lazy(OneShotConnector(Some(client_io)));
         let connection =
-            LazyConnection { transport: channel.clone(), connect_error: ConnectErrorSlot::default() };
-        let call = tokio::spawn(probe_node(Channel::new(connection, None, Default::default())));
+            LazyConnection { transport: channel.clone(), connect_error: SharedConnectError::default() };
+        let call = tokio::spawn(send_liveness_probe(Channel::new(connection, None, Default::default())));
         tokio::time::sleep(HOUR).await;
         assert!(!call.is_finished(), "the connection stays");
         let ping_times = std::mem::take(&mut *pings.lock());
@@ -180,7 +180,8 @@ mod tests {
         assert_eq!(probe_count.load(Ordering::Relaxed), 4);
         let elapsed = start.elapsed();
         assert!(
-            (4 * IDLE_TIME_BEFORE_PROBE + PROBE_TIMEOUT..5 * IDLE_TIME_BEFORE_PROBE + PROBE_TIMEOUT)
+            (4 * IDLE_TIME_BEFORE_PROBE + LIVENESS_PROBE_TIMEOUT
+                ..5 * IDLE_TIME_BEFORE_PROBE + LIVENESS_PROBE_TIMEOUT)
                 .contains(&elapsed),
             "{elapsed:?}"
         );

@@ -32,22 +32,24 @@ use tonic::transport::Endpoint;
 use tonic::{Response, Status};
 
 pub(crate) use self::channel::Channel;
-use self::cluster_pin::ClusterPin;
+use self::cluster_pin::PinnedBootstrapId;
 use self::credentials::Credentials;
-use self::dial::{ConnectErrorSlot, LazyConnection, LazyTls};
-use self::discovery::Discovery;
+use self::dial::{LazyConnection, LazyTlsConfig, SharedConnectError};
+use self::discovery::DiscoveryState;
 pub(crate) use self::in_process::InProcessConnector;
 pub(crate) use self::liveness::LivenessMonitor;
 use self::liveness::configure_keep_alive;
 pub(crate) use self::nodes::NodeIndex;
 use self::nodes::NodeTable;
-use self::routes::Routes;
-pub(crate) use self::stubs::{MAX_MESSAGE_BYTES, events, events_with_service, groups, queue_client, streams};
-use self::targeted::ForwardingSupport;
+use self::routes::ShardLeaderCache;
+pub(crate) use self::stubs::{
+    MAX_MESSAGE_BYTES, event_client, event_client_with_service, group_client, queue_client, stream_client,
+};
+use self::targeted::CallForwardingSupport;
 pub(crate) use self::targeted::{ClusterClient, TargetNodes, cluster_client};
 use crate::backoff::Backoff;
 use crate::error::ambiguous_tenant_error;
-use crate::fault::{self, ConnectError, Fault};
+use crate::fault::{self, CallFailure, ConnectError};
 use crate::node_errors::NodeErrors;
 use crate::{
     Admin, ApiKey, ApiKeyError, CertificateError, ClientOptions, ConsumeError, Consumer, ConsumerOptions,
@@ -61,7 +63,7 @@ const MAX_HTTP2_WINDOW_BYTES: u32 = (1 << 31) - 1;
 /// The minimum time allowed for a call's last attempt.
 const MIN_LAST_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long the client waits for any node to respond before it reports "no response".
-const NO_RESPONSE_THRESHOLD: Duration = Duration::from_millis(500);
+const REPORT_NO_RESPONSE_AFTER: Duration = Duration::from_millis(500);
 const HTTP_SCHEME: &str = "http://";
 const HTTPS_SCHEME: &str = "https://";
 
@@ -78,16 +80,16 @@ struct Inner {
     /// The configured endpoints, comma-separated, for messages.
     endpoint_list: String,
     state: Mutex<ClientState>,
-    discovery: Mutex<Discovery>,
-    discovery_version: watch::Sender<u64>,
+    discovery: Mutex<DiscoveryState>,
+    discovery_update_count: watch::Sender<u64>,
     options: ClientOptions,
     /// The credentials sent with each call.
     credentials: Mutex<Credentials>,
-    cluster_pin: ClusterPin,
+    pinned_bootstrap_id: PinnedBootstrapId,
     /// Whether to use the tenant in which the principal has grants, instead of the configured tenant. The principal's
-    /// tenant is cached in `own_tenant`.
-    use_own_tenant: AtomicBool,
-    own_tenant: OnceCell<TenantName>,
+    /// tenant is cached in `principal_tenant`.
+    use_principal_tenant: AtomicBool,
+    principal_tenant: OnceCell<TenantName>,
 }
 
 /// The client's view of the region and its connections.
@@ -95,8 +97,8 @@ struct ClientState {
     nodes: NodeTable,
     /// One entry per node, indexed by `NodeIndex`.
     connections: Vec<NodeConnection>,
-    routes: Routes,
-    tls: LazyTls,
+    shard_leaders: ShardLeaderCache,
+    tls: LazyTlsConfig,
     /// If set, replaces the network with an in-process connector.
     in_process_connector: Option<InProcessConnector>,
     /// The URL scheme for discovered addresses. It follows the configured endpoints, so that an API key meant for TLS
@@ -112,21 +114,21 @@ struct ClientState {
 
 struct NodeConnection {
     endpoint: Endpoint,
-    connect_error: ConnectErrorSlot,
+    connect_error: SharedConnectError,
     /// The shared channel for unary calls. Long-lived gRPC streams get their own connections, so that they do not
     /// compete for one HTTP/2 flow-control window.
     shared_channel: Option<LazyConnection>,
     /// Whether the node forwards calls to other nodes, once known. Cleared on failure, because a reconnect may reach a
     /// different node.
-    forwarding: Option<ForwardingSupport>,
+    call_forwarding_support: Option<CallForwardingSupport>,
 }
 
 /// The node to which the client sends the events of each partition of a stream.
-pub(crate) struct PartitionTargets {
+pub(crate) struct PartitionTargetNodes {
     /// The target of each partition, by partition number.
     pub(crate) nodes: Vec<NodeIndex>,
     /// The earliest time at which a currently avoided leader can be tried again.
-    pub(crate) retry_at: Option<Instant>,
+    pub(crate) retry_failed_leader_at: Option<Instant>,
 }
 
 /// The response of a successful call.
@@ -164,8 +166,8 @@ impl Client {
             },
             nodes: NodeTable::new(endpoints),
             connections,
-            routes: Routes::default(),
-            tls: LazyTls::default(),
+            shard_leaders: ShardLeaderCache::default(),
+            tls: LazyTlsConfig::default(),
             in_process_connector: None,
             has_connected: false,
             unresponsive_since: None,
@@ -174,13 +176,13 @@ impl Client {
         let inner = Inner {
             endpoint_list,
             state: Mutex::new(state),
-            discovery: Mutex::new(Discovery::default()),
-            discovery_version: watch::Sender::new(0),
+            discovery: Mutex::new(DiscoveryState::default()),
+            discovery_update_count: watch::Sender::new(0),
             options,
             credentials: Mutex::default(),
-            cluster_pin: ClusterPin::default(),
-            use_own_tenant: AtomicBool::new(false),
-            own_tenant: OnceCell::new(),
+            pinned_bootstrap_id: PinnedBootstrapId::default(),
+            use_principal_tenant: AtomicBool::new(false),
+            principal_tenant: OnceCell::new(),
         };
         Ok(Self { inner: Arc::new(inner) })
     }
@@ -232,7 +234,7 @@ impl Client {
     /// # Errors
     /// [`CertificateError`] if a file is unreadable or invalid.
     pub fn with_tls(self, options: &TlsOptions) -> Result<Self, CertificateError> {
-        let tls = LazyTls::new(options)?;
+        let tls = LazyTlsConfig::new(options)?;
         self.inner.state.lock().enable_tls(tls, &self.inner.options);
         Ok(self)
     }
@@ -243,7 +245,7 @@ impl Client {
     /// grants in several tenants, calls that need a tenant fail.
     #[must_use]
     pub fn in_own_tenant(self) -> Self {
-        self.inner.use_own_tenant.store(true, Ordering::Relaxed);
+        self.inner.use_principal_tenant.store(true, Ordering::Relaxed);
         self
     }
 
@@ -252,10 +254,10 @@ impl Client {
     /// # Errors
     /// [`SdkError`] if the client uses [`Client::in_own_tenant`] and the tenant cannot be determined.
     pub async fn tenant(&self) -> Result<TenantName, SdkError> {
-        if !self.inner.use_own_tenant.load(Ordering::Relaxed) {
+        if !self.inner.use_principal_tenant.load(Ordering::Relaxed) {
             return Ok(self.inner.options.tenant.clone());
         }
-        let tenant = self.inner.own_tenant.get_or_try_init(|| async {
+        let tenant = self.inner.principal_tenant.get_or_try_init(|| async {
             match self.admin().who_am_i().await {
                 Ok(identity) => {
                     TenantName::new(identity.tenant.as_str()).map_err(|_| ambiguous_tenant_error(&identity))
@@ -283,7 +285,7 @@ impl Client {
             new_client.inner.state.lock().enable_tls(tls, new_client.options());
         }
         *new_client.inner.credentials.lock() = self.inner.credentials.lock().clone();
-        let use_own_tenant = self.inner.use_own_tenant.load(Ordering::Relaxed);
+        let use_own_tenant = self.inner.use_principal_tenant.load(Ordering::Relaxed);
         Ok(if use_own_tenant { new_client.in_own_tenant() } else { new_client })
     }
 
@@ -302,22 +304,30 @@ impl Client {
     }
 
     /// Wraps a connection so that each call carries the credentials.
-    fn with_credentials(&self, connection: LazyConnection) -> Channel {
-        Channel::new(connection, self.inner.credentials.lock().auth_header(), self.inner.cluster_pin.clone())
+    fn authenticated_channel(&self, connection: LazyConnection) -> Channel {
+        Channel::new(
+            connection,
+            self.inner.credentials.lock().auth_header(),
+            self.inner.pinned_bootstrap_id.clone(),
+        )
     }
 
     /// Makes an authentication failure retryable if the API key or token has changed since `authorization` was sent.
     pub(crate) fn retry_if_key_rotated(
         &self,
-        fault: Fault,
+        fault: CallFailure,
         authorization: Option<&http::HeaderValue>,
-    ) -> Fault {
+    ) -> CallFailure {
         match fault {
-            Fault::Rejected(error)
+            CallFailure::Rejected(error)
                 if error.reason == Reason::Unauthenticated
                     && self.inner.credentials.lock().reload_finds_new_key(authorization) =>
             {
-                Fault::Retry { retry_after: None, reason: Some(error.reason), description: error.to_string() }
+                CallFailure::Retryable {
+                    retry_after: None,
+                    reason: Some(error.reason),
+                    description: error.to_string(),
+                }
             }
             fault => fault,
         }
@@ -375,10 +385,10 @@ impl Client {
     pub fn trouble(&self) -> Option<String> {
         let state = self.inner.state.lock();
         let is_unresponsive =
-            state.unresponsive_since.is_some_and(|since| since.elapsed() >= NO_RESPONSE_THRESHOLD);
+            state.unresponsive_since.is_some_and(|since| since.elapsed() >= REPORT_NO_RESPONSE_AFTER);
         let message =
             state.recent_errors.last_rejection().map(str::to_owned).or_else(|| state.any_connect_error());
-        let message = message.or_else(|| state.recent_errors.best_message().map(str::to_owned));
+        let message = message.or_else(|| state.recent_errors.most_informative_message().map(str::to_owned));
         message.or_else(|| is_unresponsive.then(|| "no response".to_owned()))
     }
 
@@ -426,7 +436,7 @@ impl Client {
                 connect_error,
             )
         };
-        self.with_credentials(connection)
+        self.authenticated_channel(connection)
     }
 
     /// Creates a connection to an address that a node advertises.
@@ -434,11 +444,12 @@ impl Client {
         let options = &self.inner.options;
         let connection = {
             let state = self.inner.state.lock();
-            let endpoint = build_endpoint(&with_scheme(state.discovered_url_scheme, address), options)?;
+            let endpoint =
+                build_endpoint(&replace_url_scheme(state.discovered_url_scheme, address), options)?;
             let endpoint = endpoint.connect_timeout(options.connect_timeout.min(timeout));
-            LazyConnection::new(&endpoint, state.transport_settings(), &ConnectErrorSlot::default())
+            LazyConnection::new(&endpoint, state.transport_settings(), &SharedConnectError::default())
         };
-        Ok(self.with_credentials(connection))
+        Ok(self.authenticated_channel(connection))
     }
 
     /// Returns the shared connection for unary calls to a node.
@@ -452,7 +463,7 @@ impl Client {
                 .get_or_insert_with(|| LazyConnection::new(endpoint, settings, connect_error))
                 .clone()
         };
-        self.with_credentials(connection)
+        self.authenticated_channel(connection)
     }
 
     /// Returns the node to use for calls that any node can serve.
@@ -467,35 +478,35 @@ impl Client {
 
     /// Returns the node for each partition of a stream: its shard's last known leader or, if that is unknown or
     /// unreachable, the current node, which forwards the batches.
-    pub(crate) fn partition_targets(&self, stream: StreamId, partitions: u32) -> PartitionTargets {
+    pub(crate) fn partition_targets(&self, stream: StreamId, partitions: u32) -> PartitionTargetNodes {
         let now = Instant::now();
         let mut state = self.inner.state.lock();
         let current_node = state.nodes.current_node(now);
-        let mut retry_at: Option<Instant> = None;
+        let mut retry_failed_leader_at: Option<Instant> = None;
         let mut nodes_to_probe = Vec::new();
         let select_target_node = |partition| {
-            let leader = state.routes.leader(stream, Partition(partition));
+            let leader = state.shard_leaders.leader(stream, Partition(partition));
             let Some(leader) = leader.and_then(|id| state.nodes.index_of(id)) else { return current_node };
             if state.nodes.is_usable(leader, now) {
                 return leader;
             }
-            if state.nodes.begin_probe(leader, now) {
+            if state.nodes.begin_address_probe_if_due(leader, now) {
                 nodes_to_probe.push(leader);
             }
             let avoided_until =
                 state.nodes.avoided_until(leader).filter(|avoided_until| *avoided_until > now);
-            retry_at = retry_at.into_iter().chain(avoided_until).min();
+            retry_failed_leader_at = retry_failed_leader_at.into_iter().chain(avoided_until).min();
             current_node
         };
         let nodes = (0..partitions).map(select_target_node).collect();
         drop(state);
         nodes_to_probe.into_iter().for_each(|node| self.probe_address(node));
-        PartitionTargets { nodes, retry_at }
+        PartitionTargetNodes { nodes, retry_failed_leader_at }
     }
 
     /// Remembers a stream's shards, so that its events are sent to their leaders.
-    pub(crate) fn record_shards(&self, stream: &v1::Stream) {
-        self.inner.state.lock().routes.record_shards(stream);
+    pub(crate) fn record_stream_shards(&self, stream: &v1::Stream) {
+        self.inner.state.lock().shard_leaders.record_stream_shards(stream);
     }
 
     /// Whether the region has more than one node.
@@ -522,7 +533,7 @@ impl Client {
     pub(crate) fn fatal_connect_error(&self) -> Option<SdkError> {
         let state = self.inner.state.lock();
         let blocked_nodes =
-            state.nodes.reachable_nodes().map(|node| Some((node, state.blocking_error(node)?)));
+            state.nodes.reachable_nodes().map(|node| Some((node, state.fatal_connect_error(node)?)));
         let (node, connect_error) = blocked_nodes.collect::<Option<Vec<_>>>()?.into_iter().next()?;
         let endpoints = state.nodes.endpoint(node).to_owned();
         Some(SdkError::Foreign { endpoints, code: String::new(), message: connect_error.to_string() })
@@ -530,32 +541,32 @@ impl Client {
 
     /// Whether connections to this node fail for a reason that needs an operator, so that another node should be tried
     /// without delay.
-    fn is_blocked(&self, node: NodeIndex) -> bool {
-        self.inner.state.lock().blocking_error(node).is_some()
+    fn has_fatal_connect_error(&self, node: NodeIndex) -> bool {
+        self.inner.state.lock().fatal_connect_error(node).is_some()
     }
 
     /// Updates a node's health after a call or stream ended, and refreshes the topology if needed.
-    pub(crate) fn on_call_failed(&self, node: NodeIndex, fault: Option<&Fault>) {
+    pub(crate) fn on_call_failed(&self, node: NodeIndex, fault: Option<&CallFailure>) {
         match fault {
             // The client has a newer key or token. The node is healthy.
-            Some(Fault::Retry { reason: Some(Reason::Unauthenticated), .. }) => return,
+            Some(CallFailure::Retryable { reason: Some(Reason::Unauthenticated), .. }) => return,
             Some(fault) => self.inner.state.lock().recent_errors.record_failure(node, fault),
             None => {}
         }
         match fault {
             // The node is up but cannot serve this request right now.
-            Some(Fault::Retry { reason: Some(reason), .. }) if *reason != Reason::NotReady => {
-                self.inner.state.lock().nodes.rotate_if_current(node, Instant::now());
+            Some(CallFailure::Retryable { reason: Some(reason), .. }) if *reason != Reason::NotReady => {
+                self.inner.state.lock().nodes.switch_away_if_current(node, Instant::now());
                 if *reason == Reason::NotLeader {
                     self.refresh_topology();
                 }
             }
-            Some(Fault::Retry { .. }) | None => {
+            Some(CallFailure::Retryable { .. }) | None => {
                 self.inner.state.lock().mark_failed(node);
                 self.refresh_topology();
             }
             // Do not switch nodes, because any other node would respond the same way.
-            Some(Fault::Rejected(_) | Fault::Foreign { .. }) => {}
+            Some(CallFailure::Rejected(_) | CallFailure::NonMeridianResponse { .. }) => {}
         }
     }
 
@@ -581,11 +592,11 @@ impl Client {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        self.call_with_attempt_limits(attempt_timeout, MIN_LAST_ATTEMPT_TIMEOUT, call)
+        self.call_with_min_attempt_timeout(attempt_timeout, MIN_LAST_ATTEMPT_TIMEOUT, call)
     }
 
     /// Like [`Client::call_with_node_index`], but each attempt gets `min_attempt_timeout` even after the call's deadline.
-    pub(crate) async fn call_with_attempt_limits<T, F>(
+    pub(crate) async fn call_with_min_attempt_timeout<T, F>(
         &self,
         attempt_timeout: Duration,
         min_attempt_timeout: Duration,
@@ -626,9 +637,11 @@ impl Client {
                     fault
                 }
                 // The deadline may have cut this attempt short, so prefer an earlier attempt's error.
-                Err(_) => Fault::from_transport_failure(errors.best_message().unwrap_or("request timed out")),
+                Err(_) => CallFailure::from_transport_failure(
+                    errors.most_informative_message().unwrap_or("request timed out"),
+                ),
             };
-            let Fault::Retry { retry_after, ref description, .. } = fault else {
+            let CallFailure::Retryable { retry_after, ref description, .. } = fault else {
                 return Err(fault.into_error(self.endpoints(), started_at.elapsed()));
             };
             if let Some(error) = self.fatal_connect_error() {
@@ -637,31 +650,35 @@ impl Client {
             retried = true;
             tracing::debug!(endpoints = self.endpoints(), fault = description, "call failed, retrying");
             if Instant::now() >= deadline {
-                let final_fault = errors.best_message().map_or(fault, Fault::from_transport_failure);
+                let final_fault =
+                    errors.most_informative_message().map_or(fault, CallFailure::from_transport_failure);
                 return Err(final_fault.into_error(self.endpoints(), started_at.elapsed()));
             }
             self.on_call_failed(node, Some(&fault));
-            let retry_delay = if self.is_blocked(node) { Duration::ZERO } else { backoff.next_delay() };
+            let retry_delay =
+                if self.has_fatal_connect_error(node) { Duration::ZERO } else { backoff.next_delay() };
             let retry_delay = retry_delay.max(retry_after.unwrap_or_default());
             tokio::time::sleep_until((Instant::now() + retry_delay).min(deadline)).await;
         }
     }
 
     /// Makes one attempt to create an idempotent producer.
-    pub(crate) async fn init_producer_once(&self) -> Result<v1::InitProducerResponse, (NodeIndex, Fault)> {
+    pub(crate) async fn try_init_producer(
+        &self,
+    ) -> Result<v1::InitProducerResponse, (NodeIndex, CallFailure)> {
         let node = self.current_node();
         let channel = self.shared_channel(node);
-        // If `use_own_tenant` is set, resolving the stream name has already filled in `own_tenant`.
-        let tenant = self.inner.own_tenant.get().unwrap_or(&self.inner.options.tenant);
+        // If `use_principal_tenant` is set, resolving the stream name has already filled in `principal_tenant`.
+        let tenant = self.inner.principal_tenant.get().unwrap_or(&self.inner.options.tenant);
         let request = v1::InitProducerRequest { tenant: tenant.to_string() };
-        let (authorization, mut events) = (channel.authorization(), events(channel));
+        let (authorization, mut events) = (channel.authorization(), event_client(channel));
         let call = events.init_producer(request);
         let fault = match tokio::time::timeout(self.inner.options.attempt_timeout, call).await {
             Ok(Ok(response)) => return Ok(response.into_inner()),
             Ok(Err(status)) => {
                 self.retry_if_key_rotated(fault::classify_status(&status), authorization.as_ref())
             }
-            Err(_) => Fault::from_transport_failure("request timed out"),
+            Err(_) => CallFailure::from_transport_failure("request timed out"),
         };
         self.on_call_failed(node, Some(&fault));
         Err((node, fault))
@@ -672,21 +689,21 @@ impl NodeConnection {
     fn new(address: &str, options: &ClientOptions) -> Result<Self, SdkError> {
         Ok(Self {
             endpoint: build_endpoint(address, options)?,
-            connect_error: ConnectErrorSlot::default(),
+            connect_error: SharedConnectError::default(),
             shared_channel: None,
-            forwarding: None,
+            call_forwarding_support: None,
         })
     }
 }
 
 impl ClientState {
     /// Returns the settings for opening connections.
-    fn transport_settings(&self) -> (&LazyTls, Option<&InProcessConnector>) {
+    fn transport_settings(&self) -> (&LazyTlsConfig, Option<&InProcessConnector>) {
         (&self.tls, self.in_process_connector.as_ref())
     }
 
     /// Switches to TLS, except for endpoints configured with `http://`.
-    fn enable_tls(&mut self, tls: LazyTls, options: &ClientOptions) {
+    fn enable_tls(&mut self, tls: LazyTlsConfig, options: &ClientOptions) {
         let seeds: Vec<NodeIndex> = self.nodes.seeds().collect();
         let is_plaintext = |node: &NodeIndex| self.nodes.endpoint(*node).starts_with(HTTP_SCHEME);
         self.discovered_url_scheme = if seeds.iter().all(is_plaintext) { HTTP_SCHEME } else { HTTPS_SCHEME };
@@ -695,7 +712,7 @@ impl ClientState {
             let endpoint_url = if endpoint_url.contains("://") {
                 endpoint_url.to_owned()
             } else {
-                with_scheme(HTTPS_SCHEME, endpoint_url)
+                replace_url_scheme(HTTPS_SCHEME, endpoint_url)
             };
             if let Ok(connection) = NodeConnection::new(&endpoint_url, options) {
                 self.connections[node.0] = connection;
@@ -707,11 +724,11 @@ impl ClientState {
     /// Returns the node's connection error if it is one that an operator must fix. Once any node has responded, only an
     /// error in the client's own certificate qualifies, because errors on the node's side may be transient, as during
     /// certificate rotation.
-    fn blocking_error(&self, node: NodeIndex) -> Option<ConnectError> {
+    fn fatal_connect_error(&self, node: NodeIndex) -> Option<ConnectError> {
         self.connections[node.0]
             .connect_error
             .get()
-            .filter(|connect_error| connect_error.is_client_cert || !self.has_connected)
+            .filter(|connect_error| connect_error.is_client_cert_error || !self.has_connected)
     }
 
     /// Describes the connection error of any reachable node.
@@ -729,7 +746,7 @@ impl ClientState {
 
     fn mark_failed(&mut self, node: NodeIndex) {
         self.nodes.mark_failed(node, Instant::now());
-        self.connections[node.0].forwarding = None;
+        self.connections[node.0].call_forwarding_support = None;
     }
 
     /// Applies the topology and shard leaders that `responder` reported.
@@ -741,7 +758,7 @@ impl ClientState {
         options: &ClientOptions,
     ) {
         for row in &mut topology.nodes {
-            row.endpoint = with_scheme(self.discovered_url_scheme, &row.endpoint);
+            row.endpoint = replace_url_scheme(self.discovered_url_scheme, &row.endpoint);
         }
         // Ignore nodes with an invalid address.
         topology.nodes.retain(|row| build_endpoint(&row.endpoint, options).is_ok());
@@ -753,7 +770,7 @@ impl ClientState {
                 None => self.connections.push(connection),
             }
         }
-        self.routes.update(&topology, shards);
+        self.shard_leaders.update(&topology, shards);
     }
 }
 
@@ -766,7 +783,8 @@ fn program_name() -> String {
 
 fn build_endpoint(address: &str, options: &ClientOptions) -> Result<Endpoint, SdkError> {
     let invalid_endpoint_error = |reason: String| SdkError::Endpoint { endpoint: address.to_owned(), reason };
-    let url = if address.contains("://") { address.to_owned() } else { with_scheme(HTTP_SCHEME, address) };
+    let url =
+        if address.contains("://") { address.to_owned() } else { replace_url_scheme(HTTP_SCHEME, address) };
     let endpoint = Endpoint::from_shared(url).map_err(|error| invalid_endpoint_error(error.to_string()))?;
     if !matches!(endpoint.uri().scheme_str(), Some("http" | "https")) {
         return Err(invalid_endpoint_error("the scheme must be https:// or http://".to_owned()));
@@ -785,7 +803,7 @@ fn build_endpoint(address: &str, options: &ClientOptions) -> Result<Endpoint, Sd
 }
 
 /// Returns `address` with its scheme replaced by `scheme`.
-fn with_scheme(scheme: &str, address: &str) -> String {
+fn replace_url_scheme(scheme: &str, address: &str) -> String {
     let authority = address.split_once("://").map_or(address, |(_, authority)| authority);
     format!("{scheme}{authority}")
 }

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::backoff::exponential_delay;
 
 /// The minimum and maximum time for which a failed node is avoided while others are available.
-const NODE_BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(4));
+const MIN_AND_MAX_NODE_BACKOFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(4));
 /// The maximum backoff for a discovered address, which may never be reachable from here.
 const MAX_DISCOVERED_NODE_BACKOFF: Duration = Duration::from_secs(30);
 
@@ -31,9 +31,9 @@ struct NodeEntry {
     is_seed: bool,
     is_removed: bool,
     /// Whether the endpoint is a seed, or has been confirmed to reach the expected node since its last failure.
-    is_verified: bool,
+    is_address_verified: bool,
     /// Whether a probe of the endpoint is running.
-    is_probing: bool,
+    is_address_probe_running: bool,
     /// Whether the region reports the node as dead.
     is_dead: bool,
     avoid_until: Option<Instant>,
@@ -48,8 +48,8 @@ impl NodeEntry {
             id,
             is_seed,
             is_removed: false,
-            is_verified: is_seed,
-            is_probing: false,
+            is_address_verified: is_seed,
+            is_address_probe_running: false,
             is_dead: false,
             avoid_until: None,
             consecutive_failures: 0,
@@ -82,7 +82,7 @@ impl NodeTable {
     pub(crate) fn reachable_nodes(&self) -> impl Iterator<Item = NodeIndex> {
         (0..self.entries.len())
             .map(NodeIndex)
-            .filter(|node| self.entries[node.0].is_verified && !self.entries[node.0].is_removed)
+            .filter(|node| self.entries[node.0].is_address_verified && !self.entries[node.0].is_removed)
     }
 
     /// Whether more than one node is known and not removed.
@@ -106,7 +106,7 @@ impl NodeTable {
     /// been removed, and its backoff has ended.
     pub(crate) fn is_usable(&self, node: NodeIndex, now: Instant) -> bool {
         let node = &self.entries[node.0];
-        node.is_verified && !node.is_removed && node.avoid_until.is_none_or(|until| now >= until)
+        node.is_address_verified && !node.is_removed && node.avoid_until.is_none_or(|until| now >= until)
     }
 
     /// Returns the end of a node's backoff.
@@ -116,27 +116,28 @@ impl NodeTable {
 
     /// If the node's address is due to be probed, marks the probe as running and returns true. The caller must then run
     /// the probe and report the result.
-    pub(crate) fn begin_probe(&mut self, node: NodeIndex, now: Instant) -> bool {
+    pub(crate) fn begin_address_probe_if_due(&mut self, node: NodeIndex, now: Instant) -> bool {
         let node = &mut self.entries[node.0];
-        let is_probe_due =
-            !node.is_verified && !node.is_probing && node.avoid_until.is_none_or(|until| now >= until);
-        node.is_probing |= is_probe_due;
+        let is_probe_due = !node.is_address_verified
+            && !node.is_address_probe_running
+            && node.avoid_until.is_none_or(|until| now >= until);
+        node.is_address_probe_running |= is_probe_due;
         is_probe_due
     }
 
     /// Whether this node's address is being probed.
-    pub(crate) fn is_being_probed(&self, node: NodeIndex) -> bool {
-        self.entries[node.0].is_probing
+    pub(crate) fn is_address_being_probed(&self, node: NodeIndex) -> bool {
+        self.entries[node.0].is_address_probe_running
     }
 
     /// Whether any address is being probed.
-    pub(crate) fn has_active_probe(&self) -> bool {
-        self.entries.iter().any(|node| node.is_probing)
+    pub(crate) fn has_active_address_probe(&self) -> bool {
+        self.entries.iter().any(|node| node.is_address_probe_running)
     }
 
     /// Whether a response came from the expected node. A discovered address may lead to another node or even another
     /// cluster.
-    pub(crate) fn matches_identity(&self, node: NodeIndex, topology: &GetTopologyResponse) -> bool {
+    pub(crate) fn is_from_expected_node(&self, node: NodeIndex, topology: &GetTopologyResponse) -> bool {
         let node = &self.entries[node.0];
         node.is_seed || (node.id == Some(NodeId(topology.node)) && self.cluster_uuid == topology.cluster_uuid)
     }
@@ -173,7 +174,7 @@ impl NodeTable {
     /// Returns the node whose backoff ends first, for when all have failed.
     fn earliest_retry_node(&self) -> NodeIndex {
         let verified_indexes = (0..self.entries.len())
-            .filter(|index| self.entries[*index].is_verified && !self.entries[*index].is_removed);
+            .filter(|index| self.entries[*index].is_address_verified && !self.entries[*index].is_removed);
         verified_indexes
             .min_by_key(|index| self.entries[*index].avoid_until)
             .map_or(self.current_node, NodeIndex)
@@ -182,16 +183,16 @@ impl NodeTable {
     /// Records that a node was unreachable or unresponsive.
     pub(crate) fn mark_failed(&mut self, node: NodeIndex, now: Instant) {
         let node = &mut self.entries[node.0];
-        let max_backoff = if node.is_seed { NODE_BACKOFF_RANGE.1 } else { MAX_DISCOVERED_NODE_BACKOFF };
+        let max_backoff = if node.is_seed { MIN_AND_MAX_NODE_BACKOFF.1 } else { MAX_DISCOVERED_NODE_BACKOFF };
         node.avoid_until =
-            Some(now + exponential_delay(NODE_BACKOFF_RANGE.0, max_backoff, node.consecutive_failures));
+            Some(now + exponential_delay(MIN_AND_MAX_NODE_BACKOFF.0, max_backoff, node.consecutive_failures));
         node.consecutive_failures = node.consecutive_failures.saturating_add(1);
-        (node.is_verified, node.is_probing) = (node.is_seed, false);
+        (node.is_address_verified, node.is_address_probe_running) = (node.is_seed, false);
     }
 
     /// Switches to the next usable node after `node` responded but could not serve a request. Does nothing if `node` is
     /// no longer the current node.
-    pub(crate) fn rotate_if_current(&mut self, node: NodeIndex, now: Instant) {
+    pub(crate) fn switch_away_if_current(&mut self, node: NodeIndex, now: Instant) {
         if self.current_node == node {
             self.current_node = self.next_usable_node(node, now).unwrap_or(node);
         }
@@ -201,7 +202,7 @@ impl NodeTable {
     pub(crate) fn mark_healthy(&mut self, node: NodeIndex) {
         let node = &mut self.entries[node.0];
         (node.avoid_until, node.consecutive_failures) = (None, 0);
-        (node.is_verified, node.is_probing) = (true, false);
+        (node.is_address_verified, node.is_address_probe_running) = (true, false);
     }
 
     /// Applies the topology that `responder` reported. Returns the nodes whose endpoint is new or changed.
@@ -232,7 +233,7 @@ impl NodeTable {
             (node.id, node.is_dead) = (Some(id), reported_node.live == Some(false));
             if !node.is_seed && !is_same_endpoint(&node.endpoint, &reported_node.endpoint) {
                 node.endpoint.clone_from(&reported_node.endpoint);
-                (node.is_verified, node.avoid_until, node.consecutive_failures) = (false, None, 0);
+                (node.is_address_verified, node.avoid_until, node.consecutive_failures) = (false, None, 0);
                 changed_nodes.push(node_index);
             }
         }
@@ -334,11 +335,11 @@ mod tests {
             NodeIndex(0),
             "better one that failed than one that never worked"
         );
-        assert!(nodes.begin_probe(discovered_node, now) && nodes.has_active_probe());
-        assert!(!nodes.begin_probe(discovered_node, now), "once at a time");
+        assert!(nodes.begin_address_probe_if_due(discovered_node, now) && nodes.has_active_address_probe());
+        assert!(!nodes.begin_address_probe_if_due(discovered_node, now), "once at a time");
         // Check the identity of the node that answers, because port mapping can send a discovered address to a
         // different node.
-        assert!(nodes.matches_identity(
+        assert!(nodes.is_from_expected_node(
             discovered_node,
             &GetTopologyResponse { node: 2, ..GetTopologyResponse::default() }
         ));
@@ -346,16 +347,16 @@ mod tests {
             GetTopologyResponse { node: 1, ..GetTopologyResponse::default() },
             GetTopologyResponse { node: 2, cluster_uuid: "another".into(), ..GetTopologyResponse::default() },
         ] {
-            assert!(!nodes.matches_identity(discovered_node, &wrong_identity));
+            assert!(!nodes.is_from_expected_node(discovered_node, &wrong_identity));
         }
         for _ in 0..20 {
             nodes.mark_failed(discovered_node, now);
-            assert!(!nodes.begin_probe(discovered_node, now), "not at once again");
+            assert!(!nodes.begin_address_probe_if_due(discovered_node, now), "not at once again");
             now = nodes.avoided_until(discovered_node).unwrap();
-            assert!(nodes.begin_probe(discovered_node, now));
+            assert!(nodes.begin_address_probe_if_due(discovered_node, now));
         }
         nodes.mark_healthy(discovered_node);
-        assert!(nodes.is_usable(discovered_node, now) && !nodes.has_active_probe());
+        assert!(nodes.is_usable(discovered_node, now) && !nodes.has_active_address_probe());
         nodes.mark_failed(NodeIndex(0), now);
         assert_eq!(nodes.current_node(now), discovered_node);
         // After a node fails or its address changes, the node is probed again before it is used.
@@ -363,7 +364,9 @@ mod tests {
         assert!(!nodes.is_usable(discovered_node, now + MAX_DISCOVERED_NODE_BACKOFF));
         nodes.mark_healthy(discovered_node);
         nodes.apply_topology(NodeIndex(0), &topology(1, &[(1, "us", "inside:1"), (2, "us", "inside:3")]));
-        assert!(!nodes.is_usable(discovered_node, now) && nodes.begin_probe(discovered_node, now));
+        assert!(
+            !nodes.is_usable(discovered_node, now) && nodes.begin_address_probe_if_due(discovered_node, now)
+        );
     }
 
     #[test]
@@ -374,7 +377,7 @@ mod tests {
         nodes.mark_failed(NodeIndex(0), now);
         nodes.mark_failed(NodeIndex(1), now);
         assert_eq!(nodes.current_node(now), NodeIndex(2));
-        now += NODE_BACKOFF_RANGE.1;
+        now += MIN_AND_MAX_NODE_BACKOFF.1;
         assert_eq!(nodes.current_node(now), NodeIndex(2), "it works: no reason to go back");
         nodes.mark_failed(NodeIndex(2), now);
         nodes.mark_failed(NodeIndex(0), now);
@@ -382,10 +385,10 @@ mod tests {
         assert_eq!(nodes.current_node(now), NodeIndex(2), "all failed; it failed least often");
         nodes.mark_healthy(NodeIndex(0));
         assert_eq!(nodes.current_node(now), NodeIndex(0));
-        nodes.rotate_if_current(NodeIndex(1), now);
+        nodes.switch_away_if_current(NodeIndex(1), now);
         assert_eq!(nodes.current_node(now), NodeIndex(0), "that one was not in use");
-        now += NODE_BACKOFF_RANGE.1;
-        nodes.rotate_if_current(NodeIndex(0), now);
+        now += MIN_AND_MAX_NODE_BACKOFF.1;
+        nodes.switch_away_if_current(NodeIndex(0), now);
         assert_eq!(nodes.current_node(now), NodeIndex(1));
     }
 
@@ -394,7 +397,7 @@ mod tests {
         let mut nodes = NodeTable::new(["a:1".to_owned()]);
         let now = Instant::now();
         nodes.mark_failed(NodeIndex(0), now);
-        nodes.rotate_if_current(NodeIndex(0), now);
+        nodes.switch_away_if_current(NodeIndex(0), now);
         assert_eq!(nodes.current_node(now), NodeIndex(0));
         assert_eq!(nodes.nodes_by_preference(now), [NodeIndex(0)]);
     }

@@ -10,7 +10,7 @@ use meridian_wire::v1::{GetTopologyResponse, ListShardsResponse, Stream};
 
 /// The leader of each shard that one region writes as the origin.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Routes {
+pub(crate) struct ShardLeaderCache {
     /// The region's current origin (its ID and incarnation) and its number of shards.
     origin_and_shard_count: Option<(Origin, u16)>,
     leaders: HashMap<ShardNo, (LeaderEpoch, Option<NodeId>)>,
@@ -18,10 +18,10 @@ pub(crate) struct Routes {
     stream_shards: HashMap<StreamId, ShardRange>,
 }
 
-impl Routes {
+impl ShardLeaderCache {
     /// Applies a node's report. `shards` is `None` if the node's release does not report shard leaders.
     pub(crate) fn update(&mut self, topology: &GetTopologyResponse, shards: Option<&ListShardsResponse>) {
-        let origin_and_shard_count = parse_region_origin(topology);
+        let origin_and_shard_count = parse_origin_and_shard_count(topology);
         if self.origin_and_shard_count != origin_and_shard_count {
             (self.origin_and_shard_count, self.leaders) = (origin_and_shard_count, HashMap::new());
         }
@@ -44,7 +44,7 @@ impl Routes {
     }
 
     /// Records a stream's shards, which never change.
-    pub(crate) fn record_shards(&mut self, stream: &Stream) {
+    pub(crate) fn record_stream_shards(&mut self, stream: &Stream) {
         let shards = stream.shards.and_then(|shards| {
             let (first, count) = (u16::try_from(shards.first).ok()?, u16::try_from(shards.count).ok()?);
             first.checked_add(count.checked_sub(1)?).map(|_| ShardRange { first, count })
@@ -60,7 +60,7 @@ impl Routes {
     }
 }
 
-fn parse_region_origin(topology: &GetTopologyResponse) -> Option<(Origin, u16)> {
+fn parse_origin_and_shard_count(topology: &GetTopologyResponse) -> Option<(Origin, u16)> {
     let local_region = topology.regions.iter().find(|local_region| local_region.name == topology.region)?;
     let region = RegionId(u16::try_from(local_region.id).ok()?);
     let incarnation = Incarnation(u16::try_from(local_region.incarnation).ok()?);
@@ -89,10 +89,10 @@ mod tests {
 
     #[test]
     fn routes_stream_to_the_leaders_of_its_own_shards() {
-        let (mut routes, mut shards) = (Routes::default(), shard_list(1, 1, Some(1)));
+        let (mut routes, mut shards) = (ShardLeaderCache::default(), shard_list(1, 1, Some(1)));
         shards.shards.push(v1::Shard { number: 1024, leader: Some(2), ..shards.shards[0].clone() });
         let range = Some(v1::ShardRange { first: 1024, count: 1 });
-        routes.record_shards(&Stream { id: 9, shards: range, ..Stream::default() });
+        routes.record_stream_shards(&Stream { id: 9, shards: range, ..Stream::default() });
         routes.update(&topology(1), Some(&shards));
         let leaders = [STREAM, StreamId(9)].map(|stream| routes.leader(stream, Partition(0)));
         assert_eq!(leaders, [Some(NodeId(1)), Some(NodeId(2))]);
@@ -100,8 +100,8 @@ mod tests {
 
     #[test]
     fn keeps_leader_reported_with_highest_epoch() {
-        let mut routes = Routes::default();
-        let leader_id_in = |routes: &Routes| routes.leader(STREAM, Partition(0)).map(|node| node.0);
+        let mut routes = ShardLeaderCache::default();
+        let leader_id_in = |routes: &ShardLeaderCache| routes.leader(STREAM, Partition(0)).map(|node| node.0);
         assert_eq!(leader_id_in(&routes), None);
         routes.update(&topology(1), Some(&shard_list(1, 3, Some(1))));
         assert_eq!(leader_id_in(&routes), Some(1));

@@ -14,12 +14,12 @@ use super::channel::Channel;
 /// Maximum gRPC message size. It fits the largest batch plus the enclosing message.
 pub(crate) const MAX_MESSAGE_BYTES: usize = BATCH_BYTES + 1024 * 1024;
 
-pub(crate) fn events(channel: Channel) -> EventServiceClient<Channel> {
-    events_with_service(channel)
+pub(crate) fn event_client(channel: Channel) -> EventServiceClient<Channel> {
+    event_client_with_service(channel)
 }
 
-/// Builds an event service client with the same message size limits as [`events`], on a service that wraps a channel.
-pub(crate) fn events_with_service<S>(service: S) -> EventServiceClient<S>
+/// Builds an event service client with the same message size limits as [`event_client`], on a service that wraps a channel.
+pub(crate) fn event_client_with_service<S>(service: S) -> EventServiceClient<S>
 where
     S: GrpcService<Body, ResponseBody = Body, Error: Into<StdError>>,
 {
@@ -28,7 +28,7 @@ where
         .max_encoding_message_size(MAX_MESSAGE_BYTES)
 }
 
-pub(crate) fn groups(channel: Channel) -> GroupServiceClient<Channel> {
+pub(crate) fn group_client(channel: Channel) -> GroupServiceClient<Channel> {
     GroupServiceClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES)
 }
 
@@ -36,6 +36,6 @@ pub(crate) fn queue_client(channel: Channel) -> QueueServiceClient<Channel> {
     QueueServiceClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES)
 }
 
-pub(crate) fn streams(channel: Channel) -> StreamServiceClient<Channel> {
+pub(crate) fn stream_client(channel: Channel) -> StreamServiceClient<Channel> {
     StreamServiceClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES)
 }

@@ -18,7 +18,7 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::{Request, Response, Status};
 
 use super::{Channel, Client, MAX_MESSAGE_BYTES, NodeIndex};
-use crate::fault::{self, Fault};
+use crate::fault::{self, CallFailure};
 
 /// Connect timeout for an advertised address.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -56,7 +56,7 @@ fn responding_node(metadata: &MetadataMap) -> Option<NodeId> {
 
 /// Whether the connected node forwards calls meant for other nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ForwardingSupport {
+pub(super) enum CallForwardingSupport {
     Supported,
     /// The node with this ID runs an older version, which serves every call itself instead of forwarding it.
     Unsupported(NodeId),
@@ -71,19 +71,19 @@ pub(crate) struct TargetNodes {
     direct_channels: Mutex<HashMap<NodeId, Channel>>,
 }
 
-/// Rotates to the next target node when dropped, unless `keep_node` is set. A cancelled call therefore rotates too.
-struct NodeRotationGuard<'a> {
-    cursor: &'a AtomicUsize,
+/// Rotates to the next target node when dropped, unless `keep_current_node` is set. A cancelled call therefore rotates too.
+struct AdvanceRoundRobinOnDrop<'a> {
+    round_robin_position: &'a AtomicUsize,
     start_position: usize,
-    keep_node: bool,
+    keep_current_node: bool,
 }
 
-impl Drop for NodeRotationGuard<'_> {
+impl Drop for AdvanceRoundRobinOnDrop<'_> {
     fn drop(&mut self) {
-        if !self.keep_node {
+        if !self.keep_current_node {
             // If several concurrent calls to a node fail, only the first rotates to the next node.
             let next_position = self.start_position.wrapping_add(1);
-            let _ = self.cursor.compare_exchange(
+            let _ = self.round_robin_position.compare_exchange(
                 self.start_position,
                 next_position,
                 Ordering::Relaxed,
@@ -110,11 +110,14 @@ impl TargetNodes {
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let start_position = self.round_robin_position.load(Ordering::Relaxed);
-        let mut guard =
-            NodeRotationGuard { cursor: &self.round_robin_position, start_position, keep_node: false };
+        let mut guard = AdvanceRoundRobinOnDrop {
+            round_robin_position: &self.round_robin_position,
+            start_position,
+            keep_current_node: false,
+        };
         let node = self.nodes[start_position % self.nodes.len()];
         let response = self.call_node(client, (connected_node, channel), node, call).await;
-        guard.keep_node = response.as_ref().err().is_none_or(|status| !is_retryable(status));
+        guard.keep_current_node = response.as_ref().err().is_none_or(|status| !is_retryable(status));
         response
     }
 
@@ -129,16 +132,19 @@ impl TargetNodes {
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let forward_error = match client.query_forwarding_support(connected_node, channel.clone()).await? {
-            ForwardingSupport::Unsupported(id) if id == node => return call(cluster_client(channel)).await,
-            ForwardingSupport::Unsupported(_) => None,
-            ForwardingSupport::Supported => match call(cluster_client_for(channel.clone(), Some(node))).await
-            {
-                Err(status) if is_node_unreachable(&status) => Some(status),
-                // A node other than the target responded, because a load balancer sent the call to a node that does
-                // not forward calls. Dial the target directly.
-                Ok(response) if responding_node(response.metadata()) != Some(node) => None,
-                response => return response,
-            },
+            CallForwardingSupport::Unsupported(id) if id == node => {
+                return call(cluster_client(channel)).await;
+            }
+            CallForwardingSupport::Unsupported(_) => None,
+            CallForwardingSupport::Supported => {
+                match call(cluster_client_for(channel.clone(), Some(node))).await {
+                    Err(status) if is_node_unreachable(&status) => Some(status),
+                    // A node other than the target responded, because a load balancer sent the call to a node that does
+                    // not forward calls. Dial the target directly.
+                    Ok(response) if responding_node(response.metadata()) != Some(node) => None,
+                    response => return response,
+                }
+            }
         };
         match self.dial(client, channel, node).await {
             Ok(channel) => {
@@ -188,7 +194,7 @@ impl TargetNodes {
 
 /// Whether another attempt may succeed.
 fn is_retryable(status: &Status) -> bool {
-    matches!(fault::classify_status(status), Fault::Retry { .. })
+    matches!(fault::classify_status(status), CallFailure::Retryable { .. })
 }
 
 fn is_node_unreachable(status: &Status) -> bool {
@@ -201,16 +207,17 @@ impl Client {
         &self,
         connected_node: NodeIndex,
         channel: Channel,
-    ) -> Result<ForwardingSupport, Status> {
-        if let Some(cached) = self.inner.state.lock().connections[connected_node.0].forwarding {
+    ) -> Result<CallForwardingSupport, Status> {
+        if let Some(cached) = self.inner.state.lock().connections[connected_node.0].call_forwarding_support {
             return Ok(cached);
         }
         let response = cluster_client(channel).get_topology(v1::GetTopologyRequest {}).await?;
         let forwarding_support = match responding_node(response.metadata()) {
-            Some(_) => ForwardingSupport::Supported,
-            None => ForwardingSupport::Unsupported(NodeId(response.get_ref().node)),
+            Some(_) => CallForwardingSupport::Supported,
+            None => CallForwardingSupport::Unsupported(NodeId(response.get_ref().node)),
         };
-        self.inner.state.lock().connections[connected_node.0].forwarding = Some(forwarding_support);
+        self.inner.state.lock().connections[connected_node.0].call_forwarding_support =
+            Some(forwarding_support);
         Ok(forwarding_support)
     }
 }

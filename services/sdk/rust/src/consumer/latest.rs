@@ -4,7 +4,7 @@ use meridian_types::{Cursor, Lane, Offset, Origin, StreamId};
 use meridian_wire::v1;
 
 use crate::SdkError;
-use crate::client::{Client, events};
+use crate::client::{Client, event_client};
 
 /// The end position of a stream, returned by [`Client::latest`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,7 +29,7 @@ impl Client {
     /// # Errors
     /// [`SdkError`], for example if a shard has no leader until the retries time out.
     pub async fn latest(&self, stream: &str) -> Result<Latest, SdkError> {
-        let response = self.fetch_latest(stream).await?;
+        let response = self.fetch_stream_end(stream).await?;
         let cursor =
             Cursor::from_bytes(&response.cursor).map_err(|error| SdkError::Protocol(error.to_string()))?;
         if cursor.stream != StreamId(response.stream_id) {
@@ -50,7 +50,7 @@ impl Client {
     /// See [`Client::latest`].
     pub async fn open_transactions(&self, stream: &str) -> Result<Vec<(Lane, Offset)>, SdkError> {
         let mut open_transactions = Vec::new();
-        for transaction_start in self.fetch_latest(stream).await?.open_transactions {
+        for transaction_start in self.fetch_stream_end(stream).await?.open_transactions {
             let lane = Lane::try_from(&transaction_start.lane.unwrap_or_default());
             open_transactions.push((
                 lane.map_err(|error| SdkError::Protocol(error.to_string()))?,
@@ -60,11 +60,11 @@ impl Client {
         Ok(open_transactions)
     }
 
-    async fn fetch_latest(&self, stream: &str) -> Result<v1::LatestResponse, SdkError> {
+    async fn fetch_stream_end(&self, stream: &str) -> Result<v1::LatestResponse, SdkError> {
         let request = v1::LatestRequest { stream: Some(self.stream_ref(stream).await?) };
         let call = |channel| {
             let request = request.clone();
-            async move { events(channel).latest(request).await }
+            async move { event_client(channel).latest(request).await }
         };
         Ok(self.call(self.options().attempt_timeout, call).await?.value)
     }

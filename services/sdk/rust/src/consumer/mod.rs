@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
-use meridian_batch::{BatchError, Header, Limits, Records, decode};
+use meridian_batch::{BatchError, BatchLimits, BatchRecordIter, Header, decode_batch};
 use meridian_types::{Cursor, CursorError, Hlc, Lane, Offset, Partition, StreamId, StreamName, Timestamp};
 use meridian_wire::v1::{subscribe_request::Request, subscribe_response::Response};
 use meridian_wire::{ApiError, Reason, v1};
@@ -21,8 +21,8 @@ use tonic::codegen::http::HeaderValue;
 pub use self::latest::Latest;
 use self::resume::{BatchAction, ReadPosition};
 use crate::backoff::Backoff;
-use crate::client::{Client, LivenessMonitor, MAX_MESSAGE_BYTES, NodeIndex, events};
-use crate::fault::{self, Fault};
+use crate::client::{Client, LivenessMonitor, MAX_MESSAGE_BYTES, NodeIndex, event_client};
+use crate::fault::{self, CallFailure};
 use crate::stalls::{StallReporter, StalledTransactions};
 use crate::trace::Trace;
 use crate::{ConsumerOptions, SdkError, StartFrom};
@@ -170,15 +170,15 @@ pub struct Consumer {
     client: Client,
     stream: v1::StreamRef,
     /// The stream's ID if this consumer reads a stream that has been deleted, otherwise `None`.
-    deleted_stream: Option<StreamId>,
+    deleted_stream_id: Option<StreamId>,
     options: ConsumerOptions,
     position: ReadPosition,
     /// Events with an earlier timestamp are skipped.
-    not_before: Option<Timestamp>,
+    min_event_timestamp: Option<Timestamp>,
     /// Whether only the latest event of each key is delivered.
-    latest_by_key: bool,
+    delivers_only_latest_per_key: bool,
     subscription: Option<Subscription>,
-    current_batch: Option<OpenBatch>,
+    current_batch: Option<PartlyReadBatch>,
     last_stream_offset: Option<Offset>,
     backoff: Backoff,
     /// The earliest time for the next connection attempt.
@@ -186,7 +186,7 @@ pub struct Consumer {
     /// When the consumer began to wait for a server response that has not arrived yet.
     failing_since: Option<Instant>,
     /// When a node first and last reported that the next batch to read is corrupt.
-    first_last_damage_times: Option<(Instant, Instant)>,
+    first_and_last_corruption_at: Option<(Instant, Instant)>,
     stall_reporter: StallReporter,
 }
 
@@ -201,21 +201,21 @@ struct Subscription {
     /// Whether any response has arrived.
     has_responded: bool,
     /// Bytes consumed and not yet refunded as credit.
-    consumed_bytes: u64,
+    unreturned_credit_bytes: u64,
 }
 
-struct OpenBatch {
+struct PartlyReadBatch {
     lane: Lane,
     hlc: Hlc,
-    first_new_offset: Offset,
-    records: Records,
+    first_offset_to_deliver: Offset,
+    records: BatchRecordIter,
     base_offset: Offset,
     /// The encoded batch as received. Its length counts against the flow control credit.
     encoded_batch: Bytes,
     stream_offset_delta: Option<u64>,
 }
 
-impl OpenBatch {
+impl PartlyReadBatch {
     fn stream_offset(&self, offset: Offset) -> Option<Offset> {
         self.stream_offset_delta?.checked_add(offset.0).map(Offset)
     }
@@ -238,25 +238,25 @@ impl Consumer {
         };
         let position = ReadPosition::new(options.from.clone());
         let backoff = client.backoff();
-        let not_before = match options.from {
+        let min_event_timestamp = match options.from {
             StartFrom::Time(time) => Some(time),
             _ => None,
         };
         Ok(Self {
             client,
             stream,
-            deleted_stream: None,
+            deleted_stream_id: None,
             options,
             position,
-            not_before,
-            latest_by_key: false,
+            min_event_timestamp,
+            delivers_only_latest_per_key: false,
             subscription: None,
             current_batch: None,
             last_stream_offset: None,
             backoff,
             retry_at: None,
             failing_since: None,
-            first_last_damage_times: None,
+            first_and_last_corruption_at: None,
             stall_reporter: StallReporter::default(),
         })
     }
@@ -267,7 +267,7 @@ impl Consumer {
     /// so set it again when you resume from such a consumer's cursor.
     #[must_use]
     pub fn not_before(mut self, time: Timestamp) -> Self {
-        self.not_before = Some(time);
+        self.min_event_timestamp = Some(time);
         self
     }
 
@@ -284,7 +284,7 @@ impl Consumer {
     #[must_use]
     #[doc(alias = "compaction")]
     pub fn latest_by_key(mut self) -> Self {
-        self.latest_by_key = true;
+        self.delivers_only_latest_per_key = true;
         self
     }
 
@@ -319,7 +319,7 @@ impl Consumer {
     }
 
     pub(crate) fn for_deleted_stream(self, id: StreamId) -> Self {
-        Self { deleted_stream: Some(id), ..self }
+        Self { deleted_stream_id: Some(id), ..self }
     }
 
     /// Returns the position after the last item from [`Consumer::next`]. A consumer in any region can resume from it.
@@ -338,11 +338,11 @@ impl Consumer {
     /// Returns the next buffered event without waiting, or `None` if there is none.
     pub fn try_next(&mut self) -> Option<ConsumedEvent> {
         let batch = self.current_batch.as_mut()?;
-        for record in batch.records.by_ref().filter(|record| record.offset >= batch.first_new_offset) {
+        for record in batch.records.by_ref().filter(|record| record.offset >= batch.first_offset_to_deliver) {
             self.position.advance(batch.lane, record.offset.plus(1));
             let event = record.event;
             // Filter each event by time, because batches arrive whole and their events are not ordered by time.
-            if self.not_before.is_some_and(|min_timestamp| event.timestamp < min_timestamp) {
+            if self.min_event_timestamp.is_some_and(|min_timestamp| event.timestamp < min_timestamp) {
                 continue;
             }
             self.last_stream_offset = batch.stream_offset(record.offset);
@@ -358,7 +358,7 @@ impl Consumer {
         }
         let bytes = batch.encoded_batch.len() as u64;
         self.current_batch = None;
-        self.refund_credit(bytes);
+        self.return_flow_control_credit(bytes);
         None
     }
 
@@ -389,10 +389,11 @@ impl Consumer {
         loop {
             if let Some(batch) = self.current_batch.take() {
                 self.last_stream_offset = batch.stream_offset(batch.base_offset);
-                let OpenBatch { lane, hlc, records, base_offset: base, encoded_batch: bytes, .. } = batch;
-                let events = records.info().events;
+                let PartlyReadBatch { lane, hlc, records, base_offset: base, encoded_batch: bytes, .. } =
+                    batch;
+                let events = records.info().event_count;
                 self.position.advance(lane, base.plus(u64::from(events)));
-                self.refund_credit(bytes.len() as u64);
+                self.return_flow_control_credit(bytes.len() as u64);
                 return Ok(StoredItem::Batch(StoredBatch { lane, base, events, hlc, bytes }));
             }
             match self.next_message().await? {
@@ -417,9 +418,9 @@ impl Consumer {
                 Some(subscription) => subscription,
                 None => self.subscription.insert(Subscription::open(
                     &self.client,
-                    (&self.stream, self.deleted_stream),
+                    (&self.stream, self.deleted_stream_id),
                     &self.position,
-                    (self.not_before, self.latest_by_key),
+                    (self.min_event_timestamp, self.delivers_only_latest_per_key),
                     self.options.credit_bytes,
                 )),
             };
@@ -456,7 +457,7 @@ impl Consumer {
                     fault::classify_status(&status),
                     subscription.authorization.as_ref(),
                 ),
-                None => Fault::from_transport_failure("the server ended the subscription"),
+                None => CallFailure::from_transport_failure("the server ended the subscription"),
             };
             self.on_failure(fault)?;
         }
@@ -464,13 +465,13 @@ impl Consumer {
 
     /// Records consumed bytes. Once they add up to a quarter of `credit_bytes`, returns them to the node as
     /// flow-control credit.
-    fn refund_credit(&mut self, bytes: u64) {
+    fn return_flow_control_credit(&mut self, bytes: u64) {
         let Some(subscription) = &mut self.subscription else { return };
-        subscription.consumed_bytes += bytes;
-        if subscription.consumed_bytes >= self.options.credit_bytes.div_ceil(4) {
-            let credit = Request::Credit(v1::Credit { bytes: subscription.consumed_bytes });
+        subscription.unreturned_credit_bytes += bytes;
+        if subscription.unreturned_credit_bytes >= self.options.credit_bytes.div_ceil(4) {
+            let credit = Request::Credit(v1::Credit { bytes: subscription.unreturned_credit_bytes });
             if subscription.requests.try_send(v1::SubscribeRequest { request: Some(credit) }).is_ok() {
-                subscription.consumed_bytes = 0;
+                subscription.unreturned_credit_bytes = 0;
             }
         }
     }
@@ -481,8 +482,8 @@ impl Consumer {
     ) -> Result<Option<ReceivedItem>, ConsumeError> {
         match message.response {
             Some(Response::Started(started)) => {
-                let (cursor, stream) = (cursor(&started.cursor)?, StreamId(started.stream_id));
-                if let Some(deleted_stream) = self.deleted_stream.filter(|id| *id != stream) {
+                let (cursor, stream) = (parse_cursor(&started.cursor)?, StreamId(started.stream_id));
+                if let Some(deleted_stream) = self.deleted_stream_id.filter(|id| *id != stream) {
                     // A node of release 0.1.0 cannot read deleted streams, and serves the live stream with the same
                     // name instead.
                     let error_message = format!(
@@ -491,7 +492,7 @@ impl Consumer {
                     );
                     return Err(ConsumeError::Protocol(error_message));
                 }
-                if self.latest_by_key && !started.latest_by_key {
+                if self.delivers_only_latest_per_key && !started.latest_by_key {
                     let message = "this node runs an older version that cannot deliver only the latest event of each \
                      key; upgrade the node, or read all events";
                     return Err(SdkError::from(ApiError::new(Reason::VersionUnsupported, message)).into());
@@ -504,18 +505,18 @@ impl Consumer {
                 Ok(self.current_batch.is_some().then_some(ReceivedItem::Batch))
             }
             Some(Response::Gap(gap)) => {
-                let lane = lane(gap.lane.as_ref())?;
+                let lane = parse_lane(gap.lane.as_ref())?;
                 let new_range = self.position.on_gap(lane, Offset(gap.first), Offset(gap.next))?;
                 Ok(new_range
                     .map(|(first, next)| ReceivedItem::Gap(Gap { lane, first, next, reason: gap.reason })))
             }
             Some(Response::Skipped(skipped)) => {
-                let lane = lane(skipped.lane.as_ref())?;
+                let lane = parse_lane(skipped.lane.as_ref())?;
                 self.position.on_gap(lane, Offset(skipped.first), Offset(skipped.next))?;
                 Ok(None)
             }
             Some(Response::Mark(mark)) => {
-                self.position.on_mark(&cursor(&mark.cursor)?)?;
+                self.position.on_mark(&parse_cursor(&mark.cursor)?)?;
                 self.stall_reporter.report(mark.stalled);
                 let cursor = self.position.cursor().cloned();
                 Ok(cursor.map(|cursor| ReceivedItem::Mark(Mark { cursor, caught_up: mark.caught_up })))
@@ -529,16 +530,16 @@ impl Consumer {
     }
 
     fn handle_batch(&mut self, batch: v1::Batch) -> Result<(), ConsumeError> {
-        let lane = lane(batch.lane.as_ref())?;
+        let lane = parse_lane(batch.lane.as_ref())?;
         let (base_offset, bytes) = (Offset(batch.base_offset), batch.batch.len() as u64);
         match self.position.classify_batch(lane, base_offset, batch.events, Offset(batch.first_wanted))? {
-            BatchAction::Skip => self.refund_credit(bytes),
-            BatchAction::From(first_new_offset) => {
+            BatchAction::Skip => self.return_flow_control_credit(bytes),
+            BatchAction::DeliverFrom(first_offset_to_deliver) => {
                 let to_damaged_error = |fault| ConsumeError::Damaged { lane, offset: base_offset, fault };
-                let records =
-                    decode(batch.batch.clone(), &Limits::FOR_STORED_BATCHES).map_err(to_damaged_error)?;
+                let records = decode_batch(batch.batch.clone(), &BatchLimits::FOR_STORED_BATCHES)
+                    .map_err(to_damaged_error)?;
                 let (events, first_offset) =
-                    (records.info().events, records.clone().next().map(|r| r.offset));
+                    (records.info().event_count, records.clone().next().map(|r| r.offset));
                 if events != batch.events || first_offset != Some(base_offset) {
                     return Err(ConsumeError::Protocol(format!(
                         "expected a batch of {} events from offset {base_offset} in lane {lane}, but \
@@ -547,10 +548,10 @@ impl Consumer {
                         first_offset.unwrap_or_default(),
                     )));
                 }
-                self.current_batch = Some(OpenBatch {
+                self.current_batch = Some(PartlyReadBatch {
                     lane,
                     hlc: Hlc(batch.hlc),
-                    first_new_offset,
+                    first_offset_to_deliver,
                     records,
                     base_offset,
                     encoded_batch: batch.batch,
@@ -562,14 +563,16 @@ impl Consumer {
     }
 
     /// Drops the subscription and schedules a retry, or returns the error if it is final.
-    fn on_failure(&mut self, fault: Fault) -> Result<(), ConsumeError> {
+    fn on_failure(&mut self, fault: CallFailure) -> Result<(), ConsumeError> {
         let node = self.subscription.take().map(|subscription| subscription.node);
         let now = Instant::now();
         let time_failing = now.saturating_duration_since(*self.failing_since.get_or_insert(now));
         let fault = self.retry_if_damaged(fault, now);
         let fault = self.retry_if_recently_deleted(fault, time_failing);
         match fault {
-            Fault::Retry { retry_after, ref description, .. } if time_failing < self.options.timeout => {
+            CallFailure::Retryable { retry_after, ref description, .. }
+                if time_failing < self.options.timeout =>
+            {
                 if let Some(fatal) = self.client.fatal_connect_error() {
                     return Err(fatal.into());
                 }
@@ -592,10 +595,10 @@ impl Consumer {
             }
             // Either reason can mean that the stream was recreated: the server reports `StreamNotFound` if the
             // consumer has not yet learnt the stream's ID from an event.
-            Fault::Rejected(error)
+            CallFailure::Rejected(error)
                 if matches!(error.reason, Reason::StreamRecreated | Reason::StreamNotFound) =>
             {
-                Err(self.recreated_error(error))
+                Err(self.explain_if_stream_recreated(error))
             }
             fault => Err(fault.into_error(self.client.endpoints(), time_failing).into()),
         }
@@ -603,7 +606,7 @@ impl Consumer {
 
     /// Returns `OtherStream` if the rejection shows that the stream was recreated with a new ID, and the consumer has a
     /// cursor. Otherwise returns the rejection itself.
-    fn recreated_error(&self, error: ApiError) -> ConsumeError {
+    fn explain_if_stream_recreated(&self, error: ApiError) -> ConsumeError {
         let new_stream_id = error.metadata.get("stream_id").and_then(|id| id.parse().ok()).map(StreamId);
         match (self.position.cursor(), new_stream_id) {
             (Some(cursor), Some(new_stream_id)) => {
@@ -613,17 +616,21 @@ impl Consumer {
         }
     }
 
-    /// Makes `StreamNotFound` retryable for up to `STREAM_RECREATE_GRACE`. If the stream is recreated in that time, the
+    /// Makes `StreamNotFound` retryable for up to `STREAM_RECREATE_GRACE_PERIOD`. If the stream is recreated in that time, the
     /// consumer can report that the stream was recreated, instead of that it was not found.
-    fn retry_if_recently_deleted(&self, fault: Fault, waited: Duration) -> Fault {
+    fn retry_if_recently_deleted(&self, fault: CallFailure, waited: Duration) -> CallFailure {
         match fault {
-            Fault::Rejected(error)
+            CallFailure::Rejected(error)
                 if error.reason == Reason::StreamNotFound
                     && !error.metadata.contains_key("stream_id")
                     && self.position.cursor().is_some()
-                    && waited < STREAM_RECREATE_GRACE.min(self.options.timeout) =>
+                    && waited < STREAM_RECREATE_GRACE_PERIOD.min(self.options.timeout) =>
             {
-                Fault::Retry { retry_after: None, reason: Some(error.reason), description: error.to_string() }
+                CallFailure::Retryable {
+                    retry_after: None,
+                    reason: Some(error.reason),
+                    description: error.to_string(),
+                }
             }
             fault => fault,
         }
@@ -634,28 +641,28 @@ impl Consumer {
     ///
     /// The time since the first such error is tracked separately from `failing_since`, because each successful
     /// resubscription resets `failing_since`.
-    fn retry_if_damaged(&mut self, fault: Fault, now: Instant) -> Fault {
-        let Fault::Rejected(error) = &fault else { return fault };
+    fn retry_if_damaged(&mut self, fault: CallFailure, now: Instant) -> CallFailure {
+        let CallFailure::Rejected(error) = &fault else { return fault };
         if error.reason != Reason::Damaged {
             return fault;
         }
         let timeout = self.options.timeout;
         let recent_damage_report_times = self
-            .first_last_damage_times
+            .first_and_last_corruption_at
             .filter(|(_, last_reported_at)| now.saturating_duration_since(*last_reported_at) < timeout);
         let first_reported_at =
             recent_damage_report_times.map_or(now, |(first_reported_at, _)| first_reported_at);
-        self.first_last_damage_times = Some((first_reported_at, now));
+        self.first_and_last_corruption_at = Some((first_reported_at, now));
         if now.saturating_duration_since(first_reported_at) >= timeout {
             return fault;
         }
         let retry_after = Some(error.retry_after.unwrap_or(DAMAGED_READ_RETRY_DELAY));
-        Fault::Retry { retry_after, reason: Some(error.reason), description: error.to_string() }
+        CallFailure::Retryable { retry_after, reason: Some(error.reason), description: error.to_string() }
     }
 }
 
 /// How long to wait for a deleted stream to be recreated.
-const STREAM_RECREATE_GRACE: Duration = Duration::from_secs(2);
+const STREAM_RECREATE_GRACE_PERIOD: Duration = Duration::from_secs(2);
 /// Delay before rereading damaged data. It gives a repair time to finish, because reopening a subscription is costly.
 const DAMAGED_READ_RETRY_DELAY: Duration = Duration::from_millis(500);
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(1);
@@ -689,7 +696,7 @@ impl Subscription {
         let start_request = v1::SubscribeRequest { request: Some(Request::Start(subscribe_start)) };
         let outgoing = futures::stream::once(async { start_request }).chain(ReceiverStream::new(outgoing));
         let responses = futures::stream::once(async move {
-            events(channel).subscribe(outgoing).await.map(tonic::Response::into_inner)
+            event_client(channel).subscribe(outgoing).await.map(tonic::Response::into_inner)
         })
         .try_flatten();
         Self {
@@ -700,7 +707,7 @@ impl Subscription {
             opened_at: Instant::now(),
             authorization,
             has_responded: false,
-            consumed_bytes: 0,
+            unreturned_credit_bytes: 0,
         }
     }
 
@@ -719,7 +726,7 @@ impl Subscription {
 
 fn start_position(position: &ReadPosition, not_before: Option<Timestamp>) -> v1::subscribe_start::From {
     use v1::subscribe_start::From;
-    match (position.start(), not_before) {
+    match (position.subscription_start(), not_before) {
         // Let the server seek to the time.
         (StartFrom::Start, Some(time)) => From::TimeMs(time.0),
         (StartFrom::Start, None) => From::Earliest(v1::Earliest {}),
@@ -729,11 +736,11 @@ fn start_position(position: &ReadPosition, not_before: Option<Timestamp>) -> v1:
     }
 }
 
-fn cursor(bytes: &[u8]) -> Result<Cursor, ConsumeError> {
+fn parse_cursor(bytes: &[u8]) -> Result<Cursor, ConsumeError> {
     Cursor::from_bytes(bytes).map_err(|error: CursorError| ConsumeError::Protocol(error.to_string()))
 }
 
-fn lane(message: Option<&v1::Lane>) -> Result<Lane, ConsumeError> {
+fn parse_lane(message: Option<&v1::Lane>) -> Result<Lane, ConsumeError> {
     let lane = message.ok_or_else(|| ConsumeError::Protocol("a message has no lane".to_owned()))?;
     Lane::try_from(lane).map_err(|error| ConsumeError::Protocol(error.to_string()))
 }

@@ -27,7 +27,7 @@ pub(crate) enum BatchAction {
     /// The batch was already read, or its partition is not selected.
     Skip,
     /// The events from this offset on are new.
-    From(Offset),
+    DeliverFrom(Offset),
 }
 
 impl ReadPosition {
@@ -59,7 +59,7 @@ impl ReadPosition {
     }
 
     /// Returns where a subscription starts: the configured position at first, and later the current cursor.
-    pub(crate) fn start(&self) -> StartFrom {
+    pub(crate) fn subscription_start(&self) -> StartFrom {
         self.cursor.clone().map_or_else(|| self.start_from.clone(), StartFrom::Cursor)
     }
 
@@ -104,7 +104,7 @@ impl ReadPosition {
         if first_offset > expected_offset {
             return Err(ConsumeError::Hole { lane, expected: expected_offset, found: first_offset });
         }
-        Ok(BatchAction::From(expected_offset))
+        Ok(BatchAction::DeliverFrom(expected_offset))
     }
 
     /// Records that a lane was delivered up to `next`.
@@ -195,7 +195,7 @@ mod tests {
     fn deliver_batch(position: &mut ReadPosition, base_offset: u64, events: u32) -> Vec<u64> {
         match position.classify_batch(lane(1), Offset(base_offset), events, Offset(base_offset)).unwrap() {
             BatchAction::Skip => vec![],
-            BatchAction::From(first) => (first.0..base_offset + u64::from(events))
+            BatchAction::DeliverFrom(first) => (first.0..base_offset + u64::from(events))
                 .inspect(|offset| position.advance(lane(1), Offset(offset + 1)))
                 .collect(),
         }
@@ -214,7 +214,9 @@ mod tests {
     fn resumes_after_last_delivered_event() {
         let mut position = started_position(StartFrom::Start);
         position.advance(lane(1), Offset(2));
-        let StartFrom::Cursor(cursor) = position.start() else { panic!("the position should be a cursor") };
+        let StartFrom::Cursor(cursor) = position.subscription_start() else {
+            panic!("the position should be a cursor")
+        };
         assert_eq!(cursor.next(lane(1).origin, Partition(0)), Offset(2));
         // The server's start position on the new connection is ignored.
         position.on_started(STREAM, Cursor::start(STREAM)).unwrap();
@@ -254,7 +256,7 @@ mod tests {
         let mut position = started_position(StartFrom::Time(Timestamp(1)));
         assert_eq!(
             position.classify_batch(lane(1), Offset(4), 4, Offset(6)),
-            Ok(BatchAction::From(Offset(6)))
+            Ok(BatchAction::DeliverFrom(Offset(6)))
         );
         position.advance(lane(1), Offset(8));
         // After its first batch, the lane is checked for missing offsets as usual.

@@ -8,16 +8,16 @@ use meridian_wire::Reason;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::member::{DeliveryInfo, Notification, ReadPlan};
+use super::member::{DeliveryInfo, MembershipNotification, PartitionReadPlan};
 use super::options::RebalanceCallback;
-use super::session::{Session, Stopper};
+use super::session::{GroupSession, Stopper};
 use super::{GroupError, GroupEvent, GroupItem, GroupOptions};
 use crate::client::Client;
 use crate::stalls::{StallReporter, StalledTransactions};
 use crate::{ConsumeError, Consumer, ConsumerOptions, Item, SdkError, StartFrom};
 
 /// Delay before trying again to read a stream that was deleted, in case the stream has been recreated.
-const STREAM_RETRY_DELAY: Duration = Duration::from_millis(500);
+const DELETED_STREAM_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// A member of a consumer group. It receives the events of the partitions assigned to it.
 ///
@@ -48,14 +48,14 @@ pub struct GroupConsumer {
     client: Client,
     stream: String,
     options: GroupOptions,
-    session: Arc<Session>,
+    session: Arc<GroupSession>,
     /// The task that sends heartbeats and commits. Aborted when the consumer is dropped.
     heartbeat_task: JoinSet<()>,
     reader: Option<Consumer>,
     /// The assignment version that `reader` was opened for. `None` if it must be reopened.
     reader_assignment_version: Option<u64>,
     /// Partitions to release when the application requests the next item.
-    revoking_partitions: Vec<Partition>,
+    partitions_to_release: Vec<Partition>,
     /// When reading first failed because the stream does not exist.
     stream_missing_since: Option<Instant>,
     stall_reporter: StallReporter,
@@ -76,7 +76,7 @@ impl Client {
         group: &str,
         options: GroupOptions,
     ) -> Result<GroupConsumer, GroupError> {
-        let session = Session::join(self, stream, group, &options).await?;
+        let session = GroupSession::join(self, stream, group, &options).await?;
         let mut heartbeat_task = JoinSet::new();
         heartbeat_task.spawn(Arc::clone(&session).run());
         Ok(GroupConsumer {
@@ -87,7 +87,7 @@ impl Client {
             heartbeat_task,
             reader: None,
             reader_assignment_version: None,
-            revoking_partitions: Vec::new(),
+            partitions_to_release: Vec::new(),
             stream_missing_since: None,
             stall_reporter: StallReporter::default(),
         })
@@ -96,13 +96,13 @@ impl Client {
 
 /// A guard that marks the application as waiting for an event. Dropping the guard starts the `max_handling` timer,
 /// which limits the time until the application requests its next event.
-struct WaitingForEventGuard(Arc<Session>);
+struct WaitingForEventGuard(Arc<GroupSession>);
 
 impl WaitingForEventGuard {
-    fn begin(session: &Arc<Session>, revoked_partitions: &[Partition]) -> Self {
+    fn begin(session: &Arc<GroupSession>, revoked_partitions: &[Partition]) -> Self {
         let needs_wake = session.with_member(|member, now| {
             let must_rejoin = member.on_poll(now);
-            member.finish_revoked(revoked_partitions);
+            member.mark_revoked_partitions_finished(revoked_partitions);
             must_rejoin || !revoked_partitions.is_empty()
         });
         if needs_wake {
@@ -114,7 +114,7 @@ impl WaitingForEventGuard {
 
 impl Drop for WaitingForEventGuard {
     fn drop(&mut self) {
-        self.0.with_member(|member, now| member.mark_busy(now));
+        self.0.with_member(|member, now| member.mark_application_busy(now));
     }
 }
 
@@ -160,7 +160,7 @@ impl GroupConsumer {
     /// possible.
     pub async fn next_item(&mut self) -> Result<Option<GroupItem>, GroupError> {
         let session = Arc::clone(&self.session);
-        let _guard = WaitingForEventGuard::begin(&session, &std::mem::take(&mut self.revoking_partitions));
+        let _guard = WaitingForEventGuard::begin(&session, &std::mem::take(&mut self.partitions_to_release));
         // On a single-threaded runtime, yield so that heartbeats go out even while events are ready.
         tokio::task::coop::consume_budget().await;
         loop {
@@ -168,7 +168,7 @@ impl GroupConsumer {
                 return Ok(None);
             }
             let (notification, version) =
-                session.with_member(|member, _| (member.next_notification(), member.plan_version()));
+                session.with_member(|member, _| (member.next_notification(), member.read_plan_version()));
             if let Some(notification) = notification {
                 if let Some(item) = self.dispatch_notification(notification)? {
                     return Ok(Some(item));
@@ -195,7 +195,8 @@ impl GroupConsumer {
                 }
                 Err(error) => {
                     self.on_read_error(error)?;
-                    let _ = tokio::time::timeout(STREAM_RETRY_DELAY, session.wait_for_notification()).await;
+                    let _ = tokio::time::timeout(DELETED_STREAM_RETRY_DELAY, session.wait_for_notification())
+                        .await;
                 }
             }
         }
@@ -214,7 +215,7 @@ impl GroupConsumer {
     /// [`GroupError::Client`].
     pub async fn commit(&mut self) -> Result<(), GroupError> {
         self.session.with_member(|member, _| member.mark_all_processed());
-        self.flush_commit().await
+        self.commit_processed_positions().await
     }
 
     /// Commits an event and all earlier events of its lane, and waits until the commit is durable.
@@ -224,15 +225,18 @@ impl GroupConsumer {
     /// [`GroupConsumer::commit`].
     pub async fn commit_event(&mut self, event: &GroupEvent) -> Result<(), GroupError> {
         let (lane, next_offset) = (event.lane, event.offset.plus(1));
-        if !self.session.with_member(|member, _| member.mark_processed(lane, event.epoch, next_offset)) {
+        if !self
+            .session
+            .with_member(|member, _| member.mark_processed(lane, event.assignment_epoch, next_offset))
+        {
             return Err(GroupError::Lost { partitions: vec![lane.partition] });
         }
-        self.flush_commit().await
+        self.commit_processed_positions().await
     }
 
     /// Commits the processed positions, and fails with `GroupError::Lost` if the member has lost partitions. Takes
     /// `&mut self` because the reader is not `Sync`, so a future borrowing `&self` would not be `Send`.
-    async fn flush_commit(&mut self) -> Result<(), GroupError> {
+    async fn commit_processed_positions(&mut self) -> Result<(), GroupError> {
         match self.session.commit().await? {
             lost if lost.is_empty() => Ok(()),
             partitions => Err(GroupError::Lost { partitions }),
@@ -275,26 +279,33 @@ impl GroupConsumer {
     /// [`GroupError`] if the commit failed. The member still leaves the group, and the uncommitted events are
     /// redelivered.
     pub async fn close(mut self) -> Result<(), GroupError> {
-        run_hook(self.options.on_revoked.as_ref(), &self.partitions());
+        run_rebalance_callback(self.options.on_revoked.as_ref(), &self.partitions());
         let commit_result = self.session.commit().await;
         // Stop the task so that no heartbeat follows the leave request.
         self.heartbeat_task.shutdown().await;
         self.session.leave().await;
-        run_hook(self.options.on_lost.as_ref(), &commit_result?);
+        run_rebalance_callback(self.options.on_lost.as_ref(), &commit_result?);
         Ok(())
     }
 
     /// Runs the hook for a notification, and returns an item if the application must see it too.
-    fn dispatch_notification(&mut self, notification: Notification) -> Result<Option<GroupItem>, GroupError> {
+    fn dispatch_notification(
+        &mut self,
+        notification: MembershipNotification,
+    ) -> Result<Option<GroupItem>, GroupError> {
         match notification {
-            Notification::Assigned(partitions) => run_hook(self.options.on_assigned.as_ref(), &partitions),
-            Notification::Lost(partitions) => run_hook(self.options.on_lost.as_ref(), &partitions),
-            Notification::Revoked(partitions) => {
-                run_hook(self.options.on_revoked.as_ref(), &partitions);
-                self.revoking_partitions.clone_from(&partitions);
+            MembershipNotification::Assigned(partitions) => {
+                run_rebalance_callback(self.options.on_assigned.as_ref(), &partitions)
+            }
+            MembershipNotification::Lost(partitions) => {
+                run_rebalance_callback(self.options.on_lost.as_ref(), &partitions)
+            }
+            MembershipNotification::Revoked(partitions) => {
+                run_rebalance_callback(self.options.on_revoked.as_ref(), &partitions);
+                self.partitions_to_release.clone_from(&partitions);
                 return Ok(Some(GroupItem::Revoking(partitions)));
             }
-            Notification::Ended(error) => return Err(error),
+            MembershipNotification::MembershipEnded(error) => return Err(error),
         }
         Ok(None)
     }
@@ -302,9 +313,9 @@ impl GroupConsumer {
     /// Opens a reader for the member's current partitions and positions.
     fn open_reader(&mut self) -> Result<(), GroupError> {
         let (plan, version) =
-            self.session.with_member(|member, _| (member.read_plan(), member.plan_version()));
+            self.session.with_member(|member, _| (member.read_plan(), member.read_plan_version()));
         self.reader = None;
-        if let Some(ReadPlan { start_cursor, partitions, stream_partition_count }) = plan {
+        if let Some(PartitionReadPlan { start_cursor, partitions, stream_partition_count }) = plan {
             let options = ConsumerOptions {
                 from: StartFrom::Cursor(start_cursor),
                 credit_bytes: self.options.credit_bytes,
@@ -327,10 +338,10 @@ impl GroupConsumer {
     fn to_group_item(&self, item: Item) -> Option<GroupItem> {
         match item {
             Item::Event(event) => {
-                let DeliveryInfo { epoch, may_be_repeated } =
+                let DeliveryInfo { assignment_epoch, may_be_redelivery: may_be_repeated } =
                     self.try_deliver(event.lane, event.offset.plus(1), event.hlc)?;
                 let stream_offset = self.reader.as_ref().and_then(Consumer::last_stream_offset);
-                Some(GroupItem::Event(GroupEvent { event, may_be_repeated, epoch, stream_offset }))
+                Some(GroupItem::Event(GroupEvent { event, may_be_repeated, assignment_epoch, stream_offset }))
             }
             Item::Gap(gap) => self.try_deliver(gap.lane, gap.next, Hlc::ZERO).map(|_| GroupItem::Gap(gap)),
             Item::Mark(_) => None,
@@ -375,7 +386,7 @@ async fn next_item_from_reader(reader: Option<&mut Consumer>) -> Result<Item, Co
     }
 }
 
-fn run_hook(hook: Option<&RebalanceCallback>, partitions: &[Partition]) {
+fn run_rebalance_callback(hook: Option<&RebalanceCallback>, partitions: &[Partition]) {
     if let Some(hook) = hook
         && !partitions.is_empty()
     {

@@ -16,7 +16,7 @@ use crate::SdkError;
 /// changes constantly.
 const MIN_HEARTBEAT_DELAY: Duration = Duration::from_millis(100);
 /// Delay before retrying a failed heartbeat or commit.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+const HEARTBEAT_AND_COMMIT_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The wake-up interval when nothing is due.
 const IDLE_WAKEUP_INTERVAL: Duration = Duration::from_secs(3600);
 
@@ -67,7 +67,7 @@ pub(super) enum Effect {
     /// Commit the processed positions.
     Commit,
     /// Wake the application, which has notifications pending.
-    Notify,
+    NotifyApplication,
 }
 
 /// The fields of a heartbeat request that come from the member's state.
@@ -75,7 +75,7 @@ pub(super) enum Effect {
 pub(super) struct Heartbeat {
     pub(super) id: u64,
     pub(super) generation: u64,
-    pub(super) owned_epochs: Vec<(Partition, u64)>,
+    pub(super) owned_partition_epochs: Vec<(Partition, u64)>,
     /// How long the server may delay its response while waiting for a change.
     pub(super) long_poll_timeout: Duration,
     pub(super) is_leaving: bool,
@@ -99,27 +99,27 @@ pub(super) struct AssignedPartition {
     pub(super) partition: Partition,
     pub(super) epoch: u64,
     pub(super) is_revoked: bool,
-    pub(super) redelivered_before_hlc: Hlc,
+    pub(super) may_be_redelivered_before: Hlc,
     /// If set, every event that originates in this region is flagged as a possible redelivery, regardless of
-    /// `redelivered_before_hlc`.
+    /// `may_be_redelivered_before`.
     pub(super) possibly_redelivered_region: Option<RegionId>,
 }
 
 /// A membership change for the application. Notifications are delivered in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Notification {
+pub(super) enum MembershipNotification {
     Assigned(Vec<Partition>),
-    /// These partitions are being revoked. The application must confirm with [`Member::finish_revoked`].
+    /// These partitions are being revoked. The application must confirm with [`Member::mark_revoked_partitions_finished`].
     Revoked(Vec<Partition>),
     Lost(Vec<Partition>),
     /// The membership ended with this error. Unless the error is permanent, the member rejoins when the application
     /// next requests an event.
-    Ended(GroupError),
+    MembershipEnded(GroupError),
 }
 
 /// The partitions to read and their start positions.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct ReadPlan {
+pub(super) struct PartitionReadPlan {
     pub(super) start_cursor: Cursor,
     /// The partitions to read. Never empty.
     pub(super) partitions: Vec<Partition>,
@@ -130,14 +130,14 @@ pub(super) struct ReadPlan {
 /// Details of an event that the member is allowed to deliver to the application.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct DeliveryInfo {
-    pub(super) epoch: u64,
-    pub(super) may_be_repeated: bool,
+    pub(super) assignment_epoch: u64,
+    pub(super) may_be_redelivery: bool,
 }
 
 /// Processed positions that are not committed yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct PendingCommit {
-    pub(super) owned_epochs: Vec<(Partition, u64)>,
+    pub(super) owned_partition_epochs: Vec<(Partition, u64)>,
     pub(super) cursor: Cursor,
 }
 
@@ -156,29 +156,29 @@ enum PartitionState {
     /// The partition is being reassigned, and the application has not finished with it.
     Revoked,
     /// The application has finished with the partition, which is released once committed.
-    Finished,
+    AwaitingRelease,
 }
 
 #[derive(Debug)]
 struct OwnedPartition {
     epoch: u64,
-    redelivered_before_hlc: Hlc,
-    redelivered_region: Option<RegionId>,
+    may_be_redelivered_before: Hlc,
+    possibly_redelivered_region: Option<RegionId>,
     state: PartitionState,
     offsets: BTreeMap<Origin, LaneOffsets>,
 }
 
-/// The next offsets of a lane, with `committed` ≤ `processed_end_offset` ≤ `delivered_end`.
+/// The next offsets of a lane, with `committed_end_offset` ≤ `processed_end_offset` ≤ `delivered_end_offset`.
 #[derive(Clone, Copy, Debug, Default)]
 struct LaneOffsets {
-    delivered_end: Offset,
+    delivered_end_offset: Offset,
     processed_end_offset: Offset,
-    committed: Offset,
+    committed_end_offset: Offset,
 }
 
 impl OwnedPartition {
     fn is_committed(&self) -> bool {
-        self.offsets.values().all(|offsets| offsets.processed_end_offset <= offsets.committed)
+        self.offsets.values().all(|offsets| offsets.processed_end_offset <= offsets.committed_end_offset)
     }
 }
 
@@ -196,7 +196,7 @@ pub(super) struct Member {
     /// When the last successful heartbeat was sent. `None` if the member has not joined.
     session_renewed_at: Option<Instant>,
     /// The ID of the latest heartbeat.
-    heartbeat_id: u64,
+    latest_heartbeat_id: u64,
     heartbeat_in_flight: bool,
     next_heartbeat_at: Instant,
     is_committing: bool,
@@ -204,11 +204,11 @@ pub(super) struct Member {
     /// The earliest time to retry after a failed commit.
     commit_retry_at: Instant,
     /// Since when the application has been busy. `None` while it waits for an event.
-    busy_since: Option<Instant>,
+    application_busy_since: Option<Instant>,
     last_delivered_lane: Option<Lane>,
-    notifications: VecDeque<Notification>,
+    notifications: VecDeque<MembershipNotification>,
     /// Incremented whenever the read plan changes.
-    plan_version: u64,
+    read_plan_version: u64,
 }
 
 impl Member {
@@ -223,16 +223,16 @@ impl Member {
             paused_partitions: BTreeSet::new(),
             active_region: String::new(),
             session_renewed_at: None,
-            heartbeat_id: 0,
+            latest_heartbeat_id: 0,
             heartbeat_in_flight: false,
             next_heartbeat_at: now,
             is_committing: false,
             next_commit_at: now + config.commit_interval.unwrap_or(IDLE_WAKEUP_INTERVAL),
             commit_retry_at: now,
-            busy_since: Some(now),
+            application_busy_since: Some(now),
             last_delivered_lane: None,
             notifications: VecDeque::new(),
-            plan_version: 0,
+            read_plan_version: 0,
         }
     }
 
@@ -258,7 +258,7 @@ impl Member {
         self.expire_session(now);
         let mut effects = Vec::new();
         if self.membership == Membership::Active {
-            if self.busy_since.is_some_and(|since| now >= since + self.config.max_poll_interval) {
+            if self.application_busy_since.is_some_and(|since| now >= since + self.config.max_poll_interval) {
                 // Leave without notifying the group, so that the events being processed stay uncommitted and are
                 // flagged as possible redeliveries.
                 self.deactivate(GroupError::HandledTooLong { allowed: self.config.max_poll_interval });
@@ -274,7 +274,7 @@ impl Member {
             }
         }
         if !self.notifications.is_empty() {
-            effects.push(Effect::Notify);
+            effects.push(Effect::NotifyApplication);
         }
         effects
     }
@@ -289,11 +289,11 @@ impl Member {
             self.session_renewed_at.map(|renewed_at| renewed_at + self.config.session_timeout);
         // If the application is waiting for an event, measure the poll interval from now, because an event may arrive
         // immediately.
-        let poll_deadline = Some(self.busy_since.unwrap_or(now) + self.config.max_poll_interval);
+        let poll_deadline = Some(self.application_busy_since.unwrap_or(now) + self.config.max_poll_interval);
         let can_auto_commit = self.config.commit_interval.is_some() && !self.is_committing;
         let commit_deadline = can_auto_commit.then_some(self.next_commit_at.max(self.commit_retry_at));
         let partition_release_deadline =
-            (self.has_finished_partitions() && !self.is_committing).then_some(self.commit_retry_at);
+            (self.has_partitions_awaiting_release() && !self.is_committing).then_some(self.commit_retry_at);
         [heartbeat_deadline, session_deadline, poll_deadline, commit_deadline, partition_release_deadline]
             .into_iter()
             .flatten()
@@ -302,24 +302,26 @@ impl Member {
     }
 
     fn is_awaiting_heartbeat(&self, heartbeat_id: u64) -> bool {
-        self.membership == Membership::Active && self.heartbeat_in_flight && heartbeat_id == self.heartbeat_id
+        self.membership == Membership::Active
+            && self.heartbeat_in_flight
+            && heartbeat_id == self.latest_heartbeat_id
     }
 
     fn start_heartbeat(&mut self, is_leaving: bool) -> Heartbeat {
-        self.heartbeat_id += 1;
+        self.latest_heartbeat_id += 1;
         self.heartbeat_in_flight = true;
         let long_poll_timeout =
             if self.session_renewed_at.is_none() { Duration::ZERO } else { self.config.session_timeout / 3 };
         Heartbeat {
-            id: self.heartbeat_id,
+            id: self.latest_heartbeat_id,
             generation: self.generation,
-            owned_epochs: self.owned_epochs(),
+            owned_partition_epochs: self.owned_partition_epochs(),
             long_poll_timeout,
             is_leaving,
         }
     }
 
-    fn owned_epochs(&self) -> Vec<(Partition, u64)> {
+    fn owned_partition_epochs(&self) -> Vec<(Partition, u64)> {
         self.owned_partitions.iter().map(|(partition, owned)| (*partition, owned.epoch)).collect()
     }
 
@@ -337,8 +339,8 @@ impl Member {
         let (mut newly_assigned, mut newly_revoked) = (Vec::new(), Vec::new());
         for assigned in assignment.partitions {
             if let Some(owned) = self.owned_partitions.get_mut(&assigned.partition) {
-                (owned.redelivered_before_hlc, owned.redelivered_region) =
-                    (assigned.redelivered_before_hlc, assigned.possibly_redelivered_region);
+                (owned.may_be_redelivered_before, owned.possibly_redelivered_region) =
+                    (assigned.may_be_redelivered_before, assigned.possibly_redelivered_region);
                 if assigned.is_revoked && owned.state == PartitionState::Reading {
                     owned.state = PartitionState::Revoked;
                     newly_revoked.push(assigned.partition);
@@ -355,19 +357,19 @@ impl Member {
         let partition_count_changed = self.stream_partition_count != assignment.stream_partition_count;
         self.stream_partition_count = assignment.stream_partition_count;
         if partition_count_changed || !newly_assigned.is_empty() || !newly_revoked.is_empty() {
-            self.plan_version += 1;
+            self.read_plan_version += 1;
         }
         if !newly_revoked.is_empty() {
-            self.notifications.push_back(Notification::Revoked(newly_revoked));
+            self.notifications.push_back(MembershipNotification::Revoked(newly_revoked));
         }
         if !newly_assigned.is_empty() {
-            self.notifications.push_back(Notification::Assigned(newly_assigned));
+            self.notifications.push_back(MembershipNotification::Assigned(newly_assigned));
         }
     }
 
     fn on_heartbeat_failed(&mut self, error: SdkError, now: Instant) {
         self.heartbeat_in_flight = false;
-        self.next_heartbeat_at = now + RETRY_DELAY.min(self.config.session_timeout / 6);
+        self.next_heartbeat_at = now + HEARTBEAT_AND_COMMIT_RETRY_DELAY.min(self.config.session_timeout / 6);
         match error {
             SdkError::Refused(error) if error.reason == Reason::GroupMemberFenced => {
                 let error = GroupError::Fenced(error);
@@ -403,7 +405,7 @@ impl Member {
         self.lose_all_partitions();
         self.session_renewed_at = None;
         self.membership = Membership::Inactive;
-        self.notifications.push_back(Notification::Ended(error));
+        self.notifications.push_back(MembershipNotification::MembershipEnded(error));
     }
 
     fn lose_all_partitions(&mut self) {
@@ -422,27 +424,27 @@ impl Member {
         });
         if !lost_partitions.is_empty() {
             self.paused_partitions.retain(|partition| !lost_partitions.contains(partition));
-            self.plan_version += 1;
-            self.notifications.push_back(Notification::Lost(lost_partitions));
+            self.read_plan_version += 1;
+            self.notifications.push_back(MembershipNotification::Lost(lost_partitions));
         }
     }
 
-    fn has_finished_partitions(&self) -> bool {
-        self.owned_partitions.values().any(|owned| owned.state == PartitionState::Finished)
+    fn has_partitions_awaiting_release(&self) -> bool {
+        self.owned_partitions.values().any(|owned| owned.state == PartitionState::AwaitingRelease)
     }
 
     /// Releases the finished and committed partitions, and makes a heartbeat due immediately.
     fn release_finished_partitions(&mut self, now: Instant) {
         let previous_owned_count = self.owned_partitions.len();
         self.owned_partitions
-            .retain(|_, owned| owned.state != PartitionState::Finished || !owned.is_committed());
+            .retain(|_, owned| owned.state != PartitionState::AwaitingRelease || !owned.is_committed());
         if self.owned_partitions.len() < previous_owned_count {
             (self.heartbeat_in_flight, self.next_heartbeat_at) = (false, now);
         }
     }
 
     fn is_commit_due(&mut self, now: Instant) -> bool {
-        let mut is_commit_wanted = self.has_finished_partitions();
+        let mut is_commit_wanted = self.has_partitions_awaiting_release();
         if let Some(interval) = self.config.commit_interval
             && now >= self.next_commit_at
         {
@@ -456,15 +458,17 @@ impl Member {
     fn on_commit_ended(&mut self, outcome: CommitOutcome, now: Instant) {
         self.is_committing = false;
         if outcome != CommitOutcome::Committed {
-            self.commit_retry_at = now + RETRY_DELAY;
+            self.commit_retry_at = now + HEARTBEAT_AND_COMMIT_RETRY_DELAY;
         }
         if outcome == CommitOutcome::Rejected {
             // The commit was rejected, but release the revoked partitions anyway. Their new owners reprocess the
             // uncommitted events.
-            let finished_partitions =
-                self.owned_partitions.values_mut().filter(|owned| owned.state == PartitionState::Finished);
+            let finished_partitions = self
+                .owned_partitions
+                .values_mut()
+                .filter(|owned| owned.state == PartitionState::AwaitingRelease);
             finished_partitions.flat_map(|owned| owned.offsets.values_mut()).for_each(|offsets| {
-                offsets.committed = offsets.processed_end_offset;
+                offsets.committed_end_offset = offsets.processed_end_offset;
             });
         }
     }
@@ -474,14 +478,14 @@ impl OwnedPartition {
     fn new(row: &AssignedPartition, cursor: &Cursor) -> Self {
         let lanes = cursor.lanes().filter(|(lane, _)| lane.partition == row.partition);
         let lane_offsets_at = |next_offset| LaneOffsets {
-            delivered_end: next_offset,
+            delivered_end_offset: next_offset,
             processed_end_offset: next_offset,
-            committed: next_offset,
+            committed_end_offset: next_offset,
         };
         Self {
             epoch: row.epoch,
-            redelivered_before_hlc: row.redelivered_before_hlc,
-            redelivered_region: row.possibly_redelivered_region,
+            may_be_redelivered_before: row.may_be_redelivered_before,
+            possibly_redelivered_region: row.possibly_redelivered_region,
             state: PartitionState::Reading,
             offsets: lanes.map(|(lane, next_offset)| (lane.origin, lane_offsets_at(next_offset))).collect(),
         }
@@ -494,9 +498,9 @@ impl Member {
     /// member must rejoin now.
     pub(super) fn on_poll(&mut self, now: Instant) -> bool {
         self.expire_session(now);
-        self.busy_since = None;
+        self.application_busy_since = None;
         if self.config.commit_interval.is_some() {
-            self.mark_last_processed();
+            self.mark_last_event_processed();
         }
         let should_rejoin = self.membership == Membership::Inactive && self.notifications.is_empty();
         if should_rejoin {
@@ -507,47 +511,49 @@ impl Member {
     }
 
     /// Records that the application is busy from `now` on, that is, no longer waiting for its next event.
-    pub(super) fn mark_busy(&mut self, now: Instant) {
-        self.busy_since = Some(now);
+    pub(super) fn mark_application_busy(&mut self, now: Instant) {
+        self.application_busy_since = Some(now);
     }
 
-    fn mark_last_processed(&mut self) {
+    fn mark_last_event_processed(&mut self) {
         let Some(lane) = self.last_delivered_lane.take() else { return };
         let owned_partition = self.owned_partitions.get_mut(&lane.partition);
         if let Some(offsets) =
             owned_partition.and_then(|owned_partition| owned_partition.offsets.get_mut(&lane.origin))
         {
-            offsets.processed_end_offset = offsets.delivered_end;
+            offsets.processed_end_offset = offsets.delivered_end_offset;
         }
     }
 
     /// Takes the next notification. A terminated member keeps returning its error.
-    pub(super) fn next_notification(&mut self) -> Option<Notification> {
+    pub(super) fn next_notification(&mut self) -> Option<MembershipNotification> {
         let notification = self.notifications.pop_front();
         match (&self.membership, notification) {
-            (Membership::Terminated(error), None) => Some(Notification::Ended(error.clone())),
+            (Membership::Terminated(error), None) => {
+                Some(MembershipNotification::MembershipEnded(error.clone()))
+            }
             (_, notification) => notification,
         }
     }
 
     /// Returns a counter that increases whenever the set of partitions to read (`read_plan`) changes.
-    pub(super) fn plan_version(&self) -> u64 {
-        self.plan_version
+    pub(super) fn read_plan_version(&self) -> u64 {
+        self.read_plan_version
     }
 
     /// Returns the partitions to read, or `None` if there are none.
-    pub(super) fn read_plan(&self) -> Option<ReadPlan> {
+    pub(super) fn read_plan(&self) -> Option<PartitionReadPlan> {
         let mut start_cursor = Cursor::start(self.stream);
         let mut partitions = Vec::new();
         for (&partition, owned) in &self.owned_partitions {
             if owned.state == PartitionState::Reading && !self.paused_partitions.contains(&partition) {
                 partitions.push(partition);
                 for (&origin, offsets) in &owned.offsets {
-                    start_cursor.set(origin, partition, offsets.delivered_end);
+                    start_cursor.set(origin, partition, offsets.delivered_end_offset);
                 }
             }
         }
-        (!partitions.is_empty()).then_some(ReadPlan {
+        (!partitions.is_empty()).then_some(PartitionReadPlan {
             start_cursor,
             partitions,
             stream_partition_count: self.stream_partition_count,
@@ -563,26 +569,26 @@ impl Member {
         now: Instant,
     ) -> Option<DeliveryInfo> {
         self.expire_session(now);
-        if version != self.plan_version {
+        if version != self.read_plan_version {
             return None;
         }
         let owned_partition = self.owned_partitions.get_mut(&lane.partition)?;
-        owned_partition.offsets.entry(lane.origin).or_default().delivered_end = next_offset;
+        owned_partition.offsets.entry(lane.origin).or_default().delivered_end_offset = next_offset;
         self.last_delivered_lane = Some(lane);
-        let may_be_repeated = hlc < owned_partition.redelivered_before_hlc
-            || owned_partition.redelivered_region == Some(lane.origin.region);
-        Some(DeliveryInfo { epoch: owned_partition.epoch, may_be_repeated })
+        let may_be_redelivery = hlc < owned_partition.may_be_redelivered_before
+            || owned_partition.possibly_redelivered_region == Some(lane.origin.region);
+        Some(DeliveryInfo { assignment_epoch: owned_partition.epoch, may_be_redelivery })
     }
 
     /// Records that the application has finished with revoked partitions.
-    pub(super) fn finish_revoked(&mut self, partitions: &[Partition]) {
+    pub(super) fn mark_revoked_partitions_finished(&mut self, partitions: &[Partition]) {
         for partition in partitions {
             if let Some(owned) = self
                 .owned_partitions
                 .get_mut(partition)
                 .filter(|owned| owned.state == PartitionState::Revoked)
             {
-                owned.state = PartitionState::Finished;
+                owned.state = PartitionState::AwaitingRelease;
             }
         }
     }
@@ -590,7 +596,7 @@ impl Member {
     /// Marks all delivered events as processed.
     pub(super) fn mark_all_processed(&mut self) {
         self.owned_partitions.values_mut().flat_map(|owned| owned.offsets.values_mut()).for_each(|offsets| {
-            offsets.processed_end_offset = offsets.delivered_end;
+            offsets.processed_end_offset = offsets.delivered_end_offset;
         });
     }
 
@@ -617,7 +623,7 @@ impl Member {
             } else {
                 self.paused_partitions.remove(partition)
             };
-            self.plan_version += u64::from(has_changed);
+            self.read_plan_version += u64::from(has_changed);
         }
     }
 
@@ -636,16 +642,18 @@ impl Member {
     /// Returns the processed but uncommitted positions, if any.
     pub(super) fn pending_commit(&self) -> Option<PendingCommit> {
         let mut cursor = Cursor::start(self.stream);
-        let mut owned_epochs = Vec::new();
+        let mut owned_partition_epochs = Vec::new();
         for (&partition, owned) in self.owned_partitions.iter().filter(|(_, owned)| !owned.is_committed()) {
-            owned_epochs.push((partition, owned.epoch));
-            for (&origin, offsets) in
-                owned.offsets.iter().filter(|(_, offsets)| offsets.processed_end_offset > offsets.committed)
+            owned_partition_epochs.push((partition, owned.epoch));
+            for (&origin, offsets) in owned
+                .offsets
+                .iter()
+                .filter(|(_, offsets)| offsets.processed_end_offset > offsets.committed_end_offset)
             {
                 cursor.set(origin, partition, offsets.processed_end_offset);
             }
         }
-        (!owned_epochs.is_empty()).then_some(PendingCommit { owned_epochs, cursor })
+        (!owned_partition_epochs.is_empty()).then_some(PendingCommit { owned_partition_epochs, cursor })
     }
 
     /// Records a successful commit, and drops the `lost` partitions.
@@ -654,15 +662,15 @@ impl Member {
             return;
         }
         self.lose_partitions_where(|partition, owned| {
-            lost.contains(&partition) && commit.owned_epochs.contains(&(partition, owned.epoch))
+            lost.contains(&partition) && commit.owned_partition_epochs.contains(&(partition, owned.epoch))
         });
         for (lane, next_offset) in commit.cursor.lanes() {
             let Some(owned) = self.owned_partitions.get_mut(&lane.partition) else { continue };
-            if !commit.owned_epochs.contains(&(lane.partition, owned.epoch)) {
+            if !commit.owned_partition_epochs.contains(&(lane.partition, owned.epoch)) {
                 continue;
             }
             if let Some(offsets) = owned.offsets.get_mut(&lane.origin) {
-                offsets.committed = next_offset;
+                offsets.committed_end_offset = next_offset;
             }
         }
     }

@@ -8,7 +8,7 @@ use meridian_wire::{ApiError, Reason};
 use super::GroupError;
 use super::member::{
     AssignedPartition, Assignment, CommitOutcome, Effect, Heartbeat, Input, Member, MemberConfig,
-    Notification,
+    MembershipNotification,
 };
 use crate::SdkError;
 
@@ -25,7 +25,7 @@ fn assigned_partition(partition: u32, epoch: u64) -> AssignedPartition {
         partition: Partition(partition),
         epoch,
         is_revoked: false,
-        redelivered_before_hlc: Hlc(5),
+        may_be_redelivered_before: Hlc(5),
         possibly_redelivered_region: None,
     }
 }
@@ -65,7 +65,7 @@ impl Fixture {
             partitions.iter().map(|partition| assigned_partition(*partition, 1)).collect();
         fixture.respond(heartbeat.id, 1, &assignment);
         let expected_partitions = partitions.iter().copied().map(Partition).collect();
-        assert_eq!(fixture.take_notifications(), [Notification::Assigned(expected_partitions)]);
+        assert_eq!(fixture.take_notifications(), [MembershipNotification::Assigned(expected_partitions)]);
         fixture.member.on_poll(fixture.now);
         fixture
     }
@@ -121,13 +121,13 @@ impl Fixture {
         self.step(Input::HeartbeatAcked { heartbeat_id: heartbeat, sent_at: self.now, assignment })
     }
 
-    fn take_notifications(&mut self) -> Vec<Notification> {
+    fn take_notifications(&mut self) -> Vec<MembershipNotification> {
         std::iter::from_fn(|| self.member.next_notification()).collect()
     }
 
     /// Tries to deliver the event at offset `next_offset - 1`, and returns whether the member allowed the delivery.
     fn deliver(&mut self, partition: u32, next_offset: u64) -> bool {
-        let version = self.member.plan_version();
+        let version = self.member.read_plan_version();
         self.member
             .record_delivery((lane(partition), Offset(next_offset), Hlc(7)), version, self.now)
             .is_some()
@@ -161,7 +161,7 @@ fn sends_one_heartbeat_at_a_time_with_owned_partitions() {
         (heartbeat.generation, heartbeat.long_poll_timeout, heartbeat.is_leaving),
         (1, SESSION_TIMEOUT / 3, false)
     );
-    assert_eq!(heartbeat.owned_epochs, [(Partition(0), 1), (Partition(2), 1)]);
+    assert_eq!(heartbeat.owned_partition_epochs, [(Partition(0), 1), (Partition(2), 1)]);
     fixture.advance_clock(SECOND);
     assert!(fixture.step(Input::Tick).is_empty(), "one at a time");
 }
@@ -172,9 +172,9 @@ fn new_assignment_preserves_existing_positions() {
     assert!(fixture.deliver(0, 14));
     fixture.advance_clock(SECOND);
     let heartbeat = fixture.next_heartbeat();
-    let old_version = fixture.member.plan_version();
+    let old_version = fixture.member.read_plan_version();
     fixture.respond(heartbeat.id, 2, &[assigned_partition(0, 1), assigned_partition(1, 1)]);
-    assert_eq!(fixture.take_notifications(), [Notification::Assigned(vec![Partition(1)])]);
+    assert_eq!(fixture.take_notifications(), [MembershipNotification::Assigned(vec![Partition(1)])]);
     assert_eq!(fixture.read_positions(), [(0, 14), (1, 10)]);
     let late_delivery =
         fixture.member.record_delivery((lane(0), Offset(15), Hlc(7)), old_version, fixture.now);
@@ -184,11 +184,11 @@ fn new_assignment_preserves_existing_positions() {
 #[test]
 fn marks_events_stored_before_previous_owner_failed_as_redelivered() {
     let mut fixture = Fixture::joined_with_partitions(&[0]);
-    let version = fixture.member.plan_version();
+    let version = fixture.member.read_plan_version();
     let redelivery_flags = [3, 4, 5, 6].map(|hlc| {
         let delivery =
             fixture.member.record_delivery((lane(0), Offset(10 + hlc), Hlc(hlc)), version, fixture.now);
-        delivery.unwrap().may_be_repeated
+        delivery.unwrap().may_be_redelivery
     });
     assert_eq!(redelivery_flags, [true, true, false, false]);
 }
@@ -199,7 +199,7 @@ fn tolerates_failed_heartbeats_within_session() {
     for _ in 0..3 {
         fixture.advance_clock(2 * SECOND);
         let heartbeat = fixture.next_heartbeat();
-        assert_eq!(heartbeat.owned_epochs, [(Partition(0), 1)]);
+        assert_eq!(heartbeat.owned_partition_epochs, [(Partition(0), 1)]);
         fixture.step(Input::HeartbeatFailed { heartbeat_id: heartbeat.id, error: unreachable_error() });
     }
     assert_eq!((fixture.take_notifications(), fixture.read_positions()), (vec![], vec![(0, 10)]));
@@ -219,12 +219,12 @@ fn stops_delivery_when_session_expires_locally() {
     let unanswered_heartbeat = fixture.next_heartbeat();
     fixture.advance_clock(SESSION_TIMEOUT - SECOND);
     assert!(!fixture.deliver(0, 12), "before the task has looked");
-    assert_eq!(fixture.take_notifications(), [Notification::Lost(vec![Partition(0)])]);
+    assert_eq!(fixture.take_notifications(), [MembershipNotification::Lost(vec![Partition(0)])]);
     assert!(fixture.pending_commit().is_empty(), "others may have it");
     let heartbeat = fixture.next_heartbeat();
     assert!(heartbeat.generation > 0, "the generation distinguishes it from a replacement process");
     assert!(
-        heartbeat.owned_epochs.is_empty() && heartbeat.long_poll_timeout == Duration::ZERO,
+        heartbeat.owned_partition_epochs.is_empty() && heartbeat.long_poll_timeout == Duration::ZERO,
         "the member rejoins"
     );
     fixture.respond(unanswered_heartbeat.id, 1, &[assigned_partition(0, 1)]);
@@ -242,9 +242,9 @@ fn ignores_response_to_older_heartbeat() {
     fixture.take_notifications();
     fixture.advance_clock(SECOND);
     let pending_heartbeat = fixture.next_heartbeat();
-    fixture.member.finish_revoked(&[Partition(1)]);
+    fixture.member.mark_revoked_partitions_finished(&[Partition(1)]);
     let newer_heartbeat = fixture.next_heartbeat();
-    assert_eq!(newer_heartbeat.owned_epochs, [(Partition(0), 1)]);
+    assert_eq!(newer_heartbeat.owned_partition_epochs, [(Partition(0), 1)]);
     for stale_heartbeat in [older_heartbeat, pending_heartbeat] {
         fixture.respond(stale_heartbeat.id, 9, &[assigned_partition(5, 1)]);
     }
@@ -261,13 +261,13 @@ fn retains_revoked_partition_until_finished_and_committed() {
     fixture.advance_clock(SECOND);
     let heartbeat = fixture.next_heartbeat();
     fixture.respond(heartbeat.id, 2, &[assigned_partition(0, 1), revoked_partition(1, 1)]);
-    assert_eq!(fixture.take_notifications(), [Notification::Revoked(vec![Partition(1)])]);
+    assert_eq!(fixture.take_notifications(), [MembershipNotification::Revoked(vec![Partition(1)])]);
     assert_eq!(fixture.read_positions(), [(0, 10)]);
     fixture.advance_clock(SECOND);
-    assert_eq!(fixture.next_heartbeat().owned_epochs.len(), 2, "it is handled still");
+    assert_eq!(fixture.next_heartbeat().owned_partition_epochs.len(), 2, "it is handled still");
     // The application requests the next event.
     fixture.member.on_poll(fixture.now);
-    fixture.member.finish_revoked(&[Partition(1)]);
+    fixture.member.mark_revoked_partitions_finished(&[Partition(1)]);
     assert_eq!(fixture.step(Input::Tick), [Effect::Commit]);
     assert_eq!(fixture.pending_commit(), [(1, 11)]);
     fixture.step(Input::CommitEnded(CommitOutcome::Failed));
@@ -276,7 +276,7 @@ fn retains_revoked_partition_until_finished_and_committed() {
     fixture.commit(&[]);
     let effects = fixture.step(Input::CommitEnded(CommitOutcome::Committed));
     let [Effect::Heartbeat(heartbeat)] = effects.as_slice() else { panic!("{effects:?}") };
-    assert_eq!(heartbeat.owned_epochs, [(Partition(0), 1)], "the others hear it at once");
+    assert_eq!(heartbeat.owned_partition_epochs, [(Partition(0), 1)], "the others hear it at once");
 }
 
 #[test]
@@ -291,10 +291,13 @@ fn revoked_partition_can_be_lost_before_release() {
     fixture.respond(heartbeat.id, 3, &[assigned_partition(0, 1)]);
     assert_eq!(
         fixture.take_notifications(),
-        [Notification::Revoked(vec![Partition(1)]), Notification::Lost(vec![Partition(1)])]
+        [
+            MembershipNotification::Revoked(vec![Partition(1)]),
+            MembershipNotification::Lost(vec![Partition(1)])
+        ]
     );
     fixture.member.on_poll(fixture.now);
-    fixture.member.finish_revoked(&[Partition(1)]);
+    fixture.member.mark_revoked_partitions_finished(&[Partition(1)]);
     assert_eq!((fixture.pending_commit(), fixture.step(Input::Tick)), (vec![], vec![]));
     assert!(!fixture.member.mark_processed(lane(1), 1, Offset(11)));
 }
@@ -308,7 +311,10 @@ fn new_assignment_epoch_restarts_partition_at_committed_offset() {
     fixture.respond(heartbeat.id, 4, &[assigned_partition(0, 3)]);
     assert_eq!(
         fixture.take_notifications(),
-        [Notification::Lost(vec![Partition(0)]), Notification::Assigned(vec![Partition(0)])]
+        [
+            MembershipNotification::Lost(vec![Partition(0)]),
+            MembershipNotification::Assigned(vec![Partition(0)])
+        ]
     );
     assert_eq!(fixture.read_positions(), [(0, 10)]);
     assert!(!fixture.member.mark_processed(lane(0), 1, Offset(15)), "that event was of the time before");
@@ -325,7 +331,10 @@ fn recreated_stream_starts_at_group_position() {
     fixture.respond_for_stream(StreamId(10), heartbeat.id, 2, &[assigned_partition(0, 1)]);
     assert_eq!(
         fixture.take_notifications(),
-        [Notification::Lost(vec![Partition(0)]), Notification::Assigned(vec![Partition(0)])]
+        [
+            MembershipNotification::Lost(vec![Partition(0)]),
+            MembershipNotification::Assigned(vec![Partition(0)])
+        ]
     );
     assert_eq!(fixture.read_positions(), [(0, 10)]);
     assert_eq!(fixture.member.read_plan().unwrap().start_cursor.stream, StreamId(10));
@@ -341,7 +350,7 @@ fn commits_event_only_after_next_is_requested() {
     assert!(!effects.contains(&Effect::Commit), "it is handled just now");
     fixture.member.on_poll(fixture.now);
     assert!(fixture.deliver(0, 12));
-    fixture.member.mark_busy(fixture.now);
+    fixture.member.mark_application_busy(fixture.now);
     fixture.advance_clock(4 * SECOND);
     // Renew the session, which would otherwise expire.
     fixture.respond(2, 1, &[assigned_partition(0, 1)]);
@@ -351,7 +360,7 @@ fn commits_event_only_after_next_is_requested() {
     fixture.commit(&[Partition(0)]);
     assert_eq!(
         fixture.take_notifications(),
-        [Notification::Lost(vec![Partition(0)])],
+        [MembershipNotification::Lost(vec![Partition(0)])],
         "a commit says so, too"
     );
 }
@@ -387,7 +396,7 @@ fn paused_partition_stays_assigned_and_resumes() {
 fn stuck_application_loses_partitions_and_can_rejoin() {
     let mut fixture = Fixture::joined_with_partitions(&[0]);
     assert!(fixture.deliver(0, 11));
-    fixture.member.mark_busy(fixture.now);
+    fixture.member.mark_application_busy(fixture.now);
     fixture.advance_clock(SECOND);
     let heartbeat = fixture.next_heartbeat();
     fixture.respond(heartbeat.id, 1, &[assigned_partition(0, 1)]);
@@ -395,18 +404,18 @@ fn stuck_application_loses_partitions_and_can_rejoin() {
     let effects = fixture.step(Input::Tick);
     assert_eq!(
         effects,
-        [Effect::Notify],
+        [Effect::NotifyApplication],
         "it goes without a word: what it does now may come again elsewhere"
     );
     let error = GroupError::HandledTooLong { allowed: 6 * SECOND };
     assert_eq!(
         fixture.take_notifications(),
-        [Notification::Lost(vec![Partition(0)]), Notification::Ended(error)]
+        [MembershipNotification::Lost(vec![Partition(0)]), MembershipNotification::MembershipEnded(error)]
     );
     fixture.advance_clock(SECOND);
     assert!(fixture.step(Input::Tick).is_empty(), "it is away");
     assert!(fixture.member.on_poll(fixture.now));
-    assert!(fixture.next_heartbeat().owned_epochs.is_empty());
+    assert!(fixture.next_heartbeat().owned_partition_epochs.is_empty());
 }
 
 #[test]
@@ -416,8 +425,8 @@ fn fenced_member_never_rejoins() {
     let heartbeat = fixture.next_heartbeat();
     let fenced_error = ApiError::new(Reason::GroupMemberFenced, "another one came");
     fixture.step(Input::HeartbeatFailed { heartbeat_id: heartbeat.id, error: fenced_error.clone().into() });
-    let ended_notification = Some(Notification::Ended(GroupError::Fenced(fenced_error)));
-    assert_eq!(fixture.member.next_notification(), Some(Notification::Lost(vec![Partition(0)])));
+    let ended_notification = Some(MembershipNotification::MembershipEnded(GroupError::Fenced(fenced_error)));
+    assert_eq!(fixture.member.next_notification(), Some(MembershipNotification::Lost(vec![Partition(0)])));
     for _ in 0..3 {
         assert_eq!(fixture.member.next_notification(), ended_notification);
         assert!(!fixture.member.on_poll(fixture.now));
@@ -430,7 +439,10 @@ fn failed_join_reports_error_and_retries_on_poll() {
     let mut fixture = Fixture::new(None);
     let heartbeat = fixture.next_heartbeat();
     fixture.step(Input::HeartbeatFailed { heartbeat_id: heartbeat.id, error: unreachable_error() });
-    assert_eq!(fixture.take_notifications(), [Notification::Ended(GroupError::Client(unreachable_error()))]);
+    assert_eq!(
+        fixture.take_notifications(),
+        [MembershipNotification::MembershipEnded(GroupError::Client(unreachable_error()))]
+    );
     assert!(fixture.member.on_poll(fixture.now));
     fixture.next_heartbeat();
 }

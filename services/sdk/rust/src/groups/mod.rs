@@ -19,7 +19,7 @@ use meridian_types::{Offset, Partition};
 pub use self::consumer::GroupConsumer;
 pub use self::error::GroupError;
 pub use self::options::{GroupOptions, GroupScope};
-pub(crate) use self::options::{scope as scope_of, start as start_of};
+pub(crate) use self::options::{scope_to_wire as scope_of, start_position_to_wire as start_of};
 pub use self::session::Stopper;
 use crate::{ConsumedEvent, Gap};
 
@@ -31,7 +31,7 @@ pub struct GroupEvent {
     /// member in another region may have processed it.
     pub may_be_repeated: bool,
     /// The epoch of the assignment under which this member received the event's partition.
-    epoch: u64,
+    assignment_epoch: u64,
     stream_offset: Option<Offset>,
 }
 

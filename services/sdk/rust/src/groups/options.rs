@@ -37,13 +37,13 @@ pub enum GroupScope {
 /// ```
 #[derive(Clone)]
 pub struct GroupOptions {
-    pub(super) instance: String,
+    pub(super) instance_id: String,
     pub(super) start: StartFrom,
     pub(super) scope: Option<GroupScope>,
     pub(super) session_timeout: Duration,
     pub(super) max_handling: Duration,
     /// The interval between automatic commits. `None` if the application commits manually.
-    pub(super) commit_every: Option<Duration>,
+    pub(super) commit_interval: Option<Duration>,
     pub(super) credit_bytes: u64,
     pub(super) on_assigned: Option<RebalanceCallback>,
     pub(super) on_revoked: Option<RebalanceCallback>,
@@ -53,12 +53,12 @@ pub struct GroupOptions {
 impl Default for GroupOptions {
     fn default() -> Self {
         Self {
-            instance: String::new(),
+            instance_id: String::new(),
             start: StartFrom::Start,
             scope: None,
             session_timeout: Duration::from_secs(10),
             max_handling: DEFAULT_HANDLER_TIMEOUT,
-            commit_every: Some(Duration::from_secs(5)),
+            commit_interval: Some(Duration::from_secs(5)),
             credit_bytes: 8 * 1024 * 1024,
             on_assigned: None,
             on_revoked: None,
@@ -75,7 +75,7 @@ impl GroupOptions {
     #[must_use]
     #[doc(alias = "group.instance.id")]
     pub fn instance(mut self, name: impl Into<String>) -> Self {
-        self.instance = name.into();
+        self.instance_id = name.into();
         self
     }
 
@@ -112,7 +112,7 @@ impl GroupOptions {
     #[must_use]
     #[doc(alias = "auto.commit.interval.ms")]
     pub fn commit_every(mut self, time: Duration) -> Self {
-        self.commit_every = Some(time);
+        self.commit_interval = Some(time);
         self
     }
 
@@ -120,7 +120,7 @@ impl GroupOptions {
     /// [`GroupConsumer::commit_event`](crate::GroupConsumer::commit_event).
     #[must_use]
     pub fn manual_commit(mut self) -> Self {
-        self.commit_every = None;
+        self.commit_interval = None;
         self
     }
 
@@ -159,18 +159,18 @@ impl GroupOptions {
 impl fmt::Debug for GroupOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("GroupOptions")
-            .field("instance", &self.instance)
+            .field("instance", &self.instance_id)
             .field("start", &self.start)
             .field("scope", &self.scope)
             .field("session_timeout", &self.session_timeout)
             .field("max_handling", &self.max_handling)
-            .field("commit_every", &self.commit_every)
+            .field("commit_every", &self.commit_interval)
             .field("credit_bytes", &self.credit_bytes)
             .finish_non_exhaustive()
     }
 }
 
-pub(crate) fn start(from: &StartFrom) -> v1::GroupStart {
+pub(crate) fn start_position_to_wire(from: &StartFrom) -> v1::GroupStart {
     use v1::group_start::From;
     let from = match from {
         StartFrom::Start => From::Earliest(v1::Earliest {}),
@@ -181,7 +181,7 @@ pub(crate) fn start(from: &StartFrom) -> v1::GroupStart {
     v1::GroupStart { from: Some(from) }
 }
 
-pub(crate) fn scope(scope: Option<GroupScope>) -> v1::GroupScope {
+pub(crate) fn scope_to_wire(scope: Option<GroupScope>) -> v1::GroupScope {
     match scope {
         None => v1::GroupScope::Unspecified,
         Some(GroupScope::Region) => v1::GroupScope::Region,

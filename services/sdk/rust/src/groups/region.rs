@@ -10,22 +10,22 @@ use meridian_wire::{ApiError, Reason, v1};
 use parking_lot::Mutex;
 use tonic::Status;
 
-use crate::client::{Channel, Client, NodeIndex, cluster_client, groups};
+use crate::client::{Channel, Client, NodeIndex, cluster_client, group_client};
 
 /// Remembers the region that a group member belongs to.
 #[derive(Default)]
-pub(super) struct RegionPin {
+pub(super) struct MemberRegionTracker {
     /// The region that last answered a heartbeat.
-    pinned_region: Mutex<Option<String>>,
+    member_region: Mutex<Option<String>>,
     /// The cached topology that each node has reported.
     topologies: Mutex<BTreeMap<NodeIndex, Arc<v1::GetTopologyResponse>>>,
 }
 
-impl RegionPin {
+impl MemberRegionTracker {
     /// Pins the member to the region of `node`, which has responded to a heartbeat.
     pub(super) fn record_response(&self, node: NodeIndex) {
         let region = self.topologies.lock().get(&node).map(|topology| topology.region.clone());
-        *self.pinned_region.lock() = region;
+        *self.member_region.lock() = region;
     }
 
     /// Checks that the member may send its calls to this node.
@@ -45,7 +45,7 @@ impl RegionPin {
             return Ok(());
         }
         let topology = self.topology(node, channel.clone()).await?;
-        let pinned_region = self.pinned_region.lock().clone();
+        let pinned_region = self.member_region.lock().clone();
         let is_first_endpoint = |row: &v1::Node| {
             row.region == topology.region && strip_scheme(&row.endpoint) == strip_scheme(first_endpoint)
         };
@@ -56,14 +56,14 @@ impl RegionPin {
         if is_member_region {
             return Ok(());
         }
-        match (group_scope(channel.clone(), member, "").await?, pinned_region) {
+        match (fetch_group_scope(channel.clone(), member, "").await?, pinned_region) {
             (Some(v1::GroupScope::Global), _) | (Some(_), None) => Ok(()),
             (_, Some(pinned_region)) => Err(wrong_region_error(&member.group, &pinned_region)),
             // The member is starting and its first endpoint is down, so this node may be in the wrong region. Look for
             // the member's group in the other regions, to avoid creating a duplicate group in this region.
             (None, None) => {
                 for other_region in &topology.regions {
-                    let scope = group_scope(channel.clone(), member, &other_region.name).await?;
+                    let scope = fetch_group_scope(channel.clone(), member, &other_region.name).await?;
                     if other_region.name != topology.region
                         && scope.is_some_and(|scope| scope != v1::GroupScope::Global)
                     {
@@ -93,7 +93,7 @@ impl RegionPin {
 
 /// Returns the group's scope in `region`, or `None` if that region has no such group. An empty `region` means the
 /// node's own. The node answers from its mirrors, so this works even while `region` is down.
-async fn group_scope(
+async fn fetch_group_scope(
     channel: Channel,
     member: &v1::HeartbeatRequest,
     region: &str,
@@ -104,7 +104,7 @@ async fn group_scope(
         region: region.to_owned(),
         ..v1::ListGroupsRequest::default()
     };
-    let listed_groups = groups(channel).list_groups(request).await?.into_inner().groups;
+    let listed_groups = group_client(channel).list_groups(request).await?.into_inner().groups;
     Ok(listed_groups
         .iter()
         .find(|row| row.group == member.group && !row.is_queue)

@@ -17,11 +17,11 @@ use uuid::Uuid;
 use super::member::{
     AssignedPartition, Assignment, CommitOutcome, Effect, Heartbeat, Input, Member, MemberConfig,
 };
-use super::region::RegionPin;
+use super::region::MemberRegionTracker;
 use super::{GroupError, GroupOptions, options};
 use crate::SdkError;
-use crate::client::{Channel, Client, NodeIndex, groups};
-use crate::shell::{await_optional, hostname, now, to_wire_millis};
+use crate::client::{Channel, Client, NodeIndex, group_client};
+use crate::shell::{await_and_clear, hostname, to_wire_millis, tokio_now};
 
 /// Caps configured durations, so that adding them to an `Instant` cannot overflow.
 const MAX_CONFIGURED_DURATION: Duration = Duration::from_secs(100 * 365 * 86_400);
@@ -31,12 +31,12 @@ const MAX_CONFIGURED_DURATION: Duration = Duration::from_secs(100 * 365 * 86_400
 #[derive(Clone, Debug)]
 #[doc(alias = "ShutdownHandle")]
 pub struct Stopper {
-    signal: Arc<WakeSignal>,
+    wake_signal: Arc<ApplicationWakeSignal>,
 }
 
 impl Stopper {
     pub(crate) fn new() -> Self {
-        Self { signal: Arc::default() }
+        Self { wake_signal: Arc::default() }
     }
 
     /// Requests a graceful shutdown.
@@ -44,36 +44,36 @@ impl Stopper {
     /// A consumer's `next` method then returns `None`, and you should close the consumer. A worker finishes the events
     /// that it is processing.
     pub fn stop(&self) {
-        self.signal.is_stopped.store(true, Ordering::Release);
-        self.signal.notify.notify_one();
+        self.wake_signal.is_stopped.store(true, Ordering::Release);
+        self.wake_signal.notify.notify_one();
     }
 
     pub(crate) fn is_stopped(&self) -> bool {
-        self.signal.is_stopped.load(Ordering::Acquire)
+        self.wake_signal.is_stopped.load(Ordering::Acquire)
     }
 
     /// Waits until `stop` is called. Cancel-safe.
     pub(crate) async fn wait_for_stop(&self) {
         while !self.is_stopped() {
-            self.signal.notify.notified().await;
+            self.wake_signal.notify.notified().await;
         }
         // Pass the wake-up on to any other waiter.
-        self.signal.notify.notify_one();
+        self.wake_signal.notify.notify_one();
     }
 }
 
 /// Wakes the application while it waits for an event.
 #[derive(Debug, Default)]
-struct WakeSignal {
+struct ApplicationWakeSignal {
     is_stopped: AtomicBool,
     notify: Notify,
 }
 
 /// A guard that leaves the group if a join is cancelled. The group may already have registered the member, and the
 /// other members would otherwise wait for that member's session to expire.
-struct JoinGuard(Option<Arc<Session>>);
+struct LeaveGroupOnDrop(Option<Arc<GroupSession>>);
 
-impl Drop for JoinGuard {
+impl Drop for LeaveGroupOnDrop {
     fn drop(&mut self) {
         // A static member (one with an instance ID) does not leave the group, because it is expected to return and
         // resume its assignment.
@@ -88,20 +88,20 @@ impl Drop for JoinGuard {
 }
 
 /// The state shared by the application and the background task.
-pub(super) struct Session {
+pub(super) struct GroupSession {
     client: Client,
     /// The fields that are the same in every heartbeat.
     request_template: v1::HeartbeatRequest,
     member: Mutex<Member>,
-    region_pin: RegionPin,
+    region_tracker: MemberRegionTracker,
     /// Serialises commits, so that an older one cannot overwrite a newer one.
     commit_lock: tokio::sync::Mutex<()>,
     /// Wakes the background task after the application has changed the member's state.
     task_wakeup: Notify,
-    signal: Arc<WakeSignal>,
+    wake_signal: Arc<ApplicationWakeSignal>,
 }
 
-impl Session {
+impl GroupSession {
     /// Joins the group.
     pub(super) async fn join(
         client: &Client,
@@ -113,30 +113,30 @@ impl Session {
             stream: Some(client.stream_ref(stream).await?),
             group: group.to_owned(),
             member: Uuid::new_v4().to_string(),
-            instance: options.instance.clone(),
+            instance: options.instance_id.clone(),
             host: hostname(),
             // Never send 0, which selects the default.
             session_timeout_ms: to_wire_millis(options.session_timeout).max(1),
-            start: Some(options::start(&options.start)),
-            scope: options::scope(options.scope).into(),
+            start: Some(options::start_position_to_wire(&options.start)),
+            scope: options::scope_to_wire(options.scope).into(),
             ..v1::HeartbeatRequest::default()
         };
         let config = MemberConfig {
             session_timeout: options.session_timeout.min(MAX_CONFIGURED_DURATION),
             max_poll_interval: options.max_handling.min(MAX_CONFIGURED_DURATION),
-            commit_interval: options.commit_every.map(|interval| interval.min(MAX_CONFIGURED_DURATION)),
+            commit_interval: options.commit_interval.map(|interval| interval.min(MAX_CONFIGURED_DURATION)),
         };
         let session = Arc::new(Self {
             client: client.clone(),
             request_template,
-            member: Mutex::new(Member::new(config, now())),
-            region_pin: RegionPin::default(),
+            member: Mutex::new(Member::new(config, tokio_now())),
+            region_tracker: MemberRegionTracker::default(),
             commit_lock: tokio::sync::Mutex::new(()),
             task_wakeup: Notify::new(),
-            signal: Arc::default(),
+            wake_signal: Arc::default(),
         });
-        let mut guard = JoinGuard(Some(Arc::clone(&session)));
-        let initial_effects = session.member.lock().step(Input::Tick, now());
+        let mut guard = LeaveGroupOnDrop(Some(Arc::clone(&session)));
+        let initial_effects = session.member.lock().step(Input::Tick, tokio_now());
         for effect in initial_effects {
             if let Effect::Heartbeat(heartbeat) = effect {
                 let heartbeat_outcome = Arc::clone(&session).heartbeat(heartbeat).await;
@@ -151,7 +151,7 @@ impl Session {
                 // Ignore the effects of this step. It can only produce a notification, and the application polls for
                 // those itself.
                 session.with_member(|member, now| {
-                    member.mark_busy(now);
+                    member.mark_application_busy(now);
                     member.step(heartbeat_outcome, now);
                 });
             }
@@ -167,7 +167,7 @@ impl Session {
         let mut input = Input::Tick;
         loop {
             let (effects, deadline) = {
-                let (mut member, now) = (self.member.lock(), now());
+                let (mut member, now) = (self.member.lock(), tokio_now());
                 (member.step(input, now), member.next_deadline(now))
             };
             for effect in effects {
@@ -176,13 +176,13 @@ impl Session {
                         pending_heartbeat = Some(Arc::clone(&self).heartbeat(next_heartbeat).boxed())
                     }
                     Effect::Commit => pending_commit = Some(Arc::clone(&self).auto_commit().boxed()),
-                    Effect::Notify => self.signal.notify.notify_one(),
+                    Effect::NotifyApplication => self.wake_signal.notify.notify_one(),
                 }
             }
             input = tokio::select! {
                 biased;
-                completed_input = await_optional(&mut pending_heartbeat) => completed_input,
-                completed_input = await_optional(&mut pending_commit) => completed_input,
+                completed_input = await_and_clear(&mut pending_heartbeat) => completed_input,
+                completed_input = await_and_clear(&mut pending_commit) => completed_input,
                 () = self.task_wakeup.notified() => Input::Tick,
                 () = tokio::time::sleep_until(deadline.into()) => Input::Tick,
             };
@@ -191,7 +191,7 @@ impl Session {
 
     /// Runs `action` on the locked member state.
     pub(super) fn with_member<T>(&self, action: impl FnOnce(&mut Member, Instant) -> T) -> T {
-        action(&mut self.member.lock(), now())
+        action(&mut self.member.lock(), tokio_now())
     }
 
     /// Makes the background task re-evaluate the member's state.
@@ -200,16 +200,16 @@ impl Session {
     }
 
     pub(super) fn is_stopped(&self) -> bool {
-        self.signal.is_stopped.load(Ordering::Acquire)
+        self.wake_signal.is_stopped.load(Ordering::Acquire)
     }
 
     /// Waits until a notification may be pending or a stop is requested. Cancel-safe.
     pub(super) async fn wait_for_notification(&self) {
-        self.signal.notify.notified().await;
+        self.wake_signal.notify.notified().await;
     }
 
     pub(super) fn stopper(&self) -> Stopper {
-        Stopper { signal: Arc::clone(&self.signal) }
+        Stopper { wake_signal: Arc::clone(&self.wake_signal) }
     }
 
     /// Sends a heartbeat, retrying until a node responds.
@@ -226,7 +226,7 @@ impl Session {
         let session = &*self;
         let attempt_heartbeat = |(node, channel): (NodeIndex, Channel)| {
             // A retry asks for an immediate response instead of long polling.
-            let is_retry = sent_at.lock().replace(now()).is_some();
+            let is_retry = sent_at.lock().replace(tokio_now()).is_some();
             let long_poll_wait = if is_retry { Duration::ZERO } else { max_wait };
             let request = self.build_heartbeat_request(&heartbeat, long_poll_wait);
             async move {
@@ -240,7 +240,7 @@ impl Session {
         let response = response.and_then(|response| parse_assignment(response.value));
         match response {
             Ok(response) => {
-                let sent_at = sent_at.into_inner().unwrap_or_else(now);
+                let sent_at = sent_at.into_inner().unwrap_or_else(tokio_now);
                 Input::HeartbeatAcked { heartbeat_id: id, sent_at, assignment: response }
             }
             Err(error) => Input::HeartbeatFailed { heartbeat_id: id, error },
@@ -253,11 +253,11 @@ impl Session {
         channel: Channel,
         request: v1::HeartbeatRequest,
     ) -> Result<Response<v1::HeartbeatResponse>, Status> {
-        self.region_pin
+        self.region_tracker
             .check_node_allowed(&self.client, node, channel.clone(), &self.request_template)
             .await?;
-        let response = groups(channel).heartbeat(request).await?;
-        self.region_pin.record_response(node);
+        let response = group_client(channel).heartbeat(request).await?;
+        self.region_tracker.record_response(node);
         Ok(response)
     }
 
@@ -267,15 +267,15 @@ impl Session {
         channel: Channel,
         request: v1::CommitRequest,
     ) -> Result<Response<v1::CommitResponse>, Status> {
-        self.region_pin
+        self.region_tracker
             .check_node_allowed(&self.client, node, channel.clone(), &self.request_template)
             .await?;
-        groups(channel).commit(request).await
+        group_client(channel).commit(request).await
     }
 
     fn build_heartbeat_request(&self, heartbeat: &Heartbeat, wait: Duration) -> v1::HeartbeatRequest {
         v1::HeartbeatRequest {
-            holds: owned_partitions_to_wire(&heartbeat.owned_epochs),
+            holds: owned_partitions_to_wire(&heartbeat.owned_partition_epochs),
             leaves: heartbeat.is_leaving,
             wait_ms: to_wire_millis(wait),
             generation: heartbeat.generation,
@@ -307,7 +307,7 @@ impl Session {
             stream: self.request_template.stream.clone(),
             group: self.request_template.group.clone(),
             member: self.request_template.member.clone(),
-            holds: owned_partitions_to_wire(&pending_commit.owned_epochs),
+            holds: owned_partitions_to_wire(&pending_commit.owned_partition_epochs),
             cursor: pending_commit.cursor.to_bytes().into(),
             ..v1::CommitRequest::default()
         };
@@ -370,7 +370,7 @@ fn parse_assignment(response: v1::HeartbeatResponse) -> Result<Assignment, SdkEr
         partition: Partition(row.partition),
         epoch: row.epoch,
         is_revoked: row.give_up,
-        redelivered_before_hlc: Hlc(row.repeated_before_hlc),
+        may_be_redelivered_before: Hlc(row.repeated_before_hlc),
         possibly_redelivered_region: u16::try_from(row.repeated_region)
             .ok()
             .filter(|region| *region > 0)

@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use meridian_batch::{Codec, Event, Sequence};
+use meridian_batch::{Codec, Event, ProducerSequence};
 use meridian_types::{Hlc, Lane, Offset, ProducerEpoch, ProducerId, StreamId, partition_for_key};
 use meridian_wire::v1::publish_batches_response::Result as BatchOutcome;
 use meridian_wire::v1::{PublishBatchesRequest, PublishBatchesResponse, PublishedBatch, StreamRef};
@@ -29,11 +29,13 @@ use rand::rngs::StdRng;
 use super::buffer_pool::BufferPool;
 use super::durability::DurabilityRequirement;
 use super::error::{PublishError, Stored};
-use super::partition::{BatchState, DroppedBatch, Partition, Session, stored_status_after_attempts};
-use super::receipt::Waiters;
+use super::partition::{
+    BatchState, DiscardedBatch, PartitionSendQueue, ProducerSession, stored_status_after_attempts,
+};
+use super::receipt::BatchWaiters;
 use crate::backoff::{apply_jitter, exponential_delay};
 use crate::client::NodeIndex;
-use crate::fault::{self, Fault};
+use crate::fault::{self, CallFailure};
 use crate::node_errors::NodeErrors;
 use failover::RegionHealth;
 use recreated::RecreatedStream;
@@ -45,21 +47,21 @@ pub(super) const SLOW_RESPONSE_THRESHOLD: Duration = Duration::from_millis(300);
 const OLD_LEADER_GRACE_PERIOD: Duration = Duration::from_millis(500);
 /// The minimum time and number of attempts for which a batch rejected for its sequence number is retried, because a
 /// deposed leader may reject correct sequence numbers.
-const SEQUENCE_ERROR_GRACE: (Duration, u32) = (Duration::from_secs(5), 4);
+const SEQUENCE_ERROR_RETRY_TIME_AND_COUNT: (Duration, u32) = (Duration::from_secs(5), 4);
 
 /// How long to wait for a deleted stream to be recreated.
 const STREAM_RECREATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The configuration of a [`PublisherCore`].
 #[derive(Clone, Debug)]
-pub(crate) struct Settings {
+pub(crate) struct PublisherSettings {
     /// Whether the publisher has other regions to fail over to.
     pub(crate) can_fail_over: bool,
     pub(crate) stream: StreamRef,
     /// The ID of the stream. It changes if the stream is deleted and recreated under the same name.
     pub(crate) stream_id: StreamId,
     /// The partition count used to map keys to partitions.
-    pub(crate) partitions: u32,
+    pub(crate) partition_count: u32,
     pub(crate) codec: Codec,
     pub(crate) max_batch_bytes: usize,
     /// The stream's maximum event size when the publisher started.
@@ -77,7 +79,7 @@ pub(crate) struct BatchPosition {
     pub(crate) lane: Lane,
     pub(crate) first_offset: Offset,
     pub(crate) hlc: Hlc,
-    pub(crate) regions: Arc<[String]>,
+    pub(crate) confirmed_regions: Arc<[String]>,
     /// How many required regions had not confirmed the batch in time.
     pub(crate) unconfirmed_region_count: u32,
     pub(crate) is_duplicate: bool,
@@ -86,11 +88,11 @@ pub(crate) struct BatchPosition {
 /// The result of queuing an event.
 #[derive(Debug)]
 pub(crate) struct PushResult<T> {
-    pub(crate) ticket: T,
+    pub(crate) result_handle: T,
     /// The node whose sender must be woken, because it has new work.
     pub(crate) node_to_wake: Option<NodeIndex>,
     /// Whether the event cannot be sent yet, because it waits for a producer session or a timer.
-    pub(crate) is_blocked: bool,
+    pub(crate) is_send_blocked: bool,
 }
 
 /// A batch's acknowledgement or error, with the callers that wait for it.
@@ -103,8 +105,8 @@ pub(crate) struct ResolvedBatch<W> {
 /// A request in flight on a connection.
 struct InFlightRequest {
     node: NodeIndex,
-    partition: usize,
-    sequence: Sequence,
+    partition_index: usize,
+    sequence: ProducerSequence,
     /// Whether this request's response is ignored, because its batch is resent to another node.
     is_abandoned: bool,
 }
@@ -112,32 +114,32 @@ struct InFlightRequest {
 /// A connection to a node.
 struct Connection {
     /// Number of requests without a response.
-    pending_requests: usize,
+    pending_request_count: usize,
     /// When the last response arrived, or a request was sent on an idle connection.
     last_response_at: Instant,
     /// When a slow response on this connection last caused the publisher to look up the shard leaders again.
-    last_probe_at: Instant,
+    last_leader_refresh_at: Instant,
 }
 
 impl Connection {
     /// Returns the time at which to look up the shard leaders again if this connection still has no response. `None` if
     /// no request is pending.
-    fn next_probe_at(&self) -> Option<Instant> {
-        (self.pending_requests > 0)
-            .then(|| self.last_response_at.max(self.last_probe_at) + SLOW_RESPONSE_THRESHOLD)
+    fn next_leader_refresh_at(&self) -> Option<Instant> {
+        (self.pending_request_count > 0)
+            .then(|| self.last_response_at.max(self.last_leader_refresh_at) + SLOW_RESPONSE_THRESHOLD)
     }
 
     /// Whether requests have been unanswered for at least [`SLOW_RESPONSE_THRESHOLD`].
     fn is_slow(&self, now: Instant) -> bool {
-        self.pending_requests > 0 && now >= self.last_response_at + SLOW_RESPONSE_THRESHOLD
+        self.pending_request_count > 0 && now >= self.last_response_at + SLOW_RESPONSE_THRESHOLD
     }
 }
 
 pub(crate) struct PublisherCore<W> {
-    settings: Settings,
+    settings: PublisherSettings,
     durability: DurabilityRequirement,
     /// The send queue of each partition, including newly added partitions to which no key is mapped yet.
-    partitions: Vec<Partition<W>>,
+    partitions: Vec<PartitionSendQueue<W>>,
     /// Whether partitions were added and the earlier requests are being drained.
     is_repartitioning: bool,
     buffer_pool: BufferPool,
@@ -146,7 +148,7 @@ pub(crate) struct PublisherCore<W> {
     sticky_partition: usize,
     /// The partition at which the search for the next batch starts, so that none starves.
     next_partition_to_scan: usize,
-    session: Option<Session>,
+    producer_session: Option<ProducerSession>,
     session_generation: u64,
     connections: BTreeMap<NodeIndex, Connection>,
     in_flight_requests: HashMap<u64, InFlightRequest>,
@@ -156,9 +158,9 @@ pub(crate) struct PublisherCore<W> {
     /// Whether the partition leaders may have changed and should be looked up again.
     needs_leader_refresh: bool,
     /// Whether the publisher's background tasks have new work and must be woken.
-    needs_wake: bool,
+    should_wake_tasks: bool,
     /// The number of queued events that are neither acknowledged nor failed yet.
-    pending_events: u64,
+    pending_event_count: u64,
     /// The later of two times: when the last acknowledgement arrived, and when the publisher last went from idle to
     /// having a pending event.
     last_progress_at: Instant,
@@ -170,14 +172,21 @@ pub(crate) struct PublisherCore<W> {
     /// When a node first reported that the stream does not exist.
     stream_missing_since: Option<Instant>,
     fatal_error: Option<PublishError>,
-    outcomes: VecDeque<ResolvedBatch<W>>,
+    resolved_batches: VecDeque<ResolvedBatch<W>>,
     rng: StdRng,
 }
 
-impl<W: Waiters> PublisherCore<W> {
-    pub(crate) fn new(settings: Settings, now: Instant, rng: StdRng) -> Self {
-        let partitions = (0..settings.partitions)
-            .map(|_| Partition::new(settings.codec, settings.max_batch_bytes, settings.max_event_bytes, now))
+impl<W: BatchWaiters> PublisherCore<W> {
+    pub(crate) fn new(settings: PublisherSettings, now: Instant, rng: StdRng) -> Self {
+        let partitions = (0..settings.partition_count)
+            .map(|_| {
+                PartitionSendQueue::new(
+                    settings.codec,
+                    settings.max_batch_bytes,
+                    settings.max_event_bytes,
+                    now,
+                )
+            })
             .collect();
         Self {
             buffer_pool: BufferPool::new(settings.max_batch_bytes),
@@ -187,22 +196,22 @@ impl<W: Waiters> PublisherCore<W> {
             is_repartitioning: false,
             sticky_partition: 0,
             next_partition_to_scan: 0,
-            session: None,
+            producer_session: None,
             session_generation: 0,
             connections: BTreeMap::new(),
             in_flight_requests: HashMap::new(),
             next_request_id: 1,
             has_several_nodes: false,
             needs_leader_refresh: false,
-            needs_wake: false,
-            pending_events: 0,
+            should_wake_tasks: false,
+            pending_event_count: 0,
             last_progress_at: now,
             region_health: RegionHealth::healthy_at(now),
             node_errors: NodeErrors::default(),
             recreated_stream: None,
             stream_missing_since: None,
             fatal_error: None,
-            outcomes: VecDeque::new(),
+            resolved_batches: VecDeque::new(),
             rng,
         }
     }
@@ -220,21 +229,21 @@ impl<W: Waiters> PublisherCore<W> {
         now: Instant,
         event: &Event,
         partition: Option<meridian_types::Partition>,
-        waiter: W::Entry,
-    ) -> Result<PushResult<W::Ticket>, PublishError> {
+        waiter: W::EventEntry,
+    ) -> Result<PushResult<W::ResultHandle>, PublishError> {
         if let Some(error) = &self.fatal_error {
             return Err(error.for_event_after_stop());
         }
-        let partitions = self.partitions();
+        let partitions = self.partition_count();
         let is_partitioned_by_key = partition.is_none() && event.key.is_some();
         let partition_index = match (partition, &event.key) {
             (Some(partition), _) if partition.0 >= partitions => {
                 return Err(PublishError::NoSuchPartition { partition, partitions });
             }
             (Some(partition), _) => partition.0 as usize,
-            (None, Some(key)) => partition_for_key(key, self.settings.partitions).0 as usize,
+            (None, Some(key)) => partition_for_key(key, self.settings.partition_count).0 as usize,
             (None, None) => {
-                if self.partitions[self.sticky_partition].would_overflow(event) {
+                if self.partitions[self.sticky_partition].would_overflow_open_batch(event) {
                     self.close_batch(self.sticky_partition);
                 }
                 self.sticky_partition
@@ -246,16 +255,17 @@ impl<W: Waiters> PublisherCore<W> {
         }
         // Only the first queued event wakes the sender, which then takes all of them.
         let is_first_queued_event = !partition.has_unsequenced_batches();
-        let ticket = partition
+        let result_handle = partition
             .push(event, is_partitioned_by_key, waiter, &mut self.buffer_pool)
             .map_err(PublishError::Event)?;
         let node_to_wake = is_first_queued_event.then(|| partition.target_node());
-        let is_blocked = is_first_queued_event && !partition.has_batch_to_send(now, self.session.as_ref());
-        if self.pending_events == 0 {
+        let is_send_blocked =
+            is_first_queued_event && !partition.has_batch_to_send(now, self.producer_session.as_ref());
+        if self.pending_event_count == 0 {
             (self.last_progress_at, self.region_health) = (now, RegionHealth::healthy_at(now));
         }
-        self.pending_events += 1;
-        Ok(PushResult { ticket, node_to_wake, is_blocked })
+        self.pending_event_count += 1;
+        Ok(PushResult { result_handle, node_to_wake, is_send_blocked })
     }
 
     fn close_batch(&mut self, index: usize) {
@@ -268,36 +278,37 @@ impl<W: Waiters> PublisherCore<W> {
     // Producer session.
 
     /// Whether some batch cannot be sent without a new session.
-    pub(crate) fn needs_session(&self) -> bool {
-        self.fatal_error.is_none() && self.partitions.iter().any(|p| p.needs_session(self.session.as_ref()))
+    pub(crate) fn needs_producer_session(&self) -> bool {
+        self.fatal_error.is_none()
+            && self.partitions.iter().any(|p| p.needs_session(self.producer_session.as_ref()))
     }
 
-    pub(crate) fn on_session_opened(&mut self, id: ProducerId, epoch: ProducerEpoch) {
+    pub(crate) fn on_producer_session_opened(&mut self, id: ProducerId, epoch: ProducerEpoch) {
         self.session_generation += 1;
-        self.session = Some(Session { id, epoch, generation: self.session_generation });
+        self.producer_session = Some(ProducerSession { id, epoch, generation: self.session_generation });
     }
 
     // Leaders.
 
     /// Sets the target node of each partition, and whether the region has more than one node.
-    pub(crate) fn set_targets(&mut self, now: Instant, targets: &[NodeIndex], has_several_nodes: bool) {
+    pub(crate) fn set_target_nodes(&mut self, now: Instant, targets: &[NodeIndex], has_several_nodes: bool) {
         self.has_several_nodes = has_several_nodes;
         for (partition, target) in self.partitions.iter_mut().zip(targets) {
             if partition.target_node() != *target {
                 partition.set_target(now, *target);
-                self.needs_wake = true;
+                self.should_wake_tasks = true;
             }
         }
     }
 
     /// Returns whether the partition leaders must be looked up again, and clears that flag.
-    pub(crate) fn take_stale_leaders_flag(&mut self) -> bool {
+    pub(crate) fn take_leader_refresh_flag(&mut self) -> bool {
         std::mem::take(&mut self.needs_leader_refresh)
     }
 
     /// Returns whether the background tasks must be woken, and clears that flag.
-    pub(crate) fn take_needs_wake(&mut self) -> bool {
-        std::mem::take(&mut self.needs_wake)
+    pub(crate) fn take_wake_tasks_flag(&mut self) -> bool {
+        std::mem::take(&mut self.should_wake_tasks)
     }
 
     // Outgoing requests.
@@ -308,9 +319,9 @@ impl<W: Waiters> PublisherCore<W> {
             return Vec::new();
         }
         let ready_partitions =
-            self.partitions.iter().filter(|p| p.has_batch_to_send(now, self.session.as_ref()));
+            self.partitions.iter().filter(|p| p.has_batch_to_send(now, self.producer_session.as_ref()));
         let mut nodes: Vec<NodeIndex> = ready_partitions
-            .map(Partition::target_node)
+            .map(PartitionSendQueue::target_node)
             .filter(|node| !self.connections.contains_key(node))
             .collect();
         nodes.sort_unstable();
@@ -320,8 +331,9 @@ impl<W: Waiters> PublisherCore<W> {
 
     /// Whether [`PublisherCore::next_request`] would return a request for `node`.
     pub(crate) fn can_send(&self, now: Instant, node: NodeIndex) -> bool {
-        let is_ready_for_node =
-            |p: &Partition<W>| p.target_node() == node && p.has_batch_to_send(now, self.session.as_ref());
+        let is_ready_for_node = |p: &PartitionSendQueue<W>| {
+            p.target_node() == node && p.has_batch_to_send(now, self.producer_session.as_ref())
+        };
         self.fatal_error.is_none()
             && self.connections.contains_key(&node)
             && self.partitions.iter().any(is_ready_for_node)
@@ -339,23 +351,23 @@ impl<W: Waiters> PublisherCore<W> {
             if self.partitions[partition_index].target_node() != node {
                 continue;
             }
-            match self.partitions[partition_index].next_to_send(now, self.session.as_ref()) {
+            match self.partitions[partition_index].next_to_send(now, self.producer_session.as_ref()) {
                 Ok(None) => {}
                 Ok(Some(batch)) => {
                     self.next_partition_to_scan = (partition_index + 1) % partition_count;
                     if partition_index == self.sticky_partition {
                         self.sticky_partition = (partition_index + 1) % partition_count;
                     }
-                    if connection.pending_requests == 0 {
+                    if connection.pending_request_count == 0 {
                         connection.last_response_at = now;
                     }
-                    connection.pending_requests += 1;
+                    connection.pending_request_count += 1;
                     let request_id = self.next_request_id;
                     self.next_request_id += 1;
                     let sequence = batch.sequence;
                     self.in_flight_requests.insert(
                         request_id,
-                        InFlightRequest { node, partition: partition_index, sequence, is_abandoned: false },
+                        InFlightRequest { node, partition_index, sequence, is_abandoned: false },
                     );
                     return Some(PublishBatchesRequest {
                         request_id,
@@ -365,10 +377,10 @@ impl<W: Waiters> PublisherCore<W> {
                         durability: Some(self.durability.to_wire()),
                         deadline_ms: self.durability.deadline_ms(),
                         stream_id: self.settings.stream_id.0,
-                        partitions: if batch.has_keyed_events { self.settings.partitions } else { 0 },
+                        partitions: if batch.has_keyed_events { self.settings.partition_count } else { 0 },
                     });
                 }
-                Err((error, DroppedBatch { waiters, event_count, .. })) => {
+                Err((error, DiscardedBatch { waiters, event_count, .. })) => {
                     // The codec ran out of memory. Earlier batches are still pending, so stop the publisher.
                     self.record_outcome(waiters, event_count, Err(PublishError::Event(error.clone())));
                     self.fail_all(now, PublishError::Event(error));
@@ -382,23 +394,27 @@ impl<W: Waiters> PublisherCore<W> {
     // Connections.
 
     pub(crate) fn on_connected(&mut self, now: Instant, node: NodeIndex) {
-        self.connections
-            .insert(node, Connection { pending_requests: 0, last_response_at: now, last_probe_at: now });
+        self.connections.insert(
+            node,
+            Connection { pending_request_count: 0, last_response_at: now, last_leader_refresh_at: now },
+        );
     }
 
-    pub(crate) fn on_disconnected(&mut self, node: NodeIndex, fault: Option<&Fault>) {
+    pub(crate) fn on_disconnected(&mut self, node: NodeIndex, fault: Option<&CallFailure>) {
         // After a quota error, treat the unanswered requests as never sent. This is safe because a node answers every
         // accepted request before closing the connection.
-        if let Some(Fault::Retry { reason: Some(Reason::QuotaExceeded), .. }) = fault {
-            self.mark_never_sent(node);
+        if let Some(CallFailure::Retryable { reason: Some(Reason::QuotaExceeded), .. }) = fault {
+            self.mark_requests_never_sent(node);
         }
         self.connections.remove(&node);
         self.in_flight_requests.retain(|_, attempt| attempt.node != node);
-        for partition in self.partitions.iter_mut().filter(|partition| partition.has_in_flight_at(node)) {
+        for partition in
+            self.partitions.iter_mut().filter(|partition| partition.has_requests_in_flight_to(node))
+        {
             partition.on_disconnected();
         }
         // Wake the other connections, because this node's unanswered batches may now go to another node.
-        self.needs_wake = true;
+        self.should_wake_tasks = true;
         if let Some(fault) = fault {
             self.node_errors.record_failure(node, fault);
         }
@@ -406,7 +422,7 @@ impl<W: Waiters> PublisherCore<W> {
 
     /// Records that the requests in flight to `node` never reached the node, so that they do not count as attempts to
     /// send their batches.
-    pub(crate) fn mark_never_sent(&mut self, node: NodeIndex) {
+    pub(crate) fn mark_requests_never_sent(&mut self, node: NodeIndex) {
         for attempt in self
             .in_flight_requests
             .values_mut()
@@ -415,10 +431,10 @@ impl<W: Waiters> PublisherCore<W> {
             // Mark the request as abandoned, so that its batch's `attempts` count is decremented only once for this
             // request.
             attempt.is_abandoned = true;
-            let in_flight_batches = &mut self.partitions[attempt.partition].sequenced_batches;
+            let in_flight_batches = &mut self.partitions[attempt.partition_index].sequenced_batches;
             if let Some(batch) = in_flight_batches.iter_mut().find(|batch| batch.sequence == attempt.sequence)
             {
-                batch.attempts = batch.attempts.saturating_sub(1);
+                batch.send_attempts = batch.send_attempts.saturating_sub(1);
             }
         }
     }
@@ -432,7 +448,7 @@ impl<W: Waiters> PublisherCore<W> {
     }
 
     /// Records an error that is being retried.
-    pub(crate) fn on_transient_error(&mut self, node: NodeIndex, fault: &Fault) {
+    pub(crate) fn on_transient_error(&mut self, node: NodeIndex, fault: &CallFailure) {
         self.node_errors.record_failure(node, fault);
     }
 
@@ -443,7 +459,8 @@ impl<W: Waiters> PublisherCore<W> {
 
     /// Returns when a connection's unanswered requests time out.
     pub(crate) fn response_deadline(&self, node: NodeIndex) -> Option<Instant> {
-        let connection = self.connections.get(&node).filter(|connection| connection.pending_requests > 0)?;
+        let connection =
+            self.connections.get(&node).filter(|connection| connection.pending_request_count > 0)?;
         Some(connection.last_response_at + self.settings.response_timeout)
     }
 
@@ -455,7 +472,7 @@ impl<W: Waiters> PublisherCore<W> {
         }
         self.region_health.on_response(now, &response);
         self.apply_response(now, response);
-        self.rebatch(now);
+        self.requeue_events_if_drained(now);
     }
 
     fn apply_response(&mut self, now: Instant, response: PublishBatchesResponse) {
@@ -468,10 +485,10 @@ impl<W: Waiters> PublisherCore<W> {
                 )),
             );
         };
-        let InFlightRequest { node, partition: index, sequence, is_abandoned } = attempt;
+        let InFlightRequest { node, partition_index: index, sequence, is_abandoned } = attempt;
         if let Some(connection) = self.connections.get_mut(&node) {
             connection.last_response_at = now;
-            connection.pending_requests = connection.pending_requests.saturating_sub(1);
+            connection.pending_request_count = connection.pending_request_count.saturating_sub(1);
         }
         // Ignore the response to an abandoned request, whose partition may no longer exist.
         if is_abandoned {
@@ -480,13 +497,13 @@ impl<W: Waiters> PublisherCore<W> {
         let partition = &mut self.partitions[index];
         // Count the response even if its batch has already failed, so that the partition stops waiting for it.
         partition.on_response();
-        self.needs_wake |= partition.target_node() != node;
+        self.should_wake_tasks |= partition.target_node() != node;
         let Some(batch) = partition.sequenced_batches.iter_mut().find(|batch| batch.sequence == sequence)
         else {
             return;
         };
-        let BatchState::Sent { was_oldest } = batch.state else { return };
-        let (events, attempt_count) = (batch.event_count, batch.attempts);
+        let BatchState::Sent { was_oldest_unacked } = batch.state else { return };
+        let (events, attempt_count) = (batch.event_count, batch.send_attempts);
         let error = match response.result {
             Some(BatchOutcome::Published(published)) => match parse_ack(&published, index, events) {
                 Ok(position) => {
@@ -507,70 +524,73 @@ impl<W: Waiters> PublisherCore<W> {
             }
         };
         batch.state = BatchState::Unsent;
-        if failover::is_closed(&error) {
+        if failover::is_region_removal_error(&error) {
             // The shard's leader has confirmed that no attempt stored the batch. Pause all partitions together, so that
             // no request is in flight when the publisher fails over.
-            batch.attempts = 0;
+            batch.send_attempts = 0;
             let resend_at = now + Duration::from_millis(error.retry_after_ms);
             self.partitions.iter_mut().for_each(|partition| partition.schedule_resend(resend_at));
-            self.needs_wake = true;
+            self.should_wake_tasks = true;
             return self.node_errors.record_rejection(node, error.message);
         }
-        let error = match fault::classify_stream_error(&error) {
-            Fault::Retry { retry_after, reason, description } => {
+        let error = match fault::classify_embedded_error(&error) {
+            CallFailure::Retryable { retry_after, reason, description } => {
                 if matches!(reason, Some(Reason::NotLeader | Reason::NotReady)) {
-                    (self.needs_leader_refresh, self.needs_wake) = (true, true);
+                    (self.needs_leader_refresh, self.should_wake_tasks) = (true, true);
                 }
                 partition.clear_sequence_errors();
                 return self.schedule_retry(now, index, retry_after, description);
             }
-            Fault::Rejected(error) if error.reason == Reason::StreamRecreated => {
+            CallFailure::Rejected(error) if error.reason == Reason::StreamRecreated => {
                 // Do not count this attempt, because it cannot have stored the batch.
-                batch.attempts -= 1;
+                batch.send_attempts -= 1;
                 return self.on_stream_recreated(now, index, error);
             }
             // The region has left the stream. Keep the batch for the next region.
-            Fault::Rejected(error) if self.settings.can_fail_over && error.allowed_regions().is_some() => {
-                batch.attempts -= 1;
-                self.needs_wake = true;
+            CallFailure::Rejected(error)
+                if self.settings.can_fail_over && error.allowed_regions().is_some() =>
+            {
+                batch.send_attempts -= 1;
+                self.should_wake_tasks = true;
                 return self.schedule_retry(now, index, Some(self.settings.max_backoff), error.to_string());
             }
-            Fault::Rejected(error) if error.reason == Reason::StreamNotFound => {
-                batch.attempts -= 1;
+            CallFailure::Rejected(error) if error.reason == Reason::StreamNotFound => {
+                batch.send_attempts -= 1;
                 if now < *self.stream_missing_since.get_or_insert(now) + STREAM_RECREATION_TIMEOUT {
                     return self.schedule_retry(now, index, error.retry_after, error.to_string());
                 }
-                return self.fail_pending(now, &error);
+                return self.fail_pending_events(now, &error);
             }
             // This sequence error occurred because an earlier batch was rejected, so resend both batches in order. If
             // the earlier batch was the first of the producer session, the error's reason is `ProducerExpired`.
-            Fault::Rejected(error) if !was_oldest && is_sequence_error(error.reason) => {
+            CallFailure::Rejected(error) if !was_oldest_unacked && is_sequence_error(error.reason) => {
                 return partition.schedule_resend(now);
             }
-            Fault::Rejected(error)
+            CallFailure::Rejected(error)
                 if self.has_several_nodes && is_sequence_error(error.reason) && {
                     let (elapsed, count) = partition.record_sequence_error(now);
-                    elapsed < SEQUENCE_ERROR_GRACE.0 || count < SEQUENCE_ERROR_GRACE.1
+                    elapsed < SEQUENCE_ERROR_RETRY_TIME_AND_COUNT.0
+                        || count < SEQUENCE_ERROR_RETRY_TIME_AND_COUNT.1
                 } =>
             {
-                (self.needs_leader_refresh, self.needs_wake) = (true, true);
+                (self.needs_leader_refresh, self.should_wake_tasks) = (true, true);
                 return self.schedule_retry(now, index, error.retry_after, error.to_string());
             }
-            Fault::Rejected(error)
+            CallFailure::Rejected(error)
                 if error.reason == Reason::PartitionsChanged
                     && (self.is_repartitioning || self.recreated_stream.is_some()) =>
             {
                 return partition.mark_not_stored_from(sequence);
             }
-            Fault::Rejected(error) => error,
-            Fault::Foreign { code, message } => {
+            CallFailure::Rejected(error) => error,
+            CallFailure::NonMeridianResponse { code, message } => {
                 ApiError::new(Reason::Internal, format!("{code:?}: {message}"))
             }
         };
         if error.reason == Reason::ProducerFenced {
             return self.fail_all(now, PublishError::ProducerFenced { message: error.message });
         }
-        partition.reject(sequence, rejection_error(index, attempt_count, error));
+        partition.reject_batch(sequence, rejection_error(index, attempt_count, error));
         self.fail_batches_if_rejected(now, index);
     }
 
@@ -597,7 +617,7 @@ impl<W: Waiters> PublisherCore<W> {
         }
         let earlier_error = Arc::new(error.clone());
         let mut oldest_batch_error = Some(error);
-        for DroppedBatch { waiters, event_count, attempts } in self.partitions[index].drop_all(now) {
+        for DiscardedBatch { waiters, event_count, send_attempts } in self.partitions[index].drop_all(now) {
             let error = oldest_batch_error.take().unwrap_or_else(|| PublishError::Abandoned {
                 earlier: Arc::clone(&earlier_error),
                 // If the earlier batch was not stored, neither was this batch, because the server accepts no gap in
@@ -605,7 +625,7 @@ impl<W: Waiters> PublisherCore<W> {
                 stored: if earlier_error.stored() == Stored::No {
                     Stored::No
                 } else {
-                    stored_status_after_attempts(attempts)
+                    stored_status_after_attempts(send_attempts)
                 },
             });
             self.record_outcome(waiters, event_count, Err(error));
@@ -620,13 +640,13 @@ impl<W: Waiters> PublisherCore<W> {
             return None;
         }
         let progress_deadline =
-            (self.pending_events > 0).then(|| self.last_progress_at + self.settings.progress_timeout);
-        let probe_deadline = self.connections.values().filter_map(Connection::next_probe_at).min();
-        let pause_deadline = self.partitions.iter().filter_map(Partition::backoff_ends_at).min();
+            (self.pending_event_count > 0).then(|| self.last_progress_at + self.settings.progress_timeout);
+        let probe_deadline = self.connections.values().filter_map(Connection::next_leader_refresh_at).min();
+        let pause_deadline = self.partitions.iter().filter_map(PartitionSendQueue::backoff_ends_at).min();
         let old_leader_deadline = self
             .partitions
             .iter()
-            .filter_map(Partition::target_changed_at)
+            .filter_map(PartitionSendQueue::target_changed_at)
             .min()
             .map(|at| at + OLD_LEADER_GRACE_PERIOD);
         [progress_deadline, probe_deadline, pause_deadline, old_leader_deadline].into_iter().flatten().min()
@@ -637,28 +657,31 @@ impl<W: Waiters> PublisherCore<W> {
             partition.clear_elapsed_backoff(now);
         }
         for connection in self.connections.values_mut() {
-            if connection.next_probe_at().is_some_and(|at| now >= at) {
-                connection.last_probe_at = now;
-                (self.needs_leader_refresh, self.needs_wake) = (true, true);
+            if connection.next_leader_refresh_at().is_some_and(|at| now >= at) {
+                connection.last_leader_refresh_at = now;
+                (self.needs_leader_refresh, self.should_wake_tasks) = (true, true);
             }
         }
         self.abandon_old_leaders(now);
-        self.rebatch(now);
+        self.requeue_events_if_drained(now);
         let waited = now.saturating_duration_since(self.last_progress_at);
-        if self.fatal_error.is_some() || self.pending_events == 0 || waited < self.settings.progress_timeout {
+        if self.fatal_error.is_some()
+            || self.pending_event_count == 0
+            || waited < self.settings.progress_timeout
+        {
             return;
         }
         let sent_events = self
             .partitions
             .iter()
             .flat_map(|partition| &partition.sequenced_batches)
-            .filter(|batch| batch.attempts > 0 && batch.state != BatchState::Acked)
+            .filter(|batch| batch.send_attempts > 0 && batch.state != BatchState::Acked)
             .map(|batch| u64::from(batch.event_count))
             .sum();
-        let last_error = self.node_errors.best_message().unwrap_or("no response").to_owned();
+        let last_error = self.node_errors.most_informative_message().unwrap_or("no response").to_owned();
         let error = PublishError::Stalled {
             waited,
-            events: self.pending_events,
+            events: self.pending_event_count,
             sent: sent_events,
             last: last_error,
             stored: Stored::Unknown,
@@ -675,7 +698,7 @@ impl<W: Waiters> PublisherCore<W> {
             .map(|(node, _)| *node)
             .collect();
         for (index, partition) in self.partitions.iter_mut().enumerate() {
-            let is_on_slow_node = slow_nodes.iter().any(|node| partition.has_in_flight_at(*node));
+            let is_on_slow_node = slow_nodes.iter().any(|node| partition.has_requests_in_flight_to(*node));
             if partition
                 .target_changed_at()
                 .is_some_and(|since| is_on_slow_node || now >= since + OLD_LEADER_GRACE_PERIOD)
@@ -683,9 +706,9 @@ impl<W: Waiters> PublisherCore<W> {
                 partition.on_disconnected();
                 let requests = self.in_flight_requests.values_mut();
                 requests
-                    .filter(|attempt| attempt.partition == index)
+                    .filter(|attempt| attempt.partition_index == index)
                     .for_each(|attempt| attempt.is_abandoned = true);
-                self.needs_wake = true;
+                self.should_wake_tasks = true;
             }
         }
     }
@@ -699,7 +722,8 @@ impl<W: Waiters> PublisherCore<W> {
         }
         let earlier = Arc::new(error.clone());
         for index in 0..self.partitions.len() {
-            for DroppedBatch { waiters, event_count, attempts } in self.partitions[index].drop_all(now) {
+            for DiscardedBatch { waiters, event_count, send_attempts } in self.partitions[index].drop_all(now)
+            {
                 let error = match error.clone() {
                     PublishError::Stalled { waited, events: event_count, sent, last, .. } => {
                         PublishError::Stalled {
@@ -707,10 +731,10 @@ impl<W: Waiters> PublisherCore<W> {
                             events: event_count,
                             sent,
                             last,
-                            stored: stored_status_after_attempts(attempts),
+                            stored: stored_status_after_attempts(send_attempts),
                         }
                     }
-                    error if error.stored() == Stored::No && attempts > 0 => {
+                    error if error.stored() == Stored::No && send_attempts > 0 => {
                         PublishError::Abandoned { earlier: Arc::clone(&earlier), stored: Stored::Unknown }
                     }
                     error => error,
@@ -723,17 +747,17 @@ impl<W: Waiters> PublisherCore<W> {
     }
 
     fn record_outcome(&mut self, waiters: W, events: u32, result: Result<BatchPosition, PublishError>) {
-        self.pending_events = self.pending_events.saturating_sub(u64::from(events));
-        self.outcomes.push_back(ResolvedBatch { waiters, result });
+        self.pending_event_count = self.pending_event_count.saturating_sub(u64::from(events));
+        self.resolved_batches.push_back(ResolvedBatch { waiters, result });
     }
 
     pub(crate) fn take_outcomes(&mut self) -> VecDeque<ResolvedBatch<W>> {
-        std::mem::take(&mut self.outcomes)
+        std::mem::take(&mut self.resolved_batches)
     }
 
     /// Returns the number of queued events that are neither acknowledged nor failed yet.
-    pub(crate) fn pending_events(&self) -> u64 {
-        self.pending_events
+    pub(crate) fn pending_event_count(&self) -> u64 {
+        self.pending_event_count
     }
 
     /// Returns the error that stopped the publisher, if any.
@@ -743,7 +767,7 @@ impl<W: Waiters> PublisherCore<W> {
 
     /// Returns the transient error that is being retried, if any.
     pub(crate) fn last_error(&self) -> Option<&str> {
-        self.node_errors.best_message()
+        self.node_errors.most_informative_message()
     }
 }
 
@@ -787,7 +811,7 @@ fn parse_ack(published: &PublishedBatch, partition: usize, events: u32) -> Resul
         lane,
         first_offset: Offset(first_position.offset),
         hlc: Hlc(first_position.hlc),
-        regions: first_position.regions.clone().into(),
+        confirmed_regions: first_position.regions.clone().into(),
         unconfirmed_region_count: first_position.missing_regions,
         is_duplicate: published.duplicate,
     })

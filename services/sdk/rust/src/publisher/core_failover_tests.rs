@@ -12,7 +12,7 @@ impl Harness {
     fn fail_over(&mut self, allow_duplicates: bool) {
         self.core.switch_region(self.now, allow_duplicates);
         self.core.on_connected(self.now, NODE);
-        if self.core.needs_session() {
+        if self.core.needs_producer_session() {
             assert!(self.send().is_empty(), "nobody there knows the old session");
             self.start_session();
         }
@@ -43,7 +43,7 @@ fn failover_fails_in_doubt_events_and_resends_rest() {
     let resent_requests = fixture.send();
     assert_eq!(decode_requests(&resent_requests), [(1, 0, vec![5]), (1, 1, vec![6])]);
     resent_requests.iter().zip(0..).for_each(|(request, offset)| fixture.ack(request, offset));
-    assert_eq!((fixture.take_acked_events(), fixture.core.pending_events()), (vec![5, 6], 0));
+    assert_eq!((fixture.take_acked_events(), fixture.core.pending_event_count()), (vec![5, 6], 0));
 }
 
 #[test]
@@ -53,14 +53,14 @@ fn leaves_closed_region_without_errors_once_every_batch_is_answered() {
     let sent_requests = fixture.send();
     fixture.ack(&sent_requests[0], 0);
     for request in &sent_requests[1..] {
-        assert!(!fixture.core.can_leave_closed_region());
+        assert!(!fixture.core.can_fail_over_immediately());
         let error =
             BatchOutcome::Error(ApiError::new(Reason::NotReady, "closed").with("closed", true).into());
         let response =
             PublishBatchesResponse { request_id: request.request_id, result: Some(error), partitions: 0 };
         fixture.core.on_response(fixture.now, response);
     }
-    assert!(fixture.core.can_leave_closed_region());
+    assert!(fixture.core.can_fail_over_immediately());
     assert_eq!(fixture.take_acked_events(), [0]);
     fixture.fail_over(false);
     assert!(fixture.take_outcomes().is_empty());
@@ -87,17 +87,20 @@ fn failover_resends_in_doubt_events_if_duplicates_allowed() {
 
 #[test]
 fn quota_rejection_leaves_outcome_unknown_only_after_earlier_attempt() {
-    let quota_fault =
-        Fault::Retry { retry_after: None, reason: Some(Reason::QuotaExceeded), description: String::new() };
+    let quota_fault = CallFailure::Retryable {
+        retry_after: None,
+        reason: Some(Reason::QuotaExceeded),
+        description: String::new(),
+    };
     for (first_fault, expected_failures) in
-        [(&quota_fault, 0), (&Fault::from_transport_failure("connection reset"), 1)]
+        [(&quota_fault, 0), (&CallFailure::from_transport_failure("connection reset"), 1)]
     {
         let mut fixture = Harness::new_connected();
         _ = fixture.push_event();
         for (fault, was_established) in [(first_fault, true), (&quota_fault, false)] {
             assert_eq!(fixture.send().len(), 1);
             if !was_established {
-                fixture.core.mark_never_sent(NODE);
+                fixture.core.mark_requests_never_sent(NODE);
             }
             fixture.core.on_disconnected(NODE, Some(fault));
             fixture.core.on_connected(fixture.now, NODE);
@@ -113,8 +116,8 @@ fn batches_queued_for_failed_connection_count_as_never_sent() {
     (0..2).for_each(|_| _ = fixture.push_event());
     for _ in 0..3 {
         assert_eq!(fixture.send().len(), 2);
-        fixture.core.mark_never_sent(NODE);
-        fixture.core.on_disconnected(NODE, Some(&Fault::from_transport_failure("connection refused")));
+        fixture.core.mark_requests_never_sent(NODE);
+        fixture.core.on_disconnected(NODE, Some(&CallFailure::from_transport_failure("connection refused")));
         fixture.core.on_connected(fixture.now, NODE);
     }
     fixture.fail_over(false);
@@ -126,24 +129,30 @@ fn batches_queued_for_failed_connection_count_as_never_sent() {
 fn region_is_healthy_while_it_processes_batches() {
     let mut fixture = Harness::new_connected();
     fixture.advance(Duration::from_secs(50));
-    assert_eq!(fixture.core.unserved_since(), None, "no request is pending");
+    assert_eq!(fixture.core.waiting_for_region_since(), None, "no request is pending");
     let start = fixture.now;
     (0..4).for_each(|_| _ = fixture.push_event());
     let sent_requests = fixture.send();
     fixture.advance(Duration::from_secs(5));
-    assert_eq!((fixture.core.unserved_since(), fixture.core.is_region_unavailable()), (Some(start), false));
+    assert_eq!(
+        (fixture.core.waiting_for_region_since(), fixture.core.is_region_unavailable()),
+        (Some(start), false)
+    );
     fixture.reject(&sent_requests[0], Reason::NotLeader);
-    assert_eq!((fixture.core.unserved_since(), fixture.core.is_region_unavailable()), (Some(start), true));
+    assert_eq!(
+        (fixture.core.waiting_for_region_since(), fixture.core.is_region_unavailable()),
+        (Some(start), true)
+    );
     // An overloaded region is still up.
     fixture.reject(&sent_requests[1], Reason::Overloaded);
     assert_eq!(
-        (fixture.core.unserved_since(), fixture.core.is_region_unavailable()),
+        (fixture.core.waiting_for_region_since(), fixture.core.is_region_unavailable()),
         (Some(fixture.now), false)
     );
     fixture.advance(Duration::from_secs(5));
     // Simulate a successful health check of the region.
-    fixture.core.reset_region_timer(fixture.now);
-    assert_eq!(fixture.core.unserved_since(), Some(fixture.now));
+    fixture.core.reset_failover_timer(fixture.now);
+    assert_eq!(fixture.core.waiting_for_region_since(), Some(fixture.now));
 }
 
 /// The offset of an appended batch, and whether it was a duplicate.
@@ -210,7 +219,7 @@ fn random_failover_loses_nothing_and_duplicates_only_if_allowed() {
                         fixture.core.on_connected(fixture.now, NODE);
                         connected = true;
                     }
-                    if fixture.core.needs_session() {
+                    if fixture.core.needs_producer_session() {
                         fixture.start_session();
                     }
                     fixture.advance(Duration::from_millis(rng.random_range(0..300)));

@@ -36,7 +36,7 @@ fn resends_unstored_events_to_new_stream() {
     }
     fixture.core.on_response(fixture.now, stream_recreated_response(&requests[4], 9, 1));
     assert_eq!(fixture.core.stream_id(), StreamId(9));
-    assert!(fixture.core.needs_session(), "the new stream knows nothing of the producer");
+    assert!(fixture.core.needs_producer_session(), "the new stream knows nothing of the producer");
     assert!(fixture.send().is_empty());
     fixture.start_session();
     let resent_requests = fixture.send();
@@ -122,8 +122,8 @@ fn handles_new_stream_with_different_partition_count() {
         for request in fixture.send() {
             fixture.core.on_response(fixture.now, stream_recreated_response(&request, 9, partitions));
         }
-        assert_eq!(fixture.core.partitions(), partitions);
-        fixture.core.set_targets(fixture.now, &vec![NODE; partitions as usize], false);
+        assert_eq!(fixture.core.partition_count(), partitions);
+        fixture.core.set_target_nodes(fixture.now, &vec![NODE; partitions as usize], false);
         fixture.start_session();
         fixture.advance(Duration::ZERO);
         let resent_requests = fixture.send();
@@ -144,7 +144,7 @@ fn handles_new_stream_with_different_partition_count() {
 fn ignores_late_response_for_removed_partition() {
     let mut fixture = Harness::new(2, 1);
     fixture.start_session();
-    fixture.core.set_targets(fixture.now, &[NODE, NODE], true);
+    fixture.core.set_target_nodes(fixture.now, &[NODE, NODE], true);
     fixture.core.on_connected(fixture.now, NODE);
     for partition in [0, 1] {
         let event =
@@ -154,10 +154,10 @@ fn ignores_late_response_for_removed_partition() {
     }
     let sent_requests = fixture.send();
     // Partition 1 gets another leader, and the old one does not respond to its request.
-    fixture.core.set_targets(fixture.now, &[NODE, OTHER_NODE], true);
+    fixture.core.set_target_nodes(fixture.now, &[NODE, OTHER_NODE], true);
     fixture.advance(Duration::from_secs(1));
     fixture.core.on_response(fixture.now, stream_recreated_response(&sent_requests[0], 9, 1));
-    assert_eq!(fixture.core.partitions(), 1);
+    assert_eq!(fixture.core.partition_count(), 1);
     fixture.ack(&sent_requests[1], 0);
     let outcomes = fixture.take_outcomes();
     assert!(
@@ -227,7 +227,7 @@ fn random_recreation_never_duplicates_loses_or_reorders() {
                         fixture.core.on_connected(fixture.now, NODE);
                         connected = true;
                     }
-                    if fixture.core.needs_session() {
+                    if fixture.core.needs_producer_session() {
                         fixture.start_session();
                     }
                     fixture.advance(Duration::from_millis(rng.random_range(0..300)));

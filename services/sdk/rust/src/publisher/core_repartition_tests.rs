@@ -66,10 +66,13 @@ fn remaps_rejected_and_queued_events_in_order() {
     for (request, result) in sent_requests[1..].iter().zip(results).rev() {
         fixture.core.on_response(fixture.now, response(request, result, 8));
         push_event(&mut fixture);
-        assert!(fixture.send().is_empty() && !fixture.core.needs_session(), "the first is still under way");
+        assert!(
+            fixture.send().is_empty() && !fixture.core.needs_producer_session(),
+            "the first is still under way"
+        );
     }
     fixture.core.on_response(fixture.now, response(&sent_requests[0], first_result, 2));
-    assert_eq!((fixture.take_acked_events(), fixture.core.partitions()), (vec![0], 8));
+    assert_eq!((fixture.take_acked_events(), fixture.core.partition_count()), (vec![0], 8));
     fixture.start_session();
     let sent_requests = fixture.send();
     let key_partition = partition_for_key(format!("key{key}").as_bytes(), 8).0;
@@ -126,7 +129,7 @@ fn partition_increase_keeps_explicit_partitions_and_allows_new_ones() {
     assert!(positions.contains(&(5, vec![2])) && positions.contains(&(1, vec![3])), "{positions:?}");
     // A lower partition count, reported by a lagging node, is ignored.
     fixture.core.on_partition_count(fixture.now, 4);
-    assert_eq!(fixture.core.partitions(), 8);
+    assert_eq!(fixture.core.partition_count(), 8);
 }
 
 #[test]
@@ -181,7 +184,7 @@ fn random_partition_increase_preserves_key_order_exactly_once() {
                 0..3 if fixture.next_event < total_events => {
                     let event_number = fixture.next_event;
                     let requested_partition =
-                        rng.random_bool(0.2).then(|| rng.random_range(0..fixture.core.partitions()));
+                        rng.random_bool(0.2).then(|| rng.random_range(0..fixture.core.partition_count()));
                     explicit_partition_by_event.extend(
                         requested_partition.map(|requested_partition| (event_number, requested_partition)),
                     );
@@ -236,7 +239,7 @@ fn random_partition_increase_preserves_key_order_exactly_once() {
                         fixture.core.on_connected(fixture.now, NODE);
                         is_connected = true;
                     }
-                    if fixture.core.needs_session() {
+                    if fixture.core.needs_producer_session() {
                         fixture.start_session();
                     }
                     fixture.advance(Duration::from_millis(rng.random_range(0..300)));
@@ -254,7 +257,7 @@ fn random_partition_increase_preserves_key_order_exactly_once() {
                 }
             }
         }
-        assert_eq!(fixture.core.pending_events(), 0, "seed {seed}");
+        assert_eq!(fixture.core.pending_event_count(), 0, "seed {seed}");
         let mut log_ends: HashMap<u32, u64> = HashMap::new();
         let mut last_event_by_key: HashMap<(u64, Option<u32>), u64> = HashMap::new();
         for (&(partition, event_number), &partition_count) in

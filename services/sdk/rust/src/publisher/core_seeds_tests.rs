@@ -81,7 +81,7 @@ fn stores_each_event_once_in_order_and_acks_its_offset() {
                         harness.core.on_connected(harness.now, NODE);
                         connected = true;
                     }
-                    if harness.core.needs_session() {
+                    if harness.core.needs_producer_session() {
                         harness.start_session();
                     }
                     harness.advance(Duration::from_millis(rng.random_range(0..300)));
@@ -118,7 +118,7 @@ fn stores_each_event_once_in_order_across_leader_changes() {
         let mut server = FakeServer::new(partitions);
         let mut leaders: Vec<usize> = (0..partitions).map(|_| rng.random_range(0..nodes)).collect();
         let mut targets: Vec<NodeIndex> = vec![NODE; partitions as usize];
-        harness.core.set_targets(harness.now, &targets, true);
+        harness.core.set_target_nodes(harness.now, &targets, true);
         let mut in_flight: Vec<VecDeque<PublishBatchesRequest>> = vec![VecDeque::new(); nodes];
         let mut responses: Vec<NodeResponse> = Vec::new();
         let mut late_requests: VecDeque<PublishBatchesRequest> = VecDeque::new();
@@ -186,7 +186,7 @@ fn stores_each_event_once_in_order_across_leader_changes() {
                         let knows_real_leader = rng.random_bool(0.7);
                         targets[partition] =
                             NodeIndex(if knows_real_leader { leaders[partition] } else { node });
-                        harness.core.set_targets(harness.now, &targets, true);
+                        harness.core.set_target_nodes(harness.now, &targets, true);
                     }
                 }
                 14 => {
@@ -199,7 +199,7 @@ fn stores_each_event_once_in_order_across_leader_changes() {
                         harness.core.on_connected(harness.now, node_index);
                         is_node_connected[node] = true;
                     }
-                    if harness.core.needs_session() {
+                    if harness.core.needs_producer_session() {
                         harness.start_session();
                     }
                     harness.advance(Duration::from_millis(rng.random_range(0..200)));

@@ -16,7 +16,7 @@ mod violation;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use meridian_batch::{Codec, Event, Limits, decode};
+use meridian_batch::{BatchLimits, Codec, Event, decode_batch};
 use meridian_types::{ProducerEpoch, ProducerId, StreamId, Timestamp};
 use meridian_wire::v1::publish_batches_response::Result as BatchOutcome;
 use meridian_wire::v1::{self, PublishBatchesRequest, PublishBatchesResponse};
@@ -24,22 +24,22 @@ use meridian_wire::{ApiError, Reason};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
-use super::core::{PublisherCore, ResolvedBatch, Settings};
+use super::core::{PublisherCore, PublisherSettings, ResolvedBatch};
 use super::error::{PublishError, Stored};
-use super::receipt::Waiters;
+use super::receipt::BatchWaiters;
 use crate::client::NodeIndex;
-use crate::fault::Fault;
+use crate::fault::CallFailure;
 
 /// The node used in single-node tests.
 const NODE: NodeIndex = NodeIndex(0);
 const OTHER_NODE: NodeIndex = NodeIndex(1);
 
-fn settings(partitions: u32, max_batch_bytes: usize) -> Settings {
-    Settings {
+fn settings(partition_count: u32, max_batch_bytes: usize) -> PublisherSettings {
+    PublisherSettings {
         can_fail_over: false,
         stream: v1::StreamRef { tenant: "default".into(), stream: "s".into() },
         stream_id: StreamId(1),
-        partitions,
+        partition_count,
         codec: Codec::None,
         max_batch_bytes,
         max_event_bytes: meridian_types::limits::EVENT_BYTES,
@@ -51,9 +51,9 @@ fn settings(partitions: u32, max_batch_bytes: usize) -> Settings {
     }
 }
 
-impl Waiters for Vec<u64> {
-    type Entry = u64;
-    type Ticket = ();
+impl BatchWaiters for Vec<u64> {
+    type EventEntry = u64;
+    type ResultHandle = ();
 
     fn add(&mut self, number: u64) {
         self.push(number);
@@ -63,7 +63,7 @@ impl Waiters for Vec<u64> {
         self.clone()
     }
 
-    fn redirect(self, to: Vec<()>) {
+    fn redirect_to_new_batches(self, to: Vec<()>) {
         assert_eq!(to.len(), self.len());
     }
 }
@@ -93,7 +93,7 @@ impl Harness {
     }
 
     fn start_session(&mut self) {
-        self.core.on_session_opened(ProducerId(self.session_count), ProducerEpoch(0));
+        self.core.on_producer_session_opened(ProducerId(self.session_count), ProducerEpoch(0));
         self.session_count += 1;
     }
 
@@ -148,12 +148,12 @@ impl Harness {
 
 /// Returns the producer id, sequence and event numbers of a request.
 fn decode_request(request: &PublishBatchesRequest) -> (i64, i32, Vec<u64>) {
-    let records = decode(request.batch.clone(), &Limits::DEFAULT).unwrap();
+    let records = decode_batch(request.batch.clone(), &BatchLimits::DEFAULT).unwrap();
     let producer = records.info().producer.unwrap();
     let event_numbers = records
         .map(|record| u64::from_be_bytes(record.event.value.unwrap().as_ref().try_into().unwrap()))
         .collect();
-    (producer.id.0, producer.sequence.get(), event_numbers)
+    (producer.id.0, producer.base_sequence.get(), event_numbers)
 }
 
 fn ack_response(request: &PublishBatchesRequest, offset: u64, duplicate: bool) -> PublishBatchesResponse {
@@ -340,7 +340,7 @@ fn failed_batch_fails_later_batches_only() {
     }
     // Later events use a new session, and are sent once the old responses have arrived.
     harness.push_event();
-    assert!(harness.core.needs_session());
+    assert!(harness.core.needs_producer_session());
     harness.start_session();
     assert!(harness.send().is_empty(), "batches 4 and 5 are still out");
     harness.reject(&requests[3], Reason::OutOfSequence);
@@ -404,7 +404,7 @@ fn progress_timeout_stops_publisher_and_reports_unacked_events() {
     harness.ack(&requests[0], 0);
     harness.advance(Duration::from_secs(119));
     assert!(harness.core.fatal_error().is_none(), "progress was made 119 s ago");
-    harness.core.on_transient_error(NODE, &Fault::from_transport_failure("connection refused"));
+    harness.core.on_transient_error(NODE, &CallFailure::from_transport_failure("connection refused"));
     harness.advance(Duration::from_secs(1));
     let outcomes = harness.take_outcomes();
     let Some(PublishError::Stalled { events, sent: sent_records, last, stored, .. }) = &outcomes[1].1 else {
@@ -444,7 +444,7 @@ fn idle_partition_starts_new_session() {
     harness.advance(Duration::from_secs(1800));
     harness.push_event();
     assert!(harness.send().is_empty());
-    assert!(harness.core.needs_session());
+    assert!(harness.core.needs_producer_session());
     harness.start_session();
     assert_eq!(decode_request(&harness.send()[0]), (1, 0, vec![2]));
 }
@@ -460,7 +460,7 @@ fn rejects_only_the_event_that_exceeds_a_limit() {
     let missing_partition_result =
         harness.core.push(harness.now, &small_event, Some(meridian_types::Partition(1)), 9);
     assert!(matches!(missing_partition_result, Err(PublishError::NoSuchPartition { partitions: 1, .. })));
-    assert_eq!(harness.core.pending_events(), 0);
+    assert_eq!(harness.core.pending_event_count(), 0);
     assert!(!harness.core.can_send(harness.now, NODE), "nothing is to be sent");
     let event_number = harness.push_event();
     assert_eq!(decode_request(&harness.send()[0]).2, [event_number]);
@@ -469,7 +469,7 @@ fn rejects_only_the_event_that_exceeds_a_limit() {
 #[test]
 fn accepts_events_up_to_stream_size_limit() {
     let mut harness = Harness::new_connected();
-    let settings = Settings { max_event_bytes: 5 << 20, ..settings(1, 1) };
+    let settings = PublisherSettings { max_event_bytes: 5 << 20, ..settings(1, 1) };
     harness.core = PublisherCore::new(settings, harness.now, StdRng::seed_from_u64(1));
     harness.start_session();
     harness.core.on_connected(harness.now, NODE);
@@ -477,7 +477,8 @@ fn accepts_events_up_to_stream_size_limit() {
     let result = harness.core.push(harness.now, &event_of_size((5 << 20) + 1), None, 0);
     assert!(matches!(result, Err(PublishError::Event(_))), "{result:?}");
     harness.core.push(harness.now, &event_of_size(5 << 20), None, 1).unwrap();
-    let sent_records = decode(harness.send()[0].batch.clone(), &Limits::FOR_STORED_BATCHES).unwrap();
+    let sent_records =
+        decode_batch(harness.send()[0].batch.clone(), &BatchLimits::FOR_STORED_BATCHES).unwrap();
     assert_eq!(sent_records.map(|record| record.event.payload_bytes()).collect::<Vec<_>>(), [5 << 20]);
 }
 
@@ -485,7 +486,7 @@ fn accepts_events_up_to_stream_size_limit() {
 fn two_node_harness() -> Harness {
     let mut harness = Harness::new_connected();
     harness.core.on_connected(harness.now, OTHER_NODE);
-    harness.core.set_targets(harness.now, &[NODE], true);
+    harness.core.set_target_nodes(harness.now, &[NODE], true);
     harness
 }
 
@@ -495,7 +496,7 @@ impl Harness {
     }
 
     fn set_leader(&mut self, node: NodeIndex) {
-        self.core.set_targets(self.now, &[node], true);
+        self.core.set_target_nodes(self.now, &[node], true);
     }
 }
 
@@ -514,7 +515,7 @@ fn switches_leader_after_in_flight_requests_complete() {
     assert!(harness.send_to(NODE).is_empty(), "nothing new goes to it");
     harness.ack(&old_leader_requests[0], 0);
     harness.reject(&old_leader_requests[1], Reason::NotLeader);
-    assert!(harness.core.take_stale_leaders_flag());
+    assert!(harness.core.take_leader_refresh_flag());
     harness.advance(Duration::from_millis(100));
     assert!(harness.send_to(OTHER_NODE).is_empty(), "one is still there");
     harness.reject(&old_leader_requests[2], Reason::OutOfSequence);
@@ -535,11 +536,11 @@ fn abandons_hung_leader_and_ignores_its_late_responses() {
     let mut harness = two_node_harness();
     (0..2).for_each(|_| _ = harness.push_event());
     let old_leader_requests = harness.send_to(NODE);
-    assert!(!harness.core.take_stale_leaders_flag());
+    assert!(!harness.core.take_leader_refresh_flag());
     harness.advance(Duration::from_millis(300));
-    assert!(harness.core.take_stale_leaders_flag(), "the leaders need a refresh");
+    assert!(harness.core.take_leader_refresh_flag(), "the leaders need a refresh");
     harness.advance(Duration::from_millis(200));
-    assert!(!harness.core.take_stale_leaders_flag(), "the leaders were just refreshed");
+    assert!(!harness.core.take_leader_refresh_flag(), "the leaders were just refreshed");
     harness.set_leader(OTHER_NODE);
     harness.advance(Duration::ZERO);
     let new_leader_requests = harness.send_to(OTHER_NODE);
@@ -573,12 +574,12 @@ fn waits_briefly_for_responsive_deposed_leader() {
 fn abandons_old_leader_even_if_it_serves_other_partitions() {
     let mut harness = Harness::new(2, 1);
     harness.start_session();
-    harness.core.set_targets(harness.now, &[NODE, NODE], true);
+    harness.core.set_target_nodes(harness.now, &[NODE, NODE], true);
     harness.core.on_connected(harness.now, NODE);
     harness.core.on_connected(harness.now, OTHER_NODE);
     (0..2).for_each(|_| _ = harness.push_event());
     let old_leader_requests = harness.send_to(NODE);
-    harness.core.set_targets(harness.now, &[OTHER_NODE, NODE], true);
+    harness.core.set_target_nodes(harness.now, &[OTHER_NODE, NODE], true);
     harness.advance(Duration::from_millis(290));
     harness.ack(&old_leader_requests[1], 0);
     harness.push_event();
@@ -594,7 +595,7 @@ fn abandons_old_leader_even_if_it_serves_other_partitions() {
 fn disconnect_affects_only_that_nodes_partitions() {
     let mut harness = Harness::new(2, 1);
     harness.start_session();
-    harness.core.set_targets(harness.now, &[NODE, OTHER_NODE], true);
+    harness.core.set_target_nodes(harness.now, &[NODE, OTHER_NODE], true);
     harness.core.on_connected(harness.now, NODE);
     harness.core.on_connected(harness.now, OTHER_NODE);
     (0..2).for_each(|_| _ = harness.push_event());
@@ -602,7 +603,7 @@ fn disconnect_affects_only_that_nodes_partitions() {
     assert_eq!((first_requests[0].partition, other_requests[0].partition), (0, 1));
     harness.core.on_disconnected(NODE, None);
     assert_eq!(harness.core.nodes_to_connect(harness.now), [NODE]);
-    harness.core.set_targets(harness.now, &[OTHER_NODE, OTHER_NODE], true);
+    harness.core.set_target_nodes(harness.now, &[OTHER_NODE, OTHER_NODE], true);
     assert!(harness.core.nodes_to_connect(harness.now).is_empty());
     let resent_requests = harness.send_to(OTHER_NODE);
     assert_eq!((resent_requests.len(), &resent_requests[0].batch), (1, &first_requests[0].batch));
@@ -634,7 +635,7 @@ fn retries_sequence_errors_from_possibly_deposed_leader() {
                 assert!(event == 1 && attempt > 2);
                 break;
             }
-            assert!(harness.core.take_stale_leaders_flag(), "is it the leader at all?");
+            assert!(harness.core.take_leader_refresh_flag(), "is it the leader at all?");
             harness.advance(Duration::from_secs(2));
         }
     }

@@ -14,8 +14,8 @@ fn serve(harness: &mut Harness, is_invalid: impl Fn(u64) -> bool) -> Vec<u64> {
     let mut stored = Vec::new();
     let mut next_sequences = std::collections::HashMap::new();
     harness.core.on_connected(harness.now, NODE);
-    while harness.core.pending_events() > 0 {
-        if harness.core.needs_session() {
+    while harness.core.pending_event_count() > 0 {
+        if harness.core.needs_producer_session() {
             harness.start_session();
         }
         let requests = harness.send();
@@ -90,7 +90,7 @@ fn violation_does_not_end_the_wait_for_new_partitions() {
     let requests = harness.send();
     harness.core.on_partition_count(harness.now, 2);
     reject_event(&mut harness, &requests[0], 0);
-    assert!(!harness.core.needs_session());
+    assert!(!harness.core.needs_producer_session());
     requests[1..].iter().for_each(|request| harness.reject(request, Reason::OutOfSequence));
     assert_eq!(serve(&mut harness, |_| false), [1, 2]);
 }

@@ -10,33 +10,33 @@ use tokio::time::Instant;
 
 use super::event::Ack;
 use crate::SdkError;
-use crate::client::{Client, events};
+use crate::client::{Client, event_client};
 
 /// The number of regions that a publisher requires, and how long it waits for them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DurabilityRequirement {
     /// The number of regions that must store an event. 0 means only the local region.
-    regions: u32,
+    region_count: u32,
     timeout: Duration,
 }
 
 impl DurabilityRequirement {
-    pub(crate) fn new(regions: u32, timeout: Duration) -> Self {
-        Self { regions, timeout: timeout.min(REGIONS_WITHIN) }
+    pub(crate) fn new(region_count: u32, timeout: Duration) -> Self {
+        Self { region_count, timeout: timeout.min(REGIONS_WITHIN) }
     }
 
     pub(crate) fn to_wire(self) -> Durability {
-        let level = if self.regions == 0 { Level::Region } else { Level::Regions };
-        Durability { level: level.into(), regions: self.regions }
+        let level = if self.region_count == 0 { Level::Region } else { Level::Regions };
+        Durability { level: level.into(), regions: self.region_count }
     }
 
     /// Returns the request's `deadline_ms` field. 0 selects the node's default.
     pub(crate) fn deadline_ms(self) -> u64 {
-        if self.regions == 0 { 0 } else { nonzero_millis(self.timeout) }
+        if self.region_count == 0 { 0 } else { duration_to_nonzero_millis(self.timeout) }
     }
 }
 
-fn nonzero_millis(timeout: Duration) -> u64 {
+fn duration_to_nonzero_millis(timeout: Duration) -> u64 {
     u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX).max(1)
 }
 
@@ -73,9 +73,11 @@ impl Client {
                 // On a retry, ask the server to respond immediately instead of repeating the long poll.
                 let long_poll_wait =
                     if is_retry.swap(true, Ordering::Relaxed) { Duration::ZERO } else { long_poll_wait };
-                let request =
-                    AwaitDurableRequest { deadline_ms: nonzero_millis(long_poll_wait), ..request.clone() };
-                async move { events(channel).await_durable(request).await }
+                let request = AwaitDurableRequest {
+                    deadline_ms: duration_to_nonzero_millis(long_poll_wait),
+                    ..request.clone()
+                };
+                async move { event_client(channel).await_durable(request).await }
             };
             let response =
                 self.call(self.options().attempt_timeout + long_poll_wait, send_request).await?.value;

@@ -93,7 +93,7 @@ pub enum PublishError {
         "no acknowledgement for {:.1} s (last error: {last}); {}. Unacknowledged: {} ({sent} sent, the \
          rest still queued)",
         waited.as_secs_f64(),
-        describe_storage_status(*stored),
+        describe_whether_stored(*stored),
         counted(*events, "event")
     )]
     Stalled {
@@ -116,7 +116,7 @@ pub enum PublishError {
     Closed,
 }
 
-fn describe_storage_status(stored: Stored) -> &'static str {
+fn describe_whether_stored(stored: Stored) -> &'static str {
     match stored {
         Stored::No => "this event was not sent",
         Stored::Unknown => "it is unknown whether this event is stored",

@@ -14,23 +14,27 @@ use crate::residency::active_regions;
 use crate::{PublisherOptions, SdkError};
 
 /// The time that a region has to respond to a probe.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+const REGION_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay after a probe that found no reachable region.
-const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+const REGION_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Options for publisher failover to other regions. See [`Client::failover_publisher`].
 #[derive(Clone)]
 pub struct Failover {
-    regions: Vec<Client>,
+    region_clients: Vec<Client>,
     timeout: Duration,
-    republish: bool,
+    republish_on_failover: bool,
 }
 
 impl Failover {
     /// Fails over to the first reachable region in `regions`. Pass one client per region, nearest first. Regions that do
     /// not store the stream are skipped, and are sent no events.
     pub fn to(regions: impl IntoIterator<Item = Client>) -> Self {
-        Self { regions: regions.into_iter().collect(), timeout: Duration::from_secs(10), republish: false }
+        Self {
+            region_clients: regions.into_iter().collect(),
+            timeout: Duration::from_secs(10),
+            republish_on_failover: false,
+        }
     }
 
     /// Sets how long a region can be unreachable, or unable to store events, before the publisher fails over. Default:
@@ -48,7 +52,7 @@ impl Failover {
     #[must_use]
     #[doc(alias = "republish")]
     pub fn repeat_elsewhere(mut self) -> Self {
-        self.republish = true;
+        self.republish_on_failover = true;
         self
     }
 }
@@ -80,14 +84,14 @@ impl Client {
         options: PublisherOptions,
         failover: Failover,
     ) -> Result<Publisher, PublishError> {
-        let Failover { regions, timeout, republish } = failover;
+        let Failover { region_clients: regions, timeout, republish_on_failover } = failover;
         let region_clients = std::iter::once(self.clone()).chain(regions).collect();
         let mut regions = FailoverRegions {
             stream: stream.to_owned(),
             clients: region_clients,
             current_index: 0,
             failover_timeout: timeout,
-            republish,
+            republish_on_failover,
         };
         let target = regions.nearest_reachable().await?;
         regions.switch_to(target);
@@ -102,36 +106,36 @@ pub(super) struct FailoverRegions {
     /// The index in `clients` of the region in use.
     current_index: usize,
     failover_timeout: Duration,
-    republish: bool,
+    republish_on_failover: bool,
 }
 
 /// A reachable region, and the stream's metadata in that region.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct RegionTarget {
+pub(super) struct ReachableRegion {
     region_index: usize,
     pub(super) stream_id: StreamId,
-    pub(super) partitions: u32,
+    pub(super) partition_count: u32,
     pub(super) max_event_bytes: usize,
 }
 
-impl RegionTarget {
+impl ReachableRegion {
     /// Creates the target for the region at this index in the publisher's list of clients.
     pub(super) fn new(region_index: usize, stream_metadata: &v1::Stream) -> Self {
-        let partitions = stream_metadata.settings.as_ref().map_or(0, |settings| settings.partitions);
+        let partition_count = stream_metadata.settings.as_ref().map_or(0, |settings| settings.partitions);
         let max_event_bytes =
             stream_metadata.settings.as_ref().map_or(EVENT_BYTES, |settings| event_bytes(&settings.labels));
-        Self { region_index, stream_id: StreamId(stream_metadata.id), partitions, max_event_bytes }
+        Self { region_index, stream_id: StreamId(stream_metadata.id), partition_count, max_event_bytes }
     }
 }
 
 /// The result of probing for a region to fail over to.
-pub(super) enum ProbeResult {
+pub(super) enum RegionProbeResult {
     /// The region in use responded.
-    Current,
+    CurrentRegionReachable,
     /// Another region responded.
-    Other(RegionTarget),
+    OtherRegionReachable(ReachableRegion),
     /// No probed region responded.
-    Unreachable,
+    NoRegionReachable,
 }
 
 impl FailoverRegions {
@@ -142,7 +146,7 @@ impl FailoverRegions {
             clients: vec![client],
             current_index: 0,
             failover_timeout: Duration::ZERO,
-            republish: false,
+            republish_on_failover: false,
         }
     }
 
@@ -157,7 +161,7 @@ impl FailoverRegions {
 
     /// Returns whether a failover republishes the events that the previous region may already have stored.
     pub(super) fn should_republish(&self) -> bool {
-        self.republish
+        self.republish_on_failover
     }
 
     /// Returns the failover deadline for a region that last stored a batch at `since`, or `None` if there is no other
@@ -167,13 +171,16 @@ impl FailoverRegions {
     }
 
     /// Makes `target` the region in use.
-    pub(super) fn switch_to(&mut self, target: RegionTarget) {
+    pub(super) fn switch_to(&mut self, target: ReachableRegion) {
         self.current_index = target.region_index;
     }
 
     /// Looks for a reachable region other than the current one. If `include_current` is set, also probes the current
     /// region, and prefers it if it is reachable.
-    pub(super) fn probe(&self, include_current: bool) -> BoxFuture<'static, ProbeResult> {
+    pub(super) fn probe_for_reachable_region(
+        &self,
+        include_current: bool,
+    ) -> BoxFuture<'static, RegionProbeResult> {
         let (current_client, stream) = (self.client().clone(), self.stream.clone());
         let other_regions: Vec<(usize, Client)> = self
             .clients
@@ -187,14 +194,14 @@ impl FailoverRegions {
                 async {
                     include_current && with_probe_timeout(current_client.admin().topology()).await.is_some()
                 },
-                first_reachable(&other_regions, &stream)
+                first_reachable_region(&other_regions, &stream)
             );
             match reachable_region {
-                _ if is_current_reachable => ProbeResult::Current,
-                Some(target) => ProbeResult::Other(target),
+                _ if is_current_reachable => RegionProbeResult::CurrentRegionReachable,
+                Some(target) => RegionProbeResult::OtherRegionReachable(target),
                 None => {
-                    tokio::time::sleep(PROBE_INTERVAL).await;
-                    ProbeResult::Unreachable
+                    tokio::time::sleep(REGION_PROBE_INTERVAL).await;
+                    RegionProbeResult::NoRegionReachable
                 }
             }
         };
@@ -202,12 +209,14 @@ impl FailoverRegions {
     }
 
     /// Returns the nearest reachable region.
-    async fn nearest_reachable(&self) -> Result<RegionTarget, SdkError> {
+    async fn nearest_reachable(&self) -> Result<ReachableRegion, SdkError> {
         let started_at = tokio::time::Instant::now();
         let mut last_error = None;
         for (region, client) in self.clients.iter().enumerate() {
-            match tokio::time::timeout(self.failover_timeout, writable_stream(client, &self.stream)).await {
-                Ok(Ok(Ok(stream_metadata))) => return Ok(RegionTarget::new(region, &stream_metadata)),
+            match tokio::time::timeout(self.failover_timeout, fetch_writable_stream(client, &self.stream))
+                .await
+            {
+                Ok(Ok(Ok(stream_metadata))) => return Ok(ReachableRegion::new(region, &stream_metadata)),
                 Ok(Ok(Err(restriction))) => last_error = last_error.or(Some(restriction)),
                 Ok(Err(SdkError::Unreachable { last: text, .. })) => last_error = Some(text),
                 Ok(Err(error)) => return Err(error),
@@ -225,7 +234,7 @@ impl FailoverRegions {
 }
 
 /// Looks up a stream. The inner error describes the restriction that excludes the client's region.
-async fn writable_stream(client: &Client, name: &str) -> Result<Result<v1::Stream, String>, SdkError> {
+async fn fetch_writable_stream(client: &Client, name: &str) -> Result<Result<v1::Stream, String>, SdkError> {
     let admin = client.admin();
     let stream = admin.get_stream_to("publish", name).await?;
     let allowed = active_regions(&stream.regions);
@@ -236,17 +245,18 @@ async fn writable_stream(client: &Client, name: &str) -> Result<Result<v1::Strea
 }
 
 async fn with_probe_timeout<T>(request: impl Future<Output = Result<T, SdkError>>) -> Option<T> {
-    tokio::time::timeout(PROBE_TIMEOUT, request).await.ok()?.ok()
+    tokio::time::timeout(REGION_PROBE_TIMEOUT, request).await.ok()?.ok()
 }
 
 /// Returns the first reachable region in `other_regions`, after its partition leaders are known.
-async fn first_reachable(other_regions: &[(usize, Client)], stream: &str) -> Option<RegionTarget> {
+async fn first_reachable_region(other_regions: &[(usize, Client)], stream: &str) -> Option<ReachableRegion> {
     for (region, client) in other_regions {
-        let Some(Ok(stream_metadata)) = with_probe_timeout(writable_stream(client, stream)).await else {
+        let Some(Ok(stream_metadata)) = with_probe_timeout(fetch_writable_stream(client, stream)).await
+        else {
             continue;
         };
-        let target = RegionTarget::new(*region, &stream_metadata);
-        client.wait_for_discovery(target.stream_id, target.partitions).await;
+        let target = ReachableRegion::new(*region, &stream_metadata);
+        client.wait_for_discovery(target.stream_id, target.partition_count).await;
         return Some(target);
     }
     None

@@ -26,15 +26,15 @@ use tokio::sync::{Notify, Semaphore, TryAcquireError, watch};
 use tokio::task::JoinHandle;
 use tokio::task::coop::consume_budget;
 
-use self::core::{PublisherCore, Settings};
+use self::core::{PublisherCore, PublisherSettings};
 use self::durability::DurabilityRequirement;
 pub use self::error::{PublishError, Stored};
 pub use self::event::{Ack, Event};
 pub use self::failover::Failover;
-use self::failover::{FailoverRegions, RegionTarget};
+use self::failover::{FailoverRegions, ReachableRegion};
 pub use self::receipt::Delivery;
-use self::receipt::{AcceptedEvent, BatchPromise};
-use self::wake::Wakers;
+use self::receipt::{AcceptedEvent, BatchOutcomeSender};
+use self::wake::PublisherTaskWakers;
 use crate::client::Client;
 use crate::shell;
 use crate::{PublisherOptions, SdkError};
@@ -43,7 +43,7 @@ use crate::{PublisherOptions, SdkError};
 /// future, the waiter and a share of the batch header.
 const EVENT_OVERHEAD_BYTES: usize = 128;
 /// The smallest publisher buffer. It fits an event of 1 MiB and the batch that carries it.
-const MIN_BUFFER_BYTES: usize = 4 * 1024 * 1024;
+const MIN_PUBLISHER_BUFFER_BYTES: usize = 4 * 1024 * 1024;
 
 /// An idempotent producer for one stream. Create one with [`Client::publisher`].
 ///
@@ -80,12 +80,12 @@ pub enum TrySendError {
 }
 
 pub(super) struct SharedPublisherState {
-    core: Mutex<PublisherCore<BatchPromise>>,
+    core: Mutex<PublisherCore<BatchOutcomeSender>>,
     /// The client of the region currently published to.
     region_client: watch::Sender<Client>,
     /// One permit per byte that may be unacknowledged.
-    memory_permits: Semaphore,
-    wakers: Wakers,
+    unacked_byte_permits: Semaphore,
+    wakers: PublisherTaskWakers,
     /// Signals that a producer session may be needed.
     session_needed: Notify,
     /// Signals that acknowledgements or errors were delivered to waiting callers.
@@ -95,7 +95,7 @@ pub(super) struct SharedPublisherState {
     /// Signals that an event names an unknown partition, so the partition count must be refreshed.
     partition_refresh_needed: Notify,
     /// Counts the completed refreshes of the partition count.
-    refresh_count: watch::Sender<u64>,
+    partition_refresh_count: watch::Sender<u64>,
 }
 
 impl Publisher {
@@ -107,7 +107,7 @@ impl Publisher {
         let stream_metadata = client.admin().get_stream_to("publish", stream).await?;
         Self::start(
             FailoverRegions::single_region(client, stream),
-            RegionTarget::new(0, &stream_metadata),
+            ReachableRegion::new(0, &stream_metadata),
             options,
         )
         .await
@@ -116,20 +116,22 @@ impl Publisher {
     /// Starts the publisher and its tasks. `stream_info` describes the stream in the initial region.
     async fn start(
         regions: FailoverRegions,
-        stream_info: RegionTarget,
+        stream_info: ReachableRegion,
         options: PublisherOptions,
     ) -> Result<Self, PublishError> {
         let (client, stream) = (regions.client().clone(), regions.stream().to_owned());
         let stream_ref = client.stream_ref(&stream).await?;
-        let partitions = stream_info.partitions;
-        if partitions == 0 || partitions > meridian_types::limits::PARTITIONS {
-            return Err(SdkError::Protocol(format!("stream {stream} has {partitions} partitions")).into());
+        let partition_count = stream_info.partition_count;
+        if partition_count == 0 || partition_count > meridian_types::limits::PARTITIONS {
+            return Err(
+                SdkError::Protocol(format!("stream {stream} has {partition_count} partitions")).into()
+            );
         }
-        let settings = Settings {
-            can_fail_over: regions.failover_deadline(shell::now()).is_some(),
+        let settings = PublisherSettings {
+            can_fail_over: regions.failover_deadline(shell::tokio_now()).is_some(),
             stream: stream_ref,
             stream_id: stream_info.stream_id,
-            partitions,
+            partition_count,
             codec: options.codec,
             max_batch_bytes: options.batch_bytes,
             max_event_bytes: stream_info.max_event_bytes,
@@ -139,25 +141,25 @@ impl Publisher {
             min_backoff: client.options().min_backoff,
             max_backoff: client.options().max_backoff,
         };
-        client.wait_for_discovery(stream_info.stream_id, partitions).await;
-        let memory_limit_bytes = options.memory_bytes.clamp(MIN_BUFFER_BYTES, u32::MAX as usize);
+        client.wait_for_discovery(stream_info.stream_id, partition_count).await;
+        let memory_limit_bytes = options.memory_bytes.clamp(MIN_PUBLISHER_BUFFER_BYTES, u32::MAX as usize);
         let rng = StdRng::from_rng(&mut rand::rng());
         let shared = Arc::new(SharedPublisherState {
-            core: Mutex::new(PublisherCore::new(settings, shell::now(), rng)),
+            core: Mutex::new(PublisherCore::new(settings, shell::tokio_now(), rng)),
             region_client: watch::Sender::new(client),
-            memory_permits: Semaphore::new(memory_limit_bytes),
-            wakers: Wakers::default(),
+            unacked_byte_permits: Semaphore::new(memory_limit_bytes),
+            wakers: PublisherTaskWakers::default(),
             session_needed: Notify::new(),
             outcomes_delivered: Notify::new(),
             first_failure: Mutex::new(None),
             partition_refresh_needed: Notify::new(),
-            refresh_count: watch::Sender::new(0),
+            partition_refresh_count: watch::Sender::new(0),
         });
         let refresh_partition_count =
             move |shared, client| task::refresh_partition_count(shared, client, stream.clone());
         let tasks = vec![
             tokio::spawn(task::send_batches(Arc::clone(&shared), regions)),
-            tokio::spawn(task::run_in_current_region(Arc::clone(&shared), task::fetch_sessions)),
+            tokio::spawn(task::run_in_current_region(Arc::clone(&shared), task::fetch_producer_sessions)),
             tokio::spawn(task::run_in_current_region(Arc::clone(&shared), refresh_partition_count)),
         ];
         Ok(Self { shared, tasks })
@@ -178,14 +180,14 @@ impl Publisher {
 
     /// Returns the stream's last known partition count.
     pub fn partitions(&self) -> u32 {
-        self.shared.core.lock().partitions()
+        self.shared.core.lock().partition_count()
     }
 
     /// Returns the maximum event size, in bytes of key, value and headers. This is the stream's limit at the time the
     /// publisher was created.
     #[doc(alias = "max_event_size")]
     pub fn event_bytes(&self) -> usize {
-        self.shared.core.lock().event_bytes()
+        self.shared.core.lock().max_event_bytes()
     }
 
     /// Queues an event, waiting for buffer space if necessary. Returns a [`Delivery`], which resolves to the
@@ -200,11 +202,11 @@ impl Publisher {
         // Yield occasionally, so that a caller that never has to wait does not starve other tasks.
         consume_budget().await;
         let partition = event.partition;
-        let event = with_timestamp(event);
-        let memory_cost_bytes = memory_cost_bytes(event.payload_bytes());
-        let permit = match self.shared.memory_permits.try_acquire_many(memory_cost_bytes) {
+        let event = to_timestamped_batch_event(event);
+        let memory_cost_bytes = event_memory_cost_bytes(event.payload_bytes());
+        let permit = match self.shared.unacked_byte_permits.try_acquire_many(memory_cost_bytes) {
             Err(TryAcquireError::NoPermits) => {
-                self.shared.memory_permits.acquire_many(memory_cost_bytes).await.ok()
+                self.shared.unacked_byte_permits.acquire_many(memory_cost_bytes).await.ok()
             }
             permit => permit.ok(),
         };
@@ -213,7 +215,7 @@ impl Publisher {
         if let Err(PublishError::NoSuchPartition { .. }) = result {
             // Partitions may have been added while the publisher was idle, so wait for a metadata refresh and try once
             // more.
-            let mut refresh_count_rx = self.shared.refresh_count.subscribe();
+            let mut refresh_count_rx = self.shared.partition_refresh_count.subscribe();
             self.shared.partition_refresh_needed.notify_one();
             let _ = refresh_count_rx.changed().await;
             result = self.enqueue(&event, partition, memory_cost_bytes);
@@ -231,14 +233,14 @@ impl Publisher {
     /// limit or the publisher has stopped.
     pub fn try_send(&self, event: Event) -> Result<Delivery, TrySendError> {
         let event = event.with_current_trace();
-        let memory_cost_bytes = memory_cost_bytes(event.size_bytes());
-        let permit = match self.shared.memory_permits.try_acquire_many(memory_cost_bytes) {
+        let memory_cost_bytes = event_memory_cost_bytes(event.size_bytes());
+        let permit = match self.shared.unacked_byte_permits.try_acquire_many(memory_cost_bytes) {
             Ok(permit) => permit,
             Err(TryAcquireError::NoPermits) => return Err(TrySendError::Full(Box::new(event))),
             Err(TryAcquireError::Closed) => return Err(self.shared.closed_error().into()),
         };
         let partition = event.partition;
-        let result = self.enqueue(&with_timestamp(event), partition, memory_cost_bytes);
+        let result = self.enqueue(&to_timestamped_batch_event(event), partition, memory_cost_bytes);
         match &result {
             Ok(_) => permit.forget(),
             // Refresh the partition count, so that a later call may succeed.
@@ -255,14 +257,14 @@ impl Publisher {
         partition: Option<meridian_types::Partition>,
         memory_cost_bytes: u32,
     ) -> Result<Delivery, PublishError> {
-        let now = shell::now();
+        let now = shell::tokio_now();
         let accepted_event =
             AcceptedEvent { accepted_at: now, memory_cost_bytes: memory_cost_bytes as usize };
         let push_result = self.shared.core.lock().push(now, event, partition, accepted_event)?;
         if let Some(node) = push_result.node_to_wake {
-            self.shared.wakers.wake_node(node, push_result.is_blocked);
+            self.shared.wakers.wake_node(node, push_result.is_send_blocked);
         }
-        Ok(push_result.ticket)
+        Ok(push_result.result_handle)
     }
 
     /// Waits until every sent event has been acknowledged or has failed.
@@ -274,19 +276,19 @@ impl Publisher {
             let outcome_signal = self.shared.outcomes_delivered.notified();
             tokio::pin!(outcome_signal);
             outcome_signal.as_mut().enable();
-            if self.shared.core.lock().pending_events() == 0 {
+            if self.shared.core.lock().pending_event_count() == 0 {
                 break;
             }
             outcome_signal.await;
         }
         // Deliver the core's latest acknowledgements and errors first, so that the flush reports all failures.
-        self.shared.deliver_outcomes(shell::now());
+        self.shared.deliver_outcomes(shell::tokio_now());
         self.shared.first_failure.lock().take().map_or(Ok(()), Err)
     }
 
     /// Returns the number of events that are neither acknowledged nor failed yet.
     pub fn unacknowledged(&self) -> u64 {
-        self.shared.core.lock().pending_events()
+        self.shared.core.lock().pending_event_count()
     }
 
     /// Returns the transient error that the publisher is currently retrying, if any.
@@ -301,8 +303,8 @@ impl Drop for Publisher {
         for task in &self.tasks {
             task.abort();
         }
-        self.shared.core.lock().fail_all(shell::now(), PublishError::Closed);
-        self.shared.deliver_outcomes(shell::now());
+        self.shared.core.lock().fail_all(shell::tokio_now(), PublishError::Closed);
+        self.shared.deliver_outcomes(shell::tokio_now());
     }
 }
 
@@ -320,10 +322,10 @@ impl SharedPublisherState {
             if let Err(error) = &outcome.result {
                 failure.get_or_insert_with(|| error.clone());
             }
-            self.memory_permits.add_permits(outcome.waiters.settle(now, outcome.result));
+            self.unacked_byte_permits.add_permits(outcome.waiters.resolve(now, outcome.result));
         }
         if has_failed {
-            self.memory_permits.close();
+            self.unacked_byte_permits.close();
         }
         if has_outcomes || has_failed {
             self.outcomes_delivered.notify_waiters();
@@ -336,11 +338,11 @@ impl SharedPublisherState {
 }
 
 /// Returns the memory charged for an event. It is capped, so that a large event never waits for more space than exists.
-fn memory_cost_bytes(bytes: usize) -> u32 {
-    (bytes + EVENT_OVERHEAD_BYTES).min(MIN_BUFFER_BYTES) as u32
+fn event_memory_cost_bytes(bytes: usize) -> u32 {
+    (bytes + EVENT_OVERHEAD_BYTES).min(MIN_PUBLISHER_BUFFER_BYTES) as u32
 }
 
-fn with_timestamp(event: Event) -> meridian_batch::Event {
+fn to_timestamped_batch_event(event: Event) -> meridian_batch::Event {
     let Event { key, value, headers, timestamp, partition: _ } = event;
     let timestamp = timestamp.unwrap_or_else(|| SystemClock.now());
     meridian_batch::Event { key, value, headers, timestamp }

@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 use crate::client::Channel;
 use bytes::Bytes;
 use http_body::{Body, Frame};
-use meridian_wire::encode_frame_head;
+use meridian_wire::encode_grpc_frame_head;
 use meridian_wire::v1::PublishBatchesRequest;
 use tonic::body::Body as AnyBody;
 use tonic::codegen::{Service, StdError, http};
@@ -25,7 +25,7 @@ const BATCH_FIELD_NUMBER: u32 = 4;
 /// The request body of a `PublishBatches` call.
 pub(super) struct RequestBody {
     shared: Arc<SharedPublisherState>,
-    connection: Arc<ConnectionWaker>,
+    connection_waker: Arc<ConnectionWaker>,
     node: NodeIndex,
     first_request: Option<PublishBatchesRequest>,
     /// The batch of the request that is being sent. The request's other fields have been sent, and the batch follows as
@@ -38,11 +38,11 @@ impl RequestBody {
     /// sent first.
     pub(super) fn new(
         shared: Arc<SharedPublisherState>,
-        connection: Arc<ConnectionWaker>,
+        connection_waker: Arc<ConnectionWaker>,
         node: NodeIndex,
         first_request: Option<PublishBatchesRequest>,
     ) -> Self {
-        Self { shared, connection, node, first_request, pending_batch: None }
+        Self { shared, connection_waker, node, first_request, pending_batch: None }
     }
 
     fn next_request(&mut self) -> Option<PublishBatchesRequest> {
@@ -51,15 +51,15 @@ impl RequestBody {
         }
         let (request, has_failed) = {
             let mut core = self.shared.core.lock();
-            if self.connection.is_ended() {
+            if self.connection_waker.is_ended() {
                 return None;
             }
-            let request = core.next_request(shell::now(), self.node);
+            let request = core.next_request(shell::tokio_now(), self.node);
             (request, core.fatal_error().is_some())
         };
         // Wake the connection task so that it reports failures and starts the response timeout.
-        if has_failed || request.is_some() && !self.connection.is_timer_armed() {
-            self.connection.wake_task();
+        if has_failed || request.is_some() && !self.connection_waker.is_timer_armed() {
+            self.connection_waker.wake_task();
         }
         request
     }
@@ -77,13 +77,13 @@ impl Body for RequestBody {
             return Poll::Ready(Some(Ok(Frame::data(batch))));
         }
         // Register the waker before polling the core, so that no wake-up is missed.
-        self.connection.register_request_body(context.waker());
-        if self.connection.is_ended() {
+        self.connection_waker.register_request_body(context.waker());
+        if self.connection_waker.is_ended() {
             return Poll::Ready(None);
         }
         let Some(mut request) = self.next_request() else { return Poll::Pending };
         let batch = std::mem::take(&mut request.batch);
-        let message_prefix = encode_frame_head(&request, BATCH_FIELD_NUMBER, batch.len());
+        let message_prefix = encode_grpc_frame_head(&request, BATCH_FIELD_NUMBER, batch.len());
         self.pending_batch = Some(batch);
         Poll::Ready(Some(Ok(Frame::data(message_prefix))))
     }

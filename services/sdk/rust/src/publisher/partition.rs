@@ -1,30 +1,32 @@
 //! The send queue of one partition: an open batch, closed batches, and a window of sequenced batches. Performs no I/O.
 //!
 //! A batch gets its producer, epoch and sequence when it enters the window, and never changes after that. The window
-//! spans at most [`MAX_IN_FLIGHT_BATCHES`] batches from the oldest unacknowledged one, because a server remembers only
+//! spans at most [`MAX_IN_FLIGHT_BATCHES_PER_PARTITION`] batches from the oldest unacknowledged one, because a server remembers only
 //! that many.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use meridian_batch::{BatchBuilder, BatchError, Codec, Event, Limits, Producer, Sequence};
+use meridian_batch::{
+    BatchBuilder, BatchError, BatchLimits, Codec, Event, IdempotentProducer, ProducerSequence,
+};
 use meridian_types::{ProducerEpoch, ProducerId};
 
 use super::buffer_pool::BufferPool;
 use super::error::{PublishError, Stored};
-use super::receipt::Waiters;
+use super::receipt::BatchWaiters;
 use crate::client::NodeIndex;
 
 /// The maximum number of batches in flight per partition. Matches Kafka's `max.in.flight.requests.per.connection` with
 /// idempotence.
-pub(super) const MAX_IN_FLIGHT_BATCHES: usize = 5;
+pub(super) const MAX_IN_FLIGHT_BATCHES_PER_PARTITION: usize = 5;
 /// An upper bound on the bytes of a record's varints, used to decide whether an event fits in a batch.
 const RECORD_OVERHEAD_BYTES: usize = 40;
 
 /// A producer session issued by the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Session {
+pub(super) struct ProducerSession {
     pub(super) id: ProducerId,
     pub(super) epoch: ProducerEpoch,
     /// A counter of this publisher's producer sessions, starting at 1. A partition uses each session at most once,
@@ -64,8 +66,8 @@ impl KeyedEventRanges {
 pub(super) enum BatchState {
     /// Waiting to be sent or resent.
     Unsent,
-    /// Sent on the current connection. `was_oldest` is true if all earlier batches were acknowledged at that time.
-    Sent { was_oldest: bool },
+    /// Sent on the current connection. `was_oldest_unacked` is true if all earlier batches were acknowledged at that time.
+    Sent { was_oldest_unacked: bool },
     /// Acknowledged, but still queued behind an unacknowledged batch.
     Acked,
     /// This batch and all later ones are certainly not stored, and the server will never accept their sequence numbers.
@@ -75,7 +77,7 @@ pub(super) enum BatchState {
 
 /// A batch with an assigned sequence number.
 pub(super) struct SequencedBatch<W> {
-    pub(super) sequence: Sequence,
+    pub(super) sequence: ProducerSequence,
     pub(super) event_count: u32,
     pub(super) bytes: Bytes,
     keyed_event_ranges: KeyedEventRanges,
@@ -83,14 +85,14 @@ pub(super) struct SequencedBatch<W> {
     waiters: Option<W>,
     pub(super) state: BatchState,
     /// The number of times the batch was sent, over all connections.
-    pub(super) attempts: u32,
+    pub(super) send_attempts: u32,
     /// The server's permanent error. The batch fails once all earlier batches are resolved, and no later batch is sent.
     pub(super) rejection: Option<PublishError>,
 }
 
 /// A batch that is ready to be written to the connection.
 pub(super) struct OutgoingBatch {
-    pub(super) sequence: Sequence,
+    pub(super) sequence: ProducerSequence,
     pub(super) bytes: Bytes,
     /// True if some of the batch's events were partitioned by key.
     pub(super) has_keyed_events: bool,
@@ -98,27 +100,27 @@ pub(super) struct OutgoingBatch {
 
 /// A batch that the server has not stored and that is taken back from its partition, because its events may need to
 /// move to other partitions.
-pub(super) struct ReclaimedBatch<W> {
+pub(super) struct BatchToRequeue<W> {
     pub(super) batch: Bytes,
     pub(super) keyed_event_ranges: KeyedEventRanges,
     pub(super) waiters: W,
 }
 
 /// A batch whose events will not be sent again.
-pub(super) struct DroppedBatch<W> {
+pub(super) struct DiscardedBatch<W> {
     pub(super) waiters: W,
     pub(super) event_count: u32,
-    pub(super) attempts: u32,
+    pub(super) send_attempts: u32,
 }
 
-pub(super) struct Partition<W> {
+pub(super) struct PartitionSendQueue<W> {
     codec: Codec,
     max_batch_bytes: usize,
     max_event_bytes: usize,
-    session: Option<Session>,
+    session: Option<ProducerSession>,
     /// The generation of the last producer session in which this partition sent batches.
     last_session_generation: u64,
-    next_sequence: Sequence,
+    next_sequence: ProducerSequence,
     pub(super) sequenced_batches: VecDeque<SequencedBatch<W>>,
     pub(super) closed_batches: VecDeque<PendingBatch<W>>,
     open_batch: Option<PendingBatch<W>>,
@@ -126,7 +128,7 @@ pub(super) struct Partition<W> {
     pub(super) is_draining: bool,
     /// The number of requests awaiting a response. While any request is outstanding, no batch is resent or sent to a
     /// different node.
-    pub(super) outstanding_requests: usize,
+    pub(super) outstanding_request_count: usize,
     /// The node that receives this partition's next batches.
     target_node: NodeIndex,
     /// The node to which this partition's in-flight requests were sent.
@@ -145,7 +147,7 @@ pub(super) struct Partition<W> {
     last_used_at: Instant,
 }
 
-impl<W: Waiters> Partition<W> {
+impl<W: BatchWaiters> PartitionSendQueue<W> {
     pub(super) fn new(codec: Codec, max_batch_bytes: usize, max_event_bytes: usize, now: Instant) -> Self {
         Self {
             codec,
@@ -153,12 +155,12 @@ impl<W: Waiters> Partition<W> {
             max_event_bytes,
             session: None,
             last_session_generation: 0,
-            next_sequence: Sequence::ZERO,
+            next_sequence: ProducerSequence::ZERO,
             sequenced_batches: VecDeque::new(),
             closed_batches: VecDeque::new(),
             open_batch: None,
             is_draining: false,
-            outstanding_requests: 0,
+            outstanding_request_count: 0,
             target_node: NodeIndex(0),
             in_flight_node: None,
             target_changed_at: None,
@@ -171,7 +173,7 @@ impl<W: Waiters> Partition<W> {
     }
 
     /// Returns whether `event` would exceed the size limit of the open batch.
-    pub(super) fn would_overflow(&self, event: &Event) -> bool {
+    pub(super) fn would_overflow_open_batch(&self, event: &Event) -> bool {
         let overhead_bytes = RECORD_OVERHEAD_BYTES + 10 * event.headers.len();
         self.open_batch.as_ref().is_some_and(|open_batch| {
             !open_batch.builder.is_empty()
@@ -185,13 +187,13 @@ impl<W: Waiters> Partition<W> {
         &mut self,
         event: &Event,
         by_key: bool,
-        waiter: W::Entry,
+        waiter: W::EventEntry,
         pool: &mut BufferPool,
-    ) -> Result<W::Ticket, BatchError> {
-        if self.would_overflow(event) {
+    ) -> Result<W::ResultHandle, BatchError> {
+        if self.would_overflow_open_batch(event) {
             self.close_open_batch();
         }
-        let limits = Limits { event_bytes: self.max_event_bytes, ..Limits::DEFAULT };
+        let limits = BatchLimits { max_event_bytes: self.max_event_bytes, ..BatchLimits::DEFAULT };
         loop {
             let open_batch = self.open_batch.get_or_insert_with(|| PendingBatch {
                 builder: BatchBuilder::new(self.codec).with_limits(limits),
@@ -202,7 +204,7 @@ impl<W: Waiters> Partition<W> {
             if open_batch.builder.uncompressed_bytes() < pool_threshold_bytes
                 && open_batch.builder.uncompressed_bytes() + event.payload_bytes() >= pool_threshold_bytes
             {
-                open_batch.builder.move_into_buffer(pool.take());
+                open_batch.builder.reuse_allocation(pool.take());
             }
             match open_batch.builder.push(event) {
                 Ok(()) => {
@@ -241,7 +243,7 @@ impl<W: Waiters> Partition<W> {
     }
 
     /// Returns whether queued batches cannot be sent until a new producer session starts.
-    pub(super) fn needs_session(&self, current_session: Option<&Session>) -> bool {
+    pub(super) fn needs_session(&self, current_session: Option<&ProducerSession>) -> bool {
         self.session.is_none()
             && !self.is_draining
             && self.sequenced_batches.is_empty()
@@ -251,17 +253,17 @@ impl<W: Waiters> Partition<W> {
 
     /// Returns the index of the next batch to send. All earlier batches are in flight or acknowledged, because batches
     /// are always sent, and resent, in sequence order.
-    fn first_unsent(&self) -> Option<usize> {
+    fn first_unsent_index(&self) -> Option<usize> {
         self.sequenced_batches
             .iter()
             .position(|batch| batch.state == BatchState::Unsent || batch.rejection.is_some())
             .filter(|index| self.sequenced_batches[*index].rejection.is_none())
     }
 
-    fn can_sequence_next(&self, current_session: Option<&Session>) -> bool {
+    fn can_assign_next_sequence(&self, current_session: Option<&ProducerSession>) -> bool {
         self.has_unsequenced_batches()
             && !self.is_draining
-            && self.sequenced_batches.len() < MAX_IN_FLIGHT_BATCHES
+            && self.sequenced_batches.len() < MAX_IN_FLIGHT_BATCHES_PER_PARTITION
             && self.sequenced_batches.iter().all(|batch| batch.rejection.is_none())
             && (self.session.is_some()
                 || current_session.is_some_and(|session| session.generation > self.last_session_generation))
@@ -285,7 +287,7 @@ impl<W: Waiters> Partition<W> {
     }
 
     /// Returns whether requests are outstanding at `node`.
-    pub(super) fn has_in_flight_at(&self, node: NodeIndex) -> bool {
+    pub(super) fn has_requests_in_flight_to(&self, node: NodeIndex) -> bool {
         self.in_flight_node == Some(node)
     }
 
@@ -304,34 +306,34 @@ impl<W: Waiters> Partition<W> {
 
     /// Records the response to one outstanding request.
     pub(super) fn on_response(&mut self) {
-        self.outstanding_requests = self.outstanding_requests.saturating_sub(1);
-        if self.outstanding_requests == 0 {
+        self.outstanding_request_count = self.outstanding_request_count.saturating_sub(1);
+        if self.outstanding_request_count == 0 {
             (self.in_flight_node, self.target_changed_at) = (None, None);
         }
     }
 
-    /// Returns whether [`Partition::next_to_send`] would return a batch.
-    pub(super) fn has_batch_to_send(&self, now: Instant, current_session: Option<&Session>) -> bool {
+    /// Returns whether [`PartitionSendQueue::next_to_send`] would return a batch.
+    pub(super) fn has_batch_to_send(&self, now: Instant, current_session: Option<&ProducerSession>) -> bool {
         if self.is_stream_gone || self.in_flight_node.is_some_and(|at| at != self.target_node) {
             return false;
         }
         if let Some(pause_end) = self.paused_until
-            && (self.outstanding_requests > 0 || now < pause_end)
+            && (self.outstanding_request_count > 0 || now < pause_end)
         {
             return false;
         }
-        self.first_unsent().is_some() || self.can_sequence_next(current_session)
+        self.first_unsent_index().is_some() || self.can_assign_next_sequence(current_session)
     }
 
     /// Ends the retry backoff if it has elapsed and no request is outstanding.
     pub(super) fn clear_elapsed_backoff(&mut self, now: Instant) {
         self.paused_until =
-            self.paused_until.filter(|pause_end| self.outstanding_requests > 0 || now < *pause_end);
+            self.paused_until.filter(|pause_end| self.outstanding_request_count > 0 || now < *pause_end);
     }
 
     /// Returns when the retry backoff ends, if nothing else prevents sending.
     pub(super) fn backoff_ends_at(&self) -> Option<Instant> {
-        self.paused_until.filter(|_| self.outstanding_requests == 0 && self.has_pending_batches())
+        self.paused_until.filter(|_| self.outstanding_request_count == 0 && self.has_pending_batches())
     }
 
     /// Returns the next batch to send, retries first, or `None` if nothing can be sent now.
@@ -341,32 +343,32 @@ impl<W: Waiters> Partition<W> {
     pub(super) fn next_to_send(
         &mut self,
         now: Instant,
-        current_session: Option<&Session>,
-    ) -> Result<Option<OutgoingBatch>, (BatchError, DroppedBatch<W>)> {
+        current_session: Option<&ProducerSession>,
+    ) -> Result<Option<OutgoingBatch>, (BatchError, DiscardedBatch<W>)> {
         if !self.has_batch_to_send(now, current_session) {
             return Ok(None);
         }
         self.paused_until = None;
-        if self.first_unsent().is_none() {
-            self.sequence_next_batch(current_session)?;
+        if self.first_unsent_index().is_none() {
+            self.assign_sequence_to_next_batch(current_session)?;
         }
-        let Some(index) = self.first_unsent() else { return Ok(None) };
-        let was_oldest =
+        let Some(index) = self.first_unsent_index() else { return Ok(None) };
+        let was_oldest_unacked =
             self.sequenced_batches.iter().take(index).all(|batch| batch.state == BatchState::Acked);
         let batch = &mut self.sequenced_batches[index];
         let has_keyed_events = batch.keyed_event_ranges.has_keyed_events();
-        batch.state = BatchState::Sent { was_oldest };
-        batch.attempts += 1;
-        self.outstanding_requests += 1;
+        batch.state = BatchState::Sent { was_oldest_unacked };
+        batch.send_attempts += 1;
+        self.outstanding_request_count += 1;
         self.in_flight_node = Some(self.target_node);
         self.last_used_at = now;
         Ok(Some(OutgoingBatch { sequence: batch.sequence, bytes: batch.bytes.clone(), has_keyed_events }))
     }
 
-    fn sequence_next_batch(
+    fn assign_sequence_to_next_batch(
         &mut self,
-        current_session: Option<&Session>,
-    ) -> Result<(), (BatchError, DroppedBatch<W>)> {
+        current_session: Option<&ProducerSession>,
+    ) -> Result<(), (BatchError, DiscardedBatch<W>)> {
         let session = match (self.session, current_session) {
             (Some(session), _) => session,
             (None, Some(&session)) => {
@@ -383,13 +385,13 @@ impl<W: Waiters> Partition<W> {
             return Ok(());
         };
         let (event_count, sequence) = (builder.event_count(), self.next_sequence);
-        let producer = Producer { id: session.id, epoch: session.epoch, sequence };
+        let producer = IdempotentProducer { id: session.id, epoch: session.epoch, base_sequence: sequence };
         let bytes = match builder.with_producer(producer).build() {
             Ok(bytes) => bytes,
-            Err(error) => return Err((error, DroppedBatch { waiters, event_count, attempts: 0 })),
+            Err(error) => return Err((error, DiscardedBatch { waiters, event_count, send_attempts: 0 })),
         };
         self.next_sequence = sequence.plus(event_count);
-        let (state, attempts, rejection) = (BatchState::Unsent, 0, None);
+        let (state, send_attempts, rejection) = (BatchState::Unsent, 0, None);
         let waiters = Some(waiters);
         self.sequenced_batches.push_back(SequencedBatch {
             sequence,
@@ -398,16 +400,16 @@ impl<W: Waiters> Partition<W> {
             keyed_event_ranges,
             waiters,
             state,
-            attempts,
+            send_attempts,
             rejection,
         });
         Ok(())
     }
 
-    fn start_session(&mut self, session: Session) {
+    fn start_session(&mut self, session: ProducerSession) {
         self.session = Some(session);
         self.last_session_generation = session.generation;
-        self.next_sequence = Sequence::ZERO;
+        self.next_sequence = ProducerSequence::ZERO;
     }
 
     /// Stops sending, because the stream was deleted.
@@ -422,7 +424,7 @@ impl<W: Waiters> Partition<W> {
 
     /// Returns whether the stream was deleted and this partition has no outstanding requests.
     pub(super) fn is_old_stream_drained(&self) -> bool {
-        self.is_stream_gone && self.outstanding_requests == 0
+        self.is_stream_gone && self.outstanding_request_count == 0
     }
 
     /// Ends the producer session and marks unacknowledged batches as not stored, after the stream was deleted. Returns
@@ -435,15 +437,15 @@ impl<W: Waiters> Partition<W> {
             .filter(|batch| !matches!(batch.state, BatchState::Acked | BatchState::NotStored));
         unresolved_batches.all(|batch| {
             batch.state = BatchState::NotStored;
-            batch.attempts == 0 && batch.rejection.is_none()
+            batch.send_attempts == 0 && batch.rejection.is_none()
         })
     }
 
     /// Whether every batch is either acknowledged or certainly not stored.
-    pub(super) fn has_no_batch_in_doubt(&self) -> bool {
+    pub(super) fn are_all_outcomes_known(&self) -> bool {
         let is_resolved =
             |batch: &SequencedBatch<W>| matches!(batch.state, BatchState::Acked | BatchState::NotStored);
-        self.sequenced_batches.iter().all(|batch| batch.attempts == 0 || is_resolved(batch))
+        self.sequenced_batches.iter().all(|batch| batch.send_attempts == 0 || is_resolved(batch))
     }
 
     /// Prepares for failover to another region. No request may be outstanding.
@@ -451,7 +453,7 @@ impl<W: Waiters> Partition<W> {
     /// Batches that are certainly not stored are marked `NotStored`, so that they are resent. A batch that may have
     /// been stored is also resent if `republish` is set. Otherwise it is returned, and the caller must report it as
     /// failed.
-    pub(super) fn leave_region(&mut self, republish: bool) -> Vec<DroppedBatch<W>> {
+    pub(super) fn leave_region(&mut self, republish: bool) -> Vec<DiscardedBatch<W>> {
         (self.session, self.paused_until, self.sequence_error_streak, self.consecutive_rejections) =
             (None, None, None, 0);
         let mut possibly_stored_batches = Vec::new();
@@ -461,14 +463,14 @@ impl<W: Waiters> Partition<W> {
         for batch in self.sequenced_batches.iter_mut().filter(is_unresolved) {
             let is_rejected =
                 batch.rejection.as_ref().is_some_and(|rejection| rejection.stored() == Stored::No);
-            if republish || is_rejected || batch.attempts == 0 {
+            if republish || is_rejected || batch.send_attempts == 0 {
                 batch.state = BatchState::NotStored;
             } else if let Some(waiters) = batch.waiters.take() {
                 batch.state = BatchState::Acked;
-                possibly_stored_batches.push(DroppedBatch {
+                possibly_stored_batches.push(DiscardedBatch {
                     waiters,
                     event_count: batch.event_count,
-                    attempts: batch.attempts,
+                    send_attempts: batch.send_attempts,
                 });
             }
         }
@@ -483,7 +485,7 @@ impl<W: Waiters> Partition<W> {
 
     /// Marks all in-flight batches as unsent, because the connection was lost or abandoned.
     pub(super) fn on_disconnected(&mut self) {
-        self.outstanding_requests = 0;
+        self.outstanding_request_count = 0;
         (self.in_flight_node, self.target_changed_at) = (None, None);
         for batch in &mut self.sequenced_batches {
             if matches!(batch.state, BatchState::Sent { .. }) {
@@ -500,7 +502,7 @@ impl<W: Waiters> Partition<W> {
 
     /// Returns whether no request is outstanding and every sent batch is known to be stored or not stored.
     pub(super) fn is_drained(&self) -> bool {
-        self.outstanding_requests == 0
+        self.outstanding_request_count == 0
             && self
                 .sequenced_batches
                 .iter()
@@ -509,14 +511,14 @@ impl<W: Waiters> Partition<W> {
 
     /// Marks the batch with `sequence` and all later batches as not stored, after a partition increase. The later
     /// batches cannot be stored, because there is now a gap before their sequence numbers.
-    pub(super) fn mark_not_stored_from(&mut self, sequence: Sequence) {
+    pub(super) fn mark_not_stored_from(&mut self, sequence: ProducerSequence) {
         let later_batches = self.sequenced_batches.iter_mut().skip_while(|batch| batch.sequence != sequence);
         later_batches.for_each(|batch| batch.state = BatchState::NotStored);
     }
 
     /// Removes and returns, in order, all batches that are not stored. If any of these batches has a sequence number,
     /// the producer session is ended, so that requests still in flight cannot be appended.
-    pub(super) fn reclaim(&mut self) -> Vec<ReclaimedBatch<W>> {
+    pub(super) fn take_unstored_batches(&mut self) -> Vec<BatchToRequeue<W>> {
         self.close_open_batch();
         let mut reclaimed_batches = Vec::new();
         for batch in self.sequenced_batches.drain(..).filter(|batch| batch.state == BatchState::NotStored) {
@@ -524,26 +526,26 @@ impl<W: Waiters> Partition<W> {
             let SequencedBatch { bytes, keyed_event_ranges, waiters: Some(waiters), .. } = batch else {
                 continue;
             };
-            reclaimed_batches.push(ReclaimedBatch { batch: bytes, keyed_event_ranges, waiters });
+            reclaimed_batches.push(BatchToRequeue { batch: bytes, keyed_event_ranges, waiters });
         }
         for PendingBatch { builder, keyed_event_ranges, waiters } in self.closed_batches.drain(..) {
             // Skip compression, because the batch is decoded again immediately.
             let batch = builder.with_codec(Codec::None).build();
             let batch = batch.unwrap_or_else(|error| unreachable!("a closed batch must encode: {error}"));
-            reclaimed_batches.push(ReclaimedBatch { batch, keyed_event_ranges, waiters });
+            reclaimed_batches.push(BatchToRequeue { batch, keyed_event_ranges, waiters });
         }
         reclaimed_batches
     }
 
     /// Marks a batch as permanently rejected.
-    pub(super) fn reject(&mut self, sequence: Sequence, error: PublishError) {
+    pub(super) fn reject_batch(&mut self, sequence: ProducerSequence, error: PublishError) {
         if let Some(batch) = self.sequenced_batches.iter_mut().find(|batch| batch.sequence == sequence) {
             batch.rejection = Some(error);
         }
     }
 
     /// Marks a batch as acknowledged and takes its waiters.
-    pub(super) fn acknowledge(&mut self, sequence: Sequence, pool: &mut BufferPool) -> Option<W> {
+    pub(super) fn acknowledge(&mut self, sequence: ProducerSequence, pool: &mut BufferPool) -> Option<W> {
         let mut waiters = None;
         if let Some(batch) = self.sequenced_batches.iter_mut().find(|batch| batch.sequence == sequence) {
             batch.state = BatchState::Acked;
@@ -560,22 +562,22 @@ impl<W: Waiters> Partition<W> {
 
     /// Removes and returns all batches in order, and ends the session. The next batch starts a new session and is sent
     /// only after the outstanding requests finish, so that no removed batch can be stored after that batch.
-    pub(super) fn drop_all(&mut self, now: Instant) -> Vec<DroppedBatch<W>> {
+    pub(super) fn drop_all(&mut self, now: Instant) -> Vec<DiscardedBatch<W>> {
         self.close_open_batch();
         self.session = None;
         self.sequence_error_streak = None;
         self.schedule_resend(now);
         let dropped_sequenced = self.sequenced_batches.drain(..).filter_map(|batch| {
-            Some(DroppedBatch {
+            Some(DiscardedBatch {
                 waiters: batch.waiters?,
                 event_count: batch.event_count,
-                attempts: batch.attempts,
+                send_attempts: batch.send_attempts,
             })
         });
-        let dropped_unsequenced = self.closed_batches.drain(..).map(|batch| DroppedBatch {
+        let dropped_unsequenced = self.closed_batches.drain(..).map(|batch| DiscardedBatch {
             event_count: batch.builder.event_count(),
             waiters: batch.waiters,
-            attempts: 0,
+            send_attempts: 0,
         });
         dropped_sequenced.chain(dropped_unsequenced).collect()
     }

@@ -15,21 +15,21 @@ use super::event::Ack;
 use crate::shell;
 
 /// The waiters for the events of one batch, in event order.
-pub(super) trait Waiters: Default {
+pub(super) trait BatchWaiters: Default {
     /// The data tracked for each event.
-    type Entry;
+    type EventEntry;
     /// The handle that the caller receives for each event.
-    type Ticket;
+    type ResultHandle;
 
     /// Registers an event whose caller waits for the batch's result, and returns the caller's handle to that result.
-    fn add(&mut self, entry: Self::Entry) -> Self::Ticket;
+    fn add(&mut self, entry: Self::EventEntry) -> Self::ResultHandle;
 
     /// Returns an entry for each event, with which the event can be registered in another batch.
-    fn to_entries(&self, now: Instant) -> Vec<Self::Entry>;
+    fn to_entries(&self, now: Instant) -> Vec<Self::EventEntry>;
 
     /// Points each waiting caller at the batch to which the caller's event was moved. `tickets` holds one new ticket
     /// per event.
-    fn redirect(self, tickets: Vec<Self::Ticket>);
+    fn redirect_to_new_batches(self, tickets: Vec<Self::ResultHandle>);
 }
 
 /// An event that the publisher has accepted.
@@ -41,28 +41,28 @@ pub(super) struct AcceptedEvent {
 }
 
 #[derive(Debug)]
-struct SettledBatch {
-    settled_at: Instant,
+struct FinalBatchResult {
+    resolved_at: Instant,
     result: Result<BatchPosition, PublishError>,
 }
 
 #[derive(Debug)]
-enum ReceiptResolution {
-    Final(SettledBatch),
+enum BatchOutcome {
+    Final(FinalBatchResult),
     /// The events moved to other batches, whose receipts hold their outcomes.
     Redirected(Vec<Delivery>),
 }
 
 #[derive(Debug, Default)]
-struct BatchReceipt {
-    resolution: OnceLock<ReceiptResolution>,
+struct SharedBatchOutcome {
+    outcome: OnceLock<BatchOutcome>,
     /// The wakers of the tasks that wait for this batch, one for each `Delivery` that was polled.
     wakers: Mutex<Vec<Waker>>,
 }
 
-impl BatchReceipt {
-    fn settle(&self, resolution: ReceiptResolution) {
-        if self.resolution.set(resolution).is_ok() {
+impl SharedBatchOutcome {
+    fn resolve(&self, resolution: BatchOutcome) {
+        if self.outcome.set(resolution).is_ok() {
             // No wake-up is lost: a delivery that locks `wakers` after this point sees the outcome, and so does not
             // register a waker.
             let wakers = std::mem::take(&mut *self.wakers.lock());
@@ -74,33 +74,33 @@ impl BatchReceipt {
 /// The handle through which the publisher sets a batch's outcome. Dropping it without an outcome fails the events with
 /// `PublishError::Closed`.
 #[derive(Debug, Default)]
-pub(super) struct BatchPromise {
-    receipt: Arc<BatchReceipt>,
+pub(super) struct BatchOutcomeSender {
+    batch_outcome: Arc<SharedBatchOutcome>,
     event_count: u32,
     memory_cost_bytes: usize,
 }
 
-impl BatchPromise {
+impl BatchOutcomeSender {
     /// Sets the outcome of the events, and returns the bytes of memory to release.
-    pub(super) fn settle(self, settled_at: Instant, result: Result<BatchPosition, PublishError>) -> usize {
-        self.receipt.settle(ReceiptResolution::Final(SettledBatch { settled_at, result }));
+    pub(super) fn resolve(self, resolved_at: Instant, result: Result<BatchPosition, PublishError>) -> usize {
+        self.batch_outcome.resolve(BatchOutcome::Final(FinalBatchResult { resolved_at, result }));
         self.memory_cost_bytes
     }
 }
 
-impl Waiters for BatchPromise {
-    type Entry = AcceptedEvent;
-    type Ticket = Delivery;
+impl BatchWaiters for BatchOutcomeSender {
+    type EventEntry = AcceptedEvent;
+    type ResultHandle = Delivery;
 
     fn add(&mut self, event: AcceptedEvent) -> Delivery {
-        let index = self.event_count;
+        let index_in_batch = self.event_count;
         self.event_count += 1;
         self.memory_cost_bytes += event.memory_cost_bytes;
         Delivery {
-            receipt: Arc::clone(&self.receipt),
+            batch_outcome: Arc::clone(&self.batch_outcome),
             accepted_at: event.accepted_at,
-            index,
-            waker_slot: None,
+            index_in_batch,
+            waker_index: None,
         }
     }
 
@@ -116,16 +116,17 @@ impl Waiters for BatchPromise {
             .collect()
     }
 
-    fn redirect(self, tickets: Vec<Delivery>) {
-        self.receipt.settle(ReceiptResolution::Redirected(tickets));
+    fn redirect_to_new_batches(self, tickets: Vec<Delivery>) {
+        self.batch_outcome.resolve(BatchOutcome::Redirected(tickets));
     }
 }
 
-impl Drop for BatchPromise {
+impl Drop for BatchOutcomeSender {
     fn drop(&mut self) {
-        if self.receipt.resolution.get().is_none() {
-            let outcome = SettledBatch { settled_at: shell::now(), result: Err(PublishError::Closed) };
-            self.receipt.settle(ReceiptResolution::Final(outcome));
+        if self.batch_outcome.outcome.get().is_none() {
+            let outcome =
+                FinalBatchResult { resolved_at: shell::tokio_now(), result: Err(PublishError::Closed) };
+            self.batch_outcome.resolve(BatchOutcome::Final(outcome));
         }
     }
 }
@@ -133,12 +134,12 @@ impl Drop for BatchPromise {
 /// A future that resolves to an event's acknowledgement. Dropping it does not cancel the event.
 #[derive(Debug)]
 pub struct Delivery {
-    receipt: Arc<BatchReceipt>,
+    batch_outcome: Arc<SharedBatchOutcome>,
     accepted_at: Instant,
     /// The event's index in its batch.
-    index: u32,
+    index_in_batch: u32,
     /// The index of this delivery's waker in the receipt, once it has been polled.
-    waker_slot: Option<u32>,
+    waker_index: Option<u32>,
 }
 
 impl Future for Delivery {
@@ -150,16 +151,16 @@ impl Future for Delivery {
             if let Some(ack) = this.outcome() {
                 return Poll::Ready(ack);
             }
-            let mut wakers = this.receipt.wakers.lock();
+            let mut wakers = this.batch_outcome.wakers.lock();
             // Check again under the lock, because a waker that is registered after the receipt is resolved is never
             // woken.
-            if this.receipt.resolution.get().is_some() {
+            if this.batch_outcome.outcome.get().is_some() {
                 continue;
             }
-            match this.waker_slot.and_then(|slot| wakers.get_mut(slot as usize)) {
+            match this.waker_index.and_then(|slot| wakers.get_mut(slot as usize)) {
                 Some(waker) => waker.clone_from(context.waker()),
                 None => {
-                    this.waker_slot = Some(wakers.len() as u32);
+                    this.waker_index = Some(wakers.len() as u32);
                     wakers.push(context.waker().clone());
                 }
             }
@@ -183,11 +184,13 @@ impl Delivery {
     /// # }
     /// ```
     pub fn missing_regions(&self) -> u32 {
-        match self.receipt.resolution.get() {
-            Some(ReceiptResolution::Final(outcome)) => {
+        match self.batch_outcome.outcome.get() {
+            Some(BatchOutcome::Final(outcome)) => {
                 outcome.result.as_ref().map_or(0, |position| position.unconfirmed_region_count)
             }
-            Some(ReceiptResolution::Redirected(tickets)) => tickets[self.index as usize].missing_regions(),
+            Some(BatchOutcome::Redirected(tickets)) => {
+                tickets[self.index_in_batch as usize].missing_regions()
+            }
             None => 0,
         }
     }
@@ -196,25 +199,25 @@ impl Delivery {
     /// that batch.
     fn outcome(&mut self) -> Option<Result<Ack, PublishError>> {
         loop {
-            let (receipt, index) = match self.receipt.resolution.get()? {
-                ReceiptResolution::Final(outcome) => return Some(self.ack(outcome)),
-                ReceiptResolution::Redirected(tickets) => {
-                    let redirected_delivery = &tickets[self.index as usize];
-                    (Arc::clone(&redirected_delivery.receipt), redirected_delivery.index)
+            let (receipt, index) = match self.batch_outcome.outcome.get()? {
+                BatchOutcome::Final(outcome) => return Some(self.build_ack(outcome)),
+                BatchOutcome::Redirected(tickets) => {
+                    let redirected_delivery = &tickets[self.index_in_batch as usize];
+                    (Arc::clone(&redirected_delivery.batch_outcome), redirected_delivery.index_in_batch)
                 }
             };
-            (self.receipt, self.index, self.waker_slot) = (receipt, index, None);
+            (self.batch_outcome, self.index_in_batch, self.waker_index) = (receipt, index, None);
         }
     }
 
-    fn ack(&self, outcome: &SettledBatch) -> Result<Ack, PublishError> {
+    fn build_ack(&self, outcome: &FinalBatchResult) -> Result<Ack, PublishError> {
         outcome.result.as_ref().map_err(PublishError::clone).map(|position| Ack {
             lane: position.lane,
-            offset: position.first_offset.plus(u64::from(self.index)),
+            offset: position.first_offset.plus(u64::from(self.index_in_batch)),
             hlc: position.hlc,
-            regions: Arc::clone(&position.regions),
+            regions: Arc::clone(&position.confirmed_regions),
             duplicate: position.is_duplicate,
-            latency: outcome.settled_at.saturating_duration_since(self.accepted_at),
+            latency: outcome.resolved_at.saturating_duration_since(self.accepted_at),
         })
     }
 }
@@ -240,12 +243,12 @@ mod tests {
 
     fn batch_position() -> BatchPosition {
         let lane = Lane { stream: StreamId(1), partition: Partition(0), origin: Origin::first(RegionId(1)) };
-        let regions = vec!["us".into()].into();
+        let confirmed_regions = vec!["us".into()].into();
         BatchPosition {
             lane,
             first_offset: Offset(10),
             hlc: Hlc(1),
-            regions,
+            confirmed_regions,
             unconfirmed_region_count: 1,
             is_duplicate: false,
         }
@@ -256,8 +259,8 @@ mod tests {
         Pin::new(delivery).poll(&mut Context::from_waker(&waker))
     }
 
-    fn promise_with_deliveries(events: usize) -> (BatchPromise, Vec<Delivery>, Instant) {
-        let (mut promise, accepted_at) = (BatchPromise::default(), Instant::now());
+    fn promise_with_deliveries(events: usize) -> (BatchOutcomeSender, Vec<Delivery>, Instant) {
+        let (mut promise, accepted_at) = (BatchOutcomeSender::default(), Instant::now());
         let deliveries =
             (0..events).map(|_| promise.add(AcceptedEvent { accepted_at, memory_cost_bytes: 100 })).collect();
         (promise, deliveries, accepted_at)
@@ -276,7 +279,7 @@ mod tests {
         assert!(poll(&mut deliveries[1], &wake_counters[1]).is_pending());
         assert!(poll(&mut deliveries[3], &wake_counters[3]).is_pending());
         deliveries.pop();
-        assert_eq!(promise.settle(accepted_at + Duration::from_millis(7), Ok(batch_position())), 400);
+        assert_eq!(promise.resolve(accepted_at + Duration::from_millis(7), Ok(batch_position())), 400);
         let wake_count = |counter: &Arc<WakeCounter>| counter.0.load(Ordering::Relaxed);
         assert_eq!(
             (wake_count(&replaced_waker), wake_count(&wake_counters[0]), wake_count(&wake_counters[1])),
@@ -294,7 +297,7 @@ mod tests {
     #[test]
     fn error_or_dropped_promise_fails_every_delivery() {
         let (failing_promise, mut deliveries, accepted_at) = promise_with_deliveries(2);
-        failing_promise.settle(accepted_at, Err(PublishError::Protocol("nonsense".into())));
+        failing_promise.resolve(accepted_at, Err(PublishError::Protocol("nonsense".into())));
         let (dropped_promise, more_deliveries, _) = promise_with_deliveries(1);
         deliveries.extend(more_deliveries);
         drop(dropped_promise);
@@ -314,14 +317,15 @@ mod tests {
         let wake_counters: Vec<Arc<WakeCounter>> = (0..3).map(|_| Arc::default()).collect();
         assert!(poll(&mut deliveries[0], &wake_counters[0]).is_pending());
         assert!(poll(&mut deliveries[1], &wake_counters[1]).is_pending());
-        let (mut acked_promise, mut failed_promise) = (BatchPromise::default(), BatchPromise::default());
+        let (mut acked_promise, mut failed_promise) =
+            (BatchOutcomeSender::default(), BatchOutcomeSender::default());
         acked_promise.add(AcceptedEvent { accepted_at, memory_cost_bytes: 7 });
         let entries = original_promise.to_entries(accepted_at + Duration::from_secs(1));
         let mut tickets = Vec::new();
         for (index, entry) in entries.into_iter().enumerate() {
             tickets.push(if index == 1 { failed_promise.add(entry) } else { acked_promise.add(entry) });
         }
-        original_promise.redirect(tickets);
+        original_promise.redirect_to_new_batches(tickets);
         let wake_count =
             || wake_counters.iter().map(|counter| counter.0.load(Ordering::Relaxed)).collect::<Vec<_>>();
         assert_eq!(wake_count(), [1, 1, 0]);
@@ -330,8 +334,8 @@ mod tests {
         }
         let settled_at = accepted_at + Duration::from_secs(2);
         let released_bytes = (
-            acked_promise.settle(settled_at, Ok(batch_position())),
-            failed_promise.settle(settled_at, Err(PublishError::Closed)),
+            acked_promise.resolve(settled_at, Ok(batch_position())),
+            failed_promise.resolve(settled_at, Err(PublishError::Closed)),
         );
         assert_eq!(released_bytes, (207, 100), "the publisher gets back what they took");
         assert_eq!(wake_count(), [2, 2, 1]);
@@ -349,7 +353,8 @@ mod tests {
     fn concurrent_settle_never_loses_a_wakeup() {
         for _ in 0..300 {
             let (promise, mut deliveries, accepted_at) = promise_with_deliveries(64);
-            let settle_thread = std::thread::spawn(move || promise.settle(accepted_at, Ok(batch_position())));
+            let settle_thread =
+                std::thread::spawn(move || promise.resolve(accepted_at, Ok(batch_position())));
             let acks = futures::executor::block_on(futures::future::join_all(&mut deliveries));
             assert!(acks.iter().all(Result::is_ok));
             assert_eq!(settle_thread.join().unwrap(), 6400);

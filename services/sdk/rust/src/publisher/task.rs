@@ -14,14 +14,14 @@ use tonic::{Response, Status};
 use super::SharedPublisherState;
 use super::core::SLOW_RESPONSE_THRESHOLD;
 use super::error::{PublishError, Stored};
-use super::failover::{FailoverRegions, ProbeResult, RegionTarget};
+use super::failover::{FailoverRegions, ReachableRegion, RegionProbeResult};
 use super::outgoing::{BodyReplacingChannel, RequestBody};
 use super::timer::Timer;
-use super::wake::{ConnectionWaker, EndOnDrop};
+use super::wake::{ConnectionWaker, EndConnectionOnDrop};
 use crate::backoff::Backoff;
-use crate::client::{Client, NodeIndex, events_with_service};
-use crate::fault::{self, Fault};
-use crate::shell::{self, await_optional};
+use crate::client::{Client, NodeIndex, event_client_with_service};
+use crate::fault::{self, CallFailure};
+use crate::shell::{self, await_and_clear};
 
 /// The minimum time between two requests for the partition count.
 const PARTITION_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
@@ -42,18 +42,21 @@ pub(super) async fn run_in_current_region<F: Future<Output = ()>>(
 }
 
 /// Fetches a producer session whenever the core needs one.
-pub(super) async fn fetch_sessions(shared: Arc<SharedPublisherState>, client: Client) {
+pub(super) async fn fetch_producer_sessions(shared: Arc<SharedPublisherState>, client: Client) {
     let mut backoff = client.backoff();
     loop {
-        if !shared.core.lock().needs_session() {
+        if !shared.core.lock().needs_producer_session() {
             shared.session_needed.notified().await;
             continue;
         }
-        let (node, fault) = match client.init_producer_once().await {
+        let (node, fault) = match client.try_init_producer().await {
             Ok(session) => match i16::try_from(session.epoch) {
                 Ok(epoch) if epoch >= 0 && session.id >= 0 => {
                     backoff.reset();
-                    shared.core.lock().on_session_opened(ProducerId(session.id), ProducerEpoch(epoch));
+                    shared
+                        .core
+                        .lock()
+                        .on_producer_session_opened(ProducerId(session.id), ProducerEpoch(epoch));
                     shared.wakers.wake_all();
                     continue;
                 }
@@ -66,7 +69,7 @@ pub(super) async fn fetch_sessions(shared: Arc<SharedPublisherState>, client: Cl
             Err(failed) => failed,
         };
         match fault {
-            Fault::Retry { retry_after, description: ref error_message, .. } => {
+            CallFailure::Retryable { retry_after, description: ref error_message, .. } => {
                 if let Some(auth_error) = client.fatal_connect_error() {
                     return shared.fail(auth_error.into());
                 }
@@ -95,7 +98,7 @@ pub(super) async fn refresh_partition_count(
             Ok(stream_metadata) => {
                 let partition_count = stream_metadata.settings.map_or(0, |settings| settings.partitions);
                 shared.core.lock().on_stream_metadata(
-                    shell::now(),
+                    shell::tokio_now(),
                     StreamId(stream_metadata.id),
                     partition_count,
                 );
@@ -103,7 +106,7 @@ pub(super) async fn refresh_partition_count(
             }
             Err(error) => tracing::debug!(%error, stream, "failed to refresh the partition count"),
         }
-        shared.refresh_count.send_modify(|count| *count += 1);
+        shared.partition_refresh_count.send_modify(|count| *count += 1);
         tokio::time::sleep(PARTITION_REFRESH_INTERVAL).await;
     }
 }
@@ -115,7 +118,7 @@ enum CloseReason {
     /// The publisher has stopped.
     PublisherStopped,
     /// The connection failed. `None` if the server closed it cleanly, as it does at shutdown.
-    Broken(Option<Fault>),
+    Broken(Option<CallFailure>),
 }
 
 /// The result of a connection task: its node, whether the node ever responded, and why it closed.
@@ -135,7 +138,9 @@ struct ReconnectBackoff {
 pub(super) async fn send_batches(shared: Arc<SharedPublisherState>, mut regions: FailoverRegions) {
     loop {
         let mut connections = JoinSet::new();
-        let Some(target) = send_in_region(&shared, &regions, &mut connections).await else { return };
+        let Some(target) = send_batches_until_failover(&shared, &regions, &mut connections).await else {
+            return;
+        };
         // Close the connections to the previous region first, so that they take no more requests from the core.
         connections.shutdown().await;
         regions.switch_to(target);
@@ -145,26 +150,26 @@ pub(super) async fn send_batches(shared: Arc<SharedPublisherState>, mut regions:
 
 /// Sends each partition's batches to its leader, keeping connections open while there is work. Returns the region to
 /// fail over to, or `None` if the publisher has stopped.
-async fn send_in_region(
+async fn send_batches_until_failover(
     shared: &Arc<SharedPublisherState>,
     regions: &FailoverRegions,
     connections: &mut JoinSet<ClosedConnection>,
-) -> Option<RegionTarget> {
+) -> Option<ReachableRegion> {
     let client = regions.client();
     let mut backoffs: HashMap<NodeIndex, ReconnectBackoff> = HashMap::new();
     let mut leader_updates = client.discovery_updates();
     let mut probe = None;
     loop {
-        let now = shell::now();
+        let now = shell::tokio_now();
         let (stream, partitions) = {
             let core = shared.core.lock();
-            (core.stream_id(), core.partitions())
+            (core.stream_id(), core.partition_count())
         };
         let targets = client.partition_targets(stream, partitions);
         let (leaders_stale, nodes_to_connect) = {
             let mut core = shared.core.lock();
-            core.set_targets(now, &targets.nodes, client.has_several_nodes());
-            (core.take_stale_leaders_flag(), core.nodes_to_connect(now))
+            core.set_target_nodes(now, &targets.nodes, client.has_several_nodes());
+            (core.take_leader_refresh_flag(), core.nodes_to_connect(now))
         };
         if shared.tick() {
             return None;
@@ -172,15 +177,15 @@ async fn send_in_region(
         if leaders_stale {
             client.refresh_topology();
         }
-        let mut next_check_at = targets.retry_at.map(tokio::time::Instant::into_std);
+        let mut next_check_at = targets.retry_failed_leader_at.map(tokio::time::Instant::into_std);
         if probe.is_none() {
-            if shared.is_region_lost(regions, now) {
+            if shared.is_failover_due(regions, now) {
                 let is_out_of_service = shared.core.lock().is_region_unavailable();
-                probe = Some(regions.probe(!is_out_of_service));
+                probe = Some(regions.probe_for_reachable_region(!is_out_of_service));
             } else {
                 // Set the failover timer even if no event is pending, so that sending the next event does not have to
                 // wake this task to set the timer.
-                let unserved_since = shared.core.lock().unserved_since().unwrap_or(now);
+                let unserved_since = shared.core.lock().waiting_for_region_since().unwrap_or(now);
                 next_check_at =
                     next_check_at.into_iter().chain(regions.failover_deadline(unserved_since)).min();
             }
@@ -208,14 +213,14 @@ async fn send_in_region(
                     return None;
                 }
             }
-            probe_result = await_optional(&mut probe) => match probe_result {
-                ProbeResult::Current => shared.core.lock().reset_region_timer(shell::now()),
+            probe_result = await_and_clear(&mut probe) => match probe_result {
+                RegionProbeResult::CurrentRegionReachable => shared.core.lock().reset_failover_timer(shell::tokio_now()),
                 // Fail over only if the current region made no progress during the probe.
-                ProbeResult::Other(target) if shared.is_region_lost(regions, shell::now()) => return Some(target),
-                ProbeResult::Other(_) | ProbeResult::Unreachable => {}
+                RegionProbeResult::OtherRegionReachable(target) if shared.is_failover_due(regions, shell::tokio_now()) => return Some(target),
+                RegionProbeResult::OtherRegionReachable(_) | RegionProbeResult::NoRegionReachable => {}
             },
             _ = leader_updates.changed() => {}
-            () = shared.wakers.wait_for_connector_wake() => {}
+            () = shared.wakers.wait_for_connect_task_wake() => {}
             () = shared.wait_for_deadline() => {}
             () = sleep_until_deadline(next_check_at) => {}
         }
@@ -230,13 +235,13 @@ async fn run_connection(
     connection: Arc<ConnectionWaker>,
 ) -> ClosedConnection {
     // This guard marks the connection as closed before the publisher's state machine is told of the disconnect.
-    let _close_guard = EndOnDrop(Arc::clone(&connection));
+    let _close_guard = EndConnectionOnDrop(Arc::clone(&connection));
     // Take the first request before connecting, so that the response timeout also covers a hung connect.
-    let first_request = shared.core.lock().next_request(shell::now(), node);
+    let first_request = shared.core.lock().next_request(shell::tokio_now(), node);
     let body = Some(RequestBody::new(Arc::clone(&shared), Arc::clone(&connection), node, first_request));
     let channel = client.dedicated_channel(node);
     let auth_header = channel.authorization();
-    let mut service = events_with_service(BodyReplacingChannel { channel, body });
+    let mut service = event_client_with_service(BodyReplacingChannel { channel, body });
     let responses = futures::stream::once(async move {
         service.publish_batches(futures::stream::empty()).await.map(Response::into_inner)
     })
@@ -248,7 +253,7 @@ async fn run_connection(
         if shared.tick() {
             break CloseReason::PublisherStopped;
         }
-        let now = shell::now();
+        let now = shell::tokio_now();
         if !timer.fires_by(now + SLOW_RESPONSE_THRESHOLD) {
             // Clear `timer_armed` before reading the publisher's state, so that a concurrent send wakes this task.
             connection.set_timer_armed(false);
@@ -263,7 +268,7 @@ async fn run_connection(
             )
         };
         if is_unresponsive {
-            break CloseReason::Broken(Some(Fault::from_transport_failure(
+            break CloseReason::Broken(Some(CallFailure::from_transport_failure(
                 "the node is connected but not responding",
             )));
         }
@@ -288,7 +293,7 @@ async fn run_connection(
                 }
             },
             () = connection.wait_for_wake() => {}
-            () = timer.fired() => {}
+            () = timer.wait_until_fired() => {}
         }
     };
     ClosedConnection { node, has_responded, reason }
@@ -306,11 +311,11 @@ fn apply_responses(
     shared: &SharedPublisherState,
     first_response: Option<Result<PublishBatchesResponse, Status>>,
     mut response_stream: impl Stream<Item = Result<PublishBatchesResponse, Status>> + Unpin,
-) -> Result<(), Option<Fault>> {
+) -> Result<(), Option<CallFailure>> {
     let mut next_response = Some(first_response);
     while let Some(item) = next_response {
         match item {
-            Some(Ok(response)) => shared.core.lock().on_response(shell::now(), response),
+            Some(Ok(response)) => shared.core.lock().on_response(shell::tokio_now(), response),
             Some(Err(status)) => return Err(Some(fault::classify_status(&status))),
             None => return Err(None),
         }
@@ -319,7 +324,7 @@ fn apply_responses(
     Ok(())
 }
 
-fn to_publish_error(fault: Fault, client: &Client) -> PublishError {
+fn to_publish_error(fault: CallFailure, client: &Client) -> PublishError {
     match fault.into_error(client.endpoints(), std::time::Duration::ZERO) {
         crate::SdkError::Refused(error) => PublishError::Refused { error, stored: Stored::Unknown },
         error => PublishError::Client(error),
@@ -336,7 +341,7 @@ impl SharedPublisherState {
     ) -> Option<PublishError> {
         let ClosedConnection { node, has_responded, reason } = closed_connection;
         if !self.wakers.remove(node) {
-            self.core.lock().mark_never_sent(node);
+            self.core.lock().mark_requests_never_sent(node);
         }
         let fault = match reason {
             CloseReason::Broken(fault) => fault,
@@ -345,7 +350,7 @@ impl SharedPublisherState {
                 return None;
             }
         };
-        let now = shell::now();
+        let now = shell::tokio_now();
         let reconnect_backoff = backoffs
             .entry(node)
             .or_insert_with(|| ReconnectBackoff { backoff: client.backoff(), retry_at: now });
@@ -355,7 +360,7 @@ impl SharedPublisherState {
         client.on_call_failed(node, fault.as_ref());
         let retry_after = match fault {
             None => None,
-            Some(Fault::Retry { retry_after, .. }) => retry_after,
+            Some(CallFailure::Retryable { retry_after, .. }) => retry_after,
             Some(fault) => return Some(to_publish_error(fault, client)),
         };
         if let Some(auth_error) = client.fatal_connect_error() {
@@ -370,17 +375,17 @@ impl SharedPublisherState {
 
     /// Returns whether the current region has failed to serve this publisher for longer than the failover timeout,
     /// or is being removed. Always `false` if there is no other region.
-    fn is_region_lost(&self, regions: &FailoverRegions, now: Instant) -> bool {
+    fn is_failover_due(&self, regions: &FailoverRegions, now: Instant) -> bool {
         let core = self.core.lock();
-        core.unserved_since()
+        core.waiting_for_region_since()
             .and_then(|unserved_since| regions.failover_deadline(unserved_since))
-            .is_some_and(|until| until <= now || core.can_leave_closed_region())
+            .is_some_and(|until| until <= now || core.can_fail_over_immediately())
     }
 
     /// Switches the publisher to the `target` region. The caller must first close all connections to the previous
     /// region.
-    fn fail_over(&self, regions: &FailoverRegions, target: RegionTarget) {
-        let (now, client) = (shell::now(), regions.client());
+    fn fail_over(&self, regions: &FailoverRegions, target: ReachableRegion) {
+        let (now, client) = (shell::tokio_now(), regions.client());
         tracing::warn!(
             endpoints = client.endpoints(),
             "failing over to another region because the current region is unavailable"
@@ -388,9 +393,9 @@ impl SharedPublisherState {
         let never_connected_nodes = self.wakers.remove_all();
         {
             let mut core = self.core.lock();
-            never_connected_nodes.into_iter().for_each(|node| core.mark_never_sent(node));
+            never_connected_nodes.into_iter().for_each(|node| core.mark_requests_never_sent(node));
             core.switch_region(now, regions.should_republish());
-            core.on_stream_metadata(now, target.stream_id, target.partitions);
+            core.on_stream_metadata(now, target.stream_id, target.partition_count);
         }
         self.deliver_outcomes(now);
         self.region_client.send_replace(client.clone());
@@ -401,11 +406,11 @@ impl SharedPublisherState {
     /// Advances the core's clock, delivers outcomes and wakes the affected tasks. Returns `true` if the publisher has
     /// stopped.
     fn tick(&self) -> bool {
-        let now = shell::now();
+        let now = shell::tokio_now();
         let (has_failed, wants_session, needs_wake) = {
             let mut core = self.core.lock();
             core.on_tick(now);
-            (core.fatal_error().is_some(), core.needs_session(), core.take_needs_wake())
+            (core.fatal_error().is_some(), core.needs_producer_session(), core.take_wake_tasks_flag())
         };
         self.deliver_outcomes(now);
         if wants_session {
@@ -424,7 +429,7 @@ impl SharedPublisherState {
     }
 
     fn fail(&self, error: PublishError) {
-        let now = shell::now();
+        let now = shell::tokio_now();
         self.core.lock().fail_all(now, error);
         self.deliver_outcomes(now);
         self.wakers.wake_all();

@@ -18,7 +18,7 @@ pub(super) struct Timer {
 impl Timer {
     /// Creates a timer with no deadline.
     pub(super) fn new() -> Self {
-        Self { sleep: Box::pin(sleep_until(shell::now().into())), deadline: None }
+        Self { sleep: Box::pin(sleep_until(shell::tokio_now().into())), deadline: None }
     }
 
     /// Returns whether the timer fires at or before `time`.
@@ -37,7 +37,7 @@ impl Timer {
     }
 
     /// Waits until the timer fires.
-    pub(super) async fn fired(&mut self) {
+    pub(super) async fn wait_until_fired(&mut self) {
         if self.deadline.is_none() {
             return pending().await;
         }
@@ -61,10 +61,10 @@ mod tests {
         timer.schedule(deadline_after_ms(900));
         timer.schedule(deadline_after_ms(20));
         timer.schedule(None);
-        timer.fired().await;
+        timer.wait_until_fired().await;
         assert_eq!(started_at.elapsed().as_millis(), 20);
         assert!(!timer.fires_by(Instant::now() + Duration::from_secs(9)));
-        let second_wait = tokio::time::timeout(Duration::from_secs(5), timer.fired()).await;
+        let second_wait = tokio::time::timeout(Duration::from_secs(5), timer.wait_until_fired()).await;
         assert!(second_wait.is_err());
     }
 }

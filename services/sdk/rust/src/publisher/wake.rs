@@ -71,7 +71,7 @@ impl ConnectionWaker {
     }
 
     /// Ends the connection, and returns whether any request may have been sent over it.
-    fn close(&self) -> bool {
+    fn end_and_report_if_requests_sent(&self) -> bool {
         // End the connection before reading `is_streaming`. A request body that starts streaming between the two steps
         // then sees that the connection has ended, and sends nothing.
         self.end_connection();
@@ -92,9 +92,9 @@ impl ConnectionWaker {
 
 /// Ends a connection even if its task is aborted. Otherwise the request body and the connection would keep each other
 /// alive.
-pub(super) struct EndOnDrop(pub(super) Arc<ConnectionWaker>);
+pub(super) struct EndConnectionOnDrop(pub(super) Arc<ConnectionWaker>);
 
-impl Drop for EndOnDrop {
+impl Drop for EndConnectionOnDrop {
     fn drop(&mut self) {
         self.0.end_connection();
     }
@@ -102,15 +102,15 @@ impl Drop for EndOnDrop {
 
 /// The wakers of a publisher's tasks.
 #[derive(Default)]
-pub(super) struct Wakers {
-    connector_notify: Notify,
+pub(super) struct PublisherTaskWakers {
+    connect_task_notify: Notify,
     connection_wakers: RwLock<HashMap<NodeIndex, Arc<ConnectionWaker>>>,
 }
 
-impl Wakers {
+impl PublisherTaskWakers {
     /// Waits until the task that opens connections is woken.
-    pub(super) async fn wait_for_connector_wake(&self) {
-        self.connector_notify.notified().await;
+    pub(super) async fn wait_for_connect_task_wake(&self) {
+        self.connect_task_notify.notified().await;
     }
 
     /// Registers a new connection to `node`.
@@ -124,13 +124,17 @@ impl Wakers {
     /// it.
     pub(super) fn remove(&self, node: NodeIndex) -> bool {
         let connection = self.connection_wakers.write().remove(&node);
-        connection.is_none_or(|connection| connection.close())
+        connection.is_none_or(|connection| connection.end_and_report_if_requests_sent())
     }
 
     /// Ends and removes all connections. Returns the nodes whose connections were never established.
     pub(super) fn remove_all(&self) -> Vec<NodeIndex> {
         let connections = std::mem::take(&mut *self.connection_wakers.write());
-        connections.into_iter().filter(|(_, connection)| !connection.close()).map(|(node, _)| node).collect()
+        connections
+            .into_iter()
+            .filter(|(_, connection)| !connection.end_and_report_if_requests_sent())
+            .map(|(node, _)| node)
+            .collect()
     }
 
     /// Signals that there is a batch for `node`. If `is_delayed`, the batch cannot be sent yet, so the connection's
@@ -138,13 +142,13 @@ impl Wakers {
     pub(super) fn wake_node(&self, node: NodeIndex, is_delayed: bool) {
         match self.connection_wakers.read().get(&node) {
             Some(connection) => connection.wake(is_delayed),
-            None => self.connector_notify.notify_one(),
+            None => self.connect_task_notify.notify_one(),
         }
     }
 
     /// Wakes every task.
     pub(super) fn wake_all(&self) {
-        self.connector_notify.notify_one();
+        self.connect_task_notify.notify_one();
         for connection in self.connection_wakers.read().values() {
             connection.wake_request_body();
             connection.wake_task();

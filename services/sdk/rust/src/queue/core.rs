@@ -65,9 +65,9 @@ pub(super) enum Input<E> {
         job_id: u64,
         duration: Duration,
     },
-    /// The settle call succeeded. `lost` has one flag per settlement, set if its lease was lost.
+    /// The settle call succeeded. `lease_lost_flags` has one flag per settlement, set if its lease was lost.
     Settled {
-        lost: Vec<bool>,
+        lease_lost_flags: Vec<bool>,
     },
     /// The settle call failed on every node.
     SettleFailed,
@@ -97,7 +97,7 @@ pub(super) enum Effect<E> {
 #[derive(Debug)]
 struct ActiveLease<E> {
     /// The event that waits for a handler, or `None` once its handler is running.
-    event: Option<E>,
+    unstarted_event: Option<E>,
     lease_token: Bytes,
     lease_duration: Duration,
     expires_at: Instant,
@@ -110,7 +110,7 @@ struct ActiveLease<E> {
 #[derive(Debug)]
 struct PendingSettlement {
     job_id: u64,
-    lease_until: Instant,
+    lease_expires_at: Instant,
     settlement: Settlement,
 }
 
@@ -124,9 +124,9 @@ pub(super) struct WorkerCore<E> {
     is_receiving: bool,
     next_receive_at: Instant,
     queued_settlements: VecDeque<PendingSettlement>,
-    /// The settlements of the call that was sent at `settle_sent_at`.
+    /// The settlements of the call that was sent at `settle_call_sent_at`.
     in_flight_settlements: Vec<PendingSettlement>,
-    settle_sent_at: Instant,
+    settle_call_sent_at: Instant,
     next_settle_at: Instant,
     stopped_at: Option<Instant>,
 }
@@ -141,7 +141,7 @@ impl<E> WorkerCore<E> {
             next_receive_at: now,
             queued_settlements: VecDeque::new(),
             in_flight_settlements: Vec::new(),
-            settle_sent_at: now,
+            settle_call_sent_at: now,
             next_settle_at: now,
             stopped_at: None,
         }
@@ -166,7 +166,7 @@ impl<E> WorkerCore<E> {
                     active_lease.handler_deadline = Some(now + duration.min(MAX_CONFIGURED_DURATION));
                 }
             }
-            Input::Settled { lost } => self.on_settled(&lost, &mut effects),
+            Input::Settled { lease_lost_flags } => self.on_settled(&lease_lost_flags, &mut effects),
             Input::SettleFailed => self.on_settle_failed(now),
             Input::Stop => self.stopped_at = self.stopped_at.or(Some(now)),
         }
@@ -185,7 +185,7 @@ impl<E> WorkerCore<E> {
         if self.can_settle() && now >= self.next_settle_at {
             let settlement_count = self.queued_settlements.len().min(MAX_EVENTS_PER_CALL);
             self.in_flight_settlements = self.queued_settlements.drain(..settlement_count).collect();
-            self.settle_sent_at = now;
+            self.settle_call_sent_at = now;
             effects.push(Effect::Settle(
                 self.in_flight_settlements.iter().map(|pending| pending.settlement.clone()).collect(),
             ));
@@ -199,7 +199,7 @@ impl<E> WorkerCore<E> {
         let settle_at = self.can_settle().then_some(self.next_settle_at);
         let stop_grace_deadline = self.stopped_at.map(|at| at + STOP_GRACE_PERIOD).filter(|at| *at > now);
         let lease_deadlines = self.leases.values().flat_map(|lease_deadlines| {
-            let extend_at = (!lease_deadlines.is_extending).then(|| lease_deadlines.extend_at());
+            let extend_at = (!lease_deadlines.is_extending).then(|| lease_deadlines.extension_due_at());
             [extend_at, lease_deadlines.handler_deadline]
         });
         let deadlines = lease_deadlines.chain([receive_at, settle_at, stop_grace_deadline]).flatten();
@@ -233,7 +233,7 @@ impl<E> WorkerCore<E> {
         let lease_duration = leased_event.lease_duration.clamp(MIN_LEASE_DURATION, MAX_LEASE_DURATION);
         self.last_job_id += 1;
         let active_lease = ActiveLease {
-            event: Some(leased_event.event),
+            unstarted_event: Some(leased_event.event),
             lease_token: leased_event.lease_token,
             lease_duration,
             expires_at: now + lease_duration,
@@ -246,9 +246,11 @@ impl<E> WorkerCore<E> {
     /// Stops tracking a job's lease, and queues the job's outcome to be reported to the server.
     fn settle(&mut self, job_id: u64, outcome: Outcome) {
         // The entry is missing if the lease was lost or the handler timed out.
-        if let Some(ActiveLease { lease_token, expires_at: lease_until, .. }) = self.leases.remove(&job_id) {
+        if let Some(ActiveLease { lease_token, expires_at: lease_expires_at, .. }) =
+            self.leases.remove(&job_id)
+        {
             let settlement = Settlement { lease: lease_token, outcome: Some(outcome) };
-            self.queued_settlements.push_back(PendingSettlement { job_id, lease_until, settlement });
+            self.queued_settlements.push_back(PendingSettlement { job_id, lease_expires_at, settlement });
         }
     }
 
@@ -271,12 +273,13 @@ impl<E> WorkerCore<E> {
 
     fn start_handlers(&mut self, now: Instant, effects: &mut Vec<Effect<E>>) {
         let running_handler_count =
-            self.leases.values().filter(|active_lease| active_lease.event.is_none()).count();
+            self.leases.values().filter(|active_lease| active_lease.unstarted_event.is_none()).count();
         let free_slots = self.limits.concurrency.saturating_sub(running_handler_count);
         let handler_deadline = now + self.limits.handler_timeout.min(MAX_CONFIGURED_DURATION);
-        let unstarted_jobs = self.leases.iter_mut().filter(|(_, active_lease)| active_lease.event.is_some());
+        let unstarted_jobs =
+            self.leases.iter_mut().filter(|(_, active_lease)| active_lease.unstarted_event.is_some());
         for (&job_id, active_lease) in unstarted_jobs.take(free_slots) {
-            if let Some(event) = active_lease.event.take() {
+            if let Some(event) = active_lease.unstarted_event.take() {
                 active_lease.handler_deadline = Some(handler_deadline);
                 effects.push(Effect::StartHandler { job_id, event });
             }
@@ -285,7 +288,8 @@ impl<E> WorkerCore<E> {
 
     /// Returns unstarted events to the queue, so that other workers can receive them immediately.
     fn return_unstarted_events(&mut self) {
-        let unstarted_jobs = self.leases.iter().filter(|(_, active_lease)| active_lease.event.is_some());
+        let unstarted_jobs =
+            self.leases.iter().filter(|(_, active_lease)| active_lease.unstarted_event.is_some());
         let unstarted_jobs: Vec<u64> = unstarted_jobs.map(|(job_id, _)| *job_id).collect();
         for job_id in unstarted_jobs {
             let nack = GiveBack { delay_ms: Some(0), reason: String::new(), untried: true };
@@ -295,7 +299,7 @@ impl<E> WorkerCore<E> {
 
     fn extend_leases(&mut self, now: Instant) {
         for (&job_id, active_lease) in &mut self.leases {
-            if active_lease.is_extending || now < active_lease.extend_at() {
+            if active_lease.is_extending || now < active_lease.extension_due_at() {
                 continue;
             }
             active_lease.is_extending = true;
@@ -306,7 +310,7 @@ impl<E> WorkerCore<E> {
             };
             self.queued_settlements.push_back(PendingSettlement {
                 job_id,
-                lease_until: active_lease.expires_at,
+                lease_expires_at: active_lease.expires_at,
                 settlement,
             });
         }
@@ -319,10 +323,10 @@ impl<E> WorkerCore<E> {
             let Some(active_lease) = self.leases.get_mut(&pending.job_id) else { continue };
             if !is_lost {
                 (active_lease.expires_at, active_lease.is_extending) =
-                    (self.settle_sent_at + active_lease.lease_duration, false);
+                    (self.settle_call_sent_at + active_lease.lease_duration, false);
                 continue;
             }
-            if active_lease.event.is_none() {
+            if active_lease.unstarted_event.is_none() {
                 effects.push(Effect::CancelHandler { job_id: pending.job_id });
             }
             self.leases.remove(&pending.job_id);
@@ -336,20 +340,20 @@ impl<E> WorkerCore<E> {
                 // The request that failed was a lease extension. Clear the flag so that `extend_leases` requests the
                 // extension again.
                 active_lease.is_extending = false;
-            } else if now < pending.lease_until && !is_extension(&pending) {
+            } else if now < pending.lease_expires_at && !is_lease_extension(&pending) {
                 self.queued_settlements.push_front(pending);
             }
         }
     }
 }
 
-fn is_extension(pending: &PendingSettlement) -> bool {
+fn is_lease_extension(pending: &PendingSettlement) -> bool {
     matches!(pending.settlement.outcome, Some(Outcome::ExtendMs(_)))
 }
 
 impl<E> ActiveLease<E> {
     /// Returns when to extend the lease: halfway through, which leaves time for retries.
-    fn extend_at(&self) -> Instant {
+    fn extension_due_at(&self) -> Instant {
         self.expires_at - self.lease_duration / 2
     }
 }

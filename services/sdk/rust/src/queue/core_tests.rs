@@ -102,7 +102,7 @@ fn batches_results_while_settle_call_is_in_flight() {
     assert_eq!(worker.complete(3), []);
     assert_eq!(worker.complete(2), []);
     let batched_settle = settle_effect(&[("c", Outcome::Done(true)), ("b", Outcome::Done(true))]);
-    assert_eq!(worker.step(Input::Settled { lost: vec![false] }), [batched_settle]);
+    assert_eq!(worker.step(Input::Settled { lease_lost_flags: vec![false] }), [batched_settle]);
 }
 
 #[test]
@@ -115,10 +115,10 @@ fn extends_leases_and_cancels_handler_on_lost_lease() {
             (LEASE_DURATION / 2, vec![extend_effect.clone()]),
             "that which waits, too"
         );
-        assert_eq!(worker.step(Input::Settled { lost: vec![false, false] }), []);
+        assert_eq!(worker.step(Input::Settled { lease_lost_flags: vec![false, false] }), []);
     }
     assert_eq!(worker.advance_to_deadline(), (LEASE_DURATION / 2, vec![extend_effect]));
-    let lease_lost_effects = worker.step(Input::Settled { lost: vec![true, false] });
+    let lease_lost_effects = worker.step(Input::Settled { lease_lost_flags: vec![true, false] });
     let expected_effects = [
         Effect::CancelHandler { job_id: 1 },
         Effect::StartHandler { job_id: 2, event: "b" },
@@ -156,7 +156,7 @@ fn cancels_handler_at_its_deadline() {
             match effect {
                 Effect::CancelHandler { job_id } => cancelled_jobs.push((job_id, worker.now - start_effects)),
                 Effect::Settle(settlements) => {
-                    worker.step(Input::Settled { lost: vec![false; settlements.len()] });
+                    worker.step(Input::Settled { lease_lost_flags: vec![false; settlements.len()] });
                 }
                 Effect::Receive { .. } | Effect::StartHandler { .. } => {}
             }
@@ -169,11 +169,11 @@ fn cancels_handler_at_its_deadline() {
 fn stop_returns_unstarted_events_and_waits_for_handlers() {
     let mut worker = TestWorker::with_events(1, &["a", "b"]);
     assert_eq!(worker.step(Input::Stop), [settle_effect(&[("b", give_back_untried())])]);
-    assert_eq!(worker.step(Input::Settled { lost: vec![false] }), []);
+    assert_eq!(worker.step(Input::Settled { lease_lost_flags: vec![false] }), []);
     assert!(!worker.core.is_finished(worker.now));
     assert_eq!(worker.complete(1), [settle_effect(&[("a", Outcome::Done(true))])]);
     assert!(!worker.core.is_finished(worker.now), "the queue does not know yet");
-    worker.step(Input::Settled { lost: vec![false] });
+    worker.step(Input::Settled { lease_lost_flags: vec![false] });
     assert!(worker.core.is_finished(worker.now));
 }
 
@@ -184,7 +184,7 @@ fn returns_events_received_after_stop() {
     assert_eq!(worker.step(Input::Stop), []);
     assert!(!worker.core.is_finished(worker.now));
     assert_eq!(worker.receive(&["a"]), [settle_effect(&[("a", give_back_untried())])]);
-    worker.step(Input::Settled { lost: vec![false] });
+    worker.step(Input::Settled { lease_lost_flags: vec![false] });
     assert!(worker.core.is_finished(worker.now));
 
     let mut idle_worker = TestWorker::new(2, 0);

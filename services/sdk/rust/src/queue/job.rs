@@ -12,7 +12,7 @@ use crate::ConsumedEvent;
 use crate::shell::to_wire_millis;
 
 /// Failure reasons are for human readers, and are truncated to this length.
-const MAX_REASON_CHARS: usize = 1000;
+const MAX_FAILURE_REASON_CHARS: usize = 1000;
 /// The longest retry delay that a queue accepts.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(15 * 60);
 
@@ -64,11 +64,11 @@ impl Deref for Job {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JobError {
     reason: String,
-    disposition: Disposition,
+    failure_action: FailureAction,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Disposition {
+enum FailureAction {
     Retry(Option<Duration>),
     Reject,
 }
@@ -78,19 +78,19 @@ impl JobError {
     /// dead-letter stream.
     #[doc(alias = "nack")]
     pub fn retry(reason: impl Display) -> Self {
-        Self { reason: reason.to_string(), disposition: Disposition::Retry(None) }
+        Self { reason: reason.to_string(), failure_action: FailureAction::Retry(None) }
     }
 
     /// Sends the event to the dead-letter stream immediately, without retries.
     #[doc(alias("dead_letter", "dlq"))]
     pub fn reject(reason: impl Display) -> Self {
-        Self { reason: reason.to_string(), disposition: Disposition::Reject }
+        Self { reason: reason.to_string(), failure_action: FailureAction::Reject }
     }
 
     /// Sets the delay before the retry, up to 15 min. Has no effect on an error created with [`JobError::reject`].
     #[must_use]
     pub fn after(mut self, time: Duration) -> Self {
-        if let Disposition::Retry(retry_delay) = &mut self.disposition {
+        if let FailureAction::Retry(retry_delay) = &mut self.failure_action {
             *retry_delay = Some(time.min(MAX_RETRY_DELAY));
         }
         self
@@ -98,10 +98,10 @@ impl JobError {
 
     /// Converts the error to the outcome that is reported to the queue.
     pub(super) fn into_outcome(self) -> Outcome {
-        let reason = self.reason.chars().take(MAX_REASON_CHARS).collect();
-        match self.disposition {
-            Disposition::Reject => Outcome::Reject(reason),
-            Disposition::Retry(retry_delay) => Outcome::GiveBack(v1::GiveBack {
+        let reason = self.reason.chars().take(MAX_FAILURE_REASON_CHARS).collect();
+        match self.failure_action {
+            FailureAction::Reject => Outcome::Reject(reason),
+            FailureAction::Retry(retry_delay) => Outcome::GiveBack(v1::GiveBack {
                 delay_ms: retry_delay.map(to_wire_millis),
                 reason,
                 untried: false,
@@ -142,7 +142,7 @@ mod tests {
         assert_eq!(rejection.into_outcome(), Outcome::Reject("no image".to_owned()));
         assert_eq!(
             JobError::retry("é".repeat(5000)).into_outcome(),
-            nack_outcome(None, &"é".repeat(MAX_REASON_CHARS))
+            nack_outcome(None, &"é".repeat(MAX_FAILURE_REASON_CHARS))
         );
     }
 }

@@ -21,7 +21,7 @@ use uuid::Uuid;
 use super::core::{Effect, Input, LeasedEvent, WorkerCore, WorkerLimits};
 use super::{Job, JobError, WorkerOptions};
 use crate::client::{Channel, Client, NodeIndex, queue_client};
-use crate::shell::{await_optional, hostname, now, to_wire_millis};
+use crate::shell::{await_and_clear, hostname, to_wire_millis, tokio_now};
 use crate::stalls::{StallReporter, StalledTransactions};
 use crate::{ConsumedEvent, Header, SdkError, Stopper};
 
@@ -35,7 +35,7 @@ const QUEUE_MISSING_REASONS: [Reason; 3] =
 const QUEUE_MISSING_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An event and its delivery attempt number.
-type EventAttempt = (ConsumedEvent, u32);
+type EventWithAttemptNumber = (ConsumedEvent, u32);
 
 /// A worker for a work queue. It runs a handler on several events concurrently, and reports each result to the queue.
 ///
@@ -130,8 +130,8 @@ impl QueueWorker {
             prefetch_events: self.options.prefetch,
             handler_timeout: self.options.max_handling,
         };
-        let mut core = WorkerCore::new(limits, now());
-        let mut handlers = Handlers::new(work);
+        let mut core = WorkerCore::new(limits, tokio_now());
+        let mut handlers = RunningHandlers::new(work);
         let (mut receive_call, mut settle_call) = (None, None);
         let (mut has_received, mut queue_missing_since, mut is_stopping, mut result) =
             (false, None, false, Ok(()));
@@ -140,7 +140,7 @@ impl QueueWorker {
             // Stop before taking any other input, which could start the handler of a prefetched event.
             let stop = (!is_stopping && self.stopper.is_stopped()).then_some(Input::Stop);
             is_stopping |= stop.is_some();
-            for effect in stop.into_iter().chain([input]).flat_map(|input| core.step(input, now())) {
+            for effect in stop.into_iter().chain([input]).flat_map(|input| core.step(input, tokio_now())) {
                 match effect {
                     Effect::Receive { max_events } => {
                         receive_call = Some(Arc::clone(&rpc).receive(max_events).boxed())
@@ -152,21 +152,21 @@ impl QueueWorker {
                     Effect::CancelHandler { job_id } => handlers.cancel(job_id),
                 }
             }
-            if core.is_finished(now()) {
+            if core.is_finished(tokio_now()) {
                 return result;
             }
             input = tokio::select! {
-                receive_result = await_optional(&mut receive_call) => match receive_result {
+                receive_result = await_and_clear(&mut receive_call) => match receive_result {
                     Ok(events) => {
                         (has_received, queue_missing_since) = (true, None);
                         Input::Received(events)
                     }
                     Err(error) => {
                         let is_queue_missing = matches!(&error, SdkError::Refused(error) if QUEUE_MISSING_REASONS.contains(&error.reason));
-                        queue_missing_since = queue_missing_since.filter(|_| is_queue_missing).or_else(|| is_queue_missing.then(now));
+                        queue_missing_since = queue_missing_since.filter(|_| is_queue_missing).or_else(|| is_queue_missing.then(tokio_now));
                         // If the queue is missing, keep trying for up to `QUEUE_MISSING_TIMEOUT`. Its stream may have
                         // been deleted and may soon be recreated, and the next receive call then recreates the queue.
-                        let may_be_recreated = queue_missing_since.is_some_and(|since| now().saturating_duration_since(since) < QUEUE_MISSING_TIMEOUT);
+                        let may_be_recreated = queue_missing_since.is_some_and(|since| tokio_now().saturating_duration_since(since) < QUEUE_MISSING_TIMEOUT);
                         let is_transient =
                             has_received && (may_be_recreated || matches!(error, SdkError::Unreachable { .. }));
                         if is_transient || is_stopping {
@@ -178,8 +178,8 @@ impl QueueWorker {
                         Input::ReceiveFailed
                     }
                 },
-                settle_result = await_optional(&mut settle_call) => match settle_result {
-                    Ok(lost) => Input::Settled { lost },
+                settle_result = await_and_clear(&mut settle_call) => match settle_result {
+                    Ok(lease_lost_flags) => Input::Settled { lease_lost_flags },
                     Err(error) => {
                         tracing::warn!(queue = self.queue, %error, "failed to send acknowledgements, retries or rejections to the queue");
                         Input::SettleFailed
@@ -187,7 +187,7 @@ impl QueueWorker {
                 },
                 handler_input = handlers.next_input() => handler_input,
                 () = self.stopper.wait_for_stop(), if !is_stopping => Input::Tick,
-                () = tokio::time::sleep_until(core.next_deadline(now()).into()) => Input::Tick,
+                () = tokio::time::sleep_until(core.next_deadline(tokio_now()).into()) => Input::Tick,
             };
         }
     }
@@ -197,7 +197,7 @@ impl QueueWorker {
 type DeadlineExtension = (u64, Duration);
 
 /// The running handlers. Dropping this cancels them.
-struct Handlers<F> {
+struct RunningHandlers<F> {
     handler: Arc<F>,
     running_tasks: JoinSet<(u64, Result<(), JobError>)>,
     abort_handles: HashMap<u64, AbortHandle>,
@@ -206,7 +206,7 @@ struct Handlers<F> {
         (mpsc::UnboundedSender<DeadlineExtension>, mpsc::UnboundedReceiver<DeadlineExtension>),
 }
 
-impl<F, R> Handlers<F>
+impl<F, R> RunningHandlers<F>
 where
     F: Fn(Job) -> R + Send + Sync + 'static,
     R: Future<Output = Result<(), JobError>> + Send + 'static,
@@ -220,7 +220,7 @@ where
         }
     }
 
-    fn spawn_handler(&mut self, job_id: u64, event: EventAttempt) {
+    fn spawn_handler(&mut self, job_id: u64, event: EventWithAttemptNumber) {
         let job = Job::new(event, job_id, self.deadline_extensions.0.clone());
         let handler = Arc::clone(&self.handler);
         let handler_future = async move { handler(job).await };
@@ -241,7 +241,7 @@ where
     }
 
     /// Waits until a handler finishes or requests more time. Cancel safe.
-    async fn next_input(&mut self) -> Input<EventAttempt> {
+    async fn next_input(&mut self) -> Input<EventWithAttemptNumber> {
         loop {
             tokio::select! {
                 Some(join_result) = self.running_tasks.join_next() => {
@@ -287,7 +287,10 @@ struct QueueRpc {
 }
 
 impl QueueRpc {
-    async fn receive(self: Arc<Self>, max_events: usize) -> Result<Vec<LeasedEvent<EventAttempt>>, SdkError> {
+    async fn receive(
+        self: Arc<Self>,
+        max_events: usize,
+    ) -> Result<Vec<LeasedEvent<EventWithAttemptNumber>>, SdkError> {
         let options = self.client.options();
         // Keep the long poll shorter than the client's retry timeout, because that timeout also covers the time that a
         // call spends waiting for events.
@@ -366,7 +369,7 @@ impl QueueRpc {
     }
 }
 
-fn decode_leased_event(wire_event: v1::LeasedEvent) -> Result<LeasedEvent<EventAttempt>, SdkError> {
+fn decode_leased_event(wire_event: v1::LeasedEvent) -> Result<LeasedEvent<EventWithAttemptNumber>, SdkError> {
     let lane = wire_event.lane.as_ref().and_then(|lane| Lane::try_from(lane).ok());
     let (Some(lane), Some(event)) = (lane, wire_event.event) else {
         return Err(SdkError::Protocol(

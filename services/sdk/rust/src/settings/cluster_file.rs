@@ -39,7 +39,7 @@ pub struct NodeEntry {
 impl ClusterFile {
     /// Reads and validates the file, and resolves its credential paths.
     pub fn read(path: &Path) -> Result<Self, SettingsError> {
-        let text = meridian_files::read_text(path).map_err(|error| {
+        let text = meridian_files::read_text_file(path).map_err(|error| {
             SettingsError::Invalid(format!(
                 "cannot read {}: {error}; specify the cluster.json written by `meridian dev`",
                 path.display()

@@ -203,24 +203,24 @@ fn read_private_file(path: &Path) -> io::Result<String> {
     }
     let mut bytes = Vec::new();
     file.read_to_end(&mut bytes)?;
-    meridian_files::decode_text(&bytes)
+    meridian_files::decode_utf8_or_utf16(&bytes)
 }
 
 /// Parses the text of the contexts file, and rejects unknown keys.
 pub fn parse(text: &str) -> Result<Contexts, String> {
     let file: toml::Table = toml::from_str(text).map_err(|error| error.to_string())?;
-    check_keys("this file", &file, &TOP_LEVEL_KEYS)?;
+    reject_unknown_keys("this file", &file, &TOP_LEVEL_KEYS)?;
     for (name, context) in file.get("contexts").and_then(toml::Value::as_table).into_iter().flatten() {
         context
             .as_table()
-            .map_or(Ok(()), |keys| check_keys(&format!("context {name}"), keys, &CONTEXT_KEYS))?;
+            .map_or(Ok(()), |keys| reject_unknown_keys(&format!("context {name}"), keys, &CONTEXT_KEYS))?;
     }
     // Parse the text again instead of converting the table, so that errors include the line number.
     toml::from_str(text).map_err(|error| error.to_string())
 }
 
 /// Rejects unknown TOML keys, because a misspelt one would otherwise be ignored silently.
-fn check_keys(location: &str, table: &toml::Table, valid_keys: &[&str]) -> Result<(), String> {
+fn reject_unknown_keys(location: &str, table: &toml::Table, valid_keys: &[&str]) -> Result<(), String> {
     let Some(unknown_key) = table.keys().find(|key| !valid_keys.contains(&key.as_str())) else {
         return Ok(());
     };

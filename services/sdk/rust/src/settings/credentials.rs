@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use super::error::SettingsError;
-use crate::api_key::{KEY_FILE_VARIABLE, KEY_VARIABLE, load_from_env, parse_bearer};
+use crate::api_key::{KEY_FILE_VARIABLE, KEY_VARIABLE, load_secret_from_env, parse_api_key_or_jwt};
 use crate::client::Client;
 use crate::tls::TlsOptions;
 
@@ -113,7 +113,7 @@ impl Credentials {
             false => client,
         };
         if self.has_env_api_key {
-            let api_key = load_from_env(|name| std::env::var(name).ok(), parse_bearer)
+            let api_key = load_secret_from_env(|name| std::env::var(name).ok(), parse_api_key_or_jwt)
                 .map_err(|error| input_error(&error))?;
             return Ok(
                 api_key.map_or(client.clone(), |api_key| client.with_token_source(move || api_key.clone()))

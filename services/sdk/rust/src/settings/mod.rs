@@ -110,8 +110,8 @@ pub struct ResolvedSettings {
 
 /// The cluster as the user specified it: the path of a `cluster.json` that is not read yet, or node endpoints.
 enum ClusterSource {
-    Cluster(PathBuf),
-    Nodes(Vec<String>),
+    ClusterFile(PathBuf),
+    NodeEndpoints(Vec<String>),
     Unspecified,
 }
 
@@ -145,9 +145,9 @@ impl ResolvedSettings {
     ) -> Result<Self, SettingsError> {
         let context = options.context.as_ref().map(|name| contexts()?.get(name).cloned()).transpose()?;
         let source_from_options = match (&options.cluster, &options.endpoints[..], &context) {
-            (Some(file), _, _) => Some(ClusterSource::Cluster(file.clone())),
-            (None, [_, ..], _) => Some(ClusterSource::Nodes(options.endpoints.clone())),
-            (None, [], Some(context)) => Some(context_source(context)),
+            (Some(file), _, _) => Some(ClusterSource::ClusterFile(file.clone())),
+            (None, [_, ..], _) => Some(ClusterSource::NodeEndpoints(options.endpoints.clone())),
+            (None, [], Some(context)) => Some(cluster_source_from_context(context)),
             (None, [], None) => None,
         };
         let is_from_options = source_from_options.is_some();
@@ -159,12 +159,12 @@ impl ResolvedSettings {
         let context = context.unwrap_or_default();
         let mut cluster_credentials = Credentials::from(context.credentials);
         let destination = match source {
-            ClusterSource::Cluster(path) => {
+            ClusterSource::ClusterFile(path) => {
                 let file = ClusterFile::read(&path)?;
                 cluster_credentials = cluster_credentials.or(file.credentials.clone().into());
                 Destination::Cluster(file)
             }
-            ClusterSource::Nodes(nodes) => Destination::Nodes(nodes),
+            ClusterSource::NodeEndpoints(nodes) => Destination::Nodes(nodes),
             ClusterSource::Unspecified => Destination::Unspecified,
         };
         let env_credentials = Credentials::from_env(env)?;
@@ -180,18 +180,18 @@ impl ResolvedSettings {
             ignored_context: if has_context || credentials.has_identity() {
                 None
             } else {
-                find_ignored_context(env, contexts)
+                ignored_context_with_credentials(env, contexts)
             },
             credentials,
             destination,
         };
-        settings.reject_unused_settings(options)?;
+        settings.reject_contradictory_settings(options)?;
         Ok(settings)
     }
 
     /// Fails on contradictory settings: TLS files with a plaintext endpoint, a region together with explicit endpoints,
     /// or a region that the cluster file does not list.
-    fn reject_unused_settings(&self, options: &Settings) -> Result<(), SettingsError> {
+    fn reject_contradictory_settings(&self, options: &Settings) -> Result<(), SettingsError> {
         match &self.destination {
             Destination::Nodes(nodes) if options.credentials.requires_tls() => {
                 let plaintext_url = nodes.iter().find(|url| url.starts_with("http://"));
@@ -256,24 +256,25 @@ fn default_cluster_source(
     contexts: &dyn Fn() -> Result<Contexts, SettingsError>,
 ) -> Result<(ClusterSource, Option<Context>), SettingsError> {
     match cluster_env_var(read_env_var)? {
-        Some((CLUSTER_VAR, file)) => Ok((ClusterSource::Cluster(file.into()), None)),
-        Some((ENDPOINT_VAR, urls)) => {
-            Ok((ClusterSource::Nodes(urls.split(',').map(|url| url.trim().to_owned()).collect()), None))
-        }
+        Some((CLUSTER_VAR, file)) => Ok((ClusterSource::ClusterFile(file.into()), None)),
+        Some((ENDPOINT_VAR, urls)) => Ok((
+            ClusterSource::NodeEndpoints(urls.split(',').map(|url| url.trim().to_owned()).collect()),
+            None,
+        )),
         _ => {
             let contexts = contexts()?;
             let Some(name) = current_context(read_env_var, &contexts)? else {
                 return Ok((ClusterSource::Unspecified, None));
             };
             let context = contexts.get(&name)?.clone();
-            Ok((context_source(&context), Some(context)))
+            Ok((cluster_source_from_context(&context), Some(context)))
         }
     }
 }
 
 /// Returns the name of the context that would have applied by default but is being ignored, if that context has
 /// credentials. Returns `None` if the contexts file cannot be read.
-fn find_ignored_context(
+fn ignored_context_with_credentials(
     env: &dyn Fn(&str) -> Option<String>,
     load_contexts: &dyn Fn() -> Result<Contexts, SettingsError>,
 ) -> Option<ContextName> {
@@ -286,10 +287,10 @@ fn find_ignored_context(
     has_credentials.then_some(name)
 }
 
-fn context_source(context: &Context) -> ClusterSource {
+fn cluster_source_from_context(context: &Context) -> ClusterSource {
     match &context.cluster {
-        Some(file) => ClusterSource::Cluster(file.clone()),
-        None => ClusterSource::Nodes(context.endpoints.clone()),
+        Some(file) => ClusterSource::ClusterFile(file.clone()),
+        None => ClusterSource::NodeEndpoints(context.endpoints.clone()),
     }
 }
 

@@ -26,11 +26,11 @@ pub struct Progress {
 
 /// Maximum number of times to reread a lane if retention deletes its events during the read. After that, the lane is
 /// reported as damaged.
-const MAX_RETENTION_RETRIES: usize = 3;
+const MAX_TRIMMED_LANE_REREADS: usize = 3;
 
 /// A lane and its offset range in each region. The range is `None` for a region that could not be queried.
 #[derive(Clone)]
-struct LaneRanges {
+struct LaneRangesByRegion {
     lane: Lane,
     origin: String,
     region_ranges: Vec<Option<OffsetRange>>,
@@ -42,7 +42,7 @@ struct OffsetRange {
     end: Offset,
 }
 
-impl LaneRanges {
+impl LaneRangesByRegion {
     fn known_ranges(&self) -> impl Iterator<Item = &OffsetRange> {
         self.region_ranges.iter().flatten()
     }
@@ -78,9 +78,9 @@ impl LaneRanges {
 }
 
 /// The result of reading a range in one region.
-enum ReadResult {
+enum RangeReadResult {
     Digest([u8; 32]),
-    Damaged { at: Option<Offset>, damage: String, digest: Option<[u8; 32]> },
+    Damaged { damaged_offset: Option<Offset>, description: String, digest: Option<[u8; 32]> },
     Failed(ReadError),
     NotQueried,
 }
@@ -112,14 +112,14 @@ pub async fn verify_telling<C: Copies>(
         })
         .collect();
     let mut extents = collect_lanes(&lane_responses);
-    refresh_lagging_regions(region_copies, &mut extents).await;
-    let ranges_before_common = extents
-        .iter()
-        .flat_map(|lane| std::iter::successors(lane.range_before_common(), LaneRanges::range_before_common));
-    let ranges_before_common: Vec<LaneRanges> = ranges_before_common.collect();
+    requery_lagging_regions(region_copies, &mut extents).await;
+    let ranges_before_common = extents.iter().flat_map(|lane| {
+        std::iter::successors(lane.range_before_common(), LaneRangesByRegion::range_before_common)
+    });
+    let ranges_before_common: Vec<LaneRangesByRegion> = ranges_before_common.collect();
     extents.extend(ranges_before_common);
     let mut reads = read_common_ranges(region_copies, &extents, on_progress).await;
-    for _ in 0..MAX_RETENTION_RETRIES {
+    for _ in 0..MAX_TRIMMED_LANE_REREADS {
         if !reread_trimmed_lanes(region_copies, &mut extents, &mut reads).await {
             break;
         }
@@ -127,7 +127,7 @@ pub async fn verify_telling<C: Copies>(
     let regions: Vec<RegionReport> = regions
         .into_iter()
         .enumerate()
-        .map(|(region_index, region)| mark_unreachable(region, region_index, &reads))
+        .map(|(region_index, region)| mark_unreachable_if_read_failed(region, region_index, &reads))
         .collect();
     let lane_ids: Vec<Lane> = extents.iter().map(|extents| extents.lane).collect();
     let lane_results: Vec<(LaneReport, u64)> = stream::iter(extents.into_iter().zip(reads))
@@ -139,7 +139,10 @@ pub async fn verify_telling<C: Copies>(
     let mut lanes: BTreeMap<(Partition, Origin), LaneReport> = BTreeMap::new();
     for (lane, (part, _)) in lane_ids.into_iter().zip(lane_results) {
         let lane_key = (lane.partition, lane.origin);
-        lanes.entry(lane_key).and_modify(|lane_report| merge_failures(lane_report, &part)).or_insert(part);
+        lanes
+            .entry(lane_key)
+            .and_modify(|lane_report| merge_earlier_range_failures(lane_report, &part))
+            .or_insert(part);
     }
     let lanes: Vec<LaneReport> = lanes.into_values().collect();
     let all_answered = regions.iter().all(|region| region.status == RegionStatus::Answered);
@@ -148,7 +151,7 @@ pub async fn verify_telling<C: Copies>(
 }
 
 /// Merges the failures found in an earlier range of a lane into the lane's report.
-fn merge_failures(lane_report: &mut LaneReport, earlier_report: &LaneReport) {
+fn merge_earlier_range_failures(lane_report: &mut LaneReport, earlier_report: &LaneReport) {
     let is_intact = |status: &CopyStatus| matches!(status, CopyStatus::Ok | CopyStatus::Behind { .. });
     for (mirror, part) in lane_report.copies.iter_mut().zip(&earlier_report.copies) {
         if part.start.is_some() && !is_intact(&part.status) && is_intact(&mirror.status) {
@@ -160,18 +163,20 @@ fn merge_failures(lane_report: &mut LaneReport, earlier_report: &LaneReport) {
 
 /// Collects every lane that any region stores. A region that responded without listing a lane has an empty range for
 /// it.
-fn collect_lanes(responses: &[Result<Vec<LaneExtent>, ReadError>]) -> Vec<LaneRanges> {
+fn collect_lanes(responses: &[Result<Vec<LaneExtent>, ReadError>]) -> Vec<LaneRangesByRegion> {
     let empty_range = OffsetRange { start: Offset::ZERO, end: Offset::ZERO };
     let default_ranges: Vec<Option<OffsetRange>> =
         responses.iter().map(|a| a.as_ref().ok().map(|_| empty_range)).collect();
-    let mut lanes: BTreeMap<(Partition, Origin), LaneRanges> = BTreeMap::new();
+    let mut lanes: BTreeMap<(Partition, Origin), LaneRangesByRegion> = BTreeMap::new();
     for (region, extents) in responses.iter().enumerate() {
         for extent in extents.as_ref().map_or(&[][..], Vec::as_slice) {
             let lane_extents =
-                lanes.entry((extent.lane.partition, extent.lane.origin)).or_insert_with(|| LaneRanges {
-                    lane: extent.lane,
-                    origin: extent.origin.clone(),
-                    region_ranges: default_ranges.clone(),
+                lanes.entry((extent.lane.partition, extent.lane.origin)).or_insert_with(|| {
+                    LaneRangesByRegion {
+                        lane: extent.lane,
+                        origin: extent.origin.clone(),
+                        region_ranges: default_ranges.clone(),
+                    }
                 });
             lane_extents.region_ranges[region] = Some(OffsetRange { start: extent.start, end: extent.end });
         }
@@ -181,7 +186,7 @@ fn collect_lanes(responses: &[Result<Vec<LaneExtent>, ReadError>]) -> Vec<LaneRa
 
 /// Repeats the query for each region that appears to lag. Regions respond at different moments while events arrive, so
 /// even the origin may seem behind. The new end offsets are capped at the highest end offset from the first query.
-async fn refresh_lagging_regions<C: Copies>(mirrors: &[C], extents: &mut [LaneRanges]) {
+async fn requery_lagging_regions<C: Copies>(mirrors: &[C], extents: &mut [LaneRangesByRegion]) {
     let is_behind = |region: usize| {
         extents
             .iter()
@@ -207,11 +212,12 @@ async fn refresh_lagging_regions<C: Copies>(mirrors: &[C], extents: &mut [LaneRa
 /// Returns whether any lane was reread.
 async fn reread_trimmed_lanes<C: Copies>(
     mirrors: &[C],
-    extents: &mut [LaneRanges],
-    reads: &mut [Vec<ReadResult>],
+    extents: &mut [LaneRangesByRegion],
+    reads: &mut [Vec<RangeReadResult>],
 ) -> bool {
-    let has_damage =
-        |results: &Vec<ReadResult>| results.iter().any(|mirror| matches!(mirror, ReadResult::Damaged { .. }));
+    let has_damage = |results: &Vec<RangeReadResult>| {
+        results.iter().any(|mirror| matches!(mirror, RangeReadResult::Damaged { .. }))
+    };
     if !reads.iter().any(has_damage) {
         return false;
     }
@@ -229,7 +235,7 @@ async fn reread_trimmed_lanes<C: Copies>(
             has_damage(&reads[*lane]) && extents[*lane].common_range().start > previous_start_offsets[*lane]
         })
         .collect();
-    let lanes: Vec<LaneRanges> = trimmed_lanes.iter().map(|lane| extents[*lane].clone()).collect();
+    let lanes: Vec<LaneRangesByRegion> = trimmed_lanes.iter().map(|lane| extents[*lane].clone()).collect();
     for (lane, results) in trimmed_lanes.iter().zip(read_common_ranges(mirrors, &lanes, &|_| {}).await) {
         reads[*lane] = results;
     }
@@ -239,14 +245,14 @@ async fn reread_trimmed_lanes<C: Copies>(
 /// Reads the common range of every lane in all regions concurrently. The results are indexed by lane, then region.
 async fn read_common_ranges<C: Copies>(
     mirrors: &[C],
-    extents: &[LaneRanges],
+    extents: &[LaneRangesByRegion],
     on_progress: &(dyn Fn(Progress) + Sync),
-) -> Vec<Vec<ReadResult>> {
+) -> Vec<Vec<RangeReadResult>> {
     // Skip regions that could not be queried.
     let lanes_in_region =
         |region: usize| extents.iter().filter(move |extents| extents.region_ranges[region].is_some());
     let ranges: Vec<Vec<LaneRange>> = (0..mirrors.len())
-        .map(|region| lanes_in_region(region).map(LaneRanges::common_range).collect())
+        .map(|region| lanes_in_region(region).map(LaneRangesByRegion::common_range).collect())
         .collect();
     let total_events: u64 = ranges.iter().flatten().map(|range| range.end.0 - range.start.0).sum();
     let progress_by_region = Mutex::new(vec![Digested::default(); mirrors.len()]);
@@ -277,8 +283,10 @@ async fn read_common_ranges<C: Copies>(
     }))
     .await;
     let mut digests: Vec<_> = digests.into_iter().map(Vec::into_iter).collect();
-    let mut take_read_result = |extents: &LaneRanges, region: usize| {
-        extents.region_ranges[region].and_then(|_| digests[region].next()).unwrap_or(ReadResult::NotQueried)
+    let mut take_read_result = |extents: &LaneRangesByRegion, region: usize| {
+        extents.region_ranges[region]
+            .and_then(|_| digests[region].next())
+            .unwrap_or(RangeReadResult::NotQueried)
     };
     extents
         .iter()
@@ -290,8 +298,8 @@ async fn check_lane<C: Copies>(
     stream: &str,
     mirrors: &[C],
     regions: &[RegionReport],
-    extents: LaneRanges,
-    results: Vec<ReadResult>,
+    extents: LaneRangesByRegion,
+    results: Vec<RangeReadResult>,
 ) -> (LaneReport, u64) {
     let LaneRange { start, end, .. } = extents.common_range();
     let max_end_offset = extents.max_end();
@@ -301,7 +309,7 @@ async fn check_lane<C: Copies>(
         let extent = extents.region_ranges[index];
         let missing_events = extent.map_or(0, |extent| max_end_offset.0 - extent.end.0);
         let (digest, status) = match result {
-            ReadResult::Digest(digest) => {
+            RangeReadResult::Digest(digest) => {
                 let status = match reference {
                     Some((reference_index, expected)) if expected != *digest => CopyStatus::Differs {
                         differs_at: find_first_difference(
@@ -320,13 +328,13 @@ async fn check_lane<C: Copies>(
                 };
                 (Some(*digest), status)
             }
-            ReadResult::Damaged { at, damage, digest } => {
+            RangeReadResult::Damaged { damaged_offset: at, description, digest } => {
                 let damaged_at = at.map(|at| at.0);
-                (*digest, CopyStatus::Damaged { damaged_at, damage: damage.clone() })
+                (*digest, CopyStatus::Damaged { damaged_at, damage: description.clone() })
             }
-            ReadResult::Failed(ReadError::Unreachable(_)) => (None, CopyStatus::Unreachable),
-            ReadResult::Failed(error) => (None, CopyStatus::Refused { error: error.to_string() }),
-            ReadResult::NotQueried => (None, status_without_reply(&regions[index].status)),
+            RangeReadResult::Failed(ReadError::Unreachable(_)) => (None, CopyStatus::Unreachable),
+            RangeReadResult::Failed(error) => (None, CopyStatus::Refused { error: error.to_string() }),
+            RangeReadResult::NotQueried => (None, copy_status_from_region_status(&regions[index].status)),
         };
         reports.push(CopyReport {
             region: mirrors[index].region().to_owned(),
@@ -349,9 +357,13 @@ async fn check_lane<C: Copies>(
 }
 
 /// Marks a region as unreachable if it listed its lanes but was unreachable when they were read.
-fn mark_unreachable(region: RegionReport, region_index: usize, reads: &[Vec<ReadResult>]) -> RegionReport {
+fn mark_unreachable_if_read_failed(
+    region: RegionReport,
+    region_index: usize,
+    reads: &[Vec<RangeReadResult>],
+) -> RegionReport {
     let read_error = reads.iter().find_map(|lane| match &lane[region_index] {
-        ReadResult::Failed(ReadError::Unreachable(error)) => Some(error.clone()),
+        RangeReadResult::Failed(ReadError::Unreachable(error)) => Some(error.clone()),
         _ => None,
     });
     let status = match read_error {
@@ -361,45 +373,51 @@ fn mark_unreachable(region: RegionReport, region_index: usize, reads: &[Vec<Read
     RegionReport { region: region.region, status }
 }
 
-fn status_without_reply(region: &RegionStatus) -> CopyStatus {
+fn copy_status_from_region_status(region: &RegionStatus) -> CopyStatus {
     match region {
         RegionStatus::Refused { error } => CopyStatus::Refused { error: error.clone() },
         RegionStatus::Unreachable { .. } | RegionStatus::Answered => CopyStatus::Unreachable,
     }
 }
 
-fn classify_digest(range: &LaneRange, digest: Result<RangeDigest, ReadError>) -> ReadResult {
+fn classify_digest(range: &LaneRange, digest: Result<RangeDigest, ReadError>) -> RangeReadResult {
     let LaneRange { start, end, .. } = *range;
     match digest {
         Ok(digest) => match digest.damaged {
-            Some((at, damage)) => ReadResult::Damaged { at: Some(at), damage, digest: Some(digest.blake3) },
+            Some((at, damage)) => RangeReadResult::Damaged {
+                damaged_offset: Some(at),
+                description: damage,
+                digest: Some(digest.blake3),
+            },
             // Reading fewer events than the range has offsets indicates damage. Reading more events only means that
             // the region's last frame extends past the range, which is reported as a difference between regions.
-            None if digest.events < end.0 - start.0 => ReadResult::Damaged {
-                at: None,
-                damage: format!(
+            None if digest.events < end.0 - start.0 => RangeReadResult::Damaged {
+                damaged_offset: None,
+                description: format!(
                     "received {} events for offsets {start} to {end}, but expected {}",
                     digest.events,
                     end.0 - start.0
                 ),
                 digest: Some(digest.blake3),
             },
-            None => ReadResult::Digest(digest.blake3),
+            None => RangeReadResult::Digest(digest.blake3),
         },
-        Err(ReadError::Damaged(damage)) => ReadResult::Damaged { at: None, damage, digest: None },
-        Err(error) => ReadResult::Failed(error),
+        Err(ReadError::Damaged(damage)) => {
+            RangeReadResult::Damaged { damaged_offset: None, description: damage, digest: None }
+        }
+        Err(error) => RangeReadResult::Failed(error),
     }
 }
 
 /// Selects the reference digest: the origin's if it is intact, otherwise the most common one.
 fn select_reference_digest<C: Copies>(
     mirrors: &[C],
-    results: &[ReadResult],
+    results: &[RangeReadResult],
     origin: &str,
 ) -> Option<(usize, [u8; 32])> {
     let indexed_digests = || {
         results.iter().enumerate().filter_map(|(index, result)| match result {
-            ReadResult::Digest(digest) => Some((index, *digest)),
+            RangeReadResult::Digest(digest) => Some((index, *digest)),
             _ => None,
         })
     };

@@ -15,7 +15,7 @@ pub use report::{CopyReport, CopyStatus, LaneReport, RegionReport, RegionStatus,
 
 use meridian_types::{Lane, Offset};
 
-use crate::digests::collect_in_order;
+use crate::digests::collect_digests_in_order;
 use crate::{Digested, LaneExtent, LaneRange, RangeDigest};
 
 /// An error reading a stream's data in one region.
@@ -51,7 +51,7 @@ pub trait Copies {
         ranges: &[LaneRange],
         on_progress: &(dyn Fn(Digested) + Sync),
     ) -> impl Future<Output = Vec<Result<RangeDigest, ReadError>>> {
-        collect_in_order(
+        collect_digests_in_order(
             ranges.iter().copied().map(|range| self.digest(range.lane, range.start, range.end)),
             on_progress,
         )

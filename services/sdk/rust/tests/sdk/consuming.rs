@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::support::{CutProxy, FakeServer, Faults, client};
 use bytes::Bytes;
-use meridian_batch::{BatchBuilder, Codec, Limits, decode};
+use meridian_batch::{BatchBuilder, BatchLimits, Codec, decode_batch};
 use meridian_sdk::types::{Cursor, Origin, Partition, RegionId, StreamId, Timestamp};
 use meridian_sdk::{ConsumeError, Consumer, ConsumerOptions, Item, Reason, SdkError, StartFrom, StoredItem};
 use rand::rngs::StdRng;
@@ -94,7 +94,7 @@ async fn delivers_intact_batches_despite_cut_connections() {
                 let event_numbers =
                     lanes.entry((batch.lane.partition.0, batch.lane.origin.region.0)).or_default();
                 assert_eq!(batch.base.0, event_numbers.len() as u64);
-                for record in decode(batch.bytes, &Limits::DEFAULT).unwrap() {
+                for record in decode_batch(batch.bytes, &BatchLimits::DEFAULT).unwrap() {
                     let value_text = String::from_utf8(record.event.value.unwrap().to_vec()).unwrap();
                     event_numbers.push(value_text.parse().unwrap());
                 }

@@ -9,8 +9,8 @@ use meridian_sdk::{
     ApiKey, ClientOptions, ConsumerOptions, Event, Item, PublisherOptions, SdkError, TlsOptions,
 };
 use meridian_tls::{
-    CertificateAuthority, CertificateNames, CertificateSubject, ListenerAudience, ServerTls, TlsFiles,
-    Validity,
+    CertificateAuthority, CertificateInfo, CertificateSubject, ListenerAudience, ServerTls, TlsFiles,
+    ValidityPeriod,
 };
 use tempfile::TempDir;
 use tokio::net::{TcpListener, TcpStream};
@@ -28,19 +28,23 @@ struct Ca {
 
 impl Ca {
     fn new(dir: &TempDir, name: &str) -> Self {
-        let authority = CertificateAuthority::new("example.com", Validity::from_now_for(HOUR)).unwrap();
+        let authority = CertificateAuthority::new("example.com", ValidityPeriod::from_now_for(HOUR)).unwrap();
         let certificate_path =
             authority.certificate_and_key().write(dir.path(), name).unwrap().certificate.unwrap();
         Self { authority, certificate_path }
     }
 
-    fn issue(&self, name: &str, subject: &CertificateSubject, validity: Validity) -> TlsFiles {
+    fn issue(&self, name: &str, subject: &CertificateSubject, validity: ValidityPeriod) -> TlsFiles {
         let dir = self.certificate_path.parent().unwrap();
         self.authority.issue(subject, validity).unwrap().write(dir, name).unwrap()
     }
 
     fn issue_for_server(&self, host: &str) -> TlsFiles {
-        self.issue(host, &CertificateSubject::Server(vec![host.to_owned()]), Validity::from_now_for(HOUR))
+        self.issue(
+            host,
+            &CertificateSubject::Server(vec![host.to_owned()]),
+            ValidityPeriod::from_now_for(HOUR),
+        )
     }
 }
 
@@ -89,8 +93,11 @@ async fn publishes_and_consumes_over_tls() {
     let ca = Ca::new(&dir, "ca");
     let server_files = TlsFiles { ca: Some(ca.certificate_path.clone()), ..ca.issue_for_server("127.0.0.1") };
     let proxy = TlsProxy::start(server_files, &region).await;
-    let client_files =
-        ca.issue("billing", &CertificateSubject::Service("billing".into()), Validity::from_now_for(HOUR));
+    let client_files = ca.issue(
+        "billing",
+        &CertificateSubject::Service("billing".into()),
+        ValidityPeriod::from_now_for(HOUR),
+    );
     let tls_options = TlsOptions::default().with_ca(&ca.certificate_path);
     let tls_options =
         tls_options.with_certificate(client_files.certificate.unwrap(), client_files.key.unwrap());
@@ -123,7 +130,7 @@ async fn handshake_failures_are_explained_immediately() {
     let an_hour_ago = std::time::SystemTime::now() - HOUR;
     let server = CertificateSubject::Server(vec!["127.0.0.1".to_owned()]);
     let expired_certificate =
-        ca.issue("old", &server, Validity { not_before: an_hour_ago - HOUR, not_after: an_hour_ago });
+        ca.issue("old", &server, ValidityPeriod { not_before: an_hour_ago - HOUR, not_after: an_hour_ago });
     let expired_certificate = TlsProxy::start(expired_certificate, &region).await;
     let plaintext_endpoint = valid_proxy.endpoint().replace("https", "http");
     let mismatched_tls_endpoint = region.endpoint().replace("http", "https");
@@ -166,7 +173,7 @@ async fn revoked_certificate_fails_immediately() {
     let (dir, region) = (TempDir::new().unwrap(), FakeServer::start(74, 1));
     let ca = Ca::new(&dir, "ca");
     let crl = dir.path().join("ca.crl");
-    let write_revocation_list = |revoked: &[CertificateNames]| {
+    let write_revocation_list = |revoked: &[CertificateInfo]| {
         std::fs::write(&crl, ca.authority.sign_revocation_list(None, revoked).unwrap()).unwrap();
     };
     write_revocation_list(&[]);
@@ -176,8 +183,11 @@ async fn revoked_certificate_fails_immediately() {
         ..ca.issue_for_server("127.0.0.1")
     };
     let proxy = TlsProxy::start(server_files, &region).await;
-    let client_files =
-        ca.issue("billing", &CertificateSubject::Service("billing".into()), Validity::from_now_for(HOUR));
+    let client_files = ca.issue(
+        "billing",
+        &CertificateSubject::Service("billing".into()),
+        ValidityPeriod::from_now_for(HOUR),
+    );
     let certificate = client_files.certificate.unwrap();
     let tls = TlsOptions::default()
         .with_ca(&ca.certificate_path)
@@ -188,8 +198,8 @@ async fn revoked_certificate_fails_immediately() {
     let mut consumer = client.consumer("s", ConsumerOptions::default()).unwrap();
     while !matches!(consumer.next().await.unwrap(), Item::Mark(mark) if mark.caught_up) {}
 
-    write_revocation_list(&[CertificateNames::from_file(&certificate).unwrap()]);
-    assert!(proxy.tls.refresh().unwrap());
+    write_revocation_list(&[CertificateInfo::from_file(&certificate).unwrap()]);
+    assert!(proxy.tls.reload_if_changed().unwrap());
     let started = Instant::now();
     let consume_error = loop {
         if let Err(error) = consumer.next().await {
@@ -221,7 +231,7 @@ async fn running_client_reloads_ca() {
 
     // Issue a server certificate from the new CA, overwriting the old certificate files.
     new_ca.issue_for_server("127.0.0.1");
-    assert!(proxy.tls.refresh().unwrap());
+    assert!(proxy.tls.reload_if_changed().unwrap());
     std::fs::copy(&new_ca.certificate_path, &ca.certificate_path).unwrap();
     // Use a consumer, because it opens a new connection and so needs the reloaded CA.
     let mut consumer = client.consumer("s", ConsumerOptions::default()).unwrap();

@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use meridian_batch::{BatchBuilder, Codec, Event, Header, Limits, decode};
+use meridian_batch::{BatchBuilder, BatchLimits, Codec, Event, Header, decode_batch};
 use meridian_sdk::types::{
     Cursor, Incarnation, Offset, Origin, Partition, RegionId, StreamId, Timestamp, partition_for_key,
 };
@@ -94,7 +94,7 @@ fn clients_agree_on_shared_vectors() {
         let missing_codecs = if client == "typescript.json" { 2 } else { 0 };
         assert_eq!(batches.len(), Codec::ALL.len() - missing_codecs, "{client}");
         for (codec, batch) in batches {
-            let records = decode(decode_hex(batch).unwrap(), &Limits::DEFAULT).unwrap();
+            let records = decode_batch(decode_hex(batch).unwrap(), &BatchLimits::DEFAULT).unwrap();
             let decoded: Vec<Event> = records.map(|record| record.event).collect();
             assert_eq!(decoded, events, "{codec} of {client}");
         }

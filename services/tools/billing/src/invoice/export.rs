@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::ValueEnum;
 use meridian_sdk::v1::get_invoice_request::Format;
 use meridian_sdk::{Admin, v1};
-use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::output;
 
 use super::{page, selector};
@@ -14,7 +14,7 @@ use crate::common::{ResourceName, add_name_suggestions};
 
 /// Output options for an invoice.
 #[derive(Debug, clap::Args)]
-pub struct OutputArgs {
+pub struct InvoiceOutputArgs {
     /// Output format. `focus` is CSV that follows the FinOps Open Cost and Usage Specification (FOCUS).
     #[arg(long, value_name = "FORMAT")]
     format: Option<FileFormat>,
@@ -35,7 +35,7 @@ enum FileFormat {
 }
 
 impl FileFormat {
-    fn from_extension(file: &Path) -> Result<Self, Failure> {
+    fn from_extension(file: &Path) -> Result<Self, CommandFailure> {
         let name = file.to_string_lossy().to_lowercase();
         let extensions =
             [(".html", Self::Html), (".pdf", Self::Pdf), (".focus.csv", Self::Focus), (".csv", Self::Csv)];
@@ -43,7 +43,7 @@ impl FileFormat {
             .into_iter()
             .find_map(|(extension, file_format)| name.ends_with(extension).then_some(file_format));
         file_format.ok_or_else(|| {
-            Failure::bad_input(format!(
+            CommandFailure::bad_input(format!(
                 "cannot infer the format from the file name {}; add --format html, pdf, csv or focus",
                 file.display()
             ))
@@ -51,19 +51,19 @@ impl FileFormat {
     }
 }
 
-impl OutputArgs {
+impl InvoiceOutputArgs {
     fn output_path(&self) -> Option<&Path> {
         self.out.as_deref().filter(|out| *out != Path::new("-"))
     }
 
-    fn format(&self, is_terminal: bool) -> Result<Format, Failure> {
+    fn format(&self, is_terminal: bool) -> Result<Format, CommandFailure> {
         let file_format = match (self.format, &self.out) {
             (Some(file_format), _) => file_format,
             (None, Some(out)) => FileFormat::from_extension(out)?,
             (None, None) => return Ok(Format::Unspecified),
         };
         match file_format {
-            FileFormat::Pdf if is_terminal && self.output_path().is_none() => Err(Failure::bad_input(
+            FileFormat::Pdf if is_terminal && self.output_path().is_none() => Err(CommandFailure::bad_input(
                 "cannot write a PDF to a terminal: add --out FILE, or redirect the output",
             )),
             FileFormat::Pdf => Ok(Format::Pdf),
@@ -74,7 +74,7 @@ impl OutputArgs {
     }
 
     /// Fetches an invoice and writes it in the selected format.
-    pub async fn fetch_and_write(&self, admin: &Admin, invoice_ref: &v1::InvoiceRef) -> Outcome {
+    pub async fn fetch_and_write(&self, admin: &Admin, invoice_ref: &v1::InvoiceRef) -> CommandOutcome {
         let format = self.format(stdout().is_terminal())?;
         let v1::GetInvoiceResponse { invoice, credit_notes, file, .. } =
             selector::fetch_invoice(admin, invoice_ref, format).await?;
@@ -83,7 +83,7 @@ impl OutputArgs {
 
     /// Fetches and writes a preview of an organisation's final invoice. If the month is already sealed, writes the
     /// month's sealed invoice instead.
-    pub async fn preview_final_invoice(&self, admin: &Admin, invoice_ref: &v1::InvoiceRef) -> Outcome {
+    pub async fn preview_final_invoice(&self, admin: &Admin, invoice_ref: &v1::InvoiceRef) -> CommandOutcome {
         let format = self.format(stdout().is_terminal())?;
         let response = admin.preview_final_invoice(invoice_ref.clone(), format).await;
         let v1::GetInvoiceResponse { invoice, credit_notes, file, .. } =
@@ -92,15 +92,16 @@ impl OutputArgs {
         let invoice = invoice.unwrap_or_default();
         if invoice.number.is_empty() && !invoice.is_final {
             let message = "this node cannot preview a final invoice: upgrade the cluster".to_owned();
-            return Err(Failure { exit_code: Exit::Rejected, message });
+            return Err(CommandFailure { exit_code: CommandExitCode::Rejected, message });
         }
         self.write(format, &invoice, &credit_notes, &file)
     }
 
     /// Renders and writes an invoice that was computed locally.
-    pub fn render(&self, invoice: &v1::Invoice, credit_notes: &[v1::Invoice]) -> Outcome {
+    pub fn render_and_write(&self, invoice: &v1::Invoice, credit_notes: &[v1::Invoice]) -> CommandOutcome {
         let format = self.format(stdout().is_terminal())?;
-        let file = meridian_invoice::render(invoice, format).map(|file| file.bytes).unwrap_or_default();
+        let file =
+            meridian_invoice::render_invoice_file(invoice, format).map(|file| file.bytes).unwrap_or_default();
         self.write(format, invoice, credit_notes, &file)
     }
 
@@ -110,19 +111,19 @@ impl OutputArgs {
         invoice: &v1::Invoice,
         credit_notes: &[v1::Invoice],
         file: &[u8],
-    ) -> Outcome {
+    ) -> CommandOutcome {
         match self.output_path() {
             Some(out) => {
                 let to_write_failure =
-                    |error| Failure::bad_input(format!("cannot write {}: {error}", out.display()));
+                    |error| CommandFailure::bad_input(format!("cannot write {}: {error}", out.display()));
                 std::fs::write(out, file).map_err(to_write_failure)?;
-                eprintln!("{}: {}", out.display(), page::title(invoice));
+                eprintln!("{}: {}", out.display(), page::invoice_title(invoice));
             }
-            None if format != Format::Unspecified => output::file(file)?,
-            None if self.json => output::print_json(&page::detail_json(invoice, credit_notes))?,
-            None => output::print_text(page::render_details(invoice, credit_notes).print_text())?,
+            None if format != Format::Unspecified => output::write_bytes_to_stdout(file)?,
+            None if self.json => output::print_json(&page::invoice_details_json(invoice, credit_notes))?,
+            None => output::print_text(page::render_invoice_details(invoice, credit_notes).as_str())?,
         }
-        Ok(Exit::Ok)
+        Ok(CommandExitCode::Ok)
     }
 }
 
@@ -131,7 +132,7 @@ mod tests {
     use super::*;
 
     fn format(format: Option<FileFormat>, out: Option<&str>, is_terminal: bool) -> Option<Format> {
-        OutputArgs { format, out: out.map(PathBuf::from), json: false }.format(is_terminal).ok()
+        InvoiceOutputArgs { format, out: out.map(PathBuf::from), json: false }.format(is_terminal).ok()
     }
 
     #[test]

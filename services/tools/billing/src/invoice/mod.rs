@@ -9,14 +9,15 @@ use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use meridian_rating::Month;
 use meridian_sdk::v1;
-use meridian_terminal::exit::{Exit, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandOutcome};
 use meridian_terminal::{human, output};
 use serde_json::{Value, json};
 
-use self::export::OutputArgs;
+use self::export::InvoiceOutputArgs;
 use self::selector::InvoiceSelector;
 use super::common::{
-    ConfirmArgs, ConnectionArgs, ResourceName, add_name_suggestions, check_organisation_exists, to_failure,
+    ConfirmArgs, ConnectionArgs, ResourceName, add_name_suggestions, check_organisation_exists_if_list_empty,
+    to_failure,
 };
 use super::text;
 
@@ -24,31 +25,31 @@ use super::text;
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Show an organisation's draft invoice for a month, or the sealed invoice if there is one.
-    Preview(Preview),
+    Preview(PreviewInvoiceArgs),
     /// Seal (finalise) the invoices of a month.
     ///
     /// A sealed invoice has a number and never changes. Safe to repeat. Exits with code 1 if an organisation could not
     /// be invoiced.
     #[command(visible_aliases = ["finalise", "finalize"])]
-    Seal(Seal),
+    Seal(SealInvoicesArgs),
     /// List the sealed invoices and credit notes you can access, newest first.
-    List(List),
+    List(ListInvoicesArgs),
     /// Show an invoice or a credit note, or export it as HTML, PDF or CSV.
-    Show(Show),
+    Show(ShowInvoiceArgs),
     /// Issue a credit note for all or part of a sealed invoice. Repeating the command returns the same credit note.
-    Credit(Credit),
+    Credit(CreditNoteArgs),
     /// Verify a sealed invoice by recomputing it locally from the stream system/usage. Exits with code 1 if the result
     /// differs.
     #[command(visible_alias = "verify")]
-    Replay(audit::Replay),
+    Replay(audit::ReplayInvoiceArgs),
     /// Show the pricing steps and usage frames (usage records) behind an invoice line. Exits with code 1 if the sum of
     /// the frames differs from the line.
-    Explain(audit::Explain),
+    Explain(audit::ExplainInvoiceLineArgs),
 }
 
 /// Arguments for `invoice preview`.
 #[derive(Debug, Args)]
-pub struct Preview {
+pub struct PreviewInvoiceArgs {
     /// Name of the organisation.
     organisation: String,
     /// Month in UTC: YYYY-MM, `this` or `last`. Default: the current month.
@@ -59,14 +60,14 @@ pub struct Preview {
     #[arg(long = "final")]
     is_final: bool,
     #[command(flatten)]
-    output_args: OutputArgs,
+    output_args: InvoiceOutputArgs,
     #[command(flatten)]
     connection: ConnectionArgs,
 }
 
 /// Arguments for `invoice seal`.
 #[derive(Debug, Args)]
-pub struct Seal {
+pub struct SealInvoicesArgs {
     /// Organisation to invoice. Default: all organisations that have a rate card.
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     organisation: Option<String>,
@@ -92,7 +93,7 @@ pub struct Seal {
 
 /// Arguments for `invoice list`.
 #[derive(Debug, Args)]
-pub struct List {
+pub struct ListInvoicesArgs {
     /// List only the invoices of this organisation.
     organisation: Option<String>,
     /// List only the invoices for this month: YYYY-MM, `this` or `last`.
@@ -107,18 +108,18 @@ pub struct List {
 
 /// Arguments for `invoice show`.
 #[derive(Debug, Args)]
-pub struct Show {
+pub struct ShowInvoiceArgs {
     #[command(flatten)]
     invoice_selector: InvoiceSelector,
     #[command(flatten)]
-    output_args: OutputArgs,
+    output_args: InvoiceOutputArgs,
     #[command(flatten)]
     connection: ConnectionArgs,
 }
 
 /// Arguments for `invoice credit`.
 #[derive(Debug, Args)]
-pub struct Credit {
+pub struct CreditNoteArgs {
     #[command(flatten)]
     invoice_selector: InvoiceSelector,
     /// Reason for the credit, printed on the credit note.
@@ -139,10 +140,11 @@ pub struct Credit {
     connection: ConnectionArgs,
 }
 
-pub async fn run(command: Command) -> Outcome {
+pub async fn run(command: Command) -> CommandOutcome {
     match command {
-        Command::Preview(Preview { organisation, month, is_final, output_args, connection }) => {
-            let (admin, invoice_ref) = (connection.admin()?, selector::ref_for_month(&organisation, month));
+        Command::Preview(PreviewInvoiceArgs { organisation, month, is_final, output_args, connection }) => {
+            let (admin, invoice_ref) =
+                (connection.admin()?, selector::invoice_ref_for_month(&organisation, month));
             let exit_code = if is_final {
                 Box::pin(output_args.preview_final_invoice(&admin, &invoice_ref)).await?
             } else {
@@ -157,20 +159,20 @@ pub async fn run(command: Command) -> Outcome {
                 .for_each(|reason| eprintln!("not included: {}", human::escape_control_chars(reason)));
             Ok(exit_code)
         }
-        Command::Show(Show { invoice_selector, output_args, connection }) => {
+        Command::Show(ShowInvoiceArgs { invoice_selector, output_args, connection }) => {
             output_args.fetch_and_write(&connection.admin()?, &invoice_selector.to_ref()).await
         }
         Command::Seal(args) => seal_invoices(args).await,
         Command::List(args) => list_invoices(args).await,
         Command::Credit(args) => issue_credit_note(args).await,
-        Command::Replay(args) => Box::pin(audit::replay(args)).await,
-        Command::Explain(args) => Box::pin(audit::explain(args)).await,
+        Command::Replay(args) => Box::pin(audit::replay_invoice(args)).await,
+        Command::Explain(args) => Box::pin(audit::explain_invoice_line(args)).await,
     }
 }
 
 async fn seal_invoices(
-    Seal { organisation, month, early, is_final, json, confirmation, connection }: Seal,
-) -> Outcome {
+    SealInvoicesArgs { organisation, month, early, is_final, json, confirmation, connection }: SealInvoicesArgs,
+) -> CommandOutcome {
     let admin = connection.admin()?;
     let invoices_description =
         organisation.as_ref().map_or("the invoices of all organisations".to_owned(), |name| {
@@ -193,12 +195,12 @@ async fn seal_invoices(
     )
     .await?;
     if json {
-        let sealed_json: Value = response.sealed.iter().map(page::summary_json).collect();
+        let sealed_json: Value = response.sealed.iter().map(page::invoice_summary_json).collect();
         output::print_json(
             &json!({ "sealed": sealed_json, "sealed_before": response.sealed_before, "left_out": response.left_out }),
         )?;
     } else if !response.sealed.is_empty() {
-        output::print_text(page::render_list(&response.sealed).print_text())?;
+        output::print_text(page::render_invoice_list(&response.sealed).as_str())?;
     }
     if !response.sealed_before.is_empty() {
         eprintln!("already sealed: {}", response.sealed_before.join(", "));
@@ -209,10 +211,12 @@ async fn seal_invoices(
         .left_out
         .iter()
         .for_each(|reason| eprintln!("meridian: skipped: {}", human::escape_control_chars(reason)));
-    Ok(if response.left_out.is_empty() { Exit::Ok } else { Exit::CheckFailed })
+    Ok(if response.left_out.is_empty() { CommandExitCode::Ok } else { CommandExitCode::CheckFailed })
 }
 
-async fn list_invoices(List { organisation, month, json, connection }: List) -> Outcome {
+async fn list_invoices(
+    ListInvoicesArgs { organisation, month, json, connection }: ListInvoicesArgs,
+) -> CommandOutcome {
     let (admin, organisation) = (connection.admin()?, organisation.unwrap_or_default());
     let request = v1::ListInvoicesRequest {
         organisation: organisation.clone(),
@@ -221,18 +225,20 @@ async fn list_invoices(List { organisation, month, json, connection }: List) -> 
     };
     let invoices = admin.list_invoices(request).await.map_err(to_failure)?;
     if month.is_none() {
-        check_organisation_exists(&admin, &organisation, &invoices).await?;
+        check_organisation_exists_if_list_empty(&admin, &organisation, &invoices).await?;
     }
     match json {
-        true => invoices.iter().try_for_each(|invoice| output::print_json(&page::summary_json(invoice)))?,
-        false => output::print_text(page::render_list(&invoices).print_text())?,
+        true => invoices
+            .iter()
+            .try_for_each(|invoice| output::print_json(&page::invoice_summary_json(invoice)))?,
+        false => output::print_text(page::render_invoice_list(&invoices).as_str())?,
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 async fn issue_credit_note(
-    Credit { invoice_selector, reason, line, amount, json, confirmation, connection }: Credit,
-) -> Outcome {
+    CreditNoteArgs { invoice_selector, reason, line, amount, json, confirmation, connection }: CreditNoteArgs,
+) -> CommandOutcome {
     let admin = connection.admin()?;
     let invoice = selector::fetch_sealed_invoice(&admin, &invoice_selector.to_ref()).await?;
     let amount_text = amount
@@ -241,7 +247,7 @@ async fn issue_credit_note(
     let line_text = line.map(|line| format!("line {line} of ")).unwrap_or_default();
     confirmation.confirm(&format!(
         "credit {amount_text} of {line_text}{}? A credit note cannot be undone.",
-        page::title(&invoice)
+        page::invoice_title(&invoice)
     ))?;
     let credits_remaining_amount = amount.is_none();
     let (amount, line) = (amount.unwrap_or_default(), line.unwrap_or(0));
@@ -249,7 +255,7 @@ async fn issue_credit_note(
     let response = admin.create_credit_note(request).await.map_err(to_failure)?;
     let credit_note = response.credit_note.unwrap_or_default();
     if !response.created {
-        eprintln!("{} already exists", page::title(&credit_note));
+        eprintln!("{} already exists", page::invoice_title(&credit_note));
     } else if line != 0 && credits_remaining_amount {
         eprintln!(
             "credited the part of invoice line {line} that had not been credited yet, up to the \
@@ -257,9 +263,9 @@ async fn issue_credit_note(
         );
     }
     if json {
-        output::print_json(&page::summary_json(&credit_note))
+        output::print_json(&page::invoice_summary_json(&credit_note))
     } else {
-        output::print_text(page::render_list(&[credit_note]).print_text())
+        output::print_text(page::render_invoice_list(&[credit_note]).as_str())
     }?;
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }

@@ -1,7 +1,7 @@
 //! Formats invoices as terminal text and as JSON. Performs no I/O.
 
 use meridian_sdk::v1::{self, invoice};
-use meridian_terminal::output::Page;
+use meridian_terminal::output::TextPage;
 use meridian_terminal::table::Column::{Number, Text};
 use meridian_terminal::{human, table, timestamp};
 use serde_json::{Value, json};
@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::text;
 
 /// Returns a title with the invoice's number (or "draft"), organisation and month.
-pub fn title(invoice: &v1::Invoice) -> String {
+pub fn invoice_title(invoice: &v1::Invoice) -> String {
     let v1::Invoice { number, organisation, month, .. } = invoice;
     let document_name = match invoice.kind() {
         _ if number.is_empty() && invoice.is_final => "draft final invoice".to_owned(),
@@ -25,9 +25,9 @@ pub fn title(invoice: &v1::Invoice) -> String {
 }
 
 /// Formats a full invoice with its credit notes.
-pub fn render_details(invoice: &v1::Invoice, credit_notes: &[v1::Invoice]) -> Page {
-    let mut page = Page::default();
-    page.print_line(title(invoice));
+pub fn render_invoice_details(invoice: &v1::Invoice, credit_notes: &[v1::Invoice]) -> TextPage {
+    let mut page = TextPage::default();
+    page.append_line(invoice_title(invoice));
     let early_suffix = if invoice.early { ", before the end of the month" } else { "" };
     let sealed_at_text = (invoice.sealed_at_ms > 0)
         .then(|| format!("{}{early_suffix}", timestamp::format_utc(invoice.sealed_at_ms)));
@@ -43,14 +43,14 @@ pub fn render_details(invoice: &v1::Invoice, credit_notes: &[v1::Invoice]) -> Pa
         ("digest:", &invoice.digest),
     ] {
         if !value.is_empty() {
-            page.print_line(format_args!("{name:<10} {}", human::escape_control_chars(value)));
+            page.append_line(format_args!("{name:<10} {}", human::escape_control_chars(value)));
         }
     }
-    page.print_line("");
+    page.append_line("");
     add_lines_table(&mut page, &invoice.lines, &invoice.currency);
-    page.print_line(human::escape_control_chars(&format!("total: {} {}", invoice.total, invoice.currency)));
+    page.append_line(human::escape_control_chars(&format!("total: {} {}", invoice.total, invoice.currency)));
     if !invoice.tenants.is_empty() {
-        page.print_line("");
+        page.append_line("");
         let rows = invoice
             .tenants
             .iter()
@@ -58,7 +58,7 @@ pub fn render_details(invoice: &v1::Invoice, credit_notes: &[v1::Invoice]) -> Pa
         table::append_table(&mut page, &[Text("tenant"), Number(&invoice.currency), Text("labels")], rows);
     }
     if !credit_notes.is_empty() {
-        page.print_line("");
+        page.append_line("");
         let rows = credit_notes
             .iter()
             .map(|note| vec![note.number.clone(), note.total.clone(), note.reason.clone()]);
@@ -71,7 +71,7 @@ pub fn render_details(invoice: &v1::Invoice, credit_notes: &[v1::Invoice]) -> Pa
     page
 }
 
-pub fn add_lines_table(page: &mut Page, lines: &[v1::InvoiceLine], currency: &str) {
+pub fn add_lines_table(page: &mut TextPage, lines: &[v1::InvoiceLine], currency: &str) {
     let rows = lines.iter().cloned().map(|line| {
         vec![
             line.number.to_string(),
@@ -96,7 +96,7 @@ pub fn add_lines_table(page: &mut Page, lines: &[v1::InvoiceLine], currency: &st
 }
 
 /// Formats a table with one row per invoice.
-pub fn render_list(invoices: &[v1::Invoice]) -> Page {
+pub fn render_invoice_list(invoices: &[v1::Invoice]) -> TextPage {
     let rows = invoices.iter().cloned().map(|row| {
         let sealed_at_text = timestamp::format_utc(row.sealed_at_ms);
         vec![row.number, row.organisation, row.month, row.total, row.currency, sealed_at_text, row.corrects]
@@ -114,14 +114,14 @@ pub fn render_list(invoices: &[v1::Invoice]) -> Page {
 }
 
 /// Converts a protobuf enum name such as `KIND_CREDIT_NOTE` to `credit_note`.
-fn kind_name(name: &str) -> String {
+fn kind_enum_name_to_snake_case(name: &str) -> String {
     name.trim_start_matches("KIND_").to_lowercase()
 }
 
 /// Returns the invoice fields that appear in a list, as JSON.
-pub fn summary_json(invoice: &v1::Invoice) -> Value {
+pub fn invoice_summary_json(invoice: &v1::Invoice) -> Value {
     json!({
-        "number": invoice.number, "kind": kind_name(invoice.kind().as_str_name()), "organisation": invoice.organisation,
+        "number": invoice.number, "kind": kind_enum_name_to_snake_case(invoice.kind().as_str_name()), "organisation": invoice.organisation,
         "display_name": invoice.display_name, "issuer": invoice.issuer, "month": invoice.month, "currency": invoice.currency, "total": invoice.total,
         "rate_card": invoice.rate_card, "rate_card_version": invoice.rate_card_version, "sealed_at_ms": invoice.sealed_at_ms,
         "early": invoice.early, "final": invoice.is_final, "corrects": invoice.corrects, "reason": invoice.reason, "digest": invoice.digest,
@@ -129,15 +129,15 @@ pub fn summary_json(invoice: &v1::Invoice) -> Value {
 }
 
 /// Returns a full invoice with its credit notes as JSON.
-pub fn detail_json(invoice: &v1::Invoice, credit_notes: &[v1::Invoice]) -> Value {
+pub fn invoice_details_json(invoice: &v1::Invoice, credit_notes: &[v1::Invoice]) -> Value {
     let tenant_to_json = |row: &v1::InvoiceTenant| json!({ "id": row.id, "name": row.name, "labels": row.labels, "amount": row.amount });
     let lane_to_json =
         |lane: &v1::UsageCutLane| json!({ "origin": lane.origin.map(origin_json), "end": lane.end });
-    let mut invoice_json = summary_json(invoice);
+    let mut invoice_json = invoice_summary_json(invoice);
     invoice_json["lines"] = invoice.lines.iter().map(invoice_line_to_json).collect();
     invoice_json["tenants"] = invoice.tenants.iter().map(tenant_to_json).collect();
     invoice_json["cut"] = invoice.cut.iter().flat_map(|cut| &cut.lanes).map(lane_to_json).collect();
-    invoice_json["credit_notes"] = credit_notes.iter().map(summary_json).collect();
+    invoice_json["credit_notes"] = credit_notes.iter().map(invoice_summary_json).collect();
     invoice_json
 }
 
@@ -151,7 +151,7 @@ pub fn invoice_line_to_json(line: &v1::InvoiceLine) -> Value {
         |share| json!({ "tenant_id": share.tenant_id, "counted": share.counted, "amount": share.amount }),
     );
     json!({
-        "number": line.number, "kind": kind_name(line.kind().as_str_name()), "description": line.description, "meter": line.meter,
+        "number": line.number, "kind": kind_enum_name_to_snake_case(line.kind().as_str_name()), "description": line.description, "meter": line.meter,
         "region": line.region, "first_day": line.first_day, "last_day": line.last_day, "quantity": line.quantity, "unit": line.unit,
         "counted": line.counted, "amount": line.amount,"name": line.name,  "steps": line.steps, "shares": shares.collect::<Value>(),
     })
@@ -164,9 +164,17 @@ mod tests {
     #[test]
     fn title_marks_final_invoice() {
         let invoice = v1::Invoice { number: "INV-000001".into(), is_final: true, ..sample_draft_invoice() };
-        assert!(title(&invoice).starts_with("final invoice INV-000001 "), "{}", title(&invoice));
+        assert!(
+            invoice_title(&invoice).starts_with("final invoice INV-000001 "),
+            "{}",
+            invoice_title(&invoice)
+        );
         let preview = v1::Invoice { is_final: true, ..sample_draft_invoice() };
-        assert!(title(&preview).starts_with("draft final invoice for "), "{}", title(&preview));
+        assert!(
+            invoice_title(&preview).starts_with("draft final invoice for "),
+            "{}",
+            invoice_title(&preview)
+        );
     }
 
     fn sample_draft_invoice() -> v1::Invoice {
@@ -205,7 +213,7 @@ LINE  ITEM     FROM        THROUGH     QUANTITY  UNIT   EUR
    1  Ingress  2024-03-01  2024-03-31       1.5  GiB   0.15
 total: 0.15 EUR
 ";
-        assert_eq!(render_details(&sample_draft_invoice(), &[]).print_text(), expected);
+        assert_eq!(render_invoice_details(&sample_draft_invoice(), &[]).as_str(), expected);
     }
 
     #[test]
@@ -224,15 +232,15 @@ total: 0.15 EUR
             reason: "a\nb".into(),
             ..sample_draft_invoice()
         }];
-        let page = render_details(&sealed_invoice, &credit_notes);
+        let page = render_invoice_details(&sealed_invoice, &credit_notes);
         for part in [
             "invoice INV-000001 of acme",
             "12:00:00Z, before the end of the month",
             r"CN-000001    -0.05  a\nb",
         ] {
-            assert!(page.print_text().contains(part), "{part}: {}", page.print_text());
+            assert!(page.as_str().contains(part), "{part}: {}", page.as_str());
         }
-        let json = detail_json(&sealed_invoice, &credit_notes);
+        let json = invoice_details_json(&sealed_invoice, &credit_notes);
         assert_eq!(
             [&json["kind"], &json["lines"][0]["kind"], &json["credit_notes"][0]["kind"]],
             ["invoice", "usage", "credit_note"]

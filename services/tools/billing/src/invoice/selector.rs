@@ -3,7 +3,7 @@
 use meridian_rating::Month;
 use meridian_sdk::v1::get_invoice_request::Format;
 use meridian_sdk::{Admin, v1};
-use meridian_terminal::exit::Failure;
+use meridian_terminal::exit::CommandFailure;
 
 use crate::common::{ResourceName, add_name_suggestions};
 use crate::text;
@@ -26,13 +26,13 @@ impl InvoiceSelector {
     pub fn to_ref(&self) -> v1::InvoiceRef {
         match parse_invoice_number(&self.invoice).filter(|_| self.month.is_none()) {
             Some(number) => v1::InvoiceRef { number, ..Default::default() },
-            None => ref_for_month(&self.invoice, self.month),
+            None => invoice_ref_for_month(&self.invoice, self.month),
         }
     }
 }
 
 /// Returns a reference to an organisation's invoice for a month.
-pub fn ref_for_month(organisation: &str, month: Option<Month>) -> v1::InvoiceRef {
+pub fn invoice_ref_for_month(organisation: &str, month: Option<Month>) -> v1::InvoiceRef {
     v1::InvoiceRef {
         number: String::new(),
         organisation: organisation.to_owned(),
@@ -53,7 +53,7 @@ pub async fn fetch_invoice(
     admin: &Admin,
     invoice_ref: &v1::InvoiceRef,
     format: Format,
-) -> Result<v1::GetInvoiceResponse, Failure> {
+) -> Result<v1::GetInvoiceResponse, CommandFailure> {
     add_name_suggestions(
         admin,
         [ResourceName::Organisation(&invoice_ref.organisation)],
@@ -66,11 +66,11 @@ pub async fn fetch_invoice(
 pub async fn fetch_sealed_invoice(
     admin: &Admin,
     invoice_ref: &v1::InvoiceRef,
-) -> Result<v1::Invoice, Failure> {
+) -> Result<v1::Invoice, CommandFailure> {
     let invoice = fetch_invoice(admin, invoice_ref, Format::Unspecified).await?.invoice.unwrap_or_default();
     if invoice.number.is_empty() {
         let v1::Invoice { organisation, month, .. } = invoice;
-        return Err(Failure::bad_input(format!(
+        return Err(CommandFailure::bad_input(format!(
             "the invoice of {organisation} for {month} is a draft; run `meridian invoice list` to see \
              the sealed invoices"
         )));

@@ -6,19 +6,19 @@ use meridian_node::config::{NodeConfig, PeerTlsMode};
 use meridian_sdk::v1::CertificateEnd;
 use meridian_terminal::{human, timestamp};
 
-use super::super::facts::{ClusterFacts, NodeFacts};
+use super::super::facts::{ClusterDiagnostics, NodeDiagnostics};
 use super::super::finding::{Check, Finding, Verdict};
 
 /// Remaining certificate lifetime below which the check warns. Matches the Prometheus alert for certificate expiry.
 const CERT_EXPIRY_WARNING_THRESHOLD: Duration = Duration::from_secs(7 * 24 * 3600);
 const CERT_EXPIRY_PROBLEM_THRESHOLD: Duration = Duration::from_secs(24 * 3600);
 
-pub fn check_certificates(facts: &ClusterFacts) -> Vec<Finding> {
-    let check_node = |node: &NodeFacts| {
-        let runtime_status = node.runtime_condition()?;
+pub fn check_certificates(facts: &ClusterDiagnostics) -> Vec<Finding> {
+    let check_node = |node: &NodeDiagnostics| {
+        let runtime_status = node.process_and_machine_state()?;
         // Use the node's own clock, since the node validates certificates against it.
         let node_now_ms = runtime_status.answered_at_ms;
-        // Skip certificates that are rejected and have expired, because `check_expiry` reports them.
+        // Skip certificates that are rejected and have expired, because `check_certificate_expiry` reports them.
         let is_rejected_but_unexpired = |certificate: &&CertificateEnd| {
             !certificate.refusal.is_empty() && certificate.expires_at_ms > node_now_ms
         };
@@ -35,12 +35,16 @@ pub fn check_certificates(facts: &ClusterFacts) -> Vec<Finding> {
         }
         let first_to_expire =
             runtime_status.certificates.iter().min_by_key(|certificate| certificate.expires_at_ms)?;
-        Some(check_expiry(node, first_to_expire, node_now_ms))
+        Some(check_certificate_expiry(node, first_to_expire, node_now_ms))
     };
     facts.nodes.iter().filter_map(check_node).collect()
 }
 
-fn check_expiry(node: &NodeFacts, certificate: &CertificateEnd, node_now_ms: u64) -> Finding {
+fn check_certificate_expiry(
+    node: &NodeDiagnostics,
+    certificate: &CertificateEnd,
+    node_now_ms: u64,
+) -> Finding {
     let time_to_expiry = Duration::from_millis(certificate.expires_at_ms.saturating_sub(node_now_ms));
     let verdict = match time_to_expiry {
         time_to_expiry if time_to_expiry < CERT_EXPIRY_PROBLEM_THRESHOLD => Verdict::Problem,
@@ -70,8 +74,8 @@ fn check_expiry(node: &NodeFacts, certificate: &CertificateEnd, node_now_ms: u64
         )
 }
 
-pub fn check_listeners(facts: &ClusterFacts) -> Vec<Finding> {
-    let check_node = |node: &NodeFacts| {
+pub fn check_listeners(facts: &ClusterDiagnostics) -> Vec<Finding> {
+    let check_node = |node: &NodeDiagnostics| {
         let details = match node.settings() {
             Some(settings) => find_insecure_settings(settings),
             None if node.report().is_some() => {

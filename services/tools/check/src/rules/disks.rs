@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use meridian_terminal::human;
 
-use super::super::facts::{ClusterFacts, NodeFacts};
+use super::super::facts::{ClusterDiagnostics, NodeDiagnostics};
 use super::super::finding::{Check, Finding, Verdict, verdict_from_thresholds};
 
 /// The p99 fsync latency at which the check warns. It is low because every publish waits for an fsync.
@@ -14,15 +14,15 @@ const FSYNC_PROBLEM_LATENCY: Duration = Duration::from_millis(100);
 const DISK_USED_WARNING_PERCENT: u64 = 80;
 const DISK_USED_PROBLEM_PERCENT: u64 = 95;
 /// The check warns if a disk is estimated to be full within this time.
-const DISK_FULL_WARNING_HORIZON: Duration = Duration::from_secs(3 * 24 * 3600);
-const TIME_TO_FULL_PROBLEM: Duration = Duration::from_secs(4 * 3600);
+const TIME_TO_FULL_DISK_WARNING_THRESHOLD: Duration = Duration::from_secs(3 * 24 * 3600);
+const TIME_TO_FULL_DISK_PROBLEM_THRESHOLD: Duration = Duration::from_secs(4 * 3600);
 
-pub fn check_sync_latency(facts: &ClusterFacts) -> Vec<Finding> {
-    facts.nodes.iter().filter_map(check_node_sync_latency).collect()
+pub fn check_fsync_latency(facts: &ClusterDiagnostics) -> Vec<Finding> {
+    facts.nodes.iter().filter_map(check_node_fsync_latency).collect()
 }
 
-fn check_node_sync_latency(node: &NodeFacts) -> Option<Finding> {
-    let condition = node.runtime_condition()?;
+fn check_node_fsync_latency(node: &NodeDiagnostics) -> Option<Finding> {
+    let condition = node.process_and_machine_state()?;
     let new_finding = |verdict, message| {
         let finding = Finding::new(Check::DiskSync, verdict, message)
             .at_node(&node.topology_entry.region, node.topology_entry.id);
@@ -43,21 +43,21 @@ fn check_node_sync_latency(node: &NodeFacts) -> Option<Finding> {
     Some(finding.with_measurement(p99.as_secs_f64(), FSYNC_WARNING_LATENCY.as_secs_f64(), "seconds"))
 }
 
-pub fn check_disk_space(facts: &ClusterFacts) -> Vec<Finding> {
-    facts.nodes.iter().filter_map(check_node_space).collect()
+pub fn check_disk_space(facts: &ClusterDiagnostics) -> Vec<Finding> {
+    facts.nodes.iter().filter_map(check_node_disk_space).collect()
 }
 
-fn check_node_space(node: &NodeFacts) -> Option<Finding> {
+fn check_node_disk_space(node: &NodeDiagnostics) -> Option<Finding> {
     let disk_usage = node.report()?.response.usage.as_ref().filter(|disk_usage| disk_usage.disk_bytes > 0)?;
     let used_percent = 100 - disk_usage.disk_free_bytes.saturating_mul(100) / disk_usage.disk_bytes;
     let time_to_full = disk_usage.full_in_ms.map(Duration::from_millis);
     let forecast_verdict = match time_to_full {
-        Some(remaining) if remaining < TIME_TO_FULL_PROBLEM => Verdict::Problem,
-        Some(remaining) if remaining < DISK_FULL_WARNING_HORIZON => Verdict::Warning,
+        Some(remaining) if remaining < TIME_TO_FULL_DISK_PROBLEM_THRESHOLD => Verdict::Problem,
+        Some(remaining) if remaining < TIME_TO_FULL_DISK_WARNING_THRESHOLD => Verdict::Warning,
         _ => Verdict::Ok,
     };
     let mut message =
-        format!("disk is {used_percent}% full (capacity {})", human::bytes(disk_usage.disk_bytes));
+        format!("disk is {used_percent}% full (capacity {})", human::format_bytes(disk_usage.disk_bytes));
     if let Some(remaining) = time_to_full {
         message +=
             &format!("; at the current rate it will be full in {}", human::format_approx_duration(remaining));
@@ -79,14 +79,17 @@ fn check_node_space(node: &NodeFacts) -> Option<Finding> {
     ))
 }
 
-pub fn check_data_integrity(facts: &ClusterFacts) -> Vec<Finding> {
-    let check_node = |node: &NodeFacts| {
-        let damaged_frame_count = node.runtime_condition()?.quarantined_frames;
+pub fn check_data_integrity(facts: &ClusterDiagnostics) -> Vec<Finding> {
+    let check_node = |node: &NodeDiagnostics| {
+        let damaged_frame_count = node.process_and_machine_state()?.quarantined_frames;
         let (verdict, message) = match damaged_frame_count {
             0 => (Verdict::Ok, "no known damage to stored data".to_owned()),
             _ => (
                 Verdict::Problem,
-                format!("{} damaged and not yet repaired", human::pluralise(damaged_frame_count, "frame")),
+                format!(
+                    "{} damaged and not yet repaired",
+                    human::format_count_with_noun(damaged_frame_count, "frame")
+                ),
             ),
         };
         let finding = Finding::new(Check::Data, verdict, message)

@@ -7,7 +7,7 @@ use meridian_sdk::v1::link::Control;
 use meridian_sdk::v1::world_link::State;
 use meridian_terminal::human;
 
-use super::super::facts::ClusterFacts;
+use super::super::facts::ClusterDiagnostics;
 use super::super::finding::{Check, Finding, Verdict};
 
 /// A mirror that lags by this much and is not catching up is a problem.
@@ -15,15 +15,15 @@ const MAX_MIRROR_LAG: Duration = Duration::from_secs(60);
 /// Fraction of a link's capacity at which the check warns.
 const MAX_LINK_UTILISATION: f64 = 0.7;
 
-pub fn check(facts: &ClusterFacts) -> Vec<Finding> {
+pub fn check_links(facts: &ClusterDiagnostics) -> Vec<Finding> {
     let links = facts.overview.links.iter();
     // Links of an unreachable region are covered by that region's own finding.
-    let reachable_links =
-        links.filter(|link| facts.is_reachable(&link.origin) && facts.is_reachable(&link.region));
+    let reachable_links = links
+        .filter(|link| facts.is_region_reachable(&link.origin) && facts.is_region_reachable(&link.region));
     reachable_links.filter_map(|link| check_link(facts, link)).collect()
 }
 
-fn check_link(facts: &ClusterFacts, link: &WorldLink) -> Option<Finding> {
+fn check_link(facts: &ClusterDiagnostics, link: &WorldLink) -> Option<Finding> {
     let status = link.link.as_ref()?;
     let origin = &link.origin;
     let lag = Duration::from_millis(status.backlog.unwrap_or_default().oldest_ms);
@@ -95,11 +95,11 @@ fn check_link(facts: &ClusterFacts, link: &WorldLink) -> Option<Finding> {
 struct LinkUtilisation {
     peak_bytes_per_sec: f64,
     capacity_bytes_per_sec: f64,
-    round_trip: Duration,
+    round_trip_time: Duration,
 }
 
 impl LinkUtilisation {
-    fn estimate(facts: &ClusterFacts, link: &WorldLink) -> Option<Self> {
+    fn estimate(facts: &ClusterDiagnostics, link: &WorldLink) -> Option<Self> {
         let origin = facts.overview.regions.iter().find(|region| region.name == link.origin)?;
         let publish_rate_samples =
             origin.history.iter().map(|sample| &sample.published).chain([&origin.published]);
@@ -115,21 +115,21 @@ impl LinkUtilisation {
         (in_flight_bytes > 0.0).then_some(Self {
             peak_bytes_per_sec,
             capacity_bytes_per_sec,
-            round_trip: round_trip_time,
+            round_trip_time,
         })
     }
 
     fn check_capacity(&self, link: &WorldLink) -> Finding {
-        let Self { peak_bytes_per_sec, capacity_bytes_per_sec, round_trip } = *self;
+        let Self { peak_bytes_per_sec, capacity_bytes_per_sec, round_trip_time } = *self;
         let origin = &link.origin;
         let (peak_text, round_trip_text) =
-            (human::bytes(peak_bytes_per_sec as u64), human::format_duration(round_trip));
+            (human::format_bytes(peak_bytes_per_sec as u64), human::format_duration(round_trip_time));
         let keeping_up_message = format!(
             "the mirror of {origin} is keeping up (round trip {round_trip_text}, peak publish rate {peak_text}/s in the \
              last hour)"
         );
         let (verdict, message) = if peak_bytes_per_sec >= capacity_bytes_per_sec * MAX_LINK_UTILISATION {
-            let capacity_text = human::bytes(capacity_bytes_per_sec as u64);
+            let capacity_text = human::format_bytes(capacity_bytes_per_sec as u64);
             (
                 Verdict::Warning,
                 format!(

@@ -16,17 +16,18 @@ mod tests;
 
 use meridian_connect::names::is_loopback_endpoint;
 
-use super::facts::ClusterFacts;
+use super::facts::ClusterDiagnostics;
 use super::finding::{Check, Finding, Verdict};
 
 /// Runs all checks in order, and omits the findings of those in `skip`.
-pub fn evaluate(facts: &ClusterFacts, skip: &[Check]) -> Vec<Finding> {
-    let health_checks = [nodes::check, shards::check, links::check, disks::check_data_integrity];
+pub fn evaluate_checks(facts: &ClusterDiagnostics, skip: &[Check]) -> Vec<Finding> {
+    let health_checks =
+        [nodes::check_nodes, shards::check_shards, links::check_links, disks::check_data_integrity];
     let readiness_checks = [
-        quorum::check,
-        disks::check_sync_latency,
+        quorum::check_quorum,
+        disks::check_fsync_latency,
         disks::check_disk_space,
-        clocks::check,
+        clocks::check_clocks,
         processes::check_open_files,
         processes::check_memory,
         access::check_certificates,
@@ -34,7 +35,7 @@ pub fn evaluate(facts: &ClusterFacts, skip: &[Check]) -> Vec<Finding> {
         settings::check_versions,
         settings::check_settings,
     ];
-    let run_checks = |checks: &[fn(&ClusterFacts) -> Vec<Finding>]| {
+    let run_checks = |checks: &[fn(&ClusterDiagnostics) -> Vec<Finding>]| {
         checks.iter().flat_map(|check| check(facts)).collect::<Vec<_>>()
     };
     let mut findings = run_checks(&health_checks);
@@ -50,7 +51,7 @@ pub fn evaluate(facts: &ClusterFacts, skip: &[Check]) -> Vec<Finding> {
 }
 
 /// Returns whether all nodes advertise local-only addresses, as those of `meridian dev` do.
-fn is_dev_cluster(facts: &ClusterFacts) -> bool {
+fn is_dev_cluster(facts: &ClusterDiagnostics) -> bool {
     !facts.nodes.is_empty()
         && facts.nodes.iter().all(|node| is_loopback_endpoint(&node.topology_entry.endpoint))
 }

@@ -1,9 +1,9 @@
 //! Checks that regions and nodes are reachable and in service.
 
-use super::super::facts::{ClusterFacts, NoReportReason, NodeFacts};
+use super::super::facts::{ClusterDiagnostics, NoReportReason, NodeDiagnostics};
 use super::super::finding::{Check, Finding, Verdict};
 
-pub fn check(facts: &ClusterFacts) -> Vec<Finding> {
+pub fn check_nodes(facts: &ClusterDiagnostics) -> Vec<Finding> {
     let unreachable_regions = facts.overview.regions.iter().filter(|region| !region.unreachable.is_empty());
     let region_findings = unreachable_regions.map(|region| {
         Finding::new(Check::Nodes, Verdict::Problem, format!("unreachable: {}", region.unreachable))
@@ -16,7 +16,7 @@ pub fn check(facts: &ClusterFacts) -> Vec<Finding> {
     region_findings.chain(facts.nodes.iter().filter_map(check_node)).collect()
 }
 
-fn check_node(node: &NodeFacts) -> Option<Finding> {
+fn check_node(node: &NodeDiagnostics) -> Option<Finding> {
     use Verdict::{Ok, Problem, Warning};
     let (verdict, message, advice, manual) = match &node.report {
         // An unreachable region has its own finding.

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use meridian_connect::names::host_or_address;
+use meridian_connect::names::host_name_or_ip;
 
-use super::super::facts::{ClusterFacts, NodeFacts};
+use super::super::facts::{ClusterDiagnostics, NodeDiagnostics};
 use super::super::finding::{Check, Finding, Verdict};
 
 const RECOMMENDED_SETTINGS_LINK: &str = "docs/operate/configuration.md#recommended-settings";
 
-pub fn check(facts: &ClusterFacts) -> Vec<Finding> {
+pub fn check_quorum(facts: &ClusterDiagnostics) -> Vec<Finding> {
     let regions = facts.overview.regions.iter().map(|region| region.name.as_str());
     let mut findings: Vec<Finding> = regions
         .flat_map(|region| {
@@ -21,12 +21,12 @@ pub fn check(facts: &ClusterFacts) -> Vec<Finding> {
         })
         .flatten()
         .collect();
-    findings.extend(check_catalog(facts));
+    findings.extend(check_catalog_quorum(facts));
     findings
 }
 
 /// Checks that the region has enough nodes to tolerate a failure.
-fn check_node_count(facts: &ClusterFacts, region: &str) -> Finding {
+fn check_node_count(facts: &ClusterDiagnostics, region: &str) -> Finding {
     let node_count = facts.nodes_in_service(region).count();
     let is_single_region = facts.overview.regions.len() == 1;
     let (verdict, message) = match node_count {
@@ -61,7 +61,7 @@ fn check_node_count(facts: &ClusterFacts, region: &str) -> Finding {
 
 /// Checks the region's replication factor. Skips a region with fewer than three nodes, because `check_node_count`
 /// already reports such a region.
-fn check_replication(facts: &ClusterFacts, region: &str) -> Option<Finding> {
+fn check_replication(facts: &ClusterDiagnostics, region: &str) -> Option<Finding> {
     let nodes = facts.nodes_in_service(region).count();
     let replication_factor = facts.region(region)?.topology.replication as usize;
     let replica_count = replication_factor.min(nodes);
@@ -96,12 +96,12 @@ fn check_replication(facts: &ClusterFacts, region: &str) -> Option<Finding> {
 }
 
 /// Warns if several nodes of a region run on the same host.
-fn check_shared_hosts(facts: &ClusterFacts, region: &str) -> Option<Finding> {
+fn check_shared_hosts(facts: &ClusterDiagnostics, region: &str) -> Option<Finding> {
     let mut nodes_by_host: BTreeMap<&str, Vec<u32>> = BTreeMap::new();
-    for NodeFacts { topology_entry, .. } in
+    for NodeDiagnostics { topology_entry, .. } in
         facts.nodes_in_service(region).filter(|node| !node.topology_entry.endpoint.is_empty())
     {
-        nodes_by_host.entry(host_or_address(&topology_entry.endpoint)).or_default().push(topology_entry.id);
+        nodes_by_host.entry(host_name_or_ip(&topology_entry.endpoint)).or_default().push(topology_entry.id);
     }
     let (host, nodes) = nodes_by_host.into_iter().find(|(_, nodes)| nodes.len() > 1)?;
     let message = format!(
@@ -116,7 +116,7 @@ fn check_shared_hosts(facts: &ClusterFacts, region: &str) -> Option<Finding> {
 }
 
 /// Checks that the catalog keeps its quorum after the loss of any one region.
-fn check_catalog(facts: &ClusterFacts) -> Option<Finding> {
+fn check_catalog_quorum(facts: &ClusterDiagnostics) -> Option<Finding> {
     let voters = &facts.overview.catalog_voters;
     if voters.is_empty() {
         return None;

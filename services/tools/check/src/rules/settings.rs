@@ -4,12 +4,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use meridian_node::config::{RaftSection, Span};
+use meridian_node::config::{ConfigDuration, RaftSection};
 
-use super::super::facts::{ClusterFacts, NodeFacts};
+use super::super::facts::{ClusterDiagnostics, NodeDiagnostics};
 use super::super::finding::{Check, Finding, Verdict};
 
-pub fn check_versions(facts: &ClusterFacts) -> Vec<Finding> {
+pub fn check_versions(facts: &ClusterDiagnostics) -> Vec<Finding> {
     let mut nodes_by_version: BTreeMap<&str, Vec<u32>> = BTreeMap::new();
     for node in &facts.nodes {
         if let Some(usage) = node.report().and_then(|report| report.response.usage.as_ref()) {
@@ -39,12 +39,11 @@ pub fn check_versions(facts: &ClusterFacts) -> Vec<Finding> {
 }
 
 /// Reports outdated nodes that stop the cluster from moving to a higher feature level.
-fn check_feature_level(facts: &ClusterFacts) -> Option<Finding> {
+fn check_feature_level(facts: &ClusterDiagnostics) -> Option<Finding> {
     let node_feature_levels = || {
-        facts
-            .nodes
-            .iter()
-            .filter_map(|node| Some((node.topology_entry.id, node.runtime_condition()?.max_feature_level)))
+        facts.nodes.iter().filter_map(|node| {
+            Some((node.topology_entry.id, node.process_and_machine_state()?.max_feature_level))
+        })
     };
     let highest_feature_level = node_feature_levels().map(|(_, level)| level).max()?;
     let outdated_nodes: Vec<u32> = node_feature_levels()
@@ -69,8 +68,9 @@ fn check_feature_level(facts: &ClusterFacts) -> Option<Finding> {
     Some(finding.with_advice("Upgrade the listed nodes", "docs/operate/upgrading.md#feature-levels"))
 }
 
-pub fn check_settings(facts: &ClusterFacts) -> Vec<Finding> {
-    let regions = facts.overview.regions.iter().filter_map(|region| check_placement(facts, &region.name));
+pub fn check_settings(facts: &ClusterDiagnostics) -> Vec<Finding> {
+    let regions =
+        facts.overview.regions.iter().filter_map(|region| check_placement_settings(facts, &region.name));
     let mut findings: Vec<Finding> =
         regions.chain(facts.nodes.iter().filter_map(check_simulated_wan)).collect();
     findings.extend(facts.nodes.iter().filter_map(|node| check_election_timeout(facts, node)));
@@ -78,7 +78,7 @@ pub fn check_settings(facts: &ClusterFacts) -> Vec<Finding> {
 }
 
 /// Checks that all nodes of a region have the same `[placement]` settings.
-fn check_placement(facts: &ClusterFacts, region: &str) -> Option<Finding> {
+fn check_placement_settings(facts: &ClusterDiagnostics, region: &str) -> Option<Finding> {
     let mut nodes = facts
         .nodes_in_service(region)
         .filter_map(|node| Some((node.topology_entry.id, &node.settings()?.placement)));
@@ -98,7 +98,7 @@ fn check_placement(facts: &ClusterFacts, region: &str) -> Option<Finding> {
     ))
 }
 
-fn check_simulated_wan(node: &NodeFacts) -> Option<Finding> {
+fn check_simulated_wan(node: &NodeDiagnostics) -> Option<Finding> {
     let max_round_trip = node.settings()?.wan.max_round_trip();
     let build_finding = || {
         let message = "the [wan] section adds simulated latency between regions";
@@ -113,12 +113,12 @@ fn check_simulated_wan(node: &NodeFacts) -> Option<Finding> {
 }
 
 /// Checks that the node's election timeout is long enough for the slowest link between regions.
-fn check_election_timeout(facts: &ClusterFacts, node: &NodeFacts) -> Option<Finding> {
+fn check_election_timeout(facts: &ClusterDiagnostics, node: &NodeDiagnostics) -> Option<Finding> {
     let configured_timeout = node.settings()?.raft.election_min;
     let round_trips_us = facts.overview.links.iter().filter_map(|link| link.link.as_ref()?.round_trip_us);
     let max_round_trip = Duration::from_micros(round_trips_us.max()?);
-    let required_timeout: Span = RaftSection::min_election_timeout(max_round_trip);
-    let to_seconds = |span: Span| Duration::from(span).as_secs_f64();
+    let required_timeout: ConfigDuration = RaftSection::min_election_timeout(max_round_trip);
+    let to_seconds = |span: ConfigDuration| Duration::from(span).as_secs_f64();
     let (verdict, message) = if configured_timeout < required_timeout {
         (
             Verdict::Problem,

@@ -3,14 +3,14 @@
 use meridian_sdk::v1::Shard;
 use meridian_terminal::human;
 
-use super::super::facts::{ClusterFacts, RegionFacts};
+use super::super::facts::{ClusterDiagnostics, RegionDiagnostics};
 use super::super::finding::{Check, Finding, Verdict};
 
-pub fn check(facts: &ClusterFacts) -> Vec<Finding> {
-    facts.regions.iter().map(|region| check_region(facts, region)).collect()
+pub fn check_shards(facts: &ClusterDiagnostics) -> Vec<Finding> {
+    facts.regions.iter().map(|region| check_region_shards(facts, region)).collect()
 }
 
-fn check_region(facts: &ClusterFacts, region: &RegionFacts) -> Finding {
+fn check_region_shards(facts: &ClusterDiagnostics, region: &RegionDiagnostics) -> Finding {
     let shards = &region.shards.shards;
     let count_shards =
         |predicate: &dyn Fn(&Shard) -> bool| shards.iter().filter(|shard| predicate(shard)).count() as u64;
@@ -25,7 +25,7 @@ fn check_region(facts: &ClusterFacts, region: &RegionFacts) -> Finding {
     if leaderless_count > 0 {
         let message = format!(
             "{} without a leader; a shard needs a leader to accept events",
-            human::pluralise(leaderless_count, "shard")
+            human::format_count_with_noun(leaderless_count, "shard")
         );
         new_finding(Verdict::Problem, message)
             .with_measurement(leaderless_count as f64, 1.0, "shards")
@@ -34,7 +34,10 @@ fn check_region(facts: &ClusterFacts, region: &RegionFacts) -> Finding {
                 "docs/operate/runbook.md#meridianshardwithoutleader",
             )
     } else if damaged_count > 0 {
-        let message = format!("one node has damaged logs for {}", human::pluralise(damaged_count, "shard"));
+        let message = format!(
+            "one node has damaged logs for {}",
+            human::format_count_with_noun(damaged_count, "shard")
+        );
         new_finding(Verdict::Problem, message)
             .with_measurement(damaged_count as f64, 1.0, "shards")
             .with_advice(
@@ -44,7 +47,7 @@ fn check_region(facts: &ClusterFacts, region: &RegionFacts) -> Finding {
     } else if under_replicated_count > 0 {
         let message = format!(
             "{} with fewer than {expected_replicas} replicas",
-            human::pluralise(under_replicated_count, "shard")
+            human::format_count_with_noun(under_replicated_count, "shard")
         );
         new_finding(Verdict::Warning, message)
             .with_measurement(under_replicated_count as f64, 1.0, "shards")
@@ -55,7 +58,7 @@ fn check_region(facts: &ClusterFacts, region: &RegionFacts) -> Finding {
     } else {
         let message = format!(
             "{}, each with a leader and all replicas",
-            human::pluralise(shards.len() as u64, "shard")
+            human::format_count_with_noun(shards.len() as u64, "shard")
         );
         new_finding(Verdict::Ok, message)
     }

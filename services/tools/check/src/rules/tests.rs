@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use meridian_connect::names::NodeNames;
-use meridian_node::config::{ClientMode, NodeConfig, PeerTlsMode, Span};
+use meridian_node::config::{ClientTlsMode, ConfigDuration, NodeConfig, PeerTlsMode};
 use meridian_sdk::v1::world_link::State;
 use meridian_sdk::v1::{
     Backlog, CertificateEnd, DiskSyncs, GetNodeResponse, GetTopologyResponse, GetWorldResponse, Link,
@@ -11,10 +11,12 @@ use meridian_sdk::v1::{
     WorldLink, WorldRegion,
 };
 
-use super::super::facts::{ClockReading, ClusterFacts, NoReportReason, NodeFacts, NodeReport, RegionFacts};
+use super::super::facts::{
+    ClockReading, ClusterDiagnostics, NoReportReason, NodeDiagnostics, NodeReport, RegionDiagnostics,
+};
 use super::super::finding::Verdict::{Ok as Fine, Problem, Warning};
 use super::super::finding::{Check, Finding, Verdict};
-use super::evaluate;
+use super::evaluate_checks;
 
 const REGIONS: [&str; 3] = ["us", "eu", "ap"];
 const NOW_MS: u64 = 1_800_000_000_000;
@@ -38,7 +40,7 @@ fn secure_settings(id: u32, region: &str) -> NodeConfig {
     NodeConfig::parse(Path::new("node.toml"), &config_toml).unwrap()
 }
 
-fn healthy_node(id: u32, region: &str) -> NodeFacts {
+fn healthy_node(id: u32, region: &str) -> NodeDiagnostics {
     let endpoint = format!("https://{region}-{id}.example:7401");
     let topology_entry = Node { id, region: region.into(), endpoint, live: Some(true), ..Node::default() };
     let disk_usage = NodeUsage {
@@ -73,16 +75,16 @@ fn healthy_node(id: u32, region: &str) -> NodeFacts {
         condition: Some(condition),
         ..GetNodeResponse::default()
     };
-    let clock_reading = Some(ClockReading { ahead_ms: 700, uncertainty_ms: 40 });
-    NodeFacts {
+    let clock_reading = Some(ClockReading { node_clock_offset_ms: 700, uncertainty_ms: 40 });
+    NodeDiagnostics {
         topology_entry,
         report: Ok(NodeReport { response, settings: Some(secure_settings(id, region)), clock_reading }),
     }
 }
 
 /// Returns the facts of three regions with three nodes each, which pass all checks.
-fn healthy_cluster() -> ClusterFacts {
-    let nodes: Vec<NodeFacts> =
+fn healthy_cluster() -> ClusterDiagnostics {
+    let nodes: Vec<NodeDiagnostics> =
         (1..=9).zip(REGIONS.iter().cycle()).map(|(id, region)| healthy_node(id, region)).collect();
     let node_infos: Vec<Node> = nodes.iter().map(|node| node.topology_entry.clone()).collect();
     let publish_rate = Some(Rate { events: 1_000.0, bytes: 1e6 });
@@ -108,13 +110,13 @@ fn healthy_cluster() -> ClusterFacts {
         let members: Vec<u32> =
             node_infos.iter().filter(|row| row.region == **name).map(|row| row.id).collect();
         let shard = Shard { leader: members.first().copied(), members, ..Shard::default() };
-        RegionFacts {
+        RegionDiagnostics {
             name: (*name).into(),
             topology: GetTopologyResponse { replication: 3, ..GetTopologyResponse::default() },
             shards: ListShardsResponse { shards: vec![shard; 48], ..ListShardsResponse::default() },
         }
     };
-    ClusterFacts {
+    ClusterDiagnostics {
         overview: GetWorldResponse {
             regions: REGIONS.iter().map(new_region).collect(),
             links: links.collect(),
@@ -133,38 +135,38 @@ type ActualFinding = (Check, Verdict, String, String);
 /// An expected finding as (check, verdict, node or region, substring of the message).
 type ExpectedFinding = (Check, Verdict, &'static str, &'static str);
 /// A change to a healthy cluster, and all findings that it must produce.
-type TestCase = (fn(&mut ClusterFacts), &'static [ExpectedFinding]);
+type TestCase = (fn(&mut ClusterDiagnostics), &'static [ExpectedFinding]);
 
 /// Returns the warnings and problems for `facts`.
-fn failed_findings(facts: &ClusterFacts) -> Vec<ActualFinding> {
+fn failed_findings(facts: &ClusterDiagnostics) -> Vec<ActualFinding> {
     let format_location = |finding: &Finding| match (finding.node, &finding.region) {
         (Some(node), _) => node.to_string(),
         (None, region) => region.clone().unwrap_or_default(),
     };
-    let failed_findings = evaluate(facts, &[]).into_iter().filter(|finding| finding.verdict != Fine);
+    let failed_findings = evaluate_checks(facts, &[]).into_iter().filter(|finding| finding.verdict != Fine);
     failed_findings
-        .map(|finding| (finding.check, finding.verdict, format_location(&finding), finding.found))
+        .map(|finding| (finding.check, finding.verdict, format_location(&finding), finding.description))
         .collect()
 }
 
-fn report_mut(facts: &mut ClusterFacts, node: usize) -> &mut NodeReport {
+fn report_mut(facts: &mut ClusterDiagnostics, node: usize) -> &mut NodeReport {
     facts.nodes[node].report.as_mut().unwrap_or_else(|reason| panic!("{reason}"))
 }
 
-fn condition_mut(facts: &mut ClusterFacts, node: usize) -> &mut NodeCondition {
+fn condition_mut(facts: &mut ClusterDiagnostics, node: usize) -> &mut NodeCondition {
     report_mut(facts, node).response.condition.as_mut().unwrap()
 }
 
-fn node_usage_mut(facts: &mut ClusterFacts, node: usize) -> &mut NodeUsage {
+fn node_usage_mut(facts: &mut ClusterDiagnostics, node: usize) -> &mut NodeUsage {
     report_mut(facts, node).response.usage.as_mut().unwrap()
 }
 
-fn settings_mut(facts: &mut ClusterFacts, node: usize) -> &mut NodeConfig {
+fn settings_mut(facts: &mut ClusterDiagnostics, node: usize) -> &mut NodeConfig {
     report_mut(facts, node).settings.as_mut().unwrap()
 }
 
 /// Reduces a region to `size` nodes.
-fn shrink_region(facts: &mut ClusterFacts, region: &str, size: usize) {
+fn shrink_region(facts: &mut ClusterDiagnostics, region: &str, size: usize) {
     let mut nodes_to_keep = size;
     facts.nodes.retain(|node| {
         let should_keep_node = node.topology_entry.region != region || nodes_to_keep > 0;
@@ -370,11 +372,13 @@ const CASES: &[TestCase] = &[
     ),
     (
         |facts| {
-            report_mut(facts, 0).clock_reading = Some(ClockReading { ahead_ms: 5_700, uncertainty_ms: 10 });
+            report_mut(facts, 0).clock_reading =
+                Some(ClockReading { node_clock_offset_ms: 5_700, uncertainty_ms: 10 });
             report_mut(facts, 1).clock_reading =
-                Some(ClockReading { ahead_ms: -100_000, uncertainty_ms: 10 });
+                Some(ClockReading { node_clock_offset_ms: -100_000, uncertainty_ms: 10 });
             // Network delay could explain this node's clock offset, so it produces no finding.
-            report_mut(facts, 2).clock_reading = Some(ClockReading { ahead_ms: 2_000, uncertainty_ms: 600 });
+            report_mut(facts, 2).clock_reading =
+                Some(ClockReading { node_clock_offset_ms: 2_000, uncertainty_ms: 600 });
         },
         &[
             (Check::Clocks, Problem, "2", "behind node"),
@@ -412,7 +416,7 @@ const CASES: &[TestCase] = &[
     (
         |facts| {
             settings_mut(facts, 0).auth.required = false;
-            settings_mut(facts, 1).tls.client_mode = Some(ClientMode::Allow);
+            settings_mut(facts, 1).tls.client_mode = Some(ClientTlsMode::Allow);
             settings_mut(facts, 2).tls.peer_mode = Some(PeerTlsMode::Prefer);
             (settings_mut(facts, 3).tls.client_cert, settings_mut(facts, 3).tls.peer_cert) = (None, None);
             settings_mut(facts, 4).listen.admin = ([0, 0, 0, 0], 7601).into();
@@ -451,7 +455,7 @@ const CASES: &[TestCase] = &[
             settings_mut(facts, 0).placement.replication = 5;
             settings_mut(facts, 1).wan =
                 "[wan]\nus-eu = \"80ms\"".parse::<toml::Table>().unwrap()["wan"].clone().try_into().unwrap();
-            settings_mut(facts, 2).raft.election_min = Span::millis(100);
+            settings_mut(facts, 2).raft.election_min = ConfigDuration::from_millis(100);
         },
         &[
             (Check::Settings, Warning, "us", "[placement] differs between nodes us-1 (1), us-4 (4)"),
@@ -486,8 +490,9 @@ const CASES: &[TestCase] = &[
 fn skipping_development_check_runs_readiness_checks() {
     let mut facts = healthy_cluster();
     facts.nodes.iter_mut().for_each(|node| node.topology_entry.endpoint = "http://127.0.0.1:7401".into());
-    let run_checks_except =
-        |skip: &[Check]| evaluate(&facts, skip).iter().map(|finding| finding.check).collect::<Vec<_>>();
+    let run_checks_except = |skip: &[Check]| {
+        evaluate_checks(&facts, skip).iter().map(|finding| finding.check).collect::<Vec<_>>()
+    };
     assert!(!run_checks_except(&[]).contains(&Check::Clocks), "it follows from the first");
     let checks_run = run_checks_except(&[Check::Development]);
     assert!(
@@ -518,9 +523,9 @@ fn manual_links_resolve() {
     for (change, _) in CASES {
         let mut facts = healthy_cluster();
         change(&mut facts);
-        for finding in evaluate(&facts, &[]).into_iter().filter(|finding| finding.verdict != Fine) {
+        for finding in evaluate_checks(&facts, &[]).into_iter().filter(|finding| finding.verdict != Fine) {
             assert!(!finding.advice.is_empty() && !finding.advice.ends_with('.'), "{finding:?}");
-            let manual_link = finding.manual.unwrap();
+            let manual_link = finding.manual_link.unwrap();
             let (file, heading) = manual_link.split_once('#').unwrap_or((manual_link, ""));
             let manual_text = std::fs::read_to_string(repo_root.join(file))
                 .unwrap_or_else(|error| panic!("{file}: {error}"));

@@ -10,7 +10,7 @@ const CONTEXTS_TABLE_KEY: &str = "contexts";
 ///
 /// # Errors
 /// Fails if `text` is not valid TOML.
-pub(super) fn apply_changes(
+pub(super) fn apply_context_changes(
     text: &str,
     old_contexts: &Contexts,
     new_contexts: &Contexts,
@@ -181,7 +181,7 @@ endpoints = ["http://127.0.0.1:7401"]
         let old_contexts = parse(text).unwrap();
         let mut contexts = old_contexts.clone();
         change(&mut contexts);
-        let edited_text = apply_changes(text, &old_contexts, &contexts).unwrap();
+        let edited_text = apply_context_changes(text, &old_contexts, &contexts).unwrap();
         assert_eq!(parse(&edited_text).unwrap(), contexts, "{edited_text}");
         edited_text
     }

@@ -19,7 +19,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use uuid::Uuid;
 
-use super::scram::{self, Scram};
+use super::scram::{self, ScramExchange};
 use crate::ImportError;
 use crate::settings::{BrokerAddress, KafkaSettings, SaslCredentials, SaslMechanism};
 
@@ -89,9 +89,9 @@ impl Connection {
             .with_correlation_id(self.correlation_id)
             .with_client_id(Some(self.client_id.clone()));
         let mut frame = BytesMut::zeroed(4);
-        header.encode(&mut frame, R::header_version(version)).map_err(invalid_response)?;
-        request.encode(&mut frame, version).map_err(invalid_response)?;
-        let frame_len = u32::try_from(frame.len() - 4).map_err(invalid_response)?;
+        header.encode(&mut frame, R::header_version(version)).map_err(invalid_response_error)?;
+        request.encode(&mut frame, version).map_err(invalid_response_error)?;
+        let frame_len = u32::try_from(frame.len() - 4).map_err(invalid_response_error)?;
         (&mut frame[..]).put_u32(frame_len);
         self.stream.write_all(&frame).await?;
         self.stream.flush().await?;
@@ -104,7 +104,7 @@ impl Connection {
             return Err(if is_tls_alert {
                 io::ErrorKind::Unsupported.into()
             } else {
-                invalid_response("invalid response length")
+                invalid_response_error("invalid response length")
             });
         }
         let mut response = vec![0; frame_len as usize];
@@ -112,14 +112,14 @@ impl Connection {
         // Reject an implausible list length before decoding, because the decoder preallocates that many entries and
         // the peer may not be Kafka.
         if is_first_response && response.get(6..8) != Some(&[0, 0]) {
-            return Err(invalid_response("invalid ApiVersions response"));
+            return Err(invalid_response_error("invalid ApiVersions response"));
         }
         let mut response = Bytes::from(response);
         let header = ResponseHeader::decode(&mut response, R::Response::header_version(version));
-        if header.map_err(invalid_response)?.correlation_id != self.correlation_id {
-            return Err(invalid_response("unexpected correlation ID"));
+        if header.map_err(invalid_response_error)?.correlation_id != self.correlation_id {
+            return Err(invalid_response_error("unexpected correlation ID"));
         }
-        R::Response::decode(&mut response, version).map_err(invalid_response)
+        R::Response::decode(&mut response, version).map_err(invalid_response_error)
     }
 
     async fn fetch_api_versions(&mut self) -> Result<(), ImportError> {
@@ -133,12 +133,14 @@ impl Connection {
                 self.api_versions = supported_versions.collect();
                 Ok(())
             }
-            Err(error) if error.kind() == io::ErrorKind::Unsupported => Err(ImportError::Input(format!(
-                "{address} requires TLS: set security.protocol=SSL or SASL_SSL in the --command-config file"
-            ))),
-            Err(error) if error.kind() == io::ErrorKind::InvalidInput => Err(ImportError::Input(format!(
-                "{address} is not a Kafka broker; specify a broker's listener, usually on port 9092"
-            ))),
+            Err(error) if error.kind() == io::ErrorKind::Unsupported => {
+                Err(ImportError::InvalidInput(format!(
+                    "{address} requires TLS: set security.protocol=SSL or SASL_SSL in the --command-config file"
+                )))
+            }
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => Err(ImportError::InvalidInput(
+                format!("{address} is not a Kafka broker; specify a broker's listener, usually on port 9092"),
+            )),
             Err(error) => Err(ImportError::Unreachable(format!(
                 "connected to {address}, but {}. Check that the server is a Kafka broker, and whether it \
                  requires {}",
@@ -155,7 +157,7 @@ impl Connection {
         let address = self.address.clone();
         if response.error_code != 0 {
             let mechanisms: Vec<&str> = response.mechanisms.iter().map(StrBytes::as_str).collect();
-            return Err(ImportError::Input(match ResponseError::try_from_code(response.error_code) {
+            return Err(ImportError::InvalidInput(match ResponseError::try_from_code(response.error_code) {
                 Some(ResponseError::UnsupportedSaslMechanism) if !mechanisms.is_empty() => {
                     format!(
                         "{address} does not support {name}: set sasl.mechanism to {}",
@@ -178,7 +180,7 @@ impl Connection {
             ))
         };
         let nonce = Uuid::new_v4().simple().to_string();
-        let scram = Scram::new(credentials, &nonce);
+        let scram = ScramExchange::new(credentials, &nonce);
         let (client_final, expected_signature) = scram
             .client_final_message(&self.sasl_step(credentials, scram.client_first_message()).await?)
             .ok_or_else(verification_error)?;
@@ -233,7 +235,7 @@ async fn dial(
     match timeout(HANDSHAKE_TIMEOUT, Box::pin(tls.connect(stream, &broker_identity))).await {
         Ok(Ok(stream)) => Ok(stream),
         Ok(Err(TlsError::PlaintextResponse)) => {
-            Err(ImportError::Input(format!("{address} does not use TLS: {plaintext_hint}")))
+            Err(ImportError::InvalidInput(format!("{address} does not use TLS: {plaintext_hint}")))
         }
         // Treat these errors as transient, because a broker that is stopping causes them. A plaintext broker causes
         // the same errors, so the message mentions that possibility.
@@ -249,7 +251,7 @@ async fn dial(
     }
 }
 
-fn invalid_response(reason: impl Display) -> io::Error {
+fn invalid_response_error(reason: impl Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidInput, format!("invalid Kafka response ({reason})"))
 }
 

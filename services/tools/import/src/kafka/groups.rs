@@ -14,7 +14,7 @@ use crate::offset_map::KafkaOffset;
 const MAX_CONCURRENT_GROUP_QUERIES: usize = 4;
 /// The protocol type of Kafka's share groups. A share group has no positions to copy, so the import only reports the
 /// group to the user.
-const SHARE_PROTOCOL: &str = "share";
+const SHARE_GROUP_PROTOCOL_TYPE: &str = "share";
 
 #[derive(Clone, Debug)]
 pub(crate) struct KafkaGroup {
@@ -46,7 +46,7 @@ impl KafkaClient {
             check_error_code(response.error_code, || "the list of groups".to_owned())?;
             // Skip Kafka Connect workers, which do not consume topics as a group.
             let is_consumer_group = |group: &ListedGroup| {
-                matches!(group.protocol_type.as_str(), "" | "consumer" | SHARE_PROTOCOL)
+                matches!(group.protocol_type.as_str(), "" | "consumer" | SHARE_GROUP_PROTOCOL_TYPE)
             };
             let selected_groups = response
                 .groups
@@ -79,7 +79,7 @@ impl KafkaClient {
             }
             state => !matches!(state, "Empty" | "Dead"),
         };
-        if listed_group.protocol_type.as_str() == SHARE_PROTOCOL {
+        if listed_group.protocol_type.as_str() == SHARE_GROUP_PROTOCOL_TYPE {
             return Ok(KafkaGroup {
                 name: id.to_string(),
                 is_share_group: true,
@@ -123,8 +123,8 @@ mod tests {
     const GROUPS: [(&str, &str, &str); 4] = [
         ("billing", "consumer", "Stable"),
         ("connect", "connect", "Stable"),
-        ("idle", SHARE_PROTOCOL, "Empty"),
-        ("workers", SHARE_PROTOCOL, "Stable"),
+        ("idle", SHARE_GROUP_PROTOCOL_TYPE, "Empty"),
+        ("workers", SHARE_GROUP_PROTOCOL_TYPE, "Stable"),
     ];
 
     /// Serves a mock broker that has `GROUPS` and no committed offsets.

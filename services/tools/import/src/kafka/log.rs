@@ -24,7 +24,7 @@ const FETCH_MAX_WAIT_MS: i32 = 300;
 const FETCH_MAX_BYTES: i32 = 16 * 1024 * 1024;
 const FETCH_PARTITION_MAX_BYTES: i32 = 4 * 1024 * 1024;
 /// The first Fetch API version that names topics by id, and therefore never reads a recreated topic.
-const MIN_TOPIC_ID_VERSION: i16 = 13;
+const MIN_FETCH_VERSION_WITH_TOPIC_IDS: i16 = 13;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct TopicPartition {
@@ -50,10 +50,10 @@ impl fmt::Display for TopicPartition {
 
 /// Selects which offset of a partition to look up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum OffsetSpec {
+pub(crate) enum ListOffsetsTarget {
     Start,
     /// The last stable offset, before the first open transaction.
-    Stable,
+    LastStable,
     End,
 }
 
@@ -70,7 +70,7 @@ impl KafkaClient {
     pub async fn list_offsets(
         &self,
         topic_partitions: &[(TopicPartition, Option<BrokerId>)],
-        spec: OffsetSpec,
+        spec: ListOffsetsTarget,
     ) -> Result<HashMap<TopicPartition, KafkaOffset>, ImportError> {
         let mut partitions_by_leader: BTreeMap<BrokerId, Vec<&TopicPartition>> = BTreeMap::new();
         for (topic_partition, leader) in topic_partitions {
@@ -78,7 +78,7 @@ impl KafkaClient {
                 leader.ok_or_else(|| ImportError::Unreachable(format!("{topic_partition} has no leader")))?;
             partitions_by_leader.entry(leader).or_default().push(topic_partition);
         }
-        let sentinel_timestamp = if spec == OffsetSpec::Start { -2 } else { -1 };
+        let sentinel_timestamp = if spec == ListOffsetsTarget::Start { -2 } else { -1 };
         let to_request_partition = |topic_partition: &&TopicPartition| {
             let partition_index = topic_partition.partition.0.cast_signed();
             ListOffsetsPartition::default()
@@ -95,7 +95,7 @@ impl KafkaClient {
                 });
             let request = ListOffsetsRequest::default()
                 .with_replica_id(BrokerId(-1))
-                .with_isolation_level(if spec == OffsetSpec::Stable { READ_COMMITTED } else { 0 })
+                .with_isolation_level(if spec == ListOffsetsTarget::LastStable { READ_COMMITTED } else { 0 })
                 .with_topics(topics.collect());
             requests.push(self.call(leader, 2..=7, move |_| request.clone()));
         }
@@ -135,7 +135,7 @@ impl KafkaClient {
                         .with_partition_max_bytes(FETCH_PARTITION_MAX_BYTES)
                 });
                 let topic = FetchTopic::default().with_partitions(partitions.collect());
-                if version >= MIN_TOPIC_ID_VERSION {
+                if version >= MIN_FETCH_VERSION_WITH_TOPIC_IDS {
                     topic.with_topic_id(item[0].1)
                 } else {
                     topic.with_topic(item[0].0.topic_name())
@@ -149,9 +149,9 @@ impl KafkaClient {
                 .with_topics(topics.collect())
         };
         let max_fetch_version = if targets.iter().any(|(_, id, _)| id.is_nil()) {
-            MIN_TOPIC_ID_VERSION - 1
+            MIN_FETCH_VERSION_WITH_TOPIC_IDS - 1
         } else {
-            MIN_TOPIC_ID_VERSION
+            MIN_FETCH_VERSION_WITH_TOPIC_IDS
         };
         let response = self.call(leader, 4..=max_fetch_version, request).await?;
         check_error_code(response.error_code, || "events".to_owned())?;

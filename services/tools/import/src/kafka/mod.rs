@@ -17,8 +17,8 @@ use parking_lot::Mutex;
 
 use self::connection::Connection;
 pub(crate) use self::groups::{CommittedOffset, KafkaGroup};
-pub(crate) use self::log::{FetchResult, OffsetSpec, TopicPartition};
-pub(crate) use self::topics::{Topic, TopicConfig};
+pub(crate) use self::log::{FetchResult, ListOffsetsTarget, TopicPartition};
+pub(crate) use self::topics::{KafkaTopic, TopicConfig};
 use crate::ImportError;
 use crate::settings::{BrokerAddress, KafkaSettings};
 

@@ -13,12 +13,12 @@ use crate::settings::{SaslCredentials, SaslMechanism};
 const ALLOWED_SCRAM_ITERATIONS: std::ops::RangeInclusive<u32> = 4096..=1_000_000;
 
 /// The state of one SCRAM exchange.
-pub(super) struct Scram<'a> {
+pub(super) struct ScramExchange<'a> {
     credentials: &'a SaslCredentials,
     nonce: &'a str,
 }
 
-impl<'a> Scram<'a> {
+impl<'a> ScramExchange<'a> {
     pub fn new(credentials: &'a SaslCredentials, nonce: &'a str) -> Self {
         Self { credentials, nonce }
     }
@@ -93,7 +93,7 @@ mod tests {
             user: "user".into(),
             password: "pencil".into(),
         };
-        let scram = Scram::new(&credentials, "rOprNGfwEbeRWgbNEkqO");
+        let scram = ScramExchange::new(&credentials, "rOprNGfwEbeRWgbNEkqO");
         assert_eq!(scram.client_first_message(), "n,,n=user,r=rOprNGfwEbeRWgbNEkqO");
         let nonce = "rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0";
         let server_first = format!("r={nonce},s=W22ZaJ0SNY7soEsUEjb6gQ==,i=4096");

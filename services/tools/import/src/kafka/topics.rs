@@ -13,11 +13,11 @@ use crate::settings::BrokerAddress;
 const TOPIC_RESOURCE_TYPE: i8 = 2;
 
 #[derive(Clone, Debug)]
-pub(crate) struct Topic {
+pub(crate) struct KafkaTopic {
     pub source: SourceTopic,
     pub is_internal: bool,
     /// The leader of each partition, or `None` if it currently has none.
-    pub leaders: Vec<Option<BrokerId>>,
+    pub partition_leaders: Vec<Option<BrokerId>>,
 }
 
 /// A topic's configuration, including the brokers' defaults.
@@ -25,7 +25,7 @@ pub(crate) type TopicConfig = BTreeMap<String, String>;
 
 impl KafkaClient {
     /// Returns all topics that this user may see, by name. Requesting all topics never auto-creates one.
-    pub async fn list_topics(&self) -> Result<BTreeMap<String, Topic>, ImportError> {
+    pub async fn list_topics(&self) -> Result<BTreeMap<String, KafkaTopic>, ImportError> {
         let response = self.call_any_broker(4..=12, |_| MetadataRequest::default().with_topics(None)).await?;
         let brokers = response.brokers.iter().filter_map(|broker| {
             Some((
@@ -44,13 +44,17 @@ impl KafkaClient {
         let topics = response.topics.into_iter().filter_map(|mut topic| {
             let name = topic.name?.to_string();
             topic.partitions.sort_by_key(|partition| partition.partition_index);
-            let leaders = topic
+            let partition_leaders = topic
                 .partitions
                 .iter()
                 .map(|metadata| Some(metadata.leader_id).filter(|id| id.0 >= 0))
                 .collect();
-            let source = SourceTopic { cluster: cluster.clone(), topic: name.clone(), id: topic.topic_id };
-            Some((name, Topic { source, is_internal: topic.is_internal, leaders }))
+            let source = SourceTopic {
+                kafka_cluster_id: cluster.clone(),
+                topic: name.clone(),
+                topic_id: topic.topic_id,
+            };
+            Some((name, KafkaTopic { source, is_internal: topic.is_internal, partition_leaders }))
         });
         Ok(topics.collect())
     }

@@ -17,8 +17,8 @@ use serde::de::DeserializeOwned;
 
 use crate::ImportError;
 use crate::properties::Properties;
-use crate::selection::Pattern;
-use crate::settings::{first_value, read_properties, read_tls};
+use crate::selection::NamePattern;
+use crate::settings::{first_non_empty_property, read_properties, read_tls_settings};
 
 const USER_INFO_VARIABLE: &str = "SCHEMA_REGISTRY_USER_INFO";
 const TOKEN_VARIABLE: &str = "SCHEMA_REGISTRY_TOKEN";
@@ -34,7 +34,7 @@ pub struct RegistrySettings {
     tls: Option<ClientTls>,
     authorization: Option<HeaderValue>,
     /// Subjects that match one of these patterns are not copied.
-    pub excluded_subjects: Vec<Pattern>,
+    pub excluded_subjects: Vec<NamePattern>,
 }
 
 impl RegistrySettings {
@@ -42,10 +42,10 @@ impl RegistrySettings {
     /// serializers use. Without credentials in the file, takes them from the environment.
     ///
     /// # Errors
-    /// [`ImportError::Input`].
+    /// [`ImportError::InvalidInput`].
     pub fn read(url: &str, file: Option<&Path>) -> Result<Self, ImportError> {
         let properties = file.map(read_properties).transpose()?.unwrap_or_default();
-        Self::parse(url, &properties, |name| std::env::var(name).ok()).map_err(ImportError::Input)
+        Self::parse(url, &properties, |name| std::env::var(name).ok()).map_err(ImportError::InvalidInput)
     }
 
     fn parse(
@@ -76,7 +76,9 @@ impl RegistrySettings {
             })
             .collect();
         let from_file = |key: &str| {
-            first_value(&own_properties, &[key]).or(first_value(properties, &[key])).map(str::to_owned)
+            first_non_empty_property(&own_properties, &[key])
+                .or(first_non_empty_property(properties, &[key]))
+                .map(str::to_owned)
         };
         let from_env =
             |name: &str| env(name).map(|value| value.trim().to_owned()).filter(|value| !value.is_empty());
@@ -104,7 +106,7 @@ impl RegistrySettings {
             .transpose()
             .map_err(|_| "invalid token for the schema registry: expected a single line")?;
         authorization.iter_mut().for_each(|header| header.set_sensitive(true));
-        let tls = uses_tls.then(|| read_tls(&own_properties)).transpose();
+        let tls = uses_tls.then(|| read_tls_settings(&own_properties)).transpose();
         let tls = tls.map_err(|reason| format!("invalid schema.registry.ssl settings: {reason}"))?;
         Ok(Self {
             url: url.trim_end_matches('/').to_owned(),
@@ -136,7 +138,7 @@ impl RegistryClient {
         let (status, body) = response.map_err(|fault| ImportError::Unreachable(describe(fault)))?;
         match status.as_u16() {
             200 => serde_json::from_slice(&body).map(Some).map_err(|_| {
-                ImportError::Input(describe(
+                ImportError::InvalidInput(describe(
                     "the response is not from a schema registry; check --schema-registry".into(),
                 ))
             }),
@@ -145,7 +147,7 @@ impl RegistryClient {
                 "{status}. Set credentials that can read all subjects: basic.auth.user.info or bearer.auth.token in the \
                  --command-config file, or {USER_INFO_VARIABLE} or {TOKEN_VARIABLE}"
             )))),
-            _ if is_transient(status) => Err(ImportError::Unreachable(describe(status.to_string()))),
+            _ if is_transient_status(status) => Err(ImportError::Unreachable(describe(status.to_string()))),
             _ => Err(ImportError::Rejected(describe(format!("{status}; check --schema-registry")))),
         }
     }
@@ -154,7 +156,7 @@ impl RegistryClient {
         let mut delays = RETRY_DELAYS_MS.into_iter();
         loop {
             let (status, body) = self.send(path).await?;
-            match delays.next().filter(|_| is_transient(status)) {
+            match delays.next().filter(|_| is_transient_status(status)) {
                 Some(delay) => tokio::time::sleep(Duration::from_millis(delay)).await,
                 None => return Ok((status, body)),
             }
@@ -183,7 +185,7 @@ impl RegistryClient {
     }
 }
 
-fn is_transient(status: StatusCode) -> bool {
+fn is_transient_status(status: StatusCode) -> bool {
     matches!(status.as_u16(), 408 | 429 | 500..)
 }
 
@@ -195,7 +197,7 @@ fn root_cause(mut error: &dyn Error) -> String {
 }
 
 /// Percent-encodes a subject for use as a path segment.
-pub(super) fn encode_segment(text: &str) -> String {
+pub(super) fn encode_path_segment(text: &str) -> String {
     let encode = |byte: u8| match byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
         true => char::from(byte).to_string(),
         false => format!("%{byte:02X}"),
@@ -211,7 +213,7 @@ mod tests {
     use crate::properties;
 
     fn parse(url: &str, file: &str, env_token: &str) -> Result<RegistrySettings, String> {
-        RegistrySettings::parse(url, &properties::parse(file), |name| {
+        RegistrySettings::parse(url, &properties::parse_properties(file), |name| {
             (name == TOKEN_VARIABLE).then(|| env_token.to_owned())
         })
     }

@@ -3,38 +3,38 @@
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
-use meridian_batch::{Limits, decode};
+use meridian_batch::{BatchLimits, decode_batch};
 use meridian_schema::framing::{KEY_SCHEMA_ID_HEADER, Payload, SchemaId, VALUE_SCHEMA_ID_HEADER};
-use meridian_schema_store::{Transfer, import_batches, version_key};
+use meridian_schema_store::{SchemaTransferPlan, split_into_import_batches, version_key};
 use meridian_sdk::{Client, SdkError, v1};
 use parking_lot::Mutex;
 use serde::Deserialize;
 
 use super::client::{RegistryClient, RegistrySettings};
-use super::id_tracker::IdTracker;
-use super::snapshot::{Snapshot, describe_level};
+use super::id_tracker::SchemaIdTracker;
+use super::snapshot::{RegistrySnapshot, describe_config_level};
 use crate::ImportError;
 use crate::convert::ConvertedBatch;
 
 /// The pause between periodic copies, which find the schemas that no event uses yet.
-const COPY_INTERVAL: Duration = Duration::from_secs(30);
+const SCHEMA_COPY_INTERVAL: Duration = Duration::from_secs(30);
 /// Minimum time between attempts to read a registry that is unreachable.
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const REGISTRY_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) struct SchemaCopier {
     registry: RegistryClient,
     client: Client,
     /// Locked while the registry is copied, so that partitions that wait for the same schema share one copy.
-    state: tokio::sync::Mutex<CopyState>,
-    ids: Mutex<IdTracker>,
+    state: tokio::sync::Mutex<SchemaCopyState>,
+    id_tracker: Mutex<SchemaIdTracker>,
     warnings: Mutex<Vec<String>>,
 }
 
 #[derive(Default)]
-struct CopyState {
-    snapshot: Snapshot,
+struct SchemaCopyState {
+    snapshot: RegistrySnapshot,
     /// Whether Meridian has everything in `snapshot`.
-    is_copied: bool,
+    is_snapshot_copied: bool,
     /// When the last successful copy started.
     copied_as_of: Option<Instant>,
     /// When and why the registry was last unreachable.
@@ -51,13 +51,14 @@ struct SubjectVersion {
 impl SchemaCopier {
     /// Reads the registry and checks it for conflicting ids, without changing anything. Also returns the number of
     /// versions to copy.
-    pub async fn plan(settings: RegistrySettings, client: Client) -> Result<(Self, usize), ImportError> {
+    pub async fn prepare(settings: RegistrySettings, client: Client) -> Result<(Self, usize), ImportError> {
         let registry = RegistryClient::new(settings);
-        let snapshot = Snapshot::default().refreshed(&registry).await?;
+        let snapshot = RegistrySnapshot::default().reread_from(&registry).await?;
         let source: Vec<v1::SchemaVersion> = snapshot.versions.values().cloned().collect();
-        let state = tokio::sync::Mutex::new(CopyState { snapshot, ..CopyState::default() });
-        let copier = Self { registry, client, state, ids: Mutex::default(), warnings: Mutex::default() };
-        let missing_count = copier.find_missing(&source).await?.len();
+        let state = tokio::sync::Mutex::new(SchemaCopyState { snapshot, ..SchemaCopyState::default() });
+        let copier =
+            Self { registry, client, state, id_tracker: Mutex::default(), warnings: Mutex::default() };
+        let missing_count = copier.find_missing_versions(&source).await?.len();
         Ok((copier, missing_count))
     }
 
@@ -66,9 +67,9 @@ impl SchemaCopier {
     }
 
     /// Copies the registry periodically until a non-retryable error occurs, and returns that error.
-    pub async fn follow(&self) -> ImportError {
+    pub async fn copy_periodically(&self) -> ImportError {
         loop {
-            tokio::time::sleep(COPY_INTERVAL).await;
+            tokio::time::sleep(SCHEMA_COPY_INTERVAL).await;
             match self.copy(&[]).await {
                 Ok(()) => {}
                 Err(ImportError::Unreachable(reason)) => {
@@ -80,13 +81,17 @@ impl SchemaCopier {
     }
 
     /// Returns once Meridian has the schemas that the events in `batches` use.
-    pub async fn copy_for_events(&self, topic: &str, batches: &[ConvertedBatch]) -> Result<(), ImportError> {
-        for (index, ids) in schema_ids(batches).into_iter().enumerate() {
+    pub async fn copy_schemas_used_by(
+        &self,
+        topic: &str,
+        batches: &[ConvertedBatch],
+    ) -> Result<(), ImportError> {
+        for (index, ids) in key_and_value_schema_ids(batches).into_iter().enumerate() {
             let part = (topic.to_owned(), index);
-            let unchecked = self.ids.lock().select_unchecked(&part, ids);
+            let unchecked = self.id_tracker.lock().select_unchecked_ids(&part, ids);
             if !unchecked.is_empty() {
                 Box::pin(self.copy(&unchecked)).await?;
-                self.ids.lock().mark_checked(part, unchecked);
+                self.id_tracker.lock().mark_checked(part, unchecked);
             }
         }
         Ok(())
@@ -100,7 +105,9 @@ impl SchemaCopier {
             Some((failed_at, reason)) if *failed_at > requested_at => {
                 return Err(ImportError::Unreachable(reason.clone()));
             }
-            Some((failed_at, _)) => tokio::time::sleep_until((*failed_at + RETRY_INTERVAL).into()).await,
+            Some((failed_at, _)) => {
+                tokio::time::sleep_until((*failed_at + REGISTRY_RETRY_INTERVAL).into()).await
+            }
             None => {}
         }
         let result = Box::pin(self.refresh_and_copy(&mut state, requested_at, new_ids)).await;
@@ -112,7 +119,7 @@ impl SchemaCopier {
 
     async fn refresh_and_copy(
         &self,
-        state: &mut CopyState,
+        state: &mut SchemaCopyState,
         requested_at: Instant,
         new_ids: &[SchemaId],
     ) -> Result<(), ImportError> {
@@ -133,19 +140,19 @@ impl SchemaCopier {
             return Ok(());
         }
         let started_at = Instant::now();
-        let snapshot = state.snapshot.refreshed(&self.registry).await?;
-        state.is_copied &= snapshot == state.snapshot;
+        let snapshot = state.snapshot.reread_from(&self.registry).await?;
+        state.is_snapshot_copied &= snapshot == state.snapshot;
         state.snapshot = snapshot;
-        if !state.is_copied {
+        if !state.is_snapshot_copied {
             self.copy_versions(&state.snapshot).await?;
             self.copy_settings(&state.snapshot).await?;
         }
-        (state.is_copied, state.copied_as_of) = (true, Some(started_at));
+        (state.is_snapshot_copied, state.copied_as_of) = (true, Some(started_at));
         Ok(())
     }
 
     /// Returns the versions that Meridian lacks. Fails if it uses one of the source's ids for a different schema.
-    async fn find_missing(
+    async fn find_missing_versions(
         &self,
         source: &[v1::SchemaVersion],
     ) -> Result<Vec<v1::SchemaVersion>, ImportError> {
@@ -155,12 +162,13 @@ impl SchemaCopier {
             ..Default::default()
         };
         let existing = self.client.admin().list_schema_versions(request).await?;
-        let Transfer { additions, mismatches } = Transfer::plan(source, &existing);
+        let SchemaTransferPlan { versions_to_import, mismatched_versions } =
+            SchemaTransferPlan::plan(source, &existing);
         // Only the node can tell whether two texts are spellings of the same schema.
-        if self.try_import(&mismatches).await?.is_some() {
-            for version in &mismatches {
-                if self.try_import(std::slice::from_ref(version)).await?.is_some() {
-                    return Err(ImportError::Input(format!(
+        if self.try_import_versions(&mismatched_versions).await?.is_some() {
+            for version in &mismatched_versions {
+                if self.try_import_versions(std::slice::from_ref(version)).await?.is_some() {
+                    return Err(ImportError::InvalidInput(format!(
                         "cannot copy the schema registry: Meridian already uses id {} for a different schema, version \
                          {} of subject {:?}. Delete that version permanently, or import into another tenant with \
                          --tenant",
@@ -169,16 +177,18 @@ impl SchemaCopier {
                 }
             }
         }
-        Ok(additions)
+        Ok(versions_to_import)
     }
 
-    async fn copy_versions(&self, snapshot: &Snapshot) -> Result<(), ImportError> {
+    async fn copy_versions(&self, snapshot: &RegistrySnapshot) -> Result<(), ImportError> {
         let source: Vec<v1::SchemaVersion> = snapshot.versions.values().cloned().collect();
-        let missing = self.find_missing(&source).await?;
-        if let Some(reason) = self.try_import(&missing).await? {
-            return Err(ImportError::Input(format!("{reason}. To skip a subject, add --exclude-subjects")));
+        let missing = self.find_missing_versions(&source).await?;
+        if let Some(reason) = self.try_import_versions(&missing).await? {
+            return Err(ImportError::InvalidInput(format!(
+                "{reason}. To skip a subject, add --exclude-subjects"
+            )));
         }
-        self.ids.lock().set_copied(&source);
+        self.id_tracker.lock().set_copied_versions(&source);
         let mut warnings = self.warnings.lock();
         if !missing.is_empty() {
             let plural = if missing.len() == 1 { "" } else { "s" };
@@ -195,9 +205,12 @@ impl SchemaCopier {
     }
 
     /// Imports `versions`. If the registry rejects one, stops and returns the reason.
-    async fn try_import(&self, versions: &[v1::SchemaVersion]) -> Result<Option<String>, ImportError> {
+    async fn try_import_versions(
+        &self,
+        versions: &[v1::SchemaVersion],
+    ) -> Result<Option<String>, ImportError> {
         let admin = self.client.admin();
-        for versions in import_batches(versions) {
+        for versions in split_into_import_batches(versions) {
             let request = v1::ImportSchemasRequest { versions, ..Default::default() };
             if let Err(error) = admin.import_schemas(request).await {
                 return rejection_reason(error).map(Some);
@@ -207,7 +220,7 @@ impl SchemaCopier {
     }
 
     /// Copies the settings that are not set in Meridian.
-    async fn copy_settings(&self, snapshot: &Snapshot) -> Result<(), ImportError> {
+    async fn copy_settings(&self, snapshot: &RegistrySnapshot) -> Result<(), ImportError> {
         let admin = self.client.admin();
         let existing = admin.list_schema_settings(v1::ListSchemaSettingsRequest::default()).await?.settings;
         for (level, config) in &snapshot.configs {
@@ -229,13 +242,14 @@ impl SchemaCopier {
                     let reason = rejection_reason(error)?;
                     self.warnings
                         .lock()
-                        .push(format!("skipped the settings of {}: {reason}", describe_level(level)));
+                        .push(format!("skipped the settings of {}: {reason}", describe_config_level(level)));
                 }
             }
-            for name in &config.unsupported {
-                self.warnings
-                    .lock()
-                    .push(format!("skipped the unsupported setting {name} of {}", describe_level(level)));
+            for name in &config.unsupported_settings {
+                self.warnings.lock().push(format!(
+                    "skipped the unsupported setting {name} of {}",
+                    describe_config_level(level)
+                ));
             }
         }
         Ok(())
@@ -251,16 +265,16 @@ fn rejection_reason(error: SdkError) -> Result<String, ImportError> {
 }
 
 /// Returns the schema ids of the events' keys, and those of their values.
-fn schema_ids(batches: &[ConvertedBatch]) -> [HashSet<SchemaId>; 2] {
+fn key_and_value_schema_ids(batches: &[ConvertedBatch]) -> [HashSet<SchemaId>; 2] {
     let mut ids = [HashSet::new(), HashSet::new()];
     for records in batches
         .iter()
-        .filter_map(|converted| decode(converted.batch.clone(), &Limits::FOR_STORED_BATCHES).ok())
+        .filter_map(|converted| decode_batch(converted.batch.clone(), &BatchLimits::FOR_STORED_BATCHES).ok())
     {
-        for event in records.borrowed([KEY_SCHEMA_ID_HEADER, VALUE_SCHEMA_ID_HEADER]) {
+        for event in records.borrowed_events([KEY_SCHEMA_ID_HEADER, VALUE_SCHEMA_ID_HEADER]) {
             for (index, data) in [event.key, event.value].into_iter().enumerate() {
                 let payload = Payload::parse(data.unwrap_or_default(), event.headers[index]);
-                ids[index].extend(payload.ok().and_then(|payload| payload.id));
+                ids[index].extend(payload.ok().and_then(|payload| payload.schema_id));
             }
         }
     }

@@ -3,71 +3,74 @@
 use std::collections::{HashMap, HashSet};
 
 use meridian_schema::framing::SchemaId;
-use meridian_schema_store::split_context;
+use meridian_schema_store::split_context_and_name;
 use meridian_sdk::v1;
 use uuid::Uuid;
 
 /// Binary data can look like a schema id. Once a topic's keys or values have had this many ids that the registry does not
 /// have, they are no longer checked.
-const MAX_UNREGISTERED_IDS: usize = 10;
+const MAX_UNREGISTERED_SCHEMA_IDS: usize = 10;
 
 /// A topic, and 0 for its keys or 1 for its values.
-pub(super) type TopicPart = (String, usize);
+pub(super) type TopicKeysOrValues = (String, usize);
 
 #[derive(Default)]
-pub(super) struct IdTracker {
+pub(super) struct SchemaIdTracker {
     /// The number of contexts that have each copied id.
-    context_counts: HashMap<SchemaId, usize>,
-    context_count: usize,
-    parts: HashMap<TopicPart, CheckedIds>,
+    context_count_by_schema_id: HashMap<SchemaId, usize>,
+    schema_context_count: usize,
+    checked_ids_by_topic: HashMap<TopicKeysOrValues, CheckedSchemaIds>,
 }
 
 #[derive(Default)]
-struct CheckedIds {
+struct CheckedSchemaIds {
     ids: HashSet<SchemaId>,
     unregistered_count: usize,
 }
 
-impl IdTracker {
-    pub fn set_copied(&mut self, versions: &[v1::SchemaVersion]) {
+impl SchemaIdTracker {
+    pub fn set_copied_versions(&mut self, versions: &[v1::SchemaVersion]) {
         let mut contexts = HashSet::new();
         let mut ids = HashSet::new();
         for version in versions {
-            let context = split_context(&version.subject).0;
+            let context = split_context_and_name(&version.subject).0;
             contexts.insert(context);
             ids.insert((context, SchemaId::Number(version.id)));
             ids.extend(
                 Uuid::try_parse(&version.guid).map(|guid| (context, SchemaId::Guid(guid.into_bytes()))),
             );
         }
-        self.context_count = contexts.len();
-        self.context_counts.clear();
+        self.schema_context_count = contexts.len();
+        self.context_count_by_schema_id.clear();
         for (_, id) in ids {
-            *self.context_counts.entry(id).or_default() += 1;
+            *self.context_count_by_schema_id.entry(id).or_default() += 1;
         }
     }
 
     /// Returns some of the `ids` that may belong to a schema that is not copied yet, or none if there are no such ids. An
     /// event does not name its context, so a number that only some contexts have may be new in another.
-    pub fn select_unchecked(&self, part: &TopicPart, ids: HashSet<SchemaId>) -> Vec<SchemaId> {
-        let checked = self.parts.get(part);
-        if checked.is_some_and(|checked| checked.unregistered_count >= MAX_UNREGISTERED_IDS) {
+    pub fn select_unchecked_ids(&self, part: &TopicKeysOrValues, ids: HashSet<SchemaId>) -> Vec<SchemaId> {
+        let checked = self.checked_ids_by_topic.get(part);
+        if checked.is_some_and(|checked| checked.unregistered_count >= MAX_UNREGISTERED_SCHEMA_IDS) {
             return Vec::new();
         }
         let is_copied = |id: &SchemaId| {
-            self.context_counts
+            self.context_count_by_schema_id
                 .get(id)
-                .is_some_and(|count| *count == self.context_count || matches!(id, SchemaId::Guid(_)))
+                .is_some_and(|count| *count == self.schema_context_count || matches!(id, SchemaId::Guid(_)))
         };
         let is_checked = |id: &SchemaId| checked.is_some_and(|checked| checked.ids.contains(id));
-        ids.into_iter().filter(|id| !is_copied(id) && !is_checked(id)).take(MAX_UNREGISTERED_IDS).collect()
+        ids.into_iter()
+            .filter(|id| !is_copied(id) && !is_checked(id))
+            .take(MAX_UNREGISTERED_SCHEMA_IDS)
+            .collect()
     }
 
     /// Records that the registry was copied after events with `ids` had been fetched.
-    pub fn mark_checked(&mut self, part: TopicPart, ids: Vec<SchemaId>) {
-        let checked = self.parts.entry(part).or_default();
+    pub fn mark_checked(&mut self, part: TopicKeysOrValues, ids: Vec<SchemaId>) {
+        let checked = self.checked_ids_by_topic.entry(part).or_default();
         for id in ids {
-            if checked.ids.insert(id) && !self.context_counts.contains_key(&id) {
+            if checked.ids.insert(id) && !self.context_count_by_schema_id.contains_key(&id) {
                 checked.unregistered_count += 1;
             }
         }
@@ -78,21 +81,25 @@ impl IdTracker {
 mod tests {
     use super::*;
 
-    fn tracker(versions: &[(&str, u32)]) -> IdTracker {
+    fn tracker(versions: &[(&str, u32)]) -> SchemaIdTracker {
         let to_version = |(subject, id): &(&str, u32)| v1::SchemaVersion {
             subject: (*subject).into(),
             id: *id,
             ..Default::default()
         };
-        let mut tracker = IdTracker::default();
-        tracker.set_copied(&versions.iter().map(to_version).collect::<Vec<_>>());
+        let mut tracker = SchemaIdTracker::default();
+        tracker.set_copied_versions(&versions.iter().map(to_version).collect::<Vec<_>>());
         tracker
     }
 
     /// Returns whether events with these ids cause the registry to be read.
-    fn reads_registry(tracker: &mut IdTracker, topic: &str, ids: impl IntoIterator<Item = u32>) -> bool {
+    fn reads_registry(
+        tracker: &mut SchemaIdTracker,
+        topic: &str,
+        ids: impl IntoIterator<Item = u32>,
+    ) -> bool {
         let part = (topic.to_owned(), 1);
-        let unchecked = tracker.select_unchecked(&part, ids.into_iter().map(SchemaId::Number).collect());
+        let unchecked = tracker.select_unchecked_ids(&part, ids.into_iter().map(SchemaId::Number).collect());
         tracker.mark_checked(part, unchecked.clone());
         !unchecked.is_empty()
     }

@@ -3,37 +3,39 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use meridian_schema_store::{DEFAULT_CONTEXT, VersionKey, referenced_versions, split_context, version_key};
+use meridian_schema_store::{
+    DEFAULT_CONTEXT, VersionKey, referenced_versions, split_context_and_name, version_key,
+};
 use meridian_sdk::v1;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-use super::client::{RegistryClient, encode_segment};
+use super::client::{RegistryClient, encode_path_segment};
 use crate::ImportError;
 use crate::selection::matches_any;
 
 /// The number of subjects that are read concurrently. It is low, because hosted registries limit the request rate.
-const MAX_CONCURRENT_SUBJECTS: usize = 4;
+const MAX_CONCURRENT_SUBJECT_READS: usize = 4;
 /// A list of at least this many subjects may have been truncated by the registry.
-const MIN_PAGE_SUBJECTS: usize = 1000;
+const SUBJECT_LIST_TRUNCATION_THRESHOLD: usize = 1000;
 /// Settings that change how a registry behaves, and that Meridian does not have.
-const UNSUPPORTED_SETTINGS: [&str; 4] =
+const UNSUPPORTED_REGISTRY_SETTINGS: [&str; 4] =
     ["alias", "compatibilityGroup", "defaultMetadata", "overrideMetadata"];
 
 /// The contents of the source registry.
 #[derive(Default, PartialEq)]
-pub(super) struct Snapshot {
+pub(super) struct RegistrySnapshot {
     pub versions: BTreeMap<VersionKey, v1::SchemaVersion>,
     /// By subject, by context, or for the whole registry under the empty string.
-    pub configs: BTreeMap<String, Config>,
+    pub configs: BTreeMap<String, RegistryConfig>,
 }
 
 /// The settings at one level.
 #[derive(Clone, Default, PartialEq)]
-pub(super) struct Config {
+pub(super) struct RegistryConfig {
     pub settings: v1::SchemaSettings,
     /// The names of the settings that are set but cannot be copied.
-    pub unsupported: Vec<&'static str>,
+    pub unsupported_settings: Vec<&'static str>,
 }
 
 #[derive(Deserialize)]
@@ -43,31 +45,32 @@ struct VersionResponse {
     guid: Option<String>,
     schema: String,
     schema_type: Option<String>,
-    references: Option<Vec<Reference>>,
+    references: Option<Vec<SchemaReference>>,
     metadata: Option<Map<String, Value>>,
     #[serde(default)]
     rule_set: Value,
-    ts: Option<u64>,
+    #[serde(rename = "ts")]
+    registered_at_ms: Option<u64>,
 }
 
 #[derive(Deserialize)]
-struct Reference {
+struct SchemaReference {
     name: String,
     subject: String,
     /// -1 selects the latest version.
     version: i32,
 }
 
-impl Snapshot {
+impl RegistrySnapshot {
     /// Lists the registry, and downloads the versions and settings that this snapshot does not have.
-    pub async fn refreshed(&self, registry: &RegistryClient) -> Result<Self, ImportError> {
-        let next = self.scan(registry).await?;
+    pub async fn reread_from(&self, registry: &RegistryClient) -> Result<Self, ImportError> {
+        let next = self.read_registry(registry).await?;
         for version in next.versions.values() {
             let mut targets = referenced_versions(version).into_iter().map(|(subject, _)| subject);
             if let Some(target) =
                 targets.find(|target| matches_any(&registry.settings.excluded_subjects, target))
             {
-                return Err(ImportError::Input(format!(
+                return Err(ImportError::InvalidInput(format!(
                     "subject {:?} references the excluded subject {target:?}: exclude both or neither",
                     version.subject
                 )));
@@ -76,24 +79,24 @@ impl Snapshot {
         // A scan is not atomic, so it can find a new version but miss the version that it references.
         let is_complete =
             next.versions.values().flat_map(referenced_versions).all(|key| next.versions.contains_key(&key));
-        if is_complete { Ok(next) } else { next.scan(registry).await }
+        if is_complete { Ok(next) } else { next.read_registry(registry).await }
     }
 
-    async fn scan(&self, registry: &RegistryClient) -> Result<Self, ImportError> {
+    async fn read_registry(&self, registry: &RegistryClient) -> Result<Self, ImportError> {
         let subjects = list_subjects(registry).await?;
         let reads: Vec<_> = subjects.iter().map(|subject| self.read_versions(registry, subject)).collect();
         let versions: Vec<Vec<v1::SchemaVersion>> =
-            stream::iter(reads).buffered(MAX_CONCURRENT_SUBJECTS).try_collect().await?;
+            stream::iter(reads).buffered(MAX_CONCURRENT_SUBJECT_READS).try_collect().await?;
 
         let mut levels = BTreeSet::from([String::new()]);
         for subject in subjects {
-            let context = split_context(&subject).0;
+            let context = split_context_and_name(&subject).0;
             levels.extend((context != DEFAULT_CONTEXT).then(|| format!(":{context}:")));
             levels.insert(subject);
         }
         let reads: Vec<_> = levels.iter().map(|level| self.read_config(registry, level)).collect();
-        let configs: Vec<Config> =
-            stream::iter(reads).buffered(MAX_CONCURRENT_SUBJECTS).try_collect().await?;
+        let configs: Vec<RegistryConfig> =
+            stream::iter(reads).buffered(MAX_CONCURRENT_SUBJECT_READS).try_collect().await?;
         let mut versions: Vec<_> = versions.into_iter().flatten().collect();
         resolve_latest_references(&mut versions);
         Ok(Self {
@@ -107,7 +110,7 @@ impl Snapshot {
         registry: &RegistryClient,
         subject: &str,
     ) -> Result<Vec<v1::SchemaVersion>, ImportError> {
-        let path = format!("/subjects/{}/versions", encode_segment(subject));
+        let path = format!("/subjects/{}/versions", encode_path_segment(subject));
         let numbers: Vec<u32> = registry.get(&format!("{path}?deleted=true")).await?.unwrap_or_default();
         let mut live_numbers: Option<Vec<u32>> = None;
         let mut versions = Vec::new();
@@ -121,23 +124,27 @@ impl Snapshot {
             }
             let deleted = !live_numbers.as_ref().is_some_and(|live| live.contains(&number));
             if let Some(response) = registry.get(&format!("{path}/{number}?deleted=true")).await? {
-                versions.push(v1::SchemaVersion { deleted, ..to_version(subject, number, response)? });
+                versions.push(v1::SchemaVersion { deleted, ..to_schema_version(subject, number, response)? });
             }
         }
         Ok(versions)
     }
 
-    async fn read_config(&self, registry: &RegistryClient, level: &str) -> Result<Config, ImportError> {
+    async fn read_config(
+        &self,
+        registry: &RegistryClient,
+        level: &str,
+    ) -> Result<RegistryConfig, ImportError> {
         if let Some(known) = self.configs.get(level) {
             return Ok(known.clone());
         }
         let path = if level.is_empty() {
             "/config".to_owned()
         } else {
-            format!("/config/{}", encode_segment(level))
+            format!("/config/{}", encode_path_segment(level))
         };
         let response: Option<Value> = registry.get(&path).await?;
-        to_config(level, &response.unwrap_or_default())
+        to_registry_config(level, &response.unwrap_or_default())
     }
 }
 
@@ -163,11 +170,11 @@ async fn list_subjects(registry: &RegistryClient) -> Result<BTreeSet<String>, Im
         let offset = subjects.len();
         let path = format!("/subjects?deleted=true&offset={offset}");
         let page: Vec<String> = registry.get(&path).await?.ok_or_else(|| {
-            ImportError::Input(
+            ImportError::InvalidInput(
                 "the --schema-registry URL has no /subjects: specify the registry's base URL".to_owned(),
             )
         })?;
-        let is_last_page = page.len() < MIN_PAGE_SUBJECTS;
+        let is_last_page = page.len() < SUBJECT_LIST_TRUNCATION_THRESHOLD;
         subjects.extend(page);
         if is_last_page || subjects.len() == offset {
             subjects.retain(|subject| !matches_any(&registry.settings.excluded_subjects, subject));
@@ -176,17 +183,17 @@ async fn list_subjects(registry: &RegistryClient) -> Result<BTreeSet<String>, Im
     }
 }
 
-fn to_version(
+fn to_schema_version(
     subject: &str,
     number: u32,
     response: VersionResponse,
 ) -> Result<v1::SchemaVersion, ImportError> {
     let refuse = |fault: &str| {
-        ImportError::Input(format!(
+        ImportError::InvalidInput(format!(
             "cannot copy version {number} of subject {subject:?}: {fault}. Skip the subject with --exclude-subjects"
         ))
     };
-    if !is_empty(&response.rule_set) {
+    if !is_empty_json(&response.rule_set) {
         return Err(refuse("it has a rule set (ruleSet), and rule sets are not supported"));
     }
     let format = match response.schema_type.as_deref() {
@@ -195,12 +202,13 @@ fn to_version(
         Some("JSON") => v1::SchemaFormat::Json,
         Some(other) => return Err(refuse(&format!("the schema type {other:?} is not supported"))),
     };
-    let references = response.references.into_iter().flatten().map(|Reference { name, subject, version }| {
-        v1::SchemaReference { name, subject, version: version.max(0).unsigned_abs() }
-    });
+    let references =
+        response.references.into_iter().flatten().map(|SchemaReference { name, subject, version }| {
+            v1::SchemaReference { name, subject, version: version.max(0).unsigned_abs() }
+        });
     // The REST API also drops the empty parts, so a client that registers this schema again gets the same id.
     let mut metadata = response.metadata.unwrap_or_default();
-    metadata.retain(|_, value| !is_empty(value));
+    metadata.retain(|_, value| !is_empty_json(value));
     let metadata_json = if metadata.is_empty() { String::new() } else { Value::Object(metadata).to_string() };
     let schema = v1::SchemaDefinition {
         format: format.into(),
@@ -215,19 +223,19 @@ fn to_version(
         guid: response.guid.unwrap_or_default(),
         schema: Some(schema),
         deleted: false,
-        registered_at_ms: response.ts.unwrap_or_default(),
+        registered_at_ms: response.registered_at_ms.unwrap_or_default(),
     })
 }
 
-fn to_config(level: &str, response: &Value) -> Result<Config, ImportError> {
+fn to_registry_config(level: &str, response: &Value) -> Result<RegistryConfig, ImportError> {
     let refuse = |fault: String| {
-        ImportError::Input(format!(
+        ImportError::InvalidInput(format!(
             "cannot copy the settings of {}: {fault}. Change them in the source registry",
-            describe_level(level)
+            describe_config_level(level)
         ))
     };
     if let Some(name) =
-        ["defaultRuleSet", "overrideRuleSet"].into_iter().find(|name| !is_empty(&response[*name]))
+        ["defaultRuleSet", "overrideRuleSet"].into_iter().find(|name| !is_empty_json(&response[*name]))
     {
         return Err(refuse(format!("they have a rule set ({name}), and rule sets are not supported")));
     }
@@ -245,22 +253,23 @@ fn to_config(level: &str, response: &Value) -> Result<Config, ImportError> {
             policy.ok_or_else(|| refuse(format!("unknown compatibility policy {name:?}")))?,
         );
     }
-    let unsupported = UNSUPPORTED_SETTINGS.into_iter().filter(|name| !is_empty(&response[*name])).collect();
-    Ok(Config { settings, unsupported })
+    let unsupported_settings =
+        UNSUPPORTED_REGISTRY_SETTINGS.into_iter().filter(|name| !is_empty_json(&response[*name])).collect();
+    Ok(RegistryConfig { settings, unsupported_settings })
 }
 
-pub(super) fn describe_level(level: &str) -> String {
-    match split_context(level) {
+pub(super) fn describe_config_level(level: &str) -> String {
+    match split_context_and_name(level) {
         (DEFAULT_CONTEXT, "") => "the registry".to_owned(),
         (context, "") => format!("context {context:?}"),
         _ => format!("subject {level:?}"),
     }
 }
 
-fn is_empty(value: &Value) -> bool {
+fn is_empty_json(value: &Value) -> bool {
     match value {
         Value::Array(items) => items.is_empty(),
-        Value::Object(fields) => fields.values().all(is_empty),
+        Value::Object(fields) => fields.values().all(is_empty_json),
         value => value.is_null(),
     }
 }
@@ -277,7 +286,7 @@ mod tests {
             "id": 7, "schema": "{}", "schemaType": "JSON", "references": null, "ruleSet": {"domainRules": []},
             "metadata": {"tags": {}, "properties": {"owner": "shop"}},
         });
-        let version = to_version("s", 2, serde_json::from_value(response).unwrap()).unwrap();
+        let version = to_schema_version("s", 2, serde_json::from_value(response).unwrap()).unwrap();
         let schema = version.schema.unwrap();
         assert_eq!((version.id, version.version, schema.format()), (7, 2, v1::SchemaFormat::Json));
         assert_eq!(schema.metadata_json, r#"{"properties":{"owner":"shop"}}"#);
@@ -287,7 +296,7 @@ mod tests {
     fn resolves_a_reference_to_the_latest_version() {
         let version = |subject, number, references| {
             let response = json!({"id": number, "schema": "{}", "references": references});
-            to_version(subject, number, serde_json::from_value(response).unwrap()).unwrap()
+            to_schema_version(subject, number, serde_json::from_value(response).unwrap()).unwrap()
         };
         let reference = json!([{"name": "Money", "subject": "money", "version": -1}]);
         let mut versions =
@@ -300,13 +309,13 @@ mod tests {
     fn converts_settings_and_refuses_rule_sets() {
         let response =
             json!({"compatibilityLevel": "FULL_TRANSITIVE", "compatibilityPolicy": "LENIENT", "alias": "t"});
-        let Config { settings, unsupported } = to_config("s", &response).unwrap();
+        let RegistryConfig { settings, unsupported_settings } = to_registry_config("s", &response).unwrap();
         assert_eq!(settings.compatibility(), v1::SchemaCompatibility::FullTransitive);
         assert_eq!(settings.compatibility_policy(), v1::SchemaCompatibilityPolicy::Lenient);
-        assert_eq!(unsupported, ["alias"]);
+        assert_eq!(unsupported_settings, ["alias"]);
 
         let response = json!({"defaultRuleSet": {"domainRules": [{"name": "encrypt"}]}});
-        let reason = to_config(":.eu:", &response).err().unwrap().to_string();
+        let reason = to_registry_config(":.eu:", &response).err().unwrap().to_string();
         assert!(reason.contains("context \".eu\"") && reason.contains("defaultRuleSet"), "{reason}");
     }
 }

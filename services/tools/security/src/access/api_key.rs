@@ -7,25 +7,25 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use clap::{Args, Subcommand};
 use meridian_access::{ApiKey, KeyId};
 use meridian_sdk::v1::Grant;
-use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::{human, output, private_file, suggest, timestamp};
 
-use super::{ConnectionArgs, DeleteArgs, List, report_deletion};
+use super::{ConnectionArgs, DeleteArgs, ListArgs, report_deletion};
 
 /// API key commands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Create an API key. The secret is shown only once.
-    Create(Create),
+    Create(CreateApiKeyArgs),
     /// List all API keys, without their secrets.
-    List(List),
+    List(ListArgs),
     /// Revoke an API key. Open gRPC streams that use the key are closed within seconds.
-    Revoke(DeleteArgs<Revoke>),
+    Revoke(DeleteArgs<RevokeApiKeyArgs>),
 }
 
 /// Arguments for `api-key create`.
 #[derive(Debug, Args)]
-pub struct Create {
+pub struct CreateApiKeyArgs {
     /// Principal that the key authenticates: user:NAME@example.com, or service:NAME for an existing service account.
     principal: String,
     /// Lifetime of the key, such as 90d. By default the key never expires.
@@ -40,7 +40,7 @@ pub struct Create {
 
 /// Arguments for `api-key revoke`.
 #[derive(Debug, Args)]
-pub struct Revoke {
+pub struct RevokeApiKeyArgs {
     /// Key ID from `api-key list`. The full key is also accepted, for example if it has leaked.
     id: String,
     #[command(flatten)]
@@ -55,16 +55,19 @@ fn parse_lifetime(text: &str) -> Result<Duration, String> {
 }
 
 /// Parses an API key ID, or extracts it from a full API key so that the secret is never sent.
-fn parse_key_id(text: &str) -> Result<KeyId, Failure> {
+fn parse_key_id(text: &str) -> Result<KeyId, CommandFailure> {
     let id = text.parse::<ApiKey>().map_or_else(|_| text.parse::<KeyId>(), |key| Ok(key.id()));
-    id.map_err(|error| Failure::bad_input(error.to_string()))
+    id.map_err(|error| CommandFailure::bad_input(error.to_string()))
 }
 
-pub async fn run(command: Command) -> Outcome {
+pub async fn run(command: Command) -> CommandOutcome {
     match command {
-        Command::Create(args) => create(args).await,
-        Command::List(args) => list(args).await,
-        Command::Revoke(DeleteArgs { inner: Revoke { id, connection }, ignore_not_found }) => {
+        Command::Create(args) => create_api_key(args).await,
+        Command::List(args) => list_api_keys(args).await,
+        Command::Revoke(DeleteArgs {
+            command_args: RevokeApiKeyArgs { id, connection },
+            ignore_not_found,
+        }) => {
             let id = parse_key_id(&id)?;
             let was_revoked = connection.admin()?.revoke_api_key(&id.to_string()).await?;
             report_deletion(was_revoked, ignore_not_found, "revoked", format_args!("API key {id}"))
@@ -72,20 +75,20 @@ pub async fn run(command: Command) -> Outcome {
     }
 }
 
-async fn create(args: Create) -> Outcome {
+async fn create_api_key(args: CreateApiKeyArgs) -> CommandOutcome {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let expires_at_ms =
         args.expires_in.map_or(0, |lifetime| u64::try_from((now + lifetime).as_millis()).unwrap_or(u64::MAX));
     let admin = args.connection.admin()?;
     if let Some(path) = args.file.as_ref().filter(|path| path.exists()) {
-        return Err(Failure::bad_input(format!(
+        return Err(CommandFailure::bad_input(format!(
             "cannot write the API key: {} already exists and may contain a key that is in use; choose \
              another file",
             path.display()
         )));
     }
     // Create the file before the API key, so that a key is never issued without a place to save it.
-    let file = args.file.as_deref().map(private_file::create).transpose()?;
+    let file = args.file.as_deref().map(private_file::create_private_file).transpose()?;
     let created_key = admin.create_api_key(&args.principal, expires_at_ms).await;
     let created_key = created_key.inspect_err(|_| {
         if let Some(path) = &args.file {
@@ -93,13 +96,13 @@ async fn create(args: Create) -> Outcome {
         }
     });
     let grant = Grant { principal: args.principal.clone(), ..Grant::default() };
-    let created_key = suggest::suggest_for_grant(&admin, &grant, created_key).await?;
+    let created_key = suggest::with_grant_suggestions(&admin, &grant, created_key).await?;
     let id = created_key.key.map(|key| key.id).unwrap_or_default();
     match (file, &args.file) {
         (Some(mut file), Some(path)) => {
             let write_result = writeln!(file, "{}", created_key.secret).and_then(|()| file.sync_all());
             write_result.map_err(|error| {
-                Failure::bad_input(format!(
+                CommandFailure::bad_input(format!(
                     "cannot write {}: {error}; revoke API key {id} and try again",
                     path.display()
                 ))
@@ -114,10 +117,10 @@ async fn create(args: Create) -> Outcome {
             );
         }
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
-async fn list(args: List) -> Outcome {
+async fn list_api_keys(args: ListArgs) -> CommandOutcome {
     let format_time = |ms: u64, label: &str, unset_text: &str| {
         if ms == 0 { unset_text.to_owned() } else { format!("{label} {}", timestamp::format_utc(ms)) }
     };
@@ -141,7 +144,7 @@ async fn list(args: List) -> Outcome {
             format_time(key.last_used_ms, "last used", "never used"),
         ))?;
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 #[cfg(test)]

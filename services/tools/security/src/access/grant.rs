@@ -3,27 +3,27 @@
 use clap::{Args, Subcommand};
 use meridian_access::Role;
 use meridian_sdk::v1;
-use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::{human, output, suggest};
 use serde::Serialize;
 
-use super::{ConnectionArgs, DeleteArgs, List};
+use super::{ConnectionArgs, DeleteArgs, ListArgs};
 
 /// Grant commands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Grant a role to a user, service account or group. Succeeds if the grant already exists.
-    Create(Grant),
+    Create(GrantArgs),
     /// List your own grants and the grants that you have permission to delete.
-    List(List),
+    List(ListArgs),
     /// Revoke a role from a user, service account or group. Open gRPC streams that depend on the role are closed within
     /// seconds.
-    Delete(DeleteArgs<Grant>),
+    Delete(DeleteArgs<GrantArgs>),
 }
 
 /// Arguments that identify one grant, for `grant create` and `grant delete`.
 #[derive(Debug, Args)]
-pub struct Grant {
+pub struct GrantArgs {
     /// Principal: user:NAME@example.com, service:NAME, or group:NAME for a group of your identity provider.
     principal: String,
     #[arg(help = format!("Role: {}", human::join_with_or(Role::ALL.iter().map(|role| role.as_str()))))]
@@ -35,8 +35,8 @@ pub struct Grant {
     connection: ConnectionArgs,
 }
 
-impl Grant {
-    async fn to_proto(&self) -> Result<v1::Grant, Failure> {
+impl GrantArgs {
+    async fn to_proto(&self) -> Result<v1::Grant, CommandFailure> {
         let resource = self.connection.qualified_resource(&self.resource).await?;
         Ok(v1::Grant { principal: self.principal.clone(), role: self.role.to_string(), resource })
     }
@@ -59,22 +59,29 @@ impl From<v1::Grant> for GrantRow {
     }
 }
 
-pub async fn run(command: Command) -> Outcome {
+pub async fn run(command: Command) -> CommandOutcome {
     match command {
         Command::Create(grant) => {
             let proto_grant = grant.to_proto().await?;
             let admin = grant.connection.admin()?;
             let was_created = admin.create_grant(proto_grant.clone()).await;
-            let was_created = suggest::suggest_for_grant(&admin, &proto_grant, was_created).await?;
-            print_result(if was_created { "now has role" } else { "already has role" }, &proto_grant);
+            let was_created = suggest::with_grant_suggestions(&admin, &proto_grant, was_created).await?;
+            print_grant_status(if was_created { "now has role" } else { "already has role" }, &proto_grant);
         }
-        Command::Delete(DeleteArgs { inner: grant, ignore_not_found }) => {
+        Command::Delete(DeleteArgs { command_args: grant, ignore_not_found }) => {
             let proto_grant = grant.to_proto().await?;
             let was_deleted = grant.connection.admin()?.delete_grant(proto_grant.clone()).await?;
-            print_result(if was_deleted { "no longer has role" } else { "does not have role" }, &proto_grant);
-            return Ok(if was_deleted || ignore_not_found { Exit::Ok } else { Exit::Rejected });
+            print_grant_status(
+                if was_deleted { "no longer has role" } else { "does not have role" },
+                &proto_grant,
+            );
+            return Ok(if was_deleted || ignore_not_found {
+                CommandExitCode::Ok
+            } else {
+                CommandExitCode::Rejected
+            });
         }
-        Command::List(List { json, connection }) => {
+        Command::List(ListArgs { json, connection }) => {
             for row in connection.admin()?.list_grants().await?.into_iter().map(GrantRow::from) {
                 match json {
                     true => output::print_json(&row)?,
@@ -86,9 +93,9 @@ pub async fn run(command: Command) -> Outcome {
             }
         }
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
-fn print_result(status: &str, grant: &v1::Grant) {
+fn print_grant_status(status: &str, grant: &v1::Grant) {
     eprintln!("{} {status} {} on {}", grant.principal, grant.role, grant.resource);
 }

@@ -2,26 +2,26 @@
 
 use clap::{Args, Subcommand};
 use meridian_sdk::v1::HomeTenant;
-use meridian_terminal::exit::{Exit, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandOutcome};
 use meridian_terminal::output;
 
-use super::{ConnectionArgs, List, service_principal};
+use super::{ConnectionArgs, ListArgs, service_principal};
 
 /// Subcommands that manage home tenants.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Set a principal's home tenant, which is the default for requests that name no tenant. This does not grant any
     /// permission.
-    Set(Set),
+    Set(SetHomeTenantArgs),
     /// Clear a principal's home tenant. The principal's grants then determine the default tenant.
-    Clear(Clear),
+    Clear(ClearHomeTenantArgs),
     /// List the principals that have a home tenant.
-    List(List),
+    List(ListArgs),
 }
 
 /// Arguments for `tenant home set`.
 #[derive(Debug, Args)]
-pub struct Set {
+pub struct SetHomeTenantArgs {
     /// Principal: service:NAME or user:NAME.
     principal: String,
     /// Name of the tenant.
@@ -33,29 +33,29 @@ pub struct Set {
 
 /// Arguments for `tenant home clear`.
 #[derive(Debug, Args)]
-pub struct Clear {
+pub struct ClearHomeTenantArgs {
     /// Principal: service:NAME or user:NAME.
     principal: String,
     #[command(flatten)]
     connection: ConnectionArgs,
 }
 
-pub async fn run(command: Command) -> Outcome {
+pub async fn run(command: Command) -> CommandOutcome {
     match command {
-        Command::Set(Set { principal, home, connection }) => {
+        Command::Set(SetHomeTenantArgs { principal, home, connection }) => {
             let principal = service_principal(&principal);
             let request =
                 HomeTenant { principal: principal.clone(), tenant: home.to_string(), automatic: false };
             connection.admin()?.set_home_tenant(request).await?;
             eprintln!("the home tenant of {principal} is {home}");
         }
-        Command::Clear(Clear { principal, connection }) => {
+        Command::Clear(ClearHomeTenantArgs { principal, connection }) => {
             let principal = service_principal(&principal);
             let request = HomeTenant { principal: principal.clone(), ..HomeTenant::default() };
             connection.admin()?.set_home_tenant(request).await?;
             eprintln!("{principal} has no home tenant");
         }
-        Command::List(List { json, connection }) => {
+        Command::List(ListArgs { json, connection }) => {
             for HomeTenant { principal, tenant, automatic } in connection.admin()?.list_home_tenants().await?
             {
                 if json {
@@ -69,5 +69,5 @@ pub async fn run(command: Command) -> Outcome {
             }
         }
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }

@@ -3,11 +3,11 @@
 use clap::{Args, ValueEnum};
 use meridian_sdk::Admin;
 use meridian_sdk::v1::KafkaDefaults;
-use meridian_terminal::exit::Failure;
+use meridian_terminal::exit::CommandFailure;
 use meridian_terminal::regions;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum TopicKind {
+enum DefaultTopicKind {
     Regional,
     Home,
     #[value(alias = "global")]
@@ -15,7 +15,7 @@ enum TopicKind {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum GroupScope {
+enum DefaultConsumerGroupScope {
     Regional,
     Global,
 }
@@ -27,7 +27,7 @@ pub struct KafkaDefaultsArgs {
     /// is a home stream, whose first home is the region in which it is created. An `ordered` topic is an ordered stream,
     /// unless it is compacted or its name ends in `-repartition`; such a topic is a home stream.
     #[arg(long, value_name = "KIND", group = "change")]
-    kafka_topics: Option<TopicKind>,
+    kafka_topics: Option<DefaultTopicKind>,
     /// Create those home streams with automatic failover. Pass `=false` to turn this off; `--kafka-topics regional`
     /// also does.
     #[arg(long, value_name = "BOOL", group = "change")]
@@ -36,44 +36,45 @@ pub struct KafkaDefaultsArgs {
     /// The scope of the consumer groups that Kafka clients create from now on. A `global` group continues from its
     /// committed offsets in another region.
     #[arg(long, value_name = "SCOPE", group = "change")]
-    kafka_groups: Option<GroupScope>,
+    kafka_groups: Option<DefaultConsumerGroupScope>,
 }
 
 impl KafkaDefaultsArgs {
     fn apply_to(&self, current: KafkaDefaults) -> KafkaDefaults {
-        let home_topics = self.kafka_topics.map_or(current.home_topics, |kind| kind != TopicKind::Regional);
+        let home_topics =
+            self.kafka_topics.map_or(current.home_topics, |kind| kind != DefaultTopicKind::Regional);
         KafkaDefaults {
             home_topics,
             ordered_topics: self
                 .kafka_topics
-                .map_or(current.ordered_topics, |kind| kind == TopicKind::Ordered),
+                .map_or(current.ordered_topics, |kind| kind == DefaultTopicKind::Ordered),
             automatic_failover: self
                 .kafka_automatic_failover
                 .unwrap_or(home_topics && current.automatic_failover),
             global_groups: self
                 .kafka_groups
-                .map_or(current.global_groups, |scope| scope == GroupScope::Global),
+                .map_or(current.global_groups, |scope| scope == DefaultConsumerGroupScope::Global),
         }
     }
 
     /// Changes the defaults that have an option. Does nothing if no option was given.
-    pub async fn update(&self, admin: &Admin, name: &str) -> Result<(), Failure> {
+    pub async fn update(&self, admin: &Admin, name: &str) -> Result<(), CommandFailure> {
         if *self == Self::default() {
             return Ok(());
         }
         let tenant = admin.list_tenants().await?.into_iter().find(|tenant| tenant.name == name);
         let defaults = self.apply_to(tenant.and_then(|tenant| tenant.kafka_defaults).unwrap_or_default());
         if defaults.automatic_failover && !defaults.home_topics {
-            return Err(Failure::bad_input(
+            return Err(CommandFailure::bad_input(
                 "--kafka-automatic-failover applies only to home streams; use it with --kafka-topics home or ordered",
             ));
         }
         admin.set_kafka_defaults(name, defaults).await?;
         eprintln!(
             "Kafka clients of tenant {name} now create {}; existing ones do not change",
-            describe(defaults)
+            describe_kafka_defaults(defaults)
         );
-        if self.kafka_topics == Some(TopicKind::Home) {
+        if self.kafka_topics == Some(DefaultTopicKind::Home) {
             regions::warn_if_no_witness(admin).await;
         }
         Ok(())
@@ -81,7 +82,7 @@ impl KafkaDefaultsArgs {
 }
 
 /// Formats defaults such as `home topics and global groups`.
-pub fn describe(defaults: KafkaDefaults) -> String {
+pub fn describe_kafka_defaults(defaults: KafkaDefaults) -> String {
     let topics = match (defaults.ordered_topics, defaults.home_topics, defaults.automatic_failover) {
         (true, _, true) => {
             "ordered topics (home streams with automatic failover if compacted or *-repartition)"
@@ -121,7 +122,7 @@ mod tests {
             let command = KafkaDefaultsArgs::augment_args(clap::Command::new("update").no_binary_name(true));
             let matches = command.try_get_matches_from(options.split(' ')).unwrap();
             let args = KafkaDefaultsArgs::from_arg_matches(&matches).unwrap();
-            assert_eq!(describe(args.apply_to(current)), expected);
+            assert_eq!(describe_kafka_defaults(args.apply_to(current)), expected);
         }
     }
 }

@@ -11,9 +11,9 @@ pub mod tenant;
 use std::time::Duration;
 
 use clap::Args;
-use meridian_connect::target::Target;
+use meridian_connect::target::ConnectionFlags;
 use meridian_sdk::Admin;
-use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::{human, suggest};
 use meridian_types::TenantName;
 
@@ -27,12 +27,12 @@ pub struct ConnectionArgs {
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
-    target: Target,
+    connection: ConnectionFlags,
 }
 
 /// Arguments shared by the `list` subcommands.
 #[derive(Debug, Args)]
-pub struct List {
+pub struct ListArgs {
     /// Print JSON, one object per line.
     #[arg(long)]
     json: bool,
@@ -44,32 +44,32 @@ pub struct List {
 #[derive(Debug, Args)]
 pub struct DeleteArgs<T: Args> {
     #[command(flatten)]
-    inner: T,
+    command_args: T,
     /// Succeed even if the object does not exist.
     #[arg(long)]
     ignore_not_found: bool,
 }
 
 impl ConnectionArgs {
-    fn admin(&self) -> Result<Admin, Failure> {
-        Ok(self.target.any_region_client(self.timeout)?.admin())
+    fn admin(&self) -> Result<Admin, CommandFailure> {
+        Ok(self.connection.any_region_client(self.timeout)?.admin())
     }
 
     /// Qualifies a stream, group or prefix with the current tenant. `cluster` and `TENANT/…` are returned unchanged.
-    async fn qualified_resource(&self, resource: &str) -> Result<String, Failure> {
-        qualify_resource(&self.target.any_region_client(self.timeout)?.tenant().await?, resource)
+    async fn qualified_resource(&self, resource: &str) -> Result<String, CommandFailure> {
+        qualify_resource(&self.connection.any_region_client(self.timeout)?.tenant().await?, resource)
     }
 }
 
 /// Prefixes a resource name with `tenant`. Rejects likely typos of `cluster`, which would otherwise be accepted as the
 /// name of a stream that does not exist yet.
-fn qualify_resource(tenant: &TenantName, resource: &str) -> Result<String, Failure> {
+fn qualify_resource(tenant: &TenantName, resource: &str) -> Result<String, CommandFailure> {
     if resource == CLUSTER_RESOURCE || resource.contains('/') {
         return Ok(resource.to_owned());
     }
     let qualified_name = format!("{tenant}/{resource}");
     if suggest::is_typo(resource, CLUSTER_RESOURCE) {
-        return Err(Failure::bad_input(format!(
+        return Err(CommandFailure::bad_input(format!(
             "ambiguous resource name: did you mean {CLUSTER_RESOURCE}? Write {CLUSTER_RESOURCE} for the \
              whole cluster, or {qualified_name} for a stream named {resource}"
         )));
@@ -89,17 +89,17 @@ fn report_deletion(
     ignore_not_found: bool,
     verb: &str,
     object_description: impl std::fmt::Display,
-) -> Outcome {
+) -> CommandOutcome {
     match was_deleted {
         true => eprintln!("{verb} {object_description}"),
         false if ignore_not_found => eprintln!("{object_description} does not exist"),
         false => {
             let message =
                 format!("{object_description} does not exist; check the name with the `list` subcommand");
-            return Err(Failure { exit_code: Exit::Rejected, message });
+            return Err(CommandFailure { exit_code: CommandExitCode::Rejected, message });
         }
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 #[cfg(test)]
@@ -130,12 +130,12 @@ mod tests {
 
     #[test]
     fn deleting_missing_object_fails() {
-        assert!(matches!(report_deletion(true, false, "deleted", "tenant shop"), Ok(Exit::Ok)));
-        assert!(matches!(report_deletion(false, true, "deleted", "tenant shpo"), Ok(Exit::Ok)));
+        assert!(matches!(report_deletion(true, false, "deleted", "tenant shop"), Ok(CommandExitCode::Ok)));
+        assert!(matches!(report_deletion(false, true, "deleted", "tenant shpo"), Ok(CommandExitCode::Ok)));
         let Err(failure) = report_deletion(false, false, "deleted", "tenant shpo") else {
             panic!("deleting a missing object should fail")
         };
-        assert_eq!(failure.exit_code, Exit::Rejected);
+        assert_eq!(failure.exit_code, CommandExitCode::Rejected);
         assert!(failure.message.contains("tenant shpo does not exist"), "{}", failure.message);
     }
 }

@@ -1,26 +1,26 @@
 //! Implements `meridian service-account`, which creates, lists and deletes service accounts.
 
 use clap::{Args, Subcommand};
-use meridian_terminal::exit::{Exit, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandOutcome};
 use meridian_terminal::output;
 
-use super::{ConnectionArgs, DeleteArgs, List, report_deletion, service_principal};
+use super::{ConnectionArgs, DeleteArgs, ListArgs, report_deletion, service_principal};
 
 /// Service account commands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Create a service account, or update the description of an existing one.
-    Create(Create),
+    Create(CreateServiceAccountArgs),
     /// List all service accounts.
-    List(List),
+    List(ListArgs),
     /// Delete a service account with its API keys, grants and quota. The account's open gRPC streams are closed within
     /// seconds.
-    Delete(DeleteArgs<Delete>),
+    Delete(DeleteArgs<DeleteServiceAccountArgs>),
 }
 
 /// Arguments for `service-account create`.
 #[derive(Debug, Args)]
-pub struct Create {
+pub struct CreateServiceAccountArgs {
     /// Name of the service account: NAME or service:NAME.
     name: String,
     /// Description of the account. If omitted, an existing description is unchanged.
@@ -32,16 +32,16 @@ pub struct Create {
 
 /// Arguments for `service-account delete`.
 #[derive(Debug, Args)]
-pub struct Delete {
+pub struct DeleteServiceAccountArgs {
     /// Name of the service account: NAME or service:NAME.
     name: String,
     #[command(flatten)]
     connection: ConnectionArgs,
 }
 
-pub async fn run(command: Command) -> Outcome {
+pub async fn run(command: Command) -> CommandOutcome {
     match command {
-        Command::Create(Create { name, description, connection }) => {
+        Command::Create(CreateServiceAccountArgs { name, description, connection }) => {
             let name = service_principal(&name);
             let was_created = connection.admin()?.create_service_account(&name, &description).await?;
             if was_created {
@@ -50,12 +50,15 @@ pub async fn run(command: Command) -> Outcome {
                 eprintln!("{name} already exists");
             }
         }
-        Command::Delete(DeleteArgs { inner: Delete { name, connection }, ignore_not_found }) => {
+        Command::Delete(DeleteArgs {
+            command_args: DeleteServiceAccountArgs { name, connection },
+            ignore_not_found,
+        }) => {
             let name = service_principal(&name);
             let was_deleted = connection.admin()?.delete_service_account(&name).await?;
             return report_deletion(was_deleted, ignore_not_found, "deleted", name);
         }
-        Command::List(List { json, connection }) => {
+        Command::List(ListArgs { json, connection }) => {
             for row in connection.admin()?.list_service_accounts().await? {
                 let (name, description, created_at_ms) = (row.name, row.description, row.created_at_ms);
                 match json {
@@ -67,5 +70,5 @@ pub async fn run(command: Command) -> Outcome {
             }
         }
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }

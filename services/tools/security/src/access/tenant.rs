@@ -2,24 +2,24 @@
 
 use clap::{Args, Subcommand};
 use meridian_sdk::v1::Tenant;
-use meridian_terminal::exit::{Exit, Outcome};
+use meridian_terminal::exit::{CommandExitCode, CommandOutcome};
 use meridian_terminal::{output, regions};
 use meridian_types::RegionName;
 use serde_json::json;
 
 use super::kafka_defaults::{self, KafkaDefaultsArgs};
-use super::{ConnectionArgs, DeleteArgs, List, home_tenant, report_deletion};
+use super::{ConnectionArgs, DeleteArgs, ListArgs, home_tenant, report_deletion};
 
 /// Tenant commands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Create a tenant. Succeeds if the tenant already exists.
-    Create(Create),
+    Create(CreateTenantArgs),
     /// Change the regions that store a tenant's data, or its defaults for Kafka clients. Settings that you omit are
     /// unchanged. A tenant can first be restricted to regions only while it has no streams.
-    Update(Update),
+    Update(UpdateTenantArgs),
     /// List the tenants in which you have any permission.
-    List(List),
+    List(ListArgs),
     /// Delete a tenant, including its quota and grants. Fails if the tenant has streams. The tenant's organisation is
     /// still billed for past usage.
     Delete(DeleteArgs<TenantArgs>),
@@ -31,7 +31,7 @@ pub enum Command {
 
 /// Arguments for `tenant create`.
 #[derive(Debug, Args)]
-pub struct Create {
+pub struct CreateTenantArgs {
     #[command(flatten)]
     tenant: TenantArgs,
     /// Store the tenant's streams, dead letters and group state only in these regions, such as `eu,uk`.
@@ -42,7 +42,7 @@ pub struct Create {
 /// Arguments for `tenant update`.
 #[derive(Debug, Args)]
 #[command(group(clap::ArgGroup::new("change").required(true).multiple(true)))]
-pub struct Update {
+pub struct UpdateTenantArgs {
     #[command(flatten)]
     tenant: TenantArgs,
     /// Store the tenant's data only in these regions. A region that is no longer listed erases its copy, and cannot be
@@ -53,7 +53,7 @@ pub struct Update {
     #[arg(long, conflicts_with = "regions", group = "change")]
     all_regions: bool,
     #[command(flatten)]
-    kafka: KafkaDefaultsArgs,
+    kafka_defaults: KafkaDefaultsArgs,
     /// Wait until the removed regions have erased the tenant's group state and the streams that share its shards.
     #[arg(long)]
     wait: bool,
@@ -71,40 +71,40 @@ pub struct TenantArgs {
     connection: ConnectionArgs,
 }
 
-fn to_strings(regions: &[RegionName]) -> Vec<String> {
+fn region_names_to_strings(regions: &[RegionName]) -> Vec<String> {
     regions.iter().map(ToString::to_string).collect()
 }
 
-async fn update(args: Update) -> Outcome {
+async fn update_tenant(args: UpdateTenantArgs) -> CommandOutcome {
     let (name, admin) = (&args.tenant.name, args.tenant.connection.admin()?);
     if args.regions.is_empty() && !args.all_regions {
-        return Box::pin(args.kafka.update(&admin, name)).await.map(|()| Exit::Ok);
+        return Box::pin(args.kafka_defaults.update(&admin, name)).await.map(|()| CommandExitCode::Ok);
     }
-    let requested = if args.all_regions { Vec::new() } else { to_strings(&args.regions) };
+    let requested = if args.all_regions { Vec::new() } else { region_names_to_strings(&args.regions) };
     let current = admin.tenant_regions(name).await?;
     // A tenant that is restricted for the first time has no data to erase.
-    regions::confirm_removal(
+    regions::confirm_region_removal(
         &format!("tenant {name}"),
         &current,
         &requested,
         args.yes || current.is_empty(),
     )?;
-    Box::pin(args.kafka.update(&admin, name)).await?;
+    Box::pin(args.kafka_defaults.update(&admin, name)).await?;
     admin.set_tenant_regions(name, &requested).await?;
     if args.wait {
-        regions::wait_until_erased(|| admin.tenant_regions(name)).await?;
+        regions::wait_until_copies_erased(|| admin.tenant_regions(name)).await?;
     }
-    match regions::states(&admin.tenant_regions(name).await?) {
+    match regions::region_states(&admin.tenant_regions(name).await?) {
         states if states.is_empty() => eprintln!("tenant {name} is stored in all regions"),
-        states => eprintln!("tenant {name} is restricted to {}", regions::describe(&states)),
+        states => eprintln!("tenant {name} is restricted to {}", regions::describe_region_states(&states)),
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }
 
 fn tenant_to_json(tenant: &Tenant) -> serde_json::Value {
     let mut row = json!({ "name": tenant.name });
     if !tenant.regions.is_empty() {
-        row["regions"] = json!(regions::states(&tenant.regions));
+        row["regions"] = json!(regions::region_states(&tenant.regions));
     }
     if let Some(defaults) = tenant.kafka_defaults {
         row["kafka_defaults"] = json!({
@@ -120,34 +120,39 @@ fn tenant_to_json(tenant: &Tenant) -> serde_json::Value {
 /// Formats a tenant as tab-separated columns. Trailing columns that have their default value are omitted.
 fn tenant_to_text(tenant: &Tenant) -> String {
     let (name, is_restricted) = (&tenant.name, !tenant.regions.is_empty());
-    let regions =
-        if is_restricted { regions::describe(&regions::states(&tenant.regions)) } else { "all".to_owned() };
+    let regions = if is_restricted {
+        regions::describe_region_states(&regions::region_states(&tenant.regions))
+    } else {
+        "all".to_owned()
+    };
     match tenant.kafka_defaults {
-        Some(defaults) => format!("{name}\t{regions}\tKafka: {}", kafka_defaults::describe(defaults)),
+        Some(defaults) => {
+            format!("{name}\t{regions}\tKafka: {}", kafka_defaults::describe_kafka_defaults(defaults))
+        }
         None if is_restricted => format!("{name}\t{regions}"),
         None => name.clone(),
     }
 }
 
-pub async fn run(command: Command) -> Outcome {
+pub async fn run(command: Command) -> CommandOutcome {
     match command {
-        Command::Update(args) => return update(args).await,
-        Command::Create(Create { tenant: TenantArgs { name, connection }, regions }) => {
+        Command::Update(args) => return update_tenant(args).await,
+        Command::Create(CreateTenantArgs { tenant: TenantArgs { name, connection }, regions }) => {
             let admin = connection.admin()?;
             let was_created = match regions.is_empty() {
                 true => admin.create_tenant(&name).await?,
-                false => admin.create_restricted_tenant(&name, &to_strings(&regions)).await?,
+                false => admin.create_restricted_tenant(&name, &region_names_to_strings(&regions)).await?,
             };
             if was_created {
                 eprintln!("created tenant {name}");
-                if connection.target.region_name().is_some() && regions.is_empty() {
-                    regions::note_unrestricted(&admin, "tenant", &name).await;
+                if connection.connection.region_name().is_some() && regions.is_empty() {
+                    regions::print_stored_in_all_regions_note(&admin, "tenant", &name).await;
                 }
             } else {
                 eprintln!("tenant {name} already exists");
             }
         }
-        Command::Delete(DeleteArgs { inner: TenantArgs { name, connection }, ignore_not_found }) => {
+        Command::Delete(DeleteArgs { command_args: TenantArgs { name, connection }, ignore_not_found }) => {
             let admin = connection.admin()?;
             // The organisations are needed only for a billing notice, so ignore errors: the caller may lack access,
             // and older nodes have no organisations.
@@ -165,7 +170,7 @@ pub async fn run(command: Command) -> Outcome {
             return report_deletion(was_deleted, ignore_not_found, "deleted", format_args!("tenant {name}"));
         }
         Command::Home(command) => return home_tenant::run(command).await,
-        Command::List(List { json, connection }) => {
+        Command::List(ListArgs { json, connection }) => {
             for tenant in connection.admin()?.list_tenants().await? {
                 match json {
                     true => output::print_json(&tenant_to_json(&tenant))?,
@@ -174,5 +179,5 @@ pub async fn run(command: Command) -> Outcome {
             }
         }
     }
-    Ok(Exit::Ok)
+    Ok(CommandExitCode::Ok)
 }

@@ -11,22 +11,22 @@ use tokio::task::JoinSet;
 
 const CALLBACK_PATH: &str = "/callback";
 /// Browsers also send the cookies of other local servers, so a request can be large.
-const MAX_REQUEST_BYTES: u64 = 256 * 1024;
-const SYSTEM_OPENER: &str = if cfg!(target_os = "macos") { "open" } else { "xdg-open" };
+const MAX_REDIRECT_REQUEST_BYTES: u64 = 256 * 1024;
+const OPEN_URL_COMMAND: &str = if cfg!(target_os = "macos") { "open" } else { "xdg-open" };
 
 /// The authorization code, or the reason why there is none.
-type Redirect = Result<String, String>;
+type AuthorizationCodeResult = Result<String, String>;
 
 /// Returns a listener and its redirect URL. Port 0 selects a free port.
-pub(super) async fn listen(port: u16) -> io::Result<(TcpListener, String)> {
+pub(super) async fn listen_for_redirect(port: u16) -> io::Result<(TcpListener, String)> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await?;
     let url = format!("http://{}{CALLBACK_PATH}", listener.local_addr()?);
     Ok((listener, url))
 }
 
 /// Tries to start a browser. A failure is ignored, because the user can open the printed URL.
-pub(super) fn open(url: &str) {
-    for command in env_var("BROWSER").as_deref().into_iter().chain([SYSTEM_OPENER]) {
+pub(super) fn open_in_browser(url: &str) {
+    for command in env_var("BROWSER").as_deref().into_iter().chain([OPEN_URL_COMMAND]) {
         let mut words = command.split_whitespace();
         let mut browser = Command::new(words.next().unwrap_or_default());
         browser.args(words).arg(url).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
@@ -37,14 +37,17 @@ pub(super) fn open(url: &str) {
 }
 
 /// Serves requests until the redirect with `state` arrives.
-pub(super) async fn wait_for_code(listener: TcpListener, state: &str) -> Redirect {
+pub(super) async fn wait_for_authorization_code(
+    listener: TcpListener,
+    state: &str,
+) -> AuthorizationCodeResult {
     // Connections are served concurrently, because browsers open some that they never use.
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
             accepted = listener.accept() => {
                 let (connection, _) = accepted.map_err(|error| format!("cannot accept the browser's connection: {error}"))?;
-                connections.spawn(serve(connection, state.to_owned()));
+                connections.spawn(handle_redirect_connection(connection, state.to_owned()));
             }
             Some(served) = connections.join_next() => {
                 if let Ok(Some(redirect)) = served {
@@ -55,8 +58,11 @@ pub(super) async fn wait_for_code(listener: TcpListener, state: &str) -> Redirec
     }
 }
 
-async fn serve(mut connection: TcpStream, state: String) -> Option<Redirect> {
-    let mut lines = BufReader::new((&mut connection).take(MAX_REQUEST_BYTES)).split(b'\n');
+async fn handle_redirect_connection(
+    mut connection: TcpStream,
+    state: String,
+) -> Option<AuthorizationCodeResult> {
+    let mut lines = BufReader::new((&mut connection).take(MAX_REDIRECT_REQUEST_BYTES)).split(b'\n');
     let request_line = lines.next_segment().await.ok()??;
     // Read the headers too, because closing a socket with unread data resets the connection.
     while lines.next_segment().await.ok()?.is_some_and(|line| !line.trim_ascii().is_empty()) {}
@@ -79,7 +85,7 @@ async fn serve(mut connection: TcpStream, state: String) -> Option<Redirect> {
 }
 
 /// Returns `None` if the request is not the redirect of this login.
-fn parse_redirect(request_line: &str, state: &str) -> Option<Redirect> {
+fn parse_redirect(request_line: &str, state: &str) -> Option<AuthorizationCodeResult> {
     let target = request_line.strip_prefix("GET ")?.split(' ').next()?;
     let query = target.strip_prefix(CALLBACK_PATH)?.strip_prefix('?')?;
     let parameter = |name: &str| {
@@ -118,7 +124,7 @@ mod tests {
 
     #[tokio::test]
     async fn waits_past_idle_connections_and_other_requests() {
-        let (listener, _) = listen(0).await.unwrap();
+        let (listener, _) = listen_for_redirect(0).await.unwrap();
         let address = listener.local_addr().unwrap();
         let browser = async {
             let _idle = TcpStream::connect(address).await.unwrap();
@@ -133,7 +139,7 @@ mod tests {
                 assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{response}");
             }
         };
-        let (code, ()) = tokio::join!(wait_for_code(listener, "s"), browser);
+        let (code, ()) = tokio::join!(wait_for_authorization_code(listener, "s"), browser);
         assert_eq!(code, Ok("a".to_owned()));
     }
 }

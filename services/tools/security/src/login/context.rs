@@ -2,12 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
-use meridian_connect::login::{TOKEN_EXTENSION, is_token_file};
+use meridian_connect::login::{TOKEN_FILE_EXTENSION, is_token_file};
 use meridian_sdk::settings::contexts::{Context, Contexts};
 use meridian_sdk::{ContextName, SettingsError};
 
 /// Names a context after the host of the first of the comma-separated `endpoints`.
-pub(super) fn name_from_endpoints(endpoints: &str) -> Result<ContextName, String> {
+pub(super) fn context_name_from_endpoints(endpoints: &str) -> Result<ContextName, String> {
     let url = endpoints.split(',').next().unwrap_or_default();
     let address = url.split_once("://").map_or(url, |(_, address)| address);
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
@@ -15,7 +15,7 @@ pub(super) fn name_from_endpoints(endpoints: &str) -> Result<ContextName, String
 }
 
 /// Saves `context` with a token file beside `contexts_file`, and makes it current. Returns its name and that file.
-pub(super) fn add_login(
+pub(super) fn add_login_context(
     contexts: &mut Contexts,
     contexts_file: &Path,
     preferred_name: &ContextName,
@@ -23,9 +23,11 @@ pub(super) fn add_login(
 ) -> Result<(ContextName, PathBuf), SettingsError> {
     let mut name = preferred_name.clone();
     let mut number = 0;
-    while contexts.get(&name).is_ok_and(|existing| !can_replace(existing, &context)) {
+    while contexts.get(&name).is_ok_and(|existing| !can_replace_context(existing, &context)) {
         number += 1;
-        name = numbered(&format!("{preferred_name}-sso"), number).parse().map_err(SettingsError::Invalid)?;
+        name = with_number_suffix(&format!("{preferred_name}-sso"), number)
+            .parse()
+            .map_err(SettingsError::Invalid)?;
     }
     let existing = contexts.get(&name).cloned().unwrap_or_default();
     let token_file = existing
@@ -41,7 +43,7 @@ pub(super) fn add_login(
     Ok((name, token_file))
 }
 
-fn can_replace(existing: &Context, new: &Context) -> bool {
+fn can_replace_context(existing: &Context, new: &Context) -> bool {
     // Without a key of its own, a context uses the one that its cluster file names.
     let has_no_key =
         existing.credentials.api_key_file.as_deref().map_or(existing.cluster.is_none(), is_token_file);
@@ -55,8 +57,8 @@ fn can_replace(existing: &Context, new: &Context) -> bool {
 fn unused_token_file(contexts: &Contexts, contexts_file: &Path, name: &ContextName) -> PathBuf {
     let mut number = 1;
     loop {
-        let file =
-            contexts_file.with_file_name(format!("{}.{TOKEN_EXTENSION}", numbered(name.as_str(), number)));
+        let file = contexts_file
+            .with_file_name(format!("{}.{TOKEN_FILE_EXTENSION}", with_number_suffix(name.as_str(), number)));
         if contexts.iter().all(|(_, context)| context.credentials.api_key_file.as_ref() != Some(&file)) {
             return file;
         }
@@ -64,7 +66,7 @@ fn unused_token_file(contexts: &Contexts, contexts_file: &Path, name: &ContextNa
     }
 }
 
-fn numbered(name: &str, number: u32) -> String {
+fn with_number_suffix(name: &str, number: u32) -> String {
     if number == 1 { name.to_owned() } else { format!("{name}-{number}") }
 }
 
@@ -77,9 +79,13 @@ mod tests {
     }
 
     fn log_in(contexts: &mut Contexts, name: &str, endpoint: &str) -> String {
-        let (name, file) =
-            add_login(contexts, Path::new("/c/contexts.toml"), &name.parse().unwrap(), context(endpoint))
-                .unwrap();
+        let (name, file) = add_login_context(
+            contexts,
+            Path::new("/c/contexts.toml"),
+            &name.parse().unwrap(),
+            context(endpoint),
+        )
+        .unwrap();
         assert_eq!(contexts.current, Some(name.clone()));
         format!("{name} {}", file.display())
     }
@@ -103,7 +109,10 @@ mod tests {
 
     #[test]
     fn names_a_context_after_the_host() {
-        assert_eq!(name_from_endpoints("https://a.example.com:7401, b:1").unwrap().as_str(), "a.example.com");
-        assert_eq!(name_from_endpoints("http://[::1]:7401").unwrap().as_str(), "default");
+        assert_eq!(
+            context_name_from_endpoints("https://a.example.com:7401, b:1").unwrap().as_str(),
+            "a.example.com"
+        );
+        assert_eq!(context_name_from_endpoints("http://[::1]:7401").unwrap().as_str(), "default");
     }
 }

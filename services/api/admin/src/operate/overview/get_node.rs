@@ -16,14 +16,14 @@ pub(crate) async fn describe_node(
 ) -> Result<v1::GetNodeResponse, ApiError> {
     let asked_at_ms = admin.clock().now().0;
     let node_id = admin.local_node().node;
-    let node = admin.node_rows().into_iter().find(|row| row.id == node_id.0);
+    let node = admin.nodes_to_wire().into_iter().find(|row| row.id == node_id.0);
     let node = node.ok_or_else(|| {
         ApiError::new(Reason::NotReady, format!("node {node_id} is not in the catalog yet; try again"))
     })?;
     let node_info = admin.node_info();
-    let node_condition = node_info.readiness_facts(request.measure).await;
+    let node_condition = node_info.production_readiness_info(request.measure).await;
     let quarantined_frames: u64 =
-        admin.host().all_shards().iter().map(|shard| shard.damaged_and_repaired_counts().0).sum();
+        admin.shard_host().all_shards().iter().map(|shard| shard.damaged_and_repaired_counts().0).sum();
     let metrics = node_info.metrics().await;
     Ok(v1::GetNodeResponse {
         node: Some(node),

@@ -27,7 +27,8 @@ pub(super) async fn query_legacy_region(nodes: &[Arc<NodeRow>]) -> Result<v1::Re
     let topology = topologies.into_iter().find_map(Result::ok).unwrap_or_default();
     let region = topology.regions.into_iter().find(|region| region.name == topology.region);
     let nodes = topology.nodes.into_iter().filter(|node| node.region == topology.region).collect();
-    Ok(RegionStatusParts::from_lag(region.unwrap_or_default(), lag, nodes).into_status())
+    Ok(RegionStatusParts::from_legacy_lag_report(region.unwrap_or_default(), lag, nodes)
+        .into_report_without_history())
 }
 
 /// Returns the replication lag of a 0.1.0 node's links.
@@ -37,7 +38,7 @@ pub(super) async fn fetch_legacy_lag(address: &str) -> Result<v1::GetLagResponse
         let response = client.get_lag(v1::GetLagRequest {}).await;
         response.map(tonic::Response::into_inner).map_err(|status| root_cause(&status))
     };
-    with_timeout(query).await
+    with_node_query_timeout(query).await
 }
 
 async fn fetch_legacy_topology(address: &str) -> Result<v1::GetTopologyResponse, String> {
@@ -46,10 +47,10 @@ async fn fetch_legacy_topology(address: &str) -> Result<v1::GetTopologyResponse,
         let response = client.get_topology(v1::GetTopologyRequest {}).await;
         response.map(tonic::Response::into_inner).map_err(|status| root_cause(&status))
     };
-    with_timeout(query).await
+    with_node_query_timeout(query).await
 }
 
-async fn with_timeout<T>(query: impl Future<Output = Result<T, String>>) -> Result<T, String> {
+async fn with_node_query_timeout<T>(query: impl Future<Output = Result<T, String>>) -> Result<T, String> {
     let timeout_error = |_| Err("timed out waiting for a response".to_owned());
     tokio::time::timeout(NODE_QUERY_TIMEOUT, query).await.unwrap_or_else(timeout_error)
 }

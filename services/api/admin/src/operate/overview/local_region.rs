@@ -13,7 +13,10 @@ use meridian_reads::node_report::node_report;
 ///
 /// # Errors
 /// NOT_READY if this node cannot report yet.
-pub(super) async fn region_report(admin: &Admin, since_ms: u64) -> Result<v1::RegionWord, ApiError> {
+pub(super) async fn region_report_with_history(
+    admin: &Admin,
+    since_ms: u64,
+) -> Result<v1::RegionWord, ApiError> {
     let mut report = current_region_report(admin).await?;
     admin.reads().overview_state().history.lock().attach_missing_samples(since_ms, &mut report);
     Ok(report)
@@ -24,9 +27,9 @@ pub(super) async fn region_report(admin: &Admin, since_ms: u64) -> Result<v1::Re
 /// # Errors
 /// NOT_READY if this node cannot report yet.
 pub(super) async fn current_region_report(admin: &Admin) -> Result<v1::RegionWord, ApiError> {
-    admin.check_readable()?;
+    admin.check_serves_reads()?;
     let local_region_name = admin.local_node().region.as_str();
-    let nodes = admin.node_rows().into_iter().filter(|node| node.region == local_region_name);
+    let nodes = admin.nodes_to_wire().into_iter().filter(|node| node.region == local_region_name);
     let nodes = join_all(nodes.map(|node| async move {
         let report = fetch_node_report(admin, &node).await;
         (node, report)
@@ -41,12 +44,12 @@ pub(super) async fn current_region_report(admin: &Admin) -> Result<v1::RegionWor
         inbound_links.extend(links);
     }
     let region =
-        admin.region_rows().into_iter().find(|row| row.name == local_region_name).unwrap_or_default();
+        admin.regions_to_wire().into_iter().find(|row| row.name == local_region_name).unwrap_or_default();
     let status_parts = RegionStatusParts {
         region,
         inbound_links: merge_links(inbound_links),
         outbound_links,
-        at_risk: Some(at_risk),
+        data_at_risk: Some(at_risk),
         nodes: node_rows,
         ingest_rates,
     };

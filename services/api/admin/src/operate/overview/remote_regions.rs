@@ -13,14 +13,14 @@ use tonic::Code;
 
 use crate::admin::Admin;
 use crate::operate::overview::legacy_nodes::query_legacy_region;
-use crate::operate::overview::local_region::region_report;
+use crate::operate::overview::local_region::region_report_with_history;
 use crate::operate::root_cause::root_cause;
 use meridian_overview::StatusQuery;
 
 /// Timeout for a region's report.
-const QUERY_TIMEOUT: Duration = Duration::from_millis(2_500);
+const REGION_REPORT_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// How long to wait for a node's report before also querying the region's next node.
-const HEDGE_DELAY: Duration = Duration::from_millis(700);
+const DELAY_BEFORE_QUERYING_NEXT_NODE: Duration = Duration::from_millis(700);
 
 /// The reason why a node returned no report.
 pub(super) enum QueryError {
@@ -39,8 +39,8 @@ pub(super) async fn query_region(
     region: RegionId,
     query: StatusQuery,
 ) -> Result<v1::RegionWord, String> {
-    if region == admin.host().local_origin().region {
-        let report = region_report(admin, query.newest_cached_sample_ms).await;
+    if region == admin.shard_host().local_origin().region {
+        let report = region_report_with_history(admin, query.newest_cached_sample_ms).await;
         return report.map_err(|error| error.message);
     }
     let state = admin.catalog().state();
@@ -52,14 +52,16 @@ pub(super) async fn query_region(
     let first_node_index = admin.local_node().node.0 as usize % nodes.len();
     nodes.rotate_left(first_node_index);
     nodes.sort_by_key(|node| Some(node.id) != query.last_responder);
-    let result =
-        tokio::time::timeout(QUERY_TIMEOUT, query_any_node(admin, nodes, query.newest_cached_sample_ms))
-            .await;
-    result.unwrap_or_else(|_| Err(format!("no response within {:.1} s", QUERY_TIMEOUT.as_secs_f64())))
+    let result = tokio::time::timeout(
+        REGION_REPORT_TIMEOUT,
+        query_region_via_any_node(admin, nodes, query.newest_cached_sample_ms),
+    )
+    .await;
+    result.unwrap_or_else(|_| Err(format!("no response within {:.1} s", REGION_REPORT_TIMEOUT.as_secs_f64())))
 }
 
 /// Queries the nodes in order until one responds. If a node is slow, the next is queried in parallel.
-async fn query_any_node(
+async fn query_region_via_any_node(
     admin: &Admin,
     nodes: Vec<Arc<NodeRow>>,
     since_ms: u64,
@@ -68,7 +70,7 @@ async fn query_any_node(
     let (mut is_legacy, mut last_error) = (false, String::new());
     loop {
         if let Some(node) = unqueried_nodes.next() {
-            pending_queries.push(query_node(admin, node.id, since_ms));
+            pending_queries.push(query_region_via_node(admin, node.id, since_ms));
         } else if pending_queries.is_empty() {
             break;
         }
@@ -78,20 +80,20 @@ async fn query_any_node(
                 Err(QueryError::Unsupported) => is_legacy = true,
                 Err(QueryError::Failed(reason)) => last_error = reason,
             },
-            () = tokio::time::sleep(HEDGE_DELAY), if unqueried_nodes.len() > 0 => {}
+            () = tokio::time::sleep(DELAY_BEFORE_QUERYING_NEXT_NODE), if unqueried_nodes.len() > 0 => {}
         }
     }
     if is_legacy { query_legacy_region(&nodes).await } else { Err(last_error) }
 }
 
 /// Requests a region's report from one of its nodes.
-pub(super) async fn query_node(
+pub(super) async fn query_region_via_node(
     admin: &Admin,
     node: NodeId,
     since_ms: u64,
 ) -> Result<v1::RegionWord, QueryError> {
     let query_error = |reason: String| QueryError::Failed(format!("node {node}: {reason}"));
-    let channel = admin.channels().channel(node).map_err(|error| query_error(error.reason))?;
+    let channel = admin.peer_channels().channel(node).map_err(|error| query_error(error.reason))?;
     let request =
         v1::TellRegionRequest { from: Some(admin.local_node().to_hello()), to_node: node.0, since_ms };
     match WorldServiceClient::new(channel).tell_region(request).await {

@@ -7,35 +7,35 @@ use meridian_types::NodeId;
 
 use crate::admin::Admin;
 use crate::operate::overview::local_region::current_region_report;
-use crate::operate::overview::remote_regions::query_node;
+use crate::operate::overview::remote_regions::query_region_via_node;
 use meridian_overview::SAMPLE_INTERVAL_MS;
 use meridian_reads::local_replicas::run_blocking;
 
 /// Interval at which the shards' ingest totals are read.
-const INGEST_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const INGEST_TOTALS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for fetching the region's history from another node.
-const HISTORY_FETCH_TIMEOUT: Duration = Duration::from_secs(3);
+const METRICS_HISTORY_FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Samples the node and the region periodically. Never returns.
 pub async fn run_overview_sampler(admin: Admin) {
-    fetch_history_from_peer(&admin).await;
-    let mut ticker = tokio::time::interval(INGEST_POLL_INTERVAL);
+    fetch_metrics_history_from_peer(&admin).await;
+    let mut ticker = tokio::time::interval(INGEST_TOTALS_POLL_INTERVAL);
     ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let (mut last_disk_period, mut last_region_period) = (None, None);
     loop {
         ticker.tick().await;
         let totals_by_shard: BTreeMap<_, _> =
-            admin.host().all_shards().iter().map(|shard| (shard.id, shard.progress().totals)).collect();
+            admin.shard_host().all_shards().iter().map(|shard| (shard.id, shard.progress().totals)).collect();
         let overview = admin.reads().overview_state();
         overview.ingest_samples.lock().record(overview.now(), totals_by_shard);
         let sample_period_number = admin.clock().now().0 / SAMPLE_INTERVAL_MS;
         if last_disk_period.replace(sample_period_number) != Some(sample_period_number) {
-            sample_disk(&admin).await;
+            sample_disk_usage(&admin).await;
         }
         // If sampling the region's status fails, retry on every tick, so that a starting node takes its first sample
         // as soon as the node is ready.
         if last_region_period != Some(sample_period_number)
-            && sample_region(&admin, sample_period_number * SAMPLE_INTERVAL_MS).await
+            && record_region_sample(&admin, sample_period_number * SAMPLE_INTERVAL_MS).await
         {
             last_region_period = Some(sample_period_number);
         }
@@ -44,12 +44,12 @@ pub async fn run_overview_sampler(admin: Admin) {
 
 /// Reloads the region's metrics history after this node restarts, by fetching the history from another node of the
 /// region.
-async fn fetch_history_from_peer(admin: &Admin) {
+async fn fetch_metrics_history_from_peer(admin: &Admin) {
     let local_region_name = admin.local_node().region.as_str();
-    let region_nodes = admin.node_rows().into_iter().filter(|node| node.region == local_region_name);
+    let region_nodes = admin.nodes_to_wire().into_iter().filter(|node| node.region == local_region_name);
     for node in region_nodes.filter(|node| node.id != admin.local_node().node.0) {
-        let query = query_node(admin, NodeId(node.id), 0);
-        if let Ok(Ok(mut report)) = tokio::time::timeout(HISTORY_FETCH_TIMEOUT, query).await {
+        let query = query_region_via_node(admin, NodeId(node.id), 0);
+        if let Ok(Ok(mut report)) = tokio::time::timeout(METRICS_HISTORY_FETCH_TIMEOUT, query).await {
             let sample_count = report.region.as_ref().map_or(0, |region| region.history.len());
             tracing::debug!(node = node.id, sample_count, "loaded the metrics history from another node");
             admin.reads().overview_state().history.lock().take_samples_from(&mut report);
@@ -58,9 +58,10 @@ async fn fetch_history_from_peer(admin: &Admin) {
     }
 }
 
-async fn sample_disk(admin: &Admin) {
+async fn sample_disk_usage(admin: &Admin) {
     let node = admin.reads().clone();
-    let result = run_blocking(move || Ok((node.node_info().disk_usage(), node.host().stored_bytes()))).await;
+    let result =
+        run_blocking(move || Ok((node.node_info().disk_usage(), node.shard_host().stored_bytes()))).await;
     match result {
         Ok((Ok(disk), stored_bytes)) => {
             let overview = admin.reads().overview_state();
@@ -72,7 +73,7 @@ async fn sample_disk(admin: &Admin) {
 }
 
 /// Adds the region's current report to the history. Returns false if there is no report.
-async fn sample_region(admin: &Admin, at_ms: u64) -> bool {
+async fn record_region_sample(admin: &Admin, at_ms: u64) -> bool {
     let Ok(report) = current_region_report(admin).await else { return false };
     admin.reads().overview_state().history.lock().record(at_ms, &report);
     true

@@ -8,7 +8,7 @@ use meridian_wire::{ApiError, Reason, v1};
 use tonic::{Request, Response, Status};
 
 use crate::admin::Admin;
-use crate::operate::overview::local_region::region_report;
+use crate::operate::overview::local_region::region_report_with_history;
 
 /// Serves this region's status report to the cluster's nodes. Rejects calls until `admin` is set during startup.
 #[derive(Clone)]
@@ -51,6 +51,6 @@ impl WorldService for OverviewServer {
             let message = format!("this is node {node_id}, not node {}", request.to_node);
             return Err(ApiError::new(Reason::PeerRefused, message).into());
         }
-        Ok(Response::new(region_report(admin, request.since_ms).await?))
+        Ok(Response::new(region_report_with_history(admin, request.since_ms).await?))
     }
 }

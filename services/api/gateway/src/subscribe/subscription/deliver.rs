@@ -11,16 +11,16 @@ use tokio::sync::mpsc::Permit;
 use tokio::time::Instant;
 use v1::subscribe_response::Response as ResponseKind;
 
-use super::home::HomeState;
+use super::home::HomeStreamReadState;
 use super::key_scan::KeyIndex;
-use super::ordered::key_rank;
+use super::ordered::synthetic_hlc_for_cut;
 use super::{CloseReason, Subscription, saturating_i64};
-use crate::gateway::quota_table::limit::LimitKind;
+use crate::gateway::quota_table::limit::QuotaLimitKind;
 use crate::quotas::accounting::charge_for_read;
 use crate::subscribe::delivery_format::{self, BatchSplitter, RESPONSE_OVERHEAD_BYTES};
-use crate::subscribe::delivery_tracker::{DeliveryTracker, count_delivered};
+use crate::subscribe::delivery_tracker::{DeliveryTracker, count_delivered_events};
 use crate::subscribe::ordered_ranges::ReadableRange;
-use crate::subscribe::read_plan::{DueRead, Gap, NewBatches};
+use crate::subscribe::read_plan::{Gap, PlannedRead, UndeliveredBatches};
 use crate::subscribe::response_packer::ResponseChunk;
 use crate::subscribe::time_filter::BatchSelection;
 use meridian_reads::gap_search::ReadMode;
@@ -32,9 +32,9 @@ use meridian_transport::byte_budget::BytePermit;
 use meridian_transport::response_stream::ResponseStream;
 
 /// The gap reason for events that are no longer retained.
-const NOT_RETAINED_REASON: &str = "no reachable node has these events any more, because of retention, trimming, a full disk or a long outage";
+const GAP_REASON_NOT_RETAINED: &str = "no reachable node has these events any more, because of retention, trimming, a full disk or a long outage";
 /// The gap reason for events of a transaction whose outcome is unknown.
-const UNKNOWN_OUTCOME_REASON: &str = "this region does not know whether the transaction of these events was committed. Either the transaction \
+const GAP_REASON_UNKNOWN_TRANSACTION: &str = "this region does not know whether the transaction of these events was committed. Either the transaction \
  was skipped while its origin was unreachable, or its end marker was lost. If the transaction turns out \
  to be committed, these offsets can be read again";
 /// How often a subscription sends the cursor to a reader that receives individual events. Such a reader cannot work out
@@ -45,23 +45,23 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(25);
 /// Limits the lanes per send, so that the subscription stays responsive to its other inputs.
 const MAX_LANES_PER_SEND: usize = 16;
 /// Reads up to this size are sent together with the reads of other lanes. A larger read is sent immediately.
-const SMALL_READ_BYTES: u64 = 32 * 1024;
+const MAX_COALESCED_READ_BYTES: u64 = 32 * 1024;
 /// Uncompressed batches up to this size are split on the async thread.
 const MAX_INLINE_SPLIT_BYTES: usize = 64 * 1024;
 
 impl Subscription {
     /// Reads and sends the lanes that may have new events. The results of small reads are sent together, because each
     /// send costs a wake-up of two other tasks and of the subscriber.
-    pub(super) async fn send_due_lanes(
+    pub(super) async fn deliver_queued_lanes(
         &mut self,
         out: &ResponseStream<ResponseChunk>,
     ) -> Result<(), CloseReason> {
         self.drain_local_appends();
-        for _ in 0..self.plan.due_lane_count().min(MAX_LANES_PER_SEND) {
+        for _ in 0..self.plan.lanes_to_read_count().min(MAX_LANES_PER_SEND) {
             match self.deliver_next_lane(out).await {
                 Ok(true)
                     if self.credit_bytes > 0
-                        && self.caller_quotas().wait_time(&[LimitKind::Egress]).is_zero() => {}
+                        && self.caller_quotas().throttle_time(&[QuotaLimitKind::EgressRate]).is_zero() => {}
                 Ok(_) => break,
                 Err(CloseReason::Error(error)) => {
                     // Deliver the events read before the error.
@@ -83,7 +83,7 @@ impl Subscription {
     /// earlier events.
     fn is_assignment_stale(&self) -> bool {
         let assigned_partitions = self.partition_count_at_assignment;
-        let read_row = || self.gateway.readable_stream(self.stream, self.is_deleted);
+        let read_row = || self.gateway.readable_stream(self.stream, self.reads_deleted_stream);
         assigned_partitions > 0 && read_row().is_some_and(|row| row.settings.partitions > assigned_partitions)
     }
 
@@ -93,18 +93,18 @@ impl Subscription {
         if self.pending_repairs.has_retry_scheduled(due_read.lane) {
             return Ok(false);
         }
-        if self.pause_for_home_order(due_read.lane) || self.pause_for_order(due_read.lane) {
+        if self.pause_lane_for_home_order(due_read.lane) || self.pause_lane_for_order(due_read.lane) {
             self.advance_merge(due_read.lane);
             return Ok(true);
         }
         if self.waits_for_other_lane(due_read.lane) {
             return Ok(true);
         }
-        let buffered_read = self.take_buffered(due_read);
+        let buffered_read = self.take_deliverable_batches(due_read);
         let is_new_read = buffered_read.is_none();
         let read_result = match buffered_read {
             Some((batches, end)) => {
-                let (budget, _) = self.read_budget();
+                let (budget, _) = self.memory_budget_and_max_read_bytes();
                 let bytes: usize = batches.iter().map(|batch| batch.batch.len()).sum();
                 let permit = self.with_keepalive(out, budget.acquire(bytes as u64)).await?;
                 Some((batches, end, permit.unwrap_or_default()))
@@ -118,40 +118,40 @@ impl Subscription {
             self.plan.mark_lane_lagging(due_read.lane);
             return Ok(false);
         }
-        self.packed_span = match (self.ordered_range(due_read.lane), &self.home_state) {
-            (Some(ReadableRange::Next(span)), _) => Some(span),
+        self.current_order_range = match (self.ordered_range(due_read.lane), &self.home_state) {
+            (Some(ReadableRange::NextInOrder(span)), _) => Some(span),
             (_, Some(state)) => {
                 state.home.span_of(due_read.lane.partition, due_read.lane.origin, due_read.from_offset)
             }
             _ => None,
         };
-        let rank = self.packed_key_rank();
+        let rank = self.synthetic_hlc_for_current_events();
         if self.key_index.as_mut().is_some_and(|keys| keys.schedule_scan_for(&batches, rank)) {
             // Drop these batches and read them again later, because indexing needs their memory.
-            self.plan.requeue(due_read.lane);
+            self.plan.requeue_lane(due_read.lane);
             return Ok(false);
         }
         if is_new_read && !self.hold_back_batches(due_read.lane, &mut batches, end).await {
             return Ok(false);
         }
-        let is_small_read = permit.bytes() <= SMALL_READ_BYTES;
+        let is_small_read = permit.bytes() <= MAX_COALESCED_READ_BYTES;
         let first_new_batch = batches.iter().find(|batch| batch.next_offset() > due_read.from_offset);
         let reason =
             if first_new_batch.is_some_and(|batch| batch.transaction_status == TransactionStatus::Unknown) {
-                UNKNOWN_OUTCOME_REASON
+                GAP_REASON_UNKNOWN_TRANSACTION
             } else {
-                NOT_RETAINED_REASON
+                GAP_REASON_NOT_RETAINED
             };
-        let NewBatches { batches, gap } = self.plan.apply_read(due_read.lane, batches, end);
-        if self.gaps.contains_key(&due_read.lane) {
+        let UndeliveredBatches { batches, gap } = self.plan.apply_read(due_read.lane, batches, end);
+        if self.gaps_read_remotely.contains_key(&due_read.lane) {
             // The lane may have grown since the gap was found.
-            self.plan.requeue(due_read.lane);
+            self.plan.requeue_lane(due_read.lane);
         }
         self.advance_home_order(due_read.lane, due_read.from_offset);
-        self.pause_for_order(due_read.lane);
+        self.pause_lane_for_order(due_read.lane);
         self.advance_merge(due_read.lane);
         if let Some(Gap { first_offset, next_offset }) = gap {
-            self.caught_up_sent = false;
+            self.has_sent_caught_up_mark = false;
             let (lane, reason) = (Some(due_read.lane.into()), reason.to_owned());
             self.send(
                 out,
@@ -168,15 +168,18 @@ impl Subscription {
             .iter()
             .map(|selection| selection_bytes(selection) + RESPONSE_OVERHEAD_BYTES)
             .sum();
-        self.packer.start_lane(permit, bytes);
+        self.response_packer.start_lane(permit, bytes);
         self.pack_batches(due_read.lane, batch_selections, out).await?;
-        self.packer.finish_lane();
+        self.response_packer.finish_lane();
         Ok(is_small_read)
     }
 
     /// Returns the value by which latest-by-key compares the events that are being packed, if it is not their HLC.
-    fn packed_key_rank(&self) -> Option<Hlc> {
-        self.order_state.as_ref().and(self.packed_span).map(|span| key_rank(span.segment_index))
+    fn synthetic_hlc_for_current_events(&self) -> Option<Hlc> {
+        self.order_state
+            .as_ref()
+            .and(self.current_order_range)
+            .map(|span| synthetic_hlc_for_cut(span.segment_index))
     }
 
     /// Packs a lane's batches in the reader's format.
@@ -186,26 +189,34 @@ impl Subscription {
         selections: Vec<BatchSelection>,
         out: &ResponseStream<ResponseChunk>,
     ) -> Result<(), CloseReason> {
-        let mut tracker = DeliveryTracker::new(lane, self.format.min_event_time(), self.gateway.traces());
+        let mut tracker =
+            DeliveryTracker::new(lane, self.format.min_event_time(), self.gateway.step_tracer());
         // Other readers may have received these batches before they became late.
-        let may_be_late = |state: &HomeState| {
+        let may_be_late = |state: &HomeStreamReadState| {
             lane.origin != state.home.origin
                 || state.home.ordered_end(lane.partition, lane.origin) > Offset::ZERO
         };
         let is_shared = self.key_index.is_none()
-            && (self.order_state.is_none() || self.packed_span.is_some())
+            && (self.order_state.is_none() || self.current_order_range.is_some())
             && !self.home_state.as_ref().is_some_and(may_be_late)
-            && self.stream_readers.should_share_responses();
-        let cache_key =
-            self.format.shareable_response_form().filter(|_| is_shared).map(|cache_key| (lane, cache_key));
+            && self.response_cache.should_share_responses();
+        let cache_key = self
+            .format
+            .shareable_response_encoding()
+            .filter(|_| is_shared)
+            .map(|cache_key| (lane, cache_key));
         let mut selections = selections.into_iter();
         loop {
             if let Some(cache_key) = cache_key {
-                let copied_responses =
-                    self.packer.add_shared(&self.stream_readers, cache_key, selections.as_slice());
+                let copied_responses = self.response_packer.add_cached_responses(
+                    &self.response_cache,
+                    cache_key,
+                    selections.as_slice(),
+                );
                 if copied_responses.batch_count > 0 {
-                    self.credit_bytes =
-                        self.credit_bytes.saturating_sub(saturating_i64(copied_responses.credit_cost));
+                    self.credit_bytes = self
+                        .credit_bytes
+                        .saturating_sub(saturating_i64(copied_responses.flow_control_credit));
                     self.record_copied_batches(
                         lane,
                         selections.by_ref().take(copied_responses.batch_count),
@@ -214,13 +225,16 @@ impl Subscription {
                 }
             }
             let Some(next) = selections.next() else { break };
-            self.caught_up_sent = false;
+            self.has_sent_caught_up_mark = false;
             let (batch, first) = match next {
                 BatchSelection::Deliver(batch, first) => (batch, first),
-                BatchSelection::Skipped { first, next } => {
+                BatchSelection::Skipped { first_offset, next_offset } => {
                     if self.is_search || !self.format.delivers_individual_events() {
-                        self.pack_response_part(out, delivery_format::skipped_response(lane, first, next))
-                            .await?;
+                        self.pack_response(
+                            out,
+                            delivery_format::skipped_offsets_response(lane, first_offset, next_offset),
+                        )
+                        .await?;
                     }
                     continue;
                 }
@@ -228,33 +242,32 @@ impl Subscription {
             let bytes = batch.batch.len() as u64;
             let split_output = self.split_batch(out, lane, &batch, first).await?;
             let total_events = batch.next_offset().0 - first.0;
-            let events = split_output.as_ref().map_or(total_events, |(parts, _)| parts.delivered_count());
+            let events =
+                split_output.as_ref().map_or(total_events, |(parts, _)| parts.delivered_event_count());
             if events > 0 {
                 self.record_delivery(lane, events, bytes * events / total_events);
-                tracker.add(&batch, first);
+                tracker.add_batch(&batch, first);
             }
             let shared_entry = cache_key
                 .filter(|_| first == batch.base_offset)
                 .map(|cache_key| (cache_key, (first, batch.next_offset())));
             if shared_entry.is_some() {
-                self.packer.begin_shared_responses();
+                self.response_packer.begin_shared_responses();
             }
             match split_output {
-                None => {
-                    self.pack_response_part(out, delivery_format::batch_response(lane, batch, first)).await?
-                }
+                None => self.pack_response(out, delivery_format::batch_response(lane, batch, first)).await?,
                 Some((parts, _permit)) => {
                     for response_part in parts {
                         let response_part =
                             response_part.map_err(|error| damaged_batch_error(lane, first, &error))?;
-                        self.pack_response_part(out, response_part).await?;
+                        self.pack_response(out, response_part).await?;
                     }
                 }
             }
             if let Some((cache_key, batch)) = shared_entry {
-                self.packer.share_buffered_responses(&self.stream_readers, cache_key, batch);
+                self.response_packer.share_buffered_responses(&self.response_cache, cache_key, batch);
             }
-            self.packer.add_packed_bytes(bytes);
+            self.response_packer.add_packed_bytes(bytes);
         }
         if !self.is_search {
             self.delivery_trackers.push(tracker);
@@ -274,45 +287,46 @@ impl Subscription {
             if let BatchSelection::Deliver(batch, first) = selections {
                 events += u64::from(batch.event_count);
                 bytes += batch.batch.len() as u64;
-                tracker.add(&batch, first);
+                tracker.add_batch(&batch, first);
             }
         }
-        self.caught_up_sent = false;
+        self.has_sent_caught_up_mark = false;
         self.record_delivery(lane, events, bytes);
-        self.packer.add_packed_bytes(bytes);
+        self.response_packer.add_packed_bytes(bytes);
     }
 
     fn record_delivery(&self, lane: Lane, events: u64, bytes: u64) {
         if self.is_search {
-            self.caller_quotas().consume(LimitKind::Egress, bytes);
+            self.caller_quotas().consume(QuotaLimitKind::EgressRate, bytes);
         } else {
-            count_delivered(&self.gateway, lane.stream, events, bytes);
+            count_delivered_events(&self.gateway, lane.stream, events, bytes);
             charge_for_read(&self.gateway, (self.stream_row.tenant, lane.stream), bytes, 0);
         }
     }
 
-    async fn pack_response_part(
+    async fn pack_response(
         &mut self,
         out: &ResponseStream<ResponseChunk>,
-        mut part: delivery_format::ResponsePart,
+        mut part: delivery_format::ResponseWithCreditCost,
     ) -> Result<(), CloseReason> {
         if let ResponseKind::Batch(v1::Batch { stream_offset_delta, .. })
         | ResponseKind::Events(v1::Events { stream_offset_delta, .. }) = &mut part.response
         {
-            *stream_offset_delta = self.packed_span.map(|span| span.stream_start.0 - span.lane_start.0);
+            *stream_offset_delta =
+                self.current_order_range.map(|span| span.stream_start.0 - span.lane_start.0);
         }
         self.credit_bytes = self.credit_bytes.saturating_sub(saturating_i64(part.credit_bytes));
         let part_bytes = usize::try_from(part.credit_bytes).unwrap_or(usize::MAX);
-        match self.packer.add(part.response, part_bytes) {
-            Some(chunk) => self.enqueue(out, chunk).await,
+        match self.response_packer.add(part.response, part_bytes) {
+            Some(chunk) => self.enqueue_chunk(out, chunk).await,
             None => Ok(()),
         }
     }
 
     /// Sends the packed responses.
     async fn flush(&mut self, out: &ResponseStream<ResponseChunk>) -> Result<(), CloseReason> {
-        if let Some(chunk) = self.packer.take() {
-            self.enqueue(out, chunk).await?;
+        if let Some(chunk) = self.response_packer.take_chunk() {
+            self.enqueue_chunk(out, chunk).await?;
         }
         for tracker in self.delivery_trackers.drain(..) {
             tracker.record_sent(self.started_at, self.gateway.clock(), self.gateway.metrics());
@@ -337,19 +351,19 @@ impl Subscription {
         }
         let (format, max_bytes, bytes) =
             (self.format, self.format.max_split_memory_bytes(batch), batch.batch.len());
-        let budget = self.batch_splitting_budget();
+        let budget = self.batch_splitting_memory_budget();
         let mut permit = tokio::select! {
             () = out.sender.closed() => return Err(CloseReason::Disconnected),
             permit = budget.acquire(max_bytes) => permit.unwrap_or_default(),
         };
         let (batch, newest_by_key) = (batch.clone(), self.key_index.as_ref().map(KeyIndex::newest_by_key));
-        let rank = self.packed_key_rank();
+        let rank = self.synthetic_hlc_for_current_events();
         let run_split = move || -> Result<BatchSplitter, ApiError> {
             let mut parts = format
                 .split_batch(lane, batch, first)
                 .map_err(|error| damaged_batch_error(lane, first, &error))?;
             if let Some(newest_by_key) = newest_by_key {
-                parts.set_key_rank(rank);
+                parts.set_recency_hlc(rank);
                 parts.filter_superseded(&mut newest_by_key.lock())?;
             }
             Ok(parts)
@@ -373,32 +387,33 @@ impl Subscription {
     /// must be read later or from another source.
     async fn read_lane(
         &mut self,
-        due_read: DueRead,
+        due_read: PlannedRead,
         out: &ResponseStream<ResponseChunk>,
     ) -> Result<Option<LaneRead>, CloseReason> {
         let (gateway, holdings) = (self.gateway.clone(), self.remote_ranges.clone());
-        let (budget, limit) = self.read_budget();
-        let DueRead { lane, shard, from_offset, source } = due_read;
-        if let Some(ReadableRange::Deleted(end)) = self.ordered_range(lane) {
+        let (budget, limit) = self.memory_budget_and_max_read_bytes();
+        let PlannedRead { lane, shard, from_offset, source } = due_read;
+        if let Some(ReadableRange::OrderDeletedUpTo(end)) = self.ordered_range(lane) {
             return Ok(Some((vec![LaneBatch::gap_before(end)], end, BytePermit::default())));
         }
         let reader = LaneReader {
-            reads: gateway.reads(),
+            read_router: gateway.reads(),
             lane,
             start_offset: from_offset,
             max_bytes: self.ordered_read_limit(lane, from_offset, self.merge_read_limit(lane, limit)),
             read_mode: ReadMode::Subscription,
             source,
-            remote_ranges: (self.can_read_remote() && self.plan.has_known_start(lane)).then_some(&*holdings),
+            remote_ranges_cache: (self.can_read_remote() && self.plan.has_known_start_offset(lane))
+                .then_some(&*holdings),
             memory_budget: &budget,
-            holds_memory: false,
+            holds_memory_permit: false,
         };
-        let mut gap = self.gaps.remove(&lane);
+        let mut gap = self.gaps_read_remotely.remove(&lane);
         let read_result = self.with_keepalive(out, reader.read(&mut gap)).await?;
-        self.gaps.extend(gap.map(|gap| (lane, gap)));
+        self.gaps_read_remotely.extend(gap.map(|gap| (lane, gap)));
         match (read_result, source) {
             (Ok(None), _) => {
-                self.plan.requeue(lane);
+                self.plan.requeue_lane(lane);
                 Ok(None)
             }
             (Ok(Some((mut stored, mut end, permit))), _) => {
@@ -407,7 +422,7 @@ impl Subscription {
                     let Some(span_end) =
                         Box::pin(self.restrict_to_home_order(lane, &mut stored, end)).await?
                     else {
-                        self.plan.requeue(lane);
+                        self.plan.requeue_lane(lane);
                         return Ok(None);
                     };
                     end = span_end;
@@ -435,7 +450,7 @@ impl Subscription {
                     }
                     self.plan.on_shard_not_served(shard, node);
                 }
-                self.update_sources();
+                self.update_read_sources();
                 Ok(None)
             }
         }
@@ -460,7 +475,7 @@ impl Subscription {
                 () = out.sender.closed() => return Err(CloseReason::Disconnected),
                 () = tokio::time::sleep_until(self.next_keepalive_at()) => {
                     let cursor = self.plan.cursor().to_bytes().into();
-                    let mark = v1::Mark { cursor, caught_up: false, stalled: self.reported_stalls.clone() };
+                    let mark = v1::Mark { cursor, caught_up: false, stalled: self.reported_stalled_transactions.clone() };
                     self.send_keepalive(out, ResponseKind::Mark(mark));
                 }
             }
@@ -470,16 +485,20 @@ impl Subscription {
     /// Returns whether events may be read from other regions. Subscriptions to deleted streams, and latest-by-key
     /// reads, use only the events stored in this region.
     fn can_read_remote(&self) -> bool {
-        !self.is_deleted && self.key_index.is_none()
+        !self.reads_deleted_stream && self.key_index.is_none()
     }
 
     /// Builds a mark: a progress message with the cursor and whether the reader has caught up.
     pub(super) fn build_mark(&mut self) -> ResponseKind {
         self.last_mark_at = Instant::now();
-        let caught_up = self.caught_up_sent && self.plan.has_caught_up() && self.gateway.is_ready();
-        self.reported_stalls = self.stalled_transactions();
+        let caught_up = self.has_sent_caught_up_mark && self.plan.has_caught_up() && self.gateway.is_ready();
+        self.reported_stalled_transactions = self.stalled_transactions();
         let cursor = self.plan.cursor().to_bytes().into();
-        ResponseKind::Mark(v1::Mark { cursor, caught_up, stalled: self.reported_stalls.clone() })
+        ResponseKind::Mark(v1::Mark {
+            cursor,
+            caught_up,
+            stalled: self.reported_stalled_transactions.clone(),
+        })
     }
 
     /// Returns when an idle subscription's next keepalive message is due.
@@ -501,29 +520,29 @@ impl Subscription {
         response: ResponseKind,
     ) -> Result<(), CloseReason> {
         self.flush(out).await?;
-        self.enqueue(out, (encode_response(response), BytePermit::default())).await
+        self.enqueue_chunk(out, (encode_response(response), BytePermit::default())).await
     }
 
     /// Queues a chunk of responses. A reader that consumes nothing for `slow_reader_timeout` is disconnected.
-    async fn enqueue(
+    async fn enqueue_chunk(
         &mut self,
         out: &ResponseStream<ResponseChunk>,
         chunk: ResponseChunk,
     ) -> Result<(), CloseReason> {
         self.last_sent_at = Instant::now();
-        self.reserve_slot(out).await?.send(chunk);
+        self.reserve_response_slot(out).await?.send(chunk);
         Ok(())
     }
 
     /// Waits until the queue of responses to the reader has room again.
-    pub(super) async fn wait_for_drain(
+    pub(super) async fn wait_for_response_capacity(
         &self,
         out: &ResponseStream<ResponseChunk>,
     ) -> Result<(), CloseReason> {
-        self.reserve_slot(out).await.map(drop)
+        self.reserve_response_slot(out).await.map(drop)
     }
 
-    async fn reserve_slot<'a>(
+    async fn reserve_response_slot<'a>(
         &self,
         out: &'a ResponseStream<ResponseChunk>,
     ) -> Result<Permit<'a, ResponseChunk>, CloseReason> {

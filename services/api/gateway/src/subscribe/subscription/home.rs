@@ -8,22 +8,23 @@ use meridian_types::{Cursor, Lane, Offset, Partition};
 use meridian_wire::{ApiError, Reason};
 
 use super::Subscription;
-use crate::late_events::mark_late;
+use crate::late_events::add_late_event_headers;
 use crate::subscribe::home_order::{
-    abort_late_transactions, is_ahead_of_home, position_past_cut, readable_span, truncate_at,
+    abort_late_transactions, first_event_read_past_cut, is_cursor_from_newer_home, next_readable_lane_range,
+    truncate_batches_at,
 };
 
 /// A subscription's view of a home stream.
-pub(super) struct HomeState {
+pub(super) struct HomeStreamReadState {
     pub home: Arc<StreamHome>,
     /// Whether each partition is delivered in its order. A work queue orders the events itself.
-    pub is_ordered: bool,
+    pub delivers_in_order: bool,
     /// Whether partitions were added, so that a key's events can be in several of them.
-    pub has_grown: bool,
+    pub has_added_partitions: bool,
     /// The number of segments that the reader is known to have finished in all of its partitions.
-    pub finished_segments: usize,
+    pub finished_segment_count: usize,
     /// Whether the reader has already seen a later home than this node knows, so that it must wait for this node.
-    pub is_reader_ahead: bool,
+    pub reader_knows_newer_home: bool,
 }
 
 impl Subscription {
@@ -37,21 +38,21 @@ impl Subscription {
         let (Some(home), Some(row)) = (catalog.homes().get(self.stream), catalog.stream(self.stream)) else {
             return Ok(());
         };
-        state.has_grown = !row.past_partition_counts.is_empty();
+        state.has_added_partitions = !row.past_partition_counts.is_empty();
         if home.revision != state.home.revision {
             state.home = home.clone();
             self.restart_merge();
             self.update_lanes(row);
             self.plan.resume_paused_lanes();
-            return self.check_not_past_cut();
+            return self.check_cursor_not_past_cut();
         }
         Ok(())
     }
 
     /// Moves a start position that was computed for each lane separately to a point in the stream's order.
-    pub(super) fn align_with_home(&self, cursor: Cursor) -> Cursor {
+    pub(super) fn align_cursor_to_stream_order(&self, cursor: Cursor) -> Cursor {
         match &self.home_state {
-            Some(state) if state.is_ordered => state.home.longest_prefix(&cursor),
+            Some(state) if state.delivers_in_order => state.home.longest_prefix(&cursor),
             _ => cursor,
         }
     }
@@ -61,26 +62,30 @@ impl Subscription {
     /// # Errors
     /// Same as [`Subscription::refresh_home`].
     pub(super) async fn check_start_in_home_order(&mut self) -> Result<(), ApiError> {
-        let Some(state) = self.home_state.as_ref().filter(|state| state.is_ordered) else { return Ok(()) };
-        if position_past_cut(&state.home, self.plan.cursor()).is_some() {
+        let Some(state) = self.home_state.as_ref().filter(|state| state.delivers_in_order) else {
+            return Ok(());
+        };
+        if first_event_read_past_cut(&state.home, self.plan.cursor()).is_some() {
             // The cursor may come from a node that has applied more moves than this one.
-            let _ = self.gateway.catalog().fail_fast_barrier().await;
+            let _ = self.gateway.catalog().read_barrier_failing_on_outage().await;
             self.refresh_home()?;
         }
-        self.check_not_past_cut()
+        self.check_cursor_not_past_cut()
     }
 
     /// Fails if the reader has received events that a forced move has since put later in the order. A group member
     /// continues instead, because it cannot choose its position. It still receives every event once.
-    fn check_not_past_cut(&mut self) -> Result<(), ApiError> {
-        let Some(HomeState { home, is_ordered: true, is_reader_ahead, .. }) = &mut self.home_state else {
+    fn check_cursor_not_past_cut(&mut self) -> Result<(), ApiError> {
+        let Some(HomeStreamReadState { home, delivers_in_order: true, reader_knows_newer_home, .. }) =
+            &mut self.home_state
+        else {
             return Ok(());
         };
-        *is_reader_ahead = is_ahead_of_home(home, self.plan.cursor());
-        if *is_reader_ahead {
+        *reader_knows_newer_home = is_cursor_from_newer_home(home, self.plan.cursor());
+        if *reader_knows_newer_home {
             return Ok(());
         }
-        let Some((lane, cut)) = position_past_cut(home, self.plan.cursor()) else { return Ok(()) };
+        let Some((lane, cut)) = first_event_read_past_cut(home, self.plan.cursor()) else { return Ok(()) };
         let (stream, partition) = (&self.stream_row.name, lane.partition);
         let region = self.gateway.catalog().state().origin_name(lane.origin);
         if self.partition_count_at_assignment > 0 {
@@ -97,8 +102,8 @@ impl Subscription {
     }
 
     /// Pauses a lane if it must wait for an earlier segment or for a move. Returns whether it did.
-    pub(super) fn pause_for_home_order(&mut self, lane: Lane) -> bool {
-        if self.home_state.is_none() || self.readable_span(lane).is_some() {
+    pub(super) fn pause_lane_for_home_order(&mut self, lane: Lane) -> bool {
+        if self.home_state.is_none() || self.next_readable_lane_range(lane).is_some() {
             return false;
         }
         self.plan.pause_lane(lane);
@@ -108,18 +113,21 @@ impl Subscription {
         true
     }
 
-    fn readable_span(&mut self, lane: Lane) -> Option<Span> {
-        let state = self.home_state.as_mut().filter(|state| !state.is_reader_ahead)?;
-        let own_partition = state.is_ordered.then_some(lane.partition);
-        let span = readable_span(&state.home, self.plan.cursor(), lane, own_partition)?;
-        if state.is_ordered && state.has_grown && span.segment_index > state.finished_segments {
-            readable_span(
+    fn next_readable_lane_range(&mut self, lane: Lane) -> Option<Span> {
+        let state = self.home_state.as_mut().filter(|state| !state.reader_knows_newer_home)?;
+        let own_partition = state.delivers_in_order.then_some(lane.partition);
+        let span = next_readable_lane_range(&state.home, self.plan.cursor(), lane, own_partition)?;
+        if state.delivers_in_order
+            && state.has_added_partitions
+            && span.segment_index > state.finished_segment_count
+        {
+            next_readable_lane_range(
                 &state.home,
                 self.plan.cursor(),
                 lane,
                 self.plan.partitions(lane.origin).map(Partition),
             )?;
-            state.finished_segments = span.segment_index;
+            state.finished_segment_count = span.segment_index;
         }
         Some(span)
     }
@@ -140,13 +148,19 @@ impl Subscription {
         let Some(home) = self.home_state.as_ref().map(|state| state.home.clone()) else {
             return Ok(Some(end));
         };
-        let Some(span) = self.readable_span(lane) else { return Ok(None) };
-        let end =
-            truncate_at(span.lane_end, self.plan.cursor().next(lane.origin, lane.partition), batches, end);
+        let Some(span) = self.next_readable_lane_range(lane) else { return Ok(None) };
+        let end = truncate_batches_at(
+            span.lane_end,
+            self.plan.cursor().next(lane.origin, lane.partition),
+            batches,
+            end,
+        );
         if span.is_late {
             abort_late_transactions(&home, lane, batches);
             for batch in batches {
-                batch.batch = mark_late(&self.gateway, lane.origin, std::mem::take(&mut batch.batch)).await;
+                batch.batch =
+                    add_late_event_headers(&self.gateway, lane.origin, std::mem::take(&mut batch.batch))
+                        .await;
             }
         }
         Ok(Some(end))
@@ -158,7 +172,7 @@ impl Subscription {
         let next = self.plan.cursor().next(lane.origin, lane.partition);
         if state.home.span_of(lane.partition, lane.origin, from).is_some_and(|span| next >= span.lane_end) {
             self.plan.resume_paused_lanes();
-            self.plan.requeue(lane);
+            self.plan.requeue_lane(lane);
         }
     }
 }

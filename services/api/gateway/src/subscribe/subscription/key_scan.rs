@@ -13,29 +13,29 @@ use meridian_wire::{ApiError, Reason};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::ordered::rank_by_order;
+use super::ordered::assign_synthetic_hlcs;
 use super::{CloseReason, Subscription};
 use crate::gateway::Gateway;
 use crate::subscribe::home_order::abort_late_transactions;
-use crate::subscribe::newest_by_key::NewestByKey;
+use crate::subscribe::newest_by_key::NewestEventByKey;
 use crate::subscribe::pending_repairs::PendingRepairs;
 use crate::subscribe::response_packer::ResponseChunk;
-use meridian_reads::extents::Extent;
+use meridian_reads::extents::StoredLaneExtent;
 use meridian_reads::lane_read::{LaneBatch, read_with_permit, to_read_committed_view};
-use meridian_reads::routed_read::read_in_region;
+use meridian_reads::routed_read::read_lane_in_region;
 use meridian_transport::byte_budget::BytePermit;
 use meridian_transport::response_stream::ResponseStream;
 
 /// How long to wait for this region to receive events that the reader already read in another region.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
-const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+const MIRROR_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
+const KEY_SCAN_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A lane's batches, each with the value by which it is compared, and the permit for their memory.
-type RankedRead = (Vec<(Hlc, LaneBatch)>, BytePermit);
+type BatchesWithRecencyHlc = (Vec<(Hlc, LaneBatch)>, BytePermit);
 
 /// The index of event keys, and the scan progress, of a latest-by-key subscription.
 pub(super) struct KeyIndex {
-    newest_by_key: Arc<Mutex<NewestByKey>>,
+    newest_by_key: Arc<Mutex<NewestEventByKey>>,
     /// For each lane, the events before the subscription's start cursor whose keys have not been indexed yet.
     unindexed_ranges: Vec<UnindexedRange>,
     /// The scan that must finish before more events are delivered.
@@ -47,26 +47,26 @@ pub(super) struct KeyIndex {
 struct UnindexedRange {
     lane: Lane,
     start_offset: Offset,
-    indexed_from: Offset,
+    end_offset: Offset,
 }
 
 enum KeyScanRange {
     /// Scans the events after the reader's cursor.
-    Unread,
+    AfterCursor,
     /// Scans the events that the subscription has already read and that were stored at or after this HLC.
-    Since(Hlc),
+    AlreadyReadSince(Hlc),
 }
 
 impl KeyIndex {
-    pub fn new(newest: NewestByKey) -> Self {
+    pub fn new(newest: NewestEventByKey) -> Self {
         Self {
             newest_by_key: Arc::new(Mutex::new(newest)),
             unindexed_ranges: Vec::new(),
-            pending_scan: Some(KeyScanRange::Unread),
+            pending_scan: Some(KeyScanRange::AfterCursor),
         }
     }
 
-    pub fn newest_by_key(&self) -> Arc<Mutex<NewestByKey>> {
+    pub fn newest_by_key(&self) -> Arc<Mutex<NewestEventByKey>> {
         self.newest_by_key.clone()
     }
 
@@ -79,9 +79,9 @@ impl KeyIndex {
     pub fn schedule_scan_for(&mut self, batches: &[LaneBatch], rank: Option<Hlc>) -> bool {
         let first_batch = batches.iter().find(|batch| batch.event_count > 0);
         let lookback_hlc = first_batch.and_then(|first_batch| {
-            self.newest_by_key.lock().required_lookback(rank.unwrap_or(Hlc(first_batch.hlc)))
+            self.newest_by_key.lock().required_index_start_hlc(rank.unwrap_or(Hlc(first_batch.hlc)))
         });
-        self.pending_scan = lookback_hlc.map(KeyScanRange::Since);
+        self.pending_scan = lookback_hlc.map(KeyScanRange::AlreadyReadSince);
         self.needs_scan()
     }
 }
@@ -98,8 +98,10 @@ impl Subscription {
             (std::mem::take(&mut key_index.unindexed_ranges), self.plan.cursor().clone());
         let mut scan_future = Box::pin(async move {
             match scan {
-                KeyScanRange::Unread => scanner.scan_unread(cursor).await,
-                KeyScanRange::Since(since) => scanner.index_events_since(since, unindexed_ranges).await,
+                KeyScanRange::AfterCursor => scanner.scan_unread(cursor).await,
+                KeyScanRange::AlreadyReadSince(since) => {
+                    scanner.index_events_since(since, unindexed_ranges).await
+                }
             }
         });
         let unindexed_ranges = loop {
@@ -123,7 +125,7 @@ struct KeyScanner {
     gateway: Gateway,
     /// Set for an ordered stream, whose newest event is the last in the order.
     order: Option<StreamOrder>,
-    newest_by_key: Arc<Mutex<NewestByKey>>,
+    newest_by_key: Arc<Mutex<NewestEventByKey>>,
 }
 
 impl KeyScanner {
@@ -131,15 +133,15 @@ impl KeyScanner {
     /// events are treated as not yet published. Returns the ranges before `cursor`, which remain unindexed.
     async fn scan_unread(self, cursor: Cursor) -> Result<Vec<UnindexedRange>, ApiError> {
         let mut unindexed_ranges = Vec::new();
-        for extent in self.extents_covering(&cursor).await? {
-            let Extent { lane, start_offset, end_offset, .. } = extent;
+        for extent in self.wait_for_lanes_to_reach(&cursor).await? {
+            let StoredLaneExtent { lane, start_offset, end_offset, .. } = extent;
             let indexed_from = cursor.next(lane.origin, lane.partition).max(start_offset);
             let mut end = self.gateway.reads().transaction_blocking_offset(&extent).unwrap_or(end_offset);
             if let Some(order) = &self.order {
-                end = end.min(order.decided().await?.cut.get(lane.origin, lane.partition));
+                end = end.min(order.decided_order().await?.end_cut.get(lane.origin, lane.partition));
             }
             self.index_range(lane, indexed_from, end).await?;
-            unindexed_ranges.push(UnindexedRange { lane, start_offset, indexed_from });
+            unindexed_ranges.push(UnindexedRange { lane, start_offset, end_offset: indexed_from });
         }
         Ok(unindexed_ranges)
     }
@@ -151,11 +153,10 @@ impl KeyScanner {
         since: Hlc,
         mut unindexed: Vec<UnindexedRange>,
     ) -> Result<Vec<UnindexedRange>, ApiError> {
-        for UnindexedRange { lane, start_offset, indexed_from } in &mut unindexed {
-            let first_offset =
-                self.first_offset_since_hlc(since, *lane, *start_offset, *indexed_from).await?;
-            self.index_range(*lane, first_offset, *indexed_from).await?;
-            *indexed_from = first_offset;
+        for UnindexedRange { lane, start_offset, end_offset } in &mut unindexed {
+            let first_offset = self.first_offset_since_hlc(since, *lane, *start_offset, *end_offset).await?;
+            self.index_range(*lane, first_offset, *end_offset).await?;
+            *end_offset = first_offset;
         }
         self.newest_by_key.lock().set_indexed_since(since);
         Ok(unindexed)
@@ -163,13 +164,13 @@ impl KeyScanner {
 
     /// Waits until this region has every event before `cursor`, then returns the stored offset range of each lane.
     /// Without the wait, the reader could be sent an event older than one it has already received.
-    async fn extents_covering(&self, cursor: &Cursor) -> Result<Vec<Extent>, ApiError> {
+    async fn wait_for_lanes_to_reach(&self, cursor: &Cursor) -> Result<Vec<StoredLaneExtent>, ApiError> {
         let mut wait_started_at = Instant::now();
         loop {
             // The stream was deleted, which the subscription reports separately.
             let Some(row) = self.gateway.readable_stream(cursor.stream, false) else { return Ok(Vec::new()) };
             let shards = self.gateway.reads().shards_of_stream(&row);
-            let extents = match self.gateway.reads().extents(row.id, shards, None).await {
+            let extents = match self.gateway.reads().lane_extents(row.id, shards, None).await {
                 Err(error) if error.reason == Reason::ShardUnreachable => {
                     // Wait indefinitely for an unreachable shard, as all readers do.
                     wait_started_at = Instant::now();
@@ -186,7 +187,7 @@ impl KeyScanner {
                 .filter(|(_, next)| *next > Offset::ZERO)
                 .find(|read| !is_within_lane_end(read));
             let Some((lane, next)) = missing_position else { return Ok(extents) };
-            if wait_started_at.elapsed() >= CATCH_UP_TIMEOUT {
+            if wait_started_at.elapsed() >= MIRROR_CATCH_UP_TIMEOUT {
                 let message = format!(
                     "cannot resume reading with latest_by_key: your cursor is at offset {next} of lane \
                      {lane}, and this region does not have all events up to that offset. Resume in the \
@@ -194,7 +195,7 @@ impl KeyScanner {
                 );
                 return Err(ApiError::new(Reason::BadCursor, message));
             }
-            tokio::time::sleep(RETRY_INTERVAL).await;
+            tokio::time::sleep(KEY_SCAN_RETRY_INTERVAL).await;
         }
     }
 
@@ -230,7 +231,7 @@ impl KeyScanner {
             next = batches.last().map_or(end, |(_, batch)| batch.next_offset());
             // Batches are decompressed one at a time, so one batch's worth of memory is enough.
             let _decompress_permit =
-                self.gateway.budgets().unpacking_memory.acquire(BATCH_BYTES as u64).await;
+                self.gateway.memory_budgets().batch_unpacking_memory.acquire(BATCH_BYTES as u64).await;
             let key_index = self.newest_by_key.clone();
             let task = tokio::task::spawn_blocking(move || {
                 let mut key_index = key_index.lock();
@@ -245,14 +246,14 @@ impl KeyScanner {
     }
 
     /// Reads a lane's next batches from any node that serves it, waiting for unreachable nodes and repairs.
-    async fn read(&self, lane: Lane, from: Offset) -> Result<RankedRead, ApiError> {
+    async fn read(&self, lane: Lane, from: Offset) -> Result<BatchesWithRecencyHlc, ApiError> {
         let mut repairs = PendingRepairs::default();
         loop {
             match self.try_read(lane, from).await {
                 Ok((batches, permit)) if !batches.is_empty() => return Ok((batches, permit)),
                 // Retry shortly, because the replica that served the read lags slightly or still has an open
                 // transaction.
-                Ok(_) => tokio::time::sleep(RETRY_INTERVAL).await,
+                Ok(_) => tokio::time::sleep(KEY_SCAN_RETRY_INTERVAL).await,
                 Err(error) if error.reason == Reason::ShardUnreachable => {}
                 Err(error)
                     if error.reason == Reason::Damaged && repairs.record_damage(lane, Instant::now()) =>
@@ -264,7 +265,7 @@ impl KeyScanner {
         }
     }
 
-    async fn try_read(&self, lane: Lane, from: Offset) -> Result<RankedRead, ApiError> {
+    async fn try_read(&self, lane: Lane, from: Offset) -> Result<BatchesWithRecencyHlc, ApiError> {
         let gateway = &self.gateway;
         let max_bytes = gateway.config().subscriber_buffer_bytes;
         let to_view = |(mut batches, end): (Vec<LaneBatch>, Offset)| {
@@ -274,11 +275,12 @@ impl KeyScanner {
             to_read_committed_view((batches, end))
         };
         let read_committed_batches =
-            || read_in_region(gateway.reads(), lane, from, max_bytes).map_ok(to_view);
+            || read_lane_in_region(gateway.reads(), lane, from, max_bytes).map_ok(to_view);
         let (batches, _, permit) =
-            read_with_permit(&gateway.budgets().delivery_memory, max_bytes, read_committed_batches).await?;
+            read_with_permit(&gateway.memory_budgets().delivery_memory, max_bytes, read_committed_batches)
+                .await?;
         let ranked = match &self.order {
-            Some(order) => rank_by_order(order, lane, batches).await?,
+            Some(order) => assign_synthetic_hlcs(order, lane, batches).await?,
             None => batches.into_iter().map(|batch| (Hlc(batch.hlc), batch)).collect(),
         };
         Ok((ranked, permit))

@@ -1,4 +1,4 @@
-//! Applies [`LaneMerge`] to a subscription's reads, and buffers the batches that the merge holds back.
+//! Applies [`KeyOrderMerge`] to a subscription's reads, and buffers the batches that the merge holds back.
 //!
 //! Shards are mirrored independently, so a lane may have events at its origin that this region lacks. After a partition
 //! increase, a batch therefore also waits for the events that the origin reports in the other lanes of its *family*:
@@ -15,55 +15,56 @@ use tokio::time::Instant;
 
 use super::{DeliveryOrder, Subscription};
 use crate::gateway::Gateway;
-use crate::subscribe::lane_merge::LaneMerge;
-use crate::subscribe::read_plan::{DueRead, ReadPlan};
+use crate::subscribe::lane_merge::KeyOrderMerge;
+use crate::subscribe::read_plan::{PlannedRead, ReadPlan};
 use meridian_reads::lane_read::LaneBatch;
 use meridian_reads::lane_watch::LaneWatch;
-use meridian_reads::origin_ends_cache::{OriginEnds, SharedOriginEnds};
+use meridian_reads::origin_ends_cache::{OriginLaneEnds, SharedOriginEnds};
 use meridian_transport::byte_budget::BytePermit;
 
 /// Total bytes to read for one lane family (the lanes that may hold the same keys). The family's lanes share this
 /// amount while the merge makes them wait for each other.
-const LANE_FAMILY_READ_BYTES: usize = 256 * 1024;
-const MIN_READ_BYTES: usize = 4 * 1024;
+const TOTAL_READ_BYTES_FOR_MERGED_LANES: usize = 256 * 1024;
+const MIN_BYTES_PER_MERGE_READ: usize = 4 * 1024;
 /// Maximum bytes buffered for one lane. Larger reads are discarded and read again.
-const MAX_LANE_BUFFER_BYTES: usize = 128 * 1024;
+const MAX_HELD_BACK_BYTES_PER_LANE: usize = 128 * 1024;
 /// Interval between lookups of the time at which a stream's partition count was increased. Lookups repeat until that
 /// time is known.
-const INCREASE_LOOKUP_INTERVAL: Duration = Duration::from_secs(60);
+const PARTITION_INCREASE_LOOKUP_INTERVAL: Duration = Duration::from_secs(60);
 
 /// One subscription's state for merging lanes into delivery order, including the batches that are held back.
-pub(super) struct MergeState {
-    lane_merge: LaneMerge,
-    buffers: BTreeMap<Lane, HeldBackBatches>,
+pub(super) struct KeyOrderMergeState {
+    key_order_merge: KeyOrderMerge,
+    held_back_batches: BTreeMap<Lane, HeldBackBatches>,
     /// For each origin, the time of the last lookup of when the stream's partition count increased.
-    increase_looked_up_at: BTreeMap<Origin, Instant>,
-    unread_bounds: UndeliveredHlcBounds,
+    last_increase_lookup_by_origin: BTreeMap<Origin, Instant>,
+    undelivered_hlc_bounds: UndeliveredHlcBounds,
 }
 
-impl MergeState {
-    pub fn new(order: DeliveryOrder) -> Self {
-        let unread_bounds = UndeliveredHlcBounds { order, mirrors: BTreeMap::new() };
+impl KeyOrderMergeState {
+    pub fn new(delivery_order: DeliveryOrder) -> Self {
+        let undelivered_hlc_bounds =
+            UndeliveredHlcBounds { delivery_order, end_offsets_by_origin: BTreeMap::new() };
         Self {
-            lane_merge: LaneMerge::default(),
-            buffers: BTreeMap::new(),
-            increase_looked_up_at: BTreeMap::new(),
-            unread_bounds,
+            key_order_merge: KeyOrderMerge::default(),
+            held_back_batches: BTreeMap::new(),
+            last_increase_lookup_by_origin: BTreeMap::new(),
+            undelivered_hlc_bounds,
         }
     }
 }
 
 /// Computes a lower bound for the HLC of each lane's undelivered batches.
 struct UndeliveredHlcBounds {
-    order: DeliveryOrder,
+    delivery_order: DeliveryOrder,
     /// The other regions that write to the stream. Empty if no partitions were ever added.
-    mirrors: BTreeMap<Origin, MirrorEnds>,
+    end_offsets_by_origin: BTreeMap<Origin, RemoteOriginEndOffsets>,
 }
 
-struct MirrorEnds {
+struct RemoteOriginEndOffsets {
     shared_origin_ends: Arc<SharedOriginEnds>,
     /// The snapshot of the origin's end offsets that the merge currently uses.
-    origin_ends: Arc<OriginEnds>,
+    origin_ends_snapshot: Arc<OriginLaneEnds>,
 }
 
 /// Consecutive batches that were held back, and the lane's end when they were read.
@@ -78,31 +79,36 @@ impl Subscription {
     /// now be reported as stalled.
     pub(super) fn update_merge(&mut self, row: &StreamRow, origins: &[Origin]) {
         let Some(merge) = &mut self.merge_state else { return };
-        let (gateway, local_region) = (&self.gateway, self.gateway.host().local_origin().region);
+        let (gateway, local_region) = (&self.gateway, self.gateway.shard_host().local_origin().region);
         let needs_origin_ends =
             |origin: &Origin| origin.region != local_region && !row.past_partition_counts.is_empty();
         let mirrored_origins: Vec<Origin> = origins.iter().copied().filter(needs_origin_ends).collect();
-        let merged_origins = if merge.unread_bounds.order == DeliveryOrder::ByKey {
+        let merged_origins = if merge.undelivered_hlc_bounds.delivery_order == DeliveryOrder::ByKey {
             origins
         } else {
             mirrored_origins.as_slice()
         };
-        merge.lane_merge.update_lanes(
+        merge.key_order_merge.update_lanes(
             row.id,
             merged_origins,
             row.settings.partitions,
             &row.past_partition_counts,
         );
         for origin in mirrored_origins {
-            if self.is_deleted || !gateway.reads().has_live_origin(Lane { origin, ..Lane::default() }) {
-                merge.unread_bounds.mirrors.remove(&origin);
+            if self.reads_deleted_stream
+                || !gateway.reads().has_live_origin(Lane { origin, ..Lane::default() })
+            {
+                merge.undelivered_hlc_bounds.end_offsets_by_origin.remove(&origin);
                 continue;
             }
-            let shared_origin_ends = gateway.reads().origin_ends().get(row.id, origin);
-            merge
-                .unread_bounds
-                .mirrors
-                .insert(origin, MirrorEnds { origin_ends: shared_origin_ends.latest(), shared_origin_ends });
+            let shared_origin_ends = gateway.reads().origin_ends_cache().get(row.id, origin);
+            merge.undelivered_hlc_bounds.end_offsets_by_origin.insert(
+                origin,
+                RemoteOriginEndOffsets {
+                    origin_ends_snapshot: shared_origin_ends.latest(),
+                    shared_origin_ends,
+                },
+            );
         }
         self.retry_held_back_lanes();
     }
@@ -111,18 +117,21 @@ impl Subscription {
     /// [`Subscription::update_merge`] must be called next.
     pub(super) fn restart_merge(&mut self) {
         self.retry_held_back_lanes();
-        self.merge_state = self.merge_state.take().map(|merge| MergeState::new(merge.unread_bounds.order));
+        self.merge_state = self
+            .merge_state
+            .take()
+            .map(|merge| KeyOrderMergeState::new(merge.undelivered_hlc_bounds.delivery_order));
     }
 
     /// Updates the merge with the latest lane end offsets that the origin regions have reported. If any offsets
     /// changed, retries the lanes that are held back.
-    pub(super) fn refresh_origin_ends(&mut self) {
+    pub(super) fn refresh_origin_end_offsets(&mut self) {
         let Some(merge) = &mut self.merge_state else { return };
         let mut has_changed = false;
-        for mirror in merge.unread_bounds.mirrors.values_mut() {
+        for mirror in merge.undelivered_hlc_bounds.end_offsets_by_origin.values_mut() {
             let latest_ends = mirror.shared_origin_ends.latest();
-            has_changed |= !Arc::ptr_eq(&latest_ends, &mirror.origin_ends);
-            mirror.origin_ends = latest_ends;
+            has_changed |= !Arc::ptr_eq(&latest_ends, &mirror.origin_ends_snapshot);
+            mirror.origin_ends_snapshot = latest_ends;
         }
         if has_changed {
             self.retry_held_back_lanes();
@@ -131,20 +140,20 @@ impl Subscription {
 
     fn retry_held_back_lanes(&mut self) {
         let Some(merge) = &self.merge_state else { return };
-        for lane in merge.lane_merge.held_back_lanes() {
-            self.plan.requeue(lane);
-            self.request_origin_ends(lane);
+        for lane in merge.key_order_merge.held_back_lanes() {
+            self.plan.requeue_lane(lane);
+            self.request_origin_end_offsets(lane);
         }
     }
 
     /// Asks a mirrored lane's origin region for its end offsets, if the merge is holding back the lane's next batch.
-    fn request_origin_ends(&self, lane: Lane) {
+    fn request_origin_end_offsets(&self, lane: Lane) {
         if let Some(merge) = &self.merge_state
-            && let Some(MirrorEnds { shared_origin_ends, origin_ends }) =
-                merge.unread_bounds.mirrors.get(&lane.origin)
-            && let Some(hlc) = merge.lane_merge.held_back_hlc(lane)
+            && let Some(RemoteOriginEndOffsets { shared_origin_ends, origin_ends_snapshot }) =
+                merge.undelivered_hlc_bounds.end_offsets_by_origin.get(&lane.origin)
+            && let Some(hlc) = merge.key_order_merge.held_back_hlc(lane)
             && shared_origin_ends.request_refresh(
-                origin_ends,
+                origin_ends_snapshot,
                 hlc,
                 &self.remote_update_notify,
                 Instant::now(),
@@ -158,9 +167,13 @@ impl Subscription {
     /// delivered.
     pub(super) fn waits_for_other_lane(&self, lane: Lane) -> bool {
         self.merge_state.as_ref().is_some_and(|merge| {
-            merge.lane_merge.must_wait(
+            merge.key_order_merge.must_wait(
                 lane,
-                merge.unread_bounds.unread_hlc_bound(&self.plan, &self.local_watch, &self.reported_stalls),
+                merge.undelivered_hlc_bounds.unread_hlc_bound(
+                    &self.plan,
+                    &self.local_lane_watch,
+                    &self.reported_stalled_transactions,
+                ),
             )
         })
     }
@@ -169,39 +182,50 @@ impl Subscription {
     /// some of the batches until other lanes catch up.
     pub(super) fn merge_read_limit(&self, lane: Lane, limit: usize) -> usize {
         let Some(merge) = &self.merge_state else { return limit };
-        let lanes = &merge.lane_merge;
+        let lanes = &merge.key_order_merge;
         match lanes.delivery_barrier(
             lane,
-            merge.unread_bounds.unread_hlc_bound(&self.plan, &self.local_watch, &self.reported_stalls),
+            merge.undelivered_hlc_bounds.unread_hlc_bound(
+                &self.plan,
+                &self.local_lane_watch,
+                &self.reported_stalled_transactions,
+            ),
         ) {
-            Some(_) => limit.min((LANE_FAMILY_READ_BYTES / lanes.lane_family_size(lane)).max(MIN_READ_BYTES)),
+            Some(_) => limit.min(
+                (TOTAL_READ_BYTES_FOR_MERGED_LANES / lanes.count_lanes_sharing_keys(lane))
+                    .max(MIN_BYTES_PER_MERGE_READ),
+            ),
             None => limit,
         }
     }
 
     /// Takes the buffered batches that may be delivered now, with the lane's end offset. Returns `None` if the lane
     /// must be read.
-    pub(super) fn take_buffered(&mut self, due: DueRead) -> Option<(Vec<LaneBatch>, Offset)> {
-        let mut buffer = self.merge_state.as_mut()?.buffers.remove(&due.lane)?;
+    pub(super) fn take_deliverable_batches(&mut self, due: PlannedRead) -> Option<(Vec<LaneBatch>, Offset)> {
+        let mut buffer = self.merge_state.as_mut()?.held_back_batches.remove(&due.lane)?;
         if buffer.batches.first()?.base_offset > due.from_offset {
             // Events are missing before the buffered batches. Read the lane again instead of reporting a gap now,
             // because other regions must first be asked for the missing events.
             return None;
         }
-        let (limit, end) = (self.read_budget().1, buffer.end_offset);
+        let (limit, end) = (self.memory_budget_and_max_read_bytes().1, buffer.end_offset);
         let merge = self.merge_state.as_mut()?;
-        let released_count = merge.lane_merge.release(
+        let released_count = merge.key_order_merge.release_deliverable_batches(
             due.lane,
             &buffer.batches,
             limit,
-            merge.unread_bounds.unread_hlc_bound(&self.plan, &self.local_watch, &self.reported_stalls),
+            merge.undelivered_hlc_bounds.unread_hlc_bound(
+                &self.plan,
+                &self.local_lane_watch,
+                &self.reported_stalled_transactions,
+            ),
         );
         let batches = buffer.batches.drain(..released_count).collect();
         if buffer.batches.is_empty() {
             // The lane may have received new events since it was read.
-            self.plan.requeue(due.lane);
+            self.plan.requeue_lane(due.lane);
         } else {
-            merge.buffers.insert(due.lane, buffer);
+            merge.held_back_batches.insert(due.lane, buffer);
         }
         Some((batches, end))
     }
@@ -214,49 +238,57 @@ impl Subscription {
         batches: &mut Vec<LaneBatch>,
         end: Offset,
     ) -> bool {
-        let Some(partitions) = self.merge_state.as_ref().map(|merge| merge.lane_merge.partition_count())
+        let Some(partitions) = self.merge_state.as_ref().map(|merge| merge.key_order_merge.partition_count())
         else {
             return true;
         };
         // Check for new partitions and appends only after the read, so that the merge knows of every event that was
         // stored before the batches just read.
-        let row = self.gateway.readable_stream(self.stream, self.is_deleted);
+        let row = self.gateway.readable_stream(self.stream, self.reads_deleted_stream);
         if let Some(row) = row.filter(|row| row.settings.partitions > partitions) {
             self.update_lanes(&row);
         }
-        if self.merge_state.as_ref().is_some_and(|merge| merge.lane_merge.lane_family_size(lane) > 0) {
+        if self
+            .merge_state
+            .as_ref()
+            .is_some_and(|merge| merge.key_order_merge.count_lanes_sharing_keys(lane) > 0)
+        {
             if !batches.is_empty() {
-                self.look_up_increase_time(lane).await;
+                self.look_up_partition_increase_time(lane).await;
             }
             self.drain_local_appends();
             self.drain_peer_updates();
-            self.buffer_held_back(lane, batches, end);
+            self.buffer_held_back_batches(lane, batches, end);
         }
-        self.plan.is_served(lane)
+        self.plan.has_confirmed_source(lane)
     }
 
-    fn buffer_held_back(&mut self, lane: Lane, batches: &mut Vec<LaneBatch>, end_offset: Offset) {
+    fn buffer_held_back_batches(&mut self, lane: Lane, batches: &mut Vec<LaneBatch>, end_offset: Offset) {
         let Some(merge) = &mut self.merge_state else { return };
-        if !self.plan.is_served(lane) {
+        if !self.plan.has_confirmed_source(lane) {
             return;
         }
-        let released_count = merge.lane_merge.release(
+        let released_count = merge.key_order_merge.release_deliverable_batches(
             lane,
             batches,
             usize::MAX,
-            merge.unread_bounds.unread_hlc_bound(&self.plan, &self.local_watch, &self.reported_stalls),
+            merge.undelivered_hlc_bounds.unread_hlc_bound(
+                &self.plan,
+                &self.local_lane_watch,
+                &self.reported_stalled_transactions,
+            ),
         );
         let held_back_batches = batches.split_off(released_count);
         let held_back_bytes: usize = held_back_batches.iter().map(|batch| batch.batch.len()).sum();
         // Charge held-back batches to the cursor budget. If they used the delivery budget, they could starve the reads
         // of the other lanes that they are waiting for, and deadlock.
-        let cursor_budget = &self.gateway.budgets().cursor_budget;
-        if (1..=MAX_LANE_BUFFER_BYTES).contains(&held_back_bytes)
+        let cursor_budget = &self.gateway.memory_budgets().cursor_memory;
+        if (1..=MAX_HELD_BACK_BYTES_PER_LANE).contains(&held_back_bytes)
             && cursor_budget.used_bytes() < cursor_budget.capacity_bytes() / 2
             && let Some(permit) = cursor_budget.try_acquire(held_back_bytes as u64)
         {
             merge
-                .buffers
+                .held_back_batches
                 .insert(lane, HeldBackBatches { batches: held_back_batches, end_offset, _permit: permit });
         }
     }
@@ -265,32 +297,33 @@ impl Subscription {
     /// back, also requests its origin's end offsets.
     pub(super) fn advance_merge(&mut self, lane: Lane) {
         let Some(merge) = &self.merge_state else { return };
-        if merge.lane_merge.held_back_hlc(lane).is_some() {
+        if merge.key_order_merge.held_back_hlc(lane).is_some() {
             self.plan.mark_lane_lagging(lane);
-            self.request_origin_ends(lane);
+            self.request_origin_end_offsets(lane);
         }
-        if let Some(next_lane) = merge.lane_merge.first_held_back_lane(lane) {
-            self.plan.requeue(next_lane);
+        if let Some(next_lane) = merge.key_order_merge.first_held_back_lane(lane) {
+            self.plan.requeue_lane(next_lane);
         }
     }
 
     /// Looks up when an origin first wrote to the stream's highest partition, which dates the last partition increase.
     /// A reader that starts long after that time need not merge lanes.
-    async fn look_up_increase_time(&mut self, lane: Lane) {
+    async fn look_up_partition_increase_time(&mut self, lane: Lane) {
         let Some(merge) = &mut self.merge_state else { return };
         let last_partition_lane =
-            Lane { partition: Partition(merge.lane_merge.partition_count().saturating_sub(1)), ..lane };
+            Lane { partition: Partition(merge.key_order_merge.partition_count().saturating_sub(1)), ..lane };
         let is_lookup_outdated = |at: &Instant| {
-            !merge.lane_merge.has_merge_end(lane.origin) && at.elapsed() >= INCREASE_LOOKUP_INTERVAL
+            !merge.key_order_merge.is_merge_end_hlc_known(lane.origin)
+                && at.elapsed() >= PARTITION_INCREASE_LOOKUP_INTERVAL
         };
-        if !merge.lane_merge.is_added_partition(last_partition_lane)
-            || !merge.increase_looked_up_at.get(&lane.origin).is_none_or(is_lookup_outdated)
+        if !merge.key_order_merge.is_added_partition(last_partition_lane)
+            || !merge.last_increase_lookup_by_origin.get(&lane.origin).is_none_or(is_lookup_outdated)
         {
             return;
         }
-        merge.increase_looked_up_at.insert(lane.origin, Instant::now());
+        merge.last_increase_lookup_by_origin.insert(lane.origin, Instant::now());
         if let Some(hlc) = Box::pin(first_batch_hlc(&self.gateway, last_partition_lane)).await {
-            merge.lane_merge.record_batch(last_partition_lane, hlc);
+            merge.key_order_merge.record_batch(last_partition_lane, hlc);
         }
     }
 }
@@ -298,14 +331,14 @@ impl Subscription {
 /// Returns the HLC of a lane's first retained batch, or `None` if the lane is empty or unreachable.
 async fn first_batch_hlc(gateway: &Gateway, lane: Lane) -> Option<Hlc> {
     let shard = gateway.reads().shard_of(lane)?;
-    let extents = gateway.reads().extents(lane.stream, [shard], None).await.ok()?;
+    let extents = gateway.reads().lane_extents(lane.stream, [shard], None).await.ok()?;
     let start_offset = extents.iter().find(|extent| extent.lane == lane)?.start_offset;
     let (_, hlc) = gateway.find_frame(lane, start_offset).await.ok()??;
     Some(hlc)
 }
 
 impl UndeliveredHlcBounds {
-    /// Returns the `unread` callback for [`LaneMerge`], which gives a lower bound on the HLC of a lane's unread
+    /// Returns the `unread` callback for [`KeyOrderMerge`], which gives a lower bound on the HLC of a lane's unread
     /// batches. If the reader was told that one of an origin's transactions is stalled, the merge does not wait for
     /// that origin's transactions.
     fn unread_hlc_bound(
@@ -318,20 +351,20 @@ impl UndeliveredHlcBounds {
             if plan.is_paused(lane) {
                 return None;
             }
-            if plan.may_have_more(lane) {
+            if plan.may_have_unsent_events(lane) {
                 return Some(Hlc::ZERO);
             }
             let mut lanes = stalled.iter().filter_map(|row| Lane::try_from(row.lane.as_ref()?).ok());
-            let open_transaction_hlc = plan.blocked_since(lane).filter(|_| {
-                self.order == DeliveryOrder::ByKey && !lanes.any(|other| other.origin == lane.origin)
+            let open_transaction_hlc = plan.blocking_transaction_hlc(lane).filter(|_| {
+                self.delivery_order == DeliveryOrder::ByKey && !lanes.any(|other| other.origin == lane.origin)
             });
-            let unmirrored_hlc = self.mirrors.get(&lane.origin).and_then(|mirror| {
+            let unmirrored_hlc = self.end_offsets_by_origin.get(&lane.origin).and_then(|mirror| {
                 // HLCs increase within a shard, so the shard's next HLC is a lower bound for this lane too.
-                let shard_hlc = appends.next_hlc(plan.shard(lane)?);
-                let blocked_event_count = u64::from(plan.blocked_since(lane).is_some());
+                let shard_hlc = appends.next_hlc_lower_bound(plan.shard(lane)?);
+                let blocked_event_count = u64::from(plan.blocking_transaction_hlc(lane).is_some());
                 let next_unread_offset =
                     plan.cursor().next(lane.origin, lane.partition).plus(blocked_event_count);
-                Some(mirror.origin_ends.hlc_lower_bound(lane, next_unread_offset).max(shard_hlc))
+                Some(mirror.origin_ends_snapshot.hlc_lower_bound(lane, next_unread_offset).max(shard_hlc))
             });
             open_transaction_hlc.into_iter().chain(unmirrored_hlc).min()
         }

@@ -7,12 +7,12 @@ use tokio::time::Instant;
 
 use super::Subscription;
 use crate::gateway::quota_table::account::{CallerQuotas, ThrottleStatus};
-use crate::gateway::quota_table::limit::LimitKind;
+use crate::gateway::quota_table::limit::QuotaLimitKind;
 use meridian_transport::byte_budget::ByteBudget;
 
 /// Limits a single read to a fraction of the per-second egress quota (the quota divided by this number), so that the
 /// tenant's other readers get a share.
-const MIN_READS_PER_QUOTA: u64 = 4;
+const MIN_READS_PER_SECOND_OF_QUOTA: u64 = 4;
 
 impl Subscription {
     pub(super) fn caller_quotas(&self) -> CallerQuotas {
@@ -23,7 +23,7 @@ impl Subscription {
     pub(super) fn throttled_until(&mut self) -> Option<Instant> {
         loop {
             if self.quota_throttle.is_none() {
-                self.quota_throttle = self.caller_quotas().throttle(&[LimitKind::Egress]);
+                self.quota_throttle = self.caller_quotas().throttle(&[QuotaLimitKind::EgressRate]);
             }
             match self.quota_throttle.as_mut()?.poll() {
                 ThrottleStatus::WaitUntil(recheck_at) => return Some(recheck_at),
@@ -34,13 +34,14 @@ impl Subscription {
     }
 
     /// Returns the memory budget for reads and the maximum bytes of one read.
-    pub(super) fn read_budget(&self) -> (Arc<ByteBudget>, usize) {
+    pub(super) fn memory_budget_and_max_read_bytes(&self) -> (Arc<ByteBudget>, usize) {
         let quotas = self.caller_quotas();
         let budget = quotas
-            .reader_budgets()
-            .map_or(&self.gateway.budgets().delivery_memory, |budgets| &budgets.delivery_budget);
-        let egress_quota_share_bytes =
-            quotas.limit(LimitKind::Egress).map_or(u64::MAX, |limit| limit / MIN_READS_PER_QUOTA);
+            .reader_memory_budgets()
+            .map_or(&self.gateway.memory_budgets().delivery_memory, |budgets| &budgets.delivery_memory);
+        let egress_quota_share_bytes = quotas
+            .limit(QuotaLimitKind::EgressRate)
+            .map_or(u64::MAX, |limit| limit / MIN_READS_PER_SECOND_OF_QUOTA);
         let max_bytes = self
             .credit_bytes
             .max(0)
@@ -52,10 +53,12 @@ impl Subscription {
     }
 
     /// Returns the memory budget for decompressing and splitting batches.
-    pub(super) fn batch_splitting_budget(&self) -> Arc<ByteBudget> {
+    pub(super) fn batch_splitting_memory_budget(&self) -> Arc<ByteBudget> {
         self.caller_quotas()
-            .reader_budgets()
-            .map_or(&self.gateway.budgets().unpacking_memory, |budgets| &budgets.unpacked_batches)
+            .reader_memory_budgets()
+            .map_or(&self.gateway.memory_budgets().batch_unpacking_memory, |budgets| {
+                &budgets.batch_unpacking_memory
+            })
             .clone()
     }
 }

@@ -17,37 +17,36 @@ impl Subscription {
     /// The transactions that block this reader and whose origin is unreachable.
     pub(super) fn stalled_transactions(&self) -> Vec<v1::StalledTransaction> {
         let (gateway, overview_state) = (&self.gateway, self.gateway.reads().overview_state());
-        let stalled_lanes = self.plan.blocked_lanes().filter(|(lane, offset, hlc)| {
+        let stalled_lanes = self.plan.transaction_blocked_lanes().filter(|(lane, offset, hlc)| {
             // Ignore recent transactions, which may still complete through a relay. Use `abs_diff`, because the
             // origin's clock may be ahead.
             let age_ms = gateway.clock().now().0.abs_diff(hlc.time().0);
             let is_origin_unreachable =
-                overview_state.stalls.lock().is_unreachable(lane.origin.region, overview_state.now());
+                overview_state.stall_tracker.lock().is_unreachable(lane.origin.region, overview_state.now());
             is_origin_unreachable
                 && u128::from(age_ms) >= STALL_THRESHOLD.as_millis()
-                && *offset >= gateway.reads().skippable_before(*lane)
+                && *offset >= gateway.reads().skipped_transactions_end_offset(*lane)
         });
         let rows = stalled_lanes
-            .map(|(lane, offset, _)| describe_transaction(gateway, lane, offset, State::Stalled));
+            .map(|(lane, offset, _)| describe_stalled_transaction(gateway, lane, offset, State::Stalled));
         rows.take(MAX_REPORTED_STALLED_TRANSACTIONS).collect()
     }
 
     /// Requeues the lanes that were blocked by a transaction that has since been skipped. Skipping appends nothing to a
     /// lane, so no other event would wake the lane's readers.
-    pub(super) fn resume_skipped_lanes(&mut self) {
-        let skipped_lanes = self
-            .plan
-            .blocked_lanes()
-            .filter(|(lane, offset, _)| *offset < self.gateway.reads().skippable_before(*lane));
+    pub(super) fn resume_after_skipped_transactions(&mut self) {
+        let skipped_lanes = self.plan.transaction_blocked_lanes().filter(|(lane, offset, _)| {
+            *offset < self.gateway.reads().skipped_transactions_end_offset(*lane)
+        });
         let lanes: Vec<Lane> = skipped_lanes.map(|(lane, ..)| lane).collect();
         for lane in lanes {
-            self.plan.requeue(lane);
+            self.plan.requeue_lane(lane);
         }
     }
 }
 
 /// Describes an open transaction for a stall report, including what the transaction's state means for readers.
-pub fn describe_transaction(
+pub fn describe_stalled_transaction(
     gateway: &Gateway,
     lane: Lane,
     first_offset: Offset,
@@ -90,13 +89,13 @@ pub fn describe_transaction(
     }
 }
 
-pub fn describe_skip(gateway: &Gateway, skip: &SkippedTransaction) -> v1::StalledTransaction {
+pub fn describe_skipped_transaction(gateway: &Gateway, skip: &SkippedTransaction) -> v1::StalledTransaction {
     let (state, since) =
-        skip.committed_at.map_or((State::Skipped, skip.skipped_at), |at| (State::Committed, at));
+        skip.commit_discovered_at.map_or((State::Skipped, skip.skipped_at), |at| (State::Committed, at));
     v1::StalledTransaction {
         producer_id: skip.producer.0,
         next: skip.lane_end_offset.0,
         age_ms: gateway.clock().now().0.saturating_sub(since.0),
-        ..describe_transaction(gateway, skip.lane, skip.first_offset, state)
+        ..describe_stalled_transaction(gateway, skip.lane, skip.first_offset, state)
     }
 }

@@ -19,20 +19,20 @@ impl MemoryBudget {
     }
 
     /// Reserves `bytes`. Returns `None` if that would exceed the limit.
-    pub fn reserve(&self, bytes: usize) -> Option<Reservation> {
-        let mut reservation = Reservation { budget: self.clone(), reserved_bytes: 0 };
+    pub fn reserve(&self, bytes: usize) -> Option<MemoryReservation> {
+        let mut reservation = MemoryReservation { budget: self.clone(), reserved_bytes: 0 };
         reservation.resize(bytes).then_some(reservation)
     }
 }
 
 /// Bytes reserved from a [`MemoryBudget`], released on drop.
 #[derive(Debug)]
-pub(crate) struct Reservation {
+pub(crate) struct MemoryReservation {
     budget: MemoryBudget,
     reserved_bytes: usize,
 }
 
-impl Reservation {
+impl MemoryReservation {
     /// Changes the reserved size. Returns `false` and changes nothing if that would exceed the limit.
     pub fn resize(&mut self, bytes: usize) -> bool {
         let total_after_resize = |total: usize| {
@@ -47,7 +47,7 @@ impl Reservation {
     }
 }
 
-impl Drop for Reservation {
+impl Drop for MemoryReservation {
     fn drop(&mut self) {
         self.resize(0);
     }

@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kafka_protocol::ResponseError;
-use meridian_coordination::kafka::{MAX_MEMBERS, MEMBER_OVERHEAD_BYTES};
+use meridian_coordination::kafka::{MAX_MEMBERS_PER_GROUP, MEMBER_OVERHEAD_BYTES};
 use uuid::Uuid;
 
-use super::budget::{MemoryBudget, Reservation};
+use super::budget::{MemoryBudget, MemoryReservation};
 use crate::coordinator::GroupName;
 
 /// A member is removed after this long without a heartbeat, as in Kafka.
@@ -25,7 +25,7 @@ const TOPIC_OVERHEAD_BYTES: usize = 100;
 /// A member's client details, subscription and assignment.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MemberProfile {
-    pub client: Arc<str>,
+    pub client_id: Arc<str>,
     pub client_host: Arc<str>,
     pub rack: Option<Arc<str>>,
     /// Topics that the member subscribes to.
@@ -37,7 +37,7 @@ pub(crate) struct MemberProfile {
 impl MemberProfile {
     fn memory_bytes(&self) -> usize {
         let strings =
-            [&self.client, &self.client_host].into_iter().chain(&self.rack).chain(&self.topic_names);
+            [&self.client_id, &self.client_host].into_iter().chain(&self.rack).chain(&self.topic_names);
         MEMBER_OVERHEAD_BYTES + strings.map(|text| text.len() + TOPIC_OVERHEAD_BYTES).sum::<usize>()
     }
 }
@@ -47,8 +47,8 @@ pub(crate) struct Member {
     pub profile: MemberProfile,
     /// Incremented when the assignment changes.
     pub epoch: i32,
-    last_heartbeat: Instant,
-    reservation: Reservation,
+    last_heartbeat_at: Instant,
+    memory_reservation: MemoryReservation,
 }
 
 /// The members of one group, keyed by id.
@@ -57,24 +57,26 @@ pub(crate) type GroupMembers = BTreeMap<Arc<str>, Member>;
 /// The members of all share groups that this node coordinates.
 #[derive(Debug)]
 pub(crate) struct ShareGroupMembers {
-    budget: MemoryBudget,
+    memory_budget: MemoryBudget,
     /// The members of each share group. Empty groups are removed.
     groups: HashMap<GroupName, GroupMembers>,
-    last_expiry_scan: Option<Instant>,
+    last_expiry_scan_at: Option<Instant>,
 }
 
 impl ShareGroupMembers {
-    pub fn new(budget: MemoryBudget) -> Self {
-        Self { budget, groups: HashMap::new(), last_expiry_scan: None }
+    pub fn new(memory_budget: MemoryBudget) -> Self {
+        Self { memory_budget, groups: HashMap::new(), last_expiry_scan_at: None }
     }
 
     /// Removes expired members and returns the remaining groups.
     pub fn live_groups(&mut self, now: Instant) -> &HashMap<GroupName, GroupMembers> {
-        if self.last_expiry_scan.is_none_or(|last_expiry_scan| last_expiry_scan + EXPIRY_SCAN_INTERVAL <= now)
+        if self
+            .last_expiry_scan_at
+            .is_none_or(|last_expiry_scan| last_expiry_scan + EXPIRY_SCAN_INTERVAL <= now)
         {
-            self.last_expiry_scan = Some(now);
+            self.last_expiry_scan_at = Some(now);
             self.groups.retain(|_, members| {
-                members.retain(|_, member| now < member.last_heartbeat + SESSION_TIMEOUT);
+                members.retain(|_, member| now < member.last_heartbeat_at + SESSION_TIMEOUT);
                 !members.is_empty()
             });
         }
@@ -99,9 +101,11 @@ impl ShareGroupMembers {
             if known_epoch != 0 {
                 return Err(ResponseError::UnknownMemberId);
             }
-            let reservation = self.budget.reserve(member_bytes).filter(|_| member_count < MAX_MEMBERS);
+            let reservation =
+                self.memory_budget.reserve(member_bytes).filter(|_| member_count < MAX_MEMBERS_PER_GROUP);
             let reservation = reservation.ok_or(ResponseError::GroupMaxSizeReached)?;
-            let member = Member { profile, epoch: 1, last_heartbeat: now, reservation };
+            let member =
+                Member { profile, epoch: 1, last_heartbeat_at: now, memory_reservation: reservation };
             self.groups.entry(group.clone()).or_default().insert(id.into(), member);
             return Ok(1);
         };
@@ -110,13 +114,13 @@ impl ShareGroupMembers {
         if known_epoch > member.epoch {
             return Err(ResponseError::FencedMemberEpoch);
         }
-        if !member.reservation.resize(member_bytes) {
+        if !member.memory_reservation.resize(member_bytes) {
             return Err(ResponseError::GroupMaxSizeReached);
         }
         member.epoch = member.epoch.saturating_add(i32::from(
             profile.assigned_partition_counts != member.profile.assigned_partition_counts,
         ));
-        (member.profile, member.last_heartbeat) = (profile, now);
+        (member.profile, member.last_heartbeat_at) = (profile, now);
         Ok(member.epoch)
     }
 

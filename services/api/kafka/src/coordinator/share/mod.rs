@@ -22,7 +22,7 @@ use session::{ShareMemberId, ShareSession};
 
 /// The share group members and share sessions on this node.
 pub(crate) struct ShareGroups<C: Caller> {
-    pub budget: MemoryBudget,
+    pub memory_budget: MemoryBudget,
     pub members: Mutex<ShareGroupMembers>,
     /// Each member's share session. Sessions are per node, because some clients fetch on one connection and acknowledge
     /// on another.
@@ -30,10 +30,10 @@ pub(crate) struct ShareGroups<C: Caller> {
 }
 
 impl<C: Caller> ShareGroups<C> {
-    pub fn new(budget: MemoryBudget) -> Self {
+    pub fn new(memory_budget: MemoryBudget) -> Self {
         Self {
-            members: Mutex::new(ShareGroupMembers::new(budget.clone())),
-            budget,
+            members: Mutex::new(ShareGroupMembers::new(memory_budget.clone())),
+            memory_budget,
             sessions: Mutex::default(),
         }
     }
@@ -44,7 +44,7 @@ impl<C: Caller> ShareGroups<C> {
     }
 
     /// Closes a session, unless a newer one has replaced it.
-    pub fn close(&self, session: &Arc<ShareSession<C>>) {
+    pub fn close_session(&self, session: &Arc<ShareSession<C>>) {
         let mut sessions = self.sessions.lock();
         if sessions.get(&session.member).is_some_and(|existing| Arc::ptr_eq(existing, session)) {
             sessions.remove(&session.member);
@@ -68,7 +68,7 @@ impl<C: Caller> ConnectionSessions<C> {
     /// # Errors
     /// The node's memory budget is exhausted.
     pub fn open(&self, caller: C, member: ShareMemberId) -> Result<Arc<ShareSession<C>>, ResponseError> {
-        let session = Arc::new(ShareSession::new(caller, member.clone(), &self.share_groups.budget)?);
+        let session = Arc::new(ShareSession::new(caller, member.clone(), &self.share_groups.memory_budget)?);
         self.share_groups.sessions.lock().insert(member, session.clone());
         let mut open_sessions = self.sessions.lock();
         open_sessions.retain(|existing| existing.strong_count() > 0);
@@ -80,7 +80,7 @@ impl<C: Caller> ConnectionSessions<C> {
 impl<C: Caller> Drop for ConnectionSessions<C> {
     fn drop(&mut self) {
         for session in self.sessions.get_mut().iter().filter_map(Weak::upgrade) {
-            self.share_groups.close(&session);
+            self.share_groups.close_session(&session);
         }
     }
 }

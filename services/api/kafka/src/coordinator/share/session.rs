@@ -17,7 +17,7 @@ use crate::backend::Caller;
 use crate::coordinator::GroupName;
 
 /// Maximum number of events that the backend leases or settles in one call.
-pub(crate) const MAX_EVENTS_PER_CALL: usize = 1000;
+pub(crate) const MAX_EVENTS_PER_QUEUE_CALL: usize = 1000;
 /// Lease duration of a queue that does not configure one.
 pub(crate) const DEFAULT_LEASE_MS: i32 = 30_000;
 
@@ -25,7 +25,7 @@ pub(crate) const DEFAULT_LEASE_MS: i32 = 30_000;
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct ShareMemberId {
     pub group: GroupName,
-    pub member: Arc<str>,
+    pub member_id: Arc<str>,
 }
 
 /// A member's share session. Dropping it releases its leases.
@@ -33,7 +33,7 @@ pub(crate) struct ShareSession<C: Caller> {
     pub member: ShareMemberId,
     pub state: Mutex<SessionState>,
     /// Number of stream polls so far, used to rotate between streams.
-    pub poll_count: AtomicUsize,
+    pub stream_poll_count: AtomicUsize,
     /// Duration of the most recently granted leases, in milliseconds. Kafka clients expect this value even in a
     /// response without events.
     pub lease_duration_ms: AtomicI32,
@@ -51,7 +51,7 @@ impl<C: Caller> ShareSession<C> {
         Ok(Self {
             member,
             state,
-            poll_count: AtomicUsize::new(0),
+            stream_poll_count: AtomicUsize::new(0),
             lease_duration_ms: DEFAULT_LEASE_MS.into(),
             caller,
         })
@@ -98,24 +98,24 @@ pub(crate) async fn release_leases<C: Caller>(
 ) {
     let outcomes: Vec<_> =
         leases.into_iter().map(|lease| (lease, Outcome::GiveBack(options.clone()))).collect();
-    if let Some(error) = settle(caller, group, &outcomes).await.into_iter().find_map(Result::err) {
+    if let Some(error) = settle_leases(caller, group, &outcomes).await.into_iter().find_map(Result::err) {
         tracing::debug!(queue = %group.name, %error, "failed to return a Kafka share consumer's leased events to the queue");
     }
 }
 
 /// Sends the outcomes of leases to their queues. Returns, in the same order, whether each lease was still valid.
-pub(crate) async fn settle<C: Caller>(
+pub(crate) async fn settle_leases<C: Caller>(
     caller: &C,
     group: &GroupName,
     outcomes: &[(Lease, Outcome)],
 ) -> Vec<Result<bool, Arc<ApiError>>> {
     let mut indexes_by_stream: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
     for (index, (lease, _)) in outcomes.iter().enumerate() {
-        indexes_by_stream.entry(&lease.stream).or_default().push(index);
+        indexes_by_stream.entry(&lease.stream_name).or_default().push(index);
     }
     let mut settle_results = vec![Ok(false); outcomes.len()];
     for (stream, indexes) in indexes_by_stream {
-        for chunk in indexes.chunks(MAX_EVENTS_PER_CALL) {
+        for chunk in indexes.chunks(MAX_EVENTS_PER_QUEUE_CALL) {
             let settlements = chunk.iter().map(|index| {
                 let (lease, outcome) = &outcomes[*index];
                 v1::Settlement { lease: lease.token.clone(), outcome: Some(outcome.clone()) }

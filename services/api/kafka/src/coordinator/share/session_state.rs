@@ -9,7 +9,7 @@ use bytes::Bytes;
 use kafka_protocol::ResponseError;
 use meridian_coordination::kafka::assignors::TopicPartition;
 
-use super::budget::{MemoryBudget, Reservation};
+use super::budget::{MemoryBudget, MemoryReservation};
 
 /// The maximum number of partitions in one share session.
 const MAX_SESSION_PARTITIONS: usize = 5_000;
@@ -17,7 +17,7 @@ const MAX_LEASES_PER_SESSION: usize = 10_000;
 /// The memory charged for a session, excluding its partitions and leases.
 const MEMORY_BYTES_PER_SESSION: usize = 2 << 10;
 const MEMORY_BYTES_PER_PARTITION: usize = 48;
-const BYTES_PER_LEASE: usize = 200;
+const MEMORY_BYTES_PER_LEASE: usize = 200;
 
 /// The partition and offset by which Kafka clients identify an event.
 pub(crate) type RecordPosition = (TopicPartition, i64);
@@ -25,7 +25,7 @@ pub(crate) type RecordPosition = (TopicPartition, i64);
 /// The lease on an event that was delivered to a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Lease {
-    pub stream: Arc<str>,
+    pub stream_name: Arc<str>,
     /// Identifies the lease to the backend.
     pub token: Bytes,
     pub expires_at: Instant,
@@ -83,14 +83,14 @@ pub(crate) struct SessionState {
     epoch: i32,
     partitions: BTreeSet<TopicPartition>,
     leases: BTreeMap<RecordPosition, Lease>,
-    reservation: Reservation,
+    memory_reservation: MemoryReservation,
 }
 
 impl SessionState {
     /// Creates an empty session. Returns `None` if the memory budget is exhausted.
     pub fn new(budget: &MemoryBudget) -> Option<Self> {
-        let reservation = budget.reserve(MEMORY_BYTES_PER_SESSION)?;
-        Some(Self { epoch: 1, partitions: BTreeSet::new(), leases: BTreeMap::new(), reservation })
+        let memory_reservation = budget.reserve(MEMORY_BYTES_PER_SESSION)?;
+        Some(Self { epoch: 1, partitions: BTreeSet::new(), leases: BTreeMap::new(), memory_reservation })
     }
 
     /// Returns whether `epoch` is the session's expected epoch. If so, also increments the session's epoch.
@@ -205,8 +205,8 @@ impl SessionState {
 
     /// Resizes the memory reservation to the current usage plus `extra_leases`. Returns whether that fits.
     fn try_resize_reservation(&mut self, extra_leases: usize) -> bool {
-        let lease_bytes = (self.leases.len() + extra_leases) * BYTES_PER_LEASE;
-        self.reservation.resize(
+        let lease_bytes = (self.leases.len() + extra_leases) * MEMORY_BYTES_PER_LEASE;
+        self.memory_reservation.resize(
             MEMORY_BYTES_PER_SESSION + self.partitions.len() * MEMORY_BYTES_PER_PARTITION + lease_bytes,
         )
     }
@@ -225,7 +225,7 @@ mod tests {
     fn state_with_leases(budget: usize, offsets: &[i64], expires_at: Instant) -> SessionState {
         let mut state = SessionState::new(&MemoryBudget::new(Arc::default(), budget)).unwrap();
         let lease =
-            Lease { stream: "orders".into(), token: Bytes::new(), expires_at, duration: LEASE_DURATION };
+            Lease { stream_name: "orders".into(), token: Bytes::new(), expires_at, duration: LEASE_DURATION };
         let leases: Vec<_> = offsets.iter().map(|offset| ((PARTITION, *offset), lease.clone())).collect();
         assert!(state.insert_leases(&leases));
         state
@@ -270,7 +270,7 @@ mod tests {
         let now = Instant::now();
         let expires_at = now + LEASE_DURATION;
         let mut state =
-            state_with_leases(MEMORY_BYTES_PER_SESSION + 3 * BYTES_PER_LEASE, &[0, 1], expires_at);
+            state_with_leases(MEMORY_BYTES_PER_SESSION + 3 * MEMORY_BYTES_PER_LEASE, &[0, 1], expires_at);
         assert_eq!([state.reserve_lease_capacity(1, now), state.reserve_lease_capacity(2, now)], [1, 0]);
         assert_eq!((state.reserve_lease_capacity(1, expires_at), state.leases.len()), (1, 2));
         assert_eq!((state.reserve_lease_capacity(3, expires_at), state.leases.len()), (3, 0));
@@ -279,7 +279,8 @@ mod tests {
     #[test]
     fn renewed_lease_is_not_evicted() {
         let now = Instant::now();
-        let mut state = state_with_leases(MEMORY_BYTES_PER_SESSION + 3 * BYTES_PER_LEASE, &[0, 1], now);
+        let mut state =
+            state_with_leases(MEMORY_BYTES_PER_SESSION + 3 * MEMORY_BYTES_PER_LEASE, &[0, 1], now);
         let lease = state.leases[&(PARTITION, 1)].clone();
         state.on_renewed(&(PARTITION, 1), &lease, now);
         assert_eq!((state.reserve_lease_capacity(2, now), state.leases.len()), (2, 1));

@@ -15,18 +15,18 @@ use meridian_coordination::kafka::assignors::TopicPartition;
 use meridian_wire::v1;
 use meridian_wire::v1::settlement::Outcome;
 
-use super::{ShareError, error_fields};
+use super::{ShareError, error_code_and_message};
 use crate::Caller;
 use crate::coordinator::GroupName;
-use crate::coordinator::share::session::{ShareMemberId, ShareSession, settle};
+use crate::coordinator::share::session::{ShareMemberId, ShareSession, settle_leases};
 use crate::coordinator::share::session_state::{AckBatch, AckType};
 use crate::groups::{copy_to_arc_str, group_by_topic};
 use crate::session::Session;
 use crate::topic::find;
 
-/// The session epoch that opens a share session. `FINAL_EPOCH` closes the session.
-pub(super) const INITIAL_EPOCH: i32 = 0;
-pub(super) const FINAL_EPOCH: i32 = -1;
+/// The session epoch that opens a share session. `FINAL_SESSION_EPOCH` closes the session.
+pub(super) const INITIAL_SESSION_EPOCH: i32 = 0;
+pub(super) const FINAL_SESSION_EPOCH: i32 = -1;
 /// Maximum length of a member id. Kafka clients use ids of 22 or 36 bytes.
 const MAX_MEMBER_ID_BYTES: usize = 255;
 
@@ -71,7 +71,7 @@ pub(super) fn share_member_id<C: Caller>(
         || ShareError::new(ResponseError::InvalidRequest, "the request has no valid member id");
     Ok(ShareMemberId {
         group: GroupName { tenant: caller.tenant()?, name },
-        member: copy_to_arc_str(member.ok_or_else(invalid_id_error)?),
+        member_id: copy_to_arc_str(member.ok_or_else(invalid_id_error)?),
     })
 }
 
@@ -83,7 +83,7 @@ pub(super) fn resume_session<C: Caller>(
 ) -> Result<Arc<ShareSession<C>>, ShareError> {
     let share_session =
         session.groups().share_groups.find_session(member_id).ok_or(ResponseError::ShareSessionNotFound)?;
-    if epoch != FINAL_EPOCH && !share_session.state.lock().advance_epoch(epoch) {
+    if epoch != FINAL_SESSION_EPOCH && !share_session.state.lock().advance_epoch(epoch) {
         return Err(ResponseError::InvalidShareSessionEpoch.into());
     }
     Ok(share_session)
@@ -92,12 +92,12 @@ pub(super) fn resume_session<C: Caller>(
 /// Closes a share session and releases its leases. Other members can then receive the released events even before the
 /// closing client gets its response.
 pub(super) async fn close_session<C: Caller>(session: &Session<C>, share_session: &Arc<ShareSession<C>>) {
-    session.groups().share_groups.close(share_session);
+    session.groups().share_groups.close_session(share_session);
     share_session.release_all().await;
 }
 
 /// Settles acknowledged events with their queues. A partition that returns an error may still be partly settled.
-pub(super) async fn acknowledge<C: Caller>(
+pub(super) async fn settle_acknowledgements<C: Caller>(
     caller: &C,
     share_session: &ShareSession<C>,
     acks: &Acknowledgements,
@@ -122,7 +122,7 @@ pub(super) async fn acknowledge<C: Caller>(
         });
         results.insert(*partition, result);
     }
-    let settle_result = settle(caller, &share_session.member.group, &outcomes).await;
+    let settle_result = settle_leases(caller, &share_session.member.group, &outcomes).await;
     let renewals = outcomes.iter().filter(|(_, outcome)| matches!(outcome, Outcome::ExtendMs(_)));
     if let Some(shortest_lease) = renewals.map(|(lease, _)| lease.duration).min() {
         share_session.set_lease_duration(shortest_lease);
@@ -169,10 +169,10 @@ pub(crate) async fn share_acknowledge<C: Caller>(
     request: ShareAcknowledgeRequest,
 ) -> (ShareAcknowledgeResponse, i32) {
     let ack_result = handle_acknowledge(session, request).await;
-    let (error, message) = error_fields(&ack_result);
+    let (error, message) = error_code_and_message(&ack_result);
     let (results, lease_ms) = ack_result.unwrap_or_default();
     let partitions = results.into_iter().map(|(partition, result)| {
-        let (error, message) = error_fields(&result);
+        let (error, message) = error_code_and_message(&result);
         let partition_data = PartitionData::default()
             .with_partition_index(partition.partition)
             .with_error_code(error)
@@ -194,8 +194,8 @@ async fn handle_acknowledge<C: Caller>(
     let member_id = share_member_id(session.caller(), request.group_id.as_ref(), request.member_id.as_ref())?;
     let share_session = resume_session(session, &member_id, request.share_session_epoch)?;
     let acks = collect_acks!(request.topics);
-    let results = acknowledge(session.caller(), &share_session, &acks).await;
-    if request.share_session_epoch == FINAL_EPOCH {
+    let results = settle_acknowledgements(session.caller(), &share_session, &acks).await;
+    if request.share_session_epoch == FINAL_SESSION_EPOCH {
         close_session(session, &share_session).await;
     }
     Ok((results, share_session.lease_duration_ms.load(Relaxed)))

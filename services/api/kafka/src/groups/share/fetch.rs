@@ -16,12 +16,12 @@ use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::{Instant, sleep_until};
 
 use super::acknowledge::{
-    Acknowledgements, FINAL_EPOCH, INITIAL_EPOCH, acknowledge, close_session, collect_acks, resume_session,
-    share_member_id,
+    Acknowledgements, FINAL_SESSION_EPOCH, INITIAL_SESSION_EPOCH, close_session, collect_acks,
+    resume_session, settle_acknowledgements, share_member_id,
 };
 use super::records::{LeasedRecord, encode_batches};
-use super::{ShareError, error_fields};
-use crate::coordinator::share::session::{MAX_EVENTS_PER_CALL, ShareSession, release_leases};
+use super::{ShareError, error_code_and_message};
+use crate::coordinator::share::session::{MAX_EVENTS_PER_QUEUE_CALL, ShareSession, release_leases};
 use crate::coordinator::share::session_state::{AckBatch, Lease};
 use crate::groups::native_groups::stream_ref;
 use crate::groups::{group_by_topic, permissions};
@@ -41,10 +41,10 @@ const EMPTY_RESPONSE_DELAY: Duration = Duration::from_millis(500);
 /// reported, which may be slightly shorter, so they are raised to this minimum.
 const MIN_LEASE_DURATION: Duration = Duration::from_secs(1);
 /// Maximum length of the client id within a worker name.
-const MAX_CLIENT_ID_BYTES: usize = 200;
+const MAX_CLIENT_ID_BYTES_IN_WORKER_NAME: usize = 200;
 
 /// The lanes of one stream that a session fetches, each with its Kafka partition and leader epoch.
-type SessionLanes = BTreeMap<Lane, (TopicPartition, i32)>;
+type PartitionsByLane = BTreeMap<Lane, (TopicPartition, i32)>;
 
 /// Handles ShareFetch.
 pub(crate) async fn share_fetch<C: Caller>(
@@ -53,7 +53,7 @@ pub(crate) async fn share_fetch<C: Caller>(
     request: ShareFetchRequest,
 ) -> ShareFetchResponse {
     let result = handle_fetch(session, request).await;
-    let (error, message) = error_fields(&result);
+    let (error, message) = error_code_and_message(&result);
     let response = result.unwrap_or_default().with_error_code(error).with_error_message(message);
     response.with_throttle_time_ms(QuotaDirection::Fetch.throttle_ms(session.caller()))
 }
@@ -67,7 +67,7 @@ async fn handle_fetch<C: Caller>(
     let deadline = Instant::now() + max_wait.min(MAX_FETCH_WAIT);
     let member_id = share_member_id(caller, request.group_id.as_ref(), request.member_id.as_ref())?;
     let mut acks = collect_acks!(request.topics);
-    let share_session = if epoch == INITIAL_EPOCH {
+    let share_session = if epoch == INITIAL_SESSION_EPOCH {
         if acks.values().any(|ack_batches| !ack_batches.is_empty()) {
             return Err(ShareError::new(
                 ResponseError::InvalidRequest,
@@ -90,17 +90,21 @@ async fn handle_fetch<C: Caller>(
     let session_partitions =
         share_session.state.lock().update_partitions(acks.keys().copied(), forgotten_partitions);
     let session_partitions =
-        session_partitions.inspect_err(|_| session.groups().share_groups.close(&share_session))?;
+        session_partitions.inspect_err(|_| session.groups().share_groups.close_session(&share_session))?;
     acks.retain(|_, ack_batches| !ack_batches.is_empty());
-    let mut builder =
-        ResponseBuilder { session, share_session: &share_session, deadline, partitions: BTreeMap::new() };
-    for (partition, result) in acknowledge(caller, &share_session, &acks).await {
+    let mut builder = ShareFetchResponseBuilder {
+        session,
+        share_session: &share_session,
+        deadline,
+        partitions: BTreeMap::new(),
+    };
+    for (partition, result) in settle_acknowledgements(caller, &share_session, &acks).await {
         let partition_data = builder.partition_mut(partition);
         (partition_data.acknowledge_error_code, partition_data.acknowledge_error_message) =
-            error_fields(&result);
+            error_code_and_message(&result);
     }
     let to_usize = |number: i32| usize::try_from(number).unwrap_or(0);
-    if epoch == FINAL_EPOCH {
+    if epoch == FINAL_SESSION_EPOCH {
         close_session(session, &share_session).await;
     } else if request.max_records > 0 {
         let streams = builder.resolve_streams(&session_partitions);
@@ -117,14 +121,14 @@ async fn handle_fetch<C: Caller>(
 }
 
 /// Builds a ShareFetch response.
-struct ResponseBuilder<'a, C: Caller> {
+struct ShareFetchResponseBuilder<'a, C: Caller> {
     session: &'a Session<C>,
     share_session: &'a ShareSession<C>,
     deadline: Instant,
     partitions: BTreeMap<TopicPartition, PartitionData>,
 }
 
-impl<C: Caller> ResponseBuilder<'_, C> {
+impl<C: Caller> ShareFetchResponseBuilder<'_, C> {
     fn partition_mut(&mut self, partition: TopicPartition) -> &mut PartitionData {
         self.partitions.entry(partition).or_insert_with(|| {
             let no_leader = LeaderIdAndEpoch::default().with_leader_id(-1).with_leader_epoch(-1);
@@ -139,8 +143,8 @@ impl<C: Caller> ResponseBuilder<'_, C> {
     }
 
     /// Resolves `partitions` to lanes, grouped by stream. Sets an error in the response for each unknown partition.
-    fn resolve_streams(&mut self, partitions: &[TopicPartition]) -> Vec<(StreamName, SessionLanes)> {
-        let mut streams: BTreeMap<StreamName, SessionLanes> = BTreeMap::new();
+    fn resolve_streams(&mut self, partitions: &[TopicPartition]) -> Vec<(StreamName, PartitionsByLane)> {
+        let mut streams: BTreeMap<StreamName, PartitionsByLane> = BTreeMap::new();
         for (id, partitions) in group_by_topic(partitions.iter().map(|partition| (*partition, *partition))) {
             let topic = find::topic_by_id(self.session.caller(), id);
             for partition in partitions {
@@ -166,7 +170,7 @@ impl<C: Caller> ResponseBuilder<'_, C> {
     /// be served now.
     async fn poll_streams(
         &mut self,
-        mut streams: Vec<(StreamName, SessionLanes)>,
+        mut streams: Vec<(StreamName, PartitionsByLane)>,
         max_events: usize,
         max_bytes: usize,
     ) -> bool {
@@ -174,7 +178,7 @@ impl<C: Caller> ResponseBuilder<'_, C> {
             .share_session
             .state
             .lock()
-            .reserve_lease_capacity(max_events.min(MAX_EVENTS_PER_CALL), Instant::now().into_std());
+            .reserve_lease_capacity(max_events.min(MAX_EVENTS_PER_QUEUE_CALL), Instant::now().into_std());
         let mut unpolled_streams = streams.len();
         while max_events > 0 && !streams.is_empty() {
             let time_left = self.deadline.saturating_duration_since(Instant::now());
@@ -183,7 +187,7 @@ impl<C: Caller> ResponseBuilder<'_, C> {
                 _ if unpolled_streams > 0 => Duration::ZERO,
                 _ => time_left.min(STREAM_POLL_TIMEOUT),
             };
-            let stream_index = self.share_session.poll_count.fetch_add(1, Relaxed) % streams.len();
+            let stream_index = self.share_session.stream_poll_count.fetch_add(1, Relaxed) % streams.len();
             let (stream, lanes) = &streams[stream_index];
             let wake_at = Instant::now() + lease_wait;
             match self.lease_events(stream, lanes, max_events, lease_wait).await {
@@ -209,7 +213,7 @@ impl<C: Caller> ResponseBuilder<'_, C> {
     async fn lease_events(
         &self,
         stream: &StreamName,
-        lanes: &SessionLanes,
+        lanes: &PartitionsByLane,
         max_events: usize,
         wait: Duration,
     ) -> Result<Vec<v1::LeasedEvent>, ApiError> {
@@ -219,7 +223,7 @@ impl<C: Caller> ResponseBuilder<'_, C> {
             group: self.share_session.member.group.name.to_string(),
             worker: format!(
                 "{}@{}",
-                &client[..client.floor_char_boundary(MAX_CLIENT_ID_BYTES)],
+                &client[..client.floor_char_boundary(MAX_CLIENT_ID_BYTES_IN_WORKER_NAME)],
                 self.session.client_address()
             ),
             max_events: max_events as u32,
@@ -243,7 +247,7 @@ impl<C: Caller> ResponseBuilder<'_, C> {
     async fn add_events(
         &mut self,
         stream: &StreamName,
-        lanes: &SessionLanes,
+        lanes: &PartitionsByLane,
         leased: Vec<v1::LeasedEvent>,
         max_bytes: usize,
     ) -> bool {
@@ -257,7 +261,7 @@ impl<C: Caller> ResponseBuilder<'_, C> {
             let lease_token = leased.lease.to_vec().into();
             let lease_duration = Duration::from_millis(leased.lease_ms);
             let lease = Lease {
-                stream: stream.clone(),
+                stream_name: stream.clone(),
                 token: lease_token,
                 expires_at: now + lease_duration,
                 duration: lease_duration.max(MIN_LEASE_DURATION),
@@ -267,7 +271,8 @@ impl<C: Caller> ResponseBuilder<'_, C> {
             let lane = leased.lane.and_then(|lane| Lane::try_from(&lane).ok());
             let offset = match (&view, lane, &leased.event) {
                 (Some(view), Some(lane), Some(event)) => {
-                    view.event_offset(self.session.caller(), lane, meridian_types::Offset(event.offset)).await
+                    view.event_topic_offset(self.session.caller(), lane, meridian_types::Offset(event.offset))
+                        .await
                 }
                 _ => None,
             };
@@ -306,13 +311,13 @@ impl<C: Caller> ResponseBuilder<'_, C> {
             .session
             .groups()
             .share_groups
-            .budget
+            .memory_budget
             .reserve(encoded_partitions.iter().map(|(_, (bytes, _))| bytes.len()).sum());
         let reservation = reservation
             .filter(|_| !leases.is_empty() && self.share_session.state.lock().insert_leases(&leases));
         let is_added = reservation.is_some();
         if let Some(reservation) = reservation {
-            self.session.attach_guard(Box::new(reservation));
+            self.session.attach_memory_guard(Box::new(reservation));
             self.share_session.set_lease_duration(Duration::from_millis(lease_ms));
             for (partition, (bytes, acquired_ranges)) in encoded_partitions {
                 let partition_data = self.partition_mut(partition);

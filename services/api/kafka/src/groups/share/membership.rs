@@ -13,8 +13,8 @@ use kafka_protocol::messages::{
 use meridian_types::StreamName;
 use uuid::Uuid;
 
-use super::settings::{preset_settings, put_queue_settings};
-use super::{ShareError, error_fields};
+use super::settings::{initial_queue_settings, put_queue_settings};
+use super::{ShareError, error_code_and_message};
 use crate::Caller;
 use crate::coordinator::GroupName;
 use crate::coordinator::share::members::{Member, MemberProfile};
@@ -37,7 +37,7 @@ fn is_member_visible<C: Caller>(caller: &C, member: &Member) -> bool {
 }
 
 /// Whether a share group has Kafka members that the client may see.
-pub(in crate::groups) fn has_members<C: Caller>(session: &Session<C>, name: &GroupName) -> bool {
+pub(in crate::groups) fn share_group_has_members<C: Caller>(session: &Session<C>, name: &GroupName) -> bool {
     let mut groups = session.groups().share_groups.members.lock();
     let mut members = groups.live_groups(Instant::now()).get(name).into_iter().flatten();
     members.any(|(_, member)| is_member_visible(session.caller(), member))
@@ -50,7 +50,7 @@ pub(crate) async fn share_group_heartbeat<C: Caller>(
     request: ShareGroupHeartbeatRequest,
 ) -> ShareGroupHeartbeatResponse {
     let result = handle_heartbeat(session, &request).await;
-    let (error, message) = error_fields(&result);
+    let (error, message) = error_code_and_message(&result);
     let response = ShareGroupHeartbeatResponse::default().with_error_code(error).with_error_message(message);
     let Ok((epoch, assigned_topics)) = result else { return response.with_assignment(None) };
     let assignment = assigned_topics.map(|assigned_topics| {
@@ -103,19 +103,19 @@ async fn handle_heartbeat<C: Caller>(
     let context = permissions::authorize_member(session, &name, id, &topic_names).await?;
     let mut assigned_topics = BTreeMap::new();
     for topic_name in topic_names {
-        let topic = names::resolve(topic_name, |stream| caller.cached_stream(stream));
+        let topic = names::resolve_topic_name(topic_name, |stream| caller.cached_stream(stream));
         let Some(topic) = topic.filter(|topic| context.streams.contains_key(&topic.stream().id)) else {
             continue;
         };
         let is_new_topic =
             assigned_topics.insert(topic.id(), topic.stream().partition_count.cast_signed()).is_none();
         if is_new_topic && !previous_profile.assigned_partition_counts.contains_key(&topic.id()) {
-            prepare_queue(caller, &topic.stream().name, &name).await?;
+            prepare_share_group_queue(caller, &topic.stream().name, &name).await?;
         }
     }
     let rack_id = request.rack_id.as_deref().map(copy_to_arc_str).or(previous_profile.rack);
     let profile = MemberProfile {
-        client: copy_to_arc_str(session.client_id()),
+        client_id: copy_to_arc_str(session.client_id()),
         client_host: context.client_host,
         rack: rack_id,
         topic_names: subscription,
@@ -130,13 +130,13 @@ async fn handle_heartbeat<C: Caller>(
 ///
 /// Fails if a consumer group already has the name. This is checked during the heartbeat because clients show a
 /// heartbeat's error message, but only the error code of a failed fetch.
-async fn prepare_queue<C: Caller>(
+async fn prepare_share_group_queue<C: Caller>(
     caller: &C,
     stream: &StreamName,
     name: &GroupName,
 ) -> Result<(), ShareError> {
     let Some(group) = get_group_or_queue(caller, stream.as_str(), &name.name).await? else {
-        if let Some(settings) = preset_settings(caller, &name.name).await? {
+        if let Some(settings) = initial_queue_settings(caller, &name.name).await? {
             put_queue_settings(caller, name.name.as_str(), vec![(stream.to_string(), settings)]).await?;
         }
         return Ok(());
@@ -161,7 +161,7 @@ pub(crate) async fn share_group_describe<C: Caller>(
     let mut groups = Vec::with_capacity(request.group_ids.len());
     for id in request.group_ids {
         let description = describe_share_group(session, &id).await;
-        let (error, message) = error_fields(&description);
+        let (error, message) = error_code_and_message(&description);
         groups.push(
             description
                 .unwrap_or_default()
@@ -181,7 +181,7 @@ async fn describe_share_group<C: Caller>(
     let name = GroupName::resolve(caller, id)?;
     // A client that can see one of the group's queues can see the group.
     if list_queues(caller, name.name.as_str()).await?.is_empty() {
-        if !has_members(session, &name) {
+        if !share_group_has_members(session, &name) {
             return Err(ShareError::new(
                 ResponseError::GroupIdNotFound,
                 format!("share group {id} does not exist"),
@@ -213,10 +213,12 @@ fn describe_member<C: Caller>(caller: &C, id: &str, member: &Member) -> shown::M
         .with_member_id(str_bytes(id))
         .with_rack_id(profile.rack.as_ref().map(str_bytes))
         .with_member_epoch(member.epoch)
-        .with_client_id(str_bytes(&profile.client))
+        .with_client_id(str_bytes(&profile.client_id))
         .with_client_host(str_bytes(&profile.client_host))
         .with_subscribed_topic_names(
             profile.topic_names.iter().map(|name| TopicName(str_bytes(name))).collect(),
         )
-        .with_assignment(shown::Assignment::default().with_topic_partitions(assigned_topics.collect()))
+        .with_assignment(
+            describe_response::Assignment::default().with_topic_partitions(assigned_topics.collect()),
+        )
 }

@@ -14,13 +14,14 @@ mod tests;
 
 pub(crate) use acknowledge::share_acknowledge;
 pub(crate) use fetch::share_fetch;
-pub(super) use membership::has_members;
+pub(super) use membership::share_group_has_members;
 pub(crate) use membership::{share_group_describe, share_group_heartbeat};
 pub(crate) use offsets::{
     alter_share_group_offsets, delete_share_group_offsets, describe_share_group_offsets,
 };
 pub(crate) use settings::{
-    list_queue_settings, prepare_preset_queue, put_queue_settings, store_share_group_settings, stored_preset,
+    list_queue_settings, load_share_group_settings, prepare_queue_for_settings, put_queue_settings,
+    store_share_group_settings,
 };
 
 use kafka_protocol::ResponseError;
@@ -44,7 +45,7 @@ impl ShareError {
 
     /// Converts a backend error to a partition-level error.
     fn for_partition(error: &ApiError) -> Self {
-        Self::new(error_codes::error(error), &error.message)
+        Self::new(error_codes::to_kafka_error(error), &error.message)
     }
 }
 
@@ -62,6 +63,6 @@ impl From<ApiError> for ShareError {
 }
 
 /// Converts `result` to the error code and error message of a Kafka response. Success gives code 0 and no message.
-fn error_fields<T>(result: &Result<T, ShareError>) -> (i16, Option<StrBytes>) {
+fn error_code_and_message<T>(result: &Result<T, ShareError>) -> (i16, Option<StrBytes>) {
     result.as_ref().err().map_or((0, None), |failure| (failure.error.code(), failure.message.clone()))
 }

@@ -26,10 +26,10 @@ use meridian_types::{Cursor, Lane, Offset, Origin};
 use meridian_wire::{ApiError, Reason, v1};
 use uuid::Uuid;
 
-use super::settings::preset_settings;
-use super::{ShareError, error_fields, has_members};
+use super::settings::initial_queue_settings;
+use super::{ShareError, error_code_and_message, share_group_has_members};
 use crate::coordinator::GroupName;
-use crate::groups::native_groups::{delete_group, get_queue, list_queues, stream_name, stream_ref};
+use crate::groups::native_groups::{delete_group, get_queue, group_stream_name, list_queues, stream_ref};
 use crate::groups::str_bytes;
 use crate::session::Session;
 use crate::topic::find;
@@ -58,7 +58,7 @@ fn topic_id_or_nil(topic: &Result<Topic, ShareError>) -> Uuid {
     topic.as_ref().map_or(Uuid::nil(), Topic::id)
 }
 
-fn partitions_of(topic: &Topic) -> std::ops::Range<i32> {
+fn topic_partition_range(topic: &Topic) -> std::ops::Range<i32> {
     0..topic.stream().partition_count.cast_signed()
 }
 
@@ -73,7 +73,7 @@ pub(crate) async fn describe_share_group_offsets<C: Caller>(
         let group =
             DescribeShareGroupOffsetsResponseGroup::default().with_group_id(requested.group_id.clone());
         let topics = describe_offsets(session.caller(), requested).await;
-        let (error, message) = error_fields(&topics);
+        let (error, message) = error_code_and_message(&topics);
         groups.push(
             group.with_error_code(error).with_error_message(message).with_topics(topics.unwrap_or_default()),
         );
@@ -92,17 +92,17 @@ async fn describe_offsets<C: Caller>(
         None => {
             let queues = list_queues(caller, name.name.as_str()).await?;
             let streams: Vec<_> =
-                queues.iter().filter_map(|queue| caller.cached_stream(stream_name(queue))).collect();
+                queues.iter().filter_map(|queue| caller.cached_stream(group_stream_name(queue))).collect();
             let visible_topics =
                 names::topics_by_name(&streams).into_iter().filter(|(_, topic)| !topic.is_hidden());
             visible_topics
-                .map(|(name, topic)| (TopicName(str_bytes(name)), partitions_of(&topic).collect()))
+                .map(|(name, topic)| (TopicName(str_bytes(name)), topic_partition_range(&topic).collect()))
                 .collect()
         }
     };
     let mut topics = Vec::with_capacity(requested_topics.len());
     for (topic_name, partitions) in requested_topics {
-        let topic = names::resolve(&topic_name, |stream| caller.cached_stream(stream));
+        let topic = names::resolve_topic_name(&topic_name, |stream| caller.cached_stream(stream));
         let cursor = match &topic {
             Some(topic) if !topic.is_internal() => queue_cursor(caller, topic.stream(), &name).await?,
             _ => None,
@@ -134,7 +134,7 @@ async fn describe_offsets<C: Caller>(
 /// Resolves a group id, and checks that the group has no members.
 fn require_empty_group<C: Caller>(session: &Session<C>, id: &str) -> Result<GroupName, ShareError> {
     let name = GroupName::resolve(session.caller(), id)?;
-    if has_members(session, &name) {
+    if share_group_has_members(session, &name) {
         return Err(ShareError::new(
             ResponseError::NonEmptyGroup,
             "the share group has active members: stop them first",
@@ -156,7 +156,7 @@ async fn set_start_offsets<C: Caller>(
     let (stream, group) = (Some(stream_ref(stream.name.as_str())), name.name.to_string());
     let cursor = cursor.to_bytes().into();
     if current_cursor.is_none() {
-        let settings = preset_settings(caller, &name.name).await?;
+        let settings = initial_queue_settings(caller, &name.name).await?;
         let request =
             v1::PutQueueRequest { stream, group, settings, start_cursor: Some(cursor), ..Default::default() };
         caller.call_rpc(request).await?;
@@ -175,7 +175,7 @@ pub(crate) async fn alter_share_group_offsets<C: Caller>(
     request: AlterShareGroupOffsetsRequest,
 ) -> AlterShareGroupOffsetsResponse {
     let topic_results = alter_offsets(session, request).await;
-    let (error, message) = error_fields(&topic_results);
+    let (error, message) = error_code_and_message(&topic_results);
     let response =
         AlterShareGroupOffsetsResponse::default().with_error_code(error).with_error_message(message);
     response.with_responses(topic_results.unwrap_or_default())
@@ -198,12 +198,12 @@ async fn alter_offsets<C: Caller>(
                     u64::try_from(partition.start_offset).map_err(|_| ResponseError::InvalidRequest)?;
                 Ok((topic, lane, Offset(start_offset)))
             });
-            let (error, message) = error_fields(&lane_and_offset);
+            let (error, message) = error_code_and_message(&lane_and_offset);
             let response = AlterShareGroupOffsetsResponsePartition::default()
                 .with_partition_index(partition.partition_index);
             partitions.push(response.with_error_code(error).with_error_message(message));
             if let Ok((topic, lane, offset)) = lane_and_offset {
-                lanes.extend(topic.stream().stored_positions(caller, lane, offset).await?);
+                lanes.extend(topic.stream().stored_lane_offsets(caller, lane, offset).await?);
             }
         }
         if let Some(topic) = topic.as_ref().ok().filter(|_| !lanes.is_empty()) {
@@ -223,7 +223,7 @@ pub(crate) async fn delete_share_group_offsets<C: Caller>(
     request: DeleteShareGroupOffsetsRequest,
 ) -> DeleteShareGroupOffsetsResponse {
     let topics = delete_offsets(session, request).await;
-    let (error, message) = error_fields(&topics);
+    let (error, message) = error_code_and_message(&topics);
     let response =
         DeleteShareGroupOffsetsResponse::default().with_error_code(error).with_error_message(message);
     response.with_responses(topics.unwrap_or_default())
@@ -239,7 +239,7 @@ async fn delete_offsets<C: Caller>(
         return Err(ResponseError::GroupIdNotFound.into());
     }
     let has_queue =
-        |topic: &Topic| queues.iter().any(|queue| stream_name(queue) == topic.stream().name.as_str());
+        |topic: &Topic| queues.iter().any(|queue| group_stream_name(queue) == topic.stream().name.as_str());
     let mut streams: BTreeMap<_, (Arc<StreamView>, BTreeMap<Origin, Topic>)> = BTreeMap::new();
     let mut topics = Vec::with_capacity(request.topics.len());
     for requested_topic in request.topics {
@@ -249,7 +249,7 @@ async fn delete_offsets<C: Caller>(
         let topic = find_topic(caller, &requested_topic.topic_name)
             .await
             .and_then(|topic| Some(topic).filter(has_queue).ok_or_else(not_consumed_error));
-        let (error, message) = error_fields(&topic);
+        let (error, message) = error_code_and_message(&topic);
         let response =
             DeleteShareGroupOffsetsResponseTopic::default().with_topic_name(requested_topic.topic_name);
         topics.push(
@@ -274,7 +274,8 @@ async fn delete_offsets<C: Caller>(
         let mut lanes = Vec::new();
         for topic in stream_topics.values() {
             lanes.extend(
-                partitions_of(topic).filter_map(|partition| Some((topic.lane(partition)?, Offset::ZERO))),
+                topic_partition_range(topic)
+                    .filter_map(|partition| Some((topic.lane(partition)?, Offset::ZERO))),
             );
         }
         set_start_offsets(caller, &name, &stream, lanes.into_iter()).await?;

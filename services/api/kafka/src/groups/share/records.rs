@@ -5,14 +5,16 @@
 
 use bytes::{Bytes, BytesMut};
 use kafka_protocol::messages::share_fetch_response::AcquiredRecords;
-use meridian_batch::{BatchBuilder, BatchError, Codec, Event, HEADER_BYTES, Header, Limits, stamped};
+use meridian_batch::{
+    BatchBuilder, BatchError, BatchLimits, Codec, Event, HEADER_BYTES, Header, with_offset_and_epoch,
+};
 use meridian_types::{LogEpoch, Offset, Timestamp};
 use meridian_wire::v1;
 
 /// Maximum bytes that the batch encoding adds to each event and to each header. The overhead consists of length fields,
 /// and of deltas from the first event of the batch.
-const EVENT_OVERHEAD_BYTES: usize = 36;
-const HEADER_OVERHEAD_BYTES: usize = 10;
+const MAX_OVERHEAD_BYTES_PER_EVENT: usize = 36;
+const MAX_OVERHEAD_BYTES_PER_HEADER: usize = 10;
 
 /// A leased event with its offset and delivery count.
 #[derive(Debug)]
@@ -37,9 +39,9 @@ impl LeasedRecord {
     /// Returns an upper bound on the encoded size, assuming that the event needs its own batch.
     pub fn max_encoded_bytes(&self) -> usize {
         HEADER_BYTES
-            + EVENT_OVERHEAD_BYTES
+            + MAX_OVERHEAD_BYTES_PER_EVENT
             + self.event.payload_bytes()
-            + HEADER_OVERHEAD_BYTES * self.event.headers.len()
+            + MAX_OVERHEAD_BYTES_PER_HEADER * self.event.headers.len()
     }
 }
 
@@ -57,12 +59,12 @@ pub(super) fn encode_batches(
     for consecutive_records in records.chunk_by(|previous, next| {
         previous.offset + 1 == next.offset && previous.delivery_count == next.delivery_count
     }) {
-        let mut batch = BatchBuilder::new(Codec::None).with_limits(Limits::FOR_STORED_BATCHES);
+        let mut batch = BatchBuilder::new(Codec::None).with_limits(BatchLimits::FOR_STORED_BATCHES);
         consecutive_records.iter().try_for_each(|record| batch.push(&record.event))?;
         let (first_record, last_record) =
             (&consecutive_records[0], &consecutive_records[consecutive_records.len() - 1]);
         let (offset, epoch) = (Offset(first_record.offset.cast_unsigned()), LogEpoch(epoch.cast_unsigned()));
-        bytes.extend_from_slice(&stamped(batch.build()?, offset, epoch));
+        bytes.extend_from_slice(&with_offset_and_epoch(batch.build()?, offset, epoch));
         let range = AcquiredRecords::default()
             .with_first_offset(first_record.offset)
             .with_last_offset(last_record.offset);
@@ -73,7 +75,7 @@ pub(super) fn encode_batches(
 
 #[cfg(test)]
 mod tests {
-    use meridian_batch::decode;
+    use meridian_batch::decode_batch;
 
     use super::*;
 
@@ -83,7 +85,7 @@ mod tests {
         let (batch, _) =
             encode_batches(vec![LeasedRecord { offset: 3, delivery_count: 1, event: event.clone() }], 0)
                 .unwrap();
-        let decoded = decode(batch, &Limits::FOR_STORED_BATCHES).unwrap().next().unwrap();
+        let decoded = decode_batch(batch, &BatchLimits::FOR_STORED_BATCHES).unwrap().next().unwrap();
         assert!(decoded.offset == Offset(3) && decoded.event == event);
     }
 }

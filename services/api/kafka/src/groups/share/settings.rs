@@ -2,15 +2,15 @@
 //!
 //! Each queue belongs to a stream, but a share group's configuration names no stream. Settings made before the group
 //! has a queue are therefore stored in the catalog as the group's *preset*: the initial settings of its new queues.
-//! Below feature level 13, the preset is stored as a placeholder queue on [`SHARE_STATE_STREAM`] instead. An existing
+//! Below feature level 13, the preset is stored as a placeholder queue on [`SHARE_GROUP_STATE_STREAM`] instead. An existing
 //! placeholder queue is still read and updated after an upgrade.
 
 use meridian_types::StreamName;
 use meridian_wire::{ApiError, Reason, v1};
 
 use crate::Caller;
-use crate::groups::native_groups::{get_queue, list_queues, stream_name, stream_ref};
-use crate::topic::internal::SHARE_STATE_STREAM;
+use crate::groups::native_groups::{get_queue, group_stream_name, list_queues, stream_ref};
+use crate::topic::internal::SHARE_GROUP_STATE_STREAM;
 
 /// How long to wait for all nodes to learn of the presets stream.
 const CREATE_STREAM_TIMEOUT_MS: u64 = 2000;
@@ -28,9 +28,9 @@ pub(crate) async fn list_queue_settings<C: Caller>(
     let mut settings_by_stream = Vec::new();
     for queue_summary in list_queues(caller, name.as_str()).await? {
         let settings =
-            get_queue(caller, stream_name(&queue_summary), &name).await?.and_then(|queue| queue.queue);
+            get_queue(caller, group_stream_name(&queue_summary), &name).await?.and_then(|queue| queue.queue);
         settings_by_stream
-            .extend(settings.map(|settings| (stream_name(&queue_summary).to_owned(), settings)));
+            .extend(settings.map(|settings| (group_stream_name(&queue_summary).to_owned(), settings)));
     }
     Ok(settings_by_stream)
 }
@@ -56,7 +56,7 @@ pub(crate) async fn put_queue_settings<C: Caller>(
 ///
 /// # Errors
 /// The errors of `ListShareGroupSettings`.
-pub(crate) async fn stored_preset<C: Caller>(
+pub(crate) async fn load_share_group_settings<C: Caller>(
     caller: &C,
     name: &StreamName,
 ) -> Result<Option<v1::QueueSettings>, ApiError> {
@@ -85,23 +85,23 @@ pub(crate) async fn store_share_group_settings<C: Caller>(
 }
 
 /// Returns the stream and default settings to pass to [`put_queue_settings`] for a share group that has no queues yet.
-/// The stream is `SHARE_STATE_STREAM`, which is created if necessary.
+/// The stream is `SHARE_GROUP_STATE_STREAM`, which is created if necessary.
 ///
 /// # Errors
 /// Fails if `CreateStream` fails.
-pub(crate) async fn prepare_preset_queue<C: Caller>(
+pub(crate) async fn prepare_queue_for_settings<C: Caller>(
     caller: &C,
 ) -> Result<(String, v1::QueueSettings), ApiError> {
-    if caller.cached_stream(SHARE_STATE_STREAM).is_none() {
+    if caller.cached_stream(SHARE_GROUP_STATE_STREAM).is_none() {
         let settings = Some(v1::StreamSettings { partitions: 1, ..Default::default() });
         let request = v1::CreateStreamRequest {
-            stream: Some(stream_ref(SHARE_STATE_STREAM)),
+            stream: Some(stream_ref(SHARE_GROUP_STATE_STREAM)),
             settings,
             timeout_ms: CREATE_STREAM_TIMEOUT_MS,
         };
         caller.call_rpc(request).await?;
     }
-    Ok((SHARE_STATE_STREAM.to_owned(), v1::QueueSettings::default()))
+    Ok((SHARE_GROUP_STATE_STREAM.to_owned(), v1::QueueSettings::default()))
 }
 
 /// Returns the preset settings with which a share group's new queues are created, or `None` if the group has no preset
@@ -109,15 +109,15 @@ pub(crate) async fn prepare_preset_queue<C: Caller>(
 ///
 /// # Errors
 /// The backend is temporarily unavailable.
-pub(super) async fn preset_settings<C: Caller>(
+pub(super) async fn initial_queue_settings<C: Caller>(
     caller: &C,
     name: &StreamName,
 ) -> Result<Option<v1::QueueSettings>, ApiError> {
-    let catalog_preset = stored_preset(caller, name).await?;
-    if catalog_preset.is_some() || caller.cached_stream(SHARE_STATE_STREAM).is_none() {
+    let catalog_preset = load_share_group_settings(caller, name).await?;
+    if catalog_preset.is_some() || caller.cached_stream(SHARE_GROUP_STATE_STREAM).is_none() {
         return Ok(catalog_preset);
     }
-    let placeholder_settings = match get_queue(caller, SHARE_STATE_STREAM, name).await {
+    let placeholder_settings = match get_queue(caller, SHARE_GROUP_STATE_STREAM, name).await {
         Ok(placeholder_settings) => {
             placeholder_settings.and_then(|placeholder_settings| placeholder_settings.queue)
         }

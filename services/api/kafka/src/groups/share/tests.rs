@@ -131,7 +131,7 @@ impl Fixture {
     }
 
     fn topic(&self, name: &str) -> Topic {
-        names::resolve(name, |stream| self.backend.caller().cached_stream(stream)).unwrap()
+        names::resolve_topic_name(name, |stream| self.backend.caller().cached_stream(stream)).unwrap()
     }
 
     /// Queues events in a topic's first partition, each given as offset, attempt count and value.
@@ -315,7 +315,7 @@ async fn releases_events_that_do_not_fit_without_counting_attempt() {
         (delivered_events(&response), fixture.take_settlements()),
         (vec!["large 0/1".to_owned()], vec!["b untried".to_owned()])
     );
-    let mut reservation = fixture.groups.share_groups.budget.reserve(0).unwrap();
+    let mut reservation = fixture.groups.share_groups.memory_budget.reserve(0).unwrap();
     let _ = (0..).step_by(16).take_while(|bytes| reservation.resize(*bytes)).count();
     assert_eq!(delivered_events(&fetch(&session, fixture.fetch_request(1, &[], &[])).await), [""; 0]);
     assert_eq!(fixture.queue.lock().ready_events.len(), 1, "nothing is leased while the node has no room");
@@ -447,7 +447,7 @@ async fn new_queue_uses_preset_settings() {
         let group = queue.map(|queue| v1::Group { queue: Some(queue), ..Default::default() });
         Ok(v1::GetGroupResponse { group })
     });
-    let (stream, defaults) = prepare_preset_queue(&fixture.backend.caller()).await.unwrap();
+    let (stream, defaults) = prepare_queue_for_settings(&fixture.backend.caller()).await.unwrap();
     assert!(fixture.topic(&stream).is_hidden());
     let custom_settings = v1::QueueSettings { lease_ms: 15_000, dead_letters: "its own".into(), ..defaults };
     put_queue_settings(&fixture.backend.caller(), "mails", vec![(stream, custom_settings)]).await.unwrap();
@@ -459,7 +459,7 @@ async fn new_queue_uses_preset_settings() {
         let settings = vec![v1::ShareGroupSettings { group: request.group, lease_ms: 0, max_tries: 3 }];
         Ok(v1::ListShareGroupSettingsResponse { settings })
     });
-    let preset = super::settings::preset_settings(
+    let preset = super::settings::initial_queue_settings(
         &fixture.backend.caller(),
         &meridian_types::StreamName::new("mails").unwrap(),
     )
@@ -519,5 +519,5 @@ async fn deleting_offsets_under_two_names_keeps_other_regions_offsets() {
     let request =
         DeleteShareGroupOffsetsRequest::default().with_group_id(group_id()).with_topics(topics.into());
     assert_eq!(delete_share_group_offsets(&fixture.connect(), 0, request).await.error_code, 0);
-    assert!(!fixture.backend.calls().iter().any(|path| path.ends_with("DeleteGroup")));
+    assert!(!fixture.backend.called_rpc_paths().iter().any(|path| path.ends_with("DeleteGroup")));
 }

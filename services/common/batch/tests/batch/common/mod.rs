@@ -1,8 +1,12 @@
 //! Shared test helpers: event generators and builders for malformed batches.
 
 use bytes::{BufMut, Bytes};
-use meridian_batch::layout::{ATTRIBUTES, BATCH_LENGTH_OFFSET, CRC, HEADER_BYTES, MAGIC};
-use meridian_batch::{BatchBuilder, Codec, Event, Header, MAX_TIMESTAMP, Producer, Sequence};
+use meridian_batch::layout::{
+    ATTRIBUTES_POSITION, BATCH_LENGTH_POSITION, CRC_POSITION, HEADER_BYTES, MAGIC_POSITION,
+};
+use meridian_batch::{
+    BatchBuilder, Codec, Event, Header, IdempotentProducer, MAX_TIMESTAMP_MS, ProducerSequence,
+};
 use meridian_types::{ProducerEpoch, ProducerId, Timestamp};
 use proptest::collection::vec;
 use proptest::option;
@@ -24,7 +28,7 @@ fn header_strategy() -> impl Strategy<Value = Header> {
 }
 
 fn any_timestamp() -> impl Strategy<Value = Timestamp> {
-    let max_timestamp = MAX_TIMESTAMP as u64;
+    let max_timestamp = MAX_TIMESTAMP_MS as u64;
     prop_oneof![Just(0), Just(max_timestamp), 0..=max_timestamp, 1_700_000_000_000..1_700_000_100_000u64]
         .prop_map(Timestamp)
 }
@@ -40,15 +44,17 @@ pub fn events() -> impl Strategy<Value = Vec<Event>> {
     vec(event, 1..20)
 }
 
-pub fn producers() -> impl Strategy<Value = Option<Producer>> {
-    option::of((0..i64::MAX, 0..i16::MAX, 0..=i32::MAX).prop_map(|(id, epoch, sequence)| Producer {
-        id: ProducerId(id),
-        epoch: ProducerEpoch(epoch),
-        sequence: Sequence::new(sequence).unwrap(),
+pub fn producers() -> impl Strategy<Value = Option<IdempotentProducer>> {
+    option::of((0..i64::MAX, 0..i16::MAX, 0..=i32::MAX).prop_map(|(id, epoch, sequence)| {
+        IdempotentProducer {
+            id: ProducerId(id),
+            epoch: ProducerEpoch(epoch),
+            base_sequence: ProducerSequence::new(sequence).unwrap(),
+        }
     }))
 }
 
-pub fn build_batch(codec: Codec, producer: Option<Producer>, events: &[Event]) -> Bytes {
+pub fn build_batch(codec: Codec, producer: Option<IdempotentProducer>, events: &[Event]) -> Bytes {
     let mut builder = BatchBuilder::new(codec);
     if let Some(producer) = producer {
         builder = builder.with_producer(producer);
@@ -74,17 +80,17 @@ pub fn sample_events() -> Vec<Event> {
 /// Builds a batch of [`sample_events`] and asserts that `codec` was actually used.
 pub fn sample_batch(codec: Codec) -> Bytes {
     let batch = build_batch(codec, None, &sample_events());
-    assert_eq!(batch[ATTRIBUTES + 1], codec.id());
+    assert_eq!(batch[ATTRIBUTES_POSITION + 1], codec.id());
     batch
 }
 
 /// Corrects the length, magic and CRC, so that a malformed batch passes those checks.
 pub fn repair_header(batch: &mut [u8]) {
     let batch_length = (batch.len() - 12) as i32;
-    batch[BATCH_LENGTH_OFFSET..BATCH_LENGTH_OFFSET + 4].copy_from_slice(&batch_length.to_be_bytes());
-    batch[MAGIC] = 2;
-    let crc = crc32c(&batch[ATTRIBUTES..]);
-    batch[CRC..CRC + 4].copy_from_slice(&crc.to_be_bytes());
+    batch[BATCH_LENGTH_POSITION..BATCH_LENGTH_POSITION + 4].copy_from_slice(&batch_length.to_be_bytes());
+    batch[MAGIC_POSITION] = 2;
+    let crc = crc32c(&batch[ATTRIBUTES_POSITION..]);
+    batch[CRC_POSITION..CRC_POSITION + 4].copy_from_slice(&crc.to_be_bytes());
 }
 
 /// A bitwise CRC-32C, independent of the implementation under test.
@@ -102,7 +108,7 @@ fn crc32c(bytes: &[u8]) -> u32 {
 /// Builds a batch with a valid CRC around arbitrary `records`, declaring `count` events at time 0.
 pub fn raw_batch(attributes: i16, count: i32, records: &[u8]) -> Vec<u8> {
     let mut batch = Vec::with_capacity(HEADER_BYTES + records.len());
-    batch.put_bytes(0, ATTRIBUTES);
+    batch.put_bytes(0, ATTRIBUTES_POSITION);
     batch.put_i16(attributes);
     batch.put_i32(count.wrapping_sub(1));
     batch.put_i64(0);

@@ -5,8 +5,8 @@ use crate::node::{
     LOCAL_ORIGIN, MIRROR_SHARD, NodeProcess, STREAM, SimNode, build_publish, local_shard, origin_frames,
     partition_in_shard, runtime,
 };
-use meridian_shard::{Ack, PublishError, PublishRejection};
-use meridian_storage::volume::file_name;
+use meridian_shard::{PublishAck, PublishError, PublishRejection};
+use meridian_storage::volume::volume_file_name;
 use meridian_storage::{BLOCK_BYTES, FRAME_HEADER_BYTES, FrameLocation};
 use meridian_types::{Lane, Offset, Seq, ShardId};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
@@ -16,7 +16,7 @@ use rand::{RngExt, SeedableRng};
 /// round (one write and fsync).
 struct DamageFixture {
     node: SimNode,
-    acks: [Vec<Ack>; 2],
+    acks: [Vec<PublishAck>; 2],
     locations: [Vec<FrameLocation>; 2],
     next_sequence: [i32; 2],
 }
@@ -60,7 +60,7 @@ impl DamageFixture {
         self.node.disk.kill();
     }
 
-    async fn publish(&mut self, process: &NodeProcess, shard_no: usize) -> Result<Ack, PublishError> {
+    async fn publish(&mut self, process: &NodeProcess, shard_no: usize) -> Result<PublishAck, PublishError> {
         let partition = partition_in_shard(shard_no as u16);
         let shard = process.host.local_shard(STREAM, partition).expect("the local shard should be open");
         let ack = shard.publish(build_publish(partition, self.next_sequence[shard_no], 2, 50)).await?;
@@ -84,8 +84,8 @@ impl DamageFixture {
 
 async fn wait_for_location(process: &NodeProcess, shard: ShardId, seq: Seq) -> FrameLocation {
     let mut progress_rx = process.host.get(shard).expect("a shard").watch_progress();
-    progress_rx.wait_for(|progress| progress.applied >= seq).await.expect("a task");
-    process.index.location(shard, seq).expect("an index").expect("a place")
+    progress_rx.wait_for(|progress| progress.applied_seq >= seq).await.expect("a task");
+    process.index.frame_location(shard, seq).expect("an index").expect("a place")
 }
 
 fn lane(shard_no: usize) -> Lane {
@@ -104,7 +104,7 @@ fn flipped_bit_is_never_served_and_blocks_shard_only_if_unapplied() {
         let location = fixture.locations[damaged_shard][damaged_batch_index];
         let corrupted_byte_offset = rng.random_range(FRAME_HEADER_BYTES as u64..u64::from(location.len));
         assert!(fixture.node.disk.flip_bits(
-            &file_name(location.file_number),
+            &volume_file_name(location.file_number),
             location.byte_offset + corrupted_byte_offset,
             1 << rng.random_range(0..8)
         ));
@@ -113,7 +113,7 @@ fn flipped_bit_is_never_served_and_blocks_shard_only_if_unapplied() {
             let shard = process.host.get(local_shard(damaged_shard as u16)).expect("a shard");
             let progress = shard.progress();
             assert_eq!(
-                (progress.is_damaged, progress.is_ready),
+                (progress.is_damaged, progress.accepts_writes),
                 (!is_index_flushed, is_index_flushed),
                 "seed {seed}"
             );
@@ -128,7 +128,11 @@ fn flipped_bit_is_never_served_and_blocks_shard_only_if_unapplied() {
                     "seed {seed}"
                 );
             } else {
-                assert_eq!(response, Err(PublishError::Rejected(PublishRejection::Damaged)), "seed {seed}");
+                assert_eq!(
+                    response,
+                    Err(PublishError::Rejected(PublishRejection::LogDamaged)),
+                    "seed {seed}"
+                );
             }
             let ack =
                 fixture.publish(process, healthy_shard).await.unwrap_or_else(|e| panic!("seed {seed}: {e}"));
@@ -143,7 +147,7 @@ fn flipped_bit_is_never_served_and_blocks_shard_only_if_unapplied() {
             wait_for_location(process, local_shard(healthy_shard as u16), ack.seq).await;
             let digest = digest_of_lane(&reader, lane(healthy_shard)).expect("an index");
             let events = 2 * DamageFixture::BATCHES_PER_SHARD as u64 + 2;
-            assert_eq!((digest.events, digest.first_damage), (events, None), "seed {seed}");
+            assert_eq!((digest.event_count, digest.first_damage), (events, None), "seed {seed}");
 
             let damaged_offset = fixture.acks[damaged_shard][damaged_batch_index].base_offset;
             let chain_hash = reader
@@ -165,7 +169,10 @@ fn flipped_bit_is_never_served_and_blocks_shard_only_if_unapplied() {
                     Some(damaged_offset),
                     "seed {seed}"
                 );
-                assert_eq!(digest.events, damaged_offset.0, "seed {seed}: the digest covers what is before");
+                assert_eq!(
+                    digest.event_count, damaged_offset.0,
+                    "seed {seed}: the digest covers what is before"
+                );
                 assert!(read_result.is_err(), "seed {seed}: what is damaged is never served");
                 if damaged_offset > Offset::ZERO {
                     let last_acked_offset = reader
@@ -173,7 +180,7 @@ fn flipped_bit_is_never_served_and_blocks_shard_only_if_unapplied() {
                         .expect("the first")
                         .frames;
                     let events: u64 =
-                        last_acked_offset.iter().map(|frame| u64::from(frame.header.events)).sum();
+                        last_acked_offset.iter().map(|frame| u64::from(frame.header.event_count)).sum();
                     assert_eq!(events, damaged_offset.0, "seed {seed}: what is before it is");
                 }
                 let later_frames = reader
@@ -189,9 +196,9 @@ fn flipped_bit_is_never_served_and_blocks_shard_only_if_unapplied() {
                 // The index was empty after the restart, so recovery rebuilt it from the volume. Recovery may reapply
                 // only the intact frames that the volume records as applied.
                 assert!(
-                    digest.events <= damaged_offset.0 && digest.first_damage.is_none(),
+                    digest.event_count <= damaged_offset.0 && digest.first_damage.is_none(),
                     "seed {seed}: {}",
-                    digest.events
+                    digest.event_count
                 );
                 assert!(read_result.expect("an index").frames.is_empty(), "seed {seed}");
             }
@@ -207,17 +214,17 @@ fn shard_rejects_publish_after_losing_last_write() {
         let location = *fixture.locations[0].last().expect("some");
         let block_start_offset = location.byte_offset - location.byte_offset % BLOCK_BYTES as u64;
         fixture.node.disk.zero_range(
-            &file_name(location.file_number),
+            &volume_file_name(location.file_number),
             block_start_offset,
             BLOCK_BYTES as u64,
         );
 
         fixture.reopen(async |fixture, process| {
-            assert!(process.recovery.has_hidden_entries, "seed {seed}: {:?}", process.recovery.damage);
+            assert!(process.recovery.has_unidentified_damage, "seed {seed}: {:?}", process.recovery.damage);
             let result = fixture.publish(process, 0).await;
             assert_eq!(
                 result,
-                Err(PublishError::Rejected(PublishRejection::Damaged)),
+                Err(PublishError::Rejected(PublishRejection::LogDamaged)),
                 "seed {seed}: its end is not known"
             );
             fixture.publish(process, 1).await.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
@@ -233,7 +240,7 @@ fn recheck_releases_only_intact_frames_from_quarantine() {
         let (damaged_seq, shard) = (fixture.acks[0][damaged_batch_index].seq, local_shard(0));
         let location = fixture.locations[0][damaged_batch_index];
         assert!(fixture.node.disk.flip_bits(
-            &file_name(location.file_number),
+            &volume_file_name(location.file_number),
             location.byte_offset + FRAME_HEADER_BYTES as u64,
             1
         ));
@@ -246,9 +253,17 @@ fn recheck_releases_only_intact_frames_from_quarantine() {
             for seq in (1..=last_seq.0).map(Seq) {
                 let range =
                     reader.damaged_range(shard, seq).expect("an index").expect("the frame should be applied");
-                assert_eq!(reader.recheck_range(&range), seq != damaged_seq, "seed {seed}: frame {seq}");
+                assert_eq!(
+                    reader.unquarantine_range_if_intact(&range),
+                    seq != damaged_seq,
+                    "seed {seed}: frame {seq}"
+                );
             }
-            assert_eq!(reader.quarantine().first_damaged_per_shard(), [(shard, damaged_seq)], "seed {seed}");
+            assert_eq!(
+                reader.quarantine().first_damaged_seq_per_shard(),
+                [(shard, damaged_seq)],
+                "seed {seed}"
+            );
             assert_eq!(
                 reader.quarantine().damaged_and_repaired_counts(shard),
                 (1, 0),
@@ -279,13 +294,13 @@ fn shards_stay_writable_after_losing_applied_write() {
         // The zeroed write predates an epoch change, so it could have contained a truncation record. The shards stay
         // writable anyway, because all frames were applied.
         fixture.node.disk.zero_range(
-            &file_name(lost_location.file_number),
+            &volume_file_name(lost_location.file_number),
             lost_location.byte_offset - lost_location.byte_offset % BLOCK_BYTES as u64,
             BLOCK_BYTES as u64,
         );
 
         fixture.reopen(async |fixture, process| {
-            assert!(process.recovery.has_hidden_entries, "seed {seed}: {:?}", process.recovery.damage);
+            assert!(process.recovery.has_unidentified_damage, "seed {seed}: {:?}", process.recovery.damage);
             for shard_no in 0..2 {
                 fixture
                     .publish(process, shard_no)
@@ -322,15 +337,16 @@ fn rejects_publishes_when_damage_hides_whole_shard() {
     fixture.shut_down(process);
     // Zero the first volume file, which has all data of shard 0. Recovery detects the loss because a second file
     // exists.
-    fixture.node.disk.zero_range(&file_name(1), BLOCK_BYTES as u64, u64::from(u32::MAX));
+    fixture.node.disk.zero_range(&volume_file_name(1), BLOCK_BYTES as u64, u64::from(u32::MAX));
 
     fixture.reopen(async |fixture, process| {
         assert!(
-            process.recovery.has_hidden_entries && !process.recovery.shards.contains_key(&local_shard(0))
+            process.recovery.has_unidentified_damage
+                && !process.recovery.shards.contains_key(&local_shard(0))
         );
         for shard_no in 0..2 {
             let result = fixture.publish(process, shard_no).await;
-            assert_eq!(result, Err(PublishError::Rejected(PublishRejection::Damaged)), "shard {shard_no}");
+            assert_eq!(result, Err(PublishError::Rejected(PublishRejection::LogDamaged)), "shard {shard_no}");
         }
     });
 }
@@ -345,7 +361,7 @@ fn mirror_refetches_lost_log_end() {
             let process = node.start().expect("the disk should work");
             assert!(process.wait_ready().await);
             let mirror_shard = process.host.get_or_open(MIRROR_SHARD).expect("a copy");
-            mirror_shard.watch_progress().wait_for(|progress| progress.is_ready).await.expect("a task");
+            mirror_shard.watch_progress().wait_for(|progress| progress.accepts_writes).await.expect("a task");
             for part in [&frames[..6], &frames[6..7], &frames[7..9]] {
                 assert!(
                     mirror_shard
@@ -361,11 +377,12 @@ fn mirror_refetches_lost_log_end() {
                 let last_seq = part.last().expect("some").header.seq;
                 mirror_shard
                     .watch_progress()
-                    .wait_for(|progress| progress.applied >= last_seq)
+                    .wait_for(|progress| progress.applied_seq >= last_seq)
                     .await
                     .expect("a task");
             }
-            let location = process.index.location(MIRROR_SHARD, Seq(7)).expect("an index").expect("a place");
+            let location =
+                process.index.frame_location(MIRROR_SHARD, Seq(7)).expect("an index").expect("a place");
             (process, location)
         });
         drop(tokio_runtime);
@@ -373,10 +390,14 @@ fn mirror_refetches_lost_log_end() {
         node.disk.kill();
         if zero_round {
             let block_start_offset = location.byte_offset - location.byte_offset % BLOCK_BYTES as u64;
-            node.disk.zero_range(&file_name(location.file_number), block_start_offset, BLOCK_BYTES as u64);
+            node.disk.zero_range(
+                &volume_file_name(location.file_number),
+                block_start_offset,
+                BLOCK_BYTES as u64,
+            );
         } else {
             node.disk.flip_bits(
-                &file_name(location.file_number),
+                &volume_file_name(location.file_number),
                 location.byte_offset + FRAME_HEADER_BYTES as u64 + 7,
                 1,
             );
@@ -385,9 +406,11 @@ fn mirror_refetches_lost_log_end() {
         let tokio_runtime = runtime();
         let process = tokio_runtime.block_on(async {
             let process = node.start().expect("the disk should work");
-            assert!(process.recovery.has_hidden_entries == zero_round && !process.recovery.damage.is_empty());
+            assert!(
+                process.recovery.has_unidentified_damage == zero_round && !process.recovery.damage.is_empty()
+            );
             let mirror_shard = process.host.get(MIRROR_SHARD).expect("a copy");
-            mirror_shard.watch_progress().wait_for(|progress| progress.is_ready).await.expect("a task");
+            mirror_shard.watch_progress().wait_for(|progress| progress.accepts_writes).await.expect("a task");
             // The mirror must refetch from frame 7 in a new leader epoch, so that refetched frames are not confused
             // with the lost ones.
             assert!(mirror_shard.progress().appended_seq == Seq(6), "{:?}", mirror_shard.progress());
@@ -408,7 +431,7 @@ fn mirror_refetches_lost_log_end() {
             );
             mirror_shard
                 .watch_progress()
-                .wait_for(|progress| progress.applied == Seq(20))
+                .wait_for(|progress| progress.applied_seq == Seq(20))
                 .await
                 .expect("a task");
             assert!(read_log(&process.host.reader(), MIRROR_SHARD).expect("frames") == frames);
@@ -423,8 +446,8 @@ fn mirror_refetches_lost_log_end() {
             let process = node.start().expect("the disk should work");
             let recovered_shard = &process.recovery.shards[&MIRROR_SHARD];
             assert!(
-                recovered_shard.doubt_from.is_none()
-                    && recovered_shard.in_doubt_from.is_none()
+                recovered_shard.recorded_doubt_start_seq.is_none()
+                    && recovered_shard.first_in_doubt_seq.is_none()
                     && recovered_shard.missing_seqs.is_empty(),
                 "{recovered_shard:?}"
             );

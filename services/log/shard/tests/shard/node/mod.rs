@@ -5,9 +5,12 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
-use meridian_batch::{BatchBuilder, Codec, Event, Producer, Sequence};
-use meridian_shard::{HostConfig, NoPeers, Placement, Publish, RequestId, ShardHost, SingleNodePlacement};
-use meridian_storage::index::{Index, MemoryKeyValue};
+use meridian_batch::{BatchBuilder, Codec, Event, IdempotentProducer, ProducerSequence};
+use meridian_shard::{
+    NoopPeerTransport, RequestId, ShardHost, ShardHostConfig, ShardPlacementView, ShardPublishRequest,
+    SingleNodePlacement,
+};
+use meridian_storage::index::{Index, MemoryKeyValueStore};
 use meridian_storage::{
     ChainHash, DiskIdentity, Frame, FrameHeader, FrameKind, RecoveredVolume, SimDisk, Volume, VolumeConfig,
     VolumeError, VolumeWriter, WriterConfig, WriterHandle,
@@ -25,18 +28,22 @@ pub const LOCAL_ORIGIN: Origin = Origin::first(RegionId(1));
 pub const MIRROR_SHARD: ShardId = ShardId { origin: Origin::first(RegionId(2)), no: ShardNo(5) };
 pub const SHARD_COUNT: u16 = 2;
 const LOCAL_NODE: NodeId = NodeId(1);
-pub const VOLUME_CONFIG: VolumeConfig =
-    VolumeConfig { file_bytes: 64 << 10, max_round_bytes: 16 << 10, spare_files: 1, reserve_bytes: 0 };
+pub const VOLUME_CONFIG: VolumeConfig = VolumeConfig {
+    file_bytes: 64 << 10,
+    max_round_bytes: 16 << 10,
+    spare_file_count: 1,
+    disk_reserve_bytes: 0,
+};
 
 /// The simulated node's disk, index store and settings, which survive a restart.
 pub struct SimNode {
     pub disk: SimDisk,
-    pub kv: Arc<MemoryKeyValue>,
+    pub kv: Arc<MemoryKeyValueStore>,
     pub boot_count: u64,
     /// The current origin (region id and incarnation) of the node's region.
     pub local_origin: Origin,
     /// Creates the shard placement policy each time the node starts.
-    pub placement: fn(SingleNodePlacement) -> Arc<dyn Placement>,
+    pub placement: fn(SingleNodePlacement) -> Arc<dyn ShardPlacementView>,
     /// Idle time after which the seq of the last applied frame is written to the volume.
     pub applied_mark_delay: Duration,
     /// Idle time after which the writer appends an empty write round, as proof that the previous write was synced.
@@ -65,7 +72,7 @@ pub struct NodeProcess {
 impl SimNode {
     pub fn new(seed: u64) -> Self {
         let disk = SimDisk::new(seed);
-        DiskIdentity::format_with_secret(
+        DiskIdentity::format_disk_with_secret(
             &disk,
             ClusterUuid::default(),
             LOCAL_NODE,
@@ -75,13 +82,13 @@ impl SimNode {
         .expect("an empty disk should be formattable");
         Self {
             disk,
-            kv: Arc::new(MemoryKeyValue::new()),
+            kv: Arc::new(MemoryKeyValueStore::new()),
             boot_count: 0,
             local_origin: LOCAL_ORIGIN,
             placement: |sole_replica| Arc::new(sole_replica),
             applied_mark_delay: Duration::from_secs(3600),
             writer_idle_delay: Duration::from_millis(1),
-            reserve_bytes: VOLUME_CONFIG.reserve_bytes,
+            reserve_bytes: VOLUME_CONFIG.disk_reserve_bytes,
             erased_shards: Arc::default(),
             replays_whole_frames: false,
         }
@@ -92,8 +99,8 @@ impl SimNode {
         self.boot_count += 1;
         let index = Arc::new(Index::open(self.kv.clone()).expect("an index"));
         let applied_seq_of =
-            |shard| index.applied_mark(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
-        let config = VolumeConfig { reserve_bytes: self.reserve_bytes, ..VOLUME_CONFIG };
+            |shard| index.last_applied_frame(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
+        let config = VolumeConfig { disk_reserve_bytes: self.reserve_bytes, ..VOLUME_CONFIG };
         let (volume, mut recovery) = match Volume::open(Arc::new(self.disk.clone()), config, &applied_seq_of)
         {
             Ok(open_result) => open_result,
@@ -105,7 +112,8 @@ impl SimNode {
         }
         let reader = volume.reader();
         let (failed_tx, disk_failed) = watch::channel(false);
-        let config = WriterConfig { empty_round_delay: self.writer_idle_delay, ..WriterConfig::default() };
+        let config =
+            WriterConfig { idle_time_before_empty_round: self.writer_idle_delay, ..WriterConfig::default() };
         let on_fatal = Box::new(move |_| {
             failed_tx.send_replace(true);
         });
@@ -114,22 +122,22 @@ impl SimNode {
         let shared_fatal_errors = fatal_errors.clone();
         let erased_shards = self.erased_shards.clone();
         let open_result = ShardHost::open(
-            HostConfig {
+            ShardHostConfig {
                 local_node: LOCAL_NODE,
                 boot_count: Boot(self.boot_count),
                 local_origin: self.local_origin,
                 shard_count: SHARD_COUNT,
                 tail_cache_bytes: 2_000,
                 max_cached_producers: 4,
-                flush_interval: Duration::from_secs(3600),
-                applied_mark_delay: self.applied_mark_delay,
+                index_flush_interval: Duration::from_secs(3600),
+                applied_seq_write_delay: self.applied_mark_delay,
             },
             index.clone(),
             reader,
             writer.clone(),
             Arc::new(SystemClock),
-            (self.placement)(SingleNodePlacement { node: LOCAL_NODE, boot: Boot(self.boot_count) }),
-            Arc::new(NoPeers),
+            (self.placement)(SingleNodePlacement { node: LOCAL_NODE, boot_count: Boot(self.boot_count) }),
+            Arc::new(NoopPeerTransport),
             Arc::new(|_| 0),
             Arc::new(move |no| erased_shards.lock().contains(&no)),
             recovery.clone(),
@@ -167,7 +175,7 @@ impl SimNode {
     /// Kills a process during its next disk operation. The index reverts to its last flush. The process's runtime must
     /// already be dropped, and the caller then decides whether the disk loses power.
     pub fn kill(&mut self, process: NodeProcess) {
-        if !self.disk.crashed() {
+        if !self.disk.has_crashed() {
             self.disk.crash_at_operation(self.disk.op_count() + 1);
         }
         self.shut_down(process);
@@ -181,7 +189,7 @@ impl NodeProcess {
             let mut progress_rx = shard.watch_progress();
             let mut disk_failed_rx = self.disk_failed.clone();
             tokio::select! {
-                result = progress_rx.wait_for(|p| p.is_ready || p.is_damaged) => {
+                result = progress_rx.wait_for(|p| p.accepts_writes || p.is_damaged) => {
                     result.expect("a task");
                 }
                 _ = disk_failed_rx.wait_for(|disk_failed_rx| *disk_failed_rx) => return false,
@@ -218,11 +226,16 @@ pub fn local_shard(shard_no: u16) -> ShardId {
 }
 
 /// Builds an idempotent publish request whose events are derived from `partition` and `sequence`.
-pub fn build_publish(partition: Partition, sequence: i32, event_count: u32, padding_bytes: usize) -> Publish {
-    let producer = Producer {
+pub fn build_publish(
+    partition: Partition,
+    sequence: i32,
+    event_count: u32,
+    padding_bytes: usize,
+) -> ShardPublishRequest {
+    let producer = IdempotentProducer {
         id: ProducerId(i64::from(partition.0) + 100),
         epoch: ProducerEpoch(0),
-        sequence: Sequence::new(sequence).expect("a sequence"),
+        base_sequence: ProducerSequence::new(sequence).expect("a sequence"),
     };
     let mut builder = BatchBuilder::new(Codec::None).with_producer(producer);
     for i in 0..event_count {
@@ -230,8 +243,8 @@ pub fn build_publish(partition: Partition, sequence: i32, event_count: u32, padd
         value.resize(value.len() + padding_bytes, b'.');
         builder.push(&Event { value: Some(Bytes::from(value)), ..Event::default() }).expect("a small event");
     }
-    Publish {
-        request: RequestId(0),
+    ShardPublishRequest {
+        request_id: RequestId(0),
         tenant: TenantId::DEFAULT,
         stream: STREAM,
         partition,
@@ -257,7 +270,7 @@ pub fn origin_frames(count: u64) -> Vec<Frame> {
             stream: StreamId(0),
             partition: Partition(0),
             base_offset: Offset::ZERO,
-            events: 0,
+            event_count: 0,
             payload_len: 0,
             payload_crc: 0,
             chain_hash: ChainHash::GENESIS,

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use meridian_storage::{
-    ChainHash, Disk as _, DiskIdentity, Entry, Frame, FrameHeader, FrameKind, FrameLocation, Promise,
-    RecoveredVolume, SimDisk, VolumeReader,
+    ChainHash, Disk as _, DiskIdentity, EpochPromise, Frame, FrameHeader, FrameKind, FrameLocation,
+    RecoveredVolume, SimDisk, VolumeEntry, VolumeReader,
 };
 use meridian_types::{
     ClusterUuid, DiskUuid, Hlc, LogEpoch, NodeId, Offset, Origin, Partition, RegionId, Seq, ShardId, ShardNo,
@@ -38,7 +38,7 @@ pub fn shard(no: u16) -> ShardId {
 
 pub fn formatted_disk(seed: u64) -> Arc<SimDisk> {
     let disk = SimDisk::new(seed);
-    DiskIdentity::format_with_secret(
+    DiskIdentity::format_disk_with_secret(
         &disk,
         ClusterUuid(Uuid::from_u128(1)),
         NodeId(1),
@@ -61,7 +61,7 @@ pub fn header_fields(shard: ShardId, seq: Seq, epoch: LogEpoch) -> FrameHeader {
         stream: StreamId(7),
         partition: Partition(u32::from(shard.no.0)),
         base_offset: Offset(seq.0.wrapping_mul(10)),
-        events: 10,
+        event_count: 10,
         payload_len: 0,
         payload_crc: 0,
         chain_hash: ChainHash::GENESIS,
@@ -96,26 +96,28 @@ pub fn snapshot_dir(dir: &Path) -> BTreeMap<PathBuf, (Vec<u8>, [i64; 4])> {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct VolumeModel {
     pub shards: BTreeMap<ShardId, Vec<(Frame, Option<FrameLocation>)>>,
-    pub promises: BTreeMap<ShardId, Promise>,
+    pub promises: BTreeMap<ShardId, EpochPromise>,
 }
 
 impl VolumeModel {
-    pub fn apply(&mut self, entries: &[Entry], locations: Option<&[Option<FrameLocation>]>) {
+    pub fn apply(&mut self, entries: &[VolumeEntry], locations: Option<&[Option<FrameLocation>]>) {
         for (i, entry) in entries.iter().enumerate() {
             match entry {
-                Entry::Frame(frame) => {
+                VolumeEntry::Frame(frame) => {
                     let log = self.shards.entry(frame.header.shard_id()).or_default();
                     assert_eq!(frame.header.seq.0, log.len() as u64 + 1, "the test itself is wrong");
                     log.push((frame.clone(), locations.and_then(|locations| locations[i])));
                 }
-                Entry::Promise(promise) => {
+                VolumeEntry::EpochPromise(promise) => {
                     self.promises.insert(promise.shard, *promise);
                 }
-                Entry::Truncation { shard, from } => {
-                    self.shards.entry(*shard).or_default().truncate(from.prev().0 as usize);
+                VolumeEntry::Truncation { shard, first_dropped_seq } => {
+                    self.shards.entry(*shard).or_default().truncate(first_dropped_seq.prev().0 as usize);
                 }
                 // These entries do not change a log's contents.
-                Entry::Moved(_) | Entry::Doubt { .. } | Entry::Applied { .. } => {}
+                VolumeEntry::MovedFrame(_)
+                | VolumeEntry::InDoubtStateChange { .. }
+                | VolumeEntry::AppliedSeq { .. } => {}
             }
         }
     }
@@ -135,21 +137,21 @@ impl VolumeModel {
         reader: &VolumeReader,
         applied_seq_of: &dyn Fn(ShardId) -> Seq,
     ) -> Option<String> {
-        if recovered.has_hidden_entries || !recovered.damage.is_empty() {
+        if recovered.has_unidentified_damage || !recovered.damage.is_empty() {
             return Some(format!("damage: {:?}", recovered.damage));
         }
-        if recovered.promises != self.promises {
-            return Some(format!("promises {:?}, not {:?}", recovered.promises, self.promises));
+        if recovered.epoch_promises != self.promises {
+            return Some(format!("promises {:?}, not {:?}", recovered.epoch_promises, self.promises));
         }
         if let Some(unknown_shard) = recovered.shards.keys().find(|id| !self.shards.contains_key(id)) {
             return Some(format!("shard {unknown_shard} is none of ours"));
         }
         for (id, log) in &self.shards {
             let recovered_shard = recovered.shards.get(id).cloned().unwrap_or_default();
-            if !recovered_shard.missing_seqs.is_empty() || recovered_shard.in_doubt_from.is_some() {
+            if !recovered_shard.missing_seqs.is_empty() || recovered_shard.first_in_doubt_seq.is_some() {
                 return Some(format!(
                     "{id}: missing {:?}, unsure {:?}",
-                    recovered_shard.missing_seqs, recovered_shard.in_doubt_from
+                    recovered_shard.missing_seqs, recovered_shard.first_in_doubt_seq
                 ));
             }
             if recovered_shard.last_header != log.last().map(|(frame, _)| frame.header) {
@@ -160,15 +162,15 @@ impl VolumeModel {
                 ));
             }
             let expected_frames = &log[log.len().min(applied_seq_of(*id).0 as usize)..];
-            if recovered_shard.frames.len() != expected_frames.len() {
+            if recovered_shard.unapplied_frames.len() != expected_frames.len() {
                 return Some(format!(
                     "{id}: {} frames, expected {}",
-                    recovered_shard.frames.len(),
+                    recovered_shard.unapplied_frames.len(),
                     expected_frames.len()
                 ));
             }
             for ((seq, location), (frame, acked_location)) in
-                recovered_shard.frames.iter().zip(expected_frames)
+                recovered_shard.unapplied_frames.iter().zip(expected_frames)
             {
                 let read_result = reader.read_expected_frame(*location, *id, *seq);
                 if read_result.as_ref().ok() != Some(frame) || *seq != frame.header.seq {
@@ -181,7 +183,7 @@ impl VolumeModel {
             // Every frame location that a write has returned must stay readable.
             for (frame, location) in log {
                 if let Some(location) = location
-                    && reader.read_expecting_uncached(*location, *id, frame.header.seq).ok().as_ref()
+                    && reader.read_expected_frame_uncached(*location, *id, frame.header.seq).ok().as_ref()
                         != Some(frame)
                 {
                     return Some(format!("{id}:{} cannot be read at {location:?}", frame.header.seq));

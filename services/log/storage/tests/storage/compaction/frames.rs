@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use meridian_storage::index::{FrameEffects, MAX_RECENT_BATCHES, ProducerBatch, ProducerState, RecentBatch};
+use meridian_storage::index::{
+    BatchProducerInfo, FrameIndexUpdate, MAX_RECENT_BATCHES, ProducerState, RecentProducerBatch,
+};
 use meridian_storage::{ChainHash, Frame, FrameHeader, FrameKind, FrameLocation, StateRow};
 use meridian_types::{
     Hlc, LogEpoch, Offset, Partition, ProducerEpoch, ProducerId, Seq, ShardId, StreamId, TenantId, Timestamp,
@@ -18,7 +20,7 @@ pub(super) fn expected_state_rows(log: &[Frame]) -> Vec<StateRow> {
     let mut latest_rows: BTreeMap<Bytes, (Seq, Bytes)> = BTreeMap::new();
     for frame in log.iter().filter(|frame| frame.header.kind == FrameKind::CursorCommit) {
         for row in StateRow::decode_all(&frame.payload).expect("rows") {
-            if let Some(through) = row.purges_through() {
+            if let Some(through) = row.purge_through_seq() {
                 latest_rows.retain(|_, (seq, _)| *seq > through);
             }
             latest_rows.insert(row.key, (frame.header.seq, row.value));
@@ -34,7 +36,7 @@ fn cursor_commit_frame(header_fields: FrameHeader, chain_hash: ChainHash, rng: &
         stream: StreamId(0),
         partition: Partition(0),
         base_offset: Offset::ZERO,
-        events: 0,
+        event_count: 0,
         ..header_fields
     };
     let mut rows: Vec<StateRow> = (0..rng.random_range(0..4))
@@ -65,7 +67,7 @@ pub(super) fn next_frame(shard: ShardId, log: &[Frame], rng: &mut StdRng) -> Fra
         stream,
         partition: Partition(u32::from(shard.no.0)),
         base_offset: last_in_lane.map_or(Offset::ZERO, |frame| frame.header.next_offset()),
-        events: rng.random_range(1..9),
+        event_count: rng.random_range(1..9),
         payload_len: 0,
         payload_crc: 0,
         chain_hash: ChainHash::GENESIS,
@@ -78,11 +80,11 @@ pub(super) fn next_frame(shard: ShardId, log: &[Frame], rng: &mut StdRng) -> Fra
     Frame::build(header_fields, chain_hash, Bytes::from(payload))
 }
 
-pub(super) fn frame_effects(frame: &Frame, location: FrameLocation) -> FrameEffects {
+pub(super) fn frame_effects(frame: &Frame, location: FrameLocation) -> FrameIndexUpdate {
     let header = frame.header;
     let state_rows = (header.kind == FrameKind::CursorCommit).then(|| frame.payload.clone());
     let producer = Some(producer_of(&header));
-    FrameEffects {
+    FrameIndexUpdate {
         transaction: None,
         header,
         location,
@@ -94,11 +96,11 @@ pub(super) fn frame_effects(frame: &Frame, location: FrameLocation) -> FrameEffe
 
 /// Derives a frame's producer from its seq. Producer 0 writes every third frame and occasionally starts a new epoch.
 /// The other producers each write a short run of frames.
-fn producer_of(header: &FrameHeader) -> ProducerBatch {
+fn producer_of(header: &FrameHeader) -> BatchProducerInfo {
     let seq = header.seq.0;
     let (id, epoch) = if seq.is_multiple_of(3) { (0, seq / 50) } else { (1 + seq / 40, 0) };
     let sequence = seq as i32;
-    ProducerBatch {
+    BatchProducerInfo {
         id: ProducerId(id as i64),
         epoch: ProducerEpoch(epoch as i16),
         first_sequence: sequence,
@@ -110,13 +112,19 @@ fn producer_of(header: &FrameHeader) -> ProducerBatch {
 pub(super) fn expected_producers(written_frames: &[&Frame]) -> Vec<(ProducerId, ProducerState)> {
     let mut producers: BTreeMap<ProducerId, ProducerState> = BTreeMap::new();
     for Frame { header, .. } in written_frames {
-        let ProducerBatch { id, epoch, first_sequence, last_sequence } = producer_of(header);
+        let BatchProducerInfo { id, epoch, first_sequence, last_sequence } = producer_of(header);
         let producer_state = producers.entry(id).or_insert(ProducerState { epoch, batches: Vec::new() });
         if epoch > producer_state.epoch {
             *producer_state = ProducerState { epoch, batches: Vec::new() };
         }
         let FrameHeader { base_offset, seq, hlc, .. } = *header;
-        producer_state.batches.push(RecentBatch { first_sequence, last_sequence, base_offset, seq, hlc });
+        producer_state.batches.push(RecentProducerBatch {
+            first_sequence,
+            last_sequence,
+            base_offset,
+            seq,
+            hlc,
+        });
         let excess_batches = producer_state.batches.len().saturating_sub(MAX_RECENT_BATCHES);
         producer_state.batches.drain(..excess_batches);
     }

@@ -9,12 +9,12 @@ mod frames;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use meridian_storage::compaction::Compaction;
-use meridian_storage::index::{CompactionResult, Index, MemoryKeyValue};
-use meridian_storage::volume::file_name;
+use meridian_storage::compaction::FileCompactionPlan;
+use meridian_storage::index::{CompactionResult, Index, MemoryKeyValueStore};
+use meridian_storage::volume::volume_file_name;
 use meridian_storage::{
-    Disk, DiskIdentity, DroppedRun, Entry, Frame, FrameKind, FrameLocation, PendingReplayPoints,
-    PowerLossMode, RecoveredVolume, ReplayPoint, SimDisk, Volume, VolumeConfig, WriteError,
+    Disk, DiskIdentity, DroppedFrameRun, Frame, FrameKind, FrameLocation, PendingReplayPoints, PowerLossMode,
+    RecoveredVolume, ReplayPoint, SimDisk, Volume, VolumeConfig, VolumeEntry, WriteError,
 };
 use meridian_types::{
     Boot, ClusterUuid, DiskUuid, Lane, LeaderEpoch, NodeId, Offset, Origin, Partition, ProducerId, RegionId,
@@ -30,8 +30,12 @@ const SEED_COUNT: u64 = 100;
 const RESTARTS_PER_SEED: u64 = 5;
 const RETAINED_STREAM: StreamId = StreamId(1);
 const TRIMMED_STREAM: StreamId = StreamId(2);
-const VOLUME_CONFIG: VolumeConfig =
-    VolumeConfig { file_bytes: 64 << 10, max_round_bytes: 32 << 10, spare_files: 0, reserve_bytes: 0 };
+const VOLUME_CONFIG: VolumeConfig = VolumeConfig {
+    file_bytes: 64 << 10,
+    max_round_bytes: 32 << 10,
+    spare_file_count: 0,
+    disk_reserve_bytes: 0,
+};
 
 #[derive(Default)]
 struct Coverage {
@@ -47,7 +51,7 @@ struct Harness {
     seed: u64,
     rng: StdRng,
     disk: SimDisk,
-    kv_store: Arc<MemoryKeyValue>,
+    kv_store: Arc<MemoryKeyValueStore>,
     index: Index,
     replay_points: PendingReplayPoints,
     /// Every frame ever synced, in seq order.
@@ -114,7 +118,7 @@ fn survives_crash_at_each_compaction_step() {
             harness.trim(TRIMMED_STREAM, 20);
             harness.disk.crash_at_operation(harness.disk.op_count() + step);
             let result = harness.compact(&mut volume, 1);
-            if !harness.disk.crashed() {
+            if !harness.disk.has_crashed() {
                 assert!(
                     result.is_ok() && harness.coverage.released_files > 1 && step > 10,
                     "{result:?}, {step} steps"
@@ -162,7 +166,7 @@ fn truncated_frames_do_not_pin_file() {
     let mut harness = Harness::new(7, Coverage::default());
     let mut volume = harness.recover();
     let frame = next_frame(removed_shard(), &[], &mut harness.rng);
-    volume.write_round(&[Entry::Frame(frame)]).expect("write round");
+    volume.write_round(&[VolumeEntry::Frame(frame)]).expect("write round");
     let (file, _) = volume.reader().write_position();
     while volume.reader().write_position().0 == file {
         harness.append(&mut volume).expect("append");
@@ -171,7 +175,7 @@ fn truncated_frames_do_not_pin_file() {
     harness.compact(&mut volume, 1).expect("compact");
     assert_eq!(harness.coverage.released_files, 0, "it may yet be committed");
     volume
-        .write_round(&[Entry::Truncation { shard: removed_shard(), from: Seq(1) }])
+        .write_round(&[VolumeEntry::Truncation { shard: removed_shard(), first_dropped_seq: Seq(1) }])
         .expect("write truncation");
     harness.compact(&mut volume, 1).expect("compact");
     assert_eq!(harness.coverage.released_files, 1);
@@ -183,7 +187,7 @@ fn truncated_frames_do_not_pin_file() {
 fn file_with_corrupt_payload_is_compacted_only_after_repair() {
     let (mut harness, mut volume, frame, location) = seal_first_file();
     let last_byte = location.byte_offset + u64::from(location.len) - 1;
-    assert!(harness.disk.flip_bits(&file_name(location.file_number), last_byte, 1));
+    assert!(harness.disk.flip_bits(&volume_file_name(location.file_number), last_byte, 1));
     harness.compact(&mut volume, 1).expect("compact");
     assert_eq!(harness.coverage.compacted_files, 0, "the frame awaits its repair");
 
@@ -199,7 +203,7 @@ fn file_with_corrupt_payload_is_compacted_only_after_repair() {
 #[test]
 fn file_with_corrupt_frame_header_is_not_compacted() {
     let (mut harness, mut volume, frame, location) = seal_first_file();
-    assert!(harness.disk.flip_bits(&file_name(location.file_number), location.byte_offset + 16, 1));
+    assert!(harness.disk.flip_bits(&volume_file_name(location.file_number), location.byte_offset + 16, 1));
     harness.repair(&mut volume, &frame);
     harness.compact(&mut volume, 1).expect("compact");
     assert!(volume.reader().scan(location.file_number).expect("scan file").is_some());
@@ -214,10 +218,10 @@ fn seal_first_file() -> (Harness, Volume, Frame, FrameLocation) {
     while volume.reader().write_position().0 == file {
         harness.append(&mut volume).expect("append");
     }
-    harness.index.mark_file_overdue(file).expect("an index");
+    harness.index.mark_file_compaction_overdue(file).expect("an index");
     let has_events = |frame: &&Frame| frame.header.kind == FrameKind::Events && !frame.payload.is_empty();
     let frame = harness.logs.values().flatten().find(has_events).expect("a frame").clone();
-    let location = harness.index.location(frame.header.shard_id(), frame.header.seq).expect("an index");
+    let location = harness.index.frame_location(frame.header.shard_id(), frame.header.seq).expect("an index");
     let location = location.expect("a place");
     assert_eq!(location.file_number, file);
     (harness, volume, frame, location)
@@ -231,22 +235,22 @@ fn truncated_frames_do_not_block_replay_points() {
         let mut harness = Harness::new(7, Coverage::default());
         let mut volume = harness.open(None).0;
         let frame = next_frame(removed_shard(), &[], &mut harness.rng);
-        volume.write_round(&[Entry::Frame(frame)]).expect("write round");
+        volume.write_round(&[VolumeEntry::Frame(frame)]).expect("write round");
         for _ in 0..files {
             volume.release_files(&[], &[]).expect("roll to a new file");
         }
         let replay_points = volume.replay_points();
-        replay_points.save_to(&harness.index, false).expect("an index");
+        replay_points.save_latest_to_index(&harness.index, false).expect("an index");
         let count_skipped_files = |harness: &Harness| {
             let saved_replay_point = ReplayPoint::load(&harness.index).expect("an index");
-            harness.open(saved_replay_point.as_ref()).1.files_skipped
+            harness.open(saved_replay_point.as_ref()).1.skipped_file_count
         };
         assert_eq!(count_skipped_files(&harness), 0, "it may yet be committed");
         volume
-            .write_round(&[Entry::Truncation { shard: removed_shard(), from: Seq(1) }])
+            .write_round(&[VolumeEntry::Truncation { shard: removed_shard(), first_dropped_seq: Seq(1) }])
             .expect("write truncation");
         volume.release_files(&[], &[]).expect("roll to a new file");
-        replay_points.save_to(&harness.index, false).expect("an index");
+        replay_points.save_latest_to_index(&harness.index, false).expect("an index");
         assert_eq!(count_skipped_files(&harness), files + 1);
         assert_eq!(replay_points.pending_count(), 0, "earlier replay points are obsolete");
     }
@@ -259,27 +263,27 @@ fn truncation_survives_restart_at_replay_point() {
     let mut harness = Harness::new(7, Coverage::default());
     let mut volume = harness.open(None).0;
     let frame = next_frame(removed_shard(), &[], &mut harness.rng);
-    volume.write_round(&[Entry::Frame(frame)]).expect("write round");
+    volume.write_round(&[VolumeEntry::Frame(frame)]).expect("write round");
     let (frame_file, _) = volume.reader().write_position();
     volume.release_files(&[], &[]).expect("roll to a new file");
     let (truncation_file, _) = volume.reader().write_position();
     volume
-        .write_round(&[Entry::Truncation { shard: removed_shard(), from: Seq(1) }])
+        .write_round(&[VolumeEntry::Truncation { shard: removed_shard(), first_dropped_seq: Seq(1) }])
         .expect("write truncation");
     drop(volume);
 
     let (mut volume, _) = harness.open(None);
     volume.release_files(&[], &[]).expect("roll to a new file");
-    volume.replay_points().save_to(&harness.index, false).expect("an index");
+    volume.replay_points().save_latest_to_index(&harness.index, false).expect("an index");
     drop(volume);
 
     let saved_replay_point = ReplayPoint::load(&harness.index).expect("an index");
     let (mut volume, recovered) = harness.open(saved_replay_point.as_ref());
-    assert_eq!(recovered.files_skipped, 2);
+    assert_eq!(recovered.skipped_file_count, 2);
     let reader = volume.reader();
     let plan_compaction = |file, ends: &BTreeMap<ShardId, Seq>| {
         let scanned_file = reader.scan(file).expect("scan file").expect("a file");
-        Compaction::plan(&scanned_file, ends, &harness.index, &reader).expect("plan compaction")
+        FileCompactionPlan::plan(&scanned_file, ends, &harness.index, &reader).expect("plan compaction")
     };
     assert!(
         plan_compaction(frame_file, &BTreeMap::new()).is_none(),
@@ -287,14 +291,14 @@ fn truncation_survives_restart_at_replay_point() {
     );
     assert!(plan_compaction(frame_file, &volume.log_ends()).is_some(), "it is held for ever");
     let last_round =
-        plan_compaction(truncation_file, &volume.log_ends()).expect("records alone").last_round_number();
+        plan_compaction(truncation_file, &volume.log_ends()).expect("records alone").last_write_round();
     let released_files = volume.release_files(&[(truncation_file, last_round)], &[]).expect("release file");
     assert_eq!(released_files, [truncation_file]);
-    volume.recycle(truncation_file).expect("recycle file");
+    volume.recycle_file(truncation_file).expect("recycle file");
     drop(volume);
     let (_, recovered) = harness.open(None);
     assert!(
-        recovered.damage.is_empty() && recovered.shards[&removed_shard()].frames.is_empty(),
+        recovered.damage.is_empty() && recovered.shards[&removed_shard()].unapplied_frames.is_empty(),
         "{recovered:?}"
     );
 }
@@ -308,30 +312,34 @@ fn checkpoint_may_cover_frame_still_on_disk() {
     let uncommitted_frame = next_frame(removed_shard(), &[], &mut harness.rng);
     let first_frame = next_frame(removed_shard(), &[], &mut harness.rng);
     let second_frame = next_frame(removed_shard(), std::slice::from_ref(&first_frame), &mut harness.rng);
-    let mut dropped_run = DroppedRun::new(&first_frame.header, Timestamp(1));
+    let mut dropped_run = DroppedFrameRun::new(&first_frame.header, Timestamp(1));
     dropped_run.add(&second_frame.header, Timestamp(1));
 
-    volume.write_round(&[Entry::Frame(uncommitted_frame)]).expect("write round");
+    volume.write_round(&[VolumeEntry::Frame(uncommitted_frame)]).expect("write round");
     volume.release_files(&[], &[]).expect("roll to a new file");
     let (truncation_file, _) = volume.reader().write_position();
-    let truncation = Entry::Truncation { shard: removed_shard(), from: Seq(1) };
-    volume.write_round(&[truncation, Entry::Frame(first_frame)]).expect("write truncation");
+    let truncation = VolumeEntry::Truncation { shard: removed_shard(), first_dropped_seq: Seq(1) };
+    volume.write_round(&[truncation, VolumeEntry::Frame(first_frame)]).expect("write truncation");
     volume.release_files(&[], &[]).expect("roll to a new file");
-    let last_round = volume.next_round() - 1;
-    let entries = [Entry::Frame(second_frame), Entry::Moved(dropped_run.to_checkpoint())];
+    let last_round = volume.next_round_number() - 1;
+    let entries = [VolumeEntry::Frame(second_frame), VolumeEntry::MovedFrame(dropped_run.to_checkpoint())];
     let locations = volume.write_round(&entries).expect("write round");
     assert_eq!(
         volume.release_files(&[(truncation_file, last_round)], &[]).expect("release file"),
         [truncation_file]
     );
-    volume.recycle(truncation_file).expect("recycle file");
+    volume.recycle_file(truncation_file).expect("recycle file");
     drop(volume);
 
     let (_, recovered) = harness.open(None);
     let recovered_shard = &recovered.shards[&removed_shard()];
     assert!(recovered.damage.is_empty() && recovered_shard.missing_seqs.is_empty(), "{recovered:?}");
-    assert_eq!((recovered_shard.in_doubt_from, recovered_shard.end_seq), (None, Seq(2)));
-    assert_eq!(recovered_shard.frames, [(Seq(1), locations[1].expect("a place"))], "the checkpoint alone");
+    assert_eq!((recovered_shard.first_in_doubt_seq, recovered_shard.end_seq), (None, Seq(2)));
+    assert_eq!(
+        recovered_shard.unapplied_frames,
+        [(Seq(1), locations[1].expect("a place"))],
+        "the checkpoint alone"
+    );
 }
 
 /// Returns a shard whose local replica was removed from the replica set.
@@ -356,8 +364,8 @@ impl Harness {
     fn new(seed: u64, coverage: Coverage) -> Self {
         let disk = SimDisk::new(seed);
         let (cluster, uuid) = (ClusterUuid::default(), DiskUuid::default());
-        DiskIdentity::format_with_secret(&disk, cluster, NodeId(1), uuid, [7; 16]).expect("format disk");
-        let kv_store = Arc::new(MemoryKeyValue::new());
+        DiskIdentity::format_disk_with_secret(&disk, cluster, NodeId(1), uuid, [7; 16]).expect("format disk");
+        let kv_store = Arc::new(MemoryKeyValueStore::new());
         let index = Index::open(kv_store.clone()).expect("create index");
         let (rng, replay_points) = (StdRng::seed_from_u64(seed), PendingReplayPoints::default());
         let (logs, truncated_chain_hashes) = Default::default();
@@ -386,7 +394,7 @@ impl Harness {
                 self.trim(TRIMMED_STREAM, retained_events);
             }
             if self.rng.random_bool(0.2) {
-                self.replay_points.save_to(&self.index, false).expect("save replay point");
+                self.replay_points.save_latest_to_index(&self.index, false).expect("save replay point");
                 self.index.flush().expect("a flush");
             }
             if self.rng.random_bool(0.3) && self.compact(&mut volume, 0).is_err() {
@@ -405,19 +413,19 @@ impl Harness {
         let shard_ids: Vec<ShardId> = shards().collect();
         let index = self.rng.random_range(0..shard_ids.len());
         let mut log = self.logs.get(&shard_ids[index]).cloned().unwrap_or_default();
-        let from = log.last().map_or(Seq(1), |last| last.header.seq.next());
+        let first_dropped_seq = log.last().map_or(Seq(1), |last| last.header.seq.next());
         let committed_len = log.len();
         for _ in 0..self.rng.random_range(1..6) {
             log.push(next_frame(shard_ids[index], &log, &mut self.rng));
         }
-        let entries: Vec<Entry> = log.drain(committed_len..).map(Entry::Frame).collect();
+        let entries: Vec<VolumeEntry> = log.drain(committed_len..).map(VolumeEntry::Frame).collect();
         volume.write_round(&entries)?;
         for _ in 0..self.rng.random_range(0..8) {
             self.append_to(volume, shard_ids.iter().copied().filter(|shard| *shard != shard_ids[index]))?;
         }
-        volume.write_round(&[Entry::Truncation { shard: shard_ids[index], from }])?;
+        volume.write_round(&[VolumeEntry::Truncation { shard: shard_ids[index], first_dropped_seq }])?;
         self.truncated_chain_hashes.extend(entries.iter().filter_map(|entry| match entry {
-            Entry::Frame(frame) => Some(frame.header.chain_hash.0),
+            VolumeEntry::Frame(frame) => Some(frame.header.chain_hash.0),
             _ => None,
         }));
         Ok(())
@@ -434,17 +442,21 @@ impl Harness {
             for _ in 0..self.rng.random_range(0..5) {
                 let frame = next_frame(shard, log, &mut self.rng);
                 log.push(frame.clone());
-                entries.push(Entry::Frame(frame));
+                entries.push(VolumeEntry::Frame(frame));
             }
             if self.rng.random_bool(0.05) {
-                let (epoch, boot) = (LeaderEpoch(self.rng.random()), Boot(1));
-                entries.push(Entry::Promise(meridian_storage::Promise { shard, epoch, boot }));
+                let (epoch, boot_count) = (LeaderEpoch(self.rng.random()), Boot(1));
+                entries.push(VolumeEntry::EpochPromise(meridian_storage::EpochPromise {
+                    shard,
+                    epoch,
+                    boot_count,
+                }));
             }
         }
         match volume.write_round(&entries) {
             Ok(locations) => {
                 for (entry, location) in entries.iter().zip(locations) {
-                    if let (Entry::Frame(frame), Some(location)) = (entry, location) {
+                    if let (VolumeEntry::Frame(frame), Some(location)) = (entry, location) {
                         self.apply_frame(frame, location);
                     }
                 }
@@ -452,7 +464,7 @@ impl Harness {
             }
             Err(error) => {
                 for entry in entries.iter().rev() {
-                    if let Entry::Frame(frame) = entry {
+                    if let VolumeEntry::Frame(frame) = entry {
                         self.logs.entry(frame.header.shard_id()).or_default().pop();
                     }
                 }
@@ -467,7 +479,7 @@ impl Harness {
 
     /// Writes a new copy of an applied frame, as a repair does.
     fn repair(&self, volume: &mut Volume, frame: &Frame) {
-        let locations = volume.write_round(&[Entry::Moved(frame.clone())]).expect("write round");
+        let locations = volume.write_round(&[VolumeEntry::MovedFrame(frame.clone())]).expect("write round");
         let moved_frame = (frame.header, locations[0].expect("a place"));
         self.index.relocate_frames(frame.header.shard_id(), &[moved_frame]).expect("an index");
     }
@@ -476,9 +488,9 @@ impl Harness {
     fn trim(&mut self, stream: StreamId, retained_events: u64) {
         for shard in shards() {
             let lane = lane(shard, stream);
-            let Some(lane_state) = self.index.lane(lane).expect("a lane") else { continue };
-            let trim_offset = Offset(lane_state.end.0.saturating_sub(retained_events));
-            while self.index.trim(lane, trim_offset, Timestamp(1)).expect("a trim").has_more {}
+            let Some(lane_state) = self.index.lane_state(lane).expect("a lane") else { continue };
+            let trim_offset = Offset(lane_state.end_offset.0.saturating_sub(retained_events));
+            while self.index.trim(lane, trim_offset, Timestamp(1)).expect("a trim").has_more_to_trim {}
         }
     }
 
@@ -493,10 +505,11 @@ impl Harness {
         let mut compacted_files = Vec::new();
         for (file, _) in dead_bytes.into_iter().take(if min_files > 0 { 100 } else { 2 }) {
             let Some(scanned_file) = reader.scan(file).ok().flatten() else { continue };
-            let compaction = Compaction::plan(&scanned_file, &volume.log_ends(), &self.index, &reader)
-                .expect("plan compaction");
+            let compaction =
+                FileCompactionPlan::plan(&scanned_file, &volume.log_ends(), &self.index, &reader)
+                    .expect("plan compaction");
             let Some(mut compaction) = compaction else { continue };
-            let last_round = compaction.last_round_number();
+            let last_round = compaction.last_write_round();
             while let Some(step) = compaction.next_step(&reader, 8 << 10).expect("read compaction step") {
                 let locations = volume.write_round(&step.entries)?;
                 let shard = step.shard;
@@ -510,19 +523,24 @@ impl Harness {
         if compacted_files.is_empty() {
             return Ok(());
         }
-        self.replay_points.save_to(&self.index, false).expect("save replay point");
+        self.replay_points.save_latest_to_index(&self.index, false).expect("save replay point");
         self.index.flush().expect("a flush");
-        let applied_seqs: Vec<_> =
-            self.index.applied_marks().expect("marks").into_iter().map(|(id, mark)| (id, mark.seq)).collect();
+        let applied_seqs: Vec<_> = self
+            .index
+            .last_applied_frames()
+            .expect("marks")
+            .into_iter()
+            .map(|(id, mark)| (id, mark.seq))
+            .collect();
         let released_files = volume.release_files(&compacted_files, &applied_seqs)?;
         self.coverage.released_files += released_files.len() as u64;
         if self.rng.random_bool(0.7) {
-            self.replay_points.save_to(&self.index, false).expect("save replay point");
+            self.replay_points.save_latest_to_index(&self.index, false).expect("save replay point");
             self.index.flush().expect("a flush");
         }
         for file in released_files {
-            volume.recycle(file).map_err(WriteError::Fatal)?;
-            self.index.remove_file(file).expect("an index");
+            volume.recycle_file(file).map_err(WriteError::Fatal)?;
+            self.index.remove_dead_bytes_row(file).expect("an index");
         }
         let file_names = self.disk.list().map_err(WriteError::Fatal)?;
         self.coverage.reused_files += file_names.iter().filter(|name| name.ends_with("-used")).count();
@@ -543,12 +561,15 @@ impl Harness {
         let seed = self.seed;
         let index_is_lost = self.rng.random_bool(0.2);
         if index_is_lost {
-            self.kv_store = Arc::new(MemoryKeyValue::new());
+            self.kv_store = Arc::new(MemoryKeyValueStore::new());
             self.index = Index::open(self.kv_store.clone()).expect("create index");
             self.coverage.recoveries_without_index += 1;
         }
         let applied_seq_of = |shard| {
-            self.index.applied_mark(shard).expect("a mark").map_or(Seq::ZERO, |applied_mark| applied_mark.seq)
+            self.index
+                .last_applied_frame(shard)
+                .expect("a mark")
+                .map_or(Seq::ZERO, |applied_mark| applied_mark.seq)
         };
         let replay_point = ReplayPoint::load(&self.index).expect("an index");
         let open_result = Volume::open_from_replay_point(
@@ -558,12 +579,12 @@ impl Harness {
             &applied_seq_of,
         );
         let (volume, recovered) = open_result.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
-        self.coverage.partial_recoveries += u64::from(recovered.files_skipped > 0);
+        self.coverage.partial_recoveries += u64::from(recovered.skipped_file_count > 0);
         assert!(recovered.damage.is_empty(), "seed {seed}: {:?}", recovered.damage);
         self.replay_points = volume.replay_points();
         for (shard, recovered_shard) in &recovered.shards {
             assert!(
-                recovered_shard.in_doubt_from.is_none() && recovered_shard.missing_seqs.is_empty(),
+                recovered_shard.first_in_doubt_seq.is_none() && recovered_shard.missing_seqs.is_empty(),
                 "seed {seed}: {shard}: {recovered_shard:?}"
             );
         }
@@ -573,7 +594,7 @@ impl Harness {
             let log = self.logs.entry(shard).or_default();
             let applied_mark = self
                 .index
-                .applied_mark(shard)
+                .last_applied_frame(shard)
                 .expect("a mark")
                 .map_or(Seq::ZERO, |applied_mark| applied_mark.seq);
             // The recovered log may be longer than the expected `log`, because a write that was in flight at the power
@@ -584,7 +605,9 @@ impl Harness {
                 log.len()
             );
             let mut next_seq = Seq(1);
-            for (first_seq, location) in self.index.locations(shard, Seq(1), usize::MAX).expect("places") {
+            for (first_seq, location) in
+                self.index.frame_locations(shard, Seq(1), usize::MAX).expect("places")
+            {
                 assert_eq!(first_seq, next_seq, "seed {seed}: {shard} has a hole");
                 let frame = reader.read_expected_frame(location, shard, first_seq);
                 let frame = frame.unwrap_or_else(|error| panic!("seed {seed}: {shard} {first_seq}: {error}"));
@@ -612,9 +635,9 @@ impl Harness {
                     log.iter().filter(|frame| frame.header.stream == stream).collect();
                 let end_offset =
                     written_frames.last().map_or(Offset::ZERO, |frame| frame.header.next_offset());
-                let lane_state = self.index.lane(lane(shard, stream)).expect("a lane");
+                let lane_state = self.index.lane_state(lane(shard, stream)).expect("a lane");
                 assert_eq!(
-                    lane_state.map_or(Offset::ZERO, |lane_state| lane_state.end),
+                    lane_state.map_or(Offset::ZERO, |lane_state| lane_state.end_offset),
                     end_offset,
                     "seed {seed}: {shard} {stream}"
                 );
@@ -658,7 +681,7 @@ impl Harness {
         let reader = volume.reader();
         for (&shard, recovered_shard) in &recovered.shards {
             for &(seq, location) in &recovered_shard.moved_frames {
-                let indexed_location = self.index.location(shard, seq).expect("a place");
+                let indexed_location = self.index.frame_location(shard, seq).expect("a place");
                 let frame = reader.read_expected_frame(location, shard, seq).expect("read rewritten frame");
                 let Some(indexed_location) =
                     indexed_location.filter(|indexed_location| *indexed_location != location)
@@ -666,11 +689,11 @@ impl Harness {
                     continue;
                 };
                 if frame.header.kind == FrameKind::Checkpoint {
-                    let dropped_runs =
-                        vec![(DroppedRun::from_checkpoint(&frame).expect("a checkpoint"), location)];
+                    let dropped_frame_runs =
+                        vec![(DroppedFrameRun::from_checkpoint(&frame).expect("a checkpoint"), location)];
                     let result = CompactionResult {
                         file_number: indexed_location.file_number,
-                        dropped_runs,
+                        dropped_frame_runs,
                         ..CompactionResult::default()
                     };
                     self.index.apply_compaction(shard, &result, Timestamp(1)).expect("an index");
@@ -678,13 +701,13 @@ impl Harness {
                     self.index.relocate_frames(shard, &[(frame.header, location)]).expect("an index");
                 }
             }
-            for &(seq, location) in &recovered_shard.frames {
+            for &(seq, location) in &recovered_shard.unapplied_frames {
                 let frame = reader.read_expected_frame(location, shard, seq).expect("read recovered frame");
                 if frame.header.kind == FrameKind::Checkpoint {
                     self.index
-                        .skip_dropped_run(
+                        .skip_dropped_frames(
                             shard,
-                            &DroppedRun::from_checkpoint(&frame).expect("a checkpoint"),
+                            &DroppedFrameRun::from_checkpoint(&frame).expect("a checkpoint"),
                             location,
                         )
                         .expect("skip dropped range");
@@ -700,7 +723,7 @@ impl Harness {
 
     fn live_frames(&self, shard: ShardId) -> Vec<&Frame> {
         let lane_start_of = |frame: &Frame| {
-            self.index.lane(frame.header.lane()).expect("a lane").expect("a lane").start_offset
+            self.index.lane_state(frame.header.lane()).expect("a lane").expect("a lane").start_offset
         };
         let events = self.logs[&shard].iter().filter(|frame| frame.header.kind == FrameKind::Events);
         events.filter(|frame| frame.header.next_offset() > lane_start_of(frame)).collect()

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use meridian_storage::index::{
-    AppliedMark, FrameEffects, Index, IndexedFrame, LaneState, MAX_RECENT_BATCHES, ProducerBatch,
-    ProducerState, RecentBatch, UsageRow,
+    BatchProducerInfo, FrameIndexUpdate, Index, IndexedFrame, LaneState, LastAppliedFrame,
+    MAX_RECENT_BATCHES, ProducerState, RecentProducerBatch, UsageRow,
 };
 use meridian_storage::{ChainHash, Frame, FrameHeader, FrameKind, FrameLocation};
 use meridian_types::{
@@ -47,7 +47,7 @@ pub struct LogGenerator {
     shard: ShardId,
     lanes: Vec<Lane>,
     rng: StdRng,
-    last_mark: AppliedMark,
+    last_mark: LastAppliedFrame,
     lane_ends: BTreeMap<Lane, Offset>,
     next_sequences: BTreeMap<(Lane, ProducerId, ProducerEpoch), i32>,
     location: FrameLocation,
@@ -61,7 +61,7 @@ impl LogGenerator {
             shard,
             lanes: lanes_in(shard),
             rng: StdRng::seed_from_u64(seed ^ shard_salt.wrapping_mul(0x9e37_79b9_7f4a_7c15)),
-            last_mark: AppliedMark {
+            last_mark: LastAppliedFrame {
                 seq: Seq::ZERO,
                 log_epoch: LogEpoch(1),
                 hlc: Hlc::at(Timestamp(START_TIME_MS)),
@@ -73,7 +73,7 @@ impl LogGenerator {
         }
     }
 
-    pub fn next_frame(&mut self) -> FrameEffects {
+    pub fn next_frame(&mut self) -> FrameIndexUpdate {
         let kind = match self.rng.random_range(0..20) {
             _ if self.lanes.is_empty() || self.last_mark.seq == Seq::ZERO => FrameKind::EpochStart,
             0 => FrameKind::EpochStart,
@@ -85,10 +85,10 @@ impl LogGenerator {
             FrameKind::Events => self.lanes[self.rng.random_range(0..self.lanes.len())],
             _ => Lane { stream: StreamId(0), partition: Partition(0), origin: self.shard.origin },
         };
-        let events = if kind == FrameKind::Events { self.rng.random_range(1..20) } else { 0 };
+        let event_count = if kind == FrameKind::Events { self.rng.random_range(1..20) } else { 0 };
         let lane_end = self.lane_ends.entry(lane).or_insert(Offset::ZERO);
         let base_offset = *lane_end;
-        *lane_end = lane_end.plus(u64::from(events));
+        *lane_end = lane_end.plus(u64::from(event_count));
         let log_epoch = LogEpoch(self.last_mark.log_epoch.0 + u32::from(kind == FrameKind::EpochStart));
         let hlc = Hlc(self.last_mark.hlc.0 + self.rng.random_range(1..1 << 20));
         let header_fields = FrameHeader {
@@ -102,7 +102,7 @@ impl LogGenerator {
             stream: lane.stream,
             partition: lane.partition,
             base_offset,
-            events,
+            event_count,
             payload_len: 0,
             payload_crc: 0,
             chain_hash: ChainHash::GENESIS,
@@ -110,7 +110,7 @@ impl LogGenerator {
         let payload = vec![self.rng.random(); self.rng.random_range(0..300)];
         let frame = Frame::build(header_fields, self.last_mark.chain_hash, Bytes::from(payload));
         let header = frame.header;
-        self.last_mark = AppliedMark { seq: header.seq, log_epoch, hlc, chain_hash: header.chain_hash };
+        self.last_mark = LastAppliedFrame { seq: header.seq, log_epoch, hlc, chain_hash: header.chain_hash };
         self.location.byte_offset += u64::from(self.location.len) + 4096 * self.rng.random_range(0..2);
         self.location.len = u32::try_from(frame.encoded_len()).expect("a small frame");
         if self.location.byte_offset > 1 << 20 {
@@ -122,9 +122,12 @@ impl LogGenerator {
         }
         // Client timestamps arrive out of order.
         let max_timestamp = Timestamp(hlc.time().0.saturating_sub(self.rng.random_range(0..2_000)));
-        let producer =
-            self.rng.random_bool(0.7).then(|| self.next_producer_batch(lane, events)).filter(|_| events > 0);
-        FrameEffects {
+        let producer = self
+            .rng
+            .random_bool(0.7)
+            .then(|| self.next_producer_batch(lane, event_count))
+            .filter(|_| event_count > 0);
+        FrameIndexUpdate {
             transaction: None,
             header,
             location: self.location,
@@ -134,21 +137,21 @@ impl LogGenerator {
         }
     }
 
-    fn next_producer_batch(&mut self, lane: Lane, events: u32) -> ProducerBatch {
+    fn next_producer_batch(&mut self, lane: Lane, events: u32) -> BatchProducerInfo {
         let id = ProducerId(self.rng.random_range(0..4));
         // Epochs increase over time, but an old epoch occasionally writes again.
         let epoch = ProducerEpoch((self.last_mark.seq.0 / 40) as i16 - i16::from(self.rng.random_bool(0.1)));
         let next_sequence = self.next_sequences.entry((lane, id, epoch)).or_insert(0);
         let first_sequence = *next_sequence;
         *next_sequence += events as i32;
-        ProducerBatch { id, epoch, first_sequence, last_sequence: *next_sequence - 1 }
+        BatchProducerInfo { id, epoch, first_sequence, last_sequence: *next_sequence - 1 }
     }
 }
 
 /// The logs of all shards, generated on demand.
 pub struct Workload {
     seed: u64,
-    logs: BTreeMap<ShardId, (LogGenerator, Vec<FrameEffects>)>,
+    logs: BTreeMap<ShardId, (LogGenerator, Vec<FrameIndexUpdate>)>,
 }
 
 impl Workload {
@@ -159,7 +162,7 @@ impl Workload {
     }
 
     /// Returns `count` frames of a shard, starting at `from`.
-    pub fn frames(&mut self, shard: ShardId, from: Seq, count: usize) -> &[FrameEffects] {
+    pub fn frames(&mut self, shard: ShardId, from: Seq, count: usize) -> &[FrameIndexUpdate] {
         let (log, frames) = self.logs.get_mut(&shard).expect("a shard of the workload");
         let from = usize::try_from(from.0 - 1).expect("a short log");
         while frames.len() < from + count {
@@ -171,8 +174,8 @@ impl Workload {
     /// Asserts that the index matches the model for all frames that the index has applied.
     pub fn check_index(&mut self, index: &Index) {
         let seed = self.seed;
-        let applied_marks: BTreeMap<ShardId, AppliedMark> =
-            index.applied_marks().expect("marks").into_iter().collect();
+        let applied_marks: BTreeMap<ShardId, LastAppliedFrame> =
+            index.last_applied_frames().expect("marks").into_iter().collect();
         let mut lanes = Vec::new();
         let mut usage: BTreeMap<StreamId, UsageRow> = BTreeMap::new();
         for shard in shards() {
@@ -180,21 +183,24 @@ impl Workload {
             let frames = self.frames(shard, Seq(1), applied_frame_count).to_vec();
             let context = format!("seed {seed}, shard {shard}, {applied_frame_count} frames");
             assert_eq!(
-                index.applied_mark(shard).expect("a mark"),
+                index.last_applied_frame(shard).expect("a mark"),
                 frames.last().map(applied_mark_of),
                 "{context}"
             );
             let locations: Vec<_> = frames.iter().map(|frame| (frame.header.seq, frame.location)).collect();
-            assert!(index.locations(shard, Seq(0), usize::MAX).expect("places") == locations, "{context}");
+            assert!(
+                index.frame_locations(shard, Seq(0), usize::MAX).expect("places") == locations,
+                "{context}"
+            );
             for lane in lanes_in(shard) {
-                let is_in_lane = |frame: &&FrameEffects| {
+                let is_in_lane = |frame: &&FrameIndexUpdate| {
                     frame.header.kind == FrameKind::Events && frame.header.lane() == lane
                 };
-                let frames: Vec<FrameEffects> = frames.iter().filter(is_in_lane).cloned().collect();
+                let frames: Vec<FrameIndexUpdate> = frames.iter().filter(is_in_lane).cloned().collect();
                 let lane_state = check_lane(index, lane, &frames, &format!("{context}, lane {lane}"));
                 if let Some(lane_state) = lane_state {
                     let usage = usage.entry(lane.stream).or_default();
-                    usage.events += lane_state.total_events;
+                    usage.event_count += lane_state.total_events;
                     usage.payload_bytes += lane_state.total_bytes;
                     lanes.push((lane, lane_state));
                 }
@@ -217,39 +223,39 @@ impl Workload {
 }
 
 /// Returns the position that the index records for a shard once `frame` is applied.
-pub fn applied_mark_of(frame: &FrameEffects) -> AppliedMark {
+pub fn applied_mark_of(frame: &FrameIndexUpdate) -> LastAppliedFrame {
     let FrameHeader { seq, log_epoch, hlc, chain_hash, .. } = frame.header;
-    AppliedMark { seq, log_epoch, hlc, chain_hash }
+    LastAppliedFrame { seq, log_epoch, hlc, chain_hash }
 }
 
-fn indexed_frame(frame: &FrameEffects) -> IndexedFrame {
+fn indexed_frame(frame: &FrameIndexUpdate) -> IndexedFrame {
     IndexedFrame {
         base_offset: frame.header.base_offset,
-        events: frame.header.events,
+        event_count: frame.header.event_count,
         shard: frame.header.shard_id(),
         seq: frame.header.seq,
         location: frame.location,
     }
 }
 
-fn check_lane(index: &Index, lane: Lane, frames: &[FrameEffects], context: &str) -> Option<LaneState> {
+fn check_lane(index: &Index, lane: Lane, frames: &[FrameIndexUpdate], context: &str) -> Option<LaneState> {
     let state = frames.last().map(|last_frame| LaneState {
         shard: last_frame.header.shard_id(),
         tenant: TENANT,
         start_offset: Offset::ZERO,
-        end: last_frame.header.next_offset(),
+        end_offset: last_frame.header.next_offset(),
         last_hlc: last_frame.header.hlc,
-        last_timestamp: last_frame.max_timestamp,
+        last_batch_max_timestamp: last_frame.max_timestamp,
         max_timestamp: frames.iter().map(|frame| frame.max_timestamp).max().expect("at least one frame"),
         total_bytes: frames.iter().map(|frame| u64::from(frame.header.payload_len)).sum(),
-        total_events: frames.iter().map(|frame| u64::from(frame.header.events)).sum(),
+        total_events: frames.iter().map(|frame| u64::from(frame.header.event_count)).sum(),
         dropped_bytes: 0,
     });
-    assert_eq!(index.lane(lane).expect("a lane"), state, "{context}");
+    assert_eq!(index.lane_state(lane).expect("a lane"), state, "{context}");
     let indexed_frames: Vec<IndexedFrame> = frames.iter().map(indexed_frame).collect();
     assert!(index.read_lane(lane, Offset::ZERO, usize::MAX).expect("frames") == indexed_frames, "{context}");
 
-    let end_offset = state.map_or(0, |state| state.end.0);
+    let end_offset = state.map_or(0, |state| state.end_offset.0);
     for offset in (0..end_offset + 2).step_by(1 + end_offset as usize / 40).map(Offset) {
         let contains_offset =
             |candidate: &&IndexedFrame| candidate.base_offset <= offset && offset < candidate.next_offset();
@@ -292,21 +298,25 @@ fn check_lane(index: &Index, lane: Lane, frames: &[FrameEffects], context: &str)
     let producers = index.producers_of(lane, ProducerId(0), usize::MAX).expect("producers");
     assert_eq!(producers, expected_producers(frames), "{context}");
     for (id, state) in producers {
-        assert_eq!(index.producer(lane, id).expect("a producer"), Some(state), "{context}, producer {id}");
+        assert_eq!(
+            index.producer_state(lane, id).expect("a producer"),
+            Some(state),
+            "{context}, producer {id}"
+        );
     }
     state
 }
 
 /// Computes each producer's most recent batches in its highest epoch.
-fn expected_producers(frames: &[FrameEffects]) -> Vec<(ProducerId, ProducerState)> {
+fn expected_producers(frames: &[FrameIndexUpdate]) -> Vec<(ProducerId, ProducerState)> {
     let producer_frames = || frames.iter().filter_map(|frame| Some((frame, frame.producer?)));
     let producer_ids: BTreeSet<ProducerId> = producer_frames().map(|(_, batch)| batch.id).collect();
     let producer_state_of = |id| {
         let epoch =
             producer_frames().filter(|(_, batch)| batch.id == id).map(|(_, batch)| batch.epoch).max()?;
-        let mut batches: Vec<RecentBatch> = producer_frames()
+        let mut batches: Vec<RecentProducerBatch> = producer_frames()
             .filter(|(_, batch)| batch.id == id && batch.epoch == epoch)
-            .map(|(frame, batch)| RecentBatch {
+            .map(|(frame, batch)| RecentProducerBatch {
                 first_sequence: batch.first_sequence,
                 last_sequence: batch.last_sequence,
                 base_offset: frame.header.base_offset,

@@ -7,11 +7,12 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use meridian_metadata::catalog::{
-    Catalog, Change, Command, CreateStream, Genesis, MAX_FEATURE_LEVEL, NodeRow, Outcome, RegionRow,
-    StreamRow, StreamSettings,
+    BootstrapCluster, Catalog, CatalogChange, Command, CommandOutcome, CreateStream, MAX_FEATURE_LEVEL,
+    NodeRow, RegionRow, StreamRow, StreamSettings,
 };
 use meridian_metadata::{
-    CatalogGroup, CatalogHandle, Config, ConnectError, FatalHandler, PeerChannels, RaftRouter, Role,
+    CatalogGroup, CatalogHandle, ConnectError, FatalErrorHandler, PeerChannels, RaftGroupConfig, RaftRole,
+    RaftRouter,
 };
 use meridian_types::{ClusterUuid, DiskUuid, NodeId, RegionId, RegionName, StreamName, TenantId, Timestamp};
 use meridian_wire::v1::RaftHeader;
@@ -44,14 +45,14 @@ pub fn disk_uuid(node: u32) -> DiskUuid {
     DiskUuid(Uuid::from_u128(0xD0 + u128::from(node)))
 }
 
-pub fn command_at(ms: u64, catalog_change: Change) -> Command {
+pub fn command_at(ms: u64, catalog_change: CatalogChange) -> Command {
     Command::new(Timestamp(ms), catalog_change)
 }
 
 pub fn create_stream_command(name: &str) -> Command {
     command_at(
         7,
-        Change::CreateStream(CreateStream {
+        CatalogChange::CreateStream(CreateStream {
             tenant: TenantId::DEFAULT,
             name: StreamName::new(name).unwrap(),
             settings: StreamSettings { partitions: 4, ..StreamSettings::default() },
@@ -61,17 +62,17 @@ pub fn create_stream_command(name: &str) -> Command {
 
 pub async fn create_stream(handle: &CatalogHandle, name: &str) -> Arc<StreamRow> {
     match handle.propose(create_stream_command(name), TEST_TIMEOUT).await {
-        Ok(Ok(Outcome::StreamCreated { stream, .. })) => stream,
+        Ok(Ok(CommandOutcome::StreamCreated { stream, .. })) => stream,
         other => panic!("{name}: {other:?}"),
     }
 }
 
-pub fn config(node: u32, dir: impl Into<PathBuf>) -> Config {
-    Config {
+pub fn config(node: u32, dir: impl Into<PathBuf>) -> RaftGroupConfig {
+    RaftGroupConfig {
         heartbeat_interval: Duration::from_millis(200),
         min_election_timeout: Duration::from_millis(1000),
         max_election_timeout: Duration::from_millis(2000),
-        ..Config::catalog(NodeId(node), disk_uuid(node), dir)
+        ..RaftGroupConfig::for_catalog(NodeId(node), disk_uuid(node), dir)
     }
 }
 
@@ -139,7 +140,7 @@ impl PeerChannels for NodeChannels {
 /// One node and its files.
 pub struct TestNode {
     pub id: u32,
-    pub config: Config,
+    pub config: RaftGroupConfig,
     net: Arc<TestNetwork>,
     _dir: TempDir,
     /// Reserves the node's port: the socket is bound but not listening, so the port is not reassigned while the node is
@@ -154,7 +155,7 @@ struct RunningNode {
     server_runtime: Runtime,
 }
 
-pub fn abort_on_fatal() -> FatalHandler {
+pub fn abort_on_fatal() -> FatalErrorHandler {
     Arc::new(|description| {
         // A panic would end only one task of the Raft runtime, and the test would continue.
         eprintln!("Raft failed: {description}");
@@ -163,7 +164,7 @@ pub fn abort_on_fatal() -> FatalHandler {
 }
 
 impl TestNode {
-    pub async fn new(id: u32, net: &Arc<TestNetwork>, configure: impl Fn(&mut Config)) -> Self {
+    pub async fn new(id: u32, net: &Arc<TestNetwork>, configure: impl Fn(&mut RaftGroupConfig)) -> Self {
         let dir = TempDir::new().unwrap();
         let mut config = config(id, dir.path().join("catalog"));
         configure(&mut config);
@@ -223,21 +224,21 @@ impl TestNode {
     }
 }
 
-pub fn make_genesis(net: &TestNetwork, nodes: &[u32]) -> Genesis {
-    Genesis {
+pub fn make_genesis(net: &TestNetwork, nodes: &[u32]) -> BootstrapCluster {
+    BootstrapCluster {
         cluster: CLUSTER,
         feature_level: MAX_FEATURE_LEVEL,
         regions: nodes
             .iter()
             .map(|&id| {
-                RegionRow::first_incarnation(
+                RegionRow::at_first_incarnation(
                     RegionId(id as u16),
                     RegionName::new(format!("r{id}")).unwrap(),
                     16,
                 )
             })
             .collect(),
-        nodes: nodes
+        founders: nodes
             .iter()
             .map(|&id| NodeRow {
                 id: NodeId(id),
@@ -246,14 +247,17 @@ pub fn make_genesis(net: &TestNetwork, nodes: &[u32]) -> Genesis {
                 peer_address: net.address(id).to_string(),
                 client_address: format!("http://127.0.0.1:{}", 8000 + id),
                 max_feature_level: MAX_FEATURE_LEVEL,
-                added_after_genesis: false,
-                replaces: None,
+                added_after_bootstrap: false,
+                replaced_node: None,
             })
             .collect(),
     }
 }
 
-pub async fn start_nodes(count: u32, configure: impl Fn(&mut Config)) -> (Arc<TestNetwork>, Vec<TestNode>) {
+pub async fn start_nodes(
+    count: u32,
+    configure: impl Fn(&mut RaftGroupConfig),
+) -> (Arc<TestNetwork>, Vec<TestNode>) {
     // RUST_LOG=openraft=debug shows what Raft does.
     let _ = tracing_subscriber::fmt()
         .with_env_filter(tracing_subscriber::EnvFilter::from_default_env())
@@ -269,11 +273,14 @@ pub async fn start_nodes(count: u32, configure: impl Fn(&mut Config)) -> (Arc<Te
 
 pub async fn bootstrap(net: &TestNetwork, nodes: &[TestNode]) {
     let ids: Vec<u32> = nodes.iter().map(|node| node.id).collect();
-    let command = command_at(1, Change::Genesis(make_genesis(net, &ids)));
+    let command = command_at(1, CatalogChange::BootstrapCluster(make_genesis(net, &ids)));
     nodes[0].handle().bootstrap(command, TEST_TIMEOUT).await.unwrap();
 }
 
-pub async fn start_cluster(count: u32, configure: impl Fn(&mut Config)) -> (Arc<TestNetwork>, Vec<TestNode>) {
+pub async fn start_cluster(
+    count: u32,
+    configure: impl Fn(&mut RaftGroupConfig),
+) -> (Arc<TestNetwork>, Vec<TestNode>) {
     let (net, nodes) = start_nodes(count, configure).await;
     bootstrap(&net, &nodes).await;
     (net, nodes)
@@ -294,7 +301,7 @@ pub async fn wait_for_leader(nodes: &[TestNode]) -> usize {
         // Choose the leader with the highest term, because a restarted node may still consider itself leader of an
         // older term.
         leader_index = (0..nodes.len())
-            .filter(|&i| nodes[i].is_up() && nodes[i].handle().status().role == Role::Leader)
+            .filter(|&i| nodes[i].is_up() && nodes[i].handle().status().role == RaftRole::Leader)
             .max_by_key(|&i| nodes[i].handle().status().term);
         leader_index.is_some()
     })

@@ -11,10 +11,11 @@ fn cases_have_the_expected_verdicts() {
             |key: &str| -> Vec<&str> { case.lines().filter_map(|line| line.strip_prefix(key)).collect() };
         let reader = parse(values("reader: ")[0]);
         let found = match values("previous: ").first() {
-            Some(previous) => reader.reused_numbers(&parse(previous)),
+            Some(previous) => reader.reused_reserved_numbers(&parse(previous)),
             None => reader.incompatibilities_with_writer(&parse(values("writer: ")[0])),
         };
-        let found: Vec<String> = found.iter().map(|found| format!("{} {}", found.rule, found.path)).collect();
+        let found: Vec<String> =
+            found.iter().map(|found| format!("{} {}", found.rule_name, found.path)).collect();
         assert_eq!(found, values("expect: "), "{case}");
         assert!(reader.incompatibilities_with_writer(&reader).is_empty(), "{case}");
     }

@@ -7,7 +7,7 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use super::parse;
 use crate::protobuf::ProtobufSchema;
-use crate::source::MAX_DEPTH;
+use crate::source::MAX_NESTING_DEPTH;
 
 const ORDER: &str = "import 'google/protobuf/timestamp.proto';
     message Order {
@@ -121,8 +121,11 @@ fn limits_nesting() {
             outer
         })
     };
-    assert_eq!(schema.to_json(&[0], &nested(MAX_DEPTH)).unwrap().matches('{').count(), MAX_DEPTH);
-    assert!(verdict(&schema, &nested(MAX_DEPTH + 1)).ends_with("levels of nesting"));
+    assert_eq!(
+        schema.to_json(&[0], &nested(MAX_NESTING_DEPTH)).unwrap().matches('{').count(),
+        MAX_NESTING_DEPTH
+    );
+    assert!(verdict(&schema, &nested(MAX_NESTING_DEPTH + 1)).ends_with("levels of nesting"));
     assert!(verdict(&schema, &vec![0x7b; 100_000]).ends_with("levels of nesting"));
 }
 
@@ -148,7 +151,7 @@ fn agrees_with_a_decoder_on_damaged_payloads() {
     for (text, json) in [(ORDER, ORDER_JSON), (LEGACY, LEGACY_JSON)] {
         let schema = parse(text);
         let (message, original) =
-            (schema.validator.message(&[0]).unwrap(), schema.encode_json(&[0], json).unwrap());
+            (schema.validator.message_descriptor(&[0]).unwrap(), schema.encode_json(&[0], json).unwrap());
         let mut valid = 0;
         for _ in 0..5000 {
             let mut body = original.clone();

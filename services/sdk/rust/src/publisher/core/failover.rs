@@ -11,8 +11,8 @@ use meridian_wire::v1::{self, PublishBatchesResponse};
 use meridian_wire::{ALLOWED_REGIONS_DETAIL_KEY, Reason};
 
 use super::super::error::{PublishError, Stored};
-use super::super::partition::{DroppedBatch, Partition};
-use super::super::receipt::Waiters;
+use super::super::partition::{DiscardedBatch, PartitionSendQueue};
+use super::super::receipt::BatchWaiters;
 use super::PublisherCore;
 
 /// The errors of a region that has no majority or no leader yet.
@@ -20,7 +20,7 @@ const REGION_UNAVAILABLE_REASONS: [Reason; 4] =
     [Reason::NotLeader, Reason::NotReady, Reason::ShardUnreachable, Reason::DeadlineExceeded];
 
 /// Whether the error comes from a region that is being removed from the cluster or from the stream.
-pub(super) fn is_closed(error: &v1::Error) -> bool {
+pub(super) fn is_region_removal_error(error: &v1::Error) -> bool {
     error.metadata.contains_key("closed")
 }
 
@@ -33,12 +33,12 @@ pub(super) struct RegionHealth {
     /// Whether the region has reported, after `last_served_at`, that it cannot process batches.
     is_out_of_service: bool,
     /// Whether the region has reported, after `last_served_at`, that it is being removed.
-    is_closed: bool,
+    is_being_removed: bool,
 }
 
 impl RegionHealth {
     pub(super) fn healthy_at(last_served_at: Instant) -> Self {
-        Self { last_served_at, is_out_of_service: false, is_closed: false }
+        Self { last_served_at, is_out_of_service: false, is_being_removed: false }
     }
 
     /// Updates the health from a response.
@@ -46,7 +46,7 @@ impl RegionHealth {
         let is_out_of_service = match &response.result {
             Some(BatchOutcome::Error(error)) => {
                 let has_left_stream = error.metadata.contains_key(ALLOWED_REGIONS_DETAIL_KEY);
-                self.is_closed |= has_left_stream || is_closed(error);
+                self.is_being_removed |= has_left_stream || is_region_removal_error(error);
                 has_left_stream
                     || REGION_UNAVAILABLE_REASONS.iter().any(|reason| error.reason == reason.as_str())
             }
@@ -60,11 +60,12 @@ impl RegionHealth {
     }
 }
 
-impl<W: Waiters> PublisherCore<W> {
+impl<W: BatchWaiters> PublisherCore<W> {
     /// Returns the time since which pending events have gone unserved, which is when the current region last processed
     /// a batch. `None` if no events are pending.
-    pub(crate) fn unserved_since(&self) -> Option<Instant> {
-        (self.pending_events > 0 && self.fatal_error.is_none()).then_some(self.region_health.last_served_at)
+    pub(crate) fn waiting_for_region_since(&self) -> Option<Instant> {
+        (self.pending_event_count > 0 && self.fatal_error.is_none())
+            .then_some(self.region_health.last_served_at)
     }
 
     /// Whether the region has reported that it cannot process batches. A missing response does not count, because the
@@ -75,12 +76,13 @@ impl<W: Waiters> PublisherCore<W> {
 
     /// Whether the region is being removed and the outcome of every batch is known, so that an immediate failover
     /// neither fails nor duplicates an event.
-    pub(crate) fn can_leave_closed_region(&self) -> bool {
-        self.region_health.is_closed && self.partitions.iter().all(Partition::has_no_batch_in_doubt)
+    pub(crate) fn can_fail_over_immediately(&self) -> bool {
+        self.region_health.is_being_removed
+            && self.partitions.iter().all(PartitionSendQueue::are_all_outcomes_known)
     }
 
     /// Restarts the failover timer, because the region has proved to be up.
-    pub(crate) fn reset_region_timer(&mut self, now: Instant) {
+    pub(crate) fn reset_failover_timer(&mut self, now: Instant) {
         self.region_health = RegionHealth::healthy_at(now);
     }
 
@@ -89,30 +91,30 @@ impl<W: Waiters> PublisherCore<W> {
     pub(crate) fn switch_region(&mut self, now: Instant, allow_duplicates: bool) {
         self.connections.clear();
         self.in_flight_requests.clear();
-        self.partitions.iter_mut().for_each(Partition::on_disconnected);
+        self.partitions.iter_mut().for_each(PartitionSendQueue::on_disconnected);
         // If the stream was recreated, finish switching to the new stream now. The switch waits for outstanding
         // responses, which will never arrive from the region that the publisher is leaving.
-        self.rebatch(now);
+        self.requeue_events_if_drained(now);
         if self.fatal_error.is_some() {
             return;
         }
-        let leave_region = |partition: &mut Partition<W>| partition.leave_region(allow_duplicates);
-        let possibly_stored_batches: Vec<DroppedBatch<W>> =
+        let leave_region = |partition: &mut PartitionSendQueue<W>| partition.leave_region(allow_duplicates);
+        let possibly_stored_batches: Vec<DiscardedBatch<W>> =
             self.partitions.iter_mut().flat_map(leave_region).collect();
         let error = PublishError::Stalled {
             waited: now.saturating_duration_since(self.region_health.last_served_at),
-            events: self.pending_events,
+            events: self.pending_event_count,
             sent: possibly_stored_batches.iter().map(|batch| u64::from(batch.event_count)).sum(),
-            last: self.node_errors.best_message().unwrap_or("no response").to_owned(),
+            last: self.node_errors.most_informative_message().unwrap_or("no response").to_owned(),
             stored: Stored::Unknown,
         };
-        for DroppedBatch { waiters, event_count, .. } in possibly_stored_batches {
+        for DiscardedBatch { waiters, event_count, .. } in possibly_stored_batches {
             self.record_outcome(waiters, event_count, Err(error.clone()));
         }
         // Put the events that have not failed into new batches, to be sent under a new producer session.
-        (self.session, self.is_repartitioning, self.stream_missing_since) = (None, true, None);
-        self.rebatch(now);
+        (self.producer_session, self.is_repartitioning, self.stream_missing_since) = (None, true, None);
+        self.requeue_events_if_drained(now);
         self.node_errors.clear();
-        self.reset_region_timer(now);
+        self.reset_failover_timer(now);
     }
 }

@@ -11,19 +11,19 @@ use meridian_types::limits::PARTITIONS;
 use meridian_wire::{ApiError, Reason};
 
 use super::super::error::{PublishError, Stored};
-use super::super::partition::{DroppedBatch, Partition, stored_status_after_attempts};
-use super::super::receipt::Waiters;
+use super::super::partition::{DiscardedBatch, PartitionSendQueue, stored_status_after_attempts};
+use super::super::receipt::BatchWaiters;
 use super::PublisherCore;
 
 /// A new stream that has the same name as the deleted stream to which the publisher was writing.
 #[derive(Debug)]
 pub(super) struct RecreatedStream {
-    pub(super) partitions: u32,
+    pub(super) partition_count: u32,
     /// The error with which a node reported the recreation.
     pub(super) error: ApiError,
 }
 
-impl<W: Waiters> PublisherCore<W> {
+impl<W: BatchWaiters> PublisherCore<W> {
     /// Returns the ID of the stream that events are published to.
     pub(crate) fn stream_id(&self) -> StreamId {
         self.settings.stream_id
@@ -31,13 +31,13 @@ impl<W: Waiters> PublisherCore<W> {
 
     /// Handles the stream ID and partition count that a node reported. Values older than those already known are
     /// ignored, because the node's metadata may be stale.
-    pub(crate) fn on_stream_metadata(&mut self, now: Instant, id: StreamId, partitions: u32) {
+    pub(crate) fn on_stream_metadata(&mut self, now: Instant, id: StreamId, partition_count: u32) {
         if id == self.settings.stream_id {
-            self.on_partition_count(now, partitions);
-        } else if id > self.settings.stream_id && (1..=PARTITIONS).contains(&partitions) {
+            self.on_partition_count(now, partition_count);
+        } else if id > self.settings.stream_id && (1..=PARTITIONS).contains(&partition_count) {
             let error = ApiError::new(Reason::StreamRecreated, "the stream was deleted and created again");
-            self.switch_stream(now, id, RecreatedStream { partitions, error });
-            self.rebatch(now);
+            self.switch_stream(now, id, RecreatedStream { partition_count, error });
+            self.requeue_events_if_drained(now);
         }
     }
 
@@ -57,7 +57,7 @@ impl<W: Waiters> PublisherCore<W> {
             );
         };
         if id > self.settings.stream_id.0 {
-            self.switch_stream(now, StreamId(id), RecreatedStream { partitions, error });
+            self.switch_stream(now, StreamId(id), RecreatedStream { partition_count: partitions, error });
         } else if !self.partitions[index].is_stream_gone() {
             // Retry, because the node's catalog is out of date and names an older stream.
             self.schedule_retry(now, index, error.retry_after, error.to_string());
@@ -69,15 +69,15 @@ impl<W: Waiters> PublisherCore<W> {
             return;
         }
         (self.settings.stream_id, self.stream_missing_since) = (id, None);
-        self.add_partitions(now, recreated.partitions);
-        self.partitions.iter_mut().for_each(Partition::mark_stream_gone);
+        self.add_partitions(now, recreated.partition_count);
+        self.partitions.iter_mut().for_each(PartitionSendQueue::mark_stream_gone);
         self.recreated_stream = Some(recreated);
         // Wake the background tasks, because the new stream's shards may have other leaders.
-        self.needs_wake = true;
+        self.should_wake_tasks = true;
     }
 
     /// Fails each batch that may be stored in the deleted stream, and all later batches of the same partition.
-    pub(super) fn fail_possibly_stored(&mut self, now: Instant, recreated: &RecreatedStream) {
+    pub(super) fn fail_possibly_stored_batches(&mut self, now: Instant, recreated: &RecreatedStream) {
         for index in 0..self.partitions.len() {
             if self.partitions[index].mark_all_not_stored() {
                 continue;
@@ -88,10 +88,10 @@ impl<W: Waiters> PublisherCore<W> {
             };
             let earlier_error = Arc::new(rejection_error(Stored::Unknown));
             let dropped_batches = self.partitions[index].drop_all(now);
-            for (position, DroppedBatch { waiters, event_count, attempts }) in
+            for (position, DiscardedBatch { waiters, event_count, send_attempts }) in
                 dropped_batches.into_iter().enumerate()
             {
-                let stored_status = stored_status_after_attempts(attempts);
+                let stored_status = stored_status_after_attempts(send_attempts);
                 let error = match position {
                     0 => rejection_error(stored_status),
                     _ => {
@@ -104,12 +104,13 @@ impl<W: Waiters> PublisherCore<W> {
     }
 
     /// Fails all pending events because the stream does not exist. Later events may still succeed.
-    pub(super) fn fail_pending(&mut self, now: Instant, error: &ApiError) {
+    pub(super) fn fail_pending_events(&mut self, now: Instant, error: &ApiError) {
         for index in 0..self.partitions.len() {
-            for DroppedBatch { waiters, event_count, attempts } in self.partitions[index].drop_all(now) {
+            for DiscardedBatch { waiters, event_count, send_attempts } in self.partitions[index].drop_all(now)
+            {
                 let error = PublishError::Refused {
                     error: error.clone(),
-                    stored: stored_status_after_attempts(attempts),
+                    stored: stored_status_after_attempts(send_attempts),
                 };
                 self.record_outcome(waiters, event_count, Err(error));
             }

@@ -5,7 +5,7 @@
 
 use std::time::Instant;
 
-use meridian_batch::{Limits, Record, decode};
+use meridian_batch::{BatchLimits, Record, decode_batch};
 use meridian_types::limits::PARTITIONS;
 use meridian_types::partition_for_key;
 use meridian_wire::Reason;
@@ -14,27 +14,27 @@ use meridian_wire::v1::publish_batches_response::Result as BatchOutcome;
 
 use super::PublisherCore;
 use crate::publisher::error::{PublishError, Stored};
-use crate::publisher::partition::{BatchState, Partition, ReclaimedBatch};
-use crate::publisher::receipt::Waiters;
+use crate::publisher::partition::{BatchState, BatchToRequeue, PartitionSendQueue};
+use crate::publisher::receipt::BatchWaiters;
 
 /// Each violation costs a round trip. After this many in a row, a partition's pending events fail together.
-const MAX_CONSECUTIVE_VIOLATIONS: u32 = 100;
+const MAX_CONSECUTIVE_CONTRACT_VIOLATIONS: u32 = 100;
 
-impl<W: Waiters> PublisherCore<W> {
+impl<W: BatchWaiters> PublisherCore<W> {
     /// Returns the number of partitions that events can be sent to.
-    pub(crate) fn partitions(&self) -> u32 {
+    pub(crate) fn partition_count(&self) -> u32 {
         self.partitions.len() as u32
     }
 
     /// Returns the maximum event size.
-    pub(crate) fn event_bytes(&self) -> usize {
+    pub(crate) fn max_event_bytes(&self) -> usize {
         self.settings.max_event_bytes
     }
 
     /// Handles a partition count that a node reported. Only an increase is applied, because the node may be out of
     /// date.
     pub(crate) fn on_partition_count(&mut self, now: Instant, count: u32) {
-        if count <= self.partitions()
+        if count <= self.partition_count()
             || count > PARTITIONS
             || self.fatal_error.is_some()
             || self.recreated_stream.is_some()
@@ -42,26 +42,27 @@ impl<W: Waiters> PublisherCore<W> {
             return;
         }
         self.add_partitions(now, count);
-        self.partitions.iter_mut().for_each(Partition::start_draining);
+        self.partitions.iter_mut().for_each(PartitionSendQueue::start_draining);
         self.is_repartitioning = true;
         // Wake the background tasks, so that they assign a node to each new partition.
-        self.needs_wake = true;
-        self.rebatch(now);
+        self.should_wake_tasks = true;
+        self.requeue_events_if_drained(now);
     }
 
     pub(super) fn add_partitions(&mut self, now: Instant, partition_count: u32) {
         let settings = &self.settings;
-        let create_partition =
-            || Partition::new(settings.codec, settings.max_batch_bytes, settings.max_event_bytes, now);
+        let create_partition = || {
+            PartitionSendQueue::new(settings.codec, settings.max_batch_bytes, settings.max_event_bytes, now)
+        };
         let partition_count = self.partitions.len().max(partition_count as usize);
         self.partitions.resize_with(partition_count, create_partition);
     }
 
     /// Moves all unsent events to their new partitions, once no request is in flight.
-    pub(super) fn rebatch(&mut self, now: Instant) {
+    pub(super) fn requeue_events_if_drained(&mut self, now: Instant) {
         let is_drained = match &self.recreated_stream {
-            Some(_) => self.partitions.iter().all(Partition::is_old_stream_drained),
-            None => self.is_repartitioning && self.partitions.iter().all(Partition::is_drained),
+            Some(_) => self.partitions.iter().all(PartitionSendQueue::is_old_stream_drained),
+            None => self.is_repartitioning && self.partitions.iter().all(PartitionSendQueue::is_drained),
         };
         if !is_drained || self.fatal_error.is_some() {
             return;
@@ -69,13 +70,14 @@ impl<W: Waiters> PublisherCore<W> {
         self.is_repartitioning = false;
         let recreated_stream = self.recreated_stream.take();
         if let Some(recreated_stream) = &recreated_stream {
-            self.fail_possibly_stored(now, recreated_stream);
+            self.fail_possibly_stored_batches(now, recreated_stream);
         }
-        self.settings.partitions = recreated_stream.as_ref().map_or(self.partitions(), |new| new.partitions);
-        let partition_count = self.settings.partitions as usize;
-        let reclaim_batches = |(index, partition): (usize, &mut Partition<W>)| {
+        self.settings.partition_count =
+            recreated_stream.as_ref().map_or(self.partition_count(), |new| new.partition_count);
+        let partition_count = self.settings.partition_count as usize;
+        let reclaim_batches = |(index, partition): (usize, &mut PartitionSendQueue<W>)| {
             (partition.is_stream_gone, partition.is_draining) = (false, false);
-            partition.reclaim().into_iter().map(move |batch| (index, batch)).collect::<Vec<_>>()
+            partition.take_unstored_batches().into_iter().map(move |batch| (index, batch)).collect::<Vec<_>>()
         };
         let batches: Vec<_> = self.partitions.iter_mut().enumerate().flat_map(reclaim_batches).collect();
         self.partitions.truncate(partition_count);
@@ -85,7 +87,7 @@ impl<W: Waiters> PublisherCore<W> {
         for (index, batch) in batches {
             self.requeue(now, index, batch, None, error.as_ref().unwrap_or(&PublishError::Closed));
         }
-        self.needs_wake = true;
+        self.should_wake_tasks = true;
     }
 
     /// Fails only the event for which the partition's oldest batch was rejected, and queues the other sent events for a
@@ -94,7 +96,7 @@ impl<W: Waiters> PublisherCore<W> {
         let PublishError::Refused { error: rejection, stored: Stored::No } = error else { return false };
         let mut invalid = rejection.metadata.get("event_index").and_then(|text| text.parse::<u32>().ok());
         let partition = &mut self.partitions[index];
-        if invalid.is_none() || partition.consecutive_rejections >= MAX_CONSECUTIVE_VIOLATIONS {
+        if invalid.is_none() || partition.consecutive_rejections >= MAX_CONSECUTIVE_CONTRACT_VIOLATIONS {
             partition.consecutive_rejections = 0;
             return false;
         }
@@ -103,7 +105,7 @@ impl<W: Waiters> PublisherCore<W> {
         partition.schedule_resend(now);
         partition.close_open_batch();
         let unsent_batches = std::mem::take(&mut partition.closed_batches);
-        for batch in partition.reclaim() {
+        for batch in partition.take_unstored_batches() {
             self.requeue(now, index, batch, invalid.take(), error);
         }
         self.partitions[index].close_open_batch();
@@ -117,30 +119,31 @@ impl<W: Waiters> PublisherCore<W> {
         &mut self,
         now: Instant,
         index: usize,
-        ReclaimedBatch { batch, keyed_event_ranges, waiters }: ReclaimedBatch<W>,
+        BatchToRequeue { batch, keyed_event_ranges, waiters }: BatchToRequeue<W>,
         invalid: Option<u32>,
         error: &PublishError,
     ) {
-        let events = decode(batch, &Limits::FOR_STORED_BATCHES)
+        let events = decode_batch(batch, &BatchLimits::FOR_STORED_BATCHES)
             .unwrap_or_else(|error| unreachable!("a locally built batch must decode: {error}"));
         let mut tickets = Vec::with_capacity(events.len());
         for (position, (Record { event, .. }, waiter)) in (0..).zip(events.zip(waiters.to_entries(now))) {
             let by_key = keyed_event_ranges.contains(position);
             let key = event.key.as_ref().filter(|_| by_key);
-            let target = key.map_or(index, |key| partition_for_key(key, self.settings.partitions).0 as usize);
+            let target =
+                key.map_or(index, |key| partition_for_key(key, self.settings.partition_count).0 as usize);
             if let Some(partition) = self.partitions.get_mut(target).filter(|_| invalid != Some(position)) {
                 let ticket = partition.push(&event, by_key, waiter, &mut self.buffer_pool);
                 tickets.push(ticket.unwrap_or_else(|error| unreachable!("a valid event must fit: {error}")));
                 continue;
             }
             // The earlier events get their own batch, so that a later violation does not delay them again.
-            self.partitions.get_mut(target).into_iter().for_each(Partition::close_open_batch);
+            self.partitions.get_mut(target).into_iter().for_each(PartitionSendQueue::close_open_batch);
             let mut failed = W::default();
             tickets.push(failed.add(waiter));
             self.record_outcome(failed, 1, Err(error.clone()));
         }
-        waiters.redirect(tickets);
-        self.needs_wake = true;
+        waiters.redirect_to_new_batches(tickets);
+        self.should_wake_tasks = true;
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::FutureExt as _;
-use meridian_batch::{BatchBuilder, Codec, Event, Limits, Record, decode};
+use meridian_batch::{BatchBuilder, BatchLimits, Codec, Event, Record, decode_batch};
 use meridian_sdk::fake::FakeBus;
 use meridian_types::{Cursor, Origin, Partition, RegionId, Timestamp};
 use meridian_wire::v1::cluster_service_server::ClusterServiceServer;
@@ -113,7 +113,10 @@ impl FakeServer {
     pub fn stored_records(&self, partition: u32) -> Vec<Record> {
         let (_, lanes) = self.bus.snapshot(STREAM).unwrap();
         let batches = &lanes[&(Partition(partition), Origin::first(RegionId(1)))];
-        batches.iter().flat_map(|batch| decode(batch.batch.clone(), &Limits::DEFAULT).unwrap()).collect()
+        batches
+            .iter()
+            .flat_map(|batch| decode_batch(batch.batch.clone(), &BatchLimits::DEFAULT).unwrap())
+            .collect()
     }
 
     /// Assigns exactly these partitions to every group member.
